@@ -32,7 +32,7 @@ var layers = []layer{
 		proxy/keyrange proxy/leasing proxy
 		restart tcpproxy`},
 	{"startup and clients", `apiclient apiclient/memberlist bootstrap bootstrap/autorejoin browse doctor`},
-	{"tools", `backup/restore/putback config/etcdconfig config keyspace keystats loadtest manual mirror offline
+	{"tools", `backup/restore/putback config/etcdconfig config connector keyspace keystats loadtest manual mirror offline
 		snapshotfile support txnsyntax ui`},
 	{"assembly", `backup/external daemon units`},
 	{"provisioning", `provision takeover`},

@@ -44,9 +44,9 @@ func (p *program) prepareForData(cmd *cobra.Command, views ...view) (*session, e
 }
 
 func (s *session) withKeys(do keyWork) error {
-	s.spec.MaxCallRecvMsgSize = cmp.Or(s.spec.MaxCallRecvMsgSize, max(topPageBytes, s.spec.MaxCallSendMsgSize))
-	s.spec.MaxCallSendMsgSize = cmp.Or(s.spec.MaxCallSendMsgSize, s.spec.MaxCallRecvMsgSize) // The default is too low for a server with a raised limit.
-	client, err := s.silenceLog().connect()
+	s.Spec.MaxCallRecvMsgSize = cmp.Or(s.Spec.MaxCallRecvMsgSize, max(topPageBytes, s.Spec.MaxCallSendMsgSize))
+	s.Spec.MaxCallSendMsgSize = cmp.Or(s.Spec.MaxCallSendMsgSize, s.Spec.MaxCallRecvMsgSize) // The default is too low for a server with a raised limit.
+	client, err := s.silenceLog().Connect()
 	if err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (s *session) withKeys(do keyWork) error {
 	ctx, stop := hangUpContext()
 	defer stop()
 	context.AfterFunc(ctx, stop) // A second signal ends the process, even if its output is blocked.
-	c := keyspace.Cluster{Client: client, Timeout: s.globals.commandTimeout}
+	c := keyspace.Cluster{Client: client, Timeout: s.Timeout}
 	if s.terminal {
 		s.progress = progress.Steps(s.errs)
 		c.Progress = s.progress
@@ -68,7 +68,7 @@ func (s *session) withKeys(do keyWork) error {
 		return ctx.Err()
 	}
 	// The client reports only the timeout, and logs why it could not connect.
-	if _, cause, found := strings.Cut(s.lastWarning.String(), "latest balancer error: "); found && errors.Is(err, context.DeadlineExceeded) {
+	if _, cause, found := strings.Cut(s.LastWarning.String(), "latest balancer error: "); found && errors.Is(err, context.DeadlineExceeded) {
 		err = fmt.Errorf("%w: %s", err, cause)
 	}
 	e := *cli.AsError(err)

@@ -37,7 +37,7 @@ func (p *program) call(cmd *cobra.Command, do request, views ...view) error {
 
 // call connects to the session's endpoints, runs do and closes the client.
 func (s *session) call(do request) error {
-	c, err := s.connect()
+	c, err := s.Connect()
 	if err != nil {
 		return err
 	}
@@ -48,7 +48,7 @@ func (s *session) call(do request) error {
 // callWith runs do with the command timeout. If the error has no exit code or hint, callWith adds
 // them.
 func (s *session) callWith(c *clientv3.Client, do request) error {
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
 	err := do(ctx, c)
 	if err == nil {

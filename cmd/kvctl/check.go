@@ -138,7 +138,7 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 	if !o.defrag {
 		return nil
 	}
-	for _, e := range s.spec.Endpoints {
+	for _, e := range s.Spec.Endpoints {
 		if err := s.printLine("Defragmenting %q", e); err != nil {
 			return err
 		}
@@ -201,7 +201,7 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load checkLoad)
 }
 
 func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad) error {
-	before, err := s.transport().ResidentBytes()
+	before, err := s.ResidentBytes()
 	if err != nil {
 		return cli.Failf(cli.ExitError, "could not read process_resident_memory_bytes before the put operations: %w", err)
 	}
@@ -214,7 +214,7 @@ func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad
 	bar := s.bar("writing", int64(load.keys), progress.Count("keys"))
 	t := all.Write(ctx, loadtest.Fixed(ctx, load.keys), o.prefix, scaleKeyBytes, scaleValBytes, func() { bar.Add(1) })
 	bar.Clear()
-	after, err := s.transport().ResidentBytes()
+	after, err := s.ResidentBytes()
 	err = errors.Join(err, deleteCheckKeys(s, all[0], o))
 	switch {
 	case err != nil:
@@ -230,7 +230,7 @@ func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad
 func newLoadClients(s *session, size int) (loadtest.Clients, error) {
 	var all loadtest.Clients
 	for range size {
-		c, err := s.dial(s.logger.Named("client"), s.spec.Endpoints...)
+		c, err := s.Dial(s.Logger.Named("client"), s.Spec.Endpoints...)
 		if err != nil {
 			all.Close()
 			return nil, err

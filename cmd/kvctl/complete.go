@@ -38,8 +38,8 @@ func completeFromCluster(p *program, cmd *cobra.Command, completers ...completer
 		if err != nil {
 			return nil, none
 		}
-		s.spec.DialTimeout = completeTimeout
-		c, err := s.silenceLog().dial(s.logger, s.spec.Endpoints...)
+		s.Spec.DialTimeout = completeTimeout
+		c, err := s.silenceLog().Dial(s.Logger, s.Spec.Endpoints...)
 		if err != nil {
 			return nil, none
 		}

@@ -37,7 +37,7 @@ func withLease(p *program, cmd *cobra.Command, ttl int, views []view, do func(co
 	if ttl <= 0 {
 		ttl = defaultTTL
 	}
-	granting, cancel := s.context()
+	granting, cancel := s.Context()
 	defer cancel()
 	lease, err := c.Grant(granting, int64(ttl))
 	if err != nil {

@@ -43,7 +43,7 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 	}
 	endpoints, err := targetEndpoints(s, cmd)
 	if err == nil {
-		err = s.checkFiles()
+		err = s.CheckFiles()
 	}
 	if err != nil {
 		return err
@@ -82,13 +82,13 @@ func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took t
 		return 0, false, err
 	}
 	defer cancel()
-	c, err := s.dial(s.logger.Named("etcd-client"), endpoint)
+	c, err := s.Dial(s.Logger.Named("etcd-client"), endpoint)
 	if err != nil {
 		return 0, false, err
 	}
 	defer closeClient(c)
 	if _, limited := ctx.Deadline(); !limited {
-		if err := s.awaitConnection(c); err != nil {
+		if err := s.AwaitConnection(c); err != nil {
 			return 0, false, err
 		}
 	}
@@ -101,9 +101,9 @@ func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took t
 	})
 	took = time.Since(start)
 	if ctx.Err() != nil { // an unreachable member does not count as busy
-		probe, cancel := s.context()
+		probe, cancel := s.Context()
 		defer cancel()
-		busy = s.transport().CheckReachable(probe, endpoint) == nil
+		busy = s.CheckReachable(probe, endpoint) == nil
 	}
 	return took, busy, err
 }

@@ -37,7 +37,7 @@ is enabled, use a user with the root role; other users may get incomplete result
 func runDoctor(s *session, _ *cobra.Command) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	client := s.silenceLog().doctorClient()
+	client := s.silenceLog().DoctorClient()
 	v, err := s.survey(ctx, client)
 	if err != nil {
 		return err

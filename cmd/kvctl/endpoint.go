@@ -17,6 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/connector"
 	"kvd/internal/rolling"
 )
 
@@ -55,11 +56,11 @@ these fields:
 // targetEndpoints returns the endpoints to query. These are the configured endpoints or, with
 // --cluster, the client URLs of all members.
 func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
-	if len(s.spec.Endpoints) == 0 { // the command would otherwise succeed without querying anything
+	if len(s.Spec.Endpoints) == 0 { // the command would otherwise succeed without querying anything
 		return nil, s.clusterError(cli.ExitBadConnection, clientv3.ErrNoAvailableEndpoints)
 	}
 	if cluster, _ := cmd.Flags().GetBool("cluster"); !cluster { // every caller declares the flag
-		return s.spec.Endpoints, nil
+		return s.Spec.Endpoints, nil
 	}
 	members, err := listMembers(s, "failed to fetch endpoints from etcd cluster member list: ")
 	var endpoints []string
@@ -113,16 +114,16 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	}
 	endpoints, err := targetEndpoints(s, cmd)
 	if err == nil {
-		err = s.checkFiles()
+		err = s.CheckFiles()
 	}
 	if err != nil {
 		return err
 	}
 	var asked sync.WaitGroup
 	a := make(healthView, len(endpoints))
-	sessionFor := s.sessionPerEndpoint()
+	connectorFor := s.PerEndpoint()
 	for i, e := range endpoints {
-		asked.Go(func() { a[i] = checkHealth(sessionFor(e), e) })
+		asked.Go(func() { a[i] = checkHealth(connectorFor(e), e) })
 	}
 	asked.Wait()
 
@@ -148,15 +149,15 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 
 // checkHealth checks an endpoint with a linearizable read and then looks for alarms. A successful
 // read proves that the cluster has a leader, and so does a permission error.
-func checkHealth(s *session, endpoint string) endpointHealth {
+func checkHealth(s *connector.Connector, endpoint string) endpointHealth {
 	h := endpointHealth{Endpoint: endpoint}
-	c, err := s.dial(s.logger.Named("client"), endpoint)
+	c, err := s.Dial(s.Logger.Named("client"), endpoint)
 	if err != nil {
 		h.Error, h.err = err.Error(), err
 		return h
 	}
 	defer closeClient(c)
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
 	start := time.Now()
 	_, err = c.Get(ctx, "health")
@@ -226,14 +227,14 @@ func printFromEndpoints[A interface {
 		return nil, nil, err
 	}
 	var failed []string
-	sessionFor := s.sessionPerEndpoint()
+	connectorFor := s.PerEndpoint()
 	query := func(endpoint string) (one E, err error) {
-		c, err := sessionFor(endpoint).dial(s.logger.Named("etcd-client"), endpoint)
+		c, err := connectorFor(endpoint).Dial(s.Logger.Named("etcd-client"), endpoint)
 		if err != nil {
 			return one, err
 		}
 		defer closeClient(c)
-		ctx, cancel := s.context()
+		ctx, cancel := s.Context()
 		defer cancel()
 		return fetch(ctx, c, endpoint)
 	}

@@ -72,7 +72,7 @@ const unknownOutcome = "the request may still have been applied, so check before
 // hint returns advice for the user about err, or "" if there is none. A timeout error does not
 // carry its cause, so hint also examines the last warning that the client library logged.
 func (s *session) hint(err error) string {
-	return s.hintForTimeout(err, "command-timeout", s.globals.commandTimeout)
+	return s.hintForTimeout(err, "command-timeout", s.Timeout)
 }
 
 // maintenanceHint is like hint, for a request that needs the root role at another member. The
@@ -87,10 +87,10 @@ func (s *session) maintenanceHint(err error) string {
 
 // hintForTimeout is like hint, but names flag and its value limit as the timeout that applied.
 func (s *session) hintForTimeout(err error, flag string, limit time.Duration) string {
-	if u := s.spec.Auth; errors.Is(err, rpctypes.ErrUserEmpty) && u != nil && u.Username != "" {
+	if u := s.Spec.Auth; errors.Is(err, rpctypes.ErrUserEmpty) && u != nil && u.Username != "" {
 		return "the password for " + u.Username + " is empty, so kvctl did not log in; check for an unset shell variable"
 	}
-	if errors.Is(err, rpctypes.ErrUserEmpty) && s.transport().UsesLocalSocket() {
+	if errors.Is(err, rpctypes.ErrUserEmpty) && s.UsesLocalSocket() {
 		return fmt.Sprintf("the local socket identifies you as Unix user %d, which is not listed in the member's system-users setting; "+
 			"run this command with sudo, or use --user", os.Geteuid())
 	}
@@ -103,11 +103,11 @@ func (s *session) hintForTimeout(err error, flag string, limit time.Duration) st
 			return a.hint
 		}
 	}
-	cause := s.lastWarning.String()
+	cause := s.LastWarning.String()
 	if _, ok := errors.AsType[*net.OpError](err); ok { // kvctl dialed this connection without the client library
 		cause = err.Error()
 	}
-	where := strings.Join(s.spec.Endpoints, ", ")
+	where := strings.Join(s.Spec.Endpoints, ", ")
 	switch {
 	case strings.Contains(cause, "missing port in address"), strings.Contains(cause, "unknown port"):
 		return fmt.Sprintf("invalid endpoint in %s; use host:port, http://host:port or https://host:port (the default port is 2379)", where)

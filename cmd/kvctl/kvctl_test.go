@@ -15,7 +15,6 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
@@ -63,8 +62,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
-var clientPackages = strings.Fields(`apiclient atomicfile browse clock doctor etcdversion httpproxy keyspace keystats loadtest
-	localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom table terminal
+var clientPackages = strings.Fields(`apiclient atomicfile browse clock connector doctor etcdversion httpproxy keyspace keystats
+	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom table terminal
 	terminal/progress txnsyntax usage userpath wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
@@ -297,7 +296,7 @@ func TestWhatIsShortForEtcdctlIsShortHere(t *testing.T) {
 
 // Every error from the cluster that a user can fix comes with a hint.
 func TestErrorsOfUsersAndRolesHaveHints(t *testing.T) {
-	s := &session{program: &program{}, lastWarning: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
+	s := sessionForHints(&program{})
 	for err, word := range map[error]string{
 		rpctypes.ErrRootUserNotExist: "user add root", rpctypes.ErrUserNotFound: "user list", rpctypes.ErrRoleNotFound: "role list",
 		rpctypes.ErrInvalidAuthMgmt: "auth disable", rpctypes.ErrPermissionNotGranted: "role get", rpctypes.ErrInvalidAuthToken: "--user",

@@ -125,7 +125,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 	}
 	defer closeClient(c)
 	if once {
-		ctx, cancel := s.context()
+		ctx, cancel := s.Context()
 		defer cancel()
 		resp, err := c.KeepAliveOnce(ctx, id)
 		if err != nil {
@@ -149,7 +149,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 // keepAlive sends a single renewal to distinguish the two.
 func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 	for {
-		ctx, cancel := s.context()
+		ctx, cancel := s.Context()
 		_, err := c.KeepAliveOnce(ctx, id)
 		for errors.Is(err, io.EOF) && ctx.Err() == nil { // the stream closed before the request was sent
 			_, err = c.KeepAliveOnce(ctx, id)

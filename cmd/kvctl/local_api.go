@@ -2,17 +2,14 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"strings"
-	"sync"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
-	"kvd/internal/doctor"
 	"kvd/internal/pki/adminclient"
 )
 
@@ -23,9 +20,9 @@ var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run th
 // callLocalAPI sends a JSON request to the admin API on the local member's socket and decodes the
 // response.
 func (s *session) callLocalAPI(method, path string, req, response any) error {
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
-	status, body, err := apiclient.AskLocal(ctx, s.transport().Socket(), method, path, req)
+	status, body, err := apiclient.AskLocal(ctx, s.Socket(), method, path, req)
 	switch {
 	case err != nil:
 		return &cli.Error{
@@ -42,55 +39,4 @@ func (s *session) callLocalAPI(method, path string, req, response any) error {
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	}
 	return json.Unmarshal(body, response)
-}
-
-// hostFiles holds the paths of the certificates and key with which this host connects to other
-// members. The field names are those of the local API's JSON response.
-type hostFiles struct {
-	Key                              string
-	Certificate, Authorities         string // for client ports
-	PeerCertificate, PeerAuthorities string // for peer ports
-}
-
-// hostFiles asks the local member for the paths of its TLS files. It returns empty paths if the
-// session does not use the local socket or the request fails.
-func (s *session) hostFiles() (files hostFiles) {
-	if _, given := s.transport().GivenSocket(); !given && !s.local || s.callLocalAPI(http.MethodGet, "/files", nil, &files) != nil {
-		return hostFiles{}
-	}
-	return files
-}
-
-// withCertificate returns a copy of the session that presents the given certificate. It returns s
-// itself if the certificate cannot be read.
-func (s *session) withCertificate(certificate, key, caFile string) *session {
-	if _, err := doctor.ReadValidity(certificate); err != nil {
-		return s
-	}
-	other := *s
-	other.spec = s.spec.Clone()
-	other.spec.Secure.Cert, other.spec.Secure.Key, other.spec.Secure.Cacert = certificate, key, caFile
-	return &other
-}
-
-// sessionPerEndpoint returns a function that selects the session for an endpoint. If kvctl uses the
-// local socket and --cert is not set, https endpoints get a session with this host's certificate.
-func (s *session) sessionPerEndpoint() func(endpoint string) *session {
-	asHost := sync.OnceValue(func() *session {
-		files := s.hostFiles()
-		return s.withCertificate(files.Certificate, files.Key, cmp.Or(s.spec.Secure.Cacert, files.Authorities))
-	})
-	return func(endpoint string) *session {
-		if s.globals.cert != "" || !strings.HasPrefix(endpoint, "https://") {
-			return s
-		}
-		return asHost()
-	}
-}
-
-// asPeer returns a session that connects to peer ports with this host's peer certificate. It
-// returns s itself if that certificate is unavailable.
-func (s *session) asPeer() *session {
-	files := s.hostFiles()
-	return s.withCertificate(files.PeerCertificate, files.Key, files.PeerAuthorities)
 }

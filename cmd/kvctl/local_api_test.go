@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/apiclient"
+	"kvd/internal/connector"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -49,7 +50,7 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	f.ends = []string{member.URL}
 
 	dir := t.TempDir()
-	files := hostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
+	files := connector.HostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
 
 	socket := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/kvd/cluster/files" {

@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/apiclient"
@@ -50,17 +49,18 @@ func TestADeniedLocalSocketHasAHint(t *testing.T) {
 	dir, endpoint := t.TempDir(), nettest.ClosedPort(t)
 	nettest.Greeter(t, "unix", filepath.Join(dir, apiclient.SocketName), "socket")
 	testkit.Must(t, os.Chmod(filepath.Join(dir, apiclient.SocketName), 0))
-	s := &session{program: &program{member: apiclient.LocalMember{Endpoint: endpoint, Dir: dir}}, local: true, lastWarning: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
+	s := sessionForHints(&program{member: apiclient.LocalMember{Endpoint: endpoint, Dir: dir}})
+	s.UseLocal = true
 	err := nettest.OnOwnThread(func() error {
 		_ = unix.Setfsuid(4711) // Root may open any file. For other users, this has no effect.
-		_, err := s.transport().DialContext(t.Context(), "tcp", endpoint)
+		_, err := s.DialContext(t.Context(), "tcp", endpoint)
 		return err
 	})
 	if err == nil {
 		t.Fatal("it is opened")
 	}
 	direct := s.hint(err)
-	s.lastWarning.record(err) // as the client library logs it
+	s.LastWarning.Record(err) // as the client library logs it
 	for _, hint := range []string{direct, s.hint(context.DeadlineExceeded)} {
 		if !strings.Contains(hint, filepath.Join(dir, apiclient.SocketName)+"); run this command with sudo") {
 			t.Errorf("%v: %q", err, hint)
@@ -71,7 +71,8 @@ func TestADeniedLocalSocketHasAHint(t *testing.T) {
 func TestASystemUserWithoutANameGetsAHintAtSystemUsers(t *testing.T) {
 	dir := t.TempDir()
 	endpoint, _ := nettest.Greeter(t, "tcp", "127.0.0.1:0", "port")
-	s := &session{program: &program{member: apiclient.LocalMember{Endpoint: endpoint, Dir: dir}}, local: true, lastWarning: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
+	s := sessionForHints(&program{member: apiclient.LocalMember{Endpoint: endpoint, Dir: dir}})
+	s.UseLocal = true
 	want := fmt.Sprintf("Unix user %d, which is not listed in the member's system-users setting; run this command with sudo, or use --user", os.Geteuid())
 	if hint := s.hint(rpctypes.ErrUserEmpty); strings.Contains(hint, want) {
 		t.Errorf("by the port: %q", hint)

@@ -10,13 +10,15 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
+
+	"kvd/internal/connector"
 )
 
 // newLogger returns the logger for the client library. For scripts and with --debug, it writes JSON
 // lines to standard error, as etcdctl does. Otherwise it discards them. In both cases it records
 // the last warning for use in hints.
-func newLogger(p *program) (*zap.Logger, *lastWarning) {
-	last := &lastWarning{Core: zapcore.NewNopCore()}
+func newLogger(p *program) (*zap.Logger, *connector.LastWarning) {
+	last := &connector.LastWarning{Core: zapcore.NewNopCore()}
 	if p.terminal && !p.globals.debug {
 		return zap.New(last), last
 	}
@@ -45,44 +47,4 @@ func warnUnknownVariables(p *program, log *zap.Logger, unknown []string) {
 			fmt.Fprintf(p.errs, "Warning: unrecognized environment variable %s; only the flags listed by \"kvctl options\" have variables\n", e)
 		}
 	}
-}
-
-// lastWarning is a zapcore.Core that records the error of the most recent warning and writes
-// nothing.
-type lastWarning struct {
-	zapcore.Core
-	mu   sync.Mutex
-	text string
-}
-
-func (l *lastWarning) Enabled(level zapcore.Level) bool { return level >= zapcore.WarnLevel }
-
-func (l *lastWarning) With([]zapcore.Field) zapcore.Core { return l }
-
-func (l *lastWarning) Check(e zapcore.Entry, checked *zapcore.CheckedEntry) *zapcore.CheckedEntry {
-	if l.Enabled(e.Level) {
-		return checked.AddCore(e, l)
-	}
-	return checked
-}
-
-func (l *lastWarning) Write(_ zapcore.Entry, fields []zapcore.Field) error {
-	for _, f := range fields {
-		if err, ok := f.Interface.(error); ok && f.Type == zapcore.ErrorType {
-			l.record(err)
-		}
-	}
-	return nil
-}
-
-func (l *lastWarning) record(err error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.text = err.Error()
-}
-
-func (l *lastWarning) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text
 }

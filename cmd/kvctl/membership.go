@@ -135,9 +135,9 @@ func signerTimeout(command time.Duration) time.Duration {
 // about CA rotation.
 func warnOfLastSigner(s *session, id uint64) {
 	quiet := *s
-	client := quiet.silenceLog().doctorClient()
+	client := quiet.silenceLog().DoctorClient()
 	client.Timeout = signerTimeout(client.Timeout)
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
 	if !client.SignsCertificates(ctx) {
 		return
@@ -181,7 +181,7 @@ func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(
 		if cmd.Name() == "remove" {
 			warnOfLastSigner(s, id)
 			var cancel context.CancelFunc
-			ctx, cancel = s.context() // the check for signers used part of the timeout
+			ctx, cancel = s.Context() // the check for signers used part of the timeout
 			defer cancel()
 		}
 		changed, err := change(ctx, c, id)

@@ -77,11 +77,13 @@ func (o *mirrorOptions) bindCredentials(fs *pflag.FlagSet) {
 
 // newDestination returns a session for the destination cluster.
 func newDestination(s *session, endpoints []string, user *clientv3.AuthConfig, o *mirrorOptions) *session {
-	spec := s.spec.Clone()
+	spec := s.Spec.Clone()
 	spec.Endpoints = endpoints
 	spec.Secure = &clientv3.SecureConfig{Cert: o.cert, Key: o.key, Cacert: o.cacert, InsecureTransport: o.insecureTransport}
 	spec.Auth = user
-	return &session{program: s.program, spec: spec, logger: s.logger, lastWarning: s.lastWarning}
+	destination := newSession(s.program)
+	destination.Spec, destination.Logger, destination.LastWarning = spec, s.Logger, s.LastWarning
+	return destination
 }
 
 func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptions) error {
@@ -108,12 +110,12 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	}
 	destination := newDestination(s, strings.Split(args[0], ","), user, o)
 	m := o.newMirror(s)
-	m.Destination, err = destination.connect()
+	m.Destination, err = destination.Connect()
 	if err != nil {
 		return err
 	}
 	defer closeClient(m.Destination)
-	m.Source, err = s.connect()
+	m.Source, err = s.Connect()
 	if err != nil {
 		return err
 	}

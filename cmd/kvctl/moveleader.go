@@ -39,7 +39,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 		return err
 	}
 	defer closeClient(anyone)
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
 	// A member with a hung disk can serve only a serializable request.
 	target, err := apiclient.FindMember(ctx, anyone, args[0], clientv3.WithSerializable())
@@ -49,8 +49,8 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
 	var leader uint64
-	for _, e := range s.spec.Endpoints {
-		c, err := s.dial(s.logger.Named("etcd-client"), e)
+	for _, e := range s.Spec.Endpoints {
+		c, err := s.Dial(s.Logger.Named("etcd-client"), e)
 		if err != nil {
 			return err
 		}
@@ -68,15 +68,15 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	if leader != 0 {
 		hint = fmt.Sprintf("only the current leader, %x, can transfer leadership; run this command on its host, or add its endpoint to --endpoints (\"kvctl member list\")", leader)
 	}
-	return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("no leader endpoint given at %v", s.spec.Endpoints), Hint: hint}
+	return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("no leader endpoint given at %v", s.Spec.Endpoints), Hint: hint}
 }
 
 // transferLeadership asks the leader, to which c is connected, to transfer leadership to target.
 func transferLeadership(s *session, c *clientv3.Client, leader uint64, target *pb.Member) error {
 	var resp *clientv3.MoveLeaderResponse
 	var failure error
-	err := s.doctorClient().GuardTransfer(context.Background(), target, func() error {
-		ctx, cancel := s.context()
+	err := s.DoctorClient().GuardTransfer(context.Background(), target, func() error {
+		ctx, cancel := s.Context()
 		defer cancel()
 		resp, failure = c.MoveLeader(ctx, target.GetID())
 		return failure

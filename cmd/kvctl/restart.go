@@ -130,11 +130,11 @@ type coordinator struct{ session *session }
 // local socket, because the result would apply to a different member than the one the user
 // specified.
 func (s *session) coordinator() (coordinator, error) {
-	if _, given := s.transport().GivenSocket(); !given && !s.local {
+	if _, given := s.GivenSocket(); !given && !s.UseLocal {
 		return coordinator{}, cli.Failf(cli.ExitBadArgs, "this command requires the member's local socket; "+
 			"run it on the member's host without --endpoints or TLS flags, or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)")
 	}
-	s.globals.commandTimeout = max(s.globals.commandTimeout, coordinatorTimeout)
+	s.Timeout = max(s.Timeout, coordinatorTimeout)
 	return coordinator{s}, nil
 }
 

@@ -8,31 +8,40 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.etcd.io/etcd/client/pkg/v3/srv"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/connector"
 	"kvd/internal/terminal"
 )
 
-// session holds the connection settings for one cluster and creates clients from them. A command
-// calls prepare to get a session after it has validated its arguments.
-//
-// Methods such as withToken and withEndpoints return a copy with its own spec. All copies share the
-// program and the last warning.
+// session combines a program with the connector for one cluster, and adds exit codes and hints to
+// the cluster's errors. A command calls prepare to get a session after it has validated its
+// arguments.
 type session struct {
 	*program
-	spec        *clientv3.ConfigSpec
-	logger      *zap.Logger
-	lastWarning *lastWarning // the client library's most recent warning, used for hints
-	local       bool         // kvctl may use the local socket; see apiclient.Transport.UseLocal
+	connector.Connector
+}
+
+// newSession returns a session whose connection settings the caller must fill in.
+func newSession(p *program) *session {
+	return &session{p, connector.Connector{
+		Transport:    apiclient.Transport{Local: p.member},
+		Timeout:      p.globals.commandTimeout,
+		ConfigFailed: func(err error) error { return cli.Fail(cli.ExitBadArgs, err) },
+		ConnectFailed: func(from *connector.Connector, err error, timeout time.Duration) error {
+			hint := (&session{p, *from}).hintForTimeout(err, "dial-timeout", timeout)
+			return &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}
+		},
+	}}
 }
 
 // prepare reads the environment and the global flags and returns a session. It rejects surplus
@@ -50,12 +59,12 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 	if err := cmp.Or(cli.CheckArguments(cmd, args), cli.CheckPaths(cmd, args, p.getenv)); err != nil {
 		return nil, err
 	}
-	s := &session{program: p}
-	s.logger, s.lastWarning = newLogger(p)
-	warnUnknownVariables(p, s.logger, unknown)
+	s := newSession(p)
+	s.Logger, s.LastWarning = newLogger(p)
+	warnUnknownVariables(p, s.Logger, unknown)
 	logGRPC(p, inherited)
 
-	s.local = p.member.Dir != "" && wantsLocalMember(inherited)
+	s.UseLocal = p.member.Dir != "" && wantsLocalMember(inherited)
 
 	if err := p.globals.check(cmd.Flags()); err != nil {
 		return nil, err
@@ -65,7 +74,7 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 			return nil, err
 		}
 	}
-	s.spec, err = connectionSpec(p)
+	s.Spec, err = connectionSpec(p)
 	if err != nil {
 		return nil, err
 	}
@@ -78,48 +87,8 @@ func (p *program) open(cmd *cobra.Command, views ...view) (*session, *clientv3.C
 	if err != nil {
 		return nil, nil, err
 	}
-	c, err := s.connect()
+	c, err := s.Connect()
 	return s, c, err
-}
-
-// transport returns the network settings of the session.
-func (s *session) transport() apiclient.Transport {
-	return apiclient.Transport{Spec: s.spec, Logger: s.logger, Local: s.member, UseLocal: s.local}
-}
-
-// connect returns a client for the session's endpoints. The caller must close it.
-func (s *session) connect() (*clientv3.Client, error) {
-	return s.dial(s.logger.Named("etcd-client"), s.spec.Endpoints...)
-}
-
-func (s *session) dial(log *zap.Logger, endpoints ...string) (*clientv3.Client, error) {
-	spec := s.spec.Clone()
-	spec.Endpoints = endpoints
-	cfg, err := clientv3.NewClientConfig(spec, s.logger)
-	if err != nil {
-		return nil, cli.Fail(cli.ExitBadArgs, err)
-	}
-	cfg.Logger = log
-	if dialer := s.transport().GRPCDialer(endpoints); dialer != nil {
-		cfg.DialOptions = append(cfg.DialOptions, dialer)
-	}
-	c, err := apiclient.Connect(*cfg)
-	if err != nil {
-		// connecting includes the login, which --dial-timeout limits
-		hint := s.hintForTimeout(err, "dial-timeout", spec.DialTimeout)
-		return nil, &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}
-	}
-	return c, nil
-}
-
-// checkFiles verifies that the files of --cert, --key and --cacert can be loaded. dial checks them
-// too, but commands that query several endpoints would report its error as a failure of one
-// endpoint.
-func (s *session) checkFiles() error {
-	if _, err := clientv3.NewClientConfig(s.spec, s.logger); err != nil {
-		return cli.Fail(cli.ExitBadArgs, err)
-	}
-	return nil
 }
 
 // isFatal reports whether an error from one endpoint should abort a command that queries several.
@@ -134,37 +103,31 @@ func isFatal(err error, endpoints []string) bool {
 // endpoints that failed.
 func (s *session) withEndpoints(endpoints []string) *session {
 	other := *s
-	other.spec = s.spec.Clone()
-	other.spec.Endpoints = endpoints
+	other.Spec = s.Spec.Clone()
+	other.Spec.Endpoints = endpoints
 	return &other
 }
 
 // silenceLog discards the client library's log output, for commands that report errors in their own
 // output. It modifies s and returns it.
 func (s *session) silenceLog() *session {
-	s.logger = zap.New(s.lastWarning)
+	s.Logger = zap.New(s.LastWarning)
 	return s
 }
 
 // closeClient closes c and ignores the error, which cannot affect the command's result.
 func closeClient(c *clientv3.Client) { _ = c.Close() }
 
-// context returns a context with the command timeout. Call it after all user input has been read,
-// so that typing does not count against the timeout.
-func (s *session) context() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.Background(), s.globals.commandTimeout)
-}
-
 // longContext returns a context for a long-running request to one endpoint. The context has a
 // deadline only if --command-timeout is set explicitly. Otherwise longContext first checks that the
 // endpoint is reachable, because the client library would silently wait forever.
 func (s *session) longContext(cmd *cobra.Command, endpoint string) (context.Context, context.CancelFunc, error) {
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	if cmd.Flags().Changed("command-timeout") {
 		return ctx, cancel, nil
 	}
 	defer cancel()
-	if err := s.transport().CheckReachable(ctx, endpoint); err != nil {
+	if err := s.CheckReachable(ctx, endpoint); err != nil {
 		return nil, nil, err
 	}
 	ctx, cancel = context.WithCancel(context.Background())
@@ -244,20 +207,14 @@ func findEndpoints(p *program) ([]string, error) {
 	g := &p.globals
 	var found []string
 	if g.srvDomain != "" {
-		records, err := srv.GetClient("etcd-client", g.srvDomain, g.srvName)
+		discovered, ignored, err := connector.Discover(g.srvDomain, g.srvName, g.insecureDiscovery)
 		if err != nil {
 			return nil, err
 		}
-		for _, e := range records.Endpoints {
-			if strings.Contains(e, "://.:") { // the target "." means that the service is not available (RFC 2782)
-				continue
-			}
-			if !g.insecureDiscovery && strings.HasPrefix(e, "http://") {
-				fmt.Fprintf(p.errs, "ignoring discovered insecure endpoint %q\n", e)
-				continue
-			}
-			found = append(found, e)
+		for _, e := range ignored {
+			fmt.Fprintf(p.errs, "ignoring discovered insecure endpoint %q\n", e)
 		}
+		found = discovered
 	}
 	if len(found) == 0 {
 		for _, e := range g.endpoints {

@@ -61,16 +61,16 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	if err := s.checkFiles(); err != nil {
+	if err := s.CheckFiles(); err != nil {
 		return err
 	}
-	if len(s.spec.Endpoints) != 1 {
+	if len(s.Spec.Endpoints) != 1 {
 		return &cli.Error{
-			Code: cli.ExitInterrupted, Err: fmt.Errorf("snapshot must be requested to one selected node, not multiple %v", s.spec.Endpoints),
+			Code: cli.ExitInterrupted, Err: fmt.Errorf("snapshot must be requested to one selected node, not multiple %v", s.Spec.Endpoints),
 			Hint: "specify one member with --endpoints; all voting members have the same data",
 		}
 	}
-	ctx, cancel, err := s.longContext(cmd, s.spec.Endpoints[0])
+	ctx, cancel, err := s.longContext(cmd, s.Spec.Endpoints[0])
 	if err != nil {
 		return s.clusterError(cli.ExitInterrupted, err)
 	}
@@ -78,7 +78,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM) // so that the .part file is removed
 	defer stop()
 
-	c, err := s.dial(s.logger.Named("client"), s.spec.Endpoints...)
+	c, err := s.Dial(s.Logger.Named("client"), s.Spec.Endpoints...)
 	if err != nil {
 		return withExitCode(cli.ExitInterrupted, err)
 	}
@@ -87,7 +87,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	// the timeout.
 	c.ActiveConnection().Connect()
 	if _, limited := ctx.Deadline(); !limited {
-		if err := s.awaitConnection(c); err != nil {
+		if err := s.AwaitConnection(c); err != nil {
 			return s.clusterError(cli.ExitInterrupted, err)
 		}
 	}
@@ -113,9 +113,9 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 
 // saveSnapshot saves the snapshot at path and returns the server's storage version.
 func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path string) (server string, err error) {
-	err = s.monitor(ctx, s.spec.Endpoints[0], func(ctx context.Context, m *doctor.Monitor) (err error) {
+	err = s.monitor(ctx, s.Spec.Endpoints[0], func(ctx context.Context, m *doctor.Monitor) (err error) {
 		server, err = snapshotfile.Save(ctx, snapshotfile.Options{
-			Endpoint: s.spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.logger,
+			Endpoint: s.Spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.Logger,
 			ExpectedSize:  func() int64 { return databaseBytes(ctx, s, c) },
 			StartProgress: func(total int64) snapshotfile.Progress { return s.bar("saving", total, progress.Bytes()) },
 		}, c, path)
@@ -148,9 +148,9 @@ func databaseBytes(ctx context.Context, s *session, c *clientv3.Client) int64 {
 	if !s.terminal {
 		return 0
 	}
-	ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	status, err := c.Status(ctx, s.spec.Endpoints[0])
+	status, err := c.Status(ctx, s.Spec.Endpoints[0])
 	if err != nil {
 		return 0
 	}

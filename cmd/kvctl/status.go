@@ -59,7 +59,7 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	if !watch {
-		v, err := s.survey(ctx, s.doctorClient())
+		v, err := s.survey(ctx, s.DoctorClient())
 		if err != nil {
 			return err
 		}
@@ -81,7 +81,7 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 // drawStatus prints one refresh of "status --watch". If no endpoint responds, it prints the error
 // and returns nil, because the outage may be temporary.
 func drawStatus(ctx context.Context, s *session, onScreen bool) error {
-	v, err := s.survey(ctx, s.doctorClient())
+	v, err := s.survey(ctx, s.DoctorClient())
 	if ctx.Err() != nil {
 		return nil
 	}
@@ -94,7 +94,7 @@ func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 	}
 	out := &outputBuffer{hex: s.globals.hex, width: terminal.Width(s.out)}
 	if err != nil {
-		out.linef("%s  no response from %s\n\n%v", time.Now().Format(time.TimeOnly), strings.Join(s.spec.Endpoints, ", "), err)
+		out.linef("%s  no response from %s\n\n%v", time.Now().Format(time.TimeOnly), strings.Join(s.Spec.Endpoints, ", "), err)
 		if hint := s.hint(err); hint != "" {
 			out.linef("Hint: %s", hint)
 		}

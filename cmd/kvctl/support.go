@@ -106,12 +106,12 @@ func (o *supportOptions) collect(ctx context.Context, s *session, name string, s
 	_, password, _ := strings.Cut(s.globals.user, ":")
 	return support.Collect(ctx, &support.Options{
 		Name: name, Time: start, Release: release, Commit: commit,
-		Endpoints: s.spec.Endpoints,
-		Timeout:   s.globals.commandTimeout,
+		Endpoints: s.Spec.Endpoints,
+		Timeout:   s.Timeout,
 		Survey:    func(ctx context.Context) (support.Survey, error) { return surveyForSupport(ctx, s) },
 		Connect: func(endpoint string) support.Endpoint {
-			s := s.sessionPerEndpoint()(endpoint)
-			return support.Endpoint{Transport: s.transport(), Dial: func() (*clientv3.Client, error) { return s.dial(s.logger, endpoint) }}
+			s := s.PerEndpoint()(endpoint)
+			return support.Endpoint{Transport: s.Transport, Dial: func() (*clientv3.Client, error) { return s.Dial(s.Logger, endpoint) }}
 		},
 		ConfigFiles: o.configs,
 		FindKvd:     findKvd,
@@ -122,7 +122,7 @@ func (o *supportOptions) collect(ctx context.Context, s *session, name string, s
 
 // surveyForSupport renders the output of "kvctl status" and "kvctl doctor".
 func surveyForSupport(ctx context.Context, s *session) (survey support.Survey, err error) {
-	client := s.doctorClient()
+	client := s.DoctorClient()
 	v, err := s.survey(ctx, client)
 	if err != nil {
 		return survey, err

@@ -2,46 +2,14 @@ package main
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
-	"net/http"
-	"sync"
+	"fmt"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
 )
-
-// doctorClient returns the client through which package doctor reaches the members. It uses the
-// credentials from the command line or, where those are missing, this host's certificates.
-func (s *session) doctorClient() *doctor.Client {
-	g, sessionFor, asPeer := &s.globals, s.sessionPerEndpoint(), sync.OnceValue(s.asPeer)
-	return &doctor.Client{
-		Endpoints: s.spec.Endpoints,
-		Timeout:   g.commandTimeout,
-		Named:     g.user != "" || g.token != "" || g.cert != "",
-		Dial:      s.surveyDialer(sessionFor),
-		Reach: func(ctx context.Context, endpoint string) error {
-			return sessionFor(endpoint).transport().CheckReachable(ctx, endpoint)
-		},
-		Get: func(ctx context.Context, endpoint, path string) (*http.Response, error) {
-			return sessionFor(endpoint).transport().Get(ctx, endpoint, path)
-		},
-		TLS: func(url string, peer bool) *tls.Config {
-			as := sessionFor(url)
-			if peer {
-				as = asPeer()
-			}
-			config, _ := as.transport().TLSConfig(url) // Dial reports unreadable TLS files
-			return config
-		},
-		AskPeer: func(url string, r *http.Request) (*http.Response, error) {
-			if asPeer() == s {
-				return nil, errors.New("cannot read this host's certificate")
-			}
-			return asPeer().transport().Do(url, r)
-		},
-	}
-}
 
 // survey collects the status of all members.
 func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cluster, error) {
@@ -56,4 +24,17 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, nil
+}
+
+// explainLogin adds the likely cause to the error if a login timed out or found no leader although
+// an endpoint is reachable.
+func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
+	if !s.LogsIn() || !doctor.IsTimeout(failed) && !errors.Is(failed, rpctypes.ErrNoLeader) {
+		return failed
+	}
+	if !s.AnyReachable(ctx) {
+		return failed
+	}
+	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write; "+
+		"to avoid the login, run \"sudo kvctl status\" on a member's host without --user and --endpoints, which uses the local socket", failed.Err)}
 }

@@ -88,10 +88,10 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	if err != nil {
 		return err
 	}
-	if s.spec.MaxCallRecvMsgSize == 0 {
-		s.spec.MaxCallRecvMsgSize = topPageBytes
+	if s.Spec.MaxCallRecvMsgSize == 0 {
+		s.Spec.MaxCallRecvMsgSize = topPageBytes
 	}
-	c, err := s.connect()
+	c, err := s.Connect()
 	if err != nil {
 		return err
 	}
@@ -101,7 +101,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	a := topView{&keystats.Stats{Options: keystats.Options{Prefix: o.prefix, Separator: o.separator, Depth: o.depth, Count: o.count}}}
 	if o.duration > 0 {
 		bar := s.bar("watching", int64(o.duration), progress.Time())
-		err = a.SampleWrites(ctx, c, o.duration, s.globals.commandTimeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
+		err = a.SampleWrites(ctx, c, o.duration, s.Timeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
 		bar.Clear()
 	}
 	if err == nil {
@@ -121,7 +121,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 // scanKeys counts all keys and their sizes.
 func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions, a *topView) error {
 	a.BeginScan()
-	read := keystats.RangeReader(ctx, c, s.globals.commandTimeout)
+	read := keystats.RangeReader(ctx, c, s.Timeout)
 	bar := &progress.Bar{}
 	defer func() { bar.Clear() }()
 	for page, err := range apiclient.Pages(read, o.prefix) {

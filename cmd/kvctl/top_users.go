@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/connector"
 	"kvd/internal/prose"
 	"kvd/internal/table"
 	"kvd/internal/terminal/progress"
@@ -40,12 +41,12 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	a := usageView{topOptions: o, endpoints: make([]endpointUsage, len(endpoints))}
-	sessionFor := s.sessionPerEndpoint()
+	connectorFor := s.PerEndpoint()
 	var sampling sync.WaitGroup
 	for i, endpoint := range endpoints {
 		sampling.Go(func() {
 			e := endpointUsage{Endpoint: endpoint}
-			e.Report, e.err = sampleUsage(ctx, sessionFor(endpoint), endpoint, o.duration)
+			e.Report, e.err = sampleUsage(ctx, connectorFor(endpoint), endpoint, o.duration)
 			if e.err != nil {
 				e.Error = e.err.Error()
 			}
@@ -71,13 +72,13 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 }
 
 // sampleUsage connects to one endpoint and calls apiclient.SampleUsage.
-func sampleUsage(ctx context.Context, s *session, endpoint string, period time.Duration) (*usage.Report, error) {
-	c, err := s.dial(s.logger, endpoint)
+func sampleUsage(ctx context.Context, s *connector.Connector, endpoint string, period time.Duration) (*usage.Report, error) {
+	c, err := s.Dial(s.Logger, endpoint)
 	if err != nil {
 		return nil, err
 	}
 	defer closeClient(c)
-	return apiclient.SampleUsage(ctx, c, period, s.globals.commandTimeout)
+	return apiclient.SampleUsage(ctx, c, period, s.Timeout)
 }
 
 // usageView is the view of "top --users".

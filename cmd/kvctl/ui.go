@@ -45,7 +45,7 @@ func runUI(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	if _, socket := s.transport().GivenSocket(); explicit && !socket {
+	if _, socket := s.GivenSocket(); explicit && !socket {
 		return &cli.Error{
 			Code: cli.ExitBadArgs, Err: errors.New("web UI links are available only through a member's local socket, and --endpoints does not specify one"),
 			Hint: "run \"sudo kvctl ui\" on the member's host",
@@ -65,21 +65,21 @@ func runUI(p *program, cmd *cobra.Command, args []string) error {
 // requestLink asks the local member for a link. example is a command that names another socket.
 func (s *session) requestLink(example string) (link uiLink, err error) {
 	req := map[string]string{}
-	if user := s.spec.Auth; user != nil {
+	if user := s.Spec.Auth; user != nil {
 		if user.Token != "" {
 			return link, &cli.Error{Code: cli.ExitBadArgs, Err: errors.New("a web UI link cannot be created with --auth-jwt-token"), Hint: "kvctl ui --user NAME"}
 		}
 		req["user"], req["password"] = user.Username, user.Password
 	}
-	ctx, cancel := s.context()
+	ctx, cancel := s.Context()
 	defer cancel()
-	status, body, err := apiclient.AskLocal(ctx, s.transport().Socket(), http.MethodPost, "/ui", req)
+	status, body, err := apiclient.AskLocal(ctx, s.Socket(), http.MethodPost, "/ui", req)
 	switch {
 	case errors.Is(err, fs.ErrPermission):
-		return link, &cli.Error{Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.transport().Socket()), Hint: "sudo kvctl ui"}
+		return link, &cli.Error{Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.Socket()), Hint: "sudo kvctl ui"}
 	case err != nil:
 		return link, &cli.Error{
-			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.transport().Socket()),
+			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.Socket()),
 			Hint: "check \"systemctl status kvd\", or specify the member's local socket: " + example,
 		}
 	case status == http.StatusOK:
@@ -87,7 +87,7 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	}
 	var rejection struct{ Problem, Command string }
 	if json.Unmarshal(body, &rejection) != nil {
-		rejection.Problem = fmt.Sprintf("the server at %s has no web UI; it may be an older kvd, a proxy or a client listener", s.transport().Socket())
+		rejection.Problem = fmt.Sprintf("the server at %s has no web UI; it may be an older kvd, a proxy or a client listener", s.Socket())
 	}
 	return link, &cli.Error{Code: cli.ExitError, Err: errors.New(rejection.Problem), Hint: cmp.Or(rejection.Command, "kvctl status")}
 }

@@ -165,8 +165,8 @@ func runUserPassword(p *program, cmd *cobra.Command, user string, interactive bo
 	if err := p.print(emptyView{(*pb.AuthUserChangePasswordResponse)(resp), "Password updated"}); err != nil {
 		return err
 	}
-	s.spec.Auth = &clientv3.AuthConfig{Username: user, Password: password}
-	if _, err := apiclient.LoginAtAny(s.spec.Endpoints, s.silenceLog().loginAt); apiclient.IsNoPasswordUser(err) {
+	s.Spec.Auth = &clientv3.AuthConfig{Username: user, Password: password}
+	if _, err := apiclient.LoginAtAny(s.Spec.Endpoints, s.silenceLog().LoginAt); apiclient.IsNoPasswordUser(err) {
 		p.warnf("Warning: user %s was created with --no-password, so the new password will not work; "+
 			"use a client certificate, or a user that was created with a password\n", user)
 	}
