@@ -2,18 +2,15 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
-)
 
-// rootName is the name of both the superuser and the role that has all permissions.
-const rootName = "root"
+	"kvd/internal/apiclient"
+)
 
 func newAuthCommand(p *program) *cobra.Command {
 	group := &cobra.Command{
@@ -36,7 +33,7 @@ $ kvctl --user root auth status`,
 			Long: `Enables authentication. The user root must already exist. If necessary, this command
 creates the root role and grants it to that user.
 `,
-			Run: p.run(switchAuth(enableAuth, "Authentication Enabled")),
+			Run: p.run(switchAuth(apiclient.EnableAuth, "Authentication Enabled")),
 		},
 		&cobra.Command{Use: "disable", Short: "Disables authentication", Run: p.run(switchAuth(disableAuth, "Authentication Disabled"))},
 		&cobra.Command{Use: "status", Short: "Shows whether authentication is enabled", Run: p.run(runAuthStatus)},
@@ -57,29 +54,8 @@ func switchAuth(change request, done string) command {
 	}
 }
 
-// enableAuth enables authentication. If the user root lacks the root role, enableAuth grants the
-// role and retries.
-func enableAuth(ctx context.Context, c *clientv3.Client) error {
-	_, err := c.AuthEnable(ctx)
-	if errors.Is(err, rpctypes.ErrRootRoleNotExist) {
-		if err = grantRootRole(ctx, c); err == nil {
-			_, err = c.AuthEnable(ctx)
-		}
-	}
-	return err
-}
-
 func disableAuth(ctx context.Context, c *clientv3.Client) error {
 	_, err := c.AuthDisable(ctx)
-	return err
-}
-
-// grantRootRole grants the root role to the user root. It creates the role if necessary.
-func grantRootRole(ctx context.Context, c *clientv3.Client) error {
-	if _, err := c.RoleAdd(ctx, rootName); err != nil && !errors.Is(err, rpctypes.ErrRoleAlreadyExist) {
-		return err
-	}
-	_, err := c.UserGrantRole(ctx, rootName, rootName)
 	return err
 }
 

@@ -4,15 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/apiclient"
 	"kvd/internal/pki/adminclient"
 )
 
@@ -121,36 +120,16 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	return s.printLine("etcdctl:\n\n%s", etcdctlFlags(files, endpoints))
 }
 
-// ensureUser creates the user if necessary and grants it the role. An existing user keeps its
-// password and roles.
+// ensureUser creates the user with the role that the flags select.
 func (o *clientCertificateOptions) ensureUser(ctx context.Context, c *clientv3.Client, user string) error {
 	role := o.role
 	if role == "" && o.purpose == kubernetes {
-		role = kubernetes
-		if err := ensureKubernetesRole(ctx, c); err != nil {
+		role = apiclient.KubernetesRole
+		if err := apiclient.EnsureKubernetesRole(ctx, c); err != nil {
 			return fmt.Errorf("role %s: %w", role, err)
 		}
 	}
-	if role != "" && role != rootName { // the root role exists implicitly
-		// check first, so that a failure leaves no user without its role
-		if _, err := c.RoleGet(ctx, role); err != nil {
-			return fmt.Errorf("role %s: %w", role, err)
-		}
-	}
-	users, err := c.UserList(ctx) // etcd's client would log a warning for ErrUserAlreadyExist
-	if err == nil && !slices.Contains(users.Users, user) {
-		_, err = c.UserAddWithOptions(ctx, user, "", &clientv3.UserAddOptions{NoPassword: true})
-	}
-	if err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
-		return fmt.Errorf("user %s: %w", user, err)
-	}
-	if role == "" {
-		return nil
-	}
-	if _, err := c.UserGrantRole(ctx, user, role); err != nil {
-		return fmt.Errorf("role %s for user %s: %w", role, user, err)
-	}
-	return nil
+	return apiclient.EnsureUser(ctx, c, user, role)
 }
 
 // seal issues the certificate and writes the key as a credential that only systemd on this host can

@@ -192,7 +192,7 @@ type roleView struct {
 
 func (a roleView) simple(out *outputBuffer) {
 	out.line("Role", a.name)
-	everything := a.name == rootName && a.GetPerm() == nil
+	everything := a.name == apiclient.RootName && a.GetPerm() == nil
 	for _, way := range []struct {
 		title string
 		kind  authpb.Permission_Type

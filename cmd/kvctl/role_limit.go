@@ -60,7 +60,7 @@ func runRoleLimit(p *program, cmd *cobra.Command, args []string, prefix string) 
 		return cli.Failf(cli.ExitBadArgs, "role limit command requires role name and at least one <limit>=<value> as its arguments")
 	}
 	role := args[0]
-	if role == rootName {
+	if role == apiclient.RootName {
 		return cli.Failf(cli.ExitBadArgs, "the root role cannot be limited")
 	}
 	changes, err := parseLimits(args[1:], prefix)
