@@ -12,16 +12,12 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/usage"
 )
-
-// noLimit is the value that "none" parses to. It requests the removal of a limit.
-const noLimit = -1
 
 func newRoleLimitCommand(p *program) *cobra.Command {
 	var prefix string
@@ -68,7 +64,11 @@ func runRoleLimit(p *program, cmd *cobra.Command, args []string, prefix string) 
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (roleView, error) {
-		if err := changeLimits(ctx, c, role, changes); err != nil {
+		err := apiclient.ChangeLimits(ctx, c, role, changes)
+		if _, invalid := errors.AsType[apiclient.InvalidLimitsError](err); invalid {
+			return roleView{}, cli.Fail(cli.ExitBadArgs, err)
+		}
+		if err != nil {
 			return roleView{}, err
 		}
 		if status, err := c.AuthStatus(ctx); err == nil && !status.Enabled {
@@ -108,7 +108,7 @@ func parseLimits(args []string, prefix string) (limits []usage.Limit, err error)
 		if l.Kind.HasPrefix() {
 			l.Prefix = prefix
 		}
-		if slices.ContainsFunc(limits, sameSubject(l)) {
+		if slices.ContainsFunc(limits, l.SameSubject) {
 			return nil, fmt.Errorf("%s is given twice", kind)
 		}
 		n, err := strconv.ParseUint(value, 10, 63)
@@ -117,7 +117,7 @@ func parseLimits(args []string, prefix string) (limits []usage.Limit, err error)
 		}
 		switch {
 		case value == "none":
-			l.Value = noLimit
+			l.Value = apiclient.NoLimit
 		case err != nil || n > math.MaxInt64:
 			return nil, fmt.Errorf("%q: the value must be a whole number or none; bytes also accepts a size such as 1GiB", arg)
 		default:
@@ -129,48 +129,4 @@ func parseLimits(args []string, prefix string) (limits []usage.Limit, err error)
 		return nil, fmt.Errorf("--prefix applies only to the %s and %s limits", usage.Keys, usage.Bytes)
 	}
 	return limits, nil
-}
-
-// sameSubject returns a predicate that matches limits with the same kind and prefix as l.
-func sameSubject(l usage.Limit) func(usage.Limit) bool {
-	return func(other usage.Limit) bool { return other.Kind == l.Kind && other.Prefix == l.Prefix }
-}
-
-// changeLimits applies changes to the limits of a role. It stores the new limits before it removes
-// the old ones, so the role is never unlimited. If it is interrupted between the two steps, the
-// lower limit applies.
-func changeLimits(ctx context.Context, c *clientv3.Client, role string, changes []usage.Limit) error {
-	stored, err := c.RoleGet(ctx, role)
-	if err != nil {
-		return err
-	}
-	before := usage.LimitsIn(stored.Perm)
-	after := slices.Clone(before)
-	for _, l := range changes {
-		if l.Value == noLimit && !slices.ContainsFunc(before, sameSubject(l)) {
-			return cli.Failf(cli.ExitError, "role %s has no such limit on %s; \"kvctl role get\" shows its limits and their prefixes", role, l.Kind)
-		}
-		after = slices.DeleteFunc(after, sameSubject(l))
-		if l.Value != noLimit {
-			after = append(after, l)
-		}
-	}
-	if err := usage.Check(after); err != nil && slices.ContainsFunc(changes, func(l usage.Limit) bool { return l.Value != noLimit }) {
-		return cli.Fail(cli.ExitBadArgs, err)
-	}
-	for _, l := range after {
-		if !slices.Contains(before, l) {
-			if _, err := c.RoleGrantPermission(ctx, role, l.Key(), "", usage.PermissionType); err != nil {
-				return err
-			}
-		}
-	}
-	for _, l := range before {
-		if !slices.Contains(after, l) {
-			if _, err := c.RoleRevokePermission(ctx, role, l.Key(), ""); err != nil && !errors.Is(err, rpctypes.ErrPermissionNotGranted) {
-				return err
-			}
-		}
-	}
-	return nil
 }

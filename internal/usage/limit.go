@@ -162,3 +162,6 @@ func LimitsIn[T ~int32, P permission[T]](permissions []P) (limits []Limit) {
 	}
 	return limits
 }
+
+// SameSubject reports whether other has the same kind and prefix as l.
+func (l Limit) SameSubject(other Limit) bool { return other.Kind == l.Kind && other.Prefix == l.Prefix }
