@@ -8,15 +8,14 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/apiclient"
 	"kvd/internal/connector"
 	"kvd/internal/rolling"
 )
@@ -130,10 +129,10 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	var failure error
 	var unhealthy []string
 	for _, h := range a {
-		if h.err == nil {
+		if h.Err == nil {
 			continue
 		}
-		failure, unhealthy = h.err, append(unhealthy, h.Endpoint)
+		failure, unhealthy = h.Err, append(unhealthy, h.Endpoint)
 		if p.globals.format == "simple" {
 			p.warnf("%s is unhealthy: failed to commit proposal: %v\n", h.Endpoint, h.Error)
 		}
@@ -147,46 +146,16 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	return nil
 }
 
-// checkHealth checks an endpoint with a linearizable read and then looks for alarms. A successful
-// read proves that the cluster has a leader, and so does a permission error.
-func checkHealth(s *connector.Connector, endpoint string) endpointHealth {
-	h := endpointHealth{Endpoint: endpoint}
+// checkHealth connects to one endpoint and calls apiclient.CheckHealth.
+func checkHealth(s *connector.Connector, endpoint string) apiclient.Health {
 	c, err := s.Dial(s.Logger.Named("client"), endpoint)
 	if err != nil {
-		h.Error, h.err = err.Error(), err
-		return h
+		return apiclient.Health{Endpoint: endpoint, Error: err.Error(), Err: err}
 	}
 	defer closeClient(c)
 	ctx, cancel := s.Context()
 	defer cancel()
-	start := time.Now()
-	_, err = c.Get(ctx, "health")
-	h.Took = time.Since(start).String()
-	if err != nil && !errors.Is(err, rpctypes.ErrPermissionDenied) {
-		h.Error, h.err = err.Error(), err
-		return h
-	}
-	alarms, err := c.AlarmList(ctx)
-	switch {
-	case err != nil:
-		h.Error, h.err = "Unable to fetch the alarm list", err
-	case len(alarms.Alarms) > 0:
-		h.Error = "Active Alarm(s): "
-		for _, a := range alarms.Alarms {
-			word := "UNKNOWN"
-			h.err = errors.New("an alarm")
-			switch kind := a.GetAlarm(); kind {
-			case pb.AlarmType_NOSPACE:
-				word, h.err = kind.String(), rpctypes.ErrNoSpace
-			case pb.AlarmType_CORRUPT:
-				word, h.err = kind.String(), rpctypes.ErrCorrupt
-			}
-			h.Error += word + " "
-		}
-	default:
-		h.Health = true
-	}
-	return h
+	return apiclient.CheckHealth(ctx, c, endpoint)
 }
 
 func runEndpointStatus(p *program, cmd *cobra.Command, _ []string) error {
@@ -253,15 +222,7 @@ func printFromEndpoints[A interface {
 	return s.withEndpoints(failed), failure, p.print(results)
 }
 
-type endpointHealth struct {
-	Endpoint string `json:"endpoint"`
-	Health   bool   `json:"health"`
-	Took     string `json:"took"`
-	Error    string `json:"error,omitempty"`
-	err      error  // the cause behind Error; nil if the endpoint is healthy
-}
-
-type healthView []endpointHealth
+type healthView []apiclient.Health
 
 func (a healthView) simple(out *outputBuffer) {
 	for _, h := range a {
@@ -274,7 +235,7 @@ func (a healthView) simple(out *outputBuffer) {
 func (a healthView) fields(out *outputBuffer) {
 	for _, h := range a {
 		out.linef(`"Endpoint" : %q`, h.Endpoint)
-		out.line(`"Health" :`, h.Health)
+		out.line(`"Health" :`, h.Healthy)
 		out.line(`"Took" :`, h.Took)
 		out.line(`"Error" :`, h.Error)
 		out.line()
@@ -283,7 +244,7 @@ func (a healthView) fields(out *outputBuffer) {
 
 func (a healthView) table() (header []string, rows [][]string) {
 	for _, h := range a {
-		rows = append(rows, []string{h.Endpoint, strconv.FormatBool(h.Health), h.Took, h.Error})
+		rows = append(rows, []string{h.Endpoint, strconv.FormatBool(h.Healthy), h.Took, h.Error})
 	}
 	return []string{"endpoint", "health", "took", "error"}, rows
 }
