@@ -76,7 +76,7 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 // and spares. It needs the local socket, and works without quorum.
 func clientURLs(s *session) (urls []string, err error) {
 	members, err := listMembers(s, "", clientv3.WithSerializable())
-	states, _ := coordinator{s}.Members(context.Background()) // Without the roles, no member is left out.
+	states, _ := rolling.Client{Call: s.callCoordinator}.Members(context.Background()) // Without the roles, no member is left out.
 	var omitted []string
 	for _, m := range members {
 		if slices.ContainsFunc(states, func(state rolling.Member) bool {

@@ -3,8 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
-	"net/http"
 	"os"
 	"os/signal"
 	"syscall"
@@ -80,7 +78,7 @@ succeeds with a warning, because waiting would not make the stop any safer.`,
 			if !release {
 				return askToStop(p, c, wait, skipCheck)
 			}
-			if err := c.call(http.MethodDelete, "/may-stop", nil, new(any)); err != nil {
+			if err := c.Release(); err != nil {
 				return err
 			}
 			return p.printLine("This member no longer has permission to stop.")
@@ -93,16 +91,12 @@ succeeds with a warning, because waiting would not make the stop any safer.`,
 }
 
 // askToStop requests permission to stop once per second, until it is granted or wait has elapsed.
-func askToStop(p *program, c coordinator, wait time.Duration, skipCheck bool) error {
-	path := "/may-stop"
-	if skipCheck {
-		path += "?skip-check"
-	}
+func askToStop(p *program, c rolling.Client, wait time.Duration, skipCheck bool) error {
 	deadline := time.Now().Add(wait)
 	var last rolling.Wait
 	for range clock.NowAndEvery(context.Background(), time.Second) {
-		var permission rolling.Permission
-		if err := c.call(http.MethodPost, path, nil, &permission); err != nil {
+		permission, err := c.MayStop(skipCheck)
+		if err != nil {
 			return err
 		}
 		switch {
@@ -123,36 +117,23 @@ func askToStop(p *program, c coordinator, wait time.Duration, skipCheck bool) er
 	return nil
 }
 
-// coordinator is the restart coordinator of the member on this host. It implements rolling.Cluster.
-type coordinator struct{ session *session }
-
 // coordinator returns the local member's restart coordinator. It rejects endpoints other than a
 // local socket, because the result would apply to a different member than the one the user
 // specified.
-func (s *session) coordinator() (coordinator, error) {
+func (s *session) coordinator() (rolling.Client, error) {
 	if _, given := s.GivenSocket(); !given && !s.UseLocal {
-		return coordinator{}, cli.Failf(cli.ExitBadArgs, "this command requires the member's local socket; "+
+		return rolling.Client{}, cli.Failf(cli.ExitBadArgs, "this command requires the member's local socket; "+
 			"run it on the member's host without --endpoints or TLS flags, or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)")
 	}
 	s.Timeout = max(s.Timeout, coordinatorTimeout)
-	return coordinator{s}, nil
+	return rolling.Client{Call: s.callCoordinator}, nil
 }
 
-func (c coordinator) call(method, path string, request, response any) error {
-	err := c.session.callLocalAPI(method, path, request, response)
+// callCoordinator is like callLocalAPI, but explains why a member has no restart coordinator.
+func (s *session) callCoordinator(method, path string, request, response any) error {
+	err := s.callLocalAPI(method, path, request, response)
 	if errors.Is(err, errNoLocalEndpoint) {
 		return cli.Failf(cli.ExitBadConnection, "the local member runs a kvd version before 1.8, which does not coordinate restarts; restart it once with systemctl")
 	}
 	return err
-}
-
-// Members implements rolling.Cluster.
-func (c coordinator) Members(context.Context) (members []rolling.Member, err error) {
-	err = c.call(http.MethodGet, "/restart", nil, &members)
-	return members, err
-}
-
-// Request implements rolling.Cluster.
-func (c coordinator) Request(_ context.Context, id uint64, r rolling.Request) error {
-	return c.call(http.MethodPost, fmt.Sprintf("/restart/%x", id), r, new(any))
 }
