@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -72,25 +71,11 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 	return endpoints, withExitCode(cli.ExitError, err)
 }
 
-// clientURLs returns the URLs to give to clients, which are those of all members except tie-breakers
-// and spares. It needs the local socket, and works without quorum.
-func clientURLs(s *session) (urls []string, err error) {
+// clientURLs returns the URLs to give to clients. It needs the local socket, and works without quorum.
+func clientURLs(s *session) ([]string, error) {
 	members, err := listMembers(s, "", clientv3.WithSerializable())
 	states, _ := rolling.Client{Call: s.callCoordinator}.Members(context.Background()) // Without the roles, no member is left out.
-	var omitted []string
-	for _, m := range members {
-		if slices.ContainsFunc(states, func(state rolling.Member) bool {
-			return state.ID == m.GetID() && state.Role != nil && (state.Role.Priority == 0 || state.Role.Spare && m.GetIsLearner())
-		}) {
-			omitted = append(omitted, m.GetClientURLs()...)
-		} else {
-			urls = append(urls, m.GetClientURLs()...)
-		}
-	}
-	if len(urls) == 0 {
-		return omitted, err
-	}
-	return urls, err
+	return apiclient.ClientURLs(members, states), err
 }
 
 // listMembers returns all members. If the request fails, prefix is prepended to the error.

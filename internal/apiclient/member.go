@@ -3,10 +3,13 @@ package apiclient
 import (
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/rolling"
 )
 
 // UnknownNameError means that an argument is neither a valid ID nor the name of a member. Its text
@@ -55,4 +58,23 @@ func FindMember(ctx context.Context, c *clientv3.Client, word string, opts ...cl
 		return nil, UnknownNameError{err, word}
 	}
 	return &pb.Member{ID: id}, err
+}
+
+// ClientURLs returns the URLs to give to clients, which are those of all members except tie-breakers
+// and spares. states supplies the members' roles. If no other member has a URL, none is left out.
+func ClientURLs(members []*pb.Member, states []rolling.Member) (urls []string) {
+	var omitted []string
+	for _, m := range members {
+		if slices.ContainsFunc(states, func(state rolling.Member) bool {
+			return state.ID == m.GetID() && state.Role != nil && (state.Role.Priority == 0 || state.Role.Spare && m.GetIsLearner())
+		}) {
+			omitted = append(omitted, m.GetClientURLs()...)
+		} else {
+			urls = append(urls, m.GetClientURLs()...)
+		}
+	}
+	if len(urls) == 0 {
+		return omitted
+	}
+	return urls
 }
