@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/apiclient"
 	"kvd/internal/terminal"
 )
 
@@ -56,31 +57,13 @@ type noInput struct{}
 
 func (noInput) Read([]byte) (int, error) { return 0, io.ErrUnexpectedEOF }
 
-// keys completes a key up to the next slash. Each request fetches only the first key after the
-// previous completion, so the cost does not depend on the size of the database.
-func keys(ctx context.Context, c *clientv3.Client, typed string) (found []string, directive cobra.ShellCompDirective) {
-	from, span := keyRange(typed, true, false)
-	end := string(clientv3.OpGet(from, span...).RangeBytes())
-	directive = cobra.ShellCompDirectiveNoFileComp
-	for len(found) < maxCompletions && from != "" {
-		resp, err := c.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(1), clientv3.WithKeysOnly(), clientv3.WithSerializable())
-		if err != nil || len(resp.Kvs) == 0 {
-			break
-		}
-		key := string(resp.Kvs[0].GetKey())
-		from = key + "\x00"
-		if slash := strings.Index(key[len(typed):], "/"); slash >= 0 {
-			key = key[:len(typed)+slash+1]
-			directive |= cobra.ShellCompDirectiveNoSpace
-			if from = clientv3.GetPrefixRangeEnd(key); from == "\x00" { // no key sorts after this prefix
-				from = ""
-			}
-		}
-		if isCompletable(key) {
-			found = append(found, key)
-		}
+// keys completes a key up to the next slash.
+func keys(ctx context.Context, c *clientv3.Client, typed string) ([]string, cobra.ShellCompDirective) {
+	found, partial := apiclient.CompleteKey(ctx, c, typed, maxCompletions, isCompletable)
+	if partial {
+		return found, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
 	}
-	return found, directive
+	return found, cobra.ShellCompDirectiveNoFileComp
 }
 
 // isCompletable reports whether a shell can insert word unchanged.

@@ -1,0 +1,38 @@
+package apiclient
+
+import (
+	"cmp"
+	"context"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// CompleteKey returns the continuations of typed up to the next slash or the end of a key. It returns
+// at most limit of them, and only those that accept allows. partial reports whether any continuation
+// ends at a slash. If a request fails, CompleteKey returns what it has found so far.
+//
+// Each request fetches only the first key after the previous continuation, so the cost does not
+// depend on the size of the database.
+func CompleteKey(ctx context.Context, c *clientv3.Client, typed string, limit int, accept func(string) bool) (found []string, partial bool) {
+	from, end := cmp.Or(typed, "\x00"), clientv3.GetPrefixRangeEnd(typed) // stored keys are never empty
+	for len(found) < limit && from != "" {
+		resp, err := c.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(1), clientv3.WithKeysOnly(), clientv3.WithSerializable())
+		if err != nil || len(resp.Kvs) == 0 {
+			break
+		}
+		key := string(resp.Kvs[0].GetKey())
+		from = key + "\x00"
+		if slash := strings.Index(key[len(typed):], "/"); slash >= 0 {
+			key = key[:len(typed)+slash+1]
+			partial = true
+			if from = clientv3.GetPrefixRangeEnd(key); from == "\x00" { // no key sorts after this prefix
+				from = ""
+			}
+		}
+		if accept(key) {
+			found = append(found, key)
+		}
+	}
+	return found, partial
+}
