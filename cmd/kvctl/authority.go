@@ -2,24 +2,17 @@ package main
 
 import (
 	"cmp"
-	"net/http"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/pki/adminclient"
 )
 
-// caPolicy holds the settings of the built-in CA. In a request, empty fields are left unchanged.
-type caPolicy struct {
-	Signers string   `json:"signers,omitempty"`
-	Life    string   `json:"life,omitempty"`
-	Holders []string `json:"holders,omitempty"` // in responses only: the signers that are reachable
-}
-
 func newAuthorityCommand(p *program) *cobra.Command {
-	var wanted caPolicy
+	var wanted adminclient.Policy
 	var life time.Duration
 	cmd := &cobra.Command{
 		Use:   "authority",
@@ -40,15 +33,11 @@ copies. In that case, back up <data-dir>/authority.`,
 			if cmd.Flags().Changed("certificate-life") {
 				wanted.Life = life.String()
 			}
-			method := http.MethodPut
-			if wanted.Signers == "" && wanted.Life == "" {
-				method = http.MethodGet
-			}
-			var now caPolicy
-			if err := s.callLocalAPI(method, "/policy", wanted, &now); err != nil {
+			now, err := caClient(s).UpdatePolicy(wanted)
+			if err != nil {
 				return err
 			}
-			return s.printLine("%s", now.describe())
+			return s.printLine("%s", describePolicy(now))
 		}),
 	}
 	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "number of members that hold the CA keys: one or several")
@@ -57,7 +46,7 @@ copies. In that case, back up <data-dir>/authority.`,
 	return cmd
 }
 
-func (a *caPolicy) describe() string {
+func describePolicy(a adminclient.Policy) string {
 	signers := cmp.Or(a.Signers, "one (not configured; with --signers=several the CA survives the loss of a host)")
 	lines := []string{"Signers: " + signers, "Member certificate lifetime: " + a.Life}
 	if a.Holders != nil {

@@ -1,8 +1,6 @@
 package main
 
 import (
-	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -10,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/pki/adminclient"
 )
 
 func newClusterCommand(p *program) *cobra.Command {
@@ -29,7 +28,8 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 	invite := &cobra.Command{
 		Use: "invite", Short: "Creates a join token for adding hosts to the cluster",
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return manageJoinTokens(p, cmd, args, 0, http.MethodPost, "", map[string]any{"ttl": ttl.String(), "uses": uses}, showToken)
+			create := func(c adminclient.Client) (adminclient.JoinToken, error) { return c.CreateJoinToken(ttl, uses) }
+			return manageJoinTokens(p, cmd, args, 0, create, showToken)
 		}),
 	}
 	invite.Flags().DurationVar(&ttl, "ttl", time.Hour, "time until the token expires")
@@ -38,29 +38,21 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), newClusterRestartCommand(p),
 		newRaiseVersionCommand(p), invite,
 		&cobra.Command{Use: "invitations", Short: "Lists unexpired join tokens, without their secrets", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return manageJoinTokens(p, cmd, args, 0, http.MethodGet, "", nil, showJoinTokens)
+			return manageJoinTokens(p, cmd, args, 0, adminclient.Client.JoinTokens, showJoinTokens)
 		})},
 		&cobra.Command{Use: "uninvite ID", Short: "Revokes a join token", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return manageJoinTokens(p, cmd, args, 1, http.MethodDelete, "/"+url.PathEscape(strings.Join(args, "")), nil, showRevoked)
+			revoke := func(c adminclient.Client) (adminclient.JoinToken, error) { return c.RevokeJoinToken(args[0]) }
+			return manageJoinTokens(p, cmd, args, 1, revoke, showRevoked)
 		})},
 	)
 	return group
 }
 
-// joinToken is a join token as the local API returns it.
-type joinToken struct {
-	ID      string    `json:"id"`
-	Token   string    `json:"token"`
-	Ends    time.Time `json:"ends"`
-	Uses    int       `json:"uses"`
-	Joiners []string  `json:"joiners"`
-}
-
-func showToken(p *program, i joinToken) error {
+func showToken(p *program, i adminclient.JoinToken) error {
 	return p.printLine("Run this on the new host before %s:\n\n  kvd cluster join %s\n", i.Ends.Local().Format(time.DateTime), i.Token)
 }
 
-func showJoinTokens(p *program, all []joinToken) error {
+func showJoinTokens(p *program, all []adminclient.JoinToken) error {
 	for _, i := range all {
 		if err := p.printLine("%s, until %s, %d of %d used %s", i.ID, i.Ends.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
 			return err
@@ -69,13 +61,13 @@ func showJoinTokens(p *program, all []joinToken) error {
 	return nil
 }
 
-func showRevoked(p *program, i joinToken) error {
+func showRevoked(p *program, i adminclient.JoinToken) error {
 	return p.printLine("Join token %s revoked", i.ID)
 }
 
 // manageJoinTokens sends a request about join tokens to the local member and prints the response
 // with show. The command must have exactly wanted arguments.
-func manageJoinTokens[A any](p *program, cmd *cobra.Command, args []string, wanted int, method, path string, req any, show func(*program, A) error) error {
+func manageJoinTokens[A any](p *program, cmd *cobra.Command, args []string, wanted int, send func(adminclient.Client) (A, error), show func(*program, A) error) error {
 	if len(args) != wanted || slices.Contains(args, "") {
 		return cli.Failf(cli.ExitBadArgs, "%s takes %d arguments", cmd.CommandPath(), wanted)
 	}
@@ -83,8 +75,8 @@ func manageJoinTokens[A any](p *program, cmd *cobra.Command, args []string, want
 	if err != nil {
 		return err
 	}
-	var response A
-	if err := s.callLocalAPI(method, "/invitations"+path, req, &response); err != nil {
+	response, err := send(caClient(s))
+	if err != nil {
 		return err
 	}
 	return show(p, response)

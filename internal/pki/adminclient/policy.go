@@ -1,0 +1,21 @@
+package adminclient
+
+import "net/http"
+
+// Policy holds the settings of the built-in CA. In a request, empty fields are left unchanged.
+type Policy struct {
+	Signers string   `json:"signers,omitempty"`
+	Life    string   `json:"life,omitempty"`
+	Holders []string `json:"holders,omitempty"` // in responses only: the signers that are reachable
+}
+
+// UpdatePolicy changes the settings that are not empty in wanted, and returns the current policy. If
+// all are empty, it only reads the policy.
+func (c Client) UpdatePolicy(wanted Policy) (now Policy, err error) {
+	method := http.MethodPut
+	if wanted.Signers == "" && wanted.Life == "" {
+		method = http.MethodGet
+	}
+	err = c.Call(method, "/policy", wanted, &now)
+	return now, err
+}
