@@ -16,37 +16,7 @@ import (
 	"kvd/internal/terminal/progress"
 )
 
-const (
-	perfDuration = 60 * time.Second
-	perfKeyBytes = 256
-	perfValBytes = 1024
-
-	scaleKeyBytes = 512
-	scaleValBytes = 512
-
-	cleanupTimeout = 30 * time.Second
-)
-
-// checkLoad is the workload that a value of --load selects.
-type checkLoad struct {
-	clients         int
-	writesPerSecond int // for "check perf"
-	keys            int // for "check datascale"
-}
-
-func loadNamed(name string) (checkLoad, error) {
-	switch name {
-	case "s", "small":
-		return checkLoad{50, 150, 10_000}, nil
-	case "m", "medium":
-		return checkLoad{200, 1000, 100_000}, nil
-	case "l", "large":
-		return checkLoad{500, 8000, 1_000_000}, nil
-	case "xl", "xLarge":
-		return checkLoad{1000, 15000, 3_000_000}, nil
-	}
-	return checkLoad{}, cli.Failf(cli.ExitBadFeature, "unknown load option %v", name)
-}
+const cleanupTimeout = 30 * time.Second
 
 // checkOptions holds the flags shared by "check perf" and "check datascale".
 type checkOptions struct {
@@ -154,17 +124,19 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 
 // command returns a command that connects the load clients and runs check, provided that the prefix
 // is empty.
-func (o *checkOptions) command(check func(*session, loadtest.Clients, checkLoad) error) command {
+func (o *checkOptions) command(check func(*session, loadtest.Clients, loadtest.Workload) error) command {
 	return func(p *program, cmd *cobra.Command, _ []string) error {
-		load, err := loadNamed(o.load)
-		if err != nil {
-			return err
+		load, known := loadtest.WorkloadNamed(o.load)
+		if !known {
+			return cli.Failf(cli.ExitBadFeature, "unknown load option %v", o.load)
 		}
 		s, err := p.prepare(cmd)
 		if err != nil {
 			return err
 		}
-		all, err := newLoadClients(s, load.clients)
+		all, err := loadtest.Connect(load.Clients, func() (*clientv3.Client, error) {
+			return s.Dial(s.Logger.Named("client"), s.Spec.Endpoints...)
+		})
 		if err != nil {
 			return err
 		}
@@ -176,12 +148,11 @@ func (o *checkOptions) command(check func(*session, loadtest.Clients, checkLoad)
 	}
 }
 
-func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load checkLoad) error {
+func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.Workload) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	bar := s.bar("writing", int64(perfDuration), progress.Time())
-	tokens := loadtest.Paced(ctx, load.writesPerSecond, perfDuration, load.clients, func(passed time.Duration) { bar.Set(int64(passed)) })
-	t := all.Write(ctx, tokens, o.prefix, perfKeyBytes, perfValBytes, func() {})
+	bar := s.bar("writing", int64(loadtest.PerfDuration), progress.Time())
+	t := all.Perf(ctx, load, o.prefix, func(passed time.Duration) { bar.Set(int64(passed)) })
 	bar.Clear()
 	if err := deleteCheckKeys(s, all[0], o); err != nil {
 		return s.clusterError(cli.ExitError, err)
@@ -189,7 +160,7 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load checkLoad)
 	if ctx.Err() != nil {
 		return cli.Failf(cli.ExitInterrupted, "interrupted; the test keys were deleted")
 	}
-	lines, passed := t.Verdict(load.writesPerSecond)
+	lines, passed := t.Verdict(load.WritesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
 	if err := s.printLine("%s\n%s", strings.Join(lines, "\n"), end); err != nil {
 		return err
@@ -200,19 +171,19 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load checkLoad)
 	return nil
 }
 
-func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad) error {
+func (o *checkOptions) runScale(s *session, all loadtest.Clients, load loadtest.Workload) error {
 	before, err := s.ResidentBytes()
 	if err != nil {
 		return cli.Failf(cli.ExitError, "could not read process_resident_memory_bytes before the put operations: %w", err)
 	}
 	if err := s.printLine("Start data scale check for work load [%v key-value pairs, %v bytes per key-value, %v concurrent clients].",
-		load.keys, scaleKeyBytes+scaleValBytes, load.clients); err != nil {
+		load.Keys, loadtest.ScalePairBytes, load.Clients); err != nil {
 		return err
 	}
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	bar := s.bar("writing", int64(load.keys), progress.Count("keys"))
-	t := all.Write(ctx, loadtest.Fixed(ctx, load.keys), o.prefix, scaleKeyBytes, scaleValBytes, func() { bar.Add(1) })
+	bar := s.bar("writing", int64(load.Keys), progress.Count("keys"))
+	t := all.Scale(ctx, load, o.prefix, func() { bar.Add(1) })
 	bar.Clear()
 	after, err := s.ResidentBytes()
 	err = errors.Join(err, deleteCheckKeys(s, all[0], o))
@@ -225,17 +196,4 @@ func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad
 		return cmp.Or[error](s.printLine("%s", strings.Join(t.ErrorLines(), "\n")), &cli.Error{Code: cli.ExitError})
 	}
 	return s.printLine("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
-}
-
-func newLoadClients(s *session, size int) (loadtest.Clients, error) {
-	var all loadtest.Clients
-	for range size {
-		c, err := s.Dial(s.Logger.Named("client"), s.Spec.Endpoints...)
-		if err != nil {
-			all.Close()
-			return nil, err
-		}
-		all = append(all, c)
-	}
-	return all, nil
 }

@@ -16,6 +16,20 @@ import (
 // Clients is a set of clients that write to one cluster concurrently.
 type Clients []*clientv3.Client
 
+// Connect returns size clients from dial. If one cannot be created, it closes the others.
+func Connect(size int, dial func() (*clientv3.Client, error)) (Clients, error) {
+	var all Clients
+	for range size {
+		c, err := dial()
+		if err != nil {
+			all.Close()
+			return nil, err
+		}
+		all = append(all, c)
+	}
+	return all, nil
+}
+
 // Close closes all clients.
 func (all Clients) Close() {
 	for _, c := range all {
