@@ -33,7 +33,7 @@ var layers = []layer{
 		restart tcpproxy`},
 	{"startup and clients", `apiclient apiclient/memberlist bootstrap bootstrap/autorejoin browse doctor`},
 	{"tools", `backup/restore/putback config/etcdconfig config connector keyspace keystats loadtest manual mirror offline
-		snapshotfile support txnsyntax ui`},
+		snapshotfile subprocess support txnsyntax ui`},
 	{"assembly", `backup/external daemon units`},
 	{"provisioning", `provision takeover`},
 }

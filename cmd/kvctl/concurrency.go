@@ -4,11 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
-	"os/signal"
-	"slices"
-	"syscall"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -118,42 +114,15 @@ func printHeldKey(ctx context.Context, s *session, c *clientv3.Client, key, lost
 	return s.print(getView{RangeResponse: (*pb.RangeResponse)(resp)})
 }
 
-// runUnderLock runs a command while the lock is held. The terminal delivers Ctrl-C to the command
-// directly. SIGTERM reaches only kvctl, which forwards it.
+// runUnderLock runs a command while the lock is held, and warns if the lock is lost.
 func runUnderLock(s *session, held *concurrency.Session, m *concurrency.Mutex, command []string) error {
-	cmd := exec.Command(command[0], command[1:]...)
-	cmd.Env = lockEnviron(s.environ, m.Key(), m.Header().GetRevision())
-	cmd.Stdout, cmd.Stderr = s.out, s.errs
-	if err := cmd.Start(); err != nil {
+	child, err := s.runner().StartUnderLock(command, m.Key(), m.Header().GetRevision())
+	if err != nil {
 		return cli.Fail(cli.ExitError, err)
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
-	terminated := make(chan os.Signal, 1)
-	signal.Notify(terminated, syscall.SIGTERM)
-	defer signal.Stop(terminated)
-	lost := held.Done()
-	for {
-		select {
-		case err := <-ended:
-			return commandFailure(err)
-		case <-terminated:
-			_ = cmd.Process.Signal(syscall.SIGTERM) // fails if the command has already exited
-		case <-lost:
-			lost = nil
-			fmt.Fprintln(s.errs, "Warning: the lock was lost while the command is still running: its lease ended, and another client may now hold the lock")
-		}
-	}
-}
-
-// lockEnviron returns the environment for a command that runs under a lock. The variables are
-// appended, so they override those of an enclosing "kvctl lock".
-func lockEnviron(environ []string, key string, rev int64) []string {
-	all := slices.Clone(environ)
-	for _, prefix := range []string{"ETCD_LOCK_", "KVD_LOCK_"} {
-		all = append(all, prefix+"KEY="+key, fmt.Sprintf("%sREV=%d", prefix, rev))
-	}
-	return all
+	return commandFailure(child.Wait(held.Done(), func() {
+		fmt.Fprintln(s.errs, "Warning: the lock was lost while the command is still running: its lease ended, and another client may now hold the lock")
+	}))
 }
 
 // commandFailure converts the error of a child process into an error with the same exit code.

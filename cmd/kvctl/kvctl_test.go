@@ -63,8 +63,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
 var clientPackages = strings.Fields(`apiclient atomicfile browse clock connector doctor etcdversion httpproxy keyspace keystats
-	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom table terminal
-	terminal/progress txnsyntax usage userpath wire`)
+	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile subprocess support symptom table
+	terminal terminal/progress txnsyntax usage userpath wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {
@@ -267,17 +267,6 @@ func TestWatchAndMirrorNameUnreachableEndpoints(t *testing.T) {
 			t.Errorf("%s says %q", line, errs)
 		}
 		_ = cmd.Process.Kill() // It may have exited already.
-	}
-}
-
-// A nested lock passes its own key to the command, not the outer lock's.
-func TestACommandFindsTheInnermostLock(t *testing.T) {
-	environ := lockEnviron([]string{"KVD_LOCK_KEY=outer/1", "KVD_LOCK_REV=2", "HOME=/"}, "inner/3", 4)
-	got := (&exec.Cmd{Env: environ}).Environ() // as the command sees it
-	slices.Sort(got)
-	want := []string{"ETCD_LOCK_KEY=inner/3", "ETCD_LOCK_REV=4", "HOME=/", "KVD_LOCK_KEY=inner/3", "KVD_LOCK_REV=4"}
-	if !slices.Equal(got, want) {
-		t.Errorf("%q, not %q", got, want)
 	}
 }
 

@@ -5,41 +5,23 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
-	"syscall"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/subprocess"
 )
 
-// findKvd returns the path of the kvd binary. It looks in kvctl's own directory first and then in
-// PATH.
-func findKvd() (string, error) {
-	if self, err := os.Executable(); err == nil {
-		beside := filepath.Join(filepath.Dir(self), "kvd")
-		if _, err := exec.LookPath(beside); err == nil {
-			return beside, nil
-		}
-	}
-	return exec.LookPath("kvd")
-}
-
-// runKvd runs the kvd binary, which implements all operations on files. When ctx is canceled, kvd
-// receives SIGTERM and removes its partial output.
+// runKvd runs the kvd binary, which implements all operations on files.
 func runKvd(ctx context.Context, p *program, in io.Reader, out io.Writer, args ...string) error {
-	kvd, err := findKvd()
+	kvd, err := subprocess.FindKvd()
 	if err != nil {
 		return cli.Failf(cli.ExitError, "this command requires the kvd binary, which is not in kvctl's directory or in PATH: %w", err)
 	}
-	cmd := exec.CommandContext(ctx, kvd, args...)
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = p.environ, in, out, p.errs
-	err = cmd.Run()
+	err = subprocess.Runner{Environ: p.environ, In: in, Out: out, Errs: p.errs}.RunKvd(ctx, kvd, args...)
 	if ended, ok := errors.AsType[*exec.ExitError](err); ok {
 		return &cli.Error{Code: max(ended.ExitCode(), cli.ExitError)} // kvd has already printed the error
 	}

@@ -13,6 +13,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/manual"
+	"kvd/internal/subprocess"
 )
 
 // program holds the standard streams, environment and global flags of one kvctl invocation. It must
@@ -91,6 +92,11 @@ func (p *program) getenv(name string) string {
 		}
 	}
 	return ""
+}
+
+// runner returns a runner whose child processes inherit the program's environment and streams.
+func (p *program) runner() subprocess.Runner {
+	return subprocess.Runner{Environ: p.environ, In: p.in, Out: p.out, Errs: p.errs}
 }
 
 // command is the implementation of one subcommand.

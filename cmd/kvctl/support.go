@@ -19,6 +19,7 @@ import (
 	"kvd/internal/atomicfile"
 	"kvd/internal/doctor"
 	"kvd/internal/prose"
+	"kvd/internal/subprocess"
 	"kvd/internal/support"
 	"kvd/internal/terminal/progress"
 )
@@ -114,7 +115,7 @@ func (o *supportOptions) collect(ctx context.Context, s *session, name string, s
 			return support.Endpoint{Transport: s.Transport, Dial: func() (*clientv3.Client, error) { return s.Dial(s.Logger, endpoint) }}
 		},
 		ConfigFiles: o.configs,
-		FindKvd:     findKvd,
+		FindKvd:     subprocess.FindKvd,
 		Secrets:     []string{s.globals.password, s.globals.token, password},
 		Progress:    func() { bar.Add(1) },
 	})

@@ -7,11 +7,8 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -278,17 +275,7 @@ in a file. If the value had no final newline, kvctl removes the one that editors
 	})
 }
 
-// runEditor runs the user's editor through the shell, because the variable may contain arguments.
+// runEditor opens a file in the user's editor.
 func (p *program) runEditor(file string) error {
-	editor := cmp.Or(p.getenv("VISUAL"), p.getenv("EDITOR"), "vi")
-	cmd := exec.Command("/bin/sh", "-c", editor+` "$@"`, "sh", file)
-	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = p.environ, p.in, p.out, p.errs
-	// The terminal sends these signals to the editor too. kvctl must outlive it to delete the file.
-	ignored := make(chan os.Signal, 1)
-	signal.Notify(ignored, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGHUP)
-	defer signal.Stop(ignored)
-	if err := cmd.Run(); err != nil {
-		return fmt.Errorf("the editor %q failed: %w", editor, err)
-	}
-	return nil
+	return p.runner().RunEditor(cmp.Or(p.getenv("VISUAL"), p.getenv("EDITOR"), "vi"), file)
 }

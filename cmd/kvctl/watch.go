@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/exec"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -184,22 +183,9 @@ func runWatchCommand(s *session, resp clientv3.WatchResponse, command []string) 
 	if len(command) == 0 {
 		return nil
 	}
-	for _, e := range resp.Events {
-		cmd := exec.Command(command[0], command[1:]...) // no context: a started command runs to completion
-		cmd.Env = append([]string{}, s.environ...)
-		for _, prefix := range []string{"ETCD_WATCH_", "KVD_WATCH_"} {
-			cmd.Env = append(cmd.Env,
-				fmt.Sprintf("%sREVISION=%d", prefix, resp.Header.GetRevision()),
-				fmt.Sprintf("%sEVENT_TYPE=%q", prefix, e.GetType()),
-				fmt.Sprintf("%sKEY=%q", prefix, e.GetKv().GetKey()),
-				fmt.Sprintf("%sVALUE=%q", prefix, e.GetKv().GetValue()),
-			)
-		}
-		cmd.Stdout, cmd.Stderr = s.out, s.errs
-		if err := cmd.Run(); err != nil {
-			fmt.Fprintf(s.errs, "command %q error (%v)\n", command, err)
-			return &cli.Error{Code: cli.ExitError}
-		}
+	if err := s.runner().RunForEvents(command, resp); err != nil {
+		fmt.Fprintf(s.errs, "command %q error (%v)\n", command, err)
+		return &cli.Error{Code: cli.ExitError}
 	}
 	return nil
 }

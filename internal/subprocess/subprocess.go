@@ -1,0 +1,80 @@
+// Package subprocess runs kvctl's child processes: the user's command for a lock or a watch event, an
+// editor, and the kvd binary. It defines the environment variables and the signals that each receives.
+package subprocess
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// Runner holds the environment and the standard streams that child processes inherit.
+type Runner struct {
+	Environ   []string
+	In        io.Reader
+	Out, Errs io.Writer
+}
+
+// RunForEvents runs a command once for each event of a watch response, and stops at the first
+// failure. The command receives the event in environment variables, and gets no standard input.
+func (r Runner) RunForEvents(command []string, resp clientv3.WatchResponse) error {
+	for _, e := range resp.Events {
+		cmd := exec.Command(command[0], command[1:]...) // no context: a started command runs to completion
+		cmd.Env = append([]string{}, r.Environ...)
+		for _, prefix := range []string{"ETCD_WATCH_", "KVD_WATCH_"} {
+			cmd.Env = append(cmd.Env,
+				fmt.Sprintf("%sREVISION=%d", prefix, resp.Header.GetRevision()),
+				fmt.Sprintf("%sEVENT_TYPE=%q", prefix, e.GetType()),
+				fmt.Sprintf("%sKEY=%q", prefix, e.GetKv().GetKey()),
+				fmt.Sprintf("%sVALUE=%q", prefix, e.GetKv().GetValue()),
+			)
+		}
+		cmd.Stdout, cmd.Stderr = r.Out, r.Errs
+		if err := cmd.Run(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// RunEditor runs an editor on a file. It uses the shell, because editor may contain arguments.
+func (r Runner) RunEditor(editor, file string) error {
+	cmd := exec.Command("/bin/sh", "-c", editor+` "$@"`, "sh", file)
+	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = r.Environ, r.In, r.Out, r.Errs
+	// The terminal sends these signals to the editor too. kvctl must outlive it to delete the file.
+	ignored := make(chan os.Signal, 1)
+	signal.Notify(ignored, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGHUP)
+	defer signal.Stop(ignored)
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("the editor %q failed: %w", editor, err)
+	}
+	return nil
+}
+
+// FindKvd returns the path of the kvd binary. It looks in kvctl's own directory first and then in
+// PATH.
+func FindKvd() (string, error) {
+	if self, err := os.Executable(); err == nil {
+		beside := filepath.Join(filepath.Dir(self), "kvd")
+		if _, err := exec.LookPath(beside); err == nil {
+			return beside, nil
+		}
+	}
+	return exec.LookPath("kvd")
+}
+
+// RunKvd runs the kvd binary at path. When ctx is canceled, kvd receives SIGTERM and removes its
+// partial output.
+func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
+	cmd := exec.CommandContext(ctx, path, args...)
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
+	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = r.Environ, r.In, r.Out, r.Errs
+	return cmd.Run()
+}
