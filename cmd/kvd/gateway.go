@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -11,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd"
-	"kvd/internal/clock"
 	"kvd/internal/daemon"
 	"kvd/internal/logging"
 	"kvd/internal/systemd"
@@ -58,10 +56,6 @@ connections.`,
 	return cmd
 }
 
-// startupExtension is how much longer the gateway asks systemd to wait while it has not yet reached
-// any endpoint.
-const startupExtension = time.Minute
-
 // runGateway runs the gateway until a signal stops it.
 func runGateway(t *tool, o tcpproxy.Options) error {
 	log, err := logging.New(logging.Options{Level: slog.LevelInfo, Format: "auto", Outputs: []string{"default"}})
@@ -71,69 +65,24 @@ func runGateway(t *tool, o tcpproxy.Options) error {
 	defer log.Close() //nolint:errcheck // there is no logger left to report the error
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	n := &gatewayNotifier{to: systemd.NewNotifier(), logger: log.Logger}
+	manager := systemd.NewNotifier()
+	n := tcpproxy.NewNotifier(manager, log.Logger)
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd gateway", "version", version, "commit", commit, "listen-addr", o.Listen)
-	r, err := tcpproxy.New(ctx, o, tcpproxy.Dependencies{Log: log.Logger, Status: n.setStatus})
+	r, err := tcpproxy.New(ctx, o, tcpproxy.Dependencies{Log: log.Logger, Status: n.SetStatus})
 	if err != nil {
 		return err
 	}
-	s := watchSignals(log, func() { n.stopping(); cancel() }, func() daemon.Reload {
+	s := watchSignals(log, func() { n.Stopping(); cancel() }, func() daemon.Reload {
 		r.Retry() // This rereads the TLS files. All options are flags, so there is nothing else to reload.
 		return daemon.Reload{}
 	})
 	defer s.release()
 	watched, ended := context.WithCancel(ctx)
 	var feeding sync.WaitGroup
-	feeding.Go(func() { n.feedWatchdog(watched, r) })
+	feeding.Go(func() { n.FeedWatchdog(watched, r) })
 	err = r.Run(ctx)
 	ended()
 	feeding.Wait()
-	return errors.Join(err, n.to.Status("stopped"))
-}
-
-// gatewayNotifier reports the gateway's state to systemd.
-type gatewayNotifier struct {
-	to     systemd.Notifier
-	logger *slog.Logger
-	ready  bool
-	last   string
-}
-
-func (n *gatewayNotifier) warn(err error) {
-	if err != nil {
-		n.logger.Warn("failed to notify systemd", "error", err)
-	}
-}
-
-// setStatus reports the gateway's status. The gateway is ready once it has reached a member.
-func (n *gatewayNotifier) setStatus(status string, ready bool) {
-	switch {
-	case ready && !n.ready:
-		n.ready = true
-		n.warn(n.to.Ready(status))
-	case status != n.last:
-		n.warn(n.to.Status(status))
-	}
-	if !n.ready {
-		n.warn(n.to.ExtendTimeout(startupExtension))
-	}
-	n.last = status
-}
-
-func (n *gatewayNotifier) stopping() { n.warn(n.to.Stopping("stopping: draining connections")) }
-
-// feedWatchdog notifies systemd's watchdog for as long as the gateway makes progress.
-func (n *gatewayNotifier) feedWatchdog(ctx context.Context, r *tcpproxy.Proxy) {
-	interval, err := systemd.Watchdog()
-	if err != nil {
-		n.warn(fmt.Errorf("watchdog notifications are disabled: %w", err))
-	}
-	if err != nil || interval == 0 {
-		return
-	}
-	for range clock.Every(ctx, interval/3) {
-		r.CheckLiveness()
-		n.warn(n.to.Alive())
-	}
+	return errors.Join(err, manager.Status("stopped"))
 }
