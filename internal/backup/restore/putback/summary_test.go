@@ -1,4 +1,4 @@
-package main
+package putback
 
 import (
 	"fmt"
@@ -7,16 +7,14 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
-
-	"kvd/internal/backup/restore/putback"
 )
 
 func TestAPreviewCountsWhatDiffers(t *testing.T) {
 	kv := func(key, value string) *mvccpb.KeyValue {
 		return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value)}
 	}
-	a := &previewResult{Compared: true}
-	for _, pair := range []putback.Pair{
+	a := &Summary{Compared: true}
+	for _, pair := range []Pair{
 		{Then: kv("/registry/pods/a", "same"), Now: kv("/registry/pods/a", "same")},
 		{Then: kv("/registry/pods/b", "old"), Now: kv("/registry/pods/b", "new")},
 		{Now: kv("/registry/pods/c", "3")},
@@ -25,7 +23,7 @@ func TestAPreviewCountsWhatDiffers(t *testing.T) {
 		{Now: kv("app/x/y/z", "2")},
 		{Now: kv("zebra", "1")},
 	} {
-		a.count(pair)
+		a.add(pair)
 	}
 	var got []string
 	for _, s := range a.Prefixes {
