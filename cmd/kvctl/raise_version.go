@@ -3,7 +3,6 @@ package main
 import (
 	"bufio"
 	"context"
-	"strings"
 
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -51,7 +50,7 @@ func runRaiseVersion(p *program, s *session, yes bool) error {
 	if !yes {
 		p.warnf("Raise it? [y/N] ")
 		reply, _ := bufio.NewReader(p.in).ReadString('\n') // a read error counts as "no"
-		if reply = strings.ToLower(strings.TrimSpace(reply)); reply != "y" && reply != "yes" {
+		if !cli.IsYes(reply) {
 			return cli.Failf(cli.ExitError, "canceled; the cluster version is still %s. Use --yes to skip the confirmation", from)
 		}
 	}

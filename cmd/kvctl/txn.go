@@ -146,7 +146,7 @@ func (in *txnInput) confirm() error {
 	}
 	in.warnf("The transaction is:\n%s\nSend it? [y/N] ", strings.Join(in.accepted, "\n"))
 	answer, _ := in.lines.ReadString('\n') // a read error counts as "no"
-	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+	if !cli.IsYes(answer) {
 		return cli.Failf(cli.ExitInvalidInput, "the transaction was not sent")
 	}
 	return nil

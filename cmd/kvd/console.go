@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/terminal"
 )
 
@@ -46,8 +46,6 @@ func (c console) Prompt(question string) (reply string, replied bool) {
 	return strings.TrimSpace(string(line)), true
 }
 
-func isYes(reply string) bool { return slices.Contains([]string{"y", "yes"}, strings.ToLower(reply)) }
-
 // Confirm implements provision.Console.
 func (c console) Confirm() error {
 	if c.yes {
@@ -57,7 +55,7 @@ func (c console) Confirm() error {
 	switch {
 	case !replied:
 		return errors.New("canceled; nothing was changed: the prompt got no reply; use --yes in scripts")
-	case !isYes(reply):
+	case !cli.IsYes(reply):
 		return errors.New("canceled; nothing was changed")
 	}
 	return nil
