@@ -4,16 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strconv"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/apiclient"
 )
 
 func newLeaseCommand(p *program) *cobra.Command {
@@ -144,33 +143,20 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 	return &cli.Error{Code: cli.ExitBadConnection} // as with --once, so that scripts can detect the loss
 }
 
-// keepAlive renews a lease until the cluster reports that the lease no longer exists, and then
-// returns nil. The client library closes its channel both for a lost lease and after a timeout, so
-// keepAlive sends a single renewal to distinguish the two.
+// keepAlive prints each renewal of a lease, and returns nil when the lease no longer exists.
 func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
-	for {
-		ctx, cancel := s.Context()
-		_, err := c.KeepAliveOnce(ctx, id)
-		for errors.Is(err, io.EOF) && ctx.Err() == nil { // the stream closed before the request was sent
-			_, err = c.KeepAliveOnce(ctx, id)
+	for resp, err := range apiclient.KeepAlive(c, id, s.Timeout) {
+		if _, failed := errors.AsType[*apiclient.RenewalError](err); failed {
+			return s.streamFailed(c, cli.ExitError, err)
 		}
-		cancel()
-		if errors.Is(err, rpctypes.ErrLeaseNotFound) {
-			return nil
-		}
-		if err != nil {
-			return s.streamFailed(c, cli.ExitError, fmt.Errorf("failed to renew lease %016x, which may still be active: %w", id, err))
-		}
-		renewals, err := c.KeepAlive(context.Background(), id)
 		if err != nil {
 			return s.clusterError(cli.ExitError, err)
 		}
-		for resp := range renewals {
-			if err := s.print(keepAliveView{resp}); err != nil {
-				return err
-			}
+		if err := s.print(keepAliveView{resp}); err != nil {
+			return err
 		}
 	}
+	return nil
 }
 
 type grantView struct{ *clientv3.LeaseGrantResponse }

@@ -1,7 +1,7 @@
 // Package apiclient holds the client code that kvd's tools share. [Connect] returns an etcd client,
 // and a [Transport] sends HTTP requests over TCP, TLS or a member's local socket. The other functions
-// log in, set up users and roles, read key ranges page by page, and look up members, their health
-// and their usage.
+// log in, set up users and roles, renew leases, read key ranges page by page, and look up members,
+// their health and their usage.
 //
 // kvctl links this package, so it must not import the server's packages.
 package apiclient

@@ -1,0 +1,63 @@
+package apiclient
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// RenewalError means that a request to renew a lease failed, so the state of the lease is unknown.
+type RenewalError struct {
+	ID  clientv3.LeaseID
+	Err error
+}
+
+// Error implements error.
+func (e *RenewalError) Error() string {
+	return fmt.Sprintf("failed to renew lease %016x, which may still be active: %v", e.ID, e.Err)
+}
+
+// Unwrap returns the error of the request.
+func (e *RenewalError) Unwrap() error { return e.Err }
+
+// KeepAlive renews a lease and yields each renewal. The sequence ends after an error, or when the
+// cluster reports that the lease no longer exists. If the caller stops earlier, the renewals continue
+// until c is closed.
+//
+// The client library closes its channel both for a lost lease and after a timeout, so KeepAlive sends
+// a single renewal, limited by timeout, to distinguish the two.
+func KeepAlive(c *clientv3.Client, id clientv3.LeaseID, timeout time.Duration) iter.Seq2[*clientv3.LeaseKeepAliveResponse, error] {
+	return func(yield func(*clientv3.LeaseKeepAliveResponse, error) bool) {
+		for {
+			ctx, cancel := context.WithTimeout(context.Background(), timeout)
+			_, err := c.KeepAliveOnce(ctx, id)
+			for errors.Is(err, io.EOF) && ctx.Err() == nil { // the stream closed before the request was sent
+				_, err = c.KeepAliveOnce(ctx, id)
+			}
+			cancel()
+			if errors.Is(err, rpctypes.ErrLeaseNotFound) {
+				return
+			}
+			if err != nil {
+				yield(nil, &RenewalError{id, err})
+				return
+			}
+			renewals, err := c.KeepAlive(context.Background(), id)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for resp := range renewals {
+				if !yield(resp, nil) {
+					return
+				}
+			}
+		}
+	}
+}
