@@ -79,7 +79,7 @@ func runHelp(args []string, out, errs io.Writer) int {
 	case isSubcommand(args[0]):
 		return newTool(out, errs).execute(append(args, "--help"))
 	}
-	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, terminal.IsOutput(errs)), fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])))
+	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, terminal.WritesToTerminal(errs)), fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])))
 	return cli.ExitBadArgs
 }
 
@@ -130,7 +130,7 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 		return f.printVersion(out)
 	case err != nil:
 		// For a kvctl command, one hint is more useful than an error for each flag.
-		if hint := cli.Redirect("kvd", args, terminal.IsOutput(errs)); hint != "" {
+		if hint := cli.Redirect("kvd", args, terminal.WritesToTerminal(errs)); hint != "" {
 			err = errors.New("Error: " + hint)
 		}
 		logConfigError(err, errs)

@@ -34,7 +34,7 @@ type tool struct {
 }
 
 func newTool(out, errs io.Writer) *tool {
-	return &tool{in: os.Stdin, out: out, errs: errs, terminal: terminal.IsOutput(errs), now: time.Now}
+	return &tool{in: os.Stdin, out: out, errs: errs, terminal: terminal.WritesToTerminal(errs), now: time.Now}
 }
 
 // execute runs the subcommand that args name and returns the exit code.

@@ -15,7 +15,7 @@ func TestControlCharactersAreEscapedOnATerminal(t *testing.T) {
 	if got, want := out.String(), "Zoë\t1\r\n"+`\x1b]0;title\x07\u009b2J`; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
-	if !IsOutput(Writer{&out}) {
+	if !WritesToTerminal(Writer{&out}) {
 		t.Error("a screen is no terminal")
 	}
 }

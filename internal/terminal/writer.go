@@ -39,14 +39,14 @@ func Unescaped(w io.Writer) io.Writer {
 
 // OutputFor returns f, wrapped in a Writer if it is a terminal.
 func OutputFor(f *os.File) io.Writer {
-	if IsOutput(f) {
+	if WritesToTerminal(f) {
 		return Writer{f}
 	}
 	return f
 }
 
-// IsOutput reports whether w is a terminal, or a Writer that wraps one.
-func IsOutput(w io.Writer) bool {
+// WritesToTerminal reports whether w is a terminal, or a Writer that wraps one.
+func WritesToTerminal(w io.Writer) bool {
 	_, simulated := w.(Writer)
 	return simulated || IsTerminal(w)
 }
