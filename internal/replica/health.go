@@ -38,6 +38,7 @@ type health struct {
 	peers         peerHealth
 	commits       commitWatch
 	losses        lossWatch
+	probe         lossProbe
 	resignation   resignation
 	candidacy     lateCandidacy
 	elections     electionHistory
@@ -62,6 +63,7 @@ func newHealth(s *raftState, e *environment) *health {
 		losses:   lossWatch{core: s.core, options: o, segments: e.deps.Segments},
 	}
 	h.losses.reset()
+	h.probe = lossProbe{core: s.core, options: o, peers: &h.peers, segments: e.deps.Segments, send: e.deps.Send}
 	h.resignation = resignation{
 		raftState: s, options: o, peers: &h.peers, commits: &h.commits,
 		send: e.deps.Send, discard: e.deps.DiscardUnsent, logger: e.logger, metrics: e.metrics,
@@ -121,6 +123,9 @@ func (h *health) tick(p applierProgress) {
 	if h.begun.IsZero() {
 		h.begun = h.now
 	}
+	if !h.core.Leading() {
+		h.probe.update(h.now)
+	}
 	c := h.assess(p)
 	if h.core.Leading() {
 		h.resignIfImpaired(&c)
@@ -171,6 +176,9 @@ func (h *health) assess(p applierProgress) Condition {
 	if c.Resigned != "" {
 		h.peers.own |= reportResigned
 	}
+	if h.probe.lossy(h.now) {
+		h.peers.own |= reportLossy
+	}
 	return c
 }
 
@@ -186,9 +194,7 @@ func (h *health) resignIfImpaired(c *Condition) {
 		r.discard()
 	}
 	stall, lag := h.commits.update(h.now, h.resumed, h.peers.followerMayBeWriting())
-	// If the previous leader could do no better, the loss affects more than one member, and each
-	// further election would only extend all leases again.
-	widespread := anyResigned(h.peers.received)
+	widespread := h.losses.widespread(h.peers.received) // An election would then only extend all leases.
 	if h.losses.update(h.now, h.commits.lastIndex) && !widespread {
 		r.resign(ResignCommitStalled, h.losses.successor(h.peers.received))
 	}
@@ -246,6 +252,7 @@ func (h *health) leadershipChanged() {
 	h.resignation.leadershipChanged()
 	h.commits.reset(h.now)
 	h.losses.reset()
+	h.probe.reset()
 }
 
 // logChanges logs each impairment when it begins and when it ends.

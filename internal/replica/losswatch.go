@@ -3,15 +3,6 @@ package replica
 import (
 	"slices"
 	"time"
-
-	"kvd/internal/member"
-)
-
-const (
-	// A link is lossy if at least minRetransmitted segments, and at least one in lossyOneIn, were
-	// retransmissions.
-	minRetransmitted = 2
-	lossyOneIn       = 10
 )
 
 // lossWatch detects a leader whose own network loses packets. Such a leader may keep committing
@@ -21,16 +12,11 @@ const (
 type lossWatch struct {
 	core     *Core
 	options  *Options
-	segments func(member.ID) (sent, retransmitted int64) // see Dependencies.Segments
+	segments segmentCounter
 
 	awaited map[uint64]awaitedEntry // by voter
-
-	// The counters at the start of the current window. They are read only while a voter lags.
-	baseline   map[uint64]segmentCounts
-	baselineAt time.Time
+	window  *lossWindow             // nil unless a voter lags
 }
-
-type segmentCounts struct{ sent, retransmitted int64 }
 
 // awaitedEntry is an entry that a voter has not acknowledged, and when it was the log's last one.
 type awaitedEntry struct {
@@ -39,7 +25,7 @@ type awaitedEntry struct {
 }
 
 // reset forgets all waits, because leadership has changed.
-func (w *lossWatch) reset() { w.awaited, w.baseline = map[uint64]awaitedEntry{}, nil }
+func (w *lossWatch) reset() { w.awaited, w.window = map[uint64]awaitedEntry{}, nil }
 
 // update is called on every tick of a leader. It reports whether a voter has lagged for an election
 // timeout, and at least minCommitLag, while the links to all voters were lossy.
@@ -56,27 +42,15 @@ func (w *lossWatch) update(now time.Time, lastIndex uint64) bool {
 		lag = max(lag, now.Sub(w.awaited[id].since))
 	})
 	if lag == 0 || len(voters) < 3 {
-		w.baseline = nil
+		w.window = nil
 		return false
 	}
-	window, limit := now.Sub(w.baselineAt), max(w.options.Election, minCommitLag)
-	if w.baseline == nil || window > 4*limit {
-		w.baseline, w.baselineAt = map[uint64]segmentCounts{}, now
-		for _, id := range voters {
-			sent, retransmitted := w.segments(member.ID(id))
-			w.baseline[id] = segmentCounts{sent, retransmitted}
-		}
+	limit := max(w.options.Election, minCommitLag)
+	if w.window == nil || now.Sub(w.window.opened) > 4*limit {
+		w.window = openLossWindow(now, w.segments, voters, w.core.self)
 		return false
 	}
-	return min(lag, window+w.options.Heartbeat) >= limit && !slices.ContainsFunc(voters, func(id uint64) bool { return id != w.core.self && !w.lossy(id) })
-}
-
-// lossy reports whether the link to a voter has been lossy in the current window. The counters start
-// again with each connection, so a link that was replaced is not lossy.
-func (w *lossWatch) lossy(id uint64) bool {
-	sent, retransmitted := w.segments(member.ID(id))
-	sent, retransmitted = sent-w.baseline[id].sent, retransmitted-w.baseline[id].retransmitted
-	return sent > 0 && retransmitted >= minRetransmitted && retransmitted*lossyOneIn >= sent
+	return min(lag, now.Sub(w.window.opened)+w.options.Heartbeat) >= limit && w.window.allLossy()
 }
 
 // successor returns the kvd voter with the longest log, or zero if there is none. It accepts old
@@ -91,12 +65,18 @@ func (w *lossWatch) successor(reports map[uint64]receivedReport) (best uint64) {
 	return best
 }
 
-// anyResigned reports whether a voter has reported that it resigned recently.
-func anyResigned(reports map[uint64]receivedReport) bool {
+// widespread reports whether the loss affects so many members that another leader would do no
+// better. That is so if a voter has resigned recently, or if the followers that report no loss
+// between them are not a quorum. Like successor, it accepts old reports.
+func (w *lossWatch) widespread(reports map[uint64]receivedReport) bool {
+	voters, lossy := len(w.core.Voters()), 0
 	for _, r := range reports {
 		if r.report.has(reportResigned) {
 			return true
 		}
+		if r.report.has(reportLossy) {
+			lossy++
+		}
 	}
-	return false
+	return lossy > 0 && voters-1-lossy <= voters/2
 }

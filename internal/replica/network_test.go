@@ -177,7 +177,7 @@ func TestALeaderResignsIfAFollowerLagsAndAllOfItsLinksAreLossy(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				var lossy sync.Map // member IDs
+				var lossy sync.Map // pairs of sender and recipient
 				var discarded atomic.Bool
 				begun := time.Now()
 				board, _, members := startCluster(t, 3, func(h *home) {
@@ -185,7 +185,7 @@ func TestALeaderResignsIfAFollowerLagsAndAllOfItsLinksAreLossy(t *testing.T) {
 					h.discardUnsent = func() { discarded.Store(true) }
 					h.segments = func(id member.ID) (sent, retransmitted int64) {
 						sent = time.Since(begun).Milliseconds()
-						if _, ok := lossy.Load(id); ok {
+						if _, ok := lossy.Load([2]uint64{h.self, uint64(id)}); ok {
 							return sent, sent / 3
 						}
 						return sent, sent / 50
@@ -194,7 +194,7 @@ func TestALeaderResignsIfAFollowerLagsAndAllOfItsLinksAreLossy(t *testing.T) {
 				leader, lagging := leaderOf(t, members)
 				for _, m := range members {
 					if m == lagging || c.lossyLinks == 2 {
-						lossy.Store(member.ID(m.deps.Member), true)
+						lossy.Store([2]uint64{leader.deps.Member, m.deps.Member}, true)
 					}
 				}
 				board.drop(func(m *raftpb.Message) bool {
@@ -208,4 +208,99 @@ func TestALeaderResignsIfAFollowerLagsAndAllOfItsLinksAreLossy(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestALeaderStaysIfTheFollowersAlsoLosePacketsBetweenThem(t *testing.T) {
+	for name, c := range map[string]struct {
+		voters, lossyFollowers int // all links of the leader and of these followers are lossy
+		resigns                bool
+	}{
+		"only the leader":      {voters: 3, resigns: true},
+		"all three members":    {voters: 3, lossyFollowers: 2},
+		"two of three members": {voters: 3, lossyFollowers: 1},
+		"a minority of five":   {voters: 5, lossyFollowers: 1, resigns: true},
+		"a majority of five":   {voters: 5, lossyFollowers: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var network lossyNetwork
+				board, _, members := startCluster(t, c.voters, func(h *home) {
+					defaultTimeouts(h)
+					h.segments = func(to member.ID) (sent, retransmitted int64) { return network.segments(h.self, uint64(to)) }
+				})
+				leader, lagging := leaderOf(t, members)
+				followers := slices.DeleteFunc(slices.Clone(members), func(m *running) bool { return m == leader })
+				for _, m := range append(followers[:c.lossyFollowers], leader) {
+					network.lossy.Store(m.deps.Member, true)
+				}
+				board.drop(func(m *raftpb.Message) bool {
+					network.carry(m)
+					return m.GetFrom() == leader.deps.Member && m.GetTo() == lagging.deps.Member && m.GetType() == raftpb.MsgApp
+				})
+				writeDuring(15*time.Second, leader, 0)
+				if leads := leader.Status().Leading(); leads == c.resigns {
+					t.Errorf("it leads: %t", leads)
+				}
+			})
+		})
+	}
+}
+
+func TestFollowersExchangeNoMessagesWithoutPacketLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var network lossyNetwork
+		board, _, members := startCluster(t, 3, func(h *home) {
+			defaultTimeouts(h)
+			h.segments = func(to member.ID) (sent, retransmitted int64) { return network.segments(h.self, uint64(to)) }
+		})
+		leader, _ := leaderOf(t, members)
+		var probes atomic.Int64
+		board.drop(func(m *raftpb.Message) bool {
+			network.carry(m)
+			if m.GetFrom() != leader.deps.Member && m.GetTo() != leader.deps.Member {
+				probes.Add(1)
+			}
+			return false
+		})
+		probesDuring := func(period time.Duration) int64 {
+			probes.Store(0)
+			time.Sleep(period)
+			return probes.Load()
+		}
+		before := probesDuring(time.Minute)
+		network.lossy.Store(leader.deps.Member, true)
+		during := probesDuring(time.Second)
+		network.lossy.Clear()
+		time.Sleep(5 * time.Second)
+		if after := probesDuring(time.Minute); before != 0 || during == 0 || after != 0 {
+			t.Errorf("the followers exchanged %d messages before the loss, %d during it and %d after it", before, during, after)
+		}
+	})
+}
+
+// lossyNetwork provides the kernel's TCP counters. Each message is one segment, and every third
+// segment to or from a lossy member is retransmitted.
+type lossyNetwork struct {
+	lossy sync.Map // member IDs
+
+	mu                  sync.Mutex
+	sent, retransmitted [8][8]int64 // by sender and recipient
+}
+
+func (n *lossyNetwork) carry(m *raftpb.Message) {
+	from, to := m.GetFrom(), m.GetTo()
+	_, lossySender := n.lossy.Load(from)
+	_, lossyRecipient := n.lossy.Load(to)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.sent[from][to]++
+	if (lossySender || lossyRecipient) && n.sent[from][to]%3 == 0 {
+		n.retransmitted[from][to]++
+	}
+}
+
+func (n *lossyNetwork) segments(from, to uint64) (sent, retransmitted int64) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return 1 + n.sent[from][to], n.retransmitted[from][to] // A stream begins with its headers.
 }

@@ -13,7 +13,7 @@ import (
 // the field and send zero.
 //
 // A follower reports on itself. The leader reports the highest latency among the voters other than
-// the recipient. Bits 0 to 4 are the flags below, bits 5 to 7 are reserved, and the remaining bits
+// the recipient. Bits 0 to 5 are the flags below, bits 6 and 7 are reserved, and the remaining bits
 // are the WAL latency in microseconds.
 type healthReport uint64
 
@@ -23,6 +23,7 @@ const (
 	reportResigned                          // the member resigned within resignedFor
 	reportWriting                           // the WAL write in progress has taken longer than slowWrite
 	reportBehind                            // from the leader: the recipient has not acknowledged all committed entries
+	reportLossy                             // the follower loses packets to all other followers
 
 	reportFlagBits = 8
 )

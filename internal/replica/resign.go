@@ -79,10 +79,10 @@ func (r *resignation) successor(reason ResignReason, maxLatency time.Duration, s
 	return best
 }
 
-// avoids reports whether to skip a voter because that voter resigned recently.
+// avoids reports whether to skip a voter because it resigned recently, or loses packets itself.
 func (r *resignation) avoids(reason ResignReason, report healthReport) bool {
 	patient := reason == ResignSlowDisk || reason == ResignCommitStalled && r.now.Sub(r.commits.since) < 10*r.options.Election
-	return patient && report.has(reportResigned)
+	return patient && report.has(reportResigned|reportLossy)
 }
 
 // resign transfers leadership to a successor, unless there is none or an attempt is in progress.
