@@ -19,6 +19,15 @@ type matrixFault struct {
 	report reportLevel
 }
 
+// runs returns how often each cell of the fault is measured. Under heavy random loss, two runs of
+// the same server differ by more than the tolerances, so the servers' medians are compared.
+func (f matrixFault) runs() int {
+	if packets, ok := f.inject.(packetFault); ok && packets.lose > 0.1 && packets.lose < 1 {
+		return 7
+	}
+	return 1
+}
+
 // reportLevel is the least that must be reported about a fault. A failing /readyz or
 // /health satisfies every level.
 type reportLevel int

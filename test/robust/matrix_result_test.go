@@ -1,7 +1,9 @@
 package robust
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -35,6 +37,36 @@ type cellResult struct {
 	reported        time.Duration
 	reportedBy      string
 	stalled         time.Duration // the longest that the test itself got no CPU
+}
+
+// medianResult returns the median of each measure, and the violations of all runs.
+func medianResult(runs []*cellResult) *cellResult {
+	inMost := func(holds func(*cellResult) bool) bool {
+		return 2*len(slices.DeleteFunc(slices.Clone(runs), holds)) < len(runs)
+	}
+	median := &cellResult{
+		gap:             medianOf(runs, func(r *cellResult) time.Duration { return r.gap }),
+		latency:         medianOf(runs, func(r *cellResult) time.Duration { return r.latency }),
+		affectedPercent: medianOf(runs, func(r *cellResult) int { return r.affectedPercent }),
+		leaseSurvives:   inMost(func(r *cellResult) bool { return r.leaseSurvives }),
+		expiry:          medianOf(runs, func(r *cellResult) time.Duration { return r.expiry }),
+		watchesDeliver:  inMost(func(r *cellResult) bool { return r.watchesDeliver }),
+		leaderChanges:   medianOf(runs, func(r *cellResult) int { return r.leaderChanges }),
+		reported:        medianOf(runs, func(r *cellResult) time.Duration { return r.reported }),
+	}
+	for _, r := range runs {
+		median.violations = append(median.violations, r.violations...)
+	}
+	return median
+}
+
+func medianOf[T cmp.Ordered](runs []*cellResult, measure func(*cellResult) T) T {
+	var values []T
+	for _, r := range runs {
+		values = append(values, measure(r))
+	}
+	slices.Sort(values)
+	return values[len(values)/2]
 }
 
 // failedChecks collects descriptions of the checks that failed.
@@ -176,5 +208,16 @@ func TestMatrixChecksFindBadResults(t *testing.T) {
 		if len(missed) > 0 != test.missed || len(worse) > 0 != test.worse {
 			t.Errorf("%s: missed limits %q, worse than etcd %q", name, missed, worse)
 		}
+	}
+}
+
+func TestMatrixRunsAreSummarizedByTheirMedians(t *testing.T) {
+	got := medianResult([]*cellResult{
+		{gap: 9 * time.Second, expiry: abandonedTTL, leaseSurvives: true, violations: []string{"stale read"}},
+		{gap: time.Second, expiry: forever, leaseSurvives: true},
+		{gap: 2 * time.Second, expiry: forever, watchesDeliver: true},
+	})
+	if got.gap != 2*time.Second || got.expiry != forever || !got.leaseSurvives || got.watchesDeliver || len(got.violations) != 1 {
+		t.Errorf("the summary is %s", got)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -33,7 +34,6 @@ func (c matrixCell) String() string { return c.server + "/" + c.fault.name + "/"
 
 func (c matrixCell) onEtcd() matrixCell { return matrixCell{"etcd", c.fault, c.target} }
 
-// matrixCells puts the cells that are compared side by side, so that they meet the same machine load.
 func matrixCells() (cells []matrixCell) {
 	for _, target := range []string{"leader", "follower", "all"} {
 		for _, f := range matrixFaults() {
@@ -41,6 +41,15 @@ func matrixCells() (cells []matrixCell) {
 		}
 	}
 	return cells
+}
+
+// matrixRuns returns a cell for each run. Runs that are compared are side by side, so that they meet
+// the same machine load.
+func matrixRuns() (runs []matrixCell) {
+	for pair := range slices.Chunk(matrixCells(), 2) {
+		runs = append(runs, slices.Repeat(pair, pair[0].fault.runs())...)
+	}
+	return runs
 }
 
 // TestFaultMatrix holds kvd to the limits in matrix_result_test.go under the faults in
@@ -56,11 +65,11 @@ func TestFaultMatrix(t *testing.T) {
 	var (
 		running sync.WaitGroup
 		mu      sync.Mutex
-		results = map[string]*cellResult{}
+		runs    = map[string][]*cellResult{}
 	)
 	// Cells mostly wait, so they do not take a slot of -parallel each.
 	slots := make(chan struct{}, testkit.Number(t, "KVD_MATRIX_PARALLEL", 6))
-	for _, cell := range matrixCells() {
+	for _, cell := range matrixRuns() {
 		if !selected.MatchString(cell.String()) {
 			continue
 		}
@@ -70,11 +79,17 @@ func TestFaultMatrix(t *testing.T) {
 			result := runCell(t, cell)
 			mu.Lock()
 			defer mu.Unlock()
-			results[cell.String()] = result
+			if result != nil {
+				runs[cell.String()] = append(runs[cell.String()], result)
+			}
 		})
 	}
 	running.Wait()
-	if len(results) == 0 {
+	results := map[string]*cellResult{}
+	for name, all := range runs {
+		results[name] = medianResult(all)
+	}
+	if !slices.ContainsFunc(matrixCells(), func(c matrixCell) bool { return selected.MatchString(c.String()) }) {
 		t.Fatalf("no cell matches %s", selected)
 	}
 	for _, cell := range matrixCells() {
