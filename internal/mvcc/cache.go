@@ -1,6 +1,10 @@
 package mvcc
 
-import "sync/atomic"
+import (
+	"bytes"
+	"slices"
+	"sync/atomic"
+)
 
 // recordOverhead is the cost of a cached value in addition to its length.
 const recordOverhead = 24
@@ -46,10 +50,16 @@ func (c *cache) add(r *record) {
 	}
 }
 
-// restore caches a value that a reader loaded from disk, if the cache admits it.
-func (c *cache) restore(r *record, kv []byte) {
-	if len(kv) == 0 || !c.admits(len(kv)) || !r.restoreKV(kv) {
-		return
+// restore offers the cache a value that a reader found on disk. It returns a copy of the value, or
+// nil if the cache does not admit it. The copy has its own allocation, because a part of a shared
+// one would keep more memory alive than the cache counts.
+func (c *cache) restore(r *record, value []byte) []byte {
+	if len(value) == 0 || !c.admits(len(value)) {
+		return nil
+	}
+	kv := slices.Clip(bytes.Clone(value))
+	if !r.restoreKV(kv) {
+		return kv
 	}
 	c.used.Add(cost(len(kv)))
 	if r.kind == copied {
@@ -59,7 +69,7 @@ func (c *cache) restore(r *record, kv []byte) {
 	for {
 		o.next = c.restored.Load()
 		if c.restored.CompareAndSwap(o.next, o) {
-			return
+			return kv
 		}
 	}
 }

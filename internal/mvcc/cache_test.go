@@ -194,3 +194,27 @@ func TestValuesThatAreReadOnceDisplaceFewOthers(t *testing.T) {
 		t.Errorf("a full cache has taken %d of %d values that are read again and again", hits, len(next))
 	}
 }
+
+// A full cache admits few of the values that a scan reads. They must not keep the others alive.
+func TestTheCacheTakesNoMoreMemoryThanItsBudget(t *testing.T) {
+	const keys, size, budget = 30_000, 1000, 4 << 20
+	k := newStoredKeyspace(t, Options{CacheBytes: budget})
+	k.write(func(w *WriteTxn) {
+		for i := range keys {
+			w.Put(podKey(i), make([]byte, size), 0)
+		}
+	})
+	k.flush()
+	k.load()
+	before := heapBytes()
+	for range 10 {
+		for first := 0; first < keys; first += 500 {
+			testkit.Value(k.View().Range(Query{Span: Span{Key: podKey(first), End: podKey(first + 500)}}))(t)
+			k.cache.evict()
+		}
+	}
+	if taken := heapBytes() - before; taken < budget/2 || taken > budget*3/2 {
+		t.Errorf("a cache of %d bytes takes %d", budget, taken)
+	}
+	runtime.KeepAlive(k)
+}

@@ -126,7 +126,7 @@ type valueReader struct {
 	view   *View
 	reader store.Reader
 	key    []byte
-	slab   byteSlab // holds copies of values, because the reader's memory is valid only until Close
+	slab   byteSlab // holds copies of uncached values, because the reader's memory is valid only until Close
 }
 
 // kv returns the read-only serialized KeyValue of r, and charges it to the meter.
@@ -165,8 +165,10 @@ func (s *valueReader) load(r *record) ([]byte, error) {
 		}
 		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: the database file is damaged; restore it from a snapshot or another member", r.revision())
 	}
-	kv := s.slab.copy(value)
-	s.view.cache.restore(r, kv)
+	kv := s.view.cache.restore(r, value)
+	if kv == nil {
+		kv = s.slab.copy(value)
+	}
 	return kv, nil
 }
 
