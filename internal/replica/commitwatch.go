@@ -101,10 +101,13 @@ func (w *commitWatch) update(now, resumed time.Time, diskBusy bool) (stall, lag 
 	}
 	oldest := w.backlog[0]
 	waited = min(now.Sub(oldest.at), now.Sub(resumed), now.Sub(w.diskBusyAt))
-	if waited >= max(w.options.Election, minCommitLag)+timeToSend(oldest.queued) {
+	if waited >= w.options.lagLimit()+timeToSend(oldest.queued) {
 		lag = waited
 	}
 	return stall, lag
 }
+
+// lagLimit is how long an entry may wait for a voter before the leader suspects the network.
+func (o *Options) lagLimit() time.Duration { return max(o.Election, minCommitLag) }
 
 func timeToSend(bytes int) time.Duration { return time.Duration(bytes) * time.Second / minThroughput }

@@ -36,7 +36,7 @@ func (p *lossProbe) reset() {
 
 // update is called on every tick of a member that is not the leader.
 func (p *lossProbe) update(now time.Time) {
-	voters, period := p.core.Voters(), 2*max(p.options.Election, minCommitLag)
+	voters, period := p.core.Voters(), 2*p.options.lagLimit()
 	if p.core.leader == 0 || len(voters) < 3 {
 		return
 	}
@@ -49,11 +49,14 @@ func (p *lossProbe) update(now time.Time) {
 		p.window = nil
 		return
 	}
-	if p.window == nil || now.Sub(p.window.opened) > period {
-		p.window = openLossWindow(now, p.segments, voters, p.core.self, p.core.leader)
+	// Each finding needs new retransmissions, and lasts only as long as a leader tolerates a lag. A
+	// leader that is then the only one to lose packets resigns with little delay.
+	found := p.window != nil && p.window.allLossy()
+	if found {
+		p.lossyUntil = now.Add(p.options.lagLimit())
 	}
-	if p.window.allLossy() {
-		p.lossyUntil = now.Add(period)
+	if found || p.window == nil || now.Sub(p.window.opened) > period {
+		p.window = openLossWindow(now, p.segments, voters, p.core.self, p.core.leader)
 	}
 	for _, link := range p.window.links {
 		if link.sent == 0 { // No stream is open.

@@ -45,7 +45,7 @@ func (w *lossWatch) update(now time.Time, lastIndex uint64) bool {
 		w.window = nil
 		return false
 	}
-	limit := max(w.options.Election, minCommitLag)
+	limit := w.options.lagLimit()
 	if w.window == nil || now.Sub(w.window.opened) > 4*limit {
 		w.window = openLossWindow(now, w.segments, voters, w.core.self)
 		return false

@@ -230,7 +230,7 @@ func TestALeaderStaysIfTheFollowersAlsoLosePacketsBetweenThem(t *testing.T) {
 				})
 				leader, lagging := leaderOf(t, members)
 				followers := slices.DeleteFunc(slices.Clone(members), func(m *running) bool { return m == leader })
-				for _, m := range append(followers[:c.lossyFollowers], leader) {
+				for _, m := range append([]*running{leader}, followers[:c.lossyFollowers]...) {
 					network.lossy.Store(m.deps.Member, true)
 				}
 				board.drop(func(m *raftpb.Message) bool {
@@ -240,6 +240,13 @@ func TestALeaderStaysIfTheFollowersAlsoLosePacketsBetweenThem(t *testing.T) {
 				writeDuring(15*time.Second, leader, 0)
 				if leads := leader.Status().Leading(); leads == c.resigns {
 					t.Errorf("it leads: %t", leads)
+				}
+				for _, m := range followers {
+					network.lossy.Delete(m.deps.Member)
+				}
+				writeDuring(2200*time.Millisecond, leader, 0)
+				if leader.Status().Leading() {
+					t.Error("it still leads after the loss between the followers has ended")
 				}
 			})
 		})
