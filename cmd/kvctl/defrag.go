@@ -50,8 +50,9 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 	}
 	var failure error
 	var left []string
+	connectorFor := s.PerEndpoint()
 	for _, e := range endpoints {
-		took, busy, err := defragmentEndpoint(s, cmd, e)
+		took, busy, err := defragmentEndpoint(&session{p, *connectorFor(e)}, cmd, e)
 		if isFatal(err, endpoints) {
 			return err
 		}

@@ -71,6 +71,7 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	for command, want := range map[string]string{
 		"status":                    "up to date, file:///b",
 		"doctor":                    "linearizable reads take at most",
+		"defrag --cluster":          "Finished defragmenting etcd member[" + member.URL,
 		"endpoint health --cluster": member.URL + " is healthy",
 		"endpoint hashkv --cluster": member.URL + ", 3456789012",
 		"endpoint status --cluster": member.URL + ", ",

@@ -62,7 +62,7 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 		s.warnf("Skipping endpoint %s: %v\n", e.Endpoint, e.err)
 		if !errors.Is(e.err, apiclient.ErrNoUsage) || len(a.reports()) == 0 {
 			// the error was already printed
-			failure = &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints([]string{e.Endpoint}).hint(e.err)}
+			failure = &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints([]string{e.Endpoint}).maintenanceHint(e.err)}
 		}
 	}
 	if len(a.reports()) == 0 {
