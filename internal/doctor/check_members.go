@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -106,7 +107,7 @@ func (e *examination) remedyForDown(m *Member) string {
 			remedy += " If `kvd cluster recover` has created a new CA on that host, it serves a separate cluster: see \"Split brain\" in docs/guides/disaster-recovery.md."
 		}
 	} else if errors.Is(m.Err, context.DeadlineExceeded) {
-		remedy += " A wrong MTU also blocks TLS handshakes (" + testMTU + ")."
+		remedy += " Packet loss has the same effect, and a wrong MTU also blocks TLS handshakes (" + testMTU + ")."
 	}
 	if e.HasAuthority() {
 		remedy += " If the member's certificate is rejected or its address has changed, " + joinAgain + "."
@@ -290,6 +291,8 @@ func (e *examination) checkVersions(r *report) {
 	case len(programs) == 0:
 	case len(programs) == 1:
 		r.add(Fine, "all members run "+e.Programs(), "")
+	case len(programs) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.metrics == nil }):
+		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Programs()+")", "check that their /metrics endpoints respond")
 	case len(programs) == 2 && len(kvds) == 1 && len(apis) == 1:
 		r.add(Note, "members run a mix of etcd and kvd ("+e.Programs()+")", "etcd and kvd members can run together; to finish the migration, replace one member at a time")
 	default:
@@ -325,7 +328,7 @@ func (e *examination) checkLatency(r *report) {
 			r.add(Problem, fmt.Sprintf("%s cannot serve linearizable reads: %s", m.Label(), Reason(read.err)), "linearizable reads require a leader that is connected to a quorum; "+e.adviceForError(read.err)).
 				dueTo(causeAt(e.Cluster, m))
 		case read.took > slowRead:
-			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)), "check the load on the member's host and the network between the members").
+			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)), "check the load on the member's host, and check the network between the members for delay and packet loss").
 				dueTo(ownCause(e.Cluster, m))
 		default:
 			worst = max(worst, read.took)

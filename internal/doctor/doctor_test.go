@@ -295,7 +295,7 @@ func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
 	e := well(3)
 	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
 	remedy := findingsOf(e.checkAlarms)[0].Remedy
-	if got, want := regexp.MustCompile("`.*?`").FindAllString(remedy, -1), []string{"`kvctl compaction 500`", "`kvctl defrag --cluster`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
+	if got, want := regexp.MustCompile("`.*?`").FindAllString(remedy, -1), []string{"`kvctl compaction 500`", "`kvctl defrag`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
 }
@@ -360,5 +360,20 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 		if noted != c.want {
 			t.Errorf("%+v: noted: %t", c, noted)
 		}
+	}
+}
+
+func TestAMemberWithoutMetricsIsNotTakenForEtcd(t *testing.T) {
+	e := well(3)
+	for _, m := range e.Members {
+		m.metrics.kvdVersion = "1.11.0"
+	}
+	e.Members[1].metrics = nil
+	var found string
+	for _, f := range e.diagnose() {
+		found += f.Found + "\n"
+	}
+	if strings.Contains(found, "mix of etcd and kvd") || !strings.Contains(found, "not all members reported whether they run etcd or kvd") {
+		t.Errorf("doctor finds:\n%s", found)
 	}
 }
