@@ -29,7 +29,7 @@ func (e *examination) checkAlarms(r *report) {
 		remedy := "this version does not know the alarm type; clear the alarm with `kvctl alarm disarm`"
 		switch a.GetAlarm() {
 		case pb.AlarmType_NOSPACE:
-			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d` and, on each member's host, `kvctl defrag` (or raise quota-backend-bytes), then `kvctl alarm disarm`. If the member's journal says that the index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
+			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d` and `kvctl defrag`, the latter on each member's host (or raise quota-backend-bytes), then `kvctl alarm disarm`. If the member's journal says that the index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
 		case pb.AlarmType_CORRUPT:
 			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, with the same --rev, to find the member whose hash differs. To replace that member, " + e.replacement() + ". Then run `kvctl alarm disarm`"
 		}
