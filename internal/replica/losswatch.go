@@ -69,14 +69,15 @@ func (w *lossWatch) successor(reports map[uint64]receivedReport) (best uint64) {
 // better. That is so if a voter has resigned recently, or if the followers that report no loss
 // between them are not a quorum. Like successor, it accepts old reports.
 func (w *lossWatch) widespread(reports map[uint64]receivedReport) bool {
-	voters, lossy := len(w.core.Voters()), 0
-	for _, r := range reports {
-		if r.report.has(reportResigned) {
+	voters, lossy := w.core.Voters(), 0
+	for _, id := range voters { // reports may include members that have been removed
+		report := reports[id].report
+		if report.has(reportResigned) {
 			return true
 		}
-		if r.report.has(reportLossy) {
+		if report.has(reportLossy) {
 			lossy++
 		}
 	}
-	return lossy > 0 && voters-1-lossy <= voters/2
+	return lossy > 0 && len(voters)-1-lossy <= len(voters)/2
 }

@@ -285,6 +285,34 @@ func TestFollowersExchangeNoMessagesWithoutPacketLoss(t *testing.T) {
 	})
 }
 
+func TestTheLastReportOfARemovedMemberDoesNotKeepALossyLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var network lossyNetwork
+		board, _, members := startCluster(t, 4, func(h *home) {
+			defaultTimeouts(h)
+			h.segments = func(to member.ID) (sent, retransmitted int64) { return network.segments(h.self, uint64(to)) }
+		})
+		leader, removed := leaderOf(t, members)
+		lagging := members[slices.IndexFunc(members, func(m *running) bool { return m != leader && m != removed })]
+		var lags atomic.Bool
+		board.drop(func(m *raftpb.Message) bool {
+			network.carry(m)
+			return lags.Load() && m.GetFrom() == leader.deps.Member && m.GetTo() == lagging.deps.Member && m.GetType() == raftpb.MsgApp
+		})
+		network.lossy.Store(removed.deps.Member, true)
+		writeDuring(3*time.Second, leader, 0)
+		id := member.ID(removed.deps.Member)
+		testkit.Must(t, leader.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}}))
+
+		network.lossy.Store(leader.deps.Member, true)
+		lags.Store(true)
+		writeDuring(3*time.Second, leader, 0)
+		if leader.Status().Leading() {
+			t.Error("it still leads")
+		}
+	})
+}
+
 // lossyNetwork provides the kernel's TCP counters. Each message is one segment, and every third
 // segment to or from a lossy member is retransmitted.
 type lossyNetwork struct {
