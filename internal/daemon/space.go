@@ -23,6 +23,7 @@ type spaceMonitor struct {
 	autoDisarm bool
 	logger     *slog.Logger
 	fill       atomic.Uint32 // the last reported maintenance.Fill
+	ofIndex    atomic.Bool   // that level is the index's, not the database's
 	children   *childRunner  // runs the processes that build copies of the database; nil if no backup is configured
 }
 
@@ -37,7 +38,8 @@ func (s *spaceMonitor) measure(pending int) maintenance.Space {
 // warning level.
 func (s *spaceMonitor) reportFill(fill maintenance.Fill, usage maintenance.Usage) {
 	was, used := maintenance.Fill(s.fill.Swap(uint32(fill))), usage.Database
-	if fill != maintenance.Plenty && usage.IndexIsFuller {
+	s.ofIndex.Store(fill != maintenance.Plenty && usage.IndexIsFuller)
+	if s.ofIndex.Load() {
 		s.reportIndex(was, fill, usage.Index)
 		return
 	}
@@ -85,6 +87,9 @@ func (s *spaceMonitor) statusNote() string {
 		text += ", FULL: writes are rejected"
 	case maintenance.Low:
 		text += ", nearly full"
+	}
+	if s.ofIndex.Load() {
+		text += " (the index's memory quota)"
 	}
 	return text
 }

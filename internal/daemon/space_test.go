@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"errors"
+	"fmt"
 	"math"
 	"strings"
 	"testing"
@@ -60,5 +61,19 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 	if got := level(); got != "0" {
 		t.Errorf("with room again, the level is %s", got)
 	}
+	testkit.Must(t, d.stop(t))
+}
+
+func TestTheStatusNamesAFullIndex(t *testing.T) {
+	m, notifier := newManager(t)
+	d := run(t, Inputs{Config: configured(t, flags(t.TempDir(), "--quota-index-bytes=1MiB")...), Notifier: notifier})
+	d.ready(t)
+	c := d.dial(t)
+	for i := 0; put(t, c, fmt.Sprint(i, strings.Repeat("k", 20<<10)), "") == nil; i++ {
+		if i > 1000 {
+			t.Fatal("the index quota does not stop the writes")
+		}
+	}
+	m.expect(t, "STATUS=", "(the index's memory quota)")
 	testkit.Must(t, d.stop(t))
 }

@@ -29,7 +29,7 @@ func (e *examination) checkAlarms(r *report) {
 		remedy := "this version does not know the alarm type; clear the alarm with `kvctl alarm disarm`"
 		switch a.GetAlarm() {
 		case pb.AlarmType_NOSPACE:
-			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d` and `kvctl defrag`, the latter on each member's host (or raise quota-backend-bytes), then `kvctl alarm disarm`. If the member's journal says that the index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
+			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d` and `kvctl defrag`, the latter on each member's host (or raise quota-backend-bytes), then `kvctl alarm disarm`. If the member's index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
 		case pb.AlarmType_CORRUPT:
 			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, with the same --rev, to find the member whose hash differs. To replace that member, " + e.replacement() + ". Then run `kvctl alarm disarm`"
 		}
@@ -49,6 +49,7 @@ func (e *examination) checkSpace(r *report) {
 		if !m.Up() || s.GetDbSize() == 0 {
 			continue
 		}
+		e.checkIndex(r, m)
 		unused := float64(s.GetDbSize()-s.GetDbSizeInUse()) / float64(s.GetDbSize())
 		if unused > fragmentationWarning && s.GetDbSize() >= minDefragSize {
 			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space", unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
@@ -60,17 +61,36 @@ func (e *examination) checkSpace(r *report) {
 		taken := m.Used()
 		full := float64(taken) / float64(s.GetDbSizeQuota())
 		fullest = max(fullest, full)
-		severity := Warning
-		if full > quotaProblem {
-			severity = Problem
-		}
 		if full > quotaWarning {
-			r.add(severity, fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
+			r.add(quotaSeverity(full), fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
 				"the cluster rejects all writes when the quota is reached. Find large prefixes (`kvctl top`), delete unneeded keys, compact (kvctl compaction) and defragment (kvctl defrag), or raise quota-backend-bytes").
 				dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
 		}
 	}
 	r.otherwise(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
+}
+
+// checkIndex reports an index that is near its quota. That quota follows the member's own memory
+// limit, but reaching it stops the writes of the whole cluster.
+func (e *examination) checkIndex(r *report, m *Member) {
+	if m.metrics == nil || m.metrics.indexQuota == 0 {
+		return
+	}
+	used, quota := m.metrics.indexBytes, m.metrics.indexQuota
+	if used/quota > quotaWarning {
+		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota", m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
+			"the cluster rejects all writes when any member reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
+				"or delete at most a fifth of the keys at a time and compact (kvctl compaction)").
+			dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
+	}
+}
+
+// quotaSeverity returns the severity for a quota of which the given fraction is used.
+func quotaSeverity(fraction float64) Severity {
+	if fraction > quotaProblem {
+		return Problem
+	}
+	return Warning
 }
 
 func (e *examination) checkCompaction(r *report) {

@@ -14,6 +14,7 @@ import (
 
 	"kvd/internal/notice"
 	"kvd/internal/rolling"
+	"kvd/internal/testkit"
 )
 
 const day = 24 * time.Hour
@@ -152,6 +153,10 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		}, Problem, "alarms", "CORRUPT alarm on m2", "endpoint hashkv"},
 		{"alarms not told", 3, func(e *examination) { e.AlarmsErr = rpctypes.ErrUserEmpty }, Warning, "alarms", "could not list the alarms", "--user root"},
 		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.named = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "could not list the alarms", "root role"},
+		{"an index near its quota", 3, func(e *examination) {
+			read := testkit.Value(readMetrics(strings.NewReader("kvd_index_bytes 1.7e+06\nkvd_index_quota_bytes 2e+06\n")))(t)
+			e.Members[1].metrics.indexBytes, e.Members[1].metrics.indexQuota = read.indexBytes, read.indexQuota
+		}, Warning, "space", "m2's index uses 1.7 MB of its 2.0 MB memory quota", "quota-index-bytes"},
 		{"holes", 3, func(e *examination) {
 			e.Members[1].Status.DbSize, e.Members[1].Status.DbSizeInUse = 400<<20, 100<<20
 		}, Warning, "space", "75% of m2's database file (419 MB) is unused space", "kvctl defrag --endpoints=https://10.0.0.2:2379"},

@@ -29,6 +29,8 @@ type metrics struct {
 	backups    []Backup
 	restart    rolling.Wait // what a pending restart is waiting for
 
+	indexBytes, indexQuota float64 // both 0 for etcd; the quota is 0 if there is none
+
 	writeBlocker symptom.Kind // a symptom that blocks writes; empty if none
 
 	hasAuthority, signs bool
@@ -99,6 +101,10 @@ func readMetrics(page io.Reader) (*metrics, error) {
 		case "etcd_network_active_peers":
 			id, _ := strconv.ParseUint(s.labels["Remote"], 16, 64) // as above
 			m.peers[id] = s.value > 0
+		case "kvd_index_bytes":
+			m.indexBytes = s.value
+		case "kvd_index_quota_bytes":
+			m.indexQuota = s.value
 		case "kvd_setting_info":
 			m.settings[s.labels["name"]] = s.labels["value"]
 		case "kvd_restart_pending":
