@@ -21,6 +21,9 @@ wait on standard error. It skips a member that has not responded for 20 seconds.
 
 If you set --command-timeout, kvctl waits until it expires. The member may then still be
 defragmenting, so kvctl skips the remaining endpoints.
+
+With authentication enabled, --cluster needs --user or the certificate of a user with the
+root role. Without --cluster, root can defragment each member on its own host.
 `,
 		GroupID: groupCluster,
 		Run:     p.run(runDefrag),
