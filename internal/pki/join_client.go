@@ -73,6 +73,9 @@ func (c *JoinClient) send(ctx context.Context, mode sendMode) (*JoinResponse, er
 	var all []error
 	for _, address := range c.Token.Addresses {
 		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error { return c.verify(state, address) })
+		if errors.Is(err, context.DeadlineExceeded) {
+			err = fmt.Errorf("%w; check that the host is running, that no firewall blocks the port, and that no wrong MTU blocks the TLS handshake", err)
+		}
 		if err != nil {
 			all = append(all, fmt.Errorf("%s: %w", address, err))
 			continue
