@@ -8,8 +8,9 @@ import (
 // RateLimiter is a token bucket whose capacity is one second's worth of writes. The zero value is a
 // full bucket. It is safe for concurrent use.
 type RateLimiter struct {
-	mu   sync.Mutex
-	full time.Time // when the bucket will be full again
+	mu       sync.Mutex
+	full     time.Time     // when the bucket will be full again
+	interval time.Duration // the interval of the last reservation, on which full is based
 
 	// These fields serve usage reports. The field "second" is a Unix time. The other two count the
 	// writes at that time and one second earlier.
@@ -28,6 +29,10 @@ func (r *RateLimiter) Reserve(n int64, interval, maxWait time.Duration, now time
 	if r.full.Before(now) {
 		r.full = now
 	}
+	if interval < r.interval { // The limit was raised, so the missing tokens arrive sooner.
+		r.full = now.Add(time.Duration(float64(r.full.Sub(now)) / float64(r.interval) * float64(interval)))
+	}
+	r.interval = interval
 	wait = r.full.Sub(now) + interval - time.Second
 	if wait > max(maxWait, 0) {
 		return wait, false

@@ -24,3 +24,15 @@ func TestRateLimiterAllowsASecondsWritesAtOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestRaisingTheRateEndsTheWaitAfterALargeTransaction(t *testing.T) {
+	var r RateLimiter
+	now := time.Now()
+	r.Reserve(60, time.Second/2, 0, now)
+	if _, ok := r.Reserve(1, time.Second/2, 5*time.Second, now); ok {
+		t.Fatal("60 writes at 2 per second cause no wait")
+	}
+	if wait, ok := r.Reserve(1, time.Second/30, 5*time.Second, now); !ok || wait < time.Second || wait > 1100*time.Millisecond {
+		t.Errorf("at 30 per second, the wait is %v (admitted: %t), want about a second", wait, ok)
+	}
+}
