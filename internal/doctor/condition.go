@@ -61,11 +61,12 @@ func (v *Cluster) losingQuorum() bool {
 }
 
 // noteObscured records whether the members that do not answer must include running voters, because a
-// request through the Raft log has succeeded without a quorum of those that do.
+// request through the Raft log has succeeded without a quorum of those that do, or without a leader
+// among them.
 func (v *Cluster) noteObscured() {
 	all, up := v.voters()
-	v.obscured = up <= all/2 && !v.passive && v.AlarmsErr == nil &&
-		slices.ContainsFunc(v.up(), func(m *Member) bool { return m.Status.GetLeader() != 0 })
+	v.obscured = (up <= all/2 || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil &&
+		slices.ContainsFunc(v.up(), func(m *Member) bool { return m.Status.GetLeader() != 0 }) && up < all
 	for _, m := range v.Members {
 		m.obscured = v.obscured && !m.Up() && m.GetName() != ""
 	}

@@ -288,3 +288,22 @@ func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestALeaderThatDoesNotAnswerThisClientIsStillALeader(t *testing.T) {
+	e := well(3)
+	e.down(0, context.DeadlineExceeded)
+	e.noteObscured()
+	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum, but only 2 of 3") {
+		t.Error(got)
+	}
+	for _, f := range e.diagnose() {
+		if text := fmt.Sprint(f); strings.Contains(text, "no leader") || strings.Contains(text, "loses quorum") {
+			t.Error(text)
+		}
+	}
+	e.timeOutLog()
+	e.noteObscured()
+	if got := e.Health(); !strings.HasPrefix(got, "NO LEADER") {
+		t.Error(got)
+	}
+}
