@@ -2,12 +2,15 @@ package main
 
 import (
 	"bytes"
+	"fmt"
 	"io"
 	"net"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/pki"
 	"kvd/internal/testkit"
@@ -106,5 +109,28 @@ func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	}
 	if after := h.files(t); !slices.Equal(before, after) || testkit.Read(t, h.file) != text {
 		t.Errorf("it leaves %q", after)
+	}
+}
+
+func TestAHostWithTooLittleMemoryJoinsAsALearnerAndStopsNoWrites(t *testing.T) {
+	t.Parallel()
+	one, token := found(t)
+	c := one.client(t)
+	for i := range 40 {
+		testkit.Value(c.Put(limited(t), fmt.Sprint(i, strings.Repeat("k", 50<<10)), ""))(t)
+	}
+	two := newTestHost(t, "two")
+	two.addConfig(t, "quota-index-bytes = \"1MiB\"\n")
+	two.sets(t, startManually, "join", token)
+	member := two.start(t)
+	two.awaitSocket(t)
+	if status, said := two.set(t, "join", token); status == 0 || !strings.Contains(said, "too little memory") {
+		t.Errorf("status %d\n%s", status, said)
+	}
+	member.hear(t, "the index is nearly full")
+	member.hear(t, "too little memory")
+	testkit.Value(c.Put(limited(t), "k", "v"))(t)
+	if list := testkit.Value(c.MemberList(limited(t)))(t); !slices.ContainsFunc(list.Members, (*pb.Member).GetIsLearner) {
+		t.Errorf("the members are %v", list.Members)
 	}
 }

@@ -86,6 +86,9 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 		if m.autopilot.IsSpare() {
 			reply.Errors = append(reply.Errors, notice.SpareStatus)
 		}
+		if v.TooLargeForLearner(m.memberID, m.o.Index.Quota) {
+			reply.Errors = append(reply.Errors, notice.TooLittleMemory)
+		}
 	}
 	return reply, nil
 }

@@ -60,6 +60,7 @@ type Dependencies struct {
 	// State returns this member's state, as RestartState would on another member.
 	State       func(context.Context) rolling.Member
 	RestartLock lease.ID
+	IndexQuota  int64 // quota-index-bytes; 0 means no quota
 	Notices     *notice.Board
 }
 
@@ -201,10 +202,11 @@ func Owed(v *state.View) bool {
 // Role returns what this member reports about itself to the others.
 func (p *Pilot) Role() *rolling.Role {
 	c := p.Replica.Status().Condition
+	spare := p.options.Spare && !p.Replica.View().TooLargeForLearner(p.ID, p.IndexQuota) // Its promotion would stop all writes.
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return &rolling.Role{
-		Autopilot: p.options.Autopilot, Spare: p.options.Spare, Priority: p.options.Priority,
+		Autopilot: p.options.Autopilot, Spare: spare, Priority: p.options.Priority,
 		Impaired: c.WAL.Slow || c.Resigned != "" || time.Now().Before(p.slowUntil),
 	}
 }

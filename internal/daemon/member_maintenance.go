@@ -12,6 +12,7 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/peer"
 	"kvd/internal/systemd"
 )
@@ -52,6 +53,9 @@ func forgetRejoin(dataDir string, logger *slog.Logger) {
 func (m *memberRole) promoteSelf(ctx context.Context) error {
 	if err := m.replica.Barrier(ctx); err != nil {
 		return err
+	}
+	if m.replica.View().TooLargeForLearner(m.opened.ID, m.space.indexQuota) {
+		return errors.New(notice.TooLittleMemory)
 	}
 	return m.replica.Change(ctx, member.Change{ID: m.opened.ID, Promote: true})
 }

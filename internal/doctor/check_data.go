@@ -79,7 +79,7 @@ func (e *examination) checkIndex(r *report, m *Member) {
 	used, quota := m.metrics.indexBytes, m.metrics.indexQuota
 	if used/quota > quotaWarning {
 		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota", m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
-			"the cluster rejects all writes when any member reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
+			"the cluster rejects all writes when a voter reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
 				"or delete at most a fifth of the keys at a time and compact (kvctl compaction)").
 			dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
 	}

@@ -116,7 +116,7 @@ func (q *quotas) check(ctx context.Context, now time.Time) {
 		q.Filled(fill, used)
 	}
 	if !raised {
-		q.raiseForIndex(ctx, used.Index)
+		q.raiseForIndex(ctx, v, used.Index)
 	}
 	if q.o.ManualDisarm {
 		return

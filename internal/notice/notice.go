@@ -59,6 +59,11 @@ const MetadataKey = "kvd-notices"
 // it is sent only to a client that sets MetadataKey.
 const SpareStatus = "kvd role: spare"
 
+// TooLittleMemory is sent like SpareStatus, by a learner that is not promoted automatically because
+// its index has reached its quota.
+const TooLittleMemory = "this learner has too little memory for the cluster's index, and stays a learner; " +
+	"raise its memory limit or quota-index-bytes and restart it, or remove it with \"kvctl member remove\""
+
 const statusPrefix = "kvd notice: "
 
 // StatusError formats the notice for the errors field of a Status response.

@@ -77,14 +77,17 @@ func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.
 }
 
 // isSpare reports whether the local member is running as a spare and has a leader.
-func (m localMember) isSpare(ctx context.Context) (spare bool) {
+func (m localMember) isSpare(ctx context.Context) bool { return m.reports(ctx, notice.SpareStatus) }
+
+// reports returns whether the member has a leader and lists the given text in its status.
+func (m localMember) reports(ctx context.Context, text string) (found bool) {
 	err := m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
 		ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
 		status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
-		spare = status.GetLeader() != 0 && slices.Contains(status.GetErrors(), notice.SpareStatus)
+		found = status.GetLeader() != 0 && slices.Contains(status.GetErrors(), text)
 		return err
 	})
-	return err == nil && spare
+	return err == nil && found
 }
 
 func (d *clusterClient) isSpare(ctx context.Context, m member.Member) bool {
