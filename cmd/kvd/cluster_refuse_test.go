@@ -2,15 +2,18 @@ package main
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/pki"
 	"kvd/internal/testkit"
@@ -112,25 +115,39 @@ func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	}
 }
 
-func TestAHostWithTooLittleMemoryJoinsAsALearnerAndStopsNoWrites(t *testing.T) {
+func TestAHostThatIsTooSmallStaysALearnerAndStopsNoWrites(t *testing.T) {
 	t.Parallel()
-	one, token := found(t)
-	c := one.client(t)
-	for i := range 40 {
-		testkit.Value(c.Put(limited(t), fmt.Sprint(i, strings.Repeat("k", 50<<10)), ""))(t)
-	}
-	two := newTestHost(t, "two")
-	two.addConfig(t, "quota-index-bytes = \"1MiB\"\n")
-	two.sets(t, startManually, "join", token)
-	member := two.start(t)
-	two.awaitSocket(t)
-	if status, said := two.set(t, "join", token); status == 0 || !strings.Contains(said, "too little memory") {
-		t.Errorf("status %d\n%s", status, said)
-	}
-	member.hear(t, "the index is nearly full")
-	member.hear(t, "too little memory")
-	testkit.Value(c.Put(limited(t), "k", "v"))(t)
-	if list := testkit.Value(c.MemberList(limited(t)))(t); !slices.ContainsFunc(list.Members, (*pb.Member).GetIsLearner) {
-		t.Errorf("the members are %v", list.Members)
+	for _, quota := range []string{"quota-index-bytes", "quota-backend-bytes"} {
+		t.Run(quota, func(t *testing.T) {
+			t.Parallel()
+			one, token := found(t)
+			c := one.client(t)
+			for i := range 40 {
+				testkit.Value(c.Put(limited(t), fmt.Sprint(i, strings.Repeat("k", 50<<10)), ""))(t)
+			}
+			two := newTestHost(t, "two")
+			small := quota + " = 1048576\n"
+			two.addConfig(t, small)
+			two.sets(t, startManually, "join", token)
+			member := two.start(t)
+			two.awaitSocket(t)
+			if status, said := two.set(t, "join", token); status == 0 || !strings.Contains(said, "stays a learner") {
+				t.Fatalf("status %d\n%s", status, said)
+			}
+			member.hear(t, "is nearly full")
+			all := testkit.Value(c.MemberList(limited(t)))(t).Members
+			learner := all[slices.IndexFunc(all, (*pb.Member).GetIsLearner)]
+			if _, err := c.MemberPromote(limited(t), learner.ID); !errors.Is(err, rpctypes.ErrMemberLearnerNotReady) {
+				t.Errorf("the promotion returns %v", err)
+			}
+			testkit.Value(c.Put(limited(t), "k", "v"))(t)
+
+			testkit.Must(t, member.cmd.Process.Signal(syscall.SIGTERM))
+			member.status(t)
+			testkit.Must(t, os.WriteFile(two.file, []byte(strings.Replace(testkit.Read(t, two.file), small, "", 1)), 0o600))
+			two.start(t)
+			two.awaitSocket(t)
+			two.sets(t, isMember, "join", token)
+		})
 	}
 }

@@ -86,8 +86,8 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 		if m.autopilot.IsSpare() {
 			reply.Errors = append(reply.Errors, notice.SpareStatus)
 		}
-		if v.TooLargeForLearner(m.memberID, m.o.Index.Quota) {
-			reply.Errors = append(reply.Errors, notice.TooLittleMemory)
+		if m.autopilot.TooSmall() {
+			reply.Errors = append(reply.Errors, notice.TooSmall)
 		}
 	}
 	return reply, nil

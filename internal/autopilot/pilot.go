@@ -60,8 +60,9 @@ type Dependencies struct {
 	// State returns this member's state, as RestartState would on another member.
 	State       func(context.Context) rolling.Member
 	RestartLock lease.ID
-	IndexQuota  int64 // quota-index-bytes; 0 means no quota
-	Notices     *notice.Board
+	// OverQuota reports whether this member's database or index has reached its quota.
+	OverQuota func() bool
+	Notices   *notice.Board
 }
 
 // Pilot runs a Replacer and a Balancer in a member. All methods except Run are safe for concurrent
@@ -202,11 +203,11 @@ func Owed(v *state.View) bool {
 // Role returns what this member reports about itself to the others.
 func (p *Pilot) Role() *rolling.Role {
 	c := p.Replica.Status().Condition
-	spare := p.options.Spare && !p.Replica.View().TooLargeForLearner(p.ID, p.IndexQuota) // Its promotion would stop all writes.
+	tooSmall := p.TooSmall()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return &rolling.Role{
-		Autopilot: p.options.Autopilot, Spare: spare, Priority: p.options.Priority,
+		Autopilot: p.options.Autopilot, Spare: p.options.Spare && !tooSmall, TooSmall: tooSmall, Priority: p.options.Priority,
 		Impaired: c.WAL.Slow || c.Resigned != "" || time.Now().Before(p.slowUntil),
 	}
 }

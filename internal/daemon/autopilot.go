@@ -21,8 +21,8 @@ func newPilot(m *memberRole) *autopilot.Pilot {
 	options := autopilot.Options{Autopilot: h.Autopilot, DeadAfter: h.DeadAfter, Spare: h.Spare && !promotesItself, Priority: h.LeaderPriority}
 	return autopilot.New(options, autopilot.Dependencies{
 		ID: m.opened.ID, Replica: m.replica, Peers: m.cluster.peers, RestartLock: restart.LockLease, Notices: m.info.notices,
-		IndexQuota: m.settings.indexQuota(),
-		State:      func(ctx context.Context) rolling.Member { return m.restarts.State(ctx) },
+		OverQuota: func() bool { return m.space.overQuota(m.replica.View().Keys.IndexBytes()) },
+		State:     func(ctx context.Context) rolling.Member { return m.restarts.State(ctx) },
 	})
 }
 

@@ -54,8 +54,8 @@ func (m *memberRole) promoteSelf(ctx context.Context) error {
 	if err := m.replica.Barrier(ctx); err != nil {
 		return err
 	}
-	if m.replica.View().TooLargeForLearner(m.opened.ID, m.space.indexQuota) {
-		return errors.New(notice.TooLittleMemory)
+	if m.cluster.pilot.TooSmall() {
+		return errors.New(notice.TooSmall)
 	}
 	return m.replica.Change(ctx, member.Change{ID: m.opened.ID, Promote: true})
 }

@@ -53,7 +53,7 @@ func (e *examination) checkMembers(r *report) {
 		case m.IsSpare():
 			r.add(Fine, m.Label()+" is a spare", "")
 		case m.Up():
-			if m.GetIsLearner() {
+			if m.GetIsLearner() && !slices.Contains(m.Status.GetErrors(), notice.TooSmall) { // checkStatusErrors reports that
 				remedy := fmt.Sprintf("when it has caught up, run `kvctl member promote %x`", m.GetID())
 				if !e.canChange() {
 					remedy = "you can promote it when the cluster has a leader again"

@@ -59,10 +59,10 @@ const MetadataKey = "kvd-notices"
 // it is sent only to a client that sets MetadataKey.
 const SpareStatus = "kvd role: spare"
 
-// TooLittleMemory is sent like SpareStatus, by a learner that is not promoted automatically because
-// its index has reached its quota.
-const TooLittleMemory = "this learner has too little memory for the cluster's index, and stays a learner; " +
-	"raise its memory limit or quota-index-bytes and restart it, or remove it with \"kvctl member remove\""
+// TooSmall is sent like SpareStatus, by a learner that cannot be promoted because its database or its
+// index has reached its quota.
+const TooSmall = "this learner has too little memory or too small a quota for the cluster's data, and stays a learner; " +
+	"give it the memory limit, quota-backend-bytes and quota-index-bytes of the other members and restart it, or remove it with \"kvctl member remove\""
 
 const statusPrefix = "kvd notice: "
 

@@ -186,13 +186,13 @@ func (j *join) run(ctx context.Context) error {
 		return nil
 	}
 	j.request.client.Serves = j.data.member != 0 // The next host of a migration may now restart.
-	tooSmall := func() bool { return j.member.isRunning() && j.member.reports(ctx, notice.TooLittleMemory) }
+	tooSmall := func() bool { return j.member.isRunning() && j.member.reports(ctx, notice.TooSmall) }
 	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool {
 		return r.Votes || j.config.Healing.Spare && j.member.isSpare(ctx) || tooSmall()
 	})
 	switch {
 	case err == nil && !response.Votes && (tooSmall() || !j.config.Healing.Spare):
-		return errors.New(notice.TooLittleMemory)
+		return errors.New(notice.TooSmall)
 	case err != nil && j.spare:
 		return withRepeatHint(fmt.Errorf("the spare has not received the cluster's data yet: %w", err))
 	case err != nil:

@@ -74,11 +74,3 @@ func (v *View) RangeUpToLimit(r *pb.RangeRequest) (*RangeReply, error) {
 	}
 	return rangeReply(page), nil
 }
-
-// TooLargeForLearner reports whether a member is a learner whose index quota is too small for the
-// data. As a voter, it would raise the NOSPACE alarm and stop the writes of the whole cluster. The
-// result is false during an alarm, so that a full cluster can still replace a member.
-func (v *View) TooLargeForLearner(id member.ID, indexQuota int64) bool {
-	self, _ := v.Members.Member(id)
-	return self.Learner && indexQuota > 0 && v.Keys.IndexBytes() >= indexQuota && len(v.Alarms) == 0
-}
