@@ -25,7 +25,7 @@ func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) erro
 		return nil
 	}
 	if err := checkAdoptable(ctx, own, strings.Split(theirs, ","), response.ClusterID); err != nil {
-		j.Printf("Warning: this host keeps its backup target, instead of adopting that of the member that admitted it: %v.", err)
+		j.Printf("Warning: this host keeps its backup target, and does not adopt the target of the member that accepted its join request: %v.", err)
 		return nil
 	}
 	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)
@@ -76,7 +76,7 @@ func ownerOfTarget(ctx context.Context, url string) string {
 func (j *join) warnOfMissingBackup(shared map[string]string) {
 	own, theirs := j.config.Backup.Targets, shared[backupOption]
 	if theirs == "" && len(own) > 0 && j.replacement != nil {
-		j.Printf("\nWarning: this host has a backup target, but the member that admitted it does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
+		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
 			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location\n"+
 			"if %s has the backup of the old cluster.", target.DisplayURL(own[0]))
 	}
