@@ -34,7 +34,7 @@ func TestEqualsEtcdctl(t *testing.T) {
 	t.Parallel()
 	etcd, etcdctl := os.Getenv("KVD_TEST_ETCD"), os.Getenv("KVD_TEST_ETCDCTL")
 	if etcd == "" || etcdctl == "" {
-		t.Skip("KVD_TEST_ETCD and KVD_TEST_ETCDCTL do not name an etcd and an etcdctl 3.7.4 to compare with")
+		t.Skip("KVD_TEST_ETCD and KVD_TEST_ETCDCTL do not name an etcd and an etcdctl 3.7.5 to compare with")
 	}
 	self := testkit.Value(os.Executable())(t)
 	kvd := filepath.Join(t.TempDir(), "kvd")

@@ -53,7 +53,7 @@ func TestOutputAndRequestsEqualEtcdctls(t *testing.T) {
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if *update && etcdctl == "" {
-		t.Fatal("-update needs KVD_TEST_ETCDCTL, the etcdctl 3.7.4 to ask")
+		t.Fatal("-update needs KVD_TEST_ETCDCTL, the etcdctl 3.7.5 to ask")
 	}
 	for _, golden := range goldens(t, "testdata/etcdctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {

@@ -320,7 +320,7 @@ func (f *fake) LeaseLeases(_ context.Context, r *pb.LeaseLeasesRequest) (*pb.Lea
 func (f *fake) Status(_ context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
 	f.record("Status", r)
 	resp := &pb.StatusResponse{
-		Header: f.header(9), Version: "3.7.4", StorageVersion: "3.7.0", Leader: 0xa11ce,
+		Header: f.header(9), Version: "3.7.5", StorageVersion: "3.7.0", Leader: 0xa11ce,
 		DbSize: cmp.Or(f.size, 25_000_000), DbSizeInUse: 9_000_001, DbSizeQuota: 2 << 30,
 		RaftIndex: 1234, RaftTerm: 3, RaftAppliedIndex: 1230,
 	}

@@ -91,7 +91,7 @@ func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if etcdctl == "" {
-		t.Skip("KVD_TEST_ETCDCTL does not name an etcdctl 3.7.4 to compare with")
+		t.Skip("KVD_TEST_ETCDCTL does not name an etcdctl 3.7.5 to compare with")
 	}
 	flag := regexp.MustCompile(`(?m)^ +(-\w, )?--[\w-]+( [a-z]\w+)?|\(default .*\)`)
 	commands := regexp.MustCompile(`(?i)\bcommands:?\n$`) // the heading of a list of commands

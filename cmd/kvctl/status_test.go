@@ -31,7 +31,7 @@ func threeHosts() clusterView {
 		v.Members = append(v.Members, &doctor.Member{
 			Member: &pb.Member{ID: id, Name: fmt.Sprint("host", i+1)}, Endpoint: fmt.Sprintf("https://192.168.100.10%d:2379", i),
 			Status: &pb.StatusResponse{
-				Header: &pb.ResponseHeader{MemberId: id}, Leader: id - i, Version: "3.7.4", DbSize: 100e6, DbSizeInUse: 90e6, DbSizeQuota: -1,
+				Header: &pb.ResponseHeader{MemberId: id}, Leader: id - i, Version: "3.7.5", DbSize: 100e6, DbSizeInUse: 90e6, DbSizeQuota: -1,
 			},
 			ClientCertificate: doctor.Validity{NotAfter: v.At.AddDate(0, 0, 80)},
 		})
@@ -53,7 +53,7 @@ func TestStatusKeepsItsColumnsForScripts(t *testing.T) {
 	threeHosts().simple(g)
 	_, table, _ := strings.Cut(g.String(), "\n\n")
 	if got := strings.Join(strings.Fields(table)[:24], " "); got != "MEMBER ID ROLE VERSION LAG DATABASE IN USE QUOTA CERTIFICATE ENDPOINT "+
-		"host1 8e9e05c52164694d leader 3.7.4 0 100 MB 90 MB none 80 days https://192.168.100.100:2379" {
+		"host1 8e9e05c52164694d leader 3.7.5 0 100 MB 90 MB none 80 days https://192.168.100.100:2379" {
 		t.Error(got)
 	}
 }

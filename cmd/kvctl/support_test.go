@@ -28,7 +28,7 @@ const secretWord = "S3CRETword"
 func newFakeWithPages(t *testing.T) *fake {
 	t.Helper()
 	pages := map[string]string{
-		"/version":     `{"etcdserver":"3.7.4"}`,
+		"/version":     `{"etcdserver":"3.7.5"}`,
 		"/kvd/version": `{"version":"1.2.3","token":"` + secretWord + `"}`,
 		"/health":      "well\n-----BEGIN EC PRIVATE KEY-----\n" + secretWord + "\n-----END EC PRIVATE KEY-----\nit is\n",
 		"/livez":       "ok\nAuthorization: Bearer " + secretWord + ".x\n",
@@ -141,7 +141,7 @@ func missingParts(found map[string]string, addr string) (missing string) {
 		member + "status.json":       {`"raft_term": 3`},
 		member + "members.json":      {"10.0.1.1:2380"},
 		member + "alarms.json":       {"header"},
-		member + "version.json":      {"3.7.4"},
+		member + "version.json":      {"3.7.5"},
 		member + "kvd-version.json":  {"1.2.3"},
 		member + "health.txt":        {"well", "it is"},
 		member + "livez.txt":         {"ok"},

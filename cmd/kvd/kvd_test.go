@@ -41,7 +41,7 @@ func TestTheConfigurationIsExplained(t *testing.T) {
 func TestVersionAndHelpArePrinted(t *testing.T) {
 	for _, args := range [][]string{{"--version"}, {"-version"}, {"version"}, {"--version=true", "--name=x"}} {
 		status, said := outcome(t, nil, args...)
-		if status != 0 || !strings.HasPrefix(said, "kvd Version: ") || !strings.Contains(said, "etcd API: 3.7.4") {
+		if status != 0 || !strings.HasPrefix(said, "kvd Version: ") || !strings.Contains(said, "etcd API: 3.7.5") {
 			t.Errorf("%q: status %d: %s", args, status, said)
 		}
 	}

@@ -89,7 +89,7 @@ func TestStatusHasWhatKubernetesReads(t *testing.T) {
 	got := testkit.Value(maintenance.Status(t.Context(), &pb.StatusRequest{}))(t)
 	want := &pb.StatusResponse{
 		Header:  &pb.ResponseHeader{ClusterId: 0xc1, MemberId: fakeMemberID, Revision: 1, RaftTerm: 2},
-		Version: "3.7.4", DbSize: s.file.Size(), DbSizeInUse: s.file.InUse(), Leader: fakeMemberID,
+		Version: "3.7.5", DbSize: s.file.Size(), DbSizeInUse: s.file.InUse(), Leader: fakeMemberID,
 		RaftIndex: 2, RaftAppliedIndex: 2, RaftTerm: 2,
 		StorageVersion: "3.7.0", DbSizeQuota: 2 << 30, DowngradeInfo: &pb.DowngradeInfo{},
 	}

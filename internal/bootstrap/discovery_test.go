@@ -147,7 +147,7 @@ func (e *etcd) members() string {
 	return strings.Join(texts, "; ")
 }
 
-// These are the records of two members for the token T, with the IDs that etcd 3.7.4 assigns.
+// These are the records of two members for the token T, with the IDs that etcd 3.7.5 assigns.
 const (
 	row1 = "2c8d6697a23f06f5 n1=http://127.0.0.1:31501"
 	row2 = "63e0d1f4845b64b n2=http://127.0.0.1:31502"

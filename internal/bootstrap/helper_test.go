@@ -126,7 +126,7 @@ func refused(t *testing.T, o Options, kind error, parts ...string) {
 }
 
 // unpack extracts the data directory in testdata/restored.tar.gz, which "etcdutl snapshot restore"
-// 3.7.4 created for member m1 at peerURL with the token "restored". The WAL file gets the size that
+// 3.7.5 created for member m1 at peerURL with the token "restored". The WAL file gets the size that
 // etcd preallocates.
 func unpack(t testing.TB, dir string) {
 	t.Helper()

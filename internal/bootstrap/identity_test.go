@@ -32,7 +32,7 @@ type fakePeers struct {
 	token     member.ID
 	members   map[string][]member.Member
 	versions  map[string]string // cluster versions
-	servers   map[string]string // the default is 3.7.4
+	servers   map[string]string // the default is 3.7.5
 	downgrade map[string]bool
 	silent    map[string]bool // These accept a request and never respond.
 }
@@ -70,7 +70,7 @@ func (n *fakePeers) Versions(ctx context.Context, url string) (peer.Versions, er
 	if !ok {
 		return peer.Versions{}, errRefused
 	}
-	return peer.Versions{Server: cmp.Or(n.servers[url], "3.7.4"), Cluster: text}, nil
+	return peer.Versions{Server: cmp.Or(n.servers[url], "3.7.5"), Cluster: text}, nil
 }
 
 func (n *fakePeers) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
@@ -124,7 +124,7 @@ func entries(t *testing.T, m *Member) []*raftpb.Entry {
 	return all
 }
 
-// The expected IDs are those that etcd 3.7.4 assigned to these members.
+// The expected IDs are those that etcd 3.7.5 assigned to these members.
 func TestFoundersBeginWithTheSameLog(t *testing.T) {
 	ids := map[string]string{"m1": "6f6027b3564e89d8", "m2": "c3729c1717902760", "m3": "7689fd9fc688eed3"}
 	var first string

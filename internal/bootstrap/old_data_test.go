@@ -275,11 +275,11 @@ func TestOldPeersAreRefused(t *testing.T) {
 		servers map[string]string // the others do not respond
 		want    string            // in the error; empty if the member starts
 	}{
-		"etcd 3.4":                   {map[string]string{at1: "3.7.4", at2: "3.4.23"}, "stop etcd on all members, then start kvd"},
+		"etcd 3.4":                   {map[string]string{at1: "3.7.5", at2: "3.4.23"}, "stop etcd on all members, then start kvd"},
 		"etcd 3.3":                   {map[string]string{at1: "3.3.25"}, "etcdctl snapshot save"},
 		"unfinished upgrade to 3.5":  {map[string]string{at1: "3.5.16"}, "finish the upgrade"},
 		"finished upgrade to 3.5":    {map[string]string{at1: "3.5.16", at2: "3.5.16"}, ""},
-		"offline migration, one off": {map[string]string{at1: "3.7.4"}, ""},
+		"offline migration, one off": {map[string]string{at1: "3.7.5"}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			peers := running()

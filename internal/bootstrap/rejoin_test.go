@@ -213,7 +213,7 @@ func (q *fixedPeers) Report(context.Context, string) (member.Report, error) {
 func (q *fixedPeers) ClusterVersion(context.Context, string) (string, error) { return "3.7.0", nil }
 
 func (q *fixedPeers) Versions(context.Context, string) (peer.Versions, error) {
-	return peer.Versions{Server: "3.7.4", Cluster: "3.7.0"}, nil
+	return peer.Versions{Server: "3.7.5", Cluster: "3.7.0"}, nil
 }
 
 func (q *fixedPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, nil }

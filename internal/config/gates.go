@@ -11,7 +11,7 @@ import (
 // Gate is the name of a feature gate, as in etcd.
 type Gate string
 
-// The gates of etcd 3.7.4.
+// The gates of etcd 3.7.5.
 const (
 	CompactHashCheck             Gate = "CompactHashCheck"
 	FastLeaseKeepAlive           Gate = "FastLeaseKeepAlive"

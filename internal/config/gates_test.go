@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// The expected states are those that etcd 3.7.4 reports in etcd_server_feature_enabled for the same
+// The expected states are those that etcd 3.7.5 reports in etcd_server_feature_enabled for the same
 // flags, except that the two corruption checks and lease checkpoints are enabled by default.
 func TestStatesOfGatesAreEtcds(t *testing.T) {
 	for given, want := range map[string]string{

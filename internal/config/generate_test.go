@@ -41,7 +41,7 @@ func Reference() string {
 
 Each option can be set as a flag (` + "`--max-txn-ops 256`" + `), as an environment variable (` + "`KVD_MAX_TXN_OPS=256`" + `)
 or in the configuration file (` + "`max-txn-ops = 256`" + `). Flags override environment variables, which override the
-file. Names, defaults and meanings are the same as in etcd 3.7.4, except for options marked *kvd*.
+file. Names, defaults and meanings are the same as in etcd 3.7.5, except for options marked *kvd*.
 
 Most clusters need only the [essential](#essential) options, and ` + "`kvd cluster create`" + ` sets the addresses and
 certificates among them. The [rarely needed](#rarely-needed) options are listed last.

@@ -98,7 +98,7 @@ func TestHTTPIsServedAsConfigured(t *testing.T) {
 		t.Errorf("the page may not read: %q", got)
 	}
 	_, _, body := httpGet(t, base+"/version")
-	if body != `{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}` {
+	if body != `{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}` {
 		t.Error(body)
 	}
 	_, _, body = httpGet(t, d.url(t, "listen-peer-urls")+"/members")

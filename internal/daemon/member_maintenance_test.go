@@ -69,7 +69,7 @@ func TestAMembersVersionIsFoundAtItsSecondURL(t *testing.T) {
 	testkit.Must(t, err)
 	defer deaf.Close()
 	good := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.Write([]byte(`{"etcdserver":"3.7.4"}`))
+		w.Write([]byte(`{"etcdserver":"3.7.5"}`))
 	}))
 	defer good.Close()
 	client := peer.NewClient(peer.ClientOptions{})
@@ -80,7 +80,7 @@ func TestAMembersVersionIsFoundAtItsSecondURL(t *testing.T) {
 		v, err = maintenancePeers{client: client}.Version(ctx, member.Member{PeerURLs: []string{"http://" + deaf.Addr().String(), good.URL}})
 		cancel()
 	}
-	if err != nil || v != "3.7.4" {
+	if err != nil || v != "3.7.5" {
 		t.Errorf("%q, %v", v, err)
 	}
 }

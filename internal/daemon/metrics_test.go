@@ -77,7 +77,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 	d.shows(t, map[string]float64{
 		`etcd_server_id{server_id="` + id + `"}`:                                              1,
 		`etcd_network_known_peers{Local="` + id + `",Remote="` + id + `"}`:                    1,
-		`etcd_server_version{server_version="3.7.4"}`:                                         1,
+		`etcd_server_version{server_version="3.7.5"}`:                                         1,
 		`etcd_server_go_version{server_go_version="` + runtime.Version() + `"}`:               1,
 		`etcd_cluster_version{cluster_version="3.7"}`:                                         1,
 		`kvd_build_info{commit="",go="` + runtime.Version() + `",version="1.2.3"}`:            1,

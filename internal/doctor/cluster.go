@@ -93,7 +93,7 @@ func leads(s *pb.StatusResponse) bool {
 	return s.GetLeader() != 0 && s.GetLeader() == s.GetHeader().GetMemberId()
 }
 
-// Program returns the member's product and version, such as "kvd 1.4.0" or "etcd 3.7.4". If the
+// Program returns the member's product and version, such as "kvd 1.4.0" or "etcd 3.7.5". If the
 // member's metrics are unavailable, it returns only the API version.
 func (m *Member) Program() string {
 	switch {
@@ -247,7 +247,7 @@ func (v *Cluster) diverged() (ahead, behind *Member, found bool) {
 }
 
 // Programs describes the versions that the members run: "kvd 1.4.0" if all run the same one, and
-// otherwise a list such as "etcd 3.7.4: c; kvd 1.4.0: a b".
+// otherwise a list such as "etcd 3.7.5: c; kvd 1.4.0: a b".
 func (v *Cluster) Programs() string {
 	by := map[string][]string{}
 	for _, m := range v.up() {

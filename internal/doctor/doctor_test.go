@@ -37,7 +37,7 @@ func well(size int) *examination {
 			},
 			Endpoint: "https://" + host + ":2379",
 			Status: &pb.StatusResponse{
-				Header: &pb.ResponseHeader{MemberId: id, Revision: 500}, Version: "3.7.4", Leader: 1, RaftTerm: 4,
+				Header: &pb.ResponseHeader{MemberId: id, Revision: 500}, Version: "3.7.5", Leader: 1, RaftTerm: 4,
 				RaftIndex: 900, RaftAppliedIndex: 899, DbSize: 100 << 20, DbSizeInUse: 90 << 20, DbSizeQuota: 2 << 30,
 			},
 			ClientCertificate: Validity{examined.Add(-65 * day), examined.Add(300 * day)},
@@ -141,7 +141,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"one that sees no leader", 3, func(e *examination) { e.Members[1].Status.Leader = 0 }, Warning, "leader", "m2 has no leader", "peer URLs"},
 		{"two opinions", 3, func(e *examination) { e.Members[1].Status.Leader = 3 }, Warning, "leader", "m2 reports m3 as the leader, but the leader is m1", "run the check again"},
 		{"one far behind", 3, func(e *examination) { e.Members[0].Status.RaftIndex = 99_000 }, Warning, "lag", "m2 is 98,101 log entries behind", "disk"},
-		{"versions", 3, func(e *examination) { e.Members[1].Status.Version = "3.6.1" }, Warning, "versions", "etcd 3.6.1: m2; etcd 3.7.4: m1 m3", "finish the upgrade"},
+		{"versions", 3, func(e *examination) { e.Members[1].Status.Version = "3.6.1" }, Warning, "versions", "etcd 3.6.1: m2; etcd 3.7.5: m1 m3", "finish the upgrade"},
 		{"a downgrade", 3, func(e *examination) {
 			e.Members[0].Status.DowngradeInfo = &pb.DowngradeInfo{Enabled: true, TargetVersion: "3.6.0"}
 		}, Note, "versions", "downgrade to 3.6.0", "downgrade cancel"},
@@ -191,7 +191,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"one revision more at rest", 3, func(e *examination) {
 			e.Members[0].position, e.Members[1].position = position{500, 900, 900}, position{501, 900, 900}
 		}, Problem, "data", "m2 is at revision 501", "member rejoin"},
-		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.4: m2 m3; kvd 1.4.0: m1", "run together"},
+		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 1.4.0: m1", "run together"},
 		{"an upgrade of kvd", 3, func(e *examination) { e.authority(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
 		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
 		{"a clock behind", 3, func(e *examination) { e.down(1, errors.New("Get x: remote error: tls: expired certificate")) }, Problem, "members", "rejected this client's TLS handshake: expired certificate", "clock"},
@@ -319,10 +319,10 @@ func TestOldEtcdBesideNewerMembersIsAWarningWithAuthentication(t *testing.T) {
 		authErr  error
 		want     bool
 	}{
-		{"3.5", [3]string{"3.7.4", "3.5.16", "3.5.30"}, &pb.AuthStatusResponse{Enabled: true}, nil, true},
-		{"no credentials", [3]string{"3.7.4", "3.6.10", "3.7.4"}, nil, rpctypes.ErrUserEmpty, true},
-		{"authentication disabled", [3]string{"3.7.4", "3.5.16", "3.5.16"}, &pb.AuthStatusResponse{}, nil, false},
-		{"fixed versions", [3]string{"3.7.4", "3.6.11", "3.6.11"}, &pb.AuthStatusResponse{Enabled: true}, nil, false},
+		{"3.5", [3]string{"3.7.5", "3.5.16", "3.5.30"}, &pb.AuthStatusResponse{Enabled: true}, nil, true},
+		{"no credentials", [3]string{"3.7.5", "3.6.10", "3.7.5"}, nil, rpctypes.ErrUserEmpty, true},
+		{"authentication disabled", [3]string{"3.7.5", "3.5.16", "3.5.16"}, &pb.AuthStatusResponse{}, nil, false},
+		{"fixed versions", [3]string{"3.7.5", "3.6.11", "3.6.11"}, &pb.AuthStatusResponse{Enabled: true}, nil, false},
 		{"all members are old", [3]string{"3.5.16", "3.5.16", "3.5.16"}, &pb.AuthStatusResponse{Enabled: true}, nil, false},
 	} {
 		e := well(3)

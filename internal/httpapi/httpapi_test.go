@@ -34,7 +34,7 @@ type member struct {
 func (m *member) gateway(o Options) *Server {
 	r := prometheus.NewRegistry()
 	return New(o, Member{
-		Versions: func() Versions { return Versions{Server: "3.7.4", Cluster: "3.7.0", Storage: "3.7.0"} },
+		Versions: func() Versions { return Versions{Server: "3.7.5", Cluster: "3.7.0", Storage: "3.7.0"} },
 		Alarms:   func() []string { return m.alarms },
 		Leader:   func() bool { return !m.leaderless },
 		Learner:  func() bool { return m.learner },
@@ -193,7 +193,7 @@ func TestPathsAndMethods(t *testing.T) {
 		code         int
 		want         string // prefix of the response
 	}{
-		{g.client(), "GET", "/version", 200, `{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}`},
+		{g.client(), "GET", "/version", 200, `{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}`},
 		{g.client(), "GET", "/kvd/version", 200, `{"version":"1.2.3","go":"go1.`},
 		{g.client(), "POST", "/version", 405, "Method Not Allowed\n"},
 		{g.client(), "HEAD", "/health", 405, "Method Not Allowed\n"},

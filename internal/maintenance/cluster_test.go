@@ -64,7 +64,7 @@ type fake struct {
 func newCluster(t *testing.T, n int) *cluster {
 	c := &cluster{t: t, term: 1, leader: 1, leases: map[lease.ID]*time.Timer{}}
 	for i := range n {
-		f := &fake{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.4"}
+		f := &fake{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.5"}
 		f.load()
 		c.members = append(c.members, f)
 	}
@@ -368,7 +368,7 @@ func (c *cluster) newManager(id member.ID, o Options, more ...func(*Dependencies
 		change(&p)
 	}
 	if o.Version == "" {
-		o.Version = "3.7.4"
+		o.Version = "3.7.5"
 	}
 	u := testkit.Value(New(o, p))(c.t)
 	return u

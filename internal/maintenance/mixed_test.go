@@ -15,8 +15,8 @@ import (
 )
 
 var (
-	runsKvd  = &member.Program{Version: "3.7.4", Kvd: true}
-	runsEtcd = &member.Program{Version: "3.7.4"}
+	runsKvd  = &member.Program{Version: "3.7.5", Kvd: true}
+	runsEtcd = &member.Program{Version: "3.7.5"}
 )
 
 // thirdMember is the program of member 3, or nil if it is unknown. Member 2 runs kvd.

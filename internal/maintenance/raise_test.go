@@ -37,7 +37,7 @@ func TestTheVersionOfAnOldMemberIsHeldUntilAnOperatorRaisesIt(t *testing.T) {
 				t.Errorf("with a member at %q: %v", version, err)
 			}
 		}
-		c.setServerVersion(2, "3.7.4")
+		c.setServerVersion(2, "3.7.5")
 		wantVersion("after that member was replaced", "3.6.0")
 		for _, step := range []struct {
 			dryRun     bool

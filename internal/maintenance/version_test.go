@@ -30,22 +30,22 @@ func TestDecideFollowsEtcdsRules(t *testing.T) {
 		{name: "the first is that of the oldest member", lowest: "3.6.5", want: "3.6.0"},
 		{name: "the first is the least if a member is not known", want: "3.0.0"},
 		{name: "a member that is not known keeps it", cluster: "3.6.0"},
-		{name: "nothing to do", cluster: "3.7.0", lowest: "3.7.4"},
+		{name: "nothing to do", cluster: "3.7.0", lowest: "3.7.5"},
 		{name: "unlike in etcd, 3.6 is held although all are newer", cluster: "3.6.0", lowest: "3.7.0"},
-		{name: "so is 3.5", cluster: "3.5.0", lowest: "3.7.4"},
-		{name: "3.4 is not held", cluster: "3.4.0", lowest: "3.7.4", want: "3.7.0"},
-		{name: "from the least at once", cluster: "3.0.0", lowest: "3.7.4", want: "3.7.0"},
+		{name: "so is 3.5", cluster: "3.5.0", lowest: "3.7.5"},
+		{name: "3.4 is not held", cluster: "3.4.0", lowest: "3.7.5", want: "3.7.0"},
+		{name: "from the least at once", cluster: "3.0.0", lowest: "3.7.5", want: "3.7.0"},
 		{name: "a 3.6 member holds it", cluster: "3.6.0", lowest: "3.6.9"},
 		{name: "it never falls by itself", cluster: "3.7.0", lowest: "3.6.9"},
 		{name: "a new major version is none of ours", cluster: "3.7.0", lowest: "4.0.0"},
-		{name: "a downgrade lowers it", cluster: "3.7.0", lowest: "3.7.4", target: "3.6.0", want: "3.6.0"},
-		{name: "a downgrade is under way", cluster: "3.6.0", lowest: "3.7.4", target: "3.6.0"},
+		{name: "a downgrade lowers it", cluster: "3.7.0", lowest: "3.7.5", target: "3.6.0", want: "3.6.0"},
+		{name: "a downgrade is under way", cluster: "3.6.0", lowest: "3.7.5", target: "3.6.0"},
 		{name: "a downgrade is done, but for its end", cluster: "3.6.0", lowest: "3.6.1", target: "3.6.0"},
 		{name: "a downgrade waits for members that are not known", cluster: "3.7.0", target: "3.6.0"},
-		{name: "a downgrade by two", cluster: "3.7.0", lowest: "3.7.4", target: "3.5.0", fault: "invalid downgrade target 3.5: the cluster version is 3.7"},
-		{name: "a downgrade upwards", cluster: "3.6.0", lowest: "3.7.4", target: "3.7.0", fault: "invalid downgrade target 3.7: the cluster version is 3.6"},
+		{name: "a downgrade by two", cluster: "3.7.0", lowest: "3.7.5", target: "3.5.0", fault: "invalid downgrade target 3.5: the cluster version is 3.7"},
+		{name: "a downgrade upwards", cluster: "3.6.0", lowest: "3.7.5", target: "3.7.0", fault: "invalid downgrade target 3.7: the cluster version is 3.6"},
 		{name: "a downgrade with an old member", cluster: "3.7.0", lowest: "3.6.1", target: "3.6.0", fault: "invalid downgrade target 3.6: the oldest member runs 3.6"},
-		{name: "a downgrade to nonsense", cluster: "3.7.0", lowest: "3.7.4", target: "x", fault: `invalid downgrade target: version "x": want major.minor.patch`},
+		{name: "a downgrade to nonsense", cluster: "3.7.0", lowest: "3.7.5", target: "x", fault: `invalid downgrade target: version "x": want major.minor.patch`},
 	} {
 		job := member.Downgrade{Enabled: c.target != "", Target: c.target}
 		to, err := decide(parse(t, c.cluster), parse(t, c.lowest), job)
@@ -64,7 +64,7 @@ func TestDecideFollowsEtcdsRules(t *testing.T) {
 
 func TestServerVersionsAreReadAsPeopleRelease(t *testing.T) {
 	for text, want := range map[string]string{
-		"3.7.4": "3.7.4", "3.8.0-alpha.1": "3.8.0", "3.6.0+git": "3.6.0", "": "", "three": "", "0.0.0": "", "not_decided": "",
+		"3.7.5": "3.7.5", "3.8.0-alpha.1": "3.8.0", "3.6.0+git": "3.6.0", "": "", "three": "", "0.0.0": "", "not_decided": "",
 	} {
 		v, err := parseServer(text)
 		if got := v.String(); (err == nil) != (want != "") || err == nil && got != want {

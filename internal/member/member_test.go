@@ -95,7 +95,7 @@ func TestVersionsAreReadAndOrdered(t *testing.T) {
 			}
 		}
 	}
-	if v := (Version{3, 7, 4}); v.String() != "3.7.4" || v.Line() != (Version{3, 7, 0}) || !v.Known() || (Version{}).Known() {
+	if v := (Version{3, 7, 5}); v.String() != "3.7.5" || v.Line() != (Version{3, 7, 0}) || !v.Known() || (Version{}).Known() {
 		t.Error(v)
 	}
 }

@@ -12,7 +12,7 @@ type Version struct{ Major, Minor, Patch uint }
 
 // EtcdVersion is the etcd version whose behavior, API, files and flags kvd implements. Clients and
 // other members see this version.
-const EtcdVersion = "3.7.4"
+const EtcdVersion = "3.7.5"
 
 // ParseVersion parses major.minor.patch or major.minor. A missing patch number is 0.
 func ParseVersion(s string) (Version, error) {

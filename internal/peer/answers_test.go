@@ -79,7 +79,7 @@ func TestStreamsAreRefusedInOrder(t *testing.T) {
 			if header.Get("Allow") != "GET" || header.Get(headerCluster) != "" {
 				t.Errorf("%s: headers %v", name, header)
 			}
-		} else if header.Get(headerCluster) != "c1" || header.Get(headerVersion) != "3.7.4" ||
+		} else if header.Get(headerCluster) != "c1" || header.Get(headerVersion) != "3.7.5" ||
 			header.Get("Content-Type") != "text/plain; charset=utf-8" || header.Get("X-Content-Type-Options") != "nosniff" {
 			t.Errorf("%s: headers %v", name, header)
 		}
@@ -169,7 +169,7 @@ func (s *testMember) openStream(t *testing.T, k kind) (*http.Response, net.Conn)
 	asks.WriteString("\r\n")
 	conn.Write(asks.Bytes())
 	answer := testkit.Value(http.ReadResponse(bufio.NewReader(conn), nil))(t)
-	if answer.StatusCode != 200 || answer.Header.Get(headerVersion) != "3.7.4" || answer.Header.Get(headerCluster) != "c1" ||
+	if answer.StatusCode != 200 || answer.Header.Get(headerVersion) != "3.7.5" || answer.Header.Get(headerCluster) != "c1" ||
 		answer.Header.Get("Content-Type") != "" || len(answer.TransferEncoding) != 1 {
 		t.Fatalf("the stream is answered with %d, %v, %v", answer.StatusCode, answer.Header, answer.TransferEncoding)
 	}
@@ -331,7 +331,7 @@ func TestSlowBodiesCostTheirConnection(t *testing.T) {
 // The peers violate the protocol in various ways. That has no effect except that the connection is
 // closed and retried.
 func TestStrangePeersCostTheirConnection(t *testing.T) {
-	const ok = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.4\r\nTransfer-Encoding: chunked\r\n\r\n"
+	const ok = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\nTransfer-Encoding: chunked\r\n\r\n"
 	for name, c := range map[string]struct {
 		says   string
 		active bool // whether the peer is briefly active
@@ -339,15 +339,15 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 		"garbage":                {"\x00\x01\x02garbage\r\n\r\n", false},
 		"nothing":                {"", false},
 		"endless headers":        {"HTTP/1.1 200 OK\r\nX-Long: " + strings.Repeat("x", 100<<10), false},
-		"no version":             {strings.Replace(ok, "X-Server-Version: 3.7.4\r\n", "", 1), false},
-		"a version of nonsense":  {strings.Replace(ok, "3.7.4", "..", 1), false},
+		"no version":             {strings.Replace(ok, "X-Server-Version: 3.7.5\r\n", "", 1), false},
+		"a version of nonsense":  {strings.Replace(ok, "3.7.5", "..", 1), false},
 		"silence on the stream":  {ok, true},
 		"garbage on the stream":  {ok + "20\r\n" + strings.Repeat("\xff", 32) + "\r\n", true},
 		"a huge message":         {ok + "8\r\n\x00\x00\x00\xff\x00\x00\x00\x00\r\n", true},
 		"a message that is none": {ok + "a\r\n\x00\x00\x00\x00\x00\x00\x00\x02\x3a\x10\r\n", true},
 		"chunks of nonsense":     {ok + "zz\r\n", true},
-		"another status":         {"HTTP/1.1 500 Oh\r\nX-Server-Version: 3.7.4\r\nContent-Length: 0\r\n\r\n", false},
-		"a redirect":             {"HTTP/1.1 302 Found\r\nX-Server-Version: 3.7.4\r\nLocation: /members\r\nContent-Length: 0\r\n\r\n", false},
+		"another status":         {"HTTP/1.1 500 Oh\r\nX-Server-Version: 3.7.5\r\nContent-Length: 0\r\n\r\n", false},
+		"a redirect":             {"HTTP/1.1 302 Found\r\nX-Server-Version: 3.7.5\r\nLocation: /members\r\nContent-Length: 0\r\n\r\n", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

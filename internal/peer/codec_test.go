@@ -31,7 +31,7 @@ func appended(term, logTerm, index, commit uint64, entries ...*raftpb.Entry) *ra
 	}
 }
 
-// The test uses the bytes of both kinds of stream as etcd 3.7.4 writes them.
+// The test uses the bytes of both kinds of stream as etcd 3.7.5 writes them.
 func TestStreamsReadAsEtcdsDo(t *testing.T) {
 	preVote := &raftpb.Message{
 		Type: raftpb.MsgPreVoteResp.Enum(), To: new(uint64(0x7689fd9fc688eed3)),

@@ -87,8 +87,8 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 		"members":                         {"GET", "/members", nil, "", fakeHandlers{members: two}, 200, list, jsonType, id},
 		"no members":                      {"GET", "/members", nil, "", fakeHandlers{}, 200, "[]\n", jsonType, id},
 		"members posted":                  {"POST", "/members", nil, "", fakeHandlers{}, 405, "Method Not Allowed\n", plain, ""},
-		"versions":                        {"GET", "/version", nil, "", fakeHandlers{versions: Versions{"3.7.4", "3.7.0", "3.7.0"}}, 200, `{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}`, jsonType, ""},
-		"versions not known":              {"GET", "/version", nil, "", fakeHandlers{versions: Versions{Server: "3.7.4"}}, 200, `{"etcdserver":"3.7.4","etcdcluster":"not_decided","storage":"unknown"}`, jsonType, ""},
+		"versions":                        {"GET", "/version", nil, "", fakeHandlers{versions: Versions{"3.7.5", "3.7.0", "3.7.0"}}, 200, `{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}`, jsonType, ""},
+		"versions not known":              {"GET", "/version", nil, "", fakeHandlers{versions: Versions{Server: "3.7.5"}}, 200, `{"etcdserver":"3.7.5","etcdcluster":"not_decided","storage":"unknown"}`, jsonType, ""},
 		"versions posted":                 {"POST", "/version", nil, "", fakeHandlers{}, 405, "Method Not Allowed\n", plain, ""},
 		"downgraded":                      {"GET", "/downgrade/enabled", nil, "", fakeHandlers{downgrade: true}, 200, "true", "text/plain", id},
 		"not downgraded":                  {"GET", "/downgrade/enabled", nil, "", fakeHandlers{}, 200, "false", "text/plain", id},
@@ -146,7 +146,7 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 func TestTheClientUnderstandsHandlers(t *testing.T) {
 	d := &fakeHandlers{
 		members:  []member.Member{{ID: 5, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m"}},
-		versions: Versions{Server: "3.7.4"}, hash: Hash{Hash: 7, Revision: 9, Compacted: -1}, ttl: 3, downgrade: true,
+		versions: Versions{Server: "3.7.5"}, hash: Hash{Hash: 7, Revision: 9, Compacted: -1}, ttl: 3, downgrade: true,
 	}
 	b := answering(t, d)
 	c := NewClient(ClientOptions{})

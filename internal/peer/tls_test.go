@@ -33,7 +33,7 @@ func secure(t *testing.T, id member.ID) (*testMember, *listen.Credentials) {
 	testkit.Must(t, err)
 	return newMemberOn(t, id, ports[0], "https", func(o *Options, p *receivers) {
 		o.TLS = credentials.Client
-		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.4"} }
+		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.5"} }
 	}), credentials
 }
 
@@ -96,7 +96,7 @@ func TestMembersSpeakOverTLS(t *testing.T) {
 	if got < 3<<20 {
 		t.Errorf("the snapshot has %d bytes", got)
 	}
-	if v, err := a.Client().Versions(t.Context(), b.url); err != nil || v.Server != "3.7.4" {
+	if v, err := a.Client().Versions(t.Context(), b.url); err != nil || v.Server != "3.7.5" {
 		t.Errorf("the version is %v, %v", v, err)
 	}
 }
@@ -133,7 +133,7 @@ func onSocket(t *testing.T, id member.ID) *testMember {
 	u := url.URL{Scheme: "unix", Host: "localhost:1"}
 	ports := testkit.Value(listen.Open(t.Context(), listen.Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{u}}, nil))(t)
 	b := newMemberOn(t, id, ports[0], "unix", func(_ *Options, p *receivers) {
-		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.4"} }
+		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.5"} }
 	})
 	b.url = u.String()
 	return b
@@ -145,7 +145,7 @@ func TestMembersAreReachedOverUnixSockets(t *testing.T) {
 	connectAll(t, a, b)
 	a.Send([]*raftpb.Message{appendTo(0xa, 0xb, 1)})
 	testkit.Eventually(t, "a message has come", func() bool { return b.fake.received(0xa, 1) })
-	if v, err := a.Client().Versions(t.Context(), b.url); err != nil || v.Server != "3.7.4" {
+	if v, err := a.Client().Versions(t.Context(), b.url); err != nil || v.Server != "3.7.5" {
 		t.Errorf("the version is %v, %v", v, err)
 	}
 }

@@ -6,7 +6,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// The figures are what etcd 3.7.4 shows after the same requests.
+// The figures are what etcd 3.7.5 shows after the same requests.
 func TestCountsMatchEtcd(t *testing.T) {
 	c := newConversation(t)
 	var last Counts

@@ -66,16 +66,16 @@ func TestTheMethodMustSuitTheOldestMember(t *testing.T) {
 		offline             bool
 		want                string
 	}{
-		{"3.5.16", "3.5.0", "3.7.4", false, ""},
-		{"3.7.0-rc.1", "3.7.0", "3.7.4", false, ""},
+		{"3.5.16", "3.5.0", "3.7.5", false, ""},
+		{"3.7.0-rc.1", "3.7.0", "3.7.5", false, ""},
 		{"3.4.23", "3.4.0", "3.4.23", true, ""},
 		{"3.5.16", "3.5.0", "3.5.16", true, ""},
 		{"3.4.23", "3.4.0", "3.4.23", false, "--offline"},
 		{"3.5.16", "3.4.0", "3.5.16", false, "--offline"},
 		{"3.5.16", "", "3.4.23", false, "--offline"},
 		{"3.3.25", "3.3.0", "3.3.25", true, "kvd snapshot restore"},
-		{"3.7.4", "3.7.0", "3.7.4", true, "omit --offline"},
-		{"3.8.0", "3.7.0", "3.7.4", false, "upgrade kvd"},
+		{"3.7.5", "3.7.0", "3.7.5", true, "omit --offline"},
+		{"3.8.0", "3.7.0", "3.7.5", false, "upgrade kvd"},
 	} {
 		err := checkVersions(peer.Versions{Server: c.own, Cluster: c.cluster}, []peer.Versions{{Server: c.other}}, c.offline)
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {

@@ -266,7 +266,7 @@ func TestPeriodicCompactionHappens(t *testing.T) {
 	}
 }
 
-// Three requests end etcd 3.7.4. kvd is to survive them, and a restart after.
+// Three requests end etcd 3.7.5. kvd is to survive them, and a restart after.
 
 func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	t.Parallel()

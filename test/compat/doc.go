@@ -1,4 +1,4 @@
-// Package compat holds kvd against etcd 3.7.4: the same requests are sent to
+// Package compat holds kvd against etcd 3.7.5: the same requests are sent to
 // both, and every answer must be the same. It also runs etcd's own clients and
 // tools against kvd, and passes data directories from one to the other.
 //

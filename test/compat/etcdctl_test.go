@@ -24,7 +24,7 @@ type step struct {
 	lines int // of a command that does not end by itself: how many to read
 }
 
-// common is what both etcdctl 3.7.4 and 3.4 know.
+// common is what both etcdctl 3.7.5 and 3.4 know.
 var common = []step{
 	{args: "version"},
 	{args: "put a 1"},

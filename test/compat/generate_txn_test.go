@@ -32,7 +32,7 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 // deletesOpenEnd tells whether some branch deletes from a key onwards. Such a
 // delete passes the check for keys that are given twice; a put behind it that
 // keeps the value or lease of a key just deleted ends the process of etcd
-// 3.7.4, now and at each start after. The judge is spared it; what kvd does is
+// 3.7.5, now and at each start after. The judge is spared it; what kvd does is
 // in TestPutThatKeepsWhatTheTxnDeleted.
 func deletesOpenEnd(r *pb.TxnRequest) bool {
 	for _, o := range append(r.Success[:len(r.Success):len(r.Success)], r.Failure...) {

@@ -33,7 +33,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// The two members of the tests in this file: one has the transport of etcd 3.7.4,
+// The two members of the tests in this file: one has the transport of etcd 3.7.5,
 // the other has kvd's.
 const (
 	etcdSide    member.ID        = 0x6f6027b3564e89d8
@@ -459,7 +459,7 @@ func (p *twoSides) request(t *testing.T, url, verb, path string, change []string
 	t.Helper()
 	r := testkit.Value(http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body)))(t)
 	for name, value := range map[string]string{
-		"X-Server-From": "1", "X-Server-Version": "3.7.4", "X-Min-Cluster-Version": "3.0.0", "X-Etcd-Cluster-Id": peerCluster.String(),
+		"X-Server-From": "1", "X-Server-Version": "3.7.5", "X-Min-Cluster-Version": "3.0.0", "X-Etcd-Cluster-Id": peerCluster.String(),
 	} {
 		r.Header.Set(name, value)
 	}

@@ -101,7 +101,7 @@ func (s *session) do(o op) *difference {
 		o = kv("Compact", &pb.CompactionRequest{Revision: s.model.spared(req.Revision), Physical: req.Physical})
 	}
 	if req, ok := o.req.(*pb.HashKVRequest); ok && req.Revision == 0 && s.model.stale {
-		// Once revision 0 was compacted, etcd 3.7.4 answers a request for the
+		// Once revision 0 was compacted, etcd 3.7.5 answers a request for the
 		// newest hash with the one it remembers of that; kvd computes it.
 		o = maintenance("HashKV", &pb.HashKVRequest{Revision: s.model.revision})
 	}

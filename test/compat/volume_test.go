@@ -55,7 +55,7 @@ func TestManyKeysAreListedAsEtcdListsThem(t *testing.T) {
 }
 
 // A sort target without an order is nothing that RangeStream refuses, and etcd
-// 3.7.4 loses or repeats keys over it. kvd streams what Range answers.
+// 3.7.5 loses or repeats keys over it. kvd streams what Range answers.
 func TestRangeStreamWithATargetIsWhatRangeAnswers(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()

@@ -1,4 +1,4 @@
-// Package oracle builds the programs that the tests compare — etcd 3.7.4 with
+// Package oracle builds the programs that the tests compare — etcd 3.7.5 with
 // its tools as the judge, kvd and kvctl as the judged — and runs either server
 // as a process of its own on loopback.
 //

@@ -121,11 +121,11 @@ func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *ga
 		{"GET /members HTTP/1.1\r\nHost: x\r\n", nil}, // and no more
 		{"", noise},
 		{"", nil},
-		{"POST /raft HTTP/1.1\r\n" + as("3.7.4") + "Content-Length: 999999999999\r\n\r\n", nil},
-		{"POST /raft HTTP/1.1\r\n" + as("3.7.4") + "Content-Length: 1000\r\n\r\n", noise[:1000]},
+		{"POST /raft HTTP/1.1\r\n" + as("3.7.5") + "Content-Length: 999999999999\r\n\r\n", nil},
+		{"POST /raft HTTP/1.1\r\n" + as("3.7.5") + "Content-Length: 1000\r\n\r\n", noise[:1000]},
 		{"POST /raft HTTP/1.1\r\n" + as("nonsense") + "Content-Length: 1\r\n\r\nx", nil},
-		{"POST /raft/snapshot HTTP/1.1\r\n" + as("3.7.4") + "Content-Length: 99999999\r\n\r\n" + length(1<<62), noise},
-		{"POST /raft/snapshot HTTP/1.1\r\n" + as("3.7.4") + "Content-Length: 99999999\r\n\r\n" + length(400<<20), nil},
+		{"POST /raft/snapshot HTTP/1.1\r\n" + as("3.7.5") + "Content-Length: 99999999\r\n\r\n" + length(1<<62), noise},
+		{"POST /raft/snapshot HTTP/1.1\r\n" + as("3.7.5") + "Content-Length: 99999999\r\n\r\n" + length(400<<20), nil},
 		{"POST /leases HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999\r\n\r\n", noise},
 		{"POST /members/promote/1 HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", []byte("10000\r\n" + strings.Repeat("a", 0x10000) + "\r\n")},
 	}
@@ -244,7 +244,7 @@ type garbageServer struct {
 }
 
 // run serves until the listener is closed. A version that is no version ends
-// the process of etcd 3.7.4, and so is left out for it.
+// the process of etcd 3.7.5, and so is left out for it.
 func (r *garbageServer) run(badVersions bool) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -275,7 +275,7 @@ func (r *garbageServer) run(badVersions bool) {
 
 // writeGarbage writes one kind of garbage.
 func writeGarbage(ctx context.Context, conn net.Conn, request *http.Request, kind int, random *rand.Rand) {
-	version := "3.7.4"
+	version := "3.7.5"
 	if kind == 0 {
 		version = "3.7" // and no third number
 	}

@@ -14,7 +14,7 @@ import (
 
 // A leader that was stopped for longer than it takes to elect another does not
 // know of it when it goes on. It must neither answer from what it had nor end
-// leases that were renewed meanwhile. (etcd 3.7.4 sometimes ends them.)
+// leases that were renewed meanwhile. (etcd 3.7.5 sometimes ends them.)
 func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3})
