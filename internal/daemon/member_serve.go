@@ -100,12 +100,10 @@ func (m *memberRole) newReplica() (*replica.Replica, error) {
 			defer stopGuard()
 			return m.opened.Load(context.Background(), open)
 		},
-		Send:          m.transport.Send,
-		Segments:      m.transport.Segments,
-		DiscardUnsent: m.transport.DiscardUnsent,
-		SendSnapshot:  m.transport.SendSnapshot,
-		Members:       m.membersChanged,
-		Connected:     m.transport.Connected,
+		Send:         m.transport.Send,
+		SendSnapshot: m.transport.SendSnapshot,
+		Members:      m.membersChanged,
+		Connected:    m.transport.Connected,
 		Linked: func(id member.ID, since time.Time) bool {
 			active := m.transport.ActiveSince(id)
 			return !active.IsZero() && !active.After(since)

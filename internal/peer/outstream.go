@@ -4,8 +4,6 @@ import (
 	"sync"
 
 	"go.etcd.io/raft/v3/raftpb"
-
-	"kvd/internal/listen"
 )
 
 // outStreamMessages is how many messages may wait for one stream; further messages are
@@ -26,7 +24,6 @@ type outStream struct {
 type streamWriter struct {
 	wake     chan struct{} // signaled when the queue becomes non-empty; capacity 1
 	replaced chan struct{} // closed when another request opens the stream
-	link     listen.Link
 }
 
 // isOpen reports whether the member has the stream open.
@@ -56,8 +53,8 @@ func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {
 
 // attach opens the stream, replacing any request that had it open. It drops the queued messages and
 // returns their number.
-func (s *outStream) attach(link listen.Link) (o *streamWriter, lost int) {
-	o = &streamWriter{wake: make(chan struct{}, 1), replaced: make(chan struct{}), link: link}
+func (s *outStream) attach() (o *streamWriter, lost int) {
+	o = &streamWriter{wake: make(chan struct{}, 1), replaced: make(chan struct{})}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.writer != nil {
@@ -66,16 +63,6 @@ func (s *outStream) attach(link listen.Link) (o *streamWriter, lost int) {
 	lost = len(s.queue)
 	s.writer, s.queue, s.signalled = o, nil, false
 	return o, lost
-}
-
-// link returns the stream's connection, or false if the stream is not open.
-func (s *outStream) link() (listen.Link, bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.writer == nil {
-		return listen.Link{}, false
-	}
-	return s.writer.link, true
 }
 
 // detach closes the stream, unless another request has replaced o. It returns the queued messages,

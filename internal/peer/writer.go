@@ -114,7 +114,7 @@ var errClosedByReader = errors.New("the peer closed the connection")
 // request's goroutine.
 func (p *peer) write(k kind, response http.ResponseWriter, r *http.Request) {
 	w := &writer{peer: p, kind: k, codec: k.encoder(), response: response, out: http.NewResponseController(response)}
-	o, lost := p.outStreams[k].attach(listen.LinkOf(r))
+	o, lost := p.outStreams[k].attach()
 	p.lost(lost)
 	if err := w.flush(); err != nil { // The member is waiting for the headers.
 		w.failed(o, err, 0)

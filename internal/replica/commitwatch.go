@@ -1,114 +1,68 @@
 package replica
 
 import (
-	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-const (
-	// minThroughput, in bytes per second, is the slowest link that does not count as a failure
-	// to replicate.
-	minThroughput = 256 << 10
-	// minCommitLag is the lowest limit on the commit lag. TCP's retransmission timeouts do not
-	// shrink with the election timeout. TCP's third retransmission comes after 1.4 s, so any outage
-	// of 0.6 to 1.4 s stalls a link for the full 1.4 s. Such a short outage should not cause an
-	// election.
-	minCommitLag = 1600 * time.Millisecond
-	// maxBacklogTicks bounds commitWatch.backlog while nothing is committed.
-	maxBacklogTicks = 100
-)
+// minThroughput, in bytes per second, is the slowest link that does not count as a failure to
+// replicate.
+const minThroughput = 256 << 10
 
-// commitWatch measures how long the entries of a leader wait to be committed. It detects two
-// failures of the network. In a stall, as behind an MTU black hole, the commit index does not
-// advance at all. Under heavy packet loss it advances, but lags further and further behind the log.
-// The loop owns the commitWatch.
+// commitWatch detects a leader whose entries do not reach a quorum, as behind an MTU black hole.
+// It follows the index that a quorum has acknowledged, not the commit index, which stands still
+// while a new leader replicates the entries of earlier terms. The loop owns it.
 type commitWatch struct {
 	core    *Core
 	options *Options
 
-	lastIndex    uint64 // of the log, including entries that are not yet durable
-	largest      int    // bytes of the largest append that is not committed
+	largest      int    // bytes of the largest append that has not reached a quorum
 	largestIndex uint64 // the last entry of that append
 
-	commit uint64    // the commit index at the last tick
-	since  time.Time // since when entries have waited without the commit index advancing
+	replicated uint64    // Core.QuorumIndex at the last tick
+	since      time.Time // since when entries have waited without that index advancing
 
-	backlog    []tickAppends // oldest first
-	diskBusyAt time.Time     // the last time that a follower's disk was busy enough to delay a commit
-}
-
-// tickAppends summarizes the entries that were appended in one tick and are not all committed.
-type tickAppends struct {
-	at        time.Time
-	lastIndex uint64
-	bytes     int
-	queued    int // bytes of these entries and of those that were uncommitted before them
+	// settled is the value that replicated had one to two election timeouts ago. A voter that has
+	// this entry is up to date. Under load, a healthy voter often lacks the very latest entries.
+	settled   uint64
+	sample    uint64 // the next value of settled
+	sampledAt time.Time
 }
 
 // appended records entries that raft has added to the log.
-func (w *commitWatch) appended(now time.Time, entries []*raftpb.Entry) {
-	w.lastIndex = entries[len(entries)-1].GetIndex()
+func (w *commitWatch) appended(entries []*raftpb.Entry) {
 	bytes := entryBytes(entries)
-	if bytes >= w.largest || w.largestIndex <= w.core.commit {
-		w.largest, w.largestIndex = bytes, w.lastIndex
+	if bytes >= w.largest || w.largestIndex <= w.replicated {
+		w.largest = bytes
+		w.largestIndex = entries[len(entries)-1].GetIndex()
 	}
-	if !w.core.Leading() {
-		return
-	}
-	if n := len(w.backlog); n == 0 || n < maxBacklogTicks && now.Sub(w.backlog[n-1].at) >= w.options.Heartbeat/2 {
-		next := tickAppends{at: now}
-		for _, earlier := range w.backlog {
-			next.queued += earlier.bytes
-		}
-		w.backlog = append(w.backlog, next)
-	}
-	last := &w.backlog[len(w.backlog)-1]
-	last.lastIndex = w.lastIndex
-	last.bytes += bytes
-	last.queued += bytes
 }
 
 // reset forgets all waits, because leadership has changed.
-func (w *commitWatch) reset(now time.Time) { w.since, w.backlog = now, nil }
+func (w *commitWatch) reset(now time.Time) {
+	w.since = now
+	w.replicated, w.settled, w.sample = w.core.commit, w.core.commit, w.core.commit
+}
 
-// update is called on every tick of a leader. The parameter "resumed" is when the process last
-// resumed after a pause; earlier time is not counted. Each result is zero until it exceeds its
-// limit.
-//
-// stall is how long the commit index has not advanced while entries waited. Its limit is two
-// election timeouts plus the time to send the first message.
-//
-// lag is how long the oldest uncommitted entry has waited while no follower's disk was busy. Its
-// limit is one election timeout plus the time to send that entry and those that were queued before it.
-func (w *commitWatch) update(now, resumed time.Time, diskBusy bool) (stall, lag time.Duration) {
-	if w.core.commit >= w.lastIndex || w.core.commit != w.commit {
-		w.commit = w.core.commit
+// update is called on every tick of a leader. It returns how long entries have waited without any
+// of them reaching a quorum. The result is zero until it exceeds two election timeouts plus the
+// time to send the first message. Time before resumed, when the process was paused, does not count.
+func (w *commitWatch) update(now, resumed time.Time) (stall time.Duration) {
+	replicated := w.core.QuorumIndex()
+	if replicated >= w.core.last || replicated > w.replicated {
+		w.replicated = replicated
 		w.since = now
+	}
+	if now.Sub(w.sampledAt) >= w.options.Election {
+		w.settled = w.sample
+		w.sample = w.replicated
+		w.sampledAt = now
 	}
 	waited := min(now.Sub(w.since), now.Sub(resumed))
 	firstMessage := min(w.largest, max(maxMessageBytes, w.options.MaxRequestBytes))
-	if waited >= 2*w.options.Election+timeToSend(firstMessage) {
-		stall = waited
+	if waited < 2*w.options.Election+time.Duration(firstMessage)*time.Second/minThroughput {
+		return 0
 	}
-
-	if diskBusy {
-		w.diskBusyAt = now
-	}
-	w.backlog = slices.DeleteFunc(w.backlog, func(a tickAppends) bool { return a.lastIndex <= w.core.commit })
-	if len(w.backlog) == 0 {
-		return stall, 0
-	}
-	oldest := w.backlog[0]
-	waited = min(now.Sub(oldest.at), now.Sub(resumed), now.Sub(w.diskBusyAt))
-	if waited >= w.options.lagLimit()+timeToSend(oldest.queued) {
-		lag = waited
-	}
-	return stall, lag
+	return waited
 }
-
-// lagLimit is how long an entry may wait for a voter before the leader suspects the network.
-func (o *Options) lagLimit() time.Duration { return max(o.Election, minCommitLag) }
-
-func timeToSend(bytes int) time.Duration { return time.Duration(bytes) * time.Second / minThroughput }

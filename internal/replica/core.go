@@ -247,6 +247,24 @@ func (c *Core) Progress(visit func(id, match uint64)) {
 	})
 }
 
+// Quorum returns how many voters form a quorum.
+func (c *Core) Quorum() int { return len(c.Voters())/2 + 1 }
+
+// QuorumIndex returns the last entry that a quorum has acknowledged to this leader.
+func (c *Core) QuorumIndex() uint64 {
+	var matches []uint64
+	c.Progress(func(id, match uint64) {
+		if slices.Contains(c.Voters(), id) {
+			matches = append(matches, match)
+		}
+	})
+	if len(matches) < c.Quorum() {
+		return 0
+	}
+	slices.Sort(matches)
+	return matches[len(matches)-c.Quorum()]
+}
+
 // Work is the output of raft. The messages in Send may be sent immediately. Append goes to the
 // appender and Apply to the applier, each in the order in which Core returned them.
 type Work struct {

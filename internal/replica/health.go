@@ -37,8 +37,6 @@ type health struct {
 	pauses        pauseMonitor
 	peers         peerHealth
 	commits       commitWatch
-	losses        lossWatch
-	probe         lossProbe
 	resignation   resignation
 	candidacy     lateCandidacy
 	elections     electionHistory
@@ -60,13 +58,10 @@ func newHealth(s *raftState, e *environment) *health {
 		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
 		peers:    peerHealth{raftState: s, validFor: o.Election, received: map[uint64]receivedReport{}},
 		commits:  commitWatch{core: s.core, options: o},
-		losses:   lossWatch{core: s.core, options: o, segments: e.deps.Segments},
 	}
-	h.losses.reset()
-	h.probe = lossProbe{core: s.core, options: o, peers: &h.peers, segments: e.deps.Segments, send: e.deps.Send}
 	h.resignation = resignation{
 		raftState: s, options: o, peers: &h.peers, commits: &h.commits,
-		send: e.deps.Send, discard: e.deps.DiscardUnsent, logger: e.logger, metrics: e.metrics,
+		send: e.deps.Send, logger: e.logger, metrics: e.metrics,
 	}
 	h.published.Store(&Condition{})
 	return h
@@ -123,9 +118,6 @@ func (h *health) tick(p applierProgress) {
 	if h.begun.IsZero() {
 		h.begun = h.now
 	}
-	if !h.core.Leading() {
-		h.probe.update(h.now)
-	}
 	c := h.assess(p)
 	if h.core.Leading() {
 		h.resignIfImpaired(&c)
@@ -167,17 +159,11 @@ func (h *health) assess(p applierProgress) Condition {
 	}
 
 	h.peers.own = newHealthReport(h.wal.high)
-	if h.wal.writing > slowWrite {
-		h.peers.own |= reportWriting
-	}
 	if max(applying, h.database.writing) >= 2*h.options.Election {
 		h.peers.own |= reportStalled
 	}
 	if c.Resigned != "" {
 		h.peers.own |= reportResigned
-	}
-	if h.probe.lossy(h.now) {
-		h.peers.own |= reportLossy
 	}
 	return c
 }
@@ -189,18 +175,7 @@ func (h *health) notReceiving() bool { return h.published.Load().NotReceiving > 
 
 // resignIfImpaired sets c.CommitStalled, and transfers leadership if another voter would do better.
 func (h *health) resignIfImpaired(c *Condition) {
-	r := &h.resignation
-	if !r.discardAt.IsZero() && !h.now.Before(r.discardAt) {
-		r.discardAt = time.Time{}
-		r.discard()
-	}
-	stall, lag := h.commits.update(h.now, h.resumed, h.peers.followerMayBeWriting())
-	// If packet loss is widespread, a new leader would do no better, and the election would only
-	// extend all leases.
-	widespread := h.losses.widespread(h.peers.received)
-	if h.losses.update(h.now, h.commits.lastIndex) && !widespread {
-		r.resign(ResignCommitStalled, h.losses.successor(h.peers.received))
-	}
+	stall := h.commits.update(h.now, h.resumed)
 	var reason ResignReason
 	maxLatency := max(h.wal.low, stall) / fasterBy
 	switch {
@@ -214,20 +189,17 @@ func (h *health) resignIfImpaired(c *Condition) {
 		reason = ResignCommitStalled
 	case c.WAL.Slow:
 		reason = ResignSlowDisk
-	case lag > 0 && !widespread:
-		r.resignOverLag(lag)
-		return
-	default:
-		return
 	}
-	stuck := reason == ResignCommitStalled || max(c.WAL.Hung, c.ApplyStalled) >= h.options.requestTimeout()
-	to := r.successor(reason, maxLatency, stuck)
+	var to uint64
+	if reason != "" {
+		to = h.resignation.successor(reason, maxLatency)
+	}
 	// If there is no successor, slow disks may explain the stall. Report it only once requests time
 	// out.
 	if reason == ResignCommitStalled && (to != 0 || stall >= h.options.requestTimeout()) {
 		c.CommitStalled = stall
 	}
-	r.resign(reason, to)
+	h.resignation.tick(reason, to)
 }
 
 // mayCampaign reports whether the election timer of a follower or candidate may advance.
@@ -241,7 +213,7 @@ func (h *health) mayCampaign(c *Condition) bool {
 	// A vote counts only once it is durable. If the election timer ran while the vote is being
 	// written to the WAL, members whose disks are slower than the election timeout could never
 	// complete an election.
-	return h.wal.writing < h.options.Heartbeat && !h.now.Before(h.resignation.standBackUntil)
+	return h.wal.writing < h.options.Heartbeat
 }
 
 // leadershipChanged handles a change of leader, role or term.
@@ -255,8 +227,6 @@ func (h *health) leadershipChanged() {
 	}
 	h.resignation.leadershipChanged()
 	h.commits.reset(h.now)
-	h.losses.reset()
-	h.probe.reset()
 }
 
 // logChanges logs each impairment when it begins and when it ends.

@@ -76,21 +76,6 @@ func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 	})
 }
 
-// A leader with a lossy link has the longest log, so it would otherwise win the next election.
-func TestALeaderThatLostItsQuorumStandsBack(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		board, _, members := startCluster(t, 3)
-		leader, _ := leaderOf(t, members)
-		board.isolate(leader.deps.Member, true)
-		testkit.Eventually(t, "it steps down", func() bool { return !leader.Status().Leading() })
-		began := time.Now()
-		testkit.Eventually(t, "it campaigns", func() bool { return leader.Status().State == raft.StatePreCandidate })
-		if took := time.Since(began); took < 5*shortElection/2 {
-			t.Errorf("it campaigns after %v", took)
-		}
-	})
-}
-
 // A member that cannot write must not feed the watchdog.
 func TestPulseWaitsForAHungWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -3,7 +3,6 @@ package replica
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -369,11 +368,6 @@ func (l *loop) dispatch() error {
 }
 
 func (l *loop) sendToPeers(messages []*raftpb.Message) {
-	if l.health.resignation.silent(l.now) {
-		messages = slices.DeleteFunc(messages, func(m *raftpb.Message) bool {
-			return m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgApp
-		})
-	}
 	messages = l.health.candidacy.filter(&l.raftState, &l.r.options, messages)
 	for _, m := range messages {
 		l.health.peers.attach(m)
@@ -388,7 +382,7 @@ func (l *loop) sendToPeers(messages []*raftpb.Message) {
 func (l *loop) sendToAppender(m *raftpb.Message) {
 	if len(m.GetEntries()) > 0 {
 		l.appending++
-		l.health.commits.appended(l.now, m.GetEntries())
+		l.health.commits.appended(m.GetEntries())
 	} else if len(m.GetResponses()) == 0 && m.GetSnapshot() == nil {
 		l.r.appender.queue.putWithoutWake(job{message: m})
 		return

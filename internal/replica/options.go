@@ -112,12 +112,6 @@ type Dependencies struct {
 	// not block, and drops messages that it cannot send. It may be nil if there are no other
 	// members.
 	Send func([]*raftpb.Message)
-	// DiscardUnsent drops the messages that were sent but are delayed by the network, as far as
-	// that is possible. It must not block. It may be nil.
-	DiscardUnsent func()
-	// Segments counts the TCP segments on the current connections to a member, and the
-	// retransmissions among them. It must not block. It may be nil.
-	Segments func(member.ID) (sent, retransmitted int64)
 	// SendSnapshot sends the message m, followed by a copy of the store, to another member. It
 	// takes ownership of image. It must not block, and must report the result with
 	// Replica.SnapshotSent. It may be nil if there are no other members.
@@ -161,12 +155,6 @@ func (p *Dependencies) complete() {
 	}
 	if p.Send == nil {
 		p.Send = func([]*raftpb.Message) {}
-	}
-	if p.DiscardUnsent == nil {
-		p.DiscardUnsent = func() {}
-	}
-	if p.Segments == nil {
-		p.Segments = func(member.ID) (_, _ int64) { return 0, 0 }
 	}
 	if p.Publish == nil {
 		p.Publish = func(*mvcc.View, int64, []*mvcc.Event) {}

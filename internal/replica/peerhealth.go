@@ -13,7 +13,7 @@ import (
 // etcd and older versions of kvd ignore the field and send zero.
 //
 // A follower reports on itself. The leader reports the highest latency among the voters other than
-// the recipient. Bits 0 to 5 are the flags below, bits 6 and 7 are reserved, and the remaining bits
+// the recipient. Bits 0 to 4 are the flags below, bits 5 to 7 are reserved, and the remaining bits
 // are the WAL latency in microseconds.
 type healthReport uint64
 
@@ -21,9 +21,8 @@ const (
 	reportKnown    healthReport = 1 << iota // set in every report
 	reportStalled                           // the member is not applying entries or not committing to its database
 	reportResigned                          // the member resigned within resignedFor
-	reportWriting                           // the WAL write in progress has taken longer than slowWrite
+	_                                       // reserved, because kvd 1.11 assigns a meaning to it
 	reportBehind                            // from the leader: the recipient has not acknowledged all committed entries
-	reportLossy                             // the follower loses packets to all other followers
 
 	reportFlagBits = 8
 )
@@ -89,15 +88,6 @@ func (p *peerHealth) attach(m *raftpb.Message) {
 
 // forget drops all reports, because their meaning depends on which member is the leader.
 func (p *peerHealth) forget() { clear(p.received) }
-
-// followerMayBeWriting reports whether any follower may be waiting for its WAL: either it reports a
-// slow write, or it sends no reports, like etcd.
-func (p *peerHealth) followerMayBeWriting() bool {
-	return slices.ContainsFunc(p.core.Voters(), func(id uint64) bool {
-		report, heard := p.of(id)
-		return id != p.core.self && heard && (report.has(reportWriting) || !report.has(reportKnown))
-	})
-}
 
 // of returns the latest report of a member, and whether the member was heard from recently.
 func (p *peerHealth) of(id uint64) (healthReport, bool) {

@@ -43,8 +43,6 @@ type home struct {
 	send    func([]*raftpb.Message)
 
 	allowCheckpoints func(member.View) bool
-	discardUnsent    func()
-	segments         func(member.ID) (sent, retransmitted int64)
 	connected        func() int
 	sendSnapshot     func(*raftpb.Message, *store.Copy)
 }
@@ -118,7 +116,7 @@ func (h *home) open(t testing.TB) *running {
 	p := Dependencies{
 		Member: h.self, WAL: log, Store: file, Machine: machine, SnapDir: h.snapDir(),
 		Publish: h.publish, Send: h.send, Metrics: h.metrics, SendSnapshot: h.sendSnapshot, Connected: h.connected,
-		AllowCheckpoints: h.allowCheckpoints, DiscardUnsent: h.discardUnsent, Segments: h.segments,
+		AllowCheckpoints: h.allowCheckpoints,
 		Load: func(open func() (store.Reader, error)) (*state.Machine, error) {
 			if h.onLoad != nil {
 				h.onLoad()
