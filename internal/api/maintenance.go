@@ -30,6 +30,7 @@ type maintenance struct {
 	health         *healthService
 	autopilot      Autopilot
 	notices        *notice.Board
+	warnings       func() symptom.List                                                // see Dependencies.Warnings
 	checkDiskSpace func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
 	raise          func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
 }
@@ -74,7 +75,11 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 	for _, alarm := range v.Alarms {
 		reply.Errors = append(reply.Errors, (&pb.AlarmMember{MemberID: uint64(alarm.Member), Alarm: alarm.Type}).String())
 	}
-	for _, s := range at.Condition.Symptoms() {
+	symptoms := at.Condition.Symptoms()
+	if m.warnings != nil {
+		symptoms = append(symptoms, m.warnings()...)
+	}
+	for _, s := range symptoms {
 		if s.Kind.FailsReadiness() || len(rpc.Metadata(ctx, symptom.WarningsKey)) > 0 {
 			reply.Errors = append(reply.Errors, s.StatusError())
 		}

@@ -29,6 +29,7 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/symptom"
 	"kvd/internal/watch"
 )
 
@@ -47,6 +48,8 @@ type Dependencies struct {
 	// Unwritable returns the other voters that report that they cannot write. It may be nil.
 	Unwritable func(context.Context) []member.ID
 	Autopilot  Autopilot // may be nil
+	// Warnings returns the symptoms that Member does not detect. It must not block, and may be nil.
+	Warnings func() symptom.List
 	// RaiseVersion raises a held cluster version. If it is nil, the RPC fails.
 	RaiseVersion func(ctx context.Context, dryRun bool) (etcdversion.Change, error)
 	// CheckDiskSpace returns an error if the disk has no space for a database copy of the given
@@ -111,6 +114,7 @@ func New(o Options, p Dependencies) *Server {
 	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
 	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices, autopilot: autopilot}
+	s.maintenance.warnings = p.Warnings
 	if p.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}

@@ -27,6 +27,7 @@ type memberInfo struct {
 type liveMember struct {
 	*replica.Replica
 	services *api.Server
+	disks    *diskMonitor
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
@@ -72,7 +73,17 @@ func (a *memberInfo) symptoms() symptom.List {
 	if live == nil {
 		return nil
 	}
-	return live.Status().Condition.Symptoms()
+	return symptom.Merge(live.Status().Condition.Symptoms(), a.warnings())
+}
+
+// warnings returns the symptoms that are detected outside the replica. They are only reported: the
+// replica, the restart coordinator and the autopilot never see them.
+func (a *memberInfo) warnings() symptom.List {
+	live := a.live.Load()
+	if live == nil {
+		return nil
+	}
+	return live.disks.symptoms()
 }
 
 func (a *memberInfo) hasLeader() bool {

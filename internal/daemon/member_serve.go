@@ -26,7 +26,7 @@ import (
 // through it, the watch hub on top of the replica, and the API server on top of all of them. It
 // then gives the transport its handlers for incoming requests. It does not start the components.
 func (m *memberRole) connect() (err error) {
-	m.space = &spaceMonitor{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.settings.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, logger: m.logger}
+	m.space = newSpaceMonitor(m)
 	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers), peer.Dependencies{Logger: m.logger, Registry: m.registry})
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func (m *memberRole) connect() (err error) {
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters, Autopilot: m.cluster.pilot,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, CheckDiskSpace: m.space.checkSpaceToCopy, Logger: m.logger, Registry: m.registry,
-		Notices: m.info.notices, Stats: tracing.handler, Tracer: tracing.tracer,
+		Notices: m.info.notices, Warnings: m.info.warnings, Stats: tracing.handler, Tracer: tracing.tracer,
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
@@ -78,7 +78,7 @@ func (m *memberRole) connect() (err error) {
 	}
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
-	m.info.live.Store(&liveMember{m.replica, m.api})
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }
@@ -138,6 +138,7 @@ func (m *memberRole) describe(field func(name, value string)) {
 func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) error {
 	m.services.start("replica", m.replica.Run)
 	m.services.start("watch hub", m.hub.Run)
+	m.services.start("disk monitor", m.space.disks.run)
 	locator := newLocator(m)
 	m.servePeers(rejoins)
 	m.certificates.start(m.services, m.registry, rejoins, locator)

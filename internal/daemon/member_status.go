@@ -42,7 +42,7 @@ func (m *memberRole) statusLine(ready bool) string {
 	if restart := m.restarts.StatusLine(); restart != "" {
 		text = restart + "; " + text
 	}
-	return withSymptom(withNotice(text, m.info.notices.Current()), m.replica.Status().Condition.Symptoms())
+	return withSymptom(withNotice(text, m.info.notices.Current()), m.info.symptoms())
 }
 
 // withSymptom adds the most severe symptom to a status line. The symptom goes at the front if it

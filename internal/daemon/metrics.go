@@ -8,6 +8,7 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/symptom"
 )
 
 // memberCollector exports, under etcd's names, the metrics that can be read from a member's state
@@ -20,6 +21,7 @@ type memberCollector struct {
 	quota    int64 // bytes
 	cache    int64 // bytes
 	gates    []config.GateState
+	symptoms func() symptom.List
 	families []family
 }
 
@@ -45,7 +47,7 @@ type emitFunc func(value float64, labels ...string)
 // are read once, here.
 func (m *memberRole) registerMetrics() {
 	c := &memberCollector{
-		replica: m.replica, store: m.opened.Store, id: m.opened.ID,
+		replica: m.replica, store: m.opened.Store, id: m.opened.ID, symptoms: m.info.symptoms,
 		quota: m.config.Store.QuotaBytes, cache: m.settings.valueCache(), gates: m.config.Gates.States(),
 	}
 	for _, topic := range [][]family{memberFamilies(), conditionFamilies(), keyFamilies(), storeFamilies(), processFamilies()} {

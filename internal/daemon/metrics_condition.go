@@ -7,7 +7,7 @@ import "kvd/internal/symptom"
 func conditionFamilies() []family {
 	return []family{
 		labeled("kvd_symptom", "Whether this member currently has the symptom (1) or not (0).", []string{"kind"}, func(r *sample, emit emitFunc) {
-			present := r.status.Condition.Symptoms()
+			present := r.symptoms()
 			for _, kind := range symptom.Kinds() {
 				emit(boolToFloat(present.Has(kind)), string(kind))
 			}

@@ -1,17 +1,21 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"path/filepath"
 	"sync/atomic"
+	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/datadir"
 	"kvd/internal/maintenance"
 	"kvd/internal/prose"
 	"kvd/internal/store"
+	"kvd/internal/symptom"
 	"kvd/internal/systemd"
 )
 
@@ -25,6 +29,18 @@ type spaceMonitor struct {
 	fill       atomic.Uint32 // the last reported maintenance.Fill
 	ofIndex    atomic.Bool   // fill refers to the index, not to the database
 	children   *childRunner  // runs the processes that build copies of the database; nil if no backup is configured
+	disks      diskMonitor
+}
+
+func newSpaceMonitor(m *memberRole) *spaceMonitor {
+	// The directories of the database and the WAL may be mount points or links within the data directory.
+	databaseDir := filepath.Dir(m.opened.Store.Path())
+	dirs := []string{databaseDir, cmp.Or(m.config.Member.WALDir, filepath.Join(filepath.Dir(databaseDir), "wal"))}
+	return &spaceMonitor{
+		store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.settings.indexQuota(),
+		autoDisarm: m.config.Store.AutoDisarm, logger: m.logger,
+		disks: diskMonitor{dirs: dirs, spaceOf: datadir.SpaceOf, logger: m.logger},
+	}
 }
 
 // measure returns the database's space usage for maintenance. pending is the number of bytes
@@ -131,4 +147,76 @@ func checkFreeSpace(dir string, bytes, spare int64) error {
 		return fmt.Errorf("%w: %s has %s free, but %s are needed, including a reserve", errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+spare))
 	}
 	return nil
+}
+
+const (
+	diskInterval = 2 * time.Second // between checks of the free space and inodes
+	// lowDiskBytes is the free space below which a disk is nearly full. The symptom ends one WAL
+	// segment higher, so that creating and purging segments does not make it flap.
+	lowDiskBytes = ownSpare
+	// lowInodes is the number of free inodes below which a file system is nearly full. For a small
+	// file system, the limit is a tenth of its inodes.
+	lowInodes = 1000
+)
+
+// diskMonitor reports file systems that are running out of space or inodes. It checks them on its own
+// goroutine, because statfs can hang, and the readers of the symptoms must not.
+type diskMonitor struct {
+	dirs    []string
+	spaceOf func(dir string) (datadir.Space, error)
+	logger  *slog.Logger
+	found   atomic.Pointer[symptom.List] // nil before the first check
+}
+
+// symptoms returns the result of the latest check. It is safe for concurrent use.
+func (d *diskMonitor) symptoms() symptom.List {
+	if found := d.found.Load(); found != nil {
+		return *found
+	}
+	return nil
+}
+
+// run checks the file systems until ctx is done, and logs when a symptom begins and when all have ended.
+func (d *diskMonitor) run(ctx context.Context) error {
+	for range clock.NowAndEvery(ctx, diskInterval) {
+		before := d.symptoms()
+		found := d.check(before)
+		d.found.Store(&found)
+		for _, s := range found {
+			if !before.Has(s.Kind) {
+				d.logger.Warn("the disk is nearly full, and this member will exit if a write fails; free up disk space", "error", s.Text)
+			}
+		}
+		if len(before) > 0 && len(found) == 0 {
+			d.logger.Info("the disk is no longer nearly full")
+		}
+	}
+	return nil
+}
+
+// check returns at most one symptom of each kind, for the first directory that has it.
+func (d *diskMonitor) check(before symptom.List) (found symptom.List) {
+	minBytes := int64(lowDiskBytes)
+	if before.Has(symptom.DiskSpaceLow) {
+		minBytes += walSpare
+	}
+	add := func(kind symptom.Kind, format string, args ...any) {
+		if !found.Has(kind) {
+			found = append(found, symptom.Symptom{Kind: kind, Text: fmt.Sprintf(format, args...)})
+		}
+	}
+	for _, dir := range d.dirs {
+		space, err := d.spaceOf(dir)
+		if err != nil {
+			d.logger.Debug("failed to check the free disk space", "error", err)
+			continue
+		}
+		if space.FreeBytes < minBytes {
+			add(symptom.DiskSpaceLow, "low disk space: the file system of %s has %s free", dir, prose.Bytes(space.FreeBytes))
+		}
+		if space.FreeInodes < min(lowInodes, space.Inodes/10) {
+			add(symptom.InodesLow, "low on inodes: the file system of %s has %d free", dir, space.FreeInodes)
+		}
+	}
+	return found
 }

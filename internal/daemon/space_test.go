@@ -1,14 +1,19 @@
 package daemon
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/datadir"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 )
@@ -76,4 +81,51 @@ func TestTheStatusNamesAFullIndex(t *testing.T) {
 	}
 	m.expect(t, "STATUS=", "(the index's memory quota)")
 	testkit.Must(t, d.stop(t))
+}
+
+func TestLowDiskSpaceAndInodesAreSymptoms(t *testing.T) {
+	plenty := datadir.Space{FreeBytes: 1 << 30, Inodes: 65536, FreeInodes: 1000}
+	for name, c := range map[string]struct {
+		data, wal datadir.Space
+		want      string
+	}{
+		"plenty":                  {plenty, plenty, "[]"},
+		"no inode counts":         {datadir.Space{FreeBytes: 1 << 30}, plenty, "[]"},
+		"unlimited inodes":        {datadir.Space{FreeBytes: 1 << 30, Inodes: 5000, FreeInodes: math.MaxUint64}, plenty, "[]"},
+		"a small file system":     {datadir.Space{FreeBytes: 1 << 30, Inodes: 500, FreeInodes: 450}, plenty, "[]"},
+		"both on one full disk":   {datadir.Space{}, datadir.Space{}, "[disk-space-low: low disk space: the file system of data has 0 B free]"},
+		"a full disk for the WAL": {plenty, datadir.Space{}, "[disk-space-low: low disk space: the file system of wal has 0 B free]"},
+		"few inodes": {
+			plenty, datadir.Space{FreeBytes: 1 << 30, Inodes: 65536, FreeInodes: 999},
+			"[inodes-low: low on inodes: the file system of wal has 999 free]",
+		},
+	} {
+		d := diskMonitor{dirs: []string{"unknown", "data", "wal"}, logger: slog.New(slog.DiscardHandler)}
+		d.spaceOf = func(dir string) (datadir.Space, error) {
+			if dir == "unknown" {
+				return datadir.Space{}, errors.New("the file system does not report its size")
+			}
+			return map[string]datadir.Space{"data": c.data, "wal": c.wal}[dir], nil
+		}
+		if got := fmt.Sprint(d.check(nil)); got != c.want {
+			t.Errorf("%s: got %s, want %s", name, got, c.want)
+		}
+	}
+}
+
+func TestADiskThatStaysNearlyFullIsLoggedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		log, checks := &testkit.Log{}, 0
+		d := diskMonitor{dirs: []string{"data"}, logger: log.Logger()}
+		d.spaceOf = func(string) (datadir.Space, error) {
+			checks++
+			return datadir.Space{FreeBytes: lowDiskBytes - 1 + int64(checks%2)*walSpare}, nil // a WAL segment comes and goes
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		testkit.Must(t, d.run(ctx))
+		if n := log.Count("the disk is nearly full"); n != 1 {
+			t.Errorf("it was logged %d times", n)
+		}
+	})
 }

@@ -5,9 +5,10 @@ import "kvd/internal/symptom"
 // This file checks for members that respond but write slowly or not at all.
 
 const (
-	inspectDisk = "on the member's host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it"
-	testMTU     = "`ping -M do -s 1472 HOST` tests 1500 bytes"
-	inspectPath = "check the network between its host and the other members for a wrong MTU (" + testMTU + ") " +
+	inspectDisk   = "on the member's host, check the disk (`iostat -x 1`, `journalctl -k`) and which other processes use it"
+	exitsWhenFull = "The member exits when a write fails. Do not delete files from its data or WAL directory"
+	testMTU       = "`ping -M do -s 1472 HOST` tests 1500 bytes"
+	inspectPath   = "check the network between its host and the other members for a wrong MTU (" + testMTU + ") " +
 		"and for packet loss in one direction: heartbeats are small, and may pass where log entries do not"
 )
 
@@ -21,6 +22,10 @@ func (e *examination) checkDisks(r *report) {
 				severity, remedy = Problem, inspectDisk+". Also check whether the file system is frozen or the volume is detached. The member recovers when the write completes"
 			case symptom.WALOutlier:
 				severity, remedy = Problem, inspectDisk+". The member still counts toward quorum, but its own clients wait for this disk"
+			case symptom.DiskSpaceLow:
+				severity, remedy = Problem, "enlarge the volume or delete other files from it (`df -h`). "+exitsWhenFull
+			case symptom.InodesLow:
+				severity, remedy = Problem, "enlarge the volume or delete other files from it (`df -i`). "+exitsWhenFull
 			case symptom.WALSlow, symptom.DatabaseSlow:
 				severity, remedy = Warning, inspectDisk+". Use faster disks, or put wal-dir on a dedicated disk"
 			case symptom.ResignedHungDisk, symptom.ResignedSlowDisk:
@@ -31,7 +36,7 @@ func (e *examination) checkDisks(r *report) {
 			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(cause{"disks", m.GetID()})
 		}
 	}
-	r.otherwise("no member reports a hung or slow disk")
+	r.otherwise("no member reports a hung, slow or nearly full disk")
 }
 
 // checkCPU reports all starved members in one finding, because the symptom's text is always the same.

@@ -90,7 +90,7 @@ func (v *Cluster) blockedVoters() []*Member {
 func (v *Cluster) impairment() string {
 	for _, kind := range []symptom.Kind{
 		symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled, symptom.CommitStalled,
-		symptom.NotReceiving, notApplying, symptom.WALOutlier,
+		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow,
 	} {
 		for _, m := range v.Members {
 			if s, found := m.Symptoms().Find(func(k symptom.Kind) bool { return k == kind }); found && !m.GetIsLearner() {

@@ -84,6 +84,15 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			3, func(e *examination) { e.report(0, symptom.FrequentElections); e.report(1, symptom.FrequentElections) },
 			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning leader",
 		},
+		"all disks nearly full": {3, func(e *examination) {
+			for i := range 3 {
+				e.report(i, symptom.DiskSpaceLow)
+			}
+		}, "DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m1: disk-space-low", 1, "problem disks, problem disks, problem disks"},
+		"few inodes": {
+			3, func(e *examination) { e.report(1, symptom.InodesLow) },
+			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m2: inodes-low", 1, "problem disks",
+		},
 		"one hung of five": {
 			5, func(e *examination) { e.report(2, symptom.DatabaseHung) },
 			"DEGRADED: 4 of 5 voters can write; the cluster tolerates 1 failure; m3: database-hung", 1, "problem disks",

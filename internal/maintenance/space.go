@@ -48,9 +48,6 @@ const (
 	flapWindow    = 2 * time.Minute
 )
 
-// diskInterval is the interval between checks of the free disk space.
-const diskInterval = time.Minute
-
 // quotas monitors the database and index quotas, and disarms this member's NOSPACE alarm when there
 // is space again. The alarm is raised by the API service whose request exceeds a quota, or by
 // raiseForIndex.
@@ -78,21 +75,10 @@ func newQuotas(d env) *quotas {
 	}
 }
 
-// run checks the quotas periodically. It also warns when the disk is nearly full, whatever the
-// cause.
+// run checks the quotas periodically.
 func (q *quotas) run(ctx context.Context) {
-	var diskFull bool
-	var diskDue time.Time
 	for clock.Sleep(ctx, q.o.SpaceInterval) == nil {
-		now := time.Now()
-		q.check(ctx, now)
-		if now.After(diskDue) {
-			err := q.CheckDiskSpace(0)
-			if err != nil && !diskFull {
-				q.Logger.Warn("the disk is nearly full, and this member will exit if a write fails; free up disk space", "error", err)
-			}
-			diskFull, diskDue = err != nil, now.Add(diskInterval)
-		}
+		q.check(ctx, time.Now())
 	}
 }
 

@@ -142,18 +142,6 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 	})
 }
 
-func TestAFullDiskIsLoggedOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c, f, log := newCluster(t, 1), newFiles(t), &testkit.Log{}
-		f.full = errors.New("12 MB free")
-		defer run(t, c.newManager(1, Options{QuotaBytes: 100}, f.of(1), func(p *Dependencies) { p.Logger = log.Logger() }))()
-		time.Sleep(time.Hour)
-		if n := log.Count("the disk is nearly full"); n != 1 {
-			t.Errorf("told %d times", n)
-		}
-	})
-}
-
 func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 1), newFiles(t)

@@ -23,6 +23,11 @@ const (
 	DatabaseSlow  Kind = "database-slow"
 	CPUStarved    Kind = "cpu-starved"
 
+	// The member works, but its host needs attention. These symptoms are only reported. All members
+	// tend to have them at once, so failing readiness or acting on them would cause an outage.
+	DiskSpaceLow Kind = "disk-space-low"
+	InodesLow    Kind = "inodes-low"
+
 	// The member gave up leadership within the last five minutes, for the reason in the name.
 	ResignedCommitStalled Kind = "resigned-commit-stalled"
 	ResignedHungDisk      Kind = "resigned-hung-disk"
@@ -35,7 +40,8 @@ const (
 // Kinds returns all kinds, causes before their consequences.
 func Kinds() []Kind {
 	return []Kind{
-		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier, WALSlow, DatabaseSlow, CPUStarved,
+		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier,
+		DiskSpaceLow, InodesLow, WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
 	}
 }
@@ -60,6 +66,13 @@ func (s Symptom) String() string { return string(s.Kind) + ": " + s.Text }
 
 // List holds the symptoms of one member, in the order of Kinds.
 type List []Symptom
+
+// Merge returns the symptoms of several lists, in the order of Kinds.
+func Merge(lists ...List) List {
+	all, order := slices.Concat(lists...), Kinds()
+	slices.SortStableFunc(all, func(a, b Symptom) int { return slices.Index(order, a.Kind) - slices.Index(order, b.Kind) })
+	return all
+}
 
 // Find returns the first symptom whose kind satisfies the predicate.
 func (l List) Find(matches func(Kind) bool) (Symptom, bool) {

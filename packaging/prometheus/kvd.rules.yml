@@ -175,6 +175,15 @@ groups:
         annotations:
           summary: 'A disk write hangs on {{ $labels.instance }} ({{ $labels.kind }}): do not count on this member for quorum.'
           description: 'Check the device and the kernel log. `kvctl status` shows how many more failures the cluster tolerates.'
+      - alert: KvdDiskNearlyFull
+        expr: |-
+          kvd_symptom{job=~"kvd.*", kind=~"disk-space-low|inodes-low"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The disk of {{ $labels.instance }} is nearly full ({{ $labels.kind }}), and the member exits when a write fails.'
+          description: '`kvctl doctor` names the directory. Enlarge the volume, or delete other files from it.'
       - alert: KvdDiskOutlier
         expr: |-
           kvd_symptom{job=~"kvd.*", kind="wal-outlier"} == 1

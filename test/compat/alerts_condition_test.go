@@ -33,6 +33,8 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"a starved CPU":              {symptoms("cpu-starved"), "KvdCPUStarved"},
 		"a resignation":              {symptoms("resigned-commit-stalled"), "KvdLeaderCouldNotCommit"},
 		"one slow disk":              {symptoms("wal-outlier", "resigned-slow-disk"), "KvdDiskOutlier"},
+		"little disk space":          {symptoms("disk-space-low"), "KvdDiskNearlyFull"},
+		"few inodes":                 {symptoms("inodes-low"), "KvdDiskNearlyFull"},
 		"all disks slow":             {symptoms("wal-slow"), "KvdDiskSlow"},
 		"self-healing waits":         {series{`kvd_self_healing{job="kvd",instance="a",mechanism="autopilot",state="waiting"}`: "1+0x20"}, ""},
 		"self-healing is blocked":    {series{`kvd_self_healing{job="kvd",instance="a",mechanism="autopilot",state="blocked"}`: "1+0x20"}, "KvdSelfHealingBlocked"},

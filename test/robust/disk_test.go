@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -70,6 +71,39 @@ func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
 		t.Errorf("put with space again: %v", err)
 	}
 	t.Logf("%d puts acknowledged before the disk was full", acked)
+}
+
+func TestANearlyFullDiskIsReportedWhileTheMemberServes(t *testing.T) {
+	t.Parallel()
+	data, resizeData := smallDisk(t, "200m,nr_inodes=0") // without inode counts
+	wal, resizeWAL := smallDisk(t, "1g,nr_inodes=200")
+	c := newCluster(t, clusterConfig{size: 1, place: func(_ int, o *oracle.Options) {
+		o.DataDir = filepath.Join(data, "data")
+		o.Args = append(o.Args, "--wal-dir="+filepath.Join(wal, "wal"))
+	}})
+	m := c.members[0].Member
+	wantReported := func(kind, text string) {
+		t.Helper()
+		awaitPage(t, m, "/metrics", http.StatusOK, `kvd_symptom{kind="`+kind+`"} 1`)
+		testkit.Contains(t, c.awaitKvctl(0, "status", "DEGRADED"), text)
+		c.awaitKvctl(0, "doctor", "problem  disks        m1: "+text)
+		awaitPage(t, m, "/readyz", http.StatusOK, "ok")
+		awaitPage(t, m, "/health", http.StatusOK, `"true"`)
+		if s := testkit.Value(c.status(t.Context(), 0))(t); len(s.Errors) > 0 {
+			t.Errorf("other clients see the errors %q", s.Errors)
+		}
+	}
+	wantReported("disk-space-low", "low disk space")
+	awaitPage(t, m, "/metrics", http.StatusOK, `kvd_symptom{kind="inodes-low"} 0`)
+
+	resizeData("1g")
+	for i := range 185 {
+		testkit.Must(t, os.WriteFile(filepath.Join(wal, fmt.Sprint(i)), nil, 0o600))
+	}
+	wantReported("inodes-low", "low on inodes")
+
+	resizeWAL("1g,nr_inodes=2000")
+	c.awaitKvctl(0, "status", "healthy")
 }
 
 func fillKey(i int) []byte   { return fmt.Appendf(nil, "fill/%04d", i) }
