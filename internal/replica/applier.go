@@ -32,8 +32,8 @@ const manyEntries = 256
 //
 //  1. Wait until the flusher has capacity for more rows.
 //  2. If the batch changes the membership, sync the commit index.
-//  3. Claim the entries' waiters from the inbox.
-//  4. Execute the entries in log order.
+//  3. Decode the entries, and claim their waiters from the inbox.
+//  4. Execute the entries in log order. A waiter only receives the outcome.
 //  5. Queue the changed rows for the flusher, and publish the new view.
 //  6. Publish the watch events.
 //  7. Complete the claimed waiters.
@@ -77,9 +77,9 @@ type applier struct {
 
 	tasks     []applyTask // this slice and those below are reused between batches
 	entries   []*raftpb.Entry
-	ids       []uint64
-	claimed   []*waiter
-	changes   []*raftpb.ConfChange // parallel to entries; nil for a normal entry
+	inputs    []state.Entry // entries, decoded
+	keys      []entryKey    // parallel to entries
+	claimed   []*waiter     // parallel to entries; nil if an entry has no waiter
 	completed []delayedOutcome
 	tokens    []state.TokenChange
 	note      applied
@@ -193,6 +193,8 @@ func (a *applier) batch() error {
 	}
 	err := a.apply()
 	clear(a.entries)
+	clear(a.inputs)
+	clear(a.keys)
 	a.entries = a.entries[:0]
 	return err
 }
@@ -290,52 +292,55 @@ func (a *applier) show(view *state.View) {
 	a.metrics.applied.Set(float64(view.Applied))
 }
 
-// claim takes the waiters for a.entries out of the inbox, and decodes the membership changes.
+// claim decodes a.entries, and takes their waiters out of the inbox.
 func (a *applier) claim() error {
-	a.ids, a.claimed, a.changes = a.ids[:0], a.claimed[:0], a.changes[:0]
+	a.inputs, a.keys, a.claimed = a.inputs[:0], a.keys[:0], a.claimed[:0]
 	for _, e := range a.entries {
-		var id uint64
-		var change *raftpb.ConfChange
-		switch {
-		case e.GetType() == raftpb.EntryConfChange:
-			change = &raftpb.ConfChange{}
-			if err := proto.Unmarshal(e.GetData(), change); err != nil {
-				return fmt.Errorf("decode the membership change in entry %d: %w", e.GetIndex(), err)
-			}
-			id = change.GetId()
-		case e.GetType() != raftpb.EntryNormal:
-			return fmt.Errorf("entry %d has type %s, which this version does not support", e.GetIndex(), e.GetType())
-		default:
-			id = requestID(e.GetData())
+		in, id, err := decodeEntry(e)
+		if err != nil {
+			return err
 		}
-		a.ids = append(a.ids, id)
-		a.changes = append(a.changes, change)
+		a.inputs = append(a.inputs, in)
+		a.keys = append(a.keys, entryKey{id, e.GetData()})
 		a.claimed = append(a.claimed, nil)
 	}
-	a.metrics.pending.Set(float64(a.inbox.claim(a.ids, a.claimed)))
+	a.metrics.pending.Set(float64(a.inbox.claim(a.keys, a.claimed)))
 	return nil
 }
 
-// execute applies a.entries to the state machine and returns their watch events.
+// decodeEntry returns the state machine's input for an entry, and the entry's request ID.
+func decodeEntry(e *raftpb.Entry) (in state.Entry, id uint64, err error) {
+	in = state.Entry{Index: e.GetIndex(), Term: e.GetTerm()}
+	switch {
+	case e.GetType() == raftpb.EntryConfChange:
+		in.Change = &raftpb.ConfChange{}
+		if err := proto.Unmarshal(e.GetData(), in.Change); err != nil {
+			return in, 0, fmt.Errorf("decode the membership change in entry %d: %w", in.Index, err)
+		}
+		return in, in.Change.GetId(), nil
+	case e.GetType() != raftpb.EntryNormal:
+		return in, 0, fmt.Errorf("entry %d has type %s, which this version does not support", in.Index, e.GetType())
+	case len(e.GetData()) == 0:
+		return in, 0, nil
+	}
+	in.Request, _, err = state.Decode(e.GetData())
+	if err != nil {
+		return in, 0, fmt.Errorf("decode entry %d: %w", in.Index, err)
+	}
+	return in, in.Request.GetHeader().GetID(), nil
+}
+
+// execute applies a.inputs to the state machine and returns their watch events.
 func (a *applier) execute() (events []*mvcc.Event, err error) {
 	begin := time.Now()
-	for i, e := range a.entries {
+	for i, in := range a.inputs {
 		if i%prefetched == 0 {
 			a.prefetch(i)
 		}
-		w, change := a.claimed[i], a.changes[i]
-		in := state.Entry{Index: e.GetIndex(), Term: e.GetTerm(), Change: change, NeedReply: w != nil}
-		switch {
-		case change != nil:
-		case len(e.GetData()) == 0:
-			a.note.begun = e.GetTerm()
-		case w != nil:
-			in.Request = w.request
-		default:
-			in.Request, _, err = state.Decode(e.GetData())
-			if err != nil {
-				return nil, fmt.Errorf("decode entry %d: %w", e.GetIndex(), err)
-			}
+		w := a.claimed[i]
+		in.NeedReply = w != nil
+		if in.Change == nil && in.Request == nil {
+			a.note.begun = in.Term
 		}
 		out := a.applyEntry(in)
 		if out.Fatal != nil {
@@ -353,7 +358,7 @@ func (a *applier) execute() (events []*mvcc.Event, err error) {
 		}
 		begin = end
 		if out.Err != nil && w == nil && in.Request != nil && in.Request.LeaseRevoke != nil {
-			a.note.rejected = append(a.note.rejected, revocation{id: lease.ID(in.Request.LeaseRevoke.ID), entry: a.ids[i]})
+			a.note.rejected = append(a.note.rejected, revocation{id: lease.ID(in.Request.LeaseRevoke.ID), entry: a.keys[i].id})
 		}
 		a.collect(i, out)
 		events = append(events, out.Events...)
@@ -377,7 +382,7 @@ func (a *applier) applyEntry(in state.Entry) state.Outcome {
 
 // collect records the effects of entry i for the loop, and its outcome for the waiter.
 func (a *applier) collect(i int, out state.Outcome) {
-	if change := a.changes[i]; change != nil {
+	if change := a.inputs[i].Change; change != nil {
 		if out.Change != nil {
 			change = out.Change
 		}
@@ -397,7 +402,7 @@ func (a *applier) collect(i int, out state.Outcome) {
 	a.claimed[i] = nil
 	l := delayedOutcome{w, outcome{out.Reply, out.Err}}
 	switch {
-	case a.changes[i] != nil:
+	case a.inputs[i].Change != nil:
 		a.note.delayed = append(a.note.delayed, l)
 	case out.AfterSweep:
 		a.awaitingSweep = append(a.awaitingSweep, l)

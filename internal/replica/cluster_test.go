@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
@@ -485,4 +486,45 @@ func TestAnAbandonedProposalIsNotProposedLater(t *testing.T) {
 			t.Errorf("k = %q, want what was put last", v)
 		}
 	})
+}
+
+// Members whose IDs share the low 16 bits can use the same request ID at the same time.
+func TestEqualRequestIDsDoNotMixUpRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var d disks
+		_, _, members := startCluster(t, 3, d.attach)
+		leaderOf(t, members)
+		time.Sleep(time.Second)
+		synctest.Wait()
+		held := make(chan struct{})
+		d.held.Store(&held)
+		revisions := make([]int64, len(members))
+		var puts sync.WaitGroup
+		for i, m := range members {
+			m.ids.prefix = 0
+			m.ids.suffix.Store(1)
+			puts.Go(func() { revisions[i] = m.mustPut(fmt.Sprint(i), "v") })
+			synctest.Wait()
+		}
+		close(held)
+		puts.Wait()
+		for _, m := range members {
+			testkit.Must(t, m.Barrier(t.Context()))
+			for i, revision := range revisions {
+				reply := testkit.Value(m.View().Range(&pb.RangeRequest{Key: fmt.Append(nil, i)}))(t)
+				if len(reply.KVs) != 1 || testkit.Value(mvcc.Parse(reply.KVs[0]))(t).Mod != revision {
+					t.Errorf("member %d does not have key %d at its acknowledged revision %d", m.deps.Member, i, revision)
+				}
+			}
+		}
+	})
+}
+
+func TestTheApplierExecutesTheEntryAndNotTheProposersRequest(t *testing.T) {
+	r := newHome(t).start(t)
+	raw := testkit.Value(proto.Marshal(putRequest("k", "in the entry").Put))(t)
+	testkit.Value(r.Propose(t.Context(), putRequest("k", "in memory"), raw))(t)
+	if value, _ := r.get("k"); value != "in the entry" {
+		t.Errorf("the value is %q", value)
+	}
 }

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"hash/maphash"
 	"slices"
 	"sync"
 
@@ -43,8 +44,7 @@ type call func(*loop)
 //
 // The central invariant is that the goroutine that removes a waiter from pending, under mu, owns
 // the waiter and must complete it exactly once. A caller whose withdraw fails therefore knows that
-// an outcome is coming. It must wait for that outcome before it reuses the request's memory, which
-// the applier may be reading.
+// an outcome is coming.
 //
 // No method waits for capacity. A proposal or call that exceeds a limit fails with
 // ErrTooManyRequests. A peer message that exceeds a limit is dropped, and raft resends it. Reports
@@ -58,7 +58,8 @@ type inbox struct {
 	wake     chan struct{} // wakes the loop's goroutine; capacity 1
 	waiters  sync.Pool     // pool of *waiter
 	buffers  buffers
-	rounds   *rounds // nil in tests that have no loop
+	seed     maphash.Seed // for waiter.hash
+	rounds   *rounds      // nil in tests that have no loop
 
 	mu        sync.Mutex
 	closedErr error // returned for new requests; nil until the member stops
@@ -109,7 +110,7 @@ type delayedOutcome struct {
 }
 
 func newInbox(maxBytes int) *inbox {
-	in := &inbox{maxBytes: maxBytes, wake: make(chan struct{}, 1), pending: map[uint64]*waiter{}}
+	in := &inbox{maxBytes: maxBytes, seed: maphash.MakeSeed(), wake: make(chan struct{}, 1), pending: map[uint64]*waiter{}}
 	in.waiters.New = func() any { return &waiter{done: make(chan outcome, 1)} }
 	return in
 }
@@ -129,6 +130,7 @@ func (in *inbox) runRound(by roundRunner) (apply bool) {
 
 // propose registers the waiter w and queues the proposal for the next round.
 func (in *inbox) propose(p proposal, w *waiter) error {
+	w.hash = maphash.Bytes(in.seed, p.data)
 	in.mu.Lock()
 	switch {
 	case in.closedErr != nil:
@@ -291,20 +293,23 @@ func (in *inbox) requeue(rejected []proposal) {
 	in.proposals = append(append([]proposal(nil), rejected...), in.proposals...)
 }
 
-// claim removes the waiter for each ids[i] from the inbox and stores it in found[i], which stays
+// entryKey identifies the proposal that an entry came from. The request ID alone does not; see IDs.
+type entryKey struct {
+	id   uint64
+	data []byte
+}
+
+// claim removes the waiter for each keys[i] from the inbox and stores it in found[i], which stays
 // nil if there is none. The caller must complete every waiter that it gets. The result is the
 // number of waiters that remain.
-func (in *inbox) claim(ids []uint64, found []*waiter) (left int) {
+func (in *inbox) claim(keys []entryKey, found []*waiter) (left int) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.pending) == 0 {
 		return 0
 	}
-	for i, id := range ids {
-		if id == 0 {
-			continue
-		}
-		if w := in.pending[id]; w != nil {
+	for i, key := range keys {
+		if w := in.pending[key.id]; w != nil && w.hash == maphash.Bytes(in.seed, key.data) {
 			in.dropLocked(w)
 			found[i] = w
 		}

@@ -6,10 +6,8 @@ import (
 	"testing"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/state"
 	"kvd/internal/testkit"
 )
 
@@ -72,7 +70,7 @@ func TestWaiterIsAnsweredByOne(t *testing.T) {
 	in := newInbox(queueBytes)
 	w := testkit.Value(wait(in, 1, 100, 10))(t)
 	found := make([]*waiter, 3)
-	in.claim([]uint64{0, 1, 2}, found)
+	in.claim([]entryKey{{1, []byte("other data")}, {1, make([]byte, 10)}, {2, make([]byte, 10)}}, found)
 	if found[1] != w || found[0] != nil || found[2] != nil {
 		t.Fatalf("claimed %v", found)
 	}
@@ -166,25 +164,6 @@ func TestMemberThatLagsBehindRefuses(t *testing.T) {
 	}
 	r.commit.Store(applied + maxUnapplied)
 	r.mustPut("k", "v")
-}
-
-func TestRequestIDIsFoundInTheEntry(t *testing.T) {
-	for _, id := range []uint64{1, 300, 1<<64 - 1} {
-		request := &state.Request{
-			Header: &pb.RequestHeader{ID: id, Username: "u", AuthRevision: 3},
-			Put:    &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 300)},
-		}
-		data := testkit.Value(state.Encode(request, nil))(t)
-		if got := requestID(data); got != id {
-			t.Errorf("got %x, want %x", got, id)
-		}
-		for cut := range data {
-			requestID(data[:cut]) // must not panic
-		}
-	}
-	if got := requestID([]byte{1 << 3, 9, 2 << 3, 1}); got != 9 {
-		t.Errorf("ID of old: %d", got)
-	}
 }
 
 func TestIDsAreNotRepeated(t *testing.T) {

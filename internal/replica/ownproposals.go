@@ -39,7 +39,7 @@ func (r *Replica) startOwn(request *state.Request) (*waiter, error) {
 	if err != nil {
 		return nil, err
 	}
-	return r.startWaiting(context.Background(), p, request)
+	return r.startWaiting(context.Background(), p)
 }
 
 // ownProposal is a proposal in flight, with its callback.

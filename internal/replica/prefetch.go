@@ -5,14 +5,13 @@ import "kvd/internal/state"
 // prefetched is the number of entries whose keys are prefetched together.
 const prefetched = 16
 
-// prefetch warms the CPU cache for the entries starting at position from. It covers only local
-// proposals, because other entries are not decoded yet.
+// prefetch warms the CPU cache for the entries starting at position from.
 func (a *applier) prefetch(from int) {
 	var keys [prefetched][]byte
 	n := 0
-	for _, w := range a.claimed[from:min(from+prefetched, len(a.claimed))] {
-		if w != nil && w.request != nil {
-			keys[n] = state.FirstKey(w.request)
+	for _, in := range a.inputs[from:min(from+prefetched, len(a.inputs))] {
+		if in.Request != nil {
+			keys[n] = state.FirstKey(in.Request)
 			n++
 		}
 	}

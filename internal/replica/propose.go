@@ -44,7 +44,7 @@ func (r *Replica) Propose(ctx context.Context, request *state.Request, raw []byt
 	if err != nil {
 		return nil, err
 	}
-	reply, err := r.propose(ctx, p, request)
+	reply, err := r.propose(ctx, p)
 	r.metrics.request(request, err, time.Since(began))
 	return reply, err
 }
@@ -65,7 +65,7 @@ func (r *Replica) Change(ctx context.Context, change member.Change) error {
 	if err != nil {
 		return fmt.Errorf("encode the membership change: %w", err)
 	}
-	_, err = r.propose(ctx, proposal{id: id, kind: raftpb.EntryConfChange, data: data}, nil)
+	_, err = r.propose(ctx, proposal{id: id, kind: raftpb.EntryConfChange, data: data})
 	return err
 }
 
@@ -80,9 +80,8 @@ func (r *Replica) overloaded(request *state.Request) bool {
 }
 
 // startWaiting queues a proposal and returns its waiter.
-func (r *Replica) startWaiting(ctx context.Context, p proposal, request *state.Request) (*waiter, error) {
+func (r *Replica) startWaiting(ctx context.Context, p proposal) (*waiter, error) {
 	w := r.inbox.newWaiter()
-	w.request = request
 	w.due = r.dueTime()
 	w.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
 	if err := r.inbox.propose(p, w); err != nil {
@@ -92,11 +91,11 @@ func (r *Replica) startWaiting(ctx context.Context, p proposal, request *state.R
 	return w, nil
 }
 
-func (r *Replica) propose(ctx context.Context, p proposal, request *state.Request) (any, error) {
+func (r *Replica) propose(ctx context.Context, p proposal) (any, error) {
 	if err := p.check(ctx, r.options.MaxRequestBytes); err != nil {
 		return nil, err
 	}
-	w, err := r.startWaiting(ctx, p, request)
+	w, err := r.startWaiting(ctx, p)
 	if err != nil {
 		return nil, err
 	}
@@ -106,21 +105,11 @@ func (r *Replica) propose(ctx context.Context, p proposal, request *state.Reques
 		return a.reply, a.err
 	case <-ctx.Done():
 	}
-	if r.inbox.withdraw(w) {
+	if r.inbox.withdraw(w) { // Otherwise another goroutine will complete the waiter, so it must not be reused.
 		r.inbox.freeWaiter(w)
 		r.metrics.failed.Inc()
-		return nil, ctx.Err()
 	}
-	if request.GetCompaction().GetPhysical() {
-		// The removals can take a long time, so do not wait. The waiter will still be completed, so
-		// it must not be reused.
-		return nil, ctx.Err()
-	}
-	// Another goroutine has claimed the waiter. Wait for the outcome, because the applier may be
-	// reading the request, and the caller may reuse its memory once we return.
-	a := <-w.done
-	r.inbox.freeWaiter(w)
-	return a.reply, a.err
+	return nil, ctx.Err()
 }
 
 // Barrier blocks until View includes every write that any member acknowledged before the call. A

@@ -12,10 +12,10 @@ import (
 type waiter struct {
 	id      uint64
 	bytes   int
-	request *state.Request // nil for a membership change
-	due     int64          // deadline in nanoseconds on the loop's clock
-	done    chan outcome   // capacity 1
-	started *Proposal      // if not nil, the outcome goes here instead of to the done channel
+	hash    uint64       // of the proposal's data, whose memory is reused before its entry is applied
+	due     int64        // deadline in nanoseconds on the loop's clock
+	done    chan outcome // capacity 1
+	started *Proposal    // if not nil, the outcome goes here instead of to the done channel
 
 	// orphaned means that raft accepted the proposal in an earlier term, so it may have been lost
 	// with that term's leader.
@@ -66,10 +66,7 @@ func (w *waiter) flushNow() (wrote bool) {
 func (in *inbox) newWaiter() *waiter { return in.waiters.Get().(*waiter) }
 
 // freeWaiter returns a waiter to the pool. No goroutine may complete it afterward.
-func (in *inbox) freeWaiter(w *waiter) {
-	w.request = nil
-	in.waiters.Put(w)
-}
+func (in *inbox) freeWaiter(w *waiter) { in.waiters.Put(w) }
 
 // Proposer receives the result of Start or StartBarrier. Its methods are called by the goroutine
 // that applies commands, so they must be fast and must not block.
@@ -86,6 +83,7 @@ type Proposer interface {
 // Proposal holds the state of one asynchronous proposal. It must not be reused.
 type Proposal struct {
 	waiter   waiter
+	request  *state.Request // for the metrics
 	replica  *Replica
 	proposer Proposer
 	began    time.Time
@@ -104,7 +102,8 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 	}
 	if err = entry.check(ctx, r.options.MaxRequestBytes); err == nil {
 		p.replica, p.proposer, p.began = r, to, began
-		p.waiter = waiter{request: request, due: r.dueTime(), started: p}
+		p.request = request
+		p.waiter = waiter{due: r.dueTime(), started: p}
 		p.waiter.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
 		err = r.inbox.propose(entry, &p.waiter)
 	}
@@ -124,6 +123,6 @@ func (p *Proposal) Cancel(why error) {
 }
 
 func (p *Proposal) give(a outcome) {
-	p.replica.metrics.request(p.waiter.request, a.err, time.Since(p.began))
+	p.replica.metrics.request(p.request, a.err, time.Since(p.began))
 	p.proposer.Answer(a.reply, a.err)
 }
