@@ -136,9 +136,8 @@ func (a *appender) deliver() {
 	}
 	clear(a.responses)
 	a.responses = a.responses[:0]
-	if len(others) > 0 {
-		a.deps.Send(others)
-	}
+	a.assertDurable(own...)
+	a.send(others)
 	appends := a.appends
 	a.appends = 0
 	if (len(own) > 0 || appends > 0) && a.inbox.wrote(written{appends, own}) {

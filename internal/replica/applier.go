@@ -287,6 +287,7 @@ func (a *applier) publish() *state.View {
 }
 
 func (a *applier) show(view *state.View) {
+	a.assertLogged(view.Applied)
 	a.view.Store(view)
 	a.applied.Store(view.Applied)
 	a.metrics.applied.Set(float64(view.Applied))

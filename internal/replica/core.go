@@ -300,6 +300,7 @@ func (c *Core) Work() (Work, bool) {
 		}
 		w.Send = w.Send[:n-1]
 	}
+	w.holdVoteRequests()
 	c.guard.observe(&w)
 	if s := w.Append.GetSnapshot(); s != nil {
 		c.conf = raftpb.EnsureConfState(s.GetMetadata().GetConfState())
@@ -316,6 +317,19 @@ func (c *Core) Work() (Work, bool) {
 		c.term, c.commit = hard.GetTerm(), hard.GetCommit()
 	}
 	return w, true
+}
+
+// holdVoteRequests makes the vote requests leave only after the append that stores their term. Raft
+// would send them at once. The other voters could then elect this member in a term that it forgets in
+// a crash, and it could lead that term again with different entries.
+func (w *Work) holdVoteRequests() {
+	w.Send = slices.DeleteFunc(w.Send, func(m *raftpb.Message) bool {
+		if m.GetType() != raftpb.MsgVote {
+			return false
+		}
+		w.Append.Responses = append(w.Append.Responses, m) // A campaign always comes with an append.
+		return true
+	})
 }
 
 // Leading reports whether this member is the leader.

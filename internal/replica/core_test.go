@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
+	"kvd/internal/wal"
 )
 
 // bench is a set of cores with in-memory logs. The test drives every step.
@@ -295,7 +296,13 @@ func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
 	testkit.Must(t, b.cores[3].core.Forget())
 	testkit.Must(t, b.cores[2].core.Forget())
 	testkit.Must(t, b.cores[3].core.Campaign())
-	b.work(3) // The first entry of its term is not written yet, so nothing of that term is committed.
+	b.work(3)
+	vote := b.cores[3].appends
+	b.cores[3].appends = nil
+	for _, m := range vote {
+		b.append(b.cores[3], m)
+	}
+	b.work(3) // The first entry of its term is not written yet, so it cannot be applied.
 	lead := b.cores[3].core
 	if !lead.Leading() {
 		t.Fatal("3 does not lead")
@@ -388,5 +395,50 @@ func TestCoreIsNotAloneWithALearner(t *testing.T) {
 	c.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: &none}) // a rejected change
 	if !c.SoleVoter() {
 		t.Error("a refused change has changed something")
+	}
+}
+
+// Otherwise the other voters could elect a member that forgets the term in a crash, and leads it again.
+func TestAVoteRequestLeavesOnlyWhenItsTermIsDurable(t *testing.T) {
+	b := newBench(t, 1, 2, 3)
+	candidate := b.cores[1]
+	testkit.Must(t, candidate.core.Campaign())
+	b.work(1)
+	if own, other := candidate.core.Status(), b.cores[2].core.Status(); own.State != raft.StateCandidate || other.Term >= own.Term {
+		t.Fatalf("before the candidate's write, it has the status %+v and a voter has %+v", own, other)
+	}
+	b.work()
+	if !candidate.core.Leading() {
+		t.Error("it is not elected after the write")
+	}
+}
+
+func TestAMessageThatIsAheadOfTheWALIsDetected(t *testing.T) {
+	on := wal.Durable{Term: 5, Vote: 2, LastIndex: 10}
+	for _, c := range []struct {
+		kind                  raftpb.MessageType
+		from, to, term, index uint64
+		reject, durable       bool
+	}{
+		{kind: raftpb.MsgVote, from: 2, term: 5, durable: true},
+		{kind: raftpb.MsgVote, from: 2, term: 6},
+		{kind: raftpb.MsgVote, from: 1, term: 5},
+		{kind: raftpb.MsgPreVote, from: 1, term: 6, durable: true},
+		{kind: raftpb.MsgVoteResp, to: 2, term: 5, durable: true},
+		{kind: raftpb.MsgVoteResp, to: 3, term: 5},
+		{kind: raftpb.MsgVoteResp, to: 3, term: 5, reject: true, durable: true},
+		{kind: raftpb.MsgAppResp, term: 5, index: 10, durable: true},
+		{kind: raftpb.MsgAppResp, term: 5, index: 11},
+		{kind: raftpb.MsgAppResp, term: 6, index: 10},
+		{kind: raftpb.MsgAppResp, term: 4, index: 11, durable: true},
+		{kind: raftpb.MsgApp, term: 5, index: 11, durable: true},
+		{kind: raftpb.MsgApp, term: 6},
+		{kind: raftpb.MsgHeartbeat, term: 6},
+		{kind: raftpb.MsgReadIndexResp, term: 6},
+	} {
+		m := &raftpb.Message{Type: c.kind.Enum(), From: &c.from, To: &c.to, Term: &c.term, Index: &c.index, Reject: &c.reject}
+		if err := CheckDurable(m, on); (err == nil) != c.durable {
+			t.Errorf("%+v: %v", c, err)
+		}
 	}
 }

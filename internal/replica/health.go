@@ -61,7 +61,7 @@ func newHealth(s *raftState, e *environment) *health {
 	}
 	h.resignation = resignation{
 		raftState: s, options: o, peers: &h.peers, commits: &h.commits,
-		send: e.deps.Send, logger: e.logger, metrics: e.metrics,
+		send: e.send, logger: e.logger, metrics: e.metrics,
 	}
 	h.published.Store(&Condition{})
 	return h

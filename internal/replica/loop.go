@@ -372,9 +372,7 @@ func (l *loop) sendToPeers(messages []*raftpb.Message) {
 	for _, m := range messages {
 		l.health.peers.attach(m)
 	}
-	if len(messages) > 0 {
-		l.r.deps.Send(messages)
-	}
+	l.r.send(messages)
 }
 
 // sendToAppender queues a MsgStorageAppend for the appender. A message that only advances the

@@ -124,6 +124,7 @@ func (f *flusher) export(m *raftpb.Message, o *outgoing) error {
 	o.size.Store(image.Size())
 	o.image.Store(image)
 	f.logger.Info("sending merged snapshot", "to", member.ID(m.GetTo()).String(), "snapshot-index", view.Applied, "bytes", image.Size())
+	f.assertDurable(out)
 	f.deps.SendSnapshot(out, image)
 	return nil
 }

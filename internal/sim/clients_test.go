@@ -72,7 +72,7 @@ func (w *world) startRead(n *node, o *op) {
 		// A leader serves reads only once it has applied an entry of its own term.
 		o.abandon(w)
 	case s.State == raft.StateLeader && n.core.AloneAt(n.view.Applied):
-		w.did["read of who is alone"]++
+		w.did["read on a single member"]++
 		o.read(w, n.view)
 	default:
 		var id [8]byte

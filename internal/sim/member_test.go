@@ -193,6 +193,7 @@ func (n *node) work() {
 
 // send puts a message on the network. A snapshot message carries a copy of the store.
 func (n *node) send(m *raftpb.Message) {
+	n.checkDurable(m)
 	p := &packet{from: n.id, to: m.GetTo(), sender: n, m: proto.CloneOf(m), told: n.history(), of: n.dataOf}
 	if n.host != nil {
 		p.routes = n.w.fleet.recipients(n, p.to)
@@ -207,6 +208,12 @@ func (n *node) send(m *raftpb.Message) {
 		}}
 	}
 	n.w.net = append(n.w.net, p)
+}
+
+// checkDurable checks that the WAL has everything that a message depends on.
+func (n *node) checkDurable(m *raftpb.Message) {
+	err := replica.CheckDurable(m, n.log.Durable())
+	n.w.check(err == nil, "member %d: %v", n.id, err)
 }
 
 // tick advances the member's clock.
@@ -239,6 +246,7 @@ func (n *node) append() {
 	for _, answer := range m.GetResponses() {
 		n.w.voted(n, answer)
 		if answer.GetTo() == n.id {
+			n.checkDurable(answer)
 			must(n.core.Step(answer))
 		} else {
 			n.send(answer)

@@ -103,14 +103,17 @@ func TestSameSeedMakesTheSameRun(t *testing.T) {
 // happenings lists the events that must occur with any choice of probabilities.
 var happenings = []string{
 	"crash", "pause", "cut", "transfer", "member added or promoted", "learner added", "member removed", "compaction",
-	"lease granted", "lease renewed", "lease ended", "read of who is alone",
+	"lease granted", "lease renewed", "lease ended",
 	"reboot", "host isolated", "disk lost", "host dies", "rejoined", "dead voter removed", "spare promoted", "transfer by priority",
 	"address published", "host cloned", "all hosts rolled back", "reboot between two steps",
 }
 
-// rareHappenings lists the kinds of wrong directories, the scenarios of self-healing runs, and their
+// rareHappenings lists the events that few runs have: those of a cluster that has shrunk to one
+// member, the kinds of wrong directories, the scenarios of self-healing runs, and their
 // outcomes.
 var rareHappenings = []string{
+	"read on a single member",
+
 	"an old copy", "an empty directory", "a restored directory", "another cluster's directory",
 	"the log of an old copy", "the log of a restored directory", "the log of another cluster's directory",
 	"the database of an old copy", "the database of a restored directory", "the database of another cluster's directory",

@@ -41,6 +41,16 @@ func (m *memoryLog) lastIndex() uint64 {
 	return m.lastIndexLocked()
 }
 
+// Durable is the part of a log's state that survives a crash.
+type Durable struct{ Term, Vote, LastIndex uint64 }
+
+// Durable returns the term, the vote and the last entry that are on disk.
+func (m *memoryLog) Durable() Durable {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return Durable{Term: m.state.Term, Vote: m.state.Vote, LastIndex: m.lastIndexLocked()}
+}
+
 // mustFollowLast panics if there is a gap before or between the entries, or if they would replace
 // compacted entries.
 func (m *memoryLog) mustFollowLast(entries []*raftpb.Entry) {
