@@ -1,7 +1,11 @@
 package replica
 
 import (
+	"maps"
+	"slices"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/lease"
 	"kvd/internal/state"
@@ -13,24 +17,41 @@ const (
 )
 
 // checkpoint writes the remaining TTL of long-lived leases to the Raft log, so that the next leader
-// does not restart them with their full TTL. A lost checkpoint is proposed again after the request
-// timeout.
+// does not restart them with their full TTL. A checkpoint that raft drops is proposed again after
+// the request timeout.
 func (rn *renewals) checkpoint() {
-	leases := rn.member.View().Leases
+	view := rn.member.View()
+	maps.DeleteFunc(rn.checkpoints, func(_ lease.ID, index uint64) bool { return index <= view.Applied })
 	for range checkpointEntries {
-		due := rn.deadlines.DueCheckpoints(leases, rn.now, checkpointsPerEntry)
+		due := rn.deadlines.DueCheckpoints(view.Leases, rn.now, checkpointsPerEntry)
 		if len(due) == 0 {
 			return
 		}
-		request := &pb.LeaseCheckpointRequest{}
-		for _, c := range due {
-			request.Checkpoints = append(request.Checkpoints, &pb.LeaseCheckpoint{ID: int64(c.ID), Remaining_TTL: c.Remaining})
+		due = slices.DeleteFunc(due, func(c lease.Checkpoint) bool { return rn.checkpoints[c.ID] != 0 })
+		if len(due) > 0 {
+			rn.appendCheckpoints(due)
 		}
-		rn.propose(&state.Request{LeaseCheckpoint: request}, func(err error) {
-			if err != nil {
-				rn.logger.Warn("failed to checkpoint leases", "leases", len(due), "error", err)
-			}
-		})
+	}
+}
+
+// appendCheckpoints appends one entry to this leader's log. The entry bypasses the inbox, from where
+// it could be forwarded to a later leader that has renewed the leases.
+func (rn *renewals) appendCheckpoints(due []lease.Checkpoint) {
+	request := &pb.LeaseCheckpointRequest{}
+	for _, c := range due {
+		request.Checkpoints = append(request.Checkpoints, &pb.LeaseCheckpoint{ID: int64(c.ID), Remaining_TTL: c.Remaining})
+	}
+	p, err := rn.member.ownEntry(&state.Request{LeaseCheckpoint: request})
+	if err != nil {
+		rn.logger.Warn("failed to checkpoint leases", "leases", len(due), "error", err)
+		return
+	}
+	index, accepted := rn.core.AppendAsLeader(&raftpb.Entry{Data: p.data})
+	if !accepted {
+		return
+	}
+	for _, c := range due {
+		rn.checkpoints[c.ID] = index
 	}
 }
 

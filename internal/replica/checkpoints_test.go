@@ -5,9 +5,11 @@ import (
 	"errors"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
@@ -96,6 +98,55 @@ func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
 		if l, _ := r.View().Leases.Lease(7); l.Remaining != 0 {
 			t.Errorf("another leader would give the lease %d s", l.Remaining)
 		}
+	})
+}
+
+// startBeforeCheckpoint starts a cluster with a lease of 310 s whose checkpoint is about to be due.
+func startBeforeCheckpoint(t *testing.T, early time.Duration) (c *stallableCluster, leader, follower *running) {
+	c = startStallable(t, 3, defaultTimeouts, func(h *home) { h.options.LeaseCheckpoints = true })
+	leader, follower = leaderOf(t, c.members)
+	leader.grant(7, 310)
+	time.Sleep(lease.CheckpointInterval - early)
+	return c, leader, follower
+}
+
+// The followers commit the checkpoint, but the leader cannot apply it, and resigns.
+func TestACheckpointInFlightDoesNotShortenARenewal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, leader, follower := startBeforeCheckpoint(t, time.Second)
+		c.wal[leader.deps.Member].Store(true)
+		testkit.Eventually(t, "the checkpoint is committed", func() bool { return len(follower.View().Leases.Checkpointed()) > 0 })
+		ttl, err := leader.Renew(t.Context(), 7)
+		if errors.Is(err, ErrNotLeader) {
+			next, _ := leaderOf(t, c.members)
+			ttl, err = next.Renew(t.Context(), 7)
+		}
+		testkit.Must(t, err)
+		time.Sleep(time.Minute)
+		if _, exists := follower.View().Leases.Lease(7); !exists {
+			t.Errorf("the lease expired within a minute of a renewal for %d s", ttl)
+		}
+	})
+}
+
+// The next leader may have renewed the lease since.
+func TestADeposedLeaderForwardsNoCheckpoint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, leader, follower := startBeforeCheckpoint(t, 2*time.Second)
+		c.board.drop(func(m *raftpb.Message) bool {
+			if m.GetType() == raftpb.MsgProp {
+				t.Errorf("member %d forwards a proposal", m.GetFrom())
+			}
+			return false
+		})
+		c.wal[leader.deps.Member].Store(true)
+		go leader.put("k", "v") // Later proposals are held until this one is written.
+		testkit.Within(t, time.Minute, "the follower has another leader", func() bool {
+			now := follower.Status().Leader
+			return now != 0 && now != leader.deps.Member
+		})
+		c.wal[leader.deps.Member].Store(false)
+		time.Sleep(10 * time.Second)
 	})
 }
 

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -38,6 +39,7 @@ type Core struct {
 	aloneFrom     uint64
 	snapshotIndex uint64 // index of the newest snapshot received from another member; conf is at least as new
 	conf          *raftpb.ConfState
+	abstains      bool              // see Abstain
 	replies       []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
 }
 
@@ -83,15 +85,28 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 }
 
 // Tick tells raft that one heartbeat interval has passed.
+//
+// Raft starts a campaign when its clock runs out, so a member that must not campaign withholds the
+// ticks. Raft would then trust a dead leader forever and ignore all candidates. The member therefore
+// keeps its own election clock, and makes raft forget a leader that has been silent for too long.
 func (c *Core) Tick() {
-	leaderSilent := c.guard.tick()
+	leaderSilent := c.guard.tick(c.Leading())
 	switch {
-	case !c.guard.missesEntries():
+	case c.Leading() || c.mayCampaign():
 		c.node.Tick()
 	case leaderSilent:
 		c.node.ForgetLeader() //nolint:errcheck // raft returns no error for this message
 	}
 }
+
+// Abstain sets whether this member abstains from campaigning, whether after a timeout, in a call of
+// Campaign or at the leader's request. It still votes.
+func (c *Core) Abstain(abstains bool) { c.abstains = abstains }
+
+func (c *Core) mayCampaign() bool { return !c.abstains && !c.guard.missesEntries() }
+
+// SilentTicks returns the number of ticks since this member last heard from a leader, or was one.
+func (c *Core) SilentTicks() int { return c.guard.silent }
 
 // Step passes a message to raft. The message comes from a peer, or is a response from the appender
 // or the applier. A message from an unknown peer and a dropped proposal are not errors, because
@@ -103,6 +118,9 @@ func (c *Core) Step(m *raftpb.Message) error {
 	}
 	if m.GetType() == raftpb.MsgReadIndex && !c.mayServeReads() {
 		return nil // the sender retries
+	}
+	if m.GetType() == raftpb.MsgTimeoutNow && !c.mayCampaign() {
+		return nil
 	}
 	v := c.guard.check(m, c.term, c.commit)
 	if v.reply != nil {
@@ -144,14 +162,35 @@ func (c *Core) Propose(entries []*raftpb.Entry) (accepted, copied bool) {
 	return err == nil, err == nil && c.node.BasicStatus().RaftState == raft.StateLeader
 }
 
+// AppendAsLeader appends an entry to this leader's log and returns its index. Unlike Propose, it never
+// forwards the entry. Work must have returned all entries that were proposed in other ways.
+func (c *Core) AppendAsLeader(entry *raftpb.Entry) (index uint64, accepted bool) {
+	if c.node.BasicStatus().RaftState != raft.StateLeader {
+		return 0, false
+	}
+	accepted, _ = c.Propose([]*raftpb.Entry{entry})
+	if accepted {
+		c.last++
+	}
+	return c.last, accepted
+}
+
 // Forward passes another member's proposal to raft and reports whether raft accepted it.
 func (c *Core) Forward(m *raftpb.Message) bool {
 	return !errors.Is(c.node.Step(m), raft.ErrProposalDropped)
 }
 
+// readContext identifies a ReadIndex request.
+type readContext = [readContextLength]byte
+
+func newReadContext(id uint64) (context readContext) {
+	binary.BigEndian.PutUint64(context[:], id)
+	return context
+}
+
 // Read requests the index that a linearizable read must wait for. The response arrives in
 // Work.Reads with id as its context. The request or the response may be lost.
-func (c *Core) Read(id [readContextLength]byte) {
+func (c *Core) Read(id readContext) {
 	if !c.Superseded() {
 		c.node.ReadIndex(id[:])
 	}
@@ -218,8 +257,13 @@ func (c *Core) Change(change *raftpb.ConfChange) {
 // Forget makes a follower forget its leader, so that it grants pre-votes immediately.
 func (c *Core) Forget() error { return c.node.ForgetLeader() }
 
-// Campaign starts an election immediately.
-func (c *Core) Campaign() error { return c.node.Campaign() }
+// Campaign starts an election immediately, unless this member must not campaign.
+func (c *Core) Campaign() error {
+	if !c.mayCampaign() {
+		return nil
+	}
+	return c.node.Campaign()
+}
 
 // Transfer asks raft to transfer leadership to another member. The transfer may fail silently.
 func (c *Core) Transfer(to uint64) { c.node.TransferLeader(to) }

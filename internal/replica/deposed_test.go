@@ -2,12 +2,16 @@ package replica
 
 import (
 	"math/rand/v2"
-	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
 	"kvd/internal/lease"
+	"kvd/internal/member"
 	"kvd/internal/testkit"
 )
 
@@ -56,49 +60,122 @@ func TestNoLeaseEndsEarlyWhicheverMemberRenewedIt(t *testing.T) {
 	}
 }
 
-// The lease is renewed at the new leader first, and then at the old one until it notices that it is
-// deposed.
+// A firewall that rejects connections makes the others elect a new leader at once. The lease is
+// renewed at the new leader first, and then at the old one until it stops.
 func TestWhatACutOffLeaderRenewsIsKept(t *testing.T) {
-	for range 50 { // Retry, because a new leader is only sometimes elected before the old one steps down.
-		overlapped := false
-		synctest.Test(t, func(t *testing.T) { overlapped = renewAtBothLeaders(t) })
-		if overlapped {
-			return
+	const ttl = 3 * time.Second
+	synctest.Test(t, func(t *testing.T) {
+		board, _, members := startCluster(t, 3, defaultTimeouts)
+		old, _ := leaderOf(t, members)
+		rest := others(members, old)
+		old.grant(7, int64(ttl/time.Second))
+		testkit.Value(old.Renew(t.Context(), 7))(t)
+		synctest.Wait()
+		board.isolate(old.deps.Member, true)
+		for _, m := range rest {
+			m.Refused(member.ID(old.deps.Member))
 		}
-	}
-	t.Error("no old leader has renewed anything beside a new one: this shows nothing")
+		renewed := func(r *running) bool { _, err := r.Renew(t.Context(), 7); return err == nil }
+		for !renewed(rest[0]) && !renewed(rest[1]) {
+			time.Sleep(10 * time.Millisecond)
+		}
+		var until time.Time
+		for began := time.Now(); renewed(old); began = time.Now() {
+			until = began.Add(ttl)
+			time.Sleep(10 * time.Millisecond)
+		}
+		if until.IsZero() {
+			t.Fatal("the old leader renewed nothing beside the new one, so the test shows nothing")
+		}
+		time.Sleep(time.Until(until))
+		if _, exists := rest[0].View().Leases.Lease(7); !exists {
+			t.Error("the lease expired earlier than the old leader promised")
+		}
+	})
 }
 
-// renewAtBothLeaders reports whether a partitioned leader renewed a lease while there was a new
-// leader. If so, the lease must last as long as the old leader promised.
-func renewAtBothLeaders(t *testing.T) bool {
-	const ttl = 3 * time.Second
-	board, _, members := startCluster(t, 3, func(h *home) { h.options.Election, h.options.Heartbeat = time.Second, 100*time.Millisecond })
-	defer func() {
-		for _, m := range members {
-			m.close()
+// The responses to its heartbeats reach the leader only after a second, long pause.
+func TestALeaderThatIsPausedTwiceRenewsNoLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		board, _, members := startCluster(t, 3, defaultTimeouts)
+		leader, _ := leaderOf(t, members)
+		leader.grant(7, 12)
+		var late []*raftpb.Message
+		board.drop(func(m *raftpb.Message) bool {
+			if m.GetTo() == leader.deps.Member {
+				late = append(late, proto.CloneOf(m))
+			}
+			return m.GetTo() == leader.deps.Member
+		})
+		leader.pause(450 * time.Millisecond)
+		time.Sleep(10 * time.Millisecond)
+		board.isolate(leader.deps.Member, true)
+		board.drop(func(*raftpb.Message) bool { return false })
+		var paused sync.WaitGroup
+		paused.Go(func() { leader.pause(6 * time.Second) })
+		time.Sleep(time.Second)
+		for _, m := range late {
+			leader.Deliver(m)
 		}
-	}()
-	old, _ := leaderOf(t, members)
-	others := slices.DeleteFunc(slices.Clone(members), func(r *running) bool { return r == old })
-	old.grant(7, int64(ttl/time.Second))
-	board.isolate(old.Status().Member, true)
-	renewed := func(r *running) bool { _, err := r.Renew(t.Context(), 7); return err == nil }
-	for !renewed(others[0]) && !renewed(others[1]) {
-		time.Sleep(10 * time.Millisecond)
-	}
-	first := time.Now()
-	until := first.Add(ttl)
-	for began := first; renewed(old); began = time.Now() {
-		until = began.Add(ttl)
-		time.Sleep(10 * time.Millisecond)
-	}
-	if until.Sub(first) == ttl {
-		return false
-	}
-	time.Sleep(time.Until(until))
-	if _, there := others[0].View().Leases.Lease(7); !there {
-		t.Errorf("the lease ended early, though it was renewed for %v more", until.Sub(first)-ttl)
-	}
-	return true
+		paused.Wait()
+		synctest.Wait()
+		if ttl, err := leader.Renew(t.Context(), 7); err == nil {
+			t.Errorf("the deposed leader promised %d s", ttl)
+		}
+	})
+}
+
+// Each transfer to a new target restarts raft's check for a quorum.
+func TestAnIsolatedLeaderStopsRenewingDespiteTransfers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		board, _, members := startCluster(t, 3, defaultTimeouts)
+		leader, _ := leaderOf(t, members)
+		leader.grant(7, 5)
+		board.isolate(leader.deps.Member, true)
+		for i := range 10 {
+			to := others(members, leader)[i%2].deps.Member
+			testkit.Must(t, leader.inbox.queueCall(func(l *loop) { l.core.Transfer(to) }))
+			time.Sleep(700 * time.Millisecond)
+			renewed := testkit.Value(leader.RenewNow(t.Context(), []lease.ID{7}, make([]int64, 1)))(t)
+			if renewed > 0 && i > 0 {
+				t.Fatalf("it renews after %d ms of isolation", (i+1)*700)
+			}
+		}
+		if !leader.Status().Leading() {
+			t.Error("the leader stepped down, so the test shows nothing")
+		}
+	})
+}
+
+// On a congested network, heartbeats are acknowledged steadily but late. Leases must survive, and
+// the promise must hold even if another member is elected right after the acknowledged heartbeat.
+func TestALeaderWithLateAcknowledgmentsPromisesLess(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		board, _, members := startCluster(t, 3, defaultTimeouts)
+		leader, _ := leaderOf(t, members)
+		leader.grant(7, 10)
+		var delayed sync.WaitGroup
+		defer delayed.Wait()
+		defer board.drop(func(*raftpb.Message) bool { return false })
+		began := time.Now()
+		board.drop(func(m *raftpb.Message) bool {
+			if m.GetType() != raftpb.MsgHeartbeatResp {
+				return false
+			}
+			late := proto.CloneOf(m)
+			delayed.Go(func() {
+				time.Sleep(min(time.Since(began)/2, 2500*time.Millisecond))
+				leader.Deliver(late)
+			})
+			return true
+		})
+		var ttl int64
+		for range 30 {
+			time.Sleep(time.Second)
+			ttl = testkit.Value(leader.Renew(t.Context(), 7))(t)
+		}
+		if ttl != 8 { // The heartbeat is over 2.5 s old, and the next leader adds at least 1 s.
+			t.Errorf("it promised %d s", ttl)
+		}
+	})
 }

@@ -128,7 +128,7 @@ func (g *logGuard) check(m *raftpb.Message, term, commit uint64) verdict {
 			return verdict{}
 		}
 	case raftpb.MsgTimeoutNow:
-		if g.missesEntries() || g.rejects(m) {
+		if g.rejects(m) {
 			return verdict{}
 		}
 	default:
@@ -300,8 +300,11 @@ func (g *logGuard) missesEntries() bool { return g.lost.index > 0 && g.last.term
 
 // tick advances the guard's clock, and reports whether no leader has been heard for an election
 // timeout.
-func (g *logGuard) tick() (leaderSilent bool) {
+func (g *logGuard) tick(leading bool) (leaderSilent bool) {
 	g.rejected.asked = false
 	g.silent++
+	if leading {
+		g.silent = 0
+	}
 	return g.silent >= g.electionTicks
 }

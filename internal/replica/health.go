@@ -2,7 +2,6 @@ package replica
 
 import (
 	"log/slog"
-	"math"
 	"sync/atomic"
 	"time"
 
@@ -11,8 +10,7 @@ import (
 
 const (
 	// pausedHeartbeats is the number of heartbeat intervals without a loop round after which the
-	// process counts as paused. A leader must then confirm its leadership, because another member
-	// may have been elected.
+	// process counts as paused.
 	pausedHeartbeats = 3
 	// startGrace is how long after startup a member may shorten its first election timeout. See
 	// health.advance.
@@ -23,6 +21,11 @@ const (
 	walHungAfter      = 2
 	databaseHungAfter = 10
 	applyStalledAfter = 8
+
+	// stalledAfter is the number of election timeouts without progress after which a member is unfit
+	// to become the leader. stalledWaitsFor is for how many it then leaves an election to the others.
+	stalledAfter    = 2
+	stalledWaitsFor = 2
 )
 
 // health computes the member's Condition on every tick, and decides from it whether the member
@@ -46,6 +49,7 @@ type health struct {
 	resumed      time.Time // when the process last resumed after a pause
 	begun        time.Time // when the loop first read the clock
 	advanced     bool      // advance has shortened the first election timeout, or no longer needs to
+	votingUntil  time.Time // until when a vote may still be on its way to a disk; see abstains
 	applied      uint64    // the applied index at the last check
 	applierSince time.Time // when the applier was last idle or made progress
 }
@@ -78,7 +82,7 @@ func (l *loop) applierProgress() applierProgress {
 	return applierProgress{applied, applied >= l.lastToApply || l.r.installing.Load()}
 }
 
-// noticePause detects that the process was paused, and marks a leader as uncertain if so.
+// noticePause detects that the process was paused.
 func (h *health) noticePause() {
 	now := h.now
 	paused, interval := now.Sub(h.lastRound), h.options.Heartbeat
@@ -89,28 +93,9 @@ func (h *health) noticePause() {
 		h.pauses.record(now, paused)
 	}
 	if late && h.core.Leading() && !h.core.Alone() {
-		h.uncertain = true
 		h.logger.Warn("leader failed to send out heartbeat on time; the process was paused or starved of CPU",
 			"heartbeat-interval", interval, "exceeded-duration", paused-interval)
 	}
-}
-
-// noticePause detects that the process was paused. A leader then confirms its leadership with a
-// ReadIndex round.
-func (l *loop) noticePause() {
-	l.health.noticePause()
-	if !l.uncertain || l.confirming {
-		return
-	}
-	l.confirming = true
-	l.reads.join(waiting[struct{}]{func(_ struct{}, err error) {
-		l.confirming = false
-		if err == nil {
-			l.uncertain = false
-			l.renewals.retryParked(math.MaxUint64)
-			l.renewals.expire() // under CPU starvation, the next tick makes the leader uncertain again
-		}
-	}, l.now.Add(l.r.options.requestTimeout())})
 }
 
 // tick updates the condition, acts on it, and advances raft's clock by one tick if appropriate.
@@ -126,10 +111,9 @@ func (h *health) tick(p applierProgress) {
 		h.logChanges(was, &c)
 		h.published.Store(new(c))
 	}
-	if h.core.Leading() || h.mayCampaign(&c) {
-		h.core.Tick()
-		h.advance()
-	}
+	h.core.Abstain(h.abstains(&c))
+	h.core.Tick()
+	h.advance()
 }
 
 // assess returns the condition, except for CommitStalled, and updates the report for the peers.
@@ -139,7 +123,7 @@ func (h *health) assess(p applierProgress) Condition {
 	if h.applierSince.IsZero() || p.applied != h.applied || p.idle {
 		h.applied, h.applierSince = p.applied, h.now
 	}
-	applying := min(h.now.Sub(h.applierSince), h.now.Sub(h.resumed))
+	applying := h.applying()
 	others := h.peers.others()
 	c := Condition{
 		WAL: h.wal.condition, Database: h.database.condition,
@@ -159,7 +143,7 @@ func (h *health) assess(p applierProgress) Condition {
 	}
 
 	h.peers.own = newHealthReport(h.wal.high)
-	if max(applying, h.database.writing) >= 2*h.options.Election {
+	if max(applying, h.database.writing) >= stalledAfter*h.options.Election {
 		h.peers.own |= reportStalled
 	}
 	if c.Resigned != "" {
@@ -202,18 +186,27 @@ func (h *health) resignIfImpaired(c *Condition) {
 	h.resignation.tick(reason, to)
 }
 
-// mayCampaign reports whether the election timer of a follower or candidate may advance.
-func (h *health) mayCampaign(c *Condition) bool {
-	if c.WAL.Hung > 0 || c.ApplyStalled > 0 {
-		return false
+// abstains reports whether this member must not campaign now.
+func (h *health) abstains(c *Condition) bool {
+	// A vote counts only once it is durable, first at the candidate and then at the voter. If the
+	// election timer ran during those two writes, members whose disks are slower than the election
+	// timeout could never complete an election.
+	if h.core.leader == 0 && h.wal.writing >= h.options.Heartbeat {
+		h.votingUntil = h.now.Add(min(h.wal.writing+h.options.Heartbeat, 2*h.wal.hungAfter))
 	}
-	if h.core.leader != 0 {
-		return true
-	}
-	// A vote counts only once it is durable. If the election timer ran while the vote is being
-	// written to the WAL, members whose disks are slower than the election timeout could never
-	// complete an election.
-	return h.wal.writing < h.options.Heartbeat
+	voting := h.core.leader == 0 && h.now.Before(h.votingUntil)
+
+	// A stalled member may be the only one whose log is long enough to win. It therefore stops
+	// abstaining if the others fail to elect a leader. It can still commit their writes.
+	stalled := c.Database.Hung > 0 || h.applying() >= stalledAfter*h.options.Election
+	leaderless := time.Duration(h.core.SilentTicks()) * h.options.Heartbeat
+	othersMayWin := leaderless < stalledWaitsFor*h.options.Election
+	return c.WAL.Hung > 0 || voting || stalled && othersMayWin
+}
+
+// applying returns how long committed entries have waited without any of them being applied.
+func (h *health) applying() time.Duration {
+	return min(h.now.Sub(h.applierSince), h.now.Sub(h.resumed))
 }
 
 // leadershipChanged handles a change of leader, role or term.

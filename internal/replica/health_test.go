@@ -11,67 +11,165 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/lease"
+	"kvd/internal/member"
+	"kvd/internal/mvcc"
 	"kvd/internal/testkit"
-	"kvd/internal/testkit/memfs"
 )
 
-// stallable starts a three-member cluster. A member's WAL hangs in a sync while its flag in stalled
-// is set.
-func stallable(t *testing.T) (members []*running, stalled []*atomic.Bool) {
-	board := &switchboard{lines: map[uint64]*Replica{}}
-	for i := range 3 {
-		flag := &atomic.Bool{}
-		files := memfs.NewMem()
-		testkit.Must(t, files.Mkdir("/m", 0o700))
-		h := newHome(t)
-		h.dir, h.self, h.send, h.wal.Files, h.walPath = t.TempDir(), uint64(i+1), board.send, files, "/m/wal"
-		h.options.Election = shortElection
-		h.makeDirs(t)
-		ids := []uint64{h.self}
-		for j := range uint64(3) {
-			if j+1 != h.self {
-				ids = append(ids, j+1)
-			}
-		}
-		h.createLog(t, ids...)
-		files.Fault = func(_ int, op *memfs.Op) error {
-			for op.Kind == memfs.Sync && flag.Load() {
-				time.Sleep(time.Millisecond) // a hung disk
-			}
-			return nil
-		}
-		r := h.start(t)
-		board.connect(h.self, r.Replica)
-		members, stalled = append(members, r), append(stalled, flag)
+// A blocker blocks the goroutines that pass it for as long as it is set.
+type blocker struct{ atomic.Bool }
+
+func (b *blocker) pass() {
+	for b.Load() {
+		time.Sleep(time.Millisecond)
 	}
-	return members, stalled
+}
+
+// stallableCluster is a cluster in which each member's WAL and applier can hang.
+type stallableCluster struct {
+	board        *switchboard
+	members      []*running
+	wal, applier [6]blocker // by member ID
+}
+
+func startStallable(t *testing.T, size int, tune ...func(*home)) *stallableCluster {
+	c := &stallableCluster{}
+	c.board, _, c.members = startCluster(t, size, append(tune, func(h *home) {
+		h.wal.OnFsync = func(time.Duration) { c.wal[h.self].pass() }
+		h.publish = func(*mvcc.View, int64, []*mvcc.Event) { c.applier[h.self].pass() }
+	})...)
+	t.Cleanup(func() {
+		for i := range c.wal {
+			c.wal[i].Store(false)
+			c.applier[i].Store(false)
+		}
+	})
+	return c
+}
+
+// stallApplier returns once the follower reports that it applies no entries.
+func (c *stallableCluster) stallApplier(t *testing.T, leader, follower *running) {
+	c.applier[follower.deps.Member].Store(true)
+	leader.mustPut("blocks the applier", "v")
+	synctest.Wait()
+	leader.mustPut("waits", "v")
+	testkit.Eventually(t, "the follower stalls", func() bool { return follower.Status().Condition.ApplyStalled > 0 })
+}
+
+func TestAStalledFollowerStillVotes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, stalled := leaderOf(t, c.members)
+		healthy := others(c.members, leader, stalled)[0]
+		c.stallApplier(t, leader, stalled)
+		c.board.isolate(leader.deps.Member, true)
+		testkit.Within(t, 2200*time.Millisecond, "the healthy member leads", func() bool { return healthy.Status().Leading() })
+		healthy.mustPut("after", "v")
+	})
+}
+
+// The healthy member cannot win, because it lacks an acknowledged entry.
+func TestAStalledFollowerWithTheLongestLogDoesNotBlockWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, stalled := leaderOf(t, c.members)
+		healthy := others(c.members, leader, stalled)[0]
+		c.stallApplier(t, leader, stalled)
+		c.board.drop(func(m *raftpb.Message) bool {
+			return m.GetFrom() == leader.deps.Member && m.GetTo() == healthy.deps.Member
+		})
+		leader.mustPut("last", "v")
+		c.board.isolate(leader.deps.Member, true)
+		testkit.Within(t, 4200*time.Millisecond, "there is a new leader", func() bool { return stalled.Status().Leading() })
+		healthy.mustPut("after", "v")
+	})
+}
+
+func TestFastFailoverSkipsAnImpairedMember(t *testing.T) {
+	for _, fault := range []string{"hung WAL", "stalled applier"} {
+		t.Run(fault, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := startStallable(t, 5, defaultTimeouts)
+				leader, _ := leaderOf(t, c.members)
+				survivors := others(c.members, leader)
+				impaired := survivors[0] // It has the lowest ID, so its turn is first.
+				if fault == "hung WAL" {
+					c.wal[impaired.deps.Member].Store(true)
+					writeDuring(5*time.Second, leader, 1)
+				} else {
+					c.stallApplier(t, leader, impaired)
+				}
+				synctest.Wait()
+				c.board.drop(func(m *raftpb.Message) bool {
+					if m.GetFrom() == impaired.deps.Member && m.GetType() == raftpb.MsgPreVote {
+						t.Error("the impaired member campaigns")
+					}
+					return false
+				})
+				c.board.isolate(leader.deps.Member, true)
+				for _, m := range survivors {
+					m.Refused(member.ID(leader.deps.Member))
+				}
+				testkit.Within(t, 500*time.Millisecond, "the next member leads", func() bool { return survivors[1].Status().Leading() })
+			})
+		})
+	}
+}
+
+func TestAStalledFollowerDeclinesALeadershipTransfer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, stalled := leaderOf(t, c.members)
+		c.stallApplier(t, leader, stalled)
+		err := leader.Transfer(t.Context(), member.ID(stalled.deps.Member))
+		if !errors.Is(err, ErrTimeoutTransfer) || !leader.Status().Leading() {
+			t.Errorf("the transfer returned %v, and the leader has the status %+v", err, leader.Status())
+		}
+	})
+}
+
+// The candidate and then the voter must each sync once.
+func TestAnElectionCompletesOnDisksThatAreSlowerThanTheElectionTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var slow atomic.Bool
+		defer slow.Store(false)
+		board, _, members := startCluster(t, 3, defaultTimeouts, func(h *home) {
+			h.wal.OnFsync = func(time.Duration) {
+				if slow.Load() {
+					time.Sleep(2500 * time.Millisecond)
+				}
+			}
+		})
+		leader, _ := leaderOf(t, members)
+		leader.mustPut("k", "v")
+		synctest.Wait()
+		slow.Store(true)
+		board.isolate(leader.deps.Member, true)
+		survivors := others(members, leader)
+		for _, m := range survivors {
+			m.Refused(member.ID(leader.deps.Member))
+		}
+		testkit.Within(t, 30*time.Second, "there is a new leader", func() bool {
+			return survivors[0].Status().Leading() || survivors[1].Status().Leading()
+		})
+	})
 }
 
 func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		members, stalled := stallable(t)
-		leader, _ := leaderOf(t, members)
+		c := startStallable(t, 3)
+		leader, _ := leaderOf(t, c.members)
 		leader.mustPut("before", "v")
-		var rest []*running
-		for i, m := range members {
-			if m != leader {
-				rest = append(rest, m)
-				continue
-			}
-			stalled[i].Store(true)
-			defer stalled[i].Store(false)
-		}
+		rest := others(c.members, leader)
+		c.wal[leader.deps.Member].Store(true)
 		go leader.put("during", "v") // The leader's disk hangs, but another member may commit the put.
 		testkit.Eventually(t, "another leads", func() bool { return rest[0].Status().Leading() || rest[1].Status().Leading() })
 		rest[0].mustPut("after", "v")
 		testkit.Eventually(t, "the old leader follows", func() bool { return !leader.Status().Leading() })
-		for i, m := range members {
-			if m == leader {
-				stalled[i].Store(false)
-			}
-		}
+		c.wal[leader.deps.Member].Store(false)
 		testkit.Eventually(t, "it catches up when its disk answers", func() bool { _, ok := leader.get("after"); return ok })
 	})
 }
@@ -79,10 +177,11 @@ func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 // A member that cannot write must not feed the watchdog.
 func TestPulseWaitsForAHungWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		members, stalled := stallable(t)
+		c := startStallable(t, 3)
+		members := c.members
 		leader, _ := leaderOf(t, members)
 		leader.mustPut("before", "v")
-		stalled[0].Store(true)
+		c.wal[1].Store(true)
 		go leader.put("during", "v")
 		testkit.Eventually(t, "the WAL hangs", func() bool { return members[0].Status().Condition.WAL.Hung > 0 })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -90,12 +189,12 @@ func TestPulseWaitsForAHungWAL(t *testing.T) {
 		if err := members[0].Pulse(ctx); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("pulse: %v", err)
 		}
-		stalled[0].Store(false)
+		c.wal[1].Store(false)
 		testkit.Must(t, members[0].Pulse(t.Context()))
 	})
 }
 
-// Every tick of a leader on a starved CPU is late, and makes the leader confirm its leadership.
+// Every tick of a leader on a starved CPU is late.
 func TestLeasesExpireAtALeaderWhoseTicksAreAllLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
@@ -142,12 +241,18 @@ func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
 	})
 }
 
+// pause blocks the member's loop for the given time, as if its process were stopped.
+func (r *running) pause(period time.Duration) {
+	testkit.Must(r.t, r.inbox.queueCall(func(*loop) { time.Sleep(period) }))
+	time.Sleep(period)
+}
+
 func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
-		testkit.Must(t, leader.inbox.queueCall(func(l *loop) { l.uncertain = true }))
+		leader.pause(leader.options.Election * 6 / 10)
 		if ttl, err := leader.Renew(t.Context(), lease.ID(7)); err != nil || ttl != 100 {
 			t.Errorf("renew: %d, %v", ttl, err)
 		}

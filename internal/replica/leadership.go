@@ -24,7 +24,6 @@ func (l *loop) leadershipChanged() {
 	if !l.core.Leading() || l.core.term != l.servingTerm {
 		l.r.alone.Store(false)
 		l.reads.dropRemote()
-		l.uncertain = false
 		if l.servingTerm != 0 {
 			l.servingTerm = 0
 			l.renewals.demote()

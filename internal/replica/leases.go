@@ -21,7 +21,8 @@ const (
 	expiryBatch     = 500                   // maximum leases revoked in one scan
 )
 
-// Renew restarts a lease's TTL and returns the TTL in seconds. Only the leader can renew leases.
+// Renew restarts a lease's TTL and returns for how many seconds the lease is guaranteed to last. That
+// is normally its TTL; see confirmation. Only the leader can renew leases.
 //
 // If the lease has expired but is not yet revoked, Renew waits for the revocation and returns
 // lease.ErrNotFound, as for an unknown lease. If the revocation does not happen in time, for
@@ -38,17 +39,12 @@ func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error)
 // goroutine wakeups would cost more than the renewal itself.
 func (r *Replica) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
 	if rounds := r.inbox.rounds; rounds.tryAcquire() {
-		l, now := rounds.loop, time.Now()
-		// After a pause, a round must run first to check whether this member is still the leader.
-		steady := rounds.failed == nil && now.Sub(l.health.lastRound) <= pausedHeartbeats*r.options.Heartbeat
-		if steady {
-			l.now = now
-			n = l.renewals.renewFirst(ids, ttls)
+		defer rounds.release()
+		if rounds.failed != nil {
+			return 0, ErrStopped
 		}
-		rounds.release()
-		if steady {
-			return n, nil
-		}
+		rounds.loop.now = time.Now()
+		return rounds.loop.renewals.renewFirst(ids, ttls), nil
 	}
 	return callLoop(ctx, r, func(l *loop, reply reply[int]) { reply(l.renewals.renewFirst(ids, ttls), nil) })
 }
@@ -63,19 +59,18 @@ func (r *Replica) Remaining(ctx context.Context, id lease.ID) (time.Duration, er
 // the revocation of expired leases. The leases themselves are replicated state, but their deadlines
 // exist only in the leader's memory, so a renewal normally writes nothing to the Raft log.
 //
-// The tracker is in one of four states:
+// The tracker is in one of three states:
 //
 //	inactive    servingTerm is 0. There are no deadlines. Calls fail with
 //	            ErrNotLeader, or are parked if this member has just been elected.
 //	building    promote has run, and building is not nil. Calls are parked, and
 //	            lease changes are recorded in building.missed.
 //	ready       Calls run, and expired leases are revoked.
-//	uncertain   The process was paused, so there may be a newer leader. Calls are
-//	            parked and nothing expires until a ReadIndex round succeeds.
 //
 // A call that cannot complete immediately waits in one of three places:
 //
-//   - parked, until the tracker is ready or an index is applied. It times out with ErrTimeoutApply.
+//   - parked, until the tracker is ready, an index is applied or a quorum confirms the leader. It
+//     times out with ErrTimeoutApply.
 //   - ending, if it renews an expired lease, until the lease is revoked. It then fails with
 //     lease.ErrNotFound, or times out with ErrTimeout.
 //   - resets, if it renews a lease that has a checkpoint, until the checkpoint is cleared.
@@ -84,13 +79,14 @@ func (r *Replica) Remaining(ctx context.Context, id lease.ID) (time.Duration, er
 //
 // Invariants:
 //
-//   - A lease is never revoked earlier than a leader has promised. A new leader does not know when
-//     leases were last renewed, so promote restarts every lease and adds the time for which the
-//     previous leader may still be granting renewals.
+//   - A lease is never revoked earlier than a leader has promised. A leader promises only what any
+//     later leader will grant in promote. See confirmation for the rule.
+//   - A renewal is acknowledged only while the log has no checkpoint for its lease, applied or not,
+//     because a later leader would grant only the time in that checkpoint.
 //   - An expired lease is never renewed, because its revocation may already be in the Raft log.
-//   - Only the leader proposes revocations, and it never forwards them. It does not repeat a
-//     revocation that raft has accepted unless the state machine rejected it, because a duplicate
-//     could revoke a later lease with the same ID.
+//   - Only the leader proposes revocations and checkpoints, and it never forwards them. It does not
+//     repeat a revocation that raft has accepted unless the state machine rejected it, because a
+//     duplicate could revoke a later lease with the same ID.
 //
 // The loop owns all fields. The only other goroutine involved is the one that fills
 // building.deadlines; see deadlineBuild.
@@ -105,6 +101,8 @@ type renewals struct {
 	// become due stay due.
 	allowCheckpoints func(member.View) bool
 
+	confirmation   confirmation
+	checkpoints    map[lease.ID]uint64           // index of each lease's latest checkpoint, at least until it is applied
 	deadlines      lease.Deadlines               // empty unless this member is the leader
 	building       *deadlineBuild                // nil unless a new leader's deadlines are being built
 	builders       sync.WaitGroup                // goroutines that build deadlines; the loop waits for them on exit
@@ -148,10 +146,13 @@ type parked struct {
 	*leaseCall
 }
 
-func newRenewals(s *raftState, o *Options, m leaseMember, propose func(*state.Request, func(error)), log *slog.Logger, metrics *Metrics) *renewals {
+func newRenewals(s *raftState, r *Replica, propose func(*state.Request, func(error))) *renewals {
+	o := &r.options
 	return &renewals{
-		raftState: s, options: o, member: m, propose: propose, logger: log, metrics: metrics,
-		maxInline: maxInlineLeases, deadlines: lease.Deadlines{Retry: o.requestTimeout(), Checkpoints: o.LeaseCheckpoints},
+		raftState: s, options: o, member: r, propose: propose, logger: r.logger, metrics: r.metrics,
+		allowCheckpoints: r.deps.AllowCheckpoints, checkpoints: map[lease.ID]uint64{},
+		confirmation: confirmation{core: s.core, ids: r.ids, election: o.Election},
+		maxInline:    maxInlineLeases, deadlines: lease.Deadlines{Retry: o.requestTimeout(), Checkpoints: o.LeaseCheckpoints},
 		revoking: map[lease.ID]uint64{}, ending: map[lease.ID][]waiting[int64]{}, resets: map[lease.ID][]reply[int64]{},
 	}
 }
@@ -171,29 +172,37 @@ func (rn *renewals) renewFirst(ids []lease.ID, ttls []int64) int {
 
 // renewAtOnce renews a lease if that is possible without waiting.
 func (rn *renewals) renewAtOnce(id lease.ID) (ttl int64, ok bool) {
-	if !rn.core.Leading() || rn.uncertain || !rn.ready() {
+	if !rn.core.Leading() || !rn.ready() {
 		return 0, false
 	}
-	found, ok := rn.member.View().Leases.Lease(id)
-	if !ok || found.Remaining > 0 {
+	view := rn.member.View()
+	found, known := view.Leases.Lease(id)
+	checkpointed := found.Remaining > 0 || rn.checkpoints[id] > view.Applied
+	if !known || checkpointed || rn.expired(id) {
 		return 0, false
 	}
-	if at, ok := rn.deadlines.Deadline(id); ok && !at.After(rn.now) {
+	ttl = rn.confirmation.promise(rn.now, found.TTL)
+	if ttl == 0 {
 		return 0, false
 	}
-	return rn.extend(found), true
+	rn.extend(found)
+	rn.metrics.renewed.Inc()
+	return ttl, true
 }
 
-// extend sets a lease's deadline to one TTL from now, or from oldLeaderUntil if that is later. It
-// returns the TTL.
-func (rn *renewals) extend(found lease.Lease) (ttl int64) {
+// expired reports whether a lease has passed its deadline.
+func (rn *renewals) expired(id lease.ID) bool {
+	at, ok := rn.deadlines.Deadline(id)
+	return ok && !at.After(rn.now)
+}
+
+// extend sets a lease's deadline to one TTL from now, or from oldLeaderUntil if that is later.
+func (rn *renewals) extend(found lease.Lease) {
 	from := rn.now
 	if from.Before(rn.oldLeaderUntil) {
 		from = rn.oldLeaderUntil
 	}
-	rn.deadlines.Set(found.ID, from.Add(seconds(found.Left())))
-	rn.metrics.renewed.Inc()
-	return found.TTL
+	rn.deadlines.Set(found.ID, from.Add(seconds(found.TTL)))
 }
 
 // start runs a call immediately, or parks it until the tracker is ready.
@@ -202,52 +211,73 @@ func (rn *renewals) start(run func(*leaseCall), fail func(error)) {
 }
 
 func (rn *renewals) resume(c *leaseCall) {
+	rn.now = time.Now() // The process may have been paused while the call was parked.
 	switch {
 	case !rn.core.Leading():
 		c.fail(ErrNotLeader)
-	case rn.uncertain || !rn.ready(): // All parked calls are retried when either condition ends.
+	case !rn.ready():
 		rn.parked = append(rn.parked, parked{math.MaxUint64, c})
 	default:
 		c.run(c)
 	}
 }
 
-// awaitApply parks the call, and returns true, if an entry that was committed before the call
-// arrived is not yet applied.
-func (rn *renewals) awaitApply(c *leaseCall) (waits bool) {
-	waits = rn.member.View().Applied < c.commit
-	if waits {
-		rn.parked = append(rn.parked, parked{c.commit, c})
-	}
-	return waits
+// awaitConfirmation parks the call until a quorum has confirmed this leader again.
+func (rn *renewals) awaitConfirmation(c *leaseCall) {
+	rn.parked = append(rn.parked, parked{math.MaxUint64, c})
+	rn.confirmation.request(rn.now)
 }
 
-// renew renews a lease. It waits for the applier only if the lease is unknown. Otherwise every
-// renewal would wait on a leader with a slow disk, whose applied index is always behind its commit
-// index.
+// awaitCurrentView parks the call, and returns true, unless the view can show that a lease does not
+// exist. That requires a confirmed leader that has applied what was committed before the call.
+func (rn *renewals) awaitCurrentView(c *leaseCall) (waits bool) {
+	switch {
+	case !rn.confirmation.current(rn.now):
+		rn.awaitConfirmation(c)
+	case rn.member.View().Applied < c.commit:
+		rn.parked = append(rn.parked, parked{c.commit, c})
+	default:
+		return false
+	}
+	return true
+}
+
+// renew renews a lease. It waits for the applier only if the lease is unknown or has a checkpoint.
+// Otherwise every renewal would wait on a leader with a slow disk, whose applied index is always
+// behind its commit index.
 func (rn *renewals) renew(id lease.ID, respond reply[int64]) {
 	rn.start(func(c *leaseCall) {
-		if _, known := rn.member.View().Leases.Lease(id); !known && rn.awaitApply(c) {
+		if _, known := rn.member.View().Leases.Lease(id); !known && rn.awaitCurrentView(c) {
 			return
 		}
-		found, known := rn.member.View().Leases.Lease(id) // the applier may have caught up meanwhile
-		at, runs := rn.deadlines.Deadline(id)
+		view := rn.member.View() // The applier may have caught up meanwhile.
+		found, known := view.Leases.Lease(id)
 		switch {
 		case !known:
 			c.fail(lease.ErrNotFound)
-		case runs && !at.After(rn.now):
+			return
+		case rn.expired(id):
 			rn.ending[id] = append(rn.ending[id], waiting[int64]{respond, c.due})
+			return
+		}
+		rn.extend(found) // The lease must not expire while the response waits.
+		switch ttl := rn.confirmation.promise(rn.now, found.TTL); {
+		case rn.checkpoints[id] > view.Applied:
+			rn.parked = append(rn.parked, parked{rn.checkpoints[id], c})
 		case found.Remaining > 0: // The checkpoint may date from before checkpoints were disabled.
 			rn.reset(id, respond)
+		case ttl == 0:
+			rn.awaitConfirmation(c)
 		default:
-			respond(rn.extend(found), nil)
+			rn.metrics.renewed.Inc()
+			respond(ttl, nil)
 		}
 	}, func(err error) { respond(0, err) })
 }
 
 func (rn *renewals) remaining(id lease.ID, respond reply[time.Duration]) {
 	rn.start(func(c *leaseCall) {
-		if rn.awaitApply(c) {
+		if rn.awaitCurrentView(c) {
 			return
 		}
 		found, ok := rn.member.View().Leases.Lease(id)
@@ -305,7 +335,9 @@ func (rn *renewals) leasesChanged(changes []state.LeaseChange) {
 		rn.deadlines.SetNew(id, now.Add(seconds(c.Lease.Left())))
 		rn.deadlines.Schedule(c.Lease, now)
 		if at, _ := rn.deadlines.Deadline(id); c.Lease.Remaining > 0 && at.Sub(now) > seconds(c.Lease.Remaining) {
-			rn.reset(id, func(int64, error) {}) // the lease was renewed while its checkpoint was in flight
+			// The lease has been renewed since the checkpoint was made. etcd and older versions of kvd
+			// may forward a checkpoint after they have lost leadership.
+			rn.reset(id, func(int64, error) {})
 		}
 	}
 }
@@ -329,10 +361,10 @@ func (rn *renewals) release(id lease.ID, err error) {
 // applied all entries of earlier terms.
 //
 // The new leader does not know when the leases were last renewed, so each lease restarts with the
-// TTL that the replicated state records for it, plus one election timeout. A previous leader that
-// is partitioned, or has not applied its own removal, keeps renewing leases for up to two election
-// timeouts. If there can be such a leader, the extension is two election timeouts, so that those
-// renewals are honored.
+// TTL that the replicated state records for it, plus one election timeout. That covers the
+// promises of a previous leader; see confirmation. If that leader runs etcd or an older kvd, it may
+// keep renewing leases for two election timeouts while it is partitioned or has not applied its own
+// removal. If there can be a previous leader, the extension is therefore two election timeouts.
 func (rn *renewals) promote() {
 	now, extend := time.Now(), rn.options.Election
 	rn.oldLeaderUntil = time.Time{}
@@ -351,8 +383,10 @@ func (rn *renewals) demote() { rn.fail(ErrNotLeader) }
 func (rn *renewals) fail(err error) {
 	rn.building = nil
 	rn.deadlines.Clear()
+	rn.confirmation.reset()
 	rn.revokes = nil
 	clear(rn.revoking)
+	clear(rn.checkpoints)
 	for id := range rn.ending {
 		rn.release(id, err)
 	}
@@ -368,7 +402,7 @@ func (rn *renewals) fail(err error) {
 	}
 }
 
-// tick fails the calls that have timed out, and scans for expired leases if a scan is due.
+// tick fails the calls that have timed out, keeps the confirmation current, and scans for expired leases if a scan is due.
 func (rn *renewals) tick() {
 	was := rn.parked
 	rn.parked = nil
@@ -385,12 +419,16 @@ func (rn *renewals) tick() {
 			delete(rn.ending, id)
 		}
 	}
+	if rn.ready() && rn.deadlines.Len()+len(rn.parked) > 0 {
+		rn.confirmation.request(rn.now)
+	}
 	rn.expire()
 }
 
-// expire scans for leases that have expired or need a checkpoint, if a scan is due.
+// expire scans for leases that have expired or need a checkpoint, if a scan is due. It needs no
+// confirmation, because a deposed leader's entries cannot be committed once its successor serves.
 func (rn *renewals) expire() {
-	if !rn.ready() || rn.uncertain || rn.now.Before(rn.nextScan) {
+	if !rn.ready() || rn.now.Before(rn.nextScan) {
 		return
 	}
 	rn.nextScan = rn.now.Add(expiryInterval)

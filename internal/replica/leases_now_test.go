@@ -37,12 +37,15 @@ func TestRenewNowRenewsNothingAfterAPause(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
+		testkit.Value(leader.Renew(t.Context(), 7))(t)
 		synctest.Wait()
 		rounds := leader.inbox.rounds
 		testkit.Eventually(t, "the loop is free", rounds.tryAcquire)
-		rounds.loop.health.lastRound = time.Now().Add(-time.Minute)
-		rounds.release()
-		if n, err := leader.RenewNow(t.Context(), []lease.ID{7}, make([]int64, 1)); n != 0 || err != nil {
+		time.Sleep(time.Minute)        // No round runs meanwhile.
+		rounds.state.Store(roundsFree) // Unlike release, this does not wake the loop.
+		n, err := leader.RenewNow(t.Context(), []lease.ID{7}, make([]int64, 1))
+		leader.wakeLoop()
+		if n != 0 || err != nil {
 			t.Errorf("%d renewed before the others were asked: %v", n, err)
 		}
 	})

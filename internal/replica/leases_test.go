@@ -332,8 +332,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 	})
 }
 
-// A removed leader renews leases until it has applied its removal or notices that it has lost its
-// quorum.
+// A removed leader keeps renewing leases for a while, although the last voter already leads.
 func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
 	const ttl = 3 * time.Second
 	synctest.Test(t, func(t *testing.T) {
@@ -344,6 +343,7 @@ func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
 		old, last := leaderOf(t, members)
 		id := member.ID(old.deps.Member)
 		old.grant(7, int64(ttl/time.Second))
+		testkit.Value(old.Renew(t.Context(), 7))(t)
 		testkit.Must(t, old.Flush(t.Context()))
 		disk := hold(old)
 		old.mustPut("fills the flusher", "v")

@@ -3,9 +3,11 @@ package replica
 import (
 	"context"
 	"fmt"
+	"math"
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
@@ -22,7 +24,6 @@ type raftState struct {
 	now  time.Time // time of the current round, for deadlines
 	// current term if this member is the leader and has applied an entry of that term; otherwise 0
 	servingTerm uint64
-	uncertain   bool // this leader must confirm its leadership before it renews or revokes leases
 }
 
 // loop drives raft. It feeds ticks, peer messages and proposals into Core, and routes Core's output
@@ -45,9 +46,7 @@ type raftState struct {
 //
 // A member that wins an election is not immediately ready to lead, because it may not have applied
 // everything that earlier leaders committed. The loop sets servingTerm when the applier reports the
-// empty entry that starts the term. Linearizable reads and lease operations wait until then. A
-// leader that detects a process pause sets the uncertain flag until a ReadIndex round confirms its
-// leadership.
+// empty entry that starts the term. Linearizable reads and lease operations wait until then.
 //
 // One goroutine at a time owns the loop, including Core and the components (reads, renewals, health
 // and so on). The owner is usually the goroutine that calls run, but others can borrow the loop for
@@ -77,7 +76,6 @@ type loop struct {
 	awaitsApply   bool            // proposals are held until lastToApply is applied
 	busy          bool            // the last batch had more than one proposal
 	soleElection  soleElection
-	confirming    bool // a ReadIndex round is in flight that will clear the uncertain flag
 	reads         reads
 	renewals      *renewals
 	ownProposals  ownProposals
@@ -102,8 +100,7 @@ func newLoop(r *Replica, core *Core) *loop {
 	shared, o := &l.raftState, &r.options
 	l.reads = reads{raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers, logger: r.logger, metrics: r.metrics, timeout: o.requestTimeout()}
 	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
-	l.renewals = newRenewals(shared, o, r, l.ownProposals.send, r.logger, r.metrics)
-	l.renewals.allowCheckpoints = r.deps.AllowCheckpoints
+	l.renewals = newRenewals(shared, r, l.ownProposals.send)
 	l.snapshots = snapshots{raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, logger: r.logger, out: map[uint64]*outgoing{}, backoffUntil: map[uint64]time.Time{}}
 	l.health = newHealth(shared, &r.environment)
 	l.forwarded = forwardedProposals{raftState: shared, holdFor: 2 * o.Election}
@@ -159,7 +156,7 @@ func (l *loop) run() error {
 		}
 		if ticked {
 			l.setTime(time.Now())
-			l.noticePause()
+			l.health.noticePause()
 			l.tick()
 			ticked = false
 		}
@@ -199,7 +196,7 @@ func (l *loop) round() error {
 	l.forwarded.retry()
 	if len(l.notes.calls) > 0 {
 		l.now = time.Now()
-		l.noticePause()
+		l.health.noticePause()
 		for _, c := range l.notes.calls {
 			c(l)
 		}
@@ -296,8 +293,6 @@ func (l *loop) handleApplied(a *applied) error {
 		l.core.Change(change)
 	}
 	if len(a.changes) > 0 {
-		// A superseded leader stays uncertain, because no member would confirm its leadership.
-		l.uncertain = l.uncertain || l.core.Superseded()
 		l.leaderFailure.checkRemoved(l.r.view.Load().Members)
 	}
 	if err := l.deliver(a.responses); err != nil {
@@ -362,9 +357,22 @@ func (l *loop) dispatch() error {
 			l.r.inbox.rounds.apply(w.Apply)
 		}
 		for _, read := range w.Reads {
-			l.reads.handleReadState(read, l.r.applied.Load())
+			l.handleReadState(read)
 		}
 	}
+}
+
+// handleReadState passes raft's response to a ReadIndex request to the component that made it.
+func (l *loop) handleReadState(s raft.ReadState) {
+	sent, ok := l.renewals.confirmation.take(s.RequestCtx)
+	if !ok {
+		l.reads.handleReadState(s, l.r.applied.Load())
+		return
+	}
+	l.now = time.Now()
+	l.health.noticePause()
+	l.renewals.confirmation.acknowledged(sent, l.now, l.health.resumed)
+	l.renewals.retryParked(math.MaxUint64)
 }
 
 func (l *loop) sendToPeers(messages []*raftpb.Message) {

@@ -23,9 +23,8 @@ func RequestLeadership(ctx context.Context, r *Replica) error {
 }
 
 // lateCandidacy implements Options.CampaignLate. It drops the member's pre-vote requests for one
-// election timeout, counted from the first request. Withholding raft's ticks instead would not
-// work, because a follower without ticks would trust a dead leader forever and ignore the other
-// candidates. The loop owns it.
+// election timeout, counted from the first request. Unlike a member that abstains (see Core.Abstain),
+// it still accepts a leadership transfer. The loop owns it.
 type lateCandidacy struct {
 	until time.Time // zero if the member has not campaigned since it last had a leader
 }

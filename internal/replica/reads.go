@@ -80,9 +80,7 @@ func (rs *reads) send() {
 	id := rs.ids.Next()
 	rs.contexts[id] = true
 	rs.retryAt = rs.now.Add(readRetry)
-	var context [readContextLength]byte
-	binary.BigEndian.PutUint64(context[:], id)
-	rs.core.Read(context)
+	rs.core.Read(newReadContext(id))
 }
 
 // handleReadState processes raft's response to a ReadIndex request.
