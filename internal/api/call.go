@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -29,6 +30,8 @@ type dispatcher struct {
 	handlers rpc.Handlers // the RPCs of all services
 	polls    recentPolls
 	callPool sync.Pool // of *unaryCall; only calls that completed inline are reused
+
+	leaderless atomic.Bool // watchMember's last two checks found no leader
 }
 
 // A method is one registered RPC, with its access rule and counters.

@@ -103,9 +103,12 @@ func (c *core) noLeader() bool { return c.member.Status().Leader == 0 }
 // etcd fails immediately instead. However, the cluster has no leader for a few milliseconds during
 // a leadership transfer, which is exactly when the clients of a stopping member reconnect to other
 // members. etcd's client never restarts a watch that was rejected for lack of a leader.
-func (c *core) awaitLeader(ctx context.Context) error {
+//
+// A member that has had no leader for an election timeout does not wait. It may be partitioned, and
+// the client needs the rest of its deadline to retry at another member.
+func (c *dispatcher) awaitLeader(ctx context.Context) error {
 	for waited, pause := time.Duration(0), time.Millisecond; c.noLeader(); pause = min(2*pause, 100*time.Millisecond) {
-		if waited >= c.o.Election {
+		if waited >= c.o.Election || c.leaderless.Load() {
 			return errNoLeader
 		}
 		if clock.Sleep(ctx, pause) != nil {

@@ -183,8 +183,8 @@ const (
 // watchMember does the following once per election timeout:
 //
 //   - It updates the health service.
-//   - It terminates the streams that require a leader, if there has been none for three election
-//     timeouts.
+//   - It stops requests from waiting for a leader if there has been none for an election timeout,
+//     and terminates the streams that require one after three election timeouts.
 //   - It authorizes open requests again if users or roles have changed.
 //   - It discards stale usage records: each caller's usage, the bytes written per role, and the
 //     owners of leases.
@@ -198,6 +198,7 @@ func (s *Server) watchMember(ctx context.Context) {
 		} else {
 			without = 0
 		}
+		s.dispatcher.leaderless.Store(without >= 2)
 		if without >= 3 {
 			s.open.End(errNoLeader, endsWithoutLeader)
 		}

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -250,6 +251,21 @@ func TestAwaitLeaderWaitsForNextLeader(t *testing.T) {
 	s.leader.Store(0)
 	time.AfterFunc(50*time.Millisecond, func() { s.leader.Store(leader) })
 	testkit.Value(pb.NewKVClient(conn).Range(needing, &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
+}
+
+// A partitioned member must leave the client time to retry at another member.
+func TestAwaitLeaderDoesNotWaitAfterAnElectionTimeoutWithoutLeader(t *testing.T) {
+	s := newFakeMember(t)
+	const election = 200 * time.Millisecond
+	kv := pb.NewKVClient(serve(t, s, Options{Election: election}))
+	needing := metadata.AppendToOutgoingContext(t.Context(), "hasleader", "true")
+	s.leader.Store(0)
+	testkit.Eventually(t, "a request is rejected before its short deadline", func() bool {
+		ctx, cancel := context.WithTimeout(needing, election/2)
+		defer cancel()
+		_, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+		return errors.Is(err, errNoLeader)
+	})
 }
 
 func TestStopEndsStreamsAtOnce(t *testing.T) {
