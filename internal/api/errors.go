@@ -104,7 +104,8 @@ var errorTable = []struct {
 	{auth.ErrFailed, rpctypes.ErrGRPCAuthFailed},
 	{auth.ErrNoPassword, status.Error(codes.Unknown, "auth: authentication failed, password was given for no password user")},
 	{auth.ErrNameTooLong, status.Error(codes.InvalidArgument, "etcdserver: the name of a user or role is longer than 32768 bytes")},
-	{credential.ErrBusy, status.Error(codes.ResourceExhausted, "etcdserver: "+credential.ErrBusy.Error())},
+	// etcd's client logs in whenever it reopens a watch stream, and retries only after Unavailable.
+	{credential.ErrBusy, status.Error(codes.Unavailable, "etcdserver: "+credential.ErrBusy.Error())},
 }
 
 // toStatus converts an error to the form that is sent to the client. Context errors are left for

@@ -14,6 +14,8 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
+	"kvd/internal/credential"
+	"kvd/internal/rpc"
 	"kvd/internal/testkit"
 	"kvd/internal/usage"
 )
@@ -107,6 +109,26 @@ func (u *withUsers) wantEvents(all []clientv3.WatchChan) {
 			u.t.Fatalf("watcher %d has ended: %v", i, r.Err())
 		}
 	}
+}
+
+// After a member fails, all of its clients log in at once to reopen their streams.
+func TestWatchersResumeAfterALoginIsRejectedAsBusy(t *testing.T) {
+	t.Parallel()
+	u, link := serveUsers(t, Options{}), &lossyLink{t: t}
+	var busy atomic.Bool
+	rejectOneLogin := func(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn,
+		invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		if method == rpc.Authenticate && busy.Swap(false) {
+			return toStatus(credential.ErrBusy)
+		}
+		return invoke(ctx, method, request, reply, conn, options...)
+	}
+	watchers := watchTimes(t, u.etcdClient(link.option(), grpc.WithChainUnaryInterceptor(rejectOneLogin)), 2)
+	busy.Store(true)
+	link.lose()
+	testkit.Eventually(t, "a login is rejected", func() bool { return !busy.Load() })
+	u.wantEvents(watchers)
 }
 
 func TestWatchersResumeBesideADeadConnection(t *testing.T) {
