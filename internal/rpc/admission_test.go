@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"net"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -150,9 +151,10 @@ func TestAHalfSentMessageIsEndedAndOthersGoOn(t *testing.T) {
 	for name, tc := range map[string]struct {
 		method string
 		limits admission.RequestLimits
+		code   codes.Code
 	}{
-		"admitted, and another waits": {HealthCheck, admission.RequestLimits{Admitted: 400 << 10}},
-		"of a stream":                 {Watch, admission.RequestLimits{Buffered: 20 << 10}},
+		"admitted, and another waits": {HealthCheck, admission.RequestLimits{Admitted: 400 << 10}, codes.ResourceExhausted},
+		"of a stream":                 {Watch, admission.RequestLimits{Buffered: 20 << 10}, codes.Unavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -185,7 +187,7 @@ func TestAHalfSentMessageIsEndedAndOthersGoOn(t *testing.T) {
 							statuses[h.StreamID] = field.Value
 						}
 					}
-					if want := map[uint32]string{1: "8", 5: "0"}[h.StreamID]; statuses[h.StreamID] != want {
+					if want := map[uint32]string{1: strconv.Itoa(int(tc.code)), 5: "0"}[h.StreamID]; statuses[h.StreamID] != want {
 						t.Fatalf("stream %d ends with %v", h.StreamID, h.Fields)
 					}
 				}

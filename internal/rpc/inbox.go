@@ -69,7 +69,8 @@ func (i *inbox) countLocked() {
 	case i.request == nil:
 		var r *admission.Request
 		r = i.begin(func() {
-			go func() { i.end(exhausted(r.Err())) }()
+			// After ResourceExhausted, etcd's clients would not resume the watchers of a stream.
+			go func() { i.end(status.Error(codes.Unavailable, "etcdserver: "+r.Err().Error())) }()
 		})
 		i.request = r
 		fallthrough
