@@ -366,6 +366,34 @@ func TestEveryCallIsAllowedAndDeniedAsInEtcd(t *testing.T) {
 	u.compareStores()
 }
 
+// An empty range_end that is present in the encoding selects one key, like an absent one. Otherwise
+// the permission for that key would cover all later keys.
+func TestAnExplicitlyEmptyRangeEndSelectsOneKey(t *testing.T) {
+	oracle.AlsoViaProxy(t)
+	t.Parallel()
+	u := newUsers(t)
+	key := []byte("a")
+	u.do(nobody, put("a", "a"), put("secret", "x"), userAdd("root", "pw"), grantRole("root", "root"),
+		roleAdd("r"), grantKeys("r", authpb.READWRITE, "a", ""), userAdd("ann", "pw"), grantRole("ann", "r"),
+		authOp("AuthEnable", &pb.AuthEnableRequest{}))
+	u.logIn("root", "pw")
+	u.logIn("ann", "pw")
+	read, remove := &pb.RangeRequest{Key: key}, &pb.DeleteRangeRequest{Key: key, PrevKv: true}
+	equal := &pb.Compare{Key: key, Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: key}}
+	appendField(read, 2, nil)
+	appendField(remove, 2, nil)
+	appendField(equal, 64, nil)
+	u.do("ann", kv("Range", read), op{method: methodRangeStream, req: read},
+		kv("Txn", &pb.TxnRequest{Compare: []*pb.Compare{equal}, Success: []*pb.RequestOp{oracle.Op(read)}}),
+		kv("Txn", &pb.TxnRequest{Compare: []*pb.Compare{equal}, Success: []*pb.RequestOp{oracle.Op(read), oracle.Op(remove)}}),
+		put("a", "a"), kv("DeleteRange", remove))
+	for _, left := range u.answers("root", kv("Range", everything())) {
+		if r, ok := left.msg.(*pb.RangeResponse); !ok || r.Count != 1 {
+			t.Errorf("the remaining keys are %s, want only the secret", left)
+		}
+	}
+}
+
 // changes of users and roles take effect for tokens that are out.
 func (u *users) changes() {
 	read := kv("Range", &pb.RangeRequest{Key: []byte("m")})

@@ -266,7 +266,8 @@ func TestPeriodicCompactionHappens(t *testing.T) {
 	}
 }
 
-// Three requests end etcd 3.7.5. kvd is to survive them, and a restart after.
+// Three requests end etcd 3.7.5 (TestRequestsThatCrashEtcdDoNotCrashKvd). kvd is to survive them,
+// and a restart after.
 
 func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	t.Parallel()
