@@ -64,7 +64,7 @@ func newHealth(s *raftState, e *environment) *health {
 		commits:  commitWatch{core: s.core, options: o},
 	}
 	h.resignation = resignation{
-		raftState: s, options: o, peers: &h.peers, commits: &h.commits,
+		core: s.core, options: o, peers: &h.peers, commits: &h.commits,
 		send: e.send, logger: e.logger, metrics: e.metrics,
 	}
 	h.published.Store(&Condition{})
@@ -127,7 +127,7 @@ func (h *health) assess(p applierProgress) Condition {
 	others := h.peers.others()
 	c := Condition{
 		WAL: h.wal.condition, Database: h.database.condition,
-		PeerWALLatency: others.latency(), Starved: h.pauses.update(h.now), Resigned: h.resignation.recent(),
+		PeerWALLatency: others.latency(), Starved: h.pauses.update(h.now), Resigned: h.resignation.recent(h.now),
 		FrequentElections: h.elections.frequent(h.now),
 	}
 	c.Outlier = (c.WAL.Slow || c.WAL.Hung > 0) && others.has(reportKnown) && others.latency() <= h.wal.low/fasterBy
@@ -183,7 +183,7 @@ func (h *health) resignIfImpaired(c *Condition) {
 	if reason == ResignCommitStalled && (to != 0 || stall >= h.options.requestTimeout()) {
 		c.CommitStalled = stall
 	}
-	h.resignation.tick(reason, to)
+	h.resignation.tick(h.now, reason, to)
 }
 
 // abstains reports whether this member must not campaign now.
@@ -218,7 +218,7 @@ func (h *health) leadershipChanged() {
 	if h.core.Leading() || !h.notReceiving() {
 		h.peers.behindSince = time.Time{}
 	}
-	h.resignation.leadershipChanged()
+	h.resignation.leadershipChanged(h.now)
 	h.commits.reset(h.now)
 }
 

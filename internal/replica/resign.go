@@ -23,7 +23,7 @@ const (
 // a quorum without it. A voter that waits for a snapshot is not up to date, so a leader never
 // interrupts a snapshot that the quorum depends on. The loop owns the resignation.
 type resignation struct {
-	*raftState
+	core    *Core
 	options *Options
 	peers   *peerHealth
 	commits *commitWatch
@@ -72,18 +72,18 @@ func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) (
 // tick transfers leadership to the successor, which is zero if the leader must stay. The rule must
 // have held for half an election timeout, because voters that return respond to heartbeats before
 // they acknowledge entries. They look like successors just before a stall ends anyway.
-func (r *resignation) tick(reason ResignReason, to uint64) {
+func (r *resignation) tick(now time.Time, reason ResignReason, to uint64) {
 	switch {
 	case to == 0:
 		r.dueSince = time.Time{}
 		return
 	case r.dueSince.IsZero():
-		r.dueSince = r.now
+		r.dueSince = now
 	}
-	if r.now.Sub(r.dueSince) < r.options.Election/2 || r.attempting() {
+	if now.Sub(r.dueSince) < r.options.Election/2 || r.attempting(now) {
 		return
 	}
-	r.attempt, r.attemptAt = reason, r.now
+	r.attempt, r.attemptAt = reason, now
 	r.logger.Warn("transferring leadership because this member is degrading the cluster",
 		"reason", string(reason), "to", member.ID(to).String())
 	if reason != ResignCommitStalled {
@@ -96,14 +96,14 @@ func (r *resignation) tick(reason ResignReason, to uint64) {
 }
 
 // attempting reports whether the latest attempt may still succeed.
-func (r *resignation) attempting() bool {
-	return r.attempt != "" && r.now.Sub(r.attemptAt) <= 2*r.options.Election
+func (r *resignation) attempting(now time.Time) bool {
+	return r.attempt != "" && now.Sub(r.attemptAt) <= 2*r.options.Election
 }
 
 // leadershipChanged completes the attempt in progress.
-func (r *resignation) leadershipChanged() {
-	if r.attempting() {
-		r.reason, r.at = r.attempt, r.now
+func (r *resignation) leadershipChanged(now time.Time) {
+	if r.attempting(now) {
+		r.reason, r.at = r.attempt, now
 		r.metrics.resignations.WithLabelValues(string(r.reason)).Inc()
 	}
 	r.attempt = ""
@@ -111,8 +111,8 @@ func (r *resignation) leadershipChanged() {
 }
 
 // recent returns why this member resigned, if it did within resignedFor.
-func (r *resignation) recent() ResignReason {
-	if r.now.Sub(r.at) > resignedFor {
+func (r *resignation) recent(now time.Time) ResignReason {
+	if now.Sub(r.at) > resignedFor {
 		return ""
 	}
 	return r.reason
