@@ -59,15 +59,16 @@ install: ## install the built binaries, systemd units and man pages; PREFIX (/us
 	@test -x $(BIN)/kvd -a -x $(BIN)/kvctl || { echo 'nothing is built: run "make" first' >&2; exit 2; }
 	@packaging/install $(BIN)
 
+# An empty --config-file would select /etc/kvd/kvd.toml, which belongs to the installed service.
 .PHONY: run
 run: build ## run one member on loopback, with its data in run/
-	@printf '\nOne member is serving at $(CLIENT). In another terminal:\n\n'
+	@printf '\nStarting one member at $(CLIENT). In another terminal:\n\n'
 	@printf '  $(BIN)/kvctl put greeting hello\n  $(BIN)/kvctl get greeting\n  $(BIN)/kvctl watch --prefix g\n  curl $(CLIENT)/health\n'
 	@printf '  $(RUN_UI)   # prints a new link to the web UI\n\n'
 	@printf 'Its data is in $(RUN_DIR)/data and its backup is in $(RUN_DIR)/backup. Press Ctrl-C to stop it.\n\n'
 	@mkdir -p $(RUN_DIR)/backup
 	@(while [ $(RUN_SOCKET) != none ] && sleep 0.5 && kill -0 $$$$; do link=$$($(RUN_UI)) && printf '\n%s\n\n' "$$link" && break; done 2>/dev/null &) ; \
-	exec $(BIN)/kvd --config-file= --local-socket=$(RUN_SOCKET) --name=local --data-dir=$(RUN_DIR)/data --backup=file://$(abspath $(RUN_DIR))/backup \
+	exec $(BIN)/kvd --config-file=/dev/null --local-socket=$(RUN_SOCKET) --name=local --data-dir=$(RUN_DIR)/data --backup=file://$(abspath $(RUN_DIR))/backup \
 		--listen-client-urls=$(CLIENT) --advertise-client-urls=$(CLIENT) \
 		--listen-peer-urls=$(PEER) --initial-advertise-peer-urls=$(PEER)
 

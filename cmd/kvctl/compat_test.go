@@ -48,7 +48,7 @@ func TestEqualsEtcdctl(t *testing.T) {
 			all := []*twin{new(theirs), new(ours), new(theirs), new(ours)}
 			for i, w := range all {
 				if w.kvd = i >= 2; w.kvd {
-					w.member = startServer(t, kvd, "--config-file=")
+					w.member = startServer(t, kvd, "--config-file=/dev/null")
 				} else {
 					w.member = startServer(t, etcd, "--logger=zap", "--log-outputs=stderr")
 				}

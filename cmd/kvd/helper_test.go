@@ -55,7 +55,7 @@ func TestMain(m *testing.M) {
 // flags returns the flags of a member that listens on ports chosen by the kernel.
 func flags(dir string, more ...string) []string {
 	return append([]string{
-		"--config-file=", "--name=n1", "--data-dir=" + dir,
+		"--config-file=/dev/null", "--name=n1", "--data-dir=" + dir,
 		"--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1",
 		"--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2",
 	}, more...)
@@ -68,12 +68,13 @@ type process struct {
 	output testkit.Log
 }
 
-// command prepares a kvd process. Its environment contains only environ, PATH and HOME.
+// command prepares a kvd process. Its environment contains only environ, PATH, HOME, and a variable
+// that keeps it from reading the configuration of an installed service.
 func command(t testing.TB, environ []string, args ...string) *exec.Cmd {
 	t.Helper()
 	program := testkit.Value(build())(t)
 	cmd := exec.Command(program, args...)
-	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir()}, environ...)
+	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir(), "KVD_CONFIG_FILE=/dev/null"}, environ...)
 	cmd.Dir = t.TempDir()
 	return cmd
 }

@@ -30,8 +30,8 @@ func TestAllFaultsAreListedAtOnce(t *testing.T) {
 }
 
 func TestTheConfigurationIsExplained(t *testing.T) {
-	ends(t, command(t, []string{"KVD_NAME=n7"}, "config", "explain", "--config-file=", "--max-txn-ops=9"), 0, "n7", "environment KVD_NAME", "flag --max-txn-ops", "default")
-	ends(t, command(t, nil, "config", "check", "--config-file="), 0)
+	ends(t, command(t, []string{"KVD_NAME=n7"}, "config", "explain", "--config-file=/dev/null", "--max-txn-ops=9"), 0, "n7", "environment KVD_NAME", "flag --max-txn-ops", "default")
+	ends(t, command(t, nil, "config", "check", "--config-file=/dev/null"), 0)
 	for _, args := range [][]string{{"config"}, {"config", "chekc"}} {
 		ends(t, command(t, nil, args...), 78, "Usage:")
 	}

@@ -37,7 +37,7 @@ func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
 	for _, named := range []bool{false, true} { // whether the options also name the addresses
 		client, clientAt := socket(t)
 		metrics, metricsAt := socket(t)
-		args := []string{"--config-file=", "--name=n1", "--data-dir=" + t.TempDir(), "--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2"}
+		args := []string{"--config-file=/dev/null", "--name=n1", "--data-dir=" + t.TempDir(), "--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2"}
 		if named {
 			args = append(args, "--listen-client-urls=http://"+clientAt, "--advertise-client-urls=http://"+clientAt, "--listen-metrics-urls=http://"+metricsAt)
 		}
@@ -69,7 +69,7 @@ func TestSocketsThatDoNotMatchAreAConfigurationError(t *testing.T) {
 	} {
 		file, at := socket(t)
 		dir := filepath.Join(t.TempDir(), "data")
-		p := launch(t, handing(t, c.names, []*os.File{file}, append([]string{"--config-file=", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
+		p := launch(t, handing(t, c.names, []*os.File{file}, append([]string{"--config-file=/dev/null", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
 		if said := p.wantStatus(t, 78, c.parts...); c.names == "client" {
 			testkit.Contains(t, said, at)
 		}

@@ -26,14 +26,14 @@ import (
 // configured returns a configuration that consists only of flags.
 func configured(t testing.TB, args ...string) *config.Config {
 	t.Helper()
-	c := testkit.Value(config.Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist }))(t)
+	c := testkit.Value(config.Load(args, nil, func(string) ([]byte, error) { return nil, nil }))(t)
 	return c
 }
 
 // flags returns the flags of a member that listens on ports chosen by the kernel.
 func flags(dir string, more ...string) []string {
 	return append([]string{
-		"--name=n1", "--data-dir=" + dir,
+		"--config-file=/dev/null", "--name=n1", "--data-dir=" + dir,
 		"--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1",
 		"--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2",
 		"--listen-metrics-urls=http://127.0.0.1:0",

@@ -23,7 +23,7 @@ import (
 // proxyFlags returns the flags of a proxy for the members at the given client URLs.
 func proxyFlags(dir, endpoints string, more ...string) []string {
 	return append([]string{
-		"--config-file=", "--proxy=on", "--data-dir=" + filepath.Join(dir, "proxy-data"), "--proxy-endpoints=" + endpoints,
+		"--config-file=/dev/null", "--proxy=on", "--data-dir=" + filepath.Join(dir, "proxy-data"), "--proxy-endpoints=" + endpoints,
 		"--listen-client-urls=http://127.0.0.1:0", "--proxy-failure-wait=100ms",
 	}, more...)
 }

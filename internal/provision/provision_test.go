@@ -66,7 +66,7 @@ eth0	00000000	0100000A	0003	0	0	100	00000000	0	0	0
 }
 
 func TestEveryURLWithTheOldAddressIsMoved(t *testing.T) {
-	args := []string{"--config-file=", "--allow-insecure-listen"}
+	args := []string{"--config-file=/dev/null", "--allow-insecure-listen"}
 	var want []config.Setting
 	for name, port := range map[string]string{
 		"listen-peer-urls": "2380", "initial-advertise-peer-urls": "2380", "listen-client-urls": "2379", "advertise-client-urls": "2379",

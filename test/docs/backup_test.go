@@ -46,7 +46,7 @@ func TestTheFirstTryOfABackupDoesAsShown(t *testing.T) {
 	killWithTest(t, dir, "kvd")
 	at := places{
 		{address, client},
-		{"--data-dir=try", fmt.Sprintf("--data-dir=try --config-file= --listen-client-urls=http://%s --advertise-client-urls=http://%[1]s --listen-peer-urls=http://%s", client, testkit.FreeAddress(t))},
+		{"--data-dir=try", fmt.Sprintf("--data-dir=try --listen-client-urls=http://%s --advertise-client-urls=http://%[1]s --listen-peer-urls=http://%s", client, testkit.FreeAddress(t))},
 		{"sleep 5", "until ls b/*/snapshot-* >/dev/null 2>&1; do sleep 0.1; done"},
 		{"sleep 10", "until ls b/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"},
 	}

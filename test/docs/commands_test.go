@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -39,9 +40,10 @@ type session struct {
 }
 
 type command struct {
-	line int
-	text string
-	want []string // lines; "..." stands for anything within one
+	line  int
+	text  string
+	want  []string // lines; "..." stands for anything within one
+	under []string // the command that runs the shell, if any
 }
 
 // sessions reads the blocks of a document that have a mark. There must be one.
@@ -137,9 +139,11 @@ func newClone(t *testing.T) string {
 }
 
 // environment is ours without what would configure the programs, with their
-// directory in front of the path and the member as the one to talk to.
+// directory in front of the path and the member as the one to talk to. An example that would read the
+// configuration of an installed service fails, because KVD_CONFIG_FILE names a missing file.
 func environment(dir, member string) []string {
 	env := []string{"PATH=" + filepath.Join(dir, "bin") + ":" + os.Getenv("PATH"), "ETCDCTL_ENDPOINTS=" + member, "no_proxy=127.0.0.1,localhost"}
+	env = append(env, "KVD_CONFIG_FILE=/the/example/needs/a/config-file/flag")
 	env = append(env, oracle.Patience(nil)...)
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "ETCD") && !strings.HasPrefix(v, "KVD_") && !strings.HasPrefix(v, "KVCTL_") && !strings.HasPrefix(v, "PATH=") {
@@ -156,7 +160,8 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 	theirs, ours := at.replacers()
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, "bash", "-c", "exec 2>&1; "+theirs.Replace(c.text))
+	args := slices.Concat(c.under, []string{"bash", "-c", "exec 2>&1; " + theirs.Replace(c.text)})
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Dir, cmd.Env = dir, append(environment(dir, member), more...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	out := testkit.Value(cmd.StdoutPipe())(t)

@@ -117,9 +117,10 @@ func (m *Member) current() process {
 	return m.process
 }
 
-// Environment is ours without what would configure a server.
+// Environment is ours without what would configure a server. It also keeps kvd from reading the
+// configuration of an installed service.
 func Environment() []string {
-	var env []string
+	env := []string{"KVD_CONFIG_FILE=/dev/null"}
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "ETCD_") && !strings.HasPrefix(v, "ETCDCTL_") &&
 			!strings.HasPrefix(v, "KVD_") && !strings.HasPrefix(v, "NOTIFY_") &&
