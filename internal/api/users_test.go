@@ -194,6 +194,36 @@ func TestWatchEndsWhenPermissionIsRevoked(t *testing.T) {
 	}
 }
 
+// An in-process stream sends nothing until it is read, so the events and the progress are still
+// queued when the permission is revoked.
+func TestProgressDoesNotCoverEventsThatWereWithheld(t *testing.T) {
+	s := newFakeMember(t)
+	conn, a := serving(t, s, Options{})
+	enableAuth(t, conn)
+	root, ann, kv := logIn(t, conn, "root"), logIn(t, conn, "ann"), pb.NewKVClient(conn)
+	w := &watchClient{t: t, stream: testkit.Value(pb.NewWatchClient(a.Local()).Watch(ann))(t)}
+	created := func(watchers int) {
+		w.send(watchRequest("a", ""))
+		testkit.Eventually(t, "the watcher is created", func() bool { return s.hub.Watchers() == watchers })
+	}
+	created(1)
+	other := watching(root, t, conn, "a", "")
+	put := testkit.Value(kv.Put(root, &pb.PutRequest{Key: []byte("a")}))(t)
+	testkit.Value(other.Recv())(t) // The hub has distributed the event.
+	w.askProgress()
+	created(3) // The stream handles its requests in order.
+	testkit.Value(pb.NewAuthClient(conn).UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
+	for {
+		got := testkit.Value(w.stream.Recv())(t)
+		if got.Canceled && got.WatchId == 0 {
+			return
+		}
+		if !got.Created && !got.Canceled {
+			t.Fatalf("got %v instead of the cancellation; the event has revision %d", got, put.Header.Revision)
+		}
+	}
+}
+
 func TestUnusedTokenExpires(t *testing.T) {
 	s := newFakeMember(t)
 	var ahead atomic.Int64

@@ -71,6 +71,9 @@ type watchStream struct {
 	stopped bool // sending has failed
 	// watchers that requested progress notifications; true if no event was sent in this interval
 	idle map[*watch.Watcher]bool
+	// withholding counts the watchers whose events have been dropped for lack of permission, and
+	// whose cancellation is still queued. Until it is sent, progress would claim those events.
+	withholding int
 }
 
 // watcherTag is the state that this package attaches to a watcher.
@@ -82,6 +85,7 @@ type watcherTag struct {
 	owner    caller
 	account  *account
 	revoked  string // why the owner lost permission; owned by the sender
+	withheld bool   // the watcher counts toward watchStream.withholding; owned by the sender
 }
 
 func (w *watches) watchKeys(c *streamCall) error {
@@ -281,6 +285,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	h := w.watches.header(w.watches.member.View())
 	h.Revision = m.Revision
 	r := watchReply{header: h, id: noWatcher}
+	if m.Kind == watch.Progress && w.withholding > 0 {
+		return nil
+	}
 	if m.Watcher == nil {
 		if m.Kind == watch.Rejected {
 			r.created, r.canceled, r.reason = true, true, m.Reason
@@ -290,6 +297,7 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	t := m.Watcher.Tag.(*watcherTag)
 	r.id = t.id
 	w.guard.recheck()
+	w.trackWithheld(t, m.Kind)
 	if m.Kind == watch.Events && (t.revoked != "" || t.failed) || t.failed && m.Compacted != 0 {
 		return nil
 	}
@@ -315,6 +323,18 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 		return w.queue(w.watches.encodeEvents(&r, m.Pieces))
 	}
 	return w.queue(r.encode(m.Pieces))
+}
+
+// trackWithheld updates w.withholding for a watcher's next message.
+func (w *watchStream) trackWithheld(t *watcherTag, kind watch.Kind) {
+	switch {
+	case kind == watch.Events && t.revoked != "" && !t.withheld:
+		t.withheld = true
+		w.withholding++
+	case kind == watch.Cancelled && t.withheld:
+		t.withheld = false
+		w.withholding--
+	}
 }
 
 // progress sends the current revision to the watchers that requested progress notifications and

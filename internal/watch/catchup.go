@@ -76,6 +76,7 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 		w.sink.pushHistory(w, &b, next-1, overdraft)
 	}
 	w.next, w.nextBytes = next, 0
+	w.sink.readAhead = max(w.sink.readAhead, min(next-1, view.Revision()))
 	if w.next > h.distributed {
 		h.addSynced(w)
 	} else {

@@ -23,11 +23,13 @@ type progressRequest struct {
 	revision int64
 }
 
-// replyToProgress replies to the progress requests whose revision has been distributed.
+// replyToProgress replies to the progress requests whose revision has been distributed. A request
+// also waits for the newest revision that its sink has been given, so that the reply is not behind
+// an earlier message.
 func (h *Hub) replyToProgress() {
 	waiting := h.progressRequests[:0]
 	for _, r := range h.progressRequests {
-		if r.revision > h.distributed {
+		if max(r.revision, r.sink.readAhead) > h.distributed {
 			waiting = append(waiting, r)
 			continue
 		}
@@ -64,5 +66,5 @@ func (w *Watcher) Progress() (rev int64, ok bool) {
 	if w.state != stateSynced || h.distributed < w.spec.From || w.sink.hasQueued(w) {
 		return 0, false
 	}
-	return h.distributed, true
+	return max(h.distributed, w.next-1), true // The watcher may have read ahead of the hub.
 }

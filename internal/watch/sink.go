@@ -25,9 +25,12 @@ type Sink struct {
 	replyTaken chan struct{}           // wakes Throttle
 	spare      atomic.Pointer[Message] // see Recycle
 
-	// Hub.mu guards watchers and closing.
+	// Hub.mu guards watchers, readAhead and closing.
 	watchers []*Watcher
-	closing  bool // Close was called: no watcher may be added
+	// readAhead is the newest revision that a watcher has taken from a view, when it was created or
+	// from history. A view can be ahead of Hub.distributed.
+	readAhead int64
+	closing   bool // Close was called: no watcher may be added
 
 	mu              sync.Mutex
 	queue           []*Message // the queued messages are queue[head:]

@@ -215,6 +215,52 @@ func TestWatcherProgress(t *testing.T) {
 	}
 }
 
+// The hub is not running, so the test decides when it distributes and when a worker reads history.
+func TestProgressIsNotBehindEventsFromHistory(t *testing.T) {
+	k := newKeyspace(t, Options{})
+	for range 3 {
+		k.put("a", "x")
+	}
+	published, _ := k.hub.inbox.takeAll()
+	k.hub.distributeAll(published[:2])
+	s := k.hub.NewSink()
+	w := k.watch(s, Spec{Span: prefix("a"), From: 2})
+	k.expect(s, Created, w)
+	s.RequestProgress() // waits for revision 4
+	newest := k.put("a", "x")
+	k.hub.catchUpOnce(k.hub.nextUnsynced())
+	if events := k.decode(k.expect(s, Events, w)); events[len(events)-1].Kv.ModRevision != newest {
+		t.Fatalf("the history is %v", events)
+	}
+	if rev, ok := w.Progress(); !ok || rev != newest {
+		t.Errorf("periodic progress is %d, %v, after an event of revision %d", rev, ok, newest)
+	}
+	k.hub.distributeAll(published[2:])
+	published, _ = k.hub.inbox.takeAll()
+	k.hub.distributeAll(published)
+	if m := k.expect(s, Progress, nil); m.Revision != newest {
+		t.Errorf("requested progress is %d after an event of revision %d", m.Revision, newest)
+	}
+}
+
+// A client that resumed from such progress would receive events from before its watch.
+func TestProgressIsNotBehindTheCreationOfAWatcher(t *testing.T) {
+	k := newKeyspace(t, Options{})
+	s := k.hub.NewSink()
+	k.put("a", "x")
+	s.RequestProgress() // waits for revision 2
+	created := k.put("a", "x")
+	w := k.watch(s, Spec{Span: prefix("a")})
+	k.expect(s, Created, w)
+	if rev, ok := w.Progress(); !ok || rev != created {
+		t.Errorf("periodic progress is %d, %v, for a watcher created at revision %d", rev, ok, created)
+	}
+	k.run()
+	if m := k.expect(s, Progress, nil); m.Revision != created {
+		t.Errorf("requested progress is %d for a watcher created at revision %d", m.Revision, created)
+	}
+}
+
 func TestSlowReaderGetsAllEvents(t *testing.T) {
 	k := newKeyspace(t, Options{SinkBytes: 500, MessageBytes: 300})
 	k.run()

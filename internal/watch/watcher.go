@@ -82,6 +82,7 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 		w.next = view.Revision() + 1
 	}
 	sink.addWatcher(w)
+	sink.readAhead = max(sink.readAhead, view.Revision())
 	sink.pushReply(&Message{Kind: Created, Watcher: w, Revision: view.Revision()})
 	if w.next > h.distributed && w.next >= view.Compacted() {
 		h.addSynced(w)

@@ -114,6 +114,9 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 		if !r.Created && r.Header.Revision >= o.next { // a promise that no event up to there will follow
 			o.fail("progress to %d before %d was told", r.Header.Revision, o.next)
 		}
+		if !r.Created && r.Header.Revision < o.next-1 { // a client would resume there, and repeat events
+			o.fail("progress to %d after %d was told", r.Header.Revision, o.next-1)
+		}
 		return true
 	}
 	fresh := map[int64][]change{}

@@ -129,6 +129,7 @@ func TestObserverFindsFaults(t *testing.T) {
 		"they come in disorder":  {[]*pb.WatchResponse{events(2), events(4, 3)}, "4 was told where 3 was due"},
 		"one comes in two parts": {[]*pb.WatchResponse{events(2), events(2)}, "2 was told where 3 was due"},
 		"progress comes early":   {[]*pb.WatchResponse{events(2), progress(3)}, "progress to 3 before 3"},
+		"progress goes back":     {[]*pb.WatchResponse{events(2, 3), progress(2)}, "progress to 2 after 3"},
 		"compacted and gone on":  {[]*pb.WatchResponse{events(2), {CompactRevision: 8}, events(9)}, ""},
 		"refused without reason": {[]*pb.WatchResponse{events(2), {CompactRevision: 3}}, "refused with compaction 3"},
 	} {
