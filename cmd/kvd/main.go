@@ -30,7 +30,12 @@ import (
 var version, commit string
 
 func main() {
-	os.Exit(runAs(filepath.Base(os.Args[0]), os.Args[1:], terminal.OutputFor(os.Stdout), terminal.OutputFor(os.Stderr)))
+	out := terminal.OutputFor(os.Stdout)
+	errs := terminal.OutputFor(os.Stderr)
+	status := runAs(filepath.Base(os.Args[0]), os.Args[1:], out, errs)
+	terminal.Flush(out)
+	terminal.Flush(errs)
+	os.Exit(status)
 }
 
 // runAs runs the program that the binary's name selects, and returns the exit code.
