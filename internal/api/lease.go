@@ -21,6 +21,8 @@ type leases struct {
 	open     *openCalls
 	peers    Peers
 	ids      *replica.IDs
+
+	renewalSlots chan struct{} // semaphore; see maxConcurrentRenewals
 }
 
 func (l *leases) register(c *dispatcher) {

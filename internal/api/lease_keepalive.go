@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -19,6 +21,15 @@ import (
 // client has to wait.
 const maxPendingRenewals = rpc.MaxInlineMessages
 
+// maxConcurrentRenewals limits the renewals that wait for the leader, for one stream and for all
+// streams together, because each forwarded renewal takes a connection. Beyond the shared limit, a
+// stream may always have one, so that it never depends on other streams.
+const maxConcurrentRenewals = 64
+
+// maxRenewalAge is how long a renewal's result may wait behind earlier responses. Clients count the
+// TTL from when they receive it, so an older result is discarded and the lease is renewed again.
+const maxRenewalAge = 250 * time.Millisecond
+
 // leaseKeepAlive renews leases in request order. A lease that does not exist gets a TTL of 0. The
 // stream ends when the client closes its side, or at the first other error.
 //
@@ -26,7 +37,7 @@ const maxPendingRenewals = rpc.MaxInlineMessages
 // Renewals that need no waiting run inline on the connection's reader goroutine. The two goroutines
 // here handle the rest.
 func (l *leases) leaseKeepAlive(c *streamCall) error {
-	r := &renewals{leases: l, call: c}
+	r := &renewals{leases: l, call: c, ownSlot: make(chan struct{}, 1)}
 	c.stream.ReceiveInline(r.renewInline)
 	defer r.end()
 	requested := make(chan lease.ID, maxPendingRenewals)
@@ -58,6 +69,7 @@ type renewals struct {
 	// responded to. While it is positive, renewInline does nothing, so that responses stay in
 	// order.
 	pending atomic.Int32
+	ownSlot chan struct{} // semaphore for the renewal that needs none of leases.renewalSlots
 
 	mu    sync.Mutex // held while responding
 	ended bool
@@ -180,25 +192,106 @@ func (r *renewals) renewAndReply(first lease.ID, requested <-chan lease.ID) erro
 	for len(ids) > 0 {
 		n := r.leases.renewLocal(ctx, ids, r.ttls[:])
 		if n == 0 {
-			ttl, err := r.leases.renew(ctx, ids[0])
-			if errors.Is(err, lease.ErrNotFound) {
-				ttl, err = 0, nil
-			}
-			if err != nil {
-				return err
-			}
-			r.ttls[0], n = ttl, 1
+			n, err = r.renewConcurrently(ctx, ids, h)
+		} else {
+			err = r.sendReplies(ids[:n], r.ttls[:n], h)
 		}
-		for i, id := range ids[:n] {
-			if err := r.call.send(encode(renewal{id, r.ttls[i]}, h)); err != nil {
-				r.call.failed(err, "send", "lease-keepalive")
-				return err
-			}
+		if err != nil {
+			return err
 		}
 		ids = ids[n:]
 	}
 	r.pending.Add(-int32(len(r.ids)))
 	return nil
+}
+
+func (r *renewals) sendReplies(ids []lease.ID, ttls []int64, h state.Header) error {
+	for i, id := range ids {
+		if err := r.call.send(encode(renewal{id, ttls[i]}, h)); err != nil {
+			r.call.failed(err, "send", "lease-keepalive")
+			return err
+		}
+	}
+	return nil
+}
+
+// renewalResult is the outcome of a renewal that had to wait.
+type renewalResult struct {
+	ttl int64
+	err error
+	at  time.Time
+}
+
+// renewConcurrently renews the first of the leases concurrently, and sends each response as soon as
+// the earlier ones have been sent. It returns the number of responses, which is at least 1 unless it
+// fails.
+func (r *renewals) renewConcurrently(ctx context.Context, ids []lease.ID, h state.Header) (int, error) {
+	ids = distinctPrefix(ids[:min(len(ids), maxConcurrentRenewals)])
+	results := make([]chan renewalResult, len(ids))
+	for i := range results {
+		results[i] = make(chan renewalResult, 1)
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	running.Go(func() {
+		for i, id := range ids {
+			release, ok := r.acquireSlot(ctx)
+			if !ok {
+				return
+			}
+			running.Go(func() {
+				defer release()
+				ttl, err := r.leases.renew(ctx, id)
+				if errors.Is(err, lease.ErrNotFound) {
+					ttl, err = 0, nil
+				}
+				results[i] <- renewalResult{ttl: ttl, err: err, at: time.Now()}
+			})
+		}
+	})
+	for i := range ids {
+		var result renewalResult
+		select {
+		case result = <-results[i]:
+		case <-ctx.Done():
+			return i, context.Cause(ctx)
+		}
+		if result.err != nil {
+			return i, result.err
+		}
+		if i > 0 && time.Since(result.at) > maxRenewalAge {
+			return i, nil
+		}
+		if err := r.sendReplies(ids[i:i+1], []int64{result.ttl}, h); err != nil {
+			return i, err
+		}
+	}
+	return len(ids), nil
+}
+
+// acquireSlot waits for the stream's own slot or a shared one. It returns false if ctx is done first.
+func (r *renewals) acquireSlot(ctx context.Context) (release func(), ok bool) {
+	select {
+	case r.ownSlot <- struct{}{}:
+		return func() { <-r.ownSlot }, true
+	case r.leases.renewalSlots <- struct{}{}:
+		return func() { <-r.leases.renewalSlots }, true
+	case <-ctx.Done():
+		return nil, false
+	}
+}
+
+// distinctPrefix returns the IDs before the first repeated one. Renewals of one lease must not
+// overtake each other, or a client could be given a TTL after it was told that the lease is gone.
+func distinctPrefix(ids []lease.ID) []lease.ID {
+	for i, id := range ids {
+		if slices.Contains(ids[:i], id) {
+			return ids[:i]
+		}
+	}
+	return ids
 }
 
 // decodeRenewal decodes a LeaseKeepAliveRequest.

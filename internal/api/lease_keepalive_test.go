@@ -6,8 +6,10 @@ import (
 	"errors"
 	"io"
 	"runtime/debug"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -77,5 +79,109 @@ func TestRenewalsAreAnsweredInOrder(t *testing.T) {
 	}
 	if _, err := alive.Recv(); !errors.Is(err, io.EOF) {
 		t.Errorf("the stream ends with %v", err)
+	}
+}
+
+// distantLeader is a leader whose renewals take as long as the function renew.
+type distantLeader struct {
+	fakePeers
+	renew func(context.Context, lease.ID) (ttl int64)
+}
+
+func (l *distantLeader) Renew(ctx context.Context, _ []string, id lease.ID) (int64, error) {
+	return l.renew(ctx, id), nil
+}
+
+// serveLeases serves a follower that has the leases 1 to n.
+func serveLeases(t *testing.T, n int64, renew func(context.Context, lease.ID) int64) (pb.LeaseClient, *Server) {
+	t.Helper()
+	s := newFakeMember(t)
+	s.join("a")
+	s.leader.Store(uint64(idOf("a")))
+	s.peers = &distantLeader{renew: renew}
+	conn, a := serving(t, s, Options{RequestTimeout: time.Hour})
+	leases := pb.NewLeaseClient(conn)
+	for id := range n {
+		testkit.Value(leases.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id + 1, TTL: 100}))(t)
+	}
+	return leases, a
+}
+
+// requestRenewals opens a stream and sends the requests for the leases first to last.
+func requestRenewals(t *testing.T, leases pb.LeaseClient, first, last int64) pb.Lease_LeaseKeepAliveClient {
+	t.Helper()
+	stream := testkit.Value(leases.LeaseKeepAlive(t.Context()))(t)
+	for id := first; id <= last; id++ {
+		testkit.Must(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: id}))
+	}
+	return stream
+}
+
+// Renewals take different times, so they complete out of order.
+func TestAFollowerForwardsRenewalsConcurrentlyWithinALimit(t *testing.T) {
+	const streams, each = 3, 500
+	var mu sync.Mutex
+	var running, peak int
+	count := func(change int) {
+		mu.Lock()
+		defer mu.Unlock()
+		running += change
+		peak = max(peak, running)
+	}
+	leases, _ := serveLeases(t, streams*each, func(_ context.Context, id lease.ID) int64 {
+		count(1)
+		defer count(-1)
+		time.Sleep(time.Duration(10+id%7) * time.Millisecond)
+		return int64(id)
+	})
+	var all []pb.Lease_LeaseKeepAliveClient
+	for i := range int64(streams) {
+		all = append(all, requestRenewals(t, leases, i*each+1, (i+1)*each))
+	}
+	for i := range int64(streams * each) {
+		if got := testkit.Value(all[i/each].Recv())(t); got.ID != i+1 || got.TTL != i+1 {
+			t.Fatalf("the request for lease %d is answered with %v", i+1, got)
+		}
+	}
+	mu.Lock()
+	defer mu.Unlock()
+	if peak <= streams || peak > maxConcurrentRenewals+streams {
+		t.Errorf("%d streams have forwarded %d renewals at once", streams, peak)
+	}
+}
+
+func TestAStreamRenewsWhileOthersHoldAllSharedSlots(t *testing.T) {
+	leases, a := serveLeases(t, 1, func(context.Context, lease.ID) int64 { return 100 })
+	for range maxConcurrentRenewals {
+		a.leases.renewalSlots <- struct{}{}
+	}
+	if got := renew(t, leases, 1); got.TTL != 100 {
+		t.Errorf("the response is %v", got)
+	}
+}
+
+func TestARenewalThatWaitedBehindASlowOneIsRepeated(t *testing.T) {
+	var mu sync.Mutex
+	renewedAt := map[lease.ID]time.Time{}
+	const slow, last = 10, 20
+	leases, _ := serveLeases(t, last, func(_ context.Context, id lease.ID) int64 {
+		if id == 1 || id == slow { // The other requests queue up behind the first.
+			time.Sleep(2 * maxRenewalAge)
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		renewedAt[id] = time.Now()
+		return 100
+	})
+	stream := requestRenewals(t, leases, 1, last)
+	for id := range int64(last) {
+		if got := testkit.Value(stream.Recv())(t); got.ID != id+1 {
+			t.Fatalf("the request for lease %d is answered with %v", id+1, got)
+		}
+	}
+	mu.Lock()
+	defer mu.Unlock()
+	if age := renewedAt[slow].Sub(renewedAt[last]); age > maxRenewalAge*3/2 {
+		t.Errorf("the client was given a TTL that had begun %v earlier", age)
 	}
 }

@@ -111,7 +111,10 @@ func New(o Options, p Dependencies) *Server {
 		core: c, accounts: accounts, open: open, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers},
 		budget: meters.budget, responses: p.Memory.Complete().Responses,
 	}
-	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
+	s.leases = &leases{
+		core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now()),
+		renewalSlots: make(chan struct{}, maxConcurrentRenewals),
+	}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
 	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices, autopilot: autopilot}
 	s.maintenance.warnings = p.Warnings
