@@ -28,6 +28,9 @@ const (
 	// Such a response exists as encoded bytes, as a decoded message, and as text that is a third
 	// longer.
 	DecodedCostFactor = 3
+	// encodedCostFactor is the memory per byte of a response that is converted to JSON piece by
+	// piece. Such a response exists as the values that were read, and as encoded bytes.
+	encodedCostFactor = 2
 )
 
 var (
@@ -250,6 +253,12 @@ func (b *RangeBudget) Reserve(a *Account, sent context.Context) *Reservation {
 		return &Reservation{budget: b, account: a, factor: DecodedCostFactor, sent: sent}
 	}
 	return &Reservation{budget: b, account: a, factor: 1}
+}
+
+// ReserveEncoded is like Reserve, for a response that stays in this process until sent ends, but is
+// never decoded as a whole.
+func (b *RangeBudget) ReserveEncoded(a *Account, sent context.Context) *Reservation {
+	return &Reservation{budget: b, account: a, factor: encodedCostFactor, sent: sent}
 }
 
 // Size returns the number of response bytes that have been counted.

@@ -22,7 +22,11 @@ func (all *meters) reserve(ctx context.Context, a *account) *admission.Reservati
 	if !all.budget.Limited() {
 		return nil
 	}
-	return all.budget.Reserve(&a.Account, rpc.Sent(ctx))
+	sent, encoded := rpc.Sent(ctx)
+	if encoded {
+		return all.budget.ReserveEncoded(&a.Account, sent)
+	}
+	return all.budget.Reserve(&a.Account, sent)
 }
 
 // reject counts an admission.NoMemoryError and converts it to a status. It returns other errors

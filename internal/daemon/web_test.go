@@ -139,3 +139,24 @@ func TestStreamsOfWhoOffersBothProtocolsEndWithEitherSide(t *testing.T) {
 		t.Errorf("a stop ends the watch with %v", err)
 	}
 }
+
+func TestAJSONRangeMayTakeHalfOfTheRangeBudget(t *testing.T) {
+	d := start(t, flags(t.TempDir(), "--range-memory-bytes=5MiB")...)
+	c := d.dial(t)
+	readAll := func() (status int, body string) {
+		all := strings.NewReader(`{"key":"AA==","range_end":"AA=="}`)
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+d.client(t)+"/v3/kv/range", all))(t)
+		status, _, body = roundTrip(t, http.DefaultClient, r)
+		return status, body
+	}
+	for _, key := range []string{"a", "b"} {
+		testkit.Must(t, put(t, c, key, strings.Repeat("v", 1<<20)))
+	}
+	if status, body := readAll(); status != http.StatusOK || strings.Count(body, `"value"`) != 2 {
+		t.Errorf("a response of 2 MiB: %d %.200s", status, body)
+	}
+	testkit.Must(t, put(t, c, "c", strings.Repeat("v", 1<<20)))
+	if status, body := readAll(); status != http.StatusTooManyRequests || !strings.Contains(body, "range-memory-bytes") {
+		t.Errorf("a response of 3 MiB: %d %.200s", status, body)
+	}
+}

@@ -25,12 +25,12 @@ func (t *jsonHandler) newBacklog(address string) *backlog {
 	return b
 }
 
-// begin charges text to the budget until end is called.
-func (b *backlog) begin(text []byte, abort func()) {
+// begin charges a response of the given size to the budget until end is called.
+func (b *backlog) begin(size int, abort func()) {
 	b.mu.Lock()
 	b.abort = abort
 	b.mu.Unlock()
-	b.Set(responseCost*len(text), true)
+	b.Set(responseCost*size, true)
 }
 
 func (b *backlog) end() {

@@ -105,19 +105,20 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 			return
 		}
 		var md runtime.ServerMetadata
-		out, reserved := to.out.New().Interface(), false
-		err = t.services.Invoke(ctx, to.method, in, out, grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
+		out, reserved := newResponse(w, to), false
+		defer out.free()
+		err = t.services.Invoke(ctx, to.method, in, out.target(), grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
 			responseSent{sent: r.Context(), reserved: &reserved})
 		body.finished()
 		ctx = runtime.NewServerMetadataContext(ctx, md)
-		if err == nil && !reserved && t.memory.Responses.Exceeded() && !t.newBacklog(r.RemoteAddr).Fits(responseCost*proto.Size(out), 0) {
+		if err == nil && !reserved && t.memory.Responses.Exceeded() && !t.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
 			err = status.Error(codes.Unavailable, t.memory.Responses.DroppedMessage())
 		}
 		if err != nil {
 			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
 			return
 		}
-		runtime.ForwardResponseMessage(ctx, t.mux, t.marshal, t.inPieces(w, r), r, out)
+		t.forward(ctx, w, r, out)
 	}
 }
 

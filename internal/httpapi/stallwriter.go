@@ -40,13 +40,14 @@ type stallWriter struct {
 	http.ResponseWriter
 	handler *jsonHandler
 	address string
+	held    int // size of the encoded response that stays in memory between writes, if any
 }
 
 func (t *jsonHandler) inPieces(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
 	if _, socket := w.(*frameWriter); socket {
 		return w
 	}
-	return &stallWriter{w, t, r.RemoteAddr}
+	return &stallWriter{ResponseWriter: w, handler: t, address: r.RemoteAddr}
 }
 
 // withStallTimeouts wraps the function that returns a stream's next message, so that the client
@@ -70,7 +71,7 @@ func (t *jsonHandler) withStallTimeouts(w http.ResponseWriter, next func() (prot
 func (p *stallWriter) Unwrap() http.ResponseWriter { return p.ResponseWriter }
 
 func (p *stallWriter) Write(b []byte) (n int, err error) {
-	if len(b) <= admission.MaxSmallRequestBytes {
+	if p.held+len(b) <= admission.MaxSmallRequestBytes {
 		return p.ResponseWriter.Write(b) //nolint:wrapcheck // pass the writer's error through
 	}
 	control, limit := http.NewResponseController(p.ResponseWriter), p.handler.stall
@@ -81,7 +82,7 @@ func (p *stallWriter) Write(b []byte) (n int, err error) {
 		if limit > 0 {
 			control.SetWriteDeadline(time.Now().Add(limit)) //nolint:errcheck // only test writers lack deadlines
 		}
-		backlog.begin(b, abort) // the whole response stays in memory until the last piece is written
+		backlog.begin(p.held+len(b), abort) // the whole response stays in memory until the last piece is written
 		var m int
 		m, err = p.ResponseWriter.Write(b[n:min(n+pieceBytes, len(b))])
 		n += m

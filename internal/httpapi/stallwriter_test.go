@@ -1,7 +1,11 @@
 package httpapi
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -12,9 +16,13 @@ import (
 
 	"github.com/gorilla/websocket"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/admission"
+	rpcserver "kvd/internal/rpc"
 	"kvd/internal/testkit"
 )
 
@@ -73,5 +81,52 @@ func testUnreadStreamsEnd(t *testing.T, o Options) {
 		case <-time.After(time.Minute):
 			t.Fatal("it goes on")
 		}
+	}
+}
+
+// rangeServices responds to every request with the same range response.
+type rangeServices struct {
+	services
+	response *pb.RangeResponse
+}
+
+func (s *rangeServices) Invoke(_ context.Context, _ string, _, out any, _ ...grpc.CallOption) error {
+	data, err := rpcserver.Codec{}.Marshal(s.response)
+	return errors.Join(err, rpcserver.Codec{}.Unmarshal(data, out))
+}
+
+// watchedRecorder calls beforeWrite with the data of each write.
+type watchedRecorder struct {
+	*httptest.ResponseRecorder
+	beforeWrite func([]byte)
+}
+
+func (w watchedRecorder) Write(b []byte) (int, error) {
+	w.beforeWrite(b)
+	return w.ResponseRecorder.Write(b)
+}
+
+func TestALargeRangeIsConvertedPieceByPiece(t *testing.T) {
+	response := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 7}, More: true, Count: 5000}
+	for i := range int64(1000) {
+		kv := &mvccpb.KeyValue{Key: fmt.Append(nil, "key", i), Value: bytes.Repeat([]byte{byte(i)}, int(i%3)*1000), Lease: i % 2}
+		response.Kvs = append(response.Kvs, kv)
+	}
+	budget := admission.NewResponseBudget(admission.ResponseLimits{Bytes: func() int64 { return 1 << 30 }})
+	w := watchedRecorder{httptest.NewRecorder(), func(b []byte) {
+		if cap(b) > 4*pieceBytes {
+			t.Fatalf("%d bytes of text are in memory", cap(b))
+		}
+		if len(b) > 0 && budget.Used() < int64(proto.Size(response)) {
+			t.Fatalf("the unsent response counts as %d bytes", budget.Used())
+		}
+	}}
+	h := (&member{}).gateway(Options{Memory: admission.Memory{Responses: budget}}).Client(&rangeServices{response: response})
+	h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/v3/kv/range", strings.NewReader("{}")))
+	var got, want bytes.Buffer // protojson varies its white space.
+	testkit.Must(t, json.Compact(&got, w.Body.Bytes()))
+	testkit.Must(t, json.Compact(&want, testkit.Value(protojson.MarshalOptions{UseProtoNames: true}.Marshal(response))(t)))
+	if w.Code != http.StatusOK || w.Header().Get("Content-Type") != "application/json" || got.String() != want.String() {
+		t.Errorf("status %d, header %v, and %d bytes that differ from the expected %d", w.Code, w.Header(), got.Len(), want.Len())
 	}
 }

@@ -154,7 +154,7 @@ func (f *frameWriter) Write(b []byte) (int, error) {
 
 func (f *frameWriter) send(line []byte) {
 	if len(line) > 0 && f.err == nil {
-		f.backlog.begin(line, func() { f.conn.NetConn().Close() })
+		f.backlog.begin(len(line), func() { f.conn.NetConn().Close() })
 		defer f.backlog.end()
 		f.err = f.conn.WriteMessage(websocket.TextMessage, line)
 	}

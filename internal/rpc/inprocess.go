@@ -54,7 +54,7 @@ func (l *local) Invoke(ctx context.Context, name string, args, reply any, opts .
 	if err != nil {
 		return err
 	}
-	answer, err := serve(withSent(l.handlerContext(ctx), opts), &Message{Data: data})
+	answer, err := serve(withSent(l.handlerContext(ctx), reply, opts), &Message{Data: data})
 	if err != nil {
 		return callerError(err)
 	}
@@ -307,22 +307,30 @@ func (localAddress) String() string  { return "local" }
 
 type sentKey struct{}
 
+// forwarding is the value of sentKey. See Sent.
+type forwarding struct {
+	sent    context.Context
+	encoded bool
+}
+
 // withSent looks for a call option that has a Sent method. If there is one, it stores that method's
 // result in the returned context. See Sent.
-func withSent(ctx context.Context, opts []grpc.CallOption) context.Context {
+func withSent(ctx context.Context, reply any, opts []grpc.CallOption) context.Context {
 	for _, o := range opts {
 		if o, ok := o.(interface{ Sent() context.Context }); ok {
-			return context.WithValue(ctx, sentKey{}, o.Sent())
+			_, encoded := reply.(*Message)
+			return context.WithValue(ctx, sentKey{}, forwarding{o.Sent(), encoded})
 		}
 	}
 	return ctx
 }
 
 // Sent returns a context that is done when the in-process caller has forwarded the response to its
-// own client. It returns nil if the caller provided no such context.
-func Sent(ctx context.Context) context.Context {
-	sent, _ := ctx.Value(sentKey{}).(context.Context)
-	return sent
+// own client. It returns nil if the caller provided no such context. If it did, encoded reports
+// whether the caller takes the response as a *Message, without decoding it.
+func Sent(ctx context.Context) (sent context.Context, encoded bool) {
+	f, _ := ctx.Value(sentKey{}).(forwarding)
+	return f.sent, f.encoded
 }
 
 // callerError converts a handler's error to the status that the caller sees, as grpc-go does.
