@@ -181,6 +181,9 @@ func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same stri
 	if r.Member.WALDir != "" {
 		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)
 	}
+	if made.FreelistDamage != nil {
+		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. That affects no data, but check the disk.\n", made.FreelistDamage)
+	}
 	if made.Alarms > 0 {
 		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", made.Alarms)
 	}

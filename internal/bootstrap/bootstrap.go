@@ -105,6 +105,7 @@ func (o *Options) complete() {
 	o.Peers = cmp.Or[Peers](o.Peers, noPeers{})
 	o.RequestTimeout = cmp.Or(o.RequestTimeout, requestTimeout)
 	o.Log.Logger = o.Logger
+	o.Store.Logger = o.Logger
 }
 
 // Member is an open member. The caller of Open must close it.

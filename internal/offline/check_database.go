@@ -54,6 +54,10 @@ func (c *checker) database(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 	c.Size = file.Size()
+	if damage := file.FreelistDamage(); damage != nil {
+		c.add(SeverityWarning, c.Database, "check the disk; kvd rebuilds the freelist when it starts or restores from this file",
+			"the freelist is damaged, which affects no data: %v", damage)
+	}
 	if err := c.contents(ctx, file); err != nil {
 		if ctx.Err() != nil {
 			return err

@@ -10,9 +10,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	bolt "go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -97,6 +99,57 @@ func TestAMemberThatHasLivedIsSound(t *testing.T) {
 	for name := range after {
 		if !bytes.Equal(before[name], after[name]) || len(before) != len(after) {
 			t.Errorf("a check has changed %s", name)
+		}
+	}
+}
+
+// damageFreelist gives a database a freelist, and flips a bit in the type of its page.
+func damageFreelist(t *testing.T, path string) {
+	t.Helper()
+	db := testkit.Value(bolt.Open(path, 0o600, nil))(t) // writes a freelist
+	pageSize := db.Info().PageSize
+	var page int
+	testkit.Must(t, db.View(func(tx *bolt.Tx) error {
+		for page = 2; testkit.Value(tx.Page(page))(t).Type != "freelist"; {
+			page++
+		}
+		return nil
+	}))
+	testkit.Must(t, db.Close())
+	data := testkit.Value(os.ReadFile(path))(t)
+	data[page*pageSize+8] ^= 1
+	testkit.Must(t, os.WriteFile(path, data, 0o600))
+}
+
+func TestADamagedFreelistIsReportedAndBlocksNothing(t *testing.T) {
+	member := options(lived(t))
+	database := member.Paths().Database
+	damageFreelist(t, database)
+	damaged := testkit.Value(os.ReadFile(database))(t)
+
+	report := testkit.Value(CheckMember(t.Context(), member, Options{}))(t)
+	if !report.Intact() || len(report.Findings) != 1 || !strings.Contains(report.Findings[0].Problem, "the freelist is damaged") {
+		t.Errorf("the check finds %+v", report.Findings)
+	}
+
+	restore := Restore{Snapshot: database, Member: options(filepath.Join(t.TempDir(), "data")), Unverified: true}
+	made := testkit.Value(restore.Run(t.Context(), Options{}))(t)
+	if made.FreelistDamage == nil || made.Revision != report.Revision {
+		t.Errorf("the restore gives %+v", made)
+	}
+	if !bytes.Equal(testkit.Value(os.ReadFile(database))(t), damaged) {
+		t.Error("the check or the restore has changed the file")
+	}
+
+	log := &testkit.Log{}
+	member.Logger = log.Logger()
+	testkit.Must(t, testkit.Value(bootstrap.Open(t.Context(), member))(t).Close())
+	if log.Count("damaged freelist") != 1 {
+		t.Errorf("the member logs %q", log)
+	}
+	for _, repaired := range []bootstrap.Options{member, restore.Member} {
+		if after := testkit.Value(CheckMember(t.Context(), repaired, Options{}))(t); len(after.Findings) > 0 || after.Keys != report.Keys {
+			t.Errorf("afterward, the check gives %+v", after)
 		}
 	}
 }

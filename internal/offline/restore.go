@@ -44,6 +44,8 @@ type Outcome struct {
 	Token string
 	// Random is true if Token was chosen at random, for a member that is restored alone.
 	Random bool
+	// FreelistDamage is what was wrong with the snapshot's freelist, which a restore does not use.
+	FreelistDamage error
 }
 
 // Run performs the restore. It writes nothing until it has read the whole snapshot once, and
@@ -72,6 +74,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 	if made, err = r.prepare(file, rows); err != nil {
 		return made, fmt.Errorf("%s: %w", r.Snapshot, err)
 	}
+	made.FreelistDamage = file.FreelistDamage()
 	as := r.Member
 	as.Token = made.Token
 	if err := bootstrap.CheckIDsUnused(ctx, as); err != nil {

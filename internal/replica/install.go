@@ -75,7 +75,7 @@ func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader)
 		return fmt.Errorf("save snapshot at entry %d: %w", meta.GetIndex(), err)
 	}
 	defer os.Remove(temp) //nolint:errcheck // usually renamed by then; otherwise startup removes it
-	consistent, err := store.VerifyFile(temp, store.Options{})
+	consistent, err := store.VerifyFile(temp, store.Options{Logger: r.logger})
 	if err != nil {
 		return fmt.Errorf("check snapshot at entry %d: %w", meta.GetIndex(), err)
 	}

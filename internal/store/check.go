@@ -31,6 +31,7 @@ func checkFile(ctx context.Context, file *os.File, path string) (newest newestMe
 			return err
 		}
 		newest.keys, newest.freelist = KeySum(w.keys.Load()), w.planFreelist()
+		newest.freelistDamage = w.freelistDamage
 		return nil
 	})
 	return newest, err
@@ -42,7 +43,9 @@ type newestMeta struct {
 	offset   int64
 	content  []byte
 	keys     KeySum         // checksum of the key bucket at that commit
-	freelist freelistCommit // adds the freelist, if that commit has none
+	freelist freelistCommit // adds the freelist if that commit has none, or discards a damaged one
+
+	freelistDamage error // see File.FreelistDamage
 }
 
 // syncNewestMeta makes the newest commit in an opened file durable. The previous process may have

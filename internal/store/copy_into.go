@@ -51,7 +51,7 @@ func (f *File) copyInto(ctx context.Context, path string, a CopyOptions) (err er
 	if err := errors.Join(c.copyAll(file), ctx.Err()); err != nil {
 		return errors.Join(err, file.Close())
 	}
-	to := &File{path: path, options: Options{NoSync: true}.complete(), closed: make(chan struct{})}
+	to := &File{path: path, options: Options{NoSync: true}.complete()}
 	to.live, err = to.attach(file)
 	if err != nil {
 		return err

@@ -30,10 +30,11 @@ func validFile(t *testing.T) []byte {
 func pagesOf(t *testing.T, data []byte, flags uint16) (offsets []int) {
 	t.Helper()
 	w := testkit.Value(newFileChecker(t.Context(), data))(t)
+	w.freelistID = noFreelist // so that free pages do not count as seen
 	testkit.Must(t, w.checkAll())
 	for id := range w.highWater {
 		at := int(id) * w.pageSize
-		if w.seen[id/64]>>(id%64)&1 == 1 && order.Uint64(data[at:]) == id && order.Uint16(data[at+8:]) == flags {
+		if w.isSeen(id) && order.Uint64(data[at:]) == id && order.Uint16(data[at+8:]) == flags {
 			offsets = append(offsets, at)
 		}
 	}

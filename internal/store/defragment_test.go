@@ -67,7 +67,9 @@ func TestOpenReaderKeepsOldFile(t *testing.T) {
 		t.Errorf("the old file has %d users", old.users.Load())
 	}
 	testkit.Must(t, r.Close())
-	if _, err := old.db.Begin(false); err == nil {
+	f.freeing.Wait()
+	if tx, err := old.db.Begin(false); err == nil {
+		tx.Rollback()
 		t.Error("the old file is still open")
 	}
 }

@@ -23,9 +23,10 @@ const keyFill = 0.9
 // File is a store backed by a bbolt file. Only one goroutine at a time, the committer, may call
 // Commit, Replace, Defragment and StartDefragment. The other methods are safe for concurrent use.
 type File struct {
-	path       string
-	options    Options
-	openedKeys KeySum
+	path           string
+	options        Options
+	openedKeys     KeySum
+	freelistDamage error
 
 	mu   sync.Mutex // guards live, and adding a user to it
 	live *handle    // the handle that new readers use; nil after Close
@@ -36,14 +37,13 @@ type File struct {
 	measured     atomic.Pointer[time.Time] // when size and inUse were last updated, by Open or a commit
 	measurements atomic.Uint64             // incremented before each update of size and inUse
 
-	freeing sync.WaitGroup // goroutines that free the space of replaced files
-	closed  chan struct{}
+	freeing sync.WaitGroup // goroutines that close replaced files
 }
 
 // Open opens the file at path, or creates it with its buckets. It validates every page first, so
 // that corruption is reported as an error that names the file instead of causing a crash later.
 func Open(path string, o Options) (*File, error) {
-	f := &File{path: path, options: o.complete(), closed: make(chan struct{})}
+	f := &File{path: path, options: o.complete()}
 	if !o.ReadOnly {
 		if err := removeLeftovers(path); err != nil {
 			return nil, fmt.Errorf("open database: %w", err)
@@ -286,7 +286,6 @@ func (f *File) Close() error {
 	if !f.options.ReadOnly && f.failed == nil && f.Size() >= freelistMinBytes {
 		h.writeFreelist() //nolint:errcheck // may fail on a full disk; the file is valid without it
 	}
-	close(f.closed)
 	err := h.release()
 	f.freeing.Wait()
 	return err

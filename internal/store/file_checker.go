@@ -39,6 +39,8 @@ type fileChecker struct {
 	freelistID uint64 // page of the freelist, or noFreelist
 	tx         uint64
 
+	freelistDamage error // why the freelist cannot be used; set by checkAll
+
 	seen  []uint64      // bitmap of the pages that were read; shared by the workers
 	pages *atomic.Int64 // number of pages read; shared by the workers
 
@@ -89,7 +91,8 @@ func parseMeta(data []byte, at int) (*fileChecker, bool) {
 	return w, w.pageSize >= 1<<10
 }
 
-// checkAll reads the tree of buckets and the freelist.
+// checkAll reads the tree of buckets and the freelist. A freelist that is damaged in itself is not
+// an error, because it can be rebuilt from the tree.
 func (w *fileChecker) checkAll() error {
 	if need := w.highWater * uint64(w.pageSize); need > uint64(len(w.data)) {
 		return formatErrorf("the file is truncated: it has %d of %d bytes", len(w.data), need)
@@ -101,7 +104,7 @@ func (w *fileChecker) checkAll() error {
 	if w.freelistID == noFreelist {
 		return nil
 	}
-	return w.freelist()
+	return w.checkFreelist()
 }
 
 // bounds restricts the keys of a page to [from, to). A nil bound means unbounded.
@@ -162,6 +165,10 @@ func (w *fileChecker) pause(read int64) error {
 		}
 	}
 	return w.ctx.Err()
+}
+
+func (w *fileChecker) isSeen(id uint64) bool {
+	return id < w.highWater && w.seen[id/64]>>(id%64)&1 == 1
 }
 
 // markSeen marks a page as seen. It returns false if the page was already marked.
@@ -342,34 +349,6 @@ func (in bounds) check(id uint64, i int, before, key []byte) error {
 		i == 0 && in.from != nil && bytes.Compare(key, in.from) < 0 ||
 		in.to != nil && bytes.Compare(key, in.to) >= 0 {
 		return formatErrorf("page %d: row %d (key %x) is out of order", id, i, key)
-	}
-	return nil
-}
-
-// freelist checks the list of free pages: none of them may be in use.
-func (w *fileChecker) freelist() error {
-	page, err := w.page(w.freelistID)
-	if err != nil {
-		return err
-	}
-	if flags := order.Uint16(page[8:]); flags != freelistPage {
-		return formatErrorf("page %d: expected a freelist page (flags %#x)", w.freelistID, flags)
-	}
-	ids, n := page[headerBytes:], uint64(order.Uint16(page[10:]))
-	if n == longFreelist && len(ids) >= 8 {
-		n, ids = order.Uint64(ids), ids[8:]
-	}
-	if n > uint64(len(ids)/8) {
-		return formatErrorf("page %d: a freelist of %d pages does not fit in the page", w.freelistID, n)
-	}
-	for i := range n {
-		id := order.Uint64(ids[8*i:])
-		if id < metaPages || id >= w.highWater {
-			return formatErrorf("page %d: free page %d is out of range (the file has %d pages)", w.freelistID, id, w.highWater)
-		}
-		if !w.markSeen(id) {
-			return formatErrorf("page %d is listed as free, but is in use or listed twice", id)
-		}
 	}
 	return nil
 }

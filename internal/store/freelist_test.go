@@ -2,9 +2,11 @@ package store
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	bolt "go.etcd.io/bbolt"
@@ -102,6 +104,90 @@ func TestOpenWritesTheFreelistAfterACrash(t *testing.T) {
 		fill(t, f, 1, 100)
 		checkWithBolt(t, testkit.Value(os.ReadFile(path))(t))
 		testkit.Must(t, f.Close())
+	}
+}
+
+// imageWithFreelist returns a small file with 100 rows in the key bucket and a freelist, and the
+// part of the file that starts with the list's page.
+func imageWithFreelist(t *testing.T) (image, list []byte) {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "db")
+	f := open(t, path)
+	fill(t, f, 1, 100)
+	fill(t, f, 1, 100)
+	testkit.Must(t, f.live.writeFreelist())
+	testkit.Must(t, f.Close())
+	image = testkit.Value(os.ReadFile(path))(t)
+	w := testkit.Value(newFileChecker(t.Context(), image))(t)
+	return image, image[int(w.freelistID)*w.pageSize:]
+}
+
+func TestDamagedFreelistIsRebuilt(t *testing.T) {
+	opens := map[string]func(path string, o Options) *File{
+		"at startup": func(path string, o Options) *File { return testkit.Value(Open(path, o))(t) },
+		"without fsync": func(path string, o Options) *File {
+			o.NoSync = true
+			return testkit.Value(Open(path, o))(t)
+		},
+		"in a received snapshot": func(path string, o Options) *File {
+			testkit.Value(VerifyFile(path, o))(t)
+			f := open(t, path+".live")
+			testkit.Must(t, f.Replace(path, func(func() (Reader, error)) error { return nil }))
+			return f
+		},
+	}
+	for name, damage := range map[string]func(list []byte){
+		"zeroed":         func(list []byte) { clear(list[:os.Getpagesize()]) },
+		"page number":    func(list []byte) { list[0] ^= 1 },
+		"page type":      func(list []byte) { list[8] ^= 1 },
+		"count":          func(list []byte) { list[11] ^= 0x40 },
+		"overflow":       func(list []byte) { list[14] ^= 1 },
+		"entry too high": func(list []byte) { list[headerBytes+4] ^= 1 },
+		"entry repeated": func(list []byte) { copy(list[headerBytes:], list[headerBytes+8:][:8]) },
+	} {
+		image, list := imageWithFreelist(t)
+		damage(list)
+		for when, openFile := range opens {
+			path, log := filepath.Join(t.TempDir(), "db"), &testkit.Log{}
+			testkit.Must(t, os.WriteFile(path, image, 0o600))
+			f := openFile(path, Options{Logger: log.Logger()})
+			if log.Count("damaged freelist", path) != 1 {
+				t.Errorf("%s, %s: the log is %q", name, when, log)
+			}
+			checkWithBolt(t, testkit.Value(os.ReadFile(f.path))(t))
+			fill(t, f, 1, 100)
+			testkit.Must(t, f.Close())
+			checkWithBolt(t, testkit.Value(os.ReadFile(f.path))(t))
+		}
+	}
+}
+
+func TestDamagedDataIsNotTakenForADamagedFreelist(t *testing.T) {
+	for reason, damage := range map[string]func(image, list []byte){
+		// The branch refers to the outdated version of a leaf, which is valid in itself.
+		"is listed as free, but is in use": func(image, list []byte) {
+			pageSize := uint64(os.Getpagesize())
+			child := image[pagesOf(t, image, branchPage)[0]+headerBytes+8:]
+			stale := order.Uint64(list[headerBytes:])
+			copy(image[stale*pageSize+8:], image[order.Uint64(child)*pageSize:][8:pageSize])
+			order.PutUint64(child, stale)
+		},
+		"neither branch nor leaf": func(image, list []byte) {
+			image[pagesOf(t, image, leafPage)[0]+8] ^= 0x40
+			list[8] ^= 1
+		},
+	} {
+		image, list := imageWithFreelist(t)
+		damage(image, list)
+		path := filepath.Join(t.TempDir(), "db")
+		testkit.Must(t, os.WriteFile(path, image, 0o600))
+		_, err := Open(path, Options{})
+		if corrupt, ok := errors.AsType[*CorruptError](err); !ok || !strings.Contains(corrupt.Reason, reason) {
+			t.Errorf("%v, want %q", err, reason)
+		}
+		if !bytes.Equal(testkit.Value(os.ReadFile(path))(t), image) {
+			t.Errorf("%s: the file was changed", reason)
+		}
 	}
 }
 

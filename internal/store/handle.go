@@ -24,7 +24,7 @@ type handle struct {
 	db         *bolt.DB
 	file       *os.File // bbolt's descriptor
 	users      atomic.Int64
-	replacedIn *File // set once the replacement is durable, so that this file's space may be freed
+	replacedIn *File // set once another file has replaced this one
 }
 
 func (h *handle) release() error {
@@ -34,7 +34,25 @@ func (h *handle) release() error {
 	if h.replacedIn == nil {
 		return h.db.Close()
 	}
-	return h.replacedIn.freeGradually(h)
+	return h.replacedIn.closeReplaced(h)
+}
+
+// closeReplaced closes a replaced file that has no more readers. The kernel then frees its space,
+// which can take seconds, so it is closed in the background unless the File has been closed. The
+// file is never truncated, because another process may still be reading it.
+func (f *File) closeReplaced(h *handle) error {
+	f.mu.Lock()
+	isOpen := f.live != nil
+	if isOpen {
+		f.freeing.Go(func() {
+			h.db.Close() //nolint:errcheck // the file holds nothing that is still needed
+		})
+	}
+	f.mu.Unlock()
+	if isOpen {
+		return nil
+	}
+	return h.db.Close()
 }
 
 // markReplaced records that another file has durably replaced this one. The caller must call
@@ -104,18 +122,31 @@ func (f *File) open(checked bool) (h *handle, err error) {
 	var newest newestMeta
 	if err == nil && !checked {
 		newest, err = checkFile(context.Background(), file, f.path)
-		f.openedKeys = newest.keys
+		f.openedKeys, f.freelistDamage = newest.keys, newest.freelistDamage
 	}
-	if err == nil && !f.options.ReadOnly && !f.options.NoSync {
-		err = syncNewestMeta(file, newest)
-		if err == nil {
-			err = newest.freelist.write(file)
-		}
+	if err == nil && !f.options.ReadOnly { // bbolt reads the freelist only if it may write
+		err = f.prepareForWriting(file, newest)
 	}
 	if err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return f.attach(file)
+}
+
+// prepareForWriting makes the newest commit durable, and then discards a damaged freelist or adds a
+// missing one.
+func (f *File) prepareForWriting(file *os.File, newest newestMeta) error {
+	damaged := newest.freelistDamage != nil
+	if f.options.NoSync && !damaged {
+		return nil
+	}
+	if err := syncNewestMeta(file, newest); err != nil {
+		return err
+	}
+	if damaged {
+		return f.discardFreelist(file, newest)
+	}
+	return newest.freelist.write(file)
 }
 
 // lock locks the file for this process. It also asks the kernel to read ahead, because startup

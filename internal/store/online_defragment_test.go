@@ -1,9 +1,11 @@
 package store
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -253,44 +255,24 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 	})
 }
 
-func TestOldFileIsFreedAfterLastReader(t *testing.T) {
-	f, path := newFileWithHoles(t)
-	old := testkit.Value(os.Open(path))(t)
-	defer old.Close()
-	size := func() int64 {
-		s := testkit.Value(old.Stat())(t)
-		return s.Size()
-	}
-	r := testkit.Value(f.Read())(t)
-	testkit.Must(t, f.Defragment(t.Context()))
-	if size() == 0 || count(t, r) != 1000 {
-		t.Error("a reader has lost its file")
-	}
-	testkit.Must(t, r.Close())
-	f.freeing.Wait()
-	if n := size(); n != 0 {
-		t.Errorf("%d bytes of the old file are left", n)
-	}
-	if err := f.Close(); err != nil {
-		t.Error(err)
-	}
-}
-
-func TestCloseDoesNotWaitForFreeingOldFile(t *testing.T) {
-	f, path := newFileWithHoles(t)
-	if err := os.Truncate(path, 1<<40); err != nil { // a hole that would be freed in 131072 steps
-		t.Fatal(err)
-	}
-	testkit.Must(t, f.Defragment(t.Context()))
-	closed := make(chan error, 1)
-	go func() { closed <- f.Close() }()
-	select {
-	case err := <-closed:
-		if err != nil {
-			t.Error(err)
+func TestAnotherProgramCanReadAReplacedFileToItsEnd(t *testing.T) {
+	for name, replace := range map[string]func(*File) error{
+		"defragmentation": func(f *File) error { return f.Defragment(t.Context()) },
+		"snapshot": func(f *File) error {
+			received := filepath.Join(filepath.Dir(f.path), "received")
+			testkit.Must(t, os.WriteFile(received, validFile(t), 0o600))
+			return f.Replace(received, func(func() (Reader, error)) error { return nil })
+		},
+	} {
+		f, path := newFileWithHoles(t)
+		want := testkit.Value(os.ReadFile(path))(t)
+		old := testkit.Value(os.Open(path))(t)
+		defer old.Close()
+		testkit.Must(t, replace(f))
+		f.freeing.Wait()
+		if got := testkit.Value(io.ReadAll(old))(t); !bytes.Equal(got, want) {
+			t.Errorf("after a %s, the copy differs and has %d of %d bytes", name, len(got), len(want))
 		}
-	case <-time.After(time.Minute):
-		t.Error("it is still closing")
 	}
 }
 

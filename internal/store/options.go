@@ -1,6 +1,9 @@
 package store
 
-import "time"
+import (
+	"log/slog"
+	"time"
+)
 
 const (
 	defaultMmapBytes = 10 << 30
@@ -20,6 +23,8 @@ type Options struct {
 	// follows soon.
 	Trim bool
 
+	// Logger, if set, receives a warning when Open rebuilds a damaged freelist.
+	Logger *slog.Logger
 	// OnCommit, if set, is called after each commit with its duration.
 	OnCommit func(CommitTimes)
 	// OnDefragment, if set, is called after each successful defragmentation.

@@ -20,7 +20,7 @@ func (f *File) Replace(path string, load func(open func() (Reader, error)) error
 	if f.failed != nil {
 		return f.failed
 	}
-	next := &File{path: path, options: f.options, closed: make(chan struct{})}
+	next := &File{path: path, options: f.options}
 	h, err := next.open(true)
 	if err != nil {
 		return fmt.Errorf("replace %s: %w", f.path, err)
@@ -49,11 +49,19 @@ func (f *File) Replace(path string, load func(open func() (Reader, error)) error
 	return nil
 }
 
-// VerifyFile validates every page of the file at path and returns its consistent index.
+// VerifyFile validates every page of the file at path and returns its consistent index. It changes
+// the file only to rebuild a damaged freelist, which Replace would trust.
 func VerifyFile(path string, o Options) (_ ConsistentIndex, err error) {
 	defer Catch(&err)
 	o.ReadOnly = true
 	f, err := Open(path, o)
+	if err == nil && f.freelistDamage != nil {
+		if err := f.Close(); err != nil {
+			return ConsistentIndex{}, err
+		}
+		o.ReadOnly = false
+		f, err = Open(path, o)
+	}
 	if err != nil {
 		return ConsistentIndex{}, err
 	}
