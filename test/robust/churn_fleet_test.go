@@ -3,6 +3,7 @@ package robust
 import (
 	"context"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -31,6 +32,7 @@ const (
 type fleet struct {
 	*cluster
 	deadAfter time.Duration
+	volumes   [fleetSize]*volume
 	disks     [fleetSize]*syncFilter
 	conns     [fleetSize]*grpc.ClientConn
 	traffic   *load // nil until the first load has begun
@@ -45,7 +47,8 @@ func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
 	t.Helper()
 	f := &fleet{cluster: newCluster(t, clusterConfig{server: oracle.Kvd(t)}), deadAfter: deadAfter}
 	for i := range fleetSize {
-		f.disks[i] = newSyncFilter(t)
+		f.volumes[i] = newVolume(t)
+		f.disks[i] = newDurableSyncFilter(t)
 	}
 	for i := range fleetVoters {
 		f.members = append(f.members, f.newHost(i))
@@ -69,8 +72,17 @@ func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
 func (f *fleet) newHost(i int) *node {
 	host := &node{options: f.memberOptions(f.supplied), bin: f.bin}
 	host.options.Spawn = f.disks[i].spawn
+	host.options.DataDir = filepath.Join(f.volumes[i].dir, "data")
+	f.eraseData(i)
 	f.supplied++
 	return host
+}
+
+// eraseData removes the data directory from the volume of a host that is down.
+func (f *fleet) eraseData(i int) {
+	f.t.Helper()
+	testkit.Must(f.t, os.RemoveAll(filepath.Join(f.volumes[i].dir, "data")))
+	f.volumes[i].sync()
 }
 
 func socketOf(o oracle.Options) string { return filepath.Join(filepath.Dir(o.DataDir), "kvd.sock") }

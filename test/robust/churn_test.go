@@ -99,6 +99,9 @@ func (f *fleet) draw(events []churnEvent) churnEvent {
 func (f *fleet) reboot(hosts ...int) {
 	f.kill(hosts...)
 	for _, i := range hosts {
+		f.volumes[i].cutPower()
+	}
+	for _, i := range hosts {
 		f.traffic.runFor(f.randomDuration(election / 4))
 		f.boot(i)
 	}
@@ -107,7 +110,7 @@ func (f *fleet) reboot(hosts ...int) {
 // wipe starts a host with an empty data volume after it has been down for the given time.
 func (f *fleet) wipe(i int, down time.Duration) {
 	f.kill(i)
-	testkit.Must(f.t, os.RemoveAll(f.members[i].options.DataDir))
+	f.eraseData(i)
 	f.traffic.runFor(down)
 	f.boot(i)
 }

@@ -44,9 +44,19 @@ func TestKillLosesNothingAcknowledged(t *testing.T) {
 		t.Run(fmt.Sprintf("lane %d", i), func(t *testing.T) {
 			t.Parallel()
 			t.Logf("KVD_CRASH_SEED=%d", seed)
-			crash(t, rand.New(rand.NewPCG(seed, uint64(i))), (rounds+lanes-1)/lanes)
+			crash(t, rand.New(rand.NewPCG(seed, uint64(i))), (rounds+lanes-1)/lanes, t.TempDir(), func() {})
 		})
 	}
+}
+
+// TestPowerCutLosesNothingAcknowledged is the same test, but each kill also drops the unsynced writes.
+func TestPowerCutLosesNothingAcknowledged(t *testing.T) {
+	t.Parallel()
+	v := newVolume(t)
+	rounds := testkit.Number(t, "KVD_CRASH_ROUNDS", roundsInAll)
+	seed := uint64(testkit.Number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
+	t.Logf("KVD_CRASH_SEED=%d", seed)
+	crash(t, rand.New(rand.NewPCG(seed, lanes)), (rounds+lanes-1)/lanes, v.dir, v.cutPower)
 }
 
 // A lane is one server that is killed, and all that is known of its data.
@@ -62,10 +72,11 @@ type lane struct {
 	sum       struct{ acked, doubts, done int }
 }
 
-func crash(t *testing.T, random *rand.Rand, rounds int) {
+// crash runs a lane whose data directory is below dir.
+func crash(t *testing.T, random *rand.Rand, rounds int, dir string, afterKill func()) {
 	l := &lane{Rand: random, t: t, told: map[int64][]string{}, revision: 1}
 	l.options = oracle.Options{
-		DataDir: filepath.Join(t.TempDir(), "data"), Args: append([]string{"--snapshot-count=500"}, slowElections...),
+		DataDir: filepath.Join(dir, "data"), Args: append([]string{"--snapshot-count=500"}, slowElections...),
 		ClientURL: "http://" + testkit.FreeAddress(t), PeerURL: "http://" + testkit.FreeAddress(t),
 	}
 	for i := range writers {
@@ -79,6 +90,7 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 			m := oracle.Launch(t, oracle.UnderTest(t), l.options)
 			time.Sleep(time.Duration(l.IntN(150)) * time.Millisecond)
 			m.Kill()
+			afterKill()
 		}
 		m := oracle.Start(t, oracle.UnderTest(t), l.options)
 		l.check(m, fmt.Sprintf("round %d", round))
@@ -86,6 +98,7 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 			return
 		}
 		l.load(m)
+		afterKill()
 	}
 	m := oracle.Start(t, oracle.UnderTest(t), l.options)
 	l.check(m, "last start")

@@ -24,11 +24,13 @@ import (
 // One thread of the test has a seccomp filter that passes these calls to a listener,
 // and processes started from that thread inherit it. The listener reports success
 // without syncing. The page cache survives everything but a power failure, and so a
-// sync takes the time that the test asks for, however busy the real disk is.
+// sync takes the time that the test asks for, however busy the real disk is. Tests
+// that cut the power use newDurableSyncFilter.
 type syncFilter struct {
 	onThread chan func() // runs on the thread that has the filter
 	listener *os.File
 	running  sync.WaitGroup
+	flags    uint32 // of each response
 
 	mu       sync.Mutex
 	pathPart string // syncs of files whose path contains it are delayed
@@ -47,14 +49,26 @@ type seccompNotification struct {
 
 // seccompResponse is struct seccomp_notif_resp. With only an ID, the call returns 0.
 type seccompResponse struct {
-	id uint64
-	_  [16]byte
+	id    uint64
+	_     [12]byte // the return value and the error number
+	flags uint32
 }
 
 // newSyncFilter skips the test if the kernel is older than 5.19.
 func newSyncFilter(t testing.TB) *syncFilter {
 	t.Helper()
-	f := &syncFilter{onThread: make(chan func())}
+	return startSyncFilter(t, 0)
+}
+
+// newDurableSyncFilter returns a filter that lets the kernel execute each sync after its delay.
+func newDurableSyncFilter(t testing.TB) *syncFilter {
+	t.Helper()
+	return startSyncFilter(t, unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE)
+}
+
+func startSyncFilter(t testing.TB, flags uint32) *syncFilter {
+	t.Helper()
+	f := &syncFilter{onThread: make(chan func()), flags: flags}
 	go func() {
 		runtime.LockOSThread()
 		for do := range f.onThread {
@@ -162,7 +176,7 @@ func (f *syncFilter) handle(n seccompNotification) {
 func (f *syncFilter) complete(n seccompNotification) {
 	if raw, err := f.listener.SyscallConn(); err == nil {
 		raw.Control(func(fd uintptr) {
-			response := seccompResponse{id: n.id}
+			response := seccompResponse{id: n.id, flags: f.flags}
 			for ioctl(fd, unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&response)) == unix.EINTR {
 				continue
 			}
