@@ -1,7 +1,7 @@
-// Package robust ends kvd in every bad way — kill -9 under load, a full disk,
-// broken files, a second process — and checks what must hold after: nothing
-// acknowledged is lost, nothing else is half there, and what cannot be served
-// is refused in words.
+// Package robust ends kvd in every bad way — kill -9 under load, a power cut,
+// a full disk, broken files, a second process — and checks what must hold
+// after: nothing acknowledged is lost, nothing else is half there, and what
+// cannot be served is refused in words.
 //
 // The second half does so with clusters: real processes, on loopback or each in
 // a network namespace of its own, that are killed, stopped, cut off, replaced
@@ -16,8 +16,9 @@
 // clusters from etcd and back: members agree on every revision, nothing acknowledged is
 // lost, and watchers get every change once.
 //
-// The files matrix_*_test.go are the fault matrix: slow and hung disks, bad networks
-// and a starved CPU, under kvd and under etcd. matrix_test.go says how to run it.
+// The files matrix_*_test.go are the fault matrix: slow and hung disks, bad networks,
+// a starved CPU, restarts and pairs of faults, under kvd and under etcd.
+// matrix_test.go says how to run it.
 //
 // It holds tests only. KVD_CRASH_ROUNDS says how often the crash test kills,
 // KVD_CRASH_SEED repeats its choices, KVD_TEST_KVD names the program to test.

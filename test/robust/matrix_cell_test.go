@@ -1,9 +1,11 @@
 package robust
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -27,7 +29,7 @@ const (
 	largeValue  = 3000            // bytes of every fifth put, above the MTU
 )
 
-// A matrixCluster is three members whose disks and network the test controls.
+// A matrixCluster is a cluster whose disks and network the test controls.
 type matrixCluster struct {
 	*cluster
 	disks []*syncFilter
@@ -36,12 +38,13 @@ type matrixCluster struct {
 func newMatrixCluster(t *testing.T, server oracle.Binary, f matrixFault) *matrixCluster {
 	t.Helper()
 	var w *wire // The kernel's bridge costs less CPU.
-	if _, ok := f.inject.(packetFault); ok {
+	if len(f.packetFaults()) > 0 {
 		w = newWire()
 	}
+	size := cmp.Or(f.size, 3)
 	c := &matrixCluster{}
 	c.cluster = newCluster(t, clusterConfig{
-		size: 3, server: server, net: makeNetwork(t, 3, w),
+		size: size, server: server, net: makeNetwork(t, size, w), args: f.args,
 		place: func(i int, o *oracle.Options) {
 			c.disks = append(c.disks, newSyncFilter(t))
 			o.Spawn = c.disks[i].spawn
@@ -53,9 +56,10 @@ func newMatrixCluster(t *testing.T, server oracle.Binary, f matrixFault) *matrix
 // A cellRun is one cell of the matrix being measured. Times are those of load.now.
 type cellRun struct {
 	*load
+	ranked   []int // the members by rank; see faultStep
 	healthy  []int // the members whose clients are judged; all of them if all are affected
 	affected []int
-	follower int // a healthy member that does not lead at first, and so forwards renewals
+	witness  int // a healthy member; if possible a follower, which forwards renewals
 
 	mu      sync.Mutex
 	puts    []timedPut
@@ -82,43 +86,90 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 	}
 	r.waitPuts()
 	health := newHealthMonitor(c.cluster, cell)
-	r.chooseTargets(cell.target)
-	const leaderChanges = "etcd_server_leader_changes_seen_total"
-	changesBefore := c.members[r.follower].Metric(t, leaderChanges)
+	r.assignRoles(cell.fault)
+	lifts := r.takeSteps(c, cell.fault.before)
 	renewed := r.grant(renewedKey, renewedTTL)
 	r.callers.Go(func() { r.renewSteadily(renewed) })
 	r.grant(abandonedKey, abandonedTTL)
+	wonBefore, wonByTargetsBefore := r.electionsWon(r.others()), r.electionsWon(r.affected)
+	if wonBefore == 0 {
+		t.Fatal("no member has logged its election")
+	}
 
 	result := &cellResult{}
-	lift := cell.fault.inject.begin(c, r.affected)
+	client := startBalancedClient(c.cluster)
 	begin := r.now()
-	result.reported, result.reportedBy = health.watch(r.follower)
+	lifts = append(lifts, r.takeSteps(c, cell.fault.during)...)
+	lastStep := r.now()
+	result.reported, result.reportedBy = health.watch(r.witness)
 	end := r.now()
+	result.clientErrors = client.stop()
+	result.targetElected = r.electionsWon(r.affected) > wonByTargetsBefore
 	result.watchesDeliver = r.watchesCatchUp()
-	lift()
+	for _, lift := range slices.Backward(lifts) {
+		lift()
+	}
 
 	r.waitPuts()
 	result.leaseSurvives = r.exists(renewedKey)
-	result.leaderChanges = int(c.members[r.follower].Metric(t, leaderChanges) - changesBefore)
+	result.leaderChanges = r.electionsWon(r.others()) - wonBefore
 	result.violations = r.violations(r.drain())
 	result.expiry = r.expiry(begin, end)
 	r.summarizePuts(result, begin, end)
+	result.writesResume = r.acceptedWrites(r.healthy, lastStep, end)
 	result.stalled = r.stalled
 	return result
 }
 
-func (r *cellRun) chooseTargets(target string) {
+// assignRoles ranks the members, and finds those that the fault affects.
+func (r *cellRun) assignRoles(f matrixFault) {
 	leader := r.leader()
 	followers := r.others(leader)
-	r.follower = followers[0]
-	switch target {
-	case "leader":
-		r.affected, r.healthy = []int{leader}, followers
-	case "follower":
-		r.affected, r.healthy = followers[1:], []int{leader, r.follower}
-	default:
-		r.affected, r.healthy = r.others(), r.others()
+	ids := map[int]uint64{}
+	for _, i := range followers {
+		ids[i] = testkit.Value(r.status(r.t.Context(), i))(r.t).Header.MemberId
 	}
+	slices.SortFunc(followers, func(a, b int) int { return cmp.Compare(ids[a], ids[b]) })
+	r.ranked = append([]int{leader}, followers...)
+
+	for rank, i := range r.ranked {
+		targets := func(s faultStep) bool { return slices.Contains(s.ranks, rank) }
+		if slices.ContainsFunc(slices.Concat(f.before, f.during), targets) {
+			r.affected = append(r.affected, i)
+		} else {
+			r.healthy = append(r.healthy, i)
+		}
+	}
+	if len(r.healthy) == 0 {
+		r.healthy = r.ranked
+	}
+	r.witness = r.healthy[len(r.healthy)-1]
+}
+
+// takeSteps returns the functions that lift the faults which are still in effect.
+func (r *cellRun) takeSteps(c *matrixCluster, steps []faultStep) (lifts []func()) {
+	for _, step := range steps {
+		var targets []int
+		for _, rank := range step.ranks {
+			targets = append(targets, r.ranked[rank])
+		}
+		lift := step.inject.begin(c, targets)
+		if step.lasts == 0 {
+			lifts = append(lifts, lift)
+			continue
+		}
+		r.runFor(step.lasts)
+		lift()
+	}
+	return lifts
+}
+
+// electionsWon reads the members' logs, which unlike their metrics survive a restart.
+func (r *cellRun) electionsWon(members []int) (won int) {
+	for _, i := range members {
+		won += strings.Count(r.members[i].Log(), "became leader at term")
+	}
+	return won
 }
 
 // every calls do at an interval until the load ends, without waiting for earlier calls.
@@ -159,7 +210,7 @@ func (r *cellRun) writeSteadily(member int) {
 
 // renewSteadily ignores the responses: what counts is whether the lease's key survives.
 func (r *cellRun) renewSteadily(id int64) {
-	leases := pb.NewLeaseClient(r.dial(r.follower))
+	leases := pb.NewLeaseClient(r.dial(r.witness))
 	r.every(time.Second, putTimeout, func(ctx context.Context, _ int) {
 		if stream, err := leases.LeaseKeepAlive(ctx); err == nil && stream.Send(&pb.LeaseKeepAliveRequest{ID: id}) == nil {
 			stream.Recv()
@@ -169,7 +220,7 @@ func (r *cellRun) renewSteadily(id int64) {
 
 // grant returns the ID of a new lease that has a key.
 func (r *cellRun) grant(key string, ttl time.Duration) (id int64) {
-	conn := r.dial(r.follower)
+	conn := r.dial(r.witness)
 	defer conn.Close()
 	testkit.Retry(r.t, "a lease is granted", func(ctx context.Context) error {
 		lease, err := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(ttl.Seconds())})
@@ -183,7 +234,7 @@ func (r *cellRun) grant(key string, ttl time.Duration) (id int64) {
 }
 
 func (r *cellRun) exists(key string) (found bool) {
-	kv := pb.NewKVClient(r.dial(r.follower))
+	kv := pb.NewKVClient(r.dial(r.witness))
 	testkit.Retry(r.t, key+" is read", func(ctx context.Context) error {
 		response, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte(key)})
 		found = response.GetCount() > 0
@@ -198,11 +249,23 @@ func (r *cellRun) waitPuts() {
 	since := r.now()
 	for i := range r.members {
 		testkit.Eventually(r.t, fmt.Sprintf("member %d accepts writes", i), func() bool {
-			r.mu.Lock()
-			defer r.mu.Unlock()
-			return slices.ContainsFunc(r.puts, func(p timedPut) bool { return p.member == i && p.start > since && p.revision > 0 })
+			return r.acceptedWrites([]int{i}, since, forever)
 		})
 	}
+}
+
+// acceptedWrites reports whether each of the members has acknowledged a put that was sent after begin,
+// and did so before end.
+func (r *cellRun) acceptedWrites(members []int, begin, end time.Duration) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	accepted := map[int]bool{}
+	for _, p := range r.puts {
+		if p.revision > 0 && p.start > begin && p.end < end && slices.Contains(members, p.member) {
+			accepted[p.member] = true
+		}
+	}
+	return len(accepted) == len(members)
 }
 
 // watchesCatchUp reports whether the watches at the healthy members deliver all that has
@@ -243,7 +306,7 @@ func (r *cellRun) expiry(begin, end time.Duration) time.Duration {
 // summarizePuts evaluates the puts that were sent, and succeeded or failed, during the fault.
 func (r *cellRun) summarizePuts(result *cellResult, begin, end time.Duration) {
 	var latencies []time.Duration
-	lastSuccess := []time.Duration{begin, begin, begin}
+	lastSuccess := slices.Repeat([]time.Duration{begin}, len(r.members))
 	var sent, succeeded int // at the affected members
 	for _, p := range r.puts {
 		if p.start < begin || p.end > end {

@@ -1,165 +1,232 @@
 package robust
 
 import (
-	"net"
 	"slices"
-	"sync"
 	"time"
-
-	"kvd/internal/testkit"
 )
 
-// A matrixFault is a fault of the matrix, and what is expected of kvd under it.
+// A matrixFault is a row of the matrix: what happens to a cluster, and what is expected of kvd
+// beyond being no worse than etcd.
 type matrixFault struct {
-	name   string
-	inject injector
-	// slow means that an affected member is merely slow. Writes sent to it must
-	// succeed, and if all members are affected, the leader must not change.
-	slow   bool
+	name   string // like wal-150ms/leader
+	size   int    // the number of members; 0 means 3
+	args   []string
+	before []faultStep // taken before the measurement begins
+	during []faultStep // taken after it has begun; it ends faultDuration after the last one
+	expect expectation
 	report reportLevel
+	// slow means that the targets are merely slow. If etcd meets the limits on the gap in writes and on
+	// the targets' puts, kvd must meet them too, even if all members are affected.
+	slow bool
 }
 
-// runs returns how often each cell of the fault is measured. Under heavy random loss, two runs of
-// the same server differ by more than the tolerances, so the servers' medians are compared.
-func (f matrixFault) runs() int {
-	if packets, ok := f.inject.(packetFault); ok && packets.lose > 0.1 && packets.lose < 1 {
-		return 7
-	}
-	return 1
+// A faultStep applies an injector to some members. Steps are taken one after another.
+type faultStep struct {
+	inject injector
+	// ranks names the targets. Rank 0 is the initial leader, and the followers come next in the order
+	// of their IDs, in which they campaign after the leader's process has exited.
+	ranks []int
+	// lasts is the time after which the fault is lifted and the next step is taken. If it is zero, the
+	// next step follows at once, and the fault lasts until the measurement ends.
+	lasts time.Duration
 }
+
+func applyTo(inject injector, ranks ...int) faultStep { return faultStep{inject: inject, ranks: ranks} }
+
+func (s faultStep) lasting(d time.Duration) faultStep {
+	s.lasts = d
+	return s
+}
+
+func waitStep(d time.Duration) faultStep {
+	return applyTo(action(func(*matrixCluster, []int) {})).lasting(d)
+}
+
+// An expectation is a set of limits that kvd must meet, whatever etcd does. See missedLimits.
+type expectation int
+
+const (
+	staysAvailable   expectation = 1 << iota // writes, watches and leases work at the healthy members
+	targetServes                             // the targets are merely slow, so writes sent to them succeed
+	writesResume                             // each healthy member accepts a write after the last step
+	keepsLeader                              // no leader is elected
+	targetNotElected                         // no target is elected
+	noClientErrors                           // the client that knows all endpoints sees no failure
+)
+
+func (e expectation) has(limit expectation) bool { return e&limit != 0 }
 
 // reportLevel is the least that must be reported about a fault. A failing /readyz or
 // /health satisfies every level.
 type reportLevel int
 
 const (
-	reportNothing reportLevel = iota // the fault does not impair service
+	reportNothing reportLevel = iota // no report is required
 	reportWarning                    // kvctl doctor has a new warning or problem
 	reportProblem                    // kvctl doctor has a new problem
 )
 
-func matrixFaults() []matrixFault {
-	const ms = time.Millisecond
+// packetFaults returns the steps' faults that need a wire.
+func (f matrixFault) packetFaults() (all []packetFault) {
+	for _, step := range slices.Concat(f.before, f.during) {
+		if packets, ok := step.inject.(packetFault); ok {
+			all = append(all, packets)
+		}
+	}
+	return all
+}
+
+// runs returns how often each cell of the fault is measured. Under heavy random loss, two runs of
+// the same server differ by more than the tolerances, so the servers' medians are compared.
+func (f matrixFault) runs() int {
+	if slices.ContainsFunc(f.packetFaults(), func(p packetFault) bool { return p.lose > 0.1 && p.lose < 1 }) {
+		return 7
+	}
+	return 1
+}
+
+func matrixFaults() []matrixFault { return slices.Concat(singleFaults(), scenarios()) }
+
+// singleFaults applies each fault to the leader, to a follower and to all of three members.
+func singleFaults() []matrixFault {
+	const (
+		ms     = time.Millisecond
+		slow   = staysAvailable | targetServes
+		broken = staysAvailable
+		lossy  = expectation(0) // Under random loss, kvd only has to be no worse than etcd.
+	)
+	var leader, follower, all []matrixFault
+	for _, f := range []struct {
+		name   string
+		inject injector
+		expect expectation // if one member is affected
+		report reportLevel
+	}{
+		{"wal-20ms", walSyncs(20 * ms), slow, reportNothing},
+		{"wal-150ms", walSyncs(150 * ms), slow, reportWarning},
+		{"wal-1600ms", walSyncs(1600 * ms), slow, reportWarning},
+		{"wal-hung", walSyncs(time.Hour), broken, reportProblem},
+		{"db-20ms", databaseSyncs(20 * ms), slow, reportNothing},
+		{"db-150ms", databaseSyncs(150 * ms), slow, reportWarning},
+		{"db-1600ms", databaseSyncs(1600 * ms), slow, reportWarning},
+		{"db-hung", databaseSyncs(time.Hour), broken, reportProblem},
+		{"loss-5", packetFault{impairment: impairment{lose: 0.05}, in: true, out: true}, lossy, reportNothing},
+		{"loss-30", packetFault{impairment: impairment{lose: 0.3}, in: true, out: true}, lossy, reportWarning},
+		{"delay-100ms", packetFault{impairment: impairment{base: 100 * ms}, in: true, out: true}, slow, reportNothing},
+		{"mtu", packetFault{impairment: impairment{lose: 1}, out: true, above: 1400}, broken, reportProblem},
+		{"cut-inbound", packetFault{impairment: impairment{lose: 1}, in: true}, broken, reportProblem},
+		{"cut-outbound", packetFault{impairment: impairment{lose: 1}, out: true}, broken, reportProblem},
+		{"cpu", cpuFault{run: 20 * ms, stop: 380 * ms}, slow, reportWarning},
+	} {
+		row := func(target string, expect expectation, ranks ...int) matrixFault {
+			steps := []faultStep{applyTo(f.inject, ranks...)}
+			return matrixFault{name: f.name + "/" + target, during: steps, expect: expect, report: f.report, slow: f.expect == slow}
+		}
+		var ofAll expectation // A fault of all members may allow no progress.
+		if f.expect == slow {
+			ofAll = writesResume | keepsLeader
+		}
+		leader = append(leader, row("leader", f.expect, 0))
+		follower = append(follower, row("follower", f.expect, 1))
+		all = append(all, row("all", ofAll, 0, 1, 2))
+	}
+	return slices.Concat(leader, follower, all)
+}
+
+// scenarios lists the rows that need five members or several steps.
+func scenarios() []matrixFault {
+	type steps = []faultStep
+	var (
+		killed       = injectorFunc(killMembers)
+		started      = action(startMembers)
+		restarted    = action(restartMembers)
+		behind       = injectorFunc(fallBehind)
+		isolated     = injectorFunc(isolateMembers)
+		unconnected  = injectorFunc(blockNewConnections)
+		hungWAL      = walSyncs(time.Hour)
+		hungDatabase = databaseSyncs(time.Hour)
+		wrongMTU     = packetFault{impairment: impairment{lose: 1}, in: true, above: 1400}
+		slowDownlink = bandwidthFault{(*network).downlink, "2mbit"} // A snapshot takes at least 14 s.
+		slowUplink   = bandwidthFault{(*network).uplink, "20mbit"}
+		shortLog     = []string{"--snapshot-count=1000", "--snapshot-catchup-entries=1000"}
+	)
 	return []matrixFault{
-		{"wal-20ms", walSyncs(20 * ms), true, reportNothing},
-		{"wal-150ms", walSyncs(150 * ms), true, reportWarning},
-		{"wal-1600ms", walSyncs(1600 * ms), true, reportWarning},
-		{"wal-hung", walSyncs(time.Hour), false, reportProblem},
-		{"db-20ms", databaseSyncs(20 * ms), true, reportNothing},
-		{"db-150ms", databaseSyncs(150 * ms), true, reportWarning},
-		{"db-1600ms", databaseSyncs(1600 * ms), true, reportWarning},
-		{"db-hung", databaseSyncs(time.Hour), false, reportProblem},
-		{"loss-5", packetFault{impairment: impairment{lose: 0.05}, in: true, out: true}, false, reportNothing},
-		{"loss-30", packetFault{impairment: impairment{lose: 0.3}, in: true, out: true}, false, reportWarning},
-		{"delay-100ms", packetFault{impairment: impairment{base: 100 * ms}, in: true, out: true}, true, reportNothing},
-		{"mtu", packetFault{impairment: impairment{lose: 1}, out: true, above: 1400}, false, reportProblem},
-		{"cut-inbound", packetFault{impairment: impairment{lose: 1}, in: true}, false, reportProblem},
-		{"cut-outbound", packetFault{impairment: impairment{lose: 1}, out: true}, false, reportProblem},
-		{"cpu", cpuFault{run: 20 * ms, stop: 380 * ms}, true, reportWarning},
+		{
+			name: "five/killed/leader", size: 5, expect: staysAvailable,
+			during: steps{applyTo(killed, 0)},
+		},
+		{
+			name: "five/wal-hung/leader", size: 5, expect: staysAvailable, report: reportProblem,
+			during: steps{applyTo(hungWAL, 0)},
+		},
+		{
+			name: "five/wal-150ms/leader+follower", size: 5, expect: staysAvailable | targetServes, report: reportWarning,
+			during: steps{applyTo(walSyncs(150*time.Millisecond), 0, 1)},
+		},
+		{
+			name: "five/isolated/leader+follower", size: 5, expect: staysAvailable, report: reportProblem,
+			during: steps{applyTo(isolated, 0, 1)},
+		},
+		{
+			name: "restart/leader", expect: staysAvailable,
+			during: steps{applyTo(restarted, 0)},
+		},
+		{
+			name: "restart/follower", expect: staysAvailable | keepsLeader,
+			during: steps{applyTo(restarted, 1)},
+		},
+		{
+			// The client has opened some watches, and reconnects to a member that has no leader yet.
+			name: "restart/all", expect: writesResume,
+			during: steps{
+				waitStep(5 * time.Second), applyTo(killed, 0, 1, 2),
+				applyTo(started, 1), waitStep(3 * time.Second), applyTo(started, 0, 2),
+			},
+		},
+		{
+			name: "restart/needs-snapshot", args: shortLog, expect: staysAvailable | keepsLeader | noClientErrors,
+			before: steps{applyTo(behind, 1), applyTo(slowDownlink, 1)},
+			during: steps{applyTo(started, 1)},
+		},
+		{
+			name: "restart/isolated", expect: staysAvailable | keepsLeader | noClientErrors,
+			before: steps{applyTo(killed, 1), applyTo(isolated, 1)},
+			during: steps{applyTo(started, 1)},
+		},
+		{
+			name: "busy-uplink/all", expect: writesResume | keepsLeader,
+			during: steps{applyTo(slowUplink, 0, 1, 2), applyTo(injectorFunc(writeLargeValues), 0)},
+		},
+		{
+			name: "no-new-connections/all", expect: writesResume | keepsLeader,
+			during: steps{applyTo(unconnected, 0, 1, 2)},
+		},
+		{
+			name: "pair/no-new-connections+interruption", expect: writesResume,
+			during: steps{applyTo(unconnected, 0, 1, 2), applyTo(isolated, 0, 1, 2).lasting(7 * time.Second)},
+		},
+		{
+			// Quorum needs the member that receives the snapshot, and an election would restart the transfer.
+			name: "pair/slow-snapshot+two-killed", size: 5, args: shortLog, expect: writesResume,
+			before: steps{applyTo(behind, 1), applyTo(slowDownlink, 1)},
+			during: steps{applyTo(killed, 2, 3), applyTo(started, 1), waitStep(25 * time.Second)},
+		},
+		{
+			// The follower has stopped applying entries, but quorum needs its vote.
+			name: "pair/db-hung+silent-leader", expect: staysAvailable,
+			before: steps{applyTo(hungDatabase, 1), applyTo(action(fillWriteBuffer), 0), waitStep(10 * time.Second)},
+			during: steps{applyTo(isolated, 0)},
+		},
+		{
+			// The remaining follower lacks entries, so it could not win an election.
+			name: "pair/killed-follower+brief-mtu", expect: writesResume | keepsLeader,
+			before: steps{applyTo(killed, 2)},
+			during: steps{applyTo(wrongMTU, 1).lasting(2500 * time.Millisecond)},
+		},
+		{
+			name: "pair/wal-hung+killed-leader", size: 5, expect: staysAvailable | targetNotElected,
+			before: steps{applyTo(hungWAL, 1), waitStep(3 * time.Second)},
+			during: steps{applyTo(killed, 0)},
+		},
 	}
-}
-
-// An injector applies a fault to unmodified servers while they run.
-type injector interface {
-	// begin applies the fault to the targets. The function that it returns lifts the
-	// fault, and fails the test unless the fault took effect.
-	begin(c *matrixCluster, targets []int) (lift func())
-}
-
-// A syncFault delays the syncs of some files.
-type syncFault struct {
-	pathPart string
-	metric   string // the server's own sum of the seconds that these syncs took
-	delay    time.Duration
-}
-
-func walSyncs(delay time.Duration) syncFault {
-	return syncFault{"/member/wal/", "etcd_disk_wal_fsync_duration_seconds_sum", delay}
-}
-
-func databaseSyncs(delay time.Duration) syncFault {
-	return syncFault{"/member/snap/db", "etcd_disk_backend_commit_duration_seconds_sum", delay}
-}
-
-func (f syncFault) begin(c *matrixCluster, targets []int) func() {
-	for _, i := range targets {
-		c.disks[i].slow(f.pathPart, f.delay)
-	}
-	return func() {
-		delayed := map[int]int{}
-		for _, i := range targets {
-			delayed[i] = c.disks[i].release()
-		}
-		c.t.Logf("delayed syncs by member: %v", delayed)
-		// A member that never received an entry during the fault had nothing to sync.
-		testkit.Eventually(c.t, "the delayed syncs show in "+f.metric, func() bool {
-			return slices.ContainsFunc(targets, func(i int) bool {
-				least := min(f.delay*time.Duration(delayed[i]), faultDuration) / 2
-				return delayed[i] > 0 && c.members[i].Metric(c.t, f.metric) >= least.Seconds()
-			})
-		})
-	}
-}
-
-// A packetFault impairs packets between members. Clients are not affected.
-type packetFault struct {
-	impairment
-	in, out bool // packets to the targets, and from them
-	above   int  // only packets of more bytes
-}
-
-func (f packetFault) begin(c *matrixCluster, targets []int) func() {
-	targeted := map[[4]byte]bool{}
-	for _, i := range targets {
-		targeted[[4]byte(net.ParseIP(c.net.spaces[i].address).To4())] = true
-	}
-	f.only = func(packet []byte) bool {
-		from, to := [4]byte(packet[12:16]), [4]byte(packet[16:20])
-		return len(packet) > f.above && (f.out && targeted[from] || f.in && targeted[to])
-	}
-	w := c.net.wire
-	w.set(f.impairment)
-	return func() {
-		w.set(impairment{})
-		c.t.Log(w)
-		if w.sum.lost.Load()+w.sum.delayed.Load() == 0 {
-			c.t.Error("no packet was lost or delayed")
-		}
-	}
-}
-
-// A cpuFault stops and continues a process, as a control group's CPU quota does.
-type cpuFault struct{ run, stop time.Duration }
-
-func (f cpuFault) begin(c *matrixCluster, targets []int) func() {
-	lifted := make(chan struct{})
-	var throttles sync.WaitGroup
-	for _, i := range targets {
-		throttles.Go(func() {
-			stopped := f.throttle(c, i, lifted)
-			c.t.Logf("member %d was stopped for %s", i, stopped)
-			if stopped < faultDuration/2 {
-				c.t.Errorf("member %d was not starved", i)
-			}
-		})
-	}
-	return func() {
-		close(lifted)
-		throttles.Wait()
-	}
-}
-
-// throttle returns for how long the kernel confirmed the member to be stopped.
-func (f cpuFault) throttle(c *matrixCluster, i int, lifted <-chan struct{}) (stopped time.Duration) {
-	for m := c.members[i]; m.Pause() == nil; {
-		time.Sleep(f.stop)
-		stopped += f.stop
-		m.Resume() // If the process has ended, so does the loop.
-		select {
-		case <-lifted:
-			return stopped
-		case <-time.After(f.run):
-		}
-	}
-	return stopped
 }

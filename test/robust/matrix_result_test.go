@@ -21,17 +21,25 @@ const (
 	// timeouts are random, and each new leader restarts a lease's TTL.
 	timeTolerance    = 2 * time.Second
 	latencyTolerance = 100 * time.Millisecond
+	// The same rule applies to counts of errors. An election loses the requests in flight, and chance
+	// decides how many watches and leases use an affected member.
+	requestTolerance = 20
+	streamTolerance  = 8
 )
 
 // A cellResult is what clients of the healthy members saw during a fault. A duration of
 // forever means that the event did not happen.
 type cellResult struct {
+	clientErrors // of the client that knows all endpoints
+
 	gap             time.Duration // the longest time without a successful put at one member
 	latency         time.Duration // the median of the successful puts
 	affectedPercent int           // the share of the puts at affected members that succeeded
 	leaseSurvives   bool          // the renewed lease
 	expiry          time.Duration // of the abandoned lease
 	watchesDeliver  bool
+	writesResume    bool     // each healthy member accepted a write after the last step
+	targetElected   bool     // an affected member won an election
 	violations      []string // of linearizability, and of the guarantees of watches and leases
 	leaderChanges   int      // from the fault until the cluster had recovered
 	reported        time.Duration
@@ -45,6 +53,13 @@ func medianResult(runs []*cellResult) *cellResult {
 		return 2*len(slices.DeleteFunc(slices.Clone(runs), holds)) < len(runs)
 	}
 	median := &cellResult{
+		clientErrors: clientErrors{
+			failedRequests:  medianOf(runs, func(r *cellResult) int { return r.failedRequests }),
+			canceledWatches: medianOf(runs, func(r *cellResult) int { return r.canceledWatches }),
+			lostLeases:      medianOf(runs, func(r *cellResult) int { return r.lostLeases }),
+		},
+		writesResume:    inMost(func(r *cellResult) bool { return r.writesResume }),
+		targetElected:   inMost(func(r *cellResult) bool { return r.targetElected }),
 		gap:             medianOf(runs, func(r *cellResult) time.Duration { return r.gap }),
 		latency:         medianOf(runs, func(r *cellResult) time.Duration { return r.latency }),
 		affectedPercent: medianOf(runs, func(r *cellResult) int { return r.affectedPercent }),
@@ -78,21 +93,23 @@ func (f *failedChecks) check(ok bool, format string, args ...any) {
 	}
 }
 
-// missedLimits returns the limits that a result misses. A fault of all members may allow
-// no progress, so its times are judged only by worseThan.
-func (r *cellResult) missedLimits(cell matrixCell) (missed failedChecks) {
-	missed.check(cell.fault.report == reportNothing || r.reported <= reportLimit,
+// missedLimits returns the expectations of a fault that a result misses.
+func (r *cellResult) missedLimits(f matrixFault) (missed failedChecks) {
+	missed.check(f.report == reportNothing || r.reported <= reportLimit,
 		"fault reported: %s, limit %s", inSeconds(r.reported), reportLimit)
-	if cell.target == "all" {
-		missed.check(!cell.fault.slow || r.leaderChanges == 0, "%d leader changes although all members are equally slow", r.leaderChanges)
-		missed.check(!cell.fault.slow || r.gap < faultDuration, "a member accepted no write although it is merely slow")
-		return missed
+	if f.expect.has(staysAvailable) {
+		missed.check(r.gap <= gapLimit, "gap in writes: %s, limit %s", inSeconds(r.gap), gapLimit)
+		missed.check(r.leaseSurvives, "the renewed lease expired")
+		missed.check(r.expiry <= expiryLimit, "abandoned lease expired: %s, limit %s", inSeconds(r.expiry), expiryLimit)
+		missed.check(r.watchesDeliver, "watches fell behind by more than %s", gapLimit)
 	}
-	missed.check(r.gap <= gapLimit, "gap in writes: %s, limit %s", inSeconds(r.gap), gapLimit)
-	missed.check(r.leaseSurvives, "the renewed lease expired")
-	missed.check(r.expiry <= expiryLimit, "abandoned lease expired: %s, limit %s", inSeconds(r.expiry), expiryLimit)
-	missed.check(r.watchesDeliver, "watches fell behind by more than %s", gapLimit)
-	missed.check(!cell.fault.slow || r.affectedPercent >= affectedLimit, "%d %% of the puts at the slow member succeeded", r.affectedPercent)
+	missed.check(!f.expect.has(targetServes) || r.affectedPercent >= affectedLimit,
+		"%d %% of the puts at the slow member succeeded", r.affectedPercent)
+	missed.check(!f.expect.has(writesResume) || r.writesResume, "writes did not resume at every healthy member")
+	missed.check(!f.expect.has(keepsLeader) || r.leaderChanges == 0, "%d needless leader changes", r.leaderChanges)
+	missed.check(!f.expect.has(targetNotElected) || !r.targetElected, "an impaired member was elected")
+	missed.check(!f.expect.has(noClientErrors) || r.clientErrors == clientErrors{},
+		"the client with all endpoints had errors: %+v", r.clientErrors)
 	return missed
 }
 
@@ -106,17 +123,26 @@ func (r *cellResult) worseThan(etcd *cellResult, f matrixFault) (worse failedChe
 		compare("put latency", r.latency, etcd.latency, latencyTolerance)
 	}
 	compare("abandoned lease still there after", min(r.expiry, faultDuration), etcd.expiry, timeTolerance)
-	worse.check(r.gap <= gapLimit || etcd.gap > gapLimit, "only etcd's writes resumed within %s", gapLimit)
+	count := func(what string, ours, theirs, tolerance int) {
+		worse.check(ours <= 2*theirs+tolerance, "%s: %d, etcd %d", what, ours, theirs)
+	}
+	count("failed requests", r.failedRequests, etcd.failedRequests, requestTolerance)
+	count("canceled watches", r.canceledWatches, etcd.canceledWatches, streamTolerance)
+	count("lost leases", r.lostLeases, etcd.lostLeases, streamTolerance)
+	worse.check(r.writesResume || !etcd.writesResume, "only etcd's writes resumed")
 	worse.check(r.leaseSurvives || !etcd.leaseSurvives, "only etcd kept the renewed lease")
 	worse.check(r.watchesDeliver || !etcd.watchesDeliver, "only etcd's watches kept up")
-	worse.check(!f.slow || r.affectedPercent >= affectedLimit || etcd.affectedPercent < affectedLimit, "only etcd's slow members accepted writes")
+	if f.slow {
+		worse.check(r.gap <= gapLimit || etcd.gap > gapLimit, "only etcd's writes resumed within %s", gapLimit)
+		worse.check(r.affectedPercent >= affectedLimit || etcd.affectedPercent < affectedLimit, "only etcd's slow members accepted writes")
+	}
 	return worse
 }
 
 func resultHeadings() []string {
 	return []string{
 		"write gap (s)", "median put (ms)", "puts at target (%)", "renewed lease", "abandoned lease (s)",
-		"watches", "history", "leader changes", "reported (s)",
+		"watches", "history", "leader changes", "reported (s)", "failed requests", "canceled watches", "lost leases",
 	}
 }
 
@@ -141,6 +167,7 @@ func (r *cellResult) columns() []string {
 		number(r.gap, time.Second, 1), number(r.latency, time.Millisecond, 0), fmt.Sprint(r.affectedPercent),
 		okOr(r.leaseSurvives, "lost"), number(r.expiry, time.Second, 0), okOr(r.watchesDeliver, "late"),
 		okOr(len(r.violations) == 0, "wrong"), fmt.Sprint(r.leaderChanges), number(r.reported, time.Second, 0),
+		fmt.Sprint(r.failedRequests), fmt.Sprint(r.canceledWatches), fmt.Sprint(r.lostLeases),
 	}
 }
 
@@ -164,7 +191,7 @@ func matrixTable(results map[string]*cellResult) string {
 	var text strings.Builder
 	row := func(columns ...string) { fmt.Fprintf(&text, "| %s |\n", strings.Join(columns, " | ")) }
 	text.WriteString("Each value is kvd / etcd. A dash means that it did not happen during the fault.\n\n")
-	headings := append([]string{"fault", "target"}, resultHeadings()...)
+	headings := append([]string{"fault"}, resultHeadings()...)
 	row(headings...)
 	row(strings.Fields(strings.Repeat("--- ", len(headings)))...)
 	for _, cell := range matrixCells() {
@@ -176,35 +203,45 @@ func matrixTable(results map[string]*cellResult) string {
 		for i, theirs := range etcd.columns() {
 			columns[i] += " / " + theirs
 		}
-		row(append([]string{cell.fault.name, cell.target}, columns...)...)
+		row(append([]string{cell.fault.name}, columns...)...)
 	}
 	return text.String()
 }
 
 func TestMatrixChecksFindBadResults(t *testing.T) {
-	good := cellResult{gap: time.Second, latency: time.Millisecond, affectedPercent: 100, leaseSurvives: true, expiry: abandonedTTL, watchesDeliver: true}
-	slow := matrixFault{slow: true, report: reportWarning}
+	good := cellResult{
+		gap: time.Second, latency: time.Millisecond, affectedPercent: 100, expiry: abandonedTTL,
+		leaseSurvives: true, watchesDeliver: true, writesResume: true,
+	}
+	const slow = staysAvailable | targetServes
 	for name, test := range map[string]struct {
 		change        func(*cellResult)
-		target        string
+		expect        expectation
 		missed, worse bool
 	}{
-		"nothing":             {func(*cellResult) {}, "leader", false, false},
-		"gap in tolerance":    {func(r *cellResult) { r.gap = 4 * time.Second }, "leader", false, false},
-		"gap":                 {func(r *cellResult) { r.gap = 6 * time.Second }, "leader", true, true},
-		"gap at all members":  {func(r *cellResult) { r.gap = 6 * time.Second }, "all", false, true},
-		"no write at all":     {func(r *cellResult) { r.gap = faultDuration }, "all", true, true},
-		"latency":             {func(r *cellResult) { r.latency = time.Second }, "leader", false, true},
-		"slow member's puts":  {func(r *cellResult) { r.affectedPercent = 10 }, "follower", true, true},
-		"renewed lease":       {func(r *cellResult) { r.leaseSurvives = false }, "leader", true, true},
-		"abandoned lease":     {func(r *cellResult) { r.expiry = forever }, "leader", true, true},
-		"watches":             {func(r *cellResult) { r.watchesDeliver = false }, "leader", true, true},
-		"needless new leader": {func(r *cellResult) { r.leaderChanges = 1 }, "all", true, false},
-		"not reported":        {func(r *cellResult) { r.reported = forever }, "all", true, false},
+		"nothing":                {func(*cellResult) {}, ^0, false, false},
+		"gap in tolerance":       {func(r *cellResult) { r.gap = 4 * time.Second }, slow, false, false},
+		"gap":                    {func(r *cellResult) { r.gap = 6 * time.Second }, slow, true, true},
+		"gap without a limit":    {func(r *cellResult) { r.gap = 6 * time.Second }, 0, false, true},
+		"no write at all":        {func(r *cellResult) { r.writesResume = false }, writesResume, true, true},
+		"latency":                {func(r *cellResult) { r.latency = time.Second }, slow, false, true},
+		"slow member's puts":     {func(r *cellResult) { r.affectedPercent = 10 }, slow, true, true},
+		"renewed lease":          {func(r *cellResult) { r.leaseSurvives = false }, slow, true, true},
+		"abandoned lease":        {func(r *cellResult) { r.expiry = forever }, slow, true, true},
+		"watches":                {func(r *cellResult) { r.watchesDeliver = false }, slow, true, true},
+		"needless new leader":    {func(r *cellResult) { r.leaderChanges = 1 }, keepsLeader, true, false},
+		"impaired leader":        {func(r *cellResult) { r.targetElected = true }, targetNotElected, true, false},
+		"not reported":           {func(r *cellResult) { r.reported = forever }, 0, true, false},
+		"one failed request":     {func(r *cellResult) { r.failedRequests = 1 }, noClientErrors, true, false},
+		"many failed requests":   {func(r *cellResult) { r.failedRequests = 21 }, 0, false, true},
+		"many canceled watches":  {func(r *cellResult) { r.canceledWatches = 9 }, 0, false, true},
+		"many lost leases":       {func(r *cellResult) { r.lostLeases = 9 }, 0, false, true},
+		"errors within a margin": {func(r *cellResult) { r.clientErrors = clientErrors{20, 8, 8} }, 0, false, false},
 	} {
 		r := good
 		test.change(&r)
-		missed, worse := r.missedLimits(matrixCell{"kvd", slow, test.target}), r.worseThan(&good, slow)
+		f := matrixFault{expect: test.expect, report: reportWarning, slow: test.expect.has(targetServes)}
+		missed, worse := r.missedLimits(f), r.worseThan(&good, f)
 		if len(missed) > 0 != test.missed || len(worse) > 0 != test.worse {
 			t.Errorf("%s: missed limits %q, worse than etcd %q", name, missed, worse)
 		}

@@ -14,7 +14,7 @@ import (
 )
 
 // matrixSample selects the cells that run by default.
-const matrixSample = `^kvd/(wal-150ms/.*|(wal-1600ms|wal-hung|mtu)/leader)$`
+const matrixSample = `^kvd/(wal-150ms/.*|(wal-1600ms|wal-hung|mtu)/leader|pair/killed-follower.brief-mtu)$`
 
 const (
 	// stallLimit is how long the test may go without CPU before its results are in doubt. The
@@ -27,18 +27,15 @@ const (
 type matrixCell struct {
 	server string // kvd or etcd
 	fault  matrixFault
-	target string // leader, follower or all
 }
 
-func (c matrixCell) String() string { return c.server + "/" + c.fault.name + "/" + c.target }
+func (c matrixCell) String() string { return c.server + "/" + c.fault.name }
 
-func (c matrixCell) onEtcd() matrixCell { return matrixCell{"etcd", c.fault, c.target} }
+func (c matrixCell) onEtcd() matrixCell { return matrixCell{"etcd", c.fault} }
 
 func matrixCells() (cells []matrixCell) {
-	for _, target := range []string{"leader", "follower", "all"} {
-		for _, f := range matrixFaults() {
-			cells = append(cells, matrixCell{"kvd", f, target}, matrixCell{"etcd", f, target})
-		}
+	for _, f := range matrixFaults() {
+		cells = append(cells, matrixCell{"kvd", f}, matrixCell{"etcd", f})
 	}
 	return cells
 }
@@ -126,7 +123,7 @@ func runCell(t *testing.T, cell matrixCell) (result *cellResult) {
 			for _, violation := range result.violations {
 				t.Error(violation)
 			}
-			missed := result.missedLimits(cell)
+			missed := result.missedLimits(cell.fault)
 			again = len(missed) > 0 && result.stalled > stallLimit && attempt < maxAttempts
 			if again {
 				t.Logf("repeating the cell, since the machine stalled for %s: %q", result.stalled.Round(time.Millisecond), missed)

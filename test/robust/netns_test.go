@@ -154,19 +154,28 @@ func (n *network) split(sides ...[]int) {
 // slow limits what reaches a member, as the rate of tc has it ("20mbit").
 func (n *network) slow(i int, rate string) {
 	n.t.Helper()
-	n.tc(i, "replace", "root", "tbf", "rate", rate, "burst", "32kb", "limit", "512kb")
+	n.tc(n.downlink(i), "replace", "root", "tbf", "rate", rate, "burst", "32kb", "limit", "512kb")
 }
 
 // fast takes the limit away.
 func (n *network) fast(i int) {
 	n.t.Helper()
-	n.tc(i, "del", "root")
+	n.tc(n.downlink(i), "del", "root")
 }
 
-// tc sets the queue of the bridge's port to a member.
-func (n *network) tc(i int, verb string, args ...string) {
+// A device is the sending end of a link.
+type device struct{ namespace, name string }
+
+// downlink is the bridge's port to a member.
+func (n *network) downlink(i int) device { return device{n.hub, fmt.Sprintf("m%d", i+1)} }
+
+// uplink is the device through which a member sends.
+func (n *network) uplink(i int) device { return device{n.spaces[i].name, "eth0"} }
+
+// tc changes or shows the queue of a device, and returns the output.
+func (n *network) tc(d device, verb string, args ...string) string {
 	n.t.Helper()
-	args = append([]string{"-n", n.hub, "qdisc", verb, "dev", fmt.Sprintf("m%d", i+1)}, args...)
+	args = append([]string{"-s", "-n", d.namespace, "qdisc", verb, "dev", d.name}, args...)
 	out, err := exec.Command("tc", args...).CombinedOutput()
 	if bytes.Contains(out, []byte("qdisc kind is unknown")) {
 		n.t.Skipf("this kernel has no tbf: %s", out)
@@ -174,6 +183,7 @@ func (n *network) tc(i int, verb string, args ...string) {
 	if err != nil {
 		n.t.Fatalf("tc %s: %v: %s", strings.Join(args, " "), err, out)
 	}
+	return string(out)
 }
 
 // heal lets everything through again.
