@@ -32,12 +32,16 @@ const (
 	checkEachMessage             // the caller is authorized again for each stream message
 	noStatusCode                 // errors have the code Unknown, as in etcd
 	mayBlock                     // may wait indefinitely for other clients
+	diagnostic                   // on a Unix socket, the exemption also applies before the member first joins
+	ownState                     // concerns only this member and needs no read barrier; see needsBarrier
+	barrierAtChange              // cluster.change runs the read barrier, after the checks that fail fast without quorum
 )
 
 // A rule defines which callers may use an RPC and which members serve it.
 type rule struct {
-	access access
-	flags  uint8
+	access        access
+	flags         uint16
+	beforeCatchUp exemption // see startGate
 }
 
 // accessFor returns the privilege that a request requires. The request is nil for a stream.
@@ -46,6 +50,20 @@ func (r rule) accessFor(request any) access {
 		return min(r.access, authenticated)
 	}
 	return r.access
+}
+
+// needsBarrier reports whether the dispatcher runs a read barrier and authorizes the caller again
+// before it serves a unary request. The state machine checks neither tokens nor most administrative
+// commands, so a lagging member would otherwise accept credentials that have been revoked.
+func (r rule) needsBarrier(request any) bool {
+	if r.access == keyPermission || r.flags&(ownState|barrierAtChange) != 0 {
+		return false
+	}
+	if list, ok := request.(*pb.MemberListRequest); ok {
+		return list.Linearizable
+	}
+	need := r.accessFor(request)
+	return need == validToken || need == checkedAtApply || need == admin
 }
 
 // checkServed rejects an RPC that has no rule, or that this member cannot serve because it is a
@@ -99,11 +117,36 @@ func (r rule) authorize(ctx context.Context, a *authenticator, request any, vali
 		return ctx, toStatus(auth.ErrUserEmpty)
 	}
 	if need == admin {
-		if err := users.Admin(c.asOf(users)); err != nil {
-			return ctx, toStatus(err)
-		}
+		return ctx, toStatus(permitAdmin(ctx, a.member.View()))
 	}
 	return ctx, nil
+}
+
+// afterBarrier wraps a handler so that it first calls confirmCaller, if the rule requires that.
+func afterBarrier[R any](m *method, serve func(context.Context, R, []byte) (any, error)) func(context.Context, R, []byte) (any, error) {
+	return func(ctx context.Context, r R, raw []byte) (any, error) {
+		if m.rule.needsBarrier(r) {
+			if err := confirmCaller(ctx); err != nil {
+				return nil, err
+			}
+		}
+		return serve(ctx, r, raw)
+	}
+}
+
+// confirmCaller waits for a read barrier, and then identifies and authorizes the caller of a unary
+// RPC again. It does nothing for the member's internal requests.
+func confirmCaller(ctx context.Context) error {
+	call, ok := unaryCallOf(ctx)
+	if !ok {
+		return nil
+	}
+	m := call.method
+	if err := m.dispatcher.member.Barrier(ctx); err != nil {
+		return err
+	}
+	_, err := m.rule.authorize(call, m.dispatcher.authn, call.request, noCheck)
+	return err
 }
 
 // rejection converts an authorization error to the form that this RPC's clients expect.
@@ -120,16 +163,29 @@ func permit(ctx context.Context, v *state.View, r *state.Request) error {
 	if !v.Users.Enabled() {
 		return nil
 	}
-	return v.Permit(callerOf(ctx).asOf(v.Users), r)
+	who, err := callerOf(ctx).verifiedIn(v.Users)
+	if err != nil {
+		return err
+	}
+	return v.Permit(who, r)
+}
+
+// permitAdmin returns an error if the caller of ctx is not an administrator in view v.
+func permitAdmin(ctx context.Context, v *state.View) error {
+	who, err := callerOf(ctx).verifiedIn(v.Users)
+	if err != nil {
+		return err
+	}
+	return v.Users.Admin(who)
 }
 
 // rules lists all RPCs. An RPC that is not listed is not served.
 var rules = map[string]rule{
-	rpc.Range:       {access: keyPermission, flags: reads | staleLearner},
-	rpc.RangeStream: {access: keyPermission, flags: reads | checkEachMessage},
+	rpc.Range:       {access: keyPermission, flags: reads | staleLearner, beforeCatchUp: ifSerializable},
+	rpc.RangeStream: {access: keyPermission, flags: reads | checkEachMessage, beforeCatchUp: ifSerializable},
 	rpc.Put:         {access: keyPermission},
 	rpc.DeleteRange: {access: keyPermission},
-	rpc.Txn:         {access: keyPermission, flags: reads},
+	rpc.Txn:         {access: keyPermission, flags: reads, beforeCatchUp: ifSerializable},
 	rpc.Compact:     {access: admin},
 
 	rpc.Watch: {access: keyPermission, flags: reads | checkEachMessage},
@@ -140,19 +196,19 @@ var rules = map[string]rule{
 	rpc.LeaseTimeToLive: {access: keyPermission},
 	rpc.LeaseLeases:     {access: keyPermission},
 
-	rpc.MemberAdd:     {access: admin},
-	rpc.MemberRemove:  {access: admin},
-	rpc.MemberUpdate:  {access: admin},
-	rpc.MemberList:    {access: authenticated},
+	rpc.MemberAdd:     {access: admin, flags: barrierAtChange},
+	rpc.MemberRemove:  {access: admin, flags: barrierAtChange},
+	rpc.MemberUpdate:  {access: admin, flags: barrierAtChange},
+	rpc.MemberList:    {access: authenticated, flags: diagnostic, beforeCatchUp: ifSerializable},
 	rpc.MemberPromote: {access: admin},
 
 	rpc.Alarm:      {access: admin}, // Listing alarms requires only authentication.
-	rpc.Status:     {access: authenticated, flags: onLearner},
-	rpc.Defragment: {access: admin},
-	rpc.Hash:       {access: admin},
-	rpc.HashKV:     {access: admin},
-	rpc.Snapshot:   {access: admin, flags: onLearner},
-	rpc.MoveLeader: {access: admin},
+	rpc.Status:     {access: authenticated, flags: onLearner | diagnostic, beforeCatchUp: ifJoined},
+	rpc.Defragment: {access: admin, flags: ownState},
+	rpc.Hash:       {access: admin, flags: ownState, beforeCatchUp: ifJoined},
+	rpc.HashKV:     {access: admin, flags: ownState, beforeCatchUp: ifJoined},
+	rpc.Snapshot:   {access: admin, flags: onLearner | ownState, beforeCatchUp: ifJoined},
+	rpc.MoveLeader: {access: admin, flags: ownState}, // A leader with a stalled disk could not pass a barrier.
 	rpc.Downgrade:  {access: admin},
 
 	rpc.AuthEnable:           {access: checkedAtApply},
@@ -183,10 +239,10 @@ var rules = map[string]rule{
 	rpc.Lock:   {access: authenticated, flags: reads | mayBlock | noStatusCode},
 	rpc.Unlock: {access: authenticated, flags: noStatusCode},
 
-	rpc.Usage:        {access: admin, flags: onLearner},
+	rpc.Usage:        {access: admin, flags: onLearner | ownState, beforeCatchUp: ifJoined},
 	rpc.RaiseVersion: {access: admin},
 
-	rpc.HealthCheck: {access: public, flags: onLearner},
-	rpc.HealthList:  {access: public, flags: onLearner},
-	rpc.HealthWatch: {access: public, flags: onLearner},
+	rpc.HealthCheck: {access: public, flags: onLearner, beforeCatchUp: always},
+	rpc.HealthList:  {access: public, flags: onLearner, beforeCatchUp: always},
+	rpc.HealthWatch: {access: public, flags: onLearner, beforeCatchUp: always},
 }

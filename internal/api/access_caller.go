@@ -34,16 +34,41 @@ type caller struct {
 	// identities are valid as long as the user exists.
 	hasRevision bool
 	revision    uint64
+	// verifiedAt is the auth revision at which the caller's token was verified. It is 0 if the caller
+	// sent no token, or if a revocation of the token no longer affects the request.
+	verifiedAt uint64
 }
 
+// revokedIn reports whether the caller's token was revoked between its verification and the given
+// view.
+func (c caller) revokedIn(users *auth.View) bool {
+	changed := c.verifiedAt != 0 && c.verifiedAt < users.Revision()
+	return changed && users.Enabled() && !users.SameSince(c.verifiedAt, c.name)
+}
+
+// verifiedIn is like asOf, but fails if the caller's token is revoked in the given view. A request
+// may read a later view than the one that identified its caller, for example after a read barrier.
+func (c caller) verifiedIn(users *auth.View) (auth.Caller, error) {
+	if c.revokedIn(users) {
+		return auth.Caller{}, errInvalidToken
+	}
+	return c.asOf(users), nil
+}
+
+// established returns the identity for the rest of a long-running request. It depends only on the
+// user's permissions, and no longer on the token.
+func (c caller) established() caller { return caller{name: c.name, known: c.known} }
+
 // asOf converts the caller to an auth.Caller. If the identity is not tied to an auth revision, the
-// result has the revision of the given view.
+// result has the revision of the given view, unless the token is revoked in that view.
 func (c caller) asOf(users *auth.View) auth.Caller {
 	switch {
 	case !c.known:
 		return auth.Caller{}
 	case c.hasRevision:
 		return auth.Caller{Name: c.name, Revision: c.revision}
+	case c.revokedIn(users):
+		return auth.Caller{Name: c.name, Revision: c.verifiedAt}
 	default:
 		return auth.Caller{Name: c.name, Revision: users.Revision()}
 	}
@@ -88,14 +113,20 @@ func (a *authenticator) identify(ctx context.Context) (caller, error) {
 	if token, given := tokenOf(ctx); given {
 		return a.verify(ctx, token)
 	}
+	return a.connectionUser(ctx), nil
+}
+
+// connectionUser returns the caller that the Unix socket's peer credentials or the client
+// certificate identify.
+func (a *authenticator) connectionUser(ctx context.Context) caller {
 	name := rpc.PeerOf(ctx).User()
 	if name == "" && a.o.ClientCertAuth {
 		name = commonName(ctx)
 	}
 	if name != "" && len(rpc.Metadata(ctx, gatewayKey)) == 0 {
-		return caller{name: name, known: true}, nil
+		return caller{name: name, known: true}
 	}
-	return caller{}, nil
+	return caller{}
 }
 
 // tokenOf returns the token in the request's metadata.
@@ -133,12 +164,14 @@ func (a *authenticator) verify(ctx context.Context, token string) (caller, error
 			if err := a.waitForRevision(ctx, revision); err != nil {
 				return caller{}, toStatus(err)
 			}
-			same := a.member.View().Users.SameSince(revision, name)
-			return caller{name: name, known: true, hasRevision: !same, revision: revision}, nil
+			users := a.member.View().Users
+			same := users.SameSince(revision, name)
+			return caller{name: name, known: true, hasRevision: !same, revision: revision, verifiedAt: users.Revision()}, nil
 		}
 	case a.tokens.Simple != nil:
+		revision := a.member.View().Users.Revision() // Read it first, so that the token table is no older.
 		if name, ok := a.tokens.Simple.User(token); ok {
-			return caller{name: name, known: true}, nil
+			return caller{name: name, known: true, verifiedAt: revision}, nil
 		}
 		return a.retryToken(ctx, token)
 	}
@@ -175,7 +208,8 @@ func (a *authenticator) retryToken(ctx context.Context, token string) (caller, e
 	if err := a.catchUp(ctx, applied); err != nil {
 		return caller{}, toStatus(err)
 	}
-	if !applied(a.member.View()) {
+	v := a.member.View()
+	if !applied(v) {
 		return caller{}, errInvalidToken
 	}
 	name, ok := a.tokens.Simple.User(token)
@@ -185,7 +219,7 @@ func (a *authenticator) retryToken(ctx context.Context, token string) (caller, e
 	if !ok {
 		return caller{}, errInvalidToken
 	}
-	return caller{name: name, known: true}, nil
+	return caller{name: name, known: true, verifiedAt: v.Users.Revision()}, nil
 }
 
 // catchUpPoll is how often catchUp checks the view while the member lags in applying entries.
@@ -200,6 +234,9 @@ const catchUpPoll = 10 * time.Millisecond
 func (a *authenticator) catchUp(ctx context.Context, enough func(*state.View) bool) error {
 	_, hasDeadline := ctx.Deadline()
 	for !enough(a.member.View()) {
+		if err := a.gate.await(ctx); err != nil {
+			return err
+		}
 		err := a.member.Barrier(ctx)
 		commit := a.member.Status().Commit
 		if !errors.Is(err, replica.ErrTimeout) || !hasDeadline || a.member.View().Applied >= commit {

@@ -47,7 +47,7 @@ func (o *openCalls) review() {
 // has no effect.
 func (o *openCalls) whilePermitted(ctx context.Context, who caller, check func(*state.View, auth.Caller) error) (_ context.Context, done func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	who.hasRevision = false
+	who = who.established()
 	review := func() {
 		if v := o.view(); v.Users.Enabled() {
 			if err := check(v, who.asOf(v.Users)); err != nil {

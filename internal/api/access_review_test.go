@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -11,7 +12,11 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"kvd/internal/mvcc"
+	"kvd/internal/replica"
 	"kvd/internal/rpc"
+	"kvd/internal/state"
+	"kvd/internal/store"
 	"kvd/internal/testkit"
 )
 
@@ -80,6 +85,156 @@ func TestSnapshotEndsWhenItsUserLosesTheRoleRoot(t *testing.T) {
 	receive := openCall(u.ann, t, u.dial(grpc.WithStaticStreamWindowSize(1<<16)), rpc.Snapshot, &pb.SnapshotRequest{})
 	testkit.Must(t, receive())
 	testkit.Value(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "root"}))(t)
+	u.member.server.open.review()
+	var err error
+	for err == nil {
+		err = receive()
+	}
+	if status.Convert(err).Message() != textDenied {
+		t.Errorf("got %v", err)
+	}
+}
+
+// staleFollower is a follower that applies a missed command only when it next waits for the cluster
+// or for its database.
+type staleFollower struct {
+	*fakeMember
+	missed  atomic.Pointer[state.Request]
+	release chan struct{} // if not nil, barriers wait until it is closed
+}
+
+func (m *staleFollower) catchUp() {
+	if r := m.missed.Swap(nil); r != nil {
+		r.Header = &pb.RequestHeader{Username: "root", AuthRevision: m.View().Users.Revision()}
+		if _, err := m.apply(state.Entry{Request: r}); err != nil {
+			m.t.Error(err)
+		}
+	}
+}
+
+func (m *staleFollower) Current() bool { return false }
+
+func (m *staleFollower) Barrier(context.Context) error {
+	if m.release != nil && m.missed.Load() != nil {
+		<-m.release
+	}
+	m.catchUp()
+	return nil
+}
+
+func (m *staleFollower) StartBarrier(_ *replica.Read, to replica.Proposer) error {
+	go func() {
+		m.catchUp()
+		to.Answer(nil, nil)
+		to.Flush()
+	}()
+	return nil
+}
+
+func (m *staleFollower) Copy(ctx context.Context) (*store.Copy, error) {
+	m.catchUp()
+	return m.fakeMember.Copy(ctx)
+}
+
+func serveStaleFollower(t *testing.T) (*withUsers, *staleFollower) {
+	m := &staleFollower{fakeMember: newFakeMember(t), release: make(chan struct{})}
+	return serveUsersOf(t, m.fakeMember, m, Options{}), m
+}
+
+// changePassword returns a command that changes a user's password, which revokes the user's tokens.
+func changePassword(name string) *state.Request {
+	return &state.Request{AuthUserChangePassword: &pb.AuthUserChangePasswordRequest{Name: name, HashedPassword: "aGFzaA=="}}
+}
+
+// currentStateRPCs returns the RPCs that must judge their caller by the cluster's current users.
+func currentStateRPCs() []string {
+	names := []string{rpc.Range, rpc.RangeStream, rpc.Txn, rpc.LeaseTimeToLive, rpc.MemberList, rpc.Leader, rpc.Observe, rpc.Snapshot}
+	local := map[string]bool{rpc.Defragment: true, rpc.Hash: true, rpc.HashKV: true, rpc.MoveLeader: true, rpc.Usage: true, rpc.Snapshot: true}
+	for name, r := range rules {
+		if r.access == admin && !local[name] || r.access == checkedAtApply {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+func TestALaggingMemberRejectsARevokedToken(t *testing.T) {
+	t.Parallel()
+	for _, name := range append(currentStateRPCs(), rpc.AuthStatus) {
+		u, m := serveStaleFollower(t)
+		close(m.release)
+		m.missed.Store(changePassword("root"))
+		if err := callWith(u.root, u.conn, name, requestFor(name, false)); status.Convert(err).Message() != textInvalid {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestALaggingMemberNoticesThatAuthenticationWasEnabled(t *testing.T) {
+	t.Parallel()
+	for _, name := range currentStateRPCs() {
+		u, m := serveStaleFollower(t)
+		close(m.release)
+		testkit.Value(u.users.AuthDisable(u.root, &pb.AuthDisableRequest{}))(t)
+		m.missed.Store(&state.Request{AuthEnable: &pb.AuthEnableRequest{}})
+		if err := callWith(t.Context(), u.conn, name, requestFor(name, false)); status.Convert(err).Message() != textEmpty {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestAWatcherThatWasCreatedWithARevokedTokenSeesNoLaterWrite(t *testing.T) {
+	u, m := serveStaleFollower(t)
+	defer close(m.release)
+	m.missed.Store(changePassword("ann"))
+	stream := testkit.Value(pb.NewWatchClient(u.conn).Watch(u.ann))(t)
+	testkit.Must(t, stream.Send(watchRequest("a", "")))
+	testkit.Value(stream.Recv())(t)
+	m.catchUp()
+	testkit.Must(t, u.put(u.root, "a", 1))
+	if r := testkit.Value(stream.Recv())(t); !r.Canceled || r.CancelReason != errInvalidToken.Error() {
+		t.Errorf("got %v", r)
+	}
+}
+
+func TestAConfirmedWatcherOutlivesItsToken(t *testing.T) {
+	_, m := serveStaleFollower(t)
+	close(m.release)
+	guard := newWatchGuard(m.server.watches, &streamCall{ctx: t.Context()})
+	tag := &watcherTag{owner: caller{name: "ann", known: true, verifiedAt: m.View().Users.Revision()}}
+	guard.unconfirmed[tag] = false
+	guard.confirmTokens()
+	m.missed.Store(changePassword("ann"))
+	m.catchUp()
+	testkit.Must(t, guard.checkWatcher(m.View(), tag.owner, mvcc.Span{Key: []byte("a")}))
+}
+
+func TestSnapshotIsAuthorizedWhenItsRequestArrives(t *testing.T) {
+	u := serveUsers(t, Options{Election: time.Hour})
+	stream := testkit.Value(u.conn.NewStream(u.root, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, rpc.Snapshot))(t)
+	open := u.member.server.open
+	testkit.Eventually(t, "the stream is open", func() bool {
+		open.mu.Lock()
+		defer open.mu.Unlock()
+		return len(open.reviews) > 0
+	})
+	testkit.Value(u.users.UserChangePassword(u.root, &pb.AuthUserChangePasswordRequest{Name: "root", Password: "other"}))(t)
+	testkit.Must(t, stream.SendMsg(&pb.SnapshotRequest{}))
+	testkit.Must(t, stream.CloseSend())
+	if err := stream.RecvMsg(&emptypb.Empty{}); status.Convert(err).Message() != textInvalid {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestAnAnonymousSnapshotEndsWhenAuthenticationIsEnabled(t *testing.T) {
+	u := serveUsers(t, Options{})
+	for _, key := range "abcdefgh" { // more than the flow-control window
+		testkit.Must(t, u.put(u.root, string(key), 1<<20))
+	}
+	testkit.Value(u.users.AuthDisable(u.root, &pb.AuthDisableRequest{}))(t)
+	receive := openCall(t.Context(), t, u.dial(grpc.WithStaticStreamWindowSize(1<<16)), rpc.Snapshot, &pb.SnapshotRequest{})
+	testkit.Must(t, receive())
+	testkit.Value(u.users.AuthEnable(t.Context(), &pb.AuthEnableRequest{}))(t)
 	u.member.server.open.review()
 	var err error
 	for err == nil {

@@ -67,7 +67,7 @@ func TestTokenAndLoginWaitForALaggingMemberWithinTheirDeadline(t *testing.T) {
 	}{{time.Minute, nil}, {10 * time.Second, context.DeadlineExceeded}, {0, toStatus(replica.ErrTimeout)}} {
 		synctest.Test(t, func(t *testing.T) {
 			slow := slowApplier{s, make(chan struct{})}
-			authn := &authenticator{core: core{member: slow, logger: slog.New(slog.DiscardHandler)}, tokens: s.tokens}
+			authn := &authenticator{core: core{member: slow, gate: s.server.gate, logger: slog.New(slog.DiscardHandler)}, tokens: s.tokens}
 			login := &state.Request{Authenticate: &pb.InternalAuthenticateRequest{Name: "ann", SimpleToken: "prefix"}}
 			token := "prefix." + strconv.FormatUint(s.View().Applied, 10)
 			s.lag.Store(1)

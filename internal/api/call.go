@@ -64,25 +64,27 @@ const (
 
 // checkCall verifies that this member serves the RPC and that the metadata is valid. If the client
 // requires a leader, checkCall waits for one. The request is nil for a stream.
-func (m *method) checkCall(ctx context.Context, kind string, request any) (requiresLeader bool, err error) {
+func (m *method) checkCall(ctx context.Context, kind string, request any) error {
 	if err := m.rule.checkServed(&m.dispatcher.core, request); err != nil {
-		return false, err
+		return err
 	}
 	version := "unknown"
 	if v := rpc.Metadata(ctx, versionKey); len(v) > 0 {
 		version = v[0]
 	}
 	if !utf8.ValidString(version) {
-		return false, errClientVersion
+		return errClientVersion
 	}
 	m.dispatcher.metrics.client(kind, version)
-	if v := rpc.Metadata(ctx, requireLeaderKey); len(v) > 0 && v[0] == "true" {
-		if err := m.dispatcher.awaitLeader(ctx); err != nil {
-			return true, err
-		}
-		requiresLeader = true
+	if requiresLeader(ctx) {
+		return m.dispatcher.awaitLeader(ctx)
 	}
-	return requiresLeader, nil
+	return nil
+}
+
+func requiresLeader(ctx context.Context) bool {
+	v := rpc.Metadata(ctx, requireLeaderKey)
+	return len(v) > 0 && v[0] == "true"
 }
 
 // unary registers a unary RPC. The decode function may return a request that aliases its input, and
@@ -92,15 +94,11 @@ func (m *method) checkCall(ctx context.Context, kind string, request any) (requi
 // run before authorization, because etcd reports a malformed request before a missing permission.
 func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), serve func(ctx context.Context, r R, raw []byte) (any, error), checks ...func(R) error) {
 	m := c.method(name)
-	m.handle = func(call *unaryCall, in []byte) (any, error) {
-		call.payer, call.requestBytes = c.accounts.payerOf(call.Context), len(in)
-		r, err := decode(in)
-		if err != nil {
-			return nil, c.malformed(call, err)
-		}
-		m.received.Add(1)
-		call.request = r
-		if _, err := m.checkCall(call, "unary", r); err != nil {
+	if m.rule.access != keyPermission { // Those handlers check the caller against the view that they read.
+		serve = afterBarrier(m, serve)
+	}
+	checkAndServe := func(call *unaryCall, r R, in []byte) (any, error) {
+		if err := m.checkCall(call, "unary", r); err != nil {
 			return nil, err
 		}
 		ctx, err := m.rule.authorize(call, c.authn, r, func() error {
@@ -123,6 +121,25 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 				return nil, m.rule.rejection(err)
 			}
 			return serveInSlot(ctx, call, r, in, serve)
+		})
+	}
+	m.handle = func(call *unaryCall, in []byte) (any, error) {
+		call.payer, call.requestBytes = c.accounts.payerOf(call.Context), len(in)
+		r, err := decode(in)
+		if err != nil {
+			return nil, c.malformed(call, err)
+		}
+		m.received.Add(1)
+		call.request = r
+		if c.gate.isOpen.Load() {
+			return checkAndServe(call, r, in)
+		}
+		return call.later(call, func(ctx context.Context) (any, error) {
+			if err := c.gate.admit(ctx, m.rule, r); err != nil {
+				return nil, err
+			}
+			reply, err := checkAndServe(call, r, in)
+			return reply, c.gate.redirectIfOutdated(ctx, m.rule, err)
 		})
 	}
 	c.handlers[name] = rpc.Handler{Unary: m.serveSync, Start: m.start}
@@ -234,12 +251,17 @@ func (m *method) stream(s rpc.Stream, serve func(*streamCall) error) (err error)
 		}
 	}()
 	defer c.releaseSlot()
-	requiresLeader, err := m.checkCall(s.Context(), "stream", nil)
-	if err != nil {
+	if gate := m.dispatcher.gate; !gate.isOpen.Load() {
+		if err := gate.admit(c.ctx, m.rule, nil); err != nil {
+			return err
+		}
+		defer func() { err = gate.redirectIfOutdated(s.Context(), m.rule, err) }()
+	}
+	if err := m.checkCall(s.Context(), "stream", nil); err != nil {
 		return err
 	}
 	var ends uint8
-	if requiresLeader {
+	if requiresLeader(s.Context()) {
 		ends |= endsWithoutLeader
 	}
 	if m.rule.flags&reads != 0 {
@@ -264,7 +286,10 @@ func (m *method) stream(s rpc.Stream, serve func(*streamCall) error) (err error)
 	if c.conn != nil {
 		defer c.conn.holdStream(c.account)()
 	}
-	if c.account.user != "" && m.name != rpc.Watch { // Watch cancels individual watchers and stays open.
+	if c.needsReview() {
+		if !who.known { // Authentication is disabled, but may be enabled while the stream is open.
+			who = m.dispatcher.authn.connectionUser(ctx)
+		}
 		ctx, done = m.dispatcher.open.whilePermitted(ctx, who, m.rule.review)
 		defer done()
 	}
@@ -280,6 +305,29 @@ type streamCall struct {
 	holdsSlot bool // only low-priority streams hold an in-flight slot
 	payer
 	*method
+}
+
+// needsReview reports whether the stream is canceled when its caller loses the privilege that the
+// rule requires. That includes an anonymous caller when authentication is enabled.
+func (c *streamCall) needsReview() bool {
+	if c.rule.access == public || c.name == rpc.Watch { // Watch cancels individual watchers and stays open.
+		return false
+	}
+	return c.account.user != "" || c.rule.flags&checkEachMessage == 0
+}
+
+// authorizeRequest applies the gate to the only request of a stream, and identifies and authorizes
+// the caller again. The client chooses how long after opening the stream it sends the request.
+func (c *streamCall) authorizeRequest(request any) error {
+	if err := c.dispatcher.gate.admit(c.ctx, c.rule, request); err != nil {
+		return err
+	}
+	ctx, err := c.authorize()
+	if err != nil {
+		return c.rule.rejection(err)
+	}
+	c.ctx = ctx
+	return nil
 }
 
 // authorize checks the caller again for one stream message, because the token may have expired

@@ -45,12 +45,8 @@ func (cl *cluster) clusterHeader(v *state.View) *pb.ResponseHeader {
 	return h
 }
 
-func (cl *cluster) memberList(ctx context.Context, r *pb.MemberListRequest, _ []byte) (any, error) {
-	if r.Linearizable {
-		if err := cl.member.Barrier(ctx); err != nil {
-			return nil, err
-		}
-	}
+// memberList lists the members. The dispatcher runs the read barrier of a linearizable request.
+func (cl *cluster) memberList(context.Context, *pb.MemberListRequest, []byte) (any, error) {
 	v := cl.member.View()
 	return &pb.MemberListResponse{Header: cl.clusterHeader(v), Members: memberMessages(v.Members.Members())}, nil
 }
@@ -147,6 +143,9 @@ func (cl *cluster) memberUpdate(ctx context.Context, r *pb.MemberUpdateRequest, 
 
 // change applies a membership change and returns a view that includes it.
 func (cl *cluster) change(ctx context.Context, c member.Change) (*state.View, error) {
+	if err := confirmCaller(ctx); err != nil {
+		return nil, err
+	}
 	if err := cl.member.Change(ctx, c); err != nil {
 		return nil, err
 	}

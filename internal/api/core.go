@@ -71,6 +71,7 @@ type core struct {
 	o         Options
 	member    Member
 	store     Store
+	gate      *startGate
 	clusterID member.ClusterID
 	memberID  member.ID
 	logger    *slog.Logger
@@ -86,14 +87,6 @@ func (c *core) header(v *state.View) state.Header {
 func (c *core) protoHeader(v *state.View) *pb.ResponseHeader {
 	h := c.header(v)
 	return &pb.ResponseHeader{ClusterId: h.Cluster, MemberId: h.Member, Revision: h.Revision, RaftTerm: h.Term}
-}
-
-// joining reports whether this member is still catching up for the first time: it has not yet
-// applied the log entry that records its name. Until then its store may be empty, so it serves
-// serializable reads as linearizable ones.
-func (c *core) joining() bool {
-	self, _ := c.member.View().Members.Member(c.memberID)
-	return !self.Started()
 }
 
 func (c *core) noLeader() bool { return c.member.Status().Leader == 0 }

@@ -33,24 +33,25 @@ const fakeMemberID = 0x1234
 // fakeMember is a member without Raft. It applies commands immediately, using a real state machine
 // and database file.
 type fakeMember struct {
-	t       testing.TB
-	mu      sync.Mutex
-	machine *state.Machine
-	index   uint64
-	file    *store.File
-	hub     *watch.Hub
-	shown   atomic.Pointer[state.View]
-	granted map[lease.ID]time.Time
-	leader  atomic.Uint64
-	refuse  error         // returned by every proposal and barrier
-	lag     atomic.Uint64 // entries that are committed and not applied
-	changes []member.Change
-	matches map[member.ID]uint64
-	peers   Peers
-	tokens  Tokens
-	server  *Server            // the last Server that services created
-	heard   func(entry []byte) // receives the proposals; may be nil
-	pending atomic.Int64       // estimated bytes that are applied but not flushed
+	t        testing.TB
+	mu       sync.Mutex
+	machine  *state.Machine
+	index    uint64
+	file     *store.File
+	hub      *watch.Hub
+	shown    atomic.Pointer[state.View]
+	granted  map[lease.ID]time.Time
+	leader   atomic.Uint64
+	refuse   error         // returned by every proposal and barrier
+	lag      atomic.Uint64 // entries that are committed and not applied
+	changes  []member.Change
+	matches  map[member.ID]uint64
+	peers    Peers
+	tokens   Tokens
+	server   *Server            // the last Server that services created
+	heard    func(entry []byte) // receives the proposals; may be nil
+	starting bool               // the services begin with a closed gate
+	pending  atomic.Int64       // estimated bytes that are applied but not flushed
 }
 
 func newFakeMember(t testing.TB) *fakeMember {
@@ -311,6 +312,9 @@ func (s *fakeMember) services(m Member, o Options, log *slog.Logger) *Server {
 		Passwords: credential.NewPasswords(4, nil), Tokens: s.tokens, Cluster: 0xc1, ID: fakeMemberID,
 		Logger: log, Registry: prometheus.NewRegistry(),
 	})
+	if !s.starting {
+		s.server.OpenGate()
+	}
 	return s.server
 }
 

@@ -13,14 +13,23 @@ import (
 	"kvd/internal/symptom"
 )
 
-// healthService implements gRPC's health service. It reports NOT_SERVING while the member has a
-// symptom that fails readiness, and during defragmentation if Options.NotServingOnDefrag is set.
+// healthService implements gRPC's health service. It reports NOT_SERVING until the member has caught
+// up, while it has a symptom that fails readiness, and during defragmentation if
+// Options.NotServingOnDefrag is set.
 type healthService struct {
 	*health.Server
 
 	mu               sync.Mutex
+	starting         bool
 	unready          bool
 	defragmentations int
+}
+
+func (h *healthService) setStarting(starting bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.starting = starting
+	h.publishLocked()
 }
 
 func (h *healthService) observe(symptoms symptom.List) {
@@ -39,7 +48,7 @@ func (h *healthService) addDefragmentations(n int) {
 
 func (h *healthService) publishLocked() {
 	status := healthpb.HealthCheckResponse_SERVING
-	if h.unready || h.defragmentations > 0 {
+	if h.starting || h.unready || h.defragmentations > 0 {
 		status = healthpb.HealthCheckResponse_NOT_SERVING
 	}
 	h.SetServingStatus("", status) // Watchers are notified only if the status changes.

@@ -109,7 +109,7 @@ func (k *kv) serveRange(ctx context.Context, r *pb.RangeRequest, ok permission, 
 		began = time.Now()
 	}
 	var waited time.Duration
-	if !r.Serializable || k.joining() {
+	if !r.Serializable {
 		waits := !k.member.Current()
 		err = k.member.Barrier(ctx)
 		if waits {
@@ -207,7 +207,7 @@ func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error)
 }
 
 func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, error) {
-	if barrier || k.joining() {
+	if barrier {
 		if err := k.member.Barrier(ctx); err != nil {
 			return nil, err
 		}

@@ -32,13 +32,12 @@ func (k *kv) rangeStream(c *streamCall) error {
 	if err := checkRangeStream(r); err != nil {
 		return err
 	}
-	ctx, err := c.authorize()
-	if err != nil {
+	if err := c.authorizeRequest(r); err != nil {
 		return err
 	}
-	c.ctx, c.request = ctx, r
-	ok := callerMay(ctx, &state.Request{Range: &pb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd}})
-	if !r.Serializable || k.joining() {
+	c.request = r
+	ok := callerMay(c.ctx, &state.Request{Range: &pb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd}})
+	if !r.Serializable {
 		if err := k.member.Barrier(c.ctx); err != nil {
 			return err
 		}

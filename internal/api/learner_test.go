@@ -79,28 +79,6 @@ func TestUnknownMemberIsNoLearner(t *testing.T) {
 	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
 }
 
-func TestAMemberThatHasNeverJoinedServesNoStaleReads(t *testing.T) {
-	t.Parallel()
-	unpublished := newUnknownMember(t)
-	unpublished.add(member.Member{ID: fakeMemberID, PeerURLs: []string{"http://127.0.0.1:1"}})
-	stale := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-	for name, c := range map[string]struct {
-		member *fakeMember
-		serves bool
-	}{"unknown": {newUnknownMember(t), false}, "unpublished": {unpublished, false}, "joined": {newFakeMember(t), true}} {
-		c.member.refuse = context.DeadlineExceeded
-		kv := pb.NewKVClient(serve(t, c.member, Options{}))
-		_, rangeErr := kv.Range(t.Context(), stale)
-		_, txnErr := kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: stale}}}})
-		_, streamErr := testkit.Value(kv.RangeStream(t.Context(), stale))(t).Recv()
-		for _, err := range []error{rangeErr, txnErr, streamErr} {
-			if (err == nil) != c.serves {
-				t.Errorf("%s member without quorum: range %v, transaction %v, stream %v", name, rangeErr, txnErr, streamErr)
-			}
-		}
-	}
-}
-
 func TestCorruptMemberRefusesReads(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{Election: time.Millisecond})

@@ -80,6 +80,12 @@ func (l *leases) leaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReque
 	ctx, done := l.open.Add(ctx, 0)
 	defer done()
 	id := lease.ID(r.ID)
+	// The leader lists its current keys, so the caller must be judged by the current users and roles.
+	if r.Keys {
+		if err := confirmCaller(ctx); err != nil {
+			return nil, err
+		}
+	}
 	before := l.member.View()
 	if r.Keys {
 		if err := before.PermitLeases(callerOf(ctx).asOf(before.Users), false, id); err != nil {
@@ -101,12 +107,15 @@ func (l *leases) leaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReque
 		return nil, err
 	}
 	after := l.member.View()
+	who, err := callerOf(ctx).verifiedIn(after.Users)
+	if err != nil {
+		return nil, err
+	}
 	if r.Keys && after.Users.Enabled() && after.Users.Revision() != before.Users.Revision() {
 		return nil, auth.ErrOldRevision // The permission check used outdated users and roles.
 	}
 	// The leader may report keys that this member had not yet applied when it checked permissions.
 	if r.Keys && after.Users.Enabled() {
-		who := callerOf(ctx).asOf(after.Users)
 		for _, key := range reply.Keys {
 			if err := permit(ctx, after, &state.Request{Range: &pb.RangeRequest{Key: key}}); err != nil && after.Users.Admin(who) != nil {
 				return nil, err
@@ -143,7 +152,11 @@ func (l *leases) leaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest, _ []
 		return nil, err
 	}
 	v := l.member.View()
-	if err := v.PermitLeases(callerOf(ctx).asOf(v.Users), false, ids...); err != nil {
+	who, err := callerOf(ctx).verifiedIn(v.Users)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.PermitLeases(who, false, ids...); err != nil {
 		return nil, err
 	}
 	reply := &pb.LeaseLeasesResponse{Header: l.protoHeader(v)}

@@ -38,12 +38,12 @@ func (u *users) roleDelete(ctx context.Context, r *pb.AuthRoleDeleteRequest, _ [
 	return u.changeLimits(ctx, &state.Request{AuthRoleDelete: r}, r.Role, "role limit deleted with its role", usage.LimitsIn(stored))
 }
 
-// storedLimits returns a role's limits after a read barrier, because they may have just been
-// changed through another member. It requires an administrator, because the error for a conflict
+// storedLimits returns a role's limits, which are current because the dispatcher has run a read
+// barrier. It requires an administrator, because the error for a conflict
 // reveals the limits.
 func (u *users) storedLimits(ctx context.Context, role string) ([]usage.Limit, error) {
-	v, err := u.adminView(ctx)
-	if err != nil {
+	v := u.member.View()
+	if err := permitAdmin(ctx, v); err != nil {
 		return nil, err
 	}
 	stored, _ := v.Users.Permissions(role)

@@ -141,6 +141,12 @@ func (l *locks) observe(c *streamCall) error {
 	if err != nil {
 		return c.malformed(err)
 	}
+	if err := l.member.Barrier(c.ctx); err != nil { // This is the last time that the token is verified.
+		return withoutCode(err)
+	}
+	if err := c.authorizeRequest(r); err != nil {
+		return err
+	}
 	o := observer{locks: l, call: c, prefix: string(r.name) + "/"}
 	cost := watcherCost(r.name, r.name)
 	acquire := func() error { return l.shares.acquire(c.account, l.limitsOf(c.ctx), cost, 0) }

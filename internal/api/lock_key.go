@@ -291,8 +291,9 @@ func (l *locks) checkRead(ctx context.Context, r *pb.RangeRequest) error {
 }
 
 // whileReadable returns a context that is canceled when the caller loses read permission on the
-// prefix.
+// prefix. Its caller no longer depends on a token.
 func (l *locks) whileReadable(ctx context.Context, prefix string) (_ context.Context, done func()) {
+	ctx = context.WithValue(ctx, callerKey{}, callerOf(ctx).established())
 	return l.open.whilePermitted(ctx, callerOf(ctx), func(v *state.View, who auth.Caller) error {
 		return v.Permit(who, &state.Request{Range: firstCreated(prefix)})
 	})

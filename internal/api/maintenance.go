@@ -151,7 +151,8 @@ func (m *maintenance) hashKV(ctx context.Context, r *pb.HashKVRequest, _ []byte)
 		compacted, at int64
 	}
 	began := time.Now()
-	v, s, err := read(&m.core, alwaysAllowed, func(v *state.View) (s sum, err error) {
+	isAdmin := func(v *state.View) error { return permitAdmin(ctx, v) }
+	v, s, err := read(&m.core, isAdmin, func(v *state.View) (s sum, err error) {
 		if err := m.member.Flush(ctx); err != nil {
 			return s, err
 		}

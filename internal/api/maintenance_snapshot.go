@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"kvd/internal/auth"
+	"kvd/internal/clock"
 	"kvd/internal/rpc"
 	"kvd/internal/store"
 	"kvd/internal/wire"
@@ -26,12 +27,18 @@ func (m *maintenance) snapshot(c *streamCall) error {
 	if _, err := c.receive(); err != nil {
 		return err
 	}
+	if err := c.authorizeRequest(nil); err != nil {
+		return err
+	}
 	began := time.Now()
 	image, err := m.member.Copy(c.ctx)
 	if err != nil {
 		return err
 	}
 	defer image.Close()
+	if err := m.permitCopy(c.ctx, image); err != nil {
+		return err
+	}
 	defer func() { m.metrics.snapshot.Observe(time.Since(began).Seconds()) }()
 	file, err := withoutTokenKeys(c.ctx, image)
 	if err != nil {
@@ -57,6 +64,17 @@ func (m *maintenance) snapshot(c *streamCall) error {
 	}
 	m.logger.Info("sent a snapshot to a client", "bytes", file.Size(), "took", time.Since(began))
 	return nil
+}
+
+// permitCopy returns an error unless the caller is an administrator in a view that includes the
+// whole copy. The database can briefly be ahead of the published view.
+func (m *maintenance) permitCopy(ctx context.Context, image *store.Copy) error {
+	for m.member.View().Applied < image.ConsistentIndex().Index {
+		if clock.Sleep(ctx, applyPoll) != nil {
+			return context.Cause(ctx)
+		}
+	}
+	return permitAdmin(ctx, m.member.View())
 }
 
 // databaseFile is a complete bbolt file whose size is known in advance.

@@ -86,21 +86,24 @@ type Server struct {
 	server      *rpc.Server
 }
 
-// New creates a Server. It serves nothing until Run is called.
+// New creates a Server. It serves nothing until Run is called, and little until OpenGate is called.
 func New(o Options, p Dependencies) *Server {
+	open := &openCalls{view: p.Member.View}
 	c := core{
-		o: o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
+		gate: &startGate{self: p.ID, view: p.Member.View, calls: open, opened: make(chan struct{})},
+		o:    o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
 		clusterID: p.Cluster, memberID: p.ID, logger: p.Logger, metrics: newMetrics(p.Registry, o.Extensive),
 	}
 	peers := cmp.Or[Peers](p.Peers, noPeers{})
 	autopilot := cmp.Or[Autopilot](p.Autopilot, noAutopilot{})
-	accounts, open := &accounts{view: c.member.View, since: time.Now()}, &openCalls{view: c.member.View}
+	accounts := &accounts{view: c.member.View, since: time.Now()}
 	accounts.rejections.logger, accounts.probeTimeout = p.Logger, min(c.o.KeepAlive.Timeout, maxProbeTimeout)
 	accounts.absent = func() int64 { return c.absentMembers(peers) }
 	p.Registry.MustRegister(newRejectionMetrics(&accounts.rejections))
 	meters := &meters{processors: p.Processors, accounts: accounts, budget: admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes), bigReads: admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1))}
 	commands := &proposer{core: c, accounts: accounts, meters: meters}
 	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: &healthService{Server: health.NewServer()}}
+	s.health.setStarting(true)
 	s.authn = &authenticator{core: c, tokens: p.Tokens}
 	s.dispatcher = &dispatcher{
 		core: c, commands: commands, accounts: accounts, open: open,
@@ -132,7 +135,7 @@ func New(o Options, p Dependencies) *Server {
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
 		Handlers: s.dispatcher.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: s.countMalformed,
-		Track: listen.Track, Connect: accounts.connect, Memory: p.Memory,
+		Track: listen.Track, BeforeHandshake: c.gate.delayHandshake, Connect: accounts.connect, Memory: p.Memory,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAlive.Min, KeepAlive: c.o.KeepAlive.Interval, KeepAliveTimeout: c.o.KeepAlive.Timeout,
 		Grace: c.o.Grace, OnStop: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
@@ -163,6 +166,20 @@ func (s *Server) register() {
 func (s *Server) Run(ctx context.Context, listeners ...net.Listener) error {
 	return s.server.Run(ctx, listeners, s.watchMember)
 }
+
+// OpenGate lets all requests through. Call it when the member has applied an entry that it proposed
+// after it started.
+func (s *Server) OpenGate() {
+	s.gate.open()
+	s.health.setStarting(false)
+}
+
+// CaughtUp reports whether OpenGate has been called.
+func (s *Server) CaughtUp() bool { return s.gate.isOpen.Load() }
+
+// HasJoined reports whether the member has ever joined its cluster. If not, its data says nothing
+// about the cluster's keys, users or members.
+func (s *Server) HasJoined() bool { return s.gate.hasJoined() }
 
 // Local returns an in-process connection to the services, for the JSON gateway.
 func (s *Server) Local() grpc.ClientConnInterface { return s.server.Local() }
@@ -225,6 +242,9 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*state.View, *s
 	v, page, err := s.kv.serveRange(ctx, r, alwaysAllowed, nil)
 	if err != nil {
 		return v, nil, plainError(err)
+	}
+	if !r.Serializable && !s.CaughtUp() { // A readiness check must not pass before clients are served.
+		return v, nil, errNotCaughtUp
 	}
 	return v, page, nil
 }

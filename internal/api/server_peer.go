@@ -20,6 +20,12 @@ import (
 
 // PromoteLocal promotes a learner to a voter. The forwarded token must belong to an administrator.
 func (s *Server) PromoteLocal(ctx context.Context, id member.ID) ([]member.Member, error) {
+	leads := s.leases.leads()
+	if leads { // A new leader may not have applied the latest users and roles.
+		if err := s.member.Barrier(ctx); err != nil {
+			return nil, toPeerError(err)
+		}
+	}
 	if users := s.member.View().Users; users.Enabled() {
 		c := caller{}
 		if token := peer.Token(ctx); token != "" {
@@ -31,6 +37,9 @@ func (s *Server) PromoteLocal(ctx context.Context, id member.ID) ([]member.Membe
 		if err := users.Admin(c.asOf(users)); err != nil {
 			return nil, err
 		}
+	}
+	if !leads {
+		return nil, toPeerError(replica.ErrNotLeader)
 	}
 	members, err := s.cluster.promote(ctx, id)
 	if errors.Is(err, member.ErrRemoved) {

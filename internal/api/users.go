@@ -174,39 +174,18 @@ func checkName(name string) error {
 	return nil
 }
 
-// The read-only methods below do not go through the Raft log, although they do in etcd. A read
-// barrier gives the same consistency.
+// The read-only methods below do not go through the Raft log, although they do in etcd. The
+// dispatcher's read barrier gives the same consistency; see rule.needsBarrier.
 
-// currentView returns a view that includes every acknowledged change.
-func (u *users) currentView(ctx context.Context) (*state.View, error) {
-	if err := u.member.Barrier(ctx); err != nil {
-		return nil, err
-	}
-	return u.member.View(), nil
-}
-
-func (u *users) authStatus(ctx context.Context, _ *pb.AuthStatusRequest, _ []byte) (any, error) {
-	v, err := u.currentView(ctx)
-	if err != nil {
-		return nil, err
-	}
+func (u *users) authStatus(context.Context, *pb.AuthStatusRequest, []byte) (any, error) {
+	v := u.member.View()
 	return &pb.AuthStatusResponse{Header: u.protoHeader(v), Enabled: v.Users.Enabled(), AuthRevision: v.Users.Revision()}, nil
-}
-
-// adminView is like currentView, but also returns an error if the caller is not an administrator.
-// The view is valid in that case.
-func (u *users) adminView(ctx context.Context) (*state.View, error) {
-	v, err := u.currentView(ctx)
-	if err == nil {
-		err = v.Users.Admin(callerOf(ctx).asOf(v.Users))
-	}
-	return v, err
 }
 
 // userGet returns a user's roles. The caller must be an administrator or that user.
 func (u *users) userGet(ctx context.Context, r *pb.AuthUserGetRequest, _ []byte) (any, error) {
-	v, err := u.adminView(ctx)
-	if v == nil || err != nil && r.Name != callerOf(ctx).name {
+	v := u.member.View()
+	if err := permitAdmin(ctx, v); err != nil && r.Name != callerOf(ctx).name {
 		return nil, err
 	}
 	roles, ok := v.Users.RolesOf(r.Name)
@@ -217,8 +196,8 @@ func (u *users) userGet(ctx context.Context, r *pb.AuthUserGetRequest, _ []byte)
 }
 
 func (u *users) userList(ctx context.Context, _ *pb.AuthUserListRequest, _ []byte) (any, error) {
-	v, err := u.adminView(ctx)
-	if err != nil {
+	v := u.member.View()
+	if err := permitAdmin(ctx, v); err != nil {
 		return nil, err
 	}
 	return &pb.AuthUserListResponse{Header: u.protoHeader(v), Users: v.Users.Users()}, nil
@@ -226,8 +205,8 @@ func (u *users) userList(ctx context.Context, _ *pb.AuthUserListRequest, _ []byt
 
 // roleGet returns a role's permissions. The caller must be an administrator or have that role.
 func (u *users) roleGet(ctx context.Context, r *pb.AuthRoleGetRequest, _ []byte) (any, error) {
-	v, err := u.adminView(ctx)
-	if v == nil || err != nil && !v.Users.Has(callerOf(ctx).name, r.Role) {
+	v := u.member.View()
+	if err := permitAdmin(ctx, v); err != nil && !v.Users.Has(callerOf(ctx).name, r.Role) {
 		return nil, err
 	}
 	granted, ok := v.Users.Permissions(r.Role)
@@ -238,8 +217,8 @@ func (u *users) roleGet(ctx context.Context, r *pb.AuthRoleGetRequest, _ []byte)
 }
 
 func (u *users) roleList(ctx context.Context, _ *pb.AuthRoleListRequest, _ []byte) (any, error) {
-	v, err := u.adminView(ctx)
-	if err != nil {
+	v := u.member.View()
+	if err := permitAdmin(ctx, v); err != nil {
 		return nil, err
 	}
 	return &pb.AuthRoleListResponse{Header: u.protoHeader(v), Roles: v.Users.Roles()}, nil

@@ -7,6 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/auth"
+	"kvd/internal/clock"
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/watch"
@@ -22,10 +23,17 @@ type watchGuard struct {
 	mu       sync.Mutex
 	seen     *auth.View // the users and roles that all watchers were last checked against
 	watchers map[*watch.Watcher]struct{}
+	// unconfirmed holds the watchers whose tokens this member may have accepted only because it
+	// lags. The value is true if the watcher was created before the latest read barrier began.
+	unconfirmed map[*watcherTag]bool
+	confirming  bool // confirmTokens is running
 }
 
 func newWatchGuard(w *watches, c *streamCall) *watchGuard {
-	return &watchGuard{watches: w, call: c, seen: w.member.View().Users, watchers: map[*watch.Watcher]struct{}{}}
+	return &watchGuard{
+		watches: w, call: c, seen: w.member.View().Users,
+		watchers: map[*watch.Watcher]struct{}{}, unconfirmed: map[*watcherTag]bool{},
+	}
 }
 
 // checkCreate authorizes a create request. It returns the caller, the users and roles that it
@@ -67,7 +75,63 @@ func (g *watchGuard) watch(spec watch.Spec, sink *watch.Sink, t *watcherTag, by 
 	if g.watches.member.View().Users != by {
 		g.seen = nil
 	}
+	switch {
+	case t.owner.verifiedAt == 0:
+	case g.watches.member.Current():
+		t.confirmIn(g.watches.member.View().Users)
+	default:
+		g.unconfirmed[t] = false
+		if !g.confirming {
+			g.confirming = true
+			go g.confirmTokens() // It exits at the latest when the stream ends.
+		}
+	}
 	return w, nil
+}
+
+// confirmTokens runs read barriers until no watcher is unconfirmed. Until its barrier has passed, a
+// watcher is canceled if its token turns out to be revoked. Creating a watcher does not wait for the
+// barrier, because that would cost a round trip and require quorum.
+func (g *watchGuard) confirmTokens() {
+	ctx := g.call.ctx
+	for g.beginConfirmation() {
+		if g.watches.member.Barrier(ctx) == nil {
+			g.endConfirmation()
+		} else if clock.Sleep(ctx, g.watches.o.Election) != nil {
+			return
+		}
+	}
+}
+
+// beginConfirmation selects the watchers for the next barrier, and reports whether there are any.
+func (g *watchGuard) beginConfirmation() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for t := range g.unconfirmed {
+		g.unconfirmed[t] = true
+	}
+	g.confirming = len(g.unconfirmed) > 0
+	return g.confirming
+}
+
+func (g *watchGuard) endConfirmation() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	users := g.watches.member.View().Users
+	for t, selected := range g.unconfirmed {
+		if selected {
+			t.confirmIn(users)
+			delete(g.unconfirmed, t)
+		}
+	}
+}
+
+// confirmIn makes a watcher independent of its owner's token, unless that is revoked in the given
+// view. The caller must hold watchGuard.mu.
+func (t *watcherTag) confirmIn(users *auth.View) {
+	if !t.owner.revokedIn(users) {
+		t.owner = t.owner.established()
+	}
 }
 
 func (g *watchGuard) remove(w *watch.Watcher) {
@@ -80,6 +144,7 @@ func (g *watchGuard) removeLocked(w *watch.Watcher) {
 	if _, ok := g.watchers[w]; ok {
 		g.watches.shares.release(w.Tag.(*watcherTag).account, watcherCost(w.Span().Key, w.Span().End))
 		delete(g.watchers, w)
+		delete(g.unconfirmed, w.Tag.(*watcherTag))
 	}
 }
 
@@ -115,8 +180,8 @@ func (g *watchGuard) recheck() {
 	}
 }
 
-// checkWatcher returns an error if a watcher's owner has lost permission. The owner was identified
-// when the watcher was created, so an expired or outdated token has no effect.
+// checkWatcher returns an error if a watcher's owner has lost permission. An expired token has no
+// effect, and neither has a revoked one after confirmTokens has confirmed it.
 func (g *watchGuard) checkWatcher(v *state.View, who caller, keys mvcc.Span) error {
 	if !v.Users.Enabled() {
 		return nil
@@ -127,6 +192,9 @@ func (g *watchGuard) checkWatcher(v *state.View, who caller, keys mvcc.Span) err
 			return err
 		}
 	}
-	who.hasRevision = false
-	return v.Permit(who.asOf(v.Users), rangeRequest(keys.Key, keys.End))
+	if err := v.Permit(who.established().asOf(v.Users), rangeRequest(keys.Key, keys.End)); err != nil {
+		return err
+	}
+	_, err := who.verifiedIn(v.Users)
+	return err
 }

@@ -206,7 +206,7 @@ func newRejoinHelper(host *autorejoin.Host, m *memberRole) *autorejoin.Helper {
 		return nil
 	}
 	return &autorejoin.Helper{
-		Host: host, ID: m.opened.ID, Peers: m.transport.Client(), Ready: m.joined.Load,
+		Host: host, ID: m.opened.ID, Peers: m.transport.Client(), Ready: m.api.CaughtUp,
 		Cluster: rejoinCluster{m.api.Membership(), m.cluster, m.opened.Cluster, m.config.Raft.PreVote},
 	}
 }

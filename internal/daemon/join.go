@@ -25,7 +25,7 @@ const (
 
 // awaitReady implements role. It returns once the member has joined its cluster. Only then does the
 // member know for certain whether authentication is enabled, so it checks its plaintext ports
-// again.
+// again before it serves all requests.
 func (m *memberRole) awaitReady(ctx context.Context) error {
 	if err := m.join(ctx); err != nil {
 		return err
@@ -34,7 +34,7 @@ func (m *memberRole) awaitReady(ctx context.Context) error {
 		return err
 	}
 	m.auth.tokens.CaughtUp()
-	m.joined.Store(true)
+	m.api.OpenGate()
 	return nil
 }
 

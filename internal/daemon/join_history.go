@@ -28,7 +28,7 @@ func (m *memberRole) watchHistory(ctx context.Context) error {
 	}
 	watch := &maintenance.HistoryWatch{
 		ID: m.opened.ID, Cluster: m.opened.Cluster, Member: m.replica, History: m.history, Others: m.others(), Logger: m.logger,
-		Joined: m.joined.Load, Bootstrapping: m.opened.Founding,
+		Joined: m.api.CaughtUp, Bootstrapping: m.opened.Founding,
 	}
 	checked := make(chan error, 1)
 	m.services.start("initial member check", func(ctx context.Context) error {

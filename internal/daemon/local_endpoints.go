@@ -57,11 +57,12 @@ func localEndpoints(c certManager, restarts *restart.Coordinator, link http.Hand
 }
 
 // authorizeEndpoints returns the handlers by pattern, each wrapped in the check of its access rule.
-func authorizeEndpoints(table []localEndpoint, view func() *state.View) map[string]http.HandlerFunc {
+func authorizeEndpoints(table []localEndpoint, view func() *state.View, hasJoined func() bool) map[string]http.HandlerFunc {
 	handlers := map[string]http.HandlerFunc{}
 	for _, row := range table {
 		handlers[row.pattern] = func(w http.ResponseWriter, r *http.Request) {
-			if status, why := row.access.deny(view().Users, listen.UserOf(r)); why != "" {
+			joined := hasJoined() // Ask first, so that the view is no older than the answer.
+			if status, why := row.access.deny(view().Users, joined, listen.UserOf(r)); why != "" {
 				http.Error(w, why, status)
 				return
 			}
@@ -73,13 +74,16 @@ func authorizeEndpoints(table []localEndpoint, view func() *state.View) map[stri
 
 // deny returns the HTTP status and the reason if the user may not call the endpoint. The reason is
 // empty if access is allowed.
-func (a endpointAccess) deny(users *auth.View, name string) (status int, why string) {
+func (a endpointAccess) deny(users *auth.View, joined bool, name string) (status int, why string) {
 	switch {
 	case a == signInAccess:
 	case a != readAccess && a != writeAccess:
 		return http.StatusForbidden, "this endpoint has no access rule"
 	case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
 		return http.StatusForbidden, "this requires a Unix user that is mapped to a user with the root role (system-users)"
+	case !joined && !users.WouldAdmin(name):
+		return http.StatusForbidden, "this member has not joined its cluster yet, so it does not know the users; " +
+			"this requires a Unix user that is mapped to root (system-users)"
 	case a == writeAccess && !users.WouldAdmin(name):
 		return http.StatusBadRequest, "authentication is disabled, but a restart affects the whole cluster, and a token or a certificate stays valid after authentication is enabled; " +
 			"this requires a Unix user that would then have the root role (system-users), such as root"

@@ -9,7 +9,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"kvd/internal/auth"
 	"kvd/internal/pki/admin"
+	"kvd/internal/store"
 	"kvd/internal/testkit"
 )
 
@@ -52,7 +54,16 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 }
 
 func TestALocalPageWithoutAnAccessRuleIsRefused(t *testing.T) {
-	if status, _ := (localEndpoint{}).access.deny(nil, "root"); status != http.StatusForbidden {
+	if status, _ := (localEndpoint{}).access.deny(nil, true, "root"); status != http.StatusForbidden {
 		t.Errorf("it is answered %d", status)
+	}
+}
+
+func TestBeforeTheFirstJoinOnlyRootMayUseTheCAsAdminAPI(t *testing.T) {
+	for name, want := range map[string]int{"root": http.StatusOK, "ann": http.StatusForbidden, "": http.StatusForbidden} {
+		users := testkit.Value(auth.Load(testkit.Value(store.NewMem().Read())(t)))(t).View()
+		if status, why := readAccess.deny(users, false, name); status != want {
+			t.Errorf("%q: %d %s", name, status, why)
+		}
 	}
 }

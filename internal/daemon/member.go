@@ -57,7 +57,6 @@ type memberRole struct {
 
 	firstApplied uint64        // the applied index when the member started serving
 	removed      chan struct{} // signals that this member has applied its own removal; buffers one signal
-	joined       atomic.Bool   // the member has become ready at least once
 	corrupt      atomic.Bool   // a CORRUPT alarm is active for this member
 }
 
@@ -206,7 +205,7 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 	var removed *RemovedError
 	if errors.As(err, &removed) {
 		m.logger.Error("server error", "error", err)
-		if m.joined.Load() { // The member was removed while this process was serving, which is a clean exit.
+		if m.api.CaughtUp() { // The member was removed while this process was serving, which is a clean exit.
 			err = nil
 		}
 		err = errors.Join(err, m.stop(context.WithoutCancel(ctx)))

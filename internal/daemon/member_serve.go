@@ -55,7 +55,7 @@ func (m *memberRole) connect() (err error) {
 	})
 	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config, m.opened.ID, m.opened.Cluster, m.transport}, m.transport.Client())
 	m.restarts = restart.New(restart.Dependencies{
-		ID: m.opened.ID, Member: m.replica, Peers: m.cluster.peers, Serving: m.joined.Load, Renew: m.renewLease,
+		ID: m.opened.ID, Member: m.replica, Peers: m.cluster.peers, Serving: m.api.CaughtUp, Renew: m.renewLease,
 		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
 		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
 	})

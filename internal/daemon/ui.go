@@ -38,7 +38,7 @@ func (m *memberRole) serveUI() {
 		Identify: func(user uint32) string { return m.ports.local[0].Identify(user) },
 		Hosts:    c.HTTP.HostWhitelist, AllowEdit: c.Listen.AllowUIEdit, Logger: m.logger,
 	})
-	m.localHandlers = authorizeEndpoints(localEndpoints(m.certificates, m.restarts, webUI.Link), m.replica.View)
+	m.localHandlers = authorizeEndpoints(localEndpoints(m.certificates, m.restarts, webUI.Link), m.replica.View, m.api.HasJoined)
 	m.services.start("web UI", webUI.Run)
 	m.serveHTTP("web UI HTTP", webUI.Handler(), listeners(m.ports.ui), ui.Prepare)
 	if len(m.ports.ui) > 0 {

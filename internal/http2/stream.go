@@ -239,3 +239,10 @@ func (c *Conn) addAbandoned(n int32) {
 	c.abandoned.Add(n)
 	c.out.drained.Broadcast()
 }
+
+// DrainConnection starts a graceful shutdown of the stream's connection. Open streams continue, and
+// the client opens further ones on another connection.
+func (s *Stream) DrainConnection() { s.conn.drain() }
+
+// Refuse resets the stream with the code that tells the client that its request was not processed.
+func (s *Stream) Refuse() { s.Reset(http2.ErrCodeRefusedStream) }

@@ -175,10 +175,14 @@ func cancelledByMember(ctx context.Context, err error) error {
 	return err
 }
 
-// servesNoClients reports whether an endpoint rejected a call because it is a learner or this proxy
-// itself. The call was not executed, so it can be retried on any member.
+// servesNoClients reports whether an endpoint rejected a call because it is a learner, a member that
+// has not caught up, or this proxy itself. The call was not executed, so it can be retried on any
+// member.
 func servesNoClients(err error) bool {
-	return status.Code(err) == codes.FailedPrecondition && status.Convert(err).Message() == "etcdserver: rpc not supported for learner" || loopsToSelf(err)
+	s := status.Convert(err)
+	isLearner := s.Code() == codes.FailedPrecondition && s.Message() == "etcdserver: rpc not supported for learner"
+	isStarting := s.Code() == codes.Unavailable && s.Message() == rpc.NoConnection
+	return isLearner || isStarting || loopsToSelf(err)
 }
 
 // mayWrite reports whether a request contains a write. It is meant for methods that can write, of

@@ -85,6 +85,18 @@ func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
 	}
 }
 
+func TestAWriteThatAStartingMemberRefusesGoesToAnotherMember(t *testing.T) {
+	h := newHistory()
+	starting, ready := startFake(t, h), startFake(t, h)
+	starting.refuse = status.Error(codes.Unavailable, "there is no connection available")
+	p, conn := startProxy(t, Options{}, starting, ready)
+	testkit.Eventually(t, "a write reaches the starting member", func() bool {
+		clearEjections(p)
+		testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
+		return starting.came.Load() > 0
+	})
+}
+
 // The test covers a streamed range and a lease renewal.
 func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
 	learner, voter := startFake(t, newHistory()), startFake(t, newHistory())

@@ -27,6 +27,15 @@ func (p Peer) Address() string {
 	return p.peer.Addr.String()
 }
 
+// Network returns the network of the connection, such as "tcp" or "unix". It returns "" for a call
+// on Server.Local.
+func (p Peer) Network() string {
+	if p.peer == nil || p.peer.LocalAddr == nil {
+		return ""
+	}
+	return p.peer.LocalAddr.Network()
+}
+
 // TLS returns the connection's TLS state, or nil if the connection does not use TLS. The caller
 // must not modify it.
 func (p Peer) TLS() *tls.ConnectionState {

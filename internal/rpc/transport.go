@@ -145,6 +145,9 @@ func (c *clientConn) unreadable(err error) {
 }
 
 func (t *transport) opened(conn net.Conn, probe Probe) any {
+	if t.o.BeforeHandshake != nil {
+		t.o.BeforeHandshake(conn)
+	}
 	c := &clientConn{onMalformed: t.o.Malformed, peer: &peer.Peer{Addr: conn.RemoteAddr(), LocalAddr: conn.LocalAddr()}, ctx: context.Background()}
 	if t.o.TLS != nil {
 		if at, secure := t.o.TLS(conn); secure {

@@ -92,6 +92,10 @@ type prefixSummary struct {
 func (s prefixSummary) differences() int64 { return s.Added + s.Changed + s.Gone }
 
 func (p *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest) (a previewResponse, err error) {
+	// The backup can be newer than this member's data, and authentication may have been enabled since.
+	if !p.d.API.CaughtUp() && !p.d.View().Users.WouldAdmin(v.Name()) {
+		return a, errNotCaughtUp
+	}
 	done, err := p.beginJob(v)
 	if err != nil {
 		return a, err

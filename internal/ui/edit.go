@@ -51,7 +51,10 @@ func editing[Q, A any](p *Server, handle viewFunc[Q, A]) viewFunc[Q, A] {
 		return func(context.Context, api.UIUser, Q) (a A, _ error) { return a, errEditingOff }
 	}
 	handle = reads(p.writing, handle) // its retries are safe, because every write is conditional
-	return func(ctx context.Context, v api.UIUser, request Q) (A, error) {
+	return func(ctx context.Context, v api.UIUser, request Q) (a A, _ error) {
+		if !p.d.API.CaughtUp() { // The write would wait for that until editTimeout.
+			return a, errNotCaughtUp
+		}
 		ctx, cancel := context.WithTimeout(ctx, editTimeout)
 		defer cancel()
 		return handle(ctx, v, request)

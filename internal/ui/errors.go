@@ -62,6 +62,14 @@ var (
 		status: http.StatusForbidden, Command: "kvctl role grant-permission ROLE --prefix read PREFIX",
 		Problem: "None of your roles can read these keys. Read permission is required, which an administrator can grant.",
 	}
+	errNotJoined = &userError{
+		status: http.StatusServiceUnavailable, Command: "kvctl status",
+		Problem: "This member has not joined its cluster yet. Use the web UI of another member, or try again later.",
+	}
+	errNotCaughtUp = &userError{
+		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
+		Problem: "This member has not caught up with its cluster since it started. Use the web UI of another member, or try again later.",
+	}
 	errCompacted = &userError{
 		status: http.StatusGone, Command: "kvctl get KEY --backup TARGET --at REVISION",
 		Problem: "This revision has been compacted. You can read it only from a backup.",

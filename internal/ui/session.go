@@ -27,6 +27,9 @@ type port struct {
 // The session secret is sent in a header instead of a cookie, because browsers send cookies to
 // every port of a host and with cross-site requests.
 func (at port) identify(r *http.Request) (api.UIUser, error) {
+	if !at.d.API.HasJoined() { // The member does not know whether authentication is enabled.
+		return api.UIUser{}, errNotJoined
+	}
 	if secret, given := sessionOf(r); given {
 		p, ok := at.sessions.use(secret)
 		if !ok || !at.isValid(p) || at.linksOnly && !p.linked {
