@@ -3,6 +3,7 @@ package peer
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -192,26 +193,53 @@ func TestStreamsShowSignsOfLife(t *testing.T) {
 	}
 }
 
+// nextMessage returns the next message on a stream that is not a keepalive.
+func nextMessage(t *testing.T, from decoder) *raftpb.Message {
+	t.Helper()
+	for {
+		if m := testkit.Value(from.next())(t); m != nil {
+			return m
+		}
+	}
+}
+
 func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
-	b := lone(t)
+	b := lone(t, withShortTimeout)
 	first, _ := b.openStream(t, appends)
 	second, _ := b.openStream(t, appends)
 	if _, err := io.Copy(io.Discard, first.Body); err != nil {
 		t.Errorf("the first one did not end in order: %v", err)
 	}
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
-	read := appends.decoder(newSource(second.Body, 1<<20), 0xb, 0xa)
-	for {
-		m := testkit.Value(read.next())(t)
-		if m != nil {
-			if m.GetIndex() != 7 || len(m.Entries) != 1 {
-				t.Errorf("read %v", m)
-			}
-			break
-		}
+	if m := nextMessage(t, appends.decoder(newSource(second.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 || len(m.Entries) != 1 {
+		t.Errorf("read %v", m)
 	}
 	if n := b.fake.count(b.fake.lost, 0xa); n != 0 {
 		t.Errorf("%d messages were lost", n)
+	}
+}
+
+// A member that was paused finds such requests in its backlog.
+func TestAbandonedRequestsDoNotEndAStream(t *testing.T) {
+	b := lone(t)
+	first, _ := b.openStream(t, appends)
+	stream := &b.recipients.Load().peers[0xa].outStreams[appends]
+	writer := func() *streamWriter {
+		stream.mu.Lock()
+		defer stream.mu.Unlock()
+		return stream.writer
+	}
+	original := writer()
+	second, _ := b.openStream(t, appends)
+	_, third := b.openStream(t, appends)
+	if _, err := io.Copy(io.Discard, second.Body); err != nil {
+		t.Errorf("the second request did not make way for the third: %v", err)
+	}
+	third.Close()
+	testkit.Eventually(t, "the first request has the stream again", func() bool { return writer() == original })
+	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
+	if m := nextMessage(t, appends.decoder(newSource(first.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 {
+		t.Errorf("read %v", m)
 	}
 }
 
@@ -266,16 +294,52 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 	}
 }
 
-func TestAStreamThatIsNotReadIsGivenUp(t *testing.T) {
-	b := lone(t, func(o *Options, _ *receivers) { o.WriteTimeout = shortTimeout })
-	_, conn := b.openStream(t, appends)
-	conn.(*net.TCPConn).SetReadBuffer(4 << 10)
-	m := appendTo(0xb, 0xa, 7)
-	m.Entries[0].Data = make([]byte, 100<<10)
-	p := b.recipients.Load().peers[0xa]
-	testkit.Eventually(t, "the stream is given up", func() bool {
-		b.Send([]*raftpb.Message{m})
-		return !p.open(appends)
+// stallAppends opens the append stream and sends to it, without reading, until a write has timed out.
+func (s *testMember) stallAppends(t *testing.T) *http.Response {
+	t.Helper()
+	answer, _ := s.openStream(t, appends)
+	m := appendTo(s.id, 0xa, 7)
+	m.Entries[0].Data = make([]byte, 32<<20) // more than the socket buffers hold
+	s.Send([]*raftpb.Message{m})
+	testkit.Eventually(t, "the stream is stalled", func() bool { return !s.recipients.Load().peers[0xa].open(appends) })
+	return answer
+}
+
+func withShortWriteTimeout(o *Options, _ *receivers) { o.WriteTimeout = shortTimeout }
+
+func TestAStalledStreamIsBypassedUntilItRecovers(t *testing.T) {
+	b := lone(t, withShortWriteTimeout)
+	general, _ := b.openStream(t, everything)
+	stalled := b.stallAppends(t)
+	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 8)})
+	if m := nextMessage(t, everything.decoder(newSource(general.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 8 {
+		t.Errorf("the general stream has %v", m)
+	}
+	nextMessage(t, appends.decoder(newSource(stalled.Body, 64<<20), 0xb, 0xa))
+	testkit.Eventually(t, "the stream is used again", func() bool { return b.recipients.Load().peers[0xa].open(appends) })
+}
+
+func TestAStalledStreamEnds(t *testing.T) {
+	t.Run("with the transport", func(t *testing.T) {
+		t.Parallel()
+		b := lone(t, withShortWriteTimeout)
+		b.stallAppends(t)
+		testkit.Must(t, b.end())
+	})
+	t.Run("with the server", func(t *testing.T) {
+		t.Parallel()
+		b := lone(t, withShortWriteTimeout)
+		b.stallAppends(t)
+		ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+		defer cancel()
+		testkit.Must(t, b.server.Shutdown(ctx))
+	})
+	t.Run("when it is replaced", func(t *testing.T) {
+		t.Parallel()
+		b := lone(t, withShortWriteTimeout, withShortTimeout)
+		b.stallAppends(t)
+		b.openStream(t, appends)
+		testkit.Eventually(t, "the blocked write has failed", func() bool { return b.fake.count(b.fake.lost, 0xa) > 0 })
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/listen"
@@ -64,7 +65,7 @@ func (r *connector) RoundTrip(request *http.Request) (*http.Response, error) {
 		if r.options.review(response.TLS) != nil {
 			r.CloseIdleConnections()
 		}
-		response.Body = &reviewedBody{ReadCloser: response.Body, state: response.TLS, review: r.options.review}
+		response.Body = &reviewedBody{ReadCloser: response.Body, state: response.TLS, review: r.options.review, next: time.Now()}
 	}
 	return response, err
 }
@@ -151,18 +152,37 @@ func (r *connector) dial(dialer *net.Dialer, network string) func(context.Contex
 		if err != nil {
 			return nil, err
 		}
-		return &timeoutConn{Conn: listen.Direct(conn), read: r.read, write: r.write}, nil
+		tcp, _ := conn.(*net.TCPConn) // nil for a Unix socket
+		return &timeoutConn{Conn: listen.Direct(conn), tcp: tcp, read: r.read, write: r.write}, nil
 	}
 }
 
 // timeoutConn is a connection with a timeout for each read and write. Zero means no timeout.
 type timeoutConn struct {
 	net.Conn
+	tcp         *net.TCPConn // may be nil
 	read, write time.Duration
+	kept        atomic.Bool // see keepOpen
+}
+
+// keepOpen ends the read timeout and the TCP keepalive probes of a connection from a connector, so that
+// silence never closes it. No read may be in progress.
+func keepOpen(conn net.Conn) {
+	switch c := conn.(type) {
+	case *tls.Conn:
+		keepOpen(c.NetConn())
+	case *timeoutConn:
+		// These calls fail only if the connection is closed, which the next read reports.
+		c.kept.Store(true)
+		_ = c.SetReadDeadline(time.Time{})
+		if c.tcp != nil {
+			_ = c.tcp.SetKeepAlive(false)
+		}
+	}
 }
 
 func (c *timeoutConn) Read(b []byte) (int, error) {
-	if c.read > 0 {
+	if c.read > 0 && !c.kept.Load() {
 		if err := c.SetReadDeadline(time.Now().Add(c.read)); err != nil {
 			return 0, err
 		}

@@ -284,12 +284,7 @@ func (s *testMember) awaitActive(other *testMember) {
 	testkit.Eventually(s.t, fmt.Sprintf("%s is active for %s", other.id, s.id), func() bool { return s.active(other.id) })
 }
 
-func (p *peer) open(k kind) bool {
-	l := &p.outStreams[k]
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.writer != nil
-}
+func (p *peer) open(k kind) bool { return p.outStreams[k].isOpen() }
 
 func heartbeat(from, to member.ID, index uint64) *raftpb.Message {
 	return &raftpb.Message{

@@ -32,7 +32,7 @@ type links struct {
 	ctx      context.Context // canceled when Run must return
 	cancel   context.CancelCauseFunc
 	tasks    taskGroup
-	draining chan struct{} // closed when the HTTP server stops
+	draining context.Context // canceled when the HTTP server stops
 }
 
 // removedBy handles a report from member by that this member was removed. Unless the caller has

@@ -1,7 +1,10 @@
 package peer
 
 import (
+	"context"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 )
@@ -11,33 +14,49 @@ import (
 const outStreamMessages = 4096
 
 // outStream is one of the two streams to a member, with its queue. The member opens the stream with
-// a request, and a new request replaces the previous one.
+// a request, and a new request takes over from the previous one.
+//
+// The member may have given up on the new request, for example while this process was paused, and may
+// still be reading the previous one. That request therefore stays open as a standby until the new one
+// has lasted for a keepalive interval, and takes over again if the new one ends before then.
 type outStream struct {
 	mu        sync.Mutex
 	writer    *streamWriter // nil if the stream is not open; the queue is then empty
+	standby   *streamWriter // sends only keepalives; nil if writer is nil
 	queue     []*raftpb.Message
 	signalled bool // wake has been signaled since the last dequeue
 }
 
-// streamWriter represents the request that has the stream open. That request's goroutine writes the
+// streamWriter represents a request that has the stream open. That request's goroutine writes the
 // stream.
 type streamWriter struct {
-	wake     chan struct{} // signaled when the queue becomes non-empty; capacity 1
-	replaced chan struct{} // closed when another request opens the stream
+	wake     chan struct{}      // signaled when the queue becomes non-empty; capacity 1
+	cancel   context.CancelFunc // ends the request
+	opened   time.Time
+	stallsAt atomic.Int64 // when the write in progress times out, as a duration since opened; 0 between writes
 }
 
-// isOpen reports whether the member has the stream open.
+// stalled reports whether a write has been blocked for WriteTimeout.
+func (o *streamWriter) stalled() bool {
+	at := o.stallsAt.Load()
+	return at != 0 && time.Since(o.opened) >= time.Duration(at)
+}
+
+// isOpen reports whether the member has the stream open, and the stream is not stalled.
 func (s *outStream) isOpen() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.writer != nil
+	return s.isOpenLocked()
 }
 
-// offer queues a message, unless the stream is not open or the queue is full.
+func (s *outStream) isOpenLocked() bool { return s.writer != nil && !s.writer.stalled() }
+
+// offer queues a message, unless the stream is not open or the queue is full. A stalled stream counts
+// as not open, so that messages take another way until its connection recovers or is replaced.
 func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.writer == nil {
+	if !s.isOpenLocked() {
 		return false, false
 	}
 	if len(s.queue) >= outStreamMessages {
@@ -46,35 +65,54 @@ func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {
 	s.queue = append(s.queue, m)
 	if !s.signalled {
 		s.signalled = true
-		s.writer.wake <- struct{}{} // never blocks: the previous signal was received before signalled became false
+		select {
+		case s.writer.wake <- struct{}{}:
+		default: // The writer has not yet received a signal from before it was the standby.
+		}
 	}
 	return true, true
 }
 
-// attach opens the stream, replacing any request that had it open. It drops the queued messages and
-// returns their number.
-func (s *outStream) attach() (o *streamWriter, lost int) {
-	o = &streamWriter{wake: make(chan struct{}, 1), replaced: make(chan struct{})}
+// attach opens the stream for a request that cancel ends. It drops the queued messages and returns
+// their number.
+func (s *outStream) attach(cancel context.CancelFunc) (o *streamWriter, lost int) {
+	o = &streamWriter{wake: make(chan struct{}, 1), cancel: cancel, opened: time.Now()}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.writer != nil {
-		close(s.writer.replaced)
+	if s.standby == nil {
+		s.standby = s.writer
+	} else {
+		s.writer.cancel() // Unlike the standby, it has not been confirmed.
 	}
 	lost = len(s.queue)
 	s.writer, s.queue, s.signalled = o, nil, false
 	return o, lost
 }
 
-// detach closes the stream, unless another request has replaced o. It returns the queued messages,
-// which are lost unless the caller sends them.
-func (s *outStream) detach(o *streamWriter) (was bool, rest []*raftpb.Message) {
+// confirm ends the standby if o has taken over from it.
+func (s *outStream) confirm(o *streamWriter) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.writer == o && s.standby != nil {
+		s.standby.cancel()
+		s.standby = nil
+	}
+}
+
+// detach removes a request, and reports whether that has closed the stream. It returns the messages
+// that were queued for o, which are lost unless the caller sends them.
+func (s *outStream) detach(o *streamWriter) (closed bool, rest []*raftpb.Message) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.standby == o {
+		s.standby = nil
+	}
 	if s.writer != o {
 		return false, nil
 	}
-	rest, s.writer, s.queue, s.signalled = s.queue, nil, nil, false
-	return true, rest
+	rest = s.queue
+	s.writer, s.standby, s.queue, s.signalled = s.standby, nil, nil, false
+	return s.writer == nil, rest
 }
 
 // dequeue returns the queued messages and uses empty as the new queue. The writer calls it after it

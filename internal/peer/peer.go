@@ -71,8 +71,8 @@ type Options struct {
 	// say. It may be nil.
 	MemberOf func(*x509.Certificate) member.ID
 
-	ReadTimeout  time.Duration // a connection that is silent for this long is closed; default 5 s
-	WriteTimeout time.Duration // a connection that blocks a write for this long is closed; default 5 s
+	ReadTimeout  time.Duration // a stream that is silent for this long is redialed, and a request fails; default 5 s
+	WriteTimeout time.Duration // a stream that blocks a write for this long is bypassed, and a request fails; default 5 s
 	Election     time.Duration // election timeout, which extends the dial timeout; default 1 s
 
 	MaxMessageBytes int // maximum size of an incoming message or entry; default 512 MiB

@@ -8,7 +8,9 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -29,28 +31,40 @@ const streamEstablished = "established TCP streaming connection with remote peer
 // errNoStreams means that the other member's version is too old to support streams.
 var errNoStreams = errors.New("unsupported stream type")
 
-// reader reads one of the two streams from a member.
+// errSilent means that nothing has arrived on a stream for ReadTimeout.
+var errSilent = errors.New("no data within the read timeout")
+
+// silenceChecks is how many times per ReadTimeout a stream is checked for silence.
+const silenceChecks = 10
+
+// reader keeps one of the two streams from a member open.
+//
+// A silent stream is closed only when another one has been opened. Its connection may survive an
+// interruption, while new connections fail because DNS is down or a certificate has expired. The
+// reader therefore keeps reading it while it dials, and stops dialing if data arrives again.
 type reader struct {
 	*peer
 	kind     kind
-	refusals int // consecutive attempts that failed with "connection refused"
+	current  *inStream // the latest stream, which may be silent or have ended; nil before the first
+	refusals int       // consecutive attempts that failed with "connection refused"
 }
 
 // run keeps the stream open until the member is removed or the transport stops.
 func (r *reader) run() {
+	defer func() { r.current.close() }()
 	pause := time.Duration(0)
 	for r.ctx.Err() == nil {
 		began := time.Now()
-		err := r.once()
-		if r.ctx.Err() != nil {
-			return
-		}
-		if time.Since(began) >= minStreamLife && err == nil {
+		r.open()
+		if r.watch() && time.Since(began) >= minStreamLife {
 			pause = 0
 			continue
 		}
 		pause = min(max(2*pause, minPause), maxPause)
 		r.pause(pause)
+		if r.watch() {
+			pause = 0
+		}
 	}
 }
 
@@ -67,31 +81,73 @@ func (r *reader) pause(pause time.Duration) {
 	}
 }
 
-// once opens the stream and reads it to its end. It returns an error only if the stream
-// could not be opened.
-func (r *reader) once() error {
-	body, err := r.dial()
+// open tries once to open a stream, and replaces the current one with it. The attempt is not canceled
+// if the current stream recovers, because the member may already have switched to the new one.
+func (r *reader) open() {
+	next, err := r.dial()
 	if err != nil {
+		if r.current.alive() {
+			return // The failure does not mean that the member is down.
+		}
 		if !errors.Is(err, errNoStreams) {
 			r.status.down("open the "+r.kind.String()+" stream", err)
 		}
 		r.noticeRefusal(err)
-		return err
+		return
 	}
-	defer body.Close()
+	r.current.close()
+	r.current = next
 	r.refusals = 0
 	r.status.up()
 	r.logger.Info(streamEstablished, "stream", r.kind.String(), "direction", "reading")
-	err = r.read(body)
-	if r.ctx.Err() != nil {
-		return nil
+	go r.consume(next)
+}
+
+// watch waits until the current stream ends or falls silent. It returns false at once if the stream
+// is not alive.
+//
+// It counts ticks instead of measuring time. A ticker drops the ticks that a paused process misses,
+// so this member's own pauses do not count as the other member's silence.
+func (r *reader) watch() bool {
+	in := r.current
+	if !in.alive() {
+		return false
 	}
+	tick := time.NewTicker(r.links.o.ReadTimeout / silenceChecks)
+	defer tick.Stop()
+	in.heard.Store(false)
+	for quiet := 0; quiet < silenceChecks; {
+		select {
+		case <-tick.C:
+			quiet++
+		case <-in.ended:
+			in.heard.Store(false)
+			return true
+		}
+		if in.heard.Swap(false) {
+			quiet = 1 // The data may have arrived right after the previous tick.
+		}
+	}
+	r.reportLost(errSilent)
+	return true
+}
+
+// consume reads a stream to its end.
+func (r *reader) consume(in *inStream) {
+	defer close(in.ended)
+	defer in.cancel()
+	err := r.read(in)
+	if in.ctx.Err() == nil {
+		r.reportLost(err)
+	}
+}
+
+func (r *reader) reportLost(err error) {
 	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
 		r.status.down("read the "+r.kind.String()+" stream", err)
 	}
 	r.links.limitedLog.warn("lost a stream from remote peer", r.id.String()+" "+r.kind.String(), "remote-peer-id", r.id.String(),
 		"stream", r.kind.String(), "error", err)
-	return nil
 }
 
 // noticeRefusal notifies raft when connections to all of the member's URLs are refused.
@@ -130,24 +186,26 @@ func (r *reader) read(body io.Reader) error {
 }
 
 // dial opens the stream from the member.
-func (r *reader) dial() (io.ReadCloser, error) {
+func (r *reader) dial() (*inStream, error) {
 	if r.links.self.isolated.Load() {
 		return nil, errIsolated
 	}
 	u := r.urls.pick()
-	body, err := r.dialTo(u)
+	in, err := r.dialTo(u)
 	if err != nil {
 		r.urls.failed(u)
 	}
 	if errors.Is(err, ErrRemoved) {
 		r.links.removedBy(r.id)
 	}
-	return body, err
+	return in, err
 }
 
-func (r *reader) dialTo(u string) (io.ReadCloser, error) {
-	ctx, cancel := context.WithCancel(r.ctx) // canceled when the body is closed
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet,
+func (r *reader) dialTo(u string) (*inStream, error) {
+	ctx, cancel := context.WithCancel(r.ctx) // canceled when the stream is closed
+	var conn net.Conn
+	trace := &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) { conn = got.Conn }}
+	request, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), http.MethodGet,
 		u+"/raft/stream/"+r.kind.String()+"/"+r.links.o.Member.String(), nil)
 	if err != nil {
 		cancel()
@@ -169,17 +227,40 @@ func (r *reader) dialTo(u string) (io.ReadCloser, error) {
 		response.Body.Close()
 		return nil, err
 	}
-	return stream{response.Body, cancel}, nil
+	keepOpen(conn)
+	in := &inStream{body: response.Body, ctx: ctx, cancel: cancel, ended: make(chan struct{})}
+	in.heard.Store(true)
+	return in, nil
 }
 
-// stream is the body of a response that never ends.
-type stream struct {
-	io.Reader
-	cancel context.CancelFunc
+// inStream is the body of a response that never ends. One goroutine reads it, and the reader watches it.
+type inStream struct {
+	body   io.Reader
+	ctx    context.Context
+	cancel context.CancelFunc // closes the connection without reading the rest of the response
+	heard  atomic.Bool        // data has arrived since watch last checked
+	ended  chan struct{}      // closed when the reading goroutine has exited
 }
 
-// Close closes the connection without reading the rest of the response.
-func (s stream) Close() error { s.cancel(); return nil }
+// Read implements io.Reader.
+func (s *inStream) Read(p []byte) (int, error) {
+	n, err := s.body.Read(p)
+	if n > 0 {
+		s.heard.Store(true)
+	}
+	return n, err
+}
+
+// alive reports whether the stream is new, or has received data since watch returned. s may be nil.
+func (s *inStream) alive() bool { return s != nil && s.heard.Load() }
+
+// close closes the stream and waits for its goroutine. s may be nil.
+func (s *inStream) close() {
+	if s != nil {
+		s.cancel()
+		<-s.ended
+	}
+}
 
 func (r *reader) streamResult(response *http.Response) error {
 	if !hasStreams(response.Header.Get(headerVersion)) {

@@ -21,7 +21,8 @@ const (
 )
 
 // reviewedBody is a response body that fails once the server's certificate is no longer trusted. It
-// checks only when a read returns. A silent stream delivers nothing and ends by its read timeout.
+// checks only when a read returns. A silent stream delivers nothing, and the silence uses up its
+// grace period.
 type reviewedBody struct {
 	io.ReadCloser
 	state      *tls.ConnectionState
@@ -36,10 +37,12 @@ func (b *reviewedBody) Read(p []byte) (int, error) {
 	if now.Before(b.next) {
 		return n, err
 	}
+	wasSilent := now.Sub(b.next) >= reviewGrace
+	graceIsOver := !b.rejectedAt.IsZero() && now.Sub(b.rejectedAt) >= reviewGrace
 	switch why := b.review(b.state); {
 	case why == nil:
 		b.rejectedAt = time.Time{}
-	case errors.Is(why, listen.ErrRevoked), !b.rejectedAt.IsZero() && now.Sub(b.rejectedAt) >= reviewGrace:
+	case errors.Is(why, listen.ErrRevoked), wasSilent, graceIsOver:
 		return 0, fmt.Errorf("the peer's certificate is no longer trusted: %w", why)
 	case b.rejectedAt.IsZero():
 		b.rejectedAt = now

@@ -1,8 +1,13 @@
 package peer
 
 import (
+	"crypto/tls"
+	"errors"
+	"io"
 	"net/url"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/listen"
@@ -38,4 +43,20 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.Lines("lost a stream", "no longer trusted", why)) == 2 })
 		})
 	}
+}
+
+func TestASilentStreamGetsNoGracePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var distrust error
+		body := &reviewedBody{
+			ReadCloser: io.NopCloser(strings.NewReader("ab")), next: time.Now(),
+			review: func(*tls.ConnectionState) error { return distrust },
+		}
+		testkit.Value(body.Read(make([]byte, 1)))(t)
+		distrust = errors.New("unknown authority")
+		time.Sleep(time.Minute)
+		if n, err := body.Read(make([]byte, 1)); n != 0 || !errors.Is(err, distrust) {
+			t.Errorf("Read returned %d, %v", n, err)
+		}
+	})
 }

@@ -21,9 +21,9 @@ import (
 // Transport exchanges messages with the other members of a cluster. It is safe for concurrent use.
 type Transport struct {
 	*links
-	queries   queries
-	client    *Client
-	drainOnce sync.Once
+	queries queries
+	client  *Client
+	drain   context.CancelFunc // cancels draining
 
 	mu         sync.Mutex // serializes updates of recipients, and guards running
 	running    bool
@@ -43,15 +43,15 @@ func New(o Options, p Dependencies) (*Transport, error) {
 	limited := newLimitedLog(p.Logger)
 	t := &Transport{links: &links{
 		o: o, logger: p.Logger, limitedLog: limited, metrics: newMetrics(p.Registry),
-		self:     &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance()},
-		streams:  w.connector(o.ReadTimeout, o.WriteTimeout, false),
-		images:   w.connector(0, max(o.WriteTimeout, imageTimeout), false),
-		posts:    w.connector(0, o.WriteTimeout, true),
-		draining: make(chan struct{}),
+		self:    &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance()},
+		streams: w.connector(o.ReadTimeout, o.WriteTimeout, false),
+		images:  w.connector(0, max(o.WriteTimeout, imageTimeout), false),
+		posts:   w.connector(0, o.WriteTimeout, true),
 	}}
 	t.client = newClient(t.posts, o.Election)
 	t.directory = newDirectory(t.self, w, o.MemberOf)
 	t.ctx, t.cancel = context.WithCancelCause(context.Background())
+	t.draining, t.drain = context.WithCancel(context.Background())
 	t.recipients.Store(&recipients{peers: map[member.ID]*peer{}, remotes: map[member.ID]*remote{}})
 	return t, nil
 }
@@ -190,7 +190,7 @@ func (t *Transport) Client() *Client { return t.client }
 func (t *Transport) Prepare(server *http.Server) {
 	server.ReadHeaderTimeout = t.o.ReadTimeout
 	server.MaxHeaderBytes = headerBytes
-	server.RegisterOnShutdown(func() { t.drainOnce.Do(func() { close(t.draining) }) })
+	server.RegisterOnShutdown(t.drain)
 }
 
 // recipients holds the members to which messages can be sent. It is immutable; updates replace it.

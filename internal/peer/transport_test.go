@@ -4,10 +4,14 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
+	"net"
 	"net/http"
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -110,6 +114,106 @@ func TestAMemberThatComesBackIsFound(t *testing.T) {
 	b.meet(a)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 2), appendTo(0xa, 0xb, 3)})
 	testkit.Eventually(t, "messages flow again", func() bool { return b.fake.received(0xa, 2) && b.fake.received(0xa, 3) })
+}
+
+// mutableListener can make the connections that it has accepted silent.
+type mutableListener struct {
+	net.Listener
+	closedWhileMuted atomic.Int32 // by the other side
+
+	mu    sync.Mutex
+	conns []*mutableConn
+}
+
+type mutableConn struct {
+	net.Conn
+	listener *mutableListener
+	muted    sync.RWMutex // locked while writes block
+}
+
+func (c *mutableConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if c.muted.TryRLock() {
+		c.muted.RUnlock()
+	} else if errors.Is(err, io.EOF) {
+		c.listener.closedWhileMuted.Add(1)
+	}
+	return n, err
+}
+
+func (c *mutableConn) Write(b []byte) (int, error) {
+	c.muted.RLock()
+	defer c.muted.RUnlock()
+	return c.Conn.Write(b)
+}
+
+func (l *mutableListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.conns = append(l.conns, &mutableConn{Conn: conn, listener: l})
+	return l.conns[len(l.conns)-1], nil
+}
+
+// mute blocks the writes to the present connections until unmute is called or the test ends.
+func (l *mutableListener) mute(t *testing.T) (unmute func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	conns := slices.Clone(l.conns)
+	for _, c := range conns {
+		c.muted.Lock()
+	}
+	unmute = sync.OnceFunc(func() {
+		for _, c := range conns {
+			c.muted.Unlock()
+		}
+	})
+	t.Cleanup(unmute)
+	return unmute
+}
+
+// mutablePair returns two connected members, and the listener of the second.
+func mutablePair(t *testing.T) (a, b *testMember, l *mutableListener) {
+	t.Helper()
+	l = &mutableListener{Listener: testkit.Value(net.Listen("tcp", testkit.FreeAddress(t)))(t)}
+	a, b = newMember(t, 0xa, withShortTimeout), newMemberOn(t, 0xb, l, "http", withShortTimeout)
+	connectAll(t, a, b)
+	return a, b, l
+}
+
+// awaitMessagesFrom has another member send on both streams until the messages arrive.
+func (s *testMember) awaitMessagesFrom(other *testMember) {
+	s.t.Helper()
+	testkit.Eventually(s.t, "messages arrive", func() bool {
+		other.Send([]*raftpb.Message{heartbeat(other.id, s.id, 1), appendTo(other.id, s.id, 2)})
+		return s.fake.received(other.id, 1) && s.fake.received(other.id, 2)
+	})
+}
+
+func TestASilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
+	t.Parallel()
+	a, b, l := mutablePair(t)
+	// With no other way to a, b's messages can arrive only on the streams that a has opened.
+	b.recipients.Load().peers[0xa].urls.replace([]string{"http://127.0.0.1:1"})
+	l.Close()
+	unmute := l.mute(t)
+	testkit.Eventually(t, "a has tried to replace the streams", func() bool { return a.fake.count(a.fake.refusals, 0xb) >= 4 })
+	testkit.Eventually(t, "the silent member is inactive", func() bool { return !a.active(0xb) })
+	unmute()
+	a.awaitMessagesFrom(b)
+	a.awaitActive(b)
+}
+
+func TestASilentStreamIsReplacedAndThenClosed(t *testing.T) {
+	t.Parallel()
+	a, b, l := mutablePair(t)
+	l.mute(t)
+	a.awaitMessagesFrom(b)
+	// The server notices a closed connection even while a write to it blocks.
+	testkit.Eventually(t, "a has closed the silent connections", func() bool { return l.closedWhileMuted.Load() >= 2 })
 }
 
 func TestOtherURLsAreUsed(t *testing.T) {

@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"path"
@@ -14,7 +15,7 @@ import (
 )
 
 const (
-	writePiece = 64 << 10 // bytes per write; each write has its own deadline
+	writePiece = 64 << 10 // bytes per write; each write has its own timeout
 	batchBytes = 1 << 20  // bytes encoded before they are written
 	keepBytes  = 4 << 20  // a larger buffer is not reused
 )
@@ -100,6 +101,7 @@ func stopping(w http.ResponseWriter) {
 type writer struct {
 	*peer
 	kind     kind
+	request  *streamWriter
 	codec    encoder
 	response http.ResponseWriter
 	out      *http.ResponseController
@@ -112,49 +114,64 @@ var errClosedByReader = errors.New("the peer closed the connection")
 
 // write serves a stream until it is replaced, it fails, or the member is removed. It runs on the
 // request's goroutine.
+//
+// Writes have no deadline until the stream has to end. A write that times out would break the
+// connection, which may be the only one that can be had.
 func (p *peer) write(k kind, response http.ResponseWriter, r *http.Request) {
 	w := &writer{peer: p, kind: k, codec: k.encoder(), response: response, out: http.NewResponseController(response)}
-	o, lost := p.outStreams[k].attach()
+	ctx, cancel := context.WithCancel(p.ctx)
+	defer context.AfterFunc(p.links.draining, cancel)()
+	hasDeadline := make(chan struct{})
+	context.AfterFunc(ctx, func() {
+		defer close(hasDeadline)
+		_ = w.out.SetWriteDeadline(time.Now().Add(p.links.o.WriteTimeout)) // It fails only if the connection is closed.
+	})
+	var lost int
+	w.request, lost = p.outStreams[k].attach(cancel)
 	p.lost(lost)
-	if err := w.flush(); err != nil { // The member is waiting for the headers.
-		w.failed(o, err, 0)
+	w.run(ctx, r)
+	cancel()
+	<-hasDeadline // The server writes the end of the response.
+}
+
+func (w *writer) run(ctx context.Context, r *http.Request) {
+	stream := &w.outStreams[w.kind]
+	if err := w.send(); err != nil { // The member is waiting for the headers.
+		w.failed(err, 0)
 		return
 	}
-	p.status.up()
-	p.logger.Info(streamEstablished, "stream", k.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
-	tick := time.NewTicker(p.links.o.ReadTimeout / 3)
+	w.status.up()
+	w.logger.Info(streamEstablished, "stream", w.kind.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
+	tick := time.NewTicker(w.links.o.ReadTimeout / 3)
 	defer tick.Stop()
 	dismissed := listen.DismissalOf(r).Done()
 	for {
 		var err error
 		sent := 0
 		select {
-		case <-o.wake:
-			w.batch = p.outStreams[k].dequeue(o, w.batch[:0])
+		case <-w.request.wake:
+			w.batch = stream.dequeue(w.request, w.batch[:0])
 			sent = len(w.batch)
 			err = w.messages()
 			clear(w.batch)
 		case <-tick.C:
+			stream.confirm(w.request)
 			w.buf = w.codec.heartbeat(w.buf[:0])
 			err = w.send()
-		case <-o.replaced:
-			p.logger.Info("a stream to remote peer was replaced", "stream", k.String())
-			return
 		case <-dismissed:
-			w.finish(o)
+			w.finish()
 			return
 		case <-r.Context().Done():
 			err = errClosedByReader
-		case <-p.ctx.Done():
-			p.outStreams[k].detach(o)
-			return
-		case <-p.links.draining:
-			_, rest := p.outStreams[k].detach(o)
-			p.lost(len(rest))
+		case <-ctx.Done():
+			_, rest := stream.detach(w.request)
+			if w.ctx.Err() == nil { // The stream was replaced, or the server is stopping.
+				w.lost(len(rest))
+			}
 			return
 		}
 		if err != nil {
-			w.failed(o, err, sent)
+			w.failed(err, sent)
 			return
 		}
 	}
@@ -162,8 +179,9 @@ func (p *peer) write(k kind, response http.ResponseWriter, r *http.Request) {
 
 // finish ends a stream without losing messages. The member then opens a new stream with its current
 // certificate. Until it does, messages are posted.
-func (w *writer) finish(o *streamWriter) {
-	_, w.batch = w.outStreams[w.kind].detach(o)
+func (w *writer) finish() {
+	_, w.batch = w.outStreams[w.kind].detach(w.request)
+	w.request.cancel()
 	if w.messages() != nil {
 		w.lost(len(w.batch))
 	}
@@ -195,18 +213,18 @@ func (w *writer) messages() error {
 
 // send writes the buffer, and flushes everything written before.
 func (w *writer) send() error {
+	defer w.request.stallsAt.Store(0)
 	if err := w.put(); err != nil {
 		return err
 	}
-	return w.flush()
+	w.beginWrite()
+	return w.out.Flush()
 }
 
 func (w *writer) put() error {
 	w.count.sentBytes.Add(float64(len(w.buf)))
 	for piece := range slices.Chunk(w.buf, writePiece) {
-		if err := w.deadline(); err != nil {
-			return err
-		}
+		w.beginWrite()
 		if _, err := w.response.Write(piece); err != nil {
 			return err
 		}
@@ -214,23 +232,17 @@ func (w *writer) put() error {
 	return nil
 }
 
-func (w *writer) flush() error {
-	if err := w.deadline(); err != nil {
-		return err
-	}
-	return w.out.Flush()
-}
-
-func (w *writer) deadline() error {
-	return w.out.SetWriteDeadline(time.Now().Add(w.links.o.WriteTimeout))
+// beginWrite makes the stream count as stalled if the next write takes WriteTimeout.
+func (w *writer) beginWrite() {
+	w.request.stallsAt.Store(int64(time.Since(w.request.opened) + w.links.o.WriteTimeout))
 }
 
 // failed closes a stream that broke while n messages were being sent.
-func (w *writer) failed(o *streamWriter, err error, n int) {
-	open, rest := w.outStreams[w.kind].detach(o)
+func (w *writer) failed(err error, n int) {
+	closed, rest := w.outStreams[w.kind].detach(w.request)
 	w.lost(len(rest) + n)
-	if !open {
-		return // another stream has replaced it
+	if !closed {
+		return // another request has the stream open
 	}
 	w.status.down("write the "+w.kind.String()+" stream", err)
 	w.links.limitedLog.warn("lost a stream to remote peer", w.id.String()+" "+w.kind.String(), "remote-peer-id", w.id.String(),
