@@ -12,6 +12,7 @@ import (
 	"kvd/internal/httpapi"
 	"kvd/internal/member"
 	"kvd/internal/notice"
+	"kvd/internal/peer"
 	"kvd/internal/replica"
 	"kvd/internal/symptom"
 )
@@ -26,8 +27,9 @@ type memberInfo struct {
 
 type liveMember struct {
 	*replica.Replica
-	services *api.Server
-	disks    *diskMonitor
+	services  *api.Server
+	disks     *diskMonitor
+	transport *peer.Transport
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
@@ -83,7 +85,7 @@ func (a *memberInfo) warnings() symptom.List {
 	if live == nil {
 		return nil
 	}
-	return live.disks.symptoms()
+	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms())
 }
 
 func (a *memberInfo) hasLeader() bool {

@@ -78,7 +78,7 @@ func (m *memberRole) connect() (err error) {
 	}
 	m.registerMetrics()
 	registerSettings(m.registry, m.config)
-	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks})
+	m.info.live.Store(&liveMember{m.replica, m.api, &m.space.disks, m.transport})
 	m.in.Logger.Describe(m.describe)
 	return nil
 }

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/symptom"
 )
 
-// This file checks member availability, quorum, leadership and connectivity.
+// This file checks member availability, quorum and leadership.
 
 // Thresholds for findings.
 const (
@@ -121,6 +121,9 @@ func (e *examination) remedyForUnstarted(m *Member) string {
 
 func (e *examination) remedyForDown(m *Member) string {
 	remedy := "on the member's host, run `systemctl status kvd` and `journalctl -u kvd`. If kvd is running, check that the address is a client URL and is reachable from this host."
+	if unresolvedHost(m.Err) != "" {
+		return remedyResolve + ". If the name resolves only while the member runs, start the member"
+	}
 	if isCertificateError(m.Err) {
 		remedy = "on the member's host, check the clock (`timedatectl`), and run `journalctl -u kvd` to see which certificate is rejected."
 		if e.HasAuthority() {
@@ -161,6 +164,9 @@ func (e *examination) checkQuorum(r *report) {
 		}
 		f.dueTo(causeOfLostVoter(e.Cluster))
 		return
+	case connections{e.Cluster}.partitioned() && len(e.obscuredVoters()) == 0:
+		r.add(Problem, e.capacity()+", but none is connected to a quorum", remedyReconnect).dueTo(cause{check: "network"})
+		return
 	case voters == 1:
 		remedy := "add two members with `kvctl member add`"
 		if e.HasAuthority() {
@@ -176,8 +182,12 @@ func (e *examination) checkQuorum(r *report) {
 		r.add(Note, e.capacity()+"; "+e.tolerance(), "run the check on the host of each member that did not respond")
 	} else if spare == 0 && e.writers() < voters {
 		r.add(Problem, "one more failure loses quorum", "before any other work, recover the members that are down or cannot write").dueTo(causeOfLostVoter(e.Cluster))
+	} else if (connections{e.Cluster}).incomplete() {
+		r.add(Warning, e.capacity()+", but not all can reach each other; "+e.tolerance(), remedyReconnect).dueTo(cause{check: "network"})
 	}
-	r.otherwise(e.capacity() + "; " + e.tolerance())
+	if e.Leader() != nil { // Otherwise, nothing shows that the voters form a quorum.
+		r.otherwise(e.capacity() + "; " + e.tolerance())
+	}
 }
 
 func (e *examination) checkLeader(r *report) {
@@ -239,38 +249,6 @@ func (e *examination) adviceForError(err error) string {
 
 // remedyLogIn is the remedy for a request that was denied because it had no credentials.
 const remedyLogIn = "authentication is required: pass --user root, or use a client certificate for root (`kvctl client-certificate root`)"
-
-// inspectHandshake names the causes of a failed connection to an open port. A TLS handshake has
-// large packets, so a wrong MTU blocks it.
-const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (" + testMTU + ")"
-
-func (e *examination) checkNetwork(r *report) {
-	up, pairs := e.up(), e.Disconnected()
-	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
-		var urls []string
-		for _, m := range up {
-			urls = append(urls, m.GetPeerURLs()...)
-		}
-		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
-			"open those ports between the hosts. "+inspectHandshake+". If the hosts' addresses have changed, see docs/guides/changing-addresses.md")
-		return
-	}
-	for _, m := range up {
-		if len(up) > 2 && missingConnections(e.Cluster, m) == len(up)-1 {
-			r.add(Problem, m.Label()+" is partitioned from all other members",
-				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s", strings.Join(m.GetPeerURLs(), ","), inspectHandshake)).
-				about(m).dueTo(cause{"certificates", m.GetID()})
-		}
-	}
-	for _, p := range pairs {
-		r.add(Problem, fmt.Sprintf("%s and %s cannot reach each other", p[0].Label(), p[1].Label()),
-			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectHandshake)).
-			dueTo(causeOfDisconnection(e.Cluster, p))
-	}
-	if reporting := e.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {
-		r.otherwise(fmt.Sprintf("%d members can reach each other", len(reporting)))
-	}
-}
 
 // checkTxnPermissions reports members that apply transactions which other members reject.
 func (e *examination) checkTxnPermissions(r *report) {

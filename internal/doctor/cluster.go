@@ -316,11 +316,13 @@ func (v *Cluster) Healthy() bool { return strings.HasPrefix(v.Health(), "healthy
 // tolerance describes how many more voters can fail before the cluster loses quorum.
 func (v *Cluster) tolerance() string {
 	all, _ := v.voters()
-	switch spare, obscured := v.spareVoters(), v.obscuredVoters(); {
+	switch spare, obscured := v.FailuresTolerated(), v.obscuredVoters(); {
 	case len(obscured) > 0:
 		return fmt.Sprintf("the other members are connected to %s, which cannot be queried from here, so the fault tolerance is unknown", Names(obscured))
 	case spare > 0:
 		return "the cluster tolerates " + english.Plural(spare, "failure", "")
+	case connections{v}.incomplete():
+		return "one more failure can lose quorum"
 	case v.writers() == all:
 		return "any failure loses quorum"
 	}

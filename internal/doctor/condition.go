@@ -43,8 +43,10 @@ func (m *Member) CanWrite() bool {
 
 // writers returns how many voters can write.
 func (v *Cluster) writers() int {
-	return len(v.filter(func(m *Member) bool { return !m.GetIsLearner() && m.CanWrite() }))
+	return len(v.filter((*Member).isWriter))
 }
+
+func (m *Member) isWriter() bool { return !m.GetIsLearner() && m.CanWrite() }
 
 // spareVoters returns how many voters can write beyond a quorum. It is negative without a quorum.
 func (v *Cluster) spareVoters() int {
@@ -59,8 +61,11 @@ func (v *Cluster) losingQuorum() bool {
 	return v.spareVoters() < 0 && up > all/2 && v.Leader() != nil && v.AlarmsErr == nil
 }
 
-// FailuresTolerated returns how many more voters may fail before writes stop.
-func (v *Cluster) FailuresTolerated() int { return max(v.spareVoters(), 0) }
+// FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
+func (v *Cluster) FailuresTolerated() int {
+	all, _ := v.voters()
+	return max(connections{v}.connectedWriters()-(all/2+1), 0)
+}
 
 // capacity describes how many voters count toward quorum.
 func (v *Cluster) capacity() string {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +16,7 @@ import (
 
 	"kvd/internal/clock"
 	"kvd/internal/symptom"
+	"kvd/internal/testkit"
 )
 
 // report makes member i report symptoms, with their kinds as their texts.
@@ -48,6 +50,53 @@ func (e *examination) hangBefore(end int) {
 
 func (e *examination) timeOutLog() {
 	e.AlarmsErr, e.Auth, e.AuthErr = context.DeadlineExceeded, nil, context.DeadlineExceeded
+}
+
+func TestQuorumIsNotFineWhileVotersCannotReachEachOther(t *testing.T) {
+	for name, c := range map[string]struct {
+		size      int
+		apart     [][2]uint64
+		want      string
+		tolerated int
+	}{
+		"one link of three":  {3, [][2]uint64{{2, 3}}, "not all can reach each other; one more failure can lose quorum", 0},
+		"one member of five": {5, [][2]uint64{{5, 1}, {5, 2}, {5, 3}, {5, 4}}, "not all can reach each other; the cluster tolerates 1 failure", 1},
+		"all links":          {3, [][2]uint64{{1, 2}, {1, 3}, {2, 3}}, "none is connected to a quorum", 0},
+	} {
+		e := well(c.size)
+		for _, pair := range c.apart {
+			delete(e.Members[pair[0]-1].metrics.peers, pair[1])
+		}
+		if found := findingsOf(e.checkQuorum); len(found) != 1 || found[0].Severity == Fine || !strings.HasSuffix(found[0].Found, c.want) {
+			t.Errorf("%s: the findings are %v", name, found)
+		}
+		if got := e.FailuresTolerated(); got != c.tolerated {
+			t.Errorf("%s: %d failures are tolerated, want %d", name, got, c.tolerated)
+		}
+	}
+	e := well(3)
+	e.loseLeader(0, 1, 2) // before the members notice that their connections are silent
+	if found := findingsOf(e.checkQuorum); len(found) > 0 {
+		t.Errorf("without a leader, the findings are %v", found)
+	}
+}
+
+func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
+	e := well(3)
+	delete(e.Members[1].metrics.peers, 3)
+	if found := findingsOf(connections{e.Cluster}.checkNetwork); strings.Contains(found[0].Remedy, "DNS") {
+		t.Errorf("for IP addresses, the remedy is %q", found[0].Remedy)
+	}
+	e.Members[2].PeerURLs = []string{"https://m3.example:2380"}
+	testkit.Contains(t, findingsOf(connections{e.Cluster}.checkNetwork)[0].Remedy, "DNS")
+
+	e.down(2, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "m3.example", Err: "i/o timeout"}})
+	for _, obscured := range []bool{false, true} {
+		e.Members[2].obscured = obscured
+		found := findingsOf(e.checkMembers)[0]
+		testkit.Contains(t, found.Found, "the DNS lookup of m3.example failed")
+		testkit.Contains(t, found.Remedy, "getent hosts")
+	}
 }
 
 // outline lists the findings that did not pass as "severity check", with the number of folded
@@ -89,6 +138,18 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 				e.report(i, symptom.DiskSpaceLow)
 			}
 		}, "DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m1: disk-space-low", 1, "problem disks, problem disks, problem disks"},
+		"DNS is down, and the connections live": {
+			3, func(e *examination) { e.report(0, symptom.PeerUnresolved); e.report(1, symptom.PeerUnresolved) },
+			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning dns",
+		},
+		"DNS is down, and the connections are lost": {3, func(e *examination) {
+			e.loseLeader(0, 1, 2)
+			e.timeOutLog()
+			for i, m := range e.Members {
+				e.report(i, symptom.PeerUnresolved)
+				clear(m.metrics.peers)
+			}
+		}, "NO LEADER: 3 of 3 voters are up", 0, "problem dns+12"},
 		"few inodes": {
 			3, func(e *examination) { e.report(1, symptom.InodesLow) },
 			"DEGRADED: 3 of 3 voters are up; the cluster tolerates 1 failure; m2: inodes-low", 1, "problem disks",

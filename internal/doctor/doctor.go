@@ -10,6 +10,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -142,8 +143,9 @@ func (e *examination) diagnose() (all []Finding) {
 		{"certificates", e.checkCertificates},
 		{"disks", e.checkDisks},
 		{"cpu", e.checkCPU},
+		{"dns", connections{e.Cluster}.checkDNS},
 		{"members", e.checkMembers},
-		{"network", e.checkNetwork},
+		{"network", connections{e.Cluster}.checkNetwork},
 		{"replication", e.checkReplication},
 		{"quorum", e.checkQuorum},
 		{"leader", e.checkLeader},
@@ -246,6 +248,9 @@ func IsLearnerRejection(err error) bool {
 // Reason returns a short description of the cause of err.
 func Reason(err error) string {
 	text := err.Error()
+	if host := unresolvedHost(err); host != "" && !strings.Contains(text, "no such host") {
+		return "the DNS lookup of " + host + " failed"
+	}
 	for _, known := range []string{"connection refused", "no such host", "no route to host", "i/o timeout", "certificate signed by unknown authority", "certificate has expired"} {
 		if strings.Contains(text, known) {
 			return known
@@ -258,4 +263,12 @@ func Reason(err error) string {
 		return "no response"
 	}
 	return text
+}
+
+// unresolvedHost returns the host name whose lookup failed with err, or "" for other errors.
+func unresolvedHost(err error) string {
+	if lookup, failed := errors.AsType[*net.DNSError](err); failed {
+		return lookup.Name
+	}
+	return ""
 }

@@ -102,6 +102,9 @@ func (v *Cluster) accessRemedy() string {
 	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && IsPermission(m.Err) }) {
 		return remedyLogIn
 	}
+	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && unresolvedHost(m.Err) != "" }) {
+		return remedyResolve
+	}
 	needsTLS := func(m *Member) bool { return m.obscured && usesTLS(m) && !isNetworkError(m.Err) }
 	if slices.ContainsFunc(v.Members, needsTLS) && !slices.ContainsFunc(v.up(), usesTLS) {
 		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, and " + network

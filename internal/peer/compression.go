@@ -43,7 +43,7 @@ const maxSkippedBlocks = 31
 // acceptsCompression asks the member whether it accepts a compressed snapshot. The result must not
 // be cached, because the member may be restarted with etcd or another version of kvd.
 func (p *peer) acceptsCompression() bool {
-	its, err := p.sendProbe(p.links.images, p.urls.pick())
+	its, err := p.sendProbe(p.ctx, p.links.images, p.urls.pick())
 	return err == nil && its.accepts == snapshotEncoding
 }
 

@@ -70,6 +70,7 @@ type peer struct {
 	instances  instances
 	dialedAt   atomic.Pointer[string]         // the URL of the member's latest stream request; see address.Observations
 	program    atomic.Pointer[member.Program] // from the member's latest stream request; nil before the first
+	unresolved atomic.Pointer[failedLookup]   // from the latest probe that dialed; nil if its lookup did not fail
 	retryNow   [2]chan struct{}               // by kind; tells the reader that the member is up, so it can redial now
 }
 

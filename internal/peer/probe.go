@@ -7,7 +7,12 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptrace"
+	"slices"
+	"strings"
 	"time"
+
+	"kvd/internal/symptom"
 )
 
 const (
@@ -77,18 +82,61 @@ func (p *peer) probe(name string, over *connector) {
 
 func (p *peer) probeOnce(h *probeResult, over *connector) {
 	urls := p.urls.all()
+	u, ctx := urls[h.url%len(urls)], p.ctx
+	dials := !over.reuse // A pooled connection says nothing about DNS.
+	if dials {
+		ctx = p.traceLookup(ctx, u)
+	}
 	sent := time.Now()
-	its, err := p.sendProbe(over, urls[h.url%len(urls)])
+	its, err := p.sendProbe(ctx, over, u)
 	if err != nil {
 		h.ok, h.err = false, err
 		h.url++
 		return
 	}
+	if dials {
+		p.unresolved.Store(nil) // The failed lookup may have been for another of the member's URLs.
+	}
 	h.succeeded(sent, time.Now(), its)
 }
 
-func (p *peer) sendProbe(over *connector, u string) (its probeResponse, err error) {
-	ctx, cancel := context.WithTimeout(p.ctx, probeTimeout)
+// failedLookup is a host name that did not resolve, and the peer URL that needed it.
+type failedLookup struct{ url, host string }
+
+// traceLookup returns a context that records whether a request to u can resolve its host name. The
+// request's error would not tell, because the request may time out before the lookup does.
+func (p *peer) traceLookup(ctx context.Context, u string) context.Context {
+	var host string
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		DNSStart: func(lookup httptrace.DNSStartInfo) { host = lookup.Host },
+		DNSDone: func(lookup httptrace.DNSDoneInfo) {
+			if lookup.Err != nil {
+				p.unresolved.Store(&failedLookup{url: u, host: host})
+			} else {
+				p.unresolved.Store(nil)
+			}
+		},
+	})
+}
+
+// Symptoms reports the host names of other members that the latest probes could not resolve.
+func (t *Transport) Symptoms() symptom.List {
+	var hosts []string
+	for _, p := range t.recipients.Load().peers {
+		if failed := p.unresolved.Load(); failed != nil && slices.Contains(p.urls.all(), failed.url) {
+			hosts = append(hosts, failed.host)
+		}
+	}
+	if len(hosts) == 0 {
+		return nil
+	}
+	slices.Sort(hosts)
+	text := "DNS lookups fail for " + strings.Join(slices.Compact(hosts), ", ") + ", so new peer connections fail"
+	return symptom.List{{Kind: symptom.PeerUnresolved, Text: text}}
+}
+
+func (p *peer) sendProbe(ctx context.Context, over *connector, u string) (its probeResponse, err error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u+"/raft/probing", nil)
 	if err != nil {

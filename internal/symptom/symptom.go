@@ -25,8 +25,9 @@ const (
 
 	// The member works, but its host needs attention. These symptoms are only reported. All members
 	// tend to have them at once, so failing readiness or acting on them would cause an outage.
-	DiskSpaceLow Kind = "disk-space-low"
-	InodesLow    Kind = "inodes-low"
+	DiskSpaceLow   Kind = "disk-space-low"
+	InodesLow      Kind = "inodes-low"
+	PeerUnresolved Kind = "peer-unresolved" // the host name of another member does not resolve
 
 	// The member gave up leadership within the last five minutes, for the reason in the name.
 	ResignedCommitStalled Kind = "resigned-commit-stalled"
@@ -41,7 +42,7 @@ const (
 func Kinds() []Kind {
 	return []Kind{
 		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier,
-		DiskSpaceLow, InodesLow, WALSlow, DatabaseSlow, CPUStarved,
+		DiskSpaceLow, InodesLow, PeerUnresolved, WALSlow, DatabaseSlow, CPUStarved,
 		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
 	}
 }

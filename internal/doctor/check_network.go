@@ -1,0 +1,128 @@
+package doctor
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+
+	"kvd/internal/localhost"
+	"kvd/internal/symptom"
+)
+
+// This file checks name resolution and the connections between members.
+
+const (
+	remedyResolve   = "check that DNS resolves the client URLs on this host (`getent hosts NAME`)"
+	remedyReconnect = "restore the connections between the members, and restart no member until then"
+)
+
+// connections is the view of a cluster as members and the connections between them.
+type connections struct{ *Cluster }
+
+// connectedWriters returns the size of a group of voters that can write and are all connected to each
+// other. It leaves out the worst-connected voter until the rest are, so the result is a lower bound.
+func (c connections) connectedWriters() int {
+	group := &Cluster{Members: c.filter((*Member).isWriter)}
+	for len(group.Disconnected()) > 0 {
+		worst := slices.MaxFunc(group.Members, func(a, b *Member) int { return missingConnections(group, a) - missingConnections(group, b) })
+		group.Members = group.filter(func(m *Member) bool { return m != worst })
+	}
+	return len(group.Members)
+}
+
+// incomplete reports whether two voters that can write are not connected.
+func (c connections) incomplete() bool { return c.connectedWriters() < c.writers() }
+
+// partitioned reports whether no voter is connected to enough others to lead them.
+func (c connections) partitioned() bool {
+	all, _ := c.voters()
+	group := &Cluster{Members: c.filter((*Member).isWriter)}
+	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) > all/2 })
+}
+
+// checkDNS reports the members that cannot resolve the names of other members. It relies on their
+// symptoms, because this host may use another name server.
+func (c connections) checkDNS(r *report) {
+	affected := c.filter((*Member).cannotResolve)
+	if len(affected) == 0 {
+		return
+	}
+	s, _ := affected[0].Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.PeerUnresolved })
+	found := affected[0].Label() + ": " + s.Text
+	if len(affected) > 1 {
+		found += "; lookups also fail on " + Names(affected[1:])
+	}
+	severity := Warning
+	if c.Leader() == nil || slices.ContainsFunc(affected, func(m *Member) bool { return missingConnections(c.Cluster, m) > 0 }) {
+		severity = Problem
+	}
+	r.add(severity, found, "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
+		"Open connections keep working, so do not restart a running member until the names resolve")
+}
+
+func (m *Member) cannotResolve() bool { return m.Symptoms().Has(symptom.PeerUnresolved) }
+
+// causeOfFailedDials returns the DNS finding if it concerns one of the members, and otherwise the zero cause.
+func causeOfFailedDials(members ...*Member) cause {
+	if slices.ContainsFunc(members, (*Member).cannotResolve) {
+		return cause{check: "dns"}
+	}
+	return cause{}
+}
+
+// inspectDials returns what to check if connections to the members fail although their ports are open.
+// It names DNS for any host name, because etcd members do not report failed lookups.
+func inspectDials(members ...*Member) string {
+	for _, m := range members {
+		if slices.ContainsFunc(m.GetPeerURLs(), needsDNS) {
+			return "Check that DNS resolves the names on every host (`getent hosts NAME`). " + inspectHandshake
+		}
+	}
+	return inspectHandshake
+}
+
+// needsDNS reports whether a URL has a host name that must be resolved.
+func needsDNS(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil || !strings.HasPrefix(u.Scheme, "http") || localhost.Is(u.Hostname()) {
+		return false
+	}
+	_, err = netip.ParseAddr(u.Hostname())
+	return err != nil
+}
+
+// inspectHandshake names the causes of a failed connection to an open port. A TLS handshake has
+// large packets, so a wrong MTU blocks it.
+const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (" + testMTU + ")"
+
+func (c connections) checkNetwork(r *report) {
+	up, pairs := c.up(), c.Disconnected()
+	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
+		var urls []string
+		for _, m := range up {
+			urls = append(urls, m.GetPeerURLs()...)
+		}
+		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
+			"open those ports between the hosts. "+inspectDials(up...)+". If the hosts' addresses have changed, see docs/guides/changing-addresses.md").
+			dueTo(causeOfFailedDials(up...))
+		return
+	}
+	for _, m := range up {
+		if len(up) > 2 && missingConnections(c.Cluster, m) == len(up)-1 {
+			r.add(Problem, m.Label()+" is partitioned from all other members",
+				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s", strings.Join(m.GetPeerURLs(), ","), inspectDials(up...))).
+				about(m).dueTo(cmp.Or(causeOfFailedDials(m), cause{"certificates", m.GetID()}))
+		}
+	}
+	for _, p := range pairs {
+		r.add(Problem, fmt.Sprintf("%s and %s cannot reach each other", p[0].Label(), p[1].Label()),
+			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectDials(p[:]...))).
+			dueTo(cmp.Or(causeOfFailedDials(p[:]...), causeOfDisconnection(c.Cluster, p)))
+	}
+	if reporting := c.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {
+		r.otherwise(fmt.Sprintf("%d members can reach each other", len(reporting)))
+	}
+}
