@@ -44,7 +44,7 @@ func (r *Replica) Propose(ctx context.Context, request *state.Request, raw []byt
 	if err != nil {
 		return nil, err
 	}
-	reply, err := r.propose(ctx, p)
+	reply, err := r.propose(ctx, p, request)
 	r.metrics.request(request, err, time.Since(began))
 	return reply, err
 }
@@ -65,7 +65,7 @@ func (r *Replica) Change(ctx context.Context, change member.Change) error {
 	if err != nil {
 		return fmt.Errorf("encode the membership change: %w", err)
 	}
-	_, err = r.propose(ctx, proposal{id: id, kind: raftpb.EntryConfChange, data: data})
+	_, err = r.propose(ctx, proposal{id: id, kind: raftpb.EntryConfChange, data: data}, nil)
 	return err
 }
 
@@ -91,7 +91,7 @@ func (r *Replica) startWaiting(ctx context.Context, p proposal) (*waiter, error)
 	return w, nil
 }
 
-func (r *Replica) propose(ctx context.Context, p proposal) (any, error) {
+func (r *Replica) propose(ctx context.Context, p proposal, request *state.Request) (any, error) {
 	if err := p.check(ctx, r.options.MaxRequestBytes); err != nil {
 		return nil, err
 	}
@@ -105,11 +105,21 @@ func (r *Replica) propose(ctx context.Context, p proposal) (any, error) {
 		return a.reply, a.err
 	case <-ctx.Done():
 	}
-	if r.inbox.withdraw(w) { // Otherwise another goroutine will complete the waiter, so it must not be reused.
+	if r.inbox.withdraw(w) {
 		r.inbox.freeWaiter(w)
 		r.metrics.failed.Inc()
+		return nil, ctx.Err()
 	}
-	return nil, ctx.Err()
+	if request.GetCompaction().GetPhysical() {
+		// The removals can take a long time, so do not wait. The waiter will still be completed, so
+		// it must not be reused.
+		return nil, ctx.Err()
+	}
+	// Another goroutine has claimed the waiter. Wait for the outcome, because the reply may pin
+	// revisions against compaction until the caller releases it.
+	a := <-w.done
+	r.inbox.freeWaiter(w)
+	return a.reply, a.err
 }
 
 // Barrier blocks until View includes every write that any member acknowledged before the call. A

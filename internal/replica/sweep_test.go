@@ -3,12 +3,15 @@ package replica
 import (
 	"context"
 	"fmt"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
@@ -260,5 +263,33 @@ func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
 		for key := range r.View().Leases.Attached(7) {
 			t.Fatalf("%s is still attached", key.Name())
 		}
+	})
+}
+
+// The reply to a large deletion pins the previous values until its caller has read or abandoned them.
+func TestACanceledProposalDoesNotBlockCompaction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 1, defaultTimeouts)
+		r, _ := leaderOf(t, c.members)
+		var puts sync.WaitGroup
+		for i := range 1100 {
+			puts.Go(func() { r.mustPut(fmt.Sprint("k", i), "v") })
+		}
+		puts.Wait()
+		testkit.Must(t, r.Change(t.Context(), member.Change{ // With a learner, the applier has its own goroutine.
+			Type: raftpb.ConfChangeAddLearnerNode, ID: 2,
+			Member: member.Member{ID: 2, PeerURLs: []string{"http://127.0.0.1:9"}, Learner: true},
+		}))
+		c.applier[1].Store(true)
+		time.AfterFunc(time.Second, func() { c.applier[1].Store(false) })
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		deletion := &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}
+		if reply, err := r.Propose(ctx, &state.Request{DeleteRange: deletion}, nil); err == nil {
+			reply.(*state.DeleteReply).Abandon()
+		}
+		revision := r.mustPut("x", "v")
+		testkit.Value(r.Propose(t.Context(), &state.Request{Compaction: &pb.CompactionRequest{Revision: revision}}, nil))(t)
+		testkit.Eventually(t, "the compaction completes", func() bool { return r.View().Swept == revision })
 	})
 }
