@@ -20,6 +20,7 @@ const (
 // election timeout. A leader therefore promises one TTL from no later than one election timeout
 // after it sent that heartbeat. The rule does not depend on when the acknowledgments arrive, or on
 // when raft notices the loss of a quorum, so neither a pause nor a leadership transfer can break it.
+// It assumes that no member has a shorter election timeout, and that the monotonic clock never stops.
 //
 // The heartbeats are those of ReadIndex rounds, because only those can be matched with their
 // responses. Unlike the rounds of linearizable reads, they overlap and do not wait for the applier.
@@ -40,9 +41,22 @@ type heartbeatRound struct {
 	sent    time.Time
 }
 
-// request starts a round, unless one was started recently.
+// refresh starts a round, unless one was started recently.
+func (c *confirmation) refresh(now time.Time) {
+	if now.Sub(c.requested) >= c.election/confirmationsPerElection {
+		c.start(now)
+	}
+}
+
+// request starts a round for a call that waits, unless a round is in flight.
 func (c *confirmation) request(now time.Time) {
-	if c.core.SoleVoter() || now.Sub(c.requested) < c.election/confirmationsPerElection {
+	if len(c.pending) == 0 {
+		c.start(now)
+	}
+}
+
+func (c *confirmation) start(now time.Time) {
+	if c.core.SoleVoter() {
 		return
 	}
 	if len(c.pending) == maxUnconfirmed {
@@ -79,6 +93,9 @@ func (c *confirmation) acknowledged(sent, now, resumed time.Time) {
 func (c *confirmation) current(now time.Time) bool {
 	return c.core.SoleVoter() || now.Sub(c.received) <= c.election
 }
+
+// since reports whether this member is known to have been the leader at or after the given time.
+func (c *confirmation) since(t time.Time) bool { return c.core.SoleVoter() || !c.sent.Before(t) }
 
 // promise returns how many seconds of a TTL this leader may promise now, or zero if it must wait for
 // a confirmation. The result is less than ttl only if acknowledgments take about an election timeout

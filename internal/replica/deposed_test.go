@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"errors"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -176,6 +177,44 @@ func TestALeaderWithLateAcknowledgmentsPromisesLess(t *testing.T) {
 		}
 		if ttl != 8 { // The heartbeat is over 2.5 s old, and the next leader adds at least 1 s.
 			t.Errorf("it promised %d s", ttl)
+		}
+	})
+}
+
+func TestADeposedLeaderDoesNotDenyALeaseOfItsSuccessor(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		board, _, members := startCluster(t, 3, defaultTimeouts)
+		old, _ := leaderOf(t, members)
+		old.grant(1, 100)
+		testkit.Value(old.Renew(t.Context(), 1))(t)
+		synctest.Wait()
+		board.isolate(old.deps.Member, true)
+		rest := others(members, old)
+		for _, m := range rest {
+			m.Refused(member.ID(old.deps.Member))
+		}
+		time.Sleep(300 * time.Millisecond)
+		rest[0].grant(7, 100)
+		if _, err := old.Renew(t.Context(), 7); !errors.Is(err, ErrNotLeader) {
+			t.Errorf("the renewal returned %v", err)
+		}
+	})
+}
+
+// The caller can then forward the renewal before the lease expires.
+func TestARenewalFailsAtOnceIfItsLeaderIsReplacedBeforeItServes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		first, second := leaderOf(t, c.members)
+		first.grant(7, 3)
+		synctest.Wait()
+		c.applier[second.deps.Member].Store(true)
+		first.mustPut("blocks the applier", "v")
+		testkit.Must(t, first.Transfer(t.Context(), member.ID(second.deps.Member)))
+		time.AfterFunc(500*time.Millisecond, func() { second.Transfer(t.Context(), member.ID(first.deps.Member)) })
+		began := time.Now()
+		if _, err := second.Renew(t.Context(), 7); !errors.Is(err, ErrNotLeader) || time.Since(began) > time.Second {
+			t.Errorf("the renewal returned %v after %v", err, time.Since(began))
 		}
 	})
 }

@@ -24,10 +24,8 @@ func (l *loop) leadershipChanged() {
 	if !l.core.Leading() || l.core.term != l.servingTerm {
 		l.r.alone.Store(false)
 		l.reads.dropRemote()
-		if l.servingTerm != 0 {
-			l.servingTerm = 0
-			l.renewals.demote()
-		}
+		l.servingTerm = 0
+		l.renewals.demote()
 	}
 	if is.leader != was.leader && was.leader != 0 {
 		l.reads.fail(ErrLeaderChanged)

@@ -135,12 +135,15 @@ type revocation struct {
 // elected leader to become ready.
 type leaseCall struct {
 	commit uint64    // the commit index when the call arrived; entries committed later do not delay it
+	began  time.Time // when the call arrived
 	due    time.Time // when it fails with ErrTimeoutApply
 	run    func(*leaseCall)
 	fail   func(error)
 }
 
-// parked is a call that is retried once index has been applied.
+// parked is a call that is retried once index has been applied. All parked calls are also retried
+// when the tracker becomes ready or the leader is confirmed, so those that wait only for that have
+// the index math.MaxUint64.
 type parked struct {
 	index uint64
 	*leaseCall
@@ -207,7 +210,7 @@ func (rn *renewals) extend(found lease.Lease) {
 
 // start runs a call immediately, or parks it until the tracker is ready.
 func (rn *renewals) start(run func(*leaseCall), fail func(error)) {
-	rn.resume(&leaseCall{rn.core.commit, rn.now.Add(rn.options.requestTimeout()), run, fail})
+	rn.resume(&leaseCall{rn.core.commit, rn.now, rn.now.Add(rn.options.requestTimeout()), run, fail})
 }
 
 func (rn *renewals) resume(c *leaseCall) {
@@ -228,18 +231,17 @@ func (rn *renewals) awaitConfirmation(c *leaseCall) {
 	rn.confirmation.request(rn.now)
 }
 
-// awaitCurrentView parks the call, and returns true, unless the view can show that a lease does not
-// exist. That requires a confirmed leader that has applied what was committed before the call.
-func (rn *renewals) awaitCurrentView(c *leaseCall) (waits bool) {
+// failUnknown handles a call whose lease is not in the view. Clients give up a lease that is not
+// found, so the call fails only if the view is known to be up to date, as for a linearizable read.
+func (rn *renewals) failUnknown(c *leaseCall, view *state.View) {
 	switch {
-	case !rn.confirmation.current(rn.now):
-		rn.awaitConfirmation(c)
-	case rn.member.View().Applied < c.commit:
+	case view.Applied < c.commit:
 		rn.parked = append(rn.parked, parked{c.commit, c})
+	case !rn.confirmation.since(c.began):
+		rn.awaitConfirmation(c)
 	default:
-		return false
+		c.fail(lease.ErrNotFound)
 	}
-	return true
 }
 
 // renew renews a lease. It waits for the applier only if the lease is unknown or has a checkpoint.
@@ -247,14 +249,11 @@ func (rn *renewals) awaitCurrentView(c *leaseCall) (waits bool) {
 // behind its commit index.
 func (rn *renewals) renew(id lease.ID, respond reply[int64]) {
 	rn.start(func(c *leaseCall) {
-		if _, known := rn.member.View().Leases.Lease(id); !known && rn.awaitCurrentView(c) {
-			return
-		}
-		view := rn.member.View() // The applier may have caught up meanwhile.
+		view := rn.member.View()
 		found, known := view.Leases.Lease(id)
 		switch {
 		case !known:
-			c.fail(lease.ErrNotFound)
+			rn.failUnknown(c, view)
 			return
 		case rn.expired(id):
 			rn.ending[id] = append(rn.ending[id], waiting[int64]{respond, c.due})
@@ -277,19 +276,21 @@ func (rn *renewals) renew(id lease.ID, respond reply[int64]) {
 
 func (rn *renewals) remaining(id lease.ID, respond reply[time.Duration]) {
 	rn.start(func(c *leaseCall) {
-		if rn.awaitCurrentView(c) {
-			return
+		view := rn.member.View()
+		found, known := view.Leases.Lease(id)
+		at, tracked := rn.deadlines.Deadline(id)
+		switch {
+		case !known:
+			rn.failUnknown(c, view)
+		case view.Applied < c.commit:
+			rn.parked = append(rn.parked, parked{c.commit, c})
+		case !rn.confirmation.current(rn.now):
+			rn.awaitConfirmation(c)
+		case tracked:
+			respond(at.Sub(rn.now), nil)
+		default:
+			respond(seconds(found.Left()), nil)
 		}
-		found, ok := rn.member.View().Leases.Lease(id)
-		if !ok {
-			c.fail(lease.ErrNotFound)
-			return
-		}
-		left := seconds(found.Left())
-		if at, ok := rn.deadlines.Deadline(id); ok {
-			left = at.Sub(rn.now)
-		}
-		respond(left, nil)
 	}, func(err error) { respond(0, err) })
 }
 
@@ -420,7 +421,7 @@ func (rn *renewals) tick() {
 		}
 	}
 	if rn.ready() && rn.deadlines.Len()+len(rn.parked) > 0 {
-		rn.confirmation.request(rn.now)
+		rn.confirmation.refresh(rn.now)
 	}
 	rn.expire()
 }
