@@ -123,7 +123,7 @@ func (h *health) assess(p applierProgress) Condition {
 	if h.applierSince.IsZero() || p.applied != h.applied || p.idle {
 		h.applied, h.applierSince = p.applied, h.now
 	}
-	applying := h.applying()
+	applying := min(h.now.Sub(h.applierSince), h.now.Sub(h.resumed))
 	others := h.peers.others()
 	c := Condition{
 		WAL: h.wal.condition, Database: h.database.condition,
@@ -197,16 +197,11 @@ func (h *health) abstains(c *Condition) bool {
 	voting := h.core.leader == 0 && h.now.Before(h.votingUntil)
 
 	// A stalled member may be the only one whose log is long enough to win. It therefore stops
-	// abstaining if the others fail to elect a leader. It can still commit their writes.
-	stalled := c.Database.Hung > 0 || h.applying() >= stalledAfter*h.options.Election
+	// abstaining if the others fail to elect a leader. It then passes its log on, and resigns.
+	stalled := h.peers.own.has(reportStalled)
 	leaderless := time.Duration(h.core.SilentTicks()) * h.options.Heartbeat
 	othersMayWin := leaderless < stalledWaitsFor*h.options.Election
 	return c.WAL.Hung > 0 || voting || stalled && othersMayWin
-}
-
-// applying returns how long committed entries have waited without any of them being applied.
-func (h *health) applying() time.Duration {
-	return min(h.now.Sub(h.applierSince), h.now.Sub(h.resumed))
 }
 
 // leadershipChanged handles a change of leader, role or term.

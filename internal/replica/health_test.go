@@ -72,7 +72,7 @@ func TestAStalledFollowerStillVotes(t *testing.T) {
 }
 
 // The healthy member cannot win, because it lacks an acknowledged entry.
-func TestAStalledFollowerWithTheLongestLogDoesNotBlockWrites(t *testing.T) {
+func TestAStalledFollowerWithTheLongestLogDoesNotBlockTheCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 3, defaultTimeouts)
 		leader, stalled := leaderOf(t, c.members)
@@ -85,7 +85,34 @@ func TestAStalledFollowerWithTheLongestLogDoesNotBlockWrites(t *testing.T) {
 		c.board.isolate(leader.deps.Member, true)
 		testkit.Within(t, 4200*time.Millisecond, "there is a new leader", func() bool { return stalled.Status().Leading() })
 		healthy.mustPut("after", "v")
+		testkit.Within(t, time.Second, "the healthy member takes over", func() bool { return healthy.Status().Leading() })
+		testkit.Must(t, healthy.Barrier(t.Context()))
 	})
+}
+
+// Neither follower could take over together with the other, but both can vote.
+func TestAHungLeaderResignsIfAQuorumCanElectASuccessor(t *testing.T) {
+	for _, fault := range []string{"stalled", "far behind"} {
+		t.Run(fault, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := startStallable(t, 3, defaultTimeouts)
+				leader, impaired := leaderOf(t, c.members)
+				healthy := others(c.members, leader, impaired)[0]
+				if fault == "stalled" {
+					c.stallApplier(t, leader, impaired)
+				} else {
+					c.board.drop(func(m *raftpb.Message) bool {
+						return m.GetFrom() == leader.deps.Member && m.GetTo() == impaired.deps.Member && m.GetType() == raftpb.MsgApp
+					})
+					writeDuring(5*time.Second, leader, 1)
+				}
+				c.wal[leader.deps.Member].Store(true)
+				go healthy.put("during", "v")
+				testkit.Within(t, 3*time.Second, "the healthy member leads", func() bool { return healthy.Status().Leading() })
+				healthy.mustPut("after", "v")
+			})
+		})
+	}
 }
 
 func TestFastFailoverSkipsAnImpairedMember(t *testing.T) {

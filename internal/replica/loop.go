@@ -383,8 +383,8 @@ func (l *loop) sendToPeers(messages []*raftpb.Message) {
 	l.r.send(messages)
 }
 
-// sendToAppender queues a MsgStorageAppend for the appender. A message that only advances the
-// commit index does not wake the appender, and is written with the next batch.
+// sendToAppender queues a MsgStorageAppend for the appender. A message with only a hard state,
+// on which no response depends, does not wake the appender. It is written with the next batch.
 func (l *loop) sendToAppender(m *raftpb.Message) {
 	if len(m.GetEntries()) > 0 {
 		l.appending++

@@ -19,9 +19,8 @@ const (
 )
 
 // resignation transfers leadership away from a leader that cannot make progress. There is one rule:
-// the leader resigns only if the other voters that respond, are up to date and would do better form
-// a quorum without it. A voter that waits for a snapshot is not up to date, so a leader never
-// interrupts a snapshot that the quorum depends on. The loop owns the resignation.
+// the leader resigns only if a voter that responds, is up to date and would do better can take over,
+// and a quorum backs it. See successor. The loop owns the resignation.
 type resignation struct {
 	core    *Core
 	options *Options
@@ -40,30 +39,36 @@ type resignation struct {
 
 // successor returns the voter that should take over, or zero if the leader must stay. A voter would
 // do better if it is not stalled and its WAL latency is at most maxLatency.
+//
+// If the leader is slow or cannot commit, a new leader might fare no better. The quorum must then
+// consist of other voters that could each take over. A voter that waits for a snapshot cannot, so a
+// snapshot that the quorum depends on is not interrupted.
+//
+// If the leader's own disk or applier is stuck, it cannot send a snapshot either, and any successor
+// is better. The quorum then only has to elect the successor, for which a working WAL suffices.
 func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) (best uint64) {
-	var able int
+	stuck := reason == ResignHungDisk || reason == ResignApplyStalled
+	var backers int
 	var bestMatch uint64
 	var bestReport healthReport
 	r.core.Progress(func(id, match uint64) {
 		report, responds := r.peers.of(id)
-		otherVoter := id != r.core.self && slices.Contains(r.core.Voters(), id)
-		upToDate := match > 0 && match >= r.commits.settled
 		// etcd reports no latency. It may replace a leader that is stuck, but not one that is slow.
 		measured := report.has(reportKnown) || reason != ResignSlowDisk
-		better := measured && !report.has(reportStalled) && report.latency() <= maxLatency
-		if !otherVoter || !responds || !upToDate || !better {
-			return
+		votes := slices.Contains(r.core.Voters(), id) && responds && measured && report.latency() <= maxLatency
+		upToDate := match > 0 && match >= r.commits.settled
+		eligible := votes && id != r.core.self && upToDate && !report.has(reportStalled)
+		if eligible || stuck && votes {
+			backers++
 		}
-		able++
-		mayRecur := reason == ResignSlowDisk || reason == ResignCommitStalled
-		if mayRecur && report.has(reportResigned) {
+		if !eligible || !stuck && report.has(reportResigned) {
 			return
 		}
 		if match > bestMatch || match == bestMatch && report < bestReport {
 			best, bestMatch, bestReport = id, match, report
 		}
 	})
-	if able < r.core.Quorum() {
+	if backers < r.core.Quorum() {
 		return 0
 	}
 	return best
