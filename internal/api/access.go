@@ -2,10 +2,12 @@ package api
 
 import (
 	"context"
+	"errors"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/auth"
+	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
 )
@@ -142,10 +144,14 @@ func confirmCaller(ctx context.Context) error {
 		return nil
 	}
 	m := call.method
-	if err := m.dispatcher.member.Barrier(ctx); err != nil {
+	err := m.dispatcher.member.Barrier(ctx)
+	for errors.Is(err, replica.ErrLeaderChanged) { // Clients do not retry a request that changes something.
+		err = m.dispatcher.member.Barrier(ctx)
+	}
+	if err != nil {
 		return err
 	}
-	_, err := m.rule.authorize(call, m.dispatcher.authn, call.request, noCheck)
+	_, err = m.rule.authorize(call, m.dispatcher.authn, call.request, noCheck)
 	return err
 }
 

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"kvd/internal/auth"
 	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
@@ -181,6 +183,35 @@ func TestALaggingMemberNoticesThatAuthenticationWasEnabled(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+}
+
+func TestALaggingLeaderRequiresATokenForAForwardedPromotion(t *testing.T) {
+	u, m := serveStaleFollower(t)
+	close(m.release)
+	testkit.Value(u.users.AuthDisable(u.root, &pb.AuthDisableRequest{}))(t)
+	m.missed.Store(&state.Request{AuthEnable: &pb.AuthEnableRequest{}})
+	if _, err := m.server.PromoteLocal(t.Context(), 1); !errors.Is(err, auth.ErrUserEmpty) {
+		t.Errorf("got %v", err)
+	}
+}
+
+// electingMember fails its first barrier, as a member does during an election.
+type electingMember struct {
+	*fakeMember
+	elected atomic.Bool
+}
+
+func (m *electingMember) Barrier(context.Context) error {
+	if !m.elected.Swap(true) {
+		return replica.ErrLeaderChanged
+	}
+	return nil
+}
+
+func TestAnAdministrativeRequestOutlastsALeaderChangeDuringItsBarrier(t *testing.T) {
+	m := &electingMember{fakeMember: newFakeMember(t)}
+	conn, _ := servingMember(t, m.fakeMember, m, Options{}, nil)
+	testkit.Value(pb.NewAuthClient(conn).RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: "r"}))(t)
 }
 
 func TestAWatcherThatWasCreatedWithARevokedTokenSeesNoLaterWrite(t *testing.T) {

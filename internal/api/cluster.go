@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/member"
+	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
 )
@@ -143,7 +145,10 @@ func (cl *cluster) memberUpdate(ctx context.Context, r *pb.MemberUpdateRequest, 
 
 // change applies a membership change and returns a view that includes it.
 func (cl *cluster) change(ctx context.Context, c member.Change) (*state.View, error) {
-	if err := confirmCaller(ctx); err != nil {
+	switch err := confirmCaller(ctx); {
+	case errors.Is(err, replica.ErrTimeout):
+		return nil, context.DeadlineExceeded // This is how Member.Change fails without quorum.
+	case err != nil:
 		return nil, err
 	}
 	if err := cl.member.Change(ctx, c); err != nil {

@@ -83,13 +83,13 @@ func oneOfTwo(t *testing.T, i int, peers [2]string, more ...string) (args []stri
 func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	peers, ui := [2]string{testkit.FreeAddress(t), testkit.FreeAddress(t)}, testkit.FreeAddress(t)
-	args, address := oneOfTwo(t, 0, peers, "--listen-ui-urls=http://"+ui)
+	args, address := oneOfTwo(t, 0, peers, "--listen-ui-urls=http://"+ui, "--allow-ui-edit")
 	otherArgs, _ := oneOfTwo(t, 1, peers)
-	uiStatus := func() int {
-		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+ui+"/api/access", strings.NewReader("{}")))(t)
+	askUI := func(page string) (code int, body string) {
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+ui+"/api/"+page, strings.NewReader("{}")))(t)
 		r.Header.Set("Content-Type", "application/json")
-		code, _, _ := roundTrip(t, http.DefaultClient, r)
-		return code
+		code, _, body = roundTrip(t, http.DefaultClient, r)
+		return code, body
 	}
 	wantHTTP := func(path string, want int) {
 		t.Helper()
@@ -101,7 +101,7 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	d := run(t, Inputs{Config: configured(t, args...)})
 	d.log.wait(t, "now serving peer/client/metrics", 0)
 	_, err := pb.NewKVClient(dialRPC(t, address)).Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
-	if code := uiStatus(); status.Code(err) != codes.Unavailable || code != http.StatusServiceUnavailable {
+	if code, _ := askUI("access"); status.Code(err) != codes.Unavailable || code != http.StatusServiceUnavailable {
 		t.Errorf("before the first join, a read returns %v, and the web UI %d", err, code)
 	}
 	wantHTTP("/livez", http.StatusOK)
@@ -126,8 +126,12 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 	defer snapshot.Close()
 	testkit.Value(io.Copy(io.Discard, snapshot))(t)
 	wantHTTP("/livez", http.StatusOK)
-	if code := uiStatus(); code != http.StatusOK {
+	if code, _ := askUI("access"); code != http.StatusOK {
 		t.Errorf("after a restart, the web UI returns %d", code)
+	}
+	for _, page := range []string{"put", "preview"} {
+		_, body := askUI(page)
+		testkit.Contains(t, body, "has not caught up")
 	}
 
 	// This is the first member that is back, and it has no leader.
