@@ -130,7 +130,7 @@ func (r *cellResult) worseThan(etcd *cellResult, f matrixFault) (worse failedChe
 	count("canceled watches", r.canceledWatches, etcd.canceledWatches, streamTolerance)
 	count("lost leases", r.lostLeases, etcd.lostLeases, streamTolerance)
 	worse.check(r.leaseSurvives || !etcd.leaseSurvives, "only etcd kept the renewed lease")
-	if etcd.writesResume { // Otherwise its watches had nothing to deliver.
+	if etcd.latency != forever { // Without steady progress, chance decides what there is to deliver.
 		worse.check(r.watchesDeliver || !etcd.watchesDeliver, "only etcd's watches kept up")
 	}
 	if f.slow {
