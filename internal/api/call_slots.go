@@ -6,12 +6,18 @@ import (
 	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"kvd/internal/admission"
 	"kvd/internal/rpc"
 )
+
+// errLoginBusy replaces errTooMany for a login. etcd's client logs in whenever it reopens a watch
+// stream, and errTooMany would end the stream's watchers. The text must differ too, because the
+// client derives the code from a text that it knows.
+var errLoginBusy = status.Error(codes.Unavailable, "etcdserver: too many requests to accept a login; max-inflight-requests is reached")
 
 // awaitSlot acquires an in-flight slot. It waits for at most the request timeout.
 func (m *method) awaitSlot(ctx context.Context, p admission.Priority, a *account) error {
@@ -20,6 +26,9 @@ func (m *method) awaitSlot(ctx context.Context, p admission.Priority, a *account
 		return err
 	}
 	m.dispatcher.metrics.rejected[p].Inc()
+	if m.name == rpc.Authenticate {
+		return errLoginBusy
+	}
 	// The numbers go into a status detail, because etcd's client recognizes the error by its exact
 	// text.
 	detailed, detailErr := status.Convert(errTooMany).WithDetails(wrapperspb.String(fmt.Sprintf(
