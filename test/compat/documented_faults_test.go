@@ -2,8 +2,8 @@ package compat
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -12,9 +12,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
@@ -176,119 +175,126 @@ func TestRequestsThatCrashEtcdDoNotCrashKvd(t *testing.T) {
 	})
 }
 
-func TestStartupDiffersAsDocumented(t *testing.T) {
-	t.Parallel()
-	startWith := func(flags ...string) func(*testing.T, oracle.Binary) string {
-		return func(t *testing.T, bin oracle.Binary) string {
-			m := oracle.Launch(t, bin, oracle.Options{Args: flags})
-			defer m.Kill()
-			if m.Ready(oracle.ReadyWithin) == nil {
-				return "starts"
-			}
-			return fmt.Sprint("status ", m.WaitExit().ExitCode())
-		}
-	}
-	checkDocumented(t, itself, []documented[oracle.Binary]{
-		{"an unknown flag", "status 2", "status 78", startWith("--no-such-flag")},
-		{"an invalid value", "status 1", "status 78", startWith("--election-timeout=1")},
-		{"a renamed flag", "status 2", "starts", startWith("--experimental-compaction-batch-limit=100")},
-		{"a negative retention", "starts", "status 78", startWith("--auto-compaction-mode=revision", "--auto-compaction-retention=-1s")},
-	})
+// jwtFlag selects JWTs instead of simple tokens.
+func jwtFlag(t *testing.T) string {
+	secret := filepath.Join(t.TempDir(), "secret")
+	testkit.Must(t, os.WriteFile(secret, []byte("a secret of thirty-two bytes and more\n"), 0o600))
+	return "--auth-token=jwt,sign-method=HS256,priv-key=" + secret
 }
 
-func TestTLSDiffersAsDocumented(t *testing.T) {
-	t.Parallel()
-	type secure struct {
-		*oracle.Member
-		ca      *testkit.CA
-		address string
-	}
-	start := func(t *testing.T, bin oracle.Binary) secure {
-		ca := testkit.NewCA(t)
-		ca.Issue("server")
-		ca.Revoke("revoked.crl")
-		m, address := startSecure(t, bin, "--cert-file="+ca.File("server.crt"), "--key-file="+ca.File("server.key"),
-			"--trusted-ca-file="+ca.File("ca.crt"), "--client-cert-auth", "--client-crl-file="+ca.File("revoked.crl"))
-		return secure{m, ca, address}
-	}
-	checkDocumented(t, start, []documented[secure]{
-		{"a connection whose certificate is revoked", "closed: false", "closed: true", func(t *testing.T, s secure) string {
-			certificate := s.ca.Issue("revoked")
-			conn := testkit.Value(grpc.NewClient(s.address, grpc.WithTransportCredentials(credentials.NewTLS(s.ca.ClientConfig(certificate)))))(t)
-			defer conn.Close()
-			read := func() string { return outcome(pb.NewKVClient(conn).Range(testContext(t), everything())) }
-			if got := read(); got != "OK" {
-				return got
-			}
-			s.ca.Revoke("revoked.crl", certificate)
-			return fmt.Sprint("closed: ", happensSoon(s.Binary, func() bool { return read() != "OK" }))
-		}},
-		{"a new connection while the key is invalid", "refused", "200", func(t *testing.T, s secure) string {
-			config := s.ca.ClientConfig(s.ca.Issue("visitor"))
-			testkit.Must(t, os.WriteFile(s.ca.File("server.key"), []byte("incomplete"), 0o600))
-			return getOverTLS(t, "tcp", s.address, config)
-		}},
-	})
+// enableAuth adds the user root with the password "pw", and enables authentication.
+func (s *served) enableAuth(t *testing.T) {
+	t.Helper()
+	s.must(t, userAdd("root", "pw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
 }
 
-func TestProxyDiffersAsDocumented(t *testing.T) {
-	t.Parallel()
-	type proxied struct {
-		*served // the proxy
-		direct  *clientv3.Client
-	}
-	start := func(t *testing.T, bin oracle.Binary) proxied {
-		m := oracle.Start(t, bin, oracle.Options{})
-		address := testkit.FreeAddress(t)
-		o := oracle.Options{Name: "proxy", ClientURL: "http://" + address, Proxy: "on", Args: []string{"--proxy-endpoints=" + m.ClientURL}}
-		if isEtcd(bin) {
-			o.Proxy = oracle.ByFile
-			o.Args = []string{
-				"grpc-proxy", "start", "--endpoints=" + m.Address(), "--listen-addr=" + address,
-				"--advertise-client-url=" + address, "--data-dir=" + t.TempDir(),
-			}
-		}
-		proxy := oracle.Launch(t, bin, o)
-		testkit.Retry(t, "the proxy serves", func(ctx context.Context) error {
-			_, err := pb.NewKVClient(proxy.Dial()).Range(ctx, everything())
-			return err
-		})
-		return proxied{&served{proxy, newSide(t, proxy), proxy.Client()}, m.Client()}
-	}
-	checkDocumented(t, start, []documented[proxied]{
-		{"RangeStream", "Unimplemented", "OK", func(_ *testing.T, p proxied) string {
-			return p.try(op{method: methodRangeStream, req: everything()})
-		}},
-		{"MemberList", "lists the proxy: true", "lists the proxy: false", func(t *testing.T, p proxied) string {
-			members := testkit.Value(p.client.MemberList(t.Context()))(t).Members
-			return fmt.Sprint("lists the proxy: ", strings.Contains(members[0].ClientURLs[0], p.Address()))
-		}},
-		{"the JSON gateway", fmt.Sprint(http.StatusNotFound), "200", func(t *testing.T, p proxied) string {
-			return p.post(t, "/v3/kv/range", strings.NewReader(`{"key":"aw=="}`), nil)
-		}},
-		{"a serializable read after a direct write", "old", "new", func(t *testing.T, p proxied) (got string) {
-			for _, value := range []string{"old", "new"} {
-				mustPut(t, p.direct, "k", value)
-				got = string(testkit.Value(p.client.Get(t.Context(), "k", clientv3.WithSerializable()))(t).Kvs[0].Value)
-			}
-			return got
-		}},
-	})
+func (s *served) login(t *testing.T, user string) metadata.MD {
+	t.Helper()
+	return metadata.Pairs("token", s.must(t, authenticate(user, "pw")).(*pb.AuthenticateResponse).Token)
 }
 
 func TestJWTsDifferAsDocumented(t *testing.T) {
 	t.Parallel()
-	secret := filepath.Join(t.TempDir(), "secret")
-	testkit.Must(t, os.WriteFile(secret, []byte("a secret of thirty-two bytes and more\n"), 0o600))
-	flags := []string{"--bcrypt-cost=4", "--auth-token=jwt,sign-method=HS256,priv-key=" + secret}
+	flags := []string{"--bcrypt-cost=4", jwtFlag(t)}
 	checkDocumented(t, servedWith(oracle.Options{Args: flags}), []documented[*served]{
 		{"another user is added", "InvalidArgument etcdserver: revision of auth store is old", "OK", func(t *testing.T, s *served) string {
-			login := s.must(t, userAdd("root", "pw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}), authenticate("root", "pw"))
+			s.enableAuth(t)
 			add, write := userAdd("ann", "pw"), put("k", "v")
-			add.md = metadata.Pairs("token", login.(*pb.AuthenticateResponse).Token)
+			add.md = s.login(t, "root")
 			write.md = add.md
 			s.must(t, add)
 			return s.try(write)
+		}},
+	})
+}
+
+func (s *served) addLearner(t *testing.T) uint64 {
+	t.Helper()
+	add := &pb.MemberAddRequest{PeerURLs: []string{"http://" + testkit.FreeAddress(t)}, IsLearner: true}
+	return s.must(t, cluster("MemberAdd", add)).(*pb.MemberAddResponse).Member.ID
+}
+
+func TestMembershipDiffersAsDocumented(t *testing.T) {
+	t.Parallel()
+	checkEach(t, []documented[oracle.Binary]{
+		{"the leader is removed", "replaced: false", "replaced: true", func(t *testing.T, bin oracle.Binary) string {
+			const electionTimeout = 50 * time.Second // of the followers
+			c := oracle.StartCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Member: func(i int, o *oracle.Options) {
+				o.Args = []string{"--strict-reconfig-check=false"}
+				if i > 0 {
+					o.Args = append(o.Args, fmt.Sprint("--election-timeout=", electionTimeout.Milliseconds()), "--initial-election-tick-advance=false")
+				}
+			}})
+			c.MoveLeader(0)
+			leader, follower := newSide(t, c.Members[0]), c.Client(t, 1)
+			testkit.Retry(t, "the removal", func(ctx context.Context) error {
+				_, err := follower.MemberRemove(ctx, leader.self.member)
+				if errors.Is(err, rpctypes.ErrMemberNotFound) {
+					return nil // An earlier attempt succeeded.
+				}
+				return err
+			})
+			began := time.Now()
+			replaced := happensSoon(bin, func() bool {
+				id := testkit.Value(follower.Status(t.Context(), c.Members[1].ClientURL))(t).Leader
+				return id != 0 && id != leader.self.member
+			})
+			return fmt.Sprint("replaced: ", replaced && time.Since(began) < electionTimeout*4/5)
+		}},
+		{"max-learners differs between members", "OK", "FailedPrecondition etcdserver: too many learner", func(t *testing.T, bin oracle.Binary) string {
+			c := oracle.StartCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Size: 2, Member: func(i int, o *oracle.Options) {
+				o.Args = []string{"--strict-reconfig-check=false", fmt.Sprint("--max-learners=", 2-i)}
+			}})
+			members := pb.NewClusterClient(c.Members[0].Dial())
+			add := func() (got string) {
+				r := &pb.MemberAddRequest{PeerURLs: []string{"http://" + testkit.FreeAddress(t)}, IsLearner: true}
+				testkit.Eventually(t, "a verdict", func() bool {
+					got = outcome(members.MemberAdd(testContext(t), r))
+					return got == "OK" || strings.HasPrefix(got, "FailedPrecondition")
+				})
+				if strings.Contains(got, "already exists") {
+					return "OK" // An earlier attempt succeeded.
+				}
+				return got
+			}
+			add()
+			return add()
+		}},
+		{"a learner that is down is promoted", "OK", "FailedPrecondition", func(t *testing.T, bin oracle.Binary) string {
+			c := oracle.StartCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Size: 1})
+			learner := c.AddMember(bin, oracle.Options{Learner: true})
+			id, leader := newSide(t, learner).self.member, &served{side: newSide(t, c.Members[0])}
+			leader.must(t, slices.Repeat([]op{put("k", "v")}, 50)...) // The learner must have 90% of the log.
+			testkit.Eventually(t, "the learner catches up", func() bool { return keysOf(t, learner) > 50 })
+			learner.Kill()
+			return outcome(pb.NewClusterClient(leader.conn).MemberPromote(testContext(t), &pb.MemberPromoteRequest{ID: id}))
+		}},
+		{"a learner is updated at cluster version 3.6", "OK", "FailedPrecondition", func(t *testing.T, bin oracle.Binary) string {
+			s := servedWith(oracle.Options{})(t, bin)
+			s.must(t, maintenance("Downgrade", &pb.DowngradeRequest{Action: pb.DowngradeRequest_ENABLE, Version: "3.6"}))
+			testkit.Eventually(t, "the cluster version is 3.6", func() bool {
+				_, body, _ := s.Get(t.Context(), "/version")
+				return strings.Contains(body, `"etcdcluster":"3.6`)
+			})
+			return s.try(cluster("MemberUpdate", &pb.MemberUpdateRequest{ID: s.addLearner(t), PeerURLs: []string{"http://" + testkit.FreeAddress(t)}}))
+		}},
+		{"a login at a member that uses JWTs", "guessed: true", "guessed: false", func(t *testing.T, bin oracle.Binary) string {
+			c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t)}, oracle.ClusterOptions{Size: 1, Member: func(_ int, o *oracle.Options) {
+				o.Args = []string{"--bcrypt-cost=4", jwtFlag(t)}
+			}})
+			issuer, other := &served{side: newSide(t, c.Members[0])}, &served{side: newSide(t, c.AddMember(bin, oracle.Options{Learner: true}))}
+			read := kv("Range", &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+			first := issuer.must(t, maintenance("Status", &pb.StatusRequest{})).(*pb.StatusResponse).RaftIndex
+			issuer.enableAuth(t)
+			issuer.must(t, slices.Repeat([]op{authenticate("root", "pw")}, 10)...)
+			testkit.Eventually(t, "the learner requires a user", func() bool { return strings.Contains(other.try(read), "user name is empty") })
+			for i := range uint64(10) {
+				read.md = metadata.Pairs("token", fmt.Sprint(".", first+i))
+				if other.try(read) == "OK" {
+					return "guessed: true"
+				}
+			}
+			return "guessed: false"
 		}},
 	})
 }

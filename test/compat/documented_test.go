@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -22,6 +23,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
@@ -58,6 +60,17 @@ func checkDocumented[S any](t *testing.T, start func(*testing.T, oracle.Binary) 
 		})
 	}
 	sides.Wait()
+}
+
+// checkEach runs cases in parallel that start their own servers.
+func checkEach(t *testing.T, cases []documented[oracle.Binary]) {
+	t.Helper()
+	for _, c := range cases {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			checkDocumented(t, itself, []documented[oracle.Binary]{c})
+		})
+	}
 }
 
 func isEtcd(bin oracle.Binary) bool { return bin.Name == "etcd" }
@@ -266,6 +279,37 @@ func TestRequestsDifferAsDocumented(t *testing.T) {
 			r := testkit.Value(s.client.Get(t.Context(), "retried/", clientv3.WithPrefix()))(t)
 			return fmt.Sprint("version ", r.Kvs[0].Version)
 		}},
+		{"a Campaign is retried, and its first attempt is canceled", "OK with 0 keys", "OK with 1 keys", func(t *testing.T, s *served) string {
+			holder, waiter := s.grant(t), s.grant(t)
+			s.campaign(t.Context(), "twice", holder)
+			watchersPerWaiter := 2.0
+			if isEtcd(s.Binary) {
+				watchersPerWaiter = 1
+			}
+			awaitWaiters := func(n float64) {
+				testkit.Eventually(t, fmt.Sprint(n, " waiters"), func() bool { return s.watchers(t) == n*watchersPerWaiter })
+			}
+			awaitWaiters(0)
+			first, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			go s.campaign(first, "twice", waiter)
+			awaitWaiters(1)
+			retry := inBackground(func() string { return s.campaign(t.Context(), "twice", waiter) })
+			awaitWaiters(2)
+			cancel()
+			awaitWaiters(1)
+			atEtcd(s.Binary, 0, func() bool { return s.count(t.Context(), t, "twice/") == 1 })
+			s.must(t, lease("LeaseRevoke", &pb.LeaseRevokeRequest{ID: holder}))
+			return fmt.Sprint(testkit.Receive(t, "the response", retry), " with ", s.count(t.Context(), t, "twice/"), " keys")
+		}},
+		{"a peer that runs etcd 3.4", "400", "412", func(t *testing.T, s *served) string {
+			return s.post(t, "/raft", strings.NewReader("no message"), func(r *http.Request) {
+				r.URL.Host = strings.TrimPrefix(s.PeerURL, "http://")
+				r.Header.Set("X-Etcd-Cluster-ID", fmt.Sprintf("%x", s.self.cluster))
+				r.Header.Set("X-Server-Version", "3.4.0")
+				r.Header.Set("X-Min-Cluster-Version", "3.0.0")
+			})
+		}},
 		{"2 MiB of metadata", "served: true", "served: false", func(t *testing.T, s *served) string {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), "large", strings.Repeat("x", 2<<20))
 			_, err := pb.NewKVClient(s.Dial()).Range(ctx, everything())
@@ -356,7 +400,7 @@ func TestHTTPDiffersAsDocumented(t *testing.T) {
 func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 	t.Parallel()
 	as := func(t *testing.T, s *served, user string, o op) op {
-		o.md = metadata.Pairs("token", s.must(t, authenticate(user, "pw")).(*pb.AuthenticateResponse).Token)
+		o.md = s.login(t, user)
 		return o
 	}
 	contextOf := func(t *testing.T, s *served, user string) context.Context {
@@ -374,6 +418,26 @@ func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 		}},
 		{"an anonymous empty transaction", "OK", "InvalidArgument etcdserver: user name is empty", func(_ *testing.T, s *served) string {
 			return s.try(txn(nil, nil))
+		}},
+		{"a token that names a future log index", "DeadlineExceeded", "Unauthenticated", func(t *testing.T, s *served) string {
+			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", "unknown.1000000"), patience(s.Binary))
+			defer cancel()
+			got := outcome(pb.NewKVClient(s.conn).Range(ctx, everything()))
+			if deadline, _ := ctx.Deadline(); !time.Now().Before(deadline) {
+				return "DeadlineExceeded" // The server's own error may arrive first.
+			}
+			return got
+		}},
+		{"the password of a passwordless user", "in the WAL: true", "in the WAL: false", func(t *testing.T, s *served) string {
+			add := &pb.AuthUserAddRequest{Name: "bob", Password: "an unused password", Options: &authpb.UserAddOptions{NoPassword: true}}
+			s.must(t, as(t, s, "root", authOp("UserAdd", add)))
+			wal := testkit.Value(os.Open(firstWAL(s.Member)))(t)
+			defer wal.Close()
+			written := testkit.Value(io.ReadAll(io.LimitReader(wal, 1<<20)))(t)
+			return fmt.Sprint("in the WAL: ", strings.Contains(string(written), add.Password))
+		}},
+		{"a short password", "warns: false", "warns: true", func(_ *testing.T, s *served) string {
+			return fmt.Sprint("warns: ", happensSoon(s.Binary, func() bool { return strings.Contains(s.Log(), "short password") }))
 		}},
 		{"reads of users", "logged: true", "logged: false", func(t *testing.T, s *served) string {
 			const reads = 10
@@ -422,10 +486,20 @@ func happensSoon(bin oracle.Binary, holds func() bool) bool {
 	}) == nil
 }
 
+// atEtcd reports whether something happens that only etcd does. For kvd, it checks after the given time.
+func atEtcd(bin oracle.Binary, wait time.Duration, holds func() bool) bool {
+	if isEtcd(bin) {
+		return happensSoon(oracle.Binary{}, holds)
+	}
+	time.Sleep(wait)
+	return holds()
+}
+
 func TestLimitsDifferAsDocumented(t *testing.T) {
 	t.Parallel()
 	// etcd ignores these variables.
 	limits := []string{"KVD_RANGE_MEMORY_BYTES=4MiB", "KVD_MAX_TXN_KEYS=1000", "KVD_MAX_WATCHERS=8", "KVD_WATCH_STALL_TIMEOUT=1s"}
+	limits = append(limits, "GOMEMLIMIT=200MiB") // Without a memory limit, no revision is too large.
 	large := &pb.DeleteRangeRequest{Key: []byte("large/"), RangeEnd: []byte("large0"), PrevKv: true}
 	checkDocumented(t, servedWith(oracle.Options{Env: limits}), []documented[*served]{
 		{"a costly transaction", "OK", "ResourceExhausted", func(_ *testing.T, s *served) string {
@@ -453,10 +527,31 @@ func TestLimitsDifferAsDocumented(t *testing.T) {
 				}
 			}
 		}},
+		{"a JSON watch that is not read", "closed: false", "closed: true", func(t *testing.T, s *served) string {
+			testkit.Eventually(t, "no watcher", func() bool { return s.watchers(t) == 0 })
+			body := testkit.Value(protojson.Marshal(oracle.Watch(&pb.WatchCreateRequest{Key: large.Key, RangeEnd: large.RangeEnd, StartRevision: 1})))(t)
+			conn := testkit.Value(net.Dial("tcp", s.Address()))(t)
+			defer conn.Close()
+			testkit.Must(t, conn.(*net.TCPConn).SetReadBuffer(64<<10))
+			testkit.Value(fmt.Fprintf(conn, "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", len(body), body))(t)
+			testkit.Value(conn.Read(make([]byte, 1)))(t)
+			return fmt.Sprint("closed: ", happensSoon(s.Binary, func() bool { return s.watchers(t) == 0 }))
+		}},
 		{"large previous values", "0 keys: OK", "8 keys: ResourceExhausted", func(t *testing.T, s *served) string {
 			got := s.try(kv("DeleteRange", large))
 			return fmt.Sprint(s.count(t.Context(), t, "large/"), " keys: ", got)
 		}},
+		{
+			"a revision with large events", "8 events, error <nil>", "0 events, error etcdserver: mvcc: required revision has been compacted",
+			func(t *testing.T, s *served) string {
+				for i := range 8 {
+					s.must(t, put(fmt.Sprint("revision/", i), strings.Repeat("x", 1<<20)))
+				}
+				watch := s.client.Watch(t.Context(), "revision/", clientv3.WithPrefix(), clientv3.WithPrevKV())
+				testkit.Value(s.client.Delete(t.Context(), "revision/", clientv3.WithPrefix()))(t)
+				return nextWatchResponse(t, watch)
+			},
+		},
 		{"many watchers", "1 events, error <nil>", "0 events, error rpc error", func(t *testing.T, s *served) string {
 			for {
 				watch := s.client.Watch(t.Context(), "k")
@@ -474,12 +569,7 @@ func TestIdlePingsDifferAsDocumented(t *testing.T) {
 	t.Parallel()
 	checkDocumented(t, servedWith(oracle.Options{Args: []string{"--grpc-keepalive-min-time=1ns"}}), []documented[*served]{
 		{"pings without a request", "too_many_pings", "acknowledged", func(t *testing.T, s *served) string {
-			conn := testkit.Value(net.Dial("tcp", s.Address()))(t)
-			defer conn.Close()
-			testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
-			testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
-			framer := http2.NewFramer(conn, conn)
-			testkit.Must(t, framer.WriteSettings())
+			framer := http2Conn(t, s.Address())
 			testkit.Must(t, framer.WritePing(false, [8]byte{}))
 			for acknowledged := 0; acknowledged < 10; {
 				switch frame := testkit.Value(framer.ReadFrame())(t).(type) {
@@ -501,6 +591,17 @@ func TestQuotaDiffersAsDocumented(t *testing.T) {
 		{"compaction without defragmentation", "writable: false", "writable: true", func(t *testing.T, s *served) string {
 			testkit.Value(s.client.Compact(t.Context(), fill(t, s.client), clientv3.WithCompactPhysical()))(t)
 			return fmt.Sprint("writable: ", happensSoon(s.Binary, func() bool { return s.try(put("k", "v")) == "OK" }))
+		}},
+		{"the alarm of a removed member", "disarmed: false, other: true", "disarmed: true, other: true", func(t *testing.T, s *served) string {
+			const stranger = 7
+			removed := s.addLearner(t)
+			s.must(t, cluster("MemberRemove", &pb.MemberRemoveRequest{ID: removed}),
+				setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, stranger), setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, removed))
+			raised := func(id uint64) bool {
+				alarms := testkit.Value(s.client.AlarmList(t.Context()))(t).Alarms
+				return slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool { return a.MemberID == id })
+			}
+			return fmt.Sprint("disarmed: ", happensSoon(s.Binary, func() bool { return !raised(removed) }), ", other: ", raised(stranger))
 		}},
 	})
 }

@@ -3,6 +3,8 @@ package oracle
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -95,4 +97,29 @@ func Orphans(prefix string) []string {
 		_, err := fmt.Sscanf(strings.TrimPrefix(path, prefix), "%d-", &pid)
 		return err != nil || !errors.Is(syscall.Kill(pid, 0), syscall.ESRCH)
 	})
+}
+
+// ServeNames runs dnsmasq with the given options, and returns the Options.Under that makes a server use it. It needs root.
+func ServeNames(t testing.TB, records ...string) (under []string) {
+	t.Helper()
+	program, err := exec.LookPath("dnsmasq")
+	if err != nil {
+		if program, err = exec.LookPath("/usr/sbin/dnsmasq"); err != nil {
+			t.Skip("dnsmasq is not there; Debian's package is dnsmasq-base")
+		}
+	}
+	address := net.IPv4(127, byte(1+rand.IntN(254)), byte(1+rand.IntN(254)), byte(1+rand.IntN(254))).String()
+	process := exec.Command(program, append([]string{
+		"--keep-in-foreground", "--user=root", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/test/", "--pid-file=",
+		"--listen-address=" + address, "--bind-interfaces", "--port=53",
+	}, records...)...)
+	process.Stderr = os.Stderr
+	testkit.Must(t, process.Start())
+	t.Cleanup(func() {
+		_ = process.Process.Kill()
+		_ = process.Wait()
+	})
+	resolv := filepath.Join(t.TempDir(), "resolv.conf")
+	testkit.Must(t, os.WriteFile(resolv, fmt.Appendf(nil, "nameserver %s\n", address), 0o644))
+	return []string{"unshare", "--mount", "/bin/sh", "-c", `mount --bind "` + resolv + `" /etc/resolv.conf && exec "$0" "$@"`}
 }
