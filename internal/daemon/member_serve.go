@@ -111,11 +111,7 @@ func (m *memberRole) newReplica() (*replica.Replica, error) {
 		AllowCheckpoints: func(members member.View) bool {
 			return maintenance.Programs(m.transport.Program).AllowCheckpoints(members, m.opened.ID)
 		},
-		Replaced: func() {
-			// Invalidate all tokens, because the snapshot does not say which ones were invalidated.
-			m.auth.tokens.Changed([]state.TokenChange{{}})
-			m.hub.Reset()
-		},
+		Replaced:   func() { m.hub.Reset() },
 		Tokens:     m.auth.tokens.Changed,
 		LeaseEnded: func(id lease.ID) { m.api.LeaseEnded(id) },
 		Publish:    func(view *mvcc.View, rev int64, events []*mvcc.Event) { m.hub.Publish(view, rev, events) },

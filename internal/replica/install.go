@@ -248,6 +248,7 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 	}
 	a.machine, a.stored, a.sweeping = next, next.Revision(), true
 	view := a.flusher.committed
+	a.deps.Tokens([]state.TokenChange{{}}) // The snapshot does not say which tokens it revokes.
 	a.show(view)
 	a.deps.Members(view.Members)
 	a.deps.Replaced()

@@ -134,8 +134,8 @@ type Dependencies struct {
 	// published for the changes between the old view and the new one. It must not block. It may be
 	// nil.
 	Replaced func()
-	// Tokens is called with the auth tokens that a batch has created or revoked, before the batch's
-	// view is published. It must not block. It may be nil.
+	// Tokens is called with the auth tokens that a batch or a snapshot has created or revoked, before
+	// the resulting view is published. It must not block. It may be nil.
 	Tokens func([]state.TokenChange)
 	// LeaseEnded is called for each revoked lease, before the view without that lease is published.
 	// It must not block. It may be nil.

@@ -44,6 +44,7 @@ type home struct {
 
 	allowCheckpoints func(member.View) bool
 	connected        func() int
+	tokens           func([]state.TokenChange)
 	sendSnapshot     func(*raftpb.Message, *store.Copy)
 }
 
@@ -116,7 +117,7 @@ func (h *home) open(t testing.TB) *running {
 	p := Dependencies{
 		Member: h.self, WAL: log, Store: file, Machine: machine, SnapDir: h.snapDir(),
 		Publish: h.publish, Send: h.send, Metrics: h.metrics, SendSnapshot: h.sendSnapshot, Connected: h.connected,
-		AllowCheckpoints: h.allowCheckpoints,
+		AllowCheckpoints: h.allowCheckpoints, Tokens: h.tokens,
 		Load: func(open func() (store.Reader, error)) (*state.Machine, error) {
 			if h.onLoad != nil {
 				h.onLoad()

@@ -18,6 +18,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
+	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
 )
@@ -44,6 +45,22 @@ func fallBehind(t *testing.T, tune ...func(*home)) (board *switchboard, leader *
 		return first > 200
 	})
 	return board, leader, lost
+}
+
+// Otherwise a token that the snapshot has revoked could read the snapshot's data.
+func TestTokensAreRevokedBeforeASnapshotIsVisible(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		board, _, lost := fallBehind(t)
+		var back *running
+		var revokedAt atomic.Int64
+		lost.tokens = func([]state.TokenChange) { revokedAt.Store(back.View().Keys.Revision()) }
+		back = lost.start(t)
+		board.connect(lost.self, back.Replica)
+		testkit.Eventually(t, "the snapshot is installed", func() bool { return back.View().Keys.Revision() > 300 })
+		if revision := revokedAt.Load(); revision == 0 || revision > 2 {
+			t.Errorf("the tokens were revoked at revision %d", revision)
+		}
+	})
 }
 
 func TestMemberFarBehindGetsASnapshot(t *testing.T) {
