@@ -34,16 +34,16 @@ type caller struct {
 	// identities are valid as long as the user exists.
 	hasRevision bool
 	revision    uint64
-	// verifiedAt is the auth revision at which the caller's token was verified. It is 0 if the caller
+	// verifiedBy holds the users against which the caller's token was verified. It is nil if the caller
 	// sent no token, or if a revocation of the token no longer affects the request.
-	verifiedAt uint64
+	verifiedBy *auth.View
 }
 
 // revokedIn reports whether the caller's token was revoked between its verification and the given
 // view.
 func (c caller) revokedIn(users *auth.View) bool {
-	changed := c.verifiedAt != 0 && c.verifiedAt < users.Revision()
-	return changed && users.Enabled() && !users.SameSince(c.verifiedAt, c.name)
+	changed := c.verifiedBy != nil && c.verifiedBy.Revision() < users.Revision()
+	return changed && users.Enabled() && !users.SameAs(c.verifiedBy, c.name)
 }
 
 // verifiedIn is like asOf, but fails if the caller's token is revoked in the given view. A request
@@ -68,7 +68,7 @@ func (c caller) asOf(users *auth.View) auth.Caller {
 	case c.hasRevision:
 		return auth.Caller{Name: c.name, Revision: c.revision}
 	case c.revokedIn(users):
-		return auth.Caller{Name: c.name, Revision: c.verifiedAt}
+		return auth.Caller{Name: c.name, Revision: c.verifiedBy.Revision()}
 	default:
 		return auth.Caller{Name: c.name, Revision: users.Revision()}
 	}
@@ -166,12 +166,12 @@ func (a *authenticator) verify(ctx context.Context, token string) (caller, error
 			}
 			users := a.member.View().Users
 			same := users.SameSince(revision, name)
-			return caller{name: name, known: true, hasRevision: !same, revision: revision, verifiedAt: users.Revision()}, nil
+			return caller{name: name, known: true, hasRevision: !same, revision: revision, verifiedBy: users}, nil
 		}
 	case a.tokens.Simple != nil:
-		revision := a.member.View().Users.Revision() // Read it first, so that the token table is no older.
+		users := a.member.View().Users // Read it first, so that the token table is no older.
 		if name, ok := a.tokens.Simple.User(token); ok {
-			return caller{name: name, known: true, verifiedAt: revision}, nil
+			return caller{name: name, known: true, verifiedBy: users}, nil
 		}
 		return a.retryToken(ctx, token)
 	}
@@ -219,7 +219,7 @@ func (a *authenticator) retryToken(ctx context.Context, token string) (caller, e
 	if !ok {
 		return caller{}, errInvalidToken
 	}
-	return caller{name: name, known: true, verifiedAt: v.Users.Revision()}, nil
+	return caller{name: name, known: true, verifiedBy: v.Users}, nil
 }
 
 // catchUpPoll is how often catchUp checks the view while the member lags in applying entries.

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -228,11 +229,42 @@ func TestAWatcherThatWasCreatedWithARevokedTokenSeesNoLaterWrite(t *testing.T) {
 	}
 }
 
+// installSnapshot applies a command and reloads the state, which loses the history of the users.
+func (m *staleFollower) installSnapshot(r *state.Request) {
+	r.Header = &pb.RequestHeader{Username: "root", AuthRevision: m.View().Users.Revision()}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.index++
+	testkit.Must(m.t, m.machine.Apply(state.Entry{Index: m.index, Term: 2, Request: r}).Err)
+	testkit.Must(m.t, m.flush())
+	rows := testkit.Value(m.file.Read())(m.t)
+	defer rows.Close()
+	open := func() (store.Reader, error) { return m.file.Read() }
+	m.machine = testkit.Value(state.Load(rows, open, state.Options{MinLeaseTTL: 2}))(m.t)
+	m.shown.Store(m.machine.View())
+}
+
+func TestASnapshotRevokesATokenOnlyIfThePasswordHasChanged(t *testing.T) {
+	for missed, want := range map[*state.Request]error{
+		{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "unrelated"}}: nil,
+		changePassword("ann"): errInvalidToken,
+	} {
+		u, m := serveStaleFollower(t)
+		sent, _ := metadata.FromOutgoingContext(u.ann)
+		who := testkit.Value(m.server.authn.verify(t.Context(), sent.Get("token")[0]))(t)
+		m.installSnapshot(missed)
+		guard := newWatchGuard(m.server.watches, &streamCall{ctx: t.Context()})
+		if err := guard.checkWatcher(m.View(), who, mvcc.Span{Key: []byte("a")}); !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
+		}
+	}
+}
+
 func TestAConfirmedWatcherOutlivesItsToken(t *testing.T) {
 	_, m := serveStaleFollower(t)
 	close(m.release)
 	guard := newWatchGuard(m.server.watches, &streamCall{ctx: t.Context()})
-	tag := &watcherTag{owner: caller{name: "ann", known: true, verifiedAt: m.View().Users.Revision()}}
+	tag := &watcherTag{owner: caller{name: "ann", known: true, verifiedBy: m.View().Users}}
 	guard.unconfirmed[tag] = false
 	guard.confirmTokens()
 	m.missed.Store(changePassword("ann"))

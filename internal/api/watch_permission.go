@@ -76,7 +76,7 @@ func (g *watchGuard) watch(spec watch.Spec, sink *watch.Sink, t *watcherTag, by 
 		g.seen = nil
 	}
 	switch {
-	case t.owner.verifiedAt == 0:
+	case t.owner.verifiedBy == nil:
 	case g.watches.member.Current():
 		t.confirmIn(g.watches.member.View().Users)
 	default:

@@ -192,6 +192,17 @@ func (v *View) SameSince(revision uint64, name string) bool {
 	return ok && revision >= max(u.since, v.since)
 }
 
+// SameAs is like SameSince for the revision of an earlier view. If the history since then is unknown,
+// as it is after a snapshot, it compares the password hashes, which are salted.
+func (v *View) SameAs(earlier *View, name string) bool {
+	if earlier.revision >= v.since {
+		return v.SameSince(earlier.revision, name)
+	}
+	before, _ := earlier.Password(name)
+	now, err := v.Password(name)
+	return err == nil && len(now) > 0 && slices.Equal(before, now)
+}
+
 // Password returns a user's stored password hash, which the caller must not modify. It returns
 // ErrFailed for an unknown user, and ErrNoPassword for a user without a password.
 func (v *View) Password(name string) ([]byte, error) {
