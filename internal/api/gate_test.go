@@ -107,7 +107,7 @@ func TestAMemberThatHasNotCaughtUpRefusesEveryRPCWithoutAnExemption(t *testing.T
 	t.Parallel()
 	empty := newUnknownMember(t)
 	empty.starting = true
-	ownState := slices.Concat(healthRPCs, []string{rpc.Status, rpc.Snapshot, rpc.Hash, rpc.HashKV, rpc.Usage})
+	ownState := slices.Concat(healthRPCs, []string{rpc.Status, rpc.Snapshot, rpc.Hash, rpc.HashKV, rpc.Usage, rpc.Defragment})
 	serializable := slices.Concat(ownState, []string{rpc.Range, rpc.RangeStream, rpc.Txn, rpc.MemberList})
 	var calls sync.WaitGroup
 	defer calls.Wait()
