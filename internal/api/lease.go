@@ -210,8 +210,12 @@ func (l *leases) forwardRenewal(ctx context.Context, urls []string, id lease.ID)
 	if _, known := l.member.View().Leases.Lease(id); known {
 		return ttl, nil
 	}
-	if err := l.member.Barrier(ctx); err != nil { // This member may not have applied the grant yet.
-		return 0, err
+	// This member may not have applied the grant yet. If it cannot catch up either, for example
+	// because its disk hangs, the leader knows better, and the client must not lose its lease.
+	ctx, cancel := context.WithTimeout(ctx, l.o.Election/2)
+	defer cancel()
+	if caughtUp := l.member.Barrier(ctx) == nil; !caughtUp {
+		return ttl, nil
 	}
 	if _, known := l.member.View().Leases.Lease(id); !known {
 		return 0, lease.ErrNotFound

@@ -185,3 +185,22 @@ func TestARenewalThatWaitedBehindASlowOneIsRepeated(t *testing.T) {
 		t.Errorf("the client was given a TTL that had begun %v earlier", age)
 	}
 }
+
+func TestAFollowerDeniesALeaseThatTheLeaderRenewedOnlyIfItIsUpToDate(t *testing.T) {
+	for _, stalled := range []bool{false, true} {
+		s := newFakeMember(t)
+		s.join("a")
+		s.leader.Store(uint64(idOf("a")))
+		s.peers = &distantLeader{renew: func(context.Context, lease.ID) int64 { return 100 }}
+		m := slowApplier{s, make(chan struct{})}
+		want := int64(100)
+		if !stalled {
+			close(m.applied)
+			want = 0
+		}
+		conn, _ := servingMember(t, s, m, Options{}, nil)
+		if got := renew(t, pb.NewLeaseClient(conn), 7); got.TTL != want {
+			t.Errorf("stalled: %t; the response is %v, want a TTL of %d", stalled, got, want)
+		}
+	}
+}
