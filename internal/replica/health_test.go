@@ -115,6 +115,31 @@ func TestAHungLeaderResignsIfAQuorumCanElectASuccessor(t *testing.T) {
 	}
 }
 
+// Every change of leader restarts the leases, so they would never expire.
+func TestLeadershipDoesNotRotateAmongMembersThatStallInTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startStallable(t, 3, defaultTimeouts)
+		leader, _ := leaderOf(t, c.members)
+		term := leader.Status().Term
+		for _, m := range c.members {
+			c.applier[m.deps.Member].Store(true)
+		}
+		for step := range 60 { // Each member applies one batch every 10.5 s.
+			go c.members[step%3].put("k", "v")
+			time.Sleep(500 * time.Millisecond)
+			if step%7 == 0 {
+				applier := &c.applier[c.members[step%3].deps.Member]
+				applier.Store(false)
+				time.Sleep(2 * time.Millisecond)
+				applier.Store(true)
+			}
+		}
+		if elections := leader.Status().Term - term; elections > 0 {
+			t.Errorf("there were %d elections", elections)
+		}
+	})
+}
+
 func TestFastFailoverSkipsAnImpairedMember(t *testing.T) {
 	for _, fault := range []string{"hung WAL", "stalled applier"} {
 		t.Run(fault, func(t *testing.T) {

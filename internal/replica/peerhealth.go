@@ -52,8 +52,9 @@ type peerHealth struct {
 }
 
 type receivedReport struct {
-	report healthReport
-	at     time.Time
+	report    healthReport
+	at        time.Time
+	stalledAt time.Time // when the sender last reported that it was stalled
 }
 
 // receive records the report in a message, if it is of a type that carries one.
@@ -61,7 +62,13 @@ func (p *peerHealth) receive(m *raftpb.Message) {
 	fromFollower := m.GetType() == raftpb.MsgHeartbeatResp && p.core.Leading() && slices.Contains(p.core.Voters(), m.GetFrom())
 	fromLeader := m.GetType() == raftpb.MsgHeartbeat && m.GetFrom() == p.core.leader
 	if fromFollower || fromLeader {
-		p.received[m.GetFrom()] = receivedReport{healthReport(m.GetRejectHint()), p.now}
+		r := p.received[m.GetFrom()]
+		r.report = healthReport(m.GetRejectHint())
+		r.at = p.now
+		if r.report.has(reportStalled) {
+			r.stalledAt = p.now
+		}
+		p.received[m.GetFrom()] = r
 	}
 	switch {
 	case !fromLeader:
@@ -99,6 +106,11 @@ func (p *peerHealth) of(id uint64) (healthReport, bool) {
 		return 0, false
 	}
 	return r.report, true
+}
+
+// stalledWithin reports whether another member has reported within the period that it was stalled.
+func (p *peerHealth) stalledWithin(id uint64, period time.Duration) bool {
+	return p.now.Sub(p.received[id].stalledAt) <= period
 }
 
 // slowestExcept returns the highest latency among the voters other than id, or zero if any of their

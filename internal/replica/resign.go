@@ -16,6 +16,9 @@ const (
 	resignedFor = 5 * time.Minute
 	// fasterBy is how many times faster than the leader's disk a successor's disk must be.
 	fasterBy = 10
+	// recoveredAfter is for how many election timeouts a successor must not have been stalled. A member
+	// whose writes all take long does not count as stalled at the beginning of each write.
+	recoveredAfter = 2 * stalledAfter
 )
 
 // resignation transfers leadership away from a leader that cannot make progress. There is one rule:
@@ -38,7 +41,7 @@ type resignation struct {
 }
 
 // successor returns the voter that should take over, or zero if the leader must stay. A voter would
-// do better if it is not stalled and its WAL latency is at most maxLatency.
+// do better if it has not stalled recently and its WAL latency is at most maxLatency.
 //
 // If the leader is slow or cannot commit, a new leader might fare no better. The quorum must then
 // consist of other voters that could each take over. A voter that waits for a snapshot cannot, so a
@@ -57,7 +60,8 @@ func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) (
 		measured := report.has(reportKnown) || reason != ResignSlowDisk
 		votes := slices.Contains(r.core.Voters(), id) && responds && measured && report.latency() <= maxLatency
 		upToDate := match > 0 && match >= r.commits.settled
-		eligible := votes && id != r.core.self && upToDate && !report.has(reportStalled)
+		stalled := r.peers.stalledWithin(id, recoveredAfter*r.options.Election)
+		eligible := votes && id != r.core.self && upToDate && !stalled
 		if eligible || stuck && votes {
 			backers++
 		}
