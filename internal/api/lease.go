@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -183,21 +184,24 @@ func (l *leases) renewLocal(ctx context.Context, ids []lease.ID, ttls []int64) i
 }
 
 // renew renews a lease on the leader. Renewing keeps the lease's keys alive, so the caller needs
-// write permission on them.
-func (l *leases) renew(ctx context.Context, id lease.ID) (ttl int64, err error) {
+// write permission on them. See renewAtLeader for final.
+func (l *leases) renew(ctx context.Context, id lease.ID, final ...error) (ttl int64, err error) {
 	v := l.member.View()
 	if err := v.PermitLeases(callerOf(ctx).asOf(v.Users), true, id); err != nil {
 		return 0, err
 	}
-	return l.renewAtLeader(ctx, id)
+	return l.renewAtLeader(ctx, id, final...)
 }
 
-// renewAtLeader renews a lease without checking permissions.
-func (l *leases) renewAtLeader(ctx context.Context, id lease.ID) (ttl int64, err error) {
+// errNotForwarded wraps the error of one attempt to forward a renewal.
+var errNotForwarded = errors.New("forward the renewal")
+
+// renewAtLeader renews a lease without checking permissions. It does not retry after a final error.
+func (l *leases) renewAtLeader(ctx context.Context, id lease.ID, final ...error) (ttl int64, err error) {
 	return atLeader(ctx, &l.core,
 		func(ctx context.Context) (int64, error) { return l.member.Renew(ctx, id) },
 		func(ctx context.Context, urls []string) (int64, error) { return l.forwardRenewal(ctx, urls, id) },
-		lease.ErrNotFound)
+		append(final, lease.ErrNotFound)...)
 }
 
 // forwardRenewal renews a lease on another member. A leader with a slow disk applies entries later
@@ -205,7 +209,7 @@ func (l *leases) renewAtLeader(ctx context.Context, id lease.ID) (ttl int64, err
 // The result is therefore checked against the local view.
 func (l *leases) forwardRenewal(ctx context.Context, urls []string, id lease.ID) (ttl int64, err error) {
 	if ttl, err = l.peers.Renew(ctx, urls, id); err != nil {
-		return 0, err
+		return 0, fmt.Errorf("%w: %w", errNotForwarded, err)
 	}
 	if _, known := l.member.View().Leases.Lease(id); known {
 		return ttl, nil

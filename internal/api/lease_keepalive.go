@@ -189,10 +189,15 @@ func (r *renewals) renewAndReply(first lease.ID, requested <-chan lease.ID) erro
 	if err != nil {
 		return err
 	}
+	width := maxConcurrentRenewals
 	for len(ids) > 0 {
 		n := r.leases.renewLocal(ctx, ids, r.ttls[:])
 		if n == 0 {
-			n, err = r.renewConcurrently(ctx, ids, h)
+			group := distinctPrefix(ids[:min(len(ids), width)])
+			n, err = r.renewConcurrently(ctx, group, h)
+			if n < len(group) {
+				width = 1 // The open connections to the leader may be the only ones that can be had.
+			}
 		} else {
 			err = r.sendReplies(ids[:n], r.ttls[:n], h)
 		}
@@ -222,28 +227,41 @@ type renewalResult struct {
 	at  time.Time
 }
 
-// renewConcurrently renews the first of the leases concurrently, and sends each response as soon as
+// renewConcurrently renews the leases concurrently, and sends each response as soon as
 // the earlier ones have been sent. It returns the number of responses, which is at least 1 unless it
 // fails.
-func (r *renewals) renewConcurrently(ctx context.Context, ids []lease.ID, h state.Header) (int, error) {
-	ids = distinctPrefix(ids[:min(len(ids), maxConcurrentRenewals)])
+//
+// Only the first renewal is retried, so that the others do not compete with it for a connection.
+// Renewals whose results are not needed still complete, because canceling one closes its connection.
+func (r *renewals) renewConcurrently(ctx context.Context, ids []lease.ID, h state.Header) (_ int, err error) {
 	results := make([]chan renewalResult, len(ids))
 	for i := range results {
 		results[i] = make(chan renewalResult, 1)
 	}
 	var running sync.WaitGroup
-	defer running.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	needed, stop := context.WithCancel(ctx)
+	defer func() {
+		stop()
+		if err != nil {
+			cancel()
+		}
+		running.Wait()
+	}()
 	running.Go(func() {
 		for i, id := range ids {
-			release, ok := r.acquireSlot(ctx)
+			release, ok := r.acquireSlot(needed)
 			if !ok {
 				return
 			}
 			running.Go(func() {
 				defer release()
-				ttl, err := r.leases.renew(ctx, id)
+				var final []error
+				if i > 0 {
+					final = []error{errNotForwarded}
+				}
+				ttl, err := r.leases.renew(ctx, id, final...)
 				if errors.Is(err, lease.ErrNotFound) {
 					ttl, err = 0, nil
 				}
@@ -258,11 +276,11 @@ func (r *renewals) renewConcurrently(ctx context.Context, ids []lease.ID, h stat
 		case <-ctx.Done():
 			return i, context.Cause(ctx)
 		}
+		if i > 0 && (errors.Is(result.err, errNotForwarded) || time.Since(result.at) > maxRenewalAge) {
+			return i, nil
+		}
 		if result.err != nil {
 			return i, result.err
-		}
-		if i > 0 && time.Since(result.at) > maxRenewalAge {
-			return i, nil
 		}
 		if err := r.sendReplies(ids[i:i+1], []int64{result.ttl}, h); err != nil {
 			return i, err

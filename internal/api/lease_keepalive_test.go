@@ -204,3 +204,49 @@ func TestAFollowerDeniesALeaseThatTheLeaderRenewedOnlyIfItIsUpToDate(t *testing.
 		}
 	}
 }
+
+// oneConnection is a leader to which no second connection can be opened. As in net/http, canceling a
+// request closes its connection.
+type oneConnection struct {
+	fakePeers
+	busy, closed atomic.Bool
+	failedDials  atomic.Int32
+}
+
+func (c *oneConnection) Renew(ctx context.Context, _ []string, _ lease.ID) (int64, error) {
+	if c.closed.Load() || !c.busy.CompareAndSwap(false, true) {
+		c.failedDials.Add(1)
+		return 0, errors.New("no such host")
+	}
+	defer c.busy.Store(false)
+	select {
+	case <-time.After(20 * time.Millisecond):
+		return 100, nil
+	case <-ctx.Done():
+		c.closed.Store(true)
+		return 0, ctx.Err()
+	}
+}
+
+func TestRenewalsContinueWhileNewConnectionsFail(t *testing.T) {
+	const last = 64
+	s := newFakeMember(t)
+	s.join("a")
+	s.leader.Store(uint64(idOf("a")))
+	leader := &oneConnection{}
+	s.peers = leader
+	conn, _ := serving(t, s, Options{})
+	leases := pb.NewLeaseClient(conn)
+	for id := range int64(last) {
+		testkit.Value(leases.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id + 1, TTL: 100}))(t)
+	}
+	stream := requestRenewals(t, leases, 1, last)
+	for id := range int64(last) {
+		if got := testkit.Value(stream.Recv())(t); got.ID != id+1 || got.TTL != 100 {
+			t.Fatalf("the request for lease %d is answered with %v", id+1, got)
+		}
+		if n := leader.failedDials.Load(); n > 4*last {
+			t.Fatalf("the renewals compete for the connection: %d attempts have failed", n)
+		}
+	}
+}
