@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"kvd/internal/clock"
 )
 
@@ -128,6 +130,7 @@ func (r *reader) watch() bool {
 			quiet = 1 // The data may have arrived right after the previous tick.
 		}
 	}
+	in.silent.Store(true)
 	r.reportLost(errSilent)
 	return true
 }
@@ -163,8 +166,8 @@ func (r *reader) noticeRefusal(err error) {
 }
 
 // read delivers messages until the stream ends. It always returns an error.
-func (r *reader) read(body io.Reader) error {
-	from := newSource(body, r.links.o.MaxMessageBytes)
+func (r *reader) read(in *inStream) error {
+	from := newSource(in, r.links.o.MaxMessageBytes)
 	messages := r.kind.decoder(from, r.id, r.links.o.Member)
 	for {
 		m, err := messages.next()
@@ -179,7 +182,9 @@ func (r *reader) read(body io.Reader) error {
 		if m == nil && r.outStreams[r.kind].isOpen() {
 			r.status.up() // nothing else resets the status if a POST failed after the streams were opened
 		}
-		if m != nil && r.links.self.checkRecipient(m) == nil {
+		// The client of a proposal that waited out a silence may have given up and written a newer value.
+		stale := m.GetType() == raftpb.MsgProp && time.Since(in.recovered) < r.links.o.Election
+		if m != nil && !stale && r.links.self.checkRecipient(m) == nil {
 			r.links.raft.Deliver(m)
 		}
 	}
@@ -235,11 +240,13 @@ func (r *reader) dialTo(u string) (*inStream, error) {
 
 // inStream is the body of a response that never ends. One goroutine reads it, and the reader watches it.
 type inStream struct {
-	body   io.Reader
-	ctx    context.Context
-	cancel context.CancelFunc // closes the connection without reading the rest of the response
-	heard  atomic.Bool        // data has arrived since watch last checked
-	ended  chan struct{}      // closed when the reading goroutine has exited
+	body      io.Reader
+	ctx       context.Context
+	cancel    context.CancelFunc // closes the connection without reading the rest of the response
+	heard     atomic.Bool        // data has arrived since watch last checked
+	ended     chan struct{}      // closed when the reading goroutine has exited
+	silent    atomic.Bool        // watch has found the stream silent, and no data has arrived since
+	recovered time.Time          // when data last ended a silence; owned by the reading goroutine
 }
 
 // Read implements io.Reader.
@@ -247,6 +254,9 @@ func (s *inStream) Read(p []byte) (int, error) {
 	n, err := s.body.Read(p)
 	if n > 0 {
 		s.heard.Store(true)
+		if s.silent.Swap(false) {
+			s.recovered = time.Now()
+		}
 	}
 	return n, err
 }

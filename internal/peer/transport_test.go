@@ -207,6 +207,30 @@ func TestASilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
 	a.awaitActive(b)
 }
 
+func TestAProposalThatWaitedOutASilenceIsDropped(t *testing.T) {
+	t.Parallel()
+	a, b, l := mutablePair(t)
+	b.recipients.Load().peers[0xa].urls.replace([]string{"http://127.0.0.1:1"})
+	l.Close()
+	propose := func(mark uint64) {
+		m := heartbeat(b.id, a.id, mark)
+		m.Type = raftpb.MsgProp.Enum()
+		b.Send([]*raftpb.Message{m})
+	}
+	const old, fresh = 7, 8
+	unmute := l.mute(t)
+	propose(old)
+	testkit.Eventually(t, "a has tried to replace the streams", func() bool { return a.fake.count(a.fake.refusals, 0xb) >= 8 })
+	unmute()
+	testkit.Eventually(t, "a new proposal arrives", func() bool {
+		propose(fresh)
+		return a.fake.received(b.id, fresh)
+	})
+	if a.fake.received(b.id, old) {
+		t.Error("the old proposal was delivered")
+	}
+}
+
 func TestASilentStreamIsReplacedAndThenClosed(t *testing.T) {
 	t.Parallel()
 	a, b, l := mutablePair(t)
