@@ -96,7 +96,8 @@ func TestLowDiskSpaceAndInodesAreSymptoms(t *testing.T) {
 		"both on one full disk":   {datadir.Space{}, datadir.Space{}, "[disk-space-low: low disk space: the file system of data has 0 B free]"},
 		"a full disk for the WAL": {plenty, datadir.Space{}, "[disk-space-low: low disk space: the file system of wal has 0 B free]"},
 		"few inodes": {
-			plenty, datadir.Space{FreeBytes: 1 << 30, Inodes: 65536, FreeInodes: 999},
+			plenty,
+			datadir.Space{FreeBytes: 1 << 30, Inodes: 65536, FreeInodes: 999},
 			"[inodes-low: low on inodes: the file system of wal has 999 free]",
 		},
 	} {
