@@ -176,10 +176,11 @@ func (l *mutableListener) mute(t *testing.T) (unmute func()) {
 }
 
 // mutablePair returns two connected members, and the listener of the second.
-func mutablePair(t *testing.T) (a, b *testMember, l *mutableListener) {
+func mutablePair(t *testing.T, tune ...func(*Options, *receivers)) (a, b *testMember, l *mutableListener) {
 	t.Helper()
 	l = &mutableListener{Listener: testkit.Value(net.Listen("tcp", testkit.FreeAddress(t)))(t)}
-	a, b = newMember(t, 0xa, withShortTimeout), newMemberOn(t, 0xb, l, "http", withShortTimeout)
+	tune = append(tune, withShortTimeout)
+	a, b = newMember(t, 0xa, tune...), newMemberOn(t, 0xb, l, "http", tune...)
 	connectAll(t, a, b)
 	return a, b, l
 }
@@ -209,7 +210,7 @@ func TestASilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
 
 func TestAProposalThatWaitedOutASilenceIsDropped(t *testing.T) {
 	t.Parallel()
-	a, b, l := mutablePair(t)
+	a, b, l := mutablePair(t, func(o *Options, _ *receivers) { o.Election = 2 * time.Second })
 	b.recipients.Load().peers[0xa].urls.replace([]string{"http://127.0.0.1:1"})
 	l.Close()
 	propose := func(mark uint64) {
