@@ -30,9 +30,10 @@ import (
 //
 // All methods are safe for concurrent use.
 type startGate struct {
-	self  member.ID
-	view  func() *state.View
-	calls *openCalls // cancels waiting requests at shutdown
+	self     member.ID
+	restored bool // see Dependencies.Restored
+	view     func() *state.View
+	calls    *openCalls // cancels waiting requests at shutdown
 
 	isOpen atomic.Bool
 	opened chan struct{} // closed after isOpen is set
@@ -66,9 +67,11 @@ func (g *startGate) open() {
 // hasJoined reports whether the member's data includes its own first publication. If so, the data is
 // a state that the cluster had while this member belonged to it. A name does not prove that, because
 // the initial members have one before they have received anything.
+//
+// A restore erases the publications, but leaves a complete state with its users, so it counts too.
 func (g *startGate) hasJoined() bool {
 	self, _ := g.view().Members.Member(g.self)
-	return self.HasRun() || g.isOpen.Load()
+	return self.HasRun() || g.restored || g.isOpen.Load()
 }
 
 // isOnlyMember reports whether clients have no other member to turn to.

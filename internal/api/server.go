@@ -45,6 +45,7 @@ type Dependencies struct {
 	Tokens    Tokens
 	Cluster   member.ClusterID
 	ID        member.ID
+	Restored  bool // the member starts with the data of a restored snapshot or backup
 	// Unwritable returns the other voters that report that they cannot write. It may be nil.
 	Unwritable func(context.Context) []member.ID
 	Autopilot  Autopilot // may be nil
@@ -90,7 +91,7 @@ type Server struct {
 func New(o Options, p Dependencies) *Server {
 	open := &openCalls{view: p.Member.View}
 	c := core{
-		gate: &startGate{self: p.ID, view: p.Member.View, calls: open, opened: make(chan struct{})},
+		gate: &startGate{self: p.ID, restored: p.Restored, view: p.Member.View, calls: open, opened: make(chan struct{})},
 		o:    o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
 		clusterID: p.Cluster, memberID: p.ID, logger: p.Logger, metrics: newMetrics(p.Registry, o.Extensive),
 	}

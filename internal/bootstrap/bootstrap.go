@@ -116,6 +116,8 @@ type Member struct {
 	// Founding is true if the WAL has only the bootstrap entries, which add the initial members. No
 	// leader has replicated to this member yet.
 	Founding bool
+	// Restored is true if the member is Founding and its database was restored from a snapshot or a backup.
+	Restored bool
 	Origin   member.Position // the cluster's initial state, if known
 	// Remotes lists the members of a cluster that this member has just joined, including itself.
 	// The transport needs them to respond before the membership has been replicated. It is empty

@@ -67,11 +67,15 @@ func ReadPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing
 // Founding reports whether the WAL has only the bootstrap entries.
 func (p Pairing) Founding() bool { return p.LastTerm == member.BootstrapTerm }
 
+// restored reports whether the member is as a restore leaves it: the database includes the bootstrap
+// entries, and no entry follows them.
+func (p Pairing) restored() bool { return p.Founding() && p.LogStart > 0 }
+
 // SettledOrigin returns the cluster's origin. It derives the origin from the WAL and the database
 // as long as that is still possible, and otherwise uses the recorded value.
 func (p Pairing) SettledOrigin() member.Position {
 	switch {
-	case p.Founding() && p.LogStart > 0:
+	case p.restored():
 		return p.Database
 	case p.LogStart > 0 || !p.Founding() && p.Origin.Known():
 		return cmp.Or(p.Origin, p.LogOrigin)
@@ -195,7 +199,7 @@ func (m *Member) recordOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Founding, m.Origin = p.Founding(), p.SettledOrigin()
+	m.Founding, m.Restored, m.Origin = p.Founding(), p.restored(), p.SettledOrigin()
 	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().logApart()) {
 		return nil
 	}

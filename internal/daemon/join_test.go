@@ -148,3 +148,18 @@ func TestOnlyAMemberThatHasJoinedBeforeServesItsDataWithoutQuorum(t *testing.T) 
 }
 
 var refusedWatch = regexp.MustCompile(`grpc_server_handled_total\{grpc_code="Unavailable",grpc_method="Watch",grpc_service="etcdserverpb.Watch".*\} [1-9]`)
+
+func TestARestoredMemberServesItsDataWithoutQuorum(t *testing.T) {
+	t.Parallel()
+	h, address := newThreeHosts(t), testkit.FreeAddress(t)
+	h.restore(t, foreignSnapshot(t), 0, 0)
+	for range 2 { // A restart changes nothing.
+		d := h.run(t, 0, "--listen-client-urls=http://"+address)
+		d.log.wait(t, serving, 0)
+		r := &pb.RangeRequest{Key: []byte("restored"), Serializable: true}
+		if got := testkit.Value(pb.NewKVClient(dialRPC(t, address)).Range(t.Context(), r))(t); len(got.Kvs) != 1 {
+			t.Errorf("a serializable read returns %v", got)
+		}
+		testkit.Must(t, d.stop(t))
+	}
+}

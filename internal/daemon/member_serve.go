@@ -49,6 +49,7 @@ func (m *memberRole) connect() (err error) {
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters, Autopilot: m.cluster.pilot,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, CheckDiskSpace: m.space.checkSpaceToCopy, Logger: m.logger, Registry: m.registry,
 		Notices: m.info.notices, Warnings: m.info.warnings, Stats: tracing.handler, Tracer: tracing.tracer,
+		Restored: m.opened.Restored,
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
