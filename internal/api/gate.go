@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -56,6 +57,12 @@ const (
 const handshakeDelay = 500 * time.Millisecond
 
 var errNotCaughtUp = errors.New("the member has not caught up with its cluster since it started")
+
+// stateErrors are the errors of a read that a later Raft log entry can resolve.
+var stateErrors = []error{
+	errPermissionDenied, errInvalidToken, rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCAuthOldRevision,
+	rpctypes.ErrGRPCFutureRev, errCorrupt, errLearner,
+}
 
 func (g *startGate) open() {
 	g.once.Do(func() {
@@ -154,9 +161,10 @@ func (g *startGate) canRedirect(ctx context.Context) bool {
 }
 
 // redirectIfOutdated takes the error of a request that passed the closed gate. It returns a refusal
-// instead if a read of keys failed on a permission or a revision that this member may have missed.
+// instead if a read of keys failed on state that this member may have missed a change to.
+// Other RPCs are meant for this particular member, so they keep their errors.
 func (g *startGate) redirectIfOutdated(ctx context.Context, r rule, err error) error {
-	outdated := errors.Is(err, errPermissionDenied) || errors.Is(err, rpctypes.ErrGRPCFutureRev)
+	outdated := slices.ContainsFunc(stateErrors, func(e error) bool { return errors.Is(err, e) })
 	if outdated && r.flags&reads != 0 && r.beforeCatchUp != never && g.canRedirect(ctx) {
 		return refusal(ctx)
 	}

@@ -30,6 +30,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/rpc"
+	"kvd/internal/state"
 	"kvd/internal/testkit"
 )
 
@@ -291,6 +292,12 @@ func TestARestartedMemberRefusesReadsThatItCannotJudge(t *testing.T) {
 	running.Go(func() { restarted.Run(t.Context(), l) })
 	defer calls.Wait()
 	laterToken := metadata.AppendToOutgoingContext(t.Context(), tokenKey, "abc.999")
+	invalidToken := metadata.AppendToOutgoingContext(t.Context(), tokenKey, "abc")
+	// An operator's request is meant for this member, so it fails with the cause.
+	err := callWith(t.Context(), dialTarget(t, l.Addr().String()), rpc.Status, &pb.StatusRequest{})
+	if status.Convert(err).Message() != textEmpty {
+		t.Errorf("Status without a token: %v", err)
+	}
 	for what, c := range map[string]struct {
 		ctx      context.Context
 		key      string
@@ -298,7 +305,8 @@ func TestARestartedMemberRefusesReadsThatItCannotJudge(t *testing.T) {
 		want     string
 	}{
 		"known token":      {u.ann, "a", 0, ""},
-		"no token":         {t.Context(), "a", 0, textEmpty},
+		"no token":         {t.Context(), "a", 0, "REFUSED_STREAM"},
+		"invalid token":    {invalidToken, "a", 0, "REFUSED_STREAM"},
 		"later token":      {laterToken, "a", 0, "REFUSED_STREAM"},
 		"later permission": {u.ann, "z", 0, "REFUSED_STREAM"},
 		"later revision":   {u.ann, "a", 99, "REFUSED_STREAM"},
@@ -308,6 +316,32 @@ func TestARestartedMemberRefusesReadsThatItCannotJudge(t *testing.T) {
 			calls.Go(func() {
 				err := callWith(c.ctx, conn, name, &pb.RangeRequest{Key: []byte(c.key), Revision: c.revision, Serializable: true})
 				if (err == nil) != (c.want == "") || !strings.Contains(status.Convert(err).Message(), c.want) {
+					t.Errorf("%s: %s: %v", what, name, err)
+				}
+			})
+		}
+	}
+}
+
+func TestARestartedMemberRefusesReadsThatItsOldRoleOrAlarmForbids(t *testing.T) {
+	t.Parallel()
+	corrupt, learner := restarted(t), newUnknownMember(t)
+	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: uint64(fakeMemberID), Alarm: pb.AlarmType_CORRUPT}
+	testkit.Value(corrupt.Propose(t.Context(), &state.Request{Alarm: alarm}, nil))(t)
+	learner.starting = true
+	learner.join("a")
+	learner.add(member.Member{ID: fakeMemberID, Name: "solo", ClientURLs: []string{"http://solo:1"}, Learner: true})
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	for what, s := range map[string]*fakeMember{"corrupt": corrupt, "learner": learner} {
+		target := serve(t, s, Options{}).Target()
+		if !s.server.HasJoined() {
+			t.Fatalf("%s: the gate would refuse every read", what)
+		}
+		for _, name := range []string{rpc.Txn, rpc.RangeStream} {
+			conn := dialTarget(t, target)
+			calls.Go(func() {
+				if err := callWith(t.Context(), conn, name, requestFor(name, true)); !wasRefused(err) {
 					t.Errorf("%s: %s: %v", what, name, err)
 				}
 			})
