@@ -137,10 +137,14 @@ func afterBarrier[R any](m *method, serve func(context.Context, R, []byte) (any,
 }
 
 // confirmCaller waits for a read barrier, and then identifies and authorizes the caller of a unary
-// RPC again. It does nothing for the member's internal requests.
+// RPC again. It does nothing for the member's internal requests. It rejects a stream and a request
+// from the web UI, because it cannot identify their callers again.
 func confirmCaller(ctx context.Context) error {
 	call, ok := unaryCallOf(ctx)
 	if !ok {
+		if ctx.Value(accountKey{}) != nil || ctx.Value(callerKey{}) != nil {
+			return errPermissionDenied
+		}
 		return nil
 	}
 	m := call.method

@@ -307,3 +307,17 @@ func TestAnAnonymousSnapshotEndsWhenAuthenticationIsEnabled(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestOnlyAnInternalRequestSkipsTheConfirmationOfItsCaller(t *testing.T) {
+	if err := confirmCaller(t.Context()); err != nil {
+		t.Errorf("an internal request: %v", err)
+	}
+	for what, ctx := range map[string]context.Context{
+		"the web UI": UIUser{}.callContext(t.Context()),
+		"a stream":   context.WithValue(t.Context(), accountKey{}, &account{}),
+	} {
+		if err := confirmCaller(ctx); !errors.Is(err, errPermissionDenied) {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+}
