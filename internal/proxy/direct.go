@@ -29,7 +29,7 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 		if err = e.calls.Invoke(ctx, method, args, reply, opts...); err == nil {
 			break
 		}
-		if !servesNoClients(err) || left <= 1 {
+		if refused := servesNoClients(err) || rpc.Unprocessed(err); !refused || left <= 1 {
 			return err
 		}
 		d.endpoints.eject(e, err)

@@ -3,7 +3,9 @@ package proxy
 import (
 	"context"
 	"fmt"
+	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -131,6 +133,26 @@ func TestALearnerAmongTheEndpointsLeavesTheProxyHealthy(t *testing.T) {
 			t.Errorf("it says of itself: %v", err)
 		}
 	}
+}
+
+func TestTheProxysOwnCallGoesToAnotherMemberAfterARefusedStream(t *testing.T) {
+	var refused atomic.Bool
+	starting := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{rpc.Range: {
+		Unary: func(context.Context, *rpc.Message) (*rpc.Message, error) {
+			refused.Store(true)
+			return nil, rpc.Refusal{Status: status.New(codes.Unavailable, "starting"), ResetStream: true}
+		},
+	}}})
+	behind, front := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t), testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	ended := make(chan error, 1)
+	go func() { ended <- starting.Run(t.Context(), []net.Listener{behind}) }()
+	t.Cleanup(func() { <-ended })
+	p, _ := serveProxy(t, Options{}, front, []string{behind.Addr().String(), startFake(t, newHistory()).address})
+	testkit.Eventually(t, "both members are connected", func() bool { return p.Healthy() == 2 })
+	testkit.Eventually(t, "a read reaches the starting member", func() bool {
+		testkit.Value(p.members.revision(t.Context(), false))(t)
+		return refused.Load()
+	})
 }
 
 func TestWithoutMembersTheErrorNamesThem(t *testing.T) {
