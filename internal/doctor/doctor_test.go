@@ -11,6 +11,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/notice"
 	"kvd/internal/rolling"
@@ -380,5 +381,14 @@ func TestAMemberWithoutMetricsIsNotTakenForEtcd(t *testing.T) {
 	}
 	if strings.Contains(found, "mix of etcd and kvd") || !strings.Contains(found, "not all members reported whether they run etcd or kvd") {
 		t.Errorf("doctor finds:\n%s", found)
+	}
+}
+
+func TestAMemberThatHasNeverJoinedIsNotAskedForItsHash(t *testing.T) {
+	e := well(2)
+	e.Members[1].ClientURLs = nil
+	c := &Client{Timeout: time.Minute, Dial: func(...string) (*clientv3.Client, error) { return nil, errors.New("refused") }}
+	if hashes := hashMembers(t.Context(), c, e.Cluster); len(hashes) != 1 || hashes[1].err == nil {
+		t.Errorf("got %v", hashes)
 	}
 }

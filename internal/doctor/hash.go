@@ -28,8 +28,10 @@ type memberHash struct {
 	blocked *pb.StatusResponse // set if the member reported during hashing that it cannot write
 }
 
-// hashMembers requests every member's hash at the latest revision that all members have.
+// hashMembers requests every member's hash at the latest revision that all members have. It skips
+// a member that has not published its client URLs, which holds the request until it has joined.
 func hashMembers(ctx context.Context, c *Client, v *Cluster) map[uint64]memberHash {
+	v = &Cluster{ID: v.ID, Members: v.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
 	oldest := v.Revision()
 	for _, m := range v.up() {
 		oldest = min(oldest, m.Status.GetHeader().GetRevision())
