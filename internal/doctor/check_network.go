@@ -47,20 +47,54 @@ func (c connections) partitioned() bool {
 // symptoms, because this host may use another name server.
 func (c connections) checkDNS(r *report) {
 	affected := c.filter((*Member).cannotResolve)
-	if len(affected) == 0 {
+	if len(affected) == 0 || c.onlyDownMembersUnresolved() {
 		return
-	}
-	s, _ := affected[0].Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.PeerUnresolved })
-	found := affected[0].Label() + ": " + s.Text
-	if len(affected) > 1 {
-		found += "; lookups also fail on " + Names(affected[1:])
 	}
 	severity := Warning
 	if c.Leader() == nil || slices.ContainsFunc(affected, func(m *Member) bool { return missingConnections(c.Cluster, m) > 0 }) {
 		severity = Problem
 	}
-	r.add(severity, found, "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
+	r.add(severity, describeLookups(affected), "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
 		"Open connections keep working, so do not restart a running member until the names resolve")
+}
+
+// checkNamesOfDownMembers reports the failed lookups that checkDNS leaves out. They are more likely a
+// consequence than a cause, because Kubernetes, for example, removes the name of a pod that is down.
+func (c connections) checkNamesOfDownMembers(r *report) {
+	if c.onlyDownMembersUnresolved() {
+		r.add(Warning, describeLookups(c.filter((*Member).cannotResolve)),
+			"these names belong to members that are down, and may resolve only while they run. If the members are running, "+
+				"DNS may be the cause: check the name server and the records (`getent hosts NAME`)")
+	}
+}
+
+// onlyDownMembersUnresolved reports whether lookups fail, but only for members that are down.
+func (c connections) onlyDownMembersUnresolved() bool {
+	var words []string
+	for _, m := range c.Members {
+		words = append(words, strings.Fields(strings.ReplaceAll(m.failedLookups(), ",", " "))...)
+	}
+	unresolved := c.filter(func(m *Member) bool {
+		return slices.ContainsFunc(m.GetPeerURLs(), func(text string) bool {
+			u, err := url.Parse(text)
+			return err == nil && slices.Contains(words, u.Hostname())
+		})
+	})
+	return len(unresolved) > 0 && !slices.ContainsFunc(unresolved, func(m *Member) bool { return m.Up() || m.obscured })
+}
+
+func describeLookups(affected []*Member) string {
+	found := affected[0].Label() + ": " + affected[0].failedLookups()
+	if len(affected) > 1 {
+		found += "; lookups also fail on " + Names(affected[1:])
+	}
+	return found
+}
+
+// failedLookups returns the text in which the member lists the names that it cannot resolve, or "".
+func (m *Member) failedLookups() string {
+	s, _ := m.Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.PeerUnresolved })
+	return s.Text
 }
 
 func (m *Member) cannotResolve() bool { return m.Symptoms().Has(symptom.PeerUnresolved) }

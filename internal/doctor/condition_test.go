@@ -99,6 +99,26 @@ func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
 	}
 }
 
+// Kubernetes removes the name of a pod that is down.
+func TestMembersThatAreDownComeBeforeTheirUnresolvedNames(t *testing.T) {
+	for unresolved, first := range map[string]string{"m2.test, m3.test": "members", "m1.test, m2.test": "dns"} {
+		e := well(3)
+		for _, m := range e.Members {
+			m.PeerURLs = []string{"https://" + m.Name + ".test:2380"}
+		}
+		e.loseLeader(0)
+		e.timeOutLog()
+		e.down(1, errors.New("connection refused"))
+		e.down(2, errors.New("connection refused"))
+		failed := symptom.Symptom{Kind: symptom.PeerUnresolved, Text: "DNS lookups fail for " + unresolved + ", so new peer connections fail"}
+		e.Members[0].Status.Errors = append(e.Members[0].Status.Errors, failed.StatusError())
+		found := outline(e.diagnose())
+		if !strings.HasPrefix(found, "problem "+first) || strings.Count(found, "dns") != 1 {
+			t.Errorf("%s: the findings are %s", unresolved, found)
+		}
+	}
+}
+
 // outline lists the findings that did not pass as "severity check", with the number of folded
 // consequences.
 func outline(findings []Finding) string {

@@ -146,6 +146,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"dns", connections{e.Cluster}.checkDNS},
 		{"members", e.checkMembers},
 		{"network", connections{e.Cluster}.checkNetwork},
+		{"dns", connections{e.Cluster}.checkNamesOfDownMembers},
 		{"replication", e.checkReplication},
 		{"quorum", e.checkQuorum},
 		{"leader", e.checkLeader},
