@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"os"
 	"os/exec"
@@ -9,11 +10,13 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
 	"kvd/internal/terminal"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // A member that accepts connections but never responds must not hide the other members, or block
@@ -32,6 +35,27 @@ func TestOneThatHangsDoesNotHideTheOthers(t *testing.T) {
 		}
 	}
 	t.Errorf("exit %d:\n%s%s", r.code, r.out, r.errs)
+}
+
+// unlisted is a member that never returns its member list.
+type unlisted struct{ fake }
+
+func (*unlisted) MemberList(ctx context.Context, _ *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func TestAMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
+	t.Parallel()
+	server := fakeetcd.Start(t, &unlisted{})
+	args := []string{"status", "--endpoints", server.Addr, "--command-timeout=200ms"}
+	if r := runHere(t, talk{}, args); r.code != cli.ExitError || strings.Contains(r.errs, "joined") {
+		t.Errorf("for a member that serves clients: %+v", r)
+	}
+	server.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
+	if r := runHere(t, talk{}, args); r.code != cli.ExitError || !strings.Contains(r.errs, "is up, but has not joined its cluster") {
+		t.Errorf("%+v", r)
+	}
 }
 
 // Members that had not responded yet would be reported as down.

@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/clock"
@@ -27,6 +28,13 @@ const (
 )
 
 var errCannotWrite = errors.New("the member is running but cannot write")
+
+var errNotJoined = errors.New("the member is up, but has not joined its cluster yet, which needs a quorum; " +
+	"on its host, check its log (journalctl -u kvd), and run \"sudo kvctl doctor\" without --endpoints, " +
+	"which uses the local socket and names the missing members")
+
+// healthTimeout exceeds the time for which a starting member delays a new connection.
+const healthTimeout = 2 * time.Second
 
 // Survey fetches the member list, and then queries every member at each advertised or configured
 // endpoint. It fails only if no endpoint returns the list. If the endpoints belong to several
@@ -57,6 +65,9 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	listing, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	list, err := client.MemberList(listing, clientv3.WithSerializable()) // works without a leader
+	if errors.Is(err, context.DeadlineExceeded) && isNotServing(ctx, client) {
+		return nil, nil, errNotJoined
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -87,6 +98,15 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	v.noteObscured()
 	v.At = time.Now()
 	return v, results, nil
+}
+
+// isNotServing reports whether the health service responds with NOT_SERVING. It is the only service
+// that a member offers on the network before it first joins.
+func isNotServing(ctx context.Context, client *clientv3.Client) bool {
+	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
+	defer cancel()
+	r, err := healthpb.NewHealthClient(client.ActiveConnection()).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true))
+	return err == nil && r.Status == healthpb.HealthCheckResponse_NOT_SERVING
 }
 
 // probe collects what the first responses do not show: whether each member applies new log entries,
