@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/connectivity"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
@@ -104,8 +106,13 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 		err = a.SampleWrites(ctx, c, o.duration, s.Timeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
 		bar.Clear()
 	}
-	if err == nil {
+	// A restarted member without quorum serves reads, but creates no watch.
+	unwatched := errors.Is(err, context.DeadlineExceeded) && c.ActiveConnection().GetState() != connectivity.TransientFailure
+	if err == nil || unwatched {
 		err = scanKeys(ctx, s, c, o, &a)
+	}
+	if err == nil && unwatched {
+		s.warnf("Warning: writes are not shown, because no watch was created within %v; the cluster may have no quorum\n", s.Timeout)
 	}
 	switch {
 	case err == nil:

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"kvd/internal/testkit/fakeetcd"
 )
 
@@ -19,6 +21,29 @@ func TestTopReadsOnAtAMemberThatIsBehind(t *testing.T) {
 	if r := runHere(t, talk{}, []string{"top", "--time=0", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "(501 keys") {
 		t.Errorf("%+v", r)
 	}
+}
+
+// unwatchable is a member that never creates a watch, like a restarted member without quorum.
+type unwatchable struct{ fake }
+
+func (*unwatchable) Watch(s pb.Watch_WatchServer) error {
+	<-s.Context().Done()
+	return nil
+}
+
+func TestTopShowsTheKeysOfAMemberThatCreatesNoWatch(t *testing.T) {
+	t.Parallel()
+	m := &unwatchable{}
+	m.Keys = fakeetcd.Keys{"a": "", "b": ""}
+	address := fakeetcd.Start(t, m).Addr
+	var r result
+	for _, limit := range patience {
+		r = runHere(t, talk{}, []string{"top", "--endpoints", address, "--command-timeout", limit})
+		if r.code == 0 && strings.Contains(r.out, "(2 keys") && strings.Contains(r.errs, "writes are not shown") {
+			return
+		}
+	}
+	t.Errorf("%+v", r)
 }
 
 func TestKeysAreShownWhole(t *testing.T) {
