@@ -116,6 +116,10 @@ func TestRestartsDifferAsDocumented(t *testing.T) {
 			}
 		}},
 		{"a new peer URL", "registered: false", "registered: true", func(t *testing.T, m *oracle.Member) string {
+			testkit.Eventually(t, "kvd has recorded the URL from which it moves", func() bool {
+				_, err := os.Stat(filepath.Join(m.DataDir, "member", "kvd", "peer-urls.json"))
+				return err == nil || isEtcd(m.Binary)
+			})
 			m.Kill()
 			m.Args, m.PeerURL = nil, "http://"+testkit.FreeAddress(t)
 			m.Restart()
