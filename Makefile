@@ -193,12 +193,12 @@ fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU f
 		status=$$?; cat .cache/robust/fault-matrix.md; exit $$status
 
 # A simulation controls all randomness in its process, so two processes share the seeds.
-.PHONY: sim
-sim: ## run SEEDS (200) simulated clusters, starting at SEED (0)
+.PHONY: sim-step
+sim-step: ## run SEEDS (200) clusters in the step simulator, starting at SEED (0)
 	@seeds=$(or $(SEEDS),200); from=$(or $(SEED),0); half=$$(( (seeds + 1) / 2 )); \
-	$(GO) test -c -ldflags '-s -w' -o $(BIN)/sim.test ./internal/sim || exit 1; status=0; cd internal/sim; \
-	../../$(BIN)/sim.test -test.run EveryRun -test.v -sim.seeds $$half -sim.seed $$from & first=$$!; \
-	[ $$seeds -eq $$half ] || ../../$(BIN)/sim.test -test.run EveryRun -test.v -sim.seeds $$((seeds - half)) -sim.seed $$((from + half)) || status=1; \
+	$(GO) test -c -ldflags '-s -w' -o $(BIN)/sim-step.test ./internal/sim/step || exit 1; status=0; cd internal/sim/step; \
+	../../../$(BIN)/sim-step.test -test.run EveryRun -test.v -sim.seeds $$half -sim.seed $$from & first=$$!; \
+	[ $$seeds -eq $$half ] || ../../../$(BIN)/sim-step.test -test.run EveryRun -test.v -sim.seeds $$((seeds - half)) -sim.seed $$((from + half)) || status=1; \
 	wait $$first || status=1; exit $$status
 
 .PHONY: fuzz

@@ -1,4 +1,4 @@
-package sim
+package step
 
 import (
 	"encoding/binary"

@@ -1,10 +1,10 @@
-// Package sim runs clusters of members on one goroutine, in an order that a seed determines. It
+// Package step runs clusters of members on one goroutine, in an order that a seed determines. It
 // uses the real core of package replica, the real state machine, and the real WAL on a disk that
 // can crash. The network loses, delays, duplicates and reorders messages. A failed run can be
 // repeated with its seed. DESIGN.md describes what is simulated.
 //
 // The package contains only tests, so it belongs to no layer and may import any package.
-package sim
+package step
 
 import (
 	"flag"
@@ -51,7 +51,7 @@ func TestEveryRunHolds(t *testing.T) {
 		w, fault := simulate(t, s, none, false)
 		if fault != "" {
 			w, _ = simulate(t, s, none, true)
-			t.Fatalf("seed %d: %s\nagain: make sim SEED=%d SEEDS=1\nthe end of its trace:\n%s", s, fault, s, w.tail())
+			t.Fatalf("seed %d: %s\nagain: make sim-step SEED=%d SEEDS=1\nthe end of its trace:\n%s", s, fault, s, w.tail())
 		}
 		for _, o := range w.history {
 			if o.known {
