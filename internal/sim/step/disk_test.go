@@ -22,10 +22,10 @@ func newDisk() *disk {
 	for _, files := range []*memfs.Mem{d.Mem, d.spare} {
 		must(files.Mkdir("/m", 0o700))
 		must(files.SyncDir("/"))
-		must(files.Mkdir("/m/wal", 0o700))
+		must(files.Mkdir(walDir, 0o700))
 		must(files.SyncDir("/m"))
 	}
-	must(d.Remove("/m/wal")) // The WAL creates it.
+	must(d.Remove(walDir)) // The WAL creates it.
 	must(d.SyncDir("/m"))
 	return d
 }

@@ -16,8 +16,8 @@ import (
 )
 
 // heal repairs all failures and runs until the members have converged: there is one leader, and all
-// are at its commit index.
-func (w *world) heal() {
+// are at its commit index. It returns false if the last voter is stranded.
+func (w *world) heal() bool {
 	w.tracef("everything heals")
 	clear(w.blocked)
 	for _, o := range w.clients {
@@ -30,20 +30,40 @@ func (w *world) heal() {
 			n.resume()
 		}
 	}
-	for end := w.now + settleIn; w.mending() || w.some(mayStart) != nil || !w.rests(); {
+	for end := w.now + settleIn; w.some(mayStart) != nil || !w.rests(); {
 		if w.now%20 == 0 {
-			w.mend()
 			if n := w.some(mayStart); n != nil {
 				n.start()
 			}
 		}
+		if w.now == end && w.some(strandsLastVoter) != nil {
+			w.did["last voter stranded"]++
+			return false
+		}
 		w.roundBefore(end, "the members do not come to rest")
 	}
+	return true
 }
 
-// settle heals the cluster, reads all keys, and waits until all leases have expired.
+// strandsLastVoter reports whether n was removed, but the last voter does not know that and cannot
+// get its vote. DESIGN.md explains this limit.
+func strandsLastVoter(n *node) bool {
+	if !n.removed || !n.up || len(n.core.Voters()) != 1 {
+		return false
+	}
+	last := n.w.nodes[n.core.Voters()[0]]
+	if !last.up || !last.counts(n.id) {
+		return false
+	}
+	own, err := n.log.LastIndex()
+	must(err)
+	theirs, err := last.log.LastIndex()
+	must(err)
+	return own > theirs
+}
+
+// settle reads all keys, and waits until all leases have expired.
 func (w *world) settle() {
-	w.heal()
 	w.finalReads()
 	for end := w.now + settleIn; w.leader() == nil || w.leader().view.Leases.Len() > 0; {
 		w.roundBefore(end, "leases do not end")

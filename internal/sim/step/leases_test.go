@@ -147,7 +147,7 @@ func (p *promises) promise(id lease.ID, until time.Time) {
 // judge checks, when an entry is first applied, that no leader has revoked a lease earlier than its
 // holder was promised.
 func (p *promises) judge(w *world, index, request uint64, c state.LeaseChange) {
-	if index <= p.applied || w.rolledBack { // A rollback may undo any promise.
+	if index <= p.applied {
 		return
 	}
 	p.applied = index

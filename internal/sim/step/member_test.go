@@ -2,7 +2,6 @@ package step
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -13,7 +12,6 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
@@ -36,19 +34,8 @@ type node struct {
 	id uint64
 
 	directory
-	moved *move                 // nil unless it has wrong files
-	last  store.ConsistentIndex // the result of held when it crashed
 
-	process           // used only in a self-healing run
-	host       *host  // nil unless this is a self-healing run
-	restoredIn uint64 // the term to which it was rolled back, until it applies an entry of a later one
 	commit     uint64 // its highest commit index since it started
-	appended   uint64 // the last entry that it has handed to its appender
-
-	founding   bool   // No leader had written to its WAL when it started.
-	joined     bool   // It has published its attributes since it started.
-	began      uint64 // Requests up to this ID are from before its last start.
-	ticks      int
 	up, paused bool
 	sent       []delivery // snapshot results that arrived while it was paused
 	removed    bool       // It has applied its own removal.
@@ -84,21 +71,16 @@ type order struct {
 	snapshot *raftpb.Snapshot
 }
 
-// start starts the member from its disk, unless the startup checks reject it.
+// start starts the member from its disk.
 func (n *node) start() {
-	if n.host != nil {
-		n.w.fleet.started(n)
+	log, err := wal.Open(walDir, n.walOptions())
+	must(err)
+	n.log = log
+	// It crashed while installing a snapshot.
+	if start := log.Start().Index; start > n.consistentIndex().Index && n.images[start] != nil {
+		n.store = n.images[start]
 	}
-	switch err := n.open(); {
-	case errors.Is(err, bootstrap.ErrInconsistent):
-		n.refuse("refused for its files", err)
-		return
-	case err != nil:
-		n.refuse("refused by what others tell", err)
-		return
-	}
-	var err error
-	log := n.log
+	n.load()
 	at := n.consistentIndex()
 	log.SetConfState(n.machine.Members().ConfState())
 	n.core, err = replica.NewCore(replica.CoreOptions{
@@ -107,7 +89,7 @@ func (n *node) start() {
 	must(err)
 	n.up, n.paused = true, false
 	n.appends, n.applies, n.rows, n.led, n.behind = nil, nil, nil, 0, nil
-	n.sent, n.ticks, n.joined, n.began = nil, 0, false, n.w.request
+	n.sent = nil
 	n.inOffice, n.doubts, n.deadlines = false, 0, lease.Deadlines{}
 	n.marked, n.kept = log.Start().Index, log.Start().Index
 	n.pending, n.reads = map[uint64]*op{}, map[uint64]*op{}
@@ -144,7 +126,8 @@ func (n *node) crash() {
 	}
 	at := before + n.w.random.IntN(n.disk.Ops()-before+1)
 	n.w.tracef("of its operations %d to %d, %d are done", before, n.disk.Ops(), at)
-	n.disk, n.last, n.commit = n.disk.crashed(n.w, at), n.held(), 0
+	n.disk = n.disk.crashed(n.w, at)
+	n.commit = 0
 	for _, waiting := range []map[uint64]*op{n.pending, n.reads} {
 		for _, id := range slices.Sorted(maps.Keys(waiting)) {
 			waiting[id].abandon(n.w)
@@ -169,9 +152,6 @@ func (n *node) work() {
 		if w.Append != nil {
 			n.appends = append(n.appends, w.Append)
 		}
-		if entries := w.Append.GetEntries(); len(entries) > 0 {
-			n.appended = entries[len(entries)-1].GetIndex()
-		}
 		if w.Apply != nil {
 			n.applies = append(n.applies, order{entries: w.Apply})
 		}
@@ -194,10 +174,7 @@ func (n *node) work() {
 // send puts a message on the network. A snapshot message carries a copy of the store.
 func (n *node) send(m *raftpb.Message) {
 	n.checkDurable(m)
-	p := &packet{from: n.id, to: m.GetTo(), sender: n, m: proto.CloneOf(m), told: n.history(), of: n.dataOf}
-	if n.host != nil {
-		p.routes = n.w.fleet.recipients(n, p.to)
-	}
+	p := &packet{from: n.id, to: m.GetTo(), m: proto.CloneOf(m)}
 	if m.GetType() == raftpb.MsgSnap {
 		n.flush() // A copy is made only after a commit.
 		at := n.consistentIndex()
@@ -221,17 +198,10 @@ func (n *node) tick() {
 	n.core.Tick()
 	n.work()
 	n.expire()
-	if n.ticks++; n.ticks%lookTicks == 1 {
-		n.compareHistories()
-	}
 }
 
 // step passes a message to Raft.
 func (n *node) step(m *raftpb.Message) {
-	defer n.catchRegression()
-	if n.w.bug == blindFollowers && n.restoredIn != 0 && m.GetType() == raftpb.MsgApp {
-		n.withoutComparison(m)
-	}
 	if err := n.core.Step(m); err != nil {
 		n.w.tracef("member %d: %v", n.id, err)
 	}
@@ -301,9 +271,6 @@ func (n *node) apply() {
 		n.rows = append(n.rows, rows)
 	}
 	n.view = n.machine.View()
-	if n.view.Term > n.restoredIn {
-		n.restoredIn = 0
-	}
 	n.office()
 	for _, answer := range o.entries.GetResponses() {
 		must(n.core.Step(answer))
@@ -318,9 +285,7 @@ func (n *node) apply() {
 
 // run applies one entry to the state machine. Every member must apply the same entries.
 func (n *node) run(e *raftpb.Entry) {
-	if !n.foreign() {
-		n.w.agree(n.id, e)
-	}
+	n.w.agree(n.id, e)
 	in := state.Entry{Index: e.GetIndex(), Term: e.GetTerm()}
 	var id uint64
 	switch {
@@ -336,22 +301,18 @@ func (n *node) run(e *raftpb.Entry) {
 		must(err)
 		in.Request, id = request, request.GetHeader().GetID()
 	}
-	n.joined = n.joined || id > n.began && in.Request.ClusterMemberAttrSet.GetMember_ID() == n.id
 	waiting := n.pending[id]
 	in.NeedReply = waiting != nil
 	out := n.machine.Apply(in)
 	must(out.Fatal)
-	if !n.foreign() {
-		n.follow(in.Index, id, out.Leases)
-		n.w.happened(in, out)
-	}
+	n.follow(in.Index, id, out.Leases)
+	n.w.happened(in, out)
 	if in.Change != nil {
 		change := in.Change
 		if out.Change != nil {
 			change = out.Change
 		}
 		n.core.Change(change)
-		n.w.shrunk = n.w.shrunk || len(n.core.Voters()) == 1 && in.Term > member.BootstrapTerm
 		if n.core.Superseded() {
 			n.doubts = math.MaxUint64 // permanently
 		}
@@ -372,9 +333,6 @@ func (n *node) install(s *raftpb.Snapshot) {
 	at, _ := n.machine.Applied()
 	n.w.check(at == index, "member %d: the image for %d is at %d", n.id, index, at)
 	n.marked, n.kept = index, index
-	if n.view.Term > n.restoredIn {
-		n.restoredIn = 0
-	}
 	n.answerReads()
 }
 
@@ -443,12 +401,14 @@ func addition(id uint64, learner bool) member.Change {
 	return c
 }
 
-// founder returns the change that adds an initial member, which has its name from the start.
-func founder(id uint64) member.Change {
+func promotion(id uint64) member.Change {
 	c := addition(id, false)
-	c.Member.Name = name(id)
+	c.Promote = true
 	return c
 }
 
-func name(id uint64) string    { return fmt.Sprint("m", id) }
-func peerURL(id uint64) string { return "http://" + name(id) + ":2380" }
+func removal(id member.ID) member.Change {
+	return member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}}
+}
+
+func peerURL(id uint64) string { return fmt.Sprintf("http://m%d:2380", id) }

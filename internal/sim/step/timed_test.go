@@ -98,7 +98,7 @@ func (c *timedCluster) open(t *testing.T, m *timedMember, ids []uint64) {
 	files, dir := directory{}, t.TempDir()
 	files.disk = newDisk()
 	testkit.Must(t, files.createLog(m.id, ids).Close())
-	log := testkit.Value(wal.Open("/m/wal", wal.Options{
+	log := testkit.Value(wal.Open(walDir, wal.Options{
 		Files: files.disk, SegmentBytes: 16 << 20,
 		OnFsync: func(time.Duration) { m.delay(func(s *stages) time.Duration { return s.wal }) },
 	}))(t)

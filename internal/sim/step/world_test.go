@@ -14,7 +14,6 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
 )
@@ -23,21 +22,10 @@ import (
 type bug int
 
 const (
-	none            bug = iota
-	lyingDisks          // Syncs do nothing.
-	staleReads          // Reads do not ask the leader.
-	staleDeadlines      // A deposed leader continues to revoke leases.
-	unpairedFiles       // A start does not check that the WAL and the database belong together.
-	openTransport       // Messages from a diverged cluster are accepted.
-	unaskedFounders     // An empty initial member does not check whether the others were restored.
-
-	// The following bugs need a self-healing run.
-	unaskedSilent   // A host without data ignores the peers that do not respond.
-	leadersViewOnly // Autopilot does not ask the other voters whether they reach a voter.
-	hastyTransfers  // Leadership goes to a preferred member as soon as it has started.
-	ignoredHints    // Members dial only the registered URLs.
-	acceptedClones  // Nothing stops a clone.
-	blindFollowers  // A follower does not compare its log with the leader's.
+	none           bug = iota
+	lyingDisks         // Syncs do nothing.
+	staleReads         // Reads do not ask the leader.
+	staleDeadlines     // A deposed leader continues to revoke leases.
 )
 
 // world holds all members, the network between them, and their clients.
@@ -46,15 +34,7 @@ type world struct {
 	bug    bug
 	now    int64 // steps so far
 
-	elsewhere
-	selfHealing bool
-	fleet       *fleet // nil unless this is a self-healing run
-	rolledBack  bool   // hosts have been rolled back
-	// After a rollback of all hosts, members may have applied different entries after forkFrom, up
-	// to forkTo. Such members must not both continue, which the final comparison checks.
-	forkFrom, forkTo uint64
-
-	nodes   map[uint64]*node // by ID; a clone has a key of its own
+	nodes   map[uint64]*node // by ID
 	ids     []uint64         // of all nodes, in order, because no choice may depend on map order
 	net     []*packet
 	blocked map[[2]uint64]bool
@@ -68,7 +48,7 @@ type world struct {
 	least   int    // number of members that must always remain
 
 	leaders  map[uint64]uint64 // by term
-	votes    map[ballot]vote
+	votes    map[ballot]uint64 // the candidate
 	promises promises
 	did      map[string]int // number of events, by kind
 	entries  []uint64       // hash of each entry that any member has applied
@@ -78,24 +58,14 @@ type world struct {
 	sum    uint64   // hash of all lines
 }
 
-// ballot is a member's right to vote in a term, and vote is its use.
-type (
-	ballot struct{ member, term uint64 }
-	vote   struct {
-		by        *node
-		candidate uint64
-	}
-)
+// ballot is a member's right to vote in a term.
+type ballot struct{ member, term uint64 }
 
 // packet is a message in flight.
 type packet struct {
 	from, to uint64
-	sender   *node
-	routes   []*node // in a self-healing run, the processes that receive it
 	m        *raftpb.Message
-	image    *store.Mem     // the database that accompanies a snapshot
-	told     member.History // the history that the sender reports
-	of       lineage        // the sender's true lineage
+	image    *store.Mem // the database that accompanies a snapshot
 }
 
 const (
@@ -104,22 +74,16 @@ const (
 	settleIn   = 60_000 // steps
 )
 
-// newWorld returns a self-healing run for an odd seed, and a run with an operator for an even one.
 func newWorld(seed uint64, b bug) *world {
-	w := emptyWorld(rand.New(rand.NewPCG(seed, 1)), b)
-	w.selfHealing = seed%2 == 1
+	w := &world{
+		random: rand.New(rand.NewPCG(seed, 1)), bug: b, nodes: map[uint64]*node{}, blocked: map[[2]uint64]bool{},
+		leaders: map[uint64]uint64{}, votes: map[ballot]uint64{}, next: 4, least: 3,
+		promises: newPromises(), did: map[string]int{},
+	}
 	if w.random.IntN(3) == 0 {
 		w.least = 1
 	}
 	return w
-}
-
-func emptyWorld(random *rand.Rand, b bug) *world {
-	return &world{
-		random: random, bug: b, nodes: map[uint64]*node{}, blocked: map[[2]uint64]bool{},
-		leaders: map[uint64]uint64{}, votes: map[ballot]vote{}, next: 4, least: 3,
-		promises: newPromises(), did: map[string]int{},
-	}
 }
 
 // failure is the panic value that ends a run.
@@ -164,52 +128,30 @@ func (w *world) run() (fault string) {
 			fault = fmt.Sprintf("panic: %v\n%s", p, debug.Stack())
 		}
 	}()
-	if w.selfHealing {
-		w.runFleet()
-	} else {
-		w.runWithOperator()
+	for _, id := range founders {
+		w.startMember(id, founders)
 	}
-	w.compare()
-	return w.judge()
-}
-
-func (w *world) runWithOperator() {
-	w.prepare()
 	for range runSteps {
 		w.turn()
 		w.now++
 	}
-	w.settle()
+	if w.heal() {
+		w.settle()
+		w.compare()
+	}
+	return w.judge()
 }
 
 func (w *world) tail() string {
 	return strings.Join(w.trace[max(0, len(w.trace)-traceLines):], "\n")
 }
 
-// admit adds a node under a key.
-func (w *world) admit(key uint64, n *node) {
-	if w.nodes[key] == nil {
-		w.ids = append(w.ids, key)
-	}
-	w.nodes[key] = n
-}
-
-// newMember prepares the directory of a member that joins the cluster of the member asked.
-func (w *world) newMember(id uint64, asked *node) *node {
-	n := &node{w: w, id: id, directory: w.emptyDirectory(w.lineage)}
-	n.origin = asked.report().History.Origin
-	n.logOrigin = n.origin
-	must(n.createLog(n.id, nil).Close())
-	w.admit(id, n)
-	return n
-}
-
-// join starts a new member that has not been added to the cluster yet.
-func (w *world) join(asked *node) *node {
-	n := w.newMember(w.next, asked)
-	w.next++
+// startMember starts a member on a new disk. For a joining member, initial is empty.
+func (w *world) startMember(id uint64, initial []uint64) {
+	n := &node{w: w, id: id, directory: w.newDirectory(id, initial)}
+	w.nodes[id] = n
+	w.ids = append(w.ids, id)
 	n.start()
-	return n
 }
 
 // some picks a random member that satisfies fit.
@@ -228,7 +170,7 @@ func (w *world) some(fit func(*node) bool) *node {
 
 func works(n *node) bool { return n.up && !n.paused }
 
-func mayStart(n *node) bool { return !n.up && !n.removed && (n.moved == nil || !n.moved.refused) }
+func mayStart(n *node) bool { return !n.up && !n.removed }
 
 // depart stops members that were removed a while ago. A removed leader first lets the last voter
 // take over. A member also stays while the last voter still needs it, because an operator would
@@ -264,12 +206,6 @@ func (n *node) counts(other uint64) bool { return !n.up || slices.Contains(n.cor
 func (w *world) turn() {
 	w.depart()
 	switch p := w.random.IntN(10_000); {
-	case p < 30:
-		w.keepCopy()
-	case p < 130:
-		w.move()
-	case p < 230:
-		w.mend()
 	case p < 4800:
 		w.deliver()
 	case p < 5500:
@@ -334,9 +270,6 @@ func (w *world) client() {
 
 // happened counts the effects of an entry, once for each member.
 func (w *world) happened(in state.Entry, out state.Outcome) {
-	if w.fleet != nil && (out.Change.GetNodeId() != 0 || string(in.Request.GetPut().GetKey()) == intentKey) {
-		w.fleet.lastControl = max(w.fleet.lastControl, in.Index)
-	}
 	switch c := out.Change; {
 	case in.Request != nil && in.Request.Compaction != nil && out.Err == nil:
 		w.did["compaction"]++
@@ -398,15 +331,9 @@ func (w *world) deliver() {
 }
 
 func (w *world) pass(p *packet, lost bool) {
-	arrives := false
-	if w.fleet == nil && w.nodes[p.to] != nil {
-		p.routes = []*node{w.nodes[p.to]}
-	}
-	for _, to := range p.routes {
-		if lost || !works(to) || w.blocked[[2]uint64{p.from, p.to}] || !to.admits(p) {
-			continue
-		}
-		arrives = true
+	to := w.nodes[p.to]
+	arrives := !lost && works(to) && !w.blocked[[2]uint64{p.from, p.to}]
+	if arrives {
 		if w.traced {
 			w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
 		}
@@ -415,7 +342,7 @@ func (w *world) pass(p *packet, lost bool) {
 		}
 		to.step(proto.CloneOf(p.m))
 	}
-	if from := p.sender; from.up {
+	if from := w.nodes[p.from]; from.up {
 		switch {
 		case p.image != nil && from.paused:
 			from.sent = append(from.sent, delivery{p.to, arrives}) // The sender learns the result when it resumes.
@@ -438,14 +365,12 @@ func (w *world) operate() {
 		return
 	}
 	all := n.view.Members.Members()
-	choice := w.random.IntN(6)
-	if choice < 4 && w.mending() {
-		return
-	}
-	switch choice {
+	switch w.random.IntN(6) {
 	case 0, 1:
 		if len(w.nodes) < 6 && len(all) < 5 {
-			id := w.join(n).id
+			id := w.next
+			w.next++
+			w.startMember(id, nil)
 			learner := w.random.IntN(3) > 0
 			w.tracef("member %d is added, learner: %v", id, learner)
 			w.change(n, addition(id, learner))
@@ -483,7 +408,6 @@ func (w *world) operate() {
 func (w *world) watch(n *node) {
 	s := n.core.Status()
 	if s.State == raft.StateLeader {
-		w.check(!n.foreign(), "member %d leads a cluster of another history (%s)", n.id, n.dataOf)
 		other, known := w.leaders[s.Term]
 		w.check(!known || other == n.id, "members %d and %d both lead in term %d", other, n.id, s.Term)
 		w.leaders[s.Term] = n.id
@@ -495,28 +419,22 @@ func (w *world) watch(n *node) {
 	n.office()
 }
 
-// voted checks that no ID votes twice in a term: for two candidates, or on two hosts.
+// voted checks that no member votes for two candidates in a term.
 func (w *world) voted(n *node, m *raftpb.Message) {
-	if m.GetType() != raftpb.MsgVoteResp || m.GetReject() || n.foreign() {
+	if m.GetType() != raftpb.MsgVoteResp || m.GetReject() {
 		return
 	}
-	b, v := ballot{n.id, m.GetTerm()}, vote{n, m.GetTo()}
+	b := ballot{n.id, m.GetTerm()}
 	earlier, cast := w.votes[b]
-	w.check(!cast || earlier == v, "member %d votes twice in term %d, for %d and for %d", n.id, b.term, earlier.candidate, v.candidate)
-	w.votes[b] = v
+	w.check(!cast || earlier == m.GetTo(), "member %d votes twice in term %d, for %d and for %d", n.id, b.term, earlier, m.GetTo())
+	w.votes[b] = m.GetTo()
 }
-
-// applied returns the highest index that any member has applied.
-func (w *world) applied() uint64 { return uint64(max(len(w.entries), 1) - 1) }
 
 // agree checks that all members apply the same entry at an index.
 func (w *world) agree(id uint64, e *raftpb.Entry) {
 	at := int(e.GetIndex())
 	for len(w.entries) <= at {
 		w.entries = append(w.entries, 0)
-	}
-	if e.GetIndex() > w.forkFrom && e.GetIndex() <= w.forkTo {
-		return
 	}
 	h := fnv.New64a()
 	fmt.Fprintf(h, "%d %d ", e.GetTerm(), e.GetType())

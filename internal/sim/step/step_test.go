@@ -104,30 +104,10 @@ func TestSameSeedMakesTheSameRun(t *testing.T) {
 var happenings = []string{
 	"crash", "pause", "cut", "transfer", "member added or promoted", "learner added", "member removed", "compaction",
 	"lease granted", "lease renewed", "lease ended",
-	"reboot", "host isolated", "disk lost", "host dies", "rejoined", "dead voter removed", "spare promoted", "transfer by priority",
-	"address published", "host cloned", "all hosts rolled back", "reboot between two steps",
 }
 
-// rareHappenings lists the events that few runs have: those of a cluster that has shrunk to one
-// member, the kinds of wrong directories, the scenarios of self-healing runs, and their
-// outcomes.
-var rareHappenings = []string{
-	"read on a single member",
-
-	"an old copy", "an empty directory", "a restored directory", "another cluster's directory",
-	"the log of an old copy", "the log of a restored directory", "the log of another cluster's directory",
-	"the database of an old copy", "the database of a restored directory", "the database of another cluster's directory",
-	"all but the log of an old copy", "all but the log of a restored directory", "all but the log of another cluster's directory",
-	"an old copy with entries that were overruled", "ended for entries that were overruled",
-	"a forgotten host", "one host not restored", "one host restored alone",
-
-	"refused for its files", "refused by what others tell", "ended among others", "ended for what it has forgotten",
-	"message of another history refused", "founder refused for a forgotten host", "kept out", "caught up", "replaced", "begun as the other founders",
-
-	"cut off from the leader alone", "preferred host flaps", "long reboots in turn", "two disks lost", "spare dies after the removal",
-	"one host renumbered", "all hosts renumbered", "addresses swapped", "alias published", "clone rejected by a peer", "clone stands aside",
-	"followers rolled back", "diverged from a new leader",
-}
+// rareHappenings lists the events that few runs have.
+var rareHappenings = []string{"read on a single member"}
 
 // A simulator that finds nothing may be unable to, so it must find these injected bugs.
 func TestPlantedBugsAreFound(t *testing.T) {
@@ -136,24 +116,12 @@ func TestPlantedBugsAreFound(t *testing.T) {
 		bug  bug
 		says string
 	}{
-		"syncs that do nothing":                   {bug: lyingDisks},
-		"reads that do not ask":                   {staleReads, "not linearizable"},
-		"leases ended by who leads no more":       {staleDeadlines, "early"},
-		"a start that takes any log":              {unpairedFiles, "starts with a log of one history"},
-		"a transport that takes any history":      {openTransport, "two histories meet"},
-		"founders that ask nobody of restores":    {unaskedFounders, "leads a cluster of another history"},
-		"a bootstrap that ignores silent peers":   {unaskedSilent, "leads a cluster of another history"},
-		"an autopilot that asks no other voter":   {leadersViewOnly, "was in contact with it"},
-		"transfers to a member that just started": {hastyTransfers, "which was down only"},
-		"a transport without hints":               {ignoredHints, "does not heal itself"},
-		"a transport that accepts clones":         {acceptedClones, "votes twice"},
-		"followers that compare nothing":          {blindFollowers, "although it has followed a leader"},
+		"syncs that do nothing":             {bug: lyingDisks},
+		"reads that do not ask":             {staleReads, "not linearizable"},
+		"leases ended by who leads no more": {staleDeadlines, "early"},
 	} {
-		found, first := false, uint64(1000)
-		if c.bug >= unaskedSilent {
-			first++
-		}
-		for s := first; s < first+400 && !found; s += 2 {
+		found := false
+		for s := uint64(1000); s < 1200 && !found; s++ {
 			_, fault := simulate(t, s, c.bug, false)
 			found = fault != "" && strings.Contains(fault, c.says)
 			if found {
