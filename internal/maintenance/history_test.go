@@ -1,7 +1,9 @@
 package maintenance
 
 import (
+	"context"
 	"errors"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -77,6 +79,39 @@ func TestHistoriesAreJudged(t *testing.T) {
 		if err != nil && !strings.Contains(err.Error(), "n2 at http://n2") {
 			t.Errorf("%s: the other is not named: %v", name, err)
 		}
+	}
+}
+
+func TestTheWatchStopsADivergedMemberThatHasNoLeaderOrHasNotJoined(t *testing.T) {
+	for name, c := range map[string]struct {
+		leader           member.ID
+		joined, diverged bool
+		want             error
+	}{
+		"diverged, without a leader": {joined: true, diverged: true, want: ErrHistory},
+		"diverged, before it joins":  {leader: 2, diverged: true, want: ErrHistory},
+		"left to the periodic check": {leader: 2, joined: true, diverged: true},
+		"of the same history":        {},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			cluster := filled(t, 3)
+			cluster.elect(c.leader)
+			self := cluster.find(1)
+			own := self.history()
+			if c.diverged {
+				own.Applied.Revision++
+			}
+			w := &HistoryWatch{
+				ID: 1, Member: self, Others: cluster, Logger: slog.New(slog.DiscardHandler),
+				History: func() member.History { return own },
+				Joined:  func() bool { return c.joined },
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), 3*historyInterval)
+			defer cancel()
+			if err := w.Run(ctx); !errors.Is(err, c.want) {
+				t.Errorf("%s: got %v, want %v", name, err, c.want)
+			}
+		})
 	}
 }
 
