@@ -14,16 +14,16 @@ const a, b, c, d, e member.ID = 1, 2, 3, 4, 5
 
 // model is a cluster that carries out decisions immediately.
 type model struct {
-	Observation
-	replacer Replacer
-	balancer Balancer
-	actions  []Action
-	last     Decision
+	observation
+	replacer replacer
+	balancer balancer
+	actions  []action
+	last     decision
 }
 
 func newModel() *model {
-	timers := NewTimers(10 * time.Minute)
-	m := &model{Observation: Observation{Now: time.Unix(1, 0), Self: a, Leader: a, Term: 1}, replacer: Replacer{Timers: timers}, balancer: Balancer{Timers: timers}}
+	timers := newTimers(10 * time.Minute)
+	m := &model{observation: observation{Now: time.Unix(1, 0), Self: a, Leader: a, Term: 1}, replacer: replacer{Timers: timers}, balancer: balancer{Timers: timers}}
 	for _, id := range []member.ID{a, b, c, d} {
 		m.add(id, id == d)
 	}
@@ -31,21 +31,21 @@ func newModel() *model {
 }
 
 func (m *model) add(id member.ID, spare bool) {
-	m.Members = append(m.Members, Member{ID: id, Name: string(rune('a' + id - 1)), Learner: spare, Spare: spare, Autopilot: true, Priority: DefaultPriority})
+	m.Members = append(m.Members, observedMember{ID: id, Name: string(rune('a' + id - 1)), Learner: spare, Spare: spare, Autopilot: true, Priority: defaultPriority})
 	m.setUp(id, true)
 }
 
-func (m *model) at(id member.ID) *Member {
+func (m *model) at(id member.ID) *observedMember {
 	return &m.Members[slices.Index(ids(m.Members), id)]
 }
 
 func (m *model) remove(id member.ID) {
-	m.Members = filter(m.Members, func(other Member) bool { return other.ID != id })
+	m.Members = filter(m.Members, func(other observedMember) bool { return other.ID != id })
 }
 
 func (m *model) setUp(id member.ID, up bool) {
 	m.at(id).Responded, m.at(id).Ready = up, up
-	running := ids(filter(m.Members, func(other Member) bool { return other.Responded }))
+	running := ids(filter(m.Members, func(other observedMember) bool { return other.Responded }))
 	for i := range m.Members {
 		m.Members[i].Connected = nil
 		if m.Members[i].Responded {
@@ -55,42 +55,42 @@ func (m *model) setUp(id member.ID, up bool) {
 }
 
 // step advances the time by one second and carries out one decision.
-func (m *model) step(decide func(Observation) Decision) {
+func (m *model) step(decide func(observation) decision) {
 	m.Now = m.Now.Add(time.Second)
-	m.last = decide(m.Observation)
+	m.last = decide(m.observation)
 	switch m.last.Action {
-	case None, Wait, Blocked:
+	case actionNone, actionWait, actionBlocked:
 		return
-	case Record, Clear:
+	case actionRecord, actionClear:
 		m.Intent = m.last.Intent
-	case Remove:
+	case actionRemove:
 		m.remove(m.last.Member)
-	case Promote:
+	case actionPromote:
 		m.at(m.last.Member).Learner = false
-	case Transfer:
+	case actionTransfer:
 	}
 	m.actions = append(m.actions, m.last.Action)
 }
 
-func (m *model) run(decide func(Observation) Decision, d time.Duration) {
+func (m *model) run(decide func(observation) decision, d time.Duration) {
 	for range d / time.Second {
 		m.step(decide)
 	}
 }
 
-func (m *model) replaceFor(d time.Duration) { m.run(m.replacer.Decide, d) }
-func (m *model) balanceFor(d time.Duration) { m.run(m.balancer.Decide, d) }
+func (m *model) replaceFor(d time.Duration) { m.run(m.replacer.decide, d) }
+func (m *model) balanceFor(d time.Duration) { m.run(m.balancer.decide, d) }
 
 // replaceUntil runs until the given number of actions has been taken.
 func (m *model) replaceUntil(actions int) {
 	for i := 0; i < 3600 && len(m.actions) < actions; i++ {
-		m.step(m.replacer.Decide)
+		m.step(m.replacer.decide)
 	}
 }
 
 // elect makes b the leader and the observer.
 func (m *model) elect() {
-	m.Self, m.Leader, m.Term, m.replacer = b, b, m.Term+1, Replacer{Timers: m.replacer.Timers}
+	m.Self, m.Leader, m.Term, m.replacer = b, b, m.Term+1, replacer{Timers: m.replacer.Timers}
 }
 
 func (m *model) wantVoters(t *testing.T, want ...member.ID) {
@@ -100,14 +100,14 @@ func (m *model) wantVoters(t *testing.T, want ...member.ID) {
 	}
 }
 
-func (m *model) wantActions(t *testing.T, want ...Action) {
+func (m *model) wantActions(t *testing.T, want ...action) {
 	t.Helper()
 	if !slices.Equal(m.actions, want) {
 		t.Fatalf("the actions are %v, want %v; last decision: %+v", m.actions, want, m.last)
 	}
 }
 
-func (m *model) wantLast(t *testing.T, action Action, reason string) {
+func (m *model) wantLast(t *testing.T, action action, reason string) {
 	t.Helper()
 	if m.last.Action != action || !strings.Contains(m.last.Reason, reason) {
 		t.Fatalf("the last decision is %+v, want action %d with %q", m.last, action, reason)
@@ -120,31 +120,31 @@ func TestSpareReplacesVoterAfterDeadAfter(t *testing.T) {
 	m.replaceFor(10 * time.Minute)
 	m.wantActions(t)
 	m.replaceFor(5 * time.Second)
-	m.wantActions(t, Record, Remove, Promote, Clear)
+	m.wantActions(t, actionRecord, actionRemove, actionPromote, actionClear)
 	m.wantVoters(t, a, b, d)
-	m.wantLast(t, None, "")
+	m.wantLast(t, actionNone, "")
 }
 
 func TestObstaclesPreventRemoval(t *testing.T) {
 	for name, test := range map[string]struct {
 		change func(*model)
-		action Action
+		action action
 		reason string
 	}{
-		"no spare":             {func(m *model) { m.remove(d) }, Blocked, "no spare"},
-		"ordinary learner":     {func(m *model) { m.at(d).Spare = false }, Blocked, "no spare"},
-		"undersized learner":   {func(m *model) { m.at(d).Spare, m.at(d).Undersized = false, true }, Blocked, "a quota of d is too small"},
-		"spare down":           {func(m *model) { m.setUp(d, false) }, Wait, "spare (d)"},
-		"spare behind":         {func(m *model) { m.at(d).Ready = false }, Wait, "spare (d)"},
-		"spare cut off from b": {func(m *model) { m.at(d).Connected = []member.ID{a} }, Wait, "spare (d)"},
-		"b reaches c":          {func(m *model) { m.at(b).Connected = []member.ID{a, c} }, None, ""},
-		"b does not respond":   {func(m *model) { m.at(b).Responded = false }, Wait, "for b to confirm"},
-		"b cannot write":       {func(m *model) { m.at(b).Ready = false }, Wait, "quorum"},
-		"b runs etcd":          {func(m *model) { m.at(b).NoConnections = true }, Blocked, "b cannot confirm"},
-		"restart lock":         {func(m *model) { m.RestartLock = true }, Wait, "restart lock"},
-		"alarm":                {func(m *model) { m.Alarm = true }, Blocked, "alarm"},
-		"follower":             {func(m *model) { m.Leader = b }, None, ""},
-		"legacy leader":        {func(m *model) { m.Leader, m.at(b).Legacy, m.at(b).Autopilot = b, true, false }, Blocked, "leader b runs etcd"},
+		"no spare":             {func(m *model) { m.remove(d) }, actionBlocked, "no spare"},
+		"ordinary learner":     {func(m *model) { m.at(d).Spare = false }, actionBlocked, "no spare"},
+		"undersized learner":   {func(m *model) { m.at(d).Spare, m.at(d).Undersized = false, true }, actionBlocked, "a quota of d is too small"},
+		"spare down":           {func(m *model) { m.setUp(d, false) }, actionWait, "spare (d)"},
+		"spare behind":         {func(m *model) { m.at(d).Ready = false }, actionWait, "spare (d)"},
+		"spare cut off from b": {func(m *model) { m.at(d).Connected = []member.ID{a} }, actionWait, "spare (d)"},
+		"b reaches c":          {func(m *model) { m.at(b).Connected = []member.ID{a, c} }, actionNone, ""},
+		"b does not respond":   {func(m *model) { m.at(b).Responded = false }, actionWait, "for b to confirm"},
+		"b cannot write":       {func(m *model) { m.at(b).Ready = false }, actionWait, "quorum"},
+		"b runs etcd":          {func(m *model) { m.at(b).NoConnections = true }, actionBlocked, "b cannot confirm"},
+		"restart lock":         {func(m *model) { m.RestartLock = true }, actionWait, "restart lock"},
+		"alarm":                {func(m *model) { m.Alarm = true }, actionBlocked, "alarm"},
+		"follower":             {func(m *model) { m.Leader = b }, actionNone, ""},
+		"legacy leader":        {func(m *model) { m.Leader, m.at(b).Legacy, m.at(b).Autopilot = b, true, false }, actionBlocked, "leader b runs etcd"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newModel()
@@ -209,7 +209,7 @@ func TestAnotherSpareStepsInIfTheFirstDiesAfterTheRemoval(t *testing.T) {
 	m.add(e, true)
 	m.at(e).Spare = false
 	m.replaceFor(time.Hour)
-	m.wantLast(t, Wait, "a dead voter was removed")
+	m.wantLast(t, actionWait, "a dead voter was removed")
 	m.at(e).Spare = true
 	m.replaceFor(time.Second)
 	m.wantVoters(t, a, b, e)
@@ -223,7 +223,7 @@ func TestShrinkingByAnOperatorPromotesNoSpare(t *testing.T) {
 	m.replaceFor(time.Second)
 	m.remove(c)
 	m.replaceFor(time.Hour)
-	m.wantActions(t, Record, Clear)
+	m.wantActions(t, actionRecord, actionClear)
 }
 
 func TestReplacementsAreAnHourApart(t *testing.T) {
@@ -233,7 +233,7 @@ func TestReplacementsAreAnHourApart(t *testing.T) {
 	m.replaceUntil(4)
 	m.setUp(d, false) // The promoted spare is an ordinary voter.
 	m.replaceFor(59 * time.Minute)
-	m.wantLast(t, Wait, "less than 1h")
+	m.wantLast(t, actionWait, "less than 1h")
 	m.replaceFor(2 * time.Minute)
 	m.wantVoters(t, a, b, e)
 }
@@ -244,33 +244,33 @@ func TestLeaderTransfersToTheHighestPriorityAfterThirtySeconds(t *testing.T) {
 	m.balanceFor(30 * time.Second)
 	m.wantActions(t)
 	m.balanceFor(time.Second)
-	m.wantLast(t, Transfer, "to c")
+	m.wantLast(t, actionTransfer, "to c")
 }
 
 func TestPriorityZeroTransfersImmediately(t *testing.T) {
 	m := newModel()
 	m.at(a).Priority, m.at(b).Ready, m.at(c).Ready = 0, false, false
 	m.balanceFor(time.Minute)
-	m.wantLast(t, Wait, "(b, c)")
+	m.wantLast(t, actionWait, "(b, c)")
 	m.at(c).Ready = true
 	m.balanceFor(time.Second)
-	m.wantLast(t, Transfer, "to c")
+	m.wantLast(t, actionTransfer, "to c")
 }
 
 func TestObstaclesPreventTransfer(t *testing.T) {
 	for name, test := range map[string]struct {
 		change func(*model)
-		action Action
+		action action
 		reason string
 	}{
-		"equal priorities": {func(m *model) { m.at(a).Priority = 2 }, None, ""},
-		"move-leader":      {func(m *model) { m.Pinned, m.at(a).Priority = a, 0 }, Wait, "move-leader"},
-		"impaired":         {func(m *model) { m.at(b).Impaired = true }, Wait, "slow"},
-		"down":             {func(m *model) { m.setUp(b, false) }, Wait, "healthy"},
-		"no leader":        {func(m *model) { m.Self, m.Leader = b, 0 }, None, ""},
-		"follower":         {func(m *model) { m.Self = b }, None, ""},
-		"second choice":    {func(m *model) { m.Self, m.at(a).Legacy, m.at(c).Priority = b, true, 3 }, None, ""},
-		"pinned etcd":      {func(m *model) { m.Self, m.at(a).Legacy, m.Pinned = b, true, a }, Wait, "move-leader"},
+		"equal priorities": {func(m *model) { m.at(a).Priority = 2 }, actionNone, ""},
+		"move-leader":      {func(m *model) { m.Pinned, m.at(a).Priority = a, 0 }, actionWait, "move-leader"},
+		"impaired":         {func(m *model) { m.at(b).Impaired = true }, actionWait, "slow"},
+		"down":             {func(m *model) { m.setUp(b, false) }, actionWait, "healthy"},
+		"no leader":        {func(m *model) { m.Self, m.Leader = b, 0 }, actionNone, ""},
+		"follower":         {func(m *model) { m.Self = b }, actionNone, ""},
+		"second choice":    {func(m *model) { m.Self, m.at(a).Legacy, m.at(c).Priority = b, true, 3 }, actionNone, ""},
+		"pinned etcd":      {func(m *model) { m.Self, m.at(a).Legacy, m.Pinned = b, true, a }, actionWait, "move-leader"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newModel()
@@ -287,7 +287,7 @@ func TestPreferredFollowerAsksALegacyLeader(t *testing.T) {
 	m := newModel()
 	m.Self, m.at(a).Legacy, m.at(b).Priority = b, true, 2
 	m.balanceFor(31 * time.Second)
-	m.wantLast(t, Transfer, "to b")
+	m.wantLast(t, actionTransfer, "to b")
 }
 
 func TestMemberThatCrashesEveryTwentySecondsDoesNotBecomeLeader(t *testing.T) {
@@ -308,7 +308,7 @@ func TestTransfersPerHourAreBounded(t *testing.T) {
 		m.at(a).Priority, m.at(b).Priority, m.at(c).Priority = priority, 2, 0
 		for range 3600 {
 			m.balanceFor(time.Second)
-			if m.last.Action == Transfer { // Leadership returns at once.
+			if m.last.Action == actionTransfer { // Leadership returns at once.
 				m.Term += 2
 			}
 		}

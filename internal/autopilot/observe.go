@@ -15,9 +15,9 @@ import (
 // observe returns the state of the cluster. It queries the members only if a decision may depend on
 // their responses, so a healthy cluster causes no requests. Without a query, no member is Ready, so
 // nothing can be removed, promoted or transferred.
-func (p *Pilot) observe(ctx context.Context) (Observation, error) {
+func (p *Pilot) observe(ctx context.Context) (observation, error) {
 	status, v := p.Replica.Status(), p.Replica.View()
-	o := Observation{Self: p.ID, Leader: member.ID(status.Leader), Term: status.Term}
+	o := observation{Self: p.ID, Leader: member.ID(status.Leader), Term: status.Term}
 	states := map[member.ID]rolling.Member{}
 	if p.needsQuery(v, o.Leader) {
 		if status.Leading() { // A new leader may not have applied its predecessor's entries yet.
@@ -54,7 +54,7 @@ func (p *Pilot) observe(ctx context.Context) (Observation, error) {
 
 // needsQuery reports whether the roles or the states of the other members could lead to a decision.
 func (p *Pilot) needsQuery(v *state.View, leader member.ID) bool {
-	leading, preferred := leader == p.ID, p.options.Priority > DefaultPriority
+	leading, preferred := leader == p.ID, p.options.Priority > defaultPriority
 	if leader == 0 || !leading && !preferred && !p.options.Autopilot {
 		return false
 	}
@@ -73,13 +73,13 @@ func (p *Pilot) needsQuery(v *state.View, leader member.ID) bool {
 }
 
 // describe combines a member's record, its last known role, and its current state.
-func (p *Pilot) describe(m member.Member, s rolling.Member, responded bool) Member {
+func (p *Pilot) describe(m member.Member, s rolling.Member, responded bool) observedMember {
 	role, known := p.roles.of(m.ID)
 	if m.ID == p.ID {
 		role, known = p.Role(), true
 	}
-	d := Member{
-		ID: m.ID, Name: cmp.Or(m.Name, m.ID.String()), Learner: m.Learner, Legacy: known && role == nil, Priority: DefaultPriority,
+	d := observedMember{
+		ID: m.ID, Name: cmp.Or(m.Name, m.ID.String()), Learner: m.Learner, Legacy: known && role == nil, Priority: defaultPriority,
 		Responded: responded, Ready: responded && s.Unavailable == "",
 	}
 	d.NoConnections = d.Ready && s.Process == ""

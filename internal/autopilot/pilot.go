@@ -66,16 +66,16 @@ type Dependencies struct {
 	Notices    *notice.Board
 }
 
-// Pilot runs a Replacer and a Balancer in a member. All methods except Run are safe for concurrent
+// Pilot runs a replacer and a balancer in a member. All methods except Run are safe for concurrent
 // use.
 type Pilot struct {
 	Dependencies
 	options Options
-	timers  Timers
+	timers  timers
 	roles   roles
 
-	replacer Replacer // owned by Run
-	balancer Balancer // owned by Run
+	replacer replacer // owned by Run
+	balancer balancer // owned by Run
 
 	mu          sync.Mutex
 	pinned      member.ID
@@ -85,10 +85,10 @@ type Pilot struct {
 
 // New returns a pilot. Run starts it.
 func New(o Options, d Dependencies) *Pilot {
-	timers := NewTimers(o.DeadAfter)
+	timers := newTimers(o.DeadAfter)
 	return &Pilot{
 		Dependencies: d, options: o, timers: timers, roles: roles{peers: d.Peers, known: map[member.ID]knownRole{}},
-		replacer: Replacer{Timers: timers}, balancer: Balancer{Timers: timers},
+		replacer: replacer{Timers: timers}, balancer: balancer{Timers: timers},
 	}
 }
 
@@ -122,20 +122,20 @@ func (p *Pilot) poll(ctx context.Context) {
 		if err != nil { // This member is losing leadership, and observes again at the next poll.
 			return
 		}
-		if !p.options.Autopilot || !p.carryOut(ctx, notice.Autopilot, &o, p.replacer.Decide(o)) {
-			p.carryOut(ctx, notice.LeaderPriority, &o, p.balancer.Decide(o))
+		if !p.options.Autopilot || !p.carryOut(ctx, notice.Autopilot, &o, p.replacer.decide(o)) {
+			p.carryOut(ctx, notice.LeaderPriority, &o, p.balancer.decide(o))
 			return
 		}
 	}
 }
 
 // carryOut acts on a decision and reports it. It returns true if it has changed something.
-func (p *Pilot) carryOut(ctx context.Context, mechanism notice.Mechanism, o *Observation, d Decision) bool {
-	if d.Action == None {
+func (p *Pilot) carryOut(ctx context.Context, mechanism notice.Mechanism, o *observation, d decision) bool {
+	if d.Action == actionNone {
 		p.Notices.Clear(mechanism)
 		return false
 	}
-	if state, idle := map[Action]notice.State{Wait: notice.Waiting, Blocked: notice.Blocked}[d.Action]; idle {
+	if state, idle := map[action]notice.State{actionWait: notice.Waiting, actionBlocked: notice.Blocked}[d.Action]; idle {
 		p.Notices.Post(mechanism, state, d.Reason)
 		return false
 	}
@@ -153,26 +153,26 @@ func (p *Pilot) carryOut(ctx context.Context, mechanism notice.Mechanism, o *Obs
 var errNoEffect = errors.New("the cluster rejected the request, possibly because of a concurrent change")
 
 // act performs an action. It returns a description of the action for an error message.
-func (p *Pilot) act(ctx context.Context, o *Observation, d Decision) (what string, err error) {
+func (p *Pilot) act(ctx context.Context, o *observation, d decision) (what string, err error) {
 	fence, name := replica.Fence{Term: o.Term, Voters: ids(o.voters())}, o.member(d.Member).Name
 	done := func(v *state.View) bool { return intentOf(v) == d.Intent }
 	switch d.Action {
-	case Record:
+	case actionRecord:
 		what, err = "begin replacing "+name, fence.Propose(ctx, p.Replica, state.NewGrant(int64(IntentLease), intentTTL+int64(d.Intent)))
-	case Clear:
+	case actionClear:
 		what, err = "end a replacement", fence.Propose(ctx, p.Replica, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(IntentLease)}})
-	case Remove:
+	case actionRemove:
 		what, err = "remove "+name, fence.Change(ctx, p.Replica, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: d.Member})
 		done = func(v *state.View) bool { return v.Members.Removed(d.Member) }
-	case Promote:
+	case actionPromote:
 		what, err = "promote "+name, fence.Change(ctx, p.Replica, member.Change{ID: d.Member, Promote: true})
 		done = func(v *state.View) bool { m, found := v.Members.Member(d.Member); return found && !m.Learner }
-	case Transfer:
+	case actionTransfer:
 		if d.Member == p.ID {
 			return "obtain leadership", replica.RequestLeadership(ctx, p.Replica)
 		}
 		return "transfer leadership to " + name, p.Replica.Transfer(ctx, d.Member)
-	case None, Wait, Blocked:
+	case actionNone, actionWait, actionBlocked:
 	}
 	if err == nil && !done(p.Replica.View()) {
 		err = errNoEffect
@@ -257,9 +257,9 @@ func (p *Pilot) AnnouncePin(ctx context.Context, leader member.ID) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	others := p.connected(p.Replica.View())
-	needed := p.options.Priority != DefaultPriority
+	needed := p.options.Priority != defaultPriority
 	for _, m := range others {
-		needed = needed || p.roles.stale(m.ID) || p.Priority(m.ID) != DefaultPriority
+		needed = needed || p.roles.stale(m.ID) || p.Priority(m.ID) != defaultPriority
 	}
 	if !needed {
 		return
@@ -277,7 +277,7 @@ func (p *Pilot) Priority(id member.ID) uint {
 	if role, _ := p.roles.of(id); role != nil {
 		return role.Priority
 	}
-	return DefaultPriority
+	return defaultPriority
 }
 
 // Spares returns how many of the members are learners that do not count toward max-learners. Spares

@@ -27,19 +27,19 @@ func IntentFor(voters []member.ID) Intent {
 }
 
 // spareRemedy tells the operator how to obtain a spare.
-func (o *Observation) spareRemedy() string {
-	if undersized := filter(o.Members, func(m Member) bool { return m.Undersized }); len(undersized) > 0 {
+func (o *observation) spareRemedy() string {
+	if undersized := filter(o.Members, func(m observedMember) bool { return m.Undersized }); len(undersized) > 0 {
 		return "the memory limit or a quota of " + names(undersized) + " is too small for the data; raise it, or remove that learner and add a spare"
 	}
 	return `add one ("kvd cluster join --spare", or a learner with spare = true)`
 }
 
-// Replacer decides when to replace a dead voter with a spare. A replacement takes four decisions:
-// Record, Remove, Promote and Clear. Every member with autopilot enabled passes its observations to
-// its own Replacer, but only the leader is told to act. The zero value with Timers set is ready for
-// use. A Replacer is not safe for concurrent use.
-type Replacer struct {
-	Timers Timers
+// replacer decides when to replace a dead voter with a spare. A replacement takes four decisions:
+// actionRecord, actionRemove, actionPromote and actionClear. Every member with autopilot enabled
+// passes its observations to its own replacer, but only the leader is told to act. The zero value
+// with Timers set is ready for use. A replacer is not safe for concurrent use.
+type replacer struct {
+	Timers timers
 
 	term          uint64 // of the last observation; the streaks begin anew in each term
 	silent, ready streaks
@@ -47,12 +47,12 @@ type Replacer struct {
 	replacedAt    time.Time   // when a spare was last seen to become a voter
 }
 
-// Decide returns the next step.
-func (r *Replacer) Decide(o Observation) Decision {
+// decide returns the next step.
+func (r *replacer) decide(o observation) decision {
 	voters := o.voters()
-	spares := filter(o.Members, func(m Member) bool { return m.Learner && m.Spare })
-	down := filter(voters, func(m Member) bool { return !o.alive(m) })
-	if slices.ContainsFunc(voters, func(m Member) bool { return slices.Contains(r.spares, m.ID) }) {
+	spares := filter(o.Members, func(m observedMember) bool { return m.Learner && m.Spare })
+	down := filter(voters, func(m observedMember) bool { return !o.alive(m) })
+	if slices.ContainsFunc(voters, func(m observedMember) bool { return slices.Contains(r.spares, m.ID) }) {
 		r.replacedAt = o.Now
 	}
 	r.spares = ids(spares)
@@ -65,107 +65,107 @@ func (r *Replacer) Decide(o Observation) Decision {
 	living := filter(voters, o.alive)
 	// A voter counts as silent only if all living voters have responded. One that did not respond
 	// may still be in contact with the voters that appear to be down.
-	witnessed := !slices.ContainsFunc(living, func(m Member) bool { return !m.Responded })
-	r.silent = r.silent.update(&o, func(m Member) bool { return !m.Learner && !o.alive(m) && witnessed })
-	r.ready = r.ready.update(&o, func(m Member) bool {
-		return m.Learner && m.Spare && m.Ready && !slices.ContainsFunc(living, func(v Member) bool { return !slices.Contains(m.Connected, v.ID) })
+	witnessed := !slices.ContainsFunc(living, func(m observedMember) bool { return !m.Responded })
+	r.silent = r.silent.update(&o, func(m observedMember) bool { return !m.Learner && !o.alive(m) && witnessed })
+	r.ready = r.ready.update(&o, func(m observedMember) bool {
+		return m.Learner && m.Spare && m.Ready && !slices.ContainsFunc(living, func(v observedMember) bool { return !slices.Contains(m.Connected, v.ID) })
 	})
 	if o.Intent == IntentFor(ids(voters)) {
 		return r.finish(&o, spares)
 	}
-	var d Decision
+	var d decision
 	if len(down) > 0 {
 		d = r.begin(&o, down, spares)
 	}
 	switch {
 	case o.Intent != 0 && o.Intent != d.Intent: // The replacement is complete, or was abandoned.
-		return Decision{Action: Clear}
-	case o.Intent == 0 && d.Action == Remove:
-		return Decision{Action: Record, Member: d.Member, Intent: d.Intent}
+		return decision{Action: actionClear}
+	case o.Intent == 0 && d.Action == actionRemove:
+		return decision{Action: actionRecord, Member: d.Member, Intent: d.Intent}
 	}
 	return d
 }
 
-// passiveLeader is a follower's decision. It returns Blocked if a voter is missing and there are
+// passiveLeader is a follower's decision. It returns actionBlocked if a voter is missing and there are
 // spares, but the leader will not use them because it does not run autopilot.
-func passiveLeader(o *Observation, down, spares []Member) Decision {
+func passiveLeader(o *observation, down, spares []observedMember) decision {
 	leader := o.member(o.Leader)
 	owed := o.Intent == IntentFor(ids(o.voters()))
 	if !leader.Responded || leader.Autopilot || len(spares) == 0 || len(down) == 0 && !owed {
-		return Decision{}
+		return decision{}
 	}
 	cause := "has autopilot disabled"
 	if leader.Legacy {
 		cause = "runs etcd or an older kvd"
 	}
-	return Decision{Action: Blocked, Reason: fmt.Sprintf(`a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Name, cause, o.volunteer())}
+	return decision{Action: actionBlocked, Reason: fmt.Sprintf(`a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Name, cause, o.volunteer())}
 }
 
 // volunteer returns a voter that would run autopilot as the leader, or a placeholder.
-func (o *Observation) volunteer() string {
-	if able := filter(o.voters(), func(m Member) bool { return m.Autopilot && m.Ready }); len(able) > 0 {
+func (o *observation) volunteer() string {
+	if able := filter(o.voters(), func(m observedMember) bool { return m.Autopilot && m.Ready }); len(able) > 0 {
 		return able[0].ID.String()
 	}
 	return "ID"
 }
 
 // begin decides whether to remove the voter that has been down the longest.
-func (r *Replacer) begin(o *Observation, down, spares []Member) Decision {
-	dead := slices.MinFunc(down, func(a, b Member) int { return r.silent[a.ID].Compare(r.silent[b.ID]) })
-	hold := func(action Action, format string, args ...any) Decision {
-		return Decision{Action: action, Member: dead.ID, Reason: dead.Name + " is down; " + fmt.Sprintf(format, args...)}
+func (r *replacer) begin(o *observation, down, spares []observedMember) decision {
+	dead := slices.MinFunc(down, func(a, b observedMember) int { return r.silent[a.ID].Compare(r.silent[b.ID]) })
+	hold := func(action action, format string, args ...any) decision {
+		return decision{Action: action, Member: dead.ID, Reason: dead.Name + " is down; " + fmt.Sprintf(format, args...)}
 	}
 	voters := o.voters()
-	unheard := filter(voters, func(m Member) bool { return o.alive(m) && !m.Responded })
-	opaque := filter(voters, func(m Member) bool { return m.NoConnections })
+	unheard := filter(voters, func(m observedMember) bool { return o.alive(m) && !m.Responded })
+	opaque := filter(voters, func(m observedMember) bool { return m.NoConnections })
 	spare, found := r.bestSpare(o, spares, r.Timers.SpareReady)
 	switch {
 	case len(unheard) > 0:
-		return hold(Wait, "waiting for %s to confirm that", names(unheard))
+		return hold(actionWait, "waiting for %s to confirm that", names(unheard))
 	case !r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter) && len(spares) == 0:
-		return hold(Wait, "there is no spare to replace it after %s", r.Timers.DeadAfter)
+		return hold(actionWait, "there is no spare to replace it after %s", r.Timers.DeadAfter)
 	case !r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter):
-		return hold(Wait, "a spare replaces it after %s", r.Timers.DeadAfter)
+		return hold(actionWait, "a spare replaces it after %s", r.Timers.DeadAfter)
 	case len(spares) == 0:
-		return hold(Blocked, "there is no spare to replace it; %s", o.spareRemedy())
+		return hold(actionBlocked, "there is no spare to replace it; %s", o.spareRemedy())
 	case len(opaque) > 0:
-		return hold(Blocked, "%s cannot confirm that, because it runs etcd or an older kvd; upgrade it, or replace %s manually", names(opaque), dead.Name)
+		return hold(actionBlocked, "%s cannot confirm that, because it runs etcd or an older kvd; upgrade it, or replace %s manually", names(opaque), dead.Name)
 	case o.Alarm:
-		return hold(Blocked, `an alarm prevents its replacement; see "kvctl alarm list"`)
-	case len(filter(voters, func(m Member) bool { return m.Ready })) <= len(voters)/2:
-		return hold(Wait, "waiting for a quorum of healthy voters before replacing it")
+		return hold(actionBlocked, `an alarm prevents its replacement; see "kvctl alarm list"`)
+	case len(filter(voters, func(m observedMember) bool { return m.Ready })) <= len(voters)/2:
+		return hold(actionWait, "waiting for a quorum of healthy voters before replacing it")
 	case !found:
-		return hold(Wait, "waiting for a spare (%s) to be up to date and connected to all voters", names(spares))
+		return hold(actionWait, "waiting for a spare (%s) to be up to date and connected to all voters", names(spares))
 	case o.RestartLock:
-		return hold(Wait, "waiting for the restart lock to be released before replacing it")
+		return hold(actionWait, "waiting for the restart lock to be released before replacing it")
 	case !r.replacedAt.IsZero() && o.Now.Sub(r.replacedAt) < r.Timers.Cooldown:
-		return hold(Wait, "another voter was replaced less than %s ago", r.Timers.Cooldown)
+		return hold(actionWait, "another voter was replaced less than %s ago", r.Timers.Cooldown)
 	}
-	return Decision{
-		Action: Remove, Member: dead.ID, Intent: IntentFor(ids(filter(voters, func(m Member) bool { return m.ID != dead.ID }))),
+	return decision{
+		Action: actionRemove, Member: dead.ID, Intent: IntentFor(ids(filter(voters, func(m observedMember) bool { return m.ID != dead.ID }))),
 		Reason: fmt.Sprintf("removed %s, which was down for %s, to replace it with the spare %s", dead.Name, r.Timers.DeadAfter, spare.Name),
 	}
 }
 
 // finish decides which spare takes the place of a voter that autopilot has removed.
-func (r *Replacer) finish(o *Observation, spares []Member) Decision {
+func (r *replacer) finish(o *observation, spares []observedMember) decision {
 	spare, found := r.bestSpare(o, spares, 0)
 	switch {
 	case found:
-		return Decision{Action: Promote, Member: spare.ID, Reason: "promoted the spare " + spare.Name + " in place of a dead voter; if no spare is left, add one"}
+		return decision{Action: actionPromote, Member: spare.ID, Reason: "promoted the spare " + spare.Name + " in place of a dead voter; if no spare is left, add one"}
 	case len(spares) == 0:
-		return Decision{Action: Blocked, Reason: "a dead voter was removed, but no spare is running; " + o.spareRemedy()}
+		return decision{Action: actionBlocked, Reason: "a dead voter was removed, but no spare is running; " + o.spareRemedy()}
 	}
-	return Decision{Action: Wait, Reason: fmt.Sprintf("a dead voter was removed; waiting for a spare (%s) to be up to date and connected to all voters", names(spares))}
+	return decision{Action: actionWait, Reason: fmt.Sprintf("a dead voter was removed; waiting for a spare (%s) to be up to date and connected to all voters", names(spares))}
 }
 
 // bestSpare returns the spare with the highest priority among those that have been ready for d.
-func (r *Replacer) bestSpare(o *Observation, spares []Member, d time.Duration) (Member, bool) {
-	ready := filter(spares, func(m Member) bool { return r.ready.lasted(m.ID, o.Now, d) })
+func (r *replacer) bestSpare(o *observation, spares []observedMember, d time.Duration) (observedMember, bool) {
+	ready := filter(spares, func(m observedMember) bool { return r.ready.lasted(m.ID, o.Now, d) })
 	if len(ready) == 0 {
-		return Member{}, false
+		return observedMember{}, false
 	}
 	return slices.MaxFunc(ready, byPriority), true
 }
 
-func byPriority(a, b Member) int { return cmp.Compare(a.Priority, b.Priority) }
+func byPriority(a, b observedMember) int { return cmp.Compare(a.Priority, b.Priority) }

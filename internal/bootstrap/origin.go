@@ -38,9 +38,9 @@ type Pairing struct {
 	Origins
 }
 
-// ReadPairing reads a Pairing from a WAL and a database. It fails if the WAL does not contain the
+// readPairing reads a Pairing from a WAL and a database. It fails if the WAL does not contain the
 // database's last entry.
-func ReadPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing, error) {
+func readPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing, error) {
 	at := database.ConsistentIndex()
 	p := Pairing{
 		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(database)}, DatabaseTerm: at.Term,
@@ -64,20 +64,20 @@ func ReadPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing
 	return p, err
 }
 
-// Founding reports whether the WAL has only the bootstrap entries.
-func (p Pairing) Founding() bool { return p.LastTerm == member.BootstrapTerm }
+// founding reports whether the WAL has only the bootstrap entries.
+func (p Pairing) founding() bool { return p.LastTerm == member.BootstrapTerm }
 
 // restored reports whether the member is as a restore leaves it: the database includes the bootstrap
 // entries, and no entry follows them.
-func (p Pairing) restored() bool { return p.Founding() && p.LogStart > 0 }
+func (p Pairing) restored() bool { return p.founding() && p.LogStart > 0 }
 
-// SettledOrigin returns the cluster's origin. It derives the origin from the WAL and the database
+// settledOrigin returns the cluster's origin. It derives the origin from the WAL and the database
 // as long as that is still possible, and otherwise uses the recorded value.
-func (p Pairing) SettledOrigin() member.Position {
+func (p Pairing) settledOrigin() member.Position {
 	switch {
 	case p.restored():
 		return p.Database
-	case p.LogStart > 0 || !p.Founding() && p.Origin.Known():
+	case p.LogStart > 0 || !p.founding() && p.Origin.Known():
 		return cmp.Or(p.Origin, p.LogOrigin)
 	case p.Founded.Contradicts(p.Database): // the database was copied in manually
 		return member.Position{}
@@ -174,7 +174,7 @@ func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
 // pairing reads the member's Pairing. The entry indexes of the database and the WAL must match.
 func (m *Member) pairing(o *Options) (p Pairing, err error) {
 	err = view(m.Store, func(r store.Reader) error {
-		p, err = ReadPairing(m.Log, r, o.Paths().Origins(m.Log.Identity()))
+		p, err = readPairing(m.Log, r, o.Paths().Origins(m.Log.Identity()))
 		return err
 	})
 	return p, err
@@ -199,7 +199,7 @@ func (m *Member) recordOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Founding, m.Restored, m.Origin = p.Founding(), p.restored(), p.SettledOrigin()
+	m.Founding, m.Restored, m.Origin = p.founding(), p.restored(), p.settledOrigin()
 	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().logApart()) {
 		return nil
 	}

@@ -80,7 +80,7 @@ func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) e
 	}
 	s.progress("asking the other members whether this one is new")
 	return s.queryAll(ctx, seeds, func(url string, r member.Report) error {
-		if err := CheckNew(url, r, as.self, s.advertised); err != nil {
+		if err := checkNew(url, r, as.self, s.advertised); err != nil {
 			return err
 		}
 		if err := s.checkNotLeftBehind(url, r, as); err != nil {
@@ -116,9 +116,9 @@ func (s survey) checkNotLeftBehind(url string, r member.Report, as *identity) er
 		"to join it, run \"kvd member rejoin\"; to replace it with an empty cluster, first stop kvd there and move its data aside", ErrCluster, r.Cluster, url, found)
 }
 
-// CheckNew returns an error if the report from the member at url shows that an initial member must
+// checkNew returns an error if the report from the member at url shows that an initial member must
 // not start with an empty directory.
-func CheckNew(url string, r member.Report, self member.ID, advertised []string) error {
+func checkNew(url string, r member.Report, self member.ID, advertised []string) error {
 	if r.AwaitsRestoreAt(advertised) {
 		return fmt.Errorf("%w: %s was %s, with this member among its initial members, but there is no data here; members do not fetch the restored snapshot from each other, so restore the same one here, too",
 			ErrCluster, url, r.History)

@@ -194,19 +194,19 @@ func (w *HistoryWatch) compareInitialMembers(ctx context.Context) error {
 	return w.compare(ctx, slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() }))
 }
 
-// Run calls Check once a second. It returns nil when ctx is done, or the error with which this
+// Run calls check once a second. It returns nil when ctx is done, or the error with which this
 // member must exit.
 func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 	for err == nil && clock.Sleep(ctx, historyInterval) == nil {
-		err = w.Check(ctx)
+		err = w.check(ctx)
 	}
 	return err
 }
 
-// Check compares this member with all others if there is no leader, or if the member has not
+// check compares this member with all others if there is no leader, or if the member has not
 // participated in the cluster yet. Otherwise it compares this member only with the initial members
 // that have not run yet.
-func (w *HistoryWatch) Check(ctx context.Context) error {
+func (w *HistoryWatch) check(ctx context.Context) error {
 	if w.Member.Status().Leader == 0 || !w.Joined() {
 		return w.compare(ctx, others(w.standing().Members, w.ID))
 	}

@@ -1,8 +1,8 @@
 // Package autorejoin implements the option auto-rejoin, with which a member whose data is missing
 // or damaged replaces itself under a new member ID.
 //
-// [Decide] holds all rules. The member without data runs them in a loop, and so does the running
-// member that changes the membership on its behalf. DESIGN.md has the safety argument.
+// The function decide holds all rules. The member without data runs them in a loop, and so does the
+// running member that changes the membership on its behalf. DESIGN.md has the safety argument.
 package autorejoin
 
 import (
@@ -24,7 +24,7 @@ type Self struct {
 	// Running is true if the member is still connected and only asks whether it could be replaced
 	// if it stopped.
 	Running bool    `json:"running,omitempty"`
-	Intent  *Intent `json:"intent,omitempty"` // the result of the last Record step
+	Intent  *Intent `json:"intent,omitempty"` // the result of the last actionRecord step
 
 	// The following fields let a peer decide whether this is the member's host. See Peer.Elsewhere.
 	BuiltinCA  bool     `json:"builtin-ca,omitempty"`
@@ -73,7 +73,7 @@ type Peer struct {
 	Promoting bool   `json:"promoting,omitempty"`
 	LimitNote string `json:"limit-note,omitempty"` // see Cluster.LearnerLimit
 	// Elsewhere is true if the peer did not find the asking process at the URLs that
-	// Self.Registered returns. The asking host may be a copy of the member's host, or may have a
+	// Self.registeredURLs returns. The asking host may be a copy of the member's host, or may have a
 	// new address.
 	Elsewhere bool `json:"elsewhere,omitempty"`
 }
@@ -114,9 +114,9 @@ func (s Self) state() State {
 	return Damaged
 }
 
-// Registered returns the peer URLs that this host's replacement would have, according to p. It
+// registeredURLs returns the peer URLs that this host's replacement would have, according to p. It
 // returns nil if the host has no member to replace.
-func (s Self) Registered(p Peer) []string {
+func (s Self) registeredURLs(p Peer) []string {
 	if m, listed := p.report().Member(s.Member); listed {
 		return m.PeerURLs
 	}
@@ -168,11 +168,11 @@ func (s Self) isKnownTo(p Peer) bool {
 }
 
 const (
-	// intentFresh is how long after Record the old member may be removed. An older Intent is
+	// intentFresh is how long after actionRecord the old member may be removed. An older Intent is
 	// recorded again, because the new member ID contains a timestamp that should be the time of the
 	// replacement.
 	intentFresh = time.Minute
-	// intentLifetime is how long after Record the new member may be added.
+	// intentLifetime is how long after actionRecord the new member may be added.
 	intentLifetime = 24 * time.Hour
 )
 

@@ -34,9 +34,9 @@ type request struct {
 type response struct {
 	Peer         Peer              `json:"peer"`
 	Instance     string            `json:"instance,omitempty"` // Self.Instance of a peer that has no usable data
-	Decision     Decision          `json:"decision"`
-	Ticket       []byte            `json:"ticket,omitempty"`       // for Record, with the built-in CA
-	Certificates *pki.Certificates `json:"certificates,omitempty"` // for Join, with the built-in CA
+	Decision     decision          `json:"decision"`
+	Ticket       []byte            `json:"ticket,omitempty"`       // for actionRecord, with the built-in CA
+	Certificates *pki.Certificates `json:"certificates,omitempty"` // for actionJoin, with the built-in CA
 }
 
 // client sends requests to other members.

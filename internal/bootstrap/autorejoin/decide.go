@@ -10,54 +10,54 @@ import (
 	"kvd/internal/member"
 )
 
-// Action is the next step of a member that has no usable data. Its values are sent between members.
-type Action string
+// action is the next step of a member that has no usable data. Its values are sent between members.
+type action string
 
-// The actions. A replacement consists of Record, Remove, Add and Join, in that order.
+// The actions. A replacement consists of actionRecord, actionRemove, actionAdd and actionJoin, in that order.
 const (
-	Wait      Action = "wait"      // observe again later
-	Blocked   Action = "blocked"   // like Wait, but an operator must act
-	Bootstrap Action = "bootstrap" // start as an initial member of a new cluster
-	Start     Action = "start"     // start as the new member that an operator has added
-	Record    Action = "record"    // store the Intent durably
-	Remove    Action = "remove"    // remove Intent.Old from the cluster
-	Add       Action = "add"       // add Intent.New as a learner
-	Join      Action = "join"      // set the old data aside and start as Intent.New
+	actionWait      action = "wait"      // observe again later
+	actionBlocked   action = "blocked"   // like actionWait, but an operator must act
+	actionBootstrap action = "bootstrap" // start as an initial member of a new cluster
+	actionStart     action = "start"     // start as the new member that an operator has added
+	actionRecord    action = "record"    // store the Intent durably
+	actionRemove    action = "remove"    // remove Intent.Old from the cluster
+	actionAdd       action = "add"       // add Intent.New as a learner
+	actionJoin      action = "join"      // set the old data aside and start as Intent.New
 )
 
-// Observation is everything that Decide takes into account.
-type Observation struct {
+// observation is everything that decide takes into account.
+type observation struct {
 	Self     Self
 	Peers    []Peer // every other member that this host knows of, including those that are Silent
 	Now      time.Time
 	Interval time.Duration // the minimum time between two replacements of one member
 }
 
-// Decision is the result of Decide.
-type Decision struct {
-	Action Action `json:"action"`
-	// Reason explains Wait and Blocked. It stays the same for as long as its cause does.
+// decision is the result of decide.
+type decision struct {
+	Action action `json:"action"`
+	// Reason explains actionWait and actionBlocked. It stays the same for as long as its cause does.
 	Reason string  `json:"reason,omitempty"`
 	Intent *Intent `json:"intent,omitempty"` // set for the steps of a replacement
 	Via    int     `json:"-"`                // for those steps, the index of the peer that they are based on
 }
 
-func waitf(format string, args ...any) Decision {
-	return Decision{Action: Wait, Reason: fmt.Sprintf(format, args...)}
+func waitf(format string, args ...any) decision {
+	return decision{Action: actionWait, Reason: fmt.Sprintf(format, args...)}
 }
 
-func blockedf(format string, args ...any) Decision {
-	return Decision{Action: Blocked, Reason: fmt.Sprintf(format, args...)}
+func blockedf(format string, args ...any) decision {
+	return decision{Action: actionBlocked, Reason: fmt.Sprintf(format, args...)}
 }
 
-// Decide returns the next step of a member whose data is missing or damaged. The caller performs
-// the step, observes again and calls Decide again, until the action is Bootstrap, Start or Join.
-// Only Self.Intent has to survive a crash. Decide is a pure function, and DESIGN.md explains why its
-// rules are safe.
-func Decide(o Observation) Decision {
+// decide returns the next step of a member whose data is missing or damaged. The caller performs the
+// step, observes again and calls decide again, until the action is actionBootstrap, actionStart or
+// actionJoin. Only Self.Intent has to survive a crash. decide is a pure function, and DESIGN.md
+// explains why its rules are safe.
+func decide(o observation) decision {
 	empty := o.Self.isEmpty()
 	if o.Self.isNew() && o.Self.Initial && !slices.ContainsFunc(o.Peers, o.Self.mayHaveRunWith) {
-		return o.onceAllRespond(Bootstrap, "a new cluster is bootstrapped only when every member has confirmed that it has no data")
+		return o.onceAllRespond(actionBootstrap, "a new cluster is bootstrapped only when every member has confirmed that it has no data")
 	}
 	via := o.bestPeer()
 	if via >= 0 {
@@ -70,7 +70,7 @@ func Decide(o Observation) Decision {
 	}
 	// The addition of a voter can leave a cluster without quorum until that voter starts.
 	if empty && slices.ContainsFunc(o.Peers, o.Self.isAddedVoterOf) && !slices.ContainsFunc(o.Peers, o.Self.isKnownTo) {
-		return o.onceAllRespond(Start, "the cluster has no quorum, so every member must confirm that this one has never run")
+		return o.onceAllRespond(actionStart, "the cluster has no quorum, so every member must confirm that this one has never run")
 	}
 	if len(o.Peers) > 0 && !slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State != Silent || p.Obstacle == "" }) {
 		return o.noHelper()
@@ -84,35 +84,35 @@ func Decide(o Observation) Decision {
 
 // needsHelper reports whether a step changes the membership, or needs a check of Peer.Elsewhere. The
 // host that holds the intent has already passed that check.
-func (o Observation) needsHelper(d Decision) bool {
-	if d.Action == Join {
+func (o observation) needsHelper(d decision) bool {
+	if d.Action == actionJoin {
 		return o.Self.Intent == nil || o.Self.Intent.New != d.Intent.New
 	}
-	return d.Action == Record || d.Action == Remove || d.Action == Add
+	return d.Action == actionRecord || d.Action == actionRemove || d.Action == actionAdd
 }
 
 // elsewhere returns the decision for Peer.Elsewhere.
-func (o Observation) elsewhere(p Peer) Decision {
+func (o observation) elsewhere(p Peer) decision {
 	return blockedf("this host was not found at the member's peer URL %s, so it may be a copy or have a new address; if it should replace that member, %s",
-		strings.Join(o.Self.Registered(p), ","), o.Self.remedy())
+		strings.Join(o.Self.registeredURLs(p), ","), o.Self.remedy())
 }
 
-func (o Observation) noHelper() Decision {
+func (o observation) noHelper() decision {
 	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or %s", o.obstacles(), o.Self.remedy())
 }
 
 // onceAllRespond returns the action if no peer is silent.
-func (o Observation) onceAllRespond(action Action, why string) Decision {
+func (o observation) onceAllRespond(action action, why string) decision {
 	if slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State == Silent }) {
 		return waitf("%s (%s)", why, o.describePeers())
 	}
-	return Decision{Action: action}
+	return decision{Action: action}
 }
 
 // bestPeer returns the index of a peer whose membership a quorum has confirmed, or -1. It prefers
 // the cluster that this host belongs to, then a peer that can act, and then one that has found
 // this host.
-func (o Observation) bestPeer() int {
+func (o observation) bestPeer() int {
 	best, bestRank := -1, 0
 	for i, p := range o.Peers {
 		if !p.Confirmed {
@@ -137,7 +137,7 @@ func (o Observation) bestPeer() int {
 }
 
 // decideWith decides on the basis of a confirmed membership.
-func (o Observation) decideWith(p Peer) Decision {
+func (o observation) decideWith(p Peer) decision {
 	s := o.Self
 	here, listed := s.at(p)
 	_, automatic := originOf(here)
@@ -145,7 +145,7 @@ func (o Observation) decideWith(p Peer) Decision {
 		if s.Initial { // A start would fail, unless "kvd member rejoin" first writes its rejoin file.
 			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s", here.ID, s.remedy())
 		}
-		return Decision{Action: Start}
+		return decision{Action: actionStart}
 	}
 	if known := s.cluster(); known != 0 && known != p.Cluster {
 		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; to join that cluster, replace this member manually", p.Name, p.Cluster, known)
@@ -154,7 +154,7 @@ func (o Observation) decideWith(p Peer) Decision {
 		if p.Elsewhere {
 			return o.elsewhere(p)
 		}
-		return Decision{Action: Join, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: wantsVote(here)}}
+		return decision{Action: actionJoin, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: wantsVote(here)}}
 	}
 	if s.Member != 0 {
 		here, listed = p.report().Member(s.Member)
@@ -172,19 +172,19 @@ func (o Observation) decideWith(p Peer) Decision {
 	return stayOut("this host is not a member of the cluster, or has been removed from it")
 }
 
-func stayOut(why string) Decision {
+func stayOut(why string) decision {
 	return blockedf("%s, so it stays out; to use it again, add it as a new member", why)
 }
 
 // replace decides whether old may be removed now. Nothing has been changed yet, so it also checks
 // that the later steps can succeed.
-func (o Observation) replace(p Peer, old member.Member) Decision {
+func (o observation) replace(p Peer, old member.Member) decision {
 	voters := votersOf(p.Members)
 	others := slices.DeleteFunc(slices.Clone(voters), func(id member.ID) bool { return id == old.ID || !slices.Contains(p.Connected, id) })
 	last, automatic := originOf(old)
 	switch {
 	case p.Obstacle != "": // Such a peer does not report its connections or alarms.
-		return Decision{Action: Record}
+		return decision{Action: actionRecord}
 	case slices.Contains(p.Connected, old.ID) && !o.Self.Running:
 		return waitf("member %s is still connected to %s; if it runs on another host, check this host's name and peer URL", old.ID, p.Name)
 	case len(others) <= len(voters)/2:
@@ -199,17 +199,17 @@ func (o Observation) replace(p Peer, old member.Member) Decision {
 		return d
 	}
 	if i := o.Self.Intent; i != nil && i.Old == old.ID && slices.Equal(i.Voters, voters) && o.Now.Sub(i.recorded()).Abs() < intentFresh {
-		return Decision{Action: Remove, Intent: i}
+		return decision{Action: actionRemove, Intent: i}
 	}
 	i := &Intent{Cluster: p.Cluster, Old: old.ID, PeerURLs: old.PeerURLs, Promote: wantsVote(old), Voters: voters}
 	for at := o.Now; i.New == 0 || i.New == old.ID || slices.Contains(p.Removed, i.New); at = at.Add(time.Second) {
 		i.New = origin{at, i.Promote}.id(i.PeerURLs)
 	}
-	return Decision{Action: Record, Intent: i}
+	return decision{Action: actionRecord, Intent: i}
 }
 
 // resume continues a replacement whose old member is no longer in the cluster.
-func (o Observation) resume(p Peer) Decision {
+func (o observation) resume(p Peer) decision {
 	i := o.Self.Intent
 	_, taken := p.report().At(i.PeerURLs)
 	newcomer := slices.ContainsFunc(p.Members, func(m member.Member) bool {
@@ -229,12 +229,12 @@ func (o Observation) resume(p Peer) Decision {
 	if d, full := p.checkLearners(0); full && p.Obstacle == "" {
 		return d
 	}
-	return Decision{Action: Add, Intent: i}
+	return decision{Action: actionAdd, Intent: i}
 }
 
 // checkLearners reports whether the cluster has reached its learner limit and, if so, returns the
 // decision. It does not count the member that is about to leave.
-func (p Peer) checkLearners(leaving member.ID) (d Decision, full bool) {
+func (p Peer) checkLearners(leaving member.ID) (d decision, full bool) {
 	var names []string
 	temporary := false
 	for _, m := range p.Members {
@@ -267,7 +267,7 @@ func votersOf(members []member.Member) (ids []member.ID) {
 }
 
 // describePeers lists the state of each peer.
-func (o Observation) describePeers() string {
+func (o observation) describePeers() string {
 	var all []string
 	for _, p := range o.Peers {
 		text := "is running"
@@ -288,7 +288,7 @@ func (o Observation) describePeers() string {
 }
 
 // obstacles lists the peers that cannot act, with the reasons.
-func (o Observation) obstacles() string {
+func (o observation) obstacles() string {
 	var all []string
 	for _, p := range o.Peers {
 		if p.Obstacle != "" {

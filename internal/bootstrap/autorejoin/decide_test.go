@@ -25,8 +25,8 @@ func learner(id member.ID, name string) member.Member {
 
 // wiped returns what member c observes after it has lost its data, while a and b have quorum. Only a
 // responds.
-func wiped() Observation {
-	return Observation{
+func wiped() observation {
+	return observation{
 		Self: Self{Name: "c", PeerURLs: urlsOf("c"), Initial: true}, Now: testTime(), Interval: time.Hour,
 		Peers: []Peer{{
 			Name: "a", State: Running, Cluster: 7, Confirmed: true, Elections: true, MaxLearners: 1,
@@ -40,32 +40,32 @@ func (p *Peer) remove(id member.ID) {
 	p.Removed = append(p.Removed, id)
 }
 
-// advance performs steps until Decide returns the given action, and returns that decision.
-func advance(t *testing.T, o *Observation, until Action) Decision {
+// advance performs steps until decide returns the given action, and returns that decision.
+func advance(t *testing.T, o *observation, until action) decision {
 	t.Helper()
 	for range 5 {
-		d := Decide(*o)
+		d := decide(*o)
 		p := &o.Peers[d.Via]
 		switch d.Action {
 		case until:
 			return d
-		case Record:
+		case actionRecord:
 			o.Self.Intent = d.Intent
-		case Remove:
+		case actionRemove:
 			p.remove(d.Intent.Old)
-		case Add:
+		case actionAdd:
 			p.Members = append(p.Members, member.Member{ID: d.Intent.New, PeerURLs: d.Intent.PeerURLs, Learner: true})
 		default:
 			t.Fatalf("got %+v before %s", d, until)
 		}
 	}
 	t.Fatalf("%s was never reached", until)
-	return Decision{}
+	return decision{}
 }
 
-func expect(t *testing.T, o Observation, action Action, reason string) {
+func expect(t *testing.T, o observation, action action, reason string) {
 	t.Helper()
-	if d := Decide(o); d.Action != action || !strings.Contains(d.Reason, reason) {
+	if d := decide(o); d.Action != action || !strings.Contains(d.Reason, reason) {
 		t.Errorf("got %s %q, want %s %q", d.Action, d.Reason, action, reason)
 	}
 }
@@ -74,15 +74,15 @@ func TestReplacementUsesANewIDAndKeepsTheRole(t *testing.T) {
 	for _, wasLearner := range []bool{false, true} {
 		o := wiped()
 		o.Peers[0].Members[2].Learner = wasLearner
-		for _, step := range []Action{Record, Remove, Add} {
+		for _, step := range []action{actionRecord, actionRemove, actionAdd} {
 			advance(t, &o, step)
 		}
-		i := advance(t, &o, Join).Intent
+		i := advance(t, &o, actionJoin).Intent
 		if i.New == 3 || i.New != o.Self.Intent.New || i.Promote == wasLearner || !slices.Equal(o.Peers[0].Removed, []member.ID{3}) {
 			t.Errorf("was a learner: %v; got %+v after removing %v", wasLearner, i, o.Peers[0].Removed)
 		}
 		o.Self.Intent = nil // The disk is wiped again before the first start.
-		if again := advance(t, &o, Join).Intent; again.New != i.New || again.Promote != i.Promote {
+		if again := advance(t, &o, actionJoin).Intent; again.New != i.New || again.Promote != i.Promote {
 			t.Errorf("without the intent: %+v, want %+v", again, i)
 		}
 	}
@@ -91,31 +91,31 @@ func TestReplacementUsesANewIDAndKeepsTheRole(t *testing.T) {
 func TestConditionsThatPreventARemoval(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*Self, *Peer)
-		action Action
+		action action
 		reason string
 	}{
-		"no quorum":             {func(_ *Self, p *Peer) { p.Confirmed = false }, Wait, "a is running, b does not respond"},
-		"connected":             {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, Wait, "still connected"},
-		"needed":                {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, Wait, "1 of 3 voters"},
-		"cluster alarm":         {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, Blocked, "CORRUPT"},
-		"two alarms":            {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, Blocked, "CORRUPT"},
-		"own alarm":             {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, Remove, ""},
-		"other cluster":         {func(_ *Self, p *Peer) { p.Cluster = 8 }, Blocked, "was a member of cluster 7"},
-		"elsewhere":             {func(_ *Self, p *Peer) { p.Elsewhere = true }, Blocked, "run 'kvd member rejoin'"},
-		"elsewhere with the CA": {func(s *Self, p *Peer) { s.BuiltinCA, p.Elsewhere = true, true }, Blocked, "run 'kvd cluster join TOKEN'"},
-		"other name":            {func(s *Self, _ *Peer) { s.Name = "d" }, Blocked, `named "c"`},
-		"only etcd":             {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, Blocked, "a runs etcd"},
-		"spare":                 {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, Blocked, "max-learners"},
+		"no quorum":             {func(_ *Self, p *Peer) { p.Confirmed = false }, actionWait, "a is running, b does not respond"},
+		"connected":             {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, actionWait, "still connected"},
+		"needed":                {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, actionWait, "1 of 3 voters"},
+		"cluster alarm":         {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, actionBlocked, "CORRUPT"},
+		"two alarms":            {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, actionBlocked, "CORRUPT"},
+		"own alarm":             {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, actionRemove, ""},
+		"other cluster":         {func(_ *Self, p *Peer) { p.Cluster = 8 }, actionBlocked, "was a member of cluster 7"},
+		"elsewhere":             {func(_ *Self, p *Peer) { p.Elsewhere = true }, actionBlocked, "run 'kvd member rejoin'"},
+		"elsewhere with the CA": {func(s *Self, p *Peer) { s.BuiltinCA, p.Elsewhere = true, true }, actionBlocked, "run 'kvd cluster join TOKEN'"},
+		"other name":            {func(s *Self, _ *Peer) { s.Name = "d" }, actionBlocked, `named "c"`},
+		"only etcd":             {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, actionBlocked, "a runs etcd"},
+		"spare":                 {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, actionBlocked, "max-learners"},
 		"spare beside etcd": {func(_ *Self, p *Peer) {
 			p.Members, p.LimitNote = append(p.Members, learner(4, "d")), "because of b"
-		}, Blocked, "(because of b)"},
+		}, actionBlocked, "(because of b)"},
 		"other rejoin": {func(_ *Self, p *Peer) {
 			p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
-		}, Wait, "promoted or removed: d"},
+		}, actionWait, "promoted or removed: d"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := wiped()
-			advance(t, &o, Remove)
+			advance(t, &o, actionRemove)
 			c.change(&o.Self, &o.Peers[0])
 			expect(t, o, c.action, c.reason)
 		})
@@ -124,35 +124,35 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 
 func TestOnlyTheMembersHostContinuesAReplacement(t *testing.T) {
 	o := wiped()
-	for _, step := range []Action{Add, Join} {
+	for _, step := range []action{actionAdd, actionJoin} {
 		advance(t, &o, step)
 		o.Peers[0].Elsewhere = true
-		expect(t, o, Blocked, "not found at the member's peer URL http://c:2380")
+		expect(t, o, actionBlocked, "not found at the member's peer URL http://c:2380")
 		o.Peers[0].Elsewhere = false
 	}
 	o.Peers[0].Obstacle = "runs etcd"
-	expect(t, o, Join, "")
+	expect(t, o, actionJoin, "")
 	o.Self.Intent = nil
-	expect(t, o, Blocked, "a runs etcd")
+	expect(t, o, actionBlocked, "a runs etcd")
 }
 
 func TestAPeerThatCanActIsPreferred(t *testing.T) {
 	o := wiped()
 	o.Peers[1] = o.Peers[0]
 	o.Peers[0].Obstacle = "runs etcd"
-	if d := Decide(o); d.Action != Record || d.Via != 1 {
+	if d := decide(o); d.Action != actionRecord || d.Via != 1 {
 		t.Errorf("got %+v", d)
 	}
 }
 
 func TestAMemberIsReplacedAtMostOncePerInterval(t *testing.T) {
 	o := wiped()
-	id := advance(t, &o, Join).Intent.New
+	id := advance(t, &o, actionJoin).Intent.New
 	o.Peers[0].Members[2], o.Self.Intent = learner(id, "c"), nil
 	o.Now = o.Now.Add(time.Hour - time.Second)
-	expect(t, o, Wait, "not replaced again before 2027-01-15T09:00:00Z")
+	expect(t, o, actionWait, "not replaced again before 2027-01-15T09:00:00Z")
 	o.Now = o.Now.Add(time.Second)
-	if i := advance(t, &o, Join).Intent; i.New == id || !i.Promote {
+	if i := advance(t, &o, actionJoin).Intent; i.New == id || !i.Promote {
 		t.Errorf("a learner that was replacing a voter got %+v", i)
 	}
 }
@@ -162,7 +162,7 @@ func TestASpentIDIsNotChosenAgain(t *testing.T) {
 	o.Interval = 0
 	seen := map[member.ID]bool{}
 	for range 3 {
-		id := advance(t, &o, Join).Intent.New
+		id := advance(t, &o, actionJoin).Intent.New
 		if seen[id] {
 			t.Fatalf("%s was chosen twice", id)
 		}
@@ -171,36 +171,36 @@ func TestASpentIDIsNotChosenAgain(t *testing.T) {
 }
 
 func TestARemovedMemberStaysOut(t *testing.T) {
-	for name, change := range map[string]func(*Observation, *Peer){
-		"without an intent": func(o *Observation, _ *Peer) { o.Self.Intent = nil },
-		"with damaged data": func(o *Observation, p *Peer) {
+	for name, change := range map[string]func(*observation, *Peer){
+		"without an intent": func(o *observation, _ *Peer) { o.Self.Intent = nil },
+		"with damaged data": func(o *observation, p *Peer) {
 			o.Self.Intent, o.Self.Damaged, o.Self.Member = nil, true, 3
 			p.Members = append(p.Members, voter(4, "c"))
 		},
-		"replaced by a spare": func(_ *Observation, p *Peer) { p.Members = append(p.Members, voter(4, "d")) },
-		"replaced by a spare that had rejoined": func(_ *Observation, p *Peer) {
+		"replaced by a spare": func(_ *observation, p *Peer) { p.Members = append(p.Members, voter(4, "d")) },
+		"replaced by a spare that had rejoined": func(_ *observation, p *Peer) {
 			p.Members = append(p.Members, voter(origin{testTime(), false}.id(urlsOf("d")), "d"))
 		},
-		"new ID removed": func(o *Observation, p *Peer) { p.remove(o.Self.Intent.New) },
-		"after a day":    func(o *Observation, _ *Peer) { o.Now = o.Now.Add(25 * time.Hour) },
+		"new ID removed": func(o *observation, p *Peer) { p.remove(o.Self.Intent.New) },
+		"after a day":    func(o *observation, _ *Peer) { o.Now = o.Now.Add(25 * time.Hour) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := wiped()
-			advance(t, &o, Add)
+			advance(t, &o, actionAdd)
 			change(&o, &o.Peers[0])
-			expect(t, o, Blocked, "stays out")
+			expect(t, o, actionBlocked, "stays out")
 		})
 	}
 }
 
 func TestAnotherRejoiningVoterDoesNotTakeThePlace(t *testing.T) {
 	o := wiped()
-	advance(t, &o, Add)
+	advance(t, &o, actionAdd)
 	p := &o.Peers[0]
 	p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
-	expect(t, o, Wait, "promoted or removed: d")
+	expect(t, o, actionWait, "promoted or removed: d")
 	p.Members[2].Learner = false
-	expect(t, o, Add, "")
+	expect(t, o, actionAdd, "")
 }
 
 func TestBootstrapNeedsEveryMember(t *testing.T) {
@@ -214,28 +214,28 @@ func TestBootstrapNeedsEveryMember(t *testing.T) {
 	electedSince.Elections, electedSince.WasEmpty, stale.WasEmpty = true, true, true
 	for name, c := range map[string]struct {
 		other Peer
-		want  Action
+		want  action
 	}{
-		"empty":                     {Peer{State: Empty}, Bootstrap},
-		"silent":                    {Peer{WasEmpty: true}, Wait},
-		"damaged":                   {Peer{State: Damaged}, Wait},
-		"lost its data":             {Peer{State: Lost}, Wait},
-		"just bootstrapped":         {initial, Bootstrap},
-		"may have had this vote":    {elected, Wait},
-		"elected since this start":  {electedSince, Bootstrap},
-		"knows that this one ran":   {stale, Wait},
-		"does not list this member": {Peer{State: Running, Members: initial.Members[:2]}, Wait},
+		"empty":                     {Peer{State: Empty}, actionBootstrap},
+		"silent":                    {Peer{WasEmpty: true}, actionWait},
+		"damaged":                   {Peer{State: Damaged}, actionWait},
+		"lost its data":             {Peer{State: Lost}, actionWait},
+		"just bootstrapped":         {initial, actionBootstrap},
+		"may have had this vote":    {elected, actionWait},
+		"elected since this start":  {electedSince, actionBootstrap},
+		"knows that this one ran":   {stale, actionWait},
+		"does not list this member": {Peer{State: Running, Members: initial.Members[:2]}, actionWait},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := wiped()
 			o.Peers = []Peer{{State: Empty}, c.other}
 			expect(t, o, c.want, "")
 			o.Self.Cluster = 7
-			expect(t, o, Wait, "")
+			expect(t, o, actionWait, "")
 			o.Self.Cluster, o.Self.Damaged = 0, true
-			expect(t, o, Wait, "")
+			expect(t, o, actionWait, "")
 			o.Self.Damaged, o.Self.Initial = false, false
-			expect(t, o, Wait, "")
+			expect(t, o, actionWait, "")
 		})
 	}
 }
@@ -244,24 +244,24 @@ func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
 	o := wiped()
 	o.Self.Initial, o.Self.Cluster = false, 8
 	o.Peers[0].Members[2] = member.Member{ID: 3, PeerURLs: urlsOf("c")}
-	expect(t, o, Start, "")
+	expect(t, o, actionStart, "")
 	o.Self.Initial = true
-	expect(t, o, Wait, "initial-cluster-state is new")
+	expect(t, o, actionWait, "initial-cluster-state is new")
 	o.Self.Initial, o.Peers[0].Confirmed = false, false
-	expect(t, o, Wait, "b does not respond")
+	expect(t, o, actionWait, "b does not respond")
 	o.Peers[1] = o.Peers[0]
-	expect(t, o, Start, "")
+	expect(t, o, actionStart, "")
 	o.Peers[1].Members = wiped().Peers[0].Members
-	expect(t, o, Wait, "not confirmed a quorum")
+	expect(t, o, actionWait, "not confirmed a quorum")
 }
 
 func TestAVoterLeavesItsPlaceToASpareThatIsBeingPromoted(t *testing.T) {
 	o := wiped()
 	p := &o.Peers[0]
 	p.Members, p.MaxLearners = append(p.Members, learner(4, "d")), 2
-	advance(t, &o, Add)
+	advance(t, &o, actionAdd)
 	p.Promoting = true
-	expect(t, o, Wait, "autopilot is promoting a spare")
+	expect(t, o, actionWait, "autopilot is promoting a spare")
 	p.Members[2].Learner, p.Promoting = false, false
-	expect(t, o, Blocked, "another member has taken this one's place")
+	expect(t, o, actionBlocked, "another member has taken this one's place")
 }

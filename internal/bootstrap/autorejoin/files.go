@@ -22,7 +22,7 @@ import (
 type Host struct {
 	Member      bootstrap.Options // its directories, name and initial cluster
 	Dir         string            // the directory of recordFile
-	Interval    time.Duration     // see Observation.Interval
+	Interval    time.Duration     // see observation.Interval
 	MaxLearners int               // the option max-learners
 	BuiltinCA   bool              // the built-in CA issues its certificates
 	Advertised  func() []string   // with the built-in CA, returns its peer URLs at the host's current address

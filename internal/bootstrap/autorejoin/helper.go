@@ -44,7 +44,7 @@ type Helper struct {
 	steps sync.Mutex // serializes steps, because Raft drops concurrent membership changes
 
 	mu       sync.Mutex
-	waiting  Decision  // why another member was last told to wait
+	waiting  decision  // why another member was last told to wait
 	asked    time.Time // when that was
 	asker    string    // the name of that member
 	namesake member.ID // the member that was connected under that name then, or 0
@@ -87,12 +87,12 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 		return owns(i) || q.Self.Intent != nil && i.Old == 0 && i.New == q.Self.Intent.New
 	})
 	switch a.Decision.Action {
-	case Record:
+	case actionRecord:
 		signed, err = json.Marshal(a.Decision.Intent)
 		if err == nil {
 			a.Ticket, err = host.Ticket(signed)
 		}
-	case Join:
+	case actionJoin:
 		a.Certificates, err = host.Issue(a.Decision.Intent.New, q.Key)
 	default:
 	}
@@ -102,7 +102,7 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 	return json.Marshal(a)
 }
 
-// serve responds to a request. It runs Decide again with this member's view of the cluster, and
+// serve responds to a request. It runs decide again with this member's view of the cluster, and
 // performs a step only if the permitted callback accepts the step's Intent.
 func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) bool) response {
 	if q.Act {
@@ -111,7 +111,7 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 		q.Self.Running = false
 	}
 	p := h.observe(ctx, q.Self)
-	d := Decide(Observation{Self: q.Self, Peers: []Peer{p}, Now: time.Now(), Interval: h.Interval})
+	d := decide(observation{Self: q.Self, Peers: []Peer{p}, Now: time.Now(), Interval: h.Interval})
 	switch {
 	case d.Intent == nil:
 	case !permitted(d.Intent):
@@ -147,7 +147,7 @@ func (h *Helper) observe(ctx context.Context, asking Self) Peer {
 	if confirmed && slices.ContainsFunc(p.Members, func(m member.Member) bool { return m.Learner && m.ID != leaving.ID }) {
 		p.MaxLearners, p.LimitNote = h.Cluster.LearnerLimit(ctx, leaving.ID)
 	}
-	if urls := asking.Registered(p); confirmed && !asking.Running && len(urls) > 0 {
+	if urls := asking.registeredURLs(p); confirmed && !asking.Running && len(urls) > 0 {
 		p.Elsewhere = !h.finds(ctx, asking, urls)
 	}
 	return p
@@ -177,25 +177,25 @@ func (h *Helper) finds(ctx context.Context, asking Self, urls []string) bool {
 }
 
 // perform makes the membership change of a step.
-func (h *Helper) perform(ctx context.Context, d Decision, name string, p Peer) error {
+func (h *Helper) perform(ctx context.Context, d decision, name string, p Peer) error {
 	i := d.Intent
-	if d.Action != Remove && d.Action != Add {
+	if d.Action != actionRemove && d.Action != actionAdd {
 		return nil
 	}
-	if d.Action == Remove {
+	if d.Action == actionRemove {
 		if err := h.Cluster.Remove(ctx, i.Old); err != nil && !errors.Is(err, member.ErrRemoved) {
 			return err
 		}
 		h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable data and is rejoining", i.Old, name))
 	}
 	// The old member's CORRUPT alarm stops all requests, so clear it right after the removal. If
-	// the Remove step was interrupted, the Add step clears the alarm.
+	// the actionRemove step was interrupted, the actionAdd step clears the alarm.
 	if slices.Contains(p.Corrupt, i.Old) && i.Old != 0 {
 		if err := h.Cluster.Disarm(ctx, i.Old); err != nil {
 			return err
 		}
 	}
-	if d.Action == Add {
+	if d.Action == actionAdd {
 		if err := h.Cluster.AddLearner(ctx, i.New, i.PeerURLs); err != nil {
 			return err
 		}
@@ -206,7 +206,7 @@ func (h *Helper) perform(ctx context.Context, d Decision, name string, p Peer) e
 
 // remember stores the reason why another member is waiting. That member serves no clients, so this
 // member reports the reason on its behalf.
-func (h *Helper) remember(name string, d Decision, p Peer) {
+func (h *Helper) remember(name string, d decision, p Peer) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	d = h.patience.temper(d, time.Now())
@@ -214,7 +214,7 @@ func (h *Helper) remember(name string, d Decision, p Peer) {
 	case d.Reason != "":
 		d.Reason = fmt.Sprintf("%s has no usable data, and reports: %s", name, d.Reason)
 		h.waiting, h.asked, h.asker, h.namesake = d, time.Now(), name, p.connectedAs(name)
-	case d.Action != Record && d.Action != Add: // After Record or Add, the member may wait for the same reason again.
-		h.waiting = Decision{}
+	case d.Action != actionRecord && d.Action != actionAdd: // After those, the member may wait for the same reason again.
+		h.waiting = decision{}
 	}
 }

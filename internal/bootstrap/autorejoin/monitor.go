@@ -23,15 +23,15 @@ const (
 )
 
 // patience delays the report that a member without data is blocked, because a lost request or a
-// restarting member can briefly cause a Blocked decision.
+// restarting member can briefly cause an actionBlocked decision.
 type patience struct {
-	first, last time.Time // the current series of Blocked decisions; zero if there is none
+	first, last time.Time // the current series of actionBlocked decisions; zero if there is none
 }
 
-// temper returns the decision to report. It turns Blocked into Wait until the member has been
+// temper returns the decision to report. It turns actionBlocked into actionWait until the member has been
 // blocked for blockedAfter.
-func (p *patience) temper(d Decision, now time.Time) Decision {
-	if d.Action != Blocked {
+func (p *patience) temper(d decision, now time.Time) decision {
+	if d.Action != actionBlocked {
 		*p = patience{}
 		return d
 	}
@@ -40,7 +40,7 @@ func (p *patience) temper(d Decision, now time.Time) Decision {
 	}
 	p.last = now
 	if now.Sub(p.first) < blockedAfter {
-		d.Action = Wait
+		d.Action = actionWait
 	}
 	return d
 }
@@ -68,7 +68,7 @@ func (h *Helper) Run(ctx context.Context) error {
 		if slices.Contains(state.Corrupt, h.ID) || slices.Contains(state.Corrupt, 0) {
 			d = m.judgeAlarm(ctx, state)
 		}
-		if d.Action == Record {
+		if d.Action == actionRecord {
 			return ErrAlarm
 		}
 		m.report(d, state)
@@ -80,7 +80,7 @@ func (h *Helper) Run(ctx context.Context) error {
 
 // store updates the files. It returns a decision with a reason if the member could not recover from
 // the loss of its data.
-func (m *monitor) store(state Peer) (d Decision) {
+func (m *monitor) store(state Peer) (d decision) {
 	if _, listed := state.report().Member(m.ID); !listed {
 		return d
 	}
@@ -114,15 +114,15 @@ func (m *monitor) store(state Peer) (d Decision) {
 	return d
 }
 
-// judgeAlarm decides how to handle this member's CORRUPT alarm. The action is Record if the member
+// judgeAlarm decides how to handle this member's CORRUPT alarm. The action is actionRecord if the member
 // can be replaced now. Otherwise the member keeps running, because the cluster may need its vote to
 // clear the alarm.
-func (m *monitor) judgeAlarm(ctx context.Context, state Peer) Decision {
+func (m *monitor) judgeAlarm(ctx context.Context, state Peer) decision {
 	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true, BuiltinCA: m.BuiltinCA}
 	peers := client{m.Peers, m.current.Credential, m.Logger}.observe(ctx, m.current.Peers, request{Self: self}, Peer.canAct)
-	d := Decide(Observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
-	if d.Action == Record && !slices.Contains(peers[d.Via].Corrupt, m.ID) {
-		return Decision{} // The alarm has just been cleared.
+	d := decide(observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
+	if d.Action == actionRecord && !slices.Contains(peers[d.Via].Corrupt, m.ID) {
+		return decision{} // The alarm has just been cleared.
 	}
 	d.Reason = fmt.Sprintf("this member is not replaced for the CORRUPT alarm: %s", d.Reason)
 	return d
@@ -130,10 +130,10 @@ func (m *monitor) judgeAlarm(ctx context.Context, state Peer) Decision {
 
 // report posts the reason why this member cannot be replaced. If there is none, it posts the reason
 // why another member is waiting.
-func (m *monitor) report(d Decision, state Peer) {
+func (m *monitor) report(d decision, state Peer) {
 	m.mu.Lock()
 	if id := state.connectedAs(m.asker); id != 0 && id != m.namesake { // It has rejoined.
-		m.waiting, m.patience = Decision{}, patience{}
+		m.waiting, m.patience = decision{}, patience{}
 	}
 	if d.Reason == "" && time.Since(m.asked) < waitingFor {
 		d = m.waiting

@@ -14,17 +14,17 @@ func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
 	now := time.Now()
 	for i, step := range []struct {
 		after         time.Duration
-		decided, want Action
+		decided, want action
 	}{
-		{0, Blocked, Wait},
-		{blockedAfter / 2, Blocked, Wait},
-		{blockedAfter / 2, Blocked, Blocked},
-		{waitingFor + 1, Blocked, Wait},
-		{blockedAfter / 2, Record, Record},
-		{blockedAfter / 2, Blocked, Wait},
+		{0, actionBlocked, actionWait},
+		{blockedAfter / 2, actionBlocked, actionWait},
+		{blockedAfter / 2, actionBlocked, actionBlocked},
+		{waitingFor + 1, actionBlocked, actionWait},
+		{blockedAfter / 2, actionRecord, actionRecord},
+		{blockedAfter / 2, actionBlocked, actionWait},
 	} {
 		now = now.Add(step.after)
-		if got := p.temper(Decision{Action: step.decided}, now).Action; got != step.want {
+		if got := p.temper(decision{Action: step.decided}, now).Action; got != step.want {
 			t.Errorf("step %d: got %s, want %s", i, got, step.want)
 		}
 	}
@@ -45,12 +45,12 @@ func TestAHelperReportsOnlyAMemberThatStillWaits(t *testing.T) {
 	}
 
 	m.serve(t.Context(), elsewhere, permit)
-	m.report(Decision{}, cluster.State())
-	if m.waiting.Action != Wait {
+	m.report(decision{}, cluster.State())
+	if m.waiting.Action != actionWait {
 		t.Errorf("while the member waits: %+v", m.waiting)
 	}
 	cluster.state.Members[2].ID, cluster.state.Connected = 9, []member.ID{1, 2, 9}
-	m.report(Decision{}, cluster.State())
+	m.report(decision{}, cluster.State())
 	if m.waiting.Reason != "" {
 		t.Errorf("after it has rejoined: %+v", m.waiting)
 	}

@@ -210,15 +210,15 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		}
 		d = patient.temper(d, time.Now())
 		switch d.Action {
-		case Bootstrap, Start:
+		case actionBootstrap, actionStart:
 			r.Notices.Clear(notice.AutoRejoin)
 			return false, r.beforeStart(ctx)
-		case Join:
+		case actionJoin:
 			return true, nil
-		case Record, Remove, Add:
+		case actionRecord, actionRemove, actionAdd:
 			r.Logger.Info("auto-rejoin: completed a step", "step", d.Action, "old-member-id", d.Intent.Old.String(), "new-member-id", d.Intent.New.String())
 			pause = minPause
-		case Wait, Blocked:
+		case actionWait, actionBlocked:
 			text := "this member has no usable data; " + d.Reason
 			r.Notices.Post(notice.AutoRejoin, d.state(), text)
 			status(notice.Notice{Mechanism: notice.AutoRejoin, Text: text}.String())
@@ -268,27 +268,27 @@ func (r *Recovery) repaired() bool {
 	return !r.hadWAL || err == nil && (member.ID(id.Member) != r.self.Member || member.ClusterID(id.Cluster) != r.self.Cluster)
 }
 
-// state returns the state of the notice for Wait or Blocked.
-func (d Decision) state() notice.State {
-	if d.Action == Blocked {
+// state returns the state of the notice for actionWait or actionBlocked.
+func (d decision) state() notice.State {
+	if d.Action == actionBlocked {
 		return notice.Blocked
 	}
 	return notice.Waiting
 }
 
 // step observes the peers, and performs the next step of a replacement if there is one.
-func (r *Recovery) step(ctx context.Context) (Decision, error) {
+func (r *Recovery) step(ctx context.Context) (decision, error) {
 	if r.BuiltinCA {
 		r.self.Advertised = r.Advertised()
 	}
 	q := request{Self: r.self, Ticket: r.progress.Ticket}
 	peers := r.observe(ctx, q)
-	d := Decide(Observation{Self: r.self, Peers: peers, Now: time.Now(), Interval: r.Interval})
+	d := decide(observation{Self: r.self, Peers: peers, Now: time.Now(), Interval: r.Interval})
 	if d.Intent == nil {
 		return d, nil
 	}
 	a := response{Peer: peers[d.Via], Decision: d}
-	if a.Peer.canAct() { // Otherwise the action is Join, for which the member list is enough.
+	if a.Peer.canAct() { // Otherwise the action is actionJoin, for which the member list is enough.
 		if err := r.prepareRequest(&q); err != nil {
 			return d, err
 		}
@@ -302,13 +302,13 @@ func (r *Recovery) step(ctx context.Context) (Decision, error) {
 		}
 	}
 	switch d = a.Decision; d.Action {
-	case Record:
+	case actionRecord:
 		r.progress, r.self.Intent = progress{Intent: d.Intent, Ticket: a.Ticket}, d.Intent
 		r.mu.Lock()
 		r.state = Damaged
 		r.mu.Unlock()
 		return d, r.writeProgress(r.progress)
-	case Join:
+	case actionJoin:
 		return d, r.join(a)
 	default:
 		return d, nil

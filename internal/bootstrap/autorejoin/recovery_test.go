@@ -103,7 +103,7 @@ func (c *memoryCluster) prepare(t *testing.T, h *Host) *Recovery {
 }
 
 // stepInNewProcess performs one step with nothing but the files of the earlier ones.
-func (c *memoryCluster) stepInNewProcess(t *testing.T, h *Host) Action {
+func (c *memoryCluster) stepInNewProcess(t *testing.T, h *Host) action {
 	t.Helper()
 	if wal.Exists(h.Member.Paths().Log) {
 		testkit.Must(t, h.MarkDamaged(errors.New("a bad checksum")))
@@ -121,8 +121,8 @@ func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
 				createWAL(t, h)
 				cluster.state.Corrupt = []member.ID{3}
 			}
-			for range 2 { // The second round follows a crash between Join and the first start.
-				testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == Join })
+			for range 2 { // The second round follows a crash between actionJoin and the first start.
+				testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == actionJoin })
 			}
 			state, next := cluster.State(), testkit.Value(bootstrap.ReadRejoin(h.Member.DataDir))(t)
 			if !slices.Equal(state.Removed, []member.ID{3}) || len(state.Members) != 3 || state.Members[2].ID != next.Member || !next.Promote || state.Corrupt != nil {
@@ -172,10 +172,10 @@ func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
 	h, cluster := newHost(t)
 	h.Member.Cluster = h.Member.Cluster[1:]
 	testkit.Must(t, writeJSON(h.Dir, recordFile, h.newRecord(7, 3, cluster.State().Members)))
-	testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == Join })
+	testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == actionJoin })
 
 	h.Member.DataDir, h.Member.Token = t.TempDir(), "another"
-	if cluster.stepInNewProcess(t, h) != Bootstrap {
+	if cluster.stepInNewProcess(t, h) != actionBootstrap {
 		t.Error("the record of the old cluster prevents a new one")
 	}
 }
@@ -218,7 +218,7 @@ func TestACopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
 		if d.Intent != nil {
 			t.Fatalf("the copy has completed %+v", d)
 		}
-		return d.Action == Blocked
+		return d.Action == actionBlocked
 	})
 }
 
