@@ -105,8 +105,8 @@ func TestImportsFollowTheLayers(t *testing.T) {
 	documented := map[string]bool{}
 	for _, source := range parseSources(t) {
 		name, internal := strings.CutPrefix(source.dir, "internal/")
-		if strings.HasPrefix(name, "testkit") {
-			continue // Only tests import it.
+		if strings.HasPrefix(name, "testkit") || strings.HasPrefix(name, "sim/") {
+			continue // The product does not import them.
 		}
 		if _, known := positions[name]; internal && !known {
 			t.Errorf("%s is in no layer; add it to the table", name)
@@ -115,7 +115,7 @@ func TestImportsFollowTheLayers(t *testing.T) {
 		for _, spec := range source.Imports {
 			path, _ := strconv.Unquote(spec.Path.Value)
 			switch {
-			case strings.HasPrefix(path, "kvd/internal/testkit"):
+			case strings.HasPrefix(path, "kvd/internal/testkit"), strings.HasPrefix(path, "kvd/internal/sim/"):
 				t.Errorf("%s imports %s, which is only for tests", name, path)
 			case strings.HasPrefix(path, "go.etcd.io/etcd/server"):
 				t.Errorf("%s imports etcd's server module, which is only the oracle of the tests", name)

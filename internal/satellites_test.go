@@ -8,6 +8,7 @@ import (
 	"go/types"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 
 	"kvd/internal/testkit"
@@ -24,7 +25,9 @@ func TestNoTypeGrowsBySatellites(t *testing.T) {
 	all, packages := parseSources(t), map[string][]*ast.File{}
 	files := all[0].positions
 	for _, source := range all {
-		packages[source.dir] = append(packages[source.dir], source.File)
+		if !strings.HasPrefix(source.dir, "internal/sim/") { // The checks of a simulation must see all of its state.
+			packages[source.dir] = append(packages[source.dir], source.File)
+		}
 	}
 	for dir, sources := range packages {
 		for name, methods := range methodsWithSatellites(files, sources) {

@@ -1,0 +1,190 @@
+// Package toolchain builds the simulator's binary.
+//
+// That binary contains the unchanged sources of kvd and kvctl, compiled against a standard library
+// in which a goroutine can belong to a simulated process. The library is the toolchain's own, with
+// the files in _std added and the edits in edits.go applied through "go build -overlay". Nothing on
+// disk is modified. If a new Go version has changed a place that an edit needs, the build fails and
+// names it.
+package toolchain
+
+import (
+	"context"
+	"embed"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+)
+
+const architecture = runtime.GOARCH
+
+//go:embed all:_std
+var additions embed.FS
+
+// Build compiles the tests of a package in the repository at root, with the build tag "simulator",
+// and writes the binary to output, which is an absolute path. It keeps its own files beside that.
+func Build(ctx context.Context, root, pkg, output string) error {
+	root, err := filepath.Abs(root)
+	if err != nil {
+		return err
+	}
+	work := filepath.Dir(output)
+	goroot, err := linkGoroot(ctx, root, work)
+	if err != nil {
+		return err
+	}
+	files := overlay{}
+	err = errors.Join(
+		files.editLibrary(filepath.Join(goroot, "src")),
+		files.exportMain(filepath.Join(root, "cmd", "kvd")),
+		files.exportMain(filepath.Join(root, "cmd", "kvctl")),
+	)
+	if err != nil {
+		return err
+	}
+	list, err := files.write(filepath.Join(work, "overlay"))
+	if err != nil {
+		return err
+	}
+	build := exec.CommandContext(ctx, filepath.Join(goroot, "bin", "go"), "test", "-c", "-vet=off", "-trimpath", "-pgo=off",
+		"-ldflags=-w", "-tags=simulator", "-overlay="+list, "-o", output, pkg)
+	build.Dir = root
+	build.Env = append(os.Environ(), "GOROOT="+goroot, "GOTOOLCHAIN=local", "CGO_ENABLED=0")
+	if printed, err := build.CombinedOutput(); err != nil {
+		return fmt.Errorf("build the simulator: %w\n%s", err, printed)
+	}
+	return nil
+}
+
+// linkGoroot returns a path in dir that leads to the repository's toolchain. A toolchain that go
+// has downloaded lies in the module cache, where overlays do not apply.
+func linkGoroot(ctx context.Context, root, dir string) (string, error) {
+	query := exec.CommandContext(ctx, "go", "env", "GOROOT")
+	query.Dir = root
+	target, err := query.Output()
+	if err != nil {
+		return "", fmt.Errorf("go env GOROOT: %w", err)
+	}
+	link := filepath.Join(dir, "goroot")
+	if err := errors.Join(os.MkdirAll(dir, 0o755), os.RemoveAll(link)); err != nil {
+		return "", err
+	}
+	return link, os.Symlink(strings.TrimSpace(string(target)), link)
+}
+
+// An overlay maps paths to the text that the compiler sees there.
+type overlay map[string]string
+
+func (o overlay) read(path string) (string, error) {
+	if text, ok := o[path]; ok {
+		return text, nil
+	}
+	text, err := os.ReadFile(path)
+	return string(text), err
+}
+
+// editLibrary adds the simulator's changes to the standard library in src.
+func (o overlay) editLibrary(src string) error {
+	for _, e := range slices.Concat(schedulerEdits(), isolationEdits(), kernelEdits()) {
+		path := filepath.Join(src, e.file)
+		text, err := o.read(path)
+		if err != nil {
+			return err
+		}
+		o[path], err = e.apply(text)
+		if err != nil {
+			return fmt.Errorf("%s: %w; update internal/sim/toolchain/edits.go for this Go version", e.file, err)
+		}
+	}
+	return fs.WalkDir(additions, "_std", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		text, err := additions.ReadFile(name)
+		o[filepath.Join(src, strings.TrimPrefix(name, "_std"))] = string(text)
+		return err
+	})
+}
+
+// apply returns the edited source. Line numbers stay the same, so stack traces remain readable.
+func (e edit) apply(source string) (string, error) {
+	from, to := 0, len(source)
+	if e.function != "" {
+		var err error
+		from, to, err = findBody(source, e.function)
+		if err != nil {
+			return "", err
+		}
+	}
+	part := source[from:to]
+	switch {
+	case e.old == "":
+		part = e.text + ";" + part
+	case strings.Contains(part, e.old):
+		part = strings.ReplaceAll(part, e.old, e.text)
+	default:
+		return "", fmt.Errorf("%q was not found", e.old)
+	}
+	return source[:from] + part + source[to:], nil
+}
+
+// findBody returns the offsets of the text between the braces of a function.
+func findBody(source, function string) (from, to int, err error) {
+	file, err := parser.ParseFile(token.NewFileSet(), "", source, parser.SkipObjectResolution)
+	if err != nil {
+		return 0, 0, err
+	}
+	for _, declaration := range file.Decls {
+		if f, ok := declaration.(*ast.FuncDecl); ok && f.Name.Name == function && f.Body != nil {
+			return int(f.Body.Lbrace-file.FileStart) + 1, int(f.Body.Rbrace - file.FileStart), nil
+		}
+	}
+	return 0, 0, fmt.Errorf("the function %s was not found", function)
+}
+
+// exportMain turns the command in dir into a package that can be imported, with a function Main.
+func (o overlay) exportMain(dir string) error {
+	paths, err := filepath.Glob(filepath.Join(dir, "*.go"))
+	if err != nil {
+		return err
+	}
+	clause := "package " + filepath.Base(dir) + "main\n"
+	for _, path := range paths {
+		text, err := o.read(path)
+		if err != nil {
+			return err
+		}
+		o[path] = strings.Replace(text, "package main\n", clause, 1)
+	}
+	o[filepath.Join(dir, "simulator.go")] = clause + "func Main() { main() }\n"
+	return nil
+}
+
+// write stores the texts in dir, and returns the path of their list for "go build -overlay".
+func (o overlay) write(dir string) (string, error) {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return "", err
+	}
+	replace := map[string]string{}
+	for path, text := range o {
+		replace[path] = filepath.Join(dir, filepath.Base(filepath.Dir(path))+"-"+filepath.Base(path)+".txt")
+		if err := os.WriteFile(replace[path], []byte(text), 0o644); err != nil {
+			return "", err
+		}
+	}
+	list, err := json.Marshal(map[string]any{"Replace": replace})
+	if err != nil {
+		return "", err
+	}
+	path := filepath.Join(dir, "overlay.json")
+	return path, os.WriteFile(path, list, 0o644)
+}
