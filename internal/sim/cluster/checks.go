@@ -1,0 +1,104 @@
+package cluster
+
+import (
+	"slices"
+	"time"
+
+	"kvd/internal/sim/plan"
+)
+
+// checkPermittedStop is called when a host stops with kvd's permission. The manual exempts clusters
+// that are meant to have at most two voters.
+func (w *world) checkPermittedStop(stopping *host) {
+	w.emit(plan.RestartLocked, stopping)
+	h := stopping.history()
+	intended := filter(w.hosts, func(v *host) bool { return v.role == voter })
+	if h == nil || h != w.histories.all[0] || h.successor != nil || len(intended) <= 2 || !h.isVoter(stopping) {
+		return
+	}
+	// kvd queries the other members, but needs some time to notice a cut link between two of them.
+	const detectionTime = 6 * time.Second
+	isJustBegun := func(step plan.Step) bool {
+		return step.Action != plan.RollingReboot && w.now()-w.readyAt-step.At < time.Second
+	}
+	if w.wasCutSince(w.now()-detectionTime) || slices.ContainsFunc(w.result.Executed, isJustBegun) {
+		return
+	}
+	// A change may not have been reported yet. Only a promotion, or a removal that lowers the quorum,
+	// makes the stop safer than it seems.
+	mayBeSafer := h.lastPromotion == h.lastReconfigured || h.voterCount()%2 == 0 && h.voterCount() > 2
+	if h.membersIndex < h.reconfiguredIndex && mayBeSafer {
+		return
+	}
+	isUp := func(v *host) bool { return h.isVoter(v) && v.service.isRunning() && v.service.wanted && !v.damaged }
+	others := filter(w.hosts, func(v *host) bool { return isUp(v) && v != stopping })
+	hadQuorum := w.now()-h.lastWrite < 5*time.Second && w.connectedQuorum(h, filter(w.hosts, isUp)) != nil
+	if !hadQuorum {
+		return
+	}
+	w.count(plan.CheckedStops)
+	if w.connectedQuorum(h, others) == nil {
+		w.failf(plan.StopTookQuorum, "%v may stop, which leaves %v of %d voters", stopping, others, h.voterCount())
+	}
+}
+
+// checkReturnedMembers is called when a history has accepted a write. Members that were down during
+// a recovery must not resume the old history if they can reach the new one.
+func (w *world) checkReturnedMembers(old *history) {
+	recovered := old.successor
+	if recovered == nil || recovered.founder == nil {
+		return
+	}
+	founder := recovered.founder
+	if !founder.isServing() || !founder.isAvailable() || founder.history() != recovered {
+		return
+	}
+	for _, h := range old.serving() {
+		startedLater := h.service.startedAt > founder.service.startedAt+5*time.Second
+		wasInReach := w.canCommunicate(h, founder) && !w.wasCutSince(h.service.startedAt)
+		if !startedLater || !wasInReach {
+			return
+		}
+	}
+	w.failf(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes", old.serving(), founder)
+}
+
+// wasCutSince reports whether any fault has interrupted the network since a time.
+func (w *world) wasCutSince(since time.Duration) bool {
+	network := []plan.Action{plan.Isolate, plan.CutLinks, plan.Pause, plan.NoNewConnections, plan.DNSOutage, plan.LateNetwork}
+	return slices.ContainsFunc(w.result.Executed, func(step plan.Step) bool {
+		return slices.Contains(network, step.Action) && w.readyAt+step.At+step.Duration > since
+	})
+}
+
+// checkEnd runs when the cluster is whole again. kept is the history that it has.
+func (w *world) checkEnd(kept *history) {
+	for _, h := range w.histories.all {
+		h.keys.checkReads()
+	}
+	for _, v := range kept.intactVoters() {
+		expected := slices.Clone(kept.ledger)
+		var keys map[string]bool
+		if !await(writeLimit, func() bool { keys = v.ledgerKeys(false); return keys != nil }) {
+			w.failf(plan.NotRepaired, "%v serves no linearizable read", v)
+		}
+		if missing := missingFrom(keys, expected); len(missing) > 0 {
+			w.failf(plan.WriteLost, "%v lacks %d of %d acknowledged writes, such as %s", v, len(missing), len(expected), missing[0])
+		}
+		for _, other := range w.histories.all {
+			if other != kept && w.mayBlameMechanisms() && len(missingFrom(keys, other.ledger)) > 0 {
+				w.harm(plan.WritesLost)
+			}
+		}
+	}
+}
+
+func missingFrom(keys map[string]bool, expected []string) []string {
+	return filter(expected, func(key string) bool { return !keys[key] })
+}
+
+// mayBlameMechanisms reports whether a lost quorum or lost writes can be the fault of a mechanism. A
+// disaster or a hasty recovery explains them, whatever a replay does by chance.
+func (w *world) mayBlameMechanisms() bool {
+	return !w.operator.hasRecoveredEarly && w.result.Counts[string(plan.Disaster)] == 0
+}

@@ -1,0 +1,274 @@
+package cluster
+
+import (
+	"bytes"
+	"fmt"
+	"hash/crc32"
+	"maps"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/member"
+	"kvd/internal/sim/plan"
+)
+
+// A history is one Raft log and everything that clients have seen of it. A run begins with one. A
+// recovery or a restore begins another, which reuses indexes and revisions, so all checks apply
+// within a history.
+type history struct {
+	world   *world
+	cluster uint64
+	// founder is the host on which a recovery began this history.
+	founder *host
+	// successor is the latest history that was recovered or restored from this one.
+	successor *history
+
+	entries map[position]uint32    // the checksum of each entry
+	leaders map[uint64]*host       // by term
+	states  map[uint64]int64       // the revision at each applied index
+	hashes  map[[2]int64]uint32    // by revision and compacted revision
+	durable map[string][]member.ID // the members that have synced each write to the ledger
+
+	// members is the newest membership that a member has reported, as of the index membersIndex.
+	members           []*pb.Member
+	membersIndex      uint64
+	reconfiguredIndex uint64 // of the latest entry that changes the membership
+	lastReconfigured  time.Duration
+	lastPromotion     time.Duration
+	addedAt           map[member.ID]int64 // the revision that clients had seen when each member was added
+
+	// ledger holds the keys whose writes were acknowledged, and which must therefore exist.
+	ledger    []string
+	lastWrite time.Duration
+	keys      keyHistory
+}
+
+type position struct{ term, index uint64 }
+
+// histories knows which history each member belongs to.
+type histories struct {
+	world     *world
+	all       []*history // oldest first
+	byCluster map[uint64]*history
+	byMember  map[[2]uint64]*history // by cluster and member ID, for members that were added
+}
+
+func newHistories(w *world) *histories {
+	return &histories{world: w, byCluster: map[uint64]*history{}, byMember: map[[2]uint64]*history{}}
+}
+
+func (hs *histories) newHistory(cluster uint64) *history {
+	h := &history{
+		world:   hs.world,
+		cluster: cluster,
+		entries: map[position]uint32{},
+		leaders: map[uint64]*host{},
+		states:  map[uint64]int64{},
+		hashes:  map[[2]int64]uint32{},
+		durable: map[string][]member.ID{},
+		addedAt: map[member.ID]int64{},
+		keys:    newKeyHistory(hs.world),
+	}
+	hs.all = append(hs.all, h)
+	return h
+}
+
+// of returns the history that a member was added to or has bootstrapped.
+func (hs *histories) of(cluster uint64, id member.ID) *history {
+	if h := hs.byMember[[2]uint64{cluster, uint64(id)}]; h != nil {
+		return h
+	}
+	if hs.byCluster[cluster] == nil {
+		hs.byCluster[cluster] = hs.newHistory(cluster)
+	}
+	return hs.byCluster[cluster]
+}
+
+func (hs *histories) add(h *history, id member.ID) {
+	hs.byMember[[2]uint64{h.cluster, uint64(id)}] = h
+	if _, known := h.addedAt[id]; !known {
+		h.addedAt[id] = h.keys.revision
+	}
+}
+
+// fork begins the history of a recovery.
+func (hs *histories) fork(parent *history, founder *host) *history {
+	hs.world.logf(founder, "begins a new history")
+	parent.successor = hs.newHistory(parent.cluster)
+	parent.successor.founder = founder
+	return parent.successor
+}
+
+// recordEntry checks that an index and term have one content, and reports whether the entry is new.
+func (h *history) recordEntry(writer *host, entry *raftpb.Entry) (isNew bool) {
+	at := position{entry.GetTerm(), entry.GetIndex()}
+	sum := crc32.ChecksumIEEE(entry.GetData())
+	earlier, known := h.entries[at]
+	if known && earlier != sum {
+		h.world.failf(plan.EntriesDiffer, "%v writes a second content for index %d and term %d", writer, at.index, at.term)
+	}
+	h.entries[at] = sum
+	return !known
+}
+
+func (h *history) recordDurable(id member.ID, entry *raftpb.Entry) {
+	data := entry.GetData()
+	if i := bytes.Index(data, []byte(ledgerPrefix)); i >= 0 && i+ledgerKeyBytes <= len(data) {
+		key := string(data[i : i+ledgerKeyBytes])
+		if !slices.Contains(h.durable[key], id) {
+			h.durable[key] = append(h.durable[key], id)
+		}
+	}
+}
+
+// knownQuorum returns the quorum, or 1 while a change of the membership has not been reported.
+func (h *history) knownQuorum() int {
+	if h.membersIndex < h.reconfiguredIndex {
+		return 1
+	}
+	return h.quorum()
+}
+
+// acknowledge adds a write to the ledger, and checks that it is durable on a quorum.
+func (h *history) acknowledge(x exchange, key string) {
+	w, by := h.world, x.host
+	needed := x.quorum
+	if h.reconfiguredIndex != x.reconfiguredIndex {
+		needed = 1
+	}
+	if needed > 1 {
+		w.count(plan.CheckedWrites)
+	}
+	if have := len(h.durable[key]); have < needed {
+		w.failf(plan.NotDurable, "%v has acknowledged %s, which is on %d disks instead of %d", by, key, have, needed)
+	}
+	h.ledger = append(h.ledger, key)
+	h.lastWrite = w.now()
+	w.checkReturnedMembers(h)
+}
+
+// isContiguous reports whether every revision has an event. A restore skips revisions.
+func (h *history) isContiguous() bool { return h.cluster == h.world.histories.all[0].cluster }
+
+func (h *history) voterCount() int {
+	return len(filter(h.members, func(m *pb.Member) bool { return !m.IsLearner }))
+}
+
+func (h *history) quorum() int { return h.voterCount()/2 + 1 }
+
+// member returns the membership record of a host, or nil.
+func (h *history) member(of *host) *pb.Member {
+	i := slices.IndexFunc(h.members, func(m *pb.Member) bool { return member.ID(m.ID) == of.id() })
+	if i < 0 || of.history() != h || of.role == clone {
+		return nil
+	}
+	return h.members[i]
+}
+
+func (h *history) isVoter(of *host) bool { return h.member(of) != nil && !h.member(of).IsLearner }
+
+// intactVoters returns the voters that still have their data, whether or not they are running.
+func (h *history) intactVoters() []*host {
+	return filter(h.world.hosts, func(v *host) bool { return h.isVoter(v) && !v.lost && !v.damaged && !v.unmounted })
+}
+
+// serving returns the hosts whose members have joined this history since they started.
+func (h *history) serving() []*host {
+	return filter(h.world.hosts, func(s *host) bool { return s.history() == h && s.isServing() && s.role != clone })
+}
+
+// leader returns the running member that has led the highest term, if it still believes that it
+// leads. Otherwise it returns nil.
+func (h *history) leader() *host {
+	var highest uint64
+	for term := range h.leaders {
+		highest = max(highest, term)
+	}
+	leader := h.leaders[highest]
+	if leader == nil || leader.history() != h || !leader.service.isRunning() {
+		return nil
+	}
+	if leader.status.term >= highest && leader.status.leader != leader.id() {
+		return nil
+	}
+	return leader
+}
+
+// A keyHistory checks linearizability and the content of watch events.
+//
+// Every write has a revision, and every read reports one, so the revisions are the only order that
+// can explain the responses. It suffices to check that this order respects real time, that each
+// revision has one content, and that each read saw the latest write up to its revision.
+type keyHistory struct {
+	world *world
+	// revision is the highest that a completed linearizable request has seen.
+	revision int64
+	writes   map[int64]write // by revision
+	byValue  map[write]int64
+	reads    []read
+}
+
+// A write puts a value that no other write uses. A deletion has no value.
+type write struct{ key, value string }
+
+// A read claims that key was not written after revision modified, up to revision at.
+type read struct {
+	by           *host
+	key          string
+	modified, at int64
+}
+
+func newKeyHistory(w *world) keyHistory {
+	return keyHistory{world: w, writes: map[int64]write{}, byValue: map[write]int64{}}
+}
+
+// complete records a response at a revision, which must not be lower than least.
+func (k *keyHistory) complete(by *host, revision, least int64) {
+	if revision < least {
+		k.world.failf(plan.NotLinearizable, "%v responds at revision %d; earlier responses require at least %d", by, revision, least)
+	}
+	k.revision = max(k.revision, revision)
+}
+
+func (k *keyHistory) recordWrite(by *host, revision int64, key, value []byte) {
+	const significantBytes = 32
+	seen := write{string(key), string(value[:min(len(value), significantBytes)])}
+	if earlier, known := k.writes[revision]; known && earlier != seen {
+		k.world.failf(plan.NotLinearizable, "revision %d is %v at %v, but was %v before", revision, seen, by, earlier)
+	}
+	if earlier, known := k.byValue[seen]; known && earlier != revision && len(value) > 0 {
+		k.world.failf(plan.NotLinearizable, "%v has revision %d at %v, but had %d before", seen, revision, by, earlier)
+	}
+	k.writes[revision] = seen
+	k.byValue[seen] = revision
+}
+
+func (k *keyHistory) recordRead(by *host, key string, response *pb.RangeResponse, at int64) {
+	r := read{by: by, key: key, at: at}
+	for _, kv := range response.Kvs {
+		r.modified = kv.ModRevision
+		k.recordWrite(by, kv.ModRevision, kv.Key, kv.Value)
+	}
+	k.reads = append(k.reads, r)
+	k.world.count(plan.CheckedReads)
+}
+
+// checkReads runs at the end, when the most writes are known.
+func (k *keyHistory) checkReads() {
+	revisions := map[string][]int64{} // by key, in ascending order
+	for _, revision := range slices.Sorted(maps.Keys(k.writes)) {
+		key := k.writes[revision].key
+		revisions[key] = append(revisions[key], revision)
+	}
+	for _, r := range k.reads {
+		all := revisions[r.key]
+		if next, _ := slices.BinarySearch(all, r.modified+1); next < len(all) && all[next] <= r.at {
+			k.world.failf(plan.NotLinearizable, "a read of %s at %v and revision %d has missed revision %d", r.key, r.by, r.at, all[next])
+		}
+	}
+}
+
+func (w write) String() string { return fmt.Sprintf("%s=%q", w.key, w.value) }

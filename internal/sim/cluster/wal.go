@@ -1,0 +1,238 @@
+package cluster
+
+import (
+	"encoding/binary"
+	"hash/crc32"
+	"strconv"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/member"
+	"kvd/internal/sim/kernel"
+	"kvd/internal/sim/plan"
+	"kvd/internal/wal"
+)
+
+// recoveryRequest exists from "kvd cluster recover" until the member has removed the others.
+const recoveryRequest = dataDir + "/member/kvd/force-next"
+
+// A walObserver reads a host's WAL from the disk whenever the member syncs it. It tells the checks
+// what is durable without relying on what kvd believes.
+type walObserver struct {
+	host    *host
+	member  member.ID
+	history *history
+	// term and last are the durable term and the index of the last durable entry.
+	term, last uint64
+
+	segments  map[kernel.File]*segmentReader
+	unsynced  []walRecord
+	recovered map[member.ID]*history // the histories that recoveries on this host have begun
+	replaying bool                   // the records were written before the process started
+	hasForked bool                   // the running process has begun a history
+}
+
+// reset reads the WAL from the start, before a new process opens it.
+func (o *walObserver) reset() {
+	*o = walObserver{host: o.host, recovered: o.recovered, segments: map[kernel.File]*segmentReader{}, replaying: true}
+	if dir, exists := o.host.Open(o.host.walDir()); exists {
+		for _, file := range dir.Entries() {
+			o.syncing(file)
+			o.synced(file)
+		}
+	}
+	o.replaying = false
+}
+
+// syncing takes note of the records that have been written to a file.
+func (o *walObserver) syncing(file kernel.File) {
+	isSegment := strings.HasSuffix(file.Name(), ".wal")
+	if !isSegment || !o.replaying && !o.host.service.isRunning() {
+		return
+	}
+	if o.segments[file] == nil {
+		o.segments[file] = &segmentReader{file: file}
+	}
+	for record, ok := o.segments[file].next(); ok; record, ok = o.segments[file].next() {
+		switch record.kind {
+		case wal.KindMetadata:
+			o.identify(record.data)
+		case wal.KindEntry:
+			record.entry = &raftpb.Entry{}
+			mustUnmarshal(record.data, record.entry)
+			o.written(record.entry)
+		case wal.KindState:
+			record.state = &raftpb.HardState{}
+			mustUnmarshal(record.data, record.state)
+			o.checkVote(record.state)
+		}
+		o.unsynced = append(o.unsynced, record)
+	}
+}
+
+func (o *walObserver) identify(metadata []byte) {
+	var identity pb.Metadata
+	mustUnmarshal(metadata, &identity)
+	o.member = member.ID(identity.GetNodeID())
+	o.history = o.recovered[o.member]
+	if o.history == nil || o.history.cluster != identity.GetClusterID() {
+		o.history = o.host.world.histories.of(identity.GetClusterID(), o.member)
+	}
+}
+
+func (o *walObserver) written(entry *raftpb.Entry) {
+	h, w := o.host, o.host.world
+	if !o.replaying && !o.hasForked && h.hasFile(recoveryRequest) {
+		o.hasForked = true
+		o.history = w.histories.fork(o.history, h)
+		if o.recovered == nil {
+			o.recovered = map[member.ID]*history{}
+		}
+		o.recovered[o.member] = o.history
+	}
+	if isNew := o.history.recordEntry(h, entry); isNew && !o.replaying {
+		o.announce(entry)
+	}
+}
+
+// announce emits the event for an entry that no member has written before.
+func (o *walObserver) announce(entry *raftpb.Entry) {
+	h, w := o.host, o.host.world
+	if entry.GetType() == raftpb.EntryNormal {
+		var request pb.InternalRaftRequest
+		if proto.Unmarshal(entry.GetData(), &request) == nil && request.GetLeaseCheckpoint() != nil {
+			w.logf(h, "proposes a lease checkpoint")
+			w.emit(plan.Checkpointed, h)
+		}
+		return
+	}
+	var change raftpb.ConfChange
+	if entry.GetTerm() == member.BootstrapTerm || proto.Unmarshal(entry.GetData(), &change) != nil {
+		return
+	}
+	id := member.ID(change.GetNodeId())
+	w.logf(h, "proposes %v %v", change.GetType(), id)
+	o.history.lastReconfigured = w.now()
+	o.history.reconfiguredIndex = max(o.history.reconfiguredIndex, entry.GetIndex())
+	w.changed()
+	switch change.GetType() {
+	case raftpb.ConfChangeAddLearnerNode:
+		w.histories.add(o.history, id)
+		w.emit(plan.Joined, h)
+	case raftpb.ConfChangeAddNode:
+		w.histories.add(o.history, id)
+		o.history.lastPromotion = w.now()
+		w.emit(plan.Promoted, h)
+	case raftpb.ConfChangeRemoveNode:
+		w.emit(plan.Removed, h)
+	}
+}
+
+// synced takes note that the written records are durable.
+func (o *walObserver) synced(file kernel.File) {
+	if o.segments[file] == nil {
+		return
+	}
+	for _, record := range o.unsynced {
+		switch record.kind {
+		case wal.KindState:
+			o.term = record.state.GetTerm()
+		case wal.KindEntry:
+			o.last = record.entry.GetIndex()
+			o.history.recordDurable(o.member, record.entry)
+		}
+	}
+	o.unsynced = nil
+}
+
+// checkVote checks that the request for a vote has not left before the candidate's term was durable.
+func (o *walObserver) checkVote(state *raftpb.HardState) {
+	w, candidate := o.host.world, member.ID(state.GetVote())
+	if o.replaying || candidate == o.member || state.GetTerm() == o.term {
+		return
+	}
+	hosts := filter(w.hosts, func(h *host) bool { return h.id() == candidate && h.history() == o.history })
+	if len(hosts) != 1 || hosts[0].damaged {
+		return
+	}
+	w.count(plan.CheckedVotes)
+	if hosts[0].wal.term < state.GetTerm() {
+		w.failf(plan.NotDurable, "%v votes for %v in term %d, whose disk has only term %d", o.host, hosts[0], state.GetTerm(), hosts[0].wal.term)
+	}
+}
+
+// checkElection checks the log line in which the member announces that it leads a term.
+func (o *walObserver) checkElection(line string) {
+	h, w := o.host, o.host.world
+	term, _ := strconv.ParseUint(line[strings.LastIndexByte(line, ' ')+1:], 10, 64)
+	if o.term < term {
+		w.failf(plan.NotDurable, "%v leads term %d, but its disk has only term %d", h, term, o.term)
+		return
+	}
+	if earlier := o.history.leaders[term]; earlier != nil {
+		w.failf(plan.TermLedTwice, "%v leads term %d, which %v has led before", h, term, earlier)
+	}
+	o.history.leaders[term] = h
+}
+
+type walRecord struct {
+	kind wal.Kind
+	data []byte
+	// One of these may be decoded from data.
+	entry *raftpb.Entry
+	state *raftpb.HardState
+}
+
+// A segmentReader reads the records of a segment that is still being written. The format is in
+// ../../wal/DESIGN.md.
+type segmentReader struct {
+	file   kernel.File
+	offset int64
+	crc    uint32
+}
+
+// next returns false at the end of the intact records.
+func (r *segmentReader) next() (record walRecord, ok bool) {
+	const headerBytes = 8
+	header := r.file.Read(r.offset, headerBytes)
+	if len(header) < headerBytes {
+		return record, false
+	}
+	size := int64(binary.LittleEndian.Uint64(header) & (1<<56 - 1))
+	padding := int64(header[7] & 7)
+	var crc uint32
+	for rest := r.file.Read(r.offset+headerBytes, size); len(rest) > 0; {
+		field, wireType, n := protowire.ConsumeField(rest)
+		if n < 0 {
+			return record, false
+		}
+		value, _ := protowire.ConsumeVarint(rest[1:])
+		switch {
+		case field == 1:
+			record.kind = wal.Kind(value)
+		case field == 2:
+			crc = uint32(value)
+		case wireType == protowire.BytesType:
+			record.data, _ = protowire.ConsumeBytes(rest[1:])
+		}
+		rest = rest[n:]
+	}
+	isIntact := crc == crc32.Update(r.crc, crc32.MakeTable(crc32.Castagnoli), record.data)
+	if size == 0 || !isIntact && record.kind != wal.KindCRC {
+		return record, false
+	}
+	r.crc = crc
+	r.offset += headerBytes + size + padding
+	return record, true
+}
+
+// mustUnmarshal decodes data whose checksum has been verified.
+func mustUnmarshal(data []byte, message proto.Message) {
+	if err := proto.Unmarshal(data, message); err != nil {
+		panic(err)
+	}
+}
