@@ -192,6 +192,16 @@ fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU f
 	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' $(GO) test -vet=off -count=1 -timeout 30m -v -run '^TestFaultMatrix$$' ./robust; \
 		status=$$?; cat .cache/robust/fault-matrix.md; exit $$status
 
+# SEED alone runs one seed and prints its timeline.
+.PHONY: sim
+sim: ## simulate whole clusters: SEEDS (120) seeds from SEED (0), or FOR a time; VERBOSE=1 adds the members' logs
+	$(GO) run ./internal/sim/simulate -binary $(BIN)/sim/cluster -seed $(or $(SEED),0) $(if $(VERBOSE),-verbose) \
+		$(if $(FOR),-for $(FOR),-seeds $(or $(SEEDS),$(if $(SEED),1,120 -require-goals)))
+
+.PHONY: sim-test
+sim-test: ## test the cluster simulator itself
+	$(GO) test -count=1 -timeout 1h -tags simulation ./internal/sim/search
+
 # A simulation controls all randomness in its process, so two processes share the seeds.
 .PHONY: sim-step
 sim-step: ## run SEEDS (200) clusters in the step simulator, starting at SEED (0)
@@ -222,7 +232,7 @@ soak: ## inject random faults into five members, then into a single member, for 
 # so that all three share the compiled packages.
 .PHONY: lint
 lint: ## run golangci-lint on both Go modules
-	$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags invariants,packaging ./...
+	$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags invariants,packaging,simulation ./...
 	cd test && $(GO) tool -modfile=../tools/go.mod golangci-lint run ./...
 
 .PHONY: lint-js

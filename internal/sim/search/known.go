@@ -1,0 +1,93 @@
+package search
+
+import (
+	"slices"
+	"strings"
+
+	"kvd/internal/sim/plan"
+)
+
+// A knownFault is a fault of kvd that has not been fixed yet. A search reports it and goes on.
+// Delete its entry with the fix.
+//
+// An entry must be narrow, because it also hides any other fault that looks the same.
+type knownFault struct {
+	description string
+	checks      []plan.Check // of which one fails
+	detail      string       // a part of the failure's detail
+	after       []string     // what the run must have counted
+}
+
+func knownFaults() []knownFault {
+	checks := func(all ...plan.Check) []plan.Check { return all }
+	outage := checks(plan.NoProgress, plan.NoLeader, plan.MemberStaysOut, plan.NotRepaired)
+	return []knownFault{
+		{
+			description: "members that were down during a recovery return as a second cluster",
+			checks:      checks(plan.SecondCluster),
+		}, {
+			description: "the restart lock opens while a member is being replaced",
+			checks:      checks(plan.StopTookQuorum),
+			after:       []string{string(plan.Removed)},
+		}, {
+			description: "a member whose network is late moves to another network, and does not return",
+			checks:      outage,
+			after:       []string{plan.MovedToLAN},
+		}, {
+			description: "after an address swap, recover takes another member for its own",
+			checks:      checks(plan.NeedlessRecovery, plan.WriteLost),
+			detail:      "recover",
+			after:       []string{string(plan.SwapAddresses)},
+		}, {
+			description: "a clone forgets that it is one when it restarts",
+			checks:      checks(plan.CloneJoined),
+		}, {
+			description: "autopilot does not replace a voter that dies while it rejoins",
+			checks:      checks(plan.MechanismDidHarm),
+			detail:      string(plan.RedundancyLost),
+			after:       []string{string(plan.AutoRejoined)},
+		}, {
+			description: "a split is not reported once the recovered member has been removed",
+			checks:      checks(plan.SplitUnreported),
+			after:       []string{string(plan.AutopilotActed)},
+		}, {
+			description: "recover compares its log with the backup by index, without the term",
+			checks:      checks(plan.BackupIgnored),
+			detail:      "a former leader",
+		}, {
+			description: "leader priority prefers a member that cannot reach all others",
+			checks:      checks(plan.MechanismDidHarm),
+			detail:      string(plan.MemberCutOff),
+			after:       []string{string(plan.PriorityApplied)},
+		}, {
+			description: "join reports success on a recovered host that stays in its own cluster",
+			checks:      checks(plan.FalseSuccess),
+			after:       []string{string(plan.Recovered)},
+		}, {
+			description: "a member that joins while another one moves never learns the new address",
+			checks:      checks(plan.MemberStaysOut),
+			detail:      "has never served",
+			after:       []string{string(plan.AddressFollowed)},
+		}, {
+			description: "a split is not reported if the recovery has created a new CA",
+			checks:      checks(plan.SplitUnreported),
+			after:       []string{plan.CreatedCA},
+		},
+	}
+}
+
+// KnownFault returns the description of the known fault that explains a failed run, or "".
+func KnownFault(run *Run) string {
+	if run.Failure == nil {
+		return ""
+	}
+	isMissing := func(what string) bool { return run.Counts[what] == 0 }
+	for _, f := range knownFaults() {
+		isSameFailure := slices.Contains(f.checks, run.Failure.Check) && strings.Contains(run.Failure.Detail, f.detail)
+		isSameSituation := !slices.ContainsFunc(f.after, isMissing)
+		if isSameFailure && isSameSituation {
+			return f.description
+		}
+	}
+	return ""
+}

@@ -1,0 +1,196 @@
+// Package search runs the cluster simulator for many seeds. It replays runs that ended badly without
+// the automatic mechanisms, shrinks failing plans, and adds up what the runs have reached.
+package search
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/sim/plan"
+)
+
+const (
+	// shrinkAttempts limits the runs that are spent on shrinking a failure.
+	shrinkAttempts = 60
+	// extraSeeds limits how far beyond its range a search looks for a goal that it has not reached.
+	extraSeeds = 5000
+)
+
+// ErrFailed means that a search has found a failure or missed a goal, and has printed it.
+var ErrFailed = errors.New("the simulation has failed")
+
+// Search runs consecutive seeds until one fails.
+type Search struct {
+	Runner Runner
+	Jobs   int // the number of concurrent runs
+	Out    io.Writer
+	// First is the first seed. The search ends after Seeds seeds or after Duration, if they are set.
+	First    uint64
+	Seeds    int
+	Duration time.Duration
+	// RequireGoals makes the search fail unless it reaches every action, event and pair.
+	RequireGoals bool
+
+	mu        sync.Mutex // guards the fields below, and Out
+	runs      int
+	simulated time.Duration
+	cpu       time.Duration
+	counts    map[string]int
+	known     map[string][]uint64 // the seeds that have run into each known fault
+	failed    *Run
+}
+
+// Run carries out the search, and prints its progress and its result.
+func (s *Search) Run(ctx context.Context) error {
+	s.counts = map[string]int{}
+	s.known = map[string][]uint64{}
+	if err := s.runAll(ctx, s.plans()); err != nil {
+		return err
+	}
+	if s.RequireGoals && s.failed == nil {
+		if err := s.runAll(ctx, s.plansForMissedGoals()); err != nil {
+			return err
+		}
+	}
+	s.printSummary()
+	if s.failed != nil {
+		return errors.Join(s.printFailure(ctx), ErrFailed)
+	}
+	if missed := s.missedGoals(); s.RequireGoals && len(missed) > 0 {
+		fmt.Fprintf(s.Out, "\nFAIL: no run has reached: %s\n", strings.Join(missed, "; "))
+		return ErrFailed
+	}
+	return nil
+}
+
+func (s *Search) plans() iter.Seq[plan.Plan] {
+	start := time.Now()
+	return func(yield func(plan.Plan) bool) {
+		for n := 0; (s.Seeds == 0 || n < s.Seeds) && (s.Duration == 0 || time.Since(start) < s.Duration); n++ {
+			if !yield(plan.Generate(s.First + uint64(n))) {
+				return
+			}
+		}
+	}
+}
+
+// plansForMissedGoals continues with the seeds that aim at something that has not been reached. Any
+// change to kvd changes what a seed does, so no fixed range would reach everything for long.
+func (s *Search) plansForMissedGoals() iter.Seq[plan.Plan] {
+	return func(yield func(plan.Plan) bool) {
+		for n := range uint64(extraSeeds) {
+			p := plan.Generate(s.First + uint64(s.Seeds) + n)
+			if slices.ContainsFunc(s.missedGoals(), p.AimsAt) && !yield(p) {
+				return
+			}
+		}
+	}
+}
+
+func (s *Search) missedGoals() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.DeleteFunc(plan.Goals(), func(goal string) bool { return s.counts[goal] > 0 })
+}
+
+// runAll returns when the plans have run, or one has failed.
+func (s *Search) runAll(parent context.Context, plans iter.Seq[plan.Plan]) error {
+	ctx, stop := context.WithCancelCause(parent)
+	defer stop(nil)
+	var running sync.WaitGroup
+	slots := make(chan struct{}, s.Jobs)
+	for p := range plans {
+		slots <- struct{}{}
+		if ctx.Err() != nil {
+			break
+		}
+		running.Go(func() {
+			defer func() { <-slots }()
+			run, err := s.Runner.Judge(ctx, p)
+			if err == nil {
+				err = s.record(run)
+			}
+			if err != nil {
+				stop(err)
+			}
+		})
+	}
+	running.Wait()
+	if err := context.Cause(ctx); !errors.Is(err, ErrFailed) {
+		return err
+	}
+	return nil
+}
+
+// record returns ErrFailed if the run has failed in a way that is not known.
+func (s *Search) record(run *Run) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.runs++
+	s.simulated += run.Simulated
+	s.cpu += run.CPU
+	for what, n := range run.Counts {
+		s.counts[what] += n
+	}
+	outcome := "passed"
+	if fault := KnownFault(run); fault != "" {
+		s.known[fault] = append(s.known[fault], run.Plan.Seed)
+		outcome = "known fault: " + fault
+	} else if run.Failure != nil {
+		s.failed = run
+		outcome = "FAILED: " + run.Failure.String()
+	}
+	fmt.Fprintf(s.Out, "seed %d (%s): %s\n", run.Plan.Seed, run.Plan.Focus, outcome)
+	if s.Seeds == 1 {
+		printRun(s.Out, run)
+	}
+	if s.failed == run {
+		return ErrFailed
+	}
+	return nil
+}
+
+func (s *Search) printSummary() {
+	fmt.Fprintln(s.Out)
+	for _, what := range slices.Sorted(maps.Keys(s.counts)) {
+		fmt.Fprintf(s.Out, "%9d  %s\n", s.counts[what], what)
+	}
+	for _, fault := range slices.Sorted(maps.Keys(s.known)) {
+		fmt.Fprintf(s.Out, "known fault, seeds %v: %s\n", s.known[fault], fault)
+	}
+	fmt.Fprintf(s.Out, "%d seeds simulated %v in %v of CPU time, %.0f times faster than real time\n",
+		s.runs, s.simulated.Round(time.Second), s.cpu.Round(time.Second), s.simulated.Seconds()/s.cpu.Seconds())
+}
+
+func (s *Search) printFailure(ctx context.Context) error {
+	seed := s.failed.Plan.Seed
+	fmt.Fprintf(s.Out, "\nFAIL: seed %d: %v\nTo replay it, run \"make sim SEED=%[1]d\". VERBOSE=1 adds the members' logs.\n", seed, s.failed.Failure)
+	fmt.Fprintf(s.Out, "Shrinking its %d steps...\n", len(s.failed.Plan.Steps))
+	shrunk, err := s.Runner.Shrink(ctx, s.failed, shrinkAttempts)
+	if err != nil {
+		return err
+	}
+	printRun(s.Out, shrunk)
+	return nil
+}
+
+func printRun(out io.Writer, run *Run) {
+	setup, _ := json.Marshal(run.Plan.Setup) // It has only plain fields.
+	fmt.Fprintf(out, "\nSetup: %s\nSteps:\n", setup)
+	for _, step := range run.Plan.Steps {
+		fmt.Fprintf(out, "  %v\n", step)
+	}
+	fmt.Fprintf(out, "Timeline, in seconds:\n%s", run.Timeline)
+	if run.Failure != nil {
+		fmt.Fprintf(out, "Result: %v\n", run.Failure)
+	}
+}

@@ -1,0 +1,114 @@
+package search
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/sim/plan"
+	"kvd/internal/testkit"
+)
+
+// fakeRunner returns a Runner in which every step takes place, and outcome fills in the rest.
+func fakeRunner(outcome func(*Run)) Runner {
+	return func(_ context.Context, p plan.Plan) (*Run, error) {
+		run := &Run{Plan: p, CPU: time.Second, Result: plan.Result{Executed: p.Steps, Counts: map[string]int{}}}
+		outcome(run)
+		return run, nil
+	}
+}
+
+func TestAMechanismIsBlamedOnlyIfEveryReplayWithoutItEndsWell(t *testing.T) {
+	p := plan.Plan{Seed: 10, Setup: plan.Setup{AutoRejoin: true, Autopilot: true}, Steps: []plan.Step{{Action: plan.WipeDisk}}}
+	for name, c := range map[string]struct {
+		replay func(*Run) // changes a replay without autopilot, which otherwise ends well
+		blamed bool
+	}{
+		"all replays end well": {func(*Run) {}, true},
+		"one replay ends badly too": {func(r *Run) {
+			if r.Plan.Seed == p.Seed+controlRuns-1 {
+				r.Harms = []plan.Harm{plan.QuorumLost}
+			}
+		}, false},
+		"the replays end badly in another way": {func(r *Run) { r.Harms = []plan.Harm{plan.WritesLost} }, false},
+		"the replays skip the fault":           {func(r *Run) { r.Executed = nil }, false},
+	} {
+		runner := fakeRunner(func(r *Run) {
+			r.Counts[string(plan.AutopilotActed)] = 1
+			if r.Plan.Setup.Autopilot {
+				r.Harms = []plan.Harm{plan.QuorumLost}
+			} else {
+				c.replay(r)
+			}
+		})
+		failure := testkit.Value(runner.Judge(t.Context(), p))(t).Failure
+		if blamed := failure != nil && strings.HasSuffix(failure.Detail, "without autopilot"); blamed != c.blamed {
+			t.Errorf("%s: the failure is %v", name, failure)
+		}
+	}
+}
+
+func TestShrinkingKeepsOnlyWhatTheFailureNeeds(t *testing.T) {
+	has := func(r *Run, action plan.Action) bool {
+		return slices.ContainsFunc(r.Plan.Steps, func(s plan.Step) bool { return s.Action == action })
+	}
+	runner := fakeRunner(func(r *Run) {
+		if has(r, plan.Pause) && has(r, plan.Kill) && r.Plan.Setup.Backup {
+			r.Failure = &plan.Failure{Check: plan.WriteLost}
+		} else if has(r, plan.Kill) {
+			r.Failure = &plan.Failure{Check: plan.NoLeader} // Shrinking must not drift to another failure.
+		}
+	})
+	p := plan.Plan{
+		Setup: plan.Setup{Backup: true, Autopilot: true, Clients: []plan.Client{plan.Locks, plan.Watches}},
+		Steps: []plan.Step{{Action: plan.Stop}, {Action: plan.Pause}, {Action: plan.Isolate}, {Action: plan.Kill}, {Action: plan.Stop}},
+	}
+	failed := testkit.Value(runner(t.Context(), p))(t)
+	shrunk := testkit.Value(runner.Shrink(t.Context(), failed, shrinkAttempts))(t)
+	setup := shrunk.Plan.Setup
+	if len(shrunk.Plan.Steps) != 2 || !has(shrunk, plan.Pause) || !setup.Backup || setup.Autopilot || len(setup.Clients) > 0 {
+		t.Errorf("the plan was shrunk to %+v", shrunk.Plan)
+	}
+}
+
+func search(t *testing.T, s *Search, outcome func(*Run)) (printed string, err error) {
+	var out strings.Builder
+	s.Runner = fakeRunner(outcome)
+	s.Jobs = 2
+	s.Out = &out
+	err = s.Run(t.Context())
+	return out.String(), err
+}
+
+func TestASearchStopsAtAFailureButNotAtAKnownFault(t *testing.T) {
+	printed, err := search(t, &Search{Seeds: 1000}, func(r *Run) {
+		r.Timeline = "what has happened\n"
+		r.Failure = map[uint64]*plan.Failure{3: {Check: plan.CloneJoined}, 20: {Check: plan.EntriesDiffer}}[r.Plan.Seed]
+	})
+	if !errors.Is(err, ErrFailed) || strings.Contains(printed, "seed 999") {
+		t.Errorf("the search has ended with %v", err)
+	}
+	for _, want := range []string{"known fault, seeds [3]", "make sim SEED=20", "what has happened"} {
+		testkit.Contains(t, printed, want)
+	}
+}
+
+func TestASearchLooksForMissedGoalsAndFailsWithoutThem(t *testing.T) {
+	rare := plan.Pair(plan.AutoRejoined, plan.Recovered)
+	for _, isReachable := range []bool{true, false} {
+		printed, err := search(t, &Search{Seeds: 5, RequireGoals: true}, func(r *Run) {
+			for _, goal := range plan.Goals() {
+				if goal != rare || isReachable && r.Plan.Seed > 200 {
+					r.Counts[goal] = 1
+				}
+			}
+		})
+		isReported := strings.Contains(printed, "no run has reached: "+rare+"\n")
+		if (err == nil) != isReachable || isReported == isReachable {
+			t.Errorf("reachable: %t; the search has ended with %v:\n%s", isReachable, err, printed)
+		}
+	}
+}

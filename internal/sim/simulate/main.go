@@ -1,0 +1,55 @@
+// Command simulate builds the cluster simulator and runs it. Start it in the root of the repository,
+// usually with "make sim".
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"runtime"
+	"syscall"
+
+	"kvd/internal/sim/search"
+	"kvd/internal/sim/toolchain"
+)
+
+func main() {
+	s := &search.Search{Out: os.Stdout}
+	flag.Uint64Var(&s.First, "seed", 0, "the first seed")
+	flag.IntVar(&s.Seeds, "seeds", 0, "the number of seeds; with 1, the timeline is printed")
+	flag.DurationVar(&s.Duration, "for", 0, "start no more seeds after this time")
+	flag.IntVar(&s.Jobs, "jobs", runtime.GOMAXPROCS(0), "the number of concurrent runs")
+	flag.BoolVar(&s.RequireGoals, "require-goals", false, "fail unless every action, event and pair of mechanisms is reached")
+	verbose := flag.Bool("verbose", false, "add the members' logs to timelines")
+	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator")
+	flag.Parse()
+	if flag.NArg() > 0 || s.Jobs < 1 || s.Seeds < 0 {
+		flag.Usage()
+		os.Exit(2)
+	}
+	if err := run(s, *binary, *verbose); err != nil {
+		if !errors.Is(err, search.ErrFailed) {
+			fmt.Fprintln(os.Stderr, "Error:", err)
+		}
+		os.Exit(1)
+	}
+}
+
+func run(s *search.Search, binary string, verbose bool) error {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
+	defer stop()
+	fmt.Println("Building the simulator. The first build takes a few minutes.")
+	binary, err := filepath.Abs(binary)
+	if err == nil {
+		err = toolchain.Build(ctx, ".", "./internal/sim/cluster", binary)
+	}
+	if err != nil {
+		return err
+	}
+	s.Runner = search.NewRunner(binary, verbose)
+	return s.Run(ctx)
+}
