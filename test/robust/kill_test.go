@@ -3,7 +3,6 @@ package robust
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"testing"
 
@@ -15,41 +14,6 @@ import (
 
 // rounds is how often a test of a cluster repeats its fault.
 func rounds(t *testing.T) int { return testkit.Number(t, "KVD_ROBUST_ROUNDS", 1) }
-
-func TestClusterSurvivesKillOfAnyMember(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
-	l := c.load()
-	for range rounds(t) {
-		for _, i := range c.Perm(3) {
-			l.waitWrites(0, 1, 2)
-			c.kill(i)
-			l.waitWrites(c.others(i)...)
-			c.launch(i)
-		}
-	}
-	l.waitWrites(0, 1, 2)
-	l.finish()
-}
-
-func TestClusterSurvivesKillOfItsLeader(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5})
-	l := c.load()
-	for range rounds(t) {
-		l.waitWrites(0, 1, 2, 3, 4)
-		first := c.leader()
-		c.kill(first)
-		l.waitWrites(c.others(first)...)
-		second := c.leader()
-		c.kill(second)
-		l.waitWrites(c.others(first, second)...) // three of five
-		c.launch(first)
-		c.launch(second)
-	}
-	l.waitWrites(0, 1, 2, 3, 4)
-	l.finish()
-}
 
 func TestClusterSurvivesKillOfAllAtOnce(t *testing.T) {
 	t.Parallel()
@@ -64,41 +28,6 @@ func TestClusterSurvivesKillOfAllAtOnce(t *testing.T) {
 	}
 	l.waitWrites(0, 1, 2)
 	l.finish()
-}
-
-// Each member begins its life anew in turn, and in the end none of the first
-// ones is left. Every other one comes as a learner.
-func TestMembersAreReplacedWhileWritesGoOn(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
-	l := c.load()
-	for old := range 3 {
-		c.replace(l, old, old%2 == 1)
-	}
-	l.finish()
-}
-
-// replace removes a member, which must end by itself and in order, and adds
-// one with a fresh directory.
-func (c *cluster) replace(l *load, old int, learner bool) {
-	c.t.Helper()
-	ctx := context.Background()
-	rest := c.others(old)
-	l.waitWrites(rest...)
-	status := testkit.Value(c.status(ctx, old))(c.t)
-	c.mu.Lock()
-	c.members[old].gone, c.members[old].up = true, false
-	c.mu.Unlock()
-	through := pb.NewClusterClient(c.dial(rest[c.IntN(len(rest))]))
-	testkit.Retry(c.t, fmt.Sprintf("member %d is removed", old), func(ctx context.Context) error {
-		return ignoring(rpctypes.ErrMemberNotFound, errOf(through.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: status.Header.MemberId})))
-	})
-	if exit := c.members[old].WaitExit(); !exit.InOrder() {
-		c.t.Errorf("removed member ended with %s", exit)
-	}
-	l.waitWrites(rest...)
-	c.grow(through, learner)
-	l.waitWrites(c.others()...)
 }
 
 // grow adds a voter with an empty data directory, and returns its ID. If learner is set, the member

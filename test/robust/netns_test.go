@@ -151,18 +151,6 @@ func (n *network) split(sides ...[]int) {
 	n.apply()
 }
 
-// slow limits what reaches a member, as the rate of tc has it ("20mbit").
-func (n *network) slow(i int, rate string) {
-	n.t.Helper()
-	n.tc(n.downlink(i), "replace", "root", "tbf", "rate", rate, "burst", "32kb", "limit", "512kb")
-}
-
-// fast takes the limit away.
-func (n *network) fast(i int) {
-	n.t.Helper()
-	n.tc(n.downlink(i), "del", "root")
-}
-
 // A device is the sending end of a link.
 type device struct{ namespace, name string }
 

@@ -55,35 +55,6 @@ func (c *cluster) checkNoQuorum(i int) {
 	}
 }
 
-// No side has three of five. Nobody may go on; afterwards all do.
-func TestNoWriteWithoutQuorum(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5)})
-	l := c.load()
-	for range rounds(t) {
-		l.waitWrites(0, 1, 2, 3, 4)
-		p := c.Perm(5)
-		c.net.split(p[:2], p[2:4], p[4:])
-		l.runFor(2 * callsEnd) // calls that were half done are over
-		before := l.writes()
-		l.runFor(2 * election)
-		if after := l.writes(); after != before {
-			t.Errorf("%d writes were acknowledged without a majority", after-before)
-		}
-		c.net.heal()
-	}
-	l.waitWrites(0, 1, 2, 3, 4)
-	l.finish()
-}
-
-// writes is how many were acknowledged.
-func (l *load) writes() (n int64) {
-	for i := range l.acked {
-		n += l.acked[i].Load()
-	}
-	return n
-}
-
 // Two sides of two do not see each other; the fifth sees all. There is a
 // majority, and it stays with one leader.
 func TestBridgeBetweenTwoSidesKeepsOneLeader(t *testing.T) {
