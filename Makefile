@@ -195,7 +195,7 @@ fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU f
 # SEED alone runs one seed and prints its timeline.
 .PHONY: sim
 sim: ## simulate whole clusters: SEEDS (120) seeds from SEED (0), or FOR a time; VERBOSE=1 adds the members' logs
-	$(GO) run ./internal/sim/simulate -binary $(BIN)/sim/cluster -seed $(or $(SEED),0) $(if $(VERBOSE),-verbose) \
+	$(GO) run -tags simulation ./internal/sim/simulate -binary $(BIN)/sim/cluster -seed $(or $(SEED),0) $(if $(VERBOSE),-verbose) \
 		$(if $(FOR),-for $(FOR),-seeds $(or $(SEEDS),$(if $(SEED),1,120 -require-goals)))
 
 .PHONY: sim-test

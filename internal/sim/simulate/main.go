@@ -1,5 +1,7 @@
+//go:build simulation
+
 // Command simulate builds the cluster simulator and runs it. Start it in the root of the repository,
-// usually with "make sim".
+// usually with "make sim". The build tag keeps "go install ./..." from installing it.
 package main
 
 import (
