@@ -374,10 +374,14 @@ func endpointsUsed(t *testing.T, bin oracle.Binary, first, second string) string
 		records = append(records, fmt.Sprintf("--srv-host=_etcd-client._tcp.ex.test,n.ex.test,%d,%s", l.Addr().(*net.TCPAddr).Port, rank))
 	}
 	address := testkit.FreeAddress(t)
-	oracle.Launch(t, bin, oracle.Options{
+	gateway := oracle.Launch(t, bin, oracle.Options{
 		Proxy: oracle.ByFile, Under: oracle.ServeNames(t, records...),
 		Args: []string{"gateway", "start", "--listen-addr=" + address, "--discovery-srv=ex.test", "--insecure-discovery"},
-	}).WaitLog("ready to proxy client requests")
+	})
+	gateway.WaitLog("ready to proxy client requests")
+	if bin.Name == "kvd" { // It checks the endpoints first, and prefers whichever has responded so far.
+		testkit.Eventually(t, "both endpoints are active", func() bool { return strings.Count(gateway.Log(), " activated ") == 2 })
+	}
 	used := map[string]bool{}
 	for range 64 {
 		conn := testkit.Value(net.Dial("tcp", address))(t)
