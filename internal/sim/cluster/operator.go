@@ -182,10 +182,7 @@ func (o *operator) join(h, via *host, slip plan.Slip) bool {
 		if token == "" {
 			return false
 		}
-		line = fmt.Sprintf("kvd cluster join %s --yes --address=%s", token, h.address)
-		if h.role == spare {
-			line += " --spare"
-		}
+		line = joinCommand(h, token)
 	}
 	target, before := via.history(), h.id()
 	if !o.execute(h, slip, line).ok() {
@@ -214,10 +211,35 @@ func (o *operator) loginFlag() string {
 func (o *operator) invite(via *host) string {
 	result := via.run(commandTimeout, "kvctl cluster invite")
 	if o.kept != nil && !result.ok() && strings.Contains(result.output, "--new-authority") {
-		result = o.execute(via, "", "kvd cluster create --new-authority --yes")
-		o.issueClientCertificate(via)
+		o.replaceCA(via)
+		result = via.run(commandTimeout, "kvctl cluster invite")
 	}
+	return findToken(result)
+}
+
+func findToken(result outcome) string {
 	return regexp.MustCompile(`kvd1-\S+`).FindString(result.output)
+}
+
+// replaceCA follows the section "Lost CA keys". Every existing member must get its new certificates
+// before another host can join.
+func (o *operator) replaceCA(signer *host) {
+	o.execute(signer, "", "kvd cluster create --new-authority --yes")
+	o.issueClientCertificate(signer)
+	for _, h := range o.kept.serving() {
+		if h != signer {
+			token := findToken(signer.run(commandTimeout, "kvctl cluster invite"))
+			o.execute(h, "", joinCommand(h, token))
+		}
+	}
+}
+
+func joinCommand(h *host, token string) string {
+	line := fmt.Sprintf("kvd cluster join %s --yes --address=%s", token, h.address)
+	if h.role == spare {
+		line += " --spare"
+	}
+	return line
 }
 
 // retire takes a host out of use for good.

@@ -53,6 +53,11 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	trusted := h.readFile(trustedCAs)
 	acknowledged := slices.Clone(old.ledger)
 	held, witnesses := o.keysInReach(h, old)
+	for key := range h.ledgerKeys(true) { // Its own data counts even if it has not joined since it started.
+		if !fromBackup {
+			held[key] = h
+		}
+	}
 	backedUp := o.backedUpKeys(acknowledged)
 	line := "kvd cluster recover --yes"
 	if fromBackup {
@@ -84,6 +89,7 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 		o.count(plan.CreatedCA)
 	}
 	keys := h.ledgerKeys(true)
+	recovered.ledger = append(recovered.ledger, filter(acknowledged, func(key string) bool { return keys[key] })...)
 	if !result.ok() || keys == nil {
 		return false
 	}
@@ -97,7 +103,6 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	if i := slices.IndexFunc(lost, func(key string) bool { return backedUp[key] }); i >= 0 && !isWarned {
 		o.failf(plan.BackupIgnored, "the recovery of %v, %s, has lost %s, which was in the backup, without a warning", h, kind, lost[i])
 	}
-	recovered.ledger = append(recovered.ledger, filter(acknowledged, func(key string) bool { return keys[key] })...)
 	if fromBackup {
 		o.count(plan.CheckedRestores)
 	}

@@ -236,7 +236,7 @@ func (o *operator) repairHost(h, via *host) {
 		if h.role == voter && !kept.isVoter(h) && !o.setup.Autopilot {
 			o.promote(h, via)
 		}
-	case isIntact && len(o.histories.all) == 1 && kept.member(h) != nil:
+	case isIntact && kept.successor == nil && kept.member(h) != nil:
 		// Replacing it would work, and would hide data that kvd has damaged itself.
 		past := "has served before"
 		if h.servedAs != h.id() {

@@ -1,6 +1,9 @@
 package plan
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // Result is the outcome of a run.
 type Result struct {
@@ -73,6 +76,12 @@ const (
 	RedundancyLost Harm = "a spare stayed idle while a voter was missing"
 	MemberCutOff   Harm = "a member stopped serving without a new fault"
 )
+
+// Compare orders harms by severity, the gravest first.
+func (h Harm) Compare(other Harm) int {
+	order := []Harm{WritesLost, QuorumLost, RedundancyLost, MemberCutOff}
+	return slices.Index(order, h) - slices.Index(order, other)
+}
 
 // What the checks have examined, as keys of Result.Counts. A check that examines nothing cannot fail.
 const (

@@ -25,7 +25,8 @@ func (run Runner) Judge(ctx context.Context, p plan.Plan) (*Run, error) {
 			return failed, err
 		}
 		if len(avoided) > 0 {
-			original.Failure = &plan.Failure{Check: plan.MechanismDidHarm, Detail: fmt.Sprintf("%s, but not without %s", avoided[0], c.without)}
+			gravest := slices.MinFunc(avoided, plan.Harm.Compare)
+			original.Failure = &plan.Failure{Check: plan.MechanismDidHarm, Detail: fmt.Sprintf("%s, but not without %s", gravest, c.without)}
 			break
 		}
 	}
