@@ -68,11 +68,7 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	if old.leaders[h.wal.term] == h {
 		kind = "a former leader"
 	}
-	result := o.execute(h, slip, line)
-	if result.status == -1 && await(time.Minute, h.IsOn) { // The manual says to run it again.
-		again := o.execute(h, "", line)
-		result = outcome{again.status, result.output + again.output}
-	}
+	result := o.executeToEnd(h, slip, line)
 	// The command's promises hold for what it could see, so nothing may have changed meanwhile.
 	stopped := h.service.commandStoppedAt
 	hadQuorum := old.lastWrite > asked && len(witnesses) >= old.quorum()
@@ -110,6 +106,16 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 		o.issueClientCertificate(h)
 	}
 	return true
+}
+
+// executeToEnd runs a command again if a fault has killed it, as the manual says.
+func (o *operator) executeToEnd(h *host, slip plan.Slip, line string) outcome {
+	result := o.execute(h, slip, line)
+	if result.status != -1 || !await(time.Minute, h.IsOn) {
+		return result
+	}
+	again := o.execute(h, "", line)
+	return outcome{again.status, result.output + again.output}
 }
 
 // keysInReach returns a holder for each key of the ledger that h or a running member in its reach has.
