@@ -46,21 +46,21 @@ func (w *world) checkPermittedStop(stopping *host) {
 // a recovery must not resume the old history if they can reach the new one.
 func (w *world) checkReturnedMembers(old *history) {
 	recovered := old.successor
-	if recovered == nil || recovered.founder == nil {
+	if recovered == nil || recovered.survivor == nil {
 		return
 	}
-	founder := recovered.founder
-	if !founder.isServing() || !founder.isAvailable() || founder.history() != recovered {
+	survivor := recovered.survivor
+	if !survivor.isServing() || !survivor.isAvailable() || survivor.history() != recovered {
 		return
 	}
 	for _, h := range old.serving() {
-		startedLater := h.service.startedAt > founder.service.startedAt+5*time.Second
-		wasInReach := w.canCommunicate(h, founder) && !w.wasCutSince(h.service.startedAt)
+		startedLater := h.service.startedAt > survivor.service.startedAt+5*time.Second
+		wasInReach := w.canCommunicate(h, survivor) && !w.wasCutSince(h.service.startedAt)
 		if !startedLater || !wasInReach {
 			return
 		}
 	}
-	w.failf(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes", old.serving(), founder)
+	w.failf(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes", old.serving(), survivor)
 }
 
 // wasCutSince reports whether any fault has interrupted the network since a time.

@@ -122,7 +122,7 @@ func (f fault) contendForCPU() {
 	f.world.changed()
 }
 
-// impairDisk affects the disk of the WAL, or that of the database if they differ.
+// impairDisk affects the disk of the WAL, or the disk of the database if they differ.
 func (f fault) impairDisk(h *host) (undo func()) {
 	database := cmp.Or(h.Disks[dataDir], h.Disks["/"])
 	disk, counter := cmp.Or(h.Disks[walMount], database), &h.impairments

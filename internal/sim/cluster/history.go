@@ -21,8 +21,8 @@ import (
 type history struct {
 	world   *world
 	cluster uint64
-	// founder is the host on which a recovery began this history.
-	founder *host
+	// survivor is the host on which a recovery began this history.
+	survivor *host
 	// successor is the latest history that was recovered or restored from this one.
 	successor *history
 
@@ -95,10 +95,10 @@ func (hs *histories) add(h *history, id member.ID) {
 }
 
 // fork begins the history of a recovery.
-func (hs *histories) fork(parent *history, founder *host) *history {
-	hs.world.logf(founder, "begins a new history")
+func (hs *histories) fork(parent *history, survivor *host) *history {
+	hs.world.logf(survivor, "begins a new history")
 	parent.successor = hs.newHistory(parent.cluster)
-	parent.successor.founder = founder
+	parent.successor.survivor = survivor
 	return parent.successor
 }
 
@@ -180,7 +180,7 @@ func (h *history) serving() []*host {
 	return filter(h.world.hosts, func(s *host) bool { return s.history() == h && s.isServing() && s.role != clone })
 }
 
-// leader returns the running member that has led the highest term, if it still believes that it
+// leader returns the running member that has led the highest term, if it still reports that it
 // leads. Otherwise it returns nil.
 func (h *history) leader() *host {
 	var highest uint64

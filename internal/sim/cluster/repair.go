@@ -199,11 +199,11 @@ func (o *operator) abandonOthers(kept *history) {
 		if other == nil || other == kept || !h.IsOn() {
 			continue
 		}
-		isRecoveredHost := other.founder == h
+		isRecoveredHost := other.survivor == h
 		if !isRecoveredHost || !o.setup.BuiltInCA {
 			h.service.stop()
 		}
-		if o.setup.BuiltInCA && other.founder != nil && !isRecoveredHost {
+		if o.setup.BuiltInCA && other.survivor != nil && !isRecoveredHost {
 			o.execute(h, "", "kvd cluster reset --yes")
 		}
 	}

@@ -21,7 +21,7 @@ import (
 const recoveryRequest = dataDir + "/member/kvd/force-next"
 
 // A walObserver reads a host's WAL from the disk whenever the member syncs it. It tells the checks
-// what is durable without relying on what kvd believes.
+// what is durable without relying on what kvd reports.
 type walObserver struct {
 	host    *host
 	member  member.ID
