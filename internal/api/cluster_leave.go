@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"kvd/internal/clock"
@@ -18,7 +17,7 @@ const removalPoll = 10 * time.Millisecond
 // The operator may shut this host down as soon as the removal is acknowledged. If the last voter
 // then restarted without knowing about the removal, it could never win an election.
 func (cl *cluster) awaitLastVoter(ctx context.Context, v member.View) error {
-	voters := slices.DeleteFunc(slices.Clone(v.Members()), func(m member.Member) bool { return m.Learner })
+	voters := member.Voters(v.Members())
 	if !v.Removed(cl.memberID) || len(voters) != 1 {
 		return nil
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"kvd/internal/etcdversion"
+	"kvd/internal/member"
 	"kvd/internal/notice"
 	"kvd/internal/rolling"
 	"kvd/internal/symptom"
@@ -143,7 +144,7 @@ func (e *examination) remedyForDown(m *Member) string {
 
 func (e *examination) checkQuorum(r *report) {
 	voters, up := e.voters()
-	quorum, spare := voters/2+1, e.spareVoters()
+	quorum, spare := member.Quorum(voters), e.spareVoters()
 	switch {
 	case e.obscured:
 		r.add(Fine, "the cluster has quorum: a request through the Raft log succeeded", "")

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"kvd/internal/localhost"
+	"kvd/internal/member"
 	"kvd/internal/symptom"
 )
 
@@ -40,7 +41,7 @@ func (c connections) incomplete() bool { return c.connectedWriters() < c.writers
 func (c connections) partitioned() bool {
 	all, _ := c.voters()
 	group := &Cluster{Members: c.filter((*Member).isWriter)}
-	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) > all/2 })
+	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) >= member.Quorum(all) })
 }
 
 // checkDNS reports the members that cannot resolve the names of other members. It relies on their

@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/member"
 	"kvd/internal/symptom"
 )
 
@@ -266,7 +267,7 @@ func (v *Cluster) Programs() string {
 // failure in capitals. Scripts match the first word, so that word must not change.
 func (v *Cluster) Health() string {
 	all, up := v.voters()
-	quorum := all/2 + 1
+	quorum := member.Quorum(all)
 	ahead, behind, diverged := v.diverged()
 	disconnected := v.Disconnected()
 	spare, blocked, impairment := v.spareVoters(), v.blockedVoters(), v.impairment()

@@ -9,6 +9,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/member"
 	"kvd/internal/symptom"
 )
 
@@ -58,7 +59,7 @@ func (v *Cluster) spareVoters() int {
 // succeeds. A member whose database hangs keeps acknowledging entries until its backlog is full.
 func (v *Cluster) losingQuorum() bool {
 	all, up := v.voters()
-	return v.spareVoters() < 0 && up > all/2 && v.Leader() != nil && v.AlarmsErr == nil
+	return v.spareVoters() < 0 && up >= member.Quorum(all) && v.Leader() != nil && v.AlarmsErr == nil
 }
 
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.

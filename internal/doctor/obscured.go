@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/member"
+
 	"github.com/dustin/go-humanize/english"
 )
 
@@ -18,12 +20,12 @@ import (
 // not a quorum or do not include the leader.
 func (v *Cluster) noteObscured() {
 	all, up := v.voters()
-	v.obscured = (up <= all/2 || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil && reportedLeader(v.Members) != 0 && up < all
+	v.obscured = (up < member.Quorum(all) || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil && reportedLeader(v.Members) != 0 && up < all
 	for _, m := range v.Members {
 		m.obscured = m.GetName() != "" && v.onlyPeersReach(m)
 	}
 	leaderIsDown := slices.ContainsFunc(v.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == reportedLeader(v.Members) })
-	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) <= all/2) {
+	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) < member.Quorum(all)) {
 		// The request succeeded, so more members are running than the reported peer connections
 		// show. Any member that does not answer may therefore be running.
 		for _, m := range v.Members {

@@ -81,6 +81,27 @@ type Member struct {
 // initial members.
 func (m Member) Started() bool { return m.Name != "" }
 
+// Voters returns the members that are not learners, in a new slice.
+func Voters(members []Member) []Member {
+	return slices.DeleteFunc(slices.Clone(members), func(m Member) bool { return m.Learner })
+}
+
+// Quorum returns how many of a cluster's voters must agree. No other code computes a quorum.
+func Quorum(voters int) int { return voters/2 + 1 }
+
+// FormQuorum reports whether the voters for which counts returns true are a quorum of the members.
+// Learners never count.
+func FormQuorum(members []Member, counts func(Member) bool) bool {
+	voters := Voters(members)
+	counted := 0
+	for _, m := range voters {
+		if counts(m) {
+			counted++
+		}
+	}
+	return counted >= Quorum(len(voters))
+}
+
 // Downgrade is a request to downgrade the cluster by one minor version.
 type Downgrade struct {
 	Target  string `json:"target-version"` // such as 3.6.0; empty without a downgrade

@@ -39,13 +39,13 @@ func (s Connections) countStable(members []Member) (n int) {
 // the quorum before it is running. A learner does not, so adding one requires only a quorum of the
 // current voters.
 func (v View) MayAdd(learner bool, s Connections) error {
-	voters := v.voters()
+	voters := Voters(v.Members())
 	n := len(voters)
 	if !learner {
 		// A single-member cluster may add a second member that has never run. This is how a
 		// restored cluster is expanded.
 		started := startedOf(voters)
-		if started < quorum(n+1) && !(n == 1 && started == 1) {
+		if started < Quorum(n+1) && !(n == 1 && started == 1) {
 			return fmt.Errorf("add a voter with %d of %d started: %w", started, n, ErrNotEnoughStarted)
 		}
 		n++
@@ -53,7 +53,7 @@ func (v View) MayAdd(learner bool, s Connections) error {
 	if len(voters) == 1 {
 		return nil
 	}
-	if connected := s.countStable(voters); connected < quorum(n) {
+	if connected := s.countStable(voters); connected < Quorum(n) {
 		return fmt.Errorf("add a member with %d of %d connected for %v: %w", connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -65,7 +65,7 @@ func (v View) MayRemove(id ID, s Connections) error {
 	if m, ok := v.Member(id); ok && m.Learner {
 		return nil
 	}
-	voters := v.voters()
+	voters := Voters(v.Members())
 	n, started := 0, 0
 	for _, m := range voters {
 		if m.ID == id {
@@ -76,13 +76,13 @@ func (v View) MayRemove(id ID, s Connections) error {
 			started++
 		}
 	}
-	if started < quorum(n) {
+	if started < Quorum(n) {
 		return fmt.Errorf("remove %s and leave %d of %d started: %w", id, started, n, ErrNotEnoughStarted)
 	}
 	if id != s.Self && s.ActiveSince(id).IsZero() {
 		return nil
 	}
-	if connected := s.countStable(voters); connected-1 < quorum(len(voters)-1) {
+	if connected := s.countStable(voters); connected-1 < Quorum(len(voters)-1) {
 		return fmt.Errorf("remove %s with %d of %d connected for %v: %w", id, connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -90,8 +90,8 @@ func (v View) MayRemove(id ID, s Connections) error {
 
 // MayPromote returns an error if too few voters have started to promote a learner safely.
 func (v View) MayPromote() error {
-	voters := v.voters()
-	if started := startedOf(voters); started+1 < quorum(len(voters)+1) {
+	voters := Voters(v.Members())
+	if started := startedOf(voters); started+1 < Quorum(len(voters)+1) {
 		return fmt.Errorf("promote a learner with %d of %d started: %w", started, len(voters), ErrNotEnoughStarted)
 	}
 	return nil
@@ -108,15 +108,6 @@ func Ready(match, last uint64) bool {
 	return match >= last || float64(match)/float64(last) >= 0.9 && last-match <= maxMissingEntries
 }
 
-func (v View) voters() (voters []Member) {
-	for _, m := range v.Members() {
-		if !m.Learner {
-			voters = append(voters, m)
-		}
-	}
-	return voters
-}
-
 func startedOf(members []Member) (n int) {
 	for _, m := range members {
 		if m.Started() {
@@ -125,5 +116,3 @@ func startedOf(members []Member) (n int) {
 	}
 	return n
 }
-
-func quorum(n int) int { return n/2 + 1 }

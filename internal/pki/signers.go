@@ -122,13 +122,8 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 
 // wantedSigners returns the smallest number of signers such that every quorum includes one.
 func wantedSigners(all []member.Member) int {
-	voters := 0
-	for _, m := range all {
-		if !m.Learner {
-			voters++
-		}
-	}
-	return (voters + 1) / 2
+	voters := len(member.Voters(all))
+	return voters - member.Quorum(voters) + 1
 }
 
 // chooseSigners returns the members that should have the keys. The choice is deterministic, so

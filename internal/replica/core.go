@@ -7,6 +7,8 @@ import (
 	"log/slog"
 	"slices"
 
+	"kvd/internal/member"
+
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
@@ -292,7 +294,7 @@ func (c *Core) Progress(visit func(id, match uint64)) {
 }
 
 // Quorum returns how many voters form a quorum.
-func (c *Core) Quorum() int { return len(c.Voters())/2 + 1 }
+func (c *Core) Quorum() int { return member.Quorum(len(c.Voters())) }
 
 // QuorumIndex returns the last entry that a quorum has acknowledged to this leader.
 func (c *Core) QuorumIndex() uint64 {

@@ -196,13 +196,8 @@ func (r *Replica) linked(leader member.ID, since time.Time) bool {
 	if leader != member.ID(r.deps.Member) {
 		return r.deps.Linked(leader, since)
 	}
-	members, connected := r.view.Load().Members.Members(), 0
-	for _, m := range members {
-		if m.ID == leader || r.deps.Linked(m.ID, since) {
-			connected++
-		}
-	}
-	return connected > len(members)/2
+	isLinked := func(m member.Member) bool { return m.ID == leader || r.deps.Linked(m.ID, since) }
+	return member.FormQuorum(r.view.Load().Members.Members(), isLinked)
 }
 
 // propose passes the queued proposals to raft in one message.
