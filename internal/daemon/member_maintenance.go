@@ -12,7 +12,6 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
-	"kvd/internal/notice"
 	"kvd/internal/peer"
 	"kvd/internal/systemd"
 )
@@ -21,7 +20,7 @@ import (
 func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
 	p := maintenance.Dependencies{
 		Member: m.replica, Others: m.others(), ID: m.opened.ID, Cluster: m.opened.Cluster, History: m.history,
-		Programs: m.transport.Program, Corrupt: m.reportCorrupt, Logger: m.logger, Registry: m.registry,
+		Programs: m.transport.Program, Corrupt: m.reportCorrupt, Notices: m.info.notices, Logger: m.logger, Registry: m.registry,
 		Space:  func() maintenance.Space { return m.space.measure(m.replica.Pending()) },
 		Filled: m.space.reportFill, CheckDiskSpace: m.space.checkSpaceToDefragment, Defragment: m.api.Defragment, Renew: m.renewLease,
 	}
@@ -47,16 +46,9 @@ func forgetRejoin(dataDir string, logger *slog.Logger) {
 	}
 }
 
-// promoteSelf promotes this member from learner to voter once it has all committed entries. It
-// proposes the change directly, because a promotion request to the leader would need an
-// administrator's token when authentication is enabled.
+// promoteSelf promotes this member from learner to voter. It proposes the change directly, because a
+// promotion request to the leader would need an administrator's token when authentication is enabled.
 func (m *memberRole) promoteSelf(ctx context.Context) error {
-	if err := m.replica.Barrier(ctx); err != nil {
-		return err
-	}
-	if m.maintenance.Undersized() {
-		return errors.New(notice.Undersized)
-	}
 	return m.replica.Change(ctx, member.Change{ID: m.opened.ID, Promote: true})
 }
 
@@ -138,7 +130,6 @@ func firstResponse[T any](ctx context.Context, urls []string, call func(context.
 }
 
 // HashKV implements maintenance.Others.
-func (o maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int64) (maintenance.Hash, error) {
-	h, err := o.client.HashKV(ctx, of.PeerURLs, o.cluster, rev)
-	return maintenance.Hash(h), err
+func (o maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int64) (member.Hash, error) {
+	return o.client.HashKV(ctx, of.PeerURLs, o.cluster, rev)
 }

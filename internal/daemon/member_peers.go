@@ -50,10 +50,9 @@ func (m *memberRole) downgradeEnabled(ctx context.Context) (bool, error) {
 
 // hashKV returns the hash of this member's keyspace at a revision. The hash is computed from the
 // data on disk.
-func (m *memberRole) hashKV(ctx context.Context, rev int64) (peer.Hash, error) {
+func (m *memberRole) hashKV(ctx context.Context, rev int64) (member.Hash, error) {
 	flush := func(ctx context.Context) error { return flushUnlessHung(ctx, m.replica) }
-	h, err := maintenance.OwnHash(ctx, m.replica.View, flush, rev)
-	return peer.Hash(h), err
+	return maintenance.OwnHash(ctx, m.replica.View, flush, rev)
 }
 
 // errDiskHung is the response to a hash request that would have to wait for a hung disk.

@@ -61,7 +61,8 @@ type fake struct {
 	deaf    int    // number of proposals that commit but are reported as timed out
 }
 
-func newCluster(t *testing.T, n int) *cluster {
+// newCluster returns a cluster of the members 1 to n, which are voters unless they are listed.
+func newCluster(t *testing.T, n int, learners ...member.ID) *cluster {
 	c := &cluster{t: t, term: 1, leader: 1, leases: map[lease.ID]*time.Timer{}}
 	for i := range n {
 		f := &fake{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.5"}
@@ -70,7 +71,11 @@ func newCluster(t *testing.T, n int) *cluster {
 	}
 	for i := range n {
 		m := member.Member{ID: member.ID(i + 1), Name: "n" + string(rune('1'+i)), PeerURLs: []string{"http://n" + string(rune('1'+i))}}
-		c.change(member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m})
+		kind := raftpb.ConfChangeAddNode
+		if slices.Contains(learners, m.ID) {
+			kind, m.Learner = raftpb.ConfChangeAddLearnerNode, true
+		}
+		c.change(member.Change{Type: kind, ID: m.ID, Member: m})
 	}
 	return c
 }
@@ -323,14 +328,14 @@ func (c *cluster) Version(ctx context.Context, m member.Member) (string, error) 
 	return f.version, nil
 }
 
-func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error) {
+func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	f := c.find(m.ID)
 	if f.hang {
 		<-ctx.Done()
-		return Hash{}, ctx.Err()
+		return member.Hash{}, ctx.Err()
 	}
 	if f.silent {
-		return Hash{}, errNoAnswer
+		return member.Hash{}, errNoAnswer
 	}
 	return OwnHash(ctx, f.View, f.Flush, rev)
 }
@@ -407,7 +412,7 @@ type counting struct {
 	n atomic.Int64
 }
 
-func (o *counting) HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error) {
+func (o *counting) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	o.n.Add(1)
 	return o.cluster.HashKV(ctx, m, rev)
 }

@@ -121,7 +121,7 @@ func (c *checker) findCorrupt(ctx context.Context, peers []member.Member, size i
 		return nil, 0, err
 	}
 	now := c.Member.View().Keys
-	again := Hash{Hash: own.Hash, Compacted: now.Compacted(), Revision: now.Revision()}
+	again := member.Hash{Hash: own.Hash, Compacted: now.Compacted(), Revision: now.Revision()}
 	found := findings{}
 	// Hash the local data a second time, but only if there has been no write or compaction since
 	// the first hash. Otherwise the two would not be comparable.
@@ -159,7 +159,7 @@ func (c *checker) findCorrupt(ctx context.Context, peers []member.Member, size i
 
 // isAhead reports whether a member claims a newer revision or compaction than the leader has after
 // a barrier. That is impossible for a healthy member, which applies only committed entries.
-func (c *checker) isAhead(a hashResult, leader Hash) bool {
+func (c *checker) isAhead(a hashResult, leader member.Hash) bool {
 	id := a.member.ID.String()
 	if a.hash.Revision > leader.Revision {
 		c.Logger.Warn("revision from follower must be less than or equal to leader's",
@@ -196,7 +196,7 @@ func (c *checker) compareCompactions(ctx context.Context) {
 			break
 		}
 		looked++
-		own := Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision}
+		own := member.Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision}
 		results := c.hashes(ctx, peers, h.Revision)
 		if ctx.Err() != nil {
 			return
@@ -229,7 +229,7 @@ func (c *checker) compareCompactions(ctx context.Context) {
 	}
 }
 
-func (c *checker) logSkipped(own Hash, results []hashResult) {
+func (c *checker) logSkipped(own member.Hash, results []hashResult) {
 	for _, a := range results {
 		switch {
 		case a.err != nil:
@@ -242,7 +242,7 @@ func (c *checker) logSkipped(own Hash, results []hashResult) {
 }
 
 // logMismatch logs every member's hash, which an operator needs to repair the cluster.
-func (c *checker) logMismatch(text string, own Hash, results []hashResult, ruling verdict) {
+func (c *checker) logMismatch(text string, own member.Hash, results []hashResult, ruling verdict) {
 	log := c.Logger.With("leader-id", c.ID.String(), "revision", own.At, "compact-revision", own.Compacted,
 		"leader-hash", own.Hash, "quorum-exist", ruling.decided)
 	if !ruling.decided {

@@ -22,7 +22,7 @@ func TestJudgeGoesByTheMajorityOfAllMembers(t *testing.T) {
 		compacted int64
 		err       bool
 	}
-	own := Hash{Hash: 7, Compacted: 5}
+	own := member.Hash{Hash: 7, Compacted: 5}
 	for _, c := range []struct {
 		name    string
 		size    int
@@ -45,7 +45,7 @@ func TestJudgeGoesByTheMajorityOfAllMembers(t *testing.T) {
 	} {
 		var answers []hashResult
 		for i, s := range c.others {
-			a := hashResult{member: member.Member{ID: member.ID(i + 2)}, hash: Hash{Hash: s.hash, Compacted: s.compacted}}
+			a := hashResult{member: member.Member{ID: member.ID(i + 2)}, hash: member.Hash{Hash: s.hash, Compacted: s.compacted}}
 			if s.err {
 				a.err = errNoAnswer
 			}
@@ -148,16 +148,16 @@ func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 }
 
 func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
-	own := Hash{Hash: 1, Revision: 9, Compacted: 5, At: 9}
+	own := member.Hash{Hash: 1, Revision: 9, Compacted: 5, At: 9}
 	for _, c := range []struct {
 		name  string
-		hash  Hash
+		hash  member.Hash
 		ahead bool
 	}{
-		{"the same", Hash{1, 9, 5, 9}, false},
-		{"behind", Hash{1, 8, 4, 8}, false},
-		{"a newer revision", Hash{1, 10, 5, 9}, true},
-		{"a newer compaction", Hash{1, 9, 6, 9}, true},
+		{"the same", member.Hash{Hash: 1, Revision: 9, Compacted: 5, At: 9}, false},
+		{"behind", member.Hash{Hash: 1, Revision: 8, Compacted: 4, At: 8}, false},
+		{"a newer revision", member.Hash{Hash: 1, Revision: 10, Compacted: 5, At: 9}, true},
+		{"a newer compaction", member.Hash{Hash: 1, Revision: 9, Compacted: 6, At: 9}, true},
 	} {
 		u := newCluster(t, 2).newManager(1, Options{})
 		if got := u.checks.isAhead(hashResult{hash: c.hash}, own); got != c.ahead {
@@ -179,7 +179,7 @@ type overstating struct {
 	who member.ID
 }
 
-func (o overstating) HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error) {
+func (o overstating) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	h, err := o.cluster.HashKV(ctx, m, rev)
 	if m.ID == o.who {
 		h.Revision += 100
@@ -212,7 +212,7 @@ type hiccup struct {
 	done bool
 }
 
-func (o *hiccup) HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error) {
+func (o *hiccup) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	h, err := o.cluster.HashKV(ctx, m, rev)
 	if m.ID == 2 && !o.done {
 		o.done = true
@@ -495,7 +495,7 @@ func TestACancelledStartEnds(t *testing.T) {
 // otherHash changes the hash of member 3, as a stalled compaction or corruption would.
 type otherHash struct{ *cluster }
 
-func (o otherHash) HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error) {
+func (o otherHash) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	h, err := o.cluster.HashKV(ctx, m, rev)
 	if m.ID == 3 {
 		h.Hash++

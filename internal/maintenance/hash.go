@@ -13,11 +13,11 @@ import (
 
 // OwnHash returns this member's hash at a revision, or at the newest revision if rev is 0. It
 // returns the errors of mvcc.View.HashKV and of flush.
-func OwnHash(ctx context.Context, view func() *state.View, flush func(context.Context) error, rev int64) (Hash, error) {
+func OwnHash(ctx context.Context, view func() *state.View, flush func(context.Context) error, rev int64) (member.Hash, error) {
 	for {
 		v := view()
 		if err := flush(ctx); err != nil {
-			return Hash{}, err
+			return member.Hash{}, err
 		}
 		h, err := hashOf(v, rev)
 		// After ErrViewTooOld, a compaction has invalidated the view, so retry with a newer one.
@@ -27,16 +27,16 @@ func OwnHash(ctx context.Context, view func() *state.View, flush func(context.Co
 	}
 }
 
-func hashOf(v *state.View, rev int64) (Hash, error) {
+func hashOf(v *state.View, rev int64) (member.Hash, error) {
 	hash, compacted, at, err := v.Keys.HashKV(rev)
 	if err != nil {
-		return Hash{}, err
+		return member.Hash{}, err
 	}
-	return Hash{Hash: hash, Revision: v.Keys.Revision(), Compacted: compacted, At: at}, nil
+	return member.Hash{Hash: hash, Revision: v.Keys.Revision(), Compacted: compacted, At: at}, nil
 }
 
 // ownHash returns this member's hash at the newest revision, and the view that was hashed.
-func (c *checker) ownHash(ctx context.Context) (h Hash, of *state.View, err error) {
+func (c *checker) ownHash(ctx context.Context) (h member.Hash, of *state.View, err error) {
 	h, err = OwnHash(ctx, func() *state.View { of = c.Member.View(); return of }, c.Member.Flush, 0)
 	return h, of, err
 }
@@ -44,8 +44,14 @@ func (c *checker) ownHash(ctx context.Context) (h Hash, of *state.View, err erro
 // hashResult is the result of requesting one member's hash.
 type hashResult struct {
 	member member.Member
-	hash   Hash
+	hash   member.Hash
 	err    error
+}
+
+func (a hashResult) comparable(own member.Hash) bool { return a.err == nil && a.hash.Comparable(own) }
+
+func (a hashResult) differs(own member.Hash) bool {
+	return a.comparable(own) && a.hash.Hash != own.Hash
 }
 
 // hashes requests the members' hashes at rev.
@@ -91,7 +97,7 @@ var errMayBeCompacting = errors.New("no key exists, so the member's hash may inc
 // While the keyspace is empty, etcd hashes every row that its compaction has not removed yet, and
 // nothing shows when the compaction has finished. kvd returns the final hash immediately. A member
 // that reports a history is known to run kvd.
-func excludeCompacting(ctx context.Context, others Others, v *state.View, own Hash, results []hashResult) []hashResult {
+func excludeCompacting(ctx context.Context, others Others, v *state.View, own member.Hash, results []hashResult) []hashResult {
 	if v.Keys.LiveKeys() > 0 || own.Compacted <= 0 {
 		return results
 	}
@@ -117,7 +123,7 @@ type verdict struct {
 // judge compares hashes of one revision. Only hashes with the same compacted revision are
 // comparable. A hash is considered correct if a majority of all members has it. The argument size
 // is the number of members, including those that did not respond.
-func judge(self member.ID, own Hash, results []hashResult, size int) verdict {
+func judge(self member.ID, own member.Hash, results []hashResult, size int) verdict {
 	groups := map[uint32][]member.ID{own.Hash: {self}}
 	compared := 0
 	for _, a := range results {

@@ -45,7 +45,7 @@ func (q *quotas) usage(v *state.View) (used Usage, percent int64) {
 // concurrent use.
 func (u *Manager) Undersized() bool {
 	v := u.env.Member.View()
-	if self, _ := v.Members.Member(u.env.ID); !self.Learner || len(v.Alarms) > 0 {
+	if self, _ := v.Members.Member(u.env.ID); !self.Learner || len(v.Alarms) > 0 || u.env.Space == nil {
 		return false
 	}
 	_, percent := u.quotas.usage(v)

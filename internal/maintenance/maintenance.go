@@ -16,6 +16,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -23,6 +24,7 @@ import (
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 )
@@ -47,21 +49,13 @@ type Others interface {
 	Version(ctx context.Context, m member.Member) (string, error)
 	// HashKV returns the member's hash at a revision. The error wraps mvcc.ErrFuture if the member
 	// has not reached the revision, and mvcc.ErrCompacted if it has compacted it.
-	HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error)
+	HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error)
 	// Report returns the cluster information of the server at the member's URLs. That server may
 	// belong to another cluster.
 	Report(ctx context.Context, m member.Member) (member.Report, error)
 	// Barrier returns nil when the member has applied everything that was committed before the
 	// call.
 	Barrier(ctx context.Context, m member.Member) error
-}
-
-// Hash is a member's hash of the keyspace.
-type Hash struct {
-	Hash      uint32
-	Revision  int64 // the member's newest revision when it responded
-	Compacted int64 // the hash excludes history up to this revision; -1 if none
-	At        int64 // the revision that was hashed
 }
 
 // Options configures the background tasks. A zero field takes the default given in its comment, or
@@ -114,8 +108,8 @@ type Dependencies struct {
 	// the whole cluster, and an empty list means that no alarm remains. It must not block. It may
 	// be nil.
 	Corrupt func(members []member.ID)
-	// Promote requests the promotion of this member from learner to voter. It is retried until the
-	// member is a voter. If it is nil, the member stays a learner until an operator promotes it.
+	// Promote proposes the promotion of this member from learner to voter. It is called once the
+	// member is fit to vote. If it is nil, the member stays a learner until an operator promotes it.
 	Promote func(ctx context.Context) error
 	// Joined is called once, when this member has joined the cluster and, if Promote is set, has
 	// become a voter. It may be nil.
@@ -133,6 +127,7 @@ type Dependencies struct {
 	// does not exist.
 	Renew func(ctx context.Context, id lease.ID) error
 
+	Notices  *notice.Board         // nil discards notices
 	Logger   *slog.Logger          // nil disables logging
 	Registry prometheus.Registerer // nil disables metrics
 }
@@ -144,6 +139,7 @@ type Manager struct {
 	checks       *checker
 	quotas       *quotas
 	defragmenter *defragmenter
+	verifier     verifier
 	agreed       chan struct{} // closed when the cluster has a version
 }
 
@@ -204,7 +200,7 @@ func (u *Manager) Run(ctx context.Context) error {
 	}
 	tasks := []func(context.Context){u.versions.run, u.versions.runDowngrades, u.observe, d.watchMixedCluster}
 	if d.Promote != nil || d.Joined != nil {
-		tasks = append(tasks, d.waitForPromotion)
+		tasks = append(tasks, u.waitForPromotion)
 	}
 	if d.o.CorruptCheck > 0 {
 		d.Logger.Info("enabled corruption checking", "interval", d.o.CorruptCheck)
@@ -265,6 +261,12 @@ func others(all []member.Member, self member.ID) []member.Member {
 	}
 	return others
 }
+
+func contains(members []member.Member, id member.ID) bool {
+	return slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == id })
+}
+
+func nameOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }
 
 // each calls ask for all members concurrently, and returns the results in the same order.
 func each[M, T any](members []M, ask func(M) T) []T {

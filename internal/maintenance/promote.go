@@ -2,17 +2,147 @@ package maintenance
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
 	"time"
 
 	"kvd/internal/clock"
+	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
-// promoteInterval is the interval between a learner's promotion requests.
+var (
+	// ErrCopyDiffers means that a member's data differs from a voter's, and that no quorum confirms
+	// it. Only an operator can tell which data is correct.
+	ErrCopyDiffers = errors.New("the data differs")
+	// errNotCompared means that too few hashes were comparable. A later attempt may succeed.
+	errNotCompared = errors.New("the data has not been compared")
+)
+
+// promoteInterval is the interval between a learner's attempts to become a voter.
 const promoteInterval = time.Second
 
-// waitForPromotion waits until this member has joined the cluster, requests its promotion if that
-// is configured, and then calls Joined.
-func (d *env) waitForPromotion(ctx context.Context) {
+// verifier holds the last failure of VerifyCopy.
+type verifier struct {
+	mu      sync.Mutex // held during a verification, so that only one at a time reads all data
+	id      member.ID
+	err     error
+	took    time.Duration // time spent on hashing
+	retryAt time.Time
+}
+
+// VerifyCopy returns nil if a quorum of the other voters has the same data as the given member. Any
+// member may call it, for itself or for another one. It is safe for concurrent use.
+//
+// A new member gets its data from one voter, whose disk may have damaged it. Nothing records which
+// voter that was, but a quorum always includes another one, if there is another. A promotion needs a
+// quorum anyway, so a voter that is down does not block it.
+//
+// The call makes the members read all their data, so it can take minutes, and needs no deadline. A
+// caller may repeat a failed call at any rate: it gets the same error until the members have rested.
+// The error's text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
+func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
+	last := &u.verifier
+	last.mu.Lock()
+	defer last.mu.Unlock()
+	if last.id == id && time.Now().Before(last.retryAt) {
+		return last.err
+	}
+	// A large database gets more time at each attempt.
+	took, err := u.env.verifyCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
+	if err == nil || ctx.Err() != nil {
+		return err
+	}
+	rest := took
+	if errors.Is(err, ErrCopyDiffers) {
+		rest *= restFactor
+	}
+	last.id, last.err = id, err
+	last.took, last.retryAt = took, time.Now().Add(rest)
+	return err
+}
+
+// verifyCopy makes one attempt, and returns how long it spent on hashing.
+func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration) (time.Duration, error) {
+	v := d.Member.View()
+	copied, known := v.Members.Member(id)
+	if !known {
+		return 0, member.ErrNotFound
+	}
+	voters := member.Voters(others(v.Members.Members(), id))
+	notCompared := func(why string) error {
+		return fmt.Errorf("%w between %s and a quorum of the voters, because %s", errNotCompared, nameOf(copied), why)
+	}
+	// Afterward, the members have the view's revision. No member hashes in vain while others are down.
+	ready := d.caughtUp(ctx, append(slices.Clone(voters), copied))
+	if !contains(ready, id) || !member.FormQuorum(voters, func(m member.Member) bool { return contains(ready, m.ID) }) {
+		return 0, notCompared("some of them are down or behind")
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	began := time.Now()
+	rev := member.Hash{At: v.Keys.Revision(), Compacted: v.Keys.Compacted()}.Request()
+	results := each(ready, func(m member.Member) (a hashResult) {
+		a.member = m
+		if m.ID == d.ID {
+			a.hash, a.err = OwnHash(ctx, d.Member.View, d.Member.Flush, rev)
+		} else {
+			a.hash, a.err = d.Others.HashKV(ctx, m, rev)
+		}
+		return a
+	})
+	took := time.Since(began)
+	own, results := results[len(results)-1], results[:len(results)-1]
+	if own.err != nil {
+		return took, notCompared("that member has not returned its hash")
+	}
+	var same []member.Member
+	var differ []string
+	for _, a := range excludeCompacting(ctx, d.Others, v, own.hash, results) {
+		switch {
+		case a.differs(own.hash):
+			differ = append(differ, nameOf(a.member))
+		case a.comparable(own.hash):
+			same = append(same, a.member)
+		}
+	}
+	switch {
+	case member.FormQuorum(voters, func(m member.Member) bool { return contains(same, m.ID) }):
+		return took, nil
+	case len(differ) == 0:
+		return took, notCompared("their hashes were late or covered different revisions")
+	}
+	return took, fmt.Errorf("%w between %s and %s, so one of them, or the member that it was copied from, is corrupt; "+
+		"run 'kvctl doctor', and replace the members whose data is wrong", ErrCopyDiffers, nameOf(copied), strings.Join(differ, ", "))
+}
+
+// caughtUp returns the members that have applied everything that was committed before the call, in
+// the given order.
+func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready []member.Member) {
+	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+	defer cancel()
+	errs := each(members, func(m member.Member) error {
+		if m.ID == d.ID {
+			return d.Member.Barrier(ctx)
+		}
+		return d.Others.Barrier(ctx, m)
+	})
+	for i, err := range errs {
+		if err == nil {
+			ready = append(ready, members[i])
+		}
+	}
+	return ready
+}
+
+// waitForPromotion waits until this member has joined the cluster, promotes it if that is
+// configured, and then calls Joined.
+func (u *Manager) waitForPromotion(ctx context.Context) {
+	d := &u.env
+	defer d.Notices.Clear(notice.Promotion)
 	reason := ""
 	for clock.Sleep(ctx, promoteInterval) == nil {
 		self, known := d.Member.View().Members.Member(d.ID)
@@ -26,12 +156,36 @@ func (d *env) waitForPromotion(ctx context.Context) {
 			}
 			return
 		}
-		limited, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
-		err := d.Promote(limited)
-		cancel()
+		err := u.promoteSelf(ctx, self)
 		if err != nil && err.Error() != reason && ctx.Err() == nil {
 			reason = err.Error()
 			d.Logger.Info("this learner has not been promoted yet; retrying", "error", err)
 		}
 	}
+}
+
+// promoteSelf promotes this learner if it has caught up, has room for the data, and is a verified
+// copy.
+func (u *Manager) promoteSelf(ctx context.Context, self member.Member) error {
+	d := &u.env
+	if len(d.caughtUp(ctx, []member.Member{self})) == 0 {
+		return errors.New("it has not caught up with the leader")
+	}
+	if u.Undersized() {
+		return errors.New(notice.Undersized)
+	}
+	if err := u.VerifyCopy(ctx, d.ID); err != nil {
+		state := notice.Waiting
+		if errors.Is(err, ErrCopyDiffers) {
+			state = notice.Blocked
+		}
+		if ctx.Err() == nil {
+			d.Notices.Post(notice.Promotion, state, "this member stays a learner: "+err.Error())
+		}
+		return err
+	}
+	d.Notices.Clear(notice.Promotion)
+	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+	defer cancel()
+	return d.Promote(ctx)
 }

@@ -26,7 +26,7 @@ func lacks(ctx context.Context, others Others, m member.Member, rev int64) bool 
 // diverged returns the members whose revisions are inconsistent with those of this member, the
 // leader. The parameter "results" holds the other members' hashes at own.At. After collecting them,
 // the caller must pass a barrier and read this member's state again, which it supplies as "now".
-func diverged(ctx context.Context, p *Dependencies, results []hashResult, own, now Hash) (ids []member.ID) {
+func diverged(ctx context.Context, p *Dependencies, results []hashResult, own, now member.Hash) (ids []member.ID) {
 	for i, why := range each(results, func(a hashResult) string {
 		if a.err != nil && !errors.Is(a.err, mvcc.ErrCompacted) && !errors.Is(a.err, mvcc.ErrFuture) {
 			return "" // the member is unreachable

@@ -128,7 +128,7 @@ func (s *Start) translate(results []hashResult, own uint32) error {
 }
 
 // evaluate returns an error if the results show that this member must not start.
-func (s *Start) evaluate(own Hash, results []hashResult, size int) error {
+func (s *Start) evaluate(own member.Hash, results []hashResult, size int) error {
 	var differ []string
 	for _, a := range results {
 		if s.explain(own, a) {
@@ -160,7 +160,7 @@ func (s *Start) evaluate(own Hash, results []hashResult, size int) error {
 
 // explain logs a result unless it matches this member's hash. It reports whether the result is a
 // mismatch.
-func (s *Start) explain(own Hash, a hashResult) bool {
+func (s *Start) explain(own member.Hash, a hashResult) bool {
 	log := s.Logger.With("local-member-revision", own.At, "local-member-compact-revision", own.Compacted,
 		"local-member-hash", own.Hash, "remote-peer-id", a.member.ID.String())
 	switch {

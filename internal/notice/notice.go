@@ -18,12 +18,13 @@ const (
 	Autopilot      Mechanism = "autopilot"
 	AddressChange  Mechanism = "address-change"
 	LeaderPriority Mechanism = "leader-priority"
+	Promotion      Mechanism = "promotion"   // a new member promotes itself from learner to voter
 	SplitBrain     Mechanism = "split-brain" // only detects, so its state is always Blocked
 )
 
 // Mechanisms returns all mechanisms.
 func Mechanisms() []Mechanism {
-	return []Mechanism{AutoRejoin, Autopilot, AddressChange, LeaderPriority, SplitBrain}
+	return []Mechanism{AutoRejoin, Autopilot, AddressChange, LeaderPriority, Promotion, SplitBrain}
 }
 
 // State says whether a mechanism has acted. Its values are metric labels and part of the Status

@@ -199,27 +199,29 @@ func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error)
 
 // HashKV returns a member's hash of the keyspace at a revision, or at the current revision if rev
 // is 0. Its errors include ErrMismatch, mvcc.ErrCompacted and mvcc.ErrFuture.
-func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.ClusterID, rev int64) (Hash, error) {
+func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.ClusterID, rev int64) (member.Hash, error) {
 	payload, err := json.Marshal(&pb.HashKVRequest{Revision: rev})
 	if err != nil {
-		return Hash{}, err
+		return member.Hash{}, err
 	}
 	header := map[string]string{"Content-Type": "application/json", headerCluster: cluster.String()}
 	patient := *c
 	patient.timeout = hashTimeout
-	return try(ctx, urls, func(url string) (Hash, error) {
+	return try(ctx, urls, func(url string) (member.Hash, error) {
 		a, err := patient.request(ctx, http.MethodGet, url, "/members/hashkv", header, payload, maxResponseBytes)
 		if err != nil {
-			return Hash{}, err
+			return member.Hash{}, err
 		}
 		if err := a.hashError(); err != nil {
-			return Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
+			return member.Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
 		}
 		var h pb.HashKVResponse
 		if err := json.Unmarshal(a.body, &h); err != nil {
-			return Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
+			return member.Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
 		}
-		return Hash{Hash: h.Hash, Revision: h.GetHeader().GetRevision(), Compacted: h.CompactRevision, At: h.HashRevision}, nil
+		newest := h.GetHeader().GetRevision()
+		at := cmp.Or(h.HashRevision, rev, newest) // etcd 3.5 does not report the revision that it hashed.
+		return member.Hash{Hash: h.Hash, Revision: newest, Compacted: h.CompactRevision, At: at}, nil
 	})
 }
 

@@ -24,7 +24,7 @@ func wrapped(err error) error { return fmt.Errorf("do something to 5: %w", err) 
 
 // fakeHandlers responds with the values that the test sets.
 type fakeHandlers struct {
-	hash      Hash
+	hash      member.Hash
 	versions  Versions
 	downgrade bool
 	members   []member.Member
@@ -38,7 +38,7 @@ func (d *fakeHandlers) handlers() Handlers {
 		Members:   func() []member.Member { return d.members },
 		Versions:  func() Versions { return d.versions },
 		Downgrade: func(context.Context) (bool, error) { return d.downgrade, d.err },
-		HashKV: func(_ context.Context, rev int64) (Hash, error) {
+		HashKV: func(_ context.Context, rev int64) (member.Hash, error) {
 			h := d.hash
 			h.At = rev
 			return h, d.err
@@ -94,8 +94,8 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 		"not downgraded":                  {"GET", "/downgrade/enabled", nil, "", fakeHandlers{}, 200, "false", "text/plain", id},
 		"downgrade not known":             {"GET", "/downgrade/enabled", nil, "", fakeHandlers{err: errors.New("no leader")}, 500, "failed linearized read: no leader\n", plain, id},
 		"downgrade posted":                {"POST", "/downgrade/enabled", nil, "", fakeHandlers{}, 405, "Method Not Allowed\n", plain, ""},
-		"hash":                            {"GET", "/members/hashkv", nil, `{"revision":4}`, fakeHandlers{hash: Hash{Hash: 7, Revision: 9, Compacted: -1}}, 200, `{"header":{"revision":9},"hash":7,"compact_revision":-1,"hash_revision":4}`, jsonType, id},
-		"hash of a cluster":               {"GET", "/members/hashkv", peerHeaders(0xa), `{}`, fakeHandlers{hash: Hash{Hash: 7, Revision: 9}}, 200, `{"header":{"revision":9},"hash":7}`, jsonType, id},
+		"hash":                            {"GET", "/members/hashkv", nil, `{"revision":4}`, fakeHandlers{hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1}}, 200, `{"header":{"revision":9},"hash":7,"compact_revision":-1,"hash_revision":4}`, jsonType, id},
+		"hash of a cluster":               {"GET", "/members/hashkv", peerHeaders(0xa), `{}`, fakeHandlers{hash: member.Hash{Hash: 7, Revision: 9}}, 200, `{"header":{"revision":9},"hash":7}`, jsonType, id},
 		"hash of another cluster":         {"GET", "/members/hashkv", other, `{}`, fakeHandlers{}, 412, "cluster ID mismatch\n", plain, ""},
 		"hash of nothing":                 {"GET", "/members/hashkv", nil, "", fakeHandlers{}, 400, "error unmarshalling request\n", plain, ""},
 		"hash of too much":                {"GET", "/members/hashkv", nil, strings.Repeat("x", 100<<10), fakeHandlers{}, 400, "error reading body\n", plain, ""},
@@ -146,7 +146,7 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 func TestTheClientUnderstandsHandlers(t *testing.T) {
 	d := &fakeHandlers{
 		members:  []member.Member{{ID: 5, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m"}},
-		versions: Versions{Server: "3.7.5"}, hash: Hash{Hash: 7, Revision: 9, Compacted: -1}, ttl: 3, downgrade: true,
+		versions: Versions{Server: "3.7.5"}, hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1}, ttl: 3, downgrade: true,
 	}
 	b := answering(t, d)
 	c := NewClient(ClientOptions{})
@@ -163,7 +163,7 @@ func TestTheClientUnderstandsHandlers(t *testing.T) {
 	if enabled, err := c.DowngradeEnabled(ctx, b.url); err != nil || !enabled {
 		t.Errorf("downgrade is %v, %v", enabled, err)
 	}
-	if h, err := c.HashKV(ctx, urls, testCluster, 4); err != nil || h != (Hash{7, 9, -1, 4}) {
+	if h, err := c.HashKV(ctx, urls, testCluster, 4); err != nil || h != (member.Hash{Hash: 7, Revision: 9, Compacted: -1, At: 4}) {
 		t.Errorf("the hash is %v, %v", h, err)
 	}
 	if m, err := c.Promote(ctx, urls, 5, "secret"); err != nil || len(m) != 1 || d.token != "secret" {
@@ -260,13 +260,13 @@ func TestTheClientTakesNoNonsense(t *testing.T) {
 func TestAHashMayTakeLongerThanOtherAnswers(t *testing.T) {
 	const patience, endless = 50 * time.Millisecond, 2
 	s := newMember(t, 0xa, func(_ *Options, p *receivers) {
-		p.Handlers.HashKV = func(ctx context.Context, rev int64) (Hash, error) {
+		p.Handlers.HashKV = func(ctx context.Context, rev int64) (member.Hash, error) {
 			if rev == endless {
 				<-ctx.Done()
-				return Hash{}, ctx.Err()
+				return member.Hash{}, ctx.Err()
 			}
 			time.Sleep(4 * patience)
-			return Hash{Hash: 7}, nil
+			return member.Hash{Hash: 7}, nil
 		}
 	})
 	c := NewClient(ClientOptions{})

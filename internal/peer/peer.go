@@ -141,7 +141,7 @@ type Handlers struct {
 	Members   func() []member.Member // sorted by ID
 	Versions  func() Versions
 	Downgrade func(context.Context) (bool, error) // must use a linearizable read
-	HashKV    func(ctx context.Context, rev int64) (Hash, error)
+	HashKV    func(ctx context.Context, rev int64) (member.Hash, error)
 	// History returns this member's history, which is sent with every Raft request. Requests from
 	// members whose history contradicts it are rejected. It must not block.
 	History func() member.History
@@ -159,14 +159,6 @@ type Handlers struct {
 // Versions holds the versions that a member reports. Cluster and Storage are empty while they are
 // unknown.
 type Versions struct{ Server, Cluster, Storage string }
-
-// Hash is the hash of the keyspace at a revision.
-type Hash struct {
-	Hash      uint32
-	Revision  int64 // the member's current revision
-	Compacted int64 // revision of the last compaction; -1 if there was none
-	At        int64 // the revision that was hashed
-}
 
 // Dependencies holds what a transport needs from its caller.
 type Dependencies struct {

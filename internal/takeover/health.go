@@ -50,26 +50,19 @@ func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
 }
 
 // ownHash returns the local member's hash at its current revision.
-func (k *cluster) ownHash(ctx context.Context) (peer.Hash, error) {
+func (k *cluster) ownHash(ctx context.Context) (member.Hash, error) {
 	at := k.position()
 	if at < 0 {
-		return peer.Hash{}, fmt.Errorf("member %s has been removed from the cluster", k.self)
+		return member.Hash{}, fmt.Errorf("member %s has been removed from the cluster", k.self)
 	}
-	return k.hashOf(ctx, k.members[at], 0)
-}
-
-// hashOf returns a member's hash at a revision, or at the current one if rev is 0.
-func (k *cluster) hashOf(ctx context.Context, m member.Member, rev int64) (peer.Hash, error) {
-	h, err := k.peers.HashKV(ctx, m.PeerURLs, k.id, rev)
-	h.At = cmp.Or(h.At, rev, h.Revision) // etcd 3.5 does not report the revision that it hashed.
-	return h, err
+	return k.peers.HashKV(ctx, k.members[at].PeerURLs, k.id, 0)
 }
 
 // compareData compares the local member's data with each other member's. The error wraps errDiverged
 // if any differs. If a compaction or a lagging member prevents a comparison, compareData retries
 // it.
 func (k *cluster) compareData(ctx context.Context) error {
-	var own peer.Hash
+	var own member.Hash
 	var problems []error
 	for _, m := range k.members {
 		if m.ID == k.self {
@@ -88,7 +81,7 @@ func (k *cluster) compareData(ctx context.Context) error {
 				return nil
 			}
 			if err != nil {
-				own = peer.Hash{}
+				own = member.Hash{}
 			}
 			return err
 		})
@@ -100,21 +93,17 @@ func (k *cluster) compareData(ctx context.Context) error {
 }
 
 // compareWith compares a member's data with a hash.
-func (k *cluster) compareWith(ctx context.Context, m member.Member, want peer.Hash) error {
+func (k *cluster) compareWith(ctx context.Context, m member.Member, want member.Hash) error {
 	if err := k.checkServes(ctx, m); err != nil { // Afterward, the member has applied want.At.
 		return err
 	}
-	rev := want.At
-	if rev == want.Compacted { // For that revision, etcd returns the hash from before the compaction.
-		rev = 0
-	}
-	got, err := k.hashOf(ctx, m, rev)
+	got, err := k.peers.HashKV(ctx, m.PeerURLs, k.id, want.Request())
 	switch {
 	case errors.Is(err, mvcc.ErrCompacted):
 		return errCompacted
 	case err != nil:
 		return err
-	case got.At != want.At || max(got.Compacted, 0) != max(want.Compacted, 0):
+	case !got.Comparable(want):
 		return errCompacted
 	case got.Hash != want.Hash:
 		return fmt.Errorf("%w at revision %d (hashes %d and %d); see \"Diverged member\" in the disaster recovery guide", errDiverged, want.At, want.Hash, got.Hash)

@@ -11,7 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/clock"
-	"kvd/internal/peer"
+	"kvd/internal/member"
 	"kvd/internal/restart"
 )
 
@@ -73,7 +73,7 @@ func (k *cluster) checkHealthBetweenRestarts(ctx context.Context, c Console) err
 
 // prepareStop takes the restart lock, checks the cluster again, and moves leadership away. For a
 // cluster of one member, it returns the hash that the new server's data must have.
-func (k *cluster) prepareStop(ctx context.Context, c Console) (*peer.Hash, error) {
+func (k *cluster) prepareStop(ctx context.Context, c Console) (*member.Hash, error) {
 	if err := k.whenUnlocked(ctx, c, func() error { return k.takeLock(ctx) }); err != nil {
 		return nil, fmt.Errorf("take the restart lock: %w", err)
 	}

@@ -14,6 +14,7 @@ import (
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/clock"
+	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/units"
 	"kvd/internal/wal"
@@ -55,7 +56,7 @@ func (r *record) unitOf(s server) string {
 // replace switches the member to the target server, and verifies its data. If that fails or is
 // canceled, replace puts the other server back. The last argument is the hash that prepareStop
 // returned, or nil.
-func (c command) replace(ctx context.Context, r *record, target server, before *peer.Hash) error {
+func (c command) replace(ctx context.Context, r *record, target server, before *member.Hash) error {
 	err := c.switchTo(ctx, r, target, c.Timeout)
 	if err == nil {
 		c.Printf("Verifying the data.")
@@ -286,7 +287,7 @@ func (k *cluster) checkReady(ctx context.Context) error {
 // before the switch, it compares with that hash too. If another member does not respond, verify
 // only warns. An error would stop this member to switch it back, which would cost the cluster its
 // quorum.
-func (k *cluster) verify(ctx context.Context, c Console, before *peer.Hash) error {
+func (k *cluster) verify(ctx context.Context, c Console, before *member.Hash) error {
 	if before != nil {
 		if err := k.compareWith(ctx, k.members[k.position()], *before); err != nil && !errors.Is(err, errCompacted) {
 			return fmt.Errorf("compare the data with that from before the switch: %w", err)

@@ -1,0 +1,119 @@
+package maintenance
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/clock"
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/state"
+	"kvd/internal/testkit"
+)
+
+// withLearner returns a cluster whose last member is a learner, and in which the listed members
+// share one damaged value.
+func withLearner(t *testing.T, n int, damaged ...member.ID) *cluster {
+	c := newCluster(t, n, member.ID(n))
+	c.damage(damaged...)
+	return c
+}
+
+// damage writes some keys. The listed members store the same wrong value for one of them.
+func (c *cluster) damage(damaged ...member.ID) {
+	c.setVersion("3.7.0")
+	c.spoil = func(at member.ID, r *state.Request) *state.Request {
+		if slices.Contains(damaged, at) && string(r.GetPut().GetKey()) == "b" {
+			return &state.Request{Put: &pb.PutRequest{Key: r.Put.Key, Value: []byte("damaged")}}
+		}
+		return r
+	}
+	for _, key := range []string{"a", "b", "c"} {
+		c.put(key, "good")
+	}
+}
+
+func TestACopyIsVerifiedByAQuorumOfTheVoters(t *testing.T) {
+	for name, c := range map[string]struct {
+		size          int
+		damaged, down []member.ID
+		want          error
+	}{
+		"all agree":                        {size: 3},
+		"the source is the only voter":     {size: 2},
+		"a voter of three is down":         {size: 4, down: ids(2)},
+		"a voter of three is damaged":      {size: 4, damaged: ids(2)},
+		"the source is damaged":            {size: 3, damaged: ids(1, 3), want: ErrCopyDiffers},
+		"the source, one of three, is too": {size: 4, damaged: ids(1, 4), want: ErrCopyDiffers},
+		"the copy is damaged":              {size: 2, damaged: ids(2), want: ErrCopyDiffers},
+		"only the source responds":         {size: 3, damaged: ids(1, 3), down: ids(2), want: errNotCompared},
+	} {
+		cluster := withLearner(t, c.size, c.damaged...)
+		for _, id := range c.down {
+			cluster.find(id).asleep = true
+		}
+		learner := member.ID(c.size)
+		for _, caller := range ids(1, learner) {
+			if err := cluster.newManager(caller, Options{}).VerifyCopy(t.Context(), learner); !errors.Is(err, c.want) {
+				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
+			}
+		}
+	}
+}
+
+func TestACopyIsVerifiedWhenNoWriteHasFollowedACompaction(t *testing.T) {
+	c := withLearner(t, 3)
+	c.compact(c.find(1).View().Keys.Revision())
+	c.find(3).load() // A snapshot does not include the hashes of compactions.
+	testkit.Must(t, c.newManager(3, Options{}).VerifyCopy(t.Context(), 3))
+}
+
+func TestALearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
+	for _, damaged := range [][]member.ID{nil, ids(1, 3)} {
+		synctest.Test(t, func(t *testing.T) {
+			var promoted atomic.Bool
+			board := notice.NewBoard(func(notice.Notice) {})
+			defer run(t, withLearner(t, 3, damaged...).newManager(3, Options{}, func(p *Dependencies) {
+				p.Notices = board
+				p.Promote = func(context.Context) error { promoted.Store(true); return nil }
+			}))()
+			time.Sleep(time.Minute)
+			notices := board.Current()
+			blocked := len(notices) == 1 && notices[0].State == notice.Blocked && strings.Contains(notices[0].Text, "n3 and n2")
+			if intact := damaged == nil; promoted.Load() != intact || blocked == intact {
+				t.Errorf("with damage on %v: promoted: %v, notices: %v", damaged, promoted.Load(), notices)
+			}
+		})
+	}
+}
+
+// slowHashes takes 100 seconds for each hash.
+type slowHashes struct{ counting }
+
+func (o *slowHashes) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+	h, err := o.counting.HashKV(ctx, m, rev)
+	return h, errors.Join(err, clock.Sleep(ctx, 100*time.Second))
+}
+
+func TestALargeCopyGetsTimeAndIsRarelyHashedAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		asked := &slowHashes{counting{cluster: withLearner(t, 2, 2)}}
+		u := asked.newManager(2, Options{}, func(p *Dependencies) { p.Others = asked })
+		var err error
+		for end := time.Now().Add(30 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
+			err = u.VerifyCopy(t.Context(), 2)
+		}
+		// The attempts have 30, 60 and 120 seconds.
+		if !errors.Is(err, ErrCopyDiffers) || asked.n.Load() != 3 {
+			t.Errorf("after %d hashes: %v", asked.n.Load(), err)
+		}
+	})
+}
