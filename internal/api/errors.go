@@ -21,35 +21,34 @@ import (
 // Errors for requests that are rejected before they reach the replica. The codes and texts are
 // etcd's, because clients compare both.
 var (
-	errEmptyKey          = rpctypes.ErrGRPCEmptyKey
-	errNoOperation       = rpctypes.ErrGRPCKeyNotFound // etcd's error for an empty operation
-	errValueGiven        = rpctypes.ErrGRPCValueProvided
-	errLeaseGiven        = rpctypes.ErrGRPCLeaseProvided
-	errTooManyOps        = rpctypes.ErrGRPCTooManyOps
-	errDuplicateKey      = rpctypes.ErrGRPCDuplicateKey
-	errSortOption        = rpctypes.ErrGRPCInvalidSortOption
-	errClientVersion     = rpctypes.ErrGRPCInvalidClientAPIVersion
-	errPermissionDenied  = rpctypes.ErrGRPCPermissionDenied
-	errTooMany           = rpctypes.ErrGRPCRequestTooManyRequests
-	errNoSpace           = rpctypes.ErrGRPCNoSpace
-	errNoLeader          = rpctypes.ErrGRPCNoLeader
-	errNotLeader         = rpctypes.ErrGRPCNotLeader
-	errStopped           = rpctypes.ErrGRPCStopped
-	errWatchCanceled     = rpctypes.ErrGRPCWatchCanceled
-	errBadTransferee     = rpctypes.ErrGRPCBadLeaderTransferee
-	errBadURLs           = rpctypes.ErrGRPCMemberBadURLs
-	errLearner           = rpctypes.ErrGRPCNotSupportedForLearner
-	errCorrupt           = rpctypes.ErrGRPCCorrupt
-	errVersionFormat     = rpctypes.ErrGRPCWrongDowngradeVersionFormat
-	errVersionTarget     = rpctypes.ErrGRPCInvalidDowngradeTargetVersion
-	errVersionUnknown    = rpctypes.ErrGRPCClusterVersionUnavailable
-	errDowngradeRunning  = rpctypes.ErrGRPCDowngradeInProcess
-	errUnknownMethod     = status.Error(codes.Unknown, "etcdserver: unknown method")
-	errInvalidToken      = rpctypes.ErrGRPCInvalidAuthToken
-	errStreamSort        = status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
-	errStreamFilter      = status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
-	errNoDowngradeWanted = errors.New("there is no downgrade to cancel")
-	errNoToken           = errors.New("cannot forward the request to the leader: the client sent no token, and this member cannot issue one for the root user; send the request to the leader, for example by running the command on its host")
+	errEmptyKey         = rpctypes.ErrGRPCEmptyKey
+	errNoOperation      = rpctypes.ErrGRPCKeyNotFound // etcd's error for an empty operation
+	errValueGiven       = rpctypes.ErrGRPCValueProvided
+	errLeaseGiven       = rpctypes.ErrGRPCLeaseProvided
+	errTooManyOps       = rpctypes.ErrGRPCTooManyOps
+	errDuplicateKey     = rpctypes.ErrGRPCDuplicateKey
+	errSortOption       = rpctypes.ErrGRPCInvalidSortOption
+	errClientVersion    = rpctypes.ErrGRPCInvalidClientAPIVersion
+	errPermissionDenied = rpctypes.ErrGRPCPermissionDenied
+	errTooMany          = rpctypes.ErrGRPCRequestTooManyRequests
+	errNoSpace          = rpctypes.ErrGRPCNoSpace
+	errNoLeader         = rpctypes.ErrGRPCNoLeader
+	errNotLeader        = rpctypes.ErrGRPCNotLeader
+	errStopped          = rpctypes.ErrGRPCStopped
+	errWatchCanceled    = rpctypes.ErrGRPCWatchCanceled
+	errBadTransferee    = rpctypes.ErrGRPCBadLeaderTransferee
+	errBadURLs          = rpctypes.ErrGRPCMemberBadURLs
+	errLearner          = rpctypes.ErrGRPCNotSupportedForLearner
+	errCorrupt          = rpctypes.ErrGRPCCorrupt
+	errVersionFormat    = rpctypes.ErrGRPCWrongDowngradeVersionFormat
+	errVersionTarget    = rpctypes.ErrGRPCInvalidDowngradeTargetVersion
+	errVersionUnknown   = rpctypes.ErrGRPCClusterVersionUnavailable
+	errDowngradeRunning = rpctypes.ErrGRPCDowngradeInProcess
+	errUnknownMethod    = status.Error(codes.Unknown, "etcdserver: unknown method")
+	errInvalidToken     = rpctypes.ErrGRPCInvalidAuthToken
+	errStreamSort       = status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
+	errStreamFilter     = status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
+	errNoToken          = errors.New("cannot forward the request to the leader: the client sent no token, and this member cannot issue one for the root user; send the request to the leader, for example by running the command on its host")
 )
 
 // errorTable maps the errors of lower-level packages to status codes and texts. Any other error

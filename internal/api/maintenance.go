@@ -33,6 +33,7 @@ type maintenance struct {
 	warnings       func() symptom.List                                                // see Dependencies.Warnings
 	checkDiskSpace func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
 	raise          func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
+	restore        func(context.Context) error                                        // see Dependencies.RestoreVersion
 }
 
 func (m *maintenance) register(c *dispatcher) {
@@ -201,6 +202,7 @@ func (m *maintenance) raiseVersion(ctx context.Context, dryRun *wrapperspb.BoolV
 
 // downgrade validates, starts or cancels a downgrade by one minor version.
 func (m *maintenance) downgrade(ctx context.Context, r *pb.DowngradeRequest, _ []byte) (any, error) {
+	before := m.member.View().Members.ClusterVersion()
 	var err error
 	switch r.Action {
 	case pb.DowngradeRequest_VALIDATE:
@@ -211,10 +213,7 @@ func (m *maintenance) downgrade(ctx context.Context, r *pb.DowngradeRequest, _ [
 			err = m.setDowngrade(ctx, &membershippb.DowngradeInfoSetRequest{Enabled: true, Ver: target.String()})
 		}
 	case pb.DowngradeRequest_CANCEL:
-		// As in etcd, canceling succeeds even if no downgrade is in progress.
-		if err := m.cancelDowngrade(ctx); err != nil {
-			m.logger.Warn("failed to cancel the downgrade", "error", err)
-		}
+		err = m.cancelDowngrade(ctx)
 	default:
 		err = errUnknownMethod
 	}
@@ -223,6 +222,9 @@ func (m *maintenance) downgrade(ctx context.Context, r *pb.DowngradeRequest, _ [
 	}
 	v := m.member.View()
 	cluster := v.Members.ClusterVersion()
+	if r.Action == pb.DowngradeRequest_CANCEL {
+		cluster = before // etcd responds before it restores the version.
+	}
 	return &pb.DowngradeResponse{
 		Header:  m.protoHeader(v),
 		Version: fmt.Sprintf("%d.%d", cluster.Major, cluster.Minor),
@@ -269,7 +271,12 @@ func (m *maintenance) cancelDowngrade(ctx context.Context) error {
 		return err
 	}
 	if !m.member.View().Members.Downgrade().Enabled {
-		return errNoDowngradeWanted
+		return nil // as in etcd
+	}
+	if m.restore != nil {
+		if err := m.restore(ctx); err != nil {
+			return err
+		}
 	}
 	return m.setDowngrade(ctx, &membershippb.DowngradeInfoSetRequest{})
 }

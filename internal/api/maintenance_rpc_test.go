@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/member"
+	"kvd/internal/replica"
 	"kvd/internal/testkit"
 )
 
@@ -228,6 +229,14 @@ func TestMoveLeaderAndDowngrade(t *testing.T) {
 	if m := testkit.Value(maintenance.Status(t.Context(), &pb.StatusRequest{}))(t); m.DowngradeInfo.Enabled {
 		t.Errorf("the job is %v", m.DowngradeInfo)
 	}
+}
+
+func TestCancelingADowngradeFailsWithoutQuorum(t *testing.T) {
+	s := newFakeMember(t)
+	maintenance := pb.NewMaintenanceClient(serve(t, s, Options{}))
+	s.refuse = replica.ErrTimeout
+	_, err := maintenance.Downgrade(t.Context(), &pb.DowngradeRequest{Action: pb.DowngradeRequest_CANCEL})
+	expectError(t, err, codes.Unavailable, "etcdserver: request timed out")
 }
 
 func TestDowngradeRefusedWithoutClusterVersion(t *testing.T) {

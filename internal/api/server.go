@@ -53,6 +53,8 @@ type Dependencies struct {
 	Warnings func() symptom.List
 	// RaiseVersion raises a held cluster version. If it is nil, the RPC fails.
 	RaiseVersion func(ctx context.Context, dryRun bool) (etcdversion.Change, error)
+	// RestoreVersion undoes the effect of a downgrade that is about to be canceled. It may be nil.
+	RestoreVersion func(context.Context) error
 	// CheckDiskSpace returns an error if the disk has no space for a database copy of the given
 	// size. If it is nil, the check is skipped.
 	CheckDiskSpace func(bytes int64) error
@@ -120,7 +122,10 @@ func New(o Options, p Dependencies) *Server {
 		renewalSlots: make(chan struct{}, maxConcurrentRenewals),
 	}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
-	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices, autopilot: autopilot}
+	s.maintenance = &maintenance{
+		core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, notices: p.Notices, autopilot: autopilot,
+		raise: p.RaiseVersion, restore: p.RestoreVersion,
+	}
 	s.maintenance.warnings = p.Warnings
 	if p.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }

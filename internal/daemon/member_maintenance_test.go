@@ -12,6 +12,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
 	"kvd/internal/peer"
@@ -82,5 +84,22 @@ func TestAMembersVersionIsFoundAtItsSecondURL(t *testing.T) {
 	}
 	if err != nil || v != "3.7.5" {
 		t.Errorf("%q, %v", v, err)
+	}
+}
+
+// Nothing that is left for later would survive a crash, because the version then looks held.
+func TestCancelingADowngradeRestoresTheVersionBeforeItResponds(t *testing.T) {
+	t.Parallel()
+	d := start(t, flags(t.TempDir())...)
+	client := d.dial(t)
+	testkit.Retry(t, "enable the downgrade", func(ctx context.Context) error {
+		_, err := client.Downgrade(ctx, clientv3.DowngradeEnable, "3.6")
+		return err
+	})
+	storage := func() string { return testkit.Value(client.Status(t.Context(), d.client(t)))(t).StorageVersion }
+	testkit.Eventually(t, "the version is lowered", func() bool { return storage() == "3.6.0" })
+	testkit.Value(client.Downgrade(t.Context(), clientv3.DowngradeCancel, ""))(t)
+	if got := storage(); got != "3.7.0" {
+		t.Errorf("the storage version is %s", got)
 	}
 }

@@ -53,6 +53,7 @@ func (m *memberRole) connect() (err error) {
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
+		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
 	})
 	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config, m.opened.ID, m.opened.Cluster, m.transport}, m.transport.Client())
 	m.restarts = restart.New(restart.Dependencies{

@@ -44,6 +44,32 @@ func (u *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdver
 	return change, d.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
 }
 
+// RestoreVersion raises a cluster version that the current downgrade has lowered, if every member still
+// supports the version of this member. It must precede the entry that cancels the downgrade, because after
+// that entry the state no longer tells a canceled downgrade from a held version.
+//
+// The caller must have completed a linearizable read. It is safe for concurrent use.
+func (u *Manager) RestoreVersion(ctx context.Context) error {
+	d := &u.env
+	v, to := d.Member.View(), state.ClusterVersion
+	isOneBelow := v.Members.ClusterVersion().Minor+1 == to.Minor
+	if !isLowered(v.Members) || !isOneBelow {
+		return nil
+	}
+	if err := checkSupport(v.Members, d.serverVersions(ctx, v), to); err != nil {
+		d.Logger.Warn("canceling the downgrade does not restore the cluster version yet", "error", err)
+		return nil
+	}
+	return d.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
+}
+
+// isLowered reports whether a downgrade is in progress and has set the cluster version to its target.
+func isLowered(members member.View) bool {
+	job := members.Downgrade()
+	target, err := member.ParseVersion(job.Target)
+	return job.Enabled && err == nil && target.Line() == members.ClusterVersion().Line()
+}
+
 // checkSupport returns an error that names every member which is not known to support a version.
 func checkSupport(members member.View, servers []server, version member.Version) error {
 	var obstacles []string

@@ -74,3 +74,28 @@ func TestCancelingADowngradeRestoresThePreviousVersion(t *testing.T) {
 		})
 	}
 }
+
+func TestANewLeaderRestoresTheVersionOnceAMissingMemberHasReturned(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, 3)
+		c.setVersion("3.7.0")
+		u := c.newManager(1, Options{})
+		defer run(t, u)()
+		defer run(t, c.newManager(2, Options{}))()
+		c.downgrade("3.6.0")
+		time.Sleep(time.Minute)
+		c.setServerVersion(2, "")
+		testkit.Must(t, u.RestoreVersion(t.Context()))
+		c.downgrade("")
+		c.elect(2)
+		time.Sleep(time.Minute)
+		if got := c.version(); got != "3.6.0" {
+			t.Errorf("while a member is missing, the version is %s", got)
+		}
+		c.setServerVersion(2, "3.7.5")
+		time.Sleep(time.Minute)
+		if got := c.version(); got != "3.7.0" {
+			t.Errorf("after the member has returned, the version is %s", got)
+		}
+	})
+}

@@ -33,8 +33,8 @@ type versioner struct {
 	agree   func()         // closes Manager.agreed; idempotent
 	logged  logOnce        // owned by run
 	seen    member.Version // owned by observe
-	// lowered means that this member has seen a downgrade lower the version during its current term as
-	// the leader. It is owned by run.
+	// lowered means that this process has seen a downgrade lower the version. It lets the leader restore
+	// the version if Manager.RestoreVersion could not. It is owned by run.
 	lowered bool
 }
 
@@ -71,6 +71,8 @@ func (r *versioner) run(ctx context.Context) {
 			now = true
 		case <-tick.C:
 		}
+		members := r.Member.View().Members
+		r.lowered = isLowered(members) || r.lowered && members.ClusterVersion().Held()
 		term := r.leading()
 		if term == 0 {
 			led = 0
@@ -78,9 +80,6 @@ func (r *versioner) run(ctx context.Context) {
 		}
 		if term == led && !now && time.Now().Before(next) {
 			continue
-		}
-		if term != led {
-			r.lowered = false
 		}
 		led = term
 		r.agreeOnVersion(ctx)
@@ -99,12 +98,8 @@ func (r *versioner) agreeOnVersion(ctx context.Context) {
 	lowest := r.lowest(r.serverVersions(ctx, v))
 	job := v.Members.Downgrade()
 	to, err := decide(cluster, lowest, job)
-	switch {
-	case job.Enabled:
-		r.lowered = err == nil && (lowest.Known() || r.lowered)
-	case !cluster.Held():
-		r.lowered = false
-	case r.lowered && lowest.Major == cluster.Major && lowest.Minor == cluster.Minor+1:
+	wasCanceled := r.lowered && !job.Enabled && cluster.Held()
+	if wasCanceled && lowest.Major == cluster.Major && lowest.Minor == cluster.Minor+1 {
 		to = lowest.Line() // As in etcd, canceling a downgrade restores the version.
 	}
 	switch {
@@ -122,6 +117,7 @@ func (r *versioner) agreeOnVersion(ctx context.Context) {
 	}
 	delete(r.logged, "downgrade")
 	if to.Compare(cluster) < 0 {
+		r.lowered = true        // The downgrade may be canceled before the proposal is applied.
 		r.clearCheckpoints(ctx) // The operator may start etcd as soon as the version has fallen.
 	}
 	if !cluster.Known() {
