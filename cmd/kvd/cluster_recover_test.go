@@ -57,6 +57,16 @@ func TestRecoverAfterQuorumLoss(t *testing.T) {
 	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed")
 }
 
+// The old member rejects the new CA, so it cannot dial the recovered one.
+func TestAnOldMemberLearnsOfItsRemovalDespiteANewCA(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	one.service(t, "stop")
+	ends(t, two.typed(t, "recover", "--yes"), 0, "a new CA will be created")
+	_ = exec.Command(one.systemctl(), "start", "kvd").Run() // The member never becomes ready.
+	one.wantLogged(t, "the removal was reported by two")
+}
+
 // The other survivor cannot hear of its removal from a member with a new CA.
 func TestARecoveryWithoutTheCAKeysEndsTheOtherSurvivors(t *testing.T) {
 	t.Parallel()
@@ -448,38 +458,66 @@ func TestJoinDoesNotTakeAClusterWithTheSameCAForItsOwn(t *testing.T) {
 	two.wantGreeting(t)
 }
 
+// newTrio returns the hosts of a three-member cluster: two signers, and a host without the CA keys.
+func newTrio(t *testing.T) (one, signer, plain *testHost) {
+	t.Helper()
+	one, signer, plain = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
+	ends(t, signer.typed(t, "join", token), 0)
+	ends(t, plain.typed(t, "join", token), 0)
+	testkit.Eventually(t, "a second signer", func() bool {
+		signer, plain = plain, signer
+		return signer.has(pki.KeysFile)()
+	})
+	return one, signer, plain
+}
+
+// splitOff recovers a host, and stops it. The other two then serve as if it had been cut off.
+func (h *testHost) splitOff(t *testing.T, first, second *testHost) (output string) {
+	t.Helper()
+	first.service(t, "stop")
+	second.service(t, "stop")
+	output = ends(t, h.typed(t, "recover", "--yes"), 0)
+	h.service(t, "stop")
+	var starting sync.WaitGroup
+	for _, other := range []*testHost{first, second} {
+		other.addConfig(t, "log-level = \"debug\"\n")
+		starting.Go(func() { other.service(t, "start") })
+	}
+	starting.Wait()
+	first.wantLogged(t, "has kept its quorum")
+	second.wantLogged(t, "has kept its quorum")
+	return output
+}
+
+func (h *testHost) wantLogged(t *testing.T, text string) {
+	t.Helper()
+	testkit.Eventually(t, h.name+" logs "+text, func() bool {
+		return strings.Contains(testkit.Read(t, filepath.Join(h.dir, "log")), text)
+	})
+}
+
+func TestASplitIsReportedDespiteANewCAAndARemoval(t *testing.T) {
+	t.Parallel()
+	one, signer, recovered := newTrio(t)
+	testkit.Contains(t, recovered.splitOff(t, one, signer), "a new CA will be created")
+	id := testkit.Value(wal.IdentityOf(filepath.Join(recovered.data(), "member", "wal")))(t).Member
+	testkit.Value(one.client(t).MemberRemove(limited(t), id))(t)
+	recovered.service(t, "start")
+	recovered.wantLogged(t, "a separate cluster has one, "+signer.name+" (revision")
+	one.wantLogged(t, "a separate cluster has "+recovered.name+" (revision")
+}
+
 func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {
 	t.Parallel()
-	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
-	ends(t, two.typed(t, "join", token), 0)
-	ends(t, three.typed(t, "join", token), 0)
-	var signer *testHost
-	testkit.Eventually(t, "a second signer", func() bool {
-		for _, signer = range []*testHost{two, three} {
-			if signer.has(pki.KeysFile)() {
-				return true
-			}
-		}
-		return false
-	})
-	two.service(t, "stop")
-	three.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes"), 0)
-	one.service(t, "stop") // The others must have quorum before they hear from it.
-	var starting sync.WaitGroup
-	starting.Go(func() { two.service(t, "start") })
-	three.service(t, "start")
-	starting.Wait()
-	testkit.Value(two.client(t).Put(limited(t), "greeting", "hello"))(t)
+	one, signer, plain := newTrio(t)
+	one.splitOff(t, signer, plain)
+	testkit.Value(signer.client(t).Put(limited(t), "greeting", "hello"))(t)
 	one.service(t, "start")
-	for _, h := range []*testHost{one, two} {
-		testkit.Eventually(t, h.name+" reports the split brain", func() bool {
-			return strings.Contains(testkit.Read(t, filepath.Join(h.dir, "log")), "split-brain: ")
-		})
-	}
+	one.wantLogged(t, "split-brain: ")
+	signer.wantLogged(t, "split-brain: ")
 
-	token = tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
+	token := tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
 	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
@@ -53,10 +54,21 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 	}
 	self, _ := members.Member(m.ID)
 	check := forceCheck{o, m.ID, m.Cluster}
-	if len(members.Members()) > 1 && (!mayBeCopy || !check.isCopy(ctx, self)) {
+	hasOthers := len(members.Members()) > 1
+	isCopy := hasOthers && mayBeCopy && check.isCopy(ctx, self)
+	if hasOthers && !isCopy {
 		if err := cmp.Or(check.checkQuorumLost(ctx, members.Members()), ctx.Err()); err != nil {
 			return err
 		}
+	}
+	if isCopy { // A copy must never contact the members of its original.
+		err = m.paths.WriteRecovery(Recovery{})
+	} else {
+		others := slices.DeleteFunc(slices.Sorted(maps.Keys(votes)), func(id member.ID) bool { return id == m.ID })
+		err = m.paths.recordRecovery(m.Log, members, others)
+	}
+	if err != nil {
+		return fmt.Errorf("record the former members: %w", err)
 	}
 	if len(tail) > 0 {
 		if err := m.Log.Append(hard, tail, true); err != nil {
@@ -70,6 +82,34 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 	m.cutOff(members, votes)
 	log.Info("forcing restart member", "commit-index", last+uint64(len(changes)), "number-of-kept-uncommitted-entries", last-commit)
 	return nil
+}
+
+// recordRecovery adds members to the Recovery. It takes their URLs from the
+// database and from the WAL, which may be ahead of it.
+func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []member.ID) error {
+	urls := map[member.ID][]string{}
+	for _, other := range stored.Members() {
+		urls[other.ID] = other.PeerURLs
+	}
+	last, err := log.LastIndex()
+	if err != nil {
+		return err
+	}
+	err = eachEntry(log, last, func(e *raftpb.Entry) error {
+		if c := changeIn(e); len(c.Member.PeerURLs) > 0 {
+			urls[c.ID] = c.Member.PeerURLs
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	r, _ := p.ReadRecovery() // A damaged record must not prevent a recovery.
+	for _, id := range former {
+		r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return m.ID == id })
+		r.Former = append(r.Former, member.Member{ID: id, PeerURLs: urls[id]})
+	}
+	return p.WriteRecovery(Recovery{Former: r.Former, Seen: time.Now()})
 }
 
 // finalConfiguration returns the membership at the end of the WAL, as configuration does. An
@@ -92,8 +132,8 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 		if e.GetIndex() <= commit {
 			return nil
 		}
-		switch {
-		case removes(e, m.ID):
+		switch c := changeIn(e); {
+		case c.Type == raftpb.ConfChangeRemoveNode && c.ID == m.ID:
 			tail = append(tail, &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: e.Term, Index: e.Index})
 			return nil
 		case len(tail) > 0:
@@ -104,11 +144,14 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 	return votes, tail, err
 }
 
-// removes reports whether an entry removes the given member.
-func removes(e *raftpb.Entry, id member.ID) bool {
-	var c raftpb.ConfChange
-	return e.GetType() == raftpb.EntryConfChange && proto.Unmarshal(e.GetData(), &c) == nil &&
-		c.GetType() == raftpb.ConfChangeRemoveNode && member.ID(c.GetNodeId()) == id
+// changeIn returns the membership change in an entry, or the zero Change if it has no valid one.
+func changeIn(e *raftpb.Entry) member.Change {
+	var cc raftpb.ConfChange
+	if e.GetType() != raftpb.EntryConfChange || proto.Unmarshal(e.GetData(), &cc) != nil {
+		return member.Change{}
+	}
+	c, _ := member.ParseChange(&cc) // zero on error
+	return c
 }
 
 // cutOff records the other members, so that PeerView can hide them. It covers the members in the

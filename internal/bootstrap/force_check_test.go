@@ -56,12 +56,13 @@ func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
 	for name, c := range map[string]struct {
 		prepare func(o *Options, p *runningPeers)
 		forced  bool
+		former  int // how many members it keeps looking for
 	}{
-		"the others have quorum":     {func(*Options, *runningPeers) {}, false},
-		"they have none":             {func(_ *Options, p *runningPeers) { p.quorum = false }, true},
-		"they are another cluster":   {func(_ *Options, p *runningPeers) { p.report.Cluster++ }, true},
-		"the original still runs":    {func(o *Options, p *runningPeers) { p.urls = append(p.urls, o.Advertised...) }, true},
-		"it is a copy at other URLs": {func(o *Options, _ *runningPeers) { o.Advertised, o.Cluster = []string{"http://127.0.0.1:9"}, nil }, true},
+		"the others have quorum":     {func(*Options, *runningPeers) {}, false, 0},
+		"they have none":             {func(_ *Options, p *runningPeers) { p.quorum = false }, true, 2},
+		"they are another cluster":   {func(_ *Options, p *runningPeers) { p.report.Cluster++ }, true, 2},
+		"the original still runs":    {func(o *Options, p *runningPeers) { p.urls = append(p.urls, o.Advertised...) }, true, 0},
+		"it is a copy at other URLs": {func(o *Options, _ *runningPeers) { o.Advertised, o.Cluster = []string{"http://127.0.0.1:9"}, nil }, true, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o, report := oneOfThree(t)
@@ -78,7 +79,25 @@ func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
 			if contacted := m.PeerView(stored).Members(); len(stored.Members()) != 3 || len(contacted) != 1 || contacted[0].ID != m.ID {
 				t.Errorf("of the members %v, the transport sees %v", stored.Members(), contacted)
 			}
+			if r := testkit.Value(o.Paths().ReadRecovery())(t); len(r.Former) != c.former {
+				t.Errorf("the former members are %v", r.Former)
+			}
 		})
+	}
+}
+
+func TestForceNewClusterRecordsMembersThatOnlyTheWALHas(t *testing.T) {
+	o := initialMember(t.TempDir(), "m1")
+	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
+	o.ForceNew = true
+	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
+	var urls []string
+	for _, m := range testkit.Value(o.Paths().ReadRecovery())(t).Former {
+		urls = append(urls, m.PeerURLs...)
+	}
+	want := o.survey().otherURLs(o.Cluster)
+	if !slices.Equal(slices.Sorted(slices.Values(urls)), slices.Sorted(slices.Values(want))) {
+		t.Errorf("the recorded URLs are %v, want %v", urls, want)
 	}
 }
 

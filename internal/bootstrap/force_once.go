@@ -2,20 +2,60 @@ package bootstrap
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"time"
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/datadir"
+	"kvd/internal/member"
 )
 
 // These markers are in Paths.Own.
 const (
 	forcedFile  = "forced"     // while it exists, ForceNew is ignored
 	requestFile = "force-next" // the next start forces a new cluster, and removes the file
+	// recoveryFile holds a Recovery.
+	recoveryFile = "recovery.json"
 )
+
+// Recovery records the members that forceNew has removed. They may only have been cut off, so the
+// member keeps looking for them.
+type Recovery struct {
+	Former []member.Member `json:"former-members"`
+	Seen   time.Time       `json:"seen"` // when they were removed, or were last found to have quorum
+	// With the built-in CA, these are the member's peer certificate chain and its trusted CAs at the
+	// time of the recovery. The former members accept no certificate from a new CA.
+	Certificate [][]byte `json:"certificate,omitempty"`
+	CAs         []byte   `json:"cas,omitempty"`
+}
+
+// ReadRecovery returns the record of the member's recovery, which is empty if there is none.
+func (p Paths) ReadRecovery() (r Recovery, err error) {
+	text, err := os.ReadFile(filepath.Join(p.Own, recoveryFile))
+	if errors.Is(err, os.ErrNotExist) {
+		return r, nil
+	}
+	if err == nil {
+		err = json.Unmarshal(text, &r)
+	}
+	return r, err
+}
+
+// WriteRecovery stores the record, or deletes it if it has no former members.
+func (p Paths) WriteRecovery(r Recovery) error {
+	if len(r.Former) == 0 {
+		return p.removeMarker(recoveryFile)
+	}
+	text, err := json.Marshal(r)
+	if err != nil {
+		return err
+	}
+	return atomicfile.Write(filepath.Join(p.Own, recoveryFile), text, atomicfile.Options{Mode: 0o600})
+}
 
 // RequestForce makes the next start of the stopped member force a new cluster, whatever its options.
 func (p Paths) RequestForce() error {

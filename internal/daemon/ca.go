@@ -42,8 +42,7 @@ type certManager interface {
 	// membersChanged reports a new membership. It does not block.
 	membersChanged(member.View)
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
-	// It calls removed for each request that it rejects because the sender was removed.
-	peerHandler(mux *http.ServeMux, removed func(*http.Request)) http.Handler
+	peerHandler(mux *http.ServeMux) http.Handler
 	start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator)
 	// obstacle returns the reason why this member was denied a certificate for its new address, or "".
 	obstacle() string
@@ -59,7 +58,7 @@ func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen
 }
 func (manualCertificates) connect(member.ID, caCluster, *peer.Client) {}
 func (manualCertificates) membersChanged(member.View)                 {}
-func (manualCertificates) peerHandler(mux *http.ServeMux, _ func(*http.Request)) http.Handler {
+func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler {
 	return mux
 }
 
@@ -173,13 +172,13 @@ func (c *builtinCA) membersChanged(v member.View) {
 }
 
 // peerHandler adds the CA's peer endpoints and rejects requests from removed members.
-func (c *builtinCA) peerHandler(mux *http.ServeMux, removed func(*http.Request)) http.Handler {
+func (c *builtinCA) peerHandler(mux *http.ServeMux) http.Handler {
 	if c.managed == nil {
 		return mux
 	}
 	c.keyring.Routes(mux)
 	c.admin.PeerRoutes(mux)
-	return c.managed.peerHandler(mux, removed)
+	return c.managed.peerHandler(mux)
 }
 
 // start starts the join server and the recovery of this member's certificates. It also starts the

@@ -20,6 +20,7 @@ import (
 	"kvd/internal/listen"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
+	"kvd/internal/peer"
 	"kvd/internal/pki"
 )
 
@@ -143,15 +144,14 @@ func (c *managedCertificates) reject(cert *x509.Certificate) error {
 
 // peerHandler adds the certificate endpoints to mux and rejects requests from removed members with
 // etcd's status codes. From that response, a member that was offline learns of its removal and
-// exits.
-func (c *managedCertificates) peerHandler(mux *http.ServeMux, removed func(*http.Request)) http.Handler {
+// exits. A removed member may only report a split brain.
+func (c *managedCertificates) peerHandler(mux *http.ServeMux) http.Handler {
 	c.host.Routes(mux)
 	return c.plaintext.guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
-			if err := c.reject(r.TLS.PeerCertificates[0]); err != nil {
-				if !errors.Is(err, listen.ErrRevoked) {
-					removed(r)
-				}
+			err := c.reject(r.TLS.PeerCertificates[0])
+			reportsSplit := r.URL.Path == peer.SidePath && !errors.Is(err, listen.ErrRevoked)
+			if err != nil && !reportsSplit {
 				// Without this header, the caller assumes an outdated member.
 				w.Header().Set("X-Server-Version", member.EtcdVersion)
 				status := http.StatusGone // for streams

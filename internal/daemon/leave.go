@@ -22,6 +22,8 @@ type RemovedError struct {
 	DataDir string
 	// DeadAfter is the option dead-after if autopilot is enabled, and 0 otherwise.
 	DeadAfter time.Duration
+	// Reporters names the members that have reported the removal. It is empty if this member has applied it.
+	Reporters string
 }
 
 func (e *RemovedError) Error() string {
@@ -29,6 +31,10 @@ func (e *RemovedError) Error() string {
 		"to set %s aside and add this host as a new member, run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")", e.Member, e.DataDir)
 	if e.DeadAfter > 0 {
 		text += fmt.Sprintf("; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare", e.DeadAfter)
+	}
+	if e.Reporters != "" {
+		text += fmt.Sprintf("; the removal was reported by %s, and this member's data is unchanged: "+
+			"if a recovery there may have been a mistake, first read %s", e.Reporters, splitBrainGuide)
 	}
 	return text
 }

@@ -49,6 +49,7 @@ type memberRole struct {
 	transport   *peer.Transport
 	replica     *replica.Replica
 	cluster     *cluster
+	split       *splitWatch
 	hub         *watch.Hub
 	api         *api.Server
 	maintenance *maintenance.Manager

@@ -38,6 +38,7 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		TimeToLive: m.api.TimeToLiveLocal,
 		Restarts:   m.restarts,
 		Standing:   standingOf(m.replica, m.opened.Log, m.config),
+		Side:       m.split.exchange,
 	}
 }
 
@@ -83,30 +84,27 @@ func flushUnlessHung(ctx context.Context, r *replica.Replica) error {
 
 // servePeers starts the transport and serves the peer ports.
 func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
-	reports := newRemovalReports(m.cluster, m.info.notices)
-	m.transport.OnRemovalReport(reports.add)
-	m.transport.OnRemovalDispute(reports.addDispute)
+	m.transport.OnRemovalReport(m.split.reports.add)
 	m.services.start("transport", func(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		var removed error
 		var checking sync.WaitGroup
 		checking.Go(func() {
-			if reports.await(ctx) {
-				removed = m.removedError()
-				cancel()
-			}
+			removed = m.split.reports.run(ctx)
+			cancel() // A removed member must commit nothing while it shuts down.
 		})
 		err := m.transport.Run(ctx)
 		cancel()
 		checking.Wait()
 		return cmp.Or(removed, err)
 	})
+	m.services.start("split-brain check", m.split.run)
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
 	peer.HandlePins(mux, m.cluster.pilot.Pin)
 	if rejoins != nil {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
-	m.serveHTTP("peers", m.certificates.peerHandler(mux, m.transport.RejectedAsRemoved), listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", m.certificates.peerHandler(mux), listeners(m.ports.peer), m.transport.Prepare)
 }

@@ -61,6 +61,7 @@ func (m *memberRole) connect() (err error) {
 		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
 		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
 	})
+	m.split = newSplitWatch(m)
 	handlers := m.peerHandlers()
 	handlers.History = m.history
 	m.transport.Handle(receiver{m.replica, m.space.checkSpaceToCopy}, handlers)
@@ -141,6 +142,9 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.servePeers(rejoins)
 	m.certificates.start(m.services, m.registry, rejoins, locator)
 	m.services.start("locator", locator.Run)
+	if err := m.split.reports.checkStart(ctx); err != nil {
+		return err
+	}
 	if err := m.watchHistory(ctx); err != nil {
 		return err
 	}

@@ -2,177 +2,168 @@ package daemon
 
 import (
 	"context"
-	"fmt"
+	"errors"
 	"slices"
-	"strings"
+	"sync"
 	"time"
 
-	"kvd/internal/clock"
 	"kvd/internal/member"
-	"kvd/internal/notice"
 )
 
 const (
-	// reportInterval is the timeout of the linearizable read that checks a removal report. It is
-	// also the pause after such a read has succeeded.
-	reportInterval = time.Second
-	// reportLifetime is how long a removal report stays valid. The transport repeats the report
-	// with every attempt to connect to the peer.
+	// quorumInterval is how often a member checks that it has quorum.
+	quorumInterval = 500 * time.Millisecond
+	// reportLifetime is how long a removal report, or any other sign of a split brain, stays valid.
+	// Both are repeated more often than that.
 	reportLifetime = 10 * time.Second
-	// connectPatience is how long a member that is reported as removed may take to connect to a
-	// quorum, and quorumPatience is how long it may take to complete a linearizable read.
-	connectPatience = 2 * time.Second
-	quorumPatience  = 30 * time.Second
+	// minPatience is the lower limit of quorumStreak.patience. It exceeds the time that the transport
+	// needs to redial a peer, so a report that was waiting when the quorum formed arrives within it.
+	minPatience = 5 * time.Second
 )
 
-// The notices on the two sides of a split brain.
-const (
-	splitBrainOfMajority = "%s serves as a separate cluster, probably because it was recovered while it was cut off; " +
-		"stop kvd on that host before you restart any other member, and then rejoin it to this cluster"
-	splitBrainOfRecovered = "members that this cluster has removed still have quorum and serve as a separate cluster; " +
-		"copy any keys that you need from this host, then stop kvd on it and rejoin it to that cluster"
-)
-
-// removalReports decides whether to trust peers that report this member as removed. Such a report
-// can be wrong: a peer that was forced into a cluster of its own during a partition reports the
-// members of the healthy majority as removed. That majority disputes the report, and both sides
-// post a notice for as long as the dispute lasts.
-type removalReports struct {
-	cluster  *cluster
-	notices  *notice.Board
-	reports  chan member.ID
-	disputes chan struct{}
-
-	reported  map[member.ID]time.Time // the latest report of each peer
-	failing   time.Time               // since when no linearizable read has succeeded; zero if the last one did
-	connected time.Time               // when a quorum was last connected; never earlier than r.failing
+// quorumStreak is the current period in which a member has had quorum without interruption.
+type quorumStreak struct {
+	// patience is the longest gap that is no interruption, such as an election. It is also how long a
+	// streak must last to count.
+	patience    time.Duration
+	first, last time.Time // when the member was seen to have quorum; zero before the first time
 }
 
-func newRemovalReports(c *cluster, notices *notice.Board) *removalReports {
-	return &removalReports{cluster: c, notices: notices, reports: make(chan member.ID, 64), disputes: make(chan struct{}, 1), reported: map[member.ID]time.Time{}}
+// extend records that the member has quorum now.
+func (s *quorumStreak) extend(now time.Time) {
+	if now.Sub(s.last) > s.patience {
+		s.first = now
+	}
+	s.last = now
+}
+
+// isKept reports whether the member has kept its quorum.
+func (s *quorumStreak) isKept(now time.Time) bool {
+	return s.last.Sub(s.first) >= s.patience && now.Sub(s.last) <= s.patience
+}
+
+// removalReports decides what a member does when a peer reports it as removed. There is one rule:
+// the member exits unless it has kept its quorum.
+//
+// A member that has just started, or has been without quorum, may have been given up in a recovery,
+// and must not revive the old cluster. A member that has kept its quorum was not lost: the reporter
+// was recovered while it was cut off. Exiting would then stop a working cluster, so the member keeps
+// serving, and splitWatch reports the split brain.
+type removalReports struct {
+	cluster *cluster
+	removed func() *RemovedError
+	streak  quorumStreak  // owned by run
+	added   chan struct{} // capacity 1
+
+	mu       sync.Mutex
+	reported map[member.ID]time.Time // the latest report of each peer
+}
+
+func newRemovalReports(m *memberRole) *removalReports {
+	return &removalReports{
+		cluster:  m.cluster,
+		removed:  m.removedError,
+		streak:   quorumStreak{patience: max(minPatience, 5*m.config.Raft.ElectionTimeout)},
+		added:    make(chan struct{}, 1),
+		reported: map[member.ID]time.Time{},
+	}
 }
 
 // add records a report. It never blocks.
 func (r *removalReports) add(by member.ID) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reported[by] = time.Now()
 	select {
-	case r.reports <- by:
-	default: // The report will be repeated.
-	}
-}
-
-// addDispute records that a member which this cluster has removed still has quorum. It never blocks.
-func (r *removalReports) addDispute() {
-	select {
-	case r.disputes <- struct{}{}:
+	case r.added <- struct{}{}:
 	default:
 	}
 }
 
-// await returns true when this member must exit as removed, and false when ctx is done.
-func (r *removalReports) await(ctx context.Context) bool {
-	var resolved <-chan time.Time // fires when a split brain has shown no sign for reportLifetime
+// current returns the peers whose reports are valid. It is safe for concurrent use.
+func (r *removalReports) current() (reporters []member.Member) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for id, at := range r.reported {
+		if time.Since(at) > reportLifetime {
+			delete(r.reported, id)
+			continue
+		}
+		reporter, _ := r.cluster.replica.View().Members.Member(id)
+		reporter.ID = id // This member may not list the reporter.
+		reporters = append(reporters, reporter)
+	}
+	return reporters
+}
+
+// checkStart returns a RemovedError if a peer that is up reports this starting member as removed. It
+// must precede the first client request, because the members that a recovery has removed can elect a
+// leader among themselves before the report arrives.
+func (r *removalReports) checkStart(ctx context.Context) error {
+	r.cluster.transport.AwaitFirstContact(ctx)
+	if reporters := r.current(); len(reporters) > 0 {
+		return r.exit(reporters)
+	}
+	return nil
+}
+
+// run returns a RemovedError when this member must exit, and nil when ctx is done.
+func (r *removalReports) run(ctx context.Context) error {
+	tick := time.NewTicker(quorumInterval)
+	defer tick.Stop()
 	for {
 		select {
-		case by := <-r.reports:
-			r.collect(by)
-		case <-r.disputes:
-			r.notices.Post(notice.SplitBrain, notice.Blocked, splitBrainOfRecovered)
-			resolved = time.After(reportLifetime)
-			continue
-		case <-resolved:
-			r.notices.Clear(notice.SplitBrain)
-			r.cluster.transport.DisputeRemoval(false)
-			continue
+		case <-tick.C:
+		case <-r.added:
 		case <-ctx.Done():
-			return false
+			return nil
 		}
-		if !r.quorumRemains(func(member.ID) bool { return true }) {
-			return true
-		}
-		if !r.hasQuorum(ctx) {
-			if ctx.Err() == nil && r.outOfPatience() {
-				return true
+		reporters := r.current()
+		wasKept := r.streak.isKept(time.Now())
+		hasQuorum := r.cluster.replica.Status().Leader != 0
+		if len(reporters) > 0 {
+			if !wasKept || !r.quorumRemains(reporters) {
+				return r.exit(reporters)
 			}
-			continue
+			hasQuorum = r.cluster.confirmQuorum(ctx) == nil
 		}
-		r.failing = time.Time{}
-		r.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(splitBrainOfMajority, r.reporters()))
-		r.cluster.transport.DisputeRemoval(true)
-		resolved = time.After(reportLifetime)
-		if clock.Sleep(ctx, reportInterval) != nil {
-			return false
+		if hasQuorum {
+			r.streak.extend(time.Now())
+		}
+		if !wasKept && r.streak.isKept(time.Now()) {
+			r.cluster.logger.Debug("this member has kept its quorum, and would dispute a report of its removal")
 		}
 	}
 }
 
-// collect forgets the expired reports. It then records a report from the given peer, and all
-// reports that are still queued.
-func (r *removalReports) collect(first member.ID) {
-	now := time.Now()
-	for id, at := range r.reported {
-		if now.Sub(at) > reportLifetime {
-			delete(r.reported, id)
-		}
+// exit returns the error with which this member exits.
+func (r *removalReports) exit(reporters []member.Member) error {
+	removed := r.removed()
+	if !r.cluster.replica.View().Members.Removed(r.cluster.self) {
+		removed.Reporters = memberNames(reporters)
 	}
-	if len(r.reported) == 0 {
-		r.failing = time.Time{}
-	}
-	r.reported[first] = now
-	for range len(r.reports) {
-		r.reported[<-r.reports] = now
-	}
+	return removed
 }
 
-// quorumRemains reports whether this member is in its own member list, and whether the usable voters
-// that have not reported it as removed are a majority.
-func (r *removalReports) quorumRemains(usable func(member.ID) bool) bool {
-	listed, voters, remaining := false, 0, 0
-	for _, m := range r.cluster.replica.View().Members.Members() {
-		self := m.ID == r.cluster.self
-		listed = listed || self
-		if m.Learner {
-			continue
-		}
-		voters++
-		if self || r.reported[m.ID].IsZero() && usable(m.ID) {
-			remaining++
-		}
-	}
-	return listed && remaining > voters/2
+// quorumRemains reports whether this member is in its own member list, and whether the members other
+// than the reporters can form a quorum.
+func (r *removalReports) quorumRemains(reporters []member.Member) bool {
+	members := r.cluster.replica.View().Members.Members()
+	isSilent := func(m member.Member) bool { return !hasMember(reporters, m.ID) }
+	return hasMember(members, r.cluster.self) && member.FormQuorum(members, isSilent)
 }
 
-// hasQuorum reports whether this member has a leader, completes a linearizable read, and is still a
-// member afterward. The read ensures that this member has applied any removal that its own cluster
-// has committed.
-func (r *removalReports) hasQuorum(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, reportInterval)
+// confirmQuorum completes a linearizable read, after which this member has applied every change of
+// the membership that its cluster has committed.
+func (c *cluster) confirmQuorum(ctx context.Context) error {
+	if c.replica.Status().Leader == 0 {
+		return errors.New("there is no leader")
+	}
+	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
 	defer cancel()
-	local := r.cluster.replica
-	if local.Status().Leader == 0 || local.Barrier(ctx) != nil {
-		return false
-	}
-	_, listed := local.View().Members.Member(r.cluster.self)
-	return listed
+	return c.replica.Barrier(ctx)
 }
 
-// outOfPatience records a failed check, and reports whether the checks have failed for too long.
-func (r *removalReports) outOfPatience() bool {
-	now := time.Now()
-	if r.failing.IsZero() {
-		r.failing, r.connected = now, now
-	}
-	if r.quorumRemains(func(id member.ID) bool { return !r.cluster.transport.ActiveSince(id).IsZero() }) {
-		r.connected = now
-	}
-	return now.Sub(r.connected) > connectPatience || now.Sub(r.failing) > quorumPatience
-}
-
-// reporters returns the sorted names of the peers that report this member as removed.
-func (r *removalReports) reporters() string {
-	var names []string
-	for id := range r.reported {
-		names = append(names, r.cluster.nameOf(id))
-	}
-	slices.Sort(names)
-	return strings.Join(names, ", ")
+func hasMember(members []member.Member, id member.ID) bool {
+	return slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == id })
 }

@@ -1,40 +1,186 @@
 package daemon
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
 	"strings"
 	"testing"
+	"time"
 
+	"kvd/internal/bootstrap"
+	"kvd/internal/member"
 	"kvd/internal/testkit"
 )
 
-// A member that was forced into its own cluster reports the others as removed. They keep serving
-// for as long as they have quorum, and both sides report the split brain.
-func TestAForcedMemberDoesNotStopTheMajority(t *testing.T) {
-	t.Parallel()
+func TestOnlyALongAndUnbrokenQuorumIsKept(t *testing.T) {
+	for _, tc := range []struct {
+		name string
+		seen []int // the seconds at which the member had quorum
+		now  int
+		want bool
+	}{
+		{"never had quorum", nil, 100, false},
+		{"has just started", []int{0, 1, 2}, 2, false},
+		{"has had it for long", []int{0, 2, 4, 6}, 6, true},
+		{"is in an election", []int{0, 2, 4, 6}, 10, true},
+		{"has lost it", []int{0, 2, 4, 6}, 12, false},
+		{"has just regained it", []int{0, 2, 4, 6, 20, 21}, 21, false},
+		{"regained it long ago", []int{0, 20, 23, 26}, 26, true},
+	} {
+		start := time.Now()
+		at := func(second int) time.Time { return start.Add(time.Duration(second) * time.Second) }
+		streak := quorumStreak{patience: 5 * time.Second}
+		for _, second := range tc.seen {
+			streak.extend(at(second))
+		}
+		if got := streak.isKept(at(tc.now)); got != tc.want {
+			t.Errorf("a member that %s: isKept = %t", tc.name, got)
+		}
+	}
+}
+
+// newRecoveredHosts returns three stopped hosts, of which the last has been recovered.
+func newRecoveredHosts(t *testing.T) *threeHosts {
+	t.Helper()
 	h := newThreeHosts(t)
 	all := h.start(t, 0, 1, 2)
 	writeKey(t, all[2], "before")
 	stopAll(t, all) // A member is not forced while it can reach a quorum.
 	forced := h.run(t, 2, "--force-new-cluster")
 	forced.ready(t)
-	writeKey(t, forced, "minority")
 	testkit.Must(t, forced.stop(t))
-	all = h.start(t, 0, 1)
-	writeKey(t, all[0], "majority")
-	forced = h.run(t, 2)
-	forced.ready(t)
-	for _, d := range all {
-		d.log.wait(t, "split-brain: "+fmt.Sprintf(splitBrainOfMajority, "m2"), 0)
-		writeKey(t, d, "after")
-	}
-	forced.log.wait(t, "split-brain: "+splitBrainOfRecovered, 0)
+	return h
+}
 
-	testkit.Must(t, all[1].stop(t))
-	testkit.Must(t, all[0].wait(t))
-	testkit.Contains(t, all[0].log.String(), "has been permanently removed")
-	testkit.Eventually(t, "the forced member withdraws its notice", func() bool {
+func (h *threeHosts) paths(t *testing.T, i int) bootstrap.Paths {
+	o := identityOptions(h.config(t, i))
+	return o.Paths()
+}
+
+func wantRemoved(t *testing.T, d *instance) {
+	t.Helper()
+	if _, removed := errors.AsType[*RemovedError](d.wait(t)); !removed {
+		t.Fatalf("the member exited with %v", d.err)
+	}
+	if _, served, _ := d.log.find("now serving peer/client/metrics", 0); served {
+		t.Error("the member served clients before it exited")
+	}
+}
+
+// wantSplit waits for the notice of a split brain, which describes the two sides.
+func wantSplit(t *testing.T, d *instance, here, there string) {
+	t.Helper()
+	want := fmt.Sprintf("this side has %s, and a separate cluster has %s; choose the side", here, there)
+	testkit.Eventually(t, "the member reports: "+want, func() bool { return strings.Contains(d.log.String(), want) })
+}
+
+func TestOldMembersThatStartTogetherStayOut(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	h.start(t, 2)
+	for _, d := range []*instance{h.run(t, 0), h.run(t, 1)} {
+		wantRemoved(t, d)
+		testkit.Contains(t, d.err.Error(), "reported by m2", "Split brain")
+	}
+}
+
+func TestAStartingMemberServesNoClientBeforeASlowPeerHasResponded(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	asked, respond := make(chan struct{}, 100), make(chan struct{})
+	slow := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(r.URL.Path, "/raft/stream/") {
+			asked <- struct{}{}
+			<-respond
+		}
+		w.Header().Set("X-Server-Version", member.EtcdVersion)
+		w.WriteHeader(http.StatusGone)
+	})}
+	go slow.Serve(testkit.Value(net.Listen("tcp", strings.TrimPrefix(h.urls[2], "http://")))(t))
+	defer slow.Close()
+	// The long timeouts keep the slow peer from counting as down on a busy machine.
+	d := h.run(t, 0, "--election-timeout=20000", "--raft-read-timeout=1m")
+	<-asked
+	<-asked
+	close(respond)
+	wantRemoved(t, d)
+}
+
+func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	old := []*instance{h.run(t, 0), h.run(t, 1)}
+	for _, d := range old {
+		d.level.SetLevel(slog.LevelDebug)
+	}
+	for _, d := range old {
+		d.log.wait(t, "this member has kept its quorum, and would dispute a report of its removal", 0)
+	}
+	writeKey(t, old[0], "old")
+	forced := h.start(t, 2)[0]
+	wantSplit(t, forced, "m2 (revision 2)", "m0, m1 (revision 3)")
+	for _, d := range old {
+		wantSplit(t, d, "m0, m1 (revision 3)", "m2 (revision 2)")
+	}
+	writeKey(t, old[1], "after")
+
+	testkit.Must(t, old[1].stop(t))
+	testkit.Must(t, old[0].wait(t))
+	testkit.Contains(t, old[0].log.String(), "has been permanently removed")
+	testkit.Eventually(t, "the recovered member withdraws its notice", func() bool {
 		_, _, metrics := httpGet(t, "http://"+forced.client(t)+"/metrics")
 		return strings.Contains(metrics, `kvd_self_healing{mechanism="split-brain",state="blocked"} 0`)
 	})
+}
+
+func TestASplitStaysReportedAfterTheRecoveredMemberWasRemoved(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	old := h.start(t, 0, 1)
+	client := old[0].dial(t)
+	for _, m := range testkit.Value(client.MemberList(t.Context()))(t).Members {
+		if m.Name == "m2" {
+			testkit.Retry(t, "remove m2", func(ctx context.Context) error {
+				_, err := client.MemberRemove(ctx, m.ID)
+				return err
+			})
+		}
+	}
+	writeKey(t, old[1], "old") // Both members have now applied the removal.
+	stopAll(t, old)
+
+	all := h.start(t, 0, 1, 2)
+	wantSplit(t, all[0], "m0, m1 (revision 3)", "m2 (revision 2)")
+	wantSplit(t, all[1], "m0, m1 (revision 3)", "m2 (revision 2)")
+	wantSplit(t, all[2], "m2 (revision 2)", "m0, m1 (revision 3)")
+}
+
+func TestARecoveredMemberStopsLookingForItsFormerMembers(t *testing.T) {
+	t.Parallel()
+	h := newRecoveredHosts(t)
+	wantFormer := func(n int) {
+		t.Helper()
+		testkit.Eventually(t, fmt.Sprintf("%d former members remain", n), func() bool {
+			return len(testkit.Value(h.paths(t, 2).ReadRecovery())(t).Former) == n
+		})
+	}
+	wantFormer(2)
+	forced := h.start(t, 2)[0]
+	h.wipe(t, 0)
+	h.run(t, 0, "--initial-cluster=m0="+h.urls[0]).ready(t) // an unrelated cluster
+	wantFormer(1)
+	testkit.Must(t, forced.stop(t))
+	if strings.Contains(forced.log.String(), "split-brain") {
+		t.Error("an unrelated cluster was reported as a split brain")
+	}
+
+	record := testkit.Value(h.paths(t, 2).ReadRecovery())(t)
+	record.Seen = record.Seen.Add(-formerLifetime)
+	testkit.Must(t, h.paths(t, 2).WriteRecovery(record))
+	h.start(t, 2)
+	wantFormer(0)
 }

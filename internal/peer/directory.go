@@ -25,7 +25,6 @@ const (
 	headerInstance = "X-Kvd-Instance" // the sender's address.Instance, in hexadecimal
 	headerDialed   = "X-Kvd-Dialed"   // the URL at which a stream was requested
 	headerMoved    = "X-Kvd-Moved"    // the new URLs of a sender that has moved
-	headerDispute  = "X-Kvd-Dispute"  // present if the sender is reported as removed, but has quorum
 
 	// An address is vacant if it accepts no connection within connectTimeout, or gives no response
 	// within askTimeout. askTimeout is longer, because a stalled process still accepts connections.

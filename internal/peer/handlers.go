@@ -31,6 +31,9 @@ func (t *Transport) Routes(mux *http.ServeMux) {
 	mux.HandleFunc("/raft/snapshot", t.image)
 	mux.HandleFunc("/raft/probing", serveProbe)
 	mux.Handle("GET "+addressPath, t.directory)
+	if t.queries.Side != nil {
+		mux.HandleFunc("POST "+SidePath, t.side)
+	}
 	t.queries.routes(mux)
 }
 

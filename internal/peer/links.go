@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 
 	"kvd/internal/member"
 )
@@ -21,9 +20,7 @@ type links struct {
 	metrics    *metrics
 	directory  *directory
 
-	removalReport  func(by member.ID) // may be nil
-	removalDispute func()             // may be nil
-	disputing      atomic.Bool        // stream requests carry headerDispute
+	removalReport func(by member.ID) // may be nil
 
 	streams *connector // for streams; has read and write timeouts, and does not reuse connections
 	images  *connector // for snapshots

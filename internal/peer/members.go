@@ -68,6 +68,7 @@ type peer struct {
 	outStreams [2]outStream // by kind; the streams that the member has opened to read from this one
 	snapshot   atomic.Bool
 	instances  instances
+	contact    *firstContact
 	dialedAt   atomic.Pointer[string]         // the URL of the member's latest stream request; see address.Observations
 	program    atomic.Pointer[member.Program] // from the member's latest stream request; nil before the first
 	unresolved atomic.Pointer[failedLookup]   // from the latest probe that dialed; nil if its lookup did not fail
@@ -75,7 +76,7 @@ type peer struct {
 }
 
 func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
-	p := &peer{remote: newRemote(l, id, urls)}
+	p := &peer{remote: newRemote(l, id, urls), contact: newFirstContact()}
 	local, name := l.o.Member.String(), id.String()
 	p.status = &status{
 		logger: p.logger, active: l.metrics.active.WithLabelValues(local, name), lost: l.metrics.disconnected.WithLabelValues(local, name),

@@ -154,6 +154,9 @@ type Handlers struct {
 	TimeToLive func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
 	Restarts   Restarts
 	Standing   func() Standing
+	// Side receives the sender's side of a possible split brain, and returns this member's. It must
+	// fail unless a linearizable read succeeds.
+	Side func(ctx context.Context, theirs Side) (Side, error)
 }
 
 // Versions holds the versions that a member reports. Cluster and Storage are empty while they are

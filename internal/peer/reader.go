@@ -48,6 +48,7 @@ type reader struct {
 	*peer
 	kind     kind
 	current  *inStream // the latest stream, which may be silent or have ended; nil before the first
+	attempts int       // to open the stream, since the reader started
 	refusals int       // consecutive attempts that failed with "connection refused"
 }
 
@@ -87,6 +88,10 @@ func (r *reader) pause(pause time.Duration) {
 // if the current stream recovers, because the member may already have switched to the new one.
 func (r *reader) open() {
 	next, err := r.dial()
+	r.attempts++
+	if err == nil || r.attempts >= len(r.urls.all()) {
+		r.contact.finish()
+	}
 	if err != nil {
 		if r.current.alive() {
 			return // The failure does not mean that the member is down.
@@ -209,7 +214,10 @@ func (r *reader) dial() (*inStream, error) {
 func (r *reader) dialTo(u string) (*inStream, error) {
 	ctx, cancel := context.WithCancel(r.ctx) // canceled when the stream is closed
 	var conn net.Conn
-	trace := &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) { conn = got.Conn }}
+	trace := &httptrace.ClientTrace{
+		ConnectDone: r.contact.connectDone,
+		GotConn:     func(got httptrace.GotConnInfo) { conn = got.Conn },
+	}
 	request, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), http.MethodGet,
 		u+"/raft/stream/"+r.kind.String()+"/"+r.links.o.Member.String(), nil)
 	if err != nil {
@@ -219,9 +227,6 @@ func (r *reader) dialTo(u string) (*inStream, error) {
 	r.links.self.setOwnHeaders(request.Header)
 	request.Header.Set(headerTo, r.id.String())
 	request.Header.Set(headerDialed, u)
-	if r.links.disputing.Load() {
-		request.Header.Set(headerDispute, "true")
-	}
 	response, err := r.links.streams.RoundTrip(request)
 	if err != nil {
 		cancel()

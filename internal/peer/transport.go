@@ -68,22 +68,6 @@ func (t *Transport) Handle(raft Raft, handlers Handlers) {
 // be called before Run.
 func (t *Transport) OnRemovalReport(report func(by member.ID)) { t.removalReport = report }
 
-// DisputeRemoval sets whether this member tells its peers that it has quorum, although one of them
-// reports it as removed.
-func (t *Transport) DisputeRemoval(dispute bool) { t.disputing.Store(dispute) }
-
-// OnRemovalDispute registers a callback that is called for every stream request from a removed
-// member that still has quorum. The callback must not block. OnRemovalDispute must be called before
-// Routes.
-func (t *Transport) OnRemovalDispute(disputed func()) { t.removalDispute = disputed }
-
-// RejectedAsRemoved must be called for a request that is rejected because its sender was removed.
-func (t *Transport) RejectedAsRemoved(r *http.Request) {
-	if r.Header.Get(headerDispute) != "" && t.removalDispute != nil {
-		t.removalDispute()
-	}
-}
-
 // Run maintains the connections to other members until ctx is done, and returns when all of its
 // goroutines have exited. It must be called only once. It returns ErrRemoved if another member
 // reports that this one was removed.

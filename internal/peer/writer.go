@@ -65,7 +65,6 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 	known := t.recipients.Load()
 	if t.self.removed(from) {
 		t.limitedLog.warn("rejected a stream request from a removed member", from.String(), "remote-peer-id", from.String())
-		t.RejectedAsRemoved(r)
 		http.Error(w, "removed member", http.StatusGone)
 		return nil
 	}

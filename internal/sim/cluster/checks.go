@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"slices"
 	"time"
 
@@ -56,7 +57,8 @@ func (w *world) checkReturnedMembers(old *history) {
 	for _, h := range old.serving() {
 		startedLater := h.service.startedAt > survivor.service.startedAt+5*time.Second
 		wasInReach := w.canCommunicate(h, survivor) && !w.wasCutSince(h.service.startedAt)
-		if !startedLater || !wasInReach {
+		trustsSurvivor := bytes.Equal(h.readFile(trustedCAs), survivor.readFile(trustedCAs)) // false after a new CA
+		if !startedLater || !wasInReach || !trustsSurvivor {
 			return
 		}
 	}

@@ -10,6 +10,9 @@ import (
 	"kvd/internal/sim/plan"
 )
 
+// trustedCAs is the file that changes when a recovery creates a new CA.
+const trustedCAs = dataDir + "/tls/members.crt"
+
 // recoverHastily runs a recovery or a restore, whether or not it is needed. The operator prefers a
 // host that has no leader, but does not check whether the other hosts are really lost.
 func (o *operator) recoverHastily(a *action, h *host) {
@@ -49,7 +52,6 @@ func (o *operator) recoverHastily(a *action, h *host) {
 // recoverOn runs "kvd cluster recover", and checks what the command promises.
 func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	old, began := cmp.Or(h.history(), o.currentHistory()), o.now()
-	const trustedCAs = dataDir + "/tls/members.crt"
 	trusted := h.readFile(trustedCAs)
 	acknowledged := slices.Clone(old.ledger)
 	held, witnesses := o.keysInReach(h, old)

@@ -114,7 +114,7 @@ func (o *operator) checkSplit() {
 		if len(working) > 1 {
 			o.count(plan.CheckedSplits)
 		}
-		if len(working) < 2 || slices.ContainsFunc(working, o.reportsSplit) {
+		if len(working) < 2 || o.areReported(working) {
 			return true
 		}
 		time.Sleep(15 * time.Second)
@@ -124,6 +124,15 @@ func (o *operator) checkSplit() {
 		working := filter(o.histories.all, o.isWorking)
 		o.failf(plan.SplitUnreported, "doctor does not report that %d clusters accept writes", len(working))
 	}
+}
+
+// areReported reports whether doctor mentions a split on each side of a recovery, or on any side of a
+// restore, whose cluster has another ID.
+func (o *operator) areReported(working []*history) bool {
+	if slices.ContainsFunc(working, func(h *history) bool { return h.cluster != working[0].cluster }) {
+		return slices.ContainsFunc(working, o.reportsSplit)
+	}
+	return len(filter(working, o.reportsSplit)) == len(working)
 }
 
 // reportsSplit reports whether "kvctl doctor" on a voter mentions another cluster.

@@ -23,9 +23,6 @@ func knownFaults() []knownFault {
 	outage := checks(plan.NoProgress, plan.NoLeader, plan.MemberStaysOut, plan.NotRepaired)
 	return []knownFault{
 		{
-			description: "members that were down during a recovery return as a second cluster",
-			checks:      checks(plan.SecondCluster),
-		}, {
 			description: "the restart lock opens while a member is being replaced",
 			checks:      checks(plan.StopTookQuorum),
 			after:       []string{string(plan.Removed)},
@@ -47,10 +44,6 @@ func knownFaults() []knownFault {
 			detail:      string(plan.RedundancyLost),
 			after:       []string{string(plan.AutoRejoined)},
 		}, {
-			description: "a split is not reported once the recovered member has been removed",
-			checks:      checks(plan.SplitUnreported),
-			after:       []string{string(plan.AutopilotActed)},
-		}, {
 			description: "recover compares its log with the backup by index, without the term",
 			checks:      checks(plan.BackupIgnored),
 			detail:      "a former leader",
@@ -68,10 +61,6 @@ func knownFaults() []knownFault {
 			checks:      checks(plan.MemberStaysOut),
 			detail:      "has never served",
 			after:       []string{string(plan.AddressFollowed)},
-		}, {
-			description: "a split is not reported if the recovery has created a new CA",
-			checks:      checks(plan.SplitUnreported),
-			after:       []string{plan.CreatedCA},
 		},
 	}
 }

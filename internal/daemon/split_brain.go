@@ -1,0 +1,301 @@
+package daemon
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unicode"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
+	"kvd/internal/config"
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/peer"
+)
+
+const (
+	// sideInterval is how often splitWatch asks, and sideTimeout limits each request.
+	sideInterval = 2 * time.Second
+	sideTimeout  = 3 * time.Second
+	// revisionInterval is how often the notice is updated if only the revisions have changed.
+	revisionInterval = time.Minute
+	// formerLifetime is how long a recovered member looks for former members that show no quorum.
+	formerLifetime = 30 * 24 * time.Hour
+
+	splitBrainGuide = `"Split brain" in the disaster recovery guide`
+)
+
+// splitWatch reports a split brain that a recovery has caused. It only reports.
+//
+// A member that has quorum exchanges its peer.Side with the members that may have another: those that
+// its recovery has removed, and those that report it as removed. One exchange informs both sides, so
+// the report needs no state on the side that was not recovered.
+type splitWatch struct {
+	cluster  *cluster
+	id       member.ClusterID
+	reports  *removalReports
+	notices  *notice.Board
+	config   *config.Config
+	tls      func() *tls.Config
+	paths    bootstrap.Paths
+	sighting atomic.Pointer[sighting] // the latest; nil before the first
+
+	// Only run uses the fields below.
+	recovery bootstrap.Recovery
+	posted   string // the members that the notice names; "" without a notice
+	postedAt time.Time
+}
+
+// sighting is a sign of the other side.
+type sighting struct {
+	peer.Side
+	at time.Time
+}
+
+// newSplitWatch reads the record of the member's recovery. At the first start after a recovery, which
+// precedes the creation of a new CA, it adds the member's certificates to the record.
+func newSplitWatch(m *memberRole) *splitWatch {
+	identity := identityOptions(m.config)
+	w := &splitWatch{
+		cluster: m.cluster, id: m.opened.Cluster, reports: newRemovalReports(m),
+		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client, paths: identity.Paths(),
+	}
+	var err error
+	w.recovery, err = w.paths.ReadRecovery()
+	if err == nil && len(w.recovery.Former) > 0 && w.recovery.Certificate == nil && hasManagedCertificates(m.config) {
+		err = w.recordCertificates()
+	}
+	w.warnOfRecord(err)
+	return w
+}
+
+func (w *splitWatch) recordCertificates() error {
+	own, err := w.tls().GetClientCertificate(nil)
+	if err != nil {
+		return err
+	}
+	w.recovery.CAs, err = os.ReadFile(w.config.PeerTLS.TrustedCAFile)
+	if err != nil {
+		return err
+	}
+	w.recovery.Certificate = own.Certificate
+	return w.paths.WriteRecovery(w.recovery)
+}
+
+func (w *splitWatch) warnOfRecord(err error) {
+	if err != nil {
+		w.cluster.logger.Warn("failed to access the record of this member's recovery, so a split brain may go unreported",
+			"path", w.paths.Own, "error", err)
+	}
+}
+
+// run maintains the notice until ctx is canceled.
+func (w *splitWatch) run(ctx context.Context) error {
+	for range clock.Every(ctx, sideInterval) {
+		reporters := w.reports.current()
+		if len(w.recovery.Former) == 0 && len(reporters) == 0 && w.otherSide() == nil {
+			w.post(peer.Side{}, nil)
+			continue
+		}
+		own, err := w.ownSide(ctx)
+		if err != nil {
+			w.post(own, nil) // Without quorum, this side accepts no writes.
+			continue
+		}
+		w.askFormer(ctx, own)
+		w.ask(ctx, w.cluster.transport.Client(), own, reporters)
+		other := w.otherSide()
+		if other == nil && len(reporters) > 0 {
+			other = &peer.Side{Members: reporters}
+		}
+		w.post(own, other)
+	}
+	return nil
+}
+
+// exchange implements peer.Handlers.Side.
+func (w *splitWatch) exchange(ctx context.Context, theirs peer.Side) (peer.Side, error) {
+	own, err := w.ownSide(ctx)
+	if err == nil {
+		w.observe(theirs)
+	}
+	return own, err
+}
+
+// ownSide describes this member's cluster, and fails if it has no quorum.
+func (w *splitWatch) ownSide(ctx context.Context) (peer.Side, error) {
+	if err := w.cluster.confirmQuorum(ctx); err != nil {
+		return peer.Side{}, err
+	}
+	v := w.cluster.replica.View()
+	own := peer.Side{Cluster: w.id, Revision: v.Keys.Revision()}
+	for _, m := range v.Members.Members() {
+		own.Members = append(own.Members, member.Member{ID: m.ID, Name: m.Name})
+	}
+	return own, nil
+}
+
+// observe records a cluster if it is the other side of a split brain, and reports whether it is.
+func (w *splitWatch) observe(theirs peer.Side) bool {
+	isSameCluster := hasMember(theirs.Members, w.cluster.self) && !w.hasRemovedAny(theirs.Members)
+	if theirs.Cluster != w.id || isSameCluster {
+		return false
+	}
+	w.sighting.Store(&sighting{theirs, time.Now()})
+	return true
+}
+
+func (w *splitWatch) hasRemovedAny(members []member.Member) bool {
+	v := w.cluster.replica.View().Members
+	return slices.ContainsFunc(members, func(m member.Member) bool { return v.Removed(m.ID) })
+}
+
+// otherSide returns the other side, or nil if there is no recent sign of one.
+func (w *splitWatch) otherSide() *peer.Side {
+	if s := w.sighting.Load(); s != nil && time.Since(s.at) <= reportLifetime {
+		return &s.Side
+	}
+	return nil
+}
+
+// ask exchanges sides with members. It returns those whose addresses now belong to this cluster or to
+// an unrelated one.
+func (w *splitWatch) ask(ctx context.Context, client *peer.Client, own peer.Side, members []member.Member) (gone []member.Member) {
+	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
+	defer cancel()
+	exchange := func(ctx context.Context, url string) (peer.Side, error) { return client.ExchangeSides(ctx, url, own) }
+	isGone := make([]bool, len(members))
+	var asking sync.WaitGroup
+	for i, m := range members {
+		asking.Go(func() {
+			theirs, err := firstResponse(ctx, m.PeerURLs, exchange)
+			if errors.Is(err, peer.ErrRemoved) {
+				theirs, err = peer.Side{Cluster: w.id}, nil
+			}
+			isGone[i] = err == nil && !w.observe(theirs)
+		})
+	}
+	asking.Wait()
+	for i, m := range members {
+		if isGone[i] {
+			gone = append(gone, m)
+		}
+	}
+	return gone
+}
+
+// askFormer asks the members that the recovery has removed, and forgets those that cannot return.
+func (w *splitWatch) askFormer(ctx context.Context, own peer.Side) {
+	r := &w.recovery
+	if len(r.Former) == 0 {
+		return
+	}
+	before := len(r.Former)
+	r.Former = slices.DeleteFunc(r.Former, w.isReplaced)
+	own.Survivor = w.cluster.self
+	for _, m := range r.Former {
+		own.Removed = append(own.Removed, m.ID)
+	}
+	client := peer.NewClient(peerClientOptions(w.config, w.formerTLS()))
+	defer client.Close()
+	gone := w.ask(ctx, client, own, r.Former)
+
+	// Seen is renewed only once a day, because that writes the record.
+	isRenewed := w.otherSide() != nil && time.Since(r.Seen) > 24*time.Hour
+	if isRenewed {
+		r.Seen = time.Now()
+	}
+	isExpired := time.Since(r.Seen) > formerLifetime
+	r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return isExpired || hasMember(gone, m.ID) })
+	if isRenewed || len(r.Former) < before {
+		w.warnOfRecord(w.paths.WriteRecovery(*r))
+	}
+}
+
+// isReplaced reports whether a member of this cluster has run at the address of a former member. That
+// includes the former member itself, if an interrupted recovery has not removed it.
+func (w *splitWatch) isReplaced(former member.Member) bool {
+	isFormerURL := func(url string) bool { return slices.Contains(former.PeerURLs, url) }
+	return slices.ContainsFunc(w.cluster.replica.View().Members.Members(), func(m member.Member) bool {
+		return m.ID == former.ID || m.Started() && slices.ContainsFunc(m.PeerURLs, isFormerURL)
+	})
+}
+
+// formerTLS returns the TLS configuration for requests to former members. With the built-in CA, it
+// accepts the certificates of removed members, and uses the recorded certificates until they expire.
+func (w *splitWatch) formerTLS() func() *tls.Config {
+	if len(w.recovery.Certificate) == 0 || !hasManagedCertificates(w.config) {
+		return w.tls
+	}
+	former := w.tls().Clone()
+	former.VerifyConnection = nil // The chain and the host name are still verified.
+	current, keyErr := former.GetClientCertificate(nil)
+	leaf, err := x509.ParseCertificate(w.recovery.Certificate[0])
+	if cmp.Or(keyErr, err) == nil && time.Now().Before(leaf.NotAfter) {
+		recorded := &tls.Certificate{Certificate: w.recovery.Certificate, PrivateKey: current.PrivateKey}
+		former.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return recorded, nil }
+		former.RootCAs = x509.NewCertPool()
+		former.RootCAs.AppendCertsFromPEM(w.recovery.CAs)
+	}
+	return func() *tls.Config { return former }
+}
+
+// post updates the notice, or clears it if other is nil.
+func (w *splitWatch) post(own peer.Side, other *peer.Side) {
+	if other == nil {
+		w.posted = ""
+		w.notices.Clear(notice.SplitBrain)
+		return
+	}
+	// A member that both sides list is on the recovered side, which has removed the others.
+	here, there := own.Members, other.Members
+	consequence := ""
+	if w.hasRemovedAny(there) {
+		there = withoutMembers(there, here)
+	} else if here = withoutMembers(here, there); len(here) < len(own.Members) {
+		consequence = "; until then, members on this side exit if they restart or lose quorum"
+	}
+	names := memberNames(here) + "; " + memberNames(there)
+	if names == w.posted && time.Since(w.postedAt) < revisionInterval {
+		return
+	}
+	w.posted, w.postedAt = names, time.Now()
+	w.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(
+		"a recovery has split the cluster: this side has %s, and a separate cluster has %s; "+
+			"choose the side whose data you keep, as described under %s%s",
+		describeSide(here, own.Revision), describeSide(there, other.Revision), splitBrainGuide, consequence))
+}
+
+func withoutMembers(members, others []member.Member) []member.Member {
+	return slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return hasMember(others, m.ID) })
+}
+
+func describeSide(members []member.Member, revision int64) string {
+	names := cmp.Or(memberNames(members), "unknown members")
+	if revision == 0 {
+		return names + " (revision unknown)"
+	}
+	return fmt.Sprintf("%s (revision %d)", names, revision)
+}
+
+// memberNames lists members for a message. The names may come from another cluster, so it limits
+// their length and drops control characters.
+func memberNames(members []member.Member) string {
+	var names []string
+	for _, m := range members {
+		printable := strings.FieldsFunc(m.Name, unicode.IsControl)
+		names = append(names, cmp.Or(strings.Join(printable, ""), m.ID.String()))
+	}
+	slices.Sort(names)
+	return fmt.Sprintf("%.500s", strings.Join(names, ", "))
+}
