@@ -124,7 +124,8 @@ func (c *Core) Step(m *raftpb.Message) error {
 	if m.GetType() == raftpb.MsgTimeoutNow && !c.mayCampaign() {
 		return nil
 	}
-	v := c.guard.check(m, c.term, c.commit)
+	foreign := m.GetTerm() > c.term && c.SoleVoter() && !c.guard.mayChangeMembers(c.applied)
+	v := c.guard.check(m, c.term, c.commit, foreign)
 	if v.reply != nil {
 		c.replies = append(c.replies, v.reply)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"slices"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -40,7 +41,11 @@ func (a entryID) excludes(b entryID) bool {
 //   - The leader lacks an entry that this member has applied (ErrDiverged).
 //   - This member lacks an entry that it has acknowledged to the leader (ErrLogRegressed).
 //
-// In neither case does the guard know whether the rest of the cluster agrees with this member or
+// A second restore of the same snapshot also rolls a member back, and can repeat the indexes and terms
+// of the first. If the member was restored alone, it is the only voter, and any other leader is
+// evidence of ErrDiverged.
+//
+// The guard never knows whether the rest of the cluster agrees with this member or
 // with the leader. So at first it only rejects the leader: it drops the leader's messages, and
 // sends it a ReadIndex request once per tick. A response proves that a quorum follows the leader
 // even without this member, so this member exits. If no such quorum exists, the leader steps down,
@@ -113,10 +118,13 @@ type verdict struct {
 
 // check judges a message. The term and the commit index are raft's as of the last Work. It panics
 // with a regression if this member must exit.
-func (g *logGuard) check(m *raftpb.Message, term, commit uint64) verdict {
+//
+// If foreign is true, the message is from a later term although this member is the only voter, so
+// that no other member can have been elected.
+func (g *logGuard) check(m *raftpb.Message, term, commit uint64, foreign bool) verdict {
 	switch m.GetType() {
 	case raftpb.MsgApp, raftpb.MsgHeartbeat, raftpb.MsgSnap, raftpb.MsgReadIndexResp:
-		return g.checkLeader(m, term, commit)
+		return g.checkLeader(m, term, commit, foreign)
 	case raftpb.MsgAppResp:
 		// If a follower acknowledges an index beyond the end of this leader's log, its entries
 		// differ from the leader's. Drop the acknowledgment.
@@ -124,7 +132,7 @@ func (g *logGuard) check(m *raftpb.Message, term, commit uint64) verdict {
 			return verdict{}
 		}
 	case raftpb.MsgVote, raftpb.MsgPreVote:
-		if g.missesEntries() && m.GetIndex() < g.lost.index {
+		if foreign || g.missesEntries() && m.GetIndex() < g.lost.index {
 			return verdict{}
 		}
 	case raftpb.MsgTimeoutNow:
@@ -140,7 +148,7 @@ func (g *logGuard) rejects(m *raftpb.Message) bool {
 	return g.rejected.err != nil && m.GetTerm() == g.rejected.term
 }
 
-func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
+func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, foreign bool) verdict {
 	switch {
 	case g.rejects(m):
 		return g.checkQuorum(m)
@@ -150,6 +158,9 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
 	err := g.regressed(m, commit)
 	if err == nil {
 		err = g.diverged(m)
+	}
+	if err == nil && foreign {
+		err = fmt.Errorf("%w: this member is the only voter, but member %s leads a cluster with the same ID", ErrDiverged, member.ID(m.GetFrom()))
 	}
 	if err != nil {
 		g.rejected.term, g.rejected.err, g.rejected.asked = m.GetTerm(), err, true
@@ -177,6 +188,20 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
 	default:
 	}
 	return verdict{step: m}
+}
+
+// mayChangeMembers reports whether the log may have a membership change after the given index.
+func (g *logGuard) mayChangeMembers(after uint64) bool {
+	last, err := g.log.LastIndex()
+	for err == nil && after < last {
+		var entries []*raftpb.Entry
+		entries, err = g.log.Entries(after+1, last+1, maxApplyBytes)
+		if slices.ContainsFunc(entries, func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }) {
+			return true
+		}
+		after += uint64(len(entries))
+	}
+	return err != nil
 }
 
 // checkQuorum handles a message from the rejected leader.

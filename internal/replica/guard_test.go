@@ -191,3 +191,34 @@ func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
 		}
 	}
 }
+
+// After a second restore of one snapshot, the log has the same indexes and terms as after the first.
+// The members that joined the first restore would therefore extend it.
+func TestTheOnlyVoterAcceptsNoOtherLeaderOrCandidate(t *testing.T) {
+	for name, c := range map[string]struct {
+		unapplied raftpb.EntryType
+		want      error
+	}{
+		"the only voter":                 {raftpb.EntryNormal, ErrDiverged},
+		"a voter that has added members": {raftpb.EntryConfChange, nil},
+	} {
+		newCore := func() *Core {
+			log, entries := raft.NewMemoryStorage(), entriesAfter(0, "own", 1, 2, 2)
+			entries[2].Type = &c.unapplied
+			testkit.Must(t, log.Append(entries))
+			testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(2)), Commit: new(uint64(2))}))
+			core := testkit.Value(NewCore(CoreOptions{Self: 1, ElectionTicks: 10, Applied: 2}, log, slog.New(slog.DiscardHandler)))(t)
+			core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(1))})
+			return core
+		}
+		core := newCore()
+		o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 0))
+		if err := confirmQuorum(core, o); !errors.Is(err, c.want) {
+			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		}
+		o = stepGuarded(t, newCore(), fromLeader(raftpb.MsgVote, 3, entryID{9, 2}, 0))
+		if voted := o.has(raftpb.MsgVoteResp); voted != (c.want == nil) {
+			t.Errorf("%s: sent %v", name, o.sent)
+		}
+	}
+}

@@ -157,6 +157,8 @@ func TestDatabaseOfEtcd35AheadOfItsMessageNeedsUnchangedVoters(t *testing.T) {
 				h := newHome(t)
 				r := h.start(t)
 				r.mustPut("k", "v")
+				sender := member.Member{ID: 2, PeerURLs: []string{"http://sender"}} // The only voter accepts no leader.
+				testkit.Must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeAddNode, ID: 2, Member: sender}))
 				err := r.Receive(t.Context(), m, bytes.NewReader(testkit.Value(os.ReadFile(path))(t)))
 				if !c.accepted {
 					if !errors.Is(err, ErrSnapshot) {

@@ -21,7 +21,7 @@ type regression struct{ err error }
 // withRemedy adds the likely cause and the remedy to ErrLogRegressed or ErrDiverged.
 func withRemedy(err error) error {
 	if errors.Is(err, ErrDiverged) {
-		return fmt.Errorf("%w; either the other hosts were rolled back to an earlier state, or this host was left out of a restore; "+
+		return fmt.Errorf("%w; either the other hosts were rolled back to an earlier state, or a restore did not include all hosts; "+
 			"to keep the other members' data, replace this member with 'kvd member rejoin'; "+
 			"to keep this member's data, stop the other members and run 'kvd cluster recover' on this host", err)
 	}
