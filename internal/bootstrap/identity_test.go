@@ -183,6 +183,9 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 				if c.refused != errors.Is(err, ErrCluster) || c.refused && !strings.Contains(err.Error(), "member 6f6027b3564e89d8 has already been bootstrapped") {
 					t.Error(err)
 				}
+				if c.refused {
+					testkit.Contains(t, err.Error(), "kvd member rejoin")
+				}
 				if took := time.Since(began); took > probeTimeout {
 					t.Errorf("it took %v", took)
 				}

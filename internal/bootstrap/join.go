@@ -3,11 +3,15 @@ package bootstrap
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/state"
 )
 
 // join looks up this member in a running cluster. Its WAL starts empty, and the leader later
@@ -38,8 +42,9 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err != nil {
 		return nil, fmt.Errorf("error validating peerURLs %s: %w", describeMembers(members), err)
 	}
-	if err := checkNotRunBefore(members, matched[own.Name]); err != nil {
-		return nil, err
+	// Such a member could vote twice in the same term, and entries that it acknowledged could be lost.
+	if self, _ := report.Member(matched[own.Name]); self.HasRun() {
+		return nil, fmt.Errorf("%w: member %s has run before, but its data is missing; %s", ErrCluster, self.ID, lostDataRemedy)
 	}
 	if err := c.o.survey().checkVersions(ctx, seeds); err != nil {
 		return nil, err
@@ -48,16 +53,6 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 		return nil, err
 	}
 	return &identity{cluster: report.Cluster, self: matched[own.Name], remotes: members, origin: report.History.Origin}, nil
-}
-
-// checkNotRunBefore rejects a member that has run before and lost its data. It could vote twice in
-// the same term, and entries that it acknowledged could be lost.
-func checkNotRunBefore(members []member.Member, self member.ID) error {
-	if slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == self && m.HasRun() }) {
-		return fmt.Errorf("%w: member %s has run before, but its data is missing; put its data directory back, or run 'kvd member rejoin' to add it again as a new member",
-			ErrCluster, self)
-	}
-	return nil
 }
 
 // match pairs each member with a seed by peer URLs, and returns the member IDs by seed name. It
@@ -97,15 +92,61 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 	return ids, nil
 }
 
+// oldestCluster is the oldest cluster version that a member may join.
+var oldestCluster = member.Version{Major: 3}
+
+// checkVersions checks that this version can join the cluster: at least one member must report a
+// cluster version, and none may report an incompatible one. A cluster that is downgrading by one
+// minor version accepts a member of the older version. No member may run etcd 3.4 or older.
+func (s survey) checkVersions(ctx context.Context, seeds []Seed) error {
+	others := s.others(seeds)
+	s.progress("asking the members for the version of the cluster")
+	versions := make([]peer.Versions, len(others))
+	var asking sync.WaitGroup
+	for i, seed := range others {
+		asking.Go(func() { versions[i], _ = askInTurn(ctx, s, "version", seed.PeerURLs, s.timeout, s.peers.Versions) })
+	}
+	oldest, newest := oldestCluster, state.ClusterVersion
+	if downgrading, _ := askInTurn(ctx, s, "downgrade status", peerURLsOf(others), s.timeout, s.peers.DowngradeEnabled); downgrading {
+		newest.Minor++
+		oldest = newest
+	}
+	asking.Wait()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if err := checkUpgradeFinished(versions); err != nil {
+		return err
+	}
+	const incompatible = "incompatible with current running cluster"
+	fitting := 0
+	for i, reported := range versions {
+		if err := checkServerVersion(strings.Join(others[i].PeerURLs, ","), reported.Server); err != nil {
+			return err
+		}
+		text := reported.Cluster
+		v, err := member.ParseVersion(text)
+		switch {
+		case text == "": // no response
+		case err != nil:
+			s.log.Warn("failed to parse cluster version of remote member",
+				"remote-member-name", others[i].Name, "remote-member-cluster-version", text, "error", err)
+		case v.Compare(oldest) < 0 || v.Compare(newest) > 0:
+			return fmt.Errorf("%s: %s reports cluster version %s, but this member supports %s to %s", incompatible, others[i].Name, v, oldest, newest)
+		default:
+			fitting++
+		}
+	}
+	if fitting == 0 {
+		return errors.New(incompatible + ": no member reported the cluster version")
+	}
+	return nil
+}
+
 // checkLearners returns an error if the cluster has more learners than the options allow.
 func checkLearners(members []member.Member, o *Options) error {
 	limit := max(cmp.Or(o.Machine.MaxLearners, 1), 0) // the same interpretation as in the state machine
-	n := 0
-	for _, m := range members {
-		if m.Learner {
-			n++
-		}
-	}
+	n := len(members) - len(member.Voters(members))
 	if n > limit && !o.Spares {
 		return fmt.Errorf("%w: there are %d, and max-learners is %d", member.ErrTooManyLearners, n, limit)
 	}

@@ -116,6 +116,8 @@ func (s survey) checkNotLeftBehind(url string, r member.Report, as *identity) er
 		"to join it, run \"kvd member rejoin\"; to replace it with an empty cluster, first stop kvd there and move its data aside", ErrCluster, r.Cluster, url, found)
 }
 
+const lostDataRemedy = "put its data directory back, or run 'kvd member rejoin' to add it again as a new member"
+
 // checkNew returns an error if the report from the member at url shows that an initial member must
 // not start with an empty directory.
 func checkNew(url string, r member.Report, self member.ID, advertised []string) error {
@@ -124,32 +126,40 @@ func checkNew(url string, r member.Report, self member.ID, advertised []string) 
 			ErrCluster, url, r.History)
 	}
 	if m, _ := r.Member(self); m.HasRun() {
-		return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; put its data directory back, or remove it from the cluster and add it again (member remove, member add, initial-cluster-state=existing)",
-			ErrCluster, self, url)
+		return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; %s", ErrCluster, self, url, lostDataRemedy)
 	}
 	return nil
 }
 
-var errNoMembers = errors.New("could not retrieve cluster information from the given URLs")
-
 // members queries the URLs in turn and returns the first report that it receives.
 func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.Report, error) {
-	for _, u := range urls {
-		s.progress("asking " + u + " for the members")
-		limited, cancel := context.WithTimeout(ctx, limit)
-		r, err := s.peers.Report(limited, u)
-		cancel()
-		if ctx.Err() != nil {
-			return member.Report{}, ctx.Err()
-		}
-		if err != nil {
-			s.log.Warn("failed to get cluster response", "address", u+"/members", "error", err)
-			continue
-		}
-		if len(r.Members) == 0 {
-			return member.Report{}, errors.New("failed to get raft cluster member(s) from the given URLs")
-		}
-		return r, nil
+	r, err := askInTurn(ctx, s, "members", urls, limit, func(ctx context.Context, url string) (member.Report, error) {
+		s.progress("asking " + url + " for the members")
+		return s.peers.Report(ctx, url)
+	})
+	if err == nil && len(r.Members) == 0 {
+		return r, errors.New("failed to get raft cluster member(s) from the given URLs")
 	}
-	return member.Report{}, errNoMembers
+	return r, err
+}
+
+var errNoResponse = errors.New("could not retrieve cluster information from the given URLs")
+
+// askInTurn returns the first response from any of the URLs, each of which gets the given time.
+func askInTurn[T any](ctx context.Context, s survey, what string, urls []string, limit time.Duration,
+	ask func(ctx context.Context, url string) (T, error),
+) (none T, _ error) {
+	for _, u := range urls {
+		limited, cancel := context.WithTimeout(ctx, limit)
+		response, err := ask(limited, u)
+		cancel()
+		switch {
+		case ctx.Err() != nil:
+			return none, ctx.Err()
+		case err == nil:
+			return response, nil
+		}
+		s.log.Warn("failed to get the "+what+" from another member", "address", u, "error", err)
+	}
+	return none, errNoResponse
 }

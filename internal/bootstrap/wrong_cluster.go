@@ -106,7 +106,7 @@ func (s survey) firstBlockingFault(seeds []Seed, urls []string, found []error) e
 			left--
 		}
 	}
-	if first == nil || left <= len(seeds)/2 {
+	if first == nil || left < member.Quorum(len(seeds)) {
 		return first
 	}
 	s.log.Warn("a member of the initial cluster is in another cluster; this cluster can reach quorum without it", "error", first)
