@@ -22,6 +22,8 @@ type Paths struct {
 	Log      string
 	Own      string // holds the files that only kvd uses
 	Index    string // the key index saved at shutdown
+	// CopyMarker exists while the database is a snapshot that has not been verified.
+	CopyMarker string
 }
 
 // Paths returns the locations of the member's files.
@@ -31,6 +33,7 @@ func (o *Options) Paths() Paths {
 	p.Database = filepath.Join(p.Snap, "db")
 	p.Own = filepath.Join(p.Member, "kvd")
 	p.Index = filepath.Join(p.Own, "index")
+	p.CopyMarker = filepath.Join(p.Own, "unverified-copy")
 	switch {
 	case o.log != "":
 		p.Log = o.log

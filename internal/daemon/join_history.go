@@ -20,15 +20,28 @@ func (m *memberRole) history() member.History {
 	return member.History{Origin: m.opened.Origin, Applied: member.Position{Index: view.Applied, Revision: view.Keys.Revision()}}
 }
 
-// watchHistory starts the check that stops this member if its data has diverged from the other
-// members'. It returns once the initial check allows clients to be served.
-func (m *memberRole) watchHistory(ctx context.Context) error {
+// checkStart creates the check for diverged data, unless it is disabled. It then compares the opened
+// member's data with that of the running members.
+func (m *memberRole) checkStart(ctx context.Context) error {
 	if !m.config.Gates.On(config.InitialCorruptCheck) {
 		return nil
 	}
-	watch := &maintenance.HistoryWatch{
-		ID: m.opened.ID, Cluster: m.opened.Cluster, Member: m.replica, History: m.history, Others: m.others(), Logger: m.logger,
-		Joined: m.api.CaughtUp, Bootstrapping: m.opened.Founding,
+	m.divergence = &maintenance.HistoryWatch{
+		ID: m.opened.ID, Cluster: m.opened.Cluster, Member: m.replica, History: m.history, Others: m.others(),
+		Joined: m.api.CaughtUp, Bootstrapping: m.opened.Founding, Logger: m.logger.With("local-member-id", m.opened.ID.String()),
+	}
+	if m.opened.New {
+		return nil
+	}
+	return historyError(m.divergence.CheckStart(ctx, m.opened.Forced(), m.status.progress))
+}
+
+// watchHistory starts the check that stops this member if its data has diverged from the other
+// members'. It returns once the initial check allows clients to be served.
+func (m *memberRole) watchHistory(ctx context.Context) error {
+	watch := m.divergence
+	if watch == nil {
+		return nil
 	}
 	checked := make(chan error, 1)
 	m.services.start("initial member check", func(ctx context.Context) error {

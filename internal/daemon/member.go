@@ -53,6 +53,7 @@ type memberRole struct {
 	hub         *watch.Hub
 	api         *api.Server
 	maintenance *maintenance.Manager
+	divergence  *maintenance.HistoryWatch // nil if InitialCorruptCheck is off
 	restarts    *restart.Coordinator
 	backup      *ship.Sender // nil if no backup is configured
 

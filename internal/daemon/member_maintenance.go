@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/config"
 	"kvd/internal/lease"
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
@@ -18,17 +17,23 @@ import (
 
 // newMaintenance creates the manager of the member's background maintenance.
 func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
+	identity := identityOptions(m.config)
 	p := maintenance.Dependencies{
 		Member: m.replica, Others: m.others(), ID: m.opened.ID, Cluster: m.opened.Cluster, History: m.history,
 		Programs: m.transport.Program, Corrupt: m.reportCorrupt, Notices: m.info.notices, Logger: m.logger, Registry: m.registry,
 		Space:  func() maintenance.Space { return m.space.measure(m.replica.Pending()) },
 		Filled: m.space.reportFill, CheckDiskSpace: m.space.checkSpaceToDefragment, Defragment: m.api.Defragment, Renew: m.renewLease,
+		CopyMarker: identity.Paths().CopyMarker,
 	}
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	if err == nil && note != nil && note.Member == m.opened.ID {
 		p.Joined = func() { forgetRejoin(m.config.Member.DataDir, m.logger) }
 		if note.Promote {
-			p.Promote = m.promoteSelf
+			// A promotion request to the leader would need an administrator's token when
+			// authentication is enabled, so the member proposes the change directly.
+			p.Promote = func(ctx context.Context) error {
+				return m.replica.Change(ctx, member.Change{ID: m.opened.ID, Promote: true})
+			}
 		}
 	}
 	return maintenance.New(m.settings.maintenanceOptions(), p)
@@ -46,12 +51,6 @@ func forgetRejoin(dataDir string, logger *slog.Logger) {
 	}
 }
 
-// promoteSelf promotes this member from learner to voter. It proposes the change directly, because a
-// promotion request to the leader would need an administrator's token when authentication is enabled.
-func (m *memberRole) promoteSelf(ctx context.Context) error {
-	return m.replica.Change(ctx, member.Change{ID: m.opened.ID, Promote: true})
-}
-
 // reportCorrupt logs changes to the set of members that have a CORRUPT alarm.
 func (m *memberRole) reportCorrupt(alarmed []member.ID) {
 	mine := maintenance.Concerns(alarmed, m.opened.ID)
@@ -66,19 +65,6 @@ func (m *memberRole) reportCorrupt(alarmed []member.ID) {
 	case len(alarmed) > 0 && !mine:
 		m.logger.Error("another member's data is corrupt, so the cluster rejects requests", systemd.Message(systemd.MessageOtherCorrupt), slog.Any("alarmed-members", alarmed))
 	}
-}
-
-// checkStart compares the opened member's data with that of the running members, unless the check
-// is disabled.
-func (m *memberRole) checkStart(ctx context.Context) error {
-	if !m.config.Gates.On(config.InitialCorruptCheck) || m.opened.New {
-		return nil
-	}
-	return historyError(maintenance.CheckStart(ctx, maintenance.Start{
-		ID: m.opened.ID, Cluster: m.opened.Cluster, View: m.opened.Machine.View(),
-		History: m.history(), Bootstrapping: m.opened.Founding, Forced: m.opened.Forced(),
-		Others: m.others(), Logger: m.logger, Progress: m.status.progress,
-	}))
 }
 
 // others returns the client that maintenance uses to query other members.

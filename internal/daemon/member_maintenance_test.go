@@ -103,3 +103,29 @@ func TestCancelingADowngradeRestoresTheVersionBeforeItResponds(t *testing.T) {
 		t.Errorf("the storage version is %s", got)
 	}
 }
+
+func TestAVoterReportsASnapshotAsUnverifiedUntilAnotherVoterConfirmsIt(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	shortLog := []string{"--snapshot-count=1", "--snapshot-catchup-entries=1"}
+	all := []*instance{h.run(t, 0, shortLog...), h.run(t, 1, shortLog...), h.run(t, 2, shortLog...)}
+	for _, d := range all {
+		d.ready(t)
+	}
+	testkit.Must(t, all[2].stop(t))
+	for range 20 {
+		writeKey(t, all[0], "k")
+	}
+	stopAll(t, all[:2])
+
+	h.start(t, 0, 2)[1].log.wait(t, "applied snapshot", 0)
+	client := peer.NewClient(peer.ClientOptions{})
+	defer client.Close()
+	cluster := testkit.Value(client.Report(t.Context(), h.urls[2]))(t).Cluster
+	isUnverified := func() bool { return testkit.Value(client.HashKV(t.Context(), h.urls[2:], cluster, 0))(t).Unverified }
+	if !isUnverified() {
+		t.Error("the snapshot counts although only its source is running")
+	}
+	h.start(t, 1)
+	testkit.Eventually(t, "the snapshot is verified", func() bool { return !isUnverified() })
+}

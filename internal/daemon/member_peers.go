@@ -53,7 +53,9 @@ func (m *memberRole) downgradeEnabled(ctx context.Context) (bool, error) {
 // data on disk.
 func (m *memberRole) hashKV(ctx context.Context, rev int64) (member.Hash, error) {
 	flush := func(ctx context.Context) error { return flushUnlessHung(ctx, m.replica) }
-	return maintenance.OwnHash(ctx, m.replica.View, flush, rev)
+	h, err := maintenance.OwnHash(ctx, m.replica.View, flush, rev)
+	h.Unverified = m.maintenance.IsUnverifiedCopy()
+	return h, err
 }
 
 // errDiskHung is the response to a hash request that would have to wait for a hung disk.

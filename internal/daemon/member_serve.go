@@ -64,7 +64,8 @@ func (m *memberRole) connect() (err error) {
 	m.split = newSplitWatch(m)
 	handlers := m.peerHandlers()
 	handlers.History = m.history
-	m.transport.Handle(receiver{m.replica, m.space.checkSpaceToCopy}, handlers)
+	markCopy := func(index uint64) error { return m.maintenance.MarkCopy(index) } // The manager is created below.
+	m.transport.Handle(receiver{m.replica, m.space.checkSpaceToCopy, markCopy}, handlers)
 	for _, r := range m.opened.Remotes {
 		if r.ID != m.opened.ID {
 			m.transport.AddRemote(r.ID, r.PeerURLs)

@@ -25,6 +25,7 @@ const rejectionDelay = 2 * time.Second
 type receiver struct {
 	peer.Raft
 	checkSpace func(bytes int64) error
+	markCopy   func(index uint64) error // see maintenance.Manager.MarkCopy
 }
 
 // Receive implements peer.Raft.
@@ -38,6 +39,9 @@ func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reade
 	if err := r.checkSpace(size); err != nil {
 		_ = clock.Sleep(ctx, rejectionDelay)
 		return fmt.Errorf("receive a database of %s: %w", prose.Bytes(size), err)
+	}
+	if err := r.markCopy(m.GetSnapshot().GetMetadata().GetIndex()); err != nil {
+		return fmt.Errorf("record that this member's data is a copy: %w", err)
 	}
 	return r.Raft.Receive(ctx, m, &spaceCheckReader{Reader: buffered, checkSpace: r.checkSpace, left: size})
 }

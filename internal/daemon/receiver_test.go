@@ -49,7 +49,7 @@ func TestASnapshotWithoutRoomIsRefusedBeforeItIsSaved(t *testing.T) {
 				}
 				free -= othersTake
 				return nil
-			}}.Receive(t.Context(), nil, bytes.NewReader(image.Bytes()))
+			}, func(uint64) error { return nil }}.Receive(t.Context(), nil, bytes.NewReader(image.Bytes()))
 		}
 		if err := receive(size-1, 0); !errors.Is(err, errNoSpace) || !strings.Contains(err.Error(), prose.Bytes(size)) || saved.Len() > 0 {
 			t.Errorf("with a byte too few: %v, and %d bytes are saved", err, saved.Len())

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/member"
+
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -112,14 +114,14 @@ func (e *examination) checkCompaction(r *report) {
 }
 
 func (e *examination) checkData(r *report) {
-	replace := "treat the data that most members share as correct, unless it lacks data that you restored. If no such group exists, stop all writes. To replace each incorrect member, " + e.replacement()
+	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, or one of them has just received it from another. If no such group exists, stop all writes. To replace each incorrect member, " + e.replacement()
 	if a, b, found := e.diverged(); found {
 		r.add(Problem, fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
 			a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
 			replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
 		return
 	}
-	groups := map[string][]string{} // member names by revision range and hash
+	names := map[member.Hash][]string{} // of the members that have each hash
 	compared := 0
 	for _, m := range e.Members {
 		h, ok := e.hashes[m.GetID()]
@@ -132,33 +134,25 @@ func (e *examination) checkData(r *report) {
 				"run the check again when at least one key exists")
 		default:
 			compared++
-			// A hash covers the revisions since the last compaction, so only hashes of the same
-			// range are comparable.
-			key := fmt.Sprintf("%d/%d %d", h.GetHashRevision(), h.GetCompactRevision(), h.GetHash())
-			groups[key] = append(groups[key], m.Label())
+			key := member.Hash{Hash: h.GetHash(), At: h.GetHashRevision(), Compacted: max(h.GetCompactRevision(), 0)}
+			names[key] = append(names[key], m.Label())
 		}
 	}
-	spans := map[string]int{}
-	for key := range groups {
-		span, _, _ := strings.Cut(key, " ")
-		spans[span]++
-	}
-	for span, kinds := range spans {
-		if kinds == 1 {
-			continue
-		}
-		var words []string
-		for key, names := range groups {
-			if strings.HasPrefix(key, span+" ") {
-				words = append(words, strings.Join(names, "+"))
+	for hash := range names {
+		var groups []string
+		for other := range names {
+			if other.Comparable(hash) {
+				groups = append(groups, strings.Join(names[other], "+"))
 			}
 		}
-		slices.Sort(words)
-		r.add(Problem, "the members' data differs: "+strings.Join(words, " versus "), replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
-		return
+		if len(groups) > 1 {
+			slices.Sort(groups)
+			r.add(Problem, "the members' data differs: "+strings.Join(groups, " versus "), replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
+			return
+		}
 	}
 	switch {
-	case compared > 1 && len(spans) == 1:
+	case compared > 1 && len(names) == 1:
 		r.add(Fine, fmt.Sprintf("%d members have identical data", compared), "")
 	case compared > 1:
 		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one", "run the check again after the next write")

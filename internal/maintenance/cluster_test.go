@@ -54,6 +54,7 @@ type fake struct {
 	version string // the version that it reports; if empty, it does not respond
 	asleep  bool   // applies nothing
 	etcd    bool   // reports no history
+	copied  bool   // reports that it is an unverified copy
 	silent  bool   // does not respond to hash requests
 	hang    bool   // blocks every request until it is canceled
 	stale   uint64 // The status reports this term instead.
@@ -85,7 +86,7 @@ func (f *fake) load() {
 	r, err := f.disk.Read()
 	testkit.Must(f.c.t, err)
 	defer r.Close()
-	if f.machine, err = state.Load(r, f.disk.Read, state.Options{}); err != nil {
+	if f.machine, err = state.Load(r, f.disk.Read, state.Options{MaxLearners: 2}); err != nil {
 		f.c.t.Fatal(err)
 	}
 	f.view = f.machine.View()
@@ -337,7 +338,9 @@ func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (membe
 	if f.silent {
 		return member.Hash{}, errNoAnswer
 	}
-	return OwnHash(ctx, f.View, f.Flush, rev)
+	h, err := OwnHash(ctx, f.View, f.Flush, rev)
+	h.Unverified = f.copied
+	return h, err
 }
 
 func (f *fake) history() member.History {

@@ -2,6 +2,8 @@ package maintenance
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -11,6 +13,7 @@ import (
 	"kvd/internal/clock"
 	"kvd/internal/member"
 	"kvd/internal/metric"
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/systemd"
 )
@@ -30,6 +33,7 @@ const (
 // checker compares the members' data, raises CORRUPT alarms, and reports changes to those alarms.
 type checker struct {
 	env
+	marker  *copyMarker
 	checked int64       // newest compaction that all members agree on; owned by runCompactions
 	alarmed []member.ID // members with a CORRUPT alarm, as last reported; owned by observe
 
@@ -38,10 +42,11 @@ type checker struct {
 	corrupt  prometheus.Gauge
 }
 
-func newChecker(d env) *checker {
+func newChecker(d env, marker *copyMarker) *checker {
 	f := metric.In(d.Registry)
 	c := &checker{
 		env:      d,
+		marker:   marker,
 		results:  f.Counters("kvd_corruption_checks_total", "Corruption checks that this member ran as the leader, by result.", "check", "result"),
 		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds", "Unix time of the last corruption check in which this member, as the leader, found that all members agree.", "check"),
 		corrupt:  f.Gauge("kvd_corrupt", "1 if a CORRUPT alarm is active for this member or for the whole cluster, otherwise 0."),
@@ -54,13 +59,6 @@ func newChecker(d env) *checker {
 	return c
 }
 
-func (c *checker) count(check, result string) {
-	c.results.WithLabelValues(check, result).Inc()
-	if result == resultAgreed {
-		c.agreedAt.WithLabelValues(check).SetToCurrentTime()
-	}
-}
-
 // runPeriodic runs the periodic corruption check while this member is the leader.
 func (c *checker) runPeriodic(ctx context.Context) {
 	wait := c.o.CorruptCheck
@@ -71,107 +69,82 @@ func (c *checker) runPeriodic(ctx context.Context) {
 	}
 }
 
-// compare compares all members' hashes at this member's newest revision, and raises an alarm for
-// each corrupt member.
+// compare compares all members' data at this member's newest revision, and raises an alarm for each
+// corrupt member.
 func (c *checker) compare(ctx context.Context) {
-	v := c.Member.View()
-	peers := others(v.Members.Members(), c.ID)
+	members := c.Member.View().Members.Members()
+	peers := others(members, c.ID)
 	if c.leading() == 0 || len(peers) == 0 {
 		return // only a leader with peers runs the check
 	}
-	size := len(v.Members.Members())
-	found, checked, err := c.findCorrupt(ctx, peers, size)
-	if err == nil && len(found) > 0 {
+	ruling, err := c.findCorrupt(ctx, members)
+	if first := ruling.corrupt; len(first) > 0 {
 		// The alarm stops the whole cluster, so confirm the finding first. Real corruption shows up
 		// in both checks.
-		var again []member.ID
-		if again, checked, err = c.findCorrupt(ctx, peers, size); err == nil {
-			found = slices.DeleteFunc(found, func(id member.ID) bool { return !slices.Contains(again, id) })
-		}
+		ruling, err = c.findCorrupt(ctx, members)
+		ruling.corrupt = slices.DeleteFunc(ruling.corrupt, func(id member.ID) bool { return !slices.Contains(first, id) })
 	}
 	switch {
 	case ctx.Err() != nil:
-		return
 	case err != nil:
-		c.count("periodic", resultFailed)
+		c.results.WithLabelValues("periodic", resultFailed).Inc()
 		c.Logger.Warn("failed to check hash KV", "error", err)
-		return
-	case len(found) > 0:
-		c.count("periodic", resultDisagreed)
-	case checked == len(peers):
-		c.count("periodic", resultAgreed)
 	default:
-		c.count("periodic", resultIncomplete)
+		c.Logger.Info("finished peer corruption check", "number-of-peers-checked", ruling.compared)
+		c.conclude(ctx, "periodic", ruling, len(peers))
 	}
-	c.Logger.Info("finished peer corruption check", "number-of-peers-checked", checked)
-	c.raise(ctx, found)
 }
 
-// findCorrupt returns the corrupt members, and the number of peers that returned a hash.
-func (c *checker) findCorrupt(ctx context.Context, peers []member.Member, size int) (wrong []member.ID, checked int, err error) {
-	own, view, err := c.ownHash(ctx)
+// findCorrupt compares the members' hashes and revisions once.
+func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (verdict, error) {
+	var hashed *state.View
+	own, err := OwnHash(ctx, func() *state.View { hashed = c.Member.View(); return hashed }, c.Member.Flush, 0)
 	if err != nil {
-		return nil, 0, err
+		return verdict{}, err
 	}
-	results := c.hashes(ctx, peers, own.At)
+	own.Unverified = c.marker.isSet()
+	results := c.hashes(ctx, others(members, c.ID), own.Request())
 	barrier, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
-	err = c.Member.Barrier(barrier)
-	cancel()
-	if err != nil {
-		return nil, 0, err
+	defer cancel()
+	if err := c.Member.Barrier(barrier); err != nil {
+		return verdict{}, err
 	}
 	now := c.Member.View().Keys
-	again := member.Hash{Hash: own.Hash, Compacted: now.Compacted(), Revision: now.Revision()}
-	found := findings{}
-	// Hash the local data a second time, but only if there has been no write or compaction since
-	// the first hash. Otherwise the two would not be comparable.
-	if again.Revision == own.At && again.Compacted == own.Compacted {
-		if again, _, err = c.ownHash(ctx); err != nil {
-			return nil, 0, err
-		}
-		if again.Hash != own.Hash && again.At == own.At && again.Compacted == own.Compacted {
-			c.Logger.Warn("found hash mismatch", "revision", own.At, "compact-revision", own.Compacted, "hash-1", own.Hash, "hash-2", again.Hash)
-			found.add(c.ID)
-		}
-	}
-	asking, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
+	ctx, cancel = context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
-	found.add(blame(c.ID, diverged(asking, &c.Dependencies, results, own, again), results, size)...)
-	for _, a := range results {
-		if a.err == nil && c.isAhead(a, again) {
-			found.add(a.member.ID)
+	results = each(results, func(a hashResult) hashResult {
+		if why := c.divergence(ctx, a, own, now); why != "" {
+			c.Logger.Error("a member's revisions have diverged from the leader's: "+why, "remote-peer-id", a.member.ID.String())
+			a.diverged = true
 		}
-	}
-	results = excludeCompacting(asking, c.Others, view, own, results)
-	for _, a := range results {
-		if a.err != nil {
-			c.Logger.Warn("failed hash kv request", "remote-peer-id", a.member.ID.String(), "requested-revision", own.At, "error", a.err)
-			continue
-		}
-		checked++
-	}
-	if ruling := judge(c.ID, own, results, size); !ruling.agreed {
-		c.logMismatch("same compact revision then hashes must match", own, results, ruling)
-		found.add(ruling.accused()...)
-	}
-	return found.sorted(), checked, nil
+		return a
+	})
+	results = excludeCompacting(ctx, c.Others, hashed, own, results)
+	logResults(c.Logger, own, results)
+	return judge(members, c.ID, own, results), nil
 }
 
-// isAhead reports whether a member claims a newer revision or compaction than the leader has after
-// a barrier. That is impossible for a healthy member, which applies only committed entries.
-func (c *checker) isAhead(a hashResult, leader member.Hash) bool {
-	id := a.member.ID.String()
-	if a.hash.Revision > leader.Revision {
-		c.Logger.Warn("revision from follower must be less than or equal to leader's",
-			"leader-revision", leader.Revision, "follower-revision", a.hash.Revision, "follower-peer-id", id)
-		return true
+// divergence returns why a member's revisions cannot come from the log of this member, the leader, or
+// "". The argument now is this member's keyspace after a barrier that followed the member's response.
+// No healthy member can have been ahead of it, because members apply only committed entries.
+func (c *checker) divergence(ctx context.Context, a hashResult, own member.Hash, now *mvcc.View) string {
+	hasCompacted := errors.Is(a.err, mvcc.ErrCompacted)
+	switch {
+	case a.err != nil && !hasCompacted && !errors.Is(a.err, mvcc.ErrFuture):
+		return "" // the member is unreachable
+	case a.err == nil && a.hash.Revision > now.Revision():
+		return fmt.Sprintf("the member has revision %d, but the cluster has not reached it", a.hash.Revision)
+	case a.err == nil && a.hash.Compacted > now.Compacted(), hasCompacted && now.Compacted() < own.At:
+		return fmt.Sprintf("the member has compacted beyond revision %d, but the cluster has not", now.Compacted())
 	}
-	if a.hash.Compacted > leader.Compacted {
-		c.Logger.Warn("compact revision from follower must be less than or equal to leader's",
-			"leader-compact-revision", leader.Compacted, "follower-compact-revision", a.hash.Compacted, "follower-peer-id", id)
-		return true
+	r, err := c.Others.Report(ctx, a.member)
+	if history := c.History(); err == nil && r.Cluster == c.Cluster && history.Contradicts(r.History) {
+		return fmt.Sprintf("the member has %s, but the leader has %s", r.History, history)
 	}
-	return false
+	if lacks(ctx, c.Others, a, own) {
+		return fmt.Sprintf("the member has applied all entries, but has not reached revision %d", own.At)
+	}
+	return ""
 }
 
 // runCompactions periodically compares the hashes that the members computed during compactions,
@@ -188,73 +161,76 @@ func (c *checker) runCompactions(ctx context.Context) {
 // one at which all members agree.
 func (c *checker) compareCompactions(ctx context.Context) {
 	v := c.Member.View()
-	peers := others(v.Members.Members(), c.ID)
-	size := len(v.Members.Members())
-	looked := 0
+	members := v.Members.Members()
+	peers := others(members, c.ID)
 	for _, h := range v.Keys.CompactionHashes() {
-		if h.Revision <= c.checked || len(peers) == 0 || ctx.Err() != nil {
-			break
+		if h.Revision <= c.checked || len(peers) == 0 {
+			return
 		}
-		looked++
-		own := member.Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision}
+		own := member.Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision, Unverified: c.marker.isSet()}
 		results := c.hashes(ctx, peers, h.Revision)
+		if slices.ContainsFunc(results, func(a hashResult) bool { return a.differs(own) }) {
+			results = c.compacted(ctx, peers, h.Revision)
+		}
 		if ctx.Err() != nil {
 			return
 		}
-		ruling := judge(c.ID, own, results, size)
-		if !ruling.agreed {
-			results = c.compacted(ctx, peers, h.Revision)
-			if ctx.Err() != nil {
-				return
-			}
-			ruling = judge(c.ID, own, results, size)
-		}
-		if !ruling.agreed {
-			c.count("compaction", resultDisagreed)
-			c.logMismatch("Detected compaction hash mismatch", own, results, ruling)
-			c.raise(ctx, ruling.accused())
-			break
-		}
-		if ruling.compared == len(peers) {
-			c.count("compaction", resultAgreed)
+		logResults(c.Logger, own, results)
+		switch c.conclude(ctx, "compaction", judge(members, c.ID, own, results), len(peers)) {
+		case resultAgreed:
 			c.Logger.Info("successfully checked hash on whole cluster", "number-of-peers-checked", len(peers), "revision", h.Revision, "compactRevision", h.Previous)
 			c.checked = h.Revision
-			break
+			return
+		case resultDisagreed:
+			return
 		}
-		c.count("compaction", resultIncomplete)
-		c.logSkipped(own, results)
-	}
-	if looked > 0 {
-		c.Logger.Info("finished compaction hash check", "number-of-hashes-checked", looked)
 	}
 }
 
-func (c *checker) logSkipped(own member.Hash, results []hashResult) {
-	for _, a := range results {
+// hashes requests the members' hashes at rev.
+func (c *checker) hashes(ctx context.Context, of []member.Member, rev int64) []hashResult {
+	ctx, cancel := context.WithTimeout(ctx, c.o.HashTimeout)
+	defer cancel()
+	return askHashes(ctx, c.Others, of, rev)
+}
+
+// errNotCompacted means that a member has not reached the compaction, so its hash is not
+// comparable.
+var errNotCompacted = errors.New("the member has not compacted to this revision yet")
+
+// compacted is like hashes, but excludes the members that have not compacted to rev. If the
+// keyspace is empty, such a member returns a different hash without being corrupt.
+func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) []hashResult {
+	newest := c.hashes(ctx, of, 0) // unlike the hash at rev, this reveals each member's last compaction
+	results := c.hashes(ctx, of, rev)
+	for i, n := range newest {
 		switch {
-		case a.err != nil:
-			c.Logger.Warn("Skipped peer's hash", "peer-id", a.member.ID.String(), "revision", own.At, "error", a.err)
-		case a.hash.Compacted != own.Compacted:
-			c.Logger.Warn("Skipped peer's hash", "peer-id", a.member.ID.String(), "revision", own.At,
-				"leader-compact-revision", own.Compacted, "peer-compact-revision", a.hash.Compacted)
+		case n.err != nil:
+			results[i].err = n.err
+		case n.hash.Compacted < rev:
+			results[i].err = errNotCompacted
 		}
 	}
+	return results
 }
 
-// logMismatch logs every member's hash, which an operator needs to repair the cluster.
-func (c *checker) logMismatch(text string, own member.Hash, results []hashResult, ruling verdict) {
-	log := c.Logger.With("leader-id", c.ID.String(), "revision", own.At, "compact-revision", own.Compacted,
-		"leader-hash", own.Hash, "quorum-exist", ruling.decided)
-	if !ruling.decided {
-		log.Error("the members' data differs and no quorum agrees on one version; raising the CORRUPT alarm for the whole cluster (member 0)",
+// conclude counts the result of a check and returns it. It raises the alarms that the verdict calls for.
+func (c *checker) conclude(ctx context.Context, check string, ruling verdict, peers int) string {
+	result := resultIncomplete
+	switch {
+	case len(ruling.corrupt) > 0:
+		result = resultDisagreed
+	case ruling.compared == peers:
+		result = resultAgreed
+		c.agreedAt.WithLabelValues(check).SetToCurrentTime()
+	}
+	c.results.WithLabelValues(check, result).Inc()
+	if ruling.undecided() {
+		c.Logger.Error("the members' data differs and no quorum agrees on one version; raising the CORRUPT alarm for the whole cluster (member 0)",
 			systemd.Message(systemd.MessageDisagree))
 	}
-	for _, a := range results {
-		if a.err == nil && a.hash.Compacted == own.Compacted {
-			log.Error(text, "peer-id", a.member.ID.String(), "peer-hash", a.hash.Hash,
-				"found-corrupt", slices.Contains(ruling.bad, a.member.ID))
-		}
-	}
+	c.raise(ctx, ruling.corrupt)
+	return result
 }
 
 // raise raises the CORRUPT alarm for the members that do not have it yet.

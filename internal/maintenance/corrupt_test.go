@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -16,7 +17,7 @@ import (
 	"kvd/internal/state"
 )
 
-func TestJudgeGoesByTheMajorityOfAllMembers(t *testing.T) {
+func TestJudgeGoesByAQuorumOfTheVoters(t *testing.T) {
 	type says struct {
 		hash      uint32
 		compacted int64
@@ -24,24 +25,24 @@ func TestJudgeGoesByTheMajorityOfAllMembers(t *testing.T) {
 	}
 	own := member.Hash{Hash: 7, Compacted: 5}
 	for _, c := range []struct {
-		name    string
-		size    int
-		others  []says // members 2, 3, …
-		want    verdict
-		accused []member.ID
+		name     string
+		size     int
+		others   []says // members 2, 3, …
+		compared int
+		corrupt  []member.ID
 	}{
-		{"all agree", 3, []says{{7, 5, false}, {7, 5, false}}, verdict{compared: 2, agreed: true, decided: true}, nil},
-		{"one is wrong", 3, []says{{7, 5, false}, {8, 5, false}}, verdict{compared: 2, decided: true, bad: ids(3)}, ids(3)},
-		{"this one is wrong", 3, []says{{8, 5, false}, {8, 5, false}}, verdict{compared: 2, decided: true, bad: ids(1)}, ids(1)},
-		{"all differ", 3, []says{{8, 5, false}, {9, 5, false}}, verdict{compared: 2}, ids(0)},
-		{"two of two", 2, []says{{8, 5, false}}, verdict{compared: 1}, ids(0)},
-		{"one of three is silent, and the others differ", 3, []says{{8, 5, false}, {err: true}}, verdict{compared: 1}, ids(0)},
-		{"one of three is silent, and the others agree", 3, []says{{7, 5, false}, {err: true}}, verdict{compared: 1, agreed: true, decided: true}, nil},
-		{"another past cannot be compared", 3, []says{{8, 4, false}, {9, 6, false}}, verdict{agreed: true}, nil},
-		{"two are wrong in one way", 5, []says{{7, 5, false}, {8, 5, false}, {8, 5, false}, {7, 5, false}}, verdict{compared: 4, decided: true, bad: ids(3, 4)}, ids(3, 4)},
-		{"two are wrong in two ways", 5, []says{{9, 5, false}, {7, 5, false}, {8, 5, false}, {7, 5, false}}, verdict{compared: 4, decided: true, bad: ids(2, 4)}, ids(2, 4)},
-		{"half is no majority", 4, []says{{7, 5, false}, {8, 5, false}, {8, 5, false}}, verdict{compared: 3}, ids(0)},
-		{"nobody to ask", 1, nil, verdict{agreed: true, decided: true}, nil},
+		{"all agree", 3, []says{{7, 5, false}, {7, 5, false}}, 2, nil},
+		{"one is wrong", 3, []says{{7, 5, false}, {8, 5, false}}, 2, ids(3)},
+		{"this one is wrong", 3, []says{{8, 5, false}, {8, 5, false}}, 2, ids(1)},
+		{"all differ", 3, []says{{8, 5, false}, {9, 5, false}}, 2, ids(0)},
+		{"two of two", 2, []says{{8, 5, false}}, 1, ids(0)},
+		{"one of three is silent, and the others differ", 3, []says{{8, 5, false}, {err: true}}, 1, ids(0)},
+		{"one of three is silent, and the others agree", 3, []says{{7, 5, false}, {err: true}}, 1, nil},
+		{"another past cannot be compared", 3, []says{{8, 4, false}, {9, 6, false}}, 0, nil},
+		{"two are wrong in one way", 5, []says{{7, 5, false}, {8, 5, false}, {8, 5, false}, {7, 5, false}}, 4, ids(3, 4)},
+		{"two are wrong in two ways", 5, []says{{9, 5, false}, {7, 5, false}, {8, 5, false}, {7, 5, false}}, 4, ids(2, 4)},
+		{"half is no majority", 4, []says{{7, 5, false}, {8, 5, false}, {8, 5, false}}, 3, ids(0)},
+		{"nobody to ask", 1, nil, 0, nil},
 	} {
 		var answers []hashResult
 		for i, s := range c.others {
@@ -51,9 +52,9 @@ func TestJudgeGoesByTheMajorityOfAllMembers(t *testing.T) {
 			}
 			answers = append(answers, a)
 		}
-		got := judge(1, own, answers, c.size)
-		if fmt.Sprint(got) != fmt.Sprint(c.want) || !slices.Equal(got.accused(), c.accused) {
-			t.Errorf("%s: %+v accuses %v, want %+v, %v", c.name, got, got.accused(), c.want, c.accused)
+		got := judge(newCluster(t, c.size).find(1).View().Members.Members(), 1, own, answers)
+		if got.compared != c.compared || !slices.Equal(got.corrupt, c.corrupt) {
+			t.Errorf("%s: %+v, want %d compared and %v corrupt", c.name, got, c.compared, c.corrupt)
 		}
 	}
 }
@@ -148,20 +149,22 @@ func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 }
 
 func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
-	own := member.Hash{Hash: 1, Revision: 9, Compacted: 5, At: 9}
-	for _, c := range []struct {
-		name  string
-		hash  member.Hash
-		ahead bool
+	cluster := filled(t, 2)
+	cluster.compact(3)
+	now := cluster.find(1).View().Keys
+	own := member.Hash{Revision: 5, Compacted: 3, At: 5}
+	for name, c := range map[string]struct {
+		revision, compacted int64
+		ahead               bool
 	}{
-		{"the same", member.Hash{Hash: 1, Revision: 9, Compacted: 5, At: 9}, false},
-		{"behind", member.Hash{Hash: 1, Revision: 8, Compacted: 4, At: 8}, false},
-		{"a newer revision", member.Hash{Hash: 1, Revision: 10, Compacted: 5, At: 9}, true},
-		{"a newer compaction", member.Hash{Hash: 1, Revision: 9, Compacted: 6, At: 9}, true},
+		"the same":           {5, 3, false},
+		"behind":             {4, 2, false},
+		"a newer revision":   {6, 3, true},
+		"a newer compaction": {5, 4, true},
 	} {
-		u := newCluster(t, 2).newManager(1, Options{})
-		if got := u.checks.isAhead(hashResult{hash: c.hash}, own); got != c.ahead {
-			t.Errorf("%s: %v", c.name, got)
+		a := hashResult{member: member.Member{ID: 2}, hash: member.Hash{Revision: c.revision, Compacted: c.compacted, At: min(c.revision, 5)}}
+		if why := cluster.newManager(1, Options{}).checks.divergence(t.Context(), a, own, now); (why != "") != c.ahead {
+			t.Errorf("%s: %q", name, why)
 		}
 	}
 	synctest.Test(t, func(t *testing.T) {
@@ -405,8 +408,14 @@ func TestTheWholeClusterConcernsEveryMember(t *testing.T) {
 	}
 }
 
-func start(c *cluster, id member.ID) error {
-	return CheckStart(context.Background(), Start{ID: id, View: c.find(id).View(), History: c.find(id).history(), Others: c})
+func start(c *cluster, id member.ID) error { return checkStart(context.Background(), c.find(id), c) }
+
+func checkStart(ctx context.Context, f *fake, others Others) error {
+	w := &HistoryWatch{
+		ID: f.id, Member: f, History: f.history, Others: others,
+		Joined: func() bool { return false }, Logger: slog.New(slog.DiscardHandler),
+	}
+	return w.CheckStart(ctx, false, func(string) {})
 }
 
 func TestAStartIsComparedWithThoseThatRun(t *testing.T) {
@@ -487,7 +496,7 @@ func TestACancelledStartEnds(t *testing.T) {
 	c.find(2).hang, c.find(3).hang = true, true
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	if err := CheckStart(ctx, Start{ID: 1, View: c.find(1).View(), Others: c}); !errors.Is(err, context.Canceled) {
+	if err := checkStart(ctx, c.find(1), c); !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -528,7 +537,7 @@ func TestOnlyAMemberThatMayBeCompactingAnEmptyKeyspaceMayDiffer(t *testing.T) {
 				}
 				self.load() // A restart forgets the hashes of compactions.
 				cluster.find(2).silent = true
-				err := CheckStart(t.Context(), Start{ID: 1, View: self.View(), History: self.history(), Others: otherHash{cluster}})
+				err := checkStart(t.Context(), self, otherHash{cluster})
 				if errors.Is(err, ErrUndecided) != c.corrupt || (err != nil) != c.corrupt {
 					t.Errorf("the start: %v", err)
 				}

@@ -3,6 +3,7 @@ package maintenance
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"slices"
 
@@ -35,17 +36,14 @@ func hashOf(v *state.View, rev int64) (member.Hash, error) {
 	return member.Hash{Hash: hash, Revision: v.Keys.Revision(), Compacted: compacted, At: at}, nil
 }
 
-// ownHash returns this member's hash at the newest revision, and the view that was hashed.
-func (c *checker) ownHash(ctx context.Context) (h member.Hash, of *state.View, err error) {
-	h, err = OwnHash(ctx, func() *state.View { of = c.Member.View(); return of }, c.Member.Flush, 0)
-	return h, of, err
-}
-
 // hashResult is the result of requesting one member's hash.
 type hashResult struct {
 	member member.Member
 	hash   member.Hash
 	err    error
+	// diverged is true if the member's revisions show that its data differs. It may then have no
+	// revision in common with this member, and therefore no comparable hash.
+	diverged bool
 }
 
 func (a hashResult) comparable(own member.Hash) bool { return a.err == nil && a.hash.Comparable(own) }
@@ -54,37 +52,11 @@ func (a hashResult) differs(own member.Hash) bool {
 	return a.comparable(own) && a.hash.Hash != own.Hash
 }
 
-// hashes requests the members' hashes at rev.
-func (c *checker) hashes(ctx context.Context, of []member.Member, rev int64) []hashResult {
-	ctx, cancel := context.WithTimeout(ctx, c.o.HashTimeout)
-	defer cancel()
-	return askHashes(ctx, c.Others, of, rev)
-}
-
-// errNotCompacted means that a member has not reached the compaction, so its hash is not
-// comparable.
-var errNotCompacted = errors.New("the member has not compacted to this revision yet")
-
-// compacted is like hashes, but excludes the members that have not compacted to rev. If the
-// keyspace is empty, such a member returns a different hash without being corrupt.
-func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) []hashResult {
-	newest := c.hashes(ctx, of, 0) // unlike the hash at rev, this reveals each member's last compaction
-	results := c.hashes(ctx, of, rev)
-	for i, n := range newest {
-		switch {
-		case n.err != nil:
-			results[i].err = n.err
-		case n.hash.Compacted < rev:
-			results[i].err = errNotCompacted
-		}
-	}
-	return results
-}
-
+// askHashes requests the members' hashes at rev.
 func askHashes(ctx context.Context, others Others, of []member.Member, rev int64) []hashResult {
 	return each(of, func(m member.Member) hashResult {
 		h, err := others.HashKV(ctx, m, rev)
-		return hashResult{m, h, err}
+		return hashResult{member: m, hash: h, err: err}
 	})
 }
 
@@ -102,7 +74,7 @@ func excludeCompacting(ctx context.Context, others Others, v *state.View, own me
 		return results
 	}
 	return each(results, func(a hashResult) hashResult {
-		if a.err != nil || a.hash.Compacted != own.Compacted || a.hash.Hash == own.Hash {
+		if !a.differs(own) {
 			return a
 		}
 		if r, err := others.Report(ctx, a.member); err != nil || !r.History.Applied.Known() {
@@ -112,60 +84,76 @@ func excludeCompacting(ctx context.Context, others Others, v *state.View, own me
 	})
 }
 
-// verdict is the outcome of comparing the members' hashes.
-type verdict struct {
-	compared int // number of peers whose hashes were comparable with this member's
-	agreed   bool
-	decided  bool        // a majority of all members has the same hash
-	bad      []member.ID // members whose hash differs from the majority's, in ascending order
+// lacks reports whether a member has not reached own.At even after it has applied all committed
+// entries. It also works for etcd members, which report no history.
+func lacks(ctx context.Context, others Others, a hashResult, own member.Hash) bool {
+	wasBehind := errors.Is(a.err, mvcc.ErrFuture) || a.err == nil && a.hash.At < own.At
+	if !wasBehind || others.Barrier(ctx, a.member) != nil {
+		return false
+	}
+	_, err := others.HashKV(ctx, a.member, own.At)
+	return errors.Is(err, mvcc.ErrFuture)
 }
 
-// judge compares hashes of one revision. Only hashes with the same compacted revision are
-// comparable. A hash is considered correct if a majority of all members has it. The argument size
-// is the number of members, including those that did not respond.
-func judge(self member.ID, own member.Hash, results []hashResult, size int) verdict {
-	groups := map[uint32][]member.ID{own.Hash: {self}}
-	compared := 0
+// verdict is the outcome of comparing the members' data.
+type verdict struct {
+	compared int // number of peers whose data was compared with this member's
+	// corrupt lists the members to raise an alarm for, in ascending order. It is empty if all agree,
+	// and holds only 0, for the whole cluster, if nothing shows which data is correct.
+	corrupt []member.ID
+}
+
+func (v verdict) undecided() bool { return slices.Contains(v.corrupt, 0) }
+
+// judge decides which members have the wrong data. It is the only function that does.
+//
+// Data is correct if a quorum of the voters has it, and at least two. Learners and unverified copies
+// can be found corrupt, but have no say, because a copy only repeats what its source says.
+func judge(members []member.Member, self member.ID, own member.Hash, results []hashResult) (v verdict) {
+	const diverged = -1 // differs from every hash
+	data := map[member.ID]int64{self: int64(own.Hash)}
+	isCopy := map[member.ID]bool{self: own.Unverified}
 	for _, a := range results {
-		if a.err != nil || a.hash.Compacted != own.Compacted {
-			continue
-		}
-		compared++
-		groups[a.hash.Hash] = append(groups[a.hash.Hash], a.member.ID)
-	}
-	v := verdict{compared: compared, agreed: len(groups) == 1}
-	for hash, ids := range groups {
-		if len(ids) > size/2 {
-			v.decided = true
-			delete(groups, hash) // the remaining groups are corrupt
-			break
+		isCopy[a.member.ID] = a.hash.Unverified
+		switch {
+		case a.diverged:
+			data[a.member.ID] = diverged
+		case a.comparable(own):
+			data[a.member.ID] = int64(a.hash.Hash)
 		}
 	}
-	if !v.agreed && v.decided {
-		for _, ids := range groups {
-			v.bad = append(v.bad, ids...)
-		}
-		slices.Sort(v.bad)
+	v.compared = len(data) - 1
+	versions := slices.Compact(slices.Sorted(maps.Values(data)))
+	if len(versions) == 1 {
+		return v
 	}
+	correct := slices.IndexFunc(versions, func(version int64) bool {
+		return member.FormQuorum(members, func(m member.Member) bool {
+			its, compared := data[m.ID]
+			return compared && its == version && !isCopy[m.ID]
+		})
+	})
+	if correct < 0 || len(member.Voters(members)) < 2 {
+		v.corrupt = []member.ID{0}
+		return v
+	}
+	maps.DeleteFunc(data, func(_ member.ID, its int64) bool { return its == versions[correct] })
+	v.corrupt = slices.Sorted(maps.Keys(data))
 	return v
 }
 
-// accused returns the IDs to raise an alarm for: the members that differ from the majority, or 0,
-// for the whole cluster, if the members disagree and there is no majority.
-func (v verdict) accused() []member.ID {
-	if !v.agreed && !v.decided {
-		return []member.ID{0}
-	}
-	return v.bad
-}
-
-// findings is the set of members that a check has found to be corrupt.
-type findings map[member.ID]bool
-
-func (f findings) add(ids ...member.ID) {
-	for _, id := range ids {
-		f[id] = true
+// logResults logs each result that does not match this member's hash. An operator needs the hashes
+// to repair the cluster.
+func logResults(log *slog.Logger, own member.Hash, results []hashResult) {
+	for _, a := range results {
+		log := log.With("remote-peer-id", a.member.ID.String(), "revision", own.At, "compact-revision", own.Compacted)
+		switch {
+		case a.err != nil:
+			log.Warn("cannot fetch hash from remote peer", "error", a.err)
+		case a.differs(own):
+			log.Error("found different hash values from remote peer", "local-member-hash", own.Hash, "remote-peer-hash", a.hash.Hash)
+		case !a.comparable(own):
+			log.Info("skipped a hash that covers other revisions", "remote-peer-revision", a.hash.At, "remote-peer-compact-revision", a.hash.Compacted)
+		}
 	}
 }
-
-func (f findings) sorted() []member.ID { return slices.Sorted(maps.Keys(f)) }

@@ -28,8 +28,8 @@ var (
 const whichToKeep = "to keep the other members' data, run 'kvd member rejoin' on this host; " +
 	"to keep this member's data, stop the other members and restore the same snapshot on all hosts"
 
-// Standing is this member's own state, for comparing its history with those of other members.
-type Standing struct {
+// localState is this member's own state, for comparing its history with those of other members.
+type localState struct {
 	ID            member.ID
 	Cluster       member.ClusterID
 	Members       []member.Member
@@ -38,14 +38,13 @@ type Standing struct {
 	Bootstrapping bool // the member's log has never received an entry from a leader
 }
 
-// Judge compares this member with the other members' reports, which are keyed by their IDs in this
+// judge compares this member with the other members' reports, which are keyed by their IDs in this
 // member's cluster. An error means that this member must exit. The warnings describe mismatched
 // members that do not force an exit, because this member can either run without them or wait for
 // them.
-func (s Standing) Judge(reports map[member.ID]member.Report) (warnings []string, err error) {
-	self := s.self()
-	var foreign, successors []string
-	var diverged []member.ID
+func (s localState) judge(reports map[member.ID]member.Report) (warnings []string, err error) {
+	self, _ := member.Report{Members: s.Members}.Member(s.ID)
+	var diverged, successors []member.Member
 	for _, peer := range s.Members {
 		r, answered := reports[peer.ID]
 		if !answered {
@@ -58,59 +57,38 @@ func (s Standing) Judge(reports map[member.ID]member.Report) (warnings []string,
 			return nil, fmt.Errorf("%w: %s was %s; members do not fetch a restored snapshot from each other, so move this member's data directory away and restore the same snapshot on this host",
 				ErrNotRestored, name, r.History)
 		case r.Cluster != s.Cluster:
-			warning := fmt.Sprintf("%s is in another cluster, %s%s", name, r.Cluster, bracketed(r.History))
-			warnings = append(warnings, warning)
+			warnings = append(warnings, fmt.Sprintf("%s is in another cluster, %s%s", name, r.Cluster, bracketed(r.History)))
 			if _, there := r.At(self.PeerURLs); there {
-				successors = append(successors, warning)
+				successors = append(successors, peer)
 			}
 		case !listed: // The peer has removed this member, which the transport reports, or has not heard of it yet.
 		case s.Bootstrapping && mine.HasRun():
-			return nil, s.fatalError(ErrHistory, []string{fmt.Sprintf("%s%s has a record that this member ran before, but this data directory has never been used in the cluster", name, bracketed(r.History))})
+			return nil, s.fatalError(ErrHistory, name+bracketed(r.History)+" has a record that this member ran before, but this data directory has never been used in the cluster")
 		case s.History.Contradicts(r.History):
-			warning := fmt.Sprintf("%s has diverged data%s", name, bracketed(r.History))
-			warnings = append(warnings, warning)
+			warnings = append(warnings, fmt.Sprintf("%s has diverged data%s", name, bracketed(r.History)))
 			if !r.History.Blank() || mine.HasRun() { // Otherwise the peer is empty and will exit with ErrNotRestored.
-				foreign = append(foreign, warning)
-				diverged = append(diverged, peer.ID)
+				diverged = append(diverged, peer)
 			}
 		}
 	}
 	// The others may have replaced a voter since they stopped talking to this member.
-	runWithoutSelf := slices.ContainsFunc(diverged, func(id member.ID) bool { return isQuorum(diverged, reports[id].Members) })
-	switch quorum := len(s.Members)/2 + 1; {
+	runWithoutSelf := slices.ContainsFunc(diverged, func(m member.Member) bool { return isQuorum(diverged, reports[m.ID].Members) })
+	switch {
 	case isQuorum(diverged, s.Members), runWithoutSelf:
-		return nil, s.fatalError(ErrHistory, foreign)
+		return nil, s.fatalError(ErrHistory, warnings...)
 	// A bootstrapping member is exempt, because it may be the first member of a new cluster that
 	// replaces the other members' cluster.
-	case len(successors) >= quorum && s.Starting && !s.Bootstrapping:
-		return nil, s.fatalError(ErrSuperseded, successors)
+	case isQuorum(successors, s.Members) && s.Starting && !s.Bootstrapping:
+		return nil, s.fatalError(ErrSuperseded, warnings...)
 	}
 	return warnings, nil
 }
 
-// isQuorum reports whether ids include more than half of the voters among members.
-func isQuorum(ids []member.ID, members []member.Member) bool {
-	voters := slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return m.Learner })
-	absent := slices.DeleteFunc(slices.Clone(voters), func(m member.Member) bool { return slices.Contains(ids, m.ID) })
-	return 2*len(absent) < len(voters)
-}
-
-func (s Standing) self() member.Member {
-	self, _ := member.Report{Members: s.Members}.Member(s.ID)
-	return self
-}
-
-func (s Standing) fatalError(kind error, why []string) error {
+func (s localState) fatalError(kind error, why ...string) error {
 	return fmt.Errorf("%w: this is member %s of cluster %s%s, and %s; %s", kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(why, ", and "), whichToKeep)
 }
 
-func describe(m member.Member) string {
-	name := m.Name
-	if name == "" {
-		name = m.ID.String()
-	}
-	return name + " at " + strings.Join(m.PeerURLs, ",")
-}
+func describe(m member.Member) string { return nameOf(m) + " at " + strings.Join(m.PeerURLs, ",") }
 
 func bracketed(h member.History) string {
 	if !h.Origin.Known() && !h.Applied.Known() {
@@ -119,32 +97,15 @@ func bracketed(h member.History) string {
 	return " (" + h.String() + ")"
 }
 
-// askReports returns the reports of the members that respond within limit.
-func askReports(ctx context.Context, others Others, of []member.Member, limit time.Duration) map[member.ID]member.Report {
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
-	reports := map[member.ID]member.Report{}
-	for i, r := range each(of, func(m member.Member) *member.Report {
-		if r, err := others.Report(ctx, m); err == nil {
-			return &r
-		}
-		return nil
-	}) {
-		if r != nil {
-			reports[of[i].ID] = *r
-		}
-	}
-	return reports
-}
-
 const (
 	historyInterval = time.Second      // interval between the checks of a HistoryWatch
-	historyTimeout  = 3 * time.Second  // timeout for a report; a starting member requests two
+	historyTimeout  = 3 * time.Second  // timeout for a report
 	warnInterval    = 30 * time.Second // interval between repeated warnings
 )
 
-// HistoryWatch checks a running member for diverged data. It covers the members that were
-// unreachable during the startup check.
+// HistoryWatch stops a member whose data has diverged from its cluster's. A member calls CheckStart
+// before Raft runs, CheckInitialMembers before it serves clients, and then Run, which covers the
+// members that were unreachable until then.
 type HistoryWatch struct {
 	ID      member.ID
 	Cluster member.ClusterID
@@ -187,11 +148,12 @@ func (w *HistoryWatch) compareInitialMembers(ctx context.Context) error {
 	if w.bootstrapPending() {
 		return nil
 	}
-	s := w.standing()
+	s := w.localState()
 	if !s.History.Blank() {
 		return nil
 	}
-	return w.compare(ctx, slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() }))
+	notRun := slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() })
+	return w.compare(w.askReports(ctx, notRun, historyTimeout))
 }
 
 // Run calls check once a second. It returns nil when ctx is done, or the error with which this
@@ -208,35 +170,47 @@ func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 // that have not run yet.
 func (w *HistoryWatch) check(ctx context.Context) error {
 	if w.Member.Status().Leader == 0 || !w.Joined() {
-		return w.compare(ctx, others(w.standing().Members, w.ID))
+		return w.compare(w.askReports(ctx, others(w.localState().Members, w.ID), historyTimeout))
 	}
 	return w.compareInitialMembers(ctx)
 }
 
-func (w *HistoryWatch) standing() Standing {
+func (w *HistoryWatch) localState() localState {
 	history := w.History() // read first, so that the membership is at least as new
 	view := w.Member.View()
-	return Standing{
+	return localState{
 		ID: w.ID, Cluster: w.Cluster, Members: view.Members.Members(), History: history,
 		Starting: !w.Joined(), Bootstrapping: w.Bootstrapping && view.Term <= member.BootstrapTerm,
 	}
 }
 
-func (w *HistoryWatch) compare(ctx context.Context, peers []member.Member) error {
-	if len(peers) == 0 {
+// askReports returns the reports of the members that respond within limit.
+func (w *HistoryWatch) askReports(ctx context.Context, of []member.Member, limit time.Duration) map[member.ID]member.Report {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	reports := map[member.ID]member.Report{}
+	for i, r := range each(of, func(m member.Member) *member.Report {
+		if r, err := w.Others.Report(ctx, m); err == nil {
+			return &r
+		}
 		return nil
+	}) {
+		if r != nil {
+			reports[of[i].ID] = *r
+		}
 	}
-	reports := askReports(ctx, w.Others, peers, historyTimeout)
-	s := w.standing() // read after the reports, which may reflect what this member did in the meantime
-	warnings, err := s.Judge(reports)
-	if len(warnings) > 0 && (len(warnings) != w.warnedCount || time.Since(w.warned) >= warnInterval) {
-		w.warnedCount, w.warned = len(warnings), time.Now()
-		s.warn(w.Logger, warnings)
-	}
-	return err
+	return reports
 }
 
-func (s Standing) warn(log *slog.Logger, warnings []string) {
-	log.Warn(fmt.Sprintf("members have different clusters or diverged data: this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
-		s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), whichToKeep))
+// compare returns the error with which the reports require this member to exit, and logs the
+// mismatches that do not.
+func (w *HistoryWatch) compare(reports map[member.ID]member.Report) error {
+	s := w.localState() // read after the reports, which may reflect what this member did in the meantime
+	warnings, err := s.judge(reports)
+	if len(warnings) > 0 && (len(warnings) != w.warnedCount || time.Since(w.warned) >= warnInterval) {
+		w.warnedCount, w.warned = len(warnings), time.Now()
+		w.Logger.Warn(fmt.Sprintf("members have different clusters or diverged data: this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
+			s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), whichToKeep))
+	}
+	return err
 }

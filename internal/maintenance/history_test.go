@@ -71,8 +71,8 @@ func TestHistoriesAreJudged(t *testing.T) {
 		for i, r := range c.peers {
 			reports[member.ID(i+2)] = r
 		}
-		s := Standing{ID: 1, Cluster: own, Members: c.self.Members, History: c.self.History, Starting: true, Bootstrapping: c.self.History.Applied.Index == 3}
-		doubts, err := s.Judge(reports)
+		s := localState{ID: 1, Cluster: own, Members: c.self.Members, History: c.self.History, Starting: true, Bootstrapping: c.self.History.Applied.Index == 3}
+		doubts, err := s.judge(reports)
 		if !errors.Is(err, c.want) || len(doubts) != c.doubts {
 			t.Errorf("%s: %q, %v", name, doubts, err)
 		}
@@ -206,7 +206,27 @@ func TestLearnersDoNotCountTowardTheQuorumThatContradictsAMember(t *testing.T) {
 		for _, id := range c.others {
 			reports[id] = member.Report{Members: c.members, History: at(9)}
 		}
-		if _, err := (Standing{ID: 1, Members: before, History: at(12)}).Judge(reports); !errors.Is(err, c.want) {
+		if _, err := (localState{ID: 1, Members: before, History: at(12)}).judge(reports); !errors.Is(err, c.want) {
+			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+func TestLearnersDoNotCountTowardTheQuorumThatSupersedesAMember(t *testing.T) {
+	members := append(founders(1, 2, 3), member.Member{ID: 4, Learner: true}, member.Member{ID: 5, Learner: true})
+	successor := member.Report{Cluster: 2, Members: members}
+	for name, c := range map[string]struct {
+		others []member.ID
+		want   error
+	}{
+		"two voters":               {ids(2, 3), ErrSuperseded},
+		"a voter and two learners": {ids(2, 4, 5), nil},
+	} {
+		reports := map[member.ID]member.Report{}
+		for _, id := range c.others {
+			reports[id] = successor
+		}
+		if _, err := (localState{ID: 1, Cluster: 1, Members: members, Starting: true}).judge(reports); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}

@@ -3,7 +3,8 @@
 // The leader sets the cluster version, ends a completed downgrade, and checks the members' data for
 // corruption. Every member reports CORRUPT alarms, monitors its quotas, disarms its NOSPACE alarm
 // when there is space again, and defragments its database, one member at a time. The package also
-// detects members whose data has diverged, at startup (CheckStart) and afterward (HistoryWatch).
+// detects members whose data has diverged, at startup and afterward (HistoryWatch), and verifies
+// the data that a member has copied from another one (VerifyCopy).
 // In a cluster with etcd members, it clears lease checkpoints and warns of unsafe etcd versions.
 //
 // The package changes replicated state only by proposing commands. It reaches other members through
@@ -114,6 +115,8 @@ type Dependencies struct {
 	// Joined is called once, when this member has joined the cluster and, if Promote is set, has
 	// become a voter. It may be nil.
 	Joined func()
+	// CopyMarker is the path of the file that MarkCopy writes.
+	CopyMarker string
 	// Space returns the database's space usage. If it is nil, quota checks and automatic
 	// defragmentation are disabled, and the four functions below may also be nil.
 	Space func() Space
@@ -132,7 +135,7 @@ type Dependencies struct {
 	Registry prometheus.Registerer // nil disables metrics
 }
 
-// Manager runs a member's background tasks. The tasks share no mutable state.
+// Manager runs a member's background tasks.
 type Manager struct {
 	env          env
 	versions     *versioner
@@ -140,6 +143,7 @@ type Manager struct {
 	quotas       *quotas
 	defragmenter *defragmenter
 	verifier     verifier
+	marker       *copyMarker
 	agreed       chan struct{} // closed when the cluster has a version
 }
 
@@ -165,7 +169,11 @@ func New(o Options, p Dependencies) (*Manager, error) {
 		p.Corrupt = func([]member.ID) {}
 	}
 	d := env{p, o}
-	u := &Manager{env: d, checks: newChecker(d), quotas: newQuotas(d), defragmenter: newDefragmenter(d), agreed: make(chan struct{})}
+	marker := readCopyMarker(p.CopyMarker)
+	u := &Manager{
+		env: d, checks: newChecker(d, marker), quotas: newQuotas(d), defragmenter: newDefragmenter(d),
+		marker: marker, agreed: make(chan struct{}),
+	}
 	u.versions = &versioner{
 		env: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1), agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
 	}
@@ -198,10 +206,7 @@ func (u *Manager) Run(ctx context.Context) error {
 	if u.versions.seen.Known() { // Check before the tasks start, because they may set the version.
 		u.versions.agree()
 	}
-	tasks := []func(context.Context){u.versions.run, u.versions.runDowngrades, u.observe, d.watchMixedCluster}
-	if d.Promote != nil || d.Joined != nil {
-		tasks = append(tasks, u.waitForPromotion)
-	}
+	tasks := []func(context.Context){u.versions.run, u.versions.runDowngrades, u.observe, u.runVerification, d.watchMixedCluster}
 	if d.o.CorruptCheck > 0 {
 		d.Logger.Info("enabled corruption checking", "interval", d.o.CorruptCheck)
 		tasks = append(tasks, u.checks.runPeriodic)
@@ -264,6 +269,11 @@ func others(all []member.Member, self member.ID) []member.Member {
 
 func contains(members []member.Member, id member.ID) bool {
 	return slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == id })
+}
+
+// isQuorum reports whether some includes a quorum of the voters among members.
+func isQuorum(some, members []member.Member) bool {
+	return member.FormQuorum(members, func(m member.Member) bool { return contains(some, m.ID) })
 }
 
 func nameOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }

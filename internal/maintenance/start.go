@@ -1,22 +1,18 @@
 package maintenance
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"strings"
 	"time"
 
 	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/state"
 )
 
 var (
-	// ErrCorrupt means that a majority of the members agree on data that differs from this
+	// ErrCorrupt means that a quorum of the voters agrees on data that differs from this
 	// member's.
 	ErrCorrupt = errors.New("this member's data differs from that of most members")
 	// ErrUndecided means that the members' data differs, and that too few of them agree to
@@ -24,157 +20,134 @@ var (
 	ErrUndecided = errors.New("found data inconsistency with peers")
 )
 
-// Start holds the input of CheckStart. A zero timeout takes the default given in its comment.
-type Start struct {
-	ID            member.ID
-	Cluster       member.ClusterID
-	View          *state.View // the state at startup; all of it is on disk
-	History       member.History
-	Bootstrapping bool // the member's log has never received an entry from a leader
-	Forced        bool // force-new-cluster is set, so the other members in View are about to be removed
-	Others        Others
-	AskTimeout    time.Duration       // members that do not respond within this time are skipped; default 1 s
-	HashTimeout   time.Duration       // timeout for the hashes of the reachable members; default 30 s
-	Logger        *slog.Logger        // nil disables logging
-	Progress      func(status string) // called with a description of the current step; may be nil
-}
+// Timeouts of the initial corruption check.
+const (
+	startAskTimeout  = time.Second // members that do not respond within this time are skipped
+	startHashTimeout = 30 * time.Second
+)
 
-// CheckStart is the initial corruption check. It compares a starting member with the running
-// members. It fails if this member's data is corrupt (ErrCorrupt), may be corrupt (ErrUndecided),
-// or has diverged (see Standing.Judge).
+// CheckStart is the initial corruption check. It compares a member whose Raft has not started with
+// the running members. It fails if this member's data is corrupt (ErrCorrupt), may be corrupt
+// (ErrUndecided), or has diverged (see localState.judge).
 //
 // It skips members that do not respond, are behind, or have compacted further. If all members start
-// at once, there may be none to compare with.
-func CheckStart(ctx context.Context, s Start) error {
-	s.complete()
-	all := s.View.Members.Members()
-	peers := others(all, s.ID)
+// at once, there may be none to compare with. If forced is true, force-new-cluster is about to remove
+// the other members, so their histories do not matter. The check describes its steps to progress.
+func (w *HistoryWatch) CheckStart(ctx context.Context, forced bool, progress func(status string)) error {
+	self := w.localState()
+	peers := others(self.Members, w.ID)
 	if len(peers) == 0 {
 		return nil
 	}
-	peers = s.reachable(ctx, peers)
-	if ctx.Err() != nil || len(peers) == 0 {
-		s.Logger.Info("skipping the initial corruption check: no other member is reachable")
+	progress("looking for other members to compare data with")
+	reports := w.askReports(ctx, peers, startAskTimeout)
+	if ctx.Err() != nil || len(reports) == 0 {
+		w.Logger.Info("skipping the initial corruption check: no other member is reachable")
 		return ctx.Err()
 	}
-	self := Standing{ID: s.ID, Cluster: s.Cluster, Members: all, History: s.History, Starting: true, Bootstrapping: s.Bootstrapping}
-	var reports map[member.ID]member.Report
-	if !s.Forced {
-		reports = askReports(ctx, s.Others, peers, s.AskTimeout)
-	}
-	warnings, err := self.Judge(reports)
-	if err != nil {
-		return err
-	}
-	if len(warnings) > 0 {
-		self.warn(s.Logger, warnings)
+	if !forced {
+		if err := w.compare(reports); err != nil {
+			return err
+		}
 	}
 	// The transport rejects members with a diverged history, so their hashes are irrelevant.
-	peers = slices.DeleteFunc(peers, func(m member.Member) bool { return s.History.Contradicts(reports[m.ID].History) })
-	s.Progress(fmt.Sprintf("comparing data with %d of the other members", len(peers)))
-	s.Logger.Info("starting initial corruption check", "timeout", s.HashTimeout)
-	ctx, cancel := context.WithTimeout(ctx, s.HashTimeout)
+	peers = slices.DeleteFunc(member.Voters(peers), func(m member.Member) bool {
+		r, responded := reports[m.ID]
+		return !responded || self.History.Contradicts(r.History)
+	})
+	progress(fmt.Sprintf("comparing data with %d of the other members", len(peers)))
+	w.Logger.Info("starting initial corruption check", "timeout", startHashTimeout)
+	ctx, cancel := context.WithTimeout(ctx, startHashTimeout)
 	defer cancel()
-	rev := s.View.Keys.Revision()
-	theirs := make(chan []hashResult, 1)
-	go func() { theirs <- askHashes(ctx, s.Others, peers, rev) }()
-	own, err := hashOf(s.View, rev)
-	results := <-theirs
-	if err == nil && s.View.Keys.LiveKeys() == 0 {
-		err = s.translate(results, own.Hash)
-	}
+	own, results, err := w.startHashes(ctx, peers)
 	if err != nil {
-		return fmt.Errorf("%s failed to fetch hash: %w", s.ID, err)
+		return fmt.Errorf("%s failed to fetch hash: %w", w.ID, err)
 	}
-	results = excludeCompacting(ctx, s.Others, s.View, own, results)
-	if err := s.evaluate(own, results, len(all)); err != nil {
+	if err := w.checkHashes(self.Members, own, results); err != nil || forced {
 		return err
 	}
-	return s.checkNotAhead(ctx, self, reports, results)
+	return w.checkNotAhead(ctx, self, reports, own, results)
 }
 
-func (s *Start) complete() {
-	s.AskTimeout, s.HashTimeout = cmp.Or(s.AskTimeout, time.Second), cmp.Or(s.HashTimeout, 30*time.Second)
-	if s.Progress == nil {
-		s.Progress = func(string) {}
+// startHashes returns the hashes of this member and of the peers at this member's revision. All of
+// this member's data is on disk, so it needs no flush.
+func (w *HistoryWatch) startHashes(ctx context.Context, peers []member.Member) (member.Hash, []hashResult, error) {
+	v := w.Member.View()
+	theirs := make(chan []hashResult, 1)
+	go func() { theirs <- askHashes(ctx, w.Others, peers, v.Keys.Revision()) }()
+	own, err := hashOf(v, v.Keys.Revision())
+	results := <-theirs
+	if err != nil || v.Keys.LiveKeys() > 0 {
+		return own, results, err
 	}
-	s.Logger = cmp.Or(s.Logger, slog.New(slog.DiscardHandler)).With("local-member-id", s.ID.String())
-}
-
-// reachable returns the members that respond to a version request.
-func (s *Start) reachable(ctx context.Context, peers []member.Member) (awake []member.Member) {
-	s.Progress("looking for other members to compare data with")
-	ctx, cancel := context.WithTimeout(ctx, s.AskTimeout)
-	defer cancel()
-	for i, results := range each(peers, func(m member.Member) bool { _, err := s.Others.Version(ctx, m); return err == nil }) {
-		if results {
-			awake = append(awake, peers[i])
-		}
-	}
-	return awake
-}
-
-// translate prevents a false mismatch in an empty keyspace. There, as in etcd, the hash of a
-// revision changes when that revision is compacted. If a result is the hash that this member would
-// have after that compaction, translate replaces it with this member's current hash (own).
-func (s *Start) translate(results []hashResult, own uint32) error {
-	compacted, err := s.View.Keys.NextCompactionHash()
+	// In an empty keyspace, as in etcd, the hash of a revision changes when that revision is
+	// compacted. The hash that this member would have after that compaction is therefore a match.
+	compacted, err := v.Keys.NextCompactionHash()
 	for i := range results {
 		if results[i].hash.Hash == compacted {
-			results[i].hash.Hash = own
+			results[i].hash.Hash = own.Hash
 		}
 	}
-	return err
+	return own, excludeCompacting(ctx, w.Others, v, own, results), err
 }
 
-// evaluate returns an error if the results show that this member must not start.
-func (s *Start) evaluate(own member.Hash, results []hashResult, size int) error {
-	var differ []string
+// checkHashes returns an error if the results show that this member must not start.
+func (w *HistoryWatch) checkHashes(members []member.Member, own member.Hash, results []hashResult) error {
+	logResults(w.Logger, own, results)
+	var names []string
 	for _, a := range results {
-		if s.explain(own, a) {
-			differ = append(differ, a.member.Name+" ("+a.member.ID.String()+")")
+		if a.differs(own) {
+			names = append(names, a.member.Name+" ("+a.member.ID.String()+")")
 		}
 	}
-	ruling := judge(s.ID, own, results, size)
-	switch {
-	case ruling.agreed && ruling.compared == 0:
-		s.Logger.Info("initial corruption check: no other member had a comparable hash")
-		return nil
-	case ruling.agreed:
-		s.Logger.Info("initial corruption checking passed; no corruption", "number-of-peers-checked", ruling.compared)
-		return nil
-	case !ruling.decided:
+	differ := strings.Join(names, ", ")
+	switch ruling := judge(members, w.ID, own, results); {
+	case ruling.undecided():
 		return fmt.Errorf("%s %w: the data at revision %d differs on %s, and too few members agree to determine which data is correct; "+
 			"start the other members, or compare the output of 'kvctl endpoint hashkv' on each host; "+
-			"if the other members exit with this error too, stop kvd on %[4]s until they have started", s.ID, ErrUndecided, own.At, strings.Join(differ, ", "))
+			"if the other members exit with this error too, stop kvd on %[4]s until they have started", w.ID, ErrUndecided, own.At, differ)
+	case slices.Contains(ruling.corrupt, w.ID):
+		return fmt.Errorf("member %s: %w: at revision %d it does not match %s; replace this member with 'kvd member rejoin'",
+			w.ID, ErrCorrupt, own.At, differ)
+	case len(ruling.corrupt) > 0:
+		w.Logger.Error("other members have corrupt data; a quorum agrees with this member", "members", differ)
+	case ruling.compared == 0:
+		w.Logger.Info("initial corruption check: no other member had a comparable hash")
+	default:
+		w.Logger.Info("initial corruption checking passed; no corruption", "number-of-peers-checked", ruling.compared)
 	}
-	for _, id := range ruling.bad {
-		if id == s.ID {
-			return fmt.Errorf("member %s: %w: at revision %d it does not match %s; replace this member with 'kvd member rejoin'",
-				s.ID, ErrCorrupt, own.At, strings.Join(differ, ", "))
-		}
-	}
-	s.Logger.Error("other members have corrupt data; a quorum agrees with this member", "members", strings.Join(differ, ", "))
 	return nil
 }
 
-// explain logs a result unless it matches this member's hash. It reports whether the result is a
-// mismatch.
-func (s *Start) explain(own member.Hash, a hashResult) bool {
-	log := s.Logger.With("local-member-revision", own.At, "local-member-compact-revision", own.Compacted,
-		"local-member-hash", own.Hash, "remote-peer-id", a.member.ID.String())
-	switch {
-	case errors.Is(a.err, mvcc.ErrFuture):
-		log.Warn("cannot fetch hash from slow remote peer", "error", a.err)
-	case errors.Is(a.err, mvcc.ErrCompacted):
-		log.Warn("cannot fetch hash from remote peer; local member is behind", "error", a.err)
-	case a.err != nil:
-		log.Warn("cannot fetch hash from remote peer", "error", a.err)
-	case a.hash.Compacted != own.Compacted:
-		log.Info("found different compact revision values from remote peer", "remote-peer-compact-revision", a.hash.Compacted)
-	case a.hash.Hash != own.Hash:
-		log.Warn("found different hash values from remote peer", "remote-peer-hash", a.hash.Hash, "remote-peer-compact-revision", a.hash.Compacted)
-		return true
+// checkNotAhead returns an error if this member has applied entries that its running cluster never
+// committed. Such a member would win the next election and spread its diverged data.
+func (w *HistoryWatch) checkNotAhead(ctx context.Context, self localState, reports map[member.ID]member.Report, own member.Hash, results []hashResult) error {
+	listsSelf := func(m member.Member) bool {
+		return reports[m.ID].Cluster == w.Cluster && contains(reports[m.ID].Members, w.ID)
 	}
-	return false
+	if !member.FormQuorum(self.Members, listsSelf) { // Without a quorum, the commit index is unknown.
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, startAskTimeout)
+	defer cancel()
+	at := self.History.Applied
+	behind := each(results, func(a hashResult) bool {
+		switch its := reports[a.member.ID].History.Applied; {
+		case !listsSelf(a.member):
+			return false
+		case !its.Known():
+			return lacks(ctx, w.Others, a, own)
+		case its.Index >= at.Index || w.Others.Barrier(ctx, a.member) != nil:
+			return false
+		}
+		r, err := w.Others.Report(ctx, a.member)
+		return err == nil && r.History.Applied.Known() && r.History.Applied.Index < at.Index
+	})
+	i := slices.Index(behind, true)
+	if i < 0 {
+		return nil
+	}
+	peer := results[i].member
+	return self.fatalError(ErrHistory, fmt.Sprintf("%s%s has applied everything that its cluster has committed, but has not reached %s",
+		describe(peer), bracketed(reports[peer.ID].History), at))
 }

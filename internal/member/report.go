@@ -59,6 +59,9 @@ type Hash struct {
 	Revision  int64 // the member's newest revision when it responded
 	Compacted int64 // the hash excludes history up to this revision; -1 if none
 	At        int64 // the revision that was hashed
+	// Unverified is true if the member has installed a snapshot, and has not confirmed its data with
+	// other members since. etcd, and kvd up to 1.11, do not report it.
+	Unverified bool
 }
 
 // Comparable reports whether two hashes cover the same revisions. Other hashes differ even if the

@@ -221,7 +221,8 @@ func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.Clust
 		}
 		newest := h.GetHeader().GetRevision()
 		at := cmp.Or(h.HashRevision, rev, newest) // etcd 3.5 does not report the revision that it hashed.
-		return member.Hash{Hash: h.Hash, Revision: newest, Compacted: h.CompactRevision, At: at}, nil
+		unverified := a.header.Get(headerUnverified) != ""
+		return member.Hash{Hash: h.Hash, Revision: newest, Compacted: h.CompactRevision, At: at, Unverified: unverified}, nil
 	})
 }
 

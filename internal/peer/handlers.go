@@ -159,6 +159,9 @@ func (q *queries) hash(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 	default:
 		q.self.setClusterHeader(w)
+		if hash.Unverified {
+			w.Header().Set(headerUnverified, "true")
+		}
 		writeJSON(w, http.StatusOK, &pb.HashKVResponse{
 			Header: &pb.ResponseHeader{Revision: hash.Revision},
 			Hash:   hash.Hash, CompactRevision: hash.Compacted, HashRevision: hash.At,

@@ -146,7 +146,7 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 func TestTheClientUnderstandsHandlers(t *testing.T) {
 	d := &fakeHandlers{
 		members:  []member.Member{{ID: 5, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m"}},
-		versions: Versions{Server: "3.7.5"}, hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1}, ttl: 3, downgrade: true,
+		versions: Versions{Server: "3.7.5"}, hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1, Unverified: true}, ttl: 3, downgrade: true,
 	}
 	b := answering(t, d)
 	c := NewClient(ClientOptions{})
@@ -163,7 +163,7 @@ func TestTheClientUnderstandsHandlers(t *testing.T) {
 	if enabled, err := c.DowngradeEnabled(ctx, b.url); err != nil || !enabled {
 		t.Errorf("downgrade is %v, %v", enabled, err)
 	}
-	if h, err := c.HashKV(ctx, urls, testCluster, 4); err != nil || h != (member.Hash{Hash: 7, Revision: 9, Compacted: -1, At: 4}) {
+	if h, err := c.HashKV(ctx, urls, testCluster, 4); err != nil || h != (member.Hash{Hash: 7, Revision: 9, Compacted: -1, At: 4, Unverified: true}) {
 		t.Errorf("the hash is %v, %v", h, err)
 	}
 	if m, err := c.Promote(ctx, urls, 5, "secret"); err != nil || len(m) != 1 || d.token != "secret" {

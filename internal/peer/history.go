@@ -15,8 +15,9 @@ const (
 	headerHistory     = "X-Kvd-History"
 	headerToken       = "X-Kvd-Token-Digest"
 	headerMaxLearners = "X-Kvd-Max-Learners"
-	historyFormat     = "%d:%d,%d:%d" // index:revision after bootstrap, then index:revision of the last applied entry
-	historyQuery      = "history"     // query parameter of /members; without it, the response is the same as etcd's
+	headerUnverified  = "X-Kvd-Unverified-Copy" // in the response to a hash request
+	historyFormat     = "%d:%d,%d:%d"           // index:revision after bootstrap, then index:revision of the last applied entry
+	historyQuery      = "history"               // query parameter of /members; without it, the response is the same as etcd's
 )
 
 // ErrHistory means that the other member has the same cluster ID, but its data has diverged.

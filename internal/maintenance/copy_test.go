@@ -3,6 +3,7 @@ package maintenance
 import (
 	"context"
 	"errors"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -115,5 +116,81 @@ func TestALargeCopyGetsTimeAndIsRarelyHashedAgain(t *testing.T) {
 		if !errors.Is(err, ErrCopyDiffers) || asked.n.Load() != 3 {
 			t.Errorf("after %d hashes: %v", asked.n.Load(), err)
 		}
+	})
+}
+
+func TestACopyDoesNotOutvoteAnIntactMember(t *testing.T) {
+	for name, c := range map[string]struct {
+		size                      int
+		learners, copies, damaged []member.ID
+		want                      []member.ID
+		start                     error // of member 2
+	}{
+		"a learner":                    {size: 3, learners: ids(3), damaged: ids(1, 3), want: ids(0), start: ErrUndecided},
+		"a voter with a snapshot":      {size: 3, copies: ids(3), damaged: ids(1, 3), want: ids(0), start: ErrUndecided},
+		"a leader with a snapshot":     {size: 3, copies: ids(1), damaged: ids(1, 3), want: ids(0), start: ErrUndecided},
+		"the only voter and a learner": {size: 3, learners: ids(2, 3), damaged: ids(1, 3), want: ids(0), start: ErrUndecided},
+		"two spares":                   {size: 5, learners: ids(4, 5), damaged: ids(1, 4, 5), want: ids(1, 4, 5)},
+		"a damaged copy":               {size: 3, copies: ids(3), damaged: ids(3), want: ids(3)},
+	} {
+		for _, check := range []Options{everyMinute, compactionsEveryMinute} {
+			t.Run(name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					cluster := newCluster(t, c.size, c.learners...)
+					cluster.damage(c.damaged...)
+					cluster.compact(3)
+					leader := cluster.newManager(1, check, func(p *Dependencies) { p.CopyMarker = filepath.Join(t.TempDir(), "copy") })
+					for _, id := range c.copies {
+						cluster.find(id).copied = true
+					}
+					if cluster.find(1).copied {
+						testkit.Must(t, leader.MarkCopy(1))
+					}
+					if err := start(cluster, 2); !errors.Is(err, c.start) {
+						t.Errorf("the start: got %v, want %v", err, c.start)
+					}
+					defer run(t, leader)()
+					time.Sleep(time.Minute + time.Second)
+					wantAlarms(t, cluster, c.want...)
+				})
+			})
+		}
+	}
+}
+
+func TestAMemberIsACopyAcrossRestartsUntilItHasVerifiedItsSnapshot(t *testing.T) {
+	for name, c := range map[string]struct {
+		damaged  []member.ID
+		snapshot uint64
+		want     bool
+	}{
+		"intact":            {snapshot: 5},
+		"damaged":           {snapshot: 5, damaged: ids(1, 3), want: true},
+		"not installed yet": {snapshot: 500, want: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			cluster, path := newCluster(t, 3), filepath.Join(t.TempDir(), "copy")
+			cluster.damage(c.damaged...)
+			restart := func() *Manager {
+				return cluster.newManager(3, Options{}, func(p *Dependencies) { p.CopyMarker = path })
+			}
+			testkit.Must(t, restart().MarkCopy(c.snapshot))
+			stop := run(t, restart())
+			time.Sleep(time.Minute)
+			stop()
+			if got := restart().IsUnverifiedCopy(); got != c.want {
+				t.Errorf("%s: it is an unverified copy: %v", name, got)
+			}
+		})
+	}
+}
+
+func TestThePeriodicCheckComparesWhenNoWriteHasFollowedACompaction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := filled(t, 3, 2)
+		c.compact(c.find(1).View().Keys.Revision())
+		defer run(t, c.newManager(1, everyMinute))()
+		time.Sleep(time.Minute + time.Second)
+		wantAlarms(t, c, 2)
 	})
 }

@@ -4,11 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/clock"
 	"kvd/internal/member"
 	"kvd/internal/notice"
@@ -22,8 +25,8 @@ var (
 	errNotCompared = errors.New("the data has not been compared")
 )
 
-// promoteInterval is the interval between a learner's attempts to become a voter.
-const promoteInterval = time.Second
+// verifyInterval is the interval between a member's attempts to verify its data or to become a voter.
+const verifyInterval = time.Second
 
 // verifier holds the last failure of VerifyCopy.
 type verifier struct {
@@ -51,8 +54,12 @@ func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 	if last.id == id && time.Now().Before(last.retryAt) {
 		return last.err
 	}
+	snapshot, applied := u.marker.snapshot(), u.env.Member.View().Applied
 	// A large database gets more time at each attempt.
 	took, err := u.env.verifyCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
+	if err == nil && id == u.env.ID && applied >= snapshot {
+		return u.marker.clear(snapshot)
+	}
 	if err == nil || ctx.Err() != nil {
 		return err
 	}
@@ -73,12 +80,15 @@ func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration)
 		return 0, member.ErrNotFound
 	}
 	voters := member.Voters(others(v.Members.Members(), id))
+	if len(voters) == 0 {
+		return 0, nil
+	}
 	notCompared := func(why string) error {
 		return fmt.Errorf("%w between %s and a quorum of the voters, because %s", errNotCompared, nameOf(copied), why)
 	}
 	// Afterward, the members have the view's revision. No member hashes in vain while others are down.
 	ready := d.caughtUp(ctx, append(slices.Clone(voters), copied))
-	if !contains(ready, id) || !member.FormQuorum(voters, func(m member.Member) bool { return contains(ready, m.ID) }) {
+	if !contains(ready, id) || !isQuorum(ready, voters) {
 		return 0, notCompared("some of them are down or behind")
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
@@ -110,7 +120,7 @@ func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration)
 		}
 	}
 	switch {
-	case member.FormQuorum(voters, func(m member.Member) bool { return contains(same, m.ID) }):
+	case isQuorum(same, voters):
 		return took, nil
 	case len(differ) == 0:
 		return took, notCompared("their hashes were late or covered different revisions")
@@ -138,13 +148,88 @@ func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready []me
 	return ready
 }
 
+// copyMarker records that this member has received another member's database, and has not verified it
+// yet. It is a file that holds the snapshot's index, so that a restart does not make a copy count. All
+// methods are safe for concurrent use.
+type copyMarker struct {
+	path  string
+	mu    sync.Mutex
+	index uint64 // 0 if there is no marker
+}
+
+func readCopyMarker(path string) *copyMarker {
+	text, err := os.ReadFile(path)
+	if errors.Is(err, os.ErrNotExist) {
+		return &copyMarker{path: path}
+	}
+	index, _ := strconv.ParseUint(string(text), 10, 64) // An unreadable marker is still a marker.
+	return &copyMarker{path: path, index: max(index, 1)}
+}
+
+func (c *copyMarker) snapshot() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.index
+}
+
+func (c *copyMarker) isSet() bool { return c.snapshot() > 0 }
+
+func (c *copyMarker) set(index uint64) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.index = max(c.index, index)
+	return atomicfile.Write(c.path, strconv.AppendUint(nil, c.index, 10), atomicfile.Options{})
+}
+
+// clear removes the marker, unless a later snapshot has arrived since the given one.
+func (c *copyMarker) clear(index uint64) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.index == 0 || c.index != index {
+		return nil
+	}
+	c.index = 0
+	if err := os.Remove(c.path); !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// MarkCopy must succeed before this member accepts the snapshot with the given index. The member's
+// hash then has no say in which data is correct until VerifyCopy has passed. It is safe for
+// concurrent use.
+func (u *Manager) MarkCopy(index uint64) error { return u.marker.set(index) }
+
+// IsUnverifiedCopy reports whether MarkCopy has been called since this member last passed VerifyCopy.
+// It is safe for concurrent use.
+func (u *Manager) IsUnverifiedCopy() bool { return u.marker.isSet() }
+
+// runVerification completes this member's joining, and then verifies each snapshot that it installs.
+func (u *Manager) runVerification(ctx context.Context) {
+	d := &u.env
+	if d.Promote != nil || d.Joined != nil {
+		u.waitForPromotion(ctx)
+	}
+	logged := ""
+	for clock.Sleep(ctx, verifyInterval) == nil {
+		if snapshot := u.marker.snapshot(); snapshot == 0 || d.Member.View().Applied < snapshot {
+			continue
+		}
+		err := u.VerifyCopy(ctx, d.ID)
+		if err != nil && err.Error() != logged && ctx.Err() == nil {
+			logged = err.Error()
+			d.Logger.Warn("failed to verify the snapshot that this member has received; retrying", "error", err)
+		}
+	}
+}
+
 // waitForPromotion waits until this member has joined the cluster, promotes it if that is
 // configured, and then calls Joined.
 func (u *Manager) waitForPromotion(ctx context.Context) {
 	d := &u.env
 	defer d.Notices.Clear(notice.Promotion)
 	reason := ""
-	for clock.Sleep(ctx, promoteInterval) == nil {
+	for clock.Sleep(ctx, verifyInterval) == nil {
 		self, known := d.Member.View().Members.Member(d.ID)
 		switch {
 		case !known || d.Member.Status().Leader == 0: // The member has not received the cluster's state yet.
