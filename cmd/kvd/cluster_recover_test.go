@@ -63,7 +63,7 @@ func TestAnOldMemberLearnsOfItsRemovalDespiteANewCA(t *testing.T) {
 	one, two := newPair(t)
 	one.service(t, "stop")
 	ends(t, two.typed(t, "recover", "--yes"), 0, "a new CA will be created")
-	_ = exec.Command(one.systemctl(), "start", "kvd").Run() // The member never becomes ready.
+	_ = exec.CommandContext(limited(t), one.systemctl(), "start", "kvd").Run() // The member never becomes ready.
 	one.wantLogged(t, "the removal was reported by two")
 }
 

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"errors"
 	"io"
@@ -231,12 +232,17 @@ func TestMoveLeaderAndDowngrade(t *testing.T) {
 	}
 }
 
-func TestCancelingADowngradeFailsWithoutQuorum(t *testing.T) {
+func TestADowngradeIsNotCanceledIfTheVersionCannotBeRestored(t *testing.T) {
 	s := newFakeMember(t)
 	maintenance := pb.NewMaintenanceClient(serve(t, s, Options{}))
-	s.refuse = replica.ErrTimeout
+	s.server.maintenance.restore = func(context.Context) error { return replica.ErrTimeout }
+	enable := &pb.DowngradeRequest{Action: pb.DowngradeRequest_ENABLE, Version: "3.6"}
+	testkit.Value(maintenance.Downgrade(t.Context(), enable))(t)
 	_, err := maintenance.Downgrade(t.Context(), &pb.DowngradeRequest{Action: pb.DowngradeRequest_CANCEL})
 	expectError(t, err, codes.Unavailable, "etcdserver: request timed out")
+	if !s.View().Members.Downgrade().Enabled {
+		t.Error("the downgrade was canceled")
+	}
 }
 
 func TestDowngradeRefusedWithoutClusterVersion(t *testing.T) {
