@@ -25,6 +25,7 @@ var layers = []layer{
 	{"model", `auth lease member mvcc`},
 	{"state", `state`},
 	{"engine", `peer/address peer replica watch`},
+	{"cluster changes", `cluster/survey cluster/replace`},
 	{"services", `api autopilot
 		backup/target backup backup/restore backup/ship
 		httpapi maintenance

@@ -27,9 +27,12 @@ func (r Report) Member(id ID) (Member, bool) {
 
 // At returns the member that has any of the given peer URLs.
 func (r Report) At(urls []string) (Member, bool) {
-	return r.find(func(m Member) bool {
-		return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return slices.Contains(urls, u) })
-	})
+	return r.find(func(m Member) bool { return ShareURL(m.PeerURLs, urls) })
+}
+
+// ShareURL reports whether two lists have a URL in common.
+func ShareURL(a, b []string) bool {
+	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
 }
 
 func (r Report) find(is func(Member) bool) (Member, bool) {

@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+
+	"kvd/internal/member"
 )
 
 // standingPath is the endpoint at which a member returns its Standing. Only kvd 1.10 and later has it.
@@ -27,16 +29,19 @@ func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.In
 // Standing is what the recovery commands and the backup need to know about a running member, in addition to its
 // member list. A member returns it even if it has no quorum.
 type Standing struct {
-	HasLeader bool     `json:"has-leader"`
-	Log       LogEnd   `json:"log"`
-	Backup    []string `json:"backup,omitempty"` // the member's backup targets
+	Member    member.ID `json:"member,omitempty"` // 0 for kvd up to 1.11
+	HasLeader bool      `json:"has-leader"`
+	Log       LogEnd    `json:"log"`
+	Backup    []string  `json:"backup,omitempty"` // the member's backup targets
 	// EncryptsBackup is true if the member has the option backup-key-file.
 	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
 }
 
 func (q *queries) standing(w http.ResponseWriter, r *http.Request) {
 	if method(w, r, http.MethodGet) {
-		writeJSON(w, http.StatusOK, q.Standing())
+		s := q.Standing()
+		s.Member = q.self.id
+		writeJSON(w, http.StatusOK, s)
 	}
 }
 

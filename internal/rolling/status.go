@@ -62,6 +62,8 @@ type Role struct {
 	Impaired bool `json:"impaired,omitempty"`
 	// Undersized is true for a learner whose quotas are too small for the cluster's data.
 	Undersized bool `json:"too_small,omitempty"`
+	// LacksCAKeys is true if the built-in CA issues the member's certificates, and it is not a signer.
+	LacksCAKeys bool `json:"lacks_ca_keys,omitempty"`
 }
 
 // NotCaughtUp is the value of Member.Unavailable for a member that cannot complete a linearizable

@@ -1,0 +1,168 @@
+package survey
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/peer"
+)
+
+// dialTimeout is how long a host may take to accept a connection before it counts as down.
+const dialTimeout = 5 * time.Second
+
+// ErrDown is Member.Err if no member with data runs at the peer URLs.
+var ErrDown = errors.New("it does not respond")
+
+// Observer describes the process that surveys a cluster from the outside.
+type Observer struct {
+	Cluster member.ClusterID // of the data on its host; 0 if there is none
+	ID      member.ID        // of the data on its host; 0 if there is none
+	// URLs are the peer URLs that lead to its host now. They are not probed, because a connection to a
+	// socket unit would start the member.
+	URLs []string
+}
+
+// Hosts probes the given members except the observer's own, and then the further members that the
+// responses from the observer's cluster list. The given list may be outdated, so each result describes
+// the member that has responded, which may be another one or belong to another cluster.
+func Hosts(ctx context.Context, client *peer.Client, o Observer, known []member.Member) Members {
+	probed := slices.Clone(o.URLs)
+	probeNew := func(candidates []member.Member) Members {
+		var unprobed []member.Member
+		for _, m := range candidates {
+			isOwn := o.ID != 0 && m.ID == o.ID
+			if !isOwn && !member.ShareURL(m.PeerURLs, probed) {
+				unprobed = append(unprobed, m)
+				probed = append(probed, m.PeerURLs...)
+			}
+		}
+		return Probe(ctx, client, unprobed)
+	}
+	all := probeNew(known)
+	var listed []member.Member
+	for _, m := range all.RunningIn(o.Cluster) {
+		listed = append(listed, m.Report.Members...)
+	}
+	all = append(all, probeNew(listed)...)
+	running := all.RunningIn(o.Cluster)
+	return all.Where(func(m Member) bool {
+		_, hasMoved := running.Find(m.ID)
+		return !m.IsDown() || !hasMoved
+	})
+}
+
+// Probe asks the members concurrently, through their peer ports.
+func Probe(ctx context.Context, client *peer.Client, members []member.Member) Members {
+	all := Of(members)
+	var probes sync.WaitGroup
+	for i := range all {
+		probes.Go(func() { all[i].probe(ctx, client) })
+	}
+	probes.Wait()
+	return all
+}
+
+func (m *Member) probe(ctx context.Context, client *peer.Client) {
+	m.Presence, m.Err = Down, ErrDown
+	for _, url := range m.PeerURLs {
+		if !strings.HasPrefix(url, "unix") && !Accepts(ctx, url) {
+			continue
+		}
+		report, err := client.Report(ctx, url)
+		switch {
+		case err == nil:
+			m.Presence, m.Err, m.Report = Up, nil, report
+			m.describe(ctx, client, url)
+			return
+		case errors.Is(err, syscall.ENOENT), errors.Is(err, syscall.ECONNREFUSED), client.AwaitsRejoin(ctx, url):
+		default:
+			m.Presence, m.Err = Unknown, err
+		}
+	}
+}
+
+// describe completes m, which has responded at url.
+func (m *Member) describe(ctx context.Context, client *peer.Client, url string) {
+	// A member that does not tell its ID is the one that its own list has at this URL.
+	responder, found := m.Report.At([]string{url})
+	if standing, err := client.Standing(ctx, url); err == nil {
+		m.Standing = &standing
+		if standing.Member != 0 {
+			responder, found = m.Report.Member(standing.Member)
+		}
+	}
+	if found {
+		responder.PeerURLs = m.PeerURLs
+		m.Member = responder
+	}
+	// kvd and etcd both serve the downgrade status with a linearizable read. Without a leader, the
+	// request would only time out.
+	if m.Standing == nil || m.Standing.HasLeader {
+		_, err := client.DowngradeEnabled(ctx, url)
+		m.HasQuorum = err == nil
+	}
+}
+
+// Accepts reports whether a TCP connection to any of the URLs succeeds.
+func Accepts(ctx context.Context, urls ...string) bool {
+	return slices.ContainsFunc(urls, func(text string) bool {
+		u, err := url.Parse(text)
+		if err != nil {
+			return false
+		}
+		conn, err := (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", u.Host)
+		if err != nil {
+			return false
+		}
+		conn.Close()
+		return true
+	})
+}
+
+// The following methods interpret the results of Probe.
+
+// RunningIn returns the members that have responded as members of the cluster.
+func (all Members) RunningIn(cluster member.ClusterID) Members {
+	return all.Where(func(m Member) bool { return m.IsUp() && m.Report.Cluster == cluster })
+}
+
+// AreQuorumOf reports whether the members that have responded are a quorum of the reported cluster.
+// The last argument is the ID of one more member to count, or 0.
+func (all Members) AreQuorumOf(r member.Report, also member.ID) bool {
+	running := all.RunningIn(r.Cluster).IDs()
+	return member.FormQuorum(r.Members, func(m member.Member) bool { return m.ID == also || slices.Contains(running, m.ID) })
+}
+
+// Live returns the running members whose cluster has quorum. A cluster also counts as live if enough
+// of its voters respond, because they are about to elect a leader.
+func (all Members) Live() Members {
+	return all.Where(func(m Member) bool { return m.IsUp() && (m.HasQuorum || all.AreQuorumOf(m.Report, 0)) })
+}
+
+// Newest returns the running member of the cluster with the newest log, if that log is newer than one
+// that ends at own. A cluster ID of 0 matches every cluster.
+func (all Members) Newest(cluster member.ClusterID, own peer.LogEnd) (newest Member, found bool) {
+	for _, m := range all {
+		if !m.IsUp() || cluster != 0 && m.Report.Cluster != cluster {
+			continue
+		}
+		// An older version reports only its last applied entry. That entry is committed, so a log that
+		// does not reach it is worse, whatever its term.
+		end := peer.LogEnd{Term: own.Term, Index: m.Report.History.Applied.Index}
+		if m.Standing != nil {
+			end = m.Standing.Log
+		}
+		if end.Compare(own) > 0 {
+			newest, found, own = m, true, end
+		}
+	}
+	return newest, found
+}

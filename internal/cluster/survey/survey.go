@@ -1,0 +1,204 @@
+// Package survey finds out who the members of a cluster are, which of them respond, what each holds,
+// and whether they have quorum. Every command and every automatic mechanism that changes a cluster
+// decides on a survey.
+//
+// A running member takes one with a [Surveyor]. A process that is not a running member uses [Hosts].
+// ../DESIGN.md has the design.
+package survey
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/rolling"
+)
+
+// DefaultPriority is the default of leader-priority. It is also the priority of a member that runs
+// etcd or an older kvd.
+const DefaultPriority = 1
+
+// Cluster is the result of a survey. It is a value without I/O, on which pure functions decide.
+type Cluster struct {
+	ID      member.ClusterID
+	Self    member.ID // the observer; 0 if it is not a member
+	Leader  member.ID // 0 if there is none
+	Term    uint64
+	Members Members
+	Removed []member.ID
+	// Confirmed is true if the survey includes everything that was committed before it began, which
+	// also shows that the cluster had quorum.
+	Confirmed bool
+
+	Alarms      int         // the number of active alarms of all kinds
+	Corrupt     []member.ID // the members with a CORRUPT alarm; 0 is the whole cluster
+	RestartLock bool        // a member holds the restart lock
+	Record      Record      // of the replacement in progress; see Cluster.Vacancy
+}
+
+// Presence says whether a member runs.
+type Presence uint8
+
+// The presences. Unknown is the zero value, so that a missing response never counts as either of
+// the others.
+const (
+	Unknown Presence = iota // there are signs that it runs, but it has not responded
+	Down                    // there is no sign that it runs
+	Up                      // it has responded, or is connected to the observer and was not asked
+)
+
+// Member is what a survey has found out about one member.
+type Member struct {
+	member.Member
+	Presence Presence
+
+	// The following fields are set by a Surveyor.
+	ConnectedSince time.Time // when it connected to the observer; zero if it is not connected
+	// Role is what it last reported, even if it is down now. It is nil if RoleKnown is false, and for
+	// etcd and kvd up to 1.9.
+	Role      *rolling.Role
+	RoleKnown bool
+	State     rolling.Member // its response to Surveyor.Ask; zero for etcd
+	Ready     bool           // it has completed a linearizable read, can write, and is not about to stop
+
+	// The following fields are set by Probe.
+	Err       error          // why it is not Up
+	Report    member.Report  // its own cluster ID and member list
+	Standing  *peer.Standing // the end of its log; nil for etcd and kvd up to 1.9
+	HasQuorum bool           // it has completed a linearizable read
+}
+
+// Label returns the member's name, or its ID if it has not published a name.
+func (m Member) Label() string { return cmp.Or(m.Name, m.ID.String()) }
+
+// String returns the member's label and peer URLs.
+func (m Member) String() string { return m.Label() + " at " + strings.Join(m.PeerURLs, ",") }
+
+// IsUp reports whether the member is known to run.
+func (m Member) IsUp() bool { return m.Presence == Up }
+
+// IsDown reports whether the member is known not to run.
+func (m Member) IsDown() bool { return m.Presence == Down }
+
+// IsUnknown reports whether the member may or may not run.
+func (m Member) IsUnknown() bool { return m.Presence == Unknown }
+
+// IsReady returns m.Ready.
+func (m Member) IsReady() bool { return m.Ready }
+
+// IsLegacy reports whether the member is known to run etcd or kvd up to 1.9, which report no role.
+func (m Member) IsLegacy() bool { return m.RoleKnown && m.Role == nil }
+
+// IsSpare reports whether the member is a learner that waits for autopilot to promote it.
+func (m Member) IsSpare() bool { return m.Learner && m.Role != nil && m.Role.Spare }
+
+// IsTieBreaker reports whether the member is known to have the leader priority 0.
+func (m Member) IsTieBreaker() bool { return m.Priority() == 0 }
+
+// Priority returns the member's leader priority, or DefaultPriority if that is unknown.
+func (m Member) Priority() uint {
+	if m.Role == nil {
+		return DefaultPriority
+	}
+	return m.Role.Priority
+}
+
+// ReportsConnections reports whether the member has told the observer to whom it is connected. etcd
+// and kvd up to 1.7 do not.
+func (m Member) ReportsConnections() bool { return m.State.Process != "" }
+
+// Linked reports whether two members are connected to each other, according to those of them that
+// report their connections. If neither does, they are assumed to be connected.
+func Linked(a, b Member) bool {
+	denies := func(a, b Member) bool {
+		return a.ReportsConnections() && !slices.Contains(a.State.Connected, uint64(b.ID))
+	}
+	return a.ID == b.ID || !denies(a, b) && !denies(b, a)
+}
+
+// Members is a list of surveyed members.
+type Members []Member
+
+// Of returns the given members, with their presence unknown.
+func Of(records []member.Member) Members {
+	all := make(Members, len(records))
+	for i, m := range records {
+		all[i].Member = m
+	}
+	return all
+}
+
+// Find returns the member with the given ID, and whether it is in the list.
+func (all Members) Find(id member.ID) (Member, bool) {
+	if at := slices.IndexFunc(all, func(m Member) bool { return m.ID == id }); at >= 0 {
+		return all[at], true
+	}
+	return Member{Member: member.Member{ID: id}}, false
+}
+
+// Where returns the members for which keep returns true, in a new list.
+func (all Members) Where(keep func(Member) bool) Members {
+	return slices.DeleteFunc(slices.Clone(all), func(m Member) bool { return !keep(m) })
+}
+
+// Any reports whether is returns true for a member.
+func (all Members) Any(is func(Member) bool) bool { return slices.ContainsFunc(all, is) }
+
+// Without returns the members other than the one with the given ID.
+func (all Members) Without(id member.ID) Members {
+	return all.Where(func(m Member) bool { return m.ID != id })
+}
+
+// Voters returns the members that are not learners.
+func (all Members) Voters() Members { return all.Where(func(m Member) bool { return !m.Learner }) }
+
+// FormQuorum reports whether the voters for which counts returns true are a quorum of the list.
+func (all Members) FormQuorum(counts func(Member) bool) bool {
+	voters := all.Voters()
+	return len(voters.Where(counts)) >= member.Quorum(len(voters))
+}
+
+// ExemptSpares returns the number of learners that do not count toward max-learners. Spares are exempt
+// only if all members have autopilot enabled, because a member without it would refuse to start while
+// the limit is exceeded. If there are spares but they are not exempt, the note says why.
+func (all Members) ExemptSpares() (n int, note string) {
+	n = len(all.Where(Member.IsSpare))
+	lacking := all.Where(func(m Member) bool { return m.HasRun() && (m.Role == nil || !m.Role.Autopilot && !m.Role.Spare) })
+	if n == 0 || len(lacking) == 0 {
+		return n, ""
+	}
+	return 0, "spares count toward the limit, because " + lacking[0].Label() + " does not report that autopilot is enabled"
+}
+
+// IDs returns the members' IDs.
+func (all Members) IDs() (ids []member.ID) {
+	for _, m := range all {
+		ids = append(ids, m.ID)
+	}
+	return ids
+}
+
+// Records returns the members' records in the membership.
+func (all Members) Records() (records []member.Member) {
+	for _, m := range all {
+		records = append(records, m.Member)
+	}
+	return records
+}
+
+// Labels lists the members' labels.
+func (all Members) Labels() string { return all.join(Member.Label, ", ") }
+
+// String lists the members' labels and peer URLs.
+func (all Members) String() string { return all.join(Member.String, " and ") }
+
+func (all Members) join(format func(Member) string, separator string) string {
+	texts := make([]string, len(all))
+	for i, m := range all {
+		texts[i] = format(m)
+	}
+	return strings.Join(texts, separator)
+}
