@@ -14,10 +14,10 @@ type Autopilot interface {
 	// IsUndersized reports whether this member is a learner whose quotas are too small for the data.
 	IsUndersized() bool
 	// CheckLearner returns an error unless a learner confirms that it could serve as a voter now.
-	CheckLearner(ctx context.Context, m member.Member) error
-	// Spares returns the number of learners that do not count toward max-learners. If there are
-	// spares but they count toward the limit, the error says why.
-	Spares(ctx context.Context, members []member.Member) (int, error)
+	CheckLearner(ctx context.Context, id member.ID) error
+	// Spares returns the number of learners that do not count toward max-learners once the given member
+	// has left. If there are spares but they count toward the limit, the note says why.
+	Spares(ctx context.Context, leaving member.ID) (n int, note string)
 	// AnnouncePin tells the members that a client has chosen this leader, so that they do not undo
 	// the transfer because of their leader priorities.
 	AnnouncePin(ctx context.Context, leader member.ID)
@@ -26,8 +26,8 @@ type Autopilot interface {
 // noAutopilot implements Autopilot for a cluster without spares and priorities.
 type noAutopilot struct{}
 
-func (noAutopilot) IsSpare() bool                                        { return false }
-func (noAutopilot) IsUndersized() bool                                   { return false }
-func (noAutopilot) CheckLearner(context.Context, member.Member) error    { return nil }
-func (noAutopilot) Spares(context.Context, []member.Member) (int, error) { return 0, nil }
-func (noAutopilot) AnnouncePin(context.Context, member.ID)               {}
+func (noAutopilot) IsSpare() bool                                   { return false }
+func (noAutopilot) IsUndersized() bool                              { return false }
+func (noAutopilot) CheckLearner(context.Context, member.ID) error   { return nil }
+func (noAutopilot) Spares(context.Context, member.ID) (int, string) { return 0, "" }
+func (noAutopilot) AnnouncePin(context.Context, member.ID)          {}

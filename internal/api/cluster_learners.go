@@ -36,9 +36,9 @@ func (cl *cluster) checkLearner(ctx context.Context, c member.Change) (entryLimi
 	}
 	all := cl.member.View().Members.Members()
 	limit := cl.learnerLimit(ctx, all)
-	spares, err := cl.autopilot.Spares(ctx, all)
-	if err != nil {
-		limit.source += "; " + err.Error()
+	spares, note := cl.autopilot.Spares(ctx, 0)
+	if note != "" {
+		limit.source += "; " + note
 	}
 	members := cl.member.View().Members
 	err = members.Validate(c, limit.max+spares)

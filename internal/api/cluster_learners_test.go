@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -46,7 +47,7 @@ func TestLearnerLimitIsCheckedBeforeProposing(t *testing.T) {
 			s.peers, s.changes = peers, nil
 			server := s.services(s, Options{Proposals: ProposalLimits{MaxLearners: c.own}}, slog.New(slog.DiscardHandler))
 			for i := range 4 {
-				err := server.AddLearner(t.Context(), fmt.Sprintf("http://l%d:1", i))
+				err := addLearner(t, server, fmt.Sprintf("http://l%d:1", i))
 				if (err == nil) != (i < c.accepted) {
 					t.Errorf("learner %d: %v", i+1, err)
 				}
@@ -98,8 +99,8 @@ func TestClusterVersion35AllowsOneLearner(t *testing.T) {
 	s := newFakeMember(t)
 	testkit.Value(s.Propose(t.Context(), &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.5.0"}}, nil))(t)
 	server := s.services(s, Options{Proposals: ProposalLimits{MaxLearners: 3}}, slog.New(slog.DiscardHandler))
-	testkit.Must(t, server.AddLearner(t.Context(), "http://l1:1"))
-	if err := server.AddLearner(t.Context(), "http://l2:1"); err == nil {
+	testkit.Must(t, addLearner(t, server, "http://l1:1"))
+	if err := addLearner(t, server, "http://l2:1"); err == nil {
 		t.Error("a second learner was added")
 	}
 }
@@ -117,4 +118,9 @@ func TestAHeldVersionRejectsWhatOlderEtcdCannotHandle(t *testing.T) {
 
 	_, err = pb.NewMaintenanceClient(conn).Downgrade(t.Context(), &pb.DowngradeRequest{Action: pb.DowngradeRequest_ENABLE, Version: "3.5"})
 	expectError(t, err, codes.InvalidArgument, "etcdserver: invalid downgrade target version")
+}
+
+func addLearner(t *testing.T, server *Server, url string) error {
+	learner := member.Member{PeerURLs: []string{url}, Learner: true}
+	return server.Membership().Change(t.Context(), member.Change{Type: raftpb.ConfChangeAddLearnerNode, Member: learner})
 }

@@ -87,7 +87,7 @@ func (cl *cluster) checkPromotion(ctx context.Context, id member.ID) error {
 	if !learner.Learner { // The change itself fails, with the error that etcd returns.
 		return nil
 	}
-	if err := cl.autopilot.CheckLearner(ctx, learner); err != nil {
+	if err := cl.autopilot.CheckLearner(ctx, id); err != nil {
 		cl.logger.Warn("cannot promote a learner that is not ready to vote", "member", id.String(), "reason", err)
 		return peer.ErrNotReady // Clients retry this error, and other members can forward it.
 	}

@@ -263,18 +263,6 @@ func (s *Server) Renew(ctx context.Context, id lease.ID) (ttl int64, err error) 
 // Defragment defragments this member's database.
 func (s *Server) Defragment(ctx context.Context) error { return s.maintenance.defragmentStore(ctx) }
 
-// AddLearner adds a learner for internal use, without checking permissions.
-func (s *Server) AddLearner(ctx context.Context, peerURL string) error {
-	_, err := s.cluster.memberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{peerURL}, IsLearner: true}, nil)
-	return plainError(err)
-}
-
-// RemoveMember removes a member for internal use, without checking permissions.
-func (s *Server) RemoveMember(ctx context.Context, id member.ID) error {
-	_, err := s.cluster.memberRemove(ctx, &pb.MemberRemoveRequest{ID: uint64(id)}, nil)
-	return plainError(err)
-}
-
 // MoveMember changes a member's peer URLs for internal use, without checking permissions.
 func (s *Server) MoveMember(ctx context.Context, id member.ID, peerURLs []string) error {
 	_, err := s.cluster.memberUpdate(ctx, &pb.MemberUpdateRequest{ID: uint64(id), PeerURLs: peerURLs}, nil)

@@ -1,22 +1,21 @@
 // Package autopilot replaces a dead voter with a spare, and moves leadership to the voter with the
 // highest priority.
 //
-// A replacer and a balancer make the decisions. They have no I/O, no goroutine and no clock. Pilot
-// collects their observations in a running member and carries out their decisions. DESIGN.md has
-// the safety argument.
+// A replacer and a balancer decide when to act. They have no I/O, no goroutine and no clock. Pilot
+// takes their surveys in a running member and carries out their decisions. ../DESIGN.md has the
+// safety argument.
 package autopilot
 
 import (
-	"slices"
-	"strings"
+	"cmp"
+	"fmt"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
-
-// defaultPriority is the default of leader-priority. It is also the priority of a member that runs
-// etcd or an older kvd.
-const defaultPriority = 1
 
 // timers holds the waiting times.
 type timers struct {
@@ -35,113 +34,46 @@ func newTimers(deadAfter time.Duration) timers {
 	return timers{DeadAfter: deadAfter, SpareReady: base / 10, Cooldown: 6 * base, TargetReady: base / 20, Recovery: base / 2, Pin: base}
 }
 
-// observation is what one member knows about its cluster at one time.
+// observation is a survey and the time at which it was taken.
 type observation struct {
-	Now          time.Time // from a monotonic clock
-	Self, Leader member.ID // Leader is 0 if there is none
-	Term         uint64
-	// Members lists all members, including Self. Before a leader reads Members and Intent, it must
-	// have applied an entry of its own term and the entries that its earlier decisions produced.
-	Members []observedMember
-	// Intent is the replicated record of a replacement in progress, or 0 if there is none.
-	Intent      Intent
-	RestartLock bool // a member holds the restart lock
-	Alarm       bool // an alarm is active
+	survey.Cluster
+	Now time.Time // from a monotonic clock
 	// Pinned is the member that move-leader has chosen within timers.Pin, or 0.
 	Pinned member.ID
 }
 
-// observedMember is the observed state of one member.
-type observedMember struct {
-	ID      member.ID
-	Name    string
-	Learner bool
-
-	// The following fields hold what the member last reported, even if it is down now.
-	Legacy    bool // it runs etcd or kvd 1.9 or earlier, and reports none of the following three
-	Autopilot bool
-	Spare     bool // it waits for autopilot to promote it; ignored for a voter
-	Priority  uint // defaultPriority if unknown
-
-	// The following fields describe this observation only.
-	Responded  bool // it responded to the observer, or is the observer
-	Ready      bool // it completed a linearizable read, can write, and is not about to stop
-	Impaired   bool // it has recently resigned or had a slow disk
-	Undersized bool // it is a learner whose quotas are too small for the data, and is not a spare
-	// Connected lists the members to which it is connected. NoConnections is set if it responded
-	// without that list, as etcd does.
-	Connected     []member.ID
-	NoConnections bool
+// leader returns the leader, or a placeholder if there is none.
+func (o *observation) leader() survey.Member {
+	m, _ := o.Members.Find(o.Leader)
+	return m
 }
 
-// action is what a decision asks the member to do.
-type action uint8
-
-// The actions. The caller must propose actionRecord, actionRemove, actionPromote and actionClear only
-// while it is the leader in the observed term and the voters are the observed ones.
-const (
-	actionNone     action = iota // there is nothing to do
-	actionWait                   // there is work to do, which will proceed without an operator
-	actionBlocked                // there is work to do, which needs an operator
-	actionRecord                 // replicate decision.Intent
-	actionRemove                 // remove the voter decision.Member
-	actionPromote                // promote the learner decision.Member
-	actionClear                  // delete the replicated intent
-	actionTransfer               // transfer leadership to decision.Member; a follower asks its leader for that
-)
-
-// decision is the next step of a mechanism.
+// decision is what a mechanism is to do next. The zero value means that there is nothing to do.
 type decision struct {
-	Action action
-	Member member.ID
-	Intent Intent
-	// Reason is the obstacle for actionWait and actionBlocked. For actionRemove, actionPromote and
-	// actionTransfer, it is the report to post when the action has succeeded.
-	Reason string
+	// Steps must be executed only while the member is the leader in the observed term, and the voters
+	// are the observed ones.
+	Steps replace.Steps
+	// Transfer is the member that is to become the leader, or 0. A follower asks its leader for that.
+	Transfer member.ID
+	// State and Text are the notice to post: the obstacle, or the report for when the action has
+	// succeeded.
+	State notice.State
+	Text  string
 }
 
-func (o *observation) member(id member.ID) observedMember {
-	if at := slices.IndexFunc(o.Members, func(m observedMember) bool { return m.ID == id }); at >= 0 {
-		return o.Members[at]
-	}
-	return observedMember{ID: id, Name: id.String()}
+func holdf(state notice.State, format string, args ...any) decision {
+	return decision{State: state, Text: fmt.Sprintf(format, args...)}
 }
 
-func (o *observation) voters() []observedMember {
-	return filter(o.Members, func(m observedMember) bool { return !m.Learner })
-}
-
-// alive reports whether a member has responded, or any member is connected to it.
-func (o *observation) alive(m observedMember) bool {
-	return m.Responded || slices.ContainsFunc(o.Members, func(other observedMember) bool { return slices.Contains(other.Connected, m.ID) })
-}
-
-func filter(members []observedMember, keep func(observedMember) bool) []observedMember {
-	return slices.DeleteFunc(slices.Clone(members), func(m observedMember) bool { return !keep(m) })
-}
-
-func ids(members []observedMember) (all []member.ID) {
-	for _, m := range members {
-		all = append(all, m.ID)
-	}
-	return all
-}
-
-func names(members []observedMember) string {
-	all := make([]string, len(members))
-	for i, m := range members {
-		all[i] = m.Name
-	}
-	return strings.Join(all, ", ")
-}
+func byPriority(a, b survey.Member) int { return cmp.Compare(a.Priority(), b.Priority()) }
 
 // streaks records, for each member, the time since which a condition has held without interruption.
 type streaks map[member.ID]time.Time
 
 // update returns the streaks after an observation.
-func (s streaks) update(o *observation, holds func(observedMember) bool) streaks {
+func (s streaks) update(o *observation, holds func(survey.Member) bool) streaks {
 	next := streaks{}
-	for _, m := range filter(o.Members, holds) {
+	for _, m := range o.Members.Where(holds) {
 		since, known := s[m.ID]
 		if !known {
 			since = o.Now

@@ -5,7 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
 // balancer decides when to transfer leadership to a voter with a higher priority. Every member
@@ -27,48 +29,60 @@ type attempt struct {
 	backoff time.Duration // the next transfer to this member must wait this long
 }
 
-// decide returns the next step. It assumes that the caller attempts every actionTransfer.
+// decide returns the next step. It assumes that the caller attempts every transfer.
 func (b *balancer) decide(o observation) decision {
 	if o.Term != b.term {
 		b.term, b.ready = o.Term, nil
 	}
-	b.ready = b.ready.update(&o, func(m observedMember) bool { return m.Ready && !m.Impaired })
-	leader := o.member(o.Leader)
-	preferred := filter(o.voters(), func(m observedMember) bool { return m.Priority > leader.Priority })
+	leader := o.leader()
+	// A member that the leader reaches, but its successor does not, would serve nothing afterward.
+	reachesAll := func(m survey.Member) bool {
+		return !o.Members.Any(func(other survey.Member) bool { return survey.Linked(leader, other) && !survey.Linked(m, other) })
+	}
+	b.ready = b.ready.update(&o, func(m survey.Member) bool { return isFit(m) && reachesAll(m) })
+	preferred := o.Members.Voters().Where(func(m survey.Member) bool { return m.Priority() > leader.Priority() })
 	if o.Leader != o.Self {
 		// Only the best candidate asks, so that two followers do not compete.
-		preferred = filter(preferred, func(m observedMember) bool { return m.Ready && !m.Impaired })
-		if !leader.Legacy || !leader.Responded || len(preferred) == 0 || slices.MaxFunc(preferred, byPriority).ID != o.Self {
+		preferred = preferred.Where(isFit)
+		if !leader.IsLegacy() || !leader.IsUp() || len(preferred) == 0 || slices.MaxFunc(preferred, byPriority).ID != o.Self {
 			return decision{}
 		}
-		preferred = []observedMember{o.member(o.Self)}
+		preferred = preferred.Where(func(m survey.Member) bool { return m.ID == o.Self })
 	}
 	if len(preferred) == 0 {
 		return decision{}
 	}
 	hold := func(format string, args ...any) decision {
-		return decision{Action: actionWait, Reason: leader.Name + " remains the leader " + fmt.Sprintf(format, args...)}
+		return holdf(notice.Waiting, "%s remains the leader %s", leader.Label(), fmt.Sprintf(format, args...))
 	}
 	eligible := b.eligible(&o, preferred, b.Timers.TargetReady)
-	if len(eligible) == 0 && leader.Priority == 0 {
+	if len(eligible) == 0 && leader.IsTieBreaker() {
 		eligible = b.eligible(&o, preferred, 0)
 	}
 	switch {
 	case o.Pinned == o.Leader:
 		return hold("for %s after move-leader", b.Timers.Pin)
+	case o.Vacancy().Phase == survey.Open && !leader.IsTieBreaker():
+		return hold("until the replacement of a voter has finished")
 	case len(eligible) > 0:
 		return b.transfer(&o, leader, slices.MaxFunc(eligible, byPriority))
-	case slices.ContainsFunc(preferred, func(m observedMember) bool { return b.backingOff(m.ID, o.Now) }):
-		return hold("for now, because a recent transfer to a voter with a higher priority (%s) failed or did not last", names(preferred))
-	case !slices.ContainsFunc(preferred, func(m observedMember) bool { return !m.Impaired }):
-		return hold("because the voters with a higher priority (%s) have recently been slow", names(preferred))
+	case preferred.Any(func(m survey.Member) bool { return b.backingOff(m.ID, o.Now) }):
+		return hold("for now, because a recent transfer to a voter with a higher priority (%s) failed or did not last", preferred.Labels())
+	case len(preferred.Where(isImpaired)) == len(preferred):
+		return hold("because the voters with a higher priority (%s) have recently been slow", preferred.Labels())
+	case preferred.Any(isFit) && !preferred.Where(isFit).Any(reachesAll):
+		return hold("until a voter with a higher priority (%s) is connected to all members that the leader reaches", preferred.Labels())
 	}
-	return hold("until a voter with a higher priority (%s) is healthy and up to date", names(preferred))
+	return hold("until a voter with a higher priority (%s) is healthy and up to date", preferred.Labels())
 }
 
+func isImpaired(m survey.Member) bool { return m.Role != nil && m.Role.Impaired }
+
+func isFit(m survey.Member) bool { return m.Ready && !isImpaired(m) }
+
 // eligible returns the members that have been ready for d and may be tried now.
-func (b *balancer) eligible(o *observation, members []observedMember, d time.Duration) []observedMember {
-	return filter(members, func(m observedMember) bool { return b.ready.lasted(m.ID, o.Now, d) && !b.backingOff(m.ID, o.Now) })
+func (b *balancer) eligible(o *observation, members survey.Members, d time.Duration) survey.Members {
+	return members.Where(func(m survey.Member) bool { return b.ready.lasted(m.ID, o.Now, d) && !b.backingOff(m.ID, o.Now) })
 }
 
 func (b *balancer) backingOff(id member.ID, now time.Time) bool {
@@ -78,9 +92,9 @@ func (b *balancer) backingOff(id member.ID, now time.Time) bool {
 
 // transfer records an attempt. The backoff doubles up to timers.Pin, and is forgotten after twice
 // that time without an attempt.
-func (b *balancer) transfer(o *observation, leader, to observedMember) decision {
+func (b *balancer) transfer(o *observation, leader, to survey.Member) decision {
 	backoff := b.Timers.TargetReady
-	if leader.Priority == 0 {
+	if leader.IsTieBreaker() {
 		backoff /= 10
 	}
 	if last, tried := b.attempts[to.ID]; tried && o.Now.Sub(last.at) < 2*b.Timers.Pin {
@@ -91,7 +105,7 @@ func (b *balancer) transfer(o *observation, leader, to observedMember) decision 
 	}
 	b.attempts[to.ID] = attempt{o.Now, backoff}
 	return decision{
-		Action: actionTransfer, Member: to.ID,
-		Reason: fmt.Sprintf("transferred leadership from %s (priority %d) to %s (priority %d)", leader.Name, leader.Priority, to.Name, to.Priority),
+		Transfer: to.ID, State: notice.Acted,
+		Text: fmt.Sprintf("transferred leadership from %s (priority %d) to %s (priority %d)", leader.Label(), leader.Priority(), to.Label(), to.Priority()),
 	}
 }

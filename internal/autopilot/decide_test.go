@@ -6,24 +6,45 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/rolling"
 )
 
 // The members of a model. Member a observes, and d is a spare.
 const a, b, c, d, e member.ID = 1, 2, 3, 4, 5
+
+// action is a kind of decision, or a step of one.
+type action string
+
+const (
+	actionNone     action = ""
+	actionWait            = action(notice.Waiting)
+	actionBlocked         = action(notice.Blocked)
+	actionRecord   action = "record"
+	actionRemove   action = "remove"
+	actionPromote  action = "promote"
+	actionClear    action = "clear"
+	actionTransfer action = "transfer"
+)
 
 // model is a cluster that carries out decisions immediately.
 type model struct {
 	observation
 	replacer replacer
 	balancer balancer
+	sweeper  replace.Sweeper
 	actions  []action
+	limit    int // if not 0, the leader fails once this many actions have been taken
 	last     decision
 }
 
 func newModel() *model {
 	timers := newTimers(10 * time.Minute)
-	m := &model{observation: observation{Now: time.Unix(1, 0), Self: a, Leader: a, Term: 1}, replacer: replacer{Timers: timers}, balancer: balancer{Timers: timers}}
+	m := &model{replacer: replacer{Timers: timers}, balancer: balancer{Timers: timers}}
+	m.observation = observation{Now: time.Unix(1, 0), Cluster: survey.Cluster{Self: a, Leader: a, Term: 1, Confirmed: true}}
 	for _, id := range []member.ID{a, b, c, d} {
 		m.add(id, id == d)
 	}
@@ -31,45 +52,71 @@ func newModel() *model {
 }
 
 func (m *model) add(id member.ID, spare bool) {
-	m.Members = append(m.Members, observedMember{ID: id, Name: string(rune('a' + id - 1)), Learner: spare, Spare: spare, Autopilot: true, Priority: defaultPriority})
+	m.Members = append(m.Members, survey.Member{
+		Member:    member.Member{ID: id, Name: string(rune('a' + id - 1)), Learner: spare, ClientURLs: []string{"http://host"}},
+		RoleKnown: true, Role: &rolling.Role{Spare: spare, Autopilot: true, Priority: survey.DefaultPriority},
+	})
 	m.setUp(id, true)
 }
 
-func (m *model) at(id member.ID) *observedMember {
-	return &m.Members[slices.Index(ids(m.Members), id)]
-}
+func (m *model) at(id member.ID) *survey.Member { return &m.Members[slices.Index(m.Members.IDs(), id)] }
 
-func (m *model) remove(id member.ID) {
-	m.Members = filter(m.Members, func(other observedMember) bool { return other.ID != id })
-}
+func (m *model) remove(id member.ID) { m.Members = m.Members.Without(id) }
 
 func (m *model) setUp(id member.ID, up bool) {
-	m.at(id).Responded, m.at(id).Ready = up, up
-	running := ids(filter(m.Members, func(other observedMember) bool { return other.Responded }))
-	for i := range m.Members {
-		m.Members[i].Connected = nil
-		if m.Members[i].Responded {
-			m.Members[i].Connected = running
+	m.at(id).Presence, m.at(id).Ready = survey.Down, up
+	if up {
+		m.at(id).Presence = survey.Up
+	}
+	running := m.Members.Where(survey.Member.IsUp).IDs()
+	for _, other := range m.Members {
+		m.at(other.ID).State = rolling.Member{}
+		if other.IsUp() {
+			m.connect(other.ID, running...)
 		}
+	}
+}
+
+// connect sets the connections that a member reports.
+func (m *model) connect(id member.ID, to ...member.ID) {
+	m.at(id).State = rolling.Member{Process: "process"}
+	for _, other := range to {
+		m.at(id).State.Connected = append(m.at(id).State.Connected, uint64(other))
 	}
 }
 
 // step advances the time by one second and carries out one decision.
 func (m *model) step(decide func(observation) decision) {
 	m.Now = m.Now.Add(time.Second)
-	m.last = decide(m.observation)
-	switch m.last.Action {
-	case actionNone, actionWait, actionBlocked:
-		return
-	case actionRecord, actionClear:
-		m.Intent = m.last.Intent
-	case actionRemove:
-		m.remove(m.last.Member)
-	case actionPromote:
-		m.at(m.last.Member).Learner = false
-	case actionTransfer:
+	if m.sweeper.IsDue(m.Cluster, m.Now) {
+		m.perform(replace.Step{Kind: replace.Clear})
 	}
-	m.actions = append(m.actions, m.last.Action)
+	m.last = decide(m.observation)
+	if m.last.Transfer != 0 {
+		m.actions = append(m.actions, actionTransfer)
+	}
+	for _, s := range m.last.Steps {
+		if m.limit == 0 || len(m.actions) < m.limit {
+			m.perform(s)
+		}
+	}
+}
+
+func (m *model) perform(s replace.Step) {
+	switch s.Kind {
+	case replace.Record:
+		m.Record, m.actions = s.Record, append(m.actions, actionRecord)
+	case replace.Clear:
+		m.Record, m.actions = 0, append(m.actions, actionClear)
+	case replace.Remove:
+		m.remove(s.Member.ID)
+		m.actions = append(m.actions, actionRemove)
+	case replace.Promote:
+		m.at(s.Member.ID).Learner = false
+		m.actions = append(m.actions, actionPromote)
+	default:
+		panic(s.String())
+	}
 }
 
 func (m *model) run(decide func(observation) decision, d time.Duration) {
@@ -83,6 +130,8 @@ func (m *model) balanceFor(d time.Duration) { m.run(m.balancer.decide, d) }
 
 // replaceUntil runs until the given number of actions has been taken.
 func (m *model) replaceUntil(actions int) {
+	m.limit = actions
+	defer func() { m.limit = 0 }()
 	for i := 0; i < 3600 && len(m.actions) < actions; i++ {
 		m.step(m.replacer.decide)
 	}
@@ -95,7 +144,7 @@ func (m *model) elect() {
 
 func (m *model) wantVoters(t *testing.T, want ...member.ID) {
 	t.Helper()
-	if got := ids(m.voters()); !slices.Equal(got, want) {
+	if got := m.Members.Voters().IDs(); !slices.Equal(got, want) {
 		t.Fatalf("the voters are %v, want %v; last decision: %+v", got, want, m.last)
 	}
 }
@@ -107,10 +156,13 @@ func (m *model) wantActions(t *testing.T, want ...action) {
 	}
 }
 
-func (m *model) wantLast(t *testing.T, action action, reason string) {
+func (m *model) wantLast(t *testing.T, want action, reason string) {
 	t.Helper()
-	if m.last.Action != action || !strings.Contains(m.last.Reason, reason) {
-		t.Fatalf("the last decision is %+v, want action %d with %q", m.last, action, reason)
+	if m.last.Transfer != 0 && want == actionTransfer {
+		want = action(notice.Acted)
+	}
+	if action(m.last.State) != want || !strings.Contains(m.last.Text, reason) {
+		t.Fatalf("the last decision is %+v, want %q with %q", m.last, want, reason)
 	}
 }
 
@@ -132,19 +184,26 @@ func TestObstaclesPreventRemoval(t *testing.T) {
 		reason string
 	}{
 		"no spare":             {func(m *model) { m.remove(d) }, actionBlocked, "no spare"},
-		"ordinary learner":     {func(m *model) { m.at(d).Spare = false }, actionBlocked, "no spare"},
-		"undersized learner":   {func(m *model) { m.at(d).Spare, m.at(d).Undersized = false, true }, actionBlocked, "a quota of d is too small"},
+		"ordinary learner":     {func(m *model) { m.at(d).Role.Spare = false }, actionBlocked, "no spare"},
+		"undersized learner":   {func(m *model) { m.at(d).Role.Spare, m.at(d).Role.Undersized = false, true }, actionBlocked, "a quota of d is too small"},
 		"spare down":           {func(m *model) { m.setUp(d, false) }, actionWait, "spare (d)"},
 		"spare behind":         {func(m *model) { m.at(d).Ready = false }, actionWait, "spare (d)"},
-		"spare cut off from b": {func(m *model) { m.at(d).Connected = []member.ID{a} }, actionWait, "spare (d)"},
-		"b reaches c":          {func(m *model) { m.at(b).Connected = []member.ID{a, c} }, actionNone, ""},
-		"b does not respond":   {func(m *model) { m.at(b).Responded = false }, actionWait, "for b to confirm"},
+		"spare cut off from b": {func(m *model) { m.connect(d, a) }, actionWait, "spare (d)"},
+		"b reaches c":          {func(m *model) { m.at(c).Presence = survey.Unknown }, actionNone, ""},
+		"b does not respond":   {func(m *model) { m.at(b).Presence = survey.Unknown }, actionWait, "for b to confirm"},
 		"b cannot write":       {func(m *model) { m.at(b).Ready = false }, actionWait, "quorum"},
-		"b runs etcd":          {func(m *model) { m.at(b).NoConnections = true }, actionBlocked, "b cannot confirm"},
+		"b runs etcd":          {func(m *model) { m.at(b).State = rolling.Member{} }, actionBlocked, "b cannot confirm"},
 		"restart lock":         {func(m *model) { m.RestartLock = true }, actionWait, "restart lock"},
-		"alarm":                {func(m *model) { m.Alarm = true }, actionBlocked, "alarm"},
-		"follower":             {func(m *model) { m.Leader = b }, actionNone, ""},
-		"legacy leader":        {func(m *model) { m.Leader, m.at(b).Legacy, m.at(b).Autopilot = b, true, false }, actionBlocked, "leader b runs etcd"},
+		"alarm":                {func(m *model) { m.Alarms = 1 }, actionBlocked, "alarm"},
+		"tie-breaker":          {func(m *model) { m.at(c).Role.Priority = 0 }, actionBlocked, "only a spare with leader-priority = 0"},
+		"unknown role":         {func(m *model) { m.at(c).Role, m.at(c).RoleKnown = nil, false }, actionBlocked, "may be a tie-breaker"},
+		"only signer": {func(m *model) {
+			for _, id := range []member.ID{a, b, d} {
+				m.at(id).Role.LacksCAKeys = true
+			}
+		}, actionBlocked, "CA keys"},
+		"follower":      {func(m *model) { m.Leader = b }, actionNone, ""},
+		"legacy leader": {func(m *model) { m.Leader, m.at(b).Role = b, nil }, actionBlocked, "leader b runs etcd"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newModel()
@@ -195,8 +254,8 @@ func TestNextLeaderFinishesAfterAnyStepWithOneSpare(t *testing.T) {
 		}
 		m.replaceFor(5 * time.Second)
 		m.wantVoters(t, a, b, d)
-		if m.Intent != 0 {
-			t.Errorf("the intent remains after an election at step %d", steps)
+		if m.Record != 0 {
+			t.Errorf("the record remains after an election at step %d", steps)
 		}
 	}
 }
@@ -207,10 +266,10 @@ func TestAnotherSpareStepsInIfTheFirstDiesAfterTheRemoval(t *testing.T) {
 	m.replaceUntil(2)
 	m.setUp(d, false)
 	m.add(e, true)
-	m.at(e).Spare = false
+	m.at(e).Role.Spare = false
 	m.replaceFor(time.Hour)
 	m.wantLast(t, actionWait, "a dead voter was removed")
-	m.at(e).Spare = true
+	m.at(e).Role.Spare = true
 	m.replaceFor(time.Second)
 	m.wantVoters(t, a, b, e)
 }
@@ -220,10 +279,54 @@ func TestShrinkingByAnOperatorPromotesNoSpare(t *testing.T) {
 	m.setUp(c, false)
 	m.replaceUntil(1)
 	m.setUp(c, true)
-	m.replaceFor(time.Second)
+	m.replaceFor(2 * time.Second)
 	m.remove(c)
 	m.replaceFor(time.Hour)
 	m.wantActions(t, actionRecord, actionClear)
+}
+
+// beginRejoin removes a voter as auto-rejoin does, and adds the running learner e for its host.
+func (m *model) beginRejoin(id member.ID) {
+	old := *m.at(id)
+	m.Record = survey.NewRecord(m.Members, old, old.IsTieBreaker(), false)
+	m.remove(id)
+	m.add(e, true)
+	m.at(e).Name, m.at(e).Role.Spare = old.Name, false
+}
+
+func TestSpareReplacesAVoterThatDiesWhileItRejoins(t *testing.T) {
+	m := newModel()
+	m.beginRejoin(c)
+	m.replaceFor(time.Hour)
+	m.wantLast(t, actionNone, "")
+	m.setUp(e, false)
+	m.replaceFor(10 * time.Minute)
+	m.wantActions(t)
+	m.replaceFor(time.Second)
+	m.wantActions(t, actionRemove, actionPromote, actionClear)
+	m.wantVoters(t, a, b, d)
+}
+
+func TestOnlyATieBreakerReplacesATieBreaker(t *testing.T) {
+	for name, fail := range map[string]func(*model){
+		"dead":                  func(m *model) { m.setUp(c, false) },
+		"dead while it rejoins": func(m *model) { m.beginRejoin(c); m.setUp(e, false) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			const tieBreaker = e + 1
+			m := newModel()
+			m.at(c).Role.Priority = 0
+			fail(m)
+			m.replaceFor(time.Hour)
+			m.wantActions(t)
+			m.add(tieBreaker, true)
+			m.at(tieBreaker).Role.Priority = 0
+			m.replaceUntil(2)
+			m.elect()
+			m.replaceFor(time.Second)
+			m.wantVoters(t, a, b, tieBreaker)
+		})
+	}
 }
 
 func TestReplacementsAreAnHourApart(t *testing.T) {
@@ -240,7 +343,7 @@ func TestReplacementsAreAnHourApart(t *testing.T) {
 
 func TestLeaderTransfersToTheHighestPriorityAfterThirtySeconds(t *testing.T) {
 	m := newModel()
-	m.at(b).Priority, m.at(c).Priority, m.at(d).Priority = 2, 3, 4
+	m.at(b).Role.Priority, m.at(c).Role.Priority, m.at(d).Role.Priority = 2, 3, 4
 	m.balanceFor(30 * time.Second)
 	m.wantActions(t)
 	m.balanceFor(time.Second)
@@ -249,7 +352,7 @@ func TestLeaderTransfersToTheHighestPriorityAfterThirtySeconds(t *testing.T) {
 
 func TestPriorityZeroTransfersImmediately(t *testing.T) {
 	m := newModel()
-	m.at(a).Priority, m.at(b).Ready, m.at(c).Ready = 0, false, false
+	m.at(a).Role.Priority, m.at(b).Ready, m.at(c).Ready = 0, false, false
 	m.balanceFor(time.Minute)
 	m.wantLast(t, actionWait, "(b, c)")
 	m.at(c).Ready = true
@@ -263,18 +366,21 @@ func TestObstaclesPreventTransfer(t *testing.T) {
 		action action
 		reason string
 	}{
-		"equal priorities": {func(m *model) { m.at(a).Priority = 2 }, actionNone, ""},
-		"move-leader":      {func(m *model) { m.Pinned, m.at(a).Priority = a, 0 }, actionWait, "move-leader"},
-		"impaired":         {func(m *model) { m.at(b).Impaired = true }, actionWait, "slow"},
-		"down":             {func(m *model) { m.setUp(b, false) }, actionWait, "healthy"},
-		"no leader":        {func(m *model) { m.Self, m.Leader = b, 0 }, actionNone, ""},
-		"follower":         {func(m *model) { m.Self = b }, actionNone, ""},
-		"second choice":    {func(m *model) { m.Self, m.at(a).Legacy, m.at(c).Priority = b, true, 3 }, actionNone, ""},
-		"pinned etcd":      {func(m *model) { m.Self, m.at(a).Legacy, m.Pinned = b, true, a }, actionWait, "move-leader"},
+		"equal priorities":       {func(m *model) { m.at(a).Role.Priority = 2 }, actionNone, ""},
+		"move-leader":            {func(m *model) { m.Pinned, m.at(a).Role.Priority = a, 0 }, actionWait, "move-leader"},
+		"impaired":               {func(m *model) { m.at(b).Role.Impaired = true }, actionWait, "slow"},
+		"cut off from c":         {func(m *model) { m.connect(b, a, d) }, actionWait, "connected to all members that the leader reaches"},
+		"cut off from the spare": {func(m *model) { m.connect(d, a, c) }, actionWait, "connected to all members that the leader reaches"},
+		"vacancy":                {func(m *model) { m.beginRejoin(c) }, actionWait, "replacement of a voter"},
+		"down":                   {func(m *model) { m.setUp(b, false) }, actionWait, "healthy"},
+		"no leader":              {func(m *model) { m.Self, m.Leader = b, 0 }, actionNone, ""},
+		"follower":               {func(m *model) { m.Self = b }, actionNone, ""},
+		"second choice":          {func(m *model) { m.Self, m.at(a).Role, m.at(c).Role.Priority = b, nil, 3 }, actionNone, ""},
+		"pinned etcd":            {func(m *model) { m.Self, m.at(a).Role, m.Pinned = b, nil, a }, actionWait, "move-leader"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newModel()
-			m.at(b).Priority = 2
+			m.at(b).Role.Priority = 2
 			test.change(m)
 			m.balanceFor(time.Hour)
 			m.wantActions(t)
@@ -285,14 +391,14 @@ func TestObstaclesPreventTransfer(t *testing.T) {
 
 func TestPreferredFollowerAsksALegacyLeader(t *testing.T) {
 	m := newModel()
-	m.Self, m.at(a).Legacy, m.at(b).Priority = b, true, 2
+	m.Self, m.at(a).Role, m.at(b).Role.Priority = b, nil, 2
 	m.balanceFor(31 * time.Second)
 	m.wantLast(t, actionTransfer, "to b")
 }
 
 func TestMemberThatCrashesEveryTwentySecondsDoesNotBecomeLeader(t *testing.T) {
 	m := newModel()
-	m.at(b).Priority = 2
+	m.at(b).Role.Priority = 2
 	for range 100 {
 		m.setUp(b, true)
 		m.balanceFor(20 * time.Second)
@@ -305,10 +411,10 @@ func TestMemberThatCrashesEveryTwentySecondsDoesNotBecomeLeader(t *testing.T) {
 func TestTransfersPerHourAreBounded(t *testing.T) {
 	for priority, limit := range map[uint]int{0: 13, 1: 10} {
 		m := newModel()
-		m.at(a).Priority, m.at(b).Priority, m.at(c).Priority = priority, 2, 0
+		m.at(a).Role.Priority, m.at(b).Role.Priority, m.at(c).Role.Priority = priority, 2, 0
 		for range 3600 {
 			m.balanceFor(time.Second)
-			if m.last.Action == actionTransfer { // Leadership returns at once.
+			if m.last.Transfer != 0 { // Leadership returns at once.
 				m.Term += 2
 			}
 		}

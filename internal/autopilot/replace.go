@@ -1,171 +1,192 @@
 package autopilot
 
 import (
-	"cmp"
-	"encoding/binary"
 	"fmt"
-	"hash/crc32"
 	"slices"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
-// Intent is a fingerprint of the voters that remain between the removal of a dead voter and the
-// promotion of a spare. The leader replicates it before the removal. If the current voters match
-// the intent, autopilot has therefore removed a voter and must still promote a spare. If an
-// operator has shrunk the cluster, there is no matching intent, and no spare is promoted.
-type Intent uint32
-
-// IntentFor returns the intent for the given remaining voters. It is never 0.
-func IntentFor(voters []member.ID) Intent {
-	var text []byte
-	for _, id := range slices.Sorted(slices.Values(voters)) {
-		text = binary.BigEndian.AppendUint64(text, uint64(id))
-	}
-	return Intent(max(crc32.ChecksumIEEE(text), 1))
-}
-
-// spareRemedy tells the operator how to obtain a spare.
-func (o *observation) spareRemedy() string {
-	if undersized := filter(o.Members, func(m observedMember) bool { return m.Undersized }); len(undersized) > 0 {
-		return "the memory limit or a quota of " + names(undersized) + " is too small for the data; raise it, or remove that learner and add a spare"
-	}
-	return `add one ("kvd cluster join --spare", or a learner with spare = true)`
-}
-
-// replacer decides when to replace a dead voter with a spare. A replacement takes four decisions:
-// actionRecord, actionRemove, actionPromote and actionClear. Every member with autopilot enabled
-// passes its observations to its own replacer, but only the leader is told to act. The zero value
-// with Timers set is ready for use. A replacer is not safe for concurrent use.
+// replacer decides when a spare is to take the place of a voter, and which. Package replace decides
+// whether that is safe. Every member with autopilot enabled passes its observations to its own
+// replacer, but only the leader is told to act. The zero value with Timers set is ready for use. A
+// replacer is not safe for concurrent use.
 type replacer struct {
 	Timers timers
 
 	term          uint64 // of the last observation; the streaks begin anew in each term
 	silent, ready streaks
+	deserted      time.Time   // since when no host has shown up for the open vacancy; zero otherwise
 	spares        []member.ID // of the last observation
 	replacedAt    time.Time   // when a spare was last seen to become a voter
 }
 
-// decide returns the next step.
+// decide returns the next steps.
 func (r *replacer) decide(o observation) decision {
-	voters := o.voters()
-	spares := filter(o.Members, func(m observedMember) bool { return m.Learner && m.Spare })
-	down := filter(voters, func(m observedMember) bool { return !o.alive(m) })
-	if slices.ContainsFunc(voters, func(m observedMember) bool { return slices.Contains(r.spares, m.ID) }) {
+	voters, spares := o.Members.Voters(), o.Members.Where(survey.Member.IsSpare)
+	if voters.Any(func(m survey.Member) bool { return slices.Contains(r.spares, m.ID) }) {
 		r.replacedAt = o.Now
 	}
-	r.spares = ids(spares)
+	r.spares = spares.IDs()
 	if o.Term != r.term || o.Leader != o.Self {
-		r.term, r.silent, r.ready = o.Term, nil, nil
+		r.term, r.silent, r.ready, r.deserted = o.Term, nil, nil, time.Time{}
 	}
+	vacancy, down := o.Vacancy(), voters.Where(survey.Member.IsDown)
 	if o.Leader != o.Self {
-		return passiveLeader(&o, down, spares)
+		isOwed := vacancy.Phase == survey.Open && vacancy.ForSpare
+		if len(spares) == 0 || len(down) == 0 && !isOwed {
+			return decision{}
+		}
+		return passiveLeader(&o)
 	}
-	living := filter(voters, o.alive)
-	// A voter counts as silent only if all living voters have responded. One that did not respond
-	// may still be in contact with the voters that appear to be down.
-	witnessed := !slices.ContainsFunc(living, func(m observedMember) bool { return !m.Responded })
-	r.silent = r.silent.update(&o, func(m observedMember) bool { return !m.Learner && !o.alive(m) && witnessed })
-	r.ready = r.ready.update(&o, func(m observedMember) bool {
-		return m.Learner && m.Spare && m.Ready && !slices.ContainsFunc(living, func(v observedMember) bool { return !slices.Contains(m.Connected, v.ID) })
-	})
-	if o.Intent == IntentFor(ids(voters)) {
-		return r.finish(&o, spares)
-	}
-	var d decision
-	if len(down) > 0 {
-		d = r.begin(&o, down, spares)
-	}
+	r.track(&o, vacancy)
 	switch {
-	case o.Intent != 0 && o.Intent != d.Intent: // The replacement is complete, or was abandoned.
-		return decision{Action: actionClear}
-	case o.Intent == 0 && d.Action == actionRemove:
-		return decision{Action: actionRecord, Member: d.Member, Intent: d.Intent}
+	case vacancy.Phase == survey.Open:
+		return r.fill(&o, vacancy)
+	case len(down) > 0:
+		return r.begin(&o, slices.MinFunc(down, func(a, b survey.Member) int { return r.silent[a.ID].Compare(r.silent[b.ID]) }))
 	}
-	return d
+	return decision{}
 }
 
-// passiveLeader is a follower's decision. It returns actionBlocked if a voter is missing and there are
-// spares, but the leader will not use them because it does not run autopilot.
-func passiveLeader(o *observation, down, spares []observedMember) decision {
-	leader := o.member(o.Leader)
-	owed := o.Intent == IntentFor(ids(o.voters()))
-	if !leader.Responded || leader.Autopilot || len(spares) == 0 || len(down) == 0 && !owed {
+// track updates the times since which the conditions for a replacement have held.
+func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
+	// A member counts as silent only if all living voters have responded. One that did not respond may
+	// still be in contact with the members that appear to be down.
+	living := o.Members.Voters().Where(func(m survey.Member) bool { return !m.IsDown() })
+	isWitnessed := !living.Any(survey.Member.IsUnknown)
+	r.silent = r.silent.update(o, func(m survey.Member) bool { return m.IsDown() && isWitnessed })
+	r.ready = r.ready.update(o, func(m survey.Member) bool {
+		return m.IsSpare() && m.Ready && !living.Any(func(voter survey.Member) bool { return !survey.Linked(m, voter) })
+	})
+	hasShownUp := o.Members.Any(func(m survey.Member) bool { return vacancy.IsFilledBy(m) && !m.IsDown() })
+	switch {
+	case vacancy.Phase != survey.Open, hasShownUp, !isWitnessed:
+		r.deserted = time.Time{}
+	case r.deserted.IsZero():
+		r.deserted = o.Now
+	}
+}
+
+// passiveLeader is a follower's decision while a voter is missing and there are spares. It reports a
+// leader that will not use them, because it does not run autopilot.
+func passiveLeader(o *observation) decision {
+	runsAutopilot := func(m survey.Member) bool { return m.Role != nil && m.Role.Autopilot }
+	leader := o.leader()
+	if !leader.IsUp() || runsAutopilot(leader) {
 		return decision{}
 	}
-	cause := "has autopilot disabled"
-	if leader.Legacy {
+	cause, volunteer := "has autopilot disabled", "ID"
+	if leader.IsLegacy() {
 		cause = "runs etcd or an older kvd"
 	}
-	return decision{Action: actionBlocked, Reason: fmt.Sprintf(`a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Name, cause, o.volunteer())}
+	if able := o.Members.Voters().Where(runsAutopilot).Where(survey.Member.IsReady); len(able) > 0 {
+		volunteer = able[0].ID.String()
+	}
+	return holdf(notice.Blocked, `a voter is missing, but the leader %s %s; run "kvctl move-leader %s"`, leader.Label(), cause, volunteer)
 }
 
-// volunteer returns a voter that would run autopilot as the leader, or a placeholder.
-func (o *observation) volunteer() string {
-	if able := filter(o.voters(), func(m observedMember) bool { return m.Autopilot && m.Ready }); len(able) > 0 {
-		return able[0].ID.String()
+// begin decides whether to replace a voter that is down.
+func (r *replacer) begin(o *observation, dead survey.Member) decision {
+	hold := func(state notice.State, format string, args ...any) decision {
+		return holdf(state, "%s is down; %s", dead.Label(), fmt.Sprintf(format, args...))
 	}
-	return "ID"
-}
-
-// begin decides whether to remove the voter that has been down the longest.
-func (r *replacer) begin(o *observation, down, spares []observedMember) decision {
-	dead := slices.MinFunc(down, func(a, b observedMember) int { return r.silent[a.ID].Compare(r.silent[b.ID]) })
-	hold := func(action action, format string, args ...any) decision {
-		return decision{Action: action, Member: dead.ID, Reason: dead.Name + " is down; " + fmt.Sprintf(format, args...)}
-	}
-	voters := o.voters()
-	unheard := filter(voters, func(m observedMember) bool { return o.alive(m) && !m.Responded })
-	opaque := filter(voters, func(m observedMember) bool { return m.NoConnections })
-	spare, found := r.bestSpare(o, spares, r.Timers.SpareReady)
+	voters, spares := o.Members.Voters(), sparesFor(o, dead.IsTieBreaker())
+	opaque := voters.Where(func(m survey.Member) bool { return m.Ready && !m.ReportsConnections() })
+	isDead := r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter)
 	switch {
-	case len(unheard) > 0:
-		return hold(actionWait, "waiting for %s to confirm that", names(unheard))
-	case !r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter) && len(spares) == 0:
-		return hold(actionWait, "there is no spare to replace it after %s", r.Timers.DeadAfter)
-	case !r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter):
-		return hold(actionWait, "a spare replaces it after %s", r.Timers.DeadAfter)
+	case voters.Any(survey.Member.IsUnknown):
+		return hold(notice.Waiting, "waiting for %s to confirm that", voters.Where(survey.Member.IsUnknown).Labels())
+	case !isDead && len(spares) == 0:
+		return hold(notice.Waiting, "there is no spare to replace it after %s", r.Timers.DeadAfter)
+	case !isDead:
+		return hold(notice.Waiting, "a spare replaces it after %s", r.Timers.DeadAfter)
 	case len(spares) == 0:
-		return hold(actionBlocked, "there is no spare to replace it; %s", o.spareRemedy())
+		return hold(notice.Blocked, "there is no spare to replace it; %s", spareRemedy(o, dead.IsTieBreaker()))
 	case len(opaque) > 0:
-		return hold(actionBlocked, "%s cannot confirm that, because it runs etcd or an older kvd; upgrade it, or replace %s manually", names(opaque), dead.Name)
-	case o.Alarm:
-		return hold(actionBlocked, `an alarm prevents its replacement; see "kvctl alarm list"`)
-	case len(filter(voters, func(m observedMember) bool { return m.Ready })) <= len(voters)/2:
-		return hold(actionWait, "waiting for a quorum of healthy voters before replacing it")
-	case !found:
-		return hold(actionWait, "waiting for a spare (%s) to be up to date and connected to all voters", names(spares))
-	case o.RestartLock:
-		return hold(actionWait, "waiting for the restart lock to be released before replacing it")
-	case !r.replacedAt.IsZero() && o.Now.Sub(r.replacedAt) < r.Timers.Cooldown:
-		return hold(actionWait, "another voter was replaced less than %s ago", r.Timers.Cooldown)
+		return hold(notice.Blocked, "%s cannot confirm that, because it runs etcd or an older kvd; upgrade it, or replace %s manually", opaque.Labels(), dead.Label())
+	case !dead.RoleKnown && dead.HasRun():
+		return hold(notice.Blocked, "it has never reported its role to the leader, so it may be a tie-breaker; replace it manually")
 	}
-	return decision{
-		Action: actionRemove, Member: dead.ID, Intent: IntentFor(ids(filter(voters, func(m observedMember) bool { return m.ID != dead.ID }))),
-		Reason: fmt.Sprintf("removed %s, which was down for %s, to replace it with the spare %s", dead.Name, r.Timers.DeadAfter, spare.Name),
-	}
-}
-
-// finish decides which spare takes the place of a voter that autopilot has removed.
-func (r *replacer) finish(o *observation, spares []observedMember) decision {
-	spare, found := r.bestSpare(o, spares, 0)
+	spare, isReady := r.bestSpare(o, spares, r.Timers.SpareReady)
+	steps, obstacle := replace.Plan(o.Cluster, replace.Request{Old: dead.ID, Spare: spare.ID, Automatic: true})
 	switch {
-	case found:
-		return decision{Action: actionPromote, Member: spare.ID, Reason: "promoted the spare " + spare.Name + " in place of a dead voter; if no spare is left, add one"}
-	case len(spares) == 0:
-		return decision{Action: actionBlocked, Reason: "a dead voter was removed, but no spare is running; " + o.spareRemedy()}
+	case obstacle != nil:
+		return hold(obstacle.State(), "%s", obstacle)
+	case !isReady:
+		return hold(notice.Waiting, "waiting for a spare (%s) to be up to date and connected to all voters", spares.Labels())
+	case !r.replacedAt.IsZero() && o.Now.Sub(r.replacedAt) < r.Timers.Cooldown:
+		return hold(notice.Waiting, "another voter was replaced less than %s ago", r.Timers.Cooldown)
 	}
-	return decision{Action: actionWait, Reason: fmt.Sprintf("a dead voter was removed; waiting for a spare (%s) to be up to date and connected to all voters", names(spares))}
+	return promotion(steps, spare)
 }
 
-// bestSpare returns the spare with the highest priority among those that have been ready for d.
-func (r *replacer) bestSpare(o *observation, spares []observedMember, d time.Duration) (observedMember, bool) {
-	ready := filter(spares, func(m observedMember) bool { return r.ready.lasted(m.ID, o.Now, d) })
+// fill decides whether a spare takes the place of a voter that has been removed. A vacancy that is
+// meant for a rejoining host goes to a spare once that host has been down for DeadAfter.
+func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
+	what := "a dead voter was removed"
+	request := replace.Request{Automatic: true}
+	if !v.ForSpare {
+		what = "a voter was removed in order to rejoin, and its host is down"
+		switch {
+		case r.deserted.IsZero():
+			return decision{}
+		case o.Now.Sub(r.deserted) < r.Timers.DeadAfter:
+			return holdf(notice.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
+		}
+		// If the host's learner stayed, it could return and promote itself beside the spare.
+		if learners := o.Members.Where(v.IsFilledBy); len(learners) > 0 {
+			request.Old = learners[0].ID
+		}
+	}
+	spares := sparesFor(o, v.TieBreaker)
+	if len(spares) == 0 {
+		return holdf(notice.Blocked, "%s, but no spare is running; %s", what, spareRemedy(o, v.TieBreaker))
+	}
+	spare, isReady := r.bestSpare(o, spares, 0)
+	if !isReady {
+		return holdf(notice.Waiting, "%s; waiting for a spare (%s) to be up to date and connected to all voters", what, spares.Labels())
+	}
+	request.Spare = spare.ID
+	steps, obstacle := replace.Plan(o.Cluster, request)
+	if obstacle != nil {
+		return holdf(obstacle.State(), "%s; %s", what, obstacle)
+	}
+	return promotion(steps, spare)
+}
+
+func promotion(steps replace.Steps, spare survey.Member) decision {
+	return decision{Steps: steps, State: notice.Acted, Text: "promoted the spare " + spare.Label() + " in place of a dead voter; if no spare is left, add one"}
+}
+
+// sparesFor returns the spares that may replace a voter. A tie-breaker is the only vote at its site, and
+// an ordinary spare would move that vote to one of the other sites.
+func sparesFor(o *observation, tieBreaker bool) survey.Members {
+	return o.Members.Where(func(m survey.Member) bool { return m.IsSpare() && (!tieBreaker || m.IsTieBreaker()) })
+}
+
+// bestSpare returns the spare with the highest priority among those that have been ready for d. If none
+// has, it returns any spare and false.
+func (r *replacer) bestSpare(o *observation, spares survey.Members, d time.Duration) (survey.Member, bool) {
+	ready := spares.Where(func(m survey.Member) bool { return r.ready.lasted(m.ID, o.Now, d) })
 	if len(ready) == 0 {
-		return observedMember{}, false
+		return spares[0], false
 	}
 	return slices.MaxFunc(ready, byPriority), true
 }
 
-func byPriority(a, b observedMember) int { return cmp.Compare(a.Priority, b.Priority) }
+// spareRemedy tells the operator how to obtain a spare.
+func spareRemedy(o *observation, tieBreaker bool) string {
+	undersized := o.Members.Where(func(m survey.Member) bool { return m.Role != nil && m.Role.Undersized })
+	switch {
+	case tieBreaker:
+		return "only a spare with leader-priority = 0 replaces a tie-breaker; add one at the tie-breaker's site"
+	case len(undersized) > 0:
+		return "the memory limit or a quota of " + undersized.Labels() + " is too small for the data; raise it, or remove that learner and add a spare"
+	}
+	return `add one ("kvd cluster join --spare", or a learner with spare = true)`
+}

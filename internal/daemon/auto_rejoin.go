@@ -12,12 +12,10 @@ import (
 	"syscall"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"kvd/internal/api"
-	"kvd/internal/autopilot"
 	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/httpapi"
 	"kvd/internal/maintenance"
@@ -25,7 +23,6 @@ import (
 	"kvd/internal/notice"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
-	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/systemd"
 	"kvd/internal/wal"
@@ -89,6 +86,16 @@ func checkRejoinDir(c *config.Config) error {
 	return nil
 }
 
+// CheckNotSuperseded returns an error if auto-rejoin's record shows that the host has replaced the member
+// whose data is in the data directory.
+func CheckNotSuperseded(c *config.Config) error {
+	if !c.Healing.AutoRejoin {
+		return nil
+	}
+	_, err := (&autorejoin.Host{Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv)}).CheckNotSuperseded()
+	return err
+}
+
 // autoRejoin connects package autorejoin to a member. Its methods do nothing if the option is off.
 type autoRejoin struct {
 	host     *autorejoin.Host     // nil if the option is off
@@ -102,7 +109,7 @@ func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
 		return &autoRejoin{}
 	}
 	return &autoRejoin{host: &autorejoin.Host{
-		Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv), Interval: c.Healing.RejoinInterval, MaxLearners: c.Cluster.MaxLearners,
+		Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv), Interval: c.Healing.RejoinInterval, TieBreaker: c.Healing.LeaderPriority == 0,
 		BuiltinCA: hasManagedCertificates(c), Notices: notices, Logger: p.logger,
 		Advertised: func() []string { return config.URLStrings(AtCurrentAddress(c).Advertise.Peer) },
 	}}
@@ -116,6 +123,12 @@ func (a *autoRejoin) beforeListen(ctx context.Context, p *process) (err error) {
 	}
 	if err := checkRejoinDir(p.config); err != nil {
 		return asConfigError(fmt.Errorf("auto-rejoin-dir: %w", err))
+	}
+	if err := a.host.AwaitMounts(ctx, p.status.progress); err != nil {
+		return err
+	}
+	if id, err := a.host.CheckNotSuperseded(); err != nil {
+		return fmt.Errorf("%w; otherwise: %w", err, &RemovedError{Member: id, DataDir: p.config.Member.DataDir})
 	}
 	a.recovery, err = a.host.Prepare(ctx)
 	if err != nil || a.recovery == nil || !a.host.BuiltinCA {
@@ -207,50 +220,21 @@ func newRejoinHelper(host *autorejoin.Host, m *memberRole) *autorejoin.Helper {
 	}
 	return &autorejoin.Helper{
 		Host: host, ID: m.opened.ID, Peers: m.transport.Client(), Ready: m.api.CaughtUp,
-		Cluster: rejoinCluster{m.api.Membership(), m.cluster, m.opened.Cluster, m.config.Raft.PreVote},
+		Cluster: rejoinCluster{m.api.Membership(), m.cluster.surveyor, m.config.Raft.PreVote},
 	}
 }
 
 // rejoinCluster implements autorejoin.Cluster.
 type rejoinCluster struct {
 	api.Membership
-	local   *cluster
-	id      member.ClusterID
+	*survey.Surveyor
 	preVote bool
 }
 
-// State implements autorejoin.Cluster.
-func (c rejoinCluster) State() autorejoin.Peer {
-	view, status := c.local.replica.View(), c.local.replica.Status()
-	p := autorejoin.Peer{State: autorejoin.Running, Cluster: c.id, Members: view.Members.Members(), Removed: view.Members.RemovedIDs()}
-	p.Promoting = autopilot.Owed(view)
+// HasHadElection implements autorejoin.Cluster.
+func (c rejoinCluster) HasHadElection() bool {
+	status, members := c.Replica.Status(), c.Replica.View().Members.Members()
 	// A raised term counts only with pre-vote. Without pre-vote, a member raises its term even if
 	// no other member has started.
-	p.Elections = c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(p.Members))
-	for _, m := range p.Members {
-		if m.ID == c.local.self || !c.local.transport.ActiveSince(m.ID).IsZero() {
-			p.Connected = append(p.Connected, m.ID)
-		}
-	}
-	for _, alarm := range view.Alarms {
-		if alarm.Type == pb.AlarmType_CORRUPT {
-			p.Corrupt = append(p.Corrupt, alarm.Member)
-		}
-	}
-	return p
-}
-
-// Barrier implements autorejoin.Cluster. It fails at once if there is no leader.
-func (c rejoinCluster) Barrier(ctx context.Context) error {
-	if c.local.replica.Status().Leader == 0 {
-		return replica.ErrNotLeader
-	}
-	return c.local.replica.Barrier(ctx)
-}
-
-// Disarm implements autorejoin.Cluster.
-func (c rejoinCluster) Disarm(ctx context.Context, id member.ID) error {
-	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: uint64(id), Alarm: pb.AlarmType_CORRUPT}
-	_, err := c.local.replica.Propose(ctx, &state.Request{Header: &pb.RequestHeader{}, Alarm: alarm}, nil)
-	return err
+	return c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(members))
 }

@@ -2,34 +2,33 @@ package daemon
 
 import (
 	"context"
+	"path/filepath"
 
 	"kvd/internal/autopilot"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/pki"
-	"kvd/internal/restart"
-	"kvd/internal/rolling"
 )
 
-// newPilot creates the pilot of a member. The restart coordinator and the maintenance manager need
-// not exist yet, because the pilot uses them only once the member is serving.
+// newPilot creates the pilot of a member. The maintenance manager need not exist yet, because the
+// pilot uses it only once the member is serving.
 func newPilot(m *memberRole) *autopilot.Pilot {
 	h := m.config.Healing
 	// A promoted spare that rejoins as a voter still has spare = true in its configuration.
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	promotesItself := err == nil && note != nil && note.Member == m.opened.ID && note.Promote
 	options := autopilot.Options{Autopilot: h.Autopilot, DeadAfter: h.DeadAfter, Spare: h.Spare && !promotesItself, Priority: h.LeaderPriority}
+	layout := identityOptions(m.config)
 	return autopilot.New(options, autopilot.Dependencies{
-		ID: m.opened.ID, Replica: m.replica, Peers: m.cluster.peers, RestartLock: restart.LockLease, Notices: m.info.notices,
-		Undersized: func() bool { return m.maintenance.Undersized() },
-		State:      func(ctx context.Context) rolling.Member { return m.restarts.State(ctx) },
+		Surveyor: m.cluster.surveyor, Replica: m.replica, RolesFile: filepath.Join(layout.Paths().Own, "roles.json"),
+		PinLeader: func(ctx context.Context, to member.Member, leader member.ID) error {
+			return m.transport.Client().PinLeader(ctx, to.PeerURLs, leader)
+		},
+		VerifyCopy:  func(ctx context.Context, id member.ID) error { return m.maintenance.VerifyCopy(ctx, id) },
+		Undersized:  func() bool { return m.maintenance.Undersized() },
+		LacksCAKeys: m.certificates.lacksCAKeys, Notices: m.info.notices, Logger: m.logger,
 	})
-}
-
-// PinLeader implements autopilot.Peers.
-func (p restartPeers) PinLeader(ctx context.Context, m member.Member, leader member.ID) error {
-	return p.Client().PinLeader(ctx, m.PeerURLs, leader)
 }
 
 // signerPreference returns how willing a member is to become a signer.

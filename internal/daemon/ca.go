@@ -14,11 +14,10 @@ import (
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/api"
 	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
@@ -27,7 +26,6 @@ import (
 	"kvd/internal/pki"
 	"kvd/internal/pki/admin"
 	"kvd/internal/replica"
-	"kvd/internal/state"
 	"kvd/internal/systemd"
 )
 
@@ -47,6 +45,8 @@ type certManager interface {
 	// obstacle returns the reason why this member was denied a certificate for its new address, or "".
 	obstacle() string
 	endpoints() []localEndpoint
+	// lacksCAKeys returns the value of rolling.Role.LacksCAKeys.
+	lacksCAKeys() bool
 }
 
 // manualCertificates is the certManager for certificates that an administrator manages. It does
@@ -66,6 +66,7 @@ func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.He
 }
 func (manualCertificates) obstacle() string           { return "" }
 func (manualCertificates) endpoints() []localEndpoint { return nil }
+func (manualCertificates) lacksCAKeys() bool          { return false }
 
 // builtinCA is the certManager of a cluster that "kvd cluster create" set up. It connects packages
 // pki and admin to the member. The member may gain or lose the CA keys while it runs.
@@ -215,6 +216,8 @@ func (c *builtinCA) obstacle() string {
 	return c.recovery.Denial()
 }
 
+func (c *builtinCA) lacksCAKeys() bool { return c.managed != nil && c.keyring.CA() == nil }
+
 // fleet returns access to the certificates of all members.
 func (c *builtinCA) fleet() pki.Fleet {
 	return pki.Fleet{
@@ -237,12 +240,11 @@ func dataDirError(dataDir, what string, err error) error {
 
 // caCluster gives the built-in CA access to the cluster's membership.
 type caCluster struct {
+	api.Membership
+	*survey.Surveyor
 	replica *replica.Replica
 	api     *api.Server
 	config  *config.Config
-	self    member.ID
-	id      member.ClusterID
-	peers   *peer.Transport
 }
 
 // Members implements pki.Cluster.
@@ -253,48 +255,8 @@ func (j caCluster) Members(ctx context.Context) ([]member.Member, error) {
 	return j.replica.View().Members.Members(), nil
 }
 
-// AddLearner implements pki.Cluster.
-func (j caCluster) AddLearner(ctx context.Context, peerURL string) error {
-	v := j.replica.View()
-	for _, a := range v.Alarms {
-		if a.Type != pb.AlarmType_CORRUPT || !v.Members.Removed(a.Member) {
-			continue
-		}
-		disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: uint64(a.Member), Alarm: a.Type}
-		if _, err := j.replica.Propose(ctx, &state.Request{Alarm: disarm}, nil); err != nil {
-			return fmt.Errorf("clear the alarm of the removed member %s: %w", a.Member, err)
-		}
-	}
-	err := j.api.AddLearner(ctx, peerURL)
-	if err != nil && err.Error() == rpctypes.ErrUnhealthy.Error() {
-		return errors.New("all members must be up and connected for at least five seconds")
-	}
-	return err
-}
-
-// Remove implements pki.Cluster.
-func (j caCluster) Remove(ctx context.Context, id member.ID) error {
-	return j.api.RemoveMember(ctx, id)
-}
-
-// Health implements pki.Cluster.
-func (j caCluster) Health() pki.Health {
-	v, h := j.replica.View(), pki.Health{Self: j.self}
-	for _, m := range v.Members.Members() {
-		if m.ID == j.self || !j.peers.ActiveSince(m.ID).IsZero() {
-			h.Connected = append(h.Connected, m.ID)
-		}
-	}
-	for _, a := range v.Alarms {
-		if a.Type == pb.AlarmType_CORRUPT {
-			h.Corrupt = append(h.Corrupt, a.Member)
-		}
-	}
-	return h
-}
-
 // ID implements pki.Cluster.
-func (j caCluster) ID() member.ClusterID { return j.id }
+func (j caCluster) ID() member.ClusterID { return j.Surveyor.Cluster }
 
 // Known implements pki.Cluster.
 func (j caCluster) Known() pki.Membership { return j.replica.View().Members }

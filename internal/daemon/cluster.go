@@ -5,12 +5,15 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 	"time"
 
 	"kvd/internal/autopilot"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/rolling"
 )
 
 // cluster is this member's view of the cluster's members and of its connections to them.
@@ -18,7 +21,7 @@ type cluster struct {
 	self      member.ID
 	replica   *replica.Replica
 	transport *peer.Transport
-	peers     restartPeers
+	surveyor  *survey.Surveyor
 	pilot     *autopilot.Pilot
 	logger    *slog.Logger
 }
@@ -26,13 +29,8 @@ type cluster struct {
 // countUp returns the number of connected members, including this one, and the total number of
 // members.
 func (c *cluster) countUp() (up, members int) {
-	all := c.replica.View().Members.Members()
-	for _, other := range all {
-		if other.ID == c.self || !c.transport.ActiveSince(other.ID).IsZero() {
-			up++
-		}
-	}
-	return up, len(all)
+	all := c.surveyor.View().Members
+	return len(all.Where(survey.Member.IsUp)), len(all)
 }
 
 // role describes this member's Raft role for the status line.
@@ -53,33 +51,53 @@ func (c *cluster) role(s replica.Status) string {
 
 // nameOf returns a member's name, or its ID if it has not published a name yet.
 func (c *cluster) nameOf(id member.ID) string {
-	if it, ok := c.replica.View().Members.Member(id); ok && it.Name != "" {
-		return it.Name
-	}
-	return id.String()
+	m, _ := c.surveyor.View().Members.Find(id)
+	return m.Label()
 }
 
 // otherVoters returns all voters except this member.
-func (c *cluster) otherVoters() (all []member.ID) {
-	for _, other := range c.replica.View().Members.Members() {
-		if !other.Learner && other.ID != c.self {
-			all = append(all, other.ID)
-		}
-	}
-	return all
+func (c *cluster) otherVoters() []member.ID {
+	return c.surveyor.View().Members.Voters().Without(c.self).IDs()
 }
 
-// preferred returns the connected member with the highest priority, or 0 if none is connected. Among
-// equals, it returns the member that has been connected the longest.
-func (c *cluster) preferred(members []member.ID) (best member.ID) {
-	var since time.Time
-	for _, id := range members {
-		active := c.transport.ActiveSince(id)
-		if !active.IsZero() && (best == 0 || cmp.Or(cmp.Compare(c.pilot.Priority(best), c.pilot.Priority(id)), active.Compare(since)) < 0) {
-			best, since = id, active
-		}
+// These limit the wait for the other members to report their states: the first during a shutdown, and
+// the second during a membership change.
+const (
+	successorStateTimeout  = 500 * time.Millisecond
+	membershipStateTimeout = 2 * time.Second
+)
+
+// successor returns the connected voter that should become the next leader, or 0 if there is none. Any
+// of them is better than an election. It prefers a voter that is available, then one that is connected
+// to the most members, then the highest priority, and then the oldest connection.
+func (c *cluster) successor(ctx context.Context) member.ID {
+	ctx, cancel := context.WithTimeout(ctx, successorStateTimeout)
+	defer cancel()
+	others := c.surveyor.Ask(ctx, c.surveyor.View()).Members.Without(c.self)
+	candidates := others.Voters().Where(func(m survey.Member) bool { return !m.ConnectedSince.IsZero() })
+	if len(candidates) == 0 {
+		return 0
 	}
-	return best
+	if ready := candidates.Where(survey.Member.IsReady); len(ready) > 0 {
+		candidates = ready
+	}
+	reach := func(m survey.Member) int {
+		return len(others.Where(func(other survey.Member) bool { return other.IsUp() && survey.Linked(m, other) }))
+	}
+	return slices.MaxFunc(candidates, func(a, b survey.Member) int {
+		return cmp.Or(cmp.Compare(reach(a), reach(b)), cmp.Compare(a.Priority(), b.Priority()), b.ConnectedSince.Compare(a.ConnectedSince))
+	}).ID
+}
+
+// unwritableVoters returns the other voters that are connected but either report that they cannot
+// write or fail to complete a linearizable read. The latter happens to a member that receives
+// heartbeats but no entries.
+func (c *cluster) unwritableVoters(ctx context.Context) []member.ID {
+	ctx, cancel := context.WithTimeout(ctx, membershipStateTimeout)
+	defer cancel()
+	return c.surveyor.Ask(ctx, c.surveyor.View()).Members.Voters().Without(c.self).Where(func(m survey.Member) bool {
+		return m.State.CannotWrite || m.State.Unavailable == rolling.NotCaughtUp || errors.Is(m.Err, context.DeadlineExceeded)
+	}).IDs()
 }
 
 // transferLeadership makes another voter the leader before this member stops, so that clients do
@@ -88,11 +106,10 @@ func (c *cluster) transferLeadership(ctx context.Context, progress func(string))
 	if !c.replica.Status().Leading() {
 		return
 	}
-	voters := c.otherVoters()
-	if len(voters) == 0 {
+	if len(c.otherVoters()) == 0 {
 		return
 	}
-	to := c.successor(ctx, voters)
+	to := c.successor(ctx)
 	if to == 0 {
 		c.logger.Warn("no other voter is connected; stopping without transferring leadership")
 		return

@@ -74,16 +74,19 @@ func restartEndpoints(c *restart.Coordinator) []localEndpoint {
 	}
 }
 
-// restartPeers implements restart.Peers.
-type restartPeers struct {
+// surveyPeers implements survey.Peers.
+type surveyPeers struct {
 	*peer.Transport
-	cluster member.ClusterID
+	role *memberRole
 }
 
-// RestartState implements restart.Peers.
-func (p restartPeers) RestartState(ctx context.Context, m member.Member) (rolling.Member, error) {
+// State implements survey.Peers.
+func (p surveyPeers) State(ctx context.Context, m member.Member) (rolling.Member, error) {
+	if m.ID == p.role.opened.ID {
+		return p.role.restarts.State(ctx), nil
+	}
 	return firstResponse(ctx, m.PeerURLs, func(ctx context.Context, url string) (rolling.Member, error) {
-		state, err := p.Client().RestartState(ctx, url, p.cluster)
+		state, err := p.Client().RestartState(ctx, url, p.role.opened.Cluster)
 		if errors.Is(err, peer.ErrUnsupported) {
 			// etcd responds to this request only after a linearizable read.
 			_, err = p.Client().DowngradeEnabled(ctx, url)
@@ -92,10 +95,17 @@ func (p restartPeers) RestartState(ctx context.Context, m member.Member) (rollin
 	})
 }
 
-// RequestRestart implements restart.Peers.
-func (p restartPeers) RequestRestart(ctx context.Context, m member.Member, r rolling.Request) error {
-	_, err := firstResponse(ctx, m.PeerURLs, func(ctx context.Context, url string) (struct{}, error) {
-		return struct{}{}, p.Client().RequestRestart(ctx, url, p.cluster, r)
+// newCoordinator creates the restart coordinator of a member.
+func newCoordinator(m *memberRole) *restart.Coordinator {
+	request := func(ctx context.Context, to member.Member, r rolling.Request) error {
+		_, err := firstResponse(ctx, to.PeerURLs, func(ctx context.Context, url string) (struct{}, error) {
+			return struct{}{}, m.transport.Client().RequestRestart(ctx, url, m.opened.Cluster, r)
+		})
+		return err
+	}
+	return restart.New(restart.Dependencies{
+		Surveyor: m.cluster.surveyor, Propose: m.replica.Propose, RequestRestart: request, Serving: m.api.CaughtUp, Renew: m.renewLease,
+		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
+		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
 	})
-	return err
 }

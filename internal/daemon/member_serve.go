@@ -7,6 +7,7 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/etcdversion"
 	"kvd/internal/lease"
@@ -16,7 +17,6 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
-	"kvd/internal/restart"
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/watch"
@@ -35,7 +35,8 @@ func (m *memberRole) connect() (err error) {
 	if err != nil {
 		return err
 	}
-	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, peers: restartPeers{m.transport, m.opened.Cluster}, logger: m.logger}
+	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, logger: m.logger}
+	m.cluster.surveyor = &survey.Surveyor{Self: m.opened.ID, Cluster: m.opened.Cluster, Replica: m.replica, Peers: surveyPeers{m.transport, m}}
 	m.cluster.pilot = newPilot(m)
 	m.auth.passwords.Processors = m.processors
 	m.hub = watch.New(m.settings.watchOptions(m.processors), func() *mvcc.View { return m.replica.View().Keys }, m.logger, m.registry)
@@ -55,12 +56,9 @@ func (m *memberRole) connect() (err error) {
 		},
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
 	})
-	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config, m.opened.ID, m.opened.Cluster, m.transport}, m.transport.Client())
-	m.restarts = restart.New(restart.Dependencies{
-		ID: m.opened.ID, Member: m.replica, Peers: m.cluster.peers, Serving: m.api.CaughtUp, Renew: m.renewLease,
-		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
-		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
-	})
+	m.cluster.pilot.Changer = m.api.Membership()
+	m.certificates.connect(m.opened.ID, caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config}, m.transport.Client())
+	m.restarts = newCoordinator(m)
 	m.split = newSplitWatch(m)
 	handlers := m.peerHandlers()
 	handlers.History = m.history

@@ -79,3 +79,18 @@ func IsMountPoint(dir string) bool {
 	err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_SYMLINK_NOFOLLOW, 0, &at)
 	return err == nil && at.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0
 }
+
+// MountPointOf returns the mount point of the file system that holds dir, or "" if dir does not exist.
+// Unlike IsMountPoint, it ignores a bind mount within one file system, such as systemd makes for a service.
+func MountPointOf(dir string) string {
+	dir, _ = filepath.Abs(dir) // This fails only without a working directory.
+	dir, err := filepath.EvalSymlinks(dir)
+	var own, parent unix.Stat_t
+	if err != nil || unix.Stat(dir, &own) != nil {
+		return ""
+	}
+	for dir != "/" && unix.Stat(filepath.Dir(dir), &parent) == nil && parent.Dev == own.Dev {
+		dir = filepath.Dir(dir)
+	}
+	return dir
+}

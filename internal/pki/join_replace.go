@@ -3,20 +3,14 @@ package pki
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
-
-// Health is one member's local view of the condition of all members.
-type Health struct {
-	Self      member.ID
-	Connected []member.ID // includes Self
-	Corrupt   []member.ID // the members with a CORRUPT alarm; 0 means the whole cluster
-}
 
 // Standing is the cluster's view of the member whose data a joining host has.
 type Standing string
@@ -36,11 +30,13 @@ type Preview struct {
 	// Replaces is the member with the host's name, which the cluster would remove first, or 0.
 	Replaces   member.ID `json:"replaces,omitempty"`
 	ReplacesAt []string  `json:"replaces-at,omitempty"` // that member's peer URLs
-	// ReplacesVoter is true if that member is a voter.
+	// ReplacesVoter is true if that member is a voter, or was to become one.
 	ReplacesVoter bool `json:"replaces-voter,omitempty"`
-	// Vacancy is true if the host replaces no member that has started, and the number of voters is
-	// even. An interrupted replacement of a voter leaves the cluster in this state.
+	// Vacancy is true if a voter with the host's name has been removed in order to be replaced. kvd up to
+	// 1.11 only guesses that, from an even number of voters.
 	Vacancy bool `json:"vacancy,omitempty"`
+	// Members is the member list. kvd up to 1.11 does not send it.
+	Members []member.Member `json:"members,omitempty"`
 	// Obstacle is the reason why the host cannot join as a new member, with the remedy.
 	Obstacle string `json:"obstacle,omitempty"`
 }
@@ -58,30 +54,34 @@ func (c *JoinClient) Preview(ctx context.Context) (*Preview, error) {
 // preview responds to JoinClient.Preview. It uses the local membership, so that it does not delay a
 // host that only needs certificates while there is no quorum.
 func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, host *joiningHost, now time.Time) *Preview {
-	known, health := s.cluster.Known(), s.cluster.Health()
-	all := known.Members()
-	p := &Preview{Standing: standingOf(host.memberID, known, health), Cluster: PeersOf(all, 0, "")}
-	old := host.namesake(all, record.host(host.Key))
+	c := s.cluster.View()
+	all := c.Members.Records()
+	p := &Preview{Standing: standingOf(host.memberID, c), Cluster: PeersOf(all, 0, ""), Members: all, Vacancy: c.Vacancy().Awaits(host.Name)}
+	var old survey.Member
+	if m := host.namesake(all, record.host(host.Key)); m != nil {
+		old, _ = c.Members.Find(m.ID)
+	}
 	// A host stops its own member before it asks for the removal.
-	own := old != nil && old.ID == host.memberID && isAt(*old, host.URL)
+	isOwn := old.ID != 0 && old.ID == host.memberID && isAt(old.Member, host.URL)
 	var err error
 	switch {
-	case own && old.ID == health.Self:
+	case isOwn && old.ID == c.Self:
 		err = errors.New("the token was created by the member that is to be replaced; run kvctl cluster invite on another signer (kvctl status lists the signers)")
-	case old != nil && !own && (slices.Contains(health.Connected, old.ID) || runsAt(ctx, old.ID, old.PeerURLs)):
-		err = errRunning(old)
+	case old.ID != 0 && !isOwn && (old.IsUp() || runsAt(ctx, old.ID, old.PeerURLs)):
+		err = errRunning(old.Member)
 	case k.step == Migrating:
 		err = errMigrating
-	case old != nil:
-		p.Replaces, p.ReplacesAt, p.ReplacesVoter = old.ID, old.PeerURLs, !old.Learner
-	}
-	voters := slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return m.Learner })
-	p.Vacancy = (old == nil || !old.Started()) && len(voters)%2 == 0
-	if err == nil {
-		err = host.checkReplacement(known, record, p.Replaces, now)
+	default:
+		p.Replaces, p.ReplacesAt, p.ReplacesVoter = old.ID, old.PeerURLs, old.ID != 0 && c.WantsVote(old)
+		err = host.checkReplacement(s.cluster.Known(), record, old.ID, now)
 	}
 	if err == nil {
-		err = checkQuorumWithout(p.Replaces, all, health)
+		c.Confirmed = c.Members.FormQuorum(survey.Member.IsUp)
+		_, obstacle := replace.Plan(c, replace.Request{Old: old.ID, Stop: replace.BeforeRemoval})
+		// The join itself waits for the other obstacles to pass.
+		if obstacle != nil && (obstacle.Cause == replace.NoQuorum || obstacle.Cause == replace.Unsafe) {
+			err = obstacle
+		}
 	}
 	if err != nil {
 		p.Obstacle = err.Error()
@@ -89,13 +89,14 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 	return p
 }
 
-func standingOf(id member.ID, known Membership, health Health) Standing {
+func standingOf(id member.ID, c survey.Cluster) Standing {
+	_, isListed := c.Members.Find(id)
 	switch {
-	case known.Removed(id):
+	case slices.Contains(c.Removed, id):
 		return StandingRemoved
-	case !slices.ContainsFunc(known.Members(), func(m member.Member) bool { return m.ID == id }):
+	case !isListed:
 		return StandingUnknown
-	case slices.Contains(health.Corrupt, id) || slices.Contains(health.Corrupt, 0):
+	case slices.Contains(c.Corrupt, id) || slices.Contains(c.Corrupt, 0):
 		return StandingCorrupt
 	}
 	return StandingMember
@@ -136,61 +137,39 @@ func (a *joiningHost) checkReplacement(known Membership, record *TokenRecord, ol
 	return nil
 }
 
-// checkQuorumWithout returns an error unless the connected voters other than id are a quorum.
-func checkQuorumWithout(id member.ID, all []member.Member, health Health) error {
-	var missing []string
-	voters := 0
-	for _, m := range all {
-		if m.Learner {
-			continue
-		}
-		voters++
-		if m.ID == id || !slices.Contains(health.Connected, m.ID) {
-			missing = append(missing, m.Name+" at "+strings.Join(m.PeerURLs, ","))
-		}
-	}
-	if voters-len(missing) > voters/2 {
-		return nil
-	}
-	return fmt.Errorf("the cluster has no quorum without %s; start the members that are down, or run \"kvd cluster recover\" on a surviving host", strings.Join(missing, " and "))
-}
-
-func errRunning(m *member.Member) error {
+func errRunning(m member.Member) error {
 	return rejected("a member named %s already exists and is running at %s; choose a different --name, or stop that member first", m.Name, strings.Join(m.PeerURLs, ","))
 }
 
-// removeReplaced removes the member that the host has asked to replace, if it is still in the
-// cluster, and returns the remaining members. The caller has confirmed the given member list with a
-// quorum. The replaced member is down, so it was not part of that quorum, and its removal cannot
-// cause quorum loss.
-func (s *JoinServer) removeReplaced(ctx context.Context, all []member.Member, record *TokenRecord, host *joiningHost, now time.Time) ([]member.Member, error) {
-	old := host.namesake(all, nil)
-	if old == nil || old.ID != host.replaces {
-		return all, nil
-	}
+// admit adds a host as a learner, in place of the member old, whose ID may be 0.
+func (s *JoinServer) admit(ctx context.Context, record *TokenRecord, host *joiningHost, old member.Member, now time.Time) error {
 	if err := host.checkReplacement(s.cluster.Known(), record, old.ID, now); err != nil {
-		return nil, err
+		return err
 	}
-	if runsAt(ctx, old.ID, old.PeerURLs) {
-		return nil, errRunning(old)
+	if old.ID != 0 && runsAt(ctx, old.ID, old.PeerURLs) {
+		return errRunning(old)
 	}
 	if err := host.checkReachable(ctx); err != nil {
-		return nil, err
+		return err
 	}
-	if slices.Contains(s.cluster.Health().Connected, old.ID) { // It may have stopped a moment ago.
-		return nil, fmt.Errorf("member %s is still connected to the cluster", old.ID)
-	}
-	// Record the use of the token first. If the replaced member requested the token, its removal
-	// invalidates the token for hosts that have not used it yet.
+	// Record the use of the token first, so that the host can retry after a failure. If the replaced
+	// member requested the token, its removal invalidates the token for hosts that have not used it yet.
 	if err := s.tokens.recordUse(record.ID(), host.JoinedHost); err != nil {
-		return nil, err
+		return err
 	}
-	if earlier := record.host(host.Key); earlier != nil {
-		*earlier = host.JoinedHost
+	r := replace.Request{Old: old.ID, New: member.Member{PeerURLs: []string{host.URL}, Learner: true}}
+	r.MaxLearners, r.LimitNote = s.cluster.LearnerLimit(ctx, old.ID)
+	steps, obstacle := replace.Plan(s.cluster.Confirm(ctx), r)
+	if obstacle != nil {
+		return obstacle
 	}
-	if err := s.cluster.Remove(ctx, old.ID); err != nil {
-		return nil, fmt.Errorf("remove member %s: %w", old.ID, err)
-	}
-	s.logger.Info("removed a member that a joining host replaces", "name", host.Name, "remote-peer-id", old.ID.String(), "invitation", record.ID())
-	return s.cluster.Members(ctx)
+	return replace.Execute(ctx, s.cluster, steps, func(step replace.Step) {
+		switch step.Kind {
+		case replace.Remove:
+			s.logger.Info("removed a member that a joining host replaces", "name", host.Name, "remote-peer-id", old.ID.String(), "invitation", record.ID())
+		case replace.Add:
+			s.logger.Info("added a joining host to the cluster", "name", host.Name, "peer-url", host.URL, "invitation", record.ID())
+		default:
+		}
+	})
 }

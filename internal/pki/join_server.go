@@ -4,15 +4,14 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
 	"log/slog"
 	"net"
-	"slices"
-	"strings"
 	"sync"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
 
@@ -38,11 +37,12 @@ type Cluster interface {
 	Members(ctx context.Context) ([]member.Member, error)
 	// Known returns the local membership, which may be stale.
 	Known() Membership
-	// Health returns the local view of the members' condition.
-	Health() Health
-	// AddLearner adds a learner, and clears the CORRUPT alarms of removed members.
-	AddLearner(ctx context.Context, peerURL string) error
-	Remove(ctx context.Context, id member.ID) error
+	// View returns the local survey, which may be stale, and Confirm returns a current one.
+	View() survey.Cluster
+	Confirm(ctx context.Context) survey.Cluster
+	// LearnerLimit returns the values of replace.Request.MaxLearners and LimitNote.
+	LearnerLimit(ctx context.Context, leaving member.ID) (limit int, note string)
+	replace.Changer
 	// Settings returns the options that must be the same on all members, keyed by name.
 	Settings() map[string]string
 }
@@ -191,54 +191,29 @@ func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, al
 }
 
 // findOrAddMember returns the host's member, and all members. If the host is new, it first adds the
-// host as a learner.
-func (s *JoinServer) findOrAddMember(ctx context.Context, i *TokenRecord, host *joiningHost, now time.Time) (*member.Member, []member.Member, error) {
+// host as a learner, in place of the member that the host has asked to replace.
+func (s *JoinServer) findOrAddMember(ctx context.Context, record *TokenRecord, host *joiningHost, now time.Time) (*member.Member, []member.Member, error) {
 	all, err := s.cluster.Members(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	if all, err = s.removeReplaced(ctx, all, i, host, now); err != nil {
+	old := host.namesake(all, nil)
+	if old == nil || old.ID != host.replaces {
+		old = &member.Member{}
+		if existing, err := host.findMember(all, record.host(host.Key)); err != nil || existing != nil {
+			return existing, all, err
+		}
+	}
+	if err := s.admit(ctx, record, host, *old, now); err != nil {
 		return nil, nil, err
 	}
-	earlier := i.host(host.Key)
-	existing, err := host.findMember(all, earlier)
-	if err != nil || existing != nil {
-		return existing, all, err
-	}
-	if all, err = s.addLearner(ctx, all, i, host, now); err != nil {
+	all, err = s.cluster.Members(ctx)
+	if err != nil {
 		return nil, nil, err
 	}
-	if existing, err = host.findMember(all, &host.JoinedHost); err != nil || existing == nil {
+	existing, err := host.findMember(all, &host.JoinedHost)
+	if err != nil || existing == nil {
 		return nil, nil, errors.Join(errors.New("the host was removed from the cluster while it was joining"), err)
 	}
 	return existing, all, nil
-}
-
-// addLearner adds a new host to the cluster as a learner. It records the use of the token first, so
-// that the host can retry after a failure.
-func (s *JoinServer) addLearner(ctx context.Context, all []member.Member, i *TokenRecord, host *joiningHost, now time.Time) ([]member.Member, error) {
-	if earlier := i.host(host.Key); earlier != nil {
-		if earlier.Member != 0 {
-			return nil, errRemoved(earlier.Member)
-		}
-		if !now.Before(i.Expires) {
-			return nil, i.errExpired()
-		}
-	}
-	if err := host.checkReachable(ctx); err != nil {
-		return nil, err
-	}
-	if err := s.tokens.recordUse(i.ID(), host.JoinedHost); err != nil {
-		return nil, err
-	}
-	if err := s.cluster.AddLearner(ctx, host.URL); err != nil {
-		// Suggest removing only a learner that has never run, because any other learner may be a
-		// spare.
-		if at := slices.IndexFunc(all, func(m member.Member) bool { return m.Learner && !m.HasRun() }); at >= 0 {
-			return nil, fmt.Errorf("another host is currently joining at %s (if it will not finish, run kvctl member remove %s): %w", strings.Join(all[at].PeerURLs, ","), all[at].ID, err)
-		}
-		return nil, err
-	}
-	s.logger.Info("added a joining host to the cluster", "name", host.Name, "peer-url", host.URL, "invitation", i.ID())
-	return s.cluster.Members(ctx)
 }

@@ -15,7 +15,11 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/state"
 	"kvd/internal/testkit"
 )
 
@@ -57,32 +61,39 @@ func (p *fakeCluster) Members(context.Context) ([]member.Member, error) {
 	return append([]member.Member(nil), p.all...), nil
 }
 
-func (p *fakeCluster) AddLearner(_ context.Context, url string) error {
+func (p *fakeCluster) View() survey.Cluster {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if slices.ContainsFunc(p.all, func(m member.Member) bool { return m.Learner }) {
-		return member.ErrTooManyLearners
-	}
-	p.all = append(p.all, member.Member{ID: member.ID(len(p.all) + len(p.removed) + 1), PeerURLs: []string{url}, Learner: true})
-	return nil
-}
-
-func (p *fakeCluster) Health() Health {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	h := Health{Self: 1, Corrupt: p.corrupt}
-	for _, m := range p.all {
-		if !slices.Contains(p.down, m.ID) {
-			h.Connected = append(h.Connected, m.ID)
+	c := survey.Cluster{Self: 1, Members: survey.Of(p.all), Removed: p.removed, Corrupt: p.corrupt}
+	for i, m := range p.all {
+		c.Members[i].Presence = survey.Up
+		if slices.Contains(p.down, m.ID) {
+			c.Members[i].Presence = survey.Down
 		}
 	}
-	return h
+	return c
 }
 
-func (p *fakeCluster) Remove(_ context.Context, id member.ID) error {
+func (p *fakeCluster) Confirm(ctx context.Context) survey.Cluster {
+	c := p.View()
+	_, err := p.Members(ctx)
+	c.Confirmed = err == nil
+	return c
+}
+
+func (p *fakeCluster) LearnerLimit(context.Context, member.ID) (int, string) { return 1, "" }
+
+func (p *fakeCluster) Propose(context.Context, *state.Request) error { return nil }
+
+func (p *fakeCluster) Change(_ context.Context, c member.Change) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.all, p.removed = slices.DeleteFunc(p.all, func(m member.Member) bool { return m.ID == id }), append(p.removed, id)
+	if c.Type == raftpb.ConfChangeRemoveNode {
+		p.all, p.removed = slices.DeleteFunc(p.all, func(m member.Member) bool { return m.ID == c.ID }), append(p.removed, c.ID)
+		return nil
+	}
+	c.Member.ID = member.ID(len(p.all) + len(p.removed) + 1)
+	p.all = append(p.all, c.Member)
 	return nil
 }
 

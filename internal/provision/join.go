@@ -7,8 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/member"
 	"kvd/internal/notice"
 	"kvd/internal/pki"
 )
@@ -44,6 +46,11 @@ type join struct {
 	// outsider is true if the token's cluster does not list the local member. Comparing CAs cannot
 	// detect that, because a restored cluster keeps the CA of the old one.
 	outsider bool
+	// mustServe is true if the token's cluster has quorum without the local member, whose data may turn
+	// out to be unusable. The join then succeeds only once that member has served a request.
+	mustServe bool
+	// listed is the member list of the token's cluster, or nil if that is unknown.
+	listed []member.Member
 }
 
 // joinAction checks that this host can become a member of the token's cluster, and returns the
@@ -57,10 +64,10 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	preview, err := j.preview(ctx)
 	sameCA := token.MatchesCA(trusted)
-	// A promoted spare still has spare = true in its configuration, so that option alone does not
-	// mean that the host should join as a spare.
-	j.spare = o.Spare || s.config.Healing.Spare && preview != nil && !preview.ReplacesVoter && !preview.Vacancy
+	j.spare = o.Spare
 	if preview != nil {
+		j.spare = o.Spare || s.config.Healing.Spare && !j.hasVoteToReclaim(ctx, preview)
+		j.listed = preview.Members
 		j.outsider = preview.Standing == pki.StandingUnknown || preview.Standing == pki.StandingRemoved
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
@@ -81,7 +88,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
 	if preview != nil && preview.Replaces != 0 && preview.Replaces == s.data.member && preview.Obstacle == "" && !o.NoStart {
-		run = j.orReplace(run)
+		run, j.mustServe = j.orReplace(run), true
 	}
 	return run, problems
 }
@@ -314,7 +321,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 		return err
 	}
 	if !response.Votes {
-		j.warnOfClosedPorts(response.Cluster)
+		j.warnOfClosedPorts(ctx, response.Cluster)
 		return j.start(ctx, j.options.Wait)
 	}
 	if err := j.start(ctx, quorumTimeout); !errors.Is(err, errStarting) {
@@ -358,12 +365,20 @@ func (j *join) store(response *pki.JoinResponse) (err error) {
 
 // report prints the state of the cluster and the next step.
 func (j *join) report(ctx context.Context) (err error) {
+	if j.mustServe {
+		if err := j.awaitServing(ctx); err != nil {
+			return withRepeatHint(fmt.Errorf("the member has not joined the cluster: %w", err))
+		}
+	}
 	if j.config.moved() { // If there is no quorum now, the member updates its peer URL later.
 		err = j.member.updatePeerURL(ctx, j.options.peerURL())
 	}
 	var state *clusterState
 	if err == nil {
 		state, err = j.member.clusterState(ctx)
+	}
+	if err == nil && j.isApart(memberlist.Convert(state.members), member.ID(state.self)) {
+		return fmt.Errorf("the member on this host runs in another cluster than the token's; to give up its data, run %q, and then this command again", j.options.resetCommand())
 	}
 	j.Printf(isMember)
 	j.reportTieBreaker()

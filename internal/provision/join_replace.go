@@ -12,7 +12,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/offline"
 	"kvd/internal/pki"
@@ -57,7 +59,7 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 		return ""
 	case p.Standing == pki.StandingCorrupt:
 		return "it has a CORRUPT alarm"
-	case p.Standing == pki.StandingMember && len(p.Cluster) > 2 && len(j.knownMembers(ctx)) == 1:
+	case p.Standing == pki.StandingMember && j.wasRecoveredApart(ctx, p):
 		return "it was recovered as a separate cluster, whose writes are not copied"
 	case p.Standing == pki.StandingMember:
 		return j.whyDamaged(ctx)
@@ -69,6 +71,30 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 	return "it belongs to the cluster from before a recovery or restore"
 }
 
+// wasRecoveredApart reports whether the local member, which the token's cluster still lists, has
+// removed the other members of that cluster.
+func (j *join) wasRecoveredApart(ctx context.Context, p *pki.Preview) bool {
+	known := j.knownMembers(ctx)
+	return len(p.Cluster) > 2 && (len(known) == 1 || j.isApart(known, j.data.member))
+}
+
+// isApart reports whether the member list of the local member, self, has no other member in common with
+// that of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
+func (j *join) isApart(known []member.Member, self member.ID) bool {
+	others := survey.Of(j.listed).Without(self).IDs()
+	isShared := func(m member.Member) bool { return slices.Contains(others, m.ID) }
+	return len(known) > 0 && len(others) > 0 && !slices.ContainsFunc(known, isShared)
+}
+
+// hasVoteToReclaim reports whether this host takes the place of a voter. A promoted spare still has
+// spare = true in its configuration, so that option alone does not mean that it should join as a spare.
+func (j *join) hasVoteToReclaim(ctx context.Context, p *pki.Preview) bool {
+	if p.Replaces != 0 || p.Vacancy {
+		return p.ReplacesVoter || p.Vacancy
+	}
+	return p.Members != nil && isMissingVoter(j.knownMembers(ctx), j.data.member, p.Members)
+}
+
 // whyDamaged returns what is wrong with the data of a stopped member, or "" if it finds nothing.
 func (j *join) whyDamaged(ctx context.Context) string {
 	switch {
@@ -78,7 +104,7 @@ func (j *join) whyDamaged(ctx context.Context) string {
 		return ""
 	case j.options.mode == modeRejoin:
 		return "the member is to be replaced"
-	case !j.options.NoStart && j.service.hasGivenUp(ctx):
+	case j.hasGivenUp(ctx):
 		return exitedUnfit
 	}
 	report, err := offline.CheckMember(ctx, j.data.layout, offline.Options{Timeout: startAttempt})
@@ -108,14 +134,13 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 		_, _, err := j.member.members(clientv3.WithRequireLeader(ctx))
 		return err != nil
 	}
-	up := 0
-	for _, m := range known {
+	mayRun := survey.Of(known).Without(j.data.member).Where(func(m survey.Member) bool {
 		moved := slices.ContainsFunc(p.Cluster, func(peer pki.Peer) bool { return sameURLs(peer.PeerURLs, m.PeerURLs) })
-		if m.ID != j.data.member && !moved && acceptsAny(m.PeerURLs...) {
-			up++
-		}
-	}
-	return up == 0 || up+1 <= len(known)/2 // This member would count if it were started.
+		return !moved && survey.Accepts(ctx, m.PeerURLs...)
+	}).IDs()
+	// This member would count if it were started.
+	counts := func(m member.Member) bool { return m.ID == j.data.member || slices.Contains(mayRun, m.ID) }
+	return len(mayRun) == 0 || !member.FormQuorum(known, counts)
 }
 
 // checkOldCluster returns an error if r would take the local member out of another cluster that is
@@ -204,10 +229,7 @@ func (j *join) clearData(ctx context.Context) error {
 func (j *join) orReplace(comeBack action) action {
 	return func(ctx context.Context) error {
 		err := comeBack(ctx)
-		if err == nil {
-			j.awaitVerdict(ctx)
-		}
-		if !j.service.hasGivenUp(ctx) {
+		if err == nil || !j.hasGivenUp(ctx) {
 			return err
 		}
 		j.Printf("The member did not stay up: %s.", exitedUnfit)
@@ -228,14 +250,21 @@ func (j *join) orReplace(comeBack action) action {
 	}
 }
 
-// awaitVerdict waits until the member serves a linearizable read or has exited, for at most
-// quorumTimeout.
-func (j *join) awaitVerdict(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
-	defer cancel()
-	for !j.service.hasGivenUp(ctx) {
+// hasGivenUp reports whether the member has found that it must be replaced. It has then exited, or, with
+// auto-rejoin, waits for its replacement.
+func (j *join) hasGivenUp(ctx context.Context) bool {
+	if j.config.Healing.AutoRejoin && autorejoin.HasRejectedData(j.data.path) {
+		return true
+	}
+	return !j.options.NoStart && j.service.hasGivenUp(ctx)
+}
+
+// awaitServing waits until the member serves a linearizable read. It fails when the member has given up.
+func (j *join) awaitServing(ctx context.Context) error {
+	for !j.hasGivenUp(ctx) {
 		if _, _, err := j.member.members(ctx); err == nil || clock.Sleep(ctx, joinPollInterval) != nil {
-			return
+			return err
 		}
 	}
+	return errors.New(exitedUnfit)
 }

@@ -16,17 +16,18 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/apiclient"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/doctor"
 	"kvd/internal/pki"
 )
 
 // unreachable returns the members to which this host cannot connect at any peer URL.
-func unreachable(all []pki.Peer) (closed []pki.Peer) {
+func unreachable(ctx context.Context, all []pki.Peer) (closed []pki.Peer) {
 	open := make([]bool, len(all))
 	var dialing sync.WaitGroup
 	for i, peer := range all {
-		dialing.Go(func() { open[i] = acceptsAny(peer.PeerURLs...) })
+		dialing.Go(func() { open[i] = survey.Accepts(ctx, peer.PeerURLs...) })
 	}
 	dialing.Wait()
 	for i, peer := range all {
@@ -39,11 +40,11 @@ func unreachable(all []pki.Peer) (closed []pki.Peer) {
 
 // warnOfClosedPorts warns about members that the new member will not be able to reach. It runs
 // before the member starts, when only the connection to the token's host has been tested.
-func (j *join) warnOfClosedPorts(cluster []pki.Peer) {
+func (j *join) warnOfClosedPorts(ctx context.Context, cluster []pki.Peer) {
 	others := slices.DeleteFunc(slices.Clone(cluster), func(p pki.Peer) bool {
 		return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, j.request.peerURL)
 	})
-	for _, peer := range unreachable(others) {
+	for _, peer := range unreachable(ctx, others) {
 		j.Printf("%s", brokenLink("this host", peer))
 	}
 	if j.options.external != nil || j.config.PeerTLS.SkipSANCheck {
@@ -142,7 +143,7 @@ func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, erro
 			return apiclient.Connect(client)
 		},
 		Reach: func(_ context.Context, endpoint string) error {
-			if endpoint != local && !acceptsAny(endpoint) {
+			if endpoint != local && !survey.Accepts(ctx, endpoint) {
 				return errors.New("its client port is unreachable from this host")
 			}
 			return nil

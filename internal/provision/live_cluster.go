@@ -2,10 +2,10 @@ package provision
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/offline"
@@ -22,42 +22,39 @@ func surveyorOf(c *config.Config) setup {
 // checkMayLeave returns an error if the local member belongs to a working cluster with other running
 // members. next holds the members of the cluster that the host is about to join.
 func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Member) error {
-	own := member.Report{Members: l.members}
-	self, listed := own.Member(l.id)
+	self, listed := l.report().Member(l.id)
 	// The data of a stopped member at another address is a copy, or has moved. Its cluster does not
 	// depend on this host.
-	if !listed || !l.running && !sameURLs(self.PeerURLs, config.URLStrings(s.config.Advertise.Peer)) {
+	if !listed || !l.running && !sameURLs(self.PeerURLs, s.ownPeerURLs()) {
 		return nil
 	}
-	return s.surveyOthers(ctx, l.id, l.members).checkMayLeave(l, next)
+	return l.checkMayLeave(s.surveyOthers(ctx, l, l.members), next)
 }
 
-func (all sightings) checkMayLeave(l localState, next []member.Member) error {
-	var fellows sightings
-	var names []member.Member
-	succeeded := false // Another host of the old cluster is already in the next one.
-	for _, s := range all {
-		if _, listed := s.report.Member(l.id); s.err == nil && s.report.Cluster == l.cluster && listed {
-			fellows, names = append(fellows, s), append(names, s.Member)
-		} else if slices.ContainsFunc(next, func(m member.Member) bool { return sameURLs(m.PeerURLs, s.PeerURLs) }) {
-			succeeded = true
-		}
+func (l localState) checkMayLeave(others survey.Members, next []member.Member) error {
+	isFellow := func(m survey.Member) bool {
+		_, listsThisMember := m.Report.Member(l.id)
+		return m.IsUp() && m.Report.Cluster == l.cluster && listsThisMember
+	}
+	hasMovedOn := func(m survey.Member) bool {
+		_, isInNext := member.Report{Members: next}.At(m.PeerURLs)
+		return !isFellow(m) && isInNext
 	}
 	// Count the local member even if it is stopped, because starting it would bring the quorum
 	// back. The exception is a cluster that has been recovered elsewhere, whose old quorum must not
 	// return.
-	self := l.id
-	if succeeded && !l.running {
+	self, fellows := l.id, others.Where(isFellow)
+	if others.Any(hasMovedOn) && !l.running {
 		self = 0
 	}
-	if !slices.ContainsFunc(fellows, func(s sighting) bool { return s.quorum || fellows.formQuorum(s.report, self) }) {
+	if !fellows.Any(func(m survey.Member) bool { return m.HasQuorum || fellows.AreQuorumOf(m.Report, self) }) {
 		return nil
 	}
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
 		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), and then run this command again",
-		l.cluster, describeMembers(names), l.id)
+		l.cluster, fellows, l.id)
 }
 
 // CheckRestore returns an error if a running cluster has a member on this host, so that the restored
@@ -73,8 +70,8 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 	}
 	source, _ := offline.ContentsOf(ctx, r.Snapshot, o) // The restore reports an unreadable source.
 	s := surveyorOf(c)
-	others := s.surveyOthers(ctx, 0, slices.DeleteFunc(slices.Concat(s.configuredMembers(), remoteMembers(source.Members)), isHere))
-	found := others.clusterWith(isHere, source.Members, len(r.Member.Cluster) == 1)
+	others := s.surveyOthers(ctx, localState{}, slices.DeleteFunc(slices.Concat(s.configuredMembers(), remoteMembers(source.Members)), isHere))
+	found := clusterWith(others, isHere, source.Members, len(r.Member.Cluster) == 1)
 	if found == "" {
 		return ctx.Err()
 	}
@@ -86,26 +83,24 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 // clusterWith describes a working cluster that has a member for which isHere is true, and returns "" if
 // there is none. The argument former holds the members in the snapshot being restored, and alone is
 // true if the restore creates a single-member cluster.
-func (all sightings) clusterWith(isHere func(member.Member) bool, former []member.Member, alone bool) string {
+func clusterWith(others survey.Members, isHere func(member.Member) bool, former []member.Member, alone bool) string {
 	// In a restore of several members, those that were restored first already list this one and
 	// wait for it. That is not a conflict. It can be recognized because this member has not
 	// published client URLs yet.
 	conflicts := func(m member.Member) bool { return isHere(m) && (alone || len(m.ClientURLs) > 0) }
-	var unknown []member.Member
-	for _, s := range all {
-		switch {
-		case s.err == nil:
-			if (s.quorum || all.formQuorum(s.report, 0)) && slices.ContainsFunc(s.report.Members, conflicts) {
-				return fmt.Sprintf("%s has quorum in cluster %s, which has a member at this host's peer URL", s, s.report.Cluster)
-			}
-		case !errors.Is(s.err, errPortClosed):
-			unknown = append(unknown, s.Member)
+	for _, m := range others.Live() {
+		if slices.ContainsFunc(m.Report.Members, conflicts) {
+			return fmt.Sprintf("%s has quorum in cluster %s, which has a member at this host's peer URL", m, m.Report.Cluster)
 		}
 	}
 	// This host may be unable to query the others, because the certificates of the built-in CA are
 	// lost together with the data directory. Open ports are then the only evidence.
-	if alone && slices.ContainsFunc(former, isHere) && len(unknown) > len(otherVoters(former, nil))/2 {
-		return fmt.Sprintf("this host was a member of a cluster whose majority still accepts connections (%s)", describeMembers(unknown))
+	unknown := others.Where(survey.Member.IsUnknown)
+	mayRun := func(m member.Member) bool {
+		return unknown.Any(func(other survey.Member) bool { return member.ShareURL(other.PeerURLs, m.PeerURLs) })
+	}
+	if alone && slices.ContainsFunc(former, isHere) && member.FormQuorum(former, mayRun) {
+		return fmt.Sprintf("this host was a member of a cluster whose majority still accepts connections (%s)", unknown)
 	}
 	return ""
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
@@ -23,24 +24,24 @@ func numberedMembers(n int) (all []member.Member) {
 
 func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 	m := numberedMembers(3)
-	up := func(i int, cluster member.ClusterID, list []member.Member, quorum bool) sighting {
-		return sighting{Member: m[i], report: member.Report{Cluster: cluster, Members: list}, quorum: quorum}
+	up := func(i int, cluster member.ClusterID, list []member.Member, quorum bool) survey.Member {
+		return survey.Member{Member: m[i], Presence: survey.Up, Report: member.Report{Cluster: cluster, Members: list}, HasQuorum: quorum}
 	}
-	down := sighting{Member: m[2], err: errPortClosed}
+	down := survey.Member{Member: m[2], Presence: survey.Down}
 	for name, c := range map[string]struct {
-		others           sightings
+		others           survey.Members
 		running, refused bool
 	}{
-		"one of two voters":                 {sightings{up(1, 1, m[:2], true)}, true, true},
-		"one of two voters, stopped":        {sightings{up(1, 1, m[:2], false)}, false, true},
-		"one of three voters":               {sightings{up(1, 1, m, true), up(2, 1, m, true)}, true, true},
-		"one of three voters, stopped":      {sightings{up(1, 1, m, true), up(2, 1, m, true)}, false, true},
-		"the old quorum beside a restore":   {sightings{up(1, 1, m, true), up(2, 2, m[2:], true)}, true, true},
-		"an old minority beside a restore":  {sightings{up(1, 1, m, false), up(2, 2, m[2:], true)}, false, false},
-		"a member that has been removed":    {sightings{up(1, 1, m[1:], true), up(2, 1, m[1:], true)}, false, false},
-		"a member whose peers have stopped": {sightings{down}, true, false},
+		"one of two voters":                 {survey.Members{up(1, 1, m[:2], true)}, true, true},
+		"one of two voters, stopped":        {survey.Members{up(1, 1, m[:2], false)}, false, true},
+		"one of three voters":               {survey.Members{up(1, 1, m, true), up(2, 1, m, true)}, true, true},
+		"one of three voters, stopped":      {survey.Members{up(1, 1, m, true), up(2, 1, m, true)}, false, true},
+		"the old quorum beside a restore":   {survey.Members{up(1, 1, m, true), up(2, 2, m[2:], true)}, true, true},
+		"an old minority beside a restore":  {survey.Members{up(1, 1, m, false), up(2, 2, m[2:], true)}, false, false},
+		"a member that has been removed":    {survey.Members{up(1, 1, m[1:], true), up(2, 1, m[1:], true)}, false, false},
+		"a member whose peers have stopped": {survey.Members{down}, true, false},
 	} {
-		err := c.others.checkMayLeave(localState{id: 1, cluster: 1, running: c.running}, m[2:])
+		err := localState{id: 1, cluster: 1, running: c.running}.checkMayLeave(c.others, m[2:])
 		if (err != nil) != c.refused {
 			t.Errorf("%s: got %v", name, err)
 		}
@@ -61,8 +62,8 @@ func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 		"alone, beside restored peers":  {restored, true, true},
 		"the cluster is somewhere else": {old[1:], true, false},
 	} {
-		others := sightings{{Member: old[1], report: member.Report{Members: c.running}, quorum: true}}
-		if found := others.clusterWith(isHere, old, c.alone); (found != "") != c.refused {
+		others := survey.Members{{Member: old[1], Presence: survey.Up, Report: member.Report{Members: c.running}, HasQuorum: true}}
+		if found := clusterWith(others, isHere, old, c.alone); (found != "") != c.refused {
 			t.Errorf("%s: found %q", name, found)
 		}
 	}

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"net"
 	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -37,14 +36,6 @@ func accepts(network, address string) bool {
 	}
 	conn.Close()
 	return true
-}
-
-// acceptsAny reports whether a TCP connection to any of the URLs succeeds.
-func acceptsAny(urls ...string) bool {
-	return slices.ContainsFunc(urls, func(text string) bool {
-		u, err := url.Parse(text)
-		return err == nil && accepts("tcp", u.Host)
-	})
 }
 
 // call runs do with a client of the member and a deadline of apiclient.RequestTimeout.

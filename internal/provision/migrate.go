@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/apiclient"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/pki"
@@ -186,7 +187,7 @@ func (m *migration) checkRestart(ctx context.Context, path string) error {
 func (m *migration) checkOthersUp(ctx context.Context) error {
 	all, err := m.member.knownMembers(ctx)
 	for _, other := range all {
-		if !acceptsAny(other.PeerURLs...) {
+		if !survey.Accepts(ctx, other.PeerURLs...) {
 			err = errors.Join(err, fmt.Errorf("member %s at %s is unreachable, and the local member must be restarted; start or remove the unreachable member first", other.Name, strings.Join(other.PeerURLs, ",")))
 		}
 	}

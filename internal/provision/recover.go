@@ -1,7 +1,6 @@
 package provision
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +13,7 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/peer"
@@ -29,7 +29,7 @@ import (
 type recovery struct {
 	setup
 	local  localState
-	others sightings
+	others survey.Members
 	claim  claim
 }
 
@@ -107,27 +107,27 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if r.isAlone() && l.damage == nil {
 		return nil
 	}
-	r.others = r.surveyOthers(ctx, l.id, slices.Concat(l.members, r.configuredMembers()))
-	if s, live := r.others.live(); live {
-		if _, listed := s.report.Member(l.id); listed && s.report.Cluster == l.cluster && l.damage == nil {
+	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers()))
+	if live := r.others.Live(); len(live) > 0 {
+		s := live[0]
+		if _, listed := s.Report.Member(l.id); listed && s.Report.Cluster == l.cluster && l.damage == nil {
 			return fmt.Errorf(`nothing was changed: the cluster is alive, because %s has quorum; if this member is down, start it (systemctl start %s), and if it does not start, %s`,
 				s, r.service.unit, r.joinAdvice())
 		}
-		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s", s, s.report.Cluster, r.joinAdvice())
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s", s, s.Report.Cluster, r.joinAdvice())
 	}
-	if err := cmp.Or(ctx.Err(), r.others.checkAllKnown(r.joinAdvice())); err != nil {
+	if err := r.checkAllKnown(ctx, r.others); err != nil {
 		return err
 	}
-	own := member.Report{Cluster: l.cluster, Members: l.members}
-	if _, listed := own.Member(l.id); !listed || l.damage != nil {
+	if _, listed := l.report().Member(l.id); !listed || l.damage != nil {
 		return r.errNoData()
 	}
-	if r.others.formQuorum(own, l.id) {
+	if r.others.AreQuorumOf(l.report(), l.id) {
 		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
-	if s, found := r.others.best(l.cluster, l.log); found {
-		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks (its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, s.etcdAdvice())
+	if s, found := r.others.Newest(l.cluster, l.log); found {
+		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks (its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, etcdAdvice(s))
 	}
 	return nil
 }
@@ -139,7 +139,7 @@ func (r *recovery) errNoData() error {
 		why = fmt.Sprintf("this host's member cannot be used: %v", r.local.damage)
 	}
 	where := "a host that has the data"
-	if s, found := r.others.best(r.local.cluster, peer.LogEnd{}); found {
+	if s, found := r.others.Newest(r.local.cluster, peer.LogEnd{}); found {
 		where = "the host of the best survivor, " + s.String()
 	}
 	return fmt.Errorf(`nothing was changed: %s; run "kvd cluster recover" on %s, or restore a backup with "kvd cluster recover --from BACKUP"`, why, where)
@@ -164,12 +164,12 @@ func (r *recovery) run(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.finish(ctx, r.others.runningIn(r.local.cluster))
+	return r.finish(ctx, r.others.RunningIn(r.local.cluster))
 }
 
 func (r *recovery) showPlan(ctx context.Context) {
 	r.Printf("Cluster %s has no quorum.\n  this member: its log ends at %s", r.local.cluster, r.local.log)
-	r.others.show(r)
+	r.showOthers()
 	r.Printf("This command will:\n  - restart this member as the only member of the cluster, with its whole log\n" +
 		"  - remove all other members; those that still run will exit, and their hosts must join again")
 	r.Printf("Writes that the other members committed without this one are lost. If a stopped member still has its\n" +
@@ -242,7 +242,7 @@ func (r *recovery) commitSettings() error {
 // finish starts the only member of the cluster, and prints the command for the other hosts. Each of
 // its steps does nothing if an earlier run has completed it. survivors are the running members that the
 // start removes.
-func (r *recovery) finish(ctx context.Context, survivors []member.Member) error {
+func (r *recovery) finish(ctx context.Context, survivors survey.Members) error {
 	if r.options.NoStart && !r.local.running {
 		r.askForStart()
 		return nil
@@ -267,18 +267,18 @@ const exitTimeout = 15 * time.Second
 // awaitExit waits until the removed members have exited, and warns of those that have not. They
 // learn of their removal from this member, so they must do so before it gets a new CA. If they kept
 // running, they could form a quorum with failed hosts that come back.
-func (r *recovery) awaitExit(ctx context.Context, removed []member.Member) {
+func (r *recovery) awaitExit(ctx context.Context, removed survey.Members) {
 	if len(removed) == 0 {
 		return
 	}
 	r.Printf("Waiting for the removed members to exit.")
 	for deadline := time.Now().Add(exitTimeout); ; {
-		removed = r.probe(ctx, removed).runningIn(r.local.cluster)
+		removed = r.probe(ctx, removed.Records()).RunningIn(r.local.cluster)
 		if len(removed) == 0 {
 			return
 		}
 		if time.Now().After(deadline) || clock.Sleep(ctx, joinPollInterval) != nil {
-			r.Printf("Warning: these removed members are still running: %s.\nStop or rejoin them before any failed host starts again, or they may form a second cluster.", describeMembers(removed))
+			r.Printf("Warning: these removed members are still running: %s.\nStop or rejoin them before any failed host starts again, or they may form a second cluster.", removed)
 			return
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
+	"kvd/internal/peer"
 	"kvd/internal/units"
 )
 
@@ -87,7 +88,7 @@ func newerTarget(source string, targets []string) string {
 	for _, t := range targets {
 		name := strings.TrimRight(target.DisplayURL(t), "/")
 		if its, _ := splitTarget(t); its == stem && name > strings.TrimRight(source, "/") { // The suffixes sort by time.
-			return name
+			return t
 		}
 	}
 	return ""
@@ -233,15 +234,15 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 	}
 	o := &Options{ConfigFile: c.File, NoStart: r.service == nil}
 	s := setup{options: o, config: &configFile{Config: c, path: c.File}, service: newService(o)}
-	for _, other := range s.surveyOthers(ctx, 0, members) {
-		if other.standing == nil {
+	for _, other := range s.surveyOthers(ctx, localState{}, members) {
+		if other.Standing == nil {
 			continue
 		}
-		if err := checkAdoptable(ctx, c.Backup.Targets, other.standing.Backup, other.report.Cluster); err != nil {
+		if err := checkAdoptable(ctx, c.Backup.Targets, other.Standing.Backup, other.Report.Cluster); err != nil {
 			r.Printf("Warning: this host does not adopt the backup target of %s: %v.", other, err)
 			continue
 		}
-		moved, err := s.followBackup(ctx, r, other.standing.Backup)
+		moved, err := s.followBackup(ctx, r, other.Standing.Backup)
 		if err != nil {
 			r.Printf("Warning: the backup target cannot be changed: %v", err)
 		}
@@ -274,26 +275,41 @@ func (r *recovery) warnOfNewerBackup(ctx context.Context) {
 	defer cancel()
 	for _, url := range r.config.Backup.Targets {
 		name := target.DisplayURL(url)
-		last, err := lastBackedUp(ctx, url, r.config.Backup.KeyFile, r.local.cluster)
+		last, end, err := lastBackedUp(ctx, url, r.config.Backup.KeyFile, r.local.cluster)
 		switch {
 		case err != nil:
 			r.Printf("The backup in %s may have those writes, but cannot be read (%v).", name, err)
-		case last.Last > r.local.log.Index:
-			r.Printf("Warning: the backup in %s has %d more entries than this member, up to revision %d at %s.\nTo keep them, cancel and run \"kvd cluster recover --from %[1]s\".",
-				name, last.Last-r.local.log.Index, last.Revision, last.Time.Format(time.RFC3339))
+		// A backup holds only committed entries, but the local log may end with uncommitted ones of an
+		// earlier term. It can therefore be longer than the backup, and still lack entries.
+		case end.Compare(r.local.log) > 0:
+			r.Printf("Warning: the backup in %s has entries that this member lacks, up to %s (revision %d at %s).\nTo keep them, cancel and run %s.",
+				name, end, last.Revision, last.Time.Format(time.RFC3339), r.restoreCommand(url))
 		}
 	}
 }
 
-// lastBackedUp returns the newest object in a cluster's backup, or the zero value if there is none.
-func lastBackedUp(ctx context.Context, url, keyFile string, cluster member.ClusterID) (last backup.Object, err error) {
+// restoreCommand returns the command that restores one of this host's backup targets, in double quotes.
+func (r *recovery) restoreCommand(url string) string {
+	if strings.Contains(url, "?") {
+		url = "'" + url + "'"
+	}
+	command := "kvd cluster recover --from " + url
+	if keyFile := r.config.Backup.KeyFile; keyFile != "" {
+		command += " --backup-key-file " + keyFile
+	}
+	return `"` + command + `"`
+}
+
+// lastBackedUp returns the newest object in a cluster's backup and its last entry, or zero values if
+// there is none.
+func lastBackedUp(ctx context.Context, url, keyFile string, cluster member.ClusterID) (last backup.Object, end peer.LogEnd, err error) {
 	keys, err := backup.ReadKeys(keyFile)
 	if err != nil {
-		return last, err
+		return last, end, err
 	}
 	history, err := backup.Open(ctx, url, keys)
 	if err != nil || history.Cluster != cluster.String() || len(history.Generations) == 0 {
-		return last, err
+		return last, end, err
 	}
 	newest := history.Generations[0]
 	for _, o := range slices.Concat(newest.Snapshots, newest.Segments) {
@@ -301,5 +317,9 @@ func lastBackedUp(ctx context.Context, url, keyFile string, cluster member.Clust
 			last = o
 		}
 	}
-	return last, nil
+	if last.Last == 0 {
+		return last, end, nil
+	}
+	header, err := history.Archive.ReadHeader(ctx, last)
+	return last, peer.LogEnd{Term: header.Term, Index: last.Last}, err
 }

@@ -4,19 +4,16 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/url"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"kvd/internal/apiclient"
 	"kvd/internal/clock"
-	"kvd/internal/member"
 )
 
 const (
@@ -27,9 +24,6 @@ const (
 	// port and before its member listens.
 	claimWatch = 3 * time.Second
 )
-
-// errRecovering means that "kvd cluster recover" holds a host's peer port.
-var errRecovering = errors.New(`"kvd cluster recover" is in progress there`)
 
 // A claim holds this host's peer port while its member is stopped, so that a recovery on another host
 // sees this one. Each command claims its own port before it probes the other hosts, so two
@@ -76,8 +70,15 @@ func (c *claim) release() {
 	c.serving.Wait()
 }
 
-// greetingAt returns the greeting of the claim at a peer URL, or "" if there is none.
-func greetingAt(ctx context.Context, peerURL string) string {
+// greetingAt returns the greeting of the claim at any of a host's peer URLs, or "" if there is none.
+func greetingAt(ctx context.Context, peerURLs ...string) (greeting string) {
+	for _, peerURL := range peerURLs {
+		greeting = cmp.Or(greeting, readGreeting(ctx, peerURL))
+	}
+	return greeting
+}
+
+func readGreeting(ctx context.Context, peerURL string) string {
 	u, err := url.Parse(peerURL)
 	if err != nil {
 		return ""
@@ -116,16 +117,12 @@ func (r *recovery) checkUnrivaled(ctx context.Context) error {
 	if len(r.others) == 0 {
 		return nil
 	}
-	var hosts []member.Member
-	for _, s := range r.others {
-		hosts = append(hosts, s.Member)
-	}
 	look := func() error {
-		now := slices.DeleteFunc(r.probe(ctx, hosts), func(s sighting) bool { return s.greeting == r.claim.greeting })
-		if s, live := now.live(); live {
-			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s", s, s.report.Cluster, r.joinAdvice())
+		now := r.probe(ctx, r.others.Records())
+		if live := now.Live(); len(live) > 0 {
+			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s", live[0], live[0].Report.Cluster, r.joinAdvice())
 		}
-		return cmp.Or(ctx.Err(), now.checkAllKnown(r.joinAdvice()))
+		return r.checkAllKnown(ctx, now)
 	}
 	err := look()
 	if err == nil {

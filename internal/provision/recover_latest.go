@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"path/filepath"
 
+	"kvd/internal/backup/target"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/offline"
 )
 
@@ -39,16 +41,17 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 	if r.source.Replace == 0 { // With --replace, the plan only warns.
 		if newer := r.newerBackup(ctx); newer != "" {
 			return fmt.Errorf(`nothing was changed: %s is from before an earlier restore, and the writes since then are in %s; `+
-				`to keep them, use --from %[2]s; to go back to the older backup, add --revision %d`, r.source.Name, newer, backup.LatestRevision)
+				`to keep them, run %s; to go back to the older backup, add --revision %d`,
+				r.source.Name, target.DisplayURL(newer), r.restoreCommand(newer), backup.LatestRevision)
 		}
 	}
 	host, advice, newest := "this host", "", r.localRevision(ctx, backup.Cluster)
 	for _, s := range r.others {
-		if s.err != nil || s.report.Cluster.String() != backup.Cluster {
+		if !s.IsUp() || s.Report.Cluster.String() != backup.Cluster {
 			continue
 		}
 		if revision := r.revisionOf(ctx, s); revision > newest {
-			host, advice, newest = s.String(), s.etcdAdvice(), revision
+			host, advice, newest = s.String(), etcdAdvice(s), revision
 		}
 	}
 	if newest <= backup.LatestRevision {
@@ -70,13 +73,13 @@ func (r *restoration) newerBackup(ctx context.Context) string {
 
 // revisionOf returns the revision of a running member, or 0 if it does not tell. etcd and kvd up to 1.4
 // reveal it on the peer port only together with a hash.
-func (s setup) revisionOf(ctx context.Context, other sighting) int64 {
-	if revision := other.report.History.Applied.Revision; revision != 0 {
+func (s setup) revisionOf(ctx context.Context, other survey.Member) int64 {
+	if revision := other.Report.History.Applied.Revision; revision != 0 {
 		return revision
 	}
 	client := s.newPeerClient()
 	defer client.Close()
-	hash, _ := client.HashKV(ctx, other.PeerURLs, other.report.Cluster, 0) // zero on error
+	hash, _ := client.HashKV(ctx, other.PeerURLs, other.Report.Cluster, 0) // zero on error
 	return hash.Revision
 }
 
@@ -87,7 +90,7 @@ func (r *restoration) localRevision(ctx context.Context, cluster string) int64 {
 	case l.cluster.String() != cluster || l.damage != nil:
 		return 0
 	case l.running:
-		return r.probeSelf(ctx).report.History.Applied.Revision
+		return r.probeSelf(ctx).Report.History.Applied.Revision
 	}
 	stored, _ := offline.ContentsOf(ctx, filepath.Join(r.data.layout.Paths().Member, "snap", "db"), r.source.Files) // zero on error
 	return stored.Revision

@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"testing"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 )
@@ -19,7 +20,7 @@ func TestTheRevisionOfAnEtcdMemberComesWithItsHash(t *testing.T) {
 		io.WriteString(w, `{"header":{"revision":31},"hash":1084519789,"compact_revision":-1,"hash_revision":31}`)
 	}))
 	defer etcd.Close()
-	survivor := sighting{Member: member.Member{PeerURLs: []string{etcd.URL}}, report: member.Report{Cluster: 42}}
+	survivor := survey.Member{Member: member.Member{PeerURLs: []string{etcd.URL}}, Report: member.Report{Cluster: 42}}
 	if got := surveyorOf(&config.Config{}).revisionOf(t.Context(), survivor); got != 31 {
 		t.Errorf("the revision is %d, want 31", got)
 	}

@@ -16,8 +16,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/backup/restore"
+	"kvd/internal/backup/target"
 	"kvd/internal/bootstrap"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
@@ -87,6 +89,9 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile)) // It is missing unless this command restored the member.
 	if string(done) == r.source.record() && r.local.id != 0 {
 		text := fmt.Sprintf("this command has already restored %s as cluster %s; to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
+		if newer := r.newerBackup(ctx); newer != "" {
+			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s", target.DisplayURL(newer), r.restoreCommand(newer))
+		}
 		if !r.isAlone() || r.local.damage != nil {
 			return nil, errors.New("nothing was changed: " + text)
 		}
@@ -123,17 +128,21 @@ func (r *restoration) createsCA() bool { return r.fresh && !r.data.has(pki.KeysF
 // and the local member can shut it down.
 func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Member) error {
 	l, named := r.local, r.source.Replace
-	r.others = r.surveyOthers(ctx, l.id, slices.Concat(l.members, r.configuredMembers(), inSource))
-	s, live := r.others.live()
-	r.retire = l.running && (live && s.report.Cluster == l.cluster || r.others.formQuorum(member.Report{Cluster: l.cluster, Members: l.members}, l.id))
-	_, listed := s.report.Member(l.id)
+	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers(), inSource))
+	var s survey.Member
+	if withQuorum := r.others.Live(); len(withQuorum) > 0 {
+		s = withQuorum[0]
+	}
+	live := s.IsUp()
+	r.retire = l.running && (live && s.Report.Cluster == l.cluster || r.others.AreQuorumOf(l.report(), l.id))
+	_, listed := s.Report.Member(l.id)
 	switch {
-	case live && listed && !l.running && s.report.Cluster == l.cluster && l.damage == nil:
+	case live && listed && !l.running && s.Report.Cluster == l.cluster && l.damage == nil:
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
-			s, s.report.Cluster, r.service.unit)
-	case live && (!r.retire || s.report.Cluster != l.cluster):
+			s, s.Report.Cluster, r.service.unit)
+	case live && (!r.retire || s.Report.Cluster != l.cluster):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
-			s, s.report.Cluster, r.joinAdvice())
+			s, s.Report.Cluster, r.joinAdvice())
 	// l.cluster is 0 if an interrupted run has moved the data aside.
 	case named != 0 && named != l.cluster && l.cluster != 0:
 		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
@@ -141,7 +150,7 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
 			`to put back only some keys, use "kvd restore --into"`, l.cluster)
 	}
-	return cmp.Or(ctx.Err(), r.others.checkAllKnown(r.joinAdvice()))
+	return r.checkAllKnown(ctx, r.others)
 }
 
 func (r *restoration) run(ctx context.Context) error {
@@ -231,7 +240,7 @@ func (r *restoration) checkSpace(source offline.Status) error {
 func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	if len(r.others) > 0 {
 		r.Printf("The other hosts:")
-		r.others.show(r)
+		r.showOthers()
 	}
 	r.Printf("This command will:")
 	if r.retire {
@@ -247,7 +256,8 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	r.backup.show(r)
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
 	if newer := r.newerBackup(ctx); newer != "" {
-		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run \"kvd cluster recover --from %[2]s\".", r.source.Name, newer)
+		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run %s.",
+			r.source.Name, target.DisplayURL(newer), r.restoreCommand(newer))
 	}
 	r.showChanges()
 	if !r.fresh {
@@ -363,16 +373,10 @@ func (r *restoration) setMemberAside() error {
 func (r *restoration) removeOthers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
-	var down, up []member.Member
-	for _, m := range r.local.members {
-		switch {
-		case m.ID == r.local.id:
-		case acceptsAny(m.PeerURLs...):
-			up = append(up, m)
-		default:
-			down = append(down, m)
-		}
-	}
+	others := survey.Of(r.local.members).Without(r.local.id)
+	running := r.others.RunningIn(r.local.cluster).IDs()
+	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
+	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })
 	for _, m := range slices.Concat(down, up) {
 		for {
 			err := r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
@@ -387,7 +391,7 @@ func (r *restoration) removeOthers(ctx context.Context) error {
 				return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
 			}
 		}
-		r.Printf("Removed member %s from the old cluster.", cmp.Or(m.Name, m.ID.String()))
+		r.Printf("Removed member %s from the old cluster.", m.Label())
 	}
 	return nil
 }

@@ -5,14 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
-	"sync"
-	"syscall"
 
 	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
-	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
@@ -32,6 +28,10 @@ type localState struct {
 	damage  error // why the data is unusable; nil if it is intact or absent
 }
 
+func (l localState) report() member.Report {
+	return member.Report{Cluster: l.cluster, Members: l.members}
+}
+
 // readLocalState inspects the local member, whether or not it is running.
 func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 	dir := s.data.layout.Paths().Log
@@ -49,6 +49,7 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		old.Release()
 		l.members, l.damage = old.Members, errors.Join(old.Faults...)
 	}
+	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
 	if id, err := wal.IdentityOf(dir); err == nil {
 		l.id, l.cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
 		l.log, err = logEnd(dir)
@@ -67,12 +68,22 @@ func (s setup) runningMembers(ctx context.Context) (all []member.Member, err err
 	}
 	// The member has no local socket, or is a learner, which lists the members only on its peer port.
 	self := s.probeSelf(ctx)
-	return self.report.Members, self.err
+	return self.Report.Members, self.Err
 }
 
 // probeSelf asks the local member through its peer port.
-func (s setup) probeSelf(ctx context.Context) sighting {
-	return s.probe(ctx, []member.Member{{PeerURLs: config.URLStrings(s.config.Advertise.Peer)}})[0]
+func (s setup) probeSelf(ctx context.Context) survey.Member {
+	return s.probe(ctx, []member.Member{{PeerURLs: s.ownPeerURLs()}})[0]
+}
+
+// ownPeerURLs returns the peer URLs that lead to this host now. The configuration may still have an
+// address that the host has lost, and that another member has taken over.
+func (s setup) ownPeerURLs() []string {
+	current := daemon.AtCurrentAddress(s.config.Config)
+	if lostAddress(current) {
+		return nil
+	}
+	return config.URLStrings(current.Advertise.Peer)
 }
 
 // logEnd returns the last entry of the WAL in dir, which may be in use.
@@ -100,46 +111,11 @@ func logEnd(dir string) (end peer.LogEnd, err error) {
 	return end, err
 }
 
-// errPortClosed means that no member with data runs at the peer URLs.
-var errPortClosed = errors.New("it does not respond")
-
-// A sighting is the result of asking one host about its member.
-type sighting struct {
-	member.Member       // as the asking host knows it
-	err           error // why there is no report
-	report        member.Report
-	standing      *peer.Standing // nil for etcd, and for kvd up to 1.9
-	quorum        bool           // it has served a linearizable read
-	greeting      string         // of the recovery that holds the port; empty if none
-}
-
-func (s sighting) String() string {
-	return cmp.Or(s.Name, s.ID.String()) + " at " + strings.Join(s.PeerURLs, ",")
-}
-
-// etcdAdvice completes the advice to run "kvd cluster recover" on the host, if it may run etcd.
-func (s sighting) etcdAdvice() string {
-	if s.standing != nil {
-		return ""
-	}
-	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
-}
-
-// sightings holds one sighting for each other host.
-type sightings []sighting
-
 // surveyOthers asks the given members, except this host's own, about their state.
-func (s setup) surveyOthers(ctx context.Context, self member.ID, known []member.Member) sightings {
-	seen := config.URLStrings(s.config.Advertise.Peer)
-	var others []member.Member
-	for _, m := range known {
-		repeated := slices.ContainsFunc(m.PeerURLs, func(u string) bool { return slices.Contains(seen, u) })
-		seen = append(seen, m.PeerURLs...)
-		if !repeated && (self == 0 || m.ID != self) {
-			others = append(others, m)
-		}
-	}
-	return s.probe(ctx, others)
+func (s setup) surveyOthers(ctx context.Context, l localState, known []member.Member) survey.Members {
+	client := s.newPeerClient()
+	defer client.Close()
+	return survey.Hosts(ctx, client, survey.Observer{Cluster: l.cluster, ID: l.id, URLs: s.ownPeerURLs()}, known)
 }
 
 // configuredMembers returns the other members that initial-cluster lists.
@@ -162,139 +138,50 @@ func (s setup) newPeerClient() *peer.Client {
 }
 
 // probe asks the members concurrently, through their peer ports.
-func (s setup) probe(ctx context.Context, members []member.Member) sightings {
+func (s setup) probe(ctx context.Context, members []member.Member) survey.Members {
 	client := s.newPeerClient()
 	defer client.Close()
-	all := make(sightings, len(members))
-	var asking sync.WaitGroup
-	for i, m := range members {
-		asking.Go(func() { all[i] = sight(ctx, client, m) })
-	}
-	asking.Wait()
-	return all
-}
-
-func sight(ctx context.Context, client *peer.Client, m member.Member) sighting {
-	s := sighting{Member: m, err: errPortClosed}
-	for _, url := range m.PeerURLs {
-		if !strings.HasPrefix(url, "unix") && !acceptsAny(url) {
-			continue
-		}
-		s.report, s.err = client.Report(ctx, url)
-		if errors.Is(s.err, syscall.ENOENT) || errors.Is(s.err, syscall.ECONNREFUSED) || s.err != nil && autorejoin.IsWaiting(ctx, client, url) {
-			s.err = errPortClosed
-		}
-		if s.err != nil && !errors.Is(s.err, errPortClosed) && !errors.Is(s.err, peer.ErrRemoved) {
-			s.greeting = greetingAt(ctx, url)
-		}
-		if s.greeting != "" {
-			s.err = errRecovering
-			break
-		}
-		if s.err != nil {
-			continue
-		}
-		if standing, err := client.Standing(ctx, url); err == nil {
-			s.standing = &standing
-		}
-		// kvd and etcd both serve the downgrade status with a linearizable read. Without a leader,
-		// the request would only time out.
-		if s.standing == nil || s.standing.HasLeader {
-			_, err := client.DowngradeEnabled(ctx, url)
-			s.quorum = err == nil
-		}
-		break
-	}
-	return s
-}
-
-// live returns a running member whose cluster has quorum. A cluster also counts as live if enough of
-// its voters respond, because they are about to elect a leader.
-func (all sightings) live() (sighting, bool) {
-	for _, s := range all {
-		if s.err == nil && (s.quorum || all.formQuorum(s.report, 0)) {
-			return s, true
-		}
-	}
-	return sighting{}, false
-}
-
-// runningIn returns the members that respond as members of the cluster.
-func (all sightings) runningIn(cluster member.ClusterID) (running []member.Member) {
-	for _, s := range all {
-		if s.err == nil && s.report.Cluster == cluster {
-			running = append(running, s.Member)
-		}
-	}
-	return running
-}
-
-// formQuorum reports whether the responding voters of a cluster are a quorum. The last argument is
-// the ID of one more member to count as responding, or 0.
-func (all sightings) formQuorum(of member.Report, also member.ID) bool {
-	voters, up := 0, 0
-	for _, m := range of.Members {
-		if m.Learner {
-			continue
-		}
-		voters++
-		if m.ID == also || slices.ContainsFunc(all, func(s sighting) bool {
-			return s.err == nil && s.report.Cluster == of.Cluster && sameURLs(s.PeerURLs, m.PeerURLs)
-		}) {
-			up++
-		}
-	}
-	return up > voters/2
+	return survey.Probe(ctx, client, members)
 }
 
 // checkAllKnown returns an error if a member runs but cannot be asked, because it may have quorum.
-func (all sightings) checkAllKnown(join string) error {
-	for _, s := range all {
-		switch {
-		case s.err == nil, errors.Is(s.err, errPortClosed):
-		case errors.Is(s.err, errRecovering):
-			return fmt.Errorf("nothing was changed, because of %s: %w; run this command on one host only, and join the others with the command that it prints", s, s.err)
-		case errors.Is(s.err, peer.ErrRemoved):
-			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", s, join)
-		default:
+func (r *recovery) checkAllKnown(ctx context.Context, others survey.Members) error {
+	for _, m := range others.Where(survey.Member.IsUnknown) {
+		if errors.Is(m.Err, peer.ErrRemoved) {
+			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", m, r.joinAdvice())
+		}
+		switch greetingAt(ctx, m.PeerURLs...) {
+		case "":
 			return fmt.Errorf("nothing was changed: %s accepts connections but cannot be asked (%w), so the cluster may be alive; "+
 				"if it works there, %s; if it has lost quorum, run \"kvd cluster recover\" there, because it may have the newest data; "+
-				"to give up its data, stop kvd on that host, and run this command again", s, s.err, join)
-		}
-	}
-	return nil
-}
-
-// best returns the running member of the cluster with the newest log, if that log is newer than the
-// local log, whose end is given in "own".
-func (all sightings) best(cluster member.ClusterID, own peer.LogEnd) (best sighting, found bool) {
-	for _, s := range all {
-		if s.err != nil || cluster != 0 && s.report.Cluster != cluster {
-			continue
-		}
-		// An older version reports only its last applied entry. That entry is committed, so a log
-		// that does not reach it is worse, whatever its term.
-		end := peer.LogEnd{Term: own.Term, Index: s.report.History.Applied.Index}
-		if s.standing != nil {
-			end = s.standing.Log
-		}
-		if end.Compare(own) > 0 {
-			best, found, own = s, true, end
-		}
-	}
-	return best, found
-}
-
-// show prints one line for each host.
-func (all sightings) show(c Printer) {
-	for _, s := range all {
-		switch {
-		case s.err != nil:
-			c.Printf("  %s: does not respond", s)
-		case s.standing == nil:
-			c.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", s, s.report.Cluster)
+				"to give up its data, stop kvd on that host, and run this command again", m, m.Err, r.joinAdvice())
+		case r.claim.greeting: // This is a former URL of this host.
 		default:
-			c.Printf("  %s: runs in cluster %s, and its log ends at %s", s, s.report.Cluster, s.standing.Log)
+			return fmt.Errorf(`nothing was changed, because of %s: "kvd cluster recover" is in progress there; `+
+				"run this command on one host only, and join the others with the command that it prints", m)
+		}
+	}
+	return ctx.Err()
+}
+
+// etcdAdvice completes the advice to run "kvd cluster recover" on a host, if it may run etcd.
+func etcdAdvice(m survey.Member) string {
+	if m.Standing != nil {
+		return ""
+	}
+	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
+}
+
+// showOthers prints one line for each other host.
+func (r *recovery) showOthers() {
+	for _, m := range r.others {
+		switch {
+		case !m.IsUp():
+			r.Printf("  %s: does not respond", m)
+		case m.Standing == nil:
+			r.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
+		default:
+			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.Standing.Log)
 		}
 	}
 }

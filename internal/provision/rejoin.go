@@ -9,10 +9,13 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/apiclient"
 	"kvd/internal/bootstrap"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/pki"
@@ -21,25 +24,17 @@ import (
 // cluster is the part of the cluster's API that a rejoin uses. Its methods return the errors of
 // etcd's client.
 type cluster interface {
+	replace.Changer
 	// members returns the member list. It needs quorum.
 	members(ctx context.Context) (member.ClusterID, []member.Member, error)
-	remove(ctx context.Context, id member.ID) error
-	// add returns the new member's ID and the new member list. A separate request for the list
-	// would fail if the new member were needed for quorum.
-	add(ctx context.Context, peerURLs []string, learner bool) (member.ID, []member.Member, error)
-	update(ctx context.Context, id member.ID, peerURLs []string) error
-	// corrupt returns the members that have a CORRUPT alarm. 0 means the whole cluster.
-	corrupt(ctx context.Context) ([]member.ID, error)
-	// disarm clears a member's CORRUPT alarm.
-	disarm(ctx context.Context, id member.ID) error
-	// responds reports whether a member of the given cluster is running at m's URLs.
-	responds(ctx context.Context, id member.ClusterID, m member.Member) bool
-	// isSpare reports whether m is running as a spare.
-	isSpare(ctx context.Context, m member.Member) bool
-	// lacksAutopilot reports whether m is known to run without autopilot, as etcd and older kvd do.
-	lacksAutopilot(ctx context.Context, id member.ClusterID, m member.Member) bool
+	// survey needs quorum. It probes the members, except those for which isLocal returns true, which
+	// count as down.
+	survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error)
+	// afterAddition returns the member list in the response to the last addition. A separate request for
+	// the list would fail if the new member were needed for quorum.
+	afterAddition() []member.Member
 	// listens reports whether any of the URLs accepts connections.
-	listens(urls []string) bool
+	listens(ctx context.Context, urls []string) bool
 }
 
 // memberService stops and starts the member on this host.
@@ -65,6 +60,7 @@ type rejoin struct {
 	maxLearners int
 	autopilot   bool // spares do not count toward maxLearners
 	spare       bool // the option spare
+	tieBreaker  bool
 	dataDir     string
 	walDir      string
 	confirmed   func() (bool, error)
@@ -84,15 +80,14 @@ func (r *rejoin) run(ctx context.Context) error {
 	}
 	var p rejoinPlan
 	err := r.retry(ctx, func() error {
-		id, all, err := r.cluster.members(ctx)
-		if err != nil {
-			return withAdvice(fmt.Errorf("get the member list: %w", err))
+		c, err := r.survey(ctx)
+		if err == nil {
+			p, err = r.plan(ctx, c)
 		}
-		p, err = r.plan(ctx, id, all)
 		return err
 	})
 	if err != nil {
-		return err
+		return withAdvice(err)
 	}
 	r.printPlan(p)
 	if err := r.confirm(); errors.Is(err, errDryRun) {
@@ -105,6 +100,14 @@ func (r *rejoin) run(ctx context.Context) error {
 		return err
 	}
 	return withRepeatHint(err)
+}
+
+// survey surveys the cluster. It does not connect to this host's socket units, which would start the member.
+func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
+	return r.cluster.survey(ctx, func(m member.Member) bool {
+		isOwn := m.ID == r.self.ID || m.Name == r.self.Name || r.self.isAt(&m)
+		return isOwn && r.service != nil && r.self.isLocal(ctx, m.PeerURLs)
+	})
 }
 
 // confirm returns nil if the plan that was just printed may be carried out.
@@ -131,20 +134,16 @@ const badSuffix = bootstrap.AsideMark
 // without it.
 func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	if m := p.update; m != nil {
-		if err := r.cluster.update(ctx, m.ID, m.PeerURLs); err != nil {
+		if err := r.cluster.Change(ctx, member.Change{Type: raftpb.ConfChangeUpdateNode, ID: m.ID, Member: *m}); err != nil {
 			return withAdvice(fmt.Errorf("change the peer URL of %s: %w", m.Name, err))
 		}
 	}
-	if err := r.remove(ctx, p); err != nil {
-		return err
-	}
-	if err := r.stop(ctx); err != nil {
-		return err
-	}
-	id, all, err := r.add(ctx, p)
+	all, err := r.change(ctx, p)
 	if err != nil {
-		return err
+		return withAdvice(err)
 	}
+	added, _ := member.Report{Members: all}.At(p.request.New.PeerURLs)
+	id := added.ID
 	if err := r.nextStart(id, all, p.promote).Write(r.dataDir); err != nil {
 		return err
 	}
@@ -208,59 +207,49 @@ func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
 	}
 }
 
-// remove removes the old member from the cluster and clears its CORRUPT alarm.
-func (r *rejoin) remove(ctx context.Context, p rejoinPlan) error {
-	old := p.self.ID
-	if p.old != nil {
-		old = p.old.ID
-		err := r.retry(ctx, func() error { return r.cluster.remove(ctx, old) })
-		if err != nil && !errors.Is(err, rpctypes.ErrMemberNotFound) {
-			return withAdvice(fmt.Errorf("remove member %s: %w", old, err))
+// change makes the changes to the cluster, and stops the service before the addition. It returns the
+// member list with the new member. Each attempt plans anew, because time has passed since the
+// confirmation, and a failed step may have had its effect.
+func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member, err error) {
+	report := func(s replace.Step) {
+		switch s.Kind {
+		case replace.Remove:
+			r.Printf("Removed member %s.", s.Member.ID)
+		case replace.Add:
+			all = r.cluster.afterAddition()
+			added, _ := member.Report{Members: all}.At(s.Member.PeerURLs)
+			r.Printf("Added it again, as member %s.", added.ID)
+		default:
 		}
-		r.Printf("Removed member %s.", old)
 	}
-	if old == 0 {
-		return nil
-	}
-	corrupt, err := r.cluster.corrupt(ctx)
-	if at := slices.Index(corrupt, old); at >= 0 {
-		corrupt, err = slices.Delete(corrupt, at, at+1), r.cluster.disarm(ctx, old)
-	}
-	if err != nil {
-		r.Printf("Could not check or clear its alarm (%v); see 'kvctl alarm list'.", err)
-		return nil
-	}
-	if len(corrupt) > 0 {
+	var c survey.Cluster
+	err = r.retry(ctx, func() (err error) {
+		c, err = r.survey(ctx)
+		if err != nil {
+			return err
+		}
+		all = c.Members.Records()
+		steps, obstacle := replace.Plan(c, p.request)
+		if obstacle != nil {
+			return obstacle
+		}
+		addition := len(steps)
+		if steps.Has(replace.Add) {
+			addition--
+		}
+		if err := replace.Execute(ctx, r.cluster, steps[:addition], report); err != nil {
+			return err
+		}
+		if err := r.stop(ctx); err != nil {
+			return err
+		}
+		return replace.Execute(ctx, r.cluster, steps[addition:], report)
+	})
+	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.Of(all).IDs(), id) })
+	if err == nil && len(corrupt) > 0 {
 		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
 	}
-	return nil
-}
-
-// add adds the member again, unless an earlier run has done so. It returns the member's ID and the
-// member list.
-func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, all []member.Member, err error) {
-	if p.added != nil {
-		if _, all, err = r.cluster.members(ctx); err != nil {
-			return 0, nil, fmt.Errorf("get the member list: %w", err)
-		}
-		return p.added.ID, all, nil
-	}
-	known := p.self.Recorded
-	// Reuse the old member's URLs, unless it was found by its name alone. Its URLs are then those
-	// of a former address of this host.
-	if p.old != nil && len(p.old.PeerURLs) > 0 && (p.old.ID == p.self.ID || p.self.isAt(p.old)) {
-		known = p.old.PeerURLs
-	}
-	urls := p.self.reachedAt(known)
-	err = r.retry(ctx, func() (err error) {
-		id, all, err = r.cluster.add(ctx, urls, p.learner)
-		return err
-	})
-	if err != nil {
-		return 0, nil, withAdvice(fmt.Errorf("add the member again: %w", err))
-	}
-	r.Printf("Added it again, as member %s.", id)
-	return id, all, nil
+	return all, err
 }
 
 // retry repeats a request for as long as the cluster rejects it for a transient reason, for up to
@@ -270,11 +259,11 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	began := r.now()
 	for first := true; ; first = false {
 		err := try()
-		limit := r.options.RetryFor
-		if r.service != nil && errors.Is(err, rpctypes.ErrTooManyLearners) {
+		limit, awaitsAnotherHost := r.options.RetryFor, hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
+		if r.service != nil && awaitsAnotherHost {
 			limit = startTimeout // Another host that rejoins may need as long to catch up.
 		}
-		transient := errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted) || errors.Is(err, rpctypes.ErrTooManyLearners)
+		transient := awaitsAnotherHost || errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted)
 		if !transient || r.now().Sub(began) > limit {
 			return err
 		}
@@ -285,6 +274,15 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 			return errors.Join(err, ctx.Err())
 		}
 	}
+}
+
+func hasCause(err error, cause replace.Cause) bool {
+	obstacle, ok := errors.AsType[*replace.Obstacle](err)
+	return ok && obstacle.Cause == cause
+}
+
+func isOverLearnerLimit(err error) bool {
+	return hasCause(err, replace.TooManyLearners) || errors.Is(err, rpctypes.ErrTooManyLearners)
 }
 
 // nextStart returns the content of the rejoin file, which tells the next start how to join the
@@ -326,7 +324,7 @@ func needsLogin(err error) bool {
 // withAdvice adds a remedy to the errors that an operator can act on.
 func withAdvice(err error) error {
 	switch {
-	case errors.Is(err, rpctypes.ErrTooManyLearners):
+	case isOverLearnerLimit(err):
 		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, add this member with --voter", err)
 	case errors.Is(err, rpctypes.ErrUnhealthy), errors.Is(err, rpctypes.ErrMemberNotEnoughStarted):
 		return fmt.Errorf("%w; the change could cause quorum loss; check that the other members are running, and try again", err)

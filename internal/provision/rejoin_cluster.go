@@ -3,26 +3,35 @@ package provision
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/apiclient"
 	"kvd/internal/apiclient/memberlist"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/lease"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/peer"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
 )
 
 // clusterClient implements cluster with etcd's client.
 type clusterClient struct {
 	client *clientv3.Client
-	peers  *peer.Client // nil if this command cannot read the member's peer certificate
+	peers  *peer.Client    // nil if this command cannot read the member's peer certificate
+	added  []member.Member // see afterAddition
 }
 
 // dialOneCluster connects to the endpoints that have quorum, and returns an error if they belong to
@@ -43,7 +52,7 @@ func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []st
 	for i, e := range endpoints {
 		asking.Go(func() {
 			r := &replies[i]
-			if strings.HasPrefix(e, "http") && !acceptsAny(e) {
+			if strings.HasPrefix(e, "http") && !survey.Accepts(ctx, e) {
 				r.err = context.DeadlineExceeded // The client would retry until its deadline.
 				return
 			}
@@ -110,87 +119,124 @@ func (d *clusterClient) members(ctx context.Context) (member.ClusterID, []member
 	return memberlist.Fetch(ctx, d.client)
 }
 
-func (d *clusterClient) remove(ctx context.Context, id member.ID) error {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
-	_, err := d.client.MemberRemove(ctx, uint64(id))
-	return err
+func (d *clusterClient) afterAddition() []member.Member { return d.added }
+
+func (d *clusterClient) listens(ctx context.Context, urls []string) bool {
+	return survey.Accepts(ctx, urls...)
 }
 
-func (d *clusterClient) add(ctx context.Context, peerURLs []string, learner bool) (member.ID, []member.Member, error) {
+// Change implements replace.Changer. It also changes peer URLs.
+func (d *clusterClient) Change(ctx context.Context, c member.Change) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
+	switch c.Type {
+	case raftpb.ConfChangeRemoveNode:
+		_, err = d.client.MemberRemove(ctx, uint64(c.ID))
+		if errors.Is(err, rpctypes.ErrMemberNotFound) {
+			return member.ErrNotFound
+		}
+		return err
+	case raftpb.ConfChangeUpdateNode:
+		_, err = d.client.MemberUpdate(ctx, uint64(c.ID), c.Member.PeerURLs)
+		return err
+	default:
+	}
 	add := d.client.MemberAdd
-	if learner {
+	if c.Member.Learner {
 		add = d.client.MemberAddAsLearner
 	}
-	reply, err := add(ctx, peerURLs)
-	if err != nil {
-		return 0, nil, err
+	response, err := add(ctx, c.Member.PeerURLs)
+	if err == nil {
+		d.added = memberlist.Convert(response.Members)
 	}
-	return member.ID(reply.Member.GetID()), memberlist.Convert(reply.Members), nil
-}
-
-func (d *clusterClient) update(ctx context.Context, id member.ID, peerURLs []string) error {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
-	_, err := d.client.MemberUpdate(ctx, uint64(id), peerURLs)
 	return err
 }
 
-func (d *clusterClient) corrupt(ctx context.Context) (corrupt []member.ID, err error) {
+// Propose implements replace.Changer.
+func (d *clusterClient) Propose(ctx context.Context, r *state.Request) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	switch {
+	case r.LeaseGrant != nil:
+		_, err = clientv3.RetryLeaseClient(d.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: r.LeaseGrant.ID, TTL: r.LeaseGrant.TTL})
+	case r.LeaseRevoke != nil:
+		_, err = d.client.Revoke(ctx, clientv3.LeaseID(r.LeaseRevoke.ID))
+	default:
+		_, err = d.client.AlarmDisarm(ctx, &clientv3.AlarmMember{MemberID: r.Alarm.MemberID, Alarm: r.Alarm.Alarm})
+	}
+	if errors.Is(err, rpctypes.ErrLeaseNotFound) {
+		return lease.ErrNotFound
+	}
+	return rpctypes.Error(err)
+}
+
+func (d *clusterClient) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := d.members(ctx)
+	if err != nil {
+		return survey.Cluster{}, fmt.Errorf("get the member list: %w", err)
+	}
+	c := survey.Cluster{ID: id, Members: survey.Of(all), Confirmed: true}
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout+apiclient.DialTimeout)
 	defer cancel()
 	raised, err := d.client.AlarmList(ctx)
 	if err != nil {
-		return nil, err
+		return c, fmt.Errorf("get the alarms: %w", err)
 	}
+	c.Alarms = len(raised.Alarms)
 	for _, a := range raised.Alarms {
 		if a.Alarm == pb.AlarmType_CORRUPT {
-			corrupt = append(corrupt, member.ID(a.MemberID))
+			c.Corrupt = append(c.Corrupt, member.ID(a.MemberID))
 		}
 	}
-	return corrupt, nil
+	// If this request fails although there is a record, the attempt to make one fails, too.
+	if record, err := d.client.TimeToLive(ctx, clientv3.LeaseID(survey.VacancyLease)); err == nil {
+		c.Record = survey.Record(record.GrantedTTL)
+	}
+	var probes sync.WaitGroup
+	for i := range c.Members {
+		m := &c.Members[i]
+		// The cluster checks the learner limit again, so a member of unknown role need not prevent an attempt.
+		m.Presence, m.Role = survey.Down, &rolling.Role{Autopilot: true, Priority: survey.DefaultPriority}
+		if !isLocal(m.Member) {
+			probes.Go(func() { d.probe(ctx, id, m) })
+		}
+	}
+	probes.Wait()
+	return c, nil
 }
 
-func (d *clusterClient) disarm(ctx context.Context, id member.ID) error {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+// probe asks both of the member's ports, because this host may lack the certificate for one of them. An
+// open port alone proves nothing, since it may belong to a proxy.
+func (d *clusterClient) probe(ctx context.Context, id member.ClusterID, m *survey.Member) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	_, err := d.client.AlarmDisarm(ctx, &clientv3.AlarmMember{MemberID: uint64(id), Alarm: pb.AlarmType_CORRUPT})
-	return err
-}
-
-// responds asks both of the member's ports, because this host may lack the certificate for one of
-// them. An open port alone proves nothing, since it may belong to a proxy.
-func (d *clusterClient) responds(ctx context.Context, id member.ClusterID, m member.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, 2*apiclient.DialTimeout)
-	defer cancel()
-	var found atomic.Bool
+	var status *clientv3.StatusResponse
 	var asking sync.WaitGroup
-	record := func(running bool) {
-		if running {
-			found.Store(true)
+	asking.Go(func() {
+		for _, url := range m.ClientURLs {
+			if status == nil && survey.Accepts(ctx, url) { // The client would retry until its deadline.
+				status, _ = d.client.Status(metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true"), url) // nil on error
+			}
+		}
+	})
+	isRunning := d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
+		state, err := d.peers.RestartState(ctx, url, id)
+		isMember := err == nil && state.ID == uint64(m.ID)
+		if errors.Is(err, peer.ErrUnsupported) {
+			report, err := d.peers.Report(ctx, url)
+			isMember = err == nil && report.Cluster == id
+		}
+		if isMember {
+			m.Role = state.Role
 			cancel()
 		}
-	}
-	for _, u := range m.PeerURLs {
-		asking.Go(func() {
-			if d.peers != nil {
-				report, err := d.peers.Report(ctx, u)
-				record(err == nil && report.Cluster == id)
-			}
-		})
-	}
-	for _, u := range m.ClientURLs {
-		asking.Go(func() {
-			if acceptsAny(u) {
-				status, err := d.client.Status(ctx, u)
-				record(err == nil && member.ID(status.Header.GetMemberId()) == m.ID)
-			}
-		})
-	}
+		return isMember
+	})
 	asking.Wait()
-	return found.Load()
+	if !isRunning && status != nil && member.ID(status.Header.GetMemberId()) == m.ID {
+		isRunning, m.Role.Spare = true, slices.Contains(status.Errors, notice.SpareStatus)
+	}
+	if isRunning {
+		m.Presence = survey.Up
+	}
 }
-
-func (d *clusterClient) listens(urls []string) bool { return acceptsAny(urls...) }

@@ -44,7 +44,8 @@ type RejoinOptions struct {
 func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer, confirm func() (bool, error)) error {
 	r := &rejoin{
 		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
-		spare: c.Healing.Spare, dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
+		spare: c.Healing.Spare, tieBreaker: c.Healing.LeaderPriority == 0,
+		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 		local: localMember{socket: c.Listen.Local},
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
@@ -168,7 +169,7 @@ func inspectRunning(ctx context.Context, c *config.Config, layout bootstrap.Opti
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
 	if peers != nil {
-		if report, err := peers.Report(ctx, c.Advertise.Peer[0].String()); err == nil && report.Cluster == old.Cluster {
+		if report, err := peers.Report(ctx, daemon.AtCurrentAddress(c).Advertise.Peer[0].String()); err == nil && report.Cluster == old.Cluster {
 			old.Members = report.Members
 			return old
 		}

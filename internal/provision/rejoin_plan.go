@@ -9,9 +9,9 @@ import (
 	"slices"
 	"strings"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
 
@@ -25,15 +25,16 @@ type rejoinPlan struct {
 	update  *member.Member // the cluster's only member, with the peer URLs that it needs; nil if none
 	old     *member.Member // the member to remove; nil if it is already gone
 	added   *member.Member // the member that an earlier run added; nil if none
-	learner bool           // add the member as a learner
 	promote bool           // promote the learner once it has caught up
+	request replace.Request
 }
 
-// plan finds the member in the member list and decides which changes are needed.
-func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Member) (p rejoinPlan, err error) {
-	p.self, p.foreign = r.self, r.isForeign(id, all)
+// plan finds the member in the survey and decides which changes are needed.
+func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err error) {
+	all := c.Members.Records()
+	p.self, p.foreign = r.self, r.isForeign(c.ID, all)
 	if p.foreign {
-		if err := r.checkSuccessor(id, all); err != nil {
+		if err := r.checkSuccessor(c.ID, all); err != nil {
 			return p, err
 		}
 		p.self.ID, p.self.Recorded = 0, nil
@@ -41,84 +42,73 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 	if err := p.findSelf(all); err != nil {
 		return p, err
 	}
-	if r.mayLeave != nil && (p.old == nil || p.old.ID != p.self.ID) { // The data does not belong to a member of this cluster.
+	ownsData := p.old != nil && p.old.ID == p.self.ID // The data belongs to a member of this cluster.
+	if r.mayLeave != nil && !ownsData {
 		if err := r.mayLeave(ctx, all); err != nil {
 			return p, err
 		}
 	}
-	if p.old != nil {
-		if err := r.checkRemoval(ctx, id, all, p); err != nil {
-			return p, err
-		}
-	}
-	p.update, err = r.planUpdate(all)
-	if err != nil {
-		return p, err
-	}
+	p.request = r.newRequest(c, p)
+	p.promote = p.request.New.Learner && r.wantsVote(c, p)
+	_, obstacle := replace.Plan(c, p.request)
+	isAlarmed := slices.Contains(c.Corrupt, p.self.ID) || slices.Contains(c.Corrupt, 0)
 	switch {
-	case p.added != nil:
-		p.learner = p.added.Learner
-		p.promote = p.learner && !r.wasLearner(p, all)
-	case r.wasLearner(p, all): // A learner stays a learner.
-		p.learner = true
-	default:
-		// A new voter counts toward quorum before it has started.
-		voters := otherVoters(all, p.old)
-		p.learner = !r.options.Voter || !r.haveQuorum(ctx, id, voters, len(voters)+1)
-		p.promote = p.learner
+	case p.request.Stop == replace.AfterRemoval && r.serving && !isAlarmed && (obstacle == nil || obstacle.Cause != replace.Unsafe):
+		return p, errHealthy
+	case obstacle != nil:
+		return p, fmt.Errorf("nothing was changed: %w", obstacle)
 	}
-	if p.added != nil || !p.learner {
-		return p, nil
-	}
-	// Fail now, or the member would be removed and could not be added again.
-	return p, r.checkLearnerLimit(ctx, id, slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return p.old != nil && m.ID == p.old.ID }))
+	p.update, err = r.planUpdate(ctx, all)
+	return p, err
 }
 
-// checkLearnerLimit returns an error if the other members would reject one more learner. Spares are
-// exempt from the limit only if all members run autopilot.
-func (r *rejoin) checkLearnerLimit(ctx context.Context, id member.ClusterID, others []member.Member) error {
-	learners, spares := 0, 0
-	for _, m := range others {
-		switch {
-		case m.Learner && r.autopilot && r.cluster.isSpare(ctx, m):
-			spares++
-		case m.Learner:
-			learners++
+// newRequest returns the request that replaces p.old.
+func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
+	request := replace.Request{TieBreaker: r.tieBreaker, MaxLearners: r.maxLearners}
+	known := p.self.Recorded
+	if p.old != nil {
+		old, _ := c.Members.Find(p.old.ID)
+		request.Old = old.ID
+		if r.running && old.ID == p.self.ID && !old.IsUp() { // If it has responded, it runs on another host.
+			request.Stop = replace.AfterRemoval
+		}
+		// Reuse the old member's URLs, unless it was found by its name alone. Its URLs are then those
+		// of a former address of this host.
+		if len(old.PeerURLs) > 0 && (old.ID == p.self.ID || p.self.isAt(p.old)) {
+			known = old.PeerURLs
 		}
 	}
-	if learners >= r.maxLearners {
-		return withAdvice(rpctypes.ErrTooManyLearners)
+	others := c.Members.Without(request.Old)
+	if r.autopilot {
+		spares, note := others.ExemptSpares()
+		request.MaxLearners, request.LimitNote = r.maxLearners+spares, note
 	}
-	if learners+spares < r.maxLearners {
-		return nil
+	if p.added != nil {
+		request.New = *p.added
+		return request
 	}
-	lacking := slices.DeleteFunc(slices.Clone(others), func(m member.Member) bool { return !r.cluster.lacksAutopilot(ctx, id, m) })
-	if len(lacking) == 0 {
-		return nil
-	}
-	return fmt.Errorf("nothing was changed: the cluster has no room for another learner, because spares count toward max-learners while a member runs without autopilot (%s); "+
-		"remove a spare first, or, if at least two other voters are running, add this member with --voter", describeMembers(lacking))
+	// A new voter counts toward quorum before it has started.
+	mayAddVoter := r.options.Voter && r.wantsVote(c, p) && append(others, survey.Member{}).FormQuorum(survey.Member.IsUp)
+	request.New = member.Member{PeerURLs: p.self.reachedAt(known), Learner: !mayAddVoter}
+	return request
 }
 
-// wasLearner reports whether the member to replace is a learner. If an interrupted run has already
-// removed that member, wasLearner uses the best evidence that the host has left.
-func (r *rejoin) wasLearner(p rejoinPlan, all []member.Member) bool {
+// wantsVote reports whether the new member is to be a voter. It gets the role of the old member. If that
+// member is gone, the cluster's record, an earlier run or the local data tells its role.
+func (r *rejoin) wantsVote(c survey.Cluster, p rejoinPlan) bool {
 	earlier, _ := bootstrap.ReadRejoin(r.dataDir) // nil on error
-	stored := slices.IndexFunc(r.old.Members, func(m member.Member) bool { return m.ID == p.self.ID })
-	voters := len(otherVoters(all, nil))
+	stored, _ := member.Report{Members: r.old.Members}.Member(r.self.ID)
 	switch {
 	case p.old != nil:
-		return p.old.Learner
-	case r.options.Voter:
-		return false
+		old, _ := c.Members.Find(p.old.ID)
+		return c.WantsVote(old) || earlier != nil && earlier.Member == old.ID && earlier.Promote
+	case r.options.Voter, c.Vacancy().Awaits(r.self.Name):
+		return true
 	case earlier != nil && (earlier.Promote || p.added != nil && p.added.ID == earlier.Member):
-		return !earlier.Promote
-	case stored >= 0 && (r.old.Members[stored].Learner || voters == 1): // A recovered cluster needs its voters back.
-		return r.old.Members[stored].Learner
+		return earlier.Promote
 	}
-	// A spare that was promoted to voter still has spare = true in its configuration. Removing a
-	// voter normally leaves an even number of voters, so only an odd number suggests a learner.
-	return r.spare && voters%2 == 1
+	// A spare that was promoted to voter still has spare = true in its configuration.
+	return !stored.Learner && !r.spare || isMissingVoter(r.old.Members, r.self.ID, c.Members.Records())
 }
 
 // isForeign reports whether the local data belongs to another cluster than the given one. Hosts that
@@ -138,7 +128,7 @@ func (r *rejoin) isForeign(id member.ClusterID, all []member.Member) bool {
 // the user must also name the other cluster with --endpoints. Finding it through initial-cluster is
 // not enough, because this may be the host that was just restored.
 func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error {
-	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, describeMembers(all))
+	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, survey.Of(all))
 	known := slices.Concat(r.old.Members, r.initial)
 	related := slices.ContainsFunc(all, func(m member.Member) bool {
 		return slices.ContainsFunc(known, func(k member.Member) bool {
@@ -188,56 +178,9 @@ func onlyNamed(all []member.Member, name string) *member.Member {
 	return &all[at]
 }
 
-// checkRemoval returns an error if removing p.old would cost the cluster a working member, its
-// quorum, or its only intact copy of the data.
-func (r *rejoin) checkRemoval(ctx context.Context, id member.ClusterID, all []member.Member, p rejoinPlan) error {
-	if len(all) == 1 {
-		return fmt.Errorf("nothing was changed: %s is the only member of its cluster, so no other member can supply the data; "+
-			"run this command on the other hosts, or restore it from a snapshot or backup with 'kvd cluster recover --from'", describeMembers(all))
-	}
-	// A connection to this host's own socket units would start the member.
-	ours := r.service != nil && r.self.isLocal(ctx, p.old.PeerURLs)
-	if !ours && r.cluster.responds(ctx, id, *p.old) {
-		return fmt.Errorf("nothing was changed: member %s, %s, is running; if this host has a copy of its configuration, change the name and the URLs in it, and otherwise stop that member first",
-			p.old.ID, describeMembers([]member.Member{*p.old}))
-	}
-	if p.old.ID != p.self.ID {
-		return nil
-	}
-	corrupt, err := r.cluster.corrupt(ctx)
-	if err != nil && r.running {
-		return withAdvice(fmt.Errorf("get the alarms: %w", err))
-	}
-	alarmed := slices.Contains(corrupt, p.old.ID) || slices.Contains(corrupt, 0)
-	voters := otherVoters(all, p.old)
-	switch {
-	case !alarmed && len(corrupt) > 0 && !slices.ContainsFunc(voters, func(m member.Member) bool { return !slices.Contains(corrupt, m.ID) }):
-		return fmt.Errorf("nothing was changed: the CORRUPT alarm is for %s, not for this member; run this command there", describeMembers(voters))
-	case !r.running: // The member list came from a quorum without this member.
-		return nil
-	case !alarmed && r.serving:
-		return errHealthy
-	case !r.haveQuorum(ctx, id, voters, len(voters)):
-		return fmt.Errorf("nothing was changed: too few of the other members (%s) respond to keep quorum; start them, and run this command again", describeMembers(voters))
-	}
-	return nil
-}
-
-// haveQuorum reports whether enough of the voters respond to form a quorum in a cluster of the given
-// size.
-func (r *rejoin) haveQuorum(ctx context.Context, id member.ClusterID, voters []member.Member, size int) bool {
-	needed := size/2 + 1
-	for _, m := range voters {
-		if needed > 0 && r.cluster.responds(ctx, id, m) {
-			needed--
-		}
-	}
-	return needed == 0
-}
-
 // planUpdate returns the cluster's only member with new peer URLs if it is registered at localhost,
 // where this host cannot reach it. It returns nil otherwise.
-func (r *rejoin) planUpdate(all []member.Member) (*member.Member, error) {
+func (r *rejoin) planUpdate(ctx context.Context, all []member.Member) (*member.Member, error) {
 	if len(all) != 1 || !isLoopback(all[0].PeerURLs) || isLoopback(r.self.PeerURLs) {
 		return nil, nil
 	}
@@ -254,13 +197,13 @@ func (r *rejoin) planUpdate(all []member.Member) (*member.Member, error) {
 		}
 	}
 	for _, urls := range candidates {
-		if !isLoopback(urls) && r.cluster.listens(urls) {
+		if !isLoopback(urls) && r.cluster.listens(ctx, urls) {
 			m.PeerURLs = urls
 			return &m, nil
 		}
 	}
 	return nil, fmt.Errorf("nothing was changed: the cluster's only member, %s, does not accept peer connections from other hosts; "+
-		"set listen-peer-urls and initial-advertise-peer-urls on its host, restart it, and run this command again", describeMembers(all))
+		"set listen-peer-urls and initial-advertise-peer-urls on its host, restart it, and run this command again", survey.Of(all))
 }
 
 // printPlan prints the steps of the plan.
@@ -285,7 +228,7 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 		r.Printf("  - it has already been added again, as member %s", p.added.ID)
 	case p.promote && r.options.Voter:
 		r.Printf("  - add it again, as a learner despite --voter, because the cluster would have no quorum until a new voter has started")
-	case p.learner:
+	case p.request.New.Learner:
 		r.Printf("  - add it again, as a learner")
 	default:
 		r.Printf("  - add it again, as a voter")
@@ -301,20 +244,6 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 	if r.service != nil {
 		r.Printf("  - enable and start the service, and wait until the member has caught up")
 	}
-}
-
-// otherVoters returns the voters other than old, which may be nil.
-func otherVoters(all []member.Member, old *member.Member) []member.Member {
-	return slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return m.Learner || old != nil && m.ID == old.ID })
-}
-
-// describeMembers lists the names and peer URLs of members.
-func describeMembers(all []member.Member) string {
-	var parts []string
-	for _, m := range all {
-		parts = append(parts, strings.TrimSpace(m.Name+" at "+strings.Join(m.PeerURLs, ",")))
-	}
-	return strings.Join(parts, " and ")
 }
 
 // isLoopback reports whether the list is not empty and contains only loopback URLs, which other

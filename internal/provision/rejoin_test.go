@@ -12,11 +12,15 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/apiclient"
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
 	"kvd/internal/wal"
@@ -35,6 +39,7 @@ type fakeCluster struct {
 	moody     int       // number of rejections before the cluster is healthy
 	promoting int       // number of member lists that still show the first member as a learner
 	fail      string    // the request that fails once: it takes effect, but its response is lost
+	record    survey.Record
 	done      []string
 }
 
@@ -57,27 +62,27 @@ func (t *fakeCluster) members(context.Context) (member.ClusterID, []member.Membe
 	return t.id, all, nil
 }
 
-func (t *fakeCluster) remove(_ context.Context, id member.ID) error {
+func (t *fakeCluster) remove(id member.ID) error {
 	if t.moody > 0 {
 		t.moody--
 		return rpctypes.ErrUnhealthy
 	}
 	at := slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == id })
 	if at < 0 {
-		return rpctypes.ErrMemberNotFound
+		return member.ErrNotFound
 	}
 	t.all = slices.Delete(t.all, at, at+1)
 	t.done = append(t.done, "remove "+id.String())
 	return t.lose("remove")
 }
 
-func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (member.ID, []member.Member, error) {
+func (t *fakeCluster) add(urls []string, learner bool) error {
 	for _, m := range t.all {
 		if sameURLs(m.PeerURLs, urls) {
-			return 0, nil, rpctypes.ErrPeerURLExist
+			return rpctypes.ErrPeerURLExist
 		}
 		if m.Learner && learner {
-			return 0, nil, rpctypes.ErrTooManyLearners
+			return rpctypes.ErrTooManyLearners
 		}
 	}
 	t.all = append(t.all, member.Member{ID: t.next, PeerURLs: urls, Learner: learner})
@@ -86,36 +91,57 @@ func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (membe
 		kind = "learner"
 	}
 	t.done = append(t.done, "add "+kind+" "+t.next.String())
-	return t.next, slices.Clone(t.all), t.lose("add")
+	return t.lose("add")
 }
 
-func (t *fakeCluster) update(_ context.Context, id member.ID, urls []string) error {
-	t.all[slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == id })].PeerURLs = urls
-	t.done = append(t.done, "update "+urls[0])
-	return nil
+func (t *fakeCluster) afterAddition() []member.Member { return slices.Clone(t.all) }
+
+func (t *fakeCluster) Change(_ context.Context, c member.Change) error {
+	switch c.Type {
+	case raftpb.ConfChangeRemoveNode:
+		return t.remove(c.ID)
+	case raftpb.ConfChangeUpdateNode:
+		t.all[slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == c.ID })].PeerURLs = c.Member.PeerURLs
+		t.done = append(t.done, "update "+c.Member.PeerURLs[0])
+		return nil
+	default:
+		return t.add(c.Member.PeerURLs, c.Member.Learner)
+	}
 }
 
-func (t *fakeCluster) corrupt(context.Context) ([]member.ID, error) {
-	return slices.Clone(t.alarmed), nil
-}
-
-func (t *fakeCluster) disarm(_ context.Context, id member.ID) error {
+func (t *fakeCluster) Propose(_ context.Context, r *state.Request) error {
+	if r.Alarm == nil {
+		t.record = survey.Record(r.GetLeaseGrant().GetTTL())
+		return nil
+	}
+	id := member.ID(r.Alarm.MemberID)
 	t.alarmed = slices.DeleteFunc(t.alarmed, func(alarmed member.ID) bool { return alarmed == id })
 	t.done = append(t.done, "disarm "+id.String())
 	return nil
 }
 
-func (t *fakeCluster) responds(_ context.Context, _ member.ClusterID, m member.Member) bool {
-	return !slices.Contains(t.down, m.ID)
+func (t *fakeCluster) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := t.members(ctx)
+	c := survey.Cluster{ID: id, Members: survey.Of(all), Confirmed: true, Corrupt: slices.Clone(t.alarmed), Alarms: len(t.alarmed), Record: t.record}
+	for i := range c.Members {
+		m := &c.Members[i]
+		m.Presence = survey.Up
+		if slices.Contains(t.down, m.ID) || isLocal(m.Member) {
+			m.Presence = survey.Down
+		}
+		if m.Started() {
+			m.ClientURLs = []string{"http://" + m.Name}
+		}
+		if m.ID != t.legacy {
+			m.Role = &rolling.Role{Autopilot: true, Spare: m.ID == t.spare, Priority: survey.DefaultPriority}
+		}
+	}
+	return c, err
 }
 
-func (t *fakeCluster) isSpare(_ context.Context, m member.Member) bool { return m.ID == t.spare }
-
-func (t *fakeCluster) lacksAutopilot(_ context.Context, _ member.ClusterID, m member.Member) bool {
-	return m.ID == t.legacy
+func (t *fakeCluster) listens(_ context.Context, urls []string) bool {
+	return slices.Contains(t.listening, urls[0])
 }
-
-func (t *fakeCluster) listens(urls []string) bool { return slices.Contains(t.listening, urls[0]) }
 
 // halt and launch make the fake the member's service, too, so that done shows the order of all steps.
 func (t *fakeCluster) halt(context.Context) error {
@@ -279,7 +305,7 @@ func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
 	s.rejoin.RetryFor = 10 * time.Second
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
-	testkit.Contains(t, s.said.String(), "Waiting for up to 10s: the cluster does not accept membership changes yet (etcdserver: unhealthy cluster)")
+	testkit.Contains(t, s.said.String(), "Waiting for up to 10s: the cluster does not accept membership changes yet (remove member "+s.id.String()+": etcdserver: unhealthy cluster)")
 	s = newRejoinFixture(t)
 	s.fakeCluster.moody = 1
 	s.rejoin.RetryFor = -1
@@ -336,7 +362,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		}, "name one of its client URLs with --endpoints"},
 		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
 		{"a spare beside an older member", spareBesideOlderMember, "with --voter"},
-		{"the name of that older member", spareBesideOlderMember, "runs without autopilot (n2 at"},
+		{"the name of that older member", spareBesideOlderMember, "n2 does not report that autopilot is enabled"},
 	} {
 		s := newRejoinFixture(t)
 		c.change(s)
@@ -525,6 +551,35 @@ func TestAReplacedVoterRejoinsAsASpare(t *testing.T) {
 	testkit.Must(t, s.run())
 	if next := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); next.Promote {
 		t.Error("the spare is to be promoted to a fourth voter")
+	}
+}
+
+func TestARejoinRecordsTheVacancyOfAVoter(t *testing.T) {
+	for _, alarmed := range []bool{false, true} {
+		s := newRejoinFixture(t)
+		if alarmed {
+			s.fakeCluster.alarmed = []member.ID{s.id}
+		}
+		testkit.Must(t, s.run())
+		if v := (survey.Cluster{Members: survey.Of(s.fakeCluster.all), Record: s.fakeCluster.record}).Vacancy(); !v.Awaits("n3") {
+			t.Errorf("with an alarm: %t; the vacancy is %+v", alarmed, v)
+		}
+	}
+}
+
+func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
+	for _, wasSpare := range []bool{false, true} {
+		for voters := 1; voters <= 2; voters++ {
+			s := newRejoinFixture(t)
+			before := append(slices.Clone(s.fakeCluster.all), member.Member{ID: 4, Name: "n4"})
+			before[2].Learner, before[3].Learner = wasSpare, !wasSpare
+			s.fakeCluster.all = s.fakeCluster.all[:voters]
+			s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
+			testkit.Must(t, s.run())
+			if note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); note.Promote == wasSpare {
+				t.Errorf("was a spare: %t; beside %d voters, promote is %t", wasSpare, voters, note.Promote)
+			}
+		}
 	}
 }
 

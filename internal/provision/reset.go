@@ -12,7 +12,9 @@ import (
 	"github.com/dustin/go-humanize/english"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/pki"
@@ -68,10 +70,7 @@ func (r *reset) confirmAndRun(ctx context.Context) error {
 func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 	if s.member.isRunning() {
 		list, _ := s.member.knownMembers(ctx) // empty on error
-		for _, m := range list {
-			all = append(all, member.Member{ID: member.ID(m.ID), Name: m.Name, PeerURLs: m.PeerURLs})
-		}
-		return all
+		return memberlist.Convert(list)
 	}
 	old, err := bootstrap.Inspect(s.data.layout)
 	if err != nil {
@@ -100,7 +99,7 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	all := s.knownMembers(ctx)
 	self, listed := member.Report{Members: all}.Member(s.data.member)
 	elsewhere := lostAddress(s.config.Config) && !isLoopback(self.PeerURLs) && !slices.ContainsFunc(self.PeerURLs, mayReachHost)
-	if listed && elsewhere && acceptsAny(self.PeerURLs...) {
+	if listed && elsewhere && survey.Accepts(ctx, self.PeerURLs...) {
 		r.original = strings.Join(self.PeerURLs, ",")
 	}
 	// Neither a copy nor a removed member counts toward the cluster's quorum.

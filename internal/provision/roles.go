@@ -2,7 +2,6 @@ package provision
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -10,11 +9,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/apiclient"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/notice"
-	"kvd/internal/peer"
 )
 
 // The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
@@ -76,6 +73,14 @@ func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.
 	return inherited
 }
 
+// isMissingVoter reports whether the member self is a voter in its stored member list, and the current
+// list has fewer voters, as it has after a recovery.
+func isMissingVoter(stored []member.Member, self member.ID, current []member.Member) bool {
+	voters := member.Voters(stored)
+	_, wasVoter := member.Report{Members: voters}.Member(self)
+	return wasVoter && len(member.Voters(current)) < len(voters)
+}
+
 // learnerStatus is what a learner reports about its promotion.
 type learnerStatus struct{ spare, undersized bool }
 
@@ -96,28 +101,6 @@ func (m localMember) learnerStatus(ctx context.Context) (s learnerStatus) {
 		return learnerStatus{}
 	}
 	return s
-}
-
-func (d *clusterClient) isSpare(ctx context.Context, m member.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
-	ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
-	return slices.ContainsFunc(m.ClientURLs, func(url string) bool {
-		if !acceptsAny(url) { // The client would retry until its deadline.
-			return false
-		}
-		status, err := d.client.Status(ctx, url)
-		return err == nil && slices.Contains(status.Errors, notice.SpareStatus)
-	})
-}
-
-func (d *clusterClient) lacksAutopilot(ctx context.Context, id member.ClusterID, m member.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
-	return d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
-		state, err := d.peers.RestartState(ctx, url, id)
-		return errors.Is(err, peer.ErrUnsupported) || err == nil && (state.Role == nil || !state.Role.Autopilot && !state.Role.Spare)
-	})
 }
 
 // reportSpare prints the result of a join as a spare. shared holds the cluster's settings.

@@ -41,7 +41,7 @@ func (m localMember) clusterState(ctx context.Context) (*clusterState, error) {
 			others = append(others, pki.Peer{Name: m.Name, PeerURLs: m.PeerURLs})
 		}
 	}
-	s.unreachable = unreachable(others)
+	s.unreachable = unreachable(ctx, others)
 	return s, nil
 }
 

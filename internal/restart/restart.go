@@ -1,6 +1,6 @@
 // Package restart decides when a member can stop without the cluster losing quorum. Package
-// upgrades, "kvctl cluster restart" and "kvctl member may-stop" use it. DESIGN.md describes the
-// protocol.
+// upgrades, "kvctl cluster restart" and "kvctl member may-stop" use it. ../DESIGN.md describes
+// the protocol.
 package restart
 
 import (
@@ -15,10 +15,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/metric"
-	"kvd/internal/replica"
 	"kvd/internal/rolling"
 	"kvd/internal/state"
 )
@@ -28,37 +28,14 @@ const (
 	checkInterval = 30 * time.Second // between retries of a failed check
 	// restartTimeout is how long systemd may take to begin a restart that it has queued.
 	restartTimeout = 5 * time.Minute
-	// requestTimeout bounds a barrier, a proposal and a request to another member.
-	requestTimeout = 3 * time.Second
 )
-
-// Member is the coordinator's interface to the local member. All methods are safe for concurrent
-// use.
-type Member interface {
-	View() *state.View
-	Status() replica.Status
-	Propose(ctx context.Context, request *state.Request, raw []byte) (any, error)
-	// Barrier returns when View includes every write that was acknowledged before the call.
-	Barrier(ctx context.Context) error
-}
-
-// Peers is the coordinator's interface to the other members. All methods are safe for concurrent
-// use.
-type Peers interface {
-	// RestartState calls State on another member. If that member has no coordinator, RestartState
-	// performs a linearizable read there instead, and returns the zero value.
-	RestartState(ctx context.Context, m member.Member) (rolling.Member, error)
-	// RequestRestart calls Handle on another member.
-	RequestRestart(ctx context.Context, m member.Member, r rolling.Request) error
-	// ActiveSince returns the time at which a member connected, or zero if it is not connected.
-	ActiveSince(id member.ID) time.Time
-}
 
 // Dependencies are the components that a Coordinator uses.
 type Dependencies struct {
-	ID     member.ID
-	Member Member
-	Peers  Peers
+	Surveyor *survey.Surveyor
+	Propose  func(ctx context.Context, request *state.Request, raw []byte) (any, error)
+	// RequestRestart calls Handle on another member.
+	RequestRestart func(ctx context.Context, m member.Member, r rolling.Request) error
 	// Serving reports whether the member has finished starting.
 	Serving func() bool
 	// Role returns the value of rolling.Member.Role. It may be nil.
@@ -155,7 +132,8 @@ func (c *Coordinator) Handle(r rolling.Request) error {
 // until its next process is serving, Release is called, or the permission expires.
 func (c *Coordinator) MayStop(ctx context.Context, skipCheck bool) rolling.Permission {
 	defer c.decide()()
-	p := rolling.Permission{Name: nameOf(c.Member.View(), c.ID)}
+	self, _ := c.Surveyor.View().Members.Find(c.Surveyor.Self)
+	p := rolling.Permission{Name: self.Label()}
 	c.mu.Lock()
 	leaving := c.leavingLocked()
 	c.mu.Unlock()
@@ -215,7 +193,7 @@ func (c *Coordinator) leavingLocked() bool { return c.exiting || time.Now().Befo
 func (c *Coordinator) poll(ctx context.Context) {
 	defer c.decide()()
 	c.mu.Lock()
-	if c.Member.Status().Leader != 0 {
+	if c.Surveyor.Replica.Status().Leader != 0 {
 		c.lastLeader = time.Now()
 	}
 	due, permitted := c.pending && !c.leavingLocked(), time.Now().Before(c.stopUntil)
@@ -295,22 +273,14 @@ func (c *Coordinator) setWaitLocked(wait rolling.Wait) {
 
 // Request forwards a request to a member's coordinator.
 func (c *Coordinator) Request(ctx context.Context, id member.ID, r rolling.Request) error {
-	if id == c.ID {
+	if id == c.Surveyor.Self {
 		return c.Handle(r)
 	}
-	m, ok := c.Member.View().Members.Member(id)
+	m, ok := c.Surveyor.View().Members.Find(id)
 	if !ok {
 		return fmt.Errorf("member %s: %w", id, member.ErrNotFound)
 	}
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, survey.RequestTimeout)
 	defer cancel()
-	return c.Peers.RequestRestart(ctx, m, r)
-}
-
-// nameOf returns a member's name, or its ID if it has not published one.
-func nameOf(v *state.View, id member.ID) string {
-	if m, ok := v.Members.Member(id); ok && m.Name != "" {
-		return m.Name
-	}
-	return id.String()
+	return c.RequestRestart(ctx, m.Member, r)
 }

@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/replica"
@@ -148,19 +149,20 @@ func (c *cluster) expect(restarts, maxDown int) {
 }
 
 func (c *cluster) locked() bool {
-	_, held := lockHolder(c.nodes[0].View())
+	_, held := c.nodes[0].View().Leases.Lease(survey.RestartLockLease)
 	return held
 }
 
 func (c *cluster) expireLock() {
-	testkit.Must(c.t, c.commit(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(LockLease)}}))
+	testkit.Must(c.t, c.commit(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(survey.RestartLockLease)}}))
 }
 
 func (n *node) start() {
 	ctx, cancel := context.WithCancel(n.c.t.Context())
 	due := make(chan struct{})
 	coordinator := New(Dependencies{
-		ID: n.id, Member: n, Peers: n, Serving: func() bool { return true }, Supervised: true, Logger: slog.New(slog.DiscardHandler),
+		Surveyor: &survey.Surveyor{Self: n.id, Replica: n, Peers: n}, Propose: n.Propose, RequestRestart: n.RequestRestart,
+		Serving: func() bool { return true }, Supervised: true, Logger: slog.New(slog.DiscardHandler),
 		Renew: func(context.Context, lease.ID) error { return nil },
 		Restart: func(context.Context) (err error) {
 			n.c.with(func() { err = n.restartErr })
@@ -240,7 +242,7 @@ func (n *node) ActiveSince(id member.ID) (since time.Time) {
 	return since
 }
 
-func (n *node) RestartState(ctx context.Context, m member.Member) (rolling.Member, error) {
+func (n *node) State(ctx context.Context, m member.Member) (rolling.Member, error) {
 	n.c.delay()
 	defer n.c.delay()
 	var other node
@@ -420,7 +422,7 @@ func TestAFailedCheckPostponesOnlyThatMembersRestart(t *testing.T) {
 	})
 }
 
-func TestAMemberDoesNotWaitWhenWaitingCannotHelp(t *testing.T) {
+func TestAMemberDoesNotWaitForQuorumWhenWaitingCannotHelp(t *testing.T) {
 	for note, c := range map[string]struct {
 		voters int
 		member func(*cluster) *node
@@ -440,11 +442,50 @@ func TestAMemberDoesNotWaitWhenWaitingCannotHelp(t *testing.T) {
 		}},
 	} {
 		withCluster(t, c.voters, func(t *testing.T, all *cluster) {
-			if p := c.member(all).current().MayStop(t.Context(), false); !p.Granted || !strings.Contains(p.Note, note) || all.locked() {
+			needsLock := note == "two voters" || note == "a learner"
+			if p := c.member(all).current().MayStop(t.Context(), false); !p.Granted || !strings.Contains(p.Note, note) || all.locked() != needsLock {
 				t.Errorf("%s: %+v", note, p)
 			}
 		})
 	}
+}
+
+func TestOnlyOneOfTwoVotersMayStop(t *testing.T) {
+	withCluster(t, 2, func(t *testing.T, c *cluster) {
+		if p := c.nodes[0].current().MayStop(t.Context(), false); !p.Granted {
+			t.Fatalf("%+v", p)
+		}
+		testkit.Contains(t, c.nodes[1].current().MayStop(t.Context(), false).Wait.Detail, "the restart lock, which n1 holds")
+	})
+}
+
+func TestNoVoterStopsUntilAVacancyIsFilled(t *testing.T) {
+	withCluster(t, 2, func(t *testing.T, c *cluster) {
+		record := survey.NewRecord(survey.Of(c.nodes[0].View().Members.Members()), survey.Member{}, false, false)
+		testkit.Must(t, c.commit(state.NewGrant(int64(survey.VacancyLease), int64(record))))
+		testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, "a rejoining host to take the place of a removed voter")
+		c.scheduleAll()
+		c.expect(0, 0)
+		c.add(raftpb.ConfChangeAddNode)
+		c.expect(2, 1)
+	})
+}
+
+func TestAPromotedLearnerKeepsItsPermissionToStopToItself(t *testing.T) {
+	withCluster(t, 2, func(t *testing.T, c *cluster) {
+		learner := c.add(raftpb.ConfChangeAddLearnerNode)
+		if p := learner.current().MayStop(t.Context(), false); !p.Granted {
+			t.Fatalf("%+v", p)
+		}
+		c.with(func() {
+			c.index++
+			testkit.Must(t, c.machine.Apply(state.Entry{Index: c.index, Term: 1, Change: member.Change{ID: learner.id, Promote: true}.Entry(0)}).Err)
+		})
+		time.Sleep(minUptime)
+		if p := c.nodes[0].current().MayStop(t.Context(), false); p.Granted {
+			t.Errorf("two of three voters may stop: %+v", p)
+		}
+	})
 }
 
 func TestOnlyOneMemberMayStop(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/clock"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/restart"
 )
@@ -25,7 +26,7 @@ const (
 func (k *cluster) lockState(ctx context.Context) (held, own bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	lock, err := k.client.TimeToLive(ctx, clientv3.LeaseID(restart.LockLease))
+	lock, err := k.client.TimeToLive(ctx, clientv3.LeaseID(survey.RestartLockLease))
 	if err != nil || lock.GrantedTTL == 0 {
 		return false, false, err
 	}
@@ -96,10 +97,10 @@ func (k *cluster) takeLock(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	if own {
-		_, err = k.client.KeepAliveOnce(ctx, clientv3.LeaseID(restart.LockLease))
+		_, err = k.client.KeepAliveOnce(ctx, clientv3.LeaseID(survey.RestartLockLease))
 		return err
 	}
-	_, err = clientv3.RetryLeaseClient(k.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(restart.LockLease), TTL: restart.ExternalLockTTL(k.position())})
+	_, err = clientv3.RetryLeaseClient(k.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(survey.RestartLockLease), TTL: restart.ExternalLockTTL(k.position())})
 	return rpctypes.Error(err)
 }
 
@@ -117,7 +118,7 @@ func (c command) releaseLock(ctx context.Context, r *record) {
 			}
 			request, cancel := context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
-			_, err = k.client.Revoke(request, clientv3.LeaseID(restart.LockLease))
+			_, err = k.client.Revoke(request, clientv3.LeaseID(survey.RestartLockLease))
 			return err
 		})
 	})

@@ -13,10 +13,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/autopilot"
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
-	"kvd/internal/restart"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -99,12 +98,12 @@ func TestSpareReplacesADeadVoter(t *testing.T) {
 			!strings.Contains(doctor, "m4 reports")
 	})
 
-	grantLease(t, client, int64(restart.LockLease), 3600)
+	grantLease(t, client, int64(survey.RestartLockLease), 3600)
 	c.Members[2].Kill()
 	awaitAnyLog(t, "m3 is down; waiting for the restart lock", c.Members[:2]...)
 	awaitMembers(t, client, "m1", "m2", "m3", "m4*", "m5*")
 	testkit.Retry(t, "the restart lock is released", func(ctx context.Context) error {
-		return ignoring(rpctypes.ErrLeaseNotFound, errOf(client.Revoke(ctx, clientv3.LeaseID(restart.LockLease))))
+		return ignoring(rpctypes.ErrLeaseNotFound, errOf(client.Revoke(ctx, clientv3.LeaseID(survey.RestartLockLease))))
 	})
 	awaitMembers(t, client, "m1", "m2", "m4", "m5*")
 	testkit.Retry(t, "the intent is cleared", func(ctx context.Context) error {
@@ -156,7 +155,7 @@ func TestLeaderFinishesAnInterruptedReplacement(t *testing.T) {
 	c := startAutopilotCluster(t, oracle.Kvd(t))
 	client := c.Client(t, 0)
 	voter := member.ID(awaitMembers(t, client, "m1")["m1"])
-	grantLease(t, client, int64(autopilot.IntentLease), 1<<30+int64(autopilot.IntentFor([]member.ID{voter})))
+	grantLease(t, client, int64(survey.VacancyLease), int64(survey.SpareRecord([]member.ID{voter})))
 	c.Members[0].Kill()
 	c.Members[0].Restart()
 	c.Members[0].WaitLog("a dead voter was removed, but no spare is running")

@@ -103,7 +103,7 @@ func (f *fleet) boot(i int) {
 	o := host.options
 	o.Args = append(slices.Clone(o.Args), "--snapshot-count=500", "--snapshot-catchup-entries=200", "--local-socket="+socketOf(o))
 	if host.bin == f.bin {
-		priority := [fleetSize]int{2, 1, 0, 1}[i]
+		priority := [fleetSize]int{0: 2, 1: 1, tieBreaker: 0, 3: 1}[i]
 		o.Args = append(o.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
 			fmt.Sprintf("--leader-priority=%d", priority))
 	}
@@ -132,6 +132,15 @@ func (f *fleet) anyHost() int {
 
 func (f *fleet) anyVoter() int {
 	voters := f.running()
+	return voters[f.IntN(len(voters))]
+}
+
+// tieBreaker is the host with the leader priority 0.
+const tieBreaker = 2
+
+// anyReplaceableVoter returns a voter other than the tie-breaker, which an ordinary spare does not replace.
+func (f *fleet) anyReplaceableVoter() int {
+	voters := slices.DeleteFunc(f.running(), func(i int) bool { return i == tieBreaker })
 	return voters[f.IntN(len(voters))]
 }
 

@@ -11,7 +11,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/restart"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -29,7 +29,7 @@ func churnEvents() []churnEvent {
 	return []churnEvent{
 		{"upgrade", 8, true, (*fleet).upgrade},
 		{"wiped disk", 10, false, func(f *fleet) { f.wipe(f.anyHost(), 0) }},
-		{"dead host", 6, false, func(f *fleet) { f.kill(f.anyVoter()) }},
+		{"dead host", 6, false, func(f *fleet) { f.kill(f.anyReplaceableVoter()) }},
 		{"slow disk", 20, true, (*fleet).slowDisk},
 		{"new address", 15, false, func(f *fleet) { f.renumber(f.anyHost()) }},
 		{"reboot", 30, true, func(f *fleet) { f.reboot(f.anyHost()) }},
@@ -156,7 +156,7 @@ func (f *fleet) upgrade() {
 	host.bin = f.bin
 	f.boot(i)
 	f.await("the restart lock is released", func(ctx context.Context) error {
-		lock, err := pb.NewLeaseClient(f.conns[f.nextVoter()]).LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: int64(restart.LockLease)})
+		lock, err := pb.NewLeaseClient(f.conns[f.nextVoter()]).LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: int64(survey.RestartLockLease)})
 		if err == nil && lock.TTL >= 0 {
 			return fmt.Errorf("it has %d s left", lock.TTL)
 		}

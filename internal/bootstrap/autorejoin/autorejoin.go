@@ -1,15 +1,16 @@
 // Package autorejoin implements the option auto-rejoin, with which a member whose data is missing
 // or damaged replaces itself under a new member ID.
 //
-// The function decide holds all rules. The member without data runs them in a loop, and so does the
-// running member that changes the membership on its behalf. DESIGN.md has the safety argument.
+// The function decide finds out which member a host may replace, and package replace decides whether
+// that is safe. The member without data calls decide in a loop, and so does the running member that
+// changes the membership on its behalf. DESIGN.md has the safety argument.
 package autorejoin
 
 import (
 	"slices"
-	"strconv"
 	"time"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
 
@@ -25,6 +26,8 @@ type Self struct {
 	// if it stopped.
 	Running bool    `json:"running,omitempty"`
 	Intent  *Intent `json:"intent,omitempty"` // the result of the last actionRecord step
+
+	TieBreaker bool `json:"tie-breaker,omitempty"` // its leader-priority is 0
 
 	// The following fields let a peer decide whether this is the member's host. See Peer.Elsewhere.
 	BuiltinCA  bool     `json:"builtin-ca,omitempty"`
@@ -64,21 +67,55 @@ type Peer struct {
 	Confirmed bool `json:"confirmed,omitempty"`
 
 	// The following fields are set only by a Running peer that has auto-rejoin enabled.
-	Elections   bool        `json:"elections,omitempty"` // its Raft term shows that an election has begun
-	Removed     []member.ID `json:"removed,omitempty"`
-	Connected   []member.ID `json:"connected,omitempty"` // including the peer itself
-	Corrupt     []member.ID `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
-	MaxLearners int         `json:"max-learners,omitempty"`
-	// Promoting is true if autopilot is about to promote a spare in place of a removed voter.
+	Elections   bool          `json:"elections,omitempty"` // its Raft term shows that an election has begun
+	Removed     []member.ID   `json:"removed,omitempty"`
+	Connected   []member.ID   `json:"connected,omitempty"` // including the peer itself
+	Corrupt     []member.ID   `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
+	MaxLearners int           `json:"max-learners,omitempty"`
+	Record      survey.Record `json:"vacancy,omitempty"` // kvd up to 1.11 does not send it
+	// Promoting is true if autopilot is about to promote a spare in place of a removed voter. kvd up to
+	// 1.11 sends and reads it in place of Record.
 	Promoting bool   `json:"promoting,omitempty"`
 	LimitNote string `json:"limit-note,omitempty"` // see Cluster.LearnerLimit
 	// Elsewhere is true if the peer did not find the asking process at the URLs that
 	// Self.registeredURLs returns. The asking host may be a copy of the member's host, or may have a
 	// new address.
 	Elsewhere bool `json:"elsewhere,omitempty"`
+
+	local *survey.Cluster // the complete survey, if the peer is this process
 }
 
 func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, Members: p.Members} }
+
+// peerOf returns the response of the running member that has taken a survey.
+func peerOf(c survey.Cluster) Peer {
+	v := c.Vacancy()
+	return Peer{
+		State: Running, Cluster: c.ID, Members: c.Members.Records(), Confirmed: c.Confirmed, Removed: c.Removed, Corrupt: c.Corrupt,
+		Connected: c.Members.Where(survey.Member.IsUp).IDs(), Record: c.Record, Promoting: v.Phase == survey.Open && v.ForSpare, local: &c,
+	}
+}
+
+// survey returns the survey on which p is based, as far as p shows it.
+func (p Peer) survey() survey.Cluster {
+	if p.local != nil {
+		return *p.local
+	}
+	c := survey.Cluster{
+		ID: p.Cluster, Members: survey.Of(p.Members), Confirmed: p.Confirmed, Removed: p.Removed,
+		Corrupt: p.Corrupt, Alarms: len(p.Corrupt), Record: p.Record,
+	}
+	for i, m := range p.Members {
+		c.Members[i].Presence = survey.Down
+		if slices.Contains(p.Connected, m.ID) {
+			c.Members[i].Presence = survey.Up
+		}
+	}
+	if p.Promoting && p.Record == 0 {
+		c.Record = survey.SpareRecord(c.Members.Voters().IDs())
+	}
+	return c
+}
 
 // connectedAs returns the ID of the connected member with that name, or 0.
 func (p Peer) connectedAs(name string) member.ID {
@@ -92,10 +129,6 @@ func (p Peer) connectedAs(name string) member.ID {
 
 // at returns the member that p lists at this host's peer URLs.
 func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs) }
-
-func overlap(a, b []string) bool {
-	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
-}
 
 // isEmpty reports whether nothing in the data directory shows that a member has run on this host.
 func (s Self) isEmpty() bool { return !s.Damaged && s.Intent == nil }
@@ -187,38 +220,4 @@ type Intent struct {
 	Voters   []member.ID      `json:"voters"`  // the voters before the removal, in ascending order
 }
 
-func (i *Intent) recorded() time.Time { return timeIn(i.New) }
-
-// origin is the information that is encoded in the ID of an automatically added member. The
-// membership has no room for another field, and the host may lose every file, so the ID is the only
-// place where all members can find this information.
-type origin struct {
-	at    time.Time // when the ID was chosen, in whole seconds
-	voter bool      // the member replaces a voter
-}
-
-// id returns the member ID. Its lower half is the Unix time, and its upper half is a hash.
-func (o origin) id(peerURLs []string) member.ID {
-	seconds := uint32(o.at.Unix())
-	hash := member.NewID(peerURLs, "auto-rejoin "+strconv.FormatUint(uint64(seconds), 10)+" "+strconv.FormatBool(o.voter))
-	return hash>>32<<32 | member.ID(seconds)
-}
-
-func timeIn(id member.ID) time.Time { return time.Unix(int64(uint32(id)), 0) }
-
-// originOf is the inverse of origin.id. It returns false for a member that was added in another
-// way, or whose peer URLs have changed since.
-func originOf(m member.Member) (origin, bool) {
-	candidates := []origin{{timeIn(m.ID), true}, {timeIn(m.ID), false}}
-	at := slices.IndexFunc(candidates, func(o origin) bool { return o.id(m.PeerURLs) == m.ID })
-	if at < 0 {
-		return origin{}, false
-	}
-	return candidates[at], true
-}
-
-// wantsVote reports whether m is a voter, or a learner that replaces one.
-func wantsVote(m member.Member) bool {
-	from, _ := originOf(m)
-	return !m.Learner || from.voter
-}
+func (i *Intent) recorded() time.Time { return survey.TimeIn(i.New) }

@@ -113,10 +113,3 @@ func (c client) ask(ctx context.Context, urls []string, q request) Peer {
 
 // canAct reports whether the peer has quorum and can change the membership.
 func (p Peer) canAct() bool { return p.Confirmed && p.Obstacle == "" }
-
-// IsWaiting reports whether the process at a peer URL has no usable data and waits to be replaced.
-// Such a process accepts connections, but is not a running member.
-func IsWaiting(ctx context.Context, peers *peer.Client, url string) bool {
-	a, err := client{peers: peers}.send(ctx, []string{url}, request{})
-	return err == nil && a.Peer.State.isWaiting()
-}

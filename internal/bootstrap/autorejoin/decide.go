@@ -7,20 +7,23 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
 
 // action is the next step of a member that has no usable data. Its values are sent between members.
 type action string
 
-// The actions. A replacement consists of actionRecord, actionRemove, actionAdd and actionJoin, in that order.
+// The actions. A replacement consists of actionRecord, actionRemove and actionJoin. actionAdd completes
+// an actionRemove that was interrupted, or that kvd 1.10 or 1.11 has performed.
 const (
 	actionWait      action = "wait"      // observe again later
 	actionBlocked   action = "blocked"   // like actionWait, but an operator must act
 	actionBootstrap action = "bootstrap" // start as an initial member of a new cluster
 	actionStart     action = "start"     // start as the new member that an operator has added
 	actionRecord    action = "record"    // store the Intent durably
-	actionRemove    action = "remove"    // remove Intent.Old from the cluster
+	actionRemove    action = "remove"    // remove Intent.Old from the cluster, and add Intent.New
 	actionAdd       action = "add"       // add Intent.New as a learner
 	actionJoin      action = "join"      // set the old data aside and start as Intent.New
 )
@@ -37,9 +40,10 @@ type observation struct {
 type decision struct {
 	Action action `json:"action"`
 	// Reason explains actionWait and actionBlocked. It stays the same for as long as its cause does.
-	Reason string  `json:"reason,omitempty"`
-	Intent *Intent `json:"intent,omitempty"` // set for the steps of a replacement
-	Via    int     `json:"-"`                // for those steps, the index of the peer that they are based on
+	Reason string        `json:"reason,omitempty"`
+	Intent *Intent       `json:"intent,omitempty"` // set for the steps of a replacement
+	Steps  replace.Steps `json:"-"`                // for actionRemove and actionAdd
+	Via    int           `json:"-"`                // for those steps, the index of the peer that they are based on
 }
 
 func waitf(format string, args ...any) decision {
@@ -140,7 +144,7 @@ func (o observation) bestPeer() int {
 func (o observation) decideWith(p Peer) decision {
 	s := o.Self
 	here, listed := s.at(p)
-	_, automatic := originOf(here)
+	origin, automatic := survey.OriginOf(here)
 	if listed && !here.Started() && !automatic && !s.Damaged {
 		if s.Initial { // A start would fail, unless "kvd member rejoin" first writes its rejoin file.
 			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s", here.ID, s.remedy())
@@ -154,7 +158,7 @@ func (o observation) decideWith(p Peer) decision {
 		if p.Elsewhere {
 			return o.elsewhere(p)
 		}
-		return decision{Action: actionJoin, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: wantsVote(here)}}
+		return decision{Action: actionJoin, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: origin.Voter}}
 	}
 	if s.Member != 0 {
 		here, listed = p.report().Member(s.Member)
@@ -165,7 +169,7 @@ func (o observation) decideWith(p Peer) decision {
 	case p.Elsewhere && (listed || s.Intent != nil):
 		return o.elsewhere(p)
 	case listed:
-		return o.replace(p, here)
+		return o.replace(p, here.ID)
 	case s.Intent != nil:
 		return o.resume(p)
 	}
@@ -176,94 +180,68 @@ func stayOut(why string) decision {
 	return blockedf("%s, so it stays out; to use it again, add it as a new member", why)
 }
 
-// replace decides whether old may be removed now. Nothing has been changed yet, so it also checks
-// that the later steps can succeed.
-func (o observation) replace(p Peer, old member.Member) decision {
-	voters := votersOf(p.Members)
-	others := slices.DeleteFunc(slices.Clone(voters), func(id member.ID) bool { return id == old.ID || !slices.Contains(p.Connected, id) })
-	last, automatic := originOf(old)
-	switch {
-	case p.Obstacle != "": // Such a peer does not report its connections or alarms.
+// replace decides whether old may be removed now.
+func (o observation) replace(p Peer, id member.ID) decision {
+	if p.Obstacle != "" { // Such a peer does not report its connections or alarms.
 		return decision{Action: actionRecord}
-	case slices.Contains(p.Connected, old.ID) && !o.Self.Running:
-		return waitf("member %s is still connected to %s; if it runs on another host, check this host's name and peer URL", old.ID, p.Name)
-	case len(others) <= len(voters)/2:
-		return waitf("the other members have no quorum without this one: %d of %d voters remain connected to %s", len(others), len(voters), p.Name)
-	case slices.ContainsFunc(p.Corrupt, func(id member.ID) bool { return id != old.ID }):
-		return blockedf("the cluster has a CORRUPT alarm that is not this member's, so the others' data cannot be trusted; run 'kvctl doctor'")
-	case automatic && o.Now.Sub(last.at).Abs() < o.Interval:
+	}
+	c := p.survey()
+	old, _ := c.Members.Find(id)
+	voters := c.Members.Voters().IDs()
+	action, i := actionRemove, o.Self.Intent
+	if i == nil || i.Old != old.ID || !slices.Equal(i.Voters, voters) || o.Now.Sub(i.recorded()).Abs() >= intentFresh {
+		action = actionRecord
+		i = &Intent{Cluster: p.Cluster, Old: old.ID, PeerURLs: old.PeerURLs, Promote: c.WantsVote(old), Voters: voters}
+		for at := o.Now; i.New == 0 || i.New == old.ID || slices.Contains(p.Removed, i.New); at = at.Add(time.Second) {
+			i.New = survey.Origin{At: at, Voter: i.Promote}.ID(i.PeerURLs)
+		}
+	}
+	d := o.plan(p, action, i)
+	if last, automatic := survey.OriginOf(old.Member); d.Intent != nil && automatic && o.Now.Sub(last.At).Abs() < o.Interval {
 		return waitf("this member was already replaced at %s, and is not replaced again before %s (auto-rejoin-interval); check its disk",
-			last.at.UTC().Format(time.RFC3339), last.at.Add(o.Interval).UTC().Format(time.RFC3339))
+			last.At.UTC().Format(time.RFC3339), last.At.Add(o.Interval).UTC().Format(time.RFC3339))
 	}
-	if d, full := p.checkLearners(old.ID); full {
-		return d
-	}
-	if i := o.Self.Intent; i != nil && i.Old == old.ID && slices.Equal(i.Voters, voters) && o.Now.Sub(i.recorded()).Abs() < intentFresh {
-		return decision{Action: actionRemove, Intent: i}
-	}
-	i := &Intent{Cluster: p.Cluster, Old: old.ID, PeerURLs: old.PeerURLs, Promote: wantsVote(old), Voters: voters}
-	for at := o.Now; i.New == 0 || i.New == old.ID || slices.Contains(p.Removed, i.New); at = at.Add(time.Second) {
-		i.New = origin{at, i.Promote}.id(i.PeerURLs)
-	}
-	return decision{Action: actionRecord, Intent: i}
+	return d
 }
 
 // resume continues a replacement whose old member is no longer in the cluster.
 func (o observation) resume(p Peer) decision {
-	i := o.Self.Intent
+	i, voters := o.Self.Intent, member.Voters(p.Members)
 	_, taken := p.report().At(i.PeerURLs)
-	newcomer := slices.ContainsFunc(p.Members, func(m member.Member) bool {
-		from, automatic := originOf(m)
-		return !m.Learner && !slices.Contains(i.Voters, m.ID) && (!automatic || !from.voter)
+	newcomer := slices.ContainsFunc(voters, func(m member.Member) bool {
+		origin, _ := survey.OriginOf(m)
+		return !slices.Contains(i.Voters, m.ID) && !origin.Voter
 	})
 	switch {
 	case slices.Contains(p.Removed, i.New):
 		return stayOut(fmt.Sprintf("member %s, which this host was to become, has been removed", i.New))
-	case taken, i.Promote && newcomer && len(votersOf(p.Members)) >= len(i.Voters):
+	case taken, i.Promote && newcomer && len(voters) >= len(i.Voters):
 		return stayOut("another member has taken this one's place")
 	case o.Now.Sub(i.recorded()) > intentLifetime:
 		return stayOut("the replacement of this member was interrupted more than a day ago")
-	case i.Promote && p.Promoting:
-		return waitf("autopilot is promoting a spare in place of a removed voter")
+	case p.Obstacle != "":
+		return decision{Action: actionAdd, Intent: i}
 	}
-	if d, full := p.checkLearners(0); full && p.Obstacle == "" {
-		return d
-	}
-	return decision{Action: actionAdd, Intent: i}
+	return o.plan(p, actionAdd, i)
 }
 
-// checkLearners reports whether the cluster has reached its learner limit and, if so, returns the
-// decision. It does not count the member that is about to leave.
-func (p Peer) checkLearners(leaving member.ID) (d decision, full bool) {
-	var names []string
-	temporary := false
-	for _, m := range p.Members {
-		if m.Learner && m.ID != leaving {
-			names = append(names, cmp.Or(m.Name, m.ID.String()))
-			temporary = temporary || wantsVote(m) || !m.Started()
-		}
+// plan returns the given action if the replacement that i describes is safe now.
+func (o observation) plan(p Peer, action action, i *Intent) decision {
+	r := replace.Request{
+		Old: i.Old, New: member.Member{ID: i.New, PeerURLs: i.PeerURLs, Learner: true}, TieBreaker: o.Self.TieBreaker,
+		Automatic: true, MaxLearners: p.MaxLearners, LimitNote: p.LimitNote,
 	}
-	switch {
-	case len(names) < p.MaxLearners:
-		return d, false
-	case temporary:
-		return waitf("the cluster accepts no more learners until one of these is promoted or removed: %s", strings.Join(names, ", ")), true
+	if o.Self.Running {
+		r.Stop = replace.BeforeRemoval
 	}
-	d = blockedf("this member must return as a learner, but the cluster accepts only %d and has %d; raise max-learners on all members, or remove a learner", p.MaxLearners, len(names))
-	if p.LimitNote != "" {
-		d.Reason += " (" + p.LimitNote + ")"
+	switch steps, obstacle := replace.Plan(p.survey(), r); {
+	case obstacle == nil:
+		return decision{Action: action, Intent: i, Steps: steps}
+	case obstacle.NeedsOperator:
+		return blockedf("%s", obstacle)
+	default:
+		return waitf("%s", obstacle)
 	}
-	return d, true
-}
-
-func votersOf(members []member.Member) (ids []member.ID) {
-	for _, m := range members {
-		if !m.Learner {
-			ids = append(ids, m.ID)
-		}
-	}
-	slices.Sort(ids)
-	return ids
 }
 
 // describePeers lists the state of each peer.

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
 
@@ -96,7 +97,7 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 	}{
 		"no quorum":             {func(_ *Self, p *Peer) { p.Confirmed = false }, actionWait, "a is running, b does not respond"},
 		"connected":             {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, actionWait, "still connected"},
-		"needed":                {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, actionWait, "1 of 3 voters"},
+		"needed":                {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, actionWait, "too few of the other voters (a, b)"},
 		"cluster alarm":         {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, actionBlocked, "CORRUPT"},
 		"two alarms":            {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, actionBlocked, "CORRUPT"},
 		"own alarm":             {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, actionRemove, ""},
@@ -110,8 +111,8 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 			p.Members, p.LimitNote = append(p.Members, learner(4, "d")), "because of b"
 		}, actionBlocked, "(because of b)"},
 		"other rejoin": {func(_ *Self, p *Peer) {
-			p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
-		}, actionWait, "promoted or removed: d"},
+			p.Members = append(p.Members, learner(survey.Origin{At: testTime(), Voter: true}.ID(urlsOf("d")), "d"))
+		}, actionWait, "a rejoining host to take the place"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := wiped()
@@ -179,7 +180,7 @@ func TestARemovedMemberStaysOut(t *testing.T) {
 		},
 		"replaced by a spare": func(_ *observation, p *Peer) { p.Members = append(p.Members, voter(4, "d")) },
 		"replaced by a spare that had rejoined": func(_ *observation, p *Peer) {
-			p.Members = append(p.Members, voter(origin{testTime(), false}.id(urlsOf("d")), "d"))
+			p.Members = append(p.Members, voter(survey.Origin{At: testTime(), Voter: false}.ID(urlsOf("d")), "d"))
 		},
 		"new ID removed": func(o *observation, p *Peer) { p.remove(o.Self.Intent.New) },
 		"after a day":    func(o *observation, _ *Peer) { o.Now = o.Now.Add(25 * time.Hour) },
@@ -197,8 +198,8 @@ func TestAnotherRejoiningVoterDoesNotTakeThePlace(t *testing.T) {
 	o := wiped()
 	advance(t, &o, actionAdd)
 	p := &o.Peers[0]
-	p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
-	expect(t, o, actionWait, "promoted or removed: d")
+	p.Members = append(p.Members, learner(survey.Origin{At: testTime(), Voter: true}.ID(urlsOf("d")), "d"))
+	expect(t, o, actionWait, "currently joining at http://d:2380")
 	p.Members[2].Learner = false
 	expect(t, o, actionAdd, "")
 }

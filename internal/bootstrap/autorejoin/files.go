@@ -20,22 +20,24 @@ import (
 
 // Host describes the member on this host.
 type Host struct {
-	Member      bootstrap.Options // its directories, name and initial cluster
-	Dir         string            // the directory of recordFile
-	Interval    time.Duration     // see observation.Interval
-	MaxLearners int               // the option max-learners
-	BuiltinCA   bool              // the built-in CA issues its certificates
-	Advertised  func() []string   // with the built-in CA, returns its peer URLs at the host's current address
-	Notices     *notice.Board
-	Logger      *slog.Logger
+	Member     bootstrap.Options // its directories, name and initial cluster
+	Dir        string            // the directory of recordFile
+	Interval   time.Duration     // see observation.Interval
+	TieBreaker bool              // its leader-priority is 0
+	BuiltinCA  bool              // the built-in CA issues its certificates
+	Advertised func() []string   // with the built-in CA, returns its peer URLs at the host's current address
+	Notices    *notice.Board
+	Logger     *slog.Logger
 }
 
 // progress is the content of bootstrap.AutoRejoinFile.
 type progress struct {
 	// Damage says why the last process could not use the data. The next start clears this field.
-	Damage string  `json:"damage,omitempty"`
-	Intent *Intent `json:"intent,omitempty"`
-	Ticket []byte  `json:"ticket,omitempty"` // with the built-in CA, a signer's signature of Intent
+	Damage string `json:"damage,omitempty"`
+	// Rejected is true from that start until a start uses the data again.
+	Rejected bool    `json:"rejected,omitempty"`
+	Intent   *Intent `json:"intent,omitempty"`
+	Ticket   []byte  `json:"ticket,omitempty"` // with the built-in CA, a signer's signature of Intent
 }
 
 func (h *Host) readProgress() (p progress, err error) {
@@ -45,7 +47,7 @@ func (h *Host) readProgress() (p progress, err error) {
 
 // writeProgress stores p, or removes the file if p is empty.
 func (h *Host) writeProgress(p progress) error {
-	if p.Damage != "" || p.Intent != nil {
+	if p.Damage != "" || p.Rejected || p.Intent != nil {
 		return writeJSON(h.Member.DataDir, bootstrap.AutoRejoinFile, p)
 	}
 	if _, err := os.Lstat(filepath.Join(h.Member.DataDir, bootstrap.AutoRejoinFile)); errors.Is(err, fs.ErrNotExist) {
@@ -64,6 +66,13 @@ func (h *Host) MarkDamaged(cause error) error {
 	}
 	p.Damage = cause.Error()
 	return h.writeProgress(p)
+}
+
+// HasRejectedData reports whether the member in a data directory has found its data unusable, and waits
+// to be replaced.
+func HasRejectedData(dataDir string) bool {
+	p, err := (&Host{Member: bootstrap.Options{DataDir: dataDir}}).readProgress()
+	return err == nil && (p.Damage != "" || p.Rejected)
 }
 
 // Removes reports whether the removal of member id is a step of an unfinished replacement.
@@ -93,6 +102,12 @@ type record struct {
 	Peers      []bootstrap.Seed      `json:"peers"`
 	Credential *pki.RejoinCredential `json:"credential,omitempty"`
 	Shares     bool                  `json:"shared-settings,omitempty"` // sharedFile exists
+
+	// kvd up to 1.11 does not store the following fields.
+	Member member.ID `json:"member,omitempty"`
+	Since  time.Time `json:"since,omitzero"` // when Member first ran on this host
+	// Mounts has the mount point of the file system of data-dir and wal-dir, unless that is the root.
+	Mounts map[string]string `json:"mounts,omitempty"`
 }
 
 // readRecord returns the stored record. It returns an empty one if there is none, or if the host has
@@ -107,7 +122,7 @@ func (h *Host) readRecord() (r record, err error) {
 
 // newRecord returns the record of member self, without a credential.
 func (h *Host) newRecord(cluster member.ClusterID, self member.ID, members []member.Member) record {
-	r := record{Name: h.Member.Name, Token: member.TokenDigest(h.Member.Token), Cluster: cluster}
+	r := record{Name: h.Member.Name, Token: member.TokenDigest(h.Member.Token), Cluster: cluster, Member: self}
 	for i, p := range pki.PeersOf(members, self, r.Name) {
 		if members[i].ID == self {
 			r.PeerURLs = p.PeerURLs

@@ -3,13 +3,14 @@ package autorejoin
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"slices"
 	"sync"
 	"time"
 
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/notice"
 	"kvd/internal/peer"
@@ -18,17 +19,14 @@ import (
 
 // Cluster is a running member's access to its cluster. It must be safe for concurrent use.
 type Cluster interface {
-	// State returns the member's local view. It sets neither Confirmed nor MaxLearners.
-	State() Peer
-	// Barrier returns once the member has applied everything that was committed before the call.
-	Barrier(ctx context.Context) error
-	// LearnerLimit returns the number of learners that the cluster accepts once the given member
-	// has left. Autopilot normally exempts spares from the limit. If it cannot, the note says why.
+	// View returns the member's local survey, and Confirm returns a current one.
+	View() survey.Cluster
+	Confirm(ctx context.Context) survey.Cluster
+	// HasHadElection reports whether the member's Raft state shows that an election has begun.
+	HasHadElection() bool
+	// LearnerLimit returns the values of replace.Request.MaxLearners and LimitNote.
 	LearnerLimit(ctx context.Context, leaving member.ID) (limit int, note string)
-	Remove(ctx context.Context, id member.ID) error
-	AddLearner(ctx context.Context, id member.ID, peerURLs []string) error
-	// Disarm clears a member's CORRUPT alarm.
-	Disarm(ctx context.Context, id member.ID) error
+	replace.Changer
 }
 
 // Helper is the part of auto-rejoin that runs on a member with data. It changes the membership on
@@ -79,9 +77,9 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 		q.Self.Intent = nil
 	}
 	q.Self.Name, q.Self.BuiltinCA = host.Name, true
-	if state := h.Cluster.State(); q.Self.Intent == nil && slices.Contains(state.Removed, host.Member) {
+	if c := h.Cluster.View(); q.Self.Intent == nil && slices.Contains(c.Removed, host.Member) {
 		// A removal is final, so it needs no barrier. The host learns nothing else.
-		return json.Marshal(response{Peer: Peer{State: Running, Cluster: state.Cluster, Confirmed: true}})
+		return json.Marshal(response{Peer: Peer{State: Running, Cluster: c.ID, Confirmed: true}})
 	}
 	a := h.serve(ctx, q, func(i *Intent) bool {
 		return owns(i) || q.Self.Intent != nil && i.Old == 0 && i.New == q.Self.Intent.New
@@ -116,9 +114,9 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 	case d.Intent == nil:
 	case !permitted(d.Intent):
 		d = blockedf("this host's credential belongs to another member; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
-	case q.Act:
-		if err := h.perform(ctx, d, q.Self.Name, p); err != nil {
-			d = waitf("%s could not complete the step %q (%v); retrying", p.Name, d.Action, err)
+	case q.Act && d.Action != actionRecord:
+		if err := h.perform(ctx, d, q.Self.Name); err != nil {
+			d = waitf("%s has failed to %v; retrying", p.Name, err)
 		}
 	}
 	switch asking, _ := q.Self.at(p); {
@@ -137,17 +135,18 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 
 // observe returns this member's state, confirmed by a quorum if that is possible.
 func (h *Helper) observe(ctx context.Context, asking Self) Peer {
-	barrier, cancel := context.WithTimeout(ctx, barrierTimeout)
-	defer cancel()
-	confirmed := h.Cluster.Barrier(barrier) == nil
-	p := h.Cluster.State()
-	p.Name, p.Confirmed, p.MaxLearners = h.Member.Name, confirmed, min(h.MaxLearners, 1)
-	// Asking for the other members' limits is slow if one is down, and usually unnecessary.
-	leaving, _ := asking.at(p)
-	if confirmed && slices.ContainsFunc(p.Members, func(m member.Member) bool { return m.Learner && m.ID != leaving.ID }) {
-		p.MaxLearners, p.LimitNote = h.Cluster.LearnerLimit(ctx, leaving.ID)
+	c := h.Cluster.View()
+	if c.Leader != 0 { // Members that bootstrap must not wait for each other's timeouts.
+		c = h.Cluster.Confirm(ctx)
 	}
-	if urls := asking.registeredURLs(p); confirmed && !asking.Running && len(urls) > 0 {
+	p := peerOf(c)
+	p.Name, p.Elections = h.Member.Name, h.Cluster.HasHadElection()
+	if !p.Confirmed {
+		return p
+	}
+	leaving, _ := asking.at(p)
+	p.MaxLearners, p.LimitNote = h.Cluster.LearnerLimit(ctx, leaving.ID)
+	if urls := asking.registeredURLs(p); !asking.Running && len(urls) > 0 {
 		p.Elsewhere = !h.finds(ctx, asking, urls)
 	}
 	return p
@@ -156,7 +155,7 @@ func (h *Helper) observe(ctx context.Context, asking Self) Peer {
 // finds reports whether the asking process is the one at a member's peer URLs.
 func (h *Helper) finds(ctx context.Context, asking Self, urls []string) bool {
 	if asking.BuiltinCA { // The host has no certificate to listen with. The signer has checked its source address.
-		return overlap(asking.Advertised, urls)
+		return member.ShareURL(asking.Advertised, urls)
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -176,32 +175,18 @@ func (h *Helper) finds(ctx context.Context, asking Self, urls []string) bool {
 	return len(found) > 0
 }
 
-// perform makes the membership change of a step.
-func (h *Helper) perform(ctx context.Context, d decision, name string, p Peer) error {
+// perform makes the changes of a decision, for the host with the given name.
+func (h *Helper) perform(ctx context.Context, d decision, name string) error {
 	i := d.Intent
-	if d.Action != actionRemove && d.Action != actionAdd {
-		return nil
-	}
-	if d.Action == actionRemove {
-		if err := h.Cluster.Remove(ctx, i.Old); err != nil && !errors.Is(err, member.ErrRemoved) {
-			return err
+	return replace.Execute(ctx, h.Cluster, d.Steps, func(s replace.Step) {
+		switch s.Kind {
+		case replace.Remove:
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable data and is rejoining", i.Old, name))
+		case replace.Add:
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was replaced with member %s", name, i.Old, i.New))
+		default:
 		}
-		h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable data and is rejoining", i.Old, name))
-	}
-	// The old member's CORRUPT alarm stops all requests, so clear it right after the removal. If
-	// the actionRemove step was interrupted, the actionAdd step clears the alarm.
-	if slices.Contains(p.Corrupt, i.Old) && i.Old != 0 {
-		if err := h.Cluster.Disarm(ctx, i.Old); err != nil {
-			return err
-		}
-	}
-	if d.Action == actionAdd {
-		if err := h.Cluster.AddLearner(ctx, i.New, i.PeerURLs); err != nil {
-			return err
-		}
-		h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was replaced with member %s", name, i.Old, i.New))
-	}
-	return nil
+	})
 }
 
 // remember stores the reason why another member is waiting. That member serves no clients, so this

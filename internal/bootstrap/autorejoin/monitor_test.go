@@ -33,7 +33,7 @@ func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
 func TestAHelperReportsOnlyAMemberThatStillWaits(t *testing.T) {
 	t.Parallel()
 	cluster := &memoryCluster{state: wiped().Peers[0]}
-	m := &monitor{Helper: &Helper{Host: &Host{MaxLearners: 1}, Cluster: cluster}}
+	m := &monitor{Helper: &Helper{Host: &Host{}, Cluster: cluster}}
 	permit := func(*Intent) bool { return true }
 	elsewhere := request{Self: Self{Name: "c", PeerURLs: urlsOf("c"), BuiltinCA: true, Advertised: urlsOf("copy")}}
 	abandoned, cancel := context.WithCancel(t.Context())

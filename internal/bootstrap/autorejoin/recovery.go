@@ -63,13 +63,17 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	}
 	r := &Recovery{Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log), wasEmpty: map[string]bool{}, instance: rand.Text()}
 	if r.damage == "" && (r.hadWAL || r.preparedByCommand()) {
-		return nil, nil
+		if p.Rejected {
+			p.Rejected = false
+			err = h.writeProgress(p)
+		}
+		return nil, err
 	}
 	if err := r.inspect(ctx); err != nil {
 		return nil, err
 	}
 	// If this process is stopped, the next one judges the data again. It may have been repaired.
-	r.progress.Damage = ""
+	r.progress.Damage, r.progress.Rejected = "", r.damage != ""
 	if err := h.writeProgress(r.progress); err != nil {
 		return nil, err
 	}
@@ -103,8 +107,8 @@ func (r *Recovery) problem() string {
 }
 
 // preparedByCommand reports whether an operator has already added this host as a new member.
-func (r *Recovery) preparedByCommand() bool {
-	file, err := bootstrap.ReadRejoin(r.Member.DataDir)
+func (h *Host) preparedByCommand() bool {
+	file, err := bootstrap.ReadRejoin(h.Member.DataDir)
 	return err == nil && file != nil && file.Command != command
 }
 
@@ -123,6 +127,7 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	r.self = Self{
 		Name: r.Member.Name, PeerURLs: slices.Concat(r.Member.Advertised, known.PeerURLs), Initial: !r.Member.Existing,
 		Damaged: r.damage != "" || len(old.Members) > 0 || corrupt, Cluster: known.Cluster, BuiltinCA: r.BuiltinCA, Instance: r.instance,
+		TieBreaker: r.TieBreaker,
 	}
 	if old.ID != 0 {
 		r.self.Member, r.self.Cluster = old.ID, old.Cluster
@@ -153,8 +158,8 @@ func (r *Recovery) inspect(ctx context.Context) error {
 // learn adds members to those that are asked.
 func (r *Recovery) learn(seeds []bootstrap.Seed) {
 	for _, s := range seeds {
-		known := slices.ContainsFunc(r.seeds, func(other bootstrap.Seed) bool { return overlap(other.PeerURLs, s.PeerURLs) })
-		if !known && !overlap(r.self.PeerURLs, s.PeerURLs) {
+		known := slices.ContainsFunc(r.seeds, func(other bootstrap.Seed) bool { return member.ShareURL(other.PeerURLs, s.PeerURLs) })
+		if !known && !member.ShareURL(r.self.PeerURLs, s.PeerURLs) {
 			r.seeds = append(r.seeds, s)
 		}
 	}
@@ -174,7 +179,7 @@ func (r *Recovery) ServeHTTP(w http.ResponseWriter, in *http.Request) {
 	}
 	r.mu.Lock()
 	for _, s := range r.seeds {
-		if q.Self.isNew() && overlap(s.PeerURLs, q.Self.PeerURLs) {
+		if q.Self.isNew() && member.ShareURL(s.PeerURLs, q.Self.PeerURLs) {
 			r.wasEmpty[s.Name] = true
 		}
 	}
@@ -303,7 +308,7 @@ func (r *Recovery) step(ctx context.Context) (decision, error) {
 	}
 	switch d = a.Decision; d.Action {
 	case actionRecord:
-		r.progress, r.self.Intent = progress{Intent: d.Intent, Ticket: a.Ticket}, d.Intent
+		r.progress, r.self.Intent = progress{Intent: d.Intent, Ticket: a.Ticket, Rejected: r.progress.Rejected}, d.Intent
 		r.mu.Lock()
 		r.state = Damaged
 		r.mu.Unlock()
@@ -410,7 +415,7 @@ func (r *Recovery) install(certificates *pki.Certificates, next record) error {
 	if err != nil {
 		return err
 	}
-	next.Shares = r.shares
+	next.Shares, next.Mounts = r.shares, r.mounts()
 	next.Credential, err = r.credential(nil)
 	if err == nil {
 		err = writeJSON(r.Dir, recordFile, next)

@@ -14,9 +14,13 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/peer"
+	"kvd/internal/state"
 	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
@@ -38,7 +42,14 @@ func (c *memoryCluster) State() Peer {
 	return p
 }
 
-func (c *memoryCluster) Barrier(context.Context) error                         { return nil }
+func (c *memoryCluster) View() survey.Cluster {
+	s := c.State().survey()
+	s.Leader = 1
+	return s
+}
+
+func (c *memoryCluster) Confirm(context.Context) survey.Cluster                { return c.View() }
+func (c *memoryCluster) HasHadElection() bool                                  { return c.State().Elections }
 func (c *memoryCluster) LearnerLimit(context.Context, member.ID) (int, string) { return 1, "" }
 
 func (c *memoryCluster) change(apply func(*Peer)) error {
@@ -51,16 +62,18 @@ func (c *memoryCluster) change(apply func(*Peer)) error {
 	return nil
 }
 
-func (c *memoryCluster) Remove(_ context.Context, id member.ID) error {
-	return c.change(func(p *Peer) { p.remove(id) })
+func (c *memoryCluster) Change(_ context.Context, change member.Change) error {
+	if change.Type == raftpb.ConfChangeRemoveNode {
+		return c.change(func(p *Peer) { p.remove(change.ID) })
+	}
+	return c.change(func(p *Peer) { p.Members = append(p.Members, change.Member) })
 }
 
-func (c *memoryCluster) AddLearner(_ context.Context, id member.ID, urls []string) error {
-	return c.change(func(p *Peer) { p.Members = append(p.Members, member.Member{ID: id, PeerURLs: urls, Learner: true}) })
-}
-
-func (c *memoryCluster) Disarm(context.Context, member.ID) error {
-	return c.change(func(p *Peer) { p.Corrupt = nil })
+func (c *memoryCluster) Propose(_ context.Context, r *state.Request) error {
+	if r.Alarm != nil {
+		return c.change(func(p *Peer) { p.Corrupt = nil })
+	}
+	return c.change(func(p *Peer) { p.Record = survey.Record(r.GetLeaseGrant().GetTTL()) })
 }
 
 // newHost returns host c, whose cluster is served by a real Helper as member a.
@@ -69,7 +82,7 @@ func newHost(t *testing.T) (*Host, *memoryCluster) {
 	cluster, logger := &memoryCluster{state: wiped().Peers[0]}, slog.New(slog.DiscardHandler)
 	peers := peer.NewClient(peer.ClientOptions{})
 	t.Cleanup(func() { peers.Close() })
-	server := httptest.NewServer(&Helper{Host: &Host{MaxLearners: 1, Interval: time.Hour, Logger: logger}, ID: 1, Cluster: cluster, Peers: peers})
+	server := httptest.NewServer(&Helper{Host: &Host{Interval: time.Hour, Logger: logger}, ID: 1, Cluster: cluster, Peers: peers})
 	t.Cleanup(server.Close)
 	own := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { cluster.atURL.Load().ServeHTTP(w, r) }))
 	t.Cleanup(own.Close)
@@ -224,7 +237,7 @@ func TestACopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
 
 func TestWithTheBuiltInCAAHostMustAdvertiseItsMembersURL(t *testing.T) {
 	t.Parallel()
-	helper := &Helper{Host: &Host{MaxLearners: 1}, Cluster: &memoryCluster{state: wiped().Peers[0]}}
+	helper := &Helper{Host: &Host{}, Cluster: &memoryCluster{state: wiped().Peers[0]}}
 	for name, want := range map[string]bool{"c": false, "copy": true} {
 		self := Self{Name: "c", PeerURLs: urlsOf("c"), BuiltinCA: true, Advertised: urlsOf(name)}
 		if got := helper.observe(t.Context(), self).Elsewhere; got != want {
@@ -246,5 +259,67 @@ func TestDamageIsFatalWithoutOtherMembers(t *testing.T) {
 	testkit.Contains(t, err.Error(), "a bad checksum", "no other member is known")
 	if r, err := h.Prepare(t.Context()); r != nil || err != nil {
 		t.Errorf("the next start does not try the data again: %v", err)
+	}
+}
+
+func TestAnUnmountedDiskIsNotAWipedDisk(t *testing.T) {
+	t.Parallel()
+	for _, forWAL := range []bool{false, true} {
+		h, cluster := newHost(t)
+		dir := h.Member.DataDir
+		if forWAL {
+			h.Member.WALDir = filepath.Join(t.TempDir(), "wal")
+			dir = h.Member.WALDir
+		}
+		known := h.newRecord(7, 3, cluster.State().Members)
+		for mount, isMounted := range map[string]bool{filepath.Dir(dir): false, "/proc": true} {
+			known.Mounts = map[string]string{dir: mount}
+			testkit.Must(t, writeJSON(h.Dir, recordFile, known))
+			ctx, cancel := context.WithCancel(t.Context())
+			err := h.AwaitMounts(ctx, func(reason string) {
+				testkit.Contains(t, reason, mount+", which is not mounted")
+				cancel()
+			})
+			cancel()
+			if (err == nil) != isMounted {
+				t.Errorf("for the WAL: %t, mounted: %t; got %v", forWAL, isMounted, err)
+			}
+		}
+	}
+}
+
+func TestDataFromBeforeAReplacementIsRejected(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	createWAL(t, h)
+	for name, c := range map[string]struct {
+		member     member.ID
+		since      time.Duration
+		superseded bool
+	}{
+		"the recorded member":           {3, time.Hour, false},
+		"a member from before":          {4, time.Hour, true},
+		"a member from a later command": {4, -time.Hour, false},
+	} {
+		known := h.newRecord(7, c.member, cluster.State().Members)
+		known.Since = time.Now().Add(c.since)
+		testkit.Must(t, writeJSON(h.Dir, recordFile, known))
+		if _, err := h.CheckNotSuperseded(); (err != nil) != c.superseded {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+func TestRejectedDataIsVisibleUntilAStartUsesItAgain(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	createWAL(t, h)
+	testkit.Must(t, h.MarkDamaged(errors.New("the log was rolled back")))
+	cluster.prepare(t, h)
+	if !HasRejectedData(h.Member.DataDir) {
+		t.Error("the waiting member does not show that it has rejected its data")
+	}
+	if r := testkit.Value(h.Prepare(t.Context()))(t); r != nil || HasRejectedData(h.Member.DataDir) {
+		t.Error("the next start does not judge the data again")
 	}
 }

@@ -23,39 +23,12 @@ func knownFaults() []knownFault {
 	outage := checks(plan.NoProgress, plan.NoLeader, plan.MemberStaysOut, plan.NotRepaired)
 	return []knownFault{
 		{
-			description: "the restart lock opens while a member is being replaced",
-			checks:      checks(plan.StopTookQuorum),
-			after:       []string{string(plan.Removed)},
-		}, {
 			description: "a member whose network is late moves to another network, and does not return",
 			checks:      outage,
 			after:       []string{plan.MovedToLAN},
 		}, {
-			description: "after an address swap, recover takes another member for its own",
-			checks:      checks(plan.NeedlessRecovery, plan.WriteLost),
-			detail:      "recover",
-			after:       []string{string(plan.SwapAddresses)},
-		}, {
 			description: "a clone forgets that it is one when it restarts",
 			checks:      checks(plan.CloneJoined),
-		}, {
-			description: "autopilot does not replace a voter that dies while it rejoins",
-			checks:      checks(plan.MechanismDidHarm),
-			detail:      string(plan.RedundancyLost),
-			after:       []string{string(plan.AutoRejoined)},
-		}, {
-			description: "recover compares its log with the backup by index, without the term",
-			checks:      checks(plan.BackupIgnored),
-			detail:      "a former leader",
-		}, {
-			description: "leader priority prefers a member that cannot reach all others",
-			checks:      checks(plan.MechanismDidHarm),
-			detail:      string(plan.MemberCutOff),
-			after:       []string{string(plan.PriorityApplied)},
-		}, {
-			description: "join reports success on a recovered host that stays in its own cluster",
-			checks:      checks(plan.FalseSuccess),
-			after:       []string{string(plan.Recovered)},
 		}, {
 			description: "a member that joins while another one moves never learns the new address",
 			checks:      checks(plan.MemberStaysOut),
