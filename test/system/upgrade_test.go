@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/restart"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -182,7 +182,7 @@ func (g hostGroup) checkBrokenRelease() {
 	others := slices.Delete(slices.Clone(g), failed, failed+1)
 	before = slices.Delete(before, failed, failed+1)
 	others[0].waitFor("systemctl status kvd", "the restart lock, which "+g[failed].name+" holds")
-	others[0].run(fmt.Sprintf("kvctl lease revoke %x", int64(restart.LockLease))) // as if it had expired
+	others[0].run(fmt.Sprintf("kvctl lease revoke %x", int64(survey.RestartLockLease))) // as if it had expired
 	others.expectWaiting(before, g[failed].name)
 
 	others.upgrade(p.deb)
