@@ -17,6 +17,7 @@ type remote struct {
 	links  *links
 	id     member.ID
 	urls   *urlPicker
+	first  []string     // the URLs that it was added with
 	logger *slog.Logger // includes the member's ID
 	count  counters
 	status *status // nil if reachability is not tracked
@@ -28,7 +29,7 @@ type remote struct {
 
 func newRemote(l *links, id member.ID, urls *urlPicker) *remote {
 	r := &remote{
-		links: l, id: id, urls: urls, logger: l.logger.With("remote-peer-id", id.String()),
+		links: l, id: id, urls: urls, first: urls.all(), logger: l.logger.With("remote-peer-id", id.String()),
 		count: l.metrics.of(id), added: time.Now(),
 	}
 	r.ctx, r.cancel = context.WithCancel(l.ctx)

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/peer/address"
 	"kvd/internal/store"
 )
 
@@ -250,8 +251,18 @@ func (t *Transport) addOrUpdatePeer(next *recipients, m member.Member) {
 
 // AddRemote records the address of a member that Follow has not added yet, so that this member can
 // respond to it. If MaxRemotes addresses are already recorded, it evicts the oldest.
+//
+// A member that is already recorded may have moved since. Its latest URLs are then tried in turn with
+// its first ones, which may be the only ones that work behind NAT.
 func (t *Transport) AddRemote(id member.ID, urls []string) {
-	if known := t.recipients.Load(); known.peers[id] != nil || known.remotes[id] != nil || t.self.removed(id) || id == t.o.Member || id == 0 {
+	known := t.recipients.Load()
+	if known.peers[id] != nil || t.self.removed(id) || id == t.o.Member || id == 0 {
+		return
+	}
+	if r := known.remotes[id]; r != nil {
+		if address.MayReplace(urls, r.first) {
+			r.urls.replace(slices.Concat(r.first, urls))
+		}
 		return
 	}
 	at := newURLPicker(urls)

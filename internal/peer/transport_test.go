@@ -82,6 +82,26 @@ func TestWhoIsNotKnownYetIsAnswered(t *testing.T) {
 	joiner.meet(leader)
 }
 
+func TestAJoinerAnswersALeaderThatHasMoved(t *testing.T) {
+	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
+	joiner.AddRemote(0xa, []string{"http://" + testkit.FreeAddress(t)})
+	leader.Follow(viewOf(t, []member.Member{leader.member(), joiner.member()}))
+	testkit.Eventually(t, "the joiner's answer was posted", func() bool {
+		joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
+		return leader.fake.received(0xb, 1)
+	})
+}
+
+func TestAJoinerKeepsTheRegisteredURLOfALeaderBehindNAT(t *testing.T) {
+	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
+	joiner.AddRemote(0xa, []string{leader.url})
+	joiner.AddRemote(0xa, []string{"http://" + testkit.FreeAddress(t)})
+	testkit.Eventually(t, "the joiner's answer was posted", func() bool {
+		joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
+		return leader.fake.received(0xb, 1)
+	})
+}
+
 func TestRemotesAreBounded(t *testing.T) {
 	a := newMember(t, 0xa, func(o *Options, _ *receivers) { o.MaxRemotes = 3 })
 	for id := member.ID(1); id <= 9; id++ {

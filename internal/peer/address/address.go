@@ -115,14 +115,16 @@ func (o Observations) OriginalOf(id member.ID, instance Instance) string {
 // configuration has not changed has not moved, whatever an operator has registered for it.
 func (o Observations) Moved() bool {
 	self, known := o.self()
-	return known && o.Unsettled() && len(o.Configured) > 0 && !overlap(o.Configured, self.PeerURLs) &&
-		!slices.ContainsFunc(o.Configured, func(u string) bool { return !mayReplace(u, self.PeerURLs) })
+	return known && o.Unsettled() && !overlap(o.Configured, self.PeerURLs) && MayReplace(o.Configured, self.PeerURLs)
 }
 
-// mayReplace reports whether a URL may take the place of the registered ones. A member that has lost
+// MayReplace reports whether URLs may take the place of the registered ones. A member that has lost
 // its configuration advertises plaintext on localhost, which is not a move.
-func mayReplace(url string, registered []string) bool {
-	return (Secure(url) || !slices.ContainsFunc(registered, Secure)) && (!loopback(url) || slices.ContainsFunc(registered, loopback))
+func MayReplace(urls, registered []string) bool {
+	return len(urls) > 0 && !slices.ContainsFunc(urls, func(u string) bool {
+		losesTLS := !Secure(u) && slices.ContainsFunc(registered, Secure)
+		return losesTLS || loopback(u) && !slices.ContainsFunc(registered, loopback)
+	})
 }
 
 func loopback(url string) bool {
@@ -218,7 +220,7 @@ func (o Observations) hint(m member.Member) string {
 		return ""
 	}
 	for _, r := range o.Responses {
-		if o.inCluster(r) && r.Member == m.ID && contains(r.Claims, r.URL) && mayReplace(r.URL, m.PeerURLs) {
+		if o.inCluster(r) && r.Member == m.ID && contains(r.Claims, r.URL) && MayReplace([]string{r.URL}, m.PeerURLs) {
 			return r.URL
 		}
 	}

@@ -29,11 +29,6 @@ func knownFaults() []knownFault {
 		}, {
 			description: "a clone forgets that it is one when it restarts",
 			checks:      checks(plan.CloneJoined),
-		}, {
-			description: "a member that joins while another one moves never learns the new address",
-			checks:      checks(plan.MemberStaysOut),
-			detail:      "has never served",
-			after:       []string{string(plan.AddressFollowed)},
 		},
 	}
 }
