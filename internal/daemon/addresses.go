@@ -2,49 +2,28 @@ package daemon
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"net"
 	"net/url"
-	"os"
-	"path/filepath"
 	"slices"
 	"sync"
 	"time"
 
-	"kvd/internal/atomicfile"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/peer"
+	"kvd/internal/pki"
 )
 
-const (
-	// settledFile holds a settledURLs. It is in the directory of files that only kvd uses. Without
-	// this file, a member needs more evidence before it publishes its URLs.
-	settledFile = "peer-urls.json"
-	// lookupTimeout limits the DNS queries of one search for the other members.
-	lookupTimeout = 2 * time.Second
-)
-
-// settledURLs is the stored form of address.Observations.Settled.
-type settledURLs struct {
-	Member member.ID `json:"member"`
-	URLs   []string  `json:"peer-urls"`
-}
+// lookupTimeout limits the DNS queries of one search for the other members.
+const lookupTimeout = 2 * time.Second
 
 // newLocator returns the component that follows changed addresses.
-func newLocator(m *memberRole) *peer.Locator {
+func newLocator(m *memberRole) (*peer.Locator, error) {
 	identity := identityOptions(m.config)
-	path := filepath.Join(identity.Paths().Own, settledFile)
 	return peer.NewLocator(m.transport, peer.LocatorOptions{
-		Settled: readSettled(path, m.opened.ID),
-		Store: func(urls []string) error {
-			text, err := json.Marshal(settledURLs{m.opened.ID, urls})
-			if err != nil {
-				return err
-			}
-			return atomicfile.Write(path, text, atomicfile.Options{Mode: 0o600})
-		},
+		Dir:       identity.Paths().Own,
+		Recovered: m.opened.Forced(),
 		Listed: func(ctx context.Context) []string {
 			return listedPeers(ctx, m.config, m.opened.ID, m.replica.View().Members.Members())
 		},
@@ -54,20 +33,13 @@ func newLocator(m *memberRole) *peer.Locator {
 			}
 			return m.replica.Barrier(ctx)
 		},
-		Publish:  func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
-		Obstacle: m.certificates.obstacle,
-		Notices:  m.info.notices,
+		Publish: func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
+		Obstacle: func() (string, bool) {
+			reason := m.certificates.obstacle()
+			return reason, pki.DeniesClone(reason)
+		},
+		Notices: m.info.notices,
 	})
-}
-
-// readSettled returns the settled URLs of a member, or nil if the file has none for it.
-func readSettled(path string, id member.ID) []string {
-	var stored settledURLs
-	text, err := os.ReadFile(path)
-	if err != nil || json.Unmarshal(text, &stored) != nil || stored.Member != id {
-		return nil
-	}
-	return stored.URLs
 }
 
 // listedPeers returns the members' current peer URLs according to the configuration and DNS. With

@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"kvd/internal/bootstrap"
@@ -38,18 +36,6 @@ func TestARejoinDirectoryInsideTheDataDirectoryIsRejected(t *testing.T) {
 		if err := checkRejoinDir(c); (err != nil) != rejected {
 			t.Errorf("%q: got %v", dir, err)
 		}
-	}
-}
-
-func TestAWipedHostWithARecordCountsAsAFormerMember(t *testing.T) {
-	c := &config.Config{Healing: config.Healing{AutoRejoin: true, RejoinDir: t.TempDir()}}
-	c.Member.DataDir = t.TempDir()
-	if hasBeenMember(c) {
-		t.Error("a new host would leave its configured address")
-	}
-	testkit.Must(t, os.WriteFile(filepath.Join(c.Healing.RejoinDir, "member.json"), []byte("{}"), 0o600))
-	if !hasBeenMember(c) {
-		t.Error("a wiped host would return to its former address")
 	}
 }
 

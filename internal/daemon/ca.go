@@ -197,11 +197,8 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 		s.start("peer TLS migration", func(ctx context.Context) error { return plain.run(ctx, c.cluster.Known, c.logger) })
 	}
 	c.recovery = &pki.Recovery{
-		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Moved: locator.Moved, Logger: c.logger,
+		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Locator: locator, Logger: c.logger,
 		URLs: config.URLStrings(c.config.Advertise.Peer),
-		Listed: func(ctx context.Context) []string {
-			return listedPeers(ctx, c.config, c.self, c.cluster.Known().Members())
-		},
 	}
 	registry.MustRegister(admin.NewCollector(c.keyring))
 	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })

@@ -1,78 +1,203 @@
 package daemon
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
+	"path/filepath"
 	"slices"
 	"syscall"
 	"time"
 
-	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
+	"kvd/internal/pki"
 )
 
-// addressCheckPause is the interval at which a member checks whether its host has regained the
-// configured address.
-const addressCheckPause = 2 * time.Second
+const (
+	// addressCheckPause is the interval at which a member looks at its host's addresses.
+	addressCheckPause = 2 * time.Second
+	// addressFile holds an addressRecord. It is stored beside the certificates, which outlast a
+	// replacement of the member, and in auto-rejoin-dir, which outlasts the data directory.
+	addressFile = "address.json"
+	// maxOtherAddresses limits addressRecord.Others.
+	maxOtherAddresses = 256
+)
 
-// hostMove says that the host has lost the IP address in its configuration, and has another one.
-type hostMove struct{ from, to net.IP }
+// addressRecord is what a member remembers about its host's network. It tells a renumbered host from
+// one whose network is late.
+type addressRecord struct {
+	Configured netip.Addr   `json:"configured"` // The record applies only while this address is configured.
+	Address    netip.Addr   `json:"address"`    // the address that the member last used
+	Interface  string       `json:"interface"`  // the interface that had Address
+	Others     []netip.Addr `json:"others"`     // the addresses that Interface has had beside the member's
+}
 
-// AtCurrentAddress returns the configuration with which a member starts. If "kvd cluster create" or
-// "join" has written an IP address that the host no longer has, the result is a copy with the
-// host's current address. The change is made only in memory, because the service cannot edit its
-// configuration file.
-func AtCurrentAddress(c *config.Config) *config.Config { return findHostMove(c).apply(c) }
+// successor returns the address that has replaced r.Address: the only new one on its interface. It is
+// private if the old one was, so that a member never appears on a public network by accident. Without
+// such an address, the result is the zero value.
+func (r addressRecord) successor(interfaces map[string][]netip.Addr) netip.Addr {
+	fresh := slices.DeleteFunc(slices.Clone(interfaces[r.Interface]), func(a netip.Addr) bool {
+		isSameKind := a.Is4() == r.Address.Is4() && a.IsPrivate() == r.Address.IsPrivate()
+		return !isSameKind || slices.Contains(r.Others, a)
+	})
+	if len(fresh) != 1 {
+		return netip.Addr{}
+	}
+	return fresh[0]
+}
 
-// findHostMove returns nil unless the member must use another address than the configured one.
-func findHostMove(c *config.Config) *hostMove {
+// updated returns the record of a member that uses an address. Others only grows, because a network
+// that is absent now may be the first to come up after a reboot.
+func (r addressRecord) updated(address netip.Addr, interfaces map[string][]netip.Addr) addressRecord {
+	for _, name := range slices.Sorted(maps.Keys(interfaces)) {
+		if !slices.Contains(interfaces[name], address) {
+			continue
+		}
+		others := slices.Clone(r.Others)
+		for _, a := range interfaces[name] {
+			if !slices.Contains(others, a) && len(others) < maxOtherAddresses {
+				others = append(others, a)
+			}
+		}
+		others = slices.DeleteFunc(others, func(a netip.Addr) bool { return a == address })
+		return addressRecord{r.Configured, address, name, others}
+	}
+	return r
+}
+
+// addressDirs returns the directories that hold a copy of addressFile.
+func addressDirs(c *config.Config) []string {
+	dirs := []string{filepath.Join(c.Member.DataDir, pki.TLSDirectory)}
+	if c.Healing.AutoRejoin {
+		dirs = append(dirs, rejoinDir(c, os.Getenv))
+	}
+	return dirs
+}
+
+// readAddressRecord returns the record for a configured address.
+//
+// kvd 1.11 wrote no record, but may have followed an address. The result then has the address that
+// the member last published, and no interface, so nothing counts as a successor.
+func readAddressRecord(c *config.Config, configured netip.Addr) addressRecord {
+	for _, dir := range addressDirs(c) {
+		var r addressRecord
+		if readJSONIn(dir, addressFile, &r) && r.Configured == configured {
+			return r
+		}
+	}
+	var last struct {
+		URLs []string `json:"peer-urls"`
+	}
+	identity := identityOptions(c)
+	if !readJSONIn(identity.Paths().Own, "peer-urls.json", &last) && c.Healing.AutoRejoin {
+		readJSONIn(rejoinDir(c, os.Getenv), "member.json", &last)
+	}
+	r := addressRecord{Configured: configured}
+	if len(last.URLs) > 0 {
+		if u, err := url.Parse(last.URLs[0]); err == nil {
+			r.Address = hostOf(*u)
+		}
+	}
+	return r
+}
+
+// readJSONIn decodes a file in one of the service's directories, and reports whether it could.
+func readJSONIn(path, name string, value any) bool {
+	dir, err := datadir.Open(path)
+	if err != nil {
+		return false
+	}
+	defer dir.Close()
+	text, err := dir.Read(name)
+	return err == nil && json.Unmarshal(text, value) == nil
+}
+
+// store writes the record wherever it differs from the stored one.
+func (r addressRecord) store(c *config.Config) error {
+	text, err := json.Marshal(r)
+	if err != nil || r.Interface == "" {
+		return err
+	}
+	var failures []error
+	for _, path := range addressDirs(c) {
+		dir, err := datadir.Open(path)
+		if err == nil {
+			if stored, _ := dir.Read(addressFile); !bytes.Equal(stored, text) {
+				err = dir.Write(addressFile, text)
+			}
+			dir.Close()
+		}
+		if !errors.Is(err, fs.ErrNotExist) { // Auto-rejoin creates its directory once the member has joined.
+			failures = append(failures, err)
+		}
+	}
+	return errors.Join(failures...)
+}
+
+// hostMove says that the member uses another IP address than the one in its configuration.
+type hostMove struct{ from, to netip.Addr }
+
+// AtCurrentAddress returns the configuration with which the member on this host starts. If "kvd
+// cluster create" or "join" has written an IP address that another one has since replaced, the result
+// is a copy with that address. The change is made only in memory, because the service cannot edit its
+// configuration file. AtCurrentAddress writes nothing, so commands can call it at any time.
+func AtCurrentAddress(c *config.Config) *config.Config {
+	move, _ := findHostMove(c)
+	return move.apply(c)
+}
+
+// findHostMove decides which address is this member's. It returns nil for the configured one. ready is
+// false if the host has no address that the member may use.
+func findHostMove(c *config.Config) (move *hostMove, ready bool) {
+	configured := configuredAddress(c)
+	if !configured.IsValid() || hostHas(configured) {
+		return nil, true
+	}
+	r := readAddressRecord(c, configured)
+	to := r.Address
+	if !hostHas(to) {
+		interfaces, _ := listen.InterfaceAddresses() // Without them, there is no successor.
+		to = r.successor(interfaces)
+	}
+	if !to.IsGlobalUnicast() || !hostHas(to) {
+		return nil, false
+	}
+	return &hostMove{configured, to}, true
+}
+
+// configuredAddress returns the IP address that the member advertises and listens on, or the zero
+// value if the member does not follow its host's address.
+func configuredAddress(c *config.Config) netip.Addr {
 	if !hasManagedCertificates(c) || len(c.Advertise.Peer) != 1 {
-		return nil
+		return netip.Addr{}
 	}
-	from := net.ParseIP(c.Advertise.Peer[0].Hostname())
-	listens := slices.ContainsFunc(c.Listen.Peer, func(u url.URL) bool { return hasHost(u, from) })
-	if !listens || checkHostHas(&net.UDPAddr{IP: from}) == nil {
-		return nil
+	address := hostOf(c.Advertise.Peer[0])
+	if !slices.ContainsFunc(c.Listen.Peer, func(u url.URL) bool { return hostOf(u) == address }) {
+		return netip.Addr{}
 	}
-	if !hasBeenMember(c) {
-		return nil
-	}
-	// The new address must be private if the old one was, and public otherwise. A private interface
-	// that comes up late must not cause the member to appear on a public network.
-	if to := successorOf(from); to.IsGlobalUnicast() && !to.Equal(from) && to.IsPrivate() == from.IsPrivate() {
-		return &hostMove{from, to}
-	}
-	return nil
+	return address
 }
 
-// hasBeenMember reports whether the host has a member's data, or has lost it and will get it back
-// by auto-rejoin.
-func hasBeenMember(c *config.Config) bool {
-	kind, err := datadir.Identify(c.Member.DataDir)
-	return err == nil && kind == datadir.Member || c.Healing.AutoRejoin && autorejoin.HasRecord(rejoinDir(c, os.Getenv))
+// hostOf returns the IP address in a URL, or the zero value if it has a name.
+func hostOf(u url.URL) netip.Addr {
+	address, _ := netip.ParseAddr(u.Hostname())
+	return address.Unmap()
 }
 
-// successorOf returns the address that replaces this host's former address. That is the source
-// address of the route to the former address or, without a route, the host's only address. It
-// returns nil if there is neither. The route lookup also works in the unit's sandbox, which forbids
-// listing the host's addresses.
-func successorOf(former net.IP) net.IP {
-	const anyPort = 9 // Dialing UDP sends no packet.
-	if conn, err := net.DialUDP("udp", nil, &net.UDPAddr{IP: former, Port: anyPort}); err == nil {
-		defer conn.Close()
-		return conn.LocalAddr().(*net.UDPAddr).IP
-	}
-	if all, err := listen.HostAddresses(); err == nil && len(all) == 1 {
-		return net.ParseIP(all[0])
-	}
-	return nil
+func hostHas(a netip.Addr) bool {
+	return a.IsValid() && checkHostHas(net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, 0))) == nil
 }
 
 // checkHostHas returns an error only if this host certainly lacks an address.
@@ -87,8 +212,6 @@ func checkHostHas(address *net.UDPAddr) error {
 	return nil
 }
 
-func hasHost(u url.URL, ip net.IP) bool { return ip != nil && ip.Equal(net.ParseIP(u.Hostname())) }
-
 // apply returns c with the new address in place of the old one. h may be nil.
 func (h *hostMove) apply(c *config.Config) *config.Config {
 	if h == nil {
@@ -99,7 +222,7 @@ func (h *hostMove) apply(c *config.Config) *config.Config {
 		urls := option.URLs
 		*urls = slices.Clone(*urls)
 		for i, u := range *urls {
-			if hasHost(u, h.from) {
+			if hostOf(u) == h.from {
 				(*urls)[i].Host = net.JoinHostPort(h.to.String(), u.Port())
 			}
 		}
@@ -110,25 +233,68 @@ func (h *hostMove) apply(c *config.Config) *config.Config {
 // vacated reports whether a socket is bound to the old address. h may be nil.
 func (h *hostMove) vacated(address net.Addr) bool {
 	tcp, ok := address.(*net.TCPAddr)
-	return h != nil && ok && h.from.Equal(tcp.IP)
+	return h != nil && ok && h.from == tcp.AddrPort().Addr().Unmap()
 }
 
-// followHost makes a member use its host's current address. If the host gets the configured address
-// later, the member exits, so that the service manager restarts it at that address.
-func followHost(p *process) {
-	h := findHostMove(p.config)
-	if h == nil {
-		return
-	}
-	p.move, p.config = h, h.apply(p.config)
-	p.settings.config = p.config
-	p.logger.Warn("this host does not have the configured address; using its current address instead", "configured", h.from.String(), "current", h.to.String())
-	p.services.start("address check", func(ctx context.Context) error {
-		for clock.Sleep(ctx, addressCheckPause) == nil {
-			if checkHostHas(&net.UDPAddr{IP: h.from}) == nil {
-				return fmt.Errorf("this host has its configured address %s again; the member must be restarted to use it", h.from)
-			}
-		}
+// followHost waits until the host has an address for the member, and makes the member use it.
+func followHost(ctx context.Context, p *process) error {
+	configured := configuredAddress(p.config)
+	if !configured.IsValid() {
 		return nil
-	})
+	}
+	record := readAddressRecord(p.config, configured)
+	move, ready := findHostMove(p.config)
+	waiting := describeWait(record)
+	if !ready {
+		p.logger.Warn(waiting)
+	}
+	for !ready {
+		p.status.progress(waiting)
+		if err := clock.Sleep(ctx, addressCheckPause); err != nil {
+			return err
+		}
+		move, ready = findHostMove(p.config)
+	}
+	address := configured
+	if move != nil {
+		address = move.to
+		p.move, p.config = move, move.apply(p.config)
+		p.settings.config = p.config
+		p.logger.Warn("this host does not have the configured address; using its current address instead",
+			"configured", configured.String(), "current", address.String())
+	}
+	c := p.config
+	p.services.start("address check", func(ctx context.Context) error { return watchHost(ctx, c, record, address, p.logger) })
+	return nil
+}
+
+func describeWait(r addressRecord) string {
+	missing := r.Configured.String()
+	if r.Interface != "" {
+		missing = fmt.Sprintf("%s, and %s has no single new address in its place", r.Address, r.Interface)
+	}
+	return fmt.Sprintf("waiting for the network: this host does not have the address %s; "+
+		"bring up its network, or if the address has changed, replace %s in the configuration and restart", missing, r.Configured)
+}
+
+// watchHost keeps the record of a member that uses an address up to date. It fails if the host regains
+// the configured address, so that the service manager restarts the member there.
+func watchHost(ctx context.Context, c *config.Config, r addressRecord, address netip.Addr, log *slog.Logger) error {
+	for failing := false; ; {
+		interfaces, err := listen.InterfaceAddresses()
+		if err == nil {
+			r = r.updated(address, interfaces)
+			err = r.store(c)
+		}
+		if err != nil && !failing {
+			log.Warn("failed to record this host's addresses, so the member may not follow a change of its address", "error", err)
+		}
+		failing = err != nil
+		if address != r.Configured && hostHas(r.Configured) {
+			return fmt.Errorf("this host has its configured address %s again; the member must be restarted to use it", r.Configured)
+		}
+		if clock.Sleep(ctx, addressCheckPause) != nil {
+			return nil
+		}
+	}
 }

@@ -74,6 +74,9 @@ func runMember(ctx context.Context, p *process) (err error) {
 	if err := rejoin.beforeListen(ctx, p); err != nil {
 		return m.abortStart(ctx, err)
 	}
+	if err := followHost(ctx, p); err != nil {
+		return m.abortStart(ctx, err)
+	}
 	if err := m.listen(ctx); err != nil {
 		m.status.set("not started: " + err.Error())
 		return err
@@ -103,7 +106,6 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 		return err
 	}
 	m.status.progress("opening the ports")
-	followHost(m.process)
 	m.certificates, err = openCertificates(m.config, m.logger)
 	if err != nil {
 		return err

@@ -137,7 +137,10 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.services.start("replica", m.replica.Run)
 	m.services.start("watch hub", m.hub.Run)
 	m.services.start("disk monitor", m.space.disks.run)
-	locator := newLocator(m)
+	locator, err := newLocator(m)
+	if err != nil {
+		return err
+	}
 	m.servePeers(rejoins)
 	m.certificates.start(m.services, m.registry, rejoins, locator)
 	m.services.start("locator", locator.Run)

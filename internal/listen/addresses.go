@@ -1,8 +1,14 @@
 package listen
 
 import (
+	"fmt"
 	"net"
+	"net/netip"
+	"os"
 	"strings"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
 )
 
 // HostAddresses returns the addresses at which other hosts may be able to reach this one. It
@@ -40,4 +46,65 @@ func DescribeHost() string {
 		return "this host has no address that other hosts can reach"
 	}
 	return "this host has " + strings.Join(found, ", ")
+}
+
+// InterfaceAddresses returns the lasting global unicast addresses of each network interface, by name.
+// Unlike net.Interfaces, it needs no netlink socket, which the service's sandbox forbids.
+func InterfaceAddresses() (map[string][]netip.Addr, error) {
+	all := map[string][]netip.Addr{}
+	add := func(label string, raw []byte) {
+		name, _, _ := strings.Cut(label, ":") // An IPv4 address can have a label such as eth0:1.
+		if address, _ := netip.AddrFromSlice(raw); address.IsGlobalUnicast() {
+			all[name] = append(all[name], address)
+		}
+	}
+	entries, err := listIPv4()
+	if err != nil {
+		return nil, fmt.Errorf("list this host's addresses: %w", err)
+	}
+	for _, e := range entries {
+		add(unix.ByteSliceToString(e.label[:]), e.address.Addr[:])
+	}
+	table, _ := os.ReadFile("/proc/net/if_inet6") // It does not exist without IPv6.
+	for line := range strings.Lines(string(table)) {
+		var raw []byte
+		var unused, flags int
+		var name string
+		_, err := fmt.Sscanf(line, "%x %x %x %x %x %s", &raw, &unused, &unused, &unused, &flags, &name)
+		if err == nil && flags&unix.IFA_F_TEMPORARY == 0 {
+			add(name, raw)
+		}
+	}
+	return all, nil
+}
+
+// ifreq is the structure of that name in netdevice(7), holding an IPv4 address.
+type ifreq struct {
+	label   [unix.IFNAMSIZ]byte
+	address unix.RawSockaddrInet4
+	_       [unsafe.Sizeof(unix.Ifreq{}) - unix.IFNAMSIZ - unix.SizeofSockaddrInet4]byte
+}
+
+// listIPv4 returns an entry for each of the host's IPv4 addresses.
+func listIPv4() ([]ifreq, error) {
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer unix.Close(fd) //nolint:errcheck // nothing was sent
+	const entryBytes = int(unsafe.Sizeof(ifreq{}))
+	for capacity := 16; ; capacity *= 4 {
+		entries := make([]ifreq, capacity)
+		ifconf := struct {
+			bytes   int32
+			entries *ifreq
+		}{int32(capacity * entryBytes), &entries[0]}
+		_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), unix.SIOCGIFCONF, uintptr(unsafe.Pointer(&ifconf)))
+		if errno != 0 {
+			return nil, errno
+		}
+		if n := int(ifconf.bytes) / entryBytes; n < capacity {
+			return entries[:n], nil
+		}
+	}
 }

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"maps"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"strconv"
 	"sync"
@@ -82,9 +81,7 @@ func (l *links) admitInstance(w http.ResponseWriter, r *http.Request, p *peer) b
 	if original == "" {
 		return true
 	}
-	m, _ := l.self.view.Load().Member(p.id)
-	host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for a Unix socket
-	l.directory.complain(address.DescribeClone(m, original, host))
+	l.directory.complainOfSender(r, original)
 	http.Error(w, errClone.Error(), http.StatusPreconditionFailed)
 	return false
 }

@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/member"
@@ -25,6 +27,7 @@ const (
 	headerInstance = "X-Kvd-Instance" // the sender's address.Instance, in hexadecimal
 	headerDialed   = "X-Kvd-Dialed"   // the URL at which a stream was requested
 	headerMoved    = "X-Kvd-Moved"    // the new URLs of a sender that has moved
+	headerOriginal = "X-Kvd-Original" // the URL of the original, if the sender knows that it is a clone
 
 	// An address is vacant if it accepts no connection within connectTimeout, or gives no response
 	// within askTimeout. askTimeout is longer, because a stalled process still accepts connections.
@@ -44,18 +47,26 @@ type addressResponse struct {
 	Others []string `json:"others"` // the URLs at which the server dials the other members
 }
 
+// announcement is what this member tells others about addresses.
+type announcement struct {
+	claims   []string // see address.Response
+	others   []string // see addressResponse
+	movedTo  []string // this member's new URLs; nil unless it has moved
+	original string   // see address.Decision
+}
+
 // directory implements both sides of addressPath, and holds what the requests of other members have
 // told this one about addresses. It is safe for concurrent use.
 type directory struct {
 	self      *identity
 	connector *connector
 	memberOf  func(*x509.Certificate) member.ID // may be nil
-	news      chan struct{}                     // signaled when a new URL is heard; capacity 1
+	news      chan struct{}                     // signaled when there is a new reason to search; capacity 1
+
+	announced atomic.Pointer[announcement]
 
 	mu        sync.Mutex
-	claims    []string             // see address.Response
-	others    []string             // see addressResponse
-	movedTo   []string             // this member's new URLs; nil unless it has moved
+	rejected  time.Time            // when another member last rejected this process as a clone
 	heard     map[string]time.Time // URLs that have not been verified, and when they were last heard
 	complaint string               // describes the latest rejection of a clone
 	// firstComplaint and lastComplaint delimit the current series of rejections.
@@ -64,10 +75,12 @@ type directory struct {
 
 func newDirectory(self *identity, dial dialOptions, memberOf func(*x509.Certificate) member.ID) *directory {
 	dial.timeout = connectTimeout
-	return &directory{
+	d := &directory{
 		self: self, connector: dial.connector(0, askTimeout, false), memberOf: memberOf,
 		news: make(chan struct{}, 1), heard: map[string]time.Time{},
 	}
+	d.announced.Store(&announcement{})
+	return d
 }
 
 // observe returns the observations that follow from this member's identity.
@@ -84,27 +97,29 @@ func (d *directory) observe() address.Observations {
 
 // announce sets what this member tells others.
 func (d *directory) announce(o address.Observations, hints map[member.ID]string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.claims, d.others, d.movedTo = o.Claims(), slices.Sorted(maps.Values(hints)), nil
+	a := &announcement{claims: o.Claims(), others: slices.Sorted(maps.Values(hints)), original: o.Original}
 	for _, m := range o.Members {
-		d.others = append(d.others, m.PeerURLs...)
+		a.others = append(a.others, m.PeerURLs...)
 	}
 	if o.Moved() {
-		d.movedTo = o.Configured
+		a.movedTo = o.Configured
 	}
+	d.announced.Store(a)
 }
 
-// ServeHTTP responds at addressPath, and notes the new URLs of a sender that has moved.
+// ServeHTTP responds at addressPath. It notes if the sender has moved or is a clone.
 func (d *directory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	o := d.observe()
-	if moved := r.Header.Get(headerMoved); moved != "" && d.mayRedirect(r, o) {
-		d.hear(strings.Split(moved, ","))
+	if d.mayRedirect(r, o) {
+		d.hear(strings.Split(r.Header.Get(headerMoved), ","))
+		if original := usable([]string{r.Header.Get(headerOriginal)}); original != nil {
+			d.complainOfSender(r, original[0])
+		}
 	}
-	d.mu.Lock()
-	response := addressResponse{address.Response{Cluster: o.Cluster, History: o.History, Member: o.Self, Instance: o.Instance, Claims: d.claims}, d.others}
-	d.mu.Unlock()
-	writeJSON(w, http.StatusOK, response)
+	a := d.announced.Load()
+	writeJSON(w, http.StatusOK, addressResponse{Others: a.others, Response: address.Response{
+		Cluster: o.Cluster, History: o.History, Member: o.Self, Instance: o.Instance, Claims: a.claims, Clone: a.original != "",
+	}})
 }
 
 // mayRedirect reports whether the sender of a request may suggest a URL. For a member that uses TLS,
@@ -138,11 +153,15 @@ func (d *directory) hear(urls []string) {
 			d.heard[u] = time.Now()
 		}
 		if !known {
-			select {
-			case d.news <- struct{}{}:
-			default:
-			}
+			d.signal()
 		}
+	}
+}
+
+func (d *directory) signal() {
+	select {
+	case d.news <- struct{}{}:
+	default:
 	}
 }
 
@@ -165,10 +184,29 @@ func (d *directory) complain(text string) {
 	d.complaint, d.lastComplaint = text, now
 }
 
+// complainOfSender records that the sender of a request is a clone.
+func (d *directory) complainOfSender(r *http.Request, original string) {
+	from, _ := member.ParseID(r.Header.Get(headerFrom)) // The caller has found it to be a member.
+	m, _ := d.self.view.Load().Member(from)
+	host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for a Unix socket
+	d.complain(address.DescribeClone(m, original, host))
+}
+
 // rejectedAsClone records that another member has rejected this process.
 func (d *directory) rejectedAsClone() {
-	d.complain("other members reject this host as a copy, because another process runs under its member ID; " +
-		"stop this member, and delete its data before you add the host as a new member")
+	d.complain("other members reject this process, because another one runs under its member ID; " +
+		"find out which host is the copy, and stop the member there")
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.rejected = time.Now()
+	d.signal()
+}
+
+// isRejected reports whether another member has recently rejected this process.
+func (d *directory) isRejected() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return time.Since(d.rejected) <= heardFor
 }
 
 // currentComplaint describes a clone that is being rejected, or returns "".
@@ -211,11 +249,9 @@ func (d *directory) ask(ctx context.Context, url string) (r addressResponse, err
 		return r, err
 	}
 	d.self.setOwnHeaders(request.Header)
-	d.mu.Lock()
-	if d.movedTo != nil {
-		request.Header.Set(headerMoved, strings.Join(d.movedTo, ","))
-	}
-	d.mu.Unlock()
+	a := d.announced.Load()
+	request.Header.Set(headerMoved, strings.Join(a.movedTo, ","))
+	request.Header.Set(headerOriginal, a.original)
 	response, err := d.connector.RoundTrip(request)
 	if err != nil {
 		return r, err

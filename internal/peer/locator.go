@@ -2,13 +2,19 @@ package peer
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/clock"
 	"kvd/internal/member"
 	"kvd/internal/notice"
@@ -22,55 +28,95 @@ const (
 	longPause  = 2 * time.Second
 	// publishTimeout limits an attempt to change this member's URLs.
 	publishTimeout = 5 * time.Second
+	// maxKnownURLs limits the URLs that are remembered for each other member.
+	maxKnownURLs = 8
+
+	urlsFile  = "peer-urls.json" // holds a storedURLs
+	cloneFile = "clone.json"     // holds a verdict; an operator deletes it to overrule one
 )
+
+// storedURLs is what a member remembers about peer URLs.
+type storedURLs struct {
+	Member  member.ID `json:"member"`
+	Settled []string  `json:"peer-urls"` // see address.Observations
+	// Known holds the URLs at which the other members are or were registered, oldest first. Members that
+	// all return to their former addresses find each other there.
+	Known map[member.ID][]string `json:"known,omitempty"`
+}
+
+// verdict says that a member's data is a copy.
+type verdict struct {
+	Member   member.ID `json:"member"`
+	Original string    `json:"original"` // see address.Decision
+}
 
 // LocatorOptions holds what a Locator needs from the rest of the member.
 type LocatorOptions struct {
-	// Settled is the list that Store last received for this member, or nil if there is none.
-	Settled []string
-	// Store saves a list of URLs with the member's data.
-	Store func(urls []string) error
+	// Dir is the directory for the Locator's files, which belong to the member's data.
+	Dir string
+	// Recovered means that an operator has just made this member the only one, which overrules a verdict.
+	Recovered bool
 	// Listed returns the peer URLs that the configuration or DNS give for the cluster now. It is
-	// called only while this member has moved.
+	// called only while this member has moved or needs a certificate.
 	Listed func(context.Context) []string
 	// Confirm returns nil once a quorum has confirmed the local membership.
 	Confirm func(context.Context) error
 	// Publish changes this member's peer URLs in the membership.
 	Publish func(ctx context.Context, urls []string) error
 	// Obstacle returns the reason why a moved member was denied a certificate for its address, or "".
-	Obstacle func() string
+	// asClone means that a server with this member's ID responds at its old address.
+	Obstacle func() (reason string, asClone bool)
 	Notices  *notice.Board
 }
 
 // Locator keeps a member connected when peer addresses change. It works in rounds: it asks the
 // addresses at which members may be, lets package address decide, and carries out the decision. It
-// sends no request unless this member has moved, or another member reports a move of its own.
+// sends no request unless a member has moved, or this one may be a clone.
 type Locator struct {
 	LocatorOptions
 	transport *Transport
-	moved     atomic.Bool
+	known     atomic.Pointer[[]string] // the URLs in stored.Known
 
 	// Only Run's goroutine uses the fields below.
 	began       time.Time
 	busySince   time.Time // when the current search began; zero if there is none
 	quorumSince time.Time // zero without a quorum
+	deniedSince time.Time // zero unless a signer takes this member for a clone
 	hints       map[member.ID]string
+	stored      storedURLs
 	original    string // see address.Decision
+	hasVerdict  bool   // cloneFile holds original
 }
 
 // NewLocator returns the Locator of a transport. It must be called after the first Follow and before
 // the transport runs. If this member has moved, the transport exchanges no messages until the Locator
 // has found that the member is not a clone.
-func NewLocator(t *Transport, options LocatorOptions) *Locator {
+func NewLocator(t *Transport, options LocatorOptions) (*Locator, error) {
 	l := &Locator{LocatorOptions: options, transport: t}
+	// Without this file, the member only needs more evidence before it publishes its URLs.
+	if l.read(urlsFile, &l.stored) != nil || l.stored.Member != t.self.id {
+		l.stored = storedURLs{Member: t.self.id}
+	}
+	if err := l.loadVerdict(); err != nil {
+		return nil, fmt.Errorf("check in %s whether this host is a copy: %w", filepath.Join(l.Dir, cloneFile), err)
+	}
 	o := l.observe()
-	t.self.isolated.Store(o.Moved() && len(o.Members) > 1)
-	return l
+	l.remember(o)
+	t.self.isolated.Store(o.Original != "" || o.Moved() && len(o.Members) > 1)
+	return l, nil
 }
 
 // Moved reports whether this member has a new address that is not in the membership yet. It is safe
 // for concurrent use.
-func (l *Locator) Moved() bool { return l.moved.Load() }
+func (l *Locator) Moved() bool { return l.transport.directory.announced.Load().movedTo != nil }
+
+// IsClone reports whether this member has been found to be a clone. It is safe for concurrent use.
+func (l *Locator) IsClone() bool { return l.transport.directory.announced.Load().original != "" }
+
+// Candidates returns URLs at which the other members may be. It is safe for concurrent use.
+func (l *Locator) Candidates(ctx context.Context) []string {
+	return slices.Concat(l.Listed(ctx), *l.known.Load())
+}
 
 // Run performs rounds until ctx is canceled.
 func (l *Locator) Run(ctx context.Context) error {
@@ -95,15 +141,18 @@ func (l *Locator) Run(ctx context.Context) error {
 func (l *Locator) observe() address.Observations {
 	t := l.transport
 	o := t.directory.observe()
-	o.Configured, o.Settled, o.Original = usable(t.o.URLs), l.Settled, l.original
+	o.Configured, o.Settled, o.Original = usable(t.o.URLs), l.stored.Settled, l.original
+	o.Rejected = t.directory.isRejected()
 	t.directory.announce(o, l.hints)
-	l.moved.Store(o.Moved())
 	return o
 }
 
 func (l *Locator) round(ctx context.Context) {
 	quorum := l.confirm(ctx)
 	o := l.observe()
+	l.remember(o)
+	obstacle, asClone := l.Obstacle()
+	o.Denied = track(&l.deniedSince, asClone)
 	l.search(ctx, &o)
 	if ctx.Err() != nil {
 		return // Cancellation may have cut off responses, so decide nothing.
@@ -116,15 +165,32 @@ func (l *Locator) round(ctx context.Context) {
 	}
 	d := address.Decide(o)
 	l.route(d)
+	l.storeVerdict()
 	if d.Settle {
-		l.store(o.Configured)
+		l.settle(o.Configured)
 	}
 	if d.Publish != nil {
 		if err := l.publish(ctx, o, d.Publish); err != nil && ctx.Err() == nil {
 			d.State, d.Text = notice.Waiting, fmt.Sprintf("this member cannot publish its new address yet: %v", err)
 		}
 	}
-	l.report(o, d)
+	if obstacle != "" && !asClone && o.Moved() && d.Original == "" {
+		d.State, d.Text = notice.Blocked, obstacle
+	}
+	l.report(d)
+}
+
+// track returns for how long a condition has held, or zero if it does not hold. since keeps the time
+// at which it began.
+func track(since *time.Time, holds bool) time.Duration {
+	if !holds {
+		*since = time.Time{}
+		return 0
+	}
+	if since.IsZero() {
+		*since = time.Now()
+	}
+	return max(time.Since(*since), 1)
 }
 
 // confirm returns for how long this member has had a quorum. It asks only if a decision depends on it.
@@ -132,14 +198,8 @@ func (l *Locator) confirm(ctx context.Context) time.Duration {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	o := l.observe()
-	if needed := o.Moved() || o.Settled != nil && o.Unsettled(); !needed || l.Confirm(ctx) != nil {
-		l.quorumSince = time.Time{}
-		return 0
-	}
-	if l.quorumSince.IsZero() {
-		l.quorumSince = time.Now()
-	}
-	return max(time.Since(l.quorumSince), 1)
+	needed := o.Moved() || o.Settled != nil && o.Unsettled()
+	return track(&l.quorumSince, needed && l.Confirm(ctx) == nil)
 }
 
 // search asks every URL at which a member may be, if there is a reason to.
@@ -148,21 +208,20 @@ func (l *Locator) search(ctx context.Context, o *address.Observations) {
 	urls := slices.AppendSeq(directory.heardURLs(), maps.Values(l.hints))
 	if o.Moved() {
 		o.Listed = l.Listed(ctx)
-		urls = slices.Concat(urls, o.Listed, o.Configured)
 	}
-	if len(urls) == 0 {
-		l.busySince = time.Time{}
+	inDoubt := o.Moved() || o.Rejected || o.Original != ""
+	if inDoubt {
+		urls = slices.Concat(urls, o.Listed, *l.known.Load(), o.Configured)
+	}
+	if track(&l.busySince, len(urls) > 0) == 0 {
 		return
-	}
-	if l.busySince.IsZero() {
-		l.busySince = time.Now()
 	}
 	for _, m := range o.Members {
 		urls = append(urls, m.PeerURLs...)
 	}
 	var others []string
 	o.Responses, others = directory.askAll(ctx, usable(urls))
-	if o.Moved() {
+	if inDoubt {
 		directory.hear(others)
 	}
 }
@@ -184,12 +243,70 @@ func (l *Locator) route(d address.Decision) {
 	l.observe()
 }
 
-// store records the settled URLs. If that fails, the next start examines the URLs again.
-func (l *Locator) store(urls []string) {
-	l.Settled = append([]string{}, urls...)
-	if err := l.Store(l.Settled); err != nil {
-		l.transport.logger.Warn("failed to record this member's peer URLs", "error", err)
+// settle records the settled URLs. If that fails, the next start examines the URLs again.
+func (l *Locator) settle(urls []string) {
+	l.stored.Settled = append([]string{}, urls...)
+	l.write(urlsFile, l.stored)
+}
+
+// remember adds the registered URLs of the other members to the known ones, and forgets members that
+// have left.
+func (l *Locator) remember(o address.Observations) {
+	known := map[member.ID][]string{}
+	for _, m := range o.Members {
+		if m.ID != o.Self {
+			isCurrent := func(u string) bool { return slices.Contains(m.PeerURLs, u) }
+			urls := append(slices.DeleteFunc(slices.Clone(l.stored.Known[m.ID]), isCurrent), m.PeerURLs...)
+			known[m.ID] = urls[max(len(urls)-maxKnownURLs, 0):]
+		}
 	}
+	l.known.Store(new(slices.Concat(slices.Collect(maps.Values(known))...)))
+	if !maps.EqualFunc(known, l.stored.Known, slices.Equal) {
+		l.stored.Known = known
+		l.write(urlsFile, l.stored)
+	}
+}
+
+// loadVerdict reads cloneFile, or deletes it after a recovery.
+func (l *Locator) loadVerdict() error {
+	var v verdict
+	err := l.read(cloneFile, &v)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case l.Recovered:
+		return errors.Join(os.Remove(filepath.Join(l.Dir, cloneFile)), atomicfile.SyncDir(l.Dir))
+	case v.Member == l.stored.Member:
+		l.original, l.hasVerdict = v.Original, v.Original != ""
+	}
+	return err
+}
+
+// storeVerdict writes cloneFile if this member is a clone. If that fails, the next round tries again.
+func (l *Locator) storeVerdict() {
+	if l.original != "" && !l.hasVerdict {
+		l.hasVerdict = l.write(cloneFile, verdict{l.stored.Member, l.original})
+	}
+}
+
+func (l *Locator) read(name string, value any) error {
+	text, err := os.ReadFile(filepath.Join(l.Dir, name))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(text, value)
+}
+
+// write replaces one of the Locator's files, and reports whether that succeeded.
+func (l *Locator) write(name string, value any) bool {
+	text, err := json.Marshal(value)
+	if err == nil {
+		err = atomicfile.Write(filepath.Join(l.Dir, name), text, atomicfile.Options{Mode: 0o600})
+	}
+	if err != nil {
+		l.transport.limitedLog.warn("failed to record the state of an address change", name, "error", err)
+	}
+	return err == nil
 }
 
 func (l *Locator) publish(ctx context.Context, o address.Observations, urls []string) error {
@@ -200,10 +317,10 @@ func (l *Locator) publish(ctx context.Context, o address.Observations, urls []st
 	if !slices.ContainsFunc(o.Members, unchanged) {
 		return nil // An operator has updated the member during this round.
 	}
-	if l.Settled == nil || len(l.Settled) > 0 {
+	if o.Settled == nil || len(o.Settled) > 0 {
 		// Clear the settled URLs first. If the member crashes after publishing and restarts at its
 		// previous address, that must count as a move too.
-		l.store(nil)
+		l.settle(nil)
 	}
 	if err := l.Publish(ctx, urls); err != nil {
 		return err
@@ -214,10 +331,7 @@ func (l *Locator) publish(ctx context.Context, o address.Observations, urls []st
 }
 
 // report posts the most specific reason for not acting.
-func (l *Locator) report(o address.Observations, d address.Decision) {
-	if obstacle := l.Obstacle(); obstacle != "" && o.Moved() && d.Original == "" {
-		d.State, d.Text = notice.Blocked, obstacle
-	}
+func (l *Locator) report(d address.Decision) {
 	if complaint := l.transport.directory.currentComplaint(); complaint != "" && d.State != notice.Blocked {
 		d.State, d.Text = notice.Blocked, complaint
 	}

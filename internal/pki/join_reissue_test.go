@@ -43,9 +43,15 @@ func newOfflineHost(t *testing.T, i *joinFixture, signed time.Time) *offlineHost
 	own := &fakeCluster{all: slices.Clone(i.cluster.all)}
 	return &offlineHost{signer: i, client: g, Recovery: &Recovery{
 		Fleet: Fleet{Self: 2, Host: host, Members: i.cluster.Members}, Keyring: ring, Known: own.Known,
-		URLs: []string{g.PeerURL}, Moved: func() bool { return false }, Listed: func(context.Context) []string { return nil }, Logger: log,
+		URLs: []string{g.PeerURL}, Locator: fixedLocator{}, Logger: log,
 	}}
 }
+
+type fixedLocator struct{ moved, clone bool }
+
+func (l fixedLocator) Moved() bool                       { return l.moved }
+func (l fixedLocator) IsClone() bool                     { return l.clone }
+func (fixedLocator) Candidates(context.Context) []string { return nil }
 
 func longAgo() time.Time { return time.Now().Add(-4 * DefaultValidity) }
 
@@ -60,7 +66,7 @@ func (s *offlineHost) verify(t *testing.T) error {
 func (s *offlineHost) moveTo(t *testing.T, ip string) {
 	t.Helper()
 	s.client.PeerURL = "https://" + identifiedAt(t, s.client, ip)
-	s.URLs, s.Moved = []string{s.client.PeerURL}, func() bool { return true }
+	s.URLs, s.Locator = []string{s.client.PeerURL}, fixedLocator{moved: true}
 }
 
 // running returns the URL of a member that runs with the host's certificate.
@@ -178,7 +184,24 @@ func TestACopyOfAMemberDoesNotTakeItsPlace(t *testing.T) {
 	_, err := join(t, s.client)
 	wantRejection(t, err, "member 2 is still running at")
 	i.cluster.all[1].PeerURLs = []string{"https://" + testkit.FreeAddress(t)} // The original has stopped.
-	wantRejection(t, s.step(t.Context()), "member 2 is still running at")
+	testkit.Must(t, s.step(t.Context()))
+	if !DeniesClone(s.Denial()) {
+		t.Errorf("the denial is now %q", s.Denial())
+	}
+	s.denial.Store(nil) // The copy has restarted.
+	s.Locator = fixedLocator{moved: true, clone: true}
+	testkit.Must(t, s.step(t.Context()))
+	if certIn(t, testkit.Value(s.Host.Read())(t).Peer).VerifyHostname("127.0.0.2") == nil {
+		t.Error("the copy has a certificate for its address")
+	}
+}
+
+func TestAMemberAtItsRegisteredAddressGetsCertificatesForIt(t *testing.T) {
+	s := newOfflineHost(t, newJoinFixture(t), time.Now()) // Its certificate is for another host.
+	testkit.Must(t, s.step(t.Context()))
+	if cert := certIn(t, testkit.Value(s.Host.Read())(t).Peer); cert.VerifyHostname("127.0.0.1") != nil {
+		t.Errorf("its certificate is for %v", hostsIn(cert))
+	}
 }
 
 func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {

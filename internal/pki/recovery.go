@@ -24,25 +24,33 @@ const (
 
 var errNoSigner = errors.New("no member with the CA keys is reachable; start one, or if all are lost, see \"kvd cluster create --new-authority\"")
 
+// Locator knows about changed addresses. Its methods are safe for concurrent use.
+type Locator interface {
+	// Moved reports whether this member's configured URLs are new, and not in the membership yet.
+	Moved() bool
+	// IsClone reports whether this host is known to be a copy of another.
+	IsClone() bool
+	// Candidates returns further URLs at which members may be, in case they have moved too.
+	Candidates(context.Context) []string
+}
+
 // Recovery obtains new certificates for a member that the others reject, because its certificate is
-// not currently valid or does not name its new address. It runs on every member.
+// not currently valid or does not name its address. It runs on every member.
 type Recovery struct {
 	Fleet
 	Keyring *Keyring
 	Known   func() Membership
-	URLs    []string    // the configured peer URLs
-	Moved   func() bool // reports whether URLs are new, and not in the membership yet
-	// Listed returns further URLs at which members may be, in case they have moved too.
-	Listed func(context.Context) []string
-	Logger *slog.Logger
+	URLs    []string // the configured peer URLs
+	Locator Locator
+	Logger  *slog.Logger
 
 	denial atomic.Pointer[string] // see Denial
-	// clone is the rejection that showed this host to be a copy, or nil. A copy never asks again,
-	// because it would succeed as soon as its original is down.
-	clone error
 }
 
-// Denial returns the reason why this member's last request to certify its new address was rejected,
+// DeniesClone reports whether the reason for a denial is that the member responds at its old address.
+func DeniesClone(reason string) bool { return strings.Contains(reason, stillRunning) }
+
+// Denial returns the reason why this member's last request to certify its address was rejected,
 // or "". It is safe for concurrent use.
 func (r *Recovery) Denial() string {
 	if text := r.denial.Load(); text != nil {
@@ -89,24 +97,27 @@ func (r *Recovery) step(ctx context.Context) error {
 		return err
 	}
 	all := r.Known().Members()
-	if !slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == r.Self }) || len(r.URLs) == 0 {
+	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == r.Self })
+	if at < 0 || len(r.URLs) == 0 {
 		return nil // The member has no data yet, or was removed.
 	}
-	hosts := hostsOf(r.URLs)
+	moved := r.Locator.Moved()
+	// A member may be back at its registered address, with the certificate for one that it never published.
+	atHome := isAt(all[at], withTLS(r.URLs[0])) && MemberOf(cert) == r.Self
 	switch {
-	case r.clone != nil && r.Moved():
-		return r.clone
+	case r.Locator.IsClone() || moved && DeniesClone(r.Denial()):
+		// A copy never asks again, because it would succeed as soon as its original is down.
 	case !validAt(cert, r.Host.clock()):
 		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
 			return fmt.Errorf("the member's certificate is valid only from %s to %s: %w", cert.NotBefore.Format(time.RFC3339), cert.NotAfter.Format(time.RFC3339), err)
 		}
-	case r.Moved() && len(hosts) > 0 && cert.VerifyHostname(hosts[0]) != nil:
+	case (moved || atHome) && len(missingHosts(cert, member.Member{PeerURLs: r.URLs[:1]})) > 0:
 		return r.certifyAddress(ctx, c.Peer, all)
 	}
 	return nil
 }
 
-// certifyAddress requests certificates for this member's new address, and records a rejection.
+// certifyAddress requests certificates for this member's address, and records a rejection.
 func (r *Recovery) certifyAddress(ctx context.Context, cert []byte, all []member.Member) error {
 	err := r.requestCertificates(ctx, cert, all)
 	r.denial.Store(nil)
@@ -114,11 +125,8 @@ func (r *Recovery) certifyAddress(ctx context.Context, cert []byte, all []member
 		return nil
 	}
 	err = fmt.Errorf("the member's certificate is not valid for %s: %w", r.URLs[0], err)
-	if rejection := asRejection(err); rejection != nil {
+	if asRejection(err) != nil {
 		r.denial.Store(new(err.Error()))
-		if strings.Contains(rejection.Reason, stillRunning) {
-			r.clone = err
-		}
 	}
 	return err
 }
@@ -135,12 +143,9 @@ func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []m
 	if err != nil {
 		return fmt.Errorf("%s: %w", KeyFile, err)
 	}
-	var urls []string
+	urls := r.Locator.Candidates(ctx)
 	if r.Keyring.CA() != nil {
-		urls = slices.Clone(r.URLs) // The local JoinServer makes the same checks as a remote one.
-	}
-	if r.Moved() {
-		urls = append(urls, r.Listed(ctx)...)
+		urls = append(urls, r.URLs...) // The local JoinServer makes the same checks as a remote one.
 	}
 	for _, m := range all {
 		if m.ID != r.Self {

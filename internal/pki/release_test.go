@@ -159,7 +159,7 @@ func TestAnAuthorityOfVersion140ReissuesExpiredCertificates(t *testing.T) {
 		serve(t, NewJoinServer(ring, NewTokenStore(v.holder().Files), cluster, log), l)
 		r := &Recovery{
 			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
-			URLs: []string{releasedURL}, Moved: func() bool { return false }, Logger: log,
+			URLs: []string{releasedURL}, Locator: fixedLocator{}, Logger: log,
 		}
 		testkit.Must(t, r.step(t.Context()))
 		checkRenewed(t, host, v.now)

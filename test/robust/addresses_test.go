@@ -18,6 +18,8 @@ import (
 
 const (
 	publishedNotice = "address-change: changed this member's peer URLs"
+	cloneNotice     = "this host is a copy and takes no part"
+	waitingLog      = "waiting for the network"
 	blockedMetric   = `kvd_self_healing{mechanism="address-change",state="blocked"}`
 )
 
@@ -188,7 +190,7 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 			c.waitServing(1)
 
 			clone := oracle.Launch(t, c.bin, o)
-			clone.WaitLog("and delete its data")
+			clone.WaitLog(cloneNotice)
 			c.members[0].WaitLog("member m2 runs twice")
 			if clone.Metric(t, blockedMetric) != 1 {
 				t.Error("the clone does not report that it is blocked")
@@ -207,10 +209,187 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 			if clone.Ready(3*election) == nil {
 				t.Error("the clone has taken the place of its original")
 			}
+
+			// After a power failure, the clone and the first member boot before the original.
+			clone.Kill()
+			c.kill(0)
+			c.launch(0)
+			clone = oracle.Launch(t, c.bin, o)
+			clone.WaitLog(cloneNotice)
+			if clone.Ready(3*election) == nil {
+				t.Error("the clone has taken the place of its original after a restart")
+			}
 			c.launch(1)
 			c.waitServing(0)
 			c.awaitRegistered()
+			if log := original.Log(); strings.Contains(log, cloneNotice) {
+				t.Errorf("the original takes itself for the copy:\n%s", log)
+			}
+
+			// The original is lost, and the operator overrules the verdict in one of the documented ways.
+			c.kill(0, 1)
+			clone.Kill()
+			if advertises {
+				testkit.Must(t, os.Remove(filepath.Join(o.DataDir, "member", "kvd", "clone.json")))
+				c.launch(0)
+			} else {
+				o.Args = append(o.Args, "--force-new-cluster")
+			}
+			clone = oracle.Launch(t, c.bin, o)
+			clone.WaitReady()
+			if _, err := os.Stat(filepath.Join(o.DataDir, "member", "kvd", "clone.json")); err == nil {
+				t.Error("the verdict is still there")
+			}
 		})
+	}
+}
+
+// formClusterOn forms a cluster with the built-in CA on the first hosts of a network.
+func formClusterOn(t *testing.T, n *network, names ...string) (hosts []*managed) {
+	t.Helper()
+	for i, name := range names {
+		h := &managed{Host: oracle.NewHost(t, name), t: t}
+		h.Under, h.IP, h.PeerPort = n.spaces[i].enter(), n.spaces[i].address, "2380"
+		hosts = append(hosts, h)
+	}
+	formCluster(t, hosts...)
+	awaitSigners(t, hosts, (len(hosts)+1)/2)
+	return hosts
+}
+
+// launchWithNames starts the members with the given text as their /etc/hosts.
+func launchWithNames(t *testing.T, hosts []*managed, names string) {
+	t.Helper()
+	hostsFile := filepath.Join(t.TempDir(), "hosts")
+	testkit.Must(t, os.WriteFile(hostsFile, []byte(names), 0o600))
+	for _, h := range hosts {
+		h.Under = append(h.Under, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hostsFile)
+		h.Launch()
+	}
+}
+
+// awaitPublished waits until every member serves, and is registered at its host's IP.
+func awaitPublished(t *testing.T, hosts []*managed) {
+	t.Helper()
+	for _, h := range hosts {
+		h.WaitReady()
+		testkit.Retry(t, h.Name+" publishes its address", func(context.Context) error {
+			list, err := h.Kvctl("member", "list")
+			if err == nil && !strings.Contains(list, h.Name+", https://"+h.IP+":2380,") {
+				err = fmt.Errorf("the members are\n%s", list)
+			}
+			return err
+		})
+	}
+}
+
+// awaitFile waits until a file in the data directory contains a text.
+func (h *managed) awaitFile(name, want string) {
+	h.t.Helper()
+	testkit.Eventually(h.t, name+" has "+want, func() bool {
+		text, _ := os.ReadFile(h.DataFile(name))
+		return strings.Contains(string(text), want)
+	})
+}
+
+func TestAMemberWaitsForItsLateNetwork(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t, 1)
+	space := n.spaces[0].name
+	oracle.IP(t, space, "address", "add", "192.168.77.1/24", "dev", "eth0")
+	oracle.IP(t, space, "route", "add", "default", "dev", "eth0")
+	h := formClusterOn(t, n, "one")[0]
+	h.awaitFile("tls/address.json", "192.168.77.1")
+	h.Kill()
+	oracle.IP(t, space, "address", "del", h.IP+"/24", "dev", "eth0")
+	h.Launch()
+	h.WaitLog(waitingLog)
+	oracle.IP(t, space, "address", "add", h.IP+"/24", "dev", "eth0")
+	awaitPublished(t, []*managed{h})
+}
+
+// kvd 1.11 leaves no record of the host's addresses.
+func TestAnUpgradedMemberKeepsTheAddressThatItHasFollowed(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t, 1)
+	hosts := formClusterOn(t, n, "one")
+	h := hosts[0]
+	h.awaitFile("member/kvd/peer-urls.json", h.IP)
+	h.Kill()
+	h.IP = "10.77.0.11"
+	oracle.SetAddress(t, n.spaces[0].name, "eth0", h.IP)
+	h.Launch()
+	h.awaitFile("member/kvd/peer-urls.json", h.IP)
+	h.Kill()
+	testkit.Must(t, os.Remove(h.DataFile("tls/address.json")))
+	h.Launch()
+	awaitPublished(t, hosts)
+	h.awaitFile("tls/address.json", h.IP)
+}
+
+// The hosts boot with only a new LAN, which looks like a renumbering, and get their network later.
+func TestMembersReturnToTheirConfiguredAddresses(t *testing.T) {
+	t.Parallel()
+	for name, resolve := range map[string]bool{"after they have published the others": true, "with certificates for the others": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n := newNetwork(t, 3)
+			hosts := formClusterOn(t, n, "one", "two", "three")
+			names := ""
+			for i, h := range hosts {
+				h.awaitFile("member/kvd/peer-urls.json", hosts[(i+1)%3].IP)
+			}
+			for i, h := range hosts {
+				h.Kill()
+				h.IP = fmt.Sprintf("192.168.77.%d", i+1)
+				oracle.SetAddress(t, n.spaces[i].name, "eth0", h.IP)
+				if resolve {
+					names += h.IP + " " + h.Name + "\n"
+				}
+			}
+			launchWithNames(t, hosts, names)
+			hosts[0].WaitLog("installed reissued certificates")
+			if resolve {
+				awaitPublished(t, hosts)
+			}
+			for _, h := range hosts {
+				h.Kill()
+			}
+			for i, h := range hosts {
+				h.IP = n.spaces[i].address
+				oracle.IP(t, n.spaces[i].name, "address", "add", h.IP+"/24", "dev", "eth0")
+				h.Launch()
+			}
+			awaitPublished(t, hosts)
+		})
+	}
+}
+
+func TestACloneGetsNoCertificateAfterARestart(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t, 3)
+	hosts := formClusterOn(t, n, "one", "two")
+	original := hosts[1]
+	original.awaitFile("member/kvd/peer-urls.json", original.IP)
+	original.Kill()
+	clone := &managed{Host: oracle.NewHost(t, "two"), t: t}
+	clone.Under = n.spaces[2].enter()
+	testkit.Output(t, "cp", "-aT", original.DataFile(""), clone.DataFile(""))
+	text := strings.ReplaceAll(string(testkit.Read(t, original.ConfigFile)), filepath.Dir(original.ConfigFile), filepath.Dir(clone.ConfigFile))
+	testkit.Must(t, os.WriteFile(clone.ConfigFile, []byte(text), 0o600))
+	original.Launch()
+	original.WaitReady()
+	clone.Launch()
+	clone.WaitLog(cloneNotice)
+
+	original.Kill()
+	clone.Kill()
+	clone.Launch()
+	clone.WaitLog(cloneNotice)
+	original.Launch()
+	awaitPublished(t, hosts)
+	if log := clone.Log(); strings.Contains(log, "installed reissued certificates") {
+		t.Errorf("the clone has certificates for its address:\n%s", log)
 	}
 }
 
@@ -229,14 +408,7 @@ func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			n := newNetwork(t, 3)
-			var hosts []*managed
-			for i, name := range []string{"one", "two", "three"} {
-				h := &managed{Host: oracle.NewHost(t, name), t: t}
-				h.Under, h.IP, h.PeerPort = n.spaces[i].enter(), n.spaces[i].address, "2380"
-				hosts = append(hosts, h)
-			}
-			formCluster(t, hosts...)
-			awaitSigners(t, hosts, 2)
+			hosts := formClusterOn(t, n, "one", "two", "three")
 			hosts[0].MustKvctl("put", "greeting", "hello")
 			names := ""
 			for i, h := range hosts {
@@ -251,26 +423,10 @@ func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
 					names += h.IP + " " + h.Name + "\n"
 				}
 			}
-			hostsFile := filepath.Join(t.TempDir(), "hosts")
-			testkit.Must(t, os.WriteFile(hostsFile, []byte(names), 0o600))
 			began := time.Now()
-			for _, h := range hosts {
-				h.Under = append(h.Under, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hostsFile)
-				h.Launch()
-			}
-			for _, h := range hosts {
-				h.WaitReady()
-			}
-			t.Logf("all members serve after %v", time.Since(began))
-			for _, h := range hosts {
-				testkit.Retry(t, h.Name+" publishes its address", func(context.Context) error {
-					list, err := h.Kvctl("member", "list")
-					if err == nil && !strings.Contains(list, h.Name+", https://"+h.IP+":2380,") {
-						err = fmt.Errorf("the members are\n%s", list)
-					}
-					return err
-				})
-			}
+			launchWithNames(t, hosts, names)
+			awaitPublished(t, hosts)
+			t.Logf("all members have published after %v", time.Since(began))
 			if said := hosts[2].MustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
 				t.Errorf("the data is %q", said)
 			}

@@ -84,12 +84,6 @@ func (h *Host) Removes(id member.ID) bool {
 // recordFile is the name of the file that stores a record.
 const recordFile = "member.json"
 
-// HasRecord reports whether a member has stored its record in dir, which is an auto-rejoin-dir.
-func HasRecord(dir string) bool {
-	_, err := os.Stat(filepath.Join(dir, recordFile))
-	return err == nil
-}
-
 // sharedFile is the path of pki.SharedFile in the data directory. A replacement recreates it.
 const sharedFile = pki.TLSDirectory + "/" + pki.SharedFile
 

@@ -28,6 +28,8 @@ type Response struct {
 	Instance Instance         `json:"instance"`
 	// Claims lists the URLs at which the server wants to be dialed. See Observations.Claims.
 	Claims []string `json:"claims"`
+	// Clone means that the server knows that it is a clone. It then proves nothing against its original.
+	Clone bool `json:"clone,omitempty"`
 }
 
 // Observations holds what a member knows at the end of a round of requests.
@@ -43,8 +45,13 @@ type Observations struct {
 	// and is stored with the member's data. It is nil if the member has never settled. It is empty,
 	// but not nil, from just before the member publishes new URLs until it settles again.
 	Settled []string
-	// Original is Decision.Original of the previous round of this process.
+	// Original is Decision.Original of the previous round, and is stored with the member's data.
 	Original string
+	// Rejected means that another member has recently rejected this process as a clone.
+	Rejected bool
+	// Denied is for how long a signer has denied this member a certificate for its new address,
+	// because a server with its ID responds at the old one.
+	Denied time.Duration
 
 	// Listed holds the peer URLs that this member's own configuration or DNS give for the cluster.
 	Listed []string
@@ -81,7 +88,7 @@ type Decision struct {
 func Decide(o Observations) Decision {
 	d := Decision{Hints: map[member.ID]string{}, Original: o.original()}
 	if d.Original != "" {
-		d.State, d.Text = notice.Blocked, o.describeOwnClone(d.Original)
+		d.State, d.Text = notice.Blocked, describeOwnClone(d.Original)
 		return d
 	}
 	for _, m := range o.Members {
@@ -91,7 +98,7 @@ func Decide(o Observations) Decision {
 	}
 	o.decideOwnURLs(&d)
 	for _, m := range o.Members {
-		if first, second := o.twins(m); second != "" {
+		if first, second := o.twins(m); second != "" && !o.Rejected {
 			d.State, d.Text = notice.Blocked, DescribeClone(m, first, second)
 		}
 	}
@@ -164,7 +171,7 @@ func (o Observations) inCluster(r Response) bool {
 
 // mayBe reports whether a response comes from member id, or from a member that does not tell its ID.
 func (o Observations) mayBe(r Response, id member.ID) bool {
-	return o.inCluster(r) && (r.Member == id || r.Instance == 0)
+	return o.inCluster(r) && (r.Member == id || r.Instance == 0) && !r.Clone
 }
 
 // atHome returns the response of m from one of its registered URLs.
@@ -184,7 +191,7 @@ func (o Observations) twins(m member.Member) (first, second string) {
 		switch {
 		case !o.inCluster(r) || r.Member != m.ID:
 		case !found:
-			one, found = r, true
+			one, found = r, !r.Clone
 		case r.Instance != one.Instance && !contains(m.PeerURLs, r.URL):
 			return one.URL, r.URL
 		}
@@ -193,20 +200,34 @@ func (o Observations) twins(m member.Member) (first, second string) {
 }
 
 // original returns the URL of a process whose existence shows that this process is a clone, or "".
-// Only a member that has moved can be a clone, and there are two cases. In the first, another
-// process responds under this member's ID at its old address. In the second, the whole cluster was
-// copied: another member responds both at its registered address and, as a second process, at a new
-// address that this member's configuration lists.
+// The verdict is final, because a clone does not know the votes that its original has cast.
+//
+// Neither a rejection nor a denial is proof. The other member may dial a stale copy of this one, or
+// have found this very process at its old address.
 func (o Observations) original() string {
-	if o.Original != "" || !o.Moved() || len(o.Members) == 1 {
+	hasReason := (o.Moved() || o.Rejected) && len(o.Members) > 1
+	if o.Original != "" || !hasReason {
 		return o.Original
 	}
 	self, _ := o.self()
 	if r, found := o.atHome(self); found && r.Instance != o.Instance {
 		return r.URL
 	}
+	// The original rejects connections from an address that is not in this member's certificate.
+	if o.Denied >= LongGrace && !o.reachedAt(self.PeerURLs) {
+		return list(self.PeerURLs)
+	}
+	for _, r := range o.Responses {
+		// This process has the address that its original has left.
+		isAhead := r.History.Applied.Index > o.History.Applied.Index
+		if o.Rejected && o.mayBe(r, o.Self) && r.Instance != 0 && r.Instance != o.Instance && isAhead {
+			return r.URL
+		}
+	}
 	for _, m := range o.Members {
-		if first, second := o.twins(m); contains(m.PeerURLs, first) && contains(o.Listed, second) && m.ID != o.Self {
+		// The whole cluster was copied, and this member's configuration lists the copy of m.
+		first, second := o.twins(m)
+		if o.Moved() && m.ID != o.Self && contains(m.PeerURLs, first) && contains(o.Listed, second) {
 			return first
 		}
 	}

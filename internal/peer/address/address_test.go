@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/internal/member"
 	"kvd/internal/notice"
@@ -155,6 +156,38 @@ func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
 		o.Original, o.Responses = Decide(o).Original, nil
 		if d := Decide(o); d.Original != responses[0].URL || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
 			t.Errorf("%s: %+v", name, d)
+		}
+	}
+}
+
+func TestARejectionOrADenialIsAVerdictOnlyWithEvidence(t *testing.T) {
+	withIndex := func(index uint64) Response {
+		r := response(new1, 1, 11)
+		r.History.Applied = member.Position{Index: index, Revision: 5}
+		return r
+	}
+	itself := response(old1, 1, 10)
+	knownClone := response(old1, 1, 11)
+	knownClone.Clone = true
+	for name, c := range map[string]struct {
+		o         Observations
+		rejected  bool
+		denied    time.Duration
+		responses []Response
+		want      string
+	}{
+		"rejected, and the original responds":  {settled(), true, 0, []Response{response(old1, 1, 11)}, old1},
+		"rejected, and nothing responds":       {settled(), true, 0, nil, ""},
+		"rejected for a stale copy":            {settled(), true, 0, []Response{itself, withIndex(9)}, ""},
+		"rejected at the original's old URL":   {settled(), true, 0, []Response{itself, withIndex(11)}, new1},
+		"denied":                               {moved(), false, LongGrace, nil, old1},
+		"denied a moment ago":                  {moved(), false, 1, nil, ""},
+		"denied, but it has both addresses":    {moved(), false, LongGrace, []Response{itself}, ""},
+		"a known clone has taken its last URL": {moved(), false, 0, []Response{knownClone}, ""},
+	} {
+		c.o.Rejected, c.o.Denied, c.o.Responses = c.rejected, c.denied, c.responses
+		if got := Decide(c.o).Original; got != c.want {
+			t.Errorf("%s: the original is %q, want %q", name, got, c.want)
 		}
 	}
 }

@@ -16,7 +16,8 @@ const (
 	// other members time to reach it at its registered URLs, which would make publishing
 	// unnecessary.
 	ShortGrace = time.Second
-	// LongGrace is how long such a member waits before it reports that no member dials it at all.
+	// LongGrace is how long such a member waits before it reports that no member dials it at all. It
+	// is also the time that a signer has to dial a member before its denial counts as a verdict.
 	LongGrace = 5 * time.Second
 	// SearchTime is how long a moved member looks for a quorum before it asks for an operator. It
 	// keeps looking afterward.
@@ -128,9 +129,10 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	return notice.Blocked, text + "; start them, or if they have moved too, list their new peer URLs in initial-cluster and restart this member"
 }
 
-func (o Observations) describeOwnClone(original string) string {
-	return fmt.Sprintf("this host is a copy and takes no part in the cluster, because the original still runs at %s; "+
-		"stop this member, and delete its data before you add the host as a new member", original)
+func describeOwnClone(original string) string {
+	return fmt.Sprintf("this host is a copy and takes no part in the cluster, because the original was found running at %s; "+
+		"stop this member, and delete its data before you add the host as a new member; "+
+		"if the original is gone, see \"Cloned hosts\" in the manual first", original)
 }
 
 // DescribeClone returns the notice about a second process that runs as member m.

@@ -52,11 +52,8 @@ func (j journal) read(line string) {
 	if slices.ContainsFunc(events, func(e logEvent) bool { return e.event == plan.Elected }) {
 		j.wal.checkElection(line)
 	}
-	if strings.Contains(line, "instead configured=10.0.0.") && strings.Contains(line, "current=192.168.") {
-		w.count(plan.MovedToLAN)
-	}
 	isBlocked := strings.Contains(line, "mechanism=address-change state=blocked")
-	if j.role == clone && isBlocked && strings.Contains(line, "is still running at") {
+	if j.role == clone && isBlocked && strings.Contains(line, "this host is a copy") {
 		j.knownClone = true
 	}
 	for _, e := range events {

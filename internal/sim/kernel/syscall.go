@@ -139,11 +139,37 @@ func (c call) fstat(d *description) (int, unix.Errno) {
 
 func (c call) ioctl(d *description) (int, unix.Errno) {
 	s, ok := d.file.(*socket)
+	if ok && c.int(1) == unix.SIOCGIFCONF {
+		c.listAddresses()
+		return 0, 0
+	}
 	if !ok || c.int(1) != unix.SIOCOUTQ && c.int(1) != unix.SIOCOUTQNSD {
 		return 0, unix.ENOTTY
 	}
 	*pointer[int32](c, 2) = int32(s.unsentBytes)
 	return 0, 0
+}
+
+// listAddresses executes SIOCGIFCONF. The caller's buffer must have room for all addresses.
+func (c call) listAddresses() {
+	type ifreq struct {
+		name    [unix.IFNAMSIZ]byte
+		address unix.RawSockaddrInet4
+		_       [8]byte
+	}
+	ifconf := pointer[struct {
+		bytes   int32
+		entries *ifreq
+	}](c, 2)
+	entries := unsafe.Slice(ifconf.entries, len(c.host.Addresses))[:0]
+	for i, address := range c.host.Addresses {
+		if address.IsValid() {
+			entry := ifreq{address: unix.RawSockaddrInet4{Family: unix.AF_INET, Addr: address.As4()}}
+			copy(entry.name[:], fmt.Sprint("eth", i))
+			entries = append(entries, entry)
+		}
+	}
+	ifconf.bytes = int32(len(entries)) * int32(unsafe.Sizeof(ifreq{}))
 }
 
 // dispatchProcess executes the calls that concern the process itself.

@@ -107,6 +107,5 @@ const (
 
 // Facts that tell known faults from others, as keys of Result.Counts.
 const (
-	MovedToLAN = "moves to the wrong network"
-	CreatedCA  = "recoveries with a new CA"
+	CreatedCA = "recoveries with a new CA"
 )

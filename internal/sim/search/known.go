@@ -18,28 +18,17 @@ type knownFault struct {
 	after       []string     // what the run must have counted
 }
 
-func knownFaults() []knownFault {
-	checks := func(all ...plan.Check) []plan.Check { return all }
-	outage := checks(plan.NoProgress, plan.NoLeader, plan.MemberStaysOut, plan.NotRepaired)
-	return []knownFault{
-		{
-			description: "a member whose network is late moves to another network, and does not return",
-			checks:      outage,
-			after:       []string{plan.MovedToLAN},
-		}, {
-			description: "a clone forgets that it is one when it restarts",
-			checks:      checks(plan.CloneJoined),
-		},
-	}
-}
+func knownFaults() []knownFault { return nil }
 
 // KnownFault returns the description of the known fault that explains a failed run, or "".
-func KnownFault(run *Run) string {
+func KnownFault(run *Run) string { return explain(run, knownFaults()) }
+
+func explain(run *Run, faults []knownFault) string {
 	if run.Failure == nil {
 		return ""
 	}
 	isMissing := func(what string) bool { return run.Counts[what] == 0 }
-	for _, f := range knownFaults() {
+	for _, f := range faults {
 		isSameFailure := slices.Contains(f.checks, run.Failure.Check) && strings.Contains(run.Failure.Detail, f.detail)
 		isSameSituation := !slices.ContainsFunc(f.after, isMissing)
 		if isSameFailure && isSameSituation {

@@ -40,6 +40,8 @@ type Search struct {
 	// RequireGoals makes the search fail unless it reaches every action, event and pair.
 	RequireGoals bool
 
+	tolerated []knownFault // beside knownFaults; tests set it
+
 	mu        sync.Mutex // guards the fields below, and Out
 	runs      int
 	simulated time.Duration
@@ -142,7 +144,7 @@ func (s *Search) record(run *Run) error {
 		s.counts[what] += n
 	}
 	outcome := "passed"
-	if fault := KnownFault(run); fault != "" {
+	if fault := explain(run, append(knownFaults(), s.tolerated...)); fault != "" {
 		s.known[fault] = append(s.known[fault], run.Plan.Seed)
 		outcome = "known fault: " + fault
 	} else if run.Failure != nil {

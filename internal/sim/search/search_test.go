@@ -84,7 +84,8 @@ func search(t *testing.T, s *Search, outcome func(*Run)) (printed string, err er
 }
 
 func TestASearchStopsAtAFailureButNotAtAKnownFault(t *testing.T) {
-	printed, err := search(t, &Search{Seeds: 1000}, func(r *Run) {
+	known := []knownFault{{description: "a clone joins", checks: []plan.Check{plan.CloneJoined}}}
+	printed, err := search(t, &Search{Seeds: 1000, tolerated: known}, func(r *Run) {
 		r.Timeline = "what has happened\n"
 		r.Failure = map[uint64]*plan.Failure{3: {Check: plan.CloneJoined}, 20: {Check: plan.EntriesDiffer}}[r.Plan.Seed]
 	})
