@@ -25,15 +25,15 @@ var layers = []layer{
 	{"model", `auth lease member mvcc`},
 	{"state", `state`},
 	{"engine", `peer/address peer replica watch`},
-	{"cluster changes", `cluster/survey cluster/replace`},
-	{"services", `api autopilot
+	{"cluster changes", `cluster/survey cluster/replace cluster/autopilot cluster/restart`},
+	{"services", `api
 		backup/target backup backup/restore backup/ship
 		httpapi maintenance
 		pki/parentca pki/adminclient pki pki/admin
 		proxy/keyrange proxy/leasing proxy
-		restart tcpproxy`},
-	{"startup and clients", `apiclient apiclient/memberlist bootstrap bootstrap/autorejoin browse doctor`},
-	{"tools", `backup/restore/putback config/etcdconfig config connector keyspace keystats loadtest manual mirror offline
+		tcpproxy`},
+	{"startup and clients", `apiclient apiclient/memberlist bootstrap browse doctor`},
+	{"tools", `backup/restore/putback cluster/autorejoin config/etcdconfig config connector keyspace keystats loadtest manual mirror offline
 		snapshotfile subprocess support txnsyntax ui`},
 	{"assembly", `backup/external daemon units`},
 	{"provisioning", `provision takeover`},

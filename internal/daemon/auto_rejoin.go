@@ -14,7 +14,7 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/bootstrap"
-	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/httpapi"

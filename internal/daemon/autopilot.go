@@ -4,8 +4,8 @@ import (
 	"context"
 	"path/filepath"
 
-	"kvd/internal/autopilot"
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/autopilot"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/pki"

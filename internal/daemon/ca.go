@@ -16,7 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/api"
-	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/datadir"

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/autopilot"
+	"kvd/internal/cluster/autopilot"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/peer"

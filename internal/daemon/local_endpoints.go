@@ -7,9 +7,9 @@ import (
 	"slices"
 
 	"kvd/internal/auth"
+	"kvd/internal/cluster/restart"
 	"kvd/internal/listen"
 	"kvd/internal/pki/admin"
-	"kvd/internal/restart"
 	"kvd/internal/state"
 )
 

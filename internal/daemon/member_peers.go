@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
 	"kvd/internal/peer"

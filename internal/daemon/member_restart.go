@@ -9,9 +9,9 @@ import (
 	"os"
 	"path/filepath"
 
+	"kvd/internal/cluster/restart"
 	"kvd/internal/member"
 	"kvd/internal/peer"
-	"kvd/internal/restart"
 	"kvd/internal/rolling"
 	"kvd/internal/systemd"
 )

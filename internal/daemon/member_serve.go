@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/etcdversion"

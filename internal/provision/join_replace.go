@@ -12,8 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/offline"

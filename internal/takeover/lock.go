@@ -11,9 +11,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/clock"
+	"kvd/internal/cluster/restart"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
-	"kvd/internal/restart"
 )
 
 const (

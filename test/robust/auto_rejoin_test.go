@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/pki"
 	"kvd/internal/pki/parentca"
 	"kvd/internal/testkit"
