@@ -3,7 +3,6 @@ package daemon
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"log/slog"
 	"net/http"
 	"os"
@@ -86,12 +85,7 @@ func (p surveyPeers) State(ctx context.Context, m member.Member) (rolling.Member
 		return p.role.restarts.State(ctx), nil
 	}
 	return firstResponse(ctx, m.PeerURLs, func(ctx context.Context, url string) (rolling.Member, error) {
-		state, err := p.Client().RestartState(ctx, url, p.role.opened.Cluster)
-		if errors.Is(err, peer.ErrUnsupported) {
-			// etcd responds to this request only after a linearizable read.
-			_, err = p.Client().DowngradeEnabled(ctx, url)
-		}
-		return state, err
+		return p.Client().RestartState(ctx, url, p.role.opened.Cluster)
 	})
 }
 

@@ -15,9 +15,8 @@ import (
 // requests or cancels its restart.
 const restartPath = "/kvd/restart"
 
-// ErrUnsupported means that a member does not support a request, because it runs etcd or an older
-// kvd.
-var ErrUnsupported = errors.New("the member does not support this request")
+// errNoCoordinator means that a member runs etcd or kvd up to 1.7.
+var errNoCoordinator = errors.New("the member does not support this request")
 
 // Restarts is a member's restart coordinator.
 type Restarts interface {
@@ -50,9 +49,14 @@ func (q *queries) restart(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// RestartState asks a member for the state of its restart coordinator. The error may be ErrUnsupported.
+// RestartState asks a member for the state of its restart coordinator, which includes a linearizable
+// read. For etcd and kvd up to 1.7, it only performs such a read there, and returns the zero value.
 func (c *Client) RestartState(ctx context.Context, url string, cluster member.ClusterID) (state rolling.Member, err error) {
 	body, err := c.restartRequest(ctx, http.MethodGet, url, cluster, nil)
+	if errors.Is(err, errNoCoordinator) {
+		_, err = c.DowngradeEnabled(ctx, url)
+		return state, err
+	}
 	if err != nil {
 		return state, err
 	}
@@ -60,7 +64,7 @@ func (c *Client) RestartState(ctx context.Context, url string, cluster member.Cl
 	return state, err
 }
 
-// RequestRestart sends a request to a member's restart coordinator. The error may be ErrUnsupported.
+// RequestRestart sends a request to a member's restart coordinator.
 func (c *Client) RequestRestart(ctx context.Context, url string, cluster member.ClusterID, r rolling.Request) error {
 	body, err := json.Marshal(r)
 	if err == nil {
@@ -75,7 +79,7 @@ func (c *Client) restartRequest(ctx context.Context, httpMethod, url string, clu
 	case err != nil:
 		return nil, err
 	case a.status == http.StatusNotFound:
-		return nil, ErrUnsupported
+		return nil, errNoCoordinator
 	case a.status != http.StatusOK:
 		return nil, fmt.Errorf("restart coordinator at %s: %w", url, a.unexpected())
 	}

@@ -222,7 +222,7 @@ func (d *clusterClient) probe(ctx context.Context, id member.ClusterID, m *surve
 	isRunning := d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
 		state, err := d.peers.RestartState(ctx, url, id)
 		isMember := err == nil && state.ID == uint64(m.ID)
-		if errors.Is(err, peer.ErrUnsupported) {
+		if err == nil && state.Process == "" { // It does not tell its ID.
 			report, err := d.peers.Report(ctx, url)
 			isMember = err == nil && report.Cluster == id
 		}

@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
-	"kvd/internal/peer"
 )
 
 // errDiverged means that two members have different data at the same revision.
@@ -33,6 +35,12 @@ func (k *cluster) checkHealth(ctx context.Context) error {
 	} else if len(alarms.Alarms) > 0 {
 		problems = append(problems, fmt.Errorf(`the alarm %s is active; remove its cause, and clear it with "alarm disarm"`, alarms.Alarms[0].Alarm))
 	}
+	if record, err := k.client.TimeToLive(request, clientv3.LeaseID(survey.VacancyLease)); err == nil {
+		c := survey.Cluster{Members: survey.Of(k.members), Record: survey.Record(record.GrantedTTL)}
+		if v := c.Vacancy(); v.Phase == survey.Open {
+			problems = append(problems, fmt.Errorf("the cluster is waiting for %s", v))
+		}
+	}
 	return errors.Join(problems...)
 }
 
@@ -40,9 +48,7 @@ func (k *cluster) checkHealth(ctx context.Context) error {
 func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
 	return firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error {
 		state, err := k.peers.RestartState(ctx, url, k.id)
-		if errors.Is(err, peer.ErrUnsupported) {
-			_, err = k.peers.DowngradeEnabled(ctx, url) // etcd responds only after a linearizable read.
-		} else if err == nil && state.Unavailable != "" {
+		if err == nil && state.Unavailable != "" {
 			err = errors.New("it " + state.Unavailable)
 		}
 		return err

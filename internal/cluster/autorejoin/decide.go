@@ -10,6 +10,7 @@ import (
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
 // action is the next step of a member that has no usable data. Its values are sent between members.
@@ -44,6 +45,14 @@ type decision struct {
 	Intent *Intent       `json:"intent,omitempty"` // set for the steps of a replacement
 	Steps  replace.Steps `json:"-"`                // for actionRemove and actionAdd
 	Via    int           `json:"-"`                // for those steps, the index of the peer that they are based on
+}
+
+// state returns the state of the notice for actionWait or actionBlocked.
+func (d decision) state() notice.State {
+	if d.Action == actionBlocked {
+		return notice.Blocked
+	}
+	return notice.Waiting
 }
 
 func waitf(format string, args ...any) decision {

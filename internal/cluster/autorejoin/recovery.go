@@ -273,14 +273,6 @@ func (r *Recovery) repaired() bool {
 	return !r.hadWAL || err == nil && (member.ID(id.Member) != r.self.Member || member.ClusterID(id.Cluster) != r.self.Cluster)
 }
 
-// state returns the state of the notice for actionWait or actionBlocked.
-func (d decision) state() notice.State {
-	if d.Action == actionBlocked {
-		return notice.Blocked
-	}
-	return notice.Waiting
-}
-
 // step observes the peers, and performs the next step of a replacement if there is one.
 func (r *Recovery) step(ctx context.Context) (decision, error) {
 	if r.BuiltinCA {

@@ -52,7 +52,6 @@ func (o *operator) recoverHastily(a *action, h *host) {
 // recoverOn runs "kvd cluster recover", and checks what the command promises.
 func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	old, began := cmp.Or(h.history(), o.currentHistory()), o.now()
-	trusted := h.readFile(trustedCAs)
 	acknowledged := slices.Clone(old.ledger)
 	held, witnesses := o.keysInReach(h, old)
 	for key := range h.ledgerKeys(true) { // Its own data counts even if it has not joined since it started.
@@ -83,9 +82,6 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	}
 	old.successor = recovered
 	o.emit(plan.Recovered, h)
-	if !bytes.Equal(trusted, h.readFile(trustedCAs)) {
-		o.count(plan.CreatedCA)
-	}
 	keys := h.ledgerKeys(true)
 	recovered.ledger = append(recovered.ledger, filter(acknowledged, func(key string) bool { return keys[key] })...)
 	if !result.ok() || keys == nil {

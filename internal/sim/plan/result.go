@@ -104,8 +104,3 @@ const (
 	CheckedRestores   = "checked restores"
 	CheckedStops      = "checked permitted stops"
 )
-
-// Facts that tell known faults from others, as keys of Result.Counts.
-const (
-	CreatedCA = "recoveries with a new CA"
-)
