@@ -522,6 +522,19 @@ func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {
 	one.wantGreeting(t)
 }
 
+func TestARecoveredHostThatHasGrownJoinsItsFormerCluster(t *testing.T) {
+	t.Parallel()
+	one, signer, plain := newTrio(t)
+	ownToken := tokenWord.FindString(one.splitOff(t, signer, plain))
+	testkit.Value(signer.client(t).Put(limited(t), "greeting", "hello"))(t)
+	one.service(t, "start")
+	ends(t, newServiceHost(t, "four").typed(t, "join", ownToken), 0, "The cluster has 2 members")
+
+	token := tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
+	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
+	one.wantGreeting(t)
+}
+
 // The former cluster may still be writing to the newest generation.
 func TestARecoveredMemberStartsItsOwnBackupGeneration(t *testing.T) {
 	t.Parallel()

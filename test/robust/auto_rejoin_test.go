@@ -7,7 +7,9 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"kvd/internal/cluster/autorejoin"
@@ -113,6 +115,54 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	testkit.Must(t, os.RemoveAll(one.DataFile("")))
 	one.Relaunch()
 	one.WaitLog("so it stays out")
+}
+
+func TestAutoRejoinTellsAnUnmountedDiskFromAWipedOne(t *testing.T) {
+	t.Parallel()
+	disk, _ := smallDisk(t, "400m")
+	mountPoint := t.TempDir()
+	mount := func() { testkit.Must(t, syscall.Mount(disk, mountPoint, "", syscall.MS_BIND, "")) }
+	mount()
+	t.Cleanup(func() { unmount(mountPoint) })
+	recordDir := t.TempDir()
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{
+		Args: []string{"--auto-rejoin"},
+		Member: func(i int, o *oracle.Options) {
+			if i == 2 {
+				o.DataDir = filepath.Join(mountPoint, "data")
+				o.Args = append(o.Args, "--auto-rejoin-dir="+recordDir)
+			}
+		},
+	})
+	client, host := c.Client(t, 0), c.Members[2]
+	old := awaitMembers(t, client, "m1", "m2", "m3")["m3"]
+	awaitFile(t, filepath.Join(recordDir, "member.json"), `"m1"`, `"m2"`)
+
+	host.Kill()
+	testkit.Must(t, unmount(mountPoint))
+	host.Relaunch()
+	host.WaitLog("a file system at " + mountPoint + ", which is not mounted")
+	mount()
+	host.WaitReady()
+	if now := awaitMembers(t, client, "m1", "m2", "m3")["m3"]; now != old {
+		t.Fatalf("member %x was replaced with %x", old, now)
+	}
+
+	host.Kill()
+	testkit.Must(t, os.RemoveAll(host.DataDir))
+	host.Restart()
+	if awaitMembers(t, client, "m1", "m2", "m3")["m3"] == old {
+		t.Error("the wiped member has its old ID")
+	}
+}
+
+// awaitFile waits until a file exists and contains the given texts.
+func awaitFile(t *testing.T, path string, texts ...string) {
+	t.Helper()
+	testkit.Eventually(t, fmt.Sprintf("%s contains %q", path, texts), func() bool {
+		content, err := os.ReadFile(path)
+		return err == nil && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(string(content), text) })
+	})
 }
 
 func (h *managed) certificateSubject() string {

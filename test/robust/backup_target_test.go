@@ -1,14 +1,21 @@
 package robust
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -87,4 +94,75 @@ func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
 	if got := restoreAt(t, nil, target, newest-20); got.Hash != hash.GetHash() {
 		t.Errorf("revision %d has the hash %d, the member answered %d", newest-20, got.Hash, hash.GetHash())
 	}
+}
+
+// The survivor's log is longer than the backup, but ends with entries that were never committed.
+func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
+	t.Parallel()
+	s3, keyFile := startS3(t), filepath.Join(t.TempDir(), "key")
+	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
+	_, endpoint, _ := strings.Cut(s3.variables[0], "=")
+	target, keyFlag := "s3://backups/kvd?endpoint="+endpoint, "--backup-key-file="+keyFile
+	// The first host remains the leader on a busy machine, and for a while after it has lost its followers.
+	const slowElection = "election-timeout = 20000"
+	newHost := func(name string) *managed {
+		h := oracle.NewHost(t, name, slowElection, fmt.Sprintf("backup = [%q]", target), fmt.Sprintf("backup-key-file = %q", keyFile))
+		h.Under = append([]string{"env"}, s3.variables...)
+		return &managed{Host: h, t: t}
+	}
+	putAndAwaitBackup := func(h *managed, target string) {
+		client := h.localClient()
+		var put *clientv3.PutResponse
+		testkit.Retry(t, "a write", func(ctx context.Context) (err error) {
+			put, err = client.Put(ctx, "greeting", "hello")
+			return err
+		})
+		waitBackup(t, s3.variables, target, put.Header.Revision, keyFlag)
+	}
+	hosts := formCluster(t, newHost("one"), newHost("two"), newHost("three"))
+	one, two, three := hosts[0], hosts[1], hosts[2]
+	moveLeader(hosts, one)
+	client := one.localClient()
+	testkit.Value(client.Get(t.Context(), "greeting"))(t)
+	two.Kill()
+	three.Kill()
+	ctx, cancel := context.WithCancel(t.Context())
+	var writers sync.WaitGroup
+	const uncommitted = 100
+	for range uncommitted {
+		writers.Go(func() { client.Put(ctx, "uncommitted", "") })
+	}
+	testkit.Eventually(t, "the writes are in the WAL", func() bool {
+		files := testkit.Value(filepath.Glob(one.DataFile("member/wal/*.wal")))(t)
+		return strings.Count(testkit.Read(t, files[0]), "uncommitted") >= uncommitted
+	})
+	one.Kill()
+	cancel()
+	writers.Wait()
+	for _, h := range hosts[1:] {
+		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Replace(testkit.Read(t, h.ConfigFile), slowElection, "", 1)), 0o600))
+		h.Relaunch()
+	}
+	putAndAwaitBackup(three, target)
+	two.Kill()
+	three.Kill()
+
+	plan, err := oracle.Binary{Path: "env"}.Run(t, append(slices.Clone(s3.variables),
+		oracle.Kvd(t).Path, "cluster", "recover", "--config-file="+one.ConfigFile, "--no-start")...)
+	if err == nil {
+		t.Fatalf("the command has not asked for confirmation:\n%s", plan)
+	}
+	testkit.Contains(t, plan, "Warning: the backup in s3://backups/kvd",
+		fmt.Sprintf(`"kvd cluster recover --from '%s' --backup-key-file %s"`, target, keyFile))
+	one.KvdCluster("recover", "--from", target, keyFlag)
+	one.Restart()
+	testkit.Contains(t, one.MustKvctl("get", "greeting"), "hello")
+
+	// The restored cluster has a new target, and a repeated restore must name it.
+	newer := regexp.MustCompile(`s3://backups/kvd-restored-[^"]+`).FindString(testkit.Read(t, one.ConfigFile))
+	testkit.Contains(t, newer, "?endpoint="+endpoint)
+	putAndAwaitBackup(one, newer)
+	one.Kill()
+	testkit.Contains(t, one.KvdCluster("recover", "--from", target, keyFlag), "has already restored",
+		fmt.Sprintf(`"kvd cluster recover --from '%s' --backup-key-file %s"`, newer, keyFile))
 }

@@ -254,10 +254,10 @@ func TestBackupKeepsWriteTimesAcrossALeaderChange(t *testing.T) {
 }
 
 // waitBackup waits until a backup has a snapshot, and all up to a revision.
-func waitBackup(t *testing.T, variables []string, target string, revision int64) {
+func waitBackup(t *testing.T, variables []string, target string, revision int64, flags ...string) {
 	t.Helper()
 	testkit.Retry(t, target+" has all", func(context.Context) error {
-		has, err := previewed(t, variables, target)
+		has, err := previewed(t, variables, target, flags...)
 		if err == nil && has.Revision < revision {
 			err = fmt.Errorf("it has revision %d of %d", has.Revision, revision)
 		}
