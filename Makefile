@@ -109,6 +109,24 @@ $(ETCD35) $(ETCD36):
 	cd tools/$(MODULE) && $(GO) build -buildvcs=false -ldflags '-s -w' -o $(abspath $@).make go.etcd.io/etcd/server/v3
 	@mv $@.make $@
 
+# The releases from which test/robust upgrades. A clone without their commits cannot build them.
+GIT      = git -c safe.directory=$(CURDIR)
+RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3
+
+.PHONY: releases
+releases: $(RELEASES)
+
+test/.cache/bin/kvd-1.7.2:  RELEASE_COMMIT := 72778b0a
+test/.cache/bin/kvd-1.11.3: RELEASE_COMMIT := 0b539a3d
+$(RELEASES): test/.cache/bin/kvd-%:
+	@test "$$($(GIT) show $(RELEASE_COMMIT):VERSION)" = $* || \
+		{ echo 'this clone does not have the commit of kvd $*; run "git fetch --unshallow"' >&2; exit 1; }
+	rm -rf $@.make && mkdir -p $@.make
+	$(GIT) archive $(RELEASE_COMMIT) | tar -x -C $@.make
+	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(GO) build -C $@.make -buildvcs=false \
+		-ldflags '-s -w -X main.version=$* -X main.commit=$(RELEASE_COMMIT)' -o kvd ./cmd/kvd
+	mv $@.make/kvd $@ && rm -rf $@.make
+
 # A kvd with low thresholds, which takes the code paths for large data even on a small
 # database. It is built outside $(BIN) so that it is never installed.
 LOW := test/.cache/kvd-low
@@ -124,7 +142,7 @@ compat: build kvd-low oracle etcdctl34 promtool ## compare kvd with etcd, and ex
 
 # ./robust takes the longest, so it starts first. The excluded packages have their own targets.
 .PHONY: test-e2e
-test-e2e: build oracle etcd34 etcd35 ## run the fault-injection, mixed-cluster, documentation and client tests; some need root
+test-e2e: build oracle etcd34 etcd35 releases ## run the fault-injection, mixed-cluster, documentation and client tests; some need root
 	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust \
 		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$')
 
@@ -299,7 +317,6 @@ repository: ## add the built packages to the apt and dnf repository in REPOSITOR
 # The oldest packages from which upgrades, and downgrades back, are tested. They are built
 # with the current compiler and profile, so shared dependencies are compiled only once.
 OLDEST := a15a94f
-GIT     = git -c safe.directory=$(CURDIR)
 packages_of = test/.cache/system/packages-$(shell { $(GIT) rev-parse -q --verify '$(1)^{commit}' || $(GIT) rev-parse HEAD; } 2>/dev/null)
 OLDER  := $(call packages_of,$(OLDEST))
 # The packages of 1.7.2, the last release that does not coordinate its restarts.

@@ -71,6 +71,16 @@ func Etcdutl(t testing.TB) Binary { return tool(t, "etcdutl", "go.etcd.io/etcd/e
 // Kvd is the server that is judged, built from the module above this one.
 func Kvd(t testing.TB) Binary { return ours(t, "kvd") }
 
+// KvdRelease returns an earlier release of kvd, which the Makefile builds from its commit.
+func KvdRelease(t testing.TB, version string) Binary {
+	t.Helper()
+	path := filepath.Join(testkit.Value(root())(t), ".cache", "bin", "kvd-"+version)
+	if _, err := os.Stat(path); err != nil {
+		t.Fatalf(`%v; "make releases" builds it`, err)
+	}
+	return Binary{Name: "kvd-" + version, Path: path}
+}
+
 // KvdWithLowThresholds is kvd built with the tag lowthresholds: see package threshold.
 func KvdWithLowThresholds(t testing.TB) Binary {
 	t.Helper()
