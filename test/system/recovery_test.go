@@ -3,6 +3,7 @@ package system
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -19,22 +20,21 @@ func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	ran := 0
 	t.Cleanup(func() {
 		if untyped := book.untyped(); ran == 4 && !t.Failed() && len(untyped) > 0 {
-			t.Errorf("no test types the commands below %q", untyped)
+			t.Errorf("no test types the commands %q", untyped)
 		}
 	})
-	for name, losses := range map[string]func(*site){"with its own authority": lossesWithAnAuthority, "by hand": lossesByHand} {
+	for kind, losses := range map[clusterKind]func(*site){builtinCA: lossesWithAnAuthority, staticConfig: lossesByHand} {
 		for suffix, sockets := range map[string]bool{"": false, " and sockets": true} {
-			t.Run(name+suffix, func(t *testing.T) {
+			t.Run(string(kind)+suffix, func(t *testing.T) {
 				ran++
 				t.Parallel()
-				losses(newSite(t, book, sockets))
+				losses(newSite(t, book, kind, sockets))
 			})
 		}
 	}
 }
 
 func lossesWithAnAuthority(s *site) {
-	const kind = "/With the built-in CA"
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	next := joinCommand.FindString(one.run("kvd cluster create --yes"))
 	two.run(next + " --yes")
@@ -48,27 +48,26 @@ func lossesWithAnAuthority(s *site) {
 		// If the last leader has sent one more part of the log, only the snapshot is missing.
 		one.waitFor(`kvctl doctor | grep -E 'was emptied|is missing its snapshot'`, "file:///mnt/backup/kvd")
 		s.waitBackup()
-		s.follow("Backup failures")
 	})
 	if !s.sockets {
 		s.hosts.step("the commands of 1.9.0 still work", s.followReleasedWithCA)
 	}
-	s.hosts.step("the cluster is restored", func() { s.rollBack(kind) })
+	s.hosts.step("the cluster is restored", s.rollBack)
 	s.hosts.step("a member's data is bad", func() {
 		three.damageData()
-		s.follow("Data corruption on one member" + kind)
+		s.rejoin(three, one)
 		s.checkServing()
 	})
 	s.hosts.step("the first host is gone", func() {
 		one.waitFor("kvctl status | grep '^can sign'", ", ")
 		one.loseDisk()
-		s.follow("Host loss" + kind)
+		s.rejoin(one, two)
 		s.checkServing()
 	})
 	s.hosts.step("a host has another address, and has lost its certificates", func() {
 		three.run("systemctl stop kvd; rm -r /var/lib/kvd/tls; touch /var/lib/kvd/member/stays")
 		three.changeAddress("10.0.0.13")
-		s.follow("Certificate errors" + kind)
+		s.rejoin(three, one)
 		s.checkServing()
 		three.run("rm /var/lib/kvd/member/stays")
 	})
@@ -87,17 +86,19 @@ func lossesWithAnAuthority(s *site) {
 	s.hosts.step("the majority is gone", func() {
 		two.loseDisk()
 		three.loseDisk()
-		s.follow("Quorum loss" + kind)
+		s.follow("Quorum loss")
 		s.checkServing()
 	})
 	if s.sockets {
-		s.hosts.step("all hosts are lost", func() { s.loseAll(kind) })
-		s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
+		s.hosts.step("all hosts are lost", s.loseAll)
+		s.hosts.step("all hosts have moved", s.changeAddress)
+		return
 	}
+	s.splitBrains()
+	s.hosts.step("two hosts have swapped their addresses", s.swapAddresses)
 }
 
 func lossesByHand(s *site) {
-	const kind = "/With static configuration"
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	s.hosts.step("each host has run alone", func() {
 		for i, h := range s.hosts {
@@ -111,30 +112,31 @@ func lossesByHand(s *site) {
 			h.run("systemctl start kvd; cp own.toml /etc/kvd/kvd.toml")
 			h.waitFor("journalctl -u kvd -p warning", "initial-cluster")
 		}
-		testkit.Contains(one.t, s.runLines(s.commands("Split brain")[:1]), "SEVERAL CLUSTERS")
-		s.follow("Split brain")
+		testkit.Contains(one.t, s.follow("Split brain"), "SEVERAL CLUSTERS")
+		s.giveUp(two, three)
 		s.checkServing()
 	})
 	s.hosts.step("a member's data is bad", func() {
 		three.damageData()
-		s.follow("Data corruption on one member" + kind)
+		s.rejoin(three, one)
 		s.checkServing()
 	})
 	s.hosts.step("a host is gone", func() {
 		one.loseDisk()
-		s.follow("Host loss" + kind)
+		s.rejoin(one, two)
 		s.checkServing()
 	})
 	s.hosts.step("the majority is gone", func() {
 		two.loseDisk()
 		three.loseDisk()
-		s.follow("Quorum loss" + kind)
+		s.follow("Quorum loss")
 		s.checkServing()
 	})
-	s.hosts.step("the cluster is restored", func() { s.rollBack(kind) })
+	s.hosts.step("the cluster is restored", s.rollBack)
 	if s.sockets {
-		s.hosts.step("all hosts are lost", func() { s.loseAll(kind) })
-		s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
+		s.splitBrains()
+		s.hosts.step("all hosts are lost", s.loseAll)
+		s.hosts.step("all hosts have moved", s.changeAddress)
 		return
 	}
 	s.hosts.step("the commands of 1.9.0 still work", func() {
@@ -172,7 +174,7 @@ func lossesBesideEtcd(s *site) {
 		three.write("/etc/default/etcd", etcdSettings)
 		three.run("systemctl stop kvd; mkdir -m 0700 /var/lib/etcd; mv /var/lib/kvd/member /var/lib/etcd/; systemctl start etcd")
 		s.checkServing()
-		s.follow("Data corruption on one member/On an etcd member")
+		s.follow("Rejoin a host/On an etcd member")
 		s.checkServing()
 		one.run("kvctl member may-stop --wait=2m && kvctl member may-stop --release") // etcd counts toward quorum
 	})
@@ -198,6 +200,8 @@ func lossesBesideEtcd(s *site) {
 // site is the three hosts of docs/guides/disaster-recovery.md, which share a directory for backups.
 type site struct {
 	book    *runbook
+	kind    clusterKind
+	net     *oracle.Network
 	hosts   hostGroup
 	sockets bool // the socket units are enabled
 	writes  int  // keys below app/ that were acknowledged
@@ -206,13 +210,13 @@ type site struct {
 	backupDir string // the cluster's backup directory, which a restore changes
 }
 
-func newSite(t *testing.T, book *runbook, sockets bool) *site {
-	s := &site{book: book, sockets: sockets, backupDir: "/mnt/backup/kvd"}
-	p, net, shared := fixtures(t), oracle.NewNetwork(t), t.TempDir()
+func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site {
+	s := &site{book: book, kind: kind, net: oracle.NewNetwork(t), sockets: sockets, backupDir: "/mnt/backup/kvd"}
+	p, shared := fixtures(t), t.TempDir()
 	testkit.Must(t, os.Chmod(shared, 0o755))
 	for i := range 3 {
 		name := fmt.Sprint("host", i+1)
-		h := newHostIn(t, name, net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
+		h := newHostIn(t, name, s.net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
 		h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
 		h.run("dpkg -i " + p.deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
 			printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
@@ -250,14 +254,14 @@ func (s *site) write() {
 }
 
 // rollBack deletes all keys, and restores the running cluster to the time before that.
-func (s *site) rollBack(kind string) {
+func (s *site) rollBack() {
 	const section = "Restore a cluster from backup"
 	one, before := s.hosts[0], s.backupDir
 	one.expect("kvctl del --prefix app/", fmt.Sprint(s.writes))
 	s.waitBackup()
 	id := one.run(`kvctl status | sed -n 's/^cluster \([0-9a-f]*\) .*/\1/p'`)
 	replace := strings.Replace(s.commands(section + "/Roll back a running cluster")[0], "CLUSTER", id, 1)
-	s.runWithSlips(append([]string{replace}, s.commands(section + kind)[1:]...))
+	s.runWithSlips(append([]string{replace}, s.commands(section)[1:]...))
 	s.checkServing()
 	if s.backupDir == before {
 		one.t.Errorf("the restored cluster still has the backup directory %s", before)
@@ -270,12 +274,12 @@ func (s *site) rollBack(kind string) {
 }
 
 // loseAll restores the cluster on newly installed hosts.
-func (s *site) loseAll(kind string) {
+func (s *site) loseAll() {
 	s.waitBackup()
 	for _, h := range s.hosts {
 		h.loseDisk()
 	}
-	s.follow("Restore a cluster from backup" + kind)
+	s.follow("Restore a cluster from backup")
 	s.checkServing()
 }
 
@@ -297,16 +301,105 @@ func (s *site) deleteAndRestoreKeys() {
 }
 
 // changeAddress moves all hosts to another network while they are stopped, and recovers on one of them.
-func (s *site) changeAddress(kind string) {
+func (s *site) changeAddress() {
 	for _, h := range s.hosts {
 		h.run("systemctl stop kvd.socket kvd-peer.socket kvd")
-		h.changeAddress(strings.Replace(h.run("hostname -I"), "10.0.0.", "10.0.1.", 1))
-		if h != s.hosts[0] && strings.Contains(kind, "static") {
+		h.changeAddress(strings.Replace(h.address(), "10.0.0.", "10.0.1.", 1))
+		if h != s.hosts[0] && s.kind == staticConfig {
 			h.run(`sed -i 's/10\.0\.0\./10.0.1./g' /etc/kvd/kvd.toml`)
 		}
 	}
-	s.runLines(lines(strings.ReplaceAll(strings.Join(s.commands("Quorum loss"+kind), "\n"), "10.0.0.", "10.0.1.")))
+	s.runLines(lines(strings.ReplaceAll(strings.Join(s.commands("Quorum loss"), "\n"), "10.0.0.", "10.0.1.")))
 	s.checkServing()
+}
+
+// splitBrains splits the cluster twice by a mistaken recovery, and keeps each side once.
+func (s *site) splitBrains() {
+	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
+	s.hosts.step("the original side of a split is kept", func() {
+		next := joinCommand.FindString(s.split(three))
+		var four *host
+		if s.kind == builtinCA { // The recovered host is then no longer a single member.
+			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4"))
+			four.installAndRun(next)
+		}
+		two.run("systemctl restart --no-block kvd")
+		for _, h := range s.hosts[:2] { // Neither has kept its quorum.
+			h.waitFor("journalctl -u kvd -n 20", "the removal was reported by")
+		}
+		if four != nil {
+			four.run("systemctl stop kvd")
+		}
+		s.giveUp(three)
+		s.checkServing()
+	})
+	s.hosts.step("the recovered side of a split is kept", func() {
+		s.split(one)
+		s.write()
+		s.giveUp(two, three)
+		s.checkServing()
+	})
+}
+
+// split recovers the cluster on a host that is only cut off, and waits until all hosts report the result.
+// It returns the output of the recovery.
+func (s *site) split(recovered *host) string {
+	others := slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return h == recovered })
+	oracle.IP(recovered.t, recovered.space, "link", "set", "host0", "down")
+	others[0].waitFor("kvctl put original side --command-timeout=2s", "OK")
+	recovered.waitFor("kvctl status --command-timeout=2s", "NO QUORUM")
+	output := recovered.run("kvd cluster recover --yes")
+	oracle.IP(recovered.t, recovered.space, "link", "set", "host0", "up")
+	for _, h := range s.hosts {
+		h.waitFor("kvctl status --command-timeout=2s", "SEVERAL CLUSTERS")
+	}
+	return output
+}
+
+// giveUp follows the steps in "Split brain". It keeps the side of host1.
+func (s *site) giveUp(side ...*host) {
+	for _, h := range side {
+		h.run("systemctl stop kvd.socket kvd-peer.socket kvd")
+	}
+	for _, h := range s.hosts {
+		if !slices.Contains(side, h) {
+			h.run("systemctl start --no-block kvd")
+		}
+	}
+	s.write()
+	for _, h := range side {
+		s.rejoin(h, s.hosts[0])
+	}
+}
+
+// swapAddresses checks that the commands on host1 do not take host2 for the local member, although
+// kvd.toml still has the address that host2 now uses.
+func (s *site) swapAddresses() {
+	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
+	one.run("systemctl stop kvd")
+	two.run("systemctl stop kvd")
+	one.changeAddress("10.0.0.2")
+	two.changeAddress("10.0.0.1")
+	one.run("systemctl start --no-block kvd")
+	two.run("systemctl start --no-block kvd")
+	one.waitFor("kvctl member list", "host1, https://10.0.0.2:2380", "host2, https://10.0.0.1:2380")
+	s.checkServing()
+
+	one.run("kvctl snapshot save old.db && systemctl stop kvd")
+	two.waitFor("kvctl put newer write --command-timeout=2s", "OK")
+	three.run("systemctl stop kvd")
+	two.waitFor("kvctl status --command-timeout=2s", "NO QUORUM")
+	one.expectFailure(78, "kvd cluster recover --yes", "this member and the running members are a quorum")
+	one.waitFor("echo no | TERM=dumb script -qec 'kvd cluster recover --from old.db' /dev/null", "host2 at https://10.0.0.1:2380: runs")
+	three.run("systemctl start kvd")
+	one.run("truncate -s 5000 /var/lib/kvd/member/snap/db")
+	s.rejoin(one, two)
+	s.checkServing()
+}
+
+func (h *host) address() string {
+	h.t.Helper()
+	return h.run("hostname -I")
 }
 
 // changeAddress gives the host another address, from outside: the host has no right to.

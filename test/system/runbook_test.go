@@ -18,7 +18,7 @@ type runbook struct {
 	blocks map[string][]string // "section" or "section/subsection": the lines of each block
 
 	mu    sync.Mutex
-	typed map[string]bool
+	typed map[string]bool // by "heading: line"
 }
 
 func readRunbook(t *testing.T) *runbook {
@@ -42,47 +42,81 @@ func readRunbook(t *testing.T) *runbook {
 	return r
 }
 
-// untyped returns the headings whose commands no test has run.
-func (r *runbook) untyped() (headings []string) {
-	for where := range r.blocks {
-		if !r.typed[where] {
-			headings = append(headings, where)
+// untyped returns the commands that no test has run, each with its heading.
+func (r *runbook) untyped() (commands []string) {
+	for where, block := range r.blocks {
+		for _, line := range block {
+			if !r.typed[where+": "+line] {
+				commands = append(commands, where+": "+line)
+			}
 		}
 	}
-	slices.Sort(headings)
-	return headings
+	slices.Sort(commands)
+	return commands
 }
 
 var token = regexp.MustCompile(`kvd1-\S+`)
 
+// A clusterKind is how a cluster was set up. In the guide, a comment marks each command that applies to only one.
+type clusterKind string
+
+const (
+	builtinCA    clusterKind = "built-in CA"
+	staticConfig clusterKind = "static configuration"
+)
+
+// commands returns the lines that apply to this kind of cluster, without their comments. It repeats a line with
+// the prompt "others#" for host2 and host3.
+func (kind clusterKind) commands(block []string) (lines []string) {
+	for _, line := range block {
+		line, only, isMarked := strings.Cut(line, "  # ")
+		if isMarked && clusterKind(only) != kind {
+			continue
+		}
+		line = strings.TrimSpace(line)
+		if command, found := strings.CutPrefix(line, "others# "); found {
+			lines = append(lines, "host2# "+command, "host3# "+command)
+		} else {
+			lines = append(lines, line)
+		}
+	}
+	return lines
+}
+
 // TestEveryRecoveryTakesOneCommandPerHost checks the promise at the top of the guide.
 func TestEveryRecoveryTakesOneCommandPerHost(t *testing.T) {
 	t.Parallel()
-	for where, lines := range readRunbook(t).blocks {
+	for where, block := range readRunbook(t).blocks {
 		if strings.Contains(where, "etcd") {
 			continue
 		}
-		seen := map[string]bool{}
-		for _, line := range lines {
-			name, command, _ := strings.Cut(line, "# ")
-			if seen[name] || name == "each" || !strings.HasPrefix(command, "kv") || strings.ContainsAny(command, "|;&$>") {
-				t.Errorf("%s: %q is not the only command on its host, or not a plain kvd or kvctl command", where, line)
+		for _, kind := range []clusterKind{builtinCA, staticConfig} {
+			seen := map[string]bool{}
+			for _, line := range kind.commands(block) {
+				name, command, _ := strings.Cut(line, "# ")
+				if seen[name] || name == "each" || !strings.HasPrefix(command, "kv") || strings.ContainsAny(command, "|;&$>") {
+					t.Errorf("%s: %q is not the only command on its host, or not a plain kvd or kvctl command", where, line)
+				}
+				seen[name] = true
 			}
-			seen[name] = true
 		}
 	}
 }
 
-// commands returns the lines below a heading, and records that a test has run them.
+// commands returns the lines below a heading that apply to the site, and records that a test has run them.
 func (s *site) commands(where string) []string {
 	s.hosts[0].t.Helper()
-	lines := s.book.blocks[where]
+	lines := s.kind.commands(s.book.blocks[where])
 	if len(lines) == 0 {
 		s.hosts[0].t.Fatalf("docs/guides/disaster-recovery.md has no commands below %q", where)
 	}
 	s.book.mu.Lock()
 	defer s.book.mu.Unlock()
-	s.book.typed[where] = true
+	for _, line := range s.book.blocks[where] {
+		if s.kind.commands([]string{line}) != nil {
+			s.book.typed[where+": "+line] = true
+		}
+	}
 	return lines
 }
 
@@ -93,6 +127,13 @@ func (s *site) follow(where string) string {
 		return s.runLines(s.commands(where))
 	}
 	return s.runWithSlips(s.commands(where))
+}
+
+// rejoin follows "Rejoin a host" on h, with the help of a running member.
+func (s *site) rejoin(h, member *host) {
+	h.t.Helper()
+	roles := strings.NewReplacer("host3#", h.name+"#", "host1#", member.name+"#", "10.0.0.1", member.address())
+	s.runWithSlips(lines(roles.Replace(strings.Join(s.commands("Rejoin a host"), "\n"))))
 }
 
 // expand splits a line into its hosts and its command, and fills in the placeholders. The prompt
