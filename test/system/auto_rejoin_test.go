@@ -15,7 +15,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 	net, hosts := oracle.NewNetwork(t), make(hostGroup, 3)
 	for i := range hosts {
 		name := fmt.Sprintf("kvd%d", i+1)
-		hosts[i] = newHostIn(t, name, net.Join(name, "host0", fmt.Sprintf("10.78.0.%d", i+1)))
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", fmt.Sprintf("10.78.0.%d", i+1)), "--bind="+t.TempDir()+":/mnt/disk")
 	}
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	next := joinCommand.FindString(one.installAndRun("kvd cluster create --auto-rejoin"))
@@ -46,6 +46,33 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 	hosts.step("damaged data is set aside", func() {
 		replaces(three, "truncate -s 5000 /var/lib/kvd/member/snap/db", "the old data is in /var/lib/kvd/member.bad-")
 	})
+	hosts.step("a member waits for a disk that is missing after a reboot", func() {
+		const mount = "mount --bind /mnt/disk /var/lib/kvd"
+		id := two.run("kvctl member list | grep kvd2 | cut -d, -f1")
+		two.run("systemctl stop kvd && cp -a /var/lib/kvd/. /mnt/disk && rm -r /var/lib/kvd/* && " + mount + " && systemctl start kvd")
+		two.waitFor("cat /var/lib/kvd-rejoin/member.json", `"mounts"`)
+		two.powerOff()
+		two.powerOn()
+		two.waitForSystemd()
+		two.waitFor("journalctl -b -u kvd", "/var/lib/kvd, which is not mounted")
+		two.run("test ! -e /var/lib/kvd/member && " + mount)
+		two.waitFor("kvctl get greeting", "hello")
+		two.expect("kvctl member list | grep kvd2", id)
+	})
+	hosts.step("a host that was restored from an image joins at a new address", func() {
+		const state = "/var/lib/kvd /var/lib/kvd-rejoin"
+		old := one.run("kvctl member list | grep kvd2 | cut -d, -f1")
+		two.run("systemctl stop kvd && tar -cf image.tar " + state + " && systemctl start kvd")
+		one.moveLeader("kvd1")
+		two.waitFor("kvctl put after image", "OK")
+		two.run("systemctl stop kvd && rm -r /var/lib/kvd/* && tar -C / -xf image.tar")
+		two.changeAddress("10.78.0.12")
+		two.run("systemctl start --no-block kvd")
+		two.waitFor("journalctl -u kvd -n 20", "this host was not found at the member's peer URL")
+		two.expect(joinCommand.FindString(one.run("kvctl cluster invite"))+" --yes", "a member of the cluster, and votes")
+		two.expect("kvctl get after", "image")
+		one.waitFor("kvctl member list | grep -v "+old, "kvd2, https://10.78.0.12:2380")
+	})
 	hosts.step("a running copy of a host is reset without harm to the original", func() {
 		copied := newHostIn(two.t, "copy", net.Join("copy", "host0", "10.78.0.4"))
 		copied.installAndRun("systemctl stop kvd")
@@ -54,7 +81,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 		three.run("systemctl start kvd")
 		copied.write("/root/files.tar", string(files))
 		copied.run("tar -C / -xf /root/files.tar && systemctl start --no-block kvd")
-		copied.waitFor("kvctl status", "is still running at")
+		copied.waitFor("kvctl status", "this host is a copy and takes no part in the cluster")
 		if out := copied.expect("kvd cluster reset --yes", "appears to be its copy", "no longer in a cluster"); mentions(out, "member remove") {
 			two.t.Errorf("the command advises removing the original:\n%s", out)
 		}
