@@ -61,7 +61,8 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 // member would form a second cluster beside it. c is the configuration that uses the data directory
 // into which r restores.
 func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o offline.Options) error {
-	here := remoteMembers([]member.Member{{PeerURLs: config.URLStrings(c.Advertise.Peer)}, {PeerURLs: r.Member.Advertised}})
+	s := surveyorOf(c)
+	here := remoteMembers([]member.Member{{PeerURLs: s.ownPeerURLs()}, {PeerURLs: r.Member.Advertised}})
 	if len(here) == 0 {
 		return nil
 	}
@@ -69,7 +70,6 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 		return slices.ContainsFunc(here, func(h member.Member) bool { return sameURLs(h.PeerURLs, m.PeerURLs) })
 	}
 	source, _ := offline.ContentsOf(ctx, r.Snapshot, o) // The restore reports an unreadable source.
-	s := surveyorOf(c)
 	others := s.surveyOthers(ctx, localState{}, slices.DeleteFunc(slices.Concat(s.configuredMembers(), remoteMembers(source.Members)), isHere))
 	found := clusterWith(others, isHere, source.Members, len(r.Member.Cluster) == 1)
 	if found == "" {
