@@ -20,7 +20,7 @@ type Membership struct{ cluster *cluster }
 // Membership returns the server's Membership.
 func (s *Server) Membership() Membership { return Membership{s.cluster} }
 
-// Change removes a member, or adds one.
+// Change removes a member, or adds one. Only autopilot's plans promote a member, through replace.Fenced.
 func (m Membership) Change(ctx context.Context, c member.Change) error {
 	if c.Type == raftpb.ConfChangeRemoveNode {
 		_, err := m.cluster.memberRemove(ctx, &pb.MemberRemoveRequest{ID: uint64(c.ID)}, nil)

@@ -100,6 +100,7 @@ func newCoordinator(m *memberRole) *restart.Coordinator {
 	return restart.New(restart.Dependencies{
 		Surveyor: m.cluster.surveyor, Propose: m.replica.Propose, RequestRestart: request, Serving: m.api.CaughtUp, Renew: m.renewLease,
 		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
+		IsDisputed: func() bool { return len(m.split.reports.current()) > 0 },
 		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
 	})
 }

@@ -225,9 +225,8 @@ func (w *splitWatch) askFormer(ctx context.Context, own peer.Side) {
 // isReplaced reports whether a member of this cluster has run at the address of a former member. That
 // includes the former member itself, if an interrupted recovery has not removed it.
 func (w *splitWatch) isReplaced(former member.Member) bool {
-	isFormerURL := func(url string) bool { return slices.Contains(former.PeerURLs, url) }
 	return slices.ContainsFunc(w.cluster.replica.View().Members.Members(), func(m member.Member) bool {
-		return m.ID == former.ID || m.Started() && slices.ContainsFunc(m.PeerURLs, isFormerURL)
+		return m.ID == former.ID || m.Started() && member.ShareURL(m.PeerURLs, former.PeerURLs)
 	})
 }
 

@@ -52,7 +52,7 @@ func (m *Member) isWriter() bool { return !m.GetIsLearner() && m.CanWrite() }
 // spareVoters returns how many voters can write beyond a quorum. It is negative without a quorum.
 func (v *Cluster) spareVoters() int {
 	all, _ := v.voters()
-	return v.writers() - (all/2 + 1)
+	return v.writers() - member.Quorum(all)
 }
 
 // losingQuorum reports whether too few voters can write, but a request through the Raft log still
@@ -65,7 +65,7 @@ func (v *Cluster) losingQuorum() bool {
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
 func (v *Cluster) FailuresTolerated() int {
 	all, _ := v.voters()
-	return max(connections{v}.connectedWriters()-(all/2+1), 0)
+	return max(connections{v}.connectedWriters()-(member.Quorum(all)), 0)
 }
 
 // capacity describes how many voters count toward quorum.

@@ -55,7 +55,7 @@ func (c *JoinClient) Preview(ctx context.Context) (*Preview, error) {
 // host that only needs certificates while there is no quorum.
 func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, host *joiningHost, now time.Time) *Preview {
 	c := s.cluster.View()
-	all := c.Members.Records()
+	all := c.Members.Membership()
 	p := &Preview{Standing: standingOf(host.memberID, c), Cluster: PeersOf(all, 0, ""), Members: all, Vacancy: c.Vacancy().Awaits(host.Name)}
 	var old survey.Member
 	if m := host.namesake(all, record.host(host.Key)); m != nil {
@@ -152,16 +152,16 @@ func (s *JoinServer) admit(ctx context.Context, record *TokenRecord, host *joini
 	if err := host.checkReachable(ctx); err != nil {
 		return err
 	}
-	// Record the use of the token first, so that the host can retry after a failure. If the replaced
-	// member requested the token, its removal invalidates the token for hosts that have not used it yet.
-	if err := s.tokens.recordUse(record.ID(), host.JoinedHost); err != nil {
-		return err
-	}
 	r := replace.Request{Old: old.ID, New: member.Member{PeerURLs: []string{host.URL}, Learner: true}}
 	r.MaxLearners, r.LimitNote = s.cluster.LearnerLimit(ctx, old.ID)
 	steps, obstacle := replace.Plan(s.cluster.Confirm(ctx), r)
 	if obstacle != nil {
 		return obstacle
+	}
+	// Record the use of the token first, so that the host can retry after a failure. If the replaced
+	// member requested the token, its removal invalidates the token for hosts that have not used it yet.
+	if err := s.tokens.recordUse(record.ID(), host.JoinedHost); err != nil {
+		return err
 	}
 	return replace.Execute(ctx, s.cluster, steps, func(step replace.Step) {
 		switch step.Kind {

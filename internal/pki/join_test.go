@@ -64,7 +64,7 @@ func (p *fakeCluster) Members(context.Context) ([]member.Member, error) {
 func (p *fakeCluster) View() survey.Cluster {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	c := survey.Cluster{Self: 1, Members: survey.Of(p.all), Removed: p.removed, Corrupt: p.corrupt}
+	c := survey.Cluster{Self: 1, Members: survey.MembersOf(p.all), Removed: p.removed, Corrupt: p.corrupt}
 	for i, m := range p.all {
 		c.Members[i].Presence = survey.Up
 		if slices.Contains(p.down, m.ID) {

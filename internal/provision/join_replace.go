@@ -81,7 +81,7 @@ func (j *join) wasRecoveredApart(ctx context.Context, p *pki.Preview) bool {
 // isApart reports whether the member list of the local member, self, has no other member in common with
 // that of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
 func (j *join) isApart(known []member.Member, self member.ID) bool {
-	others := survey.Of(j.listed).Without(self).IDs()
+	others := survey.MembersOf(j.listed).Without(self).IDs()
 	isShared := func(m member.Member) bool { return slices.Contains(others, m.ID) }
 	return len(known) > 0 && len(others) > 0 && !slices.ContainsFunc(known, isShared)
 }
@@ -92,7 +92,7 @@ func (j *join) hasVoteToReclaim(ctx context.Context, p *pki.Preview) bool {
 	if p.Replaces != 0 || p.Vacancy {
 		return p.ReplacesVoter || p.Vacancy
 	}
-	return p.Members != nil && isMissingVoter(j.knownMembers(ctx), j.data.member, p.Members)
+	return p.Members != nil && lostVoteInRecovery(j.knownMembers(ctx), j.data.member, p.Members)
 }
 
 // whyDamaged returns what is wrong with the data of a stopped member, or "" if it finds nothing.
@@ -134,7 +134,7 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 		_, _, err := j.member.members(clientv3.WithRequireLeader(ctx))
 		return err != nil
 	}
-	mayRun := survey.Of(known).Without(j.data.member).Where(func(m survey.Member) bool {
+	mayRun := survey.MembersOf(known).Without(j.data.member).Where(func(m survey.Member) bool {
 		moved := slices.ContainsFunc(p.Cluster, func(peer pki.Peer) bool { return sameURLs(peer.PeerURLs, m.PeerURLs) })
 		return !moved && survey.Accepts(ctx, m.PeerURLs...)
 	}).IDs()

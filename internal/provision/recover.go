@@ -273,7 +273,7 @@ func (r *recovery) awaitExit(ctx context.Context, removed survey.Members) {
 	}
 	r.Printf("Waiting for the removed members to exit.")
 	for deadline := time.Now().Add(exitTimeout); ; {
-		removed = r.probe(ctx, removed.Records()).RunningIn(r.local.cluster)
+		removed = r.probe(ctx, removed.Membership()).RunningIn(r.local.cluster)
 		if len(removed) == 0 {
 			return
 		}

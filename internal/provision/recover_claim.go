@@ -118,7 +118,7 @@ func (r *recovery) checkUnrivaled(ctx context.Context) error {
 		return nil
 	}
 	look := func() error {
-		now := r.probe(ctx, r.others.Records())
+		now := r.probe(ctx, r.others.Membership())
 		if live := now.Live(); len(live) > 0 {
 			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s", live[0], live[0].Report.Cluster, r.joinAdvice())
 		}

@@ -373,7 +373,7 @@ func (r *restoration) setMemberAside() error {
 func (r *restoration) removeOthers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
-	others := survey.Of(r.local.members).Without(r.local.id)
+	others := survey.MembersOf(r.local.members).Without(r.local.id)
 	running := r.others.RunningIn(r.local.cluster).IDs()
 	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
 	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })

@@ -66,6 +66,8 @@ type rejoin struct {
 	confirmed   func() (bool, error)
 	now         func() time.Time
 
+	record      survey.Record // the last one seen
+	recordSince time.Time
 	// mayLeave returns an error if the cluster of the local data is still in use. next holds the
 	// members of the cluster to join. It may be nil.
 	mayLeave func(ctx context.Context, next []member.Member) error
@@ -104,10 +106,15 @@ func (r *rejoin) run(ctx context.Context) error {
 
 // survey surveys the cluster. It does not connect to this host's socket units, which would start the member.
 func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
-	return r.cluster.survey(ctx, func(m member.Member) bool {
+	c, err := r.cluster.survey(ctx, func(m member.Member) bool {
 		isOwn := m.ID == r.self.ID || m.Name == r.self.Name || r.self.isAt(&m)
 		return isOwn && r.service != nil && r.self.isLocal(ctx, m.PeerURLs)
 	})
+	if c.Record != r.record {
+		r.record, r.recordSince = c.Record, r.now()
+	}
+	c.RecordAge = r.now().Sub(r.recordSince)
+	return c, err
 }
 
 // confirm returns nil if the plan that was just printed may be carried out.
@@ -228,7 +235,7 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 		if err != nil {
 			return err
 		}
-		all = c.Members.Records()
+		all = c.Members.Membership()
 		steps, obstacle := replace.Plan(c, p.request)
 		if obstacle != nil {
 			return obstacle
@@ -245,7 +252,7 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 		}
 		return replace.Execute(ctx, r.cluster, steps[addition:], report)
 	})
-	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.Of(all).IDs(), id) })
+	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.MembersOf(all).IDs(), id) })
 	if err == nil && len(corrupt) > 0 {
 		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
 	}

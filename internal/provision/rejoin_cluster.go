@@ -175,7 +175,7 @@ func (d *clusterClient) survey(ctx context.Context, isLocal func(member.Member) 
 	if err != nil {
 		return survey.Cluster{}, fmt.Errorf("get the member list: %w", err)
 	}
-	c := survey.Cluster{ID: id, Members: survey.Of(all), Confirmed: true}
+	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true}
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout+apiclient.DialTimeout)
 	defer cancel()
 	raised, err := d.client.AlarmList(ctx)

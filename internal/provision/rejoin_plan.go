@@ -31,7 +31,7 @@ type rejoinPlan struct {
 
 // plan finds the member in the survey and decides which changes are needed.
 func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err error) {
-	all := c.Members.Records()
+	all := c.Members.Membership()
 	p.self, p.foreign = r.self, r.isForeign(c.ID, all)
 	if p.foreign {
 		if err := r.checkSuccessor(c.ID, all); err != nil {
@@ -108,7 +108,7 @@ func (r *rejoin) wantsVote(c survey.Cluster, p rejoinPlan) bool {
 		return earlier.Promote
 	}
 	// A spare that was promoted to voter still has spare = true in its configuration.
-	return !stored.Learner && !r.spare || isMissingVoter(r.old.Members, r.self.ID, c.Members.Records())
+	return !stored.Learner && !r.spare || lostVoteInRecovery(r.old.Members, r.self.ID, c.Members.Membership())
 }
 
 // isForeign reports whether the local data belongs to another cluster than the given one. Hosts that
@@ -128,7 +128,7 @@ func (r *rejoin) isForeign(id member.ClusterID, all []member.Member) bool {
 // the user must also name the other cluster with --endpoints. Finding it through initial-cluster is
 // not enough, because this may be the host that was just restored.
 func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error {
-	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, survey.Of(all))
+	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, survey.MembersOf(all))
 	known := slices.Concat(r.old.Members, r.initial)
 	related := slices.ContainsFunc(all, func(m member.Member) bool {
 		return slices.ContainsFunc(known, func(k member.Member) bool {
@@ -203,7 +203,7 @@ func (r *rejoin) planUpdate(ctx context.Context, all []member.Member) (*member.M
 		}
 	}
 	return nil, fmt.Errorf("nothing was changed: the cluster's only member, %s, does not accept peer connections from other hosts; "+
-		"set listen-peer-urls and initial-advertise-peer-urls on its host, restart it, and run this command again", survey.Of(all))
+		"set listen-peer-urls and initial-advertise-peer-urls on its host, restart it, and run this command again", survey.MembersOf(all))
 }
 
 // printPlan prints the steps of the plan.
@@ -228,8 +228,10 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 		r.Printf("  - it has already been added again, as member %s", p.added.ID)
 	case p.promote && r.options.Voter:
 		r.Printf("  - add it again, as a learner despite --voter, because the cluster would have no quorum until a new voter has started")
-	case p.request.New.Learner:
+	case p.promote:
 		r.Printf("  - add it again, as a learner")
+	case p.request.New.Learner:
+		r.Printf("  - add it again, as a learner that is not promoted")
 	default:
 		r.Printf("  - add it again, as a voter")
 	}

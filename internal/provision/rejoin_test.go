@@ -122,7 +122,7 @@ func (t *fakeCluster) Propose(_ context.Context, r *state.Request) error {
 
 func (t *fakeCluster) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
 	id, all, err := t.members(ctx)
-	c := survey.Cluster{ID: id, Members: survey.Of(all), Confirmed: true, Corrupt: slices.Clone(t.alarmed), Alarms: len(t.alarmed), Record: t.record}
+	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true, Corrupt: slices.Clone(t.alarmed), Alarms: len(t.alarmed), Record: t.record}
 	for i := range c.Members {
 		m := &c.Members[i]
 		m.Presence = survey.Up
@@ -349,7 +349,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2] }, "specify other endpoints with --endpoints"},
 		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
 		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
-		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is running"},
+		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is still connected or is running"},
 		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
 		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
 		{"a member that the quorum needs", func(s *rejoinFixture) {
@@ -561,7 +561,7 @@ func TestARejoinRecordsTheVacancyOfAVoter(t *testing.T) {
 			s.fakeCluster.alarmed = []member.ID{s.id}
 		}
 		testkit.Must(t, s.run())
-		if v := (survey.Cluster{Members: survey.Of(s.fakeCluster.all), Record: s.fakeCluster.record}).Vacancy(); !v.Awaits("n3") {
+		if v := (survey.Cluster{Members: survey.MembersOf(s.fakeCluster.all), Record: s.fakeCluster.record}).Vacancy(); !v.Awaits("n3") {
 			t.Errorf("with an alarm: %t; the vacancy is %+v", alarmed, v)
 		}
 	}
@@ -574,6 +574,7 @@ func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
 			before := append(slices.Clone(s.fakeCluster.all), member.Member{ID: 4, Name: "n4"})
 			before[2].Learner, before[3].Learner = wasSpare, !wasSpare
 			s.fakeCluster.all = s.fakeCluster.all[:voters]
+			s.fakeCluster.all[voters-1].ID += member.ID(voters-1) * 10 // The second voter has rejoined.
 			s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
 			testkit.Must(t, s.run())
 			if note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); note.Promote == wasSpare {
@@ -581,6 +582,15 @@ func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestAVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
+	s := newRejoinFixture(t)
+	before := slices.Clone(s.fakeCluster.all)
+	s.fakeCluster.all = s.fakeCluster.all[:2]
+	s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
+	testkit.Must(t, s.run())
+	testkit.Contains(t, s.said.String(), "as a learner that is not promoted")
 }
 
 func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/notice"
@@ -73,12 +74,12 @@ func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.
 	return inherited
 }
 
-// isMissingVoter reports whether the member self is a voter in its stored member list, and the current
-// list has fewer voters, as it has after a recovery.
-func isMissingVoter(stored []member.Member, self member.ID, current []member.Member) bool {
-	voters := member.Voters(stored)
-	_, wasVoter := member.Report{Members: voters}.Member(self)
-	return wasVoter && len(member.Voters(current)) < len(voters)
+// lostVoteInRecovery reports whether the member self is a voter in its stored member list, and a recovery
+// or restore has since left fewer voters. Those keep at most one of the stored members.
+func lostVoteInRecovery(stored []member.Member, self member.ID, current []member.Member) bool {
+	_, wasVoter := survey.MembersOf(stored).Voters().Find(self)
+	kept := survey.MembersOf(current).Where(func(m survey.Member) bool { return slices.Contains(survey.MembersOf(stored).IDs(), m.ID) })
+	return wasVoter && len(kept) <= 1 && len(member.Voters(current)) < len(member.Voters(stored))
 }
 
 // learnerStatus is what a learner reports about its promotion.

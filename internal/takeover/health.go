@@ -36,7 +36,7 @@ func (k *cluster) checkHealth(ctx context.Context) error {
 		problems = append(problems, fmt.Errorf(`the alarm %s is active; remove its cause, and clear it with "alarm disarm"`, alarms.Alarms[0].Alarm))
 	}
 	if record, err := k.client.TimeToLive(request, clientv3.LeaseID(survey.VacancyLease)); err == nil {
-		c := survey.Cluster{Members: survey.Of(k.members), Record: survey.Record(record.GrantedTTL)}
+		c := survey.Cluster{Members: survey.MembersOf(k.members), Record: survey.Record(record.GrantedTTL)}
 		if v := c.Vacancy(); v.Phase == survey.Open {
 			problems = append(problems, fmt.Errorf("the cluster is waiting for %s", v))
 		}

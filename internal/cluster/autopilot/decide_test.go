@@ -35,7 +35,6 @@ type model struct {
 	observation
 	replacer replacer
 	balancer balancer
-	sweeper  replace.Sweeper
 	actions  []action
 	limit    int // if not 0, the leader fails once this many actions have been taken
 	last     decision
@@ -88,7 +87,8 @@ func (m *model) connect(id member.ID, to ...member.ID) {
 // step advances the time by one second and carries out one decision.
 func (m *model) step(decide func(observation) decision) {
 	m.Now = m.Now.Add(time.Second)
-	if m.sweeper.IsDue(m.Cluster, m.Now) {
+	m.RecordAge += time.Second
+	if replace.IsObsolete(m.Cluster) {
 		m.perform(replace.Step{Kind: replace.Clear})
 	}
 	m.last = decide(m.observation)
@@ -105,6 +105,7 @@ func (m *model) step(decide func(observation) decision) {
 func (m *model) perform(s replace.Step) {
 	switch s.Kind {
 	case replace.Record:
+		m.RecordAge = 0
 		m.Record, m.actions = s.Record, append(m.actions, actionRecord)
 	case replace.Clear:
 		m.Record, m.actions = 0, append(m.actions, actionClear)
@@ -305,6 +306,28 @@ func TestSpareReplacesAVoterThatDiesWhileItRejoins(t *testing.T) {
 	m.replaceFor(time.Second)
 	m.wantActions(t, actionRemove, actionPromote, actionClear)
 	m.wantVoters(t, a, b, d)
+}
+
+func TestASpareWithTheNameOfTheLostHostTakesItsPlace(t *testing.T) {
+	m := newModel()
+	m.remove(d)
+	m.beginRejoin(c)
+	m.at(e).Role.Spare = true
+	m.replaceFor(11 * time.Minute)
+	m.wantVoters(t, a, b, e)
+}
+
+func TestAVacancyThatCannotBeFilledDoesNotLeaveOtherVotersUnprotected(t *testing.T) {
+	const fourth, fifth = e + 1, e + 2
+	m := newModel()
+	m.add(fourth, false)
+	m.add(fifth, false)
+	m.at(c).Role.Priority = 0
+	m.beginRejoin(c)
+	m.setUp(e, false)
+	m.setUp(fifth, false)
+	m.replaceFor(11 * time.Minute)
+	m.wantVoters(t, a, b, d, fourth)
 }
 
 func TestOnlyATieBreakerReplacesATieBreaker(t *testing.T) {

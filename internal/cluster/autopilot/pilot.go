@@ -60,7 +60,6 @@ type Pilot struct {
 	// Run owns these fields.
 	replacer    replacer
 	balancer    balancer
-	sweeper     replace.Sweeper
 	verified    member.ID // the spare whose data was last verified
 	verifiedAt  time.Time
 	storedRoles []byte
@@ -103,7 +102,7 @@ func (p *Pilot) poll(ctx context.Context) {
 		p.slowUntil = time.Now().Add(p.timers.Recovery)
 		p.mu.Unlock()
 	}
-	p.sweep(ctx)
+	p.tendVacancy(ctx)
 	o, isCurrent := p.observe(ctx)
 	if !isCurrent { // This member is losing leadership, and observes again at the next poll.
 		return
@@ -121,12 +120,21 @@ func (p *Pilot) poll(ctx context.Context) {
 	p.report(ctx, notice.LeaderPriority, d, p.transfer(ctx, &o, d.Transfer))
 }
 
-// sweep deletes the record of a replacement that has finished or was abandoned.
-func (p *Pilot) sweep(ctx context.Context) {
-	if !p.sweeper.IsDue(p.Surveyor.View(), time.Now()) {
+// tendVacancy reports a replacement that takes long, and deletes the record of one that has ended.
+func (p *Pilot) tendVacancy(ctx context.Context) {
+	c := p.Surveyor.View()
+	self, _ := c.Members.Find(c.Self)
+	switch v := c.Vacancy(); {
+	case self.Learner: // It reports on its own promotion.
+	case c.Leader == c.Self && v.Phase == survey.Open && c.RecordAge >= replace.Turn:
+		p.Notices.Post(notice.Promotion, notice.Waiting, "coordinated restarts are waiting for "+v.String())
+	default:
+		p.Notices.Clear(notice.Promotion)
+	}
+	if !replace.IsObsolete(c) {
 		return
 	}
-	if c := p.Surveyor.Confirm(ctx); !c.Confirmed || !p.sweeper.IsDue(c, time.Now()) {
+	if c = p.Surveyor.Confirm(ctx); !c.Confirmed || !replace.IsObsolete(c) {
 		return
 	}
 	if err := replace.Execute(ctx, p.Changer, replace.Steps{{Kind: replace.Clear}}, nil); err != nil {

@@ -44,13 +44,14 @@ func (r *replacer) decide(o observation) decision {
 		return passiveLeader(&o)
 	}
 	r.track(&o, vacancy)
-	switch {
-	case vacancy.Phase == survey.Open:
-		return r.fill(&o, vacancy)
-	case len(down) > 0:
-		return r.begin(&o, slices.MinFunc(down, func(a, b survey.Member) int { return r.silent[a.ID].Compare(r.silent[b.ID]) }))
+	var d decision
+	if vacancy.Phase == survey.Open {
+		d = r.fill(&o, vacancy)
 	}
-	return decision{}
+	if d.Steps == nil && len(down) > 0 { // A vacancy that cannot be filled must not leave the other voters unprotected.
+		d = r.begin(&o, slices.MinFunc(down, func(a, b survey.Member) int { return r.silent[a.ID].Compare(r.silent[b.ID]) }))
+	}
+	return d
 }
 
 // track updates the times since which the conditions for a replacement have held.
@@ -63,7 +64,7 @@ func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
 	r.ready = r.ready.update(o, func(m survey.Member) bool {
 		return m.IsSpare() && m.Ready && !living.Any(func(voter survey.Member) bool { return !survey.Linked(m, voter) })
 	})
-	hasShownUp := o.Members.Any(func(m survey.Member) bool { return vacancy.IsFilledBy(m) && !m.IsDown() })
+	hasShownUp := o.Members.Any(func(m survey.Member) bool { return vacancy.MayAwait(m) && !m.IsDown() })
 	switch {
 	case vacancy.Phase != survey.Open, hasShownUp, !isWitnessed:
 		r.deserted = time.Time{}
@@ -132,14 +133,16 @@ func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 	request := replace.Request{Automatic: true}
 	if !v.ForSpare {
 		what = "a voter was removed in order to rejoin, and its host is down"
+		learners := o.Members.Where(v.MayAwait)
+		isRecent := func(m survey.Member) bool { return !r.silent.lasted(m.ID, o.Now, r.Timers.DeadAfter) }
 		switch {
 		case r.deserted.IsZero():
 			return decision{}
-		case o.Now.Sub(r.deserted) < r.Timers.DeadAfter:
+		case o.Now.Sub(r.deserted) < r.Timers.DeadAfter, learners.Any(isRecent):
 			return holdf(notice.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
 		}
 		// If the host's learner stayed, it could return and promote itself beside the spare.
-		if learners := o.Members.Where(v.IsFilledBy); len(learners) > 0 {
+		if len(learners) > 0 {
 			request.Old = learners[0].ID
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 )
@@ -91,7 +92,7 @@ func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, 
 func peerOf(c survey.Cluster) Peer {
 	v := c.Vacancy()
 	return Peer{
-		State: Running, Cluster: c.ID, Members: c.Members.Records(), Confirmed: c.Confirmed, Removed: c.Removed, Corrupt: c.Corrupt,
+		State: Running, Cluster: c.ID, Members: c.Members.Membership(), Confirmed: c.Confirmed, Removed: c.Removed, Corrupt: c.Corrupt,
 		Connected: c.Members.Where(survey.Member.IsUp).IDs(), Record: c.Record, Promoting: v.Phase == survey.Open && v.ForSpare, local: &c,
 	}
 }
@@ -102,8 +103,9 @@ func (p Peer) survey() survey.Cluster {
 		return *p.local
 	}
 	c := survey.Cluster{
-		ID: p.Cluster, Members: survey.Of(p.Members), Confirmed: p.Confirmed, Removed: p.Removed,
+		ID: p.Cluster, Members: survey.MembersOf(p.Members), Confirmed: p.Confirmed, Removed: p.Removed,
 		Corrupt: p.Corrupt, Alarms: len(p.Corrupt), Record: p.Record,
+		RecordAge: replace.Turn, // The peer knows the age, and decides again.
 	}
 	for i, m := range p.Members {
 		c.Members[i].Presence = survey.Down
@@ -220,4 +222,4 @@ type Intent struct {
 	Voters   []member.ID      `json:"voters"`  // the voters before the removal, in ascending order
 }
 
-func (i *Intent) recorded() time.Time { return survey.TimeIn(i.New) }
+func (i *Intent) recorded() time.Time { return survey.OriginTime(i.New) }

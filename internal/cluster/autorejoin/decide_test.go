@@ -112,7 +112,7 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 		}, actionBlocked, "(because of b)"},
 		"other rejoin": {func(_ *Self, p *Peer) {
 			p.Members = append(p.Members, learner(survey.Origin{At: testTime(), Voter: true}.ID(urlsOf("d")), "d"))
-		}, actionWait, "a rejoining host to take the place"},
+		}, actionWait, "currently joining at http://d:2380"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := wiped()

@@ -137,32 +137,13 @@ func (f *fenced) Propose(ctx context.Context, r *state.Request) error {
 	return nil
 }
 
-const (
-	// closedFor is how long a leader leaves a closed record in place. The record of a member that runs
-	// until its removal looks closed for an instant.
-	closedFor = time.Second
-	// abandonedAfter is how long any member leaves a record in place that is not open.
-	abandonedAfter = 30 * time.Second
-)
-
-// Sweeper decides when a record that no longer describes a vacancy is deleted. The process that made
-// the record may have died, and the leader may run a server that does not know the record. The zero
-// value is ready for use.
-type Sweeper struct {
-	record survey.Record
-	phase  survey.Phase
-	since  time.Time
-}
-
-// IsDue reports whether the record in a survey should be deleted now.
-func (s *Sweeper) IsDue(c survey.Cluster, now time.Time) bool {
-	phase := c.Vacancy().Phase
-	if c.Record != s.record || phase != s.phase {
-		*s = Sweeper{c.Record, phase, now}
-	}
-	limit := abandonedAfter
+// IsObsolete reports whether the record in a survey should be deleted. The process that made it may have
+// died, and the leader may run a server that does not know it. The leader deletes a closed record sooner,
+// but not at once, because that of a member which runs until its removal looks closed for an instant.
+func IsObsolete(c survey.Cluster) bool {
+	phase, limit := c.Vacancy().Phase, Turn
 	if phase == survey.Closed && c.Leader == c.Self {
-		limit = closedFor
+		limit = time.Second
 	}
-	return c.Record != 0 && phase != survey.Open && now.Sub(s.since) >= limit
+	return c.Record != 0 && phase != survey.Open && c.RecordAge >= limit
 }

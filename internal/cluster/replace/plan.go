@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
@@ -193,21 +194,23 @@ func (p *planner) checkData() *Obstacle {
 	return nil
 }
 
+// Turn is how long a record keeps other replacements of voters from beginning. It is bounded, because a
+// replacement that is stuck must never prevent the repair of another member. While one takes longer,
+// its learner and max-learners keep the order.
+const Turn = 20 * time.Second
+
 // checkTurn allows one replacement of a voter at a time. A request that continues a replacement does
 // not wait, and neither does one for a learner, on which a replacement may depend.
 func (p *planner) checkTurn() *Obstacle {
 	v := p.vacancy
-	isProgressing := p.Members.Any(func(m survey.Member) bool { return m.IsUp() && (v.IsFilledBy(m) || v.ForSpare && m.IsSpare()) })
+	isActive := p.Cluster.Record != 0 && (v.Phase == survey.Pending || v.Phase == survey.Open) && p.RecordAge < Turn
 	origin, _ := survey.OriginOf(p.New)
 	switch {
-	case p.adds && p.Automatic && origin.Voter && v.Phase == survey.Open && v.ForSpare:
+	case p.adds && p.Automatic && origin.Voter && !p.removes && v.Phase == survey.Open && v.ForSpare:
 		return waitf(Busy, "autopilot is promoting a spare in place of a removed voter")
 	case !p.removesVoter():
-	case v.Phase == survey.Pending && p.Cluster.Record != p.record():
-		return waitf(Busy, "another replacement of a voter is about to begin")
-	// A replacement that is stuck must not keep an operator from repairing another member.
-	case v.Phase == survey.Open && (p.Automatic || isProgressing):
-		return waitf(Busy, "waiting for %s", v)
+	case isActive && p.Cluster.Record != p.record():
+		return waitf(Busy, "another voter is being replaced")
 	case p.Spare != 0 && p.RestartLock:
 		return waitf(Busy, "waiting for the restart lock to be released before replacing it")
 	}
@@ -241,10 +244,8 @@ func (p *planner) record() survey.Record {
 
 func (p *planner) steps() (steps Steps) {
 	var recording Steps
-	// A learner leaves a vacancy if it was to replace a voter and no record says so yet.
-	leavesVacancy := p.removes && p.WantsVote(p.old)
-	isRecorded := p.Cluster.Record != 0 && (p.vacancy.Phase == survey.Open || p.vacancy.Phase == survey.Pending)
-	if leavesVacancy && !isRecorded {
+	isRecorded := p.Cluster.Record == p.record() || p.old.Learner && p.Cluster.Record != 0 && p.vacancy.Phase == survey.Open
+	if p.removes && p.WantsVote(p.old) && !isRecorded {
 		if p.Cluster.Record != 0 {
 			recording = append(recording, Step{Kind: Clear})
 		}
@@ -263,7 +264,7 @@ func (p *planner) steps() (steps Steps) {
 			disarmed++
 		}
 	}
-	// A cluster with an alarm grants no lease. The alarm keeps the restart lock closed meanwhile.
+	// A cluster with an alarm grants no lease. Meanwhile, the alarm keeps the voters from restarting.
 	if p.Alarms > 0 && disarmed == p.Alarms {
 		steps = append(steps, recording...)
 	}

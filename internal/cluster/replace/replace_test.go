@@ -102,7 +102,7 @@ func TestARejoinResumesAfterEveryStep(t *testing.T) {
 			t.Errorf("after %d steps, a voter is missing without a vacancy", failAt+1)
 		}
 		testkit.Must(t, m.run(t, rejoin(3)))
-		if !slices.Equal(m.Members.IDs(), []member.ID{1, 2, 13}) || !m.Vacancy().IsFilledBy(*m.at(13)) {
+		if !slices.Equal(m.Members.IDs(), []member.ID{1, 2, 13}) || !m.Vacancy().MayAwait(*m.at(13)) {
 			t.Errorf("after a failure at step %d, the members are %v and the vacancy is %+v", failAt, m.Members.IDs(), m.Vacancy())
 		}
 		if steps, _ := Plan(m.Cluster, rejoin(3)); steps != nil {
@@ -147,25 +147,33 @@ func TestObstaclesPreventEveryStep(t *testing.T) {
 	}
 }
 
-func TestVotersAreReplacedOneAtATimeUnlessAnOperatorPassesAStuckReplacement(t *testing.T) {
-	m := newModel(5)
-	m.stop(4, 5)
-	testkit.Must(t, m.run(t, rejoin(4)))
-	automatic := rejoin(5)
-	automatic.Automatic = true
-	testkit.Contains(t, fmt.Sprint(m.run(t, automatic)), "a rejoining host to take the place of a removed voter")
-	m.at(14).Presence = survey.Up
-	testkit.Contains(t, fmt.Sprint(m.run(t, rejoin(5))), "a rejoining host to take the place of a removed voter")
-	m.stop(14)
-	testkit.Must(t, m.run(t, rejoin(5)))
-	for _, id := range []member.ID{14, 15} {
-		if m.Vacancy().Phase != survey.Open {
-			t.Errorf("the vacancy is not open with %d voters", len(m.Members.Voters()))
+func TestAReplacementDelaysAnotherOnlyForItsTurn(t *testing.T) {
+	for _, automatic := range []bool{false, true} {
+		m := newModel(5)
+		m.stop(4, 5)
+		testkit.Must(t, m.run(t, rejoin(4)))
+		second := rejoin(5)
+		second.Automatic = automatic
+		m.RecordAge = Turn - 1
+		testkit.Contains(t, fmt.Sprint(m.run(t, second)), "another voter is being replaced")
+		m.RecordAge = Turn
+		testkit.Must(t, m.run(t, second))
+		if !m.Vacancy().Awaits("n5") {
+			t.Errorf("the vacancy is %+v", m.Vacancy())
 		}
-		m.at(id).Learner = false
 	}
-	if m.Vacancy().Phase != survey.Closed {
-		t.Errorf("with five voters, the vacancy is %+v", m.Vacancy())
+}
+
+func TestAStuckReplacementDoesNotPreventTheRepairOfACorruptMember(t *testing.T) {
+	m := newModel(5)
+	m.Record, m.RecordAge = survey.NewRecord(m.Members, *m.at(4), false, false), time.Hour
+	m.Members, m.Corrupt, m.Alarms = m.Members.Without(4), []member.ID{5}, 1
+	m.stop(5)
+	r := rejoin(5)
+	r.Automatic = true
+	testkit.Must(t, m.run(t, r))
+	if m.Alarms != 0 {
+		t.Error("the alarm remains")
 	}
 }
 
@@ -178,23 +186,23 @@ func TestASpareMayRejoinWhileAVacancyWaitsForIt(t *testing.T) {
 	testkit.Must(t, m.run(t, r))
 }
 
-func TestOnlyARecordThatIsNotOpenIsSwept(t *testing.T) {
+func TestOnlyARecordThatIsNotOpenBecomesObsolete(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*model)
 		want   time.Duration // 0 for never
 	}{
 		"open":                   {func(m *model) { m.Members = m.Members.Without(3) }, 0},
-		"pending":                {func(m *model) { m.stop(3) }, abandonedAfter},
-		"closed":                 {func(*model) {}, closedFor},
-		"closed, for a follower": {func(m *model) { m.Self = 2 }, abandonedAfter},
+		"pending":                {func(m *model) { m.stop(3) }, Turn},
+		"closed":                 {func(*model) {}, time.Second},
+		"closed, for a follower": {func(m *model) { m.Self = 2 }, Turn},
 	} {
 		m := newModel(3)
 		m.Record = survey.NewRecord(m.Members, *m.at(3), false, false)
 		c.change(m)
-		var s Sweeper
 		var got time.Duration
 		for d := time.Duration(0); d < time.Hour && got == 0; d += time.Second {
-			if s.IsDue(m.Cluster, time.Unix(0, 0).Add(d)) {
+			m.RecordAge = d
+			if IsObsolete(m.Cluster) {
 				got = d
 			}
 		}

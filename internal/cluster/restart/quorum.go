@@ -40,7 +40,8 @@ func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait
 	s := c.Surveyor.Confirm(ctx)
 	note = c.exemption(s, a)
 	// Without quorum or with an alarm, no lock can be taken. The only voter has nobody to take turns with.
-	isLockless := note != "" && (!s.Confirmed || s.Alarms > 0 || len(s.Members.Voters()) == 1)
+	self, _ := s.Members.Find(s.Self)
+	isLockless := note != "" && (!s.Confirmed || self.Learner && s.Alarms > 0 || len(s.Members.Voters()) == 1)
 	if !isLockless {
 		wait = c.obstacle(ctx, s, a)
 	}
@@ -75,7 +76,10 @@ func (c *Coordinator) exemption(s survey.Cluster, a attempt) string {
 	leaderless := time.Since(c.lastLeader)
 	c.mu.Unlock()
 	self, _ := s.Members.Find(s.Self)
-	size := max(len(s.Members.Voters()), s.Vacancy().Voters) // The cluster is only briefly smaller during a replacement.
+	size := len(s.Members.Voters())
+	if s.Vacancy().Phase == survey.Open {
+		size++ // The cluster is only briefly smaller.
+	}
 	switch {
 	case !s.Confirmed && a.needsQuorum && size > 2:
 		return ""
@@ -98,14 +102,21 @@ func (c *Coordinator) exemption(s survey.Cluster, a attempt) string {
 // obstacle returns the condition that prevents the member from stopping, if any.
 func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt) rolling.Wait {
 	self, _ := s.Members.Find(s.Self)
+	joining := s.Members.Where(func(m survey.Member) bool { return m.Learner && !m.Started() })
 	alarms := c.Surveyor.Replica.View().Alarms
 	switch vacancy, locked := s.Vacancy(), c.waitForLock(); {
 	case !s.Confirmed:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
+	case c.IsDisputed():
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, because this member would not start again (see "kvctl doctor")`}
 	case len(alarms) > 0:
 		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", alarms[0].Type)}
 	case vacancy.Phase == survey.Open && !self.Learner:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: vacancy.String()}
+	// The learner may replace a voter whose removal has left no record, as that by an older command.
+	case len(s.Members.Voters()) == 2 && len(joining) > 0 && !self.Learner:
+		detail := fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`, strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: detail}
 	case locked.Reason != "", c.exemption(s, a) != "":
 		return locked
 	}

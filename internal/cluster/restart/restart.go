@@ -38,6 +38,9 @@ type Dependencies struct {
 	RequestRestart func(ctx context.Context, m member.Member, r rolling.Request) error
 	// Serving reports whether the member has finished starting.
 	Serving func() bool
+	// IsDisputed reports whether a peer reports this member as removed, in a split brain. The member would
+	// then exit at its next start.
+	IsDisputed func() bool
 	// Role returns the value of rolling.Member.Role. It may be nil.
 	Role func() *rolling.Role
 	// Renew resets a lease to its full TTL.

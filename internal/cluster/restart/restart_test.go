@@ -38,6 +38,7 @@ type cluster struct {
 	random  *rand.Rand
 	cut     map[[2]member.ID]bool // links that are down
 	maxDown int                   // the most members that were down at once
+	split   bool                  // a recovered host reports the members as removed
 	noLock  bool                  // every grant succeeds and has no effect
 }
 
@@ -163,6 +164,10 @@ func (n *node) start() {
 	coordinator := New(Dependencies{
 		Surveyor: &survey.Surveyor{Self: n.id, Replica: n, Peers: n}, Propose: n.Propose, RequestRestart: n.RequestRestart,
 		Serving: func() bool { return true }, Supervised: true, Logger: slog.New(slog.DiscardHandler),
+		IsDisputed: func() (disputed bool) {
+			n.c.with(func() { disputed = n.c.split })
+			return disputed
+		},
 		Renew: func(context.Context, lease.ID) error { return nil },
 		Restart: func(context.Context) (err error) {
 			n.c.with(func() { err = n.restartErr })
@@ -235,6 +240,9 @@ func (n *node) Barrier(context.Context) error {
 
 func (n *node) ActiveSince(id member.ID) (since time.Time) {
 	n.c.with(func() {
+		if int(id) > len(n.c.nodes) {
+			return
+		}
 		if other := n.c.nodes[id-1]; other.coordinator != nil && !n.c.cut[[2]member.ID{min(id, n.id), max(id, n.id)}] {
 			since = other.since
 		}
@@ -459,9 +467,37 @@ func TestOnlyOneOfTwoVotersMayStop(t *testing.T) {
 	})
 }
 
+func TestTwoVotersWaitForWhatMayHideAReplacement(t *testing.T) {
+	learner := member.Member{ID: 3, PeerURLs: []string{"http://n3"}, Learner: true}
+	for want, entry := range map[string]state.Entry{
+		"the learner at http://n3 to join": {Change: member.Change{Type: raftpb.ConfChangeAddLearnerNode, ID: 3, Member: learner}.Entry(0)},
+		"the alarm NOSPACE":                {Request: &state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE}}},
+	} {
+		withCluster(t, 2, func(t *testing.T, c *cluster) {
+			c.with(func() {
+				c.index++
+				entry.Index, entry.Term = c.index, 1
+				testkit.Must(t, c.machine.Apply(entry).Err)
+			})
+			testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, want)
+		})
+	}
+}
+
+func TestNoMemberRestartsDuringASplitBrain(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.with(func() { c.split = true })
+		c.scheduleAll()
+		c.expect(0, 0)
+		c.nodes[0].expectStatus("the split brain")
+		c.with(func() { c.split = false })
+		c.expect(3, 1)
+	})
+}
+
 func TestNoVoterStopsUntilAVacancyIsFilled(t *testing.T) {
 	withCluster(t, 2, func(t *testing.T, c *cluster) {
-		record := survey.NewRecord(survey.Of(c.nodes[0].View().Members.Members()), survey.Member{}, false, false)
+		record := survey.NewRecord(survey.MembersOf(c.nodes[0].View().Members.Members()), survey.Member{}, false, false)
 		testkit.Must(t, c.commit(state.NewGrant(int64(survey.VacancyLease), int64(record))))
 		testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, "a rejoining host to take the place of a removed voter")
 		c.scheduleAll()

@@ -61,7 +61,7 @@ func Hosts(ctx context.Context, client *peer.Client, o Observer, known []member.
 
 // Probe asks the members concurrently, through their peer ports.
 func Probe(ctx context.Context, client *peer.Client, members []member.Member) Members {
-	all := Of(members)
+	all := MembersOf(members)
 	var probes sync.WaitGroup
 	for i := range all {
 		probes.Go(func() { all[i].probe(ctx, client) })

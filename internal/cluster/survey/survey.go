@@ -33,10 +33,11 @@ type Cluster struct {
 	// also shows that the cluster had quorum.
 	Confirmed bool
 
-	Alarms      int         // the number of active alarms of all kinds
-	Corrupt     []member.ID // the members with a CORRUPT alarm; 0 is the whole cluster
-	RestartLock bool        // a member holds the restart lock
-	Record      Record      // of the replacement in progress; see Cluster.Vacancy
+	Alarms      int           // the number of active alarms of all kinds
+	Corrupt     []member.ID   // the members with a CORRUPT alarm; 0 is the whole cluster
+	RestartLock bool          // a member holds the restart lock
+	Record      Record        // of the replacement in progress; see Cluster.Vacancy
+	RecordAge   time.Duration // for how long the observer has known that record
 }
 
 // Presence says whether a member runs.
@@ -122,8 +123,8 @@ func Linked(a, b Member) bool {
 // Members is a list of surveyed members.
 type Members []Member
 
-// Of returns the given members, with their presence unknown.
-func Of(records []member.Member) Members {
+// MembersOf returns the given members, with their presence unknown.
+func MembersOf(records []member.Member) Members {
 	all := make(Members, len(records))
 	for i, m := range records {
 		all[i].Member = m
@@ -181,8 +182,8 @@ func (all Members) IDs() (ids []member.ID) {
 	return ids
 }
 
-// Records returns the members' records in the membership.
-func (all Members) Records() (records []member.Member) {
+// Membership returns the members as the Raft log describes them.
+func (all Members) Membership() (records []member.Member) {
 	for _, m := range all {
 		records = append(records, m.Member)
 	}

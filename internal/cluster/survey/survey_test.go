@@ -29,10 +29,10 @@ func TestTheMembershipDeterminesThePhaseOfARecord(t *testing.T) {
 			record := NewRecord(before, before[2], tieBreaker, forSpare)
 			down := slices.Clone(before)
 			down[2].Presence = Down
-			for want, members := range map[Phase][]Members{Pending: {down}, Open: {voters(1, 2)}, Closed: {before, voters(1, 2, 4)}} {
+			for want, members := range map[Phase][]Members{Pending: {down}, Open: {voters(1, 2)}, Closed: {before, voters(1, 2, 4), voters(1), voters(1, 4)}} {
 				for _, all := range members {
 					v := Cluster{Members: all, Record: record}.Vacancy()
-					isComplete := want == Closed || v.Voters == 3 && v.ForSpare == forSpare && v.TieBreaker == tieBreaker
+					isComplete := want == Closed || v.ForSpare == forSpare && v.TieBreaker == tieBreaker
 					if v.Phase != want || !isComplete || v.Awaits("n3") != (want == Open && !forSpare) || v.Awaits("n2") {
 						t.Errorf("for a spare: %t, tie-breaker: %t, voters %v: got %+v, want phase %d", forSpare, tieBreaker, all.IDs(), v, want)
 					}
@@ -47,9 +47,8 @@ func TestRecordsAreValidTTLsThatOlderVersionsReadCorrectly(t *testing.T) {
 	if got := SpareRecord([]member.ID{2, 1}); got != 1<<30+365837882 {
 		t.Errorf("the record of a spare is %d", got)
 	}
-	many := voters(1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15)
 	const etcdMaxTTL = 9_000_000_000
-	if got := NewRecord(many, many[0], true, true); got > etcdMaxTTL {
+	if got := fieldBase + 2*tieBreakerBit - 1; got > etcdMaxTTL {
 		t.Errorf("etcd rejects the TTL %d", got)
 	}
 }
@@ -59,7 +58,7 @@ func TestALearnerThatAnOlderVersionAddedForAVoterIsAVacancy(t *testing.T) {
 	for _, wasVoter := range []bool{false, true} {
 		learner := member.Member{ID: Origin{time.Unix(1_800_000_000, 0), wasVoter}.ID(urls), PeerURLs: urls, Learner: true}
 		v := Cluster{Members: append(voters(1, 2), Member{Member: learner})}.Vacancy()
-		if (v.Phase == Open) != wasVoter || v.IsFilledBy(Member{Member: learner}) != wasVoter {
+		if (v.Phase == Open) != wasVoter || v.MayAwait(Member{Member: learner}) != wasVoter {
 			t.Errorf("was a voter: %t; got %+v", wasVoter, v)
 		}
 	}

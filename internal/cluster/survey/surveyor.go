@@ -51,8 +51,10 @@ type Surveyor struct {
 	Replica Replica
 	Peers   Peers
 
-	mu    sync.Mutex
-	roles map[member.ID]knownRole
+	mu          sync.Mutex
+	roles       map[member.ID]knownRole
+	record      Record // the last one seen
+	recordSince time.Time
 }
 
 type knownRole struct {
@@ -67,7 +69,7 @@ func (s *Surveyor) View() Cluster {
 	v, status := s.Replica.View(), s.Replica.Status()
 	c := Cluster{
 		ID: s.Cluster, Self: s.Self, Leader: member.ID(status.Leader), Term: status.Term,
-		Members: Of(v.Members.Members()), Removed: v.Members.RemovedIDs(),
+		Members: MembersOf(v.Members.Members()), Removed: v.Members.RemovedIDs(),
 	}
 	c.readConditions(v)
 	if l, held := v.Leases.Lease(VacancyLease); held {
@@ -75,6 +77,12 @@ func (s *Surveyor) View() Cluster {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if c.Record != s.record {
+		s.record, s.recordSince = c.Record, time.Now()
+	}
+	if c.Record != 0 {
+		c.RecordAge = time.Since(s.recordSince)
+	}
 	for i := range c.Members {
 		m := &c.Members[i]
 		known, found := s.roles[m.ID]

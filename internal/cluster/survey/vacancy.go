@@ -33,10 +33,12 @@ const (
 	spareBase Record = 1 << 30
 	fieldBase Record = spareBase + 1<<32
 
-	hostBits      = 22 // the lowest bits are a digest of the name of the removed voter
-	spareBit      = 1 << hostBits
+	// The fields, from the lowest bit: a part of that checksum, a digest of the removed voter's name, and
+	// two flags.
+	votersBits    = 18
+	hostBits      = 11
+	spareBit      = 1 << (votersBits + hostBits)
 	tieBreakerBit = spareBit << 1
-	votersShift   = hostBits + 2 // the remaining bits are Vacancy.Voters
 )
 
 // Phase is the progress of a recorded replacement. It follows from the record and the membership, so
@@ -48,13 +50,12 @@ const (
 	None    Phase = iota // there is no record
 	Pending              // the voter is about to be removed
 	Open                 // the voter has been removed, and no other has taken its place
-	Closed               // the place has been filled, or the voter has returned; the record can be deleted
+	Closed               // the voter has returned, or the voters have changed since; the record can be deleted
 )
 
 // Vacancy describes the replacement of a voter: which role is missing, and who is to fill it.
 type Vacancy struct {
 	Phase      Phase
-	Voters     int  // the number of voters before the removal; not set in the phase Closed
 	TieBreaker bool // the missing voter is a tie-breaker
 	ForSpare   bool // a spare is to fill it; otherwise the host of the removed voter is
 
@@ -63,15 +64,21 @@ type Vacancy struct {
 
 // NewRecord returns the record of the replacement of a voter by a spare or by its own host.
 func NewRecord(members Members, old Member, tieBreaker, forSpare bool) Record {
-	voters := members.Without(old.ID).Voters()
-	if forSpare && !tieBreaker {
-		return SpareRecord(voters.IDs())
+	v := Vacancy{TieBreaker: tieBreaker, ForSpare: forSpare, host: digest(old.Name)}
+	return v.record(members.Without(old.ID).Voters())
+}
+
+// record returns the record of v, given the voters that remain.
+func (v Vacancy) record(remaining Members) Record {
+	checksum := SpareRecord(remaining.IDs())
+	if v.ForSpare && !v.TieBreaker {
+		return checksum
 	}
-	r := fieldBase + Record(len(voters)+1)<<votersShift + Record(digest(old.Name))
-	if forSpare {
+	r := fieldBase + Record(v.host)<<votersBits + checksum%(1<<votersBits)
+	if v.ForSpare {
 		r += spareBit
 	}
-	if tieBreaker {
+	if v.TieBreaker {
 		r += tieBreakerBit
 	}
 	return r
@@ -88,29 +95,22 @@ func SpareRecord(remaining []member.ID) Record {
 
 func digest(name string) uint32 { return crc32.ChecksumIEEE([]byte(name)) % (1 << hostBits) }
 
-// Vacancy returns the replacement that is in progress.
+// Vacancy returns the replacement that is in progress. A record holds only for the voters that it was
+// made with, so it does not outlast a recovery, a restore, or an operator's own change of the voters.
 func (c Cluster) Vacancy() Vacancy {
-	voters := c.Members.Voters()
-	absent := voters.Where(func(m Member) bool { return !m.IsUp() })
-	switch {
-	case c.Record == 0:
+	if c.Record == 0 {
 		return c.unrecordedVacancy()
-	case c.Record == SpareRecord(voters.IDs()):
-		return Vacancy{Phase: Open, Voters: len(voters) + 1, ForSpare: true}
-	case absent.Any(func(m Member) bool { return c.Record == SpareRecord(voters.Without(m.ID).IDs()) }):
-		return Vacancy{Phase: Pending, Voters: len(voters), ForSpare: true}
-	case c.Record < fieldBase:
-		return Vacancy{Phase: Closed}
 	}
-	fields := c.Record - fieldBase
-	v := Vacancy{
-		Voters: int(fields >> votersShift), host: uint32(fields % (1 << hostBits)),
-		TieBreaker: fields&tieBreakerBit != 0, ForSpare: fields&spareBit != 0,
+	v := Vacancy{ForSpare: true}
+	if fields := c.Record - fieldBase; fields >= 0 {
+		v = Vacancy{TieBreaker: fields&tieBreakerBit != 0, ForSpare: fields&spareBit != 0, host: uint32(fields >> votersBits % (1 << hostBits))}
 	}
+	voters := c.Members.Voters()
+	isLeaving := func(m Member) bool { return !m.IsUp() && v.record(voters.Without(m.ID)) == c.Record }
 	switch {
-	case len(voters) < v.Voters:
+	case v.record(voters) == c.Record:
 		v.Phase = Open
-	case absent.Any(func(m Member) bool { return digest(m.Name) == v.host }):
+	case voters.Any(isLeaving):
 		v.Phase = Pending
 	default:
 		return Vacancy{Phase: Closed}
@@ -118,11 +118,13 @@ func (c Cluster) Vacancy() Vacancy {
 	return v
 }
 
-// unrecordedVacancy recognizes a replacement that kvd 1.10 or 1.11 has begun, by the ID of its learner.
+// unrecordedVacancy recognizes a replacement by the ID of its learner, if it has left an even number of
+// voters. kvd 1.10 and 1.11 make no record, and a later replacement takes the place of an earlier record.
 func (c Cluster) unrecordedVacancy() Vacancy {
+	isEven := len(c.Members.Voters())%2 == 0
 	for _, m := range c.Members {
-		if origin, _ := OriginOf(m.Member); m.Learner && origin.Voter {
-			return Vacancy{Phase: Open, Voters: len(c.Members.Voters()) + 1, TieBreaker: m.IsTieBreaker(), host: digest(m.Name)}
+		if origin, _ := OriginOf(m.Member); m.Learner && origin.Voter && isEven {
+			return Vacancy{Phase: Open, TieBreaker: m.IsTieBreaker(), host: digest(m.Name)}
 		}
 	}
 	return Vacancy{}
@@ -133,10 +135,10 @@ func (v Vacancy) Awaits(name string) bool {
 	return v.Phase == Open && !v.ForSpare && v.host == digest(name)
 }
 
-// IsFilledBy reports whether m is the learner that is to fill the vacancy. A learner has no name until
-// it has received the data, so any learner without a name may be that one.
-func (v Vacancy) IsFilledBy(m Member) bool {
-	return m.Learner && v.Phase == Open && !v.ForSpare && (!m.Started() || v.Awaits(m.Name))
+// MayAwait reports whether m may be the learner of the host that is to fill the vacancy. A learner has no
+// name until it has received the data, so any learner without a name may be that one.
+func (v Vacancy) MayAwait(m Member) bool {
+	return m.Learner && !m.IsSpare() && v.Phase == Open && !v.ForSpare && (!m.Started() || v.Awaits(m.Name))
 }
 
 // String completes the phrase "waiting for …", with the remedy for a replacement that cannot finish.
@@ -164,14 +166,14 @@ func (o Origin) ID(peerURLs []string) member.ID {
 	return hash>>32<<32 | member.ID(seconds)
 }
 
-// TimeIn returns the time in an ID that Origin.ID has returned.
-func TimeIn(id member.ID) time.Time { return time.Unix(int64(uint32(id)), 0) }
+// OriginTime returns the time in an ID that Origin.ID has returned.
+func OriginTime(id member.ID) time.Time { return time.Unix(int64(uint32(id)), 0) }
 
 // OriginOf is the inverse of Origin.ID. It returns false for a member that was added in another way,
 // or whose peer URLs have changed since.
 func OriginOf(m member.Member) (Origin, bool) {
 	for _, voter := range []bool{true, false} {
-		if o := (Origin{TimeIn(m.ID), voter}); o.ID(m.PeerURLs) == m.ID {
+		if o := (Origin{OriginTime(m.ID), voter}); o.ID(m.PeerURLs) == m.ID {
 			return o, true
 		}
 	}
@@ -181,5 +183,5 @@ func OriginOf(m member.Member) (Origin, bool) {
 // WantsVote reports whether m is a voter, or a learner that is to take the place of one.
 func (c Cluster) WantsVote(m Member) bool {
 	origin, _ := OriginOf(m.Member)
-	return !m.Learner || origin.Voter || c.Vacancy().IsFilledBy(m)
+	return !m.Learner || origin.Voter || c.Vacancy().MayAwait(m)
 }
