@@ -9,7 +9,9 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -486,5 +488,24 @@ func TestProbesAreAnswered(t *testing.T) {
 	var down *net.OpError
 	if !errors.As(h.err, &down) {
 		t.Errorf("the error is %v", h.err)
+	}
+}
+
+func TestAHashRequestEndsOnlyWhenTheMemberStopsResponding(t *testing.T) {
+	t.Parallel()
+	var probes atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		io.Copy(io.Discard, r.Body)
+		if r.URL.Path != "/version" || probes.Add(1) > 1 {
+			<-r.Context().Done()
+		}
+	}))
+	defer server.Close()
+	c := NewClient(ClientOptions{Election: time.Millisecond})
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	defer cancel()
+	if _, err := c.HashKV(ctx, []string{server.URL}, 1, 0); err == nil || ctx.Err() != nil || probes.Load() != 2 {
+		t.Errorf("after %d probes, the error is %v", probes.Load(), err)
 	}
 }

@@ -13,11 +13,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/clock"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
@@ -42,7 +44,7 @@ type ClientOptions struct {
 // followed.
 //
 // A request ends when its context is done, or times out after 5 s plus two election timeouts. The
-// timeout is 10 s for Members and 10 min for HashKV.
+// timeout is 10 s for Members and 10 min for HashKV while the member responds to other requests.
 type Client struct {
 	http      *http.Client
 	connector *connector
@@ -197,6 +199,22 @@ func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error)
 	return enabled, nil
 }
 
+// whileResponsive returns a context that is canceled when the member at url fails to respond to a request
+// in time. A long request needs that, because a host that loses power closes no connection.
+func (c *Client) whileResponsive(ctx context.Context, url string) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var probing sync.WaitGroup
+	probing.Go(func() {
+		defer cancel()
+		for range clock.Every(ctx, time.Second) {
+			if _, err := c.request(ctx, http.MethodGet, url, "/version", nil, nil, maxResponseBytes); err != nil {
+				return
+			}
+		}
+	})
+	return ctx, func() { cancel(); probing.Wait() }
+}
+
 // HashKV returns a member's hash of the keyspace at a revision, or at the current revision if rev
 // is 0. Its errors include ErrMismatch, mvcc.ErrCompacted and mvcc.ErrFuture.
 func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.ClusterID, rev int64) (member.Hash, error) {
@@ -208,6 +226,8 @@ func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.Clust
 	patient := *c
 	patient.timeout = hashTimeout
 	return try(ctx, urls, func(url string) (member.Hash, error) {
+		ctx, stop := c.whileResponsive(ctx, url)
+		defer stop()
 		a, err := patient.request(ctx, http.MethodGet, url, "/members/hashkv", header, payload, maxResponseBytes)
 		if err != nil {
 			return member.Hash{}, err
