@@ -209,7 +209,7 @@ func (p *planner) checkTurn() *Obstacle {
 	case p.adds && p.Automatic && origin.Voter && !p.removes && v.Phase == survey.Open && v.ForSpare:
 		return waitf(Busy, "autopilot is promoting a spare in place of a removed voter")
 	case !p.removesVoter():
-	case isActive && p.Cluster.Record != p.record():
+	case isActive && p.Cluster.Record != p.record() && len(p.Corrupt) == 0: // A CORRUPT alarm is an outage.
 		return waitf(Busy, "another voter is being replaced")
 	case p.Spare != 0 && p.RestartLock:
 		return waitf(Busy, "waiting for the restart lock to be released before replacing it")

@@ -164,9 +164,9 @@ func TestAReplacementDelaysAnotherOnlyForItsTurn(t *testing.T) {
 	}
 }
 
-func TestAStuckReplacementDoesNotPreventTheRepairOfACorruptMember(t *testing.T) {
+func TestAnotherReplacementDoesNotDelayTheRepairOfACorruptMember(t *testing.T) {
 	m := newModel(5)
-	m.Record, m.RecordAge = survey.NewRecord(m.Members, *m.at(4), false, false), time.Hour
+	m.Record = survey.NewRecord(m.Members, *m.at(4), false, false)
 	m.Members, m.Corrupt, m.Alarms = m.Members.Without(4), []member.ID{5}, 1
 	m.stop(5)
 	r := rejoin(5)
