@@ -124,8 +124,7 @@ func (c *Core) Step(m *raftpb.Message) error {
 	if m.GetType() == raftpb.MsgTimeoutNow && !c.mayCampaign() {
 		return nil
 	}
-	foreign := m.GetTerm() > c.term && c.SoleVoter() && !c.guard.mayChangeMembers(c.applied)
-	v := c.guard.check(m, c.term, c.commit, foreign)
+	v := c.guard.check(m, c.term, c.commit, c.staysSoleVoter)
 	if v.reply != nil {
 		c.replies = append(c.replies, v.reply)
 	}
@@ -386,6 +385,9 @@ func (c *Core) Leading() bool { return c.state == raft.StateLeader }
 func (c *Core) SoleVoter() bool {
 	return len(c.conf.GetVoters()) == 1 && c.conf.GetVoters()[0] == c.self && len(c.conf.GetVotersOutgoing()) == 0
 }
+
+// staysSoleVoter reports whether this member is the only voter, and its log has no change that could add another.
+func (c *Core) staysSoleVoter() bool { return c.SoleVoter() && !c.guard.mayChangeMembers(c.applied) }
 
 // Alone reports whether this is a single-member cluster, with no other voter or learner.
 func (c *Core) Alone() bool {

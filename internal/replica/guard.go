@@ -66,6 +66,8 @@ type logGuard struct {
 	unverified bool
 	askedTerm  uint64 // term of the leader that was asked for that entry since the last heartbeat
 
+	followedTerm uint64 // term of the last leader that this member has followed since startup
+
 	ignored  entryID // commit index and term of the last heartbeat whose commit index was ignored
 	rejected struct {
 		term  uint64 // term of the rejected leader, or 0
@@ -109,8 +111,8 @@ func (g *logGuard) observe(w *Work) {
 	}
 }
 
-// verdict is what Core does with a message.
-type verdict struct {
+// handling is what Core does with a message.
+type handling struct {
 	step   *raftpb.Message // the message to pass to raft, or nil
 	reply  *raftpb.Message // a message to send, or nil
 	forget bool            // the sender must no longer count as the leader
@@ -119,75 +121,80 @@ type verdict struct {
 // check judges a message. The term and the commit index are raft's as of the last Work. It panics
 // with a regression if this member must exit.
 //
-// If foreign is true, the message is from a later term although this member is the only voter, so
-// that no other member can have been elected.
-func (g *logGuard) check(m *raftpb.Message, term, commit uint64, foreign bool) verdict {
+// If soleVoter returns true, no other member can be elected. It may read the log.
+func (g *logGuard) check(m *raftpb.Message, term, commit uint64, soleVoter func() bool) handling {
 	switch m.GetType() {
 	case raftpb.MsgApp, raftpb.MsgHeartbeat, raftpb.MsgSnap, raftpb.MsgReadIndexResp:
-		return g.checkLeader(m, term, commit, foreign)
+		return g.checkLeader(m, term, commit, soleVoter)
 	case raftpb.MsgAppResp:
 		// If a follower acknowledges an index beyond the end of this leader's log, its entries
 		// differ from the leader's. Drop the acknowledgment.
 		if m.GetTerm() == term && !m.GetReject() && m.GetIndex() > g.last.index {
-			return verdict{}
+			return handling{}
 		}
 	case raftpb.MsgVote, raftpb.MsgPreVote:
-		if foreign || g.missesEntries() && m.GetIndex() < g.lost.index {
-			return verdict{}
+		if soleVoter() || g.missesEntries() && m.GetIndex() < g.lost.index {
+			return handling{}
 		}
 	case raftpb.MsgTimeoutNow:
 		if g.rejects(m) {
-			return verdict{}
+			return handling{}
 		}
 	default:
 	}
-	return verdict{step: m}
+	return handling{step: m}
 }
 
 func (g *logGuard) rejects(m *raftpb.Message) bool {
 	return g.rejected.err != nil && m.GetTerm() == g.rejected.term
 }
 
-func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, foreign bool) verdict {
+func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter func() bool) handling {
 	switch {
 	case g.rejects(m):
 		return g.checkQuorum(m)
 	case m.GetTerm() < g.applied.term: // It is normal for a deposed leader to lack the applied entry.
-		return verdict{step: m}
+		return handling{step: m}
 	}
-	err := g.regressed(m, commit)
-	if err == nil {
-		err = g.diverged(m)
-	}
-	if err == nil && foreign {
-		err = fmt.Errorf("%w: this member is the only voter, but member %s leads a cluster with the same ID", ErrDiverged, member.ID(m.GetFrom()))
-	}
-	if err != nil {
+	if err := g.contradiction(m, commit, soleVoter); err != nil {
 		g.rejected.term, g.rejected.err, g.rejected.asked = m.GetTerm(), err, true
 		g.logger.Warn("not following a leader whose log contradicts this member's; this member exits if a quorum follows that leader, and otherwise waits for the next election",
 			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
-		return verdict{reply: g.quorumCheck(m), forget: true}
+		return handling{reply: g.quorumCheck(m), forget: true}
 	}
 	if m.GetTerm() < term {
-		return verdict{step: m}
+		return handling{step: m}
 	}
-	g.silent = 0
+	g.silent, g.followedTerm = 0, m.GetTerm()
 	switch m.GetType() {
 	case raftpb.MsgHeartbeat:
 		// A nonzero commit index shows that the leader already considers this log a match. It will
 		// not resend the applied entry, so stop waiting to compare that entry.
 		g.unverified, g.askedTerm = g.unverified && m.GetCommit() == 0, 0
-		return verdict{step: g.withSafeCommit(m, commit)}
+		return handling{step: g.withSafeCommit(m, commit)}
 	case raftpb.MsgApp:
 		return g.verify(m)
 	case raftpb.MsgReadIndexResp:
 		// The read would be served from entries that have not been compared with this leader's.
 		if m.GetIndex() <= commit && (g.unverified || g.last.term < m.GetTerm()) {
-			return verdict{}
+			return handling{}
 		}
 	default:
 	}
-	return verdict{step: m}
+	return handling{step: m}
+}
+
+// contradiction returns the evidence, if any, that this member must not follow the sender of m.
+func (g *logGuard) contradiction(m *raftpb.Message, commit uint64, soleVoter func() bool) error {
+	// A leader that has removed itself may still send messages. Any other leader is in another cluster,
+	// so what this member seems to have lost was never in its log.
+	if m.GetTerm() > g.followedTerm && soleVoter() {
+		return fmt.Errorf("%w: this member is the only voter, but member %s leads a cluster with the same ID", ErrDiverged, member.ID(m.GetFrom()))
+	}
+	if err := g.regressed(m, commit); err != nil {
+		return err
+	}
+	return g.diverged(m)
 }
 
 // mayChangeMembers reports whether the log may have a membership change after the given index.
@@ -205,15 +212,15 @@ func (g *logGuard) mayChangeMembers(after uint64) bool {
 }
 
 // checkQuorum handles a message from the rejected leader.
-func (g *logGuard) checkQuorum(m *raftpb.Message) verdict {
+func (g *logGuard) checkQuorum(m *raftpb.Message) handling {
 	switch entries := m.GetEntries(); {
 	case m.GetType() == raftpb.MsgHeartbeat && !g.rejected.asked: // Each request causes more heartbeats.
 		g.rejected.asked = true
-		return verdict{reply: g.quorumCheck(m)}
+		return handling{reply: g.quorumCheck(m)}
 	case m.GetType() == raftpb.MsgReadIndexResp && len(entries) == 1 && string(entries[0].GetData()) == quorumCheckContext:
 		panic(regression{withRemedy(g.rejected.err)})
 	}
-	return verdict{}
+	return handling{}
 }
 
 // quorumCheck returns a ReadIndex request for the sender of m. The request has a term, so that the
@@ -227,7 +234,7 @@ func (g *logGuard) quorumCheck(m *raftpb.Message) *raftpb.Message {
 
 // verify makes the first leader after startup send the applied entry, so that diverged compares it.
 // It rejects any append that starts after that entry, as a follower with a shorter log would.
-func (g *logGuard) verify(m *raftpb.Message) verdict {
+func (g *logGuard) verify(m *raftpb.Message) handling {
 	switch {
 	case !g.unverified:
 	case m.GetIndex() < g.applied.index:
@@ -235,15 +242,15 @@ func (g *logGuard) verify(m *raftpb.Message) verdict {
 	// Reject only once per heartbeat. A leader that cannot send the earlier entry would respond to
 	// each rejection by repeating its append immediately.
 	case g.askedTerm == m.GetTerm():
-		return verdict{}
+		return handling{}
 	default:
 		g.askedTerm = m.GetTerm()
-		return verdict{reply: &raftpb.Message{
+		return handling{reply: &raftpb.Message{
 			Type: raftpb.MsgAppResp.Enum(), From: &g.self, To: new(m.GetFrom()), Term: new(m.GetTerm()),
 			Index: new(m.GetIndex()), Reject: new(true), RejectHint: new(g.applied.index - 1),
 		}}
 	}
-	return verdict{step: m}
+	return handling{step: m}
 }
 
 // diverged returns ErrDiverged if m shows that its sender lacks an entry of this member.

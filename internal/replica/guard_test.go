@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"slices"
@@ -211,14 +212,32 @@ func TestTheOnlyVoterAcceptsNoOtherLeaderOrCandidate(t *testing.T) {
 			core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(uint64(1))})
 			return core
 		}
+		for _, m := range []*raftpb.Message{
+			fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 0),
+			fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 0), // Both sides have used this term.
+		} {
+			core := newCore()
+			if err := confirmQuorum(core, stepGuarded(t, core, m)); !errors.Is(err, c.want) {
+				t.Errorf("%s, in term %d: got %v, want %v", name, m.GetTerm(), err, c.want)
+			}
+		}
 		core := newCore()
-		o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 0))
-		if err := confirmQuorum(core, o); !errors.Is(err, c.want) {
-			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 9))
+		if err := confirmQuorum(core, o); !errors.Is(err, cmp.Or(c.want, ErrLogRegressed)) {
+			t.Errorf("%s, with a shorter log: got %v", name, err)
 		}
 		o = stepGuarded(t, newCore(), fromLeader(raftpb.MsgVote, 3, entryID{9, 2}, 0))
 		if voted := o.has(raftpb.MsgVoteResp); voted != (c.want == nil) {
 			t.Errorf("%s: sent %v", name, o.sent)
 		}
 	}
+}
+
+func TestTheOnlyVoterDoesNotRejectTheLeaderThatHasRemovedItself(t *testing.T) {
+	core, heartbeat := guardedCore(t, 2, 1, 2), fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 2)
+	stepGuarded(t, core, heartbeat)
+	for _, id := range []uint64{3, 2} {
+		core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: &id})
+	}
+	testkit.Must(t, confirmQuorum(core, stepGuarded(t, core, heartbeat)))
 }
