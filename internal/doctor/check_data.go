@@ -33,7 +33,11 @@ func (e *examination) checkAlarms(r *report) {
 		case pb.AlarmType_NOSPACE:
 			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d`, or raise quota-backend-bytes. If the alarm does not clear automatically, as with etcd members, run `kvctl defrag` on each member's host, then `kvctl alarm disarm`. If the member's index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
 		case pb.AlarmType_CORRUPT:
-			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, with the same --rev, to find the member whose hash differs. To replace that member, " + e.replacement() + ". Then run `kvctl alarm disarm`"
+			replace := e.replacement()
+			if a.GetMemberID() == 0 {
+				replace = e.replacementOfVoter()
+			}
+			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, with the same --rev, to find the member whose hash differs. To replace that member, " + replace + ". Then run `kvctl alarm disarm`"
 		}
 		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy)
 		f.member = a.GetMemberID()
@@ -114,7 +118,7 @@ func (e *examination) checkCompaction(r *report) {
 }
 
 func (e *examination) checkData(r *report) {
-	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, or one of them has just received it from another. If no such group exists, stop all writes. To replace each incorrect member, " + e.replacement()
+	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, or one of them has just received it from another. If no such group exists, stop all writes. To replace each incorrect member, " + e.replacementOfVoter()
 	if a, b, found := e.diverged(); found {
 		r.add(Problem, fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
 			a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),

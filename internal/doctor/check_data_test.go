@@ -2,9 +2,13 @@ package doctor
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/notice"
 )
 
 func TestALearnerWithoutAHashIsNoFinding(t *testing.T) {
@@ -38,6 +42,37 @@ func TestHashesOfAnEmptyKeyspace(t *testing.T) {
 		found := findingsOf(e.checkData)
 		if slices.ContainsFunc(found, func(f Finding) bool { return f.Severity == Problem }) != c.problem {
 			t.Errorf("%s: %v", name, found)
+		}
+	}
+}
+
+func TestALearnerThatMayBeCorruptIsNotToBePromoted(t *testing.T) {
+	blocked := notice.Notice{Mechanism: notice.Promotion, State: notice.Blocked, Text: "the data differs"}
+	for name, c := range map[string]struct {
+		alarms  []*pb.AlarmMember
+		errors  []string
+		promote bool
+	}{
+		"intact":  {promote: true},
+		"alarmed": {alarms: []*pb.AlarmMember{{MemberID: 3, Alarm: pb.AlarmType_CORRUPT}}},
+		"blocked": {errors: []string{blocked.StatusError()}},
+	} {
+		e := well(3)
+		e.Alarms, e.Members[2].IsLearner, e.Members[2].Status.Errors = c.alarms, true, c.errors
+		if remedy := findingsOf(e.checkMembers)[0].Remedy; strings.Contains(remedy, "member promote") != c.promote {
+			t.Errorf("%s: the remedy is %q", name, remedy)
+		}
+	}
+}
+
+func TestReplacingOneOfTwoVotersTakesARecovery(t *testing.T) {
+	for size, want := range map[int]bool{2: true, 3: false} {
+		e := well(size)
+		e.Alarms, e.hashes[2].Hash = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}, 8
+		for _, f := range []Finding{findingsOf(e.checkAlarms)[0], findingsOf(e.checkData)[0]} {
+			if strings.Contains(f.Remedy, "kvd cluster recover") != want {
+				t.Errorf("with %d voters, the remedy is %q", size, f.Remedy)
+			}
 		}
 	}
 }

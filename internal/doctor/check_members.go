@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/etcdversion"
 	"kvd/internal/member"
@@ -49,6 +50,25 @@ func (e *examination) replacement() string {
 	return "run `kvd member rejoin` on the member's host"
 }
 
+// replacementOfVoter is like replacement, for a voter that is still running.
+func (e *examination) replacementOfVoter() string {
+	if voters, _ := e.voters(); voters == 2 { // The other voter has no quorum alone.
+		return "stop it, run `kvd cluster recover` on the other voter's host, and " + e.replacement()
+	}
+	return e.replacement()
+}
+
+// mayBeCorrupt reports whether an alarm or a failed verification casts doubt on the member's data.
+func (m *Member) mayBeCorrupt(alarms []*pb.AlarmMember) bool {
+	alarmed := slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool {
+		return a.GetAlarm() == pb.AlarmType_CORRUPT && (a.GetMemberID() == m.GetID() || a.GetMemberID() == 0)
+	})
+	blocked := slices.ContainsFunc(m.Notices(), func(n notice.Notice) bool {
+		return n.Mechanism == notice.Promotion && n.State == notice.Blocked
+	})
+	return alarmed || blocked
+}
+
 func (e *examination) checkMembers(r *report) {
 	for _, m := range e.Members {
 		switch {
@@ -57,7 +77,10 @@ func (e *examination) checkMembers(r *report) {
 		case m.Up():
 			if m.GetIsLearner() && !m.undersized() { // checkStatusErrors reports an undersized learner
 				remedy := fmt.Sprintf("when it has caught up, run `kvctl member promote %x`", m.GetID())
-				if !e.canChange() {
+				switch {
+				case m.mayBeCorrupt(e.Alarms):
+					remedy = "do not promote it, because its data may be corrupt; resolve the other findings first"
+				case !e.canChange():
 					remedy = "you can promote it when the cluster has a leader again"
 				}
 				r.add(Note, m.Label()+" is a learner and does not vote", remedy)
