@@ -28,7 +28,8 @@ func (m *memberRole) checkStart(ctx context.Context) error {
 	}
 	m.divergence = &maintenance.HistoryWatch{
 		ID: m.opened.ID, Cluster: m.opened.Cluster, Member: m.replica, History: m.history, Others: m.others(),
-		Joined: m.api.CaughtUp, Bootstrapping: m.opened.Founding, Logger: m.logger.With("local-member-id", m.opened.ID.String()),
+		Joined: m.api.CaughtUp, IsCopy: m.maintenance.IsUnverifiedCopy, Bootstrapping: m.opened.Founding,
+		Logger: m.logger.With("local-member-id", m.opened.ID.String()),
 	}
 	if m.opened.New {
 		return nil

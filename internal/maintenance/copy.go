@@ -7,7 +7,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -23,13 +22,15 @@ var (
 	ErrCopyDiffers = errors.New("the data differs")
 	// errNotCompared means that too few hashes were comparable. A later attempt may succeed.
 	errNotCompared = errors.New("the data has not been compared")
+	// errOnlyCopies means that the members which agree may all have their data from one source.
+	errOnlyCopies = errors.New("the data cannot be verified, because too many of the running voters are unverified copies")
 )
 
 // verifyInterval is the interval between a member's attempts to verify its data or to become a voter.
 const verifyInterval = time.Second
 
-// verifier holds the last failure of VerifyCopy.
-type verifier struct {
+// verifyFailure holds the last failure of VerifyCopy.
+type verifyFailure struct {
 	mu      sync.Mutex // held during a verification, so that only one at a time reads all data
 	id      member.ID
 	err     error
@@ -41,30 +42,30 @@ type verifier struct {
 // member may call it, for itself or for another one. It is safe for concurrent use.
 //
 // A new member gets its data from one voter, whose disk may have damaged it. Nothing records which
-// voter that was, but a quorum always includes another one, if there is another. A promotion needs a
-// quorum anyway, so a voter that is down does not block it.
+// voter that was, but a quorum always includes another one, if there is another. Voters that are
+// unverified copies themselves count only as tally.confirms allows.
 //
 // The call makes the members read all their data, so it can take minutes, and needs no deadline. A
 // caller may repeat a failed call at any rate: it gets the same error until the members have rested.
 // The error's text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
 func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
-	last := &u.verifier
+	last := &u.lastFailure
 	last.mu.Lock()
 	defer last.mu.Unlock()
 	if last.id == id && time.Now().Before(last.retryAt) {
 		return last.err
 	}
-	snapshot, applied := u.marker.snapshot(), u.env.Member.View().Applied
+	snapshot, applied := u.env.marker.snapshot(), u.env.Member.View().Applied
 	// A large database gets more time at each attempt.
 	took, err := u.env.verifyCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
 	if err == nil && id == u.env.ID && applied >= snapshot {
-		return u.marker.clear(snapshot)
+		return u.env.marker.clear(snapshot)
 	}
 	if err == nil || ctx.Err() != nil {
 		return err
 	}
 	rest := took
-	if errors.Is(err, ErrCopyDiffers) {
+	if errors.Is(err, ErrCopyDiffers) || errors.Is(err, errOnlyCopies) {
 		rest *= restFactor
 	}
 	last.id, last.err = id, err
@@ -84,12 +85,12 @@ func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration)
 		return 0, nil
 	}
 	notCompared := func(why string) error {
-		return fmt.Errorf("%w between %s and a quorum of the voters, because %s", errNotCompared, nameOf(copied), why)
+		return fmt.Errorf("%w between %s and a quorum of the voters, because %s", errNotCompared, namesOf(copied), why)
 	}
 	// Afterward, the members have the view's revision. No member hashes in vain while others are down.
-	ready := d.caughtUp(ctx, append(slices.Clone(voters), copied))
+	ready, absent := d.caughtUp(ctx, append(slices.Clone(voters), copied))
 	if !contains(ready, id) || !isQuorum(ready, voters) {
-		return 0, notCompared("some of them are down or behind")
+		return 0, notCompared("these members are down or behind: " + namesOf(absent...))
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -105,33 +106,27 @@ func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration)
 		return a
 	})
 	took := time.Since(began)
-	own, results := results[len(results)-1], results[:len(results)-1]
-	if own.err != nil {
+	its := results[len(results)-1]
+	if its.err != nil {
 		return took, notCompared("that member has not returned its hash")
 	}
-	var same []member.Member
-	var differ []string
-	for _, a := range excludeCompacting(ctx, d.Others, v, own.hash, results) {
-		switch {
-		case a.differs(own.hash):
-			differ = append(differ, nameOf(a.member))
-		case a.comparable(own.hash):
-			same = append(same, a.member)
-		}
-	}
+	t := newTally(d.ID, d.marker.isSet(), its.hash, excludeCompacting(ctx, d.Others, v, its.hash, results))
+	same, differ := t.split(voters, int64(its.hash.Hash))
 	switch {
-	case isQuorum(same, voters):
+	case t.confirms(voters, int64(its.hash.Hash)):
 		return took, nil
-	case len(differ) == 0:
-		return took, notCompared("their hashes were late or covered different revisions")
+	case len(differ) > 0:
+		return took, fmt.Errorf("%w between %s and %s, so one of them, or the member that it was copied from, is corrupt; "+
+			"run 'kvctl doctor', and replace the members whose data is wrong", ErrCopyDiffers, namesOf(copied), namesOf(differ...))
+	case isQuorum(same, voters) && len(absent) > 0:
+		return took, fmt.Errorf("%w; start or remove these members: %s", errOnlyCopies, namesOf(absent...))
 	}
-	return took, fmt.Errorf("%w between %s and %s, so one of them, or the member that it was copied from, is corrupt; "+
-		"run 'kvctl doctor', and replace the members whose data is wrong", ErrCopyDiffers, nameOf(copied), strings.Join(differ, ", "))
+	return took, notCompared("their hashes were late or covered different revisions")
 }
 
-// caughtUp returns the members that have applied everything that was committed before the call, in
-// the given order.
-func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready []member.Member) {
+// caughtUp returns the members that have applied everything that was committed before the call, and
+// the other members, both in the given order.
+func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready, absent []member.Member) {
 	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
 	defer cancel()
 	errs := each(members, func(m member.Member) error {
@@ -143,9 +138,11 @@ func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready []me
 	for i, err := range errs {
 		if err == nil {
 			ready = append(ready, members[i])
+		} else {
+			absent = append(absent, members[i])
 		}
 	}
-	return ready
+	return ready, absent
 }
 
 // copyMarker records that this member has received another member's database, and has not verified it
@@ -196,13 +193,13 @@ func (c *copyMarker) clear(index uint64) error {
 }
 
 // MarkCopy must succeed before this member accepts the snapshot with the given index. The member's
-// hash then has no say in which data is correct until VerifyCopy has passed. It is safe for
+// hash then cannot outvote another member's until VerifyCopy has passed. It is safe for
 // concurrent use.
-func (u *Manager) MarkCopy(index uint64) error { return u.marker.set(index) }
+func (u *Manager) MarkCopy(index uint64) error { return u.env.marker.set(index) }
 
 // IsUnverifiedCopy reports whether MarkCopy has been called since this member last passed VerifyCopy.
 // It is safe for concurrent use.
-func (u *Manager) IsUnverifiedCopy() bool { return u.marker.isSet() }
+func (u *Manager) IsUnverifiedCopy() bool { return u.env.marker.isSet() }
 
 // runVerification completes this member's joining, and then verifies each snapshot that it installs.
 func (u *Manager) runVerification(ctx context.Context) {
@@ -212,7 +209,7 @@ func (u *Manager) runVerification(ctx context.Context) {
 	}
 	logged := ""
 	for clock.Sleep(ctx, verifyInterval) == nil {
-		if snapshot := u.marker.snapshot(); snapshot == 0 || d.Member.View().Applied < snapshot {
+		if snapshot := u.env.marker.snapshot(); snapshot == 0 || d.Member.View().Applied < snapshot {
 			continue
 		}
 		err := u.VerifyCopy(ctx, d.ID)
@@ -253,7 +250,7 @@ func (u *Manager) waitForPromotion(ctx context.Context) {
 // copy.
 func (u *Manager) promoteSelf(ctx context.Context, self member.Member) error {
 	d := &u.env
-	if len(d.caughtUp(ctx, []member.Member{self})) == 0 {
+	if ready, _ := d.caughtUp(ctx, []member.Member{self}); len(ready) == 0 {
 		return errors.New("it has not caught up with the leader")
 	}
 	if u.Undersized() {

@@ -3,6 +3,8 @@ package maintenance
 import (
 	"context"
 	"errors"
+	"fmt"
+	"log/slog"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -15,6 +17,7 @@ import (
 
 	"kvd/internal/clock"
 	"kvd/internal/member"
+	"kvd/internal/mvcc"
 	"kvd/internal/notice"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
@@ -67,6 +70,69 @@ func TestACopyIsVerifiedByAQuorumOfTheVoters(t *testing.T) {
 				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
 			}
 		}
+	}
+}
+
+// The last member is the one to verify.
+func TestCopiesVerifyEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
+	for name, c := range map[string]struct {
+		size                            int
+		learners, copies, damaged, down []member.ID
+		want                            error
+	}{
+		"the intact voter differs":      {size: 4, learners: ids(4), copies: ids(2, 4), damaged: ids(1, 2, 4), want: ErrCopyDiffers},
+		"the intact voter is down":      {size: 4, learners: ids(4), copies: ids(2, 4), damaged: ids(1, 2, 4), down: ids(3), want: errOnlyCopies},
+		"three copies of five":          {size: 5, copies: ids(2, 3, 5), damaged: ids(1, 2, 3, 5), want: ErrCopyDiffers},
+		"two copies of three":           {size: 3, copies: ids(2, 3)},
+		"two copies and a dead voter":   {size: 5, copies: ids(2, 5), down: ids(3)},
+		"a spare for one dead of three": {size: 4, learners: ids(4), copies: ids(2), down: ids(3)},
+		"a spare for two dead of five":  {size: 6, learners: ids(6), copies: ids(2, 6), down: ids(3, 4)},
+	} {
+		cluster, last := newCluster(t, c.size, c.learners...), member.ID(c.size)
+		cluster.damage(c.damaged...)
+		for _, f := range cluster.members {
+			f.copied, f.asleep = slices.Contains(c.copies, f.id), slices.Contains(c.down, f.id)
+		}
+		for _, caller := range ids(1, 2, last) {
+			u := cluster.newManager(caller, Options{}, func(p *Dependencies) { p.CopyMarker = filepath.Join(t.TempDir(), "copy") })
+			if cluster.find(caller).copied {
+				testkit.Must(t, u.MarkCopy(1))
+			}
+			if err := u.VerifyCopy(t.Context(), last); !errors.Is(err, c.want) {
+				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
+			}
+		}
+	}
+}
+
+func TestAFailedVerificationNamesTheMembersThatAreDown(t *testing.T) {
+	c := withLearner(t, 3)
+	c.find(2).asleep = true
+	testkit.Contains(t, fmt.Sprint(c.newManager(3, Options{}).VerifyCopy(t.Context(), 3)), "down or behind: n2")
+}
+
+func TestAMemberStartsIfAQuorumWithACopyAgreesButBlamesNoOther(t *testing.T) {
+	c := filled(t, 3, 3)
+	c.find(2).copied = true
+	for _, f := range c.members[:2] {
+		var log strings.Builder
+		w := &HistoryWatch{
+			ID: f.id, Member: f, History: f.history, Others: c, IsCopy: func() bool { return f.copied },
+			Joined: func() bool { return false }, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		}
+		testkit.Must(t, w.CheckStart(t.Context(), false, func(string) {}))
+		testkit.Contains(t, log.String(), "either side may be corrupt")
+	}
+}
+
+func TestDivergedMembersDoNotOutvoteTheLeader(t *testing.T) {
+	members := newCluster(t, 3).find(1).View().Members.Members()
+	results := []hashResult{
+		{member: members[1], err: mvcc.ErrFuture, diverged: true},
+		{member: members[2], err: mvcc.ErrCompacted, diverged: true},
+	}
+	if got := judge(members, 1, false, member.Hash{Hash: 7}, results); !got.undecided() {
+		t.Errorf("corrupt are %v", got.corrupt)
 	}
 }
 

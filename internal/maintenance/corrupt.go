@@ -33,7 +33,6 @@ const (
 // checker compares the members' data, raises CORRUPT alarms, and reports changes to those alarms.
 type checker struct {
 	env
-	marker  *copyMarker
 	checked int64       // newest compaction that all members agree on; owned by runCompactions
 	alarmed []member.ID // members with a CORRUPT alarm, as last reported; owned by observe
 
@@ -42,11 +41,10 @@ type checker struct {
 	corrupt  prometheus.Gauge
 }
 
-func newChecker(d env, marker *copyMarker) *checker {
+func newChecker(d env) *checker {
 	f := metric.In(d.Registry)
 	c := &checker{
 		env:      d,
-		marker:   marker,
 		results:  f.Counters("kvd_corruption_checks_total", "Corruption checks that this member ran as the leader, by result.", "check", "result"),
 		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds", "Unix time of the last corruption check in which this member, as the leader, found that all members agree.", "check"),
 		corrupt:  f.Gauge("kvd_corrupt", "1 if a CORRUPT alarm is active for this member or for the whole cluster, otherwise 0."),
@@ -77,12 +75,12 @@ func (c *checker) compare(ctx context.Context) {
 	if c.leading() == 0 || len(peers) == 0 {
 		return // only a leader with peers runs the check
 	}
-	ruling, err := c.findCorrupt(ctx, members)
-	if first := ruling.corrupt; len(first) > 0 {
+	found, err := c.findCorrupt(ctx, members)
+	if first := found.corrupt; len(first) > 0 {
 		// The alarm stops the whole cluster, so confirm the finding first. Real corruption shows up
 		// in both checks.
-		ruling, err = c.findCorrupt(ctx, members)
-		ruling.corrupt = slices.DeleteFunc(ruling.corrupt, func(id member.ID) bool { return !slices.Contains(first, id) })
+		found, err = c.findCorrupt(ctx, members)
+		found.corrupt = slices.DeleteFunc(found.corrupt, func(id member.ID) bool { return !slices.Contains(first, id) })
 	}
 	switch {
 	case ctx.Err() != nil:
@@ -90,24 +88,23 @@ func (c *checker) compare(ctx context.Context) {
 		c.results.WithLabelValues("periodic", resultFailed).Inc()
 		c.Logger.Warn("failed to check hash KV", "error", err)
 	default:
-		c.Logger.Info("finished peer corruption check", "number-of-peers-checked", ruling.compared)
-		c.conclude(ctx, "periodic", ruling, len(peers))
+		c.Logger.Info("finished peer corruption check", "number-of-peers-checked", found.compared)
+		c.conclude(ctx, "periodic", found, len(peers))
 	}
 }
 
 // findCorrupt compares the members' hashes and revisions once.
-func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (verdict, error) {
+func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (checkResult, error) {
 	var hashed *state.View
 	own, err := OwnHash(ctx, func() *state.View { hashed = c.Member.View(); return hashed }, c.Member.Flush, 0)
 	if err != nil {
-		return verdict{}, err
+		return checkResult{}, err
 	}
-	own.Unverified = c.marker.isSet()
 	results := c.hashes(ctx, others(members, c.ID), own.Request())
 	barrier, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
 	if err := c.Member.Barrier(barrier); err != nil {
-		return verdict{}, err
+		return checkResult{}, err
 	}
 	now := c.Member.View().Keys
 	ctx, cancel = context.WithTimeout(ctx, c.o.RequestTimeout)
@@ -121,7 +118,7 @@ func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (ver
 	})
 	results = excludeCompacting(ctx, c.Others, hashed, own, results)
 	logResults(c.Logger, own, results)
-	return judge(members, c.ID, own, results), nil
+	return judge(members, c.ID, c.marker.isSet(), own, results), nil
 }
 
 // divergence returns why a member's revisions cannot come from the log of this member, the leader, or
@@ -167,7 +164,7 @@ func (c *checker) compareCompactions(ctx context.Context) {
 		if h.Revision <= c.checked || len(peers) == 0 {
 			return
 		}
-		own := member.Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision, Unverified: c.marker.isSet()}
+		own := member.Hash{Hash: h.Hash, Compacted: h.Previous, At: h.Revision}
 		results := c.hashes(ctx, peers, h.Revision)
 		if slices.ContainsFunc(results, func(a hashResult) bool { return a.differs(own) }) {
 			results = c.compacted(ctx, peers, h.Revision)
@@ -176,7 +173,7 @@ func (c *checker) compareCompactions(ctx context.Context) {
 			return
 		}
 		logResults(c.Logger, own, results)
-		switch c.conclude(ctx, "compaction", judge(members, c.ID, own, results), len(peers)) {
+		switch c.conclude(ctx, "compaction", judge(members, c.ID, c.marker.isSet(), own, results), len(peers)) {
 		case resultAgreed:
 			c.Logger.Info("successfully checked hash on whole cluster", "number-of-peers-checked", len(peers), "revision", h.Revision, "compactRevision", h.Previous)
 			c.checked = h.Revision
@@ -214,22 +211,22 @@ func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) 
 	return results
 }
 
-// conclude counts the result of a check and returns it. It raises the alarms that the verdict calls for.
-func (c *checker) conclude(ctx context.Context, check string, ruling verdict, peers int) string {
+// conclude counts the result of a check and returns it. It raises the alarms that the check calls for.
+func (c *checker) conclude(ctx context.Context, check string, found checkResult, peers int) string {
 	result := resultIncomplete
 	switch {
-	case len(ruling.corrupt) > 0:
+	case len(found.corrupt) > 0:
 		result = resultDisagreed
-	case ruling.compared == peers:
+	case found.compared == peers:
 		result = resultAgreed
 		c.agreedAt.WithLabelValues(check).SetToCurrentTime()
 	}
 	c.results.WithLabelValues(check, result).Inc()
-	if ruling.undecided() {
+	if found.undecided() {
 		c.Logger.Error("the members' data differs and no quorum agrees on one version; raising the CORRUPT alarm for the whole cluster (member 0)",
 			systemd.Message(systemd.MessageDisagree))
 	}
-	c.raise(ctx, ruling.corrupt)
+	c.raise(ctx, found.corrupt)
 	return result
 }
 

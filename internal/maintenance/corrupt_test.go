@@ -52,7 +52,7 @@ func TestJudgeGoesByAQuorumOfTheVoters(t *testing.T) {
 			}
 			answers = append(answers, a)
 		}
-		got := judge(newCluster(t, c.size).find(1).View().Members.Members(), 1, own, answers)
+		got := judge(newCluster(t, c.size).find(1).View().Members.Members(), 1, false, own, answers)
 		if got.compared != c.compared || !slices.Equal(got.corrupt, c.corrupt) {
 			t.Errorf("%s: %+v, want %d compared and %v corrupt", c.name, got, c.compared, c.corrupt)
 		}
@@ -412,7 +412,7 @@ func start(c *cluster, id member.ID) error { return checkStart(context.Backgroun
 
 func checkStart(ctx context.Context, f *fake, others Others) error {
 	w := &HistoryWatch{
-		ID: f.id, Member: f, History: f.history, Others: others,
+		ID: f.id, Member: f, History: f.history, Others: others, IsCopy: func() bool { return f.copied },
 		Joined: func() bool { return false }, Logger: slog.New(slog.DiscardHandler),
 	}
 	return w.CheckStart(ctx, false, func(string) {})

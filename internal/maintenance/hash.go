@@ -95,51 +95,97 @@ func lacks(ctx context.Context, others Others, a hashResult, own member.Hash) bo
 	return errors.Is(err, mvcc.ErrFuture)
 }
 
-// verdict is the outcome of comparing the members' data.
-type verdict struct {
+// tally records which data each compared member has.
+type tally map[member.ID]tallyEntry
+
+type tallyEntry struct {
+	hash   int64 // or noHash
+	isCopy bool  // the member is an unverified copy
+}
+
+// noHash stands for the data of a member that has diverged. Two such members need not have the same data.
+const noHash = -1
+
+// newTally records the results that are comparable with the hash own. Whether this member, self, is a copy
+// is an argument, because only the hashes from other members say so.
+func newTally(self member.ID, selfIsCopy bool, own member.Hash, results []hashResult) tally {
+	t := tally{}
+	for _, a := range results {
+		switch id := a.member.ID; {
+		case a.diverged:
+			t[id] = tallyEntry{hash: noHash}
+		case a.comparable(own):
+			t[id] = tallyEntry{hash: int64(a.hash.Hash), isCopy: a.hash.Unverified || id == self && selfIsCopy}
+		}
+	}
+	return t
+}
+
+// split returns the given members that have the hash, and those that have other data.
+func (t tally) split(members []member.Member, hash int64) (same, differ []member.Member) {
+	for _, m := range members {
+		switch its, compared := t[m.ID]; {
+		case compared && its.hash == hash:
+			same = append(same, m)
+		case compared:
+			differ = append(differ, m)
+		}
+	}
+	return same, differ
+}
+
+// confirms reports whether the voters show that the data with this hash is correct. It is the only
+// function that decides so.
+//
+// A quorum of them must have the data. A copy only repeats what its source says, so it counts only if
+// it cannot outvote an intact voter: all voters agree, or none disagrees and two members that are not
+// copies have the data.
+func (t tally) confirms(voters []member.Member, hash int64) bool {
+	same, differ := t.split(voters, hash)
+	originals := 0
+	for _, its := range t {
+		if its == (tallyEntry{hash: hash}) {
+			originals++
+		}
+	}
+	copiesCount := len(same) == len(voters) || len(differ) == 0 && originals >= 2
+	if !copiesCount {
+		same = slices.DeleteFunc(same, func(m member.Member) bool { return t[m.ID].isCopy })
+	}
+	return hash != noHash && isQuorum(same, voters)
+}
+
+// checkResult is the outcome of a corruption check.
+type checkResult struct {
 	compared int // number of peers whose data was compared with this member's
 	// corrupt lists the members to raise an alarm for, in ascending order. It is empty if all agree,
 	// and holds only 0, for the whole cluster, if nothing shows which data is correct.
 	corrupt []member.ID
+	// inQuorum is true if a quorum of the voters has this member's data when all copies are counted.
+	inQuorum bool
 }
 
-func (v verdict) undecided() bool { return slices.Contains(v.corrupt, 0) }
+func (r checkResult) undecided() bool { return slices.Contains(r.corrupt, 0) }
 
-// judge decides which members have the wrong data. It is the only function that does.
-//
-// Data is correct if a quorum of the voters has it, and at least two. Learners and unverified copies
-// can be found corrupt, but have no say, because a copy only repeats what its source says.
-func judge(members []member.Member, self member.ID, own member.Hash, results []hashResult) (v verdict) {
-	const diverged = -1 // differs from every hash
-	data := map[member.ID]int64{self: int64(own.Hash)}
-	isCopy := map[member.ID]bool{self: own.Unverified}
-	for _, a := range results {
-		isCopy[a.member.ID] = a.hash.Unverified
-		switch {
-		case a.diverged:
-			data[a.member.ID] = diverged
-		case a.comparable(own):
-			data[a.member.ID] = int64(a.hash.Hash)
+// judge finds the members whose data differs from the data that the voters confirm. Learners have no
+// say, and neither has the only voter.
+func judge(members []member.Member, self member.ID, selfIsCopy bool, own member.Hash, results []hashResult) checkResult {
+	t := newTally(self, selfIsCopy, own, append(slices.Clip(results), hashResult{member: member.Member{ID: self}, hash: own}))
+	voters := member.Voters(members)
+	same, differ := t.split(members, int64(own.Hash))
+	r := checkResult{compared: len(t) - 1, inQuorum: isQuorum(same, voters)}
+	if len(differ) == 0 {
+		return r
+	}
+	r.corrupt = []member.ID{0}
+	for _, correct := range t {
+		if len(voters) >= 2 && t.confirms(voters, correct.hash) {
+			maps.DeleteFunc(t, func(_ member.ID, its tallyEntry) bool { return its.hash == correct.hash })
+			r.corrupt = slices.Sorted(maps.Keys(t))
+			break
 		}
 	}
-	v.compared = len(data) - 1
-	versions := slices.Compact(slices.Sorted(maps.Values(data)))
-	if len(versions) == 1 {
-		return v
-	}
-	correct := slices.IndexFunc(versions, func(version int64) bool {
-		return member.FormQuorum(members, func(m member.Member) bool {
-			its, compared := data[m.ID]
-			return compared && its == version && !isCopy[m.ID]
-		})
-	})
-	if correct < 0 || len(member.Voters(members)) < 2 {
-		v.corrupt = []member.ID{0}
-		return v
-	}
-	maps.DeleteFunc(data, func(_ member.ID, its int64) bool { return its == versions[correct] })
-	v.corrupt = slices.Sorted(maps.Keys(data))
-	return v
+	return r
 }
 
 // logResults logs each result that does not match this member's hash. An operator needs the hashes

@@ -88,7 +88,7 @@ func (s localState) fatalError(kind error, why ...string) error {
 	return fmt.Errorf("%w: this is member %s of cluster %s%s, and %s; %s", kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(why, ", and "), whichToKeep)
 }
 
-func describe(m member.Member) string { return nameOf(m) + " at " + strings.Join(m.PeerURLs, ",") }
+func describe(m member.Member) string { return namesOf(m) + " at " + strings.Join(m.PeerURLs, ",") }
 
 func bracketed(h member.History) string {
 	if !h.Origin.Known() && !h.Applied.Known() {
@@ -113,6 +113,7 @@ type HistoryWatch struct {
 	History func() member.History
 	Others  Others
 	Joined  func() bool // reports whether the member has participated in the cluster since it started
+	IsCopy  func() bool // see Manager.IsUnverifiedCopy; only CheckStart calls it
 	// Bootstrapping is true if the member's log had no entry from a leader at startup. Such a
 	// member must not publish its attributes before it has applied a leader's entry.
 	Bootstrapping bool

@@ -132,7 +132,7 @@ func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
 		behind, alarm []member.ID
 	}{
 		"of a follower": {3, ids(3), ids(3)},
-		"of the leader": {3, ids(2, 3), ids(1)},
+		"of the leader": {3, ids(2, 3), ids(0)}, // Nothing shows that the followers agree.
 		"of one of two": {2, ids(2), ids(0)},
 		"of nobody":     {3, nil, nil},
 	} {

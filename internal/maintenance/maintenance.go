@@ -18,6 +18,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -142,15 +143,15 @@ type Manager struct {
 	checks       *checker
 	quotas       *quotas
 	defragmenter *defragmenter
-	verifier     verifier
-	marker       *copyMarker
+	lastFailure  verifyFailure
 	agreed       chan struct{} // closed when the cluster has a version
 }
 
 // env holds the dependencies and options that each task gets. It is immutable.
 type env struct {
 	Dependencies
-	o Options
+	o      Options
+	marker *copyMarker
 }
 
 // New creates a Manager. Call Run to start it.
@@ -168,11 +169,10 @@ func New(o Options, p Dependencies) (*Manager, error) {
 	if p.Corrupt == nil {
 		p.Corrupt = func([]member.ID) {}
 	}
-	d := env{p, o}
-	marker := readCopyMarker(p.CopyMarker)
+	d := env{p, o, readCopyMarker(p.CopyMarker)}
 	u := &Manager{
-		env: d, checks: newChecker(d, marker), quotas: newQuotas(d), defragmenter: newDefragmenter(d),
-		marker: marker, agreed: make(chan struct{}),
+		env: d, checks: newChecker(d), quotas: newQuotas(d), defragmenter: newDefragmenter(d),
+		agreed: make(chan struct{}),
 	}
 	u.versions = &versioner{
 		env: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1), agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
@@ -276,7 +276,14 @@ func isQuorum(some, members []member.Member) bool {
 	return member.FormQuorum(members, func(m member.Member) bool { return contains(some, m.ID) })
 }
 
-func nameOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }
+// namesOf lists the members for a message.
+func namesOf(members ...member.Member) string {
+	var names []string
+	for _, m := range members {
+		names = append(names, cmp.Or(m.Name, m.ID.String()))
+	}
+	return strings.Join(names, ", ")
+}
 
 // each calls ask for all members concurrently, and returns the results in the same order.
 func each[M, T any](members []M, ask func(M) T) []T {

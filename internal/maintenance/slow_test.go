@@ -60,7 +60,8 @@ func TestAFounderIsCheckedHoweverSlowlyItApplies(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c, applied := newCluster(t, 3), time.Now().Add(time.Minute)
 			w := &HistoryWatch{
-				ID: 1, Member: committedTo{c.find(1), commit}, Others: restoredFounders{c}, Bootstrapping: true,
+				IsCopy: func() bool { return false },
+				ID:     1, Member: committedTo{c.find(1), commit}, Others: restoredFounders{c}, Bootstrapping: true,
 				Joined: func() bool { return false },
 				History: func() member.History {
 					if time.Now().Before(applied) {

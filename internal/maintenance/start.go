@@ -101,20 +101,23 @@ func (w *HistoryWatch) checkHashes(members []member.Member, own member.Hash, res
 		}
 	}
 	differ := strings.Join(names, ", ")
-	switch ruling := judge(members, w.ID, own, results); {
-	case ruling.undecided():
+	switch found := judge(members, w.ID, w.IsCopy(), own, results); {
+	case found.undecided() && found.inQuorum: // Without this member, the cluster may lack the quorum for a repair.
+		w.Logger.Error("other members have different data; the members that agree with this one include unverified copies, so either side may be corrupt; "+
+			"run 'kvctl doctor'", "members", differ)
+	case found.undecided():
 		return fmt.Errorf("%s %w: the data at revision %d differs on %s, and too few members agree to determine which data is correct; "+
 			"start the other members, or compare the output of 'kvctl endpoint hashkv' on each host; "+
 			"if the other members exit with this error too, stop kvd on %[4]s until they have started", w.ID, ErrUndecided, own.At, differ)
-	case slices.Contains(ruling.corrupt, w.ID):
+	case slices.Contains(found.corrupt, w.ID):
 		return fmt.Errorf("member %s: %w: at revision %d it does not match %s; replace this member with 'kvd member rejoin'",
 			w.ID, ErrCorrupt, own.At, differ)
-	case len(ruling.corrupt) > 0:
+	case len(found.corrupt) > 0:
 		w.Logger.Error("other members have corrupt data; a quorum agrees with this member", "members", differ)
-	case ruling.compared == 0:
+	case found.compared == 0:
 		w.Logger.Info("initial corruption check: no other member had a comparable hash")
 	default:
-		w.Logger.Info("initial corruption checking passed; no corruption", "number-of-peers-checked", ruling.compared)
+		w.Logger.Info("initial corruption checking passed; no corruption", "number-of-peers-checked", found.compared)
 	}
 	return nil
 }
