@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -9,6 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/member"
+	"kvd/internal/peer"
 	"kvd/internal/testkit"
 )
 
@@ -68,8 +71,14 @@ func TestOneCommandReplacesAMember(t *testing.T) {
 	t.Log(ends(t, three.typed(t, "join", one.token(t), "--yes"), 0, isMember))
 	id = three.memberID(t)
 
-	// The WAL is damaged.
+	// The member has found that its data is a copy.
 	three.service(t, "stop")
+	verdict := filepath.Join(three.data(), "member", "kvd", "clone.json")
+	record := peer.CloneRecord{Member: member.ID(id), Original: "https://127.0.0.1:9"}
+	testkit.Must(t, os.WriteFile(verdict, testkit.Value(json.Marshal(record))(t), 0o600))
+	ends(t, three.typed(t, "join", one.token(t), "--yes"), 78, "delete member/kvd/clone.json")
+
+	// The WAL is damaged.
 	for _, file := range testkit.Value(filepath.Glob(filepath.Join(three.data(), "member", "wal", "*.wal")))(t) {
 		testkit.Must(t, os.WriteFile(file, []byte("what a bad disk has left"), 0o600))
 	}

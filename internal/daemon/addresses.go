@@ -12,7 +12,6 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/peer"
-	"kvd/internal/pki"
 )
 
 // lookupTimeout limits the DNS queries of one search for the other members.
@@ -33,12 +32,9 @@ func newLocator(m *memberRole) (*peer.Locator, error) {
 			}
 			return m.replica.Barrier(ctx)
 		},
-		Publish: func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
-		Obstacle: func() (string, bool) {
-			reason := m.certificates.obstacle()
-			return reason, pki.DeniesClone(reason)
-		},
-		Notices: m.info.notices,
+		Publish:  func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
+		Obstacle: m.certificates.obstacle,
+		Notices:  m.info.notices,
 	})
 }
 

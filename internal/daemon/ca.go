@@ -42,8 +42,8 @@ type certManager interface {
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
 	peerHandler(mux *http.ServeMux) http.Handler
 	start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator)
-	// obstacle returns the reason why this member was denied a certificate for its new address, or "".
-	obstacle() string
+	// obstacle implements peer.LocatorOptions.Obstacle.
+	obstacle() (reason string, asClone bool)
 	endpoints() []localEndpoint
 	// lacksCAKeys returns the value of rolling.Role.LacksCAKeys.
 	lacksCAKeys() bool
@@ -64,7 +64,7 @@ func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler {
 
 func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator) {
 }
-func (manualCertificates) obstacle() string           { return "" }
+func (manualCertificates) obstacle() (string, bool)   { return "", false }
 func (manualCertificates) endpoints() []localEndpoint { return nil }
 func (manualCertificates) lacksCAKeys() bool          { return false }
 
@@ -206,9 +206,9 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 	s.start("CA monitor", c.admin.Monitor)
 }
 
-func (c *builtinCA) obstacle() string {
+func (c *builtinCA) obstacle() (string, bool) {
 	if c.recovery == nil {
-		return ""
+		return "", false
 	}
 	return c.recovery.Denial()
 }

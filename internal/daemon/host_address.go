@@ -22,6 +22,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
+	"kvd/internal/peer"
 	"kvd/internal/pki"
 )
 
@@ -42,6 +43,8 @@ type addressRecord struct {
 	Address    netip.Addr   `json:"address"`    // the address that the member last used
 	Interface  string       `json:"interface"`  // the interface that had Address
 	Others     []netip.Addr `json:"others"`     // the addresses that Interface has had beside the member's
+	// Followed is the last address that the member used in place of Configured. It is never among Others.
+	Followed netip.Addr `json:"followed,omitzero"`
 }
 
 // successor returns the address that has replaced r.Address: the only new one on its interface. It is
@@ -65,14 +68,17 @@ func (r addressRecord) updated(address netip.Addr, interfaces map[string][]netip
 		if !slices.Contains(interfaces[name], address) {
 			continue
 		}
+		if address != r.Configured {
+			r.Followed = address
+		}
 		others := slices.Clone(r.Others)
 		for _, a := range interfaces[name] {
 			if !slices.Contains(others, a) && len(others) < maxOtherAddresses {
 				others = append(others, a)
 			}
 		}
-		others = slices.DeleteFunc(others, func(a netip.Addr) bool { return a == address })
-		return addressRecord{r.Configured, address, name, others}
+		others = slices.DeleteFunc(others, func(a netip.Addr) bool { return a == address || a == r.Followed })
+		return addressRecord{r.Configured, address, name, others, r.Followed}
 	}
 	return r
 }
@@ -97,20 +103,27 @@ func readAddressRecord(c *config.Config, configured netip.Addr) addressRecord {
 			return r
 		}
 	}
-	var last struct {
-		URLs []string `json:"peer-urls"`
-	}
-	identity := identityOptions(c)
-	if !readJSONIn(identity.Paths().Own, "peer-urls.json", &last) && c.Healing.AutoRejoin {
-		readJSONIn(rejoinDir(c, os.Getenv), "member.json", &last)
-	}
 	r := addressRecord{Configured: configured}
-	if len(last.URLs) > 0 {
-		if u, err := url.Parse(last.URLs[0]); err == nil {
+	if urls := lastPublishedURLs(c); len(urls) > 0 {
+		if u, err := url.Parse(urls[0]); err == nil {
 			r.Address = hostOf(*u)
 		}
 	}
 	return r
+}
+
+// lastPublishedURLs returns the member's peer URLs according to its data or, without that, auto-rejoin.
+func lastPublishedURLs(c *config.Config) []string {
+	identity := identityOptions(c)
+	var stored peer.StoredURLs
+	if readJSONIn(identity.Paths().Own, peer.URLsFile, &stored) || !c.Healing.AutoRejoin {
+		return stored.Settled
+	}
+	var record struct {
+		URLs []string `json:"peer-urls"`
+	}
+	readJSONIn(rejoinDir(c, os.Getenv), "member.json", &record)
+	return record.URLs
 }
 
 // readJSONIn decodes a file in one of the service's directories, and reports whether it could.

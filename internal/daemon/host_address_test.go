@@ -47,6 +47,16 @@ func TestOnlyANewAddressOnTheSameInterfaceIsFollowed(t *testing.T) {
 	}
 }
 
+func TestAnAddressIsFollowedAgainAfterTheConfiguredOneWasBack(t *testing.T) {
+	configured, followed := netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
+	both := interfacesOf("eth0=10.0.0.1 eth0=10.0.0.2")
+	r := addressRecord{Configured: configured}.updated(configured, interfacesOf("eth0=10.0.0.1"))
+	r = r.updated(followed, both).updated(configured, both).updated(configured, both)
+	if got := r.successor(interfacesOf("eth0=10.0.0.2")); got != followed {
+		t.Errorf("with the record %+v, it follows %s", r, got)
+	}
+}
+
 func TestAWipedHostRemembersItsAddress(t *testing.T) {
 	c := &config.Config{Healing: config.Healing{AutoRejoin: true, RejoinDir: t.TempDir()}}
 	c.Member.DataDir = t.TempDir()

@@ -49,10 +49,9 @@ type addressResponse struct {
 
 // announcement is what this member tells others about addresses.
 type announcement struct {
-	claims   []string // see address.Response
-	others   []string // see addressResponse
-	movedTo  []string // this member's new URLs; nil unless it has moved
-	original string   // see address.Decision
+	claims  []string // see address.Response
+	others  []string // see addressResponse
+	movedTo []string // this member's new URLs; nil unless it has moved
 }
 
 // directory implements both sides of addressPath, and holds what the requests of other members have
@@ -64,6 +63,7 @@ type directory struct {
 	news      chan struct{}                     // signaled when there is a new reason to search; capacity 1
 
 	announced atomic.Pointer[announcement]
+	clone     atomic.Pointer[address.CloneStatus] // of this process; only the Locator changes it
 
 	mu        sync.Mutex
 	rejected  time.Time            // when another member last rejected this process as a clone
@@ -80,12 +80,13 @@ func newDirectory(self *identity, dial dialOptions, memberOf func(*x509.Certific
 		news: make(chan struct{}, 1), heard: map[string]time.Time{},
 	}
 	d.announced.Store(&announcement{})
+	d.clone.Store(&address.CloneStatus{})
 	return d
 }
 
 // observe returns the observations that follow from this member's identity.
 func (d *directory) observe() address.Observations {
-	o := address.Observations{Self: d.self.id, Instance: d.self.instance, Cluster: d.self.cluster}
+	o := address.Observations{Self: d.self.id, Instance: d.self.instance, Cluster: d.self.cluster, Clone: *d.clone.Load()}
 	if d.self.history != nil {
 		o.History = d.self.history()
 	}
@@ -97,7 +98,7 @@ func (d *directory) observe() address.Observations {
 
 // announce sets what this member tells others.
 func (d *directory) announce(o address.Observations, hints map[member.ID]string) {
-	a := &announcement{claims: o.Claims(), others: slices.Sorted(maps.Values(hints)), original: o.Original}
+	a := &announcement{claims: o.Claims(), others: slices.Sorted(maps.Values(hints))}
 	for _, m := range o.Members {
 		a.others = append(a.others, m.PeerURLs...)
 	}
@@ -118,7 +119,7 @@ func (d *directory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	a := d.announced.Load()
 	writeJSON(w, http.StatusOK, addressResponse{Others: a.others, Response: address.Response{
-		Cluster: o.Cluster, History: o.History, Member: o.Self, Instance: o.Instance, Claims: a.claims, Clone: a.original != "",
+		Cluster: o.Cluster, History: o.History, Member: o.Self, Instance: o.Instance, Claims: a.claims, Clone: o.Clone.Isolated(),
 	}})
 }
 
@@ -249,9 +250,8 @@ func (d *directory) ask(ctx context.Context, url string) (r addressResponse, err
 		return r, err
 	}
 	d.self.setOwnHeaders(request.Header)
-	a := d.announced.Load()
-	request.Header.Set(headerMoved, strings.Join(a.movedTo, ","))
-	request.Header.Set(headerOriginal, a.original)
+	request.Header.Set(headerMoved, strings.Join(d.announced.Load().movedTo, ","))
+	request.Header.Set(headerOriginal, d.clone.Load().Original)
 	response, err := d.connector.RoundTrip(request)
 	if err != nil {
 		return r, err

@@ -31,12 +31,12 @@ const (
 	// maxKnownURLs limits the URLs that are remembered for each other member.
 	maxKnownURLs = 8
 
-	urlsFile  = "peer-urls.json" // holds a storedURLs
-	cloneFile = "clone.json"     // holds a verdict; an operator deletes it to overrule one
+	// URLsFile is the name of the file in LocatorOptions.Dir that holds a StoredURLs.
+	URLsFile = "peer-urls.json"
 )
 
-// storedURLs is what a member remembers about peer URLs.
-type storedURLs struct {
+// StoredURLs is what a member remembers about peer URLs.
+type StoredURLs struct {
 	Member  member.ID `json:"member"`
 	Settled []string  `json:"peer-urls"` // see address.Observations
 	// Known holds the URLs at which the other members are or were registered, oldest first. Members that
@@ -44,10 +44,11 @@ type storedURLs struct {
 	Known map[member.ID][]string `json:"known,omitempty"`
 }
 
-// verdict says that a member's data is a copy.
-type verdict struct {
+// CloneRecord is the content of address.CloneFile. It stores the verdict that a member's data is a copy.
+// An operator deletes the file to overrule that.
+type CloneRecord struct {
 	Member   member.ID `json:"member"`
-	Original string    `json:"original"` // see address.Decision
+	Original string    `json:"original"` // see address.CloneStatus
 }
 
 // LocatorOptions holds what a Locator needs from the rest of the member.
@@ -83,9 +84,7 @@ type Locator struct {
 	quorumSince time.Time // zero without a quorum
 	deniedSince time.Time // zero unless a signer takes this member for a clone
 	hints       map[member.ID]string
-	stored      storedURLs
-	original    string // see address.Decision
-	hasVerdict  bool   // cloneFile holds original
+	stored      StoredURLs
 }
 
 // NewLocator returns the Locator of a transport. It must be called after the first Follow and before
@@ -94,15 +93,15 @@ type Locator struct {
 func NewLocator(t *Transport, options LocatorOptions) (*Locator, error) {
 	l := &Locator{LocatorOptions: options, transport: t}
 	// Without this file, the member only needs more evidence before it publishes its URLs.
-	if l.read(urlsFile, &l.stored) != nil || l.stored.Member != t.self.id {
-		l.stored = storedURLs{Member: t.self.id}
+	if l.read(URLsFile, &l.stored) != nil || l.stored.Member != t.self.id {
+		l.stored = StoredURLs{Member: t.self.id}
 	}
 	if err := l.loadVerdict(); err != nil {
-		return nil, fmt.Errorf("check in %s whether this host is a copy: %w", filepath.Join(l.Dir, cloneFile), err)
+		return nil, fmt.Errorf("check in %s whether this host is a copy: %w", filepath.Join(l.Dir, address.CloneFile), err)
 	}
 	o := l.observe()
 	l.remember(o)
-	t.self.isolated.Store(o.Original != "" || o.Moved() && len(o.Members) > 1)
+	t.self.isolated.Store(o.Clone.Isolated() || o.Moved() && len(o.Members) > 1)
 	return l, nil
 }
 
@@ -110,8 +109,8 @@ func NewLocator(t *Transport, options LocatorOptions) (*Locator, error) {
 // for concurrent use.
 func (l *Locator) Moved() bool { return l.transport.directory.announced.Load().movedTo != nil }
 
-// IsClone reports whether this member has been found to be a clone. It is safe for concurrent use.
-func (l *Locator) IsClone() bool { return l.transport.directory.announced.Load().original != "" }
+// IsClone reports whether this member is isolated as a possible clone. It is safe for concurrent use.
+func (l *Locator) IsClone() bool { return l.transport.directory.clone.Load().Isolated() }
 
 // Candidates returns URLs at which the other members may be. It is safe for concurrent use.
 func (l *Locator) Candidates(ctx context.Context) []string {
@@ -141,7 +140,7 @@ func (l *Locator) Run(ctx context.Context) error {
 func (l *Locator) observe() address.Observations {
 	t := l.transport
 	o := t.directory.observe()
-	o.Configured, o.Settled, o.Original = usable(t.o.URLs), l.stored.Settled, l.original
+	o.Configured, o.Settled = usable(t.o.URLs), l.stored.Settled
 	o.Rejected = t.directory.isRejected()
 	t.directory.announce(o, l.hints)
 	return o
@@ -165,7 +164,8 @@ func (l *Locator) round(ctx context.Context) {
 	}
 	d := address.Decide(o)
 	l.route(d)
-	l.storeVerdict()
+	l.setCloneStatus(d.Clone)
+	l.observe()
 	if d.Settle {
 		l.settle(o.Configured)
 	}
@@ -174,7 +174,7 @@ func (l *Locator) round(ctx context.Context) {
 			d.State, d.Text = notice.Waiting, fmt.Sprintf("this member cannot publish its new address yet: %v", err)
 		}
 	}
-	if obstacle != "" && !asClone && o.Moved() && d.Original == "" {
+	if obstacle != "" && !asClone && o.Moved() && !d.Clone.Isolated() {
 		d.State, d.Text = notice.Blocked, obstacle
 	}
 	l.report(d)
@@ -209,7 +209,7 @@ func (l *Locator) search(ctx context.Context, o *address.Observations) {
 	if o.Moved() {
 		o.Listed = l.Listed(ctx)
 	}
-	inDoubt := o.Moved() || o.Rejected || o.Original != ""
+	inDoubt := o.Moved() || o.Rejected || o.Clone.Isolated()
 	if inDoubt {
 		urls = slices.Concat(urls, o.Listed, *l.known.Load(), o.Configured)
 	}
@@ -229,8 +229,8 @@ func (l *Locator) search(ctx context.Context, o *address.Observations) {
 // route applies the decision to the transport.
 func (l *Locator) route(d address.Decision) {
 	t := l.transport
-	l.hints, l.original = d.Hints, d.Original
-	released := t.self.isolated.Swap(d.Original != "") && d.Original == ""
+	l.hints = d.Hints
+	released := t.self.isolated.Swap(d.Clone.Isolated()) && !d.Clone.Isolated()
 	for id, p := range t.recipients.Load().peers {
 		changed := p.urls.setHint(d.Hints[id])
 		if changed && d.Hints[id] != "" {
@@ -240,13 +240,12 @@ func (l *Locator) route(d address.Decision) {
 			p.retryStreams()
 		}
 	}
-	l.observe()
 }
 
 // settle records the settled URLs. If that fails, the next start examines the URLs again.
 func (l *Locator) settle(urls []string) {
 	l.stored.Settled = append([]string{}, urls...)
-	l.write(urlsFile, l.stored)
+	l.write(URLsFile, l.stored)
 }
 
 // remember adds the registered URLs of the other members to the known ones, and forgets members that
@@ -263,30 +262,34 @@ func (l *Locator) remember(o address.Observations) {
 	l.known.Store(new(slices.Concat(slices.Collect(maps.Values(known))...)))
 	if !maps.EqualFunc(known, l.stored.Known, slices.Equal) {
 		l.stored.Known = known
-		l.write(urlsFile, l.stored)
+		l.write(URLsFile, l.stored)
 	}
 }
 
-// loadVerdict reads cloneFile, or deletes it after a recovery.
+// loadVerdict reads address.CloneFile, or deletes it after a recovery.
 func (l *Locator) loadVerdict() error {
-	var v verdict
-	err := l.read(cloneFile, &v)
+	var record CloneRecord
+	err := l.read(address.CloneFile, &record)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case l.Recovered:
-		return errors.Join(os.Remove(filepath.Join(l.Dir, cloneFile)), atomicfile.SyncDir(l.Dir))
-	case v.Member == l.stored.Member:
-		l.original, l.hasVerdict = v.Original, v.Original != ""
+		return errors.Join(os.Remove(filepath.Join(l.Dir, address.CloneFile)), atomicfile.SyncDir(l.Dir))
+	case record.Member == l.stored.Member:
+		l.transport.directory.clone.Store(&address.CloneStatus{Original: record.Original})
 	}
 	return err
 }
 
-// storeVerdict writes cloneFile if this member is a clone. If that fails, the next round tries again.
-func (l *Locator) storeVerdict() {
-	if l.original != "" && !l.hasVerdict {
-		l.hasVerdict = l.write(cloneFile, verdict{l.stored.Member, l.original})
+// setCloneStatus adopts a status, and stores a new verdict. A verdict that cannot be stored remains a
+// suspicion, so that a later round tries again.
+func (l *Locator) setCloneStatus(status address.CloneStatus) {
+	current := &l.transport.directory.clone
+	isNewVerdict := status.Original != current.Load().Original
+	if isNewVerdict && !l.write(address.CloneFile, CloneRecord{l.stored.Member, status.Original}) {
+		status = address.CloneStatus{Suspicion: "another process with this member's ID was found at " + status.Original}
 	}
+	current.Store(&status)
 }
 
 func (l *Locator) read(name string, value any) error {

@@ -185,8 +185,8 @@ func TestACopyOfAMemberDoesNotTakeItsPlace(t *testing.T) {
 	wantRejection(t, err, "member 2 is still running at")
 	i.cluster.all[1].PeerURLs = []string{"https://" + testkit.FreeAddress(t)} // The original has stopped.
 	testkit.Must(t, s.step(t.Context()))
-	if !DeniesClone(s.Denial()) {
-		t.Errorf("the denial is now %q", s.Denial())
+	if reason, asClone := s.Denial(); !asClone {
+		t.Errorf("the denial is now %q", reason)
 	}
 	s.denial.Store(nil) // The copy has restarted.
 	s.Locator = fixedLocator{moved: true, clone: true}

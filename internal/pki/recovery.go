@@ -28,7 +28,7 @@ var errNoSigner = errors.New("no member with the CA keys is reachable; start one
 type Locator interface {
 	// Moved reports whether this member's configured URLs are new, and not in the membership yet.
 	Moved() bool
-	// IsClone reports whether this host is known to be a copy of another.
+	// IsClone reports whether this host is taken for a copy of another.
 	IsClone() bool
 	// Candidates returns further URLs at which members may be, in case they have moved too.
 	Candidates(context.Context) []string
@@ -44,19 +44,23 @@ type Recovery struct {
 	Locator Locator
 	Logger  *slog.Logger
 
-	denial atomic.Pointer[string] // see Denial
+	denial atomic.Pointer[denial] // nil unless the last request to certify the address was rejected
 }
 
-// DeniesClone reports whether the reason for a denial is that the member responds at its old address.
-func DeniesClone(reason string) bool { return strings.Contains(reason, stillRunning) }
+// denial is a signer's rejection of this member's address. See Recovery.Denial.
+type denial struct {
+	reason  string
+	asClone bool
+}
 
-// Denial returns the reason why this member's last request to certify its address was rejected,
-// or "". It is safe for concurrent use.
-func (r *Recovery) Denial() string {
-	if text := r.denial.Load(); text != nil {
-		return *text
+// Denial returns the reason why this member's last request to certify its address was rejected, or "".
+// asClone means that a server with this member's ID responds at its old address. Denial is safe for
+// concurrent use.
+func (r *Recovery) Denial() (reason string, asClone bool) {
+	if d := r.denial.Load(); d != nil {
+		return d.reason, d.asClone
 	}
-	return ""
+	return "", false
 }
 
 // Run checks this member periodically until ctx is canceled.
@@ -102,10 +106,11 @@ func (r *Recovery) step(ctx context.Context) error {
 		return nil // The member has no data yet, or was removed.
 	}
 	moved := r.Locator.Moved()
+	_, deniedAsClone := r.Denial()
 	// A member may be back at its registered address, with the certificate for one that it never published.
 	atHome := isAt(all[at], withTLS(r.URLs[0])) && MemberOf(cert) == r.Self
 	switch {
-	case r.Locator.IsClone() || moved && DeniesClone(r.Denial()):
+	case r.Locator.IsClone() || moved && deniedAsClone:
 		// A copy never asks again, because it would succeed as soon as its original is down.
 	case !validAt(cert, r.Host.clock()):
 		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
@@ -125,8 +130,9 @@ func (r *Recovery) certifyAddress(ctx context.Context, cert []byte, all []member
 		return nil
 	}
 	err = fmt.Errorf("the member's certificate is not valid for %s: %w", r.URLs[0], err)
-	if asRejection(err) != nil {
-		r.denial.Store(new(err.Error()))
+	if rejection := asRejection(err); rejection != nil {
+		// Released signers send no code for a rejection, only its text.
+		r.denial.Store(&denial{reason: err.Error(), asClone: strings.Contains(rejection.Reason, stillRunning)})
 	}
 	return err
 }

@@ -85,6 +85,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{errHealthy}
 	case o.mode == modeRejoin:
 		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
+	case !j.outsider && j.isClone():
+		return nil, []error{errClone}
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
 	if preview != nil && preview.Replaces != 0 && preview.Replaces == s.data.member && preview.Obstacle == "" && !o.NoStart {

@@ -2,6 +2,7 @@ package provision
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/url"
@@ -17,12 +18,19 @@ import (
 	"kvd/internal/cluster/survey"
 	"kvd/internal/member"
 	"kvd/internal/offline"
+	"kvd/internal/peer"
+	"kvd/internal/peer/address"
 	"kvd/internal/pki"
 	"kvd/internal/wal"
 )
 
 // exitedUnfit is the reason for replacing a member that the service has given up on.
 const exitedUnfit = "the member found its data corrupt or diverged"
+
+// errClone rejects a join with data that the member would refuse to use.
+var errClone = errors.New("this host's data was found to be a copy of another host's, so its member cannot join; " +
+	"if the original has been stopped for good and this host has its latest data, delete member/kvd/" + address.CloneFile +
+	` in the data directory, restart the member and repeat this command; otherwise run "kvd cluster reset" first`)
 
 // replacement is the part of a join that clears the way for a new member. It sets aside local data
 // that the cluster cannot use, and has the cluster remove a dead member with this host's name.
@@ -44,6 +52,13 @@ func (j *join) preview(ctx context.Context) (*pki.Preview, error) {
 // lacksWAL reports whether a member that has run before has its database, but no WAL.
 func (j *join) lacksWAL() bool {
 	return j.data.member == 0 && j.data.has("member", "snap", "db") && !j.data.has(bootstrap.RejoinFile)
+}
+
+// isClone reports whether the local member has stored the verdict that its data is a copy.
+func (j *join) isClone() bool {
+	var record peer.CloneRecord
+	text, err := j.data.read("member", "kvd", address.CloneFile)
+	return err == nil && json.Unmarshal(text, &record) == nil && record.Member == j.data.member
 }
 
 // whyUnfit returns the reason why this host cannot join with its data. It returns "" if there is no
@@ -135,7 +150,7 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 		return err != nil
 	}
 	mayRun := survey.MembersOf(known).Without(j.data.member).Where(func(m survey.Member) bool {
-		moved := slices.ContainsFunc(p.Cluster, func(peer pki.Peer) bool { return sameURLs(peer.PeerURLs, m.PeerURLs) })
+		moved := slices.ContainsFunc(p.Cluster, func(listed pki.Peer) bool { return sameURLs(listed.PeerURLs, m.PeerURLs) })
 		return !moved && survey.Accepts(ctx, m.PeerURLs...)
 	}).IDs()
 	// This member would count if it were started.

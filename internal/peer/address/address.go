@@ -6,6 +6,8 @@
 package address
 
 import (
+	"cmp"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
@@ -28,9 +30,26 @@ type Response struct {
 	Instance Instance         `json:"instance"`
 	// Claims lists the URLs at which the server wants to be dialed. See Observations.Claims.
 	Claims []string `json:"claims"`
-	// Clone means that the server knows that it is a clone. It then proves nothing against its original.
+	// Clone means that the server is isolated. It then shows nothing against another process with its ID.
 	Clone bool `json:"clone,omitempty"`
 }
+
+// CloneFile is the name of the file in member/kvd that stores CloneStatus.Original.
+const CloneFile = "clone.json"
+
+// CloneStatus says whether this process is a clone. The zero value means that there is no sign of that.
+// At most one field is set. Neither is withdrawn while the process runs, because a clone does not know
+// the votes that its original has cast.
+type CloneStatus struct {
+	// Original is the URL of the process that was copied. It is a verdict, which is stored with the
+	// member's data.
+	Original string
+	// Suspicion describes a sign that a real member can see too. It ends with the process.
+	Suspicion string
+}
+
+// Isolated reports whether the process must neither send nor receive Raft messages.
+func (s CloneStatus) Isolated() bool { return s != CloneStatus{} }
 
 // Observations holds what a member knows at the end of a round of requests.
 type Observations struct {
@@ -45,8 +64,8 @@ type Observations struct {
 	// and is stored with the member's data. It is nil if the member has never settled. It is empty,
 	// but not nil, from just before the member publishes new URLs until it settles again.
 	Settled []string
-	// Original is Decision.Original of the previous round, and is stored with the member's data.
-	Original string
+	// Clone is Decision.Clone of the previous round.
+	Clone CloneStatus
 	// Rejected means that another member has recently rejected this process as a clone.
 	Rejected bool
 	// Denied is for how long a signer has denied this member a certificate for its new address,
@@ -71,9 +90,7 @@ type Observations struct {
 type Decision struct {
 	// Hints holds the URL to dial for each member that is not at its registered URLs.
 	Hints map[member.ID]string
-	// Original is not empty if this process is a clone. It is the URL of the process that was
-	// copied. A clone must neither send nor receive Raft messages.
-	Original string
+	Clone CloneStatus
 	// Publish holds the peer URLs that this member must register, or is nil.
 	Publish []string
 	// Settle means that the configured URLs need no publication, and must be stored as Settled.
@@ -86,9 +103,9 @@ type Decision struct {
 
 // Decide applies all rules to the observations of one round.
 func Decide(o Observations) Decision {
-	d := Decision{Hints: map[member.ID]string{}, Original: o.original()}
-	if d.Original != "" {
-		d.State, d.Text = notice.Blocked, describeOwnClone(d.Original)
+	d := Decision{Hints: map[member.ID]string{}, Clone: o.cloneStatus()}
+	if d.Clone.Isolated() {
+		d.State, d.Text = notice.Blocked, d.Clone.describe()
 		return d
 	}
 	for _, m := range o.Members {
@@ -148,7 +165,7 @@ func (o Observations) Unsettled() bool {
 func (o Observations) Claims() []string {
 	self, _ := o.self()
 	switch {
-	case o.Original != "":
+	case o.Clone.Isolated():
 		return nil
 	case o.Moved():
 		return o.Configured
@@ -199,36 +216,59 @@ func (o Observations) twins(m member.Member) (first, second string) {
 	return "", ""
 }
 
-// original returns the URL of a process whose existence shows that this process is a clone, or "".
-// The verdict is final, because a clone does not know the votes that its original has cast.
+// cloneStatus decides whether this process is a clone. A suspicion can still become a verdict.
+func (o Observations) cloneStatus() CloneStatus {
+	hasReason := (o.Moved() || o.Rejected || o.Clone.Isolated()) && len(o.Members) > 1
+	if o.Clone.Original != "" || !hasReason {
+		return o.Clone
+	}
+	if original := o.original(); original != "" {
+		return CloneStatus{Original: original}
+	}
+	return CloneStatus{Suspicion: cmp.Or(o.Clone.Suspicion, o.suspicion())}
+}
+
+// original returns the URL of another process that runs under this member's ID and makes this process's
+// data dispensable, or "".
 //
-// Neither a rejection nor a denial is proof. The other member may dial a stale copy of this one, or
+// Neither a rejection nor a denial is enough. The other member may dial a stale copy of this one, or
 // have found this very process at its old address.
 func (o Observations) original() string {
-	hasReason := (o.Moved() || o.Rejected) && len(o.Members) > 1
-	if o.Original != "" || !hasReason {
-		return o.Original
-	}
 	self, _ := o.self()
-	if r, found := o.atHome(self); found && r.Instance != o.Instance {
-		return r.URL
-	}
-	// The original rejects connections from an address that is not in this member's certificate.
-	if o.Denied >= LongGrace && !o.reachedAt(self.PeerURLs) {
-		return list(self.PeerURLs)
-	}
+	staleAtHome := false
 	for _, r := range o.Responses {
-		// This process has the address that its original has left.
-		isAhead := r.History.Applied.Index > o.History.Applied.Index
-		if o.Rejected && o.mayBe(r, o.Self) && r.Instance != 0 && r.Instance != o.Instance && isAhead {
+		if !o.mayBe(r, o.Self) || r.Instance == 0 || r.Instance == o.Instance {
+			continue
+		}
+		home := contains(self.PeerURLs, r.URL)
+		theirs, ours := r.History.Applied.Index, o.History.Applied.Index
+		// In the second case, this process has the address that its original has left.
+		if home && theirs >= ours || o.Rejected && theirs > ours {
 			return r.URL
 		}
+		staleAtHome = staleAtHome || home
+	}
+	// The original rejects connections from an address that is not in this member's certificate.
+	if o.Denied >= LongGrace && !staleAtHome && !o.reachedAt(self.PeerURLs) {
+		return list(self.PeerURLs)
+	}
+	return ""
+}
+
+// suspicion describes a weaker sign that this process is a clone, or returns "".
+func (o Observations) suspicion() string {
+	self, _ := o.self()
+	switch r, found := o.atHome(self); {
+	case found && r.Instance == 0:
+		return fmt.Sprintf("a member that runs etcd or kvd 1.9 or older responds at %s, where this one is registered", r.URL)
+	case found && r.Instance != o.Instance:
+		return fmt.Sprintf("another process with this member's ID, but with older data, responds at %s", r.URL)
 	}
 	for _, m := range o.Members {
-		// The whole cluster was copied, and this member's configuration lists the copy of m.
+		// The whole cluster may have been copied.
 		first, second := o.twins(m)
 		if o.Moved() && m.ID != o.Self && contains(m.PeerURLs, first) && contains(o.Listed, second) {
-			return first
+			return fmt.Sprintf("its configuration lists %s, where a copy of %s runs", second, label(m))
 		}
 	}
 	return ""

@@ -41,6 +41,13 @@ func response(url string, id member.ID, instance Instance) Response {
 	return Response{URL: url, Cluster: cluster, Member: id, Instance: instance, Claims: []string{url}}
 }
 
+// copyAt returns the response of another process that runs as member 1 and has applied the given index.
+func copyAt(url string, index uint64) Response {
+	r := response(url, 1, 11)
+	r.History.Applied = member.Position{Index: index, Revision: 5}
+	return r
+}
+
 func TestAHintNeedsTheSameClusterHistoryAndMember(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*Response)
@@ -147,27 +154,54 @@ func TestMembersThatSwapAddressesGoThroughAnAlias(t *testing.T) {
 }
 
 func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
-	for name, responses := range map[string][]Response{
-		"a copy of the host":    {response(old1, 1, 11)},
-		"a copy of the cluster": {response(old2, 2, 20), response(new2, 2, 21)},
+	o := moved()
+	o.Responses = []Response{copyAt(old1, 10)}
+	o.Clone, o.Responses = Decide(o).Clone, nil
+	d := Decide(o)
+	if d.Clone.Original != old1 || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
+		t.Errorf("%+v", d)
+	}
+	if !strings.Contains(d.Text, "delete member/kvd/clone.json") {
+		t.Errorf("the notice does not say how to overrule the verdict: %s", d.Text)
+	}
+}
+
+func TestAWeakSignIsolatesAMemberWithoutAVerdict(t *testing.T) {
+	rejected := settled()
+	rejected.Rejected = true
+	denied := moved()
+	denied.Denied = LongGrace
+	for name, c := range map[string]struct {
+		o         Observations
+		responses []Response
+	}{
+		"it lists the copy of another member": {moved(), []Response{response(old2, 2, 20), response(new2, 2, 21)}},
+		"etcd has its old address":            {moved(), []Response{response(old1, 0, 0)}},
+		"a stale copy has its old address":    {moved(), []Response{copyAt(old1, 9)}},
+		"its name leads to a stale copy":      {rejected, []Response{copyAt(old1, 9)}},
+		"denied because of a stale copy":      {denied, []Response{copyAt(old1, 9)}},
 	} {
-		o := moved()
-		o.Responses, o.Listed = responses, []string{new1, new2}
-		o.Original, o.Responses = Decide(o).Original, nil
-		if d := Decide(o); d.Original != responses[0].URL || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
-			t.Errorf("%s: %+v", name, d)
+		o := c.o
+		o.Responses, o.Listed = c.responses, []string{new1, new2}
+		o.Clone = Decide(o).Clone
+		o.Responses, o.Rejected, o.Denied = nil, false, 0
+		d := Decide(o)
+		if !d.Clone.Isolated() || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
+			t.Errorf("%s: the member is not isolated: %+v", name, d)
+		}
+		if d.Clone.Original != "" || strings.Contains(d.Text, "delete") {
+			t.Errorf("%s: there is a verdict: %+v", name, d)
+		}
+		o.Responses = []Response{copyAt(old1, 11)}
+		if got := Decide(o).Clone; got != (CloneStatus{Original: old1}) {
+			t.Errorf("%s: once the original responds, the status is %+v", name, got)
 		}
 	}
 }
 
 func TestARejectionOrADenialIsAVerdictOnlyWithEvidence(t *testing.T) {
-	withIndex := func(index uint64) Response {
-		r := response(new1, 1, 11)
-		r.History.Applied = member.Position{Index: index, Revision: 5}
-		return r
-	}
 	itself := response(old1, 1, 10)
-	knownClone := response(old1, 1, 11)
+	knownClone := copyAt(old1, 10)
 	knownClone.Clone = true
 	for name, c := range map[string]struct {
 		o         Observations
@@ -176,18 +210,18 @@ func TestARejectionOrADenialIsAVerdictOnlyWithEvidence(t *testing.T) {
 		responses []Response
 		want      string
 	}{
-		"rejected, and the original responds":  {settled(), true, 0, []Response{response(old1, 1, 11)}, old1},
+		"rejected, and the original responds":  {settled(), true, 0, []Response{copyAt(old1, 10)}, old1},
 		"rejected, and nothing responds":       {settled(), true, 0, nil, ""},
-		"rejected for a stale copy":            {settled(), true, 0, []Response{itself, withIndex(9)}, ""},
-		"rejected at the original's old URL":   {settled(), true, 0, []Response{itself, withIndex(11)}, new1},
+		"rejected for a stale copy":            {settled(), true, 0, []Response{itself, copyAt(new1, 9)}, ""},
+		"rejected at the original's old URL":   {settled(), true, 0, []Response{itself, copyAt(new1, 11)}, new1},
 		"denied":                               {moved(), false, LongGrace, nil, old1},
 		"denied a moment ago":                  {moved(), false, 1, nil, ""},
 		"denied, but it has both addresses":    {moved(), false, LongGrace, []Response{itself}, ""},
 		"a known clone has taken its last URL": {moved(), false, 0, []Response{knownClone}, ""},
 	} {
 		c.o.Rejected, c.o.Denied, c.o.Responses = c.rejected, c.denied, c.responses
-		if got := Decide(c.o).Original; got != c.want {
-			t.Errorf("%s: the original is %q, want %q", name, got, c.want)
+		if got := Decide(c.o).Clone; got != (CloneStatus{Original: c.want}) {
+			t.Errorf("%s: the status is %+v, want the original %q", name, got, c.want)
 		}
 	}
 }
@@ -199,7 +233,7 @@ func TestAMemberRejectsAndReportsTheCloneOfAnother(t *testing.T) {
 		t.Error("only instance 21 is a clone")
 	}
 	o.Responses = append(o.Responses, response(new2, 2, 21))
-	if d := Decide(o); d.Original != "" || d.State != notice.Blocked || !strings.Contains(d.Text, "member two runs twice") {
+	if d := Decide(o); d.Clone.Isolated() || d.State != notice.Blocked || !strings.Contains(d.Text, "member two runs twice") {
 		t.Errorf("%+v", d)
 	}
 }

@@ -129,16 +129,22 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	return notice.Blocked, text + "; start them, or if they have moved too, list their new peer URLs in initial-cluster and restart this member"
 }
 
-func describeOwnClone(original string) string {
+// describe returns the notice of an isolated process.
+func (s CloneStatus) describe() string {
+	if s.Original == "" {
+		return fmt.Sprintf("this member takes no part in the cluster, because this host may be a copy: %s; "+
+			"if this is the real member, keep its data, stop that server if it is a copy or else give it another address, "+
+			"and restart this member", s.Suspicion)
+	}
 	return fmt.Sprintf("this host is a copy and takes no part in the cluster, because the original was found running at %s; "+
-		"stop this member, and delete its data before you add the host as a new member; "+
-		"if the original is gone, see \"Cloned hosts\" in the manual first", original)
+		"if the original has been stopped for good and this host has its latest data, delete member/kvd/%s in the data directory "+
+		"and restart this member; if the original is in use, stop this member, and delete its data before you add the host "+
+		"as a new member; see \"Cloned hosts\" in the manual", s.Original, CloneFile)
 }
 
 // DescribeClone returns the notice about a second process that runs as member m.
 func DescribeClone(m member.Member, original, clone string) string {
-	return fmt.Sprintf("%s runs twice, at %s and at %s; the second is a copy and is rejected; stop it, and delete its data before you add its host as a new member",
-		label(m), original, clone)
+	return fmt.Sprintf("%s runs twice, at %s and at %s, and the second is rejected; stop the one that is the copy", label(m), original, clone)
 }
 
 func label(m member.Member) string {
