@@ -5,10 +5,10 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/member"
-
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/member"
 )
 
 // This file checks alarms, disk space and data consistency.
