@@ -26,7 +26,8 @@ func (o *operator) repair() *history {
 	if o.setup.AutoRejoin || o.setup.Autopilot {
 		patience += 2 * deadAfter
 	}
-	await(patience+o.transferTime(), isWhole)
+	// With autopilot, a cluster also counts as whole while a learner is about to be promoted.
+	await(patience+o.transferTime(), func() bool { return isWhole() && !o.lacksVoter(o.historyToKeep()) })
 	o.assessDamage()
 	o.checkSplit()
 	for _, h := range o.hosts {
@@ -100,11 +101,15 @@ func (o *operator) assessDamage() {
 	isIdleSpare := func(h *host) bool {
 		return h.role == spare && h.isServing() && kept.member(h) != nil && !kept.isVoter(h)
 	}
-	voters := filter(o.hosts, func(h *host) bool { return h.role == voter })
-	lacksVoter := len(filter(kept.serving(), kept.isVoter)) < len(voters)
-	if o.isWorking(kept) && len(o.histories.all) == 1 && lacksVoter && slices.ContainsFunc(o.hosts, isIdleSpare) {
+	if o.isWorking(kept) && len(o.histories.all) == 1 && o.lacksVoter(kept) && slices.ContainsFunc(o.hosts, isIdleSpare) {
 		o.harm(plan.RedundancyLost)
 	}
+}
+
+// lacksVoter reports whether fewer voters serve than the cluster was set up with.
+func (o *operator) lacksVoter(kept *history) bool {
+	voters := filter(o.hosts, func(h *host) bool { return h.role == voter })
+	return len(filter(kept.serving(), kept.isVoter)) < len(voters)
 }
 
 // checkSplit runs when the network is whole. Histories that still accept writes must be reported.
