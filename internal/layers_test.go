@@ -19,7 +19,7 @@ type layer struct {
 // layers lists the lowest layer first. A test in test/docs parses this table and compares it with the
 // code map in ARCHITECTURE.md.
 var layers = []layer{
-	{"utilities", `admission atomicfile clock entries etcdversion http2 invariant localhost metric notice prefetch
+	{"utilities", `admission atomicfile clock cluster/quorum entries etcdversion http2 invariant localhost metric notice prefetch
 		prose srv symptom systemd table terminal terminal/progress textfile threshold usage userpath vfs wire`},
 	{"I/O", `credential datadir httpproxy listen logging memlimit rolling rpc store wal`},
 	{"model", `auth lease member mvcc`},

@@ -62,7 +62,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
-var clientPackages = strings.Fields(`apiclient atomicfile browse clock connector doctor etcdversion httpproxy keyspace keystats
+var clientPackages = strings.Fields(`apiclient atomicfile browse clock cluster/quorum connector doctor etcdversion httpproxy keyspace keystats
 	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile subprocess support symptom table
 	terminal terminal/progress txnsyntax usage userpath wire`)
 

@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"kvd/internal/atomicfile"
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
@@ -106,7 +107,7 @@ func (s survey) firstBlockingFault(seeds []Seed, urls []string, found []error) e
 			left--
 		}
 	}
-	if first == nil || left < member.Quorum(len(seeds)) {
+	if first == nil || left < quorum.Size(len(seeds)) {
 		return first
 	}
 	s.log.Warn("a member of the initial cluster is in another cluster; this cluster can reach quorum without it", "error", first)

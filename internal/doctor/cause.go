@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/symptom"
 )
 
@@ -160,7 +160,7 @@ func causeOfStall(v *Cluster, m *Member, kind symptom.Kind) cause {
 		lost := v.filter(func(other *Member) bool {
 			return !other.GetIsLearner() && (!other.Up() || other.Symptoms().Has(symptom.WALHung))
 		})
-		if voters, _ := v.voters(); voters-len(lost) < member.Quorum(voters) && len(lost) > 0 {
+		if voters, _ := v.voters(); voters-len(lost) < quorum.Size(voters) && len(lost) > 0 {
 			return ownCause(v, lost[0])
 		}
 	}

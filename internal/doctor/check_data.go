@@ -7,8 +7,6 @@ import (
 
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
-	"kvd/internal/member"
 )
 
 // This file checks alarms, disk space and data consistency.
@@ -125,7 +123,13 @@ func (e *examination) checkData(r *report) {
 			replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
 		return
 	}
-	names := map[member.Hash][]string{} // of the members that have each hash
+	// A hash covers the revisions since the last compaction, so only hashes of the same range are comparable.
+	type revisions struct{ compacted, last int64 }
+	type rangeHash struct {
+		revisions
+		hash uint32
+	}
+	names := map[rangeHash][]string{} // of the members that have each hash
 	compared := 0
 	for _, m := range e.Members {
 		h, ok := e.hashes[m.GetID()]
@@ -138,14 +142,14 @@ func (e *examination) checkData(r *report) {
 				"run the check again when at least one key exists")
 		default:
 			compared++
-			key := member.Hash{Hash: h.GetHash(), At: h.GetHashRevision(), Compacted: max(h.GetCompactRevision(), 0)}
+			key := rangeHash{revisions{max(h.GetCompactRevision(), 0), h.GetHashRevision()}, h.GetHash()}
 			names[key] = append(names[key], m.Label())
 		}
 	}
 	for hash := range names {
 		var groups []string
 		for other := range names {
-			if other.Comparable(hash) {
+			if other.revisions == hash.revisions {
 				groups = append(groups, strings.Join(names[other], "+"))
 			}
 		}

@@ -12,8 +12,8 @@ import (
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/etcdversion"
-	"kvd/internal/member"
 	"kvd/internal/notice"
 	"kvd/internal/rolling"
 	"kvd/internal/symptom"
@@ -167,7 +167,7 @@ func (e *examination) remedyForDown(m *Member) string {
 
 func (e *examination) checkQuorum(r *report) {
 	voters, up := e.voters()
-	quorum, spare := member.Quorum(voters), e.spareVoters()
+	spare := e.spareVoters()
 	switch {
 	case e.obscured:
 		r.add(Fine, "the cluster has quorum: a request through the Raft log succeeded", "")
@@ -180,8 +180,8 @@ func (e *examination) checkQuorum(r *report) {
 			"start the members that are down, and repair those that cannot write").dueTo(causeOfLostVoter(e.Cluster))
 		return
 	case spare < 0:
-		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum), "repair the members that cannot write")
-		if up < quorum {
+		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum.Size(voters)), "repair the members that cannot write")
+		if up < quorum.Size(voters) {
 			f.essential = true
 			f.Found += partitionCaveat(e.Members)
 			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"

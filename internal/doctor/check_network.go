@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/localhost"
-	"kvd/internal/member"
 	"kvd/internal/symptom"
 )
 
@@ -41,7 +41,7 @@ func (c connections) incomplete() bool { return c.connectedWriters() < c.writers
 func (c connections) partitioned() bool {
 	all, _ := c.voters()
 	group := &Cluster{Members: c.filter((*Member).isWriter)}
-	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) >= member.Quorum(all) })
+	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) >= quorum.Size(all) })
 }
 
 // checkDNS reports the members that cannot resolve the names of other members. It relies on their

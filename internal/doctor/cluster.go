@@ -11,7 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/symptom"
 )
 
@@ -267,7 +267,6 @@ func (v *Cluster) Programs() string {
 // failure in capitals. Scripts match the first word, so that word must not change.
 func (v *Cluster) Health() string {
 	all, up := v.voters()
-	quorum := member.Quorum(all)
 	ahead, behind, diverged := v.diverged()
 	disconnected := v.Disconnected()
 	spare, blocked, impairment := v.spareVoters(), v.blockedVoters(), v.impairment()
@@ -281,12 +280,12 @@ func (v *Cluster) Health() string {
 		return "UNKNOWN: " + v.describeObscured() + "; " + v.accessRemedy()
 	case v.quorumUnknown():
 		return "UNKNOWN: " + v.describeUnknownQuorum() + "; run this command on another member's host"
-	case up < quorum:
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d%s", v.votersUp(), quorum, partitionCaveat(v.Members))
+	case up < quorum.Size(all):
+		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d%s", v.votersUp(), quorum.Size(all), partitionCaveat(v.Members))
 	case v.losingQuorum():
 		return "DEGRADED: writes still succeed, but the cluster is about to lose quorum; " + impairment
 	case spare < 0:
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d; %s", v.capacity(), quorum, impairment)
+		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d; %s", v.capacity(), quorum.Size(all), impairment)
 	case leader == nil:
 		return "NO LEADER: " + v.votersUp() + partitionCaveat(v.Members)
 	case leader.Symptoms().Has(symptom.CommitStalled):

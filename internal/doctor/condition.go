@@ -9,7 +9,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/member"
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/symptom"
 )
 
@@ -52,20 +52,20 @@ func (m *Member) isWriter() bool { return !m.GetIsLearner() && m.CanWrite() }
 // spareVoters returns how many voters can write beyond a quorum. It is negative without a quorum.
 func (v *Cluster) spareVoters() int {
 	all, _ := v.voters()
-	return v.writers() - member.Quorum(all)
+	return v.writers() - quorum.Size(all)
 }
 
 // losingQuorum reports whether too few voters can write, but a request through the Raft log still
 // succeeds. A member whose database hangs keeps acknowledging entries until its backlog is full.
 func (v *Cluster) losingQuorum() bool {
 	all, up := v.voters()
-	return v.spareVoters() < 0 && up >= member.Quorum(all) && v.Leader() != nil && v.AlarmsErr == nil
+	return v.spareVoters() < 0 && up >= quorum.Size(all) && v.Leader() != nil && v.AlarmsErr == nil
 }
 
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
 func (v *Cluster) FailuresTolerated() int {
 	all, _ := v.voters()
-	return max(connections{v}.connectedWriters()-member.Quorum(all), 0)
+	return max(connections{v}.connectedWriters()-quorum.Size(all), 0)
 }
 
 // capacity describes how many voters count toward quorum.

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dustin/go-humanize/english"
+	"kvd/internal/cluster/quorum"
 
-	"kvd/internal/member"
+	"github.com/dustin/go-humanize/english"
 )
 
 // This file distinguishes members that are down from "obscured" members, which may be running
@@ -20,12 +20,12 @@ import (
 // not a quorum or do not include the leader.
 func (v *Cluster) noteObscured() {
 	all, up := v.voters()
-	v.obscured = (up < member.Quorum(all) || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil && reportedLeader(v.Members) != 0 && up < all
+	v.obscured = (up < quorum.Size(all) || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil && reportedLeader(v.Members) != 0 && up < all
 	for _, m := range v.Members {
 		m.obscured = m.GetName() != "" && v.onlyPeersReach(m)
 	}
 	leaderIsDown := slices.ContainsFunc(v.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == reportedLeader(v.Members) })
-	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) < member.Quorum(all)) {
+	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) < quorum.Size(all)) {
 		// The request succeeded, so more members are running than the reported peer connections
 		// show. Any member that does not answer may therefore be running.
 		for _, m := range v.Members {

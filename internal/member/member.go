@@ -15,6 +15,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/internal/cluster/quorum"
 )
 
 // ID identifies a member for the lifetime of the cluster. Zero means no member.
@@ -86,9 +88,6 @@ func Voters(members []Member) []Member {
 	return slices.DeleteFunc(slices.Clone(members), func(m Member) bool { return m.Learner })
 }
 
-// Quorum returns how many of a cluster's voters must agree. No other code computes a quorum.
-func Quorum(voters int) int { return voters/2 + 1 }
-
 // FormQuorum reports whether the voters for which counts returns true are a quorum of the members.
 // Learners never count.
 func FormQuorum(members []Member, counts func(Member) bool) bool {
@@ -99,7 +98,7 @@ func FormQuorum(members []Member, counts func(Member) bool) bool {
 			counted++
 		}
 	}
-	return counted >= Quorum(len(voters))
+	return counted >= quorum.Size(len(voters))
 }
 
 // Downgrade is a request to downgrade the cluster by one minor version.

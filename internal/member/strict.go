@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"kvd/internal/cluster/quorum"
 )
 
 // Errors for changes that are rejected before they are proposed. Unlike the errors of Validate,
@@ -45,7 +47,7 @@ func (v View) MayAdd(learner bool, s Connections) error {
 		// A single-member cluster may add a second member that has never run. This is how a
 		// restored cluster is expanded.
 		started := startedOf(voters)
-		if started < Quorum(n+1) && !(n == 1 && started == 1) {
+		if started < quorum.Size(n+1) && !(n == 1 && started == 1) {
 			return fmt.Errorf("add a voter with %d of %d started: %w", started, n, ErrNotEnoughStarted)
 		}
 		n++
@@ -53,7 +55,7 @@ func (v View) MayAdd(learner bool, s Connections) error {
 	if len(voters) == 1 {
 		return nil
 	}
-	if connected := s.countStable(voters); connected < Quorum(n) {
+	if connected := s.countStable(voters); connected < quorum.Size(n) {
 		return fmt.Errorf("add a member with %d of %d connected for %v: %w", connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -76,13 +78,13 @@ func (v View) MayRemove(id ID, s Connections) error {
 			started++
 		}
 	}
-	if started < Quorum(n) {
+	if started < quorum.Size(n) {
 		return fmt.Errorf("remove %s and leave %d of %d started: %w", id, started, n, ErrNotEnoughStarted)
 	}
 	if id != s.Self && s.ActiveSince(id).IsZero() {
 		return nil
 	}
-	if connected := s.countStable(voters); connected-1 < Quorum(len(voters)-1) {
+	if connected := s.countStable(voters); connected-1 < quorum.Size(len(voters)-1) {
 		return fmt.Errorf("remove %s with %d of %d connected for %v: %w", id, connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -91,7 +93,7 @@ func (v View) MayRemove(id ID, s Connections) error {
 // MayPromote returns an error if too few voters have started to promote a learner safely.
 func (v View) MayPromote() error {
 	voters := Voters(v.Members())
-	if started := startedOf(voters); started+1 < Quorum(len(voters)+1) {
+	if started := startedOf(voters); started+1 < quorum.Size(len(voters)+1) {
 		return fmt.Errorf("promote a learner with %d of %d started: %w", started, len(voters), ErrNotEnoughStarted)
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/member"
 )
 
@@ -123,7 +124,7 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 // wantedSigners returns the smallest number of signers such that every quorum includes one.
 func wantedSigners(all []member.Member) int {
 	voters := len(member.Voters(all))
-	return voters - member.Quorum(voters) + 1
+	return voters - quorum.Size(voters) + 1
 }
 
 // chooseSigners returns the members that should have the keys. The choice is deterministic, so

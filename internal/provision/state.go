@@ -7,7 +7,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/pki"
 )
 
@@ -59,7 +59,7 @@ func (s *clusterState) String() string {
 		return fmt.Sprintf("The cluster has %s, TLS, authentication %s; some members are not connected to each other.", text, auth)
 	}
 	tolerance := "it tolerates no failure"
-	if n := s.voters - len(s.unreachable) - member.Quorum(s.voters); n > 0 {
+	if n := s.voters - len(s.unreachable) - quorum.Size(s.voters); n > 0 {
 		tolerance = "it tolerates " + english.Plural(n, "failure", "")
 	}
 	return fmt.Sprintf("The cluster has %s, TLS, authentication %s; %s.", text, auth, tolerance)

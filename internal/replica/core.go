@@ -7,11 +7,11 @@ import (
 	"log/slog"
 	"slices"
 
+	"kvd/internal/cluster/quorum"
+
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
-
-	"kvd/internal/member"
 )
 
 const (
@@ -294,7 +294,7 @@ func (c *Core) Progress(visit func(id, match uint64)) {
 }
 
 // Quorum returns how many voters form a quorum.
-func (c *Core) Quorum() int { return member.Quorum(len(c.Voters())) }
+func (c *Core) Quorum() int { return quorum.Size(len(c.Voters())) }
 
 // QuorumIndex returns the last entry that a quorum has acknowledged to this leader.
 func (c *Core) QuorumIndex() uint64 {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/cluster/quorum"
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/rolling"
@@ -159,11 +160,11 @@ func (all Members) Voters() Members { return all.Where(func(m Member) bool { ret
 // FormQuorum reports whether the voters for which counts returns true are a quorum of the list.
 func (all Members) FormQuorum(counts func(Member) bool) bool {
 	voters := all.Voters()
-	return len(voters.Where(counts)) >= member.Quorum(len(voters))
+	return len(voters.Where(counts)) >= quorum.Size(len(voters))
 }
 
 // ExemptSpares returns the number of learners that do not count toward max-learners. Spares are exempt
-// only if all members have autopilot enabled, because a member without it would refuse to start while
+// only if all members have autopilot enabled, because a member without it does not start while
 // the limit is exceeded. If there are spares but they are not exempt, the note says why.
 func (all Members) ExemptSpares() (n int, note string) {
 	n = len(all.Where(Member.IsSpare))
