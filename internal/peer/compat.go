@@ -85,10 +85,25 @@ func (s *identity) removed(id member.ID) bool {
 	return v != nil && v.Removed(id)
 }
 
+// isStranger reports whether a member must have joined the cluster that this member has left in a recovery.
+// The only voter knows all members of its own cluster.
+func (s *identity) isStranger(id member.ID) bool {
+	v := s.view.Load()
+	if v == nil || len(v.RemovedIDs()) == 0 {
+		return false
+	}
+	if _, isListed := v.Member(id); isListed {
+		return false
+	}
+	voters := member.Voters(v.Members())
+	return len(voters) == 1 && voters[0].ID == s.id
+}
+
 // Reasons why a message is not delivered to raft.
 var (
 	errFromRemoved = errors.New("cannot process message from removed member")
 	errIsolated    = errors.New("the member has moved, and may be a clone")
+	errStranger    = errors.New("the sender is not a member of this cluster")
 	errNotForUs    = errors.New("to field mismatch")
 )
 
@@ -102,6 +117,9 @@ func (s *identity) checkRecipient(m *raftpb.Message) error {
 	if s.removed(from) {
 		s.logger.warn("rejected a message from a removed member", from.String(), "from", from.String())
 		return errFromRemoved
+	}
+	if s.isStranger(from) {
+		return errStranger
 	}
 	if to != s.id {
 		s.logger.warn("rejected a message addressed to another member", from.String(), "from", from.String(), "to", to.String())

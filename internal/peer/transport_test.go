@@ -382,3 +382,14 @@ func TestOptionsNameEveryFault(t *testing.T) {
 		}
 	}
 }
+
+func TestARecoveredMemberIgnoresMembersThatItsFormerClusterHasAdded(t *testing.T) {
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
+	both := []member.Member{a.member(), b.member()}
+	a.Follow(viewOf(t, both))
+	testkit.Must(t, a.self.checkRecipient(heartbeat(0xc, 0xa, 1))) // This member may only be behind.
+	a.Follow(viewOf(t, both, 0xb))
+	if err := a.self.checkRecipient(heartbeat(0xc, 0xa, 1)); !errors.Is(err, errStranger) {
+		t.Errorf("got %v", err)
+	}
+}
