@@ -384,7 +384,7 @@ func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
 
 	fresh.service(t, "stop")
 	two.service(t, "stop")
-	ends(t, two.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "use --from "+moved)
+	ends(t, two.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "kvd cluster recover --from "+moved+" --backup-key-file "+keyFile)
 
 	drill := newServiceHost(t, "drill")
 	drill.addConfig(t, "backup = []\n")

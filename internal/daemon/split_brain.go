@@ -48,7 +48,7 @@ type splitWatch struct {
 	config   *config.Config
 	tls      func() *tls.Config
 	paths    bootstrap.Paths
-	sighting atomic.Pointer[sighting] // the latest; nil before the first
+	lastSeen atomic.Pointer[seenSide] // nil before the first
 
 	// Only run uses the fields below.
 	recovery bootstrap.Recovery
@@ -56,8 +56,8 @@ type splitWatch struct {
 	postedAt time.Time
 }
 
-// sighting is a sign of the other side.
-type sighting struct {
+// seenSide is the other side, and the time at which it was seen.
+type seenSide struct {
 	peer.Side
 	at time.Time
 }
@@ -151,7 +151,7 @@ func (w *splitWatch) observe(theirs peer.Side) bool {
 	if theirs.Cluster != w.id || isSameCluster {
 		return false
 	}
-	w.sighting.Store(&sighting{theirs, time.Now()})
+	w.lastSeen.Store(&seenSide{theirs, time.Now()})
 	return true
 }
 
@@ -162,7 +162,7 @@ func (w *splitWatch) hasRemovedAny(members []member.Member) bool {
 
 // otherSide returns the other side, or nil if there is no recent sign of one.
 func (w *splitWatch) otherSide() *peer.Side {
-	if s := w.sighting.Load(); s != nil && time.Since(s.at) <= reportLifetime {
+	if s := w.lastSeen.Load(); s != nil && time.Since(s.at) <= reportLifetime {
 		return &s.Side
 	}
 	return nil

@@ -22,75 +22,89 @@ var (
 	ErrCopyDiffers = errors.New("the data differs")
 	// errNotCompared means that too few hashes were comparable. A later attempt may succeed.
 	errNotCompared = errors.New("the data has not been compared")
-	// errOnlyCopies means that the members which agree may all have their data from one source.
-	errOnlyCopies = errors.New("the data cannot be verified, because too many of the running voters are unverified copies")
 )
 
-// verifyInterval is the interval between a member's attempts to verify its data or to become a voter.
-const verifyInterval = time.Second
+const (
+	// verifyInterval is the interval between a member's attempts to verify its data or to become a voter.
+	verifyInterval = time.Second
+	// minRest is the least time until data that has not been confirmed is hashed again.
+	minRest = 10 * time.Second
+)
 
-// verifyFailure holds the last failure of VerifyCopy.
-type verifyFailure struct {
-	mu      sync.Mutex // held during a verification, so that only one at a time reads all data
-	id      member.ID
-	err     error
-	took    time.Duration // time spent on hashing
-	retryAt time.Time
+// comparison is the result of comparing a member's data with that of the others.
+type comparison struct {
+	err         error         // why the member must not be promoted
+	isConfirmed bool          // tally.confirms holds, so the member no longer counts as a copy
+	took        time.Duration // time spent on hashing
+	repeatAt    time.Time
 }
 
-// VerifyCopy returns nil if a quorum of the other voters has the same data as the given member. Any
-// member may call it, for itself or for another one. It is safe for concurrent use.
+// comparisons holds the last comparison of each member whose data has not been confirmed.
+type comparisons struct {
+	mu   sync.Mutex // held during a comparison, so that only one at a time reads all data
+	last map[member.ID]comparison
+}
+
+// VerifyCopy returns nil if the given member may be promoted: its data matches that of a member other
+// than its source, and no voter contradicts it unless a quorum confirms it. Any member may call it, for
+// itself or for another one. It is safe for concurrent use.
 //
-// A new member gets its data from one voter, whose disk may have damaged it. Nothing records which
-// voter that was, but a quorum always includes another one, if there is another. Voters that are
-// unverified copies themselves count only as tally.confirms allows.
+// A new member gets its data from one voter, whose disk may have damaged it. Nothing records which voter
+// that was, so two members must match, unless there is only one voter. Those may be copies themselves. The
+// member then gets its vote in Raft, but no say in a corruption check until tally.confirms its data.
 //
 // The call makes the members read all their data, so it can take minutes, and needs no deadline. A
-// caller may repeat a failed call at any rate: it gets the same error until the members have rested.
-// The error's text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
+// caller may repeat it at any rate: it gets the same result until the members have rested. The error's
+// text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
 func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
-	last := &u.lastFailure
-	last.mu.Lock()
-	defer last.mu.Unlock()
-	if last.id == id && time.Now().Before(last.retryAt) {
+	all := &u.comparisons
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	last := all.last[id]
+	if time.Now().Before(last.repeatAt) {
 		return last.err
 	}
+	delete(all.last, id)
 	snapshot, applied := u.env.marker.snapshot(), u.env.Member.View().Applied
 	// A large database gets more time at each attempt.
-	took, err := u.env.verifyCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
-	if err == nil && id == u.env.ID && applied >= snapshot {
+	c := u.env.compareCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
+	switch {
+	case c.isConfirmed && id == u.env.ID && applied >= snapshot:
 		return u.env.marker.clear(snapshot)
+	case c.isConfirmed, ctx.Err() != nil:
+		return c.err
+	case errors.Is(c.err, errNotCompared):
+		c.repeatAt = time.Now().Add(c.took)
+	default:
+		c.repeatAt = time.Now().Add(max(restFactor*c.took, minRest))
 	}
-	if err == nil || ctx.Err() != nil {
-		return err
+	if all.last == nil {
+		all.last = map[member.ID]comparison{}
 	}
-	rest := took
-	if errors.Is(err, ErrCopyDiffers) || errors.Is(err, errOnlyCopies) {
-		rest *= restFactor
-	}
-	last.id, last.err = id, err
-	last.took, last.retryAt = took, time.Now().Add(rest)
-	return err
+	all.last[id] = c
+	return c.err
 }
 
-// verifyCopy makes one attempt, and returns how long it spent on hashing.
-func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration) (time.Duration, error) {
+// compareCopy makes one attempt of VerifyCopy.
+func (d *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration) comparison {
 	v := d.Member.View()
 	copied, known := v.Members.Member(id)
 	if !known {
-		return 0, member.ErrNotFound
+		return comparison{err: member.ErrNotFound}
 	}
-	voters := member.Voters(others(v.Members.Members(), id))
+	peers := others(v.Members.Members(), id)
+	voters := member.Voters(peers)
 	if len(voters) == 0 {
-		return 0, nil
+		return comparison{isConfirmed: true}
 	}
+	needed := min(len(voters), 2)
 	notCompared := func(why string) error {
-		return fmt.Errorf("%w between %s and a quorum of the voters, because %s", errNotCompared, namesOf(copied), why)
+		return fmt.Errorf("%w between %s and a member other than its source, because %s", errNotCompared, namesOf(copied), why)
 	}
 	// Afterward, the members have the view's revision. No member hashes in vain while others are down.
-	ready, absent := d.caughtUp(ctx, append(slices.Clone(voters), copied))
-	if !contains(ready, id) || !isQuorum(ready, voters) {
-		return 0, notCompared("these members are down or behind: " + namesOf(absent...))
+	ready, absent := d.caughtUp(ctx, append(slices.Clone(peers), copied))
+	if !contains(ready, id) || len(ready)-1 < needed {
+		return comparison{err: notCompared("these members are down or behind: " + namesOf(absent...))}
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -105,23 +119,26 @@ func (d *env) verifyCopy(ctx context.Context, id member.ID, limit time.Duration)
 		}
 		return a
 	})
-	took := time.Since(began)
+	c := comparison{took: time.Since(began)}
 	its := results[len(results)-1]
 	if its.err != nil {
-		return took, notCompared("that member has not returned its hash")
+		c.err = notCompared("that member has not returned its hash")
+		return c
 	}
 	t := newTally(d.ID, d.marker.isSet(), its.hash, excludeCompacting(ctx, d.Others, v, its.hash, results))
-	same, differ := t.split(voters, int64(its.hash.Hash))
+	hash := int64(its.hash.Hash)
+	same, _ := t.split(peers, hash)
+	_, differ := t.split(voters, hash)
+	c.isConfirmed = t.confirms(voters, hash)
 	switch {
-	case t.confirms(voters, int64(its.hash.Hash)):
-		return took, nil
+	case c.isConfirmed:
 	case len(differ) > 0:
-		return took, fmt.Errorf("%w between %s and %s, so one of them, or the member that it was copied from, is corrupt; "+
+		c.err = fmt.Errorf("%w between %s and %s, so one of them, or the member that it was copied from, is corrupt; "+
 			"run 'kvctl doctor', and replace the members whose data is wrong", ErrCopyDiffers, namesOf(copied), namesOf(differ...))
-	case isQuorum(same, voters) && len(absent) > 0:
-		return took, fmt.Errorf("%w; start or remove these members: %s", errOnlyCopies, namesOf(absent...))
+	case len(same) < needed:
+		c.err = notCompared("their hashes were late or covered different revisions")
 	}
-	return took, notCompared("their hashes were late or covered different revisions")
+	return c
 }
 
 // caughtUp returns the members that have applied everything that was committed before the call, and
@@ -193,11 +210,11 @@ func (c *copyMarker) clear(index uint64) error {
 }
 
 // MarkCopy must succeed before this member accepts the snapshot with the given index. The member's
-// hash then cannot outvote another member's until VerifyCopy has passed. It is safe for
+// hash then cannot outvote another member's until VerifyCopy has confirmed it. It is safe for
 // concurrent use.
 func (u *Manager) MarkCopy(index uint64) error { return u.env.marker.set(index) }
 
-// IsUnverifiedCopy reports whether MarkCopy has been called since this member last passed VerifyCopy.
+// IsUnverifiedCopy reports whether MarkCopy has been called since this member last had its data confirmed.
 // It is safe for concurrent use.
 func (u *Manager) IsUnverifiedCopy() bool { return u.env.marker.isSet() }
 

@@ -74,32 +74,37 @@ func TestACopyIsVerifiedByAQuorumOfTheVoters(t *testing.T) {
 }
 
 // The last member is the one to verify.
-func TestCopiesVerifyEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
+func TestCopiesConfirmEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
 	for name, c := range map[string]struct {
 		size                            int
 		learners, copies, damaged, down []member.ID
 		want                            error
+		confirmed                       bool
 	}{
 		"the intact voter differs":      {size: 4, learners: ids(4), copies: ids(2, 4), damaged: ids(1, 2, 4), want: ErrCopyDiffers},
-		"the intact voter is down":      {size: 4, learners: ids(4), copies: ids(2, 4), damaged: ids(1, 2, 4), down: ids(3), want: errOnlyCopies},
+		"the intact voter is down":      {size: 4, learners: ids(4), copies: ids(2, 4), damaged: ids(1, 2, 4), down: ids(3)},
 		"three copies of five":          {size: 5, copies: ids(2, 3, 5), damaged: ids(1, 2, 3, 5), want: ErrCopyDiffers},
-		"two copies of three":           {size: 3, copies: ids(2, 3)},
+		"two copies of three":           {size: 3, copies: ids(2, 3), confirmed: true},
 		"two copies and a dead voter":   {size: 5, copies: ids(2, 5), down: ids(3)},
-		"a spare for one dead of three": {size: 4, learners: ids(4), copies: ids(2), down: ids(3)},
+		"a spare for one dead of three": {size: 4, learners: ids(4), copies: ids(4), down: ids(3), confirmed: true},
 		"a spare for two dead of five":  {size: 6, learners: ids(6), copies: ids(2, 6), down: ids(3, 4)},
+		"the source and a spare":        {size: 4, learners: ids(3, 4), copies: ids(4), down: ids(2)},
 	} {
 		cluster, last := newCluster(t, c.size, c.learners...), member.ID(c.size)
 		cluster.damage(c.damaged...)
 		for _, f := range cluster.members {
 			f.copied, f.asleep = slices.Contains(c.copies, f.id), slices.Contains(c.down, f.id)
 		}
-		for _, caller := range ids(1, 2, last) {
+		for _, caller := range ids(1, last) {
 			u := cluster.newManager(caller, Options{}, func(p *Dependencies) { p.CopyMarker = filepath.Join(t.TempDir(), "copy") })
 			if cluster.find(caller).copied {
 				testkit.Must(t, u.MarkCopy(1))
 			}
 			if err := u.VerifyCopy(t.Context(), last); !errors.Is(err, c.want) {
 				t.Errorf("%s: member %s got %v, want %v", name, caller, err, c.want)
+			}
+			if caller == last && u.IsUnverifiedCopy() == c.confirmed {
+				t.Errorf("%s: it is an unverified copy: %t", name, u.IsUnverifiedCopy())
 			}
 		}
 	}

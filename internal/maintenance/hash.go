@@ -138,18 +138,10 @@ func (t tally) split(members []member.Member, hash int64) (same, differ []member
 // function that decides so.
 //
 // A quorum of them must have the data. A copy only repeats what its source says, so it counts only if
-// it cannot outvote an intact voter: all voters agree, or none disagrees and two members that are not
-// copies have the data.
+// all voters agree, and it therefore cannot outvote an intact one.
 func (t tally) confirms(voters []member.Member, hash int64) bool {
-	same, differ := t.split(voters, hash)
-	originals := 0
-	for _, its := range t {
-		if its == (tallyEntry{hash: hash}) {
-			originals++
-		}
-	}
-	copiesCount := len(same) == len(voters) || len(differ) == 0 && originals >= 2
-	if !copiesCount {
+	same, _ := t.split(voters, hash)
+	if len(same) < len(voters) {
 		same = slices.DeleteFunc(same, func(m member.Member) bool { return t[m.ID].isCopy })
 	}
 	return hash != noHash && isQuorum(same, voters)

@@ -143,7 +143,7 @@ type Manager struct {
 	checks       *checker
 	quotas       *quotas
 	defragmenter *defragmenter
-	lastFailure  verifyFailure
+	comparisons  comparisons
 	agreed       chan struct{} // closed when the cluster has a version
 }
 

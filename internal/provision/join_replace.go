@@ -27,7 +27,7 @@ import (
 // exitedUnfit is the reason for replacing a member that the service has given up on.
 const exitedUnfit = "the member found its data corrupt or diverged"
 
-// errClone rejects a join with data that the member would refuse to use.
+// errClone rejects a join with data that the member would reject.
 var errClone = errors.New("this host's data was found to be a copy of another host's, so its member cannot join; " +
 	"if the original has been stopped for good and this host has its latest data, delete member/kvd/" + address.CloneFile +
 	` in the data directory, restart the member and repeat this command; otherwise run "kvd cluster reset" first`)

@@ -349,7 +349,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2] }, "specify other endpoints with --endpoints"},
 		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
 		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
-		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is still connected or is running"},
+		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is running"},
 		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
 		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
 		{"a member that the quorum needs", func(s *rejoinFixture) {

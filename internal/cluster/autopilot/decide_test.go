@@ -298,6 +298,7 @@ func (m *model) beginRejoin(id member.ID) {
 func TestSpareReplacesAVoterThatDiesWhileItRejoins(t *testing.T) {
 	m := newModel()
 	m.beginRejoin(c)
+	m.at(e).Ready = false // It is receiving a large snapshot.
 	m.replaceFor(time.Hour)
 	m.wantLast(t, actionNone, "")
 	m.setUp(e, false)
@@ -305,6 +306,15 @@ func TestSpareReplacesAVoterThatDiesWhileItRejoins(t *testing.T) {
 	m.wantActions(t)
 	m.replaceFor(time.Second)
 	m.wantActions(t, actionRemove, actionPromote, actionClear)
+	m.wantVoters(t, a, b, d)
+}
+
+func TestSpareReplacesARejoiningVoterThatCannotBePromoted(t *testing.T) {
+	m := newModel()
+	m.beginRejoin(c)
+	m.replaceFor(10 * time.Minute)
+	m.wantActions(t)
+	m.replaceFor(time.Minute)
 	m.wantVoters(t, a, b, d)
 }
 

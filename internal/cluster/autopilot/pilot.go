@@ -110,11 +110,14 @@ func (p *Pilot) poll(ctx context.Context) {
 	if p.options.Autopilot {
 		p.storeRoles(o.Members)
 		d := p.replacer.decide(o)
-		if d.Steps != nil {
+		if d.Steps == nil {
+			p.report(ctx, notice.Autopilot, d, nil)
+		} else {
 			p.replace(ctx, &o, d)
-			return
+			if o, isCurrent = p.observe(ctx); !isCurrent {
+				return
+			}
 		}
-		p.report(ctx, notice.Autopilot, d, nil)
 	}
 	d := p.balancer.decide(o)
 	p.report(ctx, notice.LeaderPriority, d, p.transfer(ctx, &o, d.Transfer))

@@ -20,7 +20,7 @@ type replacer struct {
 
 	term          uint64 // of the last observation; the streaks begin anew in each term
 	silent, ready streaks
-	deserted      time.Time   // since when no host has shown up for the open vacancy; zero otherwise
+	deserted      time.Time   // since when no host has been receiving data for the open vacancy; zero otherwise
 	spares        []member.ID // of the last observation
 	replacedAt    time.Time   // when a spare was last seen to become a voter
 }
@@ -64,9 +64,11 @@ func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
 	r.ready = r.ready.update(o, func(m survey.Member) bool {
 		return m.IsSpare() && m.Ready && !living.Any(func(voter survey.Member) bool { return !survey.Linked(m, voter) })
 	})
-	hasShownUp := o.Members.Any(func(m survey.Member) bool { return vacancy.MayAwait(m) && !m.IsDown() })
+	// A learner that has the data promotes itself within moments, unless something keeps it from that.
+	isBusy := func(m survey.Member) bool { return !m.IsDown() && (!m.Ready || o.RecordAge < replace.Turn) }
+	isProgressing := o.Members.Where(vacancy.MayAwait).Any(isBusy)
 	switch {
-	case vacancy.Phase != survey.Open, hasShownUp, !isWitnessed:
+	case vacancy.Phase != survey.Open, isProgressing, !isWitnessed:
 		r.deserted = time.Time{}
 	case r.deserted.IsZero():
 		r.deserted = o.Now
@@ -127,14 +129,14 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 }
 
 // fill decides whether a spare takes the place of a voter that has been removed. A vacancy that is
-// meant for a rejoining host goes to a spare once that host has been down for DeadAfter.
+// meant for a rejoining host goes to a spare once that host has made no progress for DeadAfter.
 func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 	what := "a dead voter was removed"
-	request := replace.Request{Automatic: true}
+	request := replace.Request{Automatic: true, Stop: replace.AfterRemoval}
 	if !v.ForSpare {
-		what = "a voter was removed in order to rejoin, and its host is down"
+		what = "a voter was removed in order to rejoin, and its host is down or cannot be promoted"
 		learners := o.Members.Where(v.MayAwait)
-		isRecent := func(m survey.Member) bool { return !r.silent.lasted(m.ID, o.Now, r.Timers.DeadAfter) }
+		isRecent := func(m survey.Member) bool { return m.IsDown() && !r.silent.lasted(m.ID, o.Now, r.Timers.DeadAfter) }
 		switch {
 		case r.deserted.IsZero():
 			return decision{}

@@ -162,7 +162,7 @@ func (p *planner) checkQuorum() *Obstacle {
 		return blockedf(Unsafe, `%s is the only voter of its cluster, so no other member can supply the data; `+
 			`restore it from a snapshot or backup with "kvd cluster recover --from"`, p.old)
 	case p.removes && p.Stop == Stopped && !p.old.IsDown():
-		return waitf(StillRunning, "member %s, %s, is still connected or is running; if it runs on another host, check this host's name and peer URL", p.Old, p.old)
+		return waitf(StillRunning, "member %s, %s, is running or is still connected; if it runs on another host, check this host's name and peer URL", p.Old, p.old)
 	case !p.removes:
 	case p.Stop == AfterRemoval && !others.FormQuorum(isOther), needsWitnesses && !p.Members.FormQuorum(isOther):
 		return waitf(NoQuorum, "too few of the other voters (%s) respond to keep quorum without %s; start them", others.Voters().Labels(), p.old.Label())
