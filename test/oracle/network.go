@@ -1,6 +1,7 @@
 package oracle
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -118,6 +119,13 @@ func ServeNames(t testing.TB, records ...string) (under []string) {
 	t.Cleanup(func() {
 		_ = process.Process.Kill()
 		_ = process.Wait()
+	})
+	testkit.Retry(t, "dnsmasq listens", func(ctx context.Context) error {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(address, "53"))
+		if err == nil {
+			conn.Close()
+		}
+		return err
 	})
 	resolv := filepath.Join(t.TempDir(), "resolv.conf")
 	testkit.Must(t, os.WriteFile(resolv, fmt.Appendf(nil, "nameserver %s\n", address), 0o644))

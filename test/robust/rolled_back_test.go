@@ -27,10 +27,17 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 			bin := others(t) // It may have to be built, which must not happen while a member waits.
 			c := newCluster(t, clusterConfig{size: 3})
 			var disks []string
-			for i := range c.members {
-				c.putKeys(i, fmt.Sprint("before", i), 10)
-				disks = append(disks, c.saveDisk(i))
-			}
+			// After an election between the disks, the older members would use the newest one's term again.
+			// An etcd leader can then panic, because that member acknowledges entries beyond its log.
+			testkit.Eventually(t, "all disks are from one term", func() bool {
+				term := c.term()
+				disks = nil
+				for i := range c.members {
+					c.putKeys(i, fmt.Sprint("before", i), 10)
+					disks = append(disks, c.saveDisk(i))
+				}
+				return c.term() == term
+			})
 			c.kill(0, 1, 2)
 			for i, disk := range disks {
 				replaceTree(t, c.members[i].options.DataDir, disk)
