@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/cluster/quorum"
-
 	"github.com/dustin/go-humanize/english"
+
+	"kvd/internal/cluster/quorum"
 )
 
 // This file distinguishes members that are down from "obscured" members, which may be running

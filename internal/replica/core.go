@@ -7,11 +7,11 @@ import (
 	"log/slog"
 	"slices"
 
-	"kvd/internal/cluster/quorum"
-
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
+
+	"kvd/internal/cluster/quorum"
 )
 
 const (
