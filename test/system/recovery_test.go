@@ -134,8 +134,8 @@ func lossesByHand(s *site) {
 	})
 	s.hosts.step("the cluster is restored", s.rollBack)
 	if s.sockets {
-		s.splitBrains()
 		s.hosts.step("all hosts are lost", s.loseAll)
+		s.splitBrains() // Afterward, a restore may ask which side's generation to use.
 		s.hosts.step("all hosts have moved", s.changeAddress)
 		return
 	}
