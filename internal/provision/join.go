@@ -68,7 +68,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	if preview != nil {
 		j.spare = o.Spare || s.config.Healing.Spare && !j.hasVoteToReclaim(ctx, preview)
 		j.listed = preview.Members
-		j.outsider = preview.Standing == pki.StandingUnknown || preview.Standing == pki.StandingRemoved
+		j.outsider = isOutsider(preview)
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
 		if err := j.checkOldCluster(ctx, r); err != nil {
@@ -289,8 +289,17 @@ func (j *join) isVoter(ctx context.Context) bool {
 	if err != nil || j.outsider || !j.request.token.MatchesCA(trusted) || !j.isServing() {
 		return false
 	}
+	// The preview may have gone unanswered during planning, and the local member may vote in another cluster.
+	preview, err := j.request.preview(ctx, true)
+	if err != nil && !isRejection(err) || preview != nil && isOutsider(preview) {
+		return false
+	}
 	_, self, _ := j.member.members(ctx) // On error, self is nil.
 	return self != nil && !self.IsLearner
+}
+
+func isOutsider(p *pki.Preview) bool {
+	return p.Standing == pki.StandingUnknown || p.Standing == pki.StandingRemoved
 }
 
 // install stores the cluster's response, writes the settings and starts the member.
