@@ -112,6 +112,23 @@ func (o *operator) lacksVoter(kept *history) bool {
 	return len(filter(kept.serving(), kept.isVoter)) < len(voters)
 }
 
+// checkRestartPermitted runs when the cluster is whole. No record of an earlier replacement, and no report
+// of an earlier split, may keep its voters from restarting. The lock of a killed command expires later.
+func (o *operator) checkRestartPermitted(kept *history) {
+	if o.lacksVoter(kept) {
+		return
+	}
+	h := filter(kept.serving(), kept.isVoter)[0]
+	var result outcome
+	for range 6 {
+		result = h.run(commandTimeout, "kvctl member may-stop --skip-check --wait=10s")
+		if result.ok() || strings.Contains(result.output, "restart lock") {
+			return
+		}
+	}
+	o.failf(plan.RestartBlocked, "%s", result.output)
+}
+
 // checkSplit runs when the network is whole. Histories that still accept writes must be reported.
 func (o *operator) checkSplit() {
 	isReported := func() bool {

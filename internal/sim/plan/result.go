@@ -56,6 +56,7 @@ const (
 	SplitUnreported  Check = "split unreported"
 	CloneJoined      Check = "known clone joined"
 	StopTookQuorum   Check = "permitted stop took the quorum"
+	RestartBlocked   Check = "whole cluster permits no restart"
 	FalseSuccess     Check = "command reported a false success"
 	NoLeader         Check = "no leader elected"
 	NoProgress       Check = "no progress"
