@@ -21,7 +21,7 @@ func (m *memberRole) history() member.History {
 }
 
 // checkStart creates the check for diverged data, unless it is disabled. It then compares the opened
-// member's data with that of the running members.
+// member's data with the running members' data.
 func (m *memberRole) checkStart(ctx context.Context) error {
 	if !m.config.Gates.On(config.InitialCorruptCheck) {
 		return nil

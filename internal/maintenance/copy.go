@@ -31,7 +31,7 @@ const (
 	minRest = 10 * time.Second
 )
 
-// comparison is the result of comparing a member's data with that of the others.
+// comparison is the result of comparing a member's data with the other members' data.
 type comparison struct {
 	err         error         // why the member must not be promoted
 	isConfirmed bool          // tally.confirms holds, so the member no longer counts as a copy
@@ -45,7 +45,7 @@ type comparisons struct {
 	last map[member.ID]comparison
 }
 
-// VerifyCopy returns nil if the given member may be promoted: its data matches that of a member other
+// VerifyCopy returns nil if the given member may be promoted: its data matches the data of a member other
 // than its source, and no voter contradicts it unless a quorum confirms it. Any member may call it, for
 // itself or for another one. It is safe for concurrent use.
 //

@@ -94,7 +94,7 @@ func (j *join) wasRecoveredApart(ctx context.Context, p *pki.Preview) bool {
 }
 
 // isApart reports whether the member list of the local member, self, has no other member in common with
-// that of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
+// the member list of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
 func (j *join) isApart(known []member.Member, self member.ID) bool {
 	others := survey.MembersOf(j.listed).Without(self).IDs()
 	isShared := func(m member.Member) bool { return slices.Contains(others, m.ID) }

@@ -139,7 +139,7 @@ func (f *fenced) Propose(ctx context.Context, r *state.Request) error {
 
 // IsObsolete reports whether the record in a survey should be deleted. The process that made it may have
 // died, and the leader may run a server that does not know it. The leader deletes a closed record sooner,
-// but not at once, because that of a member which runs until its removal looks closed for an instant.
+// but not at once, because the record of a member that runs until its removal looks closed for an instant.
 func IsObsolete(c survey.Cluster) bool {
 	phase, limit := c.Vacancy().Phase, Turn
 	if phase == survey.Closed && c.Leader == c.Self {

@@ -94,7 +94,7 @@ func TestARejoinResumesAfterEveryStep(t *testing.T) {
 	for failAt := range 4 {
 		m := newModel(3)
 		m.stop(3)
-		m.Record, m.failAt = survey.SpareRecord(nil), failAt // The record is that of an earlier replacement.
+		m.Record, m.failAt = survey.SpareRecord(nil), failAt // The record belongs to an earlier replacement.
 		if err := m.run(t, rejoin(3)); err == nil {
 			t.Fatalf("the plan has only %d steps", failAt)
 		}

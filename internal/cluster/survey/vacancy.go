@@ -25,8 +25,8 @@ const (
 //	spareBase + a checksum of the voters that remain   a spare replaces an ordinary voter
 //	fieldBase + bit fields                             every other vacancy
 //
-// The first is that of kvd 1.10 and 1.11, whose autopilot therefore completes such a replacement.
-// Their autopilot takes the second for a stale checksum, and deletes it.
+// kvd 1.10 and 1.11 use the first encoding, so their autopilot completes such a replacement.
+// It treats the second encoding as a stale checksum, and deletes the record.
 type Record int64
 
 const (
@@ -64,7 +64,7 @@ type Vacancy struct {
 
 // NewRecord returns the record of the replacement of a voter by a spare or by its own host.
 func NewRecord(members Members, old Member, tieBreaker, forSpare bool) Record {
-	v := Vacancy{TieBreaker: tieBreaker, ForSpare: forSpare, host: digest(old.Name)}
+	v := Vacancy{TieBreaker: tieBreaker, ForSpare: forSpare, host: nameDigest(old.Name)}
 	return v.record(members.Without(old.ID).Voters())
 }
 
@@ -93,7 +93,7 @@ func SpareRecord(remaining []member.ID) Record {
 	return spareBase + Record(max(crc32.ChecksumIEEE(text), 1))
 }
 
-func digest(name string) uint32 { return crc32.ChecksumIEEE([]byte(name)) % (1 << hostBits) }
+func nameDigest(name string) uint32 { return crc32.ChecksumIEEE([]byte(name)) % (1 << hostBits) }
 
 // Vacancy returns the replacement that is in progress. A record holds only for the voters that it was
 // made with, so it does not outlast a recovery, a restore, or an operator's own change of the voters.
@@ -124,7 +124,7 @@ func (c Cluster) unrecordedVacancy() Vacancy {
 	isEven := len(c.Members.Voters())%2 == 0
 	for _, m := range c.Members {
 		if origin, _ := OriginOf(m.Member); m.Learner && origin.Voter && isEven {
-			return Vacancy{Phase: Open, TieBreaker: m.IsTieBreaker(), host: digest(m.Name)}
+			return Vacancy{Phase: Open, TieBreaker: m.IsTieBreaker(), host: nameDigest(m.Name)}
 		}
 	}
 	return Vacancy{}
@@ -132,7 +132,7 @@ func (c Cluster) unrecordedVacancy() Vacancy {
 
 // Awaits reports whether the vacancy is open for the host with the given member name.
 func (v Vacancy) Awaits(name string) bool {
-	return v.Phase == Open && !v.ForSpare && v.host == digest(name)
+	return v.Phase == Open && !v.ForSpare && v.host == nameDigest(name)
 }
 
 // MayAwait reports whether m may be the learner of the host that is to fill the vacancy. A learner has no
@@ -143,12 +143,12 @@ func (v Vacancy) MayAwait(m Member) bool {
 
 // String completes the phrase "waiting for …", with the remedy for a replacement that cannot finish.
 func (v Vacancy) String() string {
-	who := "a rejoining host"
+	successor := "a rejoining host"
 	if v.ForSpare {
-		who = "a spare"
+		successor = "a spare"
 	}
 	return fmt.Sprintf(`%s to take the place of a removed voter (if none will, remove its learner and run "kvctl lease revoke %x")`,
-		who, int64(VacancyLease))
+		successor, int64(VacancyLease))
 }
 
 // Origin is the information that is encoded in the ID of a member that auto-rejoin has added. The
