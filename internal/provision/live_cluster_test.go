@@ -1,14 +1,21 @@
 package provision
 
 import (
+	"context"
 	"fmt"
+	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // numberedMembers returns started members with the IDs 1 to n.
@@ -95,5 +102,33 @@ func TestASourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
 		if got := newerTarget(source, []string{current}); got != want {
 			t.Errorf("for %s, got %q, want %q", source, got, want)
 		}
+	}
+}
+
+// racingMember drops its first membership change, as raft does while another one is pending.
+type racingMember struct {
+	fakeetcd.Unimplemented
+	updates atomic.Int32
+}
+
+func (*racingMember) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	self := &pb.Member{ID: 1, PeerURLs: []string{"https://old:2380"}}
+	return &pb.MemberListResponse{Header: &pb.ResponseHeader{MemberId: 1}, Members: []*pb.Member{self}}, nil
+}
+
+func (m *racingMember) MemberUpdate(context.Context, *pb.MemberUpdateRequest) (*pb.MemberUpdateResponse, error) {
+	if m.updates.Add(1) == 1 {
+		return nil, rpctypes.ErrGRPCTimeout
+	}
+	return &pb.MemberUpdateResponse{}, nil
+}
+
+func TestAPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
+	server := &racingMember{}
+	socket := filepath.Join(t.TempDir(), "s")
+	fakeetcd.New(server).Listen(t, "unix", socket)
+	testkit.Must(t, localMember{socket}.updatePeerURL(t.Context(), "https://new:2380"))
+	if n := server.updates.Load(); n != 2 {
+		t.Errorf("the member received %d updates, want 2", n)
 	}
 }

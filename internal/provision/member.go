@@ -101,14 +101,21 @@ func (m localMember) revision(ctx context.Context) (revision int64, err error) {
 
 // updatePeerURL sets the local member's peer URL in the member list, if it differs.
 func (m localMember) updatePeerURL(ctx context.Context, peerURL string) error {
+	urls := []string{peerURL}
 	_, self, err := m.members(ctx)
-	if self == nil || slices.Equal(self.PeerURLs, []string{peerURL}) {
+	if self == nil || slices.Equal(self.PeerURLs, urls) {
 		return err
 	}
-	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		_, err := c.MemberUpdate(ctx, self.ID, []string{peerURL})
+	update := func(ctx context.Context, c *clientv3.Client) error {
+		_, err := c.MemberUpdate(ctx, self.ID, urls)
 		return err
-	})
+	}
+	if m.call(ctx, update) == nil {
+		return nil
+	}
+	// A member that has moved also publishes its URL itself. Raft drops the later of two concurrent
+	// membership changes, which then times out.
+	return m.call(ctx, update)
 }
 
 // authEnabled reports whether authentication is enabled.
