@@ -5,8 +5,10 @@ import "go.etcd.io/raft/v3/raftpb"
 // dropSuperseded removes the messages that a later message in the batch makes redundant.
 //
 // Under a high write rate, a leader often sends its commit index in an empty MsgApp just before
-// more entries, and a follower responds to every MsgApp. Dropping the redundant ones is safe,
-// because raft tolerates lost messages and the later message carries the same information.
+// more entries, and a follower responds to every MsgApp. While a leader probes a follower's log, it
+// repeats the same entries after every heartbeat, which is faster than a slow link can carry them.
+// Dropping the redundant ones is safe, because raft tolerates lost messages and the later message
+// carries the same information.
 func dropSuperseded(batch []*raftpb.Message) []*raftpb.Message {
 	var entries, response *raftpb.Message // the next MsgApp and MsgAppResp that will be sent
 	kept := len(batch)
@@ -14,7 +16,7 @@ func dropSuperseded(batch []*raftpb.Message) []*raftpb.Message {
 		m := batch[i]
 		switch m.GetType() {
 		case raftpb.MsgApp:
-			if len(m.GetEntries()) == 0 && coversCommit(entries, m) {
+			if coversAppend(entries, m) {
 				continue
 			}
 			entries = m
@@ -31,11 +33,12 @@ func dropSuperseded(batch []*raftpb.Message) []*raftpb.Message {
 	return batch[kept:]
 }
 
-// coversCommit reports whether later supersedes m, a MsgApp without entries. It must refer to the
-// same previous entry, and have at least the same commit index.
-func coversCommit(later, m *raftpb.Message) bool {
+// coversAppend reports whether later supersedes m, a MsgApp. It must refer to the same previous
+// entry, and have at least the same entries and commit index.
+func coversAppend(later, m *raftpb.Message) bool {
 	return later != nil && later.GetTerm() == m.GetTerm() && later.GetIndex() == m.GetIndex() &&
-		later.GetLogTerm() == m.GetLogTerm() && later.GetCommit() >= m.GetCommit()
+		later.GetLogTerm() == m.GetLogTerm() && later.GetCommit() >= m.GetCommit() &&
+		len(later.GetEntries()) >= len(m.GetEntries())
 }
 
 // coversIndex reports whether later supersedes m, a MsgAppResp. Both must be acknowledgments in the

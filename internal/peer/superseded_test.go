@@ -14,6 +14,7 @@ func TestSupersededMessagesAreNotSent(t *testing.T) {
 		return &raftpb.Message{Type: raftpb.MsgAppResp.Enum(), Term: new(term), Index: new(index), Reject: new(reject)}
 	}
 	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(2)), Commit: new(uint64(9))}
+	probe := appended(2, 2, 4, 4, entry(2, 5, "x"))
 	for name, c := range map[string]struct {
 		batch []*raftpb.Message
 		sent  []int // positions in the batch
@@ -25,6 +26,8 @@ func TestSupersededMessagesAreNotSent(t *testing.T) {
 		"a commit, then older entries":    {[]*raftpb.Message{appended(2, 2, 4, 4), appended(2, 2, 3, 4, entry(2, 4, "x"))}, []int{0, 1}},
 		"a commit, then an older one":     {[]*raftpb.Message{appended(2, 2, 4, 4), appended(2, 2, 4, 3)}, []int{0, 1}},
 		"a commit, then of another term":  {[]*raftpb.Message{appended(2, 2, 4, 4), appended(3, 2, 4, 4)}, []int{0, 1}},
+		"a repeated probe":                {[]*raftpb.Message{probe, appended(2, 2, 4, 4, entry(2, 5, "x"), entry(2, 6, "y"))}, []int{1}},
+		"a probe, then an empty append":   {[]*raftpb.Message{probe, appended(2, 2, 4, 4)}, []int{0, 1}},
 		"answers":                         {[]*raftpb.Message{answer(2, 4, false), answer(2, 4, false), answer(2, 6, false)}, []int{2}},
 		"an answer, then an older one":    {[]*raftpb.Message{answer(2, 5, false), answer(2, 4, false)}, []int{0, 1}},
 		"an answer, then of another term": {[]*raftpb.Message{answer(2, 4, false), answer(3, 4, false)}, []int{0, 1}},
