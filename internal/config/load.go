@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"kvd/internal/config/etcdconfig"
+	"kvd/internal/datadir"
 )
 
 // Load returns these errors for --help and --version.
@@ -289,7 +290,10 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 	}
 	data, err := read(name)
 	if errors.Is(err, fs.ErrNotExist) && !named {
-		return
+		err = datadir.CheckLinks(name)
+		if err == nil {
+			return
+		}
 	}
 	if err != nil {
 		if !named {

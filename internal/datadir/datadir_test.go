@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -77,6 +78,16 @@ func TestWhatRootWritesBelongsToTheOwner(t *testing.T) {
 	for name, want := range map[string]int{"a/b": runner, "a/b/file": runner, "a/roots": runner, "a/second name": 0} {
 		if got := uidOf(testkit.Value(d.Root.Lstat(name))(t)); got != want {
 			t.Errorf("%s belongs to %d, want %d", name, got, want)
+		}
+	}
+}
+
+func TestADanglingLinkIsNotAnEmptyDirectory(t *testing.T) {
+	root := t.TempDir()
+	testkit.Must(t, errors.Join(os.Symlink("gone", root+"/member"), os.Symlink("gone", root+"/dangling"), os.Symlink(t.TempDir(), root+"/intact")))
+	for dir, dangles := range map[string]bool{"": true, "dangling": true, "dangling/data": true, "intact": false, "intact/data": false, "new/data": false} {
+		if _, err := Identify(filepath.Join(root, dir)); (err != nil) != dangles {
+			t.Errorf("%q: got %v", dir, err)
 		}
 	}
 }

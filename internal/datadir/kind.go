@@ -41,7 +41,7 @@ func Identify(dir string) (Kind, error) {
 func isDir(path string) (bool, error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, os.ErrNotExist) {
-		return false, nil
+		return false, CheckLinks(path)
 	}
 	if err != nil {
 		return false, fmt.Errorf("inspect the data directory: %w", err)

@@ -50,6 +50,20 @@ func RealPath(dir string) (string, error) {
 	return w.real, w.at.Close()
 }
 
+// CheckLinks returns an error if a path leads through a dangling symbolic link. Such a path must not
+// count as absent, because the link's target may have been moved or may not be mounted.
+func CheckLinks(path string) error {
+	for ; path != filepath.Dir(path); path = filepath.Dir(path) {
+		if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) {
+			return nil
+		}
+		if target, err := os.Readlink(path); err == nil {
+			return fmt.Errorf("%s is a symbolic link to %s, which does not exist; restore or mount the target, or remove the link", path, target)
+		}
+	}
+	return nil
+}
+
 // walker resolves a path one element at a time.
 type walker struct {
 	at    *os.File // current directory, opened with O_PATH; the caller closes it
