@@ -3,6 +3,7 @@ package config
 import (
 	"bufio"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -312,6 +313,21 @@ func TestTheStateDirectoryOfTheUnitIsTheDefault(t *testing.T) {
 	if c.Member.DataDir != "/d" {
 		t.Errorf("%s", c.Member.DataDir)
 	}
+}
+
+func TestAMemberInAnotherStateDirectoryIsNotLeftBehind(t *testing.T) {
+	root := t.TempDir()
+	env := []string{"STATE_DIRECTORY=" + root + "/etcd:" + root + "/kvd"}
+	if got := mustLoad(t, sources{env: env}).Member.DataDir; got != root+"/kvd" {
+		t.Errorf("a first start uses %s", got)
+	}
+	testkit.Must(t, os.MkdirAll(root+"/etcd/member", 0o700))
+	if got := mustLoad(t, sources{env: env}).Member.DataDir; got != root+"/etcd" {
+		t.Errorf("an existing member uses %s", got)
+	}
+	testkit.Must(t, os.MkdirAll(root+"/kvd/member", 0o700))
+	_, err := Load(nil, env, func(string) ([]byte, error) { return nil, nil })
+	testkit.Contains(t, fmt.Sprint(err), "both contain a member", "set data-dir")
 }
 
 func TestTheLocalSocketIsInTheRuntimeDirectory(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/datadir"
 	"kvd/internal/systemd"
 )
 
@@ -169,6 +170,10 @@ func defaultHost() (string, error) {
 
 func (l *loader) deriveDataDir() {
 	if dir := systemd.State.Path(l.getenv); dir != "" && !l.asEtcd {
+		dir, problem := usedStateDirectory(dir, systemd.State.Paths(l.getenv)[0])
+		if problem != "" {
+			l.faults = append(l.faults, atVariable(string(systemd.State)).fault("data-dir", problem, "set data-dir to the one to serve"))
+		}
 		l.derived("data-dir", string(systemd.State), dir)
 		return
 	}
@@ -180,6 +185,22 @@ func (l *loader) deriveDataDir() {
 	}
 	l.derived("data-dir", "name", l.config.Member.Name+".etcd")
 	l.config.warn("data-dir is not set; using %s in the working directory", l.config.Member.DataDir)
+}
+
+// usedStateDirectory chooses between the state directory that has kvd's name and the unit's first one.
+// The first one may hold the member's data, because kvd up to 1.11 always uses it.
+func usedStateDirectory(named, first string) (dir, problem string) {
+	hasMember := func(dir string) bool {
+		kind, _ := datadir.Identify(dir) // Startup reports an error in the data directory.
+		return kind == datadir.Member
+	}
+	switch {
+	case first == named || !hasMember(first):
+		return named, ""
+	case hasMember(named):
+		return first, fmt.Sprintf("the unit's state directories %s and %s both contain a member", first, named)
+	}
+	return first, ""
 }
 
 // deriveZeros replaces zero values that mean "use the default".

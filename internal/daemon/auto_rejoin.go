@@ -7,8 +7,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"syscall"
 	"time"
 
@@ -55,10 +53,8 @@ func rejoinDir(c *config.Config, getenv func(string) string) string {
 	if c.Healing.RejoinDir != "" {
 		return c.Healing.RejoinDir
 	}
-	for dir := range strings.SplitSeq(getenv(string(systemd.State)), ":") {
-		if slices.Contains(strings.Split(dir, "/"), "kvd"+rejoinSuffix) {
-			return dir
-		}
+	if dir := systemd.RecordDirectory(getenv); dir != "" {
+		return dir
 	}
 	dir, err := filepath.Abs(c.Member.DataDir)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -41,8 +42,41 @@ const (
 	Runtime Directory = "RUNTIME_DIRECTORY"
 )
 
-// Path returns the first path that systemd has prepared, or "" if there is none.
+// recordName is the state directory in which the packaged units keep what must outlive their data.
+// An instance has a subdirectory of it.
+const recordName = "/kvd-rejoin"
+
+// Paths returns the directories of this kind that systemd has prepared, which it sorts by name.
+func (d Directory) Paths(getenv func(string) string) []string {
+	return strings.FieldsFunc(getenv(string(d)), func(r rune) bool { return r == ':' })
+}
+
+// Path returns the directory that has the name from the packaged unit, because a drop-in may add
+// others. For a unit with other names it returns the first directory, or "" if there is none.
 func (d Directory) Path(getenv func(string) string) string {
-	first, _, _ := strings.Cut(getenv(string(d)), ":")
-	return first
+	record := RecordDirectory(getenv)
+	_, instance, _ := strings.Cut(record, recordName)
+	if d == Runtime {
+		instance = strings.Replace(instance, "/", "-", 1)
+	}
+	paths := slices.DeleteFunc(d.Paths(getenv), func(path string) bool { return path == record })
+	named := slices.DeleteFunc(slices.Clone(paths), func(path string) bool { return !strings.HasSuffix(path, "/kvd"+instance) })
+	switch {
+	case len(named) > 0: // A longer path is nested, such as backups/kvd.
+		return slices.MinFunc(named, func(a, b string) int { return len(a) - len(b) })
+	case len(paths) > 0:
+		return paths[0]
+	}
+	return ""
+}
+
+// RecordDirectory returns the state directory of a packaged unit that lies outside its data, or "" if
+// the unit has none.
+func RecordDirectory(getenv func(string) string) string {
+	for _, path := range State.Paths(getenv) {
+		if strings.Contains(path+"/", recordName+"/") {
+			return path
+		}
+	}
+	return ""
 }

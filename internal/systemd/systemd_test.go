@@ -196,12 +196,19 @@ func TestCredentialPath(t *testing.T) {
 	}
 }
 
-func TestDirectoryPath(t *testing.T) {
-	env := func(name string) string { return map[string]string{"STATE_DIRECTORY": "/var/lib/a:/var/lib/b"}[name] }
-	if got := State.Path(env); got != "/var/lib/a" {
-		t.Errorf("state directory %q", got)
-	}
-	if got := Runtime.Path(env); got != "" {
-		t.Errorf("runtime directory %q", got)
+func TestADirectoryIsSelectedByName(t *testing.T) {
+	for _, c := range []struct{ states, runtimes, state, runtime string }{
+		{"/s/a:/s/b", "", "/s/a", ""},
+		{"/s/backups:/s/kvd:/s/kvd-rejoin", "/run/aws:/run/kvd", "/s/kvd", "/run/kvd"},
+		{"/s/backups/kvd:/s/kvd:/s/kvd-rejoin", "/run/aws/kvd:/run/kvd", "/s/kvd", "/run/kvd"},
+		{"/s/kvd:/s/kvd-rejoin/east:/s/kvd/a:/s/kvd/east", "/run/kvd:/run/kvd-east", "/s/kvd/east", "/run/kvd-east"},
+		{"/s/kvd-rejoin:/s/store", "/run/store", "/s/store", "/run/store"},
+	} {
+		env := func(name string) string {
+			return map[Directory]string{State: c.states, Runtime: c.runtimes}[Directory(name)]
+		}
+		if state, runtime := State.Path(env), Runtime.Path(env); state != c.state || runtime != c.runtime {
+			t.Errorf("%s and %s: got %q and %q", c.states, c.runtimes, state, runtime)
+		}
 	}
 }
