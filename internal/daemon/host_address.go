@@ -171,6 +171,16 @@ func AtCurrentAddress(c *config.Config) *config.Config {
 	return move.apply(c)
 }
 
+// MemberInterface returns the network interface that last had the address of the member on this host,
+// or "" if that is unknown.
+func MemberInterface(c *config.Config) string {
+	configured := configuredAddress(c)
+	if !configured.IsValid() {
+		return ""
+	}
+	return readAddressRecord(c, configured).Interface
+}
+
 // findHostMove decides which address is this member's. It returns nil for the configured one. ready is
 // false if the host has no address that the member may use.
 func findHostMove(c *config.Config) (move *hostMove, ready bool) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
 	"slices"
@@ -26,11 +27,13 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 		}
 		return nil
 	}
-	found, err := listen.HostAddresses()
+	found, err := o.candidateAddresses()
 	if err != nil {
 		return fmt.Errorf("--address is required: %w", err)
 	}
-	o.Address = o.route(found)
+	if routed := o.route(found); o.formerInterface == "" || slices.Contains(found, routed) {
+		o.Address = routed
+	}
 	switch {
 	case o.Address != "":
 		o.chosenByRoute = len(found) > 1
@@ -44,6 +47,27 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 		err = fmt.Errorf("--address is required: this host has several addresses (%s), and no route selects one of them", strings.Join(found, ", "))
 	}
 	return err
+}
+
+// candidateAddresses returns the addresses among which findAddress chooses. A member stays on its
+// network interface, because a host whose network is late often has an address on another one.
+func (o *Options) candidateAddresses() ([]string, error) {
+	found, err := listen.HostAddresses()
+	if err != nil || o.formerInterface == "" {
+		return found, err
+	}
+	interfaces, err := listen.InterfaceAddresses()
+	if err != nil {
+		return nil, err
+	}
+	found = slices.DeleteFunc(found, func(text string) bool {
+		return !slices.ContainsFunc(interfaces[o.formerInterface], func(a netip.Addr) bool { return a.String() == text })
+	})
+	if len(found) == 0 {
+		return nil, fmt.Errorf("this host has lost its member's address, and %s has no other; "+
+			"bring up that network, or name an address on another one", o.formerInterface)
+	}
+	return found, nil
 }
 
 // checkAddress rejects an address on which the service could not listen.

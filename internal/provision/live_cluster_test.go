@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -131,4 +132,13 @@ func TestAPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
 	if n := server.updates.Load(); n != 2 {
 		t.Errorf("the member received %d updates, want 2", n)
 	}
+}
+
+func TestAMemberDoesNotMoveToAnotherInterfaceUnlessToldTo(t *testing.T) {
+	o := Options{formerInterface: "kvd-absent0", route: func([]string) string { return "192.0.2.1" }}
+	if err := o.findAddress(nil, false); err == nil || !strings.Contains(err.Error(), "kvd-absent0 has no other") {
+		t.Errorf("chose %q with the error %v, want the interface to be named", o.Address, err)
+	}
+	o.Address = "192.0.2.1"
+	testkit.Must(t, o.findAddress(nil, false))
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/internal/config"
+	"kvd/internal/daemon"
 	"kvd/internal/pki"
 	"kvd/internal/pki/parentca"
 )
@@ -43,6 +44,8 @@ type Options struct {
 	// selects none of them.
 	route         func(found []string) string
 	chosenByRoute bool // the route function chose Address among several addresses
+	// formerInterface is the network interface that had the address that the host has lost, if known.
+	formerInterface string
 
 	mode joinMode
 
@@ -109,6 +112,9 @@ func (o *Options) defaultsFromConfig(c *config.Config) {
 		o.Name = c.Member.Name
 	}
 	lost := lostAddress(c)
+	if lost {
+		o.formerInterface = daemon.MemberInterface(c)
+	}
 	for _, side := range []struct {
 		option, flag string
 		urls         []url.URL
