@@ -54,6 +54,7 @@ type Config struct {
 	Unsafe     Unsafe
 
 	File     string   // the file that was read, or ""
+	DropIns  []string // the drop-in files that were read with it
 	Warnings []string // non-fatal problems, to be logged
 
 	legacy  legacy // options that have no other field

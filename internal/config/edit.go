@@ -50,19 +50,33 @@ func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Settin
 	return changes, faults
 }
 
-// Edit returns the contents of file with the comment and the settings appended. It comments out
-// existing lines that set the same options.
-func Edit(file []byte, comment string, settings []Setting) []byte {
+// Sets reports whether the contents of a file set an option.
+func Sets(file []byte, option string) bool {
+	return slices.ContainsFunc(scanKeys(file), func(key keyAt) bool { return key.sets(option) })
+}
+
+func (k keyAt) sets(option string) bool {
+	return !k.table && strings.ReplaceAll(k.name, "_", "-") == option
+}
+
+// CommentOut returns the contents of file with the lines commented out that set the same options as
+// settings.
+func CommentOut(file []byte, settings []Setting) []byte {
 	lines := strings.SplitAfter(string(file), "\n")
 	for _, key := range scanKeys(file) {
-		name := strings.ReplaceAll(key.name, "_", "-")
-		if !key.table && slices.ContainsFunc(settings, func(s Setting) bool { return s.Name == name }) {
+		if slices.ContainsFunc(settings, func(s Setting) bool { return key.sets(s.Name) }) {
 			for i := key.line - 1; i < min(key.last, len(lines)); i++ {
 				lines[i] = "# " + lines[i]
 			}
 		}
 	}
-	text := strings.Join(lines, "")
+	return []byte(strings.Join(lines, ""))
+}
+
+// Edit returns the contents of file with the comment and the settings appended. It comments out
+// existing lines that set the same options.
+func Edit(file []byte, comment string, settings []Setting) []byte {
+	text := string(CommentOut(file, settings))
 	if text != "" && !strings.HasSuffix(text, "\n") {
 		text += "\n"
 	}

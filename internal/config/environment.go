@@ -28,7 +28,7 @@ func (l *loader) readEnvironment() {
 			l.warnOfEtcdVariable(name, variablePrefix+suffix, byVariable)
 			continue
 		}
-		if !strings.HasPrefix(name, variablePrefix) || text == "" {
+		if !strings.HasPrefix(name, variablePrefix) || text == "" || name == DropInVariable {
 			continue
 		}
 		o := byVariable[name]

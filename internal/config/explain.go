@@ -28,6 +28,7 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faul
 	verdict := struct {
 		Valid    bool     `json:"valid"`
 		File     string   `json:"file,omitempty"`
+		DropIns  []string `json:"drop_ins,omitempty"`
 		Faults   Faults   `json:"faults,omitempty"`
 		Warnings []string `json:"warnings,omitempty"`
 	}{Valid: err == nil}
@@ -37,7 +38,7 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faul
 	if c != nil {
 		verdict.Faults = append(verdict.Faults, c.checkFiles(readFile)...)
 		verdict.Valid = len(verdict.Faults) == 0
-		verdict.File, verdict.Warnings = c.File, c.Warnings
+		verdict.File, verdict.DropIns, verdict.Warnings = c.File, c.DropIns, c.Warnings
 	}
 	if !verdict.Valid {
 		status = ExitStatus
@@ -56,6 +57,9 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faul
 	case !verdict.Valid:
 		fmt.Fprintf(&b, "the configuration is not valid\n")
 	case verdict.File != "":
+		for _, file := range verdict.DropIns {
+			fmt.Fprintf(&b, "drop-in: %s\n", file)
+		}
 		fmt.Fprintf(&b, "the configuration is valid (%s)\n", verdict.File)
 	default:
 		fmt.Fprintf(&b, "the configuration is valid (no file)\n")

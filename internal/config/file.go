@@ -91,10 +91,18 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 	l.assignFromFile(o, text, from)
 }
 
+// assignFromFile sets an option from a file. Several files may set an option only to the same value.
+// If one of them took precedence, an edit of the other would have no effect.
 func (l *loader) assignFromFile(o *option, text string, from at) {
+	earlier, was := l.places[o.name], o.value.text()
+	isRepeated := earlier.Layer == FromFile && earlier.file != from.file && !l.bad[o.name]
 	l.assign(o, text, from, func(err error) string {
 		return fmt.Sprintf("invalid value %q: %v", o.shown(text), err)
 	})
+	if isRepeated && !l.bad[o.name] && o.value.text() != was {
+		l.bad[o.name] = true
+		l.faults = append(l.faults, from.fault(o.name, "set to a different value in "+earlier.Place, "remove one of the two settings"))
+	}
 }
 
 // tomlKind describes the TOML type of v for an error message.

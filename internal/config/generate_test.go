@@ -51,6 +51,9 @@ certificates among them. The [rarely needed](#rarely-needed) options are listed 
   A list is a TOML array or a comma-separated string. A duration is a string such as ` + "`\"100ms\"`" + `; options that
   etcd measures in milliseconds or seconds also accept an integer. A size is an integer number of bytes or a
   string such as ` + "`\"2GiB\"`" + `.
+- **Drop-in files** are the ` + "`*.toml`" + ` files in the directory that has the file's name plus ` + "`.d`" + `, such as
+  ` + "`" + DropInDir(DefaultFile) + "`" + `. kvd reads them together with the file. An option that has different values in two
+  files is an error.
 - **Flags** use etcd's syntax: ` + "`--flag value`" + ` or ` + "`--flag=value`" + `, with one or two dashes.
   Boolean flags must be written as ` + "`--flag`" + ` or ` + "`--flag=false`" + `.
 - **Environment variables** that are empty are treated as unset. kvd ignores ` + "`ETCD_…`" + ` variables and warns about them,

@@ -18,7 +18,7 @@ var (
 	ErrVersion = errors.New("version requested")
 )
 
-// Load merges the defaults, the file, the environment and the command line, in order of increasing
+// Load merges the defaults, the files, the environment and the command line, in order of increasing
 // precedence, and validates the result. args excludes the program name, environ has the format of
 // os.Environ, and readFile is os.ReadFile or a test double. The error is a Faults, ErrHelp or
 // ErrVersion.
@@ -68,11 +68,11 @@ func (l *loader) finish(line command, host func() (string, error)) (*Config, err
 	return l.config, nil
 }
 
-// inOrder sorts errors in the file first, by line number.
+// inOrder sorts errors in files first, by file and line number.
 func inOrder(a, b Fault) int {
 	switch {
 	case a.File != "" && b.File != "":
-		return a.Line - b.Line
+		return cmp.Or(cmp.Compare(a.File, b.File), a.Line-b.Line)
 	case a.File != "":
 		return -1
 	case b.File != "":
@@ -88,6 +88,7 @@ type loader struct {
 	names            map[string]*option
 	known            []string // all names, for suggestions
 	environ          map[string]string
+	previewed        []string        // drop-in files that count as existing; see Preview
 	places           map[string]at   // where each option was set
 	bad              map[string]bool // options whose value is unknown because of an error
 	unreadable       bool            // the file could not be read or parsed
@@ -143,7 +144,7 @@ func (l *loader) assign(o *option, text string, from at, describe func(error) st
 	odd := quotingHint(o.value, text)
 	if err != nil {
 		l.bad[o.name] = true
-		l.faults = append(l.faults, from.fault(o.name, describe(err), cmp.Or(odd, l.wanted(o, err))))
+		l.faults = append(l.faults, from.fault(o.name, describe(err), cmp.Or(odd, o.syntaxHint(err))))
 		return
 	}
 	if odd != "" && !o.is(secret) {
@@ -152,8 +153,8 @@ func (l *loader) assign(o *option, text string, from at, describe func(error) st
 	delete(l.bad, o.name) // a valid value overrides an earlier invalid one
 }
 
-// wanted describes the accepted syntax if err is a generic parse error.
-func (l *loader) wanted(o *option, err error) string {
+// syntaxHint describes the accepted syntax if err is a generic parse error.
+func (o *option) syntaxHint(err error) string {
 	if errors.Is(err, errParse) {
 		return "want " + o.want()
 	}
@@ -289,7 +290,8 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 		name, named = DefaultFile, false
 	}
 	data, err := read(name)
-	if errors.Is(err, fs.ErrNotExist) && !named {
+	// Drop-in files without their configuration file are only a part of the configuration.
+	if errors.Is(err, fs.ErrNotExist) && !named && !hasDropIns(name) {
 		err = datadir.CheckLinks(name)
 		if err == nil {
 			return
@@ -302,8 +304,7 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 		l.refuseFile(from.fault("config-file", fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
 		return
 	}
-	l.config.File = name
-	l.parseFile(name, data)
+	l.parseFiles(read, name, data)
 }
 
 // ReadFile is os.ReadFile or a test double.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"slices"
 
 	"kvd/internal/listen"
@@ -66,13 +67,13 @@ func (c *Config) OptionOfSocket(socket string, address net.Addr) (string, error)
 	return main.name, nil
 }
 
-// LoadFile parses only a configuration file, for generating socket units. It runs early in boot, so
-// it reads nothing else and skips validation. It ignores errors in options other than listen
-// addresses: the server reports them at startup, and the sockets keep their addresses.
+// LoadFile parses only a configuration file, whose content is data, and its drop-in files, for
+// generating socket units. It runs early in boot, so it reads nothing else and skips validation. It
+// ignores errors in options other than listen addresses: the server reports them at startup, and the
+// sockets keep their addresses.
 func LoadFile(name string, data []byte) (*Config, error) {
 	l := newLoader(nil)
-	l.config.File = name
-	l.parseFile(name, data)
+	l.parseFiles(os.ReadFile, name, data)
 	clients, _ := l.config.socketOptions(systemd.SocketClient)
 	peers, _ := l.config.socketOptions(systemd.SocketPeer)
 	if l.unreadable || slices.ContainsFunc(slices.Concat(clients, peers), func(o listenOption) bool { return l.bad[o.name] }) {

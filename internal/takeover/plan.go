@@ -136,6 +136,9 @@ func (p *plan) importSettings() (string, error) {
 	for _, lost := range imported.Lost {
 		p.note("Not carried over: %s.", lost)
 	}
+	if dropIns, _ := filepath.Glob(config.DropInDir(config.DefaultFile) + "/*.toml"); dropIns != nil { // The pattern is valid.
+		problems = append(problems, fmt.Errorf("kvd would add %s to etcd's settings; move that away first", strings.Join(dropIns, ", ")))
+	}
 	p.config, _ = loadConfig(imported.Text) // imported.Faults already includes any error from loading.
 	if p.config != nil && p.config.Unsafe.ForceNewCluster {
 		problems = append(problems, errors.New("etcd runs with force-new-cluster, so its next start would remove the other members; remove that setting and restart etcd"))

@@ -107,7 +107,7 @@ func (r *record) config() (*config.Config, error) {
 }
 
 func loadConfig(text string) (*config.Config, error) {
-	return config.LoadForTools([]string{"--config-file=" + config.DefaultFile}, nil, func(string) ([]byte, error) { return []byte(text), nil })
+	return config.Preview(config.DefaultFile, nil, map[string][]byte{config.DefaultFile: []byte(text)})
 }
 
 func pathsOf(c *config.Config) bootstrap.Paths {

@@ -55,7 +55,8 @@ func (r *record) adoptEdits() error {
 	if !edited.Given("data-dir") { // A reinstalled package has replaced the file with its sample.
 		return nil
 	}
-	recorded, err := loadConfig(r.Files[config.DefaultFile])
+	// The recorded text is loaded under another name, because newer drop-in files may contradict it.
+	recorded, err := config.Preview(lastConfigPath, nil, map[string][]byte{lastConfigPath: []byte(r.Files[config.DefaultFile])})
 	if err != nil {
 		return err
 	}

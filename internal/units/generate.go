@@ -92,7 +92,7 @@ func (s Service) loadFile() (*config.Config, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
-	return config.LoadFile(s.configFile(), data)
+	return config.LoadFile(s.root+s.configFile(), data)
 }
 
 // addresses returns the addresses on which a socket unit listens when the service starts with a

@@ -67,6 +67,7 @@ listen-ui-urls = "http://localhost:2383"`}, "kvd.socket", "|10.0.0.1:2379|2381|[
 		"error in another option":  {map[string]string{mainFile: realAddress + "no-such-option = 1"}, "kvd.socket", "|10.0.0.1:2379"},
 		"byte order mark and CRLF": {map[string]string{mainFile: "\ufeff" + strings.ReplaceAll(realAddress, "\n", "\r\n")}, "kvd.socket", "|10.0.0.1:2379"},
 		"instance":                 {map[string]string{"/etc/kvd/east.toml": realAddress}, "kvd@east.socket", "|10.0.0.1:2379"},
+		"kvd.toml.d":               {map[string]string{mainFile: "", mainFile + ".d/cluster.toml": realAddress}, "kvd.socket", "|10.0.0.1:2379"},
 		"drop-in with addresses":   {map[string]string{mainFile: realAddress, ownDropIn: "[Socket]\nListenStream=10.0.0.1:2379\n"}, "kvd.socket", ""},
 		"drop-in without":          {map[string]string{mainFile: realAddress, ownDropIn: "[Socket]\nBacklog=9\n"}, "kvd.socket", "|10.0.0.1:2379"},
 		"replaced unit":            {map[string]string{mainFile: realAddress, adminDir + "/kvd.socket": "[Socket]\nListenStream=10.0.0.1:2379\n"}, "kvd.socket", ""},

@@ -1,0 +1,80 @@
+package config
+
+import (
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// DropInVariable is set in the unit of a member whose TLS settings are in a drop-in file. It has no
+// effect. Versions that do not read drop-in files reject it as an unknown option, so they do not
+// start the member without those settings.
+const DropInVariable = "KVD_CONFIG_NEEDS_1_12"
+
+// DropInDir returns the directory whose *.toml files are read together with a configuration file.
+func DropInDir(file string) string { return file + ".d" }
+
+// Preview is like LoadForTools for a configuration file, as if the files in texts had that content.
+// They may be the file itself and its drop-in files, and need not exist yet.
+func Preview(file string, environ []string, texts map[string][]byte) (*Config, error) {
+	l := newLoader(environ)
+	l.forTool = true
+	l.previewed = slices.DeleteFunc(slices.Collect(maps.Keys(texts)), func(name string) bool { return name == file })
+	line := l.parseArgs([]string{"--config-file=" + file})
+	l.readFile(func(name string) ([]byte, error) {
+		if text, ok := texts[name]; ok {
+			return text, nil
+		}
+		return os.ReadFile(name)
+	}, line)
+	return l.finish(line, defaultHost)
+}
+
+// listDropIns returns the paths of a configuration file's drop-in files, in lexical order.
+func listDropIns(file string) (paths []string, err error) {
+	dir := DropInDir(file)
+	if _, err := os.Lstat(dir); err != nil {
+		return nil, nil //nolint:nilerr // there is no directory; a dangling link fails below
+	}
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		if strings.HasSuffix(e.Name(), ".toml") && !strings.HasPrefix(e.Name(), ".") {
+			paths = append(paths, filepath.Join(dir, e.Name()))
+		}
+	}
+	return paths, err
+}
+
+// hasDropIns reports whether a configuration file has drop-in files, or may have.
+func hasDropIns(file string) bool {
+	paths, err := listDropIns(file)
+	return len(paths) > 0 || err != nil
+}
+
+// parseFiles applies the options in a configuration file, whose content is data, and in its drop-in
+// files. The files form one layer, in which none overrides another; see assignFromFile.
+func (l *loader) parseFiles(read ReadFile, name string, data []byte) {
+	l.config.File = name
+	l.parseFile(name, data)
+	found, err := listDropIns(name)
+	if err != nil {
+		l.refuseFile(atFile(DropInDir(name), position{}).fault("", fmt.Sprintf("cannot read the directory: %v", err), ""))
+	}
+	l.config.DropIns = slices.Compact(slices.Sorted(slices.Values(append(found, l.previewed...))))
+	for _, path := range l.config.DropIns {
+		from := atFile(path, position{})
+		data, err := read(path)
+		if err != nil {
+			l.refuseFile(from.fault("", fmt.Sprintf("cannot read the file: %v", err), ""))
+			continue
+		}
+		l.parseFile(path, data)
+		if l.etcdFile {
+			l.refuseFile(from.fault("", "drop-in files cannot be combined with etcd's configuration format", "convert it with: kvd import-config"))
+			return
+		}
+	}
+}
