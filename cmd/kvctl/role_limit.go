@@ -16,6 +16,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/browse"
 	"kvd/internal/usage"
 )
 
@@ -85,7 +86,7 @@ func runRoleLimit(p *program, cmd *cobra.Command, args []string, prefix string) 
 func describeUsage(u usage.LimitUsage) string {
 	text := fmt.Sprintf("in use: %d", u.Used)
 	if u.User != "" {
-		text += " by " + printable(u.User)
+		text += " by " + browse.Escape(u.User)
 	}
 	return fmt.Sprintf("%s, %s; rejected: %d", text, percentUsed(u), u.Rejected)
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -15,6 +14,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/browse"
 	"kvd/internal/keystats"
 	"kvd/internal/table"
 	"kvd/internal/terminal/progress"
@@ -154,13 +154,7 @@ func (a topView) name(prefix string) string {
 	if prefix == "" {
 		return "(no prefix)"
 	}
-	return printable(prefix)
-}
-
-// printable escapes control characters, quotes and invalid UTF-8 in text.
-func printable(text string) string {
-	quoted := strconv.Quote(text)
-	return quoted[1 : len(quoted)-1]
+	return browse.Escape(prefix)
 }
 
 func (a topView) simple(out *outputBuffer) {
@@ -185,7 +179,7 @@ func (a topView) simple(out *outputBuffer) {
 	out.line("Largest keys:")
 	rows = [][]string{{"KEY", "BYTES", "VERSIONS"}}
 	for _, l := range a.Largest {
-		rows = append(rows, []string{printable(l.Key), progress.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
+		rows = append(rows, []string{browse.Escape(l.Key), progress.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
 	}
 	out.WriteString(table.AlignColumns(rows))
 }

@@ -47,8 +47,8 @@ func TestTopShowsTheKeysOfAMemberThatCreatesNoWatch(t *testing.T) {
 }
 
 func TestKeysAreShownWhole(t *testing.T) {
-	for key, want := range map[string]string{"a/b": "a/b", `"a"`: `\"a\"`, "a\x1b\xff": `a\x1b\xff`} {
-		if got := printable(key); got != want {
+	for key, want := range map[string]string{"a/b": "a/b", "山\u3000田": "山\u3000田", "a\x1b\xff": `a\x1b\xff`} {
+		if got := (topView{}).name(key); got != want {
 			t.Errorf("%q is shown as %s, not %s", key, got, want)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/browse"
 	"kvd/internal/connector"
 	"kvd/internal/prose"
 	"kvd/internal/table"
@@ -109,9 +110,9 @@ func (a usageView) table() (header []string, rows [][]string) {
 	}
 	callers := usage.Sum(reports)
 	for _, c := range callers[:min(len(callers), a.count)] {
-		name := "user " + printable(c.User)
+		name := "user " + browse.Escape(c.User)
 		if c.User == "" {
-			name = "host " + printable(c.Host)
+			name = "host " + browse.Escape(c.Host)
 		}
 		bytes := func(n int64) string { return progress.Bytes().Text(int64(float64(n) / seconds)) }
 		busy := time.Duration(c.BusySeconds / seconds * float64(time.Second))
@@ -140,7 +141,7 @@ func (a usageView) simple(out *outputBuffer) {
 	rows = [][]string{{"ROLE", "LIMIT", "IN USE", "SHARE", "BY USER", "REJECTED"}}
 	for _, u := range limits {
 		rows = append(rows, []string{
-			printable(u.Role), u.String(), humanize.Comma(u.Used), percentUsed(u), cmp.Or(printable(u.User), "-"), humanize.Comma(u.Rejected),
+			browse.Escape(u.Role), u.String(), humanize.Comma(u.Used), percentUsed(u), cmp.Or(browse.Escape(u.User), "-"), humanize.Comma(u.Rejected),
 		})
 	}
 	out.WriteString(table.AlignColumns(rows))

@@ -105,3 +105,18 @@ func FuzzEveryKeyHasOneVisibleText(f *testing.F) {
 		}
 	})
 }
+
+func TestOrdinaryTextIsNotEscaped(t *testing.T) {
+	for _, text := range []string{"山田\u3000太郎", "👩\u200d💻", "❤\ufe0f\u200d🔥", "می\u200cروم", "\U0001fae9"} {
+		if Escape(text) != text || EscapeLines(text) != text {
+			t.Errorf("%q is shown as the key %q and the value %q", text, Escape(text), EscapeLines(text))
+		}
+	}
+	for raw, want := range map[string]string{
+		"10\u00a0km": "10\u00a0km", "a\u200db": `a\xe2\x80\x8db`, "é\xff\u202e": `é\xff\xe2\x80\xae`, "\u3164": `\xe3\x85\xa4`,
+	} {
+		if got := EscapeLines(raw); got != want {
+			t.Errorf("%q is shown as %q, want %q", raw, got, want)
+		}
+	}
+}

@@ -96,20 +96,10 @@ func draftOf(value string, escaped bool) draft {
 
 // draftOfBytes is like draftOf, but treats a carriage return like any other unprintable byte.
 func draftOfBytes(value string, escaped bool) draft {
-	var text strings.Builder
-	for rest := value; rest != ""; {
-		end := strings.IndexAny(rest, "\n\t")
-		if end < 0 {
-			text.WriteString(browse.Escape(rest))
-			break
-		}
-		text.WriteString(browse.Escape(rest[:end]) + rest[end:end+1])
-		rest = rest[end+1:]
-	}
-	if !escaped && text.String() == strings.ReplaceAll(value, `\`, `\\`) {
+	if !escaped && browse.EscapeLines(value) == value {
 		return draft{Text: value}
 	}
-	return draft{Text: text.String(), Escaped: true}
+	return draft{Text: browse.EscapeLines(strings.ReplaceAll(value, `\`, `\\`)), Escaped: true}
 }
 
 // value reverses draftOf.

@@ -10,8 +10,8 @@ import (
 
 func TestDraftsPreserveEveryByte(t *testing.T) {
 	for value, escaped := range map[string]bool{
-		"": false, "\n\ta\n": false, `C:\x41\\`: false, "grüße 日本": false, "C:\\x86\r\n\r\nb": false,
-		"a\r\nb\r": true, "a\r\nb\n": true, "a\r\r\n": true, "\xff\\x41\n": true, "\x00": true, "\ufeffa": true, "a\u00a0b": true, "\xe2\x80": true,
+		"": false, "\n\ta\n": false, `C:\x41\\`: false, "grüße\u00a0山田\u3000👩\u200d💻": false, "C:\\x86\r\n\r\nb": false,
+		"a\r\nb\r": true, "a\r\nb\n": true, "a\r\r\n": true, "\xff\\x41\n": true, "\x00": true, "\ufeffa": true, "\xe2\x80": true,
 	} {
 		for _, forced := range []bool{false, true} {
 			var received draft
