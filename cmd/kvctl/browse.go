@@ -241,7 +241,7 @@ the revision and the beginning of the value. "kvctl get --rev" reads a whole ver
 func versionView(e *mvccpb.Event) lineView {
 	const previewRunes = 48
 	kv := e.Kv
-	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(len(kv.Value))), terminal.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
+	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(browse.SizeOf(kv))), terminal.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
 	if e.Type == mvccpb.Event_DELETE {
 		change, detail = "deleted", ""
 	} else if kv.Version == 1 {

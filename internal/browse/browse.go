@@ -30,8 +30,8 @@ type Source interface {
 	// Scan visits keys in ascending order, at one revision, until visit returns false. It returns
 	// that revision. If the revision has been compacted, the error matches ErrCompacted.
 	Scan(ctx context.Context, q Query, visit func(*mvccpb.KeyValue) bool) (revision int64, err error)
-	// Sizes visits the current keys in ascending order, with the size of each key and its value,
-	// until visit returns false. The size may include a few bytes of metadata.
+	// Sizes visits the current keys in ascending order, with their sizes as SizeOf defines them,
+	// until visit returns false.
 	Sizes(ctx context.Context, part Interval, visit func(key string, bytes int) bool) error
 	// TimeToLive returns the remaining seconds of a lease, or -1 if the lease does not exist.
 	TimeToLive(ctx context.Context, lease int64) (int64, error)

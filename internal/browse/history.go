@@ -14,13 +14,17 @@ type Version struct {
 	Version  int64  `json:"version"`
 	Created  int64  `json:"created,string"`
 	Revision int64  `json:"revision,string"`
-	Bytes    int    `json:"bytes"`
+	Size     int    `json:"size"`            // see SizeOf
+	Bytes    int    `json:"bytes"`           // of the value
 	Lease    string `json:"lease,omitempty"` // hexadecimal, as in kvctl
 }
 
+// SizeOf returns the size of a key as kvctl and the web UI show it: the bytes of its name and its value.
+func SizeOf(kv *mvccpb.KeyValue) int { return len(kv.Key) + len(kv.Value) }
+
 // VersionOf describes kv.
 func VersionOf(kv *mvccpb.KeyValue) Version {
-	v := Version{Version: kv.Version, Created: kv.CreateRevision, Revision: kv.ModRevision, Bytes: len(kv.Value)}
+	v := Version{Version: kv.Version, Created: kv.CreateRevision, Revision: kv.ModRevision, Size: SizeOf(kv), Bytes: len(kv.Value)}
 	if kv.Lease != 0 {
 		v.Lease = fmt.Sprintf("%016x", kv.Lease)
 	}

@@ -199,7 +199,7 @@ func TestTheServiceManagerIsNotifiedInOrder(t *testing.T) {
 	manager, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Notifier: notifier})
 	ready := manager.expect(t, "READY=1", "STATUS=leader, term 2, 1 of 1 members up, ")
-	if !strings.Contains(ready, " of 2 GiB in use, revision 1") {
+	if !strings.Contains(ready, " of 2.1 GB in use, revision 1") {
 		t.Error(ready)
 	}
 	for _, part := range []string{"STATUS=opening the ports", "STATUS=opening the database", "EXTEND_TIMEOUT_USEC="} {

@@ -93,7 +93,7 @@ func TestChildThatDoesNotFitIsNotStarted(t *testing.T) {
 	r, used := testRunner(t)
 	used.Store(60 * mib)
 	_, err := (&spaceMonitor{children: r}).runPreview(t.Context(), childArgs("score")...)
-	testkit.Contains(t, fmt.Sprint(err), "not enough memory", "46 MiB are needed", "60 MiB of 120 MiB (memory.max)", "on another host")
+	testkit.Contains(t, fmt.Sprint(err), "not enough memory", "48 MB are needed", "63 MB of 126 MB (memory.max)", "on another host")
 }
 
 func TestChildIsKilledWhenTheMemberNeedsTheMemory(t *testing.T) {
@@ -128,7 +128,7 @@ func TestOnlyAVerdictOfTheChildMakesABackupBroken(t *testing.T) {
 		skipped bool
 		message string
 	}{
-		"grow":        {true, "needs more than the 100 MiB"},
+		"grow":        {true, "needs more than the 105 MB"},
 		"flood":       {true, "output of the child process exceeds"},
 		"killed":      {true, "signal: killed"},
 		"unreachable": {true, "503 Service Unavailable"},

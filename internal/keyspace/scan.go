@@ -123,7 +123,7 @@ func split(first, last, end string) (ends []string) {
 // Sizes implements browse.Source. The API does not report sizes, so Sizes reads the values.
 func (c Cluster) Sizes(ctx context.Context, part browse.Interval, visit func(key string, bytes int) bool) error {
 	_, err := c.Scan(ctx, browse.Query{Interval: part}, func(kv *mvccpb.KeyValue) bool {
-		return visit(string(kv.Key), len(kv.Key)+len(kv.Value))
+		return visit(string(kv.Key), browse.SizeOf(kv))
 	})
 	return err
 }

@@ -1,11 +1,32 @@
 package mvcc
 
-import "cmp"
+import (
+	"cmp"
+
+	"kvd/internal/wire"
+)
 
 // Sizes visits the existing keys in span, in order, with the size of each key's serialized
 // KeyValue, until visit returns false. The sizes come from the index. Sizes reads a value only if
 // the key has changed since the view was created.
-func (v *View) Sizes(span Span, visit func(key string, bytes int) bool) (err error) {
+func (v *View) Sizes(span Span, visit func(key string, bytes int) bool) error {
+	return v.eachRecord(span, func(key string, r *record) bool { return visit(key, int(r.kvSize)) })
+}
+
+// DataSizes is like Sizes, but counts only the bytes of each key and its value.
+func (v *View) DataSizes(span Span, visit func(key string, bytes int) bool) error {
+	return v.eachRecord(span, func(key string, r *record) bool {
+		field := int(r.kvSize) - encodedSize(len(key), r.create, r.main, r.version, 0, r.lease)
+		value := max(field, 0)
+		for value > 0 && wire.SizeBytes(fieldValue, value) > field { // Subtract the field's tag and length.
+			value--
+		}
+		return visit(key, len(key)+value)
+	})
+}
+
+// eachRecord visits the existing keys in span with records that are not partial.
+func (v *View) eachRecord(span Span, visit func(key string, r *record) bool) (err error) {
 	s := valueReader{view: v}
 	defer s.close()
 	walk(v.index, v.hashIndex, span, func(e *keyEntry) bool {
@@ -14,11 +35,16 @@ func (v *View) Sizes(span Span, visit func(key string, bytes int) bool) (err err
 			return true
 		}
 		if r.kind != partial {
-			return visit(e.key, int(r.kvSize))
+			return visit(e.key, r)
 		}
-		var kv []byte
-		kv, err = s.load(r)
-		return err == nil && visit(e.key, len(kv))
+		var encoded []byte
+		if encoded, err = s.load(r); err != nil {
+			return false
+		}
+		var kv KeyValue
+		kv, err = Parse(encoded)
+		whole := record{main: kv.Mod, create: kv.Create, version: kv.Version, lease: kv.Lease, kvSize: uint32(len(encoded))}
+		return err == nil && visit(e.key, &whole)
 	})
 	if v.TooOld() {
 		return ErrViewTooOld

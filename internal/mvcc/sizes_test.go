@@ -31,6 +31,30 @@ func TestSizesAreThoseOfTheViewsKeyValues(t *testing.T) {
 	}
 }
 
+func TestDataSizesCountOnlyKeysAndValues(t *testing.T) {
+	k := newFlushableKeyspace(t)
+	var want []int
+	for i, length := range []int{0, 1, 127, 128, 16383, 16384} {
+		w := k.Begin()
+		w.Put([]byte{'a' + byte(i)}, make([]byte, length), int64(i%2)<<60)
+		w.End()
+		want = append(want, 1+length)
+	}
+	view := k.View()
+	for range 10 { // until the view's record of the key has moved to the history
+		k.put("d")
+		k.flush()
+	}
+	var got []int
+	err := view.DataSizes(mvcc.Span{Key: []byte("a"), End: []byte("z")}, func(_ string, bytes int) bool {
+		got = append(got, bytes)
+		return true
+	})
+	if err != nil || !slices.Equal(got, want) {
+		t.Errorf("%d, %v; want %d", got, err, want)
+	}
+}
+
 func TestCountIsThatOfAWalk(t *testing.T) {
 	k := newFlushableKeyspace(t)
 	const keys = 5000

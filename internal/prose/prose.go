@@ -5,6 +5,8 @@ package prose
 import (
 	"fmt"
 	"strings"
+
+	"github.com/dustin/go-humanize"
 )
 
 // Plural formats a count with a noun that has a regular plural: "1 key", "2 keys".
@@ -54,17 +56,5 @@ func Distance(a, b string) int {
 	return last[len(b)]
 }
 
-// Bytes formats a size in binary units: "20 KiB", "1.5 MiB".
-func Bytes(bytes int64) string {
-	value, unit := float64(bytes), 0
-	for value >= 1024 && unit < 4 {
-		value /= 1024
-		unit++
-	}
-	if value == float64(int64(value)) {
-		return fmt.Sprintf("%d %s", int64(value), units[unit])
-	}
-	return fmt.Sprintf("%.1f %s", value, units[unit])
-}
-
-var units = [...]string{"B", "KiB", "MiB", "GiB", "TiB"}
+// Bytes formats a size in the decimal units that etcdctl uses: "20 kB", "1.5 MB".
+func Bytes(bytes int64) string { return humanize.Bytes(uint64(max(bytes, 0))) }

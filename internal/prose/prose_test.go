@@ -28,7 +28,7 @@ func TestDistance(t *testing.T) {
 }
 
 func TestAmountsReadWell(t *testing.T) {
-	for bytes, want := range map[int64]string{0: "0 B", 1023: "1023 B", 20480: "20 KiB", 1 << 31: "2 GiB", 3 << 19: "1.5 MiB", 1 << 50: "1024 TiB"} {
+	for bytes, want := range map[int64]string{0: "0 B", 999: "999 B", 20480: "20 kB", 1 << 31: "2.1 GB", 1_500_000: "1.5 MB", -1: "0 B"} {
 		if got := Bytes(bytes); got != want {
 			t.Errorf("%d: %s, want %s", bytes, got, want)
 		}

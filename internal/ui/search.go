@@ -57,7 +57,7 @@ func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchRespons
 		if err != nil {
 			return a, err
 		}
-		m := match{Key: key, Bytes: len(kv.Value)}
+		m := match{Key: key, Bytes: browse.SizeOf(kv)}
 		if q.Values {
 			m.Excerpt = excerpt(kv.Value, pattern.FindIndex(kv.Value))
 		}

@@ -33,7 +33,7 @@ func (s source) Sizes(ctx context.Context, part browse.Interval, visit func(stri
 	if err != nil {
 		return err
 	}
-	return keys.Sizes(spanOf(part), visit)
+	return keys.DataSizes(spanOf(part), visit)
 }
 
 // Scan implements browse.Source.

@@ -130,10 +130,10 @@ func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
 			s.want(`kvctl find -i HOST; kvctl find --values --regexp '^po'; kvctl find nothing`, 1, `^app/db/host\napp/db/\\x1b\n$`)
 			s.want(`kvctl diff app/ app/ --rev 2`, 1, `^~ app/a\n\+ app/db/\\x1b\n\+ app/db/host\n$`)
 			s.want(`kvctl del app/a; kvctl put app/a 3; kvctl history app/a --diff`, 0,
-				`(?s)revision 2 created.*revision 3 changed.*\n-1\n\+2\nrevision 7 deleted.*revision 8 created 1 B 3\n`)
+				`(?s)revision 2 created.*revision 3 changed.*\n-1\n\+2\nrevision 7 deleted.*revision 8 created 6 B 3\n`)
 			s.want(`{ kvctl compaction 4; kvctl del app/a; kvctl put other p; } >log; kvctl history app/a`, 0,
-				`^revision 3 changed 1 B 2\nrevision 7 deleted\nrevision 8 created 1 B 3\nrevision 9 deleted\n$`)
-			s.want(`kvctl history app/db/host`, 0, `^revision 4 created 1 B h\n$`)
+				`^revision 3 changed 6 B 2\nrevision 7 deleted\nrevision 8 created 6 B 3\nrevision 9 deleted\n$`)
+			s.want(`kvctl history app/db/host`, 0, `^revision 4 created 12 B h\n$`)
 			s.want(`kvctl export app/ --rev 2`, 1, `revision 2 was compacted`)
 			checkLocks(s)
 			s.want(`set -e; kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r

@@ -38,7 +38,7 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 	m.put("cache:us:1", "")
 	b.open(m.link())
 	b.press("Keys")
-	b.sees("#keys", "/jobs/ 100,000 2.9 MB cache:eu:1")
+	b.sees("#keys", "/jobs/ 100,000 1.9 MB cache:eu:1")
 	b.checkAccessible("keys")
 	b.press("/jobs/")
 	b.sees("#keys", "000000", "000099", "Next page")

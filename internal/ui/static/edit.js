@@ -248,7 +248,7 @@ export function deleteView({ key, above }, { go, signal }) {
       go({ view: 'key', key, above, outcome: outcomeOf('Deleted', key, written) });
     };
     return [
-      faint(`Version ${count(current.version)} has ${bytes(current.bytes)}. You can undo the deletion until the history is compacted.`),
+      faint(`Version ${count(current.version)} has ${bytes(current.size)}. You can undo the deletion until the history is compacted.`),
       h('pre', { class: current.format, tabindex: 0, role: 'region', 'aria-label': 'Value' }, current.text),
       h('div', { class: 'row' }, writeButton('Delete this key', 'danger', status, remove), button('Cancel', () => go({ view: 'key', key, above }))),
     ];

@@ -59,7 +59,7 @@ export function keyView(place, { go, signal }) {
       facts(
         ['version', `${count(v.version)}, written at revision ${v.revision}`],
         ['created', `at revision ${v.created}`],
-        ['size', bytes(v.bytes)],
+        ['size', bytes(v.size)],
         ['lease', v.lease ? lease(v.lease, signal) : 'none'],
         ['read-only', v.readOnly]),
       revision !== '0' && faint('This may not be the latest version. ', link('Show the latest', () => go({ view: 'key', key, above }))),
@@ -129,7 +129,7 @@ function versions(key, revision, signal, open, compare) {
     if (!a) return;
     const first = !rows.children.length;
     rows.append(...a.versions.map((v, i) => row([
-      link(count(v.version), () => open(v.revision)), v.revision, bytes(v.bytes), radio('left', v, first && i === 1), radio('right', v, first && i === 0)])));
+      link(count(v.version), () => open(v.revision)), v.revision, bytes(v.size), radio('left', v, first && i === 1), radio('right', v, first && i === 0)])));
     fill(end, a.next && h('button', { onclick: () => load(a.next) }, 'Older versions'),
       a.compacted && faint('Older versions have been compacted. To read them from a backup, use kvctl get --backup --at.'));
     if (first) onchange();
