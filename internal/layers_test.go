@@ -35,7 +35,7 @@ var layers = []layer{
 	{"startup and clients", `apiclient apiclient/memberlist bootstrap browse doctor`},
 	{"tools", `backup/restore/putback cluster/autorejoin config/etcdconfig config connector keyspace keystats loadtest manual mirror offline
 		snapshotfile subprocess support txnsyntax ui`},
-	{"assembly", `backup/external daemon units`},
+	{"assembly", `backup/external daemon/record daemon units`},
 	{"provisioning", `provision takeover`},
 }
 

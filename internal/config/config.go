@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"log/slog"
 	"net/url"
+	"regexp"
 	"time"
 
 	"kvd/internal/bootstrap"
@@ -324,6 +325,33 @@ func (o Origin) String() string {
 
 // Origin returns the source of an option's value.
 func (c *Config) Origin(key string) Origin { return c.origins[key] }
+
+// The sources of settings that are not files.
+const (
+	SourceEnvironment = "the environment"
+	SourceFlags       = "the command line"
+)
+
+// Sources returns, for each option that is set explicitly, the path of its file, SourceEnvironment or
+// SourceFlags. It omits config-file, which only names another source.
+func (c *Config) Sources() map[string]string {
+	sources := map[string]string{}
+	for option, origin := range c.origins {
+		switch {
+		case option == "config-file":
+		case origin.Layer == FromFile:
+			sources[option] = lineAndColumn.ReplaceAllString(origin.Place, "")
+		case origin.Layer == FromEnvironment:
+			sources[option] = SourceEnvironment
+		case origin.Layer == FromFlag:
+			sources[option] = SourceFlags
+		}
+	}
+	return sources
+}
+
+// lineAndColumn matches the end of a place in a file.
+var lineAndColumn = regexp.MustCompile(`:\d+:\d+$`)
 
 // Given reports whether an option was set explicitly, even if to its default.
 func (c *Config) Given(key string) bool { return c.given[key] }

@@ -28,6 +28,13 @@ func unitDataDir(file string) (unit, dir string) {
 	return "kvd@" + name + ".service", filepath.Join(states, name)
 }
 
+// UnitDirectories returns the default data directory of the packaged unit that reads file, and the
+// directory of that unit's record. Both are empty if no packaged unit reads the file.
+func UnitDirectories(file string) (data, record string) {
+	_, data = unitDataDir(file)
+	return data, strings.Replace(data, "/kvd", "/kvd-rejoin", 1)
+}
+
 // unitRuntimeDir returns the runtime directory of the unit that unitDataDir finds.
 func unitRuntimeDir(file string) (unit, dir string) {
 	unit, data := unitDataDir(file)

@@ -7,7 +7,8 @@
 //
 // A member starts in this order:
 //
-//  1. It opens or inherits its sockets. From then on, connections wait in the kernel.
+//  1. It compares the host with the service's record, and then opens or inherits its sockets. From
+//     then on, connections wait in the kernel.
 //  2. Package bootstrap opens the data directory, or creates a new member in it.
 //  3. A member that has data compares it with that of the running members.
 //  4. The replica, the watch hub and the transport start, and the member serves peers and clients.
@@ -20,6 +21,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -28,6 +30,7 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/daemon/record"
 	"kvd/internal/datadir"
 	"kvd/internal/logging"
 	"kvd/internal/maintenance"
@@ -75,8 +78,11 @@ func Run(ctx context.Context, in Inputs) error {
 	}
 	p.settings.logLimit(p.logger)
 	kind, err := KindOf(in.Config)
+	err = cmp.Or(checkRecord(in.Config), datadir.Explain(err))
 	if err != nil {
-		err = asConfigError(datadir.Explain(err))
+		if !errors.Is(err, record.ErrNotMounted) { // The service manager retries until the disk is there.
+			err = asConfigError(err)
+		}
 		p.status.set("not started: " + err.Error())
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/clock"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/systemd"
@@ -33,6 +34,7 @@ func (m *memberRole) awaitReady(ctx context.Context) error {
 	if err := m.plaintext.checkStart(m.info.authEnabled()); err != nil {
 		return err
 	}
+	saveRecord(m.config, datadir.Member, m.logger) // The WAL is now newer than any copy from before this start.
 	m.auth.tokens.CaughtUp()
 	m.api.OpenGate()
 	return nil

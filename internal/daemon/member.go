@@ -95,6 +95,7 @@ func runMember(ctx context.Context, p *process) (err error) {
 	if err := m.prepare(ctx); err != nil {
 		return m.abortStart(ctx, errors.Join(err, m.opened.Close()))
 	}
+	saveRecord(m.config, datadir.Member, m.logger)
 	return m.end(ctx, m.serve(ctx, newRejoinHelper(rejoin.host, m)))
 }
 

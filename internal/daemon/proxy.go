@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/clock"
+	"kvd/internal/datadir"
 	"kvd/internal/httpapi"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
@@ -42,6 +43,7 @@ func runProxy(ctx context.Context, p *process, discovered []string) error {
 		return err
 	}
 	defer r.ports.close()
+	saveRecord(r.config, datadir.Proxy, r.logger)
 	endpoints := r.proxy.Pages()
 	// etcd's proxy serves its own metrics at this path.
 	endpoints["/proxy/metrics"] = promhttp.HandlerFor(r.registry, promhttp.HandlerOpts{}).ServeHTTP

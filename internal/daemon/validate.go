@@ -38,6 +38,7 @@ func validate(c *config.Config, asService bool) config.Faults {
 	e := &validation{config: c, asService: asService, logger: slog.New(slog.DiscardHandler)}
 	kind, err := KindOf(c)
 	e.report("data-dir", err)
+	e.report("service record", validateRecord(c, asService))
 	if !isCredential(c.Auth.Token) {
 		_, err := newAuthentication(c.Auth, e.logger)
 		e.report("auth-token", err)

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/daemon/record"
 	"kvd/internal/member"
 	"kvd/internal/pki"
 )
@@ -167,6 +168,9 @@ func (r *reset) run(ctx context.Context) error {
 		if err := r.setAside(); err != nil {
 			return err
 		}
+	}
+	if err := record.Forget(r.options.ConfigFile); err != nil {
+		return err
 	}
 	if len(r.removed) == 0 {
 		return nil

@@ -143,7 +143,8 @@ func TestAutoRejoinTellsAnUnmountedDiskFromAWipedOne(t *testing.T) {
 	host.Relaunch()
 	host.WaitLog("a file system at " + mountPoint + ", which is not mounted")
 	mount()
-	host.WaitReady()
+	host.Kill()
+	host.Restart()
 	if now := awaitMembers(t, client, "m1", "m2", "m3")["m3"]; now != old {
 		t.Fatalf("member %x was replaced with %x", old, now)
 	}

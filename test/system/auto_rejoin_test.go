@@ -50,7 +50,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 		const mount = "mount --bind /mnt/disk /var/lib/kvd"
 		id := two.run("kvctl member list | grep kvd2 | cut -d, -f1")
 		two.run("systemctl stop kvd && cp -a /var/lib/kvd/. /mnt/disk && rm -r /var/lib/kvd/* && " + mount + " && systemctl start kvd")
-		two.waitFor("cat /var/lib/kvd-rejoin/member.json", `"mounts"`)
+		two.waitFor("cat /var/lib/kvd-rejoin/service.json", `"mount": "/var/lib/kvd"`)
 		two.powerOff()
 		two.powerOn()
 		two.waitForSystemd()

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/notice"
 	"kvd/internal/pki"
+	"kvd/internal/wal"
 )
 
 // Host describes the member on this host.
@@ -100,8 +101,6 @@ type record struct {
 	// kvd up to 1.11 does not store the following fields.
 	Member member.ID `json:"member,omitempty"`
 	Since  time.Time `json:"since,omitzero"` // when Member first ran on this host
-	// Mounts has the mount point of the file system of data-dir and wal-dir, unless that is the root.
-	Mounts map[string]string `json:"mounts,omitempty"`
 }
 
 // readRecord returns the stored record. It returns an empty one if there is none, or if the host has
@@ -112,6 +111,26 @@ func (h *Host) readRecord() (r record, err error) {
 		r = record{}
 	}
 	return r, err
+}
+
+// CheckNotSuperseded returns the member's ID and an error if the data belongs to a member that this host
+// has replaced since. Such data reappears when a disk is mounted over the directory of its successor. It
+// lacks the writes since the replacement, and enough such members would form a second cluster.
+func (h *Host) CheckNotSuperseded() (member.ID, error) {
+	dir := h.Member.Paths().Log
+	known, _ := h.readRecord() // An unreadable record shows nothing.
+	id, unreadable := wal.IdentityOf(dir)
+	info, err := os.Stat(dir)
+	if unreadable != nil || err != nil {
+		return 0, nil //nolint:nilerr // opening the data reports the error
+	}
+	isAnotherMember := member.ClusterID(id.Cluster) == known.Cluster && member.ID(id.Member) != known.Member
+	if !isAnotherMember || !info.ModTime().Before(known.Since) { // Newer data comes from a command or a restore.
+		return 0, nil
+	}
+	return member.ID(id.Member), fmt.Errorf("the data in %s belongs to member %s, but this host has run member %s since %s; "+
+		"if a disk was mounted over that member's data, unmount it; to use this older data anyway, delete %s",
+		h.Member.DataDir, member.ID(id.Member), known.Member, known.Since.Format(time.RFC3339), filepath.Join(h.Dir, recordFile))
 }
 
 // newRecord returns the record of member self, without a credential.

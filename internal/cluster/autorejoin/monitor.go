@@ -53,16 +53,15 @@ type monitor struct {
 	*Helper
 	current record // what should be stored
 	stored  record
-	mounted map[string]string // see record.Mounts
-	since   time.Time         // see record.Since
-	tidied  bool              // the progress file has been removed
+	since   time.Time // see record.Since
+	tidied  bool      // the progress file has been removed
 }
 
 // Run updates this member's record, which is stored outside the data directory. It also reports why
 // a member is not being replaced. It returns ErrAlarm if this member should be replaced, and nil
 // once ctx is canceled.
 func (h *Helper) Run(ctx context.Context) error {
-	m := &monitor{Helper: h, mounted: h.mounts(), since: time.Now().UTC().Truncate(time.Second)}
+	m := &monitor{Helper: h, since: time.Now().UTC().Truncate(time.Second)}
 	m.stored, _ = h.readRecord() // An unreadable record is overwritten.
 	if m.stored.Member == h.ID && !m.stored.Since.IsZero() {
 		m.since = m.stored.Since
@@ -93,7 +92,7 @@ func (m *monitor) store(state Peer) (d decision) {
 		m.tidied = m.writeProgress(progress{}) == nil
 	}
 	next := m.newRecord(state.Cluster, m.ID, state.Members)
-	next.Mounts, next.Since = m.mounted, m.since
+	next.Since = m.since
 	var err error
 	if m.BuiltinCA {
 		_, missing := os.Stat(filepath.Join(m.Member.DataDir, sharedFile))

@@ -407,7 +407,7 @@ func (r *Recovery) install(certificates *pki.Certificates, next record) error {
 	if err != nil {
 		return err
 	}
-	next.Shares, next.Mounts = r.shares, r.mounts()
+	next.Shares = r.shares
 	next.Credential, err = r.credential(nil)
 	if err == nil {
 		err = writeJSON(r.Dir, recordFile, next)

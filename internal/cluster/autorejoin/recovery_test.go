@@ -262,32 +262,6 @@ func TestDamageIsFatalWithoutOtherMembers(t *testing.T) {
 	}
 }
 
-func TestAnUnmountedDiskIsNotAWipedDisk(t *testing.T) {
-	t.Parallel()
-	for _, forWAL := range []bool{false, true} {
-		h, cluster := newHost(t)
-		dir := h.Member.DataDir
-		if forWAL {
-			h.Member.WALDir = filepath.Join(t.TempDir(), "wal")
-			dir = h.Member.WALDir
-		}
-		known := h.newRecord(7, 3, cluster.State().Members)
-		for mount, isMounted := range map[string]bool{filepath.Dir(dir): false, "/proc": true} {
-			known.Mounts = map[string]string{dir: mount}
-			testkit.Must(t, writeJSON(h.Dir, recordFile, known))
-			ctx, cancel := context.WithCancel(t.Context())
-			err := h.AwaitMounts(ctx, func(reason string) {
-				testkit.Contains(t, reason, mount+", which is not mounted")
-				cancel()
-			})
-			cancel()
-			if (err == nil) != isMounted {
-				t.Errorf("for the WAL: %t, mounted: %t; got %v", forWAL, isMounted, err)
-			}
-		}
-	}
-}
-
 func TestDataFromBeforeAReplacementIsRejected(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)

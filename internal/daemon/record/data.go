@@ -1,0 +1,116 @@
+package record
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/vfs"
+	"kvd/internal/wal"
+)
+
+// ErrNotMounted means that a later start can succeed without any change to the configuration.
+var ErrNotMounted = errors.New("not mounted")
+
+// rejoinRemedy says how a member of a larger cluster gives up its data.
+const rejoinRemedy = "to fetch the data from other members, run 'kvd member rejoin' ('kvd cluster join TOKEN' with the built-in CA)"
+
+// place is the location of a file or directory.
+type place struct {
+	Path  string `json:"path"`  // absolute, and without symbolic links
+	Mount string `json:"mount"` // the mount point of its file system
+}
+
+// placeOf returns the location that a path has, or would have if it were created.
+func placeOf(path string) place {
+	path, _ = filepath.Abs(path) // This fails only without a working directory.
+	resolved, err := filepath.EvalSymlinks(path)
+	if err == nil || path == filepath.Dir(path) {
+		return place{resolved, datadir.MountPointOf(resolved)}
+	}
+	parent := placeOf(filepath.Dir(path))
+	return place{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
+}
+
+// checkData returns an error if the start would leave the recorded data behind. That data must be at the
+// configured place, or be visibly gone, or have a successor at the configured place.
+func (r record) checkData(c *config.Config) error {
+	paths := pathsOf(c)
+	if r.Member == 0 || r.hasSuccessor(paths) {
+		return nil
+	}
+	was := fmt.Sprintf("this service ran member %s of cluster %s with its data in %s", r.Member, r.Cluster, r.DataDir)
+	if filepath.Dir(r.WAL.Path) != filepath.Join(r.DataDir, "member") {
+		was += " and its WAL in " + r.WAL.Path
+	}
+	now := describe(c)
+	for _, p := range []place{r.Database, r.WAL} {
+		if placeOf(p.Mount).Mount != p.Mount {
+			return fmt.Errorf("%s, on a file system at %s, which is %w; now %s; to serve the member's data, run 'mount %[2]s'; %[5]s",
+				was, p.Mount, ErrNotMounted, now, rejoinRemedy)
+		}
+		if found := placeOf(p.Path); found.Path == p.Path && found.Mount != p.Mount {
+			return fmt.Errorf("%s, but a file system has since been mounted at %s; now %s; to serve the member's data, run 'umount %[2]s'; %[4]s",
+				was, found.Mount, now, rejoinRemedy)
+		}
+	}
+	isSamePlace := placeOf(paths.Database) == r.Database && placeOf(paths.Log) == r.WAL
+	_, err := os.Stat(r.Database.Path)
+	if isSamePlace || errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return fmt.Errorf("%s, which still exists; now %s; to serve the member's data, set data-dir and wal-dir as before, or move the data; %s",
+		was, now, rejoinRemedy)
+}
+
+// hasSuccessor reports whether paths hold something that is at least as recent as the recorded data:
+// that data after a move, a restored backup, or a new member that a command has prepared.
+func (r record) hasSuccessor(paths bootstrap.Paths) bool {
+	isRecent := func(t time.Time) bool {
+		if t.Nanosecond() == 0 { // Tools such as tar keep only whole seconds.
+			t = t.Add(time.Second - 1)
+		}
+		return !t.Before(r.Written)
+	}
+	return hasData(paths) && isRecent(lastWrite(paths)) || isRecent(modified(filepath.Join(paths.Data, bootstrap.RejoinFile)))
+}
+
+// describe says what a start with the configuration c would find.
+func describe(c *config.Config) string {
+	paths, where := pathsOf(c), "data-dir "+c.Member.DataDir
+	if c.Member.WALDir != "" {
+		where += " with wal-dir " + c.Member.WALDir
+	}
+	if !hasData(paths) {
+		return where + " holds no member"
+	}
+	return where + " holds older data, last written at " + lastWrite(paths).Format(time.RFC3339)
+}
+
+func hasData(paths bootstrap.Paths) bool {
+	return exists(paths.Database) && wal.Exists(paths.Log)
+}
+
+// lastWrite returns the modification time of the last WAL segment, or the zero time if there is none.
+func lastWrite(paths bootstrap.Paths) time.Time {
+	segments, err := vfs.Glob(filepath.Join(paths.Log, "*.wal"))
+	if err != nil || len(segments) == 0 {
+		return time.Time{}
+	}
+	return modified(segments[len(segments)-1])
+}
+
+// modified returns the modification time of a file, or the zero time if there is no such file.
+func modified(path string) time.Time {
+	info, err := os.Stat(path)
+	if err != nil {
+		return time.Time{}
+	}
+	return info.ModTime().UTC()
+}

@@ -1,0 +1,145 @@
+// Package record lets a service remember its member, so that a change on the host cannot make it serve
+// an empty store, older data, or its data without TLS.
+//
+// A process that has started saves the record outside its data directory. The next start compares the
+// record with the host and the configuration, before it opens anything. DESIGN.md has the rules.
+package record
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/member"
+	"kvd/internal/wal"
+)
+
+// fileName is the name of the record in its directory.
+const fileName = "service.json"
+
+// record describes the last start of a service.
+type record struct {
+	ConfigFile string `json:"config-file"`
+	// Sources has the source of each guarded option that was in effect. See config.Config.Sources.
+	Sources map[string]string `json:"sources,omitempty"`
+
+	// A proxy has none of the following fields.
+	Member   member.ID        `json:"member,omitempty"`
+	Cluster  member.ClusterID `json:"cluster,omitempty"`
+	DataDir  string           `json:"data-dir,omitempty"`
+	Database place            `json:"database,omitzero"`
+	WAL      place            `json:"wal,omitzero"`
+	Written  time.Time        `json:"written,omitzero"` // the modification time of the WAL
+}
+
+// Save stores the record of a process that has started with the configuration c.
+func Save(dir string, c *config.Config, kind datadir.Kind) error {
+	r := record{ConfigFile: configFile(c), Sources: guardedSources(c)}
+	if kind == datadir.Member {
+		paths := pathsOf(c)
+		id, err := wal.IdentityOf(paths.Log)
+		if err != nil {
+			return err
+		}
+		r.Member = member.ID(id.Member)
+		r.Cluster = member.ClusterID(id.Cluster)
+		r.DataDir = placeOf(paths.Data).Path
+		r.Database = placeOf(paths.Database)
+		r.WAL = placeOf(paths.Log)
+		r.Written = lastWrite(paths)
+	}
+	text, err := json.MarshalIndent(r, "", "  ")
+	if err != nil {
+		return err
+	}
+	if _, err := datadir.MkdirAll(dir); err != nil {
+		return err
+	}
+	return within(dir, func(d datadir.Dir) error { return d.Write(fileName, append(text, '\n')) })
+}
+
+// Check returns an error if the service whose record is in dir must not start with the configuration
+// c. It changes nothing.
+func Check(dir string, c *config.Config) error {
+	r, err := read(dir)
+	if err != nil && !hasData(pathsOf(c)) { // An unreadable record does not stop a member that has its data.
+		return err
+	}
+	if err := checkUnconfigured(dir, c); err != nil {
+		return err
+	}
+	if err := cmp.Or(r.checkData(c), r.checkSettings(c)); err != nil {
+		return fmt.Errorf("%w; to start in the present state anyway, run 'rm %s'", err, filepath.Join(dir, fileName))
+	}
+	return nil
+}
+
+// CheckFromOutside is like Check, for a command that has loaded c without the service's flags and
+// environment. It checks nothing unless c is the complete configuration of a packaged service.
+func CheckFromOutside(c *config.Config) error {
+	dataDir, dir := config.UnitDirectories(configFile(c))
+	if dir == "" || !onlyFiles(c.Sources()) {
+		return nil
+	}
+	r, err := read(dir)
+	if errors.Is(err, fs.ErrPermission) {
+		return err
+	}
+	if r.ConfigFile != "" && r.ConfigFile != configFile(c) || !onlyFiles(r.Sources) {
+		return nil
+	}
+	asService := *c
+	if !c.Given("data-dir") {
+		asService.Member.DataDir = dataDir
+	}
+	return Check(dir, &asService)
+}
+
+// Forget removes the record of the packaged service that reads a configuration file, if there is one.
+func Forget(file string) error {
+	_, dir := config.UnitDirectories(file)
+	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return within(dir, func(d datadir.Dir) error { return errors.Join(d.Remove(fileName), d.Sync(".")) })
+}
+
+// read returns the stored record, or an empty one if there is none or it cannot be read.
+func read(dir string) (record, error) {
+	path := filepath.Join(dir, fileName)
+	text, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return record{}, nil
+	}
+	var r record
+	if err == nil {
+		err = json.Unmarshal(text, &r)
+	}
+	if err != nil {
+		return record{}, fmt.Errorf("cannot read where this service's data was: %w; if it has none, run 'rm %s'", err, path)
+	}
+	return r, nil
+}
+
+func within(dir string, do func(datadir.Dir) error) error {
+	d, err := datadir.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer d.Close()
+	return do(d)
+}
+
+func configFile(c *config.Config) string { return cmp.Or(c.File, config.DefaultFile) }
+
+func pathsOf(c *config.Config) bootstrap.Paths {
+	return (&bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}).Paths()
+}
