@@ -19,7 +19,8 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path, "WATCHDOG_USEC=600000"},
 		"gateway", "start", "--listen-addr="+at, "--endpoints="+place, "--retry-delay=1h"))
 	before := m.expect(t, "STATUS=gateway, 0 of 1 endpoints active")
-	for _, text := range append(before, m.expect(t, "EXTEND_TIMEOUT_USEC=")...) {
+	before = append(before, m.expect(t, "WATCHDOG=1")...)
+	for _, text := range before {
 		if strings.Contains(text, "READY=1") {
 			t.Errorf("ready without a member: %q", text)
 		}
@@ -27,7 +28,10 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	member := launch(t, command(t, nil, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...))
 	member.client(t)
 	p.signal(t, syscall.SIGHUP)
-	m.expect(t, "READY=1\nSTATUS=gateway, 1 of 1 endpoints active")
+	before = append(before, m.expect(t, "READY=1\nSTATUS=gateway, 1 of 1 endpoints active")...)
+	if strings.Contains(strings.Join(before, "\n"), "EXTEND_TIMEOUT_USEC=") {
+		t.Errorf("it extended the start timeout: %q", before)
+	}
 	m.expect(t, "WATCHDOG=1")
 	p.hear(t, "activated")
 

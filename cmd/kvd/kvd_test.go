@@ -74,10 +74,8 @@ func TestSystemdIsNotifiedOfStartReloadAndStop(t *testing.T) {
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, args...))
 	before := m.expect(t, "READY=1\nSTATUS=leader")
 	p.hear(t, "ready to serve client requests") // Alerts match this phrase.
-	for _, part := range []string{"STATUS=opening the database", "EXTEND_TIMEOUT_USEC="} {
-		if !slices.ContainsFunc(before, func(s string) bool { return strings.Contains(s, part) }) {
-			t.Errorf("not told %q before it was ready, but %q", part, before)
-		}
+	if !slices.ContainsFunc(before, func(s string) bool { return strings.Contains(s, "STATUS=opening the database") }) {
+		t.Errorf("no progress was reported before it was ready: %q", before)
 	}
 	testkit.Must(t, os.WriteFile(file, []byte("log-level = \"debug\"\n"), 0o600))
 	ends(t, command(t, nil, "config", "check", "--config-file="+file), 0)

@@ -154,8 +154,8 @@ func (a *autoRejoin) beforeOpen(ctx context.Context, p *process) error {
 }
 
 func (a *autoRejoin) recover(ctx context.Context, p *process, client *peer.Client) (err error) {
-	p.status.progress("asking the other members, because this one has no usable data")
-	a.replaced, err = a.recovery.Run(ctx, client, p.status.progress)
+	p.status.set("asking the other members, because this one has no usable data")
+	a.replaced, err = a.recovery.Run(ctx, client, p.status.set)
 	a.recovery = nil
 	return err
 }

@@ -183,7 +183,6 @@ func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
 	manager, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(dir)...), Notifier: notifier})
 	manager.expect(t, "STATUS=opening the database", "")
-	manager.expect(t, "EXTEND_TIMEOUT_USEC=", "")
 	began := time.Now()
 	testkit.Must(t, d.stop(t))
 	if took := time.Since(began); took > openGrace+testkit.Timeout/4 {
@@ -202,10 +201,13 @@ func TestTheServiceManagerIsNotifiedInOrder(t *testing.T) {
 	if !strings.Contains(ready, " of 2.1 GB in use, revision 1") {
 		t.Error(ready)
 	}
-	for _, part := range []string{"STATUS=opening the ports", "STATUS=opening the database", "EXTEND_TIMEOUT_USEC="} {
+	for _, part := range []string{"STATUS=opening the ports", "STATUS=opening the database"} {
 		if manager.position(part) < 0 {
 			t.Errorf("nothing of %q in %q", part, manager.heard)
 		}
+	}
+	if manager.position("EXTEND_TIMEOUT_USEC=") >= 0 {
+		t.Errorf("it extended the start timeout: %q", manager.heard)
 	}
 	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	manager.expect(t, "STATUS=leader", "revision 2") // The status is updated without a reload.

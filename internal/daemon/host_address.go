@@ -272,7 +272,7 @@ func followHost(ctx context.Context, p *process) error {
 		p.logger.Warn(waiting)
 	}
 	for !ready {
-		p.status.progress(waiting)
+		p.status.set(waiting)
 		if err := clock.Sleep(ctx, addressCheckPause); err != nil {
 			return err
 		}

@@ -34,7 +34,7 @@ func (m *memberRole) checkStart(ctx context.Context) error {
 	if m.opened.New {
 		return nil
 	}
-	return historyError(m.divergence.CheckStart(ctx, m.opened.Forced(), m.status.progress))
+	return historyError(m.divergence.CheckStart(ctx, m.opened.Forced(), m.status.set))
 }
 
 // watchHistory starts the check that stops this member if its data has diverged from the other

@@ -106,7 +106,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	m.status.progress("opening the ports")
+	m.status.set("opening the ports")
 	m.certificates, err = openCertificates(m.config, m.logger)
 	if err != nil {
 		return err
@@ -120,8 +120,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	return m.openPorts(ctx, ports)
 }
 
-// open opens the member in the data directory, or creates it. Because a large database is read in
-// full, open keeps extending systemd's startup timeout.
+// open opens the member in the data directory, or creates it.
 func (m *memberRole) open(ctx context.Context) error {
 	m.heap.BeginLoad()
 	defer m.heap.EndLoad()
@@ -141,34 +140,28 @@ func (m *memberRole) open(ctx context.Context) error {
 	tooLarge := make(chan error, 1)
 	stopGuard := m.settings.capacity.Guard(memlimit.RuntimeUsage, func(err error) { tooLarge <- err })
 	defer stopGuard()
-	extend := time.NewTicker(extendBy / 3)
-	defer extend.Stop()
-	for {
+	select {
+	case r := <-done:
+		if errors.Is(r.err, bootstrap.ErrCluster) || errors.Is(r.err, bootstrap.ErrOldPeer) {
+			return &ConfigError{r.err}
+		}
+		if r.err != nil {
+			return r.err
+		}
+		m.opened = r.member
+		return m.checkOpened()
+	case err := <-tooLarge:
+		// A restart would fail in the same way, and memory may run out before Open returns.
+		return &ConfigError{err}
+	case <-ctx.Done():
 		select {
 		case r := <-done:
-			if errors.Is(r.err, bootstrap.ErrCluster) || errors.Is(r.err, bootstrap.ErrOldPeer) {
-				return &ConfigError{r.err}
+			if r.err == nil {
+				r.err = r.member.Close()
 			}
-			if r.err != nil {
-				return r.err
-			}
-			m.opened = r.member
-			return m.checkOpened()
-		case err := <-tooLarge:
-			// A restart would fail in the same way, and memory may run out before Open returns.
-			return &ConfigError{err}
-		case <-extend.C:
-			m.status.extend()
-		case <-ctx.Done():
-			select {
-			case r := <-done:
-				if r.err == nil {
-					r.err = r.member.Close()
-				}
-				return errors.Join(ctx.Err(), r.err)
-			case <-time.After(openGrace):
-				return ctx.Err() // Nothing has been acknowledged yet, so the process can exit at any point.
-			}
+			return errors.Join(ctx.Err(), r.err)
+		case <-time.After(openGrace):
+			return ctx.Err() // Nothing has been acknowledged yet, so the process can exit at any point.
 		}
 	}
 }
@@ -231,9 +224,9 @@ func (m *memberRole) stop(ctx context.Context) error {
 	m.restarts.Stopping()
 	m.status.stopping("stopping")
 	m.logger.LogAttrs(ctx, slog.LevelInfo, "stopping", systemd.Message(systemd.MessageStopping))
-	m.cluster.transferLeadership(ctx, m.status.progress)
+	m.cluster.transferLeadership(ctx, m.status.stopStep)
 	m.stopServices()
-	m.status.progress("stopping: closing the WAL and the database")
+	m.status.stopStep("stopping: closing the WAL and the database")
 	if err := m.closeData(); err != nil {
 		return fmt.Errorf("stop: %w", datadir.Explain(err))
 	}

@@ -98,7 +98,7 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 	o.Machine = p.settings.machineOptions()
 	o.DefragmentFrom = int64(c.Store.DefragAtStartMiB) << 20
 	o.Logger = p.logger
-	o.Progress = p.status.progress
+	o.Progress = p.status.set
 	return o
 }
 

@@ -230,14 +230,14 @@ func (p *process) abortStart(ctx context.Context, err error) error {
 // stopServices stops accepting clients and then stops the services one at a time.
 func (p *process) stopServices() {
 	p.drainClients()
-	p.services.stop(func(name string) { p.status.progress("stopping: " + name) })
+	p.services.stop(func(name string) { p.status.stopStep("stopping: " + name) })
 }
 
 // drainClients stops accepting client connections, and waits until the accepted ones have been
 // handed to the servers. On a socket that systemd opened, new connections then queue for the next
 // process.
 func (p *process) drainClients() {
-	p.status.progress("stopping: no longer accepting clients")
+	p.status.stopStep("stopping: no longer accepting clients")
 	var draining sync.WaitGroup
 	for _, split := range p.splits {
 		draining.Go(split.Drain)

@@ -71,7 +71,7 @@ func (r *proxyRole) listen(ctx context.Context, discovered []string) (err error)
 	if _, err := newAuthentication(r.config.Auth, r.logger); err != nil {
 		return err
 	}
-	r.status.progress("opening the ports")
+	r.status.set("opening the ports")
 	r.tls, err = (tlsLoader{config: r.config, logger: r.logger}).proxy()
 	if err != nil {
 		return err
@@ -111,7 +111,7 @@ func (r *proxyRole) finder(discovered []string) (proxy.Finder, error) {
 	switch {
 	case len(c.Discovery.Endpoints) > 0:
 		peers.Source = func(ctx context.Context) ([]string, error) {
-			return c.Discovery.Observe(ctx, r.logger, r.status.progress)
+			return c.Discovery.Observe(ctx, r.logger, r.status.set)
 		}
 	case c.SRV.Domain != "":
 		peers.Source = func(ctx context.Context) ([]string, error) { return c.SRV.PeerURLs(ctx, nil) }

@@ -42,8 +42,8 @@ func seen(t *testing.T, at string) (all []proxy.Endpoint, readOnly bool) {
 	return answer.Endpoints, answer.ReadOnly
 }
 
-// The proxy notifies systemd once it is connected. Until then, it reports what it is waiting for
-// and extends the start timeout.
+// The proxy notifies systemd once it is connected. Until then, it reports what it is waiting for,
+// and lets the start time out.
 func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
 	place := testkit.FreeAddress(t)
 	m, notifier := newManager(t)
@@ -54,10 +54,12 @@ func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
 		Notifier: notifier,
 	})
 	m.expect(t, "STATUS=proxy, 0 of 1 endpoints connected", "")
-	m.expect(t, "EXTEND_TIMEOUT_USEC=", "")
 	m.expect(t, "WATCHDOG=1", "")
 	if m.position("READY=1") >= 0 {
 		t.Error("it was ready without a member")
+	}
+	if m.position("EXTEND_TIMEOUT_USEC=") >= 0 {
+		t.Error("it extended the start timeout")
 	}
 	for page, want := range map[string]int{
 		"/proxy/health": http.StatusServiceUnavailable, "/health": http.StatusServiceUnavailable, "/readyz": http.StatusServiceUnavailable, "/metrics": http.StatusOK,

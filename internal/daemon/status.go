@@ -14,7 +14,7 @@ const (
 	// statusPace is the minimum interval between other updates of the status line. The revision and
 	// the space in use change with every write.
 	statusPace = time.Second
-	// extendBy is the timeout extension that each progress report requests from the service
+	// extendBy is the timeout extension that each step of a shutdown requests from the service
 	// manager.
 	extendBy = 30 * time.Second
 )
@@ -40,14 +40,10 @@ func (s *managerStatus) set(text string) {
 	s.notify.Status(text) //nolint:errcheck // see above
 }
 
-// progress reports a step of startup or shutdown and extends the service manager's timeout.
-func (s *managerStatus) progress(text string) {
+// stopStep reports a step of the shutdown and extends the service manager's stop timeout. The start
+// timeout is never extended, because a start can wait for other hosts indefinitely.
+func (s *managerStatus) stopStep(text string) {
 	s.set(text)
-	s.extend()
-}
-
-// extend extends the service manager's timeout.
-func (s *managerStatus) extend() {
 	s.notify.ExtendTimeout(extendBy) //nolint:errcheck // see above
 }
 
@@ -93,8 +89,7 @@ func (r *statusUpdater) becomeReady(line string) {
 // sent records a status line that was sent by other means.
 func (r *statusUpdater) sent(text string) { r.last = text }
 
-// update sends the status line if it has changed. During startup it also extends the service
-// manager's timeout.
+// update sends the status line if it has changed.
 func (r *statusUpdater) update(now time.Time) {
 	key := r.about.statusKey()
 	if key == r.key && now.Sub(r.updated) < statusPace {
@@ -102,9 +97,6 @@ func (r *statusUpdater) update(now time.Time) {
 	}
 	r.key, r.updated = key, now
 	text := r.about.statusLine(r.ready)
-	if !r.ready {
-		r.status.extend()
-	}
 	if text != r.last {
 		r.status.set(text)
 		r.last = text

@@ -4,15 +4,10 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"time"
 
 	"kvd/internal/clock"
 	"kvd/internal/systemd"
 )
-
-// startupExtension is how much longer the gateway asks systemd to wait while it has not yet reached
-// any endpoint.
-const startupExtension = time.Minute
 
 // Notifier reports the gateway's state to systemd.
 type Notifier struct {
@@ -42,9 +37,6 @@ func (n *Notifier) SetStatus(status string, ready bool) {
 		n.warn(n.to.Ready(status))
 	case status != n.last:
 		n.warn(n.to.Status(status))
-	}
-	if !n.ready {
-		n.warn(n.to.ExtendTimeout(startupExtension))
 	}
 	n.last = status
 }

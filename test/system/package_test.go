@@ -96,7 +96,7 @@ func (h *host) checkStart() {
 	h.run("systemctl enable --now kvd")
 	h.expect("systemctl status kvd", "Active: active (running)", `Status: "leader, term 2, 1 of 1 members up, `, " of 2.1 GB in use, revision 1")
 	h.expect("stat -c '%a %U' /var/lib/kvd", "700 kvd")
-	inOrder(h.t, h.notices(), "STATUS=opening the ports", "EXTEND_TIMEOUT_USEC=", "STATUS=creating the WAL and the database",
+	inOrder(h.t, h.notices(), "STATUS=opening the ports", "STATUS=creating the WAL and the database",
 		"READY=1, STATUS=leader, term 2, 1 of 1 members up")
 	h.expect("kvctl put greeting hello", "OK")
 	h.expect("kvctl get greeting", "hello")
