@@ -24,13 +24,13 @@ func TestAnInstallationThatIsCutShortIsFinishedLater(t *testing.T) {
 	// A program that the scripts call hangs, and all is killed.
 	killed := func(install string) {
 		h.t.Helper()
-		h.write("/usr/local/sbin/systemd-tmpfiles", "#!/bin/sh\ntouch /root/there\nexec sleep 600\n")
-		h.run("chmod +x /usr/local/sbin/systemd-tmpfiles; rm -f /root/there")
+		h.write("/usr/local/sbin/systemd-sysusers", "#!/bin/sh\ntouch /root/there\nexec sleep 600\n")
+		h.run("chmod +x /usr/local/sbin/systemd-sysusers; rm -f /root/there")
 		h.run("systemd-run --unit=installing -E DEBIAN_FRONTEND=noninteractive " + install)
 		h.waitFor("test -e /root/there && echo there", "there")
 		h.run("systemctl kill -s KILL installing")
 		h.waitFor("systemctl is-active installing || true", "failed")
-		h.run("systemctl reset-failed installing; rm /usr/local/sbin/systemd-tmpfiles")
+		h.run("systemctl reset-failed installing; rm /usr/local/sbin/systemd-sysusers")
 		h.expect("dpkg --audit", "kvd")
 	}
 	h.step("it is killed amid an upgrade, and the member goes on", func() {
@@ -50,11 +50,11 @@ func TestAnInstallationThatIsCutShortIsFinishedLater(t *testing.T) {
 		h.expect("systemctl is-active kvd || true", "inactive")
 	})
 	h.step("a script that fails says so, and its repetition does not", func() {
-		h.run("printf '#!/bin/sh\\nexit 1\\n' >/usr/local/sbin/systemd-tmpfiles && chmod +x /usr/local/sbin/systemd-tmpfiles")
+		h.run("printf '#!/bin/sh\\nexit 1\\n' >/usr/local/sbin/systemd-sysusers && chmod +x /usr/local/sbin/systemd-sysusers")
 		if out, status := h.try(apt + "--reinstall " + p.deb); status == 0 {
 			h.t.Errorf("it succeeds:\n%s", out)
 		}
-		h.run("rm /usr/local/sbin/systemd-tmpfiles; dpkg --configure -a")
+		h.run("rm /usr/local/sbin/systemd-sysusers; dpkg --configure -a")
 		whole()
 	})
 }

@@ -189,6 +189,48 @@ state
 	wantLines(t, out, "/etc/kvd/kvd.toml 600 root:root", "/etc/kvd/backup.env 640 root:kvd")
 }
 
+// changeOwners gives the package's paths to another user, and records the result in /before.
+const changeOwners = `
+chown daemon:daemon /etc/kvd /etc/kvd/* /var/lib/kvd /var/backups/kvd
+chmod 0710 /etc/kvd /var/lib/kvd
+chmod 0600 /etc/kvd/*
+state >/before
+`
+
+func TestAnUpgradeKeepsOwnersAndModes(t *testing.T) {
+	t.Parallel()
+	out := runScript(t, `
+echo '# an older default' >>/small/etc/kvd/backup.env
+older
+dpkg -i /older.deb`+changeOwners+`
+mount --bind -o ro /etc/kvd/kvd.toml /etc/kvd/kvd.toml
+dpkg -i "$deb"
+systemd-tmpfiles --create kvd.conf # as another package's trigger may
+state | diff /before -
+dpkg -r kvd
+dpkg -i "$deb"
+state | diff /before -
+state
+`)
+	wantLines(t, out, "/etc/kvd/backup.env 600 daemon:daemon", "/var/lib/kvd 710 daemon:daemon", "install ok installed")
+}
+
+func TestAFirstInstallationKeepsAFileThatItCannotChange(t *testing.T) {
+	t.Parallel()
+	out := runScript(t, `
+mkdir /etc/kvd
+ln -s /not/mounted/kvd.toml /etc/kvd/kvd.toml
+dpkg -i "$deb"
+readlink /etc/kvd/kvd.toml
+dpkg -P kvd
+install -D -m 0644 /dev/null /etc/kvd/kvd.toml
+mount --bind -o ro /etc/kvd/kvd.toml /etc/kvd/kvd.toml
+dpkg -i "$deb"
+state
+`)
+	wantLines(t, out, "/not/mounted/kvd.toml", "/etc/kvd/kvd.toml 644 root:root", "install ok installed")
+}
+
 // steps are what dpkg calls the maintainer scripts with, each with what is before
 // it.
 var steps = map[string]struct{ before, call string }{

@@ -40,6 +40,17 @@ cat /told
 	wantAbsent(t, out, "enable kvd-peer.socket")
 }
 
+func TestAnUpgradeOfTheRPMKeepsOwnersAndModes(t *testing.T) {
+	t.Parallel()
+	out := runScript(t, byRPM+`
+rpm -i "$rpm"`+changeOwners+`
+rpm -U --replacepkgs "$rpm"
+state | diff /before -
+state
+`)
+	wantLines(t, out, "/etc/kvd 710 daemon:daemon", "/etc/kvd/kvd.toml 600 daemon:daemon", "/var/lib/kvd 710 daemon:daemon")
+}
+
 func TestAnRPMKeepsAConfigurationThatIsNewerThanTheSavedOne(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`
