@@ -47,8 +47,9 @@ func validate(c *config.Config, asService bool) config.Faults {
 	e.certificates(kind)
 	if err == nil && kind != datadir.Proxy {
 		o := identityOptions(c)
-		// Skip a derived, absolute path, because systemd creates that directory.
-		if c.Origin("data-dir").Layer != config.Derived || !filepath.IsAbs(o.DataDir) {
+		// Skip a directory that systemd creates. A derived, absolute path is one.
+		derived := c.Origin("data-dir").Layer == config.Derived && filepath.IsAbs(o.DataDir)
+		if !derived && !awaitsSystemd(o.DataDir) {
 			e.report("data-dir", o.Paths().Writable())
 		}
 		e.report("initial-cluster", o.Precheck())
@@ -88,6 +89,8 @@ func (e *validation) report(option string, err error) {
 	case err == nil:
 	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && os.Geteuid() != 0 && !e.asService:
 		e.config.Warnings = append(e.config.Warnings, fmt.Sprintf("%s: not checked, because that requires root or the service's user: %v", option, err))
+	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && awaitsSystemd(file.Path):
+		e.config.Warnings = append(e.config.Warnings, fmt.Sprintf("%s: not checked, because systemd gives the directory to the service's user only at the next start: %v", option, err))
 	default:
 		source := "the configuration"
 		if from := e.config.Origin(option); from.Layer != config.FromDefault {

@@ -3,11 +3,13 @@ package daemon
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"net/url"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -48,8 +50,12 @@ func validateRunning(ctx context.Context, c *config.Config) config.Faults {
 		}
 		return nil
 	}
-	e := &validation{config: c}
-	if o := identityOptions(c); !datadir.Held(o.Paths().Own) {
+	e := &validation{config: c, asService: true}
+	o := identityOptions(c)
+	own := o.Paths().Own
+	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
+		e.report("data-dir", err)
+	} else if !datadir.Held(own) {
 		e.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; move the data while the member is stopped, or change the option back", c.Member.DataDir))
 	}
 	e.limits(newSettings(c, "/"), gauges)

@@ -53,6 +53,9 @@ func validateResources(c *config.Config) config.Faults {
 
 // checkWritable returns an error if a file can be neither written nor created.
 func checkWritable(path string) error {
+	if awaitsSystemd(path) {
+		return nil
+	}
 	err := unix.Access(path, unix.W_OK)
 	if errors.Is(err, fs.ErrNotExist) {
 		err = unix.Access(filepath.Dir(path), unix.W_OK)
@@ -61,4 +64,22 @@ func checkWritable(path string) error {
 		return fmt.Errorf("the service cannot write %s: %w", path, err)
 	}
 	return nil
+}
+
+// awaitsSystemd reports whether path lies in one of the unit's directories that systemd has yet to
+// create, or to give to the service's user. The check leaves that to the next start.
+func awaitsSystemd(path string) bool {
+	for _, kind := range []string{"STATE", "RUNTIME", "CACHE", "LOGS"} {
+		for _, dir := range filepath.SplitList(os.Getenv(kind + "_DIRECTORY")) {
+			if !strings.HasPrefix(filepath.Clean(path)+"/", dir+"/") {
+				continue
+			}
+			var info unix.Stat_t
+			err := unix.Stat(dir, &info)
+			if errors.Is(err, fs.ErrNotExist) || err == nil && int(info.Uid) != os.Geteuid() {
+				return true
+			}
+		}
+	}
+	return false
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -20,13 +21,21 @@ var ErrRejected = errors.New("the configuration is rejected")
 
 // Check runs "kvd systemd check" in the environment that the service will have at its next start,
 // with the user, flags, variables, credentials, sandbox and memory limit from its unit files. It
-// returns the check's output. It requires root.
+// returns the check's output, and changes nothing on the host. It requires root.
 //
 // The check runs in a temporary copy of the unit, because systemd-run supports neither specifiers
 // nor all settings.
-func (s Service) Check(ctx context.Context) (string, error) { return s.CheckWith(ctx, "") }
+func (s Service) Check(ctx context.Context) (string, error) {
+	running, err := Show(ctx, s.unit(), "MainPID", "UID")
+	if err != nil {
+		return "", err
+	}
+	return s.CheckWith(ctx, fmt.Sprintf("[Service]\nEnvironment=%s=%s \"%s=%s\"\n",
+		pidVariable, running.Get("MainPID"), uidVariable, running.Get("UID")))
+}
 
-// CheckWith is like Check, for the service as it would be with an additional drop-in.
+// CheckWith is like Check, for the service as it would be with an additional drop-in. It assumes
+// that the service will replace the process of its user that listens on its ports.
 func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	definition, err := Systemctl(ctx, "cat", s.unit())
 	if err != nil {
@@ -81,6 +90,7 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	fmt.Fprintf(&text, "[Unit]\nDescription=Configuration check of %s\nDefaultDependencies=no\n[Service]\n", s.unit())
 	var command string
 	var preparations []string
+	directories := directorySettings{}
 	for _, setting := range systemd.ParseUnit(definition) {
 		value := specifiers.Replace(setting.Value)
 		switch {
@@ -91,6 +101,8 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 			preparations = nil
 		case setting.Name == "ExecStartPre":
 			preparations = append(preparations, value)
+		case directoryRoot(setting.Name) != "":
+			directories.apply(setting.Name, value)
 		case !controlsLifecycle(setting.Name):
 			fmt.Fprintf(&text, "%s=%s\n", setting.Name, value)
 		}
@@ -104,10 +116,51 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	if filepath.Base(path) != "kvd" && filepath.Base(target) != "kvd" || strings.HasPrefix(program, "@") {
 		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s); move what the wrapper does into the unit", s.unit(), program)
 	}
-	// The runtime directory belongs to the running member, so the copy must not remove it.
-	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nRuntimeDirectoryPreserve=yes\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",
+	text.WriteString(directories.withoutSideEffects())
+	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",
 		program, s.Name(), flags, slice, output)
 	return text.String(), nil
+}
+
+// directoryRoot returns the directory in which a setting such as StateDirectory= has systemd create
+// directories. It returns "" for any other setting.
+func directoryRoot(setting string) string {
+	return map[string]string{
+		"StateDirectory":         "/var/lib",
+		"RuntimeDirectory":       "/run",
+		"CacheDirectory":         "/var/cache",
+		"LogsDirectory":          "/var/log",
+		"ConfigurationDirectory": "/etc",
+	}[setting]
+}
+
+// directorySettings holds the absolute paths that settings such as StateDirectory= name, by setting.
+type directorySettings map[string][]string
+
+func (d directorySettings) apply(setting, value string) {
+	if value == "" {
+		delete(d, setting)
+	}
+	for word := range strings.FieldsSeq(value) {
+		name, _, _ := strings.Cut(strings.Trim(word, `"'`), ":") // The rest names a link.
+		d[setting] = append(d[setting], filepath.Join(directoryRoot(setting), name))
+	}
+}
+
+// withoutSideEffects returns settings that give a process the same variables and write access. The
+// original settings would also create the directories, change their owners and modes, and remove
+// the runtime directory of the running member.
+func (d directorySettings) withoutSideEffects() string {
+	var text strings.Builder
+	for _, setting := range slices.Sorted(maps.Keys(d)) {
+		paths := slices.Compact(slices.Sorted(slices.Values(d[setting]))) // systemd also sorts them.
+		kind := strings.TrimSuffix(setting, "Directory")
+		fmt.Fprintf(&text, "Environment=%s_DIRECTORY=%s\n", strings.ToUpper(kind), strings.Join(paths, ":"))
+		if kind != "Configuration" {
+			fmt.Fprintf(&text, "ReadWritePaths=-%s\n", strings.Join(paths, " -"))
+		}
+	}
+	return text.String()
 }
 
 // checkPrograms returns an error if an ExecStartPre= command names an executable that does not

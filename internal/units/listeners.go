@@ -7,9 +7,10 @@ import (
 	"net"
 	"os"
 	"slices"
-	"syscall"
+	"strconv"
 
 	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/config"
 	"kvd/internal/systemd"
@@ -19,6 +20,7 @@ import (
 type listener struct {
 	address *net.TCPAddr
 	uid     int // of the process that opened it
+	inode   uint64
 }
 
 func readListeners() (all []listener, err error) {
@@ -34,7 +36,7 @@ func readListeners() (all []listener, err error) {
 	v6, _ := self.NetTCP6() //nolint:staticcheck // as above; an error means that the host has no IPv6
 	for _, socket := range slices.Concat(v4, v6) {
 		if socket.St == stateListen {
-			all = append(all, listener{&net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, int(socket.UID)})
+			all = append(all, listener{&net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, int(socket.UID), socket.Inode})
 		}
 	}
 	return all, nil
@@ -52,21 +54,77 @@ func overlap(a, b *net.TCPAddr) bool {
 	return a.Port == b.Port && (a.IP.IsUnspecified() || b.IP.IsUnspecified() || a.IP.Equal(b.IP))
 }
 
-// CheckAddresses returns an error for each listen address that the member could not bind now, or
-// that would be unreachable. The caller must run as the service's user; that user's sockets are
-// assumed to belong to the running member.
+// Check describes the service's running process to "kvd systemd check" in these variables, because
+// the service's user cannot query systemd on a host without D-Bus.
+const (
+	pidVariable = "MAINPID" // 0 if the service has no process
+	uidVariable = "MAINUID"
+)
+
+// CheckAddresses returns an error for each listen address that could not be bound at the next
+// start, or that would be unreachable. The caller must run with the service's user and sandbox.
 func (s Service) CheckAddresses(ctx context.Context, c *config.Config) config.Faults {
 	listeners, err := readListeners()
 	if err != nil {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("the listen addresses were not checked: %v", err))
 		return nil
 	}
-	activated := slices.ContainsFunc(s.socketUnits(), func(u socketUnit) bool { return s.inUse(ctx, u) })
-	ours := func(l listener) bool { return l.uid == os.Geteuid() || l.uid == 0 && activated }
-	return checkAddresses(c, listeners, ours)
+	var inherited, held []string // the addresses of the socket units at the next start, and now
+	for _, u := range s.socketUnits() {
+		if !s.inUse(ctx, u) {
+			continue
+		}
+		inherited = append(inherited, s.addresses(u, c)...)
+		if p, err := Show(ctx, u.name, "ActiveState", "Listen"); err != nil {
+			held = append(held, s.addresses(u, c)...)
+		} else if p.Get("ActiveState") == "active" {
+			held = append(held, loadedAddresses(p)...)
+		}
+	}
+	return checkAddresses(c, listeners, ownListeners(os.Getenv, held), inherited)
 }
 
-func checkAddresses(c *config.Config, listeners []listener, ours func(listener) bool) (faults config.Faults) {
+// ownListeners returns a function that reports whether a listener belongs to the service, so that
+// its port is available to the next process. held are the addresses of its active socket units.
+//
+// A running member's descriptors give the exact answer, and include the sockets that it has
+// inherited. The socket units do not, because after a daemon-reload they show addresses that
+// systemd has not bound.
+func ownListeners(getenv func(string) string, held []string) func(listener) bool {
+	ofSystemd := func(l listener) bool { return l.uid == 0 && slices.Contains(held, canonical(l.address.String())) }
+	if getenv(pidVariable) == "0" {
+		return ofSystemd
+	}
+	if open, err := descriptorsOf(getenv(pidVariable)); err == nil {
+		return func(l listener) bool { return slices.Contains(open, fmt.Sprintf("socket:[%d]", l.inode)) }
+	}
+	// The process is unknown, or has other credentials than the next one, so only its user identifies it.
+	uid, err := strconv.Atoi(getenv(uidVariable))
+	if err != nil {
+		uid = os.Geteuid()
+	}
+	return func(l listener) bool { return l.uid == uid || ofSystemd(l) }
+}
+
+// descriptorsOf returns the link targets of a process's file descriptors.
+func descriptorsOf(pid string) ([]string, error) {
+	number, err := strconv.Atoi(pid)
+	if err != nil {
+		return nil, err
+	}
+	process, err := procfs.NewProc(number)
+	if err != nil {
+		return nil, err
+	}
+	// FileDescriptorTargets omits the links that it may not read, so test the permission first.
+	if _, err := os.Readlink("/proc/" + pid + "/exe"); err != nil {
+		return nil, err
+	}
+	return process.FileDescriptorTargets()
+}
+
+// checkAddresses implements CheckAddresses. systemd binds the inherited addresses, as root.
+func checkAddresses(c *config.Config, listeners []listener, ours func(listener) bool, inherited []string) (faults config.Faults) {
 	urls := c.SocketURLs(systemd.SocketClient)
 	if c.Proxy.Mode == "off" { // a proxy opens no peer port
 		urls = append(urls, c.SocketURLs(systemd.SocketPeer)...)
@@ -88,22 +146,39 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 			}
 		}
 		seen[u.Host] = address
+		err := tryBind(address)
 		switch {
 		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, func(l listener) bool { return overlap(address, l.address) && !ours(l) }):
 			reject("another process listens on this port", fmt.Sprintf("'ss -ltnp sport = :%d' shows the process", address.Port))
-		// An address that is already bound may be a floating IP address.
-		case !bound(listeners, value) && absent(address.IP):
+		// An address that is already bound may be a floating IP address, and localhost may be ::1 instead.
+		case errors.Is(err, unix.EADDRNOTAVAIL) && !bound(listeners, value) && !address.IP.IsLoopback():
 			reject("this host does not have the address", "'ip address' lists the host's addresses")
+		case errors.Is(err, os.ErrPermission) && !slices.Contains(inherited, value):
+			reject("the service is not permitted to bind this port",
+				"for a port below 1024, enable the socket units, or add CAP_NET_BIND_SERVICE to AmbientCapabilities= and CapabilityBoundingSet=")
 		}
 	}
 	return faults
 }
 
-// absent reports whether this host definitely does not have an address.
-func absent(ip net.IP) bool {
-	probe, err := net.ListenUDP("udp", &net.UDPAddr{IP: ip})
-	if err == nil {
-		probe.Close()
+// tryBind binds an address and releases it. It does not listen, so it accepts no connection and
+// does not keep a starting member from binding the address. The kernel reports a missing address or
+// permission even if the port is in use.
+func tryBind(address *net.TCPAddr) error {
+	family := unix.AF_INET
+	var local unix.Sockaddr = &unix.SockaddrInet4{Port: address.Port}
+	if ip := address.IP.To4(); ip != nil {
+		local = &unix.SockaddrInet4{Port: address.Port, Addr: [4]byte(ip)}
+	} else if !address.IP.IsUnspecified() {
+		family, local = unix.AF_INET6, &unix.SockaddrInet6{Port: address.Port, Addr: [16]byte(address.IP)}
 	}
-	return errors.Is(err, syscall.EADDRNOTAVAIL) && !ip.IsLoopback() // localhost may be ::1 instead
+	fd, err := unix.Socket(family, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd)
+	if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1); err != nil {
+		return err
+	}
+	return unix.Bind(fd, local)
 }

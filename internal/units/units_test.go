@@ -4,6 +4,8 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -125,11 +127,13 @@ func TestMismatchesNameBothAddressesAndTheFix(t *testing.T) {
 }
 
 func TestTheCheckHasTheEnvironmentOfTheUnitAndNotItsLifecycle(t *testing.T) {
-	definition := testkit.Read(t, "../../systemd/kvd@.service") + "\n# drop-in\n[Service]\nEnvironment=A=%n B=%d/%%i\nExecStartPre=/bin/false\nMemoryMax=1G\n"
+	definition := testkit.Read(t, "../../systemd/kvd@.service") + "\n# drop-in\n[Service]\nEnvironment=A=%n B=%d/%%i\nExecStartPre=/bin/false\nMemoryMax=1G\n" +
+		"LogsDirectory=gone\nLogsDirectory=\nLogsDirectory=b a:link\n"
 	text := testkit.Value(Service{instance: "east"}.checkUnit(definition, "system.slice", "/run/out"))(t)
-	testkit.Contains(t, text, "User=kvd\n", "StateDirectory=kvd/east\n", "Environment=A=kvd@east.service B=%d/%%i\n", "MemoryMax=1G\n", "ProtectSystem=strict\n",
-		"ExecStart=/usr/bin/kvd systemd check kvd@east --config-file=/etc/kvd/east.toml\n", "RuntimeDirectoryPreserve=yes\n")
-	for _, setting := range []string{"ExecStartPre", "ExecStopPost", "Restart=", "Type=notify", "WatchdogSec", "Wants=", "WantedBy"} {
+	testkit.Contains(t, text, "User=kvd\n", "Environment=A=kvd@east.service B=%d/%%i\n", "MemoryMax=1G\n", "ProtectSystem=strict\n",
+		"ExecStart=/usr/bin/kvd systemd check kvd@east --config-file=/etc/kvd/east.toml\n",
+		"Environment=RUNTIME_DIRECTORY=/run/kvd-east\n", "ReadWritePaths=-/run/kvd-east\n", "/var/lib/kvd/east\n", "LOGS_DIRECTORY=/var/log/a:/var/log/b\n")
+	for _, setting := range []string{"ExecStartPre", "ExecStopPost", "Restart=", "Type=notify", "WatchdogSec", "Wants=", "WantedBy", "Directory="} {
 		if strings.Contains(text, setting) {
 			t.Errorf("%s is in\n%s", setting, text)
 		}
@@ -152,9 +156,9 @@ func TestOnlyAnOutdatedServiceUnitIsCompleted(t *testing.T) {
 
 func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
 	listeners := []listener{
-		{&net.TCPAddr{IP: net.IPv6unspecified, Port: 1}, 1},
-		{&net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 2}, 2},
-		{&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 3}, 1},
+		{&net.TCPAddr{IP: net.IPv6unspecified, Port: 1}, 1, 0},
+		{&net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 2}, 2, 0},
+		{&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 3}, 1, 0},
 	}
 	for urls, want := range map[string]string{
 		"http://127.0.0.1:1,https://127.0.0.1:1": "",
@@ -166,9 +170,40 @@ func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
 		"http://0.0.0.0:2380":                    "overlaps",
 	} {
 		c := testkit.Value(config.LoadFile(mainFile, []byte(`listen-client-urls = "`+urls+`"`)))(t)
-		faults := checkAddresses(c, listeners, func(l listener) bool { return l.uid == 1 })
+		faults := checkAddresses(c, listeners, func(l listener) bool { return l.uid == 1 }, []string{"127.0.0.1:1", "4", "127.0.0.1:4"})
 		if len(faults) != min(len(want), 1) || !strings.Contains(faults.Error(), want) {
 			t.Errorf("%s: %v", urls, faults)
+		}
+	}
+}
+
+func TestOnlyTheListenersOfTheServiceAreItsOwn(t *testing.T) {
+	socket := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	defer socket.Close()
+	listeners := testkit.Value(readListeners())(t)
+	open := listeners[slices.IndexFunc(listeners, func(l listener) bool { return l.address.String() == socket.Addr().String() })]
+	at := func(port, uid int) listener {
+		return listener{&net.TCPAddr{IP: net.IPv6unspecified, Port: port}, uid, 0}
+	}
+	self := strconv.Itoa(os.Getpid())
+	for name, c := range map[string]struct {
+		pid      string
+		listener listener
+		want     bool
+	}{
+		"open in the member":                  {self, open, true},
+		"another process of the user":         {self, at(2, open.uid), false},
+		"loaded by systemd but not inherited": {self, at(1, 0), false},
+		"stopped, socket unit":                {"0", at(1, 0), true},
+		"stopped, another root process":       {"0", at(2, 0), false},
+		"stopped, another instance":           {"0", at(2, 7), false},
+		"unknown process, its user":           {"", at(2, 7), true},
+		"unknown process, another user":       {"", at(2, 8), false},
+	} {
+		environment := map[string]string{pidVariable: c.pid, uidVariable: "7"}
+		ours := ownListeners(func(name string) string { return environment[name] }, []string{"1"})
+		if got := ours(c.listener); got != c.want {
+			t.Errorf("%s: got %t", name, got)
 		}
 	}
 }

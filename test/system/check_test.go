@@ -1,0 +1,85 @@
+package system
+
+import (
+	"fmt"
+	"testing"
+)
+
+// TestThePackageAndTheCheckRespectTheHost covers presets, owners, ports and the start timeout.
+func TestThePackageAndTheCheckRespectTheHost(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "respect")
+	h.step("a first installation follows the site's presets, and starts nothing", h.checkPresets)
+	h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl start kvd; kvctl put greeting hello")
+	h.step("the check finds a port that cannot be bound", h.checkUnbindablePorts)
+	h.step("the check changes no directory", h.checkWithoutSideEffects)
+	h.step("an upgrade keeps the files of another user, and a disabled unit", h.checkUpgradeKeepsOwners)
+	h.step("a start timeout ends the wait for quorum", h.checkStartTimeout)
+}
+
+func (h *host) checkPresets() {
+	p := fixtures(h.t)
+	h.write("/etc/systemd/system-preset/50-site.preset", "enable kvd.service\nenable kvd.socket\nenable kvd@.service east\n")
+	expectPresets := func() {
+		h.t.Helper()
+		h.expect("systemctl is-enabled kvd kvd.socket kvd@east kvd-peer.socket kvd-backup.timer | xargs", "enabled enabled enabled disabled disabled")
+		h.expectNot("systemctl list-units --state=active,activating", "kvd")
+	}
+	h.run("rpm -i --nodeps --force-debian " + p.rpm)
+	expectPresets()
+	h.run("rpm -e --nodeps --force-debian kvd; dpkg -i " + p.deb)
+	expectPresets()
+	h.run("systemctl disable kvd kvd@east")
+}
+
+// checkUnbindablePorts runs while kvd.socket is in use.
+func (h *host) checkUnbindablePorts() {
+	const check = "systemctl daemon-reload; kvd config check --unit" // The reload updates kvd.socket.
+	metricsOn := func(port int) { h.setConfig(fmt.Sprintf(`listen-metrics-urls = "http://127.0.0.1:%d"`, port)) }
+	for user, port := range map[string]int{"root": 9100, "kvd": 9101} {
+		h.run(fmt.Sprintf("systemd-run --uid=%s systemd-socket-activate -l 127.0.0.1:%d true", user, port))
+		h.waitFor("ss -ltn", fmt.Sprint(":", port))
+		metricsOn(port)
+		h.expectFailure(78, check, "another process listens on this port")
+	}
+	h.keepsProcess(func() { h.expectFailure(1, "kvctl cluster restart", "another process listens on this port") })
+
+	metricsOn(443)
+	h.expect(check, "valid")
+	h.run("systemctl stop kvd; systemctl start kvd.socket")
+	h.expect(check, "valid") // The socket unit holds the ports of the stopped service.
+	h.run("systemctl disable --now kvd.socket")
+	h.expectFailure(78, check, "not permitted to bind")
+	h.setConfig()
+	h.run("systemctl start kvd")
+}
+
+const otherUser = "[Service]\nUser=daemon\nGroup=daemon\n"
+
+func (h *host) checkWithoutSideEffects() {
+	const directories = `find /var/lib/kvd* /run/kvd* -maxdepth 1 -type d -printf '%p %u:%g %m\n' | sort`
+	h.write(serviceDropIn, otherUser+"StateDirectory=kvd/more\n")
+	h.run("systemctl daemon-reload; chgrp -R daemon /etc/kvd")
+	before := h.run(directories)
+	h.expect("kvd config check --unit", "valid", "not checked, because systemd gives the directory")
+	h.expectFailure(78, "kvd config check --unit=kvd@mistyped", "mistyped.toml")
+	if after := h.run(directories); after != before {
+		h.t.Fatalf("the check has changed\n%s\ninto\n%s", before, after)
+	}
+	h.run("kvctl defrag")
+}
+
+func (h *host) checkUpgradeKeepsOwners() {
+	h.write(serviceDropIn, otherUser)
+	h.run("chmod 0600 /etc/kvd/backup.env; systemctl daemon-reload; systemctl restart kvd")
+	h.upgradeRestarts("dpkg -i " + fixtures(h.t).deb)
+	h.expect("stat -c '%U:%G %a' /etc/kvd /etc/kvd/kvd.toml /etc/kvd/backup.env /var/lib/kvd | xargs",
+		"root:daemon 750 root:daemon 640 root:daemon 600 daemon:daemon 700")
+	h.expectFailure(1, "systemctl is-enabled kvd", "disabled") // The presets are not applied again.
+}
+
+func (h *host) checkStartTimeout() {
+	h.write("/etc/kvd/waits.toml", instance("waits", 12379)+`initial-cluster = "waits=http://127.0.0.1:12380,absent=http://127.0.0.1:1"`+"\n")
+	h.write("/etc/systemd/system/kvd@waits.service.d/timeout.conf", otherUser+"TimeoutStartSec=2\nRestart=no\n")
+	h.expectFailure(1, "systemctl daemon-reload; timeout 60 systemctl start kvd@waits", "timeout was exceeded")
+}
