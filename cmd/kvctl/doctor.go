@@ -45,6 +45,11 @@ func runDoctor(s *session, _ *cobra.Command) error {
 	bar := s.bar("comparing the members' data", 0, nil)
 	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}))
 	bar.Clear()
+	for i := range d {
+		if s.globals.format != "json" {
+			d[i].Remedy = s.connection.addTo(d[i].Remedy)
+		}
+	}
 	if ctx.Err() != nil { // canceled requests would be reported as failures
 		return cli.Failf(cli.ExitInterrupted, "interrupted")
 	}

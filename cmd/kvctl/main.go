@@ -29,6 +29,7 @@ func main() {
 		errs:     os.Stderr,
 		environ:  os.Environ(),
 		terminal: terminal.IsTerminal(os.Stderr),
+		tty:      "/dev/tty",
 		grpcLog:  grpclog.SetLoggerV2,
 		member:   apiclient.LocalMember{Endpoint: defaultEndpoint, Dir: "/run/kvd"},
 	}

@@ -82,6 +82,7 @@ func newDestination(s *session, endpoints []string, user *clientv3.AuthConfig, o
 	spec.Endpoints = endpoints
 	spec.Secure = &clientv3.SecureConfig{Cert: o.cert, Key: o.key, Cacert: o.cacert, InsecureTransport: o.insecureTransport}
 	spec.Auth = user
+	s.connection = connectionWords{} // From here on, a hint may concern either cluster.
 	destination := newSession(s.program)
 	destination.Spec, destination.Logger, destination.LastWarning = spec, s.Logger, s.LastWarning
 	return destination

@@ -27,6 +27,10 @@ type program struct {
 	terminal bool // errs is a terminal, so print hints instead of JSON log lines
 	grpcLog  func(grpclog.LoggerV2)
 	member   apiclient.LocalMember
+	tty      string // the path of the controlling terminal
+
+	inputIsData bool            // the command reads data from in, so passwords must come from tty
+	connection  connectionWords // for the commands that messages suggest
 
 	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
 
@@ -105,7 +109,12 @@ type command func(p *program, cmd *cobra.Command, args []string) error
 // run adapts a command to cobra. It stores the error instead of returning it, because cobra prints
 // errors and usage differently from etcdctl.
 func (p *program) run(c command) func(*cobra.Command, []string) {
-	return func(cmd *cobra.Command, args []string) { p.outcome = c(p, cmd, args) }
+	return func(cmd *cobra.Command, args []string) {
+		if p.terminal {
+			p.connection = connectionWordsOf(cmd.InheritedFlags(), p.getenv)
+		}
+		p.outcome = c(p, cmd, args)
+	}
 }
 
 // These are the command groups in the help output.

@@ -101,6 +101,7 @@ $ kvctl put -- temperature -5
 }
 
 func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error {
+	p.inputIsData = o.file == "-" || o.file == "" && len(args) == 1 && !o.ignoreValue
 	if cmd.Flags().Changed("file") {
 		if len(args) != 1 || o.ignoreValue {
 			return cli.Failf(cli.ExitBadArgs, "put --file takes a key, and neither a value nor --ignore-value")

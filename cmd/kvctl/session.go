@@ -20,7 +20,6 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/connector"
-	"kvd/internal/terminal"
 )
 
 // session combines a program with the connector for one cluster, and adds exit codes and hints to
@@ -194,7 +193,7 @@ func (p *program) login(user, password, prompt string) (*clientv3.AuthConfig, er
 	}
 	if !given {
 		var err error
-		if password, err = terminal.PromptPassword(prompt, p.in, p.out); err != nil {
+		if password, err = p.askPassword(prompt); err != nil {
 			return nil, cli.Fail(cli.ExitError, err)
 		}
 	}

@@ -1,7 +1,10 @@
 package main
 
 import (
+	"bufio"
+	"errors"
 	"fmt"
+	"os"
 
 	"kvd/internal/terminal"
 	"kvd/internal/terminal/progress"
@@ -10,11 +13,12 @@ import (
 // allowedControls are the control characters that are not escaped in multi-line text.
 const allowedControls = "\n\t"
 
-// warnf writes to standard error. It escapes control characters on a terminal.
+// warnf writes to standard error. On a terminal, it escapes control characters, and adds the
+// connection flags to the commands that the text suggests.
 func (p *program) warnf(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	if p.terminal {
-		text = terminal.EscapeControls(text, allowedControls)
+		text = terminal.EscapeControls(p.connection.addTo(text), allowedControls)
 	}
 	fmt.Fprint(p.errs, text)
 }
@@ -39,6 +43,23 @@ func (p *program) clearProgress() {
 	if p.progress != nil {
 		p.progress("", 0, 0)
 	}
+}
+
+// askPassword reads a password from standard input or, if that carries data, from the terminal.
+func (p *program) askPassword(prompt string) (string, error) {
+	if !p.inputIsData || terminal.IsTerminal(p.in) {
+		return terminal.PromptPassword(prompt, p.in, p.out)
+	}
+	tty, err := os.OpenFile(p.tty, os.O_RDWR, 0)
+	if err != nil {
+		return "", errors.New("standard input carries data, and there is no terminal to ask for the password; set KVCTL_PASSWORD, or give the user as NAME:PASSWORD")
+	}
+	defer tty.Close()
+	// The command that writes the data may ask for a password too, so wait until it has done so.
+	data := bufio.NewReader(p.in)
+	_, _ = data.Peek(1) // The next read fails in the same way.
+	p.in = data
+	return terminal.PromptPassword(prompt, tty, tty)
 }
 
 // isInteractive reports whether both standard input and standard error are terminals.

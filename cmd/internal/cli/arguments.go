@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"kvd/internal/terminal"
 	"kvd/internal/userpath"
 )
 
@@ -108,7 +109,9 @@ func CheckPaths(cmd *cobra.Command, args []string, getenv func(string) string) (
 func Quote(words ...string) string {
 	quoted := slices.Clone(words)
 	for i, word := range words {
-		if word == "" || strings.ContainsAny(word, " \t\n!\"#$&'()*;<>?[\\]^`{|}~") {
+		if escaped := terminal.EscapeControls(word, "\n\t"); escaped != word { // A terminal would not show the word as it is.
+			quoted[i] = "$'" + terminal.EscapeControls(strings.NewReplacer(`\`, `\\`, "'", `\'`).Replace(word), "") + "'"
+		} else if word == "" || strings.ContainsAny(word, " \t\n!\"#$&'()*;<>?[\\]^`{|}~") {
 			quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
 		}
 	}
