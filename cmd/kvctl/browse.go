@@ -9,9 +9,11 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/browse"
@@ -99,6 +101,18 @@ func (p *program) readable(ctx context.Context, c keyspace.Cluster, prefix strin
 
 const limitedWarning = "Warning: showing only the keys that your roles can read\n"
 
+// scanKeys is like withKeys, but if the scan is denied, it suggests a narrower prefix as usage shows it.
+// kvctl cannot look up the roles of a user with a certificate or token, and so cannot narrow the scan.
+func (p *program) scanKeys(cmd *cobra.Command, usage string, do keyWork, views ...view) error {
+	return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		err := do(ctx, c)
+		if errors.Is(err, rpctypes.ErrPermissionDenied) {
+			return &cli.Error{Code: cli.ExitError, Err: err, Hint: `give a prefix under which your roles can read every key, as in "` + usage + `"`}
+		}
+		return err
+	}, views...)
+}
+
 // optionalPrefix returns the first argument, or "" if there is none.
 func optionalPrefix(args []string) string { return strings.Join(args[:min(len(args), 1)], "") }
 
@@ -135,7 +149,7 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
 	return keyCommand(p, cmd, 0, func(args []string) error {
 		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
-		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl ls PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
 			parts, err := p.readable(ctx, c, string(q.Prefix))
 			if err != nil {
 				return err
@@ -182,7 +196,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			return cli.Fail(cli.ExitBadArgs, err)
 		}
 		found := false
-		err := p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		err := p.scanKeys(cmd, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keyspace.Cluster) error {
 			parts, err := p.readable(ctx, c, *prefix)
 			if err != nil {
 				return err
@@ -207,14 +221,18 @@ func newHistoryCommand(p *program) *cobra.Command {
 		Use:   "history [options] <key>",
 		Short: "Lists the versions of a key",
 		Long: `Lists the versions and deletions of a key since the last compaction, oldest first, with
-the revision and the beginning of the value. "kvctl get --rev" reads a whole version.`,
+the revision, the size of the key and value, and the beginning of the value. "kvctl get --rev"
+reads a whole version. A version that is older than the last compaction is listed with the
+revision of the compaction, at which it can still be read.`,
+		Example: `  kvctl history app/color --diff
+  kvctl get app/color --rev 2 --raw >old && kvctl put app/color --file old`,
 	}
 	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
 	return keyCommand(p, cmd, 1, func(args []string) error {
 		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
 			var previous *mvccpb.KeyValue
-			history, err := c.History(ctx, args[0], func(e *mvccpb.Event) error {
-				a := versionView(e)
+			history, err := c.History(ctx, args[0], func(e *mvccpb.Event, readable int64) error {
+				a := versionView(e, readable)
 				if *diff {
 					a.text += keyspace.DiffValues(previous.GetValue(), e.Kv.Value)
 				}
@@ -238,20 +256,30 @@ the revision and the beginning of the value. "kvctl get --rev" reads a whole ver
 	})
 }
 
-func versionView(e *mvccpb.Event) lineView {
-	const previewRunes = 48
+func versionView(e *mvccpb.Event, readable int64) lineView {
 	kv := e.Kv
-	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(browse.SizeOf(kv))), terminal.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
+	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(browse.SizeOf(kv))), preview(kv.Value))
 	if e.Type == mvccpb.Event_DELETE {
 		change, detail = "deleted", ""
 	} else if kv.Version == 1 {
 		change = "created"
 	}
-	return lineView{fmt.Sprintf("revision %-8d %s%s\n", kv.ModRevision, change, detail), struct {
+	if readable != kv.ModRevision {
+		detail += fmt.Sprintf("  (unchanged since %d)", kv.ModRevision)
+	}
+	return lineView{fmt.Sprintf("revision %-8d %s%s\n", readable, change, detail), struct {
 		browse.Version
-		Change string `json:"change"`
-		Value  []byte `json:"value_base64"`
-	}{browse.VersionOf(kv), change, kv.Value}}
+		Readable int64  `json:"readable_revision,string"`
+		Change   string `json:"change"`
+		Value    []byte `json:"value_base64"`
+	}{browse.VersionOf(kv), readable, change, kv.Value}}
+}
+
+// preview returns the beginning of a value on one line.
+func preview(value []byte) string {
+	const runes = 48
+	text := strings.ReplaceAll(string(value[:min(len(value), utf8.UTFMax*runes)]), `\`, `\\`)
+	return terminal.Cut(strings.NewReplacer("\n", `\x0a`, "\t", `\x09`).Replace(browse.EscapeLines(text)), runes)
 }
 
 func newLocksCommand(p *program) *cobra.Command {
@@ -265,7 +293,7 @@ that key.`,
 		GroupID: groupLocks,
 	}
 	return keyCommand(p, cmd, 0, func(args []string) error {
-		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
 			list, err := browse.Locks(ctx, c, optionalPrefix(args), 0)
 			if err != nil {
 				return err

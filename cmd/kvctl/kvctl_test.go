@@ -64,7 +64,7 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // storage, consensus or API layers.
 var clientPackages = strings.Fields(`apiclient atomicfile browse clock cluster/quorum connector doctor etcdversion httpproxy keyspace keystats
 	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile subprocess support symptom table
-	terminal terminal/progress txnsyntax usage userpath wire`)
+	terminal terminal/progress textfile txnsyntax usage userpath wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {

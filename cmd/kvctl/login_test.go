@@ -40,3 +40,14 @@ func TestAFailedLoginAtOneEndpointHidesNoOther(t *testing.T) {
 		t.Errorf("with a wrong password: %+v", r)
 	}
 }
+
+func TestDataOnStandardInputIsNeverTakenForAPassword(t *testing.T) {
+	member := &loginMember{}
+	at := fakeetcd.Start(t, member).Addr
+	for _, line := range []string{"import -", "diff file:- a", "put k", "put k --file -", "txn", "watch -i"} {
+		r := runWith(nil, "a=1\nb=2\n", append(strings.Fields(line), "--user=alice", "--endpoints="+at))
+		if r.code == 0 || !strings.Contains(r.errs, "set KVCTL_PASSWORD") || len(member.takeCalls()) > 0 {
+			t.Errorf("%s: %+v", line, r)
+		}
+	}
+}

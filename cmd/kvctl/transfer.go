@@ -33,11 +33,14 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 	}
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
 	return keyCommand(p, cmd, 1, func(args []string) error {
-		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl export PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
 			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
 			}
-			err := c.Export(ctx, p.out, args[0], max(*revision, 0))
+			keys, err := c.Export(ctx, p.out, args[0], max(*revision, 0))
+			if err == nil && keys == 0 {
+				p.warnf("Warning: no key has the prefix %q, so the export is empty\n", args[0])
+			}
 			if _, ok := errors.AsType[*os.PathError](err); ok {
 				return cli.Fail(cli.ExitIO, err)
 			}
@@ -53,7 +56,6 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, error) {
 	from := p.in
 	if name == "-" {
-		name = "standard input"
 		p.promptIfInteractive("Type the entries, then press Ctrl-D on an empty line.")
 	} else {
 		file, err := os.Open(name)
@@ -70,34 +72,49 @@ func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, err
 	}
 	f, err := keyspace.Load(from, rename)
 	if err != nil {
-		return nil, cli.Failf(cli.ExitInvalidInput, "%s: %w", name, err)
+		return nil, cli.Failf(cli.ExitInvalidInput, "%s: %w", inputName(name), err)
+	}
+	for _, warning := range f.Warnings {
+		p.warnf("Warning: %s: %s\n", inputName(name), warning)
 	}
 	return f, nil
+}
+
+// inputName returns the name of a file for messages.
+func inputName(name string) string {
+	if name == "-" {
+		return "standard input"
+	}
+	return name
 }
 
 func newImportCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import [options] <file>",
-		Short: "Writes the keys of an export to the cluster",
-		Long: `Reads the output of "kvctl export", "etcdctl get -w json" or "consul kv export". The file
-'-' is standard input. kvctl checks the whole file before it writes, and writes nothing if
-a key exists with a different value, unless --overwrite is set.
+		Short: "Writes the keys of an export, a JSON file or a .env file to the cluster",
+		Long: `Reads the output of "kvctl export", "etcdctl get -w json" or "consul kv export", a JSON array
+of {"key": …, "value": …}, a flat JSON object, or a .env file. The file '-' is standard input.
+
+kvctl checks the whole file before it writes, and writes nothing if a key exists with a
+different value, unless --overwrite is set. A file without keys is an error.
 
 An import is not atomic. If it is interrupted, run it again to write the remaining keys.`,
 		Example: `  kvctl import app.jsonl
+  kvctl import .env --dest-prefix app/ --dry-run
   kvctl export app/ | kvctl import - --prefix app/ --dest-prefix staging/app/`,
 	}
 	var o keyspace.ImportOptions
 	var rename keyspace.Rename
 	fs := cmd.Flags()
 	fs.BoolVar(&o.Overwrite, "overwrite", false, "replace values that differ")
-	fs.BoolVar(&o.DryRun, "dry-run", false, "report what would be written, without changing any key")
+	fs.BoolVar(&o.DryRun, "dry-run", false, "list the keys that would be created (+) or overwritten (~), without changing any")
 	fs.StringVar(&rename.From, "prefix", "", "import only the keys with this prefix")
 	fs.StringVar(&rename.To, "dest-prefix", "", "replace --prefix with this prefix, which may be empty (default: the value of --prefix)")
 	return keyCommand(p, cmd, 1, func(args []string) error {
 		if !fs.Changed("dest-prefix") {
 			rename.To = rename.From
 		}
+		p.inputIsData = args[0] == "-"
 		s, err := p.prepareForData(cmd, lineView{})
 		if err != nil {
 			return err
@@ -107,6 +124,9 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 			return err
 		}
 		defer f.Close()
+		if f.Keys == 0 {
+			return cli.Fail(cli.ExitInvalidInput, keyspace.NoKeysError(inputName(args[0])))
+		}
 		if f.UnknownTTLs > 0 {
 			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n", prose.Plural(int(f.UnknownTTLs), "key"))
 		}
@@ -130,17 +150,27 @@ func runImport(ctx context.Context, p *program, c keyspace.Cluster, f *keyspace.
 	if r.Unknown > 0 {
 		text += fmt.Sprintf(", %d possibly written", r.Unknown)
 	}
+	var list strings.Builder
+	for _, d := range r.Keys {
+		list.WriteString(differenceLine(d))
+	}
 	switch {
 	case err != nil && r.Created+r.Overwritten+r.Unknown == 0:
-		p.warnf("No keys were written.\n")
+		p.warnf("%sNo keys were written.\n", &list)
 	case err != nil:
 		p.warnf("The import of %s is incomplete: %s. Once the error below is resolved, run it again to continue.\n", prose.Plural(int(f.Keys), "key"), text)
 	case o.DryRun:
-		return p.print(lineView{"Dry run: " + text + "\n", r})
+		return p.print(lineView{list.String() + "Dry run: " + text + "\n", r})
 	default:
 		return p.print(lineView{text + "\n", r})
 	}
 	return err
+}
+
+// differenceLine returns a key with the mark for its kind of change.
+func differenceLine(d keyspace.Difference) string {
+	marks := map[string]string{keyspace.Removed: "- ", keyspace.Added: "+ ", keyspace.Changed: "~ "}
+	return marks[d.Change] + browse.Escape(string(d.Key)) + "\n"
 }
 
 // diffOptions holds the flags of "diff".
@@ -159,10 +189,15 @@ func newDiffCommand(p *program) *cobra.Command {
 "kvctl import" can read. Keys are matched by what follows the prefix. The output marks a key
 with - if only <a> has it, + if only <b> has it, and ~ if its values differ.
 
-The exit code is 0 if there are no differences, 1 if there are, and 2 after an error.`,
+An export has the prefix that was exported, and another file has the prefix of the other side.
+To give a file its own prefix, which may be empty, write file:PATH:PREFIX.
+
+The exit code is 0 if there are no differences, 1 if there are, and 2 after an error. It is
+an error if both sides are empty, or if the prefix selects none of a file's keys.`,
 		Example: `  kvctl diff staging/ production/ --values
   kvctl diff app/ app/ --rev 1200
   kvctl diff file:app.jsonl app/
+  kvctl diff file:consul.json:cfg/ prod/cfg/
   kvctl diff '' '' --dest-endpoints http://10.1.0.1:2379`,
 	}
 	var o diffOptions
@@ -176,7 +211,7 @@ The exit code is 0 if there are no differences, 1 if there are, and 2 after an e
 	keyCommand(p, cmd, 2, func(args []string) error {
 		return runDiff(p, cmd, args, &o, func(d keyspace.Difference) error {
 			differs = true
-			text := map[string]string{keyspace.Removed: "- ", keyspace.Added: "+ ", keyspace.Changed: "~ "}[d.Change] + browse.Escape(string(d.Key)) + "\n"
+			text := differenceLine(d)
 			if o.values {
 				text += keyspace.DiffValues([]byte(d.Old), []byte(d.New))
 			}
@@ -195,6 +230,7 @@ The exit code is 0 if there are no differences, 1 if there are, and 2 after an e
 }
 
 func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keyspace.Difference) error) error {
+	p.inputIsData = slices.ContainsFunc(args, func(arg string) bool { return arg == "file:-" || strings.HasPrefix(arg, "file:-:") })
 	s, err := p.prepareForData(cmd, lineView{})
 	if err != nil {
 		return err
@@ -218,12 +254,15 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 		if side.Revision != 0 || i == 1 && len(o.endpoints) > 0 {
 			return fmt.Errorf("%s is a file, so it has no revision or endpoints to select", name)
 		}
+		name, side.Prefix, side.Exact = cutFilePrefix(name)
 		side.File, err = p.load(name, keyspace.Rename{})
 		if err != nil {
 			return err
 		}
 		defer side.File.Close()
-		side.Prefix = side.File.Prefix
+		if !side.Exact {
+			side.Prefix = side.File.Prefix
+		}
 	}
 	a, b := o.sides[0], o.sides[1]
 	return s.withKeys(func(ctx context.Context, c keyspace.Cluster) error {
@@ -245,34 +284,55 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 	})
 }
 
+// cutFilePrefix splits PATH:PREFIX, unless all of it is the name of a file.
+func cutFilePrefix(arg string) (path, prefix string, found bool) {
+	if _, err := os.Stat(arg); err == nil {
+		return arg, "", false
+	}
+	return strings.Cut(arg, ":")
+}
+
 func newEditCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "edit <key>",
 		Short: "Edits the value of a key in an editor",
 		Long: `Opens the value of a key in $VISUAL, $EDITOR or vi, and saves it with the same lease. If
 another client has changed the key in the meantime, kvctl writes nothing and keeps your edit
-in a file. If the value had no final newline, kvctl removes the one that editors add.`,
+in a file. If the value had no final newline, kvctl removes the one that editors add.
+If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 	}
 	return keyCommand(p, cmd, 1, func(args []string) error {
 		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
 			// The runtime directory is in memory, and only its user can read it.
 			saved, err := c.Edit(ctx, args[0], cmp.Or(p.getenv("TMPDIR"), p.getenv("XDG_RUNTIME_DIR")), p.runEditor)
 			if unsaved, ok := errors.AsType[*keyspace.UnsavedError](err); ok {
-				put := cli.Quote("kvctl", "put", args[0], "--file", unsaved.File)
-				if unsaved.Lease != 0 {
-					put += fmt.Sprintf(" --lease %x", unsaved.Lease)
-				}
-				return &cli.Error{Code: cli.ExitError, Err: err, Hint: "see the changes with \"kvctl history --diff\", save with \"" + put + "\", and then delete the file"}
+				return &cli.Error{Code: cli.ExitError, Err: err, Hint: unsavedHint(args[0], unsaved)}
 			}
 			if err != nil {
 				return err
 			}
-			if !saved {
+			if saved == nil {
 				return p.printLine("No changes")
+			}
+			if err := saved.BrokenJSON(); err != nil {
+				p.warnf("Warning: the value was saved, but is no longer valid JSON (%v)\n", err)
 			}
 			return p.printLine("OK")
 		})
 	})
+}
+
+// unsavedHint returns the commands that show the conflicting change, and that save the edit anyway.
+func unsavedHint(key string, unsaved *keyspace.UnsavedError) string {
+	put := []string{"kvctl", "put", "--file", unsaved.File}
+	if unsaved.Lease != 0 {
+		put = append(put, "--lease", fmt.Sprintf("%x", unsaved.Lease))
+	}
+	last := []string{key}
+	if strings.HasPrefix(key, "-") {
+		last = []string{"--", key}
+	}
+	return fmt.Sprintf(`see the changes with "kvctl history --diff %s", save with "%s %[1]s", and then delete the file`, cli.Quote(last...), cli.Quote(put...))
 }
 
 // runEditor opens a file in the user's editor.

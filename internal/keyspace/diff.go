@@ -2,6 +2,7 @@ package keyspace
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/hex"
 	"fmt"
@@ -20,6 +21,7 @@ type Side struct {
 	Cluster  Cluster
 	Revision int64 // in the cluster; 0 for the latest
 	Prefix   string
+	Exact    bool // the user gave this prefix for the file, so neither side inherits the other's
 }
 
 // Difference is a key that only one side has, or whose values differ.
@@ -38,9 +40,10 @@ const (
 
 // Diff visits the differences between two sides in key order, and stops at the first error from
 // visit. It matches keys by what follows their side's prefix, and compares only values. If either
-// side is a file, a side without a prefix uses the other side's prefix.
+// side is a file, a side without a prefix uses the other side's prefix. It is an error if that
+// leaves nothing to compare.
 func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
-	if (a.File != nil || b.File != nil) && (a.Prefix == "" || b.Prefix == "") {
+	if (a.File != nil || b.File != nil) && (a.Prefix == "" || b.Prefix == "") && !a.Exact && !b.Exact {
 		a.Prefix += b.Prefix
 		b.Prefix = a.Prefix
 	}
@@ -50,6 +53,12 @@ func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 	defer stopB()
 	x, errA, moreA := nextA()
 	y, errB, moreB := nextB()
+	if err := cmp.Or(a.checkSelection(moreA), b.checkSelection(moreB)); err != nil {
+		return err
+	}
+	if !moreA && !moreB {
+		return fmt.Errorf("nothing to compare: neither %q nor %q is the prefix of any key (to name a file, write file:PATH)", a.Prefix, b.Prefix)
+	}
 	for {
 		switch {
 		case errA != nil:
@@ -79,6 +88,14 @@ func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 			return err
 		}
 	}
+}
+
+// checkSelection returns an error if a file has keys, but the prefix has selected none.
+func (s Side) checkSelection(selected bool) error {
+	if selected || s.File == nil || s.File.Keys == 0 {
+		return nil
+	}
+	return fmt.Errorf("no key in the file has the prefix %q; its first key is %q, and file:PATH:PREFIX gives the file its own prefix", s.Prefix, s.File.span.From)
 }
 
 func (s Side) entries(ctx context.Context) iter.Seq2[entry, error] {

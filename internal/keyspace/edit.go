@@ -3,12 +3,14 @@ package keyspace
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"path"
 	"path/filepath"
 	"regexp"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -30,21 +32,21 @@ func (e *UnsavedError) Unwrap() error { return e.Err }
 
 // Edit writes a key's value to a private file below dir, calls editor, and saves the result with the
 // same lease unless the key has changed in the meantime. It creates the key if it does not exist.
-// It reports whether it wrote the key.
+// It returns the old and the new value if it wrote the key, and nil otherwise.
 //
 // The value may be secret, so Edit deletes the file and the editor's backups unless it returns an
 // UnsavedError.
-func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file string) error) (saved bool, err error) {
+func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file string) error) (saved *Difference, err error) {
 	kv, err := browse.Get(ctx, c, key, 0)
 	if err != nil && !errors.Is(err, browse.ErrNoKey) {
-		return false, err
+		return nil, err
 	}
 	if !browse.IsText(kv.GetValue()) {
-		return false, errors.New(`the value is binary, and an editor could damage it; use "kvctl get --raw" and "kvctl put --file"`)
+		return nil, errors.New(`the value is binary, and an editor could damage it; use "kvctl get --raw" and "kvctl put --file"`)
 	}
 	dir, err = os.MkdirTemp(dir, "kvctl-edit-")
 	if err != nil {
-		return false, err
+		return nil, err
 	}
 	defer func() {
 		if _, keep := errors.AsType[*UnsavedError](err); !keep {
@@ -54,29 +56,41 @@ func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file str
 	// The extension lets the editor recognize the syntax.
 	file := filepath.Join(dir, "value"+regexp.MustCompile(`^\.\w{1,10}$`).FindString(path.Ext(key)))
 	if err := os.WriteFile(file, kv.GetValue(), 0o600); err != nil {
-		return false, err
+		return nil, err
 	}
 	failure := editor(file)
 	value, err := os.ReadFile(file)
 	if err != nil {
-		return false, errors.Join(failure, err)
+		return nil, errors.Join(failure, err)
 	}
 	value = withoutAddedNewline(kv.GetValue(), value)
 	switch {
 	case bytes.Equal(value, kv.GetValue()):
-		return false, failure
+		return nil, failure
 	case len(value) == 0:
-		return false, errors.Join(failure, errors.New(`the file is empty, so the key was not changed; use "kvctl put" to store an empty value`))
+		return nil, errors.Join(failure, errors.New(`the file is empty, so the key was not changed; use "kvctl put" to store an empty value`))
 	case failure == nil:
 		// An interrupt that was meant for the editor must not cancel the write.
 		failure = c.swap(context.WithoutCancel(ctx), key, kv, value)
 	}
 	if failure == nil {
-		return true, nil
+		return &Difference{Key: browse.Key(key), Change: Changed, Old: string(kv.GetValue()), New: string(value)}, nil
 	}
 	// If this fails, the file merely keeps the editor's final newline.
 	_ = os.Truncate(file, int64(len(value)))
-	return false, &UnsavedError{Err: failure, File: file, Lease: kv.GetLease()}
+	return nil, &UnsavedError{Err: failure, File: file, Lease: kv.GetLease()}
+}
+
+// BrokenJSON returns the syntax error in the new value if the old value was a JSON object or array.
+func (d *Difference) BrokenJSON() error {
+	if strings.IndexAny(strings.TrimSpace(d.Old), "{[") != 0 || !json.Valid([]byte(d.Old)) {
+		return nil
+	}
+	err := json.Unmarshal([]byte(d.New), new(json.RawMessage))
+	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+		return fmt.Errorf("line %d: %w", 1+strings.Count(d.New[:max(syntax.Offset-1, 0)], "\n"), err)
+	}
+	return err
 }
 
 // withoutAddedNewline removes the final newline that most editors add, if the old value had none.

@@ -22,12 +22,13 @@ const (
 )
 
 // Export writes the keys with a prefix at a revision, or at the latest revision if that is 0. Only a
-// complete export ends with a trailer, so Load rejects the output of one that failed.
-func (c Cluster) Export(ctx context.Context, to io.Writer, prefix string, revision int64) error {
+// complete export ends with a trailer, so Load rejects the output of one that failed. It returns the
+// number of keys.
+func (c Cluster) Export(ctx context.Context, to io.Writer, prefix string, revision int64) (keys int, _ error) {
 	if revision == 0 {
 		now, err := c.get(ctx, browse.Prefix(prefix).From)
 		if err != nil {
-			return err
+			return 0, err
 		}
 		revision = now.Header.GetRevision()
 	}
@@ -35,7 +36,7 @@ func (c Cluster) Export(ctx context.Context, to io.Writer, prefix string, revisi
 	line := fmt.Appendf(nil, `{"format":%q,"version":%d,"revision":%d,`, formatName, formatVersion, revision)
 	line = append(appendField(line, "prefix", []byte(prefix)), "}\n"...)
 	_, failure := out.Write(line)
-	ttls, keys := map[int64]int64{}, 0
+	ttls := map[int64]int64{}
 	_, err := c.Scan(ctx, browse.Query{Interval: browse.Prefix(prefix), Revision: revision}, func(kv *mvccpb.KeyValue) bool {
 		line = appendField(append(line[:0], '{'), "key", kv.Key)
 		line = appendField(append(line, ','), "value", kv.Value)
@@ -53,10 +54,10 @@ func (c Cluster) Export(ctx context.Context, to io.Writer, prefix string, revisi
 		return failure == nil
 	})
 	if err != nil || failure != nil {
-		return errors.Join(err, failure)
+		return 0, errors.Join(err, failure)
 	}
 	fmt.Fprintf(out, `{"end":true,"keys":%d}`+"\n", keys) // Flush returns any error.
-	return out.Flush()
+	return keys, out.Flush()
 }
 
 // exportedTTL returns the remaining seconds of a lease. It returns at least 1 for a lease that

@@ -81,6 +81,11 @@ func Load(from io.Reader, rename Rename) (*File, error) {
 	return f, nil
 }
 
+// NoKeysError returns the error for importing a file that is valid but has no keys.
+func NoKeysError(name string) error {
+	return formatError(fmt.Errorf("%s has no keys, so there is nothing to import", name))
+}
+
 func spoolError(err error) error {
 	return fmt.Errorf("use a temporary file (TMPDIR selects its directory): %w", err)
 }

@@ -61,8 +61,68 @@ func TestFilesReadTheSameHoweverTheyWereSaved(t *testing.T) {
 	}
 }
 
+func TestHandwrittenFormatsReadTheSameHoweverTheyWereSaved(t *testing.T) {
+	want := []string{"count=1.50", "note=a \"b\" # größe\n$HOME /* c */", "url=http://h/#top", "void="}
+	const note = `"a \"b\" # größe\n$HOME /* c */"`
+	for _, text := range []string{
+		"[\n" + `{"key": "count", "value": 1.50}, // why` + "\n" + `{"value": ` + note + `, "key": "note"}, /* "why` + "\n**/" +
+			`{"Key": "url", "Value": "http://h/#top"}, {"key": "void", "value": ""}` + "\n]\n",
+		"// A comment\n{\n" + `"count": 1.50, # why` + "\n" + `"note": ` + note + ",\n" + `"url": "http://h/#top", "void": ""` + "\n}\n",
+		"count=1.50\nnote='a \"b\" # größe\n$HOME /* c */'\nurl=http://h/#top\nvoid=\n",
+		"export count = 1.50 # why\n\tnote=" + strings.Replace(note, "$", `\$`, 1) + " # it's\nurl=\"http://h/#top\"\nvoid= # none\n#url=old\n",
+	} {
+		crlf := strings.ReplaceAll(text, "\n", "\r\n")
+		for name, variant := range map[string]string{
+			"plain": text, "byte order mark": "\ufeff" + text, "CRLF": crlf, "no final newline": strings.TrimSpace(text),
+			"blank lines": "\n \n" + text + "\n\t\n", "comments": strings.Repeat("# {\"a\": it's\n", 1000) + text + "# end",
+			"UTF-16": testkit.Value(unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(crlf))(t),
+		} {
+			if got, err := contents(variant, Rename{}); err != nil || !slices.Equal(got, want) {
+				t.Errorf("%s of %s: %q, %v", name, text, got, err)
+			}
+		}
+	}
+}
+
+func TestAFlatObjectMayUseTheFieldNamesOfOtherFormats(t *testing.T) {
+	got, err := contents(`{"header": "h", "kvs": "k", "count": 2, "format": "json", "value": true}`, Rename{})
+	if err != nil || !slices.Equal(got, []string{"count=2", "format=json", "header=h", "kvs=k", "value=true"}) {
+		t.Errorf("%q, %v", got, err)
+	}
+}
+
+func TestAnUnknownFormatIsRejectedWithTheAcceptedOnes(t *testing.T) {
+	for _, text := range []string{
+		"host: db\n", "[db]\nhost=h\n", "6b6579 76616c7565\n", "key,value\na,1\n", "//A=1\n", "flask==3.0\n", `[1, 2]`, `[["a", "1"]]`, `{'a': '1'}`,
+		`{"action":"get","node":{"dir":true}}`, `[{"name":"a","value":"1"}]`, `{"name":"a"}` + "\n" + `{"name":"a"}`,
+	} {
+		if got, err := contents(text, Rename{}); err == nil || !strings.Contains(err.Error(), "a flat JSON object, and a .env file") {
+			t.Errorf("%s: %q, %v", text, got, err)
+		}
+	}
+}
+
+func TestADoubtfulFileIsReadWithAWarning(t *testing.T) {
+	for text, want := range map[string]string{
+		`{"key":"YS8x","value":"dg=="}` + "\n" + `{"key":"YS8y","value":"/w=="}`: "the keys look like base64",
+		`[{"key":"a/1","value":"ZGI="},{"key":"a/2","value":""}]`:                "the values look like base64",
+		`{"key":"k","value":"v","host":"h"}`:                                     `its field "host" is ignored`,
+		`[{"key":"k","value":"v","enabled":false}]`:                              `its field "enabled" is ignored`,
+		`A="C:\new"`: "read as a line break",
+		`{"host":"prod","port":5432,"user":"root"}`:                              "",
+		header + `{"key":"a/1","value":"ZGI="}` + "\n" + `{"end":true,"keys":1}`: "",
+		entryLines: "", consulFile: "", etcdctlFile: "",
+	} {
+		f := testkit.Value(Load(strings.NewReader(text), Rename{}))(t)
+		f.Close()
+		if got := strings.Join(f.Warnings, "\n"); !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%s: %q, want %q", text, got, want)
+		}
+	}
+}
+
 func TestATruncatedFileIsRejected(t *testing.T) {
-	for _, text := range []string{exportFile, consulFile, etcdctlFile} {
+	for _, text := range []string{exportFile, consulFile, etcdctlFile, `{"a": 12, "b": "c"}` + "\n"} {
 		for n := range len(text) - 1 {
 			if got, err := contents(text[:n], Rename{}); err == nil {
 				t.Errorf("%q is read as %q", text[:n], got)
@@ -77,7 +137,7 @@ func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
 		{"\n", "the file is empty"},
 		{many + "\n{oops}\n" + many, "line 1002: invalid JSON"},
 		{many + `{"key":"k","value":"` + "\xe4" + `"}` + "\n", "line 1001: the text is not valid UTF-8"},
-		{entryLines + `{"key":"k","value":42}`, `line 3: the field "value" cannot be a JSON number`},
+		{entryLines + `{"key":"k","value":[42]}`, `line 3: the field "value" cannot be a JSON array`},
 		{`{"key":"k","value":"\uFFFD\ud83d\ude00"}` + "\n" + `{"key":"l","value":"\ufffd\udce4"}`, "line 2: a string has an unpaired surrogate"},
 		{`{"key":"k","vaule":"v"}`, `line 1: an entry needs either "value"`},
 		{`{"key":"","value":"v"}`, "line 1: the key is missing or empty"},
@@ -92,7 +152,24 @@ func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
 		{`{"key":"aw==","mod_revision":2,"value":"dg==","lease":7}`, "line 1: this entry comes from etcdctl or Consul"},
 		{`{"key":"k","flags":0,"value":"dg=="}`, "line 1: this entry comes from etcdctl or Consul"},
 		{`{"header":{},"kvs":[{"key":"aw==","value":"dg=="}],"more":true,"count":4}`, "the response is incomplete"},
-		{`[{"key":"k","value":"text"}]`, "line 1, entry 1: an array must come from"},
+		{`[{"key":"k","flags":0,"value":"dg=="},{"key":"l","value":"dg=="}]`, `line 1, entry 2: only some entries have "flags"`},
+		{`[{"key":"aw==","mod_revision":2,"value":"dg=="}]`, "this entry comes from etcdctl or Consul"},
+		{"{\"a\": \"1\",\n\"b\": null}", `line 2: the value of "b" is null or nested`},
+		{"{\"a\": \"1\",\n\"a\": \"2\"}", `line 2: the key "a" has a different value at line 1`},
+		{`{"a\udce4": "1"}`, "is not valid text"},
+		{`{"a": 1 / 2}`, "invalid JSON"},
+		{`{"a": "1"} /* {"b": "2"}`, "the file is truncated"},
+		{`{"host": "h", "key": "secret"}`, "jq to_entries"},
+		{"A='1\n2'\nB=${A}", "line 3: the value of B: kvctl does not expand variables"},
+		{`A="pa$word"`, "does not expand variables"},
+		{`A="C:\temp"`, "a backslash must precede"},
+		{"A=1\\\nB=2", "it ends with a backslash"},
+		{"A=\"1\nB=\"2\"", "line 1: the value of A: text follows the closing quote"},
+		{"A='1\nB=2", "the closing quote is missing"},
+		{"A=“1”", "it begins with a curly quote"},
+		{"A=1\u00a0", "no-break space"},
+		{"A=1\nB=\xe4", "line 2: the text is not valid UTF-8"},
+		{"A=1\nA=2", `line 2: the key "A" has a different value at line 1`},
 	} {
 		if _, err := contents(c.text, Rename{}); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("got %v, want %s", err, c.want)

@@ -26,7 +26,10 @@ type History struct {
 
 // History visits the versions and deletions of a key, oldest first, from the last compaction to the
 // current revision. It stops at the first error from visit.
-func (c Cluster) History(ctx context.Context, key string, visit func(*mvccpb.Event) error) (History, error) {
+//
+// visit also receives the first revision at which the event can be read. For the version that a
+// compaction has kept, that is the revision of the compaction, not the version's own.
+func (c Cluster) History(ctx context.Context, key string, visit func(e *mvccpb.Event, readable int64) error) (History, error) {
 	now, err := c.get(ctx, key)
 	if err != nil {
 		return History{}, err
@@ -64,7 +67,7 @@ func (c Cluster) History(ctx context.Context, key string, visit func(*mvccpb.Eve
 type replay struct {
 	cluster Cluster
 	key     string
-	visit   func(*mvccpb.Event) error
+	visit   func(e *mvccpb.Event, readable int64) error
 	until   int64 // the last revision of interest
 	exists  bool  // the key exists, so its last event is at revision r.until
 	seen    int64 // the revision of the last event that was visited
@@ -76,7 +79,7 @@ func (r *replay) deliver(e *mvccpb.Event) error {
 		return nil
 	}
 	r.seen = e.Kv.ModRevision
-	return r.visit(e)
+	return r.visit(e, max(e.Kv.ModRevision, r.history.Compacted))
 }
 
 // watch delivers events until the history is complete, or returns the revision of a compaction that

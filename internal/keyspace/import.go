@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -40,6 +41,8 @@ type ImportResult struct {
 	Expired     int64 `json:"expired"`   // skipped, because their lease had expired
 	// Unknown counts keys that may have been written, because their request failed without a clear outcome.
 	Unknown int64 `json:"unknown,omitempty"`
+	// Keys lists what a dry run would write, in key order and without the values.
+	Keys []Difference `json:"keys,omitempty"`
 }
 
 func (r *ImportResult) add(other ImportResult) {
@@ -80,11 +83,12 @@ func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportRe
 		return ImportResult{}, err
 	}
 	plan := im.result
+	slices.SortFunc(plan.Keys, func(a, b Difference) int { return cmp.Compare(a.Key, b.Key) })
 	if plan.Overwritten > 0 && f.KeysOnly {
 		return ImportResult{}, fmt.Errorf("the file has no values, as from etcdctl with --keys-only, so it would erase the value of %q; export the keys again with their values", im.conflict.key)
 	}
 	if plan.Overwritten > 0 && !o.Overwrite {
-		return ImportResult{}, fmt.Errorf("%w (%s in total)", conflictError(im.conflict), prose.Plural(int(plan.Overwritten), "such key"))
+		return ImportResult{Keys: plan.Keys}, fmt.Errorf("%w (%s in total)", conflictError(im.conflict), prose.Plural(int(plan.Overwritten), "such key"))
 	}
 	if plan.Created+plan.Overwritten == 0 {
 		return plan, nil
@@ -247,6 +251,13 @@ func (im *importer) check(ctx context.Context, batch []entry) (err error) {
 		if !im.result.classify(e, current[i]) {
 			continue
 		}
+		if im.options.DryRun {
+			d := Difference{Key: browse.Key(strings.Clone(e.key)), Change: Added} // e.key shares memory with the value.
+			if current[i] != nil {
+				d.Change = Changed
+			}
+			im.result.Keys = append(im.result.Keys, d)
+		}
 		if e.size() > im.largest.size() {
 			im.largest = e
 		}
@@ -358,7 +369,7 @@ func (im *importer) leaseFor(ctx context.Context, e entry) (clientv3.LeaseID, er
 	if e.ttl == noLease {
 		return clientv3.NoLease, nil
 	}
-	id := cmp.Or(e.lease, -e.at.Line) // An entry with only a TTL gets a lease of its own.
+	id := cmp.Or(e.lease, -e.at.Line-e.at.Entry) // An entry with only a TTL gets a lease of its own.
 	im.leaseMu.Lock()
 	defer im.leaseMu.Unlock()
 	if lease, ok := im.leases[id]; ok {

@@ -1,14 +1,14 @@
 package keyspace
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -20,14 +20,16 @@ import (
 // maxEntryBytes limits the JSON text of one entry, so that a missing quote cannot exhaust memory.
 const maxEntryBytes = 64 << 20
 
-// parser reads the entries of an export, of "etcdctl get -w json" or of "consul kv export".
+// parser reads the entries of a file in any format that detect knows.
 type parser struct {
-	input     *lineCounter
-	decoder   *json.Decoder
-	add       func(entry) error
-	at        position // of the value that is being read
-	source    Origin
-	hasValues bool // an entry from etcdctl had a value
+	input        *lineCounter
+	decoder      *json.Decoder
+	add          func(entry) error
+	at           position // of the value that is being read
+	source       Origin
+	hasValues    bool // an entry from etcdctl had a value
+	fromConsul   bool // the first entry of an array had flags
+	keys, values base64Guess
 }
 
 // Origin is what a file says about its keys, other than the entries.
@@ -37,46 +39,71 @@ type Origin struct {
 	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
 	// KeysOnly means that the file comes from etcdctl and has no value at all, as with --keys-only.
 	KeysOnly bool
+	Warnings []string // where the file may mean something other than what was read
 }
 
 // parse passes each entry of a file to add. An error names the position and the cause.
 func parse(from io.Reader, add func(entry) error) (Origin, error) {
-	input := bufio.NewReaderSize(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)), 64<<10)
-	start, err := input.Peek(4096)
-	rest := io.Reader(input)
-	if err != nil { // Peek has consumed the error, so deliver it after the text.
-		rest = io.MultiReader(bytes.NewReader(start), failingReader{err})
+	// The transforming reader repeats its error, so the parser sees any error that detect has met.
+	kind, text, first := detect(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)))
+	if kind != dotenvFormat {
+		text = &uncommenter{from: text}
 	}
-	p := &parser{input: &lineCounter{from: rest}, add: add}
+	p := &parser{input: &lineCounter{from: text}, add: add}
 	p.decoder = json.NewDecoder(p.input)
-	switch {
-	case bytes.HasPrefix(bytes.TrimSpace(start), []byte("[")):
-		err = p.document(func() error { return p.array(p.consulEntry) })
-	case regexp.MustCompile(`^\s*\{\s*"(header|kvs|count)"\s*:`).Match(start):
+	var err error
+	switch kind {
+	case dotenvFormat:
+		err = p.dotenv()
+	case arrayFormat:
+		err = p.document(func() error { return p.array(p.arrayEntry) })
+	case etcdctlFormat:
 		err = p.document(p.etcdctlResponse)
-	default:
-		err = p.export()
+	case flatFormat:
+		err = p.flatObject()
+	case entriesFormat:
+		err = p.export(first)
 	}
 	if err != nil {
 		return Origin{}, fmt.Errorf("%s: %w", p.at, explain(err))
 	}
+	const remedy = " look like base64, but are not decoded; if they come from etcdctl or Consul, import that tool's whole output"
+	if p.keys.likely() {
+		p.warn("the keys" + remedy)
+	} else if p.values.likely() {
+		p.warn("the values" + remedy)
+	}
 	return p.source, nil
 }
 
-type failingReader struct{ err error }
+// warn records a warning, unless it is a repetition or there are many already.
+func (p *parser) warn(text string) {
+	const maxWarnings = 10
+	if len(p.source.Warnings) < maxWarnings && !slices.Contains(p.source.Warnings, text) {
+		p.source.Warnings = append(p.source.Warnings, text)
+	}
+}
 
-func (r failingReader) Read([]byte) (int, error) { return 0, r.err }
+// warnOfUnknownFields names the fields of an entry that are not imported.
+func (p *parser) warnOfUnknownFields(fields map[string]json.RawMessage) {
+	known := []string{"key", "key_base64", "value", "value_base64", "lease", "ttl"}
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
+		if !slices.Contains(known, strings.ToLower(name)) {
+			p.warn(fmt.Sprintf(`an object with the field "key" is one entry, so its field %q is ignored`, name))
+		}
+	}
+}
 
 // explain replaces the errors of the decoders with ones that do not mention Go's types.
 func explain(err error) error {
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		if wrong.Field == "" {
-			return fmt.Errorf("expected a JSON object, but found a JSON %s", wrong.Value)
+			return formatError(fmt.Errorf("expected a JSON object, but found a JSON %s", wrong.Value))
 		}
-		return fmt.Errorf("the field %q cannot be a JSON %s", wrong.Field, wrong.Value)
+		return formatError(fmt.Errorf("the field %q cannot be a JSON %s", wrong.Field, wrong.Value))
 	}
 	if _, ok := errors.AsType[*json.SyntaxError](err); ok {
-		return fmt.Errorf(`invalid JSON (%w); expected the output of "kvctl export", "etcdctl get -w json" or "consul kv export"`, err)
+		return formatError(fmt.Errorf("invalid JSON (%w)", err))
 	}
 	if _, ok := errors.AsType[base64.CorruptInputError](err); ok {
 		return fmt.Errorf("a key or value is not valid base64: %w", err)
@@ -152,11 +179,16 @@ type exportLine struct {
 }
 
 // strictString is a JSON string that is valid Unicode. encoding/json would silently replace an unpaired
-// surrogate, which is how Python's "surrogateescape" writes a byte that is not UTF-8.
+// surrogate, which is how Python's "surrogateescape" writes a byte that is not UTF-8. A number or a
+// Boolean stands for its text, exactly as the file spells it.
 type strictString string
 
 // UnmarshalJSON implements json.Unmarshaler.
 func (t *strictString) UnmarshalJSON(raw []byte) error {
+	if bytes.IndexAny(raw, "-0123456789tf") == 0 {
+		*t = strictString(raw)
+		return nil
+	}
 	if raw[0] == '"' && bytes.IndexByte(raw, '\\') < 0 {
 		*t = strictString(raw[1 : len(raw)-1])
 		return nil
@@ -171,25 +203,27 @@ func (t *strictString) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// export reads entries, which may be enclosed in headers and trailers.
-func (p *parser) export() error {
+// export reads entries, which may be enclosed in headers and trailers. It is given the fields of the
+// first object.
+func (p *parser) export(first map[string]json.RawMessage) error {
 	const unfinished = "the export has no trailer, so it is truncated or did not finish; export it again, or, if you filtered it, delete its first line"
 	var keys, headers int64
 	open := false // a header has no trailer yet
-	for empty := true; ; empty = false {
+	for {
 		p.more()
 		var line exportLine
 		err := p.decoder.Decode(&line)
 		switch {
-		case errors.Is(err, io.EOF) && empty:
-			return errors.New("the file is empty")
 		case open && (errors.Is(err, io.EOF) || line.Format != ""):
 			return errors.New(unfinished)
 		case errors.Is(err, io.EOF):
+			if headers == 0 && keys == 1 { // The file might be meant as a flat object.
+				p.warnOfUnknownFields(first)
+			}
 			return nil
 		case err != nil:
 			return err
-		case line.Format != "":
+		case line.Format != "" && line.Key == nil:
 			if line.Format != formatName || line.Version != formatVersion {
 				return fmt.Errorf("the file has version %d of the format %q, but this kvctl reads version %d of %q", line.Version, line.Format, formatVersion, formatName)
 			}
@@ -198,6 +232,7 @@ func (p *parser) export() error {
 				p.source.Prefix = line.Prefix + string(line.PrefixBase64)
 			}
 			open, keys = true, 0
+			p.keys.refuted, p.values.refuted = true, true
 			headers++
 		case line.End && line.Keys != keys:
 			return fmt.Errorf("the export had %d keys, but the file has %d; if you edited it, delete its first and last lines", line.Keys, keys)
@@ -220,13 +255,15 @@ func (p *parser) exportEntry(line *exportLine) error {
 	case line.Lease != nil && !isText:
 		return errors.New(`the field "lease" must be a string`)
 	case (line.Key == nil) == (line.KeyBase64 == nil):
-		return errors.New(`an entry needs either "key" or "key_base64"`)
+		return formatError(errors.New(`an entry needs either "key" or "key_base64"`))
 	case (line.Value == nil) == (line.ValueBase64 == nil):
-		return errors.New(`an entry needs either "value" or "value_base64"`)
+		return formatError(errors.New(`an entry needs either "value" or "value_base64" (convert a flat object that has a field "key" with jq to_entries)`))
 	case lease != "" && line.TTL == nil, line.TTL != nil && *line.TTL < 0:
 		return errors.New(`an entry with a lease needs a "ttl" of 0 or more seconds`)
 	}
 	e := entry{key: textOr(line.Key, line.KeyBase64), value: textOr(line.Value, line.ValueBase64), ttl: noLease}
+	p.keys.add(textOr(line.Key, nil))
+	p.values.add(textOr(line.Value, nil))
 	for !strings.HasPrefix(e.key, p.source.Prefix) { // The file was edited.
 		p.source.Prefix = p.source.Prefix[:len(p.source.Prefix)-1]
 	}
@@ -294,62 +331,4 @@ func (p *parser) array(readEntry func() error) error {
 		p.at.Entry++
 		return readEntry()
 	})
-}
-
-func (p *parser) consulEntry() error {
-	var e struct {
-		Key   string          `json:"key"`
-		Flags *uint64         `json:"flags"`
-		Value json.RawMessage `json:"value"`
-	}
-	if err := p.decoder.Decode(&e); err != nil {
-		return err
-	}
-	// Without this check, text in any other array of keys and values might be decoded as base64.
-	if e.Flags == nil || e.Value == nil {
-		return errors.New(`an array must come from "consul kv export", whose entries have "key", "flags" and "value"`)
-	}
-	var value []byte
-	if err := json.Unmarshal(e.Value, &value); err != nil {
-		return fmt.Errorf("the value of %q is not a string in base64", e.Key)
-	}
-	if *e.Flags != 0 {
-		p.source.DroppedFlags++
-	}
-	return p.emit(entry{key: e.Key, value: string(value), ttl: noLease})
-}
-
-func (p *parser) etcdctlResponse() error {
-	return p.enclosed('{', func() error {
-		name, err := p.decoder.Token()
-		if err != nil {
-			return err
-		}
-		if name == "kvs" {
-			return p.array(p.etcdctlEntry)
-		}
-		var value json.RawMessage
-		err = p.decoder.Decode(&value)
-		if name == "more" && string(value) == "true" {
-			return errors.New(`the response is incomplete ("more":true); run etcdctl without --limit, or remove that field to import only these keys`)
-		}
-		return err
-	})
-}
-
-func (p *parser) etcdctlEntry() error {
-	var e struct {
-		Key   []byte      `json:"key"`
-		Value []byte      `json:"value"`
-		Lease json.Number `json:"lease"` // The JSON gateway quotes it.
-	}
-	if err := p.decoder.Decode(&e); err != nil {
-		return err
-	}
-	if e.Lease != "" && e.Lease != "0" {
-		p.source.UnknownTTLs++
-	}
-	p.hasValues = p.hasValues || len(e.Value) > 0
-	p.source.KeysOnly = !p.hasValues
-	return p.emit(entry{key: string(e.Key), value: string(e.Value), ttl: noLease})
 }

@@ -123,7 +123,7 @@ func TestAnExportThatMeetsACompactionCannotBeImported(t *testing.T) {
 		return nil
 	}
 	var out strings.Builder
-	err := s.cluster().Export(t.Context(), &out, "", 5)
+	_, err := s.cluster().Export(t.Context(), &out, "", 5)
 	if !errors.Is(err, browse.ErrCompacted) || out.Len() == 0 {
 		t.Fatalf("wrote %d bytes: %v", out.Len(), err)
 	}

@@ -132,7 +132,9 @@ func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
 			s.want(`kvctl del app/a; kvctl put app/a 3; kvctl history app/a --diff`, 0,
 				`(?s)revision 2 created.*revision 3 changed.*\n-1\n\+2\nrevision 7 deleted.*revision 8 created 6 B 3\n`)
 			s.want(`{ kvctl compaction 4; kvctl del app/a; kvctl put other p; } >log; kvctl history app/a`, 0,
-				`^revision 3 changed 6 B 2\nrevision 7 deleted\nrevision 8 created 6 B 3\nrevision 9 deleted\n$`)
+				`^revision 4 changed 6 B 2 \(unchanged since 3\)\nrevision 7 deleted\nrevision 8 created 6 B 3\nrevision 9 deleted\n$`)
+			s.want(`for r in $(kvctl history app/a | grep -v deleted | cut -d' ' -f2); do kvctl get app/a --rev $r --raw; done`, 0, `^23$`)
+			s.want(`kvctl history app/a -w json`, 0, `^{.*"revision":"3",.*"readable_revision":"4"`)
 			s.want(`kvctl history app/db/host`, 0, `^revision 4 created 12 B h\n$`)
 			s.want(`kvctl export app/ --rev 2`, 1, `revision 2 was compacted`)
 			checkLocks(s)
@@ -185,7 +187,7 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		}
 		file(`{"key":"z","value":"new"}` + "\n" + `{"key":"gone","value":"","lease":"7","ttl":0}`)
 		s.want(`kvctl import f`, 1, `line 2: the key "z" exists with a different value`)
-		s.want(`kvctl import f --overwrite --dry-run`, 0, `^Dry run: 1 created, 1 overwritten, 0 unchanged, 1 skipped`)
+		s.want(`kvctl import f --overwrite --dry-run`, 0, `^\+ a\n~ z\nDry run: 1 created, 1 overwritten, 0 unchanged, 1 skipped`)
 		s.want(`kvctl get '' --prefix -w fields`, 0, `"Revision" : 2\n`)
 		s.want(`kvctl import f --overwrite; kvctl get '' --prefix`, 0, `\na\n1\nz\nnew\n$`)
 		s.want(`kvctl get z -w json | kvctl import - --dest-prefix copy/; kvctl get copy/z --raw`, 0, `\nnew$`)
@@ -197,6 +199,27 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		s.want(`kvctl diff a a --rev -1`, 2, `-1 is not a revision`)
 		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
 	}
+}
+
+func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
+	s.want(`echo '[{"key":"cfg/host","flags":0,"value":"ZGI="}]' >consul.json; echo host=db >.env; echo host=db >a:b`, 0, ``)
+	s.want(`kvctl diff file:consul.json prod/cfg/`, 2, `no key in the file has the prefix "prod/cfg/"; its first key is "cfg/host"`)
+	s.want(`kvctl diff /cfg/ file:consul.json`, 2, `no key in the file has the prefix "/cfg/"`)
+	s.want(`kvctl diff old.jsonl new.jsonl`, 2, `nothing to compare`)
+	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/`, 1, `^- cfg/host\n$`)
+	s.want(`kvctl export prod/ >empty.jsonl`, 0, `the export is empty`)
+	s.want(`kvctl import empty.jsonl`, 3, `empty.jsonl has no keys`)
+	for _, text := range []string{`[]`, `{}`, `{"header":{"title":"t"}}`, `# comment`} {
+		s.want(`echo '`+text+`' | kvctl import -`, 3, `standard input has no keys`)
+	}
+	s.want(`kvctl import .env --dest-prefix prod/cfg/ --dry-run -w json`, 0, `^{"created":1,.*"keys":\[{"key":"prod/cfg/host","change":"added"}\]}\n$`)
+	s.want(`kvctl import .env --dest-prefix prod/cfg/`, 0, `^1 created`)
+	s.want(`kvctl diff file:consul.json:cfg/ prod/cfg/ && kvctl diff file:-: prod/cfg/ <.env && kvctl diff file:a:b file:.env`, 0, `^$`)
+	s.want(`kvctl diff file:empty.jsonl prod/`, 1, `^\+ prod/cfg/host\n$`)
+	s.want(`kvctl get prod/cfg/host -w json | sed 's/.*\("key":"[^"]*"\).*/{\1,"value":""}/' | kvctl import - --dry-run`, 0, `keys look like base64`)
+	s.want(`echo '[{"key":"t/1","value":"","ttl":1000},{"key":"t/2","value":"","ttl":9000}]' | kvctl import -; kvctl lease list`, 0, `found 2 leases`)
 }
 
 func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
@@ -304,6 +327,7 @@ func TestEditAndExactBytes(t *testing.T) {
 	s.want(`kvctl put k blue --lease $(kvctl lease grant 3000 | cut -d' ' -f2); EDITOR='echo blue >' kvctl edit k`, 0, `No changes`)
 	s.want(`EDITOR='echo green >' kvctl edit k; kvctl export k`, 0, `"value":"green","lease"`)
 	s.want(`EDITOR='echo new >' kvctl edit n; kvctl get n --raw`, 0, `^OK\nnew$`)
+	s.want(`kvctl put j '{}'; EDITOR='echo { >' kvctl edit j; kvctl get j --raw`, 0, `no longer valid JSON \(line 1: .*\nOK\n{$`)
 	s.want(`EDITOR=false kvctl edit k; ls`, 0, `the editor "false" failed.*\nempty\nin\n$`)
 	s.want(`EDITOR='"$KVCTL" put k theirs; echo mine >' kvctl edit k`, 1, `another client changed .* your edit is in `)
 	s.want(`kvctl get k --raw; cat kvctl-edit-*/value; stat -c ' %a' kvctl-edit-*`, 0, `^theirsmine 700\n$`)

@@ -68,6 +68,17 @@ func TestThePasswordOfAUserIsAskedFor(t *testing.T) {
 	if code, text := s.end(); code == 0 || !strings.Contains(text, "Hint: check the user name and password") {
 		t.Errorf("exit code %d:\n%q", code, text)
 	}
+	// Both ends of a pipe ask on the terminal, one after the other.
+	script := `"$0" --user root export a | "$0" --user root import - --dest-prefix copy/`
+	s = open(t, oracle.Binary{Path: "/bin/sh"}, 80, "-c", "export KVCTL_ENDPOINTS="+m.ClientURL+"; "+script, kvctl.Path)
+	for range 2 {
+		s.expect("Password: ")
+		s.hidden()
+		s.typed("geheim\n")
+	}
+	if text := s.mustEnd(); !strings.Contains(text, "1 created") || strings.Contains(text, "geheim") {
+		t.Errorf("on the screen:\n%q", text)
+	}
 	// Who does not say who asks is told how to.
 	s = open(t, kvctl, 80, "get", "a", "--endpoints", m.ClientURL)
 	if code, text := s.end(); code == 0 || !strings.Contains(text, "use --user") {
