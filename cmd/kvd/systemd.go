@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -26,12 +27,15 @@ Usage:
   kvd systemd sync-sockets UNIT
   kvd systemd after-stop UNIT
   kvd systemd check UNIT [flags]
+  kvd systemd check-reload
   kvd systemd serve
 
 Available Commands:
   after-stop     Closes the sockets if the service is going to stay stopped
   check          Checks the configuration and the running member's data
-  generate       Writes the socket units' addresses from /etc/kvd/*.toml to DIR
+  check-reload   Fails if the process $MAINPID cannot load its configuration
+  generate       Writes the socket units' addresses from /etc/kvd/*.toml, and
+                 the services' hooks, to DIR
   serve          Checks or restarts a member's systemd unit when the member
                  asks; reads the request from a socket on standard input
   sync-sockets   Before a start, reopens sockets whose addresses have changed
@@ -54,7 +58,9 @@ func runSystemd(args []string, out, errs io.Writer) int {
 	case command == "generate":
 		err = generateUnits(args[1])
 	case command == "after-stop":
-		err = service.AfterStop(ctx, os.Getenv("EXIT_CODE"))
+		err = units.RequestAfterStop(ctx)
+	case command == "check-reload":
+		err = checkReload(os.Getenv("MAINPID"), out)
 	default:
 		var reopened []string
 		if reopened, err = service.SyncSockets(ctx); err == nil && reopened != nil {
@@ -74,7 +80,7 @@ func parseSystemdArgs(args []string) (command string, service units.Service, err
 		command = args[0]
 	}
 	switch {
-	case command == "serve" && len(args) == 1, command == "generate" && len(args) == 2:
+	case (command == "serve" || command == "check-reload") && len(args) == 1, command == "generate" && len(args) == 2:
 	case command == "check" && len(args) >= 2, (command == "sync-sockets" || command == "after-stop") && len(args) == 2:
 		service, err = units.ParseService(args[1])
 	default:
@@ -88,7 +94,44 @@ func generateUnits(dir string) error {
 	if err != nil {
 		return err
 	}
-	return units.Generate(dir, binary)
+	err = units.Generate(dir, binary)
+	if err != nil {
+		logToKernel(err.Error())
+	}
+	return err
+}
+
+// logToKernel writes errors to the kernel's log, which is a generator's only way into the journal.
+func logToKernel(text string) {
+	kmsg, err := os.OpenFile("/dev/kmsg", os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return // A container has no such device.
+	}
+	defer kmsg.Close()
+	const daemonError = 3<<3 | 3 // the syslog facility and level
+	for line := range strings.SplitSeq(text, "\n") {
+		fmt.Fprintf(kmsg, "<%d>%s[%d]: %s\n", daemonError, generatorName, os.Getpid(), line)
+	}
+}
+
+// checkReload loads the configuration as the daemon with the given process ID does after SIGHUP. It
+// takes the flags from that process, because a drop-in may have changed ExecStart=.
+func checkReload(pid string, out io.Writer) error {
+	line, err := os.ReadFile(filepath.Join("/proc", pid, "cmdline"))
+	args := strings.Split(strings.TrimSuffix(string(line), "\x00"), "\x00")
+	switch name := filepath.Base(args[0]); {
+	case err == nil && name == "kvd":
+		_, err = load(args[1:])
+	case err == nil && name == "etcd":
+		_, err = config.LoadAsEtcd(args[1:], os.Environ(), os.ReadFile)
+	default:
+		fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; see the member's log")
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("the configuration is invalid, so the previous one stays in effect:\n%w", err)
+	}
+	return nil
 }
 
 // checkAsService runs "kvd config check" in a process that systemd has started with the service's

@@ -30,8 +30,15 @@ func (s Service) Check(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return s.CheckWith(ctx, fmt.Sprintf("[Service]\nEnvironment=%s=%s \"%s=%s\"\n",
+	output, err := s.CheckWith(ctx, fmt.Sprintf("[Service]\nEnvironment=%s=%s \"%s=%s\"\n",
 		pidVariable, running.Get("MainPID"), uidVariable, running.Get("UID")))
+	if err != nil {
+		return output, err
+	}
+	if err := s.checkRestrictions(ctx); err != nil { // Without D-Bus, the service's user could not check them.
+		return "", err
+	}
+	return output, nil
 }
 
 // CheckWith is like Check, for the service as it would be with an additional drop-in. It assumes

@@ -47,9 +47,8 @@ func (s Service) readSocket(name string) socketUnit {
 
 // applySocketFile applies the settings of one file to a socket unit.
 func (s Service) applySocketFile(u *socketUnit, file string, packaged bool) {
-	text, _ := os.ReadFile(s.root + file) // systemd also ignores unreadable files.
 	_, instance, _ := strings.Cut(strings.TrimSuffix(u.name, ".socket"), "@")
-	for _, setting := range systemd.ParseUnit(string(text)) {
+	for _, setting := range s.settings(file) {
 		value := strings.ReplaceAll(setting.Value, "%i", instance)
 		switch setting.Section + "." + setting.Name {
 		case "Socket.Service":
@@ -72,15 +71,21 @@ func (s Service) applySocketFile(u *socketUnit, file string, packaged bool) {
 // User returns the name of the user that the service runs as. It returns "" if the service is not
 // installed or sets no user.
 func (s Service) User() (name string) {
-	for _, file := range s.unitFiles(s.unit()) {
-		text, _ := os.ReadFile(s.root + file) // systemd also ignores unreadable files.
-		for _, setting := range systemd.ParseUnit(string(text)) {
-			if setting.Section == "Service" && setting.Name == "User" {
-				name = setting.Value
-			}
+	for _, setting := range s.settings(s.unitFiles(s.unit())...) {
+		if setting.Section == "Service" && setting.Name == "User" {
+			name = setting.Value
 		}
 	}
 	return name
+}
+
+// settings returns the settings in unit files, in order.
+func (s Service) settings(files ...string) (all []systemd.Setting) {
+	for _, file := range files {
+		text, _ := os.ReadFile(s.root + file) // systemd also ignores unreadable files.
+		all = append(all, systemd.ParseUnit(string(text))...)
+	}
+	return all
 }
 
 // unitFiles returns a unit's file followed by its drop-ins, in the order in which systemd applies
@@ -132,6 +137,29 @@ func (s Service) enabled(socket string) bool {
 	return slices.ContainsFunc([]string{adminDir, runtimeDir}, func(dir string) bool {
 		return slices.Contains(s.list(filepath.Join(dir, "sockets.target.wants"), ".socket"), socket)
 	})
+}
+
+// wantedUnits returns the units that are enabled, or that another unit pulls in.
+func (s Service) wantedUnits() (names []string) {
+	for _, dir := range unitDirs() {
+		for _, name := range s.list(dir, "") {
+			files := []string{filepath.Join(dir, name)}
+			switch filepath.Ext(name) {
+			case ".wants", ".requires", ".upholds":
+				names = append(names, s.list(files[0], ".socket")...)
+			case ".d":
+				for _, base := range s.list(files[0], ".conf") {
+					files = append(files, filepath.Join(dir, name, base))
+				}
+			}
+			for _, setting := range s.settings(files...) {
+				if slices.Contains([]string{"Wants", "Requires", "Requisite", "BindsTo", "Upholds", "Sockets"}, setting.Name) {
+					names = append(names, strings.Fields(setting.Value)...)
+				}
+			}
+		}
+	}
+	return names
 }
 
 // list returns the names in dir that end in suffix, or nil if dir does not exist.

@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// SyncSockets runs before every start of the service. It reopens the sockets in use whose addresses
-// differ from the configuration, and returns their names. The other sockets stay open and keep
-// their queued connections.
+// SyncSockets runs before every start of a service that has socket units. It reopens the sockets in use
+// whose addresses differ from the configuration, and returns their names. The other sockets stay open
+// and keep their queued connections.
 func (s Service) SyncSockets(ctx context.Context) (reopened []string, err error) {
 	if !slices.ContainsFunc(s.socketUnits(), func(u socketUnit) bool { return s.inUse(ctx, u) }) {
 		return nil, nil
@@ -92,17 +92,21 @@ func sameAddresses(a, b []string) bool {
 	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
-// AfterStop runs after the service's process has exited. exitCode is $EXIT_CODE: "exited", "killed"
-// or "dumped", or empty if the start failed before there was a process.
+// afterStop runs after the service's process has exited, while its ExecStopPost= command waits.
 //
-// AfterStop closes the service's sockets, so that the next connection does not start the service
+// afterStop closes the service's sockets, so that the next connection does not start the service
 // again. The sockets stay open across a restart, and after a kill that is not part of a stop. Unit
 // dependencies cannot express this, because a dependency that propagates a stop also propagates a
 // restart.
-func (s Service) AfterStop(ctx context.Context, exitCode string) error {
+func (s Service) afterStop(ctx context.Context) error {
+	p, err := Show(ctx, s.unit(), "ExecMainCode")
+	if err != nil {
+		return err
+	}
+	const codeKilled, codeDumped = "2", "3" // see waitid(2)
 	jobs, err := Systemctl(ctx, "list-jobs", "--no-legend", "--full", s.unit())
 	job := strings.Fields(jobs) // ID, unit, type, state
-	killed := exitCode == "killed" || exitCode == "dumped"
+	killed := p.Get("ExecMainCode") == codeKilled || p.Get("ExecMainCode") == codeDumped
 	if err != nil || slices.Contains(job, "restart") || killed && !slices.Contains(job, "stop") {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net"
 	"os"
 	"strconv"
@@ -16,21 +17,28 @@ import (
 )
 
 // A running member lacks the privileges to start or restart a unit, so it sends a request to
-// kvd-restart.socket. The server identifies the unit by the member's process ID, so a member can
-// act only on its own unit.
+// kvd-restart.socket. Only the services can connect. The server identifies the unit by the caller's
+// process ID and user ID, so a member can act only on its own unit.
 //
 // The request is one line. The response is text for the operator, followed by the line responseOK
 // if the request succeeded. Running members of every version since 1.8 rely on this protocol.
 const (
 	restartSocket = "/run/kvd-restart.sock"
+	restartGroup  = "kvd-restart"
 
-	requestCheck   = "check\n"
-	requestRestart = "restart\n"
-	responseOK     = "ok\n"
+	requestCheck        = "check\n"
+	requestRestart      = "restart\n"
+	requestRestrictions = "restrictions\n"
+	requestAfterStop    = "after-stop\n"
+	responseOK          = "ok\n"
 
+	maxRequestBytes  = 16
 	requestTimeout   = 150 * time.Second // longer than the check's own timeout
 	maxResponseBytes = 1 << 20
 )
+
+// ErrNoResponse means that a request did not reach the server, or that the server did not respond.
+var ErrNoResponse = errors.New("no response from kvd-restart.socket")
 
 // RequestCheck returns an error if this process's service would not start again, or if the check
 // could not be run.
@@ -39,12 +47,20 @@ func RequestCheck(ctx context.Context) error { return request(ctx, requestCheck)
 // RequestRestart asks systemd to queue a restart of this process's service.
 func RequestRestart(ctx context.Context) error { return request(ctx, requestRestart) }
 
+// RequestAfterStop asks for the sockets of this process's service to be closed, unless the service
+// is going to start again. The caller is the service's ExecStopPost= command.
+func RequestAfterStop(ctx context.Context) error { return request(ctx, requestAfterStop) }
+
 func request(ctx context.Context, line string) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", restartSocket)
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("%w: %w; add SupplementaryGroups=%s to the service, and restart it with systemctl", ErrNoResponse, err, restartGroup)
+	}
 	if err != nil {
-		return fmt.Errorf("%w; kvd-restart.socket must be active: systemctl unmask kvd-restart.socket && systemctl start kvd-restart.socket", err)
+		// The unit may be active without listening, in which case "systemctl start" does nothing.
+		return fmt.Errorf("%w: %w; to open the socket, run: systemctl unmask kvd-restart.socket && systemctl restart kvd-restart.socket", ErrNoResponse, err)
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
@@ -54,7 +70,7 @@ func request(ctx context.Context, line string) error {
 	response, err := io.ReadAll(io.LimitReader(conn, maxResponseBytes))
 	switch {
 	case len(response) == 0:
-		return fmt.Errorf("no response from kvd-restart.socket (see \"journalctl -u 'kvd-restart@*'\"): %w", errors.Join(sendErr, err, io.ErrUnexpectedEOF))
+		return fmt.Errorf("%w (see \"journalctl -u 'kvd-restart@*'\"): %w", ErrNoResponse, errors.Join(sendErr, err, io.ErrUnexpectedEOF))
 	case strings.HasSuffix("\n"+string(response), "\n"+responseOK):
 		return nil
 	}
@@ -79,13 +95,17 @@ func handle(ctx context.Context, conn *os.File) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	line, err := bufio.NewReader(io.LimitReader(conn, int64(len(requestRestart)))).ReadString('\n')
+	line, err := bufio.NewReader(io.LimitReader(conn, maxRequestBytes)).ReadString('\n')
 	switch {
 	case err != nil:
 		return "", fmt.Errorf("read the request: %w", err)
 	case line == requestRestart:
 		// This job mode keeps the restart from replacing a stop that an operator has queued.
 		return Systemctl(ctx, "try-restart", "--no-block", "--job-mode=fail", s.unit())
+	case line == requestRestrictions:
+		return "", s.checkRestrictions(ctx)
+	case line == requestAfterStop:
+		return "", s.afterStop(ctx)
 	case line != requestCheck:
 		return "", fmt.Errorf("unknown request %q", line)
 	}
@@ -99,7 +119,7 @@ func handle(ctx context.Context, conn *os.File) (string, error) {
 	return s.Check(ctx)
 }
 
-// serviceOfPeer returns the service whose main process is at the other end of a connection.
+// serviceOfPeer returns the service whose main process or hook is at the other end of a connection.
 func serviceOfPeer(ctx context.Context, conn *os.File) (Service, error) {
 	peer, err := unix.GetsockoptUcred(int(conn.Fd()), unix.SOL_SOCKET, unix.SO_PEERCRED)
 	if err != nil {
@@ -115,11 +135,19 @@ func serviceOfPeer(ctx context.Context, conn *os.File) (Service, error) {
 		if err != nil {
 			continue
 		}
-		// A peer in another PID namespace has PID 0, which must not match a stopped service's
-		// MainPID of 0.
-		if p, err := Show(ctx, name, "MainPID"); err != nil || peer.Pid > 0 && p.Get("MainPID") == strconv.Itoa(int(peer.Pid)) {
+		if p, err := Show(ctx, name, "MainPID", "ControlPID", "UID"); err != nil || belongsTo(peer, p) {
 			return s, err
 		}
 	}
 	return Service{}, errors.New("the member is not the main process of kvd.service or kvd@NAME.service, so it cannot be checked or restarted")
+}
+
+// belongsTo reports whether a peer is the main process or the hook of a service with the properties p.
+// The user must match too, because the peer may have exited and its process ID may have been reused.
+func belongsTo(peer *unix.Ucred, p Properties) bool {
+	pid := strconv.Itoa(int(peer.Pid))
+	// A peer in another PID namespace has PID 0, which systemd also shows if there is no process.
+	sameProcess := peer.Pid > 0 && (p.Get("MainPID") == pid || p.Get("ControlPID") == pid)
+	sameUser := peer.Uid == 0 || p.Get("UID") == strconv.FormatUint(uint64(peer.Uid), 10)
+	return sameProcess && sameUser
 }

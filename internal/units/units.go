@@ -2,8 +2,8 @@
 // units' addresses from kvd.toml, opens and closes the sockets when the service starts and stops,
 // and runs the configuration check with a unit's own user, environment and credentials.
 //
-// The daemon calls only RequestCheck and RequestRestart. systemd and the package's scripts reach
-// the rest through "kvd systemd". See packaging/DESIGN.md.
+// The daemon calls only CheckInherited, RequestCheck and RequestRestart. systemd and the package's
+// scripts reach the rest through "kvd systemd". See packaging/DESIGN.md.
 package units
 
 import (
@@ -92,7 +92,11 @@ func (p Properties) Get(name string) string { return strings.Join(p[name], " ") 
 
 // Show returns the named properties of a unit as systemd has loaded it.
 func Show(ctx context.Context, unit string, names ...string) (Properties, error) {
-	out, err := Systemctl(ctx, "show", "--property="+strings.Join(names, ","), unit)
+	args := []string{"show", "--property=" + strings.Join(names, ",")}
+	if strings.HasPrefix(unit, "-") { // the root slice
+		args = append(args, "--")
+	}
+	out, err := Systemctl(ctx, append(args, unit)...)
 	p := Properties{}
 	for line := range strings.Lines(out) {
 		if name, value, ok := strings.Cut(strings.TrimSpace(line), "="); ok {

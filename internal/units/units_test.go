@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"kvd/internal/config"
 	"kvd/internal/testkit"
 )
@@ -140,18 +142,108 @@ func TestTheCheckHasTheEnvironmentOfTheUnitAndNotItsLifecycle(t *testing.T) {
 	}
 }
 
-func TestOnlyAnOutdatedServiceUnitIsCompleted(t *testing.T) {
+// serviceDropIn runs the generator on a host without enabled sockets, and returns a service's drop-in.
+func serviceDropIn(t *testing.T, unit string, files map[string]string) string {
+	t.Helper()
 	root := newRoot(t, map[string]string{
-		"/etc/kvd/east.toml":                  "",
-		"/usr/lib/systemd/system/kvd.service": testkit.Read(t, "../../systemd/kvd.service"),
-		adminDir + "/kvd@.service":            "[Service]\nExecStart=/usr/bin/kvd\n",
+		"/etc/kvd/east.toml":                          "",
+		"/usr/lib/systemd/system/kvd.service":         testkit.Read(t, "../../systemd/kvd.service"),
+		"/usr/lib/systemd/system/kvd@.service":        testkit.Read(t, "../../systemd/kvd@.service"),
+		"/usr/lib/systemd/system/kvd-sockets.service": testkit.Read(t, "../../systemd/kvd-sockets.service"),
 	})
-	testkit.Must(t, generate(root, root+generatorDir, "/usr/bin/kvd"))
-	if _, err := os.Stat(root + generatorDir + "/kvd.service.d"); err == nil {
-		t.Error("the packaged unit got a drop-in")
+	testkit.Must(t, os.RemoveAll(root+adminDir))
+	for path, text := range files {
+		testkit.Must(t, os.MkdirAll(filepath.Dir(root+path), 0o755))
+		testkit.Must(t, os.WriteFile(root+path, []byte(text), 0o644))
 	}
-	testkit.Contains(t, testkit.Read(t, root+generatorDir+"/kvd@east.service.d/"+dropIn),
-		"After=kvd-sockets@east.service\n", "ExecStopPost=-+/usr/bin/kvd systemd after-stop %n\n")
+	testkit.Must(t, generate(root, root+generatorDir, "/usr/bin/kvd"))
+	text, _ := os.ReadFile(filepath.Join(root, generatorDir, unit+".d", dropIn))
+	return string(text)
+}
+
+func TestOnlyAServiceWithSocketUnitsGetsHooks(t *testing.T) {
+	const hook = "ExecStopPost=-/usr/bin/kvd systemd after-stop %n\n"
+	for name, c := range map[string]struct{ file, text, service string }{
+		"no sockets":       {"app.service", "[Unit]\nWants=kvd.service\nAfter=kvd.socket\n", ""},
+		"enabled":          {"sockets.target.wants/kvd-peer.socket", "", "kvd.service"},
+		"enabled instance": {"sockets.target.wants/kvd@east.socket", "", "kvd@east.service"},
+		"required":         {"app.service", "[Unit]\nRequires=a.service kvd.socket\n", "kvd.service"},
+		"in a template":    {"kvd@.service.d/a.conf", "[Unit]\nRequires=kvd@%i.socket\n", "kvd@east.service"},
+		"own socket unit":  {"scrape.socket", "[Socket]\nListenStream=2381\nService=kvd.service\n", "kvd.service"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for service, helper := range map[string]string{"kvd.service": "kvd-sockets", "kvd@east.service": "kvd-sockets@east"} {
+				text := serviceDropIn(t, service, map[string]string{adminDir + "/" + c.file: c.text})
+				if service == c.service {
+					testkit.Contains(t, text, hook, "Wants="+helper+".service\n", "After="+helper+".service\n")
+				} else if text != "" {
+					t.Errorf("%s got\n%s", service, text)
+				}
+			}
+		})
+	}
+}
+
+func TestACopyOfAnOlderUnitGetsTheGroupAndLosesTheRootHook(t *testing.T) {
+	text := serviceDropIn(t, "kvd@east.service", map[string]string{
+		adminDir + "/kvd@.service": "[Service]\nExecStopPost=-+/usr/bin/kvd systemd after-stop %n\nExecStopPost=/bin/own\n",
+	})
+	testkit.Contains(t, text, "Wants=kvd-restart.socket\n", "SupplementaryGroups=kvd-restart\n")
+	if !strings.HasSuffix(text, "\nExecStopPost=\nExecStopPost=/bin/own\n") {
+		t.Errorf("got\n%s", text)
+	}
+}
+
+func TestSocketsNeedTheMountsOfTheirService(t *testing.T) {
+	text := serviceDropIn(t, "kvd@east.socket", map[string]string{
+		adminDir + "/kvd@east.service.d/a.conf": "[Unit]\nRequiresMountsFor=/data\nRequires=wal.mount other.service\n",
+	})
+	testkit.Contains(t, text, "RequiresMountsFor=/data\n", "RequiresMountsFor=/var/lib/kvd/%i\n", "Requires=wal.mount\nAfter=wal.mount\n")
+	if strings.Contains(text, "other.service") {
+		t.Errorf("got\n%s", text)
+	}
+}
+
+func TestASocketMustBeAsRestrictedAsItsService(t *testing.T) {
+	parse := func(text string) Properties {
+		p := Properties{}
+		for setting := range strings.SplitSeq(text, ";") {
+			name, value, _ := strings.Cut(setting, "=")
+			p[name] = append(p[name], value)
+		}
+		return p
+	}
+	const (
+		lists  = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/8"
+		remedy = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=;IPAddressAllow=10.0.0.0/8"
+	)
+	for _, c := range []struct{ service, socket, want string }{
+		{"PrivateNetwork=no;IPAddressDeny=;RestrictNetworkInterfaces=", "", ""},
+		{"IPAddressAllow=10.0.0.0/8", "", ""},
+		{lists, "", remedy},
+		{lists, "IPAddressDeny=::/0;IPAddressDeny=0.0.0.0/0;IPAddressAllow=10.1.0.0/16", ""},
+		{lists, "IPAddressDeny=0.0.0.0/0", remedy},
+		{lists, "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/7", remedy},
+		{"IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable];IPAddressAllow="},
+		{"PrivateNetwork=yes", "PrivateNetwork=no", "PrivateNetwork=yes"},
+		{"NetworkNamespacePath=/run/netns/a", "NetworkNamespacePath=/run/netns/b", "NetworkNamespacePath=/run/netns/a"},
+		{"IPIngressFilterPath=/sys/fs/bpf/a", "", "IPIngressFilterPath=/sys/fs/bpf/a"},
+		{"RestrictNetworkInterfaces=~lo eth0", "RestrictNetworkInterfaces=~eth0 lo", ""},
+		{"RestrictNetworkInterfaces=lo", "RestrictNetworkInterfaces=~lo", "RestrictNetworkInterfaces=lo"},
+	} {
+		if got := strings.Join(lackingRestrictions(parse(c.service), parse(c.socket)), ";"); got != c.want {
+			t.Errorf("service %q, socket %q: got %q, want %q", c.service, c.socket, got, c.want)
+		}
+	}
+}
+
+func TestACallerIsIdentifiedByProcessAndUser(t *testing.T) {
+	service := Properties{"MainPID": {"7"}, "ControlPID": {"0"}, "UID": {"100"}}
+	for peer, want := range map[unix.Ucred]bool{{Pid: 7, Uid: 100}: true, {Pid: 7, Uid: 101}: false, {Pid: 8, Uid: 100}: false, {Uid: 100}: false} {
+		if belongsTo(&peer, service) != want {
+			t.Errorf("%+v: want %t", peer, want)
+		}
+	}
 }
 
 func TestAddressesThatCannotBeServedAreReported(t *testing.T) {

@@ -147,7 +147,7 @@ func (h *host) checkReload() {
 	inOrder(h.t, h.notices(), "READY=1", "RELOADING=1, MONOTONIC_USEC=", "READY=1, STATUS=leader")
 
 	h.run(`cp /etc/kvd/kvd.toml /root/good.toml; echo 'max-txn-ops = "many"' >>/etc/kvd/kvd.toml`)
-	h.run("systemctl reload kvd")
+	h.expectFailure(1, "systemctl reload kvd")
 	h.waitFor("journalctl -u kvd -p err", "failed to reload the configuration; the previous configuration stays in effect", "max-txn-ops")
 	h.run("cat /root/good.toml >/etc/kvd/kvd.toml")
 	h.expect("kvctl get greeting", "hello")

@@ -38,6 +38,7 @@ func TestSocketActivation(t *testing.T) {
 		h.step("the administrator's own socket units keep working", h.checkOwnSockets)
 		h.step("a mismatch is reported, and the member is left alone", h.checkMismatch)
 		h.step("a socket does not bypass the certificates", h.checkSocketKeepsTLS)
+		h.step("a socket does not bypass the network restrictions", h.checkSocketRestrictions)
 		h.step("an instance has sockets, too", h.checkInstanceSockets)
 		h.step("a serving member becomes the first of a cluster, and is reset", h.checkCreateWithSockets)
 	})

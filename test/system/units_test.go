@@ -1,0 +1,119 @@
+package system
+
+import "testing"
+
+// TestUnitsNeedLittleOfRoot covers the hooks, the restart socket and the generator, on the oldest systemd.
+func TestUnitsNeedLittleOfRoot(t *testing.T) {
+	t.Parallel()
+	h := debian11.newHost(t, "units")
+	h.install()
+	h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl start kvd; kvctl put greeting hello")
+	h.step("a host without socket units runs no hook", h.checkNoHooks)
+	h.step("only the services can connect to the restart socket", h.checkRestartSocketIsPrivate)
+	h.step("a reload fails if the member's own file is invalid", h.checkFailedReload)
+	h.step("the generator logs its errors", h.checkGeneratorLog)
+	h.step("restarts work after a downgrade and an upgrade", h.checkDowngradeAndUpgrade)
+	h.step("the printed remedy opens the restart socket", h.checkRestartRemedy)
+	h.step("a member that lacks the socket's group is restarted by an upgrade", h.checkMemberWithoutGroup)
+	h.step("the hooks depend on neither root nor the service's environment", h.checkHooksIgnoreEnvironment)
+	h.step("the sockets stay closed without the data mount", h.checkSocketsNeedMount)
+}
+
+func (h *host) checkNoHooks() {
+	h.run("systemctl restart kvd; journalctl --sync")
+	h.expectNot("systemctl show -p ExecStopPost -p Wants kvd; journalctl", "after-stop", "kvd-sockets", "socket address update", "restart request")
+}
+
+func (h *host) checkRestartSocketIsPrivate() {
+	const curlCannotConnect = 7
+	h.expectFailure(curlCannotConnect, "runuser -u nobody -- curl -s --unix-socket /run/kvd-restart.sock http://localhost/")
+	h.expect("systemctl show -p NAccepted kvd-restart.socket", "NAccepted=0")
+}
+
+func (h *host) checkFailedReload() {
+	h.write(serviceDropIn, "[Service]\nExecStart=\nExecStart=/usr/bin/kvd --config-file=/etc/kvd/own.conf.toml\n")
+	h.run("cp -p base.toml /etc/kvd/own.conf.toml; systemctl daemon-reload; systemctl restart kvd")
+	h.keepsProcess(func() {
+		h.run("echo 'no-such-option = 1' >>/etc/kvd/own.conf.toml")
+		h.expectFailure(1, "systemctl reload kvd")
+		h.waitFor("systemctl status kvd", "Active: active (running)", "no-such-option")
+		h.run("cat base.toml >/etc/kvd/own.conf.toml; systemctl reload kvd")
+	})
+	h.run("rm /etc/kvd/own.conf.toml " + serviceDropIn + "; systemctl daemon-reload; systemctl restart kvd")
+}
+
+func (h *host) checkGeneratorLog() {
+	// A container has no kernel log, so a file takes its place.
+	h.run("test ! -e /dev/kmsg && touch /dev/kmsg && echo 'name = ' >/etc/kvd/bad.toml && systemctl daemon-reload")
+	h.expect("cat /dev/kmsg; rm /dev/kmsg /etc/kvd/bad.toml", "<27>kvd-generator[", "/etc/kvd/bad.toml")
+}
+
+func (h *host) checkDowngradeAndUpgrade() {
+	p := fixtures(h.t)
+	h.run("dpkg -i " + p.uncoordinatedDeb + " && dpkg -i " + p.deb)
+	h.upgradeRestarts("kvctl cluster restart --timeout=1m")
+}
+
+func (h *host) checkRestartRemedy() {
+	const remedy = "systemctl unmask kvd-restart.socket && systemctl restart kvd-restart.socket"
+	h.run("systemctl mask kvd-restart.socket")
+	h.expectFailure(1, "kvctl member may-stop", remedy)
+	h.run(remedy + " && kvctl member may-stop && kvctl member may-stop --release")
+}
+
+// checkMemberWithoutGroup starts a process with the groups that the unit of 1.11 gives it.
+func (h *host) checkMemberWithoutGroup() {
+	const asEtcd = "[Service]\nUser=etcd\nGroup=etcd\nRuntimeDirectory=aws\n"
+	h.write(serviceDropIn, asEtcd+"SupplementaryGroups=\n")
+	h.run("useradd -r etcd; chmod -R o+rX /etc/kvd; systemctl daemon-reload; systemctl restart kvd")
+	h.write(serviceDropIn, asEtcd)
+	h.upgradeRestarts("systemctl daemon-reload; /usr/libexec/kvd-restart false")
+}
+
+// checkHooksIgnoreEnvironment hides systemctl from the service, which then cannot query systemd.
+func (h *host) checkHooksIgnoreEnvironment() {
+	const hidden = "[Service]\nUser=etcd\nGroup=etcd\nEnvironment=PATH=/nowhere\n"
+	h.write(serviceDropIn, hidden)
+	h.run("systemctl restart kvd-restart.socket; " + enableBoth + "; systemctl restart kvd")
+	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
+	h.expectNot("systemctl show -p ExecStopPostEx kvd", "privileged")
+	h.run("systemctl stop kvd")
+	h.expectSockets()
+
+	h.write(serviceDropIn, hidden+"IPAddressDeny=192.0.2.0/24\n")
+	h.expectFailure(78, "systemctl daemon-reload; kvd config check --unit", "IPAddressDeny=192.0.2.0/24")
+	h.expectFailure(1, "systemctl start kvd")
+	h.waitFor("journalctl -u kvd -n 20", "IPAddressDeny=192.0.2.0/24")
+	h.expectSockets()
+}
+
+func (h *host) checkSocketsNeedMount() {
+	h.write("/etc/systemd/system/data.mount", "[Mount]\nWhat=/missing\nWhere=/data\nType=ext4\n")
+	h.write(serviceDropIn, "[Unit]\nRequiresMountsFor=/data\n")
+	h.expectFailure(1, "systemctl daemon-reload; systemctl start kvd.socket kvd-peer.socket")
+	h.expectSockets()
+
+	h.write("/etc/systemd/system/data.mount", "[Mount]\nWhat=tmpfs\nWhere=/data\nType=tmpfs\n")
+	h.run("systemctl daemon-reload; systemctl start kvd")
+	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
+}
+
+// checkSocketRestrictions runs on a host with enabled sockets.
+func (h *host) checkSocketRestrictions() {
+	h.write("/etc/systemd/system/closed.slice", "[Slice]\nIPAddressDeny=any\n")
+	h.write(serviceDropIn, "[Service]\nSlice=closed-kvd.slice\nIPAddressAllow=localhost\n")
+	report := []string{"the socket would bypass", "systemctl edit kvd.socket", "systemctl edit kvd-peer.socket", "127.0.0.0/8"}
+	h.expectFailure(78, "systemctl stop kvd; systemctl daemon-reload; kvd config check --unit >report; status=$?; cat report; exit $status", report...)
+	h.expectFailure(1, "systemctl start kvd")
+	h.waitFor("journalctl -u kvd -n 30", append(report, "status=78/CONFIG")...)
+	h.expectSockets()
+
+	h.run(`cd /etc/systemd/system; for unit in kvd.socket kvd-peer.socket; do
+		mkdir -p $unit.d; sed -n "s/.*edit $unit.*these lines: //p" /root/report | tr , '\n' >$unit.d/lists.conf
+	done; systemctl daemon-reload; systemctl start kvd`)
+	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
+
+	h.write(serviceDropIn, "[Service]\nPrivateNetwork=yes\n")
+	h.expectFailure(78, "systemctl daemon-reload; kvd config check", "PrivateNetwork=yes")
+	h.run("systemctl stop kvd; rm " + serviceDropIn + " /etc/systemd/system/*.socket.d/lists.conf; systemctl daemon-reload; systemctl start kvd")
+}
