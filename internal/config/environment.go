@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
@@ -72,7 +73,8 @@ func (l *loader) checkReplacedEtcd() {
 	if l.forTool || l.unreadable || c.Proxy.Mode != "off" {
 		return
 	}
-	if err := datadir.CheckRelative(c.Member.DataDir, c.Member.WALDir); err != nil {
+	err := cmp.Or(datadir.CheckRelative(c.Member.DataDir, c.Member.WALDir), datadir.CheckOtherImages(c.Member.DataDir))
+	if err != nil {
 		l.faults = append(l.faults, Fault{Source: "data-dir or wal-dir", Problem: err.Error()})
 	}
 	if kind, err := datadir.Identify(c.Member.DataDir); err != nil || kind != datadir.Empty {

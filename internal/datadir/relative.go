@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -28,6 +29,33 @@ func checkRelative(workDir, root string, dirs []string) error {
 		}
 		if there, _ := isDir(filepath.Join(root, dir)); there && filepath.Clean(dir) != "." || inVolume(root, dir) {
 			return fmt.Errorf("the relative path %s would be created in %s, but %s exists or is in a volume; use an absolute path", dir, workDir, filepath.Join(root, dir))
+		}
+	}
+	return nil
+}
+
+// CheckOtherImages rejects an empty data directory in the container image if there is a member where
+// another etcd image keeps it by default. A container's settings do not name that place, because the
+// image did.
+func CheckOtherImages(dataDir string) error {
+	if current, _ := os.Getwd(); current != imageWorkDir {
+		return nil
+	}
+	return checkOtherImages("/", dataDir)
+}
+
+func checkOtherImages(root, dataDir string) error {
+	if kind, err := Identify(dataDir); err != nil || kind != Empty {
+		return nil //nolint:nilerr // startup reports the error
+	}
+	// These are the defaults of Bitnami's image and its older versions, and of etcd's images that start in /.
+	for _, dir := range []string{"bitnami/etcd/data", "opt/bitnami/etcd/data", "default.etcd"} {
+		dir = filepath.Join(root, dir)
+		// A directory that only another user can read may hold a member, too.
+		if kind, err := Identify(dir); kind == Member || errors.Is(err, os.ErrPermission) {
+			return fmt.Errorf("kvd would start with an empty database in %s, but another etcd image has left its data in %s; "+
+				"to serve that data, set ETCD_DATA_DIR=%[2]s (KVD_DATA_DIR if the command is kvd) and run as the data's owner; "+
+				"to start empty, remove that data or its volume", dataDir, dir)
 		}
 	}
 	return nil

@@ -1,6 +1,8 @@
 package datadir
 
 import (
+	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -28,5 +30,17 @@ func TestARelativePathMustNotMissItsVolume(t *testing.T) {
 		if err := checkRelative(work, c.root, []string{c.dir}); (err != nil) != c.rejected {
 			t.Errorf("%q: got %v", c.dir, err)
 		}
+	}
+}
+
+func TestTheImageDoesNotBootstrapBesideTheDataOfAnotherImage(t *testing.T) {
+	for _, dir := range []string{"/bitnami/etcd/data", "/opt/bitnami/etcd/data", "/default.etcd"} {
+		root, empty, used := t.TempDir(), t.TempDir(), t.TempDir()
+		testkit.Must(t, os.MkdirAll(root+dir, Mode))
+		testkit.Must(t, checkOtherImages(root, empty))
+
+		testkit.Must(t, errors.Join(os.Mkdir(root+dir+"/member", Mode), os.Mkdir(used+"/member", Mode)))
+		testkit.Contains(t, fmt.Sprint(checkOtherImages(root, empty)), "ETCD_DATA_DIR="+root+dir)
+		testkit.Must(t, errors.Join(checkOtherImages(root, root+dir), checkOtherImages(root, used)))
 	}
 }

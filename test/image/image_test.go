@@ -84,3 +84,23 @@ func TestDefaultCommandServesAsAnyUser(t *testing.T) {
 		testkit.Value(os.Stat(filepath.Join(data, dir, "member", "snap", "db")))(t)
 	}
 }
+
+func TestTheDataOfBitnamisImageIsNotHidden(t *testing.T) {
+	t.Parallel()
+	p := pod{
+		image: kvdImage(t), network: oracle.NewNetwork(t).Add("host"), user: anyUser,
+		mounts: []mount{bind(volume(t, anyUser, 0o700), "/bitnami/etcd", "rw"), bind(volume(t, anyUser, 0o700), "/var/lib/etcd", "rw")},
+	}
+	configured := p
+	configured.env = []string{"ETCD_DATA_DIR=/bitnami/etcd/data"}
+	c := configured.start(t)
+	c.retry("etcdctl", "put", "greeting", "hello")
+	testkit.Must(t, c.stop())
+
+	out, err := p.start(t).wait()
+	if err == nil {
+		t.Error("the container has succeeded without its data")
+	}
+	testkit.Contains(t, out, configured.env[0])
+	testkit.Contains(t, configured.start(t).retry("etcdctl", "get", "greeting"), "hello")
+}
