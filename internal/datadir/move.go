@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 )
@@ -80,8 +82,8 @@ func IsMountPoint(dir string) bool {
 	return err == nil && at.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0
 }
 
-// MountPointOf returns the mount point of the file system that holds dir, or "" if dir does not exist.
-// Unlike IsMountPoint, it ignores a bind mount within one file system, such as systemd makes for a service.
+// MountPointOf returns the innermost mount point that determines the content of dir, or "" if dir does not
+// exist. Unlike IsMountPoint, it ignores a directory that is mounted on itself, as systemd does for a service.
 func MountPointOf(dir string) string {
 	dir, _ = filepath.Abs(dir) // This fails only without a working directory.
 	dir, err := filepath.EvalSymlinks(dir)
@@ -89,8 +91,32 @@ func MountPointOf(dir string) string {
 	if err != nil || unix.Stat(dir, &own) != nil {
 		return ""
 	}
+	var below []string
 	for dir != "/" && unix.Stat(filepath.Dir(dir), &parent) == nil && parent.Dev == own.Dev {
+		below = append(below, dir)
 		dir = filepath.Dir(dir)
 	}
+	// A bind mount within one file system has the device of its parent.
+	roots := mountRoots()
+	for _, inner := range slices.Backward(below) {
+		outer, isKnown := roots[dir]
+		if isKnown && IsMountPoint(inner) && roots[inner] != filepath.Join(outer, strings.TrimPrefix(inner, dir)) {
+			dir = inner
+		}
+	}
 	return dir
+}
+
+// mountRoots maps each mount point to the directory of its file system that is mounted there. The map
+// is empty without /proc.
+func mountRoots() map[string]string {
+	table, _ := os.ReadFile("/proc/self/mountinfo")
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+	roots := map[string]string{}
+	for line := range strings.Lines(string(table)) {
+		if fields := strings.Split(line, " "); len(fields) > 4 {
+			roots[unescape.Replace(fields[4])] = unescape.Replace(fields[3])
+		}
+	}
+	return roots
 }
