@@ -1,0 +1,75 @@
+package system
+
+import "testing"
+
+// expectRejectedStart checks that kvd.service does not start, and that the journal and "kvd config check"
+// give the same reason.
+func (h *host) expectRejectedStart(reason string) {
+	h.t.Helper()
+	h.expectFailure(78, "kvd config check", reason)
+	h.expectFailure(1, "systemctl restart kvd")
+	h.waitFor("journalctl -u kvd -n 8 -o cat", reason)
+	h.run("systemctl stop kvd")
+}
+
+func TestAServiceRemembersItsMember(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "remembers")
+	h.installAndRun("kvd cluster create --address=127.0.0.1")
+	h.run("kvctl put greeting hello")
+	serves := func(change string) {
+		h.t.Helper()
+		h.run(change + " && kvd config check && systemctl restart kvd")
+		h.expect("kvctl get greeting", "hello")
+	}
+	h.step("further state and runtime directories change nothing", func() {
+		h.write(serviceDropIn, "[Service]\nStateDirectory=backups\nRuntimeDirectory=aws\n")
+		serves("systemctl daemon-reload")
+		h.run("test -S /run/kvd/kvd.sock && rm " + serviceDropIn + " && systemctl daemon-reload")
+	})
+	h.step("a dangling configuration link is an error", func() {
+		h.run("mv /etc/kvd/kvd.toml . && ln -s /mnt/kvd.toml /etc/kvd/kvd.toml")
+		h.expectRejectedStart("symbolic link to /mnt/kvd.toml")
+		h.run("mv kvd.toml /etc/kvd")
+	})
+	h.step("the copy below a missing bind mount is not served", func() {
+		const mount = "mount --bind /srv/kvd /var/lib/kvd"
+		serves("cp -a /var/lib/kvd /srv/kvd && " + mount)
+		h.run("systemctl stop kvd && umount /var/lib/kvd")
+		h.expectRejectedStart("/var/lib/kvd, which is not mounted")
+		serves(mount)
+	})
+	h.step("a purge and a new installation do not drop TLS", func() {
+		h.run("apt-get purge -y kvd")
+		h.install()
+		h.expectRejectedStart("without TLS")
+		h.write("/etc/kvd/kvd.toml.d/log.toml", `log-level = "info"`)
+		h.run("chmod -R a+rX /etc/kvd/kvd.toml.d")
+		h.expectRejectedStart("weaker TLS")
+		serves("kvd cluster create --address=127.0.0.1 --yes")
+	})
+	h.step("a host that was reset starts with the defaults", func() {
+		h.run("kvd cluster reset --yes && systemctl start kvd")
+		h.expectNot("kvctl get greeting", "hello")
+	})
+}
+
+func TestATakenOverHostServesNoEmptyStore(t *testing.T) {
+	t.Parallel()
+	h := debian13.newHost(t, "reinstalled", debian13.etcdPackages(t), "--bind="+t.TempDir()+":/data")
+	const etcdctl = "etcdctl --dial-timeout=60s --command-timeout=60s "
+	h.run("apt-get install -y /etcd/*.deb " + fixtures(t).deb)
+	h.run("install -d -o etcd -m 700 /data/etcd && chmod 755 /data && echo ETCD_DATA_DIR=/data/etcd >>/etc/default/etcd")
+	h.run("systemctl restart etcd && " + etcdctl + "put greeting hello")
+	h.expect("kvd takeover --yes", "This member now runs kvd")
+	h.step("after a purge and a new installation", func() {
+		h.run("dpkg -P kvd && dpkg -i " + fixtures(t).deb)
+		h.expectRejectedStart("'kvd takeover' has run on this host")
+	})
+	h.step("after a rollback, while etcd is down", func() {
+		h.expect("kvd takeover --rollback --yes", "This member now runs etcd")
+		h.expect(etcdctl+"get greeting", "hello")
+		h.run("systemctl stop etcd")
+		h.expectRejectedStart("'kvd takeover' has run on this host")
+	})
+}
