@@ -421,6 +421,7 @@ func TestRetentionIsReadAsItsModeSays(t *testing.T) {
 		revisions  int64
 	}{
 		{"periodic", "0", 0, 0},
+		{"periodic", "", 0, 0},
 		{"periodic", "3", 3 * time.Hour, 0},
 		{"periodic", "5m", 5 * time.Minute, 0},
 		{"revision", "1000", 0, 1000},

@@ -259,7 +259,7 @@ func (l *loader) deriveFlush() {
 // reports an invalid mode.
 func (l *loader) deriveRetention() {
 	c := &l.config.Compaction
-	n, err := strconv.Atoi(c.Retention)
+	n, err := strconv.Atoi(cmp.Or(c.Retention, "0")) // etcd accepts an empty value.
 	switch {
 	case err == nil && n >= 0 && c.Mode == "revision":
 		c.Revisions = int64(n)
