@@ -42,8 +42,14 @@ func (m migration) run(ctx context.Context, o *Options) error {
 		stored, err = member.Load(r)
 		return err
 	})
-	if err != nil || hasStorageVersion || stored.ClusterVersion().RowsAreReliable() {
+	if err != nil {
 		return err
+	}
+	// A storage version proves nothing once the cluster has a version, because etcd 3.4 keeps the
+	// storage version of a snapshot that it restores.
+	isNew := hasStorageVersion && stored.ClusterVersion().Compare(oldestCluster) <= 0
+	if isNew || stored.ClusterVersion().RowsAreReliable() {
+		return nil
 	}
 	log, err := m.replayMembership(o, stored.View(), at.Index)
 	if err != nil {
@@ -98,19 +104,27 @@ func (m migration) checkSupported(ctx context.Context, o *Options, log *loggedMe
 	return m.checkPeerVersions(ctx, o, log.latest.Members())
 }
 
-// recordTerm stores the term of the consistent index, which etcd 3.4 omits. A leader would otherwise
-// send a snapshot with term 0, after which the follower's log never matches its own.
+// recordTerm stores the term of the consistent index, which etcd 3.4 omits or leaves outdated. A leader
+// would otherwise send a snapshot with a wrong term, after which the follower's log never matches its
+// own.
 func (m migration) recordTerm(at store.ConsistentIndex) (store.ConsistentIndex, error) {
-	if at.Index == 0 || at.Term != 0 {
+	if at.Index == 0 {
 		return at, nil
 	}
 	term, err := m.wal.Term(at.Index)
-	// Do not record the bootstrap term, which would mark the database as just restored; see
-	// Pairing.Mismatch. No member needs a snapshot at that term, because all initial members have
-	// its entries.
-	if err == nil && term > member.BootstrapTerm {
+	switch {
+	case err != nil || term == at.Term:
+	case term > member.BootstrapTerm:
 		at.Term = term
 		err = m.store.Commit(at)
+	case at.Term != 0:
+		// Do not record the bootstrap term, which would mark the database as just restored; see
+		// Pairing.Mismatch. No member needs a snapshot at that term, because all initial members have
+		// its entries.
+		rows := &store.Batch{}
+		rows.Delete(store.Meta, []byte("term"))
+		at.Term = 0
+		err = m.store.Commit(at, rows)
 	}
 	if err != nil {
 		return at, fmt.Errorf("record the term of entry %d in the database: %w", at.Index, err)
@@ -288,4 +302,42 @@ func (log *loggedMembership) replayCommand(members *member.Members, self member.
 			members.SetVersion(v, &store.Batch{})
 		}
 	}
+}
+
+// ClusterVersion returns the cluster version of a stopped member, as it will be once the member has
+// applied its whole WAL. It modifies nothing.
+func (p Paths) ClusterVersion() (version member.Version, err error) {
+	file, err := store.Open(p.Database, store.Options{ReadOnly: true})
+	if err != nil {
+		return version, err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	var applied uint64
+	err = view(file, func(r store.Reader) error {
+		members, err := member.Load(r)
+		if err == nil {
+			version = members.ClusterVersion()
+			applied = r.ConsistentIndex().Index
+		}
+		return err
+	})
+	if err != nil {
+		return version, err
+	}
+	err = wal.Dump(p.Log, func(record wal.Record) error {
+		e := record.Entry
+		if record.Kind != wal.KindEntry || e.GetIndex() <= applied || e.GetType() != raftpb.EntryNormal {
+			return nil
+		}
+		r, _, err := state.Decode(e.GetData())
+		if err == nil && r.ClusterVersionSet != nil {
+			version, err = member.ParseVersion(r.ClusterVersionSet.GetVer())
+			return err
+		}
+		return nil
+	})
+	if _, damaged := errors.AsType[*wal.CorruptError](err); damaged { // A torn write does not prevent a start.
+		_, err = wal.Check(p.Log, wal.Options{})
+	}
+	return version, err
 }

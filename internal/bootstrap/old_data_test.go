@@ -318,3 +318,46 @@ func TestTheTermThatEtcd34OmitsIsTakenFromTheWAL(t *testing.T) {
 		t.Errorf("the term is %d, want %d", term, want)
 	}
 }
+
+// etcd 3.4 keeps the term, the storage version and the members of a snapshot that it restores.
+func TestDataThatEtcd34RestoredFromKvdIsAccepted(t *testing.T) {
+	for name, atBootstrapEntry := range map[string]bool{"with later writes": false, "without later writes": true} {
+		t.Run(name, func(t *testing.T) {
+			m := newOldMember(t, "3.4.0", 1)
+			m.applyAll()
+			want := describeMembership(m.Machine.Members().View())
+			index, wantTerm := m.Machine.Applied()
+			if atBootstrapEntry {
+				index, wantTerm = 1, 0
+			}
+			rows := &store.Batch{}
+			rows.Put(store.Meta, []byte(state.StorageVersion), []byte("3.7.0"))
+			rows.Put(store.Members, []byte("9"), []byte(`{"id":9,"peerURLs":["http://127.0.0.1:9"]}`))
+			testkit.Must(t, m.Store.Commit(store.ConsistentIndex{Index: index, Term: 19}, rows))
+			testkit.Must(t, m.Close())
+
+			reopened := testkit.Value(Open(t.Context(), m.o))(t)
+			defer reopened.Close()
+			if _, term := reopened.Machine.Applied(); term != wantTerm {
+				t.Errorf("the term is %d, want %d", term, wantTerm)
+			}
+			if got := describeMembership(reopened.Machine.Members().View()); got != want {
+				t.Errorf("the membership is\n%s\nwant\n%s", got, want)
+			}
+		})
+	}
+}
+
+func TestTheClusterVersionIncludesEntriesThatAreNotApplied(t *testing.T) {
+	m := newOldMember(t, "3.5.0", 1)
+	o := m.stop()
+	if got := testkit.Value(o.Paths().ClusterVersion())(t); got.String() != "3.5.0" {
+		t.Errorf("the cluster version is %s, want 3.5.0", got)
+	}
+	m.Member = testkit.Value(Open(t.Context(), o))(t)
+	m.putV2("/0/version", "3.7.0")
+	testkit.Must(t, m.Close())
+	if got := testkit.Value(o.Paths().ClusterVersion())(t); got.String() != "3.7.0" {
+		t.Errorf("the cluster version is %s, want 3.7.0", got)
+	}
+}

@@ -38,10 +38,22 @@ type Pairing struct {
 	Origins
 }
 
+// ConsistentIndexOf returns a database's consistent index. At cluster version 3.4, it omits the term:
+// etcd 3.4 does not update a term that kvd or a restored snapshot has left in the database. The
+// bootstrap term is kept, because it marks a database that kvd has just restored.
+func ConsistentIndexOf(database store.Reader) store.ConsistentIndex {
+	at := database.ConsistentIndex()
+	members, err := member.Load(database)
+	if err == nil && members.ClusterVersion().Line() == oldestInPlace && at.Term > member.BootstrapTerm {
+		at.Term = 0
+	}
+	return at
+}
+
 // readPairing reads a Pairing from a WAL and a database. It fails if the WAL does not contain the
 // database's last entry.
 func readPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing, error) {
-	at := database.ConsistentIndex()
+	at := ConsistentIndexOf(database)
 	p := Pairing{
 		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(database)}, DatabaseTerm: at.Term,
 		LogStart: log.Start().Index, Origins: recorded,

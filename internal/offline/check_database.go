@@ -102,7 +102,7 @@ func (c *checker) bucket(name store.Bucket) string { return fmt.Sprintf("bucket 
 
 // meta checks the consistent index, the term and the storage version.
 func (c *checker) meta(r store.Reader) {
-	c.consistent = r.ConsistentIndex()
+	c.consistent = bootstrap.ConsistentIndexOf(r)
 	c.Applied = c.consistent.Index
 	for _, name := range []string{"consistent_index", "term"} {
 		if v := r.Value(store.Meta, []byte(name)); v != nil && len(v) != 8 {
