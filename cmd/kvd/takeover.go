@@ -17,10 +17,10 @@ with --offline.
 
 The command reads the settings from etcd's running process. It first checks the
 versions, health and data of all members. It also checks that kvd's service can
-access the data directory, TLS keys and ports. It then saves a snapshot,
-takes the cluster's restart lock, moves leadership away, swaps the services and
-compares the data again. If the switch fails, it puts etcd back. If the command
-is interrupted, run it again.
+access the data directory, TLS keys and ports, and that kvd can open a copy of
+the data. It then saves a snapshot, takes the cluster's restart lock, moves
+leadership away, swaps the services and compares the data again. If the switch
+fails, it puts etcd back. If the command is interrupted, run it again.
 
 Afterward, kvd.service runs as etcd's user with /etc/kvd/kvd.toml. etcd's unit
 remains as a placeholder, so that the units that depend on it keep working.`

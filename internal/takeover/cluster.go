@@ -106,15 +106,6 @@ func (k *cluster) versionsOf(ctx context.Context, m member.Member) (v peer.Versi
 	return v, err
 }
 
-func (k *cluster) voters() (n int) {
-	for _, m := range k.members {
-		if !m.Learner {
-			n++
-		}
-	}
-	return n
-}
-
 // position returns the local member's index in the member list, or -1 if it is not listed.
 func (k *cluster) position() int {
 	return slices.IndexFunc(k.members, func(m member.Member) bool { return m.ID == k.self })
@@ -182,14 +173,6 @@ func (k *cluster) defaultCredentials() apiclient.Credentials {
 		}
 	}
 	return c
-}
-
-// authEnabled reports whether authentication is known to be enabled.
-func (k *cluster) authEnabled(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	status, err := k.client.AuthStatus(ctx)
-	return err == nil && status.Enabled
 }
 
 // saveSnapshot saves a snapshot of the local member.

@@ -17,6 +17,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/prose"
+	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
 
@@ -134,11 +135,15 @@ func moveData(from, to, walDir string) error {
 	return nil
 }
 
-// checkSnapshotSpace returns an error if a copy of the database would nearly fill the file system
-// on which the snapshot is saved. The member's data may be on the same file system.
+// checkSnapshotSpace returns an error if a copy of the database and the WAL would nearly fill the file system
+// on which checkCopy works and the snapshot is saved. The member's data may be on the same file system.
 func checkSnapshotSpace(p bootstrap.Paths) error {
 	const reserve = 256 << 20
 	database, err := os.Stat(p.Database)
+	if err != nil {
+		return err
+	}
+	segments, err := vfs.Glob(filepath.Join(p.Log, "*.wal"))
 	if err != nil {
 		return err
 	}
@@ -150,8 +155,8 @@ func checkSnapshotSpace(p bootstrap.Paths) error {
 	if err != nil {
 		return err
 	}
-	if needed := database.Size() + reserve; free < needed {
-		return fmt.Errorf("the snapshot needs %s in %s, but only %s is free; free some space, or make that directory a link to another disk",
+	if needed := database.Size() + int64(len(segments))*wal.DefaultSegmentBytes + reserve; free < needed {
+		return fmt.Errorf("a copy of the data needs %s in %s, but only %s is free; free some space, or make that directory a link to another disk",
 			prose.Bytes(needed), stateDir, prose.Bytes(free))
 	}
 	return nil

@@ -47,6 +47,6 @@ func (c command) raiseVersion(ctx context.Context, k *cluster) error {
 	if change, err = raise(false); err != nil {
 		return err
 	}
-	c.Printf("The cluster version is now %s. You can delete %s on each host.", change.To, snapshotPath)
+	c.Printf("The cluster version is now %s. To remove what the takeover has left, see \"End the migration\" in the guide \"Migrating from etcd\".", change.To)
 	return nil
 }

@@ -1,6 +1,8 @@
 package takeover
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -16,9 +18,12 @@ import (
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/wal"
 )
 
 // continueOffline advances an offline migration as far as it can: it stops etcd and prepares the
@@ -32,6 +37,7 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 		return err
 	}
 	if !r.KvdStarted {
+		r.EtcdLogEnd = logEnd(pathsOf(settings).Log)
 		c.Printf("Saving a snapshot to %s.", snapshotPath)
 		if err := copyAsSnapshot(pathsOf(settings).Database, snapshotPath); err != nil {
 			return fmt.Errorf("save a snapshot: %w\netcd is stopped; run the command again, or \"kvd takeover --rollback\"", err)
@@ -47,12 +53,12 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 	}
 	remaining, silent := k.findOlderEtcd(ctx, r.Members)
 	if len(remaining) > 0 {
-		c.Printf("This member is stopped and ready for kvd, but etcd is still running on %s.", namesOf(remaining))
+		c.Printf("This member is stopped and ready for kvd, but etcd is still running on %s.", remaining.Labels())
 		c.Printf(`Run "kvd takeover --offline" there, and then here again. "kvd takeover --rollback" starts etcd again.`)
 		return nil
 	}
 	if len(silent) > 0 && !r.KvdStarted {
-		c.Printf(`Warning: %s cannot be reached, and may start etcd again. Such a member cannot rejoin until "kvd takeover --offline" has run there.`, namesOf(silent))
+		c.Printf(`Warning: %s cannot be reached, and may start etcd again. Such a member cannot rejoin until "kvd takeover --offline" has run there.`, silent.Labels())
 		if c.Confirm() != nil {
 			return errors.New(`canceled; this member stays stopped; run the command again, or "kvd takeover --rollback"`)
 		}
@@ -65,16 +71,16 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 	if err := c.conclude(ctx, r, kvd); err != nil {
 		return err
 	}
-	c.Printf(`Run "kvd takeover --offline" again on each host that does not run kvd yet. Then "kvctl doctor" compares the members' data.`)
+	c.Printf(`Run "kvd takeover --offline" again on each host that does not run kvd yet. Then "kvctl doctor", with root's credentials, compares the members' data.`)
 	return nil
 }
 
 // findOlderEtcd returns the members that run an etcd older than kvd's version, and those whose hosts do
 // not respond. A refused connection means that the host is up and its member is stopped, so such a
 // member is in neither list.
-func (k *cluster) findOlderEtcd(ctx context.Context, members []member.Member) (running, silent []member.Member) {
-	for _, m := range members {
-		switch v, err := k.versionsOf(ctx, m); {
+func (k *cluster) findOlderEtcd(ctx context.Context, members []member.Member) (running, silent survey.Members) {
+	for _, m := range survey.MembersOf(members) {
+		switch v, err := k.versionsOf(ctx, m.Member); {
 		case errors.Is(err, syscall.ECONNREFUSED):
 		case err != nil:
 			silent = append(silent, m)
@@ -85,15 +91,8 @@ func (k *cluster) findOlderEtcd(ctx context.Context, members []member.Member) (r
 	return running, silent
 }
 
-func namesOf(members []member.Member) string {
-	var names []string
-	for _, m := range members {
-		names = append(names, nameOf(m))
-	}
-	return strings.Join(names, ", ")
-}
-
-// copyAsSnapshot copies a stopped member's database, and appends the checksum that a snapshot has.
+// copyAsSnapshot copies a member's database, and appends the checksum that a snapshot has. It fails if
+// etcd commits meanwhile.
 func copyAsSnapshot(database, path string) error {
 	from, err := os.Open(database)
 	if err != nil {
@@ -105,9 +104,16 @@ func copyAsSnapshot(database, path string) error {
 		return err
 	}
 	defer to.Discard()
+	before, err := metaPages(from)
+	if err != nil {
+		return err
+	}
 	sum := sha256.New()
 	if _, err := io.Copy(io.MultiWriter(to, sum), from); err != nil {
 		return err
+	}
+	if after, err := metaPages(from); err != nil || !bytes.Equal(before, after) {
+		return cmp.Or(err, errors.New("etcd keeps writing to its database; stop your applications first"))
 	}
 	if _, err := to.Write(sum.Sum(nil)); err != nil {
 		return err
@@ -115,13 +121,55 @@ func copyAsSnapshot(database, path string) error {
 	return to.Commit()
 }
 
+// metaPages returns the first two pages of a database. Every commit changes one of them.
+func metaPages(database *os.File) ([]byte, error) {
+	pages := make([]byte, 2*os.Getpagesize())
+	_, err := database.ReadAt(pages, 0)
+	return pages, err
+}
+
+// logEnd returns the last entry of a WAL, which may be in use. It returns the zero value if the WAL
+// cannot be read to its end.
+func logEnd(dir string) (end peer.LogEnd) {
+	err := wal.Dump(dir, func(r wal.Record) error {
+		if r.Kind == wal.KindEntry {
+			end = peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
+		} else if r.Kind == wal.KindSnapshot && r.Snapshot.Index > end.Index {
+			end = peer.LogEnd{Term: r.Snapshot.Term, Index: r.Snapshot.Index}
+		}
+		return nil
+	})
+	if err != nil {
+		return peer.LogEnd{}
+	}
+	return end
+}
+
+// checkUnusedByKvd returns an error unless etcd 3.4 can continue on the member's data. That is so as long as
+// kvd has had no quorum: it has added no entry to this member's WAL, and the other members that respond
+// neither have quorum under kvd nor have been restored from a snapshot.
+func (k *cluster) checkUnusedByKvd(ctx context.Context, r *record) error {
+	isUnchanged := !r.KvdStarted || r.EtcdLogEnd.Index > 0 && r.EtcdLogEnd == logEnd(pathsOf(k.config).Log)
+	hosts := survey.Probe(ctx, k.peers, r.Members)
+	if isUnchanged && len(hosts.Where(runsKvd).Live()) == 0 && len(k.etcdOfOtherCluster(hosts)) == 0 {
+		return nil
+	}
+	return fmt.Errorf("etcd %s cannot start on the data of a cluster that kvd has served. Stop your applications, run \"kvctl snapshot save FILE\" once, "+
+		"copy that file to each host, and run \"kvd takeover --rollback --snapshot-file=FILE\" on each. "+
+		"If no member runs, use a copy of one host's %s, which lacks the writes since the takeover", r.EtcdVersion, snapshotPath)
+}
+
+func runsKvd(m survey.Member) bool { return m.Standing != nil }
+
+// etcdOfOtherCluster returns the members that run etcd with another cluster ID than the local member's.
+func (k *cluster) etcdOfOtherCluster(hosts survey.Members) survey.Members {
+	return hosts.Where(func(m survey.Member) bool { return m.IsUp() && !runsKvd(m) && m.Report.Cluster != k.id })
+}
+
 // restoreEtcd returns a member to etcd 3.4, which cannot read kvd's WAL, by restoring a snapshot with
 // etcd's own tool. problems are those that the caller has found so far.
 func (c command) restoreEtcd(ctx context.Context, r *record, settings *config.Config, problems []error) error {
-	if c.Snapshot == "" {
-		problems = append(problems, fmt.Errorf("etcd %s cannot start on data that kvd has used. Stop your applications, run \"kvctl snapshot save FILE\" once, "+
-			"copy that file to each host, and run \"kvd takeover --rollback --snapshot-file=FILE\" on each", r.EtcdVersion))
-	} else if _, err := os.Stat(c.Snapshot); err != nil {
+	if _, err := os.Stat(c.Snapshot); err != nil {
 		problems = append(problems, err)
 	}
 	if _, err := exec.LookPath("etcdctl"); err != nil {
@@ -147,16 +195,20 @@ func (c command) restoreEtcd(ctx context.Context, r *record, settings *config.Co
 
 // restoreSnapshot stops kvd and replaces its member with one that etcdctl has restored.
 func (c command) restoreSnapshot(ctx context.Context, r *record, settings *config.Config) error {
-	owner, err := datadir.OwnerOf(r.DataDir)
+	dir := r.DataDir
+	if exists(pathsOf(settings).Member) { // An interrupted takeover may not have moved the data.
+		dir = settings.Member.DataDir
+	}
+	owner, err := datadir.OwnerOf(dir)
 	if err != nil {
 		return err
 	}
-	stage, err := datadir.NewStage(filepath.Join(r.DataDir, memberDir+datadir.StageSuffix), owner)
+	stage, err := datadir.NewStage(filepath.Join(dir, memberDir+datadir.StageSuffix), owner)
 	if err != nil {
 		return err
 	}
 	defer stage.Remove() //nolint:errcheck // the next attempt empties it
-	restored := filepath.Join(r.DataDir, memberDir+datadir.StageSuffix, "data")
+	restored := filepath.Join(dir, memberDir+datadir.StageSuffix, "data")
 	if err := runEtcdctlRestore(ctx, c.Snapshot, restored, settings.Member.Name, r.Members); err != nil {
 		return unchanged(err)
 	}
@@ -176,7 +228,7 @@ func (c command) restoreSnapshot(ctx context.Context, r *record, settings *confi
 		}
 		c.Printf("kvd's data is now in %s.", aside)
 	}
-	return datadir.MoveBetween(restored, r.DataDir, memberDir)
+	return datadir.MoveBetween(restored, dir, memberDir)
 }
 
 // checkSameSnapshot returns an error if a member that already runs etcd belongs to another cluster than
@@ -189,11 +241,9 @@ func (c command) checkSameSnapshot(ctx context.Context, settings *config.Config,
 		return err
 	}
 	defer k.close()
-	running, _ := k.findOlderEtcd(ctx, members)
-	for _, m := range running {
-		if report, err := k.peers.Report(ctx, m.PeerURLs[0]); err == nil && report.Cluster != k.id {
-			return fmt.Errorf("member %s runs etcd, but was not restored from %s; use the same file on every host", nameOf(m), c.Snapshot)
-		}
+	if others := k.etcdOfOtherCluster(survey.Probe(ctx, k.peers, members)); len(others) > 0 {
+		return fmt.Errorf("etcd runs on %s, but was not restored from %s; use the same file on every host. "+
+			"To restore a host that already runs etcd, first run \"kvd takeover --offline\" there", others.Labels(), c.Snapshot)
 	}
 	return nil
 }

@@ -5,14 +5,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
+	"kvd/internal/peer"
 	"kvd/internal/units"
 )
 
@@ -26,7 +29,9 @@ type plan struct {
 	service service
 	record  *record
 	cluster *cluster
-	notes   []string
+	// versions are those of the members that have responded.
+	versions []peer.Versions
+	notes    []string
 }
 
 // newPlan inspects the host and the cluster. The error joins every problem that it found. After a
@@ -43,6 +48,10 @@ func (c command) newPlan(ctx context.Context) (*plan, error) {
 	if p.config == nil {
 		return nil, errors.Join(append(problems, err)...)
 	}
+	if paths := pathsOf(p.config); !etcd.hasOpen(paths) {
+		return nil, errors.Join(append(problems, err, fmt.Errorf("etcd's settings name %s and %s, but its process has other data open; "+
+			"if its configuration has been edited since it started, undo the edit, or complete that change first", paths.Database, paths.Log))...)
+	}
 	problems = append(problems, err, p.resolveLinks())
 	problems = append(problems, p.planService(ctx, c.AcceptPurgeRisk))
 	if p.service.account.User != nil {
@@ -54,7 +63,11 @@ func (c command) newPlan(ctx context.Context) (*plan, error) {
 	if err != nil {
 		return nil, errors.Join(append(problems, err)...)
 	}
-	if err := errors.Join(append(problems, p.inspectCluster(ctx, c))...); err != nil {
+	err = errors.Join(append(problems, p.inspectCluster(ctx, c))...)
+	if err == nil {
+		err = p.checkCopy(ctx, c)
+	}
+	if err != nil {
 		p.cluster.close()
 		return nil, err
 	}
@@ -135,6 +148,10 @@ func (p *plan) importSettings() (string, error) {
 	}
 	for _, lost := range imported.Lost {
 		p.note("Not carried over: %s.", lost)
+		if strings.Contains(lost, "enable-v2") || strings.Contains(lost, "ENABLE_V2") {
+			p.note("kvd has no v2 API. If that API is enabled, one v2 write through any etcd member stops every kvd member. " +
+				"Switch all clients to v3, and restart etcd without enable-v2 first.")
+		}
 	}
 	if dropIns, _ := filepath.Glob(config.DropInDir(config.DefaultFile) + "/*.toml"); dropIns != nil { // The pattern is valid.
 		problems = append(problems, fmt.Errorf("kvd would add %s to etcd's settings; move that away first", strings.Join(dropIns, ", ")))
@@ -206,8 +223,16 @@ func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error
 		}
 	}
 	s.allowed, s.denied = strings.Fields(p.unit.Get("IPAddressAllow")), strings.Fields(p.unit.Get("IPAddressDeny"))
+	listen := p.config.Listen
+	s.bindsLowPort = slices.ContainsFunc(slices.Concat(listen.Client, listen.ClientHTTP, listen.Peer, listen.Metrics), hasLowPort)
 	s.account, err = p.etcd.account()
 	return errors.Join(append(problems, err)...)
+}
+
+// hasLowPort reports whether listening on a URL takes a privilege.
+func hasLowPort(u url.URL) bool {
+	port, _ := strconv.Atoi(u.Port()) // It is 0 for a Unix socket.
+	return port > 0 && port < 1024 && !strings.HasPrefix(u.Scheme, "unix")
 }
 
 // planFiles adds the files to install to the record. text is the imported configuration.

@@ -2,11 +2,11 @@ package takeover
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
+	"kvd/internal/cluster/survey"
 	"kvd/internal/etcdversion"
 	"kvd/internal/member"
 	"kvd/internal/peer"
@@ -20,28 +20,47 @@ func (p *plan) inspectCluster(ctx context.Context, c command) error {
 	}
 	p.record.EtcdVersion, p.record.Members = own.Server, p.cluster.members
 	versions := p.cluster.versions(ctx)
-	problems := []error{checkVersions(own, versions, c.Offline)}
-	if !releaseLine(own.Cluster).RowsAreReliable() {
-		problems = append(problems, pathsOf(p.config).CheckNoV2Data())
+	p.versions = append(versions, own)
+	if c.Offline && p.record.isFromEtcd34() {
+		p.note("Once kvd has had quorum, etcd %s cannot start on the data, so a later rollback restores a snapshot.", own.Server)
 	}
-	if c.Offline && releaseLine(own.Server).Compare(peer.OldestVersion) < 0 {
-		p.note("etcd %s cannot start on data that kvd has used, so a later rollback restores a snapshot.", own.Server)
+	if err := checkVersions(own, versions, c.Offline); err != nil || c.Offline {
+		return err
 	}
-	if c.Offline || problems[0] != nil {
-		return errors.Join(problems...)
-	}
-	if voters := p.cluster.voters(); voters <= 2 {
+	if len(survey.MembersOf(p.cluster.members).Voters()) <= 2 {
 		p.note("The cluster needs this member for quorum, so it is unavailable during the switch.")
 	}
 	if err := p.cluster.connect(ctx); err != nil {
-		return errors.Join(append(problems, err)...)
+		return err
 	}
-	problems = append(problems, p.cluster.checkHealthBetweenRestarts(ctx, c))
-	if slices.ContainsFunc(versions, func(v peer.Versions) bool { return etcdversion.SkipsTxnPermissionChecks(v.Server) }) && p.cluster.authEnabled(ctx) {
+	return p.cluster.checkHealthBetweenRestarts(ctx, c)
+}
+
+// noteClientChanges adds what changes for the cluster's clients to the plan.
+func (p *plan) noteClientChanges(authEnabled bool) {
+	anyRuns := func(isOld func(version string) bool) bool {
+		return slices.ContainsFunc(p.versions, func(v peer.Versions) bool { return isOld(v.Server) })
+	}
+	if authEnabled && anyRuns(servesAnonymousRequests) {
+		p.note("Authentication is enabled. Unlike etcd before 3.4.42, 3.5.28 and 3.6.9, kvd requires a login for the member list, status, alarms and leases, " +
+			"and the root role for compaction and for disarming alarms. Patroni before 3.3.9, 4.0.8 and 4.1.1 then stops working: " +
+			"upgrade it first, or set \"use_proxies: true\" in its etcd3 section.")
+	}
+	if authEnabled && anyRuns(etcdversion.SkipsTxnPermissionChecks) && !p.record.Offline {
 		p.note("Authentication is enabled, and etcd before 3.5.30 or 3.6.11 applies some unauthorized transactions that kvd rejects. " +
 			"Such a transaction makes the members' data diverge. To rule that out, upgrade etcd first or use --offline.")
 	}
-	return errors.Join(problems...)
+	if releaseLine(p.record.EtcdVersion) != releaseLine(member.EtcdVersion) {
+		p.note(`Clients will see etcd %s. Read "What changes for clients" in the guide "Migrating from etcd".`, member.EtcdVersion)
+	}
+}
+
+// servesAnonymousRequests reports whether a server of the given etcd version serves the member list and
+// leases without a login although authentication is enabled. It returns false if the version is invalid.
+func servesAnonymousRequests(version string) bool {
+	var minor, patch int
+	_, err := fmt.Sscanf(version, "3.%d.%d", &minor, &patch)
+	return err == nil && (minor < 4 || minor == 4 && patch < 42 || minor == 5 && patch < 28 || minor == 6 && patch < 9)
 }
 
 // checkVersions returns an error if the chosen method does not work with the cluster's versions.

@@ -9,11 +9,14 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"kvd/internal/bootstrap"
 )
 
 // process is a running etcd member.
 type process struct {
 	pid      string
+	procDir  string // its directory in procfs
 	binary   string
 	unit     string // the system service that it belongs to, or ""
 	isolated bool   // it has its own root directory or network, as in a container
@@ -71,7 +74,7 @@ func readProcess(dir string) (process, bool) {
 	if len(args) > 1 && !strings.HasPrefix(args[1], "-") { // a gateway, a gRPC proxy or a wrapper script
 		return process{}, false
 	}
-	p := process{pid: filepath.Base(dir), binary: binary, args: args[1:], environ: readList(dir, "environ", "\x00")}
+	p := process{pid: filepath.Base(dir), procDir: dir, binary: binary, args: args[1:], environ: readList(dir, "environ", "\x00")}
 	p.dir, err = os.Readlink(filepath.Join(dir, "cwd"))
 	if err != nil {
 		return process{}, false // The process has exited.
@@ -91,6 +94,17 @@ func readProcess(dir string) (process, bool) {
 		}
 	}
 	return p, true
+}
+
+// hasOpen reports whether the process has a member's database open, and a file in its WAL directory.
+func (p process) hasOpen(paths bootstrap.Paths) bool {
+	files, _ := filepath.Glob(filepath.Join(p.procDir, "fd", "*")) // The pattern is valid.
+	isDatabase := func(file string) bool { return sameFile(file, paths.Database) }
+	isSegment := func(file string) bool {
+		target, _ := os.Readlink(file) // The file may have been closed.
+		return filepath.Ext(target) == ".wal" && sameFile(file, filepath.Join(paths.Log, filepath.Base(target)))
+	}
+	return slices.ContainsFunc(files, isDatabase) && slices.ContainsFunc(files, isSegment)
 }
 
 // isEtcd reports whether a path names the etcd server, possibly with a version as in etcd-3.5.16.

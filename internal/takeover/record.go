@@ -18,6 +18,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/member"
+	"kvd/internal/peer"
 	"kvd/internal/units"
 )
 
@@ -42,6 +43,10 @@ type record struct {
 	Offline  bool `json:"offline"`
 	// KvdStarted is true if kvd may have written to the data.
 	KvdStarted bool `json:"kvd_started"`
+	// EtcdLogEnd is the last entry of the WAL when an offline migration stopped etcd, if it is known.
+	EtcdLogEnd peer.LogEnd `json:"etcd_log_end"`
+	// EtcdFailed is true if etcd has failed to start with its original settings, so they may be corrected.
+	EtcdFailed bool `json:"etcd_failed"`
 
 	Unit        string `json:"unit"`
 	EtcdVersion string `json:"etcd_version"`
@@ -90,10 +95,15 @@ func (r *record) save() error {
 
 // discard forgets a takeover on a host that runs etcd.
 func (r *record) discard(ctx context.Context) error {
-	if err := r.releaseUnits(ctx); err != nil {
+	if err := releaseUnits(ctx, r.Unit, kvdUnit); err != nil {
 		return err
 	}
 	return remove(recordPath)
+}
+
+// isFromEtcd34 reports whether the member ran an etcd that cannot read kvd's log entries.
+func (r *record) isFromEtcd34() bool {
+	return releaseLine(r.EtcdVersion).Compare(peer.OldestVersion) < 0
 }
 
 // config returns kvd's configuration, with the data directory set to wherever the member's data is
@@ -172,7 +182,8 @@ func (r *record) uninstall() error {
 
 // checkEtcdUnchanged checks that etcd would start as it did before the takeover. It returns an
 // error for each relevant file that has been removed, changed or added since then. With different
-// settings, etcd could serve an empty data directory.
+// settings, etcd could serve an empty data directory. If etcd has failed to start with the original files,
+// their content may differ, and only the checks of the new process remain.
 func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
 	_, reloadErr := units.Systemctl(ctx, "daemon-reload") // systemd lists only the drop-ins that it has loaded.
 	unit, err := units.Show(ctx, r.Unit, "DropInPaths", "LoadState")
@@ -198,7 +209,7 @@ func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
 	for _, path := range r.EtcdSettings {
 		current, _ := os.ReadFile(path) // A missing file counts as empty.
 		switch original, err := os.ReadFile(originalOf(path)); {
-		case bytes.Equal(current, original):
+		case bytes.Equal(current, original), r.EtcdFailed:
 		case err != nil:
 			problems = append(problems, addedLater(path))
 		default:

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/wal"
 )
 
@@ -73,7 +73,7 @@ func (c command) rollback(ctx context.Context, r *record) error {
 		return unchanged(err)
 	}
 	problems := r.checkEtcdUnchanged(ctx)
-	if r.KvdStarted && releaseLine(r.EtcdVersion).Compare(peer.OldestVersion) < 0 {
+	if c.Snapshot != "" && r.isFromEtcd34() {
 		return c.restoreEtcd(ctx, r, settings, problems)
 	}
 	if c.Snapshot != "" {
@@ -87,8 +87,13 @@ func (c command) rollback(ctx context.Context, r *record) error {
 		return unchanged(errors.Join(append(problems, err)...))
 	}
 	defer k.close()
-	live := isRunning(ctx, kvdUnit)
-	if err := errors.Join(append(problems, c.checkClusterForRollback(ctx, r, k, live))...); err != nil {
+	k.members = r.Members
+	live := isRunning(ctx, kvdUnit) && !r.isFromEtcd34()
+	check := k.checkStoppedMember
+	if live {
+		check = func(ctx context.Context, r *record) error { return c.checkRunningMember(ctx, r, k) }
+	}
+	if err := errors.Join(append(problems, check(ctx, r))...); err != nil {
 		return unchanged(err)
 	}
 	c.Printf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.", r.Unit, r.EtcdVersion, r.EtcdDataDir)
@@ -100,6 +105,13 @@ func (c command) rollback(ctx context.Context, r *record) error {
 		return err
 	}
 	if !live {
+		// kvd may have changed the data since the check, so repeat it once kvd cannot start.
+		if err := c.stop(ctx, r, kvd); err != nil {
+			return err
+		}
+		if err := check(ctx, r); err != nil {
+			return fmt.Errorf("%w\nthis member is stopped; \"kvd takeover\" starts kvd again", err)
+		}
 		return c.startEtcdWithoutQuorum(ctx, r)
 	}
 	defer c.releaseLock(ctx, r)
@@ -110,28 +122,52 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	return c.replace(ctx, r, etcd, before)
 }
 
-// checkClusterForRollback checks that etcd supports the cluster version and, if kvd is running, that
-// the cluster can do without the member.
-func (c command) checkClusterForRollback(ctx context.Context, r *record, k *cluster, live bool) error {
-	k.members = r.Members
-	var unhealthy error
-	if live {
-		_, unhealthy = k.refresh(ctx)
+// checkRunningMember checks that etcd supports the cluster version, and that the cluster can do without
+// the member.
+func (c command) checkRunningMember(ctx context.Context, r *record, k *cluster) error {
+	own, err := k.refresh(ctx)
+	if err == nil {
+		if err := k.checkClusterVersion(ctx, r, releaseLine(own.Cluster)); err != nil {
+			return err
+		}
+		err = k.connect(ctx)
 	}
-	for _, v := range k.versions(ctx) {
-		if line := releaseLine(v.Cluster); line.Compare(releaseLine(r.EtcdVersion)) > 0 {
-			return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide \"Migrating from etcd\"",
-				line.Major, line.Minor, r.EtcdVersion)
+	if err == nil {
+		err = k.checkHealthBetweenRestarts(ctx, c)
+	}
+	if err != nil {
+		return errors.Join(err, errors.New(`to roll back regardless of the cluster's health, run "systemctl stop kvd" first`))
+	}
+	return nil
+}
+
+// checkStoppedMember checks that etcd can start on the member's data. It does not rely on any response,
+// because all members may be down.
+func (k *cluster) checkStoppedMember(ctx context.Context, r *record) error {
+	if r.isFromEtcd34() {
+		return k.checkUnusedByKvd(ctx, r)
+	}
+	var stored member.Version
+	if r.KvdStarted {
+		var err error
+		stored, err = pathsOf(k.config).ClusterVersion()
+		if err != nil {
+			return fmt.Errorf("read the cluster version from the member's data: %w", err)
 		}
 	}
-	if live && unhealthy == nil {
-		unhealthy = k.connect(ctx)
+	return k.checkClusterVersion(ctx, r, stored.Line())
+}
+
+// checkClusterVersion returns an error if etcd does not support the local member's cluster version, or one
+// that another member reports.
+func (k *cluster) checkClusterVersion(ctx context.Context, r *record, own member.Version) error {
+	lines := []member.Version{own}
+	for _, v := range k.versions(ctx) {
+		lines = append(lines, releaseLine(v.Cluster))
 	}
-	if live && unhealthy == nil {
-		unhealthy = k.checkHealthBetweenRestarts(ctx, c)
-	}
-	if unhealthy != nil {
-		return errors.Join(unhealthy, errors.New(`to roll back regardless of the cluster's health, run "systemctl stop kvd" first`))
+	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(releaseLine(r.EtcdVersion)) > 0 {
+		return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide \"Migrating from etcd\"",
+			line.Major, line.Minor, r.EtcdVersion)
 	}
 	return nil
 }

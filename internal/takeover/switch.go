@@ -14,6 +14,8 @@ import (
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/clock"
+	"kvd/internal/config"
+	servicerecord "kvd/internal/daemon/record"
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/units"
@@ -155,9 +157,9 @@ func (r *record) prepare(ctx context.Context, target server) error {
 	if err != nil {
 		return err
 	}
-	from, to, files, enablement := r.EtcdDataDir, r.DataDir, r.install, []string{"enable", kvdUnit}
+	from, to, files := r.EtcdDataDir, r.DataDir, r.install
 	if target == etcd {
-		from, to, files, enablement = to, from, r.uninstall, append([]string{"disable", kvdUnit}, units.Service{}.Sockets()...)
+		from, to, files = to, from, r.uninstall
 	}
 	if err := moveData(from, to, c.Member.WALDir); err != nil {
 		return err
@@ -167,11 +169,27 @@ func (r *record) prepare(ctx context.Context, target server) error {
 			return err
 		}
 	}
+	if target == kvd { // What an earlier kvd has served on this host must not keep this member from starting.
+		if err := servicerecord.Forget(config.DefaultFile); err != nil {
+			return err
+		}
+	}
 	if err := files(); err != nil {
 		return err
 	}
-	if _, err := units.Systemctl(ctx, append(enablement, "--no-reload")...); err != nil {
+	return r.enable(ctx, target)
+}
+
+// enable makes target the one server that starts at boot. While kvd runs, etcd's unit is a placeholder,
+// so it may be enabled or not.
+func (r *record) enable(ctx context.Context, target server) error {
+	if _, err := units.Systemctl(ctx, "enable", "--no-reload", r.unitOf(target)); err != nil {
 		return err
+	}
+	if target == etcd {
+		if _, err := units.Systemctl(ctx, append([]string{"disable", "--no-reload", kvdUnit}, units.Service{}.Sockets()...)...); err != nil {
+			return err
+		}
 	}
 	if wants := filepath.Join(unitDir, "multi-user.target.wants"); exists(wants) { // systemctl does not sync its links.
 		return atomicfile.SyncDir(wants)
@@ -179,9 +197,9 @@ func (r *record) prepare(ctx context.Context, target server) error {
 	return nil
 }
 
-// releaseUnits allows both units to start again.
-func (r *record) releaseUnits(ctx context.Context) error {
-	for _, unit := range []string{r.Unit, kvdUnit} {
+// releaseUnits allows units to start again.
+func releaseUnits(ctx context.Context, held ...string) error {
+	for _, unit := range held {
 		path := dropInPath(unit, holdName)
 		if err := remove(path); err != nil {
 			return err
@@ -196,7 +214,11 @@ func (r *record) releaseUnits(ctx context.Context) error {
 // takes longer than timeout.
 func (c command) start(ctx context.Context, r *record, s server, timeout time.Duration) error {
 	r.KvdStarted = r.KvdStarted || s == kvd
-	if err := errors.Join(r.save(), r.releaseUnits(ctx)); err != nil {
+	released := []string{r.Unit} // Until etcd runs, kvd stays held, because it has neither its data nor its configuration.
+	if s == kvd {
+		released = append(released, kvdUnit)
+	}
+	if err := errors.Join(r.save(), releaseUnits(ctx, released...)); err != nil {
 		return err
 	}
 	c.Printf("Starting %s.", s)
@@ -220,7 +242,8 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 		case err != nil:
 			return err
 		case state.Get("SubState") == "auto-restart", state.Get("Job") == "" && (active == "failed" || active == "inactive"):
-			return fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s", unit, journalSince(ctx, unit, began))
+			r.EtcdFailed = r.EtcdFailed || s == etcd
+			return errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s", unit, journalSince(ctx, unit, began)), r.save())
 		case active == "active" || s == etcd: // etcd may have started on the wrong data, so check it as early as possible.
 			err = c.withCluster(ctx, r, func(k *cluster) error { return k.checkReady(ctx) })
 			if err == nil && active == "active" {

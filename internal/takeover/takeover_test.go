@@ -1,12 +1,16 @@
 package takeover
 
 import (
+	"bytes"
 	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/peer"
 	"kvd/internal/testkit"
@@ -142,5 +146,77 @@ func TestEveryProblemIsListed(t *testing.T) {
 	err := unchanged(errors.Join(errors.New("one"), errors.Join(errors.New("two"), nil, errors.New("three"))))
 	if want := "nothing was changed, because:\n  - one\n  - two\n  - three"; err.Error() != want {
 		t.Fatalf("got %q", err)
+	}
+}
+
+func TestAProcessMustHaveTheDatabaseAndTheWALOpen(t *testing.T) {
+	used, copied := newStoppedMember(t), newStoppedMember(t)
+	p := process{procDir: t.TempDir()}
+	testkit.Must(t, os.Mkdir(filepath.Join(p.procDir, "fd"), 0o755))
+	segments := testkit.Value(filepath.Glob(filepath.Join(used.Log, "*.wal")))(t)
+	testkit.Must(t, os.Symlink(used.Database, filepath.Join(p.procDir, "fd/3")))
+	testkit.Must(t, os.Symlink(segments[0], filepath.Join(p.procDir, "fd/4")))
+	if !p.hasOpen(used) {
+		t.Error("the open files were not found")
+	}
+	if p.hasOpen(bootstrap.Paths{Database: copied.Database, Log: used.Log}) || p.hasOpen(bootstrap.Paths{Database: used.Database, Log: copied.Log}) {
+		t.Error("a copy was taken for the open data")
+	}
+}
+
+func newStoppedMember(t *testing.T) bootstrap.Paths {
+	t.Helper()
+	dir, log := newMember(t)
+	testkit.Must(t, log.Close())
+	paths := (&bootstrap.Options{DataDir: dir}).Paths()
+	testkit.Must(t, os.WriteFile(paths.Database, nil, 0o600))
+	return paths
+}
+
+func appendEntry(t *testing.T, log *wal.Log, index uint64) {
+	t.Helper()
+	term := uint64(2)
+	entry := &raftpb.Entry{Index: &index, Term: &term, Data: []byte("entry")}
+	testkit.Must(t, log.Append(&raftpb.HardState{Term: &term, Commit: &index}, []*raftpb.Entry{entry}, true))
+}
+
+func TestTheCopyOfAWALInUseMatchesAnOlderDatabase(t *testing.T) {
+	dir, log := newMember(t)
+	for index := uint64(1); index <= 6; index++ {
+		appendEntry(t, log, index)
+		if index == 2 || index == 5 {
+			testkit.Must(t, log.MarkSnapshot(wal.Snapshot{Index: index, Term: 2, ConfState: &raftpb.ConfState{Voters: []uint64{1}}}))
+		}
+	}
+	testkit.Must(t, log.Close())
+	dir = filepath.Join(dir, "member/wal")
+	expect := func(applied, start, last uint64) {
+		t.Helper()
+		testkit.Must(t, trimWAL(dir, applied))
+		if h := testkit.Value(wal.Check(dir, wal.Options{}))(t); h.Start.Index != start || h.Last != last || h.Torn != "" {
+			t.Fatalf("the WAL has the entries after %d up to %d (%s), want %d and %d", h.Start.Index, h.Last, h.Torn, start, last)
+		}
+	}
+	expect(5, 5, 6)
+
+	segment := testkit.Value(filepath.Glob(filepath.Join(dir, "*.wal")))(t)[0]
+	content := testkit.Value(os.ReadFile(segment))(t)
+	content[bytes.LastIndex(content, []byte("entry"))] = 0
+	testkit.Must(t, os.WriteFile(segment, content, 0o600))
+	expect(5, 5, 5)
+	expect(3, 2, 5)
+}
+
+func TestThePlanNamesTheRequestsThatNowNeedALogin(t *testing.T) {
+	for version, want := range map[string]bool{
+		"3.4.23": true, "3.4.42": false, "3.5.27": true, "3.5.28": false, "3.6.8": true, "3.6.9": false, "3.7.5": false,
+	} {
+		for _, authEnabled := range []bool{true, false} {
+			p := &plan{record: &record{EtcdVersion: version}, versions: []peer.Versions{{Server: version}}}
+			p.noteClientChanges(authEnabled)
+			if got := strings.Contains(strings.Join(p.notes, "\n"), "use_proxies"); got != (want && authEnabled) {
+				t.Errorf("etcd %s, authentication %t: the notes are %q", version, authEnabled, p.notes)
+			}
+		}
 	}
 }

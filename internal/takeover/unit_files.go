@@ -37,6 +37,8 @@ type service struct {
 	denied   []string // IPAddressDeny= of etcd's unit
 	readable []string // certificates, keys and log files
 	writable []string // directories outside the packaged state directory
+
+	bindsLowPort bool // it listens on a port below 1024
 }
 
 // files returns the files that make kvd.service run in place of etcd's unit, as a map from path to
@@ -79,6 +81,10 @@ func (s service) dropIn() string {
 	}
 	if s.account.isRoot() {
 		set("CapabilityBoundingSet", "CAP_DAC_OVERRIDE") // for files that belong to other users
+	}
+	if s.bindsLowPort {
+		set("CapabilityBoundingSet", "CAP_NET_BIND_SERVICE")
+		set("AmbientCapabilities", "CAP_NET_BIND_SERVICE")
 	}
 	set("IPAddressAllow", s.allowed...)
 	set("IPAddressDeny", s.denied...)

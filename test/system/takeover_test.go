@@ -505,7 +505,6 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 	} {
 		one.run(etcdctl + command)
 	}
-	c.start(clientv3.Config{Username: "app", Password: "password"})
 	expectAuthentication := func(h *host) {
 		h.waitFor(etcdctl+"--user=root:secret get private", "hidden")
 		h.expect(etcdctl+"--user=app:password get load/greeting", "hello")
@@ -519,6 +518,21 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 	c.step("a live takeover is rejected", func() {
 		one.expectUnchanged(func() { one.expectTakeoverFailure(flags, "--offline", "nothing was changed") })
 	})
+	c.step("an abort after the first round returns every host to etcd", func() {
+		one.expectUnchanged(func() { one.expect("kvd takeover --offline --dry-run", "requires a login", "use_proxies") })
+		for _, h := range all {
+			h.run("kvd takeover --offline " + flags)
+		}
+		all[2].run("pgrep -x kvd")
+		for _, h := range all {
+			h.expect("kvd takeover --rollback "+flags, "This member now runs etcd")
+		}
+		for _, h := range all {
+			h.waitFor(etcdctl+"--user=root:secret get private", "hidden")
+			h.expectEtcd()
+		}
+	})
+	c.start(clientv3.Config{Username: "app", Password: "password"}) // Its token would not survive a restart of etcd 3.4.
 	c.step("the first round stops etcd", func() {
 		for i, h := range all {
 			out := h.run("kvd takeover --offline " + flags)
@@ -531,6 +545,10 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 			}
 			h.expectFailure(1, "pgrep -ax etcd")
 		}
+	})
+	c.step("once kvd has quorum, no host returns to etcd without a snapshot", func() {
+		one.run("kvd takeover --offline " + flags)
+		all[1].expectTakeoverFailure("--rollback "+flags, "--snapshot-file", "nothing was changed")
 	})
 	c.step("the second round starts kvd with all keys and users", func() {
 		for _, h := range all {
@@ -566,5 +584,18 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 			h.expectEtcd()
 			expectAuthentication(h)
 		}
+	})
+	c.step("the restored cluster can be taken over again", func() {
+		for _, h := range all {
+			h.waitFor("curl -fsS http://127.0.0.1:2379/version", `"etcdcluster":"3.4.`)
+		}
+		for _, h := range append(all, all[:2]...) {
+			h.run("kvd takeover --offline " + flags)
+		}
+		for _, h := range all {
+			h.waitFor(etcdctl+"--user=root:secret get late", "written-by-kvd")
+			h.expectKvd()
+		}
+		one.expect(etcdctl+"--user=root:secret member list | wc -l", "3")
 	})
 }
