@@ -58,7 +58,10 @@ func runSystemd(args []string, out, errs io.Writer) int {
 	case command == "generate":
 		err = generateUnits(args[1])
 	case command == "after-stop":
-		err = units.RequestAfterStop(ctx)
+		if err = units.RequestAfterStop(ctx); errors.Is(err, units.ErrNoResponse) {
+			fmt.Fprintln(out, "the socket units were not closed, which is normal if the host is shutting down:", err)
+			return 0
+		}
 	case command == "check-reload":
 		err = checkReload(os.Getenv("MAINPID"), out)
 	default:
@@ -115,15 +118,21 @@ func logToKernel(text string) {
 }
 
 // checkReload loads the configuration as the daemon with the given process ID does after SIGHUP. It
-// takes the flags from that process, because a drop-in may have changed ExecStart=.
+// takes the flags and variables from that process, because a drop-in may have changed ExecStart=, and
+// because systemd may pass no credentials to a reload command.
 func checkReload(pid string, out io.Writer) error {
-	line, err := os.ReadFile(filepath.Join("/proc", pid, "cmdline"))
-	args := strings.Split(strings.TrimSuffix(string(line), "\x00"), "\x00")
+	read := func(name string) ([]string, error) {
+		data, err := os.ReadFile(filepath.Join("/proc", pid, name))
+		return strings.Split(strings.TrimSuffix(string(data), "\x00"), "\x00"), err
+	}
+	args, argsErr := read("cmdline")
+	environ, environErr := read("environ")
+	err := errors.Join(argsErr, environErr)
 	switch name := filepath.Base(args[0]); {
 	case err == nil && name == "kvd":
-		_, err = load(args[1:])
+		_, err = config.Load(args[1:], environ, os.ReadFile)
 	case err == nil && name == "etcd":
-		_, err = config.LoadAsEtcd(args[1:], os.Environ(), os.ReadFile)
+		_, err = config.LoadAsEtcd(args[1:], environ, os.ReadFile)
 	default:
 		fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; see the member's log")
 		return nil

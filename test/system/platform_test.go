@@ -81,7 +81,7 @@ func (h *host) checkUnitSettings() {
 	h.setConfig(`peer-cert-file = "credential:tls.crt"`, `peer-key-file = "/run/credentials/kvd.service/tls.key"`)
 	h.upgradeIsHeldBack("LoadCredential=")
 	h.write(serviceDropIn, credentials)
-	h.run("systemctl daemon-reload; kvd config check --unit; systemctl restart kvd")
+	h.run("systemctl daemon-reload; kvd config check --unit; systemctl restart kvd; systemctl reload kvd")
 	h.upgradeRestarts("dpkg -i " + fixtures(h.t).deb)
 	h.run("echo garbage >/etc/kvd/tls/tls.key")
 	h.upgradeIsHeldBack("peer-cert-file")
