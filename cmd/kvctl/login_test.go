@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"testing"
 
@@ -42,12 +43,21 @@ func TestAFailedLoginAtOneEndpointHidesNoOther(t *testing.T) {
 }
 
 func TestDataOnStandardInputIsNeverTakenForAPassword(t *testing.T) {
-	member := &loginMember{}
+	member := &loginMember{refuses: rpctypes.ErrGRPCAuthNotEnabled}
 	at := fakeetcd.Start(t, member).Addr
-	for _, line := range []string{"import -", "diff file:- a", "put k", "put k --file -", "txn", "watch -i"} {
-		r := runWith(nil, "a=1\nb=2\n", append(strings.Fields(line), "--user=alice", "--endpoints="+at))
-		if r.code == 0 || !strings.Contains(r.errs, "set KVCTL_PASSWORD") || len(member.takeCalls()) > 0 {
+	isRequest := func(call string) bool { return !strings.Contains(call, "Authenticate") }
+	for _, line := range []string{"import -", "diff file:- a", "txn", "watch -i"} {
+		r := runWith(nil, "a=1\nab=2\n", append(strings.Fields(line), "--user=alice", "--endpoints="+at))
+		if r.code == 0 || !strings.Contains(r.errs, "set KVCTL_PASSWORD") || slices.ContainsFunc(member.takeCalls(), isRequest) {
 			t.Errorf("%s: %+v", line, r)
 		}
+	}
+}
+
+func TestWithoutATerminalThePasswordMayPrecedeTheData(t *testing.T) {
+	member := &loginMember{}
+	r := runWith(nil, "secret\n\nput a b\n\n\n", []string{"txn", "--user=alice", "--endpoints=" + fakeetcd.Start(t, member).Addr})
+	if calls := strings.Join(member.takeCalls(), "\n"); r.code != 0 || !strings.Contains(calls, "Txn") {
+		t.Errorf("%+v, with the calls %s", r, calls)
 	}
 }

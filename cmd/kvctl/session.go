@@ -40,7 +40,23 @@ func newSession(p *program) *session {
 			hint := (&session{p, *from}).hintForTimeout(err, "dial-timeout", timeout)
 			return &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}
 		},
+		Connected: p.checkPasswordWasNotData,
 	}}
+}
+
+// checkPasswordWasNotData fails if the password was the first line of the data, and the cluster has not
+// checked it. A cluster without authentication accepts any password, so a line of data would be lost.
+func (p *program) checkPasswordWasNotData(c *clientv3.Client) error {
+	if !p.passwordLedData || c.Username == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), p.globals.commandTimeout)
+	defer cancel()
+	if _, err := c.Authenticate(ctx, c.Username, c.Password); err != nil {
+		return cli.Failf(cli.ExitBadArgs, "cannot confirm that the first line of standard input is the password, and not data: %w; "+
+			"omit the user, or set KVCTL_PASSWORD", err)
+	}
+	return nil
 }
 
 // prepare reads the environment and the global flags and returns a session. It rejects surplus

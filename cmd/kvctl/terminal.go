@@ -2,7 +2,6 @@ package main
 
 import (
 	"bufio"
-	"errors"
 	"fmt"
 	"os"
 
@@ -46,13 +45,15 @@ func (p *program) clearProgress() {
 }
 
 // askPassword reads a password from standard input or, if that carries data, from the terminal.
+// Without a terminal, the password precedes the data, as it does for etcdctl.
 func (p *program) askPassword(prompt string) (string, error) {
 	if !p.inputIsData || terminal.IsTerminal(p.in) {
 		return terminal.PromptPassword(prompt, p.in, p.out)
 	}
 	tty, err := os.OpenFile(p.tty, os.O_RDWR, 0)
 	if err != nil {
-		return "", errors.New("standard input carries data, and there is no terminal to ask for the password; set KVCTL_PASSWORD, or give the user as NAME:PASSWORD")
+		p.passwordLedData = true
+		return terminal.PromptPassword(prompt, p.in, p.out)
 	}
 	defer tty.Close()
 	// The command that writes the data may ask for a password too, so wait until it has done so.

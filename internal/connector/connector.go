@@ -34,6 +34,8 @@ type Connector struct {
 	// Connector or copy that made the attempt, the error, and the timeout that applied to the
 	// attempt.
 	ConnectFailed func(from *Connector, err error, timeout time.Duration) error
+	// Connected, if not nil, checks each new client. Its error is returned unchanged.
+	Connected func(*clientv3.Client) error
 }
 
 // Connect returns a client for the endpoints in Spec. The caller must close it.
@@ -57,6 +59,12 @@ func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client
 	if err != nil {
 		// connecting includes the login, which --dial-timeout limits
 		return nil, c.ConnectFailed(c, err, spec.DialTimeout)
+	}
+	if c.Connected != nil {
+		if err := c.Connected(client); err != nil {
+			client.Close()
+			return nil, err
+		}
 	}
 	return client, nil
 }
