@@ -32,10 +32,11 @@ run it again and it resumes. "kvd cluster reset" undoes either command, and
 }
 
 const createHelp = `Bootstraps a new cluster with this host as its first member. The command creates
-the cluster's CA and this member's certificates, and adds the settings to the
-configuration file. It then starts the service, enables authentication, and
-prints the join command for the next hosts. On the local socket, this host's
-root user acts as the cluster's root user and needs no password.
+the cluster's CA and this member's certificates, and writes the settings to
+/etc/kvd/kvd.toml.d/cluster.toml. It then starts the service, enables
+authentication, and prints the join command for the next hosts. On the local
+socket, this host's root user acts as the cluster's root user and needs no
+password.
 
 At a terminal, the command offers to enable auto-compaction. Scripts enable it
 with --auto-compaction-retention. Hosts that join inherit the setting.
@@ -82,10 +83,10 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 }
 
 const joinHelp = `Adds this host to the cluster that created a join token. The command obtains
-certificates from the cluster, adds the settings to the configuration file, and
-starts the service. It then waits until the member has caught up and become a
-voter. The command verifies that a server belongs to the cluster before it sends
-the token's secret or any other data.
+certificates from the cluster, writes the settings to
+/etc/kvd/kvd.toml.d/cluster.toml, and starts the service. It then waits until
+the member has caught up and become a voter. The command verifies that a server
+belongs to the cluster before it sends the token's secret or any other data.
 
 You can also run this command on an existing member to get new certificates. Do
 so if the member's address has changed, or if its certificates are lost or were
@@ -138,7 +139,7 @@ func newClusterResetCommand(t *tool) *cobra.Command {
 		Long: `Undoes "kvd cluster create" or "kvd cluster join" on this host. The command
 stops and disables the service. It moves the member's data, certificates and
 keys aside within the data directory. It also removes the settings that those
-commands added to the configuration file. It deletes no data. It shows these
+commands added to the configuration. It deletes no data. It shows these
 steps and asks for confirmation first.
 
 The command fails if the member is running and its cluster has other members.

@@ -42,7 +42,7 @@ func TestSettingUpThreeHostsAsksOneQuestion(t *testing.T) {
 		t.Errorf("they say\n%s", said)
 	}
 	for _, h := range []*testHost{one, two, three} {
-		if text := testkit.Read(t, h.file); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
+		if text := h.configText(t); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
 	}
@@ -67,14 +67,14 @@ func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
 	declines := newServiceHost(t, "declines")
 	ends(t, answering(t, declines.typed(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
 	for _, h := range []*testHost{one, declines} {
-		if text := testkit.Read(t, h.file); strings.Contains(text, provision.RetentionOption) {
+		if text := h.configText(t); strings.Contains(text, provision.RetentionOption) {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
 	}
 	one.addConfig(t, provision.RetentionOption+" = \"5m\"\n")
 	one.service(t, "restart")
 	two.sets(t, startManually, "join", one.token(t))
-	if text := testkit.Read(t, two.file); strings.Contains(text, provision.RetentionOption) {
+	if text := two.configText(t); strings.Contains(text, provision.RetentionOption) {
 		t.Errorf("two has\n%s", text)
 	}
 
@@ -102,7 +102,7 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	ends(t, answering(t, h.typed(t, "reset"), "\n"), 1, "with 1 key,", "canceled")
 	h.wantGreeting(t)
 	ends(t, h.typed(t, "reset", "--yes"), 0, "This host is no longer in a cluster.")
-	if text := testkit.Read(t, h.file); text != before+own {
+	if text := h.configText(t); text != before+own {
 		t.Errorf("the configuration is\n%s", text)
 	}
 	for _, pattern := range []string{"member.bad-*Z/snap/db", "member.bad-*-tls/member.key", "member.bad-*-authority/keys"} {

@@ -42,13 +42,14 @@ func (f deferredFlag) Set(text string) error {
 // bind adds the flags that create and join share. address describes the default of --address.
 func (o *clusterOptions) bind(cmd *cobra.Command, address string) {
 	flags := cmd.Flags()
-	flags.StringVar(&o.ConfigFile, "config-file", config.DefaultFile, "The member's configuration file, to which the settings are added")
+	flags.StringVar(&o.ConfigFile, "config-file", config.DefaultFile, "The member's configuration file; the settings go to FILE.d/cluster.toml")
 	flags.StringVar(&o.Address, "address", "", "IP address at which the other hosts reach this host ("+address+")")
 	flags.StringVar(&o.Name, "name", "", "Name of this member (default: the host name)")
 	flags.Uint16Var(&o.ClientPort, "client-port", 2379, "Port for client connections")
 	flags.Uint16Var(&o.PeerPort, "peer-port", 2380, "Port for connections between members")
 	flags.BoolVar(&o.Yes, "yes", false, "Do not prompt, and allow a running member to be restarted")
 	flags.BoolVar(&o.Ask, "ask", false, "Always ask for confirmation before making changes")
+	flags.BoolVar(&o.DryRun, "dry-run", false, "Show what the command would do, and change nothing on this host or in the cluster")
 	flags.BoolVar(&o.NoStart, "no-start", false, "Do not start the service; start the member manually, then run the command again")
 	o.Given = flags.Changed
 }

@@ -401,7 +401,7 @@ func TestAJoiningHostDoesNotAdoptTheBackupTargetOfAnotherCluster(t *testing.T) {
 		one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
 		two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
 		ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0, "keeps its backup target", reason)
-		if strings.Contains(testkit.Read(t, two.file), stale) {
+		if strings.Contains(two.configText(t), stale) {
 			t.Errorf("the host has adopted %s", stale)
 		}
 	}

@@ -22,13 +22,13 @@ import (
 // wantRefusedUnchanged checks that a command fails and changes neither the host nor the cluster.
 func wantRefusedUnchanged(t *testing.T, first, h *testHost, want string, args ...string) {
 	t.Helper()
-	before, text := h.files(t), testkit.Read(t, h.file)
+	before, text := h.files(t), h.configText(t)
 	status, said := h.set(t, args...)
 	if status == 0 || !strings.Contains(said, want) {
 		t.Errorf("%q: status %d, want %q in\n%s", args, status, want, said)
 	}
-	if after := h.files(t); !slices.Equal(before, after) || testkit.Read(t, h.file) != text {
-		t.Errorf("%q: it leaves %q, %s", args, after, testkit.Read(t, h.file))
+	if after := h.files(t); !slices.Equal(before, after) || h.configText(t) != text {
+		t.Errorf("%q: it leaves %q, %s", args, after, h.configText(t))
 	}
 	list := testkit.Value(first.client(t).MemberList(t.Context()))(t)
 	if len(list.Members) != 1 {
@@ -104,13 +104,13 @@ func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	token := pki.Token{Addresses: []string{l.Addr().String()}}
 	copy(token.Secret[:], "a secret of ours")
 	h := newTestHost(t, "two-is-my-name")
-	before, text := h.files(t), testkit.Read(t, h.file)
+	before, text := h.files(t), h.configText(t)
 	ends(t, h.setting(t, "join", token.String()), 1)
 	all := <-heard
 	if !bytes.Contains(all, []byte(pki.Protocol)) || bytes.Contains(all, token.Secret[:]) || bytes.Contains(all, []byte(h.name)) || bytes.Contains(all, []byte(h.peerPort)) {
 		t.Errorf("it has heard %q", all)
 	}
-	if after := h.files(t); !slices.Equal(before, after) || testkit.Read(t, h.file) != text {
+	if after := h.files(t); !slices.Equal(before, after) || h.configText(t) != text {
 		t.Errorf("it leaves %q", after)
 	}
 }

@@ -28,7 +28,6 @@ func (h *testHost) wantPeerAddress(t *testing.T, id uint64, address string) {
 func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	packaged := testkit.Read(t, three.file)
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
 	ends(t, two.typed(t, "join", token), 0)
 	ends(t, three.typed(t, "join", token), 0)
@@ -57,7 +56,7 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 
 	// The host loses its configuration, as when the package is reinstalled.
 	three.service(t, "stop")
-	testkit.Must(t, os.WriteFile(three.file, []byte(packaged), 0o600))
+	testkit.Must(t, os.Remove(three.clusterFile()))
 	ends(t, three.typed(t, "join", one.token(t)), 0, isMember)
 	three.wantGreeting(t)
 	three.wantPeerAddress(t, id, "127.0.0.1")
@@ -69,7 +68,7 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	three.wantGreeting(t)
 	three.wantPeerAddress(t, id, "127.0.0.3")
 	three.service(t, "stop")
-	testkit.Must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(testkit.Read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
+	testkit.Must(t, os.WriteFile(three.clusterFile(), []byte(strings.ReplaceAll(testkit.Read(t, three.clusterFile()), "127.0.0.3", "203.0.113.3")), 0o600))
 	three.address = ""
 	ends(t, three.typed(t, "join", one.token(t)), 0, "This host's address has changed from 203.0.113.3 to 127.0.0.1.")
 	three.wantGreeting(t)

@@ -50,6 +50,16 @@ func newTestHost(t *testing.T, name string) *testHost {
 func (h *testHost) data() string   { return filepath.Join(h.dir, "data") }
 func (h *testHost) socket() string { return filepath.Join(h.dir, "s") }
 
+// clusterFile returns the path of the file that "kvd cluster" writes.
+func (h *testHost) clusterFile() string { return h.file + ".d/cluster.toml" }
+
+// configText returns the contents of both configuration files.
+func (h *testHost) configText(t *testing.T) string {
+	t.Helper()
+	own, _ := os.ReadFile(h.clusterFile()) // The file may not exist yet.
+	return testkit.Read(t, h.file) + string(own)
+}
+
 // setting returns a "kvd cluster" command that sets up the host.
 func (h *testHost) setting(t *testing.T, up ...string) *exec.Cmd {
 	t.Helper()
@@ -260,7 +270,7 @@ func (h *testHost) has(name string) func() bool {
 
 // isConfigured reports whether the configuration file contains the cluster's settings.
 func (h *testHost) isConfigured() bool {
-	text, err := os.ReadFile(h.file)
+	text, err := os.ReadFile(h.clusterFile())
 	return err == nil && strings.Contains(string(text), "peer-cert-file")
 }
 
@@ -274,7 +284,7 @@ func TestSettingUpIsCutAtEveryStepAndGoesOn(t *testing.T) {
 	one.addConfig(t, "max-learners = 2\n")
 	one.start(t).hear(t, "ready to serve client requests")
 	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
-	if text := testkit.Read(t, one.file); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
+	if text := one.configText(t); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
 		t.Errorf("the configuration is %s", text)
 	}
 

@@ -2,6 +2,8 @@ package pki
 
 import (
 	"cmp"
+	"crypto/hmac"
+	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
 	"encoding/json"
@@ -31,6 +33,8 @@ type TokenRecord struct {
 	// By is the member that requested the token, or 0 for this member. Removing that member
 	// invalidates the token.
 	By member.ID `json:"by,omitempty"`
+	// Nonce is set if the secret was derived from it; see TokenStore.Offer.
+	Nonce string `json:"nonce,omitempty"`
 }
 
 // JoinedHost is a host that has used a token.
@@ -95,19 +99,56 @@ func (s *TokenStore) Create(addresses []string, validity time.Duration, uses int
 
 // CreateFor is like Create, but acts on behalf of another member that is not a signer.
 func (s *TokenStore) CreateFor(by member.ID, addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
-	k, err := readKeys(s.files)
-	if err != nil {
-		return Token{}, nil, fmt.Errorf("read the CA keys on this host: %w", err)
+	return s.create(newSecret(), addresses, &TokenRecord{Expires: now.Add(validity), Uses: uses, By: by}, now)
+}
+
+// Offer is like Create, but returns the token of an earlier call if no host has used it and at least half of
+// its validity is left. The store holds no secrets, so Offer derives them from hostKey, the member's private key.
+func (s *TokenStore) Offer(hostKey []byte, addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+	if len(hostKey) == 0 {
+		return s.Create(addresses, validity, uses, now)
 	}
-	known, err := k.pinnedCertificate()
+	live, _ := s.List(now.Add(validity / 2)) // A record that cannot be read is not reused.
+	for _, i := range live {
+		if secret := deriveSecret(hostKey, i.Nonce); i.Hash == hashOf(secret) && i.Uses == uses && len(i.Hosts) == 0 {
+			t, err := s.token(secret, addresses)
+			return t, i, err
+		}
+	}
+	nonce := rand.Text()
+	return s.create(deriveSecret(hostKey, nonce), addresses, &TokenRecord{Expires: now.Add(validity), Uses: uses, Nonce: nonce}, now)
+}
+
+func deriveSecret(hostKey []byte, nonce string) [secretBytes]byte {
+	mac := hmac.New(sha256.New, hostKey)
+	mac.Write([]byte("kvd join token " + nonce))
+	return [secretBytes]byte(mac.Sum(nil))
+}
+
+// create completes and stores the record of a new token.
+func (s *TokenStore) create(secret [secretBytes]byte, addresses []string, i *TokenRecord, now time.Time) (Token, *TokenRecord, error) {
+	t, err := s.token(secret, addresses)
 	if err != nil {
 		return Token{}, nil, err
 	}
-	t := Token{Fingerprint: sha256.Sum256(known.Raw), Secret: newSecret(), Addresses: addresses}
-	i := &TokenRecord{Hash: hashOf(t.Secret), Expires: now.Add(validity).UTC().Truncate(time.Second), Uses: uses, By: by}
+	i.Hash = hashOf(secret)
+	i.Expires = i.Expires.UTC().Truncate(time.Second)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return t, i, errors.Join(s.write(i), s.removeExpired(now))
+}
+
+// token returns the token with a secret, which pins the cluster's CA.
+func (s *TokenStore) token(secret [secretBytes]byte, addresses []string) (Token, error) {
+	k, err := readKeys(s.files)
+	if err != nil {
+		return Token{}, fmt.Errorf("read the CA keys on this host: %w", err)
+	}
+	known, err := k.pinnedCertificate()
+	if err != nil {
+		return Token{}, err
+	}
+	return Token{Fingerprint: sha256.Sum256(known.Raw), Secret: secret, Addresses: addresses}, nil
 }
 
 // removeExpired removes the records that expired more than expiredTokenRetention ago.

@@ -1,15 +1,15 @@
 package provision
 
 import (
+	"bytes"
 	"errors"
-	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 
-	"kvd/internal/atomicfile"
 	"kvd/internal/config"
 )
 
@@ -24,7 +24,14 @@ const (
 	bootstrappedComment = `There is a cluster: without its data this member founds no other one.`
 )
 
-// configFile holds the member's configuration file and the planned changes to it.
+// clusterFile is the name of the drop-in file that the commands write.
+const clusterFile = "cluster.toml"
+
+// configFile holds the member's configuration and the planned changes to it.
+//
+// The commands keep their settings in a drop-in file, so that configuration management can own the
+// main file. A setting that exists is changed in the file that has it, and a host whose cluster
+// settings are in the main file gets no drop-in file. See assign.
 type configFile struct {
 	*config.Config // as the service would load it; nil if it is invalid
 	path           string
@@ -38,29 +45,54 @@ type configFile struct {
 	stale bool
 }
 
-// text returns the file's content. A missing file in the packaged configuration directory counts as
-// empty, because the file of a service instance may not exist yet.
-func (f *configFile) text() ([]byte, error) {
-	text, err := os.ReadFile(f.path)
-	if _, missing := os.Stat(filepath.Dir(f.path)); errors.Is(err, fs.ErrNotExist) && isPackaged(f.path) && missing == nil {
-		return nil, nil
-	}
-	return text, err
+// fileTexts maps the paths of configuration files to their contents.
+type fileTexts map[string][]byte
+
+func (f *configFile) ownPath() string { return filepath.Join(config.DropInDir(f.path), clusterFile) }
+
+// isNew reports whether the main file is missing from the packaged configuration directory. It then
+// counts as empty, because the file of a service instance may not exist yet.
+func (f *configFile) isNew() bool {
+	_, err := os.Lstat(f.path)
+	return errors.Is(err, fs.ErrNotExist) && isPackaged(f.path) && exists(filepath.Dir(f.path))
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
 }
 
 func (f *configFile) load() (err error) {
-	text, unreadable := f.text()
-	if errors.Is(unreadable, fs.ErrPermission) {
-		return withRootHint(unreadable)
+	if _, err := os.ReadFile(f.path); errors.Is(err, fs.ErrPermission) {
+		return withRootHint(err)
 	}
-	f.Config, err = f.parse(text, unreadable)
+	f.Config, err = f.parse(nil)
 	return err
 }
 
-// parse returns the configuration that the service would load from the given file content. The
-// argument unreadable is the error from reading the file, or nil.
-func (f *configFile) parse(text []byte, unreadable error) (*config.Config, error) {
-	return config.LoadForTools([]string{"--config-file=" + f.path}, f.environ, func(string) ([]byte, error) { return text, unreadable })
+// parse returns the configuration that the service would load if the given files were changed.
+func (f *configFile) parse(changed fileTexts) (*config.Config, error) {
+	texts := fileTexts{}
+	if f.isNew() {
+		texts[f.path] = nil
+	}
+	maps.Copy(texts, changed)
+	return config.Preview(f.path, f.environ, texts)
+}
+
+// read returns the contents of the main file and of the drop-in files that exist.
+func (f *configFile) read() (fileTexts, error) {
+	texts := fileTexts{}
+	for _, path := range append([]string{f.path, f.ownPath()}, f.DropIns...) {
+		text, err := os.ReadFile(path)
+		switch {
+		case err == nil:
+			texts[path] = text
+		case !errors.Is(err, fs.ErrNotExist):
+			return nil, err
+		}
+	}
+	return texts, nil
 }
 
 // plan records which of the settings have to be written.
@@ -79,22 +111,81 @@ func (f *configFile) preview() (*config.Config, error) { return f.with(f.planned
 
 // with returns the configuration as it would be with the settings.
 func (f *configFile) with(settings []config.Setting) (*config.Config, error) {
-	text, err := f.text()
-	return f.parse(config.Edit(text, replacedComment, settings), err)
+	changed, err := f.edited(replacedComment, settings)
+	if err != nil {
+		return nil, err
+	}
+	return f.parse(changed)
+}
+
+// assign returns the settings that each file gets, and the current contents of the files.
+func (f *configFile) assign(settings []config.Setting) (byFile map[string][]config.Setting, texts fileTexts, err error) {
+	texts, err = f.read()
+	if err != nil {
+		return nil, nil, err
+	}
+	// Certificates and the URLs that use them stay together. If they were split, a template could
+	// restore the plaintext URLs without causing an error.
+	if slices.ContainsFunc(settings, func(s config.Setting) bool { return s.Name == "peer-cert-file" }) {
+		return map[string][]config.Setting{f.ownPath(): settings}, texts, nil
+	}
+	home := f.path
+	_, hasOwnFile := texts[f.ownPath()]
+	isSetup := f.hasChanges() && f.conflict == config.Refuse && !bytes.Contains(texts[f.path], []byte(writtenBy))
+	if hasOwnFile || isSetup {
+		home = f.ownPath()
+	}
+	byFile = map[string][]config.Setting{}
+	for _, s := range settings {
+		to := home
+		for _, path := range append(slices.Sorted(maps.Keys(texts)), home) { // The last file that has it keeps it.
+			if config.Sets(texts[path], s.Name) {
+				to = path
+			}
+		}
+		byFile[to] = append(byFile[to], s)
+	}
+	return byFile, texts, nil
+}
+
+// edited returns the new contents of the files that change if the settings are written below comment.
+func (f *configFile) edited(comment string, settings []config.Setting) (fileTexts, error) {
+	byFile, texts, err := f.assign(settings)
+	if err != nil {
+		return nil, err
+	}
+	changed := fileTexts{}
+	for path, text := range texts {
+		if rest := config.CommentOut(text, settings); !bytes.Equal(rest, text) {
+			changed[path] = rest
+		}
+	}
+	for path, assigned := range byFile {
+		changed[path] = config.Edit(config.CommentOut(texts[path], settings), comment, assigned)
+	}
+	return changed, nil
 }
 
 // show prints the planned settings.
 func (f *configFile) show(c Console) {
-	lines := ""
-	for _, s := range f.planned {
-		lines += "\n  " + s.String()
+	byFile, texts, _ := f.assign(f.planned) // Writing the settings reports an error.
+	for _, path := range slices.Sorted(maps.Keys(byFile)) {
+		lines := ""
+		for _, s := range byFile[path] {
+			lines += "\n  " + s.String()
+		}
+		if f.conflict == config.Overwrite {
+			c.Printf("The following settings will be written to %s, replacing any existing values:\n%s\n", path, lines)
+		} else {
+			c.Printf("The following settings will be added to %s:\n%s\n", path, lines)
+		}
 	}
-	switch {
-	case !f.hasChanges():
-	case f.conflict == config.Overwrite:
-		c.Printf("The following settings will be written to %s, replacing any existing values:\n%s\n", f.path, lines)
-	default:
-		c.Printf("The following settings will be added to %s:\n%s\n", f.path, lines)
+	for _, path := range slices.Sorted(maps.Keys(texts)) {
+		for _, s := range f.planned {
+			if config.Sets(texts[path], s.Name) && !slices.Contains(byFile[path], s) {
+				c.Printf("%s will be commented out in %s. If that file comes from a template, remove it there too.", s.Name, path)
+			}
+		}
 	}
 }
 
@@ -111,46 +202,11 @@ func (f *configFile) commit(comment string) error {
 }
 
 func (f *configFile) write(comment string, settings ...config.Setting) error {
-	return f.edit(func(text []byte) []byte { return config.Edit(text, comment, settings) })
-}
-
-// edit applies change to the file, provided that the result is a valid configuration.
-func (f *configFile) edit(change func([]byte) []byte) error {
-	path, err := filepath.EvalSymlinks(f.path)
-	if errors.Is(err, fs.ErrNotExist) {
-		path, err = f.path, nil
-	}
+	changed, err := f.edited(comment, settings)
 	if err != nil {
 		return err
 	}
-	text, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	text = change(text)
-	changed, err := f.parse(text, nil)
-	if err != nil {
-		return fmt.Errorf("the configuration was not changed, because the result would be invalid: %w", err)
-	}
-	f.Config = changed
-	return replaceFile(path, text)
-}
-
-// replaceFile atomically replaces a file and preserves its mode and owner. A new file gets the
-// owner and group of its directory, because the service reads it through that group.
-func replaceFile(path string, text []byte) error {
-	mode := fs.FileMode(0o640)
-	info, err := os.Stat(path)
-	if err == nil {
-		mode = info.Mode().Perm()
-	} else if info, err = os.Stat(filepath.Dir(path)); err != nil {
-		return err
-	}
-	o := atomicfile.Options{Mode: mode}
-	if os.Geteuid() == 0 {
-		o.Owner = new(atomicfile.OwnerOf(info))
-	}
-	return atomicfile.Write(path, text, o)
+	return f.store(changed)
 }
 
 // withoutClusterLines removes the settings that the commands wrote from a configuration file. It

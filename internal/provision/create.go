@@ -103,6 +103,11 @@ func (c creation) bootstrapSettings() (settings []config.Setting) {
 }
 
 func (c creation) run(ctx context.Context) error {
+	remaining := c.remainingSteps(ctx)
+	if c.options.DryRun {
+		c.showDryRun(remaining)
+		return nil
+	}
 	first, hasData := !c.configured(), c.data.member != 0
 	if first && !hasData {
 		c.offerCompaction()
@@ -129,6 +134,7 @@ func (c creation) run(ctx context.Context) error {
 	if err := c.finish(ctx); err != nil {
 		return withRepeatHint(err)
 	}
+	c.reportIfSetUp(remaining)
 	return c.printToken(ctx)
 }
 
@@ -199,12 +205,17 @@ func (c creation) enableAuth(ctx context.Context) error {
 	if enabled, err := c.member.authEnabled(ctx); err != nil || enabled {
 		return err
 	}
-	if at := c.options.plaintextURL(); slices.Contains(config.URLStrings(c.config.Listen.Client), at) {
+	if c.hasPlaintextURL(c.config.Config) {
 		c.Printf("Local clients can still connect to %s without authentication. Once they have certificates\n"+
-			"(kvctl client-certificate), enable authentication: kvctl user add root --no-password; kvctl user grant-role root root; kvctl auth enable", at)
+			"(kvctl client-certificate), enable authentication: kvctl user add root --no-password; kvctl user grant-role root root; kvctl auth enable", c.options.plaintextURL())
 		return nil
 	}
 	return c.member.enableAuth(ctx)
+}
+
+// hasPlaintextURL reports whether local clients can connect without TLS under a configuration.
+func (c creation) hasPlaintextURL(under *config.Config) bool {
+	return slices.Contains(config.URLStrings(under.Listen.Client), c.options.plaintextURL())
 }
 
 // certify has the parent CA sign the cluster's CA, if --ca-cert names a parent CA that has not
@@ -213,7 +224,11 @@ func (c creation) certify(ctx context.Context) error {
 	if c.options.parentCA == nil {
 		return nil
 	}
-	return c.options.parentCA.Certify(parentca.Member{
+	return c.options.parentCA.Certify(c.parentCAMember(ctx), true)
+}
+
+func (c creation) parentCAMember(ctx context.Context) parentca.Member {
+	return parentca.Member{
 		Call: func(method string, request, response any) error {
 			return c.member.callEndpoint(ctx, method, parentca.Endpoint, request, response)
 		},
@@ -221,13 +236,13 @@ func (c creation) certify(ctx context.Context) error {
 			c.Printf(format+"\n", args...)
 			return nil
 		},
-	}, true)
+	}
 }
 
 // printToken prints the state of the cluster and the join command for the next two hosts. Scripts
 // extract that command, so it must appear on exactly one line.
 func (c creation) printToken(ctx context.Context) error {
-	token, err := c.data.createToken([]string{c.options.peerAddress()}, 2)
+	token, validity, err := c.offerToken([]string{c.options.peerAddress()}, 2)
 	if err != nil {
 		return err
 	}
@@ -246,6 +261,6 @@ func (c creation) printToken(ctx context.Context) error {
 	if len(state.members) == 1 {
 		c.Printf("This host is the first member of a new cluster.")
 	}
-	c.Printf("%s\nRun this on each of the next two hosts within an hour:\n\n  kvd cluster join %s\n", state, token)
+	c.Printf("%s\nRun this on each of the next two hosts within %s:\n\n  kvd cluster join %s\n", state, validity, token)
 	return nil
 }

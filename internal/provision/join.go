@@ -51,6 +51,8 @@ type join struct {
 	mustServe bool
 	// listed is the member list of the token's cluster, or nil if that is unknown.
 	listed []member.Member
+	// wasSetUp is true if the command found nothing to change.
+	wasSetUp bool
 }
 
 // joinAction checks that this host can become a member of the token's cluster, and returns the
@@ -169,6 +171,10 @@ func (j *join) planReturn(otherCA bool) (action, []error) {
 }
 
 func (j *join) run(ctx context.Context) error {
+	if j.options.DryRun {
+		return j.dryRun(ctx)
+	}
+	j.wasSetUp = len(j.remainingSteps(ctx)) == 0
 	if err := j.confirmPlan(ctx); err != nil {
 		return err
 	}
@@ -181,7 +187,7 @@ func (j *join) run(ctx context.Context) error {
 		return err
 	}
 	response, err := j.sendFirst(ctx)
-	if isRejection(err) && !j.config.hasChanges() && j.isVoter(ctx) {
+	if j.isCompleteDespite(ctx, err) {
 		return j.report(ctx)
 	}
 	if err != nil {
@@ -233,12 +239,16 @@ func (j *join) confirmPlan(ctx context.Context) error {
 		return err
 	}
 	if j.reset != nil {
-		j.Printf("This host already has its own single-member cluster. To join another cluster, this command will:")
-		j.reset.show()
+		j.showReset()
 	} else {
 		j.showChanges()
 	}
 	return j.Confirm()
+}
+
+func (j *join) showReset() {
+	j.Printf("This host already has its own single-member cluster. To join another cluster, this command will:")
+	j.reset.show()
 }
 
 // prepare prepares the data directory for a member of the token's cluster.
@@ -255,6 +265,9 @@ func (j *join) prepare(ctx context.Context) error {
 		// The running member would still present the lost key when the cluster connects back.
 		if j.options.NoStart {
 			return fmt.Errorf("%s is missing, but the running member still uses that key; stop the member and run this command again", j.data.tlsPath(pki.KeyFile))
+		}
+		if err := j.awaitRestartLock(ctx); err != nil {
+			return err
 		}
 		if err := j.service.stop(ctx); err != nil {
 			return err
@@ -282,11 +295,14 @@ func (j *join) sendFirst(ctx context.Context) (*pki.JoinResponse, error) {
 	return j.request.send(ctx)
 }
 
-// isVoter reports whether this host is already a voting member of the token's cluster. In that case
-// the join is complete, even if the cluster rejects the token.
+// isCompleteDespite reports whether err rejects a token that this host no longer needs.
+func (j *join) isCompleteDespite(ctx context.Context, err error) bool {
+	return isRejection(err) && !j.config.hasChanges() && j.isVoter(ctx)
+}
+
+// isVoter reports whether this host is already a voting member of the token's cluster.
 func (j *join) isVoter(ctx context.Context) bool {
-	trusted, err := j.data.read(pki.TLSDirectory, pki.MembersCAFile)
-	if err != nil || j.outsider || !j.request.token.MatchesCA(trusted) || !j.isServing() {
+	if j.outsider || !j.request.matchesTrustedCA() || !j.isServing() {
 		return false
 	}
 	// The preview may have gone unanswered during planning, and the local member may vote in another cluster.
@@ -390,6 +406,9 @@ func (j *join) report(ctx context.Context) (err error) {
 	}
 	if err == nil && j.isApart(memberlist.Convert(state.members), member.ID(state.self)) {
 		return fmt.Errorf("the member on this host runs in another cluster than the token's; to give up its data, run %q, and then this command again", j.options.resetCommand())
+	}
+	if j.wasSetUp {
+		j.Printf(alreadySetUp)
 	}
 	j.Printf(isMember)
 	j.reportTieBreaker()

@@ -204,6 +204,14 @@ func (j *join) planReplacement(r *replacement) []error {
 
 // confirmReplacement shows the plan and asks for confirmation.
 func (j *join) confirmReplacement() error {
+	j.showReplacement()
+	if j.options.Ask {
+		j.showChanges()
+	}
+	return j.Confirm()
+}
+
+func (j *join) showReplacement() {
 	r := j.replacement
 	j.Printf("To join this host as a new member, this command will:")
 	if r.reason != "" {
@@ -216,10 +224,6 @@ func (j *join) confirmReplacement() error {
 		j.Printf("  - remove the old member %s (%s at %s) from the cluster", r.Replaces, j.options.Name, strings.Join(r.ReplacesAt, ", "))
 	}
 	j.Printf("  - add this host, which fetches the data from the other members")
-	if j.options.Ask {
-		j.showChanges()
-	}
-	return j.Confirm()
 }
 
 // clearData stops the member and sets its data aside, if the replacement requires that.

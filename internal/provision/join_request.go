@@ -60,6 +60,12 @@ func (r *joinRequest) open() (err error) {
 	return err
 }
 
+// matchesTrustedCA reports whether the host trusts the CA that the token pins.
+func (r *joinRequest) matchesTrustedCA() bool {
+	trusted, err := r.data.read(pki.TLSDirectory, pki.MembersCAFile)
+	return err == nil && r.token.MatchesCA(trusted)
+}
+
 // check validates the token with the cluster before the user is prompted. It changes neither this
 // host nor the cluster. keepsKey reports whether the host will keep the key that is in its data
 // directory.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"slices"
@@ -17,10 +18,14 @@ import (
 
 	"kvd/internal/apiclient"
 	"kvd/internal/clock"
+	"kvd/internal/rolling"
 )
 
 // promotionPollInterval is the delay between checks of whether the local member is still a learner.
 const promotionPollInterval = 50 * time.Millisecond
+
+// errNoEndpoint means that the member does not serve an HTTP endpoint.
+var errNoEndpoint = errors.New("the member does not support this request")
 
 // localMember is a client for the member on this host. It connects through the local socket.
 type localMember struct{ socket string }
@@ -151,10 +156,22 @@ func (m localMember) callEndpoint(ctx context.Context, method, path string, requ
 	if err != nil {
 		return err
 	}
+	if status == http.StatusNotFound {
+		return fmt.Errorf("%w: %s", errNoEndpoint, strings.TrimSpace(string(text)))
+	}
 	if status != http.StatusOK {
 		return errors.New(cmp.Or(strings.TrimSpace(string(text)), http.StatusText(status)))
 	}
 	return json.Unmarshal(text, response)
+}
+
+// mayStop asks once for permission to stop the member. It skips the member's configuration check,
+// because the command has validated the settings that it wrote.
+func (m localMember) mayStop(ctx context.Context) (rolling.Permission, error) {
+	call := func(method, path string, request, response any) error {
+		return m.callEndpoint(ctx, method, path, request, response)
+	}
+	return rolling.Client{Call: call}.MayStop(true)
 }
 
 // hasEndpoint reports whether the member serves an HTTP endpoint below /kvd/cluster.

@@ -181,10 +181,6 @@ func (m *migration) checkRestart(ctx context.Context, path string) error {
 	if m.options.NoStart || m.member.hasEndpoint(ctx, path) {
 		return nil
 	}
-	return m.checkOthersUp(ctx)
-}
-
-func (m *migration) checkOthersUp(ctx context.Context) error {
 	all, err := m.member.knownMembers(ctx)
 	for _, other := range all {
 		if !survey.Accepts(ctx, other.PeerURLs...) {
@@ -194,9 +190,8 @@ func (m *migration) checkOthersUp(ctx context.Context) error {
 	return err
 }
 
-// restart restarts the member, unless it already serves the endpoint at path. All other members
-// must be up, so that at most one is down at a time. done is false if the user has to restart the
-// member manually.
+// restart restarts the member under the restart lock, unless it already serves the endpoint at path.
+// done is false if the user has to restart the member manually.
 func (m *migration) restart(ctx context.Context, path string) (done bool, err error) {
 	if m.member.hasEndpoint(ctx, path) {
 		return true, nil
@@ -205,8 +200,11 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 		m.Printf("Restart the member now, and run this command once more.")
 		return false, nil
 	}
-	if err := m.checkOthersUp(ctx); err != nil {
+	if err := systemctl(ctx, "daemon-reload"); err != nil { // The unit has a new drop-in; see versionGuard.
 		return false, err
+	}
+	if err := m.awaitRestartLock(ctx); err != nil {
+		return false, withRepeatHint(err)
 	}
 	m.Printf("Restarting the service.")
 	limit := startTimeout
@@ -256,6 +254,11 @@ func (m *migration) create(ctx context.Context) error {
 	if err := m.checkRestart(ctx, caEndpoint); err != nil {
 		return err
 	}
+	remaining := m.remainingSteps(ctx, caEndpoint, false)
+	if m.options.DryRun {
+		m.showDryRun(remaining)
+		return nil
+	}
 	if err := m.confirmPlan(); err != nil {
 		return err
 	}
@@ -286,12 +289,13 @@ func (m *migration) create(ctx context.Context) error {
 	if hosts == 0 {
 		hosts, where = 2, "each of the next two hosts"
 	}
-	token, err := m.data.createToken(addresses, hosts)
+	token, validity, err := m.offerToken(addresses, hosts)
 	if err != nil {
 		return err
 	}
+	m.reportIfSetUp(remaining)
 	m.Printf("This host now holds the cluster's CA. Clients are not affected.\n\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
-		"Run this on %s within an hour:\n\n  kvd cluster join %s\n", where, token)
+		"Run this on %s within %s:\n\n  kvd cluster join %s\n", where, validity, token)
 	return nil
 }
 
@@ -317,6 +321,10 @@ func (m *migration) createCA() error {
 // reissue replaces the lost certificates of a signer whose CA was created by a migration. Unlike
 // creation.run, it keeps the member's client settings, and does not enable authentication.
 func (m *migration) reissue(ctx context.Context) error {
+	if m.options.DryRun {
+		m.showDryRun(append(steps{"issue this member's certificates"}, m.startSteps(ctx)...))
+		return nil
+	}
 	if err := m.confirmPlan(); err != nil {
 		return err
 	}
@@ -357,10 +365,15 @@ func (m *migration) join(ctx context.Context, request *joinRequest) error {
 	if err := m.checkRestart(ctx, filesEndpoint); err != nil {
 		return err
 	}
-	if m.config.hasChanges() && !m.options.Yes {
+	if m.config.hasChanges() && !m.options.Yes || m.options.DryRun {
 		if err := request.check(ctx, true); err != nil {
 			return err
 		}
+	}
+	remaining := m.remainingSteps(ctx, filesEndpoint, !request.matchesTrustedCA() || !m.hasCertificates())
+	if m.options.DryRun {
+		m.showDryRun(remaining)
+		return nil
 	}
 	if err := m.confirmPlan(); err != nil {
 		return err
@@ -384,6 +397,7 @@ func (m *migration) join(ctx context.Context, request *joinRequest) error {
 	if _, err := request.poll(ctx, response, isSigned); err != nil {
 		return withRepeatHint(err)
 	}
+	m.reportIfSetUp(remaining)
 	m.Printf("This member has taken the cluster's certificates.")
 	return nil
 }

@@ -27,6 +27,7 @@ type Options struct {
 	PeerPort   uint16
 	Yes        bool // never prompt
 	Ask        bool // always ask for confirmation
+	DryRun     bool // show the plan and change nothing
 	NoStart    bool // the administrator starts and stops the member
 	CACert     string
 	CAKey      string

@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/pki"
 	"kvd/internal/units"
@@ -115,7 +116,7 @@ func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (act
 		problems = append(problems, more...)
 	}
 	if errors.Join(problems...) == nil {
-		problems = append(problems, s.checkSockets(ctx))
+		problems = append(problems, s.config.checkWritable(), s.checkSockets(ctx))
 	}
 	if err := errors.Join(problems...); err != nil {
 		s.data.close()
@@ -151,7 +152,7 @@ func (s setup) checkSockets(ctx context.Context) error {
 // joining host has to listen on.
 func (s setup) closeIdleSockets(ctx context.Context) error {
 	service, packaged := units.ServiceOf(s.config.path)
-	if !packaged || s.options.NoStart || s.member.isRunning() {
+	if !packaged || s.options.NoStart || s.options.DryRun || s.member.isRunning() {
 		return nil
 	}
 	return service.StopSockets(ctx)
@@ -294,11 +295,44 @@ func (s setup) start(ctx context.Context, limit time.Duration) error {
 		return err
 	}
 	verb := "start"
-	if s.member.isRunning() && (s.config.stale || !s.isServing()) {
+	if s.needsRestart() {
 		verb = "restart"
+		if err := s.awaitRestartLock(ctx); err != nil {
+			return err
+		}
 	}
 	if err := s.service.await(ctx, limit, verb); err != nil {
 		return err
 	}
 	return s.data.FindOwner() // If root owned the data directory, systemd has now given it to the service's user.
+}
+
+// needsRestart reports whether the member is running with other settings than the planned ones.
+func (s setup) needsRestart() bool {
+	return s.member.isRunning() && (s.config.stale || !s.isServing())
+}
+
+// awaitRestartLock waits until the local member may stop without the cluster losing quorum. The member
+// then holds the restart lock until its next process is serving.
+func (s setup) awaitRestartLock(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, restartLockTimeout)
+	defer cancel()
+	shown := ""
+	// The socket units accept connections even for a member that has not started.
+	for s.member.isRunning() && !slices.Contains([]string{"activating", "failed", "inactive"}, s.service.state(ctx)) {
+		permission, err := s.member.mayStop(ctx)
+		switch {
+		case permission.Granted, errors.Is(err, errNoEndpoint): // Versions before 1.8 have no lock.
+			return nil
+		case err != nil:
+			return fmt.Errorf("the member was not restarted, because it could not take the restart lock: %w", err)
+		case permission.Wait.Detail != shown:
+			shown = permission.Wait.Detail
+			s.Printf("The restart is waiting for %s.", shown)
+		}
+		if clock.Sleep(ctx, joinPollInterval) != nil {
+			return fmt.Errorf(`the member was not restarted, because it is still waiting for %s; "kvctl doctor" shows why`, shown)
+		}
+	}
+	return ctx.Err()
 }

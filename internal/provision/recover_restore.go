@@ -115,7 +115,8 @@ func (r *restoration) planSettings() error {
 		if err := r.options.findAddress(r.Console, true); err != nil {
 			return err
 		}
-		return errors.Join(append(r.options.checkAddress(), r.setup.planSettings(r.memberSettings())...)...)
+		problems := append(r.options.checkAddress(), r.setup.planSettings(r.memberSettings())...)
+		return errors.Join(append(problems, r.config.checkWritable())...)
 	}
 	r.fresh = r.configured() && !r.data.has(pki.TLSDirectory, pki.PeerFile)
 	return r.planAddress()

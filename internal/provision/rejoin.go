@@ -120,7 +120,7 @@ func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
 // confirm returns nil if the plan that was just printed may be carried out.
 func (r *rejoin) confirm() error {
 	if r.options.DryRun {
-		r.Printf("Nothing was changed (--dry-run).")
+		r.Printf(dryRunEnded)
 		return errDryRun
 	}
 	if r.options.Yes {

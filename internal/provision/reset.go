@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -26,10 +27,11 @@ import (
 // member from bootstrapping a new cluster.
 type reset struct {
 	setup
-	content string         // describes the member's data to the user; empty if there is none
-	others  []string       // the members that may still count this one toward quorum
-	removed []string       // the configuration lines to remove
-	after   *config.Config // the configuration without those lines
+	content string              // describes the member's data to the user; empty if there is none
+	others  []string            // the members that may still count this one toward quorum
+	removed map[string][]string // the configuration lines to remove, by file
+	rest    fileTexts           // those files without the lines
+	after   *config.Config      // the configuration without the lines
 	// original is the member's peer URL if another host serves at that URL. This host may then be a
 	// copy of that host.
 	original string
@@ -84,14 +86,8 @@ func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 // newReset determines what a reset has to undo. It changes nothing.
 func newReset(ctx context.Context, s setup) (*reset, error) {
 	r := &reset{setup: s}
-	text, err := s.config.text()
-	if err != nil {
+	if err := r.planRemoval(); err != nil {
 		return nil, err
-	}
-	text, r.removed = withoutClusterLines(text)
-	r.after, err = s.config.parse(text, nil)
-	if err != nil {
-		return nil, fmt.Errorf("the configuration would be invalid without the lines that \"kvd cluster\" wrote: %w", err)
 	}
 	if s.data.member == 0 && !s.data.has("member") {
 		return r, nil
@@ -130,6 +126,25 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	})
 }
 
+// planRemoval finds the lines that the commands wrote to the configuration files.
+func (r *reset) planRemoval() error {
+	texts, err := r.config.read()
+	if err != nil {
+		return err
+	}
+	r.removed, r.rest = map[string][]string{}, fileTexts{}
+	for path, text := range texts {
+		if rest, lines := withoutClusterLines(text); len(lines) > 0 {
+			r.removed[path], r.rest[path] = lines, rest
+		}
+	}
+	r.after, err = r.config.parse(r.rest)
+	if err != nil {
+		return fmt.Errorf("the configuration would be invalid without the lines that \"kvd cluster\" wrote: %w", err)
+	}
+	return nil
+}
+
 // certificates returns the key and certificate directories that exist on this host.
 func (r *reset) certificates() []string {
 	return slices.DeleteFunc([]string{pki.TLSDirectory, pki.Directory}, func(name string) bool { return !r.data.has(name) })
@@ -147,8 +162,8 @@ func (r *reset) show() {
 	for _, name := range r.certificates() {
 		r.Printf("  - move %s aside to %s-%s", filepath.Join(r.data.path, name), aside, name)
 	}
-	if len(r.removed) > 0 {
-		r.Printf("  - remove these lines from %s:\n      %s", r.options.ConfigFile, strings.Join(r.removed, "\n      "))
+	for _, path := range slices.Sorted(maps.Keys(r.removed)) {
+		r.Printf("  - remove these lines from %s:\n      %s", path, strings.Join(r.removed[path], "\n      "))
 	}
 	if r.original != "" {
 		r.Printf("Another host serves at this member's peer URL, %s, so this host appears to be its copy. Do not remove that member.", r.original)
@@ -172,13 +187,11 @@ func (r *reset) run(ctx context.Context) error {
 	if err := record.Forget(r.options.ConfigFile); err != nil {
 		return err
 	}
-	if len(r.removed) == 0 {
-		return nil
+	// The files may have been edited while the command waited for confirmation.
+	if err := r.planRemoval(); err != nil || len(r.removed) == 0 {
+		return err
 	}
-	return r.config.edit(func(before []byte) []byte {
-		rest, _ := withoutClusterLines(before)
-		return rest
-	})
+	return r.config.store(r.rest)
 }
 
 // setAside renames the member's data, keys and certificates to timestamped names, which later

@@ -106,6 +106,9 @@ func (m localMember) learnerStatus(ctx context.Context) (s learnerStatus) {
 
 // reportSpare prints the result of a join as a spare. shared holds the cluster's settings.
 func (j *join) reportSpare(shared map[string]string) {
+	if j.wasSetUp {
+		j.Printf(alreadySetUp)
+	}
 	j.Printf("This host is a spare. It holds all data, and votes once autopilot promotes it in place of a dead voter.")
 	if shared[autopilotOption] == "" {
 		j.Printf("Next: autopilot is not enabled in the cluster. Set autopilot = true on all members, then run \"kvctl cluster restart\".")

@@ -24,6 +24,9 @@ const (
 	// quorumTimeout replaces startTimeout when the member may be unable to reach quorum until the
 	// user runs a command on the other hosts.
 	quorumTimeout = 20 * time.Second
+	// restartLockTimeout is how long a command waits until the member may stop. The lock of a member
+	// that does not come back expires within this time.
+	restartLockTimeout = 6 * time.Minute
 	// startAttempt is how long a command waits for the data directory's lock. A member that fails
 	// at startup releases it within this time.
 	startAttempt = 10 * time.Second
@@ -120,6 +123,12 @@ func (s service) launch(ctx context.Context) error {
 func (s service) state(ctx context.Context) string {
 	p, _ := units.Show(ctx, s.unit, "ActiveState") // empty on error
 	return p.Get("ActiveState")
+}
+
+// isDisabled reports whether the service does not start at boot.
+func (s service) isDisabled(ctx context.Context) bool {
+	p, _ := units.Show(ctx, s.unit, "UnitFileState") // empty on error
+	return p.Get("UnitFileState") == "disabled"
 }
 
 // hasGivenUp reports whether the member has exited because it must be replaced.

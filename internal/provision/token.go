@@ -3,7 +3,9 @@ package provision
 import (
 	"fmt"
 	"io"
+	"os"
 	"strings"
+	"time"
 	"unicode"
 
 	"kvd/internal/pki"
@@ -40,4 +42,27 @@ func FindToken(in io.Reader, from string) (pki.Token, error) {
 // separatesTokens reports whether a character cannot be part of a token, which is URL-safe base64.
 func separatesTokens(r rune) bool {
 	return r != '-' && r != '_' && !unicode.IsLetter(r) && !unicode.IsDigit(r)
+}
+
+// offerToken returns a join token for "kvd cluster create" to print, and its remaining validity in words.
+// A repeated command prints the same token while no host has used it.
+func (s setup) offerToken(addresses []string, hosts int) (token pki.Token, validity string, err error) {
+	var key []byte
+	if s.options.external != nil {
+		key, err = os.ReadFile(s.options.external.keyFile)
+	} else {
+		key, err = s.data.read(pki.TLSDirectory, pki.KeyFile)
+	}
+	if err != nil {
+		return token, "", err
+	}
+	now := time.Now()
+	token, record, err := pki.NewTokenStore(s.data.Files).Offer(key, addresses, tokenValidity, hosts, now)
+	if err != nil {
+		return token, "", err
+	}
+	if left := record.Expires.Sub(now); left < tokenValidity-time.Minute {
+		return token, fmt.Sprintf("%d minutes", left/time.Minute), nil
+	}
+	return token, "an hour", nil
 }

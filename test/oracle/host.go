@@ -52,6 +52,9 @@ func NewHost(t testing.TB, name string, lines ...string) *Host {
 // DataFile is the path of a file in the data directory.
 func (h *Host) DataFile(name string) string { return filepath.Join(h.dir, "data", name) }
 
+// ClusterFile is the path of the drop-in file that "kvd cluster" writes.
+func (h *Host) ClusterFile() string { return h.ConfigFile + ".d/cluster.toml" }
+
 // Socket is the path of the member's local socket.
 func (h *Host) Socket() string { return filepath.Join(h.dir, "s") }
 

@@ -375,7 +375,7 @@ func TestACloneGetsNoCertificateAfterARestart(t *testing.T) {
 	clone := &managed{Host: oracle.NewHost(t, "two"), t: t}
 	clone.Under = n.spaces[2].enter()
 	testkit.Output(t, "cp", "-aT", original.DataFile(""), clone.DataFile(""))
-	text := strings.ReplaceAll(testkit.Read(t, original.ConfigFile), filepath.Dir(original.ConfigFile), filepath.Dir(clone.ConfigFile))
+	text := strings.ReplaceAll(testkit.Read(t, original.ConfigFile)+testkit.Read(t, original.ClusterFile()), filepath.Dir(original.ConfigFile), filepath.Dir(clone.ConfigFile))
 	testkit.Must(t, os.WriteFile(clone.ConfigFile, []byte(text), 0o600))
 	original.Launch()
 	original.WaitReady()

@@ -76,7 +76,7 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	one.KvdCluster("create", "--auto-rejoin", "--auto-compaction-retention=1h")
 	formCluster(t, hosts...)
 	awaitSigners(t, hosts, 2)
-	testkit.Contains(t, testkit.Read(t, three.ConfigFile), "auto-rejoin = true")
+	testkit.Contains(t, testkit.Read(t, three.ClusterFile()), "auto-rejoin = true")
 	testkit.Retry(t, "a write", func(context.Context) error { _, err := one.Kvctl("put", "k", "survives"); return err })
 	old, other := two.voterID("one", ""), two.voterID("three", "")
 	credential := three.rejoinCredential()

@@ -196,7 +196,7 @@ func TestSpareTakesOverFromASignerBesideATieBreaker(t *testing.T) {
 	}
 	spare, said := join("spare", "--spare")
 	testkit.Contains(t, said, "This host is a spare.")
-	testkit.Contains(t, testkit.Read(t, spare.ConfigFile), "autopilot = true", `dead-after = "8s"`)
+	testkit.Contains(t, testkit.Read(t, spare.ClusterFile()), "autopilot = true", `dead-after = "8s"`)
 	small, said := join("small", "--tie-breaker")
 	testkit.Contains(t, said, "This host is a tie-breaker.")
 	two, _ := join("two")

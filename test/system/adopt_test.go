@@ -46,7 +46,7 @@ kvctl auth enable`)
 		if out, status := two.try(next); status != 1 || !strings.Contains(out, "member kvd3 at http://10.78.0.3:2380 is unreachable, and the local member must be restarted") {
 			two.t.Fatalf("while another member is down, joining ends with %d:\n%s", status, out)
 		}
-		two.expectNot("grep ^peer-cert-file /etc/kvd/kvd.toml", "peer-cert-file")
+		two.expectNot("grep -r ^peer-cert-file /etc/kvd", "peer-cert-file")
 		three.run("systemctl start kvd")
 		for i, h := range []*host{two, three} {
 			h.expect(next, "This member has taken the cluster's certificates.")

@@ -47,7 +47,7 @@ func threeCommands(one, two, three *host) {
 			h.expect("kvctl member list", ", kvd1, https://", ", kvd2, https://", ", kvd3, https://")
 			h.expectNot("kvctl member list", ", true")
 			h.expect("systemctl is-enabled kvd", "enabled")
-			h.expect("grep ^auto-compaction /etc/kvd/kvd.toml", `auto-compaction-retention = "1h"`)
+			h.expect("grep ^auto-compaction /etc/kvd/kvd.toml.d/cluster.toml", `auto-compaction-retention = "1h"`)
 			h.waitFor(`test -z "$(find /var/lib/kvd /run/kvd -not -user kvd 2>&1)" && echo none`, "none")
 			if out, status := h.try("curl -sk https://10.78.0.1:2379/version"); status == 0 {
 				h.t.Errorf("without a certificate it answers %s", out)

@@ -244,7 +244,7 @@ func (s *site) checkServing() {
 }
 
 // configuredBackupDir prints the directory in a host's backup option.
-const configuredBackupDir = `sed -n 's#^backup = .*"file://\([^"]*\)".*#\1#p' /etc/kvd/kvd.toml`
+const configuredBackupDir = `sed -n 's#^backup = .*"file://\([^"]*\)".*#\1#p' $(find /etc/kvd -name '*.toml')`
 
 // write writes a key that must survive everything that follows.
 func (s *site) write() {
@@ -373,7 +373,7 @@ func (s *site) giveUp(side ...*host) {
 }
 
 // swapAddresses checks that the commands on host1 do not take host2 for the local member, although
-// kvd.toml still has the address that host2 now uses.
+// its configuration still has the address that host2 now uses.
 func (s *site) swapAddresses() {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	one.run("systemctl stop kvd")
@@ -423,5 +423,5 @@ func (h *host) damageData() {
 // loseDisk makes it a new host with the package, and the settings that an administrator had given the old one.
 func (h *host) loseDisk() {
 	h.t.Helper()
-	h.run("systemctl kill -s KILL kvd; systemctl disable --now kvd; systemctl stop kvd.socket kvd-peer.socket kvd; rm -rf /var/lib/kvd/*; cat own.toml >/etc/kvd/kvd.toml")
+	h.run("systemctl kill -s KILL kvd; systemctl disable --now kvd; systemctl stop kvd.socket kvd-peer.socket kvd; rm -rf /var/lib/kvd/* /etc/kvd/kvd.toml.d; cat own.toml >/etc/kvd/kvd.toml")
 }

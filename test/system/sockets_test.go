@@ -211,7 +211,7 @@ func (h *host) checkMismatch() {
 		h.waitFor("systemctl status kvd", `Status: "leader`) // the request was canceled
 		h.setConfig()
 		h.expectFailure(78, "kvd cluster create --address=10.9.0.1 --client-port=4001 --yes", report...)
-		h.run("cmp base.toml /etc/kvd/kvd.toml -n $(stat -c %s base.toml) && ! grep ^cert-file /etc/kvd/kvd.toml")
+		h.run("cmp base.toml /etc/kvd/kvd.toml -n $(stat -c %s base.toml) && ! grep -r ^cert-file /etc/kvd")
 	})
 	h.setConfig(advertise, `listen-client-urls = "http://10.9.0.1:4001"`)
 	h.expectFailure(1, "systemctl restart kvd")

@@ -36,6 +36,12 @@ type Member struct {
 	Printf func(format string, args ...any) error           // prints a message for the operator
 }
 
+// IsSigned reports whether the member says that a parent CA has signed the cluster's clients CA.
+func (m Member) IsSigned() bool {
+	var now state
+	return m.Call(http.MethodGet, nil, &now) == nil && len(now.Signed) > 0
+}
+
 // Certify gets the parent CA to sign the cluster's clients CA. If the parent's key is available, it
 // signs immediately. Otherwise it writes the request to a file, and the operator runs the command
 // again once the signed certificate exists. If once is set, Certify does nothing for a CA that is

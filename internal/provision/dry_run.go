@@ -1,0 +1,139 @@
+package provision
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/pki"
+)
+
+// Scripts match these lines, so they must not change.
+const (
+	alreadySetUp = "This host is already set up, so there is nothing to change."
+	dryRunEnded  = "Nothing was changed (--dry-run)."
+)
+
+// steps lists what a command has left to do on this host, as phrases for the administrator. It is
+// empty if the host is already set up.
+type steps []string
+
+func (s *steps) add(needed bool, step string) {
+	if needed {
+		*s = append(*s, step)
+	}
+}
+
+// showDryRun prints the planned settings and the remaining steps.
+func (s setup) showDryRun(remaining steps) {
+	s.showChanges()
+	s.reportIfSetUp(remaining)
+	if len(remaining) > 0 {
+		s.Printf("This command would:")
+	}
+	for _, step := range remaining {
+		s.Printf("  - %s", step)
+	}
+	s.Printf(dryRunEnded)
+}
+
+func (s setup) reportIfSetUp(remaining steps) {
+	if len(remaining) == 0 {
+		s.Printf(alreadySetUp)
+	}
+}
+
+// hasCertificates reports whether the host has valid certificates for its address.
+func (s setup) hasCertificates() bool {
+	if s.options.external != nil {
+		return true
+	}
+	if !s.data.hasKey() {
+		return false
+	}
+	present, err := s.data.host().Read()
+	return err == nil && !present.Expired(time.Now()) && s.data.certifies(s.options.Address)
+}
+
+// startSteps returns the steps that write the settings and start the member.
+func (s setup) startSteps(ctx context.Context) (remaining steps) {
+	remaining.add(s.config.hasChanges(), "write the settings")
+	if s.options.NoStart {
+		remaining.add(s.config.stale || !s.isServing(), "ask you to start the member")
+		return remaining
+	}
+	remaining.add(s.service.isDisabled(ctx), "enable the service "+s.service.unit)
+	remaining.add(!s.member.isRunning(), "start the service "+s.service.unit)
+	remaining.add(s.needsRestart(), restartStep)
+	return remaining
+}
+
+const restartStep = "restart the member, once it holds the restart lock"
+
+func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
+	o := c.options
+	remaining.add(!c.data.has(pki.KeysFile), "create the cluster's CA")
+	remaining.add(!c.hasCertificates(), "issue this member's certificates")
+	remaining.add(o.Retention != "" && !c.data.has(pki.TLSDirectory, pki.SharedFile), "pass "+RetentionOption+" to hosts that join")
+	remaining = append(remaining, c.startSteps(ctx)...)
+	hasAuth, isSigned := false, false
+	if c.member.isRunning() {
+		// A step that cannot be ruled out is listed, so errors are ignored.
+		_, self, _ := c.member.members(ctx, clientv3.WithSerializable())
+		remaining.add(!slices.Equal(self.GetPeerURLs(), []string{o.peerURL()}), "set this member's peer URL to "+o.peerURL())
+		hasAuth, _ = c.member.authEnabled(ctx)
+		isSigned = o.parentCA != nil && c.parentCAMember(ctx).IsSigned()
+	}
+	planned, err := c.config.preview()
+	keepsPlaintext := err == nil && c.hasPlaintextURL(planned)
+	remaining.add(!hasAuth && !keepsPlaintext && !c.config.moved(), "enable authentication")
+	remaining.add(o.parentCA != nil && !isSigned, "have the parent CA sign the cluster's CA")
+	return remaining
+}
+
+func (j *join) remainingSteps(ctx context.Context) (remaining steps) {
+	isNew := j.data.member == 0
+	hasCertificates := j.hasCertificates() && (j.options.external != nil || j.request.matchesTrustedCA())
+	remaining.add(isNew, "add this host to the cluster, and adopt the settings that the cluster shares")
+	remaining.add(!hasCertificates || isNew && j.options.external == nil, "obtain certificates from the cluster")
+	remaining = append(remaining, j.startSteps(ctx)...)
+	if len(remaining) > 0 || j.config.Healing.Spare && j.member.learnerStatus(ctx).spare {
+		return remaining
+	}
+	_, self, _ := j.member.members(ctx, clientv3.WithSerializable()) // On error, self is nil.
+	remaining.add(self == nil || self.IsLearner || j.outsider, "wait until the member votes in the token's cluster")
+	return remaining
+}
+
+// dryRun checks the token, as far as the join would need it, and shows the plan.
+func (j *join) dryRun(ctx context.Context) error {
+	if j.replacement != nil { // The cluster has checked the token for the plan.
+		j.showReplacement()
+		j.showChanges()
+		j.Printf(dryRunEnded)
+		return nil
+	}
+	err := j.request.check(ctx, j.reset == nil)
+	if err != nil && !j.isCompleteDespite(ctx, err) {
+		return err
+	}
+	if j.reset != nil {
+		j.showReset()
+	}
+	j.showDryRun(j.remainingSteps(ctx))
+	return nil
+}
+
+// remainingSteps returns the steps of a migration. The member serves endpoint once it has restarted.
+// needsCertificates reports whether the host lacks certificates from the new CA.
+func (m *migration) remainingSteps(ctx context.Context, endpoint string, needsCertificates bool) (remaining steps) {
+	needsRestart := !m.member.hasEndpoint(ctx, endpoint)
+	remaining.add(needsRestart && endpoint == caEndpoint, "create the cluster's CA")
+	remaining.add(needsRestart || needsCertificates, "install certificates from the built-in CA")
+	remaining.add(m.config.hasChanges(), "write the settings")
+	remaining.add(needsRestart && m.options.NoStart, "ask you to restart the member")
+	remaining.add(needsRestart && !m.options.NoStart, restartStep)
+	return remaining
+}
