@@ -290,12 +290,13 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 		name, named = DefaultFile, false
 	}
 	data, err := read(name)
-	// Drop-in files without their configuration file are only a part of the configuration.
-	if errors.Is(err, fs.ErrNotExist) && !named && !hasDropIns(name) {
-		err = datadir.CheckLinks(name)
-		if err == nil {
+	if errors.Is(err, fs.ErrNotExist) && !named {
+		dangling := datadir.CheckLinks(name)
+		// Drop-in files without their configuration file are only a part of the configuration.
+		if dangling == nil && !hasDropIns(name) {
 			return
 		}
+		err = cmp.Or(dangling, err)
 	}
 	if err != nil {
 		if !named {
