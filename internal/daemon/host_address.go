@@ -259,8 +259,9 @@ func (h *hostMove) vacated(address net.Addr) bool {
 	return h != nil && ok && h.from == tcp.AddrPort().Addr().Unmap()
 }
 
-// followHost waits until the host has an address for the member, and makes the member use it.
-func followHost(ctx context.Context, p *process) error {
+// followHost waits until the host has an address for the member, and makes the member use it. See
+// watchHost for mayStop.
+func followHost(ctx context.Context, p *process, mayStop func(context.Context) bool) error {
 	configured := configuredAddress(p.config)
 	if !configured.IsValid() {
 		return nil
@@ -287,7 +288,9 @@ func followHost(ctx context.Context, p *process) error {
 			"configured", configured.String(), "current", address.String())
 	}
 	c := p.config
-	p.services.start("address check", func(ctx context.Context) error { return watchHost(ctx, c, record, address, p.logger) })
+	p.services.start("address check", func(ctx context.Context) error {
+		return watchHost(ctx, c, record, address, mayStop, p.logger)
+	})
 	return nil
 }
 
@@ -301,8 +304,9 @@ func describeWait(r addressRecord) string {
 }
 
 // watchHost keeps the record of a member that uses an address up to date. It fails if the host regains
-// the configured address, so that the service manager restarts the member there.
-func watchHost(ctx context.Context, c *config.Config, r addressRecord, address netip.Addr, log *slog.Logger) error {
+// the configured address, so that the service manager restarts the member there. A member that
+// still has the address that it uses waits for mayStop first.
+func watchHost(ctx context.Context, c *config.Config, r addressRecord, address netip.Addr, mayStop func(context.Context) bool, log *slog.Logger) error {
 	for failing := false; ; {
 		interfaces, err := listen.InterfaceAddresses()
 		if err == nil {
@@ -313,7 +317,7 @@ func watchHost(ctx context.Context, c *config.Config, r addressRecord, address n
 			log.Warn("failed to record this host's addresses, so the member may not follow a change of its address", "error", err)
 		}
 		failing = err != nil
-		if address != r.Configured && hostHas(r.Configured) {
+		if address != r.Configured && hostHas(r.Configured) && (!hostHas(address) || mayStop(ctx)) {
 			return fmt.Errorf("this host has its configured address %s again; the member must be restarted to use it", r.Configured)
 		}
 		if clock.Sleep(ctx, addressCheckPause) != nil {

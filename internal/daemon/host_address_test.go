@@ -1,6 +1,8 @@
 package daemon
 
 import (
+	"context"
+	"log/slog"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -76,5 +78,27 @@ func TestAWipedHostRemembersItsAddress(t *testing.T) {
 	}
 	if r := readAddressRecord(c, netip.MustParseAddr("10.0.0.3")); r.Interface != "" {
 		t.Errorf("for another configured address, the record is %+v", r)
+	}
+}
+
+func TestAMemberWithBothAddressesWaitsUntilItMayStop(t *testing.T) {
+	c := &config.Config{}
+	c.Member.DataDir = t.TempDir()
+	r := addressRecord{Configured: netip.MustParseAddr("127.0.0.1")}
+	for _, test := range []struct {
+		inUse            string
+		mayStop, isEnded bool
+	}{
+		{"127.0.0.2", false, false},
+		{"127.0.0.2", true, true},
+		{"203.0.113.1", false, true},
+	} {
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel() // This leaves one round.
+		mayStop := func(context.Context) bool { return test.mayStop }
+		err := watchHost(ctx, c, r, netip.MustParseAddr(test.inUse), mayStop, slog.New(slog.DiscardHandler))
+		if (err != nil) != test.isEnded {
+			t.Errorf("%+v: got %v", test, err)
+		}
 	}
 }

@@ -60,6 +60,7 @@ type memberRole struct {
 	firstApplied uint64        // the applied index when the member started serving
 	removed      chan struct{} // signals that this member has applied its own removal; buffers one signal
 	corrupt      atomic.Bool   // a CORRUPT alarm is active for this member
+	prepared     atomic.Bool   // all fields are set; for services that start earlier
 }
 
 // runMember runs a member until ctx is canceled or the member fails.
@@ -74,7 +75,7 @@ func runMember(ctx context.Context, p *process) (err error) {
 	if err := rejoin.beforeListen(ctx, p); err != nil {
 		return m.abortStart(ctx, err)
 	}
-	if err := followHost(ctx, p); err != nil {
+	if err := followHost(ctx, p, m.mayStop); err != nil {
 		return m.abortStart(ctx, err)
 	}
 	if err := m.listen(ctx); err != nil {
@@ -95,6 +96,7 @@ func runMember(ctx context.Context, p *process) (err error) {
 	if err := m.prepare(ctx); err != nil {
 		return m.abortStart(ctx, errors.Join(err, m.opened.Close()))
 	}
+	m.prepared.Store(true)
 	saveRecord(m.config, datadir.Member, m.logger)
 	return m.end(ctx, m.serve(ctx, newRejoinHelper(rejoin.host, m)))
 }

@@ -47,6 +47,13 @@ func scheduleRestarts(ctx context.Context, requests <-chan os.Signal, c *restart
 	}
 }
 
+// mayStop reports whether the member may exit in order to be restarted. A member that is serving takes
+// the restart lock for that.
+func (m *memberRole) mayStop(ctx context.Context) bool {
+	isServing := m.prepared.Load() && m.api.CaughtUp() && m.replica.Status().Leader != 0
+	return !isServing || m.restarts.MayStop(ctx, true).Granted
+}
+
 // restartEndpoints returns the local socket's endpoints for "kvctl cluster restart" and "kvctl
 // member may-stop".
 func restartEndpoints(c *restart.Coordinator) []localEndpoint {
