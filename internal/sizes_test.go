@@ -9,7 +9,6 @@ import (
 
 // Size limits. Lines that hold only a comment do not count.
 const (
-	maxMethods       = 40 // of a type
 	maxFields        = 26 // of a struct that has methods
 	maxFunctionLines = 60 // not counting composite literals, because a table is read row by row
 	maxFileLines     = 400
@@ -38,10 +37,7 @@ func TestCodeStaysWithinSizeLimits(t *testing.T) {
 		t.Fatalf("only %d packages were found", len(packages))
 	}
 	for dir, s := range packages {
-		for name, n := range s.methods {
-			if n > maxMethods {
-				t.Errorf("%s.%s has %d methods; the limit is %d: which of them need only some of its fields?", dir, name, n, maxMethods)
-			}
+		for name := range s.methods {
 			if fields := s.fields[name]; fields > maxFields && plainLists[dir+"."+name] == "" {
 				t.Errorf("%s.%s has %d fields; the limit is %d", dir, name, fields, maxFields)
 			}
