@@ -203,7 +203,7 @@ func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) 
 	if err != nil {
 		return written{}, err
 	}
-	old, err := browse.Get(ctx, source{v}, string(q.Key), q.Source)
+	old, err := browse.Get(ctx, survivors{source{v}}, string(q.Key), q.Source)
 	if err != nil && !errors.Is(err, browse.ErrNoKey) {
 		return written{}, p.withBackupCommand(err, v, q.Key, q.Source)
 	}

@@ -223,6 +223,24 @@ func TestAnExistingKeyAndALostResponseAreExplained(t *testing.T) {
 	b.sees("#keys", `t\x20`)
 }
 
+func TestAVersionFromBeforeTheCompactionIsRestored(t *testing.T) {
+	t.Parallel()
+	m := start(t, allowEdit)
+	m.put("/changed", "gone") // revision 2
+	m.put("/changed", "good") // 3
+	m.put("/deleted", "good") // 4
+	m.put("/other", "")       // 5
+	m.kvctl("compaction 5")
+	m.put("/changed", "bad") // 6
+	m.kvctl("del /deleted")  // 7
+	c := m.caller()
+	c.gets("restore", `{"key":"/changed","source":"2","revision":"6"}`, 410, "has been compacted")
+	c.gets("restore", `{"key":"/changed","source":"3","revision":"6"}`, 200, "revision")
+	c.gets("restore", `{"key":"/deleted","source":"4"}`, 200, "revision")
+	m.expect("/changed", "good")
+	m.expect("/deleted", "good")
+}
+
 func TestEditingIsOffByDefault(t *testing.T) {
 	t.Parallel()
 	m := start(t)
