@@ -19,9 +19,11 @@ type ListRequest struct {
 	Prefix    Key
 	Separator Key // empty for a flat list
 	From      Key // Next from the previous page
+	Filter    Key // List returns only the entries whose names contain it, ignoring case
 }
 
-// Listing is one page of the key tree.
+// Listing is one page of the key tree. With a filter, it can have a Next but no entries, because the
+// work for a page is limited.
 type Listing struct {
 	Path    []Entry `json:"path"` // the folders that lead to the prefix
 	Entries []Entry `json:"entries"`
@@ -57,6 +59,7 @@ func List(ctx context.Context, source Source, q ListRequest) (Listing, error) {
 type listing struct {
 	Listing
 	prefix, separator string
+	filter            string // in lower case
 	above             int    // number of leading bytes of the prefix that Path already contains
 	from              string // skip keys before this one
 	done              bool
@@ -65,6 +68,7 @@ type listing struct {
 
 func newListing(q ListRequest, toCount int) *listing {
 	l := &listing{prefix: string(q.Prefix), separator: string(q.Separator), from: string(q.From), toCount: toCount}
+	l.filter = strings.ToLower(string(q.Filter))
 	l.Path, l.Entries = []Entry{}, []Entry{}
 	for l.separator != "" && len(l.Path) < pageEntries {
 		folder, ok := l.folderOf(l.prefix, l.above)
@@ -117,12 +121,17 @@ func (l *listing) add(key string, bytes int) bool {
 	if n := len(l.Entries); n > 0 && l.Entries[n-1].Folder && strings.HasPrefix(key, string(l.Entries[n-1].Key)) {
 		return l.count(&l.Entries[n-1], bytes)
 	}
-	if len(l.Entries) == pageEntries || l.bytes > pageBytes {
+	name, folder := l.folderOf(key, len(l.prefix))
+	shown := cmp.Or(name[l.above:], name)
+	matches := l.filter == "" || strings.Contains(strings.ToLower(shown), l.filter)
+	if !matches && l.toCount >= 0 {
+		return true
+	}
+	if !matches || len(l.Entries) == pageEntries || l.bytes > pageBytes {
 		l.Next, l.done = Key(key), true
 		return false
 	}
-	name, folder := l.folderOf(key, len(l.prefix))
-	l.Entries = append(l.Entries, Entry{Key: Key(name), Name: Key(cmp.Or(name[l.above:], name)), Folder: folder, Keys: 1, Bytes: bytes})
+	l.Entries = append(l.Entries, Entry{Key: Key(name), Name: Key(shown), Folder: folder, Keys: 1, Bytes: bytes})
 	l.bytes += len(name)
 	return true
 }

@@ -24,6 +24,33 @@ func walkOver(keys []string, visited *int) func(Interval, func(string, int) bool
 	}
 }
 
+func TestAFilterExaminesALimitedNumberOfKeysPerPage(t *testing.T) {
+	keys := []string{"/a/Match/1", "/a/Match/2", "/a/other/match"}
+	for i := range 50 {
+		keys = append(keys, fmt.Sprintf("/a/x%02d", i))
+	}
+	keys = append(keys, "/a/z-match")
+	const limit = 10
+	var names []Key
+	for q := (ListRequest{Prefix: "/a/", Separator: "/", Filter: "mATCH"}); ; {
+		l, visited := newListing(q, limit), 0
+		testkit.Must(t, l.fill([]Interval{Prefix("/a/")}, walkOver(keys, &visited)))
+		if visited > limit+1 {
+			t.Errorf("a page has examined %d keys", visited)
+		}
+		for _, e := range l.Entries {
+			names = append(names, e.Name)
+		}
+		if l.Next == "" {
+			break
+		}
+		q.From = l.Next
+	}
+	if !slices.Equal(names, []Key{"Match/", "z-match"}) {
+		t.Errorf("got %q", names)
+	}
+}
+
 func TestPagesShowEveryReadableKeyOnce(t *testing.T) {
 	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	word := func(least, most int) (w string) {
