@@ -120,17 +120,22 @@ func (d draft) hasBareBackslash() bool {
 	return d.Escaped && strings.Contains(escape.ReplaceAllString(d.Text, ""), `\`)
 }
 
-func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draft, error) {
+type draftResponse struct {
+	draft
+	Key browse.Key `json:"key"` // as it will be shown, which may differ from how it was typed
+}
+
+func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draftResponse, error) {
 	kv, err := changeable(ctx, v, q.Key)
 	if err != nil {
-		return draft{}, err
+		return draftResponse{}, err
 	}
 	if len(kv.Value) > editBytes {
-		return draft{}, errTooLarge.about(q.Key)
+		return draftResponse{}, errTooLarge.about(q.Key)
 	}
 	d := draftOf(string(kv.Value), q.Escaped)
 	d.Revision = kv.ModRevision
-	return d, nil
+	return draftResponse{draft: d, Key: q.Key}, nil
 }
 
 // changeable returns the current version of a key if the user may change it. For a key that does

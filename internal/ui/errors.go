@@ -75,8 +75,8 @@ var (
 		Problem: "This revision has been compacted. You can read it only from a backup.",
 	}
 	errCorrupt = &userError{
-		status: http.StatusServiceUnavailable, Command: "kvd member rejoin",
-		Problem: "This member does not serve keys because its data differs from the other members' data. Replace the member's data by running this command on its host.",
+		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
+		Problem: "This member does not serve keys because its data differs from the other members' data. Use the web UI of another member. This command shows how to repair this one.",
 	}
 )
 

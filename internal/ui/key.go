@@ -36,6 +36,7 @@ type keyResponse struct {
 	browse.Rendering
 	Unchanged  bool   `json:"unchanged,omitempty"`      // Known is still current; no other field is set
 	Deleted    int64  `json:"deleted,string,omitempty"` // the revision that deleted this version
+	Binary     bool   `json:"binary,omitempty"`         // the value is not text
 	Kubernetes bool   `json:"kubernetes,omitempty"`
 	Writable   bool   `json:"writable,omitempty"`
 	ReadOnly   string `json:"readOnly,omitempty"` // why the key is not writable although editing is enabled
@@ -61,6 +62,7 @@ func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a key
 		return a, p.withBackupCommand(err, v, q.Key, q.Revision)
 	}
 	a.Version, a.Rendering, a.Kubernetes = browse.VersionOf(kv), browse.Render(kv.Value, q.Format), isKubernetesObject(kv.Value)
+	a.Binary = !browse.IsText(kv.Value)
 	if !p.d.AllowEdit {
 		return a, nil
 	}
@@ -69,6 +71,16 @@ func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a key
 	}
 	a.Writable = a.ReadOnly == ""
 	return a, nil
+}
+
+type valueResponse struct {
+	Value []byte `json:"value"`
+}
+
+// showValue returns the exact bytes of a version, for copying and downloading.
+func showValue(ctx context.Context, v api.UIUser, q keyRequest) (valueResponse, error) {
+	kv, err := browse.Get(ctx, survivors{source{v}}, string(q.Key), q.Revision)
+	return valueResponse{Value: kv.GetValue()}, err
 }
 
 // lastVersion returns the version that a key had before its deletion, and the revision of the

@@ -2,22 +2,114 @@ package ui
 
 import (
 	"context"
+	"strings"
+	"unicode/utf8"
 
 	"kvd/internal/api"
 	"kvd/internal/browse"
+	"kvd/internal/mvcc"
+)
+
+// Limits on the previews of values in a list.
+const (
+	previewBytes     = 160      // shown of each value
+	previewReadBytes = 64 << 10 // a larger key is not read, which bounds the work for a page
 )
 
 type keysResponse struct {
 	browse.Listing
-	Deletable bool `json:"deletable,omitempty"` // the web UI lets the user delete the prefix
-	Creatable bool `json:"creatable,omitempty"` // the web UI lets the user create a key
+	Entries   []listEntry `json:"entries"`             // replaces the field of Listing
+	Deletable bool        `json:"deletable,omitempty"` // the web UI lets the user delete the prefix
+	Creatable bool        `json:"creatable,omitempty"` // the web UI lets the user create a key
+}
+
+// listEntry is a folder, or a key with the preview of its value.
+type listEntry struct {
+	browse.Entry
+	preview
+}
+
+type preview struct {
+	Text string `json:"preview,omitempty"` // the beginning of the value, on one line
+	Kind string `json:"kind,omitempty"`    // describes a value that has no Text
 }
 
 func (p *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (a keysResponse, err error) {
 	a.Listing, err = browse.List(ctx, source{v}, q)
+	if err != nil {
+		return a, err
+	}
+	a.Entries, err = withPreviews(ctx, v, q, a.Listing.Entries)
 	prefix := string(q.Prefix)
-	a.Deletable = p.d.AllowEdit && prefix != "" && len(a.Entries) > 0 &&
+	a.Deletable = p.d.AllowEdit && prefix != "" && len(a.Entries) > 0 && q.Filter == "" && // a deletion ignores the filter
 		v.MayWrite(spanOf(browse.Prefix(prefix))) && checkNotKubernetes(prefix, nil) == nil
 	a.Creatable = p.d.AllowEdit && v.MayWriteAny()
 	return a, err
+}
+
+// withPreviews adds previews to the entries of a page. It checks the permission for each range of the
+// listing instead of each key, so that a page does not add a hundred records to the audit log.
+func withPreviews(ctx context.Context, v api.UIUser, q browse.ListRequest, entries []browse.Entry) ([]listEntry, error) {
+	parts, err := browse.Readable(ctx, source{v}, string(q.Prefix))
+	if err != nil {
+		return nil, err
+	}
+	listed := make([]listEntry, len(entries))
+	for i, e := range entries {
+		listed[i].Entry = e
+	}
+	for _, part := range (browse.Interval{From: string(q.From)}).Within(parts) {
+		var keys *mvcc.View
+		for i, e := range entries {
+			if e.Folder || !part.Contains(string(e.Key)) {
+				continue
+			}
+			if keys == nil {
+				keys, err = v.Keys(ctx, spanOf(part))
+			}
+			if err == nil {
+				listed[i].preview, err = readPreview(keys, e)
+			}
+			if err != nil {
+				return nil, err
+			}
+		}
+	}
+	return listed, nil
+}
+
+func readPreview(keys *mvcc.View, e browse.Entry) (preview, error) {
+	if e.Bytes > previewReadBytes {
+		return preview{Kind: "large value"}, nil
+	}
+	found, err := keys.Range(mvcc.Query{Span: spanOf(browse.Single(string(e.Key))), Revision: keys.Revision()})
+	if err != nil || len(found.KVs) == 0 { // The key may have been deleted since it was listed.
+		return preview{}, err
+	}
+	kv, err := mvcc.Parse(found.KVs[0])
+	return previewOf(kv.Value), err
+}
+
+func previewOf(value []byte) preview {
+	switch {
+	case len(value) == 0:
+		return preview{Kind: "empty"}
+	case isKubernetesObject(value): // It may be a Secret, and otherwise begins like all others of its kind.
+		return preview{Kind: "Kubernetes object"}
+	case !browse.IsText(value):
+		return preview{Kind: "binary"}
+	}
+	end := min(len(value), previewBytes)
+	for end < len(value) && !utf8.RuneStart(value[end]) {
+		end--
+	}
+	words := strings.FieldsFunc(string(value[:end]), func(r rune) bool { return strings.ContainsRune(" \t\r\n", r) })
+	text := browse.EscapeLines(strings.Join(words, " "))
+	if end < len(value) {
+		text += "…"
+	}
+	if text == "" {
+		return preview{Kind: "white space"}
+	}
+	return preview{Text: text}
 }

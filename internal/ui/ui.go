@@ -111,6 +111,7 @@ func (p *Server) handler(at port) http.Handler {
 	mux.Handle("POST /api/usage", view(at, showUsage))
 	mux.Handle("POST /api/keys", view(at, reads(p.reading, p.listKeys)))
 	mux.Handle("POST /api/key", view(at, reads(p.reading, p.showKey)))
+	mux.Handle("POST /api/value", view(at, reads(p.reading, showValue)))
 	mux.Handle("POST /api/past", view(at, reads(p.reading, showHistory)))
 	mux.Handle("POST /api/changes", view(at, reads(p.reading, showChanges)))
 	mux.Handle("POST /api/lease", view(at, p.showLease))

@@ -53,7 +53,7 @@ func (b *tab) checkAccessible(name string) {
 		role := string(node.Role.Value)
 		roles[role] = true
 		switch role {
-		case `"button"`, `"textbox"`, `"radio"`, `"combobox"`, `"table"`, `"heading"`, `"image"`:
+		case `"button"`, `"link"`, `"searchbox"`, `"textbox"`, `"radio"`, `"combobox"`, `"table"`, `"heading"`, `"image"`:
 			if node.Name == nil || string(node.Name.Value) == `""` {
 				b.t.Errorf("%s: a %s has no name", name, role)
 			}

@@ -20,7 +20,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-var ownAddress = regexp.MustCompile(`^http://127\.0\.0\.1:\d+/([a-z]+\.(js|css|svg)|api/[a-z-]+)?$`)
+var ownAddress = regexp.MustCompile(`^http://127\.0\.0\.1:\d+/((third_party/[a-z/-]+|[a-z]+)\.(js|css|svg)|api/[a-z-]+)?$`)
 
 var endBrowser = func() {}
 
@@ -92,6 +92,9 @@ func (b *tab) recordEvent(event any) {
 		if !strings.HasPrefix(e.Request.URL, "data:") { // the browser's own icons
 			b.requests = append(b.requests, e.Request.URL)
 		}
+		if referrer, _ := e.Request.Headers["Referer"].(string); referrer != "" {
+			b.requests = append(b.requests, referrer)
+		}
 	case *runtime.EventExceptionThrown:
 		text, _ := json.Marshal(e.ExceptionDetails)
 		b.thrown = append(b.thrown, string(text))
@@ -153,11 +156,11 @@ func (b *tab) sees(selector string, texts ...string) {
 	}
 }
 
-// press waits for a button with a text, and presses it by the keyboard.
+// press waits for a button or a link with a text, and presses it by the keyboard.
 func (b *tab) press(text string) {
 	b.t.Helper()
 	b.await("a button "+text, func() bool {
-		return b.eval(`[...document.querySelectorAll('button, summary')].some(e => e.textContent === %s && !e.disabled && (e.focus(), document.activeElement === e))`, text) == "true"
+		return b.eval(`[...document.querySelectorAll('a, button, summary')].some(e => e.textContent === %s && !e.disabled && (e.focus(), document.activeElement === e))`, text) == "true"
 	})
 	b.do(chromedp.KeyEvent("\r"))
 }
@@ -186,6 +189,7 @@ func (b *tab) signIn(user, password string) {
 func (b *tab) search(prefix string) {
 	b.t.Helper()
 	b.press("Keys")
+	b.press("Go to prefix")
 	b.enter("[name=prefix]", prefix+"\r")
 }
 

@@ -3,7 +3,6 @@ package ui
 import (
 	"encoding/json"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -24,7 +23,7 @@ func (b *tab) says(m *member, beginning string, flags ...string) {
 	b.await("the sentence of kvctl status", func() bool {
 		var status struct{ Health string }
 		json.Unmarshal([]byte(m.kvctl("status -w json --command-timeout=2s", flags...)), &status)
-		return strings.HasPrefix(status.Health, beginning) && strings.HasPrefix(b.text("#health"), status.Health+" leader, connected members and alarms unchanged since 2")
+		return strings.HasPrefix(status.Health, beginning) && strings.HasPrefix(b.text("#health"), status.Health+" Leader, connected members and alarms unchanged since 2")
 	})
 }
 
@@ -40,8 +39,8 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 	b.open(m.link()) // by the system user, who has no token for the other members
 	b.says(m, "healthy", root)
 	b.sees("#visitor", "root on m1")
-	b.sees("#members", " leader version kvd ", "follower", "lag none", " of 2.1 GB", members[2].Address())
-	b.sees("#curves", "writes per second", "reads per second", "put latency, p99", "sync latency, p99", "space in use", "leader changes")
+	b.sees("#members", " leader Version kvd ", "follower", "Lag none", " of 2.1 GB", members[2].Address())
+	b.sees("#curves", "Writes per second", "Reads per second", "Put latency, p99", "Sync latency, p99", "Space in use", "Leader changes")
 	b.await("a curve that is drawn", func() bool { return b.eval(`document.querySelector('#curves .line').getAttribute('d')`) != "" })
 	b.sees("#curves figure:nth-child(3) .y", "B 0 B")
 	b.eval(`(e => e.dispatchEvent(new PointerEvent('pointermove', { clientX: e.getBoundingClientRect().right })))(document.querySelector('#curves .area'))`)
@@ -59,31 +58,39 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 	members[2].Kill()
 	b.says(m, "DEGRADED", root)
 	b.sees("#health .warn", "DEGRADED")
-	b.sees("#members", "m3 down", "error connection refused")
+	b.sees("#members", "m3 down", "Error connection refused")
 	var findings []struct{ Check, Found, Remedy string }
 	printed, _ := oracle.Kvctl(t).Run(t, "doctor", "-w", "json", root, "--endpoints="+m.ClientURL)
 	if json.Unmarshal([]byte(printed), &findings); len(findings) == 0 || findings[0].Check != "members" || findings[0].Remedy == "" {
 		t.Fatalf("doctor: %s", printed)
 	}
-	b.sees("#findings", findings[0].Found, strings.ReplaceAll(findings[0].Remedy, "`", ""))
+	b.sees("#findings", findings[0].Found, strings.ReplaceAll(findings[0].Remedy[1:], "`", "")) // The first letter is capitalized.
 	b.await("a command that is copied", func() bool {
-		b.press("copy")
-		return b.eval(`getSelection().toString() === document.querySelector('#findings code').textContent`) == "true"
+		b.press("Copy")
+		return b.eval(`getSelection().toString() === document.querySelector('#findings .command code').textContent`) == "true"
 	})
 
+	if got := b.text("#findings .command code"); !strings.Contains(b.text("#findings"), "kvd member rejoin") || strings.Contains(got, "member") {
+		t.Errorf("a command that changes the cluster is not named, or can be copied with a click: %s", got)
+	}
 	b.picture("degraded")
+	b.press("Keys")
+	if b.eval(`document.querySelector('#health').offsetHeight > 1 && !document.querySelector('#state a')`) != "true" {
+		t.Error("the list of keys hides that the cluster is degraded")
+	}
+	b.press("Cluster")
 
 	members[1].Kill()
 	b.says(m, "NO QUORUM")
 	b.sees("#health .wrong", "NO QUORUM")
-	b.sees("#members", "m1 leaderless", "waiting for a leader")
+	b.sees("#members", "m1 leaderless", "Waiting for a leader")
 	if found := b.text("#findings"); strings.Contains(found, "one more failure loses quorum") {
 		t.Errorf("findings from before contradict the sentence: %s", found)
 	}
 	b.sees("#findings", "m2 at ")
 	b.checkAccessible("lost")
-	b.press("sign out")
-	b.sees("#health", "Your session has ended")
+	b.press("Sign out")
+	b.sees("main", "Your session has ended")
 	b.open(m.page)
 	b.signIn("alice", "alicesecret")
 	b.sees("#health", "NO QUORUM")
@@ -149,7 +156,7 @@ func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
 	c.Published(m.Member)
 	b := newTab(t)
 	b.open(m.link())
-	b.sees("#members", "m1 leader version etcd "+oracle.Version, "m2 learner version kvd ", "waiting for promotion")
+	b.sees("#members", "m1 leader Version etcd "+oracle.Version, "m2 learner Version kvd ", "Waiting for promotion")
 	// No mechanism reports anything in this cluster, so a notice is added to the member's responses.
 	b.eval(`(json => { Response.prototype.json = async function () {
 		const response = await json.call(this);
@@ -175,7 +182,7 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 	b.press("Backup")
 	currentBeyond := func(at time.Time) (current time.Time) {
 		b.await("a backup beyond "+at.String(), func() bool {
-			_, rest, _ := strings.Cut(b.text("#backups"), "backed up to ")
+			_, rest, _ := strings.Cut(b.text("#backups"), "Backed up to ")
 			current, _ = time.ParseInLocation(time.DateTime, rest[:min(len(rest), len(time.DateTime))], time.Local)
 			return current.After(at)
 		})
@@ -184,7 +191,7 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 	moment := currentBeyond(time.Now()).Add(time.Second) // the page has whole seconds
 	currentBeyond(moment)
 	b.sees("#backups .well", "up to date, last verified")
-	b.sees("#backups", "verified up to 2")
+	b.sees("#backups", "Verified up to 2")
 	for _, line := range []string{"put /app/x/changed 2", "del /app/x/gone", "del /app/x/too", "put /new 1"} {
 		m.kvctl(line)
 	}
@@ -206,29 +213,22 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 	}
 }
 
-// TestPicture makes the picture for the README: three members that have been at work for some minutes.
+// TestPicture makes the picture for the README.
 func TestPicture(t *testing.T) {
 	if os.Getenv("KVD_TEST_PICTURES") == "" {
 		t.Skip("KVD_TEST_PICTURES names no directory")
 	}
 	b := newTab(t)
-	backup := "--backup=file://" + t.TempDir()
-	c, members := startThree(t, func(_ *member, o *oracle.Options) { o.Args = append(o.Args, backup) })
-	client, load := c.Client(t, 0), 40.0
-	for end := time.Now().Add(4 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
-		load = max(load+rand.Float64()*16-8, 10)
-		for range int(load) {
-			key := fmt.Sprint("/services/", rand.IntN(1000))
-			client.Put(t.Context(), key, strings.Repeat("x", 1000))
-			for range rand.IntN(8) {
-				client.Get(t.Context(), key)
-			}
-		}
+	m := start(t, allowEdit)
+	const value = `{"service":"checkout","image":"shop/checkout:%s","replicas":%d,"limits":{"cpu":0.5,"memory":"512Mi"},"canary":false}`
+	for i, version := range []string{"2.13.0", "2.14.0", "2.14.1"} {
+		m.put("/shop/production/checkout", fmt.Sprintf(value, version, 3+i))
 	}
-	b.do(chromedp.EmulateViewport(1360, 900))
-	b.open(members[0].link())
-	b.sees("body", "healthy", "checks passed", "leader changes")
-	b.eval(`document.querySelector('#curves .area').dispatchEvent(new PointerEvent('pointermove', { clientX: 480 }))`)
+	b.do(chromedp.EmulateViewport(1360, 800))
+	b.open(m.link())
+	b.sees("#state", "healthy")
+	b.openKey("/shop/production/checkout")
+	b.sees("#comparison mark", "5")
 	height := testkit.Value(strconv.ParseInt(b.eval(`document.documentElement.scrollHeight`), 10, 64))(t)
 	b.do(chromedp.EmulateViewport(1360, height)) // the sidebar is as high as the window
 	b.picture("ui")

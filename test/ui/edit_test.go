@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -101,10 +102,10 @@ func TestTwoUsersWhoEditOneKeyLoseNothing(t *testing.T) {
 	bob.sees("#value pre", "from carol")
 	bob.sees("#value", lease)
 
-	bob.press("sign out")
+	bob.press("Sign out")
 	bob.signIn("alice", "alicesecret")
 	bob.sees("#value", "Your roles cannot change these keys")
-	if got := bob.text(".title button"); got != "Link" {
+	if got := bob.text(".title button"); got != "" {
 		t.Errorf("a user without write permission has the buttons %s", got)
 	}
 	m.Stop()
@@ -129,7 +130,7 @@ func TestPastedBackslashesAreStoredLiterallyOrExplained(t *testing.T) {
 	b.sees("#health", "healthy") // Signing in draws the view again.
 	paste := func(key, text string) {
 		b.openKey(key)
-		b.sees("#value", "version")
+		b.sees("#value", "Version")
 		b.press("Edit")
 		b.enter("[name=value]", text)
 		b.press("Review changes")
@@ -169,7 +170,7 @@ func TestKeysAreCreatedDeletedAndRestored(t *testing.T) {
 	b.sees("#outcome", "Restored version 1")
 	m.expect("/app/exact", exact)
 
-	b.press("back to the keys")
+	b.press("/app/")
 	b.press("New key")
 	b.enter("[name=key]", "/app/<u>new\tvalue")
 	b.save()
@@ -181,7 +182,7 @@ func TestKeysAreCreatedDeletedAndRestored(t *testing.T) {
 	b.sees("#outcome", "undone")
 	m.expect("/app/<u>new", "value")
 
-	b.press("back to the keys")
+	b.press("/app/")
 	b.press("Delete prefix")
 	b.enter("[name=confirmation]", "/app\r")
 	b.sees("button:disabled", "Delete 3 keys")
@@ -219,8 +220,44 @@ func TestAnExistingKeyAndALostResponseAreExplained(t *testing.T) {
 	b.sees("#outcome", "The key already has your text, saved at revision 3.")
 	b.sees("#comparison", `- {"a":1}`, "+ {broken")
 	b.sees("h1", `/app/t\x20`)
-	b.press("app/")
+	b.press("/app/")
 	b.sees("#keys", `t\x20`)
+}
+
+func TestTheReviewNamesTheKeyAndMarksTheChangedCharacters(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t, allowEdit)
+	padding := strings.Repeat(`"filler",`, 150)
+	m.put("/long", `[`+padding+`1000,"👍🏻",`+padding+`0]`)
+	b.open(m.page + "/#key=/long")
+	b.press("Edit")
+	b.sees(".editor .literal", "1000")
+	b.eval(`(e => {
+		e.value = e.value.replace('1000', '1700').replace('🏻', '🏿');
+		e.dispatchEvent(new Event('input'));
+	})(document.querySelector('[name=value]'))`)
+	b.sees(".editor .literal", "1700")
+	b.press("Review changes")
+	b.sees("#review", "Changes to /long", "unchanged characters")
+	if got := b.text("#review mark"); got != "0 👍🏻 7 👍🏿" {
+		t.Errorf("the marked characters are %s", got)
+	}
+	b.press("Cancel")
+
+	for _, c := range []struct{ typed, shown, note, stored string }{
+		{`tools\x64\path`, `tools\\x64\\path`, "stored as you typed it", `tools\x64\path`},
+		{`raw\xff`, `raw\xff`, `\xff as the byte 0xff`, "raw\xff"},
+	} {
+		b.press("Keys")
+		b.press("New key")
+		b.enter("[name=key]", c.typed+"\tv")
+		b.press("Review changes")
+		b.sees("#review", "Create "+c.shown, c.note)
+		b.press("Save")
+		b.sees("#outcome", "Saved")
+		m.expect(c.stored, "v")
+	}
 }
 
 func TestAVersionFromBeforeTheCompactionIsRestored(t *testing.T) {
@@ -237,8 +274,36 @@ func TestAVersionFromBeforeTheCompactionIsRestored(t *testing.T) {
 	c.gets("restore", `{"key":"/changed","source":"2","revision":"6"}`, 410, "has been compacted")
 	c.gets("restore", `{"key":"/changed","source":"3","revision":"6"}`, 200, "revision")
 	c.gets("restore", `{"key":"/deleted","source":"4"}`, 200, "revision")
+	c.gets("value", `{"key":"/changed","revision":"3"}`, 200, `"Z29vZA=="`)
 	m.expect("/changed", "good")
 	m.expect("/deleted", "good")
+}
+
+func TestAKeyThatWasDeletedLongAgoIsRestoredFromItsAddress(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t, allowEdit, "--unsafe-no-fsync")
+	m.put("/old", "good")
+	m.kvctl("del /old")
+	kv := pb.NewKVClient(m.Dial())
+	var writers sync.WaitGroup
+	for range 51 { // The web UI looks for a deletion in the last 5000 revisions.
+		writers.Go(func() {
+			for range 100 {
+				if _, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("/other")}); err != nil {
+					t.Error(err)
+					return
+				}
+			}
+		})
+	}
+	writers.Wait()
+	m.caller().gets("key", `{"key":"/old"}`, 404, "does not exist")
+	b.open(m.page + "/#key=/old&revision=2")
+	b.press("Restore this version")
+	b.press("Restore")
+	b.sees("#outcome", "Restored version 1")
+	m.expect("/old", "good")
 }
 
 func TestEditingIsOffByDefault(t *testing.T) {

@@ -38,19 +38,31 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 	m.put("cache:us:1", "")
 	b.open(m.link())
 	b.press("Keys")
-	b.sees("#keys", "/jobs/ 100,000 1.9 MB cache:eu:1")
+	b.sees("#keys", "/jobs/ 100,000 keys 1.9 MB cache:eu:1")
 	b.checkAccessible("keys")
 	b.press("/jobs/")
 	b.sees("#keys", "000000", "000099", "Next page")
 	b.press("Next page")
-	b.sees("#keys", "size 000100", "000199", "First page")
+	b.sees("#keys", "Size 000100 waiting", "000199")
 	if rows := b.eval(`document.querySelectorAll('#keys tbody tr').length`); rows != "100" {
 		t.Errorf("a page has %s rows", rows)
 	}
+	b.press("Next page")
+	b.sees("#keys", "Size 000200", "First page")
+	b.press("Previous page")
+	b.sees("#keys", "Size 000100")
+	b.press("000190")
+	b.sees("#value pre", "waiting")
 	b.eval(`history.back()`)
-	b.sees("#keys", "size 000000")
+	b.await("the link that was followed, in view and with the focus", func() bool {
+		return b.eval(`(e => e.textContent === '000190' && scrollY > 0 && e.getBoundingClientRect().top < innerHeight)(document.activeElement)`) == "true"
+	})
+	b.enter("[name=filter]", "98765") // The filter covers all pages.
+	b.sees("#keys", "Size 098765 waiting")
+	b.open(b.eval(`location.href`))
+	b.sees("#keys", "Size 098765 waiting")
 	b.search("/jobs/09999")
-	b.sees("#keys", "size 099990", "099999")
+	b.sees("#keys", "Size 099990", "099999")
 
 	b.press("Live changes")
 	b.sees("#changes", "Watching.")
@@ -58,7 +70,7 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 	m.put("/jobs/099999", "done")
 	m.put("/jobs/09999x", "new")
 	m.kvctl("del /jobs/099990")
-	b.sees("#changes", "seen /jobs/099990 deleted", "/jobs/09999x created", "/jobs/099999 changed")
+	b.sees("#changes", "Seen /jobs/099990 deleted", "/jobs/09999x created", "/jobs/099999 changed")
 	if strings.Contains(b.text("#changes"), "elsewhere") {
 		t.Error("a change beside the prefix is shown")
 	}
@@ -71,6 +83,7 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 	m.kvctl("del --prefix /jobs/")
 	b.sees("#changes", "Some changes were skipped")
 	b.press("Keys")
+	b.press("Go to prefix")
 	b.enter("[name=separator]", ":\r")
 	b.press("cache:")
 	b.sees("#keys", "eu: 1", "us: 1")
@@ -93,11 +106,11 @@ func TestAKeyIsShownWithItsLeaseAndItsPast(t *testing.T) {
 	b.open(m.link())
 	b.press("Keys")
 	b.press("/config")
-	b.sees("#value", "25, written at revision 26", "created at revision 2", lease, "minutes left of 2 hours", `{ "name": "shop", "replicas": 25,`)
+	b.sees("#value", "25, written at revision 26", "Created at revision 2", lease, "minutes left of 2 hours", `{ "name": "shop", "replicas": 25,`)
 	b.sees("#comparison del", `- "replicas": 24, - ]`)
 	b.sees("#comparison ins", `+ "replicas": 25, + ], + "paused": true`)
 	b.checkAccessible("key")
-	for format, want := range map[string]string{"YAML": "replicas: 25 ports: - 80", "text": `"replicas":25,`, "hex": "00000000 7b 22 6e"} {
+	for format, want := range map[string]string{"YAML": "replicas: 25 ports: - 80", "Text": `"replicas":25,`, "Hex": "00000000 7b 22 6e"} {
 		b.press(format)
 		b.sees("#value pre", want)
 	}
@@ -108,12 +121,91 @@ func TestAKeyIsShownWithItsLeaseAndItsPast(t *testing.T) {
 	b.do(chromedp.KeyEvent(" "))
 	b.sees("#comparison del", "- replicas: 3")
 	b.press("3")
-	b.sees("#value", "3, written at revision 4", "lease none")
+	b.sees("#value", "3, written at revision 4", "Lease none")
 
-	b.press("back to the keys")
+	b.press("All keys")
 	b.press("/pod")
 	b.sees("#value", "A Kubernetes object", "kind: Pod metadata: name: web-0000", "image: web:1")
 	b.checkAccessible("pod")
+}
+
+func TestFoldersAndKeysOpenFromTheirAddresses(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t)
+	m.put("hush &#%+?=\xff/山田", "found")
+	b.open(m.page + "/#view=keys")
+	for _, want := range []string{"山田 found", "Version 1"} {
+		b.await("a link", func() bool { return b.text("#keys a") != "" })
+		b.open(b.eval(`document.querySelector('#keys a').href`))
+		b.sees("main", want)
+	}
+	b.sees("#state", "healthy")
+	const dataFirst = `(top => top('#value pre') < 200 && top('#value pre') < top('#value dl'))(
+		selector => document.querySelector(selector).getBoundingClientRect().top)`
+	if b.eval(dataFirst) != "true" {
+		t.Error("the value is not at the top of its view")
+	}
+	for _, address := range []string{"#view=delete", "#view=constructor", "#="} {
+		b.open(m.page + "/" + address)
+		b.sees("h1", "Cluster")
+	}
+	if m.Stop(); strings.Contains(m.Log(), "hush") {
+		t.Errorf("the log has a key:\n%s", m.Log())
+	}
+}
+
+func TestValuesAreColoredButCopiedAndDownloadedExactly(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t)
+	values := map[string]string{
+		"/json": `{"port":80,"host":"a"}`, "/yaml": "# note\nport: 80\nhost: 'a'\n",
+		"/large": "\ufeffa\r\n" + strings.Repeat(strings.Repeat("x", 999)+"\n", 270), "/binary": "\x00\xff",
+	}
+	b.open(m.page)
+	b.sees("#state", "healthy")
+	// The browser's clipboard and downloads are shared with other tests and with the host.
+	b.eval(`(navigator.clipboard.writeText = async text => { window.got = new TextEncoder().encode(text); },
+		URL.createObjectURL = blob => void blob.arrayBuffer().then(bytes => { window.got = new Uint8Array(bytes); }),
+		HTMLAnchorElement.prototype.click = () => {})`)
+	for key, value := range values {
+		m.put(key, value)
+		b.openKey(key)
+		buttons := []string{"Download", "Copy"}
+		switch key {
+		case "/binary":
+			buttons = buttons[:1]
+		case "/json", "/yaml":
+			b.sees("#value .line:nth-child(2) .name", "port")
+			b.sees("#value .line:nth-child(2) .literal", "80")
+			b.sees("#value .line:nth-child(3) .string", "a")
+		}
+		for _, button := range buttons {
+			b.eval(`window.got = null`)
+			b.press(button)
+			b.await("the bytes", func() bool { return b.eval(`got !== null`) == "true" })
+			if got := b.eval(`Array.from(got, n => n.toString(16).padStart(2, '0')).join('')`); got != fmt.Sprintf("%x", value) {
+				t.Errorf("%s of %s gives %.40s", button, key, got)
+			}
+		}
+	}
+}
+
+func TestPreviewsAreBounded(t *testing.T) {
+	t.Parallel()
+	m := start(t)
+	m.put("/long", strings.Repeat("山", 1000))
+	m.put("/large", strings.Repeat("x", 100e3))
+	m.put("/lines", "a\r\n  b\u202e")
+	m.put("/binary", "\xff")
+	m.putPod("/pod")
+	for filter, want := range map[string]string{
+		"LONG": `"preview":"` + strings.Repeat("山", 53) + `…"`, "large": `"kind":"large value"`, "lines": `"preview":"a b\\xe2\\x80\\xae"`,
+		"binary": `"kind":"binary"`, "pod": `"kind":"Kubernetes object"`, "nothing": `"entries":[]`,
+	} {
+		m.caller().gets("keys", `{"filter":"`+filter+`"}`, 200, want)
+	}
 }
 
 func TestKeysAndValuesMadeOfHTMLStayText(t *testing.T) {
@@ -134,14 +226,15 @@ func TestKeysAndValuesMadeOfHTMLStayText(t *testing.T) {
 	b.sees("#changes", folder)
 	inert := func() {
 		t.Helper()
-		if got := b.eval(`[document.querySelectorAll('main :is(img, script, b, u)').length, location.href, document.title]`); !strings.HasSuffix(got, "/,Keys · m1 · kvd") || got[0] != '0' {
-			t.Errorf("elements, address and title: %s", got)
+		if got := b.eval(`[document.querySelectorAll('main :is(img, script, b, u)').length, document.title]`); got != "0,Keys · m1 · kvd" {
+			t.Errorf("elements and title: %s", got)
 		}
 	}
 	inert()
 	b.press("Keys")
 	b.press(folder + "/")
-	b.sees("#keys", folder, "<u>hush")
+	b.sees("h1", folder)
+	b.sees("#keys", "<u>hush", script)
 	inert()
 	b.press("<u>hush")
 	b.sees("#value pre", script)
@@ -157,7 +250,8 @@ func TestKeysAndValuesMadeOfHTMLStayText(t *testing.T) {
 	entries, err := chromedp.Run(b.ctx, chromedp.NavigationEntries())
 	b.must(err)
 	for _, e := range entries.Entries {
-		if e.URL != "about:blank" && !ownAddress.MatchString(e.URL) || strings.Contains(e.Title, "hush") {
+		sent, _, _ := strings.Cut(e.URL, "#")
+		if sent != "about:blank" && !ownAddress.MatchString(sent) || strings.Contains(e.Title, "hush") {
 			t.Errorf("the history has %s, %s", e.URL, e.Title)
 		}
 	}

@@ -20,7 +20,10 @@ func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
 	}
 	m.enableUsers()
 	b.open(m.page)
-	b.sees("#health", "Sign in as a cluster user")
+	b.sees("main", "Sign in as a cluster user")
+	if got := b.text(".wrong"); got != "" {
+		t.Errorf("the first page has the error %s", got)
+	}
 	b.checkAccessible("sign-in")
 	b.signIn("alice", "wrong")
 	b.sees("#health", "The user name or password is incorrect", "kvctl user passwd")
@@ -30,7 +33,7 @@ func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
 	b.sees("main", "This requires the root role", "kvctl user grant-role")
 	b.press("Keys")
 	b.sees("#keys", "Only keys that your roles can read are shown.")
-	if got := b.text("#keys button"); got != "/app/ /one" {
+	if got := b.text("#keys td:not(:last-child)"); got != "/app/ 1 key /one of /one" {
 		t.Errorf("alice sees %s", got)
 	}
 	b.press("Live changes")
@@ -44,11 +47,11 @@ func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
 	b.search("/secret/")
 	b.sees("#keys", "None of your roles can read these keys", "kvctl role grant-permission")
 	m.kvctl("user delete alice")
-	b.sees("#health", "Sign in as a cluster user")
+	b.sees("main", "Sign in as a cluster user")
 }
 
 var views = append([]string{
-	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease", "usage",
+	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "value", "past", "changes", "lease", "usage",
 	"search", "leases", "locks", "access",
 }, editViews...)
 
@@ -69,7 +72,7 @@ func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
 
 	alice := anybody.signedIn(`{"user":"alice","password":"alicesecret"}`)
 	alice.gets("key", `{"key":"/app/a"}`, 200, "hush")
-	for _, view := range []string{"keys", "key", "past", "changes", "targets", "preview", "usage"} {
+	for _, view := range []string{"keys", "key", "value", "past", "changes", "targets", "preview", "usage"} {
 		alice.gets(view, `{"key":"/inbox","prefix":"/inbox"}`, 403, "an administrator can grant")
 	}
 	alice.gets("findings", `{"hashes":true}`, 403, "the root role")
@@ -181,5 +184,5 @@ func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
 	b := newTab(t)
 	b.open(m.link())
 	b.sees("#health", "healthy")
-	b.sees("#members li:last-child", "certificate expires in 89 days")
+	b.sees("#members li:last-child", "Certificate expires in 89 days")
 }

@@ -11,6 +11,6 @@ func TestAnAdministratorSeesWhoUsesTheMember(t *testing.T) {
 	b.open(m.page)
 	b.signIn("root", "rootsecret")
 	b.press("Usage")
-	b.sees("#usage", "caller calls/s in/s out/s busy/s connections watches leases memory", "user root", "ms 0 0 1 0 B", "host 127.0.0.1")
+	b.sees("#usage", "Caller Calls/s In/s Out/s Busy/s Connections Watches Leases Memory", "user root", "ms 0 0 1 0 B", "host 127.0.0.1")
 	b.checkAccessible("usage")
 }

@@ -57,7 +57,7 @@ func (b *tab) visitEveryView(m *member, holder string, inspect func(view string)
 	check("folder")
 	b.press("config")
 	b.sees("#past", "Older versions have been compacted")
-	for _, format := range [][2]string{{"YAML", "replicas: 2"}, {"hex", "7b 22 72"}, {"JSON", `"replicas": 2`}} {
+	for _, format := range [][2]string{{"YAML", "replicas: 2"}, {"Hex", "7b 22 72"}, {"JSON", `"replicas": 2`}} {
 		b.press(format[0])
 		b.sees("#value pre", format[1])
 	}
@@ -74,7 +74,8 @@ func (b *tab) visitEveryView(m *member, holder string, inspect func(view string)
 	}
 	b.press("Show managedFields")
 	b.sees("#value pre", "managedFields:", "spec:")
-	b.press("back to the search")
+	b.eval(`history.back()`)
+	b.sees("#matches", "web-0000")
 	b.eval(`document.querySelector('[name=scope]').value = 'values'`)
 	b.enter("[name=text]", "<i>\r")
 	b.sees("#matches", "/locks/"+markup, "2 matches")
@@ -146,8 +147,7 @@ func TestAnOpenTabFollowsChangesAndKeepsItsSession(t *testing.T) {
 	b.sees("main", "This key changed while it was open", "+ second")
 	m.kvctl("del", key)
 	b.sees("#news", "This key was deleted at revision 4")
-	b.press("Link")
-	keyLink := b.text("#link code")
+	keyLink := b.eval(`location.href`)
 
 	b.eval(`window.before = document.querySelector('#visitor button'), location.href = %s`, link)
 	b.await("the session after the used link", func() bool {

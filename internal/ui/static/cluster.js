@@ -11,7 +11,7 @@ export function clusterView(place, { visitor, watch, signal }) {
   watch(cluster => {
     examine(cluster);
     refill(members, cluster.members.map(box));
-    refill(numbers, 'cluster ', mono(cluster.id), ', revision ', mono(cluster.revision));
+    refill(numbers, 'Cluster ', mono(cluster.id), ', revision ', mono(cluster.revision));
   });
   return [
     title(h('h1', null, 'Cluster'), numbers),
@@ -54,7 +54,7 @@ function findings(visitor, signal) {
   const gist = cluster => cluster.health.split(';')[0]; // the rest has durations, which change with every survey
   const update = async cluster => {
     if (gist(cluster) !== health) { // the old ones would contradict it
-      fill(open, aside(faint('running checks…')));
+      fill(open, aside(faint('Running checks…')));
       details.hidden = true;
     }
     health = gist(cluster);
@@ -87,13 +87,20 @@ function folded(all) {
   return groups.map(([root, ...consequences]) => finding(root, consequences));
 }
 
+// Only commands that change nothing get a copy button.
+const harmless = /^(sudo )?(journalctl|systemctl (status|show)|kvctl (status|doctor|top|endpoint)|kvd (config check|backup (list|verify)))\b/;
+
+// sentences gives each sentence of a remedy its own line.
+const sentences = remedy => remedy.replace(/^(?!kv)[a-z]/, first => first.toUpperCase()).split(/(?<=\.) (?=[A-Z])/)
+  .map(sentence => h('li', null, sentence.split('`').map((part, i) => i % 2 ? h('code', null, part) : part)));
+
 // finding shows one. In its remedy commands stand between backticks.
 function finding(f, consequences = []) {
   const parts = (f.remedy ?? '').split('`');
   const colour = { ok: 'well', note: 'faint', warning: 'warn' }[f.severity] ?? 'wrong';
   return h('li', null, badge(colour, f.severity), h('div', null,
-    h('p', null, `${f.check}: ${f.found}`),
-    consequences.length > 0 && faint(`Consequences: ${consequences.map(c => c.found).join('; ')}`),
-    f.remedy && faint(parts.join('')),
-    h('div', { class: 'commands' }, [...new Set(parts.filter((_, i) => i % 2))].map(command))));
+    h('p', null, h('strong', null, f.check), ': ', f.found),
+    consequences.length > 0 && h('ul', { class: 'consequences', 'aria-label': 'Consequences' }, consequences.map(c => h('li', null, c.found))),
+    f.remedy && h('ul', { class: 'remedy', 'aria-label': 'What to do' }, sentences(f.remedy)),
+    h('div', { class: 'commands' }, [...new Set(parts.filter((part, i) => i % 2 && harmless.test(part)))].map(command))));
 }

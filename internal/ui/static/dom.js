@@ -31,7 +31,7 @@ export function fillKeepingFocus(element, ...children) {
   if (focused) [...element.querySelectorAll(focused.localName)].find(e => name(e) === name(focused))?.focus({ preventScroll: true });
 }
 
-// link leads to another view. It is a button, as an address would have to name the key.
+// link is a button that looks like a link.
 export const link = (text, onclick) => h('button', { type: 'button', class: 'link', onclick }, text);
 
 export const faint = (...text) => h('p', { class: 'faint' }, text);
@@ -53,9 +53,9 @@ export function command(text) {
   const code = h('code', null, text);
   const copy = async ({ target }) => {
     getSelection().selectAllChildren(code); // where there is no clipboard, Ctrl-C does the rest
-    target.textContent = await navigator.clipboard?.writeText(text).then(() => 'copied', () => null) ?? 'selected';
+    target.textContent = await navigator.clipboard?.writeText(text).then(() => 'Copied', () => null) ?? 'Selected';
   };
-  return h('div', { class: 'command' }, code, h('button', { type: 'button', class: 'link', 'aria-label': `copy ${text}`, onclick: copy }, 'copy'));
+  return h('div', { class: 'command' }, code, h('button', { type: 'button', class: 'link', 'aria-label': `Copy ${text}`, onclick: copy }, 'Copy'));
 }
 
 // refused shows why there is no answer, and the command that helps.

@@ -1,5 +1,6 @@
 // The views that change keys. Each shows what will change before it writes, and each write names the
 // revision that the user has seen, so the member rejects it if another client has written since.
+import { codeBlock, codeEditor } from './code.js';
 import { sideBySide } from './diff.js';
 import { bytes, count, faint, field, fill, form, h, plural, refused } from './dom.js';
 import { post, show } from './member.js';
@@ -10,8 +11,8 @@ import { banner, button, dataInput, keyName, mono } from './parts.js';
 /**
  * A value as text that the member converts back to exactly the same bytes. If `escaped` is set,
  * backslashes are doubled and other bytes may be written as \xff. If `crlf` is set, each newline
- * stands for CRLF. Revision 0 means that the key does not exist.
- * @typedef {{text: string, escaped?: boolean, crlf?: boolean, revision: string}} Draft
+ * stands for CRLF. Revision 0 means that the key does not exist. `key` is the key's name as it is shown.
+ * @typedef {{text: string, escaped?: boolean, crlf?: boolean, revision: string, key?: string}} Draft
  */
 
 /**
@@ -19,8 +20,9 @@ import { banner, button, dataInput, keyName, mono } from './parts.js';
  * @typedef {{text: string, undo?: {path: string, request: object}}} Outcome
  */
 
-/** @typedef {{key?: string, prefix?: string, source?: string, above: object, outcome?: Outcome}} Place */
+/** @typedef {{view: string, key?: string, prefix?: string, source?: string, separator?: string, outcome?: Outcome}} Place */
 
+const notFound = 404;
 const conflict = 409;
 
 const unknownOutcome = 'The member\'s response did not arrive, so the change may or may not have been applied. It is safe to try again.';
@@ -56,6 +58,19 @@ function addedEscapesWarning(before, after) {
   for (const escape of before.match(pattern) ?? []) added.set(escape, (added.get(escape) ?? 0) - 1);
   const meanings = [...added].filter(([, n]) => n > 0).map(([escape]) => `${escape} as ${escape[1] === 'x' ? `the byte 0${escape.slice(1)}` : 'one backslash'}`);
   return meanings.length > 0 && banner('warn', `Saving stores ${meanings.join(', ')}. To store text literally, double each backslash.`);
+}
+
+/**
+ * Returns the key that a typed name stands for. A name has the escapes with which keys are shown. If any
+ * backslash in it begins no such escape, as in a pasted tools\x64\path, all of them are meant literally.
+ * @param {string} typed
+ * @param {string} prefix the folder that was filled in, which is already escaped
+ */
+function typedKey(typed, prefix) {
+  const folder = typed.startsWith(prefix) ? prefix : '';
+  const name = typed.slice(folder.length);
+  const literal = name.replace(/\\\\|\\x([0189a-fA-F][0-9a-fA-F]|20|7[fF])/g, '').includes('\\');
+  return folder + (literal ? name.replaceAll('\\', '\\\\') : name);
 }
 
 /**
@@ -141,12 +156,14 @@ export function editView(place, context) {
  */
 function editor(place, { go, signal }, id, base) {
   const name = dataInput('key', place.key ?? place.prefix ?? '', true);
-  const text = /** @type {HTMLTextAreaElement} */ (h('textarea', { name: 'value', rows: 14, spellcheck: 'false', autocapitalize: 'off' }));
+  const text = /** @type {HTMLTextAreaElement} */ (h('textarea', { name: 'value', 'aria-label': 'Value', spellcheck: 'false', autocapitalize: 'off' }));
   const escapes = faint('This value has bytes that a text field cannot hold. They are written as \\xff, a carriage return as \\x0d, and a backslash as \\\\.');
   const [review, status] = [h('div', { id: 'review' }), h('div', { role: 'alert' })];
   let uncertain = false; // an earlier save may have been applied
   text.value = unsaved.get(id)?.text ?? base.text;
   escapes.toggleAttribute('hidden', !base.escaped);
+  const code = codeEditor(text);
+  const chosenKey = () => place.key ?? typedKey(name.value, place.prefix ?? '');
 
   function remember() {
     fill(review); // what is saved must be what was reviewed
@@ -159,7 +176,10 @@ function editor(place, { go, signal }, id, base) {
     const breaksJSON = /^\s*[[{]/.test(base.text) && isJSON(base.text) && !isJSON(text.value);
     fill(status);
     if (exists && text.value === base.text) fill(review, faint('The value is unchanged.'));
-    else fill(review, h('h2', null, 'Changes'), sideBySide(exists ? `revision ${base.revision}` : 'no key', base.text, 'your text', text.value),
+    else fill(review, h('h2', null, exists ? 'Changes to ' : 'Create ', keyName(base.key ?? chosenKey())),
+      chosenKey() !== name.value && faint('The name is stored as you typed it. Names are shown with each backslash doubled.'),
+      !place.key && chosenKey() === name.value && addedEscapesWarning(place.prefix ?? '', name.value),
+      sideBySide(exists ? `revision ${base.revision}` : 'no key', base.text, 'your text', text.value),
       base.escaped && addedEscapesWarning(base.text, text.value),
       breaksJSON && banner('warn', 'The current value is valid JSON, but your text is not.'), writeButton('Save', 'primary', status, save));
     review.scrollIntoView({ block: 'nearest' });
@@ -168,10 +188,11 @@ function editor(place, { go, signal }, id, base) {
   // rebase compares the user's text with the key's current version. It does nothing and returns false
   // if the user has changed the name meanwhile.
   async function rebase() {
-    const key = name.value;
+    const key = chosenKey();
     const current = await post('draft', { key, escaped: base.escaped }, signal);
-    if (key !== name.value) return false;
+    if (key !== chosenKey()) return false;
     if (current.escaped && !base.escaped) text.value = text.value.replaceAll('\\', '\\\\');
+    code.redraw();
     base = current.revision === '0' ? { ...current, crlf: base.crlf } : current;
     escapes.toggleAttribute('hidden', !base.escaped);
     remember();
@@ -201,11 +222,11 @@ function editor(place, { go, signal }, id, base) {
    */
   function finish(key, outcome) {
     unsaved.delete(id);
-    if (!signal.aborted) go({ view: 'key', key, above: place.above, outcome });
+    if (!signal.aborted) go({ view: 'key', key, separator: place.separator, outcome });
   }
 
   async function save() {
-    const key = name.value;
+    const key = chosenKey();
     try {
       finish(key, outcomeOf('Saved', key, await post('put', { key, text: text.value, escaped: base.escaped, crlf: base.crlf, revision: base.revision })));
     } catch (error) {
@@ -219,7 +240,7 @@ function editor(place, { go, signal }, id, base) {
 
   function cancel() {
     unsaved.delete(id);
-    go(place.key ? { view: 'key', key: place.key, above: place.above } : place.above);
+    go({ view: place.key ? 'key' : 'keys', key: place.key, prefix: place.prefix, separator: place.separator });
   }
 
   text.addEventListener('input', remember);
@@ -227,7 +248,7 @@ function editor(place, { go, signal }, id, base) {
     base = { text: '', escaped: base.escaped, revision: '0' };
     remember();
   });
-  const fields = form(place.key ? compare : reviewNewKey, !place.key && field('Key', name), field('Value', text), escapes,
+  const fields = form(place.key ? compare : reviewNewKey, !place.key && field('Key', name), field('Value', code.element), escapes,
     h('div', { class: 'row' }, h('button', null, 'Review changes'), button('Cancel', cancel)));
   fields.classList.add('stack');
   return [fields, status, review];
@@ -238,19 +259,19 @@ function editor(place, { go, signal }, id, base) {
  * @param {Place} place
  * @param {Context} context
  */
-export function deleteView({ key, above }, { go, signal }) {
+export function deleteView({ key, separator }, { go, signal }) {
   const [body, status] = [h('div', { id: 'edit' }), h('div', { role: 'alert' })];
   show(body, signal, async () => {
     const current = await post('key', { key }, signal);
     if (current.deleted) return faint('The key has already been deleted.');
     const remove = async () => {
       const written = await post('delete', { key, revision: current.revision });
-      go({ view: 'key', key, above, outcome: outcomeOf('Deleted', key, written) });
+      go({ view: 'key', key, separator, outcome: outcomeOf('Deleted', key, written) });
     };
     return [
       faint(`Version ${count(current.version)} has ${bytes(current.size)}. You can undo the deletion until the history is compacted.`),
-      h('pre', { class: current.format, tabindex: 0, role: 'region', 'aria-label': 'Value' }, current.text),
-      h('div', { class: 'row' }, writeButton('Delete this key', 'danger', status, remove), button('Cancel', () => go({ view: 'key', key, above }))),
+      codeBlock(current.text, current.format),
+      h('div', { class: 'row' }, writeButton('Delete this key', 'danger', status, remove), button('Cancel', () => go({ view: 'key', key, separator }))),
     ];
   });
   return [h('h1', null, 'Delete ', keyName(key)), body, status];
@@ -261,19 +282,22 @@ export function deleteView({ key, above }, { go, signal }) {
  * @param {Place} place
  * @param {Context} context
  */
-export function restoreView({ key, source, above }, { go, signal }) {
+export function restoreView({ key, source, separator }, { go, signal }) {
   const [body, status] = [h('div', { id: 'edit' }), h('div', { role: 'alert' })];
   show(body, signal, async () => {
     const old = await post('key', { key, revision: source }, signal);
-    const current = await post('key', { key, format: old.format }, signal);
+    const current = await post('key', { key, format: old.format }, signal).catch(error => {
+      if (error.status !== notFound) throw error;
+      return { deleted: true }; // too long ago for its last version to be found
+    });
     const restore = async () => {
       const written = await post('restore', { key, source, revision: current.deleted ? '0' : current.revision });
-      go({ view: 'key', key, above, outcome: outcomeOf(`Restored version ${old.version}`, key, written) });
+      go({ view: 'key', key, separator, outcome: outcomeOf(`Restored version ${old.version}`, key, written) });
     };
     return [
       sideBySide(current.deleted ? 'no key' : `version ${current.version}`, current.deleted ? '' : current.text, `version ${old.version}`, old.text),
       (old.cut || current.cut) && faint('The comparison is truncated. The whole value is restored.'),
-      h('div', { class: 'row' }, writeButton('Restore', 'primary', status, restore), button('Cancel', () => go({ view: 'key', key, above }))),
+      h('div', { class: 'row' }, writeButton('Restore', 'primary', status, restore), button('Cancel', () => go({ view: 'key', key, separator }))),
     ];
   });
   return [h('h1', null, 'Restore ', keyName(key)), body, status];
@@ -284,14 +308,14 @@ export function restoreView({ key, source, above }, { go, signal }) {
  * @param {Place} place
  * @param {Context} context
  */
-export function deletePrefixView({ prefix, above }, { go, signal }) {
+export function deletePrefixView({ prefix, separator }, { go, signal }) {
   const [body, status] = [h('div', { id: 'edit' }), h('div', { role: 'alert' })];
   show(body, signal, async () => {
     const found = await post('review-prefix', { prefix }, signal);
     const typed = dataInput('confirmation', '');
     const confirm = writeButton(`Delete ${plural(found.count, 'key')}`, 'danger', status, async () => {
       const { revision, count: deleted } = await post('delete-prefix', { prefix, confirmation: typed.value, revision: found.revision });
-      go({ ...above, outcome: { text: `Deleted ${plural(deleted, 'key')} at revision ${revision}.`, undo: { path: 'restore-prefix', request: { prefix, revision } } } });
+      go({ view: 'keys', prefix, separator, outcome: { text: `Deleted ${plural(deleted, 'key')} at revision ${revision}.`, undo: { path: 'restore-prefix', request: { prefix, revision } } } });
     });
     confirm.disabled = true;
     typed.addEventListener('input', () => confirm.toggleAttribute('disabled', typed.value !== prefix));
@@ -299,7 +323,7 @@ export function deletePrefixView({ prefix, above }, { go, signal }) {
       banner('warn', `This deletes ${plural(found.count, 'key')} (${bytes(found.bytes)}). You can undo the deletion until the history is compacted.`),
       h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Keys to delete' },
         found.keys.join('\n'), found.count > found.keys.length && `\n… and ${count(found.count - found.keys.length)} more`),
-      form(() => confirm.click(), field('Type the prefix to confirm', typed, true), confirm, button('Cancel', () => go(above))),
+      form(() => confirm.click(), field('Type the prefix to confirm', typed, true), confirm, button('Cancel', () => go({ view: 'keys', prefix, separator }))),
     ];
   });
   return [h('h1', null, 'Delete all keys with the prefix ', mono(prefix)), body, status];

@@ -1,21 +1,23 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
+import { placeLink } from './address.js';
+import { codeBlock } from './code.js';
 import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
 import { outcomeBanner } from './edit.js';
 import { post, follow, poll, show } from './member.js';
 import { banner, breadcrumbs, button, keyName, mono, title } from './parts.js';
-import { linkButton } from './share.js';
+import { valueButtons } from './value.js';
 
-const formatNames = { json: 'JSON', yaml: 'YAML', text: 'text', hex: 'hex' };
-const cutNote = () => faint('The value is truncated. Use kvctl get to see all of it.');
+const formatNames = { json: 'JSON', yaml: 'YAML', text: 'Text', hex: 'Hex' };
+const cutNote = () => faint('The value is truncated. Download it to see all of it.');
 
 export function keyView(place, { go, signal }) {
-  const { key, revision = '0', above } = place;
+  const { key, revision = '0', separator = '/' } = place;
   const [value, comparison] = [h('div', { id: 'value' }), h('div', { id: 'comparison' })];
   let format; // that the visitor has chosen
   const read = (revision, format) => post('key', { key, revision, format }, signal);
   const past = h('div', { id: 'past', hidden: true });
-  const [actions, shared, news] = [h('div', { class: 'row' }), h('div', { id: 'link' }), h('div', { id: 'news', role: 'status' })];
+  const [actions, news] = [h('div', { class: 'row' }), h('div', { id: 'news', role: 'status' })];
   let known; // the revision that is shown, or 0 if the key does not exist
   let drawn = new AbortController(); // ends when another version is shown
   let comparing = false; // the user has used the history, which then stays as it is
@@ -42,8 +44,8 @@ export function keyView(place, { go, signal }) {
     drawn = new AbortController();
     fillKeepingFocus(value, describe(v, AbortSignal.any([signal, drawn.signal])));
     fillKeepingFocus(actions, v.writable && (v.deleted || revision !== '0'
-      ? button('Restore this version', () => go({ view: 'restore', key, source: v.revision, above }), 'primary')
-      : [button('Delete', () => go({ view: 'delete', key, above }), 'danger'), button('Edit', () => go({ view: 'edit', key, above }), 'primary')]));
+      ? button('Restore this version', () => go({ view: 'restore', key, source: v.revision, separator }), 'primary')
+      : [button('Delete', () => go({ view: 'delete', key, separator }), 'danger'), button('Edit', () => go({ view: 'edit', key, separator }), 'primary')]));
   }
 
   function describe(v, signal) {
@@ -56,22 +58,25 @@ export function keyView(place, { go, signal }) {
     past.hidden = false;
     if (!comparing) drawHistory(v);
     return [
+      revision !== '0' && faint('This may not be the latest version. ', placeLink('Show the latest', { view: 'key', key, separator }, go)),
+      h('div', { class: 'card' },
+        h('div', { class: 'bar' },
+          h('div', { class: 'row segments', role: 'group', 'aria-label': 'Format' },
+            v.formats.map(f => h('button', { value: f, 'aria-pressed': String(f === v.format), onclick: choose }, formatNames[f]))),
+          valueButtons(key, v)),
+        text),
       facts(
         ['version', `${count(v.version)}, written at revision ${v.revision}`],
         ['created', `at revision ${v.created}`],
         ['size', bytes(v.size)],
         ['lease', v.lease ? lease(v.lease, signal) : 'none'],
         ['read-only', v.readOnly]),
-      revision !== '0' && faint('This may not be the latest version. ', link('Show the latest', () => go({ view: 'key', key, above }))),
-      h('div', { class: 'row segments', role: 'group', 'aria-label': 'Format' },
-        v.formats.map(f => h('button', { value: f, 'aria-pressed': String(f === v.format), onclick: choose }, formatNames[f]))),
-      text,
     ];
   }
 
   function drawHistory(v) {
     fill(past, h('h2', null, 'History'), h('div', { class: 'beside' },
-      h('div', null, versions(key, v.revision, signal, revision => go({ view: 'key', key, revision, above }), compare)), fill(comparison)));
+      h('div', null, versions(key, v.revision, signal, (text, revision) => placeLink(text, { view: 'key', key, revision, separator }, go), compare)), fill(comparison)));
   }
 
   if (revision === '0') poll(signal, 2, refresh);
@@ -87,9 +92,8 @@ export function keyView(place, { go, signal }) {
   }
 
   return [
-    h('p', null, link(`back to the ${above.view}`, () => go(above))),
-    breadcrumbs(key, above.separator ?? '/', go),
-    title(h('h1', null, keyName(key)), linkButton(key, shared), actions), shared, outcomeBanner(place, { go }), news, value, past,
+    breadcrumbs(key, separator, go),
+    title(h('h1', null, keyName(key)), actions), outcomeBanner(place, { go }), news, value, past,
   ];
 }
 
@@ -98,15 +102,15 @@ const managedFields = { yaml: /^ {2}managedFields:\n( {4}.*\n)+/m, json: /^ {4}"
 
 function rendering(v) {
   const short = v.kubernetes && v.format in managedFields ? v.text.replace(managedFields[v.format], '') : v.text;
-  const pre = h('pre', { class: v.format, tabindex: 0, role: 'region', 'aria-label': 'Value' }, short);
+  const block = h('div', null, codeBlock(short, v.format));
   const toggle = ({ target }) => {
-    const hide = pre.textContent === v.text;
-    fill(pre, hide ? short : v.text);
+    const hide = block.textContent === v.text;
+    fill(block, codeBlock(hide ? short : v.text, v.format));
     fill(target, hide ? 'Show managedFields' : 'Hide managedFields');
   };
   return [
     (v.note || short !== v.text) && faint(v.note, ' ', short !== v.text && link('Show managedFields', toggle)),
-    v.bytes ? pre : faint('The value is empty.'),
+    v.bytes ? block : faint('The value is empty.'),
     v.cut && cutNote(),
   ];
 }
@@ -118,7 +122,7 @@ const lease = (id, signal) => follow(h('div'), signal, 5, async () => {
 });
 
 // versions lists those from a revision back. At first the two newest are compared.
-function versions(key, revision, signal, open, compare) {
+function versions(key, revision, signal, versionLink, compare) {
   const [list, end] = [table('Versions', ['version', 'revision', 'size', 'left', 'right'], []), h('div')];
   const rows = list.tBodies[0];
   const chosen = side => list.querySelector(`input[name=${side}]:checked`)?.value;
@@ -129,7 +133,7 @@ function versions(key, revision, signal, open, compare) {
     if (!a) return;
     const first = !rows.children.length;
     rows.append(...a.versions.map((v, i) => row([
-      link(count(v.version), () => open(v.revision)), v.revision, bytes(v.size), radio('left', v, first && i === 1), radio('right', v, first && i === 0)])));
+      versionLink(count(v.version), v.revision), v.revision, bytes(v.size), radio('left', v, first && i === 1), radio('right', v, first && i === 0)])));
     fill(end, a.next && h('button', { onclick: () => load(a.next) }, 'Older versions'),
       a.compacted && faint('Older versions have been compacted. To read them from a backup, use kvctl get --backup --at.'));
     if (first) onchange();

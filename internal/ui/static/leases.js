@@ -1,5 +1,6 @@
 // The leases with their keys, and the locks and elections that are built on leases.
-import { command, count, duration, faint, field, form, h, link, table } from './dom.js';
+import { placeLink } from './address.js';
+import { command, count, duration, faint, field, form, h, table } from './dom.js';
 import { follow, post } from './member.js';
 import { badge, button, dataInput, empty, keyLink, listing, mono } from './parts.js';
 
@@ -20,7 +21,7 @@ export function leasesView(place, { go, signal }) {
   const cells = (/** @type {Lease} */ lease) => [
     mono(lease.id), duration(lease.granted), remaining(lease.left),
     lease.count === 0 ? 'none' : h('ul', null,
-      lease.keys.map(key => h('li', null, keyLink(key, place, go))),
+      lease.keys.map(key => h('li', null, keyLink(key, go))),
       lease.count > lease.keys.length && h('li', { class: 'faint' }, `and ${count(lease.count - lease.keys.length)} more`,
         command(`kvctl lease timetolive --keys ${lease.id}`))),
   ];
@@ -50,7 +51,7 @@ export function locksView(place, { go, signal }) {
     : badge(lock.uncertain ? 'faint' : 'well', lock.uncertain ? 'oldest readable' : 'holder');
   const rowsOf = (/** @type {Lock} */ lock) => [lock.holder ?? lock.blocker, ...lock.waiters].map((contender, i) => [
     i === 0 && mono(lock.name), i === 0 ? firstState(lock) : badge('faint', `waiter ${i}`),
-    link(mono(contender.lease || 'none'), () => go({ view: 'key', key: contender.key, above: place })),
+    placeLink(mono(contender.lease || 'none'), { view: 'key', key: contender.key }, go),
     contender.lease ? remaining(contender.ttl) : 'unlimited', contender.created, mono(contender.value),
   ]);
   const make = async () => {

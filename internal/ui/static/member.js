@@ -7,7 +7,7 @@ const patience = 30000; // milliseconds
 // The storage of this tab and this origin: no other port of the host sees it, as it would a cookie.
 const stored = 'session';
 
-export const borrowSession = shareSession(stored);
+const borrowSession = shareSession(stored);
 
 export const hasSession = () => sessionStorage.getItem(stored) !== null;
 
@@ -32,7 +32,10 @@ export async function post(path, question = {}, signal, long) {
       { command: 'kvctl ui', silent: true });
   }
   if (response.ok) return answer;
+  const newTab = path === 'visitor' && location.hash && !hasSession(); // opened from a link or a bookmark
+  if (response.status === 401 && newTab && await borrowSession()) return post(path, question, signal, long);
   const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password, status: response.status });
+  error.expected = response.status === 401 && path !== 'sign-in'; // the user has done nothing wrong
   if (response.status === 401 && !(path === 'sign-in' && hasSession())) { // a failed sign-in does not end a session
     sessionStorage.removeItem(stored);
     dispatchEvent(new CustomEvent('signedout', { detail: error }));

@@ -1,10 +1,11 @@
 // Elements and types that several views share.
-import { h, link } from './dom.js';
+import { placeLink } from './address.js';
+import { h } from './dom.js';
 
 /**
  * What the frame passes to every view.
  * @typedef {object} Context
- * @property {(place: object) => void} go opens another view
+ * @property {(place: import('./address.js').Place) => void} go opens another view
  * @property {{member: string, user: string, admin: boolean}} visitor
  * @property {AbortSignal} signal is aborted when the user leaves the view
  */
@@ -77,13 +78,13 @@ export const keyName = (name, folder) => h('span', { class: folder ? 'key folder
  * @param {Context['go']} go
  */
 export function breadcrumbs(key, separator, go) {
-  const open = (/** @type {string} */ prefix) => () => go({ view: 'keys', prefix, separator });
-  const links = [link('all keys', open(''))];
+  const folderLink = (/** @type {any} */ text, /** @type {string} */ prefix) => placeLink(text, { view: 'keys', prefix, separator }, go);
+  const links = [folderLink('All keys', '')];
   let start = 0;
   for (const { 0: character, index } of key.matchAll(/\\x..|\\\\|./gsu)) { // an escape is never split
     const end = index + separator.length;
-    if (index < start || end >= key.length || separator.length < character.length || !key.startsWith(separator, index)) continue;
-    links.push(link(keyName(key.slice(start, end)), open(key.slice(0, end))));
+    if (index === 0 || index < start || end >= key.length || separator.length < character.length || !key.startsWith(separator, index)) continue;
+    links.push(folderLink(keyName(key.slice(start, end)), key.slice(0, end)));
     start = end;
   }
   return h('nav', { 'aria-label': 'Parent folders', class: 'row crumbs' }, links);
@@ -92,10 +93,9 @@ export function breadcrumbs(key, separator, go) {
 /**
  * Returns a link that opens a key.
  * @param {string} key
- * @param {object} above the place to return to
  * @param {Context['go']} go
  */
-export const keyLink = (key, above, go) => link(keyName(key), () => go({ view: 'key', key, above }));
+export const keyLink = (key, go) => placeLink(keyName(key), { view: 'key', key }, go);
 
 /**
  * Returns a wide table in a region that scrolls sideways, also by keyboard.

@@ -19,7 +19,7 @@ const pageMatches = 100; // the search pauses after this many matches
 export function searchView(place, context) {
   const [text, prefix] = [dataInput('text', place.text ?? '', true), dataInput('prefix', place.prefix ?? '')];
   const scope = /** @type {HTMLSelectElement} */ (
-    h('select', { name: 'scope' }, h('option', null, 'names'), h('option', { selected: place.values === true }, 'values')));
+    h('select', { name: 'scope' }, h('option', { value: 'names' }, 'Names'), h('option', { value: 'values', selected: place.values === true }, 'Values')));
   const submit = () => context.go({ view: 'search', text: text.value, prefix: prefix.value, values: scope.value === 'values' });
   return [
     h('h1', null, 'Search'),
@@ -37,7 +37,7 @@ function results(query, { go, signal }) {
   const list = /** @type {HTMLTableElement} */ (table('Matches', query.values ? ['key', 'size', 'match'] : ['key', 'size'], []));
   const [rows, status] = [list.tBodies[0], h('div', { role: 'status' }, faint('Searching…'))];
   const cells = (/** @type {Match} */ { key, bytes: size, excerpt }) =>
-    [keyLink(key, query, go), bytes(size), ...query.values ? [excerpt && mono(excerpt[0], h('mark', null, excerpt[1]), excerpt[2])] : []];
+    [keyLink(key, go), bytes(size), ...query.values ? [excerpt && mono(excerpt[0], h('mark', null, excerpt[1]), excerpt[2])] : []];
   let cursor = { from: '', revision: '0' };
 
   async function scan() {
