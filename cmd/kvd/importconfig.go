@@ -90,7 +90,11 @@ func (f *importFlags) read(args []string) (*config.Imported, error) {
 
 // writeOutput writes the file that --output names.
 func (f *importFlags) writeOutput(t *tool, imported *config.Imported) error {
-	to, err := atomicfile.Create(f.output, atomicfile.Options{Stdout: t.out})
+	o := atomicfile.Options{Stdout: t.out, Mode: 0o644}
+	if imported.Secret {
+		o.Mode, o.Private = 0o600, true
+	}
+	to, err := atomicfile.Create(f.output, o)
 	if err != nil {
 		return err
 	}
@@ -98,31 +102,10 @@ func (f *importFlags) writeOutput(t *tool, imported *config.Imported) error {
 	if to.Old != nil && !f.force {
 		return fmt.Errorf("%s already exists; use --force to replace it", f.output)
 	}
-	if !to.Stream {
-		if err := setAccess(to.Temp, to.Old, imported.Secret); err != nil {
-			return err
-		}
-	}
 	if _, err := io.WriteString(to, imported.Text); err != nil {
 		return err
 	}
 	return to.Commit()
-}
-
-// setAccess sets the mode of the output file. If it replaces a file, it keeps that file's owner and
-// group read permission, because the service reads its configuration through the group.
-func setAccess(file *os.File, old os.FileInfo, secret bool) error {
-	mode := os.FileMode(0o644)
-	if secret {
-		mode = 0o600
-	}
-	if old != nil {
-		owner := atomicfile.OwnerOf(old)
-		if file.Chown(owner.UID, owner.GID) == nil {
-			mode |= old.Mode() & 0o040
-		}
-	}
-	return file.Chmod(mode)
 }
 
 // reportImport prints where the file was written and which problems it has.

@@ -6,6 +6,8 @@
 // directly to a device, a pipe or a file descriptor instead of replacing it. WriteIn is for a
 // directory that another user controls. It replaces whatever has the given name, and never escapes
 // from the directory.
+//
+// A file that is replaced keeps its owner, mode and ACL, so that its readers can still read it.
 package atomicfile
 
 import (
@@ -20,12 +22,16 @@ import (
 	"syscall"
 )
 
-// Options controls how the new file is created. With the zero value, only the writing user can read
-// the file.
+// Options controls how the file is created. With the zero value, only the writing user can read a
+// new file.
 type Options struct {
-	Mode   fs.FileMode // applied regardless of the umask; default 0600
-	Owner  *Owner      // nil means the writing user
-	Stdout io.Writer   // used if the path names standard output; default os.Stdout
+	Mode fs.FileMode // of a new file, regardless of the umask; default 0600
+	// Owner is the owner of the file. If it is set, Owner and Mode also apply to a file that exists.
+	Owner *Owner
+	// Private removes the permissions of "others" from a file that exists. It is for secret content
+	// in a file that usually has none.
+	Private bool
+	Stdout  io.Writer // used if the path names standard output; default os.Stdout
 	// CreateTemp creates the temporary file for a path, in the same directory. By default, it is a
 	// hidden file with a random name that ends in .tmp.
 	CreateTemp func(path string) (*os.File, error)
@@ -67,6 +73,7 @@ type File struct {
 	// after Commit.
 	Temp *os.File
 
+	options  Options
 	dir      directory
 	tempName string   // within dir
 	stream   *os.File // nil for standard output, which is never closed
@@ -92,7 +99,7 @@ func Create(path string, o Options) (*File, error) {
 }
 
 func createTemp(dir directory, target Target, o Options) (_ *File, err error) {
-	f := &File{Target: target, dir: dir}
+	f := &File{Target: target, options: o, dir: dir}
 	if o.CreateTemp == nil {
 		parent, base := filepath.Split(target.Path)
 		f.tempName = parent + "." + base + "." + rand.Text()[:8] + ".tmp"
@@ -107,16 +114,6 @@ func createTemp(dir directory, target Target, o Options) (_ *File, err error) {
 		return nil, err
 	}
 	f.Writer = f.Temp
-	if o.Owner != nil {
-		err = f.Temp.Chown(o.Owner.UID, o.Owner.GID)
-	}
-	if err == nil && o.Mode != 0 {
-		err = f.Temp.Chmod(o.Mode)
-	}
-	if err != nil {
-		f.Discard()
-		return nil, err
-	}
 	return f, nil
 }
 
@@ -136,6 +133,9 @@ func (f *File) Commit() error {
 	if f.Temp == nil {
 		return nil
 	}
+	if err := f.setAccess(); err != nil {
+		return err
+	}
 	if err := f.Temp.Sync(); err != nil {
 		return err
 	}
@@ -148,6 +148,22 @@ func (f *File) Commit() error {
 	f.Temp = nil
 	parent, _ := filepath.Split(f.Path) // not cleaned, because ".." may follow a symbolic link
 	return errors.Join(syncDir(f.dir, parent+"."), temp.Close())
+}
+
+// setAccess gives the temporary file its final owner and mode.
+func (f *File) setAccess() error {
+	o := f.options
+	if o.Owner != nil {
+		if err := f.Temp.Chown(o.Owner.UID, o.Owner.GID); err != nil {
+			return err
+		}
+	} else if old := predecessor(f.dir, f.Path); old != nil {
+		return keepAccess(f.Temp, old, o.Private)
+	}
+	if o.Mode == 0 {
+		return nil
+	}
+	return f.Temp.Chmod(o.Mode)
 }
 
 // Discard releases the file. It removes the temporary file unless Commit has renamed it.
@@ -163,6 +179,9 @@ func (f *File) Discard() {
 
 // Rename durably renames a complete, synced file within its directory.
 func Rename(from, to string) error {
+	if err := KeepAccess(from, to); err != nil {
+		return err
+	}
 	if err := os.Rename(from, to); err != nil {
 		return err
 	}
@@ -186,6 +205,7 @@ func syncDir(in directory, name string) error {
 // directory is the scope in which names are resolved: an *os.Root, or the whole file system.
 type directory interface {
 	OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error)
+	Lstat(name string) (fs.FileInfo, error)
 	Rename(from, to string) error
 	Remove(name string) error
 }
@@ -196,5 +216,6 @@ type wholeFS struct{}
 func (wholeFS) OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error) {
 	return os.OpenFile(name, flag, perm)
 }
-func (wholeFS) Rename(from, to string) error { return os.Rename(from, to) }
-func (wholeFS) Remove(name string) error     { return os.Remove(name) }
+func (wholeFS) Rename(from, to string) error           { return os.Rename(from, to) }
+func (wholeFS) Remove(name string) error               { return os.Remove(name) }
+func (wholeFS) Lstat(name string) (fs.FileInfo, error) { return os.Lstat(name) }

@@ -116,7 +116,7 @@ func TestAnotherUsersLinkIsRefused(t *testing.T) {
 	wantType(t, "link", fs.ModeSymlink)
 }
 
-func TestModeAndOwnerAreAsAsked(t *testing.T) {
+func TestAReplacedFileKeepsItsModeAndOwnerUnlessAnOwnerIsGiven(t *testing.T) {
 	t.Chdir(t.TempDir())
 	self, owner := Owner{os.Geteuid(), os.Getegid()}, Owner{4711, 4712}
 	if self.UID != 0 {
@@ -126,7 +126,13 @@ func TestModeAndOwnerAreAsAsked(t *testing.T) {
 		options Options
 		mode    fs.FileMode
 		owner   Owner
-	}{{Options{Mode: 0o666, Owner: &owner}, 0o666, owner}, {Options{}, 0o600, self}} {
+	}{ // Each case replaces the file of the previous one.
+		{Options{}, 0o600, self},
+		{Options{Mode: 0o664, Owner: &owner}, 0o664, owner},
+		{Options{}, 0o664, owner},
+		{Options{Mode: 0o600}, 0o664, owner},
+		{Options{Private: true}, 0o660, owner},
+	} {
 		testkit.Must(t, Write("file", []byte("new"), c.options))
 		info, err := os.Stat("file")
 		if testkit.Must(t, err); info.Mode() != c.mode || OwnerOf(info) != c.owner {
@@ -149,4 +155,53 @@ func TestWriteInStaysInItsDirectory(t *testing.T) {
 		t.Error("a link led out of the directory")
 	}
 	wantText(t, "file", "old")
+}
+
+func wantAccess(t *testing.T, path string, mode fs.FileMode, owner Owner) {
+	t.Helper()
+	if info := testkit.Value(os.Lstat(path))(t); info.Mode() != mode || OwnerOf(info) != owner {
+		t.Errorf("%s is %v of %v, want %v of %v", path, info.Mode(), OwnerOf(info), mode, owner)
+	}
+}
+
+func TestOnlyTheReplacedFileDeterminesTheAccess(t *testing.T) {
+	testkit.RequireRoot(t)
+	t.Chdir(t.TempDir())
+	self, other := Owner{0, os.Getegid()}, Owner{4711, 4712}
+	testkit.Must(t, os.Mkdir("shared", 0o700))
+	testkit.Must(t, os.Chmod("shared", fs.ModeSticky|0o777))
+	for _, name := range []string{"file", "renamed", "shared/planted"} {
+		testkit.Must(t, Write(name, nil, Options{Mode: 0o640, Owner: &other}))
+	}
+	root := testkit.Value(os.OpenRoot("."))(t)
+	defer root.Close()
+	testkit.Must(t, os.Symlink("file", "link"))
+
+	testkit.Must(t, Write("link", nil, Options{}))
+	wantAccess(t, "file", 0o640, other)
+	testkit.Must(t, WriteIn(root, "file", nil, Options{}))
+	wantAccess(t, "file", 0o640, other)
+	testkit.Must(t, WriteIn(root, "link", nil, Options{}))
+	wantAccess(t, "link", 0o600, self)
+	testkit.Must(t, Rename("link", "renamed"))
+	wantAccess(t, "renamed", 0o640, other)
+	testkit.Must(t, Write("shared/planted", nil, Options{}))
+	wantAccess(t, "shared/planted", 0o600, self)
+}
+
+func TestAReplacedFileKeepsItsACL(t *testing.T) {
+	t.Chdir(t.TempDir())
+	testkit.Must(t, Write("file", nil, Options{}))
+	const anyID = "\xff\xff\xff\xff"
+	// This is the encoding of user::rw-, user:4711:r--, group::---, mask::r--, other::---.
+	const acl = "\x02\x00\x00\x00" + "\x01\x00\x06\x00" + anyID + "\x02\x00\x04\x00\x67\x12\x00\x00" +
+		"\x04\x00\x00\x00" + anyID + "\x10\x00\x04\x00" + anyID + "\x20\x00\x00\x00" + anyID
+	if err := unix.Setxattr("file", aclAttribute, []byte(acl), 0); err != nil {
+		t.Skip("the file system has no ACLs:", err)
+	}
+	testkit.Must(t, Write("file", []byte("new"), Options{}))
+	got := make([]byte, 100)
+	if size, err := unix.Getxattr("file", aclAttribute, got); err != nil || string(got[:size]) != acl {
+		t.Errorf("the ACL is %x, %v", got, err)
+	}
 }

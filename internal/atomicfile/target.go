@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+
+	"golang.org/x/sys/unix"
 )
 
 // maxLinks is the maximum number of symbolic links to follow, as in Linux.
@@ -79,4 +81,75 @@ func follow(link string, info fs.FileInfo) (string, error) {
 // IsStdout reports whether path refers to this process's standard output.
 func IsStdout(path string) bool {
 	return slices.Contains([]string{"/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"}, filepath.Clean(path))
+}
+
+// KeepAccess gives the file at temp the owner, mode and ACL of the file at path, if there is one.
+// It is for callers that rename temp to path themselves. Both must be in the same directory.
+func KeepAccess(temp, path string) error {
+	old := predecessor(wholeFS{}, path)
+	if old == nil {
+		return nil
+	}
+	file, err := os.OpenFile(temp, os.O_RDONLY|syscall.O_NOFOLLOW, 0)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	return keepAccess(file, old, false)
+}
+
+// predecessor returns the regular file whose owner and mode a replacement keeps, or nil. It ignores
+// another user's file in a directory such as /tmp, where any user can create a file in order to
+// receive what root saves under that name.
+func predecessor(dir directory, name string) fs.FileInfo {
+	old, err := dir.Lstat(name)
+	if err != nil || !old.Mode().IsRegular() {
+		return nil
+	}
+	parentName, _ := filepath.Split(name)
+	parent, err := dir.Lstat(parentName + ".")
+	if err != nil {
+		return nil
+	}
+	shared := parent.Mode()&(fs.ModeSticky|0o002) != 0
+	owner := OwnerOf(old).UID
+	if shared && owner != os.Geteuid() && owner != OwnerOf(parent).UID {
+		return nil
+	}
+	return old
+}
+
+// aclAttribute is the extended attribute that holds a file's POSIX ACL.
+const aclAttribute = "system.posix_acl_access"
+
+// keepAccess gives file the owner, mode and ACL of old, which is in the same directory. Only root can
+// give a file away, so any other user keeps at most the group. A group that cannot be kept does not
+// pass its permissions on to the writer's group.
+func keepAccess(file *os.File, old fs.FileInfo, private bool) error {
+	fresh, err := file.Stat()
+	if err != nil {
+		return err
+	}
+	mode := old.Mode().Perm()
+	if private {
+		mode &^= 0o007
+	}
+	owner := OwnerOf(old)
+	keptGroup := owner == OwnerOf(fresh) || file.Chown(owner.UID, owner.GID) == nil || file.Chown(-1, owner.GID) == nil
+	if !keptGroup {
+		mode &^= 0o070
+	}
+	dir, _ := filepath.Split(file.Name())
+	acl := make([]byte, 4<<10)
+	size, err := unix.Lgetxattr(dir+old.Name(), aclAttribute, acl)
+	hasACL := err == nil
+	if hasACL {
+		if err := unix.Fsetxattr(int(file.Fd()), aclAttribute, acl[:size], 0); err != nil {
+			return fmt.Errorf("copy the ACL of %s: %w", dir+old.Name(), err)
+		}
+	}
+	if !hasACL && mode == fresh.Mode().Perm() {
+		return nil // Some file systems reject every change of the mode.
+	}
+	return file.Chmod(mode)
 }

@@ -69,7 +69,11 @@ func (d Dir) Write(name string, data []byte) error {
 	if err := d.mkdirAll(filepath.Dir(name)); err != nil {
 		return err
 	}
-	return atomicfile.WriteIn(d.Root, name, data, atomicfile.Options{Owner: d.Owner})
+	owner := d.Owner
+	if old, err := d.Root.Lstat(name); err == nil && owner != nil && old.Mode().IsRegular() && uidOf(old) == owner.UID {
+		owner = nil // The file keeps its group and mode.
+	}
+	return atomicfile.WriteIn(d.Root, name, data, atomicfile.Options{Owner: owner})
 }
 
 // Rename durably renames a file or directory within its parent directory.

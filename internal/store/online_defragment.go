@@ -247,6 +247,9 @@ func (w *Defragmentation) Finish(ctx context.Context) error {
 			return w.wrap(err)
 		}
 	}
+	if err := atomicfile.KeepAccess(w.tempPath, f.path); err != nil {
+		return w.wrap(err)
+	}
 	if err := os.Rename(w.tempPath, f.path); err != nil {
 		return w.wrap(err)
 	}

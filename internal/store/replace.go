@@ -31,6 +31,9 @@ func (f *File) Replace(path string, load func(open func() (Reader, error)) error
 		err = load(next.Read)
 	}
 	if err == nil {
+		err = atomicfile.KeepAccess(path, f.path)
+	}
+	if err == nil {
 		err = os.Rename(path, f.path)
 	}
 	if err != nil {

@@ -49,7 +49,7 @@ func MakeOutputDir(dir string) (OutputDir, error) {
 	return OutputDir(path), fileError(err)
 }
 
-// write atomically replaces a file, which only its owner can read.
+// write atomically writes a file. Only its owner can read a new file.
 func (d OutputDir) write(name string, text []byte) error {
 	return atomicfile.Write(d.Path(name), text, atomicfile.Options{})
 }
@@ -69,11 +69,11 @@ func (k *unsavedKey) save() error {
 	return k.dir.write(k.name, k.text)
 }
 
-// key loads the private key from the named file, or generates one if the file does not exist. It
-// also returns a certificate signing request for that key.
+// key loads the private key from the named file, or generates one if the file is missing or empty.
+// It also returns a certificate signing request for that key.
 func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
 	text, err := os.ReadFile(d.Path(name))
-	if errors.Is(err, fs.ErrNotExist) {
+	if errors.Is(err, fs.ErrNotExist) || err == nil && len(text) == 0 {
 		fresh, request, err := newClientKey(of)
 		return &unsavedKey{d, name, fresh}, request, err
 	}

@@ -3,6 +3,7 @@ package adminclient
 import (
 	"os"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 )
@@ -13,5 +14,22 @@ func TestAKeyIsWrittenThroughALinkAndStaysPrivate(t *testing.T) {
 	testkit.Must(t, dir.write("ann.key", []byte("key")))
 	if info, err := os.Lstat(dir.Path("kept")); err != nil || info.Mode() != 0o600 || info.Size() == 0 {
 		t.Errorf("behind the link: %v, %v", info, err)
+	}
+}
+
+func TestRenewalKeepsTheFilesReadableAndReplacesAnEmptiedKey(t *testing.T) {
+	dir := OutputDir(t.TempDir())
+	c := Client{Call: func(string, string, any, any) error { return nil }}
+	files := testkit.Value(c.IssueClient(dir, "ann", time.Hour))(t)
+	paths := []string{files.Cert, files.Key, files.CA}
+	for _, path := range paths {
+		testkit.Must(t, os.Chmod(path, 0o640))
+	}
+	testkit.Must(t, os.Truncate(files.Key, 0))
+	testkit.Value(c.IssueClient(dir, "ann", time.Hour))(t)
+	for _, path := range paths {
+		if info := testkit.Value(os.Stat(path))(t); info.Mode() != 0o640 || path == files.Key && info.Size() == 0 {
+			t.Errorf("%s has the mode %v and %d bytes", path, info.Mode(), info.Size())
+		}
 	}
 }

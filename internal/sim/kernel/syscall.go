@@ -204,6 +204,8 @@ func (c call) dispatchProcess(trap uintptr) (int, unix.Errno) {
 		return c.killOrWait(trap)
 	case unix.SYS_PIDFD_OPEN, unix.SYS_WAITID, unix.SYS_COPY_FILE_RANGE, unix.SYS_SENDFILE, unix.SYS_ADJTIMEX:
 		return 0, unix.ENOSYS // The callers have another way.
+	case unix.SYS_LGETXATTR:
+		return 0, unix.ENODATA
 	case unix.SYS_SPLICE:
 		return 0, unix.EINVAL
 	}
