@@ -170,7 +170,7 @@ func (a *authenticator) verify(ctx context.Context, token string) (caller, error
 		}
 	case a.tokens.Simple != nil:
 		users := a.member.View().Users // Read it first, so that the token table is no older.
-		if name, ok := a.tokens.Simple.User(token); ok {
+		if name, ok := a.userOfSimple(users, token); ok {
 			return caller{name: name, known: true, verifiedBy: users}, nil
 		}
 		return a.retryToken(ctx, token)
@@ -212,9 +212,9 @@ func (a *authenticator) retryToken(ctx context.Context, token string) (caller, e
 	if !applied(v) {
 		return caller{}, errInvalidToken
 	}
-	name, ok := a.tokens.Simple.User(token)
+	name, ok := a.userOfSimple(v.Users, token)
 	if !ok {
-		name, ok = a.userOfSigned(token)
+		name, ok = a.userOfSigned(v.Users, token)
 	}
 	if !ok {
 		return caller{}, errInvalidToken

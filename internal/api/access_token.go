@@ -123,23 +123,47 @@ func (a *authenticator) tokenScope(passwordHash []byte) []byte {
 	return append(binary.BigEndian.AppendUint64(nil, uint64(a.clusterID)), passwordHash...)
 }
 
-// userOfSigned returns the user of a signed token that is not in this member's token table. It does
-// not add the token to the table, so revocation is checked again on every use.
-func (a *authenticator) userOfSigned(token string) (name string, ok bool) {
-	c, ok := credential.ReadClaim(token)
-	if !ok || !a.tokens.Simple.Fresh(c.Made) || a.tokens.Simple.Postdated(c) {
+// userOfSimple returns the user of a token in this member's token table. The caller must have read
+// users before the call, so that the table is no older than they are.
+func (a *authenticator) userOfSimple(users *auth.View, token string) (name string, ok bool) {
+	name, extended, ok := a.tokens.Simple.Use(token)
+	if !extended {
+		return name, ok
+	}
+	if c, scope, signed := a.readClaim(users, token); signed && c.User == name {
+		a.tokens.Simple.RecordUse(c, users.TokenKeys()[0].Secret[:], scope)
+	}
+	return name, ok
+}
+
+// userOfSigned returns the user of a signed token that is not in this member's token table. The
+// token must be new or in use. It is not added to the table, so revocation is checked again on every
+// use.
+func (a *authenticator) userOfSigned(users *auth.View, token string) (name string, ok bool) {
+	c, scope, ok := a.readClaim(users, token)
+	if !ok {
 		return "", false
 	}
-	users := a.member.View().Users
-	passwordHash, err := users.Password(c.User)
-	if err != nil || !users.Enabled() {
-		return "", false
-	}
-	scope := a.tokenScope(passwordHash)
+	simple := a.tokens.Simple
+	fresh := simple.Fresh(c.Made) && !simple.Postdated(c)
 	for _, key := range users.TokenKeys() {
-		if time.Since(key.Made) < tokenKeyLife+a.tokens.Simple.TTL() && c.SignedBy(key.Secret[:], scope) {
+		signsTokens := time.Since(key.Made) < tokenKeyLife+simple.TTL()
+		if simple.InUse(c, key.Secret[:], scope) || fresh && signsTokens && c.SignedBy(key.Secret[:], scope) {
+			// Use the newest key, so that a token in use outlives the key that signed it.
+			simple.RecordUse(c, users.TokenKeys()[0].Secret[:], scope)
 			return c.User, true
 		}
 	}
 	return "", false
+}
+
+// readClaim returns a token's unverified claim and the scope of its user. It fails unless the user
+// can log in and at least one token key exists.
+func (a *authenticator) readClaim(users *auth.View, token string) (c credential.Claim, scope []byte, ok bool) {
+	c, ok = credential.ReadClaim(token)
+	if !ok || !users.Enabled() || len(users.TokenKeys()) == 0 {
+		return c, nil, false
+	}
+	passwordHash, err := users.Password(c.User)
+	return c, a.tokenScope(passwordHash), err == nil
 }

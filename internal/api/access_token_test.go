@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/credential"
@@ -90,5 +91,52 @@ func TestTokenAndLoginWaitForALaggingMemberWithinTheirDeadline(t *testing.T) {
 			}
 			<-slow.applied
 		})
+	}
+}
+
+func TestATokenInUseOutlivesTheTokenTable(t *testing.T) {
+	const ttl = time.Hour
+	for _, event := range []string{"snapshot", "restart"} {
+		for _, age := range []int{0, 3} { // in halves of a TTL
+			s := newFakeMember(t)
+			var ahead atomic.Int64
+			now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
+			s.tokens = Tokens{Simple: credential.NewSimple(ttl, now)}
+			s.tokens.CaughtUp()
+			conn := serve(t, s, Options{})
+			enableAuth(t, conn)
+			authn := &authenticator{core: s.server.authn.core, tokens: s.tokens}
+			login := func(user string) string { return testkit.Value(authn.makeToken(t.Context(), user))(t).Token }
+			used, idle, revoked := login("root"), login("root"), login("ann")
+			want := func(what, token string, valid bool) {
+				t.Helper()
+				if _, err := authn.verify(t.Context(), token); (err == nil) != valid {
+					t.Errorf("%s at age %d: the %s token: %v", event, age, what, err)
+				}
+			}
+			use := func(halves int) {
+				for range halves {
+					ahead.Add(int64(ttl / 2))
+					want("used", used, true)
+					want("not yet revoked", revoked, true)
+				}
+			}
+			use(age)
+			if event == "restart" {
+				authn.tokens.Simple = credential.NewSimple(ttl, now)
+				authn.tokens.Simple.LoadUses(s.tokens.Simple.EncodeUses())
+			}
+			s.tokens.Changed([]state.TokenChange{{}})
+			use(3)
+			want("idle", idle, false)
+
+			users := pb.NewAuthClient(conn)
+			root := metadata.AppendToOutgoingContext(t.Context(), "token", login("root"))
+			testkit.Value(users.UserChangePassword(root, &pb.AuthUserChangePasswordRequest{Name: "ann", Password: "annpw"}))(t)
+			want("revoked", revoked, false)
+			want("used", used, true)
+			ahead.Add(int64(ttl))
+			want("abandoned", used, false)
+		}
 	}
 }

@@ -13,6 +13,8 @@ const (
 	// maxTokens is the maximum number of stored tokens. Beyond that, arbitrary tokens are evicted
 	// and their users have to log in again.
 	maxTokens = 1 << 17
+	// extensionsPerTTL limits how often the use of a token moves its expiry.
+	extensionsPerTTL = 256
 	// prefixLetters is the length of a token before its dot, which gives 91 bits of entropy.
 	prefixLetters = 16
 	letters       = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
@@ -34,6 +36,8 @@ type Simple struct {
 	// until one TTL after that timestamp.
 	postdated map[[macSize]byte]time.Time
 	pruned    time.Time
+
+	inUse inUse
 }
 
 type simpleToken struct {
@@ -131,22 +135,29 @@ func (s *Simple) prune(now time.Time) {
 
 // User returns the user of a token and extends the token's lifetime.
 func (s *Simple) User(token string) (user string, ok bool) {
+	user, _, ok = s.Use(token)
+	return user, ok
+}
+
+// Use is like User, and also reports whether the token's expiry has moved. The caller should then
+// call RecordUse.
+func (s *Simple) Use(token string) (user string, extended, ok bool) {
 	s.mu.RLock()
 	t, ok := s.tokens[token]
 	s.mu.RUnlock()
 	if !ok {
-		return "", false
+		return "", false, false
 	}
 	now := int64(s.now().Sub(s.began))
 	expires := t.expires.Load()
 	if expires <= now {
-		return "", false
+		return "", false, false
 	}
 	// Update the expiry only occasionally, because many goroutines share it.
-	if next := now + int64(s.ttl); next-expires > int64(s.ttl/256) {
-		t.expires.CompareAndSwap(expires, next)
+	if next := now + int64(s.ttl); next-expires > int64(s.ttl/extensionsPerTTL) {
+		extended = t.expires.CompareAndSwap(expires, next)
 	}
-	return t.user, true
+	return t.user, extended, true
 }
 
 // Forget removes the tokens of a user.

@@ -2,7 +2,9 @@ package daemon
 
 import (
 	"context"
+	"log/slog"
 	"testing"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -12,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/credential"
 	"kvd/internal/testkit"
 )
 
@@ -144,4 +147,20 @@ func TestATokenOutlivesARestart(t *testing.T) {
 	wantStatus(t, "a token from before authentication was off", put(root, conn, "z"), codes.Unauthenticated, badToken)
 	testkit.Must(t, put(logIn(t, conn, "root", "rootpw"), conn, "z"))
 	d.stop(t)
+}
+
+func TestTheTokensInUseAreSavedAtShutdownAndLoadedAtStartup(t *testing.T) {
+	dir, key := t.TempDir(), []byte("key")
+	old, _ := credential.ReadClaim(credential.SignedPrefix(key, nil, "ann", time.Now().Add(-time.Hour)))
+	for _, restarted := range []bool{false, true} {
+		log := slog.New(slog.DiscardHandler)
+		a := testkit.Value(newAuthentication(configured(t, "--data-dir="+dir).Auth, log))(t)
+		var s services
+		a.keepTokensInUse(&s, dir, log)
+		if got := a.tokens.Simple.InUse(old, key, nil); got != restarted {
+			t.Errorf("restarted %v: in use %v", restarted, got)
+		}
+		a.tokens.Simple.RecordUse(old, key, nil)
+		s.stop(func(string) {})
+	}
 }

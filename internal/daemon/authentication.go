@@ -1,9 +1,17 @@
 package daemon
 
 import (
+	"context"
+	"errors"
+	"io/fs"
 	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/atomicfile"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/credential"
 )
@@ -36,4 +44,39 @@ func newAuthentication(c config.Auth, log *slog.Logger) (authentication, error) 
 		a.tokens = api.Tokens{JWT: signer}
 	}
 	return a, nil
+}
+
+// tokensInUseFile holds the record of the simple tokens that are in use, in the directory of kvd's
+// own files.
+const tokensInUseFile = "tokens-in-use"
+
+// keepTokensInUse loads the record of the tokens in use, and starts a service that saves it four
+// times per TTL and at shutdown. If the file is lost, clients have to log in again.
+func (a authentication) keepTokensInUse(s *services, dir string, log *slog.Logger) {
+	simple := a.tokens.Simple
+	if simple == nil {
+		return
+	}
+	path := filepath.Join(dir, tokensInUseFile)
+	saved, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		log.Warn("failed to read the tokens in use; clients may have to log in again", "error", err)
+	}
+	simple.LoadUses(saved)
+	save := func() {
+		uses := simple.EncodeUses()
+		if len(uses) == 0 {
+			return // Whatever the file holds has expired.
+		}
+		if err := atomicfile.Write(path, uses, atomicfile.Options{}); err != nil {
+			log.Warn("failed to save the tokens in use; after a restart, clients may have to log in again", "error", err)
+		}
+	}
+	s.start("tokens in use", func(ctx context.Context) error {
+		for range clock.Every(ctx, max(simple.TTL()/4, time.Second)) {
+			save()
+		}
+		save()
+		return nil
+	})
 }

@@ -135,6 +135,8 @@ func (m *memberRole) describe(field func(name, value string)) {
 // member is removed. rejoins is nil without auto-rejoin.
 func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) error {
 	m.services.start("replica", m.replica.Run)
+	layout := identityOptions(m.config)
+	m.auth.keepTokensInUse(m.services, layout.Paths().Own, m.logger)
 	m.services.start("watch hub", m.hub.Run)
 	m.services.start("disk monitor", m.space.disks.run)
 	locator, err := newLocator(m)
