@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -18,10 +19,12 @@ import (
 // credentials from the command line or, where those are missing, this host's certificates.
 func (c *Connector) DoctorClient() *doctor.Client {
 	connectorFor, asPeer := c.PerEndpoint(), sync.OnceValue(c.asPeer)
+	named := c.Spec.Auth != nil || c.Spec.Secure.Cert != ""
 	return &doctor.Client{
 		Endpoints: c.Spec.Endpoints,
 		Timeout:   c.Timeout,
-		Named:     c.Spec.Auth != nil || c.Spec.Secure.Cert != "",
+		Named:     named,
+		Anonymous: func(endpoint string) bool { return !named && !strings.HasPrefix(endpoint, "unix") },
 		Dial:      c.surveyDialer(connectorFor),
 		Reach: func(ctx context.Context, endpoint string) error {
 			return connectorFor(endpoint).CheckReachable(ctx, endpoint)

@@ -41,6 +41,9 @@ type Client struct {
 	// TLS, if set, returns the client certificate to present at a client or peer URL. Without one,
 	// the member would log a rejected handshake.
 	TLS func(url string, peer bool) *tls.Config
+	// Anonymous, if set, reports whether requests to an endpoint identify no user. A host's
+	// certificate is not a user's.
+	Anonymous func(endpoint string) bool
 	// AskPeer, if set, sends a request to a peer port with a member's credentials.
 	AskPeer func(url string, r *http.Request) (*http.Response, error)
 }
@@ -117,9 +120,9 @@ type examination struct {
 func Examine(ctx context.Context, c *Client, v *Cluster, o Options) []Finding {
 	e := examination{Cluster: v, named: c.Named}
 	// Skip members that cannot write, because these requests would time out on them.
-	working := &Cluster{ID: v.ID, Members: v.filter((*Member).CanWrite)}
+	working := &Cluster{ID: v.ID, Auth: v.Auth, Members: v.filter((*Member).CanWrite)}
 	if !v.logUnresponsive() {
-		e.reads = queryMembers(working, func(m *Member) readTime { return timeRead(ctx, c, m) })
+		e.reads = queryMembers(working, func(m *Member) readTime { return timeRead(ctx, c, m, v.Auth.GetEnabled()) })
 	}
 	e.lists = e.memberLists(ctx, c)
 	if o.Hashes {
@@ -203,7 +206,7 @@ type readTime struct {
 }
 
 // timeRead measures three linearizable reads on a member and returns the median.
-func timeRead(ctx context.Context, c *Client, m *Member) readTime {
+func timeRead(ctx context.Context, c *Client, m *Member, authEnabled bool) readTime {
 	if m.GetIsLearner() {
 		return readTime{}
 	}
@@ -217,9 +220,9 @@ func timeRead(ctx context.Context, c *Client, m *Member) readTime {
 	var took []time.Duration
 	for i := range 4 {
 		begun := time.Now()
-		// MemberList is linearizable too. Unlike Get, it leaves no denial in the audit log if the
-		// user may not read the key.
-		if c.Passive {
+		// MemberList is linearizable too. Unlike Get, it needs no permission, so it leaves no denial
+		// in the metrics and the audit log.
+		if c.Passive || authEnabled {
 			_, err = client.MemberList(ctx)
 		} else {
 			_, err = client.Get(ctx, "health", clientv3.WithCountOnly())

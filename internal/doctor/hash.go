@@ -14,6 +14,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -31,14 +32,14 @@ type memberHash struct {
 // hashMembers requests every member's hash at the latest revision that all members have. It skips
 // a member that has not published its client URLs, which holds the request until it has joined.
 func hashMembers(ctx context.Context, c *Client, v *Cluster) map[uint64]memberHash {
-	v = &Cluster{ID: v.ID, Members: v.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
+	v = &Cluster{ID: v.ID, Auth: v.Auth, Members: v.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
 	oldest := v.Revision()
 	for _, m := range v.up() {
 		oldest = min(oldest, m.Status.GetHeader().GetRevision())
 	}
 	ctx, cancel := context.WithTimeout(ctx, 6*c.Timeout) // hashing a large database is slow
 	defer cancel()
-	return queryMembers(v, func(m *Member) memberHash { return c.hash(ctx, m, v.ID, oldest).at(oldest) })
+	return queryMembers(v, func(m *Member) memberHash { return c.hash(ctx, m, v, oldest).at(oldest) })
 }
 
 // at fills in the revision that was requested, because etcd 3.5 omits it from its response.
@@ -49,7 +50,7 @@ func (h memberHash) at(revision int64) memberHash {
 	return h
 }
 
-func (c *Client) hash(ctx context.Context, m *Member, cluster uint64, revision int64) memberHash {
+func (c *Client) hash(ctx context.Context, m *Member, v *Cluster, revision int64) memberHash {
 	client, err := c.Dial(m.Endpoint)
 	if err != nil {
 		return memberHash{err: err}
@@ -57,10 +58,14 @@ func (c *Client) hash(ctx context.Context, m *Member, cluster uint64, revision i
 	defer client.Close()
 	return hashUnlessBlocked(ctx, func(ctx context.Context) (*pb.StatusResponse, error) { return requestStatus(ctx, client) },
 		func(ctx context.Context) memberHash {
-			resp, err := pb.NewMaintenanceClient(client.ActiveConnection()).HashKV(ctx, &pb.HashKVRequest{Revision: revision}, grpc.WaitForReady(true))
-			h := memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
+			// Do not send a request that must fail, because it would count toward the member's error rate.
+			h := memberHash{err: rpctypes.ErrUserEmpty}
+			if !v.Auth.GetEnabled() || c.Anonymous == nil || !c.Anonymous(m.Endpoint) {
+				resp, err := pb.NewMaintenanceClient(client.ActiveConnection()).HashKV(ctx, &pb.HashKVRequest{Revision: revision}, grpc.WaitForReady(true))
+				h = memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
+			}
 			if urls := m.GetPeerURLs(); IsPermission(h.err) && c.AskPeer != nil && len(urls) > 0 {
-				if asked := c.hashAsPeer(ctx, urls[0], cluster, revision); asked.err == nil {
+				if asked := c.hashAsPeer(ctx, urls[0], v.ID, revision); asked.err == nil {
 					return asked
 				}
 			}

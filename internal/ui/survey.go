@@ -114,7 +114,8 @@ func (p *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 	r := &routes{tls: p.d.TLS, token: token, inside: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
 		Timeout: surveyTimeout, Named: v.Name() != "", Passive: true,
-		Dial: r.dial, Reach: r.reach, Get: r.get,
+		Anonymous: func(endpoint string) bool { return token == "" && endpoint != r.self },
+		Dial:      r.dial, Reach: r.reach, Get: r.get,
 		TLS: func(_ string, peer bool) *tls.Config { return r.tls(peer) },
 	}
 	if v.Admin() { // administrators may request any member's hash
