@@ -42,7 +42,8 @@ func newCertificatesCommand(p *program) *cobra.Command {
 		Use:   "certificates",
 		Short: "Lists the cluster's certificates and their expiry times",
 		Long: `Lists the cluster's certificates and their expiry times. Member certificates are renewed
-automatically after two thirds of their lifetime.
+automatically after two thirds of their lifetime. On a signer, the list also shows the
+client certificates and the addresses from which each is in use.
 
 With --export, the command writes certificates and keys for etcdctl and kube-apiserver to
 a directory, and prints the flags that use them. With --name, it also writes files for an
@@ -116,6 +117,7 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return withFileExitCode(err)
 	}
+	defer adviseRestart(s, files)
 	endpoints, err := clientURLs(s)
 	if err != nil {
 		return err

@@ -37,12 +37,12 @@ func newClientCertificateCommand(p *program) *cobra.Command {
 creates the user if necessary. Run it on a member that holds the CA keys.
 
 The command writes NAME.crt, NAME.key and ca.crt, readable only by their owner. Run it
-again to renew the certificate. Renewal keeps the private key, so an application can
-reload the files at any time.
+again to renew the certificate. Renewal keeps the private key, and the owner and mode of
+the files. Restart the application afterward, because many read the files only once.
 
 The certificate authenticates gRPC requests, which etcd clients use. While authentication
-is enabled, kvd rejects the certificate in HTTP/JSON requests. Clients such as curl must
-then log in with a password and send the token that they receive.`,
+is enabled, kvd rejects the certificate in HTTP/JSON requests. Clients such as curl and
+Patroni must then also log in with a password. Set one with "kvctl user passwd NAME".`,
 		Example: `  kvctl client-certificate app --role=app --dir=/etc/app
   kvctl client-certificate kubernetes --for=kubernetes --dir=/etc/kubernetes/pki/etcd`,
 		GroupID: groupAuth,
@@ -54,7 +54,7 @@ then log in with a password and send the token that they receive.`,
 			if err != nil {
 				return err
 			}
-			return o.run(s, args[0])
+			return o.run(s.silenceLog(), args[0])
 		}),
 	}
 	cmd.Flags().StringVar(&o.dir, "dir", ".", "directory for the output files")
@@ -107,6 +107,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err := s.printLine("Certificate for %s, valid until %s:\n\n  %s\n  %s\n  %s\n", user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.Key, files.CA); err != nil {
 		return err
 	}
+	adviseRestart(s, files)
 	if o.purpose == "" {
 		return nil
 	}
@@ -142,9 +143,17 @@ func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, u
 	if err != nil {
 		return withFileExitCode(err)
 	}
+	defer adviseRestart(s, files)
 	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.CA, files.Key)
+}
+
+// adviseRestart says what a renewal leaves to the operator.
+func adviseRestart(s *session, files *adminclient.ClientFiles) {
+	if files.Renewed {
+		s.warnf("Restart the applications that use these files. To see which certificates are in use, run: kvctl cluster certificates\n")
+	}
 }
 
 func etcdctlFlags(f *adminclient.ClientFiles, endpoints []string) string {

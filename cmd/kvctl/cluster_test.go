@@ -58,6 +58,8 @@ func TestInvitationsAreAskedForAtTheLocalSocket(t *testing.T) {
 		{[]string{"uninvite", "0123456789ab"}, 200, `{` + made + `}`, 0, "Join token 0123456789ab revoked", "DELETE /kvd/cluster/invitations/0123456789ab "},
 		{[]string{"invite"}, 404, "", cli.ExitError, "this host does not hold the CA keys", "POST "},
 		{[]string{"rotate"}, 404, adminclient.NotSignerPrefix + ": ask on the host of two", cli.ExitError, "ask on the host of two", "POST "},
+		{[]string{"rotate"}, 200, `{"step":"replacing","clients":[{"user":"app","address":"10.0.0.9"}]}`, 0, "restart them:\n\n  user app at 10.0.0.9\n", "POST "},
+		{[]string{"rotate"}, 200, `{"step":"replacing","unknown":["member two is silent"]}`, 0, "are unknown:\n\n  member two is silent\n", "POST "},
 		{[]string{"authority"}, 200, `{"signers":"several","life":"1h","holders":["one","two"]}`, 0, "Available signers: one, two\n", "GET /kvd/cluster/policy "},
 		{[]string{"authority", "--signers=one", "--certificate-life=1h"}, 200, `{"signers":"one"}`, 0, "Signers: one\n", `PUT /kvd/cluster/policy {"signers":"one","life":"1h0m0s"}`},
 		{[]string{"invite"}, 403, "this takes a system user", cli.ExitError, "this takes a system user", "POST "},

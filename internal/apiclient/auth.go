@@ -2,6 +2,7 @@ package apiclient
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -45,7 +46,8 @@ func EnsureUser(ctx context.Context, c *clientv3.Client, user, role string) erro
 	}
 	users, err := c.UserList(ctx) // etcd's client would log a warning for ErrUserAlreadyExist
 	if err == nil && !slices.Contains(users.Users, user) {
-		_, err = c.UserAddWithOptions(ctx, user, "", &clientv3.UserAddOptions{NoPassword: true})
+		// A user that is created without a password can never get one, so use one that is not kept.
+		_, err = c.UserAdd(ctx, user, rand.Text())
 	}
 	if err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
 		return fmt.Errorf("user %s: %w", user, err)

@@ -156,7 +156,7 @@ func (c *builtinCA) connect(self member.ID, cluster caCluster, peers *peer.Clien
 		PeerURLs: c.config.Advertise.Peer, Logger: c.logger, Fleet: c.fleet,
 	}
 	if c.managed != nil {
-		c.admin.TLSDir = c.managed.dir
+		c.admin.TLSDir, c.admin.InUse = c.managed.dir, c.managed.host.InUse
 	}
 }
 
@@ -200,7 +200,7 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Locator: locator, Logger: c.logger,
 		URLs: config.URLStrings(c.config.Advertise.Peer),
 	}
-	registry.MustRegister(admin.NewCollector(c.keyring))
+	registry.MustRegister(admin.NewCollector(c.keyring, c.managed.host.InUse))
 	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })
 	s.start("certificate recovery", c.recovery.Run)
 	s.start("CA monitor", c.admin.Monitor)

@@ -117,7 +117,7 @@ func TestEachHostInvites(t *testing.T) {
 	if err := joiner.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
 		t.Errorf("after it was revoked: %v", err)
 	}
-	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: run the command on the host of ", first.name, second.name)
+	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: run the command where a signer runs: on ", first.name, second.name)
 	answers(second, http.MethodPut, "policy", `{"signers":"one"}`, http.StatusOK)
 	answers(without, http.MethodGet, "policy", "", http.StatusOK, `"signers":"one"`, `"holders":["`+second.name+`"]`)
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"net/url"
@@ -15,6 +16,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"kvd/internal/config"
 	"kvd/internal/listen"
@@ -48,7 +50,7 @@ func warnOfCopiedDataDir(c *config.Config, log *slog.Logger) {
 // they have expired, so they are valid regardless of how long the host was down.
 func openManagedCertificates(dataDir string, files pki.Files, keys *pki.CA) (c *managedCertificates, err error) {
 	c = &managedCertificates{dir: filepath.Join(dataDir, pki.TLSDirectory)}
-	c.host = &pki.Host{Files: files, Reload: c.reload}
+	c.host = &pki.Host{Files: files, Reload: c.reload, Uses: c.uses}
 	if keys != nil {
 		if err := c.host.ReissueExpired(keys); err != nil {
 			return nil, certificatesError(dataDir, "renew this member's certificates", err)
@@ -114,6 +116,14 @@ func (c *managedCertificates) reload(ctx context.Context) error {
 		errs = append(errs, side.renew(ctx))
 	}
 	return errors.Join(errs...)
+}
+
+// uses implements pki.Host.Uses.
+func (c *managedCertificates) uses() ([]listen.CertificateUse, time.Duration) {
+	if c.sides.clients == nil {
+		return nil, math.MaxInt64 // No client port uses TLS.
+	}
+	return c.sides.clients.Uses()
 }
 
 // membersChanged records the membership and closes the connections of removed members.

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -149,6 +150,11 @@ func (e *examination) checkCertificates(r *report) {
 			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application", Validity{NotAfter: m.metrics.clientEnd}, false)
 		}
 	}
+	uses, unknown := certificateUses(e.Members)
+	for _, u := range uses {
+		check(fmt.Sprintf("the certificate that user %s presents from %s", u.user, u.address),
+			"restart the application, so that it loads its renewed certificate. If it has none, first "+replace, Validity{NotAfter: u.notAfter}, false)
+	}
 	check("the certificate given with --cert", replace, e.own, false)
 	if e.ownErr != nil {
 		r.add(Warning, e.ownErr.Error(), "check the file given with --cert")
@@ -156,6 +162,25 @@ func (e *examination) checkCertificates(r *report) {
 	if seen > 0 {
 		r.otherwise(english.Plural(seen, "certificate", "") + " checked, none expires soon")
 	}
+	if e.HasAuthority() && len(unknown) > 0 {
+		r.add(Note, "could not check the certificates that clients present to "+Names(unknown), "start or upgrade those members")
+	}
+}
+
+// certificateUses returns each client's certificate with the earliest expiry, and the members that
+// have not reported their clients.
+func certificateUses(members []*Member) (uses []certificateUse, unknown []*Member) {
+	for _, m := range members {
+		if m.metrics != nil && m.metrics.reportsUses {
+			uses = append(uses, m.metrics.uses...)
+		} else if m.GetName() != "" {
+			unknown = append(unknown, m)
+		}
+	}
+	slices.SortFunc(uses, func(a, b certificateUse) int {
+		return cmp.Or(cmp.Compare(a.user, b.user), cmp.Compare(a.address, b.address), a.notAfter.Compare(b.notAfter))
+	})
+	return slices.CompactFunc(uses, func(a, b certificateUse) bool { return a.user == b.user && a.address == b.address }), unknown
 }
 
 // joinAgain is the remedy for a member whose certificate is rejected, in a cluster with the

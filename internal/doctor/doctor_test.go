@@ -60,6 +60,7 @@ func well(size int) *examination {
 func (e *examination) authority(signers ...uint64) *examination {
 	for _, m := range e.Members {
 		m.metrics.kvdVersion, m.metrics.hasAuthority, m.metrics.signs = "1.5.0", true, slices.Contains(signers, m.GetID())
+		m.metrics.reportsUses = true
 	}
 	return e
 }
@@ -216,6 +217,12 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 			m := e.authority(1, 2).Members[1].metrics
 			m.clientUser, m.clientEnd = "app", examined.Add(20*day)
 		}, Warning, "certificates", "of user app expires in 20 days", "kvctl client-certificate"},
+		{"a replaced certificate in use", 3, func(e *examination) {
+			e.authority(1, 2).Members[2].metrics.uses = []certificateUse{{"app", "10.0.0.9", examined.Add(3 * day)}}
+		}, Problem, "certificates", "user app presents from 10.0.0.9 expires in 3 days", "restart the application"},
+		{"an older member's clients", 3, func(e *examination) {
+			e.authority(1, 2).Members[2].metrics.reportsUses = false
+		}, Note, "certificates", "that clients present to m3", "upgrade"},
 		{"alone with an authority", 1, func(e *examination) { e.authority(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
 		{"expired with an authority", 3, func(e *examination) { e.authority(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
 		{"down with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},

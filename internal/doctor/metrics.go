@@ -36,10 +36,18 @@ type metrics struct {
 	hasAuthority, signs bool
 	clientUser          string    // the user of the issued client certificate that expires first
 	clientEnd           time.Time // when that certificate expires
+	reportsUses         bool      // the member reports the client certificates in use
+	uses                []certificateUse
 
 	// clockAhead is a lower bound on how far the member's clock is ahead of the local clock. It is
 	// negative if the member's clock is behind.
 	clockAhead time.Duration
+}
+
+// certificateUse is a client's use of a certificate.
+type certificateUse struct {
+	user, address string
+	notAfter      time.Time
 }
 
 func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error) {
@@ -117,6 +125,10 @@ func readMetrics(page io.Reader) (*metrics, error) {
 			m.hasAuthority, m.signs = true, s.value > 0
 		case "kvd_authority_client_certificate_expiry_timestamp_seconds":
 			m.clientUser, m.clientEnd = s.labels["user"], timeOf(s.value)
+		case "kvd_authority_client_certificates_in_use":
+			m.reportsUses = true
+		case "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds":
+			m.uses = append(m.uses, certificateUse{s.labels["user"], s.labels["address"], timeOf(s.value)})
 		default:
 			m.backups = addBackupSample(m.backups, s)
 		}

@@ -44,13 +44,14 @@ type conn struct {
 	admitted time.Time // guarded by pool.mu
 
 	// These fields are set before a server receives the connection.
-	local       *localAddress   // the peer credentials on a local socket; nil on other ports
-	user        string          // the user name of a local client; "" if it has none
-	secured     *tls.Conn       // the TLS connection that wraps this one; nil for plaintext
-	offersHTTP1 bool            // the client offered HTTP/1 as well as HTTP/2
-	clientCert  verified        // the certificate that the client presented
-	serverCert  verified        // the certificate presented to the client; see Policy.Mutual
-	reviewedIn  *connSet[*conn] // the set to leave on Close; may be nil
+	local        *localAddress   // the peer credentials on a local socket; nil on other ports
+	user         string          // the user name of a local client; "" if it has none
+	secured      *tls.Conn       // the TLS connection that wraps this one; nil for plaintext
+	offersHTTP1  bool            // the client offered HTTP/1 as well as HTTP/2
+	clientCert   verified        // the certificate that the client presented
+	serverCert   verified        // the certificate presented to the client; see Policy.Mutual
+	reviewedIn   *connSet[*conn] // the set to leave on Close; may be nil
+	rememberedIn *pastUses       // receives the client's certificate on Close; may be nil
 
 	handshaking bool
 	peeked      []byte // bytes read before the handshake
@@ -131,6 +132,9 @@ func (c *conn) Close() error {
 	c.closed = true
 	c.setTimerLocked(0, nil)
 	c.mu.Unlock()
+	if c.rememberedIn != nil {
+		c.rememberedIn.add(c.clientCert.certs[0], c.client)
+	}
 	if c.reviewedIn != nil {
 		c.reviewedIn.remove(c)
 	}

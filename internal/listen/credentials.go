@@ -54,7 +54,8 @@ type Policy struct {
 	// the connection. This side therefore dismisses the connection first, so that no data in flight
 	// is lost.
 	Mutual bool
-	// EndWithCertificate closes a client's connection when its certificate expires.
+	// EndWithCertificate closes a client's connection when its certificate expires. It also makes
+	// Uses remember the certificates of closed connections.
 	EndWithCertificate bool
 	// CheckPresented, if not nil, can reject the certificate that this member presents to servers.
 	// file is the file that contains it.
@@ -68,7 +69,8 @@ type Credentials struct {
 	policy  Policy
 	current atomic.Pointer[credentialSet] // the credentials in use; never nil
 	open    connSet[*conn]                // client connections, which Review checks again
-	grace   time.Duration                 // see dismissalGrace
+	past    pastUses
+	grace   time.Duration // see dismissalGrace
 
 	mu      sync.Mutex // serializes reloads
 	files   Files      // the configured files
@@ -92,6 +94,7 @@ type credentialSet struct {
 // they do not match each other.
 func NewCredentials(files Files, policy Policy) (*Credentials, error) {
 	c := &Credentials{policy: policy, grace: dismissalGrace}
+	c.past.since, c.past.last = time.Now(), map[string]pastUse{}
 	return c, c.Replace(files)
 }
 

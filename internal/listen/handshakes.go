@@ -171,6 +171,7 @@ func (s *handshakes) secure(c *conn) (net.Conn, error) {
 	now := s.o.Credentials.current.Load()
 	c.secured, c.serverCert = tls.Server(c, now.server[s.o.Protocol]), now.served
 	if err := s.handshake(ctx, c.secured); err != nil {
+		s.o.Credentials.noteExpired(c, err)
 		s.reject(c.secured, err)
 		return nil, err
 	}

@@ -25,6 +25,7 @@ func (c *Credentials) track(conn *conn) {
 	state := conn.secured.ConnectionState()
 	conn.clientCert, conn.reviewedIn = verified{state.PeerCertificates, state.VerifiedChains}, &c.open
 	if c.policy.EndWithCertificate && len(conn.clientCert.certs) > 0 {
+		conn.rememberedIn = &c.past
 		expiry := conn.clientCert.certs[0].NotAfter
 		conn.mu.Lock()
 		conn.setTimerLocked(time.Until(expiry), func() {

@@ -5,6 +5,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
+	"io"
 	"net"
 	"net/url"
 	"os"
@@ -149,4 +151,44 @@ func TestAMemberDismissesWhatItsClientIsAboutToCut(t *testing.T) {
 	renewed.is(t, "served")
 	trust(next.CertFile)
 	renewed.is(t, "dismissed")
+}
+
+func TestUsesIncludeOpenClosedAndExpiredCertificatesButNoForeignOnes(t *testing.T) {
+	a := testkit.NewCA(t)
+	c := credentialsOf(t, a, Files{TrustedCA: a.CertFile}, Policy{EndWithCertificate: true})
+	open := a.ClientConfig(a.Issue("open"))
+	admit(t, c, open)
+	admit(t, c, open)
+	admit(t, c, open).Close()
+	admit(t, c, a.ClientConfig(a.Issue("closed"))).Close()
+	port := openRole(t, Role{URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{Credentials: c}})[0]
+	for name, by := range map[string]*testkit.CA{"expired": a, "foreign": testkit.NewCA(t)} {
+		as := a.ClientConfig(by.Issue(name, testkit.Valid(-time.Minute, -time.Second)))
+		if pairs := as.Certificates; len(pairs) > 0 {
+			as.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pairs[0], nil }
+		}
+		client := testkit.Value(tls.Dial("tcp", port.Addr().String(), as))(t)
+		io.Copy(io.Discard, client.NetConn()) // The server closes the connection after it has recorded the use.
+		client.Close()
+	}
+	uses, _ := c.Uses()
+	var got []string
+	for _, u := range uses {
+		got = append(got, fmt.Sprint(u.Cert.Subject.CommonName, " ", u.Client, " ", u.Idle == 0))
+	}
+	slices.Sort(got)
+	if want := []string{"closed 127.0.0.1 false", "expired 127.0.0.1 false", "open 127.0.0.1 true"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestAForgottenUseShortensTheObservedPeriod(t *testing.T) {
+	c := testkit.Value(NewCredentials(Files{}, Policy{}))(t)
+	c.past.since = time.Now().Add(-24 * time.Hour)
+	for i := range maxPastUses + 1 {
+		c.past.add(&x509.Certificate{Signature: fmt.Append(nil, i)}, "client")
+	}
+	if uses, observed := c.Uses(); len(uses) != maxPastUses || observed > time.Hour {
+		t.Errorf("%d uses in %v", len(uses), observed)
+	}
 }

@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"bytes"
 	"crypto"
 	"crypto/fips140"
 	"crypto/sha1"
@@ -125,7 +126,8 @@ func (l caList) issue(template *x509.Certificate, key crypto.PublicKey) ([]byte,
 // The order matters, because OpenSSL picks the first matching certificate and never backtracks. The
 // self-signed certificate comes last, since it is a dead end for the other verifiers. The path
 // through the previous CA normally comes first, since it also works for verifiers that trust the
-// parent. It comes second if it would violate a path length constraint.
+// parent. It comes second if it would violate a path length constraint, or if the previous CA has
+// been dropped, because the path then does not lead to the parent.
 func (l caList) chain() []byte {
 	l = l.fromActive()
 	active, previous := l[0], caCert{}
@@ -137,7 +139,8 @@ func (l caList) chain() []byte {
 		cross = append(cross, active.crossSigned)
 	}
 	first, second := slices.Concat(cross, previous.pathToParent()), active.pathToParent()
-	if !withinPathLen(slices.Concat(cross, previous.parentChain)) {
+	previousDropped := len(cross) > 0 && (len(l) == 1 || !bytes.Equal(cross[0].AuthorityKeyId, previous.cert.SubjectKeyId))
+	if previousDropped || !withinPathLen(slices.Concat(cross, previous.parentChain)) {
 		first, second = second, first
 	}
 	return encodeCerts(append(slices.Concat(first, second), active.cert)...)

@@ -15,10 +15,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"kvd/internal/datadir"
+	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
 )
@@ -38,6 +40,10 @@ type testFleet struct {
 	rings    map[string]*Keyring // by URL, for the hosts that have one
 	verified map[[3]string]error
 	renewals map[*CA]*Renewal
+	// uses, if set, replaces a member's report of its clients, which is otherwise empty.
+	uses      func(url string) ([]listen.CertificateUse, time.Duration)
+	surveying sync.Mutex // serializes the concurrent requests for those reports
+	older     string     // the URL of a member that does not report its clients
 }
 
 // inMemory returns files in /dev/shm if possible, so that a slow disk does not stall the test.
@@ -88,7 +94,15 @@ func emptyFleet(t *testing.T, now time.Time) *testFleet {
 func (v *testFleet) add(m member.Member, files Files) {
 	v.all = append(v.all, m)
 	v.hosts[m.PeerURLs[0]] = &Host{Files: files, Reload: func(context.Context) error { return v.serve(m.PeerURLs[0]) }, now: func() time.Time { return v.now }}
+	v.hosts[m.PeerURLs[0]].Uses = func() ([]listen.CertificateUse, time.Duration) {
+		if v.uses == nil {
+			return nil, maxClientGrace
+		}
+		return v.uses(m.PeerURLs[0])
+	}
 }
+
+func noClients() usage { return usage{Observed: maxClientGrace} }
 
 func newFleet(t *testing.T, more ...string) *testFleet {
 	t.Helper()
@@ -152,11 +166,16 @@ func (v *testFleet) Certificates(_ context.Context, urls []string, body []byte) 
 
 // PostCA implements Remote.
 func (v *testFleet) PostCA(_ context.Context, urls []string, page string, body []byte) ([]byte, error) {
-	if v.rings[urls[0]] == nil {
-		return nil, errors.ErrUnsupported
-	}
 	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+page, bytes.NewReader(body))
 	r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
+	if page == usageEndpoint && urls[0] != v.older {
+		v.surveying.Lock()
+		defer v.surveying.Unlock()
+		return v.call(urls[0], v.hosts[urls[0]].Routes, r)
+	}
+	if page == usageEndpoint || v.rings[urls[0]] == nil {
+		return nil, errors.ErrUnsupported
+	}
 	return v.call(urls[0], v.rings[urls[0]].Routes, r)
 }
 

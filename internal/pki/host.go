@@ -12,6 +12,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"kvd/internal/listen"
 )
 
 // TLSDirectory is the subdirectory of the data directory that holds a member's certificates and
@@ -41,6 +43,8 @@ type Host struct {
 	Files Files
 	// Reload loads the files into the member's listeners and returns once they are in use.
 	Reload func(ctx context.Context) error
+	// Uses is listen.Credentials.Uses of the client ports.
+	Uses func() (uses []listen.CertificateUse, observed time.Duration)
 
 	now           func() time.Time // nil means time.Now
 	mu            sync.Mutex       // serializes replacements and guards the fields below
@@ -147,6 +151,7 @@ func (h *Host) loaded(ctx context.Context) (*Certificates, error) {
 
 // Routes registers the endpoints that signers call on the peer port.
 func (h *Host) Routes(mux *http.ServeMux) {
+	HandlePeer(mux, usageEndpoint, func(_ *http.Request, activeCA []byte) (any, error) { return h.report(activeCA), nil })
 	mux.HandleFunc("GET "+certificatesPath, func(w http.ResponseWriter, r *http.Request) {
 		c, err := h.loaded(r.Context())
 		if err != nil {

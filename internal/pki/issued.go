@@ -89,8 +89,8 @@ func (a *CA) unexpired() (map[string]issued, error) {
 	return all, err
 }
 
-// newestByUser returns each user's newest unrevoked certificate, which is assumed to have replaced
-// that user's older ones.
+// newestByUser returns each user's newest unrevoked certificate. Its clients may still use an older
+// one; see Use.
 func newestByUser(all map[string]issued) map[string]issued {
 	newest := map[string]issued{}
 	for _, i := range all {

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -62,7 +64,33 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
 		return list, nil
 	}
 	clientEntries, err := a.clientEntries()
+	u := f.usage(ctx, all, a.current())
+	noteUses(clientEntries, recent(u.Uses, a.now()))
+	for _, reason := range u.unknown {
+		clientEntries = append(clientEntries, Entry{Of: "unknown users", For: clientPurpose, Note: reason})
+	}
 	return slices.Concat(list, a.current().parentEntries(a.now()), clientEntries), err
+}
+
+// clientPurpose is the purpose of a client certificate in a listing.
+const clientPurpose = "client authentication"
+
+// noteUses adds to each entry's note the first few addresses from which the certificate is in use.
+func noteUses(entries []Entry, uses []Use) {
+	const maxAddresses = 5
+	addresses := map[string][]string{}
+	for _, u := range uses {
+		addresses[u.Serial] = append(addresses[u.Serial], u.Address)
+	}
+	for i, e := range entries {
+		from := addresses[e.Serial]
+		if len(from) > maxAddresses {
+			from = append(from[:maxAddresses], fmt.Sprintf("and %d more", len(from)-maxAddresses))
+		}
+		if len(from) > 0 {
+			entries[i].Note = strings.TrimSuffix("in use from "+strings.Join(from, ", ")+"; "+e.Note, "; ")
+		}
+	}
 }
 
 func entry(of, purpose string, text []byte) Entry {
@@ -76,18 +104,20 @@ func entry(of, purpose string, text []byte) Entry {
 // clientEntries lists the client certificates that have not expired.
 func (a *CA) clientEntries() ([]Entry, error) {
 	records, err := a.issued()
-	k := a.current()
+	active, newest := a.current().clients.active().id(), newestByUser(records)
 	var list []Entry
 	for serial, i := range records {
 		if a.now().After(i.NotAfter) {
 			continue
 		}
-		e := Entry{Of: "user " + cmp.Or(i.User, "(unknown)"), For: "calling the cluster", NotAfter: i.NotAfter, Serial: serial}
+		e := Entry{Of: "user " + cmp.Or(i.User, "(unknown)"), For: clientPurpose, NotAfter: i.NotAfter, Serial: serial}
 		switch {
 		case i.Revoked:
 			e.Note = "revoked"
-		case i.Issuer != k.clients.active().id():
+		case i.Issuer != active && newest[i.User].Issuer != active:
 			e.Note = "issued by the old CA; issue a new one"
+		case i.Issuer != active:
+			e.Note = "issued by the old CA, and replaced"
 		}
 		list = append(list, e)
 	}

@@ -24,7 +24,7 @@ func TestMigrationFromALostCAKeepsMutualTrust(t *testing.T) {
 	for _, m := range v.all {
 		a = v.open()
 		testkit.Must(t, v.pass(a))
-		if r, err := a.Rotation(); err != nil || r.Step != Migrating || !strings.Contains(r.Waiting, "member "+m.Name+": the member has no certificates from the built-in CA") {
+		if r, err := a.rotation(noClients); err != nil || r.Step != Migrating || !strings.Contains(r.Waiting, "member "+m.Name+": the member has no certificates from the built-in CA") {
 			t.Errorf("before %s: %+v, %v", m.Name, r, err)
 		}
 		wantError(t, a.ForceStep(), "would be cut off")
@@ -40,7 +40,7 @@ func TestMigrationFromALostCAKeepsMutualTrust(t *testing.T) {
 		v.check("a pass")
 	}
 	url := v.all[1].PeerURLs[0]
-	if r, err := a.Rotation(); err != nil || r.Step != SignNew || r.MembersTrustOld || len(r.ExternalCAs) != 1 {
+	if r, err := a.rotation(noClients); err != nil || r.Step != SignNew || r.MembersTrustOld || len(r.ExternalCAs) != 1 {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 	if c := v.certificates(url); v.verify(app.Certificate, c.Clients) != nil || v.verify(c.Client, app.Clients) != nil || v.verify(lost.Peer, c.Members) == nil {

@@ -109,7 +109,7 @@ func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
 			testkit.Must(t, v.pass(a))
 			check("waiting")
 		}
-		if r, err := a.Rotation(); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "kvctl cluster certify") {
+		if r, err := a.rotation(noClients); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "kvctl cluster certify") {
 			t.Errorf("it does not wait for the company: %+v, %v", r, err)
 		}
 		testkit.Must(t, a.Certify(c.signs(t, a, asIs)))
@@ -126,7 +126,7 @@ func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
 				t.Errorf("depth %d: after the exchange: %v", depth, err)
 			}
 		}
-		if r, err := v.open().Rotation(); err != nil || r.Step != Idle {
+		if r, err := v.open().rotation(noClients); err != nil || r.Step != Idle {
 			t.Errorf("it is at %+v, %v", r, err)
 		}
 	}

@@ -125,7 +125,7 @@ func (r *Renewal) pass(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.CA.advance(before, waiting, r.Logger)
+	return r.CA.advance(before, waiting, func() usage { return r.usage(ctx, all, before) }, r.Logger)
 }
 
 // checkMembers checks every member and returns one message for each that is not up to date.

@@ -53,7 +53,7 @@ func TestARevokedCertificateIsKnownToAllMembersUntilItExpires(t *testing.T) {
 
 	testkit.Must(t, a.Rotate())
 	v.passes(a, 3)
-	if r, err := a.Rotation(); err != nil || r.Step != Idle {
+	if r, err := a.rotation(noClients); err != nil || r.Step != Idle {
 		t.Errorf("the exchange waits for a program that is refused: %+v, %v", r, err)
 	}
 	v.now = v.now.Add(2 * time.Hour)

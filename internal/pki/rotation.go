@@ -2,12 +2,15 @@ package pki
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
 	"strings"
 	"time"
+
+	"kvd/internal/member"
 )
 
 // Step is the state of a CA rotation. It is stored with the keys, so a rotation resumes after a
@@ -26,9 +29,9 @@ import (
 //	TrustNew   members [old, new]  clients [old, new]
 //	  | activateNewCAs: all members trust the new CAs, and the parent CA, if any, has signed
 //	SignNew    members [new, old]  clients [new, old]
-//	  | dropOldCA(false): all members present new certificates
+//	  | dropOldCA(forMembers): all members present new certificates
 //	SignNew    members [new]       clients [new, old]
-//	  | dropOldCA(true): no user needs the old CA, and the grace period has passed
+//	  | dropOldCA(forClients): no client has needed the old CA during the grace period
 //	Idle       members [new]       clients [new]
 //
 // Renewal distributes each state to all members and signers, and then calls advance to take the
@@ -58,8 +61,13 @@ type Rotation struct {
 	// Users lists the users whose certificates come from the old CA. The old CA stays trusted until
 	// they have new ones.
 	Users []string `json:"programs,omitempty"`
-	// Until is the end of the grace period in which users load their new certificates. The old CA
-	// is dropped at that time. Until is zero if the rotation is waiting for something else.
+	// Clients lists the clients that have presented a certificate from the old CA during the grace
+	// period, and have not visibly replaced it.
+	Clients []Use `json:"clients,omitempty"`
+	// Unknown has one message for each member whose clients may depend on the old CA unnoticed.
+	Unknown []string `json:"unknown,omitempty"`
+	// Until is the end of the grace period. The old CA is dropped at that time, unless a client uses
+	// it again. Until is zero if the rotation is waiting for something else.
 	Until time.Time `json:"until,omitzero"`
 	// ExternalCAs names the external CAs that clients may still use and trust.
 	ExternalCAs []string `json:"elsewhere,omitempty"`
@@ -106,10 +114,13 @@ func (c *caCert) crossSignBy(before caCert) (err error) {
 
 // advance takes the next rotation step after a pass of Renewal. Its arguments are the keys that the
 // pass distributed and a description of what the pass could not complete. The step is taken only if
-// that description is empty and the keys have not changed.
-func (a *CA) advance(before *keys, waiting string, log *slog.Logger) error {
-	if before.step == Idle || before != a.current() {
+// that description is empty and the keys have not changed. survey asks the members for their clients.
+func (a *CA) advance(before *keys, waiting string, survey func() usage, log *slog.Logger) error {
+	if before != a.current() {
 		return nil
+	}
+	if before.step == Idle {
+		return a.dropExpiringCrossSignature()
 	}
 	waiting = cmp.Or(waiting, before.awaitsParent())
 	a.mu.Lock()
@@ -125,13 +136,24 @@ func (a *CA) advance(before *keys, waiting string, log *slog.Logger) error {
 		log.Info("all members trust the new CA; it now issues certificates")
 		return a.activateNewCAs()
 	}
-	users, until, err := a.usersOfOldCA()
-	needed := len(users) > 0 || a.now().Before(until) || before.clients[0].external
-	if err != nil || needed && len(before.members) == 1 {
+	records, err := a.unexpired()
+	if err != nil {
 		return err
 	}
+	var r Rotation
+	r.awaitClients(before, records, survey(), a.now())
+	needed := len(r.Users) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0 || !r.Until.IsZero() || before.clients[0].external
+	if needed && len(before.members) == 1 {
+		return nil
+	}
 	log.Info("all members have certificates from the new CA; the old CA is no longer trusted", "but-for-programs", needed)
-	return a.dropOldCA(!needed)
+	switch {
+	case needed:
+		return a.dropOldCA(forMembers)
+	case len(newestByUser(records)) > 0:
+		return a.dropOldCA(forClients)
+	}
+	return a.dropOldCA(entirely)
 }
 
 // activateNewCAs makes the new CAs the active ones.
@@ -149,21 +171,58 @@ func (a *CA) activateNewCAs() error {
 	})
 }
 
-// dropOldCA stops trusting the old CA on the peer port. If forClients is set, it does the same on
-// the client port, which completes the rotation.
-func (a *CA) dropOldCA(forClients bool) error {
+// dropExtent says how much of the old CA is dropped. Each extent includes the previous ones.
+type dropExtent int
+
+const (
+	forMembers dropExtent = iota // the peer port stops trusting it
+	// forClients makes the client port stop trusting it, which completes the rotation. Members still
+	// present the cross-signed certificate, for clients that reload their certificate but not their
+	// trust bundle. That certificate grants no access to the cluster.
+	forClients
+	entirely // members no longer present the cross-signed certificate
+)
+
+// dropOldCA stops trusting the old CA.
+func (a *CA) dropOldCA(extent dropExtent) error {
 	return a.update(func(k *keys) error {
 		if k.step != SignNew {
 			return nil
 		}
-		only := func(all caList) caList {
-			all = all.fromActive()[:1]
-			all[0].crossSigned = nil
-			return all
+		k.members, k.plain = k.members.fromActive()[:1], false
+		k.members[0].crossSigned = nil
+		if extent >= forClients {
+			k.clients, k.step = k.clients.fromActive()[:1], Idle
 		}
-		k.members, k.plain = only(k.members), false
-		if forClients {
-			k.clients, k.step = only(k.clients), Idle
+		if extent == entirely {
+			k.dropCrossSignature()
+		}
+		return nil
+	})
+}
+
+// dropCrossSignature removes the cross-signed certificate of the clients CA. The change wins over
+// the keys of a signer that has kept the certificate.
+func (k *keys) dropCrossSignature() {
+	k.clients[0].crossSigned = nil
+	k.revision++
+}
+
+// dropExpiringCrossSignature removes the cross-signed certificate of a completed rotation before it
+// causes an expiry warning, which no renewal could clear.
+func (a *CA) dropExpiringCrossSignature() error {
+	expiring := func(k *keys) bool {
+		if k.step != Idle || len(k.clients) == 0 || k.clients[0].crossSigned == nil {
+			return false
+		}
+		return k.clients[0].crossSigned.NotAfter.Sub(a.now()) < 2*MaxExpiryWarningPeriod
+	}
+	if !expiring(a.current()) {
+		return nil
+	}
+	return a.update(func(k *keys) error {
+		if expiring(k) {
+			k.dropCrossSignature()
 		}
 		return nil
 	})
@@ -182,7 +241,7 @@ func (a *CA) ForceStep() error {
 		if behind, err := a.activateClientsCA(); behind || err != nil {
 			return err
 		}
-		return a.dropOldCA(true)
+		return a.dropOldCA(entirely)
 	default:
 		return nil
 	}
@@ -205,34 +264,62 @@ func (a *CA) activateClientsCA() (behind bool, err error) {
 	})
 }
 
-// maxClientGrace is the longest time that a rotation gives a client to load a new certificate,
-// which may first have to be copied to the client's host.
+// maxClientGrace is the longest time for which a rotation waits after the last sign that a client
+// needs the old CA.
 const maxClientGrace = time.Hour
 
-// usersOfOldCA returns the users whose newest certificate comes from an old CA. It also returns the
-// end of the grace period of the users who already have a new certificate, or zero if there are
-// none.
-func (a *CA) usersOfOldCA() (users []string, until time.Time, err error) {
-	records, err := a.unexpired()
-	k := a.current()
+// awaitClients sets the fields that say which clients depend on the old CA.
+//
+// A client depends on it until its user has a new certificate and it has stopped presenting the old
+// one. A client may be disconnected at any one moment, so both must have been true for a whole grace
+// period, which every member must have observed. If no valid certificate from the old CA is on record,
+// only a client that a member has seen can delay the rotation.
+func (r *Rotation) awaitClients(k *keys, records map[string]issued, u usage, now time.Time) {
+	grace := min(k.validity/6, maxClientGrace)
+	var until time.Time
+	lastNeeded := func(at time.Time) {
+		if end := at.Add(grace); end.After(until) && end.After(now) {
+			until = end
+		}
+	}
 	active, newest := k.clients.active().id(), newestByUser(records)
 	for _, i := range records {
 		if i.Revoked || i.Issuer == active {
 			continue
 		}
-		if renewed := newest[i.User]; renewed.Issuer != active {
-			users = append(users, i.User)
-		} else if grace := renewed.Issued.Add(min(k.validity/6, maxClientGrace)); grace.After(until) {
-			until = grace
+		renewed := newest[i.User]
+		if renewed.Issuer != active {
+			r.Users = append(r.Users, i.User)
+		}
+		lastNeeded(renewed.Issued)
+		lastNeeded(now.Add(-u.Observed))
+		r.Unknown = u.unknown
+	}
+	slices.Sort(r.Users)
+	r.Users = slices.Compact(r.Users)
+	harmless := func(c Use) bool {
+		return !c.OldCA || c.Idle >= grace || now.After(c.NotAfter) || records[c.Serial].Revoked
+	}
+	for _, c := range u.Uses {
+		if !harmless(c) {
+			lastNeeded(now.Add(-c.Idle))
 		}
 	}
-	slices.Sort(users)
-	return slices.Compact(users), until, err
+	r.Clients = slices.DeleteFunc(distinct(u.Uses), harmless)
+	connected := slices.ContainsFunc(r.Clients, func(c Use) bool { return c.Idle == 0 })
+	if len(r.Users) == 0 && len(r.Unknown) == 0 && !connected {
+		r.Until = until
+	}
 }
 
-// Rotation returns the progress of the rotation.
-func (a *CA) Rotation() (Rotation, error) {
+// Rotation returns the progress of a's rotation. It asks the given members for their clients.
+func (f *Fleet) Rotation(ctx context.Context, a *CA, all []member.Member) (Rotation, error) {
+	return a.rotation(func() usage { return f.usage(ctx, all, a.current()) })
+}
+
+func (a *CA) rotation(survey func() usage) (Rotation, error) {
 	a.mu.Lock()
+	k := a.keys
 	r := Rotation{Step: a.keys.step, Waiting: a.waiting, MembersTrustOld: len(a.keys.members) > 1 || a.keys.plain}
 	for _, s := range a.keys.clients {
 		if a.keys.clients[0].external && s.external {
@@ -243,11 +330,12 @@ func (a *CA) Rotation() (Rotation, error) {
 	if r.Step != SignNew {
 		return r, nil
 	}
-	users, until, err := a.usersOfOldCA()
-	r.Users = users
-	if len(users) == 0 {
-		r.Until = until
+	var u usage
+	if !r.MembersTrustOld { // Until then, a member that does not respond would only delay the response.
+		u = survey()
 	}
+	records, err := a.unexpired()
+	r.awaitClients(k, records, u, a.now())
 	return r, err
 }
 

@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -227,9 +228,12 @@ func (a *CA) catchUp(k *keys, c *Certificates) error {
 	case k.step != SignNew || k.signerPolicy == "":
 		return nil
 	case len(k.clients) > 1 && string(c.Clients) == string(k.clients.fromActive()[:1].pem()):
-		return a.dropOldCA(true)
+		if cross := k.clients.active().crossSigned; cross != nil && bytes.Contains(c.Client, encodeCerts(cross)) {
+			return a.dropOldCA(forClients)
+		}
+		return a.dropOldCA(entirely)
 	case len(k.members) > 1 && string(c.Members) == string(k.members[:1].pem()):
-		return a.dropOldCA(false)
+		return a.dropOldCA(forMembers)
 	}
 	return nil
 }

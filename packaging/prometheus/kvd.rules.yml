@@ -328,6 +328,15 @@ groups:
         annotations:
           summary: 'The client certificate of user {{ $labels.user }} in {{ $labels.job }} expires in {{ $value | humanizeDuration }}.'
           description: 'Renew it with `kvctl client-certificate`, or revoke it if it is no longer needed.'
+      - alert: KvdClientCertificateInUseExpires
+        expr: |-
+          min by (job, user, address) (kvd_authority_client_certificate_in_use_expiry_timestamp_seconds{job=~"kvd.*"}) - time() < 14 * 86400
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The certificate that user {{ $labels.user }} presents from {{ $labels.address }} expires in {{ $value | humanizeDuration }}.'
+          description: 'Renew it with `kvctl client-certificate` unless that has been done, and restart the application.'
       # kvd 1.4.0 does not report whether it is a signer, so this alert is silent while such a member is up.
       - alert: KvdNoSigner
         expr: |-

@@ -125,6 +125,7 @@ func TestAuthorityAlertsAllowForOlderMembers(t *testing.T) {
 		signer  = "kvd_authority_signer"
 		tls     = "kvd_tls_expiry_timestamp_seconds"
 		program = "kvd_authority_client_certificate_expiry_timestamp_seconds"
+		inUse   = "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds"
 		day     = 86400
 	)
 	type shown map[string]int
@@ -140,6 +141,7 @@ func TestAuthorityAlertsAllowForOlderMembers(t *testing.T) {
 		"an older one may sign":  {[]shown{cannot, older}, ""},
 		"no authority":           {[]shown{older, older}, ""},
 		"a program has time":     {[]shown{{signer: 1, program: 15 * day}}, ""},
+		"an old one is in use":   {[]shown{{signer: 1, program: 300 * day}, {signer: 0, inUse: 13 * day}}, "KvdClientCertificateInUseExpires"},
 		"a program has not":      {[]shown{{signer: 1, program: 13 * day}, {signer: 1, program: 13 * day}}, "KvdClientCertificateExpires"},
 	} {
 		fmt.Fprintf(&cases, "  - name: %s\n    interval: 1m\n    input_series:\n", name)

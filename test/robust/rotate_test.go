@@ -7,8 +7,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -125,7 +128,10 @@ func TestNoCallFailsDuringRenewalAndCARotation(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
-	p.files.Store(export())
+	renewed := export()
+	testkit.Contains(t, holder.MustKvctl("cluster", "rotate"), "restart them:\n\n  user root at 127.0.0.1\n")
+	p.finish()
+	p = beginPrograms(t, hosts, renewed)
 	follow(" 1 1")
 	if steps < 3 {
 		t.Errorf("only %d steps were seen", steps)
@@ -133,4 +139,41 @@ func TestNoCallFailsDuringRenewalAndCARotation(t *testing.T) {
 	testkit.Eventually(t, "the first certificates expire", func() bool { return time.Now().After(first) })
 	p.waitWrites()
 	p.finish()
+}
+
+func TestDoctorNamesAReplacedCertificateInUseAndCausesNoFailedRequest(t *testing.T) {
+	t.Parallel()
+	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
+	signer, other, dir := hosts[0], hosts[1], t.TempDir()
+	if said, err := signer.Kvctl("client-certificate", "app", "--role=typo", "--dir="+dir); err == nil || strings.Contains(said, `{"level"`) {
+		t.Errorf("a misspelled role: %v: %s", err, said)
+	}
+	signer.MustKvctl("client-certificate", "root", "--ttl=48h", "--dir="+dir)
+	conn := testkit.Value(tls.Dial("tcp", "127.0.0.1:"+other.ClientPort, exported(t, dir)))(t)
+	defer conn.Close()
+	testkit.Value(io.WriteString(conn, "GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"))(t)
+	testkit.Value(conn.Read(make([]byte, 1)))(t)
+	testkit.Contains(t, signer.MustKvctl("client-certificate", "root", "--dir="+dir), "Restart the applications")
+	testkit.Contains(t, signer.MustKvctl("cluster", "certificates"), "in use from 127.0.0.1")
+
+	failures := func() (lines []string) {
+		for _, h := range hosts {
+			_, text, err := h.Get(t.Context(), "/metrics")
+			testkit.Must(t, err)
+			rejected := regexp.MustCompile(`(?m)^grpc_server_handled_total\{grpc_code="(FailedPrecondition|PermissionDenied|InvalidArgument)".* [1-9]\d*$`)
+			lines = append(lines, rejected.FindAllString(text, -1)...)
+		}
+		return lines
+	}
+	before := failures()
+	said, _ := signer.Kvctl("doctor") // The certificate is a problem.
+	testkit.Contains(t, strings.Join(strings.Fields(said), " "), "user root presents from 127.0.0.1 expires in 47 hours")
+	if after := failures(); !slices.Equal(before, after) || strings.Contains(said, "was not compared") {
+		t.Errorf("the failed requests were %q and are %q\n%s", before, after, said)
+	}
+
+	signer.MustKvctl("client-certificate", "app", "--dir="+dir)
+	client := signer.Client()
+	testkit.Value(client.UserChangePassword(t.Context(), "app", "a long password"))(t)
+	testkit.Value(client.Authenticate(t.Context(), "app", "a long password"))(t)
 }

@@ -13,6 +13,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -39,6 +40,8 @@ type Server struct {
 	TLSDir string
 	// Fleet returns access to the certificates of all members. It is called only if TLSDir is set.
 	Fleet func() pki.Fleet
+	// InUse is pki.Host.InUse. It is called only if TLSDir is set.
+	InUse func() []pki.Use
 }
 
 // An Endpoint is one route of the admin API.
@@ -108,7 +111,7 @@ var ErrNotSigner = errors.New(adminclient.NotSignerPrefix)
 func (s *Server) notSigner(signers []member.Member) error {
 	remedy := `no member with the CA keys is reachable; start one, or run the command on its host if it runs an older kvd; if all are lost, see "kvd cluster create --new-authority"`
 	if signers != nil {
-		remedy = "run the command on the host of " + strings.Join(namesOf(signers), " or ")
+		remedy = "run the command where a signer runs: on " + strings.Join(slices.Sorted(slices.Values(namesOf(signers))), " or ")
 	}
 	if err := s.Keyring.Locked(); err != nil {
 		return fmt.Errorf("%w (%w): %s", ErrNotSigner, err, remedy)

@@ -75,7 +75,8 @@ func (s *Server) rotate(r *http.Request, ca *pki.CA) (any, error) {
 	if wanted.Begin || wanted.Now {
 		s.Logger.Info("CA rotation requested", "now", wanted.Now, "by", listen.UserOf(r))
 	}
-	return ca.Rotation()
+	fleet := s.Fleet()
+	return fleet.Rotation(r.Context(), ca, s.Cluster.Known().Members())
 }
 
 // revoke revokes one client certificate, or all certificates of a user.

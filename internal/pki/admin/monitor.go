@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -31,6 +32,12 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	if err := s.Keyring.Locked(); err != nil {
 		log.Warn("this member cannot unseal the CA keys; it continues to serve but cannot issue certificates", "error", err)
 	}
+	for _, u := range earliest(s.InUse()) {
+		if u.NotAfter.Sub(now) < pki.ExpiryWarningPeriod(u.NotAfter.Sub(u.NotBefore)) {
+			log.LogAttrs(ctx, slog.LevelWarn, "a client uses a certificate that expires soon; renew the certificate if necessary, and restart the application",
+				systemd.Message(systemd.MessageExpires), slog.String("user", u.User), slog.String("remote-addr", u.Address), slog.Time("not-after", u.NotAfter))
+		}
+	}
 	a := s.Keyring.CA()
 	if a == nil {
 		return
@@ -54,16 +61,35 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 }
 
-// collector exports whether this member is a signer, and which client certificate expires next.
-type collector struct {
-	keyring        *pki.Keyring
-	signer, expiry *prometheus.Desc
+// maxClientsNamed limits the log lines and metric series that clients can cause.
+const maxClientsNamed = 10
+
+// earliest returns the first use of each user and address, up to maxClientsNamed.
+func earliest(uses []pki.Use) (first []pki.Use) {
+	for _, u := range uses {
+		sameClient := func(other pki.Use) bool { return other.User == u.User && other.Address == u.Address }
+		if len(first) < maxClientsNamed && !slices.ContainsFunc(first, sameClient) {
+			first = append(first, u)
+		}
+	}
+	return first
 }
 
-// NewCollector returns the collector of the CA's metrics.
-func NewCollector(keyring *pki.Keyring) prometheus.Collector {
+// collector exports whether this member is a signer, and which client certificates expire next.
+type collector struct {
+	keyring                         *pki.Keyring
+	inUse                           func() []pki.Use
+	uses, useExpiry, signer, expiry *prometheus.Desc
+}
+
+// NewCollector returns the collector of the CA's metrics. inUse is pki.Host.InUse.
+func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Collector {
 	return collector{
-		keyring,
+		keyring, inUse,
+		prometheus.NewDesc("kvd_authority_client_certificates_in_use",
+			"Client certificates in use on this member, counted once for each client address.", nil, nil),
+		prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
+			"Unix time at which a client certificate in use on this member expires, for the ten clients with the earliest expiry.", []string{"user", "address"}, nil),
 		prometheus.NewDesc("kvd_authority_signer", "Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
 		prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
 			"Unix time of the earliest expiry among the client certificates that have not been replaced or revoked.", []string{"user"}, nil),
@@ -72,12 +98,19 @@ func NewCollector(keyring *pki.Keyring) prometheus.Collector {
 
 // Describe implements prometheus.Collector.
 func (m collector) Describe(to chan<- *prometheus.Desc) {
+	to <- m.uses
+	to <- m.useExpiry
 	to <- m.signer
 	to <- m.expiry
 }
 
 // Collect implements prometheus.Collector.
 func (m collector) Collect(to chan<- prometheus.Metric) {
+	uses := m.inUse()
+	to <- prometheus.MustNewConstMetric(m.uses, prometheus.GaugeValue, float64(len(uses)))
+	for _, u := range earliest(uses) {
+		to <- prometheus.MustNewConstMetric(m.useExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
+	}
 	a := m.keyring.CA()
 	isSigner := 0.0
 	if a != nil {

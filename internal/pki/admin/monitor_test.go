@@ -23,15 +23,15 @@ func newFiles(t *testing.T) pki.Files {
 }
 
 // watched opens the CA of a data directory, and returns the monitor's warnings and metrics.
-func watched(t *testing.T, files pki.Files, now time.Time) (warnings, metrics string) {
+func watched(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (warnings, metrics string) {
 	t.Helper()
 	var log strings.Builder
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	keyring := testkit.Value(pki.OpenKeyring(pki.Files{Dir: files.Dir}, logger))(t) // without the secret
-	s := &Server{Keyring: keyring, Logger: logger}
+	s := &Server{Keyring: keyring, Logger: logger, InUse: func() []pki.Use { return uses }}
 	s.warn(t.Context(), now, minMembersToShare)
 	registry := prometheus.NewPedanticRegistry()
-	registry.MustRegister(NewCollector(keyring))
+	registry.MustRegister(NewCollector(keyring, s.InUse))
 	families := testkit.Value(registry.Gather())(t)
 	for _, f := range families {
 		for _, metric := range f.GetMetric() {
@@ -52,7 +52,7 @@ func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
 	key, _, err := pki.NewKey()
 	testkit.Must(t, err)
 	made := testkit.Value(a.SignClient(key.Public(), "app", 365*24*time.Hour))(t)
-	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_signer 1\n", made.NotAfter.Unix())
+	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_client_certificates_in_use 0\nkvd_authority_signer 1\n", made.NotAfter.Unix())
 	for left, warned := range map[time.Duration]bool{pki.MaxExpiryWarningPeriod + time.Hour: false, pki.MaxExpiryWarningPeriod - time.Hour: true} {
 		warnings, metrics := watched(t, files, made.NotAfter.Add(-left))
 		if strings.Contains(warnings, "kvctl client-certificate app") != warned || metrics != want {
@@ -65,7 +65,7 @@ func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
 	files := newFiles(t)
 	files.Secret = []byte("32 bytes that would be random...")
 	testkit.Must(t, pki.Create(files, time.Now()))
-	if warnings, metrics := watched(t, files, time.Now()); !strings.Contains(warnings, "cannot unseal the CA keys") || metrics != "kvd_authority_signer 0\n" {
+	if warnings, metrics := watched(t, files, time.Now()); !strings.Contains(warnings, "cannot unseal the CA keys") || metrics != "kvd_authority_client_certificates_in_use 0\nkvd_authority_signer 0\n" {
 		t.Errorf("%s\n%s", warnings, metrics)
 	}
 }
@@ -77,5 +77,19 @@ func TestKeysWithoutASharingPolicyAreWarnedOf(t *testing.T) {
 	testkit.Must(t, files.Write(pki.KeysFile, []byte(strings.Replace(string(text), `"signers": "several",`, "", 1))))
 	if warnings, _ := watched(t, files, time.Now()); !strings.Contains(warnings, "kvctl cluster authority --signers=several") {
 		t.Errorf("it warns of %s", warnings)
+	}
+}
+
+func TestAnyMemberNamesAFewClientsWhoseCertificatesExpire(t *testing.T) {
+	now := time.Now()
+	var uses []pki.Use
+	for i := range 100 { // Each address has two certificates.
+		uses = append(uses, pki.Use{User: "app", Address: fmt.Sprint("10.0.0.", i/2), NotBefore: now.Add(-1000 * time.Hour), NotAfter: now.Add(time.Duration(i) * time.Hour)})
+	}
+	warnings, metrics := watched(t, newFiles(t), now, uses...)
+	testkit.Contains(t, metrics, fmt.Sprintf("in_use_expiry_timestamp_seconds 10.0.0.0 app %d\n", now.Unix()))
+	testkit.Contains(t, warnings, "user=app remote-addr=10.0.0.0")
+	if strings.Count(metrics, "in_use_expiry") != maxClientsNamed || strings.Count(warnings, "\n") != maxClientsNamed {
+		t.Errorf("%s\n%s", warnings, metrics)
 	}
 }

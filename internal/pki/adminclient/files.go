@@ -49,6 +49,11 @@ func MakeOutputDir(dir string) (OutputDir, error) {
 	return OutputDir(path), fileError(err)
 }
 
+func (d OutputDir) has(name string) bool {
+	_, err := os.Stat(d.Path(name))
+	return err == nil
+}
+
 // write atomically writes a file. Only its owner can read a new file.
 func (d OutputDir) write(name string, text []byte) error {
 	return atomicfile.Write(d.Path(name), text, atomicfile.Options{})

@@ -14,6 +14,7 @@ import (
 type ClientFiles struct {
 	Cert, Key, CA string
 	NotAfter      time.Time
+	Renewed       bool // the certificate has replaced a file
 }
 
 // clientCertificate is an issued client certificate. It mirrors pki.ClientCertificate.
@@ -36,6 +37,7 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) 
 	if err != nil {
 		return nil, fileError(err)
 	}
+	renewed := out.has(user + ".crt")
 	issued, err := c.signClient(csr, user, validity)
 	if err != nil {
 		return nil, err
@@ -43,7 +45,7 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) 
 	if err := errors.Join(key.save(), out.write("ca.crt", issued.TrustBundle), out.write(user+".crt", issued.Certificate)); err != nil {
 		return nil, fileError(err)
 	}
-	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(user + ".key"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter}, nil
+	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(user + ".key"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter, Renewed: renewed}, nil
 }
 
 // ErrEncrypt means that systemd-creds failed to encrypt a private key.
@@ -65,6 +67,7 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 	if err := cmd.Run(); err != nil {
 		return nil, fmt.Errorf("%w: %w\n%s", ErrEncrypt, err, strings.TrimSpace(stderr.String()))
 	}
+	renewed := out.has(user + ".crt")
 	issued, err := c.signClient(csr, user, validity)
 	if err != nil {
 		return nil, err
@@ -74,7 +77,7 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 			return nil, fileError(err)
 		}
 	}
-	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(name + ".cred"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter}, nil
+	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(name + ".cred"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter, Renewed: renewed}, nil
 }
 
 // memberCertificates holds a member's certificates and trust bundles, in PEM. It mirrors pki.Certificates.

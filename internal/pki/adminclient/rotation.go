@@ -15,15 +15,23 @@ type Rotation struct {
 	Waiting         string    `json:"waiting"`
 	MembersTrustOld bool      `json:"members"`
 	Users           []string  `json:"programs"`
+	Clients         []Use     `json:"clients"`
+	Unknown         []string  `json:"unknown"`
 	Until           time.Time `json:"until"`
 	ExternalCAs     []string  `json:"elsewhere"`
 }
 
+// Use says that a client has presented a certificate. It mirrors pki.Use.
+type Use struct {
+	User    string        `json:"user"`
+	Address string        `json:"address"`
+	Idle    time.Duration `json:"idle"`
+}
+
 // The values of Rotation.Step that the client acts on.
 const (
-	stepIdle     = ""
-	stepTrustNew = "introducing"
-	stepSignNew  = "replacing"
+	stepIdle    = ""
+	stepSignNew = "replacing"
 )
 
 // An Outcome tells why Rotate stopped following a rotation. With every outcome, the peer ports trust only the new CA.
@@ -35,11 +43,8 @@ const (
 	// AwaitsExternalClients means that the client ports still trust Rotation.ExternalCAs. The cluster does not know
 	// which clients use those CAs, so only a forced rotation drops them.
 	AwaitsExternalClients
-	// AwaitsGracePeriod means that all users have new certificates, and that the client ports trust the old CA until
-	// Rotation.Until.
-	AwaitsGracePeriod
-	// AwaitsUsers means that the client ports trust the old CA until Rotation.Users have new certificates.
-	AwaitsUsers
+	// AwaitsClients means that the client ports trust the old CA because clients may depend on it.
+	AwaitsClients
 )
 
 // ErrInterrupted means that the caller stopped following a rotation. The members continue the rotation.
@@ -67,10 +72,8 @@ func (c Client) Rotate(ctx context.Context, force bool, onWait func(reason strin
 			}
 		case r.Step == stepSignNew && !r.MembersTrustOld && len(r.ExternalCAs) > 0:
 			return AwaitsExternalClients, r, nil
-		case r.Step == stepSignNew && !r.MembersTrustOld && !r.Until.IsZero():
-			return AwaitsGracePeriod, r, nil
-		case r.Step != stepTrustNew && !r.MembersTrustOld && len(r.Users) > 0:
-			return AwaitsUsers, r, nil
+		case r.Step == stepSignNew && !r.MembersTrustOld && r.awaitsClients():
+			return AwaitsClients, r, nil
 		}
 		if r.Waiting != "" && r.Waiting != reported {
 			reported = r.Waiting
@@ -81,4 +84,8 @@ func (c Client) Rotate(ctx context.Context, force bool, onWait func(reason strin
 		}
 	}
 	return 0, r, err
+}
+
+func (r Rotation) awaitsClients() bool {
+	return len(r.Users) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0 || !r.Until.IsZero()
 }

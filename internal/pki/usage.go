@@ -1,0 +1,150 @@
+package pki
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/member"
+)
+
+const (
+	// usageEndpoint is the peer endpoint at which a member reports its clients' certificates.
+	usageEndpoint = "clients"
+	usageTimeout  = 5 * time.Second
+	// maxReportedUses limits a member's report.
+	maxReportedUses = 1000
+	// reconnectTime is how long a client without a connection still counts in warnings.
+	reconnectTime = time.Minute
+	// retryTime replaces reconnectTime for an expired certificate. gRPC retries a failing handshake
+	// about every two minutes.
+	retryTime = 3 * time.Minute
+)
+
+// Use says that a client has presented a certificate to a member.
+type Use struct {
+	User      string        `json:"user"`
+	Address   string        `json:"address"`
+	Serial    string        `json:"serial"`
+	NotBefore time.Time     `json:"begins"`
+	NotAfter  time.Time     `json:"ends"`
+	OldCA     bool          `json:"old,omitempty"`  // the active CA did not issue the certificate
+	Idle      time.Duration `json:"idle,omitempty"` // since the last connection; 0 while one is open
+}
+
+// usage is what one member or all members know about the client certificates in use.
+type usage struct {
+	Uses []Use `json:"uses"`
+	// Observed is the period before now that Uses covers. It is short after a restart.
+	Observed time.Duration `json:"observed"`
+	unknown  []string      // one message for each member that has not reported
+}
+
+// uses returns the certificates that this member's clients have presented. It omits members'
+// certificates, which are renewed automatically. activeCA is the key identifier of the active CA.
+func (h *Host) uses(activeCA []byte) (u usage) {
+	all, observed := h.Uses()
+	u.Observed = observed
+	for _, use := range all {
+		cert := use.Cert
+		if strings.HasPrefix(cert.Subject.CommonName, memberPrefix) {
+			continue
+		}
+		u.Uses = append(u.Uses, Use{
+			User: fmt.Sprintf("%.128s", strings.ToValidUTF8(cert.Subject.CommonName, "?")), Address: use.Client, Idle: use.Idle,
+			Serial: cert.SerialNumber.Text(16), NotBefore: cert.NotBefore, NotAfter: cert.NotAfter,
+			OldCA: !bytes.Equal(cert.AuthorityKeyId, activeCA),
+		})
+	}
+	return u
+}
+
+// report returns the uses for a signer. If there are too many, it keeps those that decide whether a
+// rotation can end: the most recent uses of valid certificates from an old CA.
+func (h *Host) report(activeCA []byte) usage {
+	u, now := h.uses(activeCA), h.clock()
+	rank := func(use Use) int {
+		if use.OldCA && now.Before(use.NotAfter) {
+			return 0
+		}
+		return 1
+	}
+	slices.SortFunc(u.Uses, func(a, b Use) int { return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Idle, b.Idle)) })
+	if len(u.Uses) > maxReportedUses {
+		if omitted := u.Uses[maxReportedUses]; rank(omitted) == 0 {
+			u.Observed = min(u.Observed, omitted.Idle)
+		}
+		u.Uses = u.Uses[:maxReportedUses]
+	}
+	return u
+}
+
+// InUse returns the client certificates in use on this member, earliest expiry first.
+func (h *Host) InUse() []Use {
+	uses := recent(h.uses(nil).Uses, h.clock())
+	slices.SortStableFunc(uses, func(a, b Use) int { return a.NotAfter.Compare(b.NotAfter) })
+	return uses
+}
+
+// recent returns the distinct uses by clients that are connected or about to reconnect.
+func recent(all []Use, now time.Time) []Use {
+	return slices.DeleteFunc(distinct(all), func(u Use) bool {
+		return u.Idle > retryTime || u.Idle > reconnectTime && now.Before(u.NotAfter)
+	})
+}
+
+// distinct returns the latest use of each certificate from each address, sorted by user and address.
+// It omits a past use if that user is now connected from that address with a newer certificate.
+func distinct(all []Use) []Use {
+	type client struct{ user, address string }
+	newest := map[client]time.Time{}
+	for _, u := range all {
+		if c := (client{u.User, u.Address}); u.Idle == 0 && u.NotBefore.After(newest[c]) {
+			newest[c] = u.NotBefore
+		}
+	}
+	all = slices.DeleteFunc(slices.Clone(all), func(u Use) bool {
+		return u.Idle > 0 && u.NotBefore.Before(newest[client{u.User, u.Address}])
+	})
+	slices.SortFunc(all, func(a, b Use) int {
+		return cmp.Or(cmp.Compare(a.User, b.User), cmp.Compare(a.Address, b.Address), cmp.Compare(a.Serial, b.Serial), cmp.Compare(a.Idle, b.Idle))
+	})
+	return slices.CompactFunc(all, func(a, b Use) bool { return a.Serial == b.Serial && a.Address == b.Address })
+}
+
+// usage asks all members concurrently which certificates their clients use.
+func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
+	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
+	defer cancel()
+	activeCA := k.clients.active().cert.SubjectKeyId
+	reports, errs := make([]usage, len(all)), make([]error, len(all))
+	var requests sync.WaitGroup
+	for i, m := range all {
+		if m.ID == f.Self {
+			reports[i] = f.Host.report(activeCA)
+			continue
+		}
+		requests.Go(func() { reports[i], errs[i] = CallPeer[usage](ctx, f.Remote, m.PeerURLs, usageEndpoint, activeCA) })
+	}
+	requests.Wait()
+	total := usage{Observed: maxClientGrace}
+	for i, m := range all {
+		name := cmp.Or(m.Name, m.ID.String())
+		switch err := errs[i]; {
+		case errors.Is(err, errors.ErrUnsupported):
+			total.unknown = append(total.unknown, fmt.Sprintf("member %s runs etcd or an older kvd, which does not report its clients", name))
+		case err != nil:
+			total.unknown = append(total.unknown, fmt.Sprintf("member %s did not report its clients: %v", name, err))
+		default:
+			total.Uses = append(total.Uses, reports[i].Uses...)
+			total.Observed = min(total.Observed, reports[i].Observed)
+		}
+	}
+	return total
+}
