@@ -75,8 +75,9 @@ type node struct {
 	ended    chan struct{}
 }
 
-// newNode configures a node. Store is where Patroni finds its store of keys.
-func newNode(t *testing.T, p programs, name string, store map[string]any) *node {
+// newNode configures a node. Store is where Patroni finds its store of keys, and ttl is the
+// lifetime of its leader lock in seconds.
+func newNode(t *testing.T, p programs, name string, store map[string]any, ttl int) *node {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "kvd-patroni-") //nolint:usetesting // into the test's own only its user may look
 	testkit.Must(t, err)
@@ -98,9 +99,8 @@ func newNode(t *testing.T, p programs, name string, store map[string]any) *node 
 		"scope": "kvd", "name": name, "etcd3": store,
 		"restapi": map[string]any{"listen": n.web, "connect_address": n.web},
 		"bootstrap": map[string]any{
-			// Short, but not the least that Patroni takes: on a busy machine a leader would lose its lock.
 			"dcs": map[string]any{
-				"ttl": 11, "loop_wait": 1, "retry_timeout": 5,
+				"ttl": ttl, "loop_wait": 1, "retry_timeout": (ttl - 1) / 2,
 				"postgresql": map[string]any{"use_pg_rewind": true},
 			},
 			"initdb": []any{"data-checksums", "no-sync", map[string]any{"encoding": "UTF8"}, map[string]any{"locale": "C"}},

@@ -35,7 +35,8 @@ func TestPatroniFailsOver(t *testing.T) {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
 			where, members := store(t)
-			old, next := newNode(t, programs, "a", where), newNode(t, programs, "b", where)
+			const ttl = 11 // Patroni accepts less, but on a busy machine a leader would then lose its lock.
+			old, next := newNode(t, programs, "a", where, ttl), newNode(t, programs, "b", where, ttl)
 			began := time.Now()
 			lap := func(what string) {
 				t.Logf("%s after %.1f s", what, time.Since(began).Seconds())
