@@ -99,8 +99,9 @@ func newSite(t *testing.T) *site {
 		signer.MustKvctl("role", "grant-permission", user, "readwrite", "--prefix", prefix)
 	}
 	s.issue("--ttl=240h") // doctor warns of these certificates.
-	const password = "a password for the JSON API"
-	testkit.Value(signer.Client().UserChangePassword(t.Context(), "patroni", password))(t)
+	const password = "a-password-for-the-JSON-API"
+	s.run("sh", "-c", `echo "$1" | "$2" --endpoints="$3" --command-timeout=1m user passwd patroni --interactive=false`,
+		"sh", password, oracle.Kvctl(t).Path, "unix://"+signer.Socket())
 	for user := range prefixes {
 		if as := s.programs.as; as != nil {
 			s.run("chown", "-R", fmt.Sprint(as.Uid, ":", as.Gid), filepath.Join(dir, user))

@@ -16,6 +16,8 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"kvd/internal/testkit"
 )
 
@@ -173,7 +175,8 @@ func TestDoctorNamesAReplacedCertificateInUseAndCausesNoFailedRequest(t *testing
 	}
 
 	signer.MustKvctl("client-certificate", "app", "--dir="+dir)
-	client := signer.Client()
-	testkit.Value(client.UserChangePassword(t.Context(), "app", "a long password"))(t)
-	testkit.Value(client.Authenticate(t.Context(), "app", "a long password"))(t)
+	users := pb.NewAuthClient(signer.Dial())
+	const password = "a long password"
+	testkit.Value(users.UserChangePassword(t.Context(), &pb.AuthUserChangePasswordRequest{Name: "app", Password: password}))(t)
+	testkit.Value(users.Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "app", Password: password}))(t)
 }
