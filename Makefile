@@ -149,7 +149,7 @@ test-e2e: build oracle etcd34 etcd35 releases ## run the fault-injection, mixed-
 APPLICATIONS := test/.cache/applications
 .PHONY: test-applications
 test-applications: build ## run Patroni, CoreDNS and a Node.js client through a renewal and a CA rotation; needs micromamba and npm
-	command -v patroni
+	command -v patroni && /usr/bin/python3 -c 'import idna'
 	test -d $(APPLICATIONS)/coredns || micromamba create -y -p $(abspath $(APPLICATIONS))/coredns -c conda-forge coredns=1.8.4
 	test -d $(APPLICATIONS)/node || npm install --ignore-scripts --prefix $(APPLICATIONS)/node etcd3@1.1.2
 	cd test && $(BUILT) KVD_TEST_APPLICATIONS=$(abspath $(APPLICATIONS)) $(GO) test -count=1 -timeout 20m -v -run '^TestApplications' ./patroni
