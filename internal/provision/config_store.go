@@ -112,14 +112,15 @@ const versionGuardText = `# Written by "kvd cluster". kvd 1.11 and earlier do no
 Environment=` + config.DropInVariable + "=true\n"
 
 // versionGuard returns the path of the systemd drop-in that keeps older versions from starting the
-// member. It returns "" if no packaged unit reads the configuration.
+// member. It returns "" if no packaged unit reads the configuration. The name must be one that no
+// administrator would choose, because the commands trust the file and delete it.
 func (f *configFile) versionGuard() string {
 	const unitDir = "/etc/systemd/system"
 	service, packaged := units.ServiceOf(f.path)
 	if !packaged || !exists(unitDir) {
 		return ""
 	}
-	return filepath.Join(unitDir, service.Name()+".service.d", "cluster.conf")
+	return filepath.Join(unitDir, service.Name()+".service.d", "needs-kvd-1.12.conf")
 }
 
 // makeDir durably creates a directory that every user can list, unless it exists.
