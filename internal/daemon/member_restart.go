@@ -47,10 +47,10 @@ func scheduleRestarts(ctx context.Context, requests <-chan os.Signal, c *restart
 	}
 }
 
-// mayStop reports whether the member may exit in order to be restarted. A member that is serving takes
-// the restart lock for that.
+// mayStop reports whether the member may exit in order to be restarted. A member that has begun to
+// serve asks the coordinator even while it has no leader, because an election is not a loss of quorum.
 func (m *memberRole) mayStop(ctx context.Context) bool {
-	isServing := m.prepared.Load() && m.api.CaughtUp() && m.replica.Status().Leader != 0
+	isServing := m.prepared.Load() && m.api.CaughtUp()
 	return !isServing || m.restarts.MayStop(ctx, true).Granted
 }
 
