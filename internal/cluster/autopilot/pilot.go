@@ -38,7 +38,7 @@ type Dependencies struct {
 	Changer  replace.Changer // for a member that is not the leader
 	// PinLeader calls Pilot.Pin on another member.
 	PinLeader func(ctx context.Context, m member.Member, leader member.ID) error
-	// VerifyCopy returns an error unless a quorum of the voters has the same data as a learner.
+	// VerifyCopy returns an error unless a learner's data allows its promotion; see maintenance.Manager.VerifyCopy.
 	VerifyCopy func(ctx context.Context, learner member.ID) error
 	// Undersized reports whether this member is a learner whose quotas are too small for the data.
 	Undersized func() bool
