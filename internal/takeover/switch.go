@@ -229,7 +229,8 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 	}
 	stopAgain := func(why error) error {
 		_, err := units.Systemctl(ctx, "stop", "--job-mode=ignore-dependencies", unit)
-		return errors.Join(fmt.Errorf("%s was stopped again, and any write that it accepted is not in the cluster: %w", s, why), err)
+		held := c.stop(ctx, r, s) // Without the holds, the next boot would start it on the same wrong data.
+		return errors.Join(fmt.Errorf("%s was stopped again, and any write that it accepted is not in the cluster: %w", s, why), err, held)
 	}
 	if s == etcd {
 		if err := r.checkNewProcess(ctx); err != nil {
