@@ -8,7 +8,6 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/member"
 	"kvd/internal/pki"
 )
 
@@ -17,18 +16,17 @@ import (
 const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' ('kvd cluster create' if this is the only member); the data is kept"
 
 // OpenCopy opens a copy of the member's data directory as a start would, but contacts no peer. It
-// returns the members that the copy lists, and whether authentication is enabled in it.
-// The WAL must be in its default place within dir.
-func OpenCopy(ctx context.Context, c *config.Config, dir string) (members []member.Member, authEnabled bool, err error) {
+// reports whether authentication is enabled in the copy. The WAL must be in its default place within dir.
+func OpenCopy(ctx context.Context, c *config.Config, dir string) (authEnabled bool, err error) {
 	o := identityOptions(c)
 	o.DataDir, o.WALDir = dir, ""
 	o.Store.NoSync, o.Log.NoSync = true, true
 	o.Machine = (&settings{config: c}).machineOptions()
 	opened, err := bootstrap.Open(ctx, o)
 	if err != nil {
-		return nil, false, err
+		return false, err
 	}
-	return opened.Machine.Members().Members(), opened.Machine.View().Users.Enabled(), opened.Close()
+	return opened.Machine.View().Users.Enabled(), opened.Close()
 }
 
 // lostSettings returns a warning if the data directory was set up by "kvd cluster" but the

@@ -81,6 +81,10 @@ func (c command) exclusively(f func(*record) error) error {
 		return err
 	}
 	defer lock.Release() //nolint:errcheck // the process is about to exit
+
+	if err := os.RemoveAll(trialDir); err != nil { // A command that was killed may have left it.
+		return err
+	}
 	r, err := readRecord()
 	if err != nil {
 		return err

@@ -10,11 +10,9 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/daemon"
-	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
@@ -30,9 +28,6 @@ func (p *plan) checkCopy(ctx context.Context, c command) error {
 	if !exists(stateDir) {
 		defer os.Remove(stateDir) //nolint:errcheck // an empty directory does no harm
 	}
-	if err := os.RemoveAll(trialDir); err != nil { // An interrupted command may have left it.
-		return err
-	}
 	defer os.RemoveAll(trialDir) //nolint:errcheck // the next command removes it
 	save := func(path string) error { return p.cluster.saveSnapshot(ctx, c, path) }
 	if c.Offline { // etcd may have no quorum, which a login requires.
@@ -43,29 +38,12 @@ func (p *plan) checkCopy(ctx context.Context, c command) error {
 	if err := copyMember(pathsOf(p.config), trialDir, save); err != nil {
 		return fmt.Errorf("copy the data: %w", err)
 	}
-	members, authEnabled, err := daemon.OpenCopy(ctx, p.config, trialDir)
+	authEnabled, err := daemon.OpenCopy(ctx, p.config, trialDir)
 	if err != nil {
 		return fmt.Errorf("kvd would not start on a copy of the data in %s: %w", p.config.Member.DataDir, err)
 	}
-	if got, want := describe(members), describe(p.cluster.members); got != want {
-		return fmt.Errorf("kvd would find the members %s in the data, but the cluster has %s; make sure that all members run, and try again", got, want)
-	}
 	p.noteClientChanges(authEnabled)
 	return nil
-}
-
-// describe lists the members' IDs and roles.
-func describe(members []member.Member) string {
-	var all []string
-	for _, m := range members {
-		text := m.ID.String()
-		if m.Learner {
-			text += " (learner)"
-		}
-		all = append(all, text)
-	}
-	slices.Sort(all)
-	return strings.Join(all, ", ")
 }
 
 // copyMember copies a running member to the data directory dir. The callback saves a snapshot of the

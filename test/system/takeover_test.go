@@ -204,6 +204,7 @@ func TestTakeoverOfAWrapperNeverLeavesEtcdOnOtherData(t *testing.T) {
 	h.expectTakeoverFailure("--rollback --yes", "nothing was changed", "/etc/start-etcd has changed")
 	h.run("cp /var/lib/kvd-takeover/originals/etc/start-etcd /etc && echo ETCD_DATA_DIR=/var/lib/etcd/other >/etc/more-settings && systemctl stop kvd")
 	h.expectTakeoverFailure("--rollback --yes", "etcd was stopped again", "does not use /var/lib/etcd/default")
+	h.try("systemctl start etcd")
 	h.expectFailure(1, "pgrep -ax etcd")
 
 	h.run(": >/etc/more-settings")
@@ -496,6 +497,9 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 	one := all[0]
 	c.runConcurrently("systemctl start etcd")
 	const etcdctl = "etcdctl --dial-timeout=60s --command-timeout=60s "
+	// Until the first write, the database of etcd 3.4 includes no entry, not even those that add the members.
+	one.waitFor("curl -fsS http://127.0.0.1:2379/version", `"etcdcluster":"3.4.`)
+	one.expect("kvd takeover --offline --dry-run", "All checks passed")
 	for _, command := range []string{
 		"put private hidden", "put load/greeting hello",
 		"user add root:secret", "role add root", "user grant-role root root",
