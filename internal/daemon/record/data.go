@@ -72,13 +72,22 @@ func (r record) checkData(c *config.Config) error {
 // hasSuccessor reports whether paths hold something that is at least as recent as the recorded data:
 // that data after a move, a restored backup, or a new member that a command has prepared.
 func (r record) hasSuccessor(paths bootstrap.Paths) bool {
-	isRecent := func(t time.Time) bool {
-		if t.Nanosecond() == 0 { // Tools such as tar keep only whole seconds.
-			t = t.Add(time.Second - 1)
-		}
-		return !t.Before(r.Written)
+	// A copy must also have the writes since the last start. A restored backup is meant to discard them.
+	isRestored := !exists(paths.Own)
+	hasAllWrites := isAsRecent(lastWrite(paths.Log), lastWrite(r.WAL.Path))
+	if hasData(paths) && isAsRecent(lastWrite(paths.Log), r.Written) && (hasAllWrites || isRestored) {
+		return true
 	}
-	return hasData(paths) && isRecent(lastWrite(paths)) || isRecent(modified(filepath.Join(paths.Data, bootstrap.RejoinFile)))
+	return isAsRecent(modified(filepath.Join(paths.Data, bootstrap.RejoinFile)), r.Written)
+}
+
+// isAsRecent reports whether the modification time t is not before the original, which a copy may
+// have rounded down.
+func isAsRecent(t, original time.Time) bool {
+	if t.Nanosecond() == 0 { // Tools such as tar keep only whole seconds.
+		return !t.Before(original.Truncate(time.Second))
+	}
+	return !t.Before(original.Truncate(time.Microsecond))
 }
 
 // describe says what a start with the configuration c would find.
@@ -90,16 +99,16 @@ func describe(c *config.Config) string {
 	if !hasData(paths) {
 		return where + " holds no member"
 	}
-	return where + " holds older data, last written at " + lastWrite(paths).Format(time.RFC3339)
+	return where + " holds older data, last written at " + lastWrite(paths.Log).Format(time.RFC3339)
 }
 
 func hasData(paths bootstrap.Paths) bool {
 	return exists(paths.Database) && wal.Exists(paths.Log)
 }
 
-// lastWrite returns the modification time of the last WAL segment, or the zero time if there is none.
-func lastWrite(paths bootstrap.Paths) time.Time {
-	segments, err := vfs.Glob(filepath.Join(paths.Log, "*.wal"))
+// lastWrite returns the modification time of the last WAL segment in dir, or the zero time if there is none.
+func lastWrite(dir string) time.Time {
+	segments, err := vfs.Glob(filepath.Join(dir, "*.wal"))
 	if err != nil || len(segments) == 0 {
 		return time.Time{}
 	}

@@ -54,7 +54,7 @@ func Save(dir string, c *config.Config, kind datadir.Kind) error {
 		r.DataDir = placeOf(paths.Data).Path
 		r.Database = placeOf(paths.Database)
 		r.WAL = placeOf(paths.Log)
-		r.Written = lastWrite(paths)
+		r.Written = lastWrite(paths.Log)
 	}
 	text, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {

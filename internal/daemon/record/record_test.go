@@ -92,7 +92,7 @@ func TestAStartMustNotLeaveDataOrTLSBehind(t *testing.T) {
 		"restored in place": {"", func(h *host) { h.remove("kvd"); h.createData(written.Add(-time.Hour)) }, ""},
 		"moved":             {"", func(h *host) { h.move("kvd", "disk"); h.configure(elsewhere) }, ""},
 		"wiped and moved":   {"", func(h *host) { h.remove("kvd"); h.configure(elsewhere) }, ""},
-		"copied":            {"", func(h *host) { h.configure(elsewhere); h.createData(written) }, ""},
+		"copied":            {"", func(h *host) { h.configure(elsewhere); h.createData(written); h.write("disk/member/kvd/origin", "") }, ""},
 		"copied with tar":   {"", func(h *host) { h.configure(elsewhere); h.createData(written.Truncate(time.Second)) }, ""},
 		"prepared to rejoin": {"", func(h *host) {
 			h.configure(elsewhere)
@@ -101,6 +101,19 @@ func TestAStartMustNotLeaveDataOrTLSBehind(t *testing.T) {
 		"another data-dir": {"", func(h *host) { h.configure(elsewhere) }, "kvd, which still exists; now data-dir ROOT/disk holds no member"},
 		"another wal-dir":  {"", func(h *host) { h.configure(`wal-dir = "ROOT/wal"`) }, "with wal-dir ROOT/wal holds no member"},
 		"an older copy":    {"", func(h *host) { h.configure(elsewhere); h.createData(written.Add(-time.Millisecond)) }, "holds older data"},
+		"a copy of the running member": {"", func(h *host) {
+			h.remove("kvd")
+			h.createData(written.Add(time.Hour))
+			h.configure(elsewhere)
+			h.createData(written.Add(time.Minute))
+			h.write("disk/member/kvd/origin", "")
+		}, "holds older data"},
+		"restored beside the running member": {"", func(h *host) {
+			h.remove("kvd")
+			h.createData(written.Add(time.Hour))
+			h.configure(elsewhere)
+			h.createData(written.Add(time.Minute))
+		}, ""},
 		"a link in its place": {"", func(h *host) {
 			h.move("kvd", "disk")
 			testkit.Must(h.t, os.Symlink("disk", h.path("kvd")))
