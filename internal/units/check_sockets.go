@@ -118,7 +118,7 @@ func (s Service) checkRestrictions(ctx context.Context) error {
 			faults = append(faults, config.Fault{
 				Source:  name,
 				Problem: fmt.Sprintf("the socket would bypass the network restrictions of %s", s.unit()),
-				Suggestion: fmt.Sprintf("disable the socket, or run 'systemctl edit %s' and add these lines: [Socket], %s",
+				Suggestion: fmt.Sprintf("run 'systemctl disable --now %s', or run 'systemctl edit %[1]s' and add these lines: [Socket], %s",
 					name, strings.Join(lines, ", ")),
 			})
 		}
