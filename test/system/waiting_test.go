@@ -15,7 +15,8 @@ func TestAMinimalHostIsNotHeldUp(t *testing.T) {
 		h.waitFor("systemctl is-active multi-user.target kvd || true", "active\nactivating")
 	})
 	h.step("localhost needs no file", func() {
-		h.run("systemctl stop kvd; rm -r /var/lib/kvd/*; cp -p default.toml /etc/kvd/kvd.toml; systemctl start kvd")
+		h.run("systemctl stop kvd; rm -r /var/lib/kvd/* /var/lib/kvd-rejoin/service.json")
+		h.run("cp -p default.toml /etc/kvd/kvd.toml; systemctl start kvd")
 		h.expect("kvctl --endpoints=localhost:2379 put greeting hello", "OK")
 	})
 }
