@@ -69,6 +69,10 @@ func Save(dir string, c *config.Config, kind datadir.Kind) error {
 // Check returns an error if the service whose record is in dir must not start with the configuration
 // c. It changes nothing.
 func Check(dir string, c *config.Config) error {
+	// An instance cannot keep a record below the directory of a kvd.service that runs as another user.
+	if _, err := os.Stat(dir); errors.Is(err, fs.ErrPermission) {
+		return checkUnconfigured(dir, c)
+	}
 	r, err := read(dir)
 	if err != nil && !hasData(pathsOf(c)) { // An unreadable record does not stop a member that has its data.
 		return err

@@ -175,6 +175,22 @@ func TestAProxyWithoutItsSettingsDoesNotBecomeAMember(t *testing.T) {
 	testkit.Contains(t, fmt.Sprint(h.check()), "with proxy from the environment")
 }
 
+func TestTLSIsNotLostWithOneOfSeveralEnvironmentFiles(t *testing.T) {
+	h := newHost(t)
+	h.configure("")
+	h.createData(time.Now())
+	const other = "KVD_LOG_LEVEL=debug"
+	h.environ = []string{
+		other, "KVD_LISTEN_CLIENT_URLS=https://localhost:2379", "KVD_ADVERTISE_CLIENT_URLS=https://localhost:2379",
+		"KVD_CERT_FILE=/c.crt", "KVD_KEY_FILE=/c.key",
+	}
+	testkit.Must(t, Save(h.path("kvd-rejoin"), h.config(), datadir.Member))
+	h.environ = []string{other}
+	testkit.Contains(t, fmt.Sprint(h.check()), "weaker TLS")
+	h.environ = []string{other, "KVD_LISTEN_CLIENT_URLS=http://localhost:2379", "KVD_ADVERTISE_CLIENT_URLS=http://localhost:2379"}
+	testkit.Must(t, h.check())
+}
+
 func TestAHostThatAnOlderVersionSetUpNeedsItsSettings(t *testing.T) {
 	for file, want := range map[string]string{
 		"kvd-takeover/takeover.json": "'kvd takeover' has run on this host",

@@ -64,6 +64,12 @@ func (r record) checkSettings(c *config.Config) error {
 	for _, option := range identityOptions() {
 		kept[option] = c.Given(option) || hasData(pathsOf(c))
 	}
+	// The environment can come from several files, so the loss of one of them leaves other variables.
+	for _, option := range []string{"listen-client-urls", "listen-peer-urls"} {
+		if r.Sources[option] == config.SourceEnvironment && !c.Given(option) {
+			sources = slices.DeleteFunc(sources, func(source string) bool { return source == config.SourceEnvironment })
+		}
+	}
 	var lost, gone []string
 	effect := "it would start without data, as a new cluster"
 	for _, option := range slices.Sorted(maps.Keys(r.Sources)) {
