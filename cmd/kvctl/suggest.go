@@ -58,7 +58,9 @@ func (w connectionWords) addTo(message string) string {
 		start, end, name := at[2], at[3], message[at[4]:at[5]]
 		isLocal := strings.HasSuffix(message[:start], "sudo ") || slices.Contains([]string{"options", "ui", "client-certificate"}, name)
 		isSubject := message[:start] == "Error: " // as in "kvctl defrag takes no arguments"
-		if isLocal || isSubject || commandOf([]string{name}) == "" {
+		// The flags would send "kvctl defrag on each member's host" to the same member every time.
+		namesHost := regexp.MustCompile(`^[a-z -]*"? on `).MatchString(message[end:])
+		if isLocal || isSubject || namesHost || commandOf([]string{name}) == "" {
 			continue
 		}
 		command, _, _ := strings.Cut(message[end:], "kvctl ")

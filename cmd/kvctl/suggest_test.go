@@ -37,6 +37,8 @@ func TestOnlyCommandsForTheClusterGetTheConnectionFlags(t *testing.T) {
 	w := connectionWords{flags: []string{"--endpoints=a:1", "--cacert=ca"}}
 	for message, want := range map[string]string{
 		`so kvctl did not log in; run "sudo kvctl status" or "kvctl options"`: "",
+		`kvctl endpoint hashkv on each member's host, or "kvctl doctor" on b`: "",
+		`kvctl cluster invite, then kvd cluster join TOKEN on the host`:       `kvctl --endpoints=a:1 --cacert=ca cluster invite, then kvd cluster join TOKEN on the host`,
 		`kvctl compaction 7; then kvctl defrag --endpoints=b:1`:               `kvctl --endpoints=a:1 --cacert=ca compaction 7; then kvctl --cacert=ca defrag --endpoints=b:1`,
 		unsavedHint("-k\xff", &keyspace.UnsavedError{File: "/f", Lease: 10}): `see the changes with "kvctl --endpoints=a:1 --cacert=ca history --diff -- $'-k\xff'", ` +
 			`save with "kvctl --endpoints=a:1 --cacert=ca put --file /f --lease a -- $'-k\xff'", and then delete the file`,
