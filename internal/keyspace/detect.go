@@ -56,7 +56,7 @@ func detect(from io.Reader) (_ format, whole io.Reader, first map[string]json.Ra
 		if decoder.Decode(&value) != nil {
 			break
 		}
-		if name == "header" && value[0] == '{' {
+		if name == "header" && value[0] == '{' && first["key"] == nil {
 			return etcdctlFormat, whole, nil
 		}
 		first[strings.ToLower(name)] = value // encoding/json ignores the case of field names.

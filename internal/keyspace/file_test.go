@@ -84,6 +84,13 @@ func TestHandwrittenFormatsReadTheSameHoweverTheyWereSaved(t *testing.T) {
 	}
 }
 
+func TestAnEntryMayHaveAFieldNamedHeader(t *testing.T) {
+	got, err := contents(`{"key": "a", "value": "1", "header": {}}`, Rename{})
+	if err != nil || !slices.Equal(got, []string{"a=1"}) {
+		t.Errorf("%q, %v", got, err)
+	}
+}
+
 func TestAFlatObjectMayUseTheFieldNamesOfOtherFormats(t *testing.T) {
 	got, err := contents(`{"header": "h", "kvs": "k", "count": 2, "format": "json", "value": true}`, Rename{})
 	if err != nil || !slices.Equal(got, []string{"count=2", "format=json", "header=h", "kvs=k", "value=true"}) {
