@@ -304,3 +304,39 @@ func FuzzTokens(f *testing.F) {
 		}
 	})
 }
+
+func TestOnlyAUseExtendsATokenOnOtherMembers(t *testing.T) {
+	const ttl = time.Minute
+	now := time.Unix(1_800_000_000, 0)
+	member := func() *Simple { return NewSimple(ttl, func() time.Time { return now }) }
+	key, scope := []byte("key"), []byte("cluster and password")
+	c, _ := ReadClaim(SignedPrefix(key, scope, "ann", now))
+	a, b := member(), member()
+	a.RecordUse(c, key, scope)
+	first := a.ExportUses(key)
+
+	later := append([]byte(nil), first...)
+	later[len(later)-3]++
+	for _, bad := range [][]byte{nil, first[:3], first[:len(first)-1], later, a.EncodeUses(), a.ExportUses([]byte("other"))} {
+		b.ImportUses(key, bad)
+		if b.InUse(c, key, scope) {
+			t.Fatalf("accepted the record %x", bad)
+		}
+	}
+
+	now = now.Add(ttl / 2)
+	a.RecordUse(c, key, scope)
+	for step := range 8 {
+		b.ImportUses(key, a.ExportUses(key))
+		b.ImportUses(key, first)
+		a.ImportUses(key, b.ExportUses(key))
+		want := step < 4
+		if a.InUse(c, key, scope) != want || b.InUse(c, key, scope) != want {
+			t.Errorf("%d quarters of a TTL after the last use: want in use %v on both members", step, want)
+		}
+		if b.InUse(c, key, []byte("cluster and new password")) {
+			t.Error("the token outlived its password")
+		}
+		now = now.Add(ttl / 4)
+	}
+}

@@ -1,6 +1,7 @@
 package credential
 
 import (
+	"crypto/hmac"
 	"encoding/binary"
 	"maps"
 	"slices"
@@ -8,12 +9,13 @@ import (
 	"time"
 )
 
-// inUse records which signed tokens are in use on this member. It outlives the token table, which a
+// inUse records which signed tokens are in use on any member. It outlives the token table, which a
 // restart or a snapshot empties.
 //
 // A token is recorded under a fingerprint: a MAC with the same inputs as a signature. A new password
 // or the loss of the key changes the fingerprint, so the record needs no revocation, and cannot miss
-// one. A fingerprint does not reveal its token, so the record can be stored on disk.
+// one. A fingerprint does not reveal its token, so the record can be stored on disk and sent to
+// other members.
 type inUse struct {
 	mu      sync.RWMutex
 	expires map[fingerprint]time.Duration // after Simple.began
@@ -34,7 +36,8 @@ func (s *Simple) RecordUse(c Claim, key, scope []byte) {
 	}
 }
 
-// InUse reports whether RecordUse was called with the same arguments within the last TTL.
+// InUse reports whether RecordUse was called with the same arguments within the last TTL, here or in
+// a record that has been loaded.
 func (s *Simple) InUse(c Claim, key, scope []byte) bool {
 	return s.inUse.expiry(c.fingerprint(key, scope)) > max(s.now().Sub(s.began), 0)
 }
@@ -46,12 +49,15 @@ func (u *inUse) expiry(id fingerprint) time.Duration {
 	return u.expires[id]
 }
 
-// extend sets a token's expiry. If the record is full, it evicts an arbitrary token.
+// extend moves a token's expiry, but never back. If the record is full, it evicts an arbitrary token.
 func (u *inUse) extend(id fingerprint, expires time.Duration) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.expires == nil {
 		u.expires = map[fingerprint]time.Duration{}
+	}
+	if expires <= u.expires[id] {
+		return
 	}
 	delete(u.expires, id)
 	for other := range u.expires {
@@ -80,7 +86,7 @@ func (s *Simple) EncodeUses() (encoded []byte) {
 	return encoded
 }
 
-// LoadUses adds the uses that an earlier process has encoded. A token expires after one TTL at the
+// LoadUses adds the uses that EncodeUses has returned. A token expires after one TTL at the
 // latest, even if the clock was set back or the TTL was reduced.
 func (s *Simple) LoadUses(encoded []byte) {
 	now := s.now()
@@ -89,5 +95,22 @@ func (s *Simple) LoadUses(encoded []byte) {
 		if left := expires.Sub(now); left > 0 {
 			s.inUse.extend(fingerprint(encoded), now.Sub(s.began)+min(left, s.ttl))
 		}
+	}
+}
+
+// usesScope is shorter than the scope of any token, so the MAC of a record is valid for nothing else.
+const usesScope = "uses"
+
+// ExportUses returns the record of use for ImportUses on another member, signed with a token key.
+func (s *Simple) ExportUses(key []byte) []byte {
+	encoded := s.EncodeUses()
+	return append(sign(key, []byte(usesScope), encoded), encoded...)
+}
+
+// ImportUses adds the uses in another member's record, and ignores a record that key has not signed.
+// Expiries are absolute times, so a record that is replayed or passed back extends no token.
+func (s *Simple) ImportUses(key, signed []byte) {
+	if len(signed) >= macSize && hmac.Equal(signed[:macSize], sign(key, []byte(usesScope), signed[macSize:])) {
+		s.LoadUses(signed[macSize:])
 	}
 }

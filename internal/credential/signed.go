@@ -68,7 +68,7 @@ func (c Claim) SignedBy(key, scope []byte) bool {
 }
 
 // Fresh reports whether a token that was created at the given time is still within its initial TTL.
-// Use extends the TTL, but only on the member where the token was used.
+// After that, the token is valid only while it is InUse.
 func (s *Simple) Fresh(made time.Time) bool {
 	now := s.now()
 	return now.Before(made.Add(s.ttl)) && !made.After(now.Add(clockSkew))

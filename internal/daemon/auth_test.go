@@ -164,3 +164,23 @@ func TestTheTokensInUseAreSavedAtShutdownAndLoadedAtStartup(t *testing.T) {
 		s.stop(func(string) {})
 	}
 }
+
+func TestATokenInUseIsValidOnTheOtherMembers(t *testing.T) {
+	t.Parallel()
+	const ttl = 10 * time.Second
+	all := clusterOf(t, 2, "http", "--bcrypt-cost=4", "--auth-token-ttl=10", "--election-timeout=5000")
+	serving, other := dialRPC(t, all[0].client(t)), dialRPC(t, all[1].client(t))
+	read := func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
+		return err
+	}
+	usersOf(t, serving)
+	idle, used := logIn(t, serving, "ann", "annpw"), logIn(t, serving, "ann", "annpw")
+	testkit.Must(t, read(used, other)) // The other member has applied both logins.
+	for end := time.Now().Add(ttl + time.Second); time.Now().Before(end); time.Sleep(ttl / 50) {
+		testkit.Must(t, read(used, serving))
+	}
+	testkit.Must(t, all[0].stop(t))
+	testkit.Must(t, read(used, other))
+	wantStatus(t, "an idle token", read(idle, other), codes.Unauthenticated, badToken)
+}

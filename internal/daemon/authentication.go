@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"sync"
 	"time"
 
 	"kvd/internal/api"
@@ -79,4 +80,54 @@ func (a authentication) keepTokensInUse(s *services, dir string, log *slog.Logge
 		save()
 		return nil
 	})
+}
+
+// tokenKey returns the newest token key, or nil if this member has none or uses no simple tokens.
+func (m *memberRole) tokenKey() []byte {
+	keys := m.replica.View().Users.TokenKeys()
+	if len(keys) == 0 || m.auth.tokens.Simple == nil {
+		return nil
+	}
+	return keys[0].Secret[:]
+}
+
+func (m *memberRole) exportTokensInUse() []byte {
+	key := m.tokenKey()
+	if key == nil {
+		return nil
+	}
+	return m.auth.tokens.Simple.ExportUses(key)
+}
+
+// maxTokenExchangeInterval limits how long a member that has joined or returned rejects tokens that
+// are in use elsewhere.
+const maxTokenExchangeInterval = 10 * time.Second
+
+// importTokensInUse fetches the other members' records of the tokens in use, at once and then
+// periodically. Asking only when an unknown token arrives would be too late, because the member that
+// served it may be down by then. A failure is not reported: at worst, a client logs in again.
+func (m *memberRole) importTokensInUse(ctx context.Context) error {
+	simple := m.auth.tokens.Simple
+	if simple == nil {
+		return nil
+	}
+	interval := min(max(simple.TTL()/4, time.Second), maxTokenExchangeInterval)
+	for {
+		key := m.tokenKey()
+		var fetching sync.WaitGroup
+		for _, other := range m.replica.View().Members.Members() {
+			if key == nil || other.ID == m.opened.ID {
+				continue
+			}
+			fetching.Go(func() {
+				if signed, err := m.transport.Client().TokensInUse(ctx, other.PeerURLs); err == nil {
+					simple.ImportUses(key, signed)
+				}
+			})
+		}
+		fetching.Wait()
+		if clock.Sleep(ctx, interval) != nil {
+			return nil
+		}
+	}
 }

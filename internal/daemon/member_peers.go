@@ -39,6 +39,8 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Restarts:   m.restarts,
 		Standing:   standingOf(m.replica, m.opened.Log, m.config),
 		Side:       m.split.exchange,
+
+		TokensInUse: m.exportTokensInUse,
 	}
 }
 

@@ -146,6 +146,7 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.servePeers(rejoins)
 	m.certificates.start(m.services, m.registry, rejoins, locator)
 	m.services.start("locator", locator.Run)
+	m.services.start("token exchange", m.importTokensInUse)
 	if err := m.split.reports.checkStart(ctx); err != nil {
 		return err
 	}

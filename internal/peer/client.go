@@ -199,6 +199,21 @@ func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error)
 	return enabled, nil
 }
 
+// TokensInUse returns a member's record of the tokens in use, which the caller must verify. It fails
+// for etcd and kvd up to 1.11.
+func (c *Client) TokensInUse(ctx context.Context, urls []string) ([]byte, error) {
+	return try(ctx, urls, func(url string) ([]byte, error) {
+		a, err := c.request(ctx, http.MethodGet, url, tokensInUsePath, nil, nil, maxResponseBytes)
+		if err != nil {
+			return nil, err
+		}
+		if a.status != http.StatusOK {
+			return nil, fmt.Errorf("get the tokens in use from %s: %w", url, a.unexpected())
+		}
+		return a.body, nil
+	})
+}
+
 // whileResponsive returns a context that is canceled when the member at url fails to respond to a request
 // in time. A long request needs that, because a host that loses power closes no connection.
 func (c *Client) whileResponsive(ctx context.Context, url string) (_ context.Context, stop func()) {

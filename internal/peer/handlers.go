@@ -61,6 +61,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
 		standingPath:         {q.standing, q.Standing != nil},
 		restartPath:          {q.restart, q.Restarts != nil},
+		tokensInUsePath:      {q.tokensInUse, q.TokensInUse != nil},
 	} {
 		if query.answered {
 			mux.HandleFunc(path, query.answer)
@@ -87,6 +88,17 @@ func writeMembers(w http.ResponseWriter, members []member.Member) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	json.NewEncoder(w).Encode(members) //nolint:errcheck // the requesting member has disconnected
+}
+
+// tokensInUsePath is where a kvd member returns its signed record of the tokens in use.
+const tokensInUsePath = "/kvd/tokens-in-use"
+
+func (q *queries) tokensInUse(w http.ResponseWriter, r *http.Request) {
+	if !method(w, r, http.MethodGet) {
+		return
+	}
+	w.Header().Set("Content-Type", "application/octet-stream")
+	w.Write(q.TokensInUse()) //nolint:errcheck // the requesting member has disconnected
 }
 
 // tokenKey is the context key for the client's auth token in a forwarded promotion.

@@ -157,6 +157,9 @@ type Handlers struct {
 	// Side receives the sender's side of a possible split brain, and returns this member's. It must
 	// fail unless a linearizable read succeeds.
 	Side func(ctx context.Context, theirs Side) (Side, error)
+
+	// TokensInUse returns the signed record of the tokens in use. It must reveal no token.
+	TokensInUse func() []byte
 }
 
 // Versions holds the versions that a member reports. Cluster and Storage are empty while they are
