@@ -48,7 +48,8 @@ func Save(ctx context.Context, o Options, c *clientv3.Client, path string) (serv
 		return "", fmt.Errorf("could not open %s (%w)", path, err)
 	}
 	to, err := atomicfile.Create(path, atomicfile.Options{
-		Stdout: o.Stdout, CreateTemp: func(path string) (*os.File, error) { return openPart(path + ".part") },
+		Stdout: o.Stdout, Private: true,
+		CreateTemp: func(path string) (*os.File, error) { return openPart(path + ".part") },
 	})
 	if err != nil {
 		return "", err

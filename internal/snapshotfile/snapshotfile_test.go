@@ -1,10 +1,18 @@
 package snapshotfile
 
 import (
+	"bytes"
+	"context"
 	"crypto/sha256"
+	"io"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 
 	"kvd/internal/testkit"
 )
@@ -42,5 +50,33 @@ func TestTrailingHashIsFoundHoweverThePiecesFall(t *testing.T) {
 		if check(body) == nil {
 			t.Errorf("%d bytes without a hash were taken", len(body))
 		}
+	}
+}
+
+// blankSnapshot serves a snapshot of zeros.
+type blankSnapshot struct{ clientv3.Maintenance }
+
+func (blankSnapshot) SnapshotWithVersion(context.Context) (*clientv3.SnapshotResponse, error) {
+	body := make([]byte, 512)
+	sum := sha256.Sum256(body)
+	return &clientv3.SnapshotResponse{Snapshot: io.NopCloser(bytes.NewReader(append(body, sum[:]...)))}, nil
+}
+
+type noProgress struct{ io.Writer }
+
+func (noProgress) Clear() {}
+
+func TestASnapshotThatReplacesAPublicFileIsNotPublic(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "snapshot.db")
+	testkit.Must(t, os.WriteFile(path, nil, 0o600))
+	testkit.Must(t, os.Chmod(path, 0o644))
+	o := Options{
+		Logger:        zap.NewNop(),
+		ExpectedSize:  func() int64 { return 0 },
+		StartProgress: func(int64) Progress { return noProgress{io.Discard} },
+	}
+	testkit.Value(Save(t.Context(), o, &clientv3.Client{Maintenance: blankSnapshot{}}, path))(t)
+	if mode := testkit.Value(os.Stat(path))(t).Mode(); mode != 0o640 {
+		t.Errorf("the mode is %v", mode)
 	}
 }
