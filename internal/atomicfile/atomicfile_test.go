@@ -2,11 +2,14 @@ package atomicfile
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -114,6 +117,26 @@ func TestAnotherUsersLinkIsRefused(t *testing.T) {
 	}
 	wantText(t, "file", "old")
 	wantType(t, "link", fs.ModeSymlink)
+}
+
+func TestAnotherUsersPipeInASharedDirectoryIsRejected(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give a file to another user")
+	}
+	dir := t.TempDir()
+	pipe := filepath.Join(dir, "snapshot.db")
+	if err := errors.Join(syscall.Mkfifo(pipe, 0o666), os.Chown(pipe, 65534, 65534)); err != nil {
+		t.Fatal(err)
+	}
+	if target, err := Find(pipe); err != nil || !target.Stream {
+		t.Errorf("in a private directory: %+v, %v", target, err)
+	}
+	if err := os.Chmod(dir, 0o777|os.ModeSticky); err != nil {
+		t.Fatal(err)
+	}
+	if target, err := Find(pipe); err == nil {
+		t.Errorf("in a shared directory: %+v", target)
+	}
 }
 
 func TestAReplacedFileKeepsItsModeAndOwnerUnlessAnOwnerIsGiven(t *testing.T) {

@@ -49,6 +49,8 @@ func Find(name string) (Target, error) {
 			return Target{}, errors.New("it is a directory: specify a file in it")
 		case info.Mode().IsRegular():
 			return Target{Path: path, Old: info}, nil
+		case info.Mode()&fs.ModeNamedPipe != 0 && isPlanted(wholeFS{}, path, info):
+			return Target{}, fmt.Errorf("it is a named pipe that another user (%d) created in a shared directory: choose another name", OwnerOf(info).UID)
 		case info.Mode()&fs.ModeSymlink == 0:
 			return Target{Path: path, Stream: true}, nil
 		}
@@ -98,25 +100,26 @@ func KeepAccess(temp, path string) error {
 	return keepAccess(file, old, false)
 }
 
-// predecessor returns the regular file whose owner and mode a replacement keeps, or nil. It ignores
-// another user's file in a directory such as /tmp, where any user can create a file in order to
-// receive what root saves under that name.
+// predecessor returns the regular file whose owner and mode a replacement keeps, or nil.
 func predecessor(dir directory, name string) fs.FileInfo {
 	old, err := dir.Lstat(name)
-	if err != nil || !old.Mode().IsRegular() {
-		return nil
-	}
-	parentName, _ := filepath.Split(name)
-	parent, err := dir.Lstat(parentName + ".")
-	if err != nil {
-		return nil
-	}
-	shared := parent.Mode()&(fs.ModeSticky|0o002) != 0
-	owner := OwnerOf(old).UID
-	if shared && owner != os.Geteuid() && owner != OwnerOf(parent).UID {
+	if err != nil || !old.Mode().IsRegular() || isPlanted(dir, name, old) {
 		return nil
 	}
 	return old
+}
+
+// isPlanted reports whether a file may be another user's in a directory such as /tmp, where any user can
+// create a file in order to receive what root saves under that name.
+func isPlanted(dir directory, name string, file fs.FileInfo) bool {
+	parentName, _ := filepath.Split(name)
+	parent, err := dir.Lstat(parentName + ".")
+	if err != nil {
+		return true
+	}
+	shared := parent.Mode()&(fs.ModeSticky|0o002) != 0
+	owner := OwnerOf(file).UID
+	return shared && owner != os.Geteuid() && owner != OwnerOf(parent).UID
 }
 
 // aclAttribute is the extended attribute that holds a file's POSIX ACL.
