@@ -125,6 +125,11 @@ func (m *unfinishedCompaction) HashKV(context.Context, *pb.HashKVRequest) (*pb.H
 	return &pb.HashKVResponse{Header: m.header(9), Hash: m.hash, CompactRevision: 4, HashRevision: 9}, nil
 }
 
+// AuthStatus reports authentication as disabled, because the member serves HashKV without a login.
+func (m *unfinishedCompaction) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
+	return &pb.AuthStatusResponse{Header: m.header(9)}, nil
+}
+
 func (m *unfinishedCompaction) Range(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 	return &pb.RangeResponse{Header: m.header(9), Count: m.keys}, nil
 }
