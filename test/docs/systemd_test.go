@@ -3,6 +3,7 @@ package docs
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -27,7 +28,8 @@ func TestTheDebianMigrationRecipeMasksEtcd(t *testing.T) {
 	testkit.Must(t, os.MkdirAll(units, 0o755))
 	unit := "[Service]\nExecStart=/usr/bin/etcd\n[Install]\nWantedBy=multi-user.target\n"
 	testkit.Must(t, os.WriteFile(filepath.Join(units, "etcd.service"), []byte(unit), 0o644))
-	for _, line := range lines(t, "../../docs/guides/migrating-from-etcd.md") {
+	guide := lines(t, "../../docs/guides/migrating-from-etcd.md")
+	for _, line := range guide[slices.Index(guide, "### Restore an etcd snapshot"):] {
 		if strings.HasPrefix(line, "systemctl ") && strings.HasSuffix(line, " etcd") {
 			args := strings.Fields(strings.Replace(line, "--now", "", 1))[1:]
 			testkit.Output(t, "systemctl", append([]string{"--root=" + host}, args...)...)

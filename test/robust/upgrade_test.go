@@ -314,7 +314,13 @@ func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 		awaitFile(t, h.DataFile("member/kvd/roles.json"))
 		awaitFile(t, h.DataFile("tls/address.json"))
 		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "address.json"))
-		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "member.json"), `"member"`, `"since"`, `"mounts"`)
+		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "member.json"), `"member"`, `"since"`)
+		awaitFile(t, filepath.Join(h.DataFile("")+"-rejoin", "service.json"), `"mount"`)
+
+		// The previous release reads no drop-in files, so the manual says to merge them before a downgrade.
+		merged := testkit.Read(t, h.ConfigFile) + testkit.Read(t, h.ClusterFile())
+		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(merged), 0o600))
+		testkit.Must(t, os.Remove(h.ClusterFile()))
 	}
 
 	// A running member deletes the marker within seconds, so the test writes it.
