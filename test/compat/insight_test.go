@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -16,6 +17,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/testkit"
@@ -267,7 +269,17 @@ func metricsOfASigner(t *testing.T) string {
 	h.KvdCluster("create")
 	h.Launch()
 	h.WaitReady()
-	h.MustKvctl("client-certificate", "app", "--role=root", "--dir="+filepath.Join(t.TempDir(), "app"))
+	dir := filepath.Join(t.TempDir(), "app")
+	h.MustKvctl("client-certificate", "app", "--role=root", "--dir="+dir)
+	// Only a certificate that a client presents counts as in use.
+	files := transport.TLSInfo{
+		CertFile: filepath.Join(dir, "app.crt"), KeyFile: filepath.Join(dir, "app.key"), TrustedCAFile: filepath.Join(dir, "ca.crt"),
+	}
+	client := testkit.Value(clientv3.New(clientv3.Config{
+		Endpoints: []string{"https://" + net.JoinHostPort(h.IP, h.ClientPort)}, TLS: testkit.Value(files.ClientConfig())(t),
+	}))(t)
+	defer client.Close()
+	testkit.Value(client.Get(t.Context(), "a"))(t)
 	_, text, err := h.Get(t.Context(), "/metrics")
 	testkit.Must(t, err)
 	return text
