@@ -101,7 +101,9 @@ func (o *operator) assessDamage() {
 	isIdleSpare := func(h *host) bool {
 		return h.role == spare && h.isServing() && kept.member(h) != nil && !kept.isVoter(h)
 	}
-	if o.isWorking(kept) && len(o.histories.all) == 1 && o.lacksVoter(kept) && slices.ContainsFunc(o.hosts, isIdleSpare) {
+	// A host whose addition was interrupted has never voted, so no spare is meant to take its place.
+	hasLostVoter := o.lacksVoter(kept) && len(filter(kept.serving(), kept.isVoter)) < kept.mostVoters
+	if o.isWorking(kept) && len(o.histories.all) == 1 && hasLostVoter && slices.ContainsFunc(o.hosts, isIdleSpare) {
 		o.harm(plan.RedundancyLost)
 	}
 }
