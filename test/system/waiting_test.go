@@ -15,6 +15,7 @@ func TestAMinimalHostIsNotHeldUp(t *testing.T) {
 		h.waitFor("systemctl is-active multi-user.target kvd || true", "active\nactivating")
 	})
 	h.step("localhost needs no file", func() {
+		h.waitFor("ls /var/lib/kvd-rejoin", "service.json") // The member writes this after it has created its data.
 		h.run("systemctl stop kvd; rm -r /var/lib/kvd/* /var/lib/kvd-rejoin/service.json")
 		h.run("cp -p default.toml /etc/kvd/kvd.toml; systemctl start kvd")
 		h.expect("kvctl --endpoints=localhost:2379 put greeting hello", "OK")
