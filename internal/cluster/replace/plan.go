@@ -152,7 +152,7 @@ func (p *planner) checkQuorum() *Obstacle {
 	others := p.Members.Without(p.Old)
 	isOther := func(m survey.Member) bool { return m.ID != p.Old && m.IsUp() }
 	// Confirmed shows that there is quorum without a member that is down. An automatic mechanism also
-	// must reach that quorum, because an observer that reaches few members cannot tell who is down.
+	// must reach that quorum, because an observer that reaches few members cannot tell which are down.
 	needsWitnesses := p.Stop == BeforeRemoval || p.Automatic
 	switch {
 	case !p.Confirmed:
