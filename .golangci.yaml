@@ -1,5 +1,5 @@
 # Each linter is enabled for a stated reason. There are no linters for matters of
-# taste or for complexity, which reviewers judge better. internal/layers_test.go
+# taste or for complexity, which reviewers judge better. internal/testkit/structure
 # enforces the import layers and the package comments.
 version: "2"
 # There is no timeout, because CI runs the linter only while the CPUs are otherwise idle.
@@ -36,8 +36,8 @@ linters:
         - (*net.conn).Close
         - (*google.golang.org/grpc.ClientConn).Close
         - (*go.etcd.io/etcd/client/v3.Client).Close
-        - (kvd/internal/store.Reader).Close
-        - (*kvd/internal/store.Copy).Close
+        - (kvd/internal/storage/store.Reader).Close
+        - (*kvd/internal/storage/store.Copy).Close
         - fmt.Fprint
         - fmt.Fprintf
         - fmt.Fprintln
@@ -63,7 +63,7 @@ linters:
       checks: [all, "-QF*", "-ST1000", "-ST1003", "-ST1016", "-ST1020", "-ST1021", "-ST1022"]
   exclusions:
     rules:
-      - path-except: internal/(mvcc|lease|auth|member|state)/
+      - path-except: internal/state/((mvcc|lease|auth|member)/)?[^/]+$
         linters: [forbidigo]
       - path: _test\.go
         linters: [bodyclose, errcheck, forbidigo]

@@ -206,7 +206,7 @@ race: ## run the unit tests under the race detector, except those marked slow
 		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
 
 .PHONY: stress
-stress: ## run the tests of PKG (for example ./internal/wal) 100 times under the race detector
+stress: ## run the tests of PKG (for example ./internal/storage/wal) 100 times under the race detector
 	$(GO) test -race -count=100 -failfast $(PKG)
 
 .PHONY: rejoin-time

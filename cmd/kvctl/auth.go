@@ -9,7 +9,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 )
 
 func newAuthCommand(p *program) *cobra.Command {

@@ -16,12 +16,12 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/browse"
-	"kvd/internal/keyspace"
-	"kvd/internal/prose"
-	"kvd/internal/table"
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/prose"
+	"kvd/internal/base/table"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/browse"
+	"kvd/internal/client/keyspace"
 )
 
 // keyWork is the work of a command that uses package keyspace. A signal cancels ctx.

@@ -8,9 +8,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/table"
 	"kvd/internal/doctor"
 	"kvd/internal/pki/adminclient"
-	"kvd/internal/table"
 )
 
 // caClient returns a client for the CA's admin API on the local member.

@@ -12,8 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/loadtest"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/loadtest"
 )
 
 const cleanupTimeout = 30 * time.Second

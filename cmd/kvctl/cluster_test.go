@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/pki/adminclient"
 	"kvd/internal/testkit"
 )

@@ -19,8 +19,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"kvd/internal/client/txnsyntax"
 	"kvd/internal/testkit"
-	"kvd/internal/txnsyntax"
 )
 
 // serversAnswerIn is the time limit for a start or a command. It is long because forty servers

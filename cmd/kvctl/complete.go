@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
+	"kvd/internal/client/apiclient"
 )
 
 const (

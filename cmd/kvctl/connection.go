@@ -9,8 +9,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"kvd/internal/base/terminal/progress"
 	"kvd/internal/doctor"
-	"kvd/internal/terminal/progress"
 )
 
 // monitor runs a long request to one endpoint, and reports on standard error what it is waiting for.

@@ -19,8 +19,8 @@ import (
 
 	"google.golang.org/grpc/grpclog"
 
+	"kvd/internal/client/txnsyntax"
 	"kvd/internal/testkit"
-	"kvd/internal/txnsyntax"
 )
 
 var update = flag.Bool("update", false, "write the goldens anew; those of etcdctl by running the one that KVD_TEST_ETCDCTL names")

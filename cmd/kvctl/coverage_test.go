@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/client/txnsyntax"
 	"kvd/internal/testkit"
-	"kvd/internal/txnsyntax"
 )
 
 // notCompared lists the commands, or prefixes of commands, that TestEqualsEtcdctl omits.

@@ -7,9 +7,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/prose"
+	"kvd/internal/base/terminal"
 	"kvd/internal/doctor"
-	"kvd/internal/prose"
-	"kvd/internal/terminal"
 )
 
 func newDoctorCommand(p *program) *cobra.Command {

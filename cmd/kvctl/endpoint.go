@@ -14,9 +14,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/connector"
-	"kvd/internal/rolling"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/connector"
+	"kvd/internal/cluster/restart/rolling"
 )
 
 func newEndpointCommand(p *program) *cobra.Command {

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 )
 
 var (

@@ -16,8 +16,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/prose"
+	"kvd/internal/base/prose"
+	"kvd/internal/client/apiclient"
 )
 
 // errorHints maps errors returned by the cluster to the hints that kvctl prints for them.

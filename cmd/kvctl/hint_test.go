@@ -9,7 +9,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/connector"
+	"kvd/internal/client/connector"
 )
 
 // The hint for a plain timeout uses the client library's last warning, or else names the flag that

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/manual"
+	"kvd/internal/base/manual"
 	"kvd/internal/testkit"
 )
 
@@ -62,9 +62,12 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
-var clientPackages = strings.Fields(`apiclient atomicfile browse clock cluster/quorum connector doctor etcdversion httpproxy keyspace keystats
-	loadtest localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile subprocess support symptom table
-	terminal terminal/progress textfile txnsyntax usage userpath wire`)
+var clientPackages = strings.Fields(`
+	api/usage base/atomicfile base/clock base/etcdversion base/manual base/prose base/table base/terminal
+	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/connector
+	client/keyspace client/keystats client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax
+	cluster/quorum cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient
+	pki/parentca transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/subprocess"
+	"kvd/internal/client/subprocess"
 )
 
 // runKvd runs the kvd binary, which implements all operations on files.

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 )
 
 func newLeaseCommand(p *program) *cobra.Command {

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/pki/adminclient"
 )
 

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/connector"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/connector"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

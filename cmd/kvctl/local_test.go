@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/nettest"
 )

@@ -11,7 +11,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"kvd/internal/connector"
+	"kvd/internal/client/connector"
 )
 
 // newLogger returns the logger for the client library. For scripts and with --debug, it writes JSON

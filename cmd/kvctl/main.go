@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/grpclog"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
+	"kvd/internal/client/apiclient"
 )
 
 // version and commit are set by the linker; see kvd.Release.

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 )
 

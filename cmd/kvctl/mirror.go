@@ -17,9 +17,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/clock"
-	"kvd/internal/mirror"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/mirror"
 )
 
 const mirrorReportInterval = 30 * time.Second

@@ -11,8 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/mirror"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/mirror"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

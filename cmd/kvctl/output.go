@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/table"
-	"kvd/internal/terminal"
+	"kvd/internal/base/table"
+	"kvd/internal/base/terminal"
 )
 
 // view is the printable result of a command. Every view supports the simple and JSON formats (see

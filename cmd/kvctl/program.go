@@ -11,9 +11,9 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/manual"
-	"kvd/internal/subprocess"
+	"kvd/internal/base/manual"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/subprocess"
 )
 
 // program holds the standard streams, environment and global flags of one kvctl invocation. It must

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/clock"
-	"kvd/internal/rolling"
+	"kvd/internal/base/clock"
+	"kvd/internal/cluster/restart/rolling"
 )
 
 // coordinatorTimeout is the minimum timeout for a request to the restart coordinator, which may

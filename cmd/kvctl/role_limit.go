@@ -15,9 +15,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/browse"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/browse"
 )
 
 func newRoleLimitCommand(p *program) *cobra.Command {

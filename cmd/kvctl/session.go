@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/connector"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/connector"
 )
 
 // session combines a program with the connector for one cluster, and adds exit codes and hints to

@@ -12,11 +12,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/snapshotfile"
 	"kvd/internal/doctor"
-	"kvd/internal/snapshotfile"
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
 )
 
 func newSnapshotCommand(p *program) *cobra.Command {

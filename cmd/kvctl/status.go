@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/clock"
-	"kvd/internal/terminal"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/terminal"
 )
 
 const (

@@ -10,9 +10,9 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"kvd/internal/base/table"
 	"kvd/internal/doctor"
-	"kvd/internal/notice"
-	"kvd/internal/table"
+	"kvd/internal/doctor/notice"
 )
 
 // clusterView is the view of "status".

@@ -16,12 +16,12 @@ import (
 
 	"kvd"
 	"kvd/cmd/internal/cli"
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/prose"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/subprocess"
 	"kvd/internal/doctor"
-	"kvd/internal/prose"
-	"kvd/internal/subprocess"
-	"kvd/internal/support"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/doctor/support"
 )
 
 // supportOptions holds the flags of "support".

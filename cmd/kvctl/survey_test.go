@@ -13,8 +13,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/terminal"
 	"kvd/internal/doctor"
-	"kvd/internal/terminal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"os"
 
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
 )
 
 // allowedControls are the control characters that are not escaped in multi-line text.

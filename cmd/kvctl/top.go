@@ -13,11 +13,11 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/browse"
-	"kvd/internal/keystats"
-	"kvd/internal/table"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/table"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/browse"
+	"kvd/internal/client/keystats"
 )
 
 const topPageBytes = 32 << 20 // maximum size of a page of keys; a larger page is retried with fewer keys

@@ -13,13 +13,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/browse"
-	"kvd/internal/connector"
-	"kvd/internal/prose"
-	"kvd/internal/table"
-	"kvd/internal/terminal/progress"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/base/prose"
+	"kvd/internal/base/table"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/browse"
+	"kvd/internal/client/connector"
 )
 
 // endpointUsage holds the usage report of one endpoint, or the error that prevented it.

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/api/usage"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
-	"kvd/internal/usage"
 )
 
 // startCounting starts a member whose counters grow by the same amount with each report, as if two

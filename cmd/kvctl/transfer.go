@@ -13,11 +13,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/browse"
-	"kvd/internal/keyspace"
-	"kvd/internal/prose"
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/prose"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/browse"
+	"kvd/internal/client/keyspace"
 )
 
 // exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/txnsyntax"
+	"kvd/internal/client/txnsyntax"
 )
 
 func newTxnCommand(p *program) *cobra.Command {

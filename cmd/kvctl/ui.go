@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 )
 
 func newUICommand(p *program) *cobra.Command {

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
+	"kvd/internal/client/apiclient"
 )
 
 var errEmptyPassword = errors.New("empty password")

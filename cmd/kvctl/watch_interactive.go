@@ -13,7 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/txnsyntax"
+	"kvd/internal/client/txnsyntax"
 )
 
 // runWatchInteractive reads requests until the input ends or a watch fails. Each watch runs, with

@@ -13,8 +13,8 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/bootstrap"
-	"kvd/internal/offline"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/offline"
 )
 
 func newBackupCommand(t *tool) *cobra.Command {

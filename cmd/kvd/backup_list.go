@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/table"
+	"kvd/internal/base/table"
 )
 
 func newBackupListCommand(t *tool) *cobra.Command {

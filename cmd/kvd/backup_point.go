@@ -17,7 +17,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
 )
 
 // pointInTimeFlags are the flags that select a point in time in a backup.

@@ -10,10 +10,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/bootstrap"
+	"kvd/internal/base/prose"
 	"kvd/internal/config"
-	"kvd/internal/offline"
-	"kvd/internal/prose"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/offline"
 )
 
 func newCheckCommand(t *tool) *cobra.Command {

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
-	"kvd/internal/provision"
 )
 
 func newClusterCommand(t *tool) *cobra.Command {

@@ -9,8 +9,8 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/internal/cluster/provision"
 	"kvd/internal/pki"
-	"kvd/internal/provision"
 	"kvd/internal/testkit"
 )
 

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 )
 

@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
 	"kvd/internal/pki"
-	"kvd/internal/provision"
 )
 
 // clusterOptions binds the options of the cluster commands to flags.

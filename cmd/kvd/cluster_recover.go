@@ -12,12 +12,12 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
-	"kvd/internal/member"
-	"kvd/internal/offline"
-	"kvd/internal/provision"
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/offline"
 )
 
 const recoverHelp = `Makes this host the only member of a working cluster, and prints the command with

@@ -16,10 +16,10 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 // newPair returns the hosts of a two-member cluster that has the key "greeting". Only the first host

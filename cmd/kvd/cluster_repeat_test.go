@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/testkit"
 )
 

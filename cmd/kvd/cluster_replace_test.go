@@ -10,8 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

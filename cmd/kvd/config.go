@@ -10,7 +10,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/units"
+	"kvd/internal/systemd/units"
 )
 
 const configUsage = `Validates the daemon's configuration, or explains where each value comes from.

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
 )
 
 // maxReplyBytes limits the length of a reply to a prompt.

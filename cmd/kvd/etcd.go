@@ -13,7 +13,7 @@ import (
 	"kvd"
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // This file holds what kvd does when it is invoked as etcd or etcdutl, as in the container image.

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/bootstrap"
-	"kvd/internal/offline"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/offline"
 )
 
 func newHashKVCommand(t *tool) *cobra.Command {

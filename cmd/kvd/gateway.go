@@ -11,9 +11,9 @@ import (
 
 	"kvd"
 	"kvd/internal/daemon"
-	"kvd/internal/logging"
+	"kvd/internal/daemon/logging"
+	"kvd/internal/proxy/tcpproxy"
 	"kvd/internal/systemd"
-	"kvd/internal/tcpproxy"
 )
 
 // newGatewayCommand returns "kvd gateway", which has the flags of etcd's gateway. "kvd gateway

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
 	"kvd/internal/config"
 )
 

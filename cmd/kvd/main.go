@@ -16,14 +16,14 @@ import (
 
 	"kvd"
 	"kvd/cmd/internal/cli"
+	"kvd/internal/base/terminal"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/datadir"
-	"kvd/internal/logging"
-	"kvd/internal/member"
+	"kvd/internal/daemon/logging"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
-	"kvd/internal/terminal"
-	"kvd/internal/units"
+	"kvd/internal/systemd/units"
 )
 
 // version and commit are set by the linker; see kvd.Release.

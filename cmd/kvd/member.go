@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
-	"kvd/internal/provision"
 )
 
 const memberUsage = `"kvd member rejoin" replaces a member whose data is lost, corrupt, or left over

@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/member"
-	"kvd/internal/offline"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/offline"
 )
 
 func newMigrateCommand(t *tool) *cobra.Command {

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -13,7 +13,7 @@ import (
 
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/daemon"
-	"kvd/internal/offline"
+	"kvd/internal/storage/offline"
 )
 
 // runPreview summarizes the keys in a backup at a point in time, and how a running cluster differs

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/manual"
+	"kvd/internal/base/manual"
 	"kvd/internal/testkit"
 )
 

@@ -10,12 +10,12 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/bootstrap"
+	"kvd/internal/cluster/provision"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/offline"
-	"kvd/internal/peer"
-	"kvd/internal/provision"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
+	"kvd/internal/storage/offline"
 )
 
 // defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster

@@ -15,13 +15,13 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
-	"kvd/internal/member"
-	"kvd/internal/offline"
-	"kvd/internal/prose"
+	"kvd/internal/base/prose"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/apiclient/memberlist"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/offline"
 )
 
 // liveFlags are the flags for the restore modes that create no member: --preview and --into.

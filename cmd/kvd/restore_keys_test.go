@@ -23,7 +23,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
 	"kvd/internal/testkit"
 )
 

@@ -5,8 +5,8 @@ import (
 	"path/filepath"
 	"testing"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/store"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

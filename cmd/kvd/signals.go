@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/daemon"
-	"kvd/internal/logging"
+	"kvd/internal/daemon/logging"
 )
 
 // repeatWindow is the period in which a second stop signal counts as a duplicate of the first.

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/daemon"
-	"kvd/internal/logging"
+	"kvd/internal/daemon/logging"
 	"kvd/internal/testkit"
 )
 

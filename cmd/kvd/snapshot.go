@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/offline"
+	"kvd/internal/storage/offline"
 )
 
 func newSnapshotCommand(t *tool) *cobra.Command {

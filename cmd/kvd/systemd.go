@@ -13,7 +13,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
-	"kvd/internal/units"
+	"kvd/internal/systemd/units"
 )
 
 // generatorName is the name of the link to this binary in systemd's generator directory.

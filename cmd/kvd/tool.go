@@ -13,11 +13,11 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/apiclient"
-	"kvd/internal/offline"
-	"kvd/internal/table"
-	"kvd/internal/terminal"
-	"kvd/internal/terminal/progress"
+	"kvd/internal/base/table"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/terminal/progress"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/storage/offline"
 )
 
 // tool holds the standard streams and the common flags for one run of a subcommand.

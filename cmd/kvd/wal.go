@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/bootstrap"
-	"kvd/internal/offline"
-	"kvd/internal/prose"
+	"kvd/internal/base/prose"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/offline"
 )
 
 func newWALCommand(t *tool) *cobra.Command {

@@ -6,10 +6,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // access is the privilege that an RPC requires while authentication is enabled.

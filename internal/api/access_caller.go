@@ -8,11 +8,11 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"kvd/internal/auth"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // Metadata that identifies the caller.

@@ -4,9 +4,9 @@ import (
 	"context"
 	"sync"
 
-	"kvd/internal/auth"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // openCalls tracks the long-running requests that the server may have to cancel.

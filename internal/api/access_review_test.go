@@ -14,13 +14,13 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"kvd/internal/auth"
-	"kvd/internal/mvcc"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // openCall sends one request and returns a function that reads the next response.

@@ -8,13 +8,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // TestRulesCoverEveryRPC compares the rules with rpc's table, which package rpc compares

@@ -9,9 +9,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/credential"
+	"kvd/internal/api/credential"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
 )
 
 // Tokens issues and verifies tokens. At most one field is set. If neither is set, no tokens are

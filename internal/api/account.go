@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/admission"
-	"kvd/internal/auth"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // An account tracks one caller's resource usage on this member. A caller is a user or, for

@@ -8,10 +8,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/admission"
-	"kvd/internal/auth"
-	"kvd/internal/rpc"
-	"kvd/internal/usage"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/usage"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // connection tracks which accounts a client connection is charged to. It is charged to the client's

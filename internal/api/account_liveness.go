@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 const (

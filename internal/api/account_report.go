@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/member"
-	"kvd/internal/rpc"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/rpc"
 )
 
 // callers returns the usage of all callers, busiest first.

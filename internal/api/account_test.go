@@ -20,11 +20,11 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/admission"
-	"kvd/internal/lease"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/usage"
+	"kvd/internal/state/lease"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
+	"kvd/internal/transport/rpc"
 )
 
 // usageOf queries the member for a caller's usage.

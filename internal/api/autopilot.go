@@ -3,7 +3,7 @@ package api
 import (
 	"context"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Autopilot is the services' interface to spares and leader priorities. All methods are safe for

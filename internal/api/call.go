@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/admission"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/transport/rpc"
 )
 
 // dispatcher holds the state for the steps that all RPCs share, such as authorization and admission

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/transport/rpc"
 )
 
 // deferredReply is the type of deferred.

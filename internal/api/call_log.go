@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/rpc"
 )
 
 // messageAudit is the MESSAGE_ID of audit records in the journal.

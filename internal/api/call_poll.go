@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // PollKey is the metadata key that marks a status request as a poll, which the web UI repeats while

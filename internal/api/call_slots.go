@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/admission"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/transport/rpc"
 )
 
 // errLoginBusy replaces errTooMany for a login. etcd's client logs in whenever it reopens a watch

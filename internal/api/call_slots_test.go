@@ -7,7 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/admission"
+	"kvd/internal/api/admission"
 	"kvd/internal/testkit"
 )
 

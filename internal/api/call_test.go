@@ -17,10 +17,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // blockingPuts is a member whose puts block until the test releases them.

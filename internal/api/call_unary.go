@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"kvd/internal/admission"
+	"kvd/internal/api/admission"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/transport/rpc"
 )
 
 // unaryCall holds the state of one unary RPC, from the arrival of the request until the response is

@@ -15,10 +15,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/member"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/rpc"
 )
 
 // cluster implements the Cluster service, which lists and changes the membership.

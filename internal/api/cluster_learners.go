@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // reportTimeout is how long a member may take to report its learner limit. It leaves time for the

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

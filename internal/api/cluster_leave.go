@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
+	"kvd/internal/state/member"
 )
 
 // removalPoll is the interval at which the remaining voter is polled.

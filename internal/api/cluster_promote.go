@@ -6,9 +6,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // memberPromote forwards a promotion to the leader, because only the leader knows how far the

@@ -9,8 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 )
 
 // Membership implements replace.Changer for a running member. It makes the checks of the Cluster

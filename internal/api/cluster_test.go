@@ -18,12 +18,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/credential"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/api/credential"
 	"kvd/internal/replica"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -8,9 +8,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/admission"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
 	"kvd/internal/state"
+	"kvd/internal/transport/rpc"
 )
 
 // replyMessage converts a reply to a message and counts its bytes. A reply that is not yet encoded

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"sync"
 
-	"kvd/internal/prefetch"
+	"kvd/internal/base/prefetch"
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
 )
 
 // Field numbers of RangeResponse, and the maximum size of a field's tag and length.

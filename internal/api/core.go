@@ -9,12 +9,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/clock"
-	"kvd/internal/lease"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // Member is this member's replica of the data. replica.Replica implements it. All methods must be

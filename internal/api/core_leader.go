@@ -8,11 +8,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/admission"
-	"kvd/internal/clock"
-	"kvd/internal/lease"
-	"kvd/internal/member"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/clock"
 	"kvd/internal/replica"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 // Peers sends requests to other members. All methods must be safe for concurrent use. A method that

@@ -8,14 +8,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/auth"
-	"kvd/internal/credential"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/peer"
+	"kvd/internal/api/credential"
 	"kvd/internal/replica"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 )
 
 // Errors for requests that are rejected before they reach the replica. The codes and texts are

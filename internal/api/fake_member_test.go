@@ -17,15 +17,15 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"kvd/internal/credential"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
+	"kvd/internal/api/credential"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
-	"kvd/internal/watch"
 )
 
 const fakeMemberID = 0x1234

@@ -14,11 +14,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/admission"
-	"kvd/internal/listen"
-	"kvd/internal/member"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/listen"
+	"kvd/internal/transport/rpc"
 )
 
 // startGate keeps requests away from a member that has not caught up with its cluster since it

@@ -28,10 +28,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"kvd/internal/member"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 var healthRPCs = []string{rpc.HealthCheck, rpc.HealthList, rpc.HealthWatch}

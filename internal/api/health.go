@@ -9,8 +9,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
+	"kvd/internal/transport/rpc"
 )
 
 // healthService implements gRPC's health service. It reports NOT_SERVING until the member has caught

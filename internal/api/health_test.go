@@ -12,8 +12,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
-	"kvd/internal/symptom"
 	"kvd/internal/testkit"
 )
 

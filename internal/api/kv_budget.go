@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/admission"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/transport/rpc"
 )
 
 // Remedies for a response that exceeds the range budget.

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // remoteMember has to ask other members before a linearizable read.

@@ -5,7 +5,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"kvd/internal/admission"
+	"kvd/internal/api/admission"
 	"kvd/internal/state"
 )
 

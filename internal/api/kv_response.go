@@ -7,10 +7,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/admission"
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // A write that returns values (prev_kv, or ranges in a transaction) must not be rejected after it

@@ -7,11 +7,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/admission"
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // firstChunk is the number of keys in the first message of a RangeStream. Later messages grow until

@@ -21,9 +21,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 func expectError(t *testing.T, err error, code codes.Code, text string) {

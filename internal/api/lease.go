@@ -8,11 +8,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/lease"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/transport/rpc"
 )
 
 // leases implements the Lease service.

@@ -11,10 +11,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/rpc"
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
+	"kvd/internal/state/lease"
+	"kvd/internal/transport/rpc"
 )
 
 // maxPendingRenewals is how many requests a stream reads ahead of its responses. Beyond that, the

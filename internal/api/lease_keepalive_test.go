@@ -13,7 +13,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
+	"kvd/internal/state/lease"
 	"kvd/internal/testkit"
 )
 

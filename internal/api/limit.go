@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/auth"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/auth"
 )
 
 // limitError reports that a request exceeds a role limit. Its code is ResourceExhausted, which

@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
 )
 
 // roleGrantPermission proposes a permission grant. It rejects a limit that conflicts with the

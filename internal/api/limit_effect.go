@@ -8,9 +8,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/mvcc"
 )
 
 // effect computes how much one command changes the number of keys or bytes under a prefix. When in

@@ -9,9 +9,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
 )
 
 func TestATransactionIsChargedItsNetEffect(t *testing.T) {

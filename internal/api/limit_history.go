@@ -7,10 +7,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/mvcc"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
 )
 
 // historyLimits prevents a role that has a limit on keys, bytes or write rate from filling a quota

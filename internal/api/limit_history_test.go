@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
 )
 
 // addTenant adds a user, with a role of the same name that may write ten keys below "a".

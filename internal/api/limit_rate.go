@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"kvd/internal/admission"
-	"kvd/internal/clock"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/usage"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
-	"kvd/internal/usage"
 )
 
 // maxLimitWait is the longest time that a write waits for a role limit.

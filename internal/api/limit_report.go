@@ -11,8 +11,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/auth"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/state/auth"
 )
 
 // rejections counts the requests that role limits have rejected. Its size is bounded by the number

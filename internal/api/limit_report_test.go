@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/auth"
+	"kvd/internal/api/usage"
+	"kvd/internal/state/auth"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
 )
 
 // limitUsage returns what the member reports of a limit of the role r.

@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/admission"
-	"kvd/internal/auth"
-	"kvd/internal/lease"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
 )
 
 func shareError(things, option string, bound, total, held int64) error {

@@ -8,11 +8,11 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/admission"
-	"kvd/internal/auth"
-	"kvd/internal/mvcc"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
 )
 
 // spaceLimits enforces the role limits on the keys and bytes under a prefix. The zero value is

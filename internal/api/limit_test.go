@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
 )
 
 // withUsers is a member with the users of enableAuth.

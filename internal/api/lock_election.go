@@ -8,10 +8,10 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/watch"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
+	"kvd/internal/transport/rpc"
 )
 
 // Election errors. The first three have etcd's texts.

@@ -7,11 +7,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/watch"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
+	"kvd/internal/transport/rpc"
 )
 
 // Locks and elections are stored as keys, in the layout that etcd's client library uses for its own

@@ -20,11 +20,11 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/base/wire"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
-	"kvd/internal/wire"
 )
 
 // lockClient calls Election and Lock with encoded messages, because their descriptions

@@ -3,8 +3,8 @@ package api
 import (
 	"errors"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
 )
 
 // The messages of the Election and Lock services. Their generated code is in etcd's server module,

@@ -6,9 +6,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/watch"
+	"kvd/internal/state/watch"
+	"kvd/internal/transport/rpc"
 )
 
 var errSessionExpired = errors.New("mutex: session is expired") // etcd's text

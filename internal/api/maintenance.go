@@ -15,12 +15,12 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"kvd/internal/etcdversion"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/rpc"
+	"kvd/internal/base/etcdversion"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/state"
-	"kvd/internal/symptom"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/rpc"
 )
 
 // maintenance implements the Maintenance service.

@@ -17,8 +17,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
 	"kvd/internal/replica"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -11,11 +11,11 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/auth"
-	"kvd/internal/clock"
-	"kvd/internal/rpc"
-	"kvd/internal/store"
-	"kvd/internal/wire"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/auth"
+	"kvd/internal/storage/store"
+	"kvd/internal/transport/rpc"
 )
 
 // blobBytes is the number of snapshot bytes per message.

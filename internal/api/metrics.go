@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/admission"
-	"kvd/internal/metric"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/metric"
 	"kvd/internal/replica"
 )
 

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Options configures the services. A zero field selects the default.

@@ -19,9 +19,9 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // BenchmarkRange measures the cost of a single-key Range without the kernel. The client is a

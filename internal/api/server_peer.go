@@ -8,10 +8,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 // The methods in this file serve requests that other members forward to the leader. They check only

@@ -14,13 +14,13 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 
-	"kvd/internal/auth"
-	"kvd/internal/credential"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
+	"kvd/internal/api/credential"
+	"kvd/internal/api/usage"
 	"kvd/internal/state"
-	"kvd/internal/usage"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // UIUser acts on behalf of a user of the web UI, without going through gRPC. Each operation is

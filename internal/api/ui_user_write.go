@@ -5,9 +5,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/transport/rpc"
 )
 
 // MayWrite reports whether the user may both read and write all keys of span, as a conditional write

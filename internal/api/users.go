@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/admission"
-	"kvd/internal/auth"
-	"kvd/internal/credential"
-	"kvd/internal/rpc"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/credential"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/rpc"
 )
 
 // users implements the Auth service: users, roles and logins.

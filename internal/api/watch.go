@@ -14,9 +14,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/admission"
-	"kvd/internal/rpc"
-	"kvd/internal/watch"
+	"kvd/internal/api/admission"
+	"kvd/internal/state/watch"
+	"kvd/internal/transport/rpc"
 )
 
 // watches implements the Watch service.

@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/auth"
-	"kvd/internal/mvcc"
-	"kvd/internal/watch"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
 )
 
 // resumeGap is the longest expected pause between the create requests of a client that is resuming

@@ -14,10 +14,10 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"kvd/internal/credential"
-	"kvd/internal/rpc"
+	"kvd/internal/api/credential"
+	"kvd/internal/api/usage"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
+	"kvd/internal/transport/rpc"
 )
 
 // shortProbes makes the server close dead connections quickly. If it closes a live connection on a

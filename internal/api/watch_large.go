@@ -4,10 +4,10 @@ import (
 	"errors"
 	"fmt"
 
-	"kvd/internal/admission"
-	"kvd/internal/mvcc"
-	"kvd/internal/threshold"
-	"kvd/internal/watch"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/threshold"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
 )
 
 const (

@@ -10,9 +10,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"kvd/internal/admission"
+	"kvd/internal/api/admission"
+	"kvd/internal/state/watch"
 	"kvd/internal/testkit"
-	"kvd/internal/watch"
 )
 
 // The deletion in these tests has 1 MB of previous values, and is revision 22.

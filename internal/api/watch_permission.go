@@ -6,11 +6,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/clock"
-	"kvd/internal/mvcc"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
-	"kvd/internal/watch"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/state/watch"
 )
 
 // watchGuard tracks the watchers of one stream. It releases them from their owners' accounts, and

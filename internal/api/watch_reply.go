@@ -5,9 +5,9 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/rpc"
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
+	"kvd/internal/transport/rpc"
 )
 
 // watchReply is a WatchResponse without its events, which the hub has already encoded.

@@ -17,8 +17,8 @@ import (
 	"os"
 	"strings"
 
-	"kvd/internal/entries"
-	"kvd/internal/textfile"
+	"kvd/internal/base/textfile"
+	"kvd/internal/storage/entries"
 )
 
 // KeyBytes is the length of an AES-256 key.

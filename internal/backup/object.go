@@ -13,7 +13,7 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // magic starts every object and gives the format version.

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup/target"
-	"kvd/internal/entries"
+	"kvd/internal/storage/entries"
 )
 
 // handover is how long two generations may legitimately overlap. A deposed leader learns late that

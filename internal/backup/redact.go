@@ -7,9 +7,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/entries"
+	"kvd/internal/base/wire"
 	"kvd/internal/state"
-	"kvd/internal/wire"
+	"kvd/internal/storage/entries"
 )
 
 // fieldAuthenticate is the protobuf field number of state.Request.Authenticate.

@@ -11,7 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/entries"
+	"kvd/internal/storage/entries"
 )
 
 // SegmentReader reads and decodes segments, one at a time.

@@ -14,8 +14,8 @@ import (
 	"regexp"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/logging"
+	"kvd/internal/daemon/logging"
+	"kvd/internal/replica/bootstrap"
 )
 
 // ExitStatus is the exit status for an invalid configuration (EX_CONFIG in sysexits.h).

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
 )
 

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 )
 
 // serviceLink matches the variables that Kubernetes adds to a pod's environment for a service named

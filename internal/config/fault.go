@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/prose"
+	"kvd/internal/base/prose"
 )
 
 // Fault is a single configuration error.

@@ -8,8 +8,8 @@ import (
 
 	"github.com/BurntSushi/toml"
 
+	"kvd/internal/base/textfile"
 	"kvd/internal/config/etcdconfig"
-	"kvd/internal/textfile"
 )
 
 // parseFile applies the options in a configuration file, which is TOML or etcd's YAML.

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"kvd/internal/config/etcdconfig"
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 )
 
 // inEtcd reports whether etcd also has the option.

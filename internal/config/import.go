@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/prose"
+	"kvd/internal/base/textfile"
 	"kvd/internal/config/etcdconfig"
-	"kvd/internal/prose"
-	"kvd/internal/textfile"
 )
 
 // undecided is the key under which import-config lists the settings that it could not convert. It

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/replica/bootstrap"
 )
 
 // tomlList accepts a string or an array of strings, which it joins with commas.

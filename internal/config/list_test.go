@@ -4,7 +4,7 @@ import (
 	"reflect"
 	"testing"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/testkit"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"kvd/internal/config/etcdconfig"
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 )
 
 // Load returns these errors for --help and --version.

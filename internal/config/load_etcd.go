@@ -8,8 +8,8 @@ import (
 	"strconv"
 	"strings"
 
+	"kvd/internal/base/textfile"
 	"kvd/internal/config/etcdconfig"
-	"kvd/internal/textfile"
 )
 
 const etcdPrefix = "ETCD_"

@@ -3,7 +3,7 @@ package config
 import (
 	"strings"
 
-	"kvd/internal/userpath"
+	"kvd/internal/base/userpath"
 )
 
 // paths returns the file and directory paths in an option's value.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"strings"
 
-	"kvd/internal/prose"
+	"kvd/internal/base/prose"
 )
 
 // Usage returns the help of the daemon: the program's commands, and every flag with its

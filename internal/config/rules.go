@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/credential"
+	"kvd/internal/api/credential"
 )
 
 // Limits on option values, enforced by kvd or etcd.

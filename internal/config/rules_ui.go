@@ -6,7 +6,7 @@ import (
 	"net/url"
 	"slices"
 
-	"kvd/internal/localhost"
+	"kvd/internal/transport/localhost"
 )
 
 // checkUI ensures that the web UI is no less protected than the client ports.

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/datadir"
-	"kvd/internal/localhost"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/localhost"
 )
 
 // checkBindable rejects listen URLs that have a host name instead of an IP address.

@@ -7,8 +7,8 @@ import (
 	"os"
 	"slices"
 
-	"kvd/internal/listen"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // listenOption is an option that holds listen URLs.

@@ -11,7 +11,7 @@ import (
 	"time"
 	"unicode"
 
-	"kvd/internal/textfile"
+	"kvd/internal/base/textfile"
 )
 
 // value parses and formats one field of a Config. It accepts a superset of the syntax of etcd's

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"kvd/internal/config"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // lookupTimeout limits the DNS queries of one search for the other members.

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/atomicfile"
-	"kvd/internal/clock"
+	"kvd/internal/api/credential"
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/credential"
 )
 
 // authentication holds the components that identify callers.

@@ -11,19 +11,19 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/bootstrap"
+	"kvd/internal/api/httpapi"
 	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
-	"kvd/internal/httpapi"
-	"kvd/internal/maintenance"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/peer"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/replica"
-	"kvd/internal/store"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/systemd"
-	"kvd/internal/wal"
 )
 
 // ErrRestart means that auto-rejoin continues in a new process. A member that has failed cannot be

@@ -6,12 +6,12 @@ import (
 	"net"
 	"testing"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/maintenance"
 	"kvd/internal/replica"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 func TestTheRejoinDirectoryIsOutsideTheDataDirectory(t *testing.T) {

@@ -4,11 +4,11 @@ import (
 	"context"
 	"path/filepath"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/autopilot"
 	"kvd/internal/config"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
 )
 
 // newPilot creates the pilot of a member. The maintenance manager need not exist yet, because the

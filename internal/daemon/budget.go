@@ -5,9 +5,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/admission"
-	"kvd/internal/memlimit"
-	"kvd/internal/metric"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/metric"
+	"kvd/internal/daemon/memlimit"
 )
 
 // openBudgets creates the memory budgets for client requests and responses and registers their metrics.

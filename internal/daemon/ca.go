@@ -19,14 +19,14 @@ import (
 	"kvd/internal/cluster/autorejoin"
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/listen"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/pki"
 	"kvd/internal/pki/admin"
 	"kvd/internal/replica"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // certManager manages a member's certificates. The methods are listed in the order in which they

@@ -16,8 +16,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/datadir"
 	"kvd/internal/pki"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
 )
 

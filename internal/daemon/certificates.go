@@ -19,11 +19,11 @@ import (
 	"time"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
-	"kvd/internal/localhost"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/pki"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/listen"
+	"kvd/internal/transport/localhost"
 )
 
 // managedCertificates holds the state of a member whose certificates the built-in CA issues.

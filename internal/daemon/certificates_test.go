@@ -24,9 +24,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"kvd/internal/httpapi"
-	"kvd/internal/listen"
+	"kvd/internal/api/httpapi"
+	"kvd/internal/transport/listen"
 )
 
 // rpcServer serves gRPC to clients. It is either a member's API server or a proxy.

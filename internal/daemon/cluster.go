@@ -9,11 +9,11 @@ import (
 	"time"
 
 	"kvd/internal/cluster/autopilot"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
-	"kvd/internal/rolling"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // cluster is this member's view of the cluster's members and of its connections to them.

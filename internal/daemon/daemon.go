@@ -28,15 +28,15 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/daemon/logging"
 	"kvd/internal/daemon/record"
-	"kvd/internal/datadir"
-	"kvd/internal/logging"
-	"kvd/internal/maintenance"
 	"kvd/internal/replica"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd"
-	"kvd/internal/vfs"
 )
 
 // Inputs holds what the command passes to Run.

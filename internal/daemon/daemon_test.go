@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/storage/vfs"
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
 )
 
 func TestTwoMembersShareOneProcess(t *testing.T) {

@@ -6,11 +6,11 @@ import (
 	"os"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
-	"kvd/internal/wal"
+	"kvd/internal/replica/peer"
+	"kvd/internal/storage/wal"
 )
 
 // forceOptionInterval is how often the configuration file is read while it sets force-new-cluster.

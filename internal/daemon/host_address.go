@@ -18,12 +18,12 @@ import (
 	"syscall"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/listen"
-	"kvd/internal/peer"
 	"kvd/internal/pki"
+	"kvd/internal/replica/peer"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/listen"
 )
 
 const (

@@ -10,11 +10,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
 )
 

@@ -5,8 +5,8 @@ import (
 	"errors"
 
 	"kvd/internal/config"
-	"kvd/internal/maintenance"
-	"kvd/internal/member"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/state/member"
 )
 
 // history returns the values that distinguish this member's data from that of another cluster with

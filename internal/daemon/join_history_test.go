@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"kvd/internal/config"
-	"kvd/internal/maintenance"
-	"kvd/internal/offline"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/storage/offline"
 	"kvd/internal/testkit"
 )
 

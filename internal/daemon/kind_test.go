@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"kvd/internal/config"
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
 )
 

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
+	"kvd/internal/state/member"
 )
 
 // removalGrace is how long a member keeps running after it has applied its own removal, so that it

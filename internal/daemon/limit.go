@@ -6,8 +6,8 @@ import (
 	"math"
 
 	"kvd/internal/api"
-	"kvd/internal/memlimit"
-	"kvd/internal/threshold"
+	"kvd/internal/base/threshold"
+	"kvd/internal/daemon/memlimit"
 )
 
 // valueCache returns the size limit of the value cache, in bytes.

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"kvd/internal/config"
-	"kvd/internal/memlimit"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/testkit"
 )
 

@@ -9,9 +9,9 @@ import (
 	"os"
 	"slices"
 
+	"kvd/internal/api/credential"
 	"kvd/internal/config"
-	"kvd/internal/credential"
-	"kvd/internal/listen"
+	"kvd/internal/transport/listen"
 )
 
 const (

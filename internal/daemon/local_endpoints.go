@@ -6,11 +6,11 @@ import (
 	"net/http"
 	"slices"
 
-	"kvd/internal/auth"
 	"kvd/internal/cluster/restart"
-	"kvd/internal/listen"
 	"kvd/internal/pki/admin"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
+	"kvd/internal/transport/listen"
 )
 
 // endpointAccess determines which Unix users may call an endpoint on the local socket. The zero

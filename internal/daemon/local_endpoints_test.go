@@ -9,9 +9,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/auth"
 	"kvd/internal/pki/admin"
-	"kvd/internal/store"
+	"kvd/internal/state/auth"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -9,19 +9,19 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/admission"
 	"kvd/internal/api"
+	"kvd/internal/api/admission"
+	"kvd/internal/api/httpapi"
 	"kvd/internal/backup/ship"
-	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/restart"
-	"kvd/internal/datadir"
-	"kvd/internal/httpapi"
-	"kvd/internal/maintenance"
-	"kvd/internal/memlimit"
-	"kvd/internal/peer"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/replica"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/watch"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
-	"kvd/internal/watch"
 )
 
 // openGrace is how long a shutdown waits for a member that is still being opened.

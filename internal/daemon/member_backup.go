@@ -11,9 +11,9 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/ship"
-	"kvd/internal/memlimit"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 )
 
 // newBackup creates the backup sender. It returns nil if no backup is configured.

@@ -9,12 +9,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/api"
-	"kvd/internal/httpapi"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/peer"
+	"kvd/internal/api/httpapi"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
-	"kvd/internal/symptom"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // memberInfo provides the member state that the HTTP endpoints report. Those endpoints are served

@@ -7,11 +7,11 @@ import (
 	"log/slog"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/lease"
-	"kvd/internal/maintenance"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 )
 

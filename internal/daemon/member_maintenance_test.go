@@ -13,10 +13,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/maintenance"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 )

@@ -8,12 +8,12 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/cluster/autorejoin"
-	"kvd/internal/maintenance"
-	"kvd/internal/member"
-	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // otherMembers implements api.Peers, through which the API server reaches other members.

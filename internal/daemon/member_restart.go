@@ -9,9 +9,9 @@ import (
 	"path/filepath"
 
 	"kvd/internal/cluster/restart"
-	"kvd/internal/member"
-	"kvd/internal/peer"
-	"kvd/internal/rolling"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 	"kvd/internal/systemd"
 )
 

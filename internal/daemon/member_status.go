@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"strings"
 
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
-	"kvd/internal/symptom"
 )
 
 // Pulse implements liveness.

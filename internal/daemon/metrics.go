@@ -4,11 +4,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/config"
-	"kvd/internal/member"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/symptom"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // memberCollector exports, under etcd's names, the metrics that can be read from a member's state

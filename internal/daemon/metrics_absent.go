@@ -3,7 +3,7 @@ package daemon
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/metric"
+	"kvd/internal/base/metric"
 )
 
 // registerAbsent registers etcd metrics that have no counterpart in kvd, such as those of the v2

@@ -1,6 +1,6 @@
 package daemon
 
-import "kvd/internal/symptom"
+import "kvd/internal/doctor/symptom"
 
 // conditionFamilies returns the metrics about conditions that impair the member. Unlike the disk
 // latency histograms, they account for a write that is still in progress.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"runtime"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // memberFamilies returns the metrics about the member's identity, versions and cluster.

@@ -11,10 +11,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/api"
+	"kvd/internal/api/credential"
 	"kvd/internal/backup"
+	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/credential"
-	"kvd/internal/metric"
 )
 
 // registerSettings exports the settings that should be the same on all members, so that "kvctl

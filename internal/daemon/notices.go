@@ -7,8 +7,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/metric"
-	"kvd/internal/notice"
+	"kvd/internal/base/metric"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/systemd"
 )
 

@@ -5,10 +5,10 @@ import (
 	"testing"
 
 	"kvd/internal/api"
-	"kvd/internal/bootstrap"
-	"kvd/internal/memlimit"
-	"kvd/internal/peer"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/replica"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
 	"kvd/internal/testkit"
 )
 

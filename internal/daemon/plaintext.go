@@ -11,10 +11,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/listen"
-	"kvd/internal/metric"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // plaintextPorts tracks the client and peer ports that are unencrypted and reachable from other

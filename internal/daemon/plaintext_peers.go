@@ -13,10 +13,10 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
 )
 
 const (

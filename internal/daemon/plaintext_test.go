@@ -11,12 +11,12 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/listen"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 // bare is a listener that only has an address, because tests must not listen on external

@@ -11,11 +11,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/base/metric"
 	"kvd/internal/config"
-	"kvd/internal/listen"
-	"kvd/internal/memlimit"
-	"kvd/internal/metric"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // ports holds all listeners of the process.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/listen"
+	"kvd/internal/transport/listen"
 )
 
 func TestAStartWithoutItsAddressNamesThoseOfTheHost(t *testing.T) {

@@ -14,10 +14,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
-	"kvd/internal/memlimit"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/replica"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // process holds the state that members and proxies have in common: the inputs, the ports and the

@@ -14,13 +14,13 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/clock"
-	"kvd/internal/datadir"
-	"kvd/internal/httpapi"
-	"kvd/internal/localhost"
-	"kvd/internal/member"
+	"kvd/internal/api/httpapi"
+	"kvd/internal/base/clock"
 	"kvd/internal/proxy"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/localhost"
 )
 
 // peerTimeout limits how long a request to a member's peer port may wait for the response.

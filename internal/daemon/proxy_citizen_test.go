@@ -15,8 +15,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/member"
 	"kvd/internal/proxy"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -9,10 +9,10 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/clock"
-	"kvd/internal/peer"
-	"kvd/internal/prose"
-	"kvd/internal/store"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
+	"kvd/internal/replica/peer"
+	"kvd/internal/storage/store"
 )
 
 // rejectionDelay slows down the rejection of a snapshot, because the leader sends the next one soon

@@ -12,9 +12,9 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/peer"
-	"kvd/internal/prose"
-	"kvd/internal/store"
+	"kvd/internal/base/prose"
+	"kvd/internal/replica/peer"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/daemon/record"
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
 )
 

@@ -9,8 +9,8 @@ import (
 	"slices"
 
 	"kvd/internal/config"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // NewPeerClient returns a client for the peer ports of a cluster, with the TLS settings of the member

@@ -5,8 +5,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/member"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

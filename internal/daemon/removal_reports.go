@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 const (

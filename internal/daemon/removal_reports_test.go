@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/member"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -10,12 +10,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/datadir"
-	"kvd/internal/maintenance"
-	"kvd/internal/prose"
-	"kvd/internal/store"
-	"kvd/internal/symptom"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
+	"kvd/internal/doctor/symptom"
+	"kvd/internal/replica/maintenance"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/store"
 	"kvd/internal/systemd"
 )
 

@@ -13,7 +13,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
 )

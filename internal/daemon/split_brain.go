@@ -15,12 +15,12 @@ import (
 	"time"
 	"unicode"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/peer"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 const (

@@ -16,9 +16,9 @@ import (
 	"syscall"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/memlimit"
-	"kvd/internal/prose"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
+	"kvd/internal/daemon/memlimit"
 )
 
 const (

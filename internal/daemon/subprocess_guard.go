@@ -8,9 +8,9 @@ import (
 	"strconv"
 	"sync"
 
-	"kvd/internal/clock"
-	"kvd/internal/memlimit"
-	"kvd/internal/prose"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
+	"kvd/internal/daemon/memlimit"
 )
 
 // The protocol between a member and its child process. Both run the same binary, so this is not a

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/backup/ship"
-	"kvd/internal/memlimit"
+	"kvd/internal/daemon/memlimit"
 	"kvd/internal/testkit"
 )
 

@@ -12,11 +12,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/listen"
 	"kvd/internal/pki"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/listen"
 )
 
 // tlsSides holds the TLS credentials for each kind of connection.

@@ -13,9 +13,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
 	"kvd/internal/pki"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 const (

@@ -18,9 +18,9 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"kvd/internal/listen"
 	"kvd/internal/systemd"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 // install replaces a member's certificate and key files with the named ones.

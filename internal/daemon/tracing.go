@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/stats"
 
 	"kvd/internal/config"
-	"kvd/internal/httpproxy"
+	"kvd/internal/transport/httpproxy"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 	"os"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/listen"
 	"kvd/internal/ui"
 )
 

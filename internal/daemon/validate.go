@@ -14,8 +14,8 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/listen"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/listen"
 )
 
 // Validate returns the problems that would prevent a start with a syntactically valid

@@ -6,9 +6,9 @@ import (
 	"os"
 	"path/filepath"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
 )
 
 // remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings

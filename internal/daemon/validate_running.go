@@ -22,13 +22,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"kvd/internal/base/prose"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
 	"kvd/internal/doctor"
-	"kvd/internal/listen"
-	"kvd/internal/localhost"
-	"kvd/internal/mvcc"
-	"kvd/internal/prose"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/listen"
+	"kvd/internal/transport/localhost"
 )
 
 const (

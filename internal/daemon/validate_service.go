@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
 	"kvd/internal/systemd"
+	"kvd/internal/transport/listen"
 )
 
 // validateResources returns the problems that can be detected only with the service's own user and

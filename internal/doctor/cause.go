@@ -7,7 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 // cause identifies the finding that explains another finding. It matches the first warning or

@@ -16,7 +16,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"kvd/internal/localhost"
+	"kvd/internal/transport/localhost"
 )
 
 const (

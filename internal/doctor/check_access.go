@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/localhost"
+	"kvd/internal/transport/localhost"
 )
 
 // This file checks the members' network exposure and advertised addresses.

@@ -1,6 +1,6 @@
 package doctor
 
-import "kvd/internal/symptom"
+import "kvd/internal/doctor/symptom"
 
 // This file checks for members that respond but write slowly or not at all.
 

@@ -12,11 +12,11 @@ import (
 	"github.com/dustin/go-humanize"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/etcdversion"
-	"kvd/internal/notice"
-	"kvd/internal/rolling"
-	"kvd/internal/symptom"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/doctor/symptom"
 )
 
 // This file checks member availability, quorum and leadership.

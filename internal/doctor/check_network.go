@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/localhost"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
+	"kvd/internal/transport/localhost"
 )
 
 // This file checks name resolution and the connections between members.

@@ -3,7 +3,7 @@ package doctor
 import (
 	"slices"
 
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
 )
 
 // IsSpare reports whether the member is a learner that waits for autopilot to promote it.

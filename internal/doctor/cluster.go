@@ -12,7 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 // Cluster is the result of a survey: the state that each member reported, all at about the same

@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 // notApplying is a symptom that only the survey observes. The survey also detects

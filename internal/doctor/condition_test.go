@@ -14,8 +14,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/clock"
-	"kvd/internal/symptom"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/testkit"
 )
 

@@ -13,8 +13,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/notice"
-	"kvd/internal/rolling"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/testkit"
 )
 

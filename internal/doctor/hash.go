@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // memberHash is the hash of a member's data up to a revision.

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/rolling"
-	"kvd/internal/symptom"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/doctor/symptom"
 )
 
 // maxResponseBytes limits how much of a member's HTTP response is read.

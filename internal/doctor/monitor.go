@@ -16,7 +16,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 const (

@@ -13,8 +13,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/clock"
-	"kvd/internal/symptom"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )

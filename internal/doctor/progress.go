@@ -13,8 +13,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/encoding/prototext"
 
-	"kvd/internal/clock"
-	"kvd/internal/symptom"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/symptom"
 )
 
 // A member that responds may still be unable to write, and in an idle cluster the member cannot

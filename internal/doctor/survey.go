@@ -15,9 +15,9 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/clock"
-	"kvd/internal/notice"
-	"kvd/internal/symptom"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/doctor/symptom"
 )
 
 // A member that has just started needs a short time to connect to its peers, so the survey polls

@@ -12,8 +12,8 @@ import (
 	"slices"
 	"sync"
 
-	"kvd/internal/localhost"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/localhost"
 )
 
 // dial opens a TLS connection to a peer port without presenting a client certificate. The verify

@@ -10,7 +10,7 @@ import (
 	"errors"
 	"net/http"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Remote sends HTTP requests to the peer ports of other members.

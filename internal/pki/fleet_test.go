@@ -19,10 +19,10 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/datadir"
-	"kvd/internal/listen"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 // testFleet is three members and their hosts. The first host holds the CA.

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/listen"
+	"kvd/internal/transport/listen"
 )
 
 // TLSDirectory is the subdirectory of the data directory that holds a member's certificates and

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Protocol is the ALPN name of the join protocol. A joining host offers no other protocol.

@@ -14,7 +14,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // maxIdentityConns limits the number of concurrent handshakes in ServeIdentity.

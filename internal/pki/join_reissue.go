@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 const (

@@ -9,7 +9,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Standing is the cluster's view of the member whose data a joining host has.

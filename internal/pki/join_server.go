@@ -12,7 +12,7 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"io/fs"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // KeysFile holds all CA certificates and their keys. Keeping them in one file makes every change

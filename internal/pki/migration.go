@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Files that exist in TLSDirectory while an existing cluster migrates to the built-in CA.

@@ -26,8 +26,8 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/datadir"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
 )
 
 // Directory is the subdirectory of the data directory that holds the CA keys.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // SignerPolicy selects how many hosts have the CA keys.

@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
+	"kvd/internal/state/member"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Prefixes of the signed texts. They keep a signature from being valid for any other purpose.

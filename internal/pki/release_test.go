@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

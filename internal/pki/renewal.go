@@ -14,7 +14,7 @@ import (
 	"time"
 	"unicode"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 const (

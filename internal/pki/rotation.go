@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // Step is the state of a CA rotation. It is stored with the keys, so a rotation resumes after a

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/listen"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 // rotate rotates the CAs. The signer is restarted after each pass.

@@ -11,7 +11,7 @@ import (
 	"sync"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // absenceDivisor determines how long a signer may be unreachable before another host gets the CA

@@ -15,7 +15,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // tokenDirectory holds one file for each join token.

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 const (

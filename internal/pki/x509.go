@@ -16,7 +16,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // NewKey generates a private key and returns it together with its PEM encoding.

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 const (

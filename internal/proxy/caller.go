@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // identity is the part of a caller's metadata that affects how a member handles a request. Only

@@ -9,8 +9,8 @@ import (
 	"net/url"
 	"strings"
 
-	"kvd/internal/httpproxy"
-	"kvd/internal/listen"
+	"kvd/internal/transport/httpproxy"
+	"kvd/internal/transport/listen"
 )
 
 // dialTarget is a parsed client URL.

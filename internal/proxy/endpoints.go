@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/clock"
-	"kvd/internal/rpc"
+	"kvd/internal/base/clock"
+	"kvd/internal/transport/rpc"
 )
 
 // The delay between connection attempts starts at minBackoff and grows to maxBackoff while attempts

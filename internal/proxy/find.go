@@ -14,9 +14,9 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/atomicfile"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 const (

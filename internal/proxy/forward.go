@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // ErrNoEndpoint means that no member is reachable.

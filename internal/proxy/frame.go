@@ -1,6 +1,6 @@
 package proxy
 
-import "kvd/internal/rpc"
+import "kvd/internal/transport/rpc"
 
 // frame is an encoded message that the proxy forwards without decoding it.
 type frame rpc.Message

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // Probe performs a small read on any member.

@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // holder is a member that passes its range requests to the test, and counts those that are

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/leasing"
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // Direct implements leasing.Members.

@@ -17,7 +17,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 const (

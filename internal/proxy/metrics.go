@@ -3,7 +3,7 @@ package proxy
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/metric"
+	"kvd/internal/base/metric"
 	"kvd/internal/proxy/leasing"
 )
 

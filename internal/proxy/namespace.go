@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // namespace is a prefix that the proxy adds to all keys and hides from clients. As in etcd's

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/transport/rpc"
 )
 
 // errOlder uses the same text as etcd's client library.

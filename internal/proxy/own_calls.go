@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // ownCall is the error text for an endpoint that points back to this proxy, which would forward

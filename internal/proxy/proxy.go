@@ -11,11 +11,11 @@ import (
 
 	"google.golang.org/grpc"
 
-	"kvd/internal/admission"
-	"kvd/internal/clock"
-	"kvd/internal/listen"
+	"kvd/internal/api/admission"
+	"kvd/internal/base/clock"
 	"kvd/internal/proxy/leasing"
-	"kvd/internal/rpc"
+	"kvd/internal/transport/listen"
+	"kvd/internal/transport/rpc"
 )
 
 // Options configure a Proxy.

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 func TestCallsArriveWithTheCallersToken(t *testing.T) {

@@ -4,9 +4,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
-	"kvd/internal/wire"
+	"kvd/internal/transport/rpc"
 )
 
 const (

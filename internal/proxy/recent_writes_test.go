@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
-	"kvd/internal/wire"
+	"kvd/internal/transport/rpc"
 )
 
 func framed(t *testing.T, m proto.Message) *frame {

@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/proxy/leasing"
 )
 

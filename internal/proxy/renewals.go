@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 const (

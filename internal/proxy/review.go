@@ -7,7 +7,7 @@ import (
 	"net"
 	"time"
 
-	"kvd/internal/listen"
+	"kvd/internal/transport/listen"
 )
 
 // reviewGrace is how long open calls may continue after a member's certificate is no longer

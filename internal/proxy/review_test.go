@@ -11,8 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/listen"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 func TestAConnectionEndsWithTheMembersCertificateAndAtOnceIfThatIsRevoked(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // errStopping is the error for calls that are ended because the proxy is shutting down.

@@ -8,7 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 // headerTimeout is how long a cancellation waits for a current response header.

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/transport/rpc"
 )
 
 // The protobuf field numbers that the proxy reads in WatchResponse, Event, KeyValue and

@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 )
 
 // A response is encoded once for all watchers that have the same ID and want all its events. A

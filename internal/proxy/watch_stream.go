@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // watchStream is a client's Watch stream. The fields used for every event come first. With a

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/clock"
-	"kvd/internal/rpc"
+	"kvd/internal/base/clock"
+	"kvd/internal/transport/rpc"
 )
 
 const (

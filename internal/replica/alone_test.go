@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // appender is the only goroutine that writes to the WAL. It writes everything that is queued as one

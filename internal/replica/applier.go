@@ -11,11 +11,11 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 // tidyInterval is how often the state machine trims its caches.

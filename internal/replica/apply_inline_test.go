@@ -12,11 +12,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 // inAppender reports whether it is called from the appender's goroutine.

@@ -7,8 +7,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/lease"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 )
 
 const (

@@ -6,8 +6,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 )
 
 // Retention configures auto-compaction. It is how much history the leader keeps, as a duration or

@@ -12,12 +12,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/memfs"
-	"kvd/internal/wal"
 )
 
 // crash is the state of the disks if the member crashes right after a commit to the store, or right

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 )
 
 // maxCopyRounds limits the catch-up rounds of a defragmentation. Each round copies the rows that

@@ -11,9 +11,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

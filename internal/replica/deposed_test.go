@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

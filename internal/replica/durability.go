@@ -5,7 +5,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // CheckDurable returns an error if m depends on state that the WAL does not have yet. If such a

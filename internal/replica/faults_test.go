@@ -15,11 +15,11 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/memfs"
-	"kvd/internal/wal"
 )
 
 // onMem moves the home's WAL to an in-memory file system that can inject errors.

@@ -10,9 +10,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 )
 
 // ErrFenced means that the leader or the voters no longer match the Fence. Nothing was proposed.

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 // purgeInterval is how often old snapshot and WAL files are removed.

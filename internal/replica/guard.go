@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // quorumCheckContext identifies the ReadIndex request that a logGuard sends. No request ID has this

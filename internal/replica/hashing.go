@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // hashing computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole

@@ -13,9 +13,9 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
 )
 

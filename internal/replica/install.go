@@ -12,12 +12,12 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/atomicfile"
-	"kvd/internal/member"
+	"kvd/internal/base/atomicfile"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/vfs"
-	"kvd/internal/wal"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
 )
 
 // A snapshot from another member is installed in four steps. Each step runs on the goroutine that

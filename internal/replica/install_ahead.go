@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // checkPosition checks a received database's consistent index against the snapshot message m. The

@@ -15,11 +15,11 @@ import (
 	"go.etcd.io/etcd/api/v3/membershippb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 func addLearner(id member.ID) member.Change {

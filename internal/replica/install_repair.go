@@ -6,9 +6,9 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // membersToRepair returns the membership in a snapshot's message if the sender may be etcd 3.5,

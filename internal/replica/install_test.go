@@ -9,8 +9,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
 )
 

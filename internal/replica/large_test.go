@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

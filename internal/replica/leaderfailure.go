@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // leaderFailure speeds up failover when the leader's process has exited, so that the cluster need

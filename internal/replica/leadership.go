@@ -3,7 +3,7 @@ package replica
 import (
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // leadershipChanged handles a change of leader, role or term.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/lease"
+	"kvd/internal/state/lease"
 )
 
 // deadlinesPerCall is how many deadlines one call looks up. The loop does nothing else during a

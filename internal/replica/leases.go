@@ -10,9 +10,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 const (

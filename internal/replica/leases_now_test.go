@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/lease"
+	"kvd/internal/state/lease"
 	"kvd/internal/testkit"
 )
 

@@ -12,9 +12,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -8,15 +8,15 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 // The test applies the WAL of a member that etcd 3.5 created, from its first entry on.
 func TestLegacyRequestsOfEtcd35AreApplied(t *testing.T) {
 	old := filepath.Join(t.TempDir(), "wal")
-	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "offline", "testdata", "etcd-3.5", "member", "wal"))))
+	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "storage", "offline", "testdata", "etcd-3.5", "member", "wal"))))
 	h := newHome(t)
 	log := testkit.Value(wal.Open(h.walDir(), h.wal))(t)
 	var entries []*raftpb.Entry

@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 // maxBatchBytes limits the size of one batch of proposals. A larger batch would occupy the disk

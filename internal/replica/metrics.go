@@ -8,10 +8,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/metric"
-	"kvd/internal/mvcc"
+	"kvd/internal/base/metric"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 // Metrics holds the metrics of a replica, its WAL and its store, under etcd's names. Create it

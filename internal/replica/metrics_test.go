@@ -10,9 +10,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
 )
 

@@ -14,9 +14,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -8,12 +8,12 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 // Options configures a replica. A zero field takes the default given in its comment.

@@ -6,8 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/auth"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
 )
 
 // ownProposals tracks the proposals that the loop itself makes and whose results it needs. They go

@@ -4,8 +4,8 @@ import (
 	"math"
 	"sync/atomic"
 
-	"kvd/internal/lease"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 )
 
 // maxInlineLeases is the most leases for which the loop builds the deadlines inline. That takes a

@@ -12,9 +12,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
 	"kvd/internal/state"
-	"kvd/internal/wal"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 // raftStorage wraps the WAL and raises its commit index to at least the store's consistent index.

@@ -19,7 +19,7 @@ import (
 	"go.etcd.io/raft/v3"
 
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/systemd"
 )
 

@@ -11,10 +11,10 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/entries"
-	"kvd/internal/member"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/entries"
+	"kvd/internal/storage/store"
 )
 
 const (

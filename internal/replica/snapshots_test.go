@@ -16,10 +16,10 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

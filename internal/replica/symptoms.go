@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 // Symptoms describes the condition for operators. It is empty for a healthy member.

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 func TestAConditionIsDescribedByItsSymptoms(t *testing.T) {

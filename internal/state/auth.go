@@ -9,11 +9,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/credential"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
-	"kvd/internal/wire"
+	"kvd/internal/api/credential"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 // accesses yields the key ranges that a command reads or writes, in the order in which etcd checks

@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/crypto/bcrypt"
 
-	"kvd/internal/auth"
+	"kvd/internal/state/auth"
 )
 
 func TestAnAdministratorKeepsALeaseWithoutALookAtItsKeys(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // BenchmarkBigDeletion times the single entry that deletes a million keys, or every n-th of them.

@@ -13,10 +13,10 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -11,9 +11,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // Alarm is an alarm that a member has raised.

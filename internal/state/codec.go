@@ -8,7 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 // Request is a command in the Raft log. It is etcd's own message type, with exactly one field set

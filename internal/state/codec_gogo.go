@@ -4,7 +4,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 // This file bridges the differences between package proto and gogo/protobuf, with which etcd up to

@@ -8,8 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/testkit"
-	"kvd/internal/wire"
 )
 
 func mustMarshal(t testing.TB, m proto.Message) []byte {

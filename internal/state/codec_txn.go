@@ -4,7 +4,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 // txnMessages bundles a TxnRequest with the messages that a typical transaction contains: a

@@ -3,8 +3,8 @@ package state
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 // query converts a RangeRequest to an mvcc.Query.

@@ -5,9 +5,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 // fieldFinalTTL is a kvd extension field of LeaseGrantRequest, which etcd ignores. It indicates

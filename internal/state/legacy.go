@@ -10,8 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 
-	"kvd/internal/member"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/member"
 )
 
 // ErrV2 indicates that the Raft log or a Raft snapshot contains data of etcd's v2 API.

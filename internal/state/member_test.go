@@ -6,8 +6,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

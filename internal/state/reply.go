@@ -1,8 +1,8 @@
 package state
 
 import (
-	"kvd/internal/lease"
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
+	"kvd/internal/state/lease"
 )
 
 // Header is the response header, which the serving member adds to a reply.

@@ -8,7 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // ResponseBytes estimates the memory used by the KeyValues that a request would return if it ran on

@@ -15,11 +15,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 var (

@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // source is what a transaction reads from: a view, or an open write transaction.

@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

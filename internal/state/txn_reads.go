@@ -3,8 +3,8 @@ package state
 import (
 	"errors"
 
-	"kvd/internal/mvcc"
-	"kvd/internal/threshold"
+	"kvd/internal/base/threshold"
+	"kvd/internal/state/mvcc"
 )
 
 // Limits on how much the applier itself reads for the ranges of one transaction.

@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // A compaction may remove the key that a comparison reads. The wrong branch is then chosen, and its

@@ -6,7 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // The estimated work for the parts of a transaction. The unit is the time it takes to visit one

@@ -8,7 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
+	"kvd/internal/state/lease"
 )
 
 func opPut(key string, value []byte) *pb.RequestOp {

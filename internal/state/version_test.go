@@ -5,7 +5,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/membershippb"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -3,10 +3,10 @@ package state
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 )
 
 // View is an immutable snapshot of the state after an entry, and is safe for concurrent use.

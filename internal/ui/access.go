@@ -7,8 +7,8 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/client/browse"
 )
 
 // accessResponse lists the users and roles that the UI user may see.

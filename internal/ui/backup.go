@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
 )
 

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/mvcc"
 )
 
 // Limits on one response. The browser polls once per second, so the server needs no watcher, and an

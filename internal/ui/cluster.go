@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // clusterResponse holds the information that "kvctl status" shows.

@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 )
 
 // editBytes is the size of the largest value that can be edited as text.

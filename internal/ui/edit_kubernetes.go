@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"strings"
 
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 )
 
 // kubernetesPrefix is the default prefix of the API server's keys. The API server fails to list a

@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/lease"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/lease"
 )
 
 // Limits on deleting a prefix. They bound the work of checking every value, and of an undo.

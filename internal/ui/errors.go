@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/browse"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/mvcc"
 )
 
 // userError is an error response for the UI user: a description of the problem, and a command that

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/localhost"
+	"kvd/internal/transport/localhost"
 )
 
 // contentPolicy allows the web UI to load only its own files and to contact only its own member.

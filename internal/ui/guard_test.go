@@ -43,7 +43,7 @@ func TestOtherSitesGetNothing(t *testing.T) {
 }
 
 func TestThePageIsSmall(t *testing.T) {
-	table, err := os.ReadFile("../browse/kubernetes.txt")
+	table, err := os.ReadFile("../client/browse/kubernetes.txt")
 	if err != nil {
 		t.Fatal(err)
 	}

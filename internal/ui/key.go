@@ -12,9 +12,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 const (

@@ -6,8 +6,8 @@ import (
 	"unicode/utf8"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/mvcc"
 )
 
 // Limits on the previews of values in a list.

@@ -11,10 +11,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
 )
 
 // Limits on one response.

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/httpapi"
-	"kvd/internal/listen"
+	"kvd/internal/api/httpapi"
+	"kvd/internal/transport/listen"
 )
 
 // link is the response to "kvctl ui".

@@ -6,7 +6,7 @@ import (
 	"unicode/utf8"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 )
 
 const (

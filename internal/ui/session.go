@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
+	"kvd/internal/client/browse"
 )
 
 // port serves the web UI on a listener and holds that listener's sign-in policy.

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/mvcc"
+	"kvd/internal/client/browse"
+	"kvd/internal/state/mvcc"
 )
 
 // scanKeys is the number of keys that source.Scan reads at a time. It is small because each value

@@ -20,7 +20,7 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/doctor"
-	"kvd/internal/localhost"
+	"kvd/internal/transport/localhost"
 )
 
 const (

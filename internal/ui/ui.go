@@ -17,9 +17,9 @@ import (
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 )
 
 //go:embed static

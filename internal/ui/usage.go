@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"kvd/internal/api"
-	"kvd/internal/browse"
-	"kvd/internal/usage"
+	"kvd/internal/api/usage"
+	"kvd/internal/client/browse"
 )
 
 // showUsage returns this member's resource usage by caller.

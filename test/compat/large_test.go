@@ -12,8 +12,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/base/threshold"
 	"kvd/internal/testkit"
-	"kvd/internal/threshold"
 	"kvd/test/oracle"
 )
 

@@ -27,9 +27,9 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/peer"
-	"kvd/internal/store"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -1,61 +1,44 @@
 package docs
 
 import (
+	"io/fs"
 	"os"
+	"path"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
 	"kvd/internal/testkit"
 )
 
-// TestCodeMapMatchesTheLayers compares the code map in ARCHITECTURE.md with the table that
-// internal/layers_test.go enforces. The order within a layer counts, because it restricts imports.
-func TestCodeMapMatchesTheLayers(t *testing.T) {
-	enforced, documented := enforcedLayers(t), documentedLayers(t)
-	if len(enforced) == 0 || len(enforced) != len(documented) {
-		t.Fatalf("ARCHITECTURE.md has %d layers, and internal/layers_test.go has %d", len(documented), len(enforced))
+// TestCodeMapListsEveryPackage compares the code map and the diagram in ARCHITECTURE.md with the directories of internal/.
+func TestCodeMapListsEveryPackage(t *testing.T) {
+	diagram, codeMap, _ := strings.Cut(testkit.Read(t, "../../ARCHITECTURE.md"), "\n## Code map\n")
+	codeMap, _, _ = strings.Cut(codeMap, "\n#")
+	rows := map[string]string{}
+	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z]+)` \\|(.*)").FindAllStringSubmatch(codeMap, -1) {
+		rows[row[1]] = row[2]
 	}
-	for i, want := range enforced {
-		if got := documented[i]; got.title != want.title || !slices.Equal(got.packages, want.packages) {
-			t.Errorf("ARCHITECTURE.md has\n%v\ninternal/layers_test.go has\n%v", got, want)
+	internal := os.DirFS("../../internal")
+	entries := testkit.Value(fs.ReadDir(internal, "."))(t)
+	if len(entries) != len(rows) {
+		t.Errorf("internal/ has %d entries, and the code map has %d", len(entries), len(rows))
+	}
+	for _, entry := range entries {
+		name := entry.Name()
+		if rows[name] == "" || !regexp.MustCompile(`│ +`+name+` +[│├]`).MatchString(diagram) {
+			t.Errorf("%s needs a row in the code map and a box in the diagram", name)
+		}
+		if slices.Contains([]string{"base", "sim", "testkit"}, name) {
+			continue // The map gives only examples of their packages.
+		}
+		for _, file := range testkit.Value(fs.Glob(internal, name+"/*/*.go"))(t) {
+			if pkg := path.Base(path.Dir(file)); !strings.Contains(rows[name], "`"+pkg+"`") {
+				t.Errorf("the code map does not list %s", path.Dir(file))
+			}
 		}
 	}
-}
-
-type layer struct {
-	title    string // the number and the name, such as "3: model"
-	packages []string
-}
-
-// enforcedLayers returns the layers in the source of internal/layers_test.go, lowest first.
-func enforcedLayers(t *testing.T) (layers []layer) {
-	row := regexp.MustCompile("(?m)^\t\\{\"([^\"]+)\", `([^`]+)`\\},")
-	for i, m := range row.FindAllStringSubmatch(testkit.Read(t, "../../internal/layers_test.go"), -1) {
-		layers = append(layers, layer{strconv.Itoa(i+1) + ": " + m[1], strings.Fields(m[2])})
-	}
-	return layers
-}
-
-// documentedLayers returns the layers in the code map, lowest first.
-func documentedLayers(t *testing.T) (layers []layer) {
-	item := regexp.MustCompile("(?m)^- `([^`]+)`: ")
-	for section := range strings.SplitSeq(testkit.Read(t, "../../ARCHITECTURE.md"), "\n#") {
-		heading, body, _ := strings.Cut(section, "\n")
-		title, isLayer := strings.CutPrefix(heading, "## Layer ")
-		if !isLayer {
-			continue
-		}
-		l := layer{title: title}
-		for _, m := range item.FindAllStringSubmatch(body, -1) {
-			l.packages = append(l.packages, m[1])
-		}
-		layers = append(layers, l)
-	}
-	slices.Reverse(layers)
-	return layers
 }
 
 func lines(t *testing.T, path string) []string {

@@ -40,10 +40,11 @@ func TestTestsOfAdvisoriesExist(t *testing.T) {
 	}
 }
 
-// testsOf is the source of a package's tests.
+// testsOf returns the source of the tests of the package with the given name.
 func testsOf(t *testing.T, pkg string) string {
 	t.Helper()
 	files := testkit.Value(filepath.Glob("../../internal/" + pkg + "/*_test.go"))(t)
+	files = append(files, testkit.Value(filepath.Glob("../../internal/*/"+pkg+"/*_test.go"))(t)...)
 	var all strings.Builder
 	for _, file := range files {
 		text := testkit.Value(os.ReadFile(file))(t)

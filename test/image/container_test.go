@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"kvd"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )

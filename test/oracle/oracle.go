@@ -16,7 +16,7 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/testkit"
-	"kvd/internal/usage"
 	"kvd/test/oracle"
 )
 

@@ -12,8 +12,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 	"kvd/test/oracle"
 )
 

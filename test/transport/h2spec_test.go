@@ -17,9 +17,9 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/mem"
 
-	"kvd/internal/admission"
-	"kvd/internal/http2"
+	"kvd/internal/api/admission"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/http2"
 )
 
 // transports are what the tests serve on, by name: nil is a plain port.

@@ -12,8 +12,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/rpc"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/rpc"
 	"kvd/test/oracle"
 )
 

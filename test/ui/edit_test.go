@@ -38,7 +38,7 @@ func (m *member) grant() string { return strings.Fields(m.kvctl("lease grant 720
 
 func (m *member) putPod(key string) {
 	m.t.Helper()
-	m.put(key, string(testkit.Value(os.ReadFile("../../internal/browse/testdata/pod.pb"))(m.t)))
+	m.put(key, string(testkit.Value(os.ReadFile("../../internal/client/browse/testdata/pod.pb"))(m.t)))
 }
 
 // addWriter adds a user who may read and write the prefix /app/.

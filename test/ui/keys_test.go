@@ -99,7 +99,7 @@ func TestAKeyIsShownWithItsLeaseAndItsPast(t *testing.T) {
 	lease := strings.Fields(m.kvctl("lease grant 7200"))[1]
 	m.kvctl("put /config --lease", lease, `{"name":"shop","replicas":25,"ports":[80,443],"paused":true}`)
 	m.kvctl("compaction 4")
-	pod, err := os.ReadFile("../../internal/browse/testdata/pod.pb")
+	pod, err := os.ReadFile("../../internal/client/browse/testdata/pod.pb")
 	b.must(err)
 	m.put("/pod", string(pod))
 

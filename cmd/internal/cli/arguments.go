@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"kvd/internal/terminal"
-	"kvd/internal/userpath"
+	"kvd/internal/base/terminal"
+	"kvd/internal/base/userpath"
 )
 
 // Parameters returns the positional arguments in a command's synopsis, such as <key> and

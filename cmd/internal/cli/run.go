@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"kvd/internal/terminal"
+	"kvd/internal/base/terminal"
 )
 
 // Streams holds the standard streams of a process.

@@ -16,11 +16,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/backup"
 	"kvd/internal/backup/ship"
-	"kvd/internal/clock"
-	"kvd/internal/member"
+	"kvd/internal/base/clock"
+	"kvd/internal/client/apiclient/memberlist"
+	"kvd/internal/state/member"
 )
 
 // Options configure Run.

@@ -17,7 +17,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -14,10 +14,10 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/apiclient"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/ship"
-	"kvd/internal/offline"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/storage/offline"
 )
 
 // maxBuffered limits the size of the entries that are buffered in memory while the target is

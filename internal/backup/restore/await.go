@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // awaitInterval is the time between two listings of a backup that is catching up.

@@ -24,7 +24,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // DefaultCacheTime and MaxCacheTime are the default and maximum times that the server waits for the

@@ -8,10 +8,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup"
-	"kvd/internal/lease"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 // Database is a read-only view of the keyspace at a point in time.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 const (

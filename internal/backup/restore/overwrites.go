@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // recentKeys remembers when each key was last overwritten. It needs only the keys that were

@@ -14,8 +14,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 // Rebuilt describes a restored database.

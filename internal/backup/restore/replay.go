@@ -8,9 +8,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 const (

@@ -10,14 +10,14 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 func TestReplayAppliesEntriesOfEtcd34And35(t *testing.T) {
 	var all []*raftpb.Entry
-	testkit.Must(t, wal.Dump(filepath.Join("..", "..", "offline", "testdata", "etcd-3.5", "member", "wal"), func(r wal.Record) error {
+	testkit.Must(t, wal.Dump(filepath.Join("..", "..", "storage", "offline", "testdata", "etcd-3.5", "member", "wal"), func(r wal.Record) error {
 		if r.Kind == wal.KindEntry {
 			all = append(all, r.Entry)
 		}

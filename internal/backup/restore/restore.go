@@ -20,7 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup"
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 )
 
 // WithReader passes the callback a reader whose database is in a temporary directory, and removes

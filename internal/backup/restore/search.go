@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/mvcc"
+	"kvd/internal/state/mvcc"
 )
 
 // Change describes the key changes to search for.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"kvd/internal/datadir"
+	"kvd/internal/storage/datadir"
 )
 
 // NoSpaceError reports that a disk has too little free space for a backup's database.

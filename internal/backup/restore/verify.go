@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 )
 
 // HashError reports that a backup can be restored, but that its keys differ from the cluster's.

@@ -10,7 +10,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // quietAudits is the number of consecutive audits that must see a generation unchanged before its

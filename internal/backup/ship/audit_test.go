@@ -17,7 +17,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -14,8 +14,8 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 // BenchmarkSend measures the sender's work for each 1 kB entry that resembles a Kubernetes object:

@@ -17,8 +17,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/backup"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
 )
 

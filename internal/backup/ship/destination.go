@@ -17,8 +17,8 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/localhost"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/localhost"
 )
 
 // destination bundles a target with everything needed to write to it. Each component of a session

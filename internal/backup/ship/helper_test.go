@@ -19,13 +19,13 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // merger tracks the recently uploaded small segments, which are periodically replaced by one large

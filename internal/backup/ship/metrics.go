@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/backup"
-	"kvd/internal/metric"
+	"kvd/internal/base/metric"
 )
 
 // metrics holds the metric vectors that all targets share.

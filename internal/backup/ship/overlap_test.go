@@ -14,7 +14,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/entries"
+	"kvd/internal/storage/entries"
 	"kvd/internal/testkit"
 )
 

@@ -14,8 +14,8 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
 )
 

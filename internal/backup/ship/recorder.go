@@ -13,11 +13,11 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup"
-	"kvd/internal/entries"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/entries"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 // Recorder backs up a cluster whose Raft log is not accessible, such as an etcd cluster. It takes a

@@ -11,9 +11,9 @@ import (
 	"github.com/klauspost/compress/zstd"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/auth"
 	"kvd/internal/backup"
 	"kvd/internal/state"
+	"kvd/internal/state/auth"
 	"kvd/internal/testkit"
 )
 

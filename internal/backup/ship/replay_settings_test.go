@@ -8,8 +8,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup"
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

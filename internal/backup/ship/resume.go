@@ -10,7 +10,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/state"
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 // errNotLeading indicates that the member lost leadership while it was opening a session.

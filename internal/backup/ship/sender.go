@@ -16,8 +16,8 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/state"
+	"kvd/internal/storage/wal"
 	"kvd/internal/systemd"
-	"kvd/internal/wal"
 )
 
 const (

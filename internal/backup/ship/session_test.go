@@ -14,7 +14,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

@@ -15,10 +15,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/backup"
-	"kvd/internal/member"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/wal"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 )
 
 // Options configure a Sender or a Recorder. A zero field takes the default given in its comment.

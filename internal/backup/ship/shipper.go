@@ -13,9 +13,9 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
-	"kvd/internal/wal"
+	"kvd/internal/storage/wal"
 )
 
 const (

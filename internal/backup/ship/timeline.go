@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 )

@@ -10,11 +10,11 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
-	"kvd/internal/auth"
 	"kvd/internal/backup"
-	"kvd/internal/clock"
-	"kvd/internal/mvcc"
-	"kvd/internal/store"
+	"kvd/internal/base/clock"
+	"kvd/internal/state/auth"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
 )
 
 // slowestUpload is the rate, in database bytes per second, below which a snapshot upload times out.

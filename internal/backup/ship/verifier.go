@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/clock"
-	"kvd/internal/mvcc"
+	"kvd/internal/base/clock"
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/systemd"
 )
 

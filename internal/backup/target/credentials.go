@@ -13,7 +13,7 @@ import (
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // The sources of short-lived credentials. These are the values of the URL's "credentials"

@@ -11,7 +11,7 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // maxFailures is the number of consecutive failures without progress at which a download gives up.

@@ -13,8 +13,8 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // timers holds the waiting times.

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // balancer decides when to transfer leadership to a voter with a higher priority. Every member

@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/rolling"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // The members of a model. Member a observes, and d is a spare.

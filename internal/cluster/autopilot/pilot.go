@@ -8,12 +8,12 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/replica"
+	"kvd/internal/state/member"
 )
 
 const (

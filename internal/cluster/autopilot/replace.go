@@ -7,8 +7,8 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // replacer decides when a spare is to take the place of a voter, and which. Package replace decides

@@ -8,10 +8,10 @@ import (
 	"os"
 	"time"
 
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/rolling"
+	"kvd/internal/state/member"
 )
 
 // loadRoles tells the surveyor the stored roles. A missing or damaged file leaves them unknown.

@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/peer"
 	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // action is the next step of a member that has no usable data. Its values are sent between members.

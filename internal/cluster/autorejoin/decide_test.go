@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 func testTime() time.Time { return time.Unix(1_800_000_000, 0) }

@@ -11,12 +11,12 @@ import (
 	"path/filepath"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/datadir"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
-	"kvd/internal/wal"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/wal"
 )
 
 // Host describes the member on this host.

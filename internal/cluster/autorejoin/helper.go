@@ -11,10 +11,10 @@ import (
 
 	"kvd/internal/cluster/replace"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/peer"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // Cluster is a running member's access to its cluster. It must be safe for concurrent use.

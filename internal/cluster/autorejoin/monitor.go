@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/clock"
-	"kvd/internal/notice"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/notice"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/member"
+	"kvd/internal/state/member"
 )
 
 func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {

@@ -13,15 +13,15 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/bootstrap"
-	"kvd/internal/clock"
-	"kvd/internal/datadir"
-	"kvd/internal/member"
-	"kvd/internal/notice"
-	"kvd/internal/peer"
+	"kvd/internal/base/clock"
+	"kvd/internal/doctor/notice"
 	"kvd/internal/pki"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 const (

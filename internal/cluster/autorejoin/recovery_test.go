@@ -16,13 +16,13 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 // memoryCluster is a Cluster that always has quorum. While lossy is set, each change takes effect but

@@ -11,10 +11,10 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/lease"
-	"kvd/internal/member"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 // Changer commits entries in a cluster. Each method returns nil only once its entry has had its effect,

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
-	"kvd/internal/notice"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
 )
 
 // Request asks for the removal of a member, for the addition of one, or for both.

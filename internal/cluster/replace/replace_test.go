@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/cluster/survey"
-	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

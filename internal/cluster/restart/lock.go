@@ -8,10 +8,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/lease"
-	"kvd/internal/rolling"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 )
 
 // lockTTL is how long the lock survives if its holder does not come back. A lease has no owner, so

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/rolling"
-	"kvd/internal/symptom"
+	"kvd/internal/doctor/symptom"
 )
 
 const (

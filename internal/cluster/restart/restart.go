@@ -14,13 +14,13 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/metric"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/metric"
-	"kvd/internal/rolling"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 const (

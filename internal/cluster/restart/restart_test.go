@@ -15,14 +15,14 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
-	"kvd/internal/lease"
-	"kvd/internal/member"
 	"kvd/internal/replica"
-	"kvd/internal/rolling"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
 

@@ -11,8 +11,8 @@ import (
 	"syscall"
 	"time"
 
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // dialTimeout is how long a host may take to accept a connection before it counts as down.

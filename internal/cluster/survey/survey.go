@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"kvd/internal/cluster/quorum"
-	"kvd/internal/member"
-	"kvd/internal/peer"
-	"kvd/internal/rolling"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 )
 
 // DefaultPriority is the default of leader-priority. It is also the priority of a member that runs

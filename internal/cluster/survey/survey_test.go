@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/member"
-	"kvd/internal/peer"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 )
 

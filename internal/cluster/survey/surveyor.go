@@ -9,10 +9,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/member"
+	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/replica"
-	"kvd/internal/rolling"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
 )
 
 const (

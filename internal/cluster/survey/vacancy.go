@@ -8,8 +8,8 @@ import (
 	"strconv"
 	"time"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
 )
 
 // The leases that hold the cluster's records. They have no keys, so etcd and every version of kvd

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/textfile"
 	"kvd/internal/systemd"
-	"kvd/internal/textfile"
 )
 
 // readFunc is os.ReadFile or a test double.

@@ -12,7 +12,7 @@ import (
 	"strconv"
 	"strings"
 
-	"kvd/internal/textfile"
+	"kvd/internal/base/textfile"
 )
 
 // Schema describes kvd's options.

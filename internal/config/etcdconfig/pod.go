@@ -8,7 +8,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"kvd/internal/textfile"
+	"kvd/internal/base/textfile"
 )
 
 // isPod reports whether a document is a Kubernetes pod manifest, such as kubeadm's

@@ -11,8 +11,8 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/base/textfile"
 	"kvd/internal/systemd"
-	"kvd/internal/textfile"
 )
 
 // unitDirs returns the directories for units and drop-ins, in order of decreasing precedence.

@@ -15,7 +15,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"kvd/internal/textfile"
+	"kvd/internal/base/textfile"
 )
 
 // errNotEtcds means that a file is not an etcd configuration.

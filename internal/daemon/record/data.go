@@ -8,11 +8,11 @@ import (
 	"path/filepath"
 	"time"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/vfs"
-	"kvd/internal/wal"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
 )
 
 // ErrNotMounted means that a later start can succeed without any change to the configuration.

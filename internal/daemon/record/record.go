@@ -15,11 +15,11 @@ import (
 	"path/filepath"
 	"time"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
-	"kvd/internal/member"
-	"kvd/internal/wal"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/wal"
 )
 
 // fileName is the name of the record in its directory.

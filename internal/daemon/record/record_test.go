@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 const withTLS = `listen-client-urls = "https://localhost:2379"

@@ -10,8 +10,8 @@ import (
 	"strings"
 
 	"kvd/internal/config"
-	"kvd/internal/listen"
 	"kvd/internal/pki"
+	"kvd/internal/transport/listen"
 )
 
 // takeoverDir is the directory of "kvd takeover", which lies beside the record's directory.

@@ -17,9 +17,9 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/member"
 	"kvd/internal/pki"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/state/member"
 )
 
 // surveyTimeout limits how long an admin request waits for other members.

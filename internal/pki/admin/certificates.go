@@ -12,9 +12,9 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/listen"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/listen"
 )
 
 // withCA wraps a handler that needs the CA keys.

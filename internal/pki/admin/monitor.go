@@ -9,7 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/pki"
 	"kvd/internal/systemd"
 )

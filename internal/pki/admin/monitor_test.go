@@ -10,8 +10,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/datadir"
 	"kvd/internal/pki"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/testkit"
 )
 

@@ -10,9 +10,9 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/listen"
-	"kvd/internal/member"
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
+	"kvd/internal/transport/listen"
 )
 
 // The peer endpoints through which a member forwards join token requests to a signer. Each token is

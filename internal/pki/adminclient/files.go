@@ -16,7 +16,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
 )
 
 // A FileError is an error in reading or writing a local file, as opposed to an error from the member.

@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"time"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 )
 
 // Rotation is the progress of a CA rotation. It mirrors pki.Rotation, which documents the fields.

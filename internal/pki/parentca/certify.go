@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/internal/atomicfile"
+	"kvd/internal/base/atomicfile"
 )
 
 // Endpoint is the path, below /kvd/cluster on a signer's local socket, that serves the signing

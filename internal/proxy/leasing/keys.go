@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 const (

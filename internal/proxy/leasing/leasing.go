@@ -22,9 +22,9 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
-	"kvd/internal/wire"
+	"kvd/internal/transport/rpc"
 )
 
 // Members provides access to the cluster through the proxy.

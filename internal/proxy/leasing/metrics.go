@@ -3,7 +3,7 @@ package leasing
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/metric"
+	"kvd/internal/base/metric"
 )
 
 // Metrics holds the leasing metrics.

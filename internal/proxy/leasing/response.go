@@ -5,7 +5,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/wire"
+	"kvd/internal/base/wire"
 )
 
 // requestedFields returns the parts of kv that a Range requests, or nil if it requests none.

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
 	"kvd/internal/proxy/keyrange"
-	"kvd/internal/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // revocations notifies waiting writes when ownership keys are deleted.

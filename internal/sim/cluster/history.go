@@ -11,8 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/member"
 )
 
 // A history is one Raft log and everything that clients have seen of it. A run begins with one. A

@@ -9,8 +9,8 @@ import (
 	"syscall"
 	"time"
 
-	"kvd/internal/member"
 	"kvd/internal/sim/kernel"
+	"kvd/internal/state/member"
 )
 
 const (

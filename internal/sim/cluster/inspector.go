@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"kvd/internal/member"
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/member"
 )
 
 const inspectionInterval = time.Second

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"kvd/internal/member"
 	"kvd/internal/sim/plan"
+	"kvd/internal/state/member"
 )
 
 const (

@@ -11,10 +11,10 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
 	"kvd/internal/sim/kernel"
 	"kvd/internal/sim/plan"
-	"kvd/internal/wal"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
 )
 
 // recoveryRequest exists from "kvd cluster recover" until the member has removed the others.
@@ -188,7 +188,7 @@ type walRecord struct {
 }
 
 // A segmentReader reads the records of a segment that is still being written. The format is in
-// ../../wal/DESIGN.md.
+// ../../storage/wal/DESIGN.md.
 type segmentReader struct {
 	file   kernel.File
 	offset int64

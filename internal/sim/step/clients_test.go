@@ -10,9 +10,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
 )
 
 const (

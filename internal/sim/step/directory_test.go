@@ -4,9 +4,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 const (

@@ -4,8 +4,8 @@ import (
 	"os"
 	"strings"
 
+	"kvd/internal/storage/vfs"
 	"kvd/internal/testkit/memfs"
-	"kvd/internal/vfs"
 )
 
 // disk is a member's file system, which can crash. A separate goroutine preallocates the WAL's

@@ -11,8 +11,8 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/member"
-	"kvd/internal/store"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // heal repairs all failures and runs until the members have converged: there is one leader, and all

@@ -7,8 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/lease"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 )
 
 const (

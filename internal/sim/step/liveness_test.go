@@ -13,10 +13,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/clock"
-	"kvd/internal/lease"
+	"kvd/internal/base/clock"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/state/lease"
 	"kvd/internal/testkit"
 )
 

@@ -12,13 +12,13 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
-	"kvd/internal/wal"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 )
 
 const (

@@ -15,14 +15,14 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
-	"kvd/internal/lease"
-	"kvd/internal/member"
-	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
-	"kvd/internal/wal"
 )
 
 const (

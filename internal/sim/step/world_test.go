@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
-	"kvd/internal/store"
+	"kvd/internal/storage/store"
 )
 
 // bug is an injected bug that a run must find.

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"sync"
 
-	"kvd/internal/vfs"
+	"kvd/internal/storage/vfs"
 )
 
 // Mem is a file system in memory for tests. It keeps a journal of all operations, from which

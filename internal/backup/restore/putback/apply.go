@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/usage"
 	"kvd/internal/backup/restore"
-	"kvd/internal/clock"
-	"kvd/internal/usage"
+	"kvd/internal/base/clock"
 )
 
 // txnKeys and txnBytes limit the size of a transaction. They are within the defaults of max-txn-ops

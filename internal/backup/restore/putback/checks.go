@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/rpc"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/transport/rpc"
 )
 
 // rowOverhead is the database space that a key needs besides its name and value, rounded up.

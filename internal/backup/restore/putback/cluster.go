@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/apiclient"
-	"kvd/internal/clock"
+	"kvd/internal/base/clock"
+	"kvd/internal/client/apiclient"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 )
 
 // Keys returns the keys with a prefix in order, as apiclient.Pages reads them.

@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/internal/apiclient"
+	"kvd/internal/client/apiclient"
 )
 
 // Summary describes the keys at a point in time, grouped by prefix, and how a running cluster

@@ -1,0 +1,73 @@
+package credential
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+
+	"golang.org/x/crypto/bcrypt"
+
+	"kvd/internal/api/admission"
+	"kvd/internal/testkit"
+)
+
+// busy returns passwords whose only slot is taken.
+func busy(room int) *Passwords {
+	p := NewPasswords(bcrypt.MinCost, nil)
+	p.slots = admission.NewBoundedFairSemaphore(0, room)
+	return p
+}
+
+func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const room = 5
+		p := busy(room)
+		hash := testkit.Value(bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost))(t)
+		check := func(name, password string) error {
+			_, err := p.Check(t.Context(), Login{Name: name}, hash, password)
+			return err
+		}
+		wrong, right := make(chan error, room), make(chan error)
+		for range room {
+			go func() { wrong <- check("eve", "wrong") }()
+		}
+		synctest.Wait()
+		if err := check("eve", "wrong"); !errors.Is(err, ErrBusy) {
+			t.Errorf("one too many: %v", err)
+		}
+		go func() { right <- check("ann", "right") }()
+		if err := <-wrong; !errors.Is(err, ErrBusy) {
+			t.Errorf("who makes room: %v", err)
+		}
+		p.slots.Release()
+		if err := <-right; err != nil {
+			t.Errorf("another user: %v", err)
+		}
+		for range room - 1 {
+			if err := <-wrong; !errors.Is(err, ErrPassword) {
+				t.Errorf("who has waited: %v", err)
+			}
+		}
+	})
+}
+
+func TestWhoGoesAwayKeepsNoPlaceAndNoSlot(t *testing.T) {
+	p := busy(1)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := p.Hash(ctx, "x"); !errors.Is(err, context.Canceled) {
+		t.Errorf("it is told %v", err)
+	}
+	p.slots.Release()
+	for range 100 {
+		if p.acquire(ctx, Login{Name: "ann"}) == nil {
+			p.slots.Release()
+		}
+	}
+	// With a canceled context, acquire succeeds only if a slot is free.
+	first, second := p.acquire(ctx, Login{}), p.acquire(ctx, Login{})
+	if first != nil || !errors.Is(second, context.Canceled) || p.slots.Waiters() != 0 {
+		t.Errorf("want one free slot and an empty queue; got %v, %v and %d waiters", first, second, p.slots.Waiters())
+	}
+}

@@ -1,0 +1,196 @@
+package httpapi
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/base/metric"
+	"kvd/internal/doctor/symptom"
+)
+
+// metrics holds the health check metrics, which have the same names as in etcd.
+type metrics struct {
+	healthy, unhealthy prometheus.Counter
+	result             *prometheus.GaugeVec
+	results            *prometheus.CounterVec
+}
+
+func newMetrics(registry prometheus.Registerer, build Build) *metrics {
+	f := metric.In(registry)
+	f.Gauges("kvd_build_info", "Build information of the running binary. The value is always 1.", "version", "commit", "go").WithLabelValues(build.Version, build.Commit, build.Go).Set(1)
+	return &metrics{
+		healthy:   f.Counter("etcd_server_health_success", "Health checks that succeeded."),
+		unhealthy: f.Counter("etcd_server_health_failures", "Health checks that failed."),
+		result:    f.Gauges("etcd_server_healthcheck", "Result of the last run of each health check: 1 for success, 0 for failure.", "type", "name"),
+		results:   f.Counters("etcd_server_healthchecks_total", "Health check runs, by check and result.", "type", "name", "status"),
+	}
+}
+
+// These checks do not exist in etcd. /readyz lists them only when they fail, so that its output
+// otherwise matches etcd's.
+const (
+	diskHung     = "disk_hung"
+	raftProgress = "raft_progress"
+	diskSlow     = "disk_slow"
+)
+
+// blockedReadTimeout bounds the linearizable read of a member that cannot write. That read is likely
+// to hang, and the response must arrive within the one second that Kubernetes gives a probe.
+const blockedReadTimeout = 500 * time.Millisecond
+
+// checkOf returns the name of the check that fails because of a symptom, or "" if the symptom is
+// only a warning.
+func checkOf(kind symptom.Kind) string {
+	switch {
+	case kind == symptom.WALHung, kind == symptom.DatabaseHung:
+		return diskHung
+	case kind.BlocksWrites():
+		return raftProgress
+	case kind.FailsReadiness():
+		return diskSlow
+	}
+	return ""
+}
+
+func (srv *Server) findSymptom(matches func(symptom.Kind) bool) (symptom.Symptom, bool) {
+	if srv.member.Symptoms == nil {
+		return symptom.Symptom{}, false
+	}
+	return srv.member.Symptoms().Find(matches)
+}
+
+// health serves /health. It checks alarms, symptoms, the presence of a leader, and a read.
+func (srv *Server) health(w http.ResponseWriter, r *http.Request) {
+	query := r.URL.Query()
+	reason := srv.healthProblem(r.Context(), query["exclude"], query.Get("serializable") == "true")
+	b, err := json.Marshal(struct {
+		Health string `json:"health"`
+		Reason string `json:"reason"`
+	}{fmt.Sprint(reason == ""), reason})
+	if err != nil {
+		panic(err) // encoding two strings cannot fail
+	}
+	if reason != "" {
+		srv.metrics.unhealthy.Inc()
+		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed", slog.String("path", r.URL.Path), slog.String("reason", reason))
+		http.Error(w, string(b), http.StatusServiceUnavailable)
+		return
+	}
+	srv.metrics.healthy.Inc()
+	w.Write(b) //nolint:errcheck // the client has disconnected
+}
+
+// healthProblem returns the reason why the member is unhealthy, or "" if it is healthy.
+func (srv *Server) healthProblem(ctx context.Context, exclude []string, serializable bool) string {
+	for _, alarm := range srv.member.Alarms() {
+		switch {
+		case slices.Contains(exclude, alarm):
+		case alarm == "NOSPACE", alarm == "CORRUPT":
+			return "ALARM " + alarm
+		default:
+			return "ALARM UNKNOWN"
+		}
+	}
+	// Deployments use the serializable form as a liveness probe, which must not kill a member that
+	// is only slow or busy.
+	fails := func(k symptom.Kind) bool {
+		check := checkOf(k)
+		return check != "" && !slices.Contains(exclude, check) && (!serializable || check == diskHung)
+	}
+	if s, found := srv.findSymptom(fails); found {
+		return s.String()
+	}
+	if !serializable && !srv.member.Leader() {
+		return "RAFT NO LEADER"
+	}
+	ctx, cancel := context.WithTimeout(ctx, srv.o.RequestTimeout)
+	defer cancel()
+	if err := srv.member.Read(ctx, serializable); err != nil {
+		return "RANGE ERROR:" + err.Error()
+	}
+	return ""
+}
+
+// check runs one of the checks behind /livez and /readyz.
+func (srv *Server) check(ctx context.Context, name string) error {
+	switch name {
+	case "serializable_read":
+		return srv.member.Read(ctx, true)
+	case "linearizable_read":
+		timeout := srv.o.RequestTimeout
+		if _, blocked := srv.findSymptom(symptom.Kind.BlocksWrites); blocked {
+			timeout = min(timeout, blockedReadTimeout)
+		}
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return srv.member.Read(ctx, false)
+	case diskHung, raftProgress, diskSlow:
+		if s, found := srv.findSymptom(func(k symptom.Kind) bool { return checkOf(k) == name }); found {
+			return errors.New(s.Text)
+		}
+	case "data_corruption":
+		if slices.Contains(srv.member.Alarms(), "CORRUPT") {
+			return errors.New("alarm activated: CORRUPT")
+		}
+	case "non_learner":
+		if srv.member.Learner() {
+			return errors.New("not supported for learner")
+		}
+	}
+	return nil
+}
+
+// addChecks registers /kind, which runs all of the checks, and /kind/name for each individual
+// check.
+func (srv *Server) addChecks(mux *http.ServeMux, kind string, checks ...string) {
+	mux.HandleFunc("/"+kind, get(func(w http.ResponseWriter, r *http.Request) {
+		exclude := r.URL.Query()["exclude"]
+		srv.runChecks(w, r, kind, slices.DeleteFunc(slices.Clone(checks), func(name string) bool { return slices.Contains(exclude, name) }))
+	}))
+	for _, name := range checks {
+		// export 0 from the start, because rate() needs an initial sample
+		for _, status := range []string{"success", "error"} {
+			srv.metrics.results.WithLabelValues(kind, name, status)
+		}
+		mux.HandleFunc("/"+kind+"/"+name, get(func(w http.ResponseWriter, r *http.Request) {
+			srv.runChecks(w, r, kind, []string{name})
+		}))
+	}
+}
+
+func (srv *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string, names []string) {
+	var report strings.Builder
+	failed := false
+	for _, name := range names {
+		err := srv.check(r.Context(), name)
+		status, result := "success", 1.0
+		if err != nil {
+			failed, status, result = true, "error", 0
+			fmt.Fprintf(&report, "[-]%s failed: %v\n", name, err)
+		} else if len(names) == 1 || !slices.Contains([]string{diskHung, raftProgress, diskSlow}, name) {
+			fmt.Fprintf(&report, "[+]%s ok\n", name)
+		}
+		srv.metrics.result.WithLabelValues(kind, name).Set(result)
+		srv.metrics.results.WithLabelValues(kind, name, status).Inc()
+	}
+	if failed {
+		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed", slog.String("path", r.URL.Path), slog.String("reason", report.String()))
+		http.Error(w, report.String(), http.StatusServiceUnavailable)
+		return
+	}
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	if r.URL.Query().Has("verbose") {
+		fmt.Fprint(w, report.String())
+	}
+	fmt.Fprint(w, "ok\n")
+}

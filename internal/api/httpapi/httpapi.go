@@ -1,0 +1,226 @@
+// Package httpapi serves a member's HTTP endpoints: health checks, versions, metrics, optional
+// profiles, and the JSON gateway to the RPCs. It does not import the rest of the member. It queries
+// the member through the functions in Member, and calls RPCs through a gRPC client connection.
+//
+// The JSON gateway looks up a path's RPC in the descriptors of etcd's API, and decodes the body into
+// that RPC's request. On a member, the connection is api.Server.Local, so the request reaches the
+// same handler as a gRPC request. A client that stops reading a stream blocks that handler, as a
+// full flow-control window would.
+package httpapi
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"net/http/pprof"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"kvd/internal/api/admission"
+	"kvd/internal/doctor/symptom"
+)
+
+// Options configure a Server. A zero field takes its default.
+type Options struct {
+	Pprof           bool             // serve profiles under /debug/pprof
+	HostWhitelist   []string         // hosts allowed in plaintext requests; default all
+	CORS            []string         // origins that may call RPCs; default all
+	RequestTimeout  time.Duration    // timeout of a health check; default 7 s
+	MaxRequestBytes int              // maximum size of an RPC request; default 2 MiB
+	ClientCertAuth  bool             // clients present certificates, which may name users
+	Memory          admission.Memory // budget for requests and responses; default unlimited
+	StallTimeout    time.Duration    // abort a response that the client does not read for this long; default never
+	CommandLine     []string         // this process's command line; every client can read it, so omit secrets
+	// Pages maps paths to additional GET handlers, which are served on the client and metrics
+	// ports.
+	Pages map[string]http.HandlerFunc
+}
+
+// Versions is the response to /version, with etcd's field names. Clients compare it byte for byte,
+// so kvd's own version is served at /kvd/version instead.
+type Versions struct {
+	Server  string `json:"etcdserver"`
+	Cluster string `json:"etcdcluster"` // "not_decided" until it is known
+	Storage string `json:"storage"`     // "unknown" until it is known
+}
+
+// Build is the version information of this binary.
+type Build struct {
+	Version string `json:"version"`
+	Commit  string `json:"commit,omitempty"`
+	Go      string `json:"go"`
+}
+
+// Member provides the state of the member to the Server. All functions are required unless noted
+// otherwise, and must be safe for concurrent use.
+type Member struct {
+	Versions func() Versions
+	Alarms   func() []string // names of the active alarms, as in etcd: NOSPACE, CORRUPT
+	Leader   func() bool     // whether a leader is known
+	Learner  func() bool     // whether this member is a learner
+	// Read performs a small serializable or linearizable read.
+	Read func(ctx context.Context, serializable bool) error
+	// Symptoms, if not nil, returns the problems that currently impair the member. It must not
+	// block.
+	Symptoms func() symptom.List
+	// Authenticates, if not nil, reports whether authentication is enabled.
+	Authenticates func() bool
+	// Vars are served as JSON at /debug/vars, along with the variables of the process.
+	Vars map[string]func() any
+}
+
+// Server provides the HTTP handlers of one member.
+type Server struct {
+	o        Options
+	member   Member
+	build    Build
+	log      *slog.Logger
+	gatherer prometheus.Gatherer
+	registry prometheus.Registerer
+	metrics  *metrics
+}
+
+// New returns a Server. It serves the metrics from gatherer, and registers its own metrics with
+// registry.
+func New(o Options, member Member, build Build, log *slog.Logger, registry prometheus.Registerer, gatherer prometheus.Gatherer) *Server {
+	o.RequestTimeout, o.MaxRequestBytes = cmp.Or(o.RequestTimeout, 7*time.Second), cmp.Or(o.MaxRequestBytes, 2<<20)
+	build.Go = cmp.Or(build.Go, runtime.Version())
+	return &Server{o: o, member: member, build: build, log: log, gatherer: gatherer, registry: registry, metrics: newMetrics(registry, build)}
+}
+
+// Client returns the HTTP handler for the client ports. If services is not nil, the handler also
+// serves the RPCs as JSON under /v3/.
+func (srv *Server) Client(services Services) http.Handler {
+	mux := http.NewServeMux()
+	srv.monitoring(mux)
+	mux.HandleFunc("/version", get(srv.version))
+	mux.HandleFunc("/kvd/version", get(srv.ownVersion))
+	mux.HandleFunc("/debug/vars", get(srv.vars))
+	if srv.o.Pprof {
+		srv.profiles(mux)
+	}
+	all := http.NewServeMux()
+	all.Handle("/", http.MaxBytesHandler(mux, bodyBytes))
+	if services != nil {
+		all.Handle("/v3/", srv.json(services))
+	}
+	return srv.guard(all)
+}
+
+// json returns the handler of the JSON gateway. Most members never receive a JSON request, so the
+// gateway is built on first use.
+func (srv *Server) json(services Services) http.HandlerFunc {
+	made := sync.OnceValues(func() (*jsonHandler, error) {
+		v3, err := newJSONHandler(services, jsonBytes(srv.o.MaxRequestBytes), srv.log)
+		if err != nil {
+			return nil, fmt.Errorf("set up the JSON gateway: %w", err)
+		}
+		v3.stall, v3.memory = srv.o.StallTimeout, srv.o.Memory.Complete()
+		return v3, nil
+	})
+	return func(w http.ResponseWriter, r *http.Request) {
+		v3, err := made()
+		if err != nil { // only if the service descriptors are invalid
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		v3.ServeHTTP(w, r)
+	}
+}
+
+// jsonBytes returns the size limit for the JSON form of a request. Base64 adds a third, and an
+// escaped character takes up to six bytes.
+func jsonBytes(request int) int64 { return 2*int64(request) + 1<<20 }
+
+// Metrics returns the HTTP handler for the metrics ports. These ports are meant for operators, so
+// the handler does not check the host or send CORS headers.
+func (srv *Server) Metrics() http.Handler {
+	mux := http.NewServeMux()
+	srv.monitoring(mux)
+	return http.MaxBytesHandler(mux, bodyBytes)
+}
+
+func (srv *Server) monitoring(mux *http.ServeMux) {
+	mux.Handle("/metrics", promhttp.InstrumentMetricHandler(srv.registry, promhttp.HandlerFor(srv.gatherer, promhttp.HandlerOpts{})))
+	mux.HandleFunc("/health", get(srv.health))
+	for path, page := range srv.o.Pages {
+		mux.HandleFunc(path, get(page))
+	}
+	srv.addChecks(mux, "livez", "serializable_read")
+	srv.addChecks(mux, "readyz", "data_corruption", "serializable_read", "linearizable_read", "non_learner", diskHung, raftProgress, diskSlow)
+}
+
+// get wraps a handler so that it rejects every method except GET, including HEAD, with etcd's error
+// text.
+func get(serve http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodGet {
+			w.Header().Set("Allow", http.MethodGet)
+			http.Error(w, "Method Not Allowed", http.StatusMethodNotAllowed)
+			return
+		}
+		serve(w, r)
+	}
+}
+
+func (srv *Server) version(w http.ResponseWriter, _ *http.Request) {
+	v := srv.member.Versions()
+	v.Cluster, v.Storage = cmp.Or(v.Cluster, "not_decided"), cmp.Or(v.Storage, "unknown")
+	writeJSON(w, v)
+}
+
+func (srv *Server) ownVersion(w http.ResponseWriter, _ *http.Request) { writeJSON(w, srv.build) }
+
+func writeJSON(w http.ResponseWriter, v any) {
+	b, err := json.Marshal(v)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+		return
+	}
+	w.Header().Set("Content-Type", "application/json")
+	w.Write(b) //nolint:errcheck // the client has disconnected
+}
+
+// vars serves /debug/vars in the format of package expvar: sorted by name, one variable per line.
+func (srv *Server) vars(w http.ResponseWriter, _ *http.Request) {
+	all := map[string]func() any{
+		"cmdline":  func() any { return srv.o.CommandLine },
+		"memstats": func() any { var m runtime.MemStats; runtime.ReadMemStats(&m); return &m },
+	}
+	maps.Copy(all, srv.member.Vars)
+	w.Header().Set("Content-Type", "application/json; charset=utf-8")
+	fmt.Fprint(w, "{")
+	separator := "\n"
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		b, err := json.Marshal(all[name]())
+		if err != nil {
+			srv.log.Warn("failed to encode a debug variable", "name", name, "error", err)
+			continue
+		}
+		fmt.Fprintf(w, "%s%q: %s", separator, name, b)
+		separator = ",\n"
+	}
+	fmt.Fprint(w, "\n}\n")
+}
+
+func (srv *Server) profiles(mux *http.ServeMux) {
+	mux.HandleFunc("/debug/pprof/", pprof.Index) // also serves each profile by name
+	mux.HandleFunc("/debug/pprof/cmdline", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		fmt.Fprint(w, strings.Join(srv.o.CommandLine, "\x00"))
+	})
+	mux.HandleFunc("/debug/pprof/profile", pprof.Profile)
+	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
+	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
+}

@@ -1,0 +1,173 @@
+package httpapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/api/admission"
+)
+
+// Services is the connection through which the JSON gateway calls RPCs.
+type Services = grpc.ClientConnInterface
+
+// bodyTimeout is how long the body of an RPC with a single request may take to arrive. Request
+// streams have no timeout.
+const bodyTimeout = time.Minute
+
+// jsonHandler is the JSON gateway. It serves RPCs as JSON over HTTP, with the same paths and rules
+// as etcd's gRPC gateway.
+type jsonHandler struct {
+	mux      *runtime.ServeMux
+	direct   map[string]http.HandlerFunc // POST handlers by path, as a fast path that bypasses mux
+	marshal  *marshaler
+	services Services
+	limit    int64 // maximum bytes per request
+	memory   admission.Memory
+	stall    time.Duration // abort a response that is not read for this long; 0 means never
+	log      *slog.Logger
+}
+
+// newJSONHandler returns a gateway. It fails only if the service descriptors are invalid.
+func newJSONHandler(to Services, limit int64, log *slog.Logger) (*jsonHandler, error) {
+	t := &jsonHandler{
+		direct: map[string]http.HandlerFunc{}, services: to, limit: limit, log: log,
+		memory: admission.Memory{}.Complete(),
+		marshal: &marshaler{runtime.JSONPb{
+			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+		}},
+	}
+	t.mux = runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, t.marshal))
+	all, err := routes()
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range all {
+		serve := t.unary(r)
+		if r.serverStreams {
+			serve = t.stream(r)
+		}
+		t.direct[r.path] = serve
+		err := t.mux.HandlePath(http.MethodPost, r.path, func(w http.ResponseWriter, r *http.Request, _ map[string]string) { serve(w, r) })
+		if err != nil {
+			return nil, fmt.Errorf("path %s: %w", r.path, err)
+		}
+	}
+	return t, nil
+}
+
+func (t *jsonHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if upgrades(r) {
+		t.socket(w, r)
+		return
+	}
+	t.serveRPC(w, r)
+}
+
+func (t *jsonHandler) serveRPC(w http.ResponseWriter, r *http.Request) {
+	if serve, ok := t.direct[r.URL.Path]; ok && r.Method == http.MethodPost && r.Header.Get("X-HTTP-Method-Override") == "" {
+		serve(w, r)
+		return
+	}
+	r.Body = http.MaxBytesReader(w, r.Body, t.limit) // mux parses form bodies to look for a method override
+	t.mux.ServeHTTP(w, r)
+}
+
+// unary returns the handler for a unary RPC.
+func (t *jsonHandler) unary(to route) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		ctx, err := t.context(r, to)
+		if err != nil {
+			runtime.HTTPError(r.Context(), t.mux, t.marshal, w, r, err)
+			return
+		}
+		from := &interruptibleBody{w: w, r: r}
+		body := t.meter(from)
+		in, err := t.readRequest(ctx, w, r, body, to)
+		defer body.finished()
+		if err != nil {
+			from.closeUnlessComplete()
+			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			return
+		}
+		var md runtime.ServerMetadata
+		out, reserved := newResponse(w, to), false
+		defer out.free()
+		err = t.services.Invoke(ctx, to.method, in, out.target(), grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
+			responseSent{sent: r.Context(), reserved: &reserved})
+		body.finished()
+		ctx = runtime.NewServerMetadataContext(ctx, md)
+		if err == nil && !reserved && t.memory.Responses.Exceeded() && !t.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
+			err = status.Error(codes.Unavailable, t.memory.Responses.DroppedMessage())
+		}
+		if err != nil {
+			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			return
+		}
+		t.forward(ctx, w, r, out)
+	}
+}
+
+// context returns the context for the RPC. It carries the metadata and the caller's address, and is
+// done when the HTTP request ends or its timeout expires.
+func (t *jsonHandler) context(r *http.Request, to route) (context.Context, error) {
+	ctx := r.Context()
+	if host, port, err := net.SplitHostPort(r.RemoteAddr); err == nil {
+		ctx = peer.NewContext(ctx, &peer.Peer{Addr: remote{host, port}})
+	}
+	return runtime.AnnotateContext(ctx, t.mux, r, to.method, runtime.WithHTTPPathPattern(to.path))
+}
+
+// remote is the address of an HTTP client.
+type remote struct{ host, port string }
+
+func (remote) Network() string  { return "tcp" }
+func (a remote) String() string { return net.JoinHostPort(a.host, a.port) }
+
+// meter charges a body to the budget until the result's finished method is called.
+func (t *jsonHandler) meter(from *interruptibleBody) *meteredBody {
+	return &meteredBody{from: from, allowed: t.limit, budget: t.memory.Requests, abort: from.interrupt}
+}
+
+// readRequest reads the single request of an RPC. As in etcd, any data after the request is
+// ignored. A large request with a known length is not read until the budget admits it.
+func (t *jsonHandler) readRequest(ctx context.Context, w http.ResponseWriter, r *http.Request, body *meteredBody, to route) (proto.Message, error) {
+	if length := int(min(r.ContentLength, t.limit)); readCost*length > admission.MaxSmallRequestBytes {
+		if err := body.admit(ctx, length); err != nil {
+			return nil, body.statusOf(err)
+		}
+	}
+	control := http.NewResponseController(w)
+	control.SetReadDeadline(time.Now().Add(bodyTimeout)) //nolint:errcheck // a WebSocket has no read deadline and limits the body itself
+	in := to.in.New().Interface()
+	err := t.marshal.NewDecoder(body).Decode(in)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return nil, body.statusOf(err)
+	}
+	if _, socket := w.(*frameWriter); socket {
+		// The WebSocket stays open for the response. Discard further frames, because otherwise its
+		// reader would block and never see the close.
+		go io.Copy(io.Discard, r.Body) //nolint:errcheck // exits when the WebSocket closes
+	} else if _, err := io.Copy(io.Discard, body); err != nil {
+		return nil, body.statusOf(err)
+	}
+	if err := body.complete(ctx); err != nil { // after this, the budget can no longer evict the request
+		return nil, body.statusOf(err)
+	}
+	control.SetReadDeadline(time.Time{}) //nolint:errcheck // as above
+	return in, nil
+}

@@ -1,0 +1,155 @@
+package apiclient
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"google.golang.org/grpc"
+
+	"kvd/internal/transport/localhost"
+)
+
+// LocalMember locates the member on this host. The zero value means that there is none.
+type LocalMember struct {
+	Endpoint string // the default client endpoint
+	// Dir contains the member's local socket, which authenticates clients by their Unix user. If
+	// the member also listens on Endpoint, the socket also appears in Dir under a second file name,
+	// which is the value of Endpoint.
+	Dir string
+}
+
+// SocketName is the name of the local socket in LocalMember.Dir.
+const SocketName = "kvd.sock"
+
+// DialContext connects to a server address.
+//
+// If UseLocal is set and the address is the default endpoint, the local socket may replace it. An
+// unrelated server could be listening on that port, so DialContext tries these in order:
+//
+//  1. the socket named after the endpoint, which exists only if the local member serves that
+//     endpoint
+//  2. the endpoint itself
+//  3. the local socket under its usual name
+//  4. the same port on [::1], if the host has no IPv4 loopback address
+func (t Transport) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	if !t.UseLocal || address != t.Local.Endpoint {
+		return localhost.Dial(ctx, new(net.Dialer), network, address)
+	}
+	if conn, err := t.dialSocket(ctx, address); err == nil {
+		return conn, nil
+	}
+	conn, err := localhost.Dial(ctx, new(net.Dialer), network, address)
+	if err == nil {
+		return conn, nil
+	}
+	conn, socketErr := t.dialSocket(ctx, SocketName)
+	if socketErr == nil {
+		return conn, nil
+	}
+	if lacksIPv4(err) { // kvd listens on [::1] on such a host
+		_, port, _ := net.SplitHostPort(address)
+		conn, err = new(net.Dialer).DialContext(ctx, network, net.JoinHostPort("::1", port))
+		if err == nil {
+			return conn, nil
+		}
+	}
+	if errors.Is(socketErr, fs.ErrPermission) {
+		return nil, fmt.Errorf("%w, and %w", err, ErrSocketDenied)
+	}
+	return nil, err
+}
+
+// UsesLocalSocket reports whether requests go to a member's local socket. It may open a connection
+// to find out.
+func (t Transport) UsesLocalSocket() bool {
+	if !t.UseLocal {
+		path, given := t.GivenSocket()
+		return given && filepath.Base(path) == SocketName
+	}
+	conn, err := t.DialContext(context.Background(), "tcp", t.Local.Endpoint)
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+	return conn.RemoteAddr().Network() == "unix"
+}
+
+// ErrSocketDenied means that the user may not open the local socket. Callers match it by its text,
+// because gRPC preserves nothing else of a dial error.
+var ErrSocketDenied = errors.New("permission denied for the member's local socket")
+
+// lacksIPv4 reports whether a connection to 127.0.0.1 failed because the host does not have that
+// address.
+func lacksIPv4(err error) bool {
+	return errors.Is(err, syscall.ENETUNREACH) || errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EAFNOSUPPORT)
+}
+
+func (t Transport) dialSocket(ctx context.Context, name string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(t.Local.Dir, name))
+}
+
+// GRPCDialer returns a dial option that makes gRPC use DialContext for the default endpoint. It
+// returns nil if the local socket cannot be used for these endpoints.
+func (t Transport) GRPCDialer(endpoints []string) grpc.DialOption {
+	plain := !slices.ContainsFunc(endpoints, func(e string) bool { return strings.Contains(e, "s://") })
+	if t.UseLocal && plain && slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasSuffix(e, t.Local.Endpoint) }) {
+		return grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			if address == t.Local.Endpoint {
+				return t.DialContext(ctx, "tcp", address)
+			}
+			return localhost.DialTarget(ctx, address)
+		})
+	}
+	return nil
+}
+
+// GivenSocket returns the socket path if the only endpoint is a Unix socket. Users specify one, for
+// example, when several members run on one host.
+func (t Transport) GivenSocket() (path string, given bool) {
+	if len(t.Spec.Endpoints) != 1 {
+		return "", false
+	}
+	return socketPath(t.Spec.Endpoints[0])
+}
+
+// Socket returns the socket given as the endpoint or, if there is none, the default local socket.
+func (t Transport) Socket() string {
+	if path, given := t.GivenSocket(); given {
+		return path
+	}
+	return filepath.Join(t.Local.Dir, SocketName)
+}
+
+// maxLocalResponseBytes limits the size of a response from the local socket.
+const maxLocalResponseBytes = 16 << 20
+
+// AskLocal sends request as JSON to an HTTP endpoint below /kvd/cluster, and returns the raw
+// response. A member serves those endpoints only on its local socket.
+func AskLocal(ctx context.Context, socket, method, path string, request any) (status int, body []byte, err error) {
+	text, err := json.Marshal(request)
+	if err != nil {
+		return 0, nil, err
+	}
+	r, err := http.NewRequestWithContext(ctx, method, "http://localhost/kvd/cluster"+path, bytes.NewReader(text))
+	if err != nil {
+		return 0, nil, err
+	}
+	resp, err := Transport{}.Do("unix://"+socket, r)
+	if err != nil {
+		return 0, nil, err
+	}
+	defer resp.Body.Close()
+	body, err = io.ReadAll(io.LimitReader(resp.Body, maxLocalResponseBytes))
+	return resp.StatusCode, body, err
+}

@@ -1,0 +1,150 @@
+package keyspace
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"io"
+	"strings"
+
+	"kvd/internal/client/browse"
+)
+
+// formatError adds the accepted formats to the reason why a file has none of them.
+func formatError(reason error) error {
+	return fmt.Errorf(`%w; the accepted formats are the output of "kvctl export", "etcdctl get -w json" and "consul kv export", `+
+		`a JSON array or JSON Lines of {"key": …, "value": …}, a flat JSON object, and a .env file`, reason)
+}
+
+// format is the syntax of a file.
+type format int
+
+const (
+	dotenvFormat format = iota
+	arrayFormat
+	entriesFormat // an export, with or without its header
+	etcdctlFormat
+	flatFormat
+)
+
+// detect determines a file's format from its content. It returns a reader of the whole file, and the
+// first JSON object if that is an entry or the header of an export.
+func detect(from io.Reader) (_ format, whole io.Reader, first map[string]json.RawMessage) {
+	seen := &bytes.Buffer{}
+	whole = io.MultiReader(seen, from)
+	decoder := json.NewDecoder(&uncommenter{from: io.TeeReader(io.LimitReader(from, maxEntryBytes), seen)})
+	// Errors are ignored here, because the parser meets them again and knows their position.
+	switch token, _ := decoder.Token(); token {
+	case json.Delim('['):
+		return arrayFormat, whole, nil
+	case json.Delim('{'):
+	default:
+		return dotenvFormat, whole, nil
+	}
+	first = map[string]json.RawMessage{}
+	for decoder.More() {
+		token, _ := decoder.Token()
+		name, _ := token.(string)
+		if name == "kvs" { // Its value may be larger than memory.
+			if token, _ := decoder.Token(); token == json.Delim('[') {
+				return etcdctlFormat, whole, nil
+			}
+			continue
+		}
+		var value json.RawMessage
+		if decoder.Decode(&value) != nil {
+			break
+		}
+		if name == "header" && value[0] == '{' && first["key"] == nil {
+			return etcdctlFormat, whole, nil
+		}
+		first[strings.ToLower(name)] = value // encoding/json ignores the case of field names.
+	}
+	isEntry := first["key"] != nil || first["key_base64"] != nil
+	isHeader := string(first["format"]) == `"`+formatName+`"`
+	isTrailer := string(first["end"]) == "true" && first["keys"] != nil
+	if isEntry || isHeader || isTrailer || seen.Len() >= maxEntryBytes {
+		return entriesFormat, whole, first
+	}
+	return flatFormat, whole, nil
+}
+
+// uncommenter replaces the comments in JSON text with spaces, and keeps the line breaks. It knows
+// comments from # or // to the end of the line, and between /* and */.
+type uncommenter struct {
+	from  io.Reader
+	state commentState
+}
+
+type commentState int
+
+const (
+	inJSON commentState = iota
+	inString
+	afterBackslash
+	afterSlash
+	inLineComment
+	inBlockComment
+	afterStar
+)
+
+func (u *uncommenter) Read(to []byte) (int, error) {
+	n, err := u.from.Read(to)
+	for i, b := range to[:n] {
+		before := u.state
+		u.state = before.next(b)
+		switch {
+		case before == afterSlash && u.state == inJSON:
+			to[i] = '/' // This was no comment, so the decoder must reject it.
+		case max(before, u.state) >= afterSlash && b != '\n':
+			to[i] = ' '
+		}
+	}
+	if err == io.EOF && (u.state == afterSlash || u.state >= inBlockComment) {
+		err = io.ErrUnexpectedEOF
+	}
+	return n, err
+}
+
+func (s commentState) next(b byte) commentState {
+	switch {
+	case s == inString && b == '\\':
+		return afterBackslash
+	case s == inString && b == '"', s == inLineComment && (b == '\n' || b == '\r'), s == afterStar && b == '/':
+		return inJSON
+	case s == inString, s == afterBackslash, s == inJSON && b == '"':
+		return inString
+	case s == inJSON && b == '/':
+		return afterSlash
+	case s == inJSON && b == '#', s == afterSlash && b == '/', s == inLineComment:
+		return inLineComment
+	case s >= inBlockComment && b == '*':
+		return afterStar
+	case s >= inBlockComment, s == afterSlash && b == '*':
+		return inBlockComment
+	}
+	return inJSON
+}
+
+// base64Guess judges whether strings that a file presents as plain text are in base64, as they are
+// when jq has removed the outer structure from the output of etcdctl or Consul.
+type base64Guess struct {
+	refuted     bool // a string was not base64
+	total, text int  // the strings that were not empty, and those that decoded to text
+}
+
+func (g *base64Guess) add(s string) {
+	if g.refuted || s == "" {
+		return
+	}
+	decoded, err := base64.StdEncoding.Strict().DecodeString(s)
+	g.refuted = err != nil
+	g.total++
+	if browse.IsText(decoded) {
+		g.text++
+	}
+}
+
+// likely requires text, because many short words are valid base64 for binary data.
+func (g *base64Guess) likely() bool { return !g.refuted && g.text > 0 && 2*g.text >= g.total }

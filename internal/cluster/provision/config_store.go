@@ -1,0 +1,168 @@
+package provision
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/config"
+	"kvd/internal/systemd/units"
+)
+
+// checkWritable returns an error if the planned settings cannot be written.
+func (f *configFile) checkWritable() error {
+	changed, err := f.edited(replacedComment, f.planned)
+	if err != nil {
+		return err
+	}
+	for _, path := range slices.Sorted(maps.Keys(changed)) {
+		if err := checkReplaceable(path); err != nil {
+			return err
+		}
+	}
+	if _, writesOwn := changed[f.ownPath()]; writesOwn && f.versionGuard() != "" && !exists(f.versionGuard()) {
+		return checkReplaceable(f.versionGuard())
+	}
+	return nil
+}
+
+// checkReplaceable returns an error if a file cannot be created or replaced, with any missing directories.
+func checkReplaceable(path string) error {
+	dir := filepath.Dir(resolve(path))
+	for !exists(dir) && dir != filepath.Dir(dir) {
+		dir = filepath.Dir(dir)
+	}
+	if err := unix.Access(dir, unix.W_OK); err != nil {
+		return withRootHint(fmt.Errorf("nothing was changed, because %s cannot be written: %w", path, err))
+	}
+	return nil
+}
+
+// resolve returns the target of a symbolic link, or else path.
+func resolve(path string) string {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		return target
+	}
+	return path
+}
+
+// store replaces files, provided that the result is a valid configuration. The commands' own file
+// goes first. An interruption can then leave two values for an option, which kvd reports, but
+// cannot lose a setting.
+func (f *configFile) store(changed fileTexts) error {
+	after, err := f.parse(changed)
+	if err != nil {
+		return fmt.Errorf("the configuration was not changed, because the result would be invalid: %w", err)
+	}
+	f.Config = after
+	if f.isNew() {
+		if err := replaceFile(f.path, nil, filepath.Dir(f.path)); err != nil {
+			return err
+		}
+	}
+	if text, ok := changed[f.ownPath()]; ok {
+		if err := f.storeOwn(text); err != nil {
+			return err
+		}
+	}
+	for _, path := range slices.Sorted(maps.Keys(changed)) {
+		if path == f.ownPath() {
+			continue
+		}
+		if err := replaceFile(path, changed[path], f.path); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// storeOwn writes the commands' own file, or removes it if text has no content. The version guard
+// exists at least as long as the file does.
+func (f *configFile) storeOwn(text []byte) error {
+	path, guard := f.ownPath(), f.versionGuard()
+	if len(bytes.TrimSpace(text)) == 0 {
+		return errors.Join(removeWithEmptyDir(path), removeWithEmptyDir(guard))
+	}
+	if guard != "" && !exists(guard) {
+		if err := makeDir(filepath.Dir(guard)); err != nil {
+			return err
+		}
+		if err := atomicfile.Write(guard, fmt.Appendf(nil, versionGuardText, path), atomicfile.Options{Mode: 0o644}); err != nil {
+			return err
+		}
+	}
+	if err := makeDir(filepath.Dir(path)); err != nil {
+		return err
+	}
+	return replaceFile(path, bytes.TrimLeft(text, "\n"), f.path)
+}
+
+const versionGuardText = `# Written by "kvd cluster". kvd 1.11 and earlier do not read
+# %s, and would start this member without TLS.
+# They reject this variable. Before a downgrade, move that file's settings to the
+# main configuration file, and delete both that file and this one.
+[Service]
+Environment=` + config.DropInVariable + "=true\n"
+
+// versionGuard returns the path of the systemd drop-in that keeps older versions from starting the
+// member. It returns "" if no packaged unit reads the configuration. The name must be one that no
+// administrator would choose, because the commands trust the file and delete it.
+func (f *configFile) versionGuard() string {
+	const unitDir = "/etc/systemd/system"
+	service, packaged := units.ServiceOf(f.path)
+	if !packaged || !exists(unitDir) {
+		return ""
+	}
+	return filepath.Join(unitDir, service.Name()+".service.d", "needs-kvd-1.12.conf")
+}
+
+// makeDir durably creates a directory that every user can list, unless it exists.
+func makeDir(dir string) error {
+	const mode = 0o755
+	if exists(dir) {
+		return nil
+	}
+	if err := os.Mkdir(dir, mode); err != nil {
+		return err
+	}
+	return errors.Join(os.Chmod(dir, mode), atomicfile.SyncDir(filepath.Dir(dir)))
+}
+
+// removeWithEmptyDir removes a file if it exists, and its directory if that is then empty.
+func removeWithEmptyDir(path string) error {
+	if !exists(path) {
+		return nil
+	}
+	if err := os.Remove(path); err != nil {
+		return err
+	}
+	unix.Rmdir(filepath.Dir(path)) //nolint:errcheck // this fails if the directory is not empty
+	return nil
+}
+
+// replaceFile atomically replaces a file and preserves its mode and owner. A new file gets those of
+// model, so that the service can read it. If model is a directory, the mode is 0640.
+func replaceFile(path string, text []byte, model string) error {
+	info, err := os.Stat(path)
+	if err != nil {
+		info, err = os.Stat(model)
+	}
+	if err != nil {
+		return err
+	}
+	o := atomicfile.Options{Mode: info.Mode().Perm()}
+	if info.IsDir() {
+		o.Mode = 0o640
+	}
+	if os.Geteuid() == 0 {
+		o.Owner = new(atomicfile.OwnerOf(info))
+	}
+	return atomicfile.Write(resolve(path), text, o)
+}

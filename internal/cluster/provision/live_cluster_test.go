@@ -1,0 +1,144 @@
+package provision
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/state/member"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
+)
+
+// numberedMembers returns started members with the IDs 1 to n.
+func numberedMembers(n int) (all []member.Member) {
+	for i := 1; i <= n; i++ {
+		all = append(all, member.Member{
+			ID: member.ID(i), Name: fmt.Sprint("n", i),
+			PeerURLs: []string{fmt.Sprintf("http://n%d:2380", i)}, ClientURLs: []string{fmt.Sprintf("http://n%d:2379", i)},
+		})
+	}
+	return all
+}
+
+func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
+	m := numberedMembers(3)
+	up := func(i int, cluster member.ClusterID, list []member.Member, quorum bool) survey.Member {
+		return survey.Member{Member: m[i], Presence: survey.Up, Report: member.Report{Cluster: cluster, Members: list}, HasQuorum: quorum}
+	}
+	down := survey.Member{Member: m[2], Presence: survey.Down}
+	for name, c := range map[string]struct {
+		others           survey.Members
+		running, refused bool
+	}{
+		"one of two voters":                 {survey.Members{up(1, 1, m[:2], true)}, true, true},
+		"one of two voters, stopped":        {survey.Members{up(1, 1, m[:2], false)}, false, true},
+		"one of three voters":               {survey.Members{up(1, 1, m, true), up(2, 1, m, true)}, true, true},
+		"one of three voters, stopped":      {survey.Members{up(1, 1, m, true), up(2, 1, m, true)}, false, true},
+		"the old quorum beside a restore":   {survey.Members{up(1, 1, m, true), up(2, 2, m[2:], true)}, true, true},
+		"an old minority beside a restore":  {survey.Members{up(1, 1, m, false), up(2, 2, m[2:], true)}, false, false},
+		"a member that has been removed":    {survey.Members{up(1, 1, m[1:], true), up(2, 1, m[1:], true)}, false, false},
+		"a member whose peers have stopped": {survey.Members{down}, true, false},
+	} {
+		err := localState{id: 1, cluster: 1, running: c.running}.checkMayLeave(c.others, m[2:])
+		if (err != nil) != c.refused {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
+	old := numberedMembers(3)
+	restored := slices.Clone(old)
+	restored[0].ClientURLs = nil
+	isHere := func(m member.Member) bool { return m.ID == 1 }
+	for name, c := range map[string]struct {
+		running        []member.Member
+		alone, refused bool
+	}{
+		"the old cluster runs":          {old, false, true},
+		"restored peers wait":           {restored, false, false},
+		"alone, beside restored peers":  {restored, true, true},
+		"the cluster is somewhere else": {old[1:], true, false},
+	} {
+		others := survey.Members{{Member: old[1], Presence: survey.Up, Report: member.Report{Members: c.running}, HasQuorum: true}}
+		if found := clusterWith(others, isHere, old, c.alone); (found != "") != c.refused {
+			t.Errorf("%s: found %q", name, found)
+		}
+	}
+}
+
+func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
+	urls := []string{"http://127.0.0.1:" + testkit.FreePort(t)}
+	var c claim
+	c.hold(t.Context(), urls)
+	defer c.release()
+	testkit.Eventually(t, "the claim's greeting", func() bool { return greetingAt(t.Context(), urls[0]) == c.greeting })
+	c.release()
+	if got := greetingAt(t.Context(), urls[0]); got != "" {
+		t.Errorf("the released port sends %q", got)
+	}
+}
+
+func TestAJoinWarnsOfAMissingBackup(t *testing.T) {
+	var said fakeConsole
+	j := &join{setup: surveyorOf(&config.Config{})}
+	j.Console = &said
+	j.warnOfMissingBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
+	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)
+}
+
+func TestASourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
+	const current = "s3://b/kvd-restored-20270102T030405Z"
+	for source, want := range map[string]string{"s3://b/kvd/": current, "s3://b/kvd-restored-20260102T030405Z": current, current: "", "s3://b/a": ""} {
+		if got := newerTarget(source, []string{current}); got != want {
+			t.Errorf("for %s, got %q, want %q", source, got, want)
+		}
+	}
+}
+
+// racingMember drops its first membership change, as raft does while another one is pending.
+type racingMember struct {
+	fakeetcd.Unimplemented
+	updates atomic.Int32
+}
+
+func (*racingMember) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	self := &pb.Member{ID: 1, PeerURLs: []string{"https://old:2380"}}
+	return &pb.MemberListResponse{Header: &pb.ResponseHeader{MemberId: 1}, Members: []*pb.Member{self}}, nil
+}
+
+func (m *racingMember) MemberUpdate(context.Context, *pb.MemberUpdateRequest) (*pb.MemberUpdateResponse, error) {
+	if m.updates.Add(1) == 1 {
+		return nil, rpctypes.ErrGRPCTimeout
+	}
+	return &pb.MemberUpdateResponse{}, nil
+}
+
+func TestAPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
+	server := &racingMember{}
+	socket := filepath.Join(t.TempDir(), "s")
+	fakeetcd.New(server).Listen(t, "unix", socket)
+	testkit.Must(t, localMember{socket}.updatePeerURL(t.Context(), "https://new:2380"))
+	if n := server.updates.Load(); n != 2 {
+		t.Errorf("the member received %d updates, want 2", n)
+	}
+}
+
+func TestAMemberDoesNotMoveToAnotherInterfaceUnlessToldTo(t *testing.T) {
+	o := Options{formerInterface: "kvd-absent0", route: func([]string) string { return "192.0.2.1" }}
+	if err := o.findAddress(nil, false); err == nil || !strings.Contains(err.Error(), "kvd-absent0 has no other") {
+		t.Errorf("chose %q with the error %v, want the interface to be named", o.Address, err)
+	}
+	o.Address = "192.0.2.1"
+	testkit.Must(t, o.findAddress(nil, false))
+}

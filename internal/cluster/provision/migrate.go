@@ -1,0 +1,430 @@
+package provision
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/client/apiclient"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/pki"
+	"kvd/internal/state/member"
+)
+
+// These are endpoints below /kvd/cluster on the local socket. Their presence shows how far the
+// running member has migrated.
+const (
+	filesEndpoint = "/files"     // served if the member uses certificates from the built-in CA
+	caEndpoint    = "/authority" // served if the member holds the built-in CA
+)
+
+// migration moves the local member of an existing cluster to certificates from the built-in CA,
+// while the cluster keeps serving. "kvd cluster create" creates the CA on the first host, and "kvd
+// cluster join" then runs on each other host. Neither the addresses nor client authentication
+// change.
+type migration struct {
+	setup
+	managed   bool     // the member already has certificates from a built-in CA, which was lost
+	expired   bool     // those certificates have expired, so there is no quorum until others migrate
+	plaintext bool     // peer connections do not use TLS
+	urls      []string // this member's peer URLs, changed to https
+	hosts     []string // the hosts that this member's certificates must name
+}
+
+// withTLS returns the URLs with http replaced by https.
+func withTLS(all []url.URL) (list []string) {
+	for _, u := range all {
+		if u.Scheme == "http" {
+			u.Scheme = "https"
+		}
+		list = append(list, u.String())
+	}
+	return list
+}
+
+// newMigration plans the changes to the member's configuration. The migration is nil if the
+// configuration is invalid at the host's current address.
+func newMigration(s setup) (*migration, []error) {
+	c, move, err := s.atCurrentAddress()
+	if err != nil {
+		return nil, []error{err}
+	}
+	file := s.data.tlsPath
+	m := &migration{setup: s, managed: c.PeerTLS.CertFile == file(pki.PeerFile), urls: withTLS(c.Advertise.Peer)}
+	m.hosts = pki.HostsOf(member.Member{PeerURLs: m.urls, ClientURLs: config.URLStrings(c.Advertise.Client)})
+	if present, err := s.data.host().Read(); m.managed && err == nil {
+		m.expired = present.Expired(time.Now())
+	}
+	m.plaintext = !slices.Equal(m.urls, config.URLStrings(c.Advertise.Peer))
+	settings := []config.Setting{
+		{Name: "listen-peer-urls", Value: strings.Join(withTLS(c.Listen.Peer), ",")},
+		{Name: "initial-advertise-peer-urls", Value: strings.Join(m.urls, ",")},
+		{Name: "peer-cert-file", Value: file(pki.PeerFile)},
+		{Name: "peer-key-file", Value: file(pki.KeyFile)},
+		{Name: "peer-trusted-ca-file", Value: file(pki.MembersCAFile)},
+		{Name: "peer-client-cert-auth", Value: "true"},
+	}
+	if c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto { // If clients already use TLS, their settings stay as they are.
+		plain := config.URLStrings(c.Listen.Client)
+		settings = append(settings,
+			config.Setting{Name: "listen-client-urls", Value: strings.Join(append(withTLS(c.Listen.Client), plain...), ",")},
+			config.Setting{Name: "advertise-client-urls", Value: strings.Join(config.URLStrings(c.Advertise.Client), ",")},
+			config.Setting{Name: "cert-file", Value: file(pki.ClientFile)},
+			config.Setting{Name: "key-file", Value: file(pki.KeyFile)},
+			config.Setting{Name: "trusted-ca-file", Value: file(pki.ClientsCAFile)},
+			config.Setting{Name: "client-cert-auth", Value: "true"})
+	}
+	for _, moved := range move {
+		if !slices.ContainsFunc(settings, func(other config.Setting) bool { return other.Name == moved.Name }) {
+			settings = append(settings, moved)
+		}
+	}
+	return m, append(s.config.plan(settings, config.Overwrite), m.conflicts()...)
+}
+
+// conflicts returns an error for each peer TLS setting that prevents the migration.
+func (m *migration) conflicts() (problems []error) {
+	peers := m.config.PeerTLS
+	for option, given := range map[string]bool{
+		"peer-cert-allowed-cn": len(peers.AllowedCNs) > 0, "peer-cert-allowed-hostname": len(peers.AllowedHostnames) > 0,
+		"peer-client-cert-file": peers.ClientCertFile != "",
+	} {
+		if given {
+			problems = append(problems, fmt.Errorf("%s: %s is incompatible with certificates from the built-in CA; remove it on all hosts, and restart the members one at a time",
+				m.config.Origin(option), option))
+		}
+	}
+	switch {
+	case m.plaintext || m.managed:
+	case peers.CertFile == "" || peers.TrustedCAFile == "":
+		problems = append(problems, errors.New("members use TLS but do not verify each other's certificates against a CA (peer-trusted-ca-file), so they cannot migrate to the built-in CA; "+
+			"configure verified peer certificates first (docs/guides/tls.md)"))
+	default:
+		for _, file := range []string{peers.CertFile, peers.KeyFile, peers.TrustedCAFile} {
+			if _, err := os.ReadFile(file); err != nil {
+				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, which stay in use during the migration: %w; "+
+					"only the service can read a systemd credential, so configure the file's path instead and restart the member", err))
+			}
+		}
+	}
+	slices.SortFunc(problems, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
+	return problems
+}
+
+// confirmPlan shows the configuration changes and asks for confirmation.
+func (m *migration) confirmPlan() error {
+	if !m.config.hasChanges() {
+		return nil
+	}
+	m.showChanges()
+	return m.Confirm()
+}
+
+// previousTrust returns the CAs that members and clients trust before the migration.
+func (m *migration) previousTrust() (pki.PreviousTrust, error) {
+	b := pki.PreviousTrust{Plain: m.plaintext}
+	if m.plaintext {
+		return b, nil
+	}
+	var err error
+	b.Members, err = os.ReadFile(m.config.PeerTLS.TrustedCAFile)
+	if err != nil || !m.managed {
+		return b, err
+	}
+	b.Clients, err = m.data.read(pki.TLSDirectory, pki.ClientsCAFile)
+	return b, err
+}
+
+// install writes the new certificates and updates the configuration. It also saves the current peer
+// certificate, or a marker for plaintext, because the member keeps using that certificate, or
+// plaintext, during the migration. Every step is idempotent.
+func (m *migration) install(signed *pki.Certificates) error {
+	if m.managed {
+		if err := m.data.host().Refresh(signed, time.Now()); err != nil {
+			return err
+		}
+		return m.config.commit(replacedComment)
+	}
+	name, text := pki.PlaintextFile, []byte("The peer port also accepts plaintext until all members use TLS.\n")
+	if !m.plaintext {
+		name, text = pki.PreviousCertFile, nil
+		for _, file := range []string{m.config.PeerTLS.CertFile, m.config.PeerTLS.KeyFile} {
+			part, err := os.ReadFile(file)
+			if err != nil {
+				return err
+			}
+			text = append(append(text, part...), '\n')
+		}
+	}
+	if err := m.data.writeTLS(name, text); err != nil {
+		return err
+	}
+	if err := m.data.host().Write(signed); err != nil {
+		return err
+	}
+	return m.config.commit(replacedComment)
+}
+
+// checkRestart fails early, before anything is changed, if the migration would have to restart the
+// member while another member is down.
+func (m *migration) checkRestart(ctx context.Context, path string) error {
+	if m.options.NoStart || m.member.hasEndpoint(ctx, path) {
+		return nil
+	}
+	all, err := m.member.knownMembers(ctx)
+	for _, other := range all {
+		if !survey.Accepts(ctx, other.PeerURLs...) {
+			err = errors.Join(err, fmt.Errorf("member %s at %s is unreachable, and the local member must be restarted; start or remove the unreachable member first", other.Name, strings.Join(other.PeerURLs, ",")))
+		}
+	}
+	return err
+}
+
+// restart restarts the member under the restart lock, unless it already serves the endpoint at path.
+// done is false if the user has to restart the member manually.
+func (m *migration) restart(ctx context.Context, path string) (done bool, err error) {
+	if m.member.hasEndpoint(ctx, path) {
+		return true, nil
+	}
+	if m.options.NoStart {
+		m.Printf("Restart the member now, and run this command once more.")
+		return false, nil
+	}
+	if err := systemctl(ctx, "daemon-reload"); err != nil { // The unit has a new drop-in; see versionGuard.
+		return false, err
+	}
+	if err := m.awaitRestartLock(ctx); err != nil {
+		return false, withRepeatHint(err)
+	}
+	m.Printf("Restarting the service.")
+	limit := startTimeout
+	if m.expired {
+		limit = quorumTimeout
+	}
+	if err := m.service.await(ctx, limit, "restart"); err != nil && (!m.expired || !errors.Is(err, errStarting)) {
+		return false, err
+	}
+	if !m.member.hasEndpoint(ctx, path) {
+		return false, errors.New("the member restarted but did not load the new certificates; does the unit read " + m.options.ConfigFile + "?")
+	}
+	return true, nil
+}
+
+// planMigration checks that this host can create a CA for the local member's cluster, and returns
+// the action that does so.
+func planMigration(ctx context.Context, s setup, hasKeys bool) (action, []error) {
+	m, problems := newMigration(s)
+	if m == nil {
+		return nil, problems
+	}
+	if m.managed && !hasKeys && !m.options.NewCA {
+		problems = append(problems, errors.New(`this host does not hold the cluster's CA keys ("kvctl cluster authority" shows which members do); if all copies are lost, --new-authority creates a new CA on this host`))
+	}
+	if !m.managed && m.options.NewCA {
+		problems = append(problems, errors.New("--new-authority replaces a lost built-in CA, but this cluster does not use one"))
+	}
+	if m.options.Retention != "" {
+		problems = append(problems, fmt.Errorf("--%s applies only to a new cluster; for an existing cluster, set the option in each member's configuration", RetentionOption))
+	}
+	if m.options.parentCA != nil {
+		problems = append(problems, errors.New("--ca-cert: migrate all members to the built-in CA first, then sign it with the parent CA (kvctl cluster certify)"))
+	}
+	if m.options.external != nil {
+		problems = append(problems, errors.New("--cert applies only to a new cluster; for an existing cluster, set the external certificates in each member's configuration (docs/guides/tls.md)"))
+	}
+	all, err := m.member.knownMembers(ctx)
+	if err != nil {
+		return nil, append(problems, err)
+	}
+	return m.create, append(problems, rejectEtcdMembers(ctx, all)...)
+}
+
+// create creates a CA for the local member's cluster and prints a join token for the other hosts.
+func (m *migration) create(ctx context.Context) error {
+	if err := m.checkRestart(ctx, caEndpoint); err != nil {
+		return err
+	}
+	remaining := m.remainingSteps(ctx, caEndpoint, false)
+	if m.options.DryRun {
+		m.showDryRun(remaining)
+		return nil
+	}
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if !m.member.hasEndpoint(ctx, caEndpoint) {
+		if err := m.createCA(); err != nil {
+			return err
+		}
+	}
+	if done, err := m.restart(ctx, caEndpoint); err != nil || !done {
+		return err
+	}
+	all, err := m.member.knownMembers(ctx)
+	if err != nil {
+		return err
+	}
+	if len(all) == 1 && m.managed { // A member that was restored without flags is registered at localhost.
+		if err := m.member.updatePeerURL(ctx, m.urls[0]); err != nil {
+			return fmt.Errorf("update this member's peer URL to %s: %w", m.urls[0], err)
+		}
+	}
+	var addresses []string
+	for _, text := range m.urls {
+		if u, err := url.Parse(text); err == nil {
+			addresses = append(addresses, u.Host)
+		}
+	}
+	hosts, where := len(all)-1, "the host of each other member, one at a time,"
+	if hosts == 0 {
+		hosts, where = 2, "each of the next two hosts"
+	}
+	token, validity, err := m.offerToken(addresses, hosts)
+	if err != nil {
+		return err
+	}
+	m.reportIfSetUp(remaining)
+	m.Printf("This host now holds the cluster's CA. Clients are not affected.\n\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
+		"Run this on %s within %s:\n\n  kvd cluster join %s\n", where, validity, token)
+	return nil
+}
+
+// createCA creates the CA and installs certificates from it.
+func (m *migration) createCA() error {
+	before, err := m.previousTrust()
+	if err != nil {
+		return fmt.Errorf("read the currently trusted CAs: %w", err)
+	}
+	if err := pki.CreateForMigration(m.data.Files, before, time.Now()); err != nil {
+		return err
+	}
+	signed, err := m.data.signForSelf(m.options.Name, m.hosts)
+	if err != nil {
+		return err
+	}
+	if err := m.data.writeTLS(pki.JoinCertFile, signed.Peer); err != nil {
+		return err
+	}
+	return m.install(signed)
+}
+
+// reissue replaces the lost certificates of a signer whose CA was created by a migration. Unlike
+// creation.run, it keeps the member's client settings, and does not enable authentication.
+func (m *migration) reissue(ctx context.Context) error {
+	if m.options.DryRun {
+		m.showDryRun(append(steps{"issue this member's certificates"}, m.startSteps(ctx)...))
+		return nil
+	}
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if err := m.data.prepare(ctx, m.service); err != nil {
+		return err
+	}
+	signed, err := m.data.signForSelf(m.options.Name, m.hosts)
+	if err != nil {
+		return err
+	}
+	if err := m.install(signed); err != nil {
+		return err
+	}
+	if m.options.NoStart {
+		m.askForStart()
+		return nil
+	}
+	// There is no quorum until enough other members have certificates.
+	if err := m.start(ctx, quorumTimeout); err != nil && !errors.Is(err, errStarting) {
+		return err
+	}
+	m.Printf(`This member has new certificates. If other members have lost theirs too, run "kvctl cluster invite" here and "kvd cluster join TOKEN" there.`)
+	return nil
+}
+
+// planMigrationJoin plans the migration of a running member whose cluster already has the new CA.
+func planMigrationJoin(s setup, request *joinRequest) (action, []error) {
+	m, problems := newMigration(s)
+	if m == nil {
+		return nil, problems
+	}
+	request.peerURL = m.urls[0]
+	return func(ctx context.Context) error { return m.join(ctx, request) }, problems
+}
+
+// join obtains certificates from the cluster's CA and puts them into use.
+func (m *migration) join(ctx context.Context, request *joinRequest) error {
+	if err := m.checkRestart(ctx, filesEndpoint); err != nil {
+		return err
+	}
+	if m.config.hasChanges() && !m.options.Yes || m.options.DryRun {
+		if err := request.check(ctx, true); err != nil {
+			return err
+		}
+	}
+	remaining := m.remainingSteps(ctx, filesEndpoint, !request.matchesTrustedCA() || !m.hasCertificates())
+	if m.options.DryRun {
+		m.showDryRun(remaining)
+		return nil
+	}
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if err := request.open(); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, m.options.Wait)
+	defer cancel()
+	response, err := request.send(ctx)
+	if err != nil {
+		return request.abandon(err)
+	}
+	if err := m.install(response.Certificates); err != nil {
+		return withRepeatHint(err)
+	}
+	if done, err := m.restart(ctx, filesEndpoint); err != nil || !done {
+		return err
+	}
+	request.client.Serves = true
+	if _, err := request.poll(ctx, response, isSigned); err != nil {
+		return withRepeatHint(err)
+	}
+	m.reportIfSetUp(remaining)
+	m.Printf("This member has taken the cluster's certificates.")
+	return nil
+}
+
+// rejectEtcdMembers returns an error for each member that runs etcd, because etcd cannot take part
+// in the migration. An unreachable member is not an error here; a later step requires it to be up.
+func rejectEtcdMembers(ctx context.Context, all []*pb.Member) (problems []error) {
+	client := &http.Client{Timeout: apiclient.DialTimeout, Transport: &http.Transport{
+		// The certificate is not verified, because the request only distinguishes kvd from etcd.
+		DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
+	}}
+	for _, m := range all {
+		for _, at := range m.ClientURLs {
+			r, err := http.NewRequestWithContext(ctx, http.MethodGet, at+"/kvd/version", nil)
+			if err != nil {
+				continue
+			}
+			response, err := client.Do(r)
+			if err != nil {
+				continue
+			}
+			response.Body.Close()
+			if response.StatusCode == http.StatusNotFound {
+				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the built-in CA; replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
+				break
+			}
+		}
+	}
+	return problems
+}

@@ -1,0 +1,338 @@
+// Package provision sets up a host as a cluster member. It implements "kvd cluster create", "kvd
+// cluster join", "kvd cluster reset" and "kvd member rejoin".
+//
+// The cluster commands work in two phases. [PlanCreate], [PlanJoin] and [PlanReset] inspect the
+// host without changing it, and report all problems at once. [Plan.Apply] then makes the changes.
+// Each of its steps checks what is already in place, so an interrupted command can be run again.
+// [Rejoin] performs both phases in one call.
+//
+// The package prints and prompts only through the [Console] that the caller supplies.
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/config"
+	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/systemd/units"
+)
+
+// A Printer reports progress to the administrator.
+type Printer interface {
+	// Printf prints one line.
+	Printf(format string, args ...any)
+}
+
+// A Console reports progress to the administrator and asks questions.
+type Console interface {
+	Printer
+	// Interactive reports whether a user is at a terminal and may be prompted.
+	Interactive() bool
+	// Prompt asks a question and returns the reply. ok is false if the input ended without one.
+	Prompt(question string) (reply string, ok bool)
+	// Confirm asks whether the changes just shown may be made, and returns an error if not.
+	Confirm() error
+}
+
+// A Plan is a validated command that has not changed the host yet. It holds the data directory
+// open, so the caller must call Close.
+type Plan struct {
+	data  *dataDirectory
+	apply action
+}
+
+// Apply carries out the plan. After a failure or an interruption, it is safe to plan and apply again.
+func (p *Plan) Apply(ctx context.Context) error { return withRootHint(p.apply(ctx)) }
+
+// Close releases the data directory.
+func (p *Plan) Close() { p.data.close() }
+
+// PlanCreate plans "kvd cluster create". The error lists every problem that it found.
+func PlanCreate(ctx context.Context, o *Options, c Console) (*Plan, error) {
+	o.route = defaultRouteAddress
+	return planSetup(ctx, o, c, func(s setup) (action, []error) { return createAction(ctx, s) })
+}
+
+// PlanJoin plans "kvd cluster join". The error lists every problem that it found.
+func PlanJoin(ctx context.Context, o *Options, token pki.Token, c Console) (*Plan, error) {
+	o.mode = max(o.mode, modeJoin)
+	o.route = func([]string) string { return sourceAddress(token.Addresses) }
+	return planSetup(ctx, o, c, func(s setup) (action, []error) { return joinAction(ctx, s, token) })
+}
+
+// setup bundles the parts of this host that the cluster commands work on. It is passed by value,
+// and all copies share the state behind its pointers.
+type setup struct {
+	Console
+	options *Options
+	config  *configFile
+	data    *dataDirectory
+	service service
+	member  localMember
+}
+
+// An action makes the changes that planning has decided on.
+type action func(context.Context) error
+
+// inspect reads the configuration and the data directory. The caller must close the data directory
+// even if inspect fails.
+func inspect(o *Options, c Console) (setup, error) {
+	s := setup{
+		Console: c, options: o,
+		config: &configFile{path: o.ConfigFile, environ: o.Environ}, data: &dataDirectory{}, service: newService(o),
+	}
+	if err := s.config.load(); err != nil {
+		return s, err
+	}
+	s.member.socket = s.config.Listen.Local
+	return s, withRootHint(s.data.open(bootstrap.Options{DataDir: s.config.Member.DataDir, WALDir: s.config.Member.WALDir}))
+}
+
+// planSetup completes the options, inspects the host and calls plan. It reports all problems at once.
+func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (action, []error)) (*Plan, error) {
+	s, err := inspect(o, c)
+	if o.mode != 0 && errors.Is(err, errUnreadableWAL) && !errors.Is(err, fs.ErrPermission) {
+		s.data.damage, err = err, nil
+	}
+	if s.config.Config != nil {
+		o.defaultsFromConfig(s.config.Config)
+	}
+	problems := append(o.FlagErrors, o.complete()...)
+	problems = append(problems, o.findAddress(c, err == nil && len(problems) == 0), err)
+	var run action
+	if err == nil {
+		var more []error
+		run, more = plan(s)
+		problems = append(problems, more...)
+	}
+	if errors.Join(problems...) == nil {
+		problems = append(problems, s.config.checkWritable(), s.checkSockets(ctx))
+	}
+	if err := errors.Join(problems...); err != nil {
+		s.data.close()
+		return nil, err
+	}
+	return &Plan{data: s.data, apply: func(ctx context.Context) error {
+		if err := s.closeIdleSockets(ctx); err != nil {
+			return err
+		}
+		return run(ctx)
+	}}, nil
+}
+
+// checkSockets returns an error if the service's socket units conflict with the planned
+// configuration.
+func (s setup) checkSockets(ctx context.Context) error {
+	service, packaged := units.ServiceOf(s.config.path)
+	if !packaged {
+		return nil
+	}
+	planned, err := s.config.preview()
+	if err != nil {
+		return nil // Writing the configuration reports the error.
+	}
+	if problems := service.CheckSockets(ctx, planned, planned); len(problems) > 0 {
+		return fmt.Errorf("nothing was changed, because the member would not start with the new settings:\n%w", problems)
+	}
+	return nil
+}
+
+// closeIdleSockets stops the socket units of a member that is not running. Otherwise a connection
+// could start the member while it is half configured, and the units could hold the peer port that a
+// joining host has to listen on.
+func (s setup) closeIdleSockets(ctx context.Context) error {
+	service, packaged := units.ServiceOf(s.config.path)
+	if !packaged || s.options.NoStart || s.options.DryRun || s.member.isRunning() {
+		return nil
+	}
+	return service.StopSockets(ctx)
+}
+
+// withRootHint suggests running as root if err is a permission error.
+func withRootHint(err error) error {
+	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
+		return fmt.Errorf("%w: run the command as root (sudo)", err)
+	}
+	return err
+}
+
+// withRepeatHint adds a note to err that the command can be run again.
+func withRepeatHint(err error) error {
+	return fmt.Errorf("%w\nit is safe to run the command again", err)
+}
+
+// configured reports whether an earlier create or join has written this host's configuration.
+func (s setup) configured() bool {
+	if external := s.options.external; external != nil {
+		return s.config.PeerTLS.CertFile == external.certFile
+	}
+	return s.config.PeerTLS.CertFile == s.data.tlsPath(pki.PeerFile)
+}
+
+// hasLostCertificates reports whether the member cannot start, because its certificates from the
+// built-in CA are missing.
+func (s setup) hasLostCertificates() bool {
+	return s.options.external == nil && s.configured() && !s.data.has(pki.TLSDirectory, pki.PeerFile) && !s.member.isRunning()
+}
+
+// isServing reports whether the member is running and listens on the planned peer address.
+func (s setup) isServing() bool {
+	return s.member.isRunning() && accepts("tcp", s.options.peerAddress())
+}
+
+// memberSettings returns the settings that every member needs. alsoListen lists additional client
+// URLs.
+func (s setup) memberSettings(alsoListen ...string) []config.Setting {
+	o, file := s.options, s.data.tlsPath
+	client, peer, key, clients, members := file(pki.ClientFile), file(pki.PeerFile), file(pki.KeyFile), file(pki.ClientsCAFile), file(pki.MembersCAFile)
+	var more []config.Setting
+	if e := o.external; e != nil {
+		client, peer, key, clients, members = e.certFile, e.certFile, e.keyFile, e.caFile, e.caFile
+		more = []config.Setting{{Name: "peer-cert-allowed-hostname", Value: e.hostname}}
+	}
+	listen := strings.Join(append([]string{o.clientURL()}, alsoListen...), ",")
+	if given := config.URLStrings(s.config.Listen.Client); s.config.Given("listen-client-urls") && slices.Contains(given, listen) {
+		listen = strings.Join(given, ",") // Keep the additional URLs that are already configured.
+	}
+	return append([]config.Setting{
+		{Name: "name", Value: o.Name},
+		{Name: "listen-peer-urls", Value: o.peerURL()},
+		{Name: "initial-advertise-peer-urls", Value: o.peerURL()},
+		{Name: "listen-client-urls", Value: listen},
+		{Name: "advertise-client-urls", Value: o.clientURL()},
+		{Name: "cert-file", Value: client},
+		{Name: "key-file", Value: key},
+		{Name: "trusted-ca-file", Value: clients},
+		{Name: "client-cert-auth", Value: "true"},
+		{Name: "peer-cert-file", Value: peer},
+		{Name: "peer-key-file", Value: key},
+		{Name: "peer-trusted-ca-file", Value: members},
+		{Name: "peer-client-cert-auth", Value: "true"},
+	}, more...)
+}
+
+// planSettings plans to add the settings that the configuration lacks. A setting that already has a
+// different value is an error.
+func (s setup) planSettings(settings []config.Setting) []error {
+	s.config.stale = !s.configured()
+	return append(s.config.plan(settings, config.Refuse), s.options.external.check(s.options.Address, s.data.Owner)...)
+}
+
+// hasMoved reports whether the host's address has changed since it was provisioned.
+func (s setup) hasMoved() bool {
+	was, is := net.ParseIP(configuredAddress(s.config.Config)), net.ParseIP(s.options.Address)
+	return s.configured() && was != nil && is != nil && !was.Equal(is)
+}
+
+// planMove plans to replace the host's old address with the new one, and to set its role.
+func (s setup) planMove() []error {
+	c := s.config
+	c.stale, c.oldAddress = true, configuredAddress(c.Config)
+	problems := c.plan(append(moveSettings(c.Config, c.oldAddress, s.options.Address), s.options.roleSettings()...), config.Overwrite)
+	return append(problems, s.options.external.check(s.options.Address, s.data.Owner)...)
+}
+
+// atCurrentAddress returns the configuration for the host's current address, and the settings that
+// differ from the file. The file may still have an address that the host has lost, because a member
+// switches to its host's new address without editing the file.
+func (s setup) atCurrentAddress() (*config.Config, []config.Setting, error) {
+	c := s.config
+	if !lostAddress(c.Config) || s.options.Address == "" {
+		return c.Config, nil, nil
+	}
+	c.oldAddress = configuredAddress(c.Config)
+	move := moveSettings(c.Config, c.oldAddress, s.options.Address)
+	moved, err := c.with(move)
+	return moved, move, err
+}
+
+// showChanges prints the planned changes to the configuration.
+func (s setup) showChanges() {
+	switch {
+	case s.config.moved():
+		s.Printf("This host's address has changed from %s to %s.", s.config.oldAddress, s.options.Address)
+	case s.config.hasChanges() && s.options.chosenByRoute:
+		s.Printf("This host has several addresses; the routing table selected %s. Use --address to choose another.", s.options.Address)
+	}
+	s.config.show(s.Console)
+}
+
+// askForStart tells a user of --no-start to start the member. The next run detects the member
+// through its local socket, which by default exists only if systemd starts the member.
+func (s setup) askForStart() {
+	if s.options.mode == modeRejoin {
+		s.Printf("Done. Start kvd now. It fetches the data, and is promoted to voter once it has caught up.")
+		return
+	}
+	s.Printf(startManually)
+	switch {
+	case s.member.socket == "":
+		s.Printf("This command connects to the member through its local socket, which is disabled. Set local-socket to a path in %s, and restart the member if it is running.", s.config.path)
+	case !s.config.Given("local-socket"):
+		s.Printf("This command connects to the member at %s, which exists only if systemd starts the member. Without systemd, set local-socket to a path in %s, and restart the member if it is running.",
+			s.member.socket, s.config.path)
+	}
+}
+
+// start enables and starts the service, and waits until the member is ready. It returns errStarting
+// if that takes longer than limit.
+func (s setup) start(ctx context.Context, limit time.Duration) error {
+	if s.options.NoStart {
+		return nil
+	}
+	s.Printf("Starting the service.")
+	if err := s.service.enable(ctx); err != nil {
+		return err
+	}
+	verb := "start"
+	if s.needsRestart() {
+		verb = "restart"
+		if err := s.awaitRestartLock(ctx); err != nil {
+			return err
+		}
+	}
+	if err := s.service.await(ctx, limit, verb); err != nil {
+		return err
+	}
+	return s.data.FindOwner() // If root owned the data directory, systemd has now given it to the service's user.
+}
+
+// needsRestart reports whether the member is running with other settings than the planned ones.
+func (s setup) needsRestart() bool {
+	return s.member.isRunning() && (s.config.stale || !s.isServing())
+}
+
+// awaitRestartLock waits until the local member may stop without the cluster losing quorum. The member
+// then holds the restart lock until its next process is serving.
+func (s setup) awaitRestartLock(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, restartLockTimeout)
+	defer cancel()
+	shown := ""
+	// The socket units accept connections even for a member that has not started.
+	for s.member.isRunning() && !slices.Contains([]string{"activating", "failed", "inactive"}, s.service.state(ctx)) {
+		permission, err := s.member.mayStop(ctx)
+		switch {
+		case permission.Granted, errors.Is(err, errNoEndpoint): // Versions before 1.8 have no lock.
+			return nil
+		case err != nil:
+			return fmt.Errorf("the member was not restarted, because it could not take the restart lock: %w", err)
+		case permission.Wait.Detail != shown:
+			shown = permission.Wait.Detail
+			s.Printf("The restart is waiting for %s.", shown)
+		}
+		if clock.Sleep(ctx, joinPollInterval) != nil {
+			return fmt.Errorf(`the member was not restarted, because it is still waiting for %s; "kvctl doctor" shows why`, shown)
+		}
+	}
+	return ctx.Err()
+}

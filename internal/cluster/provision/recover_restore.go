@@ -1,0 +1,398 @@
+package provision
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/backup/restore"
+	"kvd/internal/backup/target"
+	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/offline"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
+)
+
+// Source is the backup or snapshot that "kvd cluster recover --from" restores.
+type Source struct {
+	Name string // its URL or path, for messages
+	// Target and KeyFile are the full URL and the key file of a continuous backup. They are empty for a
+	// snapshot file.
+	Target, KeyFile string
+	// Selection distinguishes the states that Name can refer to, such as points in time.
+	Selection string
+	// Fetch returns a database whose digests it has verified. It may build the database in the
+	// directory scratch. If the backup's cluster is still running, Fetch must first wait for the
+	// backup to catch up with that cluster.
+	Fetch   func(ctx context.Context, scratch string, running RunningRevision) (Fetched, error)
+	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
+	Bump    uint64           // added to the revision
+	Files   offline.Options
+}
+
+// restoredFile is the file, in the member directory, that records which command restored the member.
+// It lets a repeated command recognize its own result instead of restoring again and discarding the
+// writes made since.
+const restoredFile = "kvd/restored-from"
+
+func (s Source) record() string { return fmt.Sprintf("%q %q %s\n", s.Name, s.Selection, s.Replace) }
+
+// removalTimeout limits the removal of a replaced cluster's members.
+const removalTimeout = time.Minute
+
+// restoration runs "kvd cluster recover --from".
+type restoration struct {
+	*recovery
+	source Source
+	fresh  bool // the host has no cluster settings or has lost its certificates, so it gets a new CA
+	retire bool // the local member's cluster has quorum, and its other members must be removed
+	backup backupMove
+}
+
+// PlanRestore plans "kvd cluster recover --from". Apply reads and verifies the source before it asks
+// for confirmation.
+func PlanRestore(ctx context.Context, o *Options, from Source, c Console) (*Plan, error) {
+	base, err := newRecovery(ctx, o, c)
+	r := &restoration{recovery: base, source: from}
+	var run action
+	if err == nil {
+		run, err = r.plan(ctx)
+	}
+	if err != nil {
+		r.data.close()
+		return nil, withRootHint(err)
+	}
+	return &Plan{data: r.data, apply: run}, nil
+}
+
+func (r *restoration) plan(ctx context.Context) (action, error) {
+	if err := r.planSettings(); err != nil {
+		return nil, err
+	}
+	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile)) // It is missing unless this command restored the member.
+	if string(done) == r.source.record() && r.local.id != 0 {
+		text := fmt.Sprintf("this command has already restored %s as cluster %s; to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
+		if newer := r.newerBackup(ctx); newer != "" {
+			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s", target.DisplayURL(newer), r.restoreCommand(newer))
+		}
+		if !r.isAlone() || r.local.damage != nil {
+			return nil, errors.New("nothing was changed: " + text)
+		}
+		r.Printf("Note: %s.", text)
+		return r.recovery.run, nil
+	}
+	dir := r.data.layout.Paths().Member
+	if info, err := os.Lstat(dir); err == nil && (!info.IsDir() || datadir.IsMountPoint(dir)) {
+		return nil, fmt.Errorf("nothing was changed: %s is a link or a mount point, which a restore cannot replace; set data-dir to a directory on that disk", dir)
+	}
+	return r.run, r.checkOldCluster(ctx, nil)
+}
+
+// planSettings plans the settings of a host that has never been set up, and otherwise a change of
+// address.
+func (r *restoration) planSettings() error {
+	given := slices.ContainsFunc([]string{"initial-advertise-peer-urls", "listen-peer-urls", "listen-client-urls"}, r.config.Given)
+	data, _ := vfs.Glob(filepath.Join(r.data.path, "member*")) // This includes data that was set aside.
+	if !given && len(data) == 0 {
+		r.fresh = true
+		if err := r.options.findAddress(r.Console, true); err != nil {
+			return err
+		}
+		problems := append(r.options.checkAddress(), r.setup.planSettings(r.memberSettings())...)
+		return errors.Join(append(problems, r.config.checkWritable())...)
+	}
+	r.fresh = r.configured() && !r.data.has(pki.TLSDirectory, pki.PeerFile)
+	return r.planAddress()
+}
+
+func (r *restoration) createsCA() bool { return r.fresh && !r.data.has(pki.KeysFile) }
+
+// checkOldCluster surveys the members that this host knows and those that the source lists. It
+// returns an error if a cluster is serving, unless the user has named that cluster with --replace
+// and the local member can shut it down.
+func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Member) error {
+	l, named := r.local, r.source.Replace
+	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers(), inSource))
+	var s survey.Member
+	if withQuorum := r.others.Live(); len(withQuorum) > 0 {
+		s = withQuorum[0]
+	}
+	live := s.IsUp()
+	r.retire = l.running && (live && s.Report.Cluster == l.cluster || r.others.AreQuorumOf(l.report(), l.id))
+	_, listed := s.Report.Member(l.id)
+	switch {
+	case live && listed && !l.running && s.Report.Cluster == l.cluster && l.damage == nil:
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
+			s, s.Report.Cluster, r.service.unit)
+	case live && (!r.retire || s.Report.Cluster != l.cluster):
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
+			s, s.Report.Cluster, r.joinAdvice())
+	// l.cluster is 0 if an interrupted run has moved the data aside.
+	case named != 0 && named != l.cluster && l.cluster != 0:
+		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
+	case r.retire && named == 0:
+		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
+			`to put back only some keys, use "kvd restore --into"`, l.cluster)
+	}
+	return r.checkAllKnown(ctx, r.others)
+}
+
+func (r *restoration) run(ctx context.Context) error {
+	defer r.claim.release()
+	if err := r.data.prepare(ctx, r.service); err != nil {
+		return err
+	}
+	err := restore.WithScratchDir(r.data.path, func(scratch string) error {
+		fetched, contents, err := r.verify(ctx, scratch)
+		if err != nil {
+			return restore.ExplainMemberSpace(fmt.Errorf("nothing was changed, because %s cannot be restored: %w", r.source.Name, err), r.data.path)
+		}
+		// Check again, because the source may name other hosts, and reading it may have taken a
+		// long time.
+		if err := r.checkOldCluster(ctx, remoteMembers(contents.Members)); err != nil {
+			return err
+		}
+		if err := r.checkNothingNewer(ctx, fetched); err != nil {
+			return err
+		}
+		r.backup = r.planBackup(time.Now())
+		r.showPlan(ctx, contents)
+		if err := r.Confirm(); err != nil {
+			return err
+		}
+		if err := r.stopOldCluster(ctx); err != nil {
+			return withRepeatHint(err)
+		}
+		r.claimPort(ctx)
+		// A host that has removed all other members needs no check, because no second host can have
+		// done the same.
+		if !r.retire {
+			if err := r.checkUnrivaled(ctx); err != nil {
+				return err
+			}
+		}
+		if err := r.replace(ctx, fetched.Path, contents); err != nil {
+			return withRepeatHint(err)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return r.finish(ctx, nil)
+}
+
+// remoteMembers omits the members on localhost, whose URLs do not identify a host.
+func remoteMembers(all []member.Member) []member.Member {
+	return slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool {
+		return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return strings.Contains(u, "://localhost:") })
+	})
+}
+
+// verify fetches the source, reads all of it, and checks that the disk can hold it.
+func (r *restoration) verify(ctx context.Context, scratch string) (fetched Fetched, contents offline.Contents, err error) {
+	r.Printf("Reading and verifying %s.", r.source.Name)
+	fetched, err = r.source.Fetch(ctx, scratch, r.runningRevision)
+	if err != nil {
+		return fetched, contents, err
+	}
+	status, err := offline.StatusOf(fetched.Path, r.source.Files)
+	if err != nil {
+		return fetched, contents, err
+	}
+	if err := r.checkSpace(status); err != nil {
+		return fetched, contents, err
+	}
+	contents, err = offline.ContentsOf(ctx, fetched.Path, r.source.Files)
+	return fetched, contents, err
+}
+
+// checkSpace returns an error if the restored member does not fit beside the old data. Otherwise the
+// restore would fail only after the old cluster has been shut down.
+func (r *restoration) checkSpace(source offline.Status) error {
+	// The copy omits the source's free pages, and its own pages are at least half full.
+	needed := map[string]int64{r.data.path: min(source.TotalSize, 2*source.RowBytes)}
+	needed[cmp.Or(r.config.Member.WALDir, r.data.path)] += wal.DefaultSegmentBytes
+	for dir, bytes := range needed {
+		if free, err := datadir.FreeBytes(dir); err == nil && free < bytes {
+			return fmt.Errorf("the new member needs %s in %s, but only %s are free; free some space and run the command again", prose.Bytes(bytes), dir, prose.Bytes(free))
+		}
+	}
+	return nil
+}
+
+func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
+	if len(r.others) > 0 {
+		r.Printf("The other hosts:")
+		r.showOthers()
+	}
+	r.Printf("This command will:")
+	if r.retire {
+		r.Printf("  - shut down the running cluster %s, by removing its other members", r.local.cluster)
+	}
+	if r.data.has("member") {
+		r.Printf("  - stop the service, and move this host's data aside to %s…", filepath.Join(r.data.path, bootstrap.AsidePrefix))
+	}
+	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", contents.Revision)
+	if r.createsCA() {
+		r.Printf("  - create a new CA, so that clients need new certificates")
+	}
+	r.backup.show(r)
+	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
+	if newer := r.newerBackup(ctx); newer != "" {
+		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run %s.",
+			r.source.Name, target.DisplayURL(newer), r.restoreCommand(newer))
+	}
+	r.showChanges()
+	if !r.fresh {
+		r.showNewCA()
+	}
+}
+
+// stopOldCluster stops the local member, and the other members if the user has asked for that.
+func (r *restoration) stopOldCluster(ctx context.Context) error {
+	if r.retire && r.options.NoStart { // stopMember would fail, but only after the others are removed.
+		return errors.New("the member is running; with --no-start, stop it first, and stop kvd on the other hosts too")
+	}
+	if err := r.backup.prepare(ctx, r.setup); err != nil {
+		return err
+	}
+	if r.retire {
+		if err := r.removeOthers(ctx); err != nil {
+			return fmt.Errorf("%w; stop kvd on the other hosts instead", err)
+		}
+	}
+	return r.stopMember(ctx)
+}
+
+// highestRevision returns the highest revision that this host is known to have served. It includes
+// the data that was set aside, for example by an interrupted run. An unreadable database counts as
+// empty.
+func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
+	aside, _ := vfs.Glob(filepath.Join(r.data.path, bootstrap.AsidePrefix+"*")) // empty on error
+	for _, dir := range append(aside, r.data.layout.Paths().Member) {
+		old, _ := offline.ContentsOf(ctx, filepath.Join(dir, "snap", "db"), r.source.Files)
+		highest = max(highest, old.Revision)
+	}
+	return highest
+}
+
+// replace puts the restored member in place of the old one. The cluster settings are written first, so
+// that a start after an interruption does not bootstrap an empty cluster. The backup target changes
+// only once the new member is complete, so that the old member can resume its backup after a failed
+// restore. Putting the member in place comes last, so that a restored member always has both its
+// backup target and its restoredFile.
+func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
+	var former []member.ID
+	// With a new CA, the old hosts can recognize the new cluster as the successor of theirs only by
+	// finding their own IDs among its removed members.
+	if r.createsCA() {
+		for _, m := range contents.Members {
+			former = append(former, m.ID)
+		}
+	}
+	if err := r.writeSettings(ctx); err != nil {
+		return err
+	}
+	// Clients of the old cluster, which may itself have been restored, must not see the revision
+	// decrease.
+	bump := r.source.Bump + uint64(max(r.highestRevision(ctx)-contents.Revision, 0))
+	if err := r.setMemberAside(); err != nil {
+		return err
+	}
+	c := r.config
+	as, urls := r.data.layout, config.URLStrings(c.Advertise.Peer)
+	as.Name, as.Advertised, as.Cluster = c.Member.Name, urls, []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
+	as.Token, as.KeepOtherFiles = "kvd-"+rand.Text(), true
+	staged := func(dir string) error {
+		if err := r.data.Write(filepath.Join(dir, restoredFile), []byte(r.source.record())); err != nil {
+			return err
+		}
+		return r.backup.commit(ctx, r.setup)
+	}
+	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former, Staged: staged}).Run(ctx, r.source.Files)
+	if err != nil {
+		return err
+	}
+	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
+	return nil
+}
+
+func (r *restoration) writeSettings(ctx context.Context) error {
+	if r.fresh {
+		if err := (creation{r.setup}).createCA(); err != nil {
+			return err
+		}
+	}
+	if err := r.commitSettings(); err != nil {
+		return err
+	}
+	// A value from the environment cannot be changed here, and does no harm to a restored member.
+	if missing, _ := r.config.Diff([]config.Setting{existingState}, config.Overwrite); len(missing) > 0 {
+		return r.config.write(bootstrappedComment, missing...)
+	}
+	return nil
+}
+
+// setMemberAside moves the old member's directories aside. The certificates stay.
+func (r *restoration) setMemberAside() error {
+	old, err := bootstrap.Inspect(r.data.layout)
+	if err != nil {
+		return err
+	}
+	defer old.Release()
+	aside, err := old.SetAside(badSuffix + old.AsideDate(time.Now(), r.data.path))
+	if err != nil {
+		return err
+	}
+	if len(aside) > 0 {
+		r.Printf("Moved aside; delete these when you no longer need them:\n  %s", strings.Join(aside, "\n  "))
+	}
+	return bootstrap.ForgetRejoin(r.data.path)
+}
+
+// removeOthers shuts the old cluster down on the other hosts by removing their members. A removed
+// member exits and cannot start again. The members that are down go first, so that the rest keep
+// their quorum.
+func (r *restoration) removeOthers(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
+	defer cancel()
+	others := survey.MembersOf(r.local.members).Without(r.local.id)
+	running := r.others.RunningIn(r.local.cluster).IDs()
+	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
+	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })
+	for _, m := range slices.Concat(down, up) {
+		for {
+			err := r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+				_, err := c.MemberRemove(ctx, uint64(m.ID))
+				return err
+			})
+			if err == nil || errors.Is(err, rpctypes.ErrMemberNotFound) {
+				break
+			}
+			// The removal of a leader causes an election, during which the next removal fails.
+			if errors.Is(err, rpctypes.ErrPermissionDenied) || clock.Sleep(ctx, time.Second) != nil {
+				return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
+			}
+		}
+		r.Printf("Removed member %s from the old cluster.", m.Label())
+	}
+	return nil
+}

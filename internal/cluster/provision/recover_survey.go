@@ -1,0 +1,187 @@
+package provision
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"kvd/internal/client/apiclient/memberlist"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/daemon"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
+)
+
+// localState is what "kvd cluster recover" knows about this host's member.
+type localState struct {
+	id      member.ID // 0 if there is no data, or its WAL is unreadable
+	cluster member.ClusterID
+	members []member.Member
+	log     peer.LogEnd
+	running bool
+	damage  error // why the data is unusable; nil if it is intact or absent
+}
+
+func (l localState) report() member.Report {
+	return member.Report{Cluster: l.cluster, Members: l.members}
+}
+
+// readLocalState inspects the local member, whether or not it is running.
+func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
+	dir := s.data.layout.Paths().Log
+	old, err := bootstrap.Inspect(s.data.layout)
+	l.running = errors.Is(err, datadir.ErrHeld)
+	switch {
+	case l.running:
+		l.members, err = s.runningMembers(ctx)
+		if err != nil {
+			l.damage = fmt.Errorf("it is running but does not return its member list (%w); stop it and run this command again", err)
+		}
+	case err != nil:
+		return l, err
+	default:
+		old.Release()
+		l.members, l.damage = old.Members, errors.Join(old.Faults...)
+	}
+	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
+	if id, err := wal.IdentityOf(dir); err == nil {
+		l.id, l.cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+		l.log, err = logEnd(dir)
+		l.damage = cmp.Or(l.damage, err)
+	}
+	return l, nil
+}
+
+// runningMembers returns the running local member's copy of the member list.
+func (s setup) runningMembers(ctx context.Context) (all []member.Member, err error) {
+	if s.member.isRunning() {
+		list, err := s.member.knownMembers(ctx)
+		if !isLearnerRejection(err) {
+			return memberlist.Convert(list), err
+		}
+	}
+	// The member has no local socket, or is a learner, which lists the members only on its peer port.
+	self := s.probeSelf(ctx)
+	return self.Report.Members, self.Err
+}
+
+// probeSelf asks the local member through its peer port.
+func (s setup) probeSelf(ctx context.Context) survey.Member {
+	return s.probe(ctx, []member.Member{{PeerURLs: s.ownPeerURLs()}})[0]
+}
+
+// ownPeerURLs returns the peer URLs that lead to this host now. The configuration may still have an
+// address that the host has lost, and that another member has taken over.
+func (s setup) ownPeerURLs() []string {
+	current := daemon.AtCurrentAddress(s.config.Config)
+	if lostAddress(current) {
+		return nil
+	}
+	return config.URLStrings(current.Advertise.Peer)
+}
+
+// logEnd returns the last entry of the WAL in dir, which may be in use.
+func logEnd(dir string) (end peer.LogEnd, err error) {
+	health, err := wal.Check(dir, wal.Options{})
+	if err == nil {
+		term, _ := health.Term(health.Last)
+		return peer.LogEnd{Term: term, Index: health.Last}, nil
+	}
+	if !errors.Is(err, vfs.ErrLocked) {
+		return end, err
+	}
+	err = wal.Dump(dir, func(r wal.Record) error {
+		switch {
+		case r.Kind == wal.KindEntry:
+			end = peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
+		case r.Kind == wal.KindSnapshot && r.Snapshot.Index > end.Index:
+			end = peer.LogEnd{Term: r.Snapshot.Term, Index: r.Snapshot.Index}
+		}
+		return nil
+	})
+	if _, torn := errors.AsType[*wal.CorruptError](err); torn { // The member may be writing the tail.
+		err = nil
+	}
+	return end, err
+}
+
+// surveyOthers asks the given members, except this host's own, about their state.
+func (s setup) surveyOthers(ctx context.Context, l localState, known []member.Member) survey.Members {
+	client := s.newPeerClient()
+	defer client.Close()
+	return survey.Hosts(ctx, client, survey.Observer{Cluster: l.cluster, ID: l.id, URLs: s.ownPeerURLs()}, known)
+}
+
+// configuredMembers returns the other members that initial-cluster lists.
+func (s setup) configuredMembers() (all []member.Member) {
+	for _, seed := range s.config.Cluster.Initial.Seeds() {
+		if seed.Name != s.config.Member.Name {
+			all = append(all, member.Member{Name: seed.Name, PeerURLs: seed.PeerURLs})
+		}
+	}
+	return all
+}
+
+// newPeerClient returns a client for other members' peer ports, which the caller must close.
+func (s setup) newPeerClient() *peer.Client {
+	client, err := daemon.NewPeerClient(s.config.Config)
+	if err != nil { // The certificates are lost, but an open port still shows that a member runs.
+		return peer.NewClient(peer.ClientOptions{})
+	}
+	return client
+}
+
+// probe asks the members concurrently, through their peer ports.
+func (s setup) probe(ctx context.Context, members []member.Member) survey.Members {
+	client := s.newPeerClient()
+	defer client.Close()
+	return survey.Probe(ctx, client, members)
+}
+
+// checkAllKnown returns an error if a member runs but cannot be asked, because it may have quorum.
+func (r *recovery) checkAllKnown(ctx context.Context, others survey.Members) error {
+	for _, m := range others.Where(survey.Member.IsUnknown) {
+		if errors.Is(m.Err, peer.ErrRemoved) {
+			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", m, r.joinAdvice())
+		}
+		switch greetingAt(ctx, m.PeerURLs...) {
+		case "":
+			return fmt.Errorf("nothing was changed: %s accepts connections but cannot be asked (%w), so the cluster may be alive; "+
+				"if it works there, %s; if it has lost quorum, run \"kvd cluster recover\" there, because it may have the newest data; "+
+				"to give up its data, stop kvd on that host, and run this command again", m, m.Err, r.joinAdvice())
+		case r.claim.greeting: // This is a former URL of this host.
+		default:
+			return fmt.Errorf(`nothing was changed, because of %s: "kvd cluster recover" is in progress there; `+
+				"run this command on one host only, and join the others with the command that it prints", m)
+		}
+	}
+	return ctx.Err()
+}
+
+// etcdAdvice completes the advice to run "kvd cluster recover" on a host, if it may run etcd.
+func etcdAdvice(m survey.Member) string {
+	if m.Standing != nil {
+		return ""
+	}
+	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
+}
+
+// showOthers prints one line for each other host.
+func (r *recovery) showOthers() {
+	for _, m := range r.others {
+		switch {
+		case !m.IsUp():
+			r.Printf("  %s: does not respond", m)
+		case m.Standing == nil:
+			r.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
+		default:
+			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.Standing.Log)
+		}
+	}
+}

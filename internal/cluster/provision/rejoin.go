@@ -1,0 +1,344 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+)
+
+// cluster is the part of the cluster's API that a rejoin uses. Its methods return the errors of
+// etcd's client.
+type cluster interface {
+	replace.Changer
+	// members returns the member list. It needs quorum.
+	members(ctx context.Context) (member.ClusterID, []member.Member, error)
+	// survey needs quorum. It probes the members, except those for which isLocal returns true, which
+	// count as down.
+	survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error)
+	// afterAddition returns the member list in the response to the last addition. A separate request for
+	// the list would fail if the new member were needed for quorum.
+	afterAddition() []member.Member
+	// listens reports whether any of the URLs accepts connections.
+	listens(ctx context.Context, urls []string) bool
+}
+
+// memberService stops and starts the member on this host.
+type memberService interface {
+	halt(ctx context.Context) error
+	launch(ctx context.Context) error
+}
+
+// rejoin runs "kvd member rejoin". Each step checks what is already in place, so an interrupted run
+// can be repeated.
+type rejoin struct {
+	Printer
+	self        identity
+	options     RejoinOptions
+	cluster     cluster
+	service     memberService        // nil if the administrator stops and starts the member
+	running     bool                 // the service is running the member
+	serving     bool                 // that member has also finished starting
+	old         *bootstrap.OldMember // holds no lock while the member is running
+	initial     []member.Member      // the names and peer URLs in initial-cluster
+	backup      []string             // this host's backup targets
+	local       localMember
+	maxLearners int
+	autopilot   bool // spares do not count toward maxLearners
+	spare       bool // the option spare
+	tieBreaker  bool
+	dataDir     string
+	walDir      string
+	confirmed   func() (bool, error)
+	now         func() time.Time
+
+	record      survey.Record // the last one seen
+	recordSince time.Time
+	// mayLeave returns an error if the cluster of the local data is still in use. next holds the
+	// members of the cluster to join. It may be nil.
+	mayLeave func(ctx context.Context, next []member.Member) error
+	// followBackup adopts the backup targets of a restored cluster, and reports whether it did. It
+	// may be nil.
+	followBackup func(ctx context.Context, members []member.Member) bool
+}
+
+func (r *rejoin) run(ctx context.Context) error {
+	if err := r.old.MaySetAside(); err != nil {
+		return fmt.Errorf("nothing was changed, because the old data cannot be moved aside: %w", err)
+	}
+	var p rejoinPlan
+	err := r.retry(ctx, func() error {
+		c, err := r.survey(ctx)
+		if err == nil {
+			p, err = r.plan(ctx, c)
+		}
+		return err
+	})
+	if err != nil {
+		return withAdvice(err)
+	}
+	r.printPlan(p)
+	if err := r.confirm(); errors.Is(err, errDryRun) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	err = r.apply(ctx, p)
+	if err == nil || needsLogin(err) {
+		return err
+	}
+	return withRepeatHint(err)
+}
+
+// survey surveys the cluster. It does not connect to this host's socket units, which would start the member.
+func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
+	c, err := r.cluster.survey(ctx, func(m member.Member) bool {
+		isOwn := m.ID == r.self.ID || m.Name == r.self.Name || r.self.isAt(&m)
+		return isOwn && r.service != nil && r.self.isLocal(ctx, m.PeerURLs)
+	})
+	if c.Record != r.record {
+		r.record, r.recordSince = c.Record, r.now()
+	}
+	c.RecordAge = r.now().Sub(r.recordSince)
+	return c, err
+}
+
+// confirm returns nil if the plan that was just printed may be carried out.
+func (r *rejoin) confirm() error {
+	if r.options.DryRun {
+		r.Printf(dryRunEnded)
+		return errDryRun
+	}
+	if r.options.Yes {
+		return nil
+	}
+	if yes, err := r.confirmed(); err != nil || !yes {
+		return errors.Join(errors.New("canceled; nothing was changed"), err)
+	}
+	return nil
+}
+
+// badSuffix, followed by a timestamp, is appended to the names of data that is moved aside.
+const badSuffix = bootstrap.AsideMark
+
+// apply carries out the plan. The order matters. The member is removed from the cluster before it
+// is stopped, so that hosts that rejoin at the same time cannot take the quorum away together. The
+// rejoin file is written before the data is moved, so that a start never finds an empty directory
+// without it.
+func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
+	if m := p.update; m != nil {
+		if err := r.cluster.Change(ctx, member.Change{Type: raftpb.ConfChangeUpdateNode, ID: m.ID, Member: *m}); err != nil {
+			return withAdvice(fmt.Errorf("change the peer URL of %s: %w", m.Name, err))
+		}
+	}
+	all, err := r.change(ctx, p)
+	if err != nil {
+		return withAdvice(err)
+	}
+	added, _ := member.Report{Members: all}.At(p.request.New.PeerURLs)
+	id := added.ID
+	if err := r.nextStart(id, all, p.promote).Write(r.dataDir); err != nil {
+		return err
+	}
+	if err := r.setDataAside(); err != nil {
+		return err
+	}
+	followed := r.followBackup != nil && r.followBackup(ctx, all)
+	if p.foreign && len(r.backup) > 0 && !followed {
+		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. If 'kvctl doctor' reports that the members differ, "+
+			"copy the backup option from the restored host, and restart this member.", strings.Join(r.backup, ","))
+	}
+	if r.service != nil {
+		return r.start(ctx, id, p.promote)
+	}
+	r.Printf("Done. Start kvd now. It will join as member %s and fetch the data.", id)
+	if p.promote {
+		r.Printf("It is promoted to voter once it has caught up; check with 'kvctl member list'.")
+	}
+	return nil
+}
+
+// stop stops the service, if there is one, and locks the data that it leaves.
+func (r *rejoin) stop(ctx context.Context) error {
+	if r.service == nil {
+		return nil
+	}
+	if err := r.service.halt(ctx); err != nil {
+		return err
+	}
+	r.old.Release()
+	old, err := bootstrap.Inspect(bootstrap.Options{DataDir: r.dataDir, WALDir: r.walDir})
+	if err != nil {
+		return err
+	}
+	r.old = old
+	return nil
+}
+
+// start starts the service and waits until the member with the given ID has started. If promote is
+// set, it also waits until that member is a voter.
+func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
+	r.old.Release()
+	r.Printf("Starting the service.")
+	if err := r.service.launch(ctx); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	for {
+		_, all, err := r.cluster.members(ctx)
+		if slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id && m.Started() && !(promote && m.Learner) }) {
+			if promote {
+				r.local.awaitPromotion(ctx)
+			}
+			r.Printf("Done. This host has rejoined the cluster as member %s.", id)
+			return nil
+		}
+		if clock.Sleep(ctx, joinPollInterval) != nil {
+			return errors.Join(fmt.Errorf("member %s has started, but has not caught up yet; check with 'kvctl member list'", id), err)
+		}
+	}
+}
+
+// change makes the changes to the cluster, and stops the service before the addition. It returns the
+// member list with the new member. Each attempt plans anew, because time has passed since the
+// confirmation, and a failed step may have had its effect.
+func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member, err error) {
+	report := func(s replace.Step) {
+		switch s.Kind {
+		case replace.Remove:
+			r.Printf("Removed member %s.", s.Member.ID)
+		case replace.Add:
+			all = r.cluster.afterAddition()
+			added, _ := member.Report{Members: all}.At(s.Member.PeerURLs)
+			r.Printf("Added it again, as member %s.", added.ID)
+		default:
+		}
+	}
+	var c survey.Cluster
+	err = r.retry(ctx, func() (err error) {
+		c, err = r.survey(ctx)
+		if err != nil {
+			return err
+		}
+		all = c.Members.Membership()
+		steps, obstacle := replace.Plan(c, p.request)
+		if obstacle != nil {
+			return obstacle
+		}
+		addition := len(steps)
+		if steps.Has(replace.Add) {
+			addition--
+		}
+		if err := replace.Execute(ctx, r.cluster, steps[:addition], report); err != nil {
+			return err
+		}
+		if err := r.stop(ctx); err != nil {
+			return err
+		}
+		return replace.Execute(ctx, r.cluster, steps[addition:], report)
+	})
+	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.MembersOf(all).IDs(), id) })
+	if err == nil && len(corrupt) > 0 {
+		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
+	}
+	return all, err
+}
+
+// retry repeats a request for as long as the cluster rejects it for a transient reason, for up to
+// RetryFor. The cluster rejects membership changes until its members have been connected for a few
+// seconds, and while a previously rejoined member is still a learner.
+func (r *rejoin) retry(ctx context.Context, try func() error) error {
+	began := r.now()
+	for first := true; ; first = false {
+		err := try()
+		limit, awaitsAnotherHost := r.options.RetryFor, hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
+		if r.service != nil && awaitsAnotherHost {
+			limit = startTimeout // Another host that rejoins may need as long to catch up.
+		}
+		transient := awaitsAnotherHost || errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted)
+		if !transient || r.now().Sub(began) > limit {
+			return err
+		}
+		if first {
+			r.Printf("Waiting for up to %v: the cluster does not accept membership changes yet (%v).", limit, err)
+		}
+		if clock.Sleep(ctx, time.Second) != nil {
+			return errors.Join(err, ctx.Err())
+		}
+	}
+}
+
+func hasCause(err error, cause replace.Cause) bool {
+	obstacle, ok := errors.AsType[*replace.Obstacle](err)
+	return ok && obstacle.Cause == cause
+}
+
+func isOverLearnerLimit(err error) bool {
+	return hasCause(err, replace.TooManyLearners) || errors.Is(err, rpctypes.ErrTooManyLearners)
+}
+
+// nextStart returns the content of the rejoin file, which tells the next start how to join the
+// cluster.
+func (r *rejoin) nextStart(id member.ID, all []member.Member, promote bool) *bootstrap.Rejoin {
+	next := &bootstrap.Rejoin{Member: id, Name: r.self.Name, Promote: promote}
+	for _, peer := range pki.PeersOf(all, id, r.self.Name) {
+		next.Cluster = append(next.Cluster, bootstrap.Seed(peer))
+	}
+	return next
+}
+
+// setDataAside moves the old data aside, and deletes it if --delete was given.
+func (r *rejoin) setDataAside() error {
+	aside, err := r.old.SetAside(badSuffix + r.old.AsideDate(r.now(), r.dataDir))
+	if err != nil {
+		return err
+	}
+	for _, path := range aside {
+		if !r.options.Delete {
+			r.Printf("The old data is in %s. Delete it when you no longer need it for analysis.", path)
+			continue
+		}
+		if err := datadir.RemoveAll(path); err != nil {
+			return fmt.Errorf("delete the old data: %w", err)
+		}
+		r.Printf("Deleted the old data.")
+	}
+	return nil
+}
+
+// needsLogin reports whether the cluster has rejected a request because it did not come from root.
+func needsLogin(err error) bool {
+	return err != nil && slices.ContainsFunc([]error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound}, func(denial error) bool {
+		return errors.Is(err, denial) || strings.Contains(err.Error(), rpctypes.ErrorDesc(denial)) // etcd sends some only as text.
+	})
+}
+
+// withAdvice adds a remedy to the errors that an operator can act on.
+func withAdvice(err error) error {
+	switch {
+	case isOverLearnerLimit(err):
+		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, add this member with --voter", err)
+	case errors.Is(err, rpctypes.ErrUnhealthy), errors.Is(err, rpctypes.ErrMemberNotEnoughStarted):
+		return fmt.Errorf("%w; the change could cause quorum loss; check that the other members are running, and try again", err)
+	case needsLogin(err):
+		return fmt.Errorf("%w; log in as root with --user root:PASSWORD, or with --user root and the password in %s", err, apiclient.PasswordVariable)
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTimeout):
+		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; if quorum is permanently lost, run 'kvd cluster recover' on a surviving host", err)
+	}
+	return err
+}

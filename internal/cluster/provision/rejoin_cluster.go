@@ -1,0 +1,242 @@
+package provision
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/apiclient/memberlist"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state"
+	"kvd/internal/state/lease"
+	"kvd/internal/state/member"
+)
+
+// clusterClient implements cluster with etcd's client.
+type clusterClient struct {
+	client *clientv3.Client
+	peers  *peer.Client    // nil if this command cannot read the member's peer certificate
+	added  []member.Member // see afterAddition
+}
+
+// dialOneCluster connects to the endpoints that have quorum, and returns an error if they belong to
+// different clusters. That can happen after a restore or a split brain. A client that balanced its
+// requests across such endpoints would apply some steps of the rejoin to one cluster and the rest
+// to another.
+func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own config.Certificates) (*clusterClient, error) {
+	if len(endpoints) == 1 {
+		return dialCluster(ctx, c, endpoints, own)
+	}
+	type reply struct {
+		id  member.ClusterID
+		all []member.Member
+		err error
+	}
+	replies := make([]reply, len(endpoints))
+	var asking sync.WaitGroup
+	for i, e := range endpoints {
+		asking.Go(func() {
+			r := &replies[i]
+			if strings.HasPrefix(e, "http") && !survey.Accepts(ctx, e) {
+				r.err = context.DeadlineExceeded // The client would retry until its deadline.
+				return
+			}
+			d, err := dialCluster(ctx, c, []string{e}, own)
+			r.err = err
+			if err == nil {
+				defer d.close()
+				r.id, r.all, r.err = d.members(clientv3.WithRequireLeader(ctx))
+			}
+		})
+	}
+	asking.Wait()
+	var serving []string
+	var first reply
+	for i, r := range replies {
+		if r.err != nil {
+			continue
+		}
+		if serving == nil {
+			first = r
+		}
+		if r.id != first.id || !shareMember(r.all, first.all) {
+			return nil, fmt.Errorf("nothing was changed: %s and %s belong to different clusters; name the one to join with --endpoints", serving[0], endpoints[i])
+		}
+		serving = append(serving, endpoints[i])
+	}
+	// If no endpoint has quorum, use them all, because an election may be under way. If the problem
+	// persists, the first request fails and reports the cause.
+	if serving == nil {
+		serving = endpoints
+	}
+	return dialCluster(ctx, c, serving, own)
+}
+
+// shareMember reports whether two member lists have a member in common.
+func shareMember(a, b []member.Member) bool {
+	return slices.ContainsFunc(a, func(m member.Member) bool {
+		return slices.ContainsFunc(b, func(n member.Member) bool { return m.ID == n.ID && m.Name == n.Name })
+	})
+}
+
+// dialCluster connects to the other members. TLS files that c does not name are taken from the last
+// argument, which holds the TLS settings of this member's client port.
+func dialCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own config.Certificates) (*clusterClient, error) {
+	if slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasPrefix(e, "https://") }) {
+		c.CACert = cmp.Or(c.CACert, own.TrustedCAFile)
+		// Present the member's certificate, unless its key is a systemd credential and
+		// client-cert-auth is off. A cluster that does not require a certificate accepts a client
+		// without one.
+		if c.Cert == "" && c.Key == "" && (own.ClientCertAuth || !strings.HasPrefix(own.KeyFile, apiclient.CredentialPrefix)) {
+			c.Cert, c.Key = own.CertFile, own.KeyFile
+		}
+	}
+	client, err := c.Dial(ctx, endpoints)
+	if err != nil {
+		return nil, err
+	}
+	return &clusterClient{client: client}, nil
+}
+
+func (d *clusterClient) close() { d.client.Close() }
+
+func (d *clusterClient) members(ctx context.Context) (member.ClusterID, []member.Member, error) {
+	return memberlist.Fetch(ctx, d.client)
+}
+
+func (d *clusterClient) afterAddition() []member.Member { return d.added }
+
+func (d *clusterClient) listens(ctx context.Context, urls []string) bool {
+	return survey.Accepts(ctx, urls...)
+}
+
+// Change implements replace.Changer. It also changes peer URLs.
+func (d *clusterClient) Change(ctx context.Context, c member.Change) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	switch c.Type {
+	case raftpb.ConfChangeRemoveNode:
+		_, err = d.client.MemberRemove(ctx, uint64(c.ID))
+		if errors.Is(err, rpctypes.ErrMemberNotFound) {
+			return member.ErrNotFound
+		}
+		return err
+	case raftpb.ConfChangeUpdateNode:
+		_, err = d.client.MemberUpdate(ctx, uint64(c.ID), c.Member.PeerURLs)
+		return err
+	default:
+	}
+	add := d.client.MemberAdd
+	if c.Member.Learner {
+		add = d.client.MemberAddAsLearner
+	}
+	response, err := add(ctx, c.Member.PeerURLs)
+	if err == nil {
+		d.added = memberlist.Convert(response.Members)
+	}
+	return err
+}
+
+// Propose implements replace.Changer.
+func (d *clusterClient) Propose(ctx context.Context, r *state.Request) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	switch {
+	case r.LeaseGrant != nil:
+		_, err = clientv3.RetryLeaseClient(d.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: r.LeaseGrant.ID, TTL: r.LeaseGrant.TTL})
+	case r.LeaseRevoke != nil:
+		_, err = d.client.Revoke(ctx, clientv3.LeaseID(r.LeaseRevoke.ID))
+	default:
+		_, err = d.client.AlarmDisarm(ctx, &clientv3.AlarmMember{MemberID: r.Alarm.MemberID, Alarm: r.Alarm.Alarm})
+	}
+	if errors.Is(err, rpctypes.ErrLeaseNotFound) {
+		return lease.ErrNotFound
+	}
+	return rpctypes.Error(err)
+}
+
+func (d *clusterClient) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := d.members(ctx)
+	if err != nil {
+		return survey.Cluster{}, fmt.Errorf("get the member list: %w", err)
+	}
+	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true}
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout+apiclient.DialTimeout)
+	defer cancel()
+	raised, err := d.client.AlarmList(ctx)
+	if err != nil {
+		return c, fmt.Errorf("get the alarms: %w", err)
+	}
+	c.Alarms = len(raised.Alarms)
+	for _, a := range raised.Alarms {
+		if a.Alarm == pb.AlarmType_CORRUPT {
+			c.Corrupt = append(c.Corrupt, member.ID(a.MemberID))
+		}
+	}
+	// If this request fails although there is a record, the attempt to make one fails, too.
+	if record, err := d.client.TimeToLive(ctx, clientv3.LeaseID(survey.VacancyLease)); err == nil {
+		c.Record = survey.Record(record.GrantedTTL)
+	}
+	var probes sync.WaitGroup
+	for i := range c.Members {
+		m := &c.Members[i]
+		// The cluster checks the learner limit again, so a member of unknown role need not prevent an attempt.
+		m.Presence, m.Role = survey.Down, &rolling.Role{Autopilot: true, Priority: survey.DefaultPriority}
+		if !isLocal(m.Member) {
+			probes.Go(func() { d.probe(ctx, id, m) })
+		}
+	}
+	probes.Wait()
+	return c, nil
+}
+
+// probe asks both of the member's ports, because this host may lack the certificate for one of them. An
+// open port alone proves nothing, since it may belong to a proxy.
+func (d *clusterClient) probe(ctx context.Context, id member.ClusterID, m *survey.Member) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var status *clientv3.StatusResponse
+	var asking sync.WaitGroup
+	asking.Go(func() {
+		for _, url := range m.ClientURLs {
+			if status == nil && survey.Accepts(ctx, url) { // The client would retry until its deadline.
+				status, _ = d.client.Status(metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true"), url) // nil on error
+			}
+		}
+	})
+	isRunning := d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
+		state, err := d.peers.RestartState(ctx, url, id)
+		isMember := err == nil && state.ID == uint64(m.ID)
+		if err == nil && state.Process == "" { // It does not tell its ID.
+			report, err := d.peers.Report(ctx, url)
+			isMember = err == nil && report.Cluster == id
+		}
+		if isMember {
+			m.Role = state.Role
+			cancel()
+		}
+		return isMember
+	})
+	asking.Wait()
+	if !isRunning && status != nil && member.ID(status.Header.GetMemberId()) == m.ID {
+		isRunning, m.Role.Spare = true, slices.Contains(status.Errors, notice.SpareStatus)
+	}
+	if isRunning {
+		m.Presence = survey.Up
+	}
+}

@@ -1,0 +1,271 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+
+	"kvd/internal/cluster/replace"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state/member"
+)
+
+// errHealthy rejects the replacement of a running member that shows no damage.
+var errHealthy = errors.New("nothing was changed: the member on this host is running and has no CORRUPT alarm; to replace its data anyway, stop it first")
+
+// rejoinPlan lists the changes that remain to be made.
+type rejoinPlan struct {
+	self    identity       // without the stored identity if the data is foreign
+	foreign bool           // the local data belongs to another cluster
+	update  *member.Member // the cluster's only member, with the peer URLs that it needs; nil if none
+	old     *member.Member // the member to remove; nil if it is already gone
+	added   *member.Member // the member that an earlier run added; nil if none
+	promote bool           // promote the learner once it has caught up
+	request replace.Request
+}
+
+// plan finds the member in the survey and decides which changes are needed.
+func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err error) {
+	all := c.Members.Membership()
+	p.self, p.foreign = r.self, r.isForeign(c.ID, all)
+	if p.foreign {
+		if err := r.checkSuccessor(c.ID, all); err != nil {
+			return p, err
+		}
+		p.self.ID, p.self.Recorded = 0, nil
+	}
+	if err := p.findSelf(all); err != nil {
+		return p, err
+	}
+	ownsData := p.old != nil && p.old.ID == p.self.ID // The data belongs to a member of this cluster.
+	if r.mayLeave != nil && !ownsData {
+		if err := r.mayLeave(ctx, all); err != nil {
+			return p, err
+		}
+	}
+	p.request = r.newRequest(c, p)
+	p.promote = p.request.New.Learner && r.wantsVote(c, p)
+	_, obstacle := replace.Plan(c, p.request)
+	isAlarmed := slices.Contains(c.Corrupt, p.self.ID) || slices.Contains(c.Corrupt, 0)
+	switch {
+	case p.request.Stop == replace.AfterRemoval && r.serving && !isAlarmed && (obstacle == nil || obstacle.Cause != replace.Unsafe):
+		return p, errHealthy
+	case obstacle != nil:
+		return p, fmt.Errorf("nothing was changed: %w", obstacle)
+	}
+	p.update, err = r.planUpdate(ctx, all)
+	return p, err
+}
+
+// newRequest returns the request that replaces p.old.
+func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
+	request := replace.Request{TieBreaker: r.tieBreaker, MaxLearners: r.maxLearners}
+	known := p.self.Recorded
+	if p.old != nil {
+		old, _ := c.Members.Find(p.old.ID)
+		request.Old = old.ID
+		if r.running && old.ID == p.self.ID && !old.IsUp() { // If it has responded, it runs on another host.
+			request.Stop = replace.AfterRemoval
+		}
+		// Reuse the old member's URLs, unless it was found by its name alone. Its URLs are then those
+		// of a former address of this host.
+		if len(old.PeerURLs) > 0 && (old.ID == p.self.ID || p.self.isAt(p.old)) {
+			known = old.PeerURLs
+		}
+	}
+	others := c.Members.Without(request.Old)
+	if r.autopilot {
+		spares, note := others.ExemptSpares()
+		request.MaxLearners, request.LimitNote = r.maxLearners+spares, note
+	}
+	if p.added != nil {
+		request.New = *p.added
+		return request
+	}
+	// A new voter counts toward quorum before it has started.
+	mayAddVoter := r.options.Voter && r.wantsVote(c, p) && append(others, survey.Member{}).FormQuorum(survey.Member.IsUp)
+	request.New = member.Member{PeerURLs: p.self.reachedAt(known), Learner: !mayAddVoter}
+	return request
+}
+
+// wantsVote reports whether the new member is to be a voter. It gets the role of the old member. If that
+// member is gone, the cluster's record, an earlier run or the local data tells its role.
+func (r *rejoin) wantsVote(c survey.Cluster, p rejoinPlan) bool {
+	earlier, _ := bootstrap.ReadRejoin(r.dataDir) // nil on error
+	stored, _ := member.Report{Members: r.old.Members}.Member(r.self.ID)
+	switch {
+	case p.old != nil:
+		old, _ := c.Members.Find(p.old.ID)
+		return c.WantsVote(old) || earlier != nil && earlier.Member == old.ID && earlier.Promote
+	case r.options.Voter, c.Vacancy().Awaits(r.self.Name):
+		return true
+	case earlier != nil && (earlier.Promote || p.added != nil && p.added.ID == earlier.Member):
+		return earlier.Promote
+	}
+	// A spare that was promoted to voter still has spare = true in its configuration.
+	return !stored.Learner && !r.spare || lostVoteInRecovery(r.old.Members, r.self.ID, c.Members.Membership())
+}
+
+// isForeign reports whether the local data belongs to another cluster than the given one. Hosts that
+// were each bootstrapped alone with the default settings have the same IDs, so only the name and the
+// address tell them apart.
+func (r *rejoin) isForeign(id member.ClusterID, all []member.Member) bool {
+	if r.self.Cluster != 0 && r.self.Cluster != id {
+		return true
+	}
+	return len(r.old.Members) == 1 && slices.ContainsFunc(all, func(m member.Member) bool {
+		return m.ID == r.self.ID && m.Name != r.self.Name && !sameURLs(m.PeerURLs, r.self.PeerURLs)
+	})
+}
+
+// checkSuccessor returns an error unless this host may give up its data for another cluster. That
+// cluster must include a host that this one knows. If the local data is a single-member cluster,
+// the user must also name the other cluster with --endpoints. Finding it through initial-cluster is
+// not enough, because this may be the host that was just restored.
+func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error {
+	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, survey.MembersOf(all))
+	known := slices.Concat(r.old.Members, r.initial)
+	related := slices.ContainsFunc(all, func(m member.Member) bool {
+		return slices.ContainsFunc(known, func(k member.Member) bool {
+			return m.Started() && k.Name == m.Name || sameURLs(k.PeerURLs, m.PeerURLs) && !isLoopback(m.PeerURLs)
+		})
+	})
+	switch {
+	case !related:
+		return fmt.Errorf("%s, which this host does not know; specify other endpoints with --endpoints, or, to join that cluster, add its members to initial-cluster", found)
+	case len(r.options.Endpoints) == 0 && len(r.old.Members) == 1:
+		return fmt.Errorf("%s; to give up this host's data and join that cluster, name one of its client URLs with --endpoints", found)
+	}
+	return nil
+}
+
+// findSelf finds this host's old member, and the member that an earlier run added.
+func (p *rejoinPlan) findSelf(all []member.Member) error {
+	listed := slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == p.self.ID })
+	for i := range all {
+		m := &all[i]
+		here := p.self.isAt(m)
+		switch {
+		case m.ID == p.self.ID:
+			p.old = m
+		case !m.Started() && (here || m.ID == p.self.NewID):
+			p.added = m
+		case here && !listed:
+			p.old = m // The local data does not identify the member, so the peer URL does.
+		case here:
+			return fmt.Errorf("the member at %s is %s (%s), but the local data belongs to member %s; is it the right data directory?",
+				strings.Join(m.PeerURLs, ", "), m.Name, m.ID, p.self.ID)
+		}
+	}
+	if p.old == nil && p.self.ID == 0 && !p.foreign && len(all) > 1 {
+		p.old = onlyNamed(all, p.self.Name) // The host has lost both its data and its address.
+	}
+	return nil
+}
+
+// onlyNamed returns the member with the given name, or nil unless there is exactly one.
+func onlyNamed(all []member.Member, name string) *member.Member {
+	named := func(m member.Member) bool { return m.Started() && m.Name == name }
+	at := slices.IndexFunc(all, named)
+	if at < 0 || slices.ContainsFunc(all[at+1:], named) {
+		return nil
+	}
+	return &all[at]
+}
+
+// planUpdate returns the cluster's only member with new peer URLs if it is registered at localhost,
+// where this host cannot reach it. It returns nil otherwise.
+func (r *rejoin) planUpdate(ctx context.Context, all []member.Member) (*member.Member, error) {
+	if len(all) != 1 || !isLoopback(all[0].PeerURLs) || isLoopback(r.self.PeerURLs) {
+		return nil, nil
+	}
+	m := all[0]
+	var candidates [][]string
+	for _, seed := range r.initial {
+		if seed.Name == m.Name {
+			candidates = append(candidates, seed.PeerURLs)
+		}
+	}
+	if own, err := url.Parse(r.self.PeerURLs[0]); err == nil {
+		for _, host := range endpointHosts(r.options.Endpoints) {
+			candidates = append(candidates, []string{own.Scheme + "://" + net.JoinHostPort(host, own.Port())})
+		}
+	}
+	for _, urls := range candidates {
+		if !isLoopback(urls) && r.cluster.listens(ctx, urls) {
+			m.PeerURLs = urls
+			return &m, nil
+		}
+	}
+	return nil, fmt.Errorf("nothing was changed: the cluster's only member, %s, does not accept peer connections from other hosts; "+
+		"set listen-peer-urls and initial-advertise-peer-urls on its host, restart it, and run this command again", survey.MembersOf(all))
+}
+
+// printPlan prints the steps of the plan.
+func (r *rejoin) printPlan(p rejoinPlan) {
+	r.Printf("Plan for member %q at %s, with data in %s:", r.self.Name, strings.Join(r.self.PeerURLs, ", "), r.dataDir)
+	if p.foreign {
+		r.Printf("  - leave the cluster that this data belongs to; keys that only that cluster has are not copied")
+	}
+	if p.update != nil {
+		r.Printf("  - change the peer URL of %s from localhost to %s", p.update.Name, strings.Join(p.update.PeerURLs, ", "))
+	}
+	if p.old != nil {
+		r.Printf("  - remove member %s from the cluster", p.old.ID)
+	} else {
+		r.Printf("  - the old member is no longer in the cluster")
+	}
+	if r.service != nil {
+		r.Printf("  - stop the service and its socket units")
+	}
+	switch {
+	case p.added != nil:
+		r.Printf("  - it has already been added again, as member %s", p.added.ID)
+	case p.promote && r.options.Voter:
+		r.Printf("  - add it again, as a learner despite --voter, because the cluster would have no quorum until a new voter has started")
+	case p.promote:
+		r.Printf("  - add it again, as a learner")
+	case p.request.New.Learner:
+		r.Printf("  - add it again, as a learner that is not promoted")
+	default:
+		r.Printf("  - add it again, as a voter")
+	}
+	for _, path := range r.old.Paths {
+		if r.options.Delete {
+			r.Printf("  - delete %s", path)
+		} else {
+			r.Printf("  - move %s aside to %s", path, r.old.Aside(path, badSuffix+"…"))
+		}
+	}
+	r.Printf("  - write a rejoin file, so that the next start fetches the data from the other members")
+	if r.service != nil {
+		r.Printf("  - enable and start the service, and wait until the member has caught up")
+	}
+}
+
+// isLoopback reports whether the list is not empty and contains only loopback URLs, which other
+// hosts cannot reach.
+func isLoopback(urls []string) bool {
+	return len(urls) > 0 && !slices.ContainsFunc(urls, func(text string) bool {
+		u, err := url.Parse(text)
+		return err != nil || u.Hostname() != "localhost" && !net.ParseIP(u.Hostname()).IsLoopback()
+	})
+}
+
+// endpointHosts returns the hosts of client endpoints, which may lack a scheme.
+func endpointHosts(endpoints []string) (hosts []string) {
+	for _, e := range endpoints {
+		if _, address, found := strings.Cut(e, "://"); found {
+			e = address
+		}
+		if host, _, err := net.SplitHostPort(strings.TrimSuffix(e, "/")); err == nil {
+			hosts = append(hosts, host)
+		}
+	}
+	return hosts
+}

@@ -1,0 +1,632 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/client/apiclient"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/state"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
+	"kvd/internal/testkit"
+)
+
+// fakeCluster is a cluster that applies the requested changes.
+type fakeCluster struct {
+	id        member.ClusterID
+	all       []member.Member
+	alarmed   []member.ID
+	down      []member.ID // the members that do not respond
+	listening []string    // the peer URLs that accept connections
+	next      member.ID   // the ID of the next added member
+	spare     member.ID
+	legacy    member.ID // the member that runs without autopilot
+	moody     int       // number of rejections before the cluster is healthy
+	promoting int       // number of member lists that still show the first member as a learner
+	fail      string    // the request that fails once: it takes effect, but its response is lost
+	record    survey.Record
+	done      []string
+}
+
+var errLost = errors.New("the connection is lost")
+
+func (t *fakeCluster) lose(call string) error {
+	if t.fail == call {
+		t.fail = ""
+		return errLost
+	}
+	return nil
+}
+
+func (t *fakeCluster) members(context.Context) (member.ClusterID, []member.Member, error) {
+	all := slices.Clone(t.all)
+	if t.promoting > 0 {
+		t.promoting--
+		all[0].Learner = true
+	}
+	return t.id, all, nil
+}
+
+func (t *fakeCluster) remove(id member.ID) error {
+	if t.moody > 0 {
+		t.moody--
+		return rpctypes.ErrUnhealthy
+	}
+	at := slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == id })
+	if at < 0 {
+		return member.ErrNotFound
+	}
+	t.all = slices.Delete(t.all, at, at+1)
+	t.done = append(t.done, "remove "+id.String())
+	return t.lose("remove")
+}
+
+func (t *fakeCluster) add(urls []string, learner bool) error {
+	for _, m := range t.all {
+		if sameURLs(m.PeerURLs, urls) {
+			return rpctypes.ErrPeerURLExist
+		}
+		if m.Learner && learner {
+			return rpctypes.ErrTooManyLearners
+		}
+	}
+	t.all = append(t.all, member.Member{ID: t.next, PeerURLs: urls, Learner: learner})
+	kind := "voter"
+	if learner {
+		kind = "learner"
+	}
+	t.done = append(t.done, "add "+kind+" "+t.next.String())
+	return t.lose("add")
+}
+
+func (t *fakeCluster) afterAddition() []member.Member { return slices.Clone(t.all) }
+
+func (t *fakeCluster) Change(_ context.Context, c member.Change) error {
+	switch c.Type {
+	case raftpb.ConfChangeRemoveNode:
+		return t.remove(c.ID)
+	case raftpb.ConfChangeUpdateNode:
+		t.all[slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == c.ID })].PeerURLs = c.Member.PeerURLs
+		t.done = append(t.done, "update "+c.Member.PeerURLs[0])
+		return nil
+	default:
+		return t.add(c.Member.PeerURLs, c.Member.Learner)
+	}
+}
+
+func (t *fakeCluster) Propose(_ context.Context, r *state.Request) error {
+	if r.Alarm == nil {
+		t.record = survey.Record(r.GetLeaseGrant().GetTTL())
+		return nil
+	}
+	id := member.ID(r.Alarm.MemberID)
+	t.alarmed = slices.DeleteFunc(t.alarmed, func(alarmed member.ID) bool { return alarmed == id })
+	t.done = append(t.done, "disarm "+id.String())
+	return nil
+}
+
+func (t *fakeCluster) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := t.members(ctx)
+	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true, Corrupt: slices.Clone(t.alarmed), Alarms: len(t.alarmed), Record: t.record}
+	for i := range c.Members {
+		m := &c.Members[i]
+		m.Presence = survey.Up
+		if slices.Contains(t.down, m.ID) || isLocal(m.Member) {
+			m.Presence = survey.Down
+		}
+		if m.Started() {
+			m.ClientURLs = []string{"http://" + m.Name}
+		}
+		if m.ID != t.legacy {
+			m.Role = &rolling.Role{Autopilot: true, Spare: m.ID == t.spare, Priority: survey.DefaultPriority}
+		}
+	}
+	return c, err
+}
+
+func (t *fakeCluster) listens(_ context.Context, urls []string) bool {
+	return slices.Contains(t.listening, urls[0])
+}
+
+// halt and launch make the fake the member's service, too, so that done shows the order of all steps.
+func (t *fakeCluster) halt(context.Context) error {
+	t.done = append(t.done, "stop")
+	return nil
+}
+
+func (t *fakeCluster) launch(context.Context) error {
+	added := &t.all[len(t.all)-1]
+	added.Name, added.Learner = "n3", false
+	t.done = append(t.done, "start")
+	return nil
+}
+
+// rejoinFixture is a damaged member and its cluster.
+type rejoinFixture struct {
+	t           *testing.T
+	options     bootstrap.Options
+	id          member.ID
+	fakeCluster *fakeCluster
+	rejoin      RejoinOptions
+	answer      bool // the reply to the confirmation prompt
+	said        fakeConsole
+	adjust      func(*rejoin) // changes the command before it runs; may be nil
+}
+
+const badURL = "http://10.0.0.3:2380"
+
+func newRejoinFixture(t *testing.T) *rejoinFixture {
+	s := &rejoinFixture{t: t, rejoin: RejoinOptions{Yes: true}}
+	s.options = bootstrap.Options{
+		DataDir: t.TempDir(), Name: "n3", Token: "token", Cluster: []bootstrap.Seed{{Name: "n3", PeerURLs: []string{badURL}}}, Advertised: []string{badURL},
+		Store: store.Options{InitialMmapBytes: 1 << 20}, Log: wal.Options{SegmentBytes: 64 << 10},
+	}
+	m := testkit.Value(bootstrap.Open(t.Context(), s.options))(t)
+	s.id = m.ID
+	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, down: []member.ID{m.ID}, all: []member.Member{
+		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
+		{ID: 2, Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
+		{ID: m.ID, Name: "n3", PeerURLs: []string{badURL}},
+	}}
+	testkit.Must(t, m.Close())
+	return s
+}
+
+func (s *rejoinFixture) run() error {
+	s.t.Helper()
+	old := testkit.Value(bootstrap.Inspect(s.options))(s.t)
+	defer old.Release()
+	who := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{badURL}}
+	r := &rejoin{
+		self: who, options: s.rejoin, cluster: s.fakeCluster, old: old, maxLearners: 1, dataDir: s.options.DataDir, Printer: &s.said,
+		confirmed: func() (bool, error) { return s.answer, nil }, now: time.Now,
+	}
+	if s.adjust != nil {
+		s.adjust(r)
+	}
+	defer func() { r.old.Release() }()
+	return r.run(s.t.Context())
+}
+
+// left returns the names in the data directory.
+func (s *rejoinFixture) left() (names []string) {
+	entries := testkit.Value(os.ReadDir(s.options.DataDir))(s.t)
+	for _, e := range entries {
+		name, _, _ := strings.Cut(e.Name(), "-2")
+		names = append(names, name)
+	}
+	return names
+}
+
+var wantNote = bootstrap.Rejoin{Member: 0xabc, Name: "n3", Promote: true, Cluster: []bootstrap.Seed{
+	{Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
+	{Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
+	{Name: "n3", PeerURLs: []string{badURL}},
+}}
+
+func (s *rejoinFixture) wantRejoined(done ...string) {
+	s.t.Helper()
+	if !slices.Equal(s.fakeCluster.done, done) {
+		s.t.Errorf("the cluster was told %q, want %q", s.fakeCluster.done, done)
+	}
+	note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(s.t)
+	if note == nil || !reflect.DeepEqual(*note, wantNote) {
+		s.t.Errorf("left is %+v, want %+v", note, wantNote)
+	}
+}
+
+func TestABadMemberIsReplaced(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.alarmed = []member.ID{s.id}
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "add learner abc")
+	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
+		t.Errorf("left are %v", got)
+	}
+	testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
+}
+
+func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
+	for _, fail := range []string{"remove", "add"} {
+		s := newRejoinFixture(t)
+		s.fakeCluster.fail = fail
+		if err := s.run(); !errors.Is(err, errLost) || !strings.Contains(err.Error(), "safe to run the command again") {
+			t.Errorf("%s: %v", fail, err)
+		}
+		if _, err := os.Stat(filepath.Join(s.options.DataDir, "member", "wal")); err != nil {
+			t.Errorf("%s: the data is touched: %v", fail, err)
+		}
+		testkit.Must(t, s.run())
+		s.wantRejoined("remove "+s.id.String(), "add learner abc")
+	}
+	// It can also be repeated after the last step, when no local data identifies the old member.
+	s := newRejoinFixture(t)
+	testkit.Must(t, s.run())
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+	testkit.Must(t, bootstrap.ForgetRejoin(s.options.DataDir))
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+}
+
+func TestNothingIsDoneWithoutAYes(t *testing.T) {
+	for _, dry := range []bool{false, true} {
+		s := newRejoinFixture(t)
+		s.rejoin.Yes, s.rejoin.DryRun = false, dry
+		if err := s.run(); (err == nil) != dry {
+			t.Errorf("got %v", err)
+		}
+		if len(s.fakeCluster.done) != 0 || !slices.Equal(s.left(), []string{"member"}) {
+			t.Errorf("done is %v, left are %v", s.fakeCluster.done, s.left())
+		}
+		testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "move "+filepath.Join(s.options.DataDir, "member")+" aside")
+	}
+	s := newRejoinFixture(t)
+	s.rejoin.Yes, s.answer = false, true
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+}
+
+func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.rejoin.Delete = true
+	testkit.Must(t, s.run())
+	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json"}) {
+		t.Errorf("left are %v", got)
+	}
+}
+
+func TestTheLearnerThatHasRejoinedBeforeIsWaitedFor(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.promoting = 1
+	s.rejoin.RetryFor = time.Minute
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+}
+
+func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.moody = 1
+	s.rejoin.RetryFor = 10 * time.Second
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+	testkit.Contains(t, s.said.String(), "Waiting for up to 10s: the cluster does not accept membership changes yet (remove member "+s.id.String()+": etcdserver: unhealthy cluster)")
+	s = newRejoinFixture(t)
+	s.fakeCluster.moody = 1
+	s.rejoin.RetryFor = -1
+	if err := s.run(); err == nil || !strings.Contains(err.Error(), "check that the other members are running") {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		learner bool
+		voter   bool
+		want    string
+		promote bool
+	}{
+		{"a voter", false, false, "add learner abc", true},
+		{"a voter at once", false, true, "add voter abc", false},
+		{"a learner", true, false, "add learner abc", false},
+	} {
+		s := newRejoinFixture(t)
+		s.fakeCluster.all[2].Learner, s.rejoin.Voter = c.learner, c.voter
+		testkit.Must(t, s.run())
+		note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
+		if !slices.Contains(s.fakeCluster.done, c.want) || note.Promote != c.promote {
+			t.Errorf("%s: %v, to be promoted: %v", c.name, s.fakeCluster.done, note.Promote)
+		}
+	}
+}
+
+func TestItRefusesWhatWouldHurt(t *testing.T) {
+	spareBesideOlderMember := func(s *rejoinFixture) {
+		s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
+		s.adjust = func(r *rejoin) { r.autopilot = true }
+	}
+	for _, c := range []struct {
+		name   string
+		change func(s *rejoinFixture)
+		want   string
+	}{
+		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2] }, "specify other endpoints with --endpoints"},
+		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
+		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
+		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is running"},
+		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
+		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
+		{"a member that the quorum needs", func(s *rejoinFixture) {
+			s.runAsService()
+			s.fakeCluster.alarmed, s.fakeCluster.down = []member.ID{s.id}, []member.ID{2}
+		}, "respond to keep quorum"},
+		{"the host that was restored", func(s *rejoinFixture) {
+			s.fakeCluster.id++
+			s.adjust = func(r *rejoin) { r.old.Members, r.initial = s.fakeCluster.all[2:], s.fakeCluster.all }
+		}, "name one of its client URLs with --endpoints"},
+		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
+		{"a spare beside an older member", spareBesideOlderMember, "with --voter"},
+		{"the name of that older member", spareBesideOlderMember, "n2 does not report that autopilot is enabled"},
+	} {
+		s := newRejoinFixture(t)
+		c.change(s)
+		if err := s.run(); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: %v", c.name, err)
+		}
+		if got := s.left(); !slices.Equal(got, []string{"member"}) || len(s.fakeCluster.done) > 0 {
+			t.Errorf("%s: left are %v, done is %v", c.name, got, s.fakeCluster.done)
+		}
+	}
+	s := newRejoinFixture(t)
+	r := &rejoin{cluster: s.fakeCluster, old: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, Printer: &s.said}
+	if err := r.run(t.Context()); err == nil || !strings.Contains(err.Error(), "nothing was changed") || len(s.fakeCluster.done) > 0 {
+		t.Errorf("data that cannot be moved: %v, done is %v", err, s.fakeCluster.done)
+	}
+}
+
+func TestAMemberWithoutALogIsFoundByItsPlace(t *testing.T) {
+	s := newRejoinFixture(t)
+	testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member", "wal")))
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+}
+
+func TestAMemberWhoseDirectoryIsGoneIsReplaced(t *testing.T) {
+	s := newRejoinFixture(t)
+	testkit.Must(t, os.RemoveAll(s.options.DataDir))
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
+}
+
+func TestMembersOfOneNameAreToldApart(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[0].Name, s.fakeCluster.all[1].Name = "n3", ""
+	testkit.Must(t, s.run())
+	note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
+	var names []string
+	for _, m := range note.Cluster {
+		names = append(names, m.Name)
+	}
+	if !slices.Equal(names, []string{"1", "2", "n3"}) {
+		t.Errorf("names are %v", names)
+	}
+}
+
+func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
+	s := newRejoinFixture(t)
+	c := &config.Config{}
+	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
+	c.PeerTLS.CertFile = filepath.Join(s.options.DataDir, "tls", "peer.crt")
+	err := Rejoin(t.Context(), c, RejoinOptions{Yes: true, Endpoints: []string{"https://127.0.0.1:1"}}, &s.said, nil)
+	if err == nil || !strings.Contains(err.Error(), "'kvctl cluster invite'") || !strings.Contains(err.Error(), "'kvd cluster join TOKEN'") {
+		t.Error(err)
+	}
+	if got := s.left(); !slices.Equal(got, []string{"member"}) {
+		t.Errorf("left are %v", got)
+	}
+}
+
+func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
+	c := &config.Config{}
+	c.ClientTLS.TrustedCAFile, c.ClientTLS.CertFile, c.ClientTLS.KeyFile = "/ca", "credential:crt", "credential:key"
+	c.ClientTLS.ClientCertAuth = true
+	_, err := dialCluster(t.Context(), apiclient.Credentials{}, []string{"https://127.0.0.1:1"}, c.ClientTLS)
+	if err == nil || !strings.Contains(err.Error(), "only the service can read credential:crt; specify a file with --cert") {
+		t.Error(err)
+	}
+}
+
+func TestAHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
+	who := identity{PeerURLs: []string{"http://10.0.1.2:2380"}, Addresses: []string{"10.0.1.2", "10.0.9.2"}}
+	for known, want := range map[string]string{
+		"http://10.0.0.2:2380": "http://10.0.1.2:2380", // The host has moved.
+		"http://10.0.9.2:2380": "http://10.0.9.2:2380", // "member update" has chosen its other address
+		"http://kvd2:2380":     "http://kvd2:2380",
+	} {
+		if got := who.reachedAt([]string{known}); !slices.Equal(got, []string{want}) {
+			t.Errorf("known at %s, it is added at %s", known, got)
+		}
+	}
+}
+
+func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
+	data, log := t.TempDir(), filepath.Join(t.TempDir(), "log")
+	testkit.Must(t, os.Mkdir(filepath.Join(data, "member.bad-19700101T000000Z-tls"), 0o700))
+	testkit.Must(t, os.Mkdir(log+".bad-19700101T000001Z", 0o700))
+	if date := (&bootstrap.OldMember{Paths: []string{log}}).AsideDate(time.Unix(0, 0), data); date != "19700101T000002Z" {
+		t.Errorf("the date is %s", date)
+	}
+}
+
+// runAsService makes the member a running one, whose service the command controls.
+func (s *rejoinFixture) runAsService() {
+	s.fakeCluster.down = nil
+	s.adjust = func(r *rejoin) {
+		r.service, r.running, r.serving, r.self.Addresses = s.fakeCluster, true, true, []string{"10.0.0.3"}
+	}
+}
+
+func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.runAsService()
+	s.fakeCluster.alarmed = []member.ID{s.id}
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "stop", "add learner abc", "start")
+	testkit.Contains(t, s.said.String(), "has rejoined the cluster as member abc")
+}
+
+func TestAVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
+	for name, change := range map[string]func(*fakeCluster){
+		"beside one member":   func(c *fakeCluster) { c.all = c.all[:1] },
+		"beside a dead voter": func(c *fakeCluster) { c.all, c.down = c.all[:2], []member.ID{2} },
+	} {
+		s := newRejoinFixture(t)
+		s.rejoin.Voter = true
+		change(s.fakeCluster)
+		testkit.Must(t, s.run())
+		note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
+		if !slices.Equal(s.fakeCluster.done, []string{"add learner abc"}) || !note.Promote {
+			t.Errorf("%s: %v, to be promoted: %v", name, s.fakeCluster.done, note.Promote)
+		}
+	}
+}
+
+func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
+	s := newRejoinFixture(t)
+	before := slices.Clone(s.fakeCluster.all)
+	s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2]
+	s.adjust = func(r *rejoin) { r.old.Members, r.backup = before, []string{"file:///old"} }
+	testkit.Must(t, s.run())
+	s.wantRejoined("add learner abc")
+	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
+		t.Errorf("left are %v", got)
+	}
+	testkit.Contains(t, s.said.String(), "leave the cluster", "this host's backup target is file:///old")
+}
+
+// Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
+func TestARejoinLeavesALiveClusterAlone(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.id, s.fakeCluster.all = 7, s.fakeCluster.all[:1]
+	s.adjust = func(r *rejoin) {
+		r.initial, r.options.Endpoints = s.fakeCluster.all, []string{"http://10.0.0.1:2379"}
+		r.mayLeave = func(context.Context, []member.Member) error { return errLost }
+	}
+	if err := s.run(); !errors.Is(err, errLost) || s.fakeCluster.done != nil {
+		t.Errorf("%v, after %q", err, s.fakeCluster.done)
+	}
+}
+
+func TestARejoinNamesTheLoginThatItNeeds(t *testing.T) {
+	testkit.Contains(t, withAdvice(rpctypes.ErrUserNotFound).Error(), "--user root")
+}
+
+func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
+	s := newRejoinFixture(t)
+	localhost := []string{"http://localhost:2380"}
+	s.fakeCluster.all = []member.Member{{ID: s.id, Name: "n1", PeerURLs: localhost}}
+	s.rejoin.Endpoints = []string{"10.0.0.1:2379"}
+	s.adjust = func(r *rejoin) {
+		r.old.Members, r.self.Recorded = []member.Member{{ID: s.id, Name: "n3", PeerURLs: localhost}}, localhost
+		r.initial = []member.Member{{Name: "n1", PeerURLs: []string{"http://10.0.0.1:2390"}}}
+	}
+	if err := s.run(); err == nil || !strings.Contains(err.Error(), "set listen-peer-urls") {
+		t.Errorf("with a closed peer port: %v", err)
+	}
+	s.fakeCluster.listening = []string{"http://10.0.0.1:2380"}
+	testkit.Must(t, s.run())
+	if want := []string{"update http://10.0.0.1:2380", "add learner abc"}; !slices.Equal(s.fakeCluster.done, want) || s.fakeCluster.all[1].PeerURLs[0] != badURL {
+		t.Errorf("done is %q, the members are %v", s.fakeCluster.done, s.fakeCluster.all)
+	}
+}
+
+func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[2].ID, s.fakeCluster.down = 0x77, []member.ID{0x77}
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove 77", "add learner abc")
+}
+
+// Autopilot has replaced the member, whose data still lists it as a voter.
+func TestAReplacedVoterRejoinsAsASpare(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[2] = member.Member{ID: 4, Name: "n4", PeerURLs: []string{"http://10.0.0.4:2380"}}
+	s.adjust = func(r *rejoin) { r.spare = true }
+	testkit.Must(t, s.run())
+	if next := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); next.Promote {
+		t.Error("the spare is to be promoted to a fourth voter")
+	}
+}
+
+func TestARejoinRecordsTheVacancyOfAVoter(t *testing.T) {
+	for _, alarmed := range []bool{false, true} {
+		s := newRejoinFixture(t)
+		if alarmed {
+			s.fakeCluster.alarmed = []member.ID{s.id}
+		}
+		testkit.Must(t, s.run())
+		if v := (survey.Cluster{Members: survey.MembersOf(s.fakeCluster.all), Record: s.fakeCluster.record}).Vacancy(); !v.Awaits("n3") {
+			t.Errorf("with an alarm: %t; the vacancy is %+v", alarmed, v)
+		}
+	}
+}
+
+func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
+	for _, wasSpare := range []bool{false, true} {
+		for voters := 1; voters <= 2; voters++ {
+			s := newRejoinFixture(t)
+			before := append(slices.Clone(s.fakeCluster.all), member.Member{ID: 4, Name: "n4"})
+			before[2].Learner, before[3].Learner = wasSpare, !wasSpare
+			s.fakeCluster.all = s.fakeCluster.all[:voters]
+			s.fakeCluster.all[voters-1].ID += member.ID(voters-1) * 10 // The second voter has rejoined.
+			s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
+			testkit.Must(t, s.run())
+			if note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); note.Promote == wasSpare {
+				t.Errorf("was a spare: %t; beside %d voters, promote is %t", wasSpare, voters, note.Promote)
+			}
+		}
+	}
+}
+
+func TestAVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
+	s := newRejoinFixture(t)
+	before := slices.Clone(s.fakeCluster.all)
+	s.fakeCluster.all = s.fakeCluster.all[:2]
+	s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
+	testkit.Must(t, s.run())
+	testkit.Contains(t, s.said.String(), "as a learner that is not promoted")
+}
+
+func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
+	for _, c := range []struct {
+		name     string
+		promoted bool // the spare has become a voter
+		wiped    bool
+	}{
+		{"a spare", false, false},
+		{"a wiped spare", false, true},
+		{"a promoted spare", true, false},
+		{"a wiped promoted spare", true, true},
+	} {
+		for _, fail := range []string{"remove", "add", ""} {
+			s := newRejoinFixture(t)
+			s.fakeCluster.fail = fail
+			if !c.promoted {
+				s.fakeCluster.all[2].Learner = true
+				s.fakeCluster.all = append(s.fakeCluster.all, member.Member{ID: 4, Name: "n4", PeerURLs: []string{"http://10.0.0.4:2380"}})
+			}
+			if c.wiped {
+				testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member")))
+			}
+			s.adjust = func(r *rejoin) {
+				r.spare = true
+				for i := range r.old.Members {
+					r.old.Members[i].Learner = !c.promoted
+				}
+			}
+			if err := s.run(); errors.Is(err, errLost) != (fail != "") {
+				t.Fatalf("%s, interrupted at %q: %v", c.name, fail, err)
+			}
+			testkit.Must(t, s.run())
+			if note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); note.Promote != c.promoted {
+				t.Errorf("%s, interrupted at %q: promote is %v", c.name, fail, note.Promote)
+			}
+		}
+	}
+}

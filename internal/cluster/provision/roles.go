@@ -1,0 +1,124 @@
+package provision
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/doctor/notice"
+	"kvd/internal/state/member"
+)
+
+// The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
+const (
+	autoRejoinOption = "auto-rejoin"
+	autopilotOption  = "autopilot"
+	deadAfterOption  = "dead-after"
+	spareOption      = "spare"
+	priorityOption   = "leader-priority"
+)
+
+// RoleOptions holds the flags for autopilot and for a host's role.
+type RoleOptions struct {
+	Autopilot  bool // for create
+	Spare      bool // for join
+	TieBreaker bool // for join
+}
+
+// roleSettings returns the settings for --auto-rejoin, --autopilot, --spare and --tie-breaker.
+func (o *Options) roleSettings() (settings []config.Setting) {
+	if o.AutoRejoin {
+		settings = append(settings, config.Setting{Name: autoRejoinOption, Value: "true"})
+	}
+	if o.Autopilot {
+		settings = append(settings, config.Setting{Name: autopilotOption, Value: "true"})
+	}
+	if o.Spare {
+		settings = append(settings, config.Setting{Name: spareOption, Value: "true"})
+	}
+	if o.TieBreaker {
+		settings = append(settings, config.Setting{Name: priorityOption, Value: "0"})
+	}
+	return settings
+}
+
+// checkRoleUnchanged rejects a flag that would change the role of an existing member, because the
+// command does not restart the member to apply it.
+func (s setup) checkRoleUnchanged() []error {
+	missing, problems := s.config.Diff(s.options.roleSettings(), config.Refuse)
+	for _, setting := range missing {
+		remedy := fmt.Sprintf("add %q to %s and restart the member", setting, s.config.path)
+		if setting.Name == spareOption {
+			remedy = fmt.Sprintf(`to make it a spare, run "kvctl member remove" and %q first`, s.options.resetCommand())
+		}
+		problems = append(problems, fmt.Errorf("this host is already a member; %s", remedy))
+	}
+	return problems
+}
+
+// inheritSelfHealing adds the cluster's self-healing settings to the planned configuration of a new
+// member, unless the member has its own.
+func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.Setting) {
+	for _, name := range []string{autoRejoinOption, autopilotOption, deadAfterOption} {
+		if shared[name] != "" && !j.configured() && !j.config.Given(name) {
+			inherited = append(inherited, config.Setting{Name: name, Value: shared[name]})
+		}
+	}
+	j.config.planned = append(j.config.planned, inherited...)
+	return inherited
+}
+
+// lostVoteInRecovery reports whether the member self is a voter in its stored member list, and a recovery
+// or restore has since left fewer voters. Those keep at most one of the stored members.
+func lostVoteInRecovery(stored []member.Member, self member.ID, current []member.Member) bool {
+	_, wasVoter := survey.MembersOf(stored).Voters().Find(self)
+	kept := survey.MembersOf(current).Where(func(m survey.Member) bool { return slices.Contains(survey.MembersOf(stored).IDs(), m.ID) })
+	return wasVoter && len(kept) <= 1 && len(member.Voters(current)) < len(member.Voters(stored))
+}
+
+// learnerStatus is what a learner reports about its promotion.
+type learnerStatus struct{ spare, undersized bool }
+
+// learnerStatus returns the zero value unless the local member is running and has a leader.
+func (m localMember) learnerStatus(ctx context.Context) (s learnerStatus) {
+	if !m.isRunning() {
+		return s
+	}
+	err := m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
+		status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
+		if status.GetLeader() != 0 {
+			s = learnerStatus{slices.Contains(status.Errors, notice.SpareStatus), slices.Contains(status.Errors, notice.Undersized)}
+		}
+		return err
+	})
+	if err != nil {
+		return learnerStatus{}
+	}
+	return s
+}
+
+// reportSpare prints the result of a join as a spare. shared holds the cluster's settings.
+func (j *join) reportSpare(shared map[string]string) {
+	if j.wasSetUp {
+		j.Printf(alreadySetUp)
+	}
+	j.Printf("This host is a spare. It holds all data, and votes once autopilot promotes it in place of a dead voter.")
+	if shared[autopilotOption] == "" {
+		j.Printf("Next: autopilot is not enabled in the cluster. Set autopilot = true on all members, then run \"kvctl cluster restart\".")
+	}
+}
+
+// reportTieBreaker states the limits of a tie-breaker, if this host is one.
+func (j *join) reportTieBreaker() {
+	if j.config.Healing.LeaderPriority == 0 {
+		j.Printf("This host is a tie-breaker. It holds all data, so protect it like the other members. While a main\n" +
+			"host is down, this host's disk and network latency limit the speed of writes.")
+	}
+}

@@ -1,0 +1,238 @@
+package takeover
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"kvd/internal/base/prose"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/client/snapshotfile"
+	"kvd/internal/config"
+	"kvd/internal/daemon"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
+)
+
+// requestTimeout bounds a request that a healthy member serves at once.
+const requestTimeout = 5 * time.Second
+
+// errOtherData means that the running server does not use the member's data on this host.
+var errOtherData = errors.New("serves other data")
+
+// cluster reaches the local member through its client port, and all members through their peer
+// ports. Other members' client ports may be unreachable from this host, but their peer ports must
+// be reachable for the cluster to work.
+type cluster struct {
+	config      *config.Config // of the local member
+	credentials apiclient.Credentials
+	id          member.ClusterID
+	self        member.ID
+	peers       *peer.Client
+	members     []member.Member  // set by refresh
+	client      *clientv3.Client // set by connect
+}
+
+// openCluster reads the identity of the member that c configures. It does not connect yet.
+func openCluster(c *config.Config, credentials apiclient.Credentials) (*cluster, error) {
+	identity, err := wal.IdentityOf(pathsOf(c).Log)
+	if err != nil {
+		return nil, fmt.Errorf("read the member's data in %s: %w", c.Member.DataDir, err)
+	}
+	peers, err := daemon.NewPeerClient(c)
+	if err != nil {
+		return nil, err
+	}
+	return &cluster{config: c, credentials: credentials, id: member.ClusterID(identity.Cluster), self: member.ID(identity.Member), peers: peers}, nil
+}
+
+func (k *cluster) close() {
+	k.peers.Close()
+	if k.client != nil {
+		k.client.Close()
+	}
+}
+
+// refresh fetches the member list from the local member, and returns that member's versions. It
+// needs no quorum.
+func (k *cluster) refresh(ctx context.Context) (own peer.Versions, err error) {
+	urls := slices.Concat(config.URLStrings(k.config.Advertise.Peer), dialable(k.config.Listen.Peer))
+	err = firstSuccess(ctx, urls, func(ctx context.Context, url string) error {
+		report, err := k.peers.Report(ctx, url)
+		if err != nil {
+			return err
+		}
+		if report.Cluster != k.id {
+			return fmt.Errorf("%s %w: it belongs to cluster %s, but the data in %s belongs to cluster %s", url, errOtherData, report.Cluster, k.config.Member.DataDir, k.id)
+		}
+		k.members = report.Members
+		own, err = k.peers.Versions(ctx, url)
+		return err
+	})
+	if err != nil {
+		return own, fmt.Errorf("query this member on its peer port: %w", err)
+	}
+	return own, nil
+}
+
+// versions returns the versions of the members that respond.
+func (k *cluster) versions(ctx context.Context) (all []peer.Versions) {
+	for _, m := range k.members {
+		if v, err := k.versionsOf(ctx, m); err == nil {
+			all = append(all, v)
+		}
+	}
+	return all
+}
+
+func (k *cluster) versionsOf(ctx context.Context, m member.Member) (v peer.Versions, err error) {
+	err = firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) (err error) {
+		v, err = k.peers.Versions(ctx, url)
+		return err
+	})
+	return v, err
+}
+
+// position returns the local member's index in the member list, or -1 if it is not listed.
+func (k *cluster) position() int {
+	return slices.IndexFunc(k.members, func(m member.Member) bool { return m.ID == k.self })
+}
+
+// connect connects to the local member's client port, and checks that the client has the root role.
+// refresh must have succeeded.
+func (k *cluster) connect(ctx context.Context) error {
+	if at := k.position(); at >= 0 && k.members[at].Learner {
+		return errors.New(`this member is a learner, which serves no administrative requests; promote it first with "member promote"`)
+	}
+	credentials := k.defaultCredentials()
+	urls := slices.Concat(dialable(k.config.Listen.Client), config.URLStrings(k.config.Advertise.Client))
+	err := firstSuccess(ctx, urls, func(request context.Context, url string) error {
+		spec := &clientv3.ConfigSpec{
+			Endpoints: []string{url}, DialTimeout: requestTimeout,
+			Secure: &clientv3.SecureConfig{Cacert: credentials.CACert, Cert: credentials.Cert, Key: credentials.Key},
+		}
+		if err := (apiclient.Transport{Spec: spec, Logger: zap.NewNop()}).CheckReachable(request, url); err != nil {
+			return err
+		}
+		client, err := credentials.Dial(ctx, []string{url})
+		if err != nil {
+			return err
+		}
+		users, err := client.UserList(request)
+		if err == nil && users.Header != nil && member.ID(users.Header.MemberId) != k.self {
+			err = fmt.Errorf("%s leads to member %x, but the data in %s belongs to member %s", url, users.Header.MemberId, k.config.Member.DataDir, k.self)
+		}
+		if err != nil {
+			client.Close()
+			return err
+		}
+		k.client = client
+		return nil
+	})
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied), errors.Is(err, rpctypes.ErrUserNotFound), errors.Is(err, rpctypes.ErrAuthFailed):
+		return fmt.Errorf("authentication is enabled, and the command needs the root role; give --user, or root's certificate with --cert and --key (%w)", err)
+	case credentials.Cert == "" && (k.config.ClientTLS.ClientCertAuth || k.config.ClientTLS.TrustedCAFile != ""):
+		return fmt.Errorf("the client port requires a certificate, and the member's own lacks the clientAuth key usage; give --cert and --key (%w)", err)
+	}
+	return fmt.Errorf("this member does not serve requests on its client port; check that it has quorum and, with TLS, give --cacert, --cert and --key (%w)", err)
+}
+
+// defaultCredentials completes the administrator's credentials with the member's own files.
+func (k *cluster) defaultCredentials() apiclient.Credentials {
+	c, own := k.credentials, k.config.ClientTLS
+	if own.Auto && own.CertFile == "" {
+		c.CACert = cmp.Or(c.CACert, filepath.Join(k.config.Member.DataDir, "fixtures/client/cert.pem"))
+	}
+	// Trust the member's certificate itself, because its issuer may not be in trusted-ca-file.
+	c.CACert = cmp.Or(c.CACert, own.CertFile)
+	if c.Cert != "" || c.Key != "" || own.TrustedCAFile == "" && !own.ClientCertAuth {
+		return c
+	}
+	peers := k.config.PeerTLS
+	for _, pair := range [][2]string{{own.ClientCertFile, own.ClientKeyFile}, {own.CertFile, own.KeyFile}, {peers.ClientCertFile, peers.ClientKeyFile}, {peers.CertFile, peers.KeyFile}} {
+		loaded, err := tls.LoadX509KeyPair(pair[0], pair[1])
+		if err == nil && (len(loaded.Leaf.ExtKeyUsage) == 0 || slices.Contains(loaded.Leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth)) {
+			c.Cert, c.Key = pair[0], pair[1]
+			break
+		}
+	}
+	return c
+}
+
+// saveSnapshot saves a snapshot of the local member.
+func (k *cluster) saveSnapshot(ctx context.Context, c Console, path string) error {
+	_, err := snapshotfile.Save(ctx, snapshotfile.Options{
+		Logger: zap.NewNop(), ExpectedSize: func() int64 { return 0 },
+		StartProgress: func(int64) snapshotfile.Progress { return &downloadProgress{console: c, printed: time.Now()} },
+	}, k.client, path)
+	return err
+}
+
+// downloadProgress prints the size of a download every few seconds.
+type downloadProgress struct {
+	console Console
+	bytes   int64
+	printed time.Time
+}
+
+// Write implements snapshotfile.Progress.
+func (p *downloadProgress) Write(b []byte) (int, error) {
+	p.bytes += int64(len(b))
+	if time.Since(p.printed) >= progressInterval {
+		p.printed = time.Now()
+		p.console.Printf("  %s saved", prose.Bytes(p.bytes))
+	}
+	return len(b), nil
+}
+
+// Clear implements snapshotfile.Progress.
+func (*downloadProgress) Clear() {}
+
+// dialable returns the listen URLs with loopback in place of the wildcard address.
+func dialable(listen []url.URL) (urls []string) {
+	for _, u := range listen {
+		if ip := net.ParseIP(u.Hostname()); ip.IsUnspecified() {
+			u.Host = net.JoinHostPort("127.0.0.1", u.Port())
+		}
+		urls = append(urls, u.String())
+	}
+	return urls
+}
+
+// firstSuccess tries a request at each distinct URL until one succeeds. If all fail, it returns the
+// first error that a server sent or, if no server sent one, the last error.
+func firstSuccess(ctx context.Context, urls []string, request func(ctx context.Context, url string) error) error {
+	var served error
+	last := errors.New("the member has no URL")
+	for i, url := range urls {
+		if slices.Index(urls, url) < i {
+			continue
+		}
+		attempt, cancel := context.WithTimeout(ctx, requestTimeout)
+		last = request(attempt, url)
+		cancel()
+		if last == nil {
+			return nil
+		}
+		if _, ok := errors.AsType[rpctypes.EtcdError](last); (ok || errors.Is(last, errOtherData)) && served == nil {
+			served = last
+		}
+	}
+	return cmp.Or(served, last)
+}

@@ -1,0 +1,163 @@
+package takeover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/base/prose"
+	"kvd/internal/config"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
+)
+
+const (
+	kvdDataDir = "/var/lib/kvd"
+	memberDir  = "member"
+	// purgedDir is deleted, with everything in it, when Debian's etcd-server package is purged.
+	purgedDir = "/var/lib/etcd"
+)
+
+// canBePurged reports whether the removal script of Debian's etcd-server package is on the host.
+func canBePurged(ctx context.Context) bool {
+	script, err := exec.CommandContext(ctx, "dpkg-query", "--control-path", "etcd-server", "postrm").Output()
+	return err == nil && len(script) > 0
+}
+
+// survivesPurge reports whether a path still leads to its file after a purge of etcd's package.
+func survivesPurge(path string) bool {
+	resolved, _ := filepath.EvalSymlinks(path) // A missing file has nothing to lose.
+	return !within(purgedDir, path) && !within(purgedDir, resolved)
+}
+
+// canMove reports whether a member's data can move to dir with a rename, without breaking a link, a
+// mount or a path in its configuration. Data on a dedicated disk therefore stays there.
+func canMove(c *config.Config, dir string) bool {
+	p := pathsOf(c)
+	if c.Member.WALDir != "" && within(p.Member, filepath.Clean(c.Member.WALDir)) || slices.ContainsFunc(c.Files(), func(file string) bool { return within(p.Member, file) }) {
+		return false
+	}
+	if !exists(dir) {
+		dir = filepath.Dir(dir)
+	}
+	var target unix.Statx_t
+	if unix.Statx(unix.AT_FDCWD, dir, 0, unix.STATX_MNT_ID, &target) != nil {
+		return false
+	}
+	for _, part := range []string{p.Member, p.Snap, filepath.Join(p.Member, "wal")} {
+		var at unix.Statx_t
+		err := unix.Statx(unix.AT_FDCWD, part, unix.AT_SYMLINK_NOFOLLOW, unix.STATX_MNT_ID|unix.STATX_TYPE, &at)
+		if errors.Is(err, unix.ENOENT) { // the WAL is in wal-dir
+			continue
+		}
+		if err != nil || at.Mode&unix.S_IFMT != unix.S_IFDIR || at.Mnt_id != target.Mnt_id || at.Dev_major != target.Dev_major || at.Dev_minor != target.Dev_minor {
+			return false
+		}
+	}
+	return true
+}
+
+// dataDirs returns the directories that hold a member's data, with symbolic links resolved.
+func dataDirs(p bootstrap.Paths) (dirs []string) {
+	for _, dir := range []string{p.Data, p.Member, p.Snap, p.Log} {
+		resolved, err := filepath.EvalSymlinks(dir)
+		if err == nil && !slices.ContainsFunc(dirs, func(parent string) bool { return within(parent, resolved) }) {
+			dirs = append(dirs, resolved)
+		}
+	}
+	return dirs
+}
+
+// ownedDirs returns the directories, among dir and its parents, that belong to the user uid,
+// outermost first. It returns none if that user is root.
+func ownedDirs(dir, uid string) (dirs []string) {
+	for ; dir != "/" && uid != "0"; dir = filepath.Dir(dir) {
+		if info, err := os.Stat(dir); err == nil && strconv.Itoa(atomicfile.OwnerOf(info).UID) == uid {
+			dirs = slices.Insert(dirs, 0, dir)
+		}
+	}
+	return dirs
+}
+
+// restoreOwner changes the owner of dirs to the user that owns the member directory in dataDir.
+func restoreOwner(dirs []string, dataDir string) error {
+	info, err := os.Lstat(filepath.Join(dataDir, memberDir))
+	if err != nil {
+		return err
+	}
+	for _, path := range dirs {
+		dir, err := datadir.Open(path)
+		if err != nil {
+			return err
+		}
+		err = dir.Root.Lchown(".", atomicfile.OwnerOf(info).UID, -1)
+		dir.Close()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// moveData moves a member from one data directory to another, unless it is there already. It also
+// moves the self-signed certificates of auto TLS. No server may be running.
+func moveData(from, to, walDir string) error {
+	if from != to && exists(filepath.Join(from, memberDir)) {
+		// Fail if a server that systemd does not know of uses the data.
+		release, err := wal.Lock((&bootstrap.Options{DataDir: from, WALDir: walDir}).Paths().Log)
+		if err != nil {
+			return fmt.Errorf("lock the data in %s: %w", from, err)
+		}
+		defer release() //nolint:errcheck // nothing was written
+		if _, err := datadir.MkdirAll(to); err != nil {
+			return err
+		}
+		for _, name := range []string{"fixtures", memberDir} { // The member directory moves last, so its absence shows that the move is done.
+			if err := datadir.MoveBetween(from, to, name); err != nil {
+				return fmt.Errorf("move %s to %s: %w", filepath.Join(from, name), to, err)
+			}
+		}
+	}
+	// A server that started without the member's data would bootstrap an empty cluster.
+	if log := (&bootstrap.Options{DataDir: to, WALDir: walDir}).Paths().Log; !wal.Exists(log) || !exists(filepath.Join(to, memberDir)) {
+		return fmt.Errorf("the member's data is missing from %s; check that its disk is mounted", to)
+	}
+	return nil
+}
+
+// checkSnapshotSpace returns an error if a copy of the database and the WAL would nearly fill the file system
+// on which checkCopy works and the snapshot is saved. The member's data may be on the same file system.
+func checkSnapshotSpace(p bootstrap.Paths) error {
+	const reserve = 256 << 20
+	database, err := os.Stat(p.Database)
+	if err != nil {
+		return err
+	}
+	segments, err := vfs.Glob(filepath.Join(p.Log, "*.wal"))
+	if err != nil {
+		return err
+	}
+	dir := stateDir
+	if !exists(dir) {
+		dir = filepath.Dir(dir)
+	}
+	free, err := datadir.FreeBytes(dir)
+	if err != nil {
+		return err
+	}
+	if needed := database.Size() + int64(len(segments))*wal.DefaultSegmentBytes + reserve; free < needed {
+		return fmt.Errorf("a copy of the data needs %s in %s, but only %s is free; free some space, or make that directory a link to another disk",
+			prose.Bytes(needed), stateDir, prose.Bytes(free))
+	}
+	return nil
+}

@@ -1,0 +1,123 @@
+package takeover
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/cluster/survey"
+	"kvd/internal/state/member"
+	"kvd/internal/state/mvcc"
+)
+
+// errDiverged means that two members have different data at the same revision.
+var errDiverged = errors.New("the members' data differs")
+
+// checkHealth returns an error for each reason not to stop the local member now. It requires all
+// members to be healthy, not only a quorum, because a takeover is never urgent.
+func (k *cluster) checkHealth(ctx context.Context) error {
+	if _, err := k.refresh(ctx); err != nil {
+		return err
+	}
+	var problems []error
+	for _, m := range k.members {
+		if err := k.checkServes(ctx, m); err != nil {
+			problems = append(problems, fmt.Errorf("member %s is not healthy; start it, or remove it from the cluster (%w)", nameOf(m), err))
+		}
+	}
+	request, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if alarms, err := k.client.AlarmList(request); err != nil {
+		problems = append(problems, fmt.Errorf("the cluster does not commit requests: %w", err))
+	} else if len(alarms.Alarms) > 0 {
+		problems = append(problems, fmt.Errorf(`the alarm %s is active; remove its cause, and clear it with "alarm disarm"`, alarms.Alarms[0].Alarm))
+	}
+	if record, err := k.client.TimeToLive(request, clientv3.LeaseID(survey.VacancyLease)); err == nil {
+		c := survey.Cluster{Members: survey.MembersOf(k.members), Record: survey.Record(record.GrantedTTL)}
+		if v := c.Vacancy(); v.Phase == survey.Open {
+			problems = append(problems, fmt.Errorf("the cluster is waiting for %s", v))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// checkServes returns an error unless a member completes a linearizable read.
+func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
+	return firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error {
+		state, err := k.peers.RestartState(ctx, url, k.id)
+		if err == nil && state.Unavailable != "" {
+			err = errors.New("it " + state.Unavailable)
+		}
+		return err
+	})
+}
+
+// ownHash returns the local member's hash at its current revision.
+func (k *cluster) ownHash(ctx context.Context) (member.Hash, error) {
+	at := k.position()
+	if at < 0 {
+		return member.Hash{}, fmt.Errorf("member %s has been removed from the cluster", k.self)
+	}
+	return k.peers.HashKV(ctx, k.members[at].PeerURLs, k.id, 0)
+}
+
+// compareData compares the local member's data with each other member's. The error wraps errDiverged
+// if any differs. If a compaction or a lagging member prevents a comparison, compareData retries
+// it.
+func (k *cluster) compareData(ctx context.Context) error {
+	var own member.Hash
+	var problems []error
+	for _, m := range k.members {
+		if m.ID == k.self {
+			continue
+		}
+		var diverged error
+		err := retryFor(ctx, 2*requestTimeout, func() (err error) {
+			if own.At == 0 {
+				own, err = k.ownHash(ctx)
+			}
+			if err == nil {
+				err = k.compareWith(ctx, m, own)
+			}
+			if errors.Is(err, errDiverged) {
+				diverged = err
+				return nil
+			}
+			if err != nil {
+				own = member.Hash{}
+			}
+			return err
+		})
+		if err := cmp.Or(diverged, err); err != nil {
+			problems = append(problems, fmt.Errorf("compare the data with member %s: %w", nameOf(m), err))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// compareWith compares a member's data with a hash.
+func (k *cluster) compareWith(ctx context.Context, m member.Member, want member.Hash) error {
+	if err := k.checkServes(ctx, m); err != nil { // Afterward, the member has applied want.At.
+		return err
+	}
+	got, err := k.peers.HashKV(ctx, m.PeerURLs, k.id, want.Request())
+	switch {
+	case errors.Is(err, mvcc.ErrCompacted):
+		return errCompacted
+	case err != nil:
+		return err
+	case !got.Comparable(want):
+		return errCompacted
+	case got.Hash != want.Hash:
+		return fmt.Errorf("%w at revision %d (hashes %d and %d); see \"Diverged member\" in the disaster recovery guide", errDiverged, want.At, want.Hash, got.Hash)
+	}
+	return nil
+}
+
+// errCompacted means that two hashes cover different revisions.
+var errCompacted = errors.New("the members were compacted at different revisions")
+
+func nameOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }

@@ -1,0 +1,279 @@
+package takeover
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/config"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/systemd/units"
+)
+
+const (
+	stateDir     = "/var/lib/kvd-takeover"
+	recordPath   = stateDir + "/takeover.json"
+	snapshotPath = stateDir + "/snapshot.db"
+	// originalsDir holds copies of the host's files from before the takeover, under their full paths.
+	originalsDir = stateDir + "/originals"
+	// lastConfigPath keeps kvd's configuration after a rollback, because it may have been edited.
+	lastConfigPath = stateDir + "/kvd.toml.rolled-back"
+	runtimeDir     = "/run/kvd-takeover"
+	recordFormat   = 1
+)
+
+// record holds everything that is needed to switch the host in either direction while neither
+// server runs. It exists from just before etcd is stopped until a rollback has finished.
+type record struct {
+	Format int `json:"format"`
+	// Complete is true if kvd has replaced etcd and no switch is in progress.
+	Complete bool `json:"complete"`
+	Offline  bool `json:"offline"`
+	// KvdStarted is true if kvd may have written to the data.
+	KvdStarted bool `json:"kvd_started"`
+	// EtcdLogEnd is the last entry of the WAL when an offline migration stopped etcd, if it is known.
+	EtcdLogEnd peer.LogEnd `json:"etcd_log_end"`
+	// EtcdFailed is true if etcd has failed to start with its original settings, so they may be corrected.
+	EtcdFailed bool `json:"etcd_failed"`
+
+	Unit        string `json:"unit"`
+	EtcdVersion string `json:"etcd_version"`
+	// EtcdNeeds lists etcd's binary and unit file, and EtcdSettings the files that configure it.
+	EtcdNeeds    []string `json:"etcd_needs"`
+	EtcdSettings []string `json:"etcd_settings"`
+	EtcdDataDir  string   `json:"etcd_data_dir"`
+	// EtcdLinks maps each directory that etcd reaches through a symbolic link to its real path.
+	EtcdLinks map[string]string `json:"etcd_links"`
+	// EtcdDirs lists the directories that etcd's user owns along the path to the data, outermost
+	// first. A reinstalled package may recreate them with root as the owner.
+	EtcdDirs []string `json:"etcd_dirs"`
+	// DataDir is kvd's data directory. It equals EtcdDataDir if the data stays in place.
+	DataDir string `json:"data_dir"`
+	// Members is the membership at the time of the takeover.
+	Members []member.Member `json:"members"`
+	// Files maps the path of each file that the takeover installs to its content.
+	Files map[string]string `json:"files"`
+}
+
+// readRecord returns the host's record, or nil if there is none.
+func readRecord() (*record, error) {
+	content, err := os.ReadFile(recordPath)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil //nolint:nilnil // there is no record
+	} else if err != nil {
+		return nil, err
+	}
+	r := &record{}
+	if err := json.Unmarshal(content, r); err != nil {
+		return nil, fmt.Errorf("%s is damaged: %w", recordPath, err)
+	}
+	if r.Format != recordFormat {
+		return nil, fmt.Errorf("%s has format %d, but this kvd reads format %d; upgrade kvd", recordPath, r.Format, recordFormat)
+	}
+	return r, nil
+}
+
+func (r *record) save() error {
+	content, err := json.MarshalIndent(r, "", "  ")
+	if err != nil {
+		return err
+	}
+	return atomicfile.Write(recordPath, content, atomicfile.Options{})
+}
+
+// discard forgets a takeover on a host that runs etcd.
+func (r *record) discard(ctx context.Context) error {
+	if err := releaseUnits(ctx, r.Unit, kvdUnit); err != nil {
+		return err
+	}
+	return remove(recordPath)
+}
+
+// isFromEtcd34 reports whether the member ran an etcd that cannot read kvd's log entries.
+func (r *record) isFromEtcd34() bool {
+	return releaseLine(r.EtcdVersion).Compare(peer.OldestVersion) < 0
+}
+
+// config returns kvd's configuration, with the data directory set to wherever the member's data is
+// now.
+func (r *record) config() (*config.Config, error) {
+	c, err := loadConfig(r.Files[config.DefaultFile])
+	if err == nil && c.Member.DataDir == r.DataDir && !exists(filepath.Join(r.DataDir, memberDir)) {
+		c.Member.DataDir = r.EtcdDataDir
+	}
+	return c, err
+}
+
+func loadConfig(text string) (*config.Config, error) {
+	return config.Preview(config.DefaultFile, nil, map[string][]byte{config.DefaultFile: []byte(text)})
+}
+
+func pathsOf(c *config.Config) bootstrap.Paths {
+	return (&bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}).Paths()
+}
+
+// originalOf returns the path of the copy that saveOriginals makes of a file.
+func originalOf(path string) string { return filepath.Join(originalsDir, path) }
+
+// saveOriginals copies etcd's settings and the files that the takeover will replace.
+func (r *record) saveOriginals() error {
+	if err := os.MkdirAll(stateDir, 0o700); err != nil {
+		return err
+	}
+	if err := errors.Join(atomicfile.SyncDir(filepath.Dir(stateDir)), os.RemoveAll(originalsDir)); err != nil {
+		return err
+	}
+	paths := append([]string{}, r.EtcdSettings...)
+	for path := range r.Files {
+		paths = append(paths, path)
+	}
+	for _, path := range paths {
+		content, err := os.ReadFile(path)
+		if err == nil {
+			err = writeFile(originalOf(path), string(content), atomicfile.Options{})
+		}
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+	}
+	return nil
+}
+
+// install writes the files that make kvd run in etcd's place.
+func (r *record) install() error {
+	for path, content := range r.Files {
+		if err := installFile(path, content); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// uninstall restores the files that install has replaced, and removes the others.
+func (r *record) uninstall() error {
+	if err := writeFile(lastConfigPath, r.Files[config.DefaultFile], atomicfile.Options{}); err != nil {
+		return err
+	}
+	for path := range r.Files {
+		original, err := os.ReadFile(originalOf(path))
+		if err == nil {
+			err = installFile(path, string(original))
+		} else if errors.Is(err, fs.ErrNotExist) {
+			err = remove(path)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkEtcdUnchanged checks that etcd would start as it did before the takeover. It returns an
+// error for each relevant file that has been removed, changed or added since then. With different
+// settings, etcd could serve an empty data directory. If etcd has failed to start with the original files,
+// their content may differ, and only the checks of the new process remain.
+func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
+	_, reloadErr := units.Systemctl(ctx, "daemon-reload") // systemd lists only the drop-ins that it has loaded.
+	unit, err := units.Show(ctx, r.Unit, "DropInPaths", "LoadState")
+	problems = append(problems, reloadErr, err)
+	if unit.Get("LoadState") == "masked" {
+		problems = append(problems, fmt.Errorf("%s is masked; run \"systemctl unmask %[1]s\"", r.Unit))
+	}
+	for path := range strings.FieldsSeq(unit.Get("DropInPaths")) {
+		if name := filepath.Base(path); name != dropInName && name != holdName && !slices.Contains(r.EtcdSettings, path) {
+			problems = append(problems, addedLater(path))
+		}
+	}
+	for _, path := range r.EtcdNeeds {
+		if !exists(path) {
+			problems = append(problems, fmt.Errorf("%s no longer exists; install etcd %s again", path, r.EtcdVersion))
+		}
+	}
+	for path, resolved := range r.EtcdLinks {
+		if !sameFile(path, resolved) {
+			problems = append(problems, fmt.Errorf("%s no longer leads to %s, so etcd would not find its data; restore the symbolic link", path, resolved))
+		}
+	}
+	for _, path := range r.EtcdSettings {
+		current, _ := os.ReadFile(path) // A missing file counts as empty.
+		switch original, err := os.ReadFile(originalOf(path)); {
+		case bytes.Equal(current, original), r.EtcdFailed:
+		case err != nil:
+			problems = append(problems, addedLater(path))
+		default:
+			problems = append(problems, fmt.Errorf("%s has changed since the takeover; restore it from %s, and repeat the change after the rollback", path, originalOf(path)))
+		}
+	}
+	return problems
+}
+
+func addedLater(path string) error {
+	return fmt.Errorf("%s was added after the takeover; move it away until after the rollback, and run \"systemctl daemon-reload\"", path)
+}
+
+// installFile writes a file of the host. A kvd.toml may contain a password, so only root and the
+// service's group can read it.
+func installFile(path, content string) error {
+	o := atomicfile.Options{Mode: 0o644}
+	if filepath.Ext(path) == ".toml" {
+		group, err := user.LookupGroup(kvdGroup)
+		if err != nil {
+			return fmt.Errorf("%w; install kvd's package", err)
+		}
+		gid, err := strconv.Atoi(group.Gid)
+		if err != nil {
+			return err
+		}
+		o = atomicfile.Options{Mode: 0o640, Owner: &atomicfile.Owner{GID: gid}}
+	}
+	return writeFile(path, content, o)
+}
+
+// writeFile durably writes a file, and creates its directory if necessary.
+func writeFile(path, content string, o atomicfile.Options) error {
+	if err := mkdirAll(filepath.Dir(path)); err != nil {
+		return err
+	}
+	return atomicfile.Write(path, []byte(content), o)
+}
+
+// mkdirAll durably creates a directory and its parents, readable by all regardless of the umask.
+func mkdirAll(dir string) error {
+	if exists(dir) {
+		return nil
+	}
+	if err := mkdirAll(filepath.Dir(dir)); err != nil {
+		return err
+	}
+	if err := os.Mkdir(dir, 0o755); err != nil {
+		return err
+	}
+	return errors.Join(os.Chmod(dir, 0o755), atomicfile.SyncDir(filepath.Dir(dir)))
+}
+
+// remove durably removes a file, if it exists.
+func remove(path string) error {
+	if err := os.Remove(path); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	return atomicfile.SyncDir(filepath.Dir(path))
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}

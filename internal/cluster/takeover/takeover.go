@@ -1,0 +1,177 @@
+// Package takeover replaces the etcd service of a host with kvd, and puts etcd back. It implements
+// "kvd takeover".
+//
+// [Run] and [Rollback] first inspect the host and the cluster without changing either, and report
+// all problems at once. They then switch the host in steps that can each be repeated. DESIGN.md
+// describes the files that they write and the state after an interruption.
+package takeover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"kvd/internal/client/apiclient"
+	"kvd/internal/storage/datadir"
+)
+
+// Options configures a takeover, a rollback or the end of a migration.
+type Options struct {
+	// Credentials are used for the local member's client port. Files that are not set default to
+	// the member's own.
+	apiclient.Credentials
+	Unit            string // etcd's unit; needed only if the host runs several members
+	DryRun          bool
+	Offline         bool // all members are stopped before kvd starts on any of them
+	AcceptPurgeRisk bool // files may stay where a purge of etcd's package deletes them
+	// Snapshot is the file that a rollback to etcd 3.4 restores.
+	Snapshot string
+	// Timeout limits the wait for the new server to become ready.
+	Timeout time.Duration
+}
+
+// A Console reports progress to the administrator and asks for confirmation.
+type Console interface {
+	// Printf prints one line.
+	Printf(format string, args ...any)
+	// Confirm asks whether the changes just shown may be made, and returns an error if not.
+	Confirm() error
+}
+
+// command is one run of "kvd takeover".
+type command struct {
+	Options
+	Console
+}
+
+// Run replaces the host's etcd with kvd, or completes a takeover that was interrupted.
+func Run(ctx context.Context, o Options, console Console) error {
+	c := command{o, console}
+	return c.exclusively(func(r *record) error {
+		switch {
+		case r == nil:
+		case r.Complete:
+			return c.reportComplete(ctx, r)
+		case !isRunning(ctx, r.Unit):
+			return c.resume(ctx, r)
+		case !c.DryRun: // An earlier command was interrupted while etcd was running.
+			if err := r.discard(ctx); err != nil {
+				return err
+			}
+		}
+		return c.begin(ctx)
+	})
+}
+
+// exclusively calls f with the host's record, which is nil if there is none. It keeps other
+// takeover commands on the host from running meanwhile.
+func (c command) exclusively(f func(*record) error) error {
+	if os.Geteuid() != 0 {
+		return errors.New("the command reads etcd's process and changes systemd units: run it as root (sudo)")
+	}
+	if err := mkdirAll(runtimeDir); err != nil {
+		return err
+	}
+	lock, err := datadir.Acquire(runtimeDir)
+	if errors.Is(err, datadir.ErrHeld) {
+		return errors.New("another \"kvd takeover\" is running on this host; wait until it has finished")
+	} else if err != nil {
+		return err
+	}
+	defer lock.Release() //nolint:errcheck // the process is about to exit
+
+	if err := os.RemoveAll(trialDir); err != nil { // A command that was killed may have left it.
+		return err
+	}
+	r, err := readRecord()
+	if err != nil {
+		return err
+	}
+	if r != nil && c.Unit != "" && unitName(c.Unit) != r.Unit {
+		return unchanged(fmt.Errorf("the takeover on this host is of %s, not %s, and the command handles only one member per host", r.Unit, unitName(c.Unit)))
+	}
+	return f(r)
+}
+
+// begin takes over from a running etcd.
+func (c command) begin(ctx context.Context) error {
+	p, err := c.newPlan(ctx)
+	if err != nil {
+		return unchanged(err)
+	}
+	defer p.cluster.close()
+	p.show(c)
+	if proceed, err := c.approved(); !proceed {
+		return err
+	}
+	if err := p.record.saveOriginals(); err != nil {
+		return unchanged(err)
+	}
+	if c.Offline {
+		return c.continueOffline(ctx, p.record)
+	}
+	c.Printf("Saving a snapshot to %s.", snapshotPath)
+	if err := p.cluster.saveSnapshot(ctx, c, snapshotPath); err != nil {
+		return unchanged(fmt.Errorf("save a snapshot: %w", err))
+	}
+	defer c.releaseLock(ctx, p.record)
+	before, err := p.cluster.prepareStop(ctx, c)
+	if err != nil {
+		return unchanged(err)
+	}
+	return c.replace(ctx, p.record, kvd, before)
+}
+
+// approved asks whether the changes just shown may be made. A dry run ends here without an error.
+func (c command) approved() (bool, error) {
+	if c.DryRun {
+		c.Printf("All checks passed. This was a dry run.")
+		return false, nil
+	}
+	err := c.Confirm()
+	return err == nil, err
+}
+
+// resume completes a takeover that was interrupted after etcd had stopped. The member is down, so
+// it does not wait for the lock or for the other members.
+func (c command) resume(ctx context.Context, r *record) error {
+	if c.DryRun {
+		c.Printf("The takeover of this member is not complete. Run the command without --dry-run to continue it.")
+		return nil
+	}
+	if r.Offline {
+		return c.continueOffline(ctx, r)
+	}
+	c.Printf("Continuing an interrupted takeover.")
+	defer c.releaseLock(ctx, r)
+	return c.replace(ctx, r, kvd, nil)
+}
+
+// reportComplete handles a repeated command.
+func (c command) reportComplete(ctx context.Context, r *record) error {
+	if !isRunning(ctx, kvdUnit) {
+		return errors.New(`kvd has already taken over this member, but it is not running; see "journalctl -u kvd", then run "systemctl start kvd" or "kvd takeover --rollback"`)
+	}
+	c.Printf("This member already runs kvd.")
+	return nil
+}
+
+// unchanged wraps err in a message saying that the command has not changed the member.
+func unchanged(err error) error {
+	return fmt.Errorf("nothing was changed, because:\n%w", bulleted(err))
+}
+
+// bulleted formats each of the errors that err joins as a list item.
+func bulleted(err error) error {
+	joined, ok := err.(interface{ Unwrap() []error })
+	if !ok {
+		return fmt.Errorf("  - %w", err)
+	}
+	var items []error
+	for _, item := range joined.Unwrap() {
+		items = append(items, bulleted(item))
+	}
+	return errors.Join(items...)
+}

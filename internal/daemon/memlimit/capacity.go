@@ -1,0 +1,113 @@
+package memlimit
+
+import (
+	"bytes"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"runtime/metrics"
+	"sync"
+	"time"
+
+	"kvd/internal/base/prose"
+)
+
+// Capacity describes the memory that the process can use before it is killed, whether or not a
+// limit is configured.
+type Capacity struct {
+	host      int64  // the host's RAM, excluding swap; 0 if unknown
+	bytes     int64  // usage at which the OOM killer strikes; 0 if unknown
+	from      string // the file from which c.bytes was read
+	MaxUsage  int64  // the most that the Go runtime may use while a database is loaded
+	loadLimit int64  // soft memory limit while loading; 0 if the runtime already has one
+}
+
+// PollInterval is how often memory usage is checked while a database is loaded. Loading allocates a
+// few MiB in that time.
+const PollInterval = 10 * time.Millisecond
+
+// FindCapacity determines the capacity from the proc and sys file systems under root. Only a hard
+// cgroup limit counts, because exceeding memory.high or GOMEMLIMIT merely slows the process down.
+func FindCapacity(root string, l Limit) Capacity {
+	info := filepath.Join(root, "proc/meminfo")
+	text, _ := os.ReadFile(info) // A sandbox may hide the file.
+	host, swap := bytesAfter(text, "MemTotal:"), bytesAfter(text, "SwapTotal:")
+	c := Capacity{host: host, bytes: host + swap, from: info}
+	c.MaxUsage = c.bytes / 8 * 7 // Leave the rest to the kernel and other processes.
+	if l.Heap == 0 {
+		c.loadLimit = c.bytes - c.bytes/nonHeapDivisor
+	}
+	if group, file := lowestCgroupLimit(root); group > 0 && filepath.Base(file) != "memory.high" && (host == 0 || group < host) {
+		c.bytes, c.from = group+swap, file
+		c.MaxUsage = c.bytes - min(c.bytes/nonHeapDivisor, maxNonHeapBytes)/4
+	}
+	return c
+}
+
+// bytesAfter returns the size in the /proc/meminfo line with the given label, or 0 if there is
+// none.
+func bytesAfter(text []byte, label string) int64 {
+	var kib int64
+	if _, rest, found := bytes.Cut(text, []byte(label)); found {
+		_, _ = fmt.Sscan(string(rest), &kib) // kib stays 0 on error.
+	}
+	return kib << 10
+}
+
+// IndexQuota returns the default index quota: a fraction of the heap limit or, without a limit, two
+// thirds of the host's memory. The latter fraction is larger because the other budgets do not grow
+// with the host's memory.
+func (c Capacity) IndexQuota(l Limit) int64 {
+	if l.Heap == 0 || c.host > 0 && c.host < l.Heap {
+		return c.host / 3 * 2
+	}
+	return l.Heap / IndexDivisor
+}
+
+// Guard monitors memory usage while a database is loaded, until stop is called. Shortly before the
+// OOM killer would terminate the process silently, Guard calls fail, which should exit with the
+// error. Guard measures usage rather than estimating it, because a database that fits must never be
+// rejected.
+func (c Capacity) Guard(usage func() int64, fail func(error)) (stop func()) {
+	if c.bytes == 0 {
+		return func() {}
+	}
+	if c.loadLimit > 0 {
+		debug.SetMemoryLimit(c.loadLimit) // Make the collector run, so that garbage does not count.
+	}
+	done := make(chan struct{})
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		tick := time.NewTicker(PollInterval)
+		defer tick.Stop()
+		for {
+			select {
+			case <-done:
+				return
+			case <-tick.C:
+			}
+			if n := usage(); n > c.MaxUsage {
+				fail(fmt.Errorf("the database does not fit into memory: %s of %s (%s) are in use, and the index is not fully loaded; "+
+					"give this member more memory, then delete keys and compact", prose.Bytes(n), prose.Bytes(c.bytes), c.from))
+				return
+			}
+		}
+	})
+	return func() {
+		close(done)
+		watching.Wait()
+		if c.loadLimit > 0 {
+			debug.SetMemoryLimit(math.MaxInt64)
+		}
+	}
+}
+
+// RuntimeUsage returns the memory that the Go runtime has obtained from the operating system and
+// not released.
+func RuntimeUsage() int64 {
+	s := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
+	metrics.Read(s)
+	return int64(s[0].Value.Uint64() - s[1].Value.Uint64())
+}

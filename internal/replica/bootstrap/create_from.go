@@ -1,0 +1,259 @@
+package bootstrap
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
+)
+
+// ErrOccupied means that the target directory of a restore is not empty.
+var ErrOccupied = errors.New("not empty")
+
+// Source is the initial data of a restored member.
+type Source struct {
+	Database *store.File  // all buckets except the membership are copied
+	Rows     *store.Batch // additional rows; may be nil
+	Former   []member.ID  // members of the old cluster that the new one records as removed
+	// Visit, if not nil, is called for every row before it is copied. An error aborts the restore.
+	Visit func(bucket store.Bucket, key, value []byte) error
+	// Staged, if not nil, is called when the member is complete but not yet in place. dir is the
+	// staging directory, relative to the data directory. An error aborts the restore.
+	Staged func(dir string) error
+}
+
+// CreateFrom restores a snapshot into an empty data directory as a member of the initial cluster,
+// and returns the member and cluster IDs. Every member must restore the same snapshot with the same
+// initial cluster.
+//
+// CreateFrom validates the options before it writes anything. It builds the member in staging
+// directories and then renames them into place, the WAL last. A failure before that leaves the
+// directory unchanged.
+func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ member.ClusterID, err error) {
+	defer func() { err = datadir.Explain(err) }()
+	as, err := o.restoreIdentity(ctx)
+	if err != nil {
+		return 0, 0, err
+	}
+	b := &build{paths: o.Paths(), wal: o.Log, as: as}
+	err = b.begin()
+	if err == nil {
+		err = b.make(ctx, from)
+	}
+	if err == nil && from.Staged != nil {
+		err = from.Staged(filepath.Base(b.paths.Member) + datadir.StageSuffix)
+	}
+	if err == nil {
+		err = b.moveIntoPlace()
+	}
+	if err := b.end(err); err != nil {
+		return 0, 0, fmt.Errorf("restore: %w", err)
+	}
+	return as.self, as.cluster, nil
+}
+
+// MayCreate returns the error with which CreateFrom would reject the options. It lets a caller fail
+// before it downloads the data.
+func MayCreate(ctx context.Context, o Options) error {
+	_, err := o.restoreIdentity(ctx)
+	if err == nil {
+		err = o.Paths().Writable()
+	}
+	return datadir.Explain(err)
+}
+
+// CheckIDsUnused returns an error if another initial member still runs the cluster of an earlier
+// restore. Such a cluster has the same IDs that these options would assign, and this member has run
+// in it. That cluster would accept the restored member and overwrite its data. The restore cannot
+// switch to other IDs instead: hosts that are restored later would not see the same members
+// running, so they would not make the same choice.
+func CheckIDsUnused(ctx context.Context, o Options) error {
+	o.complete()
+	as, err := candidate{&o}.initialIdentity(o.Cluster, o.Token)
+	if err != nil {
+		return err
+	}
+	return o.survey().queryAll(ctx, o.Cluster, func(url string, r member.Report) error {
+		if self, _ := r.Member(as.self); r.Cluster != as.cluster || !self.HasRun() {
+			return nil
+		}
+		return fmt.Errorf("nothing has been changed: %s still runs cluster %s, which has the IDs that this restore would assign and would undo it; "+
+			"stop the members on all hosts first, or pass a new --initial-cluster-token on every host, or use 'kvd cluster recover --from'", url, r.Cluster)
+	})
+}
+
+// SetAsideWithPeers reports whether data that was set aside in the data directory belongs to a
+// cluster of several members, one of which has the given ID. It skips data that it cannot read.
+func (p Paths) SetAsideWithPeers(id member.ID) bool {
+	dirs, _ := vfs.Glob(filepath.Join(p.Data, AsidePrefix+"*"))
+	return slices.ContainsFunc(dirs, func(dir string) bool {
+		if was, err := wal.IdentityOf(filepath.Join(dir, "wal")); err == nil && member.ID(was.Member) != id {
+			return false // This avoids reading the database.
+		}
+		all, _ := lastMembers(filepath.Join(dir, "snap", "db"))
+		return len(all) > 1 && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id })
+	})
+}
+
+// restoreIdentity fills in and validates the options, and returns the identity of the member to restore.
+func (o *Options) restoreIdentity(ctx context.Context) (*identity, error) {
+	o.complete()
+	as, err := candidate{o}.checkInitialCluster(ctx, o.Cluster)
+	if err != nil {
+		return nil, err
+	}
+	if err := datadir.CheckRelative(o.DataDir, o.WALDir); err != nil {
+		return nil, err
+	}
+	if err := o.resolvePaths(); err != nil {
+		return nil, err
+	}
+	return as, o.Paths().checkEmpty(o.KeepOtherFiles)
+}
+
+// build is a restore in progress.
+type build struct {
+	paths  Paths // the final paths
+	wal    wal.Options
+	as     *identity
+	member *datadir.Stage // becomes the member directory
+	log    *datadir.Stage // becomes the WAL directory; nil if the WAL is in the member directory
+	// logInside is true if the WAL is staged inside an existing WAL directory, which is kept.
+	logInside bool
+}
+
+// begin creates the staging directories and locks them against concurrent restores.
+func (b *build) begin() error {
+	owner, err := datadir.OwnerOf(b.paths.Data)
+	if err != nil {
+		return err
+	}
+	b.member, err = datadir.NewStage(b.paths.Member+datadir.StageSuffix, owner)
+	if err != nil || !b.paths.logApart() {
+		return err
+	}
+	b.logInside = b.paths.logStays()
+	b.log, err = datadir.NewStage(b.paths.logStage(), owner)
+	return err
+}
+
+// make builds the database and then the WAL.
+func (b *build) make(ctx context.Context, from Source) error {
+	snap := b.member.Path("snap")
+	if err := os.Mkdir(snap, datadir.Mode); err != nil {
+		return b.member.Explain(err)
+	}
+	rows := cmp.Or(from.Rows, &store.Batch{})
+	book, err := member.Load(emptyStore{})
+	if err != nil {
+		return err
+	}
+	for _, cc := range b.as.changes {
+		c, err := member.ParseChange(cc)
+		if err != nil {
+			return err
+		}
+		book.Apply(c, rows)
+	}
+	for _, id := range from.Former {
+		book.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
+	}
+	last := uint64(len(b.as.changes))
+	err = from.Database.CopyInto(ctx, filepath.Join(snap, "db"), store.CopyOptions{
+		SkipRows: []store.Bucket{store.Members, store.MembersRemoved},
+		Rows:     rows, ConsistentIndex: store.ConsistentIndex{Index: last, Term: 1}, Visit: from.Visit,
+	})
+	if err != nil {
+		return b.member.Explain(err)
+	}
+	if b.log == nil {
+		return b.member.Explain(b.makeLog(b.member.Path("wal"), snap, last, book))
+	}
+	err = b.makeLog(b.log.Path("wal"), snap, last, book)
+	if err == nil {
+		err = b.log.Flatten("wal")
+	}
+	return b.member.Explain(b.log.Explain(err))
+}
+
+// makeLog writes a WAL that contains the bootstrap entries, and a snapshot record showing that the
+// database has applied them.
+func (b *build) makeLog(dir, snap string, last uint64, book *member.Members) (err error) {
+	log, err := wal.Create(dir, wal.Identity{Member: uint64(b.as.self), Cluster: uint64(b.as.cluster)}, b.wal)
+	if err != nil {
+		return fmt.Errorf("create the WAL: %w", err)
+	}
+	defer func() { err = errors.Join(err, log.Close()) }()
+	m := &Member{Log: log}
+	// Record a vote for this term, as etcd's restore does.
+	if err := m.begin(b.as, b.as.changes[0].GetNodeId()); err != nil {
+		return err
+	}
+	conf := &raftpb.ConfState{Voters: book.ConfState().GetVoters()} // etcd's restore also writes only the voters
+	err = wal.WriteSnap(snap, &raftpb.Snapshot{
+		Data:     book.Tree(),
+		Metadata: &raftpb.SnapshotMetadata{Index: new(last), Term: new(uint64(1)), ConfState: conf},
+	})
+	if err != nil {
+		return err
+	}
+	return log.MarkSnapshot(wal.Snapshot{Index: last, Term: 1, ConfState: conf})
+}
+
+// moveIntoPlace renames the staging directories. The WAL goes last, because its presence is what
+// marks the member as initialized.
+func (b *build) moveIntoPlace() error {
+	name := filepath.Base(b.paths.Member)
+	err := b.member.Chown()
+	if err == nil && b.log != nil {
+		err = b.log.Chown()
+	}
+	if err != nil {
+		return err
+	}
+	if err := b.member.Rename(name); err != nil || b.log == nil {
+		return err
+	}
+	if b.logInside {
+		err = b.log.MoveUp()
+	} else {
+		err = b.log.Rename(filepath.Base(b.paths.Log))
+	}
+	if err != nil {
+		return errors.Join(err, b.member.Rename(name+datadir.StageSuffix))
+	}
+	return nil
+}
+
+// end releases the staging directories, and removes them if the restore failed.
+func (b *build) end(failed error) error {
+	for _, s := range []*datadir.Stage{b.log, b.member} { // b.log may be inside a directory created for b.member
+		switch {
+		case s == nil:
+		case failed != nil:
+			failed = errors.Join(failed, s.Remove())
+		default:
+			s.Close()
+		}
+	}
+	return failed
+}
+
+// emptyStore is a store without rows.
+type emptyStore struct{}
+
+func (emptyStore) Value(store.Bucket, []byte) []byte                               { return nil }
+func (emptyStore) Scan(store.Bucket, []byte, []byte, func(key, value []byte) bool) {}
+func (emptyStore) ConsistentIndex() store.ConsistentIndex                          { return store.ConsistentIndex{} }
+func (emptyStore) Close() error                                                    { return nil }

@@ -1,0 +1,272 @@
+package bootstrap
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
+)
+
+// fallbackPeerURL is the peer URL that etcd assigns to a member that does not know its own.
+const fallbackPeerURL = "http://localhost:2380"
+
+// forceNew makes this member the only member of its cluster. It commits the whole WAL, because the
+// commit index lags behind the writes that were acknowledged. It then appends committed entries
+// that remove the other members. It fails if the others have quorum, unless mayBeCopy is set and
+// this process runs on a copy of a member's data.
+func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error {
+	hard, _, err := m.Log.InitialState()
+	if err != nil {
+		return err
+	}
+	at, err := m.consistentIndex()
+	if err != nil {
+		return err
+	}
+	last, err := m.Log.LastIndex()
+	if err != nil {
+		return err
+	}
+	// The commit index is not synced with every entry, but an applied entry is always committed.
+	commit := min(max(hard.GetCommit(), at.Index), last)
+	members, err := readMembers(m.Store)
+	if err != nil {
+		return err
+	}
+	votes, tail, err := m.finalConfiguration(o, members, commit, last)
+	if err != nil {
+		return err
+	}
+	changes := m.changesToBeAlone(votes)
+	log := o.Logger.With("cluster-id", m.Cluster.String(), "local-member-id", m.ID.String(), "wal-commit-index", hard.GetCommit())
+	if len(changes) == 0 && commit == last {
+		log.Info("forcing restart member", "commit-index", hard.GetCommit())
+		return nil
+	}
+	self, _ := members.Member(m.ID)
+	check := forceCheck{o, m.ID, m.Cluster}
+	hasOthers := len(members.Members()) > 1
+	isCopy := hasOthers && mayBeCopy && check.isCopy(ctx, self)
+	if hasOthers && !isCopy {
+		if err := cmp.Or(check.checkQuorumLost(ctx, members.Members()), ctx.Err()); err != nil {
+			return err
+		}
+	}
+	if isCopy { // A copy must never contact the members of its original.
+		err = m.paths.WriteRecovery(Recovery{})
+	} else {
+		others := slices.DeleteFunc(slices.Sorted(maps.Keys(votes)), func(id member.ID) bool { return id == m.ID })
+		err = m.paths.recordRecovery(m.Log, members, others)
+	}
+	if err != nil {
+		return fmt.Errorf("record the former members: %w", err)
+	}
+	if len(tail) > 0 {
+		if err := m.Log.Append(hard, tail, true); err != nil {
+			return fmt.Errorf("force a new cluster: %w", err)
+		}
+	}
+	term := max(hard.GetTerm(), 1) // the term is 0 if no member has contacted this one yet
+	if err := m.appendCommitted(changes, last, term, hard.GetVote()); err != nil {
+		return fmt.Errorf("force a new cluster: %w", err)
+	}
+	m.cutOff(members, votes)
+	log.Info("forcing restart member", "commit-index", last+uint64(len(changes)), "number-of-kept-uncommitted-entries", last-commit)
+	return nil
+}
+
+// recordRecovery adds members to the Recovery. It takes their URLs from the
+// database and from the WAL, which may be ahead of it.
+func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []member.ID) error {
+	urls := map[member.ID][]string{}
+	for _, other := range stored.Members() {
+		urls[other.ID] = other.PeerURLs
+	}
+	last, err := log.LastIndex()
+	if err != nil {
+		return err
+	}
+	err = eachEntry(log, last, func(e *raftpb.Entry) error {
+		if c := changeIn(e); len(c.Member.PeerURLs) > 0 {
+			urls[c.ID] = c.Member.PeerURLs
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	r, _ := p.ReadRecovery() // A damaged record must not prevent a recovery.
+	for _, id := range former {
+		r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return m.ID == id })
+		r.Former = append(r.Former, member.Member{ID: id, PeerURLs: urls[id]})
+	}
+	return p.WriteRecovery(Recovery{Former: r.Former, Seen: time.Now()})
+}
+
+// finalConfiguration returns the membership at the end of the WAL, as configuration does. An
+// uncommitted removal of this member would leave no member, so it is disregarded. In that case, the
+// caller must overwrite the end of the WAL with the entries in tail, in which an empty entry
+// replaces the removal.
+func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, last uint64) (votes map[member.ID]bool, tail []*raftpb.Entry, err error) {
+	start, err := m.startConfState(o)
+	if err != nil {
+		return nil, nil, err
+	}
+	votes, removed, err := configuration(m.Log, start, commit)
+	if err != nil {
+		return nil, nil, err
+	}
+	if removed[m.ID] || stored.Removed(m.ID) { // the state machine would reject adding it again
+		return nil, nil, fmt.Errorf("member %s was removed from its cluster, and force-new-cluster cannot reuse its ID; restore its database, as a snapshot, into an empty directory", m.ID)
+	}
+	err = eachEntry(m.Log, last, func(e *raftpb.Entry) error {
+		if e.GetIndex() <= commit {
+			return nil
+		}
+		switch c := changeIn(e); {
+		case c.Type == raftpb.ConfChangeRemoveNode && c.ID == m.ID:
+			tail = append(tail, &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: e.Term, Index: e.Index})
+			return nil
+		case len(tail) > 0:
+			tail = append(tail, e)
+		}
+		return applyConfChange(votes, removed, e)
+	})
+	return votes, tail, err
+}
+
+// changeIn returns the membership change in an entry, or the zero Change if it has no valid one.
+func changeIn(e *raftpb.Entry) member.Change {
+	var cc raftpb.ConfChange
+	if e.GetType() != raftpb.EntryConfChange || proto.Unmarshal(e.GetData(), &cc) != nil {
+		return member.Change{}
+	}
+	c, _ := member.ParseChange(&cc) // zero on error
+	return c
+}
+
+// cutOff records the other members, so that PeerView can hide them. It covers the members in the
+// database and the members that the WAL adds. It also removes them from the stored argument.
+func (m *Member) cutOff(stored *member.Members, votes map[member.ID]bool) {
+	m.forcedOut = slices.Collect(maps.Keys(votes))
+	for _, other := range slices.Clone(stored.Members()) {
+		if other.ID != m.ID {
+			m.forcedOut = append(m.forcedOut, other.ID)
+			stored.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: other.ID}, &store.Batch{})
+		}
+	}
+	m.forcedOut = slices.DeleteFunc(m.forcedOut, func(id member.ID) bool { return id == m.ID })
+	m.forcedView = stored.View()
+}
+
+// startConfState returns the Raft configuration at the start of the WAL. etcd 3.4 writes it only to
+// the .snap file.
+func (m *Member) startConfState(o *Options) (*raftpb.ConfState, error) {
+	start := m.Log.Start()
+	if start.Index == 0 || len(start.ConfState.GetVoters()) > 0 {
+		return start.ConfState, nil
+	}
+	snapshot, err := wal.ReadSnap(o.Paths().Snap, start)
+	if err != nil {
+		return nil, fmt.Errorf("read the members at the start of the WAL: %w", err)
+	}
+	return snapshot.GetMetadata().GetConfState(), nil
+}
+
+// configuration returns the membership as of the entry at commit, given the configuration at the
+// start of the WAL. votes maps each member to whether it is a voter, and removed holds the members
+// that the WAL's entries removed.
+func configuration(log *wal.Log, start *raftpb.ConfState, commit uint64) (votes, removed map[member.ID]bool, err error) {
+	votes, removed = map[member.ID]bool{}, map[member.ID]bool{}
+	for _, id := range start.GetVoters() {
+		votes[member.ID(id)] = true
+	}
+	for _, id := range start.GetLearners() {
+		votes[member.ID(id)] = false
+	}
+	err = eachEntry(log, commit, func(e *raftpb.Entry) error { return applyConfChange(votes, removed, e) })
+	return votes, removed, err
+}
+
+// eachEntry calls visit for the WAL's entries up to index last, and stops at the first error.
+func eachEntry(log *wal.Log, last uint64, visit func(*raftpb.Entry) error) error {
+	first, err := log.FirstIndex()
+	if err != nil {
+		return err
+	}
+	for first <= last {
+		const atOnce = 1 << 20
+		entries, err := log.Entries(first, last+1, atOnce)
+		if err != nil {
+			return fmt.Errorf("read the WAL from entry %d: %w", first, err)
+		}
+		for _, e := range entries {
+			if err := visit(e); err != nil {
+				return err
+			}
+		}
+		first += uint64(len(entries))
+	}
+	return nil
+}
+
+// applyConfChange applies an entry to votes and removed if it is a membership change.
+func applyConfChange(votes, removed map[member.ID]bool, e *raftpb.Entry) error {
+	if e.GetType() != raftpb.EntryConfChange {
+		return nil
+	}
+	var c raftpb.ConfChange
+	if err := proto.Unmarshal(e.GetData(), &c); err != nil {
+		return fmt.Errorf("WAL entry %d: %w", e.GetIndex(), err)
+	}
+	switch id := member.ID(c.GetNodeId()); c.GetType() {
+	case raftpb.ConfChangeAddNode:
+		votes[id] = true
+	case raftpb.ConfChangeAddLearnerNode:
+		votes[id] = false
+	case raftpb.ConfChangeRemoveNode:
+		if votes[id] && voters(votes) == 1 { // the state machine rejects removing the last voter
+			return nil
+		}
+		delete(votes, id)
+		removed[id] = true
+	}
+	return nil
+}
+
+func voters(votes map[member.ID]bool) (n int) {
+	for _, vote := range votes {
+		if vote {
+			n++
+		}
+	}
+	return n
+}
+
+// changesToBeAlone returns the changes that make this member the only one. Its own addition or
+// promotion comes first, because the cluster must always have a voter.
+func (m *Member) changesToBeAlone(votes map[member.ID]bool) []*raftpb.ConfChange {
+	var changes []*raftpb.ConfChange
+	switch voting, known := votes[m.ID]; {
+	case !known:
+		self := member.Member{ID: m.ID, PeerURLs: []string{fallbackPeerURL}}
+		changes = append(changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: self}.Entry(0))
+	case !voting: // etcd would remove the last voter and panic
+		changes = append(changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Promote: true}.Entry(0))
+	}
+	for _, id := range slices.Sorted(maps.Keys(votes)) {
+		if id != m.ID {
+			changes = append(changes, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}.Entry(0))
+		}
+	}
+	return changes
+}

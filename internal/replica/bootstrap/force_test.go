@@ -1,0 +1,227 @@
+package bootstrap
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/wal"
+	"kvd/internal/testkit"
+)
+
+// change appends a membership change to the WAL of a closed member, and sets the commit index to
+// commit.
+func change(t *testing.T, o Options, c member.Change, commit uint64) {
+	t.Helper()
+	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+	last := testkit.Value(l.LastIndex())(t)
+	data := testkit.Value(proto.Marshal(c.Entry(77)))(t)
+	testkit.Must(t, l.Append(&raftpb.HardState{Term: new(uint64(3)), Vote: new(uint64(9)), Commit: &commit},
+		[]*raftpb.Entry{{Index: new(last + 1), Term: new(uint64(3)), Type: raftpb.EntryConfChange.Enum(), Data: data}}, true))
+	testkit.Must(t, l.Close())
+}
+
+// texts formats changes as "+id" for an addition, "-id" for a removal and "^id" for a promotion.
+func texts(all []member.Change) string {
+	var out []string
+	for _, c := range all {
+		sign := "+"
+		switch {
+		case c.Promote:
+			sign = "^"
+		case c.Type == raftpb.ConfChangeRemoveNode:
+			sign = "-"
+		}
+		out = append(out, sign+c.ID.String())
+	}
+	return strings.Join(out, " ")
+}
+
+func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
+	const (
+		self = "6f6027b3564e89d8"
+		m3   = "7689fd9fc688eed3"
+		m2   = "c3729c1717902760"
+		all  = "+" + self + " +" + m3 + " +" + m2
+	)
+	add := func(id member.ID) member.Change {
+		return member.Change{Type: raftpb.ConfChangeAddNode, ID: id, Member: member.Member{PeerURLs: []string{"http://127.0.0.1:7"}}}
+	}
+	learn := func(id member.ID) member.Change {
+		c := add(id)
+		c.Type, c.Member.Learner = raftpb.ConfChangeAddLearnerNode, true
+		return c
+	}
+	remove := func(id member.ID) member.Change { return member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id} }
+	ours := testkit.Value(member.ParseID(self))(t)
+	third := testkit.Value(member.ParseID(m3))(t)
+	second := testkit.Value(member.ParseID(m2))(t)
+	snapshot := func(conf *raftpb.ConfState) func(t *testing.T, o Options) {
+		return func(t *testing.T, o Options) {
+			f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+			testkit.Must(t, errors.Join(f.Commit(store.ConsistentIndex{Index: 3, Term: 1}), f.Close()))
+			l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+			testkit.Must(t, errors.Join(l.MarkSnapshot(wal.Snapshot{Index: 3, Term: 1, ConfState: conf}), l.Close()))
+		}
+	}
+	for _, c := range []struct {
+		name   string
+		make   func(t *testing.T, o Options)
+		want   string // all changes in the WAL
+		term   uint64 // the term of the last change
+		commit uint64
+	}{
+		{"three members", func(*testing.T, Options) {}, all + " -" + m3 + " -" + m2, 1, 5},
+		{"one more, and one less", func(t *testing.T, o Options) {
+			change(t, o, remove(third), 4)
+			change(t, o, add(0x44), 5)
+		}, all + " -" + m3 + " +44 -44 -" + m2, 3, 7},
+		{"a learner", func(t *testing.T, o Options) { change(t, o, learn(0x44), 4) }, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
+		{"an addition that is not committed", func(t *testing.T, o Options) { change(t, o, add(0x44), 3) }, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
+		{"its own removal, which is not committed", func(t *testing.T, o Options) {
+			change(t, o, remove(ours), 3)
+			change(t, o, add(0x44), 3)
+		}, all + " +44 -44 -" + m3 + " -" + m2, 3, 8},
+		{"an addition that is applied", func(t *testing.T, o Options) {
+			change(t, o, add(0x44), 3)
+			f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+			testkit.Must(t, errors.Join(f.Commit(store.ConsistentIndex{Index: 4, Term: 3}), f.Close()))
+		}, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
+		{"a snapshot of the log", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(ours), uint64(third)}, Learners: []uint64{0x55}}), "-55 -" + m3, 1, 5},
+		{"this member is not there", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(third), uint64(second)}}), "+" + self + " -" + m3 + " -" + m2, 1, 6},
+		{"this member does not vote", func(t *testing.T, o Options) { change(t, o, learn(ours), 4) }, all + " +" + self + " ^" + self + " -" + m3 + " -" + m2, 3, 7},
+		{"its removal as the last voter, which is refused", func(t *testing.T, o Options) {
+			change(t, o, remove(third), 4)
+			change(t, o, remove(second), 5)
+			change(t, o, remove(ours), 6)
+		}, all + " -" + m3 + " -" + m2 + " -" + self, 3, 6},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			o := initialMember(t.TempDir(), "m1")
+			live(t, o, 0, 0)
+			c.make(t, o)
+			o.ForceNew = true
+			var before string
+			for i := range 2 { // The option may remain set.
+				m := testkit.Value(Open(t.Context(), o))(t)
+				if got := texts(changes(t, m)); got != c.want {
+					t.Errorf("the log changes %s\nwant            %s", got, c.want)
+				}
+				hard, _, err := m.Log.InitialState()
+				testkit.Must(t, err)
+				last := testkit.Value(m.Log.LastIndex())(t)
+				term := testkit.Value(m.Log.Term(last))(t)
+				if hard.GetCommit() != c.commit || last != c.commit || term != c.term || hard.GetTerm() != c.term {
+					t.Errorf("hard state %v, the log ends at %d of term %d; want %d of term %d", hard, last, term, c.commit, c.term)
+				}
+				if m.ID != ours || m.Cluster.String() != "aa3e9fbe54ec35b6" || m.New {
+					t.Errorf("member %s of cluster %s, new %v", m.ID, m.Cluster, m.New)
+				}
+				testkit.Must(t, m.Close())
+				after := fmt.Sprint(contents(t, o.Paths().Log))
+				if i > 0 && after != before {
+					t.Error("the second start has changed the log")
+				}
+				before = after
+			}
+		})
+	}
+}
+
+// In a single-member cluster, an entry is committed as soon as it is written, even if the hard
+// state does not record that.
+func TestAMemberAloneKeepsItsLog(t *testing.T) {
+	o := alone(t.TempDir())
+	live(t, o, 0, 0)
+	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+	testkit.Must(t, errors.Join(l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64), Commit: new(uint64(1))},
+		[]*raftpb.Entry{{Index: new(uint64(2)), Term: new(uint64(2)), Type: raftpb.EntryNormal.Enum()}}, true), l.Close()))
+	o.ForceNew = true
+	m := testkit.Value(Open(t.Context(), o))(t)
+	defer m.Close()
+	if last, err := m.Log.LastIndex(); last != 2 || err != nil {
+		t.Errorf("the log ends at %d, %v", last, err)
+	}
+}
+
+func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
+	o := alone(t.TempDir())
+	live(t, o, 2, 2)
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
+	put(t, o, store.MembersRemoved, m.ID.String(), "removed")
+	o.ForceNew = true
+	refused(t, o, nil, "member "+m.ID.String()+" was removed from its cluster", "force-new-cluster", "restore its database")
+
+	o = initialMember(t.TempDir(), "m1")
+	live(t, o, 0, 0)
+	id := testkit.Value(wal.IdentityOf(o.Paths().Log))(t)
+	// The member was killed before it applied the removal.
+	change(t, o, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: member.ID(id.Member)}, 4)
+	o.ForceNew = true
+	refused(t, o, nil, "was removed from its cluster")
+}
+
+// If force-new-cluster stays set, it must not remove members that were added later.
+func TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff(t *testing.T) {
+	added := member.Change{Type: raftpb.ConfChangeAddNode, ID: 0x44, Member: member.Member{PeerURLs: []string{"http://127.0.0.1:7"}}}
+	for name, forceFirst := range map[string]bool{"a first start": true, "a later one": false} {
+		o := alone(t.TempDir())
+		o.ForceNew = forceFirst
+		live(t, o, 0, 0)
+		o.ForceNew = true
+		live(t, o, 0, 0)
+		change(t, o, added, 2)
+		for _, step := range []struct {
+			force bool
+			want  string
+		}{{true, " +44"}, {true, " +44"}, {false, " +44"}, {true, " +44 -44"}} {
+			var log testkit.Log
+			o.ForceNew, o.Logger = step.force, log.Logger()
+			m := testkit.Value(Open(t.Context(), o))(t)
+			if got, want := texts(changes(t, m)), "+"+m.ID.String()+step.want; got != want {
+				t.Errorf("%s, then with the option %v: the log changes %s, want %s", name, step.force, got, want)
+			}
+			testkit.Must(t, m.Close())
+			if without := step.force && step.want == " +44"; strings.Contains(log.String(), "remove it from the configuration") != without {
+				t.Errorf("%s, then with the option %v: the log says %s", name, step.force, &log)
+			}
+		}
+	}
+}
+
+// etcd creates a cluster without members in this case.
+func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
+	o := joiner(t.TempDir(), running())
+	m, err := Open(t.Context(), o)
+	testkit.Must(t, err)
+	testkit.Must(t, m.Close())
+	o.ForceNew, o.Peers = true, nil
+	m, err = Open(t.Context(), o)
+	testkit.Must(t, err)
+	defer m.Close()
+	all := changes(t, m)
+	if texts(all) != "+33" || all[0].Member.PeerURLs[0] != fallbackPeerURL {
+		t.Errorf("%v", all)
+	}
+	if e := entries(t, m); e[0].GetTerm() != 1 || e[0].GetIndex() != 1 {
+		t.Errorf("%v", e)
+	}
+}
+
+// etcd behaves the same way.
+func TestForceNewClusterOfAnEmptyDirectoryIsAFirstStart(t *testing.T) {
+	o := alone(t.TempDir())
+	o.ForceNew = true
+	m := testkit.Value(Open(t.Context(), o))(t)
+	defer m.Close()
+	if got := texts(changes(t, m)); !m.New || got != "+"+m.ID.String() {
+		t.Errorf("new %v, changes %s", m.New, got)
+	}
+}

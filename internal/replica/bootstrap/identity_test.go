@@ -1,0 +1,248 @@
+package bootstrap
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/testkit"
+)
+
+// fakePeers simulates other members, identified by peer URL. Connections to any other URL are
+// refused.
+type fakePeers struct {
+	mu    sync.Mutex
+	asked []string // the requests and their URLs, in order
+
+	cluster   member.ClusterID
+	history   member.History
+	token     member.ID
+	members   map[string][]member.Member
+	versions  map[string]string // cluster versions
+	servers   map[string]string // the default is 3.7.5
+	downgrade map[string]bool
+	silent    map[string]bool // These accept a request and never respond.
+}
+
+var errRefused = errors.New("connection refused")
+
+func (n *fakePeers) recordCall(ctx context.Context, what, url string) error {
+	n.mu.Lock()
+	n.asked = append(n.asked, what+" "+url)
+	silent := n.silent[url]
+	n.mu.Unlock()
+	if silent {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	return nil
+}
+
+func (n *fakePeers) Report(ctx context.Context, url string) (member.Report, error) {
+	if err := n.recordCall(ctx, "members", url); err != nil {
+		return member.Report{}, err
+	}
+	all, ok := n.members[url]
+	if !ok {
+		return member.Report{}, errRefused
+	}
+	return member.Report{Cluster: n.cluster, Members: all, History: n.history, Token: n.token}, nil
+}
+
+func (n *fakePeers) Versions(ctx context.Context, url string) (peer.Versions, error) {
+	if err := n.recordCall(ctx, "version", url); err != nil {
+		return peer.Versions{}, err
+	}
+	text, ok := n.versions[url]
+	if !ok {
+		return peer.Versions{}, errRefused
+	}
+	return peer.Versions{Server: cmp.Or(n.servers[url], "3.7.5"), Cluster: text}, nil
+}
+
+func (n *fakePeers) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
+	if err := n.recordCall(ctx, "downgrade", url); err != nil {
+		return false, err
+	}
+	on, ok := n.downgrade[url]
+	if !ok {
+		return false, errRefused
+	}
+	return on, nil
+}
+
+const trio = "m1=http://127.0.0.1:31191,m2=http://127.0.0.1:31192,m3=http://127.0.0.1:31193"
+
+// initialMember returns the options of one of a cluster's three initial members.
+func initialMember(dir, name string) Options {
+	o := alone(dir)
+	o.Name, o.Token, o.Cluster = name, "tok1", seed(trio)
+	for _, s := range o.Cluster {
+		if s.Name == name {
+			o.Advertised = s.PeerURLs
+		}
+	}
+	return o
+}
+
+// changes returns the membership changes in a member's WAL.
+func changes(t *testing.T, m *Member) (all []member.Change) {
+	t.Helper()
+	for _, e := range entries(t, m) {
+		if e.GetType() != raftpb.EntryConfChange {
+			continue
+		}
+		var cc raftpb.ConfChange
+		testkit.Must(t, proto.Unmarshal(e.GetData(), &cc))
+		c := testkit.Value(member.ParseChange(&cc))(t)
+		all = append(all, c)
+	}
+	return all
+}
+
+func entries(t *testing.T, m *Member) []*raftpb.Entry {
+	t.Helper()
+	first := testkit.Value(m.Log.FirstIndex())(t)
+	last := testkit.Value(m.Log.LastIndex())(t)
+	if first > last {
+		return nil
+	}
+	all := testkit.Value(m.Log.Entries(first, last+1, 1<<20))(t)
+	return all
+}
+
+// The expected IDs are those that etcd 3.7.5 assigned to these members.
+func TestFoundersBeginWithTheSameLog(t *testing.T) {
+	ids := map[string]string{"m1": "6f6027b3564e89d8", "m2": "c3729c1717902760", "m3": "7689fd9fc688eed3"}
+	var first string
+	for name, id := range ids {
+		o := initialMember(t.TempDir(), name)
+		o.Peers = &fakePeers{}
+		m := testkit.Value(Open(t.Context(), o))(t)
+		if m.ID.String() != id || m.Cluster.String() != "aa3e9fbe54ec35b6" || !m.New || len(m.Remotes) > 0 {
+			t.Errorf("%s: member %s of cluster %s, new %v, remotes %v", name, m.ID, m.Cluster, m.New, m.Remotes)
+		}
+		hard, _, err := m.Log.InitialState()
+		testkit.Must(t, err)
+		if hard.GetTerm() != 1 || hard.GetCommit() != 3 || hard.GetVote() != 0 {
+			t.Errorf("%s: hard state %v", name, hard)
+		}
+		text := testkit.Value(json.Marshal(changes(t, m)))(t)
+		if first == "" {
+			first = string(text)
+		}
+		if string(text) != first {
+			t.Errorf("%s begins with\n%s, another with\n%s", name, text, first)
+		}
+		var order []string
+		for _, c := range changes(t, m) {
+			order = append(order, c.ID.String()+" "+c.Member.Name)
+		}
+		if got := strings.Join(order, ", "); got != "6f6027b3564e89d8 m1, 7689fd9fc688eed3 m3, c3729c1717902760 m2" {
+			t.Errorf("%s adds %s", name, got)
+		}
+		testkit.Must(t, m.Close())
+	}
+}
+
+func TestAMemberIsNotBegunTwice(t *testing.T) {
+	self := member.NewID([]string{"http://127.0.0.1:31191"}, "tok1")
+	for _, c := range []struct {
+		name    string
+		member  member.Member
+		refused bool
+	}{
+		{"it has run", member.Member{ID: self, Name: "m1", ClientURLs: []string{"http://127.0.0.1:1"}}, true},
+		{"it has not run yet", member.Member{ID: self, Name: "m1"}, false},
+		{"another has run", member.Member{ID: self + 1, Name: "m2", ClientURLs: []string{"http://127.0.0.1:1"}}, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			o := initialMember(filepath.Join(t.TempDir(), "data"), "m1")
+			n := &fakePeers{
+				members: map[string][]member.Member{"http://127.0.0.1:31193": {c.member}},
+				silent:  map[string]bool{"http://127.0.0.1:31192": true},
+			}
+			o.Peers = n
+			synctest.Test(t, func(t *testing.T) {
+				o.complete()
+				began := time.Now()
+				_, err := (candidate{&o}).find(t.Context())
+				if c.refused != errors.Is(err, ErrCluster) || c.refused && !strings.Contains(err.Error(), "member 6f6027b3564e89d8 has already been bootstrapped") {
+					t.Error(err)
+				}
+				if c.refused {
+					testkit.Contains(t, err.Error(), "kvd member rejoin")
+				}
+				if took := time.Since(began); took > probeTimeout {
+					t.Errorf("it took %v", took)
+				}
+			})
+			for _, question := range n.asked {
+				if strings.HasSuffix(question, ":31191") {
+					t.Errorf("it asked itself: %s", question)
+				}
+			}
+			if !c.refused {
+				return
+			}
+			if _, err := Open(t.Context(), o); !errors.Is(err, ErrCluster) {
+				t.Error(err)
+			}
+			if _, err := os.Stat(o.DataDir); !errors.Is(err, os.ErrNotExist) {
+				t.Errorf("something was written: %v", err)
+			}
+		})
+	}
+}
+
+func TestSeedsWithoutAnIDOfTheirOwnAreRefused(t *testing.T) {
+	o := alone(t.TempDir())
+	// etcd hashes the URLs without a separator.
+	o.Cluster = []Seed{{"n1", []string{peerURL}}, {"n2", []string{"http://a:1", "http://b:1"}}, {"n3", []string{"http://a:1http://b:1"}}}
+	o.complete()
+	if _, err := (candidate{&o}).find(t.Context()); !errors.Is(err, ErrCluster) || !strings.Contains(err.Error(), "member exists with identical ID") {
+		t.Error(err)
+	}
+}
+
+func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
+	for version, ok := range map[string]bool{"3.6.0": true, "3.7.0": true, "3.8.0": false, "4.0.0": false} {
+		t.Run(version, func(t *testing.T) {
+			o := alone(t.TempDir())
+			live(t, o, 2, 2)
+			put(t, o, "cluster", "clusterVersion", version)
+			if !ok {
+				refused(t, o, ErrVersion, "the cluster version is "+version, "start the version that ran here before")
+				return
+			}
+			m := testkit.Value(Open(t.Context(), o))(t)
+			testkit.Must(t, m.Close())
+		})
+	}
+}
+
+func TestMoreLearnersThanAllowedAreRefused(t *testing.T) {
+	o := alone(t.TempDir())
+	o.Machine.MaxLearners = -1 // no learners
+	live(t, o, 2, 0)           // The bootstrap entry is not applied yet.
+	put(t, o, "members", "1234", `{"id":4660,"peerURLs":["http://127.0.0.1:9"],"isLearner":true}`)
+	refused(t, o, member.ErrTooManyLearners, "there are 1", "max-learners is 0")
+	o.Machine.MaxLearners = 0 // the default, 1
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
+	put(t, o, "members", "1235", `{"id":4661,"peerURLs":["http://127.0.0.1:8"],"isLearner":true}`)
+	refused(t, o, member.ErrTooManyLearners, "there are 2", "max-learners is 1")
+}

@@ -1,0 +1,231 @@
+package bootstrap
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/state/member"
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/vfs"
+	"kvd/internal/storage/wal"
+)
+
+const (
+	// AsideMark marks a directory that was set aside. Its name ends with the mark and a timestamp.
+	AsideMark = ".bad-"
+	// AsidePrefix is the name prefix of member directories that were set aside.
+	AsidePrefix = "member" + AsideMark
+)
+
+// OldMember is the on-disk state of a member that is being replaced: its directories, which stay
+// locked until Release, and whatever can still be read from them.
+type OldMember struct {
+	ID      member.ID        // 0 if unreadable
+	Cluster member.ClusterID // valid if ID is
+	Members []member.Member  // the last membership in the database
+	Faults  []error          // errors from reading the fields above
+	Paths   []string         // its directories; empty if none remain
+	log     string           // path of the WAL, which may not exist
+	member  string           // path of the member directory, which may not exist
+	locks   []*os.File
+}
+
+// Inspect reads the member in the data directory without modifying it, and locks out other
+// processes until Release. If the directory is in use, the error wraps datadir.ErrHeld and names
+// the process.
+func Inspect(o Options) (_ *OldMember, err error) {
+	o.complete()
+	if err := o.resolvePaths(); err != nil {
+		return nil, err
+	}
+	kind, err := datadir.Identify(o.DataDir)
+	if err != nil {
+		return nil, err
+	}
+	if kind == datadir.Proxy {
+		return nil, fmt.Errorf("%s contains the state of a proxy: %w", o.DataDir, ErrNotAMember)
+	}
+	r := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
+	defer func() {
+		if err != nil {
+			r.Release()
+		}
+	}()
+	for _, path := range []string{r.log, r.member} { // the WAL identifies the member, so it is moved first
+		_, err := os.Stat(path)
+		switch {
+		case errors.Is(err, os.ErrNotExist) || path == o.Paths().usualLog() && !datadir.IsMountPoint(path):
+		case err != nil:
+			return nil, fmt.Errorf("look for the member: %w", err)
+		case r.isEmpty(path):
+		default:
+			r.Paths = append(r.Paths, path)
+		}
+	}
+	if err := r.lockShared(filepath.Join(o.Paths().Own, "lock"), o.Paths().Database); err != nil {
+		return nil, err
+	}
+	if id, err := wal.IdentityOf(o.Paths().Log); err == nil {
+		r.ID, r.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+	} else if len(r.Paths) > 0 {
+		r.Faults = append(r.Faults, fmt.Errorf("read the member ID from the WAL: %w", err))
+	}
+	r.Members, err = lastMembers(o.Paths().Database)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		r.Faults = append(r.Faults, fmt.Errorf("read the membership: %w", err))
+	}
+	return r, nil
+}
+
+// lockShared takes the locks that a running member holds: kvd's lock file and the database lock,
+// which etcd also uses. It creates no files.
+func (r *OldMember) lockShared(paths ...string) error {
+	for _, path := range paths {
+		file, err := os.Open(path)
+		if errors.Is(err, os.ErrNotExist) {
+			continue
+		}
+		if err != nil {
+			return fmt.Errorf("lock the data directory: %w", err)
+		}
+		r.locks = append(r.locks, file)
+		// Use a shared lock so that the database can still be opened for reading.
+		if err := unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB); err != nil {
+			if !errors.Is(err, unix.EWOULDBLOCK) {
+				return fmt.Errorf("lock the data directory %s: %w", path, err)
+			}
+			return fmt.Errorf("%w: %s holds %s; stop it first", datadir.ErrHeld, datadir.HolderOf(path), path)
+		}
+	}
+	return nil
+}
+
+// lastMembers reads the membership from a database that may be corrupt.
+func lastMembers(path string) (members []member.Member, err error) {
+	if _, err := os.Stat(path); err != nil {
+		return nil, err
+	}
+	file, err := store.Open(path, store.Options{ReadOnly: true})
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	book, err := readMembers(file)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Clone(book.View().Members()), nil
+}
+
+// Release unlocks the directories.
+func (r *OldMember) Release() {
+	for _, file := range r.locks {
+		file.Close() // it was only read
+	}
+	r.locks = nil
+}
+
+// Aside returns the path to which SetAside moves a directory. Some directories, such as mount
+// points, must stay in place to keep the new member on the same disk. Their contents move to a
+// subdirectory instead.
+func (r *OldMember) Aside(path, suffix string) string {
+	if r.stays(path) {
+		return filepath.Join(path, filepath.Base(path)+suffix)
+	}
+	return path + suffix
+}
+
+// AsideDate returns the timestamp for the names of data that is moved aside. It is the first
+// second, starting at now, that no earlier run has used.
+func (r *OldMember) AsideDate(now time.Time, dataDir string) string {
+	for ; ; now = now.Add(time.Second) {
+		date := now.UTC().Format("20060102T150405Z")
+		// If this fails, the rename reports the cause.
+		used, _ := vfs.Glob(filepath.Join(dataDir, AsidePrefix+date+"*"))
+		if len(used) == 0 && !slices.ContainsFunc(r.Paths, func(path string) bool {
+			_, err := os.Lstat(r.Aside(path, AsideMark+date))
+			return err == nil
+		}) {
+			return date
+		}
+	}
+}
+
+// MaySetAside returns the error with which SetAside would fail. Call it before removing the member
+// from its cluster.
+func (r *OldMember) MaySetAside() error {
+	for _, path := range r.Paths {
+		if err := datadir.CheckWritable(filepath.Dir(r.Aside(path, ""))); err != nil {
+			return datadir.Explain(err)
+		}
+	}
+	return nil
+}
+
+// SetAside renames each directory by appending suffix. It is safe to retry after a failure.
+func (r *OldMember) SetAside(suffix string) (aside []string, err error) {
+	for _, path := range r.Paths {
+		to := r.Aside(path, suffix)
+		switch {
+		case r.stays(path):
+			err = moveInto(path, to)
+		case path == r.log:
+			err = datadir.MoveAndRecreate(path, to)
+		default:
+			err = datadir.Move(path, to)
+		}
+		if err != nil {
+			return aside, datadir.Explain(fmt.Errorf("set the old data aside: %w", err))
+		}
+		aside = append(aside, to)
+	}
+	return aside, nil
+}
+
+// moveInto moves the contents of a member directory into a new subdirectory. The WAL moves first,
+// so that the member can no longer start, and kvd's lock moves last.
+func moveInto(dir, to string) error {
+	parts, err := partsIn(dir)
+	if err != nil {
+		return err
+	}
+	slices.Reverse(parts) // wal, snap, kvd
+	return datadir.MoveInto(dir, filepath.Base(to), parts)
+}
+
+// partsIn returns the sorted names in a member directory, except for entries that were already set
+// aside or that cannot be moved.
+func partsIn(dir string) (names []string, err error) {
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		if name := e.Name(); name != "lost+found" && !strings.Contains(name, AsideMark) && !datadir.IsMountPoint(filepath.Join(dir, name)) {
+			names = append(names, name)
+		}
+	}
+	return names, err
+}
+
+// stays reports whether a directory must stay in place, because it cannot be renamed or because its
+// replacement would be on a different disk.
+func (r *OldMember) stays(dir string) bool {
+	if dir != r.member {
+		return datadir.IsMountPoint(dir)
+	}
+	info, err := os.Lstat(dir)
+	return err == nil && info.Mode()&fs.ModeSymlink != 0 || datadir.IsMountPoint(dir) || filepath.Dir(r.log) == dir && datadir.IsMountPoint(r.log)
+}
+
+// isEmpty reports whether an existing directory has nothing to set aside.
+func (r *OldMember) isEmpty(dir string) bool {
+	parts, err := partsIn(dir)
+	return err == nil && len(parts) == 0 && (dir == r.log || r.stays(dir))
+}

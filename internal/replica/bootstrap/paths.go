@@ -1,0 +1,194 @@
+package bootstrap
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
+)
+
+// Paths holds the locations of a member's files, in etcd's layout.
+type Paths struct {
+	Data     string // the data directory
+	Member   string // the member directory inside it
+	Snap     string // holds the database and the Raft snapshots
+	Database string
+	Log      string
+	Own      string // holds the files that only kvd uses
+	Index    string // the key index saved at shutdown
+	// CopyMarker exists while the database is a snapshot that has not been verified.
+	CopyMarker string
+}
+
+// Paths returns the locations of the member's files.
+func (o *Options) Paths() Paths {
+	p := Paths{Data: o.DataDir, Member: cmp.Or(o.member, filepath.Join(o.DataDir, "member"))}
+	p.Snap = filepath.Join(p.Member, "snap")
+	p.Database = filepath.Join(p.Snap, "db")
+	p.Own = filepath.Join(p.Member, "kvd")
+	p.Index = filepath.Join(p.Own, "index")
+	p.CopyMarker = filepath.Join(p.Own, "unverified-copy")
+	switch {
+	case o.log != "":
+		p.Log = o.log
+	case o.WALDir == "":
+		p.Log = p.usualLog()
+	default:
+		p.Log = filepath.Clean(o.WALDir)
+		if real, err := filepath.EvalSymlinks(o.WALDir); err == nil {
+			p.Log = real // a new WAL must replace the link's target, not the link
+		}
+	}
+	return p
+}
+
+// DropPrivileges calls datadir.DropPrivileges and updates the member's paths accordingly.
+func (o *Options) DropPrivileges() error {
+	path, inMember, err := datadir.DropPrivileges(o.DataDir)
+	if err != nil {
+		return err
+	}
+	o.DataDir = path
+	if inMember {
+		o.member = "."
+	}
+	return nil
+}
+
+// resolvePaths resolves the WAL's location once, for a caller that will move or replace it. It
+// rejects WAL and data paths that datadir.Open would reject.
+func (o *Options) resolvePaths() error {
+	if dir, err := datadir.Open(o.DataDir); err == nil {
+		dir.Close()
+	} else if os.Geteuid() == 0 && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	if o.WALDir == "" {
+		return nil
+	}
+	real, err := datadir.RealPath(o.WALDir)
+	if errors.Is(err, os.ErrNotExist) {
+		real, err = filepath.Clean(o.WALDir), nil
+	}
+	o.log = real
+	return err
+}
+
+// usualLog returns the WAL directory that is used if wal-dir is not set.
+func (p Paths) usualLog() string { return filepath.Join(p.Member, "wal") }
+
+// logStays reports whether a restore must put the WAL into an existing directory. That directory is
+// not replaced, because it may be a mount point or have a parent owned by root.
+func (p Paths) logStays() bool {
+	info, err := os.Stat(p.Log)
+	return err == nil && info.IsDir()
+}
+
+// logStage returns the staging directory for restoring a WAL into a separate directory.
+func (p Paths) logStage() string {
+	if p.logStays() {
+		return filepath.Join(p.Log, "wal"+datadir.StageSuffix)
+	}
+	return p.Log + datadir.StageSuffix
+}
+
+// ReceivedSnapshot returns the path of a database snapshot, received from the leader, that covers
+// the entries up to index.
+func (p Paths) ReceivedSnapshot(index uint64) string {
+	return filepath.Join(p.Snap, fmt.Sprintf("%016x%s", index, receivedSuffix))
+}
+
+// checkLogNotLost returns an error if the directory shows signs of an existing member whose WAL is
+// missing.
+func (p Paths) checkLogNotLost() error {
+	if p.Log != p.usualLog() {
+		elsewhere, err := hasLog(p.usualLog())
+		if err != nil {
+			return err
+		}
+		if elsewhere {
+			return fmt.Errorf("%w: there is no WAL in %s (wal-dir), but there is one in %s; unset wal-dir, or move the WAL there",
+				ErrInconsistent, p.Log, p.usualLog())
+		}
+	}
+	for _, pattern := range []string{"*.snap", "*" + receivedSuffix} {
+		snaps, err := vfs.Glob(filepath.Join(p.Snap, pattern))
+		if err != nil {
+			return err
+		}
+		if len(snaps) == 0 {
+			continue
+		}
+		built, err := hasLog(p.logStage())
+		if err != nil {
+			return err
+		}
+		if built && p.logStays() {
+			return fmt.Errorf("%w: a restore was interrupted before its last step; complete it by moving the files of %s to %s",
+				ErrInconsistent, p.logStage(), p.Log)
+		}
+		if built {
+			return fmt.Errorf("%w: a restore was interrupted before its last step; complete it by renaming %s to %s",
+				ErrInconsistent, p.logStage(), p.Log)
+		}
+		return fmt.Errorf("%w: %s is a member's Raft snapshot, but there is no WAL in %s; put the WAL back, or "+replaceOrRestore,
+			ErrInconsistent, snaps[len(snaps)-1], p.Log)
+	}
+	return nil
+}
+
+// checkEmpty checks that a restore would overwrite no files. It allows the certificates of the
+// built-in CA, which the restored member will use, and nested data directories, such as those of
+// service instances.
+func (p Paths) checkEmpty(keepOthers bool) error {
+	entries, err := os.ReadDir(p.Data)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("data-dir %q not empty or could not be read: %w", p.Data, err)
+	}
+	for _, e := range entries {
+		switch name := e.Name(); {
+		case name == "lost+found", name == "member"+datadir.StageSuffix, name == datadir.ScratchName, strings.HasPrefix(name, AsidePrefix):
+		case keepOthers && name != "member":
+		case name == "tls", name == "authority", name == "fixtures":
+		case e.IsDir() && isDataDir(filepath.Join(p.Data, name)):
+		default:
+			return fmt.Errorf("data-dir %q is %w or could not be read: it contains %q; choose a new directory, or move the contents elsewhere first (nothing has been changed)",
+				p.Data, ErrOccupied, name)
+		}
+	}
+	if p.Log == p.usualLog() {
+		return nil
+	}
+	names, err := partsIn(p.Log)
+	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.logStage() || name == logOriginFile })
+	switch {
+	case err == nil && len(names) > 0:
+		return fmt.Errorf("wal-dir %q exists and is %w; choose a new directory, or move the contents elsewhere first (nothing has been changed)", p.Log, ErrOccupied)
+	case err != nil && !errors.Is(err, os.ErrNotExist):
+		return fmt.Errorf("wal-dir %q: %w", p.Log, err)
+	}
+	return nil
+}
+
+// isDataDir reports whether a directory is the data directory of a member or a proxy.
+func isDataDir(dir string) bool {
+	kind, err := datadir.Identify(dir)
+	return err == nil && kind != datadir.Empty
+}
+
+// Writable returns an error if the member's directories are not writable. For a missing directory,
+// it checks that a start could create it.
+func (p Paths) Writable() error {
+	for _, dir := range []string{p.Data, p.Member, p.Snap, p.Log} {
+		if err := datadir.CheckUsable(dir); err != nil {
+			return err
+		}
+	}
+	return nil
+}

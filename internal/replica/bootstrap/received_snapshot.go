@@ -1,0 +1,101 @@
+package bootstrap
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"kvd/internal/base/atomicfile"
+	"kvd/internal/storage/store"
+	"kvd/internal/storage/vfs"
+)
+
+// receivedSuffix is the name suffix of a database received from the leader. As in etcd, it follows
+// the index of the last entry in 16 hexadecimal digits.
+const receivedSuffix = ".snap.db"
+
+// recoverReceivedSnapshot completes a snapshot installation that a crash interrupted: the WAL
+// already starts after the snapshot, but the received database has not replaced the old one. If the
+// received file is missing, it does nothing, and checkLogMatchesStore reports the error.
+func (m *Member) recoverReceivedSnapshot(o *Options) error {
+	start := m.Log.Start().Index
+	held := uint64(0)
+	if m.Store != nil {
+		at, err := m.consistentIndex()
+		if err != nil {
+			return err
+		}
+		held = at.Index
+	}
+	snapshot := o.Paths().ReceivedSnapshot(start)
+	if _, err := os.Stat(snapshot); held >= start || errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	o.Progress("installing the leader's snapshot")
+	o.Logger.Info("Recovering from snapshot backend", "consistent-index", held, "snapshot-index", start, "path", snapshot)
+	if err := checkReceivedSnapshot(o, snapshot, start); err != nil {
+		return err
+	}
+	if m.Store != nil {
+		err := m.Store.Close()
+		m.Store = nil
+		if err != nil {
+			return fmt.Errorf("close the database: %w", err)
+		}
+	}
+	if err := atomicfile.Rename(snapshot, o.Paths().Database); err != nil {
+		return fmt.Errorf("install the leader's snapshot: %w", err)
+	}
+	return m.openStore(o)
+}
+
+// checkReceivedSnapshot reads the whole snapshot to verify it before it replaces the database.
+func checkReceivedSnapshot(o *Options, snapshot string, index uint64) error {
+	plain := o.Store
+	plain.ReadOnly, plain.Mlock = true, false
+	file, err := store.Open(snapshot, plain)
+	if err != nil {
+		return fmt.Errorf("open the snapshot that the leader sent: %w; if it cannot be put back, remove this member from its cluster and add it again with an empty directory", err)
+	}
+	read := Member{Store: file}
+	at, err := read.consistentIndex()
+	if err := errors.Join(err, read.checkVersion(o), file.Close()); err != nil {
+		return fmt.Errorf("read the snapshot that the leader sent, %s: %w", snapshot, err)
+	}
+	if at.Index < index {
+		return fmt.Errorf("%w: the snapshot %s that the leader sent ends at entry %d, before the index in its name; remove this member from its cluster and add it again with an empty directory",
+			ErrInconsistent, snapshot, at.Index)
+	}
+	return nil
+}
+
+// removeReceivedSnapshots removes the received snapshots that the database has caught up with. It
+// keeps newer ones, which Raft may not have processed yet.
+func (m *Member) removeReceivedSnapshots(o *Options) error {
+	at, err := m.consistentIndex()
+	if err != nil {
+		return err
+	}
+	return removeReceivedSnapshotsThrough(o, at.Index)
+}
+
+// removeReceivedSnapshotsThrough removes the received snapshots whose index is at most last.
+func removeReceivedSnapshotsThrough(o *Options, last uint64) error {
+	snapshots, err := vfs.Glob(filepath.Join(o.Paths().Snap, "*"+receivedSuffix))
+	if err != nil {
+		return err
+	}
+	for _, path := range snapshots {
+		index, err := strconv.ParseUint(strings.TrimSuffix(filepath.Base(path), receivedSuffix), 16, 64)
+		if err != nil || index > last {
+			continue
+		}
+		if err := os.Remove(path); err != nil {
+			return fmt.Errorf("remove a left-over file: %w", err)
+		}
+	}
+	return nil
+}

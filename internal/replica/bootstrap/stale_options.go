@@ -1,0 +1,88 @@
+package bootstrap
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/state/member"
+	"kvd/internal/storage/wal"
+)
+
+// A member's data takes precedence over its options, so it can start with options that describe a
+// different member. This file warns about the differences that are probably unintended.
+
+// warnOfStaleOptions warns about options that the member's data overrides.
+func (m *Member) warnOfStaleOptions(o *Options) {
+	all := m.Machine.Members().View()
+	self, known := all.Member(m.ID)
+	if !known {
+		return
+	}
+	alone := len(all.Members()) == 1
+	if alone && len(all.RemovedIDs()) == 0 && len(o.Cluster) > 1 {
+		o.Logger.Warn(o.singleMemberWarning())
+	}
+	if !o.hasMoved(self) || alone && !o.ForceNew { // a single member has no peers that must reach it
+		return
+	}
+	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s; if the option has changed and only the new address works, the member publishes it",
+		strings.Join(self.PeerURLs, ","), strings.Join(o.Advertised, ",")))
+}
+
+// hasMoved reports whether the options contain none of this member's registered peer addresses. It
+// returns false with DNS discovery, where the registered names need not appear in the options.
+func (o *Options) hasMoved(self member.Member) bool {
+	if o.SRV.Domain != "" {
+		return false
+	}
+	own, _ := candidate{o}.ownSeed(o.Cluster) // the option may no longer list this member
+	var addresses []string
+	for _, u := range slices.Concat(o.Advertised, own.PeerURLs) {
+		addresses = append(addresses, addressOf(u))
+	}
+	return !slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(addresses, addressOf(u)) })
+}
+
+// addressOf strips the scheme from a URL, because the scheme changes during a migration to TLS.
+func addressOf(text string) string {
+	if u, err := url.Parse(text); err == nil {
+		return u.Host + u.Path
+	}
+	return text
+}
+
+func (o *Options) singleMemberWarning() string {
+	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, but this member has already bootstrapped a single-member cluster; "+
+		"to bootstrap the listed cluster, stop the members, move %s away on each host and start them again; to keep this member's data, do so on the other hosts only, and add them (kvctl member add)",
+		len(o.Cluster), o.Paths().Member)
+}
+
+// FoundedAlone returns a warning if initial-cluster lists several members but the data belongs to a
+// cluster that has only ever had one. Otherwise it returns "". It only reads the WAL, so it is safe
+// to call while the member runs.
+func (o *Options) FoundedAlone() string {
+	id, err := wal.IdentityOf(o.Paths().Log)
+	if err != nil || len(o.Cluster) < 2 || member.ClusterIDOf([]member.ID{member.ID(id.Member)}) != member.ClusterID(id.Cluster) {
+		return ""
+	}
+	errNotAlone := errors.New("it has had another member")
+	err = wal.Dump(o.Paths().Log, func(r wal.Record) error {
+		conf, change := r.Snapshot.ConfState, &raftpb.ConfChange{}
+		changes := r.Entry.GetType() == raftpb.EntryConfChange && proto.Unmarshal(r.Entry.GetData(), change) == nil
+		if len(conf.GetVoters())+len(conf.GetLearners()) > 1 || changes && change.GetNodeId() != id.Member {
+			return errNotAlone
+		}
+		return nil
+	})
+	// a running member may be writing the tail
+	if _, torn := errors.AsType[*wal.CorruptError](err); err != nil && !torn {
+		return ""
+	}
+	return o.singleMemberWarning()
+}

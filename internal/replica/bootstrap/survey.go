@@ -1,0 +1,165 @@
+package bootstrap
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+)
+
+// Timeouts for requests to other members.
+const (
+	probeTimeout   = time.Second      // checking whether this member already exists
+	versionTimeout = 3 * time.Second  // checking whether a member runs etcd 3.4 or older
+	membersTimeout = 10 * time.Second // fetching the member list when joining
+	requestTimeout = 7 * time.Second  // default for fetching the version
+)
+
+// Peers queries other members by peer URL. *peer.Client implements it. Its methods must return when
+// ctx is canceled and be safe for concurrent use.
+type Peers interface {
+	Report(ctx context.Context, url string) (member.Report, error)
+	// Versions returns the versions verbatim; the cluster version may be "not_decided".
+	Versions(ctx context.Context, url string) (peer.Versions, error)
+	DowngradeEnabled(ctx context.Context, url string) (bool, error)
+}
+
+// noPeers is a Peers whose requests all fail.
+type noPeers struct{}
+
+var errNoPeers = errors.New("no peer client is configured")
+
+func (noPeers) Report(context.Context, string) (member.Report, error) {
+	return member.Report{}, errNoPeers
+}
+
+func (noPeers) Versions(context.Context, string) (peer.Versions, error) {
+	return peer.Versions{}, errNoPeers
+}
+
+func (noPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, errNoPeers }
+
+// survey queries the other members of the cluster that this member bootstraps or joins.
+type survey struct {
+	peers      Peers
+	name       string   // this member's name
+	advertised []string // this member's peer URLs
+	token      string
+	timeout    time.Duration // for version requests
+	log        *slog.Logger
+	progress   func(string)
+}
+
+func (o *Options) survey() survey {
+	return survey{o.Peers, o.Name, o.Advertised, o.Token, o.RequestTimeout, o.Logger, o.Progress}
+}
+
+func (s survey) others(seeds []Seed) []Seed {
+	return slices.DeleteFunc(slices.Clone(seeds), func(seed Seed) bool { return seed.Name == s.name })
+}
+
+// otherURLs returns the sorted peer URLs of the other members.
+func (s survey) otherURLs(seeds []Seed) []string {
+	all := peerURLsOf(s.others(seeds))
+	slices.Sort(all)
+	return all
+}
+
+// checkNeverRan asks the other members whether this member has run before, belongs to another
+// cluster, or should have been restored from a snapshot. If it bootstrapped anyway, it could vote
+// twice in a term, stay isolated, or serve an empty database. Unreachable members are ignored,
+// because that is normal in a new cluster.
+func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
+	if len(s.otherURLs(seeds)) == 0 {
+		return nil
+	}
+	s.progress("asking the other members whether this one is new")
+	return s.queryAll(ctx, seeds, func(url string, r member.Report) error {
+		if err := checkNew(url, r, as.self, s.advertised); err != nil {
+			return err
+		}
+		if err := s.checkNotLeftBehind(url, r, as); err != nil {
+			return err
+		}
+		if r.Cluster == as.cluster {
+			if err := s.checkPeerVersion(ctx, url); err != nil {
+				return err
+			}
+		}
+		return s.checkOtherCluster(url, r, as.cluster, as.self)
+	})
+}
+
+// checkNotLeftBehind returns an error if the cluster that this member would bootstrap has continued
+// without it. Two members that were left behind could form a quorum, and would serve an empty
+// database beside the real one.
+func (s survey) checkNotLeftBehind(url string, r member.Report, as *identity) error {
+	_, listed := r.Member(as.self)
+	_, there := r.At(s.advertised)
+	var found string
+	switch {
+	case listed || !slices.ContainsFunc(r.Members, member.Member.HasRun):
+		return nil
+	case r.Cluster == as.cluster:
+		found = "has removed this member"
+	case !there && r.History.Restored() && r.HasToken(s.token):
+		found = "was restored without this member"
+	default:
+		return nil
+	}
+	return fmt.Errorf("%w: this member has no data and would bootstrap a second cluster, because cluster %s is running at %s and %s; "+
+		"to join it, run \"kvd member rejoin\"; to replace it with an empty cluster, first stop kvd there and move its data aside", ErrCluster, r.Cluster, url, found)
+}
+
+const lostDataRemedy = "put its data directory back, or run 'kvd member rejoin' to add it again as a new member"
+
+// checkNew returns an error if the report from the member at url shows that an initial member must
+// not start with an empty directory.
+func checkNew(url string, r member.Report, self member.ID, advertised []string) error {
+	if r.AwaitsRestoreAt(advertised) {
+		return fmt.Errorf("%w: %s was %s, with this member among its initial members, but there is no data here; members do not fetch the restored snapshot from each other, so restore the same one here, too",
+			ErrCluster, url, r.History)
+	}
+	if m, _ := r.Member(self); m.HasRun() {
+		return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; %s", ErrCluster, self, url, lostDataRemedy)
+	}
+	return nil
+}
+
+// members queries the URLs in turn and returns the first report that it receives.
+func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.Report, error) {
+	r, err := askInTurn(ctx, s, "members", urls, limit, func(ctx context.Context, url string) (member.Report, error) {
+		s.progress("asking " + url + " for the members")
+		return s.peers.Report(ctx, url)
+	})
+	if err == nil && len(r.Members) == 0 {
+		return r, errors.New("failed to get raft cluster member(s) from the given URLs")
+	}
+	return r, err
+}
+
+var errNoResponse = errors.New("could not retrieve cluster information from the given URLs")
+
+// askInTurn returns the first response from any of the URLs, each of which gets the given time.
+func askInTurn[T any](ctx context.Context, s survey, what string, urls []string, limit time.Duration,
+	ask func(ctx context.Context, url string) (T, error),
+) (none T, _ error) {
+	for _, u := range urls {
+		limited, cancel := context.WithTimeout(ctx, limit)
+		response, err := ask(limited, u)
+		cancel()
+		switch {
+		case ctx.Err() != nil:
+			return none, ctx.Err()
+		case err == nil:
+			return response, nil
+		}
+		s.log.Warn("failed to get the "+what+" from another member", "address", u, "error", err)
+	}
+	return none, errNoResponse
+}

@@ -1,0 +1,78 @@
+package maintenance
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/internal/replica"
+	"kvd/internal/state"
+	"kvd/internal/state/member"
+)
+
+// everCompacting is a member that is always in the middle of a compaction.
+type everCompacting struct{ *fake }
+
+func (m everCompacting) View() *state.View {
+	v := *m.fake.View()
+	v.Swept = v.Keys.Compacted() - 1
+	return &v
+}
+
+func TestCompactionsPostponeADefragmentationForABoundedTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, f := filled(t, 3), newFiles(t)
+		c.compact(3)
+		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 1)
+		defer run(t, c.newManager(1, tidy, f.of(1), func(p *Dependencies) { p.Member = everCompacting{c.find(1)} }))()
+		time.Sleep(compactionChecks*time.Minute + time.Second)
+		if len(f.worked()) > 0 {
+			t.Error("the defragmentation has not waited for the compaction")
+		}
+		time.Sleep((leaderChecks + 1) * time.Minute)
+		if len(f.worked()) != 1 {
+			t.Error("the defragmentation is still waiting")
+		}
+	})
+}
+
+// committedTo is a member whose log is committed up to an index.
+type committedTo struct {
+	*fake
+	index uint64
+}
+
+func (m committedTo) Status() replica.Status { return replica.Status{Commit: m.index} }
+
+// restoredFounders are initial members that were restored from a snapshot and have not run yet.
+type restoredFounders struct{ *cluster }
+
+func (o restoredFounders) Report(ctx context.Context, m member.Member) (member.Report, error) {
+	r, err := o.cluster.Report(ctx, m)
+	r.History = history(50, 3, 50)
+	return r, err
+}
+
+func TestAFounderIsCheckedHoweverSlowlyItApplies(t *testing.T) {
+	for commit, want := range map[uint64]error{3: ErrNotRestored, 0: nil} { // an initial member, and a joining member
+		synctest.Test(t, func(t *testing.T) {
+			c, applied := newCluster(t, 3), time.Now().Add(time.Minute)
+			w := &HistoryWatch{
+				IsCopy: func() bool { return false },
+				ID:     1, Member: committedTo{c.find(1), commit}, Others: restoredFounders{c}, Bootstrapping: true,
+				Joined: func() bool { return false },
+				History: func() member.History {
+					if time.Now().Before(applied) {
+						return history(1, 0, 1)
+					}
+					return history(1, 3, 1)
+				},
+			}
+			if err := w.CheckInitialMembers(t.Context()); !errors.Is(err, want) {
+				t.Errorf("with entries committed up to %d: got %v, want %v", commit, err, want)
+			}
+		})
+	}
+}

@@ -1,0 +1,167 @@
+package maintenance
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/base/metric"
+	"kvd/internal/state"
+	"kvd/internal/state/member"
+)
+
+// Space is the database's space usage, in bytes.
+type Space struct {
+	Used int64 // counts against the quota; excludes free pages and includes pending writes
+	Size int64 // size of the file
+	Free int64 // free pages in the file
+}
+
+// Fill describes how close the database or the index is to its quota, whichever is closer.
+type Fill uint8
+
+// The fill levels, from best to worst.
+const (
+	Plenty    Fill = iota
+	Low            // at or above lowPercent of the quota
+	Exhausted      // this member's NOSPACE alarm is raised
+)
+
+// Thresholds, as percentages of the quota. Each state clears well below the level at which it
+// begins, so that it does not flap.
+const (
+	lowPercent      = 80
+	lowClearPercent = 75
+	disarmPercent   = 90
+)
+
+const (
+	// calmChecks is how many consecutive checks must find enough space before the alarm is
+	// disarmed. The number doubles, up to maxCalmChecks, each time the alarm returns within
+	// flapWindow. That happens when single requests are larger than the remaining space.
+	calmChecks    = 3
+	maxCalmChecks = 300
+	flapWindow    = 2 * time.Minute
+)
+
+// quotas monitors the database and index quotas, and disarms this member's NOSPACE alarm when there
+// is space again. The alarm is raised by the API service whose request exceeds a quota, or by
+// raiseForIndex.
+type quotas struct {
+	env
+	fill         Fill
+	calm         int // consecutive checks with enough space while the alarm is raised
+	requiredCalm int // value of calm at which the alarm is disarmed
+	raised       bool
+	disarmedAt   time.Time
+
+	level, index prometheus.Gauge
+	disarmed     prometheus.Counter
+}
+
+func newQuotas(d env) *quotas {
+	f := metric.In(d.Registry)
+	f.Gauge("kvd_index_quota_bytes", "Index size at which the NOSPACE alarm is raised; 0 if there is no index quota.").Set(float64(d.o.IndexQuotaBytes))
+	return &quotas{
+		env: d, requiredCalm: calmChecks,
+		level: f.Gauge("kvd_quota_level",
+			"Quota usage level. 0: the database and the index are well below their quotas. 1: one of them is above 80% of its quota. 2: this member's NOSPACE alarm is raised."),
+		index:    f.Gauge("kvd_index_bytes", "Estimated memory used by the index of keys and their revisions, excluding values."),
+		disarmed: f.Counter("kvd_nospace_disarmed_total", "NOSPACE alarms that this member disarmed automatically because space was available again."),
+	}
+}
+
+// run checks the quotas periodically.
+func (q *quotas) run(ctx context.Context) {
+	for clock.Sleep(ctx, q.o.SpaceInterval) == nil {
+		q.check(ctx, time.Now())
+	}
+}
+
+func (q *quotas) check(ctx context.Context, now time.Time) {
+	v := q.Member.View()
+	used, percent := q.usage(v)
+	q.index.Set(float64(used.Index))
+	raised := slices.Contains(v.Alarms, state.Alarm{Member: q.ID, Type: pb.AlarmType_NOSPACE})
+	if raised && !q.raised {
+		q.calm = 0
+		if now.Sub(q.disarmedAt) < flapWindow {
+			q.requiredCalm = min(2*q.requiredCalm, maxCalmChecks)
+		} else {
+			q.requiredCalm = calmChecks
+		}
+	}
+	q.raised = raised
+	if fill := fillOf(q.fill, percent, raised); fill != q.fill {
+		q.fill = fill
+		q.level.Set(float64(fill))
+		q.Filled(fill, used)
+	}
+	if !raised {
+		q.raiseForIndex(ctx, v, used.Index)
+	}
+	if q.o.ManualDisarm {
+		return
+	}
+	if q.leading() != 0 {
+		q.disarmRemoved(ctx, v)
+	}
+	switch {
+	case !raised:
+		return
+	case percent >= disarmPercent:
+		q.calm = 0
+		return
+	}
+	q.calm++
+	if q.calm < q.requiredCalm {
+		return
+	}
+	q.calm = 0
+	if err := q.disarm(ctx, q.ID); err != nil {
+		if ctx.Err() == nil {
+			q.Logger.Warn("space is available again, but disarming the NOSPACE alarm failed; retrying", "error", err)
+		}
+		return
+	}
+	q.disarmedAt, q.raised = now, false
+	q.disarmed.Inc()
+	q.Logger.Info("space is available again; disarmed this member's NOSPACE alarm", "bytes", used.Database, "quota", q.o.QuotaBytes)
+}
+
+// fillOf returns the fill level. The argument was is the previous level, for hysteresis.
+func fillOf(was Fill, percent int64, raised bool) Fill {
+	from := int64(lowPercent)
+	if was != Plenty {
+		from = lowClearPercent
+	}
+	switch {
+	case raised:
+		return Exhausted
+	case percent >= from:
+		return Low
+	}
+	return Plenty
+}
+
+func (q *quotas) disarm(ctx context.Context, id member.ID) error {
+	return q.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
+		MemberID: uint64(id), Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE,
+	}})
+}
+
+// disarmRemoved disarms the NOSPACE alarms of removed members, which cannot do so themselves.
+func (q *quotas) disarmRemoved(ctx context.Context, v *state.View) {
+	for _, a := range v.Alarms {
+		if a.Type != pb.AlarmType_NOSPACE || !slices.Contains(v.Members.RemovedIDs(), a.Member) {
+			continue
+		}
+		if err := q.disarm(ctx, a.Member); err == nil {
+			q.Logger.Info("disarmed the NOSPACE alarm of a removed member", "removed-member-id", a.Member.String())
+		}
+	}
+}

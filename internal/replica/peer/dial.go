@@ -1,0 +1,200 @@
+package peer
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/internal/transport/listen"
+	"kvd/internal/transport/localhost"
+)
+
+const (
+	handshakeTimeout = 10 * time.Second
+	// idlePost is how long an idle connection for POST requests is kept. The other member may close
+	// it after 5 s, and a request sent at that instant would be lost.
+	idlePost       = 4500 * time.Millisecond
+	idlePosts      = 1024 // maximum idle connections per host
+	headerBytes    = 64 << 10
+	connectionSpan = 64 << 10 // size of a connection's read buffer and of its write buffer
+)
+
+// dialOptions configures connections to other members.
+type dialOptions struct {
+	tls     func() *tls.Config               // returns the current TLS configuration; nil means Go's default
+	local   string                           // source IP address; empty means any
+	timeout time.Duration                    // connect timeout
+	review  func(*tls.ConnectionState) error // see Options.ReviewServer
+}
+
+func newDialOptions(config func() *tls.Config, local string, election time.Duration) dialOptions {
+	return dialOptions{tls: config, local: local, timeout: time.Second + election}
+}
+
+// connector returns a connector with the given timeouts for each read and write, where 0 means no
+// timeout. If reuse is true, connections are kept for later requests.
+func (w dialOptions) connector(read, write time.Duration, reuse bool) *connector {
+	return &connector{options: w, read: read, write: write, reuse: reuse}
+}
+
+// connector holds the connections for one kind of request. When the TLS configuration changes, it
+// closes the idle connections, and those in use end with their request. It is safe for concurrent
+// use.
+type connector struct {
+	options     dialOptions
+	read, write time.Duration
+	reuse       bool
+
+	mu       sync.Mutex
+	madeWith *tls.Config     // the TLS configuration that tcp and local were created with
+	tcp      *http.Transport // nil before the first request
+	local    *http.Transport // for Unix sockets
+}
+
+// RoundTrip implements http.RoundTripper. It also supports the schemes unix and unixs, in which
+// host:port is the name of a socket.
+func (r *connector) RoundTrip(request *http.Request) (*http.Response, error) {
+	response, err := r.send(request)
+	if err == nil && response.TLS != nil && r.options.review != nil {
+		// The response came over a reused connection whose certificate is no longer trusted.
+		if r.options.review(response.TLS) != nil {
+			r.CloseIdleConnections()
+		}
+		response.Body = &reviewedBody{ReadCloser: response.Body, state: response.TLS, review: r.options.review, next: time.Now()}
+	}
+	return response, err
+}
+
+func (r *connector) send(request *http.Request) (*http.Response, error) {
+	tcp, local := r.current()
+	scheme, isLocal := strings.CutPrefix(request.URL.Scheme, "unix")
+	if !isLocal {
+		return tcp.RoundTrip(request)
+	}
+	u := *request.URL
+	u.Scheme = "http" + scheme
+	request = request.WithContext(request.Context()) // makes a shallow copy
+	request.URL = &u
+	return local.RoundTrip(request)
+}
+
+// CloseIdleConnections closes connections that are not in use.
+func (r *connector) CloseIdleConnections() {
+	r.mu.Lock()
+	tcp, local := r.tcp, r.local
+	r.mu.Unlock()
+	if tcp != nil {
+		tcp.CloseIdleConnections()
+		local.CloseIdleConnections()
+	}
+}
+
+func (r *connector) current() (tcp, local *http.Transport) {
+	var now *tls.Config
+	if r.options.tls != nil {
+		now = r.options.tls()
+	}
+	r.mu.Lock()
+	if r.tcp != nil && r.madeWith == now {
+		defer r.mu.Unlock()
+		return r.tcp, r.local
+	}
+	old := []*http.Transport{r.tcp, r.local}
+	r.madeWith, r.tcp, r.local = now, r.transport(now), r.transport(now)
+	r.local.Proxy = nil
+	r.local.DialContext = r.dial(&net.Dialer{Timeout: r.options.timeout}, "unix")
+	tcp, local = r.tcp, r.local
+	r.mu.Unlock()
+	for _, t := range old {
+		if t != nil {
+			t.CloseIdleConnections()
+		}
+	}
+	return tcp, local
+}
+
+func (r *connector) transport(config *tls.Config) *http.Transport {
+	dialer := &net.Dialer{
+		Timeout:         r.options.timeout,
+		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 5 * time.Second, Count: 3},
+	}
+	if ip := net.ParseIP(r.options.local); ip != nil {
+		dialer.LocalAddr = &net.TCPAddr{IP: ip}
+	}
+	t := &http.Transport{
+		Proxy:                  http.ProxyFromEnvironment,
+		DialContext:            r.dial(dialer, "tcp"),
+		TLSHandshakeTimeout:    handshakeTimeout,
+		MaxIdleConnsPerHost:    -1,
+		MaxResponseHeaderBytes: headerBytes,
+		ReadBufferSize:         connectionSpan,
+		WriteBufferSize:        connectionSpan,
+		Protocols:              new(http.Protocols),
+	}
+	t.Protocols.SetHTTP1(true) // etcd would negotiate h2 if it were offered, but does not speak it
+	if config != nil {
+		t.TLSClientConfig = config.Clone()
+	}
+	if r.reuse {
+		t.MaxIdleConnsPerHost, t.IdleConnTimeout = idlePosts, idlePost
+	}
+	return t
+}
+
+func (r *connector) dial(dialer *net.Dialer, network string) func(context.Context, string, string) (net.Conn, error) {
+	return func(ctx context.Context, _, address string) (net.Conn, error) {
+		conn, err := localhost.Dial(ctx, dialer, network, address)
+		if err != nil {
+			return nil, err
+		}
+		tcp, _ := conn.(*net.TCPConn) // nil for a Unix socket
+		return &timeoutConn{Conn: listen.Direct(conn), tcp: tcp, read: r.read, write: r.write}, nil
+	}
+}
+
+// timeoutConn is a connection with a timeout for each read and write. Zero means no timeout.
+type timeoutConn struct {
+	net.Conn
+	tcp         *net.TCPConn // may be nil
+	read, write time.Duration
+	kept        atomic.Bool // see keepOpen
+}
+
+// keepOpen ends the read timeout and the TCP keepalive probes of a connection from a connector, so that
+// silence never closes it. No read may be in progress.
+func keepOpen(conn net.Conn) {
+	switch c := conn.(type) {
+	case *tls.Conn:
+		keepOpen(c.NetConn())
+	case *timeoutConn:
+		// These calls fail only if the connection is closed, which the next read reports.
+		c.kept.Store(true)
+		_ = c.SetReadDeadline(time.Time{})
+		if c.tcp != nil {
+			_ = c.tcp.SetKeepAlive(false)
+		}
+	}
+}
+
+func (c *timeoutConn) Read(b []byte) (int, error) {
+	if c.read > 0 && !c.kept.Load() {
+		if err := c.SetReadDeadline(time.Now().Add(c.read)); err != nil {
+			return 0, err
+		}
+	}
+	return c.Conn.Read(b)
+}
+
+func (c *timeoutConn) Write(b []byte) (int, error) {
+	if c.write > 0 {
+		if err := c.SetWriteDeadline(time.Now().Add(c.write)); err != nil {
+			return 0, err
+		}
+	}
+	return c.Conn.Write(b)
+}

@@ -1,0 +1,179 @@
+package peer
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/doctor/symptom"
+)
+
+const (
+	probeEvery    = 4 * time.Second
+	probeTimeout  = 4 * time.Second
+	reportFailing = 5 * time.Second // interval between reports while probes fail
+	// reportHealthy is the interval between reports while probes succeed.
+	reportHealthy = 30 * time.Second
+	clockDrift    = time.Second // a larger clock difference is logged as a warning
+
+	// The names of the probed connection kinds in log messages.
+	probeStreams = "ROUND_TRIPPER_RAFT_MESSAGE"
+	probePosts   = "ROUND_TRIPPER_SNAPSHOT"
+)
+
+// probeResponse is the JSON body of the response to a probe.
+type probeResponse struct {
+	OK  bool
+	Now time.Time
+
+	accepts string // from headerAccepts
+}
+
+// serveProbe handles a probe from another member.
+func serveProbe(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set(headerAccepts, snapshotEncoding)
+	json.NewEncoder(w).Encode(probeResponse{OK: true, Now: time.Now()}) //nolint:errcheck // the requesting member has disconnected
+}
+
+// probeResult holds the results of the probes over one kind of connection.
+type probeResult struct {
+	ok    bool
+	err   error
+	trip  time.Duration // smoothed round-trip time
+	drift time.Duration // how far the member's clock is behind the local clock
+	url   int           // index of the URL to probe next
+}
+
+func (h *probeResult) succeeded(sent, now time.Time, its probeResponse) {
+	trip := now.Sub(sent)
+	if h.trip == 0 {
+		h.trip = trip
+	}
+	h.trip = h.trip*7/8 + trip/8
+	h.drift = now.Sub(its.Now) - h.trip/2
+	h.ok, h.err = true, nil
+}
+
+// probe periodically checks that the member responds, and measures its clock drift.
+func (p *peer) probe(name string, over *connector) {
+	h := &probeResult{err: errors.New("not probed yet")}
+	tick := time.NewTicker(probeEvery)
+	defer tick.Stop()
+	report := time.NewTimer(reportFailing)
+	defer report.Stop()
+	for {
+		select {
+		case <-tick.C:
+			p.probeOnce(h, over)
+		case <-report.C:
+			report.Reset(p.report(name, h))
+		case <-p.ctx.Done():
+			return
+		}
+	}
+}
+
+func (p *peer) probeOnce(h *probeResult, over *connector) {
+	urls := p.urls.all()
+	u, ctx := urls[h.url%len(urls)], p.ctx
+	dials := !over.reuse // A pooled connection says nothing about DNS.
+	if dials {
+		ctx = p.traceLookup(ctx, u)
+	}
+	sent := time.Now()
+	its, err := p.sendProbe(ctx, over, u)
+	if err != nil {
+		h.ok, h.err = false, err
+		h.url++
+		return
+	}
+	if dials {
+		p.unresolved.Store(nil) // The failed lookup may have been for another of the member's URLs.
+	}
+	h.succeeded(sent, time.Now(), its)
+}
+
+// failedLookup is a host name that did not resolve, and the peer URL that needed it.
+type failedLookup struct{ url, host string }
+
+// traceLookup returns a context that records whether a request to u can resolve its host name. The
+// request's error would not tell, because the request may time out before the lookup does.
+func (p *peer) traceLookup(ctx context.Context, u string) context.Context {
+	var host string
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		DNSStart: func(lookup httptrace.DNSStartInfo) { host = lookup.Host },
+		DNSDone: func(lookup httptrace.DNSDoneInfo) {
+			if lookup.Err != nil {
+				p.unresolved.Store(&failedLookup{url: u, host: host})
+			} else {
+				p.unresolved.Store(nil)
+			}
+		},
+	})
+}
+
+// Symptoms reports the host names of other members that the latest probes could not resolve.
+func (t *Transport) Symptoms() symptom.List {
+	var hosts []string
+	for _, p := range t.recipients.Load().peers {
+		if failed := p.unresolved.Load(); failed != nil && slices.Contains(p.urls.all(), failed.url) {
+			hosts = append(hosts, failed.host)
+		}
+	}
+	if len(hosts) == 0 {
+		return nil
+	}
+	slices.Sort(hosts)
+	text := "DNS lookups fail for " + strings.Join(slices.Compact(hosts), ", ") + ", so new peer connections fail"
+	return symptom.List{{Kind: symptom.PeerUnresolved, Text: text}}
+}
+
+func (p *peer) sendProbe(ctx context.Context, over *connector, u string) (its probeResponse, err error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u+"/raft/probing", nil)
+	if err != nil {
+		return its, err
+	}
+	response, err := over.RoundTrip(request)
+	if err != nil {
+		return its, err
+	}
+	defer response.Body.Close()
+	text, err := io.ReadAll(io.LimitReader(response.Body, maxShortResponseBytes))
+	if err != nil {
+		return its, err
+	}
+	if response.StatusCode != http.StatusOK {
+		return its, fmt.Errorf("unexpected status %d", response.StatusCode)
+	}
+	its.accepts = response.Header.Get(headerAccepts)
+	if err = json.Unmarshal(text, &its); err == nil && !its.OK {
+		err = errors.New("the peer reports that it is unhealthy")
+	}
+	return its, err
+}
+
+// report logs failed probes and clock drift, records the round-trip time, and returns the time
+// until the next report.
+func (p *peer) report(name string, h *probeResult) time.Duration {
+	next := reportHealthy
+	if !h.ok {
+		next = reportFailing
+		p.links.limitedLog.warn("health probes of remote peer are failing", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
+			"round-tripper-name", name, "rtt", h.trip, "error", h.err)
+	}
+	if h.ok && h.drift > clockDrift {
+		p.links.limitedLog.warn("the clock of remote peer is behind this host's; check time synchronization", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
+			"round-tripper-name", name, "clock-drift", h.drift, "rtt", h.trip)
+	}
+	p.count.roundTrip.Observe(h.trip.Seconds())
+	return next
+}

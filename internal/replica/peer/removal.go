@@ -1,0 +1,127 @@
+package peer
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"kvd/internal/state/member"
+)
+
+// SidePath is where two members that may be on different sides of a split brain exchange their Side.
+const SidePath = "/kvd/side"
+
+// Side describes a cluster that has quorum.
+type Side struct {
+	Cluster  member.ClusterID `json:"cluster"`
+	Members  []member.Member  `json:"members"`  // only IDs and names are sent
+	Revision int64            `json:"revision"` // 0 if unknown
+
+	// A recovered member adds its own ID, and the members that the recovery has removed.
+	Survivor member.ID   `json:"survivor,omitempty"`
+	Removed  []member.ID `json:"removed,omitempty"`
+}
+
+// side responds at SidePath. The request also counts as a removal report if it comes from a member
+// that this one cannot dial, as happens when the recovery has created a new CA.
+func (t *Transport) side(w http.ResponseWriter, r *http.Request) {
+	var theirs Side
+	text, err := t.queries.readBody(w, r)
+	if err != nil || json.Unmarshal(text, &theirs) != nil {
+		http.Error(w, "error reading body", http.StatusBadRequest)
+		return
+	}
+	if theirs.Cluster != t.o.Cluster {
+		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
+		return
+	}
+	sender := t.recipients.Load().peers[theirs.Survivor]
+	isDisconnectedPeer := sender != nil && sender.status.activeSince().IsZero()
+	if isDisconnectedPeer && t.directory.certifies(r.TLS, sender.id) && slices.Contains(theirs.Removed, t.o.Member) {
+		t.removedBy(sender.id)
+	}
+	own, err := t.queries.Side(r.Context(), theirs)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		return
+	}
+	writeJSON(w, http.StatusOK, own)
+}
+
+// ExchangeSides sends own to the member at url, and returns that member's side. It fails if that
+// member has no quorum. It returns ErrRemoved if that member tells only that it has removed this one.
+func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (theirs Side, err error) {
+	body, err := json.Marshal(own)
+	if err != nil {
+		return theirs, err
+	}
+	a, err := c.request(ctx, http.MethodPost, url, SidePath, nil, body, maxQueryBytes)
+	switch {
+	case err != nil:
+		return theirs, err
+	case a.status == http.StatusOK:
+		err = json.Unmarshal(a.body, &theirs)
+		return theirs, err
+	case a.status == http.StatusServiceUnavailable:
+		return theirs, a.unexpected()
+	}
+	// The server belongs to another cluster, or runs etcd or kvd up to 1.11. All of them serve the
+	// downgrade status with a linearizable read.
+	_, readErr := c.DowngradeEnabled(ctx, url)
+	r, err := c.Report(ctx, url)
+	return Side{Cluster: r.Cluster, Members: r.Members, Revision: r.History.Applied.Revision}, cmp.Or(err, readErr)
+}
+
+// firstContact tracks the first attempt to open a stream from a peer. It is safe for concurrent use.
+type firstContact struct {
+	accepted atomic.Bool   // the peer's host has accepted a connection
+	finished chan struct{} // closed when the attempt has ended, and any removal report has been delivered
+	finish   func()        // closes finished; idempotent
+}
+
+func newFirstContact() *firstContact {
+	finished := make(chan struct{})
+	return &firstContact{finished: finished, finish: sync.OnceFunc(func() { close(finished) })}
+}
+
+func (c *firstContact) connectDone(_, _ string, err error) {
+	if err == nil {
+		c.accepted.Store(true)
+	}
+}
+
+// AwaitFirstContact returns when every peer that is up has had the chance to report this member as
+// removed. A peer counts as down if it refuses the connection, accepts none within half an election
+// timeout, or does not respond within three.
+func (t *Transport) AwaitFirstContact(ctx context.Context) {
+	connecting, cancel := context.WithTimeout(ctx, t.o.Election/2)
+	defer cancel()
+	responding, cancel := context.WithTimeout(ctx, 3*t.o.Election)
+	defer cancel()
+	for _, p := range t.recipients.Load().peers {
+		wait := func(limit context.Context) {
+			select {
+			case <-p.contact.finished:
+			case <-p.ctx.Done():
+			case <-limit.Done():
+			}
+		}
+		wait(connecting)
+		if p.contact.accepted.Load() {
+			wait(responding)
+		}
+	}
+}
+
+// HasRemoved reports whether the member with these URLs has applied the removal of id. A kvd member
+// makes a membership change durable before it applies it.
+func (c *Client) HasRemoved(ctx context.Context, urls []string, id member.ID) (bool, error) {
+	return try(ctx, urls, func(url string) (bool, error) {
+		_, members, err := c.Members(ctx, url)
+		return err == nil && !slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == id }), err
+	})
+}

@@ -1,0 +1,58 @@
+package peer
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+
+	"kvd/internal/state/member"
+)
+
+// standingPath is the endpoint at which a member returns its Standing. Only kvd 1.10 and later has it.
+const standingPath = "/kvd/standing"
+
+// LogEnd identifies the last entry of a Raft log.
+type LogEnd struct {
+	Term  uint64 `json:"term"`
+	Index uint64 `json:"index"`
+}
+
+// Compare orders logs as a Raft election does: by the term of the last entry, and then by its index.
+func (e LogEnd) Compare(other LogEnd) int {
+	return cmp.Or(cmp.Compare(e.Term, other.Term), cmp.Compare(e.Index, other.Index))
+}
+
+func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.Index, e.Term) }
+
+// Standing is what the recovery commands and the backup need to know about a running member, in addition to its
+// member list. A member returns it even if it has no quorum.
+type Standing struct {
+	Member    member.ID `json:"member,omitempty"` // 0 for kvd up to 1.11
+	HasLeader bool      `json:"has-leader"`
+	Log       LogEnd    `json:"log"`
+	Backup    []string  `json:"backup,omitempty"` // the member's backup targets
+	// EncryptsBackup is true if the member has the option backup-key-file.
+	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
+}
+
+func (q *queries) standing(w http.ResponseWriter, r *http.Request) {
+	if method(w, r, http.MethodGet) {
+		s := q.Standing()
+		s.Member = q.self.id
+		writeJSON(w, http.StatusOK, s)
+	}
+}
+
+// Standing returns the standing of the member at url. It fails for etcd and for kvd up to 1.9.
+func (c *Client) Standing(ctx context.Context, url string) (s Standing, err error) {
+	a, err := c.request(ctx, http.MethodGet, url, standingPath, nil, nil, maxResponseBytes)
+	if err != nil {
+		return s, err
+	}
+	if a.status != http.StatusOK || json.Unmarshal(a.body, &s) != nil {
+		return Standing{}, fmt.Errorf("get the standing of %s: %w", url, a.unexpected())
+	}
+	return s, nil
+}

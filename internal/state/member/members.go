@@ -1,0 +1,310 @@
+package member
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/storage/store"
+)
+
+// Errors for rejected membership changes.
+var (
+	ErrRemoved         = errors.New("membership: ID removed")
+	ErrExists          = errors.New("membership: ID exists")
+	ErrNotFound        = errors.New("membership: ID not found")
+	ErrURLExists       = errors.New("membership: peerURL exists")
+	ErrNotLearner      = errors.New("membership: can only promote a learner member")
+	ErrTooManyLearners = errors.New("membership: too many learner members in cluster")
+)
+
+// DefaultMaxLearners is the default of max-learners, in kvd and in etcd.
+const DefaultMaxLearners = 1
+
+// Keys and values of rows other than the member records.
+const (
+	versionKey   = "clusterVersion" // in the cluster bucket
+	downgradeKey = "downgrade"      // in the cluster bucket
+	confStateKey = "confState"      // in the meta bucket
+	removedValue = "removed"
+)
+
+// Members holds the members, the cluster version and the downgrade.
+type Members struct {
+	now *membership // immutable; every change replaces it
+}
+
+// membership is one immutable version of the contents of Members.
+type membership struct {
+	members   []Member // sorted by ID
+	removed   []ID     // sorted; an ID is never reused
+	version   Version
+	downgrade Downgrade
+}
+
+// Load reads the membership, which is empty before the cluster is bootstrapped.
+func Load(r store.Reader) (*Members, error) {
+	f := &membership{}
+	var err error
+	r.Scan(store.Members, nil, nil, func(key, value []byte) bool {
+		var m Member
+		if m, err = parseRow(key, value); err == nil {
+			f.members = append(f.members, m)
+		}
+		return err == nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	r.Scan(store.MembersRemoved, nil, nil, func(key, _ []byte) bool {
+		var id ID
+		if id, err = ParseID(string(key)); err == nil {
+			f.removed = append(f.removed, id)
+		}
+		return err == nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("load removed members: %w", err)
+	}
+	if v := r.Value(store.Cluster, []byte(versionKey)); v != nil {
+		f.version, err = ParseVersion(string(v))
+		if err != nil {
+			return nil, fmt.Errorf("load cluster version: %w", err)
+		}
+	}
+	if v := r.Value(store.Cluster, []byte(downgradeKey)); v != nil {
+		if err := json.Unmarshal(v, &f.downgrade); err != nil {
+			return nil, fmt.Errorf("load downgrade: %w", err)
+		}
+	}
+	// the rows are sorted as text, not numerically
+	slices.SortFunc(f.members, func(a, b Member) int { return byID(a, b.ID) })
+	slices.Sort(f.removed)
+	return &Members{now: f}, nil
+}
+
+// parseRow reads a member's row. The key decides which member it is, and the value must
+// agree.
+func parseRow(key, value []byte) (Member, error) {
+	id, err := ParseID(string(key))
+	if err != nil {
+		return Member{}, fmt.Errorf("load members: %w", err)
+	}
+	m := Member{ID: id}
+	if err := json.Unmarshal(value, &m); err != nil {
+		return Member{}, fmt.Errorf("load member %s: %w", id, err)
+	}
+	if m.ID != id {
+		return Member{}, fmt.Errorf("load member %s: the row refers to member %s", id, m.ID)
+	}
+	return m, nil
+}
+
+// View returns an immutable snapshot of the membership in constant time.
+func (ms *Members) View() View { return View{ms.now} }
+
+// Validate returns an error if a change must not be applied. maxLearners applies only if the change
+// does not carry its own limit.
+func (ms *Members) Validate(c Change, maxLearners int) error {
+	return ms.View().Validate(c, maxLearners)
+}
+
+// Validate is like Members.Validate, for the membership in the view.
+func (v View) Validate(c Change, maxLearners int) error {
+	if err := v.f.validate(c, cmp.Or(c.MaxLearners, maxLearners)); err != nil {
+		return fmt.Errorf("change member %s: %w", c.ID, err)
+	}
+	return nil
+}
+
+func (f *membership) validate(c Change, maxLearners int) error {
+	if _, gone := slices.BinarySearch(f.removed, c.ID); gone {
+		return ErrRemoved
+	}
+	m, known := f.member(c.ID)
+	switch {
+	case c.Promote:
+		if !known {
+			return ErrNotFound
+		}
+		if !m.Learner {
+			return ErrNotLearner
+		}
+	case c.Type == raftpb.ConfChangeAddNode || c.Type == raftpb.ConfChangeAddLearnerNode:
+		if known {
+			return ErrExists
+		}
+		if f.urlTaken(c) {
+			return ErrURLExists
+		}
+		if c.Type == raftpb.ConfChangeAddLearnerNode && c.Member.Learner && f.learners() >= maxLearners {
+			return ErrTooManyLearners
+		}
+	default:
+		if !known {
+			return ErrNotFound
+		}
+		if c.Type == raftpb.ConfChangeUpdateNode && f.urlTaken(c) {
+			return ErrURLExists
+		}
+		if c.Type == raftpb.ConfChangeRemoveNode && !m.Learner && len(f.members)-f.learners() == 1 {
+			// Without a voter, Raft would panic on every member, at every startup.
+			return fmt.Errorf("it is the last voter: %w", ErrNotEnoughStarted)
+		}
+	}
+	return nil
+}
+
+// urlTaken reports whether another member already has one of the change's peer URLs. URLs are
+// compared as strings.
+func (f *membership) urlTaken(c Change) bool {
+	for _, m := range f.members {
+		if m.ID == c.ID {
+			continue
+		}
+		for _, url := range c.Member.PeerURLs {
+			if slices.Contains(m.PeerURLs, url) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (f *membership) learners() (n int) {
+	for _, m := range f.members {
+		if m.Learner {
+			n++
+		}
+	}
+	return n
+}
+
+func (f *membership) member(id ID) (Member, bool) {
+	at, ok := slices.BinarySearchFunc(f.members, id, byID)
+	if !ok {
+		return Member{}, false
+	}
+	return f.members[at], true
+}
+
+// Apply applies a change that Validate has accepted.
+func (ms *Members) Apply(c Change, rows *store.Batch) {
+	m, known := ms.now.member(c.ID)
+	switch {
+	case c.Type == raftpb.ConfChangeRemoveNode:
+		ms.remove(c.ID, rows)
+	case c.Promote:
+		if !known {
+			return
+		}
+		m.Learner = false
+		ms.put(m, rows)
+	case c.Type == raftpb.ConfChangeUpdateNode:
+		if !known {
+			return
+		}
+		m.PeerURLs = c.Member.PeerURLs
+		ms.put(m, rows)
+	default:
+		ms.put(c.Member, rows)
+	}
+	ms.WriteConfState(rows)
+}
+
+// WriteConfState writes the row that holds the Raft configuration.
+func (ms *Members) WriteConfState(rows *store.Batch) {
+	rows.Put(store.Meta, []byte(confStateKey), mustJSON(confStateRow{
+		Voters: ms.ConfState().Voters, Learners: ms.ConfState().Learners,
+	}))
+}
+
+// confStateRow is etcd's JSON encoding of a raftpb.ConfState in the meta bucket. kvd does not read
+// it at startup, because it can be derived from the members.
+type confStateRow struct {
+	Voters    []uint64 `json:"voters,omitempty"`
+	Learners  []uint64 `json:"learners,omitempty"`
+	AutoLeave bool     `json:"auto_leave"`
+}
+
+func (ms *Members) put(m Member, rows *store.Batch) {
+	f := *ms.now
+	at, known := slices.BinarySearchFunc(f.members, m.ID, byID)
+	f.members = slices.Clone(f.members)
+	if known {
+		f.members[at] = m
+	} else {
+		f.members = slices.Insert(f.members, at, m)
+	}
+	ms.now = &f
+	rows.Put(store.Members, []byte(m.ID.String()), mustJSON(m))
+}
+
+func (ms *Members) remove(id ID, rows *store.Batch) {
+	f := *ms.now
+	f.members = slices.DeleteFunc(slices.Clone(f.members), func(m Member) bool { return m.ID == id })
+	if at, gone := slices.BinarySearch(f.removed, id); !gone {
+		f.removed = slices.Insert(slices.Clone(f.removed), at, id)
+	}
+	ms.now = &f
+	rows.Delete(store.Members, []byte(id.String()))
+	rows.Put(store.MembersRemoved, []byte(id.String()), []byte(removedValue))
+}
+
+// SetAttributes records the name and the client URLs that a member has published. It changes
+// nothing and returns ErrRemoved if the member has been removed since, or ErrNotFound if the member
+// never existed.
+func (ms *Members) SetAttributes(id ID, name string, clientURLs []string, rows *store.Batch) error {
+	m, known := ms.now.member(id)
+	if !known {
+		err := ErrNotFound
+		if ms.Removed(id) {
+			err = ErrRemoved
+		}
+		return fmt.Errorf("set attributes of member %s: %w", id, err)
+	}
+	m.Name, m.ClientURLs = name, clientURLs
+	ms.put(m, rows)
+	return nil
+}
+
+// SetVersion sets the cluster version.
+func (ms *Members) SetVersion(v Version, rows *store.Batch) {
+	f := *ms.now
+	f.version = v
+	ms.now = &f
+	rows.Put(store.Cluster, []byte(versionKey), []byte(v.String()))
+}
+
+// SetDowngrade begins or ends a downgrade.
+func (ms *Members) SetDowngrade(d Downgrade, rows *store.Batch) {
+	f := *ms.now
+	f.downgrade = d
+	ms.now = &f
+	rows.Put(store.Cluster, []byte(downgradeKey), mustJSON(d))
+}
+
+// The following methods mirror those of View, for use by the state machine.
+
+// Members returns all members, sorted by ID. The caller must not modify them.
+func (ms *Members) Members() []Member { return ms.now.members }
+
+// Member returns the member with the given ID, and whether it exists.
+func (ms *Members) Member(id ID) (Member, bool) { return ms.now.member(id) }
+
+// Removed reports whether the ID belongs to a member that has been removed.
+func (ms *Members) Removed(id ID) bool { return ms.View().Removed(id) }
+
+// ClusterVersion returns the version that all members support, or the zero Version until they have
+// agreed on one.
+func (ms *Members) ClusterVersion() Version { return ms.now.version }
+
+// ConfState returns the Raft configuration, which is derived from the members.
+func (ms *Members) ConfState() *raftpb.ConfState { return ms.View().ConfState() }
+
+// Tree returns the membership as the v2 store dump that etcd's Raft snapshots contain.
+func (ms *Members) Tree() []byte { return ms.View().Tree() }

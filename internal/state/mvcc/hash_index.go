@@ -1,0 +1,268 @@
+package mvcc
+
+import (
+	"hash/maphash"
+	"sync/atomic"
+	"unsafe"
+
+	"kvd/internal/base/prefetch"
+)
+
+// hashIndex finds the entry of a single key without descending the tree, which would incur a CPU
+// cache miss at every level. Most requests name a single key.
+//
+// Views do not get a snapshot of the hash index: the writer modifies it in place while readers use
+// it. This is safe because a reader asks each entry for its record at the view's revision. A key
+// that was created later has no such record, and View.tooOldFor detects that a compaction may have
+// removed a key.
+//
+// Once keys are packed, the hash index is partial, and a lookup that misses must fall back to the
+// tree. It always contains every key that has a lease. It also contains every key that has
+// compactable history, except for the keys of unsettled bulk deletions.
+type hashIndex struct {
+	seed    maphash.Seed
+	partial atomic.Bool                       // set before the first key is omitted
+	shards  [shardCount]atomic.Pointer[shard] // grown independently, so that no write stalls for long
+
+	suggested      [maxSuggestions]atomic.Pointer[keyEntry]
+	suggestedCount atomic.Uint32 // suggestions since the writer last collected them
+
+	entries int   // writer only
+	names   int64 // total length of the entries' keys
+}
+
+const (
+	shardBits  = 8
+	shardCount = 1 << shardBits
+	minSlots   = 8
+
+	maxSuggestions = 4096 // the writer adds this many in a few milliseconds
+
+	prefetchKeys = 16 // number of keys that are prefetched together
+)
+
+// shard is a hash table with open addressing. A slot is nil, an entry or deletedSlot.
+type shard struct {
+	tags  []atomic.Uint32 // part of each entry's hash; stored before the slot
+	slots []atomic.Pointer[keyEntry]
+	used  int // number of non-nil slots; writer only
+}
+
+// deletedSlot marks a slot whose entry was removed. A lookup must continue probing past it.
+var deletedSlot = &keyEntry{}
+
+// newHashIndex returns a hash index with capacity for n entries.
+func newHashIndex(seed maphash.Seed, n int) *hashIndex {
+	slots := minSlots
+	for slots*shardCount*5 < n*8 { // leave slack, because shards differ slightly in size
+		slots *= 2
+	}
+	p := &hashIndex{seed: seed}
+	for i := range p.shards {
+		p.shards[i].Store(newShard(slots))
+	}
+	return p
+}
+
+func newShard(slots int) *shard {
+	return &shard{tags: make([]atomic.Uint32, slots), slots: make([]atomic.Pointer[keyEntry], slots)}
+}
+
+func (p *hashIndex) hash(key []byte) (shard int, tag uint32, at uint64) {
+	return splitHash(maphash.Bytes(p.seed, key))
+}
+
+func splitHash(h uint64) (shard int, tag uint32, at uint64) {
+	return int(h >> (64 - shardBits)), uint32(h >> 24), h
+}
+
+// fill adds the entries that belong to the shards in [from, to). It fills one shard at a time,
+// because a single shard fits in the CPU cache.
+func (p *hashIndex) fill(entries []*keyEntry, hashes []uint64, from, to int) {
+	var ends [shardCount]int // end of each shard's range in numbers
+	for _, h := range hashes {
+		i, _, _ := splitHash(h)
+		ends[i]++
+	}
+	n := 0
+	for i := from; i < to; i++ {
+		n, ends[i] = n+ends[i], n
+	}
+	numbers := make([]uint32, n)
+	for number, h := range hashes {
+		if i, _, _ := splitHash(h); i >= from && i < to {
+			numbers[ends[i]] = uint32(number)
+			ends[i]++
+		}
+	}
+	for _, number := range numbers {
+		p.insert(entries[number], hashes[number])
+	}
+}
+
+// find returns the entry of key, or nil. It may be called from any goroutine.
+func (p *hashIndex) find(key []byte) *keyEntry {
+	i, tag, at := p.hash(key)
+	return p.shards[i].Load().find(key, tag, at)
+}
+
+func (s *shard) find(key []byte, tag uint32, at uint64) *keyEntry {
+	mask := uint64(len(s.slots) - 1)
+	for i := at & mask; ; i = (i + 1) & mask {
+		e := s.slots[i].Load()
+		if e == nil {
+			return nil
+		}
+		if e == deletedSlot || s.tags[i].Load() != tag {
+			continue
+		}
+		// The tag matches, so this is almost certainly the key. The key, the record and the value
+		// are far apart in memory, so fetch them in parallel.
+		if r := e.newest.Load(); r != nil {
+			prefetch.Value(r.kvData.Load())
+		}
+		if e.key == string(key) {
+			return e
+		}
+	}
+}
+
+// prefetch loads into the CPU cache what find will need for the given keys. A single lookup makes
+// four dependent memory accesses. Processing several keys in stages lets those accesses overlap.
+func (p *hashIndex) prefetch(keys [][]byte) {
+	var places [prefetchKeys]struct {
+		shard *shard
+		tag   uint32
+		at    uint64
+		entry *keyEntry
+	}
+	for ; len(keys) > 0; keys = keys[min(len(keys), len(places)):] {
+		now := places[:min(len(keys), len(places))]
+		for i := range now {
+			n, tag, at := p.hash(keys[i])
+			s := p.shards[n].Load()
+			at &= uint64(len(s.slots) - 1)
+			now[i].shard, now[i].tag, now[i].at = s, tag, at
+			prefetch.Line(unsafe.Pointer(&s.slots[at]))
+			prefetch.Line(unsafe.Pointer(&s.tags[at]))
+		}
+		for i := range now {
+			l := &now[i]
+			l.entry = l.shard.candidate(l.tag, l.at)
+			prefetch.Line(unsafe.Pointer(l.entry))
+		}
+		for i := range now {
+			if e := now[i].entry; e != nil {
+				prefetch.Line(unsafe.Pointer(unsafe.StringData(e.key)))
+				prefetch.Line(unsafe.Pointer(e.newest.Load()))
+			}
+		}
+	}
+}
+
+// candidate returns the first entry whose tag matches, or nil.
+func (s *shard) candidate(tag uint32, at uint64) *keyEntry {
+	mask := uint64(len(s.slots) - 1)
+	for i := at & mask; ; i = (i + 1) & mask {
+		e := s.slots[i].Load()
+		if e == nil || e != deletedSlot && s.tags[i].Load() == tag {
+			return e
+		}
+	}
+}
+
+// add adds an entry for a key that has none.
+func (p *hashIndex) add(e *keyEntry) {
+	p.insert(e, maphash.String(p.seed, e.key))
+	p.count(e, 1)
+}
+
+// count records that an entry was added (change is 1) or removed (change is -1). fill does not call
+// count; its caller must.
+func (p *hashIndex) count(e *keyEntry, change int) {
+	p.entries += change
+	p.names += int64(change * len(e.key))
+}
+
+func (p *hashIndex) insert(e *keyEntry, hash uint64) {
+	i, tag, at := splitHash(hash)
+	s := p.shards[i].Load()
+	if (s.used+1)*4 > len(s.slots)*3 {
+		s = p.grow(s)
+		p.shards[i].Store(s)
+	}
+	s.insert(e, tag, at)
+}
+
+func (s *shard) insert(e *keyEntry, tag uint32, at uint64) {
+	mask := uint64(len(s.slots) - 1)
+	for i := at & mask; ; i = (i + 1) & mask {
+		switch s.slots[i].Load() {
+		case nil:
+			s.used++
+		case deletedSlot:
+		default:
+			continue
+		}
+		s.tags[i].Store(tag)
+		s.slots[i].Store(e)
+		return
+	}
+}
+
+// grow copies a shard into a larger one, or into one of the same size if many of its slots are
+// deleted. Concurrent readers continue to use the old shard.
+func (p *hashIndex) grow(old *shard) *shard {
+	live := 0
+	for i := range old.slots {
+		if e := old.slots[i].Load(); e != nil && e != deletedSlot {
+			live++
+		}
+	}
+	slots := len(old.slots)
+	if live*2 >= slots {
+		slots *= 2
+	}
+	s := newShard(slots)
+	for i := range old.slots {
+		if e := old.slots[i].Load(); e != nil && e != deletedSlot {
+			_, tag, at := p.hash(bytesOf(e.key))
+			s.insert(e, tag, at)
+		}
+	}
+	return s
+}
+
+// remove removes e if it is present.
+func (p *hashIndex) remove(e *keyEntry) {
+	i, _, at := p.hash(bytesOf(e.key))
+	s := p.shards[i].Load()
+	mask := uint64(len(s.slots) - 1)
+	for i := at & mask; ; i = (i + 1) & mask {
+		switch s.slots[i].Load() {
+		case e:
+			s.slots[i].Store(deletedSlot)
+			p.count(e, -1)
+			return
+		case nil:
+			return
+		}
+	}
+}
+
+// suggest asks the writer to add e to the hash index. Any goroutine may call it. Suggestions are
+// best effort and may be dropped.
+func (p *hashIndex) suggest(e *keyEntry) {
+	if p.suggestedCount.Load() < maxSuggestions {
+		p.suggested[(p.suggestedCount.Add(1)-1)%maxSuggestions].Store(e)
+	}
+}
+
+// suggestions yields the entries that were suggested since the last call.
+func (p *hashIndex) suggestions(yield func(*keyEntry) bool) {
+	for i := range min(p.suggestedCount.Swap(0), maxSuggestions) {
+		if e := p.suggested[i].Swap(nil); e != nil && !yield(e) {
+			return
+		}
+	}
+}

@@ -1,0 +1,195 @@
+package watch
+
+import (
+	"log/slog"
+
+	"kvd/internal/base/wire"
+	"kvd/internal/state/mvcc"
+)
+
+// eventsField is the field number of WatchResponse.events. Events are encoded with their tag, so
+// that they can be appended to the other fields of any response.
+const eventsField = 11
+
+// batch holds the encoded events of one or more whole revisions. It is immutable, and is shared by
+// all watchers that want exactly these events.
+type batch struct {
+	matched     []int32 // indexes into encoder.events
+	first, last int64   // first and last revision
+	revisions   int
+	count       int    // number of events
+	bytes       []byte // WatchResponse.events fields
+	large       *Large // if not nil, replaces bytes and represents one revision
+}
+
+// cost returns the bytes that the batch is charged in a sink. A Large uses almost no memory, but
+// has a nominal cost so that a sink cannot queue an unlimited number of them.
+func (b *batch) cost() int {
+	if b.large != nil {
+		return smallMessageBytes
+	}
+	return len(b.bytes)
+}
+
+// encoder caches two encodings of each event: one with the previous key-value pair and one without.
+type encoder struct {
+	view        *mvcc.View
+	events      []*mvcc.Event
+	logger      *slog.Logger
+	remaining   int      // bytes that may still be encoded
+	withoutPrev [][]byte // encoded events by index; nil until needed
+	withPrev    [][]byte // like withoutPrev, but with prev_kv
+
+	span mvcc.Span             // key range of the group that is being encoded
+	bulk map[int32]encodedBulk // that group's bulk deletions, by index
+}
+
+// encodedBulk holds the events of a bulk deletion that are in one group's key range.
+type encodedBulk struct {
+	bytes []byte
+	count int
+}
+
+// event returns the encoding of event i, or nil if it would exceed the encoder's limit.
+func (x *encoder) event(i int32, previous bool) []byte {
+	e := x.events[i]
+	if e.Len() > 1 {
+		return x.bulkEvents(i, previous)
+	}
+	previous = previous && !e.Created()
+	cache := &x.withoutPrev
+	if previous {
+		cache = &x.withPrev
+	}
+	if *cache == nil {
+		*cache = make([][]byte, len(x.events))
+	}
+	if (*cache)[i] == nil {
+		(*cache)[i] = x.append(nil, e, previous)
+	}
+	return (*cache)[i]
+}
+
+// bulkEvents returns the encoded events for the keys of bulk deletion i that are in x.span.
+func (x *encoder) bulkEvents(i int32, previous bool) []byte {
+	b, done := x.bulk[i]
+	if done {
+		return b.bytes
+	}
+	for e := range x.events[i].Within(x.span) {
+		if b = (encodedBulk{x.append(b.bytes, e, previous), b.count + 1}); b.bytes == nil {
+			return nil
+		}
+	}
+	if x.bulk == nil {
+		x.bulk = map[int32]encodedBulk{}
+	}
+	x.bulk[i] = b
+	return b.bytes
+}
+
+// append appends an encoded event to b. It returns nil if the event exceeds the encoder's limit.
+// All later calls then return nil without checking whether their event would fit, because measuring
+// an event costs as much as encoding it.
+func (x *encoder) append(b []byte, e *mvcc.Event, previous bool) []byte {
+	if x.remaining <= 0 {
+		return nil
+	}
+	var before []byte
+	if previous {
+		before = prevKV(x.view, e, x.logger)
+	}
+	size := wire.SizeBytes(eventsField, e.Size(before))
+	x.remaining -= size
+	if x.remaining < 0 {
+		return nil
+	}
+	if b == nil {
+		b = make([]byte, 0, size)
+	}
+	return appendEvent(b, e, before)
+}
+
+func appendEvent(b []byte, e *mvcc.Event, previous []byte) []byte {
+	return e.Append(wire.AppendLength(b, eventsField, e.Size(previous)), previous)
+}
+
+// prevKV returns the encoded key-value pair as it was before the event. As in etcd, it returns nil
+// if that pair has been compacted.
+func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
+	before, ok, err := view.Previous(e)
+	if err != nil {
+		log.Error("sending a watch event without prev_kv because the previous value cannot be read", "revision", e.Revision().String(), "error", err)
+	}
+	if err != nil || !ok {
+		return nil
+	}
+	return before
+}
+
+// fitting returns how many of the matched events fit into a message of maxBytes. It never splits a
+// revision. The first revision may be larger than maxBytes, but if it exceeds the encoder's limit,
+// fitting returns 0. Previous values count toward the size, because some clients reject messages
+// larger than 4 MiB.
+func (x *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
+	bytes, whole := 0, 0
+	for at, i := range matched {
+		if at > 0 && x.events[i].Revision().Main != x.events[matched[at-1]].Revision().Main {
+			whole = at
+		}
+		encoded := x.event(i, previous)
+		bytes += len(encoded)
+		if encoded == nil || bytes > maxBytes && whole > 0 {
+			return whole
+		}
+	}
+	return len(matched)
+}
+
+// batch builds a batch from the matched events. There must be at least one, and x.fitting must have
+// reported that they fit. Batches that contain the same single event share its bytes.
+func (x *encoder) batch(matched []int32, previous bool) batch {
+	first, last := x.events[matched[0]], x.events[matched[len(matched)-1]]
+	b := batch{
+		matched: matched,
+		first:   first.Revision().Main,
+		last:    last.Revision().Main,
+	}
+	size, rev := 0, int64(0)
+	for _, i := range matched {
+		size += len(x.event(i, previous))
+		b.count += max(x.bulk[i].count, 1)
+		if r := x.events[i].Revision().Main; r != rev {
+			b.revisions++
+			rev = r
+		}
+	}
+	if len(matched) == 1 {
+		b.bytes = x.event(matched[0], previous)
+		return b
+	}
+	b.bytes = make([]byte, 0, size)
+	for _, i := range matched {
+		b.bytes = append(b.bytes, x.event(i, previous)...)
+	}
+	return b
+}
+
+// allEvents returns the indexes of all events.
+func (x *encoder) allEvents() []int32 {
+	all := make([]int32, len(x.events))
+	for i := range all {
+		all[i] = int32(i)
+	}
+	return all
+}
+
+// eventsFrom returns the indexes of the events in b that belong to revision rev or later.
+func (x *encoder) eventsFrom(b *batch, rev int64) []int32 {
+	for at, i := range b.matched {
+		if x.events[i].Revision().Main >= rev {
+			return b.matched[at:]
+		}
+	}
+	return nil
+}

@@ -1,0 +1,367 @@
+// Package watch delivers events to watchers.
+//
+// A Watcher tracks the next revision that it needs. All watchers of one client stream share a Sink,
+// which is a bounded queue of messages to send. As in etcd, a watcher is either synced or unsynced.
+// The Hub passes newly published events to the synced watchers, and catch-up workers read history
+// for the unsynced watchers until they are synced.
+//
+// The package does not deal with gRPC, requests or permissions. Callers authorize a watcher before
+// they create it, and send the messages that they take from the Sink. The comment on Hub explains
+// why no event is lost.
+package watch
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/api/admission"
+	"kvd/internal/state/mvcc"
+)
+
+// Options configures the hub. A zero field takes the default given in its comment.
+type Options struct {
+	// QueueEvents and QueueBytes limit the events queued between Publish and the hub. If either is
+	// exceeded, all watchers read the events from history instead.
+	QueueEvents int // default 65536
+	QueueBytes  int // default 64 MiB
+
+	// SinkBytes and TotalBytes limit the events that wait to be sent. A watcher whose events do not
+	// fit becomes unsynced.
+	SinkBytes  int // per sink; default 4 MiB
+	TotalBytes int // across all sinks, including events being sent (see budget.go); default 256 MiB
+
+	// MessageRevisions and MessageBytes limit one message. A message always holds at least one
+	// whole revision.
+	MessageRevisions int // default 1000
+	MessageBytes     int // including previous values; default 1 MiB
+
+	// LargeBytes limits how much is encoded at once, either for all synced watchers together or for
+	// one unsynced watcher. If a single watcher's events of one revision exceed the limit, the
+	// sender encodes them instead; see Large.
+	LargeBytes int // default unlimited
+
+	Workers    int                  // catch-up workers; default GOMAXPROCS-1, between 1 and 4
+	Processors admission.Processors // CPU slots that the workers share with other expensive work; default unlimited
+
+	// MaxBatchDelay limits how long new events accumulate while earlier ones are being sent.
+	MaxBatchDelay time.Duration // default 10 ms
+}
+
+func (o Options) complete() Options {
+	o.QueueEvents = cmp.Or(o.QueueEvents, 1<<16)
+	o.QueueBytes = cmp.Or(o.QueueBytes, 64<<20)
+	o.SinkBytes = cmp.Or(o.SinkBytes, 4<<20)
+	o.TotalBytes = cmp.Or(o.TotalBytes, 256<<20)
+	o.MessageRevisions = cmp.Or(o.MessageRevisions, 1000)
+	o.MessageBytes = cmp.Or(o.MessageBytes, 1<<20)
+	o.Workers = cmp.Or(o.Workers, min(4, max(1, runtime.GOMAXPROCS(0)-1)))
+	o.MaxBatchDelay = cmp.Or(o.MaxBatchDelay, 10*time.Millisecond)
+	return o
+}
+
+// Hub distributes events to all watchers of this member. It delivers each watcher's events in
+// revision order, without gaps or duplicates, and it never blocks the applier.
+//
+// Events reach a sink on one of two paths. On the live path, Publish queues the events in the
+// inbox, and the hub's goroutine matches them against groups of watchers, encodes them once per
+// group, and appends them to the sinks. On the catch-up path, a worker reads one watcher's events
+// from the MVCC history. Whenever a queue on the live path is full, the affected watchers move to
+// the catch-up path. A slow client therefore falls behind, but loses nothing unless its history is
+// compacted.
+//
+// A watcher is in one of these states:
+//
+//	synced      It is in a group, and the hub's goroutine delivers to it. It becomes
+//	            unsynced if its events exceed a memory limit, if the inbox overflows,
+//	            or if a snapshot replaces the keyspace.
+//	unsynced    It is in exactly one place: the unsynced queue, a worker, its sink's
+//	            blocked list, or the budget's waiting list. It becomes synced when
+//	            its next revision is greater than Hub.distributed.
+//	failed      Its history was compacted or could not be read. It receives nothing
+//	            more, but stays in its sink until the owner cancels it.
+//	canceled    The owner canceled it, or closed its sink.
+//
+// Two revisions make the handover between the paths exact. Hub.distributed is the revision up to
+// which all synced watchers have their events. Watcher.next is the revision from which the watcher
+// needs events. The invariants are:
+//
+//   - A watcher becomes synced only if Watcher.next is greater than Hub.distributed, so everything
+//     that it needs is still to be distributed.
+//   - A worker can read ahead of Hub.distributed. Hub.deliver skips revisions below Watcher.next,
+//     so they are not sent twice.
+//   - When a watcher becomes unsynced, Watcher.next is set to the first revision that it did not
+//     receive.
+//   - Events are published only after the view from Hub.source includes them, so a discarded event
+//     is always available from history.
+//
+// While there are no watchers and no progress requests, the hub is idle: Publish discards events
+// without waking it. See idleIfUnused.
+//
+// The exported methods are safe for concurrent use, except that calls of Publish must be
+// serialized. Watcher state changes only under mu. Workers read history without holding it. Only
+// the hub's goroutine uses matchedGroups and toWake.
+type Hub struct {
+	o       Options
+	source  func() *mvcc.View
+	logger  *slog.Logger
+	metrics *metrics
+
+	// closeMu serializes the closing of sinks with many watchers. Such a sink cancels its watchers
+	// in steps. If many sinks closed at once, a goroutine that needs mu or a CPU would have to wait
+	// for one step of each.
+	closeMu sync.Mutex
+
+	// mu guards the following fields and all watchers. Lock order: mu, then Sink.mu.
+	mu               sync.Mutex
+	distributed      int64 // revision up to which synced watchers have received all events
+	groups           groupIndex
+	unsynced         fifo // watchers that wait for a catch-up worker
+	progressRequests []*progressRequest
+	moreUnsynced     *sync.Cond // signals catch-up workers
+	closed           bool
+
+	unsyncedCount atomic.Int64 // number of unsynced watchers, including blocked ones
+	budget        sinkBudget
+	inbox         inbox
+	sending       sendingSinks
+	matchedGroups []*group // reused by distributeChunk
+	toWake        []*Sink  // sinks that have received events since wakeSinks
+}
+
+// New creates a hub. Call Run to start it. The function source must return the newest view of the
+// keyspace.
+func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
+	h := &Hub{o: o.complete(), source: source, logger: log, distributed: source().Revision()}
+	h.moreUnsynced = sync.NewCond(&h.mu)
+	h.budget.total, h.budget.overdrawn = int64(h.o.TotalBytes), map[any]struct{}{}
+	h.groups.singles = map[string]*group{}
+	h.inbox.wake, h.sending.done = make(chan struct{}, 1), make(chan struct{}, 1)
+	h.metrics = newMetrics(h, registry)
+	return h
+}
+
+// Publish queues the events up to revision rev for the hub. Both view and the hub's source must
+// already include them. Calls must be serialized, in revision order. Publish never blocks: if the
+// queue is full, watchers read the events from history instead.
+func (h *Hub) Publish(view *mvcc.View, rev int64, events []*mvcc.Event) {
+	bytes := 0
+	for _, e := range events {
+		bytes += e.Size(nil)
+	}
+	h.inbox.put(publication{view: view, revision: rev, events: events, bytes: bytes}, h.o)
+}
+
+// Reset makes all watchers read from history. It must be called when a snapshot has
+// replaced the keyspace.
+func (h *Hub) Reset() { h.inbox.discard(h.source().Revision()) }
+
+// Watchers returns the number of synced and unsynced watchers.
+func (h *Hub) Watchers() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	n := int(h.unsyncedCount.Load())
+	for _, g := range h.groups.all() {
+		n += len(g.watchers)
+	}
+	return n
+}
+
+// Run distributes events until ctx is done, and returns when all of its goroutines have exited. It
+// does not close the sinks; their owners do.
+func (h *Hub) Run(ctx context.Context) error {
+	var workers sync.WaitGroup
+	for range h.o.Workers {
+		workers.Go(h.catchUp)
+	}
+	defer workers.Wait()
+	defer h.stop()
+	for {
+		h.idleIfUnused()
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-h.inbox.wake:
+			h.awaitSending(ctx)
+			publications, discarded := h.inbox.takeAll()
+			if discarded > 0 {
+				h.unsyncAll(discarded)
+			}
+			h.distributeAll(publications)
+		}
+	}
+}
+
+// distributeAll distributes publications and wakes the sinks that received events. It wakes them
+// once at the end, and earlier only if there are enough events to fill a sink.
+func (h *Hub) distributeAll(publications []publication) {
+	h.sending.reset()
+	bytes := 0
+	for _, p := range publications {
+		h.distribute(p)
+		bytes += p.bytes
+		if bytes > h.o.MessageBytes/4 {
+			h.wakeSinks()
+			bytes = 0
+		}
+	}
+	h.wakeSinks()
+}
+
+func (h *Hub) wakeSinks() {
+	for _, s := range h.toWake {
+		s.Wake()
+	}
+	clear(h.toWake)
+	h.toWake = h.toWake[:0]
+}
+
+// idleIfUnused makes the hub idle if there is no watcher and no progress request. Publish then
+// discards events without waking the hub. Code that adds a watcher or a progress request must first
+// call leaveIdle, with mu held.
+func (h *Hub) idleIfUnused() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.groups.empty() && h.unsyncedCount.Load() == 0 && len(h.progressRequests) == 0 {
+		h.inbox.enterIdle()
+	}
+}
+
+// leaveIdle ends the idle state, so that the hub receives all events published from now on. The
+// discarded events count as distributed, because no watcher needed them.
+func (h *Hub) leaveIdle() { h.distributed = max(h.distributed, h.inbox.leaveIdle()) }
+
+func (h *Hub) stop() {
+	h.mu.Lock()
+	h.closed = true
+	h.moreUnsynced.Broadcast()
+	h.mu.Unlock()
+}
+
+// distribute passes a publication to the synced watchers.
+func (h *Hub) distribute(p publication) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if p.revision <= h.distributed { // unsyncAll has already left these events to the catch-up workers.
+		return
+	}
+	for rest := p.events; len(rest) > 0; {
+		n := h.chunkLen(rest)
+		h.distributeChunk(p.view, rest[:n])
+		rest = rest[n:]
+	}
+	h.distributed = p.revision
+	h.replyToProgress()
+}
+
+// chunkLen returns how many of the events fit into one message, in whole revisions.
+func (h *Hub) chunkLen(events []*mvcc.Event) int {
+	revisions, bytes := 0, 0
+	for i, e := range events {
+		if i > 0 && e.Revision().Main != events[i-1].Revision().Main {
+			revisions++
+			if revisions == h.o.MessageRevisions || bytes >= h.o.MessageBytes {
+				return i
+			}
+		}
+		bytes += e.Size(nil)
+	}
+	return len(events)
+}
+
+// distributeChunk matches events against the groups of watchers, and encodes and delivers each
+// group's events once.
+func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
+	if rev := events[0].Revision().Main; rev <= h.distributed {
+		panic(fmt.Sprintf("watch: revision %d published after %d", rev, h.distributed))
+	}
+	enc := encoder{view: view, events: events, logger: h.logger, remaining: h.budget.encoderRoom(&h.o)}
+	for i, e := range events {
+		match := func(g *group) {
+			if !g.wants(e) {
+				return
+			}
+			if len(g.matched) == 0 {
+				h.matchedGroups = append(h.matchedGroups, g)
+			}
+			g.matched = append(g.matched, int32(i))
+		}
+		if e.Len() == 1 {
+			h.groups.visit(e.Key(), match)
+		} else {
+			h.groups.visitBulk(e, match)
+		}
+	}
+	for _, g := range h.matchedGroups {
+		enc.span, enc.bulk = g.span(), nil
+		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
+			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
+			if n == 0 {
+				// too large to encode here; the workers do it under Options.Processors
+				h.unsyncGroup(g, events[rest[0]].Revision().Main)
+				break
+			}
+			b := enc.batch(rest[:n], g.prevKV)
+			h.deliver(g, &b, &enc)
+			rest = rest[n:]
+		}
+		g.matched = g.matched[:0]
+	}
+	clear(h.matchedGroups)
+	h.matchedGroups = h.matchedGroups[:0]
+}
+
+// deliver appends a batch to the sinks of a group's watchers. A watcher whose sink is full becomes
+// unsynced, and later reads the batch from history.
+func (h *Hub) deliver(g *group, b *batch, enc *encoder) {
+	for i := 0; i < len(g.watchers); i++ {
+		w := g.watchers[i]
+		part := b
+		if w.next > b.first { // The watcher starts at a later revision, or has already read this one from history.
+			if w.next > b.last {
+				continue
+			}
+			later := enc.batch(enc.eventsFrom(b, w.next), g.prevKV)
+			part = &later
+		}
+		ok, needsWake := w.sink.tryPushEvents(w, part)
+		if needsWake {
+			h.toWake = append(h.toWake, w.sink)
+		}
+		if ok {
+			continue
+		}
+		w.next = part.first
+		h.unsync(w)
+		i-- // leaveGroup has put another watcher at this position
+	}
+}
+
+// unsyncAll makes all watchers unsynced, because the events up to revision rev can only be
+// read from history.
+func (h *Hub) unsyncAll(rev int64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, g := range h.groups.all() {
+		h.unsyncGroup(g, h.distributed+1)
+	}
+	h.distributed = rev
+	h.replyToProgress()
+}
+
+// unsyncGroup makes a group's watchers unsynced. They must have received all events before revision
+// rev.
+func (h *Hub) unsyncGroup(g *group, rev int64) {
+	for i := len(g.watchers) - 1; i >= 0; i-- {
+		w := g.watchers[i]
+		w.next = max(w.next, rev)
+		h.unsync(w)
+	}
+}

@@ -1,0 +1,227 @@
+package store
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"sync/atomic"
+	"unsafe"
+
+	bolt "go.etcd.io/bbolt"
+
+	"kvd/internal/base/prefetch"
+)
+
+// fileReader is a read transaction, which keeps its handle open. It implements Reader.
+type fileReader struct {
+	tx     *bolt.Tx
+	handle *handle
+	file   *File
+	closed bool
+
+	readAheadOffset int // offset of the last read-ahead request
+}
+
+// newReader opens a reader of the current state.
+func (f *File) newReader() (*fileReader, error) {
+	h, err := f.acquire()
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", f.path, err)
+	}
+	tx, err := h.db.Begin(false)
+	if err != nil {
+		_ = h.release()
+		return nil, fmt.Errorf("read %s: %w", f.path, err)
+	}
+	return &fileReader{tx: tx, handle: h, file: f}, nil
+}
+
+// Read returns a Reader of the current state. While it is open, the file grows instead of
+// reusing the pages that the Reader sees.
+func (f *File) Read() (Reader, error) {
+	m, err := f.newReader()
+	if err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+// Buckets returns the names of all buckets in the file, in order.
+func (f *File) Buckets() (all []Bucket, err error) {
+	m, err := f.newReader()
+	if err != nil {
+		return nil, err
+	}
+	defer Catch(&err)
+	defer m.Close() //nolint:errcheck // nothing was written
+	for _, name := range m.bucketNames() {
+		all = append(all, Bucket(name))
+	}
+	return all, nil
+}
+
+// OpenReads returns the number of open Readers and Copies, excluding those on a file that has been
+// replaced.
+func (f *File) OpenReads() int {
+	h, err := f.acquire()
+	if err != nil {
+		return 0
+	}
+	defer h.release() //nolint:errcheck // nothing was written through it
+	return h.db.Stats().OpenTxN
+}
+
+// Value implements Reader.
+func (m *fileReader) Value(bucket Bucket, key []byte) []byte {
+	defer m.catchDamage()
+	b := m.tx.Bucket([]byte(bucket))
+	if b == nil {
+		return nil
+	}
+	return b.Get(key)
+}
+
+// Scan implements Reader.
+func (m *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	var ahead [scanAhead]row
+	c, key, value := m.seek(bucket, from)
+	rows := append(ahead[:0], row{key: key, value: value})
+	for key != nil && len(rows) > 0 {
+		for _, r := range rows {
+			if to != nil && bytes.Compare(r.key, to) >= 0 || !visit(r.key, r.value) {
+				return
+			}
+		}
+		rows = m.next(c, ahead[:0:min(2*len(rows), scanAhead)])
+	}
+}
+
+// scanAhead is the number of rows that a long Scan locates before it visits them. Each row lies in
+// different CPU cache lines, so they are prefetched together.
+const scanAhead = 32
+
+// seek positions a cursor at the first key >= from. seek and next are separate from Scan so that a
+// panic in bbolt is reported as corruption, but a panic in visit is not.
+func (m *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, value []byte) {
+	defer m.catchDamage()
+	b := m.tx.Bucket([]byte(bucket))
+	if b == nil {
+		return nil, nil, nil
+	}
+	c = b.Cursor()
+	if len(from) == 0 {
+		key, value = c.First()
+	} else {
+		key, value = c.Seek(from)
+	}
+	return c, key, value
+}
+
+// next fills rows up to its capacity, or to the end of the bucket.
+func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
+	defer m.catchDamage()
+	for len(rows) < cap(rows) {
+		key, value := c.Next()
+		if key == nil {
+			break
+		}
+		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(key)), len(key))
+		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // covers the value's first fields
+		rows = append(rows, row{key: key, value: value})
+	}
+	if len(rows) == scanAhead {
+		m.readAhead(rows)
+	}
+	return rows
+}
+
+func (m *fileReader) catchDamage() {
+	if p := recover(); p != nil {
+		panic(m.file.corruptError(p))
+	}
+}
+
+// ConsistentIndex implements Reader.
+func (m *fileReader) ConsistentIndex() ConsistentIndex { return readConsistentIndex(m.Value) }
+
+// Close implements Reader.
+func (m *fileReader) Close() error {
+	if m.closed {
+		return nil
+	}
+	m.closed = true
+	err := m.tx.Rollback()
+	releaseErr := m.handle.release()
+	if err == nil {
+		err = releaseErr
+	}
+	return err
+}
+
+// Copy is a point-in-time image of the file. Except for Abort, its methods are not safe for
+// concurrent use.
+type Copy struct {
+	reader  *fileReader
+	aborted atomic.Bool
+}
+
+// Copy opens an image of the current state. Like a Reader, it keeps pages from being reused
+// until it is closed.
+func (f *File) Copy() (*Copy, error) {
+	m, err := f.newReader()
+	if err != nil {
+		return nil, err
+	}
+	return &Copy{reader: m}, nil
+}
+
+// Size returns the exact number of bytes that WriteTo writes.
+func (c *Copy) Size() int64 { return c.reader.tx.Size() }
+
+// ConsistentIndex returns the consistent index of the image.
+func (c *Copy) ConsistentIndex() ConsistentIndex { return c.reader.ConsistentIndex() }
+
+// Value returns the value of a row in the image, as Reader.Value does.
+func (c *Copy) Value(bucket Bucket, key []byte) []byte { return c.reader.Value(bucket, key) }
+
+// Scan visits rows of the image, as Reader.Scan does.
+func (c *Copy) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	c.reader.Scan(bucket, from, to, visit)
+}
+
+// WriteTo writes the image, which is a complete bbolt file.
+func (c *Copy) WriteTo(w io.Writer) (int64, error) {
+	n, err := c.reader.tx.WriteTo(abortableWriter{w, c})
+	if err != nil && c.aborted.Load() {
+		err = ErrCopyAborted // bbolt does not wrap the error of the writer
+	}
+	return n, err
+}
+
+// Abort makes a running WriteTo return ErrCopyAborted at its next write. Any goroutine may call
+// it at any time, also after Close.
+func (c *Copy) Abort() { c.aborted.Store(true) }
+
+// abortableWriter writes an image until the Copy is aborted.
+type abortableWriter struct {
+	to   io.Writer
+	copy *Copy
+}
+
+// copyBufferBytes is how much is read and written at once.
+const copyBufferBytes = 256 << 10
+
+func (p abortableWriter) Write(b []byte) (int, error) {
+	if p.copy.aborted.Load() {
+		return 0, ErrCopyAborted
+	}
+	return p.to.Write(b)
+}
+
+// ReadFrom implements io.ReaderFrom, because io.Copy would use a small buffer.
+func (p abortableWriter) ReadFrom(r io.Reader) (int64, error) {
+	return io.CopyBuffer(struct{ io.Writer }{p}, r, make([]byte, copyBufferBytes))
+}
+
+// Close releases the image; a second Close does nothing.
+func (c *Copy) Close() error { return c.reader.Close() }

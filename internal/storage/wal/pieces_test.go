@@ -1,0 +1,92 @@
+package wal
+
+import (
+	"bytes"
+	"os"
+	"syscall"
+	"testing"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/storage/vfs"
+	"kvd/internal/testkit"
+)
+
+// piecesFS counts the writes and syncs of files, and fails one of the writes.
+type piecesFS struct {
+	vfs.FS
+	writes, syncs, bytes int
+	failing              int // the number of the write that fails, or 0
+}
+
+func (p *piecesFS) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
+	file, err := p.FS.Open(name, flag, perm)
+	return piecesFile{file, p}, err
+}
+
+type piecesFile struct {
+	vfs.File
+	fs *piecesFS
+}
+
+func (f piecesFile) WriteAt(b []byte, at int64) (int, error) {
+	if f.fs.writes++; f.fs.writes == f.fs.failing {
+		return 0, syscall.ENOSPC
+	}
+	f.fs.bytes += len(b)
+	return f.File.WriteAt(b, at)
+}
+
+func (f piecesFile) Datasync() error {
+	f.fs.syncs++
+	return f.File.Datasync()
+}
+
+// largeBatch opens a log with one small entry, and returns entries to follow it, each of which fills a piece.
+func largeBatch(t *testing.T) (*Log, Options, *piecesFS, []*raftpb.Entry) {
+	m, o := inMemory(16 * pieceBytes)
+	files := &piecesFS{FS: m}
+	o.Files = files
+	l := testkit.Value(Create("/wal", testID, o))(t)
+	testkit.Must(t, l.Append(hardState(1, 1, 0), makeEntries(1, 1, 1), true))
+	var batch []*raftpb.Entry
+	for i := range uint64(4) {
+		batch = append(batch, entry(1, 2+i, string(bytes.Repeat([]byte{'a' + byte(i)}, pieceBytes))))
+	}
+	files.writes, files.syncs, files.bytes = 0, 0, 0
+	return l, o, files, batch
+}
+
+func TestLargeBatchIsWrittenInPiecesAndSyncedOnce(t *testing.T) {
+	for name, state := range map[string]*raftpb.HardState{"a piece is last": nil, "a hard state is last": hardState(1, 1, 1)} {
+		t.Run(name, func(t *testing.T) {
+			l, o, files, batch := largeBatch(t)
+			testkit.Must(t, l.Append(state, batch, true))
+			if files.syncs != 1 || files.bytes > len(batch)*(pieceBytes+100) || cap(l.encoder.buf) > 2*pieceBytes {
+				t.Errorf("%d syncs, %d bytes written, a buffer of %d", files.syncs, files.bytes, cap(l.encoder.buf))
+			}
+			testkit.Must(t, l.Append(nil, makeEntries(1, 6, 7), true))
+			want := allEntries(t, l)
+			testkit.Must(t, l.Close())
+			l = testkit.Value(Open("/wal", o))(t)
+			defer l.Close()
+			if got := allEntries(t, l); len(got) != 7 || !sameEntries(got, want) {
+				t.Errorf("the log has %s; want %s", describe(got), describe(want))
+			}
+		})
+	}
+}
+
+func TestFailedPieceTakesItsBatchAlong(t *testing.T) {
+	l, o, files, batch := largeBatch(t)
+	files.failing = 3
+	if l.Append(nil, batch, true) == nil {
+		t.Fatal("the batch was acknowledged")
+	}
+	l.Close()
+	l = testkit.Value(Open("/wal", o))(t)
+	defer l.Close()
+	if got := allEntries(t, l); !sameEntries(got, makeEntries(1, 1, 1)) {
+		t.Errorf("the log has %s; want the first entry alone", describe(got))
+	}
+}

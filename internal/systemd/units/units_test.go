@@ -1,0 +1,316 @@
+package units
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/config"
+	"kvd/internal/testkit"
+)
+
+// newRoot returns a file system with the packaged socket units, enabled, and more files.
+func newRoot(t *testing.T, files map[string]string) string {
+	t.Helper()
+	root := t.TempDir()
+	write := func(path, text string) {
+		testkit.Must(t, os.MkdirAll(filepath.Dir(root+path), 0o755))
+		testkit.Must(t, os.WriteFile(root+path, []byte(text), 0o644))
+	}
+	for _, name := range []string{"kvd.socket", "kvd-peer.socket", "kvd@.socket", "kvd-peer@.socket"} {
+		write("/usr/lib/systemd/system/"+name, testkit.Read(t, "../../../systemd/"+name))
+		write(adminDir+"/sockets.target.wants/"+name, "")
+	}
+	for path, text := range files {
+		write(path, text)
+	}
+	return root
+}
+
+// generated returns the values of ListenStream= in a generated drop-in, with "|" for a reset.
+func generated(t *testing.T, root, socket string) string {
+	t.Helper()
+	text := testkit.Read(t, filepath.Join(root, generatorDir, socket+".d", dropIn))
+	testkit.Contains(t, text, "FreeBind=yes")
+	var all []string
+	for line := range strings.Lines(text) {
+		if value, ok := strings.CutPrefix(line, "ListenStream="); ok {
+			all = append(all, strings.TrimSpace(value))
+		}
+	}
+	return strings.Join(all, "|")
+}
+
+const (
+	mainFile    = config.DefaultFile
+	ownDropIn   = adminDir + "/kvd.socket.d/address.conf"
+	realAddress = `listen-client-urls = "https://10.0.0.1:2379"` + "\n"
+)
+
+func TestSocketsAreGeneratedFromTheConfiguration(t *testing.T) {
+	for name, c := range map[string]struct {
+		files        map[string]string
+		socket, want string
+	}{
+		"default":      {map[string]string{mainFile: ""}, "kvd.socket", "|127.0.0.1:2379"},
+		"default peer": {map[string]string{mainFile: ""}, "kvd-peer.socket", "|127.0.0.1:2380"},
+		"all client-side options": {map[string]string{mainFile: realAddress + `listen-client-http-urls = "http://0.0.0.0:2381"
+listen-metrics-urls = "http://[fd00::1]:2382"
+listen-ui-urls = "http://localhost:2383"`}, "kvd.socket", "|10.0.0.1:2379|2381|[fd00::1]:2382|127.0.0.1:2383"},
+		"two schemes on one port": {map[string]string{mainFile: `listen-client-urls = "https://[::]:2379,http://0.0.0.0:2379"`}, "kvd.socket", "|2379"},
+		"what kvd opens itself": {
+			map[string]string{mainFile: `listen-client-urls = "unix:///run/kvd/c,http://127.0.0.1:0,http://[fe80::1%25eth0]:2379,http://127.0.0.1:1"`},
+			"kvd.socket", "|127.0.0.1:1",
+		},
+		"error in another option":  {map[string]string{mainFile: realAddress + "no-such-option = 1"}, "kvd.socket", "|10.0.0.1:2379"},
+		"byte order mark and CRLF": {map[string]string{mainFile: "\ufeff" + strings.ReplaceAll(realAddress, "\n", "\r\n")}, "kvd.socket", "|10.0.0.1:2379"},
+		"instance":                 {map[string]string{"/etc/kvd/east.toml": realAddress}, "kvd@east.socket", "|10.0.0.1:2379"},
+		"kvd.toml.d":               {map[string]string{mainFile: "", mainFile + ".d/cluster.toml": realAddress}, "kvd.socket", "|10.0.0.1:2379"},
+		"drop-in with addresses":   {map[string]string{mainFile: realAddress, ownDropIn: "[Socket]\nListenStream=10.0.0.1:2379\n"}, "kvd.socket", ""},
+		"drop-in without":          {map[string]string{mainFile: realAddress, ownDropIn: "[Socket]\nBacklog=9\n"}, "kvd.socket", "|10.0.0.1:2379"},
+		"replaced unit":            {map[string]string{mainFile: realAddress, adminDir + "/kvd.socket": "[Socket]\nListenStream=10.0.0.1:2379\n"}, "kvd.socket", ""},
+		"another unit has the port": {map[string]string{
+			mainFile:                    realAddress + `listen-metrics-urls = "http://0.0.0.0:2381"`,
+			adminDir + "/scrape.socket": "[Socket]\nListenStream=[::]:2381\nFileDescriptorName=metrics\nService=kvd.service\n",
+		}, "kvd.socket", "|10.0.0.1:2379"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			root := newRoot(t, c.files)
+			testkit.Must(t, generate(root, root+generatorDir, "/usr/bin/kvd"))
+			if got := generated(t, root, c.socket); got != c.want {
+				t.Errorf("got %q, want %q", got, c.want)
+			}
+		})
+	}
+}
+
+func TestAnInvalidFileDoesNotAffectOtherServices(t *testing.T) {
+	root := newRoot(t, map[string]string{"/etc/kvd/a.toml": "name = ", "/etc/kvd/kvd copy.toml": "", mainFile: realAddress})
+	if err := generate(root, root+generatorDir, "/usr/bin/kvd"); err == nil || !strings.Contains(err.Error(), "/etc/kvd/a.toml") {
+		t.Errorf("got %v", err)
+	}
+	if got := generated(t, root, "kvd.socket"); got != "|10.0.0.1:2379" {
+		t.Errorf("got %q", got)
+	}
+}
+
+func TestMismatchesNameBothAddressesAndTheFix(t *testing.T) {
+	const moved = "[Socket]\nListenStream=\nListenStream=10.0.0.2:2379\n"
+	for name, c := range map[string]struct {
+		files map[string]string
+		want  []string
+	}{
+		"generated":           {map[string]string{mainFile: realAddress}, nil},
+		"agreeing drop-in":    {map[string]string{mainFile: `listen-client-urls = "http://10.0.0.2:2379"`, ownDropIn: moved}, nil},
+		"option unset":        {map[string]string{ownDropIn: moved}, nil},
+		"default with a cert": {map[string]string{mainFile: `cert-file = "c"`}, nil},
+		"another address":     {map[string]string{mainFile: realAddress, ownDropIn: moved}, []string{ownDropIn, "10.0.0.2:2379", "https://10.0.0.1:2379", "systemctl revert kvd.socket"}},
+		"bypassed client TLS": {map[string]string{mainFile: `cert-file = "c"`, ownDropIn: moved}, []string{"without TLS", `listen-client-urls = "https://10.0.0.2:2379"`}},
+		"bypassed peer TLS": {
+			map[string]string{mainFile: "peer-auto-tls = true", adminDir + "/kvd-peer.socket.d/a.conf": "[Socket]\nListenStream=10.0.0.2:2380\n"},
+			[]string{"without TLS", "listen-peer-urls"},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := Service{root: newRoot(t, c.files)}
+			faults := s.CheckSockets(t.Context(), testkit.Value(s.loadFile())(t), nil)
+			if len(faults) != min(len(c.want), 1) {
+				t.Fatalf("got %v", faults)
+			}
+			testkit.Contains(t, faults.Error(), c.want...)
+		})
+	}
+}
+
+func TestTheCheckHasTheEnvironmentOfTheUnitAndNotItsLifecycle(t *testing.T) {
+	definition := testkit.Read(t, "../../../systemd/kvd@.service") + "\n# drop-in\n[Service]\nEnvironment=A=%n B=%d/%%i\nExecStartPre=/bin/false\nMemoryMax=1G\n" +
+		"LogsDirectory=gone\nLogsDirectory=\nLogsDirectory=b a:link\n"
+	text := testkit.Value(Service{instance: "east"}.checkUnit(definition, "system.slice", "/run/out"))(t)
+	testkit.Contains(t, text, "User=kvd\n", "Environment=A=kvd@east.service B=%d/%%i\n", "MemoryMax=1G\n", "ProtectSystem=strict\n",
+		"ExecStart=/usr/bin/kvd systemd check kvd@east --config-file=/etc/kvd/east.toml\n",
+		"Environment=RUNTIME_DIRECTORY=/run/kvd-east\n", "ReadWritePaths=-/run/kvd-east\n", "/var/lib/kvd/east\n", "LOGS_DIRECTORY=/var/log/a:/var/log/b\n")
+	for _, setting := range []string{"ExecStartPre", "ExecStopPost", "Restart=", "Type=notify", "WatchdogSec", "Wants=", "WantedBy", "Directory="} {
+		if strings.Contains(text, setting) {
+			t.Errorf("%s is in\n%s", setting, text)
+		}
+	}
+}
+
+// serviceDropIn runs the generator on a host without enabled sockets, and returns a service's drop-in.
+func serviceDropIn(t *testing.T, unit string, files map[string]string) string {
+	t.Helper()
+	root := newRoot(t, map[string]string{
+		"/etc/kvd/east.toml":                          "",
+		"/usr/lib/systemd/system/kvd.service":         testkit.Read(t, "../../../systemd/kvd.service"),
+		"/usr/lib/systemd/system/kvd@.service":        testkit.Read(t, "../../../systemd/kvd@.service"),
+		"/usr/lib/systemd/system/kvd-sockets.service": testkit.Read(t, "../../../systemd/kvd-sockets.service"),
+	})
+	testkit.Must(t, os.RemoveAll(root+adminDir))
+	for path, text := range files {
+		testkit.Must(t, os.MkdirAll(filepath.Dir(root+path), 0o755))
+		testkit.Must(t, os.WriteFile(root+path, []byte(text), 0o644))
+	}
+	testkit.Must(t, generate(root, root+generatorDir, "/usr/bin/kvd"))
+	text, _ := os.ReadFile(filepath.Join(root, generatorDir, unit+".d", dropIn))
+	return string(text)
+}
+
+func TestOnlyAServiceWithSocketUnitsGetsHooks(t *testing.T) {
+	const hook = "ExecStopPost=-/usr/bin/kvd systemd after-stop %n\n"
+	for name, c := range map[string]struct{ file, text, service string }{
+		"no sockets":       {"app.service", "[Unit]\nWants=kvd.service\nAfter=kvd.socket\n", ""},
+		"enabled":          {"sockets.target.wants/kvd-peer.socket", "", "kvd.service"},
+		"enabled instance": {"sockets.target.wants/kvd@east.socket", "", "kvd@east.service"},
+		"required":         {"app.service", "[Unit]\nRequires=a.service kvd.socket\n", "kvd.service"},
+		"in a template":    {"kvd@.service.d/a.conf", "[Unit]\nRequires=kvd@%i.socket\n", "kvd@east.service"},
+		"own socket unit":  {"scrape.socket", "[Socket]\nListenStream=2381\nService=kvd.service\n", "kvd.service"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for service, helper := range map[string]string{"kvd.service": "kvd-sockets", "kvd@east.service": "kvd-sockets@east"} {
+				text := serviceDropIn(t, service, map[string]string{adminDir + "/" + c.file: c.text})
+				if service == c.service {
+					testkit.Contains(t, text, hook, "Wants="+helper+".service\n", "After="+helper+".service\n")
+				} else if text != "" {
+					t.Errorf("%s got\n%s", service, text)
+				}
+			}
+		})
+	}
+}
+
+func TestACopyOfAnOlderUnitGetsTheGroupAndLosesTheRootHook(t *testing.T) {
+	text := serviceDropIn(t, "kvd@east.service", map[string]string{
+		adminDir + "/kvd@.service": "[Service]\nExecStopPost=-+/usr/bin/kvd systemd after-stop %n\nExecStopPost=/bin/own\n",
+	})
+	testkit.Contains(t, text, "Wants=kvd-restart.socket\n", "SupplementaryGroups=kvd-restart\n")
+	if !strings.HasSuffix(text, "\nExecStopPost=\nExecStopPost=/bin/own\n") {
+		t.Errorf("got\n%s", text)
+	}
+}
+
+func TestSocketsNeedTheMountsOfTheirService(t *testing.T) {
+	text := serviceDropIn(t, "kvd@east.socket", map[string]string{
+		adminDir + "/kvd@east.service.d/a.conf": "[Unit]\nRequiresMountsFor=/data\nRequires=wal.mount other.service\n",
+	})
+	testkit.Contains(t, text, "RequiresMountsFor=/data\n", "RequiresMountsFor=/var/lib/kvd/%i\n", "Requires=wal.mount\nAfter=wal.mount\n")
+	if strings.Contains(text, "other.service") {
+		t.Errorf("got\n%s", text)
+	}
+}
+
+func TestASocketMustBeAsRestrictedAsItsService(t *testing.T) {
+	parse := func(text string) Properties {
+		p := Properties{}
+		for setting := range strings.SplitSeq(text, ";") {
+			name, value, _ := strings.Cut(setting, "=")
+			p[name] = append(p[name], value)
+		}
+		return p
+	}
+	const (
+		lists  = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/8"
+		remedy = "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=;IPAddressAllow=10.0.0.0/8"
+	)
+	for _, c := range []struct{ service, socket, want string }{
+		{"PrivateNetwork=no;IPAddressDeny=;RestrictNetworkInterfaces=", "", ""},
+		{"IPAddressAllow=10.0.0.0/8", "", ""},
+		{lists, "", remedy},
+		{lists, "IPAddressDeny=::/0;IPAddressDeny=0.0.0.0/0;IPAddressAllow=10.1.0.0/16", ""},
+		{lists, "IPAddressDeny=0.0.0.0/0", remedy},
+		{lists, "IPAddressDeny=0.0.0.0/0 ::/0;IPAddressAllow=10.0.0.0/7", remedy},
+		{"IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable]", "IPAddressDeny=[unprintable];IPAddressAllow="},
+		{"PrivateNetwork=yes", "PrivateNetwork=no", "PrivateNetwork=yes"},
+		{"NetworkNamespacePath=/run/netns/a", "NetworkNamespacePath=/run/netns/b", "NetworkNamespacePath=/run/netns/a"},
+		{"IPIngressFilterPath=/sys/fs/bpf/a", "", "IPIngressFilterPath=/sys/fs/bpf/a"},
+		{"RestrictNetworkInterfaces=~lo eth0", "RestrictNetworkInterfaces=~eth0 lo", ""},
+		{"RestrictNetworkInterfaces=lo", "RestrictNetworkInterfaces=~lo", "RestrictNetworkInterfaces=lo"},
+	} {
+		if got := strings.Join(lackingRestrictions(parse(c.service), parse(c.socket)), ";"); got != c.want {
+			t.Errorf("service %q, socket %q: got %q, want %q", c.service, c.socket, got, c.want)
+		}
+	}
+}
+
+func TestACallerIsIdentifiedByProcessAndUser(t *testing.T) {
+	service := Properties{"MainPID": {"7"}, "ControlPID": {"0"}, "UID": {"100"}}
+	for peer, want := range map[unix.Ucred]bool{{Pid: 7, Uid: 100}: true, {Pid: 7, Uid: 101}: false, {Pid: 8, Uid: 100}: false, {Uid: 100}: false} {
+		if belongsTo(&peer, service) != want {
+			t.Errorf("%+v: want %t", peer, want)
+		}
+	}
+}
+
+func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
+	listeners := []listener{
+		{&net.TCPAddr{IP: net.IPv6unspecified, Port: 1}, 1, 0},
+		{&net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 2}, 2, 0},
+		{&net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 3}, 1, 0},
+	}
+	for urls, want := range map[string]string{
+		"http://127.0.0.1:1,https://127.0.0.1:1": "",
+		"http://192.0.2.1:3":                     "",
+		"http://192.0.2.1:4":                     "does not have the address",
+		"http://0.0.0.0:2":                       "another process",
+		"http://0.0.0.0:4,http://[::]:4":         "overlaps the listen address 0.0.0.0:4",
+		"http://localhost:4,http://127.0.0.1:4":  "overlaps",
+		"http://0.0.0.0:2380":                    "overlaps",
+	} {
+		c := testkit.Value(config.LoadFile(mainFile, []byte(`listen-client-urls = "`+urls+`"`)))(t)
+		faults := checkAddresses(c, listeners, func(l listener) bool { return l.uid == 1 }, []string{"127.0.0.1:1", "4", "127.0.0.1:4"})
+		if len(faults) != min(len(want), 1) || !strings.Contains(faults.Error(), want) {
+			t.Errorf("%s: %v", urls, faults)
+		}
+	}
+}
+
+func TestOnlyTheListenersOfTheServiceAreItsOwn(t *testing.T) {
+	socket := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	defer socket.Close()
+	listeners := testkit.Value(readListeners())(t)
+	open := listeners[slices.IndexFunc(listeners, func(l listener) bool { return l.address.String() == socket.Addr().String() })]
+	at := func(port, uid int) listener {
+		return listener{&net.TCPAddr{IP: net.IPv6unspecified, Port: port}, uid, 0}
+	}
+	self := strconv.Itoa(os.Getpid())
+	for name, c := range map[string]struct {
+		pid      string
+		listener listener
+		want     bool
+	}{
+		"open in the member":                  {self, open, true},
+		"another process of the user":         {self, at(2, open.uid), false},
+		"loaded by systemd but not inherited": {self, at(1, 0), false},
+		"stopped, socket unit":                {"0", at(1, 0), true},
+		"stopped, another root process":       {"0", at(2, 0), false},
+		"stopped, another instance":           {"0", at(2, 7), false},
+		"unknown process, its user":           {"", at(2, 7), true},
+		"unknown process, another user":       {"", at(2, 8), false},
+	} {
+		environment := map[string]string{pidVariable: c.pid, uidVariable: "7"}
+		ours := ownListeners(func(name string) string { return environment[name] }, []string{"1"})
+		if got := ours(c.listener); got != c.want {
+			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}
+
+func TestADropInOverridesTheServiceUser(t *testing.T) {
+	files := map[string]string{}
+	expect := func(want string) {
+		t.Helper()
+		if got := (Service{root: newRoot(t, files)}).User(); got != want {
+			t.Errorf("the user is %q, want %q", got, want)
+		}
+	}
+	expect("")
+	files["/usr/lib/systemd/system/kvd.service"] = testkit.Read(t, "../../../systemd/kvd.service")
+	expect("kvd")
+	files[adminDir+"/kvd.service.d/takeover.conf"] = "[Service]\nUser=etcd\n"
+	expect("etcd")
+}

@@ -1,0 +1,101 @@
+package rpc
+
+import (
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/transport/http2"
+)
+
+// Message is one encoded message. Its buffers may be pooled, so the receiver of a Message must free
+// it.
+type Message struct {
+	Data mem.BufferSlice
+	// Reserved marks a unary response whose memory the handler has reserved. It is never dropped for lack of memory.
+	Reserved bool
+}
+
+// Source generates a long message incrementally as the client reads it.
+type Source = http2.Source
+
+// MessageOf returns a message consisting of the size bytes that s generates. It can be sent only
+// once.
+func MessageOf(s Source, size int) *Message {
+	return &Message{Data: mem.BufferSlice{http2.BufferOf(s, size)}}
+}
+
+// Free releases the buffers and leaves the message empty.
+func (m *Message) Free() {
+	m.Data.Free()
+	m.Data = nil
+}
+
+// Take frees the message and returns its bytes. The caller may retain them but must not modify
+// them.
+func (m *Message) Take() []byte {
+	if len(m.Data) == 1 {
+		if b, ok := m.Data[0].(mem.SliceBuffer); ok { // not pooled, so no copy is needed
+			m.Data = nil
+			return b[:len(b):len(b)]
+		}
+	}
+	b := m.Data.Materialize()
+	m.Free()
+	return b
+}
+
+// Codec passes a *Message through unchanged, and encodes and decodes a proto.Message as protobuf.
+type Codec struct{}
+
+// Name returns the content subtype. On the wire, all messages are plain protobuf.
+func (Codec) Name() string { return "proto" }
+
+// Marshal returns the encoding of a message. The buffers are freed after they have been sent.
+func (Codec) Marshal(v any) (mem.BufferSlice, error) {
+	switch m := v.(type) {
+	case *Message:
+		return m.Data, nil
+	case proto.Message:
+		data, err := proto.Marshal(m)
+		return mem.BufferSlice{mem.SliceBuffer(data)}, err
+	}
+	return nil, fmt.Errorf("encode %T: not a message", v)
+}
+
+// Unmarshal decodes data into v. A *Message takes its own reference to data, so the caller must
+// still free data.
+func (Codec) Unmarshal(data mem.BufferSlice, v any) error {
+	switch m := v.(type) {
+	case *Message:
+		data.Ref()
+		m.Data = data
+		return nil
+	case proto.Message:
+		bytes := data.MaterializeToBuffer(mem.DefaultBufferPool())
+		defer bytes.Free()
+		return proto.Unmarshal(bytes.ReadOnlyData(), m)
+	}
+	return fmt.Errorf("decode into %T: not a message", v)
+}
+
+// encode encodes an outgoing message. Any error is a gRPC status.
+func encode(m any) (mem.BufferSlice, error) {
+	data, err := Codec{}.Marshal(m)
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
+	}
+	return data, nil
+}
+
+// decode decodes a received message and frees it.
+func decode(data mem.BufferSlice, to any) error {
+	defer data.Free()
+	if err := (Codec{}).Unmarshal(data, to); err != nil {
+		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
+	}
+	return nil
+}
