@@ -119,7 +119,8 @@ func (a *appender) write() error {
 		}
 	}
 	clear(a.entries)
-	a.entries, a.hard = a.entries[:0], nil
+	a.entries = a.entries[:0]
+	a.hard = nil
 	a.deliver()
 	return nil
 }

@@ -295,7 +295,9 @@ func (a *applier) show(view *state.View) {
 
 // claim decodes a.entries, and takes their waiters out of the inbox.
 func (a *applier) claim() error {
-	a.inputs, a.keys, a.claimed = a.inputs[:0], a.keys[:0], a.claimed[:0]
+	a.inputs = a.inputs[:0]
+	a.keys = a.keys[:0]
+	a.claimed = a.claimed[:0]
 	for _, e := range a.entries {
 		in, id, err := decodeEntry(e)
 		if err != nil {

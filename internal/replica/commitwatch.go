@@ -42,7 +42,9 @@ func (w *commitWatch) appended(entries []*raftpb.Entry) {
 // reset forgets all waits, because leadership has changed.
 func (w *commitWatch) reset(now time.Time) {
 	w.since = now
-	w.replicated, w.settled, w.sample = w.core.commit, w.core.commit, w.core.commit
+	w.replicated = w.core.commit
+	w.settled = w.core.commit
+	w.sample = w.core.commit
 }
 
 // update is called on every tick of a leader. It returns how long entries have waited without any

@@ -88,7 +88,8 @@ func (c *compactor) due(now time.Time, revision int64, leading bool) (target int
 	if !due || !leading || c.proposed != 0 || target == c.last {
 		return 0, false
 	}
-	c.proposed, c.at = target, slot
+	c.proposed = target
+	c.at = slot
 	return target, true
 }
 
@@ -111,7 +112,8 @@ func (c *compactor) byTime(now, slot time.Time, revision int64) (target int64, d
 // done records the result of the compaction that due requested.
 func (c *compactor) done(ok bool) {
 	if ok {
-		c.last, c.begun = c.proposed, c.at
+		c.last = c.proposed
+		c.begun = c.at
 	}
 	c.proposed = 0
 }

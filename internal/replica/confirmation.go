@@ -86,7 +86,8 @@ func (c *confirmation) acknowledged(sent, now, resumed time.Time) {
 	if sent.Before(resumed) && now.Sub(sent) > c.election {
 		return
 	}
-	c.sent, c.received = sent, now
+	c.sent = sent
+	c.received = now
 }
 
 // current reports whether a quorum has confirmed this leader within the last election timeout.

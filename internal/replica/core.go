@@ -356,7 +356,9 @@ func (c *Core) Work() (Work, bool) {
 		c.last = entries[len(entries)-1].GetIndex()
 	}
 	if ready.SoftState != nil {
-		c.leader, c.state, w.LeadershipChanged = ready.Lead, ready.RaftState, true
+		c.leader = ready.Lead
+		c.state = ready.RaftState
+		w.LeadershipChanged = true
 	}
 	if hard := ready.HardState; hard != nil {
 		w.LeadershipChanged = w.LeadershipChanged || hard.GetTerm() != c.term

@@ -59,7 +59,8 @@ func (t *writeTimer) collect() (mean time.Duration, ended bool, began time.Time)
 	if ended = t.count > 0; ended {
 		mean = t.total / time.Duration(t.count)
 	}
-	t.total, t.count = 0, 0
+	t.total = 0
+	t.count = 0
 	return mean, ended, t.began
 }
 
@@ -106,12 +107,14 @@ func (d *diskMonitor) update(now, resumed time.Time) {
 	if !ok {
 		recent = latency
 	}
-	d.low, d.high = min(latency, recent), max(latency, recent)
+	d.low = min(latency, recent)
+	d.high = max(latency, recent)
 	stillSlow := d.condition.Slow && d.low > recoveredWrite
 	d.condition = DiskCondition{Latency: latency, Slow: stillSlow || d.low > slowWrite && d.slowForLong(now)}
 	if d.writing >= d.hungLimit() {
 		d.condition.Hung = d.writing
-		d.low, d.high = max(d.low, d.writing), max(d.high, d.writing)
+		d.low = max(d.low, d.writing)
+		d.high = max(d.high, d.writing)
 	}
 }
 

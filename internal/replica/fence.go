@@ -83,7 +83,8 @@ func (f Fence) apply(ctx context.Context, r *Replica, entry *raftpb.Entry) error
 // holds reports whether this member is still the leader of f.Term, with the same voters. It reads
 // raft's state directly, because messages in this round may have changed that state.
 func (f Fence) holds(l *loop) bool {
-	now, voters := l.core.node.BasicStatus(), l.core.Voters()
+	now := l.core.node.BasicStatus()
+	voters := l.core.Voters()
 	return l.servingTerm == f.Term && now.GetTerm() == f.Term && now.Lead == l.core.self &&
 		len(voters) == len(f.Voters) && !slices.ContainsFunc(f.Voters, func(id member.ID) bool { return !slices.Contains(voters, uint64(id)) })
 }

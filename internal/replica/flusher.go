@@ -188,7 +188,8 @@ func (f *flusher) run() error {
 		select {
 		case <-f.queue.wake:
 		case <-f.timer.C:
-			f.armed, due = false, true
+			f.armed = false
+			due = true
 		case <-purge.C:
 			if err := f.purge(); err != nil {
 				return err
@@ -248,9 +249,12 @@ func (f *flusher) commit() error {
 	rows, view := f.rows, f.view
 	wanted := f.snapshotWanted && view.Applied > f.snapshot
 	f.snapshotWanted = false
-	f.committing, f.bytes = f.bytes, 0
+	f.committing = f.bytes
+	f.bytes = 0
 	f.measuredBefore = f.deps.Store.MeasurementCount()
-	f.rows, f.count, f.urgent = nil, 0, false
+	f.rows = nil
+	f.count = 0
+	f.urgent = false
 	f.mu.Unlock()
 	stored := f.stored.Load()
 	if len(rows) == 0 && view.Applied == stored {

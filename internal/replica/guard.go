@@ -107,7 +107,8 @@ func (g *logGuard) observe(w *Work) {
 		g.last = idOf(entries[len(entries)-1])
 	}
 	if entries := w.Apply.GetEntries(); len(entries) > 0 && entries[len(entries)-1].GetIndex() > g.applied.index {
-		g.applied, g.unverified = idOf(entries[len(entries)-1]), false
+		g.applied = idOf(entries[len(entries)-1])
+		g.unverified = false
 	}
 }
 
@@ -157,7 +158,9 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 		return handling{step: m}
 	}
 	if err := g.contradiction(m, commit, soleVoter); err != nil {
-		g.rejected.term, g.rejected.err, g.rejected.asked = m.GetTerm(), err, true
+		g.rejected.term = m.GetTerm()
+		g.rejected.err = err
+		g.rejected.asked = true
 		g.logger.Warn("not following a leader whose log contradicts this member's; this member exits if a quorum follows that leader, and otherwise waits for the next election",
 			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
 		return handling{reply: g.quorumCheck(m), forget: true}
@@ -170,7 +173,8 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 	case raftpb.MsgHeartbeat:
 		// A nonzero commit index shows that the leader already considers this log a match. It will
 		// not resend the applied entry, so stop waiting to compare that entry.
-		g.unverified, g.askedTerm = g.unverified && m.GetCommit() == 0, 0
+		g.unverified = g.unverified && m.GetCommit() == 0
+		g.askedTerm = 0
 		return handling{step: g.withSafeCommit(m, commit)}
 	case raftpb.MsgApp:
 		return g.verify(m)

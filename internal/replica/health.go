@@ -85,7 +85,8 @@ func (l *loop) applierProgress() applierProgress {
 // noticePause detects that the process was paused.
 func (h *health) noticePause() {
 	now := h.now
-	paused, interval := now.Sub(h.lastRound), h.options.Heartbeat
+	paused := now.Sub(h.lastRound)
+	interval := h.options.Heartbeat
 	late := !h.lastRound.IsZero() && paused > pausedHeartbeats*interval
 	h.lastRound = now
 	if late { // The pause may have stopped the disk writes and the applier, too.
@@ -121,7 +122,8 @@ func (h *health) assess(p applierProgress) Condition {
 	h.wal.update(h.now, h.resumed)
 	h.database.update(h.now, h.resumed)
 	if h.applierSince.IsZero() || p.applied != h.applied || p.idle {
-		h.applied, h.applierSince = p.applied, h.now
+		h.applied = p.applied
+		h.applierSince = h.now
 	}
 	applying := min(h.now.Sub(h.applierSince), h.now.Sub(h.resumed))
 	others := h.peers.others()
@@ -166,9 +168,11 @@ func (h *health) resignIfImpaired(c *Condition) {
 	case c.WAL.Hung > 0:
 		reason = ResignHungDisk
 	case c.Database.Hung > 0:
-		reason, maxLatency = ResignHungDisk, c.Database.Hung/fasterBy
+		reason = ResignHungDisk
+		maxLatency = c.Database.Hung / fasterBy
 	case c.ApplyStalled > 0:
-		reason, maxLatency = ResignApplyStalled, c.ApplyStalled/fasterBy
+		reason = ResignApplyStalled
+		maxLatency = c.ApplyStalled / fasterBy
 	case stall > 0:
 		reason = ResignCommitStalled
 	case c.WAL.Slow:

@@ -143,7 +143,9 @@ func (in *inbox) propose(p proposal, w *waiter) error {
 	if len(in.pending) == 0 {
 		in.earliest = w.due
 	}
-	w.id, w.bytes, w.orphaned = p.id, len(p.data), false
+	w.id = p.id
+	w.bytes = len(p.data)
+	w.orphaned = false
 	in.pending[p.id] = w
 	in.bytes += w.bytes
 	in.proposals = append(in.proposals, p)
@@ -256,7 +258,8 @@ func (in *inbox) swapNotes(old notes) notes {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	fresh := in.notes
-	in.notes, in.received = old, 0
+	in.notes = old
+	in.received = 0
 	return fresh
 }
 
@@ -282,7 +285,8 @@ func (in *inbox) takeProposals(old []proposal, maxBytes int) (fresh []proposal) 
 			n++
 		}
 	}
-	fresh, in.proposals = in.proposals[:n], append(old[:0], in.proposals[n:]...)
+	fresh = in.proposals[:n]
+	in.proposals = append(old[:0], in.proposals[n:]...)
 	return fresh
 }
 

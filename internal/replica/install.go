@@ -269,9 +269,12 @@ func (f *flusher) replace(path string, load func(open func() (store.Reader, erro
 		return err
 	}
 	f.mu.Lock()
-	f.rows, f.bytes, f.view = nil, 0, view
+	f.rows = nil
+	f.bytes = 0
+	f.view = view
 	f.mu.Unlock()
-	f.committed, f.snapshot = view, view.Applied
+	f.committed = view
+	f.snapshot = view.Applied
 	f.stored.Store(view.Applied)
 	f.revision.Store(view.Keys.Revision())
 	return nil

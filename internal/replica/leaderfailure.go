@@ -84,7 +84,8 @@ func (lf *leaderFailure) replace(id uint64, why string) {
 		}
 	}
 	if lf.term != lf.core.term {
-		lf.term, lf.first = lf.core.term, lf.now
+		lf.term = lf.core.term
+		lf.first = lf.now
 	}
 	lf.campaignAt = lf.now.Add(time.Duration(2*turn) * lf.options.Heartbeat)
 	lf.until = lf.now.Add(lf.options.Election)

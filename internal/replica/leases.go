@@ -367,7 +367,8 @@ func (rn *renewals) release(id lease.ID, err error) {
 // keep renewing leases for two election timeouts while it is partitioned or has not applied its own
 // removal. If there can be a previous leader, the extension is therefore two election timeouts.
 func (rn *renewals) promote() {
-	now, extend := time.Now(), rn.options.Election
+	now := time.Now()
+	extend := rn.options.Election
 	rn.oldLeaderUntil = time.Time{}
 	view := rn.member.View()
 	if len(rn.core.Voters()) > 1 || len(view.Members.RemovedIDs()) > 0 {

@@ -24,9 +24,14 @@ const (
 // snapshot instead.
 func (l *loop) compactLog() error {
 	const step = 64 // compact at least this many entries at a time, to amortize the cost
-	keep, bytes, minKeep, log := l.r.options.CatchupEntries, l.r.options.CatchupBytes, uint64(minCatchup), l.r.deps.WAL
+	keep := l.r.options.CatchupEntries
+	bytes := l.r.options.CatchupBytes
+	minKeep := uint64(minCatchup)
+	log := l.r.deps.WAL
 	if l.core.Alone() {
-		keep, bytes, minKeep = min(keep, aloneCatchup), min(bytes, aloneCatchupBytes), 0
+		keep = min(keep, aloneCatchup)
+		bytes = min(bytes, aloneCatchupBytes)
+		minKeep = 0
 	}
 	oldest := l.snapshots.oldest()
 	to := min(max(l.core.applied, keep)-keep, oldest)

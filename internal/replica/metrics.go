@@ -157,7 +157,8 @@ func (m *Metrics) apply(r *state.Request, reply any, err error, took time.Durati
 	if r == nil {
 		return
 	}
-	op, at := operationOf(r), 0
+	op := operationOf(r)
+	at := 0
 	if err == nil || errors.Is(err, mvcc.ErrCompacted) { // etcd also counts ErrCompacted as a success.
 		at = 1
 	}
@@ -176,7 +177,8 @@ var successNames = [2]string{"false", "true"}
 // request records the latency of a proposal. As in etcd, a proposal that the state machine rejected
 // counts as a success, because the metric measures replication.
 func (m *Metrics) request(r *state.Request, err error, took time.Duration) {
-	op, at := operationOf(r), 1
+	op := operationOf(r)
+	at := 1
 	if err != nil && notApplied(err) {
 		at = 0
 	}

@@ -75,7 +75,8 @@ func (p *peerHealth) receive(m *raftpb.Message) {
 	case !healthReport(m.GetRejectHint()).has(reportBehind):
 		p.behindSince = time.Time{}
 	case p.behindSince.IsZero() || m.GetCommit() != p.acknowledged:
-		p.acknowledged, p.behindSince = m.GetCommit(), p.now
+		p.acknowledged = m.GetCommit()
+		p.behindSince = p.now
 	}
 }
 

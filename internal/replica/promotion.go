@@ -49,7 +49,8 @@ func (rn *renewals) takeDeadlines() {
 	if made == nil || !made.done.Load() {
 		return
 	}
-	rn.deadlines, rn.building = made.deadlines, nil
+	rn.deadlines = made.deadlines
+	rn.building = nil
 	rn.leasesChanged(made.missed)
 	rn.retryParked(math.MaxUint64)
 }

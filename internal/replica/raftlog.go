@@ -27,7 +27,8 @@ func (l raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error
 	if err != nil || hard.GetCommit() >= l.applied {
 		return hard, conf, err
 	}
-	term, vote := hard.GetTerm(), hard.GetVote()
+	term := hard.GetTerm()
+	vote := hard.GetVote()
 	return &raftpb.HardState{Term: &term, Vote: &vote, Commit: &l.applied}, conf, nil
 }
 

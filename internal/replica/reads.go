@@ -70,8 +70,10 @@ func (rs *reads) begin() {
 	if len(rs.next)+len(rs.remote) == 0 {
 		return
 	}
-	rs.round, rs.next = rs.next, nil
-	rs.remoteRound, rs.remote = rs.remote, nil
+	rs.round = rs.next
+	rs.next = nil
+	rs.remoteRound = rs.remote
+	rs.remote = nil
 	rs.contexts = map[uint64]bool{}
 	rs.send()
 }
@@ -93,7 +95,8 @@ func (rs *reads) handleReadState(s raft.ReadState, applied uint64) {
 		rs.awaitingApply = append(rs.awaitingApply, confirmedRound{s.Index, rs.round})
 	}
 	rs.replyRemote(s.Index)
-	rs.round, rs.contexts = nil, nil
+	rs.round = nil
+	rs.contexts = nil
 	rs.release(applied)
 }
 
@@ -111,7 +114,8 @@ func (rs *reads) replyRemote(index uint64) {
 
 // dropRemote drops the other members' requests, because this member is no longer the leader.
 func (rs *reads) dropRemote() {
-	rs.remote, rs.remoteRound = nil, nil
+	rs.remote = nil
+	rs.remoteRound = nil
 	rs.endUnusedRound()
 }
 
@@ -164,13 +168,16 @@ func (rs *reads) overdue(in []waiting[struct{}], now time.Time) []waiting[struct
 func (rs *reads) fail(err error) {
 	rs.metrics.failedReads.Add(float64(len(rs.round)))
 	replyToAll(rs.round, err)
-	rs.round, rs.remoteRound, rs.contexts = nil, nil, nil
+	rs.round = nil
+	rs.remoteRound = nil
+	rs.contexts = nil
 	if errors.Is(err, ErrStopped) {
 		replyToAll(rs.next, err)
 		for _, b := range rs.awaitingApply {
 			replyToAll(b.round, err)
 		}
-		rs.next, rs.awaitingApply = nil, nil
+		rs.next = nil
+		rs.awaitingApply = nil
 		rs.started.close()
 	}
 }

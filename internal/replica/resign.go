@@ -69,7 +69,9 @@ func (r *resignation) successor(reason ResignReason, maxLatency time.Duration) (
 			return
 		}
 		if match > bestMatch || match == bestMatch && report < bestReport {
-			best, bestMatch, bestReport = id, match, report
+			best = id
+			bestMatch = match
+			bestReport = report
 		}
 	})
 	if backers < r.core.Quorum() {
@@ -92,7 +94,8 @@ func (r *resignation) tick(now time.Time, reason ResignReason, to uint64) {
 	if now.Sub(r.dueSince) < r.options.Election/2 || r.attempting(now) {
 		return
 	}
-	r.attempt, r.attemptAt = reason, now
+	r.attempt = reason
+	r.attemptAt = now
 	r.logger.Warn("transferring leadership because this member is degrading the cluster",
 		"reason", string(reason), "to", member.ID(to).String())
 	if reason != ResignCommitStalled {
@@ -112,7 +115,8 @@ func (r *resignation) attempting(now time.Time) bool {
 // leadershipChanged completes the attempt in progress.
 func (r *resignation) leadershipChanged(now time.Time) {
 	if r.attempting(now) {
-		r.reason, r.at = r.attempt, now
+		r.reason = r.attempt
+		r.at = now
 		r.metrics.resignations.WithLabelValues(string(r.reason)).Inc()
 	}
 	r.attempt = ""

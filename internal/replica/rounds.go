@@ -110,7 +110,8 @@ func (r *rounds) run(by roundRunner) (apply bool) {
 		r.loop.r.inbox.signal()
 		return false
 	}
-	r.applyInline, r.hasEntries = by == writing && r.loop.r.alone.Load(), false
+	r.applyInline = by == writing && r.loop.r.alone.Load()
+	r.hasEntries = false
 	r.failed = catchRegression(r.loop.round)
 	if r.failed != nil {
 		r.loop.r.inbox.signal()

@@ -52,7 +52,8 @@ func (a *applier) sweep() {
 		return
 	}
 	a.reportStored() // the hash is computed from the rows on disk
-	view, began := a.view.Load(), time.Now()
+	view := a.view.Load()
+	began := time.Now()
 	piece := a.pieceAfter(view.Counts())
 	if hash := a.machine.PendingHash(); hash != nil {
 		if a.hashing.begin(hash) {

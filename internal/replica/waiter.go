@@ -101,7 +101,9 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 		return err
 	}
 	if err = entry.check(ctx, r.options.MaxRequestBytes); err == nil {
-		p.replica, p.proposer, p.began = r, to, began
+		p.replica = r
+		p.proposer = to
+		p.began = began
 		p.request = request
 		p.waiter = waiter{due: r.dueTime(), started: p}
 		p.waiter.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)

@@ -118,7 +118,8 @@ func (m *txnMessages) requestOp(b []byte) *pb.RequestOp {
 				get = &rangeOp{}
 			}
 			op = &get.op
-			op.Request, get.kind.RequestRange = &get.kind, &get.request
+			op.Request = &get.kind
+			get.kind.RequestRange = &get.request
 			return eachField(f.Bytes, func(f wire.Field) bool { return rangeFields(&get.request, f) })
 		case 2:
 			put := &m.put
@@ -126,7 +127,8 @@ func (m *txnMessages) requestOp(b []byte) *pb.RequestOp {
 				put = &putOp{}
 			}
 			op = &put.op
-			op.Request, put.kind.RequestPut = &put.kind, &put.request
+			op.Request = &put.kind
+			put.kind.RequestPut = &put.request
 			return eachField(f.Bytes, func(f wire.Field) bool { return putFields(&put.request, f) })
 		case 3:
 			r := &pb.DeleteRangeRequest{}

@@ -131,7 +131,8 @@ func (m *Machine) deleteRange(r *pb.DeleteRangeRequest, needReply bool) Outcome 
 // delete executes a deletion. If the previous KeyValues are requested, it first reads them as an
 // ordinary range.
 func (x *txnRun) delete(r *pb.DeleteRangeRequest) (*DeleteReply, error) {
-	span, reply := mvcc.Span{Key: r.Key, End: r.RangeEnd}, &DeleteReply{}
+	span := mvcc.Span{Key: r.Key, End: r.RangeEnd}
+	reply := &DeleteReply{}
 	x.counts.Deletes++
 	if r.PrevKv {
 		x.counts.Ranges++

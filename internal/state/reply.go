@@ -195,7 +195,8 @@ func (r *TxnReply) sizeBody() int {
 func (r *TxnReply) appendBody(b []byte) []byte {
 	b = wire.AppendInt(b, 2, number(r.Succeeded))
 	for _, op := range r.Responses {
-		num, size := opField(op), sizeInner(op)
+		num := opField(op)
+		size := sizeInner(op)
 		b = wire.AppendLength(b, 3, wire.SizeBytes(num, size))
 		b = wire.AppendLength(b, num, size)
 		if nested, ok := op.(*TxnReply); ok {

@@ -181,7 +181,8 @@ func Load(r store.Reader, rows mvcc.OpenReader, o Options, whole ...*mvcc.Loaded
 	}
 	m.keys.SetBatch(m.batch)
 	consistent := r.ConsistentIndex()
-	m.applied, m.term = consistent.Index, consistent.Term
+	m.applied = consistent.Index
+	m.term = consistent.Term
 	return m, nil
 }
 
@@ -236,7 +237,8 @@ func (m *Machine) Apply(e Entry) Outcome {
 	if e.Index != m.applied+1 {
 		panic(fmt.Sprintf("state: entry %d does not follow entry %d", e.Index, m.applied))
 	}
-	m.applied, m.term = e.Index, e.Term
+	m.applied = e.Index
+	m.term = e.Term
 	switch {
 	case e.Change != nil:
 		return m.applyConfChange(e.Change)

@@ -103,12 +103,14 @@ func (s *workEstimator) txn(r *pb.TxnRequest) visits {
 		}
 		s.compare(c)
 	}
-	then, otherwise := s.ops(r.Success), s.ops(r.Failure)
+	then := s.ops(r.Success)
+	otherwise := s.ops(r.Failure)
 	return visits{max(then.read, otherwise.read), max(then.deleted, otherwise.deleted)}
 }
 
 func (s *workEstimator) compare(c *pb.Compare) {
-	span, keys := mvcc.Span{Key: c.Key, End: c.RangeEnd}, int64(1)
+	span := mvcc.Span{Key: c.Key, End: c.RangeEnd}
+	keys := int64(1)
 	if !span.Single() {
 		visited := int64(s.keys.Count(span))
 		free := min(visited, s.freeCompares)

@@ -65,7 +65,8 @@ func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 		return last.err
 	}
 	delete(all.last, id)
-	snapshot, applied := u.env.marker.snapshot(), u.env.Member.View().Applied
+	snapshot := u.env.marker.snapshot()
+	applied := u.env.Member.View().Applied
 	// A large database gets more time at each attempt.
 	c := u.env.compareCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
 	switch {

@@ -165,7 +165,8 @@ func (d *defragmenter) renewLock(ctx context.Context, good time.Time, lose conte
 }
 
 func (d *defragmenter) defragment(ctx context.Context) {
-	began, before := time.Now(), d.Space()
+	began := time.Now()
+	before := d.Space()
 	d.Logger.Info("starting automatic defragmentation: much of the database file is free", "size-bytes", before.Size, "free-bytes", before.Free)
 	if err := d.Defragment(ctx); err != nil {
 		if cause := context.Cause(ctx); cause != nil {

@@ -209,7 +209,8 @@ func (w *HistoryWatch) compare(reports map[member.ID]member.Report) error {
 	s := w.localState() // read after the reports, which may reflect what this member did in the meantime
 	warnings, err := s.judge(reports)
 	if len(warnings) > 0 && (len(warnings) != w.warnedCount || time.Since(w.warned) >= warnInterval) {
-		w.warnedCount, w.warned = len(warnings), time.Now()
+		w.warnedCount = len(warnings)
+		w.warned = time.Now()
 		w.Logger.Warn(fmt.Sprintf("members have different clusters or diverged data: this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
 			s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), whichToKeep))
 	}

@@ -34,7 +34,8 @@ type Usage struct {
 // usage returns the current usage, and the higher of the two quota percentages.
 func (q *quotas) usage(v *state.View) (used Usage, percent int64) {
 	used = Usage{Database: q.Space().Used, Index: v.Keys.IndexBytes()}
-	database, index := percentOf(used.Database, q.o.QuotaBytes), percentOf(used.Index, q.o.IndexQuotaBytes)
+	database := percentOf(used.Database, q.o.QuotaBytes)
+	index := percentOf(used.Index, q.o.IndexQuotaBytes)
 	used.IndexIsFuller = index > database
 	return used, max(database, index)
 }

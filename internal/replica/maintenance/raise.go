@@ -24,7 +24,8 @@ func (u *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdver
 		return change, err
 	}
 	v := d.Member.View()
-	from, to := v.Members.ClusterVersion(), state.ClusterVersion
+	from := v.Members.ClusterVersion()
+	to := state.ClusterVersion
 	switch {
 	case v.Members.Downgrade().Enabled:
 		return change, fmt.Errorf("%w: a downgrade is in progress; run 'kvctl downgrade cancel' first", etcdversion.ErrCannotRaise)
@@ -51,7 +52,8 @@ func (u *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdver
 // The caller must have completed a linearizable read. It is safe for concurrent use.
 func (u *Manager) RestoreVersion(ctx context.Context) error {
 	d := &u.env
-	v, to := d.Member.View(), state.ClusterVersion
+	v := d.Member.View()
+	to := state.ClusterVersion
 	isOneBelow := v.Members.ClusterVersion().Minor+1 == to.Minor
 	if !isLowered(v.Members) || !isOneBelow {
 		return nil

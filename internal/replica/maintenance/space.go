@@ -128,7 +128,8 @@ func (q *quotas) check(ctx context.Context, now time.Time) {
 		}
 		return
 	}
-	q.disarmedAt, q.raised = now, false
+	q.disarmedAt = now
+	q.raised = false
 	q.disarmed.Inc()
 	q.Logger.Info("space is available again; disarmed this member's NOSPACE alarm", "bytes", used.Database, "quota", q.o.QuotaBytes)
 }

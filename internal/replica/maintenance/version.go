@@ -40,7 +40,8 @@ type versioner struct {
 
 // observe logs the cluster version if it has changed.
 func (r *versioner) observe(v *state.View) {
-	was, is := r.seen, v.Members.ClusterVersion()
+	was := r.seen
+	is := v.Members.ClusterVersion()
 	if is == was {
 		return
 	}

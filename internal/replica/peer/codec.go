@@ -154,7 +154,13 @@ func (d *appendsDecoder) entries() (*raftpb.Message, error) {
 		term: d.at.term, logTerm: d.at.term, index: d.at.index,
 	}
 	m := &box.message
-	m.Type, m.From, m.To, m.Term, m.LogTerm, m.Index, m.Commit = &box.kind, &box.from, &box.to, &box.term, &box.logTerm, &box.index, &box.commit
+	m.Type = &box.kind
+	m.From = &box.from
+	m.To = &box.to
+	m.Term = &box.term
+	m.LogTerm = &box.logTerm
+	m.Index = &box.index
+	m.Commit = &box.commit
 	var slots []entries.Slot
 	if count > 0 {
 		m.Entries = make([]*raftpb.Entry, 0, min(count, 64))
@@ -171,7 +177,8 @@ func (d *appendsDecoder) entries() (*raftpb.Message, error) {
 		if err != nil {
 			return nil, err
 		}
-		m.Entries, slots = append(m.Entries, e), slots[1:]
+		m.Entries = append(m.Entries, e)
+		slots = slots[1:]
 	}
 	box.commit, err = d.number()
 	if err != nil {

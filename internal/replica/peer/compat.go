@@ -110,7 +110,8 @@ var (
 // checkRecipient returns an error if the message is not for this member, or comes from a
 // removed one.
 func (s *identity) checkRecipient(m *raftpb.Message) error {
-	from, to := member.ID(m.GetFrom()), member.ID(m.GetTo())
+	from := member.ID(m.GetFrom())
+	to := member.ID(m.GetTo())
 	if s.isolated.Load() {
 		return errIsolated
 	}

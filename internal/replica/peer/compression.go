@@ -70,7 +70,8 @@ func (c *compressor) Write(p []byte) (n int, err error) {
 		c.crc = crc32.Update(c.crc, crc32.MakeTable(crc32.Castagnoli), data)
 		kind := byte(blockZstd)
 		if !c.compress(data) {
-			kind, c.block = blockRaw, append(c.block[:blockHeaderBytes], data...)
+			kind = blockRaw
+			c.block = append(c.block[:blockHeaderBytes], data...)
 		}
 		if err := c.send(kind); err != nil {
 			return n, err
@@ -94,7 +95,8 @@ func (c *compressor) compress(data []byte) bool {
 	c.block = c.encoder.EncodeAll(data, c.block[:blockHeaderBytes])
 	size := len(c.block) - blockHeaderBytes
 	if size > len(data)/2 {
-		c.skip, c.backoff = c.backoff, min(2*c.backoff+1, maxSkippedBlocks)
+		c.skip = c.backoff
+		c.backoff = min(2*c.backoff+1, maxSkippedBlocks)
 	} else {
 		c.backoff = 0
 	}
@@ -162,7 +164,8 @@ func (d *decompressor) next() (data []byte, err error) {
 	if err := d.fill(header[:]); err != nil {
 		return nil, err
 	}
-	kind, size := header[0], binary.BigEndian.Uint32(header[1:])
+	kind := header[0]
+	size := binary.BigEndian.Uint32(header[1:])
 	if kind < blockRaw || kind > blockEnd || size > maxBlockBytes || kind == blockEnd && size > 0 {
 		return nil, fmt.Errorf("invalid block of kind %d with %d bytes", kind, size)
 	}

@@ -141,7 +141,8 @@ func (r *connector) transport(config *tls.Config) *http.Transport {
 		t.TLSClientConfig = config.Clone()
 	}
 	if r.reuse {
-		t.MaxIdleConnsPerHost, t.IdleConnTimeout = idlePosts, idlePost
+		t.MaxIdleConnsPerHost = idlePosts
+		t.IdleConnTimeout = idlePost
 	}
 	return t
 }

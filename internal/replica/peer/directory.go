@@ -182,7 +182,8 @@ func (d *directory) complain(text string) {
 	if now.Sub(d.lastComplaint) > heardFor {
 		d.firstComplaint = now
 	}
-	d.complaint, d.lastComplaint = text, now
+	d.complaint = text
+	d.lastComplaint = now
 }
 
 // complainOfSender records that the sender of a request is a clone.
@@ -237,7 +238,8 @@ func (d *directory) askAll(ctx context.Context, urls []string) (responses []addr
 	asking.Wait()
 	for _, r := range all {
 		if r != nil && r.Cluster == d.self.cluster {
-			responses, others = append(responses, r.Response), append(others, r.Others...)
+			responses = append(responses, r.Response)
+			others = append(others, r.Others...)
 		}
 	}
 	return responses, others
@@ -267,7 +269,8 @@ func (d *directory) ask(ctx context.Context, url string) (r addressResponse, err
 		return r, err
 	case http.StatusNotFound:
 		report, err := newClient(d.connector, 0).Report(ctx, url)
-		r.Cluster, r.History = report.Cluster, report.History
+		r.Cluster = report.Cluster
+		r.History = report.History
 		return r, err
 	}
 	return r, fmt.Errorf("%s: unexpected status %d", url, response.StatusCode)

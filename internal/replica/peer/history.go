@@ -48,7 +48,8 @@ func (s *identity) sameHistory(r *http.Request) error {
 	if s.history == nil || s.removed(from) {
 		return nil
 	}
-	own, its := s.history(), historyIn(r.Header)
+	own := s.history()
+	its := historyIn(r.Header)
 	if !own.Contradicts(its) {
 		return nil
 	}

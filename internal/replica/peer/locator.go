@@ -140,7 +140,8 @@ func (l *Locator) Run(ctx context.Context) error {
 func (l *Locator) observe() address.Observations {
 	t := l.transport
 	o := t.directory.observe()
-	o.Configured, o.Settled = usable(t.o.URLs), l.stored.Settled
+	o.Configured = usable(t.o.URLs)
+	o.Settled = l.stored.Settled
 	o.Rejected = t.directory.isRejected()
 	t.directory.announce(o, l.hints)
 	return o
@@ -175,7 +176,8 @@ func (l *Locator) round(ctx context.Context) {
 		}
 	}
 	if obstacle != "" && !asClone && o.Moved() && !d.Clone.Isolated() {
-		d.State, d.Text = notice.Blocked, obstacle
+		d.State = notice.Blocked
+		d.Text = obstacle
 	}
 	l.report(d)
 }
@@ -336,7 +338,8 @@ func (l *Locator) publish(ctx context.Context, o address.Observations, urls []st
 // report posts the most specific reason for not acting.
 func (l *Locator) report(d address.Decision) {
 	if complaint := l.transport.directory.currentComplaint(); complaint != "" && d.State != notice.Blocked {
-		d.State, d.Text = notice.Blocked, complaint
+		d.State = notice.Blocked
+		d.Text = complaint
 	}
 	if d.State == "" {
 		l.Notices.Clear(notice.AddressChange)

@@ -78,7 +78,8 @@ type peer struct {
 
 func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
 	p := &peer{remote: newRemote(l, id, urls), contact: newFirstContact()}
-	local, name := l.o.Member.String(), id.String()
+	local := l.o.Member.String()
+	name := id.String()
 	p.status = &status{
 		logger: p.logger, active: l.metrics.active.WithLabelValues(local, name), lost: l.metrics.disconnected.WithLabelValues(local, name),
 	}

@@ -105,7 +105,8 @@ func parseMessage(b []byte) (*raftpb.Message, error) {
 			if err != nil {
 				return nil, err
 			}
-			box.message.Entries, slots = append(box.message.Entries, e), slots[1:]
+			box.message.Entries = append(box.message.Entries, e)
+			slots = slots[1:]
 		case r.IsBytes(messageContext):
 			box.message.Context = r.Bytes
 		default:

@@ -85,7 +85,9 @@ func (s *outStream) attach(cancel context.CancelFunc) (o *streamWriter, lost int
 		s.writer.cancel() // Unlike the standby, it has not been confirmed.
 	}
 	lost = len(s.queue)
-	s.writer, s.queue, s.signalled = o, nil, false
+	s.writer = o
+	s.queue = nil
+	s.signalled = false
 	return o, lost
 }
 
@@ -111,7 +113,10 @@ func (s *outStream) detach(o *streamWriter) (closed bool, rest []*raftpb.Message
 		return false, nil
 	}
 	rest = s.queue
-	s.writer, s.standby, s.queue, s.signalled = s.standby, nil, nil, false
+	s.writer = s.standby
+	s.standby = nil
+	s.queue = nil
+	s.signalled = false
 	return s.writer == nil, rest
 }
 
@@ -124,6 +129,7 @@ func (s *outStream) dequeue(o *streamWriter, empty []*raftpb.Message) []*raftpb.
 		return empty
 	}
 	all := s.queue
-	s.queue, s.signalled = empty, false
+	s.queue = empty
+	s.signalled = false
 	return all
 }

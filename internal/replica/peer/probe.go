@@ -58,7 +58,8 @@ func (h *probeResult) succeeded(sent, now time.Time, its probeResponse) {
 	}
 	h.trip = h.trip*7/8 + trip/8
 	h.drift = now.Sub(its.Now) - h.trip/2
-	h.ok, h.err = true, nil
+	h.ok = true
+	h.err = nil
 }
 
 // probe periodically checks that the member responds, and measures its clock drift.
@@ -90,7 +91,8 @@ func (p *peer) probeOnce(h *probeResult, over *connector) {
 	sent := time.Now()
 	its, err := p.sendProbe(ctx, over, u)
 	if err != nil {
-		h.ok, h.err = false, err
+		h.ok = false
+		h.err = err
 		h.url++
 		return
 	}

@@ -174,7 +174,8 @@ func writeJSON(w http.ResponseWriter, status int, value any) {
 
 // image handles a POST request with a snapshot: a Raft message followed by the database.
 func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
-	began, of := time.Now(), t.metrics.receiving
+	began := time.Now()
+	of := t.metrics.receiving
 	if !t.acceptPost(w, r) {
 		of.failed.WithLabelValues(unknownSender).Inc()
 		return

@@ -31,7 +31,8 @@ func (p *peer) sendSnapshot(m *raftpb.Message, image *store.Copy) bool {
 }
 
 func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
-	began, to := time.Now(), p.id.String()
+	began := time.Now()
+	to := p.id.String()
 	log := p.logger.With("snapshot-index", m.GetSnapshot().GetMetadata().GetIndex(), "bytes", image.Size())
 	log.Info("sending database snapshot")
 	of := p.links.metrics.sending

@@ -51,7 +51,8 @@ func (s *status) down(doing string, err error) {
 func (s *status) forget() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.since, s.forgotten = time.Time{}, true
+	s.since = time.Time{}
+	s.forgotten = true
 	s.active.Set(0)
 }
 

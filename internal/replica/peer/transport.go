@@ -60,7 +60,8 @@ func New(o Options, p Dependencies) (*Transport, error) {
 // Handle sets the receivers of other members' messages and requests. It must be called once, before
 // Run and Routes. It is separate from New because creating the replica requires the transport.
 func (t *Transport) Handle(raft Raft, handlers Handlers) {
-	t.raft, t.self.history = raft, handlers.History
+	t.raft = raft
+	t.self.history = handlers.History
 	t.queries = queries{Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, maxLearners: t.o.MaxLearners, logger: t.logger, body: t.body}
 }
 

@@ -85,7 +85,9 @@ func (p *urlPicker) replace(urls []string) bool {
 	if len(urls) == 0 || slices.Equal(urls, p.urls) {
 		return false
 	}
-	p.urls, p.at, p.hint = urls, 0, ""
+	p.urls = urls
+	p.at = 0
+	p.hint = ""
 	return true
 }
 

@@ -202,7 +202,8 @@ func (us *Users) Enable(rows *store.Batch) error {
 	case !u.admin:
 		return ErrRootRoleMissing
 	}
-	us.now.enabled, us.lastView = true, nil
+	us.now.enabled = true
+	us.lastView = nil
 	rows.Put(store.Auth, []byte(enabledKey), []byte{1})
 	return nil
 }

@@ -78,7 +78,8 @@ func (us *Users) OfferKey(k TokenKey, rows *store.Batch) {
 		return
 	}
 	keys := append([]TokenKey{k}, us.now.keys...)
-	us.now.keys, us.lastView = keys[:min(len(keys), tokenKeysKept)], nil
+	us.now.keys = keys[:min(len(keys), tokenKeysKept)]
+	us.lastView = nil
 	var row []byte
 	for _, k := range us.now.keys {
 		row = append(row, k.Encode()...)
@@ -92,7 +93,8 @@ func (us *Users) dropKeys(rows *store.Batch) {
 	if len(us.now.keys) == 0 {
 		return
 	}
-	us.minKeyTime, us.now.keys = us.now.keys[0].Made.Unix(), nil
+	us.minKeyTime = us.now.keys[0].Made.Unix()
+	us.now.keys = nil
 	rows.Put(store.Meta, []byte(tokenKeysRow), binary.BigEndian.AppendUint64(nil, uint64(us.minKeyTime)))
 }
 

@@ -42,7 +42,10 @@ func (d *Deadlines) Remove(id ID) {
 }
 
 // Clear forgets all leases. It is called when the member loses leadership.
-func (d *Deadlines) Clear() { d.expiries, d.checkpoints = queue{}, queue{} }
+func (d *Deadlines) Clear() {
+	d.expiries = queue{}
+	d.checkpoints = queue{}
+}
 
 // Len returns the number of leases.
 func (d *Deadlines) Len() int { return d.expiries.byID.Len() }
@@ -92,11 +95,14 @@ func (d *Deadlines) Promote(v View, now time.Time, extend time.Duration) {
 	var from, to time.Duration // the window of leases that expire together
 	n := 0                     // number of leases in the window
 	d.expiries.fill(leases, func(l Lease) time.Time {
-		left, delay := seconds(l.Left()), time.Duration(0)
+		left := seconds(l.Left())
+		delay := time.Duration(0)
 		switch n++; {
 		case len(leases) < spreadThreshold:
 		case n == 1 || left > to:
-			from, to, n = left, left+time.Second, 1
+			from = left
+			to = left + time.Second
+			n = 1
 		case n > maxExpiriesPerSecond:
 			// The n-th lease in a window expires n/maxExpiriesPerSecond seconds after the window
 			// begins.

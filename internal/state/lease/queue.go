@@ -35,7 +35,8 @@ func (q *queue) set(id ID, at time.Time) {
 		q.add(id, at)
 		return
 	}
-	e.deadline, e.due = at, at
+	e.deadline = at
+	e.due = at
 	if e.heapIndex == notInHeap {
 		heap.Push(&q.heap, e)
 	} else {
@@ -60,13 +61,15 @@ func (q *queue) add(id ID, at time.Time) {
 // time.
 func (q *queue) fill(leases []Lease, at func(Lease) time.Time) {
 	const together = 128 // entries per allocation; one live entry retains the whole allocation
-	q.byID, q.heap = *btree.NewMap[ID, *entry](treeDegree), make(times, len(leases))
+	q.byID = *btree.NewMap[ID, *entry](treeDegree)
+	q.heap = make(times, len(leases))
 	var free []entry
 	for i, l := range leases {
 		if len(free) == 0 {
 			free = make([]entry, min(together, len(leases)-i))
 		}
-		e, when := &free[0], at(l)
+		e := &free[0]
+		when := at(l)
 		free = free[1:]
 		*e = entry{id: l.ID, deadline: when, due: when, heapIndex: i}
 		q.heap[i] = e

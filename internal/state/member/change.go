@@ -45,7 +45,8 @@ func ParseChange(cc *raftpb.ConfChange) (Change, error) {
 	if context.Member.ID != c.ID {
 		return Change{}, fmt.Errorf("change of member %s: the context refers to member %s", c.ID, context.Member.ID)
 	}
-	c.Member, c.MaxLearners = context.Member, context.MaxLearners
+	c.Member = context.Member
+	c.MaxLearners = context.MaxLearners
 	c.Promote = context.Promote && c.Type != raftpb.ConfChangeUpdateNode
 	return c, nil
 }

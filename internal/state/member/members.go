@@ -267,7 +267,8 @@ func (ms *Members) SetAttributes(id ID, name string, clientURLs []string, rows *
 		}
 		return fmt.Errorf("set attributes of member %s: %w", id, err)
 	}
-	m.Name, m.ClientURLs = name, clientURLs
+	m.Name = name
+	m.ClientURLs = clientURLs
 	ms.put(m, rows)
 	return nil
 }

@@ -24,7 +24,8 @@ func (ms *Members) Repair(log View, rows *store.Batch) (differences []string) {
 	for _, m := range log.Members() {
 		row, known := stored.Member(m.ID)
 		if known && len(m.ClientURLs) == 0 {
-			m.Name, m.ClientURLs = row.Name, row.ClientURLs
+			m.Name = row.Name
+			m.ClientURLs = row.ClientURLs
 		}
 		ms.put(m, rows)
 		switch was, is := string(mustJSON(row)), string(mustJSON(m)); {

@@ -28,9 +28,11 @@ func ParseTree(s *raftpb.Snapshot) (Tree, error) {
 	if err := json.Unmarshal(s.GetData(), &d); err != nil {
 		return Tree{}, fmt.Errorf("decode the v2 store: %w", err)
 	}
-	t, conf := EmptyTree(), s.GetMetadata().GetConfState()
+	t := EmptyTree()
+	conf := s.GetMetadata().GetConfState()
 	t.V2Key = strings.TrimPrefix(d.Root.child("1").firstLeaf(), "/1")
-	f, cluster := t.Members.now, d.Root.child("0")
+	f := t.Members.now
+	cluster := d.Root.child("0")
 	for _, id := range slices.Sorted(slices.Values(slices.Concat(conf.GetVoters(), conf.GetLearners()))) {
 		m, err := parseTreeMember(ID(id), cluster.child("members").child(ID(id).String()))
 		if err != nil {

@@ -200,7 +200,8 @@ func (d *bulkDeletion) rows(yield func(key, value []byte) bool) {
 
 // within returns the range keys[from:to] that lies in span.
 func (d *bulkDeletion) within(span Span) (from, to int) {
-	from, to = d.search(stringOf(span.Key)), len(d.keys)
+	from = d.search(stringOf(span.Key))
+	to = len(d.keys)
 	if !span.Open() {
 		to = max(from, d.search(stringOf(span.asRange().End)))
 	}
@@ -282,7 +283,8 @@ func (k *Keyspace) Settle(limit int, detach func(key Key, lease int64)) {
 		if !ok || d.tombstone.main > k.stored {
 			return
 		}
-		e, old := k.entry(bytesOf(d.keys[d.settled].key.key())), d.before(d.settled)
+		e := k.entry(bytesOf(d.keys[d.settled].key.key()))
+		old := d.before(d.settled)
 		k.deadRows.bulkDeleted.push(deadRow{old.ref(), d.tombstone.main})
 		k.deadRows.bulkTombstones.push(deadRow{d.ref(d.settled), d.tombstone.main + 1})
 		if e.newest.Load() == &d.tombstone {

@@ -71,7 +71,8 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	if k.compactQueue.left > 0 || moreRows {
 		return true
 	}
-	k.swept, k.size.discount = k.compacted, k.size.nextDiscount
+	k.swept = k.compacted
+	k.size.discount = k.size.nextDiscount
 	k.bulkRows = slices.DeleteFunc(slices.Clone(k.bulkRows), func(b bulkRows) bool { return b.main < k.compacted })
 	k.batch.Put(store.Meta, []byte(finishedCompact), Revision{Main: k.compacted}.AppendRowKey(nil))
 	return false

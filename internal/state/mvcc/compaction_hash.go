@@ -82,12 +82,14 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 		if more = read == limit || size > hashStepBytes; more {
 			h.next = bytes.Clone(key)
 		}
-		read, size = read+1, size+len(key)+len(value)
+		read = read + 1
+		size = size + len(key) + len(value)
 		return !more
 	})
 	if err != nil {
 		return false, fmt.Errorf("hash for compaction: %w", err)
 	}
-	h.result.Hash, h.done = sum.crc, !more
+	h.result.Hash = sum.crc
+	h.done = !more
 	return more, nil
 }

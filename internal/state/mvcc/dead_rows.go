@@ -68,7 +68,8 @@ func (q *deadRowQueue) pop() rowRef {
 	q.head += n + m + l
 	if q.head == len(q.chunks[0]) {
 		q.chunks[0] = nil
-		q.chunks, q.head = q.chunks[1:], 0
+		q.chunks = q.chunks[1:]
+		q.head = 0
 	}
 	return newRowRef(at-int64(age), int32(sub>>1), sub&1 != 0)
 }

@@ -51,7 +51,8 @@ func (d *deadRows) popUpTo(rev int64, n int) (rows []rowRef) {
 func (d *dueRows) add(run []rowRef) {
 	if len(run) > 0 {
 		slices.SortFunc(run, compareRefs)
-		d.runs, d.count = append(d.runs, run), d.count+int64(len(run))
+		d.runs = append(d.runs, run)
+		d.count = d.count + int64(len(run))
 	}
 }
 

@@ -37,7 +37,8 @@ func newRevisionEvents(first Event, r *record) *RevisionEvents {
 		events  [1]*Event
 		records [1]*record
 	}{event: first}
-	one.events[0], one.records[0] = &one.event, r
+	one.events[0] = &one.event
+	one.records[0] = r
 	one.group = RevisionEvents{Revision: r.main, Events: one.events[:], records: one.records[:]}
 	return &one.group
 }
@@ -162,7 +163,8 @@ const eventOverhead = 128
 func (g *eventCollector) add(e *Event) bool {
 	if maxBytes := g.limit.RevisionBytes; maxBytes > 0 && g.currentBytes >= maxBytes {
 		g.endRevision(e.revision.Main)
-		g.next, g.full = e.revision, true
+		g.next = e.revision
+		g.full = true
 		return false
 	}
 	g.current = append(g.current, e)
@@ -178,7 +180,8 @@ func (g *eventCollector) addRevision(group *RevisionEvents) {
 		from = g.next.Sub
 	}
 	for _, e := range group.Events {
-		span, before := g.span, from-e.revision.Sub
+		span := g.span
+		before := from - e.revision.Sub
 		if before >= int64(e.Len()) {
 			continue
 		}
@@ -198,7 +201,8 @@ func (g *eventCollector) addRevision(group *RevisionEvents) {
 func (g *eventCollector) endRevision(rev int64) {
 	if len(g.current) > 0 {
 		g.groups = append(g.groups, &RevisionEvents{Revision: rev, Events: g.current})
-		g.current, g.currentBytes = nil, 0
+		g.current = nil
+		g.currentBytes = 0
 	}
 	g.next = Revision{Main: rev + 1}
 	g.full = len(g.groups) >= g.limit.Revisions || g.bytes >= g.limit.Bytes

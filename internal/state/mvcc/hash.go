@@ -139,7 +139,8 @@ type hashedRow struct {
 // hash. It stops when the take callback returns false. It looks up the keys of several rows at
 // once, so that their cache misses overlap.
 func (h *historyHash) addRows(r store.Reader, from []byte, take func(key, value []byte) bool) (err error) {
-	rows, names := make([]hashedRow, 0, prefetchKeys), make([][]byte, 0, prefetchKeys)
+	rows := make([]hashedRow, 0, prefetchKeys)
+	names := make([][]byte, 0, prefetchKeys)
 	add := func() {
 		h.hashIndex.prefetch(names)
 		for i, row := range rows {

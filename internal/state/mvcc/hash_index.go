@@ -142,7 +142,9 @@ func (p *hashIndex) prefetch(keys [][]byte) {
 			n, tag, at := p.hash(keys[i])
 			s := p.shards[n].Load()
 			at &= uint64(len(s.slots) - 1)
-			now[i].shard, now[i].tag, now[i].at = s, tag, at
+			now[i].shard = s
+			now[i].tag = tag
+			now[i].at = at
 			prefetch.Line(unsafe.Pointer(&s.slots[at]))
 			prefetch.Line(unsafe.Pointer(&s.tags[at]))
 		}

@@ -83,7 +83,8 @@ func newIndex(level []*node) index {
 		for from := 0; from < len(level); from += splitSize - 1 {
 			to := min(from+splitSize-1, len(level))
 			parent := &node{children: slices.Clone(level[from:to]), bounds: slices.Clone(firstKeys[from+1 : to])}
-			parents, parentKeys = append(parents, parent.recount()), append(parentKeys, firstKeys[from])
+			parents = append(parents, parent.recount())
+			parentKeys = append(parentKeys, firstKeys[from])
 		}
 		level, firstKeys = parents, parentKeys
 	}
@@ -121,7 +122,9 @@ func (x *index) insert(e *keyEntry, rev int64) {
 }
 
 func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
-	n.keys, n.live, n.changed = n.keys+1, n.live+1, rev
+	n.keys = n.keys + 1
+	n.live = n.live + 1
+	n.changed = rev
 	if n.isLeaf() {
 		i := searchSlots(n.slots, e.key)
 		if n.sharesSlots || len(n.slots) == cap(n.slots) {
@@ -205,14 +208,17 @@ func (n *node) find(key string) *slot {
 func lowBits(n int) uint64 { return 1<<n - 1 }
 
 func (n *node) copySlots() {
-	n.slots, n.sharesSlots = appendSlots(make([]slot, 0, min(len(n.slots)+spareSlots, splitSize)), n.slots), false
+	n.slots = appendSlots(make([]slot, 0, min(len(n.slots)+spareSlots, splitSize)), n.slots)
+	n.sharesSlots = false
 }
 
 // recount recomputes the counts of n from its slots or children, and returns n.
 func (n *node) recount() *node {
 	n.keys, n.live = int32(len(n.slots)), int32(bits.OnesCount64(n.liveBits))
 	for _, child := range n.children {
-		n.keys, n.live, n.changed = n.keys+child.keys, n.live+child.live, max(n.changed, child.changed)
+		n.keys = n.keys + child.keys
+		n.live = n.live + child.live
+		n.changed = max(n.changed, child.changed)
 	}
 	return n
 }
@@ -232,7 +238,8 @@ func (x *index) splitPoint(n *node) int {
 func (n *node) split(keep int) (right *node, bound string) {
 	right = &node{generation: n.generation}
 	if n.isLeaf() {
-		bound, right.changed = n.slots[keep].load().key(), n.changed
+		bound = n.slots[keep].load().key()
+		right.changed = n.changed
 		n.slots, right.slots = slices.Clone(n.slots[:keep]), slices.Clone(n.slots[keep:])
 		n.liveBits, right.liveBits = n.liveBits&lowBits(keep), n.liveBits>>keep
 		n.splitBlockBytes(right)
@@ -250,7 +257,8 @@ func (n *node) merge(bound string, right *node) {
 	if n.isLeaf() {
 		n.blockBytes += right.blockBytes
 		n.liveBits |= right.liveBits << len(n.slots)
-		n.slots, n.sharesSlots = appendSlots(appendSlots(make([]slot, 0, n.size()+right.size()), n.slots), right.slots), false
+		n.slots = appendSlots(appendSlots(make([]slot, 0, n.size()+right.size()), n.slots), right.slots)
+		n.sharesSlots = false
 	} else {
 		n.children = slices.Concat(n.children, right.children)
 		n.bounds = slices.Concat(n.bounds, []string{bound}, right.bounds)
@@ -314,7 +322,8 @@ func (n *node) liveIn(from, to int) int { return bits.OnesCount64(n.liveBits & l
 // key.
 func (n *node) count(span Span) (keys, live int) {
 	n.scan(span, func(whole *node) bool {
-		keys, live = keys+int(whole.keys), live+int(whole.live)
+		keys = keys + int(whole.keys)
+		live = live + int(whole.live)
 		return true
 	}, func(leaf *node, from, to int) bool {
 		keys, live = keys+to-from, live+leaf.liveIn(from, to)

@@ -17,14 +17,16 @@ func (x *index) toggleBelow(place **node, e *keyEntry, rev int64) (added int32) 
 	n := x.mutable(place)
 	if n.isLeaf() {
 		bit := uint64(1) << n.slotOf(refOf(e))
-		n.liveBits, added = n.liveBits^bit, 1
+		n.liveBits = n.liveBits ^ bit
+		added = 1
 		if n.liveBits&bit == 0 {
 			added = -1
 		}
 	} else {
 		added = x.toggleBelow(&n.children[n.childFor(e.key)], e, rev)
 	}
-	n.live, n.changed = n.live+added, rev
+	n.live = n.live + added
+	n.changed = rev
 	return added
 }
 
@@ -63,7 +65,8 @@ type clearing struct {
 // below clears the leading keys of c.rest that lie in the subtree at *place. end is the subtree's
 // exclusive upper bound, or empty if it has none.
 func (c *clearing) below(place **node, end string) {
-	n, before := c.index.mutable(place), len(c.cleared)
+	n := c.index.mutable(place)
+	before := len(c.cleared)
 	if n.isLeaf() {
 		c.inLeaf(n)
 	} else if len(c.rest) > int(n.keys)/4 {
@@ -83,7 +86,8 @@ func (c *clearing) below(place **node, end string) {
 			c.below(&n.children[i], end)
 		}
 	}
-	n.live, n.changed = n.live-int32(len(c.cleared)-before), c.rev
+	n.live = n.live - int32(len(c.cleared)-before)
+	n.changed = c.rev
 }
 
 func (c *clearing) inLeaf(n *node) {
@@ -93,14 +97,16 @@ func (c *clearing) inLeaf(n *node) {
 			continue
 		}
 		if n.liveBits&(1<<i) != 0 {
-			n.liveBits, cleared = n.liveBits&^(1<<i), append(cleared, rest[0])
+			n.liveBits = n.liveBits &^ (1 << i)
+			cleared = append(cleared, rest[0])
 		}
 		rest = rest[1:]
 	}
 	if len(rest) == len(c.rest) {
 		panic("mvcc: key to delete is missing from its leaf")
 	}
-	c.rest, c.cleared = rest, cleared
+	c.rest = rest
+	c.cleared = cleared
 }
 
 // clearLive marks all keys in span as deleted at revision rev. span must not be a single key.

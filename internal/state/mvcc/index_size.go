@@ -46,7 +46,8 @@ func discountOf(e *keyEntry, rev int64) int64 {
 }
 
 func (k *Keyspace) indexUsage() indexUsage {
-	root, hashed := k.index.root, k.hashIndex
+	root := k.index.root
+	hashed := k.hashIndex
 	keys := int64(root.keys)*slotBytes + k.index.blockBytes + int64(hashed.entries)*entryBytes + hashed.names
 	deleted := max(int(root.keys-root.live)-k.size.unsettled, 0)
 	history := int64(k.compactQueue.len())*historyBytes + k.deadRows.count()*rowBytes - int64(deleted)*tombstoneSaves

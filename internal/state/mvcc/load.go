@@ -39,7 +39,8 @@ func ReadIndex(o Options, open OpenReader, w Workers) (*LoadedIndex, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the key index: %w", err)
 	}
-	runs, errs := make([][]sortedRun, w.Count), make([]error, w.Count)
+	runs := make([][]sortedRun, w.Count)
+	errs := make([]error, w.Count)
 	w.Run(w.Count, func(i int) {
 		errs[i] = withReader(open, func(r store.Reader) (err error) {
 			runs[i], err = readRuns(r, bounds[i], bounds[i+1])
@@ -92,7 +93,9 @@ func buildIndex(o Options, runs []sortedRun, w Workers) *LoadedIndex {
 	for _, run := range runs {
 		rows += run.rows
 	}
-	firsts, pack, seed := append(splitKeys(runs, w.Count), ""), rows > o.packAbove(), maphash.MakeSeed()
+	firsts := append(splitKeys(runs, w.Count), "")
+	pack := rows > o.packAbove()
+	seed := maphash.MakeSeed()
 	l := &LoadedIndex{parts: make([]indexPart, len(firsts)-1)}
 	w.Run(len(l.parts), func(i int) {
 		b := partBuilder{pack: pack, seed: seed}
@@ -102,7 +105,9 @@ func buildIndex(o Options, runs []sortedRun, w Workers) *LoadedIndex {
 	var leaves []*node
 	entries := 0
 	for _, p := range l.parts {
-		leaves, entries, l.last = append(leaves, p.leaves...), entries+len(p.entries), max(l.last, p.last)
+		leaves = append(leaves, p.leaves...)
+		entries = entries + len(p.entries)
+		l.last = max(l.last, p.last)
 	}
 	l.index, l.hashIndex = newIndex(leaves), newHashIndex(seed, entries)
 	l.hashIndex.partial.Store(pack)
@@ -154,7 +159,8 @@ func (b *partBuilder) addRow(r *row) {
 
 // endKey adds the current key to the leaf, after all its rows have been seen.
 func (b *partBuilder) endKey() {
-	r, key := &b.newest, stringOf(b.key)
+	r := &b.newest
+	key := stringOf(b.key)
 	if r.ref.isZero() {
 		return
 	}
@@ -162,16 +168,19 @@ func (b *partBuilder) endKey() {
 		b.leaf = &node{slots: make([]slot, 0, splitSize-1)}
 	}
 	leaf, i := b.leaf, len(b.leaf.slots)
-	leaf.slots, b.names = leaf.slots[:i+1], b.names+int64(len(key))
+	leaf.slots = leaf.slots[:i+1]
+	b.names = b.names + int64(len(key))
 	if r.ref.tombstone() {
 		leaf.changed = max(leaf.changed, r.ref.main())
 	} else {
-		leaf.changed, leaf.liveBits = max(leaf.changed, r.create), leaf.liveBits|1<<i
+		leaf.changed = max(leaf.changed, r.create)
+		leaf.liveBits = leaf.liveBits | 1<<i
 	}
 	if b.pack && len(b.history) == 0 && !r.ref.tombstone() && r.lease == 0 {
 		b.block.add(&leaf.slots[i], "", key, *r)
 	} else {
-		e, newest := &keyEntry{key: strings.Clone(key)}, &record{}
+		e := &keyEntry{key: strings.Clone(key)}
+		newest := &record{}
 		r.fillRecord(newest)
 		e.newest.Store(newest)
 		e.setHistory(slices.Clone(b.history))
@@ -186,7 +195,8 @@ func (b *partBuilder) endKey() {
 func (b *partBuilder) endLeaf() {
 	if b.leaf != nil {
 		b.leaf.blockBytes = int32(b.block.finish())
-		b.leaves, b.leaf = append(b.leaves, b.leaf.recount()), nil
+		b.leaves = append(b.leaves, b.leaf.recount())
+		b.leaf = nil
 	}
 }
 
@@ -203,7 +213,8 @@ func (b *partBuilder) finish() indexPart {
 // visit, in key order, for every existing key that is attached to a lease.
 func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key Key, lease int64), loaded *LoadedIndex) (*Keyspace, error) {
 	k := newKeyspace(o, rows)
-	k.index, k.hashIndex = loaded.index, loaded.hashIndex
+	k.index = loaded.index
+	k.hashIndex = loaded.hashIndex
 	k.current = max(k.current, loaded.last)
 	if err := k.loadCompaction(meta); err != nil {
 		return nil, err

@@ -34,7 +34,8 @@ func inMemoryOrder(keys []deletedKey) iter.Seq[*deletedKey] {
 			}
 			sum := int32(0)
 			for i, n := range starts {
-				starts[i], sum = sum, sum+n
+				starts[i] = sum
+				sum = sum + n
 			}
 			for i := range order {
 				next := bucket(&keys[i])

@@ -41,9 +41,12 @@ func (t *loserTree) play(a, b contestant) (winner, loser contestant) {
 }
 
 func (t *loserTree) compareKeys(a, b contestant) (winner, loser contestant) {
-	x, y, shared := t.cursors[a.cursor].row.key, t.cursors[b.cursor].row.key, int(a.code>>9)
+	x := t.cursors[a.cursor].row.key
+	y := t.cursors[b.cursor].row.key
+	shared := int(a.code >> 9)
 	shared += commonPrefix(x[shared:], y[shared:])
-	codeA, codeB := codeOf(x, shared), codeOf(y, shared)
+	codeA := codeOf(x, shared)
+	codeB := codeOf(y, shared)
 	if codeA > codeB || codeA == codeB && a.cursor < b.cursor {
 		return a, contestant{b.cursor, codeB}
 	}

@@ -30,7 +30,9 @@ type row struct {
 // fillRecord copies the fields of w into r.
 func (w row) fillRecord(r *record) {
 	r.main, r.sub, r.tombstone, r.kvSize = w.ref.main(), int32(w.ref.revision().Sub), w.ref.tombstone(), w.kvSize
-	r.create, r.version, r.lease = w.create, w.version, w.lease
+	r.create = w.create
+	r.version = w.version
+	r.lease = w.lease
 }
 
 // keyBuffer holds copies of keys until it is reset.
@@ -54,7 +56,8 @@ type blockBuilder struct {
 // add adds the next key, given as a prefix and a suffix. finish will point s to the packed key.
 func (b *blockBuilder) add(s *slot, prefix, suffix string, w row) {
 	w.key = b.keys.add(prefix, suffix)
-	b.rows, b.slots = append(b.rows, w), append(b.slots, s)
+	b.rows = append(b.rows, w)
+	b.slots = append(b.slots, s)
 }
 
 // finish builds a block from the added keys and points their slots into it. It returns the size of
@@ -65,13 +68,15 @@ func (b *blockBuilder) finish() (bytes int) {
 	}
 	first := b.rows[0].key
 	shared := commonPrefix(first, b.rows[len(b.rows)-1].key)
-	out, offsets := appendString(b.block[:0], first[:shared]), b.offsets[:0]
+	out := appendString(b.block[:0], first[:shared])
+	offsets := b.offsets[:0]
 	for i := range b.rows {
 		if len(out)%2 != packedTag {
 			out = append(out, 0)
 		}
 		w, at := &b.rows[i], len(out)
-		out, offsets = appendString(binary.AppendUvarint(out, uint64(at)), w.key[shared:]), append(offsets, at)
+		out = appendString(binary.AppendUvarint(out, uint64(at)), w.key[shared:])
+		offsets = append(offsets, at)
 		for _, n := range [...]int64{w.ref.main(), int64(w.ref.sub), w.ref.main() - w.create, w.version, int64(w.kvSize)} {
 			out = binary.AppendUvarint(out, uint64(n))
 		}
@@ -82,7 +87,11 @@ func (b *blockBuilder) finish() (bytes int) {
 		s.store(keyRef{unsafe.Pointer(&block[offsets[i]])})
 	}
 	clear(b.slots)
-	b.rows, b.slots, b.keys, b.block, b.offsets = b.rows[:0], b.slots[:0], b.keys[:0], out, offsets
+	b.rows = b.rows[:0]
+	b.slots = b.slots[:0]
+	b.keys = b.keys[:0]
+	b.block = out
+	b.offsets = offsets
 	return len(block)
 }
 

@@ -30,10 +30,13 @@ type packing struct {
 
 // packStep performs one step of a pass, if a pass is running or due.
 func (k *Keyspace) packStep() {
-	p, keys := &k.packing, int(k.index.root.keys)
+	p := &k.packing
+	keys := int(k.index.root.keys)
 	work := min(stepWork+(p.candidates-p.counted)*workPerKey, maxStepWork)
 	if !p.running && keys > p.above && p.candidates > max(p.above/2, keys/passDivisor) {
-		p.running, p.next, p.candidates = true, "", 0
+		p.running = true
+		p.next = ""
+		p.candidates = 0
 		k.hashIndex.partial.Store(true)
 	}
 	p.counted = p.candidates

@@ -49,7 +49,8 @@ func (k *Keyspace) Pin() *Pin {
 // View returns the keyspace as the transaction saw it at the given position.
 func (p *Pin) View(at Position) *View {
 	v := *p.view
-	v.revision, v.changes = at.main, at.changes
+	v.revision = at.main
+	v.changes = at.changes
 	if at.changes == 0 {
 		v.revision--
 	}

@@ -57,7 +57,8 @@ func (q *Query) isPlain() bool {
 
 // listPlain executes a plain query in a single pass. Most queries are plain.
 func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err error) {
-	limit, maxCount := int64(math.MaxInt64), q.fetchLimit()
+	limit := int64(math.MaxInt64)
+	maxCount := q.fetchLimit()
 	if q.Limit > 0 {
 		limit = q.Limit
 	}
@@ -150,7 +151,8 @@ func (v *View) Range(q Query) (RangeResult, error) {
 			return RangeResult{}, err
 		}
 		if q.Limit > 0 && int64(len(matches)) > q.Limit {
-			matches, result.More = matches[:q.Limit], true
+			matches = matches[:q.Limit]
+			result.More = true
 		}
 		result.KVs, err = s.kvs(&q, matches)
 		if err != nil {

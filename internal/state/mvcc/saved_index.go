@@ -76,7 +76,10 @@ func (s *indexSaver) addKey(from *slot) {
 	for i, r := range slices.Backward(s.records) {
 		w := row{key: e.key, ref: r.ref()}
 		if i == 0 && !r.tombstone { // for all other rows, loading needs only the reference
-			w.create, w.version, w.lease, w.kvSize = r.create, r.version, r.lease, r.kvSize
+			w.create = r.create
+			w.version = r.version
+			w.lease = r.lease
+			w.kvSize = r.kvSize
 		}
 		s.add(&w)
 	}

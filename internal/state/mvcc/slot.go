@@ -142,7 +142,9 @@ type copiedRecord struct {
 func (r *record) install() {
 	c := (*copiedRecord)(unsafe.Pointer(r))
 	if s, e, packed := c.slot, c.entry, c.packed; s != nil {
-		c.slot, c.entry, c.packed = nil, nil, keyRef{}
+		c.slot = nil
+		c.entry = nil
+		c.packed = keyRef{}
 		atomic.CompareAndSwapPointer(&s.p, packed.p, unsafe.Pointer(e))
 	}
 }

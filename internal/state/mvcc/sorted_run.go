@@ -55,7 +55,8 @@ func (w *runWriter) flush() {
 	if len(w.sorter.rows) == 0 {
 		return
 	}
-	rows, items := w.sorter.rows, w.sorter.sortedByKey()
+	rows := w.sorter.rows
+	items := w.sorter.sortedByKey()
 	for i, item := range items {
 		prefetch.Ends(unsafe.Pointer(&rows[items[min(i+2*prefetchDistance, len(items)-1)].row]), int(unsafe.Sizeof(row{})))
 		soon := rows[items[min(i+prefetchDistance, len(items)-1)].row].key
@@ -64,7 +65,9 @@ func (w *runWriter) flush() {
 	}
 	run := w.run.finish()
 	run.data = slices.Clone(run.data)
-	w.runs, w.sorter.rows, w.keys = append(w.runs, run), w.sorter.rows[:0], w.keys[:0]
+	w.runs = append(w.runs, run)
+	w.sorter.rows = w.sorter.rows[:0]
+	w.keys = w.keys[:0]
 }
 
 // runEncoder encodes a run from rows that are sorted by key and then by revision.
@@ -83,14 +86,17 @@ func (e *runEncoder) add(r *row) {
 	for _, n := range [...]int64{r.ref.main(), sub, r.ref.main() - r.create, r.version, r.lease, int64(r.kvSize)} {
 		out = binary.AppendUvarint(out, uint64(n))
 	}
-	e.data, e.last, e.rows = out, append(e.last[:shared], r.key[shared:]...), e.rows+1
+	e.data = out
+	e.last = append(e.last[:shared], r.key[shared:]...)
+	e.rows = e.rows + 1
 }
 
 // finish returns the run, whose data is valid until the next add.
 func (e *runEncoder) finish() sortedRun {
 	run := e.sortedRun
 	run.data = append(run.data, 0) // the extra byte keeps a blockReader inside the allocation
-	e.sortedRun, e.last = sortedRun{data: run.data[:0]}, e.last[:0]
+	e.sortedRun = sortedRun{data: run.data[:0]}
+	e.last = e.last[:0]
 	return run
 }
 
@@ -124,7 +130,8 @@ func (c *runCursor) next() bool {
 	r := c.at
 	c.shared = int(r.number())
 	c.key = append(c.key[:c.shared], r.string()...)
-	main, sub := r.number(), r.number()
+	main := r.number()
+	sub := r.number()
 	c.row.key, c.row.ref = stringOf(c.key), newRowRef(main, int32(sub>>1), sub&1 != 0)
 	c.row.create, c.row.version, c.row.lease, c.row.kvSize = main-r.number(), r.number(), r.number(), uint32(r.number())
 	c.at = r

@@ -65,7 +65,9 @@ func SplitRevisions(r store.Reader, n int) ([]int64, error) {
 // extrapolating from the first rows.
 func estimateRows(r store.Reader, from, width int64) (rows float64, err error) {
 	const sample = 256
-	seen, oldest, newest := 0, from, from
+	seen := 0
+	oldest := from
+	newest := from
 	r.Scan(store.Key, Revision{Main: from}.AppendRowKey(nil), Revision{Main: from + width}.AppendRowKey(nil), func(k, _ []byte) bool {
 		var rev Revision
 		if rev, _, err = ParseRowKey(k); err != nil {

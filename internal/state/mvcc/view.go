@@ -185,7 +185,10 @@ func (s *valueReader) complete(r *record) error {
 	if err != nil {
 		return fmt.Errorf("row %v: %w", r.revision(), err)
 	}
-	r.create, r.version, r.lease, r.kind = f.Create, f.Version, f.Lease, 0
+	r.create = f.Create
+	r.version = f.Version
+	r.lease = f.Lease
+	r.kind = 0
 	return nil
 }
 

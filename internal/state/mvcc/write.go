@@ -100,10 +100,12 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (stored Key, oldLease int
 	r := &record{main: w.main, sub: int32(w.changes), create: w.main, version: 1, lease: lease}
 	old := k.unshare(e)
 	if old != nil {
-		oldLease, existed = old.lease, !old.tombstone
+		oldLease = old.lease
+		existed = !old.tombstone
 	}
 	if existed {
-		r.create, r.version = old.create, old.version+1
+		r.create = old.create
+		r.version = old.version + 1
 		if old.kept || old.accessed.Load() {
 			r.accessed.Store(true) // a key that has been read is likely to be read again
 		}

@@ -75,7 +75,8 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 	if b.cost() > 0 {
 		w.sink.pushHistory(w, &b, next-1, overdraft)
 	}
-	w.next, w.nextBytes = next, 0
+	w.next = next
+	w.nextBytes = 0
 	w.sink.readAhead = max(w.sink.readAhead, min(next-1, view.Revision()))
 	if w.next > h.distributed {
 		h.addSynced(w)
@@ -87,7 +88,8 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 // readHistory reads at most one message of history for w. The result next is the first revision
 // that it did not read.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	limit, room := h.budget.historyBytes(&h.o), h.budget.encoderRoom(&h.o)
+	limit := h.budget.historyBytes(&h.o)
+	room := h.budget.encoderRoom(&h.o)
 	groups, after, err := view.Events(w.spec.Span, mvcc.Revision{Main: w.next},
 		mvcc.EventLimit{Revisions: h.o.MessageRevisions, Bytes: limit, RevisionBytes: room})
 	if err != nil {

@@ -149,7 +149,8 @@ func (x *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 // batch builds a batch from the matched events. There must be at least one, and x.fitting must have
 // reported that they fit. Batches that contain the same single event share its bytes.
 func (x *encoder) batch(matched []int32, previous bool) batch {
-	first, last := x.events[matched[0]], x.events[matched[len(matched)-1]]
+	first := x.events[matched[0]]
+	last := x.events[matched[len(matched)-1]]
 	b := batch{
 		matched: matched,
 		first:   first.Revision().Main,

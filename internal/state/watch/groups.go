@@ -248,7 +248,8 @@ func mergeTrees(a, b *group) *group {
 
 // updateMaxEnd recomputes the furthest end from the node and its children.
 func (g *group) updateMaxEnd() *group {
-	g.maxEnd, g.maxEndOpen = g.end, g.openEnd
+	g.maxEnd = g.end
+	g.maxEndOpen = g.openEnd
 	for _, child := range [...]*group{g.left, g.right} {
 		if child != nil {
 			g.maxEnd = max(g.maxEnd, child.maxEnd)

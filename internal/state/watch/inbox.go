@@ -58,7 +58,10 @@ func (in *inbox) discard(rev int64) {
 }
 
 func (in *inbox) discardLocked(rev int64) {
-	in.publications, in.queued, in.largest, in.discarded = nil, load{}, load{}, rev
+	in.publications = nil
+	in.queued = load{}
+	in.largest = load{}
+	in.discarded = rev
 }
 
 // enterIdle makes the inbox discard events until leaveIdle is called. It does nothing if the hub
@@ -91,7 +94,11 @@ func (in *inbox) takeAll() (publications []publication, discarded int64) {
 	if in.idle {
 		return nil, 0
 	}
-	publications, discarded = in.publications, in.discarded
-	in.publications, in.queued, in.largest, in.discarded = nil, load{}, load{}, 0
+	publications = in.publications
+	discarded = in.discarded
+	in.publications = nil
+	in.queued = load{}
+	in.largest = load{}
+	in.discarded = 0
 	return publications, discarded
 }

@@ -56,7 +56,8 @@ func (l *Large) NextPart(ctx context.Context, maxBytes int) (Part, error) {
 // long. It can be shorter, because a compaction since NextPart may have removed the events'
 // previous values.
 func (l *Large) Encode(ctx context.Context, p Part) ([]byte, error) {
-	b, left := make([]byte, 0, p.Bytes), p.Count
+	b := make([]byte, 0, p.Bytes)
+	left := p.Count
 	err := l.visit(ctx, p.first, func(e *mvcc.Event, previous []byte) bool {
 		b = appendEvent(b, e, previous)
 		left--
@@ -88,7 +89,8 @@ func (l *Large) visit(ctx context.Context, from mvcc.Revision, see func(e *mvcc.
 }
 
 func (l *Large) step(view *mvcc.View, from mvcc.Revision, see func(*mvcc.Event, []byte) bool) (next mvcc.Revision, more bool, err error) {
-	spec, log := &l.watcher.spec, l.watcher.sink.hub.logger
+	spec := &l.watcher.spec
+	log := l.watcher.sink.hub.logger
 	groups, next, err := view.Events(spec.Span, from, mvcc.EventLimit{Revisions: 1, Bytes: 1, RevisionBytes: largeStepBytes})
 	if err != nil {
 		return from, false, err

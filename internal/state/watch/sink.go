@@ -84,10 +84,13 @@ func (s *Sink) Wake() { s.notify() }
 func (s *Sink) Take() *Message {
 	s.mu.Lock()
 	if s.head == len(s.queue) {
-		s.queue, s.head = s.queue[:0], 0
+		s.queue = s.queue[:0]
+		s.head = 0
 		s.sentLocked()
-		sent, overdraft := s.sending, s.overdrawn
-		s.sending, s.overdrawn = 0, false
+		sent := s.sending
+		overdraft := s.overdrawn
+		s.sending = 0
+		s.overdrawn = false
 		s.mu.Unlock()
 		s.hub.release(s, sent, overdraft)
 		return nil
@@ -110,7 +113,8 @@ func (s *Sink) Take() *Message {
 	}
 	var unblocked []*Watcher
 	if len(s.blocked) > 0 && s.bytes <= s.limit/2 {
-		unblocked, s.blocked = s.blocked, nil
+		unblocked = s.blocked
+		s.blocked = nil
 	}
 	s.mu.Unlock()
 	s.hub.release(s, sent, false)
@@ -182,9 +186,14 @@ func (s *Sink) Close() {
 	for _, m := range s.queue[s.head:] {
 		h.metrics.countTaken(m)
 	}
-	held, overdraft := s.bytes+s.sending, s.overdrawn
-	s.queue, s.head, s.blocked = nil, 0, nil
-	s.bytes, s.sending, s.overdrawn = 0, 0, false
+	held := s.bytes + s.sending
+	overdraft := s.overdrawn
+	s.queue = nil
+	s.head = 0
+	s.blocked = nil
+	s.bytes = 0
+	s.sending = 0
+	s.overdrawn = false
 	s.sentLocked()
 	s.mu.Unlock()
 	h.release(s, held, overdraft)
@@ -249,7 +258,8 @@ func (s *Sink) appendLocked(m *Message) {
 		m.Watcher.queued++
 	}
 	if s.head > len(s.queue)/2 { // Reclaim the consumed prefix, because a busy client's queue may never become empty.
-		s.queue, s.head = slices.Delete(s.queue, 0, s.head), 0
+		s.queue = slices.Delete(s.queue, 0, s.head)
+		s.head = 0
 	}
 	s.queue = append(s.queue, m)
 }
@@ -288,18 +298,22 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 		return false
 	}
 	h := s.hub
-	m, cost := w.lastMessage, b.cost()
+	m := w.lastMessage
+	cost := b.cost()
 	if m == nil || b.large != nil || m.epoch != s.epoch || m.revisions+b.revisions > h.o.MessageRevisions || m.Bytes+cost > h.o.MessageBytes {
 		if m = s.spare.Swap(nil); m == nil {
 			m = &Message{}
 		}
-		m.Kind, m.Watcher = Events, w
+		m.Kind = Events
+		m.Watcher = w
 		m.Pieces = m.inline[:0]
-		w.lastMessage, newMessage = m, true
+		w.lastMessage = m
+		newMessage = true
 		s.appendLocked(m)
 	}
 	if b.large != nil {
-		m.Large, w.lastMessage = b.large, nil
+		m.Large = b.large
+		w.lastMessage = nil
 	} else {
 		m.Pieces = append(m.Pieces, b.bytes)
 	}

@@ -141,9 +141,11 @@ type Hub struct {
 func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
 	h := &Hub{o: o.complete(), source: source, logger: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
-	h.budget.total, h.budget.overdrawn = int64(h.o.TotalBytes), map[any]struct{}{}
+	h.budget.total = int64(h.o.TotalBytes)
+	h.budget.overdrawn = map[any]struct{}{}
 	h.groups.singles = map[string]*group{}
-	h.inbox.wake, h.sending.done = make(chan struct{}, 1), make(chan struct{}, 1)
+	h.inbox.wake = make(chan struct{}, 1)
+	h.sending.done = make(chan struct{}, 1)
 	h.metrics = newMetrics(h, registry)
 	return h
 }
@@ -300,7 +302,8 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 		}
 	}
 	for _, g := range h.matchedGroups {
-		enc.span, enc.bulk = g.span(), nil
+		enc.span = g.span()
+		enc.bulk = nil
 		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
 			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
 			if n == 0 {

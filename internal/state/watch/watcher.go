@@ -188,7 +188,8 @@ func (q *fifo) pop() *Watcher {
 	q.items[q.head] = nil
 	q.head++
 	if q.head == len(q.items) {
-		q.items, q.head = q.items[:0], 0
+		q.items = q.items[:0]
+		q.head = 0
 	} else if q.head > 1024 && q.head*2 > len(q.items) {
 		q.items = q.items[:copy(q.items, q.items[q.head:])]
 		q.head = 0

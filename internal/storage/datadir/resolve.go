@@ -137,7 +137,8 @@ func (w *walker) move(at *os.File, real string) {
 	if w.at != nil {
 		w.at.Close()
 	}
-	w.at, w.real = at, real
+	w.at = at
+	w.real = real
 }
 
 // step moves into the named subdirectory. If name is a symbolic link, step returns its target and

@@ -93,7 +93,8 @@ func (s *Slot) Parse(b []byte) (*raftpb.Entry, error) {
 			if n < 0 {
 				return nil, ErrMalformed
 			}
-			e.Data, rest = data[:len(data):len(data)], rest[n:]
+			e.Data = data[:len(data):len(data)]
+			rest = rest[n:]
 			continue
 		}
 		if typ != protowire.VarintType {

@@ -158,7 +158,8 @@ func (c *checker) alarms(r store.Reader) {
 			c.add(SeverityError, c.bucket(store.Alarm), c.remedy, "record %x: %v", key, err)
 			return true
 		}
-		w, remedy := SeverityWarning, "free space (compact, then defragment), then run 'kvctl alarm disarm'"
+		w := SeverityWarning
+		remedy := "free space (compact, then defragment), then run 'kvctl alarm disarm'"
 		if a.Alarm == pb.AlarmType_CORRUPT {
 			remedy = "replace the members whose data differs (kvd member rejoin), then run 'kvctl alarm disarm'"
 		}
@@ -209,7 +210,9 @@ func (c *checker) keyspace(ctx context.Context, file *store.File, r store.Reader
 		c.add(SeverityError, c.bucket(store.Meta), c.remedy, "%v", err)
 		return nil
 	}
-	total, read, dropped := c.Size, int64(0), int64(0)
+	total := c.Size
+	read := int64(0)
+	dropped := int64(0)
 	var stop error
 	r.Scan(store.Key, nil, nil, func(key, value []byte) bool {
 		k.row(key, value)
@@ -225,7 +228,9 @@ func (c *checker) keyspace(ctx context.Context, file *store.File, r store.Reader
 	if stop != nil {
 		return stop
 	}
-	c.Revision, c.Compacted, c.Rows = max(k.last.Main, k.compacted, 1), k.compacted, k.rows
+	c.Revision = max(k.last.Main, k.compacted, 1)
+	c.Compacted = k.compacted
+	c.Rows = k.rows
 	c.Keys = k.end()
 	if k.errors > 0 {
 		return nil

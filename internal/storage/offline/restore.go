@@ -116,7 +116,8 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 	made.Token, made.From = r.Member.Token, mvcc.LastRevision(reader)
 	switch {
 	case r.needsRandomToken(reader):
-		made.Token, made.Random = "kvd-"+rand.Text(), true
+		made.Token = "kvd-" + rand.Text()
+		made.Random = true
 	case r.reusesOldID(reader):
 		made.Token += fmt.Sprintf(", restored at entry %d", reader.ConsistentIndex().Index) // the same on all members
 	}

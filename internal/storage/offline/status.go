@@ -76,7 +76,8 @@ func StatusOf(path string, o Options) (s Status, err error) {
 		}
 		return nil
 	})
-	s.TotalKey, s.RowBytes = len(seen), read
+	s.TotalKey = len(seen)
+	s.RowBytes = read
 	return s, err
 }
 
@@ -122,7 +123,8 @@ func VerifyDigest(path string, o *Options) error {
 	if !hasDigest(info.Size()) {
 		return fmt.Errorf("%s: %w", path, ErrNoDigest)
 	}
-	sum, size := sha256.New(), info.Size()-sha256.Size
+	sum := sha256.New()
+	size := info.Size() - sha256.Size
 	if _, err := io.Copy(sum, &progressReader{from: io.LimitReader(file, size), total: size, what: "verifying the digest", options: o}); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}

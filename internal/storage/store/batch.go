@@ -120,5 +120,6 @@ func (g *group) sortRows() {
 		kept = append(kept, r)
 	}
 	clear(g.rows[len(kept):])
-	g.rows, g.sorted = kept, true
+	g.rows = kept
+	g.sorted = true
 }

@@ -62,7 +62,8 @@ type copier struct {
 // copyAll copies all rows into an empty file.
 func (c *copier) copyAll(file *os.File) (err error) {
 	defer c.catch(&err)
-	maxBytes, began := writeBytes, time.Now()
+	maxBytes := writeBytes
+	began := time.Now()
 	if c.throttle {
 		maxBytes = syncBytes
 	}
@@ -180,7 +181,10 @@ func (c *copier) inTransaction(name Bucket, fill func(to *bolt.Bucket, full func
 	if err := c.ctx.Err(); err != nil {
 		return err
 	}
-	began, before, maxBytes, n := time.Now(), c.done, int64(txnBytes), 0
+	began := time.Now()
+	before := c.done
+	maxBytes := int64(txnBytes)
+	n := 0
 	if c.throttle {
 		maxBytes = syncBytes
 	}

@@ -58,7 +58,8 @@ func encodePage(page []byte, id uint64, flags uint16, rows []pageRow, overflow i
 	data := headerBytes + len(rows)*rowBytes
 	for i, e := range rows {
 		from := headerBytes + i*rowBytes // bbolt stores positions relative to the element's header
-		row, pos := page[from:], uint32(data-from)
+		row := page[from:]
+		pos := uint32(data - from)
 		if flags == branchPage {
 			order.PutUint32(row, pos)
 			order.PutUint32(row[4:], uint32(len(e.key)))
@@ -193,7 +194,9 @@ func (t *bucketBuilder) close(height int) error {
 	}
 	l := &t.levels[height]
 	clear(l.rows)
-	l.rows, l.keys, l.size = l.rows[:0], l.keys[:0], headerBytes
+	l.rows = l.rows[:0]
+	l.keys = l.keys[:0]
+	l.size = headerBytes
 	return nil
 }
 

@@ -97,7 +97,9 @@ func (w *fileChecker) checkAll() error {
 	if need := w.highWater * uint64(w.pageSize); need > uint64(len(w.data)) {
 		return formatErrorf("the file is truncated: it has %d of %d bytes", len(w.data), need)
 	}
-	w.seen, w.pages, w.keys = make([]uint64, w.highWater/64+1), new(atomic.Int64), new(atomic.Uint64)
+	w.seen = make([]uint64, w.highWater/64+1)
+	w.pages = new(atomic.Int64)
+	w.keys = new(atomic.Uint64)
 	if err := w.tree(w.root, bounds{}, 0); err != nil {
 		return err
 	}
@@ -230,7 +232,8 @@ func (w *fileChecker) eachChild(n int, do func(w *fileChecker, child int) error)
 		}
 		return nil
 	}
-	errs, panics := make([]error, w.workers), make([]any, w.workers)
+	errs := make([]error, w.workers)
+	panics := make([]any, w.workers)
 	var wg sync.WaitGroup
 	for k := range w.workers {
 		wg.Go(func() {
@@ -264,7 +267,10 @@ func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 		if err != nil {
 			return err
 		}
-		flags, pos, keyLen, valueLen := order.Uint32(row), order.Uint32(row[4:]), order.Uint32(row[8:]), order.Uint32(row[12:])
+		flags := order.Uint32(row)
+		pos := order.Uint32(row[4:])
+		keyLen := order.Uint32(row[8:])
+		valueLen := order.Uint32(row[12:])
 		key, ok := sliceWithin(row, 0, pos, keyLen, valueLen)
 		if !ok {
 			return formatErrorf("page %d: row %d lies outside the page", id, i)

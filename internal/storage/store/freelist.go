@@ -47,9 +47,11 @@ func (w *fileChecker) readFreelist() ([]uint64, error) {
 	if flags := order.Uint16(page[8:]); flags != freelistPage {
 		return nil, formatErrorf("page %d: expected a freelist page (flags %#x)", w.freelistID, flags)
 	}
-	ids, n := page[headerBytes:], uint64(order.Uint16(page[10:]))
+	ids := page[headerBytes:]
+	n := uint64(order.Uint16(page[10:]))
 	if n == longFreelist && len(ids) >= 8 {
-		n, ids = order.Uint64(ids), ids[8:]
+		n = order.Uint64(ids)
+		ids = ids[8:]
 	}
 	if n > uint64(len(ids)/8) {
 		return nil, formatErrorf("page %d: a freelist of %d pages does not fit in the page", w.freelistID, n)
@@ -104,7 +106,8 @@ func (w *fileChecker) planFreelist() freelistCommit {
 	}
 	pages := encodeFreelist(w.highWater, w.unseenPages(), w.pageSize)
 	c := w.planMeta(w.highWater, w.highWater+uint64(len(pages))/pageSize)
-	c.pages, c.pagesOffset = pages, int64(w.highWater*pageSize)
+	c.pages = pages
+	c.pagesOffset = int64(w.highWater * pageSize)
 	return c
 }
 

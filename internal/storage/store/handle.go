@@ -89,7 +89,8 @@ func (h *handle) writeFreelist() (err error) {
 func (f *File) swapHandle(fresh *handle) (old *handle) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	old, f.live = f.live, fresh
+	old = f.live
+	f.live = fresh
 	return old
 }
 
@@ -122,7 +123,8 @@ func (f *File) open(checked bool) (h *handle, err error) {
 	var newest newestMeta
 	if err == nil && !checked {
 		newest, err = checkFile(context.Background(), file, f.path)
-		f.openedKeys, f.freelistDamage = newest.keys, newest.freelistDamage
+		f.openedKeys = newest.keys
+		f.freelistDamage = newest.freelistDamage
 	}
 	if err == nil && !f.options.ReadOnly { // bbolt reads the freelist only if it may write
 		err = f.prepareForWriting(file, newest)

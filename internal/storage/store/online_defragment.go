@@ -69,7 +69,8 @@ func (n keyList) keys() (all [][]byte) {
 	for len(n) > 0 {
 		size, head := binary.Uvarint(n)
 		end := head + int(size)
-		all, n = append(all, n[head:end:end]), n[end:]
+		all = append(all, n[head:end:end])
+		n = n[end:]
 	}
 	slices.SortFunc(all, bytes.Compare)
 	return slices.CompactFunc(all, bytes.Equal)
@@ -99,7 +100,8 @@ func (f *File) StartDefragment() (w *Defragmentation, err error) {
 	if err != nil {
 		return nil, errors.Join(err, w.source.Close())
 	}
-	w.tempPath, w.newFile = file.Name(), file
+	w.tempPath = file.Name()
+	w.newFile = file
 	// Lock the new file before it has any content.
 	if err := errors.Join(copyOwner(file, f.live.file), lock(file, false, 0)); err != nil {
 		return nil, errors.Join(err, w.discard(), w.source.Close())
@@ -132,7 +134,8 @@ func (w *Defragmentation) openSource() (err error) {
 			err = errors.Join(w.file.corruptError(p), w.source.Close())
 		}
 	}()
-	w.lastKeys, w.changedKeys = map[Bucket]lastKey{}, map[Bucket]keyList{}
+	w.lastKeys = map[Bucket]lastKey{}
+	w.changedKeys = map[Bucket]keyList{}
 	w.pendingBytes.Store(0)
 	for _, name := range w.source.bucketNames() {
 		last, _ := w.source.tx.Bucket([]byte(name)).Cursor().Last()
@@ -253,7 +256,9 @@ func (w *Defragmentation) Finish(ctx context.Context) error {
 	if err := os.Rename(w.tempPath, f.path); err != nil {
 		return w.wrap(err)
 	}
-	f.defrag, w.newHandle, w.tempPath = nil, nil, ""
+	f.defrag = nil
+	w.newHandle = nil
+	w.tempPath = ""
 	err := w.source.Close()
 	old := f.swapHandle(fresh)
 	if failed := atomicfile.SyncDir(filepath.Dir(f.path)); failed != nil {
@@ -293,7 +298,9 @@ func (w *Defragmentation) discard() error {
 		err = w.newFile.Close()
 	}
 	err = errors.Join(err, os.Remove(w.tempPath))
-	w.newFile, w.newHandle, w.tempPath = nil, nil, ""
+	w.newFile = nil
+	w.newHandle = nil
+	w.tempPath = ""
 	return err
 }
 

@@ -47,7 +47,8 @@ func (p *Packed) WriteTo(w io.Writer) (int64, error) {
 // build generates the pages. Every call produces the same output.
 func (p *Packed) build(pages *pageStream) (err error) {
 	defer Catch(&err)
-	from, released := p.copy.reader, int64(0)
+	from := p.copy.reader
+	released := int64(0)
 	b := newFileBuilder(pages, writeBytes, func() error {
 		if pages.written-released < releaseEvery*1024 {
 			return nil

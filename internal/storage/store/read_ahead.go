@@ -18,12 +18,14 @@ const (
 // appended rows are. bbolt advises the kernel to read single pages, so a long scan of an uncached
 // file would otherwise wait for the disk at every page.
 func (m *fileReader) readAhead(rows []row) {
-	data, size := m.handle.db.Info().Data, 0
+	data := m.handle.db.Info().Data
+	size := 0
 	offsetOf := func(r row) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(r.key))) - data) }
 	for _, r := range rows {
 		size += len(r.key) + len(r.value)
 	}
-	first, last := offsetOf(rows[0]), offsetOf(rows[len(rows)-1])
+	first := offsetOf(rows[0])
+	last := offsetOf(rows[len(rows)-1])
 	next := (last/readAheadBytes + 1) * readAheadBytes
 	if first < 0 || last < first || last-first > readAheadSpread*size || next == m.readAheadOffset || int64(next) >= m.tx.Size() {
 		return

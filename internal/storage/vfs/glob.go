@@ -9,7 +9,8 @@ import (
 // Glob returns the sorted paths of the files that match the last element of pattern. Unlike
 // filepath.Glob it takes the directory literally, because its name may contain brackets.
 func Glob(pattern string) (found []string, err error) {
-	dir, last := filepath.Dir(pattern), filepath.Base(pattern)
+	dir := filepath.Dir(pattern)
+	last := filepath.Base(pattern)
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil

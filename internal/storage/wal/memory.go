@@ -83,12 +83,14 @@ func (m *memoryLog) append(state State, entries []*raftpb.Entry) {
 		// Readers may still use the array, so the full slice expression forces append to copy it.
 		m.bytes -= entriesSize(m.entries[keep:])
 		m.entries = append(m.entries[:keep:keep], entries...)
-		m.deadEntries, m.deadBytes = 0, 0
+		m.deadEntries = 0
+		m.deadBytes = 0
 	} else {
 		before := cap(m.entries)
 		m.entries = append(m.entries, entries...)
 		if cap(m.entries) > before {
-			m.deadEntries, m.deadBytes = 0, 0 // append allocated a new array
+			m.deadEntries = 0
+			m.deadBytes = 0 // append allocated a new array
 		}
 	}
 	m.bytes += entriesSize(entries)
@@ -106,8 +108,13 @@ func entriesSize(all []*raftpb.Entry) (bytes int) {
 func (m *memoryLog) resetTo(at position, state State, snapshot *raftpb.Snapshot) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.compacted, m.entries, m.deadEntries, m.deadBytes, m.bytes = at, nil, 0, 0, 0
-	m.state, m.snapshot = state, snapshot
+	m.compacted = at
+	m.entries = nil
+	m.deadEntries = 0
+	m.deadBytes = 0
+	m.bytes = 0
+	m.state = state
+	m.snapshot = snapshot
 }
 
 func (m *memoryLog) compact(index uint64) error {
@@ -130,7 +137,8 @@ func (m *memoryLog) compact(index uint64) error {
 		// Copying the array frees the compacted entries. The copy is deferred until they make up
 		// half of the array or use a lot of memory, which keeps frequent small compactions cheap.
 		m.entries = append(make([]*raftpb.Entry, 0, len(m.entries)), m.entries...)
-		m.deadEntries, m.deadBytes = 0, 0
+		m.deadEntries = 0
+		m.deadBytes = 0
 	}
 	m.state.Commit = max(m.state.Commit, index) // only applied entries are compacted
 	m.checkLocked()
@@ -184,7 +192,8 @@ func (m *memoryLog) Entries(lo, hi, size uint64) ([]*raftpb.Entry, error) {
 		return nil, raft.ErrUnavailable
 	}
 	part := m.entries[lo-m.compacted.index-1 : hi-m.compacted.index-1]
-	n, bytes := 1, uint64(entries.Size(part[0]))
+	n := 1
+	bytes := uint64(entries.Size(part[0]))
 	for ; n < len(part); n++ {
 		bytes += uint64(entries.Size(part[n]))
 		if bytes > size {

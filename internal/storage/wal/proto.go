@@ -102,9 +102,11 @@ func parseSnapshot(b []byte) (s Snapshot, err error) {
 	for r.Next() {
 		switch {
 		case r.IsVarint(1):
-			s.Index, index = r.Uint, true
+			s.Index = r.Uint
+			index = true
 		case r.IsVarint(2):
-			s.Term, term = r.Uint, true
+			s.Term = r.Uint
+			term = true
 		case r.IsBytes(3):
 			s.ConfState = &raftpb.ConfState{}
 			err = proto.Unmarshal(r.Bytes, s.ConfState)

@@ -104,14 +104,16 @@ func (r *reader) checkCRC(rec *record) error {
 			return r.newBadFrame(rec.kind, "the segment continues from CRC %08x, but the previous segment ends with %08x: "+
 				"records are missing, or the segment belongs to another WAL", rec.crc, r.crc)
 		}
-		r.crc, r.crcUnknown = rec.crc, false
+		r.crc = rec.crc
+		r.crcUnknown = false
 		return nil
 	}
 	sum := crc32.Update(r.crc, castagnoli, rec.data)
 	if sum != rec.crc {
 		return r.newBadFrame(rec.kind, "CRC mismatch in %v record: stored %08x, computed %08x", rec.kind, rec.crc, sum)
 	}
-	r.crc, r.crcUnknown = sum, false
+	r.crc = sum
+	r.crcUnknown = false
 	return nil
 }
 

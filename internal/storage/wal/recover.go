@@ -186,7 +186,8 @@ func readStartRecords(in *reader) (sum startRecords, err error) {
 			if err != nil {
 				return sum, corrupt(in.path, rec.offset, "snapshot record: %v", err)
 			}
-			sum.snapshots, newest = append(sum.snapshots, s), true
+			sum.snapshots = append(sum.snapshots, s)
+			newest = true
 		case KindEntry:
 			if !newest {
 				continue
@@ -240,7 +241,8 @@ func (r *recovery) replaySegments() error {
 // intact frame, and preallocates the space again. Before it truncates a torn frame, it saves a copy
 // of the file.
 func (r *recovery) repair() error {
-	last, t := &r.segments[len(r.segments)-1], &r.tail
+	last := &r.segments[len(r.segments)-1]
+	t := &r.tail
 	if t.torn != nil {
 		broken := last.path + brokenSuffix
 		r.Logger.Warn("WAL ends in a torn record; truncating it and keeping a copy of the file",

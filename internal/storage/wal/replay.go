@@ -91,8 +91,10 @@ func (p *replay) applyEntry(e *raftpb.Entry) error {
 		return errors.New("entry has no index or term, or is a membership change without data")
 	}
 	if index <= p.start.Index {
-		p.entries, p.discarded = nil, nil
-		p.startTerm, p.startEntrySeen = e.GetTerm(), index == p.start.Index
+		p.entries = nil
+		p.discarded = nil
+		p.startTerm = e.GetTerm()
+		p.startEntrySeen = index == p.start.Index
 		return nil
 	}
 	keep := index - p.start.Index - 1

@@ -99,7 +99,8 @@ func removeDir(files vfs.FS, dir string, mayRemove func(name string) bool) error
 // checkContiguous returns an error if the sequence of segments has a gap or a duplicate.
 func checkContiguous(dir string, segments []segment) error {
 	for i := 1; i < len(segments); i++ {
-		before, after := segments[i-1], segments[i]
+		before := segments[i-1]
+		after := segments[i]
 		if after.seq == before.seq+1 {
 			continue
 		}

@@ -165,7 +165,8 @@ func (t *Tail) compactBuffer() {
 	for i := range t.after {
 		e := &t.after[i]
 		n := copy(t.buffer[size:], t.buffer[e.from:e.to])
-		e.from, e.to = size, size+n
+		e.from = size
+		e.to = size + n
 		size += n
 	}
 	t.buffer = t.buffer[:size]
@@ -274,7 +275,8 @@ func (t *Tail) enter(s segment, chain *uint32) error {
 	if err := t.Close(); err != nil {
 		return errors.Join(err, file.Close())
 	}
-	t.file, t.seq = file, s.seq
+	t.file = file
+	t.seq = s.seq
 	t.in, err = newReader(file, s.path, chain)
 	return err
 }
@@ -296,6 +298,7 @@ func (t *Tail) Close() error {
 		return nil
 	}
 	err := t.file.Close()
-	t.file, t.in = nil, nil
+	t.file = nil
+	t.in = nil
 	return err
 }

@@ -89,7 +89,9 @@ func wasSynced(rest []byte, afterEntry bool) bool {
 			if !chained && isProof(first.kind) || isProof(rec.kind) {
 				return true
 			}
-			chained, crc, next = true, rec.crc, end
+			chained = true
+			crc = rec.crc
+			next = end
 		}
 		at += alignment
 		if chained {

@@ -304,7 +304,8 @@ func (l *Log) MarkSnapshot(s Snapshot) error {
 	if s.Index > l.hardState.Commit {
 		// A snapshot record is valid only if the last hard state commits its index. Raising the
 		// commit index is safe, because the database includes only committed entries.
-		l.hardState.Commit, l.stateUnwritten = s.Index, true
+		l.hardState.Commit = s.Index
+		l.stateUnwritten = true
 	}
 	l.encodeUnwrittenState()
 	if err := l.encoder.addSnapshot(s); err != nil {

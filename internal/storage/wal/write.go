@@ -70,7 +70,8 @@ func (l *Log) flush() error {
 		l.evict(l.offset, l.offset+l.unsynced)
 	}
 	l.sinceSnapshot.Add(l.unsynced)
-	l.offset, l.unsynced = l.offset+l.unsynced, 0
+	l.offset = l.offset + l.unsynced
+	l.unsynced = 0
 	return nil
 }
 
@@ -179,7 +180,8 @@ func (l *Log) beginSegment() error {
 	l.encoder.addCRC()
 	l.encoder.addIdentity(l.identity)
 	l.stateUnwritten = l.hardState != State{}
-	l.offset, l.written = 0, 0
+	l.offset = 0
+	l.written = 0
 	if err := l.flush(); err != nil {
 		return err
 	}

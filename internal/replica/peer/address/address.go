@@ -241,7 +241,8 @@ func (o Observations) original() string {
 			continue
 		}
 		home := contains(self.PeerURLs, r.URL)
-		theirs, ours := r.History.Applied.Index, o.History.Applied.Index
+		theirs := r.History.Applied.Index
+		ours := o.History.Applied.Index
 		// In the second case, this process has the address that its original has left.
 		if home && theirs >= ours || o.Rejected && theirs > ours {
 			return r.URL
