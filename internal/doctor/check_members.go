@@ -217,7 +217,7 @@ func (e *examination) checkQuorum(r *report) {
 func (e *examination) checkLeader(r *report) {
 	for _, m := range e.Members {
 		if s, found := m.Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.FrequentElections }); found {
-			r.add(Warning, m.Label()+": "+s.Text, "unless you are restarting members or moving the leader, see docs/guides/elections.md")
+			r.add(Warning, m.Label()+": "+s.Text, "unless you are restarting members or moving the leader, see \"Frequent leader elections\" in docs/guides/performance-tuning.md")
 			break // All members see the same elections.
 		}
 	}

@@ -14,7 +14,7 @@ const (
 	withRPM  = "<!-- tested on a booted host with rpm -->"
 )
 
-// installationSteps returns the installation guide with the systemd, logging, backup and
+// installationSteps returns the installation guide with the systemd, monitoring, backup and
 // upgrade guides inserted where their commands apply: while kvd is installed and running.
 func installationSteps(t *testing.T) string {
 	t.Helper()
@@ -24,7 +24,7 @@ func installationSteps(t *testing.T) string {
 	text := guide("installation.md")
 	for _, insert := range []struct{ page, heading string }{
 		{"systemd.md", "\n## Host an apt or dnf repository\n"},
-		{"logs.md", "\n## Socket activation\n"},
+		{"monitoring.md", "\n## Socket activation\n"},
 		{"backup.md", "\n## Socket activation\n"},
 		{"upgrades.md", "\n## Uninstall\n"},
 	} {
