@@ -180,7 +180,11 @@ func (es *endpoints) follow(ctx context.Context, e *endpoint) {
 func (es *endpoints) recordState(e *endpoint, ready bool) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	e.update(time.Now(), func() { e.ready, e.loops, e.unhealthySince = ready, false, time.Time{} })
+	e.update(time.Now(), func() {
+		e.ready = ready
+		e.loops = false
+		e.unhealthySince = time.Time{}
+	})
 	if ready {
 		es.wakeLocked()
 	}
@@ -198,13 +202,15 @@ func (es *endpoints) recordFailure(e *endpoint, failure error) {
 func (es *endpoints) eject(e *endpoint, failure error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	now, why := time.Now(), status.Convert(failure).Message()
+	now := time.Now()
+	why := status.Convert(failure).Message()
 	if now.After(e.ejectedUntil) {
 		es.log.Warn("temporarily ejected a failed endpoint", "endpoint", e.url, "for", es.failureWait, "reason", why)
 	}
 	e.update(now, func() {
 		e.loops = e.loops || loopsToSelf(failure)
-		e.ejectedUntil, e.failed = now.Add(es.failureWait), why
+		e.ejectedUntil = now.Add(es.failureWait)
+		e.failed = why
 	})
 }
 
@@ -291,7 +297,8 @@ func (es *endpoints) states() []Endpoint {
 		s := Endpoint{URL: e.url, State: "connecting", Since: e.since}
 		switch {
 		case now.Before(e.ejectedUntil) || e.loops || !e.unhealthySince.IsZero():
-			s.State, s.Reason = "set aside", e.failed
+			s.State = "set aside"
+			s.Reason = e.failed
 		case e.ready:
 			s.State = "ready"
 			if e.ejectedUntil.After(e.since) { // An ejection ends without an update.

@@ -66,7 +66,8 @@ func (p *inlineCall) Flush() { p.to.FlushNow() }
 // resume completes a call whose first attempt failed with err. If err is nil, no attempt has been
 // made yet.
 func (p *inlineCall) resume(err error) {
-	resp, again := (*frame)(&p.response), true
+	resp := (*frame)(&p.response)
+	again := true
 	if err != nil && !rpc.Unprocessed(err) {
 		again, err = p.forwarder.handleAttempt(&p.call, p.endpoint, &p.request, resp, err)
 	}

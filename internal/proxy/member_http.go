@@ -97,7 +97,8 @@ func (es *endpoints) getJSON(ctx context.Context, path string, to any) error {
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		tried, problems = append(tried, e), append(problems, err)
+		tried = append(tried, e)
+		problems = append(problems, err)
 	}
 }
 

@@ -236,7 +236,8 @@ func (s *renewalStream) dequeue() []int64 {
 	s.queue = nil
 	for _, lease := range queue {
 		r := s.leases[lease]
-		r.sent, r.next = append(r.sent, r.next...), nil
+		r.sent = append(r.sent, r.next...)
+		r.next = nil
 	}
 	return queue
 }
@@ -265,7 +266,8 @@ func (s *renewalStream) deliver(a *pb.LeaseKeepAliveResponse) {
 	for _, client := range r.sent {
 		client.responses <- a // cannot block, because the client holds a slot for this response
 	}
-	r.sent, r.tries = nil, 0
+	r.sent = nil
+	r.tries = 0
 	if len(r.next) == 0 {
 		delete(s.leases, a.ID)
 		return

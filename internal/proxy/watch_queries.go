@@ -26,7 +26,9 @@ func (q *queryBatch) begin() bool {
 	if q.pending || len(q.waiting) == 0 {
 		return false
 	}
-	q.inFlight, q.waiting, q.pending = q.waiting, nil, true
+	q.inFlight = q.waiting
+	q.waiting = nil
+	q.pending = true
 	return true
 }
 
@@ -64,11 +66,17 @@ func (u *upstreamWatch) signal() {
 func (u *upstreamWatch) request() *pb.WatchRequest {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
-	u.pieces, u.asked, u.opened, u.live = nil, true, false, false
+	u.pieces = nil
+	u.asked = true
+	u.opened = false
+	u.live = false
 	u.progress.restart()
 	u.joins.restart()
 	r := u.key.request()
-	r.StartRevision, r.PrevKv, r.ProgressNotify, r.Fragment = u.start, u.key.prevKV, true, u.key.fragment
+	r.StartRevision = u.start
+	r.PrevKv = u.key.prevKV
+	r.ProgressNotify = true
+	r.Fragment = u.key.fragment
 	if u.next != 0 {
 		r.StartRevision = u.next
 	}
@@ -123,7 +131,8 @@ func (u *upstreamWatch) expireProgress() {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
 	if u.progressLate {
-		u.progress.inFlight, u.progress.pending = nil, false
+		u.progress.inFlight = nil
+		u.progress.pending = false
 	}
 	u.progressLate = u.progress.pending
 	u.endIfUnusedLocked()

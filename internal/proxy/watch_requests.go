@@ -191,7 +191,8 @@ func (s *watchStream) progress() {
 	ws := s.shared
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	upstreams, lagging := map[*upstreamWatch]bool{}, false
+	upstreams := map[*upstreamWatch]bool{}
+	lagging := false
 	s.mu.Lock()
 	for _, w := range s.watches {
 		upstreams[w.upstream] = true

@@ -183,7 +183,8 @@ func (ws *watches) attachLocked(s *subscription, from int64) {
 	}
 	ctx, cancel := context.WithCancel(s.key.caller.context(context.Background()))
 	u := &upstreamWatch{set: ws, key: s.key, cancel: cancel, start: from, subscriptions: map[*subscription]bool{s: true}, wake: make(chan struct{}, 1)}
-	s.upstream, s.next = u, from
+	s.upstream = u
+	s.next = from
 	ws.shared[s.key] = append(ws.shared[s.key], u)
 	ws.metrics.memberWatches.Inc()
 	ws.running.Go(func() { u.run(ctx) })
@@ -207,7 +208,8 @@ func (u *upstreamWatch) coversLocked(from int64) bool {
 // the creation of u, a probe confirms it. The probe checks that the caller still has permission,
 // and returns the current revision.
 func (u *upstreamWatch) admitLocked(s *subscription, from int64) {
-	s.upstream, s.next = u, from
+	s.upstream = u
+	s.next = from
 	u.subscriptions[s] = true
 	late := u.next != 0 || from == 0 && u.asked
 	if s.confirmed || !late {
@@ -247,7 +249,8 @@ func (u *upstreamWatch) confirmLocked(s *subscription, header []byte) {
 // removeLocked removes a subscription from u.
 func (u *upstreamWatch) removeLocked(s *subscription) {
 	delete(u.subscriptions, s)
-	s.upstream, s.header = nil, u.header
+	s.upstream = nil
+	s.header = u.header
 }
 
 // detach removes a subscription, and ends its upstream watch if that has no other users.
@@ -278,7 +281,8 @@ func (u *upstreamWatch) mergeLocked() {
 			continue
 		}
 		for s := range u.subscriptions {
-			s.upstream, s.next = other, max(s.next, u.next) // the other watch may not have reached u.next yet
+			s.upstream = other
+			s.next = max(s.next, u.next) // the other watch may not have reached u.next yet
 			other.subscriptions[s] = true
 		}
 		u.subscriptions = nil

@@ -96,7 +96,8 @@ func (w *clientWatch) events(r *response, first bool) bool {
 		m = newReply(r.header, w.id, tail)
 	}
 	if len(tail) == len(r.tail) {
-		r.same, r.sameID = m, w.id
+		r.same = m
+		r.sameID = w.id
 	}
 	return w.stream.offer(w, m, first)
 }
@@ -199,7 +200,9 @@ func (s *watchStream) wait(limit time.Duration) error {
 func (s *watchStream) detachAll() {
 	s.mu.Lock()
 	all := s.watches
-	s.watches, s.queue, s.lagging = nil, nil, nil
+	s.watches = nil
+	s.queue = nil
+	s.lagging = nil
 	s.mu.Unlock()
 	for _, w := range all {
 		s.shared.detach(&w.subscription)
@@ -245,7 +248,8 @@ func (s *watchStream) resumeWaiting() {
 	s.mu.Lock()
 	var back []*clientWatch
 	if s.bytes.Load() < s.limit/2 {
-		back, s.lagging = s.lagging, nil
+		back = s.lagging
+		s.lagging = nil
 	}
 	full := s.bytes.Load() >= s.limit
 	s.awaited.Store(full || len(s.lagging) > 0)

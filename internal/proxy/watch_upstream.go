@@ -226,7 +226,8 @@ func (u *upstreamWatch) handle(r *response) (over bool) {
 		return true
 	}
 	if r.revision >= u.revision { // otherwise this member is behind the previous one
-		u.header, u.revision = r.header, r.revision
+		u.header = r.header
+		u.revision = r.revision
 	}
 	switch {
 	case r.created:
@@ -300,14 +301,16 @@ func (u *upstreamWatch) createdLocked(r *response) {
 
 // progressedLocked records that all events up to the response's revision have arrived.
 func (u *upstreamWatch) progressedLocked(r *response) {
-	u.next, u.live = max(u.next, r.revision+1), true
+	u.next = max(u.next, r.revision+1)
+	u.live = true
 }
 
 // deliverLocked delivers a complete response, with all of its fragments, to the subscribers.
 func (u *upstreamWatch) deliverLocked() {
 	pieces := u.pieces
 	u.pieces = nil
-	first, last := pieces[0].first, pieces[len(pieces)-1].last
+	first := pieces[0].first
+	last := pieces[len(pieces)-1].last
 	u.live = u.live || last >= pieces[len(pieces)-1].revision
 	var missed []*subscription
 	passed := 0

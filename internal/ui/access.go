@@ -68,7 +68,8 @@ func describePermission(p *authpb.Permission) permissionEntry {
 	case len(p.RangeEnd) == 0:
 		e.Scope = "the key"
 	case keys.To == "" && keys.From <= browse.Prefix("").From:
-		e.Scope, e.Keys = "all keys", ""
+		e.Scope = "all keys"
+		e.Keys = ""
 	case keys == browse.Prefix(keys.From):
 		e.Scope = "the prefix"
 	case keys.To == "":

@@ -124,7 +124,8 @@ func (p *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 		a.Prefixes[i].Prefix = browse.Escape(s.Prefix)
 	}
 	moment := shellLine("kvd", append(restore, "--at="+a.Moment)...)
-	a.Restore, a.PutBack = moment+" --data-dir=DIRECTORY", moment+" --prefix=PREFIX --into=URL"
+	a.Restore = moment + " --data-dir=DIRECTORY"
+	a.PutBack = moment + " --prefix=PREFIX --into=URL"
 	return a, nil
 }
 

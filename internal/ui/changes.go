@@ -76,7 +76,8 @@ func (a *changesResponse) add(groups []*mvcc.RevisionEvents) {
 		for _, e := range events {
 			c := change{Key: browse.Key(e.Key()), Kind: "changed", Revision: group.Revision, Shown: group.Revision}
 			if e.Delete() {
-				c.Kind, c.Shown = "deleted", group.Revision-1
+				c.Kind = "deleted"
+				c.Shown = group.Revision - 1
 			} else if e.Created() {
 				c.Kind = "created"
 			}
@@ -85,6 +86,7 @@ func (a *changesResponse) add(groups []*mvcc.RevisionEvents) {
 	}
 	slices.SortStableFunc(a.Changes, func(x, y change) int { return cmp.Compare(x.Revision, y.Revision) })
 	if extra := len(a.Changes) - changesShown; extra > 0 {
-		a.Changes, a.Skipped = a.Changes[extra:], true
+		a.Changes = a.Changes[extra:]
+		a.Skipped = true
 	}
 }

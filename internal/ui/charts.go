@@ -62,7 +62,8 @@ func (c *charts) add(now time.Time, s Sample) {
 		}
 		c.added++
 	}
-	c.last, c.taken = s, now
+	c.last = s
+	c.taken = now
 }
 
 // stableSince records the current state and returns the time of its last change.
@@ -70,7 +71,8 @@ func (c *charts) stableSince(now time.Time, state any) time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.since.IsZero() || state != c.state {
-		c.state, c.since = state, now
+		c.state = state
+		c.since = now
 	}
 	return c.since
 }
@@ -113,7 +115,8 @@ func percentile99(before, after []*dto.Histogram) float32 {
 	}
 	var lower, under float64 // the previous bucket's upper bound and cumulative count
 	for i, bucket := range after[0].GetBucket() {
-		upper, upTo := bucket.GetUpperBound(), gained(func(h *dto.Histogram) uint64 { return h.GetBucket()[i].GetCumulativeCount() })
+		upper := bucket.GetUpperBound()
+		upTo := gained(func(h *dto.Histogram) uint64 { return h.GetBucket()[i].GetCumulativeCount() })
 		if upTo >= rank {
 			return float32(lower + (upper-lower)*(rank-under)/(upTo-under))
 		}

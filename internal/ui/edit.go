@@ -149,7 +149,8 @@ func changeable(ctx context.Context, v api.UIUser, key browse.Key) (*mvccpb.KeyV
 	}
 	kv, err := browse.Get(ctx, source{v}, string(key), 0)
 	if errors.Is(err, browse.ErrNoKey) {
-		kv, err = &mvccpb.KeyValue{Key: []byte(key)}, nil
+		kv = &mvccpb.KeyValue{Key: []byte(key)}
+		err = nil
 	}
 	if err != nil {
 		return nil, err

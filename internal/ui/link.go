@@ -51,7 +51,8 @@ func (p *Server) newLink(w http.ResponseWriter, r *http.Request) (made link, err
 			Problem: "Authentication is enabled, and system-users does not map your Unix user to a cluster user. Specify a user.",
 		}
 	}
-	who.linked, made.Member = true, p.d.Name
+	who.linked = true
+	made.Member = p.d.Name
 	if who.enforced {
 		made.User = who.user
 	}

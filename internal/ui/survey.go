@@ -60,7 +60,8 @@ func (p *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
 		return last, nil
 	}
 	if revision := p.d.View().Users.Revision(); p.surveys.tokens == nil || revision != p.surveys.authRevision {
-		p.surveys.tokens, p.surveys.authRevision = map[string]userToken{}, revision
+		p.surveys.tokens = map[string]userToken{}
+		p.surveys.authRevision = revision
 	}
 	if cached := p.surveys.tokens[v.Name()]; cached.token != "" {
 		s, err := p.surveyWith(ctx, v, cached.token)
@@ -154,7 +155,8 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 		config.Endpoints = []string{"http://localhost"}
 		dial = func(ctx context.Context, _ string) (net.Conn, error) { return r.inside.DialContext(ctx) }
 	} else {
-		config.TLS, config.Token = r.tls(false), r.token
+		config.TLS = r.tls(false)
+		config.Token = r.token
 	}
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dial), grpc.WithChainUnaryInterceptor(markAsPoll)}
 	return clientv3.New(config)

@@ -59,7 +59,8 @@ func (ts *tickets) issue(p identity) string {
 	ts.expireLocked()
 	ts.makeRoomLocked(maxTicketsPerUser, func(t *ticket) bool { return t.user == p.user })
 	ts.makeRoomLocked(maxTickets, func(*ticket) bool { return true })
-	secret, now := rand.Text(), time.Now()
+	secret := rand.Text()
+	now := time.Now()
 	ts.all[sha256.Sum256([]byte(secret))] = &ticket{identity: p, made: now, used: now}
 	return secret
 }

@@ -92,8 +92,11 @@ func (p *Server) Handler() http.Handler { return p.handler(port{p, false}) }
 
 // Prepare sets the timeouts and size limits of an HTTP server for the web UI.
 func Prepare(server *http.Server) {
-	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout = 10*time.Second, time.Minute, time.Minute
-	server.WriteTimeout, server.MaxHeaderBytes = writeTimeout, 64<<10
+	server.ReadHeaderTimeout = 10 * time.Second
+	server.ReadTimeout = time.Minute
+	server.IdleTimeout = time.Minute
+	server.WriteTimeout = writeTimeout
+	server.MaxHeaderBytes = 64 << 10
 }
 
 func (p *Server) handler(at port) http.Handler {

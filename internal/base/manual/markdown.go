@@ -84,7 +84,8 @@ var ErrNoMarkers = errors.New("the page has no markers for this section")
 //
 // This lets kvd and kvctl each generate their own section of one page.
 func Fill(page, name, text string) (string, error) {
-	begin, end := "<!-- begin "+name+" -->\n", "<!-- end "+name+" -->"
+	begin := "<!-- begin " + name + " -->\n"
+	end := "<!-- end " + name + " -->"
 	before, rest, found := strings.Cut(page, begin)
 	_, after, foundEnd := strings.Cut(rest, end)
 	if !found || !foundEnd {

@@ -34,7 +34,8 @@ func Wrap(text string, width int) (lines []string) {
 func Distance(a, b string) int {
 	a = strings.ToLower(strings.ReplaceAll(a, "_", "-"))
 	b = strings.ToLower(strings.ReplaceAll(b, "_", "-"))
-	before, last := []int(nil), make([]int, len(b)+1)
+	before := []int(nil)
+	last := make([]int, len(b)+1)
 	for j := range last {
 		last[j] = j
 	}

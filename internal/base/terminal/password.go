@@ -50,7 +50,8 @@ func disableEcho(f *os.File) (show func(), err error) {
 		signal.Stop(signals)
 		return nil, err
 	}
-	read, ended := make(chan struct{}), make(chan struct{})
+	read := make(chan struct{})
+	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		select {

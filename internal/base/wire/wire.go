@@ -58,7 +58,8 @@ func (r *Reader) Next() bool {
 	}
 	tag, size := 1, 0
 	if first := b[0]; first >= 1<<3 && first < 0x80 {
-		r.Num, r.Type = Number(first>>3), protowire.Type(first&7)
+		r.Num = Number(first >> 3)
+		r.Type = protowire.Type(first & 7)
 	} else {
 		r.Num, r.Type, tag = protowire.ConsumeTag(b)
 		if tag < 0 {
@@ -66,11 +67,14 @@ func (r *Reader) Next() bool {
 			return false
 		}
 	}
-	r.Uint, r.Bytes, b = 0, nil, b[tag:]
+	r.Uint = 0
+	r.Bytes = nil
+	b = b[tag:]
 	short := len(b) > 0 && b[0] < 0x80 // the value or length is one byte
 	switch {
 	case r.Type == Varint && short:
-		r.Uint, size = uint64(b[0]), 1
+		r.Uint = uint64(b[0])
+		size = 1
 	case r.Type == Varint:
 		r.Uint, size = protowire.ConsumeVarint(b)
 	case r.Type == Bytes && short && int(b[0]) < len(b):
@@ -87,7 +91,8 @@ func (r *Reader) Next() bool {
 		r.failure = size
 		return false
 	}
-	r.start, r.end = r.end, r.end+tag+size
+	r.start = r.end
+	r.end = r.end + tag + size
 	return true
 }
 

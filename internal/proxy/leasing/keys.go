@@ -86,17 +86,23 @@ func (o *ownedKeys) resetLocked() {
 		o.pastSessions = append(o.pastSessions, o.session)
 		o.pastSessions = o.pastSessions[max(0, len(o.pastSessions)-maxPastSessions):]
 	}
-	o.all, o.acquiring, o.deleting = map[string]*entry{}, map[string]*acquisition{}, map[string]int64{}
-	o.paused, o.readBefore = map[string]time.Time{}, map[string]bool{}
+	o.all = map[string]*entry{}
+	o.acquiring = map[string]*acquisition{}
+	o.deleting = map[string]int64{}
+	o.paused = map[string]time.Time{}
+	o.readBefore = map[string]bool{}
 	o.order.Init()
-	o.bytes, o.session, o.validity = 0, 0, leaseValidity{}
+	o.bytes = 0
+	o.session = 0
+	o.validity = leaseValidity{}
 }
 
 // startSession starts a session. Keys acquired from now on use its lease.
 func (o *ownedKeys) startSession(session int64, v leaseValidity) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.session, o.validity = session, v
+	o.session = session
+	o.validity = v
 }
 
 // renewSession extends the validity of a session.
@@ -129,7 +135,8 @@ func (o *ownedKeys) noteHeader(head []byte) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if revision > o.revision {
-		o.head, o.revision = append([]byte(nil), head...), revision
+		o.head = append([]byte(nil), head...)
+		o.revision = revision
 	}
 }
 

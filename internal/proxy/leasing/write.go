@@ -135,7 +135,8 @@ func narrow(prefix string, all []keyrange.Range) []keyrange.Range {
 			low, high = s.Key, s.Key
 		}
 		seen[s] = true
-		low, high = min(low, s.Key), max(high, s.Key, s.End)
+		low = min(low, s.Key)
+		high = max(high, s.Key, s.End)
 		ranges = append(ranges, s)
 	}
 	if len(ranges) <= maxGuards {

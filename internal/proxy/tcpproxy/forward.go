@@ -103,7 +103,8 @@ func (p *Proxy) isOwnAddress(at netip.AddrPort) bool {
 	if at.Port() != p.own.Port() {
 		return false
 	}
-	ip, own := at.Addr().Unmap().WithZone(""), p.own.Addr().Unmap().WithZone("")
+	ip := at.Addr().Unmap().WithZone("")
+	own := p.own.Addr().Unmap().WithZone("")
 	if ip == own || ip.IsUnspecified() {
 		return true
 	}

@@ -178,7 +178,8 @@ func (c *Client) KeepAlive(interval time.Duration) {
 	defer c.mu.Unlock()
 	switch {
 	case c.heard.Swap(false):
-		c.silence, c.sincePing = 0, -1
+		c.silence = 0
+		c.sincePing = -1
 	case c.sincePing >= 0:
 		c.sincePing += interval
 		if c.sincePing >= c.o.PingTimeout {
@@ -187,7 +188,8 @@ func (c *Client) KeepAlive(interval time.Duration) {
 	default:
 		c.silence += interval
 		if c.silence >= c.o.PingAfter && len(c.streams) > 0 {
-			c.out.buf, c.sincePing = appendPing(c.out.buf, 0, [8]byte{}), 0
+			c.out.buf = appendPing(c.out.buf, 0, [8]byte{})
+			c.sincePing = 0
 		}
 	}
 	c.out.wake() // also flushes a delayed windowPing acknowledgment
@@ -232,7 +234,8 @@ func (c *Client) removeLocked(s *ClientStream) bool {
 	if s.closed {
 		return false
 	}
-	s.closed, s.queue = true, nil
+	s.closed = true
+	s.queue = nil
 	delete(c.streams, s.id)
 	c.out.taken.Broadcast()
 	c.notifyCapacityLocked()

@@ -177,7 +177,8 @@ func (r *responseReader) data(f *frame) error {
 	c.mu.Lock()
 	c.consumed += int64(len(f.payload))
 	if c.consumed >= int64(c.o.ConnWindow/4) {
-		c.out.buf, c.consumed = appendWindowUpdate(c.out.buf, 0, uint32(c.consumed)), 0
+		c.out.buf = appendWindowUpdate(c.out.buf, 0, uint32(c.consumed))
+		c.consumed = 0
 		c.out.wake()
 	}
 	s, err := c.findLocked(f.stream)
@@ -333,7 +334,9 @@ func (r *responseReader) goAway(f *frame) error {
 	case len(f.payload) < 8:
 		return errFrameSize
 	}
-	last, code, text := binary.BigEndian.Uint32(f.payload)&maxWindow, http2.ErrCode(binary.BigEndian.Uint32(f.payload[4:])), string(f.payload[8:])
+	last := binary.BigEndian.Uint32(f.payload) & maxWindow
+	code := http2.ErrCode(binary.BigEndian.Uint32(f.payload[4:]))
+	text := string(f.payload[8:])
 	why := fmt.Errorf("the server sent GOAWAY: %v %.200q", code, text)
 	if code == http2.ErrCodeEnhanceYourCalm && text == "too_many_pings" {
 		why = ErrTooManyPings

@@ -36,7 +36,8 @@ func (o *requestBuffer) appendHeaders(stream uint32, fields []hpack.HeaderField)
 		o.encoder.WriteField(f) //nolint:errcheck // a bytes.Buffer does not fail
 	}
 	for kind := http2.FrameHeaders; o.block.Len() > 0; kind = http2.FrameContinuation {
-		part, flags := o.block.Next(maxFrame), http2.Flags(0)
+		part := o.block.Next(maxFrame)
+		flags := http2.Flags(0)
 		if o.block.Len() == 0 {
 			flags = http2.FlagHeadersEndHeaders
 		}
@@ -82,7 +83,8 @@ func (o *requestBuffer) appendWaiting() {
 		o.beginData(s, n)
 		for n > 0 {
 			took := min(n, len(s.queue[0]))
-			o.buf, n = append(o.buf, s.queue[0][:took]...), n-took
+			o.buf = append(o.buf, s.queue[0][:took]...)
+			n = n - took
 			s.queue[0] = s.queue[0][took:]
 			if len(s.queue[0]) == 0 {
 				s.queue[0], s.queue = nil, s.queue[1:]
@@ -110,7 +112,9 @@ func (c *Client) write() {
 			c.mu.Lock()
 		}
 		b := o.buf
-		o.buf, o.writtenID, o.replies = spare[:0], o.lastID, 0
+		o.buf = spare[:0]
+		o.writtenID = o.lastID
+		o.replies = 0
 		c.notifyCapacityLocked()
 		c.mu.Unlock()
 		_, err := c.net.Write(b)

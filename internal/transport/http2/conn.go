@@ -95,7 +95,10 @@ type Conn struct {
 
 // init initializes a new connection and queues the server's preface as its first output.
 func (c *Conn) init(s *Server, conn net.Conn) {
-	c.server, c.net, c.streams, c.recvWindow = s, conn, map[uint32]*Stream{}, int64(s.o.ConnWindow)
+	c.server = s
+	c.net = conn
+	c.streams = map[uint32]*Stream{}
+	c.recvWindow = int64(s.o.ConnWindow)
 	if s.o.TryWriter != nil {
 		c.tryWrite = s.o.TryWriter(conn)
 	}
@@ -137,11 +140,13 @@ func (c *Conn) closeStream(s *Stream) {
 	}
 	c.out.unsent -= s.unsent
 	c.backlog.droppable -= s.droppable
-	s.closed, s.unsent = true, 0
+	s.closed = true
+	s.unsent = 0
 	for _, b := range s.queue {
 		b.Free()
 	}
-	s.queue, s.trailer = nil, nil
+	s.queue = nil
+	s.trailer = nil
 	if s.spaceFreed != nil {
 		s.spaceFreed.Broadcast()
 	}

@@ -22,7 +22,8 @@ const firstDynamicIndex = 62
 // setTableSize handles SETTINGS_HEADER_TABLE_SIZE.
 func (e *encoder) setTableSize(size uint32) {
 	if size < 4096 && !e.tableDisabled {
-		e.tableDisabled, e.resizePending = true, true
+		e.tableDisabled = true
+		e.resizePending = true
 	}
 }
 
@@ -94,7 +95,8 @@ func (e *encoder) appendHeaders(b []byte, stream uint32, fields []hpack.HeaderFi
 	b = b[:head+frameHeaderLen+maxFrame]
 	setFrameHeader(b[head:], maxFrame, flags)
 	for len(rest) > 0 {
-		n, flags := min(len(rest), maxFrame), http2.Flags(0)
+		n := min(len(rest), maxFrame)
+		flags := http2.Flags(0)
 		if n == len(rest) {
 			flags = http2.FlagContinuationEndHeaders
 		}

@@ -76,7 +76,8 @@ func (r *frameReader) fill() error {
 	if size != len(r.buf) {
 		r.buf = make([]byte, size)
 	}
-	r.start, r.end = 0, copy(r.buf, rest)
+	r.start = 0
+	r.end = copy(r.buf, rest)
 	n, err := r.conn.Read(r.buf[r.end:])
 	r.filledAt = time.Now()
 	r.end += n

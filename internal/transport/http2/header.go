@@ -87,13 +87,15 @@ func (r *headerReader) emit(number uint64, f *hpack.HeaderField) {
 		r.err = errTooLarge
 	// already validated in an earlier header
 	case len(r.recent) > 0 && n < len(r.recent[0].Fields) && r.recent[0].Fields[n] == *f:
-		r.fields, r.numbers = append(r.fields, *f), append(r.numbers, number)
+		r.fields = append(r.fields, *f)
+		r.numbers = append(r.numbers, number)
 	case !httpguts.ValidHeaderFieldValue(f.Value), !validName(f.Name):
 		r.err = http2.StreamError{Code: http2.ErrCodeProtocol}
 	case f.Name == timeoutField:
 		r.timeout = f.Value
 	default:
-		r.fields, r.numbers = append(r.fields, *f), append(r.numbers, number)
+		r.fields = append(r.fields, *f)
+		r.numbers = append(r.numbers, number)
 	}
 }
 
@@ -124,12 +126,18 @@ func (r *headerReader) add(part []byte, last bool) (complete bool, err error) {
 		return false, nil
 	}
 	err = r.decode(r.block)
-	r.block, r.frames = nil, 0
+	r.block = nil
+	r.frames = 0
 	return true, err
 }
 
 func (r *headerReader) decode(block []byte) error {
-	r.known, r.fields, r.numbers, r.timeout, r.size, r.err = nil, r.fields[:0], r.numbers[:0], "", 0, nil
+	r.known = nil
+	r.fields = r.fields[:0]
+	r.numbers = r.numbers[:0]
+	r.timeout = ""
+	r.size = 0
+	r.err = nil
 	block, err := r.table.resize(block)
 	if err != nil {
 		return http2.ConnectionError(http2.ErrCodeCompression)
@@ -188,7 +196,8 @@ func (r *headerReader) beginsWith(first []uint64, next uint64) *recentHeader {
 
 // reuse copies the first n fields of an earlier header into the decoded fields.
 func (r *headerReader) reuse(h *recentHeader, n int) {
-	r.fields, r.numbers = append(r.fields, h.Fields[:n]...), append(r.numbers, h.numbers[:n]...)
+	r.fields = append(r.fields, h.Fields[:n]...)
+	r.numbers = append(r.numbers, h.numbers[:n]...)
 	for i := range r.fields {
 		r.size += int(r.fields[i].Size())
 	}
@@ -259,9 +268,11 @@ const manyFields = 64
 func (r *headerReader) release() {
 	clear(r.fields)
 	if cap(r.fields) > manyFields {
-		r.fields, r.numbers = nil, nil
+		r.fields = nil
+		r.numbers = nil
 	}
-	r.fields, r.known = r.fields[:0], nil
+	r.fields = r.fields[:0]
+	r.known = nil
 }
 
 var errMalformed = http2.StreamError{Code: http2.ErrCodeProtocol}
@@ -269,7 +280,8 @@ var errMalformed = http2.StreamError{Code: http2.ErrCodeProtocol}
 // check returns an error if the request is malformed according to RFC 9113.
 func (h *Header) check() error {
 	var scheme string
-	seen, regular := map[string]bool{}, false
+	seen := map[string]bool{}
+	regular := false
 	for _, f := range h.Fields {
 		if f.Name[0] != ':' {
 			regular = true

@@ -184,7 +184,8 @@ func (o *outbox) grow(n int) {
 // afterward.
 func (o *outbox) takeBuffer() []byte {
 	b := o.buf
-	o.buf, o.spare = o.spare[:0], nil
+	o.buf = o.spare[:0]
+	o.spare = nil
 	return b
 }
 

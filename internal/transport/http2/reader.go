@@ -185,7 +185,8 @@ func (c *reader) end(err error) {
 		c.closeStream(s)
 	}
 	c.server.requestMemory.Add(-c.requestMemory.reported)
-	c.out.readyStreams, c.out.buf = nil, nil
+	c.out.readyStreams = nil
+	c.out.buf = nil
 	c.countBacklog(false)
 	c.out.drained.Broadcast()
 	if c.goAway != nil {

@@ -23,7 +23,8 @@ func (r *readyExchanges) pop() Exchange {
 	r.all[r.next] = nil
 	r.next++
 	if r.next == r.end {
-		r.next, r.end = 0, 0
+		r.next = 0
+		r.end = 0
 	}
 	return e
 }

@@ -157,7 +157,8 @@ func (c *reader) headerBlock(part []byte, last bool, size int) error {
 		return err
 	}
 	stream, bytes := h.stream, h.frameBytes
-	h.stream, h.frameBytes = 0, 0
+	h.stream = 0
+	h.frameBytes = 0
 	if _, fatal := errors.AsType[http2.ConnectionError](err); fatal {
 		return err
 	}
@@ -173,7 +174,8 @@ func (c *reader) headerBlock(part []byte, last bool, size int) error {
 // tooManyAbandoned reports whether a new request must wait because handlers of reset streams are
 // still running. Those handlers count toward MaxStreams. The caller must hold c.mu.
 func (c *Conn) tooManyAbandoned() bool {
-	limit, abandoned := int(c.server.o.MaxStreams), int(c.abandoned.Load())
+	limit := int(c.server.o.MaxStreams)
+	abandoned := int(c.abandoned.Load())
 	return limit > 0 && abandoned > 0 && len(c.streams)+abandoned >= limit && !c.writeFailed
 }
 
@@ -215,12 +217,18 @@ func (c *reader) startRequest(id uint32, size int, err error) error {
 	}
 	e := c.server.o.New(c.value)
 	s := e.stream()
-	s.conn, s.exchange, s.id, s.contentLength = &c.Conn, e, id, h.contentLength
-	s.recvWindow, s.sendWindow, s.remoteClosed = int64(c.server.o.StreamWindow), c.out.initialStreamWindow, c.headers.end
+	s.conn = &c.Conn
+	s.exchange = e
+	s.id = id
+	s.contentLength = h.contentLength
+	s.recvWindow = int64(c.server.o.StreamWindow)
+	s.sendWindow = c.out.initialStreamWindow
+	s.remoteClosed = c.headers.end
 	s.memory = requestOverhead + headerMemoryFactor*int64(h.listSize)
 	c.requestMemory.add(c.server, s.memory)
 	c.streams[id] = s
-	c.accepted, c.lastRequest = id, c.in.filledAt
+	c.accepted = id
+	c.lastRequest = c.in.filledAt
 	c.lateFrames += lateFramesPerRequest
 	c.mu.Unlock()
 	e.Begin(h, c.headers.timeout, c.in.filledAt)

@@ -47,7 +47,8 @@ func (s *sharedHeaders) find(fields []hpack.HeaderField) *Header {
 
 // add registers a header. The entry is removed when no connection references the header.
 func (s *sharedHeaders) add(h *Header) {
-	hash, p := s.hash(h.Fields), weak.Make(h)
+	hash := s.hash(h.Fields)
+	p := weak.Make(h)
 	s.byHash.Store(hash, p)
 	runtime.AddCleanup(h, func(hash uint64) { s.byHash.CompareAndDelete(hash, p) }, hash)
 }

@@ -106,7 +106,10 @@ func (s *Stream) Send(a *Response) error {
 	s.sendData(a)
 	c.countBacklog(c.out.sendWindow < window)
 	if a.Last {
-		s.trailerKnown, s.trailer, s.dataEnd, s.endsRequest = true, a.Trailer, a.Header == nil, a.EndsRequest
+		s.trailerKnown = true
+		s.trailer = a.Trailer
+		s.dataEnd = a.Header == nil
+		s.endsRequest = a.EndsRequest
 		if s.unsent == 0 {
 			c.finish(s)
 			s.detached = !s.queuedForWrite

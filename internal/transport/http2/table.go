@@ -142,7 +142,8 @@ func (t *fieldTable) add(f hpack.HeaderField) uint64 {
 	if len(t.fields) == cap(t.fields) && t.first > len(t.fields)/4 { // reuse the slots of evicted fields
 		n := copy(t.fields, t.fields[t.first:])
 		clear(t.fields[n:])
-		t.fields, t.first = t.fields[:n], 0
+		t.fields = t.fields[:n]
+		t.first = 0
 	}
 	t.fields = append(t.fields, f)
 	t.size += int(f.Size())

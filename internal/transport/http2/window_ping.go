@@ -65,7 +65,8 @@ func (c *Conn) ackWindowPing() {
 }
 
 func (c *Conn) appendWindowPingAck() {
-	c.windowPings.waiting, c.windowPings.sent = false, 0
+	c.windowPings.waiting = false
+	c.windowPings.sent = 0
 	c.out.buf = appendPing(c.out.buf, http2.FlagPingAck, [8]byte([]byte(windowPing)))
 }
 

@@ -28,8 +28,11 @@ func NewAnonymous() *Anonymous { return &Anonymous{conns: make(chan net.Conn, an
 // for those clients, or nil to use the port's certificate.
 func admitAnonymous(config *tls.Config, protocol string, shown *tls.Certificate) {
 	anonymous := config.Clone()
-	anonymous.ClientAuth, anonymous.ClientCAs, anonymous.VerifyConnection = tls.NoClientCert, nil, nil
-	anonymous.NextProtos, anonymous.SessionTicketsDisabled = []string{protocol}, true
+	anonymous.ClientAuth = tls.NoClientCert
+	anonymous.ClientCAs = nil
+	anonymous.VerifyConnection = nil
+	anonymous.NextProtos = []string{protocol}
+	anonymous.SessionTicketsDisabled = true
 	if shown != nil {
 		anonymous.Certificates = []tls.Certificate{*shown}
 	}

@@ -241,7 +241,8 @@ func (all *Buffers) evict(holding []*buffer) {
 		return
 	}
 	slices.SortFunc(holding, func(a, b *buffer) int { return cmp.Or(b.still-a.still, cmp.Compare(b.bytes, a.bytes)) })
-	held, sockets := map[string]int64{}, map[string][]*buffer{}
+	held := map[string]int64{}
+	sockets := map[string][]*buffer{}
 	for _, b := range holding {
 		held[b.client] += b.bytes
 		sockets[b.client] = append(sockets[b.client], b)

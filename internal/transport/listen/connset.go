@@ -18,7 +18,8 @@ func (s *connSet[C]) add(c C) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.conns) == 0 {
-		s.conns, s.emptied = map[C]struct{}{}, make(chan struct{})
+		s.conns = map[C]struct{}{}
+		s.emptied = make(chan struct{})
 	}
 	s.conns[c] = struct{}{}
 }

@@ -94,7 +94,8 @@ type credentialSet struct {
 // they do not match each other.
 func NewCredentials(files Files, policy Policy) (*Credentials, error) {
 	c := &Credentials{policy: policy, grace: dismissalGrace}
-	c.past.since, c.past.last = time.Now(), map[string]pastUse{}
+	c.past.since = time.Now()
+	c.past.last = map[string]pastUse{}
 	return c, c.Replace(files)
 }
 
@@ -222,7 +223,8 @@ func (c *Credentials) serverConfig(s *credentialSet, own *tls.Certificate, pool 
 		config.NextProtos = []string{"http/1.1"}
 	}
 	if pool != nil || c.policy.ClientCertAuth {
-		config.ClientAuth, config.ClientCAs = tls.RequireAndVerifyClientCert, pool
+		config.ClientAuth = tls.RequireAndVerifyClientCert
+		config.ClientCAs = pool
 	}
 	config.VerifyConnection = func(state tls.ConnectionState) error { return c.checkPeer(s, state, c.policy.CheckClient) }
 	if protocol == HTTP && c.policy.Anonymous != "" {
@@ -258,7 +260,8 @@ func (c *Credentials) modern(hello *tls.ClientHelloInfo) bool {
 
 func (c *Credentials) clientConfig(s *credentialSet, shown *tls.Certificate, pool *x509.CertPool) *tls.Config {
 	config := c.base()
-	config.ServerName, config.InsecureSkipVerify = c.policy.ServerName, c.policy.SkipVerify
+	config.ServerName = c.policy.ServerName
+	config.InsecureSkipVerify = c.policy.SkipVerify
 	config.RootCAs = pool
 	if shown != nil { // as in etcd, present the certificate even if the server does not list its CA, and let the server decide
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return shown, nil }

@@ -169,7 +169,8 @@ func (s *handshakes) secure(c *conn) (net.Conn, error) {
 		}
 	}
 	now := s.o.Credentials.current.Load()
-	c.secured, c.serverCert = tls.Server(c, now.server[s.o.Protocol]), now.served
+	c.secured = tls.Server(c, now.server[s.o.Protocol])
+	c.serverCert = now.served
 	if err := s.handshake(ctx, c.secured); err != nil {
 		s.o.Credentials.noteExpired(c, err)
 		s.reject(c.secured, err)
@@ -228,7 +229,8 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 		record.Conn.SetWriteDeadline(time.Now().Add(time.Second)) //nolint:errcheck // best effort
 		io.WriteString(record.Conn, plainHTTPResponse)            //nolint:errcheck // as above
 	}
-	state, level := conn.ConnectionState(), slog.LevelWarn
+	state := conn.ConnectionState()
+	level := slog.LevelWarn
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) && state.Version == 0 {
 		level = slog.LevelDebug
 	}

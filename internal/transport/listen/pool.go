@@ -287,7 +287,8 @@ func Track(conn net.Conn, s Session) {
 func (c *conn) setBusy(busy bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.busy, c.used = busy, time.Now()
+	c.busy = busy
+	c.used = time.Now()
 }
 
 // idleSince returns the time of the connection's last activity and reports whether it is idle. The

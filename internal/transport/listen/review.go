@@ -23,7 +23,8 @@ const dismissalGrace = 5 * time.Second
 // credentials may have changed during the handshake.
 func (c *Credentials) track(conn *conn) {
 	state := conn.secured.ConnectionState()
-	conn.clientCert, conn.reviewedIn = verified{state.PeerCertificates, state.VerifiedChains}, &c.open
+	conn.clientCert = verified{state.PeerCertificates, state.VerifiedChains}
+	conn.reviewedIn = &c.open
 	if c.policy.EndWithCertificate && len(conn.clientCert.certs) > 0 {
 		conn.rememberedIn = &c.past
 		expiry := conn.clientCert.certs[0].NotAfter

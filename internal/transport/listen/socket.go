@@ -149,7 +149,12 @@ func (s *socket) failed(op string, err error, errno syscall.Errno) error {
 	return &net.OpError{Op: op, Net: s.LocalAddr().Network(), Source: s.LocalAddr(), Addr: s.RemoteAddr(), Err: err}
 }
 
-func (t *transfer) begin(p []byte) { t.rest, t.n, t.err, t.now = p, 0, 0, false }
+func (t *transfer) begin(p []byte) {
+	t.rest = p
+	t.n = 0
+	t.err = 0
+	t.now = false
+}
 
 // read makes one read call. It returns false if no input is available yet.
 func (t *transfer) read(fd uintptr) bool {
@@ -157,7 +162,8 @@ func (t *transfer) read(fd uintptr) bool {
 	if err == syscall.EAGAIN {
 		return false
 	}
-	t.n, t.err = n, err
+	t.n = n
+	t.err = err
 	return true
 }
 

@@ -50,7 +50,8 @@ func (u *unaryBody) add(part []byte, last bool, limit int) (complete bool) {
 func (u *unaryBody) append(part []byte, limit int) (complete bool, err error) {
 	if u.headLen < messageHeaderLen {
 		n := copy(u.head[u.headLen:], part)
-		u.headLen, part = u.headLen+uint8(n), part[n:]
+		u.headLen = u.headLen + uint8(n)
+		part = part[n:]
 		if u.headLen < messageHeaderLen {
 			return false, nil
 		}

@@ -209,8 +209,10 @@ func (c *call) done() {
 	c.body.admission.Load().done()
 	forgotten := c.conn.deadlines.remove(c)
 	c.mu.Lock()
-	c.running, c.abandoned = false, true
-	lingering, cancel := c.lingering, c.cancel
+	c.running = false
+	c.abandoned = true
+	lingering := c.lingering
+	cancel := c.cancel
 	c.mu.Unlock()
 	c.unshared = forgotten && cancel == nil
 	if cancel != nil {

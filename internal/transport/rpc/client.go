@@ -217,7 +217,8 @@ func (c *Client) connect(ctx context.Context, came time.Time) (*serverConn, erro
 	case ctx.Err() != nil:
 		return nil, callerError(ctx.Err())
 	}
-	c.failure, c.failedAt = unprocessedError{fmt.Errorf("cannot connect: %w", err)}, time.Now()
+	c.failure = unprocessedError{fmt.Errorf("cannot connect: %w", err)}
+	c.failedAt = time.Now()
 	return nil, c.failure
 }
 
@@ -250,7 +251,9 @@ func (c *Client) start(socket net.Conn) (_ *serverConn, ended <-chan error) {
 	if c.ctx.Err() != nil {
 		return nil, nil
 	}
-	conn, why, interval := &serverConn{}, make(chan error, 1), c.pingAfter
+	conn := &serverConn{}
+	why := make(chan error, 1)
+	interval := c.pingAfter
 	conn.Client = http2.NewClient(socket, http2.ClientOptions{
 		StreamWindow: responseWindow, ConnWindow: responseWindow, ReadBuffer: responseReadBuffer, PingAfter: interval, PingTimeout: pingTimeout,
 		BeforeRead: conn.flushCompleted, OnCapacity: c.signalCapacity,

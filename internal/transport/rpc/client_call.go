@@ -137,7 +137,8 @@ func (c *Client) Start(ctx context.Context, call *Call, name string, request []b
 }
 
 func (c *Client) unary(call *Call, name string, request []byte, to ResponseHandler) opening {
-	call.to, call.parser.chunks = to, &c.chunks
+	call.to = to
+	call.parser.chunks = &c.chunks
 	return opening{call: &call.outgoing, to: (*callReceiver)(call), name: name, unary: true, message: request}
 }
 
@@ -194,7 +195,8 @@ type waiter struct {
 }
 
 func (w *waiter) HandleResponse(message mem.BufferSlice, err error) {
-	w.message, w.err = message, err
+	w.message = message
+	w.err = err
 	close(w.done)
 }
 

@@ -41,7 +41,8 @@ type responseParser struct {
 // header handles the header, the trailers or a trailers-only response.
 func (p *responseParser) header(fields []hpack.HeaderField, last bool) error {
 	if !p.began {
-		code, kind := fieldValue(fields, ":status"), fieldValue(fields, "content-type")
+		code := fieldValue(fields, ":status")
+		kind := fieldValue(fields, "content-type")
 		if strings.HasPrefix(code, "1") && !last { // an informational response; the real header follows
 			return nil
 		}
@@ -66,7 +67,8 @@ func (p *responseParser) next(data []byte) (message mem.BufferSlice, complete bo
 	}
 	if p.headLen < messageHeaderLen {
 		n := copy(p.head[p.headLen:], data)
-		p.headLen, data = p.headLen+n, data[n:]
+		p.headLen = p.headLen + n
+		data = data[n:]
 		if p.headLen < messageHeaderLen {
 			return nil, false, nil, nil
 		}
@@ -84,7 +86,9 @@ func (p *responseParser) next(data []byte) (message mem.BufferSlice, complete bo
 	if p.missing > 0 {
 		return nil, false, nil, nil
 	}
-	message, p.parts, p.headLen = p.parts, nil, 0
+	message = p.parts
+	p.parts = nil
+	p.headLen = 0
 	return message, true, data, nil
 }
 
@@ -97,12 +101,15 @@ func (p *responseParser) fill(data []byte) (rest []byte) {
 		p.part = make([]byte, 0, p.missing)
 	}
 	n := min(len(data), cap(p.part)-len(p.part))
-	p.part, p.missing = append(p.part, data[:n]...), p.missing-n
+	p.part = append(p.part, data[:n]...)
+	p.missing = p.missing - n
 	switch len(p.part) {
 	case chunkBytes:
-		p.parts, p.part = append(p.parts, mem.NewBuffer(new(p.part), p.chunks)), nil
+		p.parts = append(p.parts, mem.NewBuffer(new(p.part), p.chunks))
+		p.part = nil
 	case cap(p.part):
-		p.parts, p.part = append(p.parts, mem.SliceBuffer(p.part)), nil
+		p.parts = append(p.parts, mem.SliceBuffer(p.part))
+		p.part = nil
 	}
 	return data[n:]
 }

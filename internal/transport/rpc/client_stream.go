@@ -34,7 +34,8 @@ type remoteStream struct {
 // NewStream implements grpc.ClientConnInterface. It treats every stream as bidirectional.
 func (c *Client) NewStream(ctx context.Context, _ *grpc.StreamDesc, name string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
 	s := &remoteStream{ctx: ctx}
-	s.changed.L, s.parser.chunks = &s.mu, &c.chunks
+	s.changed.L = &s.mu
+	s.parser.chunks = &c.chunks
 	r := opening{call: &s.outgoing, to: (*streamReceiver)(s), name: name}
 	r.deadline, _ = ctx.Deadline()
 	if err := r.takeMetadata(ctx); err != nil {

@@ -73,7 +73,9 @@ func (d *deadlines) removeLocked(c *call) {
 	if c.next != nil {
 		c.next.previous = c.previous
 	}
-	c.timed, c.next, c.previous = false, nil, nil
+	c.timed = false
+	c.next = nil
+	c.previous = nil
 }
 
 // restPerCall is the minimum pause between two checks, per call scanned. It prevents many calls

@@ -65,7 +65,8 @@ func (i *inbox) countLocked() {
 	case n <= admission.MaxUncountedBytes && i.request == nil:
 	case n <= admission.MaxUncountedBytes:
 		i.request.Done()
-		i.request, i.counted = nil, 0
+		i.request = nil
+		i.counted = 0
 	case i.request == nil:
 		var r *admission.Request
 		r = i.begin(func() {
@@ -89,7 +90,8 @@ func (i *inbox) end(why error) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if i.endErr == nil || errors.Is(i.endErr, io.EOF) {
-		i.endErr, i.buf = why, nil
+		i.endErr = why
+		i.buf = nil
 		i.countLocked()
 	}
 	i.more.Signal()

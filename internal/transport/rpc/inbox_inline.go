@@ -76,7 +76,8 @@ func appendPlainMessages(messages [][]byte, input []byte, limit int) [][]byte {
 		if err != nil || len(input) < messageHeaderLen+n {
 			break
 		}
-		messages, input = append(messages, input[messageHeaderLen:][:n]), input[messageHeaderLen+n:]
+		messages = append(messages, input[messageHeaderLen:][:n])
+		input = input[messageHeaderLen+n:]
 	}
 	return messages
 }

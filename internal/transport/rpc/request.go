@@ -72,7 +72,8 @@ func (t *transport) prepare(h *http2.Header) *request {
 		}
 		r.metadata[f.Name] = append(r.metadata[f.Name], value)
 	}
-	authorities, hosts := len(r.metadata[":authority"]), len(r.metadata["host"])
+	authorities := len(r.metadata[":authority"])
+	hosts := len(r.metadata["host"])
 	switch {
 	case authorities > 1 || hosts > 1:
 		r.reject(400, status.Newf(codes.Internal, "num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec", authorities, hosts))
@@ -100,7 +101,10 @@ func (t *transport) prepare(h *http2.Header) *request {
 	return r
 }
 
-func (r *request) reject(code int, why *status.Status) { r.httpStatus, r.rejection = code, why }
+func (r *request) reject(code int, why *status.Status) {
+	r.httpStatus = code
+	r.rejection = why
+}
 
 // find sets the request's handler, or sets its rejection if the call cannot be served.
 func (t *transport) find(r *request) {

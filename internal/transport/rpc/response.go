@@ -58,7 +58,8 @@ func (r *response) sendMessage(a *http2.Response) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.headerSent {
-		a.Header, r.headerSent = r.headerFields(), true
+		a.Header = r.headerFields()
+		r.headerSent = true
 	}
 	return r.stream.Send(a)
 }
@@ -72,7 +73,9 @@ func (r *response) sendWhole(a *http2.Response) error {
 		a.Data.Free()
 		return http2.ErrEnded
 	}
-	a.Header, a.Trailer, a.Last = r.headerFields(), r.request.trailer, true
+	a.Header = r.headerFields()
+	a.Trailer = r.request.trailer
+	a.Last = true
 	err := r.stream.Send(a)
 	r.statusSent = err == nil || !errors.Is(err, http2.ErrNoMemory)
 	r.headerSent = r.statusSent
@@ -109,7 +112,8 @@ func (r *response) end(err error) error {
 	if refusal, ok := errors.AsType[Refusal](err); ok {
 		r.stream.DrainConnection()
 		if refusal.ResetStream && !r.headerSent {
-			r.headerSent, r.statusSent = true, true
+			r.headerSent = true
+			r.statusSent = true
 			r.stream.Refuse()
 			return s.Err()
 		}
@@ -123,7 +127,8 @@ func (r *response) end(err error) error {
 	default:
 		a.Header = statusFields(200, r.request.contentType, s, r.trailer)
 	}
-	r.headerSent, r.statusSent = true, true
+	r.headerSent = true
+	r.statusSent = true
 	r.stream.Send(&a) //nolint:errcheck // the client has disconnected
 	return s.Err()
 }

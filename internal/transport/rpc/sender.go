@@ -112,7 +112,10 @@ type sendWorker struct {
 // calls never overlap. turn should return after a bounded number of messages, and call Ready first
 // if more remain. The data that turn reads must be guarded by a lock or be atomic.
 func (s *Sender) Join(p *SendPool, conn any, turn func()) {
-	s.pool, s.conn, s.turn, s.flush = p, conn, turn, func() {}
+	s.pool = p
+	s.conn = conn
+	s.turn = turn
+	s.flush = func() {}
 }
 
 // JoinQueueing is like Join, for a stream whose turn only queues messages. The pool flushes the
@@ -172,7 +175,8 @@ func (p *SendPool) enqueue(s *Sender) {
 			p.byConn = map[any]*sendGroup{}
 		}
 		if last := len(p.spare) - 1; last >= 0 {
-			g, p.spare = p.spare[last], p.spare[:last]
+			g = p.spare[last]
+			p.spare = p.spare[:last]
 		} else {
 			g = &sendGroup{}
 		}
@@ -201,7 +205,8 @@ func (p *SendPool) append(g *sendGroup) {
 	if p.head > len(p.groups)/2 { // reuse the slots of groups that were taken
 		n := copy(p.groups, p.groups[p.head:])
 		clear(p.groups[n:])
-		p.groups, p.head = p.groups[:n], 0
+		p.groups = p.groups[:n]
+		p.head = 0
 	}
 	p.groups = append(p.groups, g)
 }
@@ -229,11 +234,13 @@ func (p *SendPool) next(w *sendWorker) bool {
 	p.recycle(w.group)
 	w.group = nil
 	if p.head == len(p.groups) {
-		p.groups, p.head = p.groups[:0], 0
+		p.groups = p.groups[:0]
+		p.head = 0
 		p.workers = slices.DeleteFunc(p.workers, func(other *sendWorker) bool { return other == w })
 		return false
 	}
-	w.group, w.seen = p.groups[p.head], 0
+	w.group = p.groups[p.head]
+	w.seen = 0
 	p.groups[p.head] = nil
 	p.head++
 	delete(p.byConn, w.group.conn)
@@ -248,7 +255,8 @@ func (p *SendPool) recycle(g *sendGroup) {
 		return
 	}
 	clear(g.streams)
-	g.conn, g.streams = nil, g.streams[:0]
+	g.conn = nil
+	g.streams = g.streams[:0]
 	g.begun.Store(0)
 	p.spare = append(p.spare, g)
 }
@@ -270,7 +278,8 @@ func (p *SendPool) checkStuckWorkers() {
 			w.seen = n
 			return false
 		}
-		w.stuck, some = true, true
+		w.stuck = true
+		some = true
 		if n <= turns { // otherwise the worker is in the final flush, and the group has no turns left
 			w.group.streams[n-1].probation.Store(probationTurns)
 			behind = append(behind, w.group.streams[n:]...)
@@ -284,7 +293,9 @@ func (p *SendPool) checkStuckWorkers() {
 		for _, s := range behind {
 			go s.runAlone()
 		}
-		p.groups, p.head, p.waiting = nil, 0, 0
+		p.groups = nil
+		p.head = 0
+		p.waiting = 0
 		clear(p.byConn)
 	}
 	p.watching = len(p.workers) > 0

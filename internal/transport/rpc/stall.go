@@ -40,7 +40,8 @@ func (d *StallDetector) Ticker(limit time.Duration) *time.Ticker {
 func (d *StallDetector) Stalled() bool {
 	now := d.steps.Load()
 	if now%2 == 0 || now != d.seen {
-		d.seen, d.checks = now, 0
+		d.seen = now
+		d.checks = 0
 		return false
 	}
 	d.checks++

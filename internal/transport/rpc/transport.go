@@ -91,7 +91,8 @@ func (t *transport) newCall(conn any) http2.Exchange {
 	if !ok {
 		c = &call{}
 	}
-	c.transport, c.conn = t, conn.(*clientConn)
+	c.transport = t
+	c.conn = conn.(*clientConn)
 	return c
 }
 

@@ -140,7 +140,8 @@ func (w *webResponse) FlushError() error {
 func (w *webResponse) send(last bool) error {
 	a := &http2.Response{Head: w.buf, Last: last, EndsRequest: last}
 	if !w.headerSent {
-		a.Header, w.headerSent = w.fields(), true
+		a.Header = w.fields()
+		w.headerSent = true
 	}
 	w.buf = w.buf[:0]
 	err := w.call.Send(a)

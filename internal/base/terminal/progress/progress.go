@@ -83,10 +83,12 @@ func Steps(to io.Writer) func(step string, done, total int64) {
 			drawn = time.Time{}
 		}
 		if step != b.label {
-			b.label, b.start = step, time.Now()
+			b.label = step
+			b.start = time.Now()
 		}
 		if took := time.Since(b.start); done < total && took >= stepDelay && time.Since(drawn) >= RedrawInterval {
-			b.total, drawn = total, time.Now()
+			b.total = total
+			drawn = time.Now()
 			b.Set(done)
 			b.draw(took)
 		}
