@@ -58,7 +58,15 @@ type cacheEntry struct {
 }
 
 func newCache(limit int, watches *watches, metrics *Metrics) *cache {
-	return &cache{limit: limit, watches: watches, metrics: metrics, all: map[string]*cacheEntry{}, order: list.New(), seed: maphash.MakeSeed(), once: map[uint64]bool{}}
+	return &cache{
+		limit:   limit,
+		watches: watches,
+		metrics: metrics,
+		all:     map[string]*cacheEntry{},
+		order:   list.New(),
+		seed:    maphash.MakeSeed(),
+		once:    map[uint64]bool{},
+	}
 }
 
 // size returns the bytes that the entry counts toward the limit.
@@ -136,7 +144,8 @@ func (c *cache) put(r *pb.RangeRequest, request string, resp []byte) {
 		return
 	}
 	delete(c.once, hash)
-	c.all[request], e.place = e, c.order.PushFront(e)
+	c.all[request] = e
+	e.place = c.order.PushFront(e)
 	c.bytes += e.size()
 	var out []*cacheGuard
 	for c.bytes > c.limit || c.order.Len() > maxCached {

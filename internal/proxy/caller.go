@@ -43,7 +43,9 @@ func (id identity) context(ctx context.Context) context.Context {
 func (id identity) wantsLeader() bool { return strings.Contains(string(id), "hasleader\x00true") }
 
 // connectionHeaders describe the caller's connection rather than the call, and are not forwarded.
-var connectionHeaders = []string{":authority", "content-type", "user-agent", "grpc-accept-encoding", "te", "connection", "keep-alive"}
+var connectionHeaders = []string{
+	":authority", "content-type", "user-agent", "grpc-accept-encoding", "te", "connection", "keep-alive",
+}
 
 // forward returns a context whose outgoing metadata is the caller's, including its token and its
 // leader requirement. The values in received are shared and must not be modified.

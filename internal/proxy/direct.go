@@ -39,7 +39,9 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 }
 
 // NewStream implements grpc.ClientConnInterface.
-func (d direct) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+func (d direct) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
 	if err != nil {
 		return nil, err
@@ -55,7 +57,8 @@ func (d direct) NewStream(ctx context.Context, desc *grpc.StreamDesc, method str
 // denies the read.
 func (d direct) revision(ctx context.Context, serializable bool) (int64, error) {
 	var r pb.RangeResponse
-	err := d.Invoke(ctx, rpc.Range, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1, Serializable: serializable}, &r)
+	request := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1, Serializable: serializable}
+	err := d.Invoke(ctx, rpc.Range, request, &r)
 	if isDenied(err) {
 		return 0, nil
 	}

@@ -78,8 +78,14 @@ type endpoints struct {
 
 func newEndpoints(o Options, deps Dependencies) *endpoints {
 	return &endpoints{
-		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, checkInterval: cmp.Or(o.CheckInterval, checkInterval),
-		tls: deps.TLS, reviewServer: deps.Review, agent: newAgent(), changed: make(chan struct{}),
+		log:           deps.Log,
+		failureWait:   o.FailureWait,
+		dialTimeout:   o.DialTimeout,
+		checkInterval: cmp.Or(o.CheckInterval, checkInterval),
+		tls:           deps.TLS,
+		reviewServer:  deps.Review,
+		agent:         newAgent(),
+		changed:       make(chan struct{}),
 	}
 }
 

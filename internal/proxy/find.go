@@ -64,7 +64,8 @@ func (p *Peers) Load() error {
 	}
 	var s state
 	if err := json.Unmarshal(data, &s); err != nil {
-		return fmt.Errorf("read the proxy state file %s: %w; remove the file to start with only the configured peer URLs", p.StateFile, err)
+		return fmt.Errorf("read the proxy state file %s: %w; "+
+			"remove the file to start with only the configured peer URLs", p.StateFile, err)
 	}
 	p.learned = s.PeerURLs
 	return nil

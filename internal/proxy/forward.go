@@ -19,9 +19,12 @@ import (
 var ErrNoEndpoint = errors.New("kvd proxy: no member of the cluster can be reached")
 
 // errReadOnly is the error for a write to a read-only proxy.
-var errReadOnly = status.Error(codes.PermissionDenied, "kvd proxy: this proxy is read-only; send writes to a member, or to a proxy without proxy = \"readonly\"")
+var errReadOnly = status.Error(codes.PermissionDenied,
+	"kvd proxy: this proxy is read-only; send writes to a member, or to a proxy without proxy = \"readonly\"")
 
-var errNamespace = status.Error(codes.FailedPrecondition, "kvd proxy: this proxy has a namespace, and the client needs the full names of keys")
+// errNamespace is the error for a call with rpc.RejectNamespaceKey to a proxy that has a namespace.
+var errNamespace = status.Error(codes.FailedPrecondition,
+	"kvd proxy: this proxy has a namespace, and the client needs the full names of keys")
 
 // forwarder forwards requests to members and returns their responses. It implements
 // leasing.Members.
@@ -143,7 +146,8 @@ func (f *forwarder) prepare(c *call, request *frame) error {
 		if err := order.begin(c.ctx, direct{f.endpoints, f.namespace}); err != nil {
 			return err
 		}
-		c.reads, c.newest = true, order.newest.Load()
+		c.reads = true
+		c.newest = order.newest.Load()
 	}
 	return f.namespace.request(c.name, request)
 }

@@ -70,7 +70,10 @@ func (es *endpoints) checkHealth(ctx context.Context, e *endpoint, lost <-chan s
 	now := time.Now()
 	switch was := !e.unhealthySince.IsZero(); {
 	case err != nil && !was:
-		e.update(now, func() { e.unhealthySince, e.failed = now, status.Convert(err).Message() })
+		e.update(now, func() {
+			e.unhealthySince = now
+			e.failed = status.Convert(err).Message()
+		})
 		es.log.Warn("a member is unhealthy; preferring other members", "endpoint", e.url, "reason", e.failed)
 	case err == nil && was:
 		e.update(now, func() { e.unhealthySince = time.Time{} })
@@ -86,5 +89,7 @@ func (es *endpoints) preferOther(e *endpoint) bool {
 	if e.unhealthySince.IsZero() || time.Since(e.unhealthySince) < 2*es.checkInterval {
 		return false
 	}
-	return slices.ContainsFunc(es.all, func(other *endpoint) bool { return other.ready && !other.loops && other.unhealthySince.IsZero() })
+	return slices.ContainsFunc(es.all, func(other *endpoint) bool {
+		return other.ready && !other.loops && other.unhealthySince.IsZero()
+	})
 }

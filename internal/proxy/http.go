@@ -70,7 +70,9 @@ func (p *Proxy) serveHealth(w http.ResponseWriter, r *http.Request) {
 	}{"true", ""}
 	code := http.StatusOK
 	if err := p.Probe(ctx, false); err != nil {
-		code, resp.Health, resp.Reason = http.StatusServiceUnavailable, "false", "GET ERROR:"+err.Error()
+		code = http.StatusServiceUnavailable
+		resp.Health = "false"
+		resp.Reason = "GET ERROR:" + err.Error()
 	}
 	writeJSON(w, code, resp)
 }

@@ -44,7 +44,9 @@ func (p *Proxy) leased(ctx context.Context, c *call, request *frame) (resp any, 
 	case rpc.DeleteRange:
 		var r pb.DeleteRangeRequest
 		if proto.Unmarshal(request.Data.Materialize(), &r) == nil {
-			written, err = p.leasing.Write(ctx, &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &r}})
+			written, err = p.leasing.Write(ctx, &pb.RequestOp{
+				Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &r},
+			})
 		}
 	case rpc.Txn:
 		var r pb.TxnRequest

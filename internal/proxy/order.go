@@ -14,7 +14,8 @@ import (
 )
 
 // errOlder uses the same text as etcd's client library.
-var errOlder = status.Error(codes.Unavailable, "etcdclient: no cluster members have a revision higher than the previously received revision")
+var errOlder = status.Error(codes.Unavailable,
+	"etcdclient: no cluster members have a revision higher than the previously received revision")
 
 // ordering makes reads monotonic. It records the highest revision of any response, and rejects a
 // read response with a lower one, such as from a lagging member. To keep the guarantee across a

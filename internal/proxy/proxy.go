@@ -90,21 +90,57 @@ func New(o Options, deps Dependencies) *Proxy {
 	es := newEndpoints(o, deps)
 	ws := newWatches(es, o.Namespace, deps)
 	p := &Proxy{
-		o: o, deps: deps, log: deps.Log, endpoints: es, members: direct{es, o.Namespace}, watches: ws, renewals: newRenewals(es),
-		streams: &watchStreams{shared: ws, limit: int64(cmp.Or(o.WatchBuffer, watchBuffer)), stall: o.WatchStall, open: map[*watchStream]bool{}},
+		o:         o,
+		deps:      deps,
+		log:       deps.Log,
+		endpoints: es,
+		members:   direct{es, o.Namespace},
+		watches:   ws,
+		renewals:  newRenewals(es),
+		streams: &watchStreams{
+			shared: ws,
+			limit:  int64(cmp.Or(o.WatchBuffer, watchBuffer)),
+			stall:  o.WatchStall,
+			open:   map[*watchStream]bool{},
+		},
 		forwarder: &forwarder{
-			endpoints: es, namespace: o.Namespace, readOnly: o.ReadOnly, cache: newCache(o.CacheBytes, ws, deps.Metrics), order: ordering{on: o.Ordered},
+			endpoints: es,
+			namespace: o.Namespace,
+			readOnly:  o.ReadOnly,
+			cache:     newCache(o.CacheBytes, ws, deps.Metrics),
+			order:     ordering{on: o.Ordered},
 		},
 	}
 	if o.LeasingPrefix != "" && !o.ReadOnly {
-		p.leasing = leasing.New(leasing.Options{Prefix: o.LeasingPrefix, TTL: o.LeasingTTL, Members: p.forwarder, Log: p.log, Metrics: deps.Metrics.leasing})
+		p.leasing = leasing.New(leasing.Options{
+			Prefix:  o.LeasingPrefix,
+			TTL:     o.LeasingTTL,
+			Members: p.forwarder,
+			Log:     p.log,
+			Metrics: deps.Metrics.leasing,
+		})
 	}
 	p.server = rpc.NewServer(rpc.Options{
-		Handlers: p.handlers(), Fallback: p.serveStream, Reject: p.reject, Context: forward, TLS: listen.ConnectionState,
-		Track: listen.Track, TryWriter: listen.TryWriter, Memory: o.Memory,
-		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: readBuffer,
-		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
-		Grace: o.Grace, OnStop: p.end, Malformed: p.unreadable, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
+		Handlers:         p.handlers(),
+		Fallback:         p.serveStream,
+		Reject:           p.reject,
+		Context:          forward,
+		TLS:              listen.ConnectionState,
+		Track:            listen.Track,
+		TryWriter:        listen.TryWriter,
+		Memory:           o.Memory,
+		MaxMessage:       o.MaxRequestBytes,
+		MaxStreams:       o.MaxStreams,
+		MaxOpenBytes:     o.OpenRequestBytes,
+		ReadBuffer:       readBuffer,
+		KeepAliveMin:     o.KeepAliveMin,
+		KeepAlive:        o.KeepAlive,
+		KeepAliveTimeout: o.KeepAliveTimeout,
+		Grace:            o.Grace,
+		OnStop:           p.end,
+		Malformed:        p.unreadable,
+		Dismissal:        listen.Dismissal,
+		MayPing:          listen.OffersHTTP1,
 	})
 	return p
 }

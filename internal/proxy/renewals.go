@@ -75,7 +75,13 @@ func (rs *renewals) acquire(id identity) *renewalStream {
 	s := rs.streams[id]
 	if s == nil {
 		ctx, cancel := context.WithCancel(id.context(context.Background()))
-		s = &renewalStream{endpoints: rs.endpoints, id: id, cancel: cancel, leases: map[int64]*renewal{}, wake: make(chan struct{}, 1)}
+		s = &renewalStream{
+			endpoints: rs.endpoints,
+			id:        id,
+			cancel:    cancel,
+			leases:    map[int64]*renewal{},
+			wake:      make(chan struct{}, 1),
+		}
 		rs.streams[id] = s
 		rs.running.Go(func() { s.run(ctx) })
 	}
@@ -108,7 +114,9 @@ func (rs *renewals) serve(in rpc.Stream) error {
 	s := rs.acquire(identityOf(in.Context()))
 	defer rs.release(s)
 	r := &renewalClient{
-		responses: make(chan *pb.LeaseKeepAliveResponse, maxRenewals), slots: make(chan struct{}, maxRenewals), failed: make(chan error, 1),
+		responses: make(chan *pb.LeaseKeepAliveResponse, maxRenewals),
+		slots:     make(chan struct{}, maxRenewals),
+		failed:    make(chan error, 1),
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- s.read(in, r) }() // exits when the call ends

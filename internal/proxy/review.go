@@ -27,7 +27,8 @@ func (es *endpoints) review(conn net.Conn) (grace time.Duration, why error) {
 	if why == nil {
 		return 0, nil
 	}
-	es.log.Info("closing a connection to a member because its certificate is no longer accepted", "remote-addr", conn.RemoteAddr().String(), "error", why)
+	es.log.Info("closing a connection to a member because its certificate is no longer accepted",
+		"remote-addr", conn.RemoteAddr().String(), "error", why)
 	if !errors.Is(why, listen.ErrRevoked) {
 		grace = reviewGrace
 	}

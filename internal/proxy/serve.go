@@ -24,7 +24,8 @@ func (p *Proxy) handlers() rpc.Handlers {
 			return p.serveUnary(ctx, name, m, (*frame)(request))
 		}}
 		if p.o.isPassThrough(name) {
-			h.Inline, h.Start = isInline, func(ctx context.Context, request []byte, to rpc.Responder) rpc.Canceler {
+			h.Inline = isInline
+			h.Start = func(ctx context.Context, request []byte, to rpc.Responder) rpc.Canceler {
 				return p.forwarder.start(call{name: name, method: m, ctx: ctx}, request, to)
 			}
 		}

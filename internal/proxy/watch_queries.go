@@ -35,7 +35,9 @@ func (q *queryBatch) begin() bool {
 // restart moves the in-flight callbacks back to waiting, so that the query is repeated on a new
 // member.
 func (q *queryBatch) restart() {
-	q.inFlight, q.waiting, q.pending = nil, append(q.inFlight, q.waiting...), false
+	q.waiting = append(q.inFlight, q.waiting...)
+	q.inFlight = nil
+	q.pending = false
 }
 
 func (q *queryBatch) complete(r *response) {
@@ -117,7 +119,9 @@ func (u *upstreamWatch) requests() (all []*pb.WatchRequest) {
 	}
 	if u.progress.begin() {
 		u.progressLate = false
-		all = append(all, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
+		all = append(all, &pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+		})
 	}
 	if u.joins.begin() {
 		all = append(all, u.key.probe()...)

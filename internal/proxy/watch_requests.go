@@ -49,7 +49,13 @@ func (s *watchStream) create(r *pb.WatchCreateRequest) {
 	w := &clientWatch{stream: s, wanted: r.WatchId, responded: make(chan struct{})}
 	w.subscription = subscription{
 		subscriber: w, from: r.StartRevision, progress: r.ProgressNotify,
-		key: watchKey{caller: s.caller, key: string(r.Key), end: string(r.RangeEnd), prevKV: r.PrevKv, fragment: r.Fragment},
+		key: watchKey{
+			caller:   s.caller,
+			key:      string(r.Key),
+			end:      string(r.RangeEnd),
+			prevKV:   r.PrevKv,
+			fragment: r.Fragment,
+		},
 	}
 	for _, f := range r.Filters {
 		w.key.noPut = w.key.noPut || f == pb.WatchCreateRequest_NOPUT

@@ -62,7 +62,8 @@ func parseResponse(data []byte) (*response, error) {
 	for f.Next() {
 		switch f.Num {
 		case responseHeader:
-			r.header, r.revision = slices.Clone(f.Bytes), int64(wire.Find(f.Bytes, headerRevision).Uint)
+			r.header = slices.Clone(f.Bytes)
+			r.revision = int64(wire.Find(f.Bytes, headerRevision).Uint)
 			continue
 		case responseWatchID:
 			r.id = int64(f.Uint)
@@ -100,7 +101,8 @@ func revisionOf(event []byte) int64 {
 // has expired, or the auth configuration has changed since it was issued.
 func (r *response) staleToken() bool {
 	reason := field(r.tail, responseReason)
-	return strings.HasSuffix(reason, "etcdserver: invalid auth token") || strings.HasSuffix(reason, "etcdserver: revision of auth store is old")
+	return strings.HasSuffix(reason, "etcdserver: invalid auth token") ||
+		strings.HasSuffix(reason, "etcdserver: revision of auth store is old")
 }
 
 // since returns the tail without the events before the given revision.

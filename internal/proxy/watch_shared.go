@@ -182,7 +182,14 @@ func (ws *watches) attachLocked(s *subscription, from int64) {
 		}
 	}
 	ctx, cancel := context.WithCancel(s.key.caller.context(context.Background()))
-	u := &upstreamWatch{set: ws, key: s.key, cancel: cancel, start: from, subscriptions: map[*subscription]bool{s: true}, wake: make(chan struct{}, 1)}
+	u := &upstreamWatch{
+		set:           ws,
+		key:           s.key,
+		cancel:        cancel,
+		start:         from,
+		subscriptions: map[*subscription]bool{s: true},
+		wake:          make(chan struct{}, 1),
+	}
 	s.upstream = u
 	s.next = from
 	ws.shared[s.key] = append(ws.shared[s.key], u)

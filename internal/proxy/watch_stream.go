@@ -80,7 +80,9 @@ func (w *clientWatch) rejected(r *response) {
 // errStaleToken ends a stream whose watches cannot be recreated because their token is no longer
 // valid. On a direct connection to a member, the watches would have outlived the token. Clients
 // open a new stream with a new token and resume where they left off.
-var errStaleToken = status.Error(codes.Unavailable, "kvd proxy: the watch had to be recreated on a member, but its token is no longer valid; watch again with a new token")
+var errStaleToken = status.Error(codes.Unavailable,
+	"kvd proxy: the watch had to be recreated on a member, but its token is no longer valid; "+
+		"watch again with a new token")
 
 // events implements subscriber. If the stream's queue is full, the watch detaches and is reattached
 // after the client has caught up.
@@ -150,8 +152,13 @@ func (all *watchStreams) end() {
 // serve serves a client's Watch stream.
 func (all *watchStreams) serve(in rpc.Stream) error {
 	s := &watchStream{
-		shared: all.shared, limit: all.limit, in: in, caller: identityOf(in.Context()), watches: map[int64]*clientWatch{},
-		ended: make(chan error, 1), read: make(chan struct{}, 1),
+		shared:  all.shared,
+		limit:   all.limit,
+		in:      in,
+		caller:  identityOf(in.Context()),
+		watches: map[int64]*clientWatch{},
+		ended:   make(chan error, 1),
+		read:    make(chan struct{}, 1),
 	}
 	s.sender.Join(&all.senders, rpc.PeerOf(in.Context()), s.turn)
 	defer s.detachAll()
@@ -191,7 +198,8 @@ func (s *watchStream) wait(limit time.Duration) error {
 	err := s.stall.Wait(s.ended, limit)
 	if errors.Is(err, rpc.ErrStalled) {
 		s.shared.log.Warn("closing a watch stream because its client is not reading", "waited", limit)
-		return status.Errorf(codes.Unavailable, "kvd proxy: the watch was not read for %v; watch again from the last revision received", limit)
+		return status.Errorf(codes.Unavailable,
+			"kvd proxy: the watch was not read for %v; watch again from the last revision received", limit)
 	}
 	return err
 }

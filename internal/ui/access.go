@@ -75,7 +75,8 @@ func describePermission(p *authpb.Permission) permissionEntry {
 	case keys.To == "":
 		e.Scope = "all keys from"
 	default:
-		e.Scope, e.Keys = "the range", "["+e.Keys+", "+browse.Escape(keys.To)+")"
+		e.Scope = "the range"
+		e.Keys = "[" + e.Keys + ", " + browse.Escape(keys.To) + ")"
 	}
 	return e
 }

@@ -115,9 +115,15 @@ func (p *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 		err = json.Unmarshal(output, &a)
 	}
 	if err != nil {
-		return a, &userError{status: http.StatusUnprocessableEntity, Problem: "Preview failed: " + browse.EscapeLines(err.Error()), Command: shellLine("kvd", append(restore, "--preview")...)}
+		return a, &userError{
+			status:  http.StatusUnprocessableEntity,
+			Problem: "Preview failed: " + browse.EscapeLines(err.Error()),
+			Command: shellLine("kvd", append(restore, "--preview")...),
+		}
 	}
-	slices.SortStableFunc(a.Prefixes, func(x, y prefixSummary) int { return int(min(y.differences(), 1) - min(x.differences(), 1)) })
+	slices.SortStableFunc(a.Prefixes, func(x, y prefixSummary) int {
+		return int(min(y.differences(), 1) - min(x.differences(), 1))
+	})
 	a.Omitted = max(len(a.Prefixes)-previewPrefixes, 0)
 	a.Prefixes = a.Prefixes[:len(a.Prefixes)-a.Omitted]
 	for i, s := range a.Prefixes {

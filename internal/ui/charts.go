@@ -56,9 +56,13 @@ func (c *charts) add(now time.Time, s Sample) {
 	defer c.mu.Unlock()
 	if seconds := now.Sub(c.taken).Seconds(); !c.taken.IsZero() && seconds > 0 {
 		c.ring[c.added%chartPoints] = point{
-			Time: now.Unix(), InUse: s.InUse, LeaderChanges: uint32(increase(c.last.LeaderChanges, s.LeaderChanges)),
-			Writes: float32(increase(c.last.Writes, s.Writes) / seconds), Reads: float32(increase(c.last.Reads, s.Reads) / seconds),
-			Sync: percentile99(c.last.Syncs, s.Syncs), Put: percentile99(c.last.Puts, s.Puts),
+			Time:          now.Unix(),
+			InUse:         s.InUse,
+			LeaderChanges: uint32(increase(c.last.LeaderChanges, s.LeaderChanges)),
+			Writes:        float32(increase(c.last.Writes, s.Writes) / seconds),
+			Reads:         float32(increase(c.last.Reads, s.Reads) / seconds),
+			Sync:          percentile99(c.last.Syncs, s.Syncs),
+			Put:           percentile99(c.last.Puts, s.Puts),
 		}
 		c.added++
 	}

@@ -48,8 +48,12 @@ func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clu
 		return clusterResponse{}, err
 	}
 	a := clusterResponse{
-		Health: browse.EscapeLines(s.Health()), Healthy: s.Healthy(), Since: p.charts.stableSince(time.Now(), p.d.Sample().State),
-		ID: fmt.Sprintf("%x", s.ID), Revision: s.Revision(), Backups: backupsOf(s.Cluster),
+		Health:   browse.EscapeLines(s.Health()),
+		Healthy:  s.Healthy(),
+		Since:    p.charts.stableSince(time.Now(), p.d.Sample().State),
+		ID:       fmt.Sprintf("%x", s.ID),
+		Revision: s.Revision(),
+		Backups:  backupsOf(s.Cluster),
 	}
 	for _, m := range s.Members {
 		a.Members = append(a.Members, p.describe(s.Cluster, m))
@@ -60,8 +64,13 @@ func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clu
 func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	id := member.ID(m.GetID())
 	a := memberResponse{
-		Name: browse.Escape(m.Label()), Self: id == p.d.ID, Role: m.Role(), Up: m.Up(), Endpoint: browse.Escape(m.Endpoint),
-		Certificate: m.CertificateEnd(), Waits: waitsOf(c, m),
+		Name:        browse.Escape(m.Label()),
+		Self:        id == p.d.ID,
+		Role:        m.Role(),
+		Up:          m.Up(),
+		Endpoint:    browse.Escape(m.Endpoint),
+		Certificate: m.CertificateEnd(),
+		Waits:       waitsOf(c, m),
 	}
 	if !m.Up() {
 		a.Fault = browse.EscapeLines(doctor.Reason(m.Err))
@@ -78,8 +87,11 @@ func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	for _, s := range m.Symptoms() {
 		symptoms = append(symptoms, s.Text)
 	}
-	a.Fault, a.CanWrite = browse.EscapeLines(strings.Join(symptoms, "; ")), m.CanWrite()
-	a.Program, a.Used, a.Quota = browse.Escape(m.Program()), m.Used(), m.Status.GetDbSizeQuota()
+	a.Fault = browse.EscapeLines(strings.Join(symptoms, "; "))
+	a.CanWrite = m.CanWrite()
+	a.Program = browse.Escape(m.Program())
+	a.Used = m.Used()
+	a.Quota = m.Status.GetDbSizeQuota()
 	if lag, known := c.Lag(m); known {
 		a.Lag = &lag
 	}
@@ -139,7 +151,8 @@ func (p *Server) showFindings(ctx context.Context, v api.UIUser, q findingsReque
 	defer done()
 	findings := doctor.Examine(ctx, client, s.Cluster, doctor.Options{Hashes: q.Hashes})
 	for i, f := range findings {
-		findings[i].Found, findings[i].Remedy = browse.EscapeLines(f.Found), browse.EscapeLines(f.Remedy)
+		findings[i].Found = browse.EscapeLines(f.Found)
+		findings[i].Remedy = browse.EscapeLines(f.Remedy)
 	}
 	return findings, nil
 }
@@ -154,6 +167,9 @@ func (p *Server) beginJob(v api.UIUser) (done func(), err error) {
 	case p.job <- struct{}{}:
 		return p.job.release, nil
 	default:
-		return nil, &userError{status: http.StatusTooManyRequests, Problem: "This member is running another preview or data comparison. Try again when it has finished."}
+		return nil, &userError{
+			status:  http.StatusTooManyRequests,
+			Problem: "This member is running another preview or data comparison. Try again when it has finished.",
+		}
 	}
 }

@@ -24,11 +24,13 @@ var (
 	}
 	errNoWrite = &userError{
 		status: http.StatusForbidden, Command: "kvctl role grant-permission ROLE --prefix readwrite PREFIX",
-		Problem: "Your roles cannot change these keys. Read and write permission is required, which an administrator can grant.",
+		Problem: "Your roles cannot change these keys. " +
+			"Read and write permission is required, which an administrator can grant.",
 	}
 	errConflict = &userError{
-		status:  http.StatusConflict,
-		Problem: "Nothing was changed, because another client has written in the meantime. Open the view again to see the current data.",
+		status: http.StatusConflict,
+		Problem: "Nothing was changed, because another client has written in the meantime. " +
+			"Open the view again to see the current data.",
 	}
 	errNoLeader = &userError{
 		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
@@ -223,7 +225,9 @@ func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) 
 // The caller has checked that the user may change the version passed as "current". The transaction
 // compares that version's mod revision, so it replaces only the version that was checked, even if
 // this member's data is stale.
-func (p *Server) swap(ctx context.Context, v api.UIUser, current *mvccpb.KeyValue, seen int64, next *mvccpb.KeyValue) (written, error) {
+func (p *Server) swap(
+	ctx context.Context, v api.UIUser, current *mvccpb.KeyValue, seen int64, next *mvccpb.KeyValue,
+) (written, error) {
 	if current.ModRevision != seen || next == nil && seen == 0 {
 		return written{}, errConflict
 	}
@@ -255,13 +259,20 @@ func (p *Server) commit(ctx context.Context, v api.UIUser, txn *pb.TxnRequest) (
 	if !response.Succeeded {
 		return nil, errConflict
 	}
-	p.d.Logger.Info("a user changed keys in the web UI", "user", v.Name(), "remote", v.Address(), "revision", response.GetHeader().GetRevision())
+	p.d.Logger.Info("a user changed keys in the web UI",
+		"user", v.Name(), "remote", v.Address(), "revision", response.GetHeader().GetRevision())
 	return response, nil
 }
 
 func compareMod(keys browse.Interval, result pb.Compare_CompareResult, revision int64) *pb.Compare {
 	key, end := keys.Range()
-	return &pb.Compare{Key: key, RangeEnd: end, Target: pb.Compare_MOD, Result: result, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
+	return &pb.Compare{
+		Key:         key,
+		RangeEnd:    end,
+		Target:      pb.Compare_MOD,
+		Result:      result,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision},
+	}
 }
 
 func putOp(put *pb.PutRequest) *pb.RequestOp {
@@ -270,5 +281,7 @@ func putOp(put *pb.PutRequest) *pb.RequestOp {
 
 func deleteOp(keys browse.Interval) *pb.RequestOp {
 	key, end := keys.Range()
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end}},
+	}
 }

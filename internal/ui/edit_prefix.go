@@ -25,7 +25,10 @@ const (
 // opOverhead is an upper bound on the encoded size of a comparison and a put, without keys and value.
 const opOverhead = 64
 
-var errUnconfirmed = &userError{status: http.StatusBadRequest, Problem: "Nothing was deleted, because the confirmation differs from the prefix."}
+var errUnconfirmed = &userError{
+	status:  http.StatusBadRequest,
+	Problem: "Nothing was deleted, because the confirmation differs from the prefix.",
+}
 
 type prefixRequest struct {
 	Prefix       browse.Key
@@ -56,7 +59,9 @@ func reviewPrefix(ctx context.Context, v api.UIUser, q prefixRequest) (prefixRev
 
 // scanChangeable visits the keys with a prefix at a revision, and returns that revision. It fails
 // unless the user may change all of them and they are within the limits.
-func scanChangeable(ctx context.Context, v api.UIUser, prefix browse.Key, revision int64, visit func(*mvccpb.KeyValue)) (int64, error) {
+func scanChangeable(
+	ctx context.Context, v api.UIUser, prefix browse.Key, revision int64, visit func(*mvccpb.KeyValue),
+) (int64, error) {
 	if prefix == "" {
 		return 0, errMalformed
 	}
@@ -73,7 +78,8 @@ func scanChangeable(ctx context.Context, v api.UIUser, prefix browse.Key, revisi
 		if rejected == nil && (keys > prefixKeys || bytes > prefixBytes) {
 			rejected = (&userError{
 				status: http.StatusRequestEntityTooLarge, Command: "kvctl del --prefix KEY",
-				Problem: fmt.Sprintf("The web UI deletes or restores at most %d keys and %d MiB at a time.", prefixKeys, prefixBytes>>20),
+				Problem: fmt.Sprintf("The web UI deletes or restores at most %d keys and %d MiB at a time.",
+					prefixKeys, prefixBytes>>20),
 			}).about(prefix)
 		}
 		visit(kv)
@@ -94,7 +100,10 @@ func (p *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest
 	}
 	all := browse.Prefix(string(q.Prefix))
 	unchanged := compareMod(all, pb.Compare_LESS, min(q.Revision, checked)+1)
-	response, err := p.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{deleteOp(all)}})
+	response, err := p.commit(ctx, v, &pb.TxnRequest{
+		Compare: []*pb.Compare{unchanged},
+		Success: []*pb.RequestOp{deleteOp(all)},
+	})
 	if err != nil {
 		return written{}, err
 	}
@@ -136,7 +145,8 @@ func (p *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixReques
 		txn := createBatch(missing[a.Restored:], maxOps, maxBytes/2)
 		if _, err := p.commit(ctx, v, txn); err != nil {
 			failure := *toUserError(err)
-			failure.Problem = fmt.Sprintf("Restored %d of %d keys; undo again to continue. The next transaction failed. %s", a.Restored, len(missing), failure.Problem)
+			failure.Problem = fmt.Sprintf("Restored %d of %d keys; undo again to continue. The next transaction failed. %s",
+				a.Restored, len(missing), failure.Problem)
 			return a, &failure
 		}
 		a.Restored += len(txn.Success)

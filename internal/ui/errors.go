@@ -28,7 +28,9 @@ func (r *userError) Error() string { return r.Problem }
 // pasted into a shell as an argument is left out.
 func (r *userError) about(key browse.Key) *userError {
 	named := *r
-	if text := string(key); browse.EscapeLines(text) == text && !strings.ContainsAny(text, "\n\t") && !strings.HasPrefix(text, "-") {
+	text := string(key)
+	printable := browse.EscapeLines(text) == text && !strings.ContainsAny(text, "\n\t")
+	if printable && !strings.HasPrefix(text, "-") {
 		named.Command = strings.Replace(r.Command, " KEY", shellLine("", text), 1)
 	}
 	return &named
@@ -37,7 +39,10 @@ func (r *userError) about(key browse.Key) *userError {
 const openCommand = "kvctl ui"
 
 var (
-	errMalformed = &userError{status: http.StatusBadRequest, Problem: "The member could not parse the request. Reload the web UI."}
+	errMalformed = &userError{
+		status:  http.StatusBadRequest,
+		Problem: "The member could not parse the request. Reload the web UI.",
+	}
 	errLinkEnded = &userError{
 		status: http.StatusUnauthorized, Command: openCommand,
 		Problem: "This link has been used or has expired. Get a new link on the member's host.",
@@ -68,7 +73,8 @@ var (
 	}
 	errNotCaughtUp = &userError{
 		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
-		Problem: "This member has not caught up with its cluster since it started. Use the web UI of another member, or try again later.",
+		Problem: "This member has not caught up with its cluster since it started. " +
+			"Use the web UI of another member, or try again later.",
 	}
 	errCompacted = &userError{
 		status: http.StatusGone, Command: "kvctl get KEY --backup TARGET --at REVISION",
@@ -76,7 +82,8 @@ var (
 	}
 	errCorrupt = &userError{
 		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
-		Problem: "This member does not serve keys because its data differs from the other members' data. Use the web UI of another member. This command shows how to repair this one.",
+		Problem: "This member does not serve keys because its data differs from the other members' data. " +
+			"Use the web UI of another member. This command shows how to repair this one.",
 	}
 )
 
@@ -103,7 +110,9 @@ func toUserError(err error) *userError {
 	switch {
 	case errors.As(err, &own):
 		return own
-	case errors.Is(err, browse.ErrDenied), errors.Is(err, rpctypes.ErrGRPCPermissionDenied), errors.Is(err, rpctypes.ErrGRPCUserEmpty):
+	case errors.Is(err, browse.ErrDenied),
+		errors.Is(err, rpctypes.ErrGRPCPermissionDenied),
+		errors.Is(err, rpctypes.ErrGRPCUserEmpty):
 		return errDenied
 	case errors.Is(err, browse.ErrNoKey):
 		return errNoKey
@@ -112,5 +121,9 @@ func toUserError(err error) *userError {
 	case errors.Is(err, mvcc.ErrCompacted):
 		return errCompacted
 	}
-	return &userError{status: http.StatusServiceUnavailable, Problem: "The request failed: " + status.Convert(err).Message() + ".", Command: "kvctl doctor"}
+	return &userError{
+		status:  http.StatusServiceUnavailable,
+		Problem: "The request failed: " + status.Convert(err).Message() + ".",
+		Command: "kvctl doctor",
+	}
 }

@@ -27,12 +27,14 @@ func guard(next http.Handler, hosts []string) http.Handler {
 		h.Set("X-Content-Type-Options", "nosniff")
 		h.Set("Cache-Control", "no-store")
 		if r.TLS == nil && !ownHost(r.Host, hosts) { // with TLS, the certificate determines the valid names
-			http.Error(w, "Without TLS, the web UI accepts only localhost, an IP address or a name in host-whitelist as the host. Use one of these.", http.StatusMisdirectedRequest)
+			http.Error(w, "Without TLS, the web UI accepts only localhost, an IP address "+
+				"or a name in host-whitelist as the host. Use one of these.", http.StatusMisdirectedRequest)
 			return
 		}
 		// Another origin cannot send this content type without a preflight request, which never
 		// succeeds.
-		if r.Method == http.MethodPost && r.Header.Get("Content-Type") != "application/json" || new(http.CrossOriginProtection).Check(r) != nil {
+		wrongType := r.Method == http.MethodPost && r.Header.Get("Content-Type") != "application/json"
+		if wrongType || new(http.CrossOriginProtection).Check(r) != nil {
 			http.Error(w, "Only the web UI itself may send this request.", http.StatusForbidden)
 			return
 		}

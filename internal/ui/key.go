@@ -44,7 +44,8 @@ type keyResponse struct {
 
 var errNoKey = &userError{
 	status: http.StatusNotFound, Command: "kvctl get KEY --backup TARGET --at TIME",
-	Problem: "The key does not exist, and was not deleted recently. An older version may be in the history (kvctl history) or in a backup.",
+	Problem: "The key does not exist, and was not deleted recently. " +
+		"An older version may be in the history (kvctl history) or in a backup.",
 }
 
 // showKey returns a version of a key. For a key that was deleted recently, it returns the last one.
@@ -61,7 +62,9 @@ func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a key
 	if err != nil {
 		return a, p.withBackupCommand(err, v, q.Key, q.Revision)
 	}
-	a.Version, a.Rendering, a.Kubernetes = browse.VersionOf(kv), browse.Render(kv.Value, q.Format), isKubernetesObject(kv.Value)
+	a.Version = browse.VersionOf(kv)
+	a.Rendering = browse.Render(kv.Value, q.Format)
+	a.Kubernetes = isKubernetesObject(kv.Value)
 	a.Binary = !browse.IsText(kv.Value)
 	if !p.d.AllowEdit {
 		return a, nil

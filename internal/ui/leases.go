@@ -57,7 +57,11 @@ func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesRespo
 		if q.From != "" && int64(l.ID) < from {
 			continue
 		}
-		e := leaseEntry{leaseResponse: leaseResponse{Granted: l.TTL}, ID: fmt.Sprintf("%016x", int64(l.ID)), Keys: []browse.Key{}}
+		e := leaseEntry{
+			leaseResponse: leaseResponse{Granted: l.TTL},
+			ID:            fmt.Sprintf("%016x", int64(l.ID)),
+			Keys:          []browse.Key{},
+		}
 		if len(a.Leases) == pageLeases {
 			a.Next = e.ID
 			break
@@ -79,7 +83,8 @@ func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesRespo
 type locksRequest struct{ Prefix browse.Key }
 
 func (p *Server) listLocks(ctx context.Context, v api.UIUser, q locksRequest) (browse.LockList, error) {
-	return browse.Locks(ctx, contenders{source{v}, contenderKeys(p.d.View(), string(q.Prefix))}, string(q.Prefix), pageContenders)
+	keys := contenderKeys(p.d.View(), string(q.Prefix))
+	return browse.Locks(ctx, contenders{source{v}, keys}, string(q.Prefix), pageContenders)
 }
 
 // contenders is a source that scans only the keys that can belong to a lock. The browser reloads
@@ -111,7 +116,12 @@ func contenderKeys(view *state.View, prefix string) (keys []string) {
 
 // appendOldest appends the oldest among the first lockFolderKeys keys of a folder.
 func appendOldest(keys []string, view *mvcc.View, folder string) []string {
-	page, err := view.Range(mvcc.Query{Span: spanOf(browse.Prefix(folder)), KeysOnly: true, Limit: lockFolderKeys, StopAtLimit: true})
+	page, err := view.Range(mvcc.Query{
+		Span:        spanOf(browse.Prefix(folder)),
+		KeysOnly:    true,
+		Limit:       lockFolderKeys,
+		StopAtLimit: true,
+	})
 	if err != nil {
 		return keys // The scan of the contenders reports the failure.
 	}

@@ -48,7 +48,8 @@ func (p *Server) newLink(w http.ResponseWriter, r *http.Request) (made link, err
 	if !p.isValid(who) {
 		return made, &userError{
 			status: http.StatusForbidden, Command: openCommand + " --user NAME",
-			Problem: "Authentication is enabled, and system-users does not map your Unix user to a cluster user. Specify a user.",
+			Problem: "Authentication is enabled, and system-users does not map your Unix user to a cluster user. " +
+				"Specify a user.",
 		}
 	}
 	who.linked = true
@@ -59,7 +60,8 @@ func (p *Server) newLink(w http.ResponseWriter, r *http.Request) (made link, err
 	err = p.loopback.open(p.handler(port{p, true}), p.d.Logger, func(address string) {
 		// Browsers do not send the fragment to the server, and the web UI removes it from the URL
 		// immediately.
-		made.URL, made.Ends = "http://"+address+"/#"+p.links.issue(who), time.Now().Add(linkLife)
+		made.URL = "http://" + address + "/#" + p.links.issue(who)
+		made.Ends = time.Now().Add(linkLife)
 	})
 	return made, err
 }

@@ -29,9 +29,10 @@ type searchResponse struct {
 }
 
 type match struct {
-	Key     browse.Key `json:"key"`
-	Bytes   int        `json:"bytes"`
-	Excerpt []string   `json:"excerpt,omitempty"` // three parts: the text before the value's first match, the match, and the text after it
+	Key   browse.Key `json:"key"`
+	Bytes int        `json:"bytes"`
+	// Excerpt has three parts: the text before the value's first match, the match, and the text after it.
+	Excerpt []string `json:"excerpt,omitempty"`
 }
 
 // search returns one page of the keys whose name or value contains a text, ignoring case.
@@ -39,7 +40,14 @@ func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchRespons
 	if !q.Values { // Names are typed as they are shown.
 		q.Text = browse.Unescape(q.Text)
 	}
-	request := browse.SearchRequest{Prefix: q.Prefix, Pattern: q.Text, IgnoreCase: utf8.ValidString(q.Text), Values: q.Values, From: q.From, Revision: q.Revision}
+	request := browse.SearchRequest{
+		Prefix:     q.Prefix,
+		Pattern:    q.Text,
+		IgnoreCase: utf8.ValidString(q.Text),
+		Values:     q.Values,
+		From:       q.From,
+		Revision:   q.Revision,
+	}
 	if len(q.Text) > patternBytes {
 		return a, errMalformed
 	}
@@ -71,7 +79,9 @@ func excerpt(value []byte, at []int) (parts []string) {
 	if at == nil {
 		return nil
 	}
-	for _, part := range [][]byte{value[max(at[0]-excerptBytes, 0):at[0]], value[at[0]:at[1]], value[at[1]:min(at[1]+excerptBytes, len(value))]} {
+	before := value[max(at[0]-excerptBytes, 0):at[0]]
+	after := value[at[1]:min(at[1]+excerptBytes, len(value))]
+	for _, part := range [][]byte{before, value[at[0]:at[1]], after} {
 		parts = append(parts, browse.EscapeLines(strings.ReplaceAll(strings.ToValidUTF8(string(part), ""), "\n", " ")))
 	}
 	return parts

@@ -64,7 +64,8 @@ func (p *Server) isValid(of identity) bool {
 	if !users.Enabled() {
 		return true
 	}
-	return of.enforced && users.SameSince(of.revision, of.user) && (of.systemUser == nil || p.d.Identify(*of.systemUser) == of.user)
+	unchanged := of.enforced && users.SameSince(of.revision, of.user)
+	return unchanged && (of.systemUser == nil || p.d.Identify(*of.systemUser) == of.user)
 }
 
 // credentials are exchanged for a session. They are either a link's secret, or a user name and

@@ -46,7 +46,13 @@ func (s source) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.Key
 		q.Revision = keys.Revision()
 	}
 	for more := true; more && ctx.Err() == nil; {
-		page, err := keys.Range(mvcc.Query{Span: spanOf(q.Interval), Revision: q.Revision, KeysOnly: q.KeysOnly, Limit: scanKeys, StopAtLimit: true})
+		page, err := keys.Range(mvcc.Query{
+			Span:        spanOf(q.Interval),
+			Revision:    q.Revision,
+			KeysOnly:    q.KeysOnly,
+			Limit:       scanKeys,
+			StopAtLimit: true,
+		})
 		if errors.Is(err, mvcc.ErrCompacted) {
 			return 0, errors.Join(err, browse.ErrCompacted)
 		}

@@ -163,7 +163,10 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 }
 
 // markAsPoll keeps the members from auditing every repetition of a status request.
-func markAsPoll(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+func markAsPoll(
+	ctx context.Context, method string, request, reply any, conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
 	return invoke(metadata.AppendToOutgoingContext(ctx, api.PollKey, "true"), method, request, reply, conn, options...)
 }
 

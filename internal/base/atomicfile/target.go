@@ -50,7 +50,8 @@ func Find(name string) (Target, error) {
 		case info.Mode().IsRegular():
 			return Target{Path: path, Old: info}, nil
 		case info.Mode()&fs.ModeNamedPipe != 0 && isPlanted(wholeFS{}, path, info):
-			return Target{}, fmt.Errorf("it is a named pipe that another user (%d) created in a shared directory: choose another name", OwnerOf(info).UID)
+			return Target{}, fmt.Errorf("it is a named pipe that another user (%d) created in a shared directory: "+
+				"choose another name", OwnerOf(info).UID)
 		case info.Mode()&fs.ModeSymlink == 0:
 			return Target{Path: path, Stream: true}, nil
 		}
@@ -72,7 +73,8 @@ func follow(link string, info fs.FileInfo) (string, error) {
 	// Links in /dev belong to the system, even if a container does not show root as their owner.
 	dir, _ := filepath.Split(link)
 	if owner := OwnerOf(info).UID; owner != 0 && owner != os.Geteuid() && dir != "/dev/" {
-		return "", fmt.Errorf("it is a link to %q that another user (%d) created: if you mean that file, specify it directly", to, owner)
+		return "", fmt.Errorf("it is a link to %q that another user (%d) created: "+
+			"if you mean that file, specify it directly", to, owner)
 	}
 	if filepath.IsAbs(to) {
 		return to, nil

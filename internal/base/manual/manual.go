@@ -131,7 +131,9 @@ func blocks(text string) (all []block) {
 			if strings.HasSuffix(line, "<<END") || line == "END" {
 				inHereDocument = line != "END"
 			}
-			if strings.HasPrefix(line, "$ ") || strings.HasPrefix(line, "  ") || strings.Contains(strings.TrimSpace(line), "   ") {
+			indented := strings.HasPrefix(line, "  ")
+			hasColumns := strings.Contains(strings.TrimSpace(line), "   ")
+			if strings.HasPrefix(line, "$ ") || indented || hasColumns {
 				b.verbatim = true
 			}
 		}
@@ -147,7 +149,8 @@ func blocks(text string) (all []block) {
 // Roff writes a command's man page.
 func Roff(w io.Writer, cmd *cobra.Command) {
 	fmt.Fprintf(w, ".TH %s %s\n", quoted(strings.ToUpper(pageName(cmd))), Section)
-	fmt.Fprintf(w, ".SH NAME\n%s \\- %s\n", escapeRoff(pageName(cmd)), escapeRoff(lowerFirst(strings.TrimSuffix(cmd.Short, "."))))
+	summary := lowerFirst(strings.TrimSuffix(cmd.Short, "."))
+	fmt.Fprintf(w, ".SH NAME\n%s \\- %s\n", escapeRoff(pageName(cmd)), escapeRoff(summary))
 	fmt.Fprintf(w, ".SH SYNOPSIS\n.nf\n\\fB%s\\fR\n.fi\n", escapeRoff(cmd.UseLine()))
 	section(w, "DESCRIPTION", description(cmd))
 	if shown := flags(cmd); len(shown) > 0 {
@@ -194,7 +197,9 @@ func dedent(text string) string {
 	lines := strings.Split(strings.Trim(text, "\n"), "\n")
 	for i, line := range lines {
 		lines[i] = strings.TrimPrefix(line, "  ")
-		if lines[i] != "" && !strings.HasPrefix(lines[i], "$ ") && !strings.HasPrefix(lines[i], "#") && !strings.HasPrefix(line, "   ") {
+		marked := strings.HasPrefix(lines[i], "$ ") || strings.HasPrefix(lines[i], "#")
+		continued := strings.HasPrefix(line, "   ")
+		if lines[i] != "" && !marked && !continued {
 			lines[i] = "$ " + lines[i]
 		}
 	}

@@ -20,7 +20,8 @@ func Markdown(w io.Writer, root *cobra.Command, depth int) {
 	all := commands(root)[1:]
 	for _, cmd := range all {
 		if !cmd.HasSubCommands() {
-			fmt.Fprintf(w, "| [`%s`](#%s) | %s |\n", strings.TrimPrefix(cmd.CommandPath(), root.Name()+" "), pageName(cmd), cell(cmd.Short))
+			name := strings.TrimPrefix(cmd.CommandPath(), root.Name()+" ")
+			fmt.Fprintf(w, "| [`%s`](#%s) | %s |\n", name, pageName(cmd), cell(cmd.Short))
 		}
 	}
 	if shown := flags(root); len(shown) > 0 {

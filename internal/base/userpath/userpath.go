@@ -44,7 +44,8 @@ func Check(path string, getenv func(string) string) *Unexpanded {
 
 // Error describes the problem and suggests the full path.
 func (u *Unexpanded) Error() string {
-	text := fmt.Sprintf("%s is not expanded here, so %s would be below a directory named %[1]q; write the full path", u.Prefix, u.Path)
+	text := fmt.Sprintf("%s is not expanded here, so %s would be below a directory named %[1]q; write the full path",
+		u.Prefix, u.Path)
 	if u.Meant != "" {
 		text += ", like " + u.Meant
 	}

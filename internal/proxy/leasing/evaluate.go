@@ -96,7 +96,9 @@ func (o *ownedKeys) evaluate(r *pb.TxnRequest) *pb.TxnResponse {
 		if kv := requestedFields(e.kv, read); kv != nil {
 			found.Kvs = []*mvccpb.KeyValue{kv} // kv is immutable, so it may be read after the lock is released
 		}
-		resp.Responses = append(resp.Responses, &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: found}})
+		resp.Responses = append(resp.Responses, &pb.ResponseOp{
+			Response: &pb.ResponseOp_ResponseRange{ResponseRange: found},
+		})
 	}
 	return resp
 }

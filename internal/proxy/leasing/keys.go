@@ -184,7 +184,9 @@ func (o *ownedKeys) storeLocked(e *entry, kv *mvccpb.KeyValue) {
 		return
 	}
 	o.bytes -= e.size()
-	e.kv, e.whole, e.known = kv, rangeResponse(nil, kv, kv != nil), true
+	e.kv = kv
+	e.whole = rangeResponse(nil, kv, kv != nil)
+	e.known = true
 	o.bytes += e.size()
 	if e.size() > ownedBytes/4 {
 		o.releaseLocked(e)
@@ -247,7 +249,8 @@ func (o *ownedKeys) acquired(a *acquisition, created int64, kv *mvccpb.KeyValue)
 		return
 	}
 	e := &entry{key: a.key, created: created}
-	o.all[e.key], e.place = e, o.order.PushFront(e)
+	o.all[e.key] = e
+	e.place = o.order.PushFront(e)
 	o.bytes += e.size()
 	o.storeLocked(e, kv)
 }

@@ -106,9 +106,11 @@ const maxKey = 4 << 10
 
 // leasable reports whether a Range is a plain read of a single key at the current revision.
 func (l *Leasing) leasable(r *pb.RangeRequest) bool {
-	return len(r.Key) > 0 && len(r.Key) <= maxKey && len(r.RangeEnd) == 0 && r.Revision == 0 && r.Limit >= 0 && r.SortOrder == 0 && r.SortTarget == 0 &&
-		r.MinModRevision == 0 && r.MaxModRevision == 0 && r.MinCreateRevision == 0 && r.MaxCreateRevision == 0 &&
-		len(r.ProtoReflect().GetUnknown()) == 0 && !strings.HasPrefix(string(r.Key), l.o.Prefix)
+	singleKey := len(r.Key) > 0 && len(r.Key) <= maxKey && len(r.RangeEnd) == 0
+	unsorted := r.SortOrder == 0 && r.SortTarget == 0
+	unfiltered := r.MinModRevision == 0 && r.MaxModRevision == 0 && r.MinCreateRevision == 0 && r.MaxCreateRevision == 0
+	plain := singleKey && unsorted && unfiltered && r.Revision == 0 && r.Limit >= 0
+	return plain && len(r.ProtoReflect().GetUnknown()) == 0 && !strings.HasPrefix(string(r.Key), l.o.Prefix)
 }
 
 // Learn records the header of a member's Range response. If t is not nil, it also stores the key's

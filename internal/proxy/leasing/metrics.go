@@ -17,9 +17,12 @@ type Metrics struct {
 func NewMetrics(registry prometheus.Registerer) *Metrics {
 	f := metric.In(registry)
 	return &Metrics{
-		owned:  f.Gauge("kvd_proxy_leased_keys", "Keys that this proxy owns through the leasing protocol (proxy-leasing-prefix)."),
-		ranges: f.Counter("kvd_proxy_leased_ranges_total", "Range requests served from keys that this proxy owns, without contacting a member."),
-		txns:   f.Counter("kvd_proxy_leased_txns_total", "Transactions served from keys that this proxy owns, without contacting a member."),
+		owned: f.Gauge("kvd_proxy_leased_keys",
+			"Keys that this proxy owns through the leasing protocol (proxy-leasing-prefix)."),
+		ranges: f.Counter("kvd_proxy_leased_ranges_total",
+			"Range requests served from keys that this proxy owns, without contacting a member."),
+		txns: f.Counter("kvd_proxy_leased_txns_total",
+			"Transactions served from keys that this proxy owns, without contacting a member."),
 	}
 }
 

@@ -102,8 +102,14 @@ func (l *Leasing) watchOnce(ctx context.Context, next *int64) error {
 	if err != nil {
 		return err
 	}
-	create := &pb.WatchCreateRequest{Key: []byte(l.o.Prefix), RangeEnd: []byte(keyrange.Prefix(l.o.Prefix).End), StartRevision: *next, ProgressNotify: true}
-	if err := out.SendMsg(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil && !errors.Is(err, io.EOF) {
+	create := &pb.WatchCreateRequest{
+		Key:            []byte(l.o.Prefix),
+		RangeEnd:       []byte(keyrange.Prefix(l.o.Prefix).End),
+		StartRevision:  *next,
+		ProgressNotify: true,
+	}
+	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
+	if err := out.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
 	for {
@@ -179,7 +185,9 @@ func (l *Leasing) deleteSome(ctx context.Context, some map[string]int64) error {
 	var r pb.TxnRequest
 	for key, created := range some {
 		one := []byte(l.o.Prefix + key)
-		r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: ifStill(one, created, deleteOp(one))}})
+		r.Success = append(r.Success, &pb.RequestOp{
+			Request: &pb.RequestOp_RequestTxn{RequestTxn: ifStill(one, created, deleteOp(one))},
+		})
 	}
 	return l.o.Members.Invoke(ctx, rpc.Txn, &r, &pb.TxnResponse{})
 }

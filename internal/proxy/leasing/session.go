@@ -72,7 +72,9 @@ func (l *Leasing) session(ctx context.Context) error {
 	limited, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	sent := time.Now()
-	lease, err := leases.LeaseGrant(limited, &pb.LeaseGrantRequest{TTL: int64(cmp.Or(l.o.TTL, sessionTTL) / time.Second)})
+	lease, err := leases.LeaseGrant(limited, &pb.LeaseGrantRequest{
+		TTL: int64(cmp.Or(l.o.TTL, sessionTTL) / time.Second),
+	})
 	if err != nil {
 		return err
 	}

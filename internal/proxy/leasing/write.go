@@ -28,8 +28,10 @@ const (
 )
 
 var (
-	errWaiting     = status.Error(codes.ResourceExhausted, "kvd proxy: too many writes are waiting for keys that other proxies or clients own")
-	errNotReleased = status.Error(codes.Unavailable, "kvd proxy: the key is owned by another proxy or client, which has not released it; nothing was written")
+	errWaiting = status.Error(codes.ResourceExhausted,
+		"kvd proxy: too many writes are waiting for keys that other proxies or clients own")
+	errNotReleased = status.Error(codes.Unavailable,
+		"kvd proxy: the key is owned by another proxy or client, which has not released it; nothing was written")
 )
 
 // pendingWrite is a write in flight.
@@ -296,14 +298,19 @@ func (l *Leasing) revoke(ctx context.Context, kv *mvccpb.KeyValue) (*waiter, err
 func ifStill(key []byte, created int64, do *pb.RequestOp) *pb.TxnRequest {
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{{
-			Key: key, Target: pb.Compare_CREATE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_CreateRevision{CreateRevision: created},
+			Key:         key,
+			Target:      pb.Compare_CREATE,
+			Result:      pb.Compare_EQUAL,
+			TargetUnion: &pb.Compare_CreateRevision{CreateRevision: created},
 		}},
 		Success: []*pb.RequestOp{do},
 	}
 }
 
 func deleteOp(key []byte) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}},
+	}
 }
 
 // outcome extracts the response to the original operation from the wrapping transaction.

@@ -68,7 +68,8 @@ func (p *Proxy) checkAll(ctx context.Context) {
 			case err != nil && active:
 				p.failed(t, err)
 			case err != nil:
-				p.log.Warn("failed to activate endpoint (stay inactive for another interval)", "address", t.address(), "interval", p.o.RetryDelay, "error", err)
+				p.log.Warn("failed to activate endpoint (stay inactive for another interval)",
+					"address", t.address(), "interval", p.o.RetryDelay, "error", err)
 			default:
 				p.activated(t)
 			}

@@ -41,7 +41,8 @@ func (p *Proxy) findTargets(ctx context.Context) ([]*target, error) {
 		}
 		t.verify = p.o.TrustedCAFile != ""
 		if t.verify && strings.HasPrefix(text, "http://") {
-			errs = append(errs, fmt.Errorf("endpoint %q does not use TLS, but --trusted-ca-file requires a certificate; use https:// if the member has one", text))
+			errs = append(errs, fmt.Errorf("endpoint %q does not use TLS, but --trusted-ca-file requires a certificate; "+
+				"use https:// if the member has one", text))
 		}
 		if !slices.ContainsFunc(all, func(o *target) bool { return o.address() == t.address() }) {
 			all = append(all, t)
@@ -87,7 +88,8 @@ func (p *Proxy) discover(ctx context.Context) ([]*target, error) {
 	case len(problems) > unknown || len(problems) == len(services):
 		return nil, errors.Join(problems...)
 	case len(all) == 0:
-		return nil, fmt.Errorf("%w: the SRV records of %s list no TLS endpoints and %d without TLS; set --insecure-discovery to use those", errNoEndpoints, p.o.SRV.Domain, insecure)
+		return nil, fmt.Errorf("%w: the SRV records of %s list no TLS endpoints and %d without TLS; "+
+			"set --insecure-discovery to use those", errNoEndpoints, p.o.SRV.Domain, insecure)
 	case insecure > 0:
 		p.log.Warn("ignoring endpoints without TLS", "discovery-srv", p.o.SRV.Domain, "endpoints", insecure)
 	}

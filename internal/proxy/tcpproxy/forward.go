@@ -82,14 +82,15 @@ func (p *Proxy) connect(ctx context.Context, t *target) (*net.TCPConn, error) {
 // dial connects to an address, unless it is the proxy's own. The check runs for every connection,
 // because a name can resolve to a different address at any time.
 func (p *Proxy) dial(ctx context.Context, address string) (*net.TCPConn, error) {
-	d := net.Dialer{Timeout: p.o.DialTimeout, KeepAliveConfig: keepAlive, Control: func(_, address string, c syscall.RawConn) error {
+	control := func(_, address string, c syscall.RawConn) error {
 		if at, err := netip.ParseAddrPort(address); err == nil && p.isOwnAddress(at) {
 			return errOwnAddress
 		}
 		return c.Control(func(fd uintptr) { // on failure, a dead member is only detected later
 			_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(memberTimeout.Milliseconds()))
 		})
-	}}
+	}
+	d := net.Dialer{Timeout: p.o.DialTimeout, KeepAliveConfig: keepAlive, Control: control}
 	d.Resolver, _ = p.resolver.(*net.Resolver) // any other Resolver is used only for discovery and address checks
 	conn, err := localhost.Dial(ctx, &d, "tcp", address)
 	if err != nil {
@@ -128,7 +129,8 @@ func (p *Proxy) rejectOwnAddress(ctx context.Context, found []*target) error {
 	for _, t := range found {
 		for _, at := range p.addressesOf(ctx, t) {
 			if p.isOwnAddress(at) {
-				return fmt.Errorf("endpoint %s resolves to %s, where this gateway listens (%s), so every connection would loop; list only members as endpoints", t.address(), at, p.own)
+				return fmt.Errorf("endpoint %s resolves to %s, where this gateway listens (%s), "+
+					"so every connection would loop; list only members as endpoints", t.address(), at, p.own)
 			}
 		}
 	}

@@ -53,7 +53,8 @@ func (o *Options) complete() error {
 	o.Grace = cmp.Or(o.Grace, defaultGrace)
 	var errs []error
 	if o.RetryDelay < 0 || o.DialTimeout < 0 || o.Grace < 0 {
-		errs = append(errs, fmt.Errorf("--retry-delay, --dial-timeout and --drain-timeout must not be negative; got %v, %v, %v", o.RetryDelay, o.DialTimeout, o.Grace))
+		errs = append(errs, fmt.Errorf("--retry-delay, --dial-timeout and --drain-timeout must not be negative; "+
+			"got %v, %v, %v", o.RetryDelay, o.DialTimeout, o.Grace))
 	}
 	if o.MaxConnections < 1 {
 		errs = append(errs, fmt.Errorf("--max-connections must be at least 1; got %d", o.MaxConnections))

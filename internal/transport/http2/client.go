@@ -79,14 +79,24 @@ type serverLimits struct {
 // NewClient returns a client for conn. If conn uses TLS, its handshake must be complete.
 func NewClient(conn net.Conn, o ClientOptions) *Client {
 	c := &Client{
-		o: o, net: conn, greeted: make(chan struct{}), draining: make(chan struct{}), streams: map[uint32]*ClientStream{}, nextID: 1, sincePing: -1,
-		limits: serverLimits{streams: math.MaxInt32, streamWindow: defaultWindow, headerList: math.MaxInt64},
+		o:         o,
+		net:       conn,
+		greeted:   make(chan struct{}),
+		draining:  make(chan struct{}),
+		streams:   map[uint32]*ClientStream{},
+		nextID:    1,
+		sincePing: -1,
+		limits:    serverLimits{streams: math.MaxInt32, streamWindow: defaultWindow, headerList: math.MaxInt64},
 	}
-	c.out.window, c.out.filled.L, c.out.taken.L = defaultWindow, &c.mu, &c.mu
+	c.out.window = defaultWindow
+	c.out.filled.L = &c.mu
+	c.out.taken.L = &c.mu
 	c.out.block = new(bytes.Buffer)
 	c.out.encoder = hpack.NewEncoder(c.out.block)
 	c.out.buf = appendSettings([]byte(http2.ClientPreface), []http2.Setting{
-		{ID: http2.SettingEnablePush}, {ID: http2.SettingInitialWindowSize, Val: o.StreamWindow}, {ID: http2.SettingMaxHeaderListSize, Val: maxResponseHeader},
+		{ID: http2.SettingEnablePush},
+		{ID: http2.SettingInitialWindowSize, Val: o.StreamWindow},
+		{ID: http2.SettingMaxHeaderListSize, Val: maxResponseHeader},
 	})
 	c.out.buf = appendWindowUpdate(c.out.buf, 0, o.ConnWindow-defaultWindow)
 	return c

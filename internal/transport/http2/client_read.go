@@ -137,7 +137,11 @@ func (r *responseReader) headers(f *frame) (err error) {
 		if cap(r.fields) > manyFields {
 			r.fields = nil
 		}
-		r.stream, r.last, r.fields, r.packed, r.unpacked = f.stream, f.flags.Has(http2.FlagHeadersEndStream), r.fields[:0], 0, 0
+		r.stream = f.stream
+		r.last = f.flags.Has(http2.FlagHeadersEndStream)
+		r.fields = r.fields[:0]
+		r.packed = 0
+		r.unpacked = 0
 	}
 	if _, err := r.decoder.Write(part); err != nil {
 		return errCompression
@@ -259,7 +263,7 @@ func (r *responseReader) settings(f *frame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for b := f.payload; len(b) > 0; b = b[6:] {
-		if err := c.setLocked(http2.Setting{ID: http2.SettingID(binary.BigEndian.Uint16(b)), Val: binary.BigEndian.Uint32(b[2:])}); err != nil {
+		if err := c.setLocked(parseSetting(b)); err != nil {
 			return err
 		}
 	}

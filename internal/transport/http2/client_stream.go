@@ -60,7 +60,13 @@ func (c *Client) Open(s *ClientStream, to Receiver, fields []hpack.HeaderField, 
 		c.wanted = true
 		return ErrFull
 	}
-	*s = ClientStream{client: c, to: to, id: c.nextID, sendWindow: c.limits.streamWindow, recvWindow: int64(c.o.StreamWindow)}
+	*s = ClientStream{
+		client:     c,
+		to:         to,
+		id:         c.nextID,
+		sendWindow: c.limits.streamWindow,
+		recvWindow: int64(c.o.StreamWindow),
+	}
 	c.streams[s.id] = s
 	c.out.appendHeaders(s.id, fields)
 	c.out.appendPart(s, head, data, last)

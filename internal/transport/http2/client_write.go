@@ -74,7 +74,9 @@ func (o *requestBuffer) list(s *ClientStream) {
 func (o *requestBuffer) appendWaiting() {
 	for len(o.waiting) > 0 && o.window > 0 && len(o.buf) < batchBytes {
 		s := o.waiting[0]
-		o.waiting[0], o.waiting, s.listed = nil, o.waiting[1:], false
+		o.waiting[0] = nil
+		o.waiting = o.waiting[1:]
+		s.listed = false
 		if s.closed || s.sendWindow <= 0 { // a SETTINGS frame may have shrunk the window
 			continue
 		}
@@ -87,7 +89,8 @@ func (o *requestBuffer) appendWaiting() {
 			n = n - took
 			s.queue[0] = s.queue[0][took:]
 			if len(s.queue[0]) == 0 {
-				s.queue[0], s.queue = nil, s.queue[1:]
+				s.queue[0] = nil
+				s.queue = s.queue[1:]
 			}
 		}
 		o.list(s)

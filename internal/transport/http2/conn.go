@@ -103,8 +103,12 @@ func (c *Conn) init(s *Server, conn net.Conn) {
 		c.tryWrite = s.o.TryWriter(conn)
 	}
 	c.out = outbox{
-		sendWindow: defaultWindow, initialStreamWindow: defaultWindow, maxHeaderList: -1, drained: sync.NewCond(&c.mu), buffers: &s.buffers,
-		encoder: encoder{frequent: s.o.Frequent, entryNumbers: make([]uint64, len(s.o.Frequent))},
+		sendWindow:          defaultWindow,
+		initialStreamWindow: defaultWindow,
+		maxHeaderList:       -1,
+		drained:             sync.NewCond(&c.mu),
+		buffers:             &s.buffers,
+		encoder:             encoder{frequent: s.o.Frequent, entryNumbers: make([]uint64, len(s.o.Frequent))},
 	}
 	c.out.buf = serverPreface(&s.o)
 }

@@ -152,6 +152,11 @@ func appendGoAway(b []byte, last uint32, code http2.ErrCode, text string) []byte
 	return append(b, text...)
 }
 
+// parseSetting decodes the setting in the first six bytes of b.
+func parseSetting(b []byte) http2.Setting {
+	return http2.Setting{ID: http2.SettingID(binary.BigEndian.Uint16(b)), Val: binary.BigEndian.Uint32(b[2:])}
+}
+
 func appendSettings(b []byte, settings []http2.Setting) []byte {
 	b = appendFrameHeader(b, 6*len(settings), http2.FrameSettings, 0, 0)
 	for _, s := range settings {

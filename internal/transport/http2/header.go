@@ -73,7 +73,12 @@ const (
 var errTooLarge = errors.New("http2: the header is too large")
 
 func newHeaderReader(limit int, shared *sharedHeaders, prepare func(*Header) any) *headerReader {
-	return &headerReader{maxSize: limit, shared: shared, prepare: prepare, table: fieldTable{limit: maxTableSize, maxString: limit}}
+	return &headerReader{
+		maxSize: limit,
+		shared:  shared,
+		prepare: prepare,
+		table:   fieldTable{limit: maxTableSize, maxString: limit},
+	}
 }
 
 // emit appends a decoded field. After an error it discards further fields. The rest of the block is

@@ -144,7 +144,9 @@ func (c *reader) header(f *frame) error {
 		self = binary.BigEndian.Uint32(block)&maxWindow == f.stream
 		block = block[5:]
 	}
-	c.headers.stream, c.headers.end, c.headers.selfDependent = f.stream, f.flags.Has(http2.FlagHeadersEndStream), self
+	c.headers.stream = f.stream
+	c.headers.end = f.flags.Has(http2.FlagHeadersEndStream)
+	c.headers.selfDependent = self
 	return c.headerBlock(block, f.flags.Has(http2.FlagHeadersEndHeaders), len(f.payload))
 }
 
@@ -349,7 +351,7 @@ func (c *reader) settings(f *frame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for b := f.payload; len(b) > 0; b = b[6:] {
-		if err := c.setting(http2.Setting{ID: http2.SettingID(binary.BigEndian.Uint16(b)), Val: binary.BigEndian.Uint32(b[2:])}); err != nil {
+		if err := c.setting(parseSetting(b)); err != nil {
 			return err
 		}
 	}

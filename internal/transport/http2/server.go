@@ -110,7 +110,12 @@ var ErrStopped = errors.New("http2: the server has stopped")
 
 // New returns a server.
 func New(o Options) *Server {
-	return &Server{o: o, headers: newSharedHeaders(), listeners: map[net.Listener]struct{}{}, conns: map[*Conn]struct{}{}}
+	return &Server{
+		o:         o,
+		headers:   newSharedHeaders(),
+		listeners: map[net.Listener]struct{}{},
+		conns:     map[*Conn]struct{}{},
+	}
 }
 
 // Serve accepts connections until the server stops, and closes the listener. It returns

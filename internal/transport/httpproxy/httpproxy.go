@@ -97,7 +97,8 @@ func tunnel(ctx context.Context, via *url.URL, roots *x509.CertPool, address str
 	request := http.Request{Method: http.MethodConnect, URL: &url.URL{Host: address}, Header: http.Header{}}
 	if via.User != nil {
 		password, _ := via.User.Password()
-		request.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(via.User.Username()+":"+password)))
+		credentials := base64.StdEncoding.EncodeToString([]byte(via.User.Username() + ":" + password))
+		request.Header.Set("Proxy-Authorization", "Basic "+credentials)
 	}
 	stop := context.AfterFunc(ctx, func() { conn.Close() })
 	if err = request.Write(conn); err == nil {
@@ -117,13 +118,15 @@ func tunnel(ctx context.Context, via *url.URL, roots *x509.CertPool, address str
 // bytes after the response come from the server.
 func awaitTunnel(conn io.Reader) error {
 	var head []byte
-	for b := make([]byte, 1); !bytes.HasSuffix(head, []byte("\r\n\r\n")) && !bytes.HasSuffix(head, []byte("\n\n")); head = append(head, b[0]) {
+	b := make([]byte, 1)
+	for !bytes.HasSuffix(head, []byte("\r\n\r\n")) && !bytes.HasSuffix(head, []byte("\n\n")) {
 		if len(head) > maxResponseBytes {
 			return errors.New("the CONNECT response is too long")
 		}
 		if _, err := io.ReadFull(conn, b); err != nil {
 			return err
 		}
+		head = append(head, b[0])
 	}
 	line, _, _ := strings.Cut(string(head), "\n")
 	if words := strings.Fields(line); len(words) < 2 || words[1] != "200" {

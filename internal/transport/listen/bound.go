@@ -28,7 +28,12 @@ type bounded struct {
 }
 
 func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
-	return &bounded{Listener: l, log: cmp.Or(log, slog.New(slog.DiscardHandler)), pool: pool, closed: make(chan struct{})}
+	return &bounded{
+		Listener: l,
+		log:      cmp.Or(log, slog.New(slog.DiscardHandler)),
+		pool:     pool,
+		closed:   make(chan struct{}),
+	}
 }
 
 // Accept waits for a connection and then for a free slot in the pool. If it took the slot first, an

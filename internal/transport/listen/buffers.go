@@ -199,7 +199,8 @@ func (all *Buffers) measure() {
 
 	for next := all.listed.Swap(nil); next != nil; {
 		b := next
-		next, b.next = b.next, nil
+		next = b.next
+		b.next = nil
 		b.listed.Store(false) // clear this first, so that any later activity lists the socket again
 		mayFill := !b.reading.Load() || b.writing.Load()
 		if onDescriptor(b.socket.raw, func(fd int) error { b.note(heldFor(fd)); return nil }) != nil {
@@ -309,5 +310,7 @@ func heldFor(fd int) (in, out int64) {
 	size := uint32(unsafe.Sizeof(info))
 	unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, //nolint:errcheck // info stays 0
 		uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
-	return int64(info[unix.SK_MEMINFO_RMEM_ALLOC]), int64(max(info[unix.SK_MEMINFO_WMEM_QUEUED], info[unix.SK_MEMINFO_WMEM_ALLOC]))
+	in = int64(info[unix.SK_MEMINFO_RMEM_ALLOC])
+	out = int64(max(info[unix.SK_MEMINFO_WMEM_QUEUED], info[unix.SK_MEMINFO_WMEM_ALLOC]))
+	return in, out
 }

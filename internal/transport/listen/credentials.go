@@ -249,12 +249,15 @@ func (c *Credentials) choose(s *credentialSet, hello *tls.ClientHelloInfo) (*tls
 
 // modern reports whether the client and this server share a cipher suite that HTTP/2 allows.
 func (c *Credentials) modern(hello *tls.ClientHelloInfo) bool {
-	if slices.Contains(hello.SupportedVersions, tls.VersionTLS13) && (c.policy.MaxVersion == 0 || c.policy.MaxVersion >= tls.VersionTLS13) {
+	allowsTLS13 := c.policy.MaxVersion == 0 || c.policy.MaxVersion >= tls.VersionTLS13
+	if allowsTLS13 && slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
 		return true
 	}
 	return slices.ContainsFunc(tls.CipherSuites(), func(suite *tls.CipherSuite) bool {
-		return slices.Contains(suite.SupportedVersions, tls.VersionTLS12) && modern(suite.Name) && slices.Contains(hello.CipherSuites, suite.ID) &&
-			(len(c.policy.CipherSuites) == 0 || slices.Contains(c.policy.CipherSuites, suite.ID))
+		usable := slices.Contains(suite.SupportedVersions, tls.VersionTLS12) && modern(suite.Name)
+		offered := slices.Contains(hello.CipherSuites, suite.ID)
+		configured := len(c.policy.CipherSuites) == 0 || slices.Contains(c.policy.CipherSuites, suite.ID)
+		return usable && offered && configured
 	})
 }
 
@@ -309,7 +312,8 @@ func readPair(certFile, keyFile string) (*tls.Certificate, error) {
 		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
 	}
 	if encryptedKey.Match(keyText) {
-		return nil, fmt.Errorf("key %s is encrypted with a password, which is not supported; decrypt it with: openssl pkey -in %[1]s -out FILE", keyFile)
+		return nil, fmt.Errorf("key %s is encrypted with a password, which is not supported; "+
+			"decrypt it with: openssl pkey -in %[1]s -out FILE", keyFile)
 	}
 	cert, err := tls.X509KeyPair(certText, keyText)
 	if err != nil {

@@ -50,7 +50,8 @@ func (c *Credentials) follow(last *string) (read bool, err error) {
 // fingerprint returns a string that changes whenever one of the files changes.
 func fingerprint(f Files) string {
 	var b strings.Builder
-	for _, file := range []string{f.Cert, f.Key, f.ClientCert, f.ClientKey, f.AnonymousCert, f.AnonymousKey, f.TrustedCA, f.CRL} {
+	files := []string{f.Cert, f.Key, f.ClientCert, f.ClientKey, f.AnonymousCert, f.AnonymousKey, f.TrustedCA, f.CRL}
+	for _, file := range files {
 		if file == "" {
 			continue
 		}

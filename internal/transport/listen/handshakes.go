@@ -49,10 +49,18 @@ type handshakes struct {
 // startHandshakes returns a listener that terminates TLS for a port until it is closed.
 func startHandshakes(l *bounded, role Role, mixed bool, patience time.Duration) *handshakes {
 	s := &handshakes{
-		Listener: l, o: role.Options, role: cmp.Or(role.Name, role.Option), mixed: mixed, evictAfter: patience, grace: drainTimeout, ready: make(chan net.Conn),
-		slots: make(chan struct{}, cmp.Or(role.Options.MaxHandshakes, defaultMaxHandshakes)), failed: make(chan struct{}),
+		Listener:   l,
+		o:          role.Options,
+		role:       cmp.Or(role.Name, role.Option),
+		mixed:      mixed,
+		evictAfter: patience,
+		grace:      drainTimeout,
+		ready:      make(chan net.Conn),
+		slots:      make(chan struct{}, cmp.Or(role.Options.MaxHandshakes, defaultMaxHandshakes)),
+		failed:     make(chan struct{}),
 	}
-	s.o.Log, s.o.HandshakeTimeout = l.log, cmp.Or(s.o.HandshakeTimeout, defaultHandshakeTimeout)
+	s.o.Log = l.log
+	s.o.HandshakeTimeout = cmp.Or(s.o.HandshakeTimeout, defaultHandshakeTimeout)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	go s.run() // Close waits for it
 	return s
@@ -198,7 +206,8 @@ func (s *handshakes) handshake(ctx context.Context, conn *tls.Conn) error {
 		return err
 	}
 	state := conn.ConnectionState()
-	if suite := tls.CipherSuiteName(state.CipherSuite); s.o.Protocol == Both && state.NegotiatedProtocol == "h2" && !modern(suite) {
+	suite := tls.CipherSuiteName(state.CipherSuite)
+	if s.o.Protocol == Both && state.NegotiatedProtocol == "h2" && !modern(suite) {
 		// RFC 9113; net/http, and therefore etcd, does the same
 		return fmt.Errorf("the cipher suite %s is not allowed for HTTP/2", suite)
 	}

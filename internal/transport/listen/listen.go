@@ -148,7 +148,8 @@ func open(ctx context.Context, role Role, ports Ports) (Ports, error) {
 		}
 		l, err := openOne(ctx, u, role.Options)
 		if errors.Is(err, syscall.EADDRINUSE) && u.Port() != "" {
-			err = fmt.Errorf("%w: run 'ss -ltnp sport = :%s' to see which process uses the port; if it is etcd, stop it first", err, u.Port())
+			err = fmt.Errorf("%w: run 'ss -ltnp sport = :%s' to see which process uses the port; "+
+				"if it is etcd, stop it first", err, u.Port())
 		}
 		if err != nil {
 			return ports, fmt.Errorf("%s: listen on %s: %w", role.Option, u.String(), err)

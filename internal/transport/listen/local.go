@@ -87,7 +87,8 @@ func (p *Port) Reidentify(identify func(user uint32) string) {
 	for _, c := range l.open.all() {
 		name := identify(c.local.Uid)
 		if name != c.user && c.closeAfter(dismissalGrace) {
-			c.log.Info("closing a connection because its Unix user now maps to a different user", "remote-addr", c.local.String(), "was", c.user, "is", name)
+			c.log.Info("closing a connection because its Unix user now maps to a different user",
+				"remote-addr", c.local.String(), "was", c.user, "is", name)
 			if c.user != "" {
 				c.abort()
 			}
@@ -132,7 +133,9 @@ func (l *localListener) Accept() (net.Conn, error) {
 		if who, err := peerCredentials(c.Conn); err == nil {
 			l.mu.Lock()
 			defer l.mu.Unlock()
-			c.local, c.user, c.reviewedIn = (*localAddress)(&who), l.identify(who.Uid), &l.open
+			c.local = (*localAddress)(&who)
+			c.user = l.identify(who.Uid)
+			c.reviewedIn = &l.open
 			l.open.add(c)
 			return c, nil
 		}

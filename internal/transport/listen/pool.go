@@ -80,7 +80,8 @@ func newPool(o poolOptions) *pool {
 	if o.limit == 0 {
 		return nil
 	}
-	o.source, o.log = cmp.Or(o.source, "fixed"), cmp.Or(o.log, slog.New(slog.DiscardHandler))
+	o.source = cmp.Or(o.source, "fixed")
+	o.log = cmp.Or(o.log, slog.New(slog.DiscardHandler))
 	return &pool{poolOptions: o, conns: map[*conn]struct{}{}, held: map[string]int{}}
 }
 
@@ -131,7 +132,8 @@ func (p *pool) tryAdmit(c *conn) (admitted bool, retry <-chan struct{}) {
 func (p *pool) evictIdleLocked() bool {
 	for len(p.idle) > 0 || p.scanLocked() {
 		next := p.idle[0]
-		p.idle[0], p.idle = idleConn{}, p.idle[1:]
+		p.idle[0] = idleConn{}
+		p.idle = p.idle[1:]
 		if _, open := p.conns[next.conn]; !open {
 			continue
 		}
@@ -180,7 +182,8 @@ func (p *pool) evictForShareLocked(asking string) bool {
 		if c.client != largest {
 			continue
 		}
-		if _, idle := c.idleSince(); victim == nil || idle && !victimIdle || idle == victimIdle && c.admitted.After(victim.admitted) {
+		_, idle := c.idleSince()
+		if victim == nil || idle && !victimIdle || idle == victimIdle && c.admitted.After(victim.admitted) {
 			victim, victimIdle = c, idle
 		}
 	}

@@ -38,7 +38,9 @@ func namesHost(ctx context.Context, names []string, host string) bool {
 	if len(names) == 0 {
 		return false
 	}
-	if at, err := netip.ParseAddr(host); err == nil && slices.ContainsFunc(names, localhost.Is) && slices.Contains(localhost.Addresses(), at.Unmap()) {
+	ip, err := netip.ParseAddr(host)
+	fromLocalhost := err == nil && slices.Contains(localhost.Addresses(), ip.Unmap())
+	if fromLocalhost && slices.ContainsFunc(names, localhost.Is) {
 		return true
 	}
 	own, _ := net.DefaultResolver.LookupAddr(ctx, host) // a failed lookup counts as no match

@@ -80,7 +80,8 @@ func (c *Credentials) ReviewServer(state *tls.ConnectionState) error {
 	if c.policy.SkipVerify {
 		return nil
 	}
-	return c.current.Load().recheck(verified{state.PeerCertificates, state.VerifiedChains}, c.policy.CheckServer, x509.ExtKeyUsageServerAuth)
+	server := verified{state.PeerCertificates, state.VerifiedChains}
+	return c.current.Load().recheck(server, c.policy.CheckServer, x509.ExtKeyUsageServerAuth)
 }
 
 // recheck returns an error if the current credentials reject a peer's certificate. check may be
@@ -111,7 +112,11 @@ func (s *credentialSet) reverify(v verified, usage x509.ExtKeyUsage) error {
 }
 
 func (s *credentialSet) verify(certs []*x509.Certificate, usage x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
-	return certs[0].Verify(x509.VerifyOptions{Roots: poolOf(s.trustedCAs), Intermediates: poolOf(certs[1:]), KeyUsages: []x509.ExtKeyUsage{usage}})
+	return certs[0].Verify(x509.VerifyOptions{
+		Roots:         poolOf(s.trustedCAs),
+		Intermediates: poolOf(certs[1:]),
+		KeyUsages:     []x509.ExtKeyUsage{usage},
+	})
 }
 
 // anchors reports whether a previously verified chain contains a CA that is still trusted. It
@@ -120,7 +125,8 @@ func (s *credentialSet) verify(certs []*x509.Certificate, usage x509.ExtKeyUsage
 func (s *credentialSet) anchors(chain []*x509.Certificate) bool {
 	for _, cert := range chain {
 		for _, trusted := range s.trustedCAs {
-			if bytes.Equal(cert.RawSubject, trusted.RawSubject) && bytes.Equal(cert.RawSubjectPublicKeyInfo, trusted.RawSubjectPublicKeyInfo) {
+			sameSubject := bytes.Equal(cert.RawSubject, trusted.RawSubject)
+			if sameSubject && bytes.Equal(cert.RawSubjectPublicKeyInfo, trusted.RawSubjectPublicKeyInfo) {
 				return true
 			}
 		}
@@ -142,5 +148,6 @@ func (c *Credentials) disconnect(conn *conn, why error) {
 	if len(conn.clientCert.certs) > 0 {
 		name = conn.clientCert.certs[0].Subject.CommonName
 	}
-	conn.log.Info("closing a connection because its certificate is no longer accepted", "remote-addr", conn.RemoteAddr().String(), "common-name", name, "error", why)
+	conn.log.Info("closing a connection because its certificate is no longer accepted",
+		"remote-addr", conn.RemoteAddr().String(), "common-name", name, "error", why)
 }

@@ -49,7 +49,8 @@ func SelfSign(dir string, urls []url.URL, years uint) (SelfSigned, error) {
 		return s, fmt.Errorf("generate a self-signed certificate: %w", err)
 	}
 	now := time.Now()
-	s.Made, s.NotAfter = true, now.AddDate(0, 0, 365*int(years))
+	s.Made = true
+	s.NotAfter = now.AddDate(0, 0, 365*int(years))
 	cert, key, err := selfSign(urls, now, s.NotAfter)
 	if err != nil {
 		return s, fmt.Errorf("generate a self-signed certificate: %w", err)

@@ -57,7 +57,8 @@ func Direct(conn net.Conn) net.Conn {
 		return conn
 	}
 	s := &socket{streamConn: stream, raw: raw}
-	s.in.step, s.out.step = s.in.read, s.out.write
+	s.in.step = s.in.read
+	s.out.step = s.out.write
 	return s
 }
 

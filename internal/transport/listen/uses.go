@@ -61,7 +61,9 @@ func (c *Credentials) noteExpired(conn *conn, err error) {
 		return
 	}
 	atExpiry := x509.VerifyOptions{
-		Roots: poolOf(c.current.Load().trustedCAs), CurrentTime: cert.NotAfter, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+		Roots:       poolOf(c.current.Load().trustedCAs),
+		CurrentTime: cert.NotAfter,
+		KeyUsages:   []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
 	if _, err := cert.Verify(atExpiry); err == nil {
 		c.past.add(cert, conn.client)

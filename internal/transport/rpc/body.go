@@ -4,9 +4,6 @@ import (
 	"encoding/binary"
 	"io"
 	"sync/atomic"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 const messageHeaderLen = 5 // a compression flag and a four-byte length
@@ -15,7 +12,7 @@ const messageHeaderLen = 5 // a compression flag and a four-byte length
 func messageLength(b []byte, limit int) (int, error) {
 	n := int(binary.BigEndian.Uint32(b[1:]))
 	if n > limit {
-		return 0, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", n, limit)
+		return 0, receiveTooLarge(n, limit)
 	}
 	return n, nil
 }

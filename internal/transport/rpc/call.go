@@ -89,7 +89,9 @@ type call struct {
 // Begin implements http2.Exchange.
 func (c *call) Begin(h *http2.Header, timeout string, came time.Time) {
 	r := h.Value.(*request)
-	c.request, c.out.request, c.out.stream = r, r, &c.Stream
+	c.request = r
+	c.out.request = r
+	c.out.stream = &c.Stream
 	if r.rejection != nil && r.httpStatus != 200 {
 		if r.web {
 			c.startWeb(h, timeout) // without a web handler, Data rejects the request
@@ -130,7 +132,8 @@ func (c *call) rejectInvalid(code int, why *status.Status) {
 		c.conn.malformed(why.Err())
 	}
 	c.body.ended = true
-	c.Send(&http2.Response{Header: statusFields(code, c.request.contentType, why, nil), Last: true}) //nolint:errcheck // the client has disconnected
+	header := statusFields(code, c.request.contentType, why, nil)
+	c.Send(&http2.Response{Header: header, Last: true}) //nolint:errcheck // the client has disconnected
 	c.release()
 }
 

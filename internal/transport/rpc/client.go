@@ -74,7 +74,14 @@ type serverConn struct {
 // NewClient returns a client. The caller must close it.
 func NewClient(o ClientOptions) *Client {
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Client{o: o, ctx: ctx, cancel: cancel, openSem: make(chan struct{}, 1), capacity: make(chan struct{}, 1), pingAfter: pingAfter}
+	return &Client{
+		o:         o,
+		ctx:       ctx,
+		cancel:    cancel,
+		openSem:   make(chan struct{}, 1),
+		capacity:  make(chan struct{}, 1),
+		pingAfter: pingAfter,
+	}
 }
 
 // Close aborts all calls, closes all connections and waits for their goroutines to exit.
@@ -255,8 +262,13 @@ func (c *Client) start(socket net.Conn) (_ *serverConn, ended <-chan error) {
 	why := make(chan error, 1)
 	interval := c.pingAfter
 	conn.Client = http2.NewClient(socket, http2.ClientOptions{
-		StreamWindow: responseWindow, ConnWindow: responseWindow, ReadBuffer: responseReadBuffer, PingAfter: interval, PingTimeout: pingTimeout,
-		BeforeRead: conn.flushCompleted, OnCapacity: c.signalCapacity,
+		StreamWindow: responseWindow,
+		ConnWindow:   responseWindow,
+		ReadBuffer:   responseReadBuffer,
+		PingAfter:    interval,
+		PingTimeout:  pingTimeout,
+		BeforeRead:   conn.flushCompleted,
+		OnCapacity:   c.signalCapacity,
 	})
 	ctx, cancel := context.WithCancel(c.ctx)
 	c.running.Go(func() { c.monitor(ctx, conn, socket) })

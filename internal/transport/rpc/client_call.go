@@ -62,7 +62,11 @@ func (r *opening) openAt(conn *serverConn, o *ClientOptions) error {
 	}...)
 	// Sensitive keeps the timeout out of the HPACK table, where it would evict reusable fields
 	if !r.deadline.IsZero() {
-		fields = append(fields, hpack.HeaderField{Name: "grpc-timeout", Value: formatTimeout(time.Until(r.deadline)), Sensitive: true})
+		fields = append(fields, hpack.HeaderField{
+			Name:      "grpc-timeout",
+			Value:     formatTimeout(time.Until(r.deadline)),
+			Sensitive: true,
+		})
 	}
 	fixed := len(fields)
 	fields = appendMetadata(fields, r.metadata)
@@ -100,7 +104,7 @@ func requestBytes(m any) ([]byte, error) {
 		return nil, err
 	}
 	if n := data.Len(); n > math.MaxInt32 {
-		return nil, status.Errorf(codes.ResourceExhausted, "grpc: trying to send message larger than max (%d vs. %d)", n, math.MaxInt32)
+		return nil, sendTooLarge(n)
 	}
 	if len(data) == 1 {
 		if b, ok := data[0].(mem.SliceBuffer); ok {
@@ -158,7 +162,8 @@ func (c *callReceiver) Data(part []byte) error {
 	}
 	for len(part) > 0 {
 		if c.received {
-			return status.Error(codes.Internal, "cardinality violation: expected <EOF> for non server-streaming RPCs, but received another message")
+			return status.Error(codes.Internal,
+				"cardinality violation: expected <EOF> for non server-streaming RPCs, but received another message")
 		}
 		var err error
 		c.message, c.received, part, err = c.parser.next(part)
@@ -176,7 +181,8 @@ func (c *callReceiver) End(err error) {
 		return
 	}
 	if err = c.parser.outcome(); err == nil && !c.received {
-		err = status.Error(codes.Internal, "cardinality violation: received no response message from non-server-streaming RPC")
+		err = status.Error(codes.Internal,
+			"cardinality violation: received no response message from non-server-streaming RPC")
 	}
 	if err != nil {
 		c.message.Free()

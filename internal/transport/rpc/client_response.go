@@ -54,7 +54,8 @@ func (p *responseParser) header(fields []hpack.HeaderField, last bool) error {
 		return status.Error(codes.Internal, "a HEADERS frame cannot appear in the middle of a stream")
 	}
 	if last {
-		p.ended, p.status = true, parseStatus(fields)
+		p.ended = true
+		p.status = parseStatus(fields)
 	}
 	return nil
 }
@@ -73,7 +74,8 @@ func (p *responseParser) next(data []byte) (message mem.BufferSlice, complete bo
 			return nil, false, nil, nil
 		}
 		if p.head[0] != 0 {
-			return nil, false, nil, status.Error(codes.Internal, "the server sent a compressed message although compression was not requested")
+			return nil, false, nil, status.Error(codes.Internal,
+				"the server sent a compressed message although compression was not requested")
 		}
 		p.missing, err = messageLength(p.head[:], math.MaxInt32)
 		if err != nil {
@@ -205,7 +207,8 @@ func webStatus(httpStatus, kind string) error {
 	case http.StatusTooManyRequests, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
 		code = codes.Unavailable
 	}
-	return status.Errorf(code, "the response is not gRPC: HTTP status %.20s, content-type %.100q", cmp.Or(httpStatus, "missing"), kind)
+	return status.Errorf(code, "the response is not gRPC: HTTP status %.20s, content-type %.100q",
+		cmp.Or(httpStatus, "missing"), kind)
 }
 
 // unprocessedError is an Unavailable status for a call that the server did not process.

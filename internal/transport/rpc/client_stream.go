@@ -32,7 +32,9 @@ type remoteStream struct {
 }
 
 // NewStream implements grpc.ClientConnInterface. It treats every stream as bidirectional.
-func (c *Client) NewStream(ctx context.Context, _ *grpc.StreamDesc, name string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (c *Client) NewStream(
+	ctx context.Context, _ *grpc.StreamDesc, name string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	s := &remoteStream{ctx: ctx}
 	s.changed.L = &s.mu
 	s.parser.chunks = &c.chunks
@@ -111,7 +113,8 @@ func (s *remoteStream) receive() (mem.BufferSlice, error) {
 		s.changed.Wait()
 	}
 	message := s.messages[0]
-	s.messages[0], s.messages = nil, s.messages[1:]
+	s.messages[0] = nil
+	s.messages = s.messages[1:]
 	s.releaseLocked(messageHeaderLen + message.Len())
 	return message, nil
 }

@@ -35,7 +35,8 @@ func (r *request) decompress(flag byte, message []byte, limit int) ([]byte, erro
 		return nil, status.Errorf(codes.Internal, "grpc: failed to read decompressed data: %v", err)
 	}
 	if len(b) > limit {
-		return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message after decompression larger than max %d", limit)
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"grpc: received message after decompression larger than max %d", limit)
 	}
 	return slices.Clip(b), nil
 }
@@ -49,10 +50,11 @@ func (r *request) frame(data mem.BufferSlice) (head [messageHeaderLen]byte, sent
 		if data, err = r.compress(data); err != nil {
 			return head, nil, status.Errorf(codes.Internal, "grpc: error while compressing: %v", err)
 		}
-		head[0], n = 1, data.Len()
+		head[0] = 1
+		n = data.Len()
 	case n > math.MaxInt32:
 		data.Free()
-		return head, nil, status.Errorf(codes.ResourceExhausted, "grpc: trying to send message larger than max (%d vs. %d)", n, math.MaxInt32)
+		return head, nil, sendTooLarge(n)
 	}
 	binary.BigEndian.PutUint32(head[1:], uint32(n))
 	return head, data, nil

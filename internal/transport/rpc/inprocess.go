@@ -102,14 +102,16 @@ func (l *local) expire() {
 func (l *local) encode(m any) (mem.BufferSlice, error) {
 	data, err := encode(m)
 	if n := data.Len(); n > l.o.MaxMessage {
-		return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", n, l.o.MaxMessage)
+		return nil, receiveTooLarge(n, l.o.MaxMessage)
 	}
 	return data, err
 }
 
 // NewStream starts a streaming call. Messages are handed over one at a time, so a client that stops
 // reading blocks the handler, as a full flow-control window would.
-func (l *local) NewStream(ctx context.Context, desc *grpc.StreamDesc, name string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (l *local) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, name string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	if err := l.o.reject(name); err != nil {
 		return nil, err
 	}

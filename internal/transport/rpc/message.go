@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"fmt"
+	"math"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
@@ -89,6 +90,17 @@ func encode(m any) (mem.BufferSlice, error) {
 		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
 	}
 	return data, nil
+}
+
+// sendTooLarge returns the status for an outgoing message of n bytes that no message header can describe.
+func sendTooLarge(n int) error {
+	return status.Errorf(codes.ResourceExhausted,
+		"grpc: trying to send message larger than max (%d vs. %d)", n, math.MaxInt32)
+}
+
+// receiveTooLarge returns the status for an incoming message of n bytes that exceeds the limit.
+func receiveTooLarge(n, limit int) error {
+	return status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", n, limit)
 }
 
 // decode decodes a received message and frees it.

@@ -44,13 +44,23 @@ func (o *observer) report(s stats.RPCStats) {
 
 func (o *observer) received(n int) {
 	if o.handler != nil {
-		o.report(&stats.InPayload{RecvTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
+		o.report(&stats.InPayload{
+			RecvTime:         time.Now(),
+			Length:           n,
+			CompressedLength: n,
+			WireLength:       n + messageHeaderLen,
+		})
 	}
 }
 
 func (o *observer) sent(n int) {
 	if o.handler != nil {
-		o.report(&stats.OutPayload{SentTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
+		o.report(&stats.OutPayload{
+			SentTime:         time.Now(),
+			Length:           n,
+			CompressedLength: n,
+			WireLength:       n + messageHeaderLen,
+		})
 	}
 }
 

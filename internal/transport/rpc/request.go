@@ -44,7 +44,13 @@ type request struct {
 
 // prepare derives a request from a call's header.
 func (t *transport) prepare(h *http2.Header) *request {
-	r := &request{name: h.Path, contentType: contentType, metadata: make(metadata.MD, len(h.Fields)), httpStatus: 200, size: h.Size}
+	r := &request{
+		name:        h.Path,
+		contentType: contentType,
+		metadata:    make(metadata.MD, len(h.Fields)),
+		httpStatus:  200,
+		size:        h.Size,
+	}
 	valid, given := false, ""
 	var malformed *status.Status
 	for _, f := range h.Fields {
@@ -76,7 +82,9 @@ func (t *transport) prepare(h *http2.Header) *request {
 	hosts := len(r.metadata["host"])
 	switch {
 	case authorities > 1 || hosts > 1:
-		r.reject(400, status.Newf(codes.Internal, "num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec", authorities, hosts))
+		r.reject(400, status.Newf(codes.Internal,
+			"num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec",
+			authorities, hosts))
 	case !valid:
 		r.reject(415, status.Newf(codes.InvalidArgument, "invalid gRPC request content-type %q", given))
 		r.web = !strings.HasPrefix(given, contentType)
@@ -114,7 +122,8 @@ func (t *transport) find(r *request) {
 		r.rejection = status.Newf(codes.Unimplemented, "malformed method name: %q", r.name)
 		return
 	}
-	r.handler, r.method = t.o.Handlers[r.name], MethodOf(r.name)
+	r.handler = t.o.Handlers[r.name]
+	r.method = MethodOf(r.name)
 	if r.handler.Unary != nil {
 		r.rejectErr = t.rejectErrs[r.name]
 	} else if r.handler.Stream == nil && t.o.Fallback == nil {
@@ -151,7 +160,8 @@ func contentSubtype(value string) (subtype string, ok bool) {
 // reserved reports whether a field belongs to the protocol, and is not metadata.
 func reserved(name string) bool {
 	switch name {
-	case "content-type", "user-agent", "grpc-message-type", "grpc-encoding", "grpc-message", "grpc-status", "grpc-timeout", "te":
+	case "content-type", "user-agent", "grpc-message-type", "grpc-encoding",
+		"grpc-message", "grpc-status", "grpc-timeout", "te":
 		return true
 	}
 	return strings.HasPrefix(name, ":")

@@ -123,7 +123,8 @@ func (r *response) end(err error) error {
 	case r.headerSent:
 		a.Trailer = statusFields(0, "", s, r.trailer)
 	case len(r.header) > 0:
-		a.Header, a.Trailer = r.headerFields(), statusFields(0, "", s, r.trailer)
+		a.Header = r.headerFields()
+		a.Trailer = statusFields(0, "", s, r.trailer)
 	default:
 		a.Header = statusFields(200, r.request.contentType, s, r.trailer)
 	}
@@ -147,7 +148,10 @@ const detailsKey = "grpc-status-details-bin"
 func statusFields(code int, contentType string, s *status.Status, trailer metadata.MD) []hpack.HeaderField {
 	var fields []hpack.HeaderField
 	if code > 0 {
-		fields = append(fields, hpack.HeaderField{Name: ":status", Value: strconv.Itoa(code)}, hpack.HeaderField{Name: "content-type", Value: contentType})
+		fields = append(fields,
+			hpack.HeaderField{Name: ":status", Value: strconv.Itoa(code)},
+			hpack.HeaderField{Name: "content-type", Value: contentType},
+		)
 	}
 	fields = append(fields,
 		hpack.HeaderField{Name: "grpc-status", Value: strconv.Itoa(int(s.Code()))},

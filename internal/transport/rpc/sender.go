@@ -121,7 +121,10 @@ func (s *Sender) Join(p *SendPool, conn any, turn func()) {
 // JoinQueueing is like Join, for a stream whose turn only queues messages. The pool flushes the
 // connection once after serving all streams in the group.
 func (s *Sender) JoinQueueing(p *SendPool, stream Stream, turn func()) {
-	s.pool, s.conn, s.turn, s.flush = p, PeerOf(stream.Context()), turn, stream.Flush
+	s.pool = p
+	s.conn = PeerOf(stream.Context())
+	s.turn = turn
+	s.flush = stream.Flush
 }
 
 // Ready signals that the stream has something to send. It does not block.

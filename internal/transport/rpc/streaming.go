@@ -80,7 +80,8 @@ func (s *networkStream) RecvMsg(m any) error {
 	switch {
 	case errors.Is(err, io.EOF):
 		if s.singleRequest && !s.read {
-			return status.Error(codes.Internal, "cardinality violation: received no request message from non-client-streaming RPC")
+			return status.Error(codes.Internal,
+				"cardinality violation: received no request message from non-client-streaming RPC")
 		}
 		return io.EOF
 	case err != nil:
@@ -96,7 +97,8 @@ func (s *networkStream) RecvMsg(m any) error {
 		return nil
 	}
 	if err == nil {
-		err = status.Error(codes.Internal, "cardinality violation: received multiple request messages for non-client-streaming RPC")
+		err = status.Error(codes.Internal,
+			"cardinality violation: received multiple request messages for non-client-streaming RPC")
 	}
 	return s.failed(err)
 }

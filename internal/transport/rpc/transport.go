@@ -75,13 +75,19 @@ func newTransport(o Options) *transport {
 		Frequent: []hpack.HeaderField{
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},
-		MaxStreams: o.MaxStreams, MaxHeaderBytes: cmp.Or(o.MaxHeaderBytes, defaultHeaderBytes), AdvertiseMaxHeader: o.MaxHeaderBytes > 0,
-		Backlog: t.newBacklog, Pause: t.pause,
-		MaxOpenBytes: cmp.Or(o.MaxOpenBytes, defaultOpenBytes),
-		ReadBuffer:   cmp.Or(o.ReadBuffer, defaultReadBuffer), StreamWindow: streamWindow, Handshake: handshake,
-		ConnWindow:   uint32(min(max(o.Memory.Requests.Limits().MaxBuffered/32, minConnWindow), connWindow)),
-		KeepAliveMin: cmp.Or(o.KeepAliveMin, defaultKeepAliveMin), KeepAlive: cmp.Or(o.KeepAlive, defaultKeepAlive),
-		KeepAliveTimeout: cmp.Or(o.KeepAliveTimeout, defaultKeepAliveTimeout),
+		MaxStreams:         o.MaxStreams,
+		MaxHeaderBytes:     cmp.Or(o.MaxHeaderBytes, defaultHeaderBytes),
+		AdvertiseMaxHeader: o.MaxHeaderBytes > 0,
+		Backlog:            t.newBacklog,
+		Pause:              t.pause,
+		MaxOpenBytes:       cmp.Or(o.MaxOpenBytes, defaultOpenBytes),
+		ReadBuffer:         cmp.Or(o.ReadBuffer, defaultReadBuffer),
+		StreamWindow:       streamWindow,
+		Handshake:          handshake,
+		ConnWindow:         uint32(min(max(o.Memory.Requests.Limits().MaxBuffered/32, minConnWindow), connWindow)),
+		KeepAliveMin:       cmp.Or(o.KeepAliveMin, defaultKeepAliveMin),
+		KeepAlive:          cmp.Or(o.KeepAlive, defaultKeepAlive),
+		KeepAliveTimeout:   cmp.Or(o.KeepAliveTimeout, defaultKeepAliveTimeout),
 	})
 	return t
 }
@@ -149,7 +155,11 @@ func (t *transport) opened(conn net.Conn, probe Probe) any {
 	if t.o.BeforeHandshake != nil {
 		t.o.BeforeHandshake(conn)
 	}
-	c := &clientConn{onMalformed: t.o.Malformed, peer: &peer.Peer{Addr: conn.RemoteAddr(), LocalAddr: conn.LocalAddr()}, ctx: context.Background()}
+	c := &clientConn{
+		onMalformed: t.o.Malformed,
+		peer:        &peer.Peer{Addr: conn.RemoteAddr(), LocalAddr: conn.LocalAddr()},
+		ctx:         context.Background(),
+	}
 	if t.o.TLS != nil {
 		if at, secure := t.o.TLS(conn); secure {
 			c.peer.AuthInfo = &credentials.TLSInfo{
@@ -167,7 +177,10 @@ func (t *transport) opened(conn net.Conn, probe Probe) any {
 		c.value = t.o.Connect(Peer{c.peer}, probe)
 	}
 	if t.o.Stats != nil {
-		c.ctx = t.o.Stats.TagConn(peer.NewContext(c.ctx, c.peer), &stats.ConnTagInfo{RemoteAddr: c.peer.Addr, LocalAddr: c.peer.LocalAddr})
+		c.ctx = t.o.Stats.TagConn(peer.NewContext(c.ctx, c.peer), &stats.ConnTagInfo{
+			RemoteAddr: c.peer.Addr,
+			LocalAddr:  c.peer.LocalAddr,
+		})
 		t.o.Stats.HandleConn(c.ctx, &stats.ConnBegin{})
 	}
 	return c
@@ -175,7 +188,11 @@ func (t *transport) opened(conn net.Conn, probe Probe) any {
 
 func (t *transport) newBacklog(conn any, end func()) http2.Backlog {
 	c := conn.(*clientConn)
-	return t.o.Memory.Responses.NewBacklog(admission.Client{Address: c.peer.Addr.String(), Account: c.account, Close: end})
+	return t.o.Memory.Responses.NewBacklog(admission.Client{
+		Address: c.peer.Addr.String(),
+		Account: c.account,
+		Close:   end,
+	})
 }
 
 func (t *transport) closed(conn any) {

@@ -46,7 +46,8 @@ func (c *call) runUnaryHandler(watch *observer) (*Message, error) {
 	if err := c.request.rejectErr; err != nil {
 		return nil, err
 	}
-	return c.request.handler.Unary(c.transport.o.context(watch.ctx, c.request.metadata), &Message{Data: mem.BufferSlice{mem.SliceBuffer(data)}})
+	ctx := c.transport.o.context(watch.ctx, c.request.metadata)
+	return c.request.handler.Unary(ctx, &Message{Data: mem.BufferSlice{mem.SliceBuffer(data)}})
 }
 
 // reply finishes a unary call with a message or an error. It returns the error that the client will

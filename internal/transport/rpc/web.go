@@ -31,8 +31,15 @@ func (c *call) startWeb(h *http2.Header, timeout string) {
 	c.inbox = newInbox(c)
 	c.begin()
 	r := &http.Request{
-		Method: h.Method, RequestURI: h.Path, Proto: "HTTP/2.0", ProtoMajor: 2, Header: http.Header{}, ContentLength: -1,
-		RemoteAddr: c.conn.peer.Addr.String(), TLS: tls, Body: c.inbox,
+		Method:        h.Method,
+		RequestURI:    h.Path,
+		Proto:         "HTTP/2.0",
+		ProtoMajor:    2,
+		Header:        http.Header{},
+		ContentLength: -1,
+		RemoteAddr:    c.conn.peer.Addr.String(),
+		TLS:           tls,
+		Body:          c.inbox,
 	}
 	for _, f := range h.Fields {
 		switch {
@@ -74,7 +81,8 @@ func (c *call) serveWeb(r *http.Request) {
 		return
 	}
 	if strings.EqualFold(r.Header.Get("Expect"), "100-continue") {
-		c.Send(&http2.Response{Header: []hpack.HeaderField{{Name: ":status", Value: "100"}}}) //nolint:errcheck // the client has disconnected
+		header := []hpack.HeaderField{{Name: ":status", Value: "100"}}
+		c.Send(&http2.Response{Header: header}) //nolint:errcheck // the client has disconnected
 		c.FlushSoon()
 	}
 	c.transport.web.ServeHTTP(w, r.WithContext(c.std()))
@@ -102,7 +110,8 @@ func (w *webResponse) Header() http.Header { return w.header }
 
 func (w *webResponse) WriteHeader(status int) {
 	if w.status == 0 && status >= http.StatusOK {
-		w.status, w.sent = status, w.header.Clone()
+		w.status = status
+		w.sent = w.header.Clone()
 	}
 }
 

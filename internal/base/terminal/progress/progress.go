@@ -65,7 +65,15 @@ func Time() *Unit {
 
 // NewBar starts a progress bar. total is the amount of work, or 0 if it is unknown.
 func NewBar(to io.Writer, label string, total int64, u *Unit) *Bar {
-	b := &Bar{to: to, label: label, total: total, unit: u, start: time.Now(), stop: make(chan struct{}), ended: make(chan struct{})}
+	b := &Bar{
+		to:    to,
+		label: label,
+		total: total,
+		unit:  u,
+		start: time.Now(),
+		stop:  make(chan struct{}),
+		ended: make(chan struct{}),
+	}
 	b.draw(0)
 	go b.run()
 	return b
