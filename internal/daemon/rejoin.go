@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 
 	"kvd/internal/config"
 	"kvd/internal/replica/peer"
@@ -40,7 +39,7 @@ func QueryInitialCluster(ctx context.Context, c *config.Config, cluster member.C
 	var firstName string
 	var silent, divided error
 	for _, seed := range c.Cluster.Initial.Seeds() {
-		if seed.Name == c.Member.Name || slices.Equal(seed.PeerURLs, own) {
+		if seed.Name == c.Member.Name || member.SameURLs(seed.PeerURLs, own) {
 			continue
 		}
 		r, err := firstResponse(ctx, seed.PeerURLs, client.Report)

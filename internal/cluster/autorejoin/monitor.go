@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -12,6 +11,7 @@ import (
 
 	"kvd/internal/base/clock"
 	"kvd/internal/doctor/notice"
+	"kvd/internal/storage/vfs"
 )
 
 const (
@@ -95,8 +95,7 @@ func (m *monitor) store(state Peer) (d decision) {
 	next.Since = m.since
 	var err error
 	if m.BuiltinCA {
-		_, missing := os.Stat(filepath.Join(m.Member.DataDir, sharedFile))
-		next.Shares = missing == nil
+		next.Shares = vfs.Exists(filepath.Join(m.Member.DataDir, sharedFile))
 		next.Credential, err = m.credential(m.current.Credential)
 		if err != nil { // The data directory may just have been wiped, so keep the stored record.
 			m.Logger.Debug("auto-rejoin: failed to read this member's certificates", "error", err)

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"kvd/internal/config"
+	"kvd/internal/storage/vfs"
 )
 
 // These comments precede the settings that the commands write to a configuration file. "kvd cluster
@@ -54,12 +55,7 @@ func (f *configFile) ownPath() string { return filepath.Join(config.DropInDir(f.
 // counts as empty, because the file of a service instance may not exist yet.
 func (f *configFile) isNew() bool {
 	_, err := os.Lstat(f.path)
-	return errors.Is(err, fs.ErrNotExist) && isPackaged(f.path) && exists(filepath.Dir(f.path))
-}
-
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
+	return errors.Is(err, fs.ErrNotExist) && isPackaged(f.path) && vfs.Exists(filepath.Dir(f.path))
 }
 
 func (f *configFile) load() (err error) {

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/config"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd/units"
 )
 
@@ -27,7 +28,7 @@ func (f *configFile) checkWritable() error {
 			return err
 		}
 	}
-	if _, writesOwn := changed[f.ownPath()]; writesOwn && f.versionGuard() != "" && !exists(f.versionGuard()) {
+	if _, writesOwn := changed[f.ownPath()]; writesOwn && f.versionGuard() != "" && !vfs.Exists(f.versionGuard()) {
 		return checkReplaceable(f.versionGuard())
 	}
 	return nil
@@ -36,7 +37,7 @@ func (f *configFile) checkWritable() error {
 // checkReplaceable returns an error if a file cannot be created or replaced, with any missing directories.
 func checkReplaceable(path string) error {
 	dir := filepath.Dir(resolve(path))
-	for !exists(dir) && dir != filepath.Dir(dir) {
+	for !vfs.Exists(dir) && dir != filepath.Dir(dir) {
 		dir = filepath.Dir(dir)
 	}
 	if err := unix.Access(dir, unix.W_OK); err != nil {
@@ -90,7 +91,7 @@ func (f *configFile) storeOwn(text []byte) error {
 	if len(bytes.TrimSpace(text)) == 0 {
 		return errors.Join(removeWithEmptyDir(path), removeWithEmptyDir(guard))
 	}
-	if guard != "" && !exists(guard) {
+	if guard != "" && !vfs.Exists(guard) {
 		if err := makeDir(filepath.Dir(guard)); err != nil {
 			return err
 		}
@@ -117,7 +118,7 @@ Environment=` + config.DropInVariable + "=true\n"
 func (f *configFile) versionGuard() string {
 	const unitDir = "/etc/systemd/system"
 	service, packaged := units.ServiceOf(f.path)
-	if !packaged || !exists(unitDir) {
+	if !packaged || !vfs.Exists(unitDir) {
 		return ""
 	}
 	return filepath.Join(unitDir, service.Name()+".service.d", "needs-kvd-1.12.conf")
@@ -126,7 +127,7 @@ func (f *configFile) versionGuard() string {
 // makeDir durably creates a directory that every user can list, unless it exists.
 func makeDir(dir string) error {
 	const mode = 0o755
-	if exists(dir) {
+	if vfs.Exists(dir) {
 		return nil
 	}
 	if err := os.Mkdir(dir, mode); err != nil {
@@ -137,7 +138,7 @@ func makeDir(dir string) error {
 
 // removeWithEmptyDir removes a file if it exists, and its directory if that is then empty.
 func removeWithEmptyDir(path string) error {
-	if !exists(path) {
+	if !vfs.Exists(path) {
 		return nil
 	}
 	if err := os.Remove(path); err != nil {

@@ -21,7 +21,7 @@ const backupOption = "backup"
 // not adopt the cluster's, because its service may lack the access that a target needs.
 func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) error {
 	own, theirs := j.config.Backup.Targets, response.Settings[backupOption]
-	if j.data.member != 0 || len(own) == 0 || theirs == "" || sameURLs(own, strings.Split(theirs, ",")) {
+	if j.data.member != 0 || len(own) == 0 || theirs == "" || member.SameURLs(own, strings.Split(theirs, ",")) {
 		return nil
 	}
 	if err := checkAdoptable(ctx, own, strings.Split(theirs, ","), response.ClusterID); err != nil {

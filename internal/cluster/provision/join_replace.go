@@ -150,7 +150,7 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 		return err != nil
 	}
 	mayRun := survey.MembersOf(known).Without(j.data.member).Where(func(m survey.Member) bool {
-		moved := slices.ContainsFunc(p.Cluster, func(listed pki.Peer) bool { return sameURLs(listed.PeerURLs, m.PeerURLs) })
+		moved := slices.ContainsFunc(p.Cluster, func(listed pki.Peer) bool { return member.SameURLs(listed.PeerURLs, m.PeerURLs) })
 		return !moved && survey.Accepts(ctx, m.PeerURLs...)
 	}).IDs()
 	// This member would count if it were started.

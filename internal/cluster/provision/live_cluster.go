@@ -25,7 +25,7 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	self, listed := l.report().Member(l.id)
 	// The data of a stopped member at another address is a copy, or has moved. Its cluster does not
 	// depend on this host.
-	if !listed || !l.running && !sameURLs(self.PeerURLs, s.ownPeerURLs()) {
+	if !listed || !l.running && !member.SameURLs(self.PeerURLs, s.ownPeerURLs()) {
 		return nil
 	}
 	return l.checkMayLeave(s.surveyOthers(ctx, l, l.members), next)
@@ -67,7 +67,7 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 		return nil
 	}
 	isHere := func(m member.Member) bool {
-		return slices.ContainsFunc(here, func(h member.Member) bool { return sameURLs(h.PeerURLs, m.PeerURLs) })
+		return slices.ContainsFunc(here, func(h member.Member) bool { return member.SameURLs(h.PeerURLs, m.PeerURLs) })
 	}
 	source, _ := offline.ContentsOf(ctx, r.Snapshot, o) // The restore reports an unreadable source.
 	others := s.surveyOthers(ctx, localState{}, slices.DeleteFunc(slices.Concat(s.configuredMembers(), remoteMembers(source.Members)), isHere))

@@ -309,7 +309,7 @@ func (r *recovery) serve(ctx context.Context) error {
 	}
 	r.data.member = all[0].ID
 	own := config.URLStrings(r.config.Advertise.Peer)
-	if !sameURLs(all[0].PeerURLs, own) && (r.config.moved() || r.usesTokens() || !slices.ContainsFunc(all[0].PeerURLs, mayReachHost)) {
+	if !member.SameURLs(all[0].PeerURLs, own) && (r.config.moved() || r.usesTokens() || !slices.ContainsFunc(all[0].PeerURLs, mayReachHost)) {
 		if err := r.member.updatePeerURL(ctx, own[0]); err != nil {
 			return fmt.Errorf("update this member's peer URL to %s: %w", own[0], err)
 		}

@@ -154,7 +154,7 @@ func describesMember(c *config.Config) bool {
 	}
 	file, err := config.LoadForTools([]string{"--config-file=" + c.File}, nil, os.ReadFile)
 	return err == nil && file.Member.DataDir == c.Member.DataDir && file.Member.WALDir == c.Member.WALDir && file.Member.Name == c.Member.Name &&
-		sameURLs(config.URLStrings(file.Advertise.Peer), config.URLStrings(c.Advertise.Peer))
+		member.SameURLs(config.URLStrings(file.Advertise.Peer), config.URLStrings(c.Advertise.Peer))
 }
 
 // inspectRunning describes a running member, whose database is locked. peers may be nil.
@@ -208,7 +208,7 @@ type identity struct {
 
 // isAt reports whether m has this member's configured or recorded peer URLs.
 func (id *identity) isAt(m *member.Member) bool {
-	return sameURLs(m.PeerURLs, id.PeerURLs) || sameURLs(m.PeerURLs, id.Recorded)
+	return member.SameURLs(m.PeerURLs, id.PeerURLs) || member.SameURLs(m.PeerURLs, id.Recorded)
 }
 
 // reachedAt returns the peer URLs with which to add the member again. It prefers the URLs in the
@@ -243,10 +243,6 @@ func (id identity) isLocal(ctx context.Context, peerURLs []string) bool {
 func (id identity) mayHaveAddress(peerURL string) bool {
 	u, err := url.Parse(peerURL)
 	return err != nil || net.ParseIP(u.Hostname()) == nil || id.hasAddress(peerURL)
-}
-
-func sameURLs(a, b []string) bool {
-	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
 // otherEndpoints returns the client URLs of all members except self.

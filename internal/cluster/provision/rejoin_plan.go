@@ -119,7 +119,7 @@ func (r *rejoin) isForeign(id member.ClusterID, all []member.Member) bool {
 		return true
 	}
 	return len(r.old.Members) == 1 && slices.ContainsFunc(all, func(m member.Member) bool {
-		return m.ID == r.self.ID && m.Name != r.self.Name && !sameURLs(m.PeerURLs, r.self.PeerURLs)
+		return m.ID == r.self.ID && m.Name != r.self.Name && !member.SameURLs(m.PeerURLs, r.self.PeerURLs)
 	})
 }
 
@@ -132,7 +132,7 @@ func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error 
 	known := slices.Concat(r.old.Members, r.initial)
 	related := slices.ContainsFunc(all, func(m member.Member) bool {
 		return slices.ContainsFunc(known, func(k member.Member) bool {
-			return m.Started() && k.Name == m.Name || sameURLs(k.PeerURLs, m.PeerURLs) && !isLoopback(m.PeerURLs)
+			return m.Started() && k.Name == m.Name || member.SameURLs(k.PeerURLs, m.PeerURLs) && !isLoopback(m.PeerURLs)
 		})
 	})
 	switch {

@@ -78,7 +78,7 @@ func (t *fakeCluster) remove(id member.ID) error {
 
 func (t *fakeCluster) add(urls []string, learner bool) error {
 	for _, m := range t.all {
-		if sameURLs(m.PeerURLs, urls) {
+		if member.SameURLs(m.PeerURLs, urls) {
 			return rpctypes.ErrPeerURLExist
 		}
 		if m.Learner && learner {

@@ -47,7 +47,7 @@ func canMove(c *config.Config, dir string) bool {
 	if c.Member.WALDir != "" && within(p.Member, filepath.Clean(c.Member.WALDir)) || slices.ContainsFunc(c.Files(), func(file string) bool { return within(p.Member, file) }) {
 		return false
 	}
-	if !exists(dir) {
+	if !vfs.Exists(dir) {
 		dir = filepath.Dir(dir)
 	}
 	var target unix.Statx_t
@@ -112,7 +112,7 @@ func restoreOwner(dirs []string, dataDir string) error {
 // moveData moves a member from one data directory to another, unless it is there already. It also
 // moves the self-signed certificates of auto TLS. No server may be running.
 func moveData(from, to, walDir string) error {
-	if from != to && exists(filepath.Join(from, memberDir)) {
+	if from != to && vfs.Exists(filepath.Join(from, memberDir)) {
 		// Fail if a server that systemd does not know of uses the data.
 		release, err := wal.Lock((&bootstrap.Options{DataDir: from, WALDir: walDir}).Paths().Log)
 		if err != nil {
@@ -129,7 +129,7 @@ func moveData(from, to, walDir string) error {
 		}
 	}
 	// A server that started without the member's data would bootstrap an empty cluster.
-	if log := (&bootstrap.Options{DataDir: to, WALDir: walDir}).Paths().Log; !wal.Exists(log) || !exists(filepath.Join(to, memberDir)) {
+	if log := (&bootstrap.Options{DataDir: to, WALDir: walDir}).Paths().Log; !wal.Exists(log) || !vfs.Exists(filepath.Join(to, memberDir)) {
 		return fmt.Errorf("the member's data is missing from %s; check that its disk is mounted", to)
 	}
 	return nil
@@ -148,7 +148,7 @@ func checkSnapshotSpace(p bootstrap.Paths) error {
 		return err
 	}
 	dir := stateDir
-	if !exists(dir) {
+	if !vfs.Exists(dir) {
 		dir = filepath.Dir(dir)
 	}
 	free, err := datadir.FreeBytes(dir)

@@ -23,6 +23,7 @@ import (
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 )
 
@@ -196,7 +197,7 @@ func (c command) restoreEtcd(ctx context.Context, r *record, settings *config.Co
 // restoreSnapshot stops kvd and replaces its member with one that etcdctl has restored.
 func (c command) restoreSnapshot(ctx context.Context, r *record, settings *config.Config) error {
 	dir := r.DataDir
-	if exists(pathsOf(settings).Member) { // An interrupted takeover may not have moved the data.
+	if vfs.Exists(pathsOf(settings).Member) { // An interrupted takeover may not have moved the data.
 		dir = settings.Member.DataDir
 	}
 	owner, err := datadir.OwnerOf(dir)
@@ -221,7 +222,7 @@ func (c command) restoreSnapshot(ctx context.Context, r *record, settings *confi
 	if err := c.stop(ctx, r, kvd); err != nil {
 		return err
 	}
-	if current := pathsOf(settings).Member; exists(current) {
+	if current := pathsOf(settings).Member; vfs.Exists(current) {
 		aside := filepath.Join(filepath.Dir(current), bootstrap.AsidePrefix+time.Now().UTC().Format("20060102T150405Z"))
 		if err := datadir.Move(current, aside); err != nil {
 			return err

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd/units"
 )
 
@@ -110,7 +111,7 @@ func (r *record) isFromEtcd34() bool {
 // now.
 func (r *record) config() (*config.Config, error) {
 	c, err := loadConfig(r.Files[config.DefaultFile])
-	if err == nil && c.Member.DataDir == r.DataDir && !exists(filepath.Join(r.DataDir, memberDir)) {
+	if err == nil && c.Member.DataDir == r.DataDir && !vfs.Exists(filepath.Join(r.DataDir, memberDir)) {
 		c.Member.DataDir = r.EtcdDataDir
 	}
 	return c, err
@@ -197,7 +198,7 @@ func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
 		}
 	}
 	for _, path := range r.EtcdNeeds {
-		if !exists(path) {
+		if !vfs.Exists(path) {
 			problems = append(problems, fmt.Errorf("%s no longer exists; install etcd %s again", path, r.EtcdVersion))
 		}
 	}
@@ -251,7 +252,7 @@ func writeFile(path, content string, o atomicfile.Options) error {
 
 // mkdirAll durably creates a directory and its parents, readable by all regardless of the umask.
 func mkdirAll(dir string) error {
-	if exists(dir) {
+	if vfs.Exists(dir) {
 		return nil
 	}
 	if err := mkdirAll(filepath.Dir(dir)); err != nil {
@@ -271,9 +272,4 @@ func remove(path string) error {
 		return err
 	}
 	return atomicfile.SyncDir(filepath.Dir(path))
-}
-
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
 }

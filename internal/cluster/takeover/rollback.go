@@ -12,6 +12,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/config"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 )
 
@@ -79,7 +80,7 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	if c.Snapshot != "" {
 		problems = append(problems, fmt.Errorf("etcd %s can start on the current data; omit --snapshot-file", r.EtcdVersion))
 	}
-	if r.DataDir != r.EtcdDataDir && exists(filepath.Join(r.DataDir, memberDir)) && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
+	if r.DataDir != r.EtcdDataDir && vfs.Exists(filepath.Join(r.DataDir, memberDir)) && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
 		problems = append(problems, fmt.Errorf("another member has been created in %s since the takeover; move it elsewhere", r.EtcdDataDir))
 	}
 	k, err := openCluster(settings, c.Credentials)

@@ -18,6 +18,7 @@ import (
 	servicerecord "kvd/internal/daemon/record"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 	"kvd/internal/systemd/units"
 )
@@ -191,7 +192,7 @@ func (r *record) enable(ctx context.Context, target server) error {
 			return err
 		}
 	}
-	if wants := filepath.Join(unitDir, "multi-user.target.wants"); exists(wants) { // systemctl does not sync its links.
+	if wants := filepath.Join(unitDir, "multi-user.target.wants"); vfs.Exists(wants) { // systemctl does not sync its links.
 		return atomicfile.SyncDir(wants)
 	}
 	return nil

@@ -13,6 +13,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
 )
@@ -99,21 +100,21 @@ func newMember(t *testing.T) (string, *wal.Log) {
 func TestDataMovesOnlyWhileUnusedAndReplacesNothing(t *testing.T) {
 	from, log := newMember(t)
 	to := filepath.Join(t.TempDir(), "kvd")
-	if err := moveData(from, to, ""); err == nil || !exists(filepath.Join(from, memberDir)) {
+	if err := moveData(from, to, ""); err == nil || !vfs.Exists(filepath.Join(from, memberDir)) {
 		t.Fatalf("moved a member that is in use: %v", err)
 	}
 	testkit.Must(t, log.Close())
 
 	occupied, other := newMember(t)
 	testkit.Must(t, other.Close())
-	if err := moveData(from, occupied, ""); err == nil || !exists(filepath.Join(from, memberDir)) {
+	if err := moveData(from, occupied, ""); err == nil || !vfs.Exists(filepath.Join(from, memberDir)) {
 		t.Fatalf("replaced another member: %v", err)
 	}
 
 	for range 2 { // The second call repeats an interrupted command.
 		testkit.Must(t, moveData(from, to, ""))
 	}
-	if !wal.Exists(filepath.Join(to, "member/wal")) || exists(filepath.Join(from, memberDir)) {
+	if !wal.Exists(filepath.Join(to, "member/wal")) || vfs.Exists(filepath.Join(from, memberDir)) {
 		t.Fatal("the member was not moved")
 	}
 	if err := moveData(from, t.TempDir(), ""); err == nil || !strings.Contains(err.Error(), "data is missing") {

@@ -25,7 +25,7 @@ const trialDir = stateDir + "/trial"
 // would be an outage, and in an offline migration it would affect every member.
 func (p *plan) checkCopy(ctx context.Context, c command) error {
 	c.Printf("Opening a copy of the data.")
-	if !exists(stateDir) {
+	if !vfs.Exists(stateDir) {
 		defer os.Remove(stateDir) //nolint:errcheck // an empty directory does no harm
 	}
 	defer os.RemoveAll(trialDir) //nolint:errcheck // the next command removes it

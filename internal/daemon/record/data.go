@@ -73,7 +73,7 @@ func (r record) checkData(c *config.Config) error {
 // that data after a move, a restored backup, or a new member that a command has prepared.
 func (r record) hasSuccessor(paths bootstrap.Paths) bool {
 	// A copy must also have the writes since the last start. A restored backup is meant to discard them.
-	isRestored := !exists(paths.Own)
+	isRestored := !vfs.Exists(paths.Own)
 	hasAllWrites := isAsRecent(lastWrite(paths.Log), lastWrite(r.WAL.Path))
 	if hasData(paths) && isAsRecent(lastWrite(paths.Log), r.Written) && (hasAllWrites || isRestored) {
 		return true
@@ -103,7 +103,7 @@ func describe(c *config.Config) string {
 }
 
 func hasData(paths bootstrap.Paths) bool {
-	return exists(paths.Database) && wal.Exists(paths.Log)
+	return vfs.Exists(paths.Database) && wal.Exists(paths.Log)
 }
 
 // lastWrite returns the modification time of the last WAL segment in dir, or the zero time if there is none.

@@ -4,13 +4,13 @@ import (
 	"fmt"
 	"maps"
 	"net/url"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"kvd/internal/config"
 	"kvd/internal/pki"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"
 )
 
@@ -102,20 +102,15 @@ func checkUnconfigured(dir string, c *config.Config) error {
 	now := configFile(c) + " is now missing or has no settings"
 	anyway := fmt.Sprintf("to start with the defaults anyway, set data-dir = %q", c.Member.DataDir)
 	// Only root can read the takeover's own record, so the existence of its directory has to suffice.
-	if takeover := filepath.Join(filepath.Dir(dir), takeoverDir); exists(takeover) {
+	if takeover := filepath.Join(filepath.Dir(dir), takeoverDir); vfs.Exists(takeover) {
 		return fmt.Errorf("'kvd takeover' has run on this host, but %s; to run etcd's member with kvd, restore the file from its copy in %s, "+
 			"or run 'kvd takeover' after a rollback; to return to etcd, run 'kvd takeover --rollback'; %s", now, takeover, anyway)
 	}
-	if hasData(pathsOf(c)) && exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)) {
+	if hasData(pathsOf(c)) && vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)) {
 		return fmt.Errorf("%s contains a member set up by 'kvd cluster', but %s, so it would start without TLS; %s; %s",
 			c.Member.DataDir, now, restoreRemedy, anyway)
 	}
 	return nil
-}
-
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
 }
 
 // onlyFiles reports whether all sources are files.

@@ -12,6 +12,7 @@ import (
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 )
 
 // These markers are in Paths.Own.
@@ -131,7 +132,4 @@ func (o *Options) recordForced() error {
 }
 
 // Forced reports whether ForceNew has already been applied and is therefore ignored.
-func (p Paths) Forced() bool {
-	_, err := os.Stat(filepath.Join(p.Own, forcedFile))
-	return err == nil
-}
+func (p Paths) Forced() bool { return vfs.Exists(filepath.Join(p.Own, forcedFile)) }

@@ -83,7 +83,7 @@ func (c candidate) ownSeed(seeds []Seed) (Seed, error) {
 // members compute its ID from the listed URLs, so a mismatch would give it two identities. URLs
 // that differ as text are compared by their resolved addresses.
 func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
-	if slices.Equal(sorted(listed), sorted(c.o.Advertised)) {
+	if member.SameURLs(listed, c.o.Advertised) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, resolveLimit)

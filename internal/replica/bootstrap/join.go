@@ -66,7 +66,7 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 	ids := map[string]member.ID{}
 	var open []member.Member
 	for _, m := range members {
-		at := slices.IndexFunc(seeds, func(s Seed) bool { return slices.Equal(sorted(s.PeerURLs), sorted(m.PeerURLs)) })
+		at := slices.IndexFunc(seeds, func(s Seed) bool { return member.SameURLs(s.PeerURLs, m.PeerURLs) })
 		if at < 0 {
 			open = append(open, m)
 			continue

@@ -3,13 +3,13 @@ package bootstrap
 import (
 	"errors"
 	"fmt"
-	"net/url"
 	"slices"
 	"strings"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/replica/peer/address"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/wal"
 )
@@ -42,19 +42,7 @@ func (o *Options) hasMoved(self member.Member) bool {
 		return false
 	}
 	own, _ := candidate{o}.ownSeed(o.Cluster) // the option may no longer list this member
-	var addresses []string
-	for _, u := range slices.Concat(o.Advertised, own.PeerURLs) {
-		addresses = append(addresses, addressOf(u))
-	}
-	return !slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(addresses, addressOf(u)) })
-}
-
-// addressOf strips the scheme from a URL, because the scheme changes during a migration to TLS.
-func addressOf(text string) string {
-	if u, err := url.Parse(text); err == nil {
-		return u.Host + u.Path
-	}
-	return text
+	return !address.Overlap(self.PeerURLs, slices.Concat(o.Advertised, own.PeerURLs))
 }
 
 func (o *Options) singleMemberWarning() string {

@@ -30,6 +30,11 @@ func (r Report) At(urls []string) (Member, bool) {
 	return r.find(func(m Member) bool { return ShareURL(m.PeerURLs, urls) })
 }
 
+// SameURLs reports whether two lists have the same URLs, in any order.
+func SameURLs(a, b []string) bool {
+	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
+}
+
 // ShareURL reports whether two lists have a URL in common.
 func ShareURL(a, b []string) bool {
 	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })

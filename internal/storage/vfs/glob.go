@@ -29,3 +29,10 @@ func Glob(pattern string) (found []string, err error) {
 	}
 	return found, nil
 }
+
+// Exists reports whether a path leads to a file or directory. It follows symbolic links, and returns
+// false if the path cannot be examined.
+func Exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}

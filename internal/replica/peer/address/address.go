@@ -139,7 +139,7 @@ func (o Observations) OriginalOf(id member.ID, instance Instance) string {
 // configuration has not changed has not moved, whatever an operator has registered for it.
 func (o Observations) Moved() bool {
 	self, known := o.self()
-	return known && o.Unsettled() && !overlap(o.Configured, self.PeerURLs) && MayReplace(o.Configured, self.PeerURLs)
+	return known && o.Unsettled() && !Overlap(o.Configured, self.PeerURLs) && MayReplace(o.Configured, self.PeerURLs)
 }
 
 // MayReplace reports whether URLs may take the place of the registered ones. A member that has lost
@@ -158,7 +158,7 @@ func loopback(url string) bool {
 
 // Unsettled reports whether the configured URLs have changed since the last Decision.Settle.
 func (o Observations) Unsettled() bool {
-	return o.Settled == nil || !slices.Equal(slices.Sorted(slices.Values(o.Settled)), slices.Sorted(slices.Values(o.Configured)))
+	return o.Settled == nil || !member.SameURLs(o.Settled, o.Configured)
 }
 
 // Claims returns the URLs at which this member wants to be dialed.
@@ -304,6 +304,7 @@ func contains(urls []string, url string) bool {
 	return slices.ContainsFunc(urls, func(u string) bool { return hostPort(u) == hostPort(url) })
 }
 
-func overlap(a, b []string) bool {
+// Overlap reports whether two lists have an address in common. Unlike member.ShareURL, it ignores the scheme.
+func Overlap(a, b []string) bool {
 	return slices.ContainsFunc(a, func(u string) bool { return contains(b, u) })
 }

@@ -35,7 +35,7 @@ func (o Observations) decideOwnURLs(d *Decision) {
 		// After an upgrade, a member behind NAT looks like one that has moved.
 	case o.Quorum == 0:
 		d.State, d.Text = o.describeSearch(self, d.Hints)
-	case overlap(self.PeerURLs, alias(o.Configured)):
+	case Overlap(self.PeerURLs, alias(o.Configured)):
 		if holder, taken := o.holder(o.Configured); taken {
 			d.State = notice.Waiting
 			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, has published its new address or is removed",
@@ -53,7 +53,7 @@ func (o Observations) decideOwnURLs(d *Decision) {
 // decidePublication handles a moved member that has a quorum, and is not reached at its registered
 // URLs.
 func (o Observations) decidePublication(self member.Member, d *Decision) {
-	witnessed := overlap(o.DialedAt, o.Configured)
+	witnessed := Overlap(o.DialedAt, o.Configured)
 	// Reaching itself at a URL is enough only in a single-member cluster. Behind NAT, for example,
 	// a member may reach itself at a URL that the other members cannot reach.
 	alone := len(o.Members) == 1 && o.reachedAt(o.Configured)
@@ -76,14 +76,14 @@ func (o Observations) decidePublication(self member.Member, d *Decision) {
 
 // reachedAt reports whether a request to one of the URLs has arrived at this process.
 func (o Observations) reachedAt(urls []string) bool {
-	return overlap(o.DialedAt, urls) ||
+	return Overlap(o.DialedAt, urls) ||
 		slices.ContainsFunc(o.Responses, func(r Response) bool { return r.Instance == o.Instance && contains(urls, r.URL) })
 }
 
 // holder returns another member that is registered at one of the URLs.
 func (o Observations) holder(urls []string) (member.Member, bool) {
 	for _, m := range o.Members {
-		if m.ID != o.Self && overlap(m.PeerURLs, urls) {
+		if m.ID != o.Self && Overlap(m.PeerURLs, urls) {
 			return m, true
 		}
 	}
