@@ -2,7 +2,6 @@ package config
 
 import (
 	"fmt"
-	"net"
 	"net/url"
 	"slices"
 
@@ -15,7 +14,7 @@ func checkUI(c *Config, reject rejectFunc) {
 		reject(problem, suggestion, "listen-ui-urls", "listen-client-urls")
 	}
 	for _, u := range c.Listen.UI {
-		if host := u.Hostname(); u.Scheme == "http" && !c.Listen.AllowPlain && !localhost.Is(host) && !net.ParseIP(host).IsLoopback() {
+		if host := u.Hostname(); u.Scheme == "http" && !c.Listen.AllowPlain && !localhost.IsLoopback(host) {
 			reject("passwords and values would be sent unencrypted over the network at "+u.String(),
 				"use https or 127.0.0.1, or set allow-insecure-listen = true if the network is safe", "listen-ui-urls", "allow-insecure-listen")
 			break

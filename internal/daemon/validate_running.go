@@ -131,7 +131,7 @@ func PlaintextURLs(l config.Listen) []string {
 		return nil
 	}
 	return config.URLStrings(slices.DeleteFunc(slices.Concat(l.Client, l.ClientHTTP, l.Peer), func(u url.URL) bool {
-		return listen.Secure(u) || strings.HasPrefix(u.Scheme, "unix") || localhost.Is(u.Hostname()) || net.ParseIP(u.Hostname()).IsLoopback()
+		return listen.Secure(u) || strings.HasPrefix(u.Scheme, "unix") || localhost.IsLoopback(u.Hostname())
 	}))
 }
 

@@ -37,12 +37,7 @@ func (e *examination) checkAccess(r *report) {
 
 func isExposed(address string) bool {
 	host, secure := hostOf(address)
-	return !secure && !isLoopback(host)
-}
-
-func isLoopback(host string) bool {
-	ip := net.ParseIP(host)
-	return localhost.Is(host) || ip != nil && ip.IsLoopback()
+	return !secure && !localhost.IsLoopback(host)
 }
 
 func (e *examination) checkAddresses(r *report) {
@@ -57,7 +52,7 @@ func (e *examination) checkAddresses(r *report) {
 			switch {
 			case ip != nil && ip.IsUnspecified():
 				complain(m, u, "which is a wildcard address that clients cannot connect to")
-			case isLoopback(host) && e.onSeveralHosts():
+			case localhost.IsLoopback(host) && e.onSeveralHosts():
 				complain(m, u, "which is a loopback address that other hosts cannot reach")
 			case owner[u] != "" && owner[u] != m.Label():
 				complain(m, u, "which "+owner[u]+" also advertises")
@@ -72,7 +67,7 @@ func (e *examination) checkAddresses(r *report) {
 func (e *examination) onSeveralHosts() bool {
 	for _, m := range e.Members {
 		for _, u := range m.GetPeerURLs() {
-			if host, _ := hostOf(u); !isLoopback(host) {
+			if host, _ := hostOf(u); !localhost.IsLoopback(host) {
 				return len(e.Members) > 1
 			}
 		}

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/url"
 	"os"
 	"slices"
@@ -137,7 +136,7 @@ func hostIDOf(all []member.Member) string {
 	}
 	for _, text := range all[0].PeerURLs {
 		u, err := url.Parse(text)
-		if err != nil || !localhost.Is(u.Hostname()) && !net.ParseIP(u.Hostname()).IsLoopback() {
+		if err != nil || !localhost.IsLoopback(u.Hostname()) {
 			return ""
 		}
 	}

@@ -19,6 +19,9 @@ import (
 // Is reports whether host is the name localhost.
 func Is(host string) bool { return strings.EqualFold(strings.TrimSuffix(host, "."), "localhost") }
 
+// IsLoopback reports whether host is the name localhost or a loopback IP address.
+func IsLoopback(host string) bool { return Is(host) || net.ParseIP(host).IsLoopback() }
+
 // Names reports whether an address, given as host:port or as a URL, has the host name localhost.
 func Names(address string) bool {
 	if scheme, place, ok := strings.Cut(address, "://"); ok {

@@ -22,6 +22,17 @@ func TestWhatIsCalledLocalhostIsThisHost(t *testing.T) {
 	}
 }
 
+func TestIsLoopbackAcceptsTheNameAndTheAddresses(t *testing.T) {
+	for host, want := range map[string]bool{
+		"localhost": true, "LocalHost.": true, "127.0.0.1": true, "127.8.9.10": true, "::1": true,
+		"": false, "0.0.0.0": false, "192.0.2.1": false, "kvd.localhost": false,
+	} {
+		if got := IsLoopback(host); got != want {
+			t.Errorf("IsLoopback(%q) = %t", host, got)
+		}
+	}
+}
+
 // nobody is a resolver that must not be queried.
 type nobody struct{}
 
