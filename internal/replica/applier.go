@@ -106,8 +106,12 @@ func newApplier(e *environment, p *published, in *inbox, f *flusher, loopWaits *
 	}
 }
 
-func (a *applier) stop()  { a.queue.stop() }
-func (a *applier) abort() { a.queue.abort(); a.flusher.releaseWaiting() }
+func (a *applier) stop() { a.queue.stop() }
+
+func (a *applier) abort() {
+	a.queue.abort()
+	a.flusher.releaseWaiting()
+}
 
 func (a *applier) run() error {
 	defer close(a.ended)
@@ -132,7 +136,8 @@ func (a *applier) run() error {
 			}
 		case took := <-a.removalTook:
 			if a.lockMachine() {
-				a.committingRemoval, a.rest = false, a.restAfter(took)
+				a.committingRemoval = false
+				a.rest = a.restAfter(took)
 			}
 		case done := <-a.hashing.done:
 			if a.lockMachine() {

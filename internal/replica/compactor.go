@@ -77,7 +77,8 @@ func (c *compactor) due(now time.Time, revision int64, leading bool) (target int
 	slot := c.slot
 	c.slot = slot.Add(c.step())
 	if !now.Before(c.slot) {
-		slot, c.slot = now, now.Add(c.step()) // a slot was missed; restart the schedule from now
+		slot = now // a slot was missed; restart the schedule from now
+		c.slot = now.Add(c.step())
 	}
 	if c.keep.Window > 0 {
 		target, due = c.byTime(now, slot, revision)
@@ -132,7 +133,8 @@ func (l *loop) compactKeys() {
 	if l.compactor.keep.Window == 0 {
 		mode = "revision"
 	}
-	began, log := l.now, l.r.logger.With("revision", target)
+	began := l.now
+	log := l.r.logger.With("revision", target)
 	log.Info("starting auto " + mode + " compaction")
 	l.ownProposals.send(&state.Request{Compaction: &pb.CompactionRequest{Revision: target}}, func(err error) {
 		ok := err == nil || errors.Is(err, mvcc.ErrCompacted) // a client has already compacted that far

@@ -78,7 +78,8 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 		return nil, fmt.Errorf("start raft: %w", err)
 	}
 	c := &Core{node: node, self: o.Self, conf: conf, applied: o.Applied}
-	c.term, c.commit = hard.GetTerm(), max(hard.GetCommit(), o.Applied)
+	c.term = hard.GetTerm()
+	c.commit = max(hard.GetCommit(), o.Applied)
 	c.guard, err = newLogGuard(o, storage, c.commit, log)
 	if err != nil {
 		return nil, err
@@ -145,7 +146,8 @@ func (c *Core) Step(m *raftpb.Message) error {
 	case raftpb.MsgStorageApplyResp:
 		if n := len(m.GetEntries()); n > 0 {
 			last := m.GetEntries()[n-1]
-			c.applied, c.appliedTerm = max(c.applied, last.GetIndex()), last.GetTerm()
+			c.applied = max(c.applied, last.GetIndex())
+			c.appliedTerm = last.GetTerm()
 		}
 	case raftpb.MsgStorageAppendResp:
 		if s := m.GetSnapshot(); s != nil {
@@ -228,7 +230,9 @@ func (c *Core) DirectReadIndex(m *raftpb.Message) (index uint64, ok bool) {
 		return 0, false
 	}
 	voters := c.conf.GetVoters()
-	if len(voters) > 3 || len(c.conf.GetVotersOutgoing()) > 0 || !slices.Contains(voters, m.GetFrom()) || !slices.Contains(voters, c.self) {
+	twoFormQuorum := len(voters) <= 3 && len(c.conf.GetVotersOutgoing()) == 0
+	bothVote := slices.Contains(voters, m.GetFrom()) && slices.Contains(voters, c.self)
+	if !twoFormQuorum || !bothVote {
 		return 0, false
 	}
 	// Raft's state may have changed since the last Work, so read it again. A leader knows the
@@ -362,7 +366,8 @@ func (c *Core) Work() (Work, bool) {
 	}
 	if hard := ready.HardState; hard != nil {
 		w.LeadershipChanged = w.LeadershipChanged || hard.GetTerm() != c.term
-		c.term, c.commit = hard.GetTerm(), hard.GetCommit()
+		c.term = hard.GetTerm()
+		c.commit = hard.GetCommit()
 	}
 	return w, true
 }

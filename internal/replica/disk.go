@@ -56,7 +56,8 @@ func (t *writeTimer) end(synced bool) {
 func (t *writeTimer) collect() (mean time.Duration, ended bool, began time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if ended = t.count > 0; ended {
+	ended = t.count > 0
+	if ended {
 		mean = t.total / time.Duration(t.count)
 	}
 	t.total = 0
@@ -178,5 +179,7 @@ func (d *diskMonitor) slowForLong(now time.Time) bool {
 		total += d.writing
 		count++
 	}
-	return count >= minSlowWrites && last.Sub(first) >= minSlowSpan || count > 1 && total >= minSlowSpan
+	manySlowWrites := count >= minSlowWrites && last.Sub(first) >= minSlowSpan
+	fewLongWrites := count > 1 && total >= minSlowSpan
+	return manySlowWrites || fewLongWrites
 }

@@ -85,6 +85,8 @@ func (f Fence) apply(ctx context.Context, r *Replica, entry *raftpb.Entry) error
 func (f Fence) holds(l *loop) bool {
 	now := l.core.node.BasicStatus()
 	voters := l.core.Voters()
-	return l.servingTerm == f.Term && now.GetTerm() == f.Term && now.Lead == l.core.self &&
-		len(voters) == len(f.Voters) && !slices.ContainsFunc(f.Voters, func(id member.ID) bool { return !slices.Contains(voters, uint64(id)) })
+	leadsTerm := l.servingTerm == f.Term && now.GetTerm() == f.Term && now.Lead == l.core.self
+	isMissing := func(id member.ID) bool { return !slices.Contains(voters, uint64(id)) }
+	sameVoters := len(voters) == len(f.Voters) && !slices.ContainsFunc(f.Voters, isMissing)
+	return leadsTerm && sameVoters
 }

@@ -63,7 +63,8 @@ type task struct {
 
 func newFlusher(e *environment, view *state.View, runOnWAL func(func(*wal.Log) error) error, commits *writeTimer) *flusher {
 	f := &flusher{
-		environment: e, runOnWAL: runOnWAL, commits: commits, queue: newQueue[task](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
+		environment: e, runOnWAL: runOnWAL, commits: commits,
+		queue: newQueue[task](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
 		view: view, committed: view, snapshot: e.deps.WAL.Start().Index,
 	}
 	f.stored.Store(view.Applied)
@@ -276,7 +277,8 @@ func (f *flusher) commit() error {
 	f.committing = 0
 	f.mu.Unlock()
 	f.lessPending.Broadcast()
-	if wanted || view.Applied > f.snapshot+f.options.SnapshotCount || view.Applied > f.snapshot && f.largeLog() {
+	manySinceSnapshot := view.Applied > f.snapshot+f.options.SnapshotCount
+	if wanted || manySinceSnapshot || view.Applied > f.snapshot && f.largeLog() {
 		return f.saveSnapshot(view)
 	}
 	return nil

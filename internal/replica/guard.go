@@ -101,7 +101,9 @@ func newLogGuard(o CoreOptions, log raft.Storage, commit uint64, logger *slog.Lo
 // observe follows the log through raft's output.
 func (g *logGuard) observe(w *Work) {
 	if s := w.Append.GetSnapshot(); s != nil {
-		g.last, g.applied, g.unverified = idOfSnapshot(s), idOfSnapshot(s), false
+		g.last = idOfSnapshot(s)
+		g.applied = idOfSnapshot(s)
+		g.unverified = false
 	}
 	if entries := w.Append.GetEntries(); len(entries) > 0 {
 		g.last = idOf(entries[len(entries)-1])
@@ -161,14 +163,16 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 		g.rejected.term = m.GetTerm()
 		g.rejected.err = err
 		g.rejected.asked = true
-		g.logger.Warn("not following a leader whose log contradicts this member's; this member exits if a quorum follows that leader, and otherwise waits for the next election",
+		g.logger.Warn("not following a leader whose log contradicts this member's; "+
+			"this member exits if a quorum follows that leader, and otherwise waits for the next election",
 			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
 		return handling{reply: g.quorumCheck(m), forget: true}
 	}
 	if m.GetTerm() < term {
 		return handling{step: m}
 	}
-	g.silent, g.followedTerm = 0, m.GetTerm()
+	g.silent = 0
+	g.followedTerm = m.GetTerm()
 	switch m.GetType() {
 	case raftpb.MsgHeartbeat:
 		// A nonzero commit index shows that the leader already considers this log a match. It will
@@ -193,7 +197,8 @@ func (g *logGuard) contradiction(m *raftpb.Message, commit uint64, soleVoter fun
 	// A leader that has removed itself may still send messages. Any other leader is in another cluster,
 	// so what this member seems to have lost was never in its log.
 	if m.GetTerm() > g.followedTerm && soleVoter() {
-		return fmt.Errorf("%w: this member is the only voter, but member %s leads a cluster with the same ID", ErrDiverged, member.ID(m.GetFrom()))
+		return fmt.Errorf("%w: this member is the only voter, but member %s leads a cluster with the same ID",
+			ErrDiverged, member.ID(m.GetFrom()))
 	}
 	if err := g.regressed(m, commit); err != nil {
 		return err
@@ -280,7 +285,8 @@ func (g *logGuard) diverged(m *raftpb.Message) error {
 			break
 		}
 		if g.differs(e) {
-			return fmt.Errorf("%w: entry %d of term %d has different contents on this member and on the leader", ErrDiverged, e.GetIndex(), e.GetTerm())
+			return fmt.Errorf("%w: entry %d of term %d has different contents on this member and on the leader",
+				ErrDiverged, e.GetIndex(), e.GetTerm())
 		}
 	}
 	return nil
@@ -309,7 +315,8 @@ func (g *logGuard) regressed(m *raftpb.Message, commit uint64) error {
 	}
 	if term, err := g.log.Term(m.GetIndex()); err == nil && term != m.GetLogTerm() {
 		g.lost = g.ignored
-		return fmt.Errorf("%w: the cluster has committed entry %d of term %d, which this member acknowledged, but its log has one of term %d",
+		return fmt.Errorf("%w: the cluster has committed entry %d of term %d, which this member acknowledged, "+
+			"but its log has one of term %d",
 			ErrLogRegressed, m.GetIndex(), m.GetLogTerm(), term)
 	}
 	return nil

@@ -242,7 +242,8 @@ func (h *health) logChanges(was, is *Condition) {
 		h.logger.Info("this member is no longer starved of CPU")
 	}
 	if was.NotReceiving == 0 && is.NotReceiving > 0 {
-		h.logger.Warn("this member is behind the leader and is not catching up; unless it is receiving a snapshot, check the network for packet loss or a wrong MTU",
+		h.logger.Warn("this member is behind the leader and is not catching up; "+
+			"unless it is receiving a snapshot, check the network for packet loss or a wrong MTU",
 			slog.Uint64("commit-index", h.core.commit), slog.Duration("waited", is.NotReceiving))
 	}
 	if was.CommitStalled == 0 && is.CommitStalled > 0 {

@@ -176,7 +176,8 @@ func readPiece(piece []byte, from io.Reader) (n int, err error) {
 func writeBack(file *os.File, at int64, n int) error {
 	err := unix.SyncFileRange(int(file.Fd()), at, int64(n), unix.SYNC_FILE_RANGE_WRITE)
 	if err == nil && at > 0 {
-		err = unix.SyncFileRange(int(file.Fd()), max(0, at-pieceBytes), pieceBytes, unix.SYNC_FILE_RANGE_WAIT_BEFORE|unix.SYNC_FILE_RANGE_WRITE|unix.SYNC_FILE_RANGE_WAIT_AFTER)
+		const writeAndWait = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
+		err = unix.SyncFileRange(int(file.Fd()), max(0, at-pieceBytes), pieceBytes, writeAndWait)
 	}
 	if vfs.Unsupported(err) || errors.Is(err, unix.EINVAL) {
 		return nil // the final sync writes the data
@@ -246,7 +247,9 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 	if err != nil {
 		return fmt.Errorf("apply snapshot at entry %d: %w", index, err)
 	}
-	a.machine, a.stored, a.sweeping = next, next.Revision(), true
+	a.machine = next
+	a.stored = next.Revision()
+	a.sweeping = true
 	view := a.flusher.committed
 	a.deps.Tokens([]state.TokenChange{{}}) // The snapshot does not say which tokens it revokes.
 	a.show(view)

@@ -69,7 +69,8 @@ func (lf *leaderFailure) checkRemoved(members member.View) {
 // next voter follows.
 func (lf *leaderFailure) replace(id uint64, why string) {
 	voters := lf.core.conf.GetVoters()
-	if id == 0 || lf.core.leader != id || lf.core.self == id || !lf.options.PreVote || !slices.Contains(voters, lf.core.self) {
+	followsIt := id != 0 && lf.core.leader == id && lf.core.self != id
+	if !followsIt || !lf.options.PreVote || !slices.Contains(voters, lf.core.self) {
 		return
 	}
 	if err := lf.core.Forget(); err != nil {

@@ -96,12 +96,21 @@ type soleElection struct {
 }
 
 func newLoop(r *Replica, core *Core) *loop {
-	l := &loop{raftState: raftState{core: core}, r: r, done: make(chan struct{}), soleElection: soleElection{after: core.commit}, begun: time.Now()}
+	l := &loop{
+		raftState: raftState{core: core}, r: r, done: make(chan struct{}),
+		soleElection: soleElection{after: core.commit}, begun: time.Now(),
+	}
 	shared, o := &l.raftState, &r.options
-	l.reads = reads{raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers, logger: r.logger, metrics: r.metrics, timeout: o.requestTimeout()}
+	l.reads = reads{
+		raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers,
+		logger: r.logger, metrics: r.metrics, timeout: o.requestTimeout(),
+	}
 	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
 	l.renewals = newRenewals(shared, r, l.ownProposals.send)
-	l.snapshots = snapshots{raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, logger: r.logger, out: map[uint64]*outgoing{}, backoffUntil: map[uint64]time.Time{}}
+	l.snapshots = snapshots{
+		raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, logger: r.logger,
+		out: map[uint64]*outgoing{}, backoffUntil: map[uint64]time.Time{},
+	}
 	l.health = newHealth(shared, &r.environment)
 	l.forwarded = forwardedProposals{raftState: shared, holdFor: 2 * o.Election}
 	l.leaderFailure = leaderFailure{raftState: shared, options: o, logger: r.logger}
@@ -206,7 +215,8 @@ func (l *loop) round() error {
 		return err
 	}
 	l.propose()
-	l.waits.Store(l.awaitsApply || l.servingTerm == 0 || len(l.reads.awaitingApply) > 0 || len(l.renewals.parked) > 0 || len(l.ownProposals.pending) > 0)
+	callsWait := len(l.reads.awaitingApply) > 0 || len(l.renewals.parked) > 0 || len(l.ownProposals.pending) > 0
+	l.waits.Store(l.awaitsApply || l.servingTerm == 0 || callsWait)
 	if l.waits.Load() {
 		l.releaseApplied()
 		if l.awaitsApply {

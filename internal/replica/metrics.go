@@ -57,7 +57,8 @@ type sweep struct {
 func NewMetrics(registry prometheus.Registerer) *Metrics {
 	f := metric.In(registry)
 	latency := metric.Doubling(0.001, 14)
-	resignations := f.Counters("kvd_leader_resignations_total", "Number of times this member gave up leadership because it was degrading the cluster, by reason.", "reason")
+	resignations := f.Counters("kvd_leader_resignations_total",
+		"Number of times this member gave up leadership because it was degrading the cluster, by reason.", "reason")
 	for _, reason := range []ResignReason{ResignSlowDisk, ResignHungDisk, ResignApplyStalled, ResignCommitStalled} {
 		resignations.WithLabelValues(string(reason))
 	}
@@ -69,43 +70,63 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 		committed:     f.Gauge("etcd_server_proposals_committed_total", "Index of the last Raft entry known to be committed."),
 		applied:       f.Gauge("etcd_server_proposals_applied_total", "Index of the last Raft entry applied by this member."),
 		pending:       f.Gauge("etcd_server_proposals_pending", "Proposals from this member that are waiting to be applied."),
-		failed:        f.Counter("etcd_server_proposals_failed_total", "Proposals from this member that timed out or were canceled."),
-		slowApply:     f.Counter("etcd_server_slow_apply_total", "Requests that took longer than warning-apply-duration to apply."),
-		slowReads:     f.Counter("etcd_server_slow_read_indexes_total", "ReadIndex responses that arrived after their round had finished."),
-		failedReads:   f.Counter("etcd_server_read_indexes_failed_total", "Linearizable reads that failed to get a read index."),
-		renewed:       f.Counter("etcd_debugging_lease_renewed_total", "Lease renewals handled by this member as the leader."),
-		expired:       f.Counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member was the leader."),
-		logSync:       f.Histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls.", latency),
-		logWrite:      f.Histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, excluding fsync.", latency),
-		logBytes:      f.Gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
-		commit:        f.Histogram("etcd_disk_backend_commit_duration_seconds", "Latency of database commits.", latency),
-		rebalance:     f.Histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Time that bbolt spends merging nodes during a database commit.", latency),
-		spill:         f.Histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Time that bbolt spends splitting nodes into pages during a database commit.", latency),
-		write:         f.Histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "Time that bbolt spends writing and syncing pages during a database commit.", latency),
-		defragment:    f.Histogram("etcd_disk_backend_defrag_duration_seconds", "Duration of defragmentations.", metric.Doubling(0.1, 13)),
-		appliesVec:    f.Histograms("etcd_server_apply_duration_seconds", "Time to apply a request to the state machine.", metric.Doubling(0.0001, 20), "version", "op", "success"),
-		requestsVec:   RequestDurations(registry),
-		leaseTTL:      f.Histogram("etcd_debugging_lease_ttl_total", "TTLs of granted leases, in seconds.", metric.Doubling(1, 24)),
+		failed: f.Counter("etcd_server_proposals_failed_total",
+			"Proposals from this member that timed out or were canceled."),
+		slowApply: f.Counter("etcd_server_slow_apply_total",
+			"Requests that took longer than warning-apply-duration to apply."),
+		slowReads: f.Counter("etcd_server_slow_read_indexes_total",
+			"ReadIndex responses that arrived after their round had finished."),
+		failedReads: f.Counter("etcd_server_read_indexes_failed_total", "Linearizable reads that failed to get a read index."),
+		renewed:     f.Counter("etcd_debugging_lease_renewed_total", "Lease renewals handled by this member as the leader."),
+		expired: f.Counter("etcd_debugging_server_lease_expired_total",
+			"Leases that expired while this member was the leader."),
+		logSync:  f.Histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls.", latency),
+		logWrite: f.Histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, excluding fsync.", latency),
+		logBytes: f.Gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
+		commit:   f.Histogram("etcd_disk_backend_commit_duration_seconds", "Latency of database commits.", latency),
+		rebalance: f.Histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
+			"Time that bbolt spends merging nodes during a database commit.", latency),
+		spill: f.Histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds",
+			"Time that bbolt spends splitting nodes into pages during a database commit.", latency),
+		write: f.Histogram("etcd_debugging_disk_backend_commit_write_duration_seconds",
+			"Time that bbolt spends writing and syncing pages during a database commit.", latency),
+		defragment: f.Histogram("etcd_disk_backend_defrag_duration_seconds",
+			"Duration of defragmentations.", metric.Doubling(0.1, 13)),
+		appliesVec: f.Histograms("etcd_server_apply_duration_seconds",
+			"Time to apply a request to the state machine.", metric.Doubling(0.0001, 20), "version", "op", "success"),
+		requestsVec: RequestDurations(registry),
+		leaseTTL: f.Histogram("etcd_debugging_lease_ttl_total",
+			"TTLs of granted leases, in seconds.", metric.Doubling(1, 24)),
 		defragmenting: f.Gauge("etcd_disk_defrag_inflight", "1 while this member is defragmenting its database, otherwise 0."),
 
-		snapEncode:      f.Histogram("etcd_debugging_snap_save_marshalling_duration_seconds", "Time to encode a Raft snapshot.", latency),
-		snapSync:        f.Histogram("etcd_snap_fsync_duration_seconds", "Time to write and sync a Raft snapshot file.", latency),
-		snapTotal:       f.Histogram("etcd_debugging_snap_save_total_duration_seconds", "Total time to save a Raft snapshot.", latency),
-		snapReceived:    f.Histogram("etcd_snap_db_save_total_duration_seconds", "Time to receive and save a database snapshot from another member.", metric.Doubling(0.1, 10)),
-		snapReceiveSync: f.Histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a database snapshot received from another member.", latency),
-		snapApplying:    f.Gauge("etcd_server_snapshot_apply_in_progress_total", "1 while this member is applying a snapshot from another member, otherwise 0."),
+		snapEncode: f.Histogram("etcd_debugging_snap_save_marshalling_duration_seconds",
+			"Time to encode a Raft snapshot.", latency),
+		snapSync: f.Histogram("etcd_snap_fsync_duration_seconds", "Time to write and sync a Raft snapshot file.", latency),
+		snapTotal: f.Histogram("etcd_debugging_snap_save_total_duration_seconds",
+			"Total time to save a Raft snapshot.", latency),
+		snapReceived: f.Histogram("etcd_snap_db_save_total_duration_seconds",
+			"Time to receive and save a database snapshot from another member.", metric.Doubling(0.1, 10)),
+		snapReceiveSync: f.Histogram("etcd_snap_db_fsync_duration_seconds",
+			"Time to sync a database snapshot received from another member.", latency),
+		snapApplying: f.Gauge("etcd_server_snapshot_apply_in_progress_total",
+			"1 while this member is applying a snapshot from another member, otherwise 0."),
 
-		sweepPiece:  f.Histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Time for which one compaction step blocks writes.", metric.Doubling(1, 13)),
-		sweepHeld:   f.Histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Total time for which the steps of one compaction block writes.", metric.Doubling(0.5, 14)),
-		sweepsTotal: f.Histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Duration of a compaction, from its start until its last record is removed.", metric.Doubling(100, 14)),
-		sweepLast:   f.Gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time at which the last compaction finished; 0 if none has finished since startup."),
+		sweepPiece: f.Histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+			"Time for which one compaction step blocks writes.", metric.Doubling(1, 13)),
+		sweepHeld: f.Histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
+			"Total time for which the steps of one compaction block writes.", metric.Doubling(0.5, 14)),
+		sweepsTotal: f.Histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+			"Duration of a compaction, from its start until its last record is removed.", metric.Doubling(100, 14)),
+		sweepLast: f.Gauge("etcd_debugging_mvcc_db_compaction_last",
+			"Unix time at which the last compaction finished; 0 if none has finished since startup."),
 	}
 }
 
 // RequestDurations returns the etcd_server_request_duration_seconds histograms, and registers them
 // on first use. The replica records proposals in them, and the API services record reads.
 func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
-	vec := metric.In(nil).Histograms("etcd_server_request_duration_seconds", "Request latency, by request type.", metric.Doubling(0.001, 14), "type", "success")
+	vec := metric.In(nil).Histograms("etcd_server_request_duration_seconds",
+		"Request latency, by request type.", metric.Doubling(0.001, 14), "type", "success")
 	if registry == nil {
 		return vec
 	}

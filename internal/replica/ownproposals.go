@@ -24,7 +24,8 @@ type ownProposals struct {
 func (r *Replica) ownEntry(request *state.Request) (proposal, error) {
 	request.Header = &pb.RequestHeader{ID: r.ids.Next()}
 	if users := r.view.Load().Users; users.Enabled() {
-		request.Header.Username, request.Header.AuthRevision = auth.Root, users.Revision()
+		request.Header.Username = auth.Root
+		request.Header.AuthRevision = users.Revision()
 	}
 	data, err := state.Encode(request, nil)
 	return proposal{id: request.Header.ID, kind: raftpb.EntryNormal, data: data}, err

@@ -36,6 +36,8 @@ func (p *pauseMonitor) update(now time.Time) bool {
 	for _, recent := range p.pauses {
 		total += recent.took
 	}
-	p.starved = len(p.pauses) >= minPauses && total >= pauseWindow/2 || p.starved && total > pauseWindow/4
+	becomesStarved := len(p.pauses) >= minPauses && total >= pauseWindow/2
+	staysStarved := p.starved && total > pauseWindow/4
+	p.starved = becomesStarved || staysStarved
 	return p.starved
 }

@@ -211,7 +211,8 @@ func (r *Replica) linked(leader member.ID, since time.Time) bool {
 // of half of them.
 func (l *loop) propose() {
 	l.awaitsApply = false
-	if l.core.leader == 0 || l.appending > 0 && !l.holdEnded || !l.r.inbox.proposing() && len(l.renewals.revokes) == 0 {
+	heldForAppender := l.appending > 0 && !l.holdEnded
+	if l.core.leader == 0 || heldForAppender || !l.r.inbox.proposing() && len(l.renewals.revokes) == 0 {
 		return
 	}
 	l.awaitsApply = l.core.Alone() && l.r.applied.Load() < l.lastToApply

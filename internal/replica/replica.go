@@ -239,7 +239,10 @@ func (r *Replica) abandon(stages []stage, ended []chan struct{}) {
 	for _, end := range ended {
 		all.Go(func() { <-end })
 	}
-	go func() { all.Wait(); close(done) }()
+	go func() {
+		all.Wait()
+		close(done)
+	}()
 	select {
 	case <-done:
 	case <-time.After(hangGrace):

@@ -80,7 +80,9 @@ func (s *snapshots) extract(send []*raftpb.Message, applied uint64) []*raftpb.Me
 // send starts a transfer. The applied argument is a lower bound for the snapshot's index.
 func (s *snapshots) send(m *raftpb.Message, applied uint64) {
 	to := m.GetTo()
-	if o := s.out[to]; o != nil && o.keepUntil.IsZero() || len(s.out) >= maxOutgoing || s.now.Before(s.backoffUntil[to]) {
+	previous := s.out[to]
+	inFlight := previous != nil && previous.keepUntil.IsZero()
+	if inFlight || len(s.out) >= maxOutgoing || s.now.Before(s.backoffUntil[to]) {
 		s.core.SnapshotSent(to, false)
 		return
 	}

@@ -115,9 +115,11 @@ func completeReads(reads []*Read, err error) {
 	var others sync.WaitGroup
 	defer others.Wait()
 	answered := make([]Proposer, 0, len(reads))
-	began, slow := time.Now(), false
+	began := time.Now()
+	slow := false
 	for _, r := range reads {
-		if slow = slow || time.Since(began) > maxSerialReadTime; slow {
+		slow = slow || time.Since(began) > maxSerialReadTime
+		if slow {
 			others.Go(func() { r.completeAndFlush(err) })
 		} else if to := r.complete(err); to != nil {
 			answered = append(answered, to)

@@ -47,7 +47,8 @@ func (c Condition) Symptoms() (all symptom.List) {
 		add(symptom.ResignedApplyStalled, resigned+"applying entries had stalled")
 	}
 	if c.FrequentElections {
-		add(symptom.FrequentElections, "it has seen at least %d leader changes within %.0f minutes", frequentElections, electionWindow.Minutes())
+		add(symptom.FrequentElections, "it has seen at least %d leader changes within %.0f minutes", frequentElections,
+			electionWindow.Minutes())
 	}
 	return all
 }
