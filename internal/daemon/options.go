@@ -94,7 +94,7 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 		OnCommit:      metrics.Committed,
 		OnDefragment:  metrics.Defragmented,
 	}
-	o.Log = wal.Options{NoSync: c.Unsafe.NoFsync, Files: p.in.Files, OnFsync: metrics.LogSynced, OnWrite: metrics.LogWritten}
+	o.Log = wal.Options{NoSync: c.Unsafe.NoFsync, Files: p.in.Files, OnFsync: metrics.WALSynced, OnWrite: metrics.WALWritten}
 	o.Machine = p.settings.machineOptions()
 	o.DefragmentFrom = int64(c.Store.DefragAtStartMiB) << 20
 	o.Logger = p.logger

@@ -17,14 +17,14 @@ import (
 // write.
 func TestWhatARemovedMemberAcknowledgedIsReadBehindABarrier(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, _, members := startCluster(t, 2, func(h *home) {
+		_, _, members := startCluster(t, 2, func(h *testMember) {
 			h.options.FlushBytes, h.options.PendingBytes = 1, 1
 			h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
 		})
 		leader, other := leaderOf(t, members)
 		id := member.ID(other.deps.Member)
 		testkit.Must(t, leader.Flush(t.Context()))
-		first := hold(leader)
+		first := blockFlusher(leader)
 		leader.mustPut("fills the flusher", "v")
 		removed := make(chan error, 1)
 		go func() {
@@ -33,11 +33,11 @@ func TestWhatARemovedMemberAcknowledgedIsReadBehindABarrier(t *testing.T) {
 		testkit.Eventually(t, "the removal is committed", func() bool { return leader.Status().Commit > leader.Status().Applied })
 		other.mustPut("k", "v")
 		second := make(chan chan<- struct{})
-		go func() { second <- hold(leader) }()
+		go func() { second <- blockFlusher(leader) }()
 		synctest.Wait()
 		close(first)
 		testkit.Must(t, <-removed)
-		if _, there := leader.get("k"); !there && leader.alone.Load() {
+		if _, there := leader.get("k"); !there && leader.singleMember.Load() {
 			t.Error("it reads without asking, and does not show what the other has acknowledged")
 		}
 		close(<-second)
@@ -45,18 +45,18 @@ func TestWhatARemovedMemberAcknowledgedIsReadBehindABarrier(t *testing.T) {
 		if _, there := leader.get("k"); !there {
 			t.Error("what the other has acknowledged is missing behind a barrier")
 		}
-		testkit.Eventually(t, "it reads without asking", leader.alone.Load)
+		testkit.Eventually(t, "it reads without asking", leader.singleMember.Load)
 		for _, m := range members {
 			m.close()
 		}
 	})
 }
 
-// hold blocks the flusher, as a slow disk would, until the returned channel is closed. It returns
+// blockFlusher blocks the flusher, as a slow disk would, until the returned channel is closed. It returns
 // once the flusher has committed all earlier rows.
-func hold(r *running) chan<- struct{} {
+func blockFlusher(r *runningMember) chan<- struct{} {
 	began, end := make(chan struct{}), make(chan struct{})
-	r.flusher.queue.put(task{
+	r.flusher.queue.put(flushTask{
 		run:  func(context.Context) error { close(began); <-end; return nil },
 		done: func(error) {},
 	})
@@ -68,7 +68,7 @@ func hold(r *running) chan<- struct{} {
 // Commit does not show yet.
 func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 	for name, kind := range map[string]raftpb.ConfChangeType{"a voter": raftpb.ConfChangeAddNode, "a learner": raftpb.ConfChangeAddLearnerNode} {
-		b := newBench(t, 1)
+		b := newCoreCluster(t, 1)
 		lead, other := b.cores[1], uint64(2)
 		testkit.Must(t, lead.core.Campaign())
 		b.work()
@@ -77,7 +77,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 		b.work()
 		delete(b.cores, 2)
 		before := lead.core.commit
-		if lead.core.AloneAt(before) {
+		if lead.core.SingleMemberAt(before) {
 			t.Errorf("it is alone with %s", name)
 		}
 		b.propose(lead, "a")
@@ -87,10 +87,10 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 			testkit.Must(t, lead.core.Step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: &other, To: new(uint64(1)), Term: &lead.core.term, Index: &last}))
 		}
 		lead.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: &other})
-		if lead.core.AloneAt(before) {
+		if lead.core.SingleMemberAt(before) {
 			t.Errorf("it is alone at entry %d, and %s may have acknowledged entry %d", before, name, last)
 		}
-		if !lead.core.AloneAt(last) {
+		if !lead.core.SingleMemberAt(last) {
 			t.Errorf("it is not alone at entry %d though %s is gone", last, name)
 		}
 	}
@@ -99,7 +99,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 // A new leader may have two committed membership changes that it has not applied. Until it applies
 // them, it relies on voters that may no longer be a quorum.
 func TestALeaderVouchesForNoReadBeforeItKnowsTheVoters(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	lead.busy = true
 	testkit.Must(t, lead.core.Campaign())

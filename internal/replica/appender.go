@@ -19,25 +19,25 @@ type appender struct {
 		applyWritten()
 	}
 	timer *writeTimer
-	queue *queue[job]
+	queue *queue[walJob]
 	ended chan struct{}
 
-	jobs      []job // reused between batches
+	jobs      []walJob // reused between batches
 	entries   []*raftpb.Entry
 	hard      *raftpb.HardState // newest hard state that is not yet written
 	responses []*raftpb.Message
 	appends   int
 }
 
-// job is one unit of work for the appender: a MsgStorageAppend, or a function to run on the WAL.
-type job struct {
+// walJob is one unit of work for the appender: a MsgStorageAppend, or a function to run on the WAL.
+type walJob struct {
 	message *raftpb.Message
 	run     func(*wal.Log) error
 	done    func(error)
 }
 
 func newAppender(e *environment, in *inbox, timer *writeTimer) *appender {
-	return &appender{environment: e, inbox: in, timer: timer, queue: newQueue[job](), ended: make(chan struct{})}
+	return &appender{environment: e, inbox: in, timer: timer, queue: newQueue[walJob](), ended: make(chan struct{})}
 }
 
 func (a *appender) stop()  { a.queue.stop() }
@@ -46,9 +46,9 @@ func (a *appender) abort() { a.queue.abort() }
 func (a *appender) run() error {
 	defer close(a.ended)
 	for range a.queue.wake {
-		var then next
-		a.jobs, then = a.queue.takeAll(a.jobs)
-		if then == quit {
+		var action queueAction
+		a.jobs, action = a.queue.takeAll(a.jobs)
+		if action == exitNow {
 			return nil
 		}
 		for _, j := range a.jobs {
@@ -59,7 +59,7 @@ func (a *appender) run() error {
 		if err := a.write(); err != nil {
 			return err
 		}
-		if then == finish {
+		if action == exitAfterItems {
 			return nil
 		}
 	}
@@ -67,7 +67,7 @@ func (a *appender) run() error {
 }
 
 // handle adds the job's message to the next write, or runs the job's function.
-func (a *appender) handle(j job) error {
+func (a *appender) handle(j walJob) error {
 	if j.message != nil {
 		return a.gather(j.message)
 	}
@@ -85,10 +85,10 @@ func (a *appender) handle(j job) error {
 func (a *appender) gather(m *raftpb.Message) error {
 	hard := m.GetTerm() != 0
 	if m.GetSnapshot() != nil {
-		if err := a.restart(m); err != nil {
+		if err := a.resetToSnapshot(m); err != nil {
 			return err
 		}
-		hard = false // restart has written it
+		hard = false // resetToSnapshot has written it
 	}
 	if entries := m.GetEntries(); len(entries) > 0 {
 		if n := len(a.entries); n > 0 && entries[0].GetIndex() != a.entries[n-1].GetIndex()+1 {
@@ -141,7 +141,7 @@ func (a *appender) deliver() {
 	a.send(others)
 	appends := a.appends
 	a.appends = 0
-	if (len(own) > 0 || appends > 0) && a.inbox.wrote(written{appends, own}) {
+	if (len(own) > 0 || appends > 0) && a.inbox.reportWritten(writtenReport{appends, own}) {
 		a.applier.applyWritten()
 	}
 }
@@ -153,5 +153,5 @@ func (a *appender) runOnWAL(run func(*wal.Log) error) error {
 
 // runOnWALUntil is like runOnWAL, but stops waiting when ctx is done.
 func (a *appender) runOnWALUntil(ctx context.Context, run func(*wal.Log) error) error {
-	return awaitError(ctx, a.ended, func(done func(error)) { a.queue.put(job{run: run, done: done}) })
+	return awaitError(ctx, a.ended, func(done func(error)) { a.queue.put(walJob{run: run, done: done}) })
 }

@@ -82,8 +82,8 @@ type applier struct {
 	claimed   []*waiter     // parallel to entries; nil if an entry has no waiter
 	completed []delayedOutcome
 	tokens    []state.TokenChange
-	note      applied
-	hashing   *hashing
+	report    appliedReport
+	hasher    *backgroundHasher
 	stored    int64 // newest revision that was reported to the state machine as stored
 	// versionLowered means that an entry of the current batch has lowered the cluster version.
 	versionLowered bool
@@ -101,7 +101,7 @@ func newApplier(e *environment, p *published, in *inbox, f *flusher, loopWaits *
 	return &applier{
 		environment: e, published: p, inbox: in, flusher: f, loopWaits: loopWaits,
 		machine: e.deps.Machine, queue: newQueue[applyTask](), ended: make(chan struct{}),
-		hashing:    newHashing(e.options.CompactionBatch, e.options.CompactionPause),
+		hasher:     newBackgroundHasher(e.options.CompactionBatch, e.options.CompactionPause),
 		sweepState: newSweepState(e.options.CompactionPause),
 	}
 }
@@ -116,32 +116,32 @@ func (a *applier) abort() {
 func (a *applier) run() error {
 	defer close(a.ended)
 	defer a.failWaiting()
-	defer a.hashing.close()
+	defer a.hasher.close()
 	tidy := time.NewTicker(tidyInterval)
 	defer tidy.Stop()
 	defer a.sweepTimer.Stop()
 	a.machineMu.Lock() // The mutex stays locked when run returns, so that the appender cannot apply anything afterward.
-	for over := false; !over && a.failed == nil; {
+	for exit := false; !exit && a.failed == nil; {
 		a.scheduleSweep()
 		a.machineMu.Unlock()
 		select {
 		case <-a.queue.wake:
 			if a.lockMachine() {
-				over, a.failed = a.work()
+				exit, a.failed = a.work()
 			}
 		case <-a.sweepTimer.C:
 			if a.lockMachine() {
-				a.timed = false
+				a.sweepScheduled = false
 				a.sweep()
 			}
 		case took := <-a.removalTook:
 			if a.lockMachine() {
 				a.committingRemoval = false
-				a.rest = a.restAfter(took)
+				a.sweepPause = a.pauseAfter(took)
 			}
-		case done := <-a.hashing.done:
+		case done := <-a.hasher.done:
 			if a.lockMachine() {
-				a.failed = a.hashed(done)
+				a.failed = a.finishHash(done)
 			}
 		case <-tidy.C:
 			if a.lockMachine() {
@@ -154,45 +154,45 @@ func (a *applier) run() error {
 }
 
 // work runs all queued tasks. It reports whether the applier should exit.
-func (a *applier) work() (over bool, err error) {
-	var then next
-	a.tasks, then = a.queue.takeAll(a.tasks)
-	if then == quit {
+func (a *applier) work() (exit bool, err error) {
+	var action queueAction
+	a.tasks, action = a.queue.takeAll(a.tasks)
+	if action == exitNow {
 		return true, nil
 	}
-	return then == finish, a.runTasks()
+	return action == exitAfterItems, a.runTasks()
 }
 
 // runTasks runs the tasks in a.tasks. It applies consecutive entries as one batch.
 func (a *applier) runTasks() (err error) {
-	a.note = applied{}
-	for _, o := range a.tasks {
+	a.report = appliedReport{}
+	for _, task := range a.tasks {
 		switch {
-		case o.message != nil:
-			a.entries = append(a.entries, o.message.GetEntries()...)
-			a.note.responses = append(a.note.responses, o.message.GetResponses()...)
-		case o.snapshot != nil:
-			if err = a.batch(); err == nil {
-				err = a.install(o.snapshot)
+		case task.message != nil:
+			a.entries = append(a.entries, task.message.GetEntries()...)
+			a.report.responses = append(a.report.responses, task.message.GetResponses()...)
+		case task.snapshot != nil:
+			if err = a.applyBatch(); err == nil {
+				err = a.install(task.snapshot)
 			}
 			if err != nil {
 				return err
 			}
 		}
 	}
-	if err = a.batch(); err != nil {
+	if err = a.applyBatch(); err != nil {
 		return err
 	}
-	for _, o := range a.tasks {
-		if o.pulse != nil {
-			o.pulse()
+	for _, task := range a.tasks {
+		if task.pulse != nil {
+			task.pulse()
 		}
 	}
 	return nil
 }
 
-// batch applies the gathered entries, if there are any.
-func (a *applier) batch() error {
+// applyBatch applies the gathered entries, if there are any.
+func (a *applier) applyBatch() error {
 	if len(a.entries) == 0 {
 		return nil
 	}
@@ -207,7 +207,7 @@ func (a *applier) batch() error {
 // apply applies a.entries. See applier for the steps and for why their order matters.
 func (a *applier) apply() (err error) {
 	defer store.Catch(&err) // the state machine may read rows from the store
-	if !a.flusher.waitForRoom() {
+	if !a.flusher.waitForCapacity() {
 		return nil // aborted
 	}
 	switch err := a.syncMembershipCommit(); {
@@ -231,8 +231,8 @@ func (a *applier) apply() (err error) {
 		a.tokens = a.tokens[:0]
 	}
 	view := a.publish()
-	a.note.through = view.Applied
-	if len(a.note.changes) > 0 {
+	a.report.through = view.Applied
+	if len(a.report.changes) > 0 {
 		a.deps.Members(view.Members) // must happen before raft sends to a new member
 	}
 	if len(events) > 0 {
@@ -255,8 +255,8 @@ func (a *applier) apply() (err error) {
 	// The applier stores the applied index before it loads loop.waits, and the loop stores waits
 	// before it loads the applied index. At least one of them therefore sees the other's write, and
 	// no wakeup is lost.
-	a.inbox.apply(a.note, a.note.urgent() || a.loopWaits.Load() || len(a.entries) > manyEntries)
-	a.note = applied{}
+	a.inbox.reportApplied(a.report, a.report.urgent() || a.loopWaits.Load() || len(a.entries) > manyEntries)
+	a.report = appliedReport{}
 	return nil
 }
 
@@ -287,11 +287,11 @@ func (a *applier) publish() *state.View {
 		a.versionLowered = false
 		a.flusher.requestSnapshot()
 	}
-	a.show(view)
+	a.setView(view)
 	return view
 }
 
-func (a *applier) show(view *state.View) {
+func (a *applier) setView(view *state.View) {
 	a.assertLogged(view.Applied)
 	a.view.Store(view)
 	a.applied.Store(view.Applied)
@@ -342,13 +342,13 @@ func decodeEntry(e *raftpb.Entry) (in state.Entry, id uint64, err error) {
 func (a *applier) execute() (events []*mvcc.Event, err error) {
 	begin := time.Now()
 	for i, in := range a.inputs {
-		if i%prefetched == 0 {
+		if i%prefetchEntries == 0 {
 			a.prefetch(i)
 		}
 		w := a.claimed[i]
 		in.NeedReply = w != nil
 		if in.Change == nil && in.Request == nil {
-			a.note.begun = in.Term
+			a.report.begunTerm = in.Term
 		}
 		out := a.applyEntry(in)
 		if out.Fatal != nil {
@@ -366,7 +366,7 @@ func (a *applier) execute() (events []*mvcc.Event, err error) {
 		}
 		begin = end
 		if out.Err != nil && w == nil && in.Request != nil && in.Request.LeaseRevoke != nil {
-			a.note.rejected = append(a.note.rejected, revocation{id: lease.ID(in.Request.LeaseRevoke.ID), entry: a.keys[i].id})
+			a.report.rejected = append(a.report.rejected, revocation{id: lease.ID(in.Request.LeaseRevoke.ID), entry: a.keys[i].id})
 		}
 		a.collect(i, out)
 		events = append(events, out.Events...)
@@ -394,12 +394,12 @@ func (a *applier) collect(i int, out state.Outcome) {
 		if out.Change != nil {
 			change = out.Change
 		}
-		a.note.changes = append(a.note.changes, change)
+		a.report.changes = append(a.report.changes, change)
 	}
-	a.note.leases = append(a.note.leases, out.Leases...)
-	for _, l := range out.Leases {
-		if l.Ended {
-			a.deps.LeaseEnded(l.Lease.ID)
+	a.report.leases = append(a.report.leases, out.Leases...)
+	for _, result := range out.Leases {
+		if result.Ended {
+			a.deps.LeaseEnded(result.Lease.ID)
 		}
 	}
 	a.tokens = append(a.tokens, out.Tokens...)
@@ -408,14 +408,14 @@ func (a *applier) collect(i int, out state.Outcome) {
 		return
 	}
 	a.claimed[i] = nil
-	l := delayedOutcome{w, outcome{out.Reply, out.Err}}
+	result := delayedOutcome{w, outcome{out.Reply, out.Err}}
 	switch {
 	case a.inputs[i].Change != nil:
-		a.note.delayed = append(a.note.delayed, l)
+		a.report.delayed = append(a.report.delayed, result)
 	case out.AfterSweep:
-		a.awaitingSweep = append(a.awaitingSweep, l)
+		a.awaitingSweep = append(a.awaitingSweep, result)
 	default:
-		a.completed = append(a.completed, l)
+		a.completed = append(a.completed, result)
 	}
 }
 
@@ -427,10 +427,10 @@ func (a *applier) reportStored() {
 	}
 }
 
-// hashed passes a finished compaction hash to the state machine, which can then start to remove
+// finishHash passes a finished compaction hash to the state machine, which can then start to remove
 // records.
-func (a *applier) hashed(done hashed) error {
-	a.hashing.running = false
+func (a *applier) finishHash(done hashResult) error {
+	a.hasher.running = false
 	if done.hash != a.machine.PendingHash() {
 		return nil // a later compaction or a snapshot has made this hash obsolete
 	}
@@ -448,7 +448,7 @@ func (a *applier) failWaiting() {
 			w.complete(outcome{err: ErrStopped})
 		}
 	}
-	for _, l := range append(append(a.completed, a.awaitingSweep...), a.note.delayed...) {
-		l.w.complete(outcome{err: ErrStopped})
+	for _, result := range append(append(a.completed, a.awaitingSweep...), a.report.delayed...) {
+		result.waiter.complete(outcome{err: ErrStopped})
 	}
 }

@@ -20,7 +20,7 @@ func (a *applier) applyWritten() {
 	}
 	defer a.machineMu.Unlock()
 	taken := false
-	if a.failed == nil && a.flusher.hasRoom() {
+	if a.failed == nil && a.flusher.hasCapacity() {
 		a.tasks, taken = a.queue.takeAllIf(applyTask.canApplyInline, a.tasks)
 	}
 	if taken {
@@ -33,13 +33,13 @@ func (a *applier) applyWritten() {
 }
 
 // canApplyInline reports whether the task can run without waiting for the flusher or the loop.
-func (o applyTask) canApplyInline() bool {
-	for _, e := range o.message.GetEntries() {
+func (t applyTask) canApplyInline() bool {
+	for _, e := range t.message.GetEntries() {
 		if e.GetType() != raftpb.EntryNormal {
 			return false
 		}
 	}
-	return o.message != nil
+	return t.message != nil
 }
 
 // maxInlineWrites is how many connections the applying goroutine writes to directly after a batch.
@@ -50,14 +50,14 @@ const maxInlineWrites = 8
 // completeBatch completes the batch's waiters and then flushes their responses, so that responses
 // on the same connection share a write.
 func (a *applier) completeBatch() {
-	for _, l := range a.completed {
-		l.w.give(l.a)
+	for _, result := range a.completed {
+		result.waiter.deliver(result.outcome)
 	}
 	writes := 0
-	for _, l := range a.completed {
+	for _, result := range a.completed {
 		if writes == maxInlineWrites {
-			l.w.flush()
-		} else if l.w.flushNow() {
+			result.waiter.flush()
+		} else if result.waiter.flushNow() {
 			writes++
 		}
 	}

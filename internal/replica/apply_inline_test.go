@@ -23,8 +23,8 @@ import (
 func inAppender() bool { return strings.Contains(string(debug.Stack()), "(*appender).run") }
 
 // appliedByTheAppender returns a counter of the revisions that the appender's goroutine applies. It
-// must be called before the home is started.
-func appliedByTheAppender(h *home) (n *atomic.Int64) {
+// must be called before the member is started.
+func appliedByTheAppender(h *testMember) (n *atomic.Int64) {
 	n = &atomic.Int64{}
 	h.publish = func(*mvcc.View, int64, []*mvcc.Event) {
 		if inAppender() {
@@ -37,7 +37,7 @@ func appliedByTheAppender(h *home) (n *atomic.Int64) {
 // In a single-member cluster the appender's goroutine applies entries, and compactions still make
 // progress.
 func TestWhoHasWrittenApplies(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.CompactionPause = time.Millisecond
 	inline := appliedByTheAppender(h)
 	r := h.start(t)
@@ -56,7 +56,7 @@ func TestWhoHasWrittenApplies(t *testing.T) {
 // The appender must not wait for capacity in the flusher, because the flusher waits for the
 // appender to record a snapshot.
 func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushBytes, h.options.PendingBytes, h.options.SnapshotCount = 1, 1, 1
 	inline := appliedByTheAppender(h)
 	r := h.start(t)
@@ -64,7 +64,7 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 		r.mustPut("k", "v")
 		return inline.Load() > 10
 	})
-	end := hold(r)
+	end := blockFlusher(r)
 	r.mustPut("first", "v") // uses up the flusher's capacity
 	answered := make(chan error, 1)
 	go func() {
@@ -86,16 +86,16 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 // Corruption that the appender's goroutine finds while it applies is handled as in the applier: Run
 // returns the error, and nothing further is applied.
 func TestDamageThatTheAppenderMeetsEndsTheReplica(t *testing.T) {
-	for attempt := 0; !meetDamage(t); attempt++ {
+	for attempt := 0; !corruptRowsForAppender(t); attempt++ {
 		if attempt == 20 {
 			t.Fatal("the appender's goroutine never applies")
 		}
 	}
 }
 
-// meetDamage reports whether the appender's goroutine was the one that found the corruption.
-func meetDamage(t *testing.T) (inline bool) {
-	h := newHome(t)
+// corruptRowsForAppender reports whether the appender's goroutine was the one that found the corruption.
+func corruptRowsForAppender(t *testing.T) (inline bool) {
+	h := newTestMember(t)
 	first := h.start(t)
 	first.mustPut("k", "v")
 	first.close()

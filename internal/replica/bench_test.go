@@ -25,7 +25,7 @@ func BenchmarkPut(b *testing.B) {
 }
 
 func benchmarkPut(b *testing.B, callers int) {
-	h := newHome(b)
+	h := newTestMember(b)
 	h.options = Options{}
 	h.wal.SegmentBytes = 0
 	var syncs atomic.Int64

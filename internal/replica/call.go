@@ -8,14 +8,14 @@ import (
 // reply completes a call to the loop. It must be called exactly once, and it does not block.
 type reply[T any] func(T, error)
 
-// waiting is a call that the loop cannot complete yet, with its deadline.
-type waiting[T any] struct {
+// waitingCall is a call that the loop cannot complete yet, with its deadline.
+type waitingCall[T any] struct {
 	reply reply[T]
 	due   time.Time
 }
 
 // replyToAll completes all calls with the zero value and err.
-func replyToAll[T any](calls []waiting[T], err error) {
+func replyToAll[T any](calls []waitingCall[T], err error) {
 	var none T
 	for _, w := range calls {
 		w.reply(none, err)
@@ -23,7 +23,7 @@ func replyToAll[T any](calls []waiting[T], err error) {
 }
 
 // dropOverdue fails the calls that are past their deadline with err, and returns the others.
-func dropOverdue[T any](in []waiting[T], now time.Time, err error) []waiting[T] {
+func dropOverdue[T any](in []waitingCall[T], now time.Time, err error) []waitingCall[T] {
 	var none T
 	kept := in[:0]
 	for _, w := range in {

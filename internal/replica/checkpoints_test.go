@@ -19,9 +19,9 @@ import (
 
 func TestCheckpointOutlivesARestart(t *testing.T) {
 	for _, on := range []bool{true, false} {
-		h := newHomeWithDefaultTicks(t)
+		h := newTestMemberWithDefaultTicks(t)
 		h.options.LeaseCheckpoints = on
-		inFakeTime(t, h, func(t *testing.T, r *running) {
+		inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 			r.grant(7, 3600)
 			time.Sleep(21 * time.Minute)
 			want := int64(0)
@@ -51,9 +51,9 @@ func TestCheckpointOutlivesARestart(t *testing.T) {
 }
 
 func TestRenewalTakesTheCheckpointBack(t *testing.T) {
-	h := newHomeWithDefaultTicks(t)
+	h := newTestMemberWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 3600)
 		time.Sleep(6 * time.Minute)
 		if l, _ := r.View().Leases.Lease(7); l.Remaining == 0 {
@@ -85,9 +85,9 @@ func TestRenewalTakesTheCheckpointBack(t *testing.T) {
 
 // The next leader knows of the renewal only through the Raft log.
 func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.LeaseCheckpoints = true
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 3600)
 		_, err := r.Renew(t.Context(), 7)
 		testkit.Must(t, err)
@@ -102,8 +102,8 @@ func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
 }
 
 // startBeforeCheckpoint starts a cluster with a lease of 310 s whose checkpoint is about to be due.
-func startBeforeCheckpoint(t *testing.T, early time.Duration) (c *stallableCluster, leader, follower *running) {
-	c = startStallable(t, 3, defaultTimeouts, func(h *home) { h.options.LeaseCheckpoints = true })
+func startBeforeCheckpoint(t *testing.T, early time.Duration) (c *stallableCluster, leader, follower *runningMember) {
+	c = startStallable(t, 3, defaultTimeouts, func(h *testMember) { h.options.LeaseCheckpoints = true })
 	leader, follower = leaderOf(t, c.members)
 	leader.grant(7, 310)
 	time.Sleep(lease.CheckpointInterval - early)
@@ -152,9 +152,9 @@ func TestADeposedLeaderForwardsNoCheckpoint(t *testing.T) {
 
 // After checkpoints are disabled, leases still have their last checkpoint.
 func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
-	h := newHomeWithDefaultTicks(t)
+	h := newTestMemberWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 3600)
 		time.Sleep(51 * time.Minute)
 		r.close()
@@ -173,11 +173,11 @@ func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
 }
 
 func TestCheckpointsAreWrittenOnlyWhileAllowed(t *testing.T) {
-	h := newHomeWithDefaultTicks(t)
+	h := newTestMemberWithDefaultTicks(t)
 	var allowed atomic.Bool
 	h.options.LeaseCheckpoints = true
 	h.allowCheckpoints = func(member.View) bool { return allowed.Load() }
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 3600)
 		time.Sleep(6 * time.Minute)
 		if ids := r.View().Leases.Checkpointed(); len(ids) != 0 {
@@ -192,9 +192,9 @@ func TestCheckpointsAreWrittenOnlyWhileAllowed(t *testing.T) {
 }
 
 func TestShortLeasesHaveNoCheckpoints(t *testing.T) {
-	h := newHomeWithDefaultTicks(t)
+	h := newTestMemberWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 300)
 		before := r.Status().Applied
 		for range 8 {
@@ -209,9 +209,9 @@ func TestShortLeasesHaveNoCheckpoints(t *testing.T) {
 }
 
 func TestCheckpointsOfManyLeasesShareEntries(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.LeaseCheckpoints = true
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		const leases = 2500
 		for id := range lease.ID(leases) {
 			r.grant(id+1, 3600)
@@ -232,7 +232,7 @@ func TestCheckpointsOfManyLeasesShareEntries(t *testing.T) {
 
 func TestRevokesGoFirstWhereAsked(t *testing.T) {
 	for _, first := range []bool{true, false} {
-		h := newHome(t)
+		h := newTestMember(t)
 		h.options.RevokesFirst = first
 		r := h.start(t)
 		r.grant(7, 100)

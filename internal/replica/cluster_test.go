@@ -22,8 +22,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// switchboard carries messages between replicas of one process.
-type switchboard struct {
+// testNetwork carries messages between replicas of one process.
+type testNetwork struct {
 	mu    sync.Mutex
 	lines map[uint64]*Replica
 
@@ -33,7 +33,7 @@ type switchboard struct {
 }
 
 // isolate partitions a member from the others, or reconnects it.
-func (s *switchboard) isolate(id uint64, cut bool) {
+func (s *testNetwork) isolate(id uint64, cut bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.alone == nil {
@@ -42,7 +42,7 @@ func (s *switchboard) isolate(id uint64, cut bool) {
 	s.alone[id] = cut
 }
 
-func (s *switchboard) send(ms []*raftpb.Message) {
+func (s *testNetwork) send(ms []*raftpb.Message) {
 	for _, m := range ms {
 		s.mu.Lock()
 		to := s.lines[m.GetTo()]
@@ -61,7 +61,7 @@ func (s *switchboard) send(ms []*raftpb.Message) {
 
 // sendSnapshot returns a function that transfers a snapshot synchronously, so the flusher waits for
 // it.
-func (s *switchboard) sendSnapshot(from uint64) func(*raftpb.Message, *store.Copy) {
+func (s *testNetwork) sendSnapshot(from uint64) func(*raftpb.Message, *store.Copy) {
 	return func(m *raftpb.Message, image *store.Copy) {
 		defer image.Close()
 		s.mu.Lock()
@@ -81,7 +81,7 @@ func (s *switchboard) sendSnapshot(from uint64) func(*raftpb.Message, *store.Cop
 	}
 }
 
-func (s *switchboard) connect(id uint64, r *Replica) {
+func (s *testNetwork) connect(id uint64, r *Replica) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.lines[id] = r
@@ -89,12 +89,12 @@ func (s *switchboard) connect(id uint64, r *Replica) {
 
 // startCluster starts members 1 to n, after tune has changed their homes. Use it in a synctest
 // bubble: in real time, a busy machine can cause an election.
-func startCluster(t *testing.T, n int, tune ...func(*home)) (*switchboard, []*home, []*running) {
-	board := &switchboard{lines: map[uint64]*Replica{}}
-	var homes []*home
-	var members []*running
+func startCluster(t *testing.T, n int, tune ...func(*testMember)) (*testNetwork, []*testMember, []*runningMember) {
+	board := &testNetwork{lines: map[uint64]*Replica{}}
+	var homes []*testMember
+	var members []*runningMember
 	for i := range n {
-		h := newHome(t)
+		h := newTestMember(t)
 		h.dir, h.self, h.send, h.options.Election = t.TempDir(), uint64(i+1), board.send, shortElection
 		h.sendSnapshot = board.sendSnapshot(h.self)
 		for _, change := range tune {
@@ -115,7 +115,7 @@ func startCluster(t *testing.T, n int, tune ...func(*home)) (*switchboard, []*ho
 	return board, homes, members
 }
 
-func leaderOf(t *testing.T, members []*running) (leader, other *running) {
+func leaderOf(t *testing.T, members []*runningMember) (leader, other *runningMember) {
 	t.Helper()
 	testkit.Eventually(t, "one leader that all know", func() bool {
 		leader, other = nil, nil
@@ -163,8 +163,8 @@ func TestThreeMembersAgree(t *testing.T) {
 		// The leader stops. The others continue, and it catches up after its restart.
 		board.connect(other.Status().Member, nil)
 		other.close()
-		var rest []*running
-		var lost *home
+		var rest []*runningMember
+		var lost *testMember
 		for i, m := range members {
 			if m == other {
 				lost = homes[i]
@@ -236,7 +236,7 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 
 // The other member of a two-member cluster never starts.
 func TestWithoutALeaderEverythingEndsInTime(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.dir, h.self, h.options.Election = t.TempDir(), 1, time.Second
 	h.makeDirs(t)
 	h.createLog(t, 1, 2)
@@ -308,7 +308,7 @@ func TestProposalWithoutAQuorumTimesOut(t *testing.T) {
 }
 
 func TestTimeoutBlamesALeaderThatWasLost(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.Election = shortElection
 	r := h.open(t)
 	defer r.log.Close()
@@ -320,14 +320,14 @@ func TestTimeoutBlamesALeaderThatWasLost(t *testing.T) {
 		100 * time.Millisecond: ErrTimeoutLeaderFailed,
 		300 * time.Millisecond: ErrTimeout, // proposed more than two election timeouts (200 ms) before
 	} {
-		if err := r.timeoutOf(elected.Add(-ago)); !errors.Is(err, want) {
+		if err := r.timeoutError(elected.Add(-ago)); !errors.Is(err, want) {
 			t.Errorf("begun %v before the election: %v, want %v", ago, err, want)
 		}
 	}
 }
 
 func TestTimeoutBlamesAConnectionThatWasLost(t *testing.T) {
-	r := newHome(t).open(t)
+	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	defer r.store.Close()
 	at := time.Now()
@@ -358,19 +358,19 @@ func TestTimeoutBlamesAConnectionThatWasLost(t *testing.T) {
 		{self, -time.Second, ErrTimeoutConnection},
 	} {
 		r.leadership.Store(&leadership{leader: c.leader, since: at.Add(-time.Hour)})
-		if err := r.timeoutOf(at.Add(c.after)); !errors.Is(err, c.want) {
+		if err := r.timeoutError(at.Add(c.after)); !errors.Is(err, c.want) {
 			t.Errorf("leader %d, %v: %v, want %v", c.leader, c.after, err, c.want)
 		}
 	}
 	delete(links, 3) // Two of three are a quorum.
 	r.leadership.Store(&leadership{leader: self})
-	if err := r.timeoutOf(at.Add(time.Second)); !errors.Is(err, ErrTimeout) {
+	if err := r.timeoutError(at.Add(time.Second)); !errors.Is(err, ErrTimeout) {
 		t.Errorf("with two of three: %v", err)
 	}
 }
 
 func TestMemberThatIsAloneLeadsAtOnce(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.Heartbeat, h.options.Election = 0, 0
 	synctest.Test(t, func(t *testing.T) {
 		begin := time.Now()
@@ -384,16 +384,16 @@ func TestMemberThatIsAloneLeadsAtOnce(t *testing.T) {
 }
 
 func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
-	if !r.alone.Load() {
+	if !r.singleMember.Load() {
 		t.Error("takes rounds though it is alone")
 	}
 	testkit.Must(t, r.Change(t.Context(), member.Change{
 		Type: raftpb.ConfChangeAddLearnerNode, ID: 5,
 		Member: member.Member{ID: 5, PeerURLs: []string{"http://127.0.0.1:9"}, Learner: true},
 	}))
-	if r.alone.Load() {
+	if r.singleMember.Load() {
 		t.Error("believes to be alone after a learner was added")
 	}
 	var all sync.WaitGroup
@@ -415,14 +415,14 @@ func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
 		t.Errorf("second learner: %v", err)
 	}
 	testkit.Must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 5, Member: member.Member{ID: 5}}))
-	if !r.alone.Load() {
+	if !r.singleMember.Load() {
 		t.Error("takes rounds though the learner is gone")
 	}
 	r.mustPut("k", "v")
 }
 
 func TestPhysicalCompactionIsAnsweredWhenTheRowsAreGone(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	h.options.CompactionBatch = 10
 	h.options.CompactionPause = time.Millisecond
@@ -446,7 +446,7 @@ func TestPhysicalCompactionIsAnsweredWhenTheRowsAreGone(t *testing.T) {
 }
 
 func TestCompactionCutShortGoesOnAfterARestart(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.CompactionPause = time.Hour // The first run never gets to the compaction.
 	r := h.start(t)
 	for range 50 {
@@ -521,7 +521,7 @@ func TestEqualRequestIDsDoNotMixUpRequests(t *testing.T) {
 }
 
 func TestTheApplierExecutesTheEntryAndNotTheProposersRequest(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	raw := testkit.Value(proto.Marshal(putRequest("k", "in the entry").Put))(t)
 	testkit.Value(r.Propose(t.Context(), putRequest("k", "in memory"), raw))(t)
 	if value, _ := r.get("k"); value != "in the entry" {

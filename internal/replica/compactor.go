@@ -30,7 +30,7 @@ const (
 type compactor struct {
 	keep     Retention
 	slot     time.Time // start of the next slot; slots do not drift with tick timing
-	begun    time.Time // slot of the last successful compaction, or the first slot
+	lastSlot time.Time // slot of the last successful compaction, or the first slot
 	wait     time.Duration
 	samples  []sample  // oldest first; only the first can be older than Window plus one step
 	last     int64     // revision of the last successful compaction
@@ -46,7 +46,7 @@ type sample struct {
 
 // newCompactor returns a compactor, or nil if auto-compaction is disabled.
 func newCompactor(keep Retention, now time.Time) *compactor {
-	c := &compactor{keep: keep, slot: now, begun: now, wait: keep.Window}
+	c := &compactor{keep: keep, slot: now, lastSlot: now, wait: keep.Window}
 	switch {
 	case keep.Window > 0:
 		return c
@@ -103,7 +103,7 @@ func (c *compactor) byTime(now, slot time.Time, revision int64) (target int64, d
 	for len(c.samples) > 1 && age(c.samples[1]) >= c.keep.Window+c.step() {
 		c.samples = c.samples[1:]
 	}
-	if age(c.samples[0]) < c.keep.Window || slot.Sub(c.begun) < c.wait {
+	if age(c.samples[0]) < c.keep.Window || slot.Sub(c.lastSlot) < c.wait {
 		return 0, false
 	}
 	c.wait = c.interval() // only the first compaction waits for a whole window
@@ -114,7 +114,7 @@ func (c *compactor) byTime(now, slot time.Time, revision int64) (target int64, d
 func (c *compactor) done(ok bool) {
 	if ok {
 		c.last = c.proposed
-		c.begun = c.at
+		c.lastSlot = c.at
 	}
 	c.proposed = 0
 }

@@ -23,9 +23,9 @@ type compaction struct {
 	target int64
 }
 
-// play polls a compactor on every tick until last. The revision is the number of whole minutes
+// runCompactor polls a compactor on every tick until last. The revision is the number of whole minutes
 // elapsed, plus one. outcome reports whether each compaction succeeds; if it is nil, all do.
-func play(keep Retention, tick, last time.Duration, leading func(time.Duration) bool, outcome func(time.Duration) bool) []compaction {
+func runCompactor(keep Retention, tick, last time.Duration, leading func(time.Duration) bool, outcome func(time.Duration) bool) []compaction {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	c := newCompactor(keep, zero)
 	var all []compaction
@@ -66,7 +66,7 @@ func TestCompactionsAreEtcds(t *testing.T) {
 		testkit.Must(t, err)
 		failing, err = time.ParseDuration(words[5])
 		testkit.Must(t, err)
-		for _, c := range play(keep, 100*time.Millisecond, last, nil, func(at time.Duration) bool { return at > failing }) {
+		for _, c := range runCompactor(keep, 100*time.Millisecond, last, nil, func(at time.Duration) bool { return at > failing }) {
 			fmt.Fprintf(&played, "    %v to %d\n", c.at, c.target)
 		}
 	}
@@ -81,7 +81,7 @@ func TestPeriodicCompactionNeverCutsIntoTheWindow(t *testing.T) {
 	// ticks.
 	for _, window := range []time.Duration{time.Nanosecond, time.Second, 7 * time.Minute, 3 * time.Hour} {
 		for _, tick := range []time.Duration{70 * time.Millisecond, 13 * time.Second, 11 * time.Minute} {
-			got := play(Retention{Window: window}, tick, 12*time.Hour, nil, nil)
+			got := runCompactor(Retention{Window: window}, tick, 12*time.Hour, nil, nil)
 			if len(got) == 0 {
 				t.Errorf("window %v, tick %v: none", window, tick)
 			}
@@ -97,7 +97,7 @@ func TestPeriodicCompactionNeverCutsIntoTheWindow(t *testing.T) {
 
 func TestMemberThatDoesNotLeadOnlySamples(t *testing.T) {
 	leads := func(at time.Duration) bool { return at > 100*time.Minute }
-	got := play(Retention{Window: time.Hour}, time.Second, 3*time.Hour, leads, nil)
+	got := runCompactor(Retention{Window: time.Hour}, time.Second, 3*time.Hour, leads, nil)
 	want := []compaction{{102 * time.Minute, 37}, {162 * time.Minute, 97}}
 	if !slices.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)
@@ -137,13 +137,13 @@ func TestCompactionUnderWayIsWaitedFor(t *testing.T) {
 }
 
 func TestRevisionCompactionKeepsThatMany(t *testing.T) {
-	got := play(Retention{Revisions: 12}, time.Second, 31*time.Minute, nil, nil)
+	got := runCompactor(Retention{Revisions: 12}, time.Second, 31*time.Minute, nil, nil)
 	want := []compaction{{15 * time.Minute, 4}, {20 * time.Minute, 9}, {25 * time.Minute, 14}, {30 * time.Minute, 19}}
 	if !slices.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)
 	}
 	fails := func(at time.Duration) bool { return at > 22*time.Minute }
-	if got = play(Retention{Revisions: 12}, time.Second, 31*time.Minute, nil, fails); !slices.Equal(got, want) {
+	if got = runCompactor(Retention{Revisions: 12}, time.Second, 31*time.Minute, nil, fails); !slices.Equal(got, want) {
 		t.Errorf("with failures: %v, want %v", got, want)
 	}
 }
@@ -167,9 +167,9 @@ func TestStopOfTheClockDoesNotCutIntoTheWindow(t *testing.T) {
 func TestLeaderCompactsByItself(t *testing.T) {
 	for _, keep := range []Retention{{Window: 10 * time.Minute}, {Revisions: 3}} {
 		t.Run(fmt.Sprint(keep), func(t *testing.T) {
-			h := newHomeWithDefaultTicks(t)
+			h := newTestMemberWithDefaultTicks(t)
 			h.options.Retention = keep
-			inFakeTime(t, h, func(t *testing.T, r *running) {
+			inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 				for i := range 10 {
 					r.mustPut("k", fmt.Sprint(i))
 				}
@@ -194,10 +194,10 @@ func TestLeaderCompactsByItself(t *testing.T) {
 
 func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		board := &switchboard{lines: map[uint64]*Replica{}}
-		var members []*running
+		board := &testNetwork{lines: map[uint64]*Replica{}}
+		var members []*runningMember
 		for i := range 3 {
-			h := newHome(t)
+			h := newTestMember(t)
 			h.options.Retention = Retention{Window: 300 * time.Millisecond}
 			h.dir, h.self, h.send, h.options.Election = t.TempDir(), uint64(i+1), board.send, shortElection
 			h.makeDirs(t)
@@ -219,9 +219,9 @@ func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 }
 
 func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
-	h := newHomeWithDefaultTicks(t)
+	h := newTestMemberWithDefaultTicks(t)
 	h.options.Retention = Retention{Revisions: 2}
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		for range 5 {
 			r.mustPut("k", "v")
 		}
@@ -248,7 +248,7 @@ func TestRetentionOfTwoKindsIsRefused(t *testing.T) {
 }
 
 func TestOwnProposalsEndWithTheMember(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	r.close() // No goroutine owns the loop now.
 	heard := make(chan error, 1)

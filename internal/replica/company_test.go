@@ -18,9 +18,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// joining returns the home of a member that its cluster has not contacted yet.
-func joining(t *testing.T, id uint64, board *switchboard, options Options) *home {
-	h := newHome(t)
+// joining returns a member that its cluster has not contacted yet.
+func joining(t *testing.T, id uint64, board *testNetwork, options Options) *testMember {
+	h := newTestMember(t)
 	h.dir, h.self, h.options, h.send = t.TempDir(), id, options, board.send
 	h.makeDirs(t)
 	log := testkit.Value(wal.Create(h.walDir(), wal.Identity{Member: id, Cluster: 7}, h.wal))(t)
@@ -28,8 +28,8 @@ func joining(t *testing.T, id uint64, board *switchboard, options Options) *home
 	return h
 }
 
-// account records what a replica's callers and watchers have received.
-type account struct {
+// putLedger records what a replica's callers and watchers have received.
+type putLedger struct {
 	mu       sync.Mutex
 	answered map[int64]string // the key that was put, by revision
 	acked    atomic.Int64
@@ -37,26 +37,26 @@ type account struct {
 	inline   atomic.Int64
 }
 
-// publish returns a function for home.publish.
-func (a *account) publish(t *testing.T) func(*mvcc.View, int64, []*mvcc.Event) {
+// publish returns a function for testMember.publish.
+func (l *putLedger) publish(t *testing.T) func(*mvcc.View, int64, []*mvcc.Event) {
 	return func(view *mvcc.View, rev int64, events []*mvcc.Event) {
 		if inAppender() {
-			a.inline.Add(1)
+			l.inline.Add(1)
 		}
 		for _, e := range events {
-			if want := int64(len(a.events) + 2); e.Revision().Main != want {
+			if want := int64(len(l.events) + 2); e.Revision().Main != want {
 				t.Errorf("revision %d is published where %d is due", e.Revision().Main, want)
 			}
-			a.events = append(a.events, e.Key())
+			l.events = append(l.events, e.Key())
 		}
-		if last := int64(len(a.events) + 1); view.Revision() != rev || last != rev {
+		if last := int64(len(l.events) + 1); view.Revision() != rev || last != rev {
 			t.Errorf("published up to %d, with events up to %d and a view of %d", rev, last, view.Revision())
 		}
 	}
 }
 
 // record records the response to a put.
-func (a *account) record(r *running, key string, got outcome) {
+func (l *putLedger) record(r *runningMember, key string, got outcome) {
 	put, ok := got.reply.(*state.PutReply)
 	if got.err != nil || !ok {
 		r.t.Errorf("%s is answered with %v, %v", key, got.reply, got.err)
@@ -65,21 +65,21 @@ func (a *account) record(r *running, key string, got outcome) {
 	if _, there := r.get(key); !there {
 		r.t.Errorf("%s is acknowledged and not in the view", key)
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if other := a.answered[put.Revision]; other != "" {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if other := l.answered[put.Revision]; other != "" {
 		r.t.Errorf("%s and %s both have revision %d", other, key, put.Revision)
 	}
-	a.answered[put.Revision] = key
-	a.acked.Add(1)
+	l.answered[put.Revision] = key
+	l.acked.Add(1)
 }
 
 // As other members join and leave, applying moves from the appender's goroutine to the applier's
 // and back. Each put must be applied once, get its own revision, and be published in order.
 func TestNothingIsLostWhileOthersComeAndGo(t *testing.T) {
-	board := &switchboard{lines: map[uint64]*Replica{}}
-	told := &account{answered: map[int64]string{}}
-	h := newHome(t)
+	board := &testNetwork{lines: map[uint64]*Replica{}}
+	told := &putLedger{answered: map[int64]string{}}
+	h := newTestMember(t)
 	h.options = Options{
 		Heartbeat: 20 * time.Millisecond, Election: 10 * time.Second, // A busy machine must not cause an election.
 		FlushInterval: time.Millisecond, FlushBytes: 2 << 10, PendingBytes: 4 << 10, SnapshotCount: 50, CatchupEntries: 20,

@@ -36,13 +36,13 @@ type Core struct {
 	last        uint64 // index of the last entry that raft has asked to append
 	applied     uint64 // applied index as reported to raft; at most commit
 	appliedTerm uint64 // term of the last applied entry
-	// aloneFrom is the commit index at the time when the last other member left. That member may
+	// singleMemberFrom is the commit index at the time when the last other member left. That member may
 	// have acknowledged writes up to this index.
-	aloneFrom     uint64
-	snapshotIndex uint64 // index of the newest snapshot received from another member; conf is at least as new
-	conf          *raftpb.ConfState
-	abstains      bool              // see Abstain
-	replies       []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
+	singleMemberFrom uint64
+	snapshotIndex    uint64 // index of the newest snapshot received from another member; conf is at least as new
+	conf             *raftpb.ConfState
+	abstains         bool              // see Abstain
+	replies          []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
 }
 
 // CoreOptions configures raft. All fields are required.
@@ -253,10 +253,10 @@ func (c *Core) reply(m *raftpb.Message, index uint64) *raftpb.Message {
 // its node ID is 0.
 func (c *Core) Change(change *raftpb.ConfChange) {
 	known := c.node.BasicStatus().GetCommit() // may be ahead of c.commit, which is as of the last Work
-	accompanied := !c.Alone()
+	hadOthers := !c.SingleMember()
 	c.conf = c.node.ApplyConfChange(change)
-	if accompanied && c.Alone() {
-		c.aloneFrom = known
+	if hadOthers && c.SingleMember() {
+		c.singleMemberFrom = known
 	}
 }
 
@@ -396,15 +396,17 @@ func (c *Core) SoleVoter() bool {
 // staysSoleVoter reports whether this member is the only voter, and its log has no change that could add another.
 func (c *Core) staysSoleVoter() bool { return c.SoleVoter() && !c.guard.mayChangeMembers(c.applied) }
 
-// Alone reports whether this is a single-member cluster, with no other voter or learner.
-func (c *Core) Alone() bool {
+// SingleMember reports whether this is a single-member cluster, with no other voter or learner.
+func (c *Core) SingleMember() bool {
 	return c.SoleVoter() && len(c.conf.GetLearners()) == 0 && len(c.conf.GetLearnersNext()) == 0
 }
 
-// AloneAt reports whether this is a single-member cluster and applied covers every write that a
+// SingleMemberAt reports whether this is a single-member cluster and applied covers every write that a
 // former member may have acknowledged. If this member is also the leader and has applied an entry
 // of its own term, it can serve linearizable reads without ReadIndex.
-func (c *Core) AloneAt(applied uint64) bool { return c.Alone() && applied >= c.aloneFrom }
+func (c *Core) SingleMemberAt(applied uint64) bool {
+	return c.SingleMember() && applied >= c.singleMemberFrom
+}
 
 // CoreStatus is raft's leader, term and progress.
 type CoreStatus struct {

@@ -14,13 +14,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// bench is a set of cores with in-memory logs. The test drives every step.
-type bench struct {
+// coreCluster is a set of cores with in-memory logs. The test drives every step.
+type coreCluster struct {
 	t     *testing.T
-	cores map[uint64]*bencher
+	cores map[uint64]*coreMember
 }
 
-type bencher struct {
+type coreMember struct {
 	core    *Core
 	log     *raft.MemoryStorage
 	appends []*raftpb.Message // appends that are not written yet
@@ -31,28 +31,28 @@ type bencher struct {
 	moves   int
 }
 
-func newBench(t *testing.T, voters ...uint64) *bench {
-	b := &bench{t: t, cores: map[uint64]*bencher{}}
+func newCoreCluster(t *testing.T, voters ...uint64) *coreCluster {
+	b := &coreCluster{t: t, cores: map[uint64]*coreMember{}}
 	for _, id := range voters {
 		log := raft.NewMemoryStorage()
-		one := uint64(1)
+		r := uint64(1)
 		testkit.Must(t, log.ApplySnapshot(&raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
-			Index: &one, Term: &one, ConfState: &raftpb.ConfState{Voters: voters},
+			Index: &r, Term: &r, ConfState: &raftpb.ConfState{Voters: voters},
 		}}))
 		b.restart(id, log, 1)
 	}
 	return b
 }
 
-func (b *bench) restart(id uint64, log *raft.MemoryStorage, applied uint64) *bencher {
+func (b *coreCluster) restart(id uint64, log *raft.MemoryStorage, applied uint64) *coreMember {
 	core, err := NewCore(CoreOptions{Self: id, ElectionTicks: 10, PreVote: true, Applied: applied}, log, slog.New(slog.DiscardHandler))
 	testkit.Must(b.t, err)
-	b.cores[id] = &bencher{core: core, log: log}
+	b.cores[id] = &coreMember{core: core, log: log}
 	return b.cores[id]
 }
 
 // work runs all pending work, except the appends of the members in hold.
-func (b *bench) work(hold ...uint64) {
+func (b *coreCluster) work(hold ...uint64) {
 	for again := true; again; {
 		again = false
 		for _, id := range b.ids() {
@@ -77,7 +77,7 @@ func (b *bench) work(hold ...uint64) {
 	}
 }
 
-func (b *bench) ids() (ids []uint64) {
+func (b *coreCluster) ids() (ids []uint64) {
 	for id := range b.cores {
 		ids = append(ids, id)
 	}
@@ -85,7 +85,7 @@ func (b *bench) ids() (ids []uint64) {
 	return ids
 }
 
-func (b *bench) do(c *bencher, w Work) {
+func (b *coreCluster) do(c *coreMember, w Work) {
 	b.send(w.Send)
 	if w.Append != nil {
 		c.appends = append(c.appends, w.Append)
@@ -107,7 +107,7 @@ func (b *bench) do(c *bencher, w Work) {
 	b.send(w.Apply.GetResponses())
 }
 
-func (b *bench) append(c *bencher, m *raftpb.Message) {
+func (b *coreCluster) append(c *coreMember, m *raftpb.Message) {
 	if m.GetTerm() != 0 {
 		testkit.Must(b.t, c.log.SetHardState(&raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}))
 	}
@@ -115,7 +115,7 @@ func (b *bench) append(c *bencher, m *raftpb.Message) {
 	b.send(m.GetResponses())
 }
 
-func (b *bench) send(ms []*raftpb.Message) {
+func (b *coreCluster) send(ms []*raftpb.Message) {
 	for _, m := range ms {
 		if to := b.cores[m.GetTo()]; to != nil {
 			testkit.Must(b.t, to.core.Step(m))
@@ -123,7 +123,7 @@ func (b *bench) send(ms []*raftpb.Message) {
 	}
 }
 
-func (b *bench) propose(c *bencher, data ...string) bool {
+func (b *coreCluster) propose(c *coreMember, data ...string) bool {
 	var entries []*raftpb.Entry
 	for _, d := range data {
 		entries = append(entries, &raftpb.Entry{Data: []byte(d)})
@@ -138,15 +138,15 @@ func (b *bench) propose(c *bencher, data ...string) bool {
 }
 
 func TestCoreAloneElectsItself(t *testing.T) {
-	b := newBench(t, 1)
+	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	if b.propose(c, "early") {
 		t.Error("proposed without a leader")
 	}
 	testkit.Must(t, c.core.Campaign())
 	b.work()
-	if !c.core.Leading() || !c.core.Alone() || c.core.leader != 1 || c.moves == 0 {
-		t.Fatalf("leading %v alone %v leader %d moves %d", c.core.Leading(), c.core.Alone(), c.core.leader, c.moves)
+	if !c.core.Leading() || !c.core.SingleMember() || c.core.leader != 1 || c.moves == 0 {
+		t.Fatalf("leading %v alone %v leader %d moves %d", c.core.Leading(), c.core.SingleMember(), c.core.leader, c.moves)
 	}
 	if !b.propose(c, "a", "b") {
 		t.Error("not proposed")
@@ -161,7 +161,7 @@ func TestCoreAloneElectsItself(t *testing.T) {
 }
 
 func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
-	b := newBench(t, 1)
+	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	testkit.Must(t, c.core.Campaign())
 	b.work()
@@ -182,7 +182,7 @@ func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
 }
 
 func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
-	b := newBench(t, 1)
+	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	testkit.Must(t, c.core.Campaign())
 	b.work()
@@ -197,11 +197,11 @@ func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
 }
 
 func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	testkit.Must(t, lead.core.Campaign())
 	b.work()
-	if !lead.core.Leading() || lead.core.Alone() || lead.core.SoleVoter() {
+	if !lead.core.Leading() || lead.core.SingleMember() || lead.core.SoleVoter() {
 		t.Fatal("1 does not lead, or believes to be alone")
 	}
 	b.propose(lead, "a")
@@ -226,7 +226,7 @@ func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
 }
 
 func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
-	b := newBench(t, 1, 2)
+	b := newCoreCluster(t, 1, 2)
 	lead, last := b.cores[1], b.cores[2]
 	testkit.Must(t, lead.core.Campaign())
 	b.work()
@@ -260,7 +260,7 @@ func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 }
 
 // readRequest makes a member start a read, and returns its ReadIndex request.
-func (b *bench) readRequest(id uint64) *raftpb.Message {
+func (b *coreCluster) readRequest(id uint64) *raftpb.Message {
 	b.t.Helper()
 	b.cores[id].core.Read([8]byte{byte(id)})
 	w, ok := b.cores[id].core.Work()
@@ -271,7 +271,7 @@ func (b *bench) readRequest(id uint64) *raftpb.Message {
 }
 
 func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1].core
 	testkit.Must(t, lead.Campaign())
 	b.work()
@@ -285,7 +285,7 @@ func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 }
 
 func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	testkit.Must(t, b.cores[1].core.Campaign())
 	b.work()
 	request := b.readRequest(2)
@@ -317,7 +317,7 @@ func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
 }
 
 func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1].core
 	testkit.Must(t, lead.Campaign())
 	b.work()
@@ -336,7 +336,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 		t.Error("it vouched after it had heard of a later leader, before it said so")
 	}
 
-	b = newBench(t, 1, 2, 3)
+	b = newCoreCluster(t, 1, 2, 3)
 	lead = b.cores[1].core
 	testkit.Must(t, lead.Campaign())
 	b.work()
@@ -348,7 +348,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 		t.Error("it vouched after it had lost its quorum, before it said so")
 	}
 
-	b = newBench(t, 1, 2, 3, 4, 5)
+	b = newCoreCluster(t, 1, 2, 3, 4, 5)
 	lead = b.cores[1].core
 	testkit.Must(t, lead.Campaign())
 	b.work()
@@ -358,7 +358,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 }
 
 func TestCoreKeepsWhatItAcknowledgedThroughACrash(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	testkit.Must(t, lead.core.Campaign())
 	b.work()
@@ -384,12 +384,12 @@ func TestCoreKeepsWhatItAcknowledgedThroughACrash(t *testing.T) {
 }
 
 func TestCoreIsNotAloneWithALearner(t *testing.T) {
-	b := newBench(t, 1)
+	b := newCoreCluster(t, 1)
 	c := b.cores[1].core
 	id := uint64(2)
 	c.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: &id})
-	if c.Alone() || !c.SoleVoter() {
-		t.Errorf("alone %v electing %v", c.Alone(), c.SoleVoter())
+	if c.SingleMember() || !c.SoleVoter() {
+		t.Errorf("alone %v electing %v", c.SingleMember(), c.SoleVoter())
 	}
 	none := uint64(0)
 	c.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: &none}) // a rejected change
@@ -400,7 +400,7 @@ func TestCoreIsNotAloneWithALearner(t *testing.T) {
 
 // Otherwise the other voters could elect a member that forgets the term in a crash, and leads it again.
 func TestAVoteRequestLeavesOnlyWhenItsTermIsDurable(t *testing.T) {
-	b := newBench(t, 1, 2, 3)
+	b := newCoreCluster(t, 1, 2, 3)
 	candidate := b.cores[1]
 	testkit.Must(t, candidate.core.Campaign())
 	b.work(1)

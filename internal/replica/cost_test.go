@@ -16,7 +16,7 @@ type disks struct {
 	held          atomic.Pointer[chan struct{}] // A sync returns once this channel is closed.
 }
 
-func (d *disks) attach(h *home) {
+func (d *disks) attach(h *testMember) {
 	h.wal.OnWrite = func(int, time.Duration) { d.writes.Add(1) }
 	h.wal.OnFsync = func(time.Duration) {
 		d.syncs.Add(1)

@@ -34,12 +34,12 @@ type crash struct {
 // exactly once.
 func TestRowsTheirStampAndTheLogsSnapshotsFitAtEveryCrash(t *testing.T) {
 	const puts = 48
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.SnapshotCount, h.options.MaxSnapshots = 10, -1
 	files := onMem(t, h)
 	testkit.Must(t, files.SyncDir("/"))
 	testkit.Must(t, files.SyncDir("/m"))
-	var r *running
+	var r *runningMember
 	var acked atomic.Int64
 	var commits []crash
 	h.store.OnCommit = func(store.CommitTimes) {
@@ -101,7 +101,7 @@ func copyStore(from *store.File, path string) error {
 
 // survives starts a member from the state after a crash, and checks the puts of the given
 // revisions. It returns the index of the WAL's last snapshot.
-func (h *home) survives(t *testing.T, files *memfs.Mem, c crash, revisions []int64) (marked uint64) {
+func (h *testMember) survives(t *testing.T, files *memfs.Mem, c crash, revisions []int64) (marked uint64) {
 	t.Helper()
 	again := *h
 	again.dir, again.store.OnCommit = t.TempDir(), nil
@@ -131,7 +131,7 @@ func (h *home) survives(t *testing.T, files *memfs.Mem, c crash, revisions []int
 
 // A restart knows only the commit index that is in the WAL when a membership change takes effect.
 func TestAMembershipChangeIsDurableBeforeItIsAcknowledged(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	files := onMem(t, h)
 	testkit.Must(t, files.SyncDir("/"))

@@ -17,20 +17,20 @@ import (
 	"kvd/internal/testkit"
 )
 
-// standstill pauses a store's first defragmentation halfway. It closes reached, and then waits for
-// on. Later defragmentations are not paused.
-type standstill struct {
-	reached, on chan struct{}
+// blockedDefragmentation pauses a store's first defragmentation halfway. It closes reached, and then waits for
+// resume. Later defragmentations are not paused.
+type blockedDefragmentation struct {
+	reached, resume chan struct{}
 }
 
-func holdDefragment(h *home) standstill {
-	s := standstill{make(chan struct{}), make(chan struct{})}
+func holdDefragment(h *testMember) blockedDefragmentation {
+	s := blockedDefragmentation{make(chan struct{}), make(chan struct{})}
 	first := true
 	h.store.OnCopyProgress = func(int64, int64) {
 		if first { // Only one defragmentation runs at a time.
 			first = false
 			close(s.reached)
-			<-s.on
+			<-s.resume
 		}
 	}
 	return s
@@ -39,7 +39,7 @@ func holdDefragment(h *home) standstill {
 // However long the copy takes, nothing waits for it: neither writes that exceed PendingBytes, nor
 // callers that need a flush.
 func TestNothingWaitsForADefragmentation(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushBytes, h.options.PendingBytes = 16<<10, 64<<10
 	still := holdDefragment(h)
 	r := h.start(t)
@@ -70,7 +70,7 @@ func TestNothingWaitsForADefragmentation(t *testing.T) {
 		t.Errorf("it has ended while it was held up: %v", err)
 	default:
 	}
-	close(still.on)
+	close(still.resume)
 	testkit.Must(t, <-done)
 	r.mustPut("after", "v")
 	want := r.View().Keys.Revision()
@@ -87,7 +87,7 @@ func TestNothingWaitsForADefragmentation(t *testing.T) {
 }
 
 func TestDefragmentationsTakeTurns(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	still := holdDefragment(h)
 	r := h.start(t)
 	done := make(chan error, 1)
@@ -100,13 +100,13 @@ func TestDefragmentationsTakeTurns(t *testing.T) {
 	}
 	second := make(chan error, 1)
 	go func() { second <- r.Defragment(context.Background()) }()
-	close(still.on)
+	close(still.resume)
 	testkit.Must(t, <-done)
 	testkit.Must(t, <-second)
 }
 
 func TestAStopEndsADefragmentation(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	still := holdDefragment(h)
 	r := h.start(t)
 	done := make(chan error, 1)
@@ -114,7 +114,7 @@ func TestAStopEndsADefragmentation(t *testing.T) {
 	<-still.reached
 	r.stop()
 	<-r.ended
-	close(still.on)
+	close(still.resume)
 	if err := <-done; !errors.Is(err, ErrStopped) && !errors.Is(err, context.Canceled) {
 		t.Errorf("it ended with %v", err)
 	}

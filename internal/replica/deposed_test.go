@@ -76,7 +76,7 @@ func TestWhatACutOffLeaderRenewsIsKept(t *testing.T) {
 		for _, m := range rest {
 			m.Refused(member.ID(old.deps.Member))
 		}
-		renewed := func(r *running) bool { _, err := r.Renew(t.Context(), 7); return err == nil }
+		renewed := func(r *runningMember) bool { _, err := r.Renew(t.Context(), 7); return err == nil }
 		for !renewed(rest[0]) && !renewed(rest[1]) {
 			time.Sleep(10 * time.Millisecond)
 		}

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// monitored simulates writes on a disk monitor that is updated every 100 ms.
-type monitored struct {
+// monitoredDisk simulates writes on a disk monitor that is updated every 100 ms.
+type monitoredDisk struct {
 	diskMonitor
 	next      time.Time
 	slowSince time.Time // zero while the disk is not slow
@@ -15,11 +15,11 @@ type monitored struct {
 	wasHung   bool
 }
 
-func newMonitored() *monitored {
-	return &monitored{diskMonitor: diskMonitor{interval: 100 * time.Millisecond, hungAfter: 2 * time.Second}, next: time.Now()}
+func newMonitoredDisk() *monitoredDisk {
+	return &monitoredDisk{diskMonitor: diskMonitor{interval: 100 * time.Millisecond, hungAfter: 2 * time.Second}, next: time.Now()}
 }
 
-func (m *monitored) pass(d time.Duration) {
+func (m *monitoredDisk) pass(d time.Duration) {
 	end := time.Now().Add(d)
 	for ; !m.next.After(end); m.next = m.next.Add(m.interval) {
 		time.Sleep(time.Until(m.next))
@@ -36,7 +36,7 @@ func (m *monitored) pass(d time.Duration) {
 }
 
 // write repeats writes of one latency, with a pause after each, for a period.
-func (m *monitored) write(latency, pause, period time.Duration) {
+func (m *monitoredDisk) write(latency, pause, period time.Duration) {
 	for began := time.Now(); time.Since(began) < period; {
 		m.timer.begin()
 		m.pass(latency)
@@ -48,7 +48,7 @@ func (m *monitored) write(latency, pause, period time.Duration) {
 func TestADiskThatTurnsSlowIsNoticedInSecondsAndRecovers(t *testing.T) {
 	for _, latency := range []time.Duration{150 * time.Millisecond, 1600 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
-			m := newMonitored()
+			m := newMonitoredDisk()
 			m.write(time.Millisecond, 0, 20*time.Second)
 			began := time.Now()
 			m.write(latency, 0, 12*time.Second)
@@ -65,7 +65,7 @@ func TestADiskThatTurnsSlowIsNoticedInSecondsAndRecovers(t *testing.T) {
 
 func TestASteadilySlowDiskDoesNotAlternateWithAHungOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMonitored()
+		m := newMonitoredDisk()
 		m.write(2500*time.Millisecond, 0, time.Second)
 		if !m.wasHung {
 			t.Error("the first slow write did not count as hung")
@@ -86,7 +86,7 @@ func TestASteadilySlowDiskDoesNotAlternateWithAHungOne(t *testing.T) {
 
 func TestADiskNearTheThresholdDoesNotFlap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMonitored()
+		m := newMonitoredDisk()
 		m.write(120*time.Millisecond, 0, 10*time.Second)
 		since := m.slowSince
 		for range 5 {
@@ -102,16 +102,16 @@ func TestADiskNearTheThresholdDoesNotFlap(t *testing.T) {
 func TestOnlyLastingLatencyMakesADiskSlow(t *testing.T) {
 	const ms = time.Millisecond
 	for name, c := range map[string]struct {
-		play func(*monitored)
+		play func(*monitoredDisk)
 		slow bool
 	}{
-		"steady writes of 90 ms":        {func(m *monitored) { m.write(90*ms, 0, time.Minute) }, false},
-		"a burst on a quiet member":     {func(m *monitored) { m.write(300*ms, 0, 2*time.Second); m.pass(time.Minute) }, false},
-		"a slow write now and then":     {func(m *monitored) { m.write(500*ms, 6*time.Second, time.Minute) }, false},
-		"slow writes every two seconds": {func(m *monitored) { m.write(150*ms, 2*time.Second, 10*time.Second) }, true},
-		"two writes of five seconds":    {func(m *monitored) { m.write(5*time.Second, 0, 10*time.Second) }, true},
-		"one write of five seconds":     {func(m *monitored) { m.write(5*time.Second, time.Minute, time.Second) }, false},
-		"a stall every three seconds": {func(m *monitored) {
+		"steady writes of 90 ms":        {func(m *monitoredDisk) { m.write(90*ms, 0, time.Minute) }, false},
+		"a burst on a quiet member":     {func(m *monitoredDisk) { m.write(300*ms, 0, 2*time.Second); m.pass(time.Minute) }, false},
+		"a slow write now and then":     {func(m *monitoredDisk) { m.write(500*ms, 6*time.Second, time.Minute) }, false},
+		"slow writes every two seconds": {func(m *monitoredDisk) { m.write(150*ms, 2*time.Second, 10*time.Second) }, true},
+		"two writes of five seconds":    {func(m *monitoredDisk) { m.write(5*time.Second, 0, 10*time.Second) }, true},
+		"one write of five seconds":     {func(m *monitoredDisk) { m.write(5*time.Second, time.Minute, time.Second) }, false},
+		"a stall every three seconds": {func(m *monitoredDisk) {
 			for range 20 {
 				m.write(ms, 0, 3*time.Second)
 				m.write(time.Second, 0, time.Second)
@@ -119,7 +119,7 @@ func TestOnlyLastingLatencyMakesADiskSlow(t *testing.T) {
 		}, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			m := newMonitored()
+			m := newMonitoredDisk()
 			c.play(m)
 			if m.wasSlow != c.slow {
 				t.Errorf("%s: slow: %v", name, m.wasSlow)

@@ -19,7 +19,7 @@ func setVersion(version string) *state.Request {
 }
 
 // startBeforeDowngrade starts a member at cluster version 3.7 with a downgrade to 3.6 enabled.
-func (h *home) startBeforeDowngrade(t *testing.T) *running {
+func (h *testMember) startBeforeDowngrade(t *testing.T) *runningMember {
 	h.options.FlushInterval = time.Hour // The snapshot must not wait for a periodic commit.
 	r := h.start(t)
 	enable := &state.Request{DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Enabled: true, Ver: "3.6.0"}}
@@ -30,7 +30,7 @@ func (h *home) startBeforeDowngrade(t *testing.T) *running {
 
 // wantSnapshotFrom waits for a .snap file, stops the member, and checks that the WAL now starts at
 // or after index.
-func (h *home) wantSnapshotFrom(t *testing.T, r *running, index uint64) {
+func (h *testMember) wantSnapshotFrom(t *testing.T, r *runningMember, index uint64) {
 	t.Helper()
 	testkit.Eventually(t, "a snapshot is saved", func() bool {
 		return len(testkit.Value(filepath.Glob(filepath.Join(h.snapDir(), "0*.snap")))(t)) > 0
@@ -49,14 +49,14 @@ func (h *home) wantSnapshotFrom(t *testing.T, r *running, index uint64) {
 
 // Both versions are in the same commit here, as on a member that is catching up.
 func TestLoweringTheClusterVersionSavesASnapshot(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	r := h.startBeforeDowngrade(t)
 	testkit.Value(r.Propose(t.Context(), setVersion("3.6.0"), nil))(t)
 	h.wantSnapshotFrom(t, r, r.View().Applied)
 }
 
 func TestStartupSavesTheDowngradeSnapshotThatACrashPrevented(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	r := h.startBeforeDowngrade(t)
 	r.close()
 	testkit.Must(t, r.err)

@@ -18,7 +18,7 @@ import (
 // A single-member cluster stops in various ways while the appender's goroutine applies and
 // responds. Every waiting caller must be told exactly once that the member has stopped.
 func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	files := onMem(t, h)
 	testkit.Must(t, files.SyncDir("/"))
 	testkit.Must(t, files.SyncDir("/m"))
@@ -34,8 +34,8 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 		}
 		r := h.start(t)
 		testkit.Must(t, r.Barrier(t.Context()))
-		r.holds(acked)
-		putUntilTheEnd(t, r, life, acked, func() {
+		r.checkPuts(acked)
+		putUntilStopped(t, r, life, acked, func() {
 			if life%2 == 0 {
 				r.stop()
 			} else {
@@ -55,12 +55,12 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 	}
 	r := h.start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
-	r.holds(acked)
+	r.checkPuts(acked)
 }
 
-// putUntilTheEnd calls end after some puts have completed, and records the acknowledged puts until
+// putUntilStopped calls end after some puts have completed, and records the acknowledged puts until
 // the replica stops.
-func putUntilTheEnd(t *testing.T, r *running, life int, acked map[string]int64, end func()) {
+func putUntilStopped(t *testing.T, r *runningMember, life int, acked map[string]int64, end func()) {
 	var mu sync.Mutex
 	var callers sync.WaitGroup
 	answered := 0
@@ -68,7 +68,7 @@ func putUntilTheEnd(t *testing.T, r *running, life int, acked map[string]int64, 
 		callers.Go(func() {
 			for i := 0; ; i++ {
 				key := fmt.Sprintf("%d-%d-%d", life, c, i)
-				a := r.putSomehow(t, key, c%2 == 0)
+				a := r.putSyncOrAsync(t, key, c%2 == 0)
 				if a.err != nil {
 					if !errors.Is(a.err, ErrStopped) {
 						t.Errorf("%s: %v", key, a.err)
@@ -87,8 +87,8 @@ func putUntilTheEnd(t *testing.T, r *running, life int, acked map[string]int64, 
 	callers.Wait()
 }
 
-// putSomehow puts a key with either Start or Propose.
-func (r *running) putSomehow(t *testing.T, key string, start bool) outcome {
+// putSyncOrAsync puts a key with either Start or Propose.
+func (r *runningMember) putSyncOrAsync(t *testing.T, key string, start bool) outcome {
 	if !start {
 		reply, err := r.Propose(t.Context(), putRequest(key, "v"), nil)
 		return outcome{reply, err}
@@ -100,8 +100,8 @@ func (r *running) putSomehow(t *testing.T, key string, start bool) outcome {
 	return l.wait(t)
 }
 
-// holds checks that each of the puts was applied exactly once, at its revision.
-func (r *running) holds(puts map[string]int64) {
+// checkPuts checks that each of the puts was applied exactly once, at its revision.
+func (r *runningMember) checkPuts(puts map[string]int64) {
 	r.t.Helper()
 	for key, revision := range puts {
 		reply := testkit.Value(r.View().Range(&pb.RangeRequest{Key: []byte(key)}))(r.t)

@@ -22,8 +22,8 @@ import (
 	"kvd/internal/testkit/memfs"
 )
 
-// onMem moves the home's WAL to an in-memory file system that can inject errors.
-func onMem(t testing.TB, h *home) *memfs.Mem {
+// onMem moves the member's WAL to an in-memory file system that can inject errors.
+func onMem(t testing.TB, h *testMember) *memfs.Mem {
 	t.Helper()
 	files := memfs.NewMem()
 	h.wal.Files = files
@@ -35,7 +35,7 @@ func onMem(t testing.TB, h *home) *memfs.Mem {
 }
 
 func TestFailedSyncEndsTheReplicaUnacknowledged(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	files := onMem(t, h)
 	broken := errors.New("broken disk")
 	var failing atomic.Bool
@@ -75,7 +75,7 @@ func TestFailedSyncEndsTheReplicaUnacknowledged(t *testing.T) {
 
 func TestEveryPutTimesOutWhileTheLogsDiskHangs(t *testing.T) {
 	t.Parallel()
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.Election = shortElection
 	files := onMem(t, h)
 	r := h.start(t)
@@ -103,7 +103,7 @@ func TestEveryPutTimesOutWhileTheLogsDiskHangs(t *testing.T) {
 }
 
 func TestFailedCommitEndsTheReplica(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	r := h.start(t)
 	r.mustPut("k", "v")
 	testkit.Must(t, r.Flush(t.Context()))
@@ -123,7 +123,7 @@ func TestFailedCommitEndsTheReplica(t *testing.T) {
 func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
 	seed := testkit.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	files := onMem(t, h)
 	testkit.Must(t, files.SyncDir("/"))
@@ -175,7 +175,7 @@ func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
 }
 
 func TestRowsThatWaitAreBounded(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	h.options.FlushBytes = 8 << 10
 	h.options.PendingBytes = 16 << 10
@@ -201,7 +201,7 @@ func TestRowsThatWaitAreBounded(t *testing.T) {
 }
 
 func TestSnapshotLetsTheLogStartLater(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.SnapshotCount = 50
 	h.options.FlushInterval = time.Millisecond
 	h.wal.SegmentBytes = 16 << 10
@@ -236,7 +236,7 @@ func TestSnapshotLetsTheLogStartLater(t *testing.T) {
 // Old WAL segments may fill a disk between two regular purges. The member then fails at its next
 // write, and would fail again after every restart unless the start removes them first.
 func TestStartRemovesOldFilesOfTheLog(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.SnapshotCount = 50
 	h.wal.SegmentBytes = 16 << 10
 	r := h.start(t)
@@ -258,7 +258,7 @@ func TestStartRemovesOldFilesOfTheLog(t *testing.T) {
 // A start reads all entries after the WAL's last snapshot into memory. 10,000 large entries would
 // not fit, and the member could never start again.
 func TestLogGetsASnapshotAfterLargeEntries(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.CatchupBytes = 64 << 10
 	r := h.start(t)
 	for range 30 {
@@ -275,7 +275,7 @@ func TestLogGetsASnapshotAfterLargeEntries(t *testing.T) {
 }
 
 func TestLogOfAnotherStoreIsRefused(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	r := h.start(t)
 	r.mustPut("k", "v")
 	r.close()
@@ -291,10 +291,10 @@ func TestLogOfAnotherStoreIsRefused(t *testing.T) {
 }
 
 // createLog creates the WAL of a cluster with the given initial members. The first is this member.
-func (h *home) createLog(t testing.TB, ids ...uint64) {
+func (h *testMember) createLog(t testing.TB, ids ...uint64) {
 	t.Helper()
 	log := testkit.Value(wal.Create(h.walDir(), wal.Identity{Member: ids[0], Cluster: 7}, h.wal))(t)
-	one, none, last := uint64(1), uint64(0), uint64(len(ids))
+	r, none, last := uint64(1), uint64(0), uint64(len(ids))
 	var entries []*raftpb.Entry
 	for i, id := range slices.Sorted(slices.Values(ids)) {
 		change := member.Change{
@@ -303,16 +303,16 @@ func (h *home) createLog(t testing.TB, ids ...uint64) {
 		}
 		data := testkit.Value(proto.Marshal(change.Entry(0)))(t)
 		index := uint64(i + 1)
-		entries = append(entries, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &one, Index: &index, Data: data})
+		entries = append(entries, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &r, Index: &index, Data: data})
 	}
-	testkit.Must(t, log.Append(&raftpb.HardState{Term: &one, Vote: &none, Commit: &last}, entries, true))
+	testkit.Must(t, log.Append(&raftpb.HardState{Term: &r, Vote: &none, Commit: &last}, entries, true))
 	testkit.Must(t, log.Close())
 }
 
 // The store fails while a snapshot is waiting to be installed. No entry after the snapshot may be
 // applied to the old state machine, and the reported error must be the disk's.
 func TestNothingIsAppliedBehindASnapshotThatWasNotInstalled(t *testing.T) {
-	r := newHome(t).open(t)
+	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	testkit.Must(t, r.store.Close())
 	r.flusher.put(&store.Batch{}, r.View())

@@ -29,14 +29,14 @@ type flusher struct {
 	*environment
 	runOnWAL func(func(*wal.Log) error) error // see appender.runOnWAL
 	commits  *writeTimer
-	queue    *queue[task]
+	queue    *queue[flushTask]
 	ended    chan struct{}
 	stored   atomic.Uint64 // index of the last entry that is in the store
 	// revision is the newest revision whose rows are all in the store.
 	revision      atomic.Int64
 	defragmenting chan struct{}   // semaphore that allows one defragmentation at a time
 	stopping      context.Context // canceled when running tasks must abort
-	giveUp        context.CancelFunc
+	cancelTasks   context.CancelFunc
 
 	mu             sync.Mutex
 	lessPending    *sync.Cond // signaled when fewer bytes are pending, or aborted is set
@@ -45,7 +45,7 @@ type flusher struct {
 	urgent         bool        // enough rows are pending for an early commit, and the queue was signaled
 	snapshotWanted bool        // the next commit saves a snapshot; see requestSnapshot
 	view           *state.View // the state after all pending rows
-	aborted        bool        // waitForRoom returns false instead of blocking
+	aborted        bool        // waitForCapacity returns false instead of blocking
 	committing     int         // bytes in the running commit; they still count as pending
 	measuredBefore uint64      // Store.MeasurementCount before that commit
 
@@ -55,8 +55,8 @@ type flusher struct {
 	armed     bool
 }
 
-// task is a function that the flusher runs once everything queued before it is committed.
-type task struct {
+// flushTask is a function that the flusher runs once everything queued before it is committed.
+type flushTask struct {
 	run  func(context.Context) error
 	done func(error)
 }
@@ -64,12 +64,12 @@ type task struct {
 func newFlusher(e *environment, view *state.View, runOnWAL func(func(*wal.Log) error) error, commits *writeTimer) *flusher {
 	f := &flusher{
 		environment: e, runOnWAL: runOnWAL, commits: commits,
-		queue: newQueue[task](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
+		queue: newQueue[flushTask](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
 		view: view, committed: view, snapshot: e.deps.WAL.Start().Index,
 	}
 	f.stored.Store(view.Applied)
 	f.lessPending = sync.NewCond(&f.mu)
-	f.stopping, f.giveUp = context.WithCancel(context.Background())
+	f.stopping, f.cancelTasks = context.WithCancel(context.Background())
 	// Old files may have filled the disk. Purge them now, or this member would fail again before
 	// the first periodic purge.
 	if keep := e.options.MaxSegments; keep > 0 {
@@ -88,12 +88,12 @@ func newFlusher(e *environment, view *state.View, runOnWAL func(func(*wal.Log) e
 func (f *flusher) stop() { f.queue.stop() }
 
 func (f *flusher) abort() {
-	f.giveUp()
+	f.cancelTasks()
 	f.releaseWaiting()
 	f.queue.abort()
 }
 
-// releaseWaiting makes current and future calls of waitForRoom return false.
+// releaseWaiting makes current and future calls of waitForCapacity return false.
 func (f *flusher) releaseWaiting() {
 	f.mu.Lock()
 	f.aborted = true
@@ -101,9 +101,9 @@ func (f *flusher) releaseWaiting() {
 	f.lessPending.Broadcast()
 }
 
-// waitForRoom blocks until fewer than PendingBytes of rows are pending. It returns false if the
+// waitForCapacity blocks until fewer than PendingBytes of rows are pending. It returns false if the
 // replica was aborted.
-func (f *flusher) waitForRoom() bool {
+func (f *flusher) waitForCapacity() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for f.bytes+f.committing >= f.options.PendingBytes && !f.aborted {
@@ -112,9 +112,9 @@ func (f *flusher) waitForRoom() bool {
 	return !f.aborted
 }
 
-// hasRoom reports whether fewer than PendingBytes of rows are pending. A true result stays valid
+// hasCapacity reports whether fewer than PendingBytes of rows are pending. A true result stays valid
 // while the caller holds applier.machineMu, because only the holder adds rows.
-func (f *flusher) hasRoom() bool {
+func (f *flusher) hasCapacity() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.bytes+f.committing < f.options.PendingBytes
@@ -155,12 +155,12 @@ func (f *flusher) put(rows *store.Batch, view *state.View) {
 // runAfterFlush commits the pending rows, calls run on the flusher's goroutine, and returns its
 // error.
 func (f *flusher) runAfterFlush(ctx context.Context, run func(context.Context) error) error {
-	return awaitError(ctx, f.ended, func(done func(error)) { f.queue.put(task{run: run, done: done}) })
+	return awaitError(ctx, f.ended, func(done func(error)) { f.queue.put(flushTask{run: run, done: done}) })
 }
 
 // afterFlush calls done once everything queued so far is committed.
 func (f *flusher) afterFlush(done func(error)) {
-	f.queue.put(task{run: func(context.Context) error { return nil }, done: done})
+	f.queue.put(flushTask{run: func(context.Context) error { return nil }, done: done})
 }
 
 // requestSnapshot makes the flusher commit everything queued so far without delay, and save a Raft
@@ -183,7 +183,7 @@ func (f *flusher) run() error {
 	f.armed = true
 	purge := time.NewTicker(purgeInterval)
 	defer purge.Stop()
-	var tasks []task
+	var tasks []flushTask
 	for {
 		due := false
 		select {
@@ -196,14 +196,14 @@ func (f *flusher) run() error {
 				return err
 			}
 		}
-		var then next
-		if tasks, then = f.queue.takeAll(tasks); then == quit {
+		var action queueAction
+		if tasks, action = f.queue.takeAll(tasks); action == exitNow {
 			return nil
 		}
-		if err := f.commitAndRun(tasks, due || then == finish); err != nil {
+		if err := f.commitAndRun(tasks, due || action == exitAfterItems); err != nil {
 			return err
 		}
-		if then == finish {
+		if action == exitAfterItems {
 			return nil
 		}
 	}
@@ -211,14 +211,14 @@ func (f *flusher) run() error {
 
 // failTasks fails the queued tasks with ErrStopped.
 func (f *flusher) failTasks() {
-	f.giveUp()
+	f.cancelTasks()
 	for _, t := range f.queue.drain() {
 		t.done(ErrStopped)
 	}
 }
 
 // commitAndRun commits the pending rows if a commit is due, and then runs the tasks.
-func (f *flusher) commitAndRun(tasks []task, now bool) error {
+func (f *flusher) commitAndRun(tasks []flushTask, now bool) error {
 	f.mu.Lock()
 	now = now || f.longLog(f.view) || f.urgent || len(tasks) > 0
 	waits := len(f.rows) > 0
@@ -348,22 +348,22 @@ func (f *flusher) purge() error {
 // Copy opens a consistent image of the store that includes everything applied before the call. The
 // caller must close it.
 func (r *Replica) Copy(ctx context.Context) (*store.Copy, error) {
-	// The flusher and a caller that stops waiting race to set the variable place: the flusher to
-	// the image, and the caller to the sentinel named gone. Whichever comes second sees the other's
+	// The flusher and a caller that stops waiting race to set the variable slot: the flusher to
+	// the image, and the caller to the sentinel named abandoned. Whichever comes second sees the other's
 	// value and closes the image.
-	var place atomic.Pointer[store.Copy]
-	gone := &store.Copy{}
+	var slot atomic.Pointer[store.Copy]
+	abandoned := &store.Copy{}
 	err := r.flusher.runAfterFlush(ctx, func(context.Context) error {
 		image, err := r.deps.Store.Copy()
-		if err == nil && !place.CompareAndSwap(nil, image) {
+		if err == nil && !slot.CompareAndSwap(nil, image) {
 			err = image.Close()
 		}
 		return err
 	})
 	if err == nil {
-		return place.Load(), nil
+		return slot.Load(), nil
 	}
-	if image := place.Swap(gone); image != nil {
+	if image := slot.Swap(abandoned); image != nil {
 		err = errors.Join(err, image.Close())
 	}
 	return nil, err

@@ -12,7 +12,7 @@ import (
 )
 
 func TestPhysicalCompactionCanBeGivenUp(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.CompactionPause = time.Hour // The removals do not start during the test.
 	r := h.start(t)
 	r.mustPut("a", "1")

@@ -27,8 +27,8 @@ func idOfSnapshot(s *raftpb.Snapshot) entryID {
 }
 
 // excludes reports whether no log can contain both entries. Terms never decrease within a log.
-func (a entryID) excludes(b entryID) bool {
-	return a.index <= b.index && a.term > b.term || a.index >= b.index && a.term < b.term
+func (id entryID) excludes(b entryID) bool {
+	return id.index <= b.index && id.term > b.term || id.index >= b.index && id.term < b.term
 }
 
 // logGuard compares this member's log with the messages of each leader, before raft sees them.
@@ -114,8 +114,8 @@ func (g *logGuard) observe(w *Work) {
 	}
 }
 
-// handling is what Core does with a message.
-type handling struct {
+// guardDecision is what Core does with a message.
+type guardDecision struct {
 	step   *raftpb.Message // the message to pass to raft, or nil
 	reply  *raftpb.Message // a message to send, or nil
 	forget bool            // the sender must no longer count as the leader
@@ -125,7 +125,7 @@ type handling struct {
 // with a regression if this member must exit.
 //
 // If soleVoter returns true, no other member can be elected. It may read the log.
-func (g *logGuard) check(m *raftpb.Message, term, commit uint64, soleVoter func() bool) handling {
+func (g *logGuard) check(m *raftpb.Message, term, commit uint64, soleVoter func() bool) guardDecision {
 	switch m.GetType() {
 	case raftpb.MsgApp, raftpb.MsgHeartbeat, raftpb.MsgSnap, raftpb.MsgReadIndexResp:
 		return g.checkLeader(m, term, commit, soleVoter)
@@ -133,31 +133,31 @@ func (g *logGuard) check(m *raftpb.Message, term, commit uint64, soleVoter func(
 		// If a follower acknowledges an index beyond the end of this leader's log, its entries
 		// differ from the leader's. Drop the acknowledgment.
 		if m.GetTerm() == term && !m.GetReject() && m.GetIndex() > g.last.index {
-			return handling{}
+			return guardDecision{}
 		}
 	case raftpb.MsgVote, raftpb.MsgPreVote:
 		if soleVoter() || g.missesEntries() && m.GetIndex() < g.lost.index {
-			return handling{}
+			return guardDecision{}
 		}
 	case raftpb.MsgTimeoutNow:
 		if g.rejects(m) {
-			return handling{}
+			return guardDecision{}
 		}
 	default:
 	}
-	return handling{step: m}
+	return guardDecision{step: m}
 }
 
 func (g *logGuard) rejects(m *raftpb.Message) bool {
 	return g.rejected.err != nil && m.GetTerm() == g.rejected.term
 }
 
-func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter func() bool) handling {
+func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter func() bool) guardDecision {
 	switch {
 	case g.rejects(m):
 		return g.checkQuorum(m)
 	case m.GetTerm() < g.applied.term: // It is normal for a deposed leader to lack the applied entry.
-		return handling{step: m}
+		return guardDecision{step: m}
 	}
 	if err := g.contradiction(m, commit, soleVoter); err != nil {
 		g.rejected.term = m.GetTerm()
@@ -166,10 +166,10 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 		g.logger.Warn("not following a leader whose log contradicts this member's; "+
 			"this member exits if a quorum follows that leader, and otherwise waits for the next election",
 			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
-		return handling{reply: g.quorumCheck(m), forget: true}
+		return guardDecision{reply: g.quorumCheck(m), forget: true}
 	}
 	if m.GetTerm() < term {
-		return handling{step: m}
+		return guardDecision{step: m}
 	}
 	g.silent = 0
 	g.followedTerm = m.GetTerm()
@@ -179,17 +179,17 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64, soleVoter
 		// not resend the applied entry, so stop waiting to compare that entry.
 		g.unverified = g.unverified && m.GetCommit() == 0
 		g.askedTerm = 0
-		return handling{step: g.withSafeCommit(m, commit)}
+		return guardDecision{step: g.withSafeCommit(m, commit)}
 	case raftpb.MsgApp:
 		return g.verify(m)
 	case raftpb.MsgReadIndexResp:
 		// The read would be served from entries that have not been compared with this leader's.
 		if m.GetIndex() <= commit && (g.unverified || g.last.term < m.GetTerm()) {
-			return handling{}
+			return guardDecision{}
 		}
 	default:
 	}
-	return handling{step: m}
+	return guardDecision{step: m}
 }
 
 // contradiction returns the evidence, if any, that this member must not follow the sender of m.
@@ -221,15 +221,15 @@ func (g *logGuard) mayChangeMembers(after uint64) bool {
 }
 
 // checkQuorum handles a message from the rejected leader.
-func (g *logGuard) checkQuorum(m *raftpb.Message) handling {
+func (g *logGuard) checkQuorum(m *raftpb.Message) guardDecision {
 	switch entries := m.GetEntries(); {
 	case m.GetType() == raftpb.MsgHeartbeat && !g.rejected.asked: // Each request causes more heartbeats.
 		g.rejected.asked = true
-		return handling{reply: g.quorumCheck(m)}
+		return guardDecision{reply: g.quorumCheck(m)}
 	case m.GetType() == raftpb.MsgReadIndexResp && len(entries) == 1 && string(entries[0].GetData()) == quorumCheckContext:
 		panic(regression{withRemedy(g.rejected.err)})
 	}
-	return handling{}
+	return guardDecision{}
 }
 
 // quorumCheck returns a ReadIndex request for the sender of m. The request has a term, so that the
@@ -243,7 +243,7 @@ func (g *logGuard) quorumCheck(m *raftpb.Message) *raftpb.Message {
 
 // verify makes the first leader after startup send the applied entry, so that diverged compares it.
 // It rejects any append that starts after that entry, as a follower with a shorter log would.
-func (g *logGuard) verify(m *raftpb.Message) handling {
+func (g *logGuard) verify(m *raftpb.Message) guardDecision {
 	switch {
 	case !g.unverified:
 	case m.GetIndex() < g.applied.index:
@@ -251,15 +251,15 @@ func (g *logGuard) verify(m *raftpb.Message) handling {
 	// Reject only once per heartbeat. A leader that cannot send the earlier entry would respond to
 	// each rejection by repeating its append immediately.
 	case g.askedTerm == m.GetTerm():
-		return handling{}
+		return guardDecision{}
 	default:
 		g.askedTerm = m.GetTerm()
-		return handling{reply: &raftpb.Message{
+		return guardDecision{reply: &raftpb.Message{
 			Type: raftpb.MsgAppResp.Enum(), From: &g.self, To: new(m.GetFrom()), Term: new(m.GetTerm()),
 			Index: new(m.GetIndex()), Reject: new(true), RejectHint: new(g.applied.index - 1),
 		}}
 	}
-	return handling{step: m}
+	return guardDecision{step: m}
 }
 
 // diverged returns ErrDiverged if m shows that its sender lacks an entry of this member.

@@ -8,20 +8,20 @@ import (
 	"kvd/internal/state/mvcc"
 )
 
-// hashing computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole
+// backgroundHasher computes compaction hashes on a separate goroutine, one at a time. A hash reads the whole
 // store, and the applier must not wait for those disk reads.
-type hashing struct {
+type backgroundHasher struct {
 	limit    int           // rows per step
-	maxRest  time.Duration // longest pause between steps
-	done     chan hashed
+	maxPause time.Duration // longest pause between steps
+	done     chan hashResult
 	running  bool // a hash is running or its result is still in done; owned by the applier
 	stopping context.Context
 	stop     context.CancelFunc
 	work     sync.WaitGroup
 }
 
-// hashed is the result of computing a hash.
-type hashed struct {
+// hashResult is the result of computing a hash.
+type hashResult struct {
 	hash *mvcc.CompactionHasher
 	err  error
 }
@@ -29,19 +29,19 @@ type hashed struct {
 // Hashing runs for a fifth of the time and pauses for the remainder, within the limits on one
 // pause.
 const (
-	restFactor     = 4  // length of a pause, as a multiple of the preceding step
-	minRestDivisor = 10 // the shortest pause is maxRest divided by this
+	pauseFactor     = 4  // length of a pause, as a multiple of the preceding step
+	minPauseDivisor = 10 // the shortest pause is maxPause divided by this
 )
 
-func newHashing(limit int, longest time.Duration) *hashing {
-	h := &hashing{limit: limit, maxRest: longest, done: make(chan hashed, 1)}
+func newBackgroundHasher(limit int, maxPause time.Duration) *backgroundHasher {
+	h := &backgroundHasher{limit: limit, maxPause: maxPause, done: make(chan hashResult, 1)}
 	h.stopping, h.stop = context.WithCancel(context.Background())
 	return h
 }
 
 // begin starts to compute a hash and sends the result to done. It returns false if another hash is
 // running.
-func (h *hashing) begin(hash *mvcc.CompactionHasher) (begun bool) {
+func (h *backgroundHasher) begin(hash *mvcc.CompactionHasher) (begun bool) {
 	if h.running {
 		return false
 	}
@@ -49,18 +49,18 @@ func (h *hashing) begin(hash *mvcc.CompactionHasher) (begun bool) {
 	h.work.Go(func() {
 		err := h.compute(hash)
 		if h.stopping.Err() == nil {
-			h.done <- hashed{hash, err}
+			h.done <- hashResult{hash, err}
 		}
 	})
 	return true
 }
 
-func (h *hashing) compute(hash *mvcc.CompactionHasher) error {
-	rest := time.NewTimer(0)
-	defer rest.Stop()
+func (h *backgroundHasher) compute(hash *mvcc.CompactionHasher) error {
+	pause := time.NewTimer(0)
+	defer pause.Stop()
 	for more := true; more; {
 		select {
-		case <-rest.C:
+		case <-pause.C:
 		case <-h.stopping.Done():
 			return nil
 		}
@@ -69,13 +69,13 @@ func (h *hashing) compute(hash *mvcc.CompactionHasher) error {
 		if more, err = hash.Step(h.limit); err != nil {
 			return err
 		}
-		rest.Reset(min(max(restFactor*time.Since(began), h.maxRest/minRestDivisor), h.maxRest))
+		pause.Reset(min(max(pauseFactor*time.Since(began), h.maxPause/minPauseDivisor), h.maxPause))
 	}
 	return nil
 }
 
 // close stops the computation and waits for its goroutine.
-func (h *hashing) close() {
+func (h *backgroundHasher) close() {
 	h.stop()
 	h.work.Wait()
 }

@@ -13,7 +13,7 @@ const (
 	// process counts as paused.
 	pausedHeartbeats = 3
 	// startGrace is how long after startup a member may shorten its first election timeout. See
-	// health.advance.
+	// health.advanceFirstElection.
 	startGrace = 5 * time.Second
 
 	// The thresholds of Condition, in election timeouts. A database commit or the apply of one
@@ -47,8 +47,8 @@ type health struct {
 
 	lastRound    time.Time // when the loop last read the clock
 	resumed      time.Time // when the process last resumed after a pause
-	begun        time.Time // when the loop first read the clock
-	advanced     bool      // advance has shortened the first election timeout, or no longer needs to
+	started      time.Time // when the loop first read the clock
+	advanced     bool      // the first election timeout was shortened, or no longer needs to
 	votingUntil  time.Time // until when a vote may still be on its way to a disk; see abstains
 	applied      uint64    // the applied index at the last check
 	applierSince time.Time // when the applier was last idle or made progress
@@ -82,8 +82,8 @@ func (l *loop) applierProgress() applierProgress {
 	return applierProgress{applied, applied >= l.lastToApply || l.r.installing.Load()}
 }
 
-// noticePause detects that the process was paused.
-func (h *health) noticePause() {
+// detectPause detects that the process was paused.
+func (h *health) detectPause() {
 	now := h.now
 	paused := now.Sub(h.lastRound)
 	interval := h.options.Heartbeat
@@ -93,7 +93,7 @@ func (h *health) noticePause() {
 		h.resumed = now
 		h.pauses.record(now, paused)
 	}
-	if late && h.core.Leading() && !h.core.Alone() {
+	if late && h.core.Leading() && !h.core.SingleMember() {
 		h.logger.Warn("leader failed to send out heartbeat on time; the process was paused or starved of CPU",
 			"heartbeat-interval", interval, "exceeded-duration", paused-interval)
 	}
@@ -101,8 +101,8 @@ func (h *health) noticePause() {
 
 // tick updates the condition, acts on it, and advances raft's clock by one tick if appropriate.
 func (h *health) tick(p applierProgress) {
-	if h.begun.IsZero() {
-		h.begun = h.now
+	if h.started.IsZero() {
+		h.started = h.now
 	}
 	c := h.assess(p)
 	if h.core.Leading() {
@@ -114,7 +114,7 @@ func (h *health) tick(p applierProgress) {
 	}
 	h.core.Abstain(h.abstains(&c))
 	h.core.Tick()
-	h.advance()
+	h.advanceFirstElection()
 }
 
 // assess returns the condition, except for CommitStalled, and updates the report for the peers.
@@ -268,12 +268,12 @@ func (h *health) logDisk(file string, was, is DiskCondition) {
 	}
 }
 
-// advance shortens the first election timeout after startup, once other members are connected. It
+// advanceFirstElection shortens the first election timeout after startup, once other members are connected. It
 // leaves two ticks, in which an existing leader can send a heartbeat.
-func (h *health) advance() {
+func (h *health) advanceFirstElection() {
 	switch {
 	case h.advanced:
-	case !h.options.AdvanceTicks, h.core.leader != 0, h.now.Sub(h.begun) > startGrace:
+	case !h.options.AdvanceTicks, h.core.leader != 0, h.now.Sub(h.started) > startGrace:
 		h.advanced = true
 	case h.connected() > 1:
 		h.advanced = true

@@ -30,14 +30,14 @@ func (b *blocker) pass() {
 
 // stallableCluster is a cluster in which each member's WAL and applier can hang.
 type stallableCluster struct {
-	board        *switchboard
-	members      []*running
+	board        *testNetwork
+	members      []*runningMember
 	wal, applier [6]blocker // by member ID
 }
 
-func startStallable(t *testing.T, size int, tune ...func(*home)) *stallableCluster {
+func startStallable(t *testing.T, size int, tune ...func(*testMember)) *stallableCluster {
 	c := &stallableCluster{}
-	c.board, _, c.members = startCluster(t, size, append(tune, func(h *home) {
+	c.board, _, c.members = startCluster(t, size, append(tune, func(h *testMember) {
 		h.wal.OnFsync = func(time.Duration) { c.wal[h.self].pass() }
 		h.publish = func(*mvcc.View, int64, []*mvcc.Event) { c.applier[h.self].pass() }
 	})...)
@@ -51,7 +51,7 @@ func startStallable(t *testing.T, size int, tune ...func(*home)) *stallableClust
 }
 
 // stallApplier returns once the follower reports that it applies no entries.
-func (c *stallableCluster) stallApplier(t *testing.T, leader, follower *running) {
+func (c *stallableCluster) stallApplier(t *testing.T, leader, follower *runningMember) {
 	c.applier[follower.deps.Member].Store(true)
 	leader.mustPut("blocks the applier", "v")
 	synctest.Wait()
@@ -188,7 +188,7 @@ func TestAnElectionCompletesOnDisksThatAreSlowerThanTheElectionTimeout(t *testin
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
 		defer slow.Store(false)
-		board, _, members := startCluster(t, 3, defaultTimeouts, func(h *home) {
+		board, _, members := startCluster(t, 3, defaultTimeouts, func(h *testMember) {
 			h.wal.OnFsync = func(time.Duration) {
 				if slow.Load() {
 					time.Sleep(2500 * time.Millisecond)
@@ -294,7 +294,7 @@ func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
 }
 
 // pause blocks the member's loop for the given time, as if its process were stopped.
-func (r *running) pause(period time.Duration) {
+func (r *runningMember) pause(period time.Duration) {
 	testkit.Must(r.t, r.inbox.queueCall(func(*loop) { time.Sleep(period) }))
 	time.Sleep(period)
 }
@@ -314,7 +314,7 @@ func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
 // A member that starts while the others are up does not wait a whole election timeout.
 func TestElectionClockIsPutForwardAmongOthers(t *testing.T) {
 	stands := func(connected int) (after time.Duration) {
-		h := newHome(t)
+		h := newTestMember(t)
 		h.dir, h.self, h.options.AdvanceTicks, h.options.Heartbeat, h.options.Election = t.TempDir(), 1, true, 0, 0
 		h.makeDirs(t)
 		h.createLog(t, 1, 2, 3)
@@ -340,19 +340,19 @@ func TestElectionClockIsPutForwardAmongOthers(t *testing.T) {
 
 // Work that is unfinished after the process was paused does not indicate a hang.
 func TestStandingStillIsNoHang(t *testing.T) {
-	r := newHome(t).open(t)
+	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	defer r.store.Close()
 	h := r.loop.health
 	r.loop.lastToApply = r.applied.Load() + 3
 	h.wal.timer.begin()
 	h.database.timer.begin()
-	h.noticePause()
+	h.detectPause()
 	if c := h.assess(r.loop.applierProgress()); c != (Condition{}) {
 		t.Errorf("at the first tick: %+v", c)
 	}
 	r.loop.setTime(r.loop.now.Add(time.Hour))
-	h.noticePause()
+	h.detectPause()
 	if c := h.assess(r.loop.applierProgress()); c != (Condition{}) {
 		t.Errorf("after the process stood still: %+v", c)
 	}
@@ -371,7 +371,7 @@ func TestTheLogTellsABusyApplierFromASlowDisk(t *testing.T) {
 			l.health.database.timer.begin()
 		},
 	} {
-		r := newHome(t).open(t)
+		r := newTestMember(t).open(t)
 		var log strings.Builder
 		h := r.loop.health
 		h.logger = slog.New(slog.NewTextHandler(&log, nil))

@@ -24,6 +24,6 @@ func NewIDs(member uint64, now time.Time) *IDs {
 }
 
 // Next returns a new ID.
-func (g *IDs) Next() uint64 {
-	return g.prefix | g.suffix.Add(1)&(1<<idSuffixBits-1)
+func (ids *IDs) Next() uint64 {
+	return ids.prefix | ids.suffix.Add(1)&(1<<idSuffixBits-1)
 }

@@ -16,16 +16,16 @@ const (
 	maxPeerMessages = 4096    // peer messages that wait for the loop's next round
 )
 
-// call is a function that the loop runs in its next round.
-type call func(*loop)
+// loopCall is a function that the loop runs in its next round.
+type loopCall func(*loop)
 
 // inbox is how all other goroutines pass work to the loop. It also tracks each local proposal from
 // the moment it is queued until it completes.
 //
 // The inbox holds three things:
 //
-//   - notes: calls, peer messages, and reports from the appender, the applier and the transport.
-//     Each round takes all of them (swapNotes).
+//   - roundInput: calls, peer messages, and reports from the appender, the applier and the transport.
+//     Each round takes all of them (swapInput).
 //   - proposals: entries that raft has not accepted yet, in arrival order. The loop takes them when
 //     it is ready for another batch (takeProposals).
 //   - pending: the waiter of each proposal that has not been claimed, by request ID.
@@ -52,7 +52,7 @@ type call func(*loop)
 // DESIGN.md lists the limits.
 //
 // All methods are safe for concurrent use, and mu guards the fields below it. The methods propose,
-// wrote and apply may run a loop round on the calling goroutine; see rounds.
+// reportWritten and reportApplied may run a loop round on the calling goroutine; see rounds.
 type inbox struct {
 	maxBytes int           // limits the fields bytes and received separately; a single item may exceed it
 	wake     chan struct{} // wakes the loop's goroutine; capacity 1
@@ -61,36 +61,36 @@ type inbox struct {
 	seed     maphash.Seed // for waiter.hash
 	rounds   *rounds      // nil in tests that have no loop
 
-	mu        sync.Mutex
-	closedErr error // returned for new requests; nil until the member stops
-	proposals []proposal
-	pending   map[uint64]*waiter
-	bytes     int   // total size of the proposals in pending
-	earliest  int64 // no pending waiter is due before this
-	received  int   // total size of the entries in notes.messages
-	notes           // for the next round
+	mu         sync.Mutex
+	closedErr  error // returned for new requests; nil until the member stops
+	proposals  []proposal
+	pending    map[uint64]*waiter
+	bytes      int   // total size of the proposals in pending
+	earliest   int64 // no pending waiter is due before this
+	received   int   // total size of the entries in roundInput.messages
+	roundInput       // for the next round
 }
 
-// notes holds the loop's input since its last round, except for proposals.
-type notes struct {
-	calls           []call
+// roundInput holds the loop's input since its last round, except for proposals.
+type roundInput struct {
+	calls           []loopCall
 	messages        []*raftpb.Message // from peers
-	lost            []uint64          // members to which a message was lost, without duplicates
+	unreachableIDs  []uint64          // members to which a message was lost, without duplicates
 	snapshotResults []snapshotResult  // bounded by the number of snapshots in flight
-	written         []written         // from the appender
-	applied         []applied         // from the applier
+	written         []writtenReport   // from the appender
+	applied         []appliedReport   // from the applier
 }
 
-// written is the appender's report that a batch is in the WAL.
-type written struct {
+// writtenReport is the appender's report that a batch is in the WAL.
+type writtenReport struct {
 	appends   int
 	responses []*raftpb.Message
 }
 
-// applied is the applier's report that it has applied a batch and published the view.
-type applied struct {
+// appliedReport is the applier's report that it has applied a batch and published the view.
+type appliedReport struct {
 	through   uint64 // index of the last applied entry
-	begun     uint64 // newest term whose initial empty entry was in the batch, or 0
+	begunTerm uint64 // newest term whose initial empty entry was in the batch, or 0
 	changes   []*raftpb.ConfChange
 	leases    []state.LeaseChange
 	rejected  []revocation // revocations without a waiter that the state machine rejected
@@ -99,14 +99,14 @@ type applied struct {
 }
 
 // urgent reports whether the loop must process the report immediately.
-func (a *applied) urgent() bool {
-	return a.begun != 0 || len(a.changes) > 0 || len(a.leases) > 0 || len(a.delayed) > 0
+func (a *appliedReport) urgent() bool {
+	return a.begunTerm != 0 || len(a.changes) > 0 || len(a.leases) > 0 || len(a.delayed) > 0
 }
 
 // delayedOutcome is an outcome that has not been delivered to its waiter yet.
 type delayedOutcome struct {
-	w *waiter
-	a outcome
+	waiter  *waiter
+	outcome outcome
 }
 
 func newInbox(maxBytes int) *inbox {
@@ -124,7 +124,7 @@ func (in *inbox) signal() {
 
 // runRound requests a loop round, and may run it on the calling goroutine. The caller must not hold
 // a lock that the round takes. See rounds.run for the result.
-func (in *inbox) runRound(by roundRunner) (apply bool) {
+func (in *inbox) runRound(by roundCaller) (apply bool) {
 	return in.rounds != nil && in.rounds.run(by)
 }
 
@@ -152,13 +152,13 @@ func (in *inbox) propose(p proposal, w *waiter) error {
 	first := len(in.proposals) == 1
 	in.mu.Unlock()
 	if first { // For later proposals, the first one has already requested a round.
-		in.runRound(proposer)
+		in.runRound(byProposer)
 	}
 	return nil
 }
 
 // queueCall queues a function for the loop's next round.
-func (in *inbox) queueCall(c call) error {
+func (in *inbox) queueCall(c loopCall) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	switch {
@@ -209,11 +209,11 @@ func validMessage(m *raftpb.Message) bool {
 
 // snapshotSent queues the result of sending a snapshot. It has no limit, because raft would wait
 // forever for a dropped result.
-func (in *inbox) snapshotSent(end snapshotResult) {
+func (in *inbox) snapshotSent(result snapshotResult) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.closedErr == nil {
-		in.snapshotResults = append(in.snapshotResults, end)
+		in.snapshotResults = append(in.snapshotResults, result)
 		in.signal()
 	}
 }
@@ -222,49 +222,49 @@ func (in *inbox) snapshotSent(end snapshotResult) {
 func (in *inbox) unreachable(id uint64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.closedErr == nil && !slices.Contains(in.lost, id) {
-		in.lost = append(in.lost, id)
+	if in.closedErr == nil && !slices.Contains(in.unreachableIDs, id) {
+		in.unreachableIDs = append(in.unreachableIDs, id)
 		in.signal()
 	}
 }
 
-// wrote queues the appender's report. If it returns true, the appender must call
+// reportWritten queues the appender's report. If it returns true, the appender must call
 // applier.applyWritten.
-func (in *inbox) wrote(w written) (apply bool) {
+func (in *inbox) reportWritten(w writtenReport) (apply bool) {
 	in.mu.Lock()
 	in.written = append(in.written, w)
 	in.mu.Unlock()
-	return in.runRound(writing)
+	return in.runRound(byAppender)
 }
 
-// apply queues the applier's report. Unless the report is urgent, the loop sees it in its next
+// reportApplied queues the applier's report. Unless the report is urgent, the loop sees it in its next
 // round, at the next tick at the latest.
-func (in *inbox) apply(a applied, urgent bool) {
+func (in *inbox) reportApplied(a appliedReport, urgent bool) {
 	in.mu.Lock()
 	in.applied = append(in.applied, a)
 	in.mu.Unlock()
 	if urgent {
-		in.runRound(applying)
+		in.runRound(byApplier)
 	}
 }
 
-// swapNotes returns the queued notes. It clears old and reuses its slices for the next notes.
-func (in *inbox) swapNotes(old notes) notes {
+// swapInput returns the queued input. It clears old and reuses its slices for the next round's.
+func (in *inbox) swapInput(old roundInput) roundInput {
 	clear(old.calls)
 	clear(old.messages)
 	clear(old.written)
 	clear(old.applied)
-	old = notes{old.calls[:0], old.messages[:0], old.lost[:0], old.snapshotResults[:0], old.written[:0], old.applied[:0]}
+	old = roundInput{old.calls[:0], old.messages[:0], old.unreachableIDs[:0], old.snapshotResults[:0], old.written[:0], old.applied[:0]}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	fresh := in.notes
-	in.notes = old
+	fresh := in.roundInput
+	in.roundInput = old
 	in.received = 0
 	return fresh
 }
 
-// proposing reports whether any proposals are queued.
-func (in *inbox) proposing() bool {
+// hasProposals reports whether any proposals are queued.
+func (in *inbox) hasProposals() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return len(in.proposals) > 0
@@ -351,8 +351,8 @@ func (in *inbox) stopAccepting() {
 // detect the shutdown in callLoop.
 func (in *inbox) close() {
 	in.stopAccepting()
-	for _, l := range in.takeIncomplete() {
-		l.w.complete(l.a)
+	for _, result := range in.takeIncomplete() {
+		result.waiter.complete(result.outcome)
 	}
 }
 
@@ -368,6 +368,6 @@ func (in *inbox) takeIncomplete() (left []delayedOutcome) {
 	for _, a := range in.applied {
 		left = append(left, a.delayed...)
 	}
-	in.notes = notes{}
+	in.roundInput = roundInput{}
 	return left
 }

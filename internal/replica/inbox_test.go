@@ -35,14 +35,14 @@ func TestOverdueProposalIsNotProposedLater(t *testing.T) {
 		t.Fatalf("%d are overdue, want 2", len(out))
 	}
 	for _, o := range out {
-		if o.w == taken && !o.proposed || o.w == left && o.proposed {
-			t.Errorf("waiter %d: proposed %v", o.w.id, o.proposed)
+		if o.waiter == taken && !o.proposed || o.waiter == left && o.proposed {
+			t.Errorf("waiter %d: proposed %v", o.waiter.id, o.proposed)
 		}
 	}
 	if got := in.takeProposals(nil, 1<<20); len(got) != 1 || got[0].id != 3 {
 		t.Errorf("left to propose: %v", got)
 	}
-	if out := in.expire(200, time.Second); len(out) != 1 || out[0].w.id != 3 {
+	if out := in.expire(200, time.Second); len(out) != 1 || out[0].waiter.id != 3 {
 		t.Errorf("overdue at 200: %v", out)
 	}
 	if in.bytes != 0 || len(in.pending) != 0 {
@@ -110,7 +110,7 @@ func TestFullInboxRefuses(t *testing.T) {
 	if n := len(in.messages); n != 1 {
 		t.Errorf("%d large messages wait, want 1", n)
 	}
-	in.swapNotes(notes{})
+	in.swapInput(roundInput{})
 	in.deliver(big)
 	if n := len(in.messages); n != 1 {
 		t.Errorf("after a round %d large messages wait, want 1", n)
@@ -123,7 +123,7 @@ func TestEndsOfCopiesAreNeverRefused(t *testing.T) {
 		testkit.Must(t, in.queueCall(func(*loop) {}))
 	}
 	in.snapshotSent(snapshotResult{2, true})
-	if fresh := in.swapNotes(notes{}); len(fresh.snapshotResults) != 1 || fresh.snapshotResults[0] != (snapshotResult{2, true}) {
+	if fresh := in.swapInput(roundInput{}); len(fresh.snapshotResults) != 1 || fresh.snapshotResults[0] != (snapshotResult{2, true}) {
 		t.Errorf("noted are %v", fresh.snapshotResults)
 	}
 }
@@ -155,7 +155,7 @@ func TestBatchIsBoundedByBytes(t *testing.T) {
 }
 
 func TestMemberThatLagsBehindRefuses(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	applied := r.applied.Load()
 	r.commit.Store(applied + maxUnapplied + 1)

@@ -32,18 +32,18 @@ func (in *inbox) expireOrphansBy(due int64) {
 	}
 }
 
-// overdue is a waiter whose deadline has passed.
-type overdue struct {
-	w        *waiter
+// overdueWaiter is a waiter whose deadline has passed.
+type overdueWaiter struct {
+	waiter   *waiter
 	proposed bool // raft has accepted the proposal; if false, it is never proposed
 }
 
 // expire claims and returns the waiters whose deadlines have passed. It also drops the queued
 // proposals that no longer have a waiter.
-func (in *inbox) expire(now int64, timeout time.Duration) []overdue {
+func (in *inbox) expire(now int64, timeout time.Duration) []overdueWaiter {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	var out []overdue
+	var out []overdueWaiter
 	if len(in.pending) > 0 && now >= in.earliest {
 		in.earliest = now + int64(timeout)
 		for _, w := range in.pending {
@@ -52,7 +52,7 @@ func (in *inbox) expire(now int64, timeout time.Duration) []overdue {
 				continue
 			}
 			in.dropLocked(w)
-			out = append(out, overdue{w: w, proposed: true})
+			out = append(out, overdueWaiter{waiter: w, proposed: true})
 		}
 	}
 	if len(in.proposals) > 0 {
@@ -64,10 +64,10 @@ func (in *inbox) expire(now int64, timeout time.Duration) []overdue {
 // dropAbandonedLocked drops the queued proposals whose callers have stopped waiting. If such a
 // proposal were executed afterward, it could overwrite newer writes. For each dropped proposal
 // whose waiter is in the late slice, it sets overdue.proposed to false.
-func (in *inbox) dropAbandonedLocked(late []overdue) {
+func (in *inbox) dropAbandonedLocked(late []overdueWaiter) {
 	byID := make(map[uint64]int, len(late))
 	for i, o := range late {
-		byID[o.w.id] = i
+		byID[o.waiter.id] = i
 	}
 	kept := in.proposals[:0]
 	for _, p := range in.proposals {

@@ -30,8 +30,8 @@ import (
 //	received     INDEX.snap.db                         the file is removed; the leader resends
 //	   │  the loop: raft accepts the snapshot, or ignores it and the flusher purges the file
 //	accepted     INDEX.snap.db                         the file is removed; the leader resends
-//	   │  appender.restart: writes the .snap file, resets the WAL to continue after INDEX,
-//	   │  and queues a task for the applier
+//	   │  appender.resetToSnapshot: writes the .snap file, resets the WAL to continue after
+//	   │  INDEX, and queues a task for the applier
 //	logged       the WAL starts past the store's end   INDEX.snap.db is renamed to db
 //	   │  applier.install, through flusher.replace: loads a state machine, invalidates older
 //	   │  views, renames the file, and publishes the new view; all watchers become unsynced
@@ -70,7 +70,7 @@ func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader)
 		return err
 	}
 	began := time.Now()
-	temp, err := r.save(image)
+	temp, err := r.saveImage(image)
 	if err != nil {
 		return fmt.Errorf("save snapshot at entry %d: %w", meta.GetIndex(), err)
 	}
@@ -114,13 +114,13 @@ func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader)
 	return nil
 }
 
-// save writes the image to a temporary file and syncs it. Startup removes such files.
-func (r *Replica) save(image io.Reader) (path string, err error) {
+// saveImage writes the image to a temporary file and syncs it. Startup removes such files.
+func (r *Replica) saveImage(image io.Reader) (path string, err error) {
 	file, err := os.CreateTemp(r.deps.SnapDir, "tmp-receive-*")
 	if err != nil {
 		return "", err
 	}
-	err = copyEvenly(file, image)
+	err = copyWithWriteback(file, image)
 	if err == nil {
 		began := time.Now()
 		err = file.Sync()
@@ -133,18 +133,18 @@ func (r *Replica) save(image io.Reader) (path string, err error) {
 	return file.Name(), nil
 }
 
-// pieceBytes is how much of an image is written back to disk at a time. If the whole image were
+// chunkBytes is how much of an image is written back to disk at a time. If the whole image were
 // written by the final sync, it would stall every WAL fdatasync on the same disk, including those
 // of other members on this host.
-const pieceBytes = 1 << 20
+const chunkBytes = 1 << 20
 
-// copyEvenly copies the reader's data to file, with at most two pieces waiting to be written to
-// disk.
-func copyEvenly(file *os.File, from io.Reader) error {
-	piece := make([]byte, pieceBytes)
+// copyWithWriteback copies the reader's data to file, with at most two chunks waiting to be
+// written to disk.
+func copyWithWriteback(file *os.File, from io.Reader) error {
+	chunk := make([]byte, chunkBytes)
 	for at := int64(0); ; {
-		n, err := readPiece(piece, from)
-		if _, err := file.Write(piece[:n]); err != nil {
+		n, err := readChunk(chunk, from)
+		if _, err := file.Write(chunk[:n]); err != nil {
 			return err
 		}
 		if err := writeBack(file, at, n); err != nil {
@@ -160,24 +160,24 @@ func copyEvenly(file *os.File, from io.Reader) error {
 	}
 }
 
-// readPiece is like io.ReadFull, but returns the reader's error unchanged. This keeps a broken
+// readChunk is like io.ReadFull, but returns the reader's error unchanged. This keeps a broken
 // connection from being mistaken for the end of the image.
-func readPiece(piece []byte, from io.Reader) (n int, err error) {
-	for n < len(piece) && err == nil {
+func readChunk(chunk []byte, from io.Reader) (n int, err error) {
+	for n < len(chunk) && err == nil {
 		var more int
-		more, err = from.Read(piece[n:])
+		more, err = from.Read(chunk[n:])
 		n += more
 	}
 	return n, err
 }
 
 // writeBack starts the writeback of n bytes at offset at, and waits for the writeback of the
-// previous piece.
+// previous chunk.
 func writeBack(file *os.File, at int64, n int) error {
 	err := unix.SyncFileRange(int(file.Fd()), at, int64(n), unix.SYNC_FILE_RANGE_WRITE)
 	if err == nil && at > 0 {
 		const writeAndWait = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
-		err = unix.SyncFileRange(int(file.Fd()), max(0, at-pieceBytes), pieceBytes, writeAndWait)
+		err = unix.SyncFileRange(int(file.Fd()), max(0, at-chunkBytes), chunkBytes, writeAndWait)
 	}
 	if vfs.Unsupported(err) || errors.Is(err, unix.EINVAL) {
 		return nil // the final sync writes the data
@@ -188,10 +188,10 @@ func writeBack(file *os.File, at int64, n int) error {
 	return nil
 }
 
-// restart resets the WAL to continue after a snapshot from another member. The snapshot's database
+// resetToSnapshot resets the WAL to continue after a snapshot from another member. The snapshot's database
 // is already on disk. Once the WAL has the snapshot record, startup can find that database, so it
 // is safe to replace the state machine.
-func (a *appender) restart(m *raftpb.Message) error {
+func (a *appender) resetToSnapshot(m *raftpb.Message) error {
 	if err := a.write(); err != nil {
 		return err
 	}
@@ -252,10 +252,10 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 	a.sweeping = true
 	view := a.flusher.committed
 	a.deps.Tokens([]state.TokenChange{{}}) // The snapshot does not say which tokens it revokes.
-	a.show(view)
+	a.setView(view)
 	a.deps.Members(view.Members)
 	a.deps.Replaced()
-	a.inbox.apply(applied{}, true)
+	a.inbox.reportApplied(appliedReport{}, true)
 	a.logger.Info("applied snapshot", "snapshot-index", index, "revision", view.Keys.Revision(), "took", time.Since(began))
 	return nil
 }

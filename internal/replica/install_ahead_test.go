@@ -33,7 +33,7 @@ func TestDatabaseAheadOfItsMessageIsInstalledAtItsOwnIndex(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var stale atomic.Pointer[raftpb.Snapshot]
 		var tries atomic.Int64
-		board, leader, lost := fallBehind(t, func(h *home) {
+		board, leader, lost := fallBehind(t, func(h *testMember) {
 			send := h.sendSnapshot
 			h.sendSnapshot = func(m *raftpb.Message, image *store.Copy) {
 				if tries.Add(1) > 10 { // Endless retries would keep simulated time from advancing.
@@ -54,13 +54,13 @@ func TestDatabaseAheadOfItsMessageIsInstalledAtItsOwnIndex(t *testing.T) {
 		revision, want := leader.mustPut("between", "w"), leader.View()
 		board.connect(third, nil) // The leader now needs the receiver for a quorum.
 
-		var crashed *home
+		var crashed *testMember
 		lost.onLoad = func() { crashed = lost.clone(t) }
 		back := lost.start(t)
 		board.connect(lost.self, back.Replica)
 		testkit.Eventually(t, "the snapshot is installed", func() bool { return back.Status().Applied >= want.Applied })
 		board.connect(lost.self, nil)
-		checkLearner := func(r *running) {
+		checkLearner := func(r *runningMember) {
 			t.Helper()
 			learners := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, reply reply[[]uint64]) {
 				reply(slices.Clone(l.core.conf.GetLearners()), nil)
@@ -154,7 +154,7 @@ func TestDatabaseOfEtcd35AheadOfItsMessageNeedsUnchangedVoters(t *testing.T) {
 				file := testkit.Value(store.Open(path, store.Options{}))(t)
 				testkit.Must(t, errors.Join(file.Commit(store.ConsistentIndex{Index: 102, Term: 8}, rows), file.Close()))
 
-				h := newHome(t)
+				h := newTestMember(t)
 				r := h.start(t)
 				r.mustPut("k", "v")
 				sender := member.Member{ID: 2, PeerURLs: []string{"http://sender"}} // The only voter accepts no leader.

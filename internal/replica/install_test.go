@@ -20,7 +20,7 @@ func TestChangeFromBeforeASnapshotDoesNotComeAfterIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var held atomic.Bool
 		goOn := make(chan struct{})
-		board, _, members := startCluster(t, 3, func(h *home) {
+		board, _, members := startCluster(t, 3, func(h *testMember) {
 			h.options.CatchupEntries = 10
 			h.publish = func(*mvcc.View, int64, []*mvcc.Event) {
 				if h.self == 3 && held.Load() {

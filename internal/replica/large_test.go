@@ -13,7 +13,7 @@ import (
 func TestLargeValuesAreCommittedManyAtOnceAndLeaveMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size, commits = 256 << 10, 3
-		h := newHome(t)
+		h := newTestMember(t)
 		h.options.FlushBytes = 4 * size
 		var committed atomic.Int64
 		h.store.OnCommit = func(store.CommitTimes) { committed.Add(1) }
@@ -32,7 +32,7 @@ func TestLargeValuesAreCommittedManyAtOnceAndLeaveMemory(t *testing.T) {
 		time.Sleep(r.options.Heartbeat)
 		synctest.Wait()
 		first, last := testkit.Value(r.log.FirstIndex())(t), testkit.Value(r.log.LastIndex())(t)
-		if kept := int(last+1-first) * size; kept > aloneCatchupBytes {
+		if kept := int(last+1-first) * size; kept > singleMemberCatchupBytes {
 			t.Errorf("the log keeps %d bytes in memory", kept)
 		}
 	})
@@ -40,9 +40,9 @@ func TestLargeValuesAreCommittedManyAtOnceAndLeaveMemory(t *testing.T) {
 
 func TestBuffersFitTheirProposals(t *testing.T) {
 	var bs buffers
-	for _, size := range []int{1 << 20, 100, 1 << 20, 10 << 10, smallBuffer - headerRoom, 0, 1 << 20} {
+	for _, size := range []int{1 << 20, 100, 1 << 20, 10 << 10, smallBuffer - headerBytes, 0, 1 << 20} {
 		b := bs.get(size)
-		if room := cap(b.data); room < size+headerRoom || room > max(3*size, smallBuffer) {
+		if room := cap(b.data); room < size+headerBytes || room > max(3*size, smallBuffer) {
 			t.Errorf("a request of %d bytes gets a buffer of %d", size, room)
 		}
 		bs.put([]proposal{{from: b}, {}})

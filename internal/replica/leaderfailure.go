@@ -67,7 +67,7 @@ func (lf *leaderFailure) checkRemoved(members member.View) {
 // replace forgets the leader and schedules this member's campaign. The voters campaign in ID order,
 // two heartbeat intervals apart, to avoid split votes. If one voter's log is too short to win, the
 // next voter follows.
-func (lf *leaderFailure) replace(id uint64, why string) {
+func (lf *leaderFailure) replace(id uint64, reason string) {
 	voters := lf.core.conf.GetVoters()
 	followsIt := id != 0 && lf.core.leader == id && lf.core.self != id
 	if !followsIt || !lf.options.PreVote || !slices.Contains(voters, lf.core.self) {
@@ -77,18 +77,18 @@ func (lf *leaderFailure) replace(id uint64, why string) {
 		lf.logger.Debug("failed to forget the leader", "error", err)
 		return
 	}
-	lf.logger.Warn(why+"; electing a new leader", "leader", member.ID(id).String())
-	turn := 0
+	lf.logger.Warn(reason+"; electing a new leader", "leader", member.ID(id).String())
+	rank := 0
 	for _, v := range voters {
 		if v != id && v < lf.core.self {
-			turn++
+			rank++
 		}
 	}
 	if lf.term != lf.core.term {
 		lf.term = lf.core.term
 		lf.first = lf.now
 	}
-	lf.campaignAt = lf.now.Add(time.Duration(2*turn) * lf.options.Heartbeat)
+	lf.campaignAt = lf.now.Add(time.Duration(2*rank) * lf.options.Heartbeat)
 	lf.until = lf.now.Add(lf.options.Election)
 }
 

@@ -14,7 +14,7 @@ import (
 
 // electAfter disconnects the leader, optionally notifies the other members, and returns how long
 // the election of a new leader takes.
-func electAfter(t *testing.T, tell func(m *running) bool) (took time.Duration) {
+func electAfter(t *testing.T, tell func(m *runningMember) bool) (took time.Duration) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
@@ -27,7 +27,7 @@ func electAfter(t *testing.T, tell func(m *running) bool) (took time.Duration) {
 			}
 		}
 		began := time.Now()
-		var rest []*running
+		var rest []*runningMember
 		for _, m := range members {
 			if m == leader {
 				continue
@@ -55,11 +55,11 @@ func electAfter(t *testing.T, tell func(m *running) bool) (took time.Duration) {
 
 func TestLeaderWhosePortRefusesIsReplacedAtOnce(t *testing.T) {
 	const heartbeat, election = 10 * time.Millisecond, 100 * time.Millisecond
-	if took := electAfter(t, func(*running) bool { return true }); took > 5*heartbeat {
+	if took := electAfter(t, func(*runningMember) bool { return true }); took > 5*heartbeat {
 		t.Errorf("took %v of an election timeout of %v", took, election)
 	}
-	one := false
-	took := electAfter(t, func(*running) bool { one = !one; return one })
+	r := false
+	took := electAfter(t, func(*runningMember) bool { r = !r; return r })
 	if took < election-2*heartbeat {
 		t.Errorf("one member alone believed it, and after %v there was a leader", took)
 	}
@@ -144,7 +144,7 @@ func TestLeaderThatWentOnIsGivenUpWhenItEnds(t *testing.T) {
 
 // A member that is catching up applies changes from before its leader joined.
 func TestLeaderThatIsNotAMemberYetIsNotGivenUp(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.dir, h.self = t.TempDir(), 1
 	h.makeDirs(t)
 	h.createLog(t, 1, 2, 3)

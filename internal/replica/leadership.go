@@ -20,22 +20,22 @@ func (l *loop) leadershipChanged() {
 	}
 	l.r.leadership.Store(is)
 	l.health.leadershipChanged()
-	l.r.metrics.lead(is.leader != 0, l.core.Leading())
+	l.r.metrics.setLeadership(is.leader != 0, l.core.Leading())
 	if !l.core.Leading() || l.core.term != l.servingTerm {
-		l.r.alone.Store(false)
+		l.r.singleMember.Store(false)
 		l.reads.dropRemote()
 		l.servingTerm = 0
-		l.renewals.demote()
+		l.leases.demote()
 	}
 	if is.leader != was.leader && was.leader != 0 {
 		l.reads.fail(ErrLeaderChanged)
 	}
-	l.handover.leaderChanged(is.leader)
+	l.transfer.leaderChanged(is.leader)
 }
 
-// transfer starts a leadership transfer to another member. It replies to w when that member is the
+// startTransfer starts a leadership transfer to another member. It replies to w when that member is the
 // leader.
-func (l *loop) transfer(to uint64, w waiting[struct{}]) {
+func (l *loop) startTransfer(to uint64, w waitingCall[struct{}]) {
 	switch {
 	case !l.core.Leading():
 		w.reply(struct{}{}, ErrNotLeader)
@@ -43,6 +43,6 @@ func (l *loop) transfer(to uint64, w waiting[struct{}]) {
 		w.reply(struct{}{}, nil)
 	default:
 		l.core.Transfer(to)
-		l.handover.join(to, w)
+		l.transfer.join(to, w)
 	}
 }

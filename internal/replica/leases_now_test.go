@@ -11,7 +11,7 @@ import (
 
 // A call to the loop's goroutine allocates, so zero allocations show that none was made.
 func TestRenewNowWakesNoGoroutine(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		r.putWith("a", 7)
 		ids, ttls := []lease.ID{7, 8, 7}, make([]int64, 3)

@@ -18,13 +18,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-func (r *running) grant(id lease.ID, ttl int64) {
+func (r *runningMember) grant(id lease.ID, ttl int64) {
 	r.t.Helper()
 	_, err := r.Propose(context.Background(), &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(id), TTL: ttl}}, nil)
 	testkit.Must(r.t, err)
 }
 
-func (r *running) putWith(key string, id lease.ID) {
+func (r *runningMember) putWith(key string, id lease.ID) {
 	r.t.Helper()
 	request := &state.Request{Put: &pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: int64(id)}}
 	_, err := r.Propose(context.Background(), request, nil)
@@ -32,7 +32,7 @@ func (r *running) putWith(key string, id lease.ID) {
 }
 
 // inFakeTime runs f with a started replica in a synctest bubble.
-func inFakeTime(t *testing.T, h *home, f func(t *testing.T, r *running)) {
+func inFakeTime(t *testing.T, h *testMember, f func(t *testing.T, r *runningMember)) {
 	if h.options.Election == longElection {
 		h.options.Election = shortElection
 	}
@@ -46,8 +46,8 @@ func inFakeTime(t *testing.T, h *home, f func(t *testing.T, r *running)) {
 }
 
 func TestLeaseEndsWithItsKeys(t *testing.T) {
-	h := newHome(t)
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	h := newTestMember(t)
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		begin := time.Now()
 		r.grant(7, 10)
 		r.putWith("a", 7)
@@ -71,8 +71,8 @@ func TestLeaseEndsWithItsKeys(t *testing.T) {
 }
 
 func TestRenewedLeaseGoesOn(t *testing.T) {
-	h := newHome(t)
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	h := newTestMember(t)
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		r.putWith("a", 7)
 		for range 5 {
@@ -93,8 +93,8 @@ func TestRenewedLeaseGoesOn(t *testing.T) {
 }
 
 func TestRenewalOfALeaseThatIsOverWaitsForItsEnd(t *testing.T) {
-	h := newHome(t)
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	h := newTestMember(t)
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		// The lease must have just expired without having been scanned. The renewal therefore has
 		// to fall between two ticks, so grant leases until one does.
 		for id := lease.ID(7); ; id++ {
@@ -121,9 +121,9 @@ func TestRenewalOfALeaseThatIsOverWaitsForItsEnd(t *testing.T) {
 }
 
 func TestRestartGivesLeasesTheirTimeAgain(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.Election = time.Second
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		time.Sleep(9 * time.Second)
 		r.close()
@@ -139,7 +139,7 @@ func TestRestartGivesLeasesTheirTimeAgain(t *testing.T) {
 }
 
 func TestLeasesAreListedAsTheyEnd(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		for id, ttl := range []int64{1: 30, 2: 10, 3: 20, 4: 10} {
 			if id > 0 {
 				r.grant(lease.ID(id), ttl)
@@ -157,15 +157,15 @@ func TestLeasesAreListedAsTheyEnd(t *testing.T) {
 
 // The test takes the path that a new leader uses if it has many leases.
 func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		r.grant(8, 600)
 		var ttl int64
 		_, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[struct{}]) {
-			rn := l.renewals
+			rn := l.leases
 			rn.maxInline = 0
 			rn.promote()
-			if _, ok := rn.renewAtOnce(7); ok {
+			if _, ok := rn.tryRenew(7); ok {
 				t.Error("a lease is renewed that has no deadline yet")
 			}
 			rn.renew(7, func(renewed int64, err error) {
@@ -178,7 +178,7 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 		known, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[[3]bool]) {
 			var known [3]bool
 			for i := range known {
-				_, known[i] = l.renewals.deadlines.Deadline(lease.ID(7 + i))
+				_, known[i] = l.leases.deadlines.Deadline(lease.ID(7 + i))
 			}
 			answer(known, nil)
 		})
@@ -194,8 +194,8 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 }
 
 func TestManyLeasesEndAtABoundedRate(t *testing.T) {
-	h := newHome(t)
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	h := newTestMember(t)
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		const leases = 2200
 		for id := range lease.ID(leases) {
 			r.grant(id+1, 10)
@@ -218,7 +218,7 @@ func TestManyLeasesEndAtABoundedRate(t *testing.T) {
 }
 
 func TestUnknownLeaseIsNotFound(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	if _, err := r.Renew(t.Context(), 99); !errors.Is(err, lease.ErrNotFound) {
 		t.Errorf("renew: %v", err)
@@ -231,7 +231,7 @@ func TestUnknownLeaseIsNotFound(t *testing.T) {
 // A CORRUPT alarm also rejects lease revocations. The lease must still be revoked once the alarm is
 // disarmed.
 func TestLeaseEndsAfterTheAlarmThatKeptIt(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		alarm := func(action pb.AlarmRequest_AlarmAction) {
 			_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: action, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
 			testkit.Must(t, err)
@@ -253,7 +253,7 @@ func TestLeaseEndsAfterTheAlarmThatKeptIt(t *testing.T) {
 
 // The revocation is proposed without a user, and authentication is enabled before it is applied.
 func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		for _, request := range []*state.Request{
 			{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}}},
 			{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "root"}},
@@ -264,10 +264,10 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 		}
 		r.grant(7, 10)
 		r.putWith("a", 7)
-		testkit.Must(t, r.inbox.queueCall(func(l *loop) { l.renewals.nextScan = l.now.Add(11 * time.Second) }))
+		testkit.Must(t, r.inbox.queueCall(func(l *loop) { l.leases.nextScan = l.now.Add(11 * time.Second) }))
 		time.Sleep(10*time.Second + 50*time.Millisecond)
 		testkit.Must(t, r.inbox.queueCall(func(l *loop) { // Both entries are appended in this round.
-			l.renewals.revoke()
+			l.leases.revoke()
 			l.ownProposals.send(&state.Request{AuthEnable: &pb.AuthEnableRequest{}}, func(err error) {
 				if err != nil {
 					t.Errorf("enable: %v", err)
@@ -287,15 +287,15 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 // A client revokes a lease while the leader's own revocation is still queued. The client may
 // immediately grant the same ID again.
 func TestWhatHasEndedIsNotRevoked(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	r.grant(7, 600)
 	queued, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) {
-		l.renewals.deadlines.Set(7, l.now)
-		l.renewals.revoke()
-		answer(len(l.renewals.revokes), nil)
-		l.renewals.leasesChanged([]state.LeaseChange{{Lease: lease.Lease{ID: 7}, Ended: true}})
-		if taken := l.renewals.takeRevokes(); len(taken) > 0 {
+		l.leases.deadlines.Set(7, l.now)
+		l.leases.revoke()
+		answer(len(l.leases.revokes), nil)
+		l.leases.leasesChanged([]state.LeaseChange{{Lease: lease.Lease{ID: 7}, Ended: true}})
+		if taken := l.leases.takeRevokes(); len(taken) > 0 {
 			t.Errorf("%d revocations are proposed", len(taken))
 		}
 	})
@@ -308,7 +308,7 @@ func TestWhatHasEndedIsNotRevoked(t *testing.T) {
 
 // An alarm prevents the revocation of an expired lease, and clients keep trying to renew it.
 func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
-	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
+	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
 		testkit.Must(t, err)
@@ -325,7 +325,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 		if _, err := r.Renew(ctx, 7); !errors.Is(err, ErrTimeout) {
 			t.Errorf("who waits hears %v", err)
 		}
-		kept := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.renewals.ending), nil) }))(t)
+		kept := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.leases.awaitingRevoke), nil) }))(t)
 		if kept > 0 {
 			t.Error("renewals are kept that nobody waits for")
 		}
@@ -336,7 +336,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
 	const ttl = 3 * time.Second
 	synctest.Test(t, func(t *testing.T) {
-		board, _, members := startCluster(t, 2, func(h *home) {
+		board, _, members := startCluster(t, 2, func(h *testMember) {
 			h.options.FlushBytes, h.options.PendingBytes = 1, 1
 			h.options.Election, h.options.Heartbeat = time.Second, 100*time.Millisecond
 		})
@@ -345,7 +345,7 @@ func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
 		old.grant(7, int64(ttl/time.Second))
 		testkit.Value(old.Renew(t.Context(), 7))(t)
 		testkit.Must(t, old.Flush(t.Context()))
-		disk := hold(old)
+		disk := blockFlusher(old)
 		old.mustPut("fills the flusher", "v")
 		go func() {
 			_ = old.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}})

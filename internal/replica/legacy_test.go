@@ -17,7 +17,7 @@ import (
 func TestLegacyRequestsOfEtcd35AreApplied(t *testing.T) {
 	old := filepath.Join(t.TempDir(), "wal")
 	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "storage", "offline", "testdata", "etcd-3.5", "member", "wal"))))
-	h := newHome(t)
+	h := newTestMember(t)
 	log := testkit.Value(wal.Open(h.walDir(), h.wal))(t)
 	var entries []*raftpb.Entry
 	testkit.Must(t, wal.Dump(old, func(r wal.Record) error {

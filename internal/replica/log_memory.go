@@ -10,11 +10,11 @@ import (
 )
 
 const (
-	// aloneCatchup is how many entries a single-member cluster keeps in memory. A newly added
+	// singleMemberCatchup is how many entries a single-member cluster keeps in memory. A newly added
 	// member receives a snapshot anyway.
-	aloneCatchup = 100
-	// aloneCatchupBytes limits the size of those entries.
-	aloneCatchupBytes = 4 << 20
+	singleMemberCatchup = 100
+	// singleMemberCatchupBytes limits the size of those entries.
+	singleMemberCatchupBytes = 4 << 20
 	// minCatchup is how many entries stay in memory regardless of their size, so that a member that
 	// is only slightly behind needs no snapshot.
 	minCatchup = 16
@@ -28,9 +28,9 @@ func (l *loop) compactLog() error {
 	bytes := l.r.options.CatchupBytes
 	minKeep := uint64(minCatchup)
 	log := l.r.deps.WAL
-	if l.core.Alone() {
-		keep = min(keep, aloneCatchup)
-		bytes = min(bytes, aloneCatchupBytes)
+	if l.core.SingleMember() {
+		keep = min(keep, singleMemberCatchup)
+		bytes = min(bytes, singleMemberCatchupBytes)
 		minKeep = 0
 	}
 	oldest := l.snapshots.oldest()

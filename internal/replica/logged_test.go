@@ -14,9 +14,9 @@ import (
 
 func TestTheEndOfACompactionIsLogged(t *testing.T) {
 	var out strings.Builder
-	h := newHome(t)
+	h := newTestMember(t)
 	h.logged = &out
-	compacting(t, h, func(_ *testing.T, r *running) {
+	compacting(t, h, func(_ *testing.T, r *runningMember) {
 		for r.View().Swept < r.View().Keys.Compacted() {
 			time.Sleep(sweepPause)
 		}
@@ -37,7 +37,7 @@ func TestALeaderThatStoodStillSaysSo(t *testing.T) {
 			log := l.health.logger
 			l.health.logger = slog.New(slog.NewTextHandler(&out, nil))
 			l.health.lastRound = l.now.Add(-time.Minute)
-			l.health.noticePause()
+			l.health.detectPause()
 			l.health.logger = log
 			said <- out.String()
 		}))

@@ -48,7 +48,7 @@ type raftState struct {
 // everything that earlier leaders committed. The loop sets servingTerm when the applier reports the
 // empty entry that starts the term. Linearizable reads and lease operations wait until then.
 //
-// One goroutine at a time owns the loop, including Core and the components (reads, renewals, health
+// One goroutine at a time owns the loop, including Core and the components (reads, leases, health
 // and so on). The owner is usually the goroutine that calls run, but others can borrow the loop for
 // a round; see rounds. The fields therefore need no lock. Other goroutines may use only the atomic
 // fields, the fields that never change, and component fields that have their own synchronization.
@@ -64,10 +64,10 @@ type loop struct {
 	r    *Replica
 	done chan struct{} // closed to stop the loop
 
-	begun         time.Time
-	clock         atomic.Int64    // monotonic nanoseconds from begun to the last tick; any goroutine may read it
+	started       time.Time
+	clock         atomic.Int64    // monotonic nanoseconds from started to the last tick; any goroutine may read it
 	waits         atomic.Bool     // the loop wants a round after each applied batch; read by the applier
-	notes         notes           // input of the current round; reused
+	input         roundInput      // input of the current round; reused
 	proposals     []proposal      // input of the current round; reused
 	entries       []*raftpb.Entry // entries to propose; reused
 	appending     int             // appends with entries that the appender has not finished
@@ -77,10 +77,10 @@ type loop struct {
 	busy          bool            // the last batch had more than one proposal
 	soleElection  soleElection
 	reads         reads
-	renewals      *renewals
+	leases        *leaseTracker
 	ownProposals  ownProposals
 	compactor     *compactor // nil if auto-compaction is disabled
-	handover      handover
+	transfer      leadershipTransfer
 	snapshots     snapshots
 	health        *health
 	forwarded     forwardedProposals
@@ -98,7 +98,7 @@ type soleElection struct {
 func newLoop(r *Replica, core *Core) *loop {
 	l := &loop{
 		raftState: raftState{core: core}, r: r, done: make(chan struct{}),
-		soleElection: soleElection{after: core.commit}, begun: time.Now(),
+		soleElection: soleElection{after: core.commit}, started: time.Now(),
 	}
 	shared, o := &l.raftState, &r.options
 	l.reads = reads{
@@ -106,10 +106,10 @@ func newLoop(r *Replica, core *Core) *loop {
 		logger: r.logger, metrics: r.metrics, timeout: o.requestTimeout(),
 	}
 	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
-	l.renewals = newRenewals(shared, r, l.ownProposals.send)
+	l.leases = newLeaseTracker(shared, r, l.ownProposals.send)
 	l.snapshots = snapshots{
 		raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, logger: r.logger,
-		out: map[uint64]*outgoing{}, backoffUntil: map[uint64]time.Time{},
+		out: map[uint64]*outgoingSnapshot{}, backoffUntil: map[uint64]time.Time{},
 	}
 	l.health = newHealth(shared, &r.environment)
 	l.forwarded = forwardedProposals{raftState: shared, holdFor: 2 * o.Election}
@@ -133,7 +133,7 @@ func (l *loop) abort() { l.stop() }
 
 func (l *loop) setTime(now time.Time) {
 	l.now = now
-	l.clock.Store(int64(now.Sub(l.begun)))
+	l.clock.Store(int64(now.Sub(l.started)))
 }
 
 // run runs the loop until stop is called or a round fails.
@@ -141,20 +141,20 @@ func (l *loop) run() error {
 	ticks := time.NewTicker(l.r.options.Heartbeat)
 	defer ticks.Stop()
 	rounds := l.r.inbox.rounds
-	mine := true // This goroutine owns the loop at the start, and acquires it again before it returns.
+	owned := true // This goroutine owns the loop at the start, and acquires it again before it returns.
 	defer func() {
-		for !mine && !rounds.tryAcquire() {
+		for !owned && !rounds.tryAcquire() {
 			<-l.r.inbox.wake
 		}
 		l.failWaiting()
-		l.renewals.builders.Wait()
+		l.leases.builders.Wait()
 	}()
-	l.elect()
+	l.electIfSoleVoter()
 	rounds.failed = l.dispatch()
 	for ticked := false; rounds.failed == nil; {
 		rounds.release()
 		// If tryAcquire fails, the owner wakes this goroutine when it releases the loop.
-		for mine = false; !mine; mine = rounds.tryAcquire() {
+		for owned = false; !owned; owned = rounds.tryAcquire() {
 			select {
 			case <-l.done:
 				return nil
@@ -165,7 +165,7 @@ func (l *loop) run() error {
 		}
 		if ticked {
 			l.setTime(time.Now())
-			l.health.noticePause()
+			l.health.detectPause()
 			l.tick()
 			ticked = false
 		}
@@ -178,35 +178,35 @@ func (l *loop) run() error {
 
 // round processes everything that has arrived since the last round.
 func (l *loop) round() error {
-	l.notes = l.r.inbox.swapNotes(l.notes)
-	l.renewals.takeDeadlines()
-	for _, m := range l.notes.messages {
+	l.input = l.r.inbox.swapInput(l.input)
+	l.leases.takeDeadlines()
+	for _, m := range l.input.messages {
 		if err := l.receive(m); err != nil {
 			return err
 		}
 	}
-	for _, id := range l.notes.lost {
+	for _, id := range l.input.unreachableIDs {
 		l.core.Unreachable(id)
 	}
-	for _, end := range l.notes.snapshotResults {
-		l.snapshots.sent(end.to, end.ok)
+	for _, result := range l.input.snapshotResults {
+		l.snapshots.sent(result.to, result.ok)
 	}
-	for _, w := range l.notes.written {
+	for _, w := range l.input.written {
 		l.appending -= w.appends
 		if err := l.deliver(w.responses); err != nil {
 			return err
 		}
 	}
-	for i := range l.notes.applied {
-		if err := l.handleApplied(&l.notes.applied[i]); err != nil {
+	for i := range l.input.applied {
+		if err := l.handleApplied(&l.input.applied[i]); err != nil {
 			return err
 		}
 	}
 	l.forwarded.retry()
-	if len(l.notes.calls) > 0 {
+	if len(l.input.calls) > 0 {
 		l.now = time.Now()
-		l.health.noticePause()
-		for _, c := range l.notes.calls {
+		l.health.detectPause()
+		for _, c := range l.input.calls {
 			c(l)
 		}
 	}
@@ -215,7 +215,7 @@ func (l *loop) round() error {
 		return err
 	}
 	l.propose()
-	callsWait := len(l.reads.awaitingApply) > 0 || len(l.renewals.parked) > 0 || len(l.ownProposals.pending) > 0
+	callsWait := len(l.reads.awaitingApply) > 0 || len(l.leases.parked) > 0 || len(l.ownProposals.pending) > 0
 	l.waits.Store(l.awaitsApply || l.servingTerm == 0 || callsWait)
 	if l.waits.Load() {
 		l.releaseApplied()
@@ -254,7 +254,7 @@ func (l *loop) receive(m *raftpb.Message) error {
 func (l *loop) releaseApplied() {
 	applied := l.r.applied.Load()
 	l.reads.release(applied)
-	l.renewals.retryParked(applied)
+	l.leases.retryParked(applied)
 	l.ownProposals.runCallbacks()
 }
 
@@ -265,22 +265,22 @@ func (l *loop) tick() {
 	for _, o := range l.r.inbox.expire(l.clock.Load(), l.r.options.requestTimeout()) {
 		err := context.DeadlineExceeded // never proposed, because there was no leader
 		switch {
-		case o.w.orphaned:
+		case o.waiter.orphaned:
 			err = ErrTimeoutLeaderFailed
 		case o.proposed || l.core.leader != 0: // A hung disk can also keep a proposal queued.
-			err = l.r.timeoutOf(l.begun.Add(time.Duration(o.w.due) - l.r.options.requestTimeout()))
+			err = l.r.timeoutError(l.started.Add(time.Duration(o.waiter.due) - l.r.options.requestTimeout()))
 		}
 		l.r.metrics.failed.Inc()
-		o.w.complete(outcome{err: err})
+		o.waiter.complete(outcome{err: err})
 	}
 	l.ownProposals.runCallbacks() // before the components below send new proposals
 	l.reads.tick()
-	l.renewals.tick()
+	l.leases.tick()
 	l.compactKeys()
-	l.handover.tick(l.now)
+	l.transfer.tick(l.now)
 	l.snapshots.tick()
 	l.leaderFailure.tick()
-	l.elect()
+	l.electIfSoleVoter()
 }
 
 // deliver passes responses from the appender or the applier to raft.
@@ -294,12 +294,12 @@ func (l *loop) deliver(responses []*raftpb.Message) error {
 }
 
 // handleApplied processes the applier's report about one batch.
-func (l *loop) handleApplied(a *applied) error {
+func (l *loop) handleApplied(a *appliedReport) error {
 	if a.through <= l.core.snapshotIndex {
 		a.changes = nil // raft already has the membership of a newer snapshot, which the applier has yet to install
 	}
 	for _, change := range a.changes {
-		l.r.alone.Store(false) // must be cleared before raft knows of another member
+		l.r.singleMember.Store(false) // must be cleared before raft knows of another member
 		l.core.Change(change)
 	}
 	if len(a.changes) > 0 {
@@ -308,31 +308,31 @@ func (l *loop) handleApplied(a *applied) error {
 	if err := l.deliver(a.responses); err != nil {
 		return err
 	}
-	if a.begun != 0 && l.core.Leading() && a.begun == l.core.term && l.servingTerm != a.begun {
-		l.servingTerm = a.begun
-		l.renewals.promote()
+	if a.begunTerm != 0 && l.core.Leading() && a.begunTerm == l.core.term && l.servingTerm != a.begunTerm {
+		l.servingTerm = a.begunTerm
+		l.leases.promote()
 	}
-	if a.begun != 0 && a.begun == l.core.term {
+	if a.begunTerm != 0 && a.begunTerm == l.core.term {
 		l.r.inbox.expireOrphansBy(l.clock.Load() + int64(l.r.options.Election/2+2*l.health.wal.high))
 	}
 	if len(a.leases) > 0 {
-		l.renewals.leasesChanged(a.leases)
+		l.leases.leasesChanged(a.leases)
 	}
-	l.renewals.revocationsRejected(a.rejected)
-	if l.servingTerm != 0 && l.core.AloneAt(l.r.applied.Load()) {
-		l.r.alone.Store(true)
+	l.leases.revocationsRejected(a.rejected)
+	if l.servingTerm != 0 && l.core.SingleMemberAt(l.r.applied.Load()) {
+		l.r.singleMember.Store(true)
 	}
 	for _, late := range a.delayed {
-		late.w.complete(late.a)
+		late.waiter.complete(late.outcome)
 	}
 	a.delayed = nil
-	l.elect()
+	l.electIfSoleVoter()
 	l.releaseApplied()
 	return l.compactLog()
 }
 
-// elect starts an election immediately if this member is the only voter.
-func (l *loop) elect() {
+// electIfSoleVoter starts an election immediately if this member is the only voter.
+func (l *loop) electIfSoleVoter() {
 	if l.soleElection.started || !l.core.SoleVoter() || l.core.applied < l.soleElection.after {
 		return
 	}
@@ -374,15 +374,15 @@ func (l *loop) dispatch() error {
 
 // handleReadState passes raft's response to a ReadIndex request to the component that made it.
 func (l *loop) handleReadState(s raft.ReadState) {
-	sent, ok := l.renewals.confirmation.take(s.RequestCtx)
+	sent, ok := l.leases.confirmation.take(s.RequestCtx)
 	if !ok {
 		l.reads.handleReadState(s, l.r.applied.Load())
 		return
 	}
 	l.now = time.Now()
-	l.health.noticePause()
-	l.renewals.confirmation.acknowledged(sent, l.now, l.health.resumed)
-	l.renewals.retryParked(math.MaxUint64)
+	l.health.detectPause()
+	l.leases.confirmation.acknowledged(sent, l.now, l.health.resumed)
+	l.leases.retryParked(math.MaxUint64)
 }
 
 func (l *loop) sendToPeers(messages []*raftpb.Message) {
@@ -400,21 +400,21 @@ func (l *loop) sendToAppender(m *raftpb.Message) {
 		l.appending++
 		l.health.commits.appended(m.GetEntries())
 	} else if len(m.GetResponses()) == 0 && m.GetSnapshot() == nil {
-		l.r.appender.queue.putWithoutWake(job{message: m})
+		l.r.appender.queue.putWithoutWake(walJob{message: m})
 		return
 	}
-	l.r.appender.queue.put(job{message: m})
+	l.r.appender.queue.put(walJob{message: m})
 }
 
 // failWaiting fails all waiting calls with ErrStopped.
 func (l *loop) failWaiting() {
-	l.r.alone.Store(false)
+	l.r.singleMember.Store(false)
 	l.reads.fail(ErrStopped)
-	l.renewals.fail(ErrStopped)
-	l.handover.fail(ErrStopped)
-	for _, a := range l.notes.applied { // These are left over if a round failed.
+	l.leases.fail(ErrStopped)
+	l.transfer.fail(ErrStopped)
+	for _, a := range l.input.applied { // These are left over if a round failed.
 		for _, late := range a.delayed {
-			late.w.complete(outcome{err: ErrStopped})
+			late.waiter.complete(outcome{err: ErrStopped})
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // Metrics holds the metrics of a replica, its WAL and its store, under etcd's names. Create it
-// before opening the files, because they report to it: pass LogSynced and LogWritten in
+// before opening the files, because they report to it: pass WALSynced and WALWritten in
 // wal.Options, and Committed and Defragmented in store.Options.
 type Metrics struct {
 	hasLeader, isLeader     prometheus.Gauge
@@ -27,8 +27,8 @@ type Metrics struct {
 	slowApply               prometheus.Counter
 	slowReads, failedReads  prometheus.Counter
 	renewed, expired        prometheus.Counter
-	logSync, logWrite       prometheus.Observer
-	logBytes                prometheus.Gauge
+	walSync, walWrite       prometheus.Observer
+	walBytes                prometheus.Gauge
 	commit                  prometheus.Observer
 	rebalance, spill, write prometheus.Observer
 	defragment              prometheus.Observer
@@ -39,16 +39,16 @@ type Metrics struct {
 	requestsVec             *prometheus.HistogramVec
 	leaseTTL                prometheus.Observer
 
-	snapEncode, snapSync, snapTotal    prometheus.Observer
-	snapReceived, snapReceiveSync      prometheus.Observer
-	snapApplying                       prometheus.Gauge
-	sweepPiece, sweepHeld, sweepsTotal prometheus.Observer
-	sweepLast                          prometheus.Gauge
-	sweep                              sweep
+	snapEncode, snapSync, snapTotal   prometheus.Observer
+	snapReceived, snapReceiveSync     prometheus.Observer
+	snapApplying                      prometheus.Gauge
+	sweepStep, sweepHeld, sweepsTotal prometheus.Observer
+	sweepLast                         prometheus.Gauge
+	sweep                             sweepTiming
 }
 
-// sweep times the running removal of compacted records. The applier owns it.
-type sweep struct {
+// sweepTiming times the running removal of compacted records. The applier owns it.
+type sweepTiming struct {
 	began time.Time // zero if no removal is running
 	held  time.Duration
 }
@@ -80,9 +80,9 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 		renewed:     f.Counter("etcd_debugging_lease_renewed_total", "Lease renewals handled by this member as the leader."),
 		expired: f.Counter("etcd_debugging_server_lease_expired_total",
 			"Leases that expired while this member was the leader."),
-		logSync:  f.Histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls.", latency),
-		logWrite: f.Histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, excluding fsync.", latency),
-		logBytes: f.Gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
+		walSync:  f.Histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsync calls.", latency),
+		walWrite: f.Histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, excluding fsync.", latency),
+		walBytes: f.Gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
 		commit:   f.Histogram("etcd_disk_backend_commit_duration_seconds", "Latency of database commits.", latency),
 		rebalance: f.Histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
 			"Time that bbolt spends merging nodes during a database commit.", latency),
@@ -111,7 +111,7 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 		snapApplying: f.Gauge("etcd_server_snapshot_apply_in_progress_total",
 			"1 while this member is applying a snapshot from another member, otherwise 0."),
 
-		sweepPiece: f.Histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+		sweepStep: f.Histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
 			"Time for which one compaction step blocks writes.", metric.Doubling(1, 13)),
 		sweepHeld: f.Histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
 			"Total time for which the steps of one compaction block writes.", metric.Doubling(0.5, 14)),
@@ -140,13 +140,13 @@ func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
 	return vec
 }
 
-// LogSynced records a WAL sync. It is the callback for wal.Options.OnFsync.
-func (m *Metrics) LogSynced(took time.Duration) { m.logSync.Observe(took.Seconds()) }
+// WALSynced records a WAL sync. It is the callback for wal.Options.OnFsync.
+func (m *Metrics) WALSynced(took time.Duration) { m.walSync.Observe(took.Seconds()) }
 
-// LogWritten records a WAL write. It is the callback for wal.Options.OnWrite.
-func (m *Metrics) LogWritten(bytes int, took time.Duration) {
-	m.logBytes.Add(float64(bytes))
-	m.logWrite.Observe(took.Seconds())
+// WALWritten records a WAL write. It is the callback for wal.Options.OnWrite.
+func (m *Metrics) WALWritten(bytes int, took time.Duration) {
+	m.walBytes.Add(float64(bytes))
+	m.walWrite.Observe(took.Seconds())
 }
 
 // Committed records a database commit. It is the callback for store.Options.OnCommit.
@@ -160,12 +160,12 @@ func (m *Metrics) Committed(t store.CommitTimes) {
 // Defragmented records a defragmentation. It is the callback for store.Options.OnDefragment.
 func (m *Metrics) Defragmented(took time.Duration) { m.defragment.Observe(took.Seconds()) }
 
-func (m *Metrics) lead(known, self bool) {
-	m.hasLeader.Set(number(known))
-	m.isLeader.Set(number(self))
+func (m *Metrics) setLeadership(known, self bool) {
+	m.hasLeader.Set(boolToFloat(known))
+	m.isLeader.Set(boolToFloat(self))
 }
 
-func number(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}
@@ -206,8 +206,8 @@ func (m *Metrics) request(r *state.Request, err error, took time.Duration) {
 	slot := &m.requests[op][at]
 	observer := slot.Load()
 	if observer == nil {
-		made := m.requestsVec.WithLabelValues(operationNames[op], successNames[at])
-		observer = &made
+		created := m.requestsVec.WithLabelValues(operationNames[op], successNames[at])
+		observer = &created
 		slot.Store(observer)
 	}
 	(*observer).Observe(took.Seconds())
@@ -234,22 +234,22 @@ func (m *Metrics) snapshot(began, encoded, saved time.Time) {
 	m.snapTotal.Observe(saved.Sub(began).Seconds())
 }
 
-// sweeps records the start of a removal, which includes computing its hash if one is needed.
-func (m *Metrics) sweeps(began time.Time) {
+// sweepStarted records the start of a removal, which includes computing its hash if one is needed.
+func (m *Metrics) sweepStarted(began time.Time) {
 	if m.sweep.began.IsZero() {
 		m.sweep.began = began
 	}
 }
 
-// swept records one step of a removal and, if last is true, the whole removal. The applier is
+// sweepStepDone records one step of a removal and, if last is true, the whole removal. The applier is
 // blocked for one step at a time, and each step changes both the index and the rows. The result is
 // the duration of the removal so far.
-func (m *Metrics) swept(began, ended time.Time, last bool) time.Duration {
-	m.sweeps(began)
+func (m *Metrics) sweepStepDone(began, ended time.Time, last bool) time.Duration {
+	m.sweepStarted(began)
 	s := &m.sweep
 	held := ended.Sub(began)
 	s.held += held
-	m.sweepPiece.Observe(milliseconds(held))
+	m.sweepStep.Observe(milliseconds(held))
 	took := ended.Sub(s.began)
 	if !last {
 		return took
@@ -257,7 +257,7 @@ func (m *Metrics) swept(began, ended time.Time, last bool) time.Duration {
 	m.sweepHeld.Observe(milliseconds(s.held))
 	m.sweepsTotal.Observe(milliseconds(took))
 	m.sweepLast.Set(float64(ended.Unix()))
-	*s = sweep{}
+	*s = sweepTiming{}
 	return took
 }
 

@@ -13,7 +13,7 @@ func (m *Metrics) Latencies() (syncs, writes []*dto.Histogram) {
 			writes = append(writes, valueOf((*observer).(prometheus.Metric)).GetHistogram())
 		}
 	}
-	return []*dto.Histogram{valueOf(m.logSync.(prometheus.Metric)).GetHistogram()}, writes
+	return []*dto.Histogram{valueOf(m.walSync.(prometheus.Metric)).GetHistogram()}, writes
 }
 
 // LeaderChanges returns the number of leader changes that this member has seen.

@@ -16,9 +16,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// shown returns a registry's values, keyed by name and label values. For a histogram, it returns
+// metricValues returns a registry's values, keyed by name and label values. For a histogram, it returns
 // the number of observations, and their sum as name_sum.
-func shown(t *testing.T, registry *prometheus.Registry) map[string]float64 {
+func metricValues(t *testing.T, registry *prometheus.Registry) map[string]float64 {
 	t.Helper()
 	families := testkit.Value(registry.Gather())(t)
 	all := map[string]float64{}
@@ -37,10 +37,10 @@ func shown(t *testing.T, registry *prometheus.Registry) map[string]float64 {
 	return all
 }
 
-func measured(t *testing.T, o func(*Options)) (*running, *prometheus.Registry) {
+func startWithMetrics(t *testing.T, o func(*Options)) (*runningMember, *prometheus.Registry) {
 	t.Helper()
 	registry := prometheus.NewRegistry()
-	h := newHome(t)
+	h := newTestMember(t)
 	h.metrics = NewMetrics(registry)
 	if o != nil {
 		o(&h.options)
@@ -49,7 +49,7 @@ func measured(t *testing.T, o func(*Options)) (*running, *prometheus.Registry) {
 }
 
 func TestProposalsAreMeasuredAsEtcdDoes(t *testing.T) {
-	r, registry := measured(t, func(o *Options) { o.MaxRequestBytes = 1000 })
+	r, registry := startWithMetrics(t, func(o *Options) { o.MaxRequestBytes = 1000 })
 	propose := func(request *state.Request, want error) {
 		t.Helper()
 		if _, err := r.Propose(context.Background(), request, nil); !errors.Is(err, want) {
@@ -62,7 +62,7 @@ func TestProposalsAreMeasuredAsEtcdDoes(t *testing.T) {
 	propose(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 10}}, nil)
 	propose(&state.Request{Compaction: &pb.CompactionRequest{Revision: 2}}, nil)
 	propose(&state.Request{Compaction: &pb.CompactionRequest{Revision: 2}}, mvcc.ErrCompacted)
-	got := shown(t, registry)
+	got := metricValues(t, registry)
 	for name, want := range map[string]float64{
 		// Labels are in order of their names: success, type.
 		"etcd_server_request_duration_seconds true Put":         2, // includes the rejected put, which was committed
@@ -86,7 +86,7 @@ func TestProposalsAreMeasuredAsEtcdDoes(t *testing.T) {
 
 func TestRemovalsAreMeasuredInPiecesAndAsAWhole(t *testing.T) {
 	began := time.Now()
-	r, registry := measured(t, func(o *Options) { o.CompactionBatch, o.CompactionPause = 10, time.Millisecond })
+	r, registry := startWithMetrics(t, func(o *Options) { o.CompactionBatch, o.CompactionPause = 10, time.Millisecond })
 	const puts = 40
 	for range puts {
 		r.mustPut("a", "b")
@@ -95,7 +95,7 @@ func TestRemovalsAreMeasuredInPiecesAndAsAWhole(t *testing.T) {
 	if _, err := r.Propose(context.Background(), compact, nil); err != nil {
 		t.Fatal(err)
 	}
-	got := shown(t, registry)
+	got := metricValues(t, registry)
 	const family = "etcd_debugging_mvcc_"
 	total, held := family+"db_compaction_total_duration_milliseconds", family+"index_compaction_pause_duration_milliseconds"
 	if got[total] != 1 || got[held] != 1 {
@@ -116,12 +116,12 @@ func TestRemovalsAreMeasuredInPiecesAndAsAWhole(t *testing.T) {
 }
 
 func TestSnapshotsOfTheLogAreMeasured(t *testing.T) {
-	r, registry := measured(t, func(o *Options) { o.SnapshotCount = 10 })
+	r, registry := startWithMetrics(t, func(o *Options) { o.SnapshotCount = 10 })
 	for range 30 {
 		r.mustPut("a", "b")
 	}
 	testkit.Must(t, r.Flush(context.Background()))
-	got := shown(t, registry)
+	got := metricValues(t, registry)
 	total := got["etcd_debugging_snap_save_total_duration_seconds"]
 	if total < 1 || got["etcd_snap_fsync_duration_seconds"] != total || got["etcd_debugging_snap_save_marshalling_duration_seconds"] != total {
 		t.Errorf("%v snapshots, %v encoded, %v synced", total,

@@ -20,19 +20,19 @@ import (
 	"kvd/internal/testkit"
 )
 
-func defaultTimeouts(h *home) {
+func defaultTimeouts(h *testMember) {
 	h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
 }
 
-// drop makes the switchboard lose the messages that match.
-func (s *switchboard) drop(matches func(*raftpb.Message) bool) {
+// drop makes the network lose the messages that match.
+func (s *testNetwork) drop(matches func(*raftpb.Message) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.tap = func(m *raftpb.Message) bool { return !matches(m) }
 }
 
 // writeDuring puts a key ten times per second for the given time, without waiting for responses.
-func writeDuring(period time.Duration, at *running, valueBytes int) {
+func writeDuring(period time.Duration, at *runningMember, valueBytes int) {
 	var puts sync.WaitGroup
 	for range period / (100 * time.Millisecond) {
 		puts.Go(func() { at.put("k", strings.Repeat("v", valueBytes)) })
@@ -68,8 +68,8 @@ func TestALeaderWhoseCommitsOnlyLagStays(t *testing.T) {
 }
 
 // others returns the members without the given ones.
-func others(members []*running, except ...*running) []*running {
-	return slices.DeleteFunc(slices.Clone(members), func(m *running) bool { return slices.Contains(except, m) })
+func others(members []*runningMember, except ...*runningMember) []*runningMember {
+	return slices.DeleteFunc(slices.Clone(members), func(m *runningMember) bool { return slices.Contains(except, m) })
 }
 
 func TestAStalledLeaderResignsOnlyToAQuorumThatResponds(t *testing.T) {
@@ -129,7 +129,7 @@ func TestALeaderStaysWhileTheQuorumWaitsForASnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var transfers sync.WaitGroup
 		defer transfers.Wait()
-		board, _, members := startCluster(t, 5, defaultTimeouts, func(h *home) {
+		board, _, members := startCluster(t, 5, defaultTimeouts, func(h *testMember) {
 			h.options.CatchupEntries = 10
 			h.options.SnapshotCount = 10
 			send := h.sendSnapshot
@@ -168,7 +168,7 @@ func TestAFollowerThatGetsOnlyHeartbeatsReportsIt(t *testing.T) {
 				leader, follower := leaderOf(t, members)
 				follower.mustPut("before", "v")
 				synctest.Wait()
-				reports := func(m *running) bool { return m.Status().Condition.NotReceiving > 0 }
+				reports := func(m *runningMember) bool { return m.Status().Condition.NotReceiving > 0 }
 				id := follower.deps.Member
 				board.drop(func(m *raftpb.Message) bool { return m.GetType() == lost && (m.GetTo() == id || m.GetFrom() == id) })
 				time.Sleep(time.Minute)
@@ -198,10 +198,10 @@ func TestAFollowerThatGetsOnlyHeartbeatsReportsIt(t *testing.T) {
 
 // startWithLateLeader starts three members, and keeps the leader's applier busy with a put. Each
 // revision takes that applier the given time.
-func startWithLateLeader(t *testing.T, delay time.Duration) (leader, follower *running) {
+func startWithLateLeader(t *testing.T, delay time.Duration) (leader, follower *runningMember) {
 	t.Helper()
 	var slow atomic.Uint64
-	_, _, members := startCluster(t, 3, defaultTimeouts, func(h *home) {
+	_, _, members := startCluster(t, 3, defaultTimeouts, func(h *testMember) {
 		h.publish = func(*mvcc.View, int64, []*mvcc.Event) {
 			if slow.Load() == h.self {
 				time.Sleep(delay)

@@ -149,38 +149,38 @@ type Dependencies struct {
 }
 
 // complete sets defaults for the fields that may be nil.
-func (p *Dependencies) complete() {
-	if p.Logger == nil {
-		p.Logger = slog.New(slog.DiscardHandler)
+func (d *Dependencies) complete() {
+	if d.Logger == nil {
+		d.Logger = slog.New(slog.DiscardHandler)
 	}
-	if p.Send == nil {
-		p.Send = func([]*raftpb.Message) {}
+	if d.Send == nil {
+		d.Send = func([]*raftpb.Message) {}
 	}
-	if p.Publish == nil {
-		p.Publish = func(*mvcc.View, int64, []*mvcc.Event) {}
+	if d.Publish == nil {
+		d.Publish = func(*mvcc.View, int64, []*mvcc.Event) {}
 	}
-	if p.SendSnapshot == nil {
-		p.SendSnapshot = func(_ *raftpb.Message, image *store.Copy) { image.Close() }
+	if d.SendSnapshot == nil {
+		d.SendSnapshot = func(_ *raftpb.Message, image *store.Copy) { image.Close() }
 	}
-	if p.Members == nil {
-		p.Members = func(member.View) {}
+	if d.Members == nil {
+		d.Members = func(member.View) {}
 	}
-	if p.Connected == nil {
-		p.Connected = func() int { return 0 }
+	if d.Connected == nil {
+		d.Connected = func() int { return 0 }
 	}
-	if p.AllowCheckpoints == nil {
-		p.AllowCheckpoints = func(member.View) bool { return true }
+	if d.AllowCheckpoints == nil {
+		d.AllowCheckpoints = func(member.View) bool { return true }
 	}
-	if p.Replaced == nil {
-		p.Replaced = func() {}
+	if d.Replaced == nil {
+		d.Replaced = func() {}
 	}
-	if p.Tokens == nil {
-		p.Tokens = func([]state.TokenChange) {}
+	if d.Tokens == nil {
+		d.Tokens = func([]state.TokenChange) {}
 	}
-	if p.LeaseEnded == nil {
-		p.LeaseEnded = func(lease.ID) {}
+	if d.LeaseEnded == nil {
+		d.LeaseEnded = func(lease.ID) {}
 	}
-	if p.Metrics == nil {
-		p.Metrics = NewMetrics(nil)
+	if d.Metrics == nil {
+		d.Metrics = NewMetrics(nil)
 	}
 }

@@ -45,19 +45,19 @@ func (r *Replica) startOwn(request *state.Request) (*waiter, error) {
 
 // ownProposal is a proposal in flight, with its callback.
 type ownProposal struct {
-	w    *waiter
-	then func(error)
+	waiter   *waiter
+	callback func(error)
 }
 
 // send proposes a command. The loop calls the callback with the result within the request timeout,
 // unless the member stops first. The callback may send further proposals.
-func (op *ownProposals) send(request *state.Request, then func(error)) {
+func (op *ownProposals) send(request *state.Request, callback func(error)) {
 	w, err := op.start(request)
 	if err != nil {
-		then(err)
+		callback(err)
 		return
 	}
-	op.pending = append(op.pending, ownProposal{w, then})
+	op.pending = append(op.pending, ownProposal{w, callback})
 }
 
 // runCallbacks runs the callbacks of the proposals that have completed.
@@ -65,15 +65,15 @@ func (op *ownProposals) runCallbacks() {
 	if len(op.pending) == 0 {
 		return
 	}
-	was := op.pending
+	pending := op.pending
 	op.pending = nil
-	for _, e := range was {
+	for _, p := range pending {
 		select {
-		case a := <-e.w.done:
-			op.free(e.w)
-			e.then(a.err)
+		case result := <-p.waiter.done:
+			op.free(p.waiter)
+			p.callback(result.err)
 		default:
-			op.pending = append(op.pending, e)
+			op.pending = append(op.pending, p)
 		}
 	}
 }

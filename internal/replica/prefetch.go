@@ -2,14 +2,14 @@ package replica
 
 import "kvd/internal/state"
 
-// prefetched is the number of entries whose keys are prefetched together.
-const prefetched = 16
+// prefetchEntries is the number of entries whose keys are prefetched together.
+const prefetchEntries = 16
 
 // prefetch warms the CPU cache for the entries starting at position from.
 func (a *applier) prefetch(from int) {
-	var keys [prefetched][]byte
+	var keys [prefetchEntries][]byte
 	n := 0
-	for _, in := range a.inputs[from:min(from+prefetched, len(a.inputs))] {
+	for _, in := range a.inputs[from:min(from+prefetchEntries, len(a.inputs))] {
 		if in.Request != nil {
 			keys[n] = state.FirstKey(in.Request)
 			n++

@@ -8,16 +8,16 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 )
 
-// RequestLeadership asks the leader to transfer leadership to the replica's member, and returns when
-// that member is the leader. It also works if the leader runs etcd.
-func RequestLeadership(ctx context.Context, r *Replica) error {
+// RequestLeadership asks the leader to transfer leadership to this member, and returns when this
+// member is the leader. It also works if the leader runs etcd.
+func (r *Replica) RequestLeadership(ctx context.Context) error {
 	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
 		if l.core.Leading() {
 			reply(struct{}{}, nil)
 			return
 		}
 		l.core.Transfer(l.core.self) // Raft forwards the request to the leader.
-		l.handover.join(l.core.self, waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
+		l.transfer.join(l.core.self, waitingCall[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
 	})
 	return err
 }

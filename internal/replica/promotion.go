@@ -22,35 +22,35 @@ type deadlineBuild struct {
 }
 
 // ready reports whether this member is the leader and has the deadlines of all leases.
-func (rn *renewals) ready() bool { return rn.servingTerm != 0 && rn.building == nil }
+func (t *leaseTracker) ready() bool { return t.servingTerm != 0 && t.building == nil }
 
 // buildDeadlines calls promote to fill a new set of deadlines. It does so on a separate goroutine
 // if there are more than maxInline leases.
-func (rn *renewals) buildDeadlines(promote func(*lease.Deadlines), leases int) {
-	rn.deadlines.Clear()
-	made := &deadlineBuild{deadlines: rn.deadlines}
-	rn.building = made
-	if leases <= rn.maxInline {
-		promote(&made.deadlines)
-		made.done.Store(true)
-		rn.takeDeadlines()
+func (t *leaseTracker) buildDeadlines(promote func(*lease.Deadlines), leases int) {
+	t.deadlines.Clear()
+	build := &deadlineBuild{deadlines: t.deadlines}
+	t.building = build
+	if leases <= t.maxInline {
+		promote(&build.deadlines)
+		build.done.Store(true)
+		t.takeDeadlines()
 		return
 	}
-	rn.builders.Go(func() {
-		promote(&made.deadlines)
-		made.done.Store(true)
-		rn.member.wakeLoop()
+	t.builders.Go(func() {
+		promote(&build.deadlines)
+		build.done.Store(true)
+		t.member.wakeLoop()
 	})
 }
 
 // takeDeadlines activates the new deadlines if the build is done, and retries the parked calls.
-func (rn *renewals) takeDeadlines() {
-	made := rn.building
-	if made == nil || !made.done.Load() {
+func (t *leaseTracker) takeDeadlines() {
+	build := t.building
+	if build == nil || !build.done.Load() {
 		return
 	}
-	rn.deadlines = made.deadlines
-	rn.building = nil
-	rn.leasesChanged(made.missed)
-	rn.retryParked(math.MaxUint64)
+	t.deadlines = build.deadlines
+	t.building = nil
+	t.leasesChanged(build.missed)
+	t.retryParked(math.MaxUint64)
 }

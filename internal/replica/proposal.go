@@ -40,7 +40,7 @@ const smallBuffer = 4 << 10
 // get returns a buffer for the entry of a request of the given size.
 func (bs *buffers) get(size int) *buffer {
 	pool := &bs.small
-	if size+headerRoom > smallBuffer {
+	if size+headerBytes > smallBuffer {
 		pool = &bs.large
 	}
 	b, ok := pool.Get().(*buffer)
@@ -49,15 +49,15 @@ func (bs *buffers) get(size int) *buffer {
 	}
 	// The queue limit counts only the data, so a large buffer must not be much larger than its
 	// data.
-	if need := size + headerRoom; cap(b.data) < need || cap(b.data) > max(2*need, smallBuffer) {
+	if need := size + headerBytes; cap(b.data) < need || cap(b.data) > max(2*need, smallBuffer) {
 		b.data = slices.Grow([]byte(nil), need)
 	}
 	return b
 }
 
-// headerRoom is the space reserved for an entry's header. It is enough unless the user name is
+// headerBytes is the space reserved for an entry's header. It is enough unless the user name is
 // long.
-const headerRoom = 64
+const headerBytes = 64
 
 // put returns the proposals' buffers to the pools. Nothing may read their data afterward.
 func (bs *buffers) put(done []proposal) {
@@ -72,8 +72,8 @@ func (bs *buffers) put(done []proposal) {
 	}
 }
 
-// entryOf assigns a new request ID to a command and encodes the command.
-func (r *Replica) entryOf(request *state.Request, raw []byte) (_ proposal, err error) {
+// encodeProposal assigns a new request ID to a command and encodes the command.
+func (r *Replica) encodeProposal(request *state.Request, raw []byte) (_ proposal, err error) {
 	if request.Header == nil {
 		request.Header = &pb.RequestHeader{}
 	}

@@ -40,7 +40,7 @@ func (r *Replica) Propose(ctx context.Context, request *state.Request, raw []byt
 		return nil, ErrTooManyRequests
 	}
 	began := time.Now()
-	p, err := r.entryOf(request, raw)
+	p, err := r.encodeProposal(request, raw)
 	if err != nil {
 		return nil, err
 	}
@@ -100,9 +100,9 @@ func (r *Replica) propose(ctx context.Context, p proposal, request *state.Reques
 		return nil, err
 	}
 	select {
-	case a := <-w.done:
+	case result := <-w.done:
 		r.inbox.freeWaiter(w)
-		return a.reply, a.err
+		return result.reply, result.err
 	case <-ctx.Done():
 	}
 	if r.inbox.withdraw(w) {
@@ -117,25 +117,25 @@ func (r *Replica) propose(ctx context.Context, p proposal, request *state.Reques
 	}
 	// Another goroutine has claimed the waiter. Wait for the outcome, because the reply may pin
 	// revisions against compaction until the caller releases it.
-	a := <-w.done
+	result := <-w.done
 	r.inbox.freeWaiter(w)
-	return a.reply, a.err
+	return result.reply, result.err
 }
 
 // Barrier blocks until View includes every write that any member acknowledged before the call. A
 // read from View after Barrier is linearizable.
 func (r *Replica) Barrier(ctx context.Context) error {
-	if r.alone.Load() {
+	if r.singleMember.Load() {
 		return nil
 	}
 	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
-		l.reads.join(waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
+		l.reads.join(waitingCall[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
 	})
 	return err
 }
 
 // Current reports whether View is known to be up to date, so that Barrier would return immediately.
-func (r *Replica) Current() bool { return r.alone.Load() }
+func (r *Replica) Current() bool { return r.singleMember.Load() }
 
 // Flush blocks until every row applied before the call is in the store.
 func (r *Replica) Flush(ctx context.Context) error {
@@ -166,7 +166,7 @@ func (r *Replica) Pulse(ctx context.Context) error {
 // fails with ErrNotLeader on a follower.
 func (r *Replica) Transfer(ctx context.Context, to member.ID) error {
 	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
-		l.transfer(uint64(to), waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
+		l.startTransfer(uint64(to), waitingCall[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
 	})
 	return err
 }
@@ -175,8 +175,8 @@ func (r *Replica) Transfer(ctx context.Context, to member.ID) error {
 // disconnected.
 var ErrTimeoutConnection = errors.New("request timed out, possibly due to connection lost")
 
-// timeoutOf returns the error for a proposal that was made at start and has timed out.
-func (r *Replica) timeoutOf(start time.Time) error {
+// timeoutError returns the error for a proposal that was made at start and has timed out.
+func (r *Replica) timeoutError(start time.Time) error {
 	at := r.leadership.Load()
 	if !at.since.IsZero() && start.Before(at.since) && start.After(at.since.Add(-2*r.options.Election)) {
 		return ErrTimeoutLeaderFailed
@@ -212,10 +212,10 @@ func (r *Replica) linked(leader member.ID, since time.Time) bool {
 func (l *loop) propose() {
 	l.awaitsApply = false
 	heldForAppender := l.appending > 0 && !l.holdEnded
-	if l.core.leader == 0 || heldForAppender || !l.r.inbox.proposing() && len(l.renewals.revokes) == 0 {
+	if l.core.leader == 0 || heldForAppender || !l.r.inbox.hasProposals() && len(l.leases.revokes) == 0 {
 		return
 	}
-	l.awaitsApply = l.core.Alone() && l.r.applied.Load() < l.lastToApply
+	l.awaitsApply = l.core.SingleMember() && l.r.applied.Load() < l.lastToApply
 	if l.awaitsApply {
 		return
 	}
@@ -225,14 +225,14 @@ func (l *loop) propose() {
 	batch := l.r.inbox.takeProposals(l.proposals, maxBatchBytes)
 	l.proposals = batch
 	l.busy = len(batch) > 1
-	own := l.renewals.takeRevokes()
+	own := l.leases.takeRevokes()
 	entries := l.entriesOf(batch, own)
 	if len(entries) == 0 {
 		return
 	}
 	accepted, copied := l.core.Propose(entries)
 	if accepted {
-		l.renewals.revocationsProposed(own)
+		l.leases.revocationsProposed(own)
 	} else {
 		l.r.inbox.requeue(batch) // retry in the next round, until their deadlines pass
 	}

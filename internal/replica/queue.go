@@ -36,40 +36,40 @@ func (q *queue[T]) signal() {
 	}
 }
 
-// next tells the receiver what to do after takeAll.
-type next int
+// queueAction tells the receiver what to do after takeAll.
+type queueAction int
 
 const (
-	proceed next = iota
-	finish       // process the returned items, then exit
-	quit         // exit immediately; no items were returned
+	keepRunning    queueAction = iota
+	exitAfterItems             // process the returned items, then exit
+	exitNow                    // exit immediately; no items were returned
 )
 
 // takeAll removes and returns all items. It clears buf and reuses its memory.
-func (q *queue[T]) takeAll(buf []T) (items []T, then next) {
+func (q *queue[T]) takeAll(buf []T) (items []T, action queueAction) {
 	clear(buf)
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.aborted {
-		return nil, quit
+		return nil, exitNow
 	}
 	if q.stopped {
-		then = finish
+		action = exitAfterItems
 	}
 	items, q.items = q.items, buf[:0]
-	return items, then
+	return items, action
 }
 
 // takeAllIf is like takeAll, but takes nothing and returns false if the queue is stopped or any
 // item fails the predicate.
-func (q *queue[T]) takeAllIf(are func(T) bool, buf []T) (items []T, ok bool) {
+func (q *queue[T]) takeAllIf(predicate func(T) bool, buf []T) (items []T, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.stopped || q.aborted {
 		return buf, false
 	}
 	for _, item := range q.items {
-		if !are(item) {
+		if !predicate(item) {
 			return buf, false
 		}
 	}

@@ -22,18 +22,18 @@ type raftStorage struct {
 }
 
 // InitialState implements raft.Storage.
-func (l raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
-	hard, conf, err := l.Log.InitialState()
-	if err != nil || hard.GetCommit() >= l.applied {
+func (s raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, error) {
+	hard, conf, err := s.Log.InitialState()
+	if err != nil || hard.GetCommit() >= s.applied {
 		return hard, conf, err
 	}
 	term := hard.GetTerm()
 	vote := hard.GetVote()
-	return &raftpb.HardState{Term: &term, Vote: &vote, Commit: &l.applied}, conf, nil
+	return &raftpb.HardState{Term: &term, Vote: &vote, Commit: &s.applied}, conf, nil
 }
 
-// checkLog verifies that the WAL continues from the store's consistent index.
-func checkLog(l *wal.Log, at store.ConsistentIndex) error {
+// checkWAL verifies that the WAL continues from the store's consistent index.
+func checkWAL(l *wal.Log, at store.ConsistentIndex) error {
 	first, err := l.FirstIndex()
 	if err != nil {
 		return fmt.Errorf("read the WAL's first index: %w", err)

@@ -35,9 +35,9 @@ type reads struct {
 	timeout     time.Duration
 
 	started       startedReads
-	next          []waiting[struct{}]
+	next          []waitingCall[struct{}]
 	remote        []*raftpb.Message // other members' requests for the next round
-	round         []waiting[struct{}]
+	round         []waitingCall[struct{}]
 	remoteRound   []*raftpb.Message // other members' requests in the current round
 	contexts      map[uint64]bool   // request contexts sent for the current round; nil if no round is in flight
 	retryAt       time.Time         // when to resend the current round's request
@@ -47,10 +47,10 @@ type reads struct {
 // confirmedRound is a round that waits for its read index to be applied.
 type confirmedRound struct {
 	index uint64
-	round []waiting[struct{}]
+	round []waitingCall[struct{}]
 }
 
-func (rs *reads) join(w waiting[struct{}]) { rs.next = append(rs.next, w) }
+func (rs *reads) join(w waitingCall[struct{}]) { rs.next = append(rs.next, w) }
 
 // joinRemote adds another member's request to the leader's next round. If the queue is full, it
 // drops the request, and the member retries.
@@ -157,7 +157,7 @@ func (rs *reads) tick() {
 	}
 }
 
-func (rs *reads) overdue(in []waiting[struct{}], now time.Time) []waiting[struct{}] {
+func (rs *reads) overdue(in []waitingCall[struct{}], now time.Time) []waitingCall[struct{}] {
 	kept := dropOverdue(in, now, ErrTimeout)
 	rs.metrics.failedReads.Add(float64(len(in) - len(kept)))
 	return kept

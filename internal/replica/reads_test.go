@@ -29,7 +29,7 @@ func TestARoundOfTheLeaderServesEveryMember(t *testing.T) {
 		}
 		board.mu.Unlock()
 		read := make(chan error)
-		barrier := func(m *running) { go func() { read <- m.Barrier(t.Context()) }() }
+		barrier := func(m *runningMember) { go func() { read <- m.Barrier(t.Context()) }() }
 
 		barrier(leader)
 		synctest.Wait()

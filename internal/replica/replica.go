@@ -77,10 +77,10 @@ type Replica struct {
 
 	leadership atomic.Pointer[leadership]
 	commit     atomic.Uint64
-	// alone is true while this member is the only one and its view is up to date. Barrier then skips
+	// singleMember is true while this member is the only one and its view is up to date. Barrier then skips
 	// ReadIndex. The loop clears it before raft learns of another member.
-	alone atomic.Bool
-	ran   atomic.Bool
+	singleMember atomic.Bool
+	ran          atomic.Bool
 	// receiving is held while a snapshot is received, so that two leaders cannot send one
 	// concurrently.
 	receiving sync.Mutex
@@ -111,35 +111,35 @@ type Status struct {
 func (s Status) Leading() bool { return s.State == raft.StateLeader }
 
 // New creates a replica. Call Run to start it.
-func New(o Options, p Dependencies) (*Replica, error) {
+func New(o Options, deps Dependencies) (*Replica, error) {
 	if err := o.Complete(); err != nil {
 		return nil, fmt.Errorf("replica: %w", err)
 	}
-	p.complete()
-	index, term := p.Machine.Applied()
+	deps.complete()
+	index, term := deps.Machine.Applied()
 	at := store.ConsistentIndex{Index: index, Term: term}
-	if err := checkLog(p.WAL, at); err != nil {
+	if err := checkWAL(deps.WAL, at); err != nil {
 		return nil, err
 	}
-	p.WAL.SetConfState(p.Machine.Members().ConfState())
+	deps.WAL.SetConfState(deps.Machine.Members().ConfState())
 	var core *Core
 	err := catchRegression(func() (err error) {
 		core, err = NewCore(CoreOptions{
-			Self:          p.Member,
+			Self:          deps.Member,
 			ElectionTicks: int(o.Election / o.Heartbeat),
 			PreVote:       o.PreVote,
 			Applied:       index,
-		}, raftStorage{p.WAL, index}, p.Logger)
+		}, raftStorage{deps.WAL, index}, deps.Logger)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
 	r := &Replica{
-		environment: environment{options: o, deps: p, logger: p.Logger, metrics: p.Metrics},
-		ids:         NewIDs(p.Member, time.Now()), inbox: newInbox(o.QueueBytes),
+		environment: environment{options: o, deps: deps, logger: deps.Logger, metrics: deps.Metrics},
+		ids:         NewIDs(deps.Member, time.Now()), inbox: newInbox(o.QueueBytes),
 	}
-	r.view.Store(p.Machine.View())
+	r.view.Store(deps.Machine.View())
 	r.commit.Store(core.commit)
 	r.applied.Store(index)
 	r.metrics.applied.Set(float64(index))

@@ -26,8 +26,8 @@ import (
 
 const self = 0x8e9e05c52164694d
 
-// home is a data directory. It outlives the replicas that run on it.
-type home struct {
+// testMember is a data directory. It outlives the replicas that run on it.
+type testMember struct {
 	dir     string
 	options Options
 	wal     wal.Options
@@ -55,8 +55,8 @@ const (
 	shortElection = 100 * time.Millisecond // for simulated time
 )
 
-func newHome(t testing.TB) *home {
-	h := &home{dir: t.TempDir(), self: self, options: Options{Heartbeat: 10 * time.Millisecond, Election: longElection, PreVote: true}}
+func newTestMember(t testing.TB) *testMember {
+	h := &testMember{dir: t.TempDir(), self: self, options: Options{Heartbeat: 10 * time.Millisecond, Election: longElection, PreVote: true}}
 	h.store.InitialMmapBytes = 64 << 20
 	h.wal.SegmentBytes = 1 << 20
 	h.makeDirs(t)
@@ -64,26 +64,26 @@ func newHome(t testing.TB) *home {
 	return h
 }
 
-// newHomeWithDefaultTicks is for tests that simulate many minutes, because each tick costs a round
+// newTestMemberWithDefaultTicks is for tests that simulate many minutes, because each tick costs a round
 // of the loop.
-func newHomeWithDefaultTicks(t testing.TB) *home {
-	h := newHome(t)
+func newTestMemberWithDefaultTicks(t testing.TB) *testMember {
+	h := newTestMember(t)
 	h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
 	return h
 }
 
-func (h *home) makeDirs(t testing.TB) { testkit.Must(t, os.MkdirAll(h.snapDir(), 0o700)) }
+func (h *testMember) makeDirs(t testing.TB) { testkit.Must(t, os.MkdirAll(h.snapDir(), 0o700)) }
 
-func (h *home) walDir() string {
+func (h *testMember) walDir() string {
 	if h.walPath != "" {
 		return h.walPath
 	}
 	return filepath.Join(h.dir, "wal")
 }
-func (h *home) snapDir() string { return filepath.Join(h.dir, "snap") }
+func (h *testMember) snapDir() string { return filepath.Join(h.dir, "snap") }
 
-// running is a replica that runs on a home.
-type running struct {
+// runningMember is a replica that runs on a testMember's files.
+type runningMember struct {
 	*Replica
 	t     testing.TB
 	log   *wal.Log
@@ -95,7 +95,7 @@ type running struct {
 }
 
 // load opens the files.
-func (h *home) load(t testing.TB) (*store.File, *state.Machine, *wal.Log) {
+func (h *testMember) load(t testing.TB) (*store.File, *state.Machine, *wal.Log) {
 	t.Helper()
 	file := testkit.Value(store.Open(filepath.Join(h.snapDir(), "db"), h.store))(t)
 	reader := testkit.Value(file.Read())(t)
@@ -111,7 +111,7 @@ func (h *home) load(t testing.TB) (*store.File, *state.Machine, *wal.Log) {
 	return file, machine, log
 }
 
-func (h *home) open(t testing.TB) *running {
+func (h *testMember) open(t testing.TB) *runningMember {
 	t.Helper()
 	file, machine, log := h.load(t)
 	p := Dependencies{
@@ -137,10 +137,10 @@ func (h *home) open(t testing.TB) *running {
 		p.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
 	r := testkit.Value(New(h.options, p))(t)
-	return &running{Replica: r, t: t, log: log, store: file, ended: make(chan struct{})}
+	return &runningMember{Replica: r, t: t, log: log, store: file, ended: make(chan struct{})}
 }
 
-func (h *home) start(t testing.TB) *running {
+func (h *testMember) start(t testing.TB) *runningMember {
 	t.Helper()
 	r := h.open(t)
 	ctx, stop := context.WithCancel(context.Background())
@@ -154,7 +154,7 @@ func (h *home) start(t testing.TB) *running {
 }
 
 // close stops the replica and closes its files.
-func (r *running) close() {
+func (r *runningMember) close() {
 	r.once.Do(func() {
 		r.stop()
 		<-r.ended
@@ -171,7 +171,7 @@ func putRequest(key, value string) *state.Request {
 	return &state.Request{Put: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}
 }
 
-func (r *running) put(key, value string) (int64, error) {
+func (r *runningMember) put(key, value string) (int64, error) {
 	reply, err := r.Propose(context.Background(), putRequest(key, value), nil)
 	if err != nil {
 		return 0, err
@@ -179,7 +179,7 @@ func (r *running) put(key, value string) (int64, error) {
 	return reply.(*state.PutReply).Revision, nil
 }
 
-func (r *running) mustPut(key, value string) int64 {
+func (r *runningMember) mustPut(key, value string) int64 {
 	r.t.Helper()
 	rev, err := r.put(key, value)
 	if err != nil {
@@ -188,7 +188,7 @@ func (r *running) mustPut(key, value string) int64 {
 	return rev
 }
 
-func (r *running) get(key string) (value string, ok bool) {
+func (r *runningMember) get(key string) (value string, ok bool) {
 	r.t.Helper()
 	reply, err := r.View().Range(&pb.RangeRequest{Key: []byte(key)})
 	for errors.Is(err, mvcc.ErrViewTooOld) { // A snapshot is being installed.
@@ -203,7 +203,7 @@ func (r *running) get(key string) (value string, ok bool) {
 }
 
 func TestPutIsReadBack(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	if rev := r.mustPut("k", "v"); rev != 2 {
 		t.Errorf("revision %d, want 2", rev)
 	}
@@ -217,7 +217,7 @@ func TestPutIsReadBack(t *testing.T) {
 }
 
 func TestReplicaStartsWhereItStopped(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	for round := range 3 {
 		r := h.start(t)
 		for i := range 50 {
@@ -241,7 +241,7 @@ func TestReplicaStartsWhereItStopped(t *testing.T) {
 
 // Without a flush the store is empty, so all data comes from the WAL.
 func TestAcknowledgedIsNotLostWithoutAFlush(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
 	for i := range 100 {
@@ -264,7 +264,7 @@ func TestAcknowledgedIsNotLostWithoutAFlush(t *testing.T) {
 }
 
 // clone copies the files as they are now, as a crash would leave them.
-func (h *home) clone(t testing.TB) *home {
+func (h *testMember) clone(t testing.TB) *testMember {
 	t.Helper()
 	c := *h
 	c.dir = t.TempDir()
@@ -273,7 +273,7 @@ func (h *home) clone(t testing.TB) *home {
 }
 
 func TestTooLargeIsRefused(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.MaxRequestBytes = 1000
 	r := h.start(t)
 	if _, err := r.put("k", string(make([]byte, 1000))); !errors.Is(err, ErrTooLarge) {
@@ -283,7 +283,7 @@ func TestTooLargeIsRefused(t *testing.T) {
 }
 
 func TestStoppedReplicaRefuses(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	r.close()
 	if _, err := r.put("k", "v"); !errors.Is(err, ErrStopped) {
@@ -301,7 +301,7 @@ func TestStoppedReplicaRefuses(t *testing.T) {
 }
 
 func TestEveryProposerGetsItsOwnAnswer(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	var events []*mvcc.Event
 	var at int64
 	h.publish = func(view *mvcc.View, rev int64, es []*mvcc.Event) {
@@ -351,7 +351,7 @@ func TestEveryProposerGetsItsOwnAnswer(t *testing.T) {
 }
 
 func TestCallerWhoLeavesIsNotAnswered(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -364,7 +364,7 @@ func TestCallerWhoLeavesIsNotAnswered(t *testing.T) {
 }
 
 func TestFlushBringsTheStoreUp(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
 	r.mustPut("k", "v")
@@ -382,7 +382,7 @@ func TestFlushBringsTheStoreUp(t *testing.T) {
 }
 
 func TestCopyHoldsWhatWasAcknowledged(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
 	rev := r.mustPut("k", "v")
@@ -396,12 +396,12 @@ func TestCopyHoldsWhatWasAcknowledged(t *testing.T) {
 }
 
 func TestPulseComesBack(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Pulse(t.Context()))
 }
 
 func TestRowsThatAreCommittedDoNotCountTwice(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	f, file := r.flusher, r.deps.Store
 	// runs on the only goroutine that commits

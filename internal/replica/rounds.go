@@ -45,13 +45,13 @@ type rounds struct {
 	hasEntries  bool  // this round has queued entries for that goroutine to apply
 }
 
-// roundRunner identifies the kind of goroutine that borrows the loop.
-type roundRunner int
+// roundCaller identifies the kind of goroutine that borrows the loop.
+type roundCaller int
 
 const (
-	proposer roundRunner = iota // has queued a proposal
-	applying                    // has applied entries
-	writing                     // has written to the WAL
+	byProposer roundCaller = iota // has queued a proposal
+	byApplier                     // has applied entries
+	byAppender                    // has written to the WAL
 )
 
 const (
@@ -101,16 +101,16 @@ func (r *rounds) release() {
 //
 // If run returns true, the caller must call applier.applyWritten. It returns true only to the
 // appender.
-func (r *rounds) run(by roundRunner) (apply bool) {
+func (r *rounds) run(by roundCaller) (apply bool) {
 	if !r.tryAcquire() {
 		return false
 	}
 	defer r.release()
-	if by == proposer && r.loop.busy || r.failed != nil {
+	if by == byProposer && r.loop.busy || r.failed != nil {
 		r.loop.r.inbox.signal()
 		return false
 	}
-	r.applyInline = by == writing && r.loop.r.alone.Load()
+	r.applyInline = by == byAppender && r.loop.r.singleMember.Load()
 	r.hasEntries = false
 	r.failed = catchRegression(r.loop.round)
 	if r.failed != nil {

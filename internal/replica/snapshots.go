@@ -37,17 +37,17 @@ const (
 // aborted, and raft requests a newer snapshot.
 type snapshots struct {
 	*raftState
-	maxBytes int64                            // see Options.SendingBytes
-	export   func(*raftpb.Message, *outgoing) // asks the flusher to open a copy and send it
+	maxBytes int64                                    // see Options.SendingBytes
+	export   func(*raftpb.Message, *outgoingSnapshot) // asks the flusher to open a copy and send it
 	logger   *slog.Logger
 
-	out          map[uint64]*outgoing // by member ID
-	backoffUntil map[uint64]time.Time // after a failure, the member gets no snapshot until this time
+	out          map[uint64]*outgoingSnapshot // by member ID
+	backoffUntil map[uint64]time.Time         // after a failure, the member gets no snapshot until this time
 }
 
-// outgoing is a snapshot that is being sent to a member.
-type outgoing struct {
-	begun     time.Time
+// outgoingSnapshot is a snapshot that is being sent to a member.
+type outgoingSnapshot struct {
+	started   time.Time
 	index     uint64    // entries from this index on are kept for the receiver
 	keepUntil time.Time // when to stop keeping them; zero during the transfer
 	bytes     int64     // size of the entries committed since the transfer began
@@ -86,13 +86,13 @@ func (s *snapshots) send(m *raftpb.Message, applied uint64) {
 		s.core.SnapshotSent(to, false)
 		return
 	}
-	s.out[to] = &outgoing{begun: s.now, index: applied}
+	s.out[to] = &outgoingSnapshot{started: s.now, index: applied}
 	s.export(m, s.out[to])
 }
 
 // queueExport asks the flusher to open a copy of the store and pass it to the transport.
-func (r *Replica) queueExport(m *raftpb.Message, o *outgoing) {
-	r.flusher.queue.put(task{
+func (r *Replica) queueExport(m *raftpb.Message, o *outgoingSnapshot) {
+	r.flusher.queue.put(flushTask{
 		run: func(context.Context) error { return r.flusher.export(m, o) },
 		done: func(err error) {
 			if err != nil {
@@ -115,7 +115,7 @@ func snapshotMetadata(view *state.View) *raftpb.SnapshotMetadata {
 
 // export passes a copy of the store, as of the last commit, to the transport. Raft's message refers
 // to an earlier index, so export replaces its snapshot with one that matches the copy.
-func (f *flusher) export(m *raftpb.Message, o *outgoing) error {
+func (f *flusher) export(m *raftpb.Message, o *outgoingSnapshot) error {
 	image, err := f.deps.Store.Copy()
 	if err != nil {
 		return err
@@ -177,7 +177,7 @@ func (s *snapshots) sent(to uint64, ok bool) {
 		o.keepUntil = now.Add(keepAfterSent)
 		return
 	default:
-		s.backoffUntil[to] = now.Add(min(now.Sub(o.begun), maxSnapshotBackoff))
+		s.backoffUntil[to] = now.Add(min(now.Sub(o.started), maxSnapshotBackoff))
 	}
 	delete(s.out, to)
 }

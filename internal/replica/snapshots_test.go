@@ -25,9 +25,9 @@ import (
 
 // fallBehind stops one of three members until the others no longer have the
 // entries that it needs.
-func fallBehind(t *testing.T, tune ...func(*home)) (board *switchboard, leader *running, lost *home) {
+func fallBehind(t *testing.T, tune ...func(*testMember)) (board *testNetwork, leader *runningMember, lost *testMember) {
 	t.Helper()
-	board, homes, members := startCluster(t, 3, append(tune, func(h *home) { h.options.CatchupEntries = 10 })...)
+	board, homes, members := startCluster(t, 3, append(tune, func(h *testMember) { h.options.CatchupEntries = 10 })...)
 	leader, other := leaderOf(t, members)
 	leader.mustPut("before", "v")
 	for i, m := range members {
@@ -51,7 +51,7 @@ func fallBehind(t *testing.T, tune ...func(*home)) (board *switchboard, leader *
 func TestTokensAreRevokedBeforeASnapshotIsVisible(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, lost := fallBehind(t)
-		var back *running
+		var back *runningMember
 		var revokedAt atomic.Int64
 		lost.tokens = func([]state.TokenChange) { revokedAt.Store(back.View().Keys.Revision()) }
 		back = lost.start(t)
@@ -96,7 +96,7 @@ func TestMemberFarBehindGetsASnapshot(t *testing.T) {
 		testkit.Must(t, leader.Barrier(t.Context()))
 		at := leader.View().Keys.Revision()
 		var sums []uint32
-		for _, m := range []*running{leader, back} {
+		for _, m := range []*runningMember{leader, back} {
 			testkit.Must(t, m.Flush(t.Context()))
 			sum, _, _, err := m.View().Keys.HashKV(at)
 			testkit.Must(t, err)
@@ -152,7 +152,7 @@ func TestDamagedSnapshotIsSentAgain(t *testing.T) {
 }
 
 func TestSnapshotOfAnotherEntryIsRefused(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	testkit.Must(t, r.Flush(t.Context()))
 	image, err := r.Copy(t.Context())
@@ -178,7 +178,7 @@ func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, leader, lost := fallBehind(t)
 		lost.options.SnapshotCount = 10
-		var back *running
+		var back *runningMember
 		lost.onLoad = func() {
 			images, err := filepath.Glob(filepath.Join(lost.snapDir(), "*.snap.db"))
 			if err != nil || len(images) != 1 {
@@ -221,12 +221,12 @@ func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
 // snapshot that is ahead of the store must stay, because it may be about to replace the store.
 func TestImagesGoWhenTheStoreHasCaughtUpWithThem(t *testing.T) {
 	for _, kept := range []int{1, -1} { // how many of the WAL's own snapshots are kept
-		t.Run(fmt.Sprint(kept), func(t *testing.T) { testImagesGo(t, kept) })
+		t.Run(fmt.Sprint(kept), func(t *testing.T) { testReceivedSnapshotsArePurged(t, kept) })
 	}
 }
 
-func testImagesGo(t *testing.T, kept int) {
-	h := newHome(t)
+func testReceivedSnapshotsArePurged(t *testing.T, kept int) {
+	h := newTestMember(t)
 	h.options.MaxSnapshots = kept
 	r := h.start(t)
 	r.mustPut("k", "v")
@@ -244,7 +244,7 @@ func testImagesGo(t *testing.T, kept int) {
 
 // A broken connection must not send an operator looking for a disk failure.
 func TestSnapshotWhoseConnectionBreaksIsNotCalledCorrupt(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	index := uint64(9)
 	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &index}}}
 	body := io.MultiReader(bytes.NewReader(make([]byte, 1<<16)), iotest.ErrReader(io.ErrUnexpectedEOF))
@@ -257,10 +257,10 @@ func TestSnapshotWhoseConnectionBreaksIsNotCalledCorrupt(t *testing.T) {
 // written in the meantime.
 func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // A busy machine must not cause an election.
-		receiver := stalling{began: make(chan struct{}), end: make(chan struct{})}
+		receiver := stallingWriter{began: make(chan struct{}), end: make(chan struct{})}
 		sent := make(chan error, 1)
 		var stalled atomic.Bool
-		board, leader, lost := fallBehind(t, func(h *home) {
+		board, leader, lost := fallBehind(t, func(h *testMember) {
 			h.options.SendingBytes = 64 << 10
 			quick := h.sendSnapshot
 			h.sendSnapshot = func(m *raftpb.Message, image *store.Copy) {
@@ -297,10 +297,10 @@ func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
 func TestAMemberThatCannotTakeACopyWaitsForTheNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tries atomic.Int64
-		var leader *running
-		var board *switchboard
-		var lost *home
-		board, leader, lost = fallBehind(t, func(h *home) {
+		var leader *runningMember
+		var board *testNetwork
+		var lost *testMember
+		board, leader, lost = fallBehind(t, func(h *testMember) {
 			h.sendSnapshot = func(m *raftpb.Message, image *store.Copy) {
 				tries.Add(1)
 				if err := image.Close(); err != nil {
@@ -317,10 +317,10 @@ func TestAMemberThatCannotTakeACopyWaitsForTheNext(t *testing.T) {
 	})
 }
 
-// stalling is a writer that blocks until end is closed.
-type stalling struct{ began, end chan struct{} }
+// stallingWriter is a writer that blocks until end is closed.
+type stallingWriter struct{ began, end chan struct{} }
 
-func (s stalling) Write(b []byte) (int, error) {
+func (s stallingWriter) Write(b []byte) (int, error) {
 	select {
 	case <-s.began:
 	default:

@@ -25,7 +25,7 @@ func (r *Replica) StartBarrier(read *Read, to Proposer) error {
 }
 
 // Cancel completes the read with an error, unless it is already being completed.
-func (r *Read) Cancel(why error) { r.completeAndFlush(why) }
+func (r *Read) Cancel(reason error) { r.completeAndFlush(reason) }
 
 func (r *Read) completeAndFlush(err error) {
 	if to := r.complete(err); to != nil {
@@ -97,7 +97,7 @@ func (rs *reads) joinStarted() {
 		return
 	}
 	rs.now = time.Now()
-	rs.join(waiting[struct{}]{due: rs.now.Add(rs.timeout), reply: func(_ struct{}, err error) {
+	rs.join(waitingCall[struct{}]{due: rs.now.Add(rs.timeout), reply: func(_ struct{}, err error) {
 		if err != nil {
 			rs.metrics.failedReads.Add(float64(len(batch) - 1)) // the call itself is already counted once
 		}

@@ -30,7 +30,7 @@ func (s *startedRead) Answer(_ any, err error) {
 func (s *startedRead) Flush()         { s.flushed <- s.err }
 func (s *startedRead) FlushNow() bool { s.Flush(); return true }
 
-func (r *running) startRead(read func()) *startedRead {
+func (r *runningMember) startRead(read func()) *startedRead {
 	s := &startedRead{read: read, flushed: make(chan error, 2)}
 	testkit.Must(r.t, r.StartBarrier(&s.Read, s))
 	return s
@@ -84,7 +84,7 @@ func TestStartedReadsShareTheNextRound(t *testing.T) {
 }
 
 func TestStartedReadIsAnsweredOnceWhateverHappens(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.dir, h.self, h.options.Election = t.TempDir(), 1, time.Second
 	h.makeDirs(t)
 	h.createLog(t, 1, 2) // There is never a leader.

@@ -6,22 +6,22 @@ import (
 	"kvd/internal/state"
 )
 
-// maxRestPauses limits the pause between two removal steps, in multiples of CompactionPause. With
+// maxPauseMultiple limits the pause between two removal steps, in multiples of CompactionPause. With
 // the defaults, 1000 records are removed at least every 30 ms plus the duration of the step.
-const maxRestPauses = 3
+const maxPauseMultiple = 3
 
-// maxPieceBatches limits the size of a removal step, in multiples of CompactionBatch.
-const maxPieceBatches = 16
+// maxStepBatches limits the size of a removal step, in multiples of CompactionBatch.
+const maxStepBatches = 16
 
 // sweepState tracks the applier's background removal of the records that compactions and bulk
 // deletions leave behind.
 type sweepState struct {
-	awaitingSweep []delayedOutcome // physical compactions that wait for their removals
-	sweeping      bool
-	sweepTimer    *time.Timer
-	timed         bool          // sweepTimer is running
-	rest          time.Duration // the next duration of sweepTimer
-	written       uint64        // total number of writes at the last step
+	awaitingSweep  []delayedOutcome // physical compactions that wait for their removals
+	sweeping       bool
+	sweepTimer     *time.Timer
+	sweepScheduled bool          // sweepTimer is running
+	sweepPause     time.Duration // the next duration of sweepTimer
+	written        uint64        // total number of writes at the last step
 	// committingRemoval is true while the rows of the previous step are being committed. When that
 	// commit is done, removalTook receives the duration of that step.
 	committingRemoval bool
@@ -30,17 +30,17 @@ type sweepState struct {
 
 func newSweepState(pause time.Duration) sweepState {
 	// Start with a sweep, because the last shutdown may have interrupted a compaction.
-	return sweepState{sweeping: true, sweepTimer: time.NewTimer(pause), timed: true, rest: pause, removalTook: make(chan time.Duration, 1)}
+	return sweepState{sweeping: true, sweepTimer: time.NewTimer(pause), sweepScheduled: true, sweepPause: pause, removalTook: make(chan time.Duration, 1)}
 }
 
 func (a *applier) hasSweepWork() bool { return a.sweeping || a.view.Load().Keys.Unsettled() }
 
 // scheduleSweep starts the timer for the next removal step, if there is work left.
 func (a *applier) scheduleSweep() {
-	if a.hasSweepWork() && !a.timed && !a.committingRemoval {
-		a.timed = true
-		a.sweepTimer.Reset(a.rest)
-		a.rest = a.options.CompactionPause
+	if a.hasSweepWork() && !a.sweepScheduled && !a.committingRemoval {
+		a.sweepScheduled = true
+		a.sweepTimer.Reset(a.sweepPause)
+		a.sweepPause = a.options.CompactionPause
 	}
 }
 
@@ -54,18 +54,18 @@ func (a *applier) sweep() {
 	a.reportStored() // the hash is computed from the rows on disk
 	view := a.view.Load()
 	began := time.Now()
-	piece := a.pieceAfter(view.Counts())
+	chunk := a.nextStepSize(view.Counts())
 	if hash := a.machine.PendingHash(); hash != nil {
-		if a.hashing.begin(hash) {
-			a.metrics.sweeps(began)
+		if a.hasher.begin(hash) {
+			a.metrics.sweepStarted(began)
 		}
 		return
 	}
-	a.sweeping = a.machine.Sweep(piece)
+	a.sweeping = a.machine.Sweep(chunk)
 	// Record the step only if a compaction is unfinished. Skip it while the removal is still
 	// waiting for the compacted revision to reach the store.
 	if to := view.Keys.Compacted(); view.Swept < to && (a.stored >= to || !a.sweeping) {
-		took := a.metrics.swept(began, time.Now(), !a.sweeping)
+		took := a.metrics.sweepStepDone(began, time.Now(), !a.sweeping)
 		if !a.sweeping {
 			a.logger.Info("finished scheduled compaction", "compact-revision", to, "took", took)
 		}
@@ -80,29 +80,29 @@ func (a *applier) sweep() {
 	waiting := a.awaitingSweep
 	a.awaitingSweep = nil
 	a.flusher.afterFlush(func(err error) {
-		for _, l := range waiting {
+		for _, result := range waiting {
 			if err != nil {
-				l.a = outcome{err: err}
+				result.outcome = outcome{err: err}
 			}
-			l.w.complete(l.a)
+			result.waiter.complete(result.outcome)
 		}
 	})
 }
 
-// pieceAfter returns how many records the next step removes: twice the number written since the
-// previous step, but at least CompactionBatch and at most maxPieceBatches times that. With a fixed
+// nextStepSize returns how many records the next step removes: twice the number written since the
+// previous step, but at least CompactionBatch and at most maxStepBatches times that. With a fixed
 // size, compacted records could accumulate faster than they are removed.
-func (a *applier) pieceAfter(c state.Counts) int {
+func (a *applier) nextStepSize(c state.Counts) int {
 	written := c.Puts + c.Deletes
-	fresh := written - a.written
+	recent := written - a.written
 	a.written = written
 	batch := a.options.CompactionBatch
-	return min(max(batch, int(2*fresh)), maxPieceBatches*batch)
+	return min(max(batch, int(2*recent)), maxStepBatches*batch)
 }
 
-// restAfter returns the pause after a step of the given duration. As for hashing, the pause is
-// restFactor times as long as the step, within limits.
-func (a *applier) restAfter(took time.Duration) time.Duration {
+// pauseAfter returns the pause after a step of the given duration. As for hashing, the pause is
+// pauseFactor times as long as the step, within limits.
+func (a *applier) pauseAfter(took time.Duration) time.Duration {
 	pause := a.options.CompactionPause
-	return min(max(restFactor*took, pause), maxRestPauses*pause)
+	return min(max(pauseFactor*took, pause), maxPauseMultiple*pause)
 }

@@ -26,13 +26,13 @@ const (
 )
 
 // compacting runs f with a member that has started to compact almost all of its history.
-func compacting(t *testing.T, h *home, f func(t *testing.T, r *running)) {
+func compacting(t *testing.T, h *testMember, f func(t *testing.T, r *runningMember)) {
 	compactingAfter(t, h, func() {}, f)
 }
 
-func compactingAfter(t *testing.T, h *home, before func(), f func(t *testing.T, r *running)) {
+func compactingAfter(t *testing.T, h *testMember, before func(), f func(t *testing.T, r *runningMember)) {
 	h.options.CompactionBatch, h.options.CompactionPause = sweepPiece, sweepPause
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		before()
 		for range sweepPuts {
 			r.mustPut("k", "v")
@@ -45,7 +45,7 @@ func compactingAfter(t *testing.T, h *home, before func(), f func(t *testing.T, 
 }
 
 func TestACompactionIsDoneInPiecesWithRestsBetween(t *testing.T) {
-	compacting(t, newHome(t), func(t *testing.T, r *running) {
+	compacting(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		const removals = sweepPuts - 1
 		began, compacted := time.Now(), r.View().Keys.Compacted()
 		for last := uint64(0); r.View().Swept < compacted; {
@@ -71,7 +71,7 @@ func TestACompactionIsDoneInPiecesWithRestsBetween(t *testing.T) {
 			t.Errorf("%d records were removed, want %d", n, removals)
 		}
 		// The hash comes first, with shorter pauses. Storing the last rows takes some more time.
-		least := removals / sweepPiece * (sweepPause + sweepPause/minRestDivisor)
+		least := removals / sweepPiece * (sweepPause + sweepPause/minPauseDivisor)
 		if took := time.Since(began); took < least || took > least+500*time.Millisecond {
 			t.Errorf("it took %v, want %v and a little", took, least)
 		}
@@ -80,13 +80,13 @@ func TestACompactionIsDoneInPiecesWithRestsBetween(t *testing.T) {
 
 // compactingHeld is like compacting, but the hash blocks in its first read until on is closed.
 // reads gets a token for each later read.
-func compactingHeld(t *testing.T, f func(t *testing.T, r *running, reads, on chan struct{})) {
-	h := newHome(t)
+func compactingHeld(t *testing.T, f func(t *testing.T, r *runningMember, reads, on chan struct{})) {
+	h := newTestMember(t)
 	var reads, on chan struct{} // These must be created inside the bubble.
 	compactingAfter(t, h, func() {
 		reads, on = make(chan struct{}, 1000), make(chan struct{})
 		h.onRead = func() { reads <- struct{}{}; <-on }
-	}, func(t *testing.T, r *running) {
+	}, func(t *testing.T, r *runningMember) {
 		<-reads
 		f(t, r, reads, on)
 	})
@@ -94,7 +94,7 @@ func compactingHeld(t *testing.T, f func(t *testing.T, r *running, reads, on cha
 
 // A hash reads all data, which takes time. Only the removals wait for it.
 func TestWritesGoOnWhileAHashIsTaken(t *testing.T) {
-	compactingHeld(t, func(t *testing.T, r *running, reads, on chan struct{}) {
+	compactingHeld(t, func(t *testing.T, r *runningMember, reads, on chan struct{}) {
 		for i := range 100 {
 			before := time.Now()
 			r.mustPut(fmt.Sprint("other", i), "v")
@@ -121,7 +121,7 @@ func TestWritesGoOnWhileAHashIsTaken(t *testing.T) {
 }
 
 func TestWhoWaitsForRemovalsDoesNotHurryTheStore(t *testing.T) {
-	compactingHeld(t, func(t *testing.T, r *running, _, on chan struct{}) {
+	compactingHeld(t, func(t *testing.T, r *runningMember, _, on chan struct{}) {
 		again := &state.Request{Compaction: &pb.CompactionRequest{Revision: r.View().Keys.Compacted(), Physical: true}}
 		answered := make(chan struct{})
 		go func() {
@@ -148,7 +148,7 @@ func TestWhoWaitsForRemovalsDoesNotHurryTheStore(t *testing.T) {
 // A new compaction makes the running hash of an earlier one useless. The hash is dropped, and all
 // compacted rows are removed.
 func TestALaterCompactionEndsAHash(t *testing.T) {
-	compactingHeld(t, func(t *testing.T, r *running, reads, on chan struct{}) {
+	compactingHeld(t, func(t *testing.T, r *runningMember, reads, on chan struct{}) {
 		r.mustPut("k", "v")
 		at := r.View().Keys.Revision()
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: at}}, nil)
@@ -169,7 +169,7 @@ func TestALaterCompactionEndsAHash(t *testing.T) {
 // The rows that a compaction batch removes are scattered across the file. The next batch waits
 // until the previous one is on disk, which bounds the size of a commit. Writes continue.
 func TestAPieceOfACompactionWaitsForTheOneBefore(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	hold, held := make(chan chan struct{}, 1), false
 	h.store.OnCommit = func(store.CommitTimes) {
 		select {
@@ -179,7 +179,7 @@ func TestAPieceOfACompactionWaitsForTheOneBefore(t *testing.T) {
 		default:
 		}
 	}
-	compacting(t, h, func(t *testing.T, r *running) {
+	compacting(t, h, func(t *testing.T, r *runningMember) {
 		for r.View().Counts().Removed == 0 {
 			time.Sleep(sweepPause)
 			synctest.Wait()
@@ -208,7 +208,7 @@ func TestAPieceOfACompactionWaitsForTheOneBefore(t *testing.T) {
 
 // The writes arrive faster than one CompactionBatch per pause.
 func TestRemovalsKeepUpWithWrites(t *testing.T) {
-	compacting(t, newHome(t), func(t *testing.T, r *running) {
+	compacting(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		for round := range 30 {
 			for range 20 {
 				for range 3 * sweepPiece {
@@ -234,16 +234,16 @@ func TestARemovalRestsForMostOfTheTimeButFallsNotBehind(t *testing.T) {
 		5 * time.Millisecond: 20 * time.Millisecond,
 		time.Second:          30 * time.Millisecond,
 	} {
-		if got := a.restAfter(took); got != want {
+		if got := a.pauseAfter(took); got != want {
 			t.Errorf("after %v it rests for %v, want %v", took, got, want)
 		}
 	}
 }
 
 func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
-	h := newHome(t)
+	h := newTestMember(t)
 	h.options.PendingBytes, h.options.FlushBytes = 32<<10, 16<<10
-	inFakeTime(t, h, func(t *testing.T, r *running) {
+	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 1000)
 		for i := range 2000 {
 			r.putWith(fmt.Sprint("k", i), 7)

@@ -36,19 +36,19 @@ type outcome struct {
 
 // complete delivers the outcome. The goroutine that has claimed the waiter must call it exactly
 // once.
-func (w *waiter) complete(a outcome) {
-	w.give(a)
+func (w *waiter) complete(result outcome) {
+	w.deliver(result)
 	w.flush()
 }
 
-// give is like the complete method, but does not flush. Use it to complete several waiters in a
+// deliver is like the complete method, but does not flush. Use it to complete several waiters in a
 // row. The caller must flush each waiter afterward.
-func (w *waiter) give(a outcome) {
+func (w *waiter) deliver(result outcome) {
 	if w.started != nil {
-		w.started.give(a)
+		w.started.deliver(result)
 		return
 	}
-	w.done <- a
+	w.done <- result
 }
 
 func (w *waiter) flush() {
@@ -96,7 +96,7 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 		return ErrTooManyRequests
 	}
 	began := time.Now()
-	entry, err := r.entryOf(request, raw)
+	entry, err := r.encodeProposal(request, raw)
 	if err != nil {
 		return err
 	}
@@ -117,14 +117,14 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 
 // Cancel completes the proposal with an error, unless it was never started or is already being
 // completed. The command may still be executed.
-func (p *Proposal) Cancel(why error) {
+func (p *Proposal) Cancel(reason error) {
 	if p.replica != nil && p.replica.inbox.withdraw(&p.waiter) {
 		p.replica.metrics.failed.Inc()
-		p.waiter.complete(outcome{err: why})
+		p.waiter.complete(outcome{err: reason})
 	}
 }
 
-func (p *Proposal) give(a outcome) {
-	p.replica.metrics.request(p.request, a.err, time.Since(p.began))
-	p.proposer.Answer(a.reply, a.err)
+func (p *Proposal) deliver(result outcome) {
+	p.replica.metrics.request(p.request, result.err, time.Since(p.began))
+	p.proposer.Answer(result.reply, result.err)
 }

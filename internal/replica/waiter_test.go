@@ -33,7 +33,7 @@ func (l *listener) wait(t *testing.T) outcome {
 }
 
 func TestStartedProposalsGetTheirAnswers(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	started := map[string]*listener{}
 	for i := range 50 {
 		key := fmt.Sprint("k", i)
@@ -53,17 +53,17 @@ func TestStartedProposalsGetTheirAnswers(t *testing.T) {
 }
 
 func TestAStartedProposalIsCanceled(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	begun, goOn := make(chan struct{}), make(chan struct{})
 	testkit.Must(t, r.inbox.queueCall(func(*loop) { close(begun); <-goOn }))
 	<-begun // Nothing is proposed from here on.
 	var p Proposal
-	l, why := newListener(), errors.New("the client has gone")
+	l, reason := newListener(), errors.New("the client has gone")
 	testkit.Must(t, r.Start(t.Context(), &p, putRequest("k", "w"), nil, l))
-	p.Cancel(why)
+	p.Cancel(reason)
 	p.Cancel(errors.New("again"))
-	if a := l.wait(t); !errors.Is(a.err, why) {
+	if a := l.wait(t); !errors.Is(a.err, reason) {
 		t.Errorf("the answer is %v", a)
 	}
 	close(goOn)
@@ -74,7 +74,7 @@ func TestAStartedProposalIsCanceled(t *testing.T) {
 }
 
 func TestARefusedStartIsNotAnswered(t *testing.T) {
-	r := newHome(t).start(t)
+	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	gone, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -209,7 +209,7 @@ func (p *Pilot) transfer(ctx context.Context, o *observation, to member.ID) (err
 	switch to {
 	case 0:
 	case o.Self:
-		err = replica.RequestLeadership(ctx, p.Replica)
+		err = p.Replica.RequestLeadership(ctx)
 	default:
 		err = p.Replica.Transfer(ctx, to)
 	}

@@ -71,7 +71,7 @@ func (w *world) startRead(n *node, o *op) {
 	case s.State == raft.StateLeader && n.led == 0:
 		// A leader serves reads only once it has applied an entry of its own term.
 		o.abandon(w)
-	case s.State == raft.StateLeader && n.core.AloneAt(n.view.Applied):
+	case s.State == raft.StateLeader && n.core.SingleMemberAt(n.view.Applied):
 		w.did["read on a single member"]++
 		o.read(w, n.view)
 	default:
