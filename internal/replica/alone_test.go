@@ -15,7 +15,7 @@ import (
 // The leader of a two-member cluster removes the other member, which acknowledges a write that
 // follows its own removal. The leader's disk is slow, so it has applied the removal but not the
 // write.
-func TestWhatARemovedMemberAcknowledgedIsReadBehindABarrier(t *testing.T) {
+func TestBarrierSeesWritesAcknowledgedByRemovedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 2, func(h *testMember) {
 			h.options.FlushBytes, h.options.PendingBytes = 1, 1
@@ -66,7 +66,7 @@ func blockFlusher(r *runningMember) chan<- struct{} {
 
 // Raft may have sent the other member a commit index since the last call of Work, which Core's
 // Commit does not show yet.
-func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
+func TestCoreIsSingleMemberOnlyAfterApplyingFormerMembersCommits(t *testing.T) {
 	for name, kind := range map[string]raftpb.ConfChangeType{"a voter": raftpb.ConfChangeAddNode, "a learner": raftpb.ConfChangeAddLearnerNode} {
 		b := newCoreCluster(t, 1)
 		lead, other := b.cores[1], uint64(2)
@@ -98,7 +98,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 
 // A new leader may have two committed membership changes that it has not applied. Until it applies
 // them, it relies on voters that may no longer be a quorum.
-func TestALeaderVouchesForNoReadBeforeItKnowsTheVoters(t *testing.T) {
+func TestLeaderServesNoReadIndexBeforeItKnowsTheVoters(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	lead.busy = true

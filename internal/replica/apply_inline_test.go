@@ -36,7 +36,7 @@ func appliedByTheAppender(h *testMember) (n *atomic.Int64) {
 
 // In a single-member cluster the appender's goroutine applies entries, and compactions still make
 // progress.
-func TestWhoHasWrittenApplies(t *testing.T) {
+func TestSingleMemberAppliesOnAppenderGoroutine(t *testing.T) {
 	h := newTestMember(t)
 	h.options.CompactionPause = time.Millisecond
 	inline := appliedByTheAppender(h)
@@ -55,7 +55,7 @@ func TestWhoHasWrittenApplies(t *testing.T) {
 
 // The appender must not wait for capacity in the flusher, because the flusher waits for the
 // appender to record a snapshot.
-func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
+func TestAppenderNeverWaitsForFlusherCapacity(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushBytes, h.options.PendingBytes, h.options.SnapshotCount = 1, 1, 1
 	inline := appliedByTheAppender(h)
@@ -85,7 +85,7 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 
 // Corruption that the appender's goroutine finds while it applies is handled as in the applier: Run
 // returns the error, and nothing further is applied.
-func TestDamageThatTheAppenderMeetsEndsTheReplica(t *testing.T) {
+func TestCorruptionDuringInlineApplyStopsReplica(t *testing.T) {
 	for attempt := 0; !corruptRowsForAppender(t); attempt++ {
 		if attempt == 20 {
 			t.Fatal("the appender's goroutine never applies")

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestCheckpointOutlivesARestart(t *testing.T) {
+func TestLeaseCheckpointSurvivesRestart(t *testing.T) {
 	for _, on := range []bool{true, false} {
 		h := newTestMemberWithDefaultTicks(t)
 		h.options.LeaseCheckpoints = on
@@ -50,7 +50,7 @@ func TestCheckpointOutlivesARestart(t *testing.T) {
 	}
 }
 
-func TestRenewalTakesTheCheckpointBack(t *testing.T) {
+func TestRenewalClearsCheckpoint(t *testing.T) {
 	h := newTestMemberWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -84,7 +84,7 @@ func TestRenewalTakesTheCheckpointBack(t *testing.T) {
 }
 
 // The next leader knows of the renewal only through the Raft log.
-func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
+func TestRenewalClearsCheckpointInFlight(t *testing.T) {
 	h := newTestMember(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -111,7 +111,7 @@ func startBeforeCheckpoint(t *testing.T, early time.Duration) (c *stallableClust
 }
 
 // The followers commit the checkpoint, but the leader cannot apply it, and resigns.
-func TestACheckpointInFlightDoesNotShortenARenewal(t *testing.T) {
+func TestCheckpointInFlightDoesNotShortenRenewal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, leader, follower := startBeforeCheckpoint(t, time.Second)
 		c.wal[leader.deps.Member].Store(true)
@@ -130,7 +130,7 @@ func TestACheckpointInFlightDoesNotShortenARenewal(t *testing.T) {
 }
 
 // The next leader may have renewed the lease since.
-func TestADeposedLeaderForwardsNoCheckpoint(t *testing.T) {
+func TestDeposedLeaderForwardsNoCheckpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, leader, follower := startBeforeCheckpoint(t, 2*time.Second)
 		c.board.drop(func(m *raftpb.Message) bool {
@@ -151,7 +151,7 @@ func TestADeposedLeaderForwardsNoCheckpoint(t *testing.T) {
 }
 
 // After checkpoints are disabled, leases still have their last checkpoint.
-func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
+func TestRenewalClearsCheckpointWhenCheckpointsAreDisabled(t *testing.T) {
 	h := newTestMemberWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -230,7 +230,7 @@ func TestCheckpointsOfManyLeasesShareEntries(t *testing.T) {
 	})
 }
 
-func TestRevokesGoFirstWhereAsked(t *testing.T) {
+func TestRevokesFirstRaisesBacklogLimitForRevocations(t *testing.T) {
 	for _, first := range []bool{true, false} {
 		h := newTestMember(t)
 		h.options.RevokesFirst = first

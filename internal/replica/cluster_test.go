@@ -183,7 +183,7 @@ func TestThreeMembersAgree(t *testing.T) {
 	})
 }
 
-func TestProposersOnEveryMemberAreAnswered(t *testing.T) {
+func TestProposalsCompleteOnEveryMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leaderOf(t, members)
@@ -215,7 +215,7 @@ func TestProposersOnEveryMemberAreAnswered(t *testing.T) {
 	})
 }
 
-func TestLeaseOutlivesItsLeader(t *testing.T) {
+func TestLeaseSurvivesLeaderChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
@@ -235,7 +235,7 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 }
 
 // The other member of a two-member cluster never starts.
-func TestWithoutALeaderEverythingEndsInTime(t *testing.T) {
+func TestRequestsTimeOutWithoutLeader(t *testing.T) {
 	h := newTestMember(t)
 	h.dir, h.self, h.options.Election = t.TempDir(), 1, time.Second
 	h.makeDirs(t)
@@ -261,7 +261,7 @@ func TestWithoutALeaderEverythingEndsInTime(t *testing.T) {
 	})
 }
 
-func TestLostQuorumTimesOut(t *testing.T) {
+func TestRequestsTimeOutAfterQuorumLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
@@ -307,7 +307,7 @@ func TestProposalWithoutAQuorumTimesOut(t *testing.T) {
 	})
 }
 
-func TestTimeoutBlamesALeaderThatWasLost(t *testing.T) {
+func TestTimeoutErrorReportsLeaderFailure(t *testing.T) {
 	h := newTestMember(t)
 	h.options.Election = shortElection
 	r := h.open(t)
@@ -326,7 +326,7 @@ func TestTimeoutBlamesALeaderThatWasLost(t *testing.T) {
 	}
 }
 
-func TestTimeoutBlamesAConnectionThatWasLost(t *testing.T) {
+func TestTimeoutErrorReportsLostConnection(t *testing.T) {
 	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	defer r.store.Close()
@@ -369,7 +369,7 @@ func TestTimeoutBlamesAConnectionThatWasLost(t *testing.T) {
 	}
 }
 
-func TestMemberThatIsAloneLeadsAtOnce(t *testing.T) {
+func TestSingleMemberElectsItselfImmediately(t *testing.T) {
 	h := newTestMember(t)
 	h.options.Heartbeat, h.options.Election = 0, 0
 	synctest.Test(t, func(t *testing.T) {
@@ -383,7 +383,7 @@ func TestMemberThatIsAloneLeadsAtOnce(t *testing.T) {
 	})
 }
 
-func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
+func TestBarrierUsesReadIndexWhileThereIsALearner(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	if !r.singleMember.Load() {
@@ -421,7 +421,7 @@ func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
 	r.mustPut("k", "v")
 }
 
-func TestPhysicalCompactionIsAnsweredWhenTheRowsAreGone(t *testing.T) {
+func TestPhysicalCompactionCompletesAfterRowsAreRemoved(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	h.options.CompactionBatch = 10
@@ -445,7 +445,7 @@ func TestPhysicalCompactionIsAnsweredWhenTheRowsAreGone(t *testing.T) {
 	}
 }
 
-func TestCompactionCutShortGoesOnAfterARestart(t *testing.T) {
+func TestInterruptedCompactionResumesAfterRestart(t *testing.T) {
 	h := newTestMember(t)
 	h.options.CompactionPause = time.Hour // The first run never gets to the compaction.
 	r := h.start(t)
@@ -462,7 +462,7 @@ func TestCompactionCutShortGoesOnAfterARestart(t *testing.T) {
 
 // A partitioned member queues its proposals. A client that has stopped waiting was told that its
 // write failed, and may have written a newer value since.
-func TestAnAbandonedProposalIsNotProposedLater(t *testing.T) {
+func TestAbandonedProposalIsNotProposedLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
@@ -520,7 +520,7 @@ func TestEqualRequestIDsDoNotMixUpRequests(t *testing.T) {
 	})
 }
 
-func TestTheApplierExecutesTheEntryAndNotTheProposersRequest(t *testing.T) {
+func TestApplierExecutesEntryRatherThanCallersRequest(t *testing.T) {
 	r := newTestMember(t).start(t)
 	raw := testkit.Value(proto.Marshal(putRequest("k", "in the entry").Put))(t)
 	testkit.Value(r.Propose(t.Context(), putRequest("k", "in memory"), raw))(t)

@@ -39,8 +39,8 @@ func runCompactor(keep Retention, tick, last time.Duration, leading func(time.Du
 	return all
 }
 
-// TestCompactionsAreEtcds runs the scenarios that test/compat runs against etcd's compactor.
-func TestCompactionsAreEtcds(t *testing.T) {
+// TestAutoCompactionScheduleMatchesEtcd runs the scenarios that test/compat runs against etcd's compactor.
+func TestAutoCompactionScheduleMatchesEtcd(t *testing.T) {
 	kept, err := os.ReadFile("testdata/compactions.txt")
 	testkit.Must(t, err)
 	var played strings.Builder
@@ -75,7 +75,7 @@ func TestCompactionsAreEtcds(t *testing.T) {
 	}
 }
 
-func TestPeriodicCompactionNeverCutsIntoTheWindow(t *testing.T) {
+func TestPeriodicCompactionKeepsRetentionWindow(t *testing.T) {
 	testkit.Slow(t)
 	// Use ticks that are not aligned with the slots, and windows that are shorter than some of the
 	// ticks.
@@ -95,7 +95,7 @@ func TestPeriodicCompactionNeverCutsIntoTheWindow(t *testing.T) {
 	}
 }
 
-func TestMemberThatDoesNotLeadOnlySamples(t *testing.T) {
+func TestFollowerOnlySamplesRevisions(t *testing.T) {
 	leads := func(at time.Duration) bool { return at > 100*time.Minute }
 	got := runCompactor(Retention{Window: time.Hour}, time.Second, 3*time.Hour, leads, nil)
 	want := []compaction{{102 * time.Minute, 37}, {162 * time.Minute, 97}}
@@ -104,7 +104,7 @@ func TestMemberThatDoesNotLeadOnlySamples(t *testing.T) {
 	}
 }
 
-func TestNothingNewIsNotCompactedAgain(t *testing.T) {
+func TestUnchangedRevisionIsNotCompactedAgain(t *testing.T) {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	for _, keep := range []Retention{{Window: time.Hour}, {Revisions: 10}} {
 		c := newCompactor(keep, zero)
@@ -121,7 +121,7 @@ func TestNothingNewIsNotCompactedAgain(t *testing.T) {
 	}
 }
 
-func TestCompactionUnderWayIsWaitedFor(t *testing.T) {
+func TestOnlyOneAutoCompactionIsInFlight(t *testing.T) {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	c := newCompactor(Retention{Revisions: 10}, zero)
 	if _, due := c.due(zero.Add(5*time.Minute), 100, true); !due {
@@ -136,7 +136,7 @@ func TestCompactionUnderWayIsWaitedFor(t *testing.T) {
 	}
 }
 
-func TestRevisionCompactionKeepsThatMany(t *testing.T) {
+func TestRevisionCompactionKeepsConfiguredRevisions(t *testing.T) {
 	got := runCompactor(Retention{Revisions: 12}, time.Second, 31*time.Minute, nil, nil)
 	want := []compaction{{15 * time.Minute, 4}, {20 * time.Minute, 9}, {25 * time.Minute, 14}, {30 * time.Minute, 19}}
 	if !slices.Equal(got, want) {
@@ -148,7 +148,7 @@ func TestRevisionCompactionKeepsThatMany(t *testing.T) {
 	}
 }
 
-func TestStopOfTheClockDoesNotCutIntoTheWindow(t *testing.T) {
+func TestProcessPauseDoesNotShortenRetentionWindow(t *testing.T) {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	c := newCompactor(Retention{Window: time.Hour}, zero)
 	c.due(zero, 1, true)
@@ -164,7 +164,7 @@ func TestStopOfTheClockDoesNotCutIntoTheWindow(t *testing.T) {
 	}
 }
 
-func TestLeaderCompactsByItself(t *testing.T) {
+func TestLeaderCompactsAutomatically(t *testing.T) {
 	for _, keep := range []Retention{{Window: 10 * time.Minute}, {Revisions: 3}} {
 		t.Run(fmt.Sprint(keep), func(t *testing.T) {
 			h := newTestMemberWithDefaultTicks(t)
@@ -218,7 +218,7 @@ func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 	})
 }
 
-func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
+func TestAutoCompactionToleratesEarlierClientCompaction(t *testing.T) {
 	h := newTestMemberWithDefaultTicks(t)
 	h.options.Retention = Retention{Revisions: 2}
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -235,7 +235,7 @@ func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
 	})
 }
 
-func TestRetentionOfTwoKindsIsRefused(t *testing.T) {
+func TestInvalidRetentionIsRejected(t *testing.T) {
 	for _, keep := range []Retention{{time.Hour, 5}, {-1, 0}, {0, -1}} {
 		o := Options{Retention: keep}
 		if err := o.Complete(); err == nil {
@@ -247,7 +247,7 @@ func TestRetentionOfTwoKindsIsRefused(t *testing.T) {
 	}
 }
 
-func TestOwnProposalsEndWithTheMember(t *testing.T) {
+func TestOwnProposalsFailOnShutdown(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	r.close() // No goroutine owns the loop now.

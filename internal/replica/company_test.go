@@ -76,7 +76,7 @@ func (l *putLedger) record(r *runningMember, key string, got outcome) {
 
 // As other members join and leave, applying moves from the appender's goroutine to the applier's
 // and back. Each put must be applied once, get its own revision, and be published in order.
-func TestNothingIsLostWhileOthersComeAndGo(t *testing.T) {
+func TestNoPutIsLostWhileMembersJoinAndLeave(t *testing.T) {
 	board := &testNetwork{lines: map[uint64]*Replica{}}
 	told := &putLedger{answered: map[int64]string{}}
 	h := newTestMember(t)

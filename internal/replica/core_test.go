@@ -137,7 +137,7 @@ func (b *coreCluster) propose(c *coreMember, data ...string) bool {
 	return accepted
 }
 
-func TestCoreAloneElectsItself(t *testing.T) {
+func TestCoreElectsItselfAsSingleMember(t *testing.T) {
 	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	if b.propose(c, "early") {
@@ -160,7 +160,7 @@ func TestCoreAloneElectsItself(t *testing.T) {
 	}
 }
 
-func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
+func TestCoreAppliesEntriesOnlyAfterAppend(t *testing.T) {
 	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	testkit.Must(t, c.core.Campaign())
@@ -181,7 +181,7 @@ func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
 	}
 }
 
-func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
+func TestCoreRestartsAfterAppliedIndex(t *testing.T) {
 	b := newCoreCluster(t, 1)
 	c := b.cores[1]
 	testkit.Must(t, c.core.Campaign())
@@ -196,7 +196,7 @@ func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
 	}
 }
 
-func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
+func TestCoreConfirmsReadOnlyWithQuorum(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	testkit.Must(t, lead.core.Campaign())
@@ -225,7 +225,7 @@ func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
 	}
 }
 
-func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
+func TestRemovedLeaderServesNoReadIndexWhenOneVoterRemains(t *testing.T) {
 	b := newCoreCluster(t, 1, 2)
 	lead, last := b.cores[1], b.cores[2]
 	testkit.Must(t, lead.core.Campaign())
@@ -270,7 +270,7 @@ func (b *coreCluster) readRequest(id uint64) *raftpb.Message {
 	return w.Send[0]
 }
 
-func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
+func TestDirectReadIndexNeedsNoHeartbeatsWithThreeVoters(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1].core
 	testkit.Must(t, lead.Campaign())
@@ -284,7 +284,7 @@ func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 	}
 }
 
-func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
+func TestDirectReadIndexWaitsForEntryOfLeadersTerm(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	testkit.Must(t, b.cores[1].core.Campaign())
 	b.work()
@@ -316,7 +316,7 @@ func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
 	}
 }
 
-func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
+func TestDirectReadIndexRequiresLeadershipAndQuorum(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1].core
 	testkit.Must(t, lead.Campaign())
@@ -357,7 +357,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 	}
 }
 
-func TestCoreKeepsWhatItAcknowledgedThroughACrash(t *testing.T) {
+func TestCoreKeepsAcknowledgedEntriesAfterCrash(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	lead := b.cores[1]
 	testkit.Must(t, lead.core.Campaign())
@@ -383,7 +383,7 @@ func TestCoreKeepsWhatItAcknowledgedThroughACrash(t *testing.T) {
 	}
 }
 
-func TestCoreIsNotAloneWithALearner(t *testing.T) {
+func TestCoreWithLearnerIsNotSingleMember(t *testing.T) {
 	b := newCoreCluster(t, 1)
 	c := b.cores[1].core
 	id := uint64(2)
@@ -399,7 +399,7 @@ func TestCoreIsNotAloneWithALearner(t *testing.T) {
 }
 
 // Otherwise the other voters could elect a member that forgets the term in a crash, and leads it again.
-func TestAVoteRequestLeavesOnlyWhenItsTermIsDurable(t *testing.T) {
+func TestVoteRequestIsSentOnlyAfterItsTermIsDurable(t *testing.T) {
 	b := newCoreCluster(t, 1, 2, 3)
 	candidate := b.cores[1]
 	testkit.Must(t, candidate.core.Campaign())
@@ -413,7 +413,7 @@ func TestAVoteRequestLeavesOnlyWhenItsTermIsDurable(t *testing.T) {
 	}
 }
 
-func TestAMessageThatIsAheadOfTheWALIsDetected(t *testing.T) {
+func TestCheckDurableDetectsMessagesAheadOfWAL(t *testing.T) {
 	on := wal.Durable{Term: 5, Vote: 2, LastIndex: 10}
 	for _, c := range []struct {
 		kind                  raftpb.MessageType

@@ -36,7 +36,7 @@ func (d *disks) during(f func()) (writes, syncs int64) {
 	return d.writes.Load() - writes, d.syncs.Load() - syncs
 }
 
-func TestLonePutIsOneWriteAndOneSyncOnEachMember(t *testing.T) {
+func TestSinglePutCostsOneWriteAndOneSyncPerMember(t *testing.T) {
 	for _, n := range []int64{1, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			var d disks
@@ -51,7 +51,7 @@ func TestLonePutIsOneWriteAndOneSyncOnEachMember(t *testing.T) {
 	}
 }
 
-func TestPutsThatWaitForOneSyncShareTheNext(t *testing.T) {
+func TestPutsQueuedDuringSyncShareTheNextSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d disks
 		board, _, members := startCluster(t, 3, d.attach)

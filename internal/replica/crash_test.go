@@ -32,7 +32,7 @@ type crash struct {
 // The member crashes between every two commits to its store, both after the first and before the
 // second. The WAL at that point must be consistent with the rows: each put exists and was applied
 // exactly once.
-func TestRowsTheirStampAndTheLogsSnapshotsFitAtEveryCrash(t *testing.T) {
+func TestStoreAndWALAreConsistentAfterEveryCrash(t *testing.T) {
 	const puts = 48
 	h := newTestMember(t)
 	h.options.SnapshotCount, h.options.MaxSnapshots = 10, -1
@@ -130,7 +130,7 @@ func (h *testMember) survives(t *testing.T, files *memfs.Mem, c crash, revisions
 }
 
 // A restart knows only the commit index that is in the WAL when a membership change takes effect.
-func TestAMembershipChangeIsDurableBeforeItIsAcknowledged(t *testing.T) {
+func TestMembershipChangeIsDurableBeforeItIsAcknowledged(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	files := onMem(t, h)

@@ -38,7 +38,7 @@ func holdDefragment(h *testMember) blockedDefragmentation {
 
 // However long the copy takes, nothing waits for it: neither writes that exceed PendingBytes, nor
 // callers that need a flush.
-func TestNothingWaitsForADefragmentation(t *testing.T) {
+func TestDefragmentationBlocksNoWriteOrFlush(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushBytes, h.options.PendingBytes = 16<<10, 64<<10
 	still := holdDefragment(h)
@@ -86,7 +86,7 @@ func TestNothingWaitsForADefragmentation(t *testing.T) {
 	}
 }
 
-func TestDefragmentationsTakeTurns(t *testing.T) {
+func TestDefragmentationsRunOneAtATime(t *testing.T) {
 	h := newTestMember(t)
 	still := holdDefragment(h)
 	r := h.start(t)
@@ -105,7 +105,7 @@ func TestDefragmentationsTakeTurns(t *testing.T) {
 	testkit.Must(t, <-second)
 }
 
-func TestAStopEndsADefragmentation(t *testing.T) {
+func TestShutdownCancelsDefragmentation(t *testing.T) {
 	h := newTestMember(t)
 	still := holdDefragment(h)
 	r := h.start(t)

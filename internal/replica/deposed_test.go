@@ -19,7 +19,7 @@ import (
 // A leader is partitioned, permanently or for a while, and a client renews a lease at any member
 // that accepts the renewal. The final leader must honor the renewals of both leaders: no lease
 // expires early, and a deposed leader revokes none.
-func TestNoLeaseEndsEarlyWhicheverMemberRenewedIt(t *testing.T) {
+func TestNoLeaseExpiresEarlyWhicheverLeaderRenewedIt(t *testing.T) {
 	const ttl = 2 * time.Second
 	for seed := range uint64(12) {
 		synctest.Test(t, func(t *testing.T) {
@@ -63,7 +63,7 @@ func TestNoLeaseEndsEarlyWhicheverMemberRenewedIt(t *testing.T) {
 
 // A firewall that rejects connections makes the others elect a new leader at once. The lease is
 // renewed at the new leader first, and then at the old one until it stops.
-func TestWhatACutOffLeaderRenewsIsKept(t *testing.T) {
+func TestRenewalsByPartitionedLeaderAreHonored(t *testing.T) {
 	const ttl = 3 * time.Second
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
@@ -96,7 +96,7 @@ func TestWhatACutOffLeaderRenewsIsKept(t *testing.T) {
 }
 
 // The responses to its heartbeats reach the leader only after a second, long pause.
-func TestALeaderThatIsPausedTwiceRenewsNoLease(t *testing.T) {
+func TestLeaderPausedTwiceRenewsNoLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		leader, _ := leaderOf(t, members)
@@ -127,7 +127,7 @@ func TestALeaderThatIsPausedTwiceRenewsNoLease(t *testing.T) {
 }
 
 // Each transfer to a new target restarts raft's check for a quorum.
-func TestAnIsolatedLeaderStopsRenewingDespiteTransfers(t *testing.T) {
+func TestIsolatedLeaderStopsRenewingDespiteTransfers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		leader, _ := leaderOf(t, members)
@@ -150,7 +150,7 @@ func TestAnIsolatedLeaderStopsRenewingDespiteTransfers(t *testing.T) {
 
 // On a congested network, heartbeats are acknowledged steadily but late. Leases must survive, and
 // the promise must hold even if another member is elected right after the acknowledged heartbeat.
-func TestALeaderWithLateAcknowledgmentsPromisesLess(t *testing.T) {
+func TestLateAcknowledgmentsShortenPromisedTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		leader, _ := leaderOf(t, members)
@@ -181,7 +181,7 @@ func TestALeaderWithLateAcknowledgmentsPromisesLess(t *testing.T) {
 	})
 }
 
-func TestADeposedLeaderDoesNotDenyALeaseOfItsSuccessor(t *testing.T) {
+func TestDeposedLeaderDoesNotReportSuccessorsLeaseAsMissing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		old, _ := leaderOf(t, members)
@@ -202,7 +202,7 @@ func TestADeposedLeaderDoesNotDenyALeaseOfItsSuccessor(t *testing.T) {
 }
 
 // The caller can then forward the renewal before the lease expires.
-func TestARenewalFailsAtOnceIfItsLeaderIsReplacedBeforeItServes(t *testing.T) {
+func TestRenewalFailsImmediatelyIfLeaderIsReplacedBeforeServing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 3, defaultTimeouts)
 		first, second := leaderOf(t, c.members)

@@ -45,7 +45,7 @@ func (m *monitoredDisk) write(latency, pause, period time.Duration) {
 	}
 }
 
-func TestADiskThatTurnsSlowIsNoticedInSecondsAndRecovers(t *testing.T) {
+func TestSlowDiskIsDetectedWithinSecondsAndRecovers(t *testing.T) {
 	for _, latency := range []time.Duration{150 * time.Millisecond, 1600 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
 			m := newMonitoredDisk()
@@ -63,7 +63,7 @@ func TestADiskThatTurnsSlowIsNoticedInSecondsAndRecovers(t *testing.T) {
 	}
 }
 
-func TestASteadilySlowDiskDoesNotAlternateWithAHungOne(t *testing.T) {
+func TestSteadilySlowDiskDoesNotAlternateBetweenSlowAndHung(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMonitoredDisk()
 		m.write(2500*time.Millisecond, 0, time.Second)
@@ -84,7 +84,7 @@ func TestASteadilySlowDiskDoesNotAlternateWithAHungOne(t *testing.T) {
 	})
 }
 
-func TestADiskNearTheThresholdDoesNotFlap(t *testing.T) {
+func TestDiskNearThresholdDoesNotFlap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMonitoredDisk()
 		m.write(120*time.Millisecond, 0, 10*time.Second)

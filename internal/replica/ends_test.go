@@ -17,7 +17,7 @@ import (
 
 // A single-member cluster stops in various ways while the appender's goroutine applies and
 // responds. Every waiting caller must be told exactly once that the member has stopped.
-func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
+func TestAcknowledgedPutsSurviveEveryKindOfStop(t *testing.T) {
 	h := newTestMember(t)
 	files := onMem(t, h)
 	testkit.Must(t, files.SyncDir("/"))

@@ -34,7 +34,7 @@ func onMem(t testing.TB, h *testMember) *memfs.Mem {
 	return files
 }
 
-func TestFailedSyncEndsTheReplicaUnacknowledged(t *testing.T) {
+func TestFailedSyncStopsReplicaWithoutAcknowledging(t *testing.T) {
 	h := newTestMember(t)
 	files := onMem(t, h)
 	broken := errors.New("broken disk")
@@ -73,7 +73,7 @@ func TestFailedSyncEndsTheReplicaUnacknowledged(t *testing.T) {
 	}
 }
 
-func TestEveryPutTimesOutWhileTheLogsDiskHangs(t *testing.T) {
+func TestPutsTimeOutWhileWALDiskHangs(t *testing.T) {
 	t.Parallel()
 	h := newTestMember(t)
 	h.options.Election = shortElection
@@ -102,7 +102,7 @@ func TestEveryPutTimesOutWhileTheLogsDiskHangs(t *testing.T) {
 	}
 }
 
-func TestFailedCommitEndsTheReplica(t *testing.T) {
+func TestFailedCommitStopsReplica(t *testing.T) {
 	h := newTestMember(t)
 	r := h.start(t)
 	r.mustPut("k", "v")
@@ -174,7 +174,7 @@ func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
 	}
 }
 
-func TestRowsThatWaitAreBounded(t *testing.T) {
+func TestPendingRowsAreBounded(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	h.options.FlushBytes = 8 << 10
@@ -200,7 +200,7 @@ func TestRowsThatWaitAreBounded(t *testing.T) {
 	}
 }
 
-func TestSnapshotLetsTheLogStartLater(t *testing.T) {
+func TestSnapshotsTruncateRaftLogAndWAL(t *testing.T) {
 	h := newTestMember(t)
 	h.options.SnapshotCount = 50
 	h.options.FlushInterval = time.Millisecond
@@ -235,7 +235,7 @@ func TestSnapshotLetsTheLogStartLater(t *testing.T) {
 
 // Old WAL segments may fill a disk between two regular purges. The member then fails at its next
 // write, and would fail again after every restart unless the start removes them first.
-func TestStartRemovesOldFilesOfTheLog(t *testing.T) {
+func TestStartupPurgesOldWALSegments(t *testing.T) {
 	h := newTestMember(t)
 	h.options.SnapshotCount = 50
 	h.wal.SegmentBytes = 16 << 10
@@ -257,7 +257,7 @@ func TestStartRemovesOldFilesOfTheLog(t *testing.T) {
 
 // A start reads all entries after the WAL's last snapshot into memory. 10,000 large entries would
 // not fit, and the member could never start again.
-func TestLogGetsASnapshotAfterLargeEntries(t *testing.T) {
+func TestLargeEntriesTriggerSnapshot(t *testing.T) {
 	h := newTestMember(t)
 	h.options.CatchupBytes = 64 << 10
 	r := h.start(t)
@@ -274,7 +274,7 @@ func TestLogGetsASnapshotAfterLargeEntries(t *testing.T) {
 	}
 }
 
-func TestLogOfAnotherStoreIsRefused(t *testing.T) {
+func TestWALOfAnotherStoreIsRejected(t *testing.T) {
 	h := newTestMember(t)
 	r := h.start(t)
 	r.mustPut("k", "v")
@@ -311,7 +311,7 @@ func (h *testMember) createLog(t testing.TB, ids ...uint64) {
 
 // The store fails while a snapshot is waiting to be installed. No entry after the snapshot may be
 // applied to the old state machine, and the reported error must be the disk's.
-func TestNothingIsAppliedBehindASnapshotThatWasNotInstalled(t *testing.T) {
+func TestNothingIsAppliedAfterFailedSnapshotInstall(t *testing.T) {
 	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	testkit.Must(t, r.store.Close())

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/state"
 )
 
-func TestPhysicalCompactionCanBeGivenUp(t *testing.T) {
+func TestWaitForPhysicalCompactionCanBeCanceled(t *testing.T) {
 	h := newTestMember(t)
 	h.options.CompactionPause = time.Hour // The removals do not start during the test.
 	r := h.start(t)

@@ -81,7 +81,7 @@ func confirmQuorum(core *Core, o coreOutput) error {
 	return nil
 }
 
-func TestAMemberExitsOnlyIfALeaderWithAQuorumLacksItsEntries(t *testing.T) {
+func TestMemberExitsOnlyIfLeaderWithQuorumLacksItsEntries(t *testing.T) {
 	snapshot := func(index, term uint64) *raftpb.Message {
 		m := fromLeader(raftpb.MsgSnap, 4, entryID{}, 0)
 		m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &index, Term: &term, ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}}
@@ -117,7 +117,7 @@ func TestAMemberExitsOnlyIfALeaderWithAQuorumLacksItsEntries(t *testing.T) {
 	}
 }
 
-func TestAReadWaitsUntilTheFirstLeaderHasSentTheAppliedEntry(t *testing.T) {
+func TestReadWaitsUntilAppliedEntryIsComparedWithLeaders(t *testing.T) {
 	core := guardedCore(t, 3, 1, 2, 2)
 	readIndex := fromLeader(raftpb.MsgReadIndexResp, 2, entryID{index: 3}, 0, &raftpb.Entry{Data: []byte("12345678")})
 	stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 0))
@@ -141,7 +141,7 @@ func TestAReadWaitsUntilTheFirstLeaderHasSentTheAppliedEntry(t *testing.T) {
 	}
 }
 
-func TestAMemberThatLostEntriesWaitsForALeaderThatHasThem(t *testing.T) {
+func TestMemberThatLostEntriesWaitsForLeaderThatHasThem(t *testing.T) {
 	core := guardedCore(t, 2, 1, 2)
 	if o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 5)); o.has(raftpb.MsgHeartbeatResp) || !o.has(raftpb.MsgReadIndex) {
 		t.Fatalf("sent %v", o.sent)
@@ -171,7 +171,7 @@ func TestAMemberThatLostEntriesWaitsForALeaderThatHasThem(t *testing.T) {
 	}
 }
 
-func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
+func TestLogTailIsCommittedOnlyIfItMatchesLeader(t *testing.T) {
 	for name, c := range map[string]struct {
 		leader, entry   uint64 // the leader's term, and the term of its entry 2
 		beaten, applied uint64 // the commit index after the leader's heartbeat, and after its append
@@ -195,7 +195,7 @@ func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
 
 // After a second restore of one snapshot, the log has the same indexes and terms as after the first.
 // The members that joined the first restore would therefore extend it.
-func TestTheOnlyVoterAcceptsNoOtherLeaderOrCandidate(t *testing.T) {
+func TestSoleVoterAcceptsNoOtherLeaderOrCandidate(t *testing.T) {
 	for name, c := range map[string]struct {
 		unapplied raftpb.EntryType
 		want      error
@@ -233,7 +233,7 @@ func TestTheOnlyVoterAcceptsNoOtherLeaderOrCandidate(t *testing.T) {
 	}
 }
 
-func TestTheOnlyVoterDoesNotRejectTheLeaderThatHasRemovedItself(t *testing.T) {
+func TestSoleVoterAcceptsLeaderThatRemovedItself(t *testing.T) {
 	core, heartbeat := guardedCore(t, 2, 1, 2), fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 2)
 	stepGuarded(t, core, heartbeat)
 	for _, id := range []uint64{3, 2} {

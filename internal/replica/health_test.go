@@ -59,7 +59,7 @@ func (c *stallableCluster) stallApplier(t *testing.T, leader, follower *runningM
 	testkit.Eventually(t, "the follower stalls", func() bool { return follower.Status().Condition.ApplyStalled > 0 })
 }
 
-func TestAStalledFollowerStillVotes(t *testing.T) {
+func TestStalledFollowerStillVotes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 3, defaultTimeouts)
 		leader, stalled := leaderOf(t, c.members)
@@ -72,7 +72,7 @@ func TestAStalledFollowerStillVotes(t *testing.T) {
 }
 
 // The healthy member cannot win, because it lacks an acknowledged entry.
-func TestAStalledFollowerWithTheLongestLogDoesNotBlockTheCluster(t *testing.T) {
+func TestStalledFollowerWithLongestLogDoesNotBlockCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 3, defaultTimeouts)
 		leader, stalled := leaderOf(t, c.members)
@@ -91,7 +91,7 @@ func TestAStalledFollowerWithTheLongestLogDoesNotBlockTheCluster(t *testing.T) {
 }
 
 // Neither follower could take over together with the other, but both can vote.
-func TestAHungLeaderResignsIfAQuorumCanElectASuccessor(t *testing.T) {
+func TestHungLeaderResignsIfQuorumCanElectSuccessor(t *testing.T) {
 	for _, fault := range []string{"stalled", "far behind"} {
 		t.Run(fault, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -171,7 +171,7 @@ func TestFastFailoverSkipsAnImpairedMember(t *testing.T) {
 	}
 }
 
-func TestAStalledFollowerDeclinesALeadershipTransfer(t *testing.T) {
+func TestStalledFollowerDeclinesLeadershipTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 3, defaultTimeouts)
 		leader, stalled := leaderOf(t, c.members)
@@ -184,7 +184,7 @@ func TestAStalledFollowerDeclinesALeadershipTransfer(t *testing.T) {
 }
 
 // The candidate and then the voter must each sync once.
-func TestAnElectionCompletesOnDisksThatAreSlowerThanTheElectionTimeout(t *testing.T) {
+func TestElectionCompletesOnDisksSlowerThanElectionTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
 		defer slow.Store(false)
@@ -263,7 +263,7 @@ func TestLeasesExpireAtALeaderWhoseTicksAreAllLate(t *testing.T) {
 
 // The process is paused for a long time, and another member is the leader when it resumes. It must
 // not renew or revoke a lease before it has confirmed its leadership.
-func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
+func TestPausedLeaderConfirmsLeadershipBeforeRenewing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
@@ -299,7 +299,7 @@ func (r *runningMember) pause(period time.Duration) {
 	time.Sleep(period)
 }
 
-func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
+func TestPausedLeaderResumesRenewalsIfStillLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
@@ -312,7 +312,7 @@ func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
 }
 
 // A member that starts while the others are up does not wait a whole election timeout.
-func TestElectionClockIsPutForwardAmongOthers(t *testing.T) {
+func TestFirstElectionTimeoutIsShortenedWhenPeersAreUp(t *testing.T) {
 	stands := func(connected int) (after time.Duration) {
 		h := newTestMember(t)
 		h.dir, h.self, h.options.AdvanceTicks, h.options.Heartbeat, h.options.Election = t.TempDir(), 1, true, 0, 0
@@ -339,7 +339,7 @@ func TestElectionClockIsPutForwardAmongOthers(t *testing.T) {
 }
 
 // Work that is unfinished after the process was paused does not indicate a hang.
-func TestStandingStillIsNoHang(t *testing.T) {
+func TestProcessPauseIsNotReportedAsHang(t *testing.T) {
 	r := newTestMember(t).open(t)
 	defer r.log.Close()
 	defer r.store.Close()
@@ -362,7 +362,7 @@ func TestStandingStillIsNoHang(t *testing.T) {
 	}
 }
 
-func TestTheLogTellsABusyApplierFromASlowDisk(t *testing.T) {
+func TestLogsDistinguishBusyApplierFromSlowDisk(t *testing.T) {
 	for cause, stall := range map[string]func(*loop){
 		"applying committed entries is taking": func(l *loop) { l.lastToApply = l.r.applied.Load() + 1 },
 		"check the device and the kernel log":  func(l *loop) { l.health.wal.timer.begin() },

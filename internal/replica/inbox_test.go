@@ -50,7 +50,7 @@ func TestOverdueProposalIsNotProposedLater(t *testing.T) {
 	}
 }
 
-func TestProposalOfWhoHasLeftIsForgotten(t *testing.T) {
+func TestWithdrawnProposalIsDropped(t *testing.T) {
 	in := newInbox(queueBytes)
 	for id := range uint64(10) {
 		w := testkit.Value(wait(in, id+1, 100, 10))(t)
@@ -66,7 +66,7 @@ func TestProposalOfWhoHasLeftIsForgotten(t *testing.T) {
 	}
 }
 
-func TestWaiterIsAnsweredByOne(t *testing.T) {
+func TestWaiterIsClaimedOnlyOnce(t *testing.T) {
 	in := newInbox(queueBytes)
 	w := testkit.Value(wait(in, 1, 100, 10))(t)
 	found := make([]*waiter, 3)
@@ -79,7 +79,7 @@ func TestWaiterIsAnsweredByOne(t *testing.T) {
 	}
 }
 
-func TestFullInboxRefuses(t *testing.T) {
+func TestFullInboxRejectsProposalsAndDropsMessages(t *testing.T) {
 	in := newInbox(queueBytes)
 	if _, err := wait(in, 1, 100, queueBytes+1); err != nil {
 		t.Errorf("a single large one: %v", err)
@@ -117,7 +117,7 @@ func TestFullInboxRefuses(t *testing.T) {
 	}
 }
 
-func TestEndsOfCopiesAreNeverRefused(t *testing.T) {
+func TestSnapshotResultsAreNeverDropped(t *testing.T) {
 	in := newInbox(queueBytes)
 	for range maxCalls {
 		testkit.Must(t, in.queueCall(func(*loop) {}))
@@ -154,7 +154,7 @@ func TestBatchIsBoundedByBytes(t *testing.T) {
 	}
 }
 
-func TestMemberThatLagsBehindRefuses(t *testing.T) {
+func TestApplyBacklogRejectsProposals(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	applied := r.applied.Load()

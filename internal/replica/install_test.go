@@ -16,7 +16,7 @@ import (
 
 // A member may apply a membership change only after Raft has accepted a snapshot with a later
 // index. Raft must not revert to the older membership.
-func TestChangeFromBeforeASnapshotDoesNotComeAfterIt(t *testing.T) {
+func TestMembershipChangeOlderThanSnapshotIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var held atomic.Bool
 		goOn := make(chan struct{})

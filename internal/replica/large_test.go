@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestLargeValuesAreCommittedManyAtOnceAndLeaveMemory(t *testing.T) {
+func TestLargeValuesAreCommittedInBatchesAndLeaveMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size, commits = 256 << 10, 3
 		h := newTestMember(t)

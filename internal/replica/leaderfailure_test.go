@@ -53,7 +53,7 @@ func electAfter(t *testing.T, tell func(m *runningMember) bool) (took time.Durat
 	return took
 }
 
-func TestLeaderWhosePortRefusesIsReplacedAtOnce(t *testing.T) {
+func TestRefusedConnectionToLeaderTriggersFastFailover(t *testing.T) {
 	const heartbeat, election = 10 * time.Millisecond, 100 * time.Millisecond
 	if took := electAfter(t, func(*runningMember) bool { return true }); took > 5*heartbeat {
 		t.Errorf("took %v of an election timeout of %v", took, election)
@@ -65,7 +65,7 @@ func TestLeaderWhosePortRefusesIsReplacedAtOnce(t *testing.T) {
 	}
 }
 
-func TestMessagesThatNoMemberSendsAreDropped(t *testing.T) {
+func TestInvalidPeerMessagesAreDropped(t *testing.T) {
 	in := newInbox(queueBytes)
 	from := uint64(2)
 	for _, m := range []*raftpb.Message{
@@ -89,7 +89,7 @@ func TestMessagesThatNoMemberSendsAreDropped(t *testing.T) {
 }
 
 // A member may be unable to dial a leader that can still reach it.
-func TestLeaderThatGoesOnIsNotGivenUpForEver(t *testing.T) {
+func TestLiveLeaderWithRefusingPortIsNotRepeatedlyAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
@@ -114,7 +114,7 @@ func TestLeaderThatGoesOnIsNotGivenUpForEver(t *testing.T) {
 
 // A connection that was refused once, long ago, must not affect how the leader's real failure is
 // handled.
-func TestLeaderThatWentOnIsGivenUpWhenItEnds(t *testing.T) {
+func TestEarlierRefusedConnectionDoesNotPreventFastFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
@@ -143,7 +143,7 @@ func TestLeaderThatWentOnIsGivenUpWhenItEnds(t *testing.T) {
 }
 
 // A member that is catching up applies changes from before its leader joined.
-func TestLeaderThatIsNotAMemberYetIsNotGivenUp(t *testing.T) {
+func TestLeaderMissingFromStaleMembershipIsNotReplaced(t *testing.T) {
 	h := newTestMember(t)
 	h.dir, h.self = t.TempDir(), 1
 	h.makeDirs(t)

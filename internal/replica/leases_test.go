@@ -45,7 +45,7 @@ func inFakeTime(t *testing.T, h *testMember, f func(t *testing.T, r *runningMemb
 	})
 }
 
-func TestLeaseEndsWithItsKeys(t *testing.T) {
+func TestLeaseExpiryDeletesKeys(t *testing.T) {
 	h := newTestMember(t)
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		begin := time.Now()
@@ -70,7 +70,7 @@ func TestLeaseEndsWithItsKeys(t *testing.T) {
 	})
 }
 
-func TestRenewedLeaseGoesOn(t *testing.T) {
+func TestRenewalExtendsLease(t *testing.T) {
 	h := newTestMember(t)
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
@@ -92,7 +92,7 @@ func TestRenewedLeaseGoesOn(t *testing.T) {
 	})
 }
 
-func TestRenewalOfALeaseThatIsOverWaitsForItsEnd(t *testing.T) {
+func TestRenewalOfExpiredLeaseWaitsForRevocation(t *testing.T) {
 	h := newTestMember(t)
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		// The lease must have just expired without having been scanned. The renewal therefore has
@@ -120,7 +120,7 @@ func TestRenewalOfALeaseThatIsOverWaitsForItsEnd(t *testing.T) {
 	})
 }
 
-func TestRestartGivesLeasesTheirTimeAgain(t *testing.T) {
+func TestRestartResetsLeaseDeadlines(t *testing.T) {
 	h := newTestMember(t)
 	h.options.Election = time.Second
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -138,7 +138,7 @@ func TestRestartGivesLeasesTheirTimeAgain(t *testing.T) {
 	})
 }
 
-func TestLeasesAreListedAsTheyEnd(t *testing.T) {
+func TestLeasesAreListedInExpiryOrder(t *testing.T) {
 	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		for id, ttl := range []int64{1: 30, 2: 10, 3: 20, 4: 10} {
 			if id > 0 {
@@ -156,7 +156,7 @@ func TestLeasesAreListedAsTheyEnd(t *testing.T) {
 }
 
 // The test takes the path that a new leader uses if it has many leases.
-func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
+func TestNewLeaderKeepsRunningWhileItBuildsDeadlines(t *testing.T) {
 	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		r.grant(8, 600)
@@ -193,7 +193,7 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 	})
 }
 
-func TestManyLeasesEndAtABoundedRate(t *testing.T) {
+func TestManyLeasesExpireAtBoundedRate(t *testing.T) {
 	h := newTestMember(t)
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
 		const leases = 2200
@@ -230,7 +230,7 @@ func TestUnknownLeaseIsNotFound(t *testing.T) {
 
 // A CORRUPT alarm also rejects lease revocations. The lease must still be revoked once the alarm is
 // disarmed.
-func TestLeaseEndsAfterTheAlarmThatKeptIt(t *testing.T) {
+func TestExpiredLeaseIsRevokedAfterAlarmIsDisarmed(t *testing.T) {
 	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		alarm := func(action pb.AlarmRequest_AlarmAction) {
 			_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: action, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
@@ -252,7 +252,7 @@ func TestLeaseEndsAfterTheAlarmThatKeptIt(t *testing.T) {
 }
 
 // The revocation is proposed without a user, and authentication is enabled before it is applied.
-func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
+func TestExpiredLeaseIsRevokedAfterAuthIsEnabled(t *testing.T) {
 	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		for _, request := range []*state.Request{
 			{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}}},
@@ -286,7 +286,7 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 
 // A client revokes a lease while the leader's own revocation is still queued. The client may
 // immediately grant the same ID again.
-func TestWhatHasEndedIsNotRevoked(t *testing.T) {
+func TestQueuedRevocationOfRevokedLeaseIsDropped(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	r.grant(7, 600)
@@ -307,7 +307,7 @@ func TestWhatHasEndedIsNotRevoked(t *testing.T) {
 }
 
 // An alarm prevents the revocation of an expired lease, and clients keep trying to renew it.
-func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
+func TestRenewalsTimeOutWhileAlarmBlocksRevocation(t *testing.T) {
 	inFakeTime(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		r.grant(7, 10)
 		_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
@@ -333,7 +333,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 }
 
 // A removed leader keeps renewing leases for a while, although the last voter already leads.
-func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
+func TestRenewalsByRemovedLeaderAreHonored(t *testing.T) {
 	const ttl = 3 * time.Second
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 2, func(h *testMember) {

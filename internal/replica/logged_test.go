@@ -12,7 +12,7 @@ import (
 
 // Tools that parse etcd's logs count these lines.
 
-func TestTheEndOfACompactionIsLogged(t *testing.T) {
+func TestFinishedCompactionIsLogged(t *testing.T) {
 	var out strings.Builder
 	h := newTestMember(t)
 	h.logged = &out
@@ -26,7 +26,7 @@ func TestTheEndOfACompactionIsLogged(t *testing.T) {
 	}
 }
 
-func TestALeaderThatStoodStillSaysSo(t *testing.T) {
+func TestPausedLeaderLogsLateHeartbeat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)

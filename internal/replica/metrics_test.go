@@ -48,7 +48,7 @@ func startWithMetrics(t *testing.T, o func(*Options)) (*runningMember, *promethe
 	return h.start(t), registry
 }
 
-func TestProposalsAreMeasuredAsEtcdDoes(t *testing.T) {
+func TestProposalMetricsMatchEtcd(t *testing.T) {
 	r, registry := startWithMetrics(t, func(o *Options) { o.MaxRequestBytes = 1000 })
 	propose := func(request *state.Request, want error) {
 		t.Helper()
@@ -84,7 +84,7 @@ func TestProposalsAreMeasuredAsEtcdDoes(t *testing.T) {
 	}
 }
 
-func TestRemovalsAreMeasuredInPiecesAndAsAWhole(t *testing.T) {
+func TestCompactionMetricsCoverStepsAndTotal(t *testing.T) {
 	began := time.Now()
 	r, registry := startWithMetrics(t, func(o *Options) { o.CompactionBatch, o.CompactionPause = 10, time.Millisecond })
 	const puts = 40
@@ -115,7 +115,7 @@ func TestRemovalsAreMeasuredInPiecesAndAsAWhole(t *testing.T) {
 	}
 }
 
-func TestSnapshotsOfTheLogAreMeasured(t *testing.T) {
+func TestRaftSnapshotsAreMeasured(t *testing.T) {
 	r, registry := startWithMetrics(t, func(o *Options) { o.SnapshotCount = 10 })
 	for range 30 {
 		r.mustPut("a", "b")

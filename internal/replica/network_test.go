@@ -42,7 +42,7 @@ func writeDuring(period time.Duration, at *runningMember, valueBytes int) {
 }
 
 // A saturated uplink delays commits in the same way. Another leader would do no better.
-func TestALeaderWhoseCommitsOnlyLagStays(t *testing.T) {
+func TestLeaderWithLaggingCommitsDoesNotResign(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3, defaultTimeouts)
 		leader, follower := leaderOf(t, members)
@@ -72,7 +72,7 @@ func others(members []*runningMember, except ...*runningMember) []*runningMember
 	return slices.DeleteFunc(slices.Clone(members), func(m *runningMember) bool { return slices.Contains(except, m) })
 }
 
-func TestAStalledLeaderResignsOnlyToAQuorumThatResponds(t *testing.T) {
+func TestStalledLeaderResignsOnlyToResponsiveQuorum(t *testing.T) {
 	for name, c := range map[string]struct {
 		voters, down int
 		resigns      bool
@@ -125,7 +125,7 @@ func TestLeadershipDoesNotRotateWhenNoLeaderCanCommit(t *testing.T) {
 }
 
 // Two of five voters are down, so the quorum depends on a voter whose snapshot takes a long time.
-func TestALeaderStaysWhileTheQuorumWaitsForASnapshot(t *testing.T) {
+func TestLeaderStaysWhileQuorumWaitsForSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var transfers sync.WaitGroup
 		defer transfers.Wait()
@@ -160,7 +160,7 @@ func TestALeaderStaysWhileTheQuorumWaitsForASnapshot(t *testing.T) {
 	})
 }
 
-func TestAFollowerThatGetsOnlyHeartbeatsReportsIt(t *testing.T) {
+func TestFollowerThatReceivesOnlyHeartbeatsReportsStall(t *testing.T) {
 	for _, lost := range []raftpb.MessageType{raftpb.MsgApp, raftpb.MsgAppResp} {
 		t.Run(lost.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -214,7 +214,7 @@ func startWithLateLeader(t *testing.T, delay time.Duration) (leader, follower *r
 	return leader, follower
 }
 
-func TestANewLeaseIsRenewedAtALeaderThatAppliesLate(t *testing.T) {
+func TestNewLeaseIsRenewedAtLeaderThatAppliesLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		leader, follower := startWithLateLeader(t, 2*time.Second)
 		follower.grant(7, 60)
@@ -227,7 +227,7 @@ func TestANewLeaseIsRenewedAtALeaderThatAppliesLate(t *testing.T) {
 	})
 }
 
-func TestAMembershipChangeWaitsForALeaderThatAppliesLate(t *testing.T) {
+func TestMembershipChangeWaitsForLeaderThatAppliesLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, follower := startWithLateLeader(t, 500*time.Millisecond)
 

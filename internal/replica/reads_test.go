@@ -10,7 +10,7 @@ import (
 
 // One round is blocked while reads arrive at all five members. The next round serves them all, so
 // Raft confirms the leadership twice instead of once per member.
-func TestARoundOfTheLeaderServesEveryMember(t *testing.T) {
+func TestLeadersReadIndexRoundServesEveryMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 5)
 		leader, _ := leaderOf(t, members)
@@ -61,7 +61,7 @@ func TestARoundOfTheLeaderServesEveryMember(t *testing.T) {
 
 // The leader is partitioned before it can respond to a member's ReadIndex request. That member's
 // reads must fail or be served through the next leader, never through the old one.
-func TestReadersOfADeposedLeaderAreNotServedByIt(t *testing.T) {
+func TestDeposedLeaderServesNoFollowerReads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 5)
 		leader, follower := leaderOf(t, members)

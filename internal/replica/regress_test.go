@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
+func TestRolledBackMemberExitsWithExplanation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, homes, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
@@ -59,7 +59,7 @@ func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
 	})
 }
 
-func TestACommitPastTheLogIsExplainedAtTheStart(t *testing.T) {
+func TestCommitIndexBeyondLogIsExplainedAtStartup(t *testing.T) {
 	log := raft.NewMemoryStorage()
 	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
 	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(7))}))
@@ -72,7 +72,7 @@ func TestACommitPastTheLogIsExplainedAtTheStart(t *testing.T) {
 	}
 }
 
-func TestOtherPanicsPass(t *testing.T) {
+func TestCatchRegressionPropagatesOtherPanics(t *testing.T) {
 	defer func() {
 		if p := recover(); p != "raft: a bug in 1" {
 			t.Errorf("got %v", p)
@@ -84,7 +84,7 @@ func TestOtherPanicsPass(t *testing.T) {
 
 // Raft's panic message may change between versions, and the pattern that matches it must then
 // change too.
-func TestAHeartbeatPastTheLogIsExplained(t *testing.T) {
+func TestHeartbeatBeyondLogIsExplained(t *testing.T) {
 	core := guardedCore(t, 1, 1)
 	err := catchRegression(func() error { return core.node.Step(fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 5)) })
 	if !errors.Is(err, ErrLogRegressed) || !strings.Contains(err.Error(), "committed entry 5, which this member acknowledged, but its log ends at 1") {

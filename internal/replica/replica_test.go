@@ -216,7 +216,7 @@ func TestPutIsReadBack(t *testing.T) {
 	}
 }
 
-func TestReplicaStartsWhereItStopped(t *testing.T) {
+func TestReplicaResumesAfterRestart(t *testing.T) {
 	h := newTestMember(t)
 	for round := range 3 {
 		r := h.start(t)
@@ -240,7 +240,7 @@ func TestReplicaStartsWhereItStopped(t *testing.T) {
 }
 
 // Without a flush the store is empty, so all data comes from the WAL.
-func TestAcknowledgedIsNotLostWithoutAFlush(t *testing.T) {
+func TestAcknowledgedPutsSurviveCrashWithoutFlush(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
@@ -272,7 +272,7 @@ func (h *testMember) clone(t testing.TB) *testMember {
 	return &c
 }
 
-func TestTooLargeIsRefused(t *testing.T) {
+func TestOversizedRequestIsRejected(t *testing.T) {
 	h := newTestMember(t)
 	h.options.MaxRequestBytes = 1000
 	r := h.start(t)
@@ -282,7 +282,7 @@ func TestTooLargeIsRefused(t *testing.T) {
 	r.mustPut("k", string(make([]byte, 900)))
 }
 
-func TestStoppedReplicaRefuses(t *testing.T) {
+func TestStoppedReplicaRejectsRequests(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	r.close()
@@ -300,7 +300,7 @@ func TestStoppedReplicaRefuses(t *testing.T) {
 	}
 }
 
-func TestEveryProposerGetsItsOwnAnswer(t *testing.T) {
+func TestConcurrentProposalsGetTheirOwnReplies(t *testing.T) {
 	h := newTestMember(t)
 	var events []*mvcc.Event
 	var at int64
@@ -350,7 +350,7 @@ func TestEveryProposerGetsItsOwnAnswer(t *testing.T) {
 	}
 }
 
-func TestCallerWhoLeavesIsNotAnswered(t *testing.T) {
+func TestCanceledRequestIsNotProposed(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	ctx, cancel := context.WithCancel(t.Context())
@@ -363,7 +363,7 @@ func TestCallerWhoLeavesIsNotAnswered(t *testing.T) {
 	}
 }
 
-func TestFlushBringsTheStoreUp(t *testing.T) {
+func TestFlushCommitsAppliedRows(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
@@ -381,7 +381,7 @@ func TestFlushBringsTheStoreUp(t *testing.T) {
 	}
 }
 
-func TestCopyHoldsWhatWasAcknowledged(t *testing.T) {
+func TestCopyIncludesAcknowledgedWrites(t *testing.T) {
 	h := newTestMember(t)
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
@@ -395,12 +395,12 @@ func TestCopyHoldsWhatWasAcknowledged(t *testing.T) {
 	r.mustPut("l", "v")
 }
 
-func TestPulseComesBack(t *testing.T) {
+func TestPulseReturnsOnHealthyReplica(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Pulse(t.Context()))
 }
 
-func TestRowsThatAreCommittedDoNotCountTwice(t *testing.T) {
+func TestPendingDoesNotCountCommittedRowsTwice(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	f, file := r.flusher, r.deps.Store

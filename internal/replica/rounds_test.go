@@ -9,7 +9,7 @@ import (
 
 // Many goroutines submit work, and some of them run the rounds. No tick arrives that could hide a
 // missed round.
-func TestNoRoundIsForgotten(t *testing.T) {
+func TestNoRoundIsMissed(t *testing.T) {
 	h := newTestMember(t)
 	h.options.Heartbeat, h.options.Election = time.Hour, 5*time.Hour
 	r := h.start(t)

@@ -123,7 +123,7 @@ func TestMemberFarBehindGetsASnapshot(t *testing.T) {
 	})
 }
 
-func TestDamagedSnapshotIsSentAgain(t *testing.T) {
+func TestCorruptSnapshotIsSentAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, lost := fallBehind(t)
 		tries := 0
@@ -151,7 +151,7 @@ func TestDamagedSnapshotIsSentAgain(t *testing.T) {
 	})
 }
 
-func TestSnapshotOfAnotherEntryIsRefused(t *testing.T) {
+func TestSnapshotThatDoesNotMatchItsMessageIsRejected(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	testkit.Must(t, r.Flush(t.Context()))
@@ -174,7 +174,7 @@ func TestSnapshotOfAnotherEntryIsRefused(t *testing.T) {
 
 // A leader that has not learned the result of a snapshot sends it again, possibly while the first
 // is being installed. The next start must find all that was committed since.
-func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
+func TestResentSnapshotDoesNotOverwriteTheFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, leader, lost := fallBehind(t)
 		lost.options.SnapshotCount = 10
@@ -219,7 +219,7 @@ func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
 
 // Raft ignores a snapshot that arrives late, and its file is as large as this member's database. A
 // snapshot that is ahead of the store must stay, because it may be about to replace the store.
-func TestImagesGoWhenTheStoreHasCaughtUpWithThem(t *testing.T) {
+func TestReceivedSnapshotsArePurgedOnceStoreCatchesUp(t *testing.T) {
 	for _, kept := range []int{1, -1} { // how many of the WAL's own snapshots are kept
 		t.Run(fmt.Sprint(kept), func(t *testing.T) { testReceivedSnapshotsArePurged(t, kept) })
 	}
@@ -243,7 +243,7 @@ func testReceivedSnapshotsArePurged(t *testing.T, kept int) {
 }
 
 // A broken connection must not send an operator looking for a disk failure.
-func TestSnapshotWhoseConnectionBreaksIsNotCalledCorrupt(t *testing.T) {
+func TestInterruptedSnapshotIsNotReportedAsCorrupt(t *testing.T) {
 	r := newTestMember(t).start(t)
 	index := uint64(9)
 	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &index}}}
@@ -255,7 +255,7 @@ func TestSnapshotWhoseConnectionBreaksIsNotCalledCorrupt(t *testing.T) {
 
 // A receiver that reads a snapshot very slowly would make the leader retain everything that is
 // written in the meantime.
-func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
+func TestSlowSnapshotTransferIsRestarted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // A busy machine must not cause an election.
 		receiver := stallingWriter{began: make(chan struct{}), end: make(chan struct{})}
 		sent := make(chan error, 1)
@@ -294,7 +294,7 @@ func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
 
 // A member without space for the database is not sent it over and over, because that would load the
 // leader and the network.
-func TestAMemberThatCannotTakeACopyWaitsForTheNext(t *testing.T) {
+func TestFailedSnapshotTransfersBackOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tries atomic.Int64
 		var leader *runningMember

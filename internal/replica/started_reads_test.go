@@ -83,7 +83,7 @@ func TestStartedReadsShareTheNextRound(t *testing.T) {
 	})
 }
 
-func TestStartedReadIsAnsweredOnceWhateverHappens(t *testing.T) {
+func TestStartedReadCompletesExactlyOnce(t *testing.T) {
 	h := newTestMember(t)
 	h.dir, h.self, h.options.Election = t.TempDir(), 1, time.Second
 	h.makeDirs(t)

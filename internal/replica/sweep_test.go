@@ -44,7 +44,7 @@ func compactingAfter(t *testing.T, h *testMember, before func(), f func(t *testi
 	})
 }
 
-func TestACompactionIsDoneInPiecesWithRestsBetween(t *testing.T) {
+func TestCompactionRunsInStepsWithPauses(t *testing.T) {
 	compacting(t, newTestMember(t), func(t *testing.T, r *runningMember) {
 		const removals = sweepPuts - 1
 		began, compacted := time.Now(), r.View().Keys.Compacted()
@@ -93,7 +93,7 @@ func compactingHeld(t *testing.T, f func(t *testing.T, r *runningMember, reads, 
 }
 
 // A hash reads all data, which takes time. Only the removals wait for it.
-func TestWritesGoOnWhileAHashIsTaken(t *testing.T) {
+func TestWritesContinueDuringCompactionHash(t *testing.T) {
 	compactingHeld(t, func(t *testing.T, r *runningMember, reads, on chan struct{}) {
 		for i := range 100 {
 			before := time.Now()
@@ -120,7 +120,7 @@ func TestWritesGoOnWhileAHashIsTaken(t *testing.T) {
 	})
 }
 
-func TestWhoWaitsForRemovalsDoesNotHurryTheStore(t *testing.T) {
+func TestPhysicalCompactionDoesNotForceEarlyCommitOfPuts(t *testing.T) {
 	compactingHeld(t, func(t *testing.T, r *runningMember, _, on chan struct{}) {
 		again := &state.Request{Compaction: &pb.CompactionRequest{Revision: r.View().Keys.Compacted(), Physical: true}}
 		answered := make(chan struct{})
@@ -147,7 +147,7 @@ func TestWhoWaitsForRemovalsDoesNotHurryTheStore(t *testing.T) {
 
 // A new compaction makes the running hash of an earlier one useless. The hash is dropped, and all
 // compacted rows are removed.
-func TestALaterCompactionEndsAHash(t *testing.T) {
+func TestLaterCompactionDiscardsRunningHash(t *testing.T) {
 	compactingHeld(t, func(t *testing.T, r *runningMember, reads, on chan struct{}) {
 		r.mustPut("k", "v")
 		at := r.View().Keys.Revision()
@@ -168,7 +168,7 @@ func TestALaterCompactionEndsAHash(t *testing.T) {
 
 // The rows that a compaction batch removes are scattered across the file. The next batch waits
 // until the previous one is on disk, which bounds the size of a commit. Writes continue.
-func TestAPieceOfACompactionWaitsForTheOneBefore(t *testing.T) {
+func TestCompactionStepWaitsForCommitOfPreviousStep(t *testing.T) {
 	h := newTestMember(t)
 	hold, held := make(chan chan struct{}, 1), false
 	h.store.OnCommit = func(store.CommitTimes) {
@@ -227,7 +227,7 @@ func TestRemovalsKeepUpWithWrites(t *testing.T) {
 	})
 }
 
-func TestARemovalRestsForMostOfTheTimeButFallsNotBehind(t *testing.T) {
+func TestPauseBetweenCompactionStepsIsProportionalAndBounded(t *testing.T) {
 	a := &applier{environment: &environment{options: Options{CompactionPause: 10 * time.Millisecond}}}
 	for took, want := range map[time.Duration]time.Duration{
 		0:                    10 * time.Millisecond,
@@ -240,7 +240,7 @@ func TestARemovalRestsForMostOfTheTimeButFallsNotBehind(t *testing.T) {
 	}
 }
 
-func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
+func TestBulkDeletionBlocksNoPutAndSettlesInBackground(t *testing.T) {
 	h := newTestMember(t)
 	h.options.PendingBytes, h.options.FlushBytes = 32<<10, 16<<10
 	inFakeTime(t, h, func(t *testing.T, r *runningMember) {
@@ -267,7 +267,7 @@ func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
 }
 
 // The reply to a large deletion pins the previous values until its caller has read or abandoned them.
-func TestACanceledProposalDoesNotBlockCompaction(t *testing.T) {
+func TestCanceledProposalDoesNotBlockCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startStallable(t, 1, defaultTimeouts)
 		r, _ := leaderOf(t, c.members)

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/doctor/symptom"
 )
 
-func TestAConditionIsDescribedByItsSymptoms(t *testing.T) {
+func TestSymptomsDescribeCondition(t *testing.T) {
 	slow, hung := DiskCondition{Latency: time.Second, Slow: true}, DiskCondition{Latency: time.Minute, Slow: true, Hung: time.Minute}
 	for want, c := range map[string]Condition{
 		"[]":                                {WAL: DiskCondition{Latency: time.Second}},

@@ -32,7 +32,7 @@ func (l *listener) wait(t *testing.T) outcome {
 	return <-l.answers
 }
 
-func TestStartedProposalsGetTheirAnswers(t *testing.T) {
+func TestStartedProposalsReceiveTheirReplies(t *testing.T) {
 	r := newTestMember(t).start(t)
 	started := map[string]*listener{}
 	for i := range 50 {
@@ -52,7 +52,7 @@ func TestStartedProposalsGetTheirAnswers(t *testing.T) {
 	}
 }
 
-func TestAStartedProposalIsCanceled(t *testing.T) {
+func TestStartedProposalCanBeCanceled(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	begun, goOn := make(chan struct{}), make(chan struct{})
@@ -73,7 +73,7 @@ func TestAStartedProposalIsCanceled(t *testing.T) {
 	}
 }
 
-func TestARefusedStartIsNotAnswered(t *testing.T) {
+func TestRejectedStartDeliversNoReply(t *testing.T) {
 	r := newTestMember(t).start(t)
 	r.mustPut("k", "v")
 	gone, cancel := context.WithCancel(t.Context())
