@@ -78,7 +78,7 @@ func TestCoreIsSingleMemberOnlyAfterApplyingFormerMembersCommits(t *testing.T) {
 		delete(b.cores, 2)
 		before := lead.core.commit
 		if lead.core.SingleMemberAt(before) {
-			t.Errorf("it is alone with %s", name)
+			t.Errorf("it is a single member with %s", name)
 		}
 		b.propose(lead, "a")
 		b.work()
@@ -88,10 +88,10 @@ func TestCoreIsSingleMemberOnlyAfterApplyingFormerMembersCommits(t *testing.T) {
 		}
 		lead.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: &other})
 		if lead.core.SingleMemberAt(before) {
-			t.Errorf("it is alone at entry %d, and %s may have acknowledged entry %d", before, name, last)
+			t.Errorf("it is a single member at entry %d, and %s may have acknowledged entry %d", before, name, last)
 		}
 		if !lead.core.SingleMemberAt(last) {
-			t.Errorf("it is not alone at entry %d though %s is gone", last, name)
+			t.Errorf("it is not a single member at entry %d though %s is gone", last, name)
 		}
 	}
 }
@@ -106,16 +106,16 @@ func TestLeaderServesNoReadIndexBeforeItKnowsTheVoters(t *testing.T) {
 	b.work()
 	request := b.readRequest(2)
 	if _, ok := lead.core.DirectReadIndex(request); ok {
-		t.Error("it vouched before it had applied an entry of its own term")
+		t.Error("it returned a read index before it had applied an entry of its own term")
 	}
 	testkit.Must(t, lead.core.Step(request))
 	b.work()
 	if len(b.cores[2].reads) > 0 {
-		t.Error("raft has answered the read before the leader had applied an entry of its own term")
+		t.Error("raft has confirmed the read before the leader had applied an entry of its own term")
 	}
 	lead.busy = false
 	b.send(lead.applies)
 	if _, ok := lead.core.DirectReadIndex(request); !ok {
-		t.Error("it does not vouch though it has applied an entry of its own term")
+		t.Error("it returns no read index although it has applied an entry of its own term")
 	}
 }

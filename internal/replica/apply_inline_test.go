@@ -74,10 +74,10 @@ func TestAppenderNeverWaitsForFlusherCapacity(t *testing.T) {
 	testkit.Eventually(t, "the second put is in the log", func() bool { return r.Status().Commit > r.Status().Applied })
 	recorded := make(chan error, 1)
 	go func() { recorded <- r.appender.runOnWAL(func(*wal.Log) error { return nil }) }() // as the flusher does
-	testkit.Eventually(t, "the appender goes on", func() bool { return len(recorded) > 0 })
+	testkit.Eventually(t, "the appender continues", func() bool { return len(recorded) > 0 })
 	testkit.Must(t, <-recorded)
 	if len(answered) > 0 {
-		t.Error("there was room for the second put")
+		t.Error("there was capacity for the second put")
 	}
 	close(end)
 	testkit.Must(t, <-answered)

@@ -224,7 +224,7 @@ func TestLeaseSurvivesLeaderChange(t *testing.T) {
 		if _, err := other.Renew(t.Context(), 7); err != nil {
 			t.Errorf("renew by the new leader: %v", err)
 		}
-		testkit.Eventually(t, "the old leader refuses", func() bool {
+		testkit.Eventually(t, "the old leader rejects the renewal", func() bool {
 			_, err := leader.Renew(t.Context(), 7)
 			return errors.Is(err, ErrNotLeader)
 		})
@@ -387,14 +387,14 @@ func TestBarrierUsesReadIndexWhileThereIsALearner(t *testing.T) {
 	r := newTestMember(t).start(t)
 	testkit.Must(t, r.Barrier(t.Context()))
 	if !r.singleMember.Load() {
-		t.Error("takes rounds though it is alone")
+		t.Error("takes rounds though it is a single member")
 	}
 	testkit.Must(t, r.Change(t.Context(), member.Change{
 		Type: raftpb.ConfChangeAddLearnerNode, ID: 5,
 		Member: member.Member{ID: 5, PeerURLs: []string{"http://127.0.0.1:9"}, Learner: true},
 	}))
 	if r.singleMember.Load() {
-		t.Error("believes to be alone after a learner was added")
+		t.Error("still a single member after a learner was added")
 	}
 	var all sync.WaitGroup
 	for range 50 {
@@ -416,7 +416,7 @@ func TestBarrierUsesReadIndexWhileThereIsALearner(t *testing.T) {
 	}
 	testkit.Must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 5, Member: member.Member{ID: 5}}))
 	if !r.singleMember.Load() {
-		t.Error("takes rounds though the learner is gone")
+		t.Error("it uses ReadIndex although the learner was removed")
 	}
 	r.mustPut("k", "v")
 }

@@ -59,7 +59,7 @@ func (l *putLedger) publish(t *testing.T) func(*mvcc.View, int64, []*mvcc.Event)
 func (l *putLedger) record(r *runningMember, key string, got outcome) {
 	put, ok := got.reply.(*state.PutReply)
 	if got.err != nil || !ok {
-		r.t.Errorf("%s is answered with %v, %v", key, got.reply, got.err)
+		r.t.Errorf("%s returned %v, %v", key, got.reply, got.err)
 		return
 	}
 	if _, there := r.get(key); !there {
@@ -129,7 +129,7 @@ func TestNoPutIsLostWhileMembersJoinAndLeave(t *testing.T) {
 	})
 	goesOn := func() {
 		at := told.acked.Load()
-		testkit.Eventually(t, "puts are answered", func() bool { return told.acked.Load() > at+20 })
+		testkit.Eventually(t, "puts are acknowledged", func() bool { return told.acked.Load() > at+20 })
 	}
 	for id := uint64(2); id < 4; id++ {
 		before := told.inline.Load()
@@ -159,11 +159,11 @@ func TestNoPutIsLostWhileMembersJoinAndLeave(t *testing.T) {
 	r.close()
 	testkit.Must(t, r.err)
 	if len(told.events) != len(told.answered) {
-		t.Errorf("%d puts are answered and %d published", len(told.answered), len(told.events))
+		t.Errorf("%d puts are acknowledged and %d published", len(told.answered), len(told.events))
 	}
 	for i, key := range told.events {
 		if got := told.answered[int64(i+2)]; got != key {
-			t.Fatalf("revision %d is of %q, and %q was answered with it", i+2, key, got)
+			t.Fatalf("revision %d is of %q, and %q was acknowledged with it", i+2, key, got)
 		}
 	}
 }

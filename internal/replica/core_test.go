@@ -146,7 +146,7 @@ func TestCoreElectsItselfAsSingleMember(t *testing.T) {
 	testkit.Must(t, c.core.Campaign())
 	b.work()
 	if !c.core.Leading() || !c.core.SingleMember() || c.core.leader != 1 || c.moves == 0 {
-		t.Fatalf("leading %v alone %v leader %d moves %d", c.core.Leading(), c.core.SingleMember(), c.core.leader, c.moves)
+		t.Fatalf("leading %v single member %v leader %d moves %d", c.core.Leading(), c.core.SingleMember(), c.core.leader, c.moves)
 	}
 	if !b.propose(c, "a", "b") {
 		t.Error("not proposed")
@@ -202,7 +202,7 @@ func TestCoreConfirmsReadOnlyWithQuorum(t *testing.T) {
 	testkit.Must(t, lead.core.Campaign())
 	b.work()
 	if !lead.core.Leading() || lead.core.SingleMember() || lead.core.SoleVoter() {
-		t.Fatal("1 does not lead, or believes to be alone")
+		t.Fatal("1 does not lead, or counts as a single member")
 	}
 	b.propose(lead, "a")
 	b.work()
@@ -221,7 +221,7 @@ func TestCoreConfirmsReadOnlyWithQuorum(t *testing.T) {
 	lead.core.Read([8]byte{9})
 	b.work()
 	if len(lead.reads) != 0 {
-		t.Error("a read was answered without a quorum")
+		t.Error("a read was confirmed without a quorum")
 	}
 }
 
@@ -242,18 +242,18 @@ func TestRemovedLeaderServesNoReadIndexWhenOneVoterRemains(t *testing.T) {
 	b.propose(last, "b")
 	b.work()
 	if !last.core.Leading() || !lead.core.Leading() {
-		t.Fatal("not both of them believe to lead")
+		t.Fatal("the two are not both in the leader state")
 	}
 	lead.reads = nil
 	lead.core.Read([8]byte{9})
 	testkit.Must(t, lead.core.Step(request))
 	for w, ok := lead.core.Work(); ok; w, ok = lead.core.Work() {
 		if len(w.Reads) > 0 {
-			t.Errorf("it answers a read of its own: %v", w.Reads)
+			t.Errorf("it confirms a read of its own: %v", w.Reads)
 		}
 		for _, m := range w.Send {
 			if m.GetType() == raftpb.MsgReadIndexResp {
-				t.Errorf("it answers a read of the other: %v", m)
+				t.Errorf("it confirms a read of the other: %v", m)
 			}
 		}
 	}
@@ -280,7 +280,7 @@ func TestDirectReadIndexNeedsNoHeartbeatsWithThreeVoters(t *testing.T) {
 	testkit.Must(t, lead.Step(b.readRequest(2)))
 	w, _ := lead.Work()
 	if len(w.Send) != 1 || w.Send[0].GetType() != raftpb.MsgReadIndexResp || w.Send[0].GetTo() != 2 || w.Send[0].GetIndex() != lead.commit {
-		t.Errorf("the leader sends %v, want the answer and nothing else", w.Send)
+		t.Errorf("the leader sends %v, want the response and nothing else", w.Send)
 	}
 }
 
@@ -308,11 +308,11 @@ func TestDirectReadIndexWaitsForEntryOfLeadersTerm(t *testing.T) {
 		t.Fatal("3 does not lead")
 	}
 	if _, ok := lead.DirectReadIndex(request); ok {
-		t.Error("it vouched for what is committed without an entry of its own term")
+		t.Error("it returned a read index without an entry of its own term")
 	}
 	b.work()
 	if _, ok := lead.DirectReadIndex(request); !ok {
-		t.Error("it does not vouch though an entry of its term is committed")
+		t.Error("it returns no read index although an entry of its term is committed")
 	}
 }
 
@@ -326,14 +326,14 @@ func TestDirectReadIndexRequiresLeadershipAndQuorum(t *testing.T) {
 	learner.From, local.From = new(uint64(9)), new(uint64(1))
 	for name, m := range map[string]*raftpb.Message{"one without a vote": learner, "itself": local} {
 		if _, ok := lead.DirectReadIndex(m); ok {
-			t.Errorf("it vouched on the word of %s", name)
+			t.Errorf("it returned a read index directly to %s", name)
 		}
 	}
 	testkit.Must(t, lead.Step(&raftpb.Message{
 		Type: raftpb.MsgApp.Enum(), From: new(uint64(3)), To: new(uint64(1)), Term: new(lead.term + 1), Index: new(uint64(1)), LogTerm: new(uint64(1)),
 	}))
 	if _, ok := lead.DirectReadIndex(request); ok || !lead.Leading() {
-		t.Error("it vouched after it had heard of a later leader, before it said so")
+		t.Error("it returned a read index after it learned of a later leader, before Work reported that")
 	}
 
 	b = newCoreCluster(t, 1, 2, 3)
@@ -345,7 +345,7 @@ func TestDirectReadIndexRequiresLeadershipAndQuorum(t *testing.T) {
 		lead.Tick()
 	}
 	if _, ok := lead.DirectReadIndex(request); ok || !lead.Leading() {
-		t.Error("it vouched after it had lost its quorum, before it said so")
+		t.Error("it returned a read index after it lost its quorum, before Work reported that")
 	}
 
 	b = newCoreCluster(t, 1, 2, 3, 4, 5)
@@ -353,7 +353,7 @@ func TestDirectReadIndexRequiresLeadershipAndQuorum(t *testing.T) {
 	testkit.Must(t, lead.Campaign())
 	b.work()
 	if _, ok := lead.DirectReadIndex(b.readRequest(2)); ok {
-		t.Error("two of five were a majority to it")
+		t.Error("it treated two of five voters as a quorum")
 	}
 }
 
@@ -389,12 +389,12 @@ func TestCoreWithLearnerIsNotSingleMember(t *testing.T) {
 	id := uint64(2)
 	c.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddLearnerNode.Enum(), NodeId: &id})
 	if c.SingleMember() || !c.SoleVoter() {
-		t.Errorf("alone %v electing %v", c.SingleMember(), c.SoleVoter())
+		t.Errorf("single member %v, sole voter %v", c.SingleMember(), c.SoleVoter())
 	}
 	none := uint64(0)
 	c.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: &none}) // a rejected change
 	if !c.SoleVoter() {
-		t.Error("a refused change has changed something")
+		t.Error("a rejected change had an effect")
 	}
 }
 

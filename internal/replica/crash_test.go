@@ -65,7 +65,7 @@ func TestStoreAndWALAreConsistentAfterEveryCrash(t *testing.T) {
 	}
 	r.close()
 	if len(commits) < 9 {
-		t.Fatalf("%d commits: this shows little", len(commits))
+		t.Fatalf("%d commits, so the test shows little", len(commits))
 	}
 	marked := uint64(0)
 	for i, c := range commits {
@@ -80,7 +80,7 @@ func TestStoreAndWALAreConsistentAfterEveryCrash(t *testing.T) {
 		}
 	}
 	if marked == 0 {
-		t.Error("the log never got a snapshot: this shows little")
+		t.Error("the log never got a snapshot, so the test shows little")
 	}
 }
 

@@ -67,7 +67,7 @@ func TestDefragmentationBlocksNoWriteOrFlush(t *testing.T) {
 	testkit.Must(t, image.Close())
 	select {
 	case err := <-done:
-		t.Errorf("it has ended while it was held up: %v", err)
+		t.Errorf("it returned while it was blocked: %v", err)
 	default:
 	}
 	close(still.resume)
@@ -116,7 +116,7 @@ func TestShutdownCancelsDefragmentation(t *testing.T) {
 	<-r.ended
 	close(still.resume)
 	if err := <-done; !errors.Is(err, ErrStopped) && !errors.Is(err, context.Canceled) {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("it returned %v", err)
 	}
 	r.close()
 	if left, err := filepath.Glob(filepath.Join(h.snapDir(), "db.tmp.*")); err != nil || len(left) > 0 {

@@ -50,7 +50,7 @@ func TestNoLeaseExpiresEarlyWhicheverLeaderRenewedIt(t *testing.T) {
 					}
 				}
 			}
-			testkit.Eventually(t, "the lease ends", func() bool {
+			testkit.Eventually(t, "the lease expires", func() bool {
 				_, there := members[0].View().Leases.Lease(7)
 				return !there
 			})

@@ -97,7 +97,7 @@ func TestPutsTimeOutWhileWALDiskHangs(t *testing.T) {
 	}
 	for range 2 {
 		if err := <-ended; !errors.Is(err, ErrTimeout) && !errors.Is(err, ErrTimeoutLeaderFailed) {
-			t.Errorf("a put ended with %v", err)
+			t.Errorf("a put returned %v", err)
 		}
 	}
 }
@@ -111,7 +111,7 @@ func TestFailedCommitStopsReplica(t *testing.T) {
 	_, _ = r.put("k", "w")
 	<-r.ended
 	if r.err == nil {
-		t.Fatal("Run ended without an error")
+		t.Fatal("Run returned without an error")
 	}
 	if _, err := r.put("k", "x"); !errors.Is(err, ErrStopped) {
 		t.Errorf("put: %v", err)

@@ -27,10 +27,10 @@ func TestWaitForPhysicalCompactionCanBeCanceled(t *testing.T) {
 	select {
 	case err := <-done:
 		if !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("answered with %v", err)
+			t.Errorf("returned %v", err)
 		}
 	case <-time.After(time.Minute):
-		t.Fatal("the call does not end before the removals do")
+		t.Fatal("the call does not return before the removals finish")
 	}
 	r.mustPut("a", "3") // The member continues to work.
 }

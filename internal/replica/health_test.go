@@ -222,7 +222,7 @@ func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 		rest[0].mustPut("after", "v")
 		testkit.Eventually(t, "the old leader follows", func() bool { return !leader.Status().Leading() })
 		c.wal[leader.deps.Member].Store(false)
-		testkit.Eventually(t, "it catches up when its disk answers", func() bool { _, ok := leader.get("after"); return ok })
+		testkit.Eventually(t, "it catches up when its disk responds", func() bool { _, ok := leader.get("after"); return ok })
 	})
 }
 
@@ -354,7 +354,7 @@ func TestProcessPauseIsNotReportedAsHang(t *testing.T) {
 	r.loop.setTime(r.loop.now.Add(time.Hour))
 	h.detectPause()
 	if c := h.assess(r.loop.applierProgress()); c != (Condition{}) {
-		t.Errorf("after the process stood still: %+v", c)
+		t.Errorf("after the process was paused: %+v", c)
 	}
 	r.loop.setTime(r.loop.now.Add(time.Hour)) // This time the ticks are punctual.
 	if c := h.assess(r.loop.applierProgress()); c.WAL.Hung != time.Hour || c.Database.Hung != time.Hour || c.ApplyStalled != time.Hour {

@@ -61,7 +61,7 @@ func TestRefusedConnectionToLeaderTriggersFastFailover(t *testing.T) {
 	r := false
 	took := electAfter(t, func(*runningMember) bool { r = !r; return r })
 	if took < election-2*heartbeat {
-		t.Errorf("one member alone believed it, and after %v there was a leader", took)
+		t.Errorf("only one member saw the refusal, and after %v there was a leader", took)
 	}
 }
 
@@ -123,7 +123,7 @@ func TestEarlierRefusedConnectionDoesNotPreventFastFailover(t *testing.T) {
 		other.Refused(member.ID(lost))
 		time.Sleep(time.Minute)
 		if s := other.Status(); s.Leader != lost || s.Term != term {
-			t.Fatal("the leader has not gone on; the test is about one that does")
+			t.Fatal("the leader did not keep its role, which the test requires")
 		}
 		board.connect(lost, nil)
 		leader.close()
@@ -134,7 +134,7 @@ func TestEarlierRefusedConnectionDoesNotPreventFastFailover(t *testing.T) {
 		}
 		time.Sleep(50 * time.Millisecond) // half an election timeout
 		if s := other.Status(); s.Leader == 0 || s.Leader == lost {
-			t.Error("nobody leads yet")
+			t.Error("there is no leader yet")
 		}
 		for _, m := range members {
 			m.close()

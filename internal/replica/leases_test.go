@@ -113,7 +113,7 @@ func TestRenewalOfExpiredLeaseWaitsForRevocation(t *testing.T) {
 				t.Errorf("renew: %v", err)
 			}
 			if _, ok := r.get("a"); ok {
-				t.Error("answered before the revoke was applied")
+				t.Error("completed before the revoke was applied")
 			}
 			return
 		}
@@ -188,7 +188,7 @@ func TestNewLeaderKeepsRunningWhileItBuildsDeadlines(t *testing.T) {
 		}
 		time.Sleep(20 * time.Second)
 		if _, there := r.View().Leases.Lease(7); there {
-			t.Error("the lease does not end")
+			t.Error("the lease does not expire")
 		}
 	})
 }
@@ -207,12 +207,12 @@ func TestManyLeasesExpireAtBoundedRate(t *testing.T) {
 			synctest.Wait()
 			now := r.View().Leases.Len()
 			if last-now > expiryBatch {
-				t.Errorf("%d leases ended within %v, want %d at most", last-now, backlogInterval, expiryBatch)
+				t.Errorf("%d leases expired within %v, want %d at most", last-now, backlogInterval, expiryBatch)
 			}
 			last = now
 		}
 		if took := time.Since(began); took > 3*expiryInterval {
-			t.Errorf("they took %v to end: a backlog must not wait for the next interval", took)
+			t.Errorf("they took %v to expire: a backlog must not wait for the next interval", took)
 		}
 	})
 }
@@ -316,18 +316,18 @@ func TestRenewalsTimeOutWhileAlarmBlocksRevocation(t *testing.T) {
 		for range 100 {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 			if _, err := r.Renew(ctx, 7); !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("renewed, or refused: %v", err)
+				t.Errorf("renewed, or rejected: %v", err)
 			}
 			cancel()
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		if _, err := r.Renew(ctx, 7); !errors.Is(err, ErrTimeout) {
-			t.Errorf("who waits hears %v", err)
+			t.Errorf("a waiting renewal returned %v", err)
 		}
 		kept := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.leases.awaitingRevoke), nil) }))(t)
 		if kept > 0 {
-			t.Error("renewals are kept that nobody waits for")
+			t.Error("abandoned renewals are kept")
 		}
 	})
 }
@@ -364,7 +364,7 @@ func TestRenewalsByRemovedLeaderAreHonored(t *testing.T) {
 		}
 		time.Sleep(time.Until(until))
 		if _, there := last.View().Leases.Lease(7); !there || until.IsZero() {
-			t.Errorf("the lease ended before the time that it was renewed for, up to %v", until)
+			t.Errorf("the lease expired before the time that it was renewed for, up to %v", until)
 		}
 		close(disk)
 		for _, m := range members {

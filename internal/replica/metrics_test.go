@@ -102,7 +102,7 @@ func TestCompactionMetricsCoverStepsAndTotal(t *testing.T) {
 		t.Errorf("%v compactions, %v of the index; want one", got[total], got[held])
 	}
 	if n := got[family+"db_compaction_pause_duration_milliseconds"]; n < 4 {
-		t.Errorf("%v pieces, want at least 4", n)
+		t.Errorf("%v steps, want at least 4", n)
 	}
 	if got[total+"_sum"] < 3 || got[held+"_sum"] >= got[total+"_sum"] {
 		t.Errorf("%v ms, of which the applier was held for %v", got[total+"_sum"], got[held+"_sum"])

@@ -76,7 +76,7 @@ func TestDeposedLeaderServesNoFollowerReads(t *testing.T) {
 				}
 			}
 			if m.GetType() == raftpb.MsgReadIndexResp && m.GetFrom() == old {
-				t.Error("the leader answered without having asked a quorum")
+				t.Error("the leader responded without asking a quorum")
 			}
 			return m.GetType() != raftpb.MsgHeartbeatResp || len(m.GetContext()) == 0
 		}

@@ -48,13 +48,13 @@ func TestRolledBackMemberExitsWithExplanation(t *testing.T) {
 			}
 		})
 		if !errors.Is(back.err, ErrLogRegressed) {
-			t.Fatalf("it ends with %v", back.err)
+			t.Fatalf("it exits with %v", back.err)
 		}
 		if text := back.err.Error(); !strings.Contains(text, "its log ends at") || !strings.Contains(text, "kvd member rejoin") {
 			t.Errorf("it says %q", text)
 		}
 		if s := leader.Status(); !s.Leading() {
-			t.Error("the leader is hurt")
+			t.Error("the leader was affected")
 		}
 	})
 }

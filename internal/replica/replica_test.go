@@ -344,7 +344,7 @@ func TestConcurrentProposalsGetTheirOwnReplies(t *testing.T) {
 	for _, m := range revs {
 		for rev, key := range m {
 			if owner[rev] != key {
-				t.Fatalf("%s was answered revision %d, which is %s", key, rev, owner[rev])
+				t.Fatalf("%s got revision %d, which is %s", key, rev, owner[rev])
 			}
 		}
 	}

@@ -285,7 +285,7 @@ func TestSlowSnapshotTransferIsRestarted(t *testing.T) {
 		})
 		close(receiver.end)
 		if err := <-sent; !errors.Is(err, store.ErrCopyAborted) {
-			t.Errorf("the copy ends with: %v", err)
+			t.Errorf("the transfer fails with: %v", err)
 		}
 		leader.SnapshotSent(member.ID(lost.self), false)
 		testkit.Eventually(t, "another is installed", func() bool { _, there := back.get("k"); return there })

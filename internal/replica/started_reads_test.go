@@ -95,7 +95,7 @@ func TestStartedReadCompletesExactlyOnce(t *testing.T) {
 			err := <-s.flushed
 			s.Cancel(errors.New("too late"))
 			if synctest.Wait(); !errors.Is(err, want) || len(s.flushed) > 0 {
-				t.Errorf("%v and %d more answers, want %v", err, len(s.flushed), want)
+				t.Errorf("%v and %d more replies, want %v", err, len(s.flushed), want)
 			}
 		}
 		cancelled, late := r.startRead(nil), r.startRead(nil)
@@ -125,7 +125,7 @@ func TestSlowReadsDoNotWaitForEachOther(t *testing.T) {
 		began := time.Now()
 		completeReads(reads, nil)
 		if took := time.Since(began); took > 2*time.Second || len(flushed) != len(reads) {
-			t.Errorf("%d answers after %v", len(flushed), took)
+			t.Errorf("%d replies after %v", len(flushed), took)
 		}
 	})
 }

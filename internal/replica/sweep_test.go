@@ -137,7 +137,7 @@ func TestPhysicalCompactionDoesNotForceEarlyCommitOfPuts(t *testing.T) {
 		}
 		select {
 		case <-answered:
-			t.Error("answered before the removals are done")
+			t.Error("completed before the removals are done")
 		default:
 		}
 		close(on)
@@ -193,7 +193,7 @@ func TestCompactionStepWaitsForCommitOfPreviousStep(t *testing.T) {
 		r.mustPut("meanwhile", "v")
 		synctest.Wait()
 		if now := r.View().Counts().Removed; !held || now != before {
-			t.Errorf("the store was held up: %t; meanwhile %d records were removed", held, now-before)
+			t.Errorf("the store was blocked: %t; meanwhile %d records were removed", held, now-before)
 		}
 		close(on)
 		compacted := r.View().Keys.Compacted()
@@ -201,7 +201,7 @@ func TestCompactionStepWaitsForCommitOfPreviousStep(t *testing.T) {
 			time.Sleep(sweepPause)
 		}
 		if r.View().Swept < compacted {
-			t.Error("it does not go on when the store does")
+			t.Error("the removal does not resume with the store")
 		}
 	})
 }
@@ -235,7 +235,7 @@ func TestPauseBetweenCompactionStepsIsProportionalAndBounded(t *testing.T) {
 		time.Second:          30 * time.Millisecond,
 	} {
 		if got := a.pauseAfter(took); got != want {
-			t.Errorf("after %v it rests for %v, want %v", took, got, want)
+			t.Errorf("after %v it pauses for %v, want %v", took, got, want)
 		}
 	}
 }

@@ -27,7 +27,7 @@ func (l *listener) wait(t *testing.T) outcome {
 	t.Helper()
 	<-l.flushed
 	if len(l.answers) != 1 || len(l.flushed) != 0 {
-		t.Errorf("%d answers, flushed %d times more", len(l.answers), len(l.flushed))
+		t.Errorf("%d replies, flushed %d times more", len(l.answers), len(l.flushed))
 	}
 	return <-l.answers
 }
@@ -47,7 +47,7 @@ func TestStartedProposalsReceiveTheirReplies(t *testing.T) {
 			t.Fatalf("%s: reply %v, error %v", key, a.reply, a.err)
 		}
 		if v, _ := r.get(key); v != key || put.Revision < 2 {
-			t.Errorf("%s is %q after its answer, at revision %d", key, v, put.Revision)
+			t.Errorf("%s is %q after its reply, at revision %d", key, v, put.Revision)
 		}
 	}
 }
@@ -64,12 +64,12 @@ func TestStartedProposalCanBeCanceled(t *testing.T) {
 	p.Cancel(reason)
 	p.Cancel(errors.New("again"))
 	if a := l.wait(t); !errors.Is(a.err, reason) {
-		t.Errorf("the answer is %v", a)
+		t.Errorf("the reply is %v", a)
 	}
 	close(goOn)
 	r.mustPut("l", "v") // Whatever happens to the first command, it gets no second response.
 	if len(l.answers) > 0 {
-		t.Errorf("a second answer: %v", <-l.answers)
+		t.Errorf("a second reply: %v", <-l.answers)
 	}
 }
 
@@ -87,6 +87,6 @@ func TestRejectedStartDeliversNoReply(t *testing.T) {
 		t.Errorf("started by a member that has stopped: %v", err)
 	}
 	if len(l.answers) > 0 {
-		t.Errorf("answered after an error: %v", <-l.answers)
+		t.Errorf("a reply after an error: %v", <-l.answers)
 	}
 }
