@@ -427,20 +427,6 @@ func (a *applier) reportStored() {
 	}
 }
 
-// finishHash passes a finished compaction hash to the state machine, which can then start to remove
-// records.
-func (a *applier) finishHash(done hashResult) error {
-	a.hasher.running = false
-	if done.hash != a.machine.PendingHash() {
-		return nil // a later compaction or a snapshot has made this hash obsolete
-	}
-	if done.err != nil {
-		return done.err
-	}
-	a.machine.FinishHash(done.hash)
-	return nil
-}
-
 // failWaiting completes all claimed waiters with ErrStopped.
 func (a *applier) failWaiting() {
 	for _, w := range a.claimed {
@@ -450,5 +436,23 @@ func (a *applier) failWaiting() {
 	}
 	for _, result := range append(append(a.completed, a.awaitingSweep...), a.report.delayed...) {
 		result.waiter.complete(outcome{err: ErrStopped})
+	}
+}
+
+// prefetchEntries is the number of entries whose keys are prefetched together.
+const prefetchEntries = 16
+
+// prefetch warms the CPU cache for the entries starting at position from.
+func (a *applier) prefetch(from int) {
+	var keys [prefetchEntries][]byte
+	n := 0
+	for _, in := range a.inputs[from:min(from+prefetchEntries, len(a.inputs))] {
+		if in.Request != nil {
+			keys[n] = state.FirstKey(in.Request)
+			n++
+		}
+	}
+	if n > 1 { // Prefetching a single key would only move the cache miss here.
+		a.machine.Prefetch(keys[:n])
 	}
 }

@@ -1,6 +1,8 @@
 package replica
 
-import "go.etcd.io/raft/v3/raftpb"
+import (
+	"go.etcd.io/raft/v3/raftpb"
+)
 
 // lockMachine locks machineMu. It returns false if the appender's goroutine has failed to apply an
 // entry, in which case the state machine must not be used.

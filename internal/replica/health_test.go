@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync/atomic"
@@ -13,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/doctor/symptom"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -384,5 +386,74 @@ func TestLogsDistinguishBusyApplierFromSlowDisk(t *testing.T) {
 		}
 		r.log.Close()
 		r.store.Close()
+	}
+}
+
+func TestOnlyRepeatedPausesMeanCPUStarvation(t *testing.T) {
+	for name, c := range map[string]struct {
+		count         int
+		paused, every time.Duration
+		want          bool
+	}{
+		"throttled":         {20, 380 * time.Millisecond, 400 * time.Millisecond, true},
+		"one long pause":    {1, time.Minute, time.Minute, false},
+		"occasional pauses": {60, 350 * time.Millisecond, time.Second, false},
+	} {
+		var p pauseMonitor
+		now := time.Now()
+		for range c.count {
+			now = now.Add(c.every)
+			p.record(now, c.paused)
+			p.update(now)
+		}
+		if p.starved != c.want {
+			t.Errorf("%s: starved is %v, want %v", name, p.starved, c.want)
+		}
+		if p.update(now.Add(pauseWindow + time.Second)) {
+			t.Errorf("%s: still starved after the pauses have ended", name)
+		}
+	}
+}
+
+func TestElectionsAreFrequentOnlyWhileEnoughAreRecent(t *testing.T) {
+	var e electionHistory
+	now := time.Now()
+	for term := uint64(1); term <= 1+frequentElections; term++ {
+		if e.frequent(now) {
+			t.Fatalf("frequent before term %d", term)
+		}
+		e.observe(term, now)
+		e.observe(term, now)
+	}
+	if !e.frequent(now) || e.frequent(now.Add(electionWindow)) {
+		t.Errorf("frequent at once: %t, after the window: %t", e.frequent(now), e.frequent(now.Add(electionWindow)))
+	}
+}
+
+func TestSymptomsDescribeCondition(t *testing.T) {
+	slow, hung := DiskCondition{Latency: time.Second, Slow: true}, DiskCondition{Latency: time.Minute, Slow: true, Hung: time.Minute}
+	for want, c := range map[string]Condition{
+		"[]":                                {WAL: DiskCondition{Latency: time.Second}},
+		"[wal-slow database-slow]":          {WAL: slow, Database: slow},
+		"[wal-outlier resigned-slow-disk]":  {WAL: slow, Outlier: true, Resigned: ResignSlowDisk},
+		"[wal-hung resigned-hung-disk]":     {WAL: hung, Outlier: true, Resigned: ResignHungDisk},
+		"[database-hung apply-stalled]":     {Database: hung, ApplyStalled: time.Minute},
+		"[commit-stalled]":                  {CommitStalled: time.Minute},
+		"[not-receiving]":                   {NotReceiving: time.Minute},
+		"[frequent-elections]":              {FrequentElections: true},
+		"[cpu-starved]":                     {Starved: true},
+		"[resigned-commit-stalled]":         {Resigned: ResignCommitStalled},
+		"[wal-slow resigned-apply-stalled]": {WAL: slow, Resigned: ResignApplyStalled},
+	} {
+		var kinds []symptom.Kind
+		for _, s := range c.Symptoms() {
+			kinds = append(kinds, s.Kind)
+			if parsed, ok := symptom.ParseStatusError(s.StatusError()); !ok || parsed != s {
+				t.Errorf("%q is parsed as %q", s, parsed)
+			}
+		}
+		if got := fmt.Sprint(kinds); got != want {
+			t.Errorf("%+v: %s, want %s", c, got, want)
+		}
 	}
 }

@@ -7,10 +7,12 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/sys/unix"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/atomicfile"
 	"kvd/internal/state"
@@ -281,4 +283,108 @@ func (f *flusher) replace(path string, load func(open func() (store.Reader, erro
 	f.stored.Store(view.Applied)
 	f.revision.Store(view.Keys.Revision())
 	return nil
+}
+
+// checkPosition checks a received database's consistent index against the snapshot message m. The
+// database must be at the message's entry, or at a later entry that the sender could have applied.
+func checkPosition(m *raftpb.Message, at store.ConsistentIndex) error {
+	meta := m.GetSnapshot().GetMetadata()
+	same := at.Index == meta.GetIndex() && (at.Term == 0 || at.Term == meta.GetTerm())
+	ahead := at.Index > meta.GetIndex() && at.Term != 0 && meta.GetTerm() <= at.Term && at.Term <= m.GetTerm()
+	if !same && !ahead {
+		return fmt.Errorf("%w: the message specifies entry %d of term %d, but the database is at entry %d of term %d",
+			ErrSnapshot, meta.GetIndex(), meta.GetTerm(), at.Index, at.Term)
+	}
+	return nil
+}
+
+// advanceSnapshot handles a database, stored at path, that is ahead of its message m. It returns a
+// copy of m whose snapshot describes that database. The logged argument is the result of
+// membersToRepair for m. See "A database that is ahead of its message" in DESIGN.md.
+func advanceSnapshot(m *raftpb.Message, path string, logged *member.Members) (_ *raftpb.Message, err error) {
+	defer store.Catch(&err)
+	file, err := store.Open(path, store.Options{ReadOnly: true})
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	members, at, err := readMembers(file)
+	if err != nil {
+		return nil, err
+	}
+	if logged != nil {
+		if mayHaveChanged(logged.View(), members.View()) {
+			return nil, fmt.Errorf("%w: the database is at entry %d, and etcd 3.5 does not reliably record its members; "+
+				"the leader can send a valid snapshot once it has a quorum without this member", ErrSnapshot, at.Index)
+		}
+		members.Repair(logged.View(), &store.Batch{})
+	}
+	advanced := proto.CloneOf(m)
+	advanced.Snapshot = &raftpb.Snapshot{
+		Data:     members.Tree(),
+		Metadata: &raftpb.SnapshotMetadata{ConfState: members.ConfState(), Index: &at.Index, Term: &at.Term},
+	}
+	return advanced, nil
+}
+
+// mayHaveChanged reports whether the Raft configuration or the cluster version may differ between a
+// snapshot's message (logged) and the newer etcd 3.5 database that came with it (rows). The
+// database records every addition and removal, but may not record a promotion, so any learner
+// counts as a possible change.
+func mayHaveChanged(logged, rows member.View) bool {
+	sameVoter := func(was, row member.Member) bool { return was.ID == row.ID && !was.Learner }
+	return !slices.EqualFunc(logged.Members(), rows.Members(), sameVoter) ||
+		!slices.Equal(logged.RemovedIDs(), rows.RemovedIDs()) ||
+		logged.ClusterVersion() != rows.ClusterVersion()
+}
+
+// membersToRepair returns the membership in a snapshot's message if the sender may be etcd 3.5,
+// whose database can have incorrect membership rows. Otherwise it returns nil. It rejects a
+// snapshot with v2 keys, which this member would lose.
+func membersToRepair(s *raftpb.Snapshot) (*member.Members, error) {
+	if len(s.GetData()) == 0 || member.TreeVersion(s.GetData()).RowsAreReliable() {
+		return nil, nil
+	}
+	tree, err := member.ParseTree(s)
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("%w: %w", ErrSnapshot, err)
+	case tree.V2Key != "":
+		return nil, fmt.Errorf("%w: it contains the key %q of %w", ErrSnapshot, tree.V2Key, state.ErrV2)
+	}
+	return tree.Members, nil
+}
+
+// repairMembership corrects the membership rows of the received database at path. This must happen
+// before raft sees the snapshot, because a restart can install the file from then on.
+func (r *Replica) repairMembership(path string, want member.View) (err error) {
+	defer store.Catch(&err)
+	file, err := store.Open(path, store.Options{})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	stored, at, err := readMembers(file)
+	if err != nil {
+		return err
+	}
+	rows := &store.Batch{}
+	differences := stored.Repair(want, rows)
+	if len(differences) == 0 {
+		return nil
+	}
+	for _, difference := range differences {
+		r.logger.Info("correcting a membership record of a received snapshot", "correction", difference, "snapshot-index", at.Index)
+	}
+	return file.Commit(at, rows)
+}
+
+func readMembers(file *store.File) (*member.Members, store.ConsistentIndex, error) {
+	reader, err := file.Read()
+	if err != nil {
+		return nil, store.ConsistentIndex{}, err
+	}
+	defer reader.Close()
+	members, err := member.Load(reader)
+	return members, reader.ConsistentIndex(), err
 }
