@@ -2,6 +2,7 @@ package listen
 
 import (
 	"bytes"
+	"container/list"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -95,7 +96,7 @@ type credentialSet struct {
 func NewCredentials(files Files, policy Policy) (*Credentials, error) {
 	c := &Credentials{policy: policy, grace: dismissalGrace}
 	c.past.since = time.Now()
-	c.past.last = map[string]pastUse{}
+	c.past.last = map[string]*list.Element{}
 	return c, c.Replace(files)
 }
 

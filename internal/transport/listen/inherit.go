@@ -35,7 +35,7 @@ func adopt(role Role, files []*os.File) (Ports, error) {
 		u, ok := Match(role.URLs, l.Addr())
 		if !ok {
 			return ports, fmt.Errorf("%w: systemd passed the socket %s (ListenStream=), but %s = %s",
-				ErrMismatch, l.Addr(), role.Option, list(role.URLs))
+				ErrMismatch, l.Addr(), role.Option, joinURLs(role.URLs))
 		}
 		port.URL = u
 	}
@@ -140,7 +140,7 @@ func sameTCP(address string, socket *net.TCPAddr) bool {
 	return ip.Equal(socket.IP)
 }
 
-func list(urls []url.URL) string {
+func joinURLs(urls []url.URL) string {
 	texts := make([]string, len(urls))
 	for i, u := range urls {
 		texts[i] = u.String()

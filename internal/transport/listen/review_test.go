@@ -182,6 +182,22 @@ func TestUsesIncludeOpenClosedAndExpiredCertificatesButNoForeignOnes(t *testing.
 	}
 }
 
+func TestTheLeastRecentUseIsForgottenFirst(t *testing.T) {
+	c := testkit.Value(NewCredentials(Files{}, Policy{}))(t)
+	use := func(i int) { c.past.add(&x509.Certificate{Signature: fmt.Append(nil, i)}, fmt.Sprint(i)) }
+	for i := range maxPastUses {
+		use(i)
+	}
+	use(0)
+	use(maxPastUses)
+	uses, _ := c.Uses()
+	for client, want := range map[string]bool{"0": true, "1": false, "2": true} {
+		if got := slices.ContainsFunc(uses, func(u CertificateUse) bool { return u.Client == client }); got != want {
+			t.Errorf("use %s is remembered: %t, want %t", client, got, want)
+		}
+	}
+}
+
 func TestAForgottenUseShortensTheObservedPeriod(t *testing.T) {
 	c := testkit.Value(NewCredentials(Files{}, Policy{}))(t)
 	c.past.since = time.Now().Add(-24 * time.Hour)

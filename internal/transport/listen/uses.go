@@ -1,6 +1,7 @@
 package listen
 
 import (
+	"container/list"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -22,8 +23,9 @@ type CertificateUse struct {
 // between two connections still counts. When it is full, it forgets the oldest use.
 type pastUses struct {
 	mu    sync.Mutex
-	since time.Time          // no later use has been forgotten
-	last  map[string]pastUse // by signature
+	since time.Time                // no later use has been forgotten
+	order list.List                // of pastUse, oldest first
+	last  map[string]*list.Element // the elements of order, by signature
 }
 
 type pastUse struct {
@@ -35,18 +37,16 @@ type pastUse struct {
 func (p *pastUses) add(cert *x509.Certificate, client string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.last[string(cert.Signature)] = pastUse{cert, client, time.Now()}
-	if len(p.last) <= maxPastUses {
-		return
+	signature := string(cert.Signature)
+	if earlier := p.last[signature]; earlier != nil {
+		p.order.Remove(earlier)
 	}
-	oldest := string(cert.Signature)
-	for id, use := range p.last {
-		if use.at.Before(p.last[oldest].at) {
-			oldest = id
-		}
+	p.last[signature] = p.order.PushBack(pastUse{cert, client, time.Now()})
+	if len(p.last) > maxPastUses {
+		oldest := p.order.Remove(p.order.Front()).(pastUse)
+		delete(p.last, string(oldest.cert.Signature))
+		p.since = oldest.at
 	}
-	p.since = p.last[oldest].at
-	delete(p.last, oldest)
 }
 
 // noteExpired records the certificate of a failed handshake if its expiry was the only fault.
@@ -89,7 +89,8 @@ func (c *Credentials) Uses() (uses []CertificateUse, observed time.Duration) {
 	}
 	c.past.mu.Lock()
 	defer c.past.mu.Unlock()
-	for signature, use := range c.past.last {
+	for signature, element := range c.past.last {
+		use := element.Value.(pastUse)
 		if !open[key{signature, use.client}] {
 			uses = append(uses, CertificateUse{use.cert, use.client, max(time.Since(use.at), 1)})
 		}
