@@ -44,7 +44,7 @@ func runProxy(ctx context.Context, p *process, discovered []string) error {
 	}
 	defer r.ports.close()
 	saveRecord(r.config, datadir.Proxy, r.logger)
-	endpoints := r.proxy.Pages()
+	endpoints := r.proxy.Handlers()
 	// etcd's proxy serves its own metrics at this path.
 	endpoints["/proxy/metrics"] = promhttp.HandlerFor(r.registry, promhttp.HandlerOpts{}).ServeHTTP
 	web := r.newGateway(r.httpMember(), endpoints)

@@ -205,7 +205,7 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 	}
 	log := l.logger.With("cert-file", made.CertFile, "not-after", made.NotAfter)
 	switch {
-	case made.Made:
+	case made.Generated:
 		log.Warn("generated a self-signed certificate for the " + side + " URLs; no other host trusts it yet")
 	case made.NotAfter.Before(time.Now()):
 		log.Warn("the certificate for the " + side + " URLs has expired; remove it and its key to have a new one generated")

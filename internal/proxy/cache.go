@@ -17,9 +17,9 @@ import (
 
 const (
 	maxCached = 2048 // maximum number of entries; each needs a watch, which may be shared
-	// cachedFor is the maximum lifetime of an entry. Entries must expire because anonymous callers
+	// cacheTTL is the maximum lifetime of an entry. Entries must expire because anonymous callers
 	// can lose read permission, and an entry's watch would not report that.
-	cachedFor   = 2 * time.Second
+	cacheTTL    = 2 * time.Second
 	maxSeenOnce = 4096 // maximum number of requests remembered as seen once
 )
 
@@ -116,7 +116,7 @@ func (c *cache) outdatedLocked(e *cacheEntry) bool {
 func (c *cache) put(r *pb.RangeRequest, request string, resp []byte) {
 	revision := responseRevision(resp)
 	e := &cacheEntry{
-		request: request, response: resp, until: time.Now().Add(cachedFor),
+		request: request, response: resp, until: time.Now().Add(cacheTTL),
 		keys: keyrange.Range{Key: string(r.Key), End: string(r.RangeEnd)}, revision: revision,
 	}
 	if revision == 0 || e.size() > c.limit/4 {

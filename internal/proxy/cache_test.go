@@ -14,14 +14,14 @@ import (
 	"kvd/internal/testkit"
 )
 
-// asks reads a key and returns the response's revision.
-func asks(t *testing.T, conn *grpc.ClientConn, r *pb.RangeRequest) int64 {
+// readRevision reads a key and returns the response's revision.
+func readRevision(t *testing.T, conn *grpc.ClientConn, r *pb.RangeRequest) int64 {
 	t.Helper()
 	answer := testkit.Value(pb.NewKVClient(conn).Range(t.Context(), r))(t)
 	return answer.Header.Revision
 }
 
-func rangesAt(f *fake) int { return counted(f, func() int { return f.ranges }) }
+func rangesAt(f *fakeMember) int { return counted(f, func() int { return f.ranges }) }
 
 func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	h := newHistory()
@@ -32,13 +32,13 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	serializable := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
 	testkit.Eventually(t, "it is answered without the member", func() bool {
 		before := rangesAt(member)
-		return asks(t, conn, serializable) == 2 && rangesAt(member) == before
+		return readRevision(t, conn, serializable) == 2 && rangesAt(member) == before
 	})
 	h.put("k", "2")
 	member.setRevision(3)
-	testkit.Eventually(t, "the change is seen", func() bool { return asks(t, conn, serializable) == 3 })
+	testkit.Eventually(t, "the change is seen", func() bool { return readRevision(t, conn, serializable) == 3 })
 	for range 5 { // The revision never goes backward.
-		if got := asks(t, conn, serializable); got != 3 {
+		if got := readRevision(t, conn, serializable); got != 3 {
 			t.Errorf("revision %d comes after 3", got)
 		}
 	}
@@ -49,7 +49,7 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	} {
 		for range 3 {
 			before := rangesAt(member)
-			if asks(t, conn, r); rangesAt(member) == before {
+			if readRevision(t, conn, r); rangesAt(member) == before {
 				t.Errorf("%s was not asked of the member", what)
 			}
 		}
@@ -79,8 +79,8 @@ func TestTheCacheKeepsWithinItsBudget(t *testing.T) {
 	p, conn := startProxy(t, Options{CacheBytes: 4 << 10}, member)
 	for i := range 60 {
 		r := &pb.RangeRequest{Key: []byte{'a', byte(i)}, Serializable: true}
-		asks(t, conn, r)
-		asks(t, conn, r)
+		readRevision(t, conn, r)
+		readRevision(t, conn, r)
 	}
 	p.forwarder.cache.mu.Lock()
 	kept, bytes := len(p.forwarder.cache.all), p.forwarder.cache.bytes

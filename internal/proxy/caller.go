@@ -39,8 +39,8 @@ func (id identity) context(ctx context.Context) context.Context {
 	return metadata.NewOutgoingContext(ctx, out)
 }
 
-// wantsLeader reports whether the caller's requests must fail when there is no leader.
-func (id identity) wantsLeader() bool { return strings.Contains(string(id), "hasleader\x00true") }
+// requiresLeader reports whether the caller's requests must fail when there is no leader.
+func (id identity) requiresLeader() bool { return strings.Contains(string(id), "hasleader\x00true") }
 
 // connectionHeaders describe the caller's connection rather than the call, and are not forwarded.
 var connectionHeaders = []string{

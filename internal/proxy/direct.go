@@ -20,7 +20,7 @@ type direct struct {
 
 // Invoke implements grpc.ClientConnInterface.
 func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	args = d.namespace.copyInto(args)
+	args = d.namespace.withPrefix(args)
 	for left := d.endpoints.healthy(); ; left-- {
 		e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
 		if err != nil {
@@ -29,12 +29,12 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 		if err = e.calls.Invoke(ctx, method, args, reply, opts...); err == nil {
 			break
 		}
-		if refused := servesNoClients(err) || rpc.Unprocessed(err); !refused || left <= 1 {
+		if rejected := servesNoClients(err) || rpc.Unprocessed(err); !rejected || left <= 1 {
 			return err
 		}
 		d.endpoints.eject(e, err)
 	}
-	d.namespace.outOf(reply)
+	d.namespace.stripPrefix(reply)
 	return nil
 }
 
@@ -79,13 +79,13 @@ type namespacedStream struct {
 }
 
 func (s namespacedStream) SendMsg(m any) error {
-	return s.ClientStream.SendMsg(s.namespace.copyInto(m))
+	return s.ClientStream.SendMsg(s.namespace.withPrefix(m))
 }
 
 func (s namespacedStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
 	if err == nil {
-		s.namespace.outOf(m)
+		s.namespace.stripPrefix(m)
 	}
 	return err
 }

@@ -36,7 +36,7 @@ type endpoint struct {
 	loops          bool      // the endpoint points back to this proxy
 	unhealthySince time.Time // zero if the last health check passed
 	ejectedUntil   time.Time // until then, the endpoint is used only if there is no other
-	failed         string    // the most recent failure
+	lastError      string    // the most recent failure
 	since          time.Time // see update
 	drop           context.CancelFunc
 }
@@ -200,7 +200,7 @@ func (es *endpoints) recordState(e *endpoint, ready bool) {
 func (es *endpoints) recordFailure(e *endpoint, failure error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	e.failed = failure.Error()
+	e.lastError = failure.Error()
 }
 
 // eject marks a failed endpoint so that pick avoids it for failureWait. An endpoint that points
@@ -216,7 +216,7 @@ func (es *endpoints) eject(e *endpoint, failure error) {
 	e.update(now, func() {
 		e.loops = e.loops || loopsToSelf(failure)
 		e.ejectedUntil = now.Add(es.failureWait)
-		e.failed = why
+		e.lastError = why
 	})
 }
 
@@ -225,25 +225,25 @@ func (es *endpoints) eject(e *endpoint, failure error) {
 func (es *endpoints) pick(tried []*endpoint) *endpoint {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	now, second := time.Now(), -1
+	now, fallback := time.Now(), -1
 	for i := range es.all {
 		at := (es.next + i) % len(es.all)
 		switch e := es.all[at]; {
 		case !e.ready || e.loops || slices.Contains(tried, e):
 		case !e.usable(now):
-			if second < 0 {
-				second = at
+			if fallback < 0 {
+				fallback = at
 			}
 		default:
 			es.next = (at + 1) % len(es.all)
 			return e
 		}
 	}
-	if second < 0 {
+	if fallback < 0 {
 		return nil
 	}
-	es.next = (second + 1) % len(es.all)
-	return es.all[second]
+	es.next = (fallback + 1) % len(es.all)
+	return es.all[fallback]
 }
 
 // choose is like pick, but waits up to the given time for an endpoint. Any error is a gRPC status.
@@ -304,14 +304,14 @@ func (es *endpoints) states() []Endpoint {
 		switch {
 		case now.Before(e.ejectedUntil) || e.loops || !e.unhealthySince.IsZero():
 			s.State = "set aside"
-			s.Reason = e.failed
+			s.Reason = e.lastError
 		case e.ready:
 			s.State = "ready"
 			if e.ejectedUntil.After(e.since) { // An ejection ends without an update.
 				s.Since = e.ejectedUntil
 			}
 		default:
-			s.Reason = e.failed // from the last connection attempt
+			s.Reason = e.lastError // from the last connection attempt
 		}
 		out = append(out, s)
 	}

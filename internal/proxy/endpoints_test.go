@@ -22,29 +22,29 @@ import (
 	"kvd/internal/testkit"
 )
 
-// finding is a Finder that records when it is called.
-type finding struct {
+// recordingFinder is a Finder that records when it is called.
+type recordingFinder struct {
 	mu   sync.Mutex
 	urls []string
 	err  error
 	at   []time.Time
 }
 
-func (f *finding) Find(context.Context) ([]string, error) {
+func (f *recordingFinder) Find(context.Context) ([]string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.at = append(f.at, time.Now())
 	return slices.Clone(f.urls), f.err
 }
 
-func (f *finding) set(err error, urls ...string) {
+func (f *recordingFinder) set(err error, urls ...string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.urls, f.err, f.at = urls, err, nil
 }
 
 // times returns the times of the calls since the result was last set.
-func (f *finding) times() []time.Time {
+func (f *recordingFinder) times() []time.Time {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Clone(f.at)
@@ -54,7 +54,7 @@ func (f *finding) times() []time.Time {
 func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 	const interval = 50 * time.Millisecond
 	one, two := startFake(t, newHistory()), startFake(t, newHistory())
-	f := &finding{urls: []string{one.address}}
+	f := &recordingFinder{urls: []string{one.address}}
 	p := New(Options{Refresh: interval, DialTimeout: time.Second, Grace: time.Second},
 		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -91,7 +91,7 @@ func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 // This holds regardless of the refresh interval.
 func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
 	t.Parallel()
-	f := &finding{err: errors.New("nobody answers")}
+	f := &recordingFinder{err: errors.New("nobody answers")}
 	p := New(Options{Refresh: time.Hour, Grace: time.Second},
 		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -170,7 +170,7 @@ func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
 	p, conn := startProxy(t, Options{CacheBytes: 1 << 20}, member)
 	outside := watchK(t, conn, 0)
 	s := testkit.Value(pb.NewWatchClient(p.Local()).Watch(t.Context()))(t)
-	inside := watching{t: t, stream: s}
+	inside := testWatch{t: t, stream: s}
 	testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k")})))
 	if r, err := s.Recv(); err != nil || !r.Created {
 		t.Fatalf("created: %v, %v", r, err)
@@ -178,7 +178,7 @@ func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
 	for range 3 {
 		h.put("k", "v")
 	}
-	for _, w := range []*watching{outside, &inside} {
+	for _, w := range []*testWatch{outside, &inside} {
 		w.until(4)
 		w.exactly(2, 4)
 	}
@@ -315,14 +315,14 @@ func TestNoStreamIsCancelledWithItsEndpoint(t *testing.T) {
 	renewals := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
 	testkit.Must(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
 	testkit.Eventually(t, "the renewal is there", func() bool { return counted(gone, func() int { return gone.renewals }) == 1 })
-	pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
-	if _, err := pieces.Recv(); err != nil {
+	fragments := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
+	if _, err := fragments.Recv(); err != nil {
 		t.Fatal(err)
 	}
 	p.endpoints.replace([]string{gone.address, other.address})
 	testkit.Eventually(t, "the other member is connected", func() bool { return p.Healthy() == 2 })
 	p.endpoints.replace([]string{other.address})
-	if _, err := pieces.Recv(); status.Code(err) != codes.Unavailable {
+	if _, err := fragments.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("a streamed range ends with %v", err)
 	}
 	if _, err := renewals.Recv(); err != nil {
@@ -341,7 +341,7 @@ func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 		t.Helper()
 		testkit.Eventually(t, "it knows itself", func() bool {
 			all := p.Endpoints()
-			return p.Healthy() == 0 && len(all) == 1 && all[0].State == "set aside" && all[0].Reason == ownCall
+			return p.Healthy() == 0 && len(all) == 1 && all[0].State == "set aside" && all[0].Reason == loopMessage
 		})
 	}
 	knowsItself() // before any request
@@ -365,6 +365,6 @@ func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 	if err := <-wrote; err != nil {
 		t.Error(err)
 	}
-	w := watching{t: t, stream: s}
+	w := testWatch{t: t, stream: s}
 	w.until(2)
 }

@@ -21,9 +21,9 @@ import (
 
 const (
 	// delay before the next peer URL is queried in parallel, in case a host is down
-	findNext      = 500 * time.Millisecond
-	findSoon      = time.Second // discovery interval while no endpoint is known
-	stateFileMode = 0o600
+	nextQueryDelay = 500 * time.Millisecond
+	initialRefresh = time.Second // discovery interval while no endpoint is known
+	stateFileMode  = 0o600
 )
 
 // Finder returns the members' client URLs.
@@ -79,18 +79,18 @@ func (p *Peers) Find(ctx context.Context) ([]string, error) {
 			known = append(known, u)
 		}
 	}
-	clients, problem := p.queryAll(ctx, known)
-	if problem == nil || p.Source == nil || ctx.Err() != nil {
-		return clients, problem
+	clients, knownErr := p.queryAll(ctx, known)
+	if knownErr == nil || p.Source == nil || ctx.Err() != nil {
+		return clients, knownErr
 	}
 	found, err := p.Source(ctx)
 	if err != nil {
-		return nil, errors.Join(problem, err)
+		return nil, errors.Join(knownErr, err)
 	}
 	found = slices.DeleteFunc(found, func(u string) bool { return slices.Contains(known, u) })
 	clients, err = p.queryAll(ctx, found)
 	if err != nil {
-		return nil, errors.Join(problem, err)
+		return nil, errors.Join(knownErr, err)
 	}
 	return clients, nil
 }
@@ -100,31 +100,31 @@ func (p *Peers) queryAll(ctx context.Context, urls []string) ([]string, error) {
 	if len(urls) == 0 {
 		return nil, errors.New("discover members: no peer URL is known")
 	}
-	var asking sync.WaitGroup
-	defer asking.Wait()
+	var queries sync.WaitGroup
+	defer queries.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	problems := make([]error, len(urls)) // in a fixed order, so that refresh can recognize a repeated error
-	answers := make(chan queryResult, len(urls))
+	errs := make([]error, len(urls)) // in a fixed order, so that refresh can recognize a repeated error
+	results := make(chan queryResult, len(urls))
 	for next, failed := 0, 0; failed < len(urls); {
 		var late <-chan time.Time
 		if at := next; at < len(urls) {
-			asking.Go(func() { answers <- p.query(ctx, at, urls[at]) })
+			queries.Go(func() { results <- p.query(ctx, at, urls[at]) })
 			next++
-			late = time.After(findNext)
+			late = time.After(nextQueryDelay)
 		}
 		select {
-		case a := <-answers:
-			if a.err == nil {
-				p.learn(a.peers)
-				return a.clients, nil
+		case result := <-results:
+			if result.err == nil {
+				p.learn(result.peers)
+				return result.clients, nil
 			}
-			problems[a.at] = a.err
+			errs[result.index] = result.err
 			failed++
 		case <-late:
 		}
 	}
-	return nil, fmt.Errorf("discover members: %w", errors.Join(problems...))
+	return nil, fmt.Errorf("discover members: %w", errors.Join(errs...))
 }
 
 // learn records the peer URLs from a member list and saves them.
@@ -140,23 +140,23 @@ func (p *Peers) learn(peers []string) {
 
 // queryResult is the result of querying one peer URL.
 type queryResult struct {
-	at             int // the index of the queried URL
+	index          int // the index of the queried URL
 	clients, peers []string
 	err            error
 }
 
 func (p *Peers) query(ctx context.Context, at int, u string) queryResult {
-	a := queryResult{at: at}
+	result := queryResult{index: at}
 	members, err := peer.ListMembers(ctx, p.Client, u)
 	if err != nil {
-		a.err = err
-		return a
+		result.err = err
+		return result
 	}
-	a.clients, a.peers = urlsOf(members)
-	if len(a.clients) == 0 {
-		a.err = fmt.Errorf("%s lists no member with a client URL", u)
+	result.clients, result.peers = urlsOf(members)
+	if len(result.clients) == 0 {
+		result.err = fmt.Errorf("%s lists no member with a client URL", u)
 	}
-	return a
+	return result
 }
 
 // urlsOf returns the members' client URLs and their sorted peer URLs. The client URLs are shuffled,

@@ -55,8 +55,8 @@ func (f *forwarder) pass(ctx context.Context, c *call, request *frame) (*frame, 
 	if err := f.prepare(c, request); err != nil {
 		return nil, err
 	}
-	asked, key := f.cache.cacheable(ctx, c.name, request)
-	if asked != nil {
+	cacheable, key := f.cache.cacheable(ctx, c.name, request)
+	if cacheable != nil {
 		if known, ok := f.cache.get(key); ok && !f.order.older(c, &frame{Data: known}) {
 			resp := &frame{Data: known}
 			return resp, f.namespace.response(c.name, resp)
@@ -66,8 +66,8 @@ func (f *forwarder) pass(ctx context.Context, c *call, request *frame) (*frame, 
 	if err := f.send(c, request, resp); err != nil {
 		return nil, err
 	}
-	if asked != nil {
-		f.cache.put(asked, key, resp.Data.Materialize())
+	if cacheable != nil {
+		f.cache.put(cacheable, key, resp.Data.Materialize())
 	}
 	return resp, f.namespace.response(c.name, resp)
 }
@@ -117,7 +117,7 @@ func (f *forwarder) send(c *call, request, resp *frame) error {
 // handleAttempt processes the result of one attempt. It reports whether to try again, and returns
 // the call's error if not.
 func (f *forwarder) handleAttempt(c *call, e *endpoint, request, resp *frame, err error) (again bool, _ error) {
-	err = cancelledByMember(c.ctx, err)
+	err = canceledByMember(c.ctx, err)
 	switch {
 	case f.retry(c, e, err):
 		if loopsToSelf(err) {
@@ -169,10 +169,10 @@ func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
 	return c.method.Idempotent
 }
 
-// cancelledByMember converts a cancellation to Unavailable if the caller, whose context is ctx, did
+// canceledByMember converts a cancellation to Unavailable if the caller, whose context is ctx, did
 // not cancel the call. In that case the member canceled it, as a member does when it shuts down.
 // Other errors are returned unchanged.
-func cancelledByMember(ctx context.Context, err error) error {
+func canceledByMember(ctx context.Context, err error) error {
 	if status.Code(err) == codes.Canceled && ctx.Err() == nil {
 		return status.Error(codes.Unavailable, status.Convert(err).Message())
 	}

@@ -72,9 +72,9 @@ func (es *endpoints) checkHealth(ctx context.Context, e *endpoint, lost <-chan s
 	case err != nil && !was:
 		e.update(now, func() {
 			e.unhealthySince = now
-			e.failed = status.Convert(err).Message()
+			e.lastError = status.Convert(err).Message()
 		})
-		es.log.Warn("a member is unhealthy; preferring other members", "endpoint", e.url, "reason", e.failed)
+		es.log.Warn("a member is unhealthy; preferring other members", "endpoint", e.url, "reason", e.lastError)
 	case err == nil && was:
 		e.update(now, func() { e.unhealthySince = time.Time{} })
 		es.log.Info("a member is healthy again", "endpoint", e.url)

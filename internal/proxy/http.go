@@ -54,10 +54,10 @@ func (p *Proxy) Pulse(ctx context.Context) error {
 	}
 }
 
-// Pages returns the proxy's own HTTP handlers, by path. /proxy/health reports whether a member
+// Handlers returns the proxy's own HTTP handlers, by path. /proxy/health reports whether a member
 // responds, and /proxy/endpoints reports the state of each endpoint. The handlers require no
 // authentication.
-func (p *Proxy) Pages() map[string]http.HandlerFunc {
+func (p *Proxy) Handlers() map[string]http.HandlerFunc {
 	return map[string]http.HandlerFunc{"/proxy/health": p.serveHealth, "/proxy/endpoints": p.serveEndpoints}
 }
 

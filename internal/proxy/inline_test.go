@@ -13,14 +13,14 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
-// holder is a member that passes its range requests to the test, and counts those that are
+// holdingMember is a member that passes its range requests to the test, and counts those that are
 // canceled.
-type holder struct {
+type holdingMember struct {
 	calls     chan rpc.Responder
 	cancelled atomic.Int64
 }
 
-func (h *holder) Cancel(error) { h.cancelled.Add(1) }
+func (h *holdingMember) Cancel(error) { h.cancelled.Add(1) }
 
 // results is an rpc.ResponseHandler that passes errors on.
 type results chan error
@@ -30,8 +30,8 @@ func (results) Flush()                                        {}
 
 // throughProxy returns a proxy, the member behind it, and a client of the proxy. Neither server
 // uses a goroutine per request.
-func throughProxy(t *testing.T) (*Proxy, *holder, *rpc.Client) {
-	h := &holder{calls: make(chan rpc.Responder, 1000)}
+func throughProxy(t *testing.T) (*Proxy, *holdingMember, *rpc.Client) {
+	h := &holdingMember{calls: make(chan rpc.Responder, 1000)}
 	member := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{rpc.Range: {
 		Unary:  func(_ context.Context, m *rpc.Message) (*rpc.Message, error) { return m, nil },
 		Inline: isInline,

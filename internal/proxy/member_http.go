@@ -23,7 +23,7 @@ import (
 const (
 	httpTimeout          = 2 * time.Second // total timeout for an HTTP request to the members
 	maxHTTPResponseBytes = 64 << 10
-	versionsKept         = time.Second // how long the versions are cached
+	versionsTTL          = time.Second // how long the versions are cached
 )
 
 // Versions holds the cluster's versions, as members report them at /version.
@@ -34,9 +34,9 @@ type Versions struct {
 
 // versions caches the last result of Proxy.Versions.
 type versions struct {
-	mu    sync.Mutex // held during the query, so that concurrent callers share it
-	last  Versions
-	asked time.Time
+	mu        sync.Mutex // held during the query, so that concurrent callers share it
+	last      Versions
+	queriedAt time.Time
 }
 
 // Versions returns the cluster's versions. It queries a member at most once per second. If no
@@ -45,7 +45,7 @@ func (p *Proxy) Versions() Versions {
 	v := &p.versions
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if time.Since(v.asked) < versionsKept {
+	if time.Since(v.queriedAt) < versionsTTL {
 		return v.last
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), httpTimeout)
@@ -62,7 +62,7 @@ func (p *Proxy) Versions() Versions {
 	if now.Cluster != "" {
 		v.last = now
 	}
-	v.asked = time.Now()
+	v.queriedAt = time.Now()
 	return v.last
 }
 
@@ -87,18 +87,18 @@ func (es *endpoints) alarmsOverHTTP(ctx context.Context) (names []string) {
 // response.
 func (es *endpoints) getJSON(ctx context.Context, path string, to any) error {
 	var tried []*endpoint
-	var problems []error
+	var errs []error
 	for {
 		e := es.pick(tried)
 		if e == nil {
-			return cmp.Or(errors.Join(problems...), es.noneError())
+			return cmp.Or(errors.Join(errs...), es.noneError())
 		}
 		err := es.getJSONFrom(ctx, e, path, to)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
 		tried = append(tried, e)
-		problems = append(problems, err)
+		errs = append(errs, err)
 	}
 }
 
@@ -107,24 +107,24 @@ func (es *endpoints) getJSON(ctx context.Context, path string, to any) error {
 func (es *endpoints) getJSONFrom(ctx context.Context, e *endpoint, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, httpTimeout/2) // leave time for the next member if this one hangs
 	defer cancel()
-	web := http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+	transport := http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return es.dial(ctx, e.target, "")
 	}}
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+e.target.authority+path, nil)
 	if err != nil {
 		return err
 	}
-	answer, err := web.RoundTrip(r)
+	resp, err := transport.RoundTrip(r)
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	data, err := io.ReadAll(io.LimitReader(answer.Body, maxHTTPResponseBytes))
+	defer resp.Body.Close()
+	data, err := io.ReadAll(io.LimitReader(resp.Body, maxHTTPResponseBytes))
 	if err != nil {
 		return fmt.Errorf("get %s from %s: %w", path, e.url, err)
 	}
 	if err := json.Unmarshal(data, to); err != nil {
-		return fmt.Errorf("get %s from %s: %s: %w", path, e.url, answer.Status, err)
+		return fmt.Errorf("get %s from %s: %s: %w", path, e.url, resp.Status, err)
 	}
 	return nil
 }

@@ -15,8 +15,8 @@ import (
 	"kvd/internal/testkit/fakeetcd"
 )
 
-// before returns a proxy that is connected to the members at the given URLs and has no listener.
-func before(t *testing.T, urls ...string) *Proxy {
+// connectedProxy returns a proxy that is connected to the members at the given URLs and has no listener.
+func connectedProxy(t *testing.T, urls ...string) *Proxy {
 	t.Helper()
 	p := New(Options{FailureWait: time.Second}, Dependencies{Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	t.Cleanup(func() { p.endpoints.close(); p.server.Stop() })
@@ -40,13 +40,13 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 		}
 		fmt.Fprintf(w, `{"etcdserver":"3.9.9","etcdcluster":"3.%d.0","storage":"3.%[1]d.0"}`, now)
 	})).URL()
-	p := before(t, silent, talks)
+	p := connectedProxy(t, silent, talks)
 	testkit.Eventually(t, "it tells the version of the cluster", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
 	line.Store(7)
 	testkit.Eventually(t, "the cluster has another version", func() bool { return p.Versions() == Versions{"3.7.0", "3.7.0"} })
 	line.Store(0)
-	asked := p.versions.asked
-	testkit.Eventually(t, "it has asked again", func() bool { p.Versions(); return p.versions.asked != asked })
+	asked := p.versions.queriedAt
+	testkit.Eventually(t, "it has asked again", func() bool { p.Versions(); return p.versions.queriedAt != asked })
 	if got := p.Versions(); got != (Versions{"3.7.0", "3.7.0"}) {
 		t.Errorf("while no member answers it tells %v", got)
 	}
@@ -55,7 +55,7 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 // The proxy learns the alarms from a member's HTTP health endpoint.
 func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
 	t.Parallel()
-	p := before(t, fakeetcd.StartWithPages(t, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	p := connectedProxy(t, fakeetcd.StartWithPages(t, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"NOSPACE", "CORRUPT"} {
 			if !slices.Contains(r.URL.Query()["exclude"], name) {
 				http.Error(w, `{"health":"false","reason":"ALARM `+name+`"}`, http.StatusServiceUnavailable)

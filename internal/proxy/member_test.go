@@ -22,9 +22,9 @@ import (
 	"kvd/internal/testkit/fakeetcd"
 )
 
-// fake implements as much of a member as a proxy needs. It keeps a history of puts, serves watches
+// fakeMember implements as much of a member as a proxy needs. It keeps a history of puts, serves watches
 // from it, and counts requests. Several fakes may share one history.
-type fake struct {
+type fakeMember struct {
 	fakeetcd.Unimplemented
 
 	history  *history
@@ -75,7 +75,7 @@ func (h *history) compact(at int64) {
 	h.compacted = at
 }
 
-func (h *history) begins() int64 {
+func (h *history) compactRevision() int64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.compacted
@@ -108,15 +108,15 @@ func (h *history) from(rev int64, key string) ([]*mvccpb.Event, int64, <-chan st
 	return events, newest, h.changed
 }
 
-func startFake(t *testing.T, h *history, options ...grpc.ServerOption) *fake {
+func startFake(t *testing.T, h *history, options ...grpc.ServerOption) *fakeMember {
 	t.Helper()
-	f := &fake{history: h, lost: make(chan struct{})}
+	f := &fakeMember{history: h, lost: make(chan struct{})}
 	f.server = fakeetcd.Start(t, f, options...)
 	f.address = f.server.URL()
 	return f
 }
 
-func (f *fake) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
+func (f *fakeMember) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
 	f.came.Add(1)
 	f.mu.Lock()
 	f.tokens = append(f.tokens, metadata.ValueFromIncomingContext(ctx, "token")...)
@@ -135,7 +135,7 @@ func (f *fake) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, erro
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: f.history.put(string(r.Key), string(r.Value))}}, nil
 }
 
-func (f *fake) Range(_ context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+func (f *fakeMember) Range(_ context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	f.came.Add(1)
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -147,7 +147,7 @@ func (f *fake) Range(_ context.Context, r *pb.RangeRequest) (*pb.RangeResponse, 
 }
 
 // Txn responds with the revision of ranges. If that is not set, transactions are unimplemented.
-func (f *fake) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
+func (f *fakeMember) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.revision == 0 {
@@ -157,7 +157,7 @@ func (f *fake) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, erro
 }
 
 // RangeStream sends one response, and then waits until the request is canceled.
-func (f *fake) RangeStream(r *pb.RangeRequest, s pb.KV_RangeStreamServer) error {
+func (f *fakeMember) RangeStream(r *pb.RangeRequest, s pb.KV_RangeStreamServer) error {
 	f.mu.Lock()
 	refuse := f.refuse
 	f.serializable = r.Serializable
@@ -172,21 +172,21 @@ func (f *fake) RangeStream(r *pb.RangeRequest, s pb.KV_RangeStreamServer) error 
 	return s.Context().Err()
 }
 
-func (f *fake) setRevision(to int64) {
+func (f *fakeMember) setRevision(to int64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.revision = to
 }
 
 // lose breaks all watches.
-func (f *fake) lose() {
+func (f *fakeMember) lose() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	close(f.lost)
 	f.lost = make(chan struct{})
 }
 
-func (f *fake) Watch(s pb.Watch_WatchServer) error {
+func (f *fakeMember) Watch(s pb.Watch_WatchServer) error {
 	f.mu.Lock()
 	lost, refuse := f.lost, f.refuse
 	f.mu.Unlock()
@@ -230,7 +230,7 @@ func (f *fake) Watch(s pb.Watch_WatchServer) error {
 				}
 				continue
 			}
-			if err := w.answer(r); err != nil {
+			if err := w.respond(r); err != nil {
 				return err
 			}
 		case <-w.changed:
@@ -283,7 +283,7 @@ func (w *fakeWatch) deliver() error {
 	return w.send(&pb.WatchResponse{Events: events})
 }
 
-func (w *fakeWatch) answer(r *pb.WatchRequest) error {
+func (w *fakeWatch) respond(r *pb.WatchRequest) error {
 	switch create := r.GetCreateRequest(); {
 	case create != nil && create.WatchId != 0: // a probe
 		if w.history.probe != nil {
@@ -318,25 +318,25 @@ func (w *fakeWatch) answer(r *pb.WatchRequest) error {
 // catchUp starts to serve a watch that starts in the past.
 func (w *fakeWatch) catchUp() error {
 	w.late = nil
-	if begins := w.history.begins(); w.next < begins {
+	if begins := w.history.compactRevision(); w.next < begins {
 		w.next = 0
 		return w.send(&pb.WatchResponse{Canceled: true, CompactRevision: begins})
 	}
 	return nil
 }
 
-func (f *fake) LeaseGrant(_ context.Context, r *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
+func (f *fakeMember) LeaseGrant(_ context.Context, r *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
 	return &pb.LeaseGrantResponse{Header: &pb.ResponseHeader{}, ID: 7, TTL: r.TTL}, nil
 }
 
-func (f *fake) LeaseRevoke(context.Context, *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
+func (f *fakeMember) LeaseRevoke(context.Context, *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.revoked++
 	return &pb.LeaseRevokeResponse{Header: &pb.ResponseHeader{}}, nil
 }
 
-func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
+func (f *fakeMember) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 	for {
 		r, err := s.Recv()
 		if err != nil {
@@ -365,14 +365,14 @@ func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 }
 
 // counted reads one of a fake's counters under its lock.
-func counted(f *fake, what func() int) int {
+func counted(f *fakeMember, what func() int) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return what()
 }
 
 // startProxy starts a proxy in front of members, and returns a connection to it.
-func startProxy(t *testing.T, o Options, members ...*fake) (*Proxy, *grpc.ClientConn) {
+func startProxy(t *testing.T, o Options, members ...*fakeMember) (*Proxy, *grpc.ClientConn) {
 	t.Helper()
 	var urls []string
 	for _, f := range members {

@@ -35,29 +35,29 @@ var messagesWithKeys = map[string]func() (request, resp proto.Message){
 
 // request adds the prefix to the keys in an encoded request.
 func (n namespace) request(method string, f *frame) error {
-	make, ok := messagesWithKeys[method]
+	newMessages, ok := messagesWithKeys[method]
 	if len(n) == 0 || !ok {
 		return nil
 	}
-	m, _ := make()
+	m, _ := newMessages()
 	if err := proto.Unmarshal(f.Data.Materialize(), m); err != nil {
 		return status.Errorf(codes.Internal, "kvd proxy: malformed request for %s: %v", method, err)
 	}
-	n.into(m)
+	n.addPrefix(m)
 	return f.replace(m)
 }
 
 // response removes the prefix from the keys in an encoded response.
 func (n namespace) response(method string, f *frame) error {
-	make, ok := messagesWithKeys[method]
+	newMessages, ok := messagesWithKeys[method]
 	if len(n) == 0 || !ok {
 		return nil
 	}
-	_, m := make()
+	_, m := newMessages()
 	if err := proto.Unmarshal(f.Data.Materialize(), m); err != nil {
 		return status.Errorf(codes.Internal, "kvd proxy: malformed response for %s: %v", method, err)
 	}
-	n.outOf(m)
+	n.stripPrefix(m)
 	return f.replace(m)
 }
 
@@ -91,8 +91,8 @@ func (n namespace) span(key, end []byte) (_, _ []byte) {
 // end returns the first key after the namespace.
 func (n namespace) end() []byte { return []byte(keyrange.Prefix(string(n)).End) }
 
-// into adds the prefix to the keys of a request, in place.
-func (n namespace) into(m any) {
+// addPrefix adds the prefix to the keys of a request, in place.
+func (n namespace) addPrefix(m any) {
 	if len(n) == 0 {
 		return
 	}
@@ -111,13 +111,13 @@ func (n namespace) into(m any) {
 			for _, op := range ops {
 				switch r := op.Request.(type) {
 				case *pb.RequestOp_RequestRange:
-					n.into(r.RequestRange)
+					n.addPrefix(r.RequestRange)
 				case *pb.RequestOp_RequestPut:
-					n.into(r.RequestPut)
+					n.addPrefix(r.RequestPut)
 				case *pb.RequestOp_RequestDeleteRange:
-					n.into(r.RequestDeleteRange)
+					n.addPrefix(r.RequestDeleteRange)
 				case *pb.RequestOp_RequestTxn:
-					n.into(r.RequestTxn)
+					n.addPrefix(r.RequestTxn)
 				}
 			}
 		}
@@ -131,17 +131,17 @@ func (n namespace) into(m any) {
 	}
 }
 
-// copyInto is like into, but returns a modified copy and leaves the original unchanged.
-func (n namespace) copyInto(request any) any {
+// withPrefix is like addPrefix, but returns a modified copy and leaves the original unchanged.
+func (n namespace) withPrefix(request any) any {
 	if m, ok := request.(proto.Message); ok && len(n) > 0 {
 		request = proto.Clone(m)
-		n.into(request)
+		n.addPrefix(request)
 	}
 	return request
 }
 
-// outOf removes the prefix from the keys of a response, in place.
-func (n namespace) outOf(m any) {
+// stripPrefix removes the prefix from the keys of a response, in place.
+func (n namespace) stripPrefix(m any) {
 	if len(n) == 0 {
 		return
 	}
@@ -158,13 +158,13 @@ func (n namespace) outOf(m any) {
 		for _, r := range m.GetResponses() {
 			switch r := r.Response.(type) {
 			case *pb.ResponseOp_ResponseRange:
-				n.outOf(r.ResponseRange)
+				n.stripPrefix(r.ResponseRange)
 			case *pb.ResponseOp_ResponsePut:
-				n.outOf(r.ResponsePut)
+				n.stripPrefix(r.ResponsePut)
 			case *pb.ResponseOp_ResponseDeleteRange:
-				n.outOf(r.ResponseDeleteRange)
+				n.stripPrefix(r.ResponseDeleteRange)
 			case *pb.ResponseOp_ResponseTxn:
-				n.outOf(r.ResponseTxn)
+				n.stripPrefix(r.ResponseTxn)
 			}
 		}
 	case *pb.WatchResponse:

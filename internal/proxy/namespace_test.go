@@ -35,20 +35,20 @@ func TestKeysAreInTheNamespaceWhereverTheyStand(t *testing.T) {
 		Compare: []*pb.Compare{{Key: []byte("c"), RangeEnd: []byte("\x00")}},
 		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: inner}}},
 	}
-	n.into(txn)
+	n.addPrefix(txn)
 	if got := string(put.GetRequestPut().Key) + " " + string(txn.Compare[0].Key) + " " + string(txn.Compare[0].RangeEnd); got != "ns/p ns/c ns0" {
 		t.Errorf("got %s", got)
 	}
 	kv := &mvccpb.KeyValue{Key: []byte("ns/p")}
 	nested := &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{kv}}}}
-	n.outOf(&pb.TxnResponse{Responses: []*pb.ResponseOp{{Response: &pb.ResponseOp_ResponseTxn{
+	n.stripPrefix(&pb.TxnResponse{Responses: []*pb.ResponseOp{{Response: &pb.ResponseOp_ResponseTxn{
 		ResponseTxn: &pb.TxnResponse{Responses: []*pb.ResponseOp{nested}},
 	}}}})
 	if string(kv.Key) != "p" {
 		t.Errorf("got %s", kv.Key)
 	}
 	lease := &pb.LeaseTimeToLiveResponse{Keys: [][]byte{[]byte("ns/a"), []byte("other")}}
-	if n.outOf(lease); len(lease.Keys) != 1 || string(lease.Keys[0]) != "a" {
+	if n.stripPrefix(lease); len(lease.Keys) != 1 || string(lease.Keys[0]) != "a" {
 		t.Errorf("the lease's keys are %q", lease.Keys)
 	}
 }

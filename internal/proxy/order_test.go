@@ -11,13 +11,13 @@ import (
 // The read is still at least as new as every response that was sent before it began.
 func TestAReadIsNotRefusedForAWriteThatWasAnsweredMeanwhile(t *testing.T) {
 	h := newHistory()
-	members := []*fake{startFake(t, h), startFake(t, h)}
+	members := []*fakeMember{startFake(t, h), startFake(t, h)}
 	for _, m := range members {
 		m.setRevision(1)
 	}
 	_, conn := startProxy(t, Options{Ordered: true}, members...)
 	kv := pb.NewKVClient(conn)
-	asks(t, conn, &pb.RangeRequest{Key: []byte("k")})
+	readRevision(t, conn, &pb.RangeRequest{Key: []byte("k")})
 	before := [2]int64{members[0].came.Load(), members[1].came.Load()}
 	for _, m := range members {
 		m.mu.Lock() // The member now blocks all requests.
@@ -69,8 +69,8 @@ func TestAStreamedRangeIsNotOlderThanAReadBefore(t *testing.T) {
 	for _, ordered := range []bool{false, true} {
 		member := startFake(t, newHistory())
 		_, conn := startProxy(t, Options{Ordered: ordered}, member)
-		pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
-		if _, err := pieces.Recv(); err != nil {
+		fragments := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
+		if _, err := fragments.Recv(); err != nil {
 			t.Fatal(err)
 		}
 		member.mu.Lock()

@@ -11,10 +11,10 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
-// ownCall is the error text for an endpoint that points back to this proxy, which would forward
+// loopMessage is the error text for an endpoint that points back to this proxy, which would forward
 // calls in an endless loop. This can happen when a member on another host advertises a localhost
 // URL.
-const ownCall = "the endpoint points back to this proxy; check proxy-endpoints and the members' advertise-client-urls"
+const loopMessage = "the endpoint points back to this proxy; check proxy-endpoints and the members' advertise-client-urls"
 
 // newAgent returns a unique user agent by which a proxy recognizes its own calls. The user agent is
 // the same in all calls on a connection, so header compression makes it free.
@@ -23,12 +23,12 @@ func newAgent() string { return "kvd-proxy/" + rand.Text() }
 // rejectOwn returns an error for a call that this proxy itself made.
 func (es *endpoints) rejectOwn(ctx context.Context) error {
 	if agent := rpc.Metadata(ctx, "user-agent"); len(agent) > 0 && strings.HasPrefix(agent[0], es.agent) {
-		return status.Error(codes.Unavailable, ownCall)
+		return status.Error(codes.Unavailable, loopMessage)
 	}
 	return nil
 }
 
 // loopsToSelf reports whether err means that a call looped back to this proxy.
 func loopsToSelf(err error) bool {
-	return status.Code(err) == codes.Unavailable && status.Convert(err).Message() == ownCall
+	return status.Code(err) == codes.Unavailable && status.Convert(err).Message() == loopMessage
 }

@@ -121,7 +121,7 @@ func New(o Options, deps Dependencies) *Proxy {
 		})
 	}
 	p.server = rpc.NewServer(rpc.Options{
-		Handlers:         p.handlers(),
+		Handlers:         p.unaryHandlers(),
 		Fallback:         p.serveStream,
 		Reject:           p.reject,
 		Context:          forward,
@@ -137,8 +137,8 @@ func New(o Options, deps Dependencies) *Proxy {
 		KeepAlive:        o.KeepAlive,
 		KeepAliveTimeout: o.KeepAliveTimeout,
 		Grace:            o.Grace,
-		OnStop:           p.end,
-		Malformed:        p.unreadable,
+		OnStop:           p.endStreams,
+		Malformed:        p.reportMalformed,
 		Dismissal:        listen.Dismissal,
 		MayPing:          listen.OffersHTTP1,
 	})
@@ -150,7 +150,7 @@ func New(o Options, deps Dependencies) *Proxy {
 func (p *Proxy) Run(ctx context.Context, listeners ...net.Listener) error {
 	tasks := []func(context.Context){p.refresh}
 	if p.o.Registration.Prefix != "" && !p.o.ReadOnly {
-		tasks = append(tasks, func(ctx context.Context) { p.o.Registration.keep(ctx, p.Local(), p.log) })
+		tasks = append(tasks, func(ctx context.Context) { p.o.Registration.run(ctx, p.Local(), p.log) })
 	}
 	if p.leasing != nil {
 		tasks = append(tasks, p.leasing.Run)
@@ -169,14 +169,14 @@ func (p *Proxy) Local() grpc.ClientConnInterface { return p.server.Local() }
 // Web sets the handler for requests over TLS that are not gRPC. It must be called before Run.
 func (p *Proxy) Web(handler http.Handler) { p.server.Web(handler) }
 
-// unreadable counts and logs malformed input that caused a call or a connection to fail.
-func (p *Proxy) unreadable(from string, why error) {
+// reportMalformed counts and logs malformed input that caused a call or a connection to fail.
+func (p *Proxy) reportMalformed(from string, why error) {
 	p.deps.Metrics.malformed.Inc()
 	p.log.Debug("a client sent malformed input", "remote", from, "error", why)
 }
 
-// end terminates the watch and renewal streams, which would otherwise run forever.
-func (p *Proxy) end() {
+// endStreams terminates the watch and renewal streams, which would otherwise run forever.
+func (p *Proxy) endStreams() {
 	close(p.renewals.stopping)
 	p.streams.end()
 }
@@ -202,7 +202,7 @@ func (p *Proxy) refresh(ctx context.Context) {
 		}
 		wait := p.o.Refresh
 		if !known {
-			wait = min(wait, findSoon)
+			wait = min(wait, initialRefresh)
 		}
 		if clock.Sleep(ctx, wait) != nil {
 			return

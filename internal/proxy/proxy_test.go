@@ -106,8 +106,8 @@ func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
 	p, conn := startProxy(t, Options{}, learner, voter)
 	for range 2 { // Requests alternate between the members.
 		clearEjections(p)
-		pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
-		if _, err := pieces.Recv(); err != nil {
+		fragments := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
+		if _, err := fragments.Recv(); err != nil {
 			t.Errorf("a range ends with %v", err)
 		}
 	}
@@ -222,14 +222,14 @@ func TestRenewalsOfOneLeaseAreJoined(t *testing.T) {
 	}
 }
 
-// watching is a client's watch of key k.
-type watching struct {
+// testWatch is a client's watch of key k.
+type testWatch struct {
 	t      *testing.T
 	stream pb.Watch_WatchClient
 	seen   []int64
 }
 
-func watchK(t *testing.T, conn *grpc.ClientConn, from int64) *watching {
+func watchK(t *testing.T, conn *grpc.ClientConn, from int64) *testWatch {
 	t.Helper()
 	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: from}
@@ -238,11 +238,11 @@ func watchK(t *testing.T, conn *grpc.ClientConn, from int64) *watching {
 	if err != nil || !r.Created || r.Canceled {
 		t.Fatalf("created: %v, %v", r, err)
 	}
-	return &watching{t: t, stream: s}
+	return &testWatch{t: t, stream: s}
 }
 
 // until reads events up to a revision.
-func (w *watching) until(rev int64) {
+func (w *testWatch) until(rev int64) {
 	w.t.Helper()
 	for len(w.seen) == 0 || w.seen[len(w.seen)-1] < rev {
 		r := testkit.Value(w.stream.Recv())(w.t)
@@ -256,7 +256,7 @@ func (w *watching) until(rev int64) {
 }
 
 // exactly checks that the events of these revisions were seen, each once and in order.
-func (w *watching) exactly(from, to int64) {
+func (w *testWatch) exactly(from, to int64) {
 	w.t.Helper()
 	want := []int64{}
 	for rev := from; rev <= to; rev++ {
@@ -271,7 +271,7 @@ func TestWatchersOfOneKeyShareOneWatchAtAMember(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	_, conn := startProxy(t, Options{}, member)
-	var all []*watching
+	var all []*testWatch
 	for range 50 {
 		all = append(all, watchK(t, conn, 0))
 	}
@@ -315,7 +315,7 @@ func TestAWatcherOfThePastJoinsTheOthersOnceItHasCaughtUp(t *testing.T) {
 		return false
 	})
 	_, newest, _ := h.from(0, "k")
-	for _, w := range []*watching{now, past, future} {
+	for _, w := range []*testWatch{now, past, future} {
 		w.until(newest)
 		w.exactly(w.seen[0], newest)
 	}
@@ -325,9 +325,9 @@ func TestAWatcherOfThePastJoinsTheOthersOnceItHasCaughtUp(t *testing.T) {
 // exactly once.
 func TestNothingIsLostOrRepeatedWhenAMemberGoes(t *testing.T) {
 	h := newHistory()
-	members := []*fake{startFake(t, h), startFake(t, h), startFake(t, h)}
+	members := []*fakeMember{startFake(t, h), startFake(t, h), startFake(t, h)}
 	_, conn := startProxy(t, Options{}, members...)
-	var all []*watching
+	var all []*testWatch
 	for range 20 {
 		all = append(all, watchK(t, conn, 0))
 	}

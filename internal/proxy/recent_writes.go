@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	writesKept = 4096    // number of recent writes that the cache remembers
-	longSpan   = 1 << 10 // a range whose keys exceed this many bytes is recorded as all keys
+	maxRecentWrites = 4096    // number of recent writes that the cache remembers
+	maxRangeBytes   = 1 << 10 // a range whose keys exceed this many bytes is recorded as all keys
 )
 
 // everything is the range of all keys.
@@ -34,13 +34,13 @@ type recentWrite struct {
 }
 
 func (w *recentWrites) add(s keyrange.Range, revision int64) {
-	if len(s.Key)+len(s.End) > longSpan {
+	if len(s.Key)+len(s.End) > maxRangeBytes {
 		s = everything
 	}
 	if w.last == nil {
-		w.last = make([]recentWrite, writesKept)
+		w.last = make([]recentWrite, maxRecentWrites)
 	}
-	at := &w.last[w.count%writesKept]
+	at := &w.last[w.count%maxRecentWrites]
 	w.forgotten = max(w.forgotten, at.revision)
 	*at = recentWrite{s, revision}
 	w.count++
@@ -49,12 +49,12 @@ func (w *recentWrites) add(s keyrange.Range, revision int64) {
 // writtenSince reports whether a range may have been written after a revision. The parameter seen
 // is the number of writes that the caller has already checked; those are skipped.
 func (w *recentWrites) writtenSince(s keyrange.Range, revision int64, seen int) bool {
-	from := max(seen, w.count-writesKept)
+	from := max(seen, w.count-maxRecentWrites)
 	if from > seen && w.forgotten > revision {
 		return true // an overwritten record may have matched
 	}
 	for i := from; i < w.count; i++ {
-		if one := &w.last[i%writesKept]; one.revision > revision && one.keys.Overlaps(s) {
+		if one := &w.last[i%maxRecentWrites]; one.revision > revision && one.keys.Overlaps(s) {
 			return true
 		}
 	}

@@ -35,12 +35,12 @@ func TestAClientSeesItsOwnWrite(t *testing.T) {
 	for range 3 {
 		testkit.Eventually(t, "it is answered without the member", func() bool {
 			before := rangesAt(member)
-			asks(t, conn, serializable)
+			readRevision(t, conn, serializable)
 			return rangesAt(member) == before
 		})
 		for _, client := range []pb.KVClient{pb.NewKVClient(conn), pb.NewKVClient(p.Local())} {
 			put := testkit.Value(client.Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
-			if got := asks(t, conn, serializable); got != put.Header.Revision {
+			if got := readRevision(t, conn, serializable); got != put.Header.Revision {
 				t.Errorf("after a write at revision %d it reads at %d", put.Header.Revision, got)
 			}
 		}
@@ -122,14 +122,14 @@ func TestWhatAnswersAreOutdatedBy(t *testing.T) {
 
 func TestMoreWritesThanAreRememberedOutdateEverythingOlder(t *testing.T) {
 	var w recentWrites
-	for i := range writesKept + 1 {
+	for i := range maxRecentWrites + 1 {
 		w.add(keyrange.Range{Key: "k"}, int64(i+10))
 	}
 	l := keyrange.Range{Key: "l"}
 	if !w.writtenSince(l, 9, 0) || w.writtenSince(l, 10, 0) || w.writtenSince(l, 9, 1) {
 		t.Error("only what was not looked at is in doubt")
 	}
-	w.add(keyrange.Range{Key: string(make([]byte, longSpan+1))}, 1<<40)
+	w.add(keyrange.Range{Key: string(make([]byte, maxRangeBytes+1))}, 1<<40)
 	if !w.writtenSince(l, 1<<30, 0) {
 		t.Error("a long key stands for all")
 	}

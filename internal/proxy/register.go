@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	registerAgain   = time.Second     // minimum time between registration attempts
+	registerRetry   = time.Second     // minimum time between registration attempts
 	registerTimeout = 5 * time.Second // timeout of the registration requests
 )
 
@@ -53,8 +53,8 @@ func (r Registration) value() ([]byte, error) {
 	return json.Marshal(registrationRecord{Addr: r.Address, Metadata: string(metadata)})
 }
 
-// keep keeps the proxy registered until ctx is done, and then deletes the registration.
-func (r Registration) keep(ctx context.Context, conn grpc.ClientConnInterface, log *slog.Logger) {
+// run keeps the proxy registered until ctx is done, and then deletes the registration.
+func (r Registration) run(ctx context.Context, conn grpc.ClientConnInterface, log *slog.Logger) {
 	logged := "" // the last logged error, to suppress repeats
 	for ctx.Err() == nil {
 		began := time.Now()
@@ -66,7 +66,7 @@ func (r Registration) keep(ctx context.Context, conn grpc.ClientConnInterface, l
 			logged = err.Error()
 			log.Warn("failed to register this proxy; retrying", "prefix", r.Prefix, "error", err)
 		}
-		_ = clock.Sleep(ctx, registerAgain)
+		_ = clock.Sleep(ctx, registerRetry)
 	}
 }
 
@@ -114,12 +114,12 @@ func (r Registration) register(ctx context.Context, conn grpc.ClientConnInterfac
 // keys.
 func (r Registration) listAsMembers(ctx context.Context, conn grpc.ClientConnInterface) (*pb.MemberListResponse, error) {
 	prefix := namespace(r.Prefix + "/")
-	rows, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: prefix, RangeEnd: prefix.end()})
+	registered, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: prefix, RangeEnd: prefix.end()})
 	if err != nil {
 		return nil, err
 	}
-	resp := &pb.MemberListResponse{Header: rows.Header}
-	for _, kv := range rows.Kvs {
+	resp := &pb.MemberListResponse{Header: registered.Header}
+	for _, kv := range registered.Kvs {
 		var one registrationRecord
 		var m registrationMetadata
 		if json.Unmarshal(kv.Value, &one) != nil || one.Addr == "" {

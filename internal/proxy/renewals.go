@@ -225,7 +225,7 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 		case <-s.wake:
 		case err := <-received:
 			received <- err // for the deferred wait
-			if err = cancelledByMember(ctx, err); servesNoClients(err) {
+			if err = canceledByMember(ctx, err); servesNoClients(err) {
 				err = status.Error(codes.Unavailable, status.Convert(err).Message()) // retry on another member
 			}
 			if status.Code(err) == codes.Unavailable {
@@ -264,23 +264,23 @@ func (s *renewalStream) receive(out grpc.ClientStream) error {
 	}
 }
 
-func (s *renewalStream) deliver(a *pb.LeaseKeepAliveResponse) {
+func (s *renewalStream) deliver(resp *pb.LeaseKeepAliveResponse) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := s.leases[a.ID]
+	r := s.leases[resp.ID]
 	if r == nil {
 		return
 	}
 	for _, client := range r.sent {
-		client.responses <- a // cannot block, because the client holds a slot for this response
+		client.responses <- resp // cannot block, because the client holds a slot for this response
 	}
 	r.sent = nil
 	r.tries = 0
 	if len(r.next) == 0 {
-		delete(s.leases, a.ID)
+		delete(s.leases, resp.ID)
 		return
 	}
-	s.queueLocked(a.ID)
+	s.queueLocked(resp.ID)
 }
 
 // retry requeues the outstanding renewals for a new stream. It fails their clients instead if the

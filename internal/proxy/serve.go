@@ -12,9 +12,9 @@ import (
 // errStopping is the error for calls that are ended because the proxy is shutting down.
 var errStopping = status.Error(codes.Unavailable, "kvd proxy: the proxy is stopping")
 
-// handlers returns the handlers for the unary RPCs. Dedicated handlers are cheaper than forwarding
+// unaryHandlers returns the handlers for the unary RPCs. Dedicated handlers are cheaper than forwarding
 // those RPCs as streams.
-func (p *Proxy) handlers() rpc.Handlers {
+func (p *Proxy) unaryHandlers() rpc.Handlers {
 	all := rpc.Handlers{}
 	for name, m := range rpc.Methods() {
 		if m.Kind != rpc.Unary {

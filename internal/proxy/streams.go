@@ -89,7 +89,7 @@ func (f *forwarder) forwardResponses(ctx context.Context, c *call, out grpc.Clie
 	}
 	for {
 		var resp frame
-		err := cancelledByMember(ctx, out.RecvMsg(resp.message()))
+		err := canceledByMember(ctx, out.RecvMsg(resp.message()))
 		if err == nil {
 			err = f.namespace.response(c.name, &resp)
 		}

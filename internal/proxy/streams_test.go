@@ -20,13 +20,13 @@ func TestWatchesHoldNoCallsUpWhereStreamsAreFew(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h, grpc.MaxConcurrentStreams(3))
 	_, conn := startProxy(t, Options{}, member)
-	var all []*watching
+	var all []*testWatch
 	for i := range 8 {
 		// Different tokens do not share a watch.
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "token", fmt.Sprint(i))
 		s := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
 		testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1})))
-		all = append(all, &watching{t: t, stream: s})
+		all = append(all, &testWatch{t: t, stream: s})
 	}
 	testkit.Eventually(t, "all are there", func() bool { return counted(member, func() int { return member.watches }) == len(all) })
 	soon, cancel := context.WithTimeout(t.Context(), time.Minute)

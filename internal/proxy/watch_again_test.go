@@ -57,15 +57,15 @@ func TestAWatchOutlivesItsToken(t *testing.T) {
 		if r, err := w.stream.Recv(); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s: got %v, %v", reason, r, err)
 		}
-		if r, err := asksToWatchK(t, conn).Recv(); err != nil || !r.Created || !r.Canceled || r.CancelReason != reason {
+		if r, err := requestWatchK(t, conn).Recv(); err != nil || !r.Created || !r.Canceled || r.CancelReason != reason {
 			t.Errorf("who comes with such a token is told %v, %v", r, err)
 		}
 	}
 }
 
-// asksToWatchK requests a watch of key k from the current revision, and does not wait for the
+// requestWatchK requests a watch of key k from the current revision, and does not wait for the
 // response.
-func asksToWatchK(t *testing.T, conn *grpc.ClientConn, header ...string) pb.Watch_WatchClient {
+func requestWatchK(t *testing.T, conn *grpc.ClientConn, header ...string) pb.Watch_WatchClient {
 	t.Helper()
 	s := testkit.Value(pb.NewWatchClient(conn).Watch(metadata.AppendToOutgoingContext(t.Context(), header...)))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k")}
@@ -79,10 +79,10 @@ func TestAWatchFromNowOnTellsNothingOfBefore(t *testing.T) {
 	h.created = func() { <-late }
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{}, member)
-	first := &watching{t: t, stream: asksToWatchK(t, conn)}
+	first := &testWatch{t: t, stream: requestWatchK(t, conn)}
 	testkit.Eventually(t, "the member has been asked", func() bool { return counted(member, func() int { return member.watches }) == 1 })
 	before := h.put("k", "v")
-	second := &watching{t: t, stream: asksToWatchK(t, conn)}
+	second := &testWatch{t: t, stream: requestWatchK(t, conn)}
 	testkit.Eventually(t, "both wait", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
@@ -92,7 +92,7 @@ func TestAWatchFromNowOnTellsNothingOfBefore(t *testing.T) {
 		return false
 	})
 	close(late)
-	for _, w := range []*watching{first, second} {
+	for _, w := range []*testWatch{first, second} {
 		if r, err := w.stream.Recv(); err != nil || !r.Created {
 			t.Fatal(r, err)
 		}
@@ -104,10 +104,10 @@ func TestAWatchFromNowOnTellsNothingOfBefore(t *testing.T) {
 	second.exactly(last, last)
 }
 
-// looks is a log output that signals when a watch moves to another member.
-type looks chan struct{}
+// moveLog is a log output that signals when a watch moves to another member.
+type moveLog chan struct{}
 
-func (l looks) Write(line []byte) (int, error) {
+func (l moveLog) Write(line []byte) (int, error) {
 	if strings.Contains(string(line), "moving a watch to another member") {
 		select {
 		case l <- struct{}{}:
@@ -120,14 +120,14 @@ func (l looks) Write(line []byte) (int, error) {
 // The watch survives a short outage, such as a restart of the only member, but not a longer one.
 func TestAWatchThatWantsALeaderOutlivesAMomentWithoutMembers(t *testing.T) {
 	for _, patience := range []time.Duration{time.Hour, 0} {
-		h, looking := newHistory(), make(looks, 1)
+		h, looking := newHistory(), make(moveLog, 1)
 		member := startFake(t, h)
 		p, conn := startProxy(t, Options{}, member)
 		p.watches.mu.Lock() // The readers of these fields hold this lock.
 		p.watches.noLeaderTimeout, p.endpoints.dialTimeout = patience, time.Millisecond
 		p.watches.log = slog.New(slog.NewTextHandler(looking, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		p.watches.mu.Unlock()
-		s := asksToWatchK(t, conn, "hasleader", "true")
+		s := requestWatchK(t, conn, "hasleader", "true")
 		if r, err := s.Recv(); err != nil || !r.Created {
 			t.Fatal(r, err)
 		}

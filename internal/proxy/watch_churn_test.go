@@ -24,7 +24,7 @@ func TestWatchersThatComeAndGoSeeTheirPartOfHistory(t *testing.T) {
 				time.AfterFunc(rand.N(5*time.Millisecond), func() { close(late) })
 				return late
 			}
-			var all []*fake
+			var all []*fakeMember
 			for range members {
 				all = append(all, startFake(t, h))
 			}
@@ -34,7 +34,7 @@ func TestWatchersThatComeAndGoSeeTheirPartOfHistory(t *testing.T) {
 			cluster.Go(func() {
 				for ctx.Err() == nil {
 					if at := h.put(fmt.Sprint("k", rand.IntN(2)), "v"); rand.IntN(10) == 0 {
-						h.compact(max(h.begins(), at-rand.Int64N(20)))
+						h.compact(max(h.compactRevision(), at-rand.Int64N(20)))
 					}
 					time.Sleep(rand.N(time.Millisecond))
 				}

@@ -41,9 +41,9 @@ func (q *queryBatch) restart() {
 }
 
 func (q *queryBatch) complete(r *response) {
-	asked := q.inFlight
+	callbacks := q.inFlight
 	q.inFlight = nil
-	for _, done := range asked {
+	for _, done := range callbacks {
 		done(r)
 	}
 }
@@ -68,8 +68,8 @@ func (u *upstreamWatch) signal() {
 func (u *upstreamWatch) request() *pb.WatchRequest {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
-	u.pieces = nil
-	u.asked = true
+	u.fragments = nil
+	u.createSent = true
 	u.opened = false
 	u.live = false
 	u.progress.restart()

@@ -33,7 +33,7 @@ func (s *watchStream) receive() error {
 			}
 			return err
 		}
-		s.shared.namespace.into(&r)
+		s.shared.namespace.addPrefix(&r)
 		switch u := r.RequestUnion.(type) {
 		case *pb.WatchRequest_CreateRequest:
 			s.create(u.CreateRequest)
@@ -46,7 +46,7 @@ func (s *watchStream) receive() error {
 }
 
 func (s *watchStream) create(r *pb.WatchCreateRequest) {
-	w := &clientWatch{stream: s, wanted: r.WatchId, responded: make(chan struct{})}
+	w := &clientWatch{stream: s, requestedID: r.WatchId, responded: make(chan struct{})}
 	w.subscription = subscription{
 		subscriber: w, from: r.StartRevision, progress: r.ProgressNotify,
 		key: watchKey{
@@ -77,7 +77,7 @@ func (s *watchStream) assignID(w *clientWatch) bool {
 	if s.watches == nil {
 		return false
 	}
-	wanted := w.wanted
+	wanted := w.requestedID
 	if wanted != 0 {
 		if s.watches[wanted] != nil {
 			return false
@@ -208,16 +208,16 @@ func (s *watchStream) progress() {
 	if lagging {
 		return
 	}
-	var least *response
+	var lowest *response
 	left := len(upstreams)
 	for u := range upstreams {
 		u.requestProgressLocked(func(r *response) {
-			if least == nil || r.revision < least.revision {
-				least = r
+			if lowest == nil || r.revision < lowest.revision {
+				lowest = r
 			}
 			left--
-			if left == 0 && s.reachesLocked(least.revision) {
-				s.push(newReply(least.header, -1, nil))
+			if left == 0 && s.reachesLocked(lowest.revision) {
+				s.push(newReply(lowest.header, -1, nil))
 			}
 		})
 	}

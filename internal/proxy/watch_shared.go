@@ -218,7 +218,7 @@ func (u *upstreamWatch) admitLocked(s *subscription, from int64) {
 	s.upstream = u
 	s.next = from
 	u.subscriptions[s] = true
-	late := u.next != 0 || from == 0 && u.asked
+	late := u.next != 0 || from == 0 && u.createSent
 	if s.confirmed || !late {
 		return
 	}
@@ -280,7 +280,7 @@ func (ws *watches) detachLocked(s *subscription) {
 // all started in the past might never merge.
 func (u *upstreamWatch) mergeLocked() {
 	all := u.set.shared[u.key]
-	if len(all) < 2 || u.next == 0 || len(u.pieces) > 0 || u.progress.any() || u.joins.any() {
+	if len(all) < 2 || u.next == 0 || len(u.fragments) > 0 || u.progress.any() || u.joins.any() {
 		return
 	}
 	for _, other := range all {

@@ -12,7 +12,7 @@ import (
 )
 
 // compactedAt reads until a watch is canceled, and returns the compaction revision.
-func (w *watching) compactedAt() int64 {
+func (w *testWatch) compactedAt() int64 {
 	w.t.Helper()
 	for {
 		r := testkit.Value(w.stream.Recv())(w.t)
@@ -38,7 +38,7 @@ func TestAWatchIsNotDrawnIntoTheCompactionOfAnother(t *testing.T) {
 	now.until(h.put("k", "v")) // The watch from revision 3 has not got that far.
 	later := watchK(t, conn, 4)
 	close(late)
-	for _, w := range []*watching{past, later} {
+	for _, w := range []*testWatch{past, later} {
 		if at := w.compactedAt(); at != 5 {
 			t.Errorf("cancelled for a compaction at %d", at)
 		}
@@ -50,7 +50,7 @@ func TestAWatchIsNotDrawnIntoTheCompactionOfAnother(t *testing.T) {
 // Of the clients that share a watch, only the one that started before the compaction is canceled.
 func TestAWatchAfterACompactionSurvivesAFailover(t *testing.T) {
 	h := newHistory()
-	members := []*fake{startFake(t, h), startFake(t, h)}
+	members := []*fakeMember{startFake(t, h), startFake(t, h)}
 	_, conn := startProxy(t, Options{}, members...)
 	early := watchK(t, conn, 0)
 	for range 5 {
@@ -161,7 +161,7 @@ func TestAWatchThatHasLostItsMemberAdmitsNoSubscriber(t *testing.T) {
 // The watch has resumed at a member that is behind.
 func TestNothingIsMissedBehindTheRevisionOfCreation(t *testing.T) {
 	histories := []*history{newHistory(), newHistory()}
-	members := []*fake{startFake(t, histories[0]), startFake(t, histories[1])}
+	members := []*fakeMember{startFake(t, histories[0]), startFake(t, histories[1])}
 	p, conn := startProxy(t, Options{}, members...)
 	early := watchK(t, conn, 0)
 	at, behind := 0, 1
@@ -190,7 +190,7 @@ func TestNothingIsMissedBehindTheRevisionOfCreation(t *testing.T) {
 	if err != nil || !r.Created {
 		t.Fatal(r, err)
 	}
-	late := &watching{t: t, stream: s}
+	late := &testWatch{t: t, stream: s}
 	for range 8 {
 		histories[behind].put("k", "v")
 	}

@@ -24,7 +24,7 @@ type watchStream struct {
 	awaited atomic.Bool  // a lagging watch or the receive goroutine is waiting for space in the queue
 	closed  bool         // sending has ended; only s.turn uses it
 	spare   []*reply     // an emptied queue, kept for reuse; only s.turn uses it
-	over    atomic.Pointer[error]
+	failure atomic.Pointer[error]
 	stall   rpc.StallDetector
 	in      rpc.Stream
 	limit   int64 // the queue is full when s.bytes reaches this value
@@ -45,8 +45,8 @@ type clientWatch struct {
 	id     int64
 	subscription
 
-	wanted    int64         // the ID that the client requested, or 0
-	responded chan struct{} // closed when the response to the create request is queued
+	requestedID int64         // the ID that the client requested, or 0
+	responded   chan struct{} // closed when the response to the create request is queued
 }
 
 // created implements subscriber. It rejects the watch if the requested ID is in use.
@@ -124,54 +124,54 @@ type watchStreams struct {
 	stopping bool
 }
 
-func (all *watchStreams) add(s *watchStream) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	all.open[s] = true
-	if all.stopping {
+func (ss *watchStreams) add(s *watchStream) {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	ss.open[s] = true
+	if ss.stopping {
 		s.fail(errStopping)
 	}
 }
 
-func (all *watchStreams) remove(s *watchStream) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	delete(all.open, s)
+func (ss *watchStreams) remove(s *watchStream) {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	delete(ss.open, s)
 }
 
 // end fails all streams, including those that are opened later.
-func (all *watchStreams) end() {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	all.stopping = true
-	for s := range all.open {
+func (ss *watchStreams) end() {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	ss.stopping = true
+	for s := range ss.open {
 		s.fail(errStopping)
 	}
 }
 
 // serve serves a client's Watch stream.
-func (all *watchStreams) serve(in rpc.Stream) error {
+func (ss *watchStreams) serve(in rpc.Stream) error {
 	s := &watchStream{
-		shared:  all.shared,
-		limit:   all.limit,
+		shared:  ss.shared,
+		limit:   ss.limit,
 		in:      in,
 		caller:  identityOf(in.Context()),
 		watches: map[int64]*clientWatch{},
 		ended:   make(chan error, 1),
 		read:    make(chan struct{}, 1),
 	}
-	s.sender.Join(&all.senders, rpc.PeerOf(in.Context()), s.turn)
+	s.sender.Join(&ss.senders, rpc.PeerOf(in.Context()), s.turn)
 	defer s.detachAll()
 	gone := context.AfterFunc(in.Context(), func() { s.fail(in.Context().Err()) })
 	defer gone()
-	all.add(s)
-	defer all.remove(s)
+	ss.add(s)
+	defer ss.remove(s)
 	go func() { // exits when the call ends
 		if err := s.receive(); err != nil {
 			s.fail(err)
 		} // otherwise the client has closed its side but still receives events
 	}()
-	return s.wait(all.stall)
+	return s.wait(ss.stall)
 }
 
 // turn is the stream's SendPool callback. It sends the queued replies, unless the stream has
@@ -181,8 +181,8 @@ func (s *watchStream) turn() {
 		return
 	}
 	var err error
-	if over := s.over.Load(); over != nil {
-		err = *over
+	if failure := s.failure.Load(); failure != nil {
+		err = *failure
 	} else {
 		err = s.send()
 	}
@@ -313,6 +313,6 @@ func (s *watchStream) full() bool {
 
 // fail ends the stream. The client receives the first error.
 func (s *watchStream) fail(err error) {
-	s.over.CompareAndSwap(nil, &err)
+	s.failure.CompareAndSwap(nil, &err)
 	s.sender.Ready()
 }

@@ -21,7 +21,7 @@ import (
 func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	h := newHistory()
 	h.tick = make(chan struct{})
-	members := []*fake{startFake(t, h), startFake(t, h)}
+	members := []*fakeMember{startFake(t, h), startFake(t, h)}
 	p, conn := startProxy(t, Options{WatchBuffer: 2 << 10}, members...)
 	ctx, cancel := context.WithCancel(t.Context())
 	var cluster, clients sync.WaitGroup

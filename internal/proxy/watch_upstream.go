@@ -45,8 +45,8 @@ type upstreamWatch struct {
 	progress     queryBatch    // progress requests
 	progressLate bool          // the pending progress request was sent before the last tick
 	joins        queryBatch    // probes for subscribers that joined after the watch was created
-	pieces       []*response   // fragments of an incomplete response
-	asked        bool          // the create request was sent, so a member may already have created the watch
+	fragments    []*response   // fragments of an incomplete response
+	createSent   bool          // the create request was sent, so a member may already have created the watch
 	opened       bool          // the current member has created the watch
 	live         bool          // the watch has caught up, so no compaction can overtake it
 }
@@ -80,22 +80,22 @@ func (u *upstreamWatch) run(ctx context.Context) {
 	wait := watchBackoff
 	var reached time.Time // when a member was last connected; zero if the watch was never established
 	for ctx.Err() == nil {
-		answered, err := u.follow(ctx)
+		responded, err := u.follow(ctx)
 		u.lost(nil)
 		if ctx.Err() != nil {
 			return
 		}
-		if answered {
+		if responded {
 			wait = watchBackoff
 		}
 		healthy := u.set.endpoints.healthy() > 0
-		if answered || healthy && !reached.IsZero() {
+		if responded || healthy && !reached.IsZero() {
 			reached = time.Now()
 		}
-		if !healthy && u.key.caller.wantsLeader() && time.Since(reached) >= u.set.noLeaderTimeout {
+		if !healthy && u.key.caller.requiresLeader() && time.Since(reached) >= u.set.noLeaderTimeout {
 			err = errNoLeader // no member is reachable
 		}
-		if final(err) {
+		if isPermanent(err) {
 			u.lost(err)
 			return
 		}
@@ -108,8 +108,8 @@ func (u *upstreamWatch) run(ctx context.Context) {
 // errNoLeader is etcd's error for callers that require a leader.
 var errNoLeader = status.Error(codes.Unavailable, "etcdserver: no leader")
 
-// final reports whether another member would return the same error.
-func final(err error) bool {
+// isPermanent reports whether another member would return the same error.
+func isPermanent(err error) bool {
 	switch status.Code(err) {
 	case codes.Unavailable:
 		return status.Convert(err).Message() == status.Convert(errNoLeader).Message()
@@ -140,7 +140,7 @@ func (u *upstreamWatch) lost(err error) {
 }
 
 // follow runs the watch on one member until the stream fails or the watch ends.
-func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
+func (u *upstreamWatch) follow(ctx context.Context) (responded bool, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	out, e, err := u.set.endpoints.openStream(ctx, rpc.Watch)
@@ -154,33 +154,33 @@ func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
 	broken := make(chan error, 1)
 	go func() { broken <- u.receive(ctx, out, responses) }()
 	defer func() { cancel(); <-broken }() //nolint:errcheck // the error has already been returned
-	patience := time.NewTicker(progressTimeout / 2)
-	defer patience.Stop()
+	ticker := time.NewTicker(progressTimeout / 2)
+	defer ticker.Stop()
 	for {
 		select {
 		case r := <-responses:
-			answered = true
+			responded = true
 			if u.handle(r) {
-				return answered, nil
+				return responded, nil
 			}
 		case <-u.wake:
-		case <-patience.C:
+		case <-ticker.C:
 			if u.set.endpoints.preferOther(e) {
-				return answered, errUnhealthy
+				return responded, errUnhealthy
 			}
 			u.expireProgress()
 		case err := <-broken:
 			broken <- err
-			if status.Code(err) == codes.Unavailable && !final(err) || servesNoClients(err) {
+			if status.Code(err) == codes.Unavailable && !isPermanent(err) || servesNoClients(err) {
 				u.set.endpoints.eject(e, err)
 			}
-			return answered, err
+			return responded, err
 		case <-ctx.Done():
-			return answered, ctx.Err()
+			return responded, ctx.Err()
 		}
 		for _, request := range u.requests() {
 			if err := out.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
-				return answered, err
+				return responded, err
 			}
 		}
 	}
@@ -214,7 +214,7 @@ func (u *upstreamWatch) receive(ctx context.Context, out grpc.ClientStream, to c
 }
 
 // handle processes one response, and reports whether the upstream watch has ended.
-func (u *upstreamWatch) handle(r *response) (over bool) {
+func (u *upstreamWatch) handle(r *response) (ended bool) {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
 	if u.opened && (r.created || r.id == probeID) {
@@ -222,7 +222,7 @@ func (u *upstreamWatch) handle(r *response) (over bool) {
 		return false
 	}
 	if r.canceled {
-		u.cancelledLocked(r)
+		u.canceledLocked(r)
 		return true
 	}
 	if r.revision >= u.revision { // otherwise this member is behind the previous one
@@ -234,7 +234,7 @@ func (u *upstreamWatch) handle(r *response) (over bool) {
 		u.opened = true
 		u.createdLocked(r)
 	case r.events > 0 || r.fragment:
-		u.pieces = append(u.pieces, r)
+		u.fragments = append(u.fragments, r)
 		if !r.fragment {
 			u.deliverLocked()
 		}
@@ -254,11 +254,11 @@ func (u *upstreamWatch) handle(r *response) (over bool) {
 	return false
 }
 
-// cancelledLocked passes a cancellation to the subscribers and ends the upstream watch. Two kinds
+// canceledLocked passes a cancellation to the subscribers and ends the upstream watch. Two kinds
 // of subscribers move to another upstream watch instead: those that need none of the compacted
 // revisions, and those that joined late and are still unconfirmed. The latter cannot be canceled
 // yet, because a client must see its watch created before it is canceled.
-func (u *upstreamWatch) cancelledLocked(r *response) {
+func (u *upstreamWatch) canceledLocked(r *response) {
 	var spared []*subscription
 	for s := range u.subscriptions {
 		u.removeLocked(s)
@@ -307,11 +307,11 @@ func (u *upstreamWatch) progressedLocked(r *response) {
 
 // deliverLocked delivers a complete response, with all of its fragments, to the subscribers.
 func (u *upstreamWatch) deliverLocked() {
-	pieces := u.pieces
-	u.pieces = nil
-	first := pieces[0].first
-	last := pieces[len(pieces)-1].last
-	u.live = u.live || last >= pieces[len(pieces)-1].revision
+	fragments := u.fragments
+	u.fragments = nil
+	first := fragments[0].first
+	last := fragments[len(fragments)-1].last
+	u.live = u.live || last >= fragments[len(fragments)-1].revision
 	var missed []*subscription
 	passed := 0
 	for s := range u.subscriptions {
@@ -322,7 +322,7 @@ func (u *upstreamWatch) deliverLocked() {
 			if s.subscriber.lost(nil) {
 				missed = append(missed, s)
 			}
-		case s.passLocked(pieces):
+		case s.passLocked(fragments):
 			s.next = last + 1
 			passed++
 		default: // lagging: resume at these events, because earlier revisions may be compacted before it resumes
@@ -340,8 +340,8 @@ func (u *upstreamWatch) deliverLocked() {
 
 // passLocked passes the fragments of a response to the subscriber, and reports whether the
 // subscriber stays attached.
-func (s *subscription) passLocked(pieces []*response) bool {
-	for i, r := range pieces {
+func (s *subscription) passLocked(fragments []*response) bool {
+	for i, r := range fragments {
 		if !s.subscriber.events(r, i == 0) {
 			return false
 		}

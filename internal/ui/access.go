@@ -37,14 +37,14 @@ type permissionEntry struct {
 
 func showAccess(ctx context.Context, v api.UIUser, _ struct{}) (accessResponse, error) {
 	view, users, roles := v.UsersAndRoles(ctx)
-	a := accessResponse{Enabled: view.Enabled(), Users: []userEntry{}, Roles: []roleEntry{}}
+	resp := accessResponse{Enabled: view.Enabled(), Users: []userEntry{}, Roles: []roleEntry{}}
 	for _, name := range users {
 		user := userEntry{Name: browse.Key(name), Roles: []browse.Key{}}
 		granted, _ := view.RolesOf(name)
 		for _, role := range granted {
 			user.Roles = append(user.Roles, browse.Key(role))
 		}
-		a.Users = append(a.Users, user)
+		resp.Users = append(resp.Users, user)
 	}
 	for _, name := range roles {
 		role := roleEntry{Name: browse.Key(name), Permissions: []permissionEntry{}, Limits: []string{}}
@@ -56,9 +56,9 @@ func showAccess(ctx context.Context, v api.UIUser, _ struct{}) (accessResponse, 
 				role.Permissions = append(role.Permissions, describePermission(p))
 			}
 		}
-		a.Roles = append(a.Roles, role)
+		resp.Roles = append(resp.Roles, role)
 	}
-	return a, nil
+	return resp, nil
 }
 
 func describePermission(p *authpb.Permission) permissionEntry {

@@ -53,11 +53,11 @@ type Backup struct {
 }
 
 // showTargets returns the targets that can be previewed.
-func (p *Server) showTargets(_ context.Context, v api.UIUser, _ struct{}) ([]string, error) {
+func (s *Server) showTargets(_ context.Context, v api.UIUser, _ struct{}) ([]string, error) {
 	if !v.Admin() {
 		return nil, errNoAdmin
 	}
-	return append([]string{}, p.d.Backup.Targets...), nil
+	return append([]string{}, s.d.Backup.Targets...), nil
 }
 
 type previewRequest struct {
@@ -91,55 +91,55 @@ type prefixSummary struct {
 
 func (s prefixSummary) differences() int64 { return s.Added + s.Changed + s.Gone }
 
-func (p *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest) (a previewResponse, err error) {
+func (s *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest) (resp previewResponse, err error) {
 	// The backup can be newer than this member's data, and authentication may have been enabled since.
-	if !p.d.API.CaughtUp() && !p.d.View().Users.WouldAdmin(v.Name()) {
-		return a, errNotCaughtUp
+	if !s.d.API.CaughtUp() && !s.d.View().Users.WouldAdmin(v.Name()) {
+		return resp, errNotCaughtUp
 	}
-	done, err := p.beginJob(v)
+	done, err := s.beginJob(v)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
 	defer done()
-	if !slices.Contains(p.d.Backup.Targets, q.Target) {
-		return a, errMalformed
+	if !slices.Contains(s.d.Backup.Targets, q.Target) {
+		return resp, errMalformed
 	}
 	restore := []string{"restore", q.Target}
-	if file := p.d.Backup.KeyFile; file != "" {
+	if file := s.d.Backup.KeyFile; file != "" {
 		restore = append(restore, "--backup-key-file="+file)
 	}
 	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
 	defer cancel()
-	output, err := p.preview(ctx, v, append(restore, "--preview", "--write-out=json", "--at="+q.At))
+	output, err := s.preview(ctx, v, append(restore, "--preview", "--write-out=json", "--at="+q.At))
 	if err == nil {
-		err = json.Unmarshal(output, &a)
+		err = json.Unmarshal(output, &resp)
 	}
 	if err != nil {
-		return a, &userError{
+		return resp, &userError{
 			status:  http.StatusUnprocessableEntity,
 			Problem: "Preview failed: " + browse.EscapeLines(err.Error()),
 			Command: shellLine("kvd", append(restore, "--preview")...),
 		}
 	}
-	slices.SortStableFunc(a.Prefixes, func(x, y prefixSummary) int {
+	slices.SortStableFunc(resp.Prefixes, func(x, y prefixSummary) int {
 		return int(min(y.differences(), 1) - min(x.differences(), 1))
 	})
-	a.Omitted = max(len(a.Prefixes)-previewPrefixes, 0)
-	a.Prefixes = a.Prefixes[:len(a.Prefixes)-a.Omitted]
-	for i, s := range a.Prefixes {
-		a.Prefixes[i].Prefix = browse.Escape(s.Prefix)
+	resp.Omitted = max(len(resp.Prefixes)-previewPrefixes, 0)
+	resp.Prefixes = resp.Prefixes[:len(resp.Prefixes)-resp.Omitted]
+	for i, summary := range resp.Prefixes {
+		resp.Prefixes[i].Prefix = browse.Escape(summary.Prefix)
 	}
-	moment := shellLine("kvd", append(restore, "--at="+a.Moment)...)
-	a.Restore = moment + " --data-dir=DIRECTORY"
-	a.PutBack = moment + " --prefix=PREFIX --into=URL"
-	return a, nil
+	command := shellLine("kvd", append(restore, "--at="+resp.Moment)...)
+	resp.Restore = command + " --data-dir=DIRECTORY"
+	resp.PutBack = command + " --prefix=PREFIX --into=URL"
+	return resp, nil
 }
 
 // preview runs the preview in a child process. The child reads the current keys as the UI user,
 // through a socket in a directory that only the member's Unix user can access.
-func (p *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []byte, err error) {
-	if self, _ := p.d.View().Members.Member(p.d.ID); self.Learner || !p.d.HasLeader() {
-		return p.d.Backup.Run(ctx, args...)
+func (s *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []byte, err error) {
+	if self, _ := s.d.View().Members.Member(s.d.ID); self.Learner || !s.d.HasLeader() {
+		return s.d.Backup.Run(ctx, args...)
 	}
 	dir, err := os.MkdirTemp("", "kvd-preview-")
 	if err != nil {
@@ -156,16 +156,17 @@ func (p *Server) preview(ctx context.Context, v api.UIUser, args []string) (_ []
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	serving.Go(func() { v.Serve(ctx, l) }) //nolint:errcheck // the child process reports the connection error
-	return p.d.Backup.Run(ctx, append(args, "--endpoints=unix://"+socket)...)
+	return s.d.Backup.Run(ctx, append(args, "--endpoints=unix://"+socket)...)
 }
 
 // shellLine formats a command, quoted for a shell.
-func shellLine(program string, args ...string) string {
+func shellLine(command string, args ...string) string {
+	line := command
 	for _, arg := range args {
 		if strings.Trim(arg, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-=/:.,+@") != "" {
 			arg = fmt.Sprintf("'%s'", strings.ReplaceAll(arg, "'", `'\''`))
 		}
-		program += " " + arg
+		line += " " + arg
 	}
-	return program
+	return line
 }

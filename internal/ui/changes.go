@@ -37,39 +37,39 @@ type change struct {
 }
 
 func showChanges(ctx context.Context, v api.UIUser, q changesRequest) (changesResponse, error) {
-	a := changesResponse{Changes: []change{}}
+	resp := changesResponse{Changes: []change{}}
 	parts, err := browse.Readable(ctx, source{v}, string(q.Prefix))
 	if err != nil {
-		return a, err
+		return resp, err
 	}
 	var from int64
 	for i, part := range parts {
 		keys, err := v.Keys(ctx, spanOf(part))
 		if err != nil {
-			return a, err
+			return resp, err
 		}
 		// Take the revision from the first key range, because later ranges may be read at a newer one.
 		if i == 0 {
-			a.Next = keys.Revision() + 1
-			wanted := cmp.Or(q.From, a.Next)
-			from = min(max(wanted, a.Next-changesRevisions, keys.Compacted()), a.Next)
-			a.Skipped = from > wanted
+			resp.Next = keys.Revision() + 1
+			wanted := cmp.Or(q.From, resp.Next)
+			from = min(max(wanted, resp.Next-changesRevisions, keys.Compacted()), resp.Next)
+			resp.Skipped = from > wanted
 		}
 		groups, next, err := keys.Events(spanOf(part), mvcc.Revision{Main: from},
 			mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes, RevisionBytes: changesBytes})
 		if err != nil {
-			return a, err
+			return resp, err
 		}
-		a.Skipped = a.Skipped || next.Main < a.Next
-		a.add(groups)
+		resp.Skipped = resp.Skipped || next.Main < resp.Next
+		resp.add(groups)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // add merges events into the response, and keeps the newest changesShown of them.
-func (a *changesResponse) add(groups []*mvcc.RevisionEvents) {
+func (r *changesResponse) add(groups []*mvcc.RevisionEvents) {
 	for _, group := range groups {
-		if group.Revision >= a.Next {
+		if group.Revision >= r.Next {
 			break
 		}
 		events := group.Events[:min(len(group.Events), changesShown+1)] // one delete can produce thousands of events
@@ -81,12 +81,12 @@ func (a *changesResponse) add(groups []*mvcc.RevisionEvents) {
 			} else if e.Created() {
 				c.Kind = "created"
 			}
-			a.Changes = append(a.Changes, c)
+			r.Changes = append(r.Changes, c)
 		}
 	}
-	slices.SortStableFunc(a.Changes, func(x, y change) int { return cmp.Compare(x.Revision, y.Revision) })
-	if extra := len(a.Changes) - changesShown; extra > 0 {
-		a.Changes = a.Changes[extra:]
-		a.Skipped = true
+	slices.SortStableFunc(r.Changes, func(x, y change) int { return cmp.Compare(x.Revision, y.Revision) })
+	if extra := len(r.Changes) - changesShown; extra > 0 {
+		r.Changes = r.Changes[extra:]
+		r.Skipped = true
 	}
 }

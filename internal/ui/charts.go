@@ -136,6 +136,6 @@ type chartsResponse struct {
 
 // showCharts returns the chart data. Every UI user may see it, because /metrics gives every client
 // the same information.
-func (p *Server) showCharts(context.Context, api.UIUser, struct{}) (chartsResponse, error) {
-	return chartsResponse{chartInterval.Seconds(), p.charts.points()}, nil
+func (s *Server) showCharts(context.Context, api.UIUser, struct{}) (chartsResponse, error) {
+	return chartsResponse{chartInterval.Seconds(), s.charts.points()}, nil
 }

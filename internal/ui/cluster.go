@@ -42,30 +42,30 @@ type memberResponse struct {
 	Notices     []notice.Notice `json:"notices,omitempty"` // of the self-healing mechanisms
 }
 
-func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clusterResponse, error) {
-	s, err := p.survey(ctx, v)
+func (s *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clusterResponse, error) {
+	result, err := s.survey(ctx, v)
 	if err != nil {
 		return clusterResponse{}, err
 	}
-	a := clusterResponse{
-		Health:   browse.EscapeLines(s.Health()),
-		Healthy:  s.Healthy(),
-		Since:    p.charts.stableSince(time.Now(), p.d.Sample().State),
-		ID:       fmt.Sprintf("%x", s.ID),
-		Revision: s.Revision(),
-		Backups:  backupsOf(s.Cluster),
+	resp := clusterResponse{
+		Health:   browse.EscapeLines(result.Health()),
+		Healthy:  result.Healthy(),
+		Since:    s.charts.stableSince(time.Now(), s.d.Sample().State),
+		ID:       fmt.Sprintf("%x", result.ID),
+		Revision: result.Revision(),
+		Backups:  backupsOf(result.Cluster),
 	}
-	for _, m := range s.Members {
-		a.Members = append(a.Members, p.describe(s.Cluster, m))
+	for _, m := range result.Members {
+		resp.Members = append(resp.Members, s.describe(result.Cluster, m))
 	}
-	return a, nil
+	return resp, nil
 }
 
-func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
+func (s *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	id := member.ID(m.GetID())
-	a := memberResponse{
+	resp := memberResponse{
 		Name:        browse.Escape(m.Label()),
-		Self:        id == p.d.ID,
+		Self:        id == s.d.ID,
 		Role:        m.Role(),
 		Up:          m.Up(),
 		Endpoint:    browse.Escape(m.Endpoint),
@@ -73,29 +73,29 @@ func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 		Waits:       waitsOf(c, m),
 	}
 	if !m.Up() {
-		a.Fault = browse.EscapeLines(doctor.Reason(m.Err))
-		if p.d.Connected(id) {
-			a.Fault += "; the member is running, because its peer port is connected to this member"
+		resp.Fault = browse.EscapeLines(doctor.Reason(m.Err))
+		if s.d.Connected(id) {
+			resp.Fault += "; the member is running, because its peer port is connected to this member"
 		}
-		return a
+		return resp
 	}
 	for _, n := range m.Notices() {
 		n.Text = browse.EscapeLines(n.Text)
-		a.Notices = append(a.Notices, n)
+		resp.Notices = append(resp.Notices, n)
 	}
 	var symptoms []string
-	for _, s := range m.Symptoms() {
-		symptoms = append(symptoms, s.Text)
+	for _, symptom := range m.Symptoms() {
+		symptoms = append(symptoms, symptom.Text)
 	}
-	a.Fault = browse.EscapeLines(strings.Join(symptoms, "; "))
-	a.CanWrite = m.CanWrite()
-	a.Program = browse.Escape(m.Program())
-	a.Used = m.Used()
-	a.Quota = m.Status.GetDbSizeQuota()
+	resp.Fault = browse.EscapeLines(strings.Join(symptoms, "; "))
+	resp.CanWrite = m.CanWrite()
+	resp.Program = browse.Escape(m.Program())
+	resp.Used = m.Used()
+	resp.Quota = m.Status.GetDbSizeQuota()
 	if lag, known := c.Lag(m); known {
-		a.Lag = &lag
+		resp.Lag = &lag
 	}
-	return a
+	return resp
 }
 
 // waitsOf lists the conditions that keep a running member from serving normally.
@@ -135,21 +135,21 @@ var errNoAdmin = &userError{
 }
 
 // showFindings returns the findings of "kvctl doctor".
-func (p *Server) showFindings(ctx context.Context, v api.UIUser, q findingsRequest) ([]doctor.Finding, error) {
+func (s *Server) showFindings(ctx context.Context, v api.UIUser, q findingsRequest) ([]doctor.Finding, error) {
 	if q.Hashes {
-		done, err := p.beginJob(v)
+		done, err := s.beginJob(v)
 		if err != nil {
 			return nil, err
 		}
 		defer done()
 	}
-	s, err := p.survey(ctx, v)
+	result, err := s.survey(ctx, v)
 	if err != nil {
 		return nil, err
 	}
-	client, done := p.doctorClient(ctx, v, s.token)
+	client, done := s.doctorClient(ctx, v, result.token)
 	defer done()
-	findings := doctor.Examine(ctx, client, s.Cluster, doctor.Options{Hashes: q.Hashes})
+	findings := doctor.Examine(ctx, client, result.Cluster, doctor.Options{Hashes: q.Hashes})
 	for i, f := range findings {
 		findings[i].Found = browse.EscapeLines(f.Found)
 		findings[i].Remedy = browse.EscapeLines(f.Remedy)
@@ -159,13 +159,13 @@ func (p *Server) showFindings(ctx context.Context, v api.UIUser, q findingsReque
 
 // beginJob admits a job that reads a whole database. It requires an administrator, and fails if
 // another such job is running.
-func (p *Server) beginJob(v api.UIUser) (done func(), err error) {
+func (s *Server) beginJob(v api.UIUser) (done func(), err error) {
 	if !v.Admin() {
 		return nil, errNoAdmin
 	}
 	select {
-	case p.job <- struct{}{}:
-		return p.job.release, nil
+	case s.job <- struct{}{}:
+		return s.job.release, nil
 	default:
 		return nil, &userError{
 			status:  http.StatusTooManyRequests,

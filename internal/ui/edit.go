@@ -48,14 +48,14 @@ var (
 
 // editing wraps a handler that changes keys or prepares a change. The wrapper rejects the request
 // unless editing is enabled, and runs one such request at a time.
-func editing[Q, A any](p *Server, handle viewFunc[Q, A]) viewFunc[Q, A] {
-	if !p.d.AllowEdit {
-		return func(context.Context, api.UIUser, Q) (a A, _ error) { return a, errEditingOff }
+func editing[Q, A any](s *Server, handle viewFunc[Q, A]) viewFunc[Q, A] {
+	if !s.d.AllowEdit {
+		return func(context.Context, api.UIUser, Q) (resp A, _ error) { return resp, errEditingOff }
 	}
-	handle = reads(p.writing, handle) // its retries are safe, because every write is conditional
-	return func(ctx context.Context, v api.UIUser, request Q) (a A, _ error) {
-		if !p.d.API.CaughtUp() { // The write would wait for that until editTimeout.
-			return a, errNotCaughtUp
+	handle = reads(s.writing, handle) // its retries are safe, because every write is conditional
+	return func(ctx context.Context, v api.UIUser, request Q) (resp A, _ error) {
+		if !s.d.API.CaughtUp() { // The write would wait for that until editTimeout.
+			return resp, errNotCaughtUp
 		}
 		ctx, cancel := context.WithTimeout(ctx, editTimeout)
 		defer cancel()
@@ -172,7 +172,7 @@ type putRequest struct {
 	draft
 }
 
-func (p *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (written, error) {
+func (s *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (written, error) {
 	current, err := changeable(ctx, v, q.Key)
 	if err != nil {
 		return written{}, err
@@ -183,7 +183,7 @@ func (p *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (writte
 	if q.hasBareBackslash() {
 		return written{}, errBareBackslash
 	}
-	return p.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: q.value()})
+	return s.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: q.value()})
 }
 
 // changeRequest deletes or restores a key.
@@ -193,17 +193,17 @@ type changeRequest struct {
 	Source   int64 `json:",string"` // the revision to restore
 }
 
-func (p *Server) deleteKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
+func (s *Server) deleteKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
 	current, err := changeable(ctx, v, q.Key)
 	if err != nil {
 		return written{}, err
 	}
-	return p.swap(ctx, v, current, q.Revision, nil)
+	return s.swap(ctx, v, current, q.Revision, nil)
 }
 
 // restoreKey gives a key the value that it had at a revision, or deletes it if it did not exist
 // then. The value is copied from the history and does not pass through the browser.
-func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
+func (s *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
 	if q.Source <= 0 {
 		return written{}, errMalformed
 	}
@@ -213,9 +213,9 @@ func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) 
 	}
 	old, err := browse.Get(ctx, survivors{source{v}}, string(q.Key), q.Source)
 	if err != nil && !errors.Is(err, browse.ErrNoKey) {
-		return written{}, p.withBackupCommand(err, v, q.Key, q.Source)
+		return written{}, s.withBackupCommand(err, v, q.Key, q.Source)
 	}
-	return p.swap(ctx, v, current, q.Revision, old)
+	return s.swap(ctx, v, current, q.Revision, old)
 }
 
 // swap sets a key to next.Value, or deletes the key if next is nil. It does so only if the key's
@@ -225,7 +225,7 @@ func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) 
 // The caller has checked that the user may change the version passed as "current". The transaction
 // compares that version's mod revision, so it replaces only the version that was checked, even if
 // this member's data is stale.
-func (p *Server) swap(
+func (s *Server) swap(
 	ctx context.Context, v api.UIUser, current *mvccpb.KeyValue, seen int64, next *mvccpb.KeyValue,
 ) (written, error) {
 	if current.ModRevision != seen || next == nil && seen == 0 {
@@ -243,13 +243,13 @@ func (p *Server) swap(
 		op = putOp(put)
 	}
 	unchanged := compareMod(browse.Single(string(current.Key)), pb.Compare_EQUAL, seen)
-	response, err := p.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{op}})
+	response, err := s.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{op}})
 	return written{Revision: response.GetHeader().GetRevision(), Deleted: next == nil}, err
 }
 
 // commit runs a transaction as the user. It returns errConflict if a comparison fails.
-func (p *Server) commit(ctx context.Context, v api.UIUser, txn *pb.TxnRequest) (*pb.TxnResponse, error) {
-	if !p.d.HasLeader() {
+func (s *Server) commit(ctx context.Context, v api.UIUser, txn *pb.TxnRequest) (*pb.TxnResponse, error) {
+	if !s.d.HasLeader() {
 		return nil, errNoLeader
 	}
 	response, err := v.Txn(ctx, txn)
@@ -259,7 +259,7 @@ func (p *Server) commit(ctx context.Context, v api.UIUser, txn *pb.TxnRequest) (
 	if !response.Succeeded {
 		return nil, errConflict
 	}
-	p.d.Logger.Info("a user changed keys in the web UI",
+	s.d.Logger.Info("a user changed keys in the web UI",
 		"user", v.Name(), "remote", v.Address(), "revision", response.GetHeader().GetRevision())
 	return response, nil
 }

@@ -45,16 +45,16 @@ type prefixReview struct {
 }
 
 func reviewPrefix(ctx context.Context, v api.UIUser, q prefixRequest) (prefixReview, error) {
-	a := prefixReview{Keys: []browse.Key{}}
+	resp := prefixReview{Keys: []browse.Key{}}
 	var err error
-	a.Revision, err = scanChangeable(ctx, v, q.Prefix, 0, func(kv *mvccpb.KeyValue) {
-		a.Count++
-		a.Bytes += len(kv.Key) + len(kv.Value)
-		if len(a.Keys) < keysListed {
-			a.Keys = append(a.Keys, browse.Key(kv.Key))
+	resp.Revision, err = scanChangeable(ctx, v, q.Prefix, 0, func(kv *mvccpb.KeyValue) {
+		resp.Count++
+		resp.Bytes += len(kv.Key) + len(kv.Value)
+		if len(resp.Keys) < keysListed {
+			resp.Keys = append(resp.Keys, browse.Key(kv.Key))
 		}
 	})
-	return a, err
+	return resp, err
 }
 
 // scanChangeable visits the keys with a prefix at a revision, and returns that revision. It fails
@@ -90,7 +90,7 @@ func scanChangeable(
 
 // deletePrefix deletes the keys with a prefix, unless one has been written since the review. The
 // comparison also ensures that no Kubernetes object has appeared since the keys were checked.
-func (p *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (written, error) {
+func (s *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (written, error) {
 	if q.Confirmation != q.Prefix {
 		return written{}, errUnconfirmed
 	}
@@ -100,7 +100,7 @@ func (p *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest
 	}
 	all := browse.Prefix(string(q.Prefix))
 	unchanged := compareMod(all, pb.Compare_LESS, min(q.Revision, checked)+1)
-	response, err := p.commit(ctx, v, &pb.TxnRequest{
+	response, err := s.commit(ctx, v, &pb.TxnRequest{
 		Compare: []*pb.Compare{unchanged},
 		Success: []*pb.RequestOp{deleteOp(all)},
 	})
@@ -121,37 +121,37 @@ type restored struct {
 
 // restorePrefix recreates the keys that a prefix had before a revision. It overwrites nothing, so it
 // can be repeated if it fails between two of its transactions.
-func (p *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (a restored, err error) {
+func (s *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (resp restored, err error) {
 	if q.Revision <= 1 {
-		return a, errMalformed
+		return resp, errMalformed
 	}
 	var old, missing []*mvccpb.KeyValue
 	_, err = scanChangeable(ctx, v, q.Prefix, q.Revision-1, func(kv *mvccpb.KeyValue) { old = append(old, kv) })
 	if err != nil {
-		return a, err
+		return resp, err
 	}
 	for _, kv := range old {
 		_, err := browse.Get(ctx, source{v}, string(kv.Key), 0)
 		if err != nil && !errors.Is(err, browse.ErrNoKey) {
-			return a, err
+			return resp, err
 		}
-		if _, leased := p.d.View().Leases.Lease(lease.ID(kv.Lease)); err != nil && (kv.Lease == 0 || leased) {
+		if _, leased := s.d.View().Leases.Lease(lease.ID(kv.Lease)); err != nil && (kv.Lease == 0 || leased) {
 			missing = append(missing, kv)
 		}
 	}
-	a.Skipped = len(old) - len(missing)
+	resp.Skipped = len(old) - len(missing)
 	maxOps, maxBytes := v.TxnLimits()
-	for a.Restored < len(missing) {
-		txn := createBatch(missing[a.Restored:], maxOps, maxBytes/2)
-		if _, err := p.commit(ctx, v, txn); err != nil {
+	for resp.Restored < len(missing) {
+		txn := createBatch(missing[resp.Restored:], maxOps, maxBytes/2)
+		if _, err := s.commit(ctx, v, txn); err != nil {
 			failure := *toUserError(err)
 			failure.Problem = fmt.Sprintf("Restored %d of %d keys; undo again to continue. The next transaction failed. %s",
-				a.Restored, len(missing), failure.Problem)
-			return a, &failure
+				resp.Restored, len(missing), failure.Problem)
+			return resp, &failure
 		}
-		a.Restored += len(txn.Success)
+		resp.Restored += len(txn.Success)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // createBatch returns a transaction that creates as many of the keys as fit within the limits, in

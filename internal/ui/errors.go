@@ -22,16 +22,16 @@ type userError struct {
 	Password bool   `json:"password,omitempty"` // this port accepts a password
 }
 
-func (r *userError) Error() string { return r.Problem }
+func (e *userError) Error() string { return e.Problem }
 
 // about returns a copy of the error whose command names the key in place of KEY. A key that cannot be
 // pasted into a shell as an argument is left out.
-func (r *userError) about(key browse.Key) *userError {
-	named := *r
+func (e *userError) about(key browse.Key) *userError {
+	named := *e
 	text := string(key)
 	printable := browse.EscapeLines(text) == text && !strings.ContainsAny(text, "\n\t")
 	if printable && !strings.HasPrefix(text, "-") {
-		named.Command = strings.Replace(r.Command, " KEY", shellLine("", text), 1)
+		named.Command = strings.Replace(e.Command, " KEY", shellLine("", text), 1)
 	}
 	return &named
 }
@@ -43,7 +43,7 @@ var (
 		status:  http.StatusBadRequest,
 		Problem: "The member could not parse the request. Reload the web UI.",
 	}
-	errLinkEnded = &userError{
+	errLinkExpired = &userError{
 		status: http.StatusUnauthorized, Command: openCommand,
 		Problem: "This link has been used or has expired. Get a new link on the member's host.",
 	}
@@ -51,7 +51,7 @@ var (
 		status: http.StatusUnauthorized, Command: openCommand,
 		Problem: "This address requires a sign-in link. Get one on the member's host.",
 	}
-	errSessionEnded = &userError{
+	errSessionExpired = &userError{
 		status: http.StatusUnauthorized, Command: openCommand,
 		Problem: "Your session has ended. Get a new link on the member's host.",
 	}

@@ -49,7 +49,7 @@ var errNoKey = &userError{
 }
 
 // showKey returns a version of a key. For a key that was deleted recently, it returns the last one.
-func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a keyResponse, err error) {
+func (s *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (resp keyResponse, err error) {
 	key := string(q.Key)
 	kv, err := browse.Get(ctx, survivors{source{v}}, key, q.Revision)
 	missing := errors.Is(err, browse.ErrNoKey)
@@ -57,23 +57,23 @@ func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a key
 		return keyResponse{Unchanged: true}, nil
 	}
 	if missing && q.Revision == 0 {
-		kv, a.Deleted, err = lastVersion(ctx, v, key)
+		kv, resp.Deleted, err = lastVersion(ctx, v, key)
 	}
 	if err != nil {
-		return a, p.withBackupCommand(err, v, q.Key, q.Revision)
+		return resp, s.withBackupCommand(err, v, q.Key, q.Revision)
 	}
-	a.Version = browse.VersionOf(kv)
-	a.Rendering = browse.Render(kv.Value, q.Format)
-	a.Kubernetes = isKubernetesObject(kv.Value)
-	a.Binary = !browse.IsText(kv.Value)
-	if !p.d.AllowEdit {
-		return a, nil
+	resp.Version = browse.VersionOf(kv)
+	resp.Rendering = browse.Render(kv.Value, q.Format)
+	resp.Kubernetes = isKubernetesObject(kv.Value)
+	resp.Binary = !browse.IsText(kv.Value)
+	if !s.d.AllowEdit {
+		return resp, nil
 	}
 	if err := whyReadOnly(v, key, kv.Value); err != nil {
-		a.ReadOnly = err.Error()
+		resp.ReadOnly = err.Error()
 	}
-	a.Writable = a.ReadOnly == ""
-	return a, nil
+	resp.Writable = resp.ReadOnly == ""
+	return resp, nil
 }
 
 type valueResponse struct {
@@ -147,7 +147,7 @@ func (s survivors) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.
 
 // withBackupCommand fills in the command that reads a key from a backup, if err suggests one. Only
 // administrators are told the backup's target.
-func (p *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revision int64) error {
+func (s *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revision int64) error {
 	if !errors.Is(err, browse.ErrNoKey) && !errors.Is(err, browse.ErrCompacted) {
 		return err
 	}
@@ -155,7 +155,7 @@ func (p *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revi
 	if revision > 0 {
 		failure.Command = strings.Replace(failure.Command, "REVISION", strconv.FormatInt(revision, 10), 1)
 	}
-	if targets := p.d.Backup.Targets; len(targets) > 0 && v.Admin() {
+	if targets := s.d.Backup.Targets; len(targets) > 0 && v.Admin() {
 		failure.Command = strings.Replace(failure.Command, " TARGET", shellLine("", targets[0]), 1)
 	}
 	return failure.about(key)
@@ -174,20 +174,20 @@ type leaseResponse struct {
 }
 
 // showLease returns a lease's TTLs. As in the API, any user may query any lease.
-func (p *Server) showLease(ctx context.Context, v api.UIUser, q leaseRequest) (leaseResponse, error) {
+func (s *Server) showLease(ctx context.Context, v api.UIUser, q leaseRequest) (leaseResponse, error) {
 	id, err := strconv.ParseInt(q.Lease, 16, 64)
 	if err != nil {
 		return leaseResponse{}, errMalformed
 	}
-	held, ok := p.d.View().Leases.Lease(lease.ID(id))
+	held, ok := s.d.View().Leases.Lease(lease.ID(id))
 	if !ok {
 		return leaseResponse{}, nil
 	}
-	a := leaseResponse{Granted: held.TTL}
+	resp := leaseResponse{Granted: held.TTL}
 	ctx, cancel := context.WithTimeout(ctx, leaderWait)
 	defer cancel()
 	if left, err := v.TimeToLive(ctx, id); err == nil {
-		a.Left = new(max(left, 0))
+		resp.Left = new(max(left, 0))
 	}
-	return a, nil
+	return resp, nil
 }

@@ -34,17 +34,17 @@ type preview struct {
 	Kind string `json:"kind,omitempty"`    // describes a value that has no Text
 }
 
-func (p *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (a keysResponse, err error) {
-	a.Listing, err = browse.List(ctx, source{v}, q)
+func (s *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (resp keysResponse, err error) {
+	resp.Listing, err = browse.List(ctx, source{v}, q)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
-	a.Entries, err = withPreviews(ctx, v, q, a.Listing.Entries)
+	resp.Entries, err = withPreviews(ctx, v, q, resp.Listing.Entries)
 	prefix := string(q.Prefix)
-	a.Deletable = p.d.AllowEdit && prefix != "" && len(a.Entries) > 0 && q.Filter == "" && // a deletion ignores the filter
+	resp.Deletable = s.d.AllowEdit && prefix != "" && len(resp.Entries) > 0 && q.Filter == "" && // a deletion ignores the filter
 		v.MayWrite(spanOf(browse.Prefix(prefix))) && checkNotKubernetes(prefix, nil) == nil
-	a.Creatable = p.d.AllowEdit && v.MayWriteAny()
-	return a, err
+	resp.Creatable = s.d.AllowEdit && v.MayWriteAny()
+	return resp, err
 }
 
 // withPreviews adds previews to the entries of a page. It checks the permission for each range of the

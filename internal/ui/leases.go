@@ -42,14 +42,14 @@ type leaseEntry struct {
 
 // listLeases returns one page of the leases that the user may see, ordered by ID.
 func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesResponse, error) {
-	a := leasesResponse{Leases: []leaseEntry{}, Limited: !v.Admin()}
+	resp := leasesResponse{Leases: []leaseEntry{}, Limited: !v.Admin()}
 	from, err := strconv.ParseInt(q.From, 16, 64)
 	if err != nil && q.From != "" {
-		return a, errMalformed
+		return resp, errMalformed
 	}
 	view, leases, err := v.Leases(ctx)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, leaderWait)
 	defer cancel()
@@ -62,8 +62,8 @@ func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesRespo
 			ID:            fmt.Sprintf("%016x", int64(l.ID)),
 			Keys:          []browse.Key{},
 		}
-		if len(a.Leases) == pageLeases {
-			a.Next = e.ID
+		if len(resp.Leases) == pageLeases {
+			resp.Next = e.ID
 			break
 		}
 		for key := range view.LeaseKeys(l.ID) {
@@ -75,15 +75,15 @@ func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesRespo
 		if left, err := v.TimeToLive(ctx, int64(l.ID)); err == nil {
 			e.Left = new(max(left, 0))
 		}
-		a.Leases = append(a.Leases, e)
+		resp.Leases = append(resp.Leases, e)
 	}
-	return a, nil
+	return resp, nil
 }
 
 type locksRequest struct{ Prefix browse.Key }
 
-func (p *Server) listLocks(ctx context.Context, v api.UIUser, q locksRequest) (browse.LockList, error) {
-	keys := contenderKeys(p.d.View(), string(q.Prefix))
+func (s *Server) listLocks(ctx context.Context, v api.UIUser, q locksRequest) (browse.LockList, error) {
+	keys := contenderKeys(s.d.View(), string(q.Prefix))
 	return browse.Locks(ctx, contenders{source{v}, keys}, string(q.Prefix), pageContenders)
 }
 

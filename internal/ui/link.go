@@ -25,54 +25,54 @@ type link struct {
 // Link handles "kvctl ui" on the local socket. It opens the loopback port and returns a single-use
 // link. The link has the permissions of the calling Unix user, or of the user whose password is in
 // the request.
-func (p *Server) Link(w http.ResponseWriter, r *http.Request) {
-	made, err := p.newLink(w, r)
+func (s *Server) Link(w http.ResponseWriter, r *http.Request) {
+	made, err := s.newLink(w, r)
 	reply(w, made, err)
 }
 
-func (p *Server) newLink(w http.ResponseWriter, r *http.Request) (made link, err error) {
+func (s *Server) newLink(w http.ResponseWriter, r *http.Request) (result link, err error) {
 	var c credentials
 	if err := decode(w, r, signInBytes, &c); err != nil {
-		return made, err
+		return result, err
 	}
-	users := p.d.View().Users
-	who := identity{user: listen.UserOf(r), revision: users.Revision(), enforced: users.Enabled()}
+	users := s.d.View().Users
+	id := identity{user: listen.UserOf(r), revision: users.Revision(), enforced: users.Enabled()}
 	if user, ok := listen.SystemUserOf(r); ok {
-		who.systemUser = &user
+		id.systemUser = &user
 	}
-	if c.User != "" && who.enforced {
-		if who, err = p.checkPassword(r, c); err != nil {
-			return made, err
+	if c.User != "" && id.enforced {
+		if id, err = s.checkPassword(r, c); err != nil {
+			return result, err
 		}
 	}
-	if !p.isValid(who) {
-		return made, &userError{
+	if !s.isValid(id) {
+		return result, &userError{
 			status: http.StatusForbidden, Command: openCommand + " --user NAME",
 			Problem: "Authentication is enabled, and system-users does not map your Unix user to a cluster user. " +
 				"Specify a user.",
 		}
 	}
-	who.linked = true
-	made.Member = p.d.Name
-	if who.enforced {
-		made.User = who.user
+	id.linked = true
+	result.Member = s.d.Name
+	if id.enforced {
+		result.User = id.user
 	}
-	err = p.loopback.open(p.handler(port{p, true}), p.d.Logger, func(address string) {
+	err = s.loopback.open(s.handler(port{s, true}), s.d.Logger, func(address string) {
 		// Browsers do not send the fragment to the server, and the web UI removes it from the URL
 		// immediately.
-		made.URL = "http://" + address + "/#" + p.links.issue(who)
-		made.Ends = time.Now().Add(linkLife)
+		result.URL = "http://" + address + "/#" + s.links.issue(id)
+		result.Ends = time.Now().Add(linkTTL)
 	})
-	return made, err
+	return result, err
 }
 
 // loopback is the port that links point to. It is open only while a link, or a session created from
 // a link, is valid. It is safe for concurrent use.
 type loopback struct {
-	mu      sync.Mutex
-	address string
-	stop    func() // closes the port and waits for its requests; nil while closed
-	ended   bool   // the port must not be reopened
+	mu       sync.Mutex
+	address  string
+	stop     func() // closes the port and waits for its requests; nil while closed
+	shutDown bool   // the port must not be reopened
 }
 
 // open opens the port if necessary, and runs the callback. The port stays open at least until the
@@ -80,7 +80,7 @@ type loopback struct {
 func (l *loopback) open(handler http.Handler, log *slog.Logger, then func(address string)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.ended {
+	if l.shutDown {
 		return errors.New("the member is shutting down")
 	}
 	if l.stop == nil {
@@ -129,10 +129,10 @@ func (l *loopback) closeUnless(needed func() bool) {
 	}
 }
 
-// end closes the port permanently.
-func (l *loopback) end() {
+// shutdown closes the port permanently.
+func (l *loopback) shutdown() {
 	l.mu.Lock()
-	l.ended = true
+	l.shutDown = true
 	l.mu.Unlock()
 	l.closeUnless(func() bool { return false })
 }

@@ -36,7 +36,7 @@ type match struct {
 }
 
 // search returns one page of the keys whose name or value contains a text, ignoring case.
-func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchResponse, err error) {
+func search(ctx context.Context, v api.UIUser, q searchRequest) (resp searchResponse, err error) {
 	if !q.Values { // Names are typed as they are shown.
 		q.Text = browse.Unescape(q.Text)
 	}
@@ -49,29 +49,29 @@ func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchRespons
 		Revision:   q.Revision,
 	}
 	if len(q.Text) > patternBytes {
-		return a, errMalformed
+		return resp, errMalformed
 	}
 	pattern, err := request.Compile()
 	if err != nil {
-		return a, errMalformed
+		return resp, errMalformed
 	}
-	a.SearchPage, err = browse.Search(ctx, source{v}, request, pageMatches)
+	resp.SearchPage, err = browse.Search(ctx, source{v}, request, pageMatches)
 	if err != nil {
-		return a, err
+		return resp, err
 	}
-	a.Matches = []match{}
-	for _, key := range a.SearchPage.Matches {
-		kv, err := browse.Get(ctx, source{v}, string(key), a.Revision)
+	resp.Matches = []match{}
+	for _, key := range resp.SearchPage.Matches {
+		kv, err := browse.Get(ctx, source{v}, string(key), resp.Revision)
 		if err != nil {
-			return a, err
+			return resp, err
 		}
 		m := match{Key: key, Bytes: browse.SizeOf(kv)}
 		if q.Values {
 			m.Excerpt = excerpt(kv.Value, pattern.FindIndex(kv.Value))
 		}
-		a.Matches = append(a.Matches, m)
+		resp.Matches = append(resp.Matches, m)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // excerpt returns the text around the match between the two offsets, on one line.

@@ -31,11 +31,11 @@ func (at port) identify(r *http.Request) (api.UIUser, error) {
 		return api.UIUser{}, errNotJoined
 	}
 	if secret, given := sessionOf(r); given {
-		p, ok := at.sessions.use(secret)
-		if !ok || !at.isValid(p) || at.linksOnly && !p.linked {
-			return api.UIUser{}, at.signInError(errSessionEnded)
+		id, ok := at.sessions.use(secret)
+		if !ok || !at.isValid(id) || at.linksOnly && !id.linked {
+			return api.UIUser{}, at.signInError(errSessionExpired)
 		}
-		return at.d.API.UIUser(p.user, r.RemoteAddr), nil
+		return at.d.API.UIUser(id.user, r.RemoteAddr), nil
 	}
 	name := at.d.API.CertificateUser(r.TLS)
 	if at.linksOnly || name == "" && at.d.View().Users.Enabled() {
@@ -59,13 +59,13 @@ func sessionOf(r *http.Request) (secret string, given bool) {
 
 // isValid reports whether an identity is still valid: the user exists, the password is unchanged,
 // and the Unix user, if any, still maps to that user.
-func (p *Server) isValid(of identity) bool {
-	users := p.d.View().Users
+func (s *Server) isValid(id identity) bool {
+	users := s.d.View().Users
 	if !users.Enabled() {
 		return true
 	}
-	unchanged := of.enforced && users.SameSince(of.revision, of.user)
-	return unchanged && (of.systemUser == nil || p.d.Identify(*of.systemUser) == of.user)
+	unchanged := id.enforced && users.SameSince(id.revision, id.user)
+	return unchanged && (id.systemUser == nil || s.d.Identify(*id.systemUser) == id.user)
 }
 
 // credentials are exchanged for a session. They are either a link's secret, or a user name and
@@ -78,28 +78,28 @@ func (at port) signIn(w http.ResponseWriter, r *http.Request) {
 		reply(w, nil, err)
 		return
 	}
-	p, err := at.verify(r, c)
+	id, err := at.verify(r, c)
 	if err != nil {
 		reply(w, nil, err)
 		return
 	}
-	at.d.Logger.Info("a user signed in to the web UI", "user", p.user, "by-link", p.linked, "remote", r.RemoteAddr)
-	reply(w, map[string]string{"session": at.sessions.issue(p)}, nil)
+	at.d.Logger.Info("a user signed in to the web UI", "user", id.user, "by-link", id.linked, "remote", r.RemoteAddr)
+	reply(w, map[string]string{"session": at.sessions.issue(id)}, nil)
 }
 
 func (at port) verify(r *http.Request, c credentials) (identity, error) {
 	if c.Link == "" && !at.linksOnly {
 		return at.checkPassword(r, c)
 	}
-	p, ok := at.links.spend(c.Link)
-	if !ok || !at.isValid(p) {
-		return identity{}, errLinkEnded
+	id, ok := at.links.spend(c.Link)
+	if !ok || !at.isValid(id) {
+		return identity{}, errLinkExpired
 	}
-	return p, nil
+	return id, nil
 }
 
-func (p *Server) checkPassword(r *http.Request, c credentials) (identity, error) {
-	revision, err := p.d.API.CheckPassword(r.Context(), c.User, c.Password, r.RemoteAddr)
+func (s *Server) checkPassword(r *http.Request, c credentials) (identity, error) {
+	revision, err := s.d.API.CheckPassword(r.Context(), c.User, c.Password, r.RemoteAddr)
 	// wrong password, or the user has none
 	if code := status.Code(err); code == codes.InvalidArgument || code == codes.Unknown {
 		err = errPassword
@@ -110,7 +110,7 @@ func (p *Server) checkPassword(r *http.Request, c credentials) (identity, error)
 func (at port) signOut(w http.ResponseWriter, r *http.Request) {
 	secret, _ := sessionOf(r)
 	at.sessions.spend(secret)
-	reply(w, nil, at.signInError(errSessionEnded))
+	reply(w, nil, at.signInError(errSessionExpired))
 }
 
 // userResponse identifies the UI user and the member that serves the web UI.
@@ -120,10 +120,10 @@ type userResponse struct {
 	Admin  bool   `json:"admin"`
 }
 
-func (p *Server) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
-	a := userResponse{Member: browse.Escape(p.d.Name), Admin: v.Admin()}
-	if p.d.View().Users.Enabled() {
-		a.User = browse.Escape(v.Name())
+func (s *Server) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
+	resp := userResponse{Member: browse.Escape(s.d.Name), Admin: v.Admin()}
+	if s.d.View().Users.Enabled() {
+		resp.User = browse.Escape(v.Name())
 	}
-	return a, nil
+	return resp, nil
 }

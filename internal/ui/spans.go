@@ -89,14 +89,14 @@ func spanOf(i browse.Interval) mvcc.Span {
 // reads wraps a handler that reads keys. The wrapper waits for the semaphore, and retries if a
 // compaction invalidates the handler's view.
 func reads[Q, A any](sem semaphore, handle viewFunc[Q, A]) viewFunc[Q, A] {
-	return func(ctx context.Context, v api.UIUser, request Q) (a A, err error) {
+	return func(ctx context.Context, v api.UIUser, request Q) (resp A, err error) {
 		if err := sem.acquire(ctx); err != nil {
-			return a, err
+			return resp, err
 		}
 		defer sem.release()
 		for {
-			if a, err = handle(ctx, v, request); !errors.Is(err, mvcc.ErrViewTooOld) || ctx.Err() != nil {
-				return a, err
+			if resp, err = handle(ctx, v, request); !errors.Is(err, mvcc.ErrViewTooOld) || ctx.Err() != nil {
+				return resp, err
 			}
 		}
 	}

@@ -25,7 +25,7 @@ import (
 
 const (
 	surveyTimeout = 3 * time.Second // for one round of requests
-	surveyLife    = 2 * time.Second // how long a result is reused for the same user
+	surveyTTL     = 2 * time.Second // how long a result is reused for the same user
 	tokenRetry    = time.Minute     // how long to wait before replacing a new token that a member has rejected
 )
 
@@ -51,49 +51,49 @@ type survey struct {
 }
 
 // survey surveys the cluster with the UI user's permissions.
-func (p *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
-	if err := p.surveys.sem.acquire(ctx); err != nil {
+func (s *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
+	if err := s.surveys.sem.acquire(ctx); err != nil {
 		return survey{}, err
 	}
-	defer p.surveys.sem.release()
-	if last := p.surveys.last; last.Cluster != nil && last.user == v.Name() && time.Since(last.At) < surveyLife {
+	defer s.surveys.sem.release()
+	if last := s.surveys.last; last.Cluster != nil && last.user == v.Name() && time.Since(last.At) < surveyTTL {
 		return last, nil
 	}
-	if revision := p.d.View().Users.Revision(); p.surveys.tokens == nil || revision != p.surveys.authRevision {
-		p.surveys.tokens = map[string]userToken{}
-		p.surveys.authRevision = revision
+	if revision := s.d.View().Users.Revision(); s.surveys.tokens == nil || revision != s.surveys.authRevision {
+		s.surveys.tokens = map[string]userToken{}
+		s.surveys.authRevision = revision
 	}
-	if cached := p.surveys.tokens[v.Name()]; cached.token != "" {
-		s, err := p.surveyWith(ctx, v, cached.token)
-		if !s.rejectsToken(err) || time.Now().Before(cached.keepUntil) {
-			return s, err
+	if cached := s.surveys.tokens[v.Name()]; cached.token != "" {
+		result, err := s.surveyWith(ctx, v, cached.token)
+		if !result.rejectsToken(err) || time.Now().Before(cached.keepUntil) {
+			return result, err
 		}
 	}
 	signing, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	fresh := userToken{token: v.Token(signing)}
-	s, err := p.surveyWith(ctx, v, fresh.token)
-	if s.rejectsToken(err) {
+	result, err := s.surveyWith(ctx, v, fresh.token)
+	if result.rejectsToken(err) {
 		fresh.keepUntil = time.Now().Add(tokenRetry)
 	}
-	p.surveys.tokens[v.Name()] = fresh
-	return s, err
+	s.surveys.tokens[v.Name()] = fresh
+	return result, err
 }
 
 // surveyWith runs one survey and caches its result. The caller holds p.surveys.sem.
-func (p *Server) surveyWith(ctx context.Context, v api.UIUser, token string) (s survey, err error) {
-	s = survey{user: v.Name(), token: token}
-	client, done := p.doctorClient(ctx, v, token)
+func (s *Server) surveyWith(ctx context.Context, v api.UIUser, token string) (result survey, err error) {
+	result = survey{user: v.Name(), token: token}
+	client, done := s.doctorClient(ctx, v, token)
 	defer done()
-	s.Cluster, err = doctor.Survey(ctx, client)
+	result.Cluster, err = doctor.Survey(ctx, client)
 	if err != nil {
-		return s, err
+		return result, err
 	}
 	if ctx.Err() != nil { // members that had not responded yet would be shown as down
-		return s, ctx.Err()
+		return result, ctx.Err()
 	}
-	p.surveys.last = s
-	return s, nil
+	s.surveys.last = result
+	return result, nil
 }
 
 // rejectsToken reports whether a member rejected the token of a survey that ended with err.
@@ -111,8 +111,8 @@ func (s survey) rejectsToken(err error) bool {
 // The client reaches this member in-process, and the other members at their client ports. There,
 // the token identifies the user and the host's certificate authenticates the connection, as it does
 // for kvctl on this host.
-func (p *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (_ *doctor.Client, done func()) {
-	r := &routes{tls: p.d.TLS, token: token, inside: bufconn.Listen(64 << 10)}
+func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (_ *doctor.Client, done func()) {
+	r := &routes{tls: s.d.TLS, token: token, inProcess: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
 		Timeout: surveyTimeout, Named: v.Name() != "", Passive: true,
 		Anonymous: func(endpoint string) bool { return token == "" && endpoint != r.self },
@@ -122,8 +122,8 @@ func (p *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 	if v.Admin() { // administrators may request any member's hash
 		c.AskPeer = func(_ string, request *http.Request) (*http.Response, error) { return r.send(request, true) }
 	}
-	members := p.d.View().Members
-	self, _ := members.Member(p.d.ID)
+	members := s.d.View().Members
+	self, _ := members.Member(s.d.ID)
 	r.self = append(slices.Clip(self.ClientURLs), "http://this-member")[0]
 	c.Endpoints = []string{r.self}
 	if self.Learner { // a learner does not serve the member list
@@ -136,16 +136,16 @@ func (p *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var serving sync.WaitGroup
-	serving.Go(func() { v.Serve(ctx, r.inside) }) //nolint:errcheck // an in-process listener does not fail
+	serving.Go(func() { v.Serve(ctx, r.inProcess) }) //nolint:errcheck // an in-process listener does not fail
 	return c, func() { cancel(); serving.Wait() }
 }
 
 // routes connects to the members, in-process or over the network.
 type routes struct {
-	self   string // the endpoint that is served in-process
-	inside *bufconn.Listener
-	tls    func(peer bool) *tls.Config
-	token  string
+	self      string // the endpoint that is served in-process
+	inProcess *bufconn.Listener
+	tls       func(peer bool) *tls.Config
+	token     string
 }
 
 func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
@@ -153,7 +153,7 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 	dial := localhost.DialTarget
 	if slices.Equal(endpoints, []string{r.self}) {
 		config.Endpoints = []string{"http://localhost"}
-		dial = func(ctx context.Context, _ string) (net.Conn, error) { return r.inside.DialContext(ctx) }
+		dial = func(ctx context.Context, _ string) (net.Conn, error) { return r.inProcess.DialContext(ctx) }
 	} else {
 		config.TLS = r.tls(false)
 		config.Token = r.token

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	linkLife    = 10 * time.Minute
-	sessionLife = 8 * time.Hour
+	linkTTL     = 10 * time.Minute
+	sessionTTL  = 8 * time.Hour
 	sessionIdle = 30 * time.Minute // a visible tab keeps polling, so it is never idle
 
 	// At these limits, the least recently used ticket is evicted.
@@ -33,7 +33,7 @@ type identity struct {
 // secret.
 type ticket struct {
 	identity
-	made, used time.Time
+	issued, used time.Time
 }
 
 // digest is the hash of a secret. Storing only the hash keeps the secret out of memory dumps and
@@ -42,26 +42,26 @@ type digest [sha256.Size]byte
 
 // tickets is the in-memory set of either all links or all sessions. It is safe for concurrent use.
 type tickets struct {
-	life, idle time.Duration
+	ttl, idle time.Duration
 
 	mu  sync.Mutex
 	all map[digest]*ticket
 }
 
-func newTickets(life, idle time.Duration) *tickets {
-	return &tickets{life: life, idle: idle, all: map[digest]*ticket{}}
+func newTickets(ttl, idle time.Duration) *tickets {
+	return &tickets{ttl: ttl, idle: idle, all: map[digest]*ticket{}}
 }
 
 // issue creates a ticket and returns its secret.
-func (ts *tickets) issue(p identity) string {
+func (ts *tickets) issue(id identity) string {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	ts.expireLocked()
-	ts.makeRoomLocked(maxTicketsPerUser, func(t *ticket) bool { return t.user == p.user })
-	ts.makeRoomLocked(maxTickets, func(*ticket) bool { return true })
+	ts.evictLocked(maxTicketsPerUser, func(t *ticket) bool { return t.user == id.user })
+	ts.evictLocked(maxTickets, func(*ticket) bool { return true })
 	secret := rand.Text()
 	now := time.Now()
-	ts.all[sha256.Sum256([]byte(secret))] = &ticket{identity: p, made: now, used: now}
+	ts.all[sha256.Sum256([]byte(secret))] = &ticket{identity: id, issued: now, used: now}
 	return secret
 }
 
@@ -70,7 +70,7 @@ func (ts *tickets) use(secret string) (identity, bool) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	t, ok := ts.all[sha256.Sum256([]byte(secret))]
-	if !ok || ts.ended(t) {
+	if !ok || ts.expired(t) {
 		return identity{}, false
 	}
 	t.used = time.Now()
@@ -84,7 +84,7 @@ func (ts *tickets) spend(secret string) (identity, bool) {
 	key := sha256.Sum256([]byte(secret))
 	t, ok := ts.all[key]
 	delete(ts.all, key)
-	if !ok || ts.ended(t) {
+	if !ok || ts.expired(t) {
 		return identity{}, false
 	}
 	return t.identity, true
@@ -103,17 +103,17 @@ func (ts *tickets) anyLinked() bool {
 	return false
 }
 
-func (ts *tickets) ended(t *ticket) bool {
-	return time.Since(t.made) >= ts.life || time.Since(t.used) >= ts.idle
+func (ts *tickets) expired(t *ticket) bool {
+	return time.Since(t.issued) >= ts.ttl || time.Since(t.used) >= ts.idle
 }
 
 func (ts *tickets) expireLocked() {
-	maps.DeleteFunc(ts.all, func(_ digest, t *ticket) bool { return ts.ended(t) })
+	maps.DeleteFunc(ts.all, func(_ digest, t *ticket) bool { return ts.expired(t) })
 }
 
-// makeRoomLocked counts the tickets for which kind(t) is true. If their number has reached the
+// evictLocked counts the tickets for which kind(t) is true. If their number has reached the
 // limit, it evicts the least recently used of them.
-func (ts *tickets) makeRoomLocked(limit int, kind func(*ticket) bool) {
+func (ts *tickets) evictLocked(limit int, kind func(*ticket) bool) {
 	var oldest digest
 	count := 0
 	for key, t := range ts.all {

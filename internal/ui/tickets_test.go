@@ -18,7 +18,7 @@ func TestALinkWorksOnceAndEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		links := New(Dependencies{}).links
 		used, late := links.issue(identity{user: "alice", linked: true}), links.issue(identity{linked: true})
-		time.Sleep(linkLife - time.Second)
+		time.Sleep(linkTTL - time.Second)
 		if p, ok := links.spend(used); !ok || p.user != "alice" {
 			t.Errorf("in time: %+v, %t", p, ok)
 		}
@@ -46,11 +46,11 @@ func TestASessionEndsWhenIdleAndAtItsAge(t *testing.T) {
 					t.Error("an idle session goes on")
 				}
 			}
-			if time.Since(begun) > sessionLife {
+			if time.Since(begun) > sessionTTL {
 				t.Fatal("a busy session does not end")
 			}
 		}
-		if time.Since(begun) != sessionLife || sessions.anyLinked() {
+		if time.Since(begun) != sessionTTL || sessions.anyLinked() {
 			t.Errorf("it ended after %s; the port is still needed: %t", time.Since(begun), sessions.anyLinked())
 		}
 	})
@@ -93,7 +93,7 @@ func TestTheLoopbackPortIsOpenWhileItIsNeeded(t *testing.T) {
 	if err := open(); err != nil {
 		t.Errorf("for the next link: %v", err)
 	}
-	if l.end(); open() == nil {
+	if l.shutdown(); open() == nil {
 		t.Error("a member that stops opens it again")
 	}
 }

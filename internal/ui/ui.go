@@ -69,7 +69,7 @@ type Server struct {
 // New returns a Server. It does not open any port.
 func New(d Dependencies) *Server {
 	return &Server{
-		d: d, links: newTickets(linkLife, linkLife), sessions: newTickets(sessionLife, sessionIdle),
+		d: d, links: newTickets(linkTTL, linkTTL), sessions: newTickets(sessionTTL, sessionIdle),
 		surveys: surveys{sem: make(semaphore, 1)}, reading: make(semaphore, readers), writing: make(semaphore, 1),
 		job: make(semaphore, 1),
 	}
@@ -77,18 +77,18 @@ func New(d Dependencies) *Server {
 
 // Run samples the chart data at each interval, and closes the loopback port when no link or session
 // needs it. It returns after ctx is done and the port is closed.
-func (p *Server) Run(ctx context.Context) error {
-	defer p.loopback.end()
+func (s *Server) Run(ctx context.Context) error {
+	defer s.loopback.shutdown()
 	for range clock.NowAndEvery(ctx, chartInterval) {
-		p.charts.add(time.Now(), p.d.Sample())
-		p.loopback.closeUnless(func() bool { return p.links.anyLinked() || p.sessions.anyLinked() })
+		s.charts.add(time.Now(), s.d.Sample())
+		s.loopback.closeUnless(func() bool { return s.links.anyLinked() || s.sessions.anyLinked() })
 	}
 	return nil
 }
 
 // Handler returns the handler for listen-ui-urls. It authenticates users as the client ports do, by
 // password or certificate.
-func (p *Server) Handler() http.Handler { return p.handler(port{p, false}) }
+func (s *Server) Handler() http.Handler { return s.handler(port{s, false}) }
 
 // Prepare sets the timeouts and size limits of an HTTP server for the web UI.
 func Prepare(server *http.Server) {
@@ -99,37 +99,37 @@ func Prepare(server *http.Server) {
 	server.MaxHeaderBytes = 64 << 10
 }
 
-func (p *Server) handler(at port) http.Handler {
+func (s *Server) handler(p port) http.Handler {
 	files, _ := fs.Sub(static, "static") // fails only for an invalid name
 	mux := http.NewServeMux()
 	mux.Handle("GET /", http.FileServerFS(files))
-	mux.HandleFunc("POST /api/sign-in", at.signIn)
-	mux.HandleFunc("POST /api/sign-out", at.signOut)
-	mux.Handle("POST /api/visitor", view(at, p.showUser))
-	mux.Handle("POST /api/cluster", view(at, p.showCluster))
-	mux.Handle("POST /api/findings", view(at, p.showFindings))
-	mux.Handle("POST /api/targets", view(at, p.showTargets))
-	mux.Handle("POST /api/preview", view(at, p.showPreview))
-	mux.Handle("POST /api/curves", view(at, p.showCharts))
-	mux.Handle("POST /api/usage", view(at, showUsage))
-	mux.Handle("POST /api/keys", view(at, reads(p.reading, p.listKeys)))
-	mux.Handle("POST /api/key", view(at, reads(p.reading, p.showKey)))
-	mux.Handle("POST /api/value", view(at, reads(p.reading, showValue)))
-	mux.Handle("POST /api/past", view(at, reads(p.reading, showHistory)))
-	mux.Handle("POST /api/changes", view(at, reads(p.reading, showChanges)))
-	mux.Handle("POST /api/lease", view(at, p.showLease))
-	mux.Handle("POST /api/search", view(at, reads(p.reading, search)))
-	mux.Handle("POST /api/leases", view(at, reads(p.reading, listLeases)))
-	mux.Handle("POST /api/locks", view(at, reads(p.reading, p.listLocks)))
-	mux.Handle("POST /api/access", view(at, showAccess))
-	mux.Handle("POST /api/draft", view(at, editing(p, showDraft)))
-	mux.Handle("POST /api/put", view(at, editing(p, p.putKey)))
-	mux.Handle("POST /api/delete", view(at, editing(p, p.deleteKey)))
-	mux.Handle("POST /api/restore", view(at, editing(p, p.restoreKey)))
-	mux.Handle("POST /api/review-prefix", view(at, editing(p, reviewPrefix)))
-	mux.Handle("POST /api/delete-prefix", view(at, editing(p, p.deletePrefix)))
-	mux.Handle("POST /api/restore-prefix", view(at, editing(p, p.restorePrefix)))
-	return guard(mux, p.d.Hosts)
+	mux.HandleFunc("POST /api/sign-in", p.signIn)
+	mux.HandleFunc("POST /api/sign-out", p.signOut)
+	mux.Handle("POST /api/visitor", view(p, s.showUser))
+	mux.Handle("POST /api/cluster", view(p, s.showCluster))
+	mux.Handle("POST /api/findings", view(p, s.showFindings))
+	mux.Handle("POST /api/targets", view(p, s.showTargets))
+	mux.Handle("POST /api/preview", view(p, s.showPreview))
+	mux.Handle("POST /api/curves", view(p, s.showCharts))
+	mux.Handle("POST /api/usage", view(p, showUsage))
+	mux.Handle("POST /api/keys", view(p, reads(s.reading, s.listKeys)))
+	mux.Handle("POST /api/key", view(p, reads(s.reading, s.showKey)))
+	mux.Handle("POST /api/value", view(p, reads(s.reading, showValue)))
+	mux.Handle("POST /api/past", view(p, reads(s.reading, showHistory)))
+	mux.Handle("POST /api/changes", view(p, reads(s.reading, showChanges)))
+	mux.Handle("POST /api/lease", view(p, s.showLease))
+	mux.Handle("POST /api/search", view(p, reads(s.reading, search)))
+	mux.Handle("POST /api/leases", view(p, reads(s.reading, listLeases)))
+	mux.Handle("POST /api/locks", view(p, reads(s.reading, s.listLocks)))
+	mux.Handle("POST /api/access", view(p, showAccess))
+	mux.Handle("POST /api/draft", view(p, editing(s, showDraft)))
+	mux.Handle("POST /api/put", view(p, editing(s, s.putKey)))
+	mux.Handle("POST /api/delete", view(p, editing(s, s.deleteKey)))
+	mux.Handle("POST /api/restore", view(p, editing(s, s.restoreKey)))
+	mux.Handle("POST /api/review-prefix", view(p, editing(s, reviewPrefix)))
+	mux.Handle("POST /api/delete-prefix", view(p, editing(s, s.deletePrefix)))
+	mux.Handle("POST /api/restore-prefix", view(p, editing(s, s.restorePrefix)))
+	return guard(mux, s.d.Hosts)
 }
 
 // viewFunc handles one kind of request from a UI user.
@@ -137,10 +137,10 @@ type viewFunc[Q, A any] func(ctx context.Context, v api.UIUser, request Q) (A, e
 
 // view returns the HTTP handler for one kind of request, which serves only authenticated users.
 // Some requests take minutes, so it checks the user again before it sends the response.
-func view[Q, A any](at port, handle viewFunc[Q, A]) http.HandlerFunc {
+func view[Q, A any](p port, handle viewFunc[Q, A]) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var request Q
-		v, err := at.identify(r)
+		v, err := p.identify(r)
 		if err == nil {
 			err = decode(w, r, requestBytes, &request)
 		}
@@ -149,13 +149,13 @@ func view[Q, A any](at port, handle viewFunc[Q, A]) http.HandlerFunc {
 			return
 		}
 		wasAdmin := v.Admin()
-		a, err := handle(r.Context(), v, request)
-		if _, ended := at.identify(r); ended != nil {
+		resp, err := handle(r.Context(), v, request)
+		if _, ended := p.identify(r); ended != nil {
 			err = ended
 		} else if wasAdmin && !v.Admin() {
 			err = errNoAdmin
 		}
-		reply(w, a, err)
+		reply(w, resp, err)
 	}
 }
 

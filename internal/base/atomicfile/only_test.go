@@ -12,8 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// byHand lists the files that may call Rename or CreateTemp directly, with the reason for each.
-var byHand = map[string]string{
+// directCallers lists the files that may call Rename or CreateTemp directly, with the reason for each.
+var directCallers = map[string]string{
 	"atomicfile/atomicfile.go":   "it is the one way",
 	"vfs/os.go":                  "wal needs a file system that its tests can crash",
 	"datadir/datadir.go":         "it moves directories",
@@ -44,7 +44,7 @@ func TestNoFileIsReplacedByHand(t *testing.T) {
 			}
 			found := call.Find(text)
 			seen = seen || found != nil
-			if found != nil && byHand[filepath.Base(filepath.Dir(path))+"/"+filepath.Base(path)] == "" {
+			if found != nil && directCallers[filepath.Base(filepath.Dir(path))+"/"+filepath.Base(path)] == "" {
 				t.Errorf("%s calls %s…): use package atomicfile", path, found)
 			}
 			return nil

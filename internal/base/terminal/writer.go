@@ -22,13 +22,13 @@ const formatting = "\n\t\r"
 
 // Write implements io.Writer. If text ends within a character, those bytes are held back until the
 // next Write or Flush.
-func (s *Writer) Write(text []byte) (int, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	all := s.incomplete + string(text)
+func (w *Writer) Write(text []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	all := w.incomplete + string(text)
 	end := completeLen(all)
-	s.incomplete = all[end:]
-	if _, err := io.WriteString(s.To, EscapeControls(all[:end], formatting)); err != nil {
+	w.incomplete = all[end:]
+	if _, err := io.WriteString(w.To, EscapeControls(all[:end], formatting)); err != nil {
 		return 0, err
 	}
 	return len(text), nil

@@ -85,7 +85,7 @@ func (o *ownedKeys) evaluate(r *pb.TxnRequest) *pb.TxnResponse {
 		if e == nil {
 			return nil
 		}
-		size += len(e.whole)
+		size += len(e.encoded)
 		if size > evaluatedBytes {
 			return nil
 		}

@@ -53,12 +53,12 @@ type entry struct {
 	place   *list.Element
 	writes  int   // this proxy's writes in flight; the value is unknown until they finish
 	changes int64 // incremented by each write
-	known   bool  // kv and whole hold the current value
+	known   bool  // kv and encoded hold the current value
 	kv      *mvccpb.KeyValue
-	whole   []byte // the encoded Range response for the key, without a header
+	encoded []byte // the encoded Range response for the key, without a header
 }
 
-func (e *entry) size() int { return 2*len(e.key) + 2*len(e.whole) + entrySize }
+func (e *entry) size() int { return 2*len(e.key) + 2*len(e.encoded) + entrySize }
 
 // acquisition is an attempt to own a key.
 type acquisition struct {
@@ -160,8 +160,8 @@ func (o *ownedKeys) read(key string, r *pb.RangeRequest) (resp []byte, revision 
 	case r.KeysOnly || r.CountOnly:
 		return rangeResponse(o.head, requestedFields(e.kv, r), e.kv != nil), o.revision, nil
 	}
-	resp = make([]byte, 0, len(o.head)+len(e.whole)+8)
-	return append(wire.AppendBytes(resp, responseHeader, o.head), e.whole...), o.revision, nil
+	resp = make([]byte, 0, len(o.head)+len(e.encoded)+8)
+	return append(wire.AppendBytes(resp, responseHeader, o.head), e.encoded...), o.revision, nil
 }
 
 // learn stores the value that the holder of a token has read, unless the key was written in the
@@ -185,7 +185,7 @@ func (o *ownedKeys) storeLocked(e *entry, kv *mvccpb.KeyValue) {
 	}
 	o.bytes -= e.size()
 	e.kv = kv
-	e.whole = rangeResponse(nil, kv, kv != nil)
+	e.encoded = rangeResponse(nil, kv, kv != nil)
 	e.known = true
 	o.bytes += e.size()
 	if e.size() > ownedBytes/4 {
@@ -366,21 +366,21 @@ func (o *ownedKeys) removeLocked(e *entry) {
 func (o *ownedKeys) toDelete(limit int) map[string]int64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	some := map[string]int64{}
+	batch := map[string]int64{}
 	for key, created := range o.deleting {
-		if len(some) == limit {
+		if len(batch) == limit {
 			break
 		}
-		some[key] = created
+		batch[key] = created
 	}
-	return some
+	return batch
 }
 
-// deletedOwn records that ownership keys have been deleted.
-func (o *ownedKeys) deletedOwn(some map[string]int64) {
+// markDeleted records that ownership keys have been deleted.
+func (o *ownedKeys) markDeleted(batch map[string]int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for key, created := range some {
+	for key, created := range batch {
 		if o.deleting[key] == created {
 			delete(o.deleting, key)
 		}

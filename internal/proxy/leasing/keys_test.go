@@ -21,9 +21,9 @@ import (
 
 const ourSession = 7
 
-// owning returns a table whose session is valid for the given time, and that has acquired the keys
+// newTableOwning returns a table whose session is valid for the given time, and that has acquired the keys
 // at revisions from 10 on.
-func owning(t *testing.T, long time.Duration, keys ...string) *ownedKeys {
+func newTableOwning(t *testing.T, long time.Duration, keys ...string) *ownedKeys {
 	t.Helper()
 	o := newOwnedKeys()
 	o.setWatching(true)
@@ -31,12 +31,12 @@ func owning(t *testing.T, long time.Duration, keys ...string) *ownedKeys {
 	head := testkit.Value(proto.Marshal(&pb.ResponseHeader{Revision: 20, ClusterId: 3}))(t)
 	o.noteHeader(head)
 	for i, key := range keys {
-		o.acquired(asked(t, o, key), int64(10+i), &mvccpb.KeyValue{Key: []byte(key), Value: []byte("v"), ModRevision: 5})
+		o.acquired(startAcquisition(t, o, key), int64(10+i), &mvccpb.KeyValue{Key: []byte(key), Value: []byte("v"), ModRevision: 5})
 	}
 	return o
 }
 
-func asked(t *testing.T, o *ownedKeys, key string) *acquisition {
+func startAcquisition(t *testing.T, o *ownedKeys, key string) *acquisition {
 	t.Helper()
 	if o.tryAcquire(key) != nil {
 		t.Fatalf("%s is asked for when it is read once", key)
@@ -48,8 +48,8 @@ func asked(t *testing.T, o *ownedKeys, key string) *acquisition {
 	return a
 }
 
-// answered returns the table's response for a key, or nil if it has none.
-func answered(t *testing.T, o *ownedKeys, key string) *pb.RangeResponse {
+// localResponse returns the table's response for a key, or nil if it has none.
+func localResponse(t *testing.T, o *ownedKeys, key string) *pb.RangeResponse {
 	t.Helper()
 	data, _, _ := o.read(key, &pb.RangeRequest{Key: []byte(key)})
 	if data == nil {
@@ -62,30 +62,30 @@ func answered(t *testing.T, o *ownedKeys, key string) *pb.RangeResponse {
 
 func TestAnOwnedKeyIsAnsweredOnlyAsLongAsItsSessionIsTrusted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := owning(t, 5*time.Second, "k")
+		o := newTableOwning(t, 5*time.Second, "k")
 		time.Sleep(5*time.Second - 1)
-		if r := answered(t, o, "k"); r == nil || r.Count != 1 || string(r.Kvs[0].Value) != "v" || r.Header.Revision != 20 || r.Header.ClusterId != 3 {
+		if r := localResponse(t, o, "k"); r == nil || r.Count != 1 || string(r.Kvs[0].Value) != "v" || r.Header.Revision != 20 || r.Header.ClusterId != 3 {
 			t.Errorf("answered %v", r)
 		}
 		time.Sleep(1 * time.Nanosecond)
-		if r := answered(t, o, "k"); r != nil {
+		if r := localResponse(t, o, "k"); r != nil {
 			t.Errorf("when it is not trusted: %v", r)
 		}
 		if o.tryAcquire("j"); o.tryAcquire("j") != nil {
 			t.Error("a session that is not trusted asks for keys")
 		}
 		o.renewSession(ourSession, leaseValidity{time.Now(), 5 * time.Second})
-		if answered(t, o, "k") == nil {
+		if localResponse(t, o, "k") == nil {
 			t.Error("a session that is renewed has lost its keys")
 		}
 		o.renewSession(ourSession+1, leaseValidity{time.Now(), time.Hour})
 		time.Sleep(5 * time.Second)
-		if answered(t, o, "k") != nil {
+		if localResponse(t, o, "k") != nil {
 			t.Error("it was renewed by another session")
 		}
 		o.endSession()
 		o.startSession(ourSession+1, leaseValidity{time.Now(), time.Hour})
-		if answered(t, o, "k") != nil {
+		if localResponse(t, o, "k") != nil {
 			t.Error("a key has outlived its session")
 		}
 	})
@@ -103,7 +103,7 @@ func TestTimeIsWhatEitherClockSays(t *testing.T) {
 }
 
 func TestWhatIsBeingWrittenIsNotAnswered(t *testing.T) {
-	o := owning(t, time.Hour, "k", "j")
+	o := newTableOwning(t, time.Hour, "k", "j")
 	read := func() (bool, *ReadToken) {
 		answer, _, token := o.read("k", &pb.RangeRequest{Key: []byte("k")})
 		return answer != nil, token
@@ -128,24 +128,24 @@ func TestWhatIsBeingWrittenIsNotAnswered(t *testing.T) {
 	third := o.beginWrite("l/", []keyrange.Range{{Key: "k"}})
 	third.end(status.Error(codes.InvalidArgument, "no such lease"))
 	o.learn(early, &mvccpb.KeyValue{Key: []byte("k"), Value: []byte("old")})
-	if r := answered(t, o, "k"); r != nil {
+	if r := localResponse(t, o, "k"); r != nil {
 		t.Errorf("what was read before a write is answered: %v", r)
 	}
 	_, late := read()
 	o.learn(late, nil)
-	if r := answered(t, o, "k"); r == nil || r.Count != 0 || len(r.Kvs) != 0 {
+	if r := localResponse(t, o, "k"); r == nil || r.Count != 0 || len(r.Kvs) != 0 {
 		t.Errorf("a key that is not there: %v", r)
 	}
-	if answered(t, o, "j") == nil {
+	if localResponse(t, o, "j") == nil {
 		t.Error("a write has cost another key")
 	}
 }
 
 func TestAWriteOfWhichNothingIsKnownCostsTheOwnership(t *testing.T) {
 	for _, code := range []codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Unknown, codes.Internal, codes.Aborted} {
-		o := owning(t, time.Hour, "k")
+		o := newTableOwning(t, time.Hour, "k")
 		o.beginWrite("l/", []keyrange.Range{{Key: "k"}}).end(status.Error(code, "it may have been done"))
-		if _, _, token := o.read("k", &pb.RangeRequest{}); token != nil || answered(t, o, "k") != nil || o.toDelete(9)["k"] != 10 {
+		if _, _, token := o.read("k", &pb.RangeRequest{}); token != nil || localResponse(t, o, "k") != nil || o.toDelete(9)["k"] != 10 {
 			t.Errorf("%s: it is owned still", code)
 		}
 	}
@@ -171,8 +171,8 @@ func TestWhoIsAskedForAKeyNeverOwnsIt(t *testing.T) {
 		"a range is written":                            {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "a", End: "\x00"}}) }},
 		"the ownership keys are deleted":                {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "l/", End: "l0"}}) }},
 	} {
-		o := owning(t, time.Hour)
-		a := asked(t, o, "k")
+		o := newTableOwning(t, time.Hour)
+		a := startAcquisition(t, o, "k")
 		if c.before != nil {
 			c.before(o)
 		}
@@ -180,7 +180,7 @@ func TestWhoIsAskedForAKeyNeverOwnsIt(t *testing.T) {
 		if c.after != nil {
 			c.after(o)
 		}
-		if got := answered(t, o, "k") != nil; got != c.owned {
+		if got := localResponse(t, o, "k") != nil; got != c.owned {
 			t.Errorf("%s: it is owned: %t", what, got)
 		}
 		if o.tryAcquire("k"); !c.owned && o.session == ourSession && o.tryAcquire("k") != nil {
@@ -190,7 +190,7 @@ func TestWhoIsAskedForAKeyNeverOwnsIt(t *testing.T) {
 }
 
 func TestOwnedKeysKeepWithinTheirBounds(t *testing.T) {
-	o := owning(t, time.Hour)
+	o := newTableOwning(t, time.Hour)
 	for i := range maxOwned + 200 {
 		key := fmt.Sprint(i)
 		o.tryAcquire(key)
@@ -200,25 +200,25 @@ func TestOwnedKeysKeepWithinTheirBounds(t *testing.T) {
 		if held, leaving := o.counts(); held+leaving > maxOwned {
 			t.Fatalf("%d keys are owned and %d left", held, leaving)
 		}
-		o.deletedOwn(o.toDelete(1))
+		o.markDeleted(o.toDelete(1))
 	}
 	if held, _ := o.counts(); held < maxOwned/2 {
 		t.Errorf("only %d keys are owned", held)
 	}
-	o = owning(t, time.Hour)
+	o = newTableOwning(t, time.Hour)
 	value := bytes.Repeat([]byte("x"), 4<<20)
 	for i := range 30 {
 		key := fmt.Sprint(i)
-		o.acquired(asked(t, o, key), int64(i+1), &mvccpb.KeyValue{Key: []byte(key), Value: value})
+		o.acquired(startAcquisition(t, o, key), int64(i+1), &mvccpb.KeyValue{Key: []byte(key), Value: value})
 		if o.bytes > ownedBytes {
 			t.Fatalf("%d bytes are kept", o.bytes)
 		}
 	}
-	if answered(t, o, "29") == nil || answered(t, o, "0") != nil {
+	if localResponse(t, o, "29") == nil || localResponse(t, o, "0") != nil {
 		t.Error("what was read last is not kept, or what was read first is")
 	}
-	o.acquired(asked(t, o, "huge"), 99, &mvccpb.KeyValue{Value: bytes.Repeat(value, 5)})
-	if answered(t, o, "huge") != nil || answered(t, o, "29") == nil {
+	o.acquired(startAcquisition(t, o, "huge"), 99, &mvccpb.KeyValue{Value: bytes.Repeat(value, 5)})
+	if localResponse(t, o, "huge") != nil || localResponse(t, o, "29") == nil {
 		t.Error("one key takes all")
 	}
 	for key := range o.all {
@@ -281,8 +281,8 @@ func since(key string, revision int64) *pb.Compare {
 }
 
 func TestATransactionOfOwnedKeysIsAnswered(t *testing.T) {
-	o := owning(t, time.Hour, "k", "j") // modified at revision 5
-	o.acquired(asked(t, o, "absent"), 15, nil)
+	o := newTableOwning(t, time.Hour, "k", "j") // modified at revision 5
+	o.acquired(startAcquisition(t, o, "absent"), 15, nil)
 	r := &pb.TxnRequest{
 		Compare: []*pb.Compare{since("k", 5), since("absent", 5)},
 		Success: []*pb.RequestOp{get("k")},
@@ -330,8 +330,8 @@ func TestATransactionOfOwnedKeysIsAnswered(t *testing.T) {
 }
 
 func TestALongAnswerIsAMembers(t *testing.T) {
-	o := owning(t, time.Hour)
-	o.acquired(asked(t, o, "long"), 15, &mvccpb.KeyValue{Key: []byte("long"), Value: bytes.Repeat([]byte("x"), evaluatedBytes/2)})
+	o := newTableOwning(t, time.Hour)
+	o.acquired(startAcquisition(t, o, "long"), 15, &mvccpb.KeyValue{Key: []byte("long"), Value: bytes.Repeat([]byte("x"), evaluatedBytes/2)})
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("long")}}); got == nil {
 		t.Error("one of half the length is not answered")
 	}

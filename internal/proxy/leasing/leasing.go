@@ -124,12 +124,12 @@ func (l *Leasing) Learn(t *ReadToken, resp mem.BufferSlice) {
 	if t == nil {
 		return
 	}
-	var told pb.RangeResponse
-	if proto.Unmarshal(resp.Materialize(), &told) == nil {
+	var decoded pb.RangeResponse
+	if proto.Unmarshal(resp.Materialize(), &decoded) == nil {
 		// the first buffer may have held only part of the header, and the stored header must not be
 		// older than the value
-		l.noteHeader(told.Header)
-		l.keys.learn(t, only(told.Kvs))
+		l.noteHeader(decoded.Header)
+		l.keys.learn(t, only(decoded.Kvs))
 	}
 }
 
@@ -165,7 +165,7 @@ func (l *Leasing) acquire(ctx context.Context, r *pb.RangeRequest, a *acquisitio
 	own := []byte(l.o.Prefix + a.key)
 	read := rangeOp(&pb.RangeRequest{Key: r.Key})
 	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: own, Lease: a.session}}}
-	request := ifStill(own, 0, read)
+	request := ifCreatedAt(own, 0, read)
 	request.Compare = append(request.Compare, &pb.Compare{
 		Key: r.Key, Target: pb.Compare_LEASE, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_Lease{},
 	})

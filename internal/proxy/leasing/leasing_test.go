@@ -18,10 +18,10 @@ import (
 	"kvd/internal/testkit"
 )
 
-// limited is a Members that accepts every transaction within the limits on size and operations.
-type limited struct{ Members }
+// limitedMembers is a Members that accepts every transaction within the limits on size and operations.
+type limitedMembers struct{ Members }
 
-func (limited) Invoke(_ context.Context, _ string, request, answer proto.Message) error {
+func (limitedMembers) Invoke(_ context.Context, _ string, request, answer proto.Message) error {
 	if proto.Size(request) > 3<<19 { // a member's default limit
 		return status.Error(codes.InvalidArgument, "etcdserver: request is too large")
 	}
@@ -50,7 +50,7 @@ func fits(r *pb.TxnRequest, most int) bool {
 
 // The added guards must not push a transaction over the limit.
 func TestATransactionMayBeAsLongAsMembersTake(t *testing.T) {
-	l := New(Options{Prefix: "l/", Members: limited{}})
+	l := New(Options{Prefix: "l/", Members: limitedMembers{}})
 	r := &pb.TxnRequest{}
 	for i := range 128 {
 		r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: fmt.Append(nil, i)}}})
@@ -65,7 +65,7 @@ func TestATransactionMayBeAsLongAsMembersTake(t *testing.T) {
 // vain.
 func TestLongKeysAreReleasedTogether(t *testing.T) {
 	for _, length := range []int{100, 4 << 10, 16 << 10} {
-		l := New(Options{Prefix: "l/", Members: limited{}})
+		l := New(Options{Prefix: "l/", Members: limitedMembers{}})
 		l.keys.setWatching(true)
 		l.keys.startSession(ourSession, leaseValidity{time.Now(), time.Hour})
 		for i := range maxDeletes {
@@ -77,7 +77,7 @@ func TestLongKeysAreReleasedTogether(t *testing.T) {
 			t.Error("no key is owned")
 		}
 		l.keys.beginWrite("l/", []keyrange.Range{{Key: "0", End: "\x00"}})
-		if err := l.deleteSome(t.Context(), l.keys.toDelete(maxDeletes)); err != nil {
+		if err := l.deleteBatch(t.Context(), l.keys.toDelete(maxDeletes)); err != nil {
 			t.Errorf("keys of %d bytes stay owned: %v", length, err)
 		}
 	}
@@ -87,7 +87,7 @@ func TestLongKeysAreReleasedTogether(t *testing.T) {
 // split into buffers.
 func TestWhatIsLearnedIsNotNewerThanItsHeader(t *testing.T) {
 	l := New(Options{})
-	l.keys = owning(t, time.Hour, "k") // at revision 20
+	l.keys = newTableOwning(t, time.Hour, "k") // at revision 20
 	l.keys.beginWrite("l/", []keyrange.Range{{Key: "k"}}).end(nil)
 	_, _, token := l.keys.read("k", &pb.RangeRequest{})
 	data, err := proto.Marshal(&pb.RangeResponse{
@@ -95,7 +95,7 @@ func TestWhatIsLearnedIsNotNewerThanItsHeader(t *testing.T) {
 	})
 	testkit.Must(t, err)
 	l.Learn(token, mem.BufferSlice{mem.SliceBuffer(data[:4]), mem.SliceBuffer(data[4:])})
-	if r := answered(t, l.keys, "k"); r == nil || r.Header.Revision < r.Kvs[0].ModRevision {
+	if r := localResponse(t, l.keys, "k"); r == nil || r.Header.Revision < r.Kvs[0].ModRevision {
 		t.Errorf("answered %v", r)
 	}
 }

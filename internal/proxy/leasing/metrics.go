@@ -26,8 +26,8 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 	}
 }
 
-// counted updates the gauge of owned keys.
-func (m *Metrics) counted(keys *ownedKeys) {
+// update sets the gauge of owned keys.
+func (m *Metrics) update(keys *ownedKeys) {
 	held, _ := keys.counts()
 	m.owned.Set(float64(held))
 }

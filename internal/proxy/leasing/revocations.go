@@ -152,15 +152,15 @@ func (l *Leasing) ownershipChanged(e *mvccpb.Event) {
 // deleteReleased deletes the ownership keys of released keys until ctx is done.
 func (l *Leasing) deleteReleased(ctx context.Context) {
 	for {
-		some := l.keys.toDelete(maxDeletes)
+		batch := l.keys.toDelete(maxDeletes)
 		var wake <-chan struct{}
-		if len(some) == 0 {
+		if len(batch) == 0 {
 			wake = l.keys.wake
 		}
 		var again <-chan time.Time
-		if len(some) > 0 {
-			if err := l.deleteSome(ctx, some); err == nil {
-				l.keys.deletedOwn(some)
+		if len(batch) > 0 {
+			if err := l.deleteBatch(ctx, batch); err == nil {
+				l.keys.markDeleted(batch)
 				continue
 			}
 			again = time.After(deleteRetry) // if the session ends first, the keys are deleted with its lease
@@ -179,14 +179,14 @@ const (
 	deleteRetry = 200 * time.Millisecond
 )
 
-func (l *Leasing) deleteSome(ctx context.Context, some map[string]int64) error {
+func (l *Leasing) deleteBatch(ctx context.Context, batch map[string]int64) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	var r pb.TxnRequest
-	for key, created := range some {
+	for key, created := range batch {
 		one := []byte(l.o.Prefix + key)
 		r.Success = append(r.Success, &pb.RequestOp{
-			Request: &pb.RequestOp_RequestTxn{RequestTxn: ifStill(one, created, deleteOp(one))},
+			Request: &pb.RequestOp_RequestTxn{RequestTxn: ifCreatedAt(one, created, deleteOp(one))},
 		})
 	}
 	return l.o.Members.Invoke(ctx, rpc.Txn, &r, &pb.TxnResponse{})

@@ -12,13 +12,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// telling is the only member. A watch receives the given responses, and then fails.
-type telling struct {
+// scriptedMembers is the only member. A watch receives the given responses, and then fails.
+type scriptedMembers struct {
 	Members
 	stream
 }
 
-func (m *telling) Direct() grpc.ClientConnInterface { return connection{stream: &m.stream} }
+func (m *scriptedMembers) Direct() grpc.ClientConnInterface { return connection{stream: &m.stream} }
 
 type connection struct {
 	grpc.ClientConnInterface
@@ -51,7 +51,7 @@ func TestNoChangeOfAnOwnershipKeyIsSkipped(t *testing.T) {
 	const at = 2
 	header := &pb.ResponseHeader{Revision: at + 5}
 	deleted := &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: []byte("l/"), ModRevision: at}}
-	l := New(Options{Prefix: "l/", Members: &telling{stream: stream{responses: []*pb.WatchResponse{
+	l := New(Options{Prefix: "l/", Members: &scriptedMembers{stream: stream{responses: []*pb.WatchResponse{
 		{Header: header, Created: true}, {Header: header, Events: []*mvccpb.Event{deleted}},
 	}}}})
 	told := l.revocations.add("l/")

@@ -54,8 +54,8 @@ func (l *Leasing) restartSession() {
 }
 
 var (
-	errSessionOver = errors.New("the session's lease has expired")
-	errRestart     = errors.New("the session was restarted because changes to ownership keys were missed")
+	errSessionExpired = errors.New("the session's lease has expired")
+	errRestart        = errors.New("the session was restarted because changes to ownership keys were missed")
 )
 
 // session grants one lease and keeps it alive. All ownership keys of the session are deleted with
@@ -105,12 +105,12 @@ func (l *Leasing) session(ctx context.Context) error {
 			sent = now
 			l.keys.renewSession(lease.ID, leaseValidity{sent, ttl / validDivisor})
 		case errors.Is(err, ErrExpired), elapsed(sent, time.Now()) > ttl:
-			return errSessionOver
+			return errSessionExpired
 		}
 		if err := l.checkReadable(ctx); err != nil {
 			return err
 		}
-		l.o.Metrics.counted(l.keys)
+		l.o.Metrics.update(l.keys)
 	}
 }
 

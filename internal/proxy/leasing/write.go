@@ -271,7 +271,7 @@ func (l *Leasing) revoke(ctx context.Context, kv *mvccpb.KeyValue) (*waiter, err
 			return nil, nil // this proxy acquired the key after the write started
 		}
 		l.keys.disown(key, kv.CreateRevision)
-		return nil, l.o.Members.Invoke(ctx, rpc.Txn, ifStill(kv.Key, kv.CreateRevision, deleteOp(kv.Key)), &pb.TxnResponse{})
+		return nil, l.o.Members.Invoke(ctx, rpc.Txn, ifCreatedAt(kv.Key, kv.CreateRevision, deleteOp(kv.Key)), &pb.TxnResponse{})
 	}
 	wait := l.revocations.add(string(kv.Key))
 	if string(kv.Value) == revokeValue {
@@ -281,7 +281,7 @@ func (l *Leasing) revoke(ctx context.Context, kv *mvccpb.KeyValue) (*waiter, err
 		Key: kv.Key, Value: []byte(revokeValue), IgnoreLease: true,
 	}}}
 	var r pb.TxnResponse
-	if err := l.o.Members.Invoke(ctx, rpc.Txn, ifStill(kv.Key, kv.CreateRevision, put), &r); err != nil {
+	if err := l.o.Members.Invoke(ctx, rpc.Txn, ifCreatedAt(kv.Key, kv.CreateRevision, put), &r); err != nil {
 		l.revocations.remove(wait)
 		return nil, err
 	}
@@ -293,9 +293,9 @@ func (l *Leasing) revoke(ctx context.Context, kv *mvccpb.KeyValue) (*waiter, err
 	return wait, nil
 }
 
-// ifStill returns a transaction that executes an operation only if key still has the given create
+// ifCreatedAt returns a transaction that executes an operation only if key still has the given create
 // revision.
-func ifStill(key []byte, created int64, do *pb.RequestOp) *pb.TxnRequest {
+func ifCreatedAt(key []byte, created int64, do *pb.RequestOp) *pb.TxnRequest {
 	return &pb.TxnRequest{
 		Compare: []*pb.Compare{{
 			Key:         key,

@@ -12,15 +12,15 @@ import (
 	"time"
 )
 
-// statusEvery is the interval between status reports.
-const statusEvery = time.Second
+// statusInterval is the interval between status reports.
+const statusInterval = time.Second
 
 // monitor checks the endpoints at startup. It then periodically repeats DNS discovery and the
 // checks, and reports the status.
 func (p *Proxy) monitor(ctx context.Context) {
 	due := time.NewTicker(p.o.RetryDelay)
 	defer due.Stop()
-	status := time.NewTicker(statusEvery)
+	status := time.NewTicker(statusInterval)
 	defer status.Stop()
 	p.checkAll(ctx)
 	for {
@@ -148,7 +148,7 @@ func (p *Proxy) roots() (*x509.CertPool, error) {
 		return nil, fmt.Errorf("read --trusted-ca-file: %w", err)
 	}
 	defer f.Close()
-	text, err := io.ReadAll(io.LimitReader(f, maxBytesCA))
+	text, err := io.ReadAll(io.LimitReader(f, maxCAFileBytes))
 	if err != nil {
 		return nil, fmt.Errorf("read --trusted-ca-file: %w", err)
 	}

@@ -60,7 +60,7 @@ func (p *Proxy) discover(ctx context.Context) ([]*target, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	var all []*target
-	var problems []error
+	var errs []error
 	unknown, insecure := 0, 0
 	services := srv.Services(srv.Clients, p.o.SRV.Suffix)
 	for _, s := range services {
@@ -69,7 +69,7 @@ func (p *Proxy) discover(ctx context.Context) ([]*target, error) {
 			unknown++ // most domains have only one of the two services
 		}
 		if err != nil {
-			problems = append(problems, fmt.Errorf("dns lookup of _%s._tcp.%s: %w", s.Name, p.o.SRV.Domain, err))
+			errs = append(errs, fmt.Errorf("dns lookup of _%s._tcp.%s: %w", s.Name, p.o.SRV.Domain, err))
 			continue
 		}
 		secure := s.Scheme == "https"
@@ -85,8 +85,8 @@ func (p *Proxy) discover(ctx context.Context) ([]*target, error) {
 		}
 	}
 	switch {
-	case len(problems) > unknown || len(problems) == len(services):
-		return nil, errors.Join(problems...)
+	case len(errs) > unknown || len(errs) == len(services):
+		return nil, errors.Join(errs...)
 	case len(all) == 0:
 		return nil, fmt.Errorf("%w: the SRV records of %s list no TLS endpoints and %d without TLS; "+
 			"set --insecure-discovery to use those", errNoEndpoints, p.o.SRV.Domain, insecure)

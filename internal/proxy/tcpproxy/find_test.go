@@ -22,8 +22,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// share counts how often each target is picked.
-func share(ts *targets, picks int) map[string]int {
+// countPicks counts how often each target is picked.
+func countPicks(ts *targets, picks int) map[string]int {
 	got := map[string]int{}
 	for range picks {
 		got[ts.pick(nil).host]++
@@ -46,7 +46,7 @@ func TestThePriorityDecidesAndThenTheWeight(t *testing.T) {
 		return ts
 	}
 	const picks = 20_000
-	got := share(all(true, true, true, true, true), picks)
+	got := countPicks(all(true, true, true, true, true), picks)
 	if got["d"]+got["e"] > 0 {
 		t.Errorf("a worse priority was taken: %v", got)
 	}
@@ -55,13 +55,13 @@ func TestThePriorityDecidesAndThenTheWeight(t *testing.T) {
 			t.Errorf("%s has %.1f %% where %.1f are due", host, have, percent)
 		}
 	}
-	if got := share(all(false, false, false, true, true), 100); got["d"] != 50 || got["e"] != 50 {
+	if got := countPicks(all(false, false, false, true, true), 100); got["d"] != 50 || got["e"] != 50 {
 		t.Errorf("of two without a weight: %v", got)
 	}
-	if got := share(all(), 100); got["d"]+got["e"] > 0 {
+	if got := countPicks(all(), 100); got["d"]+got["e"] > 0 {
 		t.Errorf("none is active, and a worse priority was taken: %v", got)
 	}
-	if got := share(all(true, false), 100); got["a"] != 100 {
+	if got := countPicks(all(true, false), 100); got["a"] != 100 {
 		t.Errorf("inactive ones were taken: %v", got)
 	}
 }
@@ -69,14 +69,14 @@ func TestThePriorityDecidesAndThenTheWeight(t *testing.T) {
 // etcd's weighted selection never picks the second of two targets.
 func TestTheSecondOfTwoIsChosenToo(t *testing.T) {
 	ts := &targets{all: []*target{{host: "a", weight: 1, active: true}, {host: "b", weight: 1, active: true}}}
-	if got := share(ts, 1000); got["a"] < 400 || got["b"] < 400 {
+	if got := countPicks(ts, 1000); got["a"] < 400 || got["b"] < 400 {
 		t.Errorf("%v", got)
 	}
 }
 
 func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
 	one, two := echo(t, "one"), echo(t, "two")
-	dns := &names{records: map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1", Port: portOf(one)}}}}
+	dns := &fakeResolver{records: map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1", Port: portOf(one)}}}}
 	r, out, _, _ := run(t, Options{SRV: SRV{"ex.test", "x", true}, RetryDelay: 10 * time.Millisecond}, dns)
 	got, err := exchange(r.listener.Addr(), "")
 	if err != nil || got != "one:" {
@@ -111,7 +111,7 @@ func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
 		{"allowed", SRV{"ex", "", true}, plain, nil, ""},
 	} {
 		r, err := New(t.Context(), Options{Listen: "127.0.0.1:0", SRV: c.srv, Endpoints: []string{"127.0.0.1:2379"}},
-			Dependencies{Log: slog.New(slog.DiscardHandler), Resolver: &names{records: c.records, err: c.err}})
+			Dependencies{Log: slog.New(slog.DiscardHandler), Resolver: &fakeResolver{records: c.records, err: c.err}})
 		if c.want != "" {
 			contains(t, err, c.want)
 			continue
@@ -166,7 +166,7 @@ func TestClientsAreRejectedWithoutAnAuthenticatedEndpoint(t *testing.T) {
 // if it accepts a connection.
 func TestAdvisoryReachableEndpointIsNotAuthenticated(t *testing.T) {
 	ours, plain := testkit.NewCA(t), echo(t, "plain")
-	dns := &names{records: map[string][]*net.SRV{"etcd-client-ssl": {{Target: "127.0.0.1", Port: portOf(plain)}}}}
+	dns := &fakeResolver{records: map[string][]*net.SRV{"etcd-client-ssl": {{Target: "127.0.0.1", Port: portOf(plain)}}}}
 	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.CertFile, DialTimeout: 300 * time.Millisecond, RetryDelay: time.Hour}, dns)
 	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "cannot verify the certificate") })
 	if got, _ := exchange(r.listener.Addr(), "x"); got != "" {
@@ -242,7 +242,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 		ended := make(chan struct{})
 		go func() { process.Wait(); close(ended) }()
 		t.Cleanup(func() { process.Process.Kill(); <-ended })
-		if answers(t, resolver, ended) {
+		if awaitDNS(t, resolver, ended) {
 			return resolver
 		}
 		<-ended
@@ -252,7 +252,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 	return nil
 }
 
-func answers(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes bool) {
+func awaitDNS(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes bool) {
 	testkit.Eventually(t, "dnsmasq answers or ends", func() bool {
 		_, err := resolver.LookupNetIP(t.Context(), "ip4", "up.ex.test")
 		var problem *net.DNSError

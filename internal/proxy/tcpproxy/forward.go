@@ -142,7 +142,7 @@ func (p *Proxy) rejectOwnAddress(ctx context.Context, found []*target) error {
 func (p *Proxy) addressesOf(ctx context.Context, t *target) []netip.AddrPort {
 	ctx, cancel := context.WithTimeout(ctx, p.o.DialTimeout)
 	defer cancel()
-	ips, err := localhost.LookUp(ctx, p.resolver, t.host)
+	ips, err := localhost.Lookup(ctx, p.resolver, t.host)
 	if err != nil {
 		return nil
 	}

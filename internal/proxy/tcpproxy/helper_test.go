@@ -15,28 +15,28 @@ import (
 	"kvd/internal/testkit"
 )
 
-// names is an in-memory resolver.
-type names struct {
+// fakeResolver is an in-memory resolver.
+type fakeResolver struct {
 	mu      sync.Mutex
 	hosts   map[string]string
 	records map[string][]*net.SRV // by service
 	err     error
 }
 
-func (n *names) LookupSRV(_ context.Context, service, _, name string) (string, []*net.SRV, error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.err != nil {
-		return "", nil, n.err
+func (r *fakeResolver) LookupSRV(_ context.Context, service, _, name string) (string, []*net.SRV, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.err != nil {
+		return "", nil, r.err
 	}
-	if all := n.records[service]; len(all) > 0 {
+	if all := r.records[service]; len(all) > 0 {
 		return name, all, nil
 	}
 	return "", nil, &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
 }
 
-func (n *names) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {
-	if text, ok := n.hosts[host]; ok {
+func (r *fakeResolver) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {
+	if text, ok := r.hosts[host]; ok {
 		host = text
 	}
 	ip, err := netip.ParseAddr(host)

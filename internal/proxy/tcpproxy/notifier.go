@@ -45,7 +45,7 @@ func (n *Notifier) SetStatus(status string, ready bool) {
 func (n *Notifier) Stopping() { n.warn(n.to.Stopping("stopping: draining connections")) }
 
 // FeedWatchdog notifies systemd's watchdog for as long as the gateway makes progress.
-func (n *Notifier) FeedWatchdog(ctx context.Context, r *Proxy) {
+func (n *Notifier) FeedWatchdog(ctx context.Context, proxy *Proxy) {
 	interval, err := systemd.Watchdog()
 	if err != nil {
 		n.warn(fmt.Errorf("watchdog notifications are disabled: %w", err))
@@ -54,7 +54,7 @@ func (n *Notifier) FeedWatchdog(ctx context.Context, r *Proxy) {
 		return
 	}
 	for range clock.Every(ctx, interval/3) {
-		r.CheckLiveness()
+		proxy.CheckLiveness()
 		n.warn(n.to.Alive())
 	}
 }

@@ -40,7 +40,7 @@ func splitAddress(text string) (host string, port uint16, err error) {
 // parseTarget parses an endpoint, which is either host:port or a member's URL.
 func parseTarget(text string) (*target, error) {
 	t := &target{}
-	place := text
+	address := text
 	if strings.Contains(text, "://") {
 		u, err := url.Parse(text)
 		if err != nil {
@@ -49,10 +49,10 @@ func parseTarget(text string) (*target, error) {
 		if u.Scheme != "http" && u.Scheme != "https" || u.Host == "" {
 			return nil, fmt.Errorf("endpoint %q: must have the form host:port, http://host:port or https://host:port", text)
 		}
-		place = u.Host
+		address = u.Host
 	}
 	var err error
-	t.host, t.port, err = splitAddress(place)
+	t.host, t.port, err = splitAddress(address)
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %w", err)
 	}
@@ -98,11 +98,11 @@ func (ts *targets) setActive(t *target, active bool) (changed bool) {
 func (ts *targets) pick(tried []*target) *target {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	for _, any := range []bool{false, true} {
+	for _, includeInactive := range []bool{false, true} {
 		var best []*target
 		for _, t := range ts.all {
 			switch {
-			case !t.active && !any || slices.Contains(tried, t):
+			case !t.active && !includeInactive || slices.Contains(tried, t):
 			case len(best) > 0 && t.priority > best[0].priority:
 			case len(best) > 0 && t.priority == best[0].priority:
 				best = append(best, t)
@@ -123,22 +123,22 @@ const zeroWeightPercent = 1
 
 // chooseByWeightLocked chooses one of several endpoints with the same priority.
 func (ts *targets) chooseByWeightLocked(best []*target) *target {
-	var heavy, light []*target
+	var weighted, unweighted []*target
 	sum := 0
 	for _, t := range best {
 		if t.weight == 0 {
-			light = append(light, t)
+			unweighted = append(unweighted, t)
 			continue
 		}
-		heavy = append(heavy, t)
+		weighted = append(weighted, t)
 		sum += int(t.weight)
 	}
-	if len(heavy) == 0 || len(light) > 0 && rand.IntN(100) < zeroWeightPercent {
+	if len(weighted) == 0 || len(unweighted) > 0 && rand.IntN(100) < zeroWeightPercent {
 		ts.nextZero++
-		return light[ts.nextZero%len(light)]
+		return unweighted[ts.nextZero%len(unweighted)]
 	}
 	at := rand.IntN(sum)
-	for _, t := range heavy {
+	for _, t := range weighted {
 		at -= int(t.weight)
 		if at < 0 {
 			return t

@@ -43,7 +43,7 @@ const (
 	defaultGrace       = 5 * time.Second
 	acceptPause        = 50 * time.Millisecond // pause after a failed accept, for example for lack of file descriptors
 	lookupTimeout      = 30 * time.Second      // total time for the DNS lookups of one discovery
-	maxBytesCA         = 4 << 20
+	maxCAFileBytes     = 4 << 20
 )
 
 func (o *Options) complete() error {
@@ -195,10 +195,10 @@ func (p *Proxy) accept(ctx context.Context) {
 // drain waits for all connections to finish, and closes those that are still open after the grace
 // period.
 func (p *Proxy) drain() {
-	over := make(chan struct{})
-	go func() { p.work.Wait(); close(over) }()
+	done := make(chan struct{})
+	go func() { p.work.Wait(); close(done) }()
 	select {
-	case <-over:
+	case <-done:
 		return
 	case <-time.After(p.o.Grace):
 	}
@@ -211,7 +211,7 @@ func (p *Proxy) drain() {
 	}
 	p.conns = nil
 	p.mu.Unlock()
-	<-over
+	<-done
 }
 
 // track registers a connection to be closed at shutdown. If the proxy has already stopped, track

@@ -85,7 +85,7 @@ type Resolver interface {
 func (r nameResolver) lookUp(ctx context.Context, host string) (netip.Addr, error) {
 	r.progress("resolving " + host)
 	for {
-		all, err := localhost.LookUp(ctx, r.from, host)
+		all, err := localhost.Lookup(ctx, r.from, host)
 		if err == nil && len(all) > 0 {
 			return all[0].Unmap(), nil
 		}

@@ -39,13 +39,13 @@ func (c *Conn) countBacklog(moved bool) {
 }
 
 // mustDrop reports whether a response must be dropped instead of queued. The caller must hold c.mu.
-func (c *Conn) mustDrop(a *Response) bool {
-	if !a.Droppable {
+func (c *Conn) mustDrop(resp *Response) bool {
+	if !resp.Droppable {
 		return false
 	}
-	size := a.Data.Len()
-	if a.Encoder != nil {
-		size = a.Encoder.Size()
+	size := resp.Data.Len()
+	if resp.Encoder != nil {
+		size = resp.Encoder.Size()
 	}
 	drop := !c.backlog.Fits(size, c.backlog.droppable)
 	c.backlog.congested = c.backlog.congested || drop

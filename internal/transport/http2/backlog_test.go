@@ -18,7 +18,7 @@ import (
 
 // blob responds with the number of bytes that its path specifies, or with none if the response is
 // dropped.
-type blob struct{ page }
+type blob struct{ echoExchange }
 
 func (b *blob) Data([]byte, bool) (run bool) { return true }
 
@@ -35,13 +35,13 @@ func (b *blob) Run() (finished bool) {
 	return false
 }
 
-// blobs returns options that serve blobs within a response budget of limit bytes.
-func blobs(limit int64, stalled func(client string, bytes int)) (Options, *admission.ResponseBudget) {
-	o := pages()
+// blobOptions returns options that serve blobs within a response budget of limit bytes.
+func blobOptions(limit int64, stalled func(client string, bytes int)) (Options, *admission.ResponseBudget) {
+	o := echoOptions()
 	o.New, o.KeepAliveMin = func(any) Exchange { return &blob{} }, time.Nanosecond
-	answers := admission.NewResponseBudget(admission.ResponseLimits{Bytes: func() int64 { return limit }, Stalled: stalled})
-	o.Backlog = within(answers)
-	return o, answers
+	responses := admission.NewResponseBudget(admission.ResponseLimits{Bytes: func() int64 { return limit }, Stalled: stalled})
+	o.Backlog = budgetedBacklog(responses)
+	return o, responses
 }
 
 // allow lets the server send n more bytes on a stream.
@@ -55,7 +55,7 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var stalled []int // in MB
-		o, answers := blobs(10_000_000, func(_ string, bytes int) {
+		o, responses := blobOptions(10_000_000, func(_ string, bytes int) {
 			mu.Lock()
 			defer mu.Unlock()
 			stalled = append(stalled, (bytes+500_000)/1_000_000)
@@ -63,14 +63,14 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 		_, l, end := inMemory(t, o)
 		defer end()
 		ask := func(path string) *client {
-			c := greet(t, dialWithin(t, l))
+			c := greet(t, dialInMemory(t, l))
 			c.request(1, path, true)
 			synctest.Wait()
 			return c
 		}
 		slow := ask("/3000000")
 		body := make(chan string)
-		go func() { body <- slow.answer(1) }()
+		go func() { body <- slow.response(1) }()
 		pass := func(seconds int, want []int, each func()) {
 			t.Helper()
 			for range seconds {
@@ -103,7 +103,7 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 			t.Errorf("the client that reads slowly gets %d bytes", n)
 		}
 		synctest.Wait()
-		if n := answers.Used(); n != 0 {
+		if n := responses.Used(); n != 0 {
 			t.Errorf("%d bytes still count", n)
 		}
 	})
@@ -112,19 +112,19 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit, size = 1_000_000, 30_000
-		o, answers := blobs(limit, nil)
+		o, responses := blobOptions(limit, nil)
 		_, l, end := inMemory(t, o)
 		defer end()
-		greedy, modest := greet(t, dialWithin(t, l)), greet(t, dialWithin(t, l))
+		greedy, modest := greet(t, dialInMemory(t, l)), greet(t, dialInMemory(t, l))
 		for stream := uint32(1); stream < 180; stream += 2 {
 			greedy.request(stream, "/30000", true)
 			synctest.Wait()
 		}
-		if got := greedy.answer(179); got != "" {
+		if got := greedy.response(179); got != "" {
 			t.Errorf("the last answer has %d bytes", len(got))
 		}
 		synctest.Wait()
-		if n := answers.Used(); n <= limit || n > limit+2*size+batchBytes {
+		if n := responses.Used(); n <= limit || n > limit+2*size+batchBytes {
 			t.Errorf("%d bytes wait", n)
 		}
 		for stream := uint32(1); stream <= 9; stream += 2 {
@@ -132,13 +132,13 @@ func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
 		}
 		synctest.Wait()
 		modest.ok(modest.WriteWindowUpdate(0, limit))
-		if got := modest.answer(9); len(got) != size {
+		if got := modest.response(9); len(got) != size {
 			t.Errorf("another client gets %d bytes", len(got))
 		}
 		greedy.request(181, "/100", true)
 		synctest.Wait()
 		greedy.ok(greedy.WriteWindowUpdate(0, 2*limit))
-		if got := greedy.answer(181); len(got) != 100 {
+		if got := greedy.response(181); len(got) != 100 {
 			t.Errorf("a small answer has %d bytes", len(got))
 		}
 	})

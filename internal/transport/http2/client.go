@@ -53,20 +53,20 @@ var (
 type Client struct {
 	o        ClientOptions
 	net      net.Conn
-	greeted  chan struct{} // closed when the server's first SETTINGS frame arrives
+	ready    chan struct{} // closed when the server's first SETTINGS frame arrives
 	draining chan struct{} // closed when rejecting is set
-	heard    atomic.Bool   // input has arrived since the last KeepAlive call
+	received atomic.Bool   // input has arrived since the last KeepAlive call
 
-	mu        sync.Mutex // guards the fields below and the mutable fields of the streams
-	streams   map[uint32]*ClientStream
-	nextID    uint32
-	limits    serverLimits
-	out       requestBuffer
-	consumed  int64 // bytes received for which no WINDOW_UPDATE has been sent yet
-	wanted    bool  // Open has returned ErrFull since the last OnCapacity call
-	rejecting bool  // no new streams can be opened
-	goAwayErr error // the error in a GOAWAY frame; preferred over the I/O error that follows it
-	err       error // why the connection is closing; nil while it is open
+	mu             sync.Mutex // guards the fields below and the mutable fields of the streams
+	streams        map[uint32]*ClientStream
+	nextID         uint32
+	limits         serverLimits
+	out            requestBuffer
+	consumed       int64 // bytes received for which no WINDOW_UPDATE has been sent yet
+	capacityWanted bool  // Open has returned ErrFull since the last OnCapacity call
+	rejecting      bool  // no new streams can be opened
+	goAwayErr      error // the error in a GOAWAY frame; preferred over the I/O error that follows it
+	err            error // why the connection is closing; nil while it is open
 
 	silence, sincePing time.Duration // sincePing is negative if no ping is outstanding
 }
@@ -81,7 +81,7 @@ func NewClient(conn net.Conn, o ClientOptions) *Client {
 	c := &Client{
 		o:         o,
 		net:       conn,
-		greeted:   make(chan struct{}),
+		ready:     make(chan struct{}),
 		draining:  make(chan struct{}),
 		streams:   map[uint32]*ClientStream{},
 		nextID:    1,
@@ -119,9 +119,9 @@ func (c *Client) Run() error {
 	return why
 }
 
-// Greeted returns a channel that is closed when the server's settings have arrived. Callers should
+// Ready returns a channel that is closed when the server's settings have arrived. Callers should
 // not open streams before then.
-func (c *Client) Greeted() <-chan struct{} { return c.greeted }
+func (c *Client) Ready() <-chan struct{} { return c.ready }
 
 // Draining returns a channel that is closed when no new streams can be opened.
 func (c *Client) Draining() <-chan struct{} { return c.draining }
@@ -156,8 +156,8 @@ func (c *Client) startRejectingLocked() {
 }
 
 func (c *Client) notifyCapacityLocked() {
-	if c.wanted {
-		c.wanted = false
+	if c.capacityWanted {
+		c.capacityWanted = false
 		c.o.OnCapacity()
 	}
 }
@@ -187,7 +187,7 @@ func (c *Client) KeepAlive(interval time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case c.heard.Swap(false):
+	case c.received.Swap(false):
 		c.silence = 0
 		c.sincePing = -1
 	case c.sincePing >= 0:

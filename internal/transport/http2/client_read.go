@@ -31,23 +31,23 @@ var errNoSettings = errors.New("the server did not send an HTTP/2 connection pre
 // responseReader reads the frames that a server sends. Only the read goroutine may access its
 // fields.
 type responseReader struct {
-	client  *Client
-	in      frameReader
-	greeted bool
-	decoder *hpack.Decoder
+	client      *Client
+	in          frameReader
+	gotSettings bool
+	decoder     *hpack.Decoder
 
 	// The header block that is being decoded.
-	stream           uint32 // 0 if no block is in progress
-	last             bool
-	fields           []hpack.HeaderField
-	packed, unpacked int
+	stream                        uint32 // 0 if no block is in progress
+	last                          bool
+	fields                        []hpack.HeaderField
+	compressedBytes, decodedBytes int
 }
 
 func newResponseReader(c *Client) *responseReader {
 	r := &responseReader{client: c, in: frameReader{conn: c.net, maxRead: c.o.ReadBuffer}}
 	r.decoder = hpack.NewDecoder(maxTableSize, func(f hpack.HeaderField) {
-		r.unpacked += int(f.Size())
-		if r.unpacked <= maxResponseHeader {
+		r.decodedBytes += int(f.Size())
+		if r.decodedBytes <= maxResponseHeader {
 			r.fields = append(r.fields, f)
 		}
 	})
@@ -60,7 +60,7 @@ func (r *responseReader) read() error {
 	for {
 		f, ok, err := r.in.next()
 		switch {
-		case !r.greeted && (err != nil || ok && f.kind != http2.FrameSettings):
+		case !r.gotSettings && (err != nil || ok && f.kind != http2.FrameSettings):
 			return errNoSettings
 		case ok:
 			err = r.frame(&f)
@@ -69,7 +69,7 @@ func (r *responseReader) read() error {
 			if err := r.in.fill(); err != nil {
 				return fmt.Errorf("error reading from server: %w", err)
 			}
-			r.client.heard.Store(true)
+			r.client.received.Store(true)
 		}
 		if err != nil {
 			return err
@@ -140,14 +140,14 @@ func (r *responseReader) headers(f *frame) (err error) {
 		r.stream = f.stream
 		r.last = f.flags.Has(http2.FlagHeadersEndStream)
 		r.fields = r.fields[:0]
-		r.packed = 0
-		r.unpacked = 0
+		r.compressedBytes = 0
+		r.decodedBytes = 0
 	}
 	if _, err := r.decoder.Write(part); err != nil {
 		return errCompression
 	}
-	r.packed += frameHeaderLen + len(part)
-	if max(r.packed, r.unpacked) > maxResponseHeader {
+	r.compressedBytes += frameHeaderLen + len(part)
+	if max(r.compressedBytes, r.decodedBytes) > maxResponseHeader {
 		return errFlood
 	}
 	if !f.flags.Has(http2.FlagHeadersEndHeaders) && r.stream != 0 {
@@ -267,9 +267,9 @@ func (r *responseReader) settings(f *frame) error {
 			return err
 		}
 	}
-	if !r.greeted {
-		r.greeted = true
-		close(c.greeted)
+	if !r.gotSettings {
+		r.gotSettings = true
+		close(c.ready)
 	}
 	c.out.buf = appendFrameHeader(c.out.buf, 0, http2.FrameSettings, http2.FlagSettingsAck, 0)
 	c.out.wake()
@@ -302,9 +302,9 @@ func (c *Client) setLocked(setting http2.Setting) error {
 	return nil
 }
 
-func (o *requestBuffer) countReply() error {
-	o.replies++
-	if o.replies > maxReplies {
+func (b *requestBuffer) countReply() error {
+	b.replies++
+	if b.replies > maxReplies {
 		return errFlood
 	}
 	return nil

@@ -57,7 +57,7 @@ func (c *Client) Open(s *ClientStream, to Receiver, fields []hpack.HeaderField, 
 	case size > c.limits.headerList:
 		return ErrTooLarge
 	case int64(len(c.streams)) >= c.limits.streams, len(c.out.buf) > maxBufferedOut:
-		c.wanted = true
+		c.capacityWanted = true
 		return ErrFull
 	}
 	*s = ClientStream{
@@ -145,14 +145,14 @@ func (s *ClientStream) abort(why Abort) {
 
 // appendPart appends part of a request body to the output buffer. If a window or the buffer is
 // full, it adds the data to the stream's queue instead.
-func (o *requestBuffer) appendPart(s *ClientStream, head, data []byte, last bool) {
+func (b *requestBuffer) appendPart(s *ClientStream, head, data []byte, last bool) {
 	s.last = last
 	n := len(head) + len(data)
 	switch {
 	case n == 0 && !last:
-	case s.unsent == 0 && (n == 0 || int64(n) <= min(maxFrame, s.sendWindow, o.window) && len(o.buf) < batchBytes):
-		o.beginData(s, n)
-		o.buf = append(append(o.buf, head...), data...)
+	case s.unsent == 0 && (n == 0 || int64(n) <= min(maxFrame, s.sendWindow, b.window) && len(b.buf) < batchBytes):
+		b.beginData(s, n)
+		b.buf = append(append(b.buf, head...), data...)
 	default:
 		if len(head) > 0 {
 			s.queue = append(s.queue, bytes.Clone(head))
@@ -161,7 +161,7 @@ func (o *requestBuffer) appendPart(s *ClientStream, head, data []byte, last bool
 			s.queue = append(s.queue, data)
 		}
 		s.unsent += n
-		o.list(s)
+		b.list(s)
 	}
-	o.wake()
+	b.wake()
 }

@@ -15,19 +15,19 @@ import (
 
 // The other tests of Client are in package rpc, which can interpret its responses.
 
-// ending is a Receiver that forwards the result of its stream.
-type ending chan error
+// endReceiver is a Receiver that forwards the result of its stream.
+type endReceiver chan error
 
-func (ending) Header([]hpack.HeaderField, bool) error { return nil }
-func (ending) Data([]byte) error                      { return nil }
-func (e ending) End(err error)                        { e <- err }
+func (endReceiver) Header([]hpack.HeaderField, bool) error { return nil }
+func (endReceiver) Data([]byte) error                      { return nil }
+func (e endReceiver) End(err error)                        { e <- err }
 
 // runClient returns a client, the server's end of its pipe, and a channel that receives the result
 // of Run.
-func runClient() (_ *Client, server net.Conn, ended ending) {
+func runClient() (_ *Client, server net.Conn, ended endReceiver) {
 	ours, server := net.Pipe()
 	c := NewClient(ours, ClientOptions{StreamWindow: 1 << 20, ConnWindow: 1 << 20, OnCapacity: func() {}, BeforeRead: func() {}})
-	ended = make(ending, 1)
+	ended = make(endReceiver, 1)
 	go func() { ended <- c.Run() }()
 	synctest.Wait()
 	return c, server, ended
@@ -43,7 +43,7 @@ func TestAClientEndsAfterItsLastStreamID(t *testing.T) {
 		c, server, ended := runClient()
 		go io.Copy(io.Discard, server)
 		c.nextID = math.MaxInt32
-		last := testkit.Value(openAt(c, make(ending, 1)))(t)
+		last := testkit.Value(openAt(c, make(endReceiver, 1)))(t)
 		<-c.Draining()
 		if _, err := openAt(c, nil); !errors.Is(err, ErrDraining) {
 			t.Errorf("one more: %v", err)
@@ -59,9 +59,9 @@ func TestAClientEndsAfterItsLastStreamID(t *testing.T) {
 func TestAClientBoundsAndKnowsWhatIsNotWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, server, ended := runClient()
-		unwritten := make(ending, 1)
+		unwritten := make(endReceiver, 1)
 		testkit.Value(openAt(c, unwritten))(t)
-		for s, err := openAt(c, make(ending, 1)); !errors.Is(err, ErrFull); s, err = openAt(c, make(ending, 1)) {
+		for s, err := openAt(c, make(endReceiver, 1)); !errors.Is(err, ErrFull); s, err = openAt(c, make(endReceiver, 1)) {
 			if s.Cancel(io.EOF); err != nil || len(c.out.buf) > 2*maxBufferedOut {
 				t.Fatalf("%d bytes wait for a server that does not read: %v", len(c.out.buf), err)
 			}

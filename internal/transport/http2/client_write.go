@@ -27,65 +27,65 @@ type requestBuffer struct {
 	taken  sync.Cond // signaled when a queue shrinks or a stream ends
 }
 
-func (o *requestBuffer) wake() { o.filled.Signal() }
+func (b *requestBuffer) wake() { b.filled.Signal() }
 
 // appendHeaders appends a HEADERS frame, followed by CONTINUATION frames if the block exceeds one
 // frame.
-func (o *requestBuffer) appendHeaders(stream uint32, fields []hpack.HeaderField) {
+func (b *requestBuffer) appendHeaders(stream uint32, fields []hpack.HeaderField) {
 	for _, f := range fields {
-		o.encoder.WriteField(f) //nolint:errcheck // a bytes.Buffer does not fail
+		b.encoder.WriteField(f) //nolint:errcheck // a bytes.Buffer does not fail
 	}
-	for kind := http2.FrameHeaders; o.block.Len() > 0; kind = http2.FrameContinuation {
-		part := o.block.Next(maxFrame)
+	for kind := http2.FrameHeaders; b.block.Len() > 0; kind = http2.FrameContinuation {
+		part := b.block.Next(maxFrame)
 		flags := http2.Flags(0)
-		if o.block.Len() == 0 {
+		if b.block.Len() == 0 {
 			flags = http2.FlagHeadersEndHeaders
 		}
-		o.buf = append(appendFrameHeader(o.buf, len(part), kind, flags, stream), part...)
+		b.buf = append(appendFrameHeader(b.buf, len(part), kind, flags, stream), part...)
 	}
-	o.block.Reset()
-	if o.block.Cap() > batchBytes {
-		*o.block = bytes.Buffer{}
+	b.block.Reset()
+	if b.block.Cap() > batchBytes {
+		*b.block = bytes.Buffer{}
 	}
-	o.lastID = stream
+	b.lastID = stream
 }
 
 // beginData appends the header of a DATA frame with n bytes of payload. s.unsent must not include
 // those bytes.
-func (o *requestBuffer) beginData(s *ClientStream, n int) {
+func (b *requestBuffer) beginData(s *ClientStream, n int) {
 	var flags http2.Flags
 	if s.last && s.unsent == 0 {
 		flags = http2.FlagDataEndStream
 	}
-	o.buf = appendFrameHeader(o.buf, n, http2.FrameData, flags, s.id)
+	b.buf = appendFrameHeader(b.buf, n, http2.FrameData, flags, s.id)
 	s.sendWindow -= int64(n)
-	o.window -= int64(n)
+	b.window -= int64(n)
 }
 
 // list adds a stream to the round-robin queue if it has queued data and an open window.
-func (o *requestBuffer) list(s *ClientStream) {
+func (b *requestBuffer) list(s *ClientStream) {
 	if !s.listed && s.unsent > 0 && s.sendWindow > 0 {
 		s.listed = true
-		o.waiting = append(o.waiting, s)
+		b.waiting = append(b.waiting, s)
 	}
 }
 
 // appendWaiting moves queued data to the output buffer, round-robin, one frame per stream.
-func (o *requestBuffer) appendWaiting() {
-	for len(o.waiting) > 0 && o.window > 0 && len(o.buf) < batchBytes {
-		s := o.waiting[0]
-		o.waiting[0] = nil
-		o.waiting = o.waiting[1:]
+func (b *requestBuffer) appendWaiting() {
+	for len(b.waiting) > 0 && b.window > 0 && len(b.buf) < batchBytes {
+		s := b.waiting[0]
+		b.waiting[0] = nil
+		b.waiting = b.waiting[1:]
 		s.listed = false
 		if s.closed || s.sendWindow <= 0 { // a SETTINGS frame may have shrunk the window
 			continue
 		}
-		n := int(min(int64(s.unsent), maxFrame, s.sendWindow, o.window))
+		n := int(min(int64(s.unsent), maxFrame, s.sendWindow, b.window))
 		s.unsent -= n
-		o.beginData(s, n)
+		b.beginData(s, n)
 		for n > 0 {
 			took := min(n, len(s.queue[0]))
-			o.buf = append(o.buf, s.queue[0][:took]...)
+			b.buf = append(b.buf, s.queue[0][:took]...)
 			n = n - took
 			s.queue[0] = s.queue[0][took:]
 			if len(s.queue[0]) == 0 {
@@ -93,8 +93,8 @@ func (o *requestBuffer) appendWaiting() {
 				s.queue = s.queue[1:]
 			}
 		}
-		o.list(s)
-		o.taken.Broadcast()
+		b.list(s)
+		b.taken.Broadcast()
 	}
 }
 

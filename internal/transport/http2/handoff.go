@@ -36,40 +36,40 @@ type readHandoff struct {
 // The maximum is twice as long.
 const handoffAfter = 20 * time.Millisecond
 
-func (s *readHandoff) init(c *reader) {
-	s.timer = time.AfterFunc(time.Hour, func() { s.check(c) })
-	s.timer.Stop()
+func (h *readHandoff) init(r *reader) {
+	h.timer = time.AfterFunc(time.Hour, func() { h.check(r) })
+	h.timer.Stop()
 }
 
 // begin must be called before any operation that may block. It returns the value to pass to end.
-func (s *readHandoff) begin() uint64 {
-	n := s.seq.Add(1)
-	if !s.timerSet.Load() && s.timerSet.CompareAndSwap(false, true) {
-		s.timer.Reset(handoffAfter)
+func (h *readHandoff) begin() uint64 {
+	n := h.seq.Add(1)
+	if !h.timerSet.Load() && h.timerSet.CompareAndSwap(false, true) {
+		h.timer.Reset(handoffAfter)
 	}
 	return n
 }
 
 // end reports whether the caller is still the read goroutine. If it returns false, another
 // goroutine has taken over.
-func (s *readHandoff) end(began uint64) bool { return s.seq.CompareAndSwap(began, began+1) }
+func (h *readHandoff) end(began uint64) bool { return h.seq.CompareAndSwap(began, began+1) }
 
 // check starts a new read goroutine if the current one has been blocked in the same operation since
 // the previous check.
-func (s *readHandoff) check(c *reader) {
-	now := s.seq.Load()
+func (h *readHandoff) check(r *reader) {
+	now := h.seq.Load()
 	switch {
-	case now != s.seenSeq:
-		s.seenSeq = now
+	case now != h.seenSeq:
+		h.seenSeq = now
 	case now%2 == 0: // the goroutine is waiting for input, so the timer can stop
-		s.timerSet.Store(false)
-		if s.seq.Load() == now || !s.timerSet.CompareAndSwap(false, true) {
+		h.timerSet.Store(false)
+		if h.seq.Load() == now || !h.timerSet.CompareAndSwap(false, true) {
 			return
 		}
-	case s.end(now):
-		c.server.running.Go(c.read)
+	case h.end(now):
+		r.server.running.Go(r.read)
 	}
-	s.timer.Reset(handoffAfter)
+	h.timer.Reset(handoffAfter)
 }
 
-func (s *readHandoff) stop() { s.timer.Stop() }
+func (h *readHandoff) stop() { h.timer.Stop() }

@@ -147,40 +147,40 @@ func (r *headerReader) decode(block []byte) error {
 	if err != nil {
 		return http2.ConnectionError(http2.ErrCodeCompression)
 	}
-	var like *recentHeader // a recent header that matches the fields decoded so far
-	same := 0              // how many fields of like have matched
+	var candidate *recentHeader // a recent header that matches the fields decoded so far
+	matched := 0                // how many fields of candidate have matched
 	if len(r.recent) > 0 && len(r.recent[0].numbers) > 0 {
-		like = r.recent[0]
+		candidate = r.recent[0]
 	}
 	for len(block) > 0 {
 		var number uint64
 		if number, block, err = r.table.next(block); err != nil {
 			return http2.ConnectionError(http2.ErrCodeCompression)
 		}
-		if like != nil && same < len(like.numbers) && like.numbers[same] == number {
-			same++
+		if candidate != nil && matched < len(candidate.numbers) && candidate.numbers[matched] == number {
+			matched++
 			continue
 		}
 		f := r.table.field(number)
-		if like != nil && f.Name == timeoutField && r.timeout == "" && len(f.Value) <= maxTimeoutLen {
+		if candidate != nil && f.Name == timeoutField && r.timeout == "" && len(f.Value) <= maxTimeoutLen {
 			r.timeout = f.Value
 			continue
 		}
-		if like != nil {
-			if other := r.beginsWith(like.numbers[:same], number); other != nil {
-				like = other
-				same++
+		if candidate != nil {
+			if other := r.beginsWith(candidate.numbers[:matched], number); other != nil {
+				candidate = other
+				matched++
 				continue
 			}
-			r.reuse(like, same)
-			like = nil
+			r.reuse(candidate, matched)
+			candidate = nil
 		}
 		r.emit(number, f)
 	}
-	if like != nil && same == len(like.numbers) {
-		r.known = like
-	} else if like != nil {
-		r.reuse(like, same)
+	if candidate != nil && matched == len(candidate.numbers) {
+		r.known = candidate
+	} else if candidate != nil {
+		r.reuse(candidate, matched)
 	}
 	return r.err
 }

@@ -16,71 +16,71 @@ import (
 	"kvd/internal/testkit"
 )
 
-// page responds to a complete request with the request's body, or with a fixed text if the body is
+// echoExchange responds to a complete request with the request's body, or with a fixed text if the body is
 // empty. The path selects when: /now responds in the reading goroutine, /slow after a short delay,
 // and /never not at all.
-type page struct {
+type echoExchange struct {
 	Stream
 	header *Header
 	body   []byte
 }
 
-func (p *page) Begin(h *Header, _ string, _ time.Time) { p.header = h }
+func (e *echoExchange) Begin(h *Header, _ string, _ time.Time) { e.header = h }
 
-func (p *page) Data(part []byte, last bool) (run bool) {
-	p.body = append(p.body, part...)
-	p.Consume(len(part))
-	if !last || p.header.Path == "/never" {
+func (e *echoExchange) Data(part []byte, last bool) (run bool) {
+	e.body = append(e.body, part...)
+	e.Consume(len(part))
+	if !last || e.header.Path == "/never" {
 		return false
 	}
-	if p.header.Path == "/now" {
+	if e.header.Path == "/now" {
 		return true
 	}
 	wait := time.Duration(0)
-	if p.header.Path != "/" {
+	if e.header.Path != "/" {
 		wait = 50 * time.Millisecond
 	}
-	time.AfterFunc(wait, func() { p.Run(); p.Flush() })
+	time.AfterFunc(wait, func() { e.Run(); e.Flush() })
 	return false
 }
 
-func (p *page) Run() (finished bool) {
-	if len(p.body) == 0 {
-		p.body = []byte("this is a page")
+func (e *echoExchange) Run() (finished bool) {
+	if len(e.body) == 0 {
+		e.body = []byte("this is a page")
 	}
-	_ = p.Send(&Response{
+	_ = e.Send(&Response{
 		Header: []hpack.HeaderField{{Name: ":status", Value: "200"}, {Name: "content-type", Value: "text/plain"}},
-		Data:   mem.BufferSlice{mem.SliceBuffer(p.body)}, Last: true, Trailer: []hpack.HeaderField{{Name: "end", Value: "of page"}},
+		Data:   mem.BufferSlice{mem.SliceBuffer(e.body)}, Last: true, Trailer: []hpack.HeaderField{{Name: "end", Value: "of page"}},
 	})
 	return true
 }
 
-func (p *page) Cancel() {}
+func (e *echoExchange) Cancel() {}
 
-func (p *page) Free() { *p = page{} } // Any later use fails.
+func (e *echoExchange) Free() { *e = echoExchange{} } // Any later use fails.
 
-// pages returns options that serve page exchanges.
-func pages() Options {
+// echoOptions returns options that serve echoExchanges.
+func echoOptions() Options {
 	return Options{
-		New:             func(any) Exchange { return &page{} },
+		New:             func(any) Exchange { return &echoExchange{} },
 		OnProtocolError: func(any, error) {},
 		Frequent:        []hpack.HeaderField{{Name: "content-type", Value: "text/plain"}, {Name: "end", Value: "of page"}},
 		MaxStreams:      100, MaxHeaderBytes: 64 << 10, MaxOpenBytes: 64 << 20, ReadBuffer: 32 << 10, StreamWindow: 1 << 20, ConnWindow: 4 << 20,
-		Backlog:   within(admission.NewResponseBudget(admission.ResponseLimits{})),
+		Backlog:   budgetedBacklog(admission.NewResponseBudget(admission.ResponseLimits{})),
 		Handshake: time.Minute, KeepAliveMin: time.Minute, KeepAlive: time.Hour, KeepAliveTimeout: time.Minute,
 	}
 }
 
-func within(answers *admission.ResponseBudget) func(any, func()) Backlog {
-	return func(_ any, end func()) Backlog { return answers.NewBacklog(admission.Client{Close: end}) }
+func budgetedBacklog(responses *admission.ResponseBudget) func(any, func()) Backlog {
+	return func(_ any, end func()) Backlog { return responses.NewBacklog(admission.Client{Close: end}) }
 }
 
-// listening serves until the test ends, and returns the address.
-func listening(t testing.TB, o Options) (*Server, string) {
+// serveTCP serves until the test ends, and returns the address.
+func serveTCP(t testing.TB, o Options) (*Server, string) {
 	t.Helper()
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	answers := admission.NewResponseBudget(admission.ResponseLimits{})
-	o.Backlog = within(answers)
+	responses := admission.NewResponseBudget(admission.ResponseLimits{})
+	o.Backlog = budgetedBacklog(responses)
 	s := New(o)
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(l) }()
@@ -93,7 +93,7 @@ func listening(t testing.TB, o Options) (*Server, string) {
 		if n := s.requestMemory.Load(); n != 0 {
 			t.Errorf("requests that have ended still count with %d bytes", n)
 		}
-		if n := answers.Used(); n != 0 {
+		if n := responses.Used(); n != 0 {
 			t.Errorf("connections that have ended still count with %d unsent bytes", n)
 		}
 	})
@@ -110,8 +110,8 @@ func inMemory(t *testing.T, o Options) (s *Server, l *bufconn.Listener, end func
 	return s, l, func() { s.Close(); s.Drain(); <-ended }
 }
 
-// dialWithin connects to an in-memory server.
-func dialWithin(t *testing.T, l *bufconn.Listener) net.Conn {
+// dialInMemory connects to an in-memory server.
+func dialInMemory(t *testing.T, l *bufconn.Listener) net.Conn {
 	t.Helper()
 	conn := testkit.Value(l.Dial())(t)
 	t.Cleanup(func() { conn.Close() })
@@ -174,8 +174,8 @@ func (c *client) plain(path string) {
 	}
 }
 
-// answer reads frames until a stream has ended, and returns its body.
-func (c *client) answer(stream uint32) string {
+// response reads frames until a stream has ended, and returns its body.
+func (c *client) response(stream uint32) string {
 	c.Helper()
 	var body []byte
 	for {

@@ -12,11 +12,11 @@ import (
 
 func TestASessionIsIdleWithoutRequestsAndGoesAfterThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, sessions := pages(), make(chan Session, 1)
+		o, sessions := echoOptions(), make(chan Session, 1)
 		o.Track = func(_ net.Conn, s Session) { sessions <- s }
 		_, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		session := <-sessions
 		want := func(since time.Time, idle bool) {
 			t.Helper()
@@ -29,7 +29,7 @@ func TestASessionIsIdleWithoutRequestsAndGoesAfterThem(t *testing.T) {
 		time.Sleep(time.Minute)
 		asked := time.Now()
 		c.request(1, "/now", true)
-		c.answer(1)
+		c.response(1)
 		time.Sleep(time.Minute)
 		c.ok(c.WritePing(false, [8]byte{})) // A ping is not a request.
 		want(asked, true)
@@ -41,7 +41,7 @@ func TestASessionIsIdleWithoutRequestsAndGoesAfterThem(t *testing.T) {
 		if code, text := c.goAway(); code != http2.ErrCodeNo || text != "no room" {
 			t.Errorf("GOAWAY says %v, %q", code, text)
 		}
-		if c.answer(3) == "" {
+		if c.response(3) == "" {
 			t.Error("the open request has no answer")
 		}
 		if f, err := c.ReadFrame(); err != io.EOF { //nolint:errorlint // the framer returns the error unwrapped

@@ -49,29 +49,29 @@ func (b *tokenBucket) spend(n float64) bool {
 }
 
 // chargeEmptyFrame charges the client for one frame that carries nothing for a request.
-func (c *reader) chargeEmptyFrame() error { return c.charge(1) }
+func (r *reader) chargeEmptyFrame() error { return r.charge(1) }
 
 // charge charges the client for work equivalent to n empty frames.
-func (c *reader) charge(n float64) error {
-	if !c.emptyFrames.spend(n) {
+func (r *reader) charge(n float64) error {
+	if !r.emptyFrames.spend(n) {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 	}
 	return nil
 }
 
 // chargeLateFrame charges the client for a frame on a stream that has ended.
-func (c *reader) chargeLateFrame() error {
-	if c.lateFrames > 0 {
-		c.lateFrames--
+func (r *reader) chargeLateFrame() error {
+	if r.lateFrames > 0 {
+		r.lateFrames--
 		return nil
 	}
-	return c.chargeEmptyFrame()
+	return r.chargeEmptyFrame()
 }
 
 // chargeReset charges the client for a request that was reset before its response, either by the
 // client or because of the client's protocol error.
-func (c *reader) chargeReset() error {
-	if !c.resets.spend(1) {
+func (r *reader) chargeReset() error {
+	if !r.resets.spend(1) {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 	}
 	return nil

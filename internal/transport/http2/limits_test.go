@@ -19,7 +19,7 @@ import (
 
 // This is the HPACK bomb, CVE-2016-6581.
 func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
-	_, address := listening(t, pages())
+	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.block.Reset()
 	c.ok(c.encoder.WriteField(hpack.HeaderField{Name: "a", Value: strings.Repeat("x", 4000)}))
@@ -31,7 +31,7 @@ func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
 		t.Errorf("the request is reset by %v", f.ErrCode)
 	}
 	c.request(3, "/", true) // The HPACK tables are still in sync.
-	if got := c.answer(3); got != "this is a page" {
+	if got := c.response(3); got != "this is a page" {
 		t.Errorf("the next request is answered %q", got)
 	}
 }
@@ -40,11 +40,11 @@ func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
 func TestAClientThatDoesNotReadIsNotReadFrom(t *testing.T) { synctest.Test(t, testNotReadFrom) }
 
 func testNotReadFrom(t *testing.T) {
-	o := pages()
+	o := echoOptions()
 	o.MaxStreams = 0
 	s, l, end := inMemory(t, o)
 	defer end()
-	c := greet(t, dialWithin(t, l))
+	c := greet(t, dialInMemory(t, l))
 	c.ok(c.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
 	c.ok(c.WriteWindowUpdate(0, 1<<30))
 	c.conn.SetWriteDeadline(time.Now().Add(2 * time.Second))
@@ -70,19 +70,19 @@ func testNotReadFrom(t *testing.T) {
 	}
 }
 
-// hastyPage responds before the request has ended, and resets the request if the path is /enough.
-type hastyPage struct{ page }
+// earlyExchange responds before the request has ended, and resets the request if the path is /enough.
+type earlyExchange struct{ echoExchange }
 
-func (p *hastyPage) Begin(h *Header, _ string, _ time.Time) {
-	_ = p.Send(&Response{Header: []hpack.HeaderField{{Name: ":status", Value: "200"}}, Last: true, EndsRequest: h.Path == "/enough"})
+func (e *earlyExchange) Begin(h *Header, _ string, _ time.Time) {
+	_ = e.Send(&Response{Header: []hpack.HeaderField{{Name: ":status", Value: "200"}}, Last: true, EndsRequest: h.Path == "/enough"})
 }
 
 // The reset is optional because some proxies, such as Envoy, drop the response when they receive
 // it.
 func TestOnlyWhoWantsItResetsAnAnsweredRequest(t *testing.T) {
-	o := pages()
-	o.New = func(any) Exchange { return &hastyPage{} }
-	_, address := listening(t, o)
+	o := echoOptions()
+	o.New = func(any) Exchange { return &earlyExchange{} }
+	_, address := serveTCP(t, o)
 	c := dial(t, address)
 	c.request(1, "/", false)
 	c.request(3, "/enough", false)
@@ -98,18 +98,18 @@ func TestEachRequestMayEndAfterItsAnswer(t *testing.T) {
 		"by its last data": func(c *client, stream uint32) error { return c.WriteData(stream, true, nil) },
 		"by a reset":       func(c *client, stream uint32) error { return c.WriteRSTStream(stream, http2.ErrCodeNo) },
 	} {
-		t.Run(what, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { endAfterAnswers(t, end) }) })
+		t.Run(what, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { endAfterResponses(t, end) }) })
 	}
 }
 
-// endAfterAnswers ends more requests than the burst limit for empty frames, without advancing time.
-func endAfterAnswers(t *testing.T, end func(*client, uint32) error) {
-	o, faults := pages(), 0
-	o.New = func(any) Exchange { return &hastyPage{} }
+// endAfterResponses ends more requests than the burst limit for empty frames, without advancing time.
+func endAfterResponses(t *testing.T, end func(*client, uint32) error) {
+	o, faults := echoOptions(), 0
+	o.New = func(any) Exchange { return &earlyExchange{} }
 	o.OnProtocolError = func(any, error) { faults++ }
 	_, l, stop := inMemory(t, o)
 	defer stop()
-	c := greet(t, dialWithin(t, l))
+	c := greet(t, dialInMemory(t, l))
 	c.plain("/")
 	const atOnce = 100 // more than closedStreams remembers
 	for first := uint32(0); first < 2*emptyFramesBurst; first += atOnce {
@@ -138,11 +138,11 @@ func endAfterAnswers(t *testing.T, end func(*client, uint32) error) {
 // Idle connections may be pinged as often as active ones.
 func TestIdleConnectionsMayBePinged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := pages()
+		o := echoOptions()
 		o.KeepAliveMin = 10 * time.Second
 		_, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		for range 2*maxStrikes + 2 {
 			c.ok(c.WritePing(false, [8]byte{1}))
 			await[*http2.PingFrame](c)
@@ -152,9 +152,9 @@ func TestIdleConnectionsMayBePinged(t *testing.T) {
 }
 
 func TestPingsThatComeTooOften(t *testing.T) {
-	o := pages()
+	o := echoOptions()
 	o.KeepAliveMin = time.Hour
-	_, address := listening(t, o)
+	_, address := serveTCP(t, o)
 	c := dial(t, address)
 	for range maxStrikes + 2 { // The first ping is not a strike.
 		c.ok(c.WritePing(false, [8]byte{}))
@@ -193,7 +193,7 @@ func FuzzConnection(f *testing.F) {
 	f.Add([]byte(frame(http2.FrameSettings, 0, 0, "\x00\x04"+number(1)) + frame(http2.FrameHeaders, 5, 1, get) + frame(http2.FrameRSTStream, 0, 1, number(8))))
 	f.Add([]byte(frame(http2.FrameHeaders, 0x2c, 1, "\x01"+number(0)+"\x07"+get+"x") + frame(http2.FramePing, 0, 0, "12345678") + frame(http2.FramePriority, 0, 1, number(3)+"\x01")))
 	f.Add([]byte(frame(http2.FrameGoAway, 0, 0, "12345678") + frame(99, 0, 7, "x") + frame(http2.FramePushPromise, 0, 1, number(2))))
-	_, address := listening(f, pages())
+	_, address := serveTCP(f, echoOptions())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		c := dial(t, address)
 		c.conn.Write(data)

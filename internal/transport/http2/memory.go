@@ -19,22 +19,22 @@ const (
 )
 
 // add adds n bytes, which may be negative. The caller must hold Conn.mu.
-func (s *memoryShare) add(all *Server, n int64) {
+func (s *memoryShare) add(server *Server, n int64) {
 	s.bytes += n
 	if more := s.bytes - s.reported; more >= reportStep || more <= -reportStep {
-		all.requestMemory.Add(more)
+		server.requestMemory.Add(more)
 		s.reported = s.bytes
 	}
 }
 
 // exceeded reports whether the open requests of all connections use more than Options.MaxOpenBytes
 // and this connection uses more than half of an equal share. The caller must hold Conn.mu.
-func (s *memoryShare) exceeded(all *Server) bool {
-	limit := all.o.MaxOpenBytes
-	if all.requestMemory.Load() <= limit {
+func (s *memoryShare) exceeded(server *Server) bool {
+	limit := server.o.MaxOpenBytes
+	if server.requestMemory.Load() <= limit {
 		return false
 	}
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	return s.bytes > limit/2/int64(len(all.conns))
+	server.mu.Lock()
+	defer server.mu.Unlock()
+	return s.bytes > limit/2/int64(len(server.conns))
 }

@@ -45,11 +45,11 @@ type outbox struct {
 }
 
 // fits reports whether the header and trailer of a response are within the client's size limit.
-func (o *outbox) fits(a *Response) bool {
+func (o *outbox) fits(resp *Response) bool {
 	if o.maxHeaderList < 0 {
 		return true
 	}
-	for _, fields := range [][]hpack.HeaderField{a.Header, a.Trailer} {
+	for _, fields := range [][]hpack.HeaderField{resp.Header, resp.Trailer} {
 		var size int64
 		for _, f := range fields {
 			size += int64(f.Size())
@@ -61,11 +61,11 @@ func (o *outbox) fits(a *Response) bool {
 	return true
 }
 
-// usualHeader is enough bytes for the encoded header of nearly every response.
-const usualHeader = 64
+// typicalHeaderBytes is enough bytes for the encoded header of nearly every response.
+const typicalHeaderBytes = 64
 
 func (o *outbox) appendHeaders(stream uint32, fields []hpack.HeaderField, end bool) {
-	o.grow(usualHeader)
+	o.grow(typicalHeaderBytes)
 	o.buf = o.encoder.appendHeaders(o.buf, stream, fields, end)
 }
 

@@ -28,7 +28,7 @@ func (p *pingPolicy) text() string {
 // send one ping at any time. The same limit applies whether or not requests are open. By default,
 // grpc-go's server allows fewer pings on an idle connection. This server does not, because some
 // clients ping even when they are idle.
-func (c *reader) ping(f *frame) error {
+func (r *reader) ping(f *frame) error {
 	switch {
 	case f.stream != 0:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -36,41 +36,41 @@ func (c *reader) ping(f *frame) error {
 		return http2.ConnectionError(http2.ErrCodeFrameSize)
 	case f.flags.Has(http2.FlagPingAck):
 		if string(f.payload) == drainPing {
-			c.drainAcknowledged()
+			r.drainAcknowledged()
 		}
 		return nil
 	}
-	c.mu.Lock()
+	r.mu.Lock()
 	if string(f.payload) == windowPing {
-		c.delayWindowPingAck()
-		c.ackWindowPing()
+		r.delayWindowPingAck()
+		r.ackWindowPing()
 	} else {
-		c.out.buf = appendPing(c.out.buf, http2.FlagPingAck, [8]byte(f.payload))
+		r.out.buf = appendPing(r.out.buf, http2.FlagPingAck, [8]byte(f.payload))
 	}
-	sent := c.sentSincePing
-	c.sentSincePing = false
-	c.mu.Unlock()
+	sent := r.sentSincePing
+	r.sentSincePing = false
+	r.mu.Unlock()
 	now := time.Now()
 	switch {
-	case sent || c.pings.exempt:
-		c.pings.strikes = 0
-	case c.pings.last.Add(c.server.o.KeepAliveMin).After(now):
-		c.pings.strikes++
+	case sent || r.pings.exempt:
+		r.pings.strikes = 0
+	case r.pings.last.Add(r.server.o.KeepAliveMin).After(now):
+		r.pings.strikes++
 	}
-	c.pings.last = now
-	if c.pings.strikes > maxStrikes {
+	r.pings.last = now
+	if r.pings.strikes > maxStrikes {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 	}
 	return nil
 }
 
 // drainAcknowledged continues a graceful shutdown after the client has read the first GOAWAY.
-func (c *reader) drainAcknowledged() {
-	c.mu.Lock()
-	begun := c.goAway != nil && !c.draining
-	c.mu.Unlock()
+func (r *reader) drainAcknowledged() {
+	r.mu.Lock()
+	begun := r.goAway != nil && !r.draining
+	r.mu.Unlock()
 	if begun {
-		c.rejectNewStreams()
+		r.rejectNewStreams()
 	}
 }
 
@@ -89,14 +89,14 @@ func (k *keepAliveTimer) start(c *Conn) {
 	k.timer.Reset(c.server.o.KeepAlive)
 }
 
-// heard records the time of the last input.
-func (k *keepAliveTimer) heard(at time.Time) { k.lastRead.Store(int64(at.Sub(k.began))) }
+// recordRead records the time of the last input.
+func (k *keepAliveTimer) recordRead(at time.Time) { k.lastRead.Store(int64(at.Sub(k.began))) }
 
 func (k *keepAliveTimer) check(c *Conn) {
 	o := &c.server.o
-	heard := time.Duration(k.lastRead.Load())
+	lastRead := time.Duration(k.lastRead.Load())
 	c.mu.Lock()
-	if k.pingSentAt > heard && !c.paused { // on a paused connection, the acknowledgment may have arrived unread
+	if k.pingSentAt > lastRead && !c.paused { // on a paused connection, the acknowledgment may have arrived unread
 		c.mu.Unlock()
 		c.close()
 		return
@@ -107,9 +107,9 @@ func (k *keepAliveTimer) check(c *Conn) {
 		return
 	}
 	if c.paused {
-		heard = time.Since(k.began)
+		lastRead = time.Since(k.began)
 	}
-	if silent := time.Since(k.began) - heard; silent < o.KeepAlive {
+	if silent := time.Since(k.began) - lastRead; silent < o.KeepAlive {
 		k.timer.Reset(o.KeepAlive - silent)
 		return
 	}

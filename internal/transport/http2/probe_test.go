@@ -11,14 +11,14 @@ import (
 
 func TestAProbeClosesOnlyAConnectionThatDoesNotRespond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, probes := pages(), make(chan Probe, 1)
+		o, probes := echoOptions(), make(chan Probe, 1)
 		o.Opened = func(_ net.Conn, p Probe) any {
 			probes <- p
 			return nil
 		}
 		_, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		probe := <-probes
 		synctest.Wait()
 

@@ -32,27 +32,27 @@ func (r *readyExchanges) pop() Exchange {
 // mustRunReady reports whether the queued exchanges must run before the next frame is handled. That
 // is the case if the frame could affect one of them, if the queue is full, or if the read goroutine
 // might block.
-func (c *reader) mustRunReady() bool {
-	kind, complete := c.in.peek()
+func (r *reader) mustRunReady() bool {
+	kind, complete := r.in.peek()
 	switch kind {
 	case http2.FrameHeaders, http2.FrameData, http2.FrameWindowUpdate:
-		return !complete || c.failure != nil || c.ready.end == len(c.ready.all) || c.abandoned.Load() > 0
+		return !complete || r.failure != nil || r.ready.end == len(r.ready.all) || r.abandoned.Load() > 0
 	}
 	return true
 }
 
 // runReady runs the queued exchanges and reports whether the caller is still the read goroutine. If
 // it is not, the new read goroutine runs the remaining exchanges.
-func (c *reader) runReady() bool {
-	if r := &c.ready; r.end-r.next > 1 && c.server.o.BeforeRun != nil {
-		c.server.o.BeforeRun(c.value, r.all[r.next:r.end])
+func (r *reader) runReady() bool {
+	if queue := &r.ready; queue.end-queue.next > 1 && r.server.o.BeforeRun != nil {
+		r.server.o.BeforeRun(r.value, queue.all[queue.next:queue.end])
 	}
-	for !c.ready.empty() {
-		run := c.ready.pop()
-		seq := c.handoff.begin()
+	for !r.ready.empty() {
+		run := r.ready.pop()
+		seq := r.handoff.begin()
 		finished := run.Run()
-		if !c.handoff.end(seq) {
-			c.flush(true)
+		if !r.handoff.end(seq) {
+			r.flush(true)
 			return false
 		}
 		if finished && run.stream().detached {

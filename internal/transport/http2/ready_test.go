@@ -20,8 +20,8 @@ func (c *client) batch(write func()) {
 	c.ok(err)
 }
 
-// answered reads frames until n streams have ended, and returns their IDs in that order.
-func (c *client) answered(n int) (streams []uint32) {
+// endedStreams reads frames until n streams have ended, and returns their IDs in that order.
+func (c *client) endedStreams(n int) (streams []uint32) {
 	c.Helper()
 	for len(streams) < n {
 		f, err := c.ReadFrame()
@@ -36,14 +36,14 @@ func (c *client) answered(n int) (streams []uint32) {
 // The test also checks that the responses are sent in request order.
 func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
 	told := make(chan int, 10)
-	o := pages()
+	o := echoOptions()
 	o.BeforeRun = func(_ any, next []Exchange) {
 		if slices.Contains(next, nil) {
 			t.Error("an exchange is missing")
 		}
 		told <- len(next)
 	}
-	_, address := listening(t, o)
+	_, address := serveTCP(t, o)
 	c := dial(t, address)
 	var want []uint32
 	c.batch(func() {
@@ -52,7 +52,7 @@ func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
 			want = append(want, 2*i+1)
 		}
 	})
-	if got := c.answered(20); !slices.Equal(got, want) {
+	if got := c.endedStreams(20); !slices.Equal(got, want) {
 		t.Errorf("answered are %v", got)
 	}
 	for _, want := range []int{8, 8, 4} {
@@ -65,9 +65,9 @@ func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
 // Another goroutine takes over the remaining requests of the batch.
 func TestASlowRequestLeavesTheOthersOfItsBatch(t *testing.T) {
 	release := make(chan struct{})
-	o := pages()
-	o.New = func(any) Exchange { return &slowPage{release: release} }
-	_, address := listening(t, o)
+	o := echoOptions()
+	o.New = func(any) Exchange { return &slowExchange{release: release} }
+	_, address := serveTCP(t, o)
 	c := dial(t, address)
 	c.batch(func() {
 		c.request(1, "/now", true)
@@ -76,11 +76,11 @@ func TestASlowRequestLeavesTheOthersOfItsBatch(t *testing.T) {
 		c.request(7, "/now", true, "slow", "yes")
 		c.request(9, "/now", true)
 	})
-	if got := c.answered(3); !slices.Equal(got, []uint32{1, 5, 9}) {
+	if got := c.endedStreams(3); !slices.Equal(got, []uint32{1, 5, 9}) {
 		t.Errorf("answered are %v", got)
 	}
 	close(release)
-	got := c.answered(2)
+	got := c.endedStreams(2)
 	if slices.Sort(got); !slices.Equal(got, []uint32{3, 7}) {
 		t.Errorf("then %v", got)
 	}
@@ -99,7 +99,7 @@ func TestWhatFollowsARequestConcernsItsAnswer(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, address := listening(t, pages())
+			_, address := serveTCP(t, echoOptions())
 			c := dial(t, address)
 			c.batch(func() {
 				c.request(1, "/now", true)
@@ -107,7 +107,7 @@ func TestWhatFollowsARequestConcernsItsAnswer(t *testing.T) {
 				c.AllowIllegalWrites = true
 				follows(c)
 			})
-			if got := c.answered(2); !slices.Equal(got, []uint32{1, 3}) {
+			if got := c.endedStreams(2); !slices.Equal(got, []uint32{1, 3}) {
 				t.Errorf("answered are %v", got)
 			}
 		})

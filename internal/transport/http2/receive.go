@@ -8,36 +8,36 @@ import (
 )
 
 // frame handles a frame that follows the preface.
-func (c *reader) frame(f *frame) error {
-	if open := c.headers.stream; open != 0 && (f.kind != http2.FrameContinuation || f.stream != open) {
+func (r *reader) frame(f *frame) error {
+	if open := r.headers.stream; open != 0 && (f.kind != http2.FrameContinuation || f.stream != open) {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 	if f.kind == http2.FrameData {
-		return c.data(f)
+		return r.data(f)
 	}
-	return c.handle(f)
+	return r.handle(f)
 }
 
 // handle handles every frame type except DATA.
-func (c *reader) handle(f *frame) error {
+func (r *reader) handle(f *frame) error {
 	switch f.kind {
 	case http2.FrameHeaders:
-		return c.header(f)
+		return r.header(f)
 	case http2.FrameContinuation:
-		if c.headers.stream == 0 {
+		if r.headers.stream == 0 {
 			return http2.ConnectionError(http2.ErrCodeProtocol)
 		}
-		return c.headerBlock(f.payload, f.flags.Has(http2.FlagContinuationEndHeaders), len(f.payload))
+		return r.headerBlock(f.payload, f.flags.Has(http2.FlagContinuationEndHeaders), len(f.payload))
 	case http2.FrameWindowUpdate:
-		return c.windowUpdate(f)
+		return r.windowUpdate(f)
 	case http2.FrameRSTStream:
-		return c.rstStream(f)
+		return r.rstStream(f)
 	case http2.FramePing:
-		return c.ping(f)
+		return r.ping(f)
 	case http2.FrameSettings:
-		return c.settings(f)
+		return r.settings(f)
 	case http2.FramePriority:
-		return c.priority(f)
+		return r.priority(f)
 	case http2.FramePushPromise:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	case http2.FrameGoAway:
@@ -45,12 +45,12 @@ func (c *reader) handle(f *frame) error {
 			return http2.ConnectionError(http2.ErrCodeProtocol)
 		}
 	}
-	return c.chargeEmptyFrame()
+	return r.chargeEmptyFrame()
 }
 
 // data handles a DATA frame.
-func (c *reader) data(f *frame) error {
-	if f.stream == 0 || f.stream > c.lastStream {
+func (r *reader) data(f *frame) error {
+	if f.stream == 0 || f.stream > r.lastStream {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 	part, err := f.unpadded()
@@ -59,19 +59,19 @@ func (c *reader) data(f *frame) error {
 	}
 	last := f.flags.Has(http2.FlagDataEndStream)
 	if len(part) == 0 && !last {
-		if err := c.chargeEmptyFrame(); err != nil {
+		if err := r.chargeEmptyFrame(); err != nil {
 			return err
 		}
 	}
-	s, err := c.receiveData(f, len(part), last)
+	s, err := r.receiveData(f, len(part), last)
 	if s == nil || err != nil {
 		return err
 	}
-	return c.deliver(s, part, last)
+	return r.deliver(s, part, last)
 }
 
 // deliver passes a part of the body to the exchange.
-func (c *reader) deliver(s *Stream, part []byte, last bool) error {
+func (r *reader) deliver(s *Stream, part []byte, last bool) error {
 	if s.contentLength >= 0 {
 		s.contentLength -= int64(len(part))
 		if s.contentLength < 0 || last && s.contentLength > 0 {
@@ -79,39 +79,39 @@ func (c *reader) deliver(s *Stream, part []byte, last bool) error {
 		}
 	}
 	if s.exchange.Data(part, last) {
-		c.ready.add(s.exchange)
+		r.ready.add(s.exchange)
 	}
 	return nil
 }
 
 // receiveData charges a DATA frame to the flow-control windows and returns its stream. It returns a
 // nil stream if the stream ended while the frame was in flight.
-func (c *reader) receiveData(f *frame, data int, last bool) (*Stream, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (r *reader) receiveData(f *frame, data int, last bool) (*Stream, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	n := int64(len(f.payload))
-	c.recvWindow -= n
-	if c.recvWindow < 0 {
+	r.recvWindow -= n
+	if r.recvWindow < 0 {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
 	// Replenish the connection window whether or not the handler has read the data. A slow request
 	// is then limited by its own stream window and cannot block other requests.
-	c.consumed += n
-	if c.consumed >= int64(c.server.o.ConnWindow)/4 {
-		c.out.buf = appendWindowUpdate(c.out.buf, 0, uint32(c.consumed))
-		c.recvWindow += c.consumed
-		c.consumed = 0
+	r.consumed += n
+	if r.consumed >= int64(r.server.o.ConnWindow)/4 {
+		r.out.buf = appendWindowUpdate(r.out.buf, 0, uint32(r.consumed))
+		r.recvWindow += r.consumed
+		r.consumed = 0
 	}
-	s := c.streams[f.stream]
+	s := r.streams[f.stream]
 	if s == nil {
-		known, received := c.closed.find(f.stream)
+		known, received := r.closed.find(f.stream)
 		switch {
 		case received:
 			return nil, http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeStreamClosed}
 		case known || data > 0:
 			return nil, nil
 		}
-		return nil, c.chargeLateFrame()
+		return nil, r.chargeLateFrame()
 	}
 	if s.remoteClosed {
 		return nil, http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeStreamClosed}
@@ -122,13 +122,13 @@ func (c *reader) receiveData(f *frame, data int, last bool) (*Stream, error) {
 	}
 	s.remoteClosed = last
 	if padding := len(f.payload) - data; padding > 0 {
-		c.consume(s, padding)
+		r.consume(s, padding)
 	}
 	return s, nil
 }
 
 // header handles a HEADERS frame.
-func (c *reader) header(f *frame) error {
+func (r *reader) header(f *frame) error {
 	if f.stream%2 != 1 {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
@@ -144,15 +144,15 @@ func (c *reader) header(f *frame) error {
 		self = binary.BigEndian.Uint32(block)&maxWindow == f.stream
 		block = block[5:]
 	}
-	c.headers.stream = f.stream
-	c.headers.end = f.flags.Has(http2.FlagHeadersEndStream)
-	c.headers.selfDependent = self
-	return c.headerBlock(block, f.flags.Has(http2.FlagHeadersEndHeaders), len(f.payload))
+	r.headers.stream = f.stream
+	r.headers.end = f.flags.Has(http2.FlagHeadersEndStream)
+	r.headers.selfDependent = self
+	return r.headerBlock(block, f.flags.Has(http2.FlagHeadersEndHeaders), len(f.payload))
 }
 
 // headerBlock handles a header block fragment. size is the payload length of its frame.
-func (c *reader) headerBlock(part []byte, last bool, size int) error {
-	h := c.headers
+func (r *reader) headerBlock(part []byte, last bool, size int) error {
+	h := r.headers
 	h.frameBytes += size
 	complete, err := h.add(part, last)
 	if !complete {
@@ -164,10 +164,10 @@ func (c *reader) headerBlock(part []byte, last bool, size int) error {
 	if _, fatal := errors.AsType[http2.ConnectionError](err); fatal {
 		return err
 	}
-	if stream > c.lastStream {
-		err = c.startRequest(stream, bytes, err)
+	if stream > r.lastStream {
+		err = r.startRequest(stream, bytes, err)
 	} else {
-		err = c.trailers(stream, err)
+		err = r.trailers(stream, err)
 	}
 	h.release()
 	return err
@@ -182,19 +182,19 @@ func (c *Conn) tooManyAbandoned() bool {
 }
 
 // startRequest opens a stream and begins its exchange.
-func (c *reader) startRequest(id uint32, size int, err error) error {
-	c.lastStream = id
-	if n := len(c.headers.fields); n > manyFields {
-		if err := c.charge(float64(n) / fieldsPerEmptyFrame); err != nil {
+func (r *reader) startRequest(id uint32, size int, err error) error {
+	r.lastStream = id
+	if n := len(r.headers.fields); n > manyFields {
+		if err := r.charge(float64(n) / fieldsPerEmptyFrame); err != nil {
 			return err
 		}
 	}
-	if err == nil && c.headers.selfDependent { // a stream cannot depend on itself
+	if err == nil && r.headers.selfDependent { // a stream cannot depend on itself
 		err = errMalformed
 	}
 	var h *Header
 	if err == nil {
-		h, err = c.headers.request(size)
+		h, err = r.headers.request(size)
 	}
 	if errors.Is(err, errTooLarge) {
 		return http2.StreamError{StreamID: id, Code: http2.ErrCodeFrameSize}
@@ -202,51 +202,51 @@ func (c *reader) startRequest(id uint32, size int, err error) error {
 	if err != nil {
 		return http2.StreamError{StreamID: id, Code: http2.ErrCodeProtocol}
 	}
-	c.mu.Lock()
-	if c.tooManyAbandoned() {
-		c.flushSoon() // pending responses must not wait for those handlers
+	r.mu.Lock()
+	if r.tooManyAbandoned() {
+		r.flushSoon() // pending responses must not wait for those handlers
 	}
-	for c.tooManyAbandoned() {
-		c.out.drained.Wait()
+	for r.tooManyAbandoned() {
+		r.out.drained.Wait()
 	}
-	if c.draining || c.writeFailed {
-		c.mu.Unlock()
+	if r.draining || r.writeFailed {
+		r.mu.Unlock()
 		return nil // the GOAWAY tells the client that the request was not accepted
 	}
-	if limit := c.server.o.MaxStreams; limit > 0 && len(c.streams) >= int(limit) || c.requestMemory.exceeded(c.server) {
-		c.mu.Unlock()
+	if limit := r.server.o.MaxStreams; limit > 0 && len(r.streams) >= int(limit) || r.requestMemory.exceeded(r.server) {
+		r.mu.Unlock()
 		return http2.StreamError{StreamID: id, Code: http2.ErrCodeRefusedStream}
 	}
-	e := c.server.o.New(c.value)
+	e := r.server.o.New(r.value)
 	s := e.stream()
-	s.conn = &c.Conn
+	s.conn = &r.Conn
 	s.exchange = e
 	s.id = id
 	s.contentLength = h.contentLength
-	s.recvWindow = int64(c.server.o.StreamWindow)
-	s.sendWindow = c.out.initialStreamWindow
-	s.remoteClosed = c.headers.end
+	s.recvWindow = int64(r.server.o.StreamWindow)
+	s.sendWindow = r.out.initialStreamWindow
+	s.remoteClosed = r.headers.end
 	s.memory = requestOverhead + headerMemoryFactor*int64(h.listSize)
-	c.requestMemory.add(c.server, s.memory)
-	c.streams[id] = s
-	c.accepted = id
-	c.lastRequest = c.in.filledAt
-	c.lateFrames += lateFramesPerRequest
-	c.mu.Unlock()
-	e.Begin(h, c.headers.timeout, c.in.filledAt)
-	if c.headers.end {
-		return c.deliver(s, nil, true)
+	r.requestMemory.add(r.server, s.memory)
+	r.streams[id] = s
+	r.accepted = id
+	r.lastRequest = r.in.filledAt
+	r.lateFrames += lateFramesPerRequest
+	r.mu.Unlock()
+	e.Begin(h, r.headers.timeout, r.in.filledAt)
+	if r.headers.end {
+		return r.deliver(s, nil, true)
 	}
 	return nil
 }
 
 // trailers handles a header block that follows the request body.
-func (c *reader) trailers(id uint32, err error) error {
-	c.mu.Lock()
-	s := c.streams[id]
+func (r *reader) trailers(id uint32, err error) error {
+	r.mu.Lock()
+	s := r.streams[id]
 	if s == nil {
-		defer c.mu.Unlock()
-		switch known, received := c.closed.find(id); {
+		defer r.mu.Unlock()
+		switch known, received := r.closed.find(id); {
 		case known && !received:
 			return nil // the client did not know that the stream had ended
 		case known:
@@ -255,18 +255,18 @@ func (c *reader) trailers(id uint32, err error) error {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 	if s.remoteClosed {
-		c.mu.Unlock()
+		r.mu.Unlock()
 		return http2.StreamError{StreamID: id, Code: http2.ErrCodeStreamClosed}
 	}
 	s.remoteClosed = true
-	c.mu.Unlock()
-	if err != nil || !c.headers.end || c.headers.trailers() != nil {
+	r.mu.Unlock()
+	if err != nil || !r.headers.end || r.headers.trailers() != nil {
 		return http2.StreamError{StreamID: id, Code: http2.ErrCodeProtocol}
 	}
-	return c.deliver(s, nil, true)
+	return r.deliver(s, nil, true)
 }
 
-func (c *reader) priority(f *frame) error {
+func (r *reader) priority(f *frame) error {
 	switch {
 	case f.stream == 0:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -275,57 +275,57 @@ func (c *reader) priority(f *frame) error {
 	case binary.BigEndian.Uint32(f.payload)&maxWindow == f.stream:
 		return http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeProtocol}
 	}
-	return c.chargeEmptyFrame()
+	return r.chargeEmptyFrame()
 }
 
 // rstStream handles RST_STREAM.
-func (c *reader) rstStream(f *frame) error {
+func (r *reader) rstStream(f *frame) error {
 	switch {
 	case len(f.payload) != 4:
 		return http2.ConnectionError(http2.ErrCodeFrameSize)
-	case f.stream == 0 || f.stream > c.lastStream:
+	case f.stream == 0 || f.stream > r.lastStream:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
-	c.mu.Lock()
-	s := c.streams[f.stream]
+	r.mu.Lock()
+	s := r.streams[f.stream]
 	if s == nil {
-		if known, received := c.closed.find(f.stream); known && !received {
-			c.closed.add(f.stream, true)
+		if known, received := r.closed.find(f.stream); known && !received {
+			r.closed.add(f.stream, true)
 		}
-		c.mu.Unlock()
-		return c.chargeLateFrame()
+		r.mu.Unlock()
+		return r.chargeLateFrame()
 	}
 	s.remoteClosed = true
-	c.closeStream(s)
-	c.mu.Unlock()
+	r.closeStream(s)
+	r.mu.Unlock()
 	s.exchange.Cancel()
-	return c.chargeReset()
+	return r.chargeReset()
 }
 
-func (c *reader) windowUpdate(f *frame) error {
+func (r *reader) windowUpdate(f *frame) error {
 	if len(f.payload) != 4 {
 		return http2.ConnectionError(http2.ErrCodeFrameSize)
 	}
 	more := int64(binary.BigEndian.Uint32(f.payload) & maxWindow)
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	if f.stream == 0 {
 		if more == 0 {
 			return http2.ConnectionError(http2.ErrCodeProtocol)
 		}
-		c.out.sendWindow += more
-		if c.out.sendWindow > maxWindow {
+		r.out.sendWindow += more
+		if r.out.sendWindow > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
 		}
 		return nil
 	}
-	if f.stream > c.lastStream {
+	if f.stream > r.lastStream {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 	if more == 0 {
 		return http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeProtocol}
 	}
-	s := c.streams[f.stream]
+	s := r.streams[f.stream]
 	if s == nil {
 		return nil
 	}
@@ -333,12 +333,12 @@ func (c *reader) windowUpdate(f *frame) error {
 	if s.sendWindow > maxWindow {
 		return http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeFlowControl}
 	}
-	c.out.enqueue(s)
+	r.out.enqueue(s)
 	return nil
 }
 
 // settings handles SETTINGS.
-func (c *reader) settings(f *frame) error {
+func (r *reader) settings(f *frame) error {
 	ack := f.flags.Has(http2.FlagSettingsAck)
 	switch {
 	case f.stream != 0:
@@ -348,37 +348,37 @@ func (c *reader) settings(f *frame) error {
 	case ack:
 		return nil
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	for b := f.payload; len(b) > 0; b = b[6:] {
-		if err := c.setting(parseSetting(b)); err != nil {
+		if err := r.setting(parseSetting(b)); err != nil {
 			return err
 		}
 	}
-	c.out.buf = appendFrameHeader(c.out.buf, 0, http2.FrameSettings, http2.FlagSettingsAck, 0)
-	return c.chargeEmptyFrame()
+	r.out.buf = appendFrameHeader(r.out.buf, 0, http2.FrameSettings, http2.FlagSettingsAck, 0)
+	return r.chargeEmptyFrame()
 }
 
-func (c *reader) setting(s http2.Setting) error {
+func (r *reader) setting(s http2.Setting) error {
 	if err := s.Valid(); err != nil {
 		return err
 	}
 	switch s.ID {
 	case http2.SettingHeaderTableSize:
-		c.out.encoder.setTableSize(s.Val)
+		r.out.encoder.setTableSize(s.Val)
 	case http2.SettingMaxHeaderListSize:
-		c.out.maxHeaderList = int64(s.Val)
+		r.out.maxHeaderList = int64(s.Val)
 	case http2.SettingInitialWindowSize:
-		more := int64(s.Val) - c.out.initialStreamWindow
-		c.out.initialStreamWindow += more
-		for _, s := range c.streams {
+		more := int64(s.Val) - r.out.initialStreamWindow
+		r.out.initialStreamWindow += more
+		for _, s := range r.streams {
 			s.sendWindow += more
 			if s.sendWindow > maxWindow {
 				return http2.ConnectionError(http2.ErrCodeFlowControl)
 			}
-			c.out.enqueue(s)
+			r.out.enqueue(s)
 		}
-		return c.charge(float64(len(c.streams)) / streamsPerEmptyFrame)
+		return r.charge(float64(len(r.streams)) / streamsPerEmptyFrame)
 	}
 	return nil
 }

@@ -16,7 +16,7 @@ import (
 )
 
 func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
-	_, address := listening(t, pages())
+	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.request(1, "/", false)
 	long := strings.Repeat("0123456789", 20_000)
@@ -63,43 +63,43 @@ func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
 // This holds even though the reading goroutine produces the response.
 func TestAnAnswerThatTakesLongDelaysNoOther(t *testing.T) {
 	release := make(chan struct{})
-	o := pages()
-	o.New = func(any) Exchange { return &slowPage{release: release} }
-	_, address := listening(t, o)
+	o := echoOptions()
+	o.New = func(any) Exchange { return &slowExchange{release: release} }
+	_, address := serveTCP(t, o)
 	c := dial(t, address)
 	c.request(1, "/now", true, "slow", "yes")
 	c.request(3, "/now", true)
-	if got := c.answer(3); got == "" {
+	if got := c.response(3); got == "" {
 		t.Error("the second request has no answer")
 	}
 	close(release)
-	if got := c.answer(1); got == "" {
+	if got := c.response(1); got == "" {
 		t.Error("the first request has no answer")
 	}
 	c.request(5, "/now", true)
-	if got := c.answer(5); got == "" {
+	if got := c.response(5); got == "" {
 		t.Error("the third request has no answer")
 	}
 }
 
-type slowPage struct {
-	page
+type slowExchange struct {
+	echoExchange
 	release chan struct{}
 }
 
-func (p *slowPage) Run() (finished bool) {
-	if slices.ContainsFunc(p.header.Fields, func(f hpack.HeaderField) bool { return f.Name == "slow" }) {
-		<-p.release
+func (e *slowExchange) Run() (finished bool) {
+	if slices.ContainsFunc(e.header.Fields, func(f hpack.HeaderField) bool { return f.Name == "slow" }) {
+		<-e.release
 	}
-	return p.page.Run()
+	return e.echoExchange.Run()
 }
 
 // Draining also accepts requests that are already in flight.
 func TestDrainLetsRequestsEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, l, end := inMemory(t, pages())
+		s, l, end := inMemory(t, echoOptions())
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		c.request(1, "/slow", false)
 		c.ok(c.WritePing(false, [8]byte{7}))
 		await[*http2.PingFrame](c) // The request has now arrived.
@@ -117,11 +117,11 @@ func TestDrainLetsRequestsEnd(t *testing.T) {
 		if f, ok := f.(*http2.GoAwayFrame); !ok || f.LastStreamID != 3 {
 			t.Errorf("got %v", f)
 		}
-		if got := c.answer(3); got == "" {
+		if got := c.response(3); got == "" {
 			t.Error("a request that was on its way has no answer")
 		}
 		c.ok(c.WriteData(1, true, []byte("the end")))
-		if got := c.answer(1); got != "the end" {
+		if got := c.response(1); got != "the end" {
 			t.Errorf("a request that was open is answered %q", got)
 		}
 		testkit.Receive(t, "the end of the connection", drained)
@@ -133,11 +133,11 @@ func TestDrainLetsRequestsEnd(t *testing.T) {
 
 func TestSilentClientsArePingedAndLeft(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := pages()
+		o := echoOptions()
 		o.KeepAlive, o.KeepAliveTimeout = 50*time.Millisecond, 2*time.Second
 		_, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		pings := 0
 		for {
 			f, err := c.ReadFrame()
@@ -159,17 +159,17 @@ func TestSilentClientsArePingedAndLeft(t *testing.T) {
 // A silent client is disconnected only if it has not sent the preface.
 func TestAClientThatSaysNothingIsLeft(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := pages()
+		o := echoOptions()
 		o.Handshake = 3 * time.Second
 		_, l, end := inMemory(t, o)
 		defer end()
-		quiet, silent := greet(t, dialWithin(t, l)), dialWithin(t, l)
+		quiet, silent := greet(t, dialInMemory(t, l)), dialInMemory(t, l)
 		silent.SetDeadline(time.Now().Add(time.Minute))
 		if _, err := io.Copy(io.Discard, silent); err != nil {
 			t.Errorf("the connection of a client that says nothing: %v", err)
 		}
 		quiet.request(1, "/", true)
-		if got := quiet.answer(1); got == "" {
+		if got := quiet.response(1); got == "" {
 			t.Error("who has greeted is not answered")
 		}
 	})

@@ -81,35 +81,35 @@ type Encoder interface {
 
 // Send adds part of the response to the pending output. It does not block. Unless it is called from
 // Exchange.Run, the caller must then call Flush or FlushSoon.
-func (s *Stream) Send(a *Response) error {
+func (s *Stream) Send(resp *Response) error {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s.closed || s.trailerKnown {
-		a.Data.Free()
+		resp.Data.Free()
 		return ErrEnded
 	}
-	if !c.out.fits(a) {
-		a.Data.Free()
+	if !c.out.fits(resp) {
+		resp.Data.Free()
 		c.reset(s, http2.ErrCodeInternal)
 		return ErrTooLarge
 	}
-	if c.mustDrop(a) {
-		a.Data.Free()
+	if c.mustDrop(resp) {
+		resp.Data.Free()
 		return ErrNoMemory
 	}
 	c.sentSincePing = true
-	if a.Header != nil {
-		c.out.appendHeaders(s.id, a.Header, a.Last && a.Trailer == nil)
+	if resp.Header != nil {
+		c.out.appendHeaders(s.id, resp.Header, resp.Last && resp.Trailer == nil)
 	}
 	window := c.out.sendWindow
-	s.sendData(a)
+	s.sendData(resp)
 	c.countBacklog(c.out.sendWindow < window)
-	if a.Last {
+	if resp.Last {
 		s.trailerKnown = true
-		s.trailer = a.Trailer
-		s.dataEnd = a.Header == nil
-		s.endsRequest = a.EndsRequest
+		s.trailer = resp.Trailer
+		s.dataEnd = resp.Header == nil
+		s.endsRequest = resp.EndsRequest
 		if s.unsent == 0 {
 			c.finish(s)
 			s.detached = !s.queuedForWrite
@@ -122,33 +122,33 @@ func (s *Stream) Send(a *Response) error {
 
 // sendData appends data to the output buffer. If a window or the buffer is full, it adds the data
 // to the stream's queue instead.
-func (s *Stream) sendData(a *Response) {
+func (s *Stream) sendData(resp *Response) {
 	out := &s.conn.out
-	if a.Encoder != nil {
-		size := a.Encoder.Size()
+	if resp.Encoder != nil {
+		size := resp.Encoder.Size()
 		if s.unsent == 0 && out.fitsFrame(s, size) {
-			out.appendEncoded(s, size, a.Encoder)
+			out.appendEncoded(s, size, resp.Encoder)
 			return
 		}
-		a.Data = mem.BufferSlice{mem.SliceBuffer(a.Encoder.AppendTo(make([]byte, 0, size)))}
+		resp.Data = mem.BufferSlice{mem.SliceBuffer(resp.Encoder.AppendTo(make([]byte, 0, size)))}
 	}
-	n := len(a.Head) + a.Data.Len()
+	n := len(resp.Head) + resp.Data.Len()
 	switch {
 	case n == 0:
 	case s.unsent == 0 && out.fitsFrame(s, n):
-		out.appendData(s, n, a.Head, a.Data)
+		out.appendData(s, n, resp.Head, resp.Data)
 	default:
-		s.queueData(n, a)
+		s.queueData(n, resp)
 		out.enqueue(s)
 	}
 }
 
 // queueData adds data to the queue.
-func (s *Stream) queueData(n int, a *Response) {
-	if len(a.Head) > 0 {
-		s.queue = append(s.queue, mem.SliceBuffer(append([]byte(nil), a.Head...)))
+func (s *Stream) queueData(n int, resp *Response) {
+	if len(resp.Head) > 0 {
+		s.queue = append(s.queue, mem.SliceBuffer(append([]byte(nil), resp.Head...)))
 	}
-	for _, b := range a.Data {
+	for _, b := range resp.Data {
 		if b.Len() > 0 {
 			s.queue = append(s.queue, b)
 		} else {
@@ -157,7 +157,7 @@ func (s *Stream) queueData(n int, a *Response) {
 	}
 	s.unsent += n
 	s.conn.out.unsent += n
-	if a.Droppable {
+	if resp.Droppable {
 		s.droppable += n
 		s.conn.backlog.droppable += n
 	}

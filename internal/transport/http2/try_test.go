@@ -9,14 +9,14 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// promptPage responds from a goroutine other than the reading one. That goroutine must not block.
-type promptPage struct{ page }
+// asyncExchange responds from a goroutine other than the reading one. That goroutine must not block.
+type asyncExchange struct{ echoExchange }
 
-func (p *promptPage) Data(part []byte, last bool) (run bool) {
-	p.body = append(p.body, part...)
-	p.Consume(len(part))
+func (e *asyncExchange) Data(part []byte, last bool) (run bool) {
+	e.body = append(e.body, part...)
+	e.Consume(len(part))
 	if last {
-		go func() { p.Run(); p.FlushNow() }()
+		go func() { e.Run(); e.FlushNow() }()
 	}
 	return false
 }
@@ -29,21 +29,21 @@ func TestWhatASocketDoesNotTakeFollowsInOrder(t *testing.T) {
 		"it takes all":     func(n int) int { return n },
 	} {
 		t.Run(what, func(t *testing.T) {
-			o := pages()
-			o.New = func(any) Exchange { return &promptPage{} }
+			o := echoOptions()
+			o.New = func(any) Exchange { return &asyncExchange{} }
 			o.TryWriter = func(conn net.Conn) func([]byte) int {
 				return func(b []byte) int {
 					n, _ := conn.Write(b[:most(len(b))])
 					return n
 				}
 			}
-			_, address := listening(t, o)
+			_, address := serveTCP(t, o)
 			c := dial(t, address)
 			c.ok(c.WriteWindowUpdate(0, 1<<30))
 			const streams = 99
 			body := func(stream uint32) string { return strings.Repeat(string(rune('a'+stream%26)), int(stream*stream)) }
 			bodies := make(chan map[uint32]string, 1)
-			go func() { bodies <- c.answers(streams) }()
+			go func() { bodies <- c.responses(streams) }()
 			for id := uint32(1); id < 2*streams; id += 2 {
 				c.request(id, "/", false)
 				for rest, last := body(id), false; !last; {
@@ -63,9 +63,9 @@ func TestWhatASocketDoesNotTakeFollowsInOrder(t *testing.T) {
 	}
 }
 
-// answers reads until the given number of streams have ended or the connection closes, and returns
+// responses reads until the given number of streams have ended or the connection closes, and returns
 // the bodies.
-func (c *client) answers(streams int) map[uint32]string {
+func (c *client) responses(streams int) map[uint32]string {
 	got := map[uint32]string{}
 	for ended := 0; ended < streams; {
 		f, err := c.ReadFrame()

@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// victimEnv makes the test binary serve pages until its standard input is closed.
+// victimEnv makes the test binary serve echoExchanges until its standard input is closed.
 const victimEnv = "KVD_HTTP2_VICTIM"
 
 func TestMain(m *testing.M) {
@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 		panic(err)
 	}
 	fmt.Println(l.Addr())
-	o := pages()
+	o := echoOptions()
 	o.MaxStreams, o.MaxHeaderBytes = 0, 1<<20 // the values that kvd uses
 	go New(o).Serve(l)
 	bufio.NewReader(os.Stdin).ReadByte()

@@ -12,15 +12,15 @@ import (
 // This holds even if the client does not read.
 func TestAddingToACompleteAnswerDoesNotBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, asked := pages(), make(chan *page, 1)
+		o, asked := echoOptions(), make(chan *echoExchange, 1)
 		o.New = func(any) Exchange {
-			p := &page{}
+			p := &echoExchange{}
 			asked <- p
 			return p
 		}
 		_, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		c.request(1, "/never", true)
 		synctest.Wait()
 		p := <-asked

@@ -39,9 +39,9 @@ func (c *client) open(i uint32, end bool) error {
 	return c.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: c.block.Bytes(), EndHeaders: true, EndStream: end})
 }
 
-// sentAway waits until the server closes the connection, and returns the error code. A client that
+// awaitClose waits until the server closes the connection, and returns the error code. A client that
 // keeps sending, as this one does, may miss the GOAWAY frame. That counts as the expected code.
-func (c *client) sentAway() http2.ErrCode {
+func (c *client) awaitClose() http2.ErrCode {
 	for {
 		f, err := c.ReadFrame()
 		if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -192,14 +192,14 @@ func TestPublishedWeaknesses(t *testing.T) {
 				}
 			}()
 			if !w.survives {
-				if code := client.sentAway(); code != http2.ErrCodeEnhanceYourCalm {
+				if code := client.awaitClose(); code != http2.ErrCodeEnhanceYourCalm {
 					t.Errorf("the client is told %v", code)
 				}
 				client.conn.Close()
 			}
 			<-said
 			other.request(1, "/", true)
-			if got := other.answer(1); got != "this is a page" {
+			if got := other.response(1); got != "this is a page" {
 				t.Errorf("another client is answered %q", got)
 			}
 			cpu, memory := v.cpu(t)-before, v.memory(t, "VmHWM")
@@ -214,7 +214,7 @@ func TestPublishedWeaknesses(t *testing.T) {
 // An overflow of a stream's window resets the stream, and an overflow of the connection's window
 // closes the connection.
 func TestWindowsThatOverflow(t *testing.T) {
-	_, address := listening(t, pages())
+	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.request(1, "/never", false)
 	c.ok(c.WriteWindowUpdate(1, maxWindow))

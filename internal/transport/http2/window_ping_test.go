@@ -13,9 +13,9 @@ import (
 // window for which data is waiting.
 func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, l, end := inMemory(t, pages())
+		_, l, end := inMemory(t, echoOptions())
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 
 		ping := [8]byte([]byte(windowPing))
 		answered := func(want time.Duration) {
@@ -27,7 +27,7 @@ func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 			}
 		}
 		c.request(1, "/now", true)
-		c.answer(1)
+		c.response(1)
 		c.ok(c.WritePing(false, ping))
 		answered(windowPingDelay)
 

@@ -7,21 +7,21 @@ import (
 	"time"
 )
 
-// heldPage waits for the test to resume it.
-type heldPage struct{ page }
+// heldExchange waits for the test to resume it.
+type heldExchange struct{ echoExchange }
 
-func (p *heldPage) Begin(h *Header, timeout string, came time.Time) {
-	p.page.Begin(h, timeout, came)
-	p.Hold()
+func (e *heldExchange) Begin(h *Header, timeout string, came time.Time) {
+	e.echoExchange.Begin(h, timeout, came)
+	e.Hold()
 }
 
 func TestAPausedConnectionIsNotClosedForPingsThatItsReaderHasNotSeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, held := pages(), &heldPage{}
+		o, held := echoOptions(), &heldExchange{}
 		o.New, o.Pause = func(any) Exchange { return held }, func(any) bool { return true }
 		s, l, end := inMemory(t, o)
 		defer end()
-		c := greet(t, dialWithin(t, l))
+		c := greet(t, dialInMemory(t, l))
 		c.request(1, "/never", false)
 		go io.Copy(io.Discard, c.conn)
 		connsAfter := func() int {

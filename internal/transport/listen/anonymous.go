@@ -11,9 +11,9 @@ import (
 // ALPN protocol named in Policy.Anonymous. It needs no certificate and never reaches the port's
 // regular server.
 type Anonymous struct {
-	mu    sync.Mutex
-	conns chan net.Conn // closed by Close
-	ended bool
+	mu     sync.Mutex
+	conns  chan net.Conn // closed by Close
+	closed bool
 }
 
 // anonymousBacklog is the number of connections that may wait to be accepted. Further connections
@@ -24,17 +24,17 @@ const anonymousBacklog = 16
 func NewAnonymous() *Anonymous { return &Anonymous{conns: make(chan net.Conn, anonymousBacklog)} }
 
 // admitAnonymous makes config skip client certificate verification for clients that offer only the
-// given protocol. Their sessions are never resumed. The parameter shown is the server certificate
+// given protocol. Their sessions are never resumed. serverCert is the server certificate
 // for those clients, or nil to use the port's certificate.
-func admitAnonymous(config *tls.Config, protocol string, shown *tls.Certificate) {
+func admitAnonymous(config *tls.Config, protocol string, serverCert *tls.Certificate) {
 	anonymous := config.Clone()
 	anonymous.ClientAuth = tls.NoClientCert
 	anonymous.ClientCAs = nil
 	anonymous.VerifyConnection = nil
 	anonymous.NextProtos = []string{protocol}
 	anonymous.SessionTicketsDisabled = true
-	if shown != nil {
-		anonymous.Certificates = []tls.Certificate{*shown}
+	if serverCert != nil {
+		anonymous.Certificates = []tls.Certificate{*serverCert}
 	}
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		if slices.Equal(hello.SupportedProtos, []string{protocol}) {
@@ -57,7 +57,7 @@ func (a *Anonymous) offer(conn net.Conn) {
 	if a != nil {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		if !a.ended {
+		if !a.closed {
 			select {
 			case a.conns <- conn:
 				return
@@ -81,10 +81,10 @@ func (a *Anonymous) Accept() (net.Conn, error) {
 func (a *Anonymous) Close() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.ended {
+	if a.closed {
 		return nil
 	}
-	a.ended = true
+	a.closed = true
 	close(a.conns)
 	for conn := range a.conns {
 		conn.Close() // the connection was never accepted

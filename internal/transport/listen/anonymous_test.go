@@ -40,12 +40,12 @@ func TestAnonymousClientsReachOnlyTheirOwnListener(t *testing.T) {
 			others <- conn
 		}
 	}()
-	testkit.Value(shake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
+	testkit.Value(handshake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
 	conn, err := anonymous.Accept()
 	testkit.Must(t, err)
 	conn.Close()
 	for _, protocols := range [][]string{nil, {"http/1.1"}, {anonymousProtocol, "http/1.1"}, {"http/1.1", anonymousProtocol}} {
-		conn, err := shake(t, port, offering(ca.ClientConfig(), protocols...))
+		conn, err := handshake(t, port, offering(ca.ClientConfig(), protocols...))
 		if err == nil { // With TLS 1.3, the client learns of a rejection only after the handshake.
 			_, err = conn.Read(make([]byte, 1))
 		}
@@ -66,7 +66,7 @@ func TestAnonymousClientsReachOnlyTheirOwnListener(t *testing.T) {
 func TestWithoutTheirListenerAnonymousClientsAreClosed(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portWithAnonymous(t, ca, nil)
-	conn := testkit.Value(shake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
+	conn := testkit.Value(handshake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
 	if _, err := io.Copy(io.Discard, conn); err != nil && isTimeout(err) {
 		t.Error("it stays open")
 	}

@@ -17,8 +17,8 @@ const (
 	maxAcceptBackoff = time.Second
 )
 
-// bounded is a listener that limits the number of open connections.
-type bounded struct {
+// limitListener is a listener that limits the number of open connections.
+type limitListener struct {
 	net.Listener
 	log     *slog.Logger
 	pool    *pool    // shared with other ports; nil means no limit
@@ -27,8 +27,8 @@ type bounded struct {
 	once    sync.Once
 }
 
-func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
-	return &bounded{
+func newLimitListener(l net.Listener, pool *pool, log *slog.Logger) *limitListener {
+	return &limitListener{
 		Listener: l,
 		log:      cmp.Or(log, slog.New(slog.DiscardHandler)),
 		pool:     pool,
@@ -38,32 +38,32 @@ func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
 
 // Accept waits for a connection and then for a free slot in the pool. If it took the slot first, an
 // unused port would hold a slot that the other ports need.
-func (b *bounded) Accept() (net.Conn, error) {
+func (l *limitListener) Accept() (net.Conn, error) {
 	for {
-		socket, err := b.accept()
+		socket, err := l.accept()
 		if err != nil {
 			return nil, err
 		}
-		c := newConn(socket, b.pool, b.log)
-		b.buffers.add(c)
-		if b.pool == nil || b.pool.admit(c, b.closed) {
+		c := newConn(socket, l.pool, l.log)
+		l.buffers.add(c)
+		if l.pool == nil || l.pool.admit(c, l.closed) {
 			return c, nil
 		}
 		socket.Close() // the connection was never used
 	}
 }
 
-func (b *bounded) accept() (net.Conn, error) {
+func (l *limitListener) accept() (net.Conn, error) {
 	for pause := minAcceptBackoff; ; pause = min(2*pause, maxAcceptBackoff) {
-		conn, err := b.Listener.Accept()
+		conn, err := l.Listener.Accept()
 		if !temporary(err) {
 			return conn, err
 		}
-		b.log.Warn("failed to accept a connection; retrying", "address", b.Addr().String(),
+		l.log.Warn("failed to accept a connection; retrying", "address", l.Addr().String(),
 			"pause", pause, "error", err)
 		select {
 		case <-time.After(pause):
-		case <-b.closed:
+		case <-l.closed:
 			return nil, net.ErrClosed
 		}
 	}
@@ -82,7 +82,7 @@ func temporary(err error) bool {
 }
 
 // Close stops accepting. Established connections stay open.
-func (b *bounded) Close() error {
-	b.once.Do(func() { close(b.closed) })
-	return b.Listener.Close()
+func (l *limitListener) Close() error {
+	l.once.Do(func() { close(l.closed) })
+	return l.Listener.Close()
 }

@@ -65,31 +65,31 @@ func NewBuffers(o BufferOptions) *Buffers {
 // buffer tracks the kernel memory of one socket. The methods that are called from the socket type
 // accept a nil receiver.
 type buffer struct {
-	all    *Buffers
+	owner  *Buffers
 	client string
 	socket *socket // nil for a lingering socket
 	fd     int     // the descriptor of a lingering socket, or -1 once closed; guarded by Buffers.mu
 
 	reading, writing atomic.Bool
-	moved            atomic.Bool // a read has finished or a write has started since the last measurement
+	active           atomic.Bool // a read has finished or a write has started since the last measurement
 	listed           atomic.Bool
 	next             *buffer // owned by the goroutine that set b.listed, and then by Buffers.measure
 
 	// Owned by Buffers.measure.
-	bytes int64
-	still int // measurements since the last activity
+	bytes      int64
+	idleRounds int // measurements since the last activity
 }
 
 // add starts tracking a connection. The connection must not be in use yet.
-func (all *Buffers) add(c *conn) {
+func (bs *Buffers) add(c *conn) {
 	s, ok := c.Conn.(*socket)
-	if all == nil || !ok {
+	if bs == nil || !ok {
 		return
 	}
 	onDescriptor(s.raw, func(fd int) error { //nolint:errcheck // Unix sockets lack the option, but their buffers are small
 		return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsent)
 	})
-	s.buffer = &buffer{all: all, client: c.client, socket: s}
+	s.buffer = &buffer{owner: bs, client: c.client, socket: s}
 	s.buffer.list()
 }
 
@@ -120,8 +120,8 @@ func (b *buffer) endWrite() {
 }
 
 func (b *buffer) touch() {
-	if !b.moved.Load() {
-		b.moved.Store(true)
+	if !b.active.Load() {
+		b.active.Store(true)
 	}
 	b.list()
 }
@@ -132,9 +132,9 @@ func (b *buffer) list() {
 		return
 	}
 	for {
-		b.next = b.all.listed.Load()
-		if b.all.listed.CompareAndSwap(b.next, b) {
-			b.all.measureSoon()
+		b.next = b.owner.listed.Load()
+		if b.owner.listed.CompareAndSwap(b.next, b) {
+			b.owner.measureSoon()
 			return
 		}
 	}
@@ -154,56 +154,56 @@ func (b *buffer) linger() {
 		if err != nil {
 			return err
 		}
-		b.all.keep(&buffer{all: b.all, client: b.client, fd: kept})
+		b.owner.keep(&buffer{owner: b.owner, client: b.client, fd: kept})
 		return unix.Shutdown(fd, unix.SHUT_WR) // the client sees EOF, as it would after a close
 	})
 }
 
-func (all *Buffers) keep(b *buffer) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	if len(all.lingering) >= maxLingering {
-		all.closeDrainedLocked()
+func (bs *Buffers) keep(b *buffer) {
+	bs.mu.Lock()
+	defer bs.mu.Unlock()
+	if len(bs.lingering) >= maxLingering {
+		bs.closeDrainedLocked()
 	}
-	if len(all.lingering) >= maxLingering {
-		all.lingering[0].resetLingeringLocked()
+	if len(bs.lingering) >= maxLingering {
+		bs.lingering[0].resetLingeringLocked()
 	}
-	all.lingering = append(all.lingering, b)
-	all.measureSoon()
+	bs.lingering = append(bs.lingering, b)
+	bs.measureSoon()
 }
 
-func (all *Buffers) closeDrainedLocked() {
-	for _, b := range slices.Clone(all.lingering) {
-		if _, out := heldFor(b.fd); out == 0 {
+func (bs *Buffers) closeDrainedLocked() {
+	for _, b := range slices.Clone(bs.lingering) {
+		if _, out := socketMemory(b.fd); out == 0 {
 			b.closeLocked()
 		}
 	}
 }
 
-func (all *Buffers) measureSoon() {
-	if !all.measuring.Load() && !all.measuring.Swap(true) {
-		time.AfterFunc(measureInterval, all.measure)
+func (bs *Buffers) measureSoon() {
+	if !bs.measuring.Load() && !bs.measuring.Swap(true) {
+		time.AfterFunc(measureInterval, bs.measure)
 	}
 }
 
 // measure adds up the memory of the listed sockets, and resets some of them if the total exceeds
 // the limit.
-func (all *Buffers) measure() {
-	all.mu.Lock()
-	all.closeDrainedLocked()
-	holding := slices.Clone(all.lingering)
+func (bs *Buffers) measure() {
+	bs.mu.Lock()
+	bs.closeDrainedLocked()
+	holding := slices.Clone(bs.lingering)
 	for _, b := range holding {
-		b.note(heldFor(b.fd))
+		b.recordUsage(socketMemory(b.fd))
 	}
-	all.mu.Unlock()
+	bs.mu.Unlock()
 
-	for next := all.listed.Swap(nil); next != nil; {
+	for next := bs.listed.Swap(nil); next != nil; {
 		b := next
 		next = b.next
 		b.next = nil
 		b.listed.Store(false) // clear this first, so that any later activity lists the socket again
 		mayFill := !b.reading.Load() || b.writing.Load()
-		if onDescriptor(b.socket.raw, func(fd int) error { b.note(heldFor(fd)); return nil }) != nil {
+		if onDescriptor(b.socket.raw, func(fd int) error { b.recordUsage(socketMemory(fd)); return nil }) != nil {
 			continue // the socket is closed
 		}
 		if b.bytes > 0 {
@@ -213,35 +213,35 @@ func (all *Buffers) measure() {
 			b.list()
 		}
 	}
-	all.evict(holding)
+	bs.evict(holding)
 
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	all.measuring.Store(false) // clear this first, so that a socket listed from now on sets the timer
-	if all.listed.Load() != nil || len(all.lingering) > 0 {
-		all.measureSoon()
+	bs.mu.Lock()
+	defer bs.mu.Unlock()
+	bs.measuring.Store(false) // clear this first, so that a socket listed from now on sets the timer
+	if bs.listed.Load() != nil || len(bs.lingering) > 0 {
+		bs.measureSoon()
 	}
 }
 
-func (b *buffer) note(in, out int64) {
+func (b *buffer) recordUsage(in, out int64) {
 	b.bytes = in + out
-	b.still++
-	if b.moved.Swap(false) {
-		b.still = 0
+	b.idleRounds++
+	if b.active.Swap(false) {
+		b.idleRounds = 0
 	}
 }
 
 // evict does nothing if the total is within the limit. Otherwise it resets sockets until the total
 // is at most three quarters of the limit.
-func (all *Buffers) evict(holding []*buffer) {
+func (bs *Buffers) evict(holding []*buffer) {
 	var total int64
 	for _, b := range holding {
 		total += b.bytes
 	}
-	if total <= all.o.Limit {
+	if total <= bs.o.Limit {
 		return
 	}
-	slices.SortFunc(holding, func(a, b *buffer) int { return cmp.Or(b.still-a.still, cmp.Compare(b.bytes, a.bytes)) })
+	slices.SortFunc(holding, func(a, b *buffer) int { return cmp.Or(b.idleRounds-a.idleRounds, cmp.Compare(b.bytes, a.bytes)) })
 	held := map[string]int64{}
 	sockets := map[string][]*buffer{}
 	for _, b := range holding {
@@ -252,9 +252,9 @@ func (all *Buffers) evict(holding []*buffer) {
 	largest := func() string {
 		return slices.MaxFunc(clients, func(a, b string) int { return cmp.Compare(held[a], held[b]) })
 	}
-	all.o.Log.Warn("socket buffers exceed their memory limit; resetting connections of the client that uses the most",
-		"bytes", total, "limit", all.o.Limit, "limit-from", all.o.From, "client", largest())
-	for total > all.o.Limit*3/4 {
+	bs.o.Log.Warn("socket buffers exceed their memory limit; resetting connections of the client that uses the most",
+		"bytes", total, "limit", bs.o.Limit, "limit-from", bs.o.From, "client", largest())
+	for total > bs.o.Limit*3/4 {
 		client := largest()
 		b := sockets[client][0]
 		sockets[client] = sockets[client][1:]
@@ -268,20 +268,20 @@ func (all *Buffers) evict(holding []*buffer) {
 // resulting error.
 func (b *buffer) reset() {
 	if b.socket == nil {
-		b.all.mu.Lock()
-		defer b.all.mu.Unlock()
+		b.owner.mu.Lock()
+		defer b.owner.mu.Unlock()
 		b.resetLingeringLocked()
 		return
 	}
 	onDescriptor(b.socket.raw, discardOnClose) //nolint:errcheck // fails only if the socket is closed
-	b.all.countEvicted()
+	b.owner.countEvicted()
 	b.socket.streamConn.Close() // must not hold mu: Close waits for users of the descriptor, such as linger
 }
 
 func (b *buffer) resetLingeringLocked() {
 	if b.fd >= 0 {
 		discardOnClose(b.fd) //nolint:errcheck // the socket is closed regardless
-		b.all.countEvicted()
+		b.owner.countEvicted()
 		b.closeLocked()
 	}
 }
@@ -290,9 +290,9 @@ func discardOnClose(fd int) error {
 	return unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
 }
 
-func (all *Buffers) countEvicted() {
-	if all.o.Evicted != nil {
-		all.o.Evicted()
+func (bs *Buffers) countEvicted() {
+	if bs.o.Evicted != nil {
+		bs.o.Evicted()
 	}
 }
 
@@ -300,12 +300,12 @@ func (all *Buffers) countEvicted() {
 func (b *buffer) closeLocked() {
 	unix.Close(b.fd) //nolint:errcheck // the connection has ended
 	b.fd = -1
-	b.all.lingering = slices.DeleteFunc(b.all.lingering, func(other *buffer) bool { return other == b })
+	b.owner.lingering = slices.DeleteFunc(b.owner.lingering, func(other *buffer) bool { return other == b })
 }
 
-// heldFor returns the kernel memory used by a socket's receive and send buffers, or zeros if the
+// socketMemory returns the kernel memory used by a socket's receive and send buffers, or zeros if the
 // kernel does not report it.
-func heldFor(fd int) (in, out int64) {
+func socketMemory(fd int) (in, out int64) {
 	var info [unix.SK_MEMINFO_VARS]uint32
 	size := uint32(unsafe.Sizeof(info))
 	unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, //nolint:errcheck // info stays 0

@@ -17,12 +17,12 @@ import (
 // bufferedPort is a port whose sockets are accounted in a Buffers.
 type bufferedPort struct {
 	t       *testing.T
-	port    *bounded
+	port    *limitListener
 	evicted atomic.Int64
 }
 
 func newBufferedPort(t *testing.T, limit int64) *bufferedPort {
-	p := &bufferedPort{t: t, port: bound(testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t), nil, nil)}
+	p := &bufferedPort{t: t, port: newLimitListener(testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t), nil, nil)}
 	t.Cleanup(func() { p.port.Close() })
 	p.port.buffers = NewBuffers(BufferOptions{Limit: limit, Evicted: func() { p.evicted.Add(1) }, Log: slog.New(slog.DiscardHandler)})
 	return p
@@ -37,7 +37,7 @@ func (p *bufferedPort) connect(host byte) (accepted, client net.Conn) {
 	return accepted, client
 }
 
-func (p *bufferedPort) rests() bool {
+func (p *bufferedPort) idle() bool {
 	p.port.buffers.mu.Lock() // After a measurement, the timer is reset under this lock.
 	defer p.port.buffers.mu.Unlock()
 	return !p.port.buffers.measuring.Load()
@@ -55,7 +55,7 @@ func TestAClientThatDoesNotReadGetsLittleOfTheKernelsMemory(t *testing.T) {
 	accepted, _ := newBufferedPort(t, 1<<30).connect(1)
 	fill(accepted)
 	onDescriptor(connOf(accepted).Conn.(*socket).raw, func(fd int) error {
-		if _, out := heldFor(fd); out < maxUnsent/2 || out > 8*maxUnsent {
+		if _, out := socketMemory(fd); out < maxUnsent/2 || out > 8*maxUnsent {
 			t.Errorf("the socket holds %d bytes", out)
 		}
 		return nil
@@ -119,7 +119,7 @@ func TestClosedSocketsCountUntilTheirClientsHaveRead(t *testing.T) {
 			t.Fatalf("%d bytes of %d came, %v", len(got), sent[i], err)
 		}
 	}
-	testkit.Eventually(t, "all are closed", p.rests)
+	testkit.Eventually(t, "all are closed", p.idle)
 }
 
 func TestSocketsThatWaitForRequestsAreNotMeasured(t *testing.T) {
@@ -128,5 +128,5 @@ func TestSocketsThatWaitForRequestsAreNotMeasured(t *testing.T) {
 	go io.Copy(accepted, accepted)
 	testkit.Value(client.Write([]byte("x")))(t)
 	testkit.Value(client.Read(make([]byte, 1)))(t)
-	testkit.Eventually(t, "no timer runs", p.rests)
+	testkit.Eventually(t, "no timer runs", p.idle)
 }

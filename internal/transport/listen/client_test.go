@@ -41,8 +41,8 @@ func greet(t *testing.T, port *Port, config *tls.Config, host string) (name stri
 	return name, nil
 }
 
-// mutual opens a port that requires client certificates from the CA.
-func mutual(t *testing.T, ca *testkit.CA) *Port {
+// mutualPort opens a port that requires client certificates from the CA.
+func mutualPort(t *testing.T, ca *testkit.CA) *Port {
 	t.Helper()
 	return openRole(t, Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{
 		Protocol: HTTP, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{}),
@@ -51,7 +51,7 @@ func mutual(t *testing.T, ca *testkit.CA) *Port {
 
 func TestAClientChecksWhomItTrusts(t *testing.T) {
 	ca, stranger := testkit.NewCA(t), testkit.NewCA(t)
-	port := mutual(t, ca)
+	port := mutualPort(t, ca)
 	pair := testkit.Value(tls.LoadX509KeyPair(ca.File("server.crt"), ca.File("server.key")))(t)
 	ca.Revoke("revoked.crl", testkit.Cert{X509: pair.Leaf})
 	ca.Issue("me")
@@ -83,7 +83,7 @@ func TestAClientChecksWhomItTrusts(t *testing.T) {
 
 func TestAClientShowsTheCertificateThatIsMeantForIt(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := mutual(t, ca)
+	port := mutualPort(t, ca)
 	ca.Issue("first")
 	ca.Issue("second")
 	first, second := ca.File("first"), ca.File("second")

@@ -8,13 +8,13 @@ import (
 	"testing"
 )
 
-// slowlyClosing counts how often it is closed while another connection is being closed.
-type slowlyClosing struct {
+// slowCloseConn counts how often it is closed while another connection is being closed.
+type slowCloseConn struct {
 	net.Conn
 	closing, together *atomic.Int64
 }
 
-func (c slowlyClosing) Close() error {
+func (c slowCloseConn) Close() error {
 	if c.closing.Add(1) > 1 {
 		c.together.Add(1)
 	}
@@ -30,7 +30,7 @@ func TestACrowdThatLeavesTakesOneProcessor(t *testing.T) {
 	var leaving sync.WaitGroup
 	now := make(chan struct{})
 	for range crowd {
-		c := &conn{Conn: slowlyClosing{closing: &closing, together: &together}, pool: p}
+		c := &conn{Conn: slowCloseConn{closing: &closing, together: &together}, pool: p}
 		p.admit(c, nil)
 		leaving.Go(func() { <-now; c.Close() })
 	}

@@ -17,11 +17,11 @@ import (
 // A connection passes through these stages. Each stage owns it until the next one takes over:
 //
 //	kernel
-//	  │ accept                   bounded.Accept creates the conn
+//	  │ accept                   limitListener.Accept creates the conn
 //	  ▼
 //	waits for a slot ─────────── rejected: the client has its fair share, or reconnects too fast (pool.admit)
 //	  ▼
-//	TLS handshake ────────────── failed, timed out, or evicted (handshakes)
+//	TLS handshake ────────────── failed, timed out, or evicted (tlsListener)
 //	  │    └─► Anonymous         clients without a certificate, selected by ALPN
 //	  ▼
 //	first bytes ──────────────── timed out, or the port closed (Split)
@@ -74,8 +74,8 @@ func newConn(socket net.Conn, pool *pool, log *slog.Logger) *conn {
 	c := &conn{Conn: Direct(socket), pool: pool, log: log, client: socket.RemoteAddr().String()}
 	if from, ok := socket.RemoteAddr().(*net.TCPAddr); ok {
 		c.client = from.IP.String()
-	} else if who, err := peerCredentials(socket); err == nil {
-		c.client = fmt.Sprintf("uid=%d", who.Uid)
+	} else if cred, err := peerCredentials(socket); err == nil {
+		c.client = fmt.Sprintf("uid=%d", cred.Uid)
 	}
 	c.dismissal, c.dismiss = context.WithCancel(context.Background())
 	return c

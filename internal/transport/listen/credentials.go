@@ -112,7 +112,7 @@ func (c *Credentials) replaceLocked(files Files) error {
 	c.files = files
 	c.tried = fingerprint(files) // take the fingerprint first, so that a change during the load is detected later
 	fresh, err := c.read(files)
-	if was := c.current.Load(); err == nil && was != nil && was.server[Both] != nil && fresh.server[Both] == nil {
+	if previous := c.current.Load(); err == nil && previous != nil && previous.server[Both] != nil && fresh.server[Both] == nil {
 		err = ErrNoCertificate // a reload must not turn TLS off
 	}
 	if err != nil {
@@ -145,17 +145,17 @@ func (c *Credentials) LoadError() error {
 // accepts an offer of HTTP/2 and then speaks HTTP/1.
 func (c *Credentials) Client() *tls.Config { return c.current.Load().client }
 
-// serves reports whether a server certificate is configured.
-func (c *Credentials) serves() bool { return c != nil && c.current.Load().server[Both] != nil }
+// hasServerCert reports whether a server certificate is configured.
+func (c *Credentials) hasServerCert() bool { return c != nil && c.current.Load().server[Both] != nil }
 
 // read loads the files into a credentialSet.
 func (c *Credentials) read(files Files) (*credentialSet, error) {
 	s := &credentialSet{}
-	own, err := readPair(files.Cert, files.Key)
+	serverCert, err := readPair(files.Cert, files.Key)
 	if err != nil {
 		return nil, err
 	}
-	shown, err := readPair(files.ClientCert, files.ClientKey)
+	clientCert, err := readPair(files.ClientCert, files.ClientKey)
 	if err != nil {
 		return nil, err
 	}
@@ -163,14 +163,14 @@ func (c *Credentials) read(files Files) (*credentialSet, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.expires("certificate", files.Cert, own)
-	s.expires("client certificate", files.ClientCert, shown)
-	shownFile := files.ClientCert
-	if shown == nil {
-		shown, shownFile = own, files.Cert
+	s.addPairExpiry("certificate", files.Cert, serverCert)
+	s.addPairExpiry("client certificate", files.ClientCert, clientCert)
+	clientCertFile := files.ClientCert
+	if clientCert == nil {
+		clientCert, clientCertFile = serverCert, files.Cert
 	}
-	if shown != nil && c.policy.CheckPresented != nil {
-		if err := c.policy.CheckPresented(shownFile, shown.Leaf); err != nil {
+	if clientCert != nil && c.policy.CheckPresented != nil {
+		if err := c.policy.CheckPresented(clientCertFile, clientCert.Leaf); err != nil {
 			return nil, err
 		}
 	}
@@ -186,15 +186,15 @@ func (c *Credentials) read(files Files) (*credentialSet, error) {
 			return nil, err
 		}
 	}
-	if own != nil && c.policy.Mutual {
-		s.served.certs = chainOf(own)
+	if serverCert != nil && c.policy.Mutual {
+		s.served.certs = chainOf(serverCert)
 		// empty if a different CA issued the certificate
 		s.served.chains, _ = s.verify(s.served.certs, x509.ExtKeyUsageServerAuth)
 	}
-	s.client = c.clientConfig(s, shown, pool)
-	if own != nil {
+	s.client = c.clientConfig(s, clientCert, pool)
+	if serverCert != nil {
 		for protocol := range s.server {
-			s.server[protocol] = c.serverConfig(s, own, pool, Protocol(protocol))
+			s.server[protocol] = c.serverConfig(s, serverCert, pool, Protocol(protocol))
 		}
 	}
 	return s, nil
@@ -211,13 +211,13 @@ func (c *Credentials) base() *tls.Config {
 
 // serverConfig returns a new server configuration. It has its own session ticket keys, so a session
 // established before a reload cannot be resumed.
-func (c *Credentials) serverConfig(s *credentialSet, own *tls.Certificate, pool *x509.CertPool, protocol Protocol) *tls.Config {
+func (c *Credentials) serverConfig(s *credentialSet, serverCert *tls.Certificate, pool *x509.CertPool, protocol Protocol) *tls.Config {
 	config := c.base()
-	config.Certificates = []tls.Certificate{*own}
+	config.Certificates = []tls.Certificate{*serverCert}
 	switch protocol {
 	case Both:
 		config.NextProtos = []string{"h2", "http/1.1"} // the server's order takes precedence
-		config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) { return c.choose(s, hello) }
+		config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) { return c.configForClient(s, hello) }
 	case GRPC:
 		config.NextProtos = []string{"h2"}
 	case HTTP:
@@ -234,41 +234,41 @@ func (c *Credentials) serverConfig(s *credentialSet, own *tls.Certificate, pool 
 	return config
 }
 
-// choose returns the configuration for a client that offers both HTTP/2 and HTTP/1, as browsers,
+// configForClient returns the configuration for a client that offers both HTTP/2 and HTTP/1, as browsers,
 // curl and reverse proxies do. As with etcd, such a client gets HTTP/2 and may use it for gRPC or
 // any other request. It gets HTTP/1 if it supports no cipher suite that HTTP/2 allows.
-func (c *Credentials) choose(s *credentialSet, hello *tls.ClientHelloInfo) (*tls.Config, error) {
+func (c *Credentials) configForClient(s *credentialSet, hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	if !slices.Contains(hello.SupportedProtos, "h2") || !slices.Contains(hello.SupportedProtos, "http/1.1") {
 		return nil, nil
 	}
-	if !c.modern(hello) {
+	if !c.sharesHTTP2Suite(hello) {
 		return s.server[HTTP], nil
 	}
 	connOf(hello.Conn).offersHTTP1 = true
 	return nil, nil
 }
 
-// modern reports whether the client and this server share a cipher suite that HTTP/2 allows.
-func (c *Credentials) modern(hello *tls.ClientHelloInfo) bool {
+// sharesHTTP2Suite reports whether the client and this server share a cipher suite that HTTP/2 allows.
+func (c *Credentials) sharesHTTP2Suite(hello *tls.ClientHelloInfo) bool {
 	allowsTLS13 := c.policy.MaxVersion == 0 || c.policy.MaxVersion >= tls.VersionTLS13
 	if allowsTLS13 && slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
 		return true
 	}
 	return slices.ContainsFunc(tls.CipherSuites(), func(suite *tls.CipherSuite) bool {
-		usable := slices.Contains(suite.SupportedVersions, tls.VersionTLS12) && modern(suite.Name)
+		usable := slices.Contains(suite.SupportedVersions, tls.VersionTLS12) && allowedForHTTP2(suite.Name)
 		offered := slices.Contains(hello.CipherSuites, suite.ID)
 		configured := len(c.policy.CipherSuites) == 0 || slices.Contains(c.policy.CipherSuites, suite.ID)
 		return usable && offered && configured
 	})
 }
 
-func (c *Credentials) clientConfig(s *credentialSet, shown *tls.Certificate, pool *x509.CertPool) *tls.Config {
+func (c *Credentials) clientConfig(s *credentialSet, clientCert *tls.Certificate, pool *x509.CertPool) *tls.Config {
 	config := c.base()
 	config.ServerName = c.policy.ServerName
 	config.InsecureSkipVerify = c.policy.SkipVerify
 	config.RootCAs = pool
-	if shown != nil { // as in etcd, present the certificate even if the server does not list its CA, and let the server decide
-		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return shown, nil }
+	if clientCert != nil { // as in etcd, present the certificate even if the server does not list its CA, and let the server decide
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return clientCert, nil }
 	}
 	if !c.policy.SkipVerify {
 		config.VerifyConnection = func(state tls.ConnectionState) error { return c.checkPeer(s, state, c.policy.CheckServer) }
@@ -343,7 +343,7 @@ func (s *credentialSet) readPool(file string) (*x509.CertPool, error) {
 		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
 	}
 	s.trustedCAs = certs
-	s.ends("trusted CA", file, slices.MaxFunc(certs, byExpiry))
+	s.addExpiry("trusted CA", file, slices.MaxFunc(certs, byExpiry))
 	return poolOf(certs), nil
 }
 

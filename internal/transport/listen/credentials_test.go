@@ -25,10 +25,10 @@ func install(t testing.TB, a *testkit.CA, name string, files ...string) {
 	}
 }
 
-// shows returns the common name of the certificate that a port presents.
-func shows(t *testing.T, port *Port, config *tls.Config) string {
+// presentedName returns the common name of the certificate that a port presents.
+func presentedName(t *testing.T, port *Port, config *tls.Config) string {
 	t.Helper()
-	client, err := shake(t, port, config)
+	client, err := handshake(t, port, config)
 	if err != nil {
 		return err.Error()
 	}
@@ -45,11 +45,11 @@ func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
 	files := Files{Cert: cert, Key: key, TrustedCA: trusted}
 	credentials := credentialsOf(t, ca, files, Policy{})
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentials}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	alice, bob := ca.ClientConfig(ca.Issue("alice")), ca.ClientConfig(other.Issue("bob"))
 	served := func(when, name string, toAlice, toBob bool) {
 		t.Helper()
-		if got := shows(t, port, alice); got != name {
+		if got := presentedName(t, port, alice); got != name {
 			t.Errorf("%s: the port shows %q, want %q", when, got, name)
 		}
 		if got := credentials.Client(); clientName(t, got) != name {
@@ -90,11 +90,11 @@ func TestASessionEndsWithTheFilesItWasBegunWith(t *testing.T) {
 	install(t, ca, "ca", trusted)
 	credentials := credentialsOf(t, ca, Files{TrustedCA: trusted}, Policy{})
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentials}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	alice := ca.ClientConfig(ca.Issue("alice"))
 	alice.ClientSessionCache = tls.NewLRUClientSessionCache(1)
 	resumed := func() bool {
-		client, err := shake(t, port, alice)
+		client, err := handshake(t, port, alice)
 		return err == nil && client.ConnectionState().DidResume
 	}
 	if !echoes(t, port, alice) || !resumed() {
@@ -120,7 +120,7 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 	var last string
 	look := func(want bool, name string) error {
 		t.Helper()
-		read, err := credentials.follow(&last)
+		read, err := credentials.reloadIfChanged(&last)
 		if read != want {
 			t.Errorf("read: %t, %v", read, err)
 		}
@@ -169,18 +169,18 @@ func TestFilesThatCouldNotBeOpenedAreReadLater(t *testing.T) {
 	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key}, Policy{})
 	install(t, ca, "second", cert, key)
 	var last string
-	credentials.follow(&last) // Nothing is loaded, because the files are still changing.
+	credentials.reloadIfChanged(&last) // Nothing is loaded, because the files are still changing.
 	var limit unix.Rlimit
 	testkit.Must(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
 	testkit.Must(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max}))
-	_, err := credentials.follow(&last)
+	_, err := credentials.reloadIfChanged(&last)
 	if again := unix.Setrlimit(unix.RLIMIT_NOFILE, &limit); again != nil {
 		t.Fatal(again)
 	}
 	if !errors.Is(err, unix.EMFILE) {
 		t.Fatalf("without a descriptor: %v", err)
 	}
-	if read, err := credentials.follow(&last); !read || err != nil || clientName(t, credentials.Client()) != "second" {
+	if read, err := credentials.reloadIfChanged(&last); !read || err != nil || clientName(t, credentials.Client()) != "second" {
 		t.Errorf("with one: read %t, %v", read, err)
 	}
 }
@@ -204,7 +204,7 @@ func TestASymbolicLinkOnTheWayIsFollowed(t *testing.T) {
 	point("second")
 	var last string
 	for _, want := range []bool{false, true} {
-		if read, err := credentials.follow(&last); read != want || err != nil {
+		if read, err := credentials.reloadIfChanged(&last); read != want || err != nil {
 			t.Errorf("read: %t, %v", read, err)
 		}
 	}

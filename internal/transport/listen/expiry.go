@@ -23,11 +23,11 @@ type Expiry struct {
 // in the file. A CRL expires when its next update is due, but it stays in use after that.
 func (c *Credentials) Expiries() []Expiry { return c.current.Load().expiries }
 
-func (s *credentialSet) expires(what, file string, pair *tls.Certificate) {
+func (s *credentialSet) addPairExpiry(what, file string, pair *tls.Certificate) {
 	if pair == nil {
 		return
 	}
-	s.ends(what, file, slices.MinFunc(chainOf(pair), byExpiry))
+	s.addExpiry(what, file, slices.MinFunc(chainOf(pair), byExpiry))
 }
 
 func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
@@ -43,7 +43,7 @@ func chainOf(pair *tls.Certificate) []*x509.Certificate {
 	return chain
 }
 
-func (s *credentialSet) ends(what, file string, cert *x509.Certificate) {
+func (s *credentialSet) addExpiry(what, file string, cert *x509.Certificate) {
 	s.expiries = append(s.expiries, Expiry{what, file, cert.NotAfter, cert.NotAfter.Sub(cert.NotBefore)})
 }
 

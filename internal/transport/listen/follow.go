@@ -25,23 +25,23 @@ import (
 func (c *Credentials) Follow(ctx context.Context, every time.Duration, report func(error)) error {
 	var last string
 	for range clock.Every(ctx, every) {
-		if read, err := c.follow(&last); read {
+		if read, err := c.reloadIfChanged(&last); read {
 			report(err)
 		}
 	}
 	return nil
 }
 
-// follow reloads the files if they differ from the last load and have been stable since the
+// reloadIfChanged reloads the files if they differ from the last load and have been stable since the
 // previous poll.
-func (c *Credentials) follow(last *string) (read bool, err error) {
+func (c *Credentials) reloadIfChanged(last *string) (read bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	is := fingerprint(c.files)
-	still := is == *last
-	*last = is
+	current := fingerprint(c.files)
+	stable := current == *last
+	*last = current
 	// retry after a temporary error, such as too many open files
-	if !still || is == c.tried && !temporary(c.LoadError()) {
+	if !stable || current == c.tried && !temporary(c.LoadError()) {
 		return false, nil
 	}
 	return true, c.replaceLocked(c.files)

@@ -28,9 +28,9 @@ const (
 	recordHandshake = 0x16
 )
 
-// handshakes is a listener that returns connections after their TLS handshake. Each handshake runs
+// tlsListener is a listener that returns connections after their TLS handshake. Each handshake runs
 // in its own goroutine, so a slow client does not delay others.
-type handshakes struct {
+type tlsListener struct {
 	net.Listener
 	o          Options
 	role       string
@@ -46,71 +46,71 @@ type handshakes struct {
 	inProgress connSet[*conn]
 }
 
-// startHandshakes returns a listener that terminates TLS for a port until it is closed.
-func startHandshakes(l *bounded, role Role, mixed bool, patience time.Duration) *handshakes {
-	s := &handshakes{
-		Listener:   l,
+// newTLSListener returns a listener that terminates TLS for a port until it is closed.
+func newTLSListener(inner *limitListener, role Role, mixed bool, evictAfter time.Duration) *tlsListener {
+	listener := &tlsListener{
+		Listener:   inner,
 		o:          role.Options,
 		role:       cmp.Or(role.Name, role.Option),
 		mixed:      mixed,
-		evictAfter: patience,
+		evictAfter: evictAfter,
 		grace:      drainTimeout,
 		ready:      make(chan net.Conn),
 		slots:      make(chan struct{}, cmp.Or(role.Options.MaxHandshakes, defaultMaxHandshakes)),
 		failed:     make(chan struct{}),
 	}
-	s.o.Log = l.log
-	s.o.HandshakeTimeout = cmp.Or(s.o.HandshakeTimeout, defaultHandshakeTimeout)
-	s.ctx, s.cancel = context.WithCancel(context.Background())
-	go s.run() // Close waits for it
-	return s
+	listener.o.Log = inner.log
+	listener.o.HandshakeTimeout = cmp.Or(listener.o.HandshakeTimeout, defaultHandshakeTimeout)
+	listener.ctx, listener.cancel = context.WithCancel(context.Background())
+	go listener.run() // Close waits for it
+	return listener
 }
 
-func (s *handshakes) run() {
-	defer close(s.failed)
+func (l *tlsListener) run() {
+	defer close(l.failed)
 	var started sync.WaitGroup
 	defer started.Wait()
 	for {
-		conn, err := s.Listener.Accept()
+		conn, err := l.Listener.Accept()
 		if err != nil {
-			s.err = err
+			l.err = err
 			return
 		}
-		if !s.awaitSlot() {
+		if !l.awaitSlot() {
 			conn.Close() // the connection was never used
-			s.err = net.ErrClosed
+			l.err = net.ErrClosed
 			return
 		}
-		started.Go(func() { s.handOver(connOf(conn)) })
+		started.Go(func() { l.handOver(connOf(conn)) })
 	}
 }
 
 // awaitSlot waits for a handshake slot, and returns false if the port closes first. If all slots
 // are taken, it evicts the handshake that has waited longest for its client, once that wait exceeds
 // evictAfter. Silent clients therefore cannot lock out others.
-func (s *handshakes) awaitSlot() bool {
+func (l *tlsListener) awaitSlot() bool {
 	for {
 		select {
-		case s.slots <- struct{}{}:
+		case l.slots <- struct{}{}:
 			return true
 		default:
 		}
 		select {
-		case s.slots <- struct{}{}:
+		case l.slots <- struct{}{}:
 			return true
-		case <-s.ctx.Done():
+		case <-l.ctx.Done():
 			return false
-		case <-time.After(s.abortSlowest()):
+		case <-time.After(l.abortSlowest()):
 		}
 	}
 }
 
 // abortSlowest closes the connection whose handshake has waited longest for its client, if the wait
 // exceeds evictAfter. It returns how long to wait before trying again.
-func (s *handshakes) abortSlowest() time.Duration {
+func (l *tlsListener) abortSlowest() time.Duration {
 	var slowest *conn
 	var from int64
-	for _, c := range s.inProgress.all() {
+	for _, c := range l.inProgress.all() {
 		if since := c.readSince.Load(); since != 0 && (slowest == nil || since < from) {
 			slowest, from = c, since
 		}
@@ -118,10 +118,10 @@ func (s *handshakes) abortSlowest() time.Duration {
 	if slowest == nil {
 		return slotRetry
 	}
-	if left := s.evictAfter - time.Since(time.Unix(0, from)); left > 0 {
+	if left := l.evictAfter - time.Since(time.Unix(0, from)); left > 0 {
 		return max(left, slotRetry)
 	}
-	if s.inProgress.remove(slowest) { // otherwise its handshake has just finished
+	if l.inProgress.remove(slowest) { // otherwise its handshake has just finished
 		slowest.Conn.Close() // the handshake fails and reports the error
 	}
 	return slotRetry
@@ -129,20 +129,20 @@ func (s *handshakes) abortSlowest() time.Duration {
 
 // handOver performs one handshake and passes the connection to Accept. It holds its slot until the
 // connection is accepted, so the limit also applies to a port that has no server yet.
-func (s *handshakes) handOver(c *conn) {
-	defer func() { <-s.slots }()
-	served, err := s.secure(c)
+func (l *tlsListener) handOver(c *conn) {
+	defer func() { <-l.slots }()
+	served, err := l.secure(c)
 	if err != nil {
 		closeGently(c)
 		return
 	}
-	if s.o.Credentials.isAnonymous(served) {
-		s.o.Anonymous.offer(served)
+	if l.o.Credentials.isAnonymous(served) {
+		l.o.Anonymous.offer(served)
 		return
 	}
 	select {
-	case s.ready <- served:
-	case <-s.ctx.Done():
+	case l.ready <- served:
+	case <-l.ctx.Done():
 		served.Close() // the connection was never used
 	}
 }
@@ -162,30 +162,30 @@ func closeGently(c *conn) {
 
 // secure performs the TLS handshake, if the connection needs one, and returns the connection to
 // serve.
-func (s *handshakes) secure(c *conn) (net.Conn, error) {
+func (l *tlsListener) secure(c *conn) (net.Conn, error) {
 	c.handshaking = true
-	s.inProgress.add(c)
+	l.inProgress.add(c)
 	defer func() {
 		c.handshaking = false
-		s.inProgress.remove(c)
+		l.inProgress.remove(c)
 	}()
-	ctx, cancel := context.WithTimeout(s.ctx, s.o.HandshakeTimeout)
+	ctx, cancel := context.WithTimeout(l.ctx, l.o.HandshakeTimeout)
 	defer cancel()
-	if s.mixed {
+	if l.mixed {
 		if plain, err := peekPlain(ctx, c); err != nil || plain {
 			return c, err
 		}
 	}
-	now := s.o.Credentials.current.Load()
-	c.secured = tls.Server(c, now.server[s.o.Protocol])
-	c.serverCert = now.served
-	if err := s.handshake(ctx, c.secured); err != nil {
-		s.o.Credentials.noteExpired(c, err)
-		s.reject(c.secured, err)
+	credentials := l.o.Credentials.current.Load()
+	c.secured = tls.Server(c, credentials.server[l.o.Protocol])
+	c.serverCert = credentials.served
+	if err := l.handshake(ctx, c.secured); err != nil {
+		l.o.Credentials.noteExpired(c, err)
+		l.reject(c.secured, err)
 		return nil, err
 	}
-	if !s.o.Credentials.isAnonymous(c.secured) {
-		s.o.Credentials.track(c)
+	if !l.o.Credentials.isAnonymous(c.secured) {
+		l.o.Credentials.track(c)
 	}
 	return c.secured, nil
 }
@@ -201,37 +201,37 @@ func peekPlain(ctx context.Context, c *conn) (bool, error) {
 	return first[0] != recordHandshake, nil
 }
 
-func (s *handshakes) handshake(ctx context.Context, conn *tls.Conn) error {
+func (l *tlsListener) handshake(ctx context.Context, conn *tls.Conn) error {
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return err
 	}
 	state := conn.ConnectionState()
 	suite := tls.CipherSuiteName(state.CipherSuite)
-	if s.o.Protocol == Both && state.NegotiatedProtocol == "h2" && !modern(suite) {
+	if l.o.Protocol == Both && state.NegotiatedProtocol == "h2" && !allowedForHTTP2(suite) {
 		// RFC 9113; net/http, and therefore etcd, does the same
 		return fmt.Errorf("the cipher suite %s is not allowed for HTTP/2", suite)
 	}
 	certs := state.PeerCertificates
-	if len(certs) == 0 || !s.o.CheckRemote {
+	if len(certs) == 0 || !l.o.CheckRemote {
 		return nil
 	}
 	return checkRemote(ctx, certs[0], conn.RemoteAddr())
 }
 
-// modern reports whether HTTP/2 allows the named cipher suite, which must be one that Go
+// allowedForHTTP2 reports whether HTTP/2 allows the named cipher suite, which must be one that Go
 // implements.
-func modern(suite string) bool {
+func allowedForHTTP2(suite string) bool {
 	return !strings.HasPrefix(suite, "TLS_RSA_") && !strings.Contains(suite, "_CBC_") && !strings.Contains(suite, "_RC4_")
 }
 
 // reject logs a failed handshake. A connection that was closed or reset without sending anything is
 // a port scan or a health check, so it is logged only at debug level.
-func (s *handshakes) reject(conn *tls.Conn, err error) {
-	if s.ctx.Err() != nil {
+func (l *tlsListener) reject(conn *tls.Conn, err error) {
+	if l.ctx.Err() != nil {
 		return
 	}
-	if s.o.Rejected != nil {
-		s.o.Rejected()
+	if l.o.Rejected != nil {
+		l.o.Rejected()
 	}
 	var record tls.RecordHeaderError
 	if errors.As(err, &record) && record.Conn != nil && looksLikeHTTP(record.RecordHeader) {
@@ -243,7 +243,7 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) && state.Version == 0 {
 		level = slog.LevelDebug
 	}
-	if !s.o.Log.Enabled(s.ctx, level) {
+	if !l.o.Log.Enabled(l.ctx, level) {
 		return
 	}
 	fields := []any{"remote-addr", conn.RemoteAddr().String(), "server-name", state.ServerName, "error", err}
@@ -251,7 +251,7 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 		cert := state.PeerCertificates[0]
 		fields = append(fields, "ip-addresses", cert.IPAddresses, "dns-names", cert.DNSNames)
 	}
-	s.o.Log.Log(s.ctx, level, "rejected connection on "+s.role+" endpoint", fields...)
+	l.o.Log.Log(l.ctx, level, "rejected connection on "+l.role+" endpoint", fields...)
 }
 
 // plainHTTPResponse is sent to a client that uses http:// on an https:// port.
@@ -263,12 +263,12 @@ func looksLikeHTTP(header [5]byte) bool {
 }
 
 // Accept returns the next connection that passed its handshake.
-func (s *handshakes) Accept() (net.Conn, error) {
+func (l *tlsListener) Accept() (net.Conn, error) {
 	select {
-	case conn := <-s.ready:
+	case conn := <-l.ready:
 		return conn, nil
-	case <-s.failed:
-		return nil, s.err
+	case <-l.failed:
+		return nil, l.err
 	}
 }
 
@@ -276,10 +276,10 @@ func (s *handshakes) Accept() (net.Conn, error) {
 // whose handshake completes within the grace period. This process has already accepted them from
 // the listening socket, so the next process cannot serve them even if systemd keeps that socket
 // open. The remaining handshakes fail.
-func (s *handshakes) Close() error {
-	defer s.cancel()
-	defer time.AfterFunc(s.grace, s.cancel).Stop()
-	err := s.Listener.Close()
-	<-s.failed
+func (l *tlsListener) Close() error {
+	defer l.cancel()
+	defer time.AfterFunc(l.grace, l.cancel).Stop()
+	err := l.Listener.Close()
+	<-l.failed
 	return err
 }

@@ -26,20 +26,20 @@ func silent(t *testing.T, port *Port, n int) []net.Conn {
 	return conns
 }
 
-// portWithPatience opens a port that evicts a silent client in favor of others after the given
+// portEvictingAfter opens a port that evicts a silent client in favor of others after the given
 // time.
-func portWithPatience(t *testing.T, role Role, patience time.Duration) *Port {
+func portEvictingAfter(t *testing.T, role Role, patience time.Duration) *Port {
 	t.Helper()
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	port := &Port{Listener: startHandshakes(bound(l, nil, nil), role, false, patience), URL: role.URLs[0]}
+	port := &Port{Listener: newTLSListener(newLimitListener(l, nil, nil), role, false, patience), URL: role.URLs[0]}
 	t.Cleanup(func() { port.Close() })
 	return port
 }
 
 func TestManySilentConnectionsKeepNoClientOut(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 8, HandshakeTimeout: time.Hour}), 10*time.Millisecond)
-	echoing(t, port)
+	port := portEvictingAfter(t, secureRole(t, ca, Options{MaxHandshakes: 8, HandshakeTimeout: time.Hour}), 10*time.Millisecond)
+	serveEcho(t, port)
 	idle := silent(t, port, 64)
 	if !echoes(t, port, ca.ClientConfig()) {
 		t.Error("who spoke was kept out")
@@ -62,10 +62,10 @@ func isTimeout(err error) bool {
 
 func TestAHandshakeThatIsDoneDoesNotMakeRoom(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 1}), time.Nanosecond)
+	port := portEvictingAfter(t, secureRole(t, ca, Options{MaxHandshakes: 1}), time.Nanosecond)
 	trust := ca.ClientConfig()
-	trust.MaxVersion = tls.VersionTLS12 // With TLS 1.2, the client knows when the server has finished.
-	first, err := shake(t, port, trust) // The connection is not accepted yet.
+	trust.MaxVersion = tls.VersionTLS12     // With TLS 1.2, the client knows when the server has finished.
+	first, err := handshake(t, port, trust) // The connection is not accepted yet.
 	testkit.Must(t, err)
 	second := dial(t, port)
 	second.SetReadDeadline(time.Now().Add(50 * time.Millisecond))
@@ -88,7 +88,7 @@ func TestRefusalsAreCountedAndLogged(t *testing.T) {
 		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
 		Rejected: func() { refused.Add(1) },
 	}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	const tries = 100
 	for range tries {
 		conn := dial(t, port)
@@ -193,14 +193,14 @@ func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
 
 func TestAHandshakeUnderWayIsCompletedWhenThePortCloses(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := portWithPatience(t, secureRole(t, ca, Options{}), time.Hour)
-	s := port.Listener.(*handshakes)
+	port := portEvictingAfter(t, secureRole(t, ca, Options{}), time.Hour)
+	s := port.Listener.(*tlsListener)
 	s.grace = time.Hour
-	echoing(t, port)
+	serveEcho(t, port)
 	raw := dial(t, port)
 	testkit.Eventually(t, "the connection is accepted", func() bool { return len(s.inProgress.all()) == 1 })
 	go port.Close()
-	<-s.Listener.(*bounded).closed
+	<-s.Listener.(*limitListener).closed
 	config := ca.ClientConfig()
 	config.ServerName = "127.0.0.1"
 	client := tls.Client(raw, config)
@@ -221,7 +221,7 @@ func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 func TestAnInheritedSocketMayServeBoth(t *testing.T) {
 	ca := testkit.NewCA(t)
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
-	role := clients(t, "http://"+addr.String(), "https://"+addr.String())
+	role := clientRole(t, "http://"+addr.String(), "https://"+addr.String())
 	role.Options.Credentials = credentialsOf(t, ca, Files{}, Policy{})
 	port := openRole(t, role, file)[0]
 	if !port.Mixed || !port.Secure() {

@@ -26,7 +26,7 @@ func socketFile(t *testing.T, network, address string) (*os.File, net.Addr) {
 	return file, l.Addr()
 }
 
-func clients(t *testing.T, urls ...string) Role {
+func clientRole(t *testing.T, urls ...string) Role {
 	role := Role{Name: "client", Option: "listen-client-urls", Configured: true}
 	for _, u := range urls {
 		role.URLs = append(role.URLs, parseURL(t, u))
@@ -36,7 +36,7 @@ func clients(t *testing.T, urls ...string) Role {
 
 func TestInheritedSocketsReplaceTheDefault(t *testing.T) {
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
-	role := clients(t, "http://localhost:2379")
+	role := clientRole(t, "http://localhost:2379")
 	role.Configured = false
 	ports := openRole(t, role, file)
 	if len(ports) != 1 || !ports[0].Inherited || ports[0].URL.Host != addr.String() {
@@ -49,7 +49,7 @@ func TestInheritedSocketsTakeTheConfiguredScheme(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("server")
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
-	role := clients(t, "https://"+addr.String())
+	role := clientRole(t, "https://"+addr.String())
 	role.Options.Credentials = credentialsOf(t, ca, Files{}, Policy{})
 	ports := openRole(t, role, file)
 	if !ports[0].Secure() {
@@ -60,7 +60,7 @@ func TestInheritedSocketsTakeTheConfiguredScheme(t *testing.T) {
 func TestAnInheritedUnixSocketKeepsItsPath(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	file, _ := socketFile(t, "unix", path)
-	ports := testkit.Value(Open(t.Context(), clients(t, "unix://"+path), []*os.File{file}))(t)
+	ports := testkit.Value(Open(t.Context(), clientRole(t, "unix://"+path), []*os.File{file}))(t)
 	exchange(t, ports[0])
 	ports.Close()
 	if _, err := os.Stat(path); err != nil {
@@ -92,12 +92,12 @@ func TestMismatchesOfInheritedSocketsAreRefused(t *testing.T) {
 		file *os.File
 		want string
 	}{
-		{"another port", clients(t, "http://127.0.0.1:1"), tcp, "listen-client-urls = http://127.0.0.1:1"},
-		{"another family", clients(t, here), unixFile, "ListenStream="},
-		{"one too few", clients(t, here, "http://127.0.0.1:1"), second, "listen-client-urls"},
-		{"datagrams", clients(t, here), udp, "not a stream socket"},
-		{"no socket", clients(t, here), plain, "not a socket"},
-		{"a connection", clients(t, here), connection, "Accept=no"},
+		{"another port", clientRole(t, "http://127.0.0.1:1"), tcp, "listen-client-urls = http://127.0.0.1:1"},
+		{"another family", clientRole(t, here), unixFile, "ListenStream="},
+		{"one too few", clientRole(t, here, "http://127.0.0.1:1"), second, "listen-client-urls"},
+		{"datagrams", clientRole(t, here), udp, "not a stream socket"},
+		{"no socket", clientRole(t, here), plain, "not a socket"},
+		{"a connection", clientRole(t, here), connection, "Accept=no"},
 	} {
 		ports, err := Open(t.Context(), c.role, []*os.File{c.file})
 		if !errors.Is(err, ErrMismatch) || !strings.Contains(err.Error(), c.want) {
@@ -114,7 +114,7 @@ func TestMismatchesOfInheritedSocketsAreRefused(t *testing.T) {
 
 func TestAConfiguredAddressWithoutAnInheritedSocketIsOpened(t *testing.T) {
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
-	ports := openRole(t, clients(t, "unix://"+filepath.Join(t.TempDir(), "s"), "http://"+addr.String()), file)
+	ports := openRole(t, clientRole(t, "unix://"+filepath.Join(t.TempDir(), "s"), "http://"+addr.String()), file)
 	if len(ports) != 2 || !ports[0].Inherited || ports[1].Inherited {
 		t.Fatalf("got %+v", ports)
 	}

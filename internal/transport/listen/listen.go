@@ -111,7 +111,7 @@ func (p Ports) Close() error {
 // only those sockets. Open returns either all ports or an error, and closes the inherited files in
 // both cases. Once it returns, the kernel queues incoming connections.
 func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
-	if slices.ContainsFunc(role.URLs, Secure) && !role.Options.Credentials.serves() {
+	if slices.ContainsFunc(role.URLs, Secure) && !role.Options.Credentials.hasServerCert() {
 		closeFiles(inherited)
 		return nil, fmt.Errorf("%s: %w", role.Option, ErrNoCertificate)
 	}
@@ -125,11 +125,11 @@ func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	o := role.Options
 	conns := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
 	for _, port := range ports {
-		l := bound(port.Listener, conns, o.Log)
+		l := newLimitListener(port.Listener, conns, o.Log)
 		l.buffers = o.Buffers
 		port.Listener = l
 		if port.Secure() {
-			port.Listener = startHandshakes(l, role, port.Mixed, defaultEvictAfter)
+			port.Listener = newTLSListener(l, role, port.Mixed, defaultEvictAfter)
 		}
 	}
 	return ports, nil

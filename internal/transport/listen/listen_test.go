@@ -168,13 +168,13 @@ func TestCloseEndsAnAcceptThatWaitsForRoom(t *testing.T) {
 	}
 }
 
-// scarce is a listener that fails a few times for lack of file descriptors.
-type scarce struct {
+// exhaustedListener is a listener that fails a few times for lack of file descriptors.
+type exhaustedListener struct {
 	net.Listener
 	fails int
 }
 
-func (s *scarce) Accept() (net.Conn, error) {
+func (s *exhaustedListener) Accept() (net.Conn, error) {
 	if s.fails > 0 {
 		s.fails--
 		return nil, &net.OpError{Op: "accept", Err: os.NewSyscallError("accept4", syscall.EMFILE)}
@@ -184,7 +184,7 @@ func (s *scarce) Accept() (net.Conn, error) {
 
 func TestAcceptOutlivesALackOfDescriptors(t *testing.T) {
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	b := bound(&scarce{Listener: l, fails: 3}, nil, nil)
+	b := newLimitListener(&exhaustedListener{Listener: l, fails: 3}, nil, nil)
 	defer b.Close()
 	exchange(t, b)
 }

@@ -50,7 +50,7 @@ func OpenLocal(ctx context.Context, o Local) (*Port, error) {
 		return nil, errors.Join(err, l.Close())
 	}
 	conns := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
-	accepting := bound(l, conns, o.Log)
+	accepting := newLimitListener(l, conns, o.Log)
 	accepting.buffers = o.Buffers
 	return &Port{
 		Listener: &localListener{Listener: accepting, identify: o.Identify},
@@ -107,8 +107,8 @@ func (p *Port) Identify(user uint32) string {
 
 // SystemUserOf returns the Unix user ID of the client if the request arrived on a local socket.
 func SystemUserOf(r *http.Request) (user uint32, ok bool) {
-	if who := connOf(acceptedOf(r)).local; who != nil {
-		return who.Uid, true
+	if cred := connOf(acceptedOf(r)).local; cred != nil {
+		return cred.Uid, true
 	}
 	return 0, false
 }
@@ -130,11 +130,11 @@ func (l *localListener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		c := connOf(accepted)
-		if who, err := peerCredentials(c.Conn); err == nil {
+		if cred, err := peerCredentials(c.Conn); err == nil {
 			l.mu.Lock()
 			defer l.mu.Unlock()
-			c.local = (*localAddress)(&who)
-			c.user = l.identify(who.Uid)
+			c.local = (*localAddress)(&cred)
+			c.user = l.identify(cred.Uid)
 			c.reviewedIn = &l.open
 			l.open.add(c)
 			return c, nil
@@ -151,23 +151,23 @@ func (l *localListener) Close() error {
 }
 
 // peerCredentials returns the credentials that the kernel recorded for the peer when it connected.
-func peerCredentials(conn net.Conn) (who unix.Ucred, err error) {
+func peerCredentials(conn net.Conn) (cred unix.Ucred, err error) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {
-		return who, errors.ErrUnsupported
+		return cred, errors.ErrUnsupported
 	}
 	raw, err := socket.SyscallConn()
 	if err != nil {
-		return who, err
+		return cred, err
 	}
 	err = onDescriptor(raw, func(fd int) error {
 		found, err := unix.GetsockoptUcred(fd, unix.SOL_SOCKET, unix.SO_PEERCRED)
 		if err == nil {
-			who = *found
+			cred = *found
 		}
 		return err
 	})
-	return who, err
+	return cred, err
 }
 
 func onDescriptor(c syscall.RawConn, do func(fd int) error) error {

@@ -60,7 +60,7 @@ func TestUsersOfThisHostAreKnownOnALocalSocket(t *testing.T) {
 }
 
 func TestNoUserIsKnownOnAnotherSocket(t *testing.T) {
-	port := openRole(t, clients(t, "unix://"+filepath.Join(t.TempDir(), "s")))[0]
+	port := openRole(t, clientRole(t, "unix://"+filepath.Join(t.TempDir(), "s")))[0]
 	dialAt(t, "unix", port.Addr().String())
 	served := testkit.Value(port.Accept())(t)
 	defer served.Close()

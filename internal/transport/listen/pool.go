@@ -166,14 +166,14 @@ func (p *pool) scanLocked() bool {
 // evictForShareLocked evicts a connection of the client that has the most connections. It does so
 // only if that client would still have at least as many as the requesting client, counting the new
 // connection. It evicts the newest idle connection, or the newest connection if none is idle.
-func (p *pool) evictForShareLocked(asking string) bool {
-	largest := asking
+func (p *pool) evictForShareLocked(requester string) bool {
+	largest := requester
 	for client, held := range p.held {
 		if held > p.held[largest] {
 			largest = client
 		}
 	}
-	if p.held[largest] <= p.held[asking]+1 {
+	if p.held[largest] <= p.held[requester]+1 {
 		return false
 	}
 	var victim *conn
@@ -192,13 +192,13 @@ func (p *pool) evictForShareLocked(asking string) bool {
 }
 
 // mayWaitLocked reports whether a connection that cannot get a slot now may wait for one.
-func (p *pool) mayWaitLocked(asking string) bool {
+func (p *pool) mayWaitLocked(requester string) bool {
 	// If every client has only one connection, none can be evicted for fairness. The connections
 	// queued behind this one would have to wait too, so blocking them costs nothing.
 	if len(p.held) == len(p.conns) {
 		return true
 	}
-	if p.held[asking] < len(p.conns) {
+	if p.held[requester] < len(p.conns) {
 		return false
 	}
 	if time.Since(p.blockPeriodStart) >= blockPeriod {

@@ -104,7 +104,7 @@ func (s *credentialSet) checkCerts(certs []*x509.Certificate, check func(*x509.C
 
 // reverify returns an error if a certificate no longer chains to a trusted CA.
 func (s *credentialSet) reverify(v verified, usage x509.ExtKeyUsage) error {
-	if s.trustedCAs == nil || slices.ContainsFunc(v.chains, s.anchors) {
+	if s.trustedCAs == nil || slices.ContainsFunc(v.chains, s.hasTrustedCA) {
 		return nil
 	}
 	_, err := s.verify(v.certs, usage) // the certificates may chain to a CA that was not trusted during the handshake
@@ -119,10 +119,10 @@ func (s *credentialSet) verify(certs []*x509.Certificate, usage x509.ExtKeyUsage
 	})
 }
 
-// anchors reports whether a previously verified chain contains a CA that is still trusted. It
+// hasTrustedCA reports whether a previously verified chain contains a CA that is still trusted. It
 // compares only subjects and public keys, not dates, because the CA's certificate may have been
 // renewed and the client's may have expired.
-func (s *credentialSet) anchors(chain []*x509.Certificate) bool {
+func (s *credentialSet) hasTrustedCA(chain []*x509.Certificate) bool {
 	for _, cert := range chain {
 		for _, trusted := range s.trustedCAs {
 			sameSubject := bytes.Equal(cert.RawSubject, trusted.RawSubject)

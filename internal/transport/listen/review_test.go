@@ -48,9 +48,9 @@ func (a admitted) is(t *testing.T, want string) {
 	}
 }
 
-// trusting returns credentials with a long grace period, and a function that replaces their trusted
+// reloadableCredentials returns credentials with a long grace period, and a function that replaces their trusted
 // CA file.
-func trusting(t *testing.T, a *testkit.CA, files Files, terms Policy) (c *Credentials, trust func(file string)) {
+func reloadableCredentials(t *testing.T, a *testkit.CA, files Files, terms Policy) (c *Credentials, trust func(file string)) {
 	c = credentialsOf(t, a, files, terms)
 	c.grace = time.Hour
 	return c, func(file string) {
@@ -73,7 +73,7 @@ func signedBy(t *testing.T, a, other *testkit.CA) (der []byte, file string) {
 func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 	a := testkit.NewCA(t)
 	var refusing atomic.Bool
-	c, _ := trusting(t, a, Files{TrustedCA: a.CertFile}, Policy{CheckOpen: func(cert *x509.Certificate) error {
+	c, _ := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile}, Policy{CheckOpen: func(cert *x509.Certificate) error {
 		if !refusing.Load() {
 			return nil
 		}
@@ -97,7 +97,7 @@ func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Revoke("crl")
-	c, trust := trusting(t, a, Files{TrustedCA: a.CertFile, CRL: a.File("crl")}, Policy{})
+	c, trust := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile, CRL: a.File("crl")}, Policy{})
 	stolen := a.Issue("thief")
 	thief, friend := admit(t, c, a.ClientConfig(stolen)), admit(t, c, a.ClientConfig(a.Issue("friend")))
 	a.Revoke("crl", stolen)
@@ -108,7 +108,7 @@ func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
 
 func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
 	a, next := testkit.NewCA(t), testkit.NewCA(t)
-	c, trust := trusting(t, a, Files{}, Policy{})
+	c, trust := reloadableCredentials(t, a, Files{}, Policy{})
 	nameless := admit(t, c, a.ClientConfig())
 	trust(a.CertFile)
 	nameless.is(t, "dismissed")
@@ -128,7 +128,7 @@ func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
 func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	a := testkit.NewCA(t)
-	lenient, trust := trusting(t, a, Files{TrustedCA: a.CertFile}, Policy{})
+	lenient, trust := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile}, Policy{})
 	strict := credentialsOf(t, a, Files{TrustedCA: a.CertFile}, Policy{EndWithCertificate: true})
 	strict.grace = 0
 	as := a.ClientConfig(a.Issue("brief", testkit.Valid(-time.Hour, 5*time.Second)))
@@ -145,7 +145,7 @@ func TestAMemberDismissesWhatItsClientIsAboutToCut(t *testing.T) {
 	old, next := testkit.NewCA(t), testkit.NewCA(t)
 	both := old.File("both.crt")
 	testkit.Must(t, os.WriteFile(both, slices.Concat(old.CertPEM, next.CertPEM), 0o600))
-	c, trust := trusting(t, old, Files{TrustedCA: both}, Policy{Mutual: true})
+	c, trust := reloadableCredentials(t, old, Files{TrustedCA: both}, Policy{Mutual: true})
 	renewed := admit(t, c, old.ClientConfig(next.Issue("renewed")))
 	trust(both)
 	renewed.is(t, "served")

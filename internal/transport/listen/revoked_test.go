@@ -26,7 +26,7 @@ func revoke(t testing.TB, ca *testkit.CA, armored bool, certs ...testkit.Cert) {
 // echoes reports whether an echoing port accepts a client.
 func echoes(t *testing.T, port *Port, config *tls.Config) bool {
 	t.Helper()
-	client, err := shake(t, port, config)
+	client, err := handshake(t, port, config)
 	if err != nil {
 		return false
 	}
@@ -46,7 +46,7 @@ func TestRevokedCertificatesAreRefused(t *testing.T) {
 		var logged bytes.Buffer
 		credentials := credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Policy{})
 		port := openRole(t, secureRole(t, ca, Options{Credentials: credentials, Log: slog.New(slog.NewTextHandler(&logged, nil))}))[0]
-		echoing(t, port)
+		serveEcho(t, port)
 		if !echoes(t, port, ca.ClientConfig(alice)) {
 			t.Error("alice was refused")
 		}
@@ -81,7 +81,7 @@ func TestListsOfSeveralAuthoritiesFitIntoOneFile(t *testing.T) {
 	list := ca.File("both.crl")
 	testkit.Must(t, os.WriteFile(list, both, 0o600))
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Policy{})}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig(ca.Issue("carol"))) {
 		t.Error("carol was refused")
 	}
@@ -94,7 +94,7 @@ func TestClientsWithoutCertificatesNeedNoList(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Revoke("revoked.crl", ca.Issue("bob"))
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{CRL: ca.File("revoked.crl")}, Policy{})}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig()) {
 		t.Error("refused")
 	}

@@ -25,10 +25,10 @@ import (
 // SelfSigned describes a self-signed certificate. It enables encryption, but it authenticates the
 // server only to clients that already have a copy of it.
 type SelfSigned struct {
-	CertFile string
-	KeyFile  string
-	Made     bool // the certificate was just generated
-	NotAfter time.Time
+	CertFile  string
+	KeyFile   string
+	Generated bool // the certificate was just generated
+	NotAfter  time.Time
 }
 
 // SelfSign returns the certificate in dir. If there is none, it generates one for the hosts of the
@@ -49,7 +49,7 @@ func SelfSign(dir string, urls []url.URL, years uint) (SelfSigned, error) {
 		return s, fmt.Errorf("generate a self-signed certificate: %w", err)
 	}
 	now := time.Now()
-	s.Made = true
+	s.Generated = true
 	s.NotAfter = now.AddDate(0, 0, 365*int(years))
 	cert, key, err := selfSign(urls, now, s.NotAfter)
 	if err != nil {
@@ -77,7 +77,7 @@ func selfSign(urls []url.URL, from, to time.Time) (cert, key []byte, err error) 
 	if err != nil {
 		return nil, nil, err
 	}
-	form := x509.Certificate{
+	template := x509.Certificate{
 		SerialNumber: serial,
 		Subject:      pkix.Name{Organization: []string{"kvd"}},
 		NotBefore:    from,
@@ -89,19 +89,19 @@ func selfSign(urls []url.URL, from, to time.Time) (cert, key []byte, err error) 
 	for _, u := range urls {
 		host := u.Hostname()
 		switch ip := net.ParseIP(host); {
-		case ip != nil && !slices.ContainsFunc(form.IPAddresses, ip.Equal):
-			form.IPAddresses = append(form.IPAddresses, ip)
-		case ip == nil && host != "" && !slices.Contains(form.DNSNames, host):
-			form.DNSNames = append(form.DNSNames, host)
+		case ip != nil && !slices.ContainsFunc(template.IPAddresses, ip.Equal):
+			template.IPAddresses = append(template.IPAddresses, ip)
+		case ip == nil && host != "" && !slices.Contains(template.DNSNames, host):
+			template.DNSNames = append(template.DNSNames, host)
 		}
 	}
-	secret, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
+	privateKey, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
-	if cert, err = x509.CreateCertificate(rand.Reader, &form, &form, &secret.PublicKey, secret); err != nil {
+	if cert, err = x509.CreateCertificate(rand.Reader, &template, &template, &privateKey.PublicKey, privateKey); err != nil {
 		return nil, nil, err
 	}
-	key, err = x509.MarshalECPrivateKey(secret)
+	key, err = x509.MarshalECPrivateKey(privateKey)
 	return cert, key, err
 }

@@ -23,14 +23,14 @@ func TestSelfSignedCertificateServes(t *testing.T) {
 	}
 	made := testkit.Value(SelfSign(dir, urls, 2))(t)
 	// Rounding allows for daylight saving time changes.
-	if left := time.Until(made.NotAfter); !made.Made || left.Round(24*time.Hour) != 730*24*time.Hour {
+	if left := time.Until(made.NotAfter); !made.Generated || left.Round(24*time.Hour) != 730*24*time.Hour {
 		t.Errorf("%+v", made)
 	}
 	if info, err := os.Stat(made.KeyFile); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("key: %v, %v", info, err)
 	}
 	port := openRole(t, Role{Option: "listen-client-urls", URLs: urls[:1], Options: Options{Credentials: credentialsOf(t, nil, Files{Cert: made.CertFile, Key: made.KeyFile}, Policy{})}})[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	text := testkit.Value(os.ReadFile(made.CertFile))(t)
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(text) {
@@ -53,13 +53,13 @@ func TestSelfSignedCertificateIsKept(t *testing.T) {
 	text := testkit.Value(os.ReadFile(first.CertFile))(t)
 	again := testkit.Value(SelfSign(dir, []url.URL{parseURL(t, "https://localhost:1")}, 5))(t)
 	kept, err := os.ReadFile(again.CertFile)
-	if err != nil || again.Made || !bytes.Equal(text, kept) || again.NotAfter.After(time.Now()) {
+	if err != nil || again.Generated || !bytes.Equal(text, kept) || again.NotAfter.After(time.Now()) {
 		t.Errorf("%+v, %v", again, err)
 	}
 	// A certificate without its key is replaced.
 	testkit.Must(t, os.Remove(again.KeyFile))
 	anew, err := SelfSign(dir, nil, 1)
-	if err != nil || !anew.Made {
+	if err != nil || !anew.Generated {
 		t.Errorf("%+v, %v", anew, err)
 	}
 	if _, err := tls.LoadX509KeyPair(anew.CertFile, anew.KeyFile); err != nil {

@@ -37,12 +37,12 @@ const maxDirect = 64 << 10
 
 // transfer is the state of one direction of a socket.
 type transfer struct {
-	mu   sync.Mutex // held during a read or write
-	rest []byte     // the unprocessed part of the caller's buffer
-	n    int
-	err  syscall.Errno
-	now  bool // do not wait for space in the socket buffer
-	step func(fd uintptr) (done bool)
+	mu     sync.Mutex // held during a read or write
+	rest   []byte     // the unprocessed part of the caller's buffer
+	n      int
+	err    syscall.Errno
+	noWait bool // do not wait for space in the socket buffer
+	step   func(fd uintptr) (done bool)
 }
 
 // Direct wraps a TCP or Unix socket so that its reads and writes use less CPU (see socket). It
@@ -77,7 +77,7 @@ func (s *socket) Read(p []byte) (int, error) {
 	t.rest = nil
 	switch {
 	case err != nil || t.err != 0:
-		return 0, s.failed("read", err, t.err)
+		return 0, s.opError("read", err, t.err)
 	case t.n == 0:
 		return 0, io.EOF
 	}
@@ -98,7 +98,7 @@ func (s *socket) Write(p []byte) (int, error) {
 	err := s.raw.Write(t.step)
 	t.rest = nil
 	if err != nil || t.err != 0 {
-		return t.n, s.failed("write", err, t.err)
+		return t.n, s.opError("write", err, t.err)
 	}
 	return t.n, nil
 }
@@ -132,14 +132,14 @@ func (s *socket) tryWrite(p []byte) int {
 	s.buffer.beginWrite()
 	defer s.buffer.endWrite()
 	t.begin(p[:min(len(p), maxDirect)])
-	t.now = true
+	t.noWait = true
 	s.raw.Write(t.step) //nolint:errcheck // the next Write reports the error
 	t.rest = nil
 	return t.n
 }
 
-// failed wraps an error in the same way as package net.
-func (s *socket) failed(op string, err error, errno syscall.Errno) error {
+// opError wraps an error in the same way as package net.
+func (s *socket) opError(op string, err error, errno syscall.Errno) error {
 	var wrapped *net.OpError
 	switch {
 	case err == nil:
@@ -154,7 +154,7 @@ func (t *transfer) begin(p []byte) {
 	t.rest = p
 	t.n = 0
 	t.err = 0
-	t.now = false
+	t.noWait = false
 }
 
 // read makes one read call. It returns false if no input is available yet.
@@ -173,7 +173,7 @@ func (t *transfer) write(fd uintptr) bool {
 	for len(t.rest) > 0 {
 		n, err := writeNow(fd, t.rest)
 		if err == syscall.EAGAIN {
-			return t.now
+			return t.noWait
 		}
 		if err != 0 {
 			t.err = err

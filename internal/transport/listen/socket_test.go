@@ -27,7 +27,7 @@ func socketPair(t *testing.T, network string) (accepted *socket, client net.Conn
 	if client, err = net.Dial(network, l.Addr().String()); err != nil {
 		t.Fatal(err)
 	}
-	conn, err := bound(l, nil, nil).Accept()
+	conn, err := newLimitListener(l, nil, nil).Accept()
 	testkit.Must(t, err)
 	t.Cleanup(func() { conn.Close(); client.Close() })
 	return connOf(conn).Conn.(*socket), client

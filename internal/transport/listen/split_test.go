@@ -22,11 +22,11 @@ import (
 
 const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-// splitting returns a Split that runs until the test ends.
-func splitting(t testing.TB, limit time.Duration) *Split {
+// startSplit returns a Split that runs until the test ends.
+func startSplit(t testing.TB, limit time.Duration) *Split {
 	t.Helper()
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	return runSplit(t, newSplit(bound(l, nil, nil), limit, 10*time.Millisecond))
+	return runSplit(t, newSplit(newLimitListener(l, nil, nil), limit, 10*time.Millisecond))
 }
 
 // dial connects to a listener, and closes the connection when the test ends.
@@ -52,7 +52,7 @@ func runSplit(t testing.TB, s *Split) *Split {
 }
 
 func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
-	s := splitting(t, time.Minute)
+	s := startSplit(t, time.Minute)
 	for _, c := range []struct {
 		l    net.Listener
 		sent string
@@ -76,7 +76,7 @@ func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
 }
 
 func TestAPrefaceInPiecesIsRecognized(t *testing.T) {
-	s := splitting(t, time.Minute)
+	s := startSplit(t, time.Minute)
 	client := dial(t, s.GRPC)
 	for _, c := range preface {
 		testkit.Value(client.Write([]byte{byte(c)}))(t)
@@ -86,7 +86,7 @@ func TestAPrefaceInPiecesIsRecognized(t *testing.T) {
 }
 
 func TestASilentConnectionIsClosed(t *testing.T) {
-	s := splitting(t, 50*time.Millisecond)
+	s := startSplit(t, 50*time.Millisecond)
 	client := dial(t, s.GRPC)
 	if n, err := client.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 		t.Errorf("read %d, %v", n, err)
@@ -116,7 +116,7 @@ func TestTheSniffTimeoutEndsWithTheSniffing(t *testing.T) {
 func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 	before := runtime.NumGoroutine()
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	s := newSplit(bound(l, newPool(poolOptions{limit: 100}), nil), time.Hour, 10*time.Millisecond)
+	s := newSplit(newLimitListener(l, newPool(poolOptions{limit: 100}), nil), time.Hour, 10*time.Millisecond)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
@@ -168,7 +168,7 @@ func TestAClosedPortStillHandsOverWhoSpeaks(t *testing.T) {
 	for _, sent := range []string{preface + "settings", "GET / HTTP/1.1\r\n\r\n"} {
 		l, err := net.Listen("tcp", testkit.FreeAddress(t)) // No other test takes this port once it is closed.
 		testkit.Must(t, err)
-		s := newSplit(bound(l, nil, nil), time.Hour, time.Hour)
+		s := newSplit(newLimitListener(l, nil, nil), time.Hour, time.Hour)
 		done, drained := make(chan error, 1), make(chan struct{})
 		go func() { done <- s.Run(context.Background()) }()
 		client := dial(t, l)
@@ -214,7 +214,7 @@ func TestClosingOneSideClosesThePort(t *testing.T) {
 }
 
 func TestAnHTTPServerServesItsSide(t *testing.T) {
-	s := splitting(t, time.Minute)
+	s := startSplit(t, time.Minute)
 	web := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.URL.Path)
 	})}
@@ -240,7 +240,7 @@ func BenchmarkEcho(b *testing.B) {
 		b.Run(through, func(b *testing.B) {
 			var l net.Listener
 			if through == "split" {
-				l = splitting(b, time.Minute).GRPC
+				l = startSplit(b, time.Minute).GRPC
 			} else {
 				var err error
 				if l, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {

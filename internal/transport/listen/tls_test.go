@@ -29,8 +29,8 @@ func secureRole(t testing.TB, ca *testkit.CA, o Options) Role {
 	}
 }
 
-// shake dials a port; the error may come from either end of the handshake.
-func shake(t *testing.T, port *Port, config *tls.Config) (client *tls.Conn, err error) {
+// handshake dials a port; the error may come from either end of the handshake.
+func handshake(t *testing.T, port *Port, config *tls.Config) (client *tls.Conn, err error) {
 	t.Helper()
 	client, err = tls.DialWithDialer(&net.Dialer{Timeout: time.Minute}, "tcp", port.Addr().String(), config)
 	if err != nil {
@@ -41,8 +41,8 @@ func shake(t *testing.T, port *Port, config *tls.Config) (client *tls.Conn, err 
 	return client, nil
 }
 
-// echoing accepts connections and echoes their data until the listener is closed.
-func echoing(t *testing.T, l net.Listener) {
+// serveEcho accepts connections and echoes their data until the listener is closed.
+func serveEcho(t *testing.T, l net.Listener) {
 	t.Helper()
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -71,7 +71,7 @@ func TestTLSEndsInThePort(t *testing.T) {
 		conn, _ := port.Accept()
 		accepted <- conn
 	}()
-	client := testkit.Value(shake(t, port, ca.ClientConfig()))(t)
+	client := testkit.Value(handshake(t, port, ca.ClientConfig()))(t)
 	server := <-accepted
 	defer server.Close()
 	testkit.Value(client.Write([]byte("hello")))(t)
@@ -87,7 +87,7 @@ func TestTLSEndsInThePort(t *testing.T) {
 func TestCertificatesAreRequiredByACAFile(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"alice"}})}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig(ca.Issue("alice"))) {
 		t.Error("alice was refused")
 	}
@@ -107,10 +107,10 @@ func TestCertificatesAreRequiredByACAFile(t *testing.T) {
 func TestWhoIsRefusedReadsWhy(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{})}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	for range 50 {
 		began := time.Now()
-		client, err := shake(t, port, ca.ClientConfig())
+		client, err := handshake(t, port, ca.ClientConfig())
 		testkit.Must(t, err)
 		for n := 0; n < 10 && err == nil; n++ {
 			_, err = client.Write(make([]byte, 4<<10))
@@ -129,7 +129,7 @@ func TestWhoIsRefusedReadsWhy(t *testing.T) {
 func TestAHostNameOfTheCertificateCanBeDemanded(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{AllowedHostnames: []string{"good.example"}})}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	for name, want := range map[string]bool{"good.example": true, "bad.example": false} {
 		if echoes(t, port, ca.ClientConfig(ca.Issue(name, testkit.Hosts(name)))) != want {
 			t.Errorf("%s is let in: %t", name, !want)
@@ -150,9 +150,9 @@ func TestAPeerMustComeFromWhereItsCertificateSays(t *testing.T) {
 func TestASlowHandshakeDelaysNoOtherAndEnds(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	silent(t, port, 1)
-	if _, err := shake(t, port, ca.ClientConfig()); err != nil {
+	if _, err := handshake(t, port, ca.ClientConfig()); err != nil {
 		t.Errorf("behind a slow one: %v", err)
 	}
 	port = openRole(t, secureRole(t, ca, Options{HandshakeTimeout: 50 * time.Millisecond}))[0]
@@ -164,8 +164,8 @@ func TestASlowHandshakeDelaysNoOtherAndEnds(t *testing.T) {
 
 func TestHandshakesInFlightAreBounded(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 1, HandshakeTimeout: time.Hour}), time.Hour)
-	echoing(t, port)
+	port := portEvictingAfter(t, secureRole(t, ca, Options{MaxHandshakes: 1, HandshakeTimeout: time.Hour}), time.Hour)
+	serveEcho(t, port)
 	slow := testkit.Value(net.Dial("tcp", port.Addr().String()))(t)
 	shaken := make(chan error, 1)
 	go func() {
@@ -215,7 +215,7 @@ func TestPlainHTTPOnATLSPortGetsAnAnswerAndALogLine(t *testing.T) {
 	ca := testkit.NewCA(t)
 	role := secureRole(t, ca, Options{Log: slog.New(slog.NewTextHandler(&lines, nil))})
 	port := openRole(t, role)[0]
-	echoing(t, port)
+	serveEcho(t, port)
 	client := dial(t, port)
 	testkit.Value(io.WriteString(client, "GET /health HTTP/1.1\r\n\r\n"))(t)
 	answer := make([]byte, len(plainHTTPResponse))
@@ -285,7 +285,7 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 	} {
 		config := ca.ClientConfig()
 		config.NextProtos = c.offers
-		client := testkit.Value(shake(t, port, config))(t)
+		client := testkit.Value(handshake(t, port, config))(t)
 		want := "http/1.1"
 		if c.speaks == preface {
 			want = "h2"
@@ -318,7 +318,7 @@ func TestWhoIsNotFitForHTTP2GetsHTTP1(t *testing.T) {
 	} {
 		config := ca.ClientConfig()
 		config.NextProtos, config.MaxVersion, config.CipherSuites = []string{"h2", "http/1.1"}, tls.VersionTLS12, []uint16{c.suite}
-		client := testkit.Value(shake(t, port, config))(t)
+		client := testkit.Value(handshake(t, port, config))(t)
 		if got := client.ConnectionState().NegotiatedProtocol; got != c.want {
 			t.Errorf("with %s: %s, want %s", tls.CipherSuiteName(c.suite), got, c.want)
 		}

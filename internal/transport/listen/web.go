@@ -10,9 +10,9 @@ import (
 	"time"
 )
 
-// webGrace is used twice when an HTTP server stops: as the time for pending requests to arrive, and
+// httpGrace is used twice when an HTTP server stops: as the time for pending requests to arrive, and
 // as the time for them to finish.
-const webGrace = time.Second
+const httpGrace = time.Second
 
 // connKey is the context key for a request's connection.
 type connKey struct{}
@@ -35,8 +35,8 @@ func ServeHTTP(ctx context.Context, server *http.Server, listeners ...net.Listen
 	case <-ctx.Done():
 	case err = <-failed:
 	}
-	awaitRequests(webGrace)
-	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), webGrace)
+	awaitRequests(httpGrace)
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), httpGrace)
 	defer cancel()
 	if server.Shutdown(last) != nil {
 		server.Close() //nolint:errcheck // aborts the remaining requests

@@ -24,11 +24,11 @@ func IsLoopback(host string) bool { return Is(host) || net.ParseIP(host).IsLoopb
 
 // Names reports whether an address, given as host:port or as a URL, has the host name localhost.
 func Names(address string) bool {
-	if scheme, place, ok := strings.Cut(address, "://"); ok {
+	if scheme, candidate, ok := strings.Cut(address, "://"); ok {
 		if strings.HasPrefix(scheme, "unix") { // a socket path, not a host name
 			return false
 		}
-		address, _, _ = strings.Cut(place, "/")
+		address, _, _ = strings.Cut(candidate, "/")
 	}
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -42,9 +42,9 @@ func Addresses() []netip.Addr {
 	return []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback()}
 }
 
-// places returns the addresses to try: both loopback addresses for localhost, and otherwise address
+// candidates returns the addresses to try: both loopback addresses for localhost, and otherwise address
 // itself.
-func places(network, address string) []string {
+func candidates(network, address string) []string {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil || !Is(host) || strings.HasPrefix(network, "unix") {
 		return []string{address}
@@ -60,8 +60,8 @@ func places(network, address string) []string {
 // no IPv4 loopback address.
 func Listen(ctx context.Context, config *net.ListenConfig, network, address string) (net.Listener, error) {
 	var first error
-	for _, place := range places(network, address) {
-		l, err := config.Listen(ctx, network, place)
+	for _, candidate := range candidates(network, address) {
+		l, err := config.Listen(ctx, network, candidate)
 		if err == nil {
 			return l, nil
 		}
@@ -78,8 +78,8 @@ func Listen(ctx context.Context, config *net.ListenConfig, network, address stri
 // Dial is like dialer.DialContext. For localhost it tries both loopback addresses.
 func Dial(ctx context.Context, dialer *net.Dialer, network, address string) (net.Conn, error) {
 	var first error
-	for _, place := range places(network, address) {
-		conn, err := dialer.DialContext(ctx, network, place)
+	for _, candidate := range candidates(network, address) {
+		conn, err := dialer.DialContext(ctx, network, candidate)
 		if err == nil {
 			return conn, nil
 		}
@@ -128,8 +128,8 @@ type Resolver interface {
 	LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
-// LookUp returns the addresses of host. It consults r unless host is localhost.
-func LookUp(ctx context.Context, r Resolver, host string) ([]netip.Addr, error) {
+// Lookup returns the addresses of host. It consults r unless host is localhost.
+func Lookup(ctx context.Context, r Resolver, host string) ([]netip.Addr, error) {
 	if Is(host) {
 		return Addresses(), nil
 	}

@@ -33,18 +33,18 @@ func TestIsLoopbackAcceptsTheNameAndTheAddresses(t *testing.T) {
 	}
 }
 
-// nobody is a resolver that must not be queried.
-type nobody struct{}
+// failingResolver is a resolver that must not be queried.
+type failingResolver struct{}
 
-func (nobody) LookupNetIP(context.Context, string, string) ([]netip.Addr, error) {
+func (failingResolver) LookupNetIP(context.Context, string, string) ([]netip.Addr, error) {
 	return nil, errors.New("it was asked")
 }
 
 func TestNoResolverIsAskedForLocalhost(t *testing.T) {
-	if got := places("tcp", "localhost:1"); !slices.Equal(got, []string{"127.0.0.1:1", "[::1]:1"}) {
+	if got := candidates("tcp", "localhost:1"); !slices.Equal(got, []string{"127.0.0.1:1", "[::1]:1"}) {
 		t.Errorf("it is looked for at %q", got)
 	}
-	if got := places("unix", "localhost:1"); !slices.Equal(got, []string{"localhost:1"}) {
+	if got := candidates("unix", "localhost:1"); !slices.Equal(got, []string{"localhost:1"}) {
 		t.Errorf("a socket of that name is looked for at %q", got)
 	}
 	l := testkit.Value(Listen(t.Context(), new(net.ListenConfig), "tcp", "localhost:0"))(t)
@@ -56,10 +56,10 @@ func TestNoResolverIsAskedForLocalhost(t *testing.T) {
 	_, port, _ := net.SplitHostPort(at.String())
 	conn := testkit.Value(DialTarget(t.Context(), "localhost:"+port))(t)
 	conn.Close()
-	if all, err := LookUp(t.Context(), nobody{}, "localhost"); err != nil || len(all) != 2 {
+	if all, err := Lookup(t.Context(), failingResolver{}, "localhost"); err != nil || len(all) != 2 {
 		t.Errorf("%v, %v", all, err)
 	}
-	if _, err := LookUp(t.Context(), nobody{}, "example"); err == nil {
+	if _, err := Lookup(t.Context(), failingResolver{}, "example"); err == nil {
 		t.Error("nobody was asked for another name")
 	}
 }

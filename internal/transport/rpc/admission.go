@@ -65,12 +65,12 @@ func (c *call) admit(n int, complete bool) (start bool) {
 
 // advanceLocked updates the admission state and reports whether the caller must start the handler.
 func (a *requestAdmission) advanceLocked() (start bool) {
-	answers := a.call.transport.o.Memory.Responses
+	responses := a.call.transport.o.Memory.Responses
 	a.setReceivingLocked(a.admitted && !a.complete)
 	a.settled = a.admitted && a.complete
-	if a.settled && answers.Exceeded() && a.call.Congested() { // its response would be dropped too
+	if a.settled && responses.Exceeded() && a.call.Congested() { // its response would be dropped too
 		a.request.Done()
-		a.call.rejectExhausted(answers.UnreadError())
+		a.call.rejectExhausted(responses.UnreadError())
 		return false
 	}
 	return a.settled

@@ -12,13 +12,13 @@ func TestBodyGetsItsWholeSizeOnlyWhenAdmittedAndUnderWay(t *testing.T) {
 		u.admission.Store(&requestAdmission{receiving: admitted})
 		u.add(binary.BigEndian.AppendUint32([]byte{0}, size), false, size)
 		allocated := 0
-		for came := frame; came <= size; came += frame {
+		for arrived := frame; arrived <= size; arrived += frame {
 			before := cap(u.buf)
 			if u.add(make([]byte, frame), false, size); cap(u.buf) != before {
 				allocated += cap(u.buf)
 			}
-			if cap(u.buf) > 16*came || !admitted && cap(u.buf) > 2*came {
-				t.Fatalf("admitted %t: a buffer of %d for %d bytes", admitted, cap(u.buf), came)
+			if cap(u.buf) > 16*arrived || !admitted && cap(u.buf) > 2*arrived {
+				t.Fatalf("admitted %t: a buffer of %d for %d bytes", admitted, cap(u.buf), arrived)
 			}
 		}
 		if len(u.buf) != size || admitted && allocated > size+size/8 {

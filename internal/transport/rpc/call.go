@@ -87,7 +87,7 @@ type call struct {
 }
 
 // Begin implements http2.Exchange.
-func (c *call) Begin(h *http2.Header, timeout string, came time.Time) {
+func (c *call) Begin(h *http2.Header, timeout string, arrived time.Time) {
 	r := h.Value.(*request)
 	c.request = r
 	c.out.request = r
@@ -108,7 +108,7 @@ func (c *call) Begin(h *http2.Header, timeout string, came time.Time) {
 			c.rejectInvalid(200, status.New(codes.DeadlineExceeded, context.DeadlineExceeded.Error()))
 			return
 		}
-		c.deadline = came.Add(d)
+		c.deadline = arrived.Add(d)
 	}
 	if r.rejection != nil {
 		c.rejectInvalid(200, r.rejection)
@@ -171,8 +171,8 @@ func (c *call) Data(part []byte, last bool) (run bool) {
 
 // runsInline reports whether the handler may run in the read goroutine. See Handler.Inline.
 func (c *call) runsInline() bool {
-	isPrompt := c.request.handler.Inline
-	return isPrompt != nil && c.body.err == nil && c.body.flag() == 0 && isPrompt(c.body.buf)
+	inline := c.request.handler.Inline
+	return inline != nil && c.body.err == nil && c.body.flag() == 0 && inline(c.body.buf)
 }
 
 // serve runs the handler in a goroutine other than the read goroutine, and flushes the response.

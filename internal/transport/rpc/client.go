@@ -95,14 +95,14 @@ func (c *Client) Close() {
 // Connect opens a connection unless one is already open. The returned channel is closed when that
 // connection stops accepting calls.
 func (c *Client) Connect(ctx context.Context) (lost <-chan struct{}, err error) {
-	came := time.Now()
+	arrived := time.Now()
 	if err := c.acquireOpenSem(ctx); err != nil {
 		return nil, err
 	}
 	defer func() { <-c.openSem }()
 	conn := c.first()
 	if conn == nil {
-		if conn, err = c.connect(ctx, came); err != nil {
+		if conn, err = c.connect(ctx, arrived); err != nil {
 			return nil, err
 		}
 		c.add(conn)
@@ -151,44 +151,44 @@ func (s *serverConn) lost() bool {
 }
 
 // openNow opens a call if a connection has a free stream and no other call is waiting for one.
-func (c *Client) openNow(r *opening) (opened bool) {
-	return len(c.openSem) == 0 && c.openAtAny(r) == nil
+func (c *Client) openNow(pending *pendingCall) (opened bool) {
+	return len(c.openSem) == 0 && c.openOnAny(pending) == nil
 }
 
-// openAtAny opens a call on the first connection that has a free stream. It returns the same errors
+// openOnAny opens a call on the first connection that has a free stream. It returns the same errors
 // as http2.Client.Open.
-func (c *Client) openAtAny(r *opening) error {
-	refusal := http2.ErrDraining
+func (c *Client) openOnAny(pending *pendingCall) error {
+	rejection := http2.ErrDraining
 	for _, conn := range c.connections() {
-		switch err := r.openAt(conn, &c.o); {
+		switch err := pending.openOn(conn, &c.o); {
 		case errors.Is(err, http2.ErrFull):
-			refusal = err
+			rejection = err
 		case !errors.Is(err, http2.ErrDraining):
 			return err
 		}
 	}
-	return refusal
+	return rejection
 }
 
 // open opens a call, waiting for a connection with a free stream if necessary. Any error is a gRPC
 // status.
-func (c *Client) open(ctx context.Context, r *opening) error {
-	if err := ctx.Err(); err != nil || c.openNow(r) {
+func (c *Client) open(ctx context.Context, pending *pendingCall) error {
+	if err := ctx.Err(); err != nil || c.openNow(pending) {
 		return callerError(err)
 	}
-	came := time.Now()
+	arrived := time.Now()
 	if err := c.acquireOpenSem(ctx); err != nil {
 		return err
 	}
 	defer func() { <-c.openSem }()
 	for {
-		err := c.openAtAny(r)
+		err := c.openOnAny(pending)
 		if errors.Is(err, http2.ErrDraining) || errors.Is(err, http2.ErrFull) && c.o.Grow {
-			conn, failure := c.connect(ctx, came)
+			conn, failure := c.connect(ctx, arrived)
 			if failure != nil {
 				return failure
 			}
-			err = r.openAt(conn, &c.o)
+			err = pending.openOn(conn, &c.o)
 			c.add(conn)
 		}
 		switch {
@@ -210,8 +210,8 @@ func (c *Client) open(ctx context.Context, r *opening) error {
 // connect opens a new connection. The caller must hold openSem. If an attempt has failed since the
 // caller started waiting, connect returns that error without retrying. Otherwise each queued caller
 // would wait through a timeout of its own, one after another.
-func (c *Client) connect(ctx context.Context, came time.Time) (*serverConn, error) {
-	if c.failedAt.After(came) {
+func (c *Client) connect(ctx context.Context, arrived time.Time) (*serverConn, error) {
+	if c.failedAt.After(arrived) {
 		return nil, c.failure
 	}
 	limited, cancel := context.WithTimeout(ctx, connectTimeout)
@@ -241,7 +241,7 @@ func (c *Client) dial(ctx context.Context) (*serverConn, error) {
 		return nil, errClientClosed
 	}
 	select {
-	case <-conn.Greeted():
+	case <-conn.Ready():
 		return conn, nil
 	case err := <-ended:
 		return nil, err
@@ -293,8 +293,8 @@ func (c *Client) signalCapacity() {
 }
 
 func (s *serverConn) flushCompleted() {
-	for _, a := range s.completed {
-		a.Flush()
+	for _, handler := range s.completed {
+		handler.Flush()
 	}
 	clear(s.completed)
 	s.completed = s.completed[:0]

@@ -26,8 +26,8 @@ type outgoing struct {
 	parser responseParser
 }
 
-// opening describes a call that has not been sent yet.
-type opening struct {
+// pendingCall describes a call that has not been sent yet.
+type pendingCall struct {
 	call     *outgoing
 	to       http2.Receiver
 	name     string
@@ -38,15 +38,15 @@ type opening struct {
 }
 
 // takeMetadata sets the call's metadata to the outgoing metadata of ctx, and validates it.
-func (r *opening) takeMetadata(ctx context.Context) error {
-	r.metadata, _ = metadata.FromOutgoingContext(ctx)
-	if err := validMetadata(r.metadata); err != nil {
+func (p *pendingCall) takeMetadata(ctx context.Context) error {
+	p.metadata, _ = metadata.FromOutgoingContext(ctx)
+	if err := validMetadata(p.metadata); err != nil {
 		return status.Error(codes.Internal, err.Error())
 	}
 	return nil
 }
 
-func (r *opening) openAt(conn *serverConn, o *ClientOptions) error {
+func (p *pendingCall) openOn(conn *serverConn, o *ClientOptions) error {
 	scheme := "http"
 	if o.Secure {
 		scheme = "https"
@@ -54,30 +54,30 @@ func (r *opening) openAt(conn *serverConn, o *ClientOptions) error {
 	fields := append(make([]hpack.HeaderField, 0, 12), []hpack.HeaderField{
 		{Name: ":method", Value: "POST"},
 		{Name: ":scheme", Value: scheme},
-		{Name: ":path", Value: r.name},
+		{Name: ":path", Value: p.name},
 		{Name: ":authority", Value: o.Authority},
 		{Name: "content-type", Value: contentType},
 		{Name: "user-agent", Value: o.UserAgent},
 		{Name: "te", Value: "trailers"},
 	}...)
 	// Sensitive keeps the timeout out of the HPACK table, where it would evict reusable fields
-	if !r.deadline.IsZero() {
+	if !p.deadline.IsZero() {
 		fields = append(fields, hpack.HeaderField{
 			Name:      "grpc-timeout",
-			Value:     formatTimeout(time.Until(r.deadline)),
+			Value:     formatTimeout(time.Until(p.deadline)),
 			Sensitive: true,
 		})
 	}
 	fixed := len(fields)
-	fields = appendMetadata(fields, r.metadata)
+	fields = appendMetadata(fields, p.metadata)
 	// A fixed order lets the server recognize repeated headers quickly.
 	slices.SortStableFunc(fields[fixed:], func(a, b hpack.HeaderField) int { return strings.Compare(a.Name, b.Name) })
-	r.call.conn = conn
-	if !r.unary {
-		return conn.Open(&r.call.stream, r.to, fields, nil, nil, false)
+	p.call.conn = conn
+	if !p.unary {
+		return conn.Open(&p.call.stream, p.to, fields, nil, nil, false)
 	}
-	head := messageHeader(len(r.message))
-	return conn.Open(&r.call.stream, r.to, fields, head[:], r.message, true)
+	head := messageHeader(len(p.message))
+	return conn.Open(&p.call.stream, p.to, fields, head[:], p.message, true)
 }
 
 func messageHeader(length int) (head [messageHeaderLen]byte) {
@@ -87,9 +87,9 @@ func messageHeader(length int) (head [messageHeaderLen]byte) {
 
 // formatTimeout formats d as a grpc-timeout value, which has at most eight digits. It rounds up.
 func formatTimeout(d time.Duration) string {
-	const most = 1e8 - 1
+	const maxValue = 1e8 - 1
 	for i, unit := range [...]time.Duration{time.Microsecond, time.Millisecond, time.Second, time.Hour} {
-		if n := max(d-1, 0)/unit + 1; n <= most {
+		if n := max(d-1, 0)/unit + 1; n <= maxValue {
 			return strconv.FormatInt(int64(n), 10) + "umSH"[i:i+1]
 		}
 	}
@@ -136,14 +136,14 @@ type Call struct {
 // Start sends a call if it can do so without waiting, and reports whether it did. It uses ctx only
 // for its outgoing metadata. The caller must not modify request afterward.
 func (c *Client) Start(ctx context.Context, call *Call, name string, request []byte, to ResponseHandler) (started bool) {
-	r := c.unary(call, name, request, to)
-	return r.takeMetadata(ctx) == nil && c.openNow(&r)
+	pending := c.unary(call, name, request, to)
+	return pending.takeMetadata(ctx) == nil && c.openNow(&pending)
 }
 
-func (c *Client) unary(call *Call, name string, request []byte, to ResponseHandler) opening {
+func (c *Client) unary(call *Call, name string, request []byte, to ResponseHandler) pendingCall {
 	call.to = to
 	call.parser.chunks = &c.chunks
-	return opening{call: &call.outgoing, to: (*callReceiver)(call), name: name, unary: true, message: request}
+	return pendingCall{call: &call.outgoing, to: (*callReceiver)(call), name: name, unary: true, message: request}
 }
 
 // Cancel aborts the call. It does nothing if the call has finished or was never started.
@@ -217,12 +217,12 @@ func (c *Client) Invoke(ctx context.Context, name string, request, reply any, _ 
 	}
 	for again := true; ; again = false {
 		w := &waiter{done: make(chan struct{})}
-		r := c.unary(&w.call, name, data, w)
-		r.deadline, _ = ctx.Deadline()
-		if err := r.takeMetadata(ctx); err != nil {
+		pending := c.unary(&w.call, name, data, w)
+		pending.deadline, _ = ctx.Deadline()
+		if err := pending.takeMetadata(ctx); err != nil {
 			return err
 		}
-		if err := c.open(ctx, &r); err != nil {
+		if err := c.open(ctx, &pending); err != nil {
 			return err
 		}
 		select {
@@ -235,7 +235,7 @@ func (c *Client) Invoke(ctx context.Context, name string, request, reply any, _ 
 			return decode(w.message, reply)
 		}
 		if !again || !Unprocessed(w.err) {
-			return statusWithin(ctx, w.err)
+			return deadlineStatus(ctx, w.err)
 		}
 	}
 }

@@ -47,7 +47,7 @@ func (p *responseParser) header(fields []hpack.HeaderField, last bool) error {
 			return nil
 		}
 		if _, isGRPC := contentSubtype(kind); !isGRPC {
-			return webStatus(code, kind)
+			return nonGRPCStatus(code, kind)
 		}
 		p.began = true
 	} else if !last {
@@ -191,9 +191,9 @@ func parseStatus(fields []hpack.HeaderField) error {
 	return s.Err()
 }
 
-// webStatus returns the status for a response that is not gRPC, such as a load balancer's error
+// nonGRPCStatus returns the status for a response that is not gRPC, such as a load balancer's error
 // page. It maps HTTP status codes as the gRPC specification prescribes.
-func webStatus(httpStatus, kind string) error {
+func nonGRPCStatus(httpStatus, kind string) error {
 	code := codes.Unknown
 	switch n, _ := strconv.Atoi(httpStatus); n {
 	case http.StatusBadRequest, 0:
@@ -252,10 +252,10 @@ func abortStatus(err error) error {
 	return status.Error(code, abort.Error())
 }
 
-// statusWithin returns the status of a failed call. A server cancels a call at its deadline,
+// deadlineStatus returns the status of a failed call. A server cancels a call at its deadline,
 // possibly before the timer of ctx fires, so a cancellation after the deadline is reported as
 // DeadlineExceeded.
-func statusWithin(ctx context.Context, err error) error {
+func deadlineStatus(ctx context.Context, err error) error {
 	if deadline, ok := ctx.Deadline(); ok && status.Code(err) == codes.Canceled && !time.Now().Before(deadline) {
 		err = context.DeadlineExceeded
 	}

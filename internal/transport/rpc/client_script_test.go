@@ -22,26 +22,26 @@ import (
 	"kvd/internal/testkit"
 )
 
-// scripted is the server's end of a connection, on which a test writes raw frames. It is for use
+// scriptedServer is the server's end of a connection, on which a test writes raw frames. It is for use
 // with synctest.
-type scripted struct {
+type scriptedServer struct {
 	*http2.Framer // writes to out
 	conn          net.Conn
 	out           bytes.Buffer
-	frames        chan heardFrame
+	frames        chan receivedFrame
 	reading       chan struct{} // The server reads only while this is empty.
 }
 
-type heardFrame struct {
+type receivedFrame struct {
 	http2.FrameHeader
 	more uint32 // the increment of a WINDOW_UPDATE frame
 }
 
-// stage is a Client whose connections lead to scripted servers.
-type stage struct {
+// fixture is a Client whose connections lead to scripted servers.
+type fixture struct {
 	*Client
 	t       *testing.T
-	servers chan *scripted
+	servers chan *scriptedServer
 	writes  atomic.Int64
 }
 
@@ -55,13 +55,13 @@ func (c countedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// onStage runs a test with a client that is connected to a server.
-func onStage(t *testing.T, o ClientOptions, settings []http2.Setting, test func(*stage, *scripted)) {
+// withFixture runs a test with a client that is connected to a server.
+func withFixture(t *testing.T, o ClientOptions, settings []http2.Setting, test func(*fixture, *scriptedServer)) {
 	synctest.Test(t, func(t *testing.T) {
-		st := &stage{t: t, servers: make(chan *scripted, 16)}
+		st := &fixture{t: t, servers: make(chan *scriptedServer, 16)}
 		o.Dial = func(context.Context) (net.Conn, error) {
 			ours, theirs := net.Pipe()
-			s := &scripted{conn: theirs, frames: make(chan heardFrame, 1024), reading: make(chan struct{}, 1)}
+			s := &scriptedServer{conn: theirs, frames: make(chan receivedFrame, 1024), reading: make(chan struct{}, 1)}
 			s.Framer = http2.NewFramer(&s.out, nil)
 			s.AllowIllegalWrites = true
 			go s.read(settings)
@@ -72,12 +72,12 @@ func onStage(t *testing.T, o ClientOptions, settings []http2.Setting, test func(
 		defer st.Close()
 		testkit.Value(st.Connect(t.Context()))(t)
 		s := <-st.servers
-		s.heard()
+		s.exchange()
 		test(st, s)
 	})
 }
 
-func (s *scripted) read(settings []http2.Setting) {
+func (s *scriptedServer) read(settings []http2.Setting) {
 	io.ReadFull(s.conn, make([]byte, len(http2.ClientPreface)))
 	in := http2.NewFramer(s.conn, s.conn)
 	in.WriteSettings(settings...)
@@ -89,7 +89,7 @@ func (s *scripted) read(settings []http2.Setting) {
 			close(s.frames)
 			return
 		}
-		heard := heardFrame{FrameHeader: f.Header()}
+		heard := receivedFrame{FrameHeader: f.Header()}
 		if update, ok := f.(*http2.WindowUpdateFrame); ok {
 			heard.more = update.Increment
 		}
@@ -97,9 +97,9 @@ func (s *scripted) read(settings []http2.Setting) {
 	}
 }
 
-// heard sends the buffered frames in one write, and returns the frames that the client sends before
+// exchange sends the buffered frames in one write, and returns the frames that the client sends before
 // it becomes idle.
-func (s *scripted) heard() (all []heardFrame) {
+func (s *scriptedServer) exchange() (all []receivedFrame) {
 	if s.out.Len() > 0 {
 		s.out.WriteTo(s.conn)
 		s.out.Reset()
@@ -110,9 +110,9 @@ func (s *scripted) heard() (all []heardFrame) {
 	return all
 }
 
-// sum calls heard, and returns the number and total size of the frames of one type.
-func (s *scripted) sum(kind http2.FrameType) (frames, bytes int) {
-	for _, f := range s.heard() {
+// sum calls exchange, and returns the number and total size of the frames of one type.
+func (s *scriptedServer) sum(kind http2.FrameType) (frames, bytes int) {
+	for _, f := range s.exchange() {
 		if f.Type == kind {
 			frames, bytes = frames+1, bytes+int(f.Length)
 		}
@@ -120,8 +120,8 @@ func (s *scripted) sum(kind http2.FrameType) (frames, bytes int) {
 	return frames, bytes
 }
 
-func (s *scripted) closed() bool {
-	s.heard()
+func (s *scriptedServer) closed() bool {
+	s.exchange()
 	select {
 	case _, open := <-s.frames:
 		return !open
@@ -130,7 +130,7 @@ func (s *scripted) closed() bool {
 	}
 }
 
-func (s *scripted) fields(stream uint32, last bool, pairs ...string) {
+func (s *scriptedServer) fields(stream uint32, last bool, pairs ...string) {
 	var block bytes.Buffer
 	for e := hpack.NewEncoder(&block); len(pairs) > 0; pairs = pairs[2:] {
 		e.WriteField(hpack.HeaderField{Name: pairs[0], Value: pairs[1], Sensitive: true})
@@ -138,11 +138,11 @@ func (s *scripted) fields(stream uint32, last bool, pairs ...string) {
 	s.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: block.Bytes(), EndHeaders: true, EndStream: last})
 }
 
-func (s *scripted) begin(stream uint32) {
+func (s *scriptedServer) begin(stream uint32) {
 	s.fields(stream, false, ":status", "200", "content-type", contentType)
 }
 
-func (s *scripted) answer(stream uint32, body []byte) {
+func (s *scriptedServer) respond(stream uint32, body []byte) {
 	s.begin(stream)
 	s.WriteData(stream, false, body)
 	s.fields(stream, true, "grpc-status", "0")
@@ -164,17 +164,17 @@ func (o *outcome) Flush() {
 	}
 }
 
-func (st *stage) start(request []byte) *outcome {
+func (f *fixture) start(request []byte) *outcome {
 	o := &outcome{}
-	if !st.Start(st.t.Context(), &o.Call, HealthCheck, request, o) {
-		st.t.Fatal("the call was not started")
+	if !f.Start(f.t.Context(), &o.Call, HealthCheck, request, o) {
+		f.t.Fatal("the call was not started")
 	}
 	return o
 }
 
-func (st *stage) invoke(ctx context.Context) <-chan error {
+func (f *fixture) invoke(ctx context.Context) <-chan error {
 	ended := make(chan error, 1)
-	go func() { ended <- st.Invoke(ctx, HealthCheck, check(""), &Message{}) }()
+	go func() { ended <- f.Invoke(ctx, HealthCheck, check(""), &Message{}) }()
 	synctest.Wait()
 	return ended
 }
@@ -182,57 +182,57 @@ func (st *stage) invoke(ctx context.Context) <-chan error {
 func TestACallEndsOnceWhateverTheServerDoes(t *testing.T) {
 	one := grpcMessage(0, "one")
 	for what, c := range map[string]struct {
-		do          func(*scripted)
+		do          func(*scriptedServer)
 		code        codes.Code
 		unprocessed bool
 	}{
-		"answers": {func(s *scripted) { s.answer(1, one) }, codes.OK, false},
-		"answers after 103, padded and in pieces": {func(s *scripted) {
+		"answers": {func(s *scriptedServer) { s.respond(1, one) }, codes.OK, false},
+		"answers after 103, padded and in pieces": {func(s *scriptedServer) {
 			s.fields(1, false, ":status", "103")
 			s.begin(1)
 			s.WriteDataPadded(1, false, one[:2], make([]byte, 9))
 			s.WriteData(1, false, one[2:])
 			s.fields(1, true, "grpc-status", "0")
 		}, codes.OK, false},
-		"answers and closes":      {func(s *scripted) { s.answer(1, one); s.heard(); s.conn.Close() }, codes.OK, false},
-		"answers after GOAWAY":    {func(s *scripted) { s.WriteGoAway(1, 0, nil); s.heard(); s.answer(1, one) }, codes.OK, false},
-		"refuses by GOAWAY":       {func(s *scripted) { s.WriteGoAway(1<<31-1, 0, nil); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, true},
-		"refuses the stream":      {func(s *scripted) { s.WriteRSTStream(1, http2.ErrCodeRefusedStream) }, codes.Unavailable, true},
-		"refuses what it began":   {func(s *scripted) { s.begin(1); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, false},
-		"accepts and closes":      {func(s *scripted) { s.WriteGoAway(1, 0, nil); s.heard(); s.conn.Close() }, codes.Unavailable, false},
-		"closes":                  {func(s *scripted) { s.conn.Close() }, codes.Unavailable, false},
-		"cancels":                 {func(s *scripted) { s.WriteRSTStream(1, http2.ErrCodeCancel) }, codes.Canceled, false},
-		"resets without an error": {func(s *scripted) { s.WriteRSTStream(1, http2.ErrCodeNo) }, codes.Internal, false},
-		"sends trailers only": {func(s *scripted) {
+		"answers and closes":      {func(s *scriptedServer) { s.respond(1, one); s.exchange(); s.conn.Close() }, codes.OK, false},
+		"answers after GOAWAY":    {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.respond(1, one) }, codes.OK, false},
+		"refuses by GOAWAY":       {func(s *scriptedServer) { s.WriteGoAway(1<<31-1, 0, nil); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, true},
+		"refuses the stream":      {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeRefusedStream) }, codes.Unavailable, true},
+		"refuses what it began":   {func(s *scriptedServer) { s.begin(1); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, false},
+		"accepts and closes":      {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.conn.Close() }, codes.Unavailable, false},
+		"closes":                  {func(s *scriptedServer) { s.conn.Close() }, codes.Unavailable, false},
+		"cancels":                 {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeCancel) }, codes.Canceled, false},
+		"resets without an error": {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeNo) }, codes.Internal, false},
+		"sends trailers only": {func(s *scriptedServer) {
 			s.fields(1, true, ":status", "200", "content-type", contentType, "grpc-status", "7")
 		}, codes.PermissionDenied, false},
-		"is a load balancer":       {func(s *scripted) { s.fields(1, false, ":status", "503") }, codes.Unavailable, false},
-		"sends no message":         {func(s *scripted) { s.answer(1, nil) }, codes.Internal, false},
-		"sends two":                {func(s *scripted) { s.answer(1, bytes.Repeat(one, 2)) }, codes.Internal, false},
-		"sends a part":             {func(s *scripted) { s.answer(1, one[:6]) }, codes.Internal, false},
-		"compresses":               {func(s *scripted) { s.answer(1, grpcMessage(1, "one")) }, codes.Internal, false},
-		"announces 4 GiB":          {func(s *scripted) { s.answer(1, []byte{0, 255, 255, 255, 255}) }, codes.ResourceExhausted, false},
-		"sends no trailers":        {func(s *scripted) { s.begin(1); s.WriteData(1, true, one) }, codes.Internal, false},
-		"sends no status":          {func(s *scripted) { s.begin(1); s.WriteData(1, false, one); s.fields(1, true, "a", "b") }, codes.Unknown, false},
-		"sends no header":          {func(s *scripted) { s.WriteData(1, false, one) }, codes.Internal, false},
-		"answers another stream":   {func(s *scripted) { s.answer(3, one) }, codes.Unavailable, false},
-		"makes a window too large": {func(s *scripted) { s.WriteWindowUpdate(0, 1<<31-1) }, codes.Unavailable, false},
-		"pushes":                   {func(s *scripted) { s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2}) }, codes.Unavailable, false},
-		"pings and does not read": {func(s *scripted) {
+		"is a load balancer":       {func(s *scriptedServer) { s.fields(1, false, ":status", "503") }, codes.Unavailable, false},
+		"sends no message":         {func(s *scriptedServer) { s.respond(1, nil) }, codes.Internal, false},
+		"sends two":                {func(s *scriptedServer) { s.respond(1, bytes.Repeat(one, 2)) }, codes.Internal, false},
+		"sends a part":             {func(s *scriptedServer) { s.respond(1, one[:6]) }, codes.Internal, false},
+		"compresses":               {func(s *scriptedServer) { s.respond(1, grpcMessage(1, "one")) }, codes.Internal, false},
+		"announces 4 GiB":          {func(s *scriptedServer) { s.respond(1, []byte{0, 255, 255, 255, 255}) }, codes.ResourceExhausted, false},
+		"sends no trailers":        {func(s *scriptedServer) { s.begin(1); s.WriteData(1, true, one) }, codes.Internal, false},
+		"sends no status":          {func(s *scriptedServer) { s.begin(1); s.WriteData(1, false, one); s.fields(1, true, "a", "b") }, codes.Unknown, false},
+		"sends no header":          {func(s *scriptedServer) { s.WriteData(1, false, one) }, codes.Internal, false},
+		"answers another stream":   {func(s *scriptedServer) { s.respond(3, one) }, codes.Unavailable, false},
+		"makes a window too large": {func(s *scriptedServer) { s.WriteWindowUpdate(0, 1<<31-1) }, codes.Unavailable, false},
+		"pushes":                   {func(s *scriptedServer) { s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2}) }, codes.Unavailable, false},
+		"pings and does not read": {func(s *scriptedServer) {
 			s.reading <- struct{}{}
 			for range 40000 {
 				s.WritePing(false, [8]byte{})
 			}
-			s.heard()
+			s.exchange()
 			<-s.reading
 		}, codes.Unavailable, false},
 	} {
 		t.Run(what, func(t *testing.T) {
-			onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
+			withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 				o := st.start(nil)
-				s.heard()
+				s.exchange()
 				c.do(s)
-				s.heard()
+				s.exchange()
 				o.Cancel(context.Canceled)
 				if o.answers.Load() != 1 || o.flushes.Load() != 1 || status.Code(o.err) != c.code || errors.Is(o.err, context.Canceled) || Unprocessed(o.err) != c.unprocessed {
 					st.t.Errorf("%d answers, %d flushes: %v; unprocessed: %t", o.answers.Load(), o.flushes.Load(), o.err, Unprocessed(o.err))
@@ -245,19 +245,19 @@ func TestACallEndsOnceWhateverTheServerDoes(t *testing.T) {
 func TestADamagedAnswerEndsItsCallOnce(t *testing.T) {
 	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	for range 500 {
-		onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
+		withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 			o := st.start(nil)
-			s.heard()
+			s.exchange()
 			s.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 9})
 			s.WriteWindowUpdate(1, 1)
 			s.WritePing(false, [8]byte{})
-			s.answer(1, grpcMessage(0, "one"))
+			s.respond(1, grpcMessage(0, "one"))
 			s.WriteRSTStream(1, 0)
 			s.WriteGoAway(1, 0, nil)
 			for range 1 + r.IntN(3) {
 				s.out.Bytes()[r.IntN(s.out.Len())] ^= 1 << r.IntN(8)
 			}
-			s.heard()
+			s.exchange()
 			if st.Close(); o.answers.Load() != 1 || o.flushes.Load() != 1 {
 				st.t.Fatalf("%d answers, %d flushes", o.answers.Load(), o.flushes.Load())
 			}
@@ -266,17 +266,17 @@ func TestADamagedAnswerEndsItsCallOnce(t *testing.T) {
 }
 
 func TestOnlyWhatWasNotProcessedIsSentAgain(t *testing.T) {
-	onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		accepted, crossed := st.invoke(st.t.Context()), st.invoke(st.t.Context())
 		s.WriteGoAway(1, http2.ErrCodeNo, nil)
-		s.heard()
+		s.exchange()
 		s.conn.Close()
 		next := <-st.servers
 		if n, _ := next.sum(http2.FrameHeaders); n != 1 {
 			st.t.Errorf("%d calls were sent again", n)
 		}
-		next.answer(1, grpcMessage(0, ""))
-		next.heard()
+		next.respond(1, grpcMessage(0, ""))
+		next.exchange()
 		if lost, err := <-accepted, <-crossed; status.Code(lost) != codes.Unavailable || Unprocessed(lost) || err != nil {
 			st.t.Errorf("the one that was accepted: %v; the other: %v", lost, err)
 		}
@@ -284,7 +284,7 @@ func TestOnlyWhatWasNotProcessedIsSentAgain(t *testing.T) {
 }
 
 func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
-	onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		s.reading <- struct{}{}
 		all := []*outcome{st.start(nil)} // Its write blocks until the server resumes reading.
 		synctest.Wait()
@@ -293,7 +293,7 @@ func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
 			all = append(all, st.start(nil))
 		}
 		<-s.reading
-		if s.heard(); st.writes.Load() != before+1 {
+		if s.exchange(); st.writes.Load() != before+1 {
 			st.t.Errorf("nine calls took %d writes", st.writes.Load()-before)
 		}
 		all[0].flushed = func() {
@@ -303,13 +303,13 @@ func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
 		}
 		s.WritePing(false, [8]byte{2, 4, 16, 16, 9, 14, 7, 7}) // as grpc-go's server does after data
 		for i := range all {
-			s.answer(uint32(2*i+1), grpcMessage(0, ""))
+			s.respond(uint32(2*i+1), grpcMessage(0, ""))
 		}
-		if frames := s.heard(); len(frames) > 0 || all[0].flushes.Load() != 1 {
+		if frames := s.exchange(); len(frames) > 0 || all[0].flushes.Load() != 1 {
 			st.t.Errorf("the answers have led to %v, and to %d flushes of the first", frames, all[0].flushes.Load())
 		}
 		st.start(nil)
-		if frames := s.heard(); frames[0].Type != http2.FramePing {
+		if frames := s.exchange(); frames[0].Type != http2.FramePing {
 			st.t.Errorf("the ping is not answered before the next call: %v", frames)
 		}
 	})
@@ -317,7 +317,7 @@ func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
 
 func TestRequestsKeepToTheServersWindows(t *testing.T) {
 	window := func(n uint32) http2.Setting { return http2.Setting{ID: http2.SettingInitialWindowSize, Val: n} }
-	onStage(t, ClientOptions{}, []http2.Setting{window(100)}, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{}, []http2.Setting{window(100)}, func(st *fixture, s *scriptedServer) {
 		st.start(make([]byte, 100000-messageHeaderLen))
 		for i, step := range []struct {
 			do   func()
@@ -338,7 +338,7 @@ func TestRequestsKeepToTheServersWindows(t *testing.T) {
 }
 
 func TestAStreamThatIsNotReadTakesOneWindowAndHoldsUpNothing(t *testing.T) {
-	onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		stream := testkit.Value(st.NewStream(st.t.Context(), bothWays, Watch))(st.t)
 		const frame = 16 << 10
 		s.begin(1)
@@ -346,14 +346,14 @@ func TestAStreamThatIsNotReadTakesOneWindowAndHoldsUpNothing(t *testing.T) {
 			s.WriteData(1, false, grpcMessage(0, strings.Repeat("x", frame-messageHeaderLen)))
 		}
 		var windows [2]uint32
-		for _, f := range s.heard() {
+		for _, f := range s.exchange() {
 			windows[f.StreamID] += f.more
 		}
 		if windows != [2]uint32{responseWindow, 0} {
 			st.t.Errorf("the connection and the stream get %v", windows)
 		}
 		s.WriteData(1, false, []byte{0})
-		s.heard()
+		s.exchange()
 		var err error
 		messages := -1
 		for ; err == nil; messages++ {
@@ -367,7 +367,7 @@ func TestAStreamThatIsNotReadTakesOneWindowAndHoldsUpNothing(t *testing.T) {
 
 func TestCallsBeyondTheServersBoundWaitOrGetAConnection(t *testing.T) {
 	single := []http2.Setting{{ID: http2.SettingMaxConcurrentStreams, Val: 1}}
-	onStage(t, ClientOptions{}, single, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{}, single, func(st *fixture, s *scriptedServer) {
 		soon, cancel := context.WithTimeout(st.t.Context(), time.Second)
 		defer cancel()
 		first, impatient, last := st.start(nil), st.invoke(soon), st.invoke(st.t.Context())
@@ -378,22 +378,22 @@ func TestCallsBeyondTheServersBoundWaitOrGetAConnection(t *testing.T) {
 			st.t.Errorf("%d calls are open, and %d more connections", n, len(st.servers))
 		}
 		first.Cancel(context.Canceled)
-		s.heard()
-		s.answer(3, grpcMessage(0, ""))
-		s.heard()
+		s.exchange()
+		s.respond(3, grpcMessage(0, ""))
+		s.exchange()
 		testkit.Must(st.t, <-last)
 	})
-	onStage(t, ClientOptions{Grow: true}, single, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{Grow: true}, single, func(st *fixture, s *scriptedServer) {
 		st.start(nil)
 		second, further := st.invoke(st.t.Context()), <-st.servers
-		further.answer(1, grpcMessage(0, ""))
-		further.heard()
+		further.respond(1, grpcMessage(0, ""))
+		further.exchange()
 		testkit.Must(st.t, <-second)
 		if time.Sleep(2 * monitorInterval); !further.closed() || s.closed() {
 			st.t.Error("the connection that is not needed stays, or the other goes")
 		}
 	})
-	onStage(t, ClientOptions{Grow: true}, []http2.Setting{{ID: http2.SettingMaxConcurrentStreams}}, func(st *stage, _ *scripted) {
+	withFixture(t, ClientOptions{Grow: true}, []http2.Setting{{ID: http2.SettingMaxConcurrentStreams}}, func(st *fixture, _ *scriptedServer) {
 		if err := <-st.invoke(st.t.Context()); !Unprocessed(err) || len(st.servers) != 1 {
 			st.t.Errorf("where no call is taken: %v, after %d connections", err, len(st.servers))
 		}
@@ -401,8 +401,8 @@ func TestCallsBeyondTheServersBoundWaitOrGetAConnection(t *testing.T) {
 }
 
 func TestASilentServerIsPingedAndLeft(t *testing.T) {
-	onStage(t, ClientOptions{}, nil, func(st *stage, s *scripted) {
-		pings := func(s *scripted, within time.Duration) int {
+	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
+		pings := func(s *scriptedServer, within time.Duration) int {
 			time.Sleep(within)
 			n, _ := s.sum(http2.FramePing)
 			return n
@@ -416,11 +416,11 @@ func TestASilentServerIsPingedAndLeft(t *testing.T) {
 				st.t.Errorf("%d pings", n)
 			}
 			s.WritePing(true, [8]byte{})
-			s.heard()
+			s.exchange()
 			time.Sleep(pingAfter)
 		}
 		s.WriteGoAway(1, http2.ErrCodeEnhanceYourCalm, []byte("too_many_pings"))
-		s.heard()
+		s.exchange()
 		s.conn.Close()
 		if synctest.Wait(); status.Code(o.err) != codes.Unavailable {
 			st.t.Errorf("the call ends with %v", o.err)
@@ -435,7 +435,7 @@ func TestASilentServerIsPingedAndLeft(t *testing.T) {
 
 func TestCallsShareAnAttemptToConnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		st := &stage{t: t, Client: NewClient(ClientOptions{Dial: func(context.Context) (net.Conn, error) {
+		st := &fixture{t: t, Client: NewClient(ClientOptions{Dial: func(context.Context) (net.Conn, error) {
 			ours, _ := net.Pipe() // No server is at the other end.
 			return ours, nil
 		}})}
@@ -458,14 +458,14 @@ func TestAConnectionThatIsRefusedTakesNoMoreCallsAndEndsAfterItsGrace(t *testing
 		}
 		return 0, nil
 	}
-	onStage(t, ClientOptions{Review: review}, nil, func(st *stage, s *scripted) {
+	withFixture(t, ClientOptions{Review: review}, nil, func(st *fixture, s *scriptedServer) {
 		quick, slow := st.invoke(st.t.Context()), st.invoke(st.t.Context())
 		began := time.Now()
 		refuse.Store(true)
 		time.Sleep(2 * monitorInterval)
-		s.heard()
+		s.exchange()
 		st.invoke(st.t.Context())
-		s.answer(1, grpcMessage(0, ""))
+		s.respond(1, grpcMessage(0, ""))
 		if n, _ := s.sum(http2.FrameHeaders); n != 0 || len(st.servers) != 1 || <-quick != nil {
 			st.t.Errorf("%d more calls come by it, or the open one fails", n)
 		}

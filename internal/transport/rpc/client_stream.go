@@ -38,12 +38,12 @@ func (c *Client) NewStream(
 	s := &remoteStream{ctx: ctx}
 	s.changed.L = &s.mu
 	s.parser.chunks = &c.chunks
-	r := opening{call: &s.outgoing, to: (*streamReceiver)(s), name: name}
-	r.deadline, _ = ctx.Deadline()
-	if err := r.takeMetadata(ctx); err != nil {
+	pending := pendingCall{call: &s.outgoing, to: (*streamReceiver)(s), name: name}
+	pending.deadline, _ = ctx.Deadline()
+	if err := pending.takeMetadata(ctx); err != nil {
 		return nil, err
 	}
-	if err := c.open(ctx, &r); err != nil {
+	if err := c.open(ctx, &pending); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
@@ -174,7 +174,7 @@ func (s *streamReceiver) End(err error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.err = cmp.Or(statusWithin(s.ctx, abortStatus(err)), io.EOF)
+	s.err = cmp.Or(deadlineStatus(s.ctx, abortStatus(err)), io.EOF)
 	s.changed.Broadcast()
 	if s.unwatch != nil {
 		s.unwatch()

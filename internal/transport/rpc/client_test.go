@@ -35,9 +35,9 @@ func pattern(n int) []byte {
 	return b
 }
 
-// askedHandlers extends oddHandlers to respond with a requested number of bytes, or with status
+// sizedHandlers extends oddHandlers to respond with a requested number of bytes, or with status
 // details.
-func askedHandlers() Handlers {
+func sizedHandlers() Handlers {
 	h := oddHandlers()
 	odd := h[HealthCheck].Unary
 	h[HealthCheck] = Handler{Unary: func(ctx context.Context, request *Message) (*Message, error) {
@@ -54,9 +54,9 @@ func askedHandlers() Handlers {
 	return h
 }
 
-// atBothServers runs a test against this package's server and against grpc-go's. The test gets both
+// onBothServers runs a test against this package's server and against grpc-go's. The test gets both
 // a Client and a grpc-go client.
-func atBothServers(t *testing.T, handlers Handlers, test func(t *testing.T, c *Client, theirs *grpc.ClientConn)) {
+func onBothServers(t *testing.T, handlers Handlers, test func(t *testing.T, c *Client, theirs *grpc.ClientConn)) {
 	l, other := newListener(t), grpcGo(handlers)
 	go other.Serve(l)
 	t.Cleanup(other.Stop)
@@ -93,7 +93,7 @@ func TestClientHearsWhatGRPCGosDoes(t *testing.T) {
 	for _, n := range []int{chunkBytes - 1, chunkBytes, chunkBytes + 1, 2*responseWindow + 7} {
 		calls = append(calls, asked{HealthCheck, 1, []string{"size", strconv.Itoa(n)}})
 	}
-	atBothServers(t, askedHandlers(), func(t *testing.T, c *Client, theirs *grpc.ClientConn) {
+	onBothServers(t, sizedHandlers(), func(t *testing.T, c *Client, theirs *grpc.ClientConn) {
 		for i, call := range calls {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), call.metadata...)
 			var got, want Message
@@ -115,7 +115,7 @@ func TestClientsCallsEndWithTheirContextsAtBothEnds(t *testing.T) {
 		ended <- true
 		return nil, ctx.Err()
 	}}}
-	atBothServers(t, waits, func(t *testing.T, c *Client, _ *grpc.ClientConn) {
+	onBothServers(t, waits, func(t *testing.T, c *Client, _ *grpc.ClientConn) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		failed := make(chan error, 1)
@@ -132,7 +132,7 @@ func TestClientsCallsEndWithTheirContextsAtBothEnds(t *testing.T) {
 }
 
 func TestClientsStreamsCarryMoreThanTheirWindowsAtOnce(t *testing.T) {
-	atBothServers(t, echo(), func(t *testing.T, c *Client, _ *grpc.ClientConn) {
+	onBothServers(t, echo(), func(t *testing.T, c *Client, _ *grpc.ClientConn) {
 		const messages = 300
 		all := pattern(oddMax)
 		sent := func(i int) []byte { return all[:i*7919%oddMax] }

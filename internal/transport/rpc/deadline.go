@@ -78,9 +78,9 @@ func (d *deadlines) removeLocked(c *call) {
 	c.previous = nil
 }
 
-// restPerCall is the minimum pause between two checks, per call scanned. It prevents many calls
+// pausePerCall is the minimum pause between two checks, per call scanned. It prevents many calls
 // with different deadlines from keeping a CPU busy.
-const restPerCall = time.Microsecond
+const pausePerCall = time.Microsecond
 
 // check expires the calls whose deadlines have passed.
 func (d *deadlines) check() {
@@ -105,7 +105,7 @@ func (d *deadlines) takeOverdue(now time.Time) (overdue []*call) {
 		c = next
 	}
 	d.due = due
-	if rest := now.Add(time.Duration(calls) * restPerCall); !due.IsZero() && due.Before(rest) {
+	if rest := now.Add(time.Duration(calls) * pausePerCall); !due.IsZero() && due.Before(rest) {
 		due = rest
 	}
 	if !due.IsZero() {

@@ -159,8 +159,8 @@ func oddCalls() []oddCall {
 	}
 }
 
-// hear sends the request and returns the relevant frames of the response.
-func (c oddCall) hear(t *testing.T, address string) (heard []string) {
+// send sends the request and returns the relevant frames of the response.
+func (c oddCall) send(t *testing.T, address string) (heard []string) {
 	conn := testkit.Value(net.Dial("tcp", address))(t)
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(time.Minute))
@@ -253,13 +253,13 @@ func TestOddCallsAreAnsweredAsByGrpcGo(t *testing.T) {
 		handlers[HealthCheck] = served(handlers[HealthCheck])
 		us := run(t, NewServer(Options{Handlers: handlers, MaxMessage: oddMax}), newListener(t))
 		for _, c := range oddCalls() {
-			got := c.hear(t, us)
+			got := c.send(t, us)
 			if c.late && slices.Equal(got, []string{"reset: CANCEL"}) {
 				continue // The machine is so busy that the handler took longer than deadlineGrace.
 			}
 			want := []string{deadlinePassed}
 			if !c.late {
-				want = c.hear(t, them)
+				want = c.send(t, them)
 			}
 			if !slices.Equal(got, want) {
 				t.Errorf("%s (%s):\n got %s\nwant %s", c.what, way, strings.Join(got, "\n     "), strings.Join(want, "\n     "))

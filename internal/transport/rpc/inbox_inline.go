@@ -13,14 +13,14 @@ const MaxInlineMessages = 256
 //
 // ReceiveInline must be called before Receive. The callback is only an optimization: some messages
 // are not offered to it, and on some streams none are.
-func (s Stream) ReceiveInline(answer func(messages [][]byte) (n int)) {
+func (s Stream) ReceiveInline(response func(messages [][]byte) (n int)) {
 	n, ok := s.carrier.(*networkStream)
 	if !ok || n.transport.o.Stats != nil {
 		return
 	}
 	n.inbox.mu.Lock()
 	defer n.inbox.mu.Unlock()
-	n.inbox.inline.handle = answer
+	n.inbox.inline.handle = response
 }
 
 // inlineReceiver is the part of an inbox that implements ReceiveInline. It is guarded by inbox.mu.

@@ -28,10 +28,10 @@ type local struct {
 	mu      sync.Mutex
 	stopped bool // new calls are rejected
 	running sync.WaitGroup
-	late    chan struct{} // closed when streams must stop waiting for their clients; see expire
+	expired chan struct{} // closed when streams must stop waiting for their clients; see expire
 }
 
-func newLocal(o Options) *local { return &local{o: o, late: make(chan struct{})} }
+func newLocal(o Options) *local { return &local{o: o, expired: make(chan struct{})} }
 
 // Invoke makes a unary call.
 func (l *local) Invoke(ctx context.Context, name string, args, reply any, opts ...grpc.CallOption) error {
@@ -54,7 +54,7 @@ func (l *local) Invoke(ctx context.Context, name string, args, reply any, opts .
 	if err != nil {
 		return err
 	}
-	answer, err := serve(withSent(l.handlerContext(ctx), reply, opts), &Message{Data: data})
+	response, err := serve(withSent(l.handlerContext(ctx), reply, opts), &Message{Data: data})
 	if err != nil {
 		return callerError(err)
 	}
@@ -63,10 +63,10 @@ func (l *local) Invoke(ctx context.Context, name string, args, reply any, opts .
 			*h.HeaderAddr = responseHeader()
 		}
 		if o, ok := o.(interface{ SetReserved(bool) }); ok {
-			o.SetReserved(answer.Reserved)
+			o.SetReserved(response.Reserved)
 		}
 	}
-	return decode(answer.Data, reply)
+	return decode(response.Data, reply)
 }
 
 // begin registers a running call. The caller must call done when the call finishes.
@@ -94,7 +94,7 @@ func (l *local) rejectNew() {
 // Options.Stopped is nil.
 func (l *local) expire() {
 	if l.o.Stopped != nil {
-		close(l.late)
+		close(l.expired)
 	}
 }
 
@@ -257,7 +257,7 @@ func (s serverSide) SendMsg(m any) error {
 		return nil
 	case <-s.ctx.Done():
 		err = status.FromContextError(s.ctx.Err()).Err()
-	case <-s.local.late:
+	case <-s.local.expired:
 		err = s.local.o.Stopped
 	}
 	data.Free()
@@ -271,7 +271,7 @@ func (s serverSide) awaitReceiving() error {
 		return nil
 	case <-s.ctx.Done():
 		return status.FromContextError(s.ctx.Err()).Err()
-	case <-s.local.late:
+	case <-s.local.expired:
 		return s.local.o.Stopped
 	}
 }
@@ -291,14 +291,14 @@ func (s serverSide) RecvMsg(m any) error {
 // handlerContext derives the handler's context from the caller's.
 func (l *local) handlerContext(ctx context.Context) context.Context {
 	md, _ := metadata.FromOutgoingContext(ctx)
-	who := &peer.Peer{Addr: localAddress{}}
+	caller := &peer.Peer{Addr: localAddress{}}
 	if known, ok := peer.FromContext(ctx); ok && known.Addr != nil {
-		who.Addr = known.Addr
+		caller.Addr = known.Addr
 	}
 	if user, ok := ctx.Value(localUserKey{}).(localUser); ok {
-		who.AuthInfo = user
+		caller.AuthInfo = user
 	}
-	return l.o.context(peer.NewContext(metadata.NewIncomingContext(ctx, md), who), md)
+	return l.o.context(peer.NewContext(metadata.NewIncomingContext(ctx, md), caller), md)
 }
 
 // localAddress is the address of an in-process caller that has no peer address.

@@ -28,7 +28,7 @@ func TestWhatCannotBeReadIsReportedOnce(t *testing.T) {
 		"a strange flag": true, "a message that does not unpack": true, "a compressed message without an encoding": true,
 	}
 	for _, c := range oddCalls() {
-		c.hear(t, address)
+		c.send(t, address)
 		mu.Lock()
 		if want := unreadable[c.what]; want != (len(told) == 1) || len(told) > 1 {
 			t.Errorf("%s: told %q", c.what, told)

@@ -54,29 +54,29 @@ func (r *response) setTrailer(md metadata.MD) {
 }
 
 // sendMessage sends one message of a stream, preceded by the header if it is the first.
-func (r *response) sendMessage(a *http2.Response) error {
+func (r *response) sendMessage(resp *http2.Response) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.headerSent {
-		a.Header = r.headerFields()
+		resp.Header = r.headerFields()
 		r.headerSent = true
 	}
-	return r.stream.Send(a)
+	return r.stream.Send(resp)
 }
 
 // sendWhole sends the header, message and status of a unary call. If it returns http2.ErrNoMemory,
 // nothing was sent.
-func (r *response) sendWhole(a *http2.Response) error {
+func (r *response) sendWhole(resp *http2.Response) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.statusSent {
-		a.Data.Free()
+		resp.Data.Free()
 		return http2.ErrEnded
 	}
-	a.Header = r.headerFields()
-	a.Trailer = r.request.trailer
-	a.Last = true
-	err := r.stream.Send(a)
+	resp.Header = r.headerFields()
+	resp.Trailer = r.request.trailer
+	resp.Last = true
+	err := r.stream.Send(resp)
 	r.statusSent = err == nil || !errors.Is(err, http2.ErrNoMemory)
 	r.headerSent = r.statusSent
 	return err
@@ -118,19 +118,19 @@ func (r *response) end(err error) error {
 			return s.Err()
 		}
 	}
-	a := http2.Response{Last: true}
+	resp := http2.Response{Last: true}
 	switch {
 	case r.headerSent:
-		a.Trailer = statusFields(0, "", s, r.trailer)
+		resp.Trailer = statusFields(0, "", s, r.trailer)
 	case len(r.header) > 0:
-		a.Header = r.headerFields()
-		a.Trailer = statusFields(0, "", s, r.trailer)
+		resp.Header = r.headerFields()
+		resp.Trailer = statusFields(0, "", s, r.trailer)
 	default:
-		a.Header = statusFields(200, r.request.contentType, s, r.trailer)
+		resp.Header = statusFields(200, r.request.contentType, s, r.trailer)
 	}
 	r.headerSent = true
 	r.statusSent = true
-	r.stream.Send(&a) //nolint:errcheck // the client has disconnected
+	r.stream.Send(&resp) //nolint:errcheck // the client has disconnected
 	return s.Err()
 }
 

@@ -19,7 +19,7 @@ package rpc
 //     turn.
 //  4. A worker is stuck if two consecutive runs of checkStuckWorkers find it in the same turn.
 //     checkStuckWorkers then closes the worker's group by storing beyondTurns, and starts a
-//     goroutine for every waiting sender (runAlone). The sender that blocked runs its next
+//     goroutine for every waiting sender (runDedicated). The sender that blocked runs its next
 //     probationTurns turns in its own goroutine, so it cannot block a worker again in that time.
 
 import (
@@ -154,8 +154,8 @@ func (s *Sender) runTurn() (more bool) {
 	return !s.state.CompareAndSwap(senderBusy, senderIdle)
 }
 
-// runAlone runs a stream's turns in the calling goroutine until the stream has nothing to send.
-func (s *Sender) runAlone() {
+// runDedicated runs a stream's turns in the calling goroutine until the stream has nothing to send.
+func (s *Sender) runDedicated() {
 	for more := true; more; more = s.runTurn() {
 		if s.probation.Load() > 0 {
 			s.probation.Add(-1)
@@ -167,7 +167,7 @@ func (s *Sender) runAlone() {
 // enqueue schedules a turn for a stream.
 func (p *SendPool) enqueue(s *Sender) {
 	if s.probation.Load() > 0 {
-		go s.runAlone()
+		go s.runDedicated()
 		return
 	}
 	p.mu.Lock()
@@ -270,7 +270,7 @@ func (p *SendPool) checkStuckWorkers() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var behind []*Sender
-	some := false
+	anyStuck := false
 	p.workers = slices.DeleteFunc(p.workers, func(w *sendWorker) bool {
 		if w.group == nil { // the worker has not started yet
 			return false
@@ -282,19 +282,19 @@ func (p *SendPool) checkStuckWorkers() {
 			return false
 		}
 		w.stuck = true
-		some = true
+		anyStuck = true
 		if n <= turns { // otherwise the worker is in the final flush, and the group has no turns left
 			w.group.streams[n-1].probation.Store(probationTurns)
 			behind = append(behind, w.group.streams[n:]...)
 		}
 		return true
 	})
-	if some {
+	if anyStuck {
 		for _, g := range p.groups[p.head:] {
 			behind = append(behind, g.streams...)
 		}
 		for _, s := range behind {
-			go s.runAlone()
+			go s.runDedicated()
 		}
 		p.groups = nil
 		p.head = 0

@@ -75,10 +75,10 @@ func ServeUnlessStalled(s Stream, limit time.Duration, serve func(Stream) error)
 	if limit <= 0 {
 		return serve(s)
 	}
-	w := &monitoredStream{carrier: s.carrier}
+	monitored := &monitoredStream{carrier: s.carrier}
 	ended := make(chan error, 1)
-	go func() { ended <- serve(Stream{w}) }() // its sends fail once the call has ended
-	return w.stall.Wait(ended, limit)
+	go func() { ended <- serve(Stream{monitored}) }() // its sends fail once the call has ended
+	return monitored.stall.Wait(ended, limit)
 }
 
 // monitoredStream is a stream with a StallDetector.
@@ -87,8 +87,8 @@ type monitoredStream struct {
 	stall StallDetector
 }
 
-func (w *monitoredStream) SendMsg(m any) error {
-	w.stall.Begin()
-	defer w.stall.End()
-	return w.carrier.SendMsg(m)
+func (s *monitoredStream) SendMsg(m any) error {
+	s.stall.Begin()
+	defer s.stall.End()
+	return s.carrier.SendMsg(m)
 }

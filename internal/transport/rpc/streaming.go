@@ -17,7 +17,7 @@ import (
 type networkStream struct {
 	*call
 	ctx           context.Context
-	watch         observer
+	observer      observer
 	singleRequest bool // the client must send exactly one message
 	read          bool // a message was received
 }
@@ -25,13 +25,13 @@ type networkStream struct {
 // stream serves a streaming call.
 func (c *call) stream() {
 	defer c.done()
-	watch := c.observe()
+	observer := c.observe()
 	s := &networkStream{
-		call: c, ctx: c.transport.o.context(watch.ctx, c.request.metadata), watch: watch,
+		call: c, ctx: c.transport.o.context(observer.ctx, c.request.metadata), observer: observer,
 		singleRequest: c.request.method.Kind == ServerStream && c.request.handler.Stream != nil,
 	}
 	err := c.transport.o.serve(c.request.name, Stream{s})
-	s.watch.end(c.out.end(err))
+	s.observer.end(c.out.end(err))
 }
 
 func (s *networkStream) Context() context.Context       { return s.ctx }
@@ -64,7 +64,7 @@ func (s *networkStream) queue(m any) error {
 	if err := s.out.sendMessage(&http2.Response{Head: head[:], Data: data}); err != nil {
 		return s.failed(s.sendError(err))
 	}
-	s.watch.sent(length)
+	s.observer.sent(length)
 	return nil
 }
 
@@ -85,7 +85,7 @@ func (s *networkStream) RecvMsg(m any) error {
 		}
 		return io.EOF
 	case err != nil:
-		s.conn.unreadable(err)
+		s.conn.reportIfMalformed(err)
 		return s.failed(err)
 	}
 	s.read = true
@@ -111,6 +111,6 @@ func (s *networkStream) receive(m any) error {
 	if data, err = s.request.decompress(flag, data, s.transport.o.MaxMessage); err != nil {
 		return err
 	}
-	s.watch.received(len(data))
+	s.observer.received(len(data))
 	return decode(mem.BufferSlice{mem.SliceBuffer(data)}, m)
 }

@@ -48,7 +48,7 @@ func (s Stream) Queue(m *Message) error {
 // goroutine at a time may call it.
 func (s Stream) QueueEncoded(e Encoder) error {
 	n, ok := s.carrier.(*networkStream)
-	if !ok || n.request.compressor != nil || n.watch.handler != nil {
+	if !ok || n.request.compressor != nil || n.observer.handler != nil {
 		return s.Queue(encodeAtOnce(e))
 	}
 	err := n.Wait()

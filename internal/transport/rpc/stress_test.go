@@ -103,7 +103,7 @@ func TestClientsThatComeAndGo(t *testing.T) {
 		for i := range 4 {
 			clients.Go(func() {
 				for ctx.Err() == nil {
-					comeAndGo(t, l.Addr().String(), i%2 == 0)
+					churn(t, l.Addr().String(), i%2 == 0)
 				}
 			})
 		}
@@ -116,8 +116,8 @@ func TestClientsThatComeAndGo(t *testing.T) {
 		}
 		running.Wait()
 		testkit.Eventually(t, "its goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
-		if requests, answers := memory.Requests.Used(), memory.Responses.Used(); requests != 0 || answers != 0 {
-			t.Errorf("%d bytes of requests and %d of answers still count", requests, answers)
+		if requests, responses := memory.Requests.Used(), memory.Responses.Used(); requests != 0 || responses != 0 {
+			t.Errorf("%d bytes of requests and %d of answers still count", requests, responses)
 		}
 	}
 }
@@ -130,15 +130,15 @@ func halfWriter(conn net.Conn) func([]byte) int {
 	}
 }
 
-// roughConn stalls occasionally, and is reset at a random time.
-type roughConn struct{ *net.TCPConn }
+// flakyConn stalls occasionally, and is reset at a random time.
+type flakyConn struct{ *net.TCPConn }
 
-func dialRough(ctx context.Context, address string) (net.Conn, error) {
+func dialFlaky(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
-	c := roughConn{conn.(*net.TCPConn)}
+	c := flakyConn{conn.(*net.TCPConn)}
 	time.AfterFunc(time.Duration(rand.IntN(100))*time.Millisecond, func() {
 		c.SetLinger(0) // The server sees a reset.
 		c.Close()
@@ -146,14 +146,14 @@ func dialRough(ctx context.Context, address string) (net.Conn, error) {
 	return c, nil
 }
 
-func (c roughConn) Read(b []byte) (int, error) {
+func (c flakyConn) Read(b []byte) (int, error) {
 	if rand.IntN(20) == 0 {
 		time.Sleep(time.Duration(rand.IntN(60)) * time.Millisecond) // This may stall the server's reader.
 	}
 	return c.TCPConn.Read(b)
 }
 
-func (c roughConn) Write(b []byte) (int, error) {
+func (c flakyConn) Write(b []byte) (int, error) {
 	if n := len(b) / 2; rand.IntN(20) == 0 && n > 0 { // Delay a part of a frame.
 		if n, err := c.TCPConn.Write(b[:n]); err != nil {
 			return n, err
@@ -165,12 +165,12 @@ func (c roughConn) Write(b []byte) (int, error) {
 	return c.TCPConn.Write(b)
 }
 
-// comeAndGo sends several concurrent requests on a connection, and closes it before the last ones
+// churn sends several concurrent requests on a connection, and closes it before the last ones
 // complete.
-func comeAndGo(t *testing.T, address string, rough bool) {
+func churn(t *testing.T, address string, rough bool) {
 	options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
 	if rough {
-		options = append(options, grpc.WithContextDialer(dialRough))
+		options = append(options, grpc.WithContextDialer(dialFlaky))
 	}
 	conn, err := grpc.NewClient("passthrough:"+address, options...)
 	if err != nil {
@@ -198,7 +198,7 @@ func comeAndGo(t *testing.T, address string, rough bool) {
 			if i%3 > 0 {
 				err = conn.Invoke(ctx, HealthCheck, check(text), &out)
 			} else {
-				err = talk(ctx, conn, text, &out)
+				err = echoOnStream(ctx, conn, text, &out)
 			}
 			switch status.Code(err) {
 			case codes.OK:
@@ -217,8 +217,8 @@ func comeAndGo(t *testing.T, address string, rough bool) {
 	time.Sleep(time.Duration(rand.IntN(50)) * time.Millisecond)
 }
 
-// talk sends a message on a stream and receives its echo, three times.
-func talk(ctx context.Context, conn *grpc.ClientConn, text string, out *healthpb.HealthCheckRequest) error {
+// echoOnStream sends a message on a stream and receives its echo, three times.
+func echoOnStream(ctx context.Context, conn *grpc.ClientConn, text string, out *healthpb.HealthCheckRequest) error {
 	s, err := conn.NewStream(ctx, bothWays, Watch)
 	if err != nil {
 		return err

@@ -47,7 +47,7 @@ const (
 	defaultHeaderBytes      = 16 << 20
 	defaultReadBuffer       = 32 << 10
 	defaultOpenBytes        = 256 << 20
-	handshake               = 2 * time.Minute
+	handshakeTimeout        = 2 * time.Minute
 )
 
 func newTransport(o Options) *transport {
@@ -83,7 +83,7 @@ func newTransport(o Options) *transport {
 		MaxOpenBytes:       cmp.Or(o.MaxOpenBytes, defaultOpenBytes),
 		ReadBuffer:         cmp.Or(o.ReadBuffer, defaultReadBuffer),
 		StreamWindow:       streamWindow,
-		Handshake:          handshake,
+		Handshake:          handshakeTimeout,
 		ConnWindow:         uint32(min(max(o.Memory.Requests.Limits().MaxBuffered/32, minConnWindow), connWindow)),
 		KeepAliveMin:       cmp.Or(o.KeepAliveMin, defaultKeepAliveMin),
 		KeepAlive:          cmp.Or(o.KeepAlive, defaultKeepAlive),
@@ -144,8 +144,8 @@ func (c *clientConn) malformed(why error) {
 	}
 }
 
-// unreadable calls malformed if err indicates a malformed message.
-func (c *clientConn) unreadable(err error) {
+// reportIfMalformed calls malformed if err indicates a malformed message.
+func (c *clientConn) reportIfMalformed(err error) {
 	if code := status.Code(err); code == codes.Internal || code == codes.Unknown {
 		c.malformed(err)
 	}

@@ -16,23 +16,23 @@ import (
 // unary serves a unary call.
 func (c *call) unary() {
 	defer c.done()
-	watch := c.observe()
-	reply, err := c.runUnaryHandler(&watch)
+	observer := c.observe()
+	reply, err := c.runUnaryHandler(&observer)
 	if err == nil {
-		watch.sent(reply.Data.Len())
+		observer.sent(reply.Data.Len())
 	}
-	watch.end(c.reply(reply, err))
+	observer.end(c.reply(reply, err))
 }
 
 // runUnaryHandler decompresses the request, passes it to the handler and returns the response.
-func (c *call) runUnaryHandler(watch *observer) (*Message, error) {
+func (c *call) runUnaryHandler(observer *observer) (*Message, error) {
 	var data []byte
 	err := c.body.err
 	if err == nil {
 		data, err = c.request.decompress(c.body.flag(), c.body.takeMessage(), c.transport.o.MaxMessage)
 	}
 	if err != nil {
-		c.conn.unreadable(err)
+		c.conn.reportIfMalformed(err)
 		return nil, err
 	}
 	if c.body.flag() != 0 && len(data) > admission.MaxUncountedBytes {
@@ -42,11 +42,11 @@ func (c *call) runUnaryHandler(watch *observer) (*Message, error) {
 			return nil, err
 		}
 	}
-	watch.received(len(data))
+	observer.received(len(data))
 	if err := c.request.rejectErr; err != nil {
 		return nil, err
 	}
-	ctx := c.transport.o.context(watch.ctx, c.request.metadata)
+	ctx := c.transport.o.context(observer.ctx, c.request.metadata)
 	return c.request.handler.Unary(ctx, &Message{Data: mem.BufferSlice{mem.SliceBuffer(data)}})
 }
 
@@ -64,8 +64,8 @@ func (c *call) reply(m *Message, err error) error {
 }
 
 // sendReply is like reply, but takes a response that is already framed.
-func (c *call) sendReply(a *http2.Response) error {
-	if err := c.out.sendWhole(a); err != nil {
+func (c *call) sendReply(resp *http2.Response) error {
+	if err := c.out.sendWhole(resp); err != nil {
 		return c.out.end(c.sendError(err))
 	}
 	return nil

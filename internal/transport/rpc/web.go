@@ -147,13 +147,13 @@ func (w *webResponse) FlushError() error {
 }
 
 func (w *webResponse) send(last bool) error {
-	a := &http2.Response{Head: w.buf, Last: last, EndsRequest: last}
+	resp := &http2.Response{Head: w.buf, Last: last, EndsRequest: last}
 	if !w.headerSent {
-		a.Header = w.fields()
+		resp.Header = w.fields()
 		w.headerSent = true
 	}
 	w.buf = w.buf[:0]
-	err := w.call.Send(a)
+	err := w.call.Send(resp)
 	w.call.FlushSoon()
 	return err
 }

@@ -51,30 +51,30 @@ func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
 		}
 	})
 	for _, body := range [][]byte{nil, []byte("short"), large} {
-		answer := testkit.Value(post(t, c, url+"/echo?a=b", "application/json", bytes.NewReader(body)))(t)
-		got, err := io.ReadAll(answer.Body)
-		answer.Body.Close()
-		if err != nil || !bytes.Equal(got, body) || answer.StatusCode != http.StatusOK || answer.Header.Get("Date") == "" {
-			t.Errorf("%d bytes come back as %d with %s, %v", len(body), len(got), answer.Status, err)
+		response := testkit.Value(post(t, c, url+"/echo?a=b", "application/json", bytes.NewReader(body)))(t)
+		got, err := io.ReadAll(response.Body)
+		response.Body.Close()
+		if err != nil || !bytes.Equal(got, body) || response.StatusCode != http.StatusOK || response.Header.Get("Date") == "" {
+			t.Errorf("%d bytes come back as %d with %s, %v", len(body), len(got), response.Status, err)
 		}
 	}
-	if answer, err := post(t, c, url+"/panic", "", nil); err == nil {
-		answer.Body.Close()
-		t.Errorf("a handler that panics answers %s", answer.Status)
+	if response, err := post(t, c, url+"/panic", "", nil); err == nil {
+		response.Body.Close()
+		t.Errorf("a handler that panics answers %s", response.Status)
 	}
-	answer := testkit.Value(post(t, c, url, "application/grpc-web", nil))(t)
-	answer.Body.Close()
-	if answer.StatusCode != http.StatusUnsupportedMediaType {
-		t.Errorf("another kind of gRPC gets %s", answer.Status)
+	response := testkit.Value(post(t, c, url, "application/grpc-web", nil))(t)
+	response.Body.Close()
+	if response.StatusCode != http.StatusUnsupportedMediaType {
+		t.Errorf("another kind of gRPC gets %s", response.Status)
 	}
 }
 
 func TestInPlainTextAllHTTP2IsForGRPC(t *testing.T) {
 	c, url := webClient(t, false, func(http.ResponseWriter, *http.Request) { t.Error("the handler is asked") })
-	answer := testkit.Value(post(t, c, url, "", nil))(t)
-	answer.Body.Close()
-	if answer.StatusCode != http.StatusUnsupportedMediaType {
-		t.Error(answer.Status)
+	response := testkit.Value(post(t, c, url, "", nil))(t)
+	response.Body.Close()
+	if response.StatusCode != http.StatusUnsupportedMediaType {
+		t.Error(response.Status)
 	}
 }
 
@@ -95,18 +95,18 @@ func TestAWebHandlerTalksWithItsClient(t *testing.T) {
 		ended <- err
 	})
 	body, say := io.Pipe()
-	answer := testkit.Value(post(t, c, url, "application/json", io.MultiReader(bytes.NewReader([]byte("one ")), body)))(t)
+	response := testkit.Value(post(t, c, url, "application/json", io.MultiReader(bytes.NewReader([]byte("one ")), body)))(t)
 	heard := make([]byte, 4)
 	for i, word := range []string{"one ", "two "} {
 		if i > 0 {
 			say.Write([]byte(word))
 		}
-		if _, err := io.ReadFull(answer.Body, heard); err != nil || string(heard) != word {
+		if _, err := io.ReadFull(response.Body, heard); err != nil || string(heard) != word {
 			t.Errorf("%q is answered by %q, %v", word, heard, err)
 		}
 	}
 	say.CloseWithError(io.ErrUnexpectedEOF) // the client resets the request
-	answer.Body.Close()
+	response.Body.Close()
 	if err := <-ended; err == nil || errors.Is(err, io.EOF) {
 		t.Error("the body goes on after its client")
 	}
@@ -135,8 +135,8 @@ func TestAWebHandlerHasDeadlines(t *testing.T) {
 		ended <- err
 	})
 	body, say := io.Pipe()
-	answer := testkit.Value(post(t, c, url, "", io.MultiReader(bytes.NewReader([]byte("x")), body)))(t)
+	response := testkit.Value(post(t, c, url, "", io.MultiReader(bytes.NewReader([]byte("x")), body)))(t)
 	<-ended
 	say.Close()
-	answer.Body.Close()
+	response.Body.Close()
 }
