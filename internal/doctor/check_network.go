@@ -141,7 +141,7 @@ func (c connections) checkNetwork(r *report) {
 			urls = append(urls, m.GetPeerURLs()...)
 		}
 		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
-			"open those ports between the hosts. "+inspectDials(up...)+". If the hosts' addresses have changed, see docs/guides/changing-addresses.md").
+			"open those ports between the hosts. "+inspectDials(up...)+". If the hosts' addresses have changed, see \"Change addresses\" in docs/guides/cluster-membership.md").
 			dueTo(causeOfFailedDials(up...))
 		return
 	}

@@ -191,7 +191,7 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
 	for _, name := range []string{
 		"docs/guides/configuration.md", "docs/guides/maintenance.md", "docs/guides/performance-tuning.md",
-		"docs/guides/backup.md", "docs/guides/corruption.md", "docs/guides/migrating-from-etcd.md", "docs/reference/http-endpoints.md",
+		"docs/guides/backup.md", "docs/guides/migrating-from-etcd.md", "docs/reference/http-endpoints.md",
 	} {
 		t.Run(name, func(t *testing.T) {
 			all := sessions(t, name, tested)

@@ -16,7 +16,7 @@ func TestPatroniFailsOver(t *testing.T) {
 	kvd := oracle.Kvd(t)
 	// Each function returns Patroni's settings, and the members that share a host with nodes a and b.
 	for how, store := range map[string]func(*testing.T) (map[string]any, map[string]*oracle.Member){
-		// This is the example in docs/guides/topology.md.
+		// This is the example in docs/guides/bootstrap.md.
 		"on two hosts and a tie-breaker": func(t *testing.T) (map[string]any, map[string]*oracle.Member) {
 			c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 				if i == 2 {

@@ -126,7 +126,7 @@ func TestThePlaybookOfTheManualIsIdempotent(t *testing.T) {
 		three.run("systemctl stop kvd && dpkg -i " + p.uncoordinatedDeb)
 		three.expectFailure(1, "systemctl start kvd")
 		three.waitFor("journalctl -u kvd", "KVD_CONFIG_NEEDS_1_12")
-		three.run(codeBelow(three.t, "configuration.md", "### Downgrading to kvd 1.11 or earlier", "sh"))
+		three.run(codeBelow(three.t, "upgrades.md", "### Downgrading to kvd 1.11 or earlier", "sh"))
 		three.run("systemctl start kvd")
 		three.waitFor("kvctl get greeting", "hello")
 	})
