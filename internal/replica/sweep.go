@@ -33,7 +33,10 @@ type sweepState struct {
 
 func newSweepState(pause time.Duration) sweepState {
 	// Start with a sweep, because the last shutdown may have interrupted a compaction.
-	return sweepState{sweeping: true, sweepTimer: time.NewTimer(pause), sweepScheduled: true, sweepPause: pause, removalTook: make(chan time.Duration, 1)}
+	return sweepState{
+		sweeping: true, sweepTimer: time.NewTimer(pause), sweepScheduled: true, sweepPause: pause,
+		removalTook: make(chan time.Duration, 1),
+	}
 }
 
 func (a *applier) hasSweepWork() bool { return a.sweeping || a.view.Load().Keys.Unsettled() }

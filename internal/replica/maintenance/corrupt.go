@@ -44,10 +44,12 @@ type checker struct {
 func newChecker(d env) *checker {
 	f := metric.In(d.Registry)
 	c := &checker{
-		env:      d,
-		results:  f.Counters("kvd_corruption_checks_total", "Corruption checks that this member ran as the leader, by result.", "check", "result"),
-		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds", "Unix time of the last corruption check in which this member, as the leader, found that all members agree.", "check"),
-		corrupt:  f.Gauge("kvd_corrupt", "1 if a CORRUPT alarm is active for this member or for the whole cluster, otherwise 0."),
+		env: d,
+		results: f.Counters("kvd_corruption_checks_total",
+			"Corruption checks that this member ran as the leader, by result.", "check", "result"),
+		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds",
+			"Unix time of the last corruption check in which this member, as the leader, found that all members agree.", "check"),
+		corrupt: f.Gauge("kvd_corrupt", "1 if a CORRUPT alarm is active for this member or for the whole cluster, otherwise 0."),
 	}
 	for _, check := range []string{"periodic", "compaction"} {
 		for _, result := range []string{resultAgreed, resultDisagreed, resultIncomplete, resultFailed} {
@@ -96,7 +98,11 @@ func (c *checker) compare(ctx context.Context) {
 // findCorrupt compares the members' hashes and revisions once.
 func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (checkResult, error) {
 	var hashed *state.View
-	own, err := OwnHash(ctx, func() *state.View { hashed = c.Member.View(); return hashed }, c.Member.Flush, 0)
+	recordView := func() *state.View {
+		hashed = c.Member.View()
+		return hashed
+	}
+	own, err := OwnHash(ctx, recordView, c.Member.Flush, 0)
 	if err != nil {
 		return checkResult{}, err
 	}
@@ -175,7 +181,8 @@ func (c *checker) compareCompactions(ctx context.Context) {
 		logResults(c.Logger, own, results)
 		switch c.conclude(ctx, "compaction", judge(members, c.ID, c.marker.isSet(), own, results), len(peers)) {
 		case resultAgreed:
-			c.Logger.Info("successfully checked hash on whole cluster", "number-of-peers-checked", len(peers), "revision", h.Revision, "compactRevision", h.Previous)
+			c.Logger.Info("successfully checked hash on whole cluster",
+				"number-of-peers-checked", len(peers), "revision", h.Revision, "compactRevision", h.Previous)
 			c.checked = h.Revision
 			return
 		case resultDisagreed:
@@ -223,7 +230,8 @@ func (c *checker) conclude(ctx context.Context, check string, found checkResult,
 	}
 	c.results.WithLabelValues(check, result).Inc()
 	if found.undecided() {
-		c.Logger.Error("the members' data differs and no quorum agrees on one version; raising the CORRUPT alarm for the whole cluster (member 0)",
+		c.Logger.Error("the members' data differs and no quorum agrees on one version; "+
+			"raising the CORRUPT alarm for the whole cluster (member 0)",
 			systemd.Message(systemd.MessageDisagree))
 	}
 	c.raise(ctx, found.corrupt)

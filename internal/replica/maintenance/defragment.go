@@ -69,7 +69,9 @@ func newDefragmenter(d env) *defragmenter {
 	results := f.Counters("kvd_auto_defragmentations_total", "Automatic defragmentations of this member's database, by result.", "result")
 	results.WithLabelValues(defragDone)
 	results.WithLabelValues(defragFailed)
-	return &defragmenter{d, logOnce{}, results, f.Gauge("kvd_auto_defragmentation_last_timestamp_seconds", "Unix time at which the last automatic defragmentation succeeded.")}
+	doneAt := f.Gauge("kvd_auto_defragmentation_last_timestamp_seconds",
+		"Unix time at which the last automatic defragmentation succeeded.")
+	return &defragmenter{env: d, logged: logOnce{}, results: results, doneAt: doneAt}
 }
 
 // run defragments the database when too much of the file is free.
@@ -167,7 +169,8 @@ func (d *defragmenter) renewLock(ctx context.Context, good time.Time, lose conte
 func (d *defragmenter) defragment(ctx context.Context) {
 	began := time.Now()
 	before := d.Space()
-	d.Logger.Info("starting automatic defragmentation: much of the database file is free", "size-bytes", before.Size, "free-bytes", before.Free)
+	d.Logger.Info("starting automatic defragmentation: much of the database file is free",
+		"size-bytes", before.Size, "free-bytes", before.Free)
 	if err := d.Defragment(ctx); err != nil {
 		if cause := context.Cause(ctx); cause != nil {
 			err = cause

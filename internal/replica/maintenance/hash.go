@@ -191,7 +191,8 @@ func logResults(log *slog.Logger, own member.Hash, results []hashResult) {
 		case a.differs(own):
 			log.Error("found different hash values from remote peer", "local-member-hash", own.Hash, "remote-peer-hash", a.hash.Hash)
 		case !a.comparable(own):
-			log.Info("skipped a hash that covers other revisions", "remote-peer-revision", a.hash.At, "remote-peer-compact-revision", a.hash.Compacted)
+			log.Info("skipped a hash that covers other revisions",
+				"remote-peer-revision", a.hash.At, "remote-peer-compact-revision", a.hash.Compacted)
 		}
 	}
 }

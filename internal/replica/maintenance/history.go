@@ -54,7 +54,8 @@ func (s localState) judge(reports map[member.ID]member.Report) (warnings []strin
 		mine, listed := r.Member(s.ID)
 		switch {
 		case s.History.Blank() && !peer.HasRun() && r.AwaitsRestoreAt(self.PeerURLs):
-			return nil, fmt.Errorf("%w: %s was %s; members do not fetch a restored snapshot from each other, so move this member's data directory away and restore the same snapshot on this host",
+			return nil, fmt.Errorf("%w: %s was %s; members do not fetch a restored snapshot from each other, "+
+				"so move this member's data directory away and restore the same snapshot on this host",
 				ErrNotRestored, name, r.History)
 		case r.Cluster != s.Cluster:
 			warnings = append(warnings, fmt.Sprintf("%s is in another cluster, %s%s", name, r.Cluster, bracketed(r.History)))
@@ -63,7 +64,8 @@ func (s localState) judge(reports map[member.ID]member.Report) (warnings []strin
 			}
 		case !listed: // The peer has removed this member, which the transport reports, or has not heard of it yet.
 		case s.Bootstrapping && mine.HasRun():
-			return nil, s.fatalError(ErrHistory, name+bracketed(r.History)+" has a record that this member ran before, but this data directory has never been used in the cluster")
+			return nil, s.fatalError(ErrHistory, name+bracketed(r.History)+" has a record that this member ran before, "+
+				"but this data directory has never been used in the cluster")
 		case s.History.Contradicts(r.History):
 			warnings = append(warnings, fmt.Sprintf("%s has diverged data%s", name, bracketed(r.History)))
 			if !r.History.Blank() || mine.HasRun() { // Otherwise the peer is empty and will exit with ErrNotRestored.
@@ -85,7 +87,8 @@ func (s localState) judge(reports map[member.ID]member.Report) (warnings []strin
 }
 
 func (s localState) fatalError(kind error, why ...string) error {
-	return fmt.Errorf("%w: this is member %s of cluster %s%s, and %s; %s", kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(why, ", and "), whichToKeep)
+	return fmt.Errorf("%w: this is member %s of cluster %s%s, and %s; %s",
+		kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(why, ", and "), whichToKeep)
 }
 
 func describe(m member.Member) string { return namesOf(m) + " at " + strings.Join(m.PeerURLs, ",") }
@@ -190,12 +193,13 @@ func (w *HistoryWatch) askReports(ctx context.Context, of []member.Member, limit
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	reports := map[member.ID]member.Report{}
-	for i, r := range each(of, func(m member.Member) *member.Report {
+	responses := each(of, func(m member.Member) *member.Report {
 		if r, err := w.Others.Report(ctx, m); err == nil {
 			return &r
 		}
 		return nil
-	}) {
+	})
+	for i, r := range responses {
 		if r != nil {
 			reports[of[i].ID] = *r
 		}
@@ -211,7 +215,8 @@ func (w *HistoryWatch) compare(reports map[member.ID]member.Report) error {
 	if len(warnings) > 0 && (len(warnings) != w.warnedCount || time.Since(w.warned) >= warnInterval) {
 		w.warnedCount = len(warnings)
 		w.warned = time.Now()
-		w.Logger.Warn(fmt.Sprintf("members have different clusters or diverged data: this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
+		w.Logger.Warn(fmt.Sprintf("members have different clusters or diverged data: "+
+			"this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
 			s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), whichToKeep))
 	}
 	return err

@@ -82,15 +82,20 @@ type Options struct {
 }
 
 func (o *Options) complete() error {
-	o.VersionInterval, o.DowngradeCheck = cmp.Or(o.VersionInterval, 4*time.Second), cmp.Or(o.DowngradeCheck, 5*time.Second)
-	o.AskTimeout, o.HashTimeout = cmp.Or(o.AskTimeout, 2*time.Second), cmp.Or(o.HashTimeout, 30*time.Second)
+	o.VersionInterval = cmp.Or(o.VersionInterval, 4*time.Second)
+	o.DowngradeCheck = cmp.Or(o.DowngradeCheck, 5*time.Second)
+	o.AskTimeout = cmp.Or(o.AskTimeout, 2*time.Second)
+	o.HashTimeout = cmp.Or(o.HashTimeout, 30*time.Second)
 	o.RequestTimeout = cmp.Or(o.RequestTimeout, 7*time.Second)
-	o.SpaceInterval, o.DefragInterval = cmp.Or(o.SpaceInterval, time.Second), cmp.Or(o.DefragInterval, time.Minute)
+	o.SpaceInterval = cmp.Or(o.SpaceInterval, time.Second)
+	o.DefragInterval = cmp.Or(o.DefragInterval, time.Minute)
 	o.Version = cmp.Or(o.Version, state.ClusterVersion.String())
 	if _, err := parseServer(o.Version); err != nil {
 		return err
 	}
-	if min(o.VersionInterval, o.DowngradeCheck, o.CorruptCheck, o.CompactHashCheck, o.AskTimeout, o.HashTimeout, o.RequestTimeout, o.SpaceInterval, o.DefragInterval) < 0 {
+	shortestInterval := min(o.VersionInterval, o.DowngradeCheck, o.CorruptCheck, o.CompactHashCheck, o.SpaceInterval, o.DefragInterval)
+	shortestTimeout := min(o.AskTimeout, o.HashTimeout, o.RequestTimeout)
+	if shortestInterval < 0 || shortestTimeout < 0 {
 		return errors.New("an interval or timeout is negative")
 	}
 	return nil
@@ -175,7 +180,8 @@ func New(o Options, p Dependencies) (*Manager, error) {
 		agreed: make(chan struct{}),
 	}
 	u.versions = &versioner{
-		env: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1), agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
+		env: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1),
+		agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
 	}
 	return u, nil
 }

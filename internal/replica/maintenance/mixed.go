@@ -90,7 +90,8 @@ func (d *env) warnOfSkippedChecks(v *state.View, warned logOnce) {
 			continue
 		}
 		if warned.changed(m.ID.String(), p.Version) {
-			d.Logger.Warn("authentication is enabled, and a member runs an etcd version that applies transactions which kvd rejects for lack of permission, "+
+			d.Logger.Warn("authentication is enabled, and a member runs an etcd version "+
+				"that applies transactions which kvd rejects for lack of permission, "+
 				"so the members' data can diverge; upgrade that member to etcd 3.5.30, 3.6.11 or later, or replace it with kvd",
 				"remote-member-id", m.ID.String(), "remote-member-version", p.Version)
 		}

@@ -65,13 +65,16 @@ type quotas struct {
 
 func newQuotas(d env) *quotas {
 	f := metric.In(d.Registry)
-	f.Gauge("kvd_index_quota_bytes", "Index size at which the NOSPACE alarm is raised; 0 if there is no index quota.").Set(float64(d.o.IndexQuotaBytes))
+	quota := f.Gauge("kvd_index_quota_bytes", "Index size at which the NOSPACE alarm is raised; 0 if there is no index quota.")
+	quota.Set(float64(d.o.IndexQuotaBytes))
 	return &quotas{
 		env: d, requiredCalm: calmChecks,
 		level: f.Gauge("kvd_quota_level",
-			"Quota usage level. 0: the database and the index are well below their quotas. 1: one of them is above 80% of its quota. 2: this member's NOSPACE alarm is raised."),
-		index:    f.Gauge("kvd_index_bytes", "Estimated memory used by the index of keys and their revisions, excluding values."),
-		disarmed: f.Counter("kvd_nospace_disarmed_total", "NOSPACE alarms that this member disarmed automatically because space was available again."),
+			"Quota usage level. 0: the database and the index are well below their quotas. "+
+				"1: one of them is above 80% of its quota. 2: this member's NOSPACE alarm is raised."),
+		index: f.Gauge("kvd_index_bytes", "Estimated memory used by the index of keys and their revisions, excluding values."),
+		disarmed: f.Counter("kvd_nospace_disarmed_total",
+			"NOSPACE alarms that this member disarmed automatically because space was available again."),
 	}
 }
 

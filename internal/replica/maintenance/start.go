@@ -103,7 +103,8 @@ func (w *HistoryWatch) checkHashes(members []member.Member, own member.Hash, res
 	differ := strings.Join(names, ", ")
 	switch found := judge(members, w.ID, w.IsCopy(), own, results); {
 	case found.undecided() && found.inQuorum: // Without this member, the cluster may lack the quorum for a repair.
-		w.Logger.Error("other members have different data; the members that agree with this one include unverified copies, so either side may be corrupt; "+
+		w.Logger.Error("other members have different data; "+
+			"the members that agree with this one include unverified copies, so either side may be corrupt; "+
 			"run 'kvctl doctor'", "members", differ)
 	case found.undecided():
 		return fmt.Errorf("%s %w: the data at revision %d differs on %s, and too few members agree to determine which data is correct; "+
@@ -124,7 +125,9 @@ func (w *HistoryWatch) checkHashes(members []member.Member, own member.Hash, res
 
 // checkNotAhead returns an error if this member has applied entries that its running cluster never
 // committed. Such a member would win the next election and spread its diverged data.
-func (w *HistoryWatch) checkNotAhead(ctx context.Context, self localState, reports map[member.ID]member.Report, own member.Hash, results []hashResult) error {
+func (w *HistoryWatch) checkNotAhead(
+	ctx context.Context, self localState, reports map[member.ID]member.Report, own member.Hash, results []hashResult,
+) error {
 	listsSelf := func(m member.Member) bool {
 		return reports[m.ID].Cluster == w.Cluster && contains(reports[m.ID].Members, w.ID)
 	}

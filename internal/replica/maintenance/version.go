@@ -110,8 +110,10 @@ func (r *versioner) agreeOnVersion(ctx context.Context) {
 		}
 		return
 	case !to.Known():
-		if cluster.Held() && !job.Enabled && lowest.Compare(state.ClusterVersion) >= 0 && r.logged.changed("held", line(cluster)) {
-			r.Logger.Info("holding the cluster version, so that the members can return to etcd; run 'kvctl cluster raise-version' when you no longer need that",
+		couldBeRaised := cluster.Held() && !job.Enabled && lowest.Compare(state.ClusterVersion) >= 0
+		if couldBeRaised && r.logged.changed("held", line(cluster)) {
+			r.Logger.Info("holding the cluster version, so that the members can return to etcd; "+
+				"run 'kvctl cluster raise-version' when you no longer need that",
 				"cluster-version", line(cluster))
 		}
 		return

@@ -81,7 +81,9 @@ func (a *httpResponse) unexpected() error {
 }
 
 // request sends a request and reads a response of at most limit bytes.
-func (c *Client) request(ctx context.Context, httpMethod, url, path string, header map[string]string, body []byte, limit int64) (*httpResponse, error) {
+func (c *Client) request(
+	ctx context.Context, httpMethod, url, path string, header map[string]string, body []byte, limit int64,
+) (*httpResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	a, err := c.send(ctx, httpMethod, base(url)+path, header, body, limit)
@@ -91,7 +93,9 @@ func (c *Client) request(ctx context.Context, httpMethod, url, path string, head
 	return a, nil
 }
 
-func (c *Client) send(ctx context.Context, httpMethod, url string, header map[string]string, body []byte, limit int64) (*httpResponse, error) {
+func (c *Client) send(
+	ctx context.Context, httpMethod, url string, header map[string]string, body []byte, limit int64,
+) (*httpResponse, error) {
 	request, err := http.NewRequestWithContext(ctx, httpMethod, url, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
@@ -227,7 +231,10 @@ func (c *Client) whileResponsive(ctx context.Context, url string) (_ context.Con
 			}
 		}
 	})
-	return ctx, func() { cancel(); probing.Wait() }
+	return ctx, func() {
+		cancel()
+		probing.Wait()
+	}
 }
 
 // HashKV returns a member's hash of the keyspace at a revision, or at the current revision if rev
@@ -364,7 +371,8 @@ func (c *Client) TimeToLive(ctx context.Context, urls []string, id lease.ID, key
 }
 
 func (c *Client) leaseRequest(ctx context.Context, url, path string, payload []byte) ([]byte, error) {
-	a, err := c.request(ctx, http.MethodPost, url, path, map[string]string{"Content-Type": "application/protobuf"}, payload, maxLeaseResponseBytes)
+	header := map[string]string{"Content-Type": "application/protobuf"}
+	a, err := c.request(ctx, http.MethodPost, url, path, header, payload, maxLeaseResponseBytes)
 	if err != nil {
 		return nil, err
 	}

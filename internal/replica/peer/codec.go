@@ -93,7 +93,8 @@ const (
 type lastSent struct{ term, index uint64 }
 
 func (p *lastSent) update(m *raftpb.Message) {
-	p.term, p.index = m.GetTerm(), m.GetIndex()
+	p.term = m.GetTerm()
+	p.index = m.GetIndex()
 	if n := len(m.Entries); n > 0 {
 		p.index = m.Entries[n-1].GetIndex()
 	}

@@ -153,7 +153,9 @@ func (s *identity) compatible(r *http.Request) error {
 	h := r.Header
 	version, ok := parseMinorVersion(h.Get(headerVersion))
 	minVersion, alsoOK := parseMinorVersion(h.Get(headerMinVersion))
-	if !ok || !alsoOK || version.before(mustMinorVersion(minClusterVersion)) || mustMinorVersion(member.EtcdVersion).before(minVersion) {
+	senderTooOld := version.before(mustMinorVersion(minClusterVersion))
+	selfTooOld := mustMinorVersion(member.EtcdVersion).before(minVersion)
+	if !ok || !alsoOK || senderTooOld || selfTooOld {
 		s.logger.warn("rejected a request from a member with an incompatible version", requester(r), "remote-addr", r.RemoteAddr,
 			"from", h.Get(headerFrom), "its-version", h.Get(headerVersion), "its-minimum-cluster-version", h.Get(headerMinVersion),
 			"own-version", member.EtcdVersion, "own-minimum-cluster-version", minClusterVersion, "remedy", versionRemedy)

@@ -105,7 +105,9 @@ func (r *connector) current() (tcp, local *http.Transport) {
 		return r.tcp, r.local
 	}
 	old := []*http.Transport{r.tcp, r.local}
-	r.madeWith, r.tcp, r.local = now, r.transport(now), r.transport(now)
+	r.madeWith = now
+	r.tcp = r.transport(now)
+	r.local = r.transport(now)
 	r.local.Proxy = nil
 	r.local.DialContext = r.dial(&net.Dialer{Timeout: r.options.timeout}, "unix")
 	tcp, local = r.tcp, r.local

@@ -131,7 +131,9 @@ func (d *directory) mayRedirect(r *http.Request, o address.Observations) bool {
 	if at < 0 || r.Header.Get(headerCluster) != o.Cluster.String() {
 		return false
 	}
-	return !slices.ContainsFunc(o.Members[at].PeerURLs, address.Secure) || r.TLS != nil && len(r.TLS.PeerCertificates) > 0 && d.certifies(r.TLS, from)
+	usesTLS := slices.ContainsFunc(o.Members[at].PeerURLs, address.Secure)
+	hasCertificate := r.TLS != nil && len(r.TLS.PeerCertificates) > 0
+	return !usesTLS || hasCertificate && d.certifies(r.TLS, from)
 }
 
 // certifies reports whether the other end's certificate is acceptable for member id. It returns

@@ -33,7 +33,8 @@ func (s *identity) setHistory(h http.Header) {
 
 // historyIn returns the history that another member has sent, or zero if it sent none.
 func historyIn(h http.Header) (its member.History) {
-	_, err := fmt.Sscanf(h.Get(headerHistory), historyFormat, &its.Origin.Index, &its.Origin.Revision, &its.Applied.Index, &its.Applied.Revision)
+	_, err := fmt.Sscanf(h.Get(headerHistory), historyFormat,
+		&its.Origin.Index, &its.Origin.Revision, &its.Applied.Index, &its.Applied.Revision)
 	if err != nil {
 		return member.History{}
 	}

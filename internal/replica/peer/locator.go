@@ -157,7 +157,8 @@ func (l *Locator) round(ctx context.Context) {
 	if ctx.Err() != nil {
 		return // Cancellation may have cut off responses, so decide nothing.
 	}
-	o.Quorum, o.Running = quorum, time.Since(l.began)
+	o.Quorum = quorum
+	o.Running = time.Since(l.began)
 	for _, p := range l.transport.recipients.Load().peers {
 		if u := p.dialedAt.Load(); u != nil {
 			o.DialedAt = append(o.DialedAt, *u)
@@ -172,7 +173,8 @@ func (l *Locator) round(ctx context.Context) {
 	}
 	if d.Publish != nil {
 		if err := l.publish(ctx, o, d.Publish); err != nil && ctx.Err() == nil {
-			d.State, d.Text = notice.Waiting, fmt.Sprintf("this member cannot publish its new address yet: %v", err)
+			d.State = notice.Waiting
+			d.Text = fmt.Sprintf("this member cannot publish its new address yet: %v", err)
 		}
 	}
 	if obstacle != "" && !asClone && o.Moved() && !d.Clone.Isolated() {

@@ -58,8 +58,8 @@ func (r *remote) down(doing string, err error) {
 
 // droppedMessage reports a message that did not fit into a queue.
 func (r *remote) droppedMessage(m *raftpb.Message, queue string) {
-	r.links.limitedLog.warn("dropped a Raft message because the send queue is full", r.id.String()+" "+queue, "remote-peer-id", r.id.String(),
-		"queue", queue, "message-type", m.GetType().String())
+	r.links.limitedLog.warn("dropped a Raft message because the send queue is full", r.id.String()+" "+queue,
+		"remote-peer-id", r.id.String(), "queue", queue, "message-type", m.GetType().String())
 	r.lost(1)
 }
 
@@ -81,7 +81,9 @@ func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
 	local := l.o.Member.String()
 	name := id.String()
 	p.status = &status{
-		logger: p.logger, active: l.metrics.active.WithLabelValues(local, name), lost: l.metrics.disconnected.WithLabelValues(local, name),
+		logger: p.logger,
+		active: l.metrics.active.WithLabelValues(local, name),
+		lost:   l.metrics.disconnected.WithLabelValues(local, name),
 	}
 	for i := range p.retryNow {
 		p.retryNow[i] = make(chan struct{}, 1)

@@ -119,7 +119,10 @@ func parseMessage(b []byte) (*raftpb.Message, error) {
 // number sets a numeric field. It returns false for an unknown field or message type.
 func (box *messageBox) number(num wire.Number, v uint64) bool {
 	m := &box.message
-	set := func(to *uint64, field **uint64) { *to, *field = v, to }
+	set := func(to *uint64, field **uint64) {
+		*to = v
+		*field = to
+	}
 	switch num {
 	case messageType:
 		if v > uint64(raftpb.MsgForgetLeader) {

@@ -39,19 +39,23 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 			done:     f.Counters("etcd_network_snapshot_"+verb+"_success", "Snapshots "+what+" successfully.", label),
 			failed:   f.Counters("etcd_network_snapshot_"+verb+"_failures", "Snapshots that could not be "+what+".", label),
 			inflight: f.Gauges("etcd_network_snapshot_"+verb+"_inflights_total", "Snapshots currently being "+what+".", label),
-			seconds:  f.Histograms("etcd_network_snapshot_"+verb+"_total_duration_seconds", "Time taken for a snapshot to be "+what+".", metric.Doubling(0.1, 10), label),
+			seconds: f.Histograms("etcd_network_snapshot_"+verb+"_total_duration_seconds",
+				"Time taken for a snapshot to be "+what+".", metric.Doubling(0.1, 10), label),
 		}
 	}
 	return &metrics{
-		active:           f.Gauges("etcd_network_active_peers", "1 if the peer is connected, otherwise 0.", "Local", "Remote"),
-		disconnected:     f.Counters("etcd_network_disconnected_peers_total", "Number of times the connection to the peer was lost.", "Local", "Remote"),
-		sentBytes:        f.Counters("etcd_network_peer_sent_bytes_total", "Bytes of Raft messages sent to the peer.", "To"),
-		sentFailures:     f.Counters("etcd_network_peer_sent_failures_total", "Raft messages that could not be sent to the peer.", "To"),
-		receivedBytes:    f.Counters("etcd_network_peer_received_bytes_total", "Bytes of Raft messages received from the peer.", "From"),
-		receivedFailures: f.Counters("etcd_network_peer_received_failures_total", "Raft messages from the peer that could not be read or decoded.", "From"),
-		sending:          snapshot("send", "sent", "To"),
-		receiving:        snapshot("receive", "received", "From"),
-		roundTrip:        f.Histograms("etcd_network_peer_round_trip_time_seconds", "Smoothed round-trip time to the peer.", metric.Doubling(0.0001, 16), "To"),
+		active: f.Gauges("etcd_network_active_peers", "1 if the peer is connected, otherwise 0.", "Local", "Remote"),
+		disconnected: f.Counters("etcd_network_disconnected_peers_total",
+			"Number of times the connection to the peer was lost.", "Local", "Remote"),
+		sentBytes:     f.Counters("etcd_network_peer_sent_bytes_total", "Bytes of Raft messages sent to the peer.", "To"),
+		sentFailures:  f.Counters("etcd_network_peer_sent_failures_total", "Raft messages that could not be sent to the peer.", "To"),
+		receivedBytes: f.Counters("etcd_network_peer_received_bytes_total", "Bytes of Raft messages received from the peer.", "From"),
+		receivedFailures: f.Counters("etcd_network_peer_received_failures_total",
+			"Raft messages from the peer that could not be read or decoded.", "From"),
+		sending:   snapshot("send", "sent", "To"),
+		receiving: snapshot("receive", "received", "From"),
+		roundTrip: f.Histograms("etcd_network_peer_round_trip_time_seconds",
+			"Smoothed round-trip time to the peer.", metric.Doubling(0.0001, 16), "To"),
 	}
 }
 

@@ -35,7 +35,8 @@ var OldestVersion = member.Version{Major: 3, Minor: 5}
 var minClusterVersion = OldestVersion.String()
 
 // versionRemedy is logged when two members reject each other because of their versions.
-const versionRemedy = "if the other member runs etcd 3.4 or older, use the offline migration: stop etcd on all members before you start kvd"
+const versionRemedy = "if the other member runs etcd 3.4 or older, use the offline migration: " +
+	"stop etcd on all members before you start kvd"
 
 var (
 	// ErrRemoved means that another member reports this one as removed. A removed member is never

@@ -90,7 +90,8 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 	limit := postTimeout + time.Duration(len(body)/postPace)*time.Second
 	ctx, cancel := context.WithTimeout(r.ctx, limit)
 	defer cancel()
-	return len(body), r.postBody(ctx, r.links.posts, "/raft", http.Header{"Content-Type": {"application/protobuf"}}, bytes.NewReader(body))
+	header := http.Header{"Content-Type": {"application/protobuf"}}
+	return len(body), r.postBody(ctx, r.links.posts, "/raft", header, bytes.NewReader(body))
 }
 
 // postBody sends a POST request, and takes ownership of header. If the response says that this
@@ -148,7 +149,8 @@ func (r *remote) postResult(response *http.Response, text string) error {
 func (r *remote) rejectionError(response *http.Response, text string) error {
 	switch text {
 	case ErrIncompatible.Error():
-		r.links.limitedLog.warn("another member rejected this member because their versions are incompatible", r.id.String(), "remote-peer-id", r.id.String(),
+		r.links.limitedLog.warn("another member rejected this member because their versions are incompatible", r.id.String(),
+			"remote-peer-id", r.id.String(),
 			"its-version", response.Header.Get(headerVersion), "own-version", member.EtcdVersion, "remedy", versionRemedy)
 		return ErrIncompatible
 	case ErrMismatch.Error():
@@ -159,7 +161,8 @@ func (r *remote) rejectionError(response *http.Response, text string) error {
 		r.links.directory.rejectedAsClone()
 		return errClone
 	case ErrHistory.Error():
-		r.links.limitedLog.warn("another member rejected this member because their data has diverged", r.id.String(), "remote-peer-id", r.id.String())
+		r.links.limitedLog.warn("another member rejected this member because their data has diverged", r.id.String(),
+			"remote-peer-id", r.id.String())
 		return ErrHistory
 	default:
 		return fmt.Errorf("rejected: %q", text)

@@ -83,7 +83,8 @@ func (p *peer) probe(name string, over *connector) {
 
 func (p *peer) probeOnce(h *probeResult, over *connector) {
 	urls := p.urls.all()
-	u, ctx := urls[h.url%len(urls)], p.ctx
+	u := urls[h.url%len(urls)]
+	ctx := p.ctx
 	dials := !over.reuse // A pooled connection says nothing about DNS.
 	if dials {
 		ctx = p.traceLookup(ctx, u)
@@ -173,7 +174,8 @@ func (p *peer) report(name string, h *probeResult) time.Duration {
 			"round-tripper-name", name, "rtt", h.trip, "error", h.err)
 	}
 	if h.ok && h.drift > clockDrift {
-		p.links.limitedLog.warn("the clock of remote peer is behind this host's; check time synchronization", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
+		p.links.limitedLog.warn("the clock of remote peer is behind this host's; check time synchronization",
+			p.id.String()+" "+name, "remote-peer-id", p.id.String(),
 			"round-tripper-name", name, "clock-drift", h.drift, "rtt", h.trip)
 	}
 	p.count.roundTrip.Observe(h.trip.Seconds())

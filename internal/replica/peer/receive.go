@@ -104,7 +104,8 @@ func (t *Transport) message(w http.ResponseWriter, r *http.Request) {
 	}
 	m, err := parseMessage(all.Bytes())
 	if err != nil {
-		t.limitedLog.warn("failed to decode a posted Raft message", requester(r), "remote-addr", r.RemoteAddr, "bytes", body.read, "error", err)
+		t.limitedLog.warn("failed to decode a posted Raft message", requester(r),
+			"remote-addr", r.RemoteAddr, "bytes", body.read, "error", err)
 		failures.Inc()
 		http.Error(w, "error unmarshalling raft message", http.StatusBadRequest)
 		return
@@ -202,7 +203,8 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if m.GetType() != raftpb.MsgSnap {
-		t.limitedLog.warn("a posted snapshot has the wrong Raft message type", requester(r), "remote-addr", r.RemoteAddr, "message-type", m.GetType().String())
+		t.limitedLog.warn("a posted snapshot has the wrong Raft message type", requester(r), "remote-addr", r.RemoteAddr,
+			"message-type", m.GetType().String())
 		reject(http.StatusBadRequest, "wrong raft message type")
 		return
 	}

@@ -44,7 +44,9 @@ func New(o Options, p Dependencies) (*Transport, error) {
 	limited := newLimitedLog(p.Logger)
 	t := &Transport{links: &links{
 		o: o, logger: p.Logger, limitedLog: limited, metrics: newMetrics(p.Registry),
-		self:    &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance()},
+		self: &identity{
+			id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance(),
+		},
 		streams: w.connector(o.ReadTimeout, o.WriteTimeout, false),
 		images:  w.connector(0, max(o.WriteTimeout, imageTimeout), false),
 		posts:   w.connector(0, o.WriteTimeout, true),
@@ -62,7 +64,10 @@ func New(o Options, p Dependencies) (*Transport, error) {
 func (t *Transport) Handle(raft Raft, handlers Handlers) {
 	t.raft = raft
 	t.self.history = handlers.History
-	t.queries = queries{Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, maxLearners: t.o.MaxLearners, logger: t.logger, body: t.body}
+	t.queries = queries{
+		Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, maxLearners: t.o.MaxLearners,
+		logger: t.logger, body: t.body,
+	}
 }
 
 // OnRemovalReport registers a callback that is called whenever another member reports this one as
@@ -276,7 +281,8 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 			return
 		}
 		if len(next.remotes) >= t.o.MaxRemotes {
-			oldest := slices.MinFunc(slices.Collect(maps.Values(next.remotes)), func(a, b *remote) int { return a.added.Compare(b.added) })
+			byAge := func(a, b *remote) int { return a.added.Compare(b.added) }
+			oldest := slices.MinFunc(slices.Collect(maps.Values(next.remotes)), byAge)
 			delete(next.remotes, oldest.id)
 			oldest.cancel()
 		}

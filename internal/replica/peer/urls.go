@@ -15,7 +15,9 @@ func parseURL(text string) (*url.URL, error) {
 	if err != nil {
 		return nil, fmt.Errorf("peer URL: %w", err)
 	}
-	if !slices.Contains([]string{"http", "https", "unix", "unixs"}, u.Scheme) || u.Host == "" || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" || u.User != nil {
+	knownScheme := slices.Contains([]string{"http", "https", "unix", "unixs"}, u.Scheme)
+	hasOtherParts := strings.Trim(u.Path, "/") != "" || u.RawQuery != "" || u.User != nil
+	if !knownScheme || u.Host == "" || hasOtherParts {
 		return nil, fmt.Errorf("peer URL %q: want http://host:port, https://host:port or unix://name:port", text)
 	}
 	return u, nil

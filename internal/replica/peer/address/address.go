@@ -105,7 +105,8 @@ type Decision struct {
 func Decide(o Observations) Decision {
 	d := Decision{Hints: map[member.ID]string{}, Clone: o.cloneStatus()}
 	if d.Clone.Isolated() {
-		d.State, d.Text = notice.Blocked, d.Clone.describe()
+		d.State = notice.Blocked
+		d.Text = d.Clone.describe()
 		return d
 	}
 	for _, m := range o.Members {
@@ -116,7 +117,8 @@ func Decide(o Observations) Decision {
 	o.decideOwnURLs(&d)
 	for _, m := range o.Members {
 		if first, second := o.twins(m); second != "" && !o.Rejected {
-			d.State, d.Text = notice.Blocked, DescribeClone(m, first, second)
+			d.State = notice.Blocked
+			d.Text = DescribeClone(m, first, second)
 		}
 	}
 	return d
@@ -208,7 +210,8 @@ func (o Observations) twins(m member.Member) (first, second string) {
 		switch {
 		case !o.inCluster(r) || r.Member != m.ID:
 		case !found:
-			one, found = r, !r.Clone
+			one = r
+			found = !r.Clone
 		case r.Instance != one.Instance && !contains(m.PeerURLs, r.URL):
 			return one.URL, r.URL
 		}

@@ -38,7 +38,8 @@ func (o Observations) decideOwnURLs(d *Decision) {
 	case Overlap(self.PeerURLs, alias(o.Configured)):
 		if holder, taken := o.holder(o.Configured); taken {
 			d.State = notice.Waiting
-			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, has published its new address or is removed",
+			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, "+
+				"has published its new address or is removed",
 				list(self.PeerURLs), label(holder))
 		} else {
 			d.Publish = o.Configured
@@ -112,7 +113,8 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	}
 	text := fmt.Sprintf("this member has moved from %s to %s, and needs a quorum to publish that", list(self.PeerURLs), list(o.Configured))
 	if o.Settled == nil {
-		text = fmt.Sprintf("this member is registered at %s but advertises %s, and needs a quorum to find out whether it has moved", list(self.PeerURLs), list(o.Configured))
+		text = fmt.Sprintf("this member is registered at %s but advertises %s, "+
+			"and needs a quorum to find out whether it has moved", list(self.PeerURLs), list(o.Configured))
 	}
 	if len(missing) == 0 {
 		return notice.Waiting, text
@@ -120,13 +122,15 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	text += "; it has not found " + strings.Join(missing, ", ")
 	for _, r := range o.Responses {
 		if _, registered := o.holder([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
-			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd or kvd 1.9 or older, which cannot follow a move without a quorum; run this version of kvd there", r.URL)
+			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd or kvd 1.9 or older, "+
+				"which cannot follow a move without a quorum; run this version of kvd there", r.URL)
 		}
 	}
 	if o.Running < SearchTime {
 		return notice.Waiting, text
 	}
-	return notice.Blocked, text + "; start them, or if they have moved too, list their new peer URLs in initial-cluster and restart this member"
+	return notice.Blocked, text + "; start them, or if they have moved too, " +
+		"list their new peer URLs in initial-cluster and restart this member"
 }
 
 // describe returns the notice of an isolated process.
@@ -144,7 +148,8 @@ func (s CloneStatus) describe() string {
 
 // DescribeClone returns the notice about a second process that runs as member m.
 func DescribeClone(m member.Member, original, clone string) string {
-	return fmt.Sprintf("%s runs twice, at %s and at %s, and the second is rejected; stop the one that is the copy", label(m), original, clone)
+	return fmt.Sprintf("%s runs twice, at %s and at %s, and the second is rejected; stop the one that is the copy",
+		label(m), original, clone)
 }
 
 func label(m member.Member) string {
