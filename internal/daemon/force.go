@@ -42,9 +42,9 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 }
 
 // standingOf returns the handler that describes a member to "kvd cluster recover" and to its leader.
-func standingOf(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.Standing {
-	return func() peer.Standing {
-		s := peer.Standing{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
+func standingOf(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.MemberStatus {
+	return func() peer.MemberStatus {
+		s := peer.MemberStatus{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
 		// These calls fail only if a leader truncates the log between them. The position is then
 		// irrelevant, because the cluster has quorum.
 		s.Log.Index, _ = log.LastIndex()

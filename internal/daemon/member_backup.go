@@ -53,7 +53,7 @@ func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
 			continue
 		}
 		for _, url := range other.PeerURLs {
-			standing, _ := m.transport.Client().Standing(ctx, url) // zero on error, as for etcd
+			standing, _ := m.transport.Client().MemberStatus(ctx, url) // zero on error, as for etcd
 			if standing.EncryptsBackup {
 				return fmt.Errorf("member %s encrypts the backup, but this member has no backup-key-file; set that option on all members or on none", other.Name)
 			}

@@ -33,12 +33,12 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Downgrade: m.downgradeEnabled,
 		HashKV:    m.hashKV,
 
-		Promote:    m.api.PromoteLocal,
-		Renew:      m.api.RenewLocal,
-		TimeToLive: m.api.TimeToLiveLocal,
-		Restarts:   m.restarts,
-		Standing:   standingOf(m.replica, m.opened.Log, m.config),
-		Side:       m.split.exchange,
+		Promote:      m.api.PromoteLocal,
+		Renew:        m.api.RenewLocal,
+		TimeToLive:   m.api.TimeToLiveLocal,
+		Restarts:     m.restarts,
+		MemberStatus: standingOf(m.replica, m.opened.Log, m.config),
+		Side:         m.split.exchange,
 
 		TokensInUse: m.exportTokensInUse,
 	}

@@ -93,7 +93,7 @@ func (m *Member) probe(ctx context.Context, client *peer.Client) {
 func (m *Member) describe(ctx context.Context, client *peer.Client, url string) {
 	// A member that does not tell its ID is the one that its own list has at this URL.
 	responder, found := m.Report.At([]string{url})
-	if standing, err := client.Standing(ctx, url); err == nil {
+	if standing, err := client.MemberStatus(ctx, url); err == nil {
 		m.Standing = &standing
 		if standing.Member != 0 {
 			responder, found = m.Report.Member(standing.Member)

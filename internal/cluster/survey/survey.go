@@ -67,10 +67,10 @@ type Member struct {
 	Ready     bool           // it has completed a linearizable read, can write, and is not about to stop
 
 	// The following fields are set by Probe.
-	Err       error          // why it is not Up
-	Report    member.Report  // its own cluster ID and member list
-	Standing  *peer.Standing // the end of its log; nil for etcd and kvd up to 1.9
-	HasQuorum bool           // it has completed a linearizable read
+	Err       error              // why it is not Up
+	Report    member.Report      // its own cluster ID and member list
+	Standing  *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
+	HasQuorum bool               // it has completed a linearizable read
 }
 
 // Label returns the member's name, or its ID if it has not published a name.

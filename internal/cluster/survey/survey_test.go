@@ -81,7 +81,7 @@ func TestTheNewestLogHasTheHighestTermAndThenTheHighestIndex(t *testing.T) {
 	at := func(name string, cluster member.ClusterID, term, index uint64) Member {
 		return Member{
 			Member: member.Member{Name: name}, Presence: Up, Report: member.Report{Cluster: cluster},
-			Standing: &peer.Standing{Log: peer.LogEnd{Term: term, Index: index}},
+			Standing: &peer.MemberStatus{Log: peer.LogEnd{Term: term, Index: index}},
 		}
 	}
 	old := at("old", 1, 0, 0)
@@ -109,7 +109,7 @@ func serve(t *testing.T, id member.ID, list *[]member.Member) []string {
 		if r.URL.Path == "/members" {
 			json.NewEncoder(w).Encode(*list)
 		} else {
-			json.NewEncoder(w).Encode(peer.Standing{Member: id})
+			json.NewEncoder(w).Encode(peer.MemberStatus{Member: id})
 		}
 	}))
 	t.Cleanup(server.Close)

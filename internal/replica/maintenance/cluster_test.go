@@ -28,7 +28,7 @@ import (
 type cluster struct {
 	t       *testing.T
 	mu      sync.Mutex
-	members []*fake
+	members []*fakeMember
 	leader  member.ID
 	term    uint64
 	index   uint64
@@ -44,8 +44,8 @@ type entry struct {
 	request *state.Request
 }
 
-// fake is one member, with a real state machine and its rows.
-type fake struct {
+// fakeMember is one member, with a real state machine and its rows.
+type fakeMember struct {
 	c       *cluster
 	id      member.ID
 	machine *state.Machine
@@ -66,7 +66,7 @@ type fake struct {
 func newCluster(t *testing.T, n int, learners ...member.ID) *cluster {
 	c := &cluster{t: t, term: 1, leader: 1, leases: map[lease.ID]*time.Timer{}}
 	for i := range n {
-		f := &fake{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.5"}
+		f := &fakeMember{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.5"}
 		f.load()
 		c.members = append(c.members, f)
 	}
@@ -81,7 +81,7 @@ func newCluster(t *testing.T, n int, learners ...member.ID) *cluster {
 	return c
 }
 
-func (f *fake) load() {
+func (f *fakeMember) load() {
 	f.c.t.Helper()
 	r, err := f.disk.Read()
 	testkit.Must(f.c.t, err)
@@ -125,7 +125,7 @@ func (c *cluster) commitLocked(r *state.Request) (reply any) {
 }
 
 // catchUp applies all entries of the log.
-func (f *fake) catchUp() {
+func (f *fakeMember) catchUp() {
 	for at, _ := f.machine.Applied(); at < f.c.index; at, _ = f.machine.Applied() {
 		e := f.c.log[at]
 		r := e.request
@@ -139,7 +139,7 @@ func (f *fake) catchUp() {
 }
 
 // done commits all rows immediately.
-func (f *fake) done(out state.Outcome) {
+func (f *fakeMember) done(out state.Outcome) {
 	if out.Fatal != nil {
 		f.c.t.Error(out.Fatal)
 	}
@@ -206,7 +206,7 @@ func (c *cluster) version() string {
 }
 
 // alarms returns the members that have a CORRUPT alarm.
-func (c *cluster) alarms() []member.ID { return corrupt(c.members[0].View()) }
+func (c *cluster) alarms() []member.ID { return corruptMembers(c.members[0].View()) }
 
 func (c *cluster) disarm() {
 	for _, id := range c.alarms() {
@@ -214,9 +214,9 @@ func (c *cluster) disarm() {
 	}
 }
 
-// spoilPut makes a member store a different value for a key. Alarms do not change what that member
+// corruptPut makes a member store a different value for a key. Alarms do not change what that member
 // applies.
-func (c *cluster) spoilPut(id member.ID, key string) {
+func (c *cluster) corruptPut(id member.ID, key string) {
 	was := c.spoil
 	c.spoil = func(at member.ID, r *state.Request) *state.Request {
 		if was != nil {
@@ -231,13 +231,13 @@ func (c *cluster) spoilPut(id member.ID, key string) {
 
 // The following methods implement Member.
 
-func (f *fake) View() *state.View {
+func (f *fakeMember) View() *state.View {
 	f.c.mu.Lock()
 	defer f.c.mu.Unlock()
 	return f.view
 }
 
-func (f *fake) Status() replica.Status {
+func (f *fakeMember) Status() replica.Status {
 	f.c.mu.Lock()
 	defer f.c.mu.Unlock()
 	s := replica.Status{Member: uint64(f.id), Leader: uint64(f.c.leader), Term: f.c.term, State: raft.StateFollower}
@@ -250,7 +250,7 @@ func (f *fake) Status() replica.Status {
 	return s
 }
 
-func (f *fake) Propose(ctx context.Context, r *state.Request, _ []byte) (any, error) {
+func (f *fakeMember) Propose(ctx context.Context, r *state.Request, _ []byte) (any, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -306,14 +306,14 @@ func (c *cluster) renew(ctx context.Context, id lease.ID) error {
 	return nil
 }
 
-func (f *fake) Barrier(ctx context.Context) error { return ctx.Err() }
-func (f *fake) Flush(ctx context.Context) error   { return ctx.Err() }
+func (f *fakeMember) Barrier(ctx context.Context) error { return ctx.Err() }
+func (f *fakeMember) Flush(ctx context.Context) error   { return ctx.Err() }
 
 // The methods of cluster below implement Others.
 
 var errNoAnswer = errors.New("connection refused")
 
-func (c *cluster) find(id member.ID) *fake { return c.members[id-1] }
+func (c *cluster) find(id member.ID) *fakeMember { return c.members[id-1] }
 
 func (c *cluster) Version(ctx context.Context, m member.Member) (string, error) {
 	f := c.find(m.ID)
@@ -343,7 +343,7 @@ func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (membe
 	return h, err
 }
 
-func (f *fake) history() member.History {
+func (f *fakeMember) history() member.History {
 	if f.etcd {
 		return member.History{}
 	}
@@ -409,15 +409,15 @@ func wantAlarms(t *testing.T, c *cluster, want ...member.ID) {
 // soon is longer than a leader takes to notice a change.
 const soon = 2 * pollInterval
 
-// counting counts the hash requests to members.
-type counting struct {
+// countingPeers counts the hash requests to members.
+type countingPeers struct {
 	*cluster
 	n atomic.Int64
 }
 
-func (o *counting) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
-	o.n.Add(1)
-	return o.cluster.HashKV(ctx, m, rev)
+func (c *countingPeers) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+	c.n.Add(1)
+	return c.cluster.HashKV(ctx, m, rev)
 }
 
 // value reads a metric.

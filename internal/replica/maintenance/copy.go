@@ -27,8 +27,8 @@ var (
 const (
 	// verifyInterval is the interval between a member's attempts to verify its data or to become a voter.
 	verifyInterval = time.Second
-	// minRest is the least time until data that has not been confirmed is hashed again.
-	minRest = 10 * time.Second
+	// minRehashPause is the least time until data that has not been confirmed is hashed again.
+	minRehashPause = 10 * time.Second
 )
 
 // comparison is the result of comparing a member's data with the other members' data.
@@ -54,10 +54,10 @@ type comparisons struct {
 // member then gets its vote in Raft, but no say in a corruption check until tally.confirms its data.
 //
 // The call makes the members read all their data, so it can take minutes, and needs no deadline. A
-// caller may repeat it at any rate: it gets the same result until the members have rested. The error's
+// caller may repeat it at any rate: it gets the same result until a pause has passed. The error's
 // text is stable and suits a notice. If it wraps ErrCopyDiffers, it ends with a remedy.
-func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
-	all := &u.comparisons
+func (m *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
+	all := &m.comparisons
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	last := all.last[id]
@@ -65,19 +65,19 @@ func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 		return last.err
 	}
 	delete(all.last, id)
-	snapshot := u.env.marker.snapshot()
-	applied := u.env.Member.View().Applied
+	snapshot := m.env.marker.snapshot()
+	applied := m.env.Member.View().Applied
 	// A large database gets more time at each attempt.
-	c := u.env.compareCopy(ctx, id, max(u.env.o.HashTimeout, 2*last.took))
+	c := m.env.compareCopy(ctx, id, max(m.env.options.HashTimeout, 2*last.took))
 	switch {
-	case c.isConfirmed && id == u.env.ID && applied >= snapshot:
-		return u.env.marker.clear(snapshot)
+	case c.isConfirmed && id == m.env.ID && applied >= snapshot:
+		return m.env.marker.clear(snapshot)
 	case c.isConfirmed, ctx.Err() != nil:
 		return c.err
 	case errors.Is(c.err, errNotCompared):
 		c.repeatAt = time.Now().Add(c.took)
 	default:
-		c.repeatAt = time.Now().Add(max(restFactor*c.took, minRest))
+		c.repeatAt = time.Now().Add(max(pauseFactor*c.took, minRehashPause))
 	}
 	if all.last == nil {
 		all.last = map[member.ID]comparison{}
@@ -87,8 +87,8 @@ func (u *Manager) VerifyCopy(ctx context.Context, id member.ID) error {
 }
 
 // compareCopy makes one attempt of VerifyCopy.
-func (d *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration) comparison {
-	v := d.Member.View()
+func (e *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration) comparison {
+	v := e.Member.View()
 	copied, known := v.Members.Member(id)
 	if !known {
 		return comparison{err: member.ErrNotFound}
@@ -99,11 +99,11 @@ func (d *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration
 		return comparison{isConfirmed: true}
 	}
 	needed := min(len(voters), 2)
-	notCompared := func(why string) error {
-		return fmt.Errorf("%w between %s and a member other than its source, because %s", errNotCompared, namesOf(copied), why)
+	notCompared := func(reason string) error {
+		return fmt.Errorf("%w between %s and a member other than its source, because %s", errNotCompared, namesOf(copied), reason)
 	}
 	// Afterward, the members have the view's revision. No member hashes in vain while others are down.
-	ready, absent := d.caughtUp(ctx, append(slices.Clone(peers), copied))
+	ready, absent := e.caughtUp(ctx, append(slices.Clone(peers), copied))
 	if !contains(ready, id) || len(ready)-1 < needed {
 		return comparison{err: notCompared("these members are down or behind: " + namesOf(absent...))}
 	}
@@ -111,23 +111,23 @@ func (d *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration
 	defer cancel()
 	began := time.Now()
 	rev := member.Hash{At: v.Keys.Revision(), Compacted: v.Keys.Compacted()}.Request()
-	results := each(ready, func(m member.Member) (a hashResult) {
+	results := inParallel(ready, func(m member.Member) (a hashResult) {
 		a.member = m
-		if m.ID == d.ID {
-			a.hash, a.err = OwnHash(ctx, d.Member.View, d.Member.Flush, rev)
+		if m.ID == e.ID {
+			a.hash, a.err = OwnHash(ctx, e.Member.View, e.Member.Flush, rev)
 		} else {
-			a.hash, a.err = d.Others.HashKV(ctx, m, rev)
+			a.hash, a.err = e.Others.HashKV(ctx, m, rev)
 		}
 		return a
 	})
 	c := comparison{took: time.Since(began)}
-	its := results[len(results)-1]
-	if its.err != nil {
+	theirs := results[len(results)-1]
+	if theirs.err != nil {
 		c.err = notCompared("that member has not returned its hash")
 		return c
 	}
-	t := newTally(d.ID, d.marker.isSet(), its.hash, excludeCompacting(ctx, d.Others, v, its.hash, results))
-	hash := int64(its.hash.Hash)
+	t := newTally(e.ID, e.marker.isSet(), theirs.hash, excludeCompacting(ctx, e.Others, v, theirs.hash, results))
+	hash := int64(theirs.hash.Hash)
 	same, _ := t.split(peers, hash)
 	_, differ := t.split(voters, hash)
 	c.isConfirmed = t.confirms(voters, hash)
@@ -144,14 +144,14 @@ func (d *env) compareCopy(ctx context.Context, id member.ID, limit time.Duration
 
 // caughtUp returns the members that have applied everything that was committed before the call, and
 // the other members, both in the given order.
-func (d *env) caughtUp(ctx context.Context, members []member.Member) (ready, absent []member.Member) {
-	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+func (e *env) caughtUp(ctx context.Context, members []member.Member) (ready, absent []member.Member) {
+	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()
-	errs := each(members, func(m member.Member) error {
-		if m.ID == d.ID {
-			return d.Member.Barrier(ctx)
+	errs := inParallel(members, func(m member.Member) error {
+		if m.ID == e.ID {
+			return e.Member.Barrier(ctx)
 		}
-		return d.Others.Barrier(ctx, m)
+		return e.Others.Barrier(ctx, m)
 	})
 	for i, err := range errs {
 		if err == nil {
@@ -213,79 +213,79 @@ func (c *copyMarker) clear(index uint64) error {
 // MarkCopy must succeed before this member accepts the snapshot with the given index. The member's
 // hash then cannot outvote another member's until VerifyCopy has confirmed it. It is safe for
 // concurrent use.
-func (u *Manager) MarkCopy(index uint64) error { return u.env.marker.set(index) }
+func (m *Manager) MarkCopy(index uint64) error { return m.env.marker.set(index) }
 
 // IsUnverifiedCopy reports whether MarkCopy has been called since this member last had its data confirmed.
 // It is safe for concurrent use.
-func (u *Manager) IsUnverifiedCopy() bool { return u.env.marker.isSet() }
+func (m *Manager) IsUnverifiedCopy() bool { return m.env.marker.isSet() }
 
 // runVerification completes this member's joining, and then verifies each snapshot that it installs.
-func (u *Manager) runVerification(ctx context.Context) {
-	d := &u.env
-	if d.Promote != nil || d.Joined != nil {
-		u.waitForPromotion(ctx)
+func (m *Manager) runVerification(ctx context.Context) {
+	e := &m.env
+	if e.Promote != nil || e.Joined != nil {
+		m.waitForPromotion(ctx)
 	}
 	logged := ""
 	for clock.Sleep(ctx, verifyInterval) == nil {
-		if snapshot := u.env.marker.snapshot(); snapshot == 0 || d.Member.View().Applied < snapshot {
+		if snapshot := m.env.marker.snapshot(); snapshot == 0 || e.Member.View().Applied < snapshot {
 			continue
 		}
-		err := u.VerifyCopy(ctx, d.ID)
+		err := m.VerifyCopy(ctx, e.ID)
 		if err != nil && err.Error() != logged && ctx.Err() == nil {
 			logged = err.Error()
-			d.Logger.Warn("failed to verify the snapshot that this member has received; retrying", "error", err)
+			e.Logger.Warn("failed to verify the snapshot that this member has received; retrying", "error", err)
 		}
 	}
 }
 
 // waitForPromotion waits until this member has joined the cluster, promotes it if that is
 // configured, and then calls Joined.
-func (u *Manager) waitForPromotion(ctx context.Context) {
-	d := &u.env
-	defer d.Notices.Clear(notice.Promotion)
+func (m *Manager) waitForPromotion(ctx context.Context) {
+	e := &m.env
+	defer e.Notices.Clear(notice.Promotion)
 	reason := ""
 	for clock.Sleep(ctx, verifyInterval) == nil {
-		self, known := d.Member.View().Members.Member(d.ID)
+		self, known := e.Member.View().Members.Member(e.ID)
 		switch {
-		case !known || d.Member.Status().Leader == 0: // The member has not received the cluster's state yet.
+		case !known || e.Member.Status().Leader == 0: // The member has not received the cluster's state yet.
 			continue
-		case !self.Learner || d.Promote == nil:
-			d.Logger.Info("this member has joined the cluster", "learner", self.Learner)
-			if d.Joined != nil {
-				d.Joined()
+		case !self.Learner || e.Promote == nil:
+			e.Logger.Info("this member has joined the cluster", "learner", self.Learner)
+			if e.Joined != nil {
+				e.Joined()
 			}
 			return
 		}
-		err := u.promoteSelf(ctx, self)
+		err := m.promoteSelf(ctx, self)
 		if err != nil && err.Error() != reason && ctx.Err() == nil {
 			reason = err.Error()
-			d.Logger.Info("this learner has not been promoted yet; retrying", "error", err)
+			e.Logger.Info("this learner has not been promoted yet; retrying", "error", err)
 		}
 	}
 }
 
 // promoteSelf promotes this learner if it has caught up, has room for the data, and is a verified
 // copy.
-func (u *Manager) promoteSelf(ctx context.Context, self member.Member) error {
-	d := &u.env
-	if ready, _ := d.caughtUp(ctx, []member.Member{self}); len(ready) == 0 {
+func (m *Manager) promoteSelf(ctx context.Context, self member.Member) error {
+	e := &m.env
+	if ready, _ := e.caughtUp(ctx, []member.Member{self}); len(ready) == 0 {
 		return errors.New("it has not caught up with the leader")
 	}
-	if u.Undersized() {
+	if m.Undersized() {
 		return errors.New(notice.Undersized)
 	}
-	if err := u.VerifyCopy(ctx, d.ID); err != nil {
+	if err := m.VerifyCopy(ctx, e.ID); err != nil {
 		state := notice.Waiting
 		if errors.Is(err, ErrCopyDiffers) {
 			state = notice.Blocked
 		}
 		if ctx.Err() == nil {
-			d.Notices.Post(notice.Promotion, state, "this member stays a learner: "+err.Error())
+			e.Notices.Post(notice.Promotion, state, "this member stays a learner: "+err.Error())
 		}
 		return err
 	}
-	d.Notices.Clear(notice.Promotion)
-	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+	e.Notices.Clear(notice.Promotion)
+	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()
-	return d.Promote(ctx)
+	return e.Promote(ctx)
 }

@@ -117,7 +117,7 @@ func TestAFailedVerificationNamesTheMembersThatAreDown(t *testing.T) {
 }
 
 func TestAMemberStartsIfAQuorumWithACopyAgreesButBlamesNoOther(t *testing.T) {
-	c := filled(t, 3, 3)
+	c := newFilledCluster(t, 3, 3)
 	c.find(2).copied = true
 	for _, f := range c.members[:2] {
 		var log strings.Builder
@@ -136,7 +136,7 @@ func TestDivergedMembersDoNotOutvoteTheLeader(t *testing.T) {
 		{member: members[1], err: mvcc.ErrFuture, diverged: true},
 		{member: members[2], err: mvcc.ErrCompacted, diverged: true},
 	}
-	if got := judge(members, 1, false, member.Hash{Hash: 7}, results); !got.undecided() {
+	if got := compareHashes(members, 1, false, member.Hash{Hash: 7}, results); !got.undecided() {
 		t.Errorf("corrupt are %v", got.corrupt)
 	}
 }
@@ -168,16 +168,16 @@ func TestALearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
 }
 
 // slowHashes takes 100 seconds for each hash.
-type slowHashes struct{ counting }
+type slowHashes struct{ countingPeers }
 
-func (o *slowHashes) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
-	h, err := o.counting.HashKV(ctx, m, rev)
+func (s *slowHashes) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+	h, err := s.countingPeers.HashKV(ctx, m, rev)
 	return h, errors.Join(err, clock.Sleep(ctx, 100*time.Second))
 }
 
 func TestALargeCopyGetsTimeAndIsRarelyHashedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		asked := &slowHashes{counting{cluster: withLearner(t, 2, 2)}}
+		asked := &slowHashes{countingPeers{cluster: withLearner(t, 2, 2)}}
 		u := asked.newManager(2, Options{}, func(p *Dependencies) { p.Others = asked })
 		var err error
 		for end := time.Now().Add(30 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
@@ -258,7 +258,7 @@ func TestAMemberIsACopyAcrossRestartsUntilItHasVerifiedItsSnapshot(t *testing.T)
 
 func TestThePeriodicCheckComparesWhenNoWriteHasFollowedACompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3, 2)
+		c := newFilledCluster(t, 3, 2)
 		c.compact(c.find(1).View().Keys.Revision())
 		defer run(t, c.newManager(1, everyMinute))()
 		time.Sleep(time.Minute + time.Second)

@@ -18,9 +18,9 @@ import (
 	"kvd/internal/systemd"
 )
 
-// restFactor limits the share of time spent on tasks that read all data. After each run, the task
+// pauseFactor limits the share of time spent on tasks that read all data. After each run, the task
 // pauses for at least this many times as long as the run took.
-const restFactor = 20
+const pauseFactor = 20
 
 // The results of a corruption check. They are metric labels.
 const (
@@ -30,8 +30,8 @@ const (
 	resultFailed     = "failed"
 )
 
-// checker compares the members' data, raises CORRUPT alarms, and reports changes to those alarms.
-type checker struct {
+// corruptionChecker compares the members' data, raises CORRUPT alarms, and reports changes to those alarms.
+type corruptionChecker struct {
 	env
 	checked int64       // newest compaction that all members agree on; owned by runCompactions
 	alarmed []member.ID // members with a CORRUPT alarm, as last reported; owned by observe
@@ -41,10 +41,10 @@ type checker struct {
 	corrupt  prometheus.Gauge
 }
 
-func newChecker(d env) *checker {
-	f := metric.In(d.Registry)
-	c := &checker{
-		env: d,
+func newCorruptionChecker(e env) *corruptionChecker {
+	f := metric.In(e.Registry)
+	c := &corruptionChecker{
+		env: e,
 		results: f.Counters("kvd_corruption_checks_total",
 			"Corruption checks that this member ran as the leader, by result.", "check", "result"),
 		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds",
@@ -60,18 +60,18 @@ func newChecker(d env) *checker {
 }
 
 // runPeriodic runs the periodic corruption check while this member is the leader.
-func (c *checker) runPeriodic(ctx context.Context) {
-	wait := c.o.CorruptCheck
+func (c *corruptionChecker) runPeriodic(ctx context.Context) {
+	wait := c.options.CorruptCheck
 	for clock.Sleep(ctx, wait) == nil {
 		began := time.Now()
 		c.compare(ctx)
-		wait = max(c.o.CorruptCheck, restFactor*time.Since(began))
+		wait = max(c.options.CorruptCheck, pauseFactor*time.Since(began))
 	}
 }
 
 // compare compares all members' data at this member's newest revision, and raises an alarm for each
 // corrupt member.
-func (c *checker) compare(ctx context.Context) {
+func (c *corruptionChecker) compare(ctx context.Context) {
 	members := c.Member.View().Members.Members()
 	peers := others(members, c.ID)
 	if c.leading() == 0 || len(peers) == 0 {
@@ -96,7 +96,7 @@ func (c *checker) compare(ctx context.Context) {
 }
 
 // findCorrupt compares the members' hashes and revisions once.
-func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (checkResult, error) {
+func (c *corruptionChecker) findCorrupt(ctx context.Context, members []member.Member) (checkResult, error) {
 	var hashed *state.View
 	recordView := func() *state.View {
 		hashed = c.Member.View()
@@ -107,30 +107,30 @@ func (c *checker) findCorrupt(ctx context.Context, members []member.Member) (che
 		return checkResult{}, err
 	}
 	results := c.hashes(ctx, others(members, c.ID), own.Request())
-	barrier, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
+	barrier, cancel := context.WithTimeout(ctx, c.options.RequestTimeout)
 	defer cancel()
 	if err := c.Member.Barrier(barrier); err != nil {
 		return checkResult{}, err
 	}
 	now := c.Member.View().Keys
-	ctx, cancel = context.WithTimeout(ctx, c.o.RequestTimeout)
+	ctx, cancel = context.WithTimeout(ctx, c.options.RequestTimeout)
 	defer cancel()
-	results = each(results, func(a hashResult) hashResult {
-		if why := c.divergence(ctx, a, own, now); why != "" {
-			c.Logger.Error("a member's revisions have diverged from the leader's: "+why, "remote-peer-id", a.member.ID.String())
+	results = inParallel(results, func(a hashResult) hashResult {
+		if reason := c.divergence(ctx, a, own, now); reason != "" {
+			c.Logger.Error("a member's revisions have diverged from the leader's: "+reason, "remote-peer-id", a.member.ID.String())
 			a.diverged = true
 		}
 		return a
 	})
 	results = excludeCompacting(ctx, c.Others, hashed, own, results)
 	logResults(c.Logger, own, results)
-	return judge(members, c.ID, c.marker.isSet(), own, results), nil
+	return compareHashes(members, c.ID, c.marker.isSet(), own, results), nil
 }
 
 // divergence returns why a member's revisions cannot come from the log of this member, the leader, or
 // "". The argument now is this member's keyspace after a barrier that followed the member's response.
 // No healthy member can have been ahead of it, because members apply only committed entries.
-func (c *checker) divergence(ctx context.Context, a hashResult, own member.Hash, now *mvcc.View) string {
+func (c *corruptionChecker) divergence(ctx context.Context, a hashResult, own member.Hash, now *mvcc.View) string {
 	hasCompacted := errors.Is(a.err, mvcc.ErrCompacted)
 	switch {
 	case a.err != nil && !hasCompacted && !errors.Is(a.err, mvcc.ErrFuture):
@@ -144,7 +144,7 @@ func (c *checker) divergence(ctx context.Context, a hashResult, own member.Hash,
 	if history := c.History(); err == nil && r.Cluster == c.Cluster && history.Contradicts(r.History) {
 		return fmt.Sprintf("the member has %s, but the leader has %s", r.History, history)
 	}
-	if lacks(ctx, c.Others, a, own) {
+	if lacksRevision(ctx, c.Others, a, own) {
 		return fmt.Sprintf("the member has applied all entries, but has not reached revision %d", own.At)
 	}
 	return ""
@@ -152,8 +152,8 @@ func (c *checker) divergence(ctx context.Context, a hashResult, own member.Hash,
 
 // runCompactions periodically compares the hashes that the members computed during compactions,
 // while this member is the leader.
-func (c *checker) runCompactions(ctx context.Context) {
-	for clock.Sleep(ctx, c.o.CompactHashCheck) == nil {
+func (c *corruptionChecker) runCompactions(ctx context.Context) {
+	for clock.Sleep(ctx, c.options.CompactHashCheck) == nil {
 		if c.leading() != 0 {
 			c.compareCompactions(ctx)
 		}
@@ -162,7 +162,7 @@ func (c *checker) runCompactions(ctx context.Context) {
 
 // compareCompactions checks the unchecked compactions, newest first, until it finds a mismatch or
 // one at which all members agree.
-func (c *checker) compareCompactions(ctx context.Context) {
+func (c *corruptionChecker) compareCompactions(ctx context.Context) {
 	v := c.Member.View()
 	members := v.Members.Members()
 	peers := others(members, c.ID)
@@ -179,7 +179,7 @@ func (c *checker) compareCompactions(ctx context.Context) {
 			return
 		}
 		logResults(c.Logger, own, results)
-		switch c.conclude(ctx, "compaction", judge(members, c.ID, c.marker.isSet(), own, results), len(peers)) {
+		switch c.conclude(ctx, "compaction", compareHashes(members, c.ID, c.marker.isSet(), own, results), len(peers)) {
 		case resultAgreed:
 			c.Logger.Info("successfully checked hash on whole cluster",
 				"number-of-peers-checked", len(peers), "revision", h.Revision, "compactRevision", h.Previous)
@@ -192,10 +192,10 @@ func (c *checker) compareCompactions(ctx context.Context) {
 }
 
 // hashes requests the members' hashes at rev.
-func (c *checker) hashes(ctx context.Context, of []member.Member, rev int64) []hashResult {
-	ctx, cancel := context.WithTimeout(ctx, c.o.HashTimeout)
+func (c *corruptionChecker) hashes(ctx context.Context, of []member.Member, rev int64) []hashResult {
+	ctx, cancel := context.WithTimeout(ctx, c.options.HashTimeout)
 	defer cancel()
-	return askHashes(ctx, c.Others, of, rev)
+	return requestHashes(ctx, c.Others, of, rev)
 }
 
 // errNotCompacted means that a member has not reached the compaction, so its hash is not
@@ -204,7 +204,7 @@ var errNotCompacted = errors.New("the member has not compacted to this revision 
 
 // compacted is like hashes, but excludes the members that have not compacted to rev. If the
 // keyspace is empty, such a member returns a different hash without being corrupt.
-func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) []hashResult {
+func (c *corruptionChecker) compacted(ctx context.Context, of []member.Member, rev int64) []hashResult {
 	newest := c.hashes(ctx, of, 0) // unlike the hash at rev, this reveals each member's last compaction
 	results := c.hashes(ctx, of, rev)
 	for i, n := range newest {
@@ -219,7 +219,7 @@ func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) 
 }
 
 // conclude counts the result of a check and returns it. It raises the alarms that the check calls for.
-func (c *checker) conclude(ctx context.Context, check string, found checkResult, peers int) string {
+func (c *corruptionChecker) conclude(ctx context.Context, check string, found checkResult, peers int) string {
 	result := resultIncomplete
 	switch {
 	case len(found.corrupt) > 0:
@@ -239,8 +239,8 @@ func (c *checker) conclude(ctx context.Context, check string, found checkResult,
 }
 
 // raise raises the CORRUPT alarm for the members that do not have it yet.
-func (c *checker) raise(ctx context.Context, ids []member.ID) {
-	raised := corrupt(c.Member.View())
+func (c *corruptionChecker) raise(ctx context.Context, ids []member.ID) {
+	raised := corruptMembers(c.Member.View())
 	for _, id := range ids {
 		if slices.Contains(raised, id) {
 			continue
@@ -253,8 +253,8 @@ func (c *checker) raise(ctx context.Context, ids []member.ID) {
 	}
 }
 
-// corrupt returns the members that have a CORRUPT alarm, in ascending order.
-func corrupt(v *state.View) (ids []member.ID) {
+// corruptMembers returns the members that have a CORRUPT alarm, in ascending order.
+func corruptMembers(v *state.View) (ids []member.ID) {
 	for _, a := range v.Alarms {
 		if a.Type == pb.AlarmType_CORRUPT {
 			ids = append(ids, a.Member)
@@ -264,8 +264,8 @@ func corrupt(v *state.View) (ids []member.ID) {
 }
 
 // observe reports the view's CORRUPT alarms if they have changed.
-func (c *checker) observe(v *state.View) {
-	if now := corrupt(v); !slices.Equal(now, c.alarmed) {
+func (c *corruptionChecker) observe(v *state.View) {
+	if now := corruptMembers(v); !slices.Equal(now, c.alarmed) {
 		c.alarmed = now
 		c.corrupt.Set(0)
 		if Concerns(now, c.ID) {

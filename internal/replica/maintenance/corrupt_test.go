@@ -52,19 +52,19 @@ func TestJudgeGoesByAQuorumOfTheVoters(t *testing.T) {
 			}
 			answers = append(answers, a)
 		}
-		got := judge(newCluster(t, c.size).find(1).View().Members.Members(), 1, false, own, answers)
+		got := compareHashes(newCluster(t, c.size).find(1).View().Members.Members(), 1, false, own, answers)
 		if got.compared != c.compared || !slices.Equal(got.corrupt, c.corrupt) {
 			t.Errorf("%s: %+v, want %d compared and %v corrupt", c.name, got, c.compared, c.corrupt)
 		}
 	}
 }
 
-// filled returns a cluster with some data.
-func filled(t *testing.T, n int, spoilt ...member.ID) *cluster {
+// newFilledCluster returns a cluster with some data.
+func newFilledCluster(t *testing.T, n int, spoilt ...member.ID) *cluster {
 	c := newCluster(t, n)
 	c.setVersion("3.7.0")
 	for _, id := range spoilt {
-		c.spoilPut(id, "b")
+		c.corruptPut(id, "b")
 	}
 	for _, key := range []string{"a", "b", "a", "c"} {
 		c.put(key, "good")
@@ -77,7 +77,7 @@ var everyMinute = Options{CorruptCheck: time.Minute}
 func TestMembersThatAgreeRaiseNoAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		registry := prometheus.NewRegistry()
-		c := filled(t, 3)
+		c := newFilledCluster(t, 3)
 		c.compact(3)
 		u := c.newManager(1, Options{CorruptCheck: time.Minute, CompactHashCheck: time.Minute}, func(p *Dependencies) { p.Registry = registry })
 		defer run(t, u)()
@@ -111,7 +111,7 @@ func TestTheLeaderFindsWhoHoldsOtherData(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint(c.spoilt, " of ", c.size), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cluster := filled(t, c.size, c.spoilt...)
+				cluster := newFilledCluster(t, c.size, c.spoilt...)
 				defer run(t, cluster.newManager(1, everyMinute))()
 				time.Sleep(59 * time.Second)
 				wantAlarms(t, cluster)
@@ -124,7 +124,7 @@ func TestTheLeaderFindsWhoHoldsOtherData(t *testing.T) {
 
 func TestAFollowerComparesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3, 2)
+		c := newFilledCluster(t, 3, 2)
 		c.compact(3)
 		defer run(t, c.newManager(3, Options{CorruptCheck: time.Second, CompactHashCheck: time.Second}))()
 		time.Sleep(time.Minute)
@@ -134,7 +134,7 @@ func TestAFollowerComparesNothing(t *testing.T) {
 
 func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 5, 4)
+		c := newFilledCluster(t, 5, 4)
 		c.members[1].asleep = true
 		c.members[2].hang = true
 		c.put("x", "not on 2")
@@ -149,7 +149,7 @@ func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 }
 
 func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
-	cluster := filled(t, 2)
+	cluster := newFilledCluster(t, 2)
 	cluster.compact(3)
 	now := cluster.find(1).View().Keys
 	own := member.Hash{Revision: 5, Compacted: 3, At: 5}
@@ -163,26 +163,26 @@ func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
 		"a newer compaction": {5, 4, true},
 	} {
 		a := hashResult{member: member.Member{ID: 2}, hash: member.Hash{Revision: c.revision, Compacted: c.compacted, At: min(c.revision, 5)}}
-		if why := cluster.newManager(1, Options{}).checks.divergence(t.Context(), a, own, now); (why != "") != c.ahead {
-			t.Errorf("%s: %q", name, why)
+		if reason := cluster.newManager(1, Options{}).checks.divergence(t.Context(), a, own, now); (reason != "") != c.ahead {
+			t.Errorf("%s: %q", name, reason)
 		}
 	}
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
-		liar := overstating{c, 3}
+		c := newFilledCluster(t, 3)
+		liar := overstatedRevision{c, 3}
 		defer run(t, c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = liar }))()
 		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 3)
 	})
 }
 
-// overstating makes a member report a revision that does not exist.
-type overstating struct {
+// overstatedRevision makes a member report a revision that does not exist.
+type overstatedRevision struct {
 	*cluster
 	who member.ID
 }
 
-func (o overstating) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+func (o overstatedRevision) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	h, err := o.cluster.HashKV(ctx, m, rev)
 	if m.ID == o.who {
 		h.Revision += 100
@@ -192,8 +192,8 @@ func (o overstating) HashKV(ctx context.Context, m member.Member, rev int64) (me
 
 func TestOneRunFindsAllThatIsWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 5, 2)
-		defer run(t, c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = overstating{c, 3} }))()
+		c := newFilledCluster(t, 5, 2)
+		defer run(t, c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = overstatedRevision{c, 3} }))()
 		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 2, 3)
 	})
@@ -201,21 +201,21 @@ func TestOneRunFindsAllThatIsWrong(t *testing.T) {
 
 func TestAFindingThatDoesNotLastRaisesNoAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
-		u := c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = &hiccup{cluster: c} })
+		c := newFilledCluster(t, 3)
+		u := c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = &transientMismatch{cluster: c} })
 		defer run(t, u)()
 		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c)
 	})
 }
 
-// hiccup returns a wrong response once.
-type hiccup struct {
+// transientMismatch returns a wrong response once.
+type transientMismatch struct {
 	*cluster
 	done bool
 }
 
-func (o *hiccup) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+func (o *transientMismatch) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
 	h, err := o.cluster.HashKV(ctx, m, rev)
 	if m.ID == 2 && !o.done {
 		o.done = true
@@ -226,7 +226,7 @@ func (o *hiccup) HashKV(ctx context.Context, m member.Member, rev int64) (member
 
 func TestAMemberAloneComparesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 1)
+		c := newFilledCluster(t, 1)
 		u := c.newManager(1, everyMinute)
 		defer run(t, u)()
 		time.Sleep(10 * time.Minute)
@@ -240,7 +240,7 @@ func TestAMemberAloneComparesNothing(t *testing.T) {
 
 func TestAnAlarmIsRaisedAgainAfterItWasDisarmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3, 2)
+		c := newFilledCluster(t, 3, 2)
 		defer run(t, c.newManager(1, everyMinute))()
 		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 2)
@@ -258,7 +258,7 @@ func TestAnAlarmIsRaisedAgainAfterItWasDisarmed(t *testing.T) {
 
 func TestALongComparisonIsFollowedByALongRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
+		c := newFilledCluster(t, 3)
 		c.members[2].hang = true // Each comparison takes 30 s.
 		u := c.newManager(1, everyMinute)
 		defer run(t, u)()
@@ -286,7 +286,7 @@ func TestCompactionsTellWhoHoldsOtherData(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint(c.spoilt, " of ", c.size), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cluster := filled(t, c.size, c.spoilt...)
+				cluster := newFilledCluster(t, c.size, c.spoilt...)
 				cluster.compact(4)
 				defer run(t, cluster.newManager(1, compactionsEveryMinute))()
 				time.Sleep(time.Minute + time.Second)
@@ -298,7 +298,7 @@ func TestCompactionsTellWhoHoldsOtherData(t *testing.T) {
 
 func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3, 3)
+		c := newFilledCluster(t, 3, 3)
 		c.compact(4) // All members have this compaction.
 		c.members[1].asleep = true
 		c.put("e", "not on 2")
@@ -311,7 +311,7 @@ func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
 		wantAlarms(t, c, 0)
 	})
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
+		c := newFilledCluster(t, 3)
 		c.compact(4)
 		c.members[1].asleep = true
 		c.put("e", "not on 2")
@@ -352,9 +352,9 @@ func TestAMemberThatHasNotCompactedYetIsNotCorrupt(t *testing.T) {
 
 func TestACompactionThatAllAgreeOnIsNotLookedAtAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
+		c := newFilledCluster(t, 3)
 		c.compact(4)
-		asked := &counting{cluster: c}
+		asked := &countingPeers{cluster: c}
 		defer run(t, c.newManager(1, compactionsEveryMinute, func(p *Dependencies) { p.Others = asked }))()
 		time.Sleep(10 * time.Minute)
 		if asked.n.Load() != 2 {
@@ -371,7 +371,7 @@ func TestACompactionThatAllAgreeOnIsNotLookedAtAgain(t *testing.T) {
 
 func TestEveryMemberHearsWhoIsCorruptAndWhenThatEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3, 2)
+		c := newFilledCluster(t, 3, 2)
 		defer run(t, c.newManager(1, everyMinute))()
 		told := make(chan []member.ID, 8)
 		u := c.newManager(2, Options{}, func(p *Dependencies) { p.Corrupt = func(ids []member.ID) { told <- slices.Clone(ids) } })
@@ -410,7 +410,7 @@ func TestTheWholeClusterConcernsEveryMember(t *testing.T) {
 
 func start(c *cluster, id member.ID) error { return checkStart(context.Background(), c.find(id), c) }
 
-func checkStart(ctx context.Context, f *fake, others Others) error {
+func checkStart(ctx context.Context, f *fakeMember, others Others) error {
 	w := &HistoryWatch{
 		ID: f.id, Member: f, History: f.history, Others: others, IsCopy: func() bool { return f.copied },
 		Joined: func() bool { return false }, Logger: slog.New(slog.DiscardHandler),
@@ -437,7 +437,7 @@ func TestAStartIsComparedWithThoseThatRun(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cluster := filled(t, c.size, c.spoilt...)
+				cluster := newFilledCluster(t, c.size, c.spoilt...)
 				for _, id := range c.absent {
 					cluster.find(id).hang = true
 				}
@@ -454,14 +454,14 @@ func TestAStartIsComparedWithThoseThatRun(t *testing.T) {
 }
 
 func TestAStartDoesNotCompareWhatCannotBeCompared(t *testing.T) {
-	c := filled(t, 3, 1)
+	c := newFilledCluster(t, 3, 1)
 	c.find(2).silent = true // is running, but has no hash
 	c.find(3).asleep = true
 	c.put("x", "not on 3")
 	if err := start(c, 1); err != nil {
 		t.Errorf("one is silent, one behind: %v", err)
 	}
-	c = filled(t, 3, 1)
+	c = newFilledCluster(t, 3, 1)
 	c.find(1).asleep = true
 	c.compact(4)
 	if err := start(c, 1); err != nil {
@@ -492,7 +492,7 @@ func TestAStartMissesACompactionOfDeletedKeys(t *testing.T) {
 }
 
 func TestACancelledStartEnds(t *testing.T) {
-	c := filled(t, 3)
+	c := newFilledCluster(t, 3)
 	c.find(2).hang, c.find(3).hang = true, true
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -525,7 +525,7 @@ func TestOnlyAMemberThatMayBeCompactingAnEmptyKeyspaceMayDiffer(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				cluster := filled(t, 3)
+				cluster := newFilledCluster(t, 3)
 				cluster.find(3).etcd = c.etcd
 				cluster.commit(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("z")}})
 				if c.key {

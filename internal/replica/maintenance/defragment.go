@@ -39,8 +39,8 @@ const (
 	// compaction is running. Waiting frees more space, but compactions may follow each other
 	// without a pause.
 	compactionChecks = 10
-	// defragRest is the minimum time between two automatic defragmentations of one member.
-	defragRest = 30 * time.Minute
+	// minDefragPause is the minimum time between two automatic defragmentations of one member.
+	minDefragPause = 30 * time.Minute
 )
 
 // The reasons for aborting a defragmentation: it has exceeded maxDefragTime, or another member may
@@ -64,23 +64,23 @@ const (
 	defragFailed = "failed"
 )
 
-func newDefragmenter(d env) *defragmenter {
-	f := metric.In(d.Registry)
+func newDefragmenter(e env) *defragmenter {
+	f := metric.In(e.Registry)
 	results := f.Counters("kvd_auto_defragmentations_total", "Automatic defragmentations of this member's database, by result.", "result")
 	results.WithLabelValues(defragDone)
 	results.WithLabelValues(defragFailed)
 	doneAt := f.Gauge("kvd_auto_defragmentation_last_timestamp_seconds",
 		"Unix time at which the last automatic defragmentation succeeded.")
-	return &defragmenter{env: d, logged: logOnce{}, results: results, doneAt: doneAt}
+	return &defragmenter{env: e, logged: logOnce{}, results: results, doneAt: doneAt}
 }
 
 // run defragments the database when too much of the file is free.
 func (d *defragmenter) run(ctx context.Context) {
 	idle := 0 // consecutive checks at which defragmentation was needed and could start
 	due := 0  // consecutive checks at which defragmentation was needed
-	wait := d.o.DefragInterval
+	wait := d.options.DefragInterval
 	for clock.Sleep(ctx, wait) == nil {
-		wait = d.o.DefragInterval
+		wait = d.options.DefragInterval
 		if !d.worthDefragmenting() {
 			idle, due = 0, 0
 			continue
@@ -93,12 +93,12 @@ func (d *defragmenter) run(ctx context.Context) {
 			continue
 		}
 		idle++
-		if d.leading() != 0 && !d.alone(v) && idle <= leaderChecks {
+		if d.leading() != 0 && !d.singleMember(v) && idle <= leaderChecks {
 			continue
 		}
 		began := time.Now()
 		if d.tryDefragment(ctx, v) {
-			wait = max(defragRest, restFactor*time.Since(began))
+			wait = max(minDefragPause, pauseFactor*time.Since(began))
 			due = 0
 		}
 		idle = 0
@@ -108,10 +108,10 @@ func (d *defragmenter) run(ctx context.Context) {
 // worthDefragmenting reports whether the free space in the file has reached both thresholds.
 func (d *defragmenter) worthDefragmenting() bool {
 	s := d.Space()
-	return s.Free >= d.o.DefragFreeBytes && float64(s.Free) >= float64(s.Size)*float64(d.o.DefragFreePercent)/100
+	return s.Free >= d.options.DefragFreeBytes && float64(s.Free) >= float64(s.Size)*float64(d.options.DefragFreePercent)/100
 }
 
-func (d *defragmenter) alone(v *state.View) bool { return len(v.Members.Members()) <= 1 }
+func (d *defragmenter) singleMember(v *state.View) bool { return len(v.Members.Members()) <= 1 }
 
 // tryDefragment defragments the database if there is enough disk space and it can acquire the lock.
 // It reports whether it started a defragmentation.
@@ -125,7 +125,7 @@ func (d *defragmenter) tryDefragment(ctx context.Context, v *state.View) bool {
 	delete(d.logged, "defragment")
 	limited, cancel := context.WithTimeoutCause(ctx, maxDefragTime, errDefragTimeout)
 	defer cancel()
-	if !d.alone(v) {
+	if !d.singleMember(v) {
 		began := time.Now()
 		err := d.propose(ctx, state.NewGrant(int64(DefragLease), int64(lockTTL/time.Second)))
 		if err != nil { // Another member has the lock, or the proposal failed. Retry at a later check.
@@ -149,17 +149,17 @@ func (d *defragmenter) tryDefragment(ctx context.Context, v *state.View) bool {
 }
 
 // renewLock renews the lock until ctx is done. It calls lose if the lease is gone, or renewals have
-// failed for too long. The argument good is a time at which the lock was known to be valid.
-func (d *defragmenter) renewLock(ctx context.Context, good time.Time, lose context.CancelCauseFunc) {
+// failed for too long. The argument validAt is a time at which the lock was known to be valid.
+func (d *defragmenter) renewLock(ctx context.Context, validAt time.Time, lose context.CancelCauseFunc) {
 	for clock.Sleep(ctx, lockRenewal) == nil {
 		began := time.Now()
-		within, cancel := context.WithDeadline(ctx, good.Add(lockLostAfter))
+		within, cancel := context.WithDeadline(ctx, validAt.Add(lockLostAfter))
 		err := d.Renew(within, DefragLease)
 		cancel()
 		switch {
 		case err == nil:
-			good = began
-		case errors.Is(err, lease.ErrNotFound), time.Since(good) >= lockLostAfter:
+			validAt = began
+		case errors.Is(err, lease.ErrNotFound), time.Since(validAt) >= lockLostAfter:
 			lose(errLockLost)
 			return
 		}

@@ -20,7 +20,7 @@ func OwnHash(ctx context.Context, view func() *state.View, flush func(context.Co
 		if err := flush(ctx); err != nil {
 			return member.Hash{}, err
 		}
-		h, err := hashOf(v, rev)
+		h, err := viewHash(v, rev)
 		// After ErrViewTooOld, a compaction has invalidated the view, so retry with a newer one.
 		if !errors.Is(err, mvcc.ErrViewTooOld) || ctx.Err() != nil {
 			return h, err
@@ -28,7 +28,7 @@ func OwnHash(ctx context.Context, view func() *state.View, flush func(context.Co
 	}
 }
 
-func hashOf(v *state.View, rev int64) (member.Hash, error) {
+func viewHash(v *state.View, rev int64) (member.Hash, error) {
 	hash, compacted, at, err := v.Keys.HashKV(rev)
 	if err != nil {
 		return member.Hash{}, err
@@ -46,15 +46,15 @@ type hashResult struct {
 	diverged bool
 }
 
-func (a hashResult) comparable(own member.Hash) bool { return a.err == nil && a.hash.Comparable(own) }
+func (r hashResult) comparable(own member.Hash) bool { return r.err == nil && r.hash.Comparable(own) }
 
-func (a hashResult) differs(own member.Hash) bool {
-	return a.comparable(own) && a.hash.Hash != own.Hash
+func (r hashResult) differs(own member.Hash) bool {
+	return r.comparable(own) && r.hash.Hash != own.Hash
 }
 
-// askHashes requests the members' hashes at rev.
-func askHashes(ctx context.Context, others Others, of []member.Member, rev int64) []hashResult {
-	return each(of, func(m member.Member) hashResult {
+// requestHashes requests the members' hashes at rev.
+func requestHashes(ctx context.Context, others Others, of []member.Member, rev int64) []hashResult {
+	return inParallel(of, func(m member.Member) hashResult {
 		h, err := others.HashKV(ctx, m, rev)
 		return hashResult{member: m, hash: h, err: err}
 	})
@@ -73,7 +73,7 @@ func excludeCompacting(ctx context.Context, others Others, v *state.View, own me
 	if v.Keys.LiveKeys() > 0 || own.Compacted <= 0 {
 		return results
 	}
-	return each(results, func(a hashResult) hashResult {
+	return inParallel(results, func(a hashResult) hashResult {
 		if !a.differs(own) {
 			return a
 		}
@@ -84,9 +84,9 @@ func excludeCompacting(ctx context.Context, others Others, v *state.View, own me
 	})
 }
 
-// lacks reports whether a member has not reached own.At even after it has applied all committed
+// lacksRevision reports whether a member has not reached own.At even after it has applied all committed
 // entries. It also works for etcd members, which report no history.
-func lacks(ctx context.Context, others Others, a hashResult, own member.Hash) bool {
+func lacksRevision(ctx context.Context, others Others, a hashResult, own member.Hash) bool {
 	wasBehind := errors.Is(a.err, mvcc.ErrFuture) || a.err == nil && a.hash.At < own.At
 	if !wasBehind || others.Barrier(ctx, a.member) != nil {
 		return false
@@ -124,8 +124,8 @@ func newTally(self member.ID, selfIsCopy bool, own member.Hash, results []hashRe
 // split returns the given members that have the hash, and those that have other data.
 func (t tally) split(members []member.Member, hash int64) (same, differ []member.Member) {
 	for _, m := range members {
-		switch its, compared := t[m.ID]; {
-		case compared && its.hash == hash:
+		switch theirs, compared := t[m.ID]; {
+		case compared && theirs.hash == hash:
 			same = append(same, m)
 		case compared:
 			differ = append(differ, m)
@@ -159,9 +159,9 @@ type checkResult struct {
 
 func (r checkResult) undecided() bool { return slices.Contains(r.corrupt, 0) }
 
-// judge finds the members whose data differs from the data that the voters confirm. Learners have no
+// compareHashes finds the members whose data differs from the data that the voters confirm. Learners have no
 // say, and neither has the only voter.
-func judge(members []member.Member, self member.ID, selfIsCopy bool, own member.Hash, results []hashResult) checkResult {
+func compareHashes(members []member.Member, self member.ID, selfIsCopy bool, own member.Hash, results []hashResult) checkResult {
 	t := newTally(self, selfIsCopy, own, append(slices.Clip(results), hashResult{member: member.Member{ID: self}, hash: own}))
 	voters := member.Voters(members)
 	same, differ := t.split(members, int64(own.Hash))
@@ -172,7 +172,7 @@ func judge(members []member.Member, self member.ID, selfIsCopy bool, own member.
 	r.corrupt = []member.ID{0}
 	for _, correct := range t {
 		if len(voters) >= 2 && t.confirms(voters, correct.hash) {
-			maps.DeleteFunc(t, func(_ member.ID, its tallyEntry) bool { return its.hash == correct.hash })
+			maps.DeleteFunc(t, func(_ member.ID, theirs tallyEntry) bool { return theirs.hash == correct.hash })
 			r.corrupt = slices.Sorted(maps.Keys(t))
 			break
 		}

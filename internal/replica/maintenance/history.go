@@ -24,8 +24,8 @@ var (
 	ErrSuperseded = errors.New("this member's cluster has been replaced by another cluster")
 )
 
-// whichToKeep is the remedy for diverged data. Only an operator can decide which data is correct.
-const whichToKeep = "to keep the other members' data, run 'kvd member rejoin' on this host; " +
+// divergenceRemedy is the remedy for diverged data. Only an operator can decide which data is correct.
+const divergenceRemedy = "to keep the other members' data, run 'kvd member rejoin' on this host; " +
 	"to keep this member's data, stop the other members and restore the same snapshot on all hosts"
 
 // localState is this member's own state, for comparing its history with those of other members.
@@ -38,16 +38,16 @@ type localState struct {
 	Bootstrapping bool // the member's log has never received an entry from a leader
 }
 
-// judge compares this member with the other members' reports, which are keyed by their IDs in this
+// checkReports compares this member with the other members' reports, which are keyed by their IDs in this
 // member's cluster. An error means that this member must exit. The warnings describe mismatched
 // members that do not force an exit, because this member can either run without them or wait for
 // them.
-func (s localState) judge(reports map[member.ID]member.Report) (warnings []string, err error) {
+func (s localState) checkReports(reports map[member.ID]member.Report) (warnings []string, err error) {
 	self, _ := member.Report{Members: s.Members}.Member(s.ID)
 	var diverged, successors []member.Member
 	for _, peer := range s.Members {
-		r, answered := reports[peer.ID]
-		if !answered {
+		r, responded := reports[peer.ID]
+		if !responded {
 			continue
 		}
 		name := describe(peer)
@@ -59,7 +59,7 @@ func (s localState) judge(reports map[member.ID]member.Report) (warnings []strin
 				ErrNotRestored, name, r.History)
 		case r.Cluster != s.Cluster:
 			warnings = append(warnings, fmt.Sprintf("%s is in another cluster, %s%s", name, r.Cluster, bracketed(r.History)))
-			if _, there := r.At(self.PeerURLs); there {
+			if _, listsSelf := r.At(self.PeerURLs); listsSelf {
 				successors = append(successors, peer)
 			}
 		case !listed: // The peer has removed this member, which the transport reports, or has not heard of it yet.
@@ -86,9 +86,9 @@ func (s localState) judge(reports map[member.ID]member.Report) (warnings []strin
 	return warnings, nil
 }
 
-func (s localState) fatalError(kind error, why ...string) error {
+func (s localState) fatalError(kind error, reason ...string) error {
 	return fmt.Errorf("%w: this is member %s of cluster %s%s, and %s; %s",
-		kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(why, ", and "), whichToKeep)
+		kind, s.ID, s.Cluster, bracketed(s.History), strings.Join(reason, ", and "), divergenceRemedy)
 }
 
 func describe(m member.Member) string { return namesOf(m) + " at " + strings.Join(m.PeerURLs, ",") }
@@ -157,7 +157,7 @@ func (w *HistoryWatch) compareInitialMembers(ctx context.Context) error {
 		return nil
 	}
 	notRun := slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() })
-	return w.compare(w.askReports(ctx, notRun, historyTimeout))
+	return w.compare(w.requestReports(ctx, notRun, historyTimeout))
 }
 
 // Run calls check once a second. It returns nil when ctx is done, or the error with which this
@@ -174,7 +174,7 @@ func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 // that have not run yet.
 func (w *HistoryWatch) check(ctx context.Context) error {
 	if w.Member.Status().Leader == 0 || !w.Joined() {
-		return w.compare(w.askReports(ctx, others(w.localState().Members, w.ID), historyTimeout))
+		return w.compare(w.requestReports(ctx, others(w.localState().Members, w.ID), historyTimeout))
 	}
 	return w.compareInitialMembers(ctx)
 }
@@ -188,12 +188,12 @@ func (w *HistoryWatch) localState() localState {
 	}
 }
 
-// askReports returns the reports of the members that respond within limit.
-func (w *HistoryWatch) askReports(ctx context.Context, of []member.Member, limit time.Duration) map[member.ID]member.Report {
+// requestReports returns the reports of the members that respond within limit.
+func (w *HistoryWatch) requestReports(ctx context.Context, of []member.Member, limit time.Duration) map[member.ID]member.Report {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	reports := map[member.ID]member.Report{}
-	responses := each(of, func(m member.Member) *member.Report {
+	responses := inParallel(of, func(m member.Member) *member.Report {
 		if r, err := w.Others.Report(ctx, m); err == nil {
 			return &r
 		}
@@ -211,13 +211,13 @@ func (w *HistoryWatch) askReports(ctx context.Context, of []member.Member, limit
 // mismatches that do not.
 func (w *HistoryWatch) compare(reports map[member.ID]member.Report) error {
 	s := w.localState() // read after the reports, which may reflect what this member did in the meantime
-	warnings, err := s.judge(reports)
+	warnings, err := s.checkReports(reports)
 	if len(warnings) > 0 && (len(warnings) != w.warnedCount || time.Since(w.warned) >= warnInterval) {
 		w.warnedCount = len(warnings)
 		w.warned = time.Now()
 		w.Logger.Warn(fmt.Sprintf("members have different clusters or diverged data: "+
 			"this member is in cluster %s%s, and %s; if a restore of those members is not in progress: %s",
-			s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), whichToKeep))
+			s.Cluster, bracketed(s.History), strings.Join(warnings, ", and "), divergenceRemedy))
 	}
 	return err
 }

@@ -16,8 +16,8 @@ import (
 	"kvd/internal/state/member"
 )
 
-// founders returns the initial members 1 to 3. Those listed in run have been started.
-func founders(run ...member.ID) (all []member.Member) {
+// initialMembers returns the initial members 1 to 3. Those listed in run have been started.
+func initialMembers(run ...member.ID) (all []member.Member) {
 	for id := member.ID(1); id <= 3; id++ {
 		m := member.Member{ID: id, Name: "n" + id.String(), PeerURLs: []string{"http://n" + id.String()}}
 		if slices.Contains(run, id) {
@@ -35,12 +35,12 @@ func history(origin int64, index uint64, revision int64) member.History {
 func TestHistoriesAreJudged(t *testing.T) {
 	const own, other = 1, 2 // cluster IDs
 	var (
-		blank    = member.Report{Cluster: own, Members: founders(), History: history(1, 3, 1)}
-		living   = member.Report{Cluster: own, Members: founders(1, 2, 3), History: history(1, 90, 50)}
-		restored = member.Report{Cluster: own, Members: founders(), History: history(40, 3, 40)}
-		revived  = member.Report{Cluster: own, Members: founders(2, 3), History: history(40, 9, 41)}
-		etcd     = member.Report{Cluster: own, Members: founders(1, 2, 3)}
-		forced   = member.Report{Cluster: own, Members: founders(1, 2, 3)[1:2], History: history(1, 90, 20)}
+		blank    = member.Report{Cluster: own, Members: initialMembers(), History: history(1, 3, 1)}
+		living   = member.Report{Cluster: own, Members: initialMembers(1, 2, 3), History: history(1, 90, 50)}
+		restored = member.Report{Cluster: own, Members: initialMembers(), History: history(40, 3, 40)}
+		revived  = member.Report{Cluster: own, Members: initialMembers(2, 3), History: history(40, 9, 41)}
+		etcd     = member.Report{Cluster: own, Members: initialMembers(1, 2, 3)}
+		forced   = member.Report{Cluster: own, Members: initialMembers(1, 2, 3)[1:2], History: history(1, 90, 20)}
 	)
 	apart := func(r member.Report) member.Report { r.Cluster = other; return r }
 	for name, c := range map[string]struct {
@@ -65,14 +65,14 @@ func TestHistoriesAreJudged(t *testing.T) {
 		"one host is in another cluster":       {living, []member.Report{apart(revived), living}, nil, 1},
 		"the first of a cluster in its place":  {blank, []member.Report{apart(living), apart(living)}, nil, 2},
 		"the first of a restore in its place":  {restored, []member.Report{apart(living), apart(living)}, nil, 2},
-		"written to before the restored comes": {member.Report{Members: founders(1, 3), History: history(1, 9, 2)}, []member.Report{apart(restored)}, nil, 1},
+		"written to before the restored comes": {member.Report{Members: initialMembers(1, 3), History: history(1, 9, 2)}, []member.Report{apart(restored)}, nil, 1},
 	} {
 		reports := map[member.ID]member.Report{}
 		for i, r := range c.peers {
 			reports[member.ID(i+2)] = r
 		}
 		s := localState{ID: 1, Cluster: own, Members: c.self.Members, History: c.self.History, Starting: true, Bootstrapping: c.self.History.Applied.Index == 3}
-		doubts, err := s.judge(reports)
+		doubts, err := s.checkReports(reports)
 		if !errors.Is(err, c.want) || len(doubts) != c.doubts {
 			t.Errorf("%s: %q, %v", name, doubts, err)
 		}
@@ -94,7 +94,7 @@ func TestTheWatchStopsADivergedMemberThatHasNoLeaderOrHasNotJoined(t *testing.T)
 		"of the same history":        {},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			cluster := filled(t, 3)
+			cluster := newFilledCluster(t, 3)
 			cluster.elect(c.leader)
 			self := cluster.find(1)
 			own := self.history()
@@ -139,7 +139,7 @@ func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
 		for _, etcd := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					cluster := filled(t, c.size)
+					cluster := newFilledCluster(t, c.size)
 					for _, f := range cluster.members[1:] {
 						f.etcd = etcd
 					}
@@ -155,7 +155,7 @@ func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
 
 func TestAMemberThatHasCompactedWhatTheLeaderHasNotIsAnAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := filled(t, 3)
+		c := newFilledCluster(t, 3)
 		c.find(3).etcd = true
 		c.skip("one", 1, 2)
 		c.skip("two", 1, 2)
@@ -169,7 +169,7 @@ func TestAMemberThatHasCompactedWhatTheLeaderHasNotIsAnAlarm(t *testing.T) {
 func TestAMemberThatIsAheadOfARunningClusterDoesNotStart(t *testing.T) {
 	for _, etcd := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			c := filled(t, 3)
+			c := newFilledCluster(t, 3)
 			for _, f := range c.members[1:] {
 				f.etcd, f.asleep = etcd, true
 			}
@@ -206,14 +206,14 @@ func TestLearnersDoNotCountTowardTheQuorumThatContradictsAMember(t *testing.T) {
 		for _, id := range c.others {
 			reports[id] = member.Report{Members: c.members, History: at(9)}
 		}
-		if _, err := (localState{ID: 1, Members: before, History: at(12)}).judge(reports); !errors.Is(err, c.want) {
+		if _, err := (localState{ID: 1, Members: before, History: at(12)}).checkReports(reports); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}
 }
 
 func TestLearnersDoNotCountTowardTheQuorumThatSupersedesAMember(t *testing.T) {
-	members := append(founders(1, 2, 3), member.Member{ID: 4, Learner: true}, member.Member{ID: 5, Learner: true})
+	members := append(initialMembers(1, 2, 3), member.Member{ID: 4, Learner: true}, member.Member{ID: 5, Learner: true})
 	successor := member.Report{Cluster: 2, Members: members}
 	for name, c := range map[string]struct {
 		others []member.ID
@@ -226,7 +226,7 @@ func TestLearnersDoNotCountTowardTheQuorumThatSupersedesAMember(t *testing.T) {
 		for _, id := range c.others {
 			reports[id] = successor
 		}
-		if _, err := (localState{ID: 1, Cluster: 1, Members: members, Starting: true}).judge(reports); !errors.Is(err, c.want) {
+		if _, err := (localState{ID: 1, Cluster: 1, Members: members, Starting: true}).checkReports(reports); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}

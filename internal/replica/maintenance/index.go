@@ -12,9 +12,9 @@ import (
 // services raise it too, but only for writes sent to this member. The index also grows through
 // writes sent to other members, whose quota may be larger. A learner raises no alarm, because the
 // cluster does not depend on it.
-func (q *quotas) raiseForIndex(ctx context.Context, v *state.View, bytes int64) {
+func (q *quotaMonitor) raiseForIndex(ctx context.Context, v *state.View, bytes int64) {
 	self, known := v.Members.Member(q.ID)
-	if q.o.IndexQuotaBytes <= 0 || bytes < q.o.IndexQuotaBytes || !known || self.Learner {
+	if q.options.IndexQuotaBytes <= 0 || bytes < q.options.IndexQuotaBytes || !known || self.Learner {
 		return
 	}
 	err := q.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
@@ -32,10 +32,10 @@ type Usage struct {
 }
 
 // usage returns the current usage, and the higher of the two quota percentages.
-func (q *quotas) usage(v *state.View) (used Usage, percent int64) {
+func (q *quotaMonitor) usage(v *state.View) (used Usage, percent int64) {
 	used = Usage{Database: q.Space().Used, Index: v.Keys.IndexBytes()}
-	database := percentOf(used.Database, q.o.QuotaBytes)
-	index := percentOf(used.Index, q.o.IndexQuotaBytes)
+	database := percentOf(used.Database, q.options.QuotaBytes)
+	index := percentOf(used.Index, q.options.IndexQuotaBytes)
 	used.IndexIsFuller = index > database
 	return used, max(database, index)
 }
@@ -44,12 +44,12 @@ func (q *quotas) usage(v *state.View) (used Usage, percent int64) {
 // As a voter, it would raise the NOSPACE alarm and stop the writes of the whole cluster. The result
 // is false during an alarm, so that a full cluster can still replace a member. It is safe for
 // concurrent use.
-func (u *Manager) Undersized() bool {
-	v := u.env.Member.View()
-	if self, _ := v.Members.Member(u.env.ID); !self.Learner || len(v.Alarms) > 0 || u.env.Space == nil {
+func (m *Manager) Undersized() bool {
+	v := m.env.Member.View()
+	if self, _ := v.Members.Member(m.env.ID); !self.Learner || len(v.Alarms) > 0 || m.env.Space == nil {
 		return false
 	}
-	_, percent := u.quotas.usage(v)
+	_, percent := m.quotas.usage(v)
 	return percent >= 100
 }
 

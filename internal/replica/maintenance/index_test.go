@@ -14,7 +14,7 @@ import (
 // Member 2 receives no requests, and has the smallest quota.
 func TestAFullIndexRaisesTheAlarmUntilKeysAreCompacted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		defer run(t, c.newManager(1, Options{}, f.of(1)))()
 		defer run(t, c.newManager(2, Options{IndexQuotaBytes: 10_000}, f.of(2)))()

@@ -68,7 +68,7 @@ type Options struct {
 	DowngradeCheck   time.Duration // interval between checks for a completed downgrade; default 5 s
 	CorruptCheck     time.Duration // interval between periodic corruption checks; 0 disables them
 	CompactHashCheck time.Duration // interval between comparisons of compaction hashes; 0 disables them
-	AskTimeout       time.Duration // timeout for another member's version; default 2 s
+	VersionTimeout   time.Duration // timeout for another member's version; default 2 s
 	HashTimeout      time.Duration // timeout for another member's hash, which may read all its data; default 30 s
 	RequestTimeout   time.Duration // timeout for proposals and barriers; default 7 s
 
@@ -84,17 +84,17 @@ type Options struct {
 func (o *Options) complete() error {
 	o.VersionInterval = cmp.Or(o.VersionInterval, 4*time.Second)
 	o.DowngradeCheck = cmp.Or(o.DowngradeCheck, 5*time.Second)
-	o.AskTimeout = cmp.Or(o.AskTimeout, 2*time.Second)
+	o.VersionTimeout = cmp.Or(o.VersionTimeout, 2*time.Second)
 	o.HashTimeout = cmp.Or(o.HashTimeout, 30*time.Second)
 	o.RequestTimeout = cmp.Or(o.RequestTimeout, 7*time.Second)
 	o.SpaceInterval = cmp.Or(o.SpaceInterval, time.Second)
 	o.DefragInterval = cmp.Or(o.DefragInterval, time.Minute)
 	o.Version = cmp.Or(o.Version, state.ClusterVersion.String())
-	if _, err := parseServer(o.Version); err != nil {
+	if _, err := parseServerVersion(o.Version); err != nil {
 		return err
 	}
 	shortestInterval := min(o.VersionInterval, o.DowngradeCheck, o.CorruptCheck, o.CompactHashCheck, o.SpaceInterval, o.DefragInterval)
-	shortestTimeout := min(o.AskTimeout, o.HashTimeout, o.RequestTimeout)
+	shortestTimeout := min(o.VersionTimeout, o.HashTimeout, o.RequestTimeout)
 	if shortestInterval < 0 || shortestTimeout < 0 {
 		return errors.New("an interval or timeout is negative")
 	}
@@ -144,9 +144,9 @@ type Dependencies struct {
 // Manager runs a member's background tasks.
 type Manager struct {
 	env          env
-	versions     *versioner
-	checks       *checker
-	quotas       *quotas
+	versions     *versionTracker
+	checks       *corruptionChecker
+	quotas       *quotaMonitor
 	defragmenter *defragmenter
 	comparisons  comparisons
 	agreed       chan struct{} // closed when the cluster has a version
@@ -155,42 +155,42 @@ type Manager struct {
 // env holds the dependencies and options that each task gets. It is immutable.
 type env struct {
 	Dependencies
-	o      Options
-	marker *copyMarker
+	options Options
+	marker  *copyMarker
 }
 
 // New creates a Manager. Call Run to start it.
-func New(o Options, p Dependencies) (*Manager, error) {
+func New(o Options, deps Dependencies) (*Manager, error) {
 	if err := o.complete(); err != nil {
 		return nil, fmt.Errorf("maintenance: %w", err)
 	}
-	p.Logger = cmp.Or(p.Logger, slog.New(slog.DiscardHandler)).With("local-member-id", p.ID.String())
-	if p.History == nil {
-		p.History = func() member.History { return member.History{} }
+	deps.Logger = cmp.Or(deps.Logger, slog.New(slog.DiscardHandler)).With("local-member-id", deps.ID.String())
+	if deps.History == nil {
+		deps.History = func() member.History { return member.History{} }
 	}
-	if p.Programs == nil {
-		p.Programs = func(member.ID) (member.Program, bool) { return member.Program{}, false }
+	if deps.Programs == nil {
+		deps.Programs = func(member.ID) (member.Program, bool) { return member.Program{}, false }
 	}
-	if p.Corrupt == nil {
-		p.Corrupt = func([]member.ID) {}
+	if deps.Corrupt == nil {
+		deps.Corrupt = func([]member.ID) {}
 	}
-	d := env{p, o, readCopyMarker(p.CopyMarker)}
-	u := &Manager{
-		env: d, checks: newChecker(d), quotas: newQuotas(d), defragmenter: newDefragmenter(d),
+	e := env{deps, o, readCopyMarker(deps.CopyMarker)}
+	m := &Manager{
+		env: e, checks: newCorruptionChecker(e), quotas: newQuotaMonitor(e), defragmenter: newDefragmenter(e),
 		agreed: make(chan struct{}),
 	}
-	u.versions = &versioner{
-		env: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1),
-		agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
+	m.versions = &versionTracker{
+		env: e, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1),
+		agree: sync.OnceFunc(func() { close(m.agreed) }), logged: logOnce{},
 	}
-	return u, nil
+	return m, nil
 }
 
 // Nudge makes the leader check the cluster version now, instead of at its next interval. It is safe
 // for concurrent use.
-func (u *Manager) Nudge() {
-	wake(u.versions.nudged)
-	wake(u.versions.changed)
+func (m *Manager) Nudge() {
+	wake(m.versions.nudged)
+	wake(m.versions.changed)
 }
 
 func wake(c chan struct{}) {
@@ -202,29 +202,29 @@ func wake(c chan struct{}) {
 
 // Agreed returns a channel that Run closes when the cluster has a version. Until then, members may
 // not support parts of the API.
-func (u *Manager) Agreed() <-chan struct{} { return u.agreed }
+func (m *Manager) Agreed() <-chan struct{} { return m.agreed }
 
 // Run runs the tasks until ctx is done, and then returns nil. It must be called only once. Failures
 // are logged and retried.
-func (u *Manager) Run(ctx context.Context) error {
-	d := u.env
-	u.versions.seen = d.Member.View().Members.ClusterVersion()
-	if u.versions.seen.Known() { // Check before the tasks start, because they may set the version.
-		u.versions.agree()
+func (m *Manager) Run(ctx context.Context) error {
+	e := m.env
+	m.versions.seen = e.Member.View().Members.ClusterVersion()
+	if m.versions.seen.Known() { // Check before the tasks start, because they may set the version.
+		m.versions.agree()
 	}
-	tasks := []func(context.Context){u.versions.run, u.versions.runDowngrades, u.observe, u.runVerification, d.watchMixedCluster}
-	if d.o.CorruptCheck > 0 {
-		d.Logger.Info("enabled corruption checking", "interval", d.o.CorruptCheck)
-		tasks = append(tasks, u.checks.runPeriodic)
+	tasks := []func(context.Context){m.versions.run, m.versions.runDowngrades, m.observe, m.runVerification, e.watchMixedCluster}
+	if e.options.CorruptCheck > 0 {
+		e.Logger.Info("enabled corruption checking", "interval", e.options.CorruptCheck)
+		tasks = append(tasks, m.checks.runPeriodic)
 	}
-	if d.o.CompactHashCheck > 0 {
-		d.Logger.Info("enabled compaction hash checking", "interval", d.o.CompactHashCheck)
-		tasks = append(tasks, u.checks.runCompactions)
+	if e.options.CompactHashCheck > 0 {
+		e.Logger.Info("enabled compaction hash checking", "interval", e.options.CompactHashCheck)
+		tasks = append(tasks, m.checks.runCompactions)
 	}
-	if d.Space != nil {
-		tasks = append(tasks, u.quotas.run)
-		if d.o.DefragFreePercent > 0 {
-			tasks = append(tasks, u.defragmenter.run)
+	if e.Space != nil {
+		tasks = append(tasks, m.quotas.run)
+		if e.options.DefragFreePercent > 0 {
+			tasks = append(tasks, m.defragmenter.run)
 		}
 	}
 	var all sync.WaitGroup
@@ -236,27 +236,27 @@ func (u *Manager) Run(ctx context.Context) error {
 }
 
 // observe polls the member's view and reports changes to alarms and to the cluster version.
-func (u *Manager) observe(ctx context.Context) {
+func (m *Manager) observe(ctx context.Context) {
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {
-		v := u.env.Member.View()
-		u.checks.observe(v)
-		u.versions.observe(v)
+		v := m.env.Member.View()
+		m.checks.observe(v)
+		m.versions.observe(v)
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
-		case <-u.versions.changed:
+		case <-m.versions.changed:
 		}
 	}
 }
 
 // leading returns the current term if this member is the leader and has applied an entry of that
 // term, so that its view is up to date. Otherwise it returns 0.
-func (d *env) leading() uint64 {
-	s := d.Member.Status()
-	if !s.Leading() || d.Member.View().Term != s.Term {
+func (e *env) leading() uint64 {
+	s := e.Member.Status()
+	if !s.Leading() || e.Member.View().Term != s.Term {
 		return 0
 	}
 	return s.Term
@@ -291,8 +291,8 @@ func namesOf(members ...member.Member) string {
 	return strings.Join(names, ", ")
 }
 
-// each calls ask for all members concurrently, and returns the results in the same order.
-func each[M, T any](members []M, ask func(M) T) []T {
+// inParallel calls ask for all members concurrently, and returns the results in the same order.
+func inParallel[M, T any](members []M, ask func(M) T) []T {
 	results := make([]T, len(members))
 	var all sync.WaitGroup
 	for i, m := range members {
@@ -302,9 +302,9 @@ func each[M, T any](members []M, ask func(M) T) []T {
 	return results
 }
 
-func (d *env) propose(ctx context.Context, r *state.Request) error {
-	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+func (e *env) propose(ctx context.Context, r *state.Request) error {
+	ctx, cancel := context.WithTimeout(ctx, e.options.RequestTimeout)
 	defer cancel()
-	_, err := d.Member.Propose(ctx, r, nil)
+	_, err := e.Member.Propose(ctx, r, nil)
 	return err
 }

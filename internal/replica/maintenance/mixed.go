@@ -49,48 +49,48 @@ func (programs Programs) seesEtcd(members member.View) bool {
 
 // watchMixedCluster handles the hazards of running next to etcd. It runs on followers too, because
 // the leader may be an etcd member.
-func (d *env) watchMixedCluster(ctx context.Context) {
+func (e *env) watchMixedCluster(ctx context.Context) {
 	warned := logOnce{}
 	for clock.Sleep(ctx, mixedInterval) == nil {
-		v := d.Member.View()
-		d.warnOfSkippedChecks(v, warned)
-		if v.Members.Downgrade().Enabled || d.Programs.seesEtcd(v.Members) {
-			d.clearCheckpoints(ctx)
+		v := e.Member.View()
+		e.warnOfSkippedChecks(v, warned)
+		if v.Members.Downgrade().Enabled || e.Programs.seesEtcd(v.Members) {
+			e.clearCheckpoints(ctx)
 		}
 	}
 }
 
 // clearCheckpoints clears all lease checkpoints. Clearing can only extend a lease, so it is safe
 // for several members to do it at once, or with an outdated view.
-func (d *env) clearCheckpoints(ctx context.Context) {
-	if d.Member.Status().Leader == 0 {
+func (e *env) clearCheckpoints(ctx context.Context) {
+	if e.Member.Status().Leader == 0 {
 		return
 	}
-	for ids := range slices.Chunk(d.Member.View().Leases.Checkpointed(), clearsPerEntry) {
+	for ids := range slices.Chunk(e.Member.View().Leases.Checkpointed(), clearsPerEntry) {
 		request := &pb.LeaseCheckpointRequest{}
 		for _, id := range ids {
 			request.Checkpoints = append(request.Checkpoints, &pb.LeaseCheckpoint{ID: int64(id)})
 		}
-		if err := d.propose(ctx, &state.Request{LeaseCheckpoint: request}); err != nil {
+		if err := e.propose(ctx, &state.Request{LeaseCheckpoint: request}); err != nil {
 			if ctx.Err() == nil {
-				d.Logger.Warn("failed to clear lease checkpoints, which would shorten leases under an etcd leader; retrying", "error", err)
+				e.Logger.Warn("failed to clear lease checkpoints, which would shorten leases under an etcd leader; retrying", "error", err)
 			}
 			return
 		}
-		d.Logger.Info("cleared lease checkpoints, because an etcd member may become the leader", "leases", len(ids))
+		e.Logger.Info("cleared lease checkpoints, because an etcd member may become the leader", "leases", len(ids))
 	}
 }
 
 // warnOfSkippedChecks logs each member that would apply transactions which this member rejects.
-func (d *env) warnOfSkippedChecks(v *state.View, warned logOnce) {
+func (e *env) warnOfSkippedChecks(v *state.View, warned logOnce) {
 	for _, m := range v.Members.Members() {
-		p, _ := d.Programs(m.ID)
+		p, _ := e.Programs(m.ID)
 		if !v.Users.Enabled() || !etcdversion.SkipsTxnPermissionChecks(p.Version) {
 			delete(warned, m.ID.String())
 			continue
 		}
 		if warned.changed(m.ID.String(), p.Version) {
-			d.Logger.Warn("authentication is enabled, and a member runs an etcd version "+
+			e.Logger.Warn("authentication is enabled, and a member runs an etcd version "+
 				"that applies transactions which kvd rejects for lack of permission, "+
 				"so the members' data can diverge; upgrade that member to etcd 3.5.30, 3.6.11 or later, or replace it with kvd",
 				"remote-member-id", m.ID.String(), "remote-member-version", p.Version)

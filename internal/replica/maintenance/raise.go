@@ -18,31 +18,31 @@ import (
 // etcdversion.ErrCannotRaise. A dry run makes the same checks, but changes nothing.
 //
 // Any member can do this. It is safe for concurrent use.
-func (u *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdversion.Change, err error) {
-	d := &u.env
-	if err := d.Member.Barrier(ctx); err != nil {
+func (m *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdversion.Change, err error) {
+	e := &m.env
+	if err := e.Member.Barrier(ctx); err != nil {
 		return change, err
 	}
-	v := d.Member.View()
+	v := e.Member.View()
 	from := v.Members.ClusterVersion()
 	to := state.ClusterVersion
 	switch {
 	case v.Members.Downgrade().Enabled:
 		return change, fmt.Errorf("%w: a downgrade is in progress; run 'kvctl downgrade cancel' first", etcdversion.ErrCannotRaise)
 	case from.Line() == to:
-		return etcdversion.Change{From: line(to), To: line(to)}, nil
+		return etcdversion.Change{From: majorMinor(to), To: majorMinor(to)}, nil
 	case !from.Held():
 		return change, fmt.Errorf("%w: the leader sets it automatically as soon as all members respond", etcdversion.ErrCannotRaise)
 	}
-	if err := checkSupport(v.Members, d.serverVersions(ctx, v), to); err != nil {
+	if err := checkSupport(v.Members, e.serverVersions(ctx, v), to); err != nil {
 		return change, err
 	}
-	change = etcdversion.Change{From: line(from), To: line(to)}
+	change = etcdversion.Change{From: majorMinor(from), To: majorMinor(to)}
 	if dryRun {
 		return change, nil
 	}
-	d.Logger.Info("raising the cluster version at an operator's request", "from", change.From, "to", change.To)
-	return change, d.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
+	e.Logger.Info("raising the cluster version at an operator's request", "from", change.From, "to", change.To)
+	return change, e.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
 }
 
 // RestoreVersion raises a cluster version that the current downgrade has lowered, if every member still
@@ -50,30 +50,30 @@ func (u *Manager) RaiseVersion(ctx context.Context, dryRun bool) (change etcdver
 // that entry the state no longer tells a canceled downgrade from a held version.
 //
 // The caller must have completed a linearizable read. It is safe for concurrent use.
-func (u *Manager) RestoreVersion(ctx context.Context) error {
-	d := &u.env
-	v := d.Member.View()
+func (m *Manager) RestoreVersion(ctx context.Context) error {
+	e := &m.env
+	v := e.Member.View()
 	to := state.ClusterVersion
 	isOneBelow := v.Members.ClusterVersion().Minor+1 == to.Minor
 	if !isLowered(v.Members) || !isOneBelow {
 		return nil
 	}
-	if err := checkSupport(v.Members, d.serverVersions(ctx, v), to); err != nil {
-		d.Logger.Warn("canceling the downgrade does not restore the cluster version yet", "error", err)
+	if err := checkSupport(v.Members, e.serverVersions(ctx, v), to); err != nil {
+		e.Logger.Warn("canceling the downgrade does not restore the cluster version yet", "error", err)
 		return nil
 	}
-	return d.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
+	return e.propose(ctx, &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}})
 }
 
 // isLowered reports whether a downgrade is in progress and has set the cluster version to its target.
 func isLowered(members member.View) bool {
-	job := members.Downgrade()
-	target, err := member.ParseVersion(job.Target)
-	return job.Enabled && err == nil && target.Line() == members.ClusterVersion().Line()
+	downgrade := members.Downgrade()
+	target, err := member.ParseVersion(downgrade.Target)
+	return downgrade.Enabled && err == nil && target.Line() == members.ClusterVersion().Line()
 }
 
 // checkSupport returns an error that names every member which is not known to support a version.
-func checkSupport(members member.View, servers []server, version member.Version) error {
+func checkSupport(members member.View, servers []serverVersion, version member.Version) error {
 	var obstacles []string
 	for _, s := range servers {
 		m, _ := members.Member(s.id)

@@ -12,27 +12,27 @@ import (
 	"kvd/internal/state/member"
 )
 
-// everCompacting is a member that is always in the middle of a compaction.
-type everCompacting struct{ *fake }
+// alwaysCompacting is a member that is always in the middle of a compaction.
+type alwaysCompacting struct{ *fakeMember }
 
-func (m everCompacting) View() *state.View {
-	v := *m.fake.View()
+func (m alwaysCompacting) View() *state.View {
+	v := *m.fakeMember.View()
 	v.Swept = v.Keys.Compacted() - 1
 	return &v
 }
 
 func TestCompactionsPostponeADefragmentationForABoundedTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := filled(t, 3), newFiles(t)
+		c, f := newFilledCluster(t, 3), newFakeFiles(t)
 		c.compact(3)
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 1)
-		defer run(t, c.newManager(1, tidy, f.of(1), func(p *Dependencies) { p.Member = everCompacting{c.find(1)} }))()
+		defer run(t, c.newManager(1, tidy, f.of(1), func(p *Dependencies) { p.Member = alwaysCompacting{c.find(1)} }))()
 		time.Sleep(compactionChecks*time.Minute + time.Second)
-		if len(f.worked()) > 0 {
+		if len(f.defragmented()) > 0 {
 			t.Error("the defragmentation has not waited for the compaction")
 		}
 		time.Sleep((leaderChecks + 1) * time.Minute)
-		if len(f.worked()) != 1 {
+		if len(f.defragmented()) != 1 {
 			t.Error("the defragmentation is still waiting")
 		}
 	})
@@ -40,16 +40,16 @@ func TestCompactionsPostponeADefragmentationForABoundedTime(t *testing.T) {
 
 // committedTo is a member whose log is committed up to an index.
 type committedTo struct {
-	*fake
+	*fakeMember
 	index uint64
 }
 
 func (m committedTo) Status() replica.Status { return replica.Status{Commit: m.index} }
 
-// restoredFounders are initial members that were restored from a snapshot and have not run yet.
-type restoredFounders struct{ *cluster }
+// restoredInitialMembers are initial members that were restored from a snapshot and have not run yet.
+type restoredInitialMembers struct{ *cluster }
 
-func (o restoredFounders) Report(ctx context.Context, m member.Member) (member.Report, error) {
+func (o restoredInitialMembers) Report(ctx context.Context, m member.Member) (member.Report, error) {
 	r, err := o.cluster.Report(ctx, m)
 	r.History = history(50, 3, 50)
 	return r, err
@@ -61,7 +61,7 @@ func TestAFounderIsCheckedHoweverSlowlyItApplies(t *testing.T) {
 			c, applied := newCluster(t, 3), time.Now().Add(time.Minute)
 			w := &HistoryWatch{
 				IsCopy: func() bool { return false },
-				ID:     1, Member: committedTo{c.find(1), commit}, Others: restoredFounders{c}, Bootstrapping: true,
+				ID:     1, Member: committedTo{c.find(1), commit}, Others: restoredInitialMembers{c}, Bootstrapping: true,
 				Joined: func() bool { return false },
 				History: func() member.History {
 					if time.Now().Before(applied) {

@@ -40,35 +40,35 @@ const (
 )
 
 const (
-	// calmChecks is how many consecutive checks must find enough space before the alarm is
-	// disarmed. The number doubles, up to maxCalmChecks, each time the alarm returns within
+	// disarmChecks is how many consecutive checks must find enough space before the alarm is
+	// disarmed. The number doubles, up to maxDisarmChecks, each time the alarm returns within
 	// flapWindow. That happens when single requests are larger than the remaining space.
-	calmChecks    = 3
-	maxCalmChecks = 300
-	flapWindow    = 2 * time.Minute
+	disarmChecks    = 3
+	maxDisarmChecks = 300
+	flapWindow      = 2 * time.Minute
 )
 
-// quotas monitors the database and index quotas, and disarms this member's NOSPACE alarm when there
+// quotaMonitor monitors the database and index quotas, and disarms this member's NOSPACE alarm when there
 // is space again. The alarm is raised by the API service whose request exceeds a quota, or by
 // raiseForIndex.
-type quotas struct {
+type quotaMonitor struct {
 	env
-	fill         Fill
-	calm         int // consecutive checks with enough space while the alarm is raised
-	requiredCalm int // value of calm at which the alarm is disarmed
-	raised       bool
-	disarmedAt   time.Time
+	fill           Fill
+	goodChecks     int // consecutive checks with enough space while the alarm is raised
+	requiredChecks int // value of goodChecks at which the alarm is disarmed
+	raised         bool
+	disarmedAt     time.Time
 
 	level, index prometheus.Gauge
 	disarmed     prometheus.Counter
 }
 
-func newQuotas(d env) *quotas {
-	f := metric.In(d.Registry)
+func newQuotaMonitor(e env) *quotaMonitor {
+	f := metric.In(e.Registry)
 	quota := f.Gauge("kvd_index_quota_bytes", "Index size at which the NOSPACE alarm is raised; 0 if there is no index quota.")
-	quota.Set(float64(d.o.IndexQuotaBytes))
-	return &quotas{
-		env: d, requiredCalm: calmChecks,
+	quota.Set(float64(e.options.IndexQuotaBytes))
+	return &quotaMonitor{
+		env: e, requiredChecks: disarmChecks,
 		level: f.Gauge("kvd_quota_level",
 			"Quota usage level. 0: the database and the index are well below their quotas. "+
 				"1: one of them is above 80% of its quota. 2: this member's NOSPACE alarm is raised."),
@@ -79,27 +79,27 @@ func newQuotas(d env) *quotas {
 }
 
 // run checks the quotas periodically.
-func (q *quotas) run(ctx context.Context) {
-	for clock.Sleep(ctx, q.o.SpaceInterval) == nil {
+func (q *quotaMonitor) run(ctx context.Context) {
+	for clock.Sleep(ctx, q.options.SpaceInterval) == nil {
 		q.check(ctx, time.Now())
 	}
 }
 
-func (q *quotas) check(ctx context.Context, now time.Time) {
+func (q *quotaMonitor) check(ctx context.Context, now time.Time) {
 	v := q.Member.View()
 	used, percent := q.usage(v)
 	q.index.Set(float64(used.Index))
 	raised := slices.Contains(v.Alarms, state.Alarm{Member: q.ID, Type: pb.AlarmType_NOSPACE})
 	if raised && !q.raised {
-		q.calm = 0
+		q.goodChecks = 0
 		if now.Sub(q.disarmedAt) < flapWindow {
-			q.requiredCalm = min(2*q.requiredCalm, maxCalmChecks)
+			q.requiredChecks = min(2*q.requiredChecks, maxDisarmChecks)
 		} else {
-			q.requiredCalm = calmChecks
+			q.requiredChecks = disarmChecks
 		}
 	}
 	q.raised = raised
-	if fill := fillOf(q.fill, percent, raised); fill != q.fill {
+	if fill := fillLevel(q.fill, percent, raised); fill != q.fill {
 		q.fill = fill
 		q.level.Set(float64(fill))
 		q.Filled(fill, used)
@@ -107,7 +107,7 @@ func (q *quotas) check(ctx context.Context, now time.Time) {
 	if !raised {
 		q.raiseForIndex(ctx, v, used.Index)
 	}
-	if q.o.ManualDisarm {
+	if q.options.ManualDisarm {
 		return
 	}
 	if q.leading() != 0 {
@@ -117,14 +117,14 @@ func (q *quotas) check(ctx context.Context, now time.Time) {
 	case !raised:
 		return
 	case percent >= disarmPercent:
-		q.calm = 0
+		q.goodChecks = 0
 		return
 	}
-	q.calm++
-	if q.calm < q.requiredCalm {
+	q.goodChecks++
+	if q.goodChecks < q.requiredChecks {
 		return
 	}
-	q.calm = 0
+	q.goodChecks = 0
 	if err := q.disarm(ctx, q.ID); err != nil {
 		if ctx.Err() == nil {
 			q.Logger.Warn("space is available again, but disarming the NOSPACE alarm failed; retrying", "error", err)
@@ -134,11 +134,11 @@ func (q *quotas) check(ctx context.Context, now time.Time) {
 	q.disarmedAt = now
 	q.raised = false
 	q.disarmed.Inc()
-	q.Logger.Info("space is available again; disarmed this member's NOSPACE alarm", "bytes", used.Database, "quota", q.o.QuotaBytes)
+	q.Logger.Info("space is available again; disarmed this member's NOSPACE alarm", "bytes", used.Database, "quota", q.options.QuotaBytes)
 }
 
-// fillOf returns the fill level. The argument was is the previous level, for hysteresis.
-func fillOf(was Fill, percent int64, raised bool) Fill {
+// fillLevel returns the fill level. The argument was is the previous level, for hysteresis.
+func fillLevel(was Fill, percent int64, raised bool) Fill {
 	from := int64(lowPercent)
 	if was != Plenty {
 		from = lowClearPercent
@@ -152,14 +152,14 @@ func fillOf(was Fill, percent int64, raised bool) Fill {
 	return Plenty
 }
 
-func (q *quotas) disarm(ctx context.Context, id member.ID) error {
+func (q *quotaMonitor) disarm(ctx context.Context, id member.ID) error {
 	return q.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
 		MemberID: uint64(id), Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE,
 	}})
 }
 
 // disarmRemoved disarms the NOSPACE alarms of removed members, which cannot do so themselves.
-func (q *quotas) disarmRemoved(ctx context.Context, v *state.View) {
+func (q *quotaMonitor) disarmRemoved(ctx context.Context, v *state.View) {
 	for _, a := range v.Alarms {
 		if a.Type != pb.AlarmType_NOSPACE || !slices.Contains(v.Members.RemovedIDs(), a.Member) {
 			continue

@@ -18,8 +18,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// files are the databases of a cluster's members.
-type files struct {
+// fakeFiles are the databases of a cluster's members.
+type fakeFiles struct {
 	mu    sync.Mutex
 	space map[member.ID]Space
 	fills map[member.ID][]Fill // as reported to Filled
@@ -31,11 +31,11 @@ type files struct {
 	t     *testing.T
 }
 
-func newFiles(t *testing.T) *files {
-	return &files{t: t, space: map[member.ID]Space{}, fills: map[member.ID][]Fill{}, takes: time.Minute}
+func newFakeFiles(t *testing.T) *fakeFiles {
+	return &fakeFiles{t: t, space: map[member.ID]Space{}, fills: map[member.ID][]Fill{}, takes: time.Minute}
 }
 
-func (f *files) set(s Space, of ...member.ID) {
+func (f *fakeFiles) set(s Space, of ...member.ID) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, id := range of {
@@ -43,14 +43,14 @@ func (f *files) set(s Space, of ...member.ID) {
 	}
 }
 
-func (f *files) worked() []member.ID {
+func (f *fakeFiles) defragmented() []member.ID {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Clone(f.order)
 }
 
 // of gives a member its database.
-func (f *files) of(id member.ID) func(*Dependencies) {
+func (f *fakeFiles) of(id member.ID) func(*Dependencies) {
 	return func(p *Dependencies) {
 		p.Space = func() Space {
 			f.mu.Lock()
@@ -67,7 +67,7 @@ func (f *files) of(id member.ID) func(*Dependencies) {
 	}
 }
 
-func (f *files) defragment(ctx context.Context, id member.ID) error {
+func (f *fakeFiles) defragment(ctx context.Context, id member.ID) error {
 	f.mu.Lock()
 	if f.busy = append(f.busy, id); len(f.busy) > 1 {
 		f.t.Errorf("%v defragment at once", f.busy)
@@ -113,7 +113,7 @@ func wantNoSpace(t *testing.T, c *cluster, want ...member.ID) {
 
 func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 95}, 1, 2, 3)
 		for _, id := range ids(1, 2, 3) {
@@ -127,7 +127,7 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantNoSpace(t, c, 2, 77)
 		f.set(Space{Used: 89}, 2)
-		time.Sleep(calmChecks*time.Second + time.Millisecond)
+		time.Sleep(disarmChecks*time.Second + time.Millisecond)
 		synctest.Wait()
 		wantNoSpace(t, c, 77)
 		time.Sleep(time.Second)
@@ -144,7 +144,7 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 
 func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 1), newFiles(t)
+		c, f := newCluster(t, 1), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 10}, 1)
 		u := c.newManager(1, Options{QuotaBytes: 100}, f.of(1))
@@ -165,7 +165,7 @@ func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 		}
 		time.Sleep(flapWindow)
 		c.raiseNoSpace(1)
-		time.Sleep(calmChecks*time.Second + time.Millisecond)
+		time.Sleep(disarmChecks*time.Second + time.Millisecond)
 		wantNoSpace(t, c)
 		if n := value(t, u.quotas.disarmed); n != 6 {
 			t.Errorf("%v alarms counted", n)
@@ -175,7 +175,7 @@ func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 
 func TestTheAlarmStaysIfThatIsWanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 1), newFiles(t)
+		c, f := newCluster(t, 1), newFakeFiles(t)
 		f.set(Space{Used: 1}, 1)
 		defer run(t, c.newManager(1, Options{QuotaBytes: 100, ManualDisarm: true}, f.of(1)))()
 		c.raiseNoSpace(1)
@@ -186,7 +186,7 @@ func TestTheAlarmStaysIfThatIsWanted(t *testing.T) {
 
 func TestTheLeaderLowersTheAlarmOfARemovedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		c.raiseNoSpace(3)
 		c.change(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 3})
@@ -203,7 +203,7 @@ var tidy = Options{DefragFreePercent: 50, DefragFreeBytes: 1000}
 func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 	for seed := range 3 {
 		synctest.Test(t, func(t *testing.T) {
-			c, f := newCluster(t, 5), newFiles(t)
+			c, f := newCluster(t, 5), newFakeFiles(t)
 			c.setVersion("3.7.0")
 			c.elect(member.ID(seed + 1))
 			f.set(Space{Used: 3000, Free: 1000, Size: 4000}, 1, 2, 3, 4, 5) // no defragmentation needed
@@ -214,7 +214,7 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 			time.Sleep(5 * time.Minute)
 			f.set(Space{Used: 1000, Free: 3000, Size: 4000}, 1, 2, 3, 4)
 			time.Sleep(15 * time.Minute)
-			got := f.worked()
+			got := f.defragmented()
 			if last := member.ID(seed + 1); last != 5 && (len(got) != 4 || got[3] != last) {
 				t.Errorf("%v worked, and %v leads", got, last)
 			}
@@ -226,7 +226,7 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 				t.Error("somebody still has its turn")
 			}
 			time.Sleep(35 * time.Minute)
-			if n := len(f.worked()); n != 4 {
+			if n := len(f.defragmented()); n != 4 {
 				t.Errorf("%d defragmentations in the end", n)
 			}
 		})
@@ -235,13 +235,13 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 
 func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 1), newFiles(t)
+		c, f := newCluster(t, 1), newFakeFiles(t)
 		f.set(Space{Used: 1000, Free: 1000, Size: 2000}, 1)
 		before := c.index
 		u := c.newManager(1, tidy, f.of(1))
 		defer run(t, u)()
 		time.Sleep(3 * time.Minute)
-		if got := f.worked(); !slices.Equal(got, ids(1)) {
+		if got := f.defragmented(); !slices.Equal(got, ids(1)) {
 			t.Errorf("%v worked", got)
 		}
 		if n := value(t, u.defragmenter.results.WithLabelValues(defragDone)); n != 1 {
@@ -257,7 +257,7 @@ func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 
 func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 100, Free: 900, Size: 1000}, 1)       // 90 %, but few bytes
 		f.set(Space{Used: 10_000, Free: 9000, Size: 19_000}, 2) // many bytes, but less than half
@@ -268,7 +268,7 @@ func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 			defer run(t, c.newManager(id, tidy, f.of(id), func(p *Dependencies) { p.Logger = h.Logger() }))()
 		}
 		time.Sleep(10 * time.Minute)
-		if got := f.worked(); len(got) != 0 {
+		if got := f.defragmented(); len(got) != 0 {
 			t.Errorf("%v worked", got)
 		}
 		if n := h.Count("not enough disk space"); n != 1 {
@@ -279,7 +279,7 @@ func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 
 func TestATurnEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 2), newFiles(t)
+		c, f := newCluster(t, 2), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.takes = 2 * maxDefragTime
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
@@ -301,17 +301,17 @@ func TestATurnEnds(t *testing.T) {
 
 func TestAnOrphanedTurnCostsAMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		c.find(2).deaf = 1
 		defer run(t, c.newManager(2, tidy, f.of(2)))()
 		time.Sleep(61 * time.Second) // until its first check
-		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held || len(f.worked()) > 0 {
-			t.Fatalf("the turn is held: %v; %v worked", held, f.worked())
+		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held || len(f.defragmented()) > 0 {
+			t.Fatalf("the turn is held: %v; %v worked", held, f.defragmented())
 		}
 		time.Sleep(2 * time.Minute)
-		if got := f.worked(); !slices.Equal(got, ids(2)) {
+		if got := f.defragmented(); !slices.Equal(got, ids(2)) {
 			t.Errorf("%v worked", got)
 		}
 	})
@@ -319,7 +319,7 @@ func TestAnOrphanedTurnCostsAMinute(t *testing.T) {
 
 func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.takes = 10 * lockTTL
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 1, 2, 3)
@@ -327,7 +327,7 @@ func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
 			defer run(t, c.newManager(id, tidy, f.of(id)))()
 		}
 		time.Sleep(45 * time.Minute)
-		if got := f.worked(); len(got) != 3 { // files checks that no two ran concurrently.
+		if got := f.defragmented(); len(got) != 3 { // files checks that no two ran concurrently.
 			t.Errorf("%v worked", got)
 		}
 	})
@@ -335,7 +335,7 @@ func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
 
 func TestWhoCannotRenewItsTurnStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.takes = 10 * lockTTL
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
@@ -352,11 +352,11 @@ func TestWhoCannotRenewItsTurnStops(t *testing.T) {
 	})
 }
 
-// A member that has lost its turn must not end the next member's turn, even if its own work
+// A member that has lost the lock must not release the next member's lock, even if its own work
 // finishes late, as on a hung disk.
 func TestWhoHasLostItsTurnDoesNotEndTheNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		defer run(t, c.newManager(2, tidy, f.of(2), func(p *Dependencies) {
@@ -375,21 +375,21 @@ func TestWhoHasLostItsTurnDoesNotEndTheNext(t *testing.T) {
 	})
 }
 
-// Another member has requested a turn of half an hour, and does not renew it.
+// Another member has acquired the lock for half an hour, and does not renew it.
 func TestTheTurnOfAnEarlierMemberCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := newCluster(t, 3), newFiles(t)
+		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		defer run(t, c.newManager(2, tidy, f.of(2)))()
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
 		time.Sleep(25 * time.Minute)
-		if got := f.worked(); len(got) > 0 {
+		if got := f.defragmented(); len(got) > 0 {
 			t.Errorf("%v worked beside it", got)
 		}
 		c.revoke(DefragLease)
 		time.Sleep(2 * time.Minute)
-		if got := f.worked(); !slices.Equal(got, ids(2)) {
+		if got := f.defragmented(); !slices.Equal(got, ids(2)) {
 			t.Errorf("%v worked", got)
 		}
 	})

@@ -22,13 +22,13 @@ var (
 
 // Timeouts of the initial corruption check.
 const (
-	startAskTimeout  = time.Second // members that do not respond within this time are skipped
-	startHashTimeout = 30 * time.Second
+	startReportTimeout = time.Second // members that do not respond within this time are skipped
+	startHashTimeout   = 30 * time.Second
 )
 
 // CheckStart is the initial corruption check. It compares a member whose Raft has not started with
 // the running members. It fails if this member's data is corrupt (ErrCorrupt), may be corrupt
-// (ErrUndecided), or has diverged (see localState.judge).
+// (ErrUndecided), or has diverged (see localState.checkReports).
 //
 // It skips members that do not respond, are behind, or have compacted further. If all members start
 // at once, there may be none to compare with. If forced is true, force-new-cluster is about to remove
@@ -40,7 +40,7 @@ func (w *HistoryWatch) CheckStart(ctx context.Context, forced bool, progress fun
 		return nil
 	}
 	progress("looking for other members to compare data with")
-	reports := w.askReports(ctx, peers, startAskTimeout)
+	reports := w.requestReports(ctx, peers, startReportTimeout)
 	if ctx.Err() != nil || len(reports) == 0 {
 		w.Logger.Info("skipping the initial corruption check: no other member is reachable")
 		return ctx.Err()
@@ -74,8 +74,8 @@ func (w *HistoryWatch) CheckStart(ctx context.Context, forced bool, progress fun
 func (w *HistoryWatch) startHashes(ctx context.Context, peers []member.Member) (member.Hash, []hashResult, error) {
 	v := w.Member.View()
 	theirs := make(chan []hashResult, 1)
-	go func() { theirs <- askHashes(ctx, w.Others, peers, v.Keys.Revision()) }()
-	own, err := hashOf(v, v.Keys.Revision())
+	go func() { theirs <- requestHashes(ctx, w.Others, peers, v.Keys.Revision()) }()
+	own, err := viewHash(v, v.Keys.Revision())
 	results := <-theirs
 	if err != nil || v.Keys.LiveKeys() > 0 {
 		return own, results, err
@@ -101,7 +101,7 @@ func (w *HistoryWatch) checkHashes(members []member.Member, own member.Hash, res
 		}
 	}
 	differ := strings.Join(names, ", ")
-	switch found := judge(members, w.ID, w.IsCopy(), own, results); {
+	switch found := compareHashes(members, w.ID, w.IsCopy(), own, results); {
 	case found.undecided() && found.inQuorum: // Without this member, the cluster may lack the quorum for a repair.
 		w.Logger.Error("other members have different data; "+
 			"the members that agree with this one include unverified copies, so either side may be corrupt; "+
@@ -134,16 +134,16 @@ func (w *HistoryWatch) checkNotAhead(
 	if !member.FormQuorum(self.Members, listsSelf) { // Without a quorum, the commit index is unknown.
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, startAskTimeout)
+	ctx, cancel := context.WithTimeout(ctx, startReportTimeout)
 	defer cancel()
 	at := self.History.Applied
-	behind := each(results, func(a hashResult) bool {
-		switch its := reports[a.member.ID].History.Applied; {
+	behind := inParallel(results, func(a hashResult) bool {
+		switch theirs := reports[a.member.ID].History.Applied; {
 		case !listsSelf(a.member):
 			return false
-		case !its.Known():
-			return lacks(ctx, w.Others, a, own)
-		case its.Index >= at.Index || w.Others.Barrier(ctx, a.member) != nil:
+		case !theirs.Known():
+			return lacksRevision(ctx, w.Others, a, own)
+		case theirs.Index >= at.Index || w.Others.Barrier(ctx, a.member) != nil:
 			return false
 		}
 		r, err := w.Others.Report(ctx, a.member)

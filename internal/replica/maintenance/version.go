@@ -25,8 +25,8 @@ const (
 // minVersion is the initial cluster version if some member's version is unknown.
 var minVersion = member.Version{Major: 3}
 
-// versioner maintains the cluster version, and ends a completed downgrade.
-type versioner struct {
+// versionTracker maintains the cluster version, and ends a completed downgrade.
+type versionTracker struct {
 	env
 	nudged  chan struct{}  // capacity 1; triggers a check of the members' versions
 	changed chan struct{}  // capacity 1; triggers Manager.observe
@@ -39,26 +39,26 @@ type versioner struct {
 }
 
 // observe logs the cluster version if it has changed.
-func (r *versioner) observe(v *state.View) {
-	was := r.seen
+func (t *versionTracker) observe(v *state.View) {
+	was := t.seen
 	is := v.Members.ClusterVersion()
 	if is == was {
 		return
 	}
-	r.seen = is
+	t.seen = is
 	if was.Known() {
-		r.Logger.Info("updated cluster version", "from", line(was), "to", line(is))
+		t.Logger.Info("updated cluster version", "from", majorMinor(was), "to", majorMinor(is))
 	} else {
-		r.Logger.Info("set initial cluster version", "cluster-version", line(is))
-		r.agree()
+		t.Logger.Info("set initial cluster version", "cluster-version", majorMinor(is))
+		t.agree()
 	}
-	if job := v.Members.Downgrade(); job.Enabled && is.Compare(was) < 0 {
-		r.Logger.Info("The server is ready to downgrade", "target-version", job.Target, "server-version", r.o.Version)
+	if downgrade := v.Members.Downgrade(); downgrade.Enabled && is.Compare(was) < 0 {
+		t.Logger.Info("The server is ready to downgrade", "target-version", downgrade.Target, "server-version", t.options.Version)
 	}
 }
 
 // run maintains the cluster version while this member is the leader.
-func (r *versioner) run(ctx context.Context) {
+func (t *versionTracker) run(ctx context.Context) {
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	var led uint64
@@ -68,13 +68,13 @@ func (r *versioner) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-r.nudged:
+		case <-t.nudged:
 			now = true
 		case <-tick.C:
 		}
-		members := r.Member.View().Members
-		r.lowered = isLowered(members) || r.lowered && members.ClusterVersion().Held()
-		term := r.leading()
+		members := t.Member.View().Members
+		t.lowered = isLowered(members) || t.lowered && members.ClusterVersion().Held()
+		term := t.leading()
 		if term == 0 {
 			led = 0
 			continue
@@ -83,9 +83,9 @@ func (r *versioner) run(ctx context.Context) {
 			continue
 		}
 		led = term
-		r.agreeOnVersion(ctx)
-		wait := r.o.VersionInterval
-		if r.Member.View().Members.ClusterVersion().Compare(minVersion) <= 0 {
+		t.agreeOnVersion(ctx)
+		wait := t.options.VersionInterval
+		if t.Member.View().Members.ClusterVersion().Compare(minVersion) <= 0 {
 			wait = min(wait, retryInterval)
 		}
 		next = time.Now().Add(wait)
@@ -93,53 +93,53 @@ func (r *versioner) run(ctx context.Context) {
 }
 
 // agreeOnVersion proposes a new cluster version if it should change.
-func (r *versioner) agreeOnVersion(ctx context.Context) {
-	v := r.Member.View()
+func (t *versionTracker) agreeOnVersion(ctx context.Context) {
+	v := t.Member.View()
 	cluster := v.Members.ClusterVersion()
-	lowest := r.lowest(r.serverVersions(ctx, v))
-	job := v.Members.Downgrade()
-	to, err := decide(cluster, lowest, job)
-	wasCanceled := r.lowered && !job.Enabled && cluster.Held()
+	lowest := t.lowest(t.serverVersions(ctx, v))
+	downgrade := v.Members.Downgrade()
+	to, err := nextClusterVersion(cluster, lowest, downgrade)
+	wasCanceled := t.lowered && !downgrade.Enabled && cluster.Held()
 	if wasCanceled && lowest.Major == cluster.Major && lowest.Minor == cluster.Minor+1 {
 		to = lowest.Line() // As in etcd, canceling a downgrade restores the version.
 	}
 	switch {
 	case err != nil:
-		if r.logged.changed("downgrade", err.Error()) {
-			r.Logger.Error("cannot change the cluster version", "error", err)
+		if t.logged.changed("downgrade", err.Error()) {
+			t.Logger.Error("cannot change the cluster version", "error", err)
 		}
 		return
 	case !to.Known():
-		couldBeRaised := cluster.Held() && !job.Enabled && lowest.Compare(state.ClusterVersion) >= 0
-		if couldBeRaised && r.logged.changed("held", line(cluster)) {
-			r.Logger.Info("holding the cluster version, so that the members can return to etcd; "+
+		couldBeRaised := cluster.Held() && !downgrade.Enabled && lowest.Compare(state.ClusterVersion) >= 0
+		if couldBeRaised && t.logged.changed("held", majorMinor(cluster)) {
+			t.Logger.Info("holding the cluster version, so that the members can return to etcd; "+
 				"run 'kvctl cluster raise-version' when you no longer need that",
-				"cluster-version", line(cluster))
+				"cluster-version", majorMinor(cluster))
 		}
 		return
 	}
-	delete(r.logged, "downgrade")
+	delete(t.logged, "downgrade")
 	if to.Compare(cluster) < 0 {
-		r.lowered = true        // The downgrade may be canceled before the proposal is applied.
-		r.clearCheckpoints(ctx) // The operator may start etcd as soon as the version has fallen.
+		t.lowered = true        // The downgrade may be canceled before the proposal is applied.
+		t.clearCheckpoints(ctx) // The operator may start etcd as soon as the version has fallen.
 	}
 	if !cluster.Known() {
-		r.Logger.Info("setting up initial cluster version using v3 API", "cluster-version", line(to))
+		t.Logger.Info("setting up initial cluster version using v3 API", "cluster-version", majorMinor(to))
 	} else {
-		r.Logger.Info("updating cluster version using v3 API", "from", line(cluster), "to", line(to))
+		t.Logger.Info("updating cluster version using v3 API", "from", majorMinor(cluster), "to", majorMinor(to))
 	}
 	set := &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}}
-	if err := r.propose(ctx, set); err != nil && ctx.Err() == nil {
-		r.Logger.Warn("failed to set the cluster version; retrying", "cluster-version", line(to), "error", err)
+	if err := t.propose(ctx, set); err != nil && ctx.Err() == nil {
+		t.Logger.Warn("failed to set the cluster version; retrying", "cluster-version", majorMinor(to), "error", err)
 	}
-	wake(r.changed)
+	wake(t.changed)
 }
 
-// decide returns the new cluster version, or zero if it should not change. The argument lowest is
-// the oldest server version among the members, or zero if any is unknown. Unlike etcd, decide does
+// nextClusterVersion returns the new cluster version, or zero if it should not change. The argument lowest is
+// the oldest server version among the members, or zero if any is unknown. Unlike etcd, it does
 // not raise a held version, which is one that kvd keeps so that the members can return to etcd; see
 // Manager.RaiseVersion.
-func decide(cluster, lowest member.Version, job member.Downgrade) (to member.Version, err error) {
+func nextClusterVersion(cluster, lowest member.Version, downgrade member.Downgrade) (to member.Version, err error) {
 	lowest = lowest.Line()
 	switch {
 	case !cluster.Known() && lowest.Known():
@@ -148,17 +148,17 @@ func decide(cluster, lowest member.Version, job member.Downgrade) (to member.Ver
 		return minVersion, nil
 	case !lowest.Known():
 		return to, nil
-	case job.Enabled:
-		return decideDowngrade(cluster.Line(), lowest, job.Target)
+	case downgrade.Enabled:
+		return downgradeTarget(cluster.Line(), lowest, downgrade.Target)
 	case !cluster.Held() && lowest.Major == cluster.Major && lowest.Minor > cluster.Minor:
 		return lowest, nil
 	}
 	return to, nil
 }
 
-// decideDowngrade returns the downgrade target if it is exactly one minor version below both the
+// downgradeTarget returns the downgrade target if it is exactly one minor version below both the
 // cluster version and the oldest member's version.
-func decideDowngrade(cluster, lowest member.Version, text string) (to member.Version, err error) {
+func downgradeTarget(cluster, lowest member.Version, text string) (to member.Version, err error) {
 	target, err := member.ParseVersion(text)
 	if err != nil {
 		return to, fmt.Errorf("invalid downgrade target: %w", err)
@@ -168,15 +168,15 @@ func decideDowngrade(cluster, lowest member.Version, text string) (to member.Ver
 	case target == cluster:
 		return to, nil
 	case target.Major != cluster.Major || target.Minor+1 != cluster.Minor:
-		return to, fmt.Errorf("invalid downgrade target %s: the cluster version is %s", line(target), line(cluster))
+		return to, fmt.Errorf("invalid downgrade target %s: the cluster version is %s", majorMinor(target), majorMinor(cluster))
 	case target.Major != lowest.Major || target.Minor+1 != lowest.Minor:
-		return to, fmt.Errorf("invalid downgrade target %s: the oldest member runs %s", line(target), line(lowest))
+		return to, fmt.Errorf("invalid downgrade target %s: the oldest member runs %s", majorMinor(target), majorMinor(lowest))
 	}
 	return target, nil
 }
 
-// server is the version that one member reports.
-type server struct {
+// serverVersion is the version that one member reports.
+type serverVersion struct {
 	id      member.ID
 	text    string
 	version member.Version // zero if unknown
@@ -184,16 +184,16 @@ type server struct {
 }
 
 // serverVersions returns the versions of all members, including this one.
-func (d *env) serverVersions(ctx context.Context, v *state.View) []server {
-	ctx, cancel := context.WithTimeout(ctx, d.o.AskTimeout)
+func (e *env) serverVersions(ctx context.Context, v *state.View) []serverVersion {
+	ctx, cancel := context.WithTimeout(ctx, e.options.VersionTimeout)
 	defer cancel()
-	return each(v.Members.Members(), func(m member.Member) server {
-		s := server{id: m.ID, text: d.o.Version}
-		if m.ID != d.ID {
-			s.text, s.err = d.Others.Version(ctx, m)
+	return inParallel(v.Members.Members(), func(m member.Member) serverVersion {
+		s := serverVersion{id: m.ID, text: e.options.Version}
+		if m.ID != e.ID {
+			s.text, s.err = e.Others.Version(ctx, m)
 		}
 		if s.err == nil {
-			s.version, s.err = parseServer(s.text)
+			s.version, s.err = parseServerVersion(s.text)
 		}
 		return s
 	})
@@ -201,24 +201,24 @@ func (d *env) serverVersions(ctx context.Context, v *state.View) []server {
 
 // lowest returns the oldest version, or zero if any version is unknown. It logs the members that do
 // not respond, and those that run a newer minor version than this member.
-func (r *versioner) lowest(servers []server) (lowest member.Version) {
+func (t *versionTracker) lowest(servers []serverVersion) (lowest member.Version) {
 	known := true
-	own, _ := parseServer(r.o.Version)
+	own, _ := parseServerVersion(t.options.Version)
 	for _, s := range servers {
 		switch {
 		case s.err != nil:
 			known = false
-			if r.logged.changed(s.id.String(), "unknown") {
-				r.Logger.Warn("failed to get the version of a member", "remote-member-id", s.id.String(), "error", s.err)
+			if t.logged.changed(s.id.String(), "unknown") {
+				t.Logger.Warn("failed to get the version of a member", "remote-member-id", s.id.String(), "error", s.err)
 			}
 			continue
 		case own.Line().Compare(s.version.Line()) < 0:
-			if r.logged.changed(s.id.String(), s.text) {
-				r.Logger.Warn("leader found higher-versioned member", "local-member-version", r.o.Version,
+			if t.logged.changed(s.id.String(), s.text) {
+				t.Logger.Warn("leader found higher-versioned member", "local-member-version", t.options.Version,
 					"remote-member-id", s.id.String(), "remote-member-version", s.text)
 			}
 		default:
-			delete(r.logged, s.id.String())
+			delete(t.logged, s.id.String())
 		}
 		if !lowest.Known() || s.version.Compare(lowest) < 0 {
 			lowest = s.version
@@ -232,27 +232,27 @@ func (r *versioner) lowest(servers []server) (lowest member.Version) {
 
 // runDowngrades ends a downgrade once all members run the target version. It acts only while this
 // member is the leader.
-func (r *versioner) runDowngrades(ctx context.Context) {
-	for clock.Sleep(ctx, r.o.DowngradeCheck) == nil {
-		v := r.Member.View()
-		job := v.Members.Downgrade()
-		if r.leading() == 0 || !job.Enabled {
+func (t *versionTracker) runDowngrades(ctx context.Context) {
+	for clock.Sleep(ctx, t.options.DowngradeCheck) == nil {
+		v := t.Member.View()
+		downgrade := v.Members.Downgrade()
+		if t.leading() == 0 || !downgrade.Enabled {
 			continue
 		}
-		target, err := member.ParseVersion(job.Target)
-		if err != nil || !allRun(target.Line(), r.serverVersions(ctx, v)) {
+		target, err := member.ParseVersion(downgrade.Target)
+		if err != nil || !allRun(target.Line(), t.serverVersions(ctx, v)) {
 			continue
 		}
-		r.Logger.Info("the cluster has been downgraded", "cluster-version", job.Target)
+		t.Logger.Info("the cluster has been downgraded", "cluster-version", downgrade.Target)
 		end := &state.Request{DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{}}
-		if err := r.propose(ctx, end); err != nil && ctx.Err() == nil {
-			r.Logger.Warn("failed to cancel downgrade; trying again", "error", err)
+		if err := t.propose(ctx, end); err != nil && ctx.Err() == nil {
+			t.Logger.Warn("failed to cancel downgrade; trying again", "error", err)
 		}
 	}
 }
 
 // allRun reports whether every member runs the target's major and minor version.
-func allRun(target member.Version, servers []server) bool {
+func allRun(target member.Version, servers []serverVersion) bool {
 	for _, s := range servers {
 		if s.err != nil || s.version.Line() != target {
 			return false
@@ -261,8 +261,8 @@ func allRun(target member.Version, servers []server) bool {
 	return len(servers) > 0
 }
 
-// parseServer parses a server version, which may have a suffix, as in 3.8.0-alpha.1.
-func parseServer(text string) (member.Version, error) {
+// parseServerVersion parses a server version, which may have a suffix, as in 3.8.0-alpha.1.
+func parseServerVersion(text string) (member.Version, error) {
 	if at := strings.IndexAny(text, "-+"); at >= 0 {
 		text = text[:at]
 	}
@@ -273,8 +273,8 @@ func parseServer(text string) (member.Version, error) {
 	return v, err
 }
 
-// line formats a version as major.minor, as etcd logs it.
-func line(v member.Version) string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }
+// majorMinor formats a version as major.minor, as etcd logs it.
+func majorMinor(v member.Version) string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }
 
 // logOnce suppresses repeated log messages from periodic checks. It maps each subject that has a
 // problem to the state that was last logged.

@@ -18,7 +18,7 @@ func parse(t *testing.T, s string) member.Version {
 	if s == "" {
 		return member.Version{}
 	}
-	v := testkit.Value(parseServer(s))(t)
+	v := testkit.Value(parseServerVersion(s))(t)
 	return v
 }
 
@@ -47,8 +47,8 @@ func TestDecideFollowsEtcdsRules(t *testing.T) {
 		{name: "a downgrade with an old member", cluster: "3.7.0", lowest: "3.6.1", target: "3.6.0", fault: "invalid downgrade target 3.6: the oldest member runs 3.6"},
 		{name: "a downgrade to nonsense", cluster: "3.7.0", lowest: "3.7.5", target: "x", fault: `invalid downgrade target: version "x": want major.minor.patch`},
 	} {
-		job := member.Downgrade{Enabled: c.target != "", Target: c.target}
-		to, err := decide(parse(t, c.cluster), parse(t, c.lowest), job)
+		downgrade := member.Downgrade{Enabled: c.target != "", Target: c.target}
+		to, err := nextClusterVersion(parse(t, c.cluster), parse(t, c.lowest), downgrade)
 		got, fault := "", ""
 		if to.Known() {
 			got = to.String()
@@ -66,7 +66,7 @@ func TestServerVersionsAreReadAsPeopleRelease(t *testing.T) {
 	for text, want := range map[string]string{
 		"3.7.5": "3.7.5", "3.8.0-alpha.1": "3.8.0", "3.6.0+git": "3.6.0", "": "", "three": "", "0.0.0": "", "not_decided": "",
 	} {
-		v, err := parseServer(text)
+		v, err := parseServerVersion(text)
 		if got := v.String(); (err == nil) != (want != "") || err == nil && got != want {
 			t.Errorf("%q: %s, %v; want %q", text, got, err, want)
 		}
@@ -244,7 +244,7 @@ func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
 				defer cluster.mu.Unlock()
 				cluster.change(member.Change{Type: kind, ID: self.ID, Member: self, Promote: promote})
 			}
-			newcomer := &fake{c: cluster, id: 3, view: cluster.members[0].view} // Its view does not include itself yet.
+			newcomer := &fakeMember{c: cluster, id: 3, view: cluster.members[0].view} // Its view does not include itself yet.
 			asked, joined := 0, 0
 			p := Dependencies{Member: newcomer, Others: cluster, ID: 3, Joined: func() { joined++ }}
 			if c.asks {
@@ -280,7 +280,7 @@ func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
 	}
 }
 
-func (f *fake) show(v *state.View) {
+func (f *fakeMember) show(v *state.View) {
 	f.c.mu.Lock()
 	defer f.c.mu.Unlock()
 	f.view = v

@@ -21,8 +21,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// lone returns a testMember that knows member 0xa, and knows that 0xd was removed.
-func lone(t *testing.T, tune ...func(*Options, *receivers)) *testMember {
+// newUnconnectedMember returns a testMember that knows member 0xa, and knows that 0xd was removed.
+func newUnconnectedMember(t *testing.T, tune ...func(*Options, *receivers)) *testMember {
 	b := newMember(t, 0xb, tune...)
 	b.Follow(viewOf(t, []member.Member{
 		b.member(), {ID: 0xa, PeerURLs: []string{"http://127.0.0.1:1"}}, {ID: 0xd, PeerURLs: []string{"http://127.0.0.1:2"}},
@@ -44,7 +44,7 @@ func with(h http.Header, pairs ...string) http.Header {
 // TestStreamsAreRefusedInOrder requests streams with one more error each time. The response must be
 // for the error that etcd checks first.
 func TestStreamsAreRefusedInOrder(t *testing.T) {
-	b := lone(t)
+	b := newUnconnectedMember(t)
 	good := func(from member.ID, pairs ...string) http.Header {
 		return with(peerHeaders(from), append([]string{headerTo, "b"}, pairs...)...)
 	}
@@ -94,7 +94,7 @@ func TestStreamsAreRefusedInOrder(t *testing.T) {
 }
 
 func TestNewerVersionsAreLetIn(t *testing.T) {
-	b := lone(t)
+	b := newUnconnectedMember(t)
 	for _, version := range []string{"3.8.1", "4.0.0-alpha.1+build", "3.5.0"} {
 		header := with(peerHeaders(0xa), headerVersion, version)
 		if status, _, text := request(t, "POST", b.url+"/raft", header, nil); status != 412 || text != "to field mismatch\n" {
@@ -104,7 +104,7 @@ func TestNewerVersionsAreLetIn(t *testing.T) {
 }
 
 func TestPostsAreChecked(t *testing.T) {
-	b := lone(t, func(o *Options, _ *receivers) { o.MaxMessageBytes = 1000 })
+	b := newUnconnectedMember(t, func(o *Options, _ *receivers) { o.MaxMessageBytes = 1000 })
 	wire := func(m *raftpb.Message) []byte {
 		body := testkit.Value(appendMessage(nil, m))(t)
 		return body
@@ -149,7 +149,7 @@ func TestPostsAreChecked(t *testing.T) {
 }
 
 func TestWhatIsNotThereIs404(t *testing.T) {
-	b := lone(t)
+	b := newUnconnectedMember(t)
 	for _, path := range []string{"/", "/raft/other", "/raft/probing/", "/members/", "/members", "/health", "/metrics", "/v3/kv/range", "/leases/x", "/version"} {
 		if status, _, text := request(t, "GET", b.url+path, nil, nil); status != 404 || text != "404 page not found\n" {
 			t.Errorf("%s: %d %q", path, status, text)
@@ -162,33 +162,33 @@ func TestWhatIsNotThereIs404(t *testing.T) {
 }
 
 // openStream opens a stream from the member, as 0xa would.
-func (s *testMember) openStream(t *testing.T, k kind) (*http.Response, net.Conn) {
+func (m *testMember) openStream(t *testing.T, k streamKind) (*http.Response, net.Conn) {
 	t.Helper()
-	conn := testkit.Value(net.Dial("tcp", s.address))(t)
+	conn := testkit.Value(net.Dial("tcp", m.address))(t)
 	t.Cleanup(func() { conn.Close() })
 	var asks bytes.Buffer // It is sent in one write, because the timeout may be short.
 	fmt.Fprintf(&asks, "GET /raft/stream/%s/a HTTP/1.1\r\nHost: x\r\n", k)
-	with(peerHeaders(0xa), headerTo, s.id.String()).Write(&asks)
+	with(peerHeaders(0xa), headerTo, m.id.String()).Write(&asks)
 	asks.WriteString("\r\n")
 	conn.Write(asks.Bytes())
-	answer := testkit.Value(http.ReadResponse(bufio.NewReader(conn), nil))(t)
-	if answer.StatusCode != 200 || answer.Header.Get(headerVersion) != "3.7.5" || answer.Header.Get(headerCluster) != "c1" ||
-		answer.Header.Get("Content-Type") != "" || len(answer.TransferEncoding) != 1 {
-		t.Fatalf("the stream is answered with %d, %v, %v", answer.StatusCode, answer.Header, answer.TransferEncoding)
+	response := testkit.Value(http.ReadResponse(bufio.NewReader(conn), nil))(t)
+	if response.StatusCode != 200 || response.Header.Get(headerVersion) != "3.7.5" || response.Header.Get(headerCluster) != "c1" ||
+		response.Header.Get("Content-Type") != "" || len(response.TransferEncoding) != 1 {
+		t.Fatalf("the stream is answered with %d, %v, %v", response.StatusCode, response.Header, response.TransferEncoding)
 	}
-	return answer, conn
+	return response, conn
 }
 
 func TestStreamsShowSignsOfLife(t *testing.T) {
-	b := lone(t, withShortTimeout)
-	for k, want := range map[kind]string{
-		everything: "\x00\x00\x00\x00\x00\x00\x00\x02\x08\x08",
-		appends:    "\x00",
+	b := newUnconnectedMember(t, withShortTimeout)
+	for k, want := range map[streamKind]string{
+		generalStream: "\x00\x00\x00\x00\x00\x00\x00\x02\x08\x08",
+		appendStream:  "\x00",
 	} {
-		answer, _ := b.openStream(t, k)
+		response, _ := b.openStream(t, k)
 		for range 2 {
 			got := make([]byte, len(want))
-			if _, err := io.ReadFull(answer.Body, got); err != nil || string(got) != want {
+			if _, err := io.ReadFull(response.Body, got); err != nil || string(got) != want {
 				t.Errorf("%s: %q, %v", k, got, err)
 			}
 		}
@@ -206,14 +206,14 @@ func nextMessage(t *testing.T, from decoder) *raftpb.Message {
 }
 
 func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
-	b := lone(t, withShortTimeout)
-	first, _ := b.openStream(t, appends)
-	second, _ := b.openStream(t, appends)
+	b := newUnconnectedMember(t, withShortTimeout)
+	first, _ := b.openStream(t, appendStream)
+	second, _ := b.openStream(t, appendStream)
 	if _, err := io.Copy(io.Discard, first.Body); err != nil {
 		t.Errorf("the first one did not end in order: %v", err)
 	}
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
-	if m := nextMessage(t, appends.decoder(newSource(second.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 || len(m.Entries) != 1 {
+	if m := nextMessage(t, appendStream.decoder(newStreamSource(second.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 || len(m.Entries) != 1 {
 		t.Errorf("read %v", m)
 	}
 	if n := b.fake.count(b.fake.lost, 0xa); n != 0 {
@@ -223,35 +223,35 @@ func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
 
 // A member that was paused finds such requests in its backlog.
 func TestAbandonedRequestsDoNotEndAStream(t *testing.T) {
-	b := lone(t)
-	first, _ := b.openStream(t, appends)
-	stream := &b.recipients.Load().peers[0xa].outStreams[appends]
+	b := newUnconnectedMember(t)
+	first, _ := b.openStream(t, appendStream)
+	stream := &b.recipients.Load().peers[0xa].outStreams[appendStream]
 	writer := func() *streamWriter {
 		stream.mu.Lock()
 		defer stream.mu.Unlock()
 		return stream.writer
 	}
 	original := writer()
-	second, _ := b.openStream(t, appends)
-	_, third := b.openStream(t, appends)
+	second, _ := b.openStream(t, appendStream)
+	_, third := b.openStream(t, appendStream)
 	if _, err := io.Copy(io.Discard, second.Body); err != nil {
 		t.Errorf("the second request did not make way for the third: %v", err)
 	}
 	third.Close()
 	testkit.Eventually(t, "the first request has the stream again", func() bool { return writer() == original })
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
-	if m := nextMessage(t, appends.decoder(newSource(first.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 {
+	if m := nextMessage(t, appendStream.decoder(newStreamSource(first.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 7 {
 		t.Errorf("read %v", m)
 	}
 }
 
 // The test sends appends before their dedicated stream is open.
 func TestAppendsGoOnAnyStream(t *testing.T) {
-	b := lone(t)
-	answer, _ := b.openStream(t, everything)
-	testkit.Eventually(t, "the stream is open", func() bool { return b.recipients.Load().peers[0xa].open(everything) })
+	b := newUnconnectedMember(t)
+	response, _ := b.openStream(t, generalStream)
+	testkit.Eventually(t, "the stream is open", func() bool { return b.recipients.Load().peers[0xa].open(generalStream) })
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
-	read := everything.decoder(newSource(answer.Body, 1<<20), 0xb, 0xa)
+	read := generalStream.decoder(newStreamSource(response.Body, 1<<20), 0xb, 0xa)
 	for {
 		m := testkit.Value(read.next())(t)
 		if m != nil {
@@ -265,8 +265,8 @@ func TestAppendsGoOnAnyStream(t *testing.T) {
 
 // The receiving member does not read its stream.
 func TestAFullQueueDropsAndTells(t *testing.T) {
-	b := lone(t)
-	_, conn := b.openStream(t, appends)
+	b := newUnconnectedMember(t)
+	_, conn := b.openStream(t, appendStream)
 	conn.(*net.TCPConn).SetReadBuffer(4 << 10)
 	m := appendTo(0xb, 0xa, 7)
 	m.Entries[0].Data = make([]byte, 100<<10)
@@ -278,7 +278,7 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 			t.Fatal("the queue has no end")
 		}
 	}
-	if !p.open(appends) {
+	if !p.open(appendStream) {
 		t.Error("sending has waited until the stream was given up")
 	}
 	if n < outStreamMessages {
@@ -288,7 +288,7 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 		t.Error("the log does not say so once")
 	}
 	conn.Close()
-	testkit.Eventually(t, "the stream is closed", func() bool { return !p.open(appends) })
+	testkit.Eventually(t, "the stream is closed", func() bool { return !p.open(appendStream) })
 	testkit.Eventually(t, "and the peer is inactive", func() bool { return !b.active(0xa) })
 	b.Send([]*raftpb.Message{m, m}) // These go through the pipeline, and the peer is unreachable.
 	if b.metric("etcd_network_peer_sent_failures_total", "a") < outStreamMessages {
@@ -297,40 +297,40 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 }
 
 // stallAppends opens the append stream and sends to it, without reading, until a write has timed out.
-func (s *testMember) stallAppends(t *testing.T) *http.Response {
+func (m *testMember) stallAppends(t *testing.T) *http.Response {
 	t.Helper()
-	answer, _ := s.openStream(t, appends)
-	m := appendTo(s.id, 0xa, 7)
-	m.Entries[0].Data = make([]byte, 32<<20) // more than the socket buffers hold
-	s.Send([]*raftpb.Message{m})
-	testkit.Eventually(t, "the stream is stalled", func() bool { return !s.recipients.Load().peers[0xa].open(appends) })
-	return answer
+	response, _ := m.openStream(t, appendStream)
+	msg := appendTo(m.id, 0xa, 7)
+	msg.Entries[0].Data = make([]byte, 32<<20) // more than the socket buffers hold
+	m.Send([]*raftpb.Message{msg})
+	testkit.Eventually(t, "the stream is stalled", func() bool { return !m.recipients.Load().peers[0xa].open(appendStream) })
+	return response
 }
 
 func withShortWriteTimeout(o *Options, _ *receivers) { o.WriteTimeout = shortTimeout }
 
 func TestAStalledStreamIsBypassedUntilItRecovers(t *testing.T) {
-	b := lone(t, withShortWriteTimeout)
-	general, _ := b.openStream(t, everything)
+	b := newUnconnectedMember(t, withShortWriteTimeout)
+	general, _ := b.openStream(t, generalStream)
 	stalled := b.stallAppends(t)
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 8)})
-	if m := nextMessage(t, everything.decoder(newSource(general.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 8 {
+	if m := nextMessage(t, generalStream.decoder(newStreamSource(general.Body, 1<<20), 0xb, 0xa)); m.GetIndex() != 8 {
 		t.Errorf("the general stream has %v", m)
 	}
-	nextMessage(t, appends.decoder(newSource(stalled.Body, 64<<20), 0xb, 0xa))
-	testkit.Eventually(t, "the stream is used again", func() bool { return b.recipients.Load().peers[0xa].open(appends) })
+	nextMessage(t, appendStream.decoder(newStreamSource(stalled.Body, 64<<20), 0xb, 0xa))
+	testkit.Eventually(t, "the stream is used again", func() bool { return b.recipients.Load().peers[0xa].open(appendStream) })
 }
 
 func TestAStalledStreamEnds(t *testing.T) {
 	t.Run("with the transport", func(t *testing.T) {
 		t.Parallel()
-		b := lone(t, withShortWriteTimeout)
+		b := newUnconnectedMember(t, withShortWriteTimeout)
 		b.stallAppends(t)
 		testkit.Must(t, b.end())
 	})
 	t.Run("with the server", func(t *testing.T) {
 		t.Parallel()
-		b := lone(t, withShortWriteTimeout)
+		b := newUnconnectedMember(t, withShortWriteTimeout)
 		b.stallAppends(t)
 		ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 		defer cancel()
@@ -338,9 +338,9 @@ func TestAStalledStreamEnds(t *testing.T) {
 	})
 	t.Run("when it is replaced", func(t *testing.T) {
 		t.Parallel()
-		b := lone(t, withShortWriteTimeout, withShortTimeout)
+		b := newUnconnectedMember(t, withShortWriteTimeout, withShortTimeout)
 		b.stallAppends(t)
-		b.openStream(t, appends)
+		b.openStream(t, appendStream)
 		testkit.Eventually(t, "the blocked write has failed", func() bool { return b.fake.count(b.fake.lost, 0xa) > 0 })
 	})
 }
@@ -357,7 +357,7 @@ func TestAFullPipelineDropsAndTells(t *testing.T) {
 }
 
 func TestSlowHeadersCostTheirConnection(t *testing.T) {
-	b := lone(t, withShortTimeout)
+	b := newUnconnectedMember(t, withShortTimeout)
 	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
 	fmt.Fprintf(conn, "GET /raft/stream/message/a HTTP/1.1\r\nHost: x\r\nX-More: ")
@@ -380,7 +380,7 @@ func TestSlowHeadersCostTheirConnection(t *testing.T) {
 }
 
 func TestSlowBodiesCostTheirConnection(t *testing.T) {
-	b := lone(t, withShortTimeout)
+	b := newUnconnectedMember(t, withShortTimeout)
 	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
 	var says bytes.Buffer
@@ -388,9 +388,9 @@ func TestSlowBodiesCostTheirConnection(t *testing.T) {
 	peerHeaders(0xa).Write(&says)
 	says.WriteString("\r\nhalf")
 	conn.Write(says.Bytes())
-	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	if err != nil || answer.StatusCode != 400 {
-		t.Fatalf("answered with %v, %v", answer, err)
+	response, err := http.ReadResponse(bufio.NewReader(conn), nil)
+	if err != nil || response.StatusCode != 400 {
+		t.Fatalf("answered with %v, %v", response, err)
 	}
 }
 
@@ -460,7 +460,7 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 }
 
 func TestProbesAreAnswered(t *testing.T) {
-	b := lone(t)
+	b := newUnconnectedMember(t)
 	status, header, text := request(t, "GET", b.url+"/raft/probing", nil, nil)
 	if status != 200 || header.Get("Content-Type") != "text/plain; charset=utf-8" || header.Get(headerCluster) != "" ||
 		!strings.HasPrefix(text, `{"OK":true,"Now":"`) || !strings.HasSuffix(text, "\"}\n") {
@@ -470,11 +470,11 @@ func TestProbesAreAnswered(t *testing.T) {
 	p.urls.replace([]string{b.url})
 	h := &probeResult{}
 	p.probeOnce(h, b.posts)
-	if !h.ok || h.trip <= 0 || h.drift.Abs() > time.Minute {
+	if !h.ok || h.roundTrip <= 0 || h.drift.Abs() > time.Minute {
 		t.Errorf("the probe says %+v", h)
 	}
 	h.succeeded(time.Now().Add(-time.Second), time.Now(), probeResponse{OK: true, Now: time.Now().Add(-time.Hour)})
-	p.report(probePosts, h)
+	p.reportProbes(probePosts, h)
 	if len(b.log.Lines("clock", "behind", "round-tripper-name=ROUND_TRIPPER_SNAPSHOT")) != 1 {
 		t.Error("the log does not tell of the clock")
 	}

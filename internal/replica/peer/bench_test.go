@@ -15,10 +15,10 @@ func put(index uint64) *raftpb.Message {
 }
 
 func TestEncodingTakesNoMemory(t *testing.T) {
-	for _, k := range []kind{everything, appends} {
+	for _, k := range []streamKind{generalStream, appendStream} {
 		enc, buf := k.encoder(), make([]byte, 0, 1<<20)
 		messages := []*raftpb.Message{put(1), put(2), put(3), heartbeat(1, 2, 3)}
-		if k == appends {
+		if k == appendStream {
 			messages = messages[:3]
 		}
 		if n := testing.AllocsPerRun(100, func() {
@@ -34,7 +34,7 @@ func TestEncodingTakesNoMemory(t *testing.T) {
 }
 
 func BenchmarkEncode(b *testing.B) {
-	for _, k := range []kind{everything, appends} {
+	for _, k := range []streamKind{generalStream, appendStream} {
 		b.Run(k.String(), func(b *testing.B) {
 			enc, buf, m := k.encoder(), make([]byte, 0, 1<<20), put(1)
 			b.ReportAllocs()
@@ -46,7 +46,7 @@ func BenchmarkEncode(b *testing.B) {
 }
 
 func BenchmarkDecode(b *testing.B) {
-	for _, k := range []kind{everything, appends} {
+	for _, k := range []streamKind{generalStream, appendStream} {
 		b.Run(k.String(), func(b *testing.B) {
 			enc, wire := k.encoder(), []byte(nil)
 			const n = 1000
@@ -55,7 +55,7 @@ func BenchmarkDecode(b *testing.B) {
 			}
 			b.ReportAllocs()
 			for b.Loop() {
-				dec := k.decoder(newSource(bytes.NewReader(wire), 1<<20), 1, 2)
+				dec := k.decoder(newStreamSource(bytes.NewReader(wire), 1<<20), 1, 2)
 				for {
 					if _, err := dec.next(); errors.Is(err, io.EOF) {
 						break

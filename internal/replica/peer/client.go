@@ -57,11 +57,11 @@ func NewClient(o ClientOptions) *Client {
 	return newClient(newDialOptions(o.TLS, o.LocalAddress, o.Election).connector(0, 5*time.Second, true), o.Election)
 }
 
-func newClient(over *connector, election time.Duration) *Client {
-	asIs := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+func newClient(via *connector, election time.Duration) *Client {
+	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return &Client{
-		http:      &http.Client{Transport: over, CheckRedirect: asIs},
-		connector: over, timeout: 5*time.Second + 2*election,
+		http:      &http.Client{Transport: via, CheckRedirect: noRedirects},
+		connector: via, timeout: 5*time.Second + 2*election,
 	}
 }
 
@@ -76,8 +76,8 @@ type httpResponse struct {
 }
 
 // unexpected returns the error for a response that the client does not understand.
-func (a *httpResponse) unexpected() error {
-	return fmt.Errorf("unexpected response %d %q", a.status, a.body[:min(len(a.body), 200)])
+func (r *httpResponse) unexpected() error {
+	return fmt.Errorf("unexpected response %d %q", r.status, r.body[:min(len(r.body), 200)])
 }
 
 // request sends a request and reads a response of at most limit bytes.
@@ -86,11 +86,11 @@ func (c *Client) request(
 ) (*httpResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	a, err := c.send(ctx, httpMethod, base(url)+path, header, body, limit)
+	response, err := c.send(ctx, httpMethod, baseURL(url)+path, header, body, limit)
 	if err != nil {
 		return nil, fmt.Errorf("request %s from %s: %w", path, url, err)
 	}
-	return a, nil
+	return response, nil
 }
 
 func (c *Client) send(
@@ -123,14 +123,14 @@ var finalErrors = []error{
 	member.ErrNotFound, member.ErrNotLearner, ErrNotReady, lease.ErrNotFound, mvcc.ErrCompacted, mvcc.ErrFuture, ErrMismatch,
 }
 
-// try calls ask with each URL in order, until it succeeds or returns a final error.
-func try[T any](ctx context.Context, urls []string, ask func(url string) (T, error)) (T, error) {
+// tryURLs calls ask with each URL in order, until it succeeds or returns a final error.
+func tryURLs[T any](ctx context.Context, urls []string, query func(url string) (T, error)) (T, error) {
 	var none T
 	err := errors.New("the member has no peer URL")
 	for _, url := range urls {
-		var it T
-		if it, err = ask(url); err == nil {
-			return it, nil
+		var result T
+		if result, err = query(url); err == nil {
+			return result, nil
 		}
 		if ctx.Err() != nil || slices.ContainsFunc(finalErrors, func(final error) bool { return errors.Is(err, final) }) {
 			break
@@ -146,26 +146,26 @@ func (c *Client) Members(ctx context.Context, url string) (member.ClusterID, []m
 }
 
 // ListMembers is like Members, for a caller that is not a member and has its own HTTP client.
-func ListMembers(ctx context.Context, over *http.Client, url string) ([]member.Member, error) {
-	a, err := (&Client{http: over, timeout: membersTimeout}).request(ctx, http.MethodGet, url, "/members", nil, nil, maxResponseBytes)
+func ListMembers(ctx context.Context, via *http.Client, url string) ([]member.Member, error) {
+	response, err := (&Client{http: via, timeout: membersTimeout}).request(ctx, http.MethodGet, url, "/members", nil, nil, maxResponseBytes)
 	if err != nil {
 		return nil, err
 	}
-	members, err := a.members()
+	members, err := response.members()
 	if err != nil {
 		return nil, fmt.Errorf("get the member list from %s: %w", url, err)
 	}
 	return members, nil
 }
 
-func (a *httpResponse) members() (members []member.Member, err error) {
-	if a.status == http.StatusGone { // The caller's certificate belongs to a removed member.
-		return nil, fmt.Errorf("%w: %w", ErrRemoved, a.unexpected())
+func (r *httpResponse) members() (members []member.Member, err error) {
+	if r.status == http.StatusGone { // The caller's certificate belongs to a removed member.
+		return nil, fmt.Errorf("%w: %w", ErrRemoved, r.unexpected())
 	}
-	if a.status != http.StatusOK {
-		return nil, a.unexpected()
+	if r.status != http.StatusOK {
+		return nil, r.unexpected()
 	}
-	if err := json.Unmarshal(a.body, &members); err != nil {
+	if err := json.Unmarshal(r.body, &members); err != nil {
 		return nil, err
 	}
 	return members, nil
@@ -173,13 +173,13 @@ func (a *httpResponse) members() (members []member.Member, err error) {
 
 // Versions returns the versions of the member at url.
 func (c *Client) Versions(ctx context.Context, url string) (Versions, error) {
-	a, err := c.request(ctx, http.MethodGet, url, "/version", nil, nil, maxResponseBytes)
+	response, err := c.request(ctx, http.MethodGet, url, "/version", nil, nil, maxResponseBytes)
 	if err != nil {
 		return Versions{}, err
 	}
 	var v versionsJSON
-	if a.status != http.StatusOK || json.Unmarshal(a.body, &v) != nil {
-		return Versions{}, fmt.Errorf("get the version of %s: %w", url, a.unexpected())
+	if response.status != http.StatusOK || json.Unmarshal(response.body, &v) != nil {
+		return Versions{}, fmt.Errorf("get the version of %s: %w", url, response.unexpected())
 	}
 	if v.Cluster == "not_decided" {
 		v.Cluster = ""
@@ -192,13 +192,13 @@ func (c *Client) Versions(ctx context.Context, url string) (Versions, error) {
 
 // DowngradeEnabled reports whether the member at url has a cluster downgrade enabled.
 func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
-	a, err := c.request(ctx, http.MethodGet, url, "/downgrade/enabled", nil, nil, maxResponseBytes)
+	response, err := c.request(ctx, http.MethodGet, url, "/downgrade/enabled", nil, nil, maxResponseBytes)
 	if err != nil {
 		return false, err
 	}
-	enabled, err := strconv.ParseBool(string(a.body))
-	if a.status != http.StatusOK || err != nil {
-		return false, fmt.Errorf("get the downgrade status from %s: %w", url, a.unexpected())
+	enabled, err := strconv.ParseBool(string(response.body))
+	if response.status != http.StatusOK || err != nil {
+		return false, fmt.Errorf("get the downgrade status from %s: %w", url, response.unexpected())
 	}
 	return enabled, nil
 }
@@ -206,15 +206,15 @@ func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error)
 // TokensInUse returns a member's record of the tokens in use, which the caller must verify. It fails
 // for etcd and kvd up to 1.11.
 func (c *Client) TokensInUse(ctx context.Context, urls []string) ([]byte, error) {
-	return try(ctx, urls, func(url string) ([]byte, error) {
-		a, err := c.request(ctx, http.MethodGet, url, tokensInUsePath, nil, nil, maxResponseBytes)
+	return tryURLs(ctx, urls, func(url string) ([]byte, error) {
+		response, err := c.request(ctx, http.MethodGet, url, tokensInUsePath, nil, nil, maxResponseBytes)
 		if err != nil {
 			return nil, err
 		}
-		if a.status != http.StatusOK {
-			return nil, fmt.Errorf("get the tokens in use from %s: %w", url, a.unexpected())
+		if response.status != http.StatusOK {
+			return nil, fmt.Errorf("get the tokens in use from %s: %w", url, response.unexpected())
 		}
-		return a.body, nil
+		return response.body, nil
 	})
 }
 
@@ -245,42 +245,42 @@ func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.Clust
 		return member.Hash{}, err
 	}
 	header := map[string]string{"Content-Type": "application/json", headerCluster: cluster.String()}
-	patient := *c
-	patient.timeout = hashTimeout
-	return try(ctx, urls, func(url string) (member.Hash, error) {
+	slow := *c
+	slow.timeout = hashTimeout
+	return tryURLs(ctx, urls, func(url string) (member.Hash, error) {
 		ctx, stop := c.whileResponsive(ctx, url)
 		defer stop()
-		a, err := patient.request(ctx, http.MethodGet, url, "/members/hashkv", header, payload, maxResponseBytes)
+		response, err := slow.request(ctx, http.MethodGet, url, "/members/hashkv", header, payload, maxResponseBytes)
 		if err != nil {
 			return member.Hash{}, err
 		}
-		if err := a.hashError(); err != nil {
+		if err := response.hashError(); err != nil {
 			return member.Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
 		}
 		var h pb.HashKVResponse
-		if err := json.Unmarshal(a.body, &h); err != nil {
+		if err := json.Unmarshal(response.body, &h); err != nil {
 			return member.Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
 		}
 		newest := h.GetHeader().GetRevision()
 		at := cmp.Or(h.HashRevision, rev, newest) // etcd 3.5 does not report the revision that it hashed.
-		unverified := a.header.Get(headerUnverified) != ""
+		unverified := response.header.Get(headerUnverified) != ""
 		return member.Hash{Hash: h.Hash, Revision: newest, Compacted: h.CompactRevision, At: at, Unverified: unverified}, nil
 	})
 }
 
-func (a *httpResponse) hashError() error {
-	text := string(a.body)
+func (r *httpResponse) hashError() error {
+	text := string(r.body)
 	switch {
-	case a.status == http.StatusOK:
+	case r.status == http.StatusOK:
 		return nil
-	case a.status == http.StatusBadRequest && strings.Contains(text, textCompacted):
+	case r.status == http.StatusBadRequest && strings.Contains(text, textCompacted):
 		return mvcc.ErrCompacted
-	case a.status == http.StatusBadRequest && strings.Contains(text, textFuture):
+	case r.status == http.StatusBadRequest && strings.Contains(text, textFuture):
 		return mvcc.ErrFuture
-	case a.status == http.StatusPreconditionFailed && strings.Contains(text, ErrMismatch.Error()):
+	case r.status == http.StatusPreconditionFailed && strings.Contains(text, ErrMismatch.Error()):
 		return ErrMismatch
 	default:
-		return a.unexpected()
+		return r.unexpected()
 	}
 }
 
@@ -292,32 +292,32 @@ func (c *Client) Promote(ctx context.Context, urls []string, id member.ID, token
 		header["Authorization"] = token
 	}
 	path := "/members/promote/" + strconv.FormatUint(uint64(id), 10)
-	return try(ctx, urls, func(url string) ([]member.Member, error) {
-		a, err := c.request(ctx, http.MethodPost, url, path, header, nil, maxResponseBytes)
+	return tryURLs(ctx, urls, func(url string) ([]member.Member, error) {
+		response, err := c.request(ctx, http.MethodPost, url, path, header, nil, maxResponseBytes)
 		if err != nil {
 			return nil, err
 		}
-		if err := a.promotionError(); err != nil {
+		if err := response.promotionError(); err != nil {
 			return nil, fmt.Errorf("promote member %s: %w", id, err)
 		}
-		return a.members()
+		return response.members()
 	})
 }
 
-func (a *httpResponse) promotionError() error {
+func (r *httpResponse) promotionError() error {
 	switch {
-	case a.status == http.StatusOK:
+	case r.status == http.StatusOK:
 		return nil
-	case a.status == http.StatusRequestTimeout:
+	case r.status == http.StatusRequestTimeout:
 		return ErrTimeout
-	case a.status == http.StatusNotFound:
+	case r.status == http.StatusNotFound:
 		return member.ErrNotFound
-	case a.status == http.StatusPreconditionFailed && strings.Contains(string(a.body), ErrNotReady.Error()):
+	case r.status == http.StatusPreconditionFailed && strings.Contains(string(r.body), ErrNotReady.Error()):
 		return ErrNotReady
-	case a.status == http.StatusPreconditionFailed && strings.Contains(string(a.body), member.ErrNotLearner.Error()):
+	case r.status == http.StatusPreconditionFailed && strings.Contains(string(r.body), member.ErrNotLearner.Error()):
 		return member.ErrNotLearner
 	default:
-		return a.unexpected()
+		return r.unexpected()
 	}
 }
 
@@ -328,19 +328,19 @@ func (c *Client) Renew(ctx context.Context, urls []string, id lease.ID) (ttl int
 	if err != nil {
 		return 0, err
 	}
-	return try(ctx, urls, func(url string) (int64, error) {
+	return tryURLs(ctx, urls, func(url string) (int64, error) {
 		text, err := c.leaseRequest(ctx, url, "/leases", payload)
 		if err != nil {
 			return 0, fmt.Errorf("renew lease %x: %w", int64(id), err)
 		}
-		var kept pb.LeaseKeepAliveResponse
-		if err := proto.Unmarshal(text, &kept); err != nil {
+		var renewed pb.LeaseKeepAliveResponse
+		if err := proto.Unmarshal(text, &renewed); err != nil {
 			return 0, fmt.Errorf("renew lease %x: %w", int64(id), err)
 		}
-		if kept.ID != int64(id) {
-			return 0, fmt.Errorf("renew lease %x: the response is for lease %x", int64(id), kept.ID)
+		if renewed.ID != int64(id) {
+			return 0, fmt.Errorf("renew lease %x: the response is for lease %x", int64(id), renewed.ID)
 		}
-		return kept.TTL, nil
+		return renewed.TTL, nil
 	})
 }
 
@@ -350,43 +350,43 @@ func (c *Client) TimeToLive(ctx context.Context, urls []string, id lease.ID, key
 	if err != nil {
 		return nil, err
 	}
-	return try(ctx, urls, func(url string) (*pb.LeaseTimeToLiveResponse, error) {
-		text, err := c.leaseRequest(ctx, url, "/leases/internal", wrap(payload))
+	return tryURLs(ctx, urls, func(url string) (*pb.LeaseTimeToLiveResponse, error) {
+		text, err := c.leaseRequest(ctx, url, "/leases/internal", wrapLeaseMessage(payload))
 		if err != nil {
 			return nil, fmt.Errorf("time to live of lease %x: %w", int64(id), err)
 		}
-		inner, err := unwrap(text)
+		inner, err := unwrapLeaseMessage(text)
 		if err != nil {
 			return nil, fmt.Errorf("time to live of lease %x: %w", int64(id), err)
 		}
-		left := &pb.LeaseTimeToLiveResponse{}
-		if err := proto.Unmarshal(inner, left); err != nil {
+		response := &pb.LeaseTimeToLiveResponse{}
+		if err := proto.Unmarshal(inner, response); err != nil {
 			return nil, fmt.Errorf("time to live of lease %x: %w", int64(id), err)
 		}
-		if left.ID != int64(id) {
-			return nil, fmt.Errorf("time to live of lease %x: the response is for lease %x", int64(id), left.ID)
+		if response.ID != int64(id) {
+			return nil, fmt.Errorf("time to live of lease %x: the response is for lease %x", int64(id), response.ID)
 		}
-		return left, nil
+		return response, nil
 	})
 }
 
 func (c *Client) leaseRequest(ctx context.Context, url, path string, payload []byte) ([]byte, error) {
 	header := map[string]string{"Content-Type": "application/protobuf"}
-	a, err := c.request(ctx, http.MethodPost, url, path, header, payload, maxLeaseResponseBytes)
+	response, err := c.request(ctx, http.MethodPost, url, path, header, payload, maxLeaseResponseBytes)
 	if err != nil {
 		return nil, err
 	}
-	switch a.status {
+	switch response.status {
 	case http.StatusOK:
-		return a.body, nil
+		return response.body, nil
 	case http.StatusNotFound:
 		return nil, lease.ErrNotFound
 	case http.StatusRequestTimeout:
 		return nil, ErrBehind
 	default:
-		if strings.Contains(string(a.body), ErrNotLeader.Error()) {
+		if strings.Contains(string(response.body), ErrNotLeader.Error()) {
 			return nil, ErrNotLeader
 		}
-		return nil, a.unexpected()
+		return nil, response.unexpected()
 	}
 }

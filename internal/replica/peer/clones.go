@@ -30,33 +30,33 @@ type instances struct {
 }
 
 // forgetClones drops the rejections, which were based on URLs that the member no longer has.
-func (s *instances) forgetClones() { s.clones.Store(nil) }
+func (in *instances) forgetClones() { in.clones.Store(nil) }
 
 // originalOf returns the URL of the process that an instance is a clone of, or "" if the instance is
 // admitted. It calls check only if no result is cached for the instance.
-func (s *instances) originalOf(instance address.Instance, check func() string) string {
-	if s.admitted.Load() == uint64(instance) {
+func (in *instances) originalOf(instance address.Instance, check func() string) string {
+	if in.admitted.Load() == uint64(instance) {
 		return ""
 	}
-	s.checking.Lock()
-	defer s.checking.Unlock()
-	known := s.clones.Load()
+	in.checking.Lock()
+	defer in.checking.Unlock()
+	known := in.clones.Load()
 	switch {
-	case s.admitted.Load() == uint64(instance):
+	case in.admitted.Load() == uint64(instance):
 		return ""
 	case known != nil && (*known)[instance] != "":
 		return (*known)[instance]
 	}
 	original := check()
 	if original == "" {
-		s.admitted.Store(uint64(instance))
+		in.admitted.Store(uint64(instance))
 		return ""
 	}
 	next := map[address.Instance]string{instance: original}
 	if known != nil && len(*known) < maxClones {
 		maps.Copy(next, *known)
 	}
-	s.clones.CompareAndSwap(known, &next)
+	in.clones.CompareAndSwap(known, &next)
 	return original
 }
 
@@ -75,13 +75,13 @@ func (l *links) admitInstance(w http.ResponseWriter, r *http.Request, p *peer) b
 	}
 	original := p.instances.originalOf(address.Instance(instance), func() string {
 		o := l.directory.observe()
-		o.Responses, _ = l.directory.askAll(p.ctx, p.urls.all())
+		o.Responses, _ = l.directory.queryAll(p.ctx, p.urls.all())
 		return o.OriginalOf(p.id, address.Instance(instance))
 	})
 	if original == "" {
 		return true
 	}
-	l.directory.complainOfSender(r, original)
+	l.directory.reportSenderAsClone(r, original)
 	http.Error(w, errClone.Error(), http.StatusPreconditionFailed)
 	return false
 }

@@ -16,17 +16,17 @@ import (
 // errTooLarge means that a message or response exceeds its size limit.
 var errTooLarge = errors.New("too large")
 
-// kind identifies one of the two streams to a member.
-type kind int
+// streamKind identifies one of the two streams to a member.
+type streamKind int
 
 const (
-	everything kind = iota // any message
-	appends                // only MsgApp, in a more compact encoding
+	generalStream streamKind = iota // any message
+	appendStream                    // only MsgApp, in a more compact encoding
 )
 
 // String returns the stream's name in paths and logs.
-func (k kind) String() string {
-	if k == appends {
+func (k streamKind) String() string {
+	if k == appendStream {
 		return "msgapp"
 	}
 	return "message"
@@ -43,36 +43,36 @@ type decoder interface {
 	next() (*raftpb.Message, error)
 }
 
-func (k kind) encoder() encoder {
-	if k == appends {
+func (k streamKind) encoder() encoder {
+	if k == appendStream {
 		return &appendsEncoder{}
 	}
-	return frames{}
+	return frameEncoder{}
 }
 
 // decoder returns a decoder for the stream that member from sends to member to.
-func (k kind) decoder(r *source, from, to member.ID) decoder {
-	if k == appends {
-		return &appendsDecoder{source: r, from: uint64(from), to: uint64(to)}
+func (k streamKind) decoder(r *streamSource, from, to member.ID) decoder {
+	if k == appendStream {
+		return &appendsDecoder{streamSource: r, from: uint64(from), to: uint64(to)}
 	}
 	return frameDecoder{r}
 }
 
-// frames is the encoder for the general stream. Each frame is a length followed by a message.
-type frames struct{}
+// frameEncoder is the encoder for the general stream. Each frame is a length followed by a message.
+type frameEncoder struct{}
 
-func (frames) message(b []byte, m *raftpb.Message) ([]byte, error) {
+func (frameEncoder) message(b []byte, m *raftpb.Message) ([]byte, error) {
 	at := len(b)
 	b, err := appendMessage(append(b, 0, 0, 0, 0, 0, 0, 0, 0), m)
 	binary.BigEndian.PutUint64(b[at:], uint64(len(b)-at-8))
 	return b, err
 }
 
-func (frames) heartbeat(b []byte) []byte {
+func (frameEncoder) heartbeat(b []byte) []byte {
 	return append(b, 0, 0, 0, 0, 0, 0, 0, 2, messageType<<3, byte(raftpb.MsgHeartbeat))
 }
 
-type frameDecoder struct{ *source }
+type frameDecoder struct{ *streamSource }
 
 func (d frameDecoder) next() (*raftpb.Message, error) {
 	m, err := d.frame()
@@ -89,26 +89,26 @@ const (
 	tagMessage   = 2
 )
 
-// lastSent is the position of the last message on an append stream. Both ends track it.
-type lastSent struct{ term, index uint64 }
+// streamPosition is the position of the last message on an append stream. Both ends track it.
+type streamPosition struct{ term, index uint64 }
 
-func (p *lastSent) update(m *raftpb.Message) {
-	p.term = m.GetTerm()
-	p.index = m.GetIndex()
+func (l *streamPosition) update(m *raftpb.Message) {
+	l.term = m.GetTerm()
+	l.index = m.GetIndex()
 	if n := len(m.Entries); n > 0 {
-		p.index = m.Entries[n-1].GetIndex()
+		l.index = m.Entries[n-1].GetIndex()
 	}
 }
 
 // appendsEncoder encodes etcd's "msgappv2".
-type appendsEncoder struct{ at lastSent }
+type appendsEncoder struct{ at streamPosition }
 
 func (*appendsEncoder) heartbeat(b []byte) []byte { return append(b, tagHeartbeat) }
 
 func (e *appendsEncoder) message(b []byte, m *raftpb.Message) ([]byte, error) {
 	if m.GetIndex() != e.at.index || m.GetLogTerm() != e.at.term || m.GetTerm() != e.at.term {
 		e.at.update(m)
-		return frames{}.message(append(b, tagMessage), m)
+		return frameEncoder{}.message(append(b, tagMessage), m)
 	}
 	b = binary.BigEndian.AppendUint64(append(b, tagEntries), uint64(len(m.Entries)))
 	for _, entry := range m.Entries {
@@ -119,9 +119,9 @@ func (e *appendsEncoder) message(b []byte, m *raftpb.Message) ([]byte, error) {
 }
 
 type appendsDecoder struct {
-	*source
+	*streamSource
 	from, to uint64
-	at       lastSent
+	at       streamPosition
 }
 
 func (d *appendsDecoder) next() (*raftpb.Message, error) {
@@ -189,8 +189,8 @@ func (d *appendsDecoder) entries() (*raftpb.Message, error) {
 	return m, nil
 }
 
-// source reads the numbers and length-prefixed parts of a stream.
-type source struct {
+// streamSource reads the numbers and length-prefixed parts of a stream.
+type streamSource struct {
 	r     io.Reader
 	limit uint64 // maximum size of one part
 	read  int    // bytes read since the caller last reset this field
@@ -205,11 +205,11 @@ const (
 	firstPartBytes = 1 << 20 // allocated for a large part before its data arrives
 )
 
-func newSource(r io.Reader, limit int) *source {
-	return &source{r: bufio.NewReaderSize(r, readBuffer), limit: uint64(limit)}
+func newStreamSource(r io.Reader, limit int) *streamSource {
+	return &streamSource{r: bufio.NewReaderSize(r, readBuffer), limit: uint64(limit)}
 }
 
-func (s *source) number() (uint64, error) {
+func (s *streamSource) number() (uint64, error) {
 	if _, err := io.ReadFull(s.r, s.word[:]); err != nil {
 		return 0, err
 	}
@@ -218,7 +218,7 @@ func (s *source) number() (uint64, error) {
 }
 
 // frame reads a length and a message.
-func (s *source) frame() (*raftpb.Message, error) {
+func (s *streamSource) frame() (*raftpb.Message, error) {
 	b, err := s.bytes()
 	if err != nil {
 		return nil, err
@@ -228,7 +228,7 @@ func (s *source) frame() (*raftpb.Message, error) {
 
 // bytes reads a length-prefixed part, which the caller then owns. It does not trust the length, and
 // allocates memory only as the data arrives.
-func (s *source) bytes() ([]byte, error) {
+func (s *streamSource) bytes() ([]byte, error) {
 	size, err := s.number()
 	if err != nil {
 		return nil, err
@@ -248,7 +248,7 @@ func (s *source) bytes() ([]byte, error) {
 	return b, s.fill(b)
 }
 
-func (s *source) large(size int) ([]byte, error) {
+func (s *streamSource) large(size int) ([]byte, error) {
 	b := make([]byte, min(size, firstPartBytes))
 	if err := s.fill(b); err != nil {
 		return nil, err
@@ -263,7 +263,7 @@ func (s *source) large(size int) ([]byte, error) {
 	return b, nil
 }
 
-func (s *source) fill(b []byte) error {
+func (s *streamSource) fill(b []byte) error {
 	_, err := io.ReadFull(s.r, b)
 	if errors.Is(err, io.EOF) && len(b) > 0 {
 		return io.ErrUnexpectedEOF

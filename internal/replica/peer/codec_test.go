@@ -38,14 +38,14 @@ func TestStreamsReadAsEtcdsDo(t *testing.T) {
 		From: new(uint64(0x6f6027b3564e89d8)), Term: new(uint64(2)),
 	}
 	for name, c := range map[string]struct {
-		kind     kind
+		kind     streamKind
 		messages []*raftpb.Message // nil is a link heartbeat.
 		want     string
 	}{
-		"message": {everything, []*raftpb.Message{preVote, nil}, `
+		"message": {generalStream, []*raftpb.Message{preVote, nil}, `
 			0000000000000018 0812 10d3dda3b4fcb3ffc476 18d893bab2b5f689b06f 2002
 			0000000000000002 0808`},
-		"appends": {appends, []*raftpb.Message{
+		"appends": {appendStream, []*raftpb.Message{
 			appended(2, 1, 3, 3, entry(2, 4, "")),
 			appended(2, 2, 4, 3, entry(2, 5, "x")),
 			appended(2, 2, 5, 5),
@@ -79,7 +79,7 @@ func TestStreamsReadAsEtcdsDo(t *testing.T) {
 			if hex.EncodeToString(got) != want {
 				t.Errorf("wrote\n%x, want\n%s", got, want)
 			}
-			dec := c.kind.decoder(newSource(bytes.NewReader(got), 1<<20), 1, 2)
+			dec := c.kind.decoder(newStreamSource(bytes.NewReader(got), 1<<20), 1, 2)
 			for i, m := range c.messages {
 				back, err := dec.next()
 				testkit.Must(t, err)
@@ -181,11 +181,11 @@ func TestOddMessagesLoseNothing(t *testing.T) {
 
 func TestPartsBeyondTheLimitAreRefusedUnread(t *testing.T) {
 	frame := binary.BigEndian.AppendUint64(nil, 101)
-	for k, stream := range map[kind][]byte{
-		everything: frame,
-		appends:    append(append([]byte{tagEntries}, 0, 0, 0, 0, 0, 0, 0, 1), frame...),
+	for k, stream := range map[streamKind][]byte{
+		generalStream: frame,
+		appendStream:  append(append([]byte{tagEntries}, 0, 0, 0, 0, 0, 0, 0, 1), frame...),
 	} {
-		_, err := k.decoder(newSource(bytes.NewReader(stream), 100), 1, 2).next()
+		_, err := k.decoder(newStreamSource(bytes.NewReader(stream), 100), 1, 2).next()
 		if !errors.Is(err, errTooLarge) {
 			t.Errorf("%s: %v", k, err)
 		}
@@ -196,12 +196,12 @@ func TestPartsBeyondTheLimitAreRefusedUnread(t *testing.T) {
 // for data that has arrived.
 func TestLengthsAreNotBelieved(t *testing.T) {
 	huge := binary.BigEndian.AppendUint64(nil, 1<<40)
-	for k, stream := range map[kind][]byte{
-		everything: append(huge, "some"...),
-		appends:    append(append([]byte{tagEntries}, binary.BigEndian.AppendUint64(nil, 1<<62)...), make([]byte, 8*50)...),
+	for k, stream := range map[streamKind][]byte{
+		generalStream: append(huge, "some"...),
+		appendStream:  append(append([]byte{tagEntries}, binary.BigEndian.AppendUint64(nil, 1<<62)...), make([]byte, 8*50)...),
 	} {
 		spent := testing.AllocsPerRun(1, func() {
-			_, err := k.decoder(newSource(bytes.NewReader(stream), 1<<50), 1, 2).next()
+			_, err := k.decoder(newStreamSource(bytes.NewReader(stream), 1<<50), 1, 2).next()
 			if !errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, io.EOF) {
 				t.Errorf("%s: %v", k, err)
 			}
@@ -217,22 +217,22 @@ func TestLargePartsAreWhole(t *testing.T) {
 	for i := range data {
 		data[i] = byte(i * 7)
 	}
-	wire := testkit.Value(frames{}.message(nil, appended(1, 1, 1, 1, entry(1, 2, string(data)))))(t)
-	m, err := everything.decoder(newSource(bytes.NewReader(wire), 8<<20), 1, 2).next()
+	wire := testkit.Value(frameEncoder{}.message(nil, appended(1, 1, 1, 1, entry(1, 2, string(data)))))(t)
+	m, err := generalStream.decoder(newStreamSource(bytes.NewReader(wire), 8<<20), 1, 2).next()
 	if err != nil || !bytes.Equal(m.Entries[0].Data, data) {
 		t.Errorf("the entry came back changed: %v", err)
 	}
 }
 
 func TestSmallPartsDoNotShareBytes(t *testing.T) {
-	enc, wire := appends.encoder(), []byte(nil)
+	enc, wire := appendStream.encoder(), []byte(nil)
 	for i := range uint64(2000) {
 		var err error
 		if wire, err = enc.message(wire, appended(1, 1, i, 0, entry(1, i+1, strings.Repeat("x", int(i%40)+1)))); err != nil {
 			t.Fatal(err)
 		}
 	}
-	dec := appends.decoder(newSource(bytes.NewReader(wire), 1<<20), 1, 2)
+	dec := appendStream.decoder(newStreamSource(bytes.NewReader(wire), 1<<20), 1, 2)
 	var all []*raftpb.Entry
 	for range 2000 {
 		m, err := dec.next()
@@ -247,13 +247,13 @@ func TestSmallPartsDoNotShareBytes(t *testing.T) {
 	}
 }
 
-func fuzz(f *testing.F, k kind) {
+func fuzz(f *testing.F, k streamKind) {
 	r := rand.New(rand.NewPCG(1, 2))
 	enc := k.encoder()
 	var whole []byte
 	for i := range 6 {
 		m := someMessage(r)
-		if k == appends {
+		if k == appendStream {
 			m = appended(1, 1, uint64(i), 1, entry(1, uint64(i+1), "data"))
 		}
 		whole, _ = enc.message(whole, m)
@@ -263,7 +263,7 @@ func fuzz(f *testing.F, k kind) {
 	f.Add([]byte{3})
 	f.Add(bytes.Repeat([]byte{0xff}, 20))
 	f.Fuzz(func(t *testing.T, stream []byte) {
-		dec := k.decoder(newSource(bytes.NewReader(stream), 1<<20), 1, 2)
+		dec := k.decoder(newStreamSource(bytes.NewReader(stream), 1<<20), 1, 2)
 		again := k.encoder()
 		var wire []byte
 		var seen []*raftpb.Message
@@ -275,8 +275,8 @@ func fuzz(f *testing.F, k kind) {
 			if m == nil {
 				continue
 			}
-			if k == appends {
-				if m.GetFrom() != 1 || m.GetTo() != 2 || m.GetType() != raftpb.MsgApp || unsteady(m) {
+			if k == appendStream {
+				if m.GetFrom() != 1 || m.GetTo() != 2 || m.GetType() != raftpb.MsgApp || needsFullMessage(m) {
 					return // A message that an encoder never sends need not survive a round trip.
 				}
 			}
@@ -285,7 +285,7 @@ func fuzz(f *testing.F, k kind) {
 			}
 			seen = append(seen, m)
 		}
-		back := k.decoder(newSource(bytes.NewReader(wire), 2<<20), 1, 2)
+		back := k.decoder(newStreamSource(bytes.NewReader(wire), 2<<20), 1, 2)
 		for _, m := range seen {
 			got, err := back.next()
 			if err != nil || got == nil || !same(got, m) {
@@ -295,9 +295,9 @@ func fuzz(f *testing.F, k kind) {
 	})
 }
 
-// unsteady reports whether a message has nonconsecutive entries, or fields that a plain append
+// needsFullMessage reports whether a message has nonconsecutive entries, or fields that a plain append
 // lacks.
-func unsteady(m *raftpb.Message) bool {
+func needsFullMessage(m *raftpb.Message) bool {
 	for i, e := range m.Entries {
 		if e.GetIndex() != m.GetIndex()+uint64(i)+1 {
 			return true
@@ -321,6 +321,6 @@ func same(a, b *raftpb.Message) bool {
 	return proto.Equal(fill(a), fill(b))
 }
 
-func FuzzMessages(f *testing.F) { fuzz(f, everything) }
+func FuzzMessages(f *testing.F) { fuzz(f, generalStream) }
 
-func FuzzAppends(f *testing.F) { fuzz(f, appends) }
+func FuzzAppends(f *testing.F) { fuzz(f, appendStream) }

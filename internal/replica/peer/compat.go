@@ -27,17 +27,17 @@ const (
 // minorVersion is the part of a version that decides whether two members are compatible.
 type minorVersion struct{ major, minor uint64 }
 
-func (l minorVersion) before(m minorVersion) bool {
-	return l.major < m.major || l.major == m.major && l.minor < m.minor
+func (v minorVersion) before(m minorVersion) bool {
+	return v.major < m.major || v.major == m.major && v.minor < m.minor
 }
 
-// unnamedVersion is the version assumed for a member that sends none.
-var unnamedVersion = minorVersion{2, 0}
+// assumedVersion is the version assumed for a member that sends none.
+var assumedVersion = minorVersion{2, 0}
 
 // parseMinorVersion parses a semantic version, which must have three numeric components.
 func parseMinorVersion(text string) (minorVersion, bool) {
 	if text == "" {
-		return unnamedVersion, true
+		return assumedVersion, true
 	}
 	text, _, _ = strings.Cut(text, "+")
 	text, _, _ = strings.Cut(text, "-")
@@ -80,15 +80,15 @@ type identity struct {
 }
 
 // removed reports whether the latest membership lists a member as removed.
-func (s *identity) removed(id member.ID) bool {
-	v := s.view.Load()
+func (i *identity) removed(id member.ID) bool {
+	v := i.view.Load()
 	return v != nil && v.Removed(id)
 }
 
-// isStranger reports whether a member must have joined the cluster that this member has left in a recovery.
+// isOfFormerCluster reports whether a member must have joined the cluster that this member has left in a recovery.
 // The only voter knows all members of its own cluster.
-func (s *identity) isStranger(id member.ID) bool {
-	v := s.view.Load()
+func (i *identity) isOfFormerCluster(id member.ID) bool {
+	v := i.view.Load()
 	if v == nil || len(v.RemovedIDs()) == 0 {
 		return false
 	}
@@ -96,77 +96,77 @@ func (s *identity) isStranger(id member.ID) bool {
 		return false
 	}
 	voters := member.Voters(v.Members())
-	return len(voters) == 1 && voters[0].ID == s.id
+	return len(voters) == 1 && voters[0].ID == i.id
 }
 
 // Reasons why a message is not delivered to raft.
 var (
-	errFromRemoved = errors.New("cannot process message from removed member")
-	errIsolated    = errors.New("the member has moved, and may be a clone")
-	errStranger    = errors.New("the sender is not a member of this cluster")
-	errNotForUs    = errors.New("to field mismatch")
+	errFromRemoved    = errors.New("cannot process message from removed member")
+	errIsolated       = errors.New("the member has moved, and may be a clone")
+	errNotMember      = errors.New("the sender is not a member of this cluster")
+	errWrongRecipient = errors.New("to field mismatch")
 )
 
 // checkRecipient returns an error if the message is not for this member, or comes from a
 // removed one.
-func (s *identity) checkRecipient(m *raftpb.Message) error {
+func (i *identity) checkRecipient(m *raftpb.Message) error {
 	from := member.ID(m.GetFrom())
 	to := member.ID(m.GetTo())
-	if s.isolated.Load() {
+	if i.isolated.Load() {
 		return errIsolated
 	}
-	if s.removed(from) {
-		s.logger.warn("rejected a message from a removed member", from.String(), "from", from.String())
+	if i.removed(from) {
+		i.logger.warn("rejected a message from a removed member", from.String(), "from", from.String())
 		return errFromRemoved
 	}
-	if s.isStranger(from) {
-		return errStranger
+	if i.isOfFormerCluster(from) {
+		return errNotMember
 	}
-	if to != s.id {
-		s.logger.warn("rejected a message addressed to another member", from.String(), "from", from.String(), "to", to.String())
-		return errNotForUs
+	if to != i.id {
+		i.logger.warn("rejected a message addressed to another member", from.String(), "from", from.String(), "to", to.String())
+		return errWrongRecipient
 	}
 	return nil
 }
 
 // setClusterHeader sets the cluster ID header of a response.
-func (s *identity) setClusterHeader(w http.ResponseWriter) {
-	w.Header()[headerCluster] = []string{s.cluster.String()}
+func (i *identity) setClusterHeader(w http.ResponseWriter) {
+	w.Header()[headerCluster] = []string{i.cluster.String()}
 }
 
 // setOwnHeaders sets the headers that identify this member to others.
-func (s *identity) setOwnHeaders(h http.Header) {
-	h.Set(headerFrom, s.id.String())
+func (i *identity) setOwnHeaders(h http.Header) {
+	h.Set(headerFrom, i.id.String())
 	h.Set(headerVersion, member.EtcdVersion)
 	h.Set(headerMinVersion, minClusterVersion)
-	h.Set(headerCluster, s.cluster.String())
-	h.Set(headerInstance, strconv.FormatUint(uint64(s.instance), 16))
-	s.setHistory(h)
-	if s.urls != "" {
-		h.Set(headerURLs, s.urls)
+	h.Set(headerCluster, i.cluster.String())
+	h.Set(headerInstance, strconv.FormatUint(uint64(i.instance), 16))
+	i.setHistory(h)
+	if i.urls != "" {
+		h.Set(headerURLs, i.urls)
 	}
 }
 
 // compatible returns an error if the request's sender has an incompatible version, belongs to
 // another cluster, or has a diverged history.
-func (s *identity) compatible(r *http.Request) error {
+func (i *identity) compatible(r *http.Request) error {
 	h := r.Header
 	version, ok := parseMinorVersion(h.Get(headerVersion))
-	minVersion, alsoOK := parseMinorVersion(h.Get(headerMinVersion))
+	minVersion, minOK := parseMinorVersion(h.Get(headerMinVersion))
 	senderTooOld := version.before(mustMinorVersion(minClusterVersion))
 	selfTooOld := mustMinorVersion(member.EtcdVersion).before(minVersion)
-	if !ok || !alsoOK || senderTooOld || selfTooOld {
-		s.logger.warn("rejected a request from a member with an incompatible version", requester(r), "remote-addr", r.RemoteAddr,
+	if !ok || !minOK || senderTooOld || selfTooOld {
+		i.logger.warn("rejected a request from a member with an incompatible version", requester(r), "remote-addr", r.RemoteAddr,
 			"from", h.Get(headerFrom), "its-version", h.Get(headerVersion), "its-minimum-cluster-version", h.Get(headerMinVersion),
 			"own-version", member.EtcdVersion, "own-minimum-cluster-version", minClusterVersion, "remedy", versionRemedy)
 		return ErrIncompatible
 	}
-	if its := h.Get(headerCluster); its != s.cluster.String() {
-		s.logger.warn("rejected a request from a member of another cluster", requester(r), "remote-addr", r.RemoteAddr,
-			"from", h.Get(headerFrom), "its-cluster-id", its, "own-cluster-id", s.cluster.String())
+	if remote := h.Get(headerCluster); remote != i.cluster.String() {
+		i.logger.warn("rejected a request from a member of another cluster", requester(r), "remote-addr", r.RemoteAddr,
+			"from", h.Get(headerFrom), "its-cluster-id", remote, "own-cluster-id", i.cluster.String())
 		return ErrMismatch
 	}
-	return s.sameHistory(r)
+	return i.sameHistory(r)
 }
 
 // requester identifies the sender of a request by its member ID or, failing that, its address.
@@ -182,6 +182,6 @@ func requester(r *http.Request) string {
 
 // hasStreams reports whether a server of the given version supports streams.
 func hasStreams(text string) bool {
-	its, ok := parseMinorVersion(text)
-	return ok && minorVersion{2, 0}.before(its)
+	remote, ok := parseMinorVersion(text)
+	return ok && minorVersion{2, 0}.before(remote)
 }

@@ -43,8 +43,8 @@ const maxSkippedBlocks = 31
 // acceptsCompression asks the member whether it accepts a compressed snapshot. The result must not
 // be cached, because the member may be restarted with etcd or another version of kvd.
 func (p *peer) acceptsCompression() bool {
-	its, err := p.sendProbe(p.ctx, p.links.images, p.urls.pick())
-	return err == nil && its.accepts == snapshotEncoding
+	remote, err := p.sendProbe(p.ctx, p.links.snapshots, p.urls.pick())
+	return err == nil && remote.accepts == snapshotEncoding
 }
 
 // compressor writes blocks, on the caller's goroutine. It holds no data back between writes, so the

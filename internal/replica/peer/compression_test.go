@@ -33,7 +33,7 @@ func noise(n int) []byte {
 func TestEachSnapshotIsEncodedForItsReceiver(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	var want bytes.Buffer
-	want.Write(testkit.Value(frames{}.message(nil, snapshotMessage(0xa, 0xb)))(t))
+	want.Write(testkit.Value(frameEncoder{}.message(nil, snapshotMessage(0xa, 0xb)))(t))
 	head := want.Len()
 	bodies := make(chan []byte, 1)
 	b.fake.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
@@ -103,8 +103,8 @@ func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
 	var sent bytes.Buffer
 	var ends []int
 	c := testkit.Value(newCompressor(&sent))(t)
-	for _, piece := range pieces {
-		testkit.Value(c.Write(piece))(t)
+	for _, chunk := range pieces {
+		testkit.Value(c.Write(chunk))(t)
 		ends = append(ends, sent.Len())
 	}
 	testkit.Must(t, c.finish())
@@ -160,13 +160,13 @@ func TestABlockCannotExceedItsLimit(t *testing.T) {
 func TestEveryWriteShowsProgress(t *testing.T) {
 	var sent bytes.Buffer
 	c, d := testkit.Value(newCompressor(&sent))(t), newDecompressor(&sent)
-	for i, piece := range [][]byte{noise(maxBlockBytes), make([]byte, 3*maxBlockBytes+1), make([]byte, 5000)} {
-		testkit.Value(c.Write(piece))(t)
-		if n := sent.Len(); n < len(piece)/16 || n > len(piece)+blockHeaderBytes {
-			t.Errorf("write %d: %d bytes were sent for %d", i, n, len(piece))
+	for i, chunk := range [][]byte{noise(maxBlockBytes), make([]byte, 3*maxBlockBytes+1), make([]byte, 5000)} {
+		testkit.Value(c.Write(chunk))(t)
+		if n := sent.Len(); n < len(chunk)/16 || n > len(chunk)+blockHeaderBytes {
+			t.Errorf("write %d: %d bytes were sent for %d", i, n, len(chunk))
 		}
-		got := make([]byte, len(piece))
-		if _, err := io.ReadFull(d, got); err != nil || !bytes.Equal(got, piece) {
+		got := make([]byte, len(chunk))
+		if _, err := io.ReadFull(d, got); err != nil || !bytes.Equal(got, chunk) {
 			t.Fatalf("write %d has not arrived: %v", i, err)
 		}
 	}

@@ -16,20 +16,20 @@ import (
 
 const (
 	handshakeTimeout = 10 * time.Second
-	// idlePost is how long an idle connection for POST requests is kept. The other member may close
+	// idleConnTimeout is how long an idle connection for POST requests is kept. The other member may close
 	// it after 5 s, and a request sent at that instant would be lost.
-	idlePost       = 4500 * time.Millisecond
-	idlePosts      = 1024 // maximum idle connections per host
-	headerBytes    = 64 << 10
-	connectionSpan = 64 << 10 // size of a connection's read buffer and of its write buffer
+	idleConnTimeout = 4500 * time.Millisecond
+	maxIdleConns    = 1024 // maximum idle connections per host
+	headerBytes     = 64 << 10
+	connBufferBytes = 64 << 10 // size of a connection's read buffer and of its write buffer
 )
 
 // dialOptions configures connections to other members.
 type dialOptions struct {
-	tls     func() *tls.Config               // returns the current TLS configuration; nil means Go's default
-	local   string                           // source IP address; empty means any
-	timeout time.Duration                    // connect timeout
-	review  func(*tls.ConnectionState) error // see Options.ReviewServer
+	tls          func() *tls.Config               // returns the current TLS configuration; nil means Go's default
+	local        string                           // source IP address; empty means any
+	timeout      time.Duration                    // connect timeout
+	verifyServer func(*tls.ConnectionState) error // see Options.ReviewServer
 }
 
 func newDialOptions(config func() *tls.Config, local string, election time.Duration) dialOptions {
@@ -38,8 +38,8 @@ func newDialOptions(config func() *tls.Config, local string, election time.Durat
 
 // connector returns a connector with the given timeouts for each read and write, where 0 means no
 // timeout. If reuse is true, connections are kept for later requests.
-func (w dialOptions) connector(read, write time.Duration, reuse bool) *connector {
-	return &connector{options: w, read: read, write: write, reuse: reuse}
+func (o dialOptions) connector(read, write time.Duration, reuse bool) *connector {
+	return &connector{options: o, read: read, write: write, reuse: reuse}
 }
 
 // connector holds the connections for one kind of request. When the TLS configuration changes, it
@@ -50,28 +50,28 @@ type connector struct {
 	read, write time.Duration
 	reuse       bool
 
-	mu       sync.Mutex
-	madeWith *tls.Config     // the TLS configuration that tcp and local were created with
-	tcp      *http.Transport // nil before the first request
-	local    *http.Transport // for Unix sockets
+	mu        sync.Mutex
+	tlsConfig *tls.Config     // the TLS configuration that tcp and local were created with
+	tcp       *http.Transport // nil before the first request
+	local     *http.Transport // for Unix sockets
 }
 
 // RoundTrip implements http.RoundTripper. It also supports the schemes unix and unixs, in which
 // host:port is the name of a socket.
-func (r *connector) RoundTrip(request *http.Request) (*http.Response, error) {
-	response, err := r.send(request)
-	if err == nil && response.TLS != nil && r.options.review != nil {
+func (c *connector) RoundTrip(request *http.Request) (*http.Response, error) {
+	response, err := c.send(request)
+	if err == nil && response.TLS != nil && c.options.verifyServer != nil {
 		// The response came over a reused connection whose certificate is no longer trusted.
-		if r.options.review(response.TLS) != nil {
-			r.CloseIdleConnections()
+		if c.options.verifyServer(response.TLS) != nil {
+			c.CloseIdleConnections()
 		}
-		response.Body = &reviewedBody{ReadCloser: response.Body, state: response.TLS, review: r.options.review, next: time.Now()}
+		response.Body = &verifiedBody{ReadCloser: response.Body, state: response.TLS, verify: c.options.verifyServer, next: time.Now()}
 	}
 	return response, err
 }
 
-func (r *connector) send(request *http.Request) (*http.Response, error) {
-	tcp, local := r.current()
+func (c *connector) send(request *http.Request) (*http.Response, error) {
+	tcp, local := c.current()
 	scheme, isLocal := strings.CutPrefix(request.URL.Scheme, "unix")
 	if !isLocal {
 		return tcp.RoundTrip(request)
@@ -84,34 +84,34 @@ func (r *connector) send(request *http.Request) (*http.Response, error) {
 }
 
 // CloseIdleConnections closes connections that are not in use.
-func (r *connector) CloseIdleConnections() {
-	r.mu.Lock()
-	tcp, local := r.tcp, r.local
-	r.mu.Unlock()
+func (c *connector) CloseIdleConnections() {
+	c.mu.Lock()
+	tcp, local := c.tcp, c.local
+	c.mu.Unlock()
 	if tcp != nil {
 		tcp.CloseIdleConnections()
 		local.CloseIdleConnections()
 	}
 }
 
-func (r *connector) current() (tcp, local *http.Transport) {
-	var now *tls.Config
-	if r.options.tls != nil {
-		now = r.options.tls()
+func (c *connector) current() (tcp, local *http.Transport) {
+	var config *tls.Config
+	if c.options.tls != nil {
+		config = c.options.tls()
 	}
-	r.mu.Lock()
-	if r.tcp != nil && r.madeWith == now {
-		defer r.mu.Unlock()
-		return r.tcp, r.local
+	c.mu.Lock()
+	if c.tcp != nil && c.tlsConfig == config {
+		defer c.mu.Unlock()
+		return c.tcp, c.local
 	}
-	old := []*http.Transport{r.tcp, r.local}
-	r.madeWith = now
-	r.tcp = r.transport(now)
-	r.local = r.transport(now)
-	r.local.Proxy = nil
-	r.local.DialContext = r.dial(&net.Dialer{Timeout: r.options.timeout}, "unix")
-	tcp, local = r.tcp, r.local
-	r.mu.Unlock()
+	old := []*http.Transport{c.tcp, c.local}
+	c.tlsConfig = config
+	c.tcp = c.transport(config)
+	c.local = c.transport(config)
+	c.local.Proxy = nil
+	c.local.DialContext = c.dial(&net.Dialer{Timeout: c.options.timeout}, "unix")
+	tcp, local = c.tcp, c.local
+	c.mu.Unlock()
 	for _, t := range old {
 		if t != nil {
 			t.CloseIdleConnections()
@@ -120,43 +120,43 @@ func (r *connector) current() (tcp, local *http.Transport) {
 	return tcp, local
 }
 
-func (r *connector) transport(config *tls.Config) *http.Transport {
+func (c *connector) transport(config *tls.Config) *http.Transport {
 	dialer := &net.Dialer{
-		Timeout:         r.options.timeout,
+		Timeout:         c.options.timeout,
 		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 5 * time.Second, Count: 3},
 	}
-	if ip := net.ParseIP(r.options.local); ip != nil {
+	if ip := net.ParseIP(c.options.local); ip != nil {
 		dialer.LocalAddr = &net.TCPAddr{IP: ip}
 	}
 	t := &http.Transport{
 		Proxy:                  http.ProxyFromEnvironment,
-		DialContext:            r.dial(dialer, "tcp"),
+		DialContext:            c.dial(dialer, "tcp"),
 		TLSHandshakeTimeout:    handshakeTimeout,
 		MaxIdleConnsPerHost:    -1,
 		MaxResponseHeaderBytes: headerBytes,
-		ReadBufferSize:         connectionSpan,
-		WriteBufferSize:        connectionSpan,
+		ReadBufferSize:         connBufferBytes,
+		WriteBufferSize:        connBufferBytes,
 		Protocols:              new(http.Protocols),
 	}
 	t.Protocols.SetHTTP1(true) // etcd would negotiate h2 if it were offered, but does not speak it
 	if config != nil {
 		t.TLSClientConfig = config.Clone()
 	}
-	if r.reuse {
-		t.MaxIdleConnsPerHost = idlePosts
-		t.IdleConnTimeout = idlePost
+	if c.reuse {
+		t.MaxIdleConnsPerHost = maxIdleConns
+		t.IdleConnTimeout = idleConnTimeout
 	}
 	return t
 }
 
-func (r *connector) dial(dialer *net.Dialer, network string) func(context.Context, string, string) (net.Conn, error) {
+func (c *connector) dial(dialer *net.Dialer, network string) func(context.Context, string, string) (net.Conn, error) {
 	return func(ctx context.Context, _, address string) (net.Conn, error) {
 		conn, err := localhost.Dial(ctx, dialer, network, address)
 		if err != nil {
 			return nil, err
 		}
 		tcp, _ := conn.(*net.TCPConn) // nil for a Unix socket
-		return &timeoutConn{Conn: listen.Direct(conn), tcp: tcp, read: r.read, write: r.write}, nil
+		return &timeoutConn{Conn: listen.Direct(conn), tcp: tcp, read: c.read, write: c.write}, nil
 	}
 }
 

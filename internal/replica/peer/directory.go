@@ -30,15 +30,15 @@ const (
 	headerOriginal = "X-Kvd-Original" // the URL of the original, if the sender knows that it is a clone
 
 	// An address is vacant if it accepts no connection within connectTimeout, or gives no response
-	// within askTimeout. askTimeout is longer, because a stalled process still accepts connections.
+	// within queryTimeout. queryTimeout is longer, because a stalled process still accepts connections.
 	connectTimeout = 2 * time.Second
-	askTimeout     = 8 * time.Second
+	queryTimeout   = 8 * time.Second
 
-	maxHeard = 64               // URLs that other members can make this one try
-	heardFor = 15 * time.Second // how long such a URL, or a complaint, is kept unless it is repeated
-	// complaintDelay is how long rejections must continue before they are reported. The last requests
+	maxCandidates = 64               // URLs that other members can make this one try
+	candidateTTL  = 15 * time.Second // how long such a URL, or a clone report, is kept unless it is repeated
+	// cloneReportDelay is how long rejections must continue before they are reported. The last requests
 	// of a process that has just been restarted look like those of a clone.
-	complaintDelay = 2 * time.Second
+	cloneReportDelay = 2 * time.Second
 )
 
 // addressResponse is the JSON body of the response at addressPath.
@@ -60,24 +60,24 @@ type directory struct {
 	self      *identity
 	connector *connector
 	memberOf  func(*x509.Certificate) member.ID // may be nil
-	news      chan struct{}                     // signaled when there is a new reason to search; capacity 1
+	wake      chan struct{}                     // signaled when there is a new reason to search; capacity 1
 
 	announced atomic.Pointer[announcement]
 	clone     atomic.Pointer[address.CloneStatus] // of this process; only the Locator changes it
 
-	mu        sync.Mutex
-	rejected  time.Time            // when another member last rejected this process as a clone
-	heard     map[string]time.Time // URLs that have not been verified, and when they were last heard
-	complaint string               // describes the latest rejection of a clone
-	// firstComplaint and lastComplaint delimit the current series of rejections.
-	firstComplaint, lastComplaint time.Time
+	mu          sync.Mutex
+	rejected    time.Time            // when another member last rejected this process as a clone
+	candidates  map[string]time.Time // URLs that have not been verified, and when they were last heard
+	cloneReport string               // describes the latest rejection of a clone
+	// firstCloneReport and lastCloneReport delimit the current series of rejections.
+	firstCloneReport, lastCloneReport time.Time
 }
 
 func newDirectory(self *identity, dial dialOptions, memberOf func(*x509.Certificate) member.ID) *directory {
 	dial.timeout = connectTimeout
 	d := &directory{
-		self: self, connector: dial.connector(0, askTimeout, false), memberOf: memberOf,
-		news: make(chan struct{}, 1), heard: map[string]time.Time{},
+		self: self, connector: dial.connector(0, queryTimeout, false), memberOf: memberOf,
+		wake: make(chan struct{}, 1), candidates: map[string]time.Time{},
 	}
 	d.announced.Store(&announcement{})
 	d.clone.Store(&address.CloneStatus{})
@@ -112,9 +112,9 @@ func (d *directory) announce(o address.Observations, hints map[member.ID]string)
 func (d *directory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	o := d.observe()
 	if d.mayRedirect(r, o) {
-		d.hear(strings.Split(r.Header.Get(headerMoved), ","))
-		if original := usable([]string{r.Header.Get(headerOriginal)}); original != nil {
-			d.complainOfSender(r, original[0])
+		d.addCandidates(strings.Split(r.Header.Get(headerMoved), ","))
+		if original := validURLs([]string{r.Header.Get(headerOriginal)}); original != nil {
+			d.reportSenderAsClone(r, original[0])
 		}
 	}
 	a := d.announced.Load()
@@ -146,14 +146,14 @@ func (d *directory) certifies(state *tls.ConnectionState, id member.ID) bool {
 	return named == 0 || named == id
 }
 
-// hear notes URLs at which members may be. It drops those that exceed maxHeard.
-func (d *directory) hear(urls []string) {
+// addCandidates notes URLs at which members may be. It drops those that exceed maxCandidates.
+func (d *directory) addCandidates(urls []string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, u := range usable(urls) {
-		_, known := d.heard[u]
-		if known || len(d.heard) < maxHeard {
-			d.heard[u] = time.Now()
+	for _, u := range validURLs(urls) {
+		_, known := d.candidates[u]
+		if known || len(d.candidates) < maxCandidates {
+			d.candidates[u] = time.Now()
 		}
 		if !known {
 			d.signal()
@@ -163,42 +163,42 @@ func (d *directory) hear(urls []string) {
 
 func (d *directory) signal() {
 	select {
-	case d.news <- struct{}{}:
+	case d.wake <- struct{}{}:
 	default:
 	}
 }
 
-// heardURLs returns the URLs that were heard recently.
-func (d *directory) heardURLs() []string {
+// candidateURLs returns the URLs that were heard recently.
+func (d *directory) candidateURLs() []string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	maps.DeleteFunc(d.heard, func(_ string, at time.Time) bool { return time.Since(at) > heardFor })
-	return slices.Collect(maps.Keys(d.heard))
+	maps.DeleteFunc(d.candidates, func(_ string, at time.Time) bool { return time.Since(at) > candidateTTL })
+	return slices.Collect(maps.Keys(d.candidates))
 }
 
-// complain records the rejection of a clone.
-func (d *directory) complain(text string) {
+// reportClone records the rejection of a clone.
+func (d *directory) reportClone(text string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	if now.Sub(d.lastComplaint) > heardFor {
-		d.firstComplaint = now
+	if now.Sub(d.lastCloneReport) > candidateTTL {
+		d.firstCloneReport = now
 	}
-	d.complaint = text
-	d.lastComplaint = now
+	d.cloneReport = text
+	d.lastCloneReport = now
 }
 
-// complainOfSender records that the sender of a request is a clone.
-func (d *directory) complainOfSender(r *http.Request, original string) {
+// reportSenderAsClone records that the sender of a request is a clone.
+func (d *directory) reportSenderAsClone(r *http.Request, original string) {
 	from, _ := member.ParseID(r.Header.Get(headerFrom)) // The caller has found it to be a member.
 	m, _ := d.self.view.Load().Member(from)
 	host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for a Unix socket
-	d.complain(address.DescribeClone(m, original, host))
+	d.reportClone(address.DescribeClone(m, original, host))
 }
 
 // rejectedAsClone records that another member has rejected this process.
 func (d *directory) rejectedAsClone() {
-	d.complain("other members reject this process, because another one runs under its member ID; " +
+	d.reportClone("other members reject this process, because another one runs under its member ID; " +
 		"find out which host is the copy, and stop the member there")
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -210,29 +210,29 @@ func (d *directory) rejectedAsClone() {
 func (d *directory) isRejected() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return time.Since(d.rejected) <= heardFor
+	return time.Since(d.rejected) <= candidateTTL
 }
 
-// currentComplaint describes a clone that is being rejected, or returns "".
-func (d *directory) currentComplaint() string {
+// currentCloneReport describes a clone that is being rejected, or returns "".
+func (d *directory) currentCloneReport() string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if time.Since(d.lastComplaint) > heardFor || d.lastComplaint.Sub(d.firstComplaint) < complaintDelay {
+	if time.Since(d.lastCloneReport) > candidateTTL || d.lastCloneReport.Sub(d.firstCloneReport) < cloneReportDelay {
 		return ""
 	}
-	return d.complaint
+	return d.cloneReport
 }
 
-// askAll asks all URLs concurrently. It returns the responses from this cluster, in the order of
+// queryAll asks all URLs concurrently. It returns the responses from this cluster, in the order of
 // the URLs. It also returns the URLs at which those responders dial the other members.
-func (d *directory) askAll(ctx context.Context, urls []string) (responses []address.Response, others []string) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+func (d *directory) queryAll(ctx context.Context, urls []string) (responses []address.Response, others []string) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	all := make([]*addressResponse, len(urls))
 	var asking sync.WaitGroup
 	for i, u := range urls {
 		asking.Go(func() {
-			if r, err := d.ask(ctx, u); err == nil {
+			if r, err := d.query(ctx, u); err == nil {
 				all[i] = &r
 			}
 		})
@@ -247,8 +247,8 @@ func (d *directory) askAll(ctx context.Context, urls []string) (responses []addr
 	return responses, others
 }
 
-// ask asks the server at a URL which member it is. etcd and kvd 1.9 tell only their cluster.
-func (d *directory) ask(ctx context.Context, url string) (r addressResponse, err error) {
+// query asks the server at a URL which member it is. etcd and kvd 1.9 tell only their cluster.
+func (d *directory) query(ctx context.Context, url string) (r addressResponse, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url+addressPath, nil)
 	if err != nil {
 		return r, err

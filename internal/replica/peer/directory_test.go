@@ -42,10 +42,10 @@ func TestOnlyAMemberWithItsCertificateMayRedirectATLSCluster(t *testing.T) {
 
 func TestHeardURLsAreBounded(t *testing.T) {
 	d := newDirectory(&identity{}, dialOptions{}, nil)
-	for port := range 2 * maxHeard {
-		d.hear([]string{fmt.Sprintf("http://127.0.0.1:%d", port+1)})
+	for port := range 2 * maxCandidates {
+		d.addCandidates([]string{fmt.Sprintf("http://127.0.0.1:%d", port+1)})
 	}
-	if got := len(d.heardURLs()); got != maxHeard {
+	if got := len(d.candidateURLs()); got != maxCandidates {
 		t.Errorf("it keeps %d URLs", got)
 	}
 }

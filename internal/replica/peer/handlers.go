@@ -26,13 +26,13 @@ const maxQueryBytes = 64 << 10
 
 // Routes registers the handlers of the peer port.
 func (t *Transport) Routes(mux *http.ServeMux) {
-	mux.HandleFunc("/raft", t.message)
-	mux.HandleFunc("/raft/stream/", t.stream)
-	mux.HandleFunc("/raft/snapshot", t.image)
+	mux.HandleFunc("/raft", t.servePost)
+	mux.HandleFunc("/raft/stream/", t.serveStream)
+	mux.HandleFunc("/raft/snapshot", t.serveSnapshot)
 	mux.HandleFunc("/raft/probing", serveProbe)
 	mux.Handle("GET "+addressPath, t.directory)
 	if t.queries.Side != nil {
-		mux.HandleFunc("POST "+SidePath, t.side)
+		mux.HandleFunc("POST "+SidePath, t.serveSide)
 	}
 	t.queries.routes(mux)
 }
@@ -59,7 +59,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 		"/leases/internal":   {q.timeToLive, q.TimeToLive != nil},
 		"/version":           {q.versions, q.Versions != nil},
 		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
-		standingPath:         {q.standing, q.Standing != nil},
+		memberStatusPath:     {q.memberStatus, q.MemberStatus != nil},
 		restartPath:          {q.restart, q.Restarts != nil},
 		tokensInUsePath:      {q.tokensInUse, q.TokensInUse != nil},
 	} {
@@ -70,7 +70,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 }
 
 func (q *queries) members(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
 	q.self.setClusterHeader(w)
@@ -94,7 +94,7 @@ func writeMembers(w http.ResponseWriter, members []member.Member) {
 const tokensInUsePath = "/kvd/tokens-in-use"
 
 func (q *queries) tokensInUse(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
 	w.Header().Set("Content-Type", "application/octet-stream")
@@ -112,7 +112,7 @@ func Token(ctx context.Context) string {
 }
 
 func (q *queries) promote(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodPost) {
+	if !requireMethod(w, r, http.MethodPost) {
 		return
 	}
 	q.self.setClusterHeader(w)
@@ -144,10 +144,10 @@ func (q *queries) promote(w http.ResponseWriter, r *http.Request) {
 }
 
 func (q *queries) hash(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
-	if its := r.Header.Get(headerCluster); its != "" && its != q.self.cluster.String() {
+	if remote := r.Header.Get(headerCluster); remote != "" && remote != q.self.cluster.String() {
 		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
 		return
 	}
@@ -234,7 +234,7 @@ func (q *queries) renew(w http.ResponseWriter, r *http.Request) {
 func (q *queries) timeToLive(w http.ResponseWriter, r *http.Request) {
 	var query pb.LeaseTimeToLiveRequest
 	parse := func(b []byte) error {
-		inner, err := unwrap(b)
+		inner, err := unwrapLeaseMessage(b)
 		if err != nil {
 			return err
 		}
@@ -251,7 +251,7 @@ func (q *queries) timeToLive(w http.ResponseWriter, r *http.Request) {
 	if response.Header == nil {
 		response.Header = &pb.ResponseHeader{} // etcd writes to the header, and would crash if it were missing
 	}
-	writeLeaseResponse(w, response, wrap)
+	writeLeaseResponse(w, response, wrapLeaseMessage)
 }
 
 func writeLeaseError(w http.ResponseWriter, err error, other int) {
@@ -277,12 +277,12 @@ func writeLeaseResponse(w http.ResponseWriter, response proto.Message, wrap func
 	w.Write(wrap(b)) //nolint:errcheck // the requesting member has disconnected
 }
 
-// wrap returns a message with b as field 1. The peer protocol's lease messages are the client API's
+// wrapLeaseMessage returns a message with b as field 1. The peer protocol's lease messages are the client API's
 // messages wrapped in this way.
-func wrap(b []byte) []byte { return wire.AppendBytes(nil, 1, b) }
+func wrapLeaseMessage(b []byte) []byte { return wire.AppendBytes(nil, 1, b) }
 
-// unwrap returns field 1 of a message. It concatenates repeated occurrences.
-func unwrap(b []byte) (inner []byte, err error) {
+// unwrapLeaseMessage returns field 1 of a message. It concatenates repeated occurrences.
+func unwrapLeaseMessage(b []byte) (inner []byte, err error) {
 	r := wire.Read(b)
 	for r.Next() {
 		if r.IsBytes(1) {
@@ -293,7 +293,7 @@ func unwrap(b []byte) (inner []byte, err error) {
 }
 
 func (q *queries) versions(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
 	v := q.Versions()
@@ -308,7 +308,7 @@ type versionsJSON struct {
 }
 
 func (q *queries) downgrade(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
 	q.self.setClusterHeader(w)

@@ -33,27 +33,27 @@ type fakeHandlers struct {
 	token     string
 }
 
-func (d *fakeHandlers) handlers() Handlers {
+func (f *fakeHandlers) handlers() Handlers {
 	return Handlers{
-		Members:   func() []member.Member { return d.members },
-		Versions:  func() Versions { return d.versions },
-		Downgrade: func(context.Context) (bool, error) { return d.downgrade, d.err },
+		Members:   func() []member.Member { return f.members },
+		Versions:  func() Versions { return f.versions },
+		Downgrade: func(context.Context) (bool, error) { return f.downgrade, f.err },
 		HashKV: func(_ context.Context, rev int64) (member.Hash, error) {
-			h := d.hash
+			h := f.hash
 			h.At = rev
-			return h, d.err
+			return h, f.err
 		},
 		Promote: func(ctx context.Context, _ member.ID) ([]member.Member, error) {
-			d.token = Token(ctx)
-			return d.members, d.err
+			f.token = Token(ctx)
+			return f.members, f.err
 		},
-		Renew: func(context.Context, lease.ID) (int64, error) { return d.ttl, d.err },
+		Renew: func(context.Context, lease.ID) (int64, error) { return f.ttl, f.err },
 		TimeToLive: func(_ context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error) {
-			r := &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{}, ID: int64(id), TTL: d.ttl, GrantedTTL: 2 * d.ttl}
+			r := &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{}, ID: int64(id), TTL: f.ttl, GrantedTTL: 2 * f.ttl}
 			if keys {
 				r.Keys = [][]byte{[]byte("k")}
 			}
-			return r, d.err
+			return r, f.err
 		},
 	}
 }
@@ -185,7 +185,7 @@ func TestTheClientTellsErrorsApart(t *testing.T) {
 	d := &fakeHandlers{}
 	b := answering(t, d)
 	c, ctx, urls := b.Client(), t.Context(), []string{b.url, "http://127.0.0.1:1"}
-	ask := map[string]func() error{
+	query := map[string]func() error{
 		"hash":         func() error { _, err := c.HashKV(ctx, urls, testCluster, 0); return err },
 		"promote":      func() error { _, err := c.Promote(ctx, urls, 5, ""); return err },
 		"renew":        func() error { _, err := c.Renew(ctx, urls[:1], 5); return err },
@@ -199,12 +199,12 @@ func TestTheClientTellsErrorsApart(t *testing.T) {
 	} {
 		for _, want := range sentinels {
 			d.err = wrapped(want)
-			if err := ask[what](); !errors.Is(err, want) {
+			if err := query[what](); !errors.Is(err, want) {
 				t.Errorf("%s: %v, want %v", what, err, want)
 			}
 		}
 		d.err = errors.New("another one")
-		if err := ask[what](); err == nil || slices.ContainsFunc(sentinels, func(s error) bool { return errors.Is(err, s) }) {
+		if err := query[what](); err == nil || slices.ContainsFunc(sentinels, func(s error) bool { return errors.Is(err, s) }) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -217,24 +217,24 @@ func TestTheClientTellsErrorsApart(t *testing.T) {
 func TestTheClientTakesNoNonsense(t *testing.T) {
 	c, ctx := NewClient(ClientOptions{}), t.Context()
 	defer c.Close()
-	for name, answer := range map[string]http.HandlerFunc{
+	for name, response := range map[string]http.HandlerFunc{
 		"nothing":    func(http.ResponseWriter, *http.Request) {},
 		"nonsense":   func(w http.ResponseWriter, _ *http.Request) { w.Write([]byte("\xff{")) },
 		"a redirect": func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/elsewhere", http.StatusFound) },
 		"an error":   func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "oh", http.StatusTeapot) },
 		"no end": func(w http.ResponseWriter, _ *http.Request) {
-			for piece := make([]byte, 1<<20); ; {
-				if _, err := w.Write(piece); err != nil {
+			for chunk := make([]byte, 1<<20); ; {
+				if _, err := w.Write(chunk); err != nil {
 					return
 				}
 			}
 		},
 		"a cut": func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
 	} {
-		server := httptest.NewServer(answer)
+		server := httptest.NewServer(response)
 		defer server.Close()
 		url, urls := server.URL, []string{server.URL}
-		for what, ask := range map[string]func() error{
+		for what, query := range map[string]func() error{
 			"members":      func() error { _, _, err := c.Members(ctx, url); return err },
 			"versions":     func() error { _, err := c.Versions(ctx, url); return err },
 			"downgrade":    func() error { _, err := c.DowngradeEnabled(ctx, url); return err },
@@ -246,7 +246,7 @@ func TestTheClientTakesNoNonsense(t *testing.T) {
 			if name == "no end" && what != "versions" && what != "renew" {
 				continue // This case is slow.
 			}
-			if ask() == nil {
+			if query() == nil {
 				t.Errorf("%s: %s was taken for an answer", what, name)
 			}
 		}

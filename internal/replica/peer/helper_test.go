@@ -46,62 +46,62 @@ type fakeRaft struct {
 	receive   func(context.Context, *raftpb.Message, io.Reader) error
 }
 
-func (e *fakeRaft) Deliver(m *raftpb.Message) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.delivered = append(e.delivered, m)
+func (r *fakeRaft) Deliver(m *raftpb.Message) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.delivered = append(r.delivered, m)
 }
 
-func (e *fakeRaft) Unreachable(id member.ID) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.lost[id]++
+func (r *fakeRaft) Unreachable(id member.ID) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lost[id]++
 }
 
-func (e *fakeRaft) Refused(id member.ID) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.refusals[id]++
+func (r *fakeRaft) Refused(id member.ID) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.refusals[id]++
 }
 
-func (e *fakeRaft) SnapshotSent(_ member.ID, ok bool) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.sent = append(e.sent, ok)
+func (r *fakeRaft) SnapshotSent(_ member.ID, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.sent = append(r.sent, ok)
 }
 
-func (e *fakeRaft) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
-	if e.receive == nil {
+func (r *fakeRaft) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
+	if r.receive == nil {
 		return errors.New("no snapshot is expected")
 	}
-	return e.receive(ctx, m, image)
+	return r.receive(ctx, m, image)
 }
 
 // received reports whether a message with this index came from a member.
-func (e *fakeRaft) received(from member.ID, index uint64) bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return slices.ContainsFunc(e.delivered, func(m *raftpb.Message) bool {
+func (r *fakeRaft) received(from member.ID, index uint64) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.ContainsFunc(r.delivered, func(m *raftpb.Message) bool {
 		return m.GetFrom() == uint64(from) && m.GetIndex() == index
 	})
 }
 
-func (e *fakeRaft) deliveries() []*raftpb.Message {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return slices.Clone(e.delivered)
+func (r *fakeRaft) deliveries() []*raftpb.Message {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.delivered)
 }
 
-func (e *fakeRaft) count(of map[member.ID]int, id member.ID) int {
-	e.mu.Lock()
-	defer e.mu.Unlock()
+func (r *fakeRaft) count(of map[member.ID]int, id member.ID) int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	return of[id]
 }
 
-func (e *fakeRaft) snapshotResults() []bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return slices.Clone(e.sent)
+func (r *fakeRaft) snapshotResults() []bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.sent)
 }
 
 // testMember is a member that consists only of its transport.
@@ -181,45 +181,45 @@ func newMemberOn(t *testing.T, id member.ID, l net.Listener, scheme string, tune
 }
 
 // serve serves a listener as the peer port.
-func (s *testMember) serve(l net.Listener) {
+func (m *testMember) serve(l net.Listener) {
 	mux := http.NewServeMux()
-	s.Routes(mux)
-	s.server = &http.Server{Handler: mux, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)}
-	s.Prepare(s.server)
-	listen.PrepareHTTP(s.server)
-	server := s.server
+	m.Routes(mux)
+	m.server = &http.Server{Handler: mux, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)}
+	m.Prepare(m.server)
+	listen.PrepareHTTP(m.server)
+	server := m.server
 	go server.Serve(l)
 }
 
 // end stops Run, waits for it and returns its error.
-func (s *testMember) end() error {
-	s.t.Helper()
-	s.stop()
+func (m *testMember) end() error {
+	m.t.Helper()
+	m.stop()
 	select {
-	case <-s.ended:
+	case <-m.ended:
 	case <-time.After(time.Minute):
-		s.t.Errorf("Run of %s has not ended", s.id)
+		m.t.Errorf("Run of %s has not ended", m.id)
 	}
-	return s.err
+	return m.err
 }
 
-func (s *testMember) member() member.Member {
-	return member.Member{ID: s.id, PeerURLs: []string{s.url}}
+func (m *testMember) member() member.Member {
+	return member.Member{ID: m.id, PeerURLs: []string{m.url}}
 }
 
-func (s *testMember) active(id member.ID) bool { return !s.ActiveSince(id).IsZero() }
+func (m *testMember) active(id member.ID) bool { return !m.ActiveSince(id).IsZero() }
 
 // metric returns the value of the counter or gauge that has the given label value.
-func (s *testMember) metric(name, label string) float64 {
-	s.t.Helper()
-	families := testkit.Value(s.registry.Gather())(s.t)
+func (sample *testMember) metric(name, label string) float64 {
+	sample.t.Helper()
+	families := testkit.Value(sample.registry.Gather())(sample.t)
 	for _, f := range families {
 		if f.GetName() != name {
 			continue
 		}
-		for _, m := range f.GetMetric() {
-			if slices.ContainsFunc(m.GetLabel(), func(l *dto.LabelPair) bool { return l.GetValue() == label }) {
-				return m.GetCounter().GetValue() + m.GetGauge().GetValue() + float64(m.GetHistogram().GetSampleCount())
+		for _, sample := range f.GetMetric() {
+			if slices.ContainsFunc(sample.GetLabel(), func(l *dto.LabelPair) bool { return l.GetValue() == label }) {
+				return sample.GetCounter().GetValue() + sample.GetGauge().GetValue() + float64(sample.GetHistogram().GetSampleCount())
 			}
 		}
 	}
@@ -265,26 +265,26 @@ func connectAll(t *testing.T, all ...*testMember) {
 }
 
 // meet waits until both streams to another testMember are open.
-func (s *testMember) meet(other *testMember) {
-	s.t.Helper()
-	s.awaitStreams(other)
-	s.awaitActive(other)
+func (m *testMember) meet(other *testMember) {
+	m.t.Helper()
+	m.awaitStreams(other)
+	m.awaitActive(other)
 }
 
-func (s *testMember) awaitStreams(other *testMember) {
-	s.t.Helper()
-	testkit.Eventually(s.t, fmt.Sprintf("%s has opened both streams of %s", other.id, s.id), func() bool {
-		p := s.recipients.Load().peers[other.id]
-		return p.open(everything) && p.open(appends)
+func (m *testMember) awaitStreams(other *testMember) {
+	m.t.Helper()
+	testkit.Eventually(m.t, fmt.Sprintf("%s has opened both streams of %s", other.id, m.id), func() bool {
+		p := m.recipients.Load().peers[other.id]
+		return p.open(generalStream) && p.open(appendStream)
 	})
 }
 
-func (s *testMember) awaitActive(other *testMember) {
-	s.t.Helper()
-	testkit.Eventually(s.t, fmt.Sprintf("%s is active for %s", other.id, s.id), func() bool { return s.active(other.id) })
+func (m *testMember) awaitActive(other *testMember) {
+	m.t.Helper()
+	testkit.Eventually(m.t, fmt.Sprintf("%s is active for %s", other.id, m.id), func() bool { return m.active(other.id) })
 }
 
-func (p *peer) open(k kind) bool { return p.outStreams[k].isOpen() }
+func (p *peer) open(k streamKind) bool { return p.outStreams[k].isOpen() }
 
 func heartbeat(from, to member.ID, index uint64) *raftpb.Message {
 	return &raftpb.Message{
@@ -315,9 +315,9 @@ func request(t *testing.T, verb, url string, header http.Header, body io.Reader)
 	if header != nil {
 		r.Header = header.Clone()
 	}
-	over := &http.Transport{DisableKeepAlives: true}
-	answer := testkit.Value(over.RoundTrip(r))(t)
-	defer answer.Body.Close()
-	b := testkit.Value(io.ReadAll(answer.Body))(t)
-	return answer.StatusCode, answer.Header, string(b)
+	via := &http.Transport{DisableKeepAlives: true}
+	response := testkit.Value(via.RoundTrip(r))(t)
+	defer response.Body.Close()
+	b := testkit.Value(io.ReadAll(response.Body))(t)
+	return response.StatusCode, response.Header, string(b)
 }

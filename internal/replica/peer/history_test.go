@@ -32,12 +32,12 @@ func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
 			s.self.setOwnHeaders(request.Header)
 			request.Header.Set(headerFrom, "2")
 			request.Header.Set(headerHistory, told)
-			answer := testkit.Value(s.posts.RoundTrip(request))(t)
+			response := testkit.Value(s.posts.RoundTrip(request))(t)
 			text := make([]byte, 64)
-			n, _ := answer.Body.Read(text)
-			answer.Body.Close()
+			n, _ := response.Body.Read(text)
+			response.Body.Close()
 			if (string(text[:n]) == ErrHistory.Error()+"\n") != refused {
-				t.Errorf("%s with %q: %d %q", path, told, answer.StatusCode, text[:n])
+				t.Errorf("%s with %q: %d %q", path, told, response.StatusCode, text[:n])
 			}
 		}
 	}

@@ -12,7 +12,7 @@ import (
 // links holds the state that the connections to all other members share. It does not know the
 // members themselves.
 type links struct {
-	o          Options
+	options    Options
 	self       *identity
 	raft       Raft
 	logger     *slog.Logger
@@ -22,9 +22,9 @@ type links struct {
 
 	removalReport func(by member.ID) // may be nil
 
-	streams *connector // for streams; has read and write timeouts, and does not reuse connections
-	images  *connector // for snapshots
-	posts   *connector // for everything else
+	streams   *connector // for streams; has read and write timeouts, and does not reuse connections
+	snapshots *connector // for snapshots
+	posts     *connector // for everything else
 
 	ctx      context.Context // canceled when Run must return
 	cancel   context.CancelCauseFunc
@@ -39,49 +39,49 @@ func (l *links) removedBy(by member.ID) {
 		l.removalReport(by)
 		return
 	}
-	l.cancel(fmt.Errorf("member %s: reported by member %s: %w", l.o.Member, by, ErrRemoved))
+	l.cancel(fmt.Errorf("member %s: reported by member %s: %w", l.options.Member, by, ErrRemoved))
 }
 
 // taskGroup counts the goroutines and requests that Run waits for.
 type taskGroup struct {
-	mu      sync.Mutex
-	working bool
-	running sync.WaitGroup
+	mu        sync.Mutex
+	accepting bool
+	running   sync.WaitGroup
 }
 
-func (c *taskGroup) open() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.working = true
+func (g *taskGroup) open() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.accepting = true
 }
 
 // close rejects new tasks and waits for the running ones.
-func (c *taskGroup) close() {
-	c.mu.Lock()
-	c.working = false
-	c.mu.Unlock()
-	c.running.Wait()
+func (g *taskGroup) close() {
+	g.mu.Lock()
+	g.accepting = false
+	g.mu.Unlock()
+	g.running.Wait()
 }
 
 // enter adds a task, which must later call done. It returns false if the group is closed.
-func (c *taskGroup) enter() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.working {
-		c.running.Add(1)
+func (g *taskGroup) enter() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.accepting {
+		g.running.Add(1)
 	}
-	return c.working
+	return g.accepting
 }
 
-func (c *taskGroup) done() { c.running.Done() }
+func (g *taskGroup) done() { g.running.Done() }
 
 // start runs work in a goroutine, or returns false if the group is closed.
-func (c *taskGroup) start(work func()) bool {
-	if !c.enter() {
+func (g *taskGroup) start(work func()) bool {
+	if !g.enter() {
 		return false
 	}
 	go func() {
-		defer c.done()
+		defer g.done()
 		work()
 	}()
 	return true

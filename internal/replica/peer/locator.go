@@ -128,7 +128,7 @@ func (l *Locator) Run(ctx context.Context) error {
 		if l.busySince.IsZero() || time.Since(l.busySince) > address.SearchTime {
 			select {
 			case <-time.After(longPause):
-			case <-l.transport.directory.news:
+			case <-l.transport.directory.wake:
 			case <-ctx.Done():
 				return nil
 			}
@@ -140,7 +140,7 @@ func (l *Locator) Run(ctx context.Context) error {
 func (l *Locator) observe() address.Observations {
 	t := l.transport
 	o := t.directory.observe()
-	o.Configured = usable(t.o.URLs)
+	o.Configured = validURLs(t.options.URLs)
 	o.Settled = l.stored.Settled
 	o.Rejected = t.directory.isRejected()
 	t.directory.announce(o, l.hints)
@@ -152,7 +152,7 @@ func (l *Locator) round(ctx context.Context) {
 	o := l.observe()
 	l.remember(o)
 	obstacle, asClone := l.Obstacle()
-	o.Denied = track(&l.deniedSince, asClone)
+	o.Denied = heldFor(&l.deniedSince, asClone)
 	l.search(ctx, &o)
 	if ctx.Err() != nil {
 		return // Cancellation may have cut off responses, so decide nothing.
@@ -184,9 +184,9 @@ func (l *Locator) round(ctx context.Context) {
 	l.report(d)
 }
 
-// track returns for how long a condition has held, or zero if it does not hold. since keeps the time
+// heldFor returns for how long a condition has held, or zero if it does not hold. since keeps the time
 // at which it began.
-func track(since *time.Time, holds bool) time.Duration {
+func heldFor(since *time.Time, holds bool) time.Duration {
 	if !holds {
 		*since = time.Time{}
 		return 0
@@ -203,13 +203,13 @@ func (l *Locator) confirm(ctx context.Context) time.Duration {
 	defer cancel()
 	o := l.observe()
 	needed := o.Moved() || o.Settled != nil && o.Unsettled()
-	return track(&l.quorumSince, needed && l.Confirm(ctx) == nil)
+	return heldFor(&l.quorumSince, needed && l.Confirm(ctx) == nil)
 }
 
 // search asks every URL at which a member may be, if there is a reason to.
 func (l *Locator) search(ctx context.Context, o *address.Observations) {
 	directory := l.transport.directory
-	urls := slices.AppendSeq(directory.heardURLs(), maps.Values(l.hints))
+	urls := slices.AppendSeq(directory.candidateURLs(), maps.Values(l.hints))
 	if o.Moved() {
 		o.Listed = l.Listed(ctx)
 	}
@@ -217,16 +217,16 @@ func (l *Locator) search(ctx context.Context, o *address.Observations) {
 	if inDoubt {
 		urls = slices.Concat(urls, o.Listed, *l.known.Load(), o.Configured)
 	}
-	if track(&l.busySince, len(urls) > 0) == 0 {
+	if heldFor(&l.busySince, len(urls) > 0) == 0 {
 		return
 	}
 	for _, m := range o.Members {
 		urls = append(urls, m.PeerURLs...)
 	}
 	var others []string
-	o.Responses, others = directory.askAll(ctx, usable(urls))
+	o.Responses, others = directory.queryAll(ctx, validURLs(urls))
 	if inDoubt {
-		directory.hear(others)
+		directory.addCandidates(others)
 	}
 }
 
@@ -339,9 +339,9 @@ func (l *Locator) publish(ctx context.Context, o address.Observations, urls []st
 
 // report posts the most specific reason for not acting.
 func (l *Locator) report(d address.Decision) {
-	if complaint := l.transport.directory.currentComplaint(); complaint != "" && d.State != notice.Blocked {
+	if cloneReport := l.transport.directory.currentCloneReport(); cloneReport != "" && d.State != notice.Blocked {
 		d.State = notice.Blocked
-		d.Text = complaint
+		d.Text = cloneReport
 	}
 	if d.State == "" {
 		l.Notices.Clear(notice.AddressChange)

@@ -20,7 +20,7 @@ type remote struct {
 	first  []string     // the URLs that it was added with
 	logger *slog.Logger // includes the member's ID
 	count  counters
-	status *status // nil if reachability is not tracked
+	status *peerStatus // nil if reachability is not tracked
 	posts  pipeline
 	added  time.Time
 	ctx    context.Context
@@ -78,9 +78,9 @@ type peer struct {
 
 func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
 	p := &peer{remote: newRemote(l, id, urls), contact: newFirstContact()}
-	local := l.o.Member.String()
+	local := l.options.Member.String()
 	name := id.String()
-	p.status = &status{
+	p.status = &peerStatus{
 		logger: p.logger,
 		active: l.metrics.active.WithLabelValues(local, name),
 		lost:   l.metrics.disconnected.WithLabelValues(local, name),
@@ -93,7 +93,7 @@ func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
 
 // start starts the goroutines that read the member's streams and probe it.
 func (p *peer) start() {
-	for _, k := range []kind{everything, appends} {
+	for _, k := range []streamKind{generalStream, appendStream} {
 		p.links.tasks.start(func() { (&reader{peer: p, kind: k}).run() })
 	}
 	p.links.tasks.start(func() { p.probe(probeStreams, p.links.streams) })
@@ -110,7 +110,7 @@ func (p *peer) stop() {
 // stream, and falls back to a POST request.
 func (p *peer) send(m *raftpb.Message) {
 	if m.GetType() != raftpb.MsgSnap { // A snapshot could block a stream for a long time.
-		if m.GetType() == raftpb.MsgApp && p.offer(appends, m) || p.offer(everything, m) {
+		if m.GetType() == raftpb.MsgApp && p.offer(appendStream, m) || p.offer(generalStream, m) {
 			return
 		}
 	}
@@ -119,7 +119,7 @@ func (p *peer) send(m *raftpb.Message) {
 
 // offer queues a message on a stream. It returns false if the member has not opened the
 // stream.
-func (p *peer) offer(k kind, m *raftpb.Message) bool {
+func (p *peer) offer(k streamKind, m *raftpb.Message) bool {
 	open, ok := p.outStreams[k].offer(m)
 	if open && !ok {
 		p.droppedMessage(m, k.String())

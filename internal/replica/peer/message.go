@@ -110,7 +110,7 @@ func parseMessage(b []byte) (*raftpb.Message, error) {
 		case r.IsBytes(messageContext):
 			box.message.Context = r.Bytes
 		default:
-			return parseOddMessage(b)
+			return parseUncommonMessage(b)
 		}
 	}
 	return &box.message, nil
@@ -155,9 +155,9 @@ func (box *messageBox) number(num wire.Number, v uint64) bool {
 	return true
 }
 
-// parseOddMessage decodes a message with rare or unknown fields. It is slower than parseMessage,
+// parseUncommonMessage decodes a message with rare or unknown fields. It is slower than parseMessage,
 // but preserves all fields.
-func parseOddMessage(b []byte) (*raftpb.Message, error) {
+func parseUncommonMessage(b []byte) (*raftpb.Message, error) {
 	m := &raftpb.Message{}
 	if err := proto.Unmarshal(b, m); err != nil {
 		return nil, errMalformed

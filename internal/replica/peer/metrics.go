@@ -15,12 +15,12 @@ type metrics struct {
 	sentBytes, sentFailures         *prometheus.CounterVec
 	receivedBytes, receivedFailures *prometheus.CounterVec
 
-	sending, receiving snapshots
+	sending, receiving snapshotMetrics
 	roundTrip          *prometheus.HistogramVec
 }
 
-// snapshots holds the snapshot metrics for one direction.
-type snapshots struct {
+// snapshotMetrics holds the snapshot metrics for one direction.
+type snapshotMetrics struct {
 	done, failed *prometheus.CounterVec
 	inflight     *prometheus.GaugeVec
 	seconds      *prometheus.HistogramVec
@@ -34,8 +34,8 @@ const unknownSender = "UNKNOWN_SNAPSHOT_SENDER"
 
 func newMetrics(registry prometheus.Registerer) *metrics {
 	f := metric.In(registry)
-	snapshot := func(verb, what, label string) snapshots {
-		return snapshots{
+	snapshot := func(verb, what, label string) snapshotMetrics {
+		return snapshotMetrics{
 			done:     f.Counters("etcd_network_snapshot_"+verb+"_success", "Snapshots "+what+" successfully.", label),
 			failed:   f.Counters("etcd_network_snapshot_"+verb+"_failures", "Snapshots that could not be "+what+".", label),
 			inflight: f.Gauges("etcd_network_snapshot_"+verb+"_inflights_total", "Snapshots currently being "+what+".", label),

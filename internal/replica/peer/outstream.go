@@ -37,9 +37,9 @@ type streamWriter struct {
 }
 
 // stalled reports whether a write has been blocked for WriteTimeout.
-func (o *streamWriter) stalled() bool {
-	at := o.stallsAt.Load()
-	return at != 0 && time.Since(o.opened) >= time.Duration(at)
+func (w *streamWriter) stalled() bool {
+	at := w.stallsAt.Load()
+	return at != 0 && time.Since(w.opened) >= time.Duration(at)
 }
 
 // isOpen reports whether the member has the stream open, and the stream is not stalled.
@@ -75,8 +75,8 @@ func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {
 
 // attach opens the stream for a request that cancel ends. It drops the queued messages and returns
 // their number.
-func (s *outStream) attach(cancel context.CancelFunc) (o *streamWriter, lost int) {
-	o = &streamWriter{wake: make(chan struct{}, 1), cancel: cancel, opened: time.Now()}
+func (s *outStream) attach(cancel context.CancelFunc) (w *streamWriter, lost int) {
+	w = &streamWriter{wake: make(chan struct{}, 1), cancel: cancel, opened: time.Now()}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.standby == nil {
@@ -85,31 +85,31 @@ func (s *outStream) attach(cancel context.CancelFunc) (o *streamWriter, lost int
 		s.writer.cancel() // Unlike the standby, it has not been confirmed.
 	}
 	lost = len(s.queue)
-	s.writer = o
+	s.writer = w
 	s.queue = nil
 	s.signalled = false
-	return o, lost
+	return w, lost
 }
 
-// confirm ends the standby if o has taken over from it.
-func (s *outStream) confirm(o *streamWriter) {
+// confirm ends the standby if w has taken over from it.
+func (s *outStream) confirm(w *streamWriter) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.writer == o && s.standby != nil {
+	if s.writer == w && s.standby != nil {
 		s.standby.cancel()
 		s.standby = nil
 	}
 }
 
 // detach removes a request, and reports whether that has closed the stream. It returns the messages
-// that were queued for o, which are lost unless the caller sends them.
-func (s *outStream) detach(o *streamWriter) (closed bool, rest []*raftpb.Message) {
+// that were queued for w, which are lost unless the caller sends them.
+func (s *outStream) detach(w *streamWriter) (closed bool, rest []*raftpb.Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.standby == o {
+	if s.standby == w {
 		s.standby = nil
 	}
-	if s.writer != o {
+	if s.writer != w {
 		return false, nil
 	}
 	rest = s.queue
@@ -122,10 +122,10 @@ func (s *outStream) detach(o *streamWriter) (closed bool, rest []*raftpb.Message
 
 // dequeue returns the queued messages and uses empty as the new queue. The writer calls it after it
 // has received from wake.
-func (s *outStream) dequeue(o *streamWriter, empty []*raftpb.Message) []*raftpb.Message {
+func (s *outStream) dequeue(w *streamWriter, empty []*raftpb.Message) []*raftpb.Message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.writer != o {
+	if s.writer != w {
 		return empty
 	}
 	all := s.queue

@@ -151,10 +151,10 @@ type Handlers struct {
 	Promote func(ctx context.Context, id member.ID) ([]member.Member, error)
 	// Renew and TimeToLive may wait briefly for committed entries to be applied, and return
 	// ErrBehind if that times out.
-	Renew      func(ctx context.Context, id lease.ID) (ttl int64, err error)
-	TimeToLive func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
-	Restarts   Restarts
-	Standing   func() Standing
+	Renew        func(ctx context.Context, id lease.ID) (ttl int64, err error)
+	TimeToLive   func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
+	Restarts     Restarts
+	MemberStatus func() MemberStatus
 	// Side receives the sender's side of a possible split brain, and returns this member's. It must
 	// fail unless a linearizable read succeeds.
 	Side func(ctx context.Context, theirs Side) (Side, error)

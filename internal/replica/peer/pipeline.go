@@ -20,7 +20,7 @@ const (
 	pipelinePosts         = 4  // concurrent POST requests to one member
 	pipelineMessages      = 64 // queue length; further messages are dropped
 	postTimeout           = 10 * time.Second
-	postPace              = 1 << 20 // the timeout grows by one second per this many bytes
+	postBytesPerSecond    = 1 << 20 // the timeout grows by one second per this many bytes
 	maxShortResponseBytes = 64 << 10
 )
 
@@ -87,7 +87,7 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	limit := postTimeout + time.Duration(len(body)/postPace)*time.Second
+	limit := postTimeout + time.Duration(len(body)/postBytesPerSecond)*time.Second
 	ctx, cancel := context.WithTimeout(r.ctx, limit)
 	defer cancel()
 	header := http.Header{"Content-Type": {"application/protobuf"}}
@@ -96,9 +96,9 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 
 // postBody sends a POST request, and takes ownership of header. If the response says that this
 // member was removed, it calls removedBy.
-func (r *remote) postBody(ctx context.Context, over *connector, path string, header http.Header, body io.Reader) error {
+func (r *remote) postBody(ctx context.Context, via *connector, path string, header http.Header, body io.Reader) error {
 	u := r.urls.pick()
-	err := r.postTo(ctx, over, u+path, header, body)
+	err := r.postTo(ctx, via, u+path, header, body)
 	if err == nil {
 		return nil
 	}
@@ -109,20 +109,20 @@ func (r *remote) postBody(ctx context.Context, over *connector, path string, hea
 	return err
 }
 
-func (r *remote) postTo(ctx context.Context, over *connector, address string, header http.Header, body io.Reader) error {
+func (r *remote) postTo(ctx context.Context, via *connector, address string, header http.Header, body io.Reader) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, address, body)
 	if err != nil {
 		return err
 	}
 	request.Header = header
 	r.links.self.setOwnHeaders(request.Header)
-	response, err := over.RoundTrip(request)
+	response, err := via.RoundTrip(request)
 	if err != nil {
 		return err
 	}
 	defer response.Body.Close()
 	// Do not wait indefinitely for a member that has sent only part of its response.
-	stop := time.AfterFunc(r.links.o.ReadTimeout, func() { response.Body.Close() })
+	stop := time.AfterFunc(r.links.options.ReadTimeout, func() { response.Body.Close() })
 	defer stop.Stop()
 	text, err := io.ReadAll(io.LimitReader(response.Body, maxShortResponseBytes))
 	if err != nil {
@@ -155,7 +155,7 @@ func (r *remote) rejectionError(response *http.Response, text string) error {
 		return ErrIncompatible
 	case ErrMismatch.Error():
 		r.links.limitedLog.warn("a member of another cluster rejected this member", r.id.String(), "remote-peer-id", r.id.String(),
-			"its-cluster-id", response.Header.Get(headerCluster), "own-cluster-id", r.links.o.Cluster.String())
+			"its-cluster-id", response.Header.Get(headerCluster), "own-cluster-id", r.links.options.Cluster.String())
 		return ErrMismatch
 	case errClone.Error():
 		r.links.directory.rejectedAsClone()

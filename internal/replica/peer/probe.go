@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	probeEvery    = 4 * time.Second
+	probeInterval = 4 * time.Second
 	probeTimeout  = 4 * time.Second
 	reportFailing = 5 * time.Second // interval between reports while probes fail
 	// reportHealthy is the interval between reports while probes succeed.
@@ -44,63 +44,63 @@ func serveProbe(w http.ResponseWriter, _ *http.Request) {
 
 // probeResult holds the results of the probes over one kind of connection.
 type probeResult struct {
-	ok    bool
-	err   error
-	trip  time.Duration // smoothed round-trip time
-	drift time.Duration // how far the member's clock is behind the local clock
-	url   int           // index of the URL to probe next
+	ok        bool
+	err       error
+	roundTrip time.Duration // smoothed round-trip time
+	drift     time.Duration // how far the member's clock is behind the local clock
+	url       int           // index of the URL to probe next
 }
 
-func (h *probeResult) succeeded(sent, now time.Time, its probeResponse) {
+func (r *probeResult) succeeded(sent, now time.Time, remote probeResponse) {
 	trip := now.Sub(sent)
-	if h.trip == 0 {
-		h.trip = trip
+	if r.roundTrip == 0 {
+		r.roundTrip = trip
 	}
-	h.trip = h.trip*7/8 + trip/8
-	h.drift = now.Sub(its.Now) - h.trip/2
-	h.ok = true
-	h.err = nil
+	r.roundTrip = r.roundTrip*7/8 + trip/8
+	r.drift = now.Sub(remote.Now) - r.roundTrip/2
+	r.ok = true
+	r.err = nil
 }
 
 // probe periodically checks that the member responds, and measures its clock drift.
-func (p *peer) probe(name string, over *connector) {
-	h := &probeResult{err: errors.New("not probed yet")}
-	tick := time.NewTicker(probeEvery)
+func (p *peer) probe(name string, via *connector) {
+	result := &probeResult{err: errors.New("not probed yet")}
+	tick := time.NewTicker(probeInterval)
 	defer tick.Stop()
 	report := time.NewTimer(reportFailing)
 	defer report.Stop()
 	for {
 		select {
 		case <-tick.C:
-			p.probeOnce(h, over)
+			p.probeOnce(result, via)
 		case <-report.C:
-			report.Reset(p.report(name, h))
+			report.Reset(p.reportProbes(name, result))
 		case <-p.ctx.Done():
 			return
 		}
 	}
 }
 
-func (p *peer) probeOnce(h *probeResult, over *connector) {
+func (p *peer) probeOnce(result *probeResult, via *connector) {
 	urls := p.urls.all()
-	u := urls[h.url%len(urls)]
+	u := urls[result.url%len(urls)]
 	ctx := p.ctx
-	dials := !over.reuse // A pooled connection says nothing about DNS.
+	dials := !via.reuse // A pooled connection says nothing about DNS.
 	if dials {
 		ctx = p.traceLookup(ctx, u)
 	}
 	sent := time.Now()
-	its, err := p.sendProbe(ctx, over, u)
+	remote, err := p.sendProbe(ctx, via, u)
 	if err != nil {
-		h.ok = false
-		h.err = err
-		h.url++
+		result.ok = false
+		result.err = err
+		result.url++
 		return
 	}
 	if dials {
 		p.unresolved.Store(nil) // The failed lookup may have been for another of the member's URLs.
 	}
-	h.succeeded(sent, time.Now(), its)
+	result.succeeded(sent, time.Now(), remote)
 }
 
 // failedLookup is a host name that did not resolve, and the peer URL that needed it.
@@ -138,46 +138,46 @@ func (t *Transport) Symptoms() symptom.List {
 	return symptom.List{{Kind: symptom.PeerUnresolved, Text: text}}
 }
 
-func (p *peer) sendProbe(ctx context.Context, over *connector, u string) (its probeResponse, err error) {
+func (p *peer) sendProbe(ctx context.Context, via *connector, u string) (remote probeResponse, err error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u+"/raft/probing", nil)
 	if err != nil {
-		return its, err
+		return remote, err
 	}
-	response, err := over.RoundTrip(request)
+	response, err := via.RoundTrip(request)
 	if err != nil {
-		return its, err
+		return remote, err
 	}
 	defer response.Body.Close()
 	text, err := io.ReadAll(io.LimitReader(response.Body, maxShortResponseBytes))
 	if err != nil {
-		return its, err
+		return remote, err
 	}
 	if response.StatusCode != http.StatusOK {
-		return its, fmt.Errorf("unexpected status %d", response.StatusCode)
+		return remote, fmt.Errorf("unexpected status %d", response.StatusCode)
 	}
-	its.accepts = response.Header.Get(headerAccepts)
-	if err = json.Unmarshal(text, &its); err == nil && !its.OK {
+	remote.accepts = response.Header.Get(headerAccepts)
+	if err = json.Unmarshal(text, &remote); err == nil && !remote.OK {
 		err = errors.New("the peer reports that it is unhealthy")
 	}
-	return its, err
+	return remote, err
 }
 
-// report logs failed probes and clock drift, records the round-trip time, and returns the time
+// reportProbes logs failed probes and clock drift, records the round-trip time, and returns the time
 // until the next report.
-func (p *peer) report(name string, h *probeResult) time.Duration {
+func (p *peer) reportProbes(name string, result *probeResult) time.Duration {
 	next := reportHealthy
-	if !h.ok {
+	if !result.ok {
 		next = reportFailing
 		p.links.limitedLog.warn("health probes of remote peer are failing", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
-			"round-tripper-name", name, "rtt", h.trip, "error", h.err)
+			"round-tripper-name", name, "rtt", result.roundTrip, "error", result.err)
 	}
-	if h.ok && h.drift > clockDrift {
+	if result.ok && result.drift > clockDrift {
 		p.links.limitedLog.warn("the clock of remote peer is behind this host's; check time synchronization",
 			p.id.String()+" "+name, "remote-peer-id", p.id.String(),
-			"round-tripper-name", name, "clock-drift", h.drift, "rtt", h.trip)
+			"round-tripper-name", name, "clock-drift", result.drift, "rtt", result.roundTrip)
 	}
-	p.count.roundTrip.Observe(h.trip.Seconds())
+	p.count.roundTrip.Observe(result.roundTrip.Seconds())
 	return next
 }

@@ -19,12 +19,12 @@ import (
 	"kvd/internal/base/clock"
 )
 
-// The backoff between attempts to open a stream. A stream that was open for at least minStreamLife
+// The backoff between attempts to open a stream. A stream that was open for at least minStreamDuration
 // is reopened immediately, so that a peer whose process has exited is detected without delay.
 const (
-	minPause      = 100 * time.Millisecond
-	maxPause      = time.Second
-	minStreamLife = time.Second // a stream that ends sooner counts as a failed attempt
+	minPause          = 100 * time.Millisecond
+	maxPause          = time.Second
+	minStreamDuration = time.Second // a stream that ends sooner counts as a failed attempt
 )
 
 // streamEstablished is etcd's log message. Startup scripts written for etcd wait for it.
@@ -46,7 +46,7 @@ const silenceChecks = 10
 // reader therefore keeps reading it while it dials, and stops dialing if data arrives again.
 type reader struct {
 	*peer
-	kind     kind
+	kind     streamKind
 	current  *inStream // the latest stream, which may be silent or have ended; nil before the first
 	attempts int       // to open the stream, since the reader started
 	refusals int       // consecutive attempts that failed with "connection refused"
@@ -59,7 +59,7 @@ func (r *reader) run() {
 	for r.ctx.Err() == nil {
 		began := time.Now()
 		r.open()
-		if r.watch() && time.Since(began) >= minStreamLife {
+		if r.watch() && time.Since(began) >= minStreamDuration {
 			pause = 0
 			continue
 		}
@@ -99,7 +99,7 @@ func (r *reader) open() {
 		if !errors.Is(err, errNoStreams) {
 			r.status.down("open the "+r.kind.String()+" stream", err)
 		}
-		r.noticeRefusal(err)
+		r.reportRefusal(err)
 		return
 	}
 	r.current.close()
@@ -120,18 +120,18 @@ func (r *reader) watch() bool {
 	if !in.alive() {
 		return false
 	}
-	tick := time.NewTicker(r.links.o.ReadTimeout / silenceChecks)
+	tick := time.NewTicker(r.links.options.ReadTimeout / silenceChecks)
 	defer tick.Stop()
-	in.heard.Store(false)
+	in.received.Store(false)
 	for quiet := 0; quiet < silenceChecks; {
 		select {
 		case <-tick.C:
 			quiet++
 		case <-in.ended:
-			in.heard.Store(false)
+			in.received.Store(false)
 			return true
 		}
-		if in.heard.Swap(false) {
+		if in.received.Swap(false) {
 			quiet = 1 // The data may have arrived right after the previous tick.
 		}
 	}
@@ -158,8 +158,8 @@ func (r *reader) reportLost(err error) {
 		"stream", r.kind.String(), "error", err)
 }
 
-// noticeRefusal notifies raft when connections to all of the member's URLs are refused.
-func (r *reader) noticeRefusal(err error) {
+// reportRefusal notifies raft when connections to all of the member's URLs are refused.
+func (r *reader) reportRefusal(err error) {
 	if !errors.Is(err, syscall.ECONNREFUSED) {
 		r.refusals = 0
 		return
@@ -172,8 +172,8 @@ func (r *reader) noticeRefusal(err error) {
 
 // read delivers messages until the stream ends. It always returns an error.
 func (r *reader) read(in *inStream) error {
-	from := newSource(in, r.links.o.MaxMessageBytes)
-	messages := r.kind.decoder(from, r.id, r.links.o.Member)
+	from := newStreamSource(in, r.links.options.MaxMessageBytes)
+	messages := r.kind.decoder(from, r.id, r.links.options.Member)
 	for {
 		m, err := messages.next()
 		r.count.receivedBytes.Add(float64(from.read))
@@ -188,7 +188,7 @@ func (r *reader) read(in *inStream) error {
 			r.status.up() // nothing else resets the status if a POST failed after the streams were opened
 		}
 		// The client of a proposal that waited out a silence may have given up and written a newer value.
-		stale := m.GetType() == raftpb.MsgProp && time.Since(in.recovered) < r.links.o.Election
+		stale := m.GetType() == raftpb.MsgProp && time.Since(in.recovered) < r.links.options.Election
 		if m != nil && !stale && r.links.self.checkRecipient(m) == nil {
 			r.links.raft.Deliver(m)
 		}
@@ -219,7 +219,7 @@ func (r *reader) dialTo(u string) (*inStream, error) {
 		GotConn:     func(got httptrace.GotConnInfo) { conn = got.Conn },
 	}
 	request, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), http.MethodGet,
-		u+"/raft/stream/"+r.kind.String()+"/"+r.links.o.Member.String(), nil)
+		u+"/raft/stream/"+r.kind.String()+"/"+r.links.options.Member.String(), nil)
 	if err != nil {
 		cancel()
 		return nil, err
@@ -239,7 +239,7 @@ func (r *reader) dialTo(u string) (*inStream, error) {
 	}
 	keepOpen(conn)
 	in := &inStream{body: response.Body, ctx: ctx, cancel: cancel, ended: make(chan struct{})}
-	in.heard.Store(true)
+	in.received.Store(true)
 	return in, nil
 }
 
@@ -248,7 +248,7 @@ type inStream struct {
 	body      io.Reader
 	ctx       context.Context
 	cancel    context.CancelFunc // closes the connection without reading the rest of the response
-	heard     atomic.Bool        // data has arrived since watch last checked
+	received  atomic.Bool        // data has arrived since watch last checked
 	ended     chan struct{}      // closed when the reading goroutine has exited
 	silent    atomic.Bool        // watch has found the stream silent, and no data has arrived since
 	recovered time.Time          // when data last ended a silence; owned by the reading goroutine
@@ -258,7 +258,7 @@ type inStream struct {
 func (s *inStream) Read(p []byte) (int, error) {
 	n, err := s.body.Read(p)
 	if n > 0 {
-		s.heard.Store(true)
+		s.received.Store(true)
 		if s.silent.Swap(false) {
 			s.recovered = time.Now()
 		}
@@ -267,7 +267,7 @@ func (s *inStream) Read(p []byte) (int, error) {
 }
 
 // alive reports whether the stream is new, or has received data since watch returned. s may be nil.
-func (s *inStream) alive() bool { return s != nil && s.heard.Load() }
+func (s *inStream) alive() bool { return s != nil && s.received.Load() }
 
 // close closes the stream and waits for its goroutine. s may be nil.
 func (s *inStream) close() {
@@ -289,7 +289,7 @@ func (r *reader) streamResult(response *http.Response) error {
 	case http.StatusGone:
 		return ErrRemoved
 	case http.StatusNotFound:
-		return fmt.Errorf("the peer does not know member %s", r.links.o.Member)
+		return fmt.Errorf("the peer does not know member %s", r.links.options.Member)
 	case http.StatusPreconditionFailed:
 		text, err := io.ReadAll(io.LimitReader(response.Body, maxShortResponseBytes))
 		if err != nil {

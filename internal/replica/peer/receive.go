@@ -20,8 +20,8 @@ import (
 // the membership.
 const maxSnapshotMessage = 64 << 20
 
-// method reports whether the request's method is want. If not, it writes etcd's 405 response.
-func method(w http.ResponseWriter, r *http.Request, want string) bool {
+// requireMethod reports whether the request's method is want. If not, it writes etcd's 405 response.
+func requireMethod(w http.ResponseWriter, r *http.Request, want string) bool {
 	if r.Method == want {
 		return true
 	}
@@ -45,7 +45,7 @@ type requestBody struct {
 
 // body wraps the body of a request. The caller must call done when it has finished reading.
 func (l *links) body(w http.ResponseWriter, r *http.Request) (b *requestBody, done func() bool) {
-	b = &requestBody{body: r.Body, control: http.NewResponseController(w), limit: l.o.ReadTimeout}
+	b = &requestBody{body: r.Body, control: http.NewResponseController(w), limit: l.options.ReadTimeout}
 	return b, context.AfterFunc(l.ctx, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -84,8 +84,8 @@ func (b *requestBody) deadline(at time.Time) error {
 	return b.control.SetReadDeadline(at)
 }
 
-// message handles a POST request with one Raft message.
-func (t *Transport) message(w http.ResponseWriter, r *http.Request) {
+// servePost handles a POST request with one Raft message.
+func (t *Transport) servePost(w http.ResponseWriter, r *http.Request) {
 	if !t.acceptPost(w, r) {
 		return
 	}
@@ -96,7 +96,7 @@ func (t *Transport) message(w http.ResponseWriter, r *http.Request) {
 	body, done := t.body(w, r)
 	defer done()
 	var all bytes.Buffer // grows as data arrives; Content-Length is not trusted
-	if n, err := all.ReadFrom(io.LimitReader(body, int64(t.o.MaxMessageBytes)+1)); err != nil || n > int64(t.o.MaxMessageBytes) {
+	if n, err := all.ReadFrom(io.LimitReader(body, int64(t.options.MaxMessageBytes)+1)); err != nil || n > int64(t.options.MaxMessageBytes) {
 		t.limitedLog.warn("failed to read a posted Raft message", requester(r), "remote-addr", r.RemoteAddr, "bytes", n, "error", err)
 		failures.Inc()
 		http.Error(w, "error reading raft message", http.StatusBadRequest)
@@ -121,7 +121,7 @@ func (t *Transport) message(w http.ResponseWriter, r *http.Request) {
 // acceptPost checks the sender of a POST request before the body is read. If it returns true, the
 // caller must call t.tasks.done.
 func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
-	if !method(w, r, http.MethodPost) {
+	if !requireMethod(w, r, http.MethodPost) {
 		return false
 	}
 	t.self.setClusterHeader(w)
@@ -134,7 +134,7 @@ func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
 		return false
 	}
 	if !t.tasks.enter() {
-		stopping(w)
+		writeNotRunning(w)
 		return false
 	}
 	t.addRemote(r.Header)
@@ -173,12 +173,12 @@ func writeJSON(w http.ResponseWriter, status int, value any) {
 	w.Write(b) //nolint:errcheck // the requesting member has disconnected
 }
 
-// image handles a POST request with a snapshot: a Raft message followed by the database.
-func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
+// serveSnapshot handles a POST request with a snapshot: a Raft message followed by the database.
+func (t *Transport) serveSnapshot(w http.ResponseWriter, r *http.Request) {
 	began := time.Now()
-	of := t.metrics.receiving
+	metrics := t.metrics.receiving
 	if !t.acceptPost(w, r) {
-		of.failed.WithLabelValues(unknownSender).Inc()
+		metrics.failed.WithLabelValues(unknownSender).Inc()
 		return
 	}
 	defer t.tasks.done()
@@ -186,7 +186,7 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 on error, which matches no member
 	from := known.label(sender)
 	reject := func(status int, text string) {
-		of.failed.WithLabelValues(from).Inc()
+		metrics.failed.WithLabelValues(from).Inc()
 		http.Error(w, text, status)
 	}
 	encoded, done := t.body(w, r)
@@ -209,11 +209,11 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if !t.admitPosted(w, m) {
-		of.failed.WithLabelValues(from).Inc()
+		metrics.failed.WithLabelValues(from).Inc()
 		return
 	}
-	of.inflight.WithLabelValues(from).Inc()
-	defer of.inflight.WithLabelValues(from).Dec()
+	metrics.inflight.WithLabelValues(from).Inc()
+	defer metrics.inflight.WithLabelValues(from).Dec()
 	log := t.logger.With("from", member.ID(m.GetFrom()).String(), "snapshot-index", m.GetSnapshot().GetMetadata().GetIndex())
 	log.Info("receiving database snapshot", "remote-addr", r.RemoteAddr)
 	err = t.receive(r.Context(), m, body)
@@ -224,8 +224,8 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.WriteHeader(http.StatusNoContent)
-	of.done.WithLabelValues(from).Inc()
-	of.seconds.WithLabelValues(from).Observe(time.Since(began).Seconds())
+	metrics.done.WithLabelValues(from).Inc()
+	metrics.seconds.WithLabelValues(from).Observe(time.Since(began).Seconds())
 }
 
 // countingReader counts the bytes that are read through it.
@@ -252,7 +252,7 @@ func (t *Transport) receive(ctx context.Context, m *raftpb.Message, body io.Read
 
 // readHead reads the message that precedes an image, without reading past it.
 func readHead(body io.Reader) (*raftpb.Message, error) {
-	s := &source{limit: maxSnapshotMessage, r: body}
+	s := &streamSource{limit: maxSnapshotMessage, r: body}
 	m, err := s.frame()
 	if errors.Is(err, io.EOF) {
 		err = io.ErrUnexpectedEOF

@@ -26,22 +26,22 @@ type Side struct {
 	Removed  []member.ID `json:"removed,omitempty"`
 }
 
-// side responds at SidePath. The request also counts as a removal report if it comes from a member
+// serveSide responds at SidePath. The request also counts as a removal report if it comes from a member
 // that this one cannot dial, as happens when the recovery has created a new CA.
-func (t *Transport) side(w http.ResponseWriter, r *http.Request) {
+func (t *Transport) serveSide(w http.ResponseWriter, r *http.Request) {
 	var theirs Side
 	text, err := t.queries.readBody(w, r)
 	if err != nil || json.Unmarshal(text, &theirs) != nil {
 		http.Error(w, "error reading body", http.StatusBadRequest)
 		return
 	}
-	if theirs.Cluster != t.o.Cluster {
+	if theirs.Cluster != t.options.Cluster {
 		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
 		return
 	}
 	sender := t.recipients.Load().peers[theirs.Survivor]
 	isDisconnectedPeer := sender != nil && sender.status.activeSince().IsZero()
-	if isDisconnectedPeer && t.directory.certifies(r.TLS, sender.id) && slices.Contains(theirs.Removed, t.o.Member) {
+	if isDisconnectedPeer && t.directory.certifies(r.TLS, sender.id) && slices.Contains(theirs.Removed, t.options.Member) {
 		t.removedBy(sender.id)
 	}
 	own, err := t.queries.Side(r.Context(), theirs)
@@ -59,15 +59,15 @@ func (c *Client) ExchangeSides(ctx context.Context, url string, own Side) (their
 	if err != nil {
 		return theirs, err
 	}
-	a, err := c.request(ctx, http.MethodPost, url, SidePath, nil, body, maxQueryBytes)
+	response, err := c.request(ctx, http.MethodPost, url, SidePath, nil, body, maxQueryBytes)
 	switch {
 	case err != nil:
 		return theirs, err
-	case a.status == http.StatusOK:
-		err = json.Unmarshal(a.body, &theirs)
+	case response.status == http.StatusOK:
+		err = json.Unmarshal(response.body, &theirs)
 		return theirs, err
-	case a.status == http.StatusServiceUnavailable:
-		return theirs, a.unexpected()
+	case response.status == http.StatusServiceUnavailable:
+		return theirs, response.unexpected()
 	}
 	// The server belongs to another cluster, or runs etcd or kvd up to 1.11. All of them serve the
 	// downgrade status with a linearizable read.
@@ -98,9 +98,9 @@ func (c *firstContact) connectDone(_, _ string, err error) {
 // removed. A peer counts as down if it refuses the connection, accepts none within half an election
 // timeout, or does not respond within three.
 func (t *Transport) AwaitFirstContact(ctx context.Context) {
-	connecting, cancel := context.WithTimeout(ctx, t.o.Election/2)
+	connecting, cancel := context.WithTimeout(ctx, t.options.Election/2)
 	defer cancel()
-	responding, cancel := context.WithTimeout(ctx, 3*t.o.Election)
+	responding, cancel := context.WithTimeout(ctx, 3*t.options.Election)
 	defer cancel()
 	for _, p := range t.recipients.Load().peers {
 		wait := func(limit context.Context) {
@@ -120,7 +120,7 @@ func (t *Transport) AwaitFirstContact(ctx context.Context) {
 // HasRemoved reports whether the member with these URLs has applied the removal of id. A kvd member
 // makes a membership change durable before it applies it.
 func (c *Client) HasRemoved(ctx context.Context, urls []string, id member.ID) (bool, error) {
-	return try(ctx, urls, func(url string) (bool, error) {
+	return tryURLs(ctx, urls, func(url string) (bool, error) {
 		_, members, err := c.Members(ctx, url)
 		return err == nil && !slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == id }), err
 	})

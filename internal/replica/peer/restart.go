@@ -33,7 +33,7 @@ func (q *queries) restart(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, http.StatusOK, q.Restarts.State(r.Context()))
 		return
 	}
-	if !method(w, r, http.MethodPost) {
+	if !requireMethod(w, r, http.MethodPost) {
 		return
 	}
 	var request rolling.Request
@@ -74,14 +74,15 @@ func (c *Client) RequestRestart(ctx context.Context, url string, cluster member.
 }
 
 func (c *Client) restartRequest(ctx context.Context, httpMethod, url string, cluster member.ClusterID, body []byte) ([]byte, error) {
-	a, err := c.request(ctx, httpMethod, url, restartPath, map[string]string{headerCluster: cluster.String()}, body, maxResponseBytes)
+	response, err := c.request(ctx, httpMethod, url, restartPath, map[string]string{headerCluster: cluster.String()}, body,
+		maxResponseBytes)
 	switch {
 	case err != nil:
 		return nil, err
-	case a.status == http.StatusNotFound:
+	case response.status == http.StatusNotFound:
 		return nil, errNoCoordinator
-	case a.status != http.StatusOK:
-		return nil, fmt.Errorf("restart coordinator at %s: %w", url, a.unexpected())
+	case response.status != http.StatusOK:
+		return nil, fmt.Errorf("restart coordinator at %s: %w", url, response.unexpected())
 	}
-	return a.body, nil
+	return response.body, nil
 }

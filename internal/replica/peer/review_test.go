@@ -17,7 +17,7 @@ import (
 // The other member stands in for an impostor, which never closes a stream.
 func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 	t.Parallel()
-	for why, change := range map[string]func(*testing.T, *listen.Files, *testkit.CA, testkit.Cert){
+	for reason, change := range map[string]func(*testing.T, *listen.Files, *testkit.CA, testkit.Cert){
 		"unknown authority": func(t *testing.T, f *listen.Files, _ *testkit.CA, _ testkit.Cert) {
 			f.TrustedCA = testkit.NewCA(t).CertFile
 		},
@@ -25,7 +25,7 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 			f.CRL = ca.Revoke("crl", shown)
 		},
 	} {
-		t.Run(why, func(t *testing.T) {
+		t.Run(reason, func(t *testing.T) {
 			t.Parallel()
 			ca := testkit.NewCA(t)
 			shown, files := ca.Issue("b"), listen.Files{TrustedCA: ca.CertFile}
@@ -40,7 +40,7 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 			}))
 			change(t, &files, ca, shown)
 			testkit.Must(t, ofA.Replace(files))
-			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.Lines("lost a stream", "no longer trusted", why)) == 2 })
+			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.Lines("lost a stream", "no longer trusted", reason)) == 2 })
 		})
 	}
 }
@@ -48,9 +48,9 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 func TestASilentStreamGetsNoGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var distrust error
-		body := &reviewedBody{
+		body := &verifiedBody{
 			ReadCloser: io.NopCloser(strings.NewReader("ab")), next: time.Now(),
-			review: func(*tls.ConnectionState) error { return distrust },
+			verify: func(*tls.ConnectionState) error { return distrust },
 		}
 		testkit.Value(body.Read(make([]byte, 1)))(t)
 		distrust = errors.New("unknown authority")

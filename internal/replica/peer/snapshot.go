@@ -35,9 +35,9 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	to := p.id.String()
 	log := p.logger.With("snapshot-index", m.GetSnapshot().GetMetadata().GetIndex(), "bytes", image.Size())
 	log.Info("sending database snapshot")
-	of := p.links.metrics.sending
-	of.inflight.WithLabelValues(to).Inc()
-	defer of.inflight.WithLabelValues(to).Dec()
+	metrics := p.links.metrics.sending
+	metrics.inflight.WithLabelValues(to).Inc()
+	defer metrics.inflight.WithLabelValues(to).Dec()
 	size := image.Size()
 	compress := p.acceptsCompression()
 	err := p.postImage(m, image, compress)
@@ -45,7 +45,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	if err != nil {
 		log.Warn("failed to send database snapshot", "error", err)
 		p.status.down("post a snapshot", err)
-		of.failed.WithLabelValues(to).Inc()
+		metrics.failed.WithLabelValues(to).Inc()
 		p.lost(1)
 		p.links.raft.SnapshotSent(p.id, false)
 		return
@@ -54,8 +54,8 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	took := time.Since(began)
 	log.Info("sent database snapshot", "took", took, "compressed", compress)
 	p.count.sentBytes.Add(float64(size))
-	of.done.WithLabelValues(to).Inc()
-	of.seconds.WithLabelValues(to).Observe(took.Seconds())
+	metrics.done.WithLabelValues(to).Inc()
+	metrics.seconds.WithLabelValues(to).Observe(took.Seconds())
 	p.links.raft.SnapshotSent(p.id, true)
 }
 
@@ -63,17 +63,17 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 // fast as its disk writes, and the disk may stall.
 const imageTimeout = 30 * time.Second
 
-// imagePieceBytes is how much of an image is read and sent at a time. With io.Copy's 32 KiB, system
+// imageChunkBytes is how much of an image is read and sent at a time. With io.Copy's 32 KiB, system
 // calls would cost more than the copying.
-const imagePieceBytes = 256 << 10
+const imageChunkBytes = 256 << 10
 
-// imageReader makes io.Copy use a buffer of imagePieceBytes plus the size of a block header.
+// imageReader makes io.Copy use a buffer of imageChunkBytes plus the size of a block header.
 // Without the extra bytes, copying a raw block and its header would end with a tiny extra write.
 type imageReader struct{ io.Reader }
 
 // WriteTo implements io.WriterTo.
 func (r imageReader) WriteTo(w io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imagePieceBytes+blockHeaderBytes))
+	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imageChunkBytes+blockHeaderBytes))
 }
 
 // saveTimeout is how long a receiver may take to save the image once it has all of it. The log
@@ -82,7 +82,7 @@ const saveTimeout = 10 * time.Minute
 
 // postImage posts the message and the image, and waits until the receiver has saved both.
 func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) error {
-	head, err := frames{}.message(nil, m)
+	head, err := frameEncoder{}.message(nil, m)
 	if err != nil {
 		return err
 	}
@@ -99,23 +99,23 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 		if compress {
 			to.CloseWithError(writeCompressedSnapshot(to, head, image))
 		} else {
-			to.CloseWithError(writeSnapshot(to, head, image, imagePieceBytes))
+			to.CloseWithError(writeSnapshot(to, head, image, imageChunkBytes))
 		}
 		settled := time.AfterFunc(saveTimeout, cancel)
 		context.AfterFunc(ctx, func() { settled.Stop() })
 	}()
-	err = p.postBody(ctx, p.links.images, "/raft/snapshot", header, imageReader{from})
+	err = p.postBody(ctx, p.links.snapshots, "/raft/snapshot", header, imageReader{from})
 	from.CloseWithError(context.Canceled) // the response may arrive before the whole image is sent
 	<-copied
 	return err
 }
 
 // writeSnapshot writes the encoded message and then the image, in pieces of the given size.
-func writeSnapshot(to io.Writer, head []byte, image *store.Copy, pieceBytes int) error {
+func writeSnapshot(to io.Writer, head []byte, image *store.Copy, chunkBytes int) error {
 	if _, err := to.Write(head); err != nil {
 		return err
 	}
-	out := bufio.NewWriterSize(to, pieceBytes)
+	out := bufio.NewWriterSize(to, chunkBytes)
 	n, err := image.WriteTo(out)
 	if err != nil {
 		return err

@@ -163,7 +163,7 @@ func TestABrokenTransferIsAnError(t *testing.T) {
 		}
 		conn := testkit.Value(net.Dial("tcp", b.address))(t)
 		defer conn.Close()
-		head := testkit.Value(frames{}.message(nil, snapshotMessage(0xa, 0xb)))(t)
+		head := testkit.Value(frameEncoder{}.message(nil, snapshotMessage(0xa, 0xb)))(t)
 		var says bytes.Buffer
 		fmt.Fprintf(&says, "POST /raft/snapshot HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n")
 		peerHeaders(0xa).Write(&says)
@@ -183,7 +183,7 @@ func TestSnapshotPostsAreChecked(t *testing.T) {
 	b.Follow(viewOf(t, []member.Member{b.member(), {ID: 0xa, PeerURLs: []string{"http://127.0.0.1:1"}}, {ID: 0xd, PeerURLs: []string{"http://127.0.0.1:2"}}}, 0xd))
 	b.fake.receive = func(context.Context, *raftpb.Message, io.Reader) error { return errors.New("no room") }
 	body := func(m *raftpb.Message) []byte {
-		head := testkit.Value(frames{}.message(nil, m))(t)
+		head := testkit.Value(frameEncoder{}.message(nil, m))(t)
 		return append(head, "image"...)
 	}
 	other := peerHeaders(0xa)

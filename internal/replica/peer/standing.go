@@ -10,8 +10,8 @@ import (
 	"kvd/internal/state/member"
 )
 
-// standingPath is the endpoint at which a member returns its Standing. Only kvd 1.10 and later has it.
-const standingPath = "/kvd/standing"
+// memberStatusPath is the endpoint at which a member returns its MemberStatus. Only kvd 1.10 and later has it.
+const memberStatusPath = "/kvd/standing"
 
 // LogEnd identifies the last entry of a Raft log.
 type LogEnd struct {
@@ -26,9 +26,9 @@ func (e LogEnd) Compare(other LogEnd) int {
 
 func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.Index, e.Term) }
 
-// Standing is what the recovery commands and the backup need to know about a running member, in addition to its
+// MemberStatus is what the recovery commands and the backup need to know about a running member, in addition to its
 // member list. A member returns it even if it has no quorum.
-type Standing struct {
+type MemberStatus struct {
 	Member    member.ID `json:"member,omitempty"` // 0 for kvd up to 1.11
 	HasLeader bool      `json:"has-leader"`
 	Log       LogEnd    `json:"log"`
@@ -37,22 +37,22 @@ type Standing struct {
 	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
 }
 
-func (q *queries) standing(w http.ResponseWriter, r *http.Request) {
-	if method(w, r, http.MethodGet) {
-		s := q.Standing()
+func (q *queries) memberStatus(w http.ResponseWriter, r *http.Request) {
+	if requireMethod(w, r, http.MethodGet) {
+		s := q.MemberStatus()
 		s.Member = q.self.id
 		writeJSON(w, http.StatusOK, s)
 	}
 }
 
-// Standing returns the standing of the member at url. It fails for etcd and for kvd up to 1.9.
-func (c *Client) Standing(ctx context.Context, url string) (s Standing, err error) {
-	a, err := c.request(ctx, http.MethodGet, url, standingPath, nil, nil, maxResponseBytes)
+// MemberStatus returns the status of the member at url. It fails for etcd and for kvd up to 1.9.
+func (c *Client) MemberStatus(ctx context.Context, url string) (s MemberStatus, err error) {
+	response, err := c.request(ctx, http.MethodGet, url, memberStatusPath, nil, nil, maxResponseBytes)
 	if err != nil {
 		return s, err
 	}
-	if a.status != http.StatusOK || json.Unmarshal(a.body, &s) != nil {
-		return Standing{}, fmt.Errorf("get the standing of %s: %w", url, a.unexpected())
+	if response.status != http.StatusOK || json.Unmarshal(response.body, &s) != nil {
+		return MemberStatus{}, fmt.Errorf("get the standing of %s: %w", url, response.unexpected())
 	}
 	return s, nil
 }

@@ -10,9 +10,9 @@ import (
 	"kvd/internal/systemd"
 )
 
-// status tracks whether another member is reachable, according to the last attempt on any of its
+// peerStatus tracks whether another member is reachable, according to the last attempt on any of its
 // connections.
-type status struct {
+type peerStatus struct {
 	logger *slog.Logger // includes the member's ID
 	active prometheus.Gauge
 	lost   prometheus.Counter
@@ -22,7 +22,7 @@ type status struct {
 	forgotten bool      // the member was removed; later results are ignored
 }
 
-func (s *status) up() {
+func (s *peerStatus) up() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.forgotten || !s.since.IsZero() {
@@ -34,7 +34,7 @@ func (s *status) up() {
 }
 
 // down records a failure. The argument doing describes the operation that failed.
-func (s *status) down(doing string, err error) {
+func (s *peerStatus) down(doing string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.since.IsZero() {
@@ -48,7 +48,7 @@ func (s *status) down(doing string, err error) {
 }
 
 // forget stops tracking a removed member.
-func (s *status) forget() {
+func (s *peerStatus) forget() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.since = time.Time{}
@@ -56,7 +56,7 @@ func (s *status) forget() {
 	s.active.Set(0)
 }
 
-func (s *status) activeSince() time.Time {
+func (s *peerStatus) activeSince() time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.since

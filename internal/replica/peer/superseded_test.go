@@ -10,7 +10,7 @@ import (
 // TestSupersededMessagesAreNotSent lists the messages that may be omitted, and similar ones that
 // must be sent.
 func TestSupersededMessagesAreNotSent(t *testing.T) {
-	answer := func(term, index uint64, reject bool) *raftpb.Message {
+	response := func(term, index uint64, reject bool) *raftpb.Message {
 		return &raftpb.Message{Type: raftpb.MsgAppResp.Enum(), Term: new(term), Index: new(index), Reject: new(reject)}
 	}
 	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(2)), Commit: new(uint64(9))}
@@ -28,10 +28,10 @@ func TestSupersededMessagesAreNotSent(t *testing.T) {
 		"a commit, then of another term":  {[]*raftpb.Message{appended(2, 2, 4, 4), appended(3, 2, 4, 4)}, []int{0, 1}},
 		"a repeated probe":                {[]*raftpb.Message{probe, appended(2, 2, 4, 4, entry(2, 5, "x"), entry(2, 6, "y"))}, []int{1}},
 		"a probe, then an empty append":   {[]*raftpb.Message{probe, appended(2, 2, 4, 4)}, []int{0, 1}},
-		"answers":                         {[]*raftpb.Message{answer(2, 4, false), answer(2, 4, false), answer(2, 6, false)}, []int{2}},
-		"an answer, then an older one":    {[]*raftpb.Message{answer(2, 5, false), answer(2, 4, false)}, []int{0, 1}},
-		"an answer, then of another term": {[]*raftpb.Message{answer(2, 4, false), answer(3, 4, false)}, []int{0, 1}},
-		"a refusal between answers":       {[]*raftpb.Message{answer(2, 4, false), answer(2, 4, true), answer(2, 5, false)}, []int{0, 1, 2}},
+		"answers":                         {[]*raftpb.Message{response(2, 4, false), response(2, 4, false), response(2, 6, false)}, []int{2}},
+		"an answer, then an older one":    {[]*raftpb.Message{response(2, 5, false), response(2, 4, false)}, []int{0, 1}},
+		"an answer, then of another term": {[]*raftpb.Message{response(2, 4, false), response(3, 4, false)}, []int{0, 1}},
+		"a refusal between answers":       {[]*raftpb.Message{response(2, 4, false), response(2, 4, true), response(2, 5, false)}, []int{0, 1, 2}},
 	} {
 		var want []*raftpb.Message
 		for _, i := range c.sent {

@@ -32,27 +32,27 @@ type Transport struct {
 }
 
 // New creates a transport. Call Handle and then Run to start it.
-func New(o Options, p Dependencies) (*Transport, error) {
+func New(o Options, deps Dependencies) (*Transport, error) {
 	if err := o.Complete(); err != nil {
 		return nil, fmt.Errorf("peer: %w", err)
 	}
-	if p.Logger == nil {
-		p.Logger = slog.New(slog.DiscardHandler)
+	if deps.Logger == nil {
+		deps.Logger = slog.New(slog.DiscardHandler)
 	}
-	w := newDialOptions(o.TLS, o.LocalAddress, o.Election)
-	w.review = o.ReviewServer
-	limited := newLimitedLog(p.Logger)
+	dial := newDialOptions(o.TLS, o.LocalAddress, o.Election)
+	dial.verifyServer = o.ReviewServer
+	limited := newLimitedLog(deps.Logger)
 	t := &Transport{links: &links{
-		o: o, logger: p.Logger, limitedLog: limited, metrics: newMetrics(p.Registry),
+		options: o, logger: deps.Logger, limitedLog: limited, metrics: newMetrics(deps.Registry),
 		self: &identity{
-			id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance(),
+			id: o.Member, cluster: o.Cluster, urls: strings.Join(validURLs(o.URLs), ","), logger: limited, instance: newInstance(),
 		},
-		streams: w.connector(o.ReadTimeout, o.WriteTimeout, false),
-		images:  w.connector(0, max(o.WriteTimeout, imageTimeout), false),
-		posts:   w.connector(0, o.WriteTimeout, true),
+		streams:   dial.connector(o.ReadTimeout, o.WriteTimeout, false),
+		snapshots: dial.connector(0, max(o.WriteTimeout, imageTimeout), false),
+		posts:     dial.connector(0, o.WriteTimeout, true),
 	}}
 	t.client = newClient(t.posts, o.Election)
-	t.directory = newDirectory(t.self, w, o.MemberOf)
+	t.directory = newDirectory(t.self, dial, o.MemberOf)
 	t.ctx, t.cancel = context.WithCancelCause(context.Background())
 	t.draining, t.drain = context.WithCancel(context.Background())
 	t.recipients.Store(&recipients{peers: map[member.ID]*peer{}, remotes: map[member.ID]*remote{}})
@@ -65,7 +65,7 @@ func (t *Transport) Handle(raft Raft, handlers Handlers) {
 	t.raft = raft
 	t.self.history = handlers.History
 	t.queries = queries{
-		Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, maxLearners: t.o.MaxLearners,
+		Handlers: handlers, self: t.self, tokenDigest: t.options.TokenDigest, maxLearners: t.options.MaxLearners,
 		logger: t.logger, body: t.body,
 	}
 }
@@ -87,7 +87,7 @@ func (t *Transport) Run(ctx context.Context) error {
 	t.cancel(context.Canceled) // does not override an earlier cause
 	t.tasks.close()
 	t.streams.CloseIdleConnections()
-	t.images.CloseIdleConnections()
+	t.snapshots.CloseIdleConnections()
 	t.posts.CloseIdleConnections()
 	if err := context.Cause(t.ctx); err != context.Canceled { //nolint:errorlint // it is the value given above
 		return err
@@ -179,7 +179,7 @@ func (t *Transport) Client() *Client { return t.client }
 // headers, and ends the streams when the server shuts down. It must be called once, before the
 // server starts.
 func (t *Transport) Prepare(server *http.Server) {
-	server.ReadHeaderTimeout = t.o.ReadTimeout
+	server.ReadHeaderTimeout = t.options.ReadTimeout
 	server.MaxHeaderBytes = headerBytes
 	server.RegisterOnShutdown(t.drain)
 }
@@ -192,8 +192,8 @@ type recipients struct {
 
 // label returns a member's metric label. Unknown senders share one label, so that they cannot
 // create new series.
-func (k *recipients) label(id member.ID) string {
-	if k.peers[id] == nil && k.remotes[id] == nil {
+func (r *recipients) label(id member.ID) string {
+	if r.peers[id] == nil && r.remotes[id] == nil {
 		return nonMemberLabel
 	}
 	return id.String()
@@ -203,8 +203,8 @@ func (k *recipients) label(id member.ID) string {
 func (t *Transport) updateRecipients(edit func(next *recipients)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now := t.recipients.Load()
-	next := &recipients{peers: maps.Clone(now.peers), remotes: maps.Clone(now.remotes)}
+	current := t.recipients.Load()
+	next := &recipients{peers: maps.Clone(current.peers), remotes: maps.Clone(current.remotes)}
 	edit(next)
 	t.recipients.Store(next)
 }
@@ -214,7 +214,7 @@ func (t *Transport) Follow(v member.View) {
 	t.updateRecipients(func(next *recipients) {
 		t.self.view.Store(&v)
 		for _, m := range v.Members() {
-			if m.ID != t.o.Member {
+			if m.ID != t.options.Member {
 				t.addOrUpdatePeer(next, m)
 			}
 		}
@@ -262,7 +262,7 @@ func (t *Transport) addOrUpdatePeer(next *recipients, m member.Member) {
 // its first ones, which may be the only ones that work behind NAT.
 func (t *Transport) AddRemote(id member.ID, urls []string) {
 	known := t.recipients.Load()
-	if known.peers[id] != nil || t.self.removed(id) || id == t.o.Member || id == 0 {
+	if known.peers[id] != nil || t.self.removed(id) || id == t.options.Member || id == 0 {
 		return
 	}
 	if r := known.remotes[id]; r != nil {
@@ -271,8 +271,8 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 		}
 		return
 	}
-	at := newURLPicker(urls)
-	if at == nil {
+	picker := newURLPicker(urls)
+	if picker == nil {
 		t.limitedLog.warn("a remote member sent no valid peer URL", id.String(), "remote-peer-id", id.String(), "remote-peer-urls", urls)
 		return
 	}
@@ -280,13 +280,13 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 		if next.peers[id] != nil || next.remotes[id] != nil || t.self.removed(id) {
 			return
 		}
-		if len(next.remotes) >= t.o.MaxRemotes {
+		if len(next.remotes) >= t.options.MaxRemotes {
 			byAge := func(a, b *remote) int { return a.added.Compare(b.added) }
 			oldest := slices.MinFunc(slices.Collect(maps.Values(next.remotes)), byAge)
 			delete(next.remotes, oldest.id)
 			oldest.cancel()
 		}
-		next.remotes[id] = newRemote(t.links, id, at)
+		next.remotes[id] = newRemote(t.links, id, picker)
 		t.limitedLog.info("added new remote peer", id.String(), "remote-peer-id", id.String(), "remote-peer-urls", urls)
 	})
 }

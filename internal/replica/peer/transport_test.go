@@ -206,11 +206,11 @@ func mutablePair(t *testing.T, tune ...func(*Options, *receivers)) (a, b *testMe
 }
 
 // awaitMessagesFrom has another member send on both streams until the messages arrive.
-func (s *testMember) awaitMessagesFrom(other *testMember) {
-	s.t.Helper()
-	testkit.Eventually(s.t, "messages arrive", func() bool {
-		other.Send([]*raftpb.Message{heartbeat(other.id, s.id, 1), appendTo(other.id, s.id, 2)})
-		return s.fake.received(other.id, 1) && s.fake.received(other.id, 2)
+func (m *testMember) awaitMessagesFrom(other *testMember) {
+	m.t.Helper()
+	testkit.Eventually(m.t, "messages arrive", func() bool {
+		other.Send([]*raftpb.Message{heartbeat(other.id, m.id, 1), appendTo(other.id, m.id, 2)})
+		return m.fake.received(other.id, 1) && m.fake.received(other.id, 2)
 	})
 }
 
@@ -389,7 +389,7 @@ func TestARecoveredMemberIgnoresMembersThatItsFormerClusterHasAdded(t *testing.T
 	a.Follow(viewOf(t, both))
 	testkit.Must(t, a.self.checkRecipient(heartbeat(0xc, 0xa, 1))) // This member may only be behind.
 	a.Follow(viewOf(t, both, 0xb))
-	if err := a.self.checkRecipient(heartbeat(0xc, 0xa, 1)); !errors.Is(err, errStranger) {
+	if err := a.self.checkRecipient(heartbeat(0xc, 0xa, 1)); !errors.Is(err, errNotMember) {
 		t.Errorf("got %v", err)
 	}
 }

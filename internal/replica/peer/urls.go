@@ -23,8 +23,8 @@ func parseURL(text string) (*url.URL, error) {
 	return u, nil
 }
 
-// base normalizes a URL so that a path can be appended to it.
-func base(u string) string { return strings.TrimRight(strings.TrimSpace(u), "/") }
+// baseURL normalizes a URL so that a path can be appended to it.
+func baseURL(u string) string { return strings.TrimRight(strings.TrimSpace(u), "/") }
 
 // urlPicker holds a member's URLs and remembers which one to use. All requests to the
 // member share it.
@@ -37,17 +37,17 @@ type urlPicker struct {
 
 // newURLPicker returns a picker for the valid URLs, or nil if there are none.
 func newURLPicker(urls []string) *urlPicker {
-	if urls = usable(urls); len(urls) == 0 {
+	if urls = validURLs(urls); len(urls) == 0 {
 		return nil
 	}
 	return &urlPicker{urls: urls}
 }
 
-func usable(urls []string) []string {
+func validURLs(urls []string) []string {
 	var good []string
 	for _, u := range urls {
 		if _, err := parseURL(u); err == nil {
-			good = append(good, base(u))
+			good = append(good, baseURL(u))
 		}
 	}
 	slices.Sort(good)
@@ -81,7 +81,7 @@ func (p *urlPicker) setHint(u string) bool {
 // replace replaces the URLs and clears the hint. It changes nothing and returns false if they are
 // the same, or if none is valid.
 func (p *urlPicker) replace(urls []string) bool {
-	urls = usable(urls)
+	urls = validURLs(urls)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(urls) == 0 || slices.Equal(urls, p.urls) {

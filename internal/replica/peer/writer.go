@@ -15,14 +15,14 @@ import (
 )
 
 const (
-	writePiece = 64 << 10 // bytes per write; each write has its own timeout
-	batchBytes = 1 << 20  // bytes encoded before they are written
-	keepBytes  = 4 << 20  // a larger buffer is not reused
+	writeChunkBytes = 64 << 10 // bytes per write; each write has its own timeout
+	batchBytes      = 1 << 20  // bytes encoded before they are written
+	keepBytes       = 4 << 20  // a larger buffer is not reused
 )
 
-// stream handles a member's request to open one of the two streams.
-func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
-	if !method(w, r, http.MethodGet) {
+// serveStream handles a member's request to open one of the two streams.
+func (t *Transport) serveStream(w http.ResponseWriter, r *http.Request) {
+	if !requireMethod(w, r, http.MethodGet) {
 		return
 	}
 	w.Header()[headerVersion] = []string{member.EtcdVersion}
@@ -31,12 +31,12 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusPreconditionFailed)
 		return
 	}
-	var k kind
+	var k streamKind
 	switch path.Dir(r.URL.Path) {
 	case "/raft/stream/msgapp":
-		k = appends
+		k = appendStream
 	case "/raft/stream/message":
-		k = everything
+		k = generalStream
 	default:
 		http.Error(w, "invalid path", http.StatusNotFound)
 		return
@@ -51,7 +51,7 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if !t.tasks.enter() {
-		stopping(w)
+		writeNotRunning(w)
 		return
 	}
 	defer t.tasks.done()
@@ -77,9 +77,9 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 		http.Error(w, "error sender not found", http.StatusNotFound)
 		return nil
 	}
-	if to := r.Header.Get(headerTo); to != t.o.Member.String() {
+	if to := r.Header.Get(headerTo); to != t.options.Member.String() {
 		t.limitedLog.warn("rejected a stream request addressed to another member", from.String(), "remote-peer-id", from.String(), "to", to)
-		http.Error(w, errNotForUs.Error(), http.StatusPreconditionFailed)
+		http.Error(w, errWrongRecipient.Error(), http.StatusPreconditionFailed)
 		return nil
 	}
 	if !t.admitInstance(w, r, p) {
@@ -91,15 +91,15 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 	return p
 }
 
-// stopping writes the response to a request that arrives while the transport is not running.
-func stopping(w http.ResponseWriter) {
+// writeNotRunning writes the response to a request that arrives while the transport is not running.
+func writeNotRunning(w http.ResponseWriter) {
 	http.Error(w, "the member is not running", http.StatusServiceUnavailable)
 }
 
 // writer writes one stream.
 type writer struct {
 	*peer
-	kind     kind
+	kind     streamKind
 	request  *streamWriter
 	codec    encoder
 	response http.ResponseWriter
@@ -116,14 +116,14 @@ var errClosedByReader = errors.New("the peer closed the connection")
 //
 // Writes have no deadline until the stream has to end. A write that times out would break the
 // connection, which may be the only one that can be had.
-func (p *peer) write(k kind, response http.ResponseWriter, r *http.Request) {
+func (p *peer) write(k streamKind, response http.ResponseWriter, r *http.Request) {
 	w := &writer{peer: p, kind: k, codec: k.encoder(), response: response, out: http.NewResponseController(response)}
 	ctx, cancel := context.WithCancel(p.ctx)
 	defer context.AfterFunc(p.links.draining, cancel)()
 	hasDeadline := make(chan struct{})
 	context.AfterFunc(ctx, func() {
 		defer close(hasDeadline)
-		_ = w.out.SetWriteDeadline(time.Now().Add(p.links.o.WriteTimeout)) // It fails only if the connection is closed.
+		_ = w.out.SetWriteDeadline(time.Now().Add(p.links.options.WriteTimeout)) // It fails only if the connection is closed.
 	})
 	var lost int
 	w.request, lost = p.outStreams[k].attach(cancel)
@@ -141,7 +141,7 @@ func (w *writer) run(ctx context.Context, r *http.Request) {
 	}
 	w.status.up()
 	w.logger.Info(streamEstablished, "stream", w.kind.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
-	tick := time.NewTicker(w.links.o.ReadTimeout / 3)
+	tick := time.NewTicker(w.links.options.ReadTimeout / 3)
 	defer tick.Stop()
 	dismissed := listen.DismissalOf(r).Done()
 	for {
@@ -222,9 +222,9 @@ func (w *writer) send() error {
 
 func (w *writer) put() error {
 	w.count.sentBytes.Add(float64(len(w.buf)))
-	for piece := range slices.Chunk(w.buf, writePiece) {
+	for chunk := range slices.Chunk(w.buf, writeChunkBytes) {
 		w.beginWrite()
-		if _, err := w.response.Write(piece); err != nil {
+		if _, err := w.response.Write(chunk); err != nil {
 			return err
 		}
 	}
@@ -233,7 +233,7 @@ func (w *writer) put() error {
 
 // beginWrite makes the stream count as stalled if the next write takes WriteTimeout.
 func (w *writer) beginWrite() {
-	w.request.stallsAt.Store(int64(time.Since(w.request.opened) + w.links.o.WriteTimeout))
+	w.request.stallsAt.Store(int64(time.Since(w.request.opened) + w.links.options.WriteTimeout))
 }
 
 // failed closes a stream that broke while n messages were being sent.

@@ -116,7 +116,7 @@ func Decide(o Observations) Decision {
 	}
 	o.decideOwnURLs(&d)
 	for _, m := range o.Members {
-		if first, second := o.twins(m); second != "" && !o.Rejected {
+		if first, second := o.duplicates(m); second != "" && !o.Rejected {
 			d.State = notice.Blocked
 			d.Text = DescribeClone(m, first, second)
 		}
@@ -193,8 +193,8 @@ func (o Observations) mayBe(r Response, id member.ID) bool {
 	return o.inCluster(r) && (r.Member == id || r.Instance == 0) && !r.Clone
 }
 
-// atHome returns the response of m from one of its registered URLs.
-func (o Observations) atHome(m member.Member) (Response, bool) {
+// registeredResponse returns the response of m from one of its registered URLs.
+func (o Observations) registeredResponse(m member.Member) (Response, bool) {
 	at := slices.IndexFunc(o.Responses, func(r Response) bool { return o.mayBe(r, m.ID) && contains(m.PeerURLs, r.URL) })
 	if at < 0 {
 		return Response{}, false
@@ -202,10 +202,10 @@ func (o Observations) atHome(m member.Member) (Response, bool) {
 	return o.Responses[at], true
 }
 
-// twins returns the URLs of two processes that both run as m, the registered one first. second is
+// duplicates returns the URLs of two processes that both run as m, the registered one first. second is
 // empty if there is at most one.
-func (o Observations) twins(m member.Member) (first, second string) {
-	one, found := o.atHome(m)
+func (o Observations) duplicates(m member.Member) (first, second string) {
+	one, found := o.registeredResponse(m)
 	for _, r := range o.Responses {
 		switch {
 		case !o.inCluster(r) || r.Member != m.ID:
@@ -238,22 +238,22 @@ func (o Observations) cloneStatus() CloneStatus {
 // have found this very process at its old address.
 func (o Observations) original() string {
 	self, _ := o.self()
-	staleAtHome := false
+	staleAtRegisteredURL := false
 	for _, r := range o.Responses {
 		if !o.mayBe(r, o.Self) || r.Instance == 0 || r.Instance == o.Instance {
 			continue
 		}
-		home := contains(self.PeerURLs, r.URL)
+		registered := contains(self.PeerURLs, r.URL)
 		theirs := r.History.Applied.Index
 		ours := o.History.Applied.Index
 		// In the second case, this process has the address that its original has left.
-		if home && theirs >= ours || o.Rejected && theirs > ours {
+		if registered && theirs >= ours || o.Rejected && theirs > ours {
 			return r.URL
 		}
-		staleAtHome = staleAtHome || home
+		staleAtRegisteredURL = staleAtRegisteredURL || registered
 	}
 	// The original rejects connections from an address that is not in this member's certificate.
-	if o.Denied >= LongGrace && !staleAtHome && !o.reachedAt(self.PeerURLs) {
+	if o.Denied >= LongGrace && !staleAtRegisteredURL && !o.reachedAt(self.PeerURLs) {
 		return list(self.PeerURLs)
 	}
 	return ""
@@ -262,7 +262,7 @@ func (o Observations) original() string {
 // suspicion describes a weaker sign that this process is a clone, or returns "".
 func (o Observations) suspicion() string {
 	self, _ := o.self()
-	switch r, found := o.atHome(self); {
+	switch r, found := o.registeredResponse(self); {
 	case found && r.Instance == 0:
 		return fmt.Sprintf("a member that runs etcd or kvd 1.9 or older responds at %s, where this one is registered", r.URL)
 	case found && r.Instance != o.Instance:
@@ -270,7 +270,7 @@ func (o Observations) suspicion() string {
 	}
 	for _, m := range o.Members {
 		// The whole cluster may have been copied.
-		first, second := o.twins(m)
+		first, second := o.duplicates(m)
 		if o.Moved() && m.ID != o.Self && contains(m.PeerURLs, first) && contains(o.Listed, second) {
 			return fmt.Sprintf("its configuration lists %s, where a copy of %s runs", second, label(m))
 		}
@@ -280,8 +280,8 @@ func (o Observations) suspicion() string {
 
 // hint returns the URL at which m must be dialed, or "" for its registered URLs.
 func (o Observations) hint(m member.Member) string {
-	_, home := o.atHome(m)
-	if _, twin := o.twins(m); home || twin != "" {
+	_, registered := o.registeredResponse(m)
+	if _, duplicate := o.duplicates(m); registered || duplicate != "" {
 		return ""
 	}
 	for _, r := range o.Responses {

@@ -36,11 +36,11 @@ func (o Observations) decideOwnURLs(d *Decision) {
 	case o.Quorum == 0:
 		d.State, d.Text = o.describeSearch(self, d.Hints)
 	case Overlap(self.PeerURLs, alias(o.Configured)):
-		if holder, taken := o.holder(o.Configured); taken {
+		if owner, taken := o.registeredAt(o.Configured); taken {
 			d.State = notice.Waiting
 			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, "+
 				"has published its new address or is removed",
-				list(self.PeerURLs), label(holder))
+				list(self.PeerURLs), label(owner))
 		} else {
 			d.Publish = o.Configured
 		}
@@ -57,11 +57,11 @@ func (o Observations) decidePublication(self member.Member, d *Decision) {
 	witnessed := Overlap(o.DialedAt, o.Configured)
 	// Reaching itself at a URL is enough only in a single-member cluster. Behind NAT, for example,
 	// a member may reach itself at a URL that the other members cannot reach.
-	alone := len(o.Members) == 1 && o.reachedAt(o.Configured)
+	singleMember := len(o.Members) == 1 && o.reachedAt(o.Configured)
 	switch {
-	case witnessed && o.Quorum >= ShortGrace, alone:
+	case witnessed && o.Quorum >= ShortGrace, singleMember:
 		d.Publish = o.Configured
-		if _, taken := o.holder(o.Configured); taken {
+		if _, taken := o.registeredAt(o.Configured); taken {
 			d.Publish = alias(o.Configured)
 		}
 	case o.Quorum >= LongGrace:
@@ -81,8 +81,8 @@ func (o Observations) reachedAt(urls []string) bool {
 		slices.ContainsFunc(o.Responses, func(r Response) bool { return r.Instance == o.Instance && contains(urls, r.URL) })
 }
 
-// holder returns another member that is registered at one of the URLs.
-func (o Observations) holder(urls []string) (member.Member, bool) {
+// registeredAt returns another member that is registered at one of the URLs.
+func (o Observations) registeredAt(urls []string) (member.Member, bool) {
 	for _, m := range o.Members {
 		if m.ID != o.Self && Overlap(m.PeerURLs, urls) {
 			return m, true
@@ -107,7 +107,7 @@ func alias(urls []string) (aliases []string) {
 func (o Observations) describeSearch(self member.Member, hints map[member.ID]string) (notice.State, string) {
 	var missing []string
 	for _, m := range o.Members {
-		if _, home := o.atHome(m); m.ID != o.Self && !home && hints[m.ID] == "" {
+		if _, registered := o.registeredResponse(m); m.ID != o.Self && !registered && hints[m.ID] == "" {
 			missing = append(missing, label(m))
 		}
 	}
@@ -121,7 +121,7 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 	}
 	text += "; it has not found " + strings.Join(missing, ", ")
 	for _, r := range o.Responses {
-		if _, registered := o.holder([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
+		if _, registered := o.registeredAt([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
 			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd or kvd 1.9 or older, "+
 				"which cannot follow a move without a quorum; run this version of kvd there", r.URL)
 		}
