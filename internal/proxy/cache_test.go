@@ -23,7 +23,7 @@ func readRevision(t *testing.T, conn *grpc.ClientConn, r *pb.RangeRequest) int64
 
 func rangesAt(f *fakeMember) int { return counted(f, func() int { return f.ranges }) }
 
-func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
+func TestResponseIsCachedUntilTheWatchReportsAChange(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{CacheBytes: 1 << 20}, member)
@@ -71,7 +71,7 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	})
 }
 
-func TestTheCacheKeepsWithinItsBudget(t *testing.T) {
+func TestCacheStaysWithinItsLimit(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	h.put("k", "1")
@@ -96,7 +96,7 @@ func TestTheCacheKeepsWithinItsBudget(t *testing.T) {
 }
 
 // This holds however large the requests are.
-func TestRequestsThatCameOnceTakeNoMemory(t *testing.T) {
+func TestRequestsSeenOnceAreNotRetained(t *testing.T) {
 	p := New(Options{CacheBytes: 64 << 20}, Dependencies{Metrics: NewMetrics(prometheus.NewRegistry())})
 	answer := framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 2}}).Data.Materialize()
 	inUse := func() int64 {

@@ -2,7 +2,7 @@ package proxy
 
 import "testing"
 
-func TestClientURLsLeadToPlaces(t *testing.T) {
+func TestClientURLsParseToDialTargets(t *testing.T) {
 	for text, want := range map[string]dialTarget{
 		"a:1":                {"tcp", "a:1", "a:1", false},
 		"https://[::1]:1/":   {"tcp", "[::1]:1", "[::1]:1", true},

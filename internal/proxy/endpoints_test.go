@@ -51,7 +51,7 @@ func (f *recordingFinder) times() []time.Time {
 }
 
 // Known members are kept while discovery fails.
-func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
+func TestDiscoveryRunsAtTheRefreshInterval(t *testing.T) {
 	const interval = 50 * time.Millisecond
 	one, two := startFake(t, newHistory()), startFake(t, newHistory())
 	f := &recordingFinder{urls: []string{one.address}}
@@ -89,7 +89,7 @@ func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 }
 
 // This holds regardless of the refresh interval.
-func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
+func TestDiscoveryRunsEverySecondWhileNoMemberIsKnown(t *testing.T) {
 	t.Parallel()
 	f := &recordingFinder{err: errors.New("nobody answers")}
 	p := New(Options{Refresh: time.Hour, Grace: time.Second},
@@ -133,7 +133,7 @@ func TestAnEndpointThatFailedIsEjectedForTheFailureWait(t *testing.T) {
 }
 
 // The proxy closes a stream that its client has not read within the stall timeout.
-func TestAStreamThatIsNotReadIsEnded(t *testing.T) {
+func TestUnreadWatchStreamIsClosed(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
 	const stall = 5 * time.Second // A busy machine may stall the reading client for a while.
@@ -164,7 +164,7 @@ func TestAStreamThatIsNotReadIsEnded(t *testing.T) {
 }
 
 // In-process requests share watches with external ones, and are served from the cache.
-func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
+func TestInProcessCallsShareWatchesAndTheCache(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{CacheBytes: 1 << 20}, member)
@@ -215,7 +215,7 @@ func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
 }
 
 // Learners reject almost every request, but they can still report the membership.
-func TestLearnersAreNotAsked(t *testing.T) {
+func TestDiscoveryOmitsLearners(t *testing.T) {
 	member := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, `[{"id":1,"peerURLs":["http://p1"],"name":"a","clientURLs":["http://c1"]},
 			{"id":2,"peerURLs":["http://p2"],"isLearner":true,"name":"b","clientURLs":["http://c2"]}]`)
@@ -248,7 +248,7 @@ func TestASilentMemberDoesNotDelayDiscovery(t *testing.T) {
 
 // The proxy avoids such a member if another can serve, because a partitioned member receives no
 // updates. Watches move away from it.
-func TestAMemberThatCannotServeIsNotAsked(t *testing.T) {
+func TestUnhealthyMemberIsAvoided(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
 	unhealthy, well := startFake(t, h), startFake(t, h)
@@ -278,7 +278,7 @@ func TestAMemberThatCannotServeIsNotAsked(t *testing.T) {
 
 // When a member is removed from the endpoints, a read is retried on another member, and a write
 // fails with an unknown outcome.
-func TestNoCallIsCancelledWithItsEndpoint(t *testing.T) {
+func TestRemovingAnEndpointDoesNotFailCallsAsCanceled(t *testing.T) {
 	gone, other := startFake(t, newHistory()), startFake(t, newHistory())
 	p, conn := startProxy(t, Options{}, gone)
 	kv := pb.NewKVClient(conn)
@@ -307,7 +307,7 @@ func TestNoCallIsCancelledWithItsEndpoint(t *testing.T) {
 
 // A renewal that was in flight is resent to another member, and a streamed range fails with an
 // error that clients retry.
-func TestNoStreamIsCancelledWithItsEndpoint(t *testing.T) {
+func TestRemovingAnEndpointDoesNotFailStreamsAsCanceled(t *testing.T) {
 	gone, other := startFake(t, newHistory()), startFake(t, newHistory())
 	gone.held = make(chan struct{})
 	defer close(gone.held)
@@ -332,7 +332,7 @@ func TestNoStreamIsCancelledWithItsEndpoint(t *testing.T) {
 
 // Requests to such an endpoint would loop until their deadline. The proxy uses the real member as
 // soon as it is available.
-func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
+func TestEndpointThatLoopsBackIsNotUsed(t *testing.T) {
 	member := startFake(t, newHistory())
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	back := "http://" + l.Addr().String()

@@ -51,7 +51,7 @@ func throughProxy(t *testing.T) (*Proxy, *holdingMember, *rpc.Client) {
 	return p, h, client
 }
 
-func TestCallsThatWaitAtAMemberHaveNoGoroutineAndAreCancelledThere(t *testing.T) {
+func TestPendingCallsNeedNoGoroutineAndPropagateCancellation(t *testing.T) {
 	p, member, client := throughProxy(t)
 	calls, ended, before := make([]rpc.Call, 500), make(results, 500), runtime.NumGoroutine()
 	for i := range calls {

@@ -27,7 +27,7 @@ func connectedProxy(t *testing.T, urls ...string) *Proxy {
 
 // The proxy reports new versions when they change, and the last known ones while no member
 // responds.
-func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
+func TestProxyReportsTheClusterVersions(t *testing.T) {
 	t.Parallel()
 	var line atomic.Int64
 	line.Store(6)
@@ -53,7 +53,7 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 }
 
 // The proxy learns the alarms from a member's HTTP health endpoint.
-func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
+func TestAlarmsAreReportedWithAuthenticationEnabled(t *testing.T) {
 	t.Parallel()
 	p := connectedProxy(t, fakeetcd.StartWithPages(t, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"NOSPACE", "CORRUPT"} {

@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestSpansStayInTheNamespace(t *testing.T) {
+func TestRangesStayInTheNamespace(t *testing.T) {
 	for _, c := range []struct{ namespace, key, end, wantKey, wantEnd string }{
 		{"ns/", "a", "", "ns/a", ""},
 		{"ns/", "a", "b", "ns/a", "ns/b"},
@@ -27,7 +27,7 @@ func TestSpansStayInTheNamespace(t *testing.T) {
 	}
 }
 
-func TestKeysAreInTheNamespaceWhereverTheyStand(t *testing.T) {
+func TestNamespaceAppliesToEveryKeyField(t *testing.T) {
 	n := namespace("ns/")
 	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("p")}}}
 	inner := &pb.TxnRequest{Success: []*pb.RequestOp{put}}
@@ -53,7 +53,7 @@ func TestKeysAreInTheNamespaceWhereverTheyStand(t *testing.T) {
 	}
 }
 
-func TestNoReadIsOlderThanOneBefore(t *testing.T) {
+func TestOrderedReadsAreMonotonic(t *testing.T) {
 	h := newHistory()
 	ahead, behind := startFake(t, h), startFake(t, h)
 	_, conn := startProxy(t, Options{Ordered: true}, ahead, behind)

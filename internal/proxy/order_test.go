@@ -9,7 +9,7 @@ import (
 )
 
 // The read is still at least as new as every response that was sent before it began.
-func TestAReadIsNotRefusedForAWriteThatWasAnsweredMeanwhile(t *testing.T) {
+func TestOrderedReadIsNotRejectedForAConcurrentWrite(t *testing.T) {
 	h := newHistory()
 	members := []*fakeMember{startFake(t, h), startFake(t, h)}
 	for _, m := range members {
@@ -46,7 +46,7 @@ func TestAReadIsNotRefusedForAWriteThatWasAnsweredMeanwhile(t *testing.T) {
 }
 
 // A member serves a serializable transaction from its local, possibly stale, data.
-func TestNoTransactionThatReadsIsOlderThanAReadBefore(t *testing.T) {
+func TestOrderedReadOnlyTransactionsAreMonotonic(t *testing.T) {
 	ahead, behind := startFake(t, newHistory()), startFake(t, newHistory())
 	_, conn := startProxy(t, Options{Ordered: true}, ahead, behind)
 	ahead.setRevision(9)
@@ -65,7 +65,7 @@ func TestNoTransactionThatReadsIsOlderThanAReadBefore(t *testing.T) {
 }
 
 // The proxy sends the streamed range as a linearizable one.
-func TestAStreamedRangeIsNotOlderThanAReadBefore(t *testing.T) {
+func TestOrderedRangeStreamsAreMonotonic(t *testing.T) {
 	for _, ordered := range []bool{false, true} {
 		member := startFake(t, newHistory())
 		_, conn := startProxy(t, Options{Ordered: ordered}, member)

@@ -19,7 +19,7 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
-func TestCallsArriveWithTheCallersToken(t *testing.T) {
+func TestCallsCarryTheCallersToken(t *testing.T) {
 	member := startFake(t, newHistory())
 	_, conn := startProxy(t, Options{}, member)
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", "alice.7")
@@ -41,7 +41,7 @@ func TestErrorsKeepCodeAndText(t *testing.T) {
 	}
 }
 
-func TestReadsGoToAnotherMemberWhenOneHasNoLeaderAndWritesDoNot(t *testing.T) {
+func TestOnlyReadsAreRetriedWhenAMemberHasNoLeader(t *testing.T) {
 	h := newHistory()
 	unhealthy, well := startFake(t, h), startFake(t, h)
 	unhealthy.refuse = errDown
@@ -70,7 +70,7 @@ func clearEjections(p *Proxy) {
 }
 
 // This holds for reads, writes and watches.
-func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
+func TestCallsThatALearnerRejectsAreRetried(t *testing.T) {
 	h := newHistory()
 	learner, voter := startFake(t, h), startFake(t, h)
 	learner.refuse = status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
@@ -87,7 +87,7 @@ func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
 	}
 }
 
-func TestAWriteThatAStartingMemberRefusesGoesToAnotherMember(t *testing.T) {
+func TestWriteThatAStartingMemberRejectsIsRetried(t *testing.T) {
 	h := newHistory()
 	starting, ready := startFake(t, h), startFake(t, h)
 	starting.refuse = status.Error(codes.Unavailable, "there is no connection available")
@@ -100,7 +100,7 @@ func TestAWriteThatAStartingMemberRefusesGoesToAnotherMember(t *testing.T) {
 }
 
 // The test covers a streamed range and a lease renewal.
-func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
+func TestStreamsThatALearnerRejectsAreRetried(t *testing.T) {
 	learner, voter := startFake(t, newHistory()), startFake(t, newHistory())
 	learner.refuse = status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
 	p, conn := startProxy(t, Options{}, learner, voter)
@@ -155,7 +155,7 @@ func TestTheProxysOwnCallGoesToAnotherMemberAfterARefusedStream(t *testing.T) {
 	})
 }
 
-func TestWithoutMembersTheErrorNamesThem(t *testing.T) {
+func TestErrorListsTheUnreachableEndpoints(t *testing.T) {
 	member := startFake(t, newHistory())
 	p, conn := startProxy(t, Options{}, member)
 	member.server.Stop()
@@ -168,7 +168,7 @@ func TestWithoutMembersTheErrorNamesThem(t *testing.T) {
 	}
 }
 
-func TestAReadOnlyProxyRefusesEverythingThatWrites(t *testing.T) {
+func TestReadOnlyProxyRejectsAllWrites(t *testing.T) {
 	member := startFake(t, newHistory())
 	_, conn := startProxy(t, Options{ReadOnly: true}, member)
 	get := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k")}}}
@@ -198,7 +198,7 @@ func TestAReadOnlyProxyRefusesEverythingThatWrites(t *testing.T) {
 	}
 }
 
-func TestRenewalsOfOneLeaseAreJoined(t *testing.T) {
+func TestRenewalsOfOneLeaseAreCoalesced(t *testing.T) {
 	member := startFake(t, newHistory())
 	member.held = make(chan struct{})
 	_, conn := startProxy(t, Options{}, member)
@@ -267,7 +267,7 @@ func (w *testWatch) exactly(from, to int64) {
 	}
 }
 
-func TestWatchersOfOneKeyShareOneWatchAtAMember(t *testing.T) {
+func TestWatchersOfOneKeyShareAnUpstreamWatch(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	_, conn := startProxy(t, Options{}, member)
@@ -287,7 +287,7 @@ func TestWatchersOfOneKeyShareOneWatchAtAMember(t *testing.T) {
 	}
 }
 
-func TestAWatcherOfThePastJoinsTheOthersOnceItHasCaughtUp(t *testing.T) {
+func TestHistoricalWatchMergesOnceItHasCaughtUp(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{}, member)
@@ -323,7 +323,7 @@ func TestAWatcherOfThePastJoinsTheOthersOnceItHasCaughtUp(t *testing.T) {
 
 // The member repeatedly fails in the middle of the events. Watchers must still get every event
 // exactly once.
-func TestNothingIsLostOrRepeatedWhenAMemberGoes(t *testing.T) {
+func TestFailoverLosesAndRepeatsNoEvent(t *testing.T) {
 	h := newHistory()
 	members := []*fakeMember{startFake(t, h), startFake(t, h), startFake(t, h)}
 	_, conn := startProxy(t, Options{}, members...)
@@ -444,7 +444,7 @@ func TestProgressIsSentForTheWholeStream(t *testing.T) {
 	}
 }
 
-func TestAWatchIsCancelledAndItsIDIsFree(t *testing.T) {
+func TestCancelingAWatchFreesItsID(t *testing.T) {
 	h := newHistory()
 	_, conn := startProxy(t, Options{}, startFake(t, h))
 	w := watchK(t, conn, 0)

@@ -48,7 +48,7 @@ func TestAClientSeesItsOwnWrite(t *testing.T) {
 }
 
 // A response that was in flight may predate the write.
-func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
+func TestInFlightResponseIsNotServedAfterAWrite(t *testing.T) {
 	member := startFake(t, newHistory())
 	p, _ := startProxy(t, Options{CacheBytes: 1 << 20}, member)
 	header := func(revision int64) *frame {
@@ -76,7 +76,7 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 }
 
 // Every write invalidates the cached responses for its keys, and no others.
-func TestWhatAnswersAreOutdatedBy(t *testing.T) {
+func TestWritesInvalidateOnlyTheirOwnRanges(t *testing.T) {
 	one := func(number wire.Number, text string) []byte {
 		return wire.AppendBytes(nil, number, []byte(text))
 	}
@@ -120,7 +120,7 @@ func TestWhatAnswersAreOutdatedBy(t *testing.T) {
 	}
 }
 
-func TestMoreWritesThanAreRememberedOutdateEverythingOlder(t *testing.T) {
+func TestOverflowOfRecentWritesInvalidatesOlderEntries(t *testing.T) {
 	var w recentWrites
 	for i := range maxRecentWrites + 1 {
 		w.add(keyrange.Range{Key: "k"}, int64(i+10))

@@ -16,7 +16,7 @@ import (
 )
 
 // The members briefly have no leader.
-func TestAProxyStaysRegisteredWhileItsLeaseLives(t *testing.T) {
+func TestRegistrationSurvivesAFailedRenewal(t *testing.T) {
 	t.Parallel()
 	member := startFake(t, newHistory())
 	member.refused = renewalTries
@@ -30,7 +30,7 @@ func TestAProxyStaysRegisteredWhileItsLeaseLives(t *testing.T) {
 }
 
 // The proxy retries every second, and may be denied forever.
-func TestWhyAProxyIsNotRegisteredIsSaidOnce(t *testing.T) {
+func TestRepeatedRegistrationFailureIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	member := startFake(t, newHistory())
 	member.refuse = status.Error(codes.PermissionDenied, "etcdserver: permission denied")

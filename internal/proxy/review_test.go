@@ -15,7 +15,7 @@ import (
 	"kvd/internal/transport/listen"
 )
 
-func TestAConnectionEndsWithTheMembersCertificateAndAtOnceIfThatIsRevoked(t *testing.T) {
+func TestReviewRejectsAMembersCertificateWithoutGraceIfRevoked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ca := testkit.NewCA(t)
 		shown := ca.Issue("member", testkit.Hosts("member"), testkit.Valid(-time.Hour, time.Minute))

@@ -15,7 +15,7 @@ import (
 
 // A member may limit the streams per connection. Further watches would wait, and block all other
 // requests.
-func TestWatchesHoldNoCallsUpWhereStreamsAreFew(t *testing.T) {
+func TestWatchesDoNotBlockCallsAtTheStreamLimit(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
 	member := startFake(t, h, grpc.MaxConcurrentStreams(3))

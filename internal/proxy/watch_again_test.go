@@ -42,7 +42,7 @@ func TestASlowReaderSurvivesACompactionOfOtherKeys(t *testing.T) {
 
 // The member that created the watch is gone, and no other member accepts the token. The client gets
 // a new token if the stream fails, but not if the watch is canceled.
-func TestAWatchOutlivesItsToken(t *testing.T) {
+func TestStaleTokenFailsTheWatchStreamAsUnavailable(t *testing.T) {
 	for _, reason := range []string{
 		"rpc error: code = Unauthenticated desc = etcdserver: invalid auth token",
 		"rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old",
@@ -74,7 +74,7 @@ func requestWatchK(t *testing.T, conn *grpc.ClientConn, header ...string) pb.Wat
 }
 
 // This also holds if the watch joins one that a member has created but not yet confirmed.
-func TestAWatchFromNowOnTellsNothingOfBefore(t *testing.T) {
+func TestWatchFromTheCurrentRevisionGetsNoEarlierEvents(t *testing.T) {
 	h, late := newHistory(), make(chan struct{})
 	h.created = func() { <-late }
 	member := startFake(t, h)
@@ -118,7 +118,7 @@ func (l moveLog) Write(line []byte) (int, error) {
 }
 
 // The watch survives a short outage, such as a restart of the only member, but not a longer one.
-func TestAWatchThatWantsALeaderOutlivesAMomentWithoutMembers(t *testing.T) {
+func TestWatchThatRequiresALeaderSurvivesAShortOutage(t *testing.T) {
 	for _, patience := range []time.Duration{time.Hour, 0} {
 		h, looking := newHistory(), make(moveLog, 1)
 		member := startFake(t, h)

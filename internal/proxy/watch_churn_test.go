@@ -15,7 +15,7 @@ import (
 // Watchers of a few keys start at past, current and future revisions while the history is
 // compacted. Each must see every event of its key from its start revision on, exactly once and in
 // order. Only a watcher that asks for a compacted revision gets a compaction error.
-func TestWatchersThatComeAndGoSeeTheirPartOfHistory(t *testing.T) {
+func TestWatchChurnDeliversEachEventOnceInOrder(t *testing.T) {
 	for _, members := range []int{1, 3} {
 		t.Run(fmt.Sprintf("members=%d", members), func(t *testing.T) {
 			h := newHistory()

@@ -37,7 +37,7 @@ func sent(p *Proxy) bool {
 
 // Events that followed the progress request did not fit into the queue, and were still unsent when
 // the progress response arrived.
-func TestNoProgressIsSentForAWatchThatLagsMeanwhile(t *testing.T) {
+func TestNoProgressIsSentForAWatchThatStartsToLag(t *testing.T) {
 	h, large := newHistory(), string(make([]byte, 100<<10))
 	h.asked = func(deliver func() error) {
 		for _, at, _ := h.from(1<<40, "k"); at < 5; { // Revision 4 is being sent, and 5 does not fit.
@@ -71,7 +71,7 @@ func TestNoProgressIsSentForAWatchThatLagsMeanwhile(t *testing.T) {
 }
 
 // A watch resumes at a member that is behind the previous one.
-func TestProgressDoesNotGoBack(t *testing.T) {
+func TestProgressIsMonotonic(t *testing.T) {
 	p, _ := startProxy(t, Options{}, startFake(t, newHistory()))
 	ws := p.watches
 	upstreamOf := func(next int64, of ...*subscription) *upstreamWatch {
@@ -106,7 +106,7 @@ func TestProgressDoesNotGoBack(t *testing.T) {
 
 // A progress request survives a check for overdue requests that runs right after it was sent, but
 // it does expire eventually.
-func TestAQuestionForProgressHasTimeToBeAnswered(t *testing.T) {
+func TestProgressRequestExpiresOnlyAfterItsTimeout(t *testing.T) {
 	answers := 0
 	u := &upstreamWatch{set: &watches{}, opened: true, next: 1, subscriptions: map[*subscription]bool{{}: true}, wake: make(chan struct{}, 1)}
 	for looks, want := range []int{1, 2, 2} {
@@ -124,7 +124,7 @@ func TestAQuestionForProgressHasTimeToBeAnswered(t *testing.T) {
 }
 
 // A member behaves the same way.
-func TestProgressIsNotNotifiedBeforeTheFirstRevisionThatIsWanted(t *testing.T) {
+func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 	h := newHistory()
 	h.tick = make(chan struct{})
 	_, conn := startProxy(t, Options{}, startFake(t, h))

@@ -15,7 +15,7 @@ import (
 // A response is encoded once for all watchers that have the same ID and want all its events. A
 // watcher with another ID or fewer events gets its own response, and does not change the shared
 // one.
-func TestWatchersShareAResponseOnlyWhereItIsTheSame(t *testing.T) {
+func TestWatchersShareOnlyIdenticalResponses(t *testing.T) {
 	event := func(revision int64) *mvccpb.Event {
 		return &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("k"), ModRevision: revision, Value: []byte("value")}}
 	}
@@ -52,7 +52,7 @@ func TestWatchersShareAResponseOnlyWhereItIsTheSame(t *testing.T) {
 }
 
 // An upstream watch keeps the newest header for as long as no event arrives.
-func TestAHeaderDoesNotHoldTheEventsBehindIt(t *testing.T) {
+func TestHeaderDoesNotRetainItsResponse(t *testing.T) {
 	data, err := proto.Marshal(&pb.WatchResponse{
 		Header: &pb.ResponseHeader{Revision: 11}, Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Value: make([]byte, 1<<20)}}},
 	})

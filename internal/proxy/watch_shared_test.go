@@ -24,7 +24,7 @@ func (w *testWatch) compactedAt() int64 {
 
 // A watch that is up to date survives when another watch of the same key is canceled because its
 // history is compacted.
-func TestAWatchIsNotDrawnIntoTheCompactionOfAnother(t *testing.T) {
+func TestCompactionOfOneWatchDoesNotCancelAnother(t *testing.T) {
 	h := newHistory()
 	_, conn := startProxy(t, Options{}, startFake(t, h))
 	for range 5 {
@@ -76,7 +76,7 @@ func TestAWatchAfterACompactionSurvivesAFailover(t *testing.T) {
 }
 
 // A lagging watch is canceled at the same time as it is reattached.
-func TestACancelledWatchIsNotResumed(t *testing.T) {
+func TestCanceledWatchIsNotResumed(t *testing.T) {
 	h := newHistory()
 	p, conn := startProxy(t, Options{}, startFake(t, h))
 	watchK(t, conn, 0)
@@ -112,7 +112,7 @@ func TestACancelledWatchIsNotResumed(t *testing.T) {
 
 // The member fails before it has confirmed the watch to the joining client, and the next member has
 // compacted the requested revision.
-func TestAJoinerOfACompactedWatchIsCreatedFirst(t *testing.T) {
+func TestLateSubscriberIsCreatedBeforeItIsCanceledAsCompacted(t *testing.T) {
 	h := newHistory()
 	var once sync.Once
 	h.probe = func() (err error) {
@@ -159,7 +159,7 @@ func TestAWatchThatHasLostItsMemberAdmitsNoSubscriber(t *testing.T) {
 }
 
 // The watch has resumed at a member that is behind.
-func TestNothingIsMissedBehindTheRevisionOfCreation(t *testing.T) {
+func TestWatchMissesNoEventAfterFailoverToALaggingMember(t *testing.T) {
 	histories := []*history{newHistory(), newHistory()}
 	members := []*fakeMember{startFake(t, histories[0]), startFake(t, histories[1])}
 	p, conn := startProxy(t, Options{}, members...)

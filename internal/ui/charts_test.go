@@ -29,7 +29,7 @@ func TestTheRingKeepsTheLastHour(t *testing.T) {
 	}
 }
 
-func TestThePercentileIsOfTheLastStepAlone(t *testing.T) {
+func TestPercentileCoversOnlyTheLastInterval(t *testing.T) {
 	h := prometheus.NewHistogram(prometheus.HistogramOpts{Name: "h", Buckets: []float64{1, 2, 4}})
 	observe := func(n int, value float64) []*dto.Histogram {
 		for range n {

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-func TestOtherSitesGetNothing(t *testing.T) {
+func TestCrossSiteRequestsAreRejected(t *testing.T) {
 	const asJSON = "Content-Type: application/json"
 	handler := guard(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}), []string{"*", "kvd.example"})
 	for _, c := range []struct {
@@ -42,7 +42,7 @@ func TestOtherSitesGetNothing(t *testing.T) {
 	}
 }
 
-func TestThePageIsSmall(t *testing.T) {
+func TestStaticFilesStayWithinTheirSizeLimit(t *testing.T) {
 	table, err := os.ReadFile("../client/browse/kubernetes.txt")
 	if err != nil {
 		t.Fatal(err)

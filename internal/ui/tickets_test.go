@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestALinkWorksOnceAndEnds(t *testing.T) {
+func TestLinkWorksOnceAndExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		links := New(Dependencies{}).links
 		used, late := links.issue(identity{user: "alice", linked: true}), links.issue(identity{linked: true})
@@ -32,7 +32,7 @@ func TestALinkWorksOnceAndEnds(t *testing.T) {
 	})
 }
 
-func TestASessionEndsWhenIdleAndAtItsAge(t *testing.T) {
+func TestSessionExpiresWhenIdleOrTooOld(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sessions, begun := New(Dependencies{}).sessions, time.Now()
 		busy, idle := sessions.issue(identity{linked: true}), sessions.issue(identity{})
@@ -56,7 +56,7 @@ func TestASessionEndsWhenIdleAndAtItsAge(t *testing.T) {
 	})
 }
 
-func TestSessionsAreBoundedAndOneUserPushesOutNoOther(t *testing.T) {
+func TestSessionsAreLimitedAndOneUserCannotEvictAnother(t *testing.T) {
 	sessions := New(Dependencies{}).sessions
 	first := sessions.issue(identity{user: "alice"})
 	for range 2 * maxTickets {

@@ -45,7 +45,7 @@ func wantType(t *testing.T, path string, want fs.FileMode) {
 	}
 }
 
-func TestAFileIsReplacedWholeOrNotAtAll(t *testing.T) {
+func TestFileIsReplacedAtomically(t *testing.T) {
 	t.Chdir(t.TempDir())
 	testkit.Must(t, os.WriteFile("file", []byte("old"), 0o600))
 	testkit.Must(t, write("file", nil, false))
@@ -57,7 +57,7 @@ func TestAFileIsReplacedWholeOrNotAtAll(t *testing.T) {
 	}
 }
 
-func TestLinksAreFollowedAndStay(t *testing.T) {
+func TestSymbolicLinksAreFollowedAndKept(t *testing.T) {
 	t.Chdir(t.TempDir())
 	testkit.Must(t, os.MkdirAll("repository/etc", 0o700))
 	testkit.Must(t, os.WriteFile("repository/file", []byte("old"), 0o600))
@@ -78,7 +78,7 @@ func TestLinksAreFollowedAndStay(t *testing.T) {
 	}
 }
 
-func TestDescriptorsAreWrittenTo(t *testing.T) {
+func TestFileDescriptorsAreWrittenDirectly(t *testing.T) {
 	t.Chdir(t.TempDir())
 	testkit.Must(t, os.Symlink("/dev/stdout", "out"))
 	var stdout bytes.Buffer
@@ -93,7 +93,7 @@ func TestDescriptorsAreWrittenTo(t *testing.T) {
 	}
 }
 
-func TestADeviceStays(t *testing.T) {
+func TestDeviceIsNotReplaced(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if err := unix.Mknod("null", unix.S_IFCHR|0o666, int(unix.Mkdev(1, 3))); err != nil {
 		t.Skip("no device can be made here:", err)
@@ -104,7 +104,7 @@ func TestADeviceStays(t *testing.T) {
 	wantType(t, "null", fs.ModeDevice|fs.ModeCharDevice)
 }
 
-func TestAnotherUsersLinkIsRefused(t *testing.T) {
+func TestAnotherUsersLinkIsRejected(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give links away")
 	}

@@ -26,7 +26,7 @@ var directCallers = map[string]string{
 	"target/directory.go":        "an object of a backup must never replace another one",
 }
 
-func TestNoFileIsReplacedByHand(t *testing.T) {
+func TestOtherPackagesReplaceFilesThroughThisOne(t *testing.T) {
 	call := regexp.MustCompile(`\b(os\.(Rename|CreateTemp)|(?i:root)\.Rename|(unix|syscall)\.Rename\w*)\(`)
 	top := testkit.Value(filepath.Abs("."))(t)
 	for filepath.Base(top) != "internal" {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-func TestSleepEndsWithItsTimeOrItsContext(t *testing.T) {
+func TestSleepReturnsOnTimeOrOnCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
@@ -24,7 +24,7 @@ func TestSleepEndsWithItsTimeOrItsContext(t *testing.T) {
 	})
 }
 
-func TestTicksEndWithTheContextOrTheLoop(t *testing.T) {
+func TestTicksStopOnCancellationOrBreak(t *testing.T) {
 	for name, c := range map[string]struct {
 		ticks func(context.Context, time.Duration) iter.Seq[time.Time]
 		most  int

@@ -33,7 +33,7 @@ func tree() *cobra.Command {
 	return root
 }
 
-func TestPagesHaveWhatHelpHas(t *testing.T) {
+func TestManPagesContainTheHelpTexts(t *testing.T) {
 	dir := t.TempDir()
 	root := tree()
 	root.SetArgs([]string{"gen-man", dir})
@@ -92,7 +92,7 @@ func TestMarkdownHasEveryCommandAndOption(t *testing.T) {
 	}
 }
 
-func TestAPartIsFilledAndTheRestIsKept(t *testing.T) {
+func TestFillReplacesOnlyTheMarkedSection(t *testing.T) {
 	page := "a\n<!-- begin x -->\nold\n<!-- end x -->\nb\n<!-- begin y -->\n<!-- end y -->\n"
 	got, err := Fill(page, "x", "new\n")
 	if want := strings.Replace(page, "old", "new", 1); err != nil || got != want {

@@ -27,7 +27,7 @@ func TestDistance(t *testing.T) {
 	}
 }
 
-func TestAmountsReadWell(t *testing.T) {
+func TestBytesUsesDecimalUnits(t *testing.T) {
 	for bytes, want := range map[int64]string{0: "0 B", 999: "999 B", 20480: "20 kB", 1 << 31: "2.1 GB", 1_500_000: "1.5 MB", -1: "0 B"} {
 		if got := Bytes(bytes); got != want {
 			t.Errorf("%d: %s, want %s", bytes, got, want)

@@ -46,7 +46,7 @@ func TestInvalidUTF8IsEscapedWhereverTheWritesAreSplit(t *testing.T) {
 	}
 }
 
-func TestScreensAreCutToTheTerminal(t *testing.T) {
+func TestFitToScreenTruncatesText(t *testing.T) {
 	text := "one\ntwo is long\nthree\nfour\n"
 	if got := FitToScreen(text, 5, 4); got != "one\ntwo i\n… 2 m\n" {
 		t.Errorf("%q", got)

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestWhatAShellWouldExpandIsFound(t *testing.T) {
+func TestCheckDetectsUnexpandedPaths(t *testing.T) {
 	t.Chdir(t.TempDir())
 	testkit.Must(t, os.Mkdir("$OLD", 0o700))
 	getenv := func(name string) string { return map[string]string{"HOME": "/home/ann"}[name] }

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// TestRangesHoldWhatTheySay checks the operations on every pair of ranges over a few keys against
+// TestRangeOperationsMatchTheBounds checks the operations on every pair of ranges over a few keys against
 // the ranges' bounds.
-func TestRangesHoldWhatTheySay(t *testing.T) {
+func TestRangeOperationsMatchTheBounds(t *testing.T) {
 	keys := []string{"", "a", "a\xff", "a\xff\xff", "b", "\xff", "\xff\xff", "\xff\xffz"}
 	ranges := []Range{{Key: "a"}, {Key: "a", End: "b"}, {Key: "a", End: "\x00"}, {Key: "b", End: "\x00"}, {Key: "\xff"}}
 	for _, prefix := range keys {

@@ -60,7 +60,7 @@ func localResponse(t *testing.T, o *ownedKeys, key string) *pb.RangeResponse {
 	return &r
 }
 
-func TestAnOwnedKeyIsAnsweredOnlyAsLongAsItsSessionIsTrusted(t *testing.T) {
+func TestOwnedKeyIsServedOnlyWhileItsSessionIsValid(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newTableOwning(t, 5*time.Second, "k")
 		time.Sleep(5*time.Second - 1)
@@ -92,7 +92,7 @@ func TestAnOwnedKeyIsAnsweredOnlyAsLongAsItsSessionIsTrusted(t *testing.T) {
 }
 
 // Either clock can be wrong, because one may stop and the other may be set.
-func TestTimeIsWhatEitherClockSays(t *testing.T) {
+func TestElapsedUsesTheLargerOfBothClocks(t *testing.T) {
 	now := time.Now()
 	if got := elapsed(now.Round(0).Add(-time.Hour), now); got != time.Hour { // by the wall clock
 		t.Errorf("%s have passed", got)
@@ -102,7 +102,7 @@ func TestTimeIsWhatEitherClockSays(t *testing.T) {
 	}
 }
 
-func TestWhatIsBeingWrittenIsNotAnswered(t *testing.T) {
+func TestKeyIsNotServedDuringAWrite(t *testing.T) {
 	o := newTableOwning(t, time.Hour, "k", "j")
 	read := func() (bool, *ReadToken) {
 		answer, _, token := o.read("k", &pb.RangeRequest{Key: []byte("k")})
@@ -141,7 +141,7 @@ func TestWhatIsBeingWrittenIsNotAnswered(t *testing.T) {
 	}
 }
 
-func TestAWriteOfWhichNothingIsKnownCostsTheOwnership(t *testing.T) {
+func TestWriteWithUnknownOutcomeReleasesTheKey(t *testing.T) {
 	for _, code := range []codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Unknown, codes.Internal, codes.Aborted} {
 		o := newTableOwning(t, time.Hour, "k")
 		o.beginWrite("l/", []keyrange.Range{{Key: "k"}}).end(status.Error(code, "it may have been done"))
@@ -152,7 +152,7 @@ func TestAWriteOfWhichNothingIsKnownCostsTheOwnership(t *testing.T) {
 }
 
 // A proxy that is asked to release a key must not own it, whatever the order of events.
-func TestWhoIsAskedForAKeyNeverOwnsIt(t *testing.T) {
+func TestRevokedKeyIsNeverOwned(t *testing.T) {
 	for what, c := range map[string]struct {
 		before, after func(o *ownedKeys)
 		owned         bool
@@ -189,7 +189,7 @@ func TestWhoIsAskedForAKeyNeverOwnsIt(t *testing.T) {
 	}
 }
 
-func TestOwnedKeysKeepWithinTheirBounds(t *testing.T) {
+func TestOwnedKeysStayWithinTheirLimits(t *testing.T) {
 	o := newTableOwning(t, time.Hour)
 	for i := range maxOwned + 200 {
 		key := fmt.Sprint(i)
@@ -230,7 +230,7 @@ func TestOwnedKeysKeepWithinTheirBounds(t *testing.T) {
 }
 
 // The guards must detect an owner of any written key, and any ownership key inside a written range.
-func TestGuardsCoverWhatIsWritten(t *testing.T) {
+func TestGuardsCoverTheWrittenKeys(t *testing.T) {
 	testkit.Slow(t)
 	rng := rand.New(rand.NewPCG(3, 4))
 	letters := []string{"", "a", "k", "l", "l/", "l/a", "l0", "m", "\xff"}
@@ -280,7 +280,7 @@ func since(key string, revision int64) *pb.Compare {
 	}
 }
 
-func TestATransactionOfOwnedKeysIsAnswered(t *testing.T) {
+func TestTransactionOnOwnedKeysIsServedLocally(t *testing.T) {
 	o := newTableOwning(t, time.Hour, "k", "j") // modified at revision 5
 	o.acquired(startAcquisition(t, o, "absent"), 15, nil)
 	r := &pb.TxnRequest{
@@ -329,7 +329,7 @@ func TestATransactionOfOwnedKeysIsAnswered(t *testing.T) {
 	}
 }
 
-func TestALongAnswerIsAMembers(t *testing.T) {
+func TestTransactionWithALargeResponseIsForwarded(t *testing.T) {
 	o := newTableOwning(t, time.Hour)
 	o.acquired(startAcquisition(t, o, "long"), 15, &mvccpb.KeyValue{Key: []byte("long"), Value: bytes.Repeat([]byte("x"), evaluatedBytes/2)})
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("long")}}); got == nil {
@@ -369,7 +369,7 @@ func TestOnlyTransactionsThatReadSingleKeysAreEvaluated(t *testing.T) {
 }
 
 // An unknown comparison goes to a member, which may support it.
-func TestAnUnknownCompareIsAMembers(t *testing.T) {
+func TestUnknownComparisonIsForwarded(t *testing.T) {
 	for _, c := range []*pb.Compare{{Target: 77}, {Result: 77}} {
 		if _, ok := compare(c, nil); ok {
 			t.Errorf("%v is known", c)

@@ -49,7 +49,7 @@ func fits(r *pb.TxnRequest, most int) bool {
 }
 
 // The added guards must not push a transaction over the limit.
-func TestATransactionMayBeAsLongAsMembersTake(t *testing.T) {
+func TestGuardsKeepATransactionWithinTheOperationLimit(t *testing.T) {
 	l := New(Options{Prefix: "l/", Members: limitedMembers{}})
 	r := &pb.TxnRequest{}
 	for i := range 128 {
@@ -63,7 +63,7 @@ func TestATransactionMayBeAsLongAsMembersTake(t *testing.T) {
 
 // If members rejected the release as too large, clients that want to write the keys would wait in
 // vain.
-func TestLongKeysAreReleasedTogether(t *testing.T) {
+func TestReleaseOfLongKeysFitsInOneRequest(t *testing.T) {
 	for _, length := range []int{100, 4 << 10, 16 << 10} {
 		l := New(Options{Prefix: "l/", Members: limitedMembers{}})
 		l.keys.setWatching(true)
@@ -85,7 +85,7 @@ func TestLongKeysAreReleasedTogether(t *testing.T) {
 
 // Clients watch from the revision after the header's, so this must hold however the response was
 // split into buffers.
-func TestWhatIsLearnedIsNotNewerThanItsHeader(t *testing.T) {
+func TestLearnedValueIsNotNewerThanItsHeader(t *testing.T) {
 	l := New(Options{})
 	l.keys = newTableOwning(t, time.Hour, "k") // at revision 20
 	l.keys.beginWrite("l/", []keyrange.Range{{Key: "k"}}).end(nil)

@@ -31,7 +31,7 @@ func countPicks(ts *targets, picks int) map[string]int {
 	return got
 }
 
-func TestThePriorityDecidesAndThenTheWeight(t *testing.T) {
+func TestTargetsArePickedByPriorityAndThenByWeight(t *testing.T) {
 	all := func(active ...bool) *targets {
 		ts := &targets{all: []*target{
 			{host: "a", priority: 10, weight: 1},
@@ -67,14 +67,14 @@ func TestThePriorityDecidesAndThenTheWeight(t *testing.T) {
 }
 
 // etcd's weighted selection never picks the second of two targets.
-func TestTheSecondOfTwoIsChosenToo(t *testing.T) {
+func TestWeightedChoiceAlsoPicksTheSecondOfTwo(t *testing.T) {
 	ts := &targets{all: []*target{{host: "a", weight: 1, active: true}, {host: "b", weight: 1, active: true}}}
 	if got := countPicks(ts, 1000); got["a"] < 400 || got["b"] < 400 {
 		t.Errorf("%v", got)
 	}
 }
 
-func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
+func TestRediscoveryKeepsTheStateOfKnownEndpoints(t *testing.T) {
 	one, two := echo(t, "one"), echo(t, "two")
 	dns := &fakeResolver{records: map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1", Port: portOf(one)}}}}
 	r, out, _, _ := run(t, Options{SRV: SRV{"ex.test", "x", true}, RetryDelay: 10 * time.Millisecond}, dns)
@@ -96,7 +96,7 @@ func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
 	testkit.Eventually(t, "the new endpoint is used", func() bool { got, err := exchange(r.listener.Addr(), ""); return err == nil && got == "two:" })
 }
 
-func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
+func TestPlaintextEndpointsRequireInsecureDiscovery(t *testing.T) {
 	plain := map[string][]*net.SRV{"etcd-client": {{Target: "127.0.0.1.", Port: 1}}}
 	for _, c := range []struct {
 		name    string
@@ -194,7 +194,7 @@ func TestAdvisoryAnEndpointIsAuthenticatedAgain(t *testing.T) {
 }
 
 // The client has a certificate, but the gateway does not.
-func TestAMemberThatAsksForACertificateIsStillAuthentic(t *testing.T) {
+func TestMemberThatRequiresAClientCertificateIsVerified(t *testing.T) {
 	ours := testkit.NewCA(t)
 	for _, version := range []uint16{tls.VersionTLS12, tls.VersionTLS13} {
 		member := secureMember(t, "m", &tls.Config{
@@ -206,7 +206,7 @@ func TestAMemberThatAsksForACertificateIsStillAuthentic(t *testing.T) {
 }
 
 // A replaced CA file takes effect at the next probe.
-func TestAuthoritiesAreReadAgain(t *testing.T) {
+func TestTrustedCAsAreReloaded(t *testing.T) {
 	ours, others := testkit.NewCA(t), testkit.NewCA(t)
 	member := secureMember(t, "m", &tls.Config{Certificates: []tls.Certificate{issue(ours, "127.0.0.1")}})
 	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: others.CertFile, RetryDelay: time.Hour}, nil)
@@ -269,7 +269,7 @@ func awaitDNS(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes 
 
 // The test uses end-to-end TLS and SRV priorities and weights. A member's certificate may name
 // either its host or the domain.
-func TestARealNameServiceTellsTheMembers(t *testing.T) {
+func TestDiscoveryWorksWithARealDNSServer(t *testing.T) {
 	ours := testkit.NewCA(t)
 	members := map[string]net.Listener{}
 	for name, named := range map[string]string{"first": "n1.ex.test", "heavy": "ex.test", "last": "n3.ex.test", "false": "n9.ex.test"} {

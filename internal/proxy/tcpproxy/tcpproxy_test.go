@@ -18,7 +18,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
+func TestBytesPassUnchangedAndHalfCloseIsForwarded(t *testing.T) {
 	member := echo(t, "m")
 	r, _, _, _ := run(t, Options{Endpoints: []string{"http://" + member.Addr().String()}}, nil)
 	big := make([]byte, 3<<20)
@@ -31,7 +31,7 @@ func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
 	}
 }
 
-func TestAMemberThatEndsEndsTheClient(t *testing.T) {
+func TestMemberResetClosesTheClientConnection(t *testing.T) {
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer l.Close()
 	r, _, _, _ := run(t, Options{Endpoints: []string{l.Addr().String()}}, nil)
@@ -50,7 +50,7 @@ func TestAMemberThatEndsEndsTheClient(t *testing.T) {
 	testkit.Eventually(t, "no connection is held", func() bool { return r.clients.Load() == 0 })
 }
 
-func TestAFailedEndpointGetsNothingUntilItAnswersAgain(t *testing.T) {
+func TestFailedEndpointIsSkippedUntilItRecovers(t *testing.T) {
 	place := testkit.FreeAddress(t)
 	alive := echo(t, "alive")
 	r, out, status, _ := run(t, Options{Endpoints: []string{place, alive.Addr().String()}, RetryDelay: time.Hour}, nil)
@@ -88,7 +88,7 @@ func TestAnEndpointIsTriedAgainAfterTheRetryDelay(t *testing.T) {
 }
 
 // In this situation, etcd's gateway rejects clients until the retry delay has passed.
-func TestWhenAllHaveFailedTheyAreTriedAllTheSame(t *testing.T) {
+func TestInactiveEndpointsAreTriedWhenAllHaveFailed(t *testing.T) {
 	place := testkit.FreeAddress(t)
 	r, out, _, _ := run(t, Options{Endpoints: []string{place}, RetryDelay: time.Hour}, nil)
 	for range 2 {
@@ -133,7 +133,7 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 	}
 }
 
-func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
+func TestStopClosesConnectionsAfterTheGracePeriod(t *testing.T) {
 	member := echo(t, "m")
 	for _, c := range []struct {
 		what  string
@@ -167,7 +167,7 @@ func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
 	}
 }
 
-func TestManyConnectionsAtOnce(t *testing.T) {
+func TestConcurrentConnectionsAreForwarded(t *testing.T) {
 	one, two := echo(t, "m"), echo(t, "m")
 	r, _, _, _ := run(t, Options{Endpoints: []string{one.Addr().String(), two.Addr().String()}}, nil)
 	var all sync.WaitGroup
@@ -185,7 +185,7 @@ func TestManyConnectionsAtOnce(t *testing.T) {
 
 // A host that is gone acknowledges nothing, and by default the kernel would retransmit for 15
 // minutes.
-func TestAMemberWhoseHostIsGoneIsGivenUp(t *testing.T) {
+func TestMemberConnectionsHaveAUserTimeout(t *testing.T) {
 	member := echo(t, "m")
 	r, _, _, _ := run(t, Options{Endpoints: []string{member.Addr().String()}}, nil)
 	conn := testkit.Value(r.dial(t.Context(), member.Addr().String()))(t)
@@ -198,7 +198,7 @@ func TestAMemberWhoseHostIsGoneIsGivenUp(t *testing.T) {
 	}))
 }
 
-func TestADialEndsAtItsTimeout(t *testing.T) {
+func TestDialTimesOut(t *testing.T) {
 	l := testkit.Value(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))(t)
 	defer l.Close()
 	// A listener with a full queue does not respond, like a black hole.
@@ -217,7 +217,7 @@ func TestADialEndsAtItsTimeout(t *testing.T) {
 	}
 }
 
-func TestBadOptionsAreRefused(t *testing.T) {
+func TestInvalidOptionsAreRejected(t *testing.T) {
 	for want, o := range map[string]Options{
 		"no endpoints found":                                {Listen: "127.0.0.1:0"},
 		`endpoint "127.0.0.1" is not host:po`:               {Listen: "127.0.0.1:0", Endpoints: []string{"127.0.0.1"}},

@@ -51,7 +51,7 @@ func (c *client) allow(stream, n uint32) {
 	c.ok(c.WriteWindowUpdate(stream, n))
 }
 
-func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
+func TestOverBudgetClosesTheLongestStalledClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var stalled []int // in MB
@@ -109,7 +109,7 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 	})
 }
 
-func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
+func TestOverBudgetDropsResponsesOnlyAboveTheFairShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit, size = 1_000_000, 30_000
 		o, responses := blobOptions(limit, nil)

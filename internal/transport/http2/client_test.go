@@ -38,7 +38,7 @@ func openAt(c *Client, to Receiver) (*ClientStream, error) {
 	return s, c.Open(s, to, []hpack.HeaderField{{Name: ":path", Value: "/"}}, nil, nil, true)
 }
 
-func TestAClientEndsAfterItsLastStreamID(t *testing.T) {
+func TestClientDrainsAfterItsLastStreamID(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, server, ended := runClient()
 		go io.Copy(io.Discard, server)
@@ -56,7 +56,7 @@ func TestAClientEndsAfterItsLastStreamID(t *testing.T) {
 	})
 }
 
-func TestAClientBoundsAndKnowsWhatIsNotWritten(t *testing.T) {
+func TestClientLimitsUnwrittenRequestsAndReportsThemUnprocessed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, server, ended := runClient()
 		unwritten := make(endReceiver, 1)

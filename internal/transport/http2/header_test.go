@@ -15,7 +15,7 @@ import (
 
 // The test repeats a few headers while others change the HPACK table. Equal blocks then decode to
 // different headers, and different blocks to the same header.
-func TestRepeatedBlocksMeanWhatTheTableSays(t *testing.T) {
+func TestRepeatedHeaderBlocksDecodeAgainstTheCurrentTable(t *testing.T) {
 	random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/net/http2"
 )
 
-func TestASessionIsIdleWithoutRequestsAndGoesAfterThem(t *testing.T) {
+func TestSessionReportsIdlenessAndGoAwayWaitsForRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o, sessions := echoOptions(), make(chan Session, 1)
 		o.Track = func(_ net.Conn, s Session) { sessions <- s }

@@ -18,7 +18,7 @@ import (
 )
 
 // This is the HPACK bomb, CVE-2016-6581.
-func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
+func TestHPACKBombIsRejected(t *testing.T) {
 	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.block.Reset()
@@ -37,7 +37,9 @@ func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
 }
 
 // The server stops reading once enough responses are waiting for the client.
-func TestAClientThatDoesNotReadIsNotReadFrom(t *testing.T) { synctest.Test(t, testNotReadFrom) }
+func TestServerStopsReadingFromAClientThatDoesNotRead(t *testing.T) {
+	synctest.Test(t, testNotReadFrom)
+}
 
 func testNotReadFrom(t *testing.T) {
 	o := echoOptions()
@@ -79,7 +81,7 @@ func (e *earlyExchange) Begin(h *Header, _ string, _ time.Time) {
 
 // The reset is optional because some proxies, such as Envoy, drop the response when they receive
 // it.
-func TestOnlyWhoWantsItResetsAnAnsweredRequest(t *testing.T) {
+func TestEarlyResponseResetsTheStreamOnlyWithEndsRequest(t *testing.T) {
 	o := echoOptions()
 	o.New = func(any) Exchange { return &earlyExchange{} }
 	_, address := serveTCP(t, o)
@@ -93,7 +95,7 @@ func TestOnlyWhoWantsItResetsAnAnsweredRequest(t *testing.T) {
 
 // Any number of requests may end after their responses. Clients do not end their requests one at a
 // time, and some reset a request once they have the response.
-func TestEachRequestMayEndAfterItsAnswer(t *testing.T) {
+func TestRequestsMayEndAfterTheirResponses(t *testing.T) {
 	for what, end := range map[string]func(*client, uint32) error{
 		"by its last data": func(c *client, stream uint32) error { return c.WriteData(stream, true, nil) },
 		"by a reset":       func(c *client, stream uint32) error { return c.WriteRSTStream(stream, http2.ErrCodeNo) },
@@ -151,7 +153,7 @@ func TestIdleConnectionsMayBePinged(t *testing.T) {
 	})
 }
 
-func TestPingsThatComeTooOften(t *testing.T) {
+func TestTooFrequentPingsCloseTheConnection(t *testing.T) {
 	o := echoOptions()
 	o.KeepAliveMin = time.Hour
 	_, address := serveTCP(t, o)
@@ -164,7 +166,7 @@ func TestPingsThatComeTooOften(t *testing.T) {
 	}
 }
 
-func TestBucketLetsABurstPassAndThenARate(t *testing.T) {
+func TestTokenBucketAllowsABurstAndThenItsRate(t *testing.T) {
 	b := tokenBucket{burst: 10, perSecond: 1. / 60, usedAt: time.Now()}
 	for i := range 10 {
 		if !b.spend(1) {

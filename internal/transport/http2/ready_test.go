@@ -34,7 +34,7 @@ func (c *client) endedStreams(n int) (streams []uint32) {
 }
 
 // The test also checks that the responses are sent in request order.
-func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
+func TestRequestsFromOneReadReachBeforeRunAsABatch(t *testing.T) {
 	told := make(chan int, 10)
 	o := echoOptions()
 	o.BeforeRun = func(_ any, next []Exchange) {
@@ -63,7 +63,7 @@ func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
 }
 
 // Another goroutine takes over the remaining requests of the batch.
-func TestASlowRequestLeavesTheOthersOfItsBatch(t *testing.T) {
+func TestSlowRequestDoesNotBlockItsBatch(t *testing.T) {
 	release := make(chan struct{})
 	o := echoOptions()
 	o.New = func(any) Exchange { return &slowExchange{release: release} }
@@ -87,7 +87,7 @@ func TestASlowRequestLeavesTheOthersOfItsBatch(t *testing.T) {
 }
 
 // A complete request gets its response even if the client then resets it or violates the protocol.
-func TestWhatFollowsARequestConcernsItsAnswer(t *testing.T) {
+func TestCompleteRequestGetsItsResponseDespiteALaterError(t *testing.T) {
 	for name, follows := range map[string]func(*client){
 		"a reset":                   func(c *client) { c.ok(c.WriteRSTStream(3, http2.ErrCodeCancel)) },
 		"data behind its end":       func(c *client) { c.ok(c.WriteData(3, true, []byte("more"))) },

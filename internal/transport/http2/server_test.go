@@ -15,7 +15,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
+func TestResponsesRespectTheClientsWindows(t *testing.T) {
 	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.request(1, "/", false)
@@ -61,7 +61,7 @@ func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
 }
 
 // This holds even though the reading goroutine produces the response.
-func TestAnAnswerThatTakesLongDelaysNoOther(t *testing.T) {
+func TestSlowResponseDoesNotDelayOthers(t *testing.T) {
 	release := make(chan struct{})
 	o := echoOptions()
 	o.New = func(any) Exchange { return &slowExchange{release: release} }
@@ -95,7 +95,7 @@ func (e *slowExchange) Run() (finished bool) {
 }
 
 // Draining also accepts requests that are already in flight.
-func TestDrainLetsRequestsEnd(t *testing.T) {
+func TestDrainLetsRequestsFinish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, l, end := inMemory(t, echoOptions())
 		defer end()
@@ -131,7 +131,7 @@ func TestDrainLetsRequestsEnd(t *testing.T) {
 	})
 }
 
-func TestSilentClientsArePingedAndLeft(t *testing.T) {
+func TestSilentClientsArePingedAndDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := echoOptions()
 		o.KeepAlive, o.KeepAliveTimeout = 50*time.Millisecond, 2*time.Second
@@ -157,7 +157,7 @@ func TestSilentClientsArePingedAndLeft(t *testing.T) {
 }
 
 // A silent client is disconnected only if it has not sent the preface.
-func TestAClientThatSaysNothingIsLeft(t *testing.T) {
+func TestClientWithoutAPrefaceIsDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := echoOptions()
 		o.Handshake = 3 * time.Second
@@ -176,7 +176,7 @@ func TestAClientThatSaysNothingIsLeft(t *testing.T) {
 }
 
 // The test uses both a normal and a small HPACK table on the client.
-func TestEncoderIsReadByADecoder(t *testing.T) {
+func TestEncodedHeadersAreDecodable(t *testing.T) {
 	frequent := []hpack.HeaderField{{Name: "a", Value: "b"}, {Name: "c"}, {Name: "e", Value: "f"}}
 	for _, small := range []bool{false, true} {
 		e := encoder{frequent: frequent, entryNumbers: make([]uint64, len(frequent))}

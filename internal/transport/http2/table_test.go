@@ -13,7 +13,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestStaticFieldsAreThoseOfTheSpecification(t *testing.T) {
+func TestStaticTableMatchesTheSpecification(t *testing.T) {
 	var all []hpack.HeaderField
 	decoder := hpack.NewDecoder(0, func(f hpack.HeaderField) { all = append(all, f) })
 	for i := range staticFields {
@@ -85,9 +85,9 @@ func FuzzHeaderBlocks(f *testing.F) {
 	})
 }
 
-// TestHeaderBlocksAreDecodedAsElsewhere decodes blocks like those that clients send, some of them
+// TestHeaderBlocksDecodeAsInXNet decodes blocks like those that clients send, some of them
 // corrupted.
-func TestHeaderBlocksAreDecodedAsElsewhere(t *testing.T) {
+func TestHeaderBlocksDecodeAsInXNet(t *testing.T) {
 	random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	text := func() string { return strings.Repeat("abc-/7"[random.IntN(6):], random.IntN(20)) }
 	valid := 0

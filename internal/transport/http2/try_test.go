@@ -22,7 +22,7 @@ func (e *asyncExchange) Data(part []byte, last bool) (run bool) {
 }
 
 // The order is preserved no matter which goroutine writes the rest.
-func TestWhatASocketDoesNotTakeFollowsInOrder(t *testing.T) {
+func TestPartialWritesPreserveTheOrder(t *testing.T) {
 	for what, most := range map[string]func(int) int{
 		"it takes nothing": func(int) int { return 0 },
 		"it takes a part":  func(n int) int { return rand.IntN(n + 1) },

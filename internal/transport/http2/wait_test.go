@@ -10,7 +10,7 @@ import (
 )
 
 // This holds even if the client does not read.
-func TestAddingToACompleteAnswerDoesNotBlock(t *testing.T) {
+func TestAddingToACompleteResponseDoesNotBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o, asked := echoOptions(), make(chan *echoExchange, 1)
 		o.New = func(any) Exchange {

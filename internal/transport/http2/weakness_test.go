@@ -173,7 +173,7 @@ func weaknesses() []weakness {
 
 // For each published attack, the server must disconnect a client that causes more work than it does
 // itself, use few resources, and keep serving other clients.
-func TestPublishedWeaknesses(t *testing.T) {
+func TestPublishedAttacksAreContained(t *testing.T) {
 	for _, w := range weaknesses() {
 		t.Run(w.what, func(t *testing.T) {
 			t.Parallel()
@@ -213,7 +213,7 @@ func TestPublishedWeaknesses(t *testing.T) {
 
 // An overflow of a stream's window resets the stream, and an overflow of the connection's window
 // closes the connection.
-func TestWindowsThatOverflow(t *testing.T) {
+func TestWindowOverflowIsAFlowControlError(t *testing.T) {
 	_, address := serveTCP(t, echoOptions())
 	c := dial(t, address)
 	c.request(1, "/never", false)

@@ -15,7 +15,7 @@ func (e *heldExchange) Begin(h *Header, timeout string, came time.Time) {
 	e.Hold()
 }
 
-func TestAPausedConnectionIsNotClosedForPingsThatItsReaderHasNotSeen(t *testing.T) {
+func TestPausedConnectionSurvivesTheKeepAliveTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o, held := echoOptions(), &heldExchange{}
 		o.New, o.Pause = func(any) Exchange { return held }, func(any) bool { return true }

@@ -63,7 +63,7 @@ func TestAnonymousClientsReachOnlyTheirOwnListener(t *testing.T) {
 	}
 }
 
-func TestWithoutTheirListenerAnonymousClientsAreClosed(t *testing.T) {
+func TestAnonymousClientsAreClosedWithoutAListener(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portWithAnonymous(t, ca, nil)
 	conn := testkit.Value(handshake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)

@@ -51,7 +51,7 @@ func fill(accepted net.Conn) (n int) {
 	return n
 }
 
-func TestAClientThatDoesNotReadGetsLittleOfTheKernelsMemory(t *testing.T) {
+func TestClientThatDoesNotReadUsesLittleKernelMemory(t *testing.T) {
 	accepted, _ := newBufferedPort(t, 1<<30).connect(1)
 	fill(accepted)
 	onDescriptor(connOf(accepted).Conn.(*socket).raw, func(fd int) error {
@@ -62,7 +62,7 @@ func TestAClientThatDoesNotReadGetsLittleOfTheKernelsMemory(t *testing.T) {
 	})
 }
 
-func TestReadsAndWritesDoNotWaitForTheBookkeeping(t *testing.T) {
+func TestReadsAndWritesDoNotTakeTheBuffersLock(t *testing.T) {
 	p := newBufferedPort(t, 1<<30)
 	p.port.buffers.mu.Lock()
 	defer p.port.buffers.mu.Unlock()
@@ -72,7 +72,7 @@ func TestReadsAndWritesDoNotWaitForTheBookkeeping(t *testing.T) {
 	testkit.Value(accepted.Write([]byte("b")))(t)
 }
 
-func TestTheClientWhoseSocketsHoldMostLosesSome(t *testing.T) {
+func TestBufferLimitResetsSocketsOfTheLargestClient(t *testing.T) {
 	data := make([]byte, 8<<20)
 	for name, fromClient := range map[string]bool{"it does not read": false, "it is not read": true} {
 		t.Run(name, func(t *testing.T) {
@@ -122,7 +122,7 @@ func TestClosedSocketsCountUntilTheirClientsHaveRead(t *testing.T) {
 	testkit.Eventually(t, "all are closed", p.idle)
 }
 
-func TestSocketsThatWaitForRequestsAreNotMeasured(t *testing.T) {
+func TestIdleSocketsAreNotMeasured(t *testing.T) {
 	p := newBufferedPort(t, 1<<20)
 	accepted, client := p.connect(1)
 	go io.Copy(accepted, accepted)

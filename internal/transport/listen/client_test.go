@@ -49,7 +49,7 @@ func mutualPort(t *testing.T, ca *testkit.CA) *Port {
 	}})[0]
 }
 
-func TestAClientChecksWhomItTrusts(t *testing.T) {
+func TestClientVerifiesTheServerCertificate(t *testing.T) {
 	ca, stranger := testkit.NewCA(t), testkit.NewCA(t)
 	port := mutualPort(t, ca)
 	pair := testkit.Value(tls.LoadX509KeyPair(ca.File("server.crt"), ca.File("server.key")))(t)
@@ -81,7 +81,7 @@ func TestAClientChecksWhomItTrusts(t *testing.T) {
 	}
 }
 
-func TestAClientShowsTheCertificateThatIsMeantForIt(t *testing.T) {
+func TestClientPresentsTheConfiguredCertificate(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := mutualPort(t, ca)
 	ca.Issue("first")

@@ -23,7 +23,7 @@ func (c slowCloseConn) Close() error {
 	return nil
 }
 
-func TestACrowdThatLeavesTakesOneProcessor(t *testing.T) {
+func TestPoolClosesOneSocketAtATime(t *testing.T) {
 	const crowd = 1000
 	p := newPool(poolOptions{limit: crowd})
 	var closing, together atomic.Int64

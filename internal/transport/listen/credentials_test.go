@@ -35,7 +35,7 @@ func presentedName(t *testing.T, port *Port, config *tls.Config) string {
 	return client.ConnectionState().PeerCertificates[0].Subject.CommonName
 }
 
-func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
+func TestReloadReplacesAllFilesOrNone(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	ca.Issue("first")
 	ca.Issue("second")
@@ -84,7 +84,7 @@ func clientName(t *testing.T, config *tls.Config) string {
 	return shown.Leaf.Subject.CommonName
 }
 
-func TestASessionEndsWithTheFilesItWasBegunWith(t *testing.T) {
+func TestTLSSessionIsNotResumedAfterAReload(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	trusted := ca.File("trusted.crt")
 	install(t, ca, "ca", trusted)
@@ -107,7 +107,7 @@ func TestASessionEndsWithTheFilesItWasBegunWith(t *testing.T) {
 	}
 }
 
-func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
+func TestFilesAreReloadedOnceTheyAreStable(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("first")
 	ca.Issue("second")
@@ -160,7 +160,7 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 
 // If loading fails because the process is out of file descriptors, it must be retried although the
 // files do not change again.
-func TestFilesThatCouldNotBeOpenedAreReadLater(t *testing.T) {
+func TestReloadIsRetriedAfterATemporaryError(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("first")
 	ca.Issue("second")
@@ -185,7 +185,7 @@ func TestFilesThatCouldNotBeOpenedAreReadLater(t *testing.T) {
 	}
 }
 
-func TestASymbolicLinkOnTheWayIsFollowed(t *testing.T) {
+func TestChangedSymbolicLinkTriggersAReload(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("first")
 	ca.Issue("second")
@@ -213,7 +213,7 @@ func TestASymbolicLinkOnTheWayIsFollowed(t *testing.T) {
 	}
 }
 
-func TestFollowLooksAtEachIntervalAndEnds(t *testing.T) {
+func TestFollowPollsAtEachIntervalUntilCanceled(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("first")
 	ca.Issue("second")
@@ -240,7 +240,7 @@ func TestFollowLooksAtEachIntervalAndEnds(t *testing.T) {
 	})
 }
 
-func TestExpiryIsThatOfTheFirstInAChainAndTheLastAuthority(t *testing.T) {
+func TestExpiryIsTheEarliestInAChainAndTheLatestAmongCAs(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("me")
 	ca.Revoke("revoked.crl")

@@ -36,7 +36,7 @@ func portEvictingAfter(t *testing.T, role Role, patience time.Duration) *Port {
 	return port
 }
 
-func TestManySilentConnectionsKeepNoClientOut(t *testing.T) {
+func TestSilentConnectionsDoNotLockClientsOut(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portEvictingAfter(t, secureRole(t, ca, Options{MaxHandshakes: 8, HandshakeTimeout: time.Hour}), 10*time.Millisecond)
 	serveEcho(t, port)
@@ -60,7 +60,7 @@ func isTimeout(err error) bool {
 	return ok && failed.Timeout()
 }
 
-func TestAHandshakeThatIsDoneDoesNotMakeRoom(t *testing.T) {
+func TestCompletedHandshakeIsNotEvicted(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portEvictingAfter(t, secureRole(t, ca, Options{MaxHandshakes: 1}), time.Nanosecond)
 	trust := ca.ClientConfig()
@@ -80,7 +80,7 @@ func TestAHandshakeThatIsDoneDoesNotMakeRoom(t *testing.T) {
 	}
 }
 
-func TestRefusalsAreCountedAndLogged(t *testing.T) {
+func TestRejectedHandshakesAreCountedAndLogged(t *testing.T) {
 	ca := testkit.NewCA(t)
 	var logged testkit.Log
 	var refused atomic.Int64
@@ -107,7 +107,7 @@ func TestRefusalsAreCountedAndLogged(t *testing.T) {
 }
 
 // Health checks either close their connections or, as HAProxy does, reset them.
-func TestHealthChecksAreNotWarnedOf(t *testing.T) {
+func TestHealthChecksCauseNoWarning(t *testing.T) {
 	ca := testkit.NewCA(t)
 	var logged testkit.Log
 	refused := make(chan struct{})
@@ -166,7 +166,7 @@ func TestOneAddressServesTLSAndPlainText(t *testing.T) {
 	}
 }
 
-func TestAMixedPortEndsThoseWhoSayNothing(t *testing.T) {
+func TestMixedPortTimesOutSilentClients(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, mixedRole(t, ca, Options{HandshakeTimeout: 50 * time.Millisecond}))[0]
 	conn := dial(t, port)
@@ -175,7 +175,7 @@ func TestAMixedPortEndsThoseWhoSayNothing(t *testing.T) {
 	}
 }
 
-func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
+func TestClosingAMixedPortDisconnectsSilentClients(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, mixedRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
 	silent(t, port, 3)
@@ -191,7 +191,7 @@ func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
 	}
 }
 
-func TestAHandshakeUnderWayIsCompletedWhenThePortCloses(t *testing.T) {
+func TestHandshakeInProgressCompletesWhenThePortCloses(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portEvictingAfter(t, secureRole(t, ca, Options{}), time.Hour)
 	s := port.Listener.(*tlsListener)
@@ -218,7 +218,7 @@ func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 	}
 }
 
-func TestAnInheritedSocketMayServeBoth(t *testing.T) {
+func TestInheritedSocketServesTLSAndPlaintext(t *testing.T) {
 	ca := testkit.NewCA(t)
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
 	role := clientRole(t, "http://"+addr.String(), "https://"+addr.String())

@@ -57,7 +57,7 @@ func TestInheritedSocketsTakeTheConfiguredScheme(t *testing.T) {
 	}
 }
 
-func TestAnInheritedUnixSocketKeepsItsPath(t *testing.T) {
+func TestInheritedUnixSocketIsNotRemovedOnClose(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	file, _ := socketFile(t, "unix", path)
 	ports := testkit.Value(Open(t.Context(), clientRole(t, "unix://"+path), []*os.File{file}))(t)
@@ -68,7 +68,7 @@ func TestAnInheritedUnixSocketKeepsItsPath(t *testing.T) {
 	}
 }
 
-func TestMismatchesOfInheritedSocketsAreRefused(t *testing.T) {
+func TestMismatchedInheritedSocketsAreRejected(t *testing.T) {
 	tcp, addr := socketFile(t, "tcp", "127.0.0.1:0")
 	second, _ := socketFile(t, "tcp", "127.0.0.1:0")
 	unixFile, _ := socketFile(t, "unix", filepath.Join(t.TempDir(), "s"))
@@ -122,7 +122,7 @@ func TestAConfiguredAddressWithoutAnInheritedSocketIsOpened(t *testing.T) {
 	exchange(t, ports[1])
 }
 
-func TestWaysToWriteAnAddressAreEqual(t *testing.T) {
+func TestEquivalentAddressesMatch(t *testing.T) {
 	for _, c := range []struct {
 		url    string
 		socket net.TCPAddr

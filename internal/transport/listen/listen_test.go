@@ -59,7 +59,7 @@ func TestPlainPortsAcceptConnections(t *testing.T) {
 	}
 }
 
-func TestAnAddressInUseIsNamedAndNothingStaysOpen(t *testing.T) {
+func TestAddressInUseIsReportedAndNoPortStaysOpen(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
 	defer taken.Close()
@@ -101,7 +101,7 @@ func TestAStaleUnixSocketIsReplaced(t *testing.T) {
 	}
 }
 
-func TestAFileThatIsNoSocketStays(t *testing.T) {
+func TestRegularFileAtTheSocketPathIsKept(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "precious")
 	testkit.Must(t, os.WriteFile(path, []byte("data"), 0o600))
 	if _, err := Open(t.Context(), Role{URLs: []url.URL{parseURL(t, "unix://"+path)}}, nil); err == nil {
@@ -112,7 +112,7 @@ func TestAFileThatIsNoSocketStays(t *testing.T) {
 	}
 }
 
-func TestConnectionsBeyondTheBoundWait(t *testing.T) {
+func TestConnectionsAboveTheLimitWait(t *testing.T) {
 	ports := openRole(t, Role{
 		URLs:    []url.URL{parseURL(t, "http://127.0.0.1:0"), parseURL(t, "http://127.0.0.1:0")},
 		Options: Options{MaxConnections: 1}, // for both ports together
@@ -144,7 +144,7 @@ func TestConnectionsBeyondTheBoundWait(t *testing.T) {
 	}
 }
 
-func TestCloseEndsAnAcceptThatWaitsForRoom(t *testing.T) {
+func TestCloseUnblocksAnAcceptThatWaitsForASlot(t *testing.T) {
 	ports := openRole(t, Role{
 		URLs:    []url.URL{parseURL(t, "http://127.0.0.1:0")},
 		Options: Options{MaxConnections: 1},
@@ -182,14 +182,14 @@ func (s *exhaustedListener) Accept() (net.Conn, error) {
 	return s.Listener.Accept()
 }
 
-func TestAcceptOutlivesALackOfDescriptors(t *testing.T) {
+func TestAcceptRetriesWhenOutOfDescriptors(t *testing.T) {
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	b := newLimitListener(&exhaustedListener{Listener: l, fails: 3}, nil, nil)
 	defer b.Close()
 	exchange(t, b)
 }
 
-func TestTheDescriptorLimitLeavesRoom(t *testing.T) {
+func TestConnectionLimitIsPositive(t *testing.T) {
 	limit, err := ConnectionLimit()
 	if err != nil || limit <= 0 {
 		t.Errorf("%d, %v", limit, err)

@@ -19,7 +19,7 @@ func socketDir(t testing.TB) string {
 	return dir
 }
 
-func TestUsersOfThisHostAreKnownOnALocalSocket(t *testing.T) {
+func TestLocalSocketIdentifiesUnixUsers(t *testing.T) {
 	path := filepath.Join(socketDir(t), "s")
 	port, err := OpenLocal(t.Context(), Local{
 		Path: path, Identify: func(user uint32) string { return fmt.Sprint("user ", user) }, MaxConnections: 2,
@@ -59,7 +59,7 @@ func TestUsersOfThisHostAreKnownOnALocalSocket(t *testing.T) {
 	}
 }
 
-func TestNoUserIsKnownOnAnotherSocket(t *testing.T) {
+func TestOtherSocketsIdentifyNoUser(t *testing.T) {
 	port := openRole(t, clientRole(t, "unix://"+filepath.Join(t.TempDir(), "s")))[0]
 	dialAt(t, "unix", port.Addr().String())
 	served := testkit.Value(port.Accept())(t)

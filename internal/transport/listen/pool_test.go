@@ -46,7 +46,7 @@ func wantClosed(t *testing.T, conns []*conn, want ...int) {
 	}
 }
 
-func TestTheConnectionThatIsIdleForTheLongestMakesRoom(t *testing.T) {
+func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		evicted := 0
@@ -94,7 +94,7 @@ type deafSession struct{ told string }
 func (*deafSession) IdleSince() (time.Time, bool) { return time.Time{}, true }
 func (s *deafSession) GoAway(reason string)       { s.told = reason }
 
-func TestFewConnectionsStayOpenToReadThatTheyHaveToGo(t *testing.T) {
+func TestEvictedConnectionsThatStayOpenAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 1, source: "a file"})
 		var conns []*conn
@@ -117,7 +117,7 @@ func TestFewConnectionsStayOpenToReadThatTheyHaveToGo(t *testing.T) {
 	})
 }
 
-func TestAClientHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
+func TestOneClientMayFillThePoolUntilAnotherConnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 4})
 		var conns []*conn
@@ -147,7 +147,7 @@ func TestAClientHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
 	})
 }
 
-func TestAFloodOfOneClientHoldsUpNoOther(t *testing.T) {
+func TestConnectionFloodDoesNotBlockOtherClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 4})
 		began := time.Now()

@@ -70,7 +70,7 @@ func signedBy(t *testing.T, a, other *testkit.CA) (der []byte, file string) {
 	return cert.Raw, a.File("again.crt")
 }
 
-func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
+func TestReviewClosesConnectionsOfRejectedClients(t *testing.T) {
 	a := testkit.NewCA(t)
 	var refusing atomic.Bool
 	c, _ := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile}, Policy{CheckOpen: func(cert *x509.Certificate) error {
@@ -94,7 +94,7 @@ func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 	}
 }
 
-func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
+func TestCRLClosesOpenConnections(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Revoke("crl")
 	c, trust := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile, CRL: a.File("crl")}, Policy{})
@@ -106,7 +106,7 @@ func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
 	friend.is(t, "served")
 }
 
-func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
+func TestOpenConnectionsAreCheckedAgainstNewCAs(t *testing.T) {
 	a, next := testkit.NewCA(t), testkit.NewCA(t)
 	c, trust := reloadableCredentials(t, a, Files{}, Policy{})
 	nameless := admit(t, c, a.ClientConfig())
@@ -125,7 +125,7 @@ func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
 	bridged.is(t, "served")
 }
 
-func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
+func TestExpiryClosesAConnectionOnlyIfThePolicyRequiresIt(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	a := testkit.NewCA(t)
 	lenient, trust := reloadableCredentials(t, a, Files{TrustedCA: a.CertFile}, Policy{})
@@ -141,7 +141,7 @@ func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
 	stays.is(t, "served")
 }
 
-func TestAMemberDismissesWhatItsClientIsAboutToCut(t *testing.T) {
+func TestConnectionIsDismissedWhenTheServersCAIsNoLongerTrusted(t *testing.T) {
 	old, next := testkit.NewCA(t), testkit.NewCA(t)
 	both := old.File("both.crt")
 	testkit.Must(t, os.WriteFile(both, slices.Concat(old.CertPEM, next.CertPEM), 0o600))

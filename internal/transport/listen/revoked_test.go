@@ -37,7 +37,7 @@ func echoes(t *testing.T, port *Port, config *tls.Config) bool {
 	return err == nil
 }
 
-func TestRevokedCertificatesAreRefused(t *testing.T) {
+func TestRevokedCertificatesAreRejected(t *testing.T) {
 	for _, armored := range []bool{false, true} {
 		ca := testkit.NewCA(t)
 		list := ca.File("revoked.crl")
@@ -68,7 +68,7 @@ func TestRevokedCertificatesAreRefused(t *testing.T) {
 	}
 }
 
-func TestListsOfSeveralAuthoritiesFitIntoOneFile(t *testing.T) {
+func TestOneFileMayHoldTheCRLsOfSeveralCAs(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	alice, bob := ca.Issue("alice"), ca.Issue("bob")
 	var both []byte
@@ -90,7 +90,7 @@ func TestListsOfSeveralAuthoritiesFitIntoOneFile(t *testing.T) {
 	}
 }
 
-func TestClientsWithoutCertificatesNeedNoList(t *testing.T) {
+func TestCRLDoesNotRejectClientsWithoutCertificates(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Revoke("revoked.crl", ca.Issue("bob"))
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{CRL: ca.File("revoked.crl")}, Policy{})}))[0]

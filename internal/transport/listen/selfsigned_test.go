@@ -67,7 +67,7 @@ func TestSelfSignedCertificateIsKept(t *testing.T) {
 	}
 }
 
-func TestBrokenSelfSignedCertificateIsNamed(t *testing.T) {
+func TestInvalidSelfSignedCertificateIsReported(t *testing.T) {
 	dir := t.TempDir()
 	err := errors.Join(
 		os.WriteFile(filepath.Join(dir, "cert.pem"), []byte("x"), 0o600),

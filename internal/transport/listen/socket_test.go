@@ -33,7 +33,7 @@ func socketPair(t *testing.T, network string) (accepted *socket, client net.Conn
 	return connOf(conn).Conn.(*socket), client
 }
 
-func TestASocketMovesAnyNumberOfBytes(t *testing.T) {
+func TestSocketTransfersAnyNumberOfBytes(t *testing.T) {
 	for _, network := range []string{"tcp", "unix"} {
 		t.Run(network, func(t *testing.T) {
 			accepted, client := socketPair(t, network)

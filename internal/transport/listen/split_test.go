@@ -51,7 +51,7 @@ func runSplit(t testing.TB, s *Split) *Split {
 	return s
 }
 
-func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
+func TestSplitRoutesConnectionsByTheirFirstBytes(t *testing.T) {
 	s := startSplit(t, time.Minute)
 	for _, c := range []struct {
 		l    net.Listener
@@ -75,7 +75,7 @@ func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
 	}
 }
 
-func TestAPrefaceInPiecesIsRecognized(t *testing.T) {
+func TestFragmentedPrefaceIsRecognized(t *testing.T) {
 	s := startSplit(t, time.Minute)
 	client := dial(t, s.GRPC)
 	for _, c := range preface {
@@ -93,7 +93,7 @@ func TestASilentConnectionIsClosed(t *testing.T) {
 	}
 }
 
-func TestTheSniffTimeoutEndsWithTheSniffing(t *testing.T) {
+func TestSniffTimeoutIsClearedAfterDetection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = time.Second
 		l, done := bufconn.Listen(1<<10), make(chan error, 1)
@@ -113,7 +113,7 @@ func TestTheSniffTimeoutEndsWithTheSniffing(t *testing.T) {
 	})
 }
 
-func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
+func TestSplitStopsPromptlyAndLeaksNothing(t *testing.T) {
 	before := runtime.NumGoroutine()
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	s := newSplit(newLimitListener(l, newPool(poolOptions{limit: 100}), nil), time.Hour, 10*time.Millisecond)
@@ -164,7 +164,7 @@ func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 }
 
 // A client connects just before the port is closed.
-func TestAClosedPortStillHandsOverWhoSpeaks(t *testing.T) {
+func TestClosedPortStillHandsOverAcceptedConnections(t *testing.T) {
 	for _, sent := range []string{preface + "settings", "GET / HTTP/1.1\r\n\r\n"} {
 		l, err := net.Listen("tcp", testkit.FreeAddress(t)) // No other test takes this port once it is closed.
 		testkit.Must(t, err)
@@ -213,7 +213,7 @@ func TestClosingOneSideClosesThePort(t *testing.T) {
 	}
 }
 
-func TestAnHTTPServerServesItsSide(t *testing.T) {
+func TestHTTPServerWorksBehindASplit(t *testing.T) {
 	s := startSplit(t, time.Minute)
 	web := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.URL.Path)

@@ -60,7 +60,7 @@ func serveEcho(t *testing.T, l net.Listener) {
 	t.Cleanup(func() { l.Close() })
 }
 
-func TestTLSEndsInThePort(t *testing.T) {
+func TestPortTerminatesTLS(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
 	if !port.Secure() {
@@ -84,7 +84,7 @@ func TestTLSEndsInThePort(t *testing.T) {
 	}
 }
 
-func TestCertificatesAreRequiredByACAFile(t *testing.T) {
+func TestTrustedCAFileRequiresClientCertificates(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"alice"}})}))[0]
 	serveEcho(t, port)
@@ -104,7 +104,7 @@ func TestCertificatesAreRequiredByACAFile(t *testing.T) {
 
 // The clients send a request as soon as their side of the handshake completes. A client that takes
 // longer than the port waits may not receive the reason.
-func TestWhoIsRefusedReadsWhy(t *testing.T) {
+func TestRejectedClientReceivesTheAlert(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{})}))[0]
 	serveEcho(t, port)
@@ -126,7 +126,7 @@ func TestWhoIsRefusedReadsWhy(t *testing.T) {
 	}
 }
 
-func TestAHostNameOfTheCertificateCanBeDemanded(t *testing.T) {
+func TestAllowedHostnamesRestrictClients(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{AllowedHostnames: []string{"good.example"}})}))[0]
 	serveEcho(t, port)
@@ -137,7 +137,7 @@ func TestAHostNameOfTheCertificateCanBeDemanded(t *testing.T) {
 	}
 }
 
-func TestAPeerMustComeFromWhereItsCertificateSays(t *testing.T) {
+func TestPeerAddressMustMatchItsCertificate(t *testing.T) {
 	ca := testkit.NewCA(t)
 	remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}
 	for hosts, good := range map[string]bool{"": true, "127.0.0.1": true, "10.0.0.1": false, "localhost 10.0.0.1": true, "absent.invalid": false} {
@@ -147,7 +147,7 @@ func TestAPeerMustComeFromWhereItsCertificateSays(t *testing.T) {
 	}
 }
 
-func TestASlowHandshakeDelaysNoOtherAndEnds(t *testing.T) {
+func TestSlowHandshakeTimesOutAndDelaysNoOther(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
 	serveEcho(t, port)
@@ -191,7 +191,7 @@ func TestHandshakesInFlightAreBounded(t *testing.T) {
 	}
 }
 
-func TestCloseEndsHandshakesUnderWay(t *testing.T) {
+func TestCloseAbortsStalledHandshakes(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ports := testkit.Value(Open(t.Context(), secureRole(t, ca, Options{HandshakeTimeout: time.Hour}), nil))(t)
 	dial(t, ports[0])
@@ -210,7 +210,7 @@ func TestCloseEndsHandshakesUnderWay(t *testing.T) {
 	}
 }
 
-func TestPlainHTTPOnATLSPortGetsAnAnswerAndALogLine(t *testing.T) {
+func TestPlainHTTPOnATLSPortGetsAResponseAndIsLogged(t *testing.T) {
 	var lines testkit.Log
 	ca := testkit.NewCA(t)
 	role := secureRole(t, ca, Options{Log: slog.New(slog.NewTextHandler(&lines, nil))})
@@ -228,7 +228,7 @@ func TestPlainHTTPOnATLSPortGetsAnAnswerAndALogLine(t *testing.T) {
 	}
 }
 
-func TestMissingAndBrokenFilesAreNamed(t *testing.T) {
+func TestErrorsNameMissingAndInvalidFiles(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("server")
 	broken := ca.File("broken")
@@ -267,7 +267,7 @@ func withoutCertificate(t testing.TB, a *testkit.CA) *Credentials {
 	return c
 }
 
-func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
+func TestALPNSelectsTheProtocol(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
 	split := runSplit(t, NewSplit(port))
@@ -306,7 +306,7 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 }
 
 // The client offers only cipher suites that HTTP/2 forbids.
-func TestWhoIsNotFitForHTTP2GetsHTTP1(t *testing.T) {
+func TestClientWithoutHTTP2CipherSuitesGetsHTTP1(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
 	for _, c := range []struct {

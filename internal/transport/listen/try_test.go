@@ -13,7 +13,7 @@ import (
 )
 
 // TryWriter must never wait for the client.
-func TestTryWriterTakesWhatHasRoom(t *testing.T) {
+func TestTryWriterWritesOnlyWhatFits(t *testing.T) {
 	for _, network := range []string{"tcp", "unix"} {
 		t.Run(network, func(t *testing.T) {
 			accepted, client := socketPair(t, network)
@@ -51,7 +51,7 @@ func TestTryWriterTakesWhatHasRoom(t *testing.T) {
 	}
 }
 
-func TestTryWriterIsForPlainSockets(t *testing.T) {
+func TestTryWriterRequiresAPlaintextSocket(t *testing.T) {
 	accepted, _ := socketPair(t, "tcp")
 	c := &conn{Conn: accepted}
 	if c.secured = tls.Server(c, &tls.Config{}); TryWriter(c.secured) != nil {

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestRequestsBehindASplitKnowTheirTLS(t *testing.T) {
+func TestRequestsBehindASplitCarryTheirTLSState(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{})}))[0]
 	split := NewSplit(port)

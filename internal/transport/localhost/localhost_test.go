@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestWhatIsCalledLocalhostIsThisHost(t *testing.T) {
+func TestNamesRecognizesOnlyLocalhost(t *testing.T) {
 	for address, want := range map[string]bool{
 		"localhost": true, "LocalHost.": true, "http://localhost:2379": true, "https://localhost:1/path": true, "kvd.localhost:2379": false,
 		"localhost.example:2379": false, "notlocalhost": false, "127.0.0.1:2379": false, "[::1]:2379": false, "unix:localhost": false, "unix://localhost:1": false, "": false,
@@ -40,7 +40,7 @@ func (failingResolver) LookupNetIP(context.Context, string, string) ([]netip.Add
 	return nil, errors.New("it was asked")
 }
 
-func TestNoResolverIsAskedForLocalhost(t *testing.T) {
+func TestLocalhostNeedsNoResolver(t *testing.T) {
 	if got := candidates("tcp", "localhost:1"); !slices.Equal(got, []string{"127.0.0.1:1", "[::1]:1"}) {
 		t.Errorf("it is looked for at %q", got)
 	}
@@ -64,7 +64,7 @@ func TestNoResolverIsAskedForLocalhost(t *testing.T) {
 	}
 }
 
-func TestAServerAtTheOtherAddressIsReached(t *testing.T) {
+func TestDialTriesBothLoopbackAddresses(t *testing.T) {
 	l, err := net.Listen("tcp", "[::1]:0")
 	if err != nil {
 		t.Skip("this host has no IPv6:", err)

@@ -63,7 +63,7 @@ func sendBytes(ctx context.Context, conn *grpc.ClientConn, n int, opts ...grpc.C
 	return conn.Invoke(ctx, HealthCheck, check(strings.Repeat("x", n)), &healthpb.HealthCheckRequest{}, opts...)
 }
 
-func TestSendersAreHeldBackAndNoneIsRefused(t *testing.T) {
+func TestRequestsOverBudgetWaitAndAreNotRejected(t *testing.T) {
 	for name, load := range map[string]struct{ connections, calls, size int }{
 		"one connection":   {1, 100, 200_000},
 		"some connections": {4, 25, 200_000},
@@ -98,7 +98,7 @@ func TestSendersAreHeldBackAndNoneIsRefused(t *testing.T) {
 	}
 }
 
-func TestAConnectionWhoseRequestsWaitIsServedOtherwise(t *testing.T) {
+func TestWaitingRequestsDoNotBlockTheirConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSlowServer(t, admission.RequestLimits{Admitted: 1 << 20})
 		conn := s.connect(t)
@@ -133,7 +133,7 @@ func TestAConnectionWhoseRequestsWaitIsServedOtherwise(t *testing.T) {
 	})
 }
 
-func TestCompressedRequestsCountAsTheyAreUnpacked(t *testing.T) {
+func TestCompressedRequestsAreChargedTheirDecompressedSize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSlowServer(t, admission.RequestLimits{Admitted: 1 << 20})
 		conn := s.connect(t)
@@ -147,7 +147,7 @@ func TestCompressedRequestsCountAsTheyAreUnpacked(t *testing.T) {
 	})
 }
 
-func TestAHalfSentMessageIsEndedAndOthersGoOn(t *testing.T) {
+func TestIncompleteMessageIsEvictedAndOthersContinue(t *testing.T) {
 	for name, tc := range map[string]struct {
 		method string
 		limits admission.RequestLimits

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestBodyGetsItsWholeSizeOnlyWhenAdmittedAndUnderWay(t *testing.T) {
+func TestBodyIsFullyAllocatedOnlyWhenAdmittedAndArriving(t *testing.T) {
 	const size, frame = 1 << 20, 16 << 10
 	for _, admitted := range []bool{false, true} {
 		var u unaryBody

@@ -179,7 +179,7 @@ func (f *fixture) invoke(ctx context.Context) <-chan error {
 	return ended
 }
 
-func TestACallEndsOnceWhateverTheServerDoes(t *testing.T) {
+func TestCallCompletesOnceWhateverTheServerDoes(t *testing.T) {
 	one := grpcMessage(0, "one")
 	for what, c := range map[string]struct {
 		do          func(*scriptedServer)
@@ -242,7 +242,7 @@ func TestACallEndsOnceWhateverTheServerDoes(t *testing.T) {
 	}
 }
 
-func TestADamagedAnswerEndsItsCallOnce(t *testing.T) {
+func TestCorruptResponseCompletesItsCallOnce(t *testing.T) {
 	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	for range 500 {
 		withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
@@ -265,7 +265,7 @@ func TestADamagedAnswerEndsItsCallOnce(t *testing.T) {
 	}
 }
 
-func TestOnlyWhatWasNotProcessedIsSentAgain(t *testing.T) {
+func TestOnlyUnprocessedCallsAreRetried(t *testing.T) {
 	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		accepted, crossed := st.invoke(st.t.Context()), st.invoke(st.t.Context())
 		s.WriteGoAway(1, http2.ErrCodeNo, nil)
@@ -283,7 +283,7 @@ func TestOnlyWhatWasNotProcessedIsSentAgain(t *testing.T) {
 	})
 }
 
-func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
+func TestConcurrentCallsShareAWriteAndAFlush(t *testing.T) {
 	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		s.reading <- struct{}{}
 		all := []*outcome{st.start(nil)} // Its write blocks until the server resumes reading.
@@ -315,7 +315,7 @@ func TestCallsThatComeTogetherShareAWriteAndAFlush(t *testing.T) {
 	})
 }
 
-func TestRequestsKeepToTheServersWindows(t *testing.T) {
+func TestRequestsRespectTheServersWindows(t *testing.T) {
 	window := func(n uint32) http2.Setting { return http2.Setting{ID: http2.SettingInitialWindowSize, Val: n} }
 	withFixture(t, ClientOptions{}, []http2.Setting{window(100)}, func(st *fixture, s *scriptedServer) {
 		st.start(make([]byte, 100000-messageHeaderLen))
@@ -337,7 +337,7 @@ func TestRequestsKeepToTheServersWindows(t *testing.T) {
 	})
 }
 
-func TestAStreamThatIsNotReadTakesOneWindowAndHoldsUpNothing(t *testing.T) {
+func TestUnreadStreamBuffersOneWindowAndBlocksNoOther(t *testing.T) {
 	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		stream := testkit.Value(st.NewStream(st.t.Context(), bothWays, Watch))(st.t)
 		const frame = 16 << 10
@@ -365,7 +365,7 @@ func TestAStreamThatIsNotReadTakesOneWindowAndHoldsUpNothing(t *testing.T) {
 	})
 }
 
-func TestCallsBeyondTheServersBoundWaitOrGetAConnection(t *testing.T) {
+func TestCallsAboveTheStreamLimitWaitOrOpenAConnection(t *testing.T) {
 	single := []http2.Setting{{ID: http2.SettingMaxConcurrentStreams, Val: 1}}
 	withFixture(t, ClientOptions{}, single, func(st *fixture, s *scriptedServer) {
 		soon, cancel := context.WithTimeout(st.t.Context(), time.Second)
@@ -400,7 +400,7 @@ func TestCallsBeyondTheServersBoundWaitOrGetAConnection(t *testing.T) {
 	})
 }
 
-func TestASilentServerIsPingedAndLeft(t *testing.T) {
+func TestSilentServerIsPingedAndDisconnected(t *testing.T) {
 	withFixture(t, ClientOptions{}, nil, func(st *fixture, s *scriptedServer) {
 		pings := func(s *scriptedServer, within time.Duration) int {
 			time.Sleep(within)
@@ -433,7 +433,7 @@ func TestASilentServerIsPingedAndLeft(t *testing.T) {
 	})
 }
 
-func TestCallsShareAnAttemptToConnect(t *testing.T) {
+func TestCallsShareAConnectionAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		st := &fixture{t: t, Client: NewClient(ClientOptions{Dial: func(context.Context) (net.Conn, error) {
 			ours, _ := net.Pipe() // No server is at the other end.
@@ -449,7 +449,7 @@ func TestCallsShareAnAttemptToConnect(t *testing.T) {
 	})
 }
 
-func TestAConnectionThatIsRefusedTakesNoMoreCallsAndEndsAfterItsGrace(t *testing.T) {
+func TestConnectionThatFailsReviewDrainsAndClosesAfterTheGracePeriod(t *testing.T) {
 	const grace = 5 * time.Second
 	var refuse atomic.Bool
 	review := func(net.Conn) (time.Duration, error) {

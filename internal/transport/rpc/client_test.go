@@ -73,7 +73,7 @@ func onBothServers(t *testing.T, handlers Handlers, test func(t *testing.T, c *C
 	}
 }
 
-func TestClientHearsWhatGRPCGosDoes(t *testing.T) {
+func TestClientResultsMatchGRPCGo(t *testing.T) {
 	type asked struct {
 		name     string
 		bytes    int
@@ -106,7 +106,7 @@ func TestClientHearsWhatGRPCGosDoes(t *testing.T) {
 	})
 }
 
-func TestClientsCallsEndWithTheirContextsAtBothEnds(t *testing.T) {
+func TestClientContextCancelsTheCallOnBothSides(t *testing.T) {
 	began, ended := make(chan bool), make(chan bool)
 	waits := Handlers{HealthCheck: {Unary: func(ctx context.Context, _ *Message) (*Message, error) {
 		deadline, ok := ctx.Deadline()
@@ -131,7 +131,7 @@ func TestClientsCallsEndWithTheirContextsAtBothEnds(t *testing.T) {
 	})
 }
 
-func TestClientsStreamsCarryMoreThanTheirWindowsAtOnce(t *testing.T) {
+func TestClientStreamsCarryMoreThanTheirWindows(t *testing.T) {
 	onBothServers(t, echo(), func(t *testing.T, c *Client, _ *grpc.ClientConn) {
 		const messages = 300
 		all := pattern(oddMax)
@@ -164,7 +164,7 @@ func TestClientsStreamsCarryMoreThanTheirWindowsAtOnce(t *testing.T) {
 	})
 }
 
-func TestTimeoutsAreWrittenAsTheyAreRead(t *testing.T) {
+func TestTimeoutEncodingRoundTrips(t *testing.T) {
 	for _, d := range []time.Duration{-time.Second, 1, time.Second, 100 * time.Second, 1000 * time.Hour, math.MaxInt64} {
 		if got, err := parseTimeout(formatTimeout(d)); err != nil || got < d || got <= 0 || got-max(d, 0) > max(d/1e4, time.Microsecond) {
 			t.Errorf("%v is read as %v, %v", d, got, err)

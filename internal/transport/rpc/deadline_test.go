@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestEachCallEndsAtItsOwnDeadline(t *testing.T) {
+func TestEachCallExpiresAtItsOwnDeadline(t *testing.T) {
 	var d deadlines
 	defer d.stop()
 	start := time.Now()

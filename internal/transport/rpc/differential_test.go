@@ -240,10 +240,10 @@ func (c oddCall) send(t *testing.T, address string) (heard []string) {
 	}
 }
 
-// TestOddCallsAreAnsweredAsByGrpcGo compares the responses frame by frame, as far as clients can
+// TestResponsesToUnusualCallsMatchGRPCGo compares the responses frame by frame, as far as clients can
 // observe them. It omits requests that end with their header, for which grpc-go waits forever, and
 // requests with trailers, for which grpc-go closes the connection.
-func TestOddCallsAreAnsweredAsByGrpcGo(t *testing.T) {
+func TestResponsesToUnusualCallsMatchGRPCGo(t *testing.T) {
 	theirs, l := grpcGo(oddHandlers()), newListener(t)
 	go theirs.Serve(l)
 	defer theirs.Stop()

@@ -8,7 +8,7 @@ import (
 
 // A malformed request is reported with its sender's address. Requests that are rejected for other
 // reasons are not reported.
-func TestWhatCannotBeReadIsReportedOnce(t *testing.T) {
+func TestMalformedRequestIsReportedOnce(t *testing.T) {
 	var mu sync.Mutex
 	var told []string
 	server := NewServer(Options{Handlers: oddHandlers(), MaxMessage: oddMax, Malformed: func(from string, why error) {

@@ -49,7 +49,7 @@ func TestASourceIsCopiedFrameByFrameAndClosedOnce(t *testing.T) {
 	}
 }
 
-func TestASourceIsClosedIfItsClientLeaves(t *testing.T) {
+func TestSourceIsClosedIfItsClientDisconnects(t *testing.T) {
 	source := &countedSource{rest: make([]byte, 1<<20)}
 	conn := connections(t, Options{Handlers: Handlers{
 		Watch: {Stream: func(s Stream) error { return s.Send(MessageOf(source, len(source.rest))) }},

@@ -62,7 +62,7 @@ func TestSplit(t *testing.T) {
 }
 
 // All code that serves RPCs must go through this package, so that the transport stays replaceable.
-func TestServerIsNamedHereAlone(t *testing.T) {
+func TestNoOtherPackageUsesGRPCGosServer(t *testing.T) {
 	var files []string
 	for _, pattern := range []string{"../../*/*.go", "../../*/*/*.go"} {
 		files = append(files, testkit.Value(filepath.Glob(pattern))(t)...)

@@ -17,7 +17,7 @@ func join(p *SendPool, conn any, turn func()) *Sender {
 	return s
 }
 
-func TestReadyLeadsToATurn(t *testing.T) {
+func TestReadySchedulesATurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		turns := 0
@@ -33,7 +33,7 @@ func TestReadyLeadsToATurn(t *testing.T) {
 }
 
 // A call of Ready is not lost if it comes between a turn's last check and the end of that turn.
-func TestWhoSaysReadyInItsTurnGetsAnother(t *testing.T) {
+func TestReadyDuringATurnSchedulesAnother(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		var s *Sender
@@ -52,7 +52,7 @@ func TestWhoSaysReadyInItsTurnGetsAnother(t *testing.T) {
 }
 
 // Sharing a worker is what lets messages share writes.
-func TestASmallCrowdSharesAWorker(t *testing.T) {
+func TestFewStreamsShareOneWorker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		var now, most atomic.Int64
@@ -77,7 +77,7 @@ func TestASmallCrowdSharesAWorker(t *testing.T) {
 	})
 }
 
-func TestALargeCrowdHasAsManyWorkersAsRunAtOnce(t *testing.T) {
+func TestManyStreamsUseGOMAXPROCSWorkers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const workers = 3
 		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(workers))
@@ -101,7 +101,7 @@ func TestALargeCrowdHasAsManyWorkersAsRunAtOnce(t *testing.T) {
 }
 
 // The order in which the streams become ready does not matter.
-func TestThoseOfOneConnectionComeAfterEachOther(t *testing.T) {
+func TestStreamsOfOneConnectionRunConsecutively(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		block := make(chan struct{})
@@ -180,7 +180,7 @@ func TestNoStreamWaitsLongForABlockedOne(t *testing.T) {
 
 // One stream flushes the connection after all streams have had their turns. If the flush blocks,
 // other connections continue.
-func TestOneFlushesForAllOfItsConnection(t *testing.T) {
+func TestConnectionIsFlushedOncePerGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		var queued, flushes atomic.Int64

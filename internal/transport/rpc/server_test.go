@@ -98,7 +98,7 @@ func check(text string) *healthpb.HealthCheckRequest {
 }
 
 // The server behaves the same over the network and in process.
-func TestServerAnswersAlikeOnEachWay(t *testing.T) {
+func TestNetworkAndInProcessCallsBehaveAlike(t *testing.T) {
 	refused := status.Error(codes.PermissionDenied, "not this one")
 	conns := connections(t, Options{
 		Handlers: echo(), MaxMessage: 64 << 10, Stopped: errStopped,
@@ -151,7 +151,7 @@ func TestServerAnswersAlikeOnEachWay(t *testing.T) {
 	}
 }
 
-func TestStreamCarriesBothWays(t *testing.T) {
+func TestStreamCarriesMessagesInBothDirections(t *testing.T) {
 	conns := connections(t, Options{Handlers: echo(), Stopped: errStopped})
 	for way, conn := range conns {
 		s := testkit.Value(conn.NewStream(t.Context(), bothWays, Watch))(t)
@@ -182,7 +182,7 @@ func TestStreamCarriesBothWays(t *testing.T) {
 }
 
 // This also holds for a goroutine that outlives the handler.
-func TestReceivingEndsWithTheCall(t *testing.T) {
+func TestReceiveReturnsWhenTheCallEnds(t *testing.T) {
 	received := make(chan error, 1)
 	conns := connections(t, Options{Stopped: errStopped, Handlers: Handlers{Watch: {Stream: func(s Stream) error {
 		go func() { received <- s.Receive(&Message{}) }()
@@ -200,7 +200,7 @@ func TestReceivingEndsWithTheCall(t *testing.T) {
 }
 
 // Fallback gets the name of the RPC and the context that was created for it.
-func TestOtherwiseServesWhatHasNoHandler(t *testing.T) {
+func TestFallbackServesMethodsWithoutAHandler(t *testing.T) {
 	type sentKey struct{}
 	conns := connections(t, Options{
 		Fallback: func(name string, s Stream) error {
@@ -226,7 +226,7 @@ func TestOtherwiseServesWhatHasNoHandler(t *testing.T) {
 }
 
 // Run also cancels its tasks.
-func TestRunEndsWhenAcceptingFails(t *testing.T) {
+func TestRunReturnsWhenAcceptFails(t *testing.T) {
 	l := newListener(t)
 	l.Close()
 	told := false
@@ -238,7 +238,7 @@ func TestRunEndsWhenAcceptingFails(t *testing.T) {
 
 // After the grace period, Stop cancels in-process requests that are waiting for their clients. It
 // also rejects new ones.
-func TestStopEndsCallsWithinTheProcess(t *testing.T) {
+func TestStopCancelsInProcessCalls(t *testing.T) {
 	o := Options{Handlers: echo(), Grace: 10 * time.Millisecond, Stopped: errStopped}
 	s := NewServer(o)
 	w := testkit.Value(s.Local().NewStream(t.Context(), bothWays, Watch))(t)
@@ -263,7 +263,7 @@ func TestStopEndsCallsWithinTheProcess(t *testing.T) {
 }
 
 // The stream's handler also returns.
-func TestLocalStreamEndsWithItsContext(t *testing.T) {
+func TestLocalStreamIsCanceledWithItsContext(t *testing.T) {
 	s := NewServer(Options{Handlers: echo(), Stopped: errStopped})
 	ctx, cancel := context.WithCancel(t.Context())
 	w := testkit.Value(s.Local().NewStream(ctx, bothWays, Watch))(t)
@@ -276,7 +276,7 @@ func TestLocalStreamEndsWithItsContext(t *testing.T) {
 
 // If the server does not wait for the handler, the client must. What the handler uses may be
 // released once the client has stopped.
-func TestLocalStreamIsWaitedFor(t *testing.T) {
+func TestLocalStreamWaitsForItsHandler(t *testing.T) {
 	left := false
 	s := NewServer(Options{Fallback: func(_ string, s Stream) error {
 		<-s.Context().Done()
@@ -292,7 +292,7 @@ func TestLocalStreamIsWaitedFor(t *testing.T) {
 	}
 }
 
-func TestLocalKnowsNoUserByACertificate(t *testing.T) {
+func TestLocalCallsIgnoreClientCertificates(t *testing.T) {
 	l := newLocal(Options{})
 	who := &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7}, AuthInfo: &credentials.TLSInfo{}}
 	ctx := l.handlerContext(peer.NewContext(metadata.AppendToOutgoingContext(t.Context(), "authorization", "x"), who))
@@ -308,7 +308,7 @@ func TestLocalKnowsNoUserByACertificate(t *testing.T) {
 }
 
 // The peer includes the TLS state that the connection had when the server accepted it.
-func TestPeerIsThatOfTheConnection(t *testing.T) {
+func TestPeerDescribesTheConnection(t *testing.T) {
 	var seen []Peer
 	note := func(ctx context.Context, request *Message) (*Message, error) {
 		seen = append(seen, PeerOf(ctx))
@@ -332,7 +332,7 @@ func TestPeerIsThatOfTheConnection(t *testing.T) {
 	}
 }
 
-func TestAUserIsKnownByTheConnection(t *testing.T) {
+func TestPeerCarriesTheConnectionsUser(t *testing.T) {
 	for _, secure := range []bool{false, true} {
 		var seen Peer
 		conns := connections(t, Options{
@@ -353,7 +353,7 @@ func TestAUserIsKnownByTheConnection(t *testing.T) {
 	}
 }
 
-func TestTakeLeavesTheBytesToTheCaller(t *testing.T) {
+func TestTakeReturnsBytesThatTheCallerMayRetain(t *testing.T) {
 	small := Message{Data: mem.BufferSlice{mem.SliceBuffer("abc")[:2]}}
 	b := small.Take()
 	if string(b) != "ab" || cap(b) != 2 {
@@ -369,7 +369,7 @@ func TestTakeLeavesTheBytesToTheCaller(t *testing.T) {
 	}
 }
 
-func TestStreamsEndByTheirMarks(t *testing.T) {
+func TestStreamsAreCanceledByMark(t *testing.T) {
 	const one, other = 1, 2
 	var s Streams
 	reason := errors.New("why")

@@ -9,7 +9,7 @@ import (
 
 // A client that does not read is detected within the time limit plus a quarter. No other client is
 // reported.
-func TestStalledFindsWhoDoesNotRead(t *testing.T) {
+func TestStallDetectorReportsOnlyClientsThatDoNotRead(t *testing.T) {
 	const limit = time.Minute
 	for _, c := range []struct {
 		what  string

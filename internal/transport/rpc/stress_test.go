@@ -23,7 +23,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// soakEnv sets how long TestClientsThatComeAndGo runs. The default is one second for each entry of
+// soakEnv sets how long TestClientChurnMixesUpNoResponseAndLeaksNothing runs. The default is one second for each entry of
 // servedIn.
 const soakEnv = "KVD_RPC_SOAK"
 
@@ -75,7 +75,7 @@ func (c canceler) Cancel(why error) { c <- why } // blocks if it is called twice
 
 // Clients send requests of all kinds, which they cancel, let time out or abort, over connections
 // that stall and break. Every response must match its request, and nothing may leak.
-func TestClientsThatComeAndGo(t *testing.T) {
+func TestClientChurnMixesUpNoResponseAndLeaksNothing(t *testing.T) {
 	long := time.Second
 	if v := os.Getenv(soakEnv); v != "" {
 		var err error

@@ -36,7 +36,7 @@ func post(t *testing.T, c *http.Client, url, kind string, body io.Reader) (*http
 	return c.Do(r)
 }
 
-func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
+func TestNonGRPCRequestsGoToTheWebHandler(t *testing.T) {
 	large := bytes.Repeat([]byte("0123456789abcdef"), 400_000) // more than any flow-control window
 	c, url := webClient(t, true, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/panic" {
@@ -69,7 +69,7 @@ func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
 	}
 }
 
-func TestInPlainTextAllHTTP2IsForGRPC(t *testing.T) {
+func TestPlaintextHTTP2ServesOnlyGRPC(t *testing.T) {
 	c, url := webClient(t, false, func(http.ResponseWriter, *http.Request) { t.Error("the handler is asked") })
 	response := testkit.Value(post(t, c, url, "", nil))(t)
 	response.Body.Close()
@@ -79,7 +79,7 @@ func TestInPlainTextAllHTTP2IsForGRPC(t *testing.T) {
 }
 
 // The handler exchanges data with the client while the request is open, until the client resets it.
-func TestAWebHandlerTalksWithItsClient(t *testing.T) {
+func TestWebHandlerStreamsInBothDirections(t *testing.T) {
 	ended := make(chan error, 1)
 	c, url := webClient(t, true, func(w http.ResponseWriter, r *http.Request) {
 		word := make([]byte, 4)

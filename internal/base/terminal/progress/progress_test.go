@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestBarsSayHowFarTheWorkIs(t *testing.T) {
+func TestBarTextShowsTheProgress(t *testing.T) {
 	for _, c := range []struct {
 		bar  *Bar
 		done int64
@@ -45,7 +45,7 @@ func TestBarsSayHowFarTheWorkIs(t *testing.T) {
 	}
 }
 
-func TestBarIsShownAndTakenAway(t *testing.T) {
+func TestBarIsDrawnAndErased(t *testing.T) {
 	var line bytes.Buffer
 	b := &Bar{}
 	b.Add(5)
@@ -64,7 +64,7 @@ func TestBarIsShownAndTakenAway(t *testing.T) {
 	}
 }
 
-func TestStepsShowLongWorkAndLeaveNothing(t *testing.T) {
+func TestStepsDrawOnlySlowStepsAndEraseThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
 		show := Steps(&out)
