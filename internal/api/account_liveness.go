@@ -96,7 +96,8 @@ func (all *accounts) admit(ctx context.Context, a *account, minWait time.Duratio
 
 // probeWatchers pings the connections of all callers that have watchers, at most once per timeout.
 func (all *accounts) probeWatchers(timeout time.Duration) {
-	now, last := int64(time.Since(all.since)), all.nextProbe.Load()
+	now := int64(time.Since(all.since))
+	last := all.nextProbe.Load()
 	if now < last || !all.nextProbe.CompareAndSwap(last, now+int64(timeout)) {
 		return
 	}

@@ -124,7 +124,8 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 		})
 	}
 	m.handle = func(call *unaryCall, in []byte) (any, error) {
-		call.payer, call.requestBytes = c.accounts.payerOf(call.Context), len(in)
+		call.payer = c.accounts.payerOf(call.Context)
+		call.requestBytes = len(in)
 		r, err := decode(in)
 		if err != nil {
 			return nil, c.malformed(call, err)
@@ -176,7 +177,12 @@ func (m *method) start(ctx context.Context, request []byte, to rpc.Responder) rp
 	if !ok {
 		call = &unaryCall{}
 	}
-	call.Context, call.method, call.began, call.responder, call.hasResponder, call.mayDefer = ctx, m, time.Now(), to, true, !m.dispatcher.traced
+	call.Context = ctx
+	call.method = m
+	call.began = time.Now()
+	call.responder = to
+	call.hasResponder = true
+	call.mayDefer = !m.dispatcher.traced
 	m.started.Add(1)
 	reply, err := m.handle(call, request)
 	if reply == any(deferred) {
@@ -194,7 +200,8 @@ func (c *dispatcher) serveInline(name string, isInline func(request []byte) bool
 	if !ok {
 		panic("api: no handler for " + name) // Any test that creates a Server catches this.
 	}
-	h.Inline, h.Prefetch = isInline, prefetch
+	h.Inline = isInline
+	h.Prefetch = prefetch
 	c.handlers[name] = h
 }
 

@@ -44,7 +44,8 @@ type deferral struct {
 // proposeDeferred proposes a command without waiting for the result. The call implements
 // replica.Proposer, and receives the result in its Answer method.
 func (p *proposer) proposeDeferred(call *unaryCall, req *state.Request, raw []byte) (any, error) {
-	call.mayDefer, call.deferral = false, &deferral{proposed: time.Now()}
+	call.mayDefer = false
+	call.deferral = &deferral{proposed: time.Now()}
 	if err := p.member.Start(call, &call.deferral.Proposal, req, raw, call); err != nil {
 		return nil, err
 	}
@@ -142,7 +143,8 @@ func (call *unaryCall) encode(r reply, h state.Header) any {
 	if call.size > smallBytes {
 		return encode(r, h)
 	}
-	call.reply, call.header = r, h
+	call.reply = r
+	call.header = h
 	return call
 }
 

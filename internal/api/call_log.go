@@ -213,11 +213,13 @@ func eachOp(branch string, ops []*pb.RequestOp, visit func(string)) {
 		operation := ""
 		switch o := op.GetRequest().(type) {
 		case *pb.RequestOp_RequestRange:
-			operation, inner = "range ", o.RequestRange
+			operation = "range "
+			inner = o.RequestRange
 		case *pb.RequestOp_RequestPut:
 			operation, inner = "put ", o.RequestPut
 		case *pb.RequestOp_RequestDeleteRange:
-			operation, inner = "delete ", o.RequestDeleteRange
+			operation = "delete "
+			inner = o.RequestDeleteRange
 		case *pb.RequestOp_RequestTxn:
 			// A nested transaction is described without its enclosing branches. Otherwise the text
 			// would grow quadratically with the depth.

@@ -59,7 +59,8 @@ func (cl *cluster) learnerLimit(ctx context.Context, members []member.Member) le
 	reports := cl.reports(ctx, members)
 	limit := learnerLimit{max: max(cl.o.Proposals.MaxLearners, 0), source: "on this member"}
 	if v := cl.member.View().Members.ClusterVersion(); v.Held() && v.Minor == 5 && limit.max > member.DefaultMaxLearners {
-		limit.max, limit.source = member.DefaultMaxLearners, "(fixed while the cluster version is 3.5)"
+		limit.max = member.DefaultMaxLearners
+		limit.source = "(fixed while the cluster version is 3.5)"
 	}
 	lower := func(n int, format string, id member.ID) {
 		if n < limit.max {

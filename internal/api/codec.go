@@ -102,7 +102,9 @@ func encodeRange(r *state.RangeReply, h state.Header, m *meter) *rpc.Message {
 	}
 	list := newList(r, h)
 	if m != nil {
-		list.sent, list.lists, list.index = m.memory.WhenSent(), &m.meters.lists, r.KVs
+		list.sent = m.memory.WhenSent()
+		list.lists = &m.meters.lists
+		list.index = r.KVs
 	}
 	return rpc.MessageOf(list, size)
 }

@@ -60,13 +60,16 @@ func (r *longReply) AppendNext(b []byte, n int) []byte {
 			if len(kvs) > prefetchAhead {
 				prefetchPair(kvs[prefetchAhead])
 			}
-			b, kvs = wire.AppendBytes(b, fieldKVs, kvs[0]), kvs[1:]
+			b = wire.AppendBytes(b, fieldKVs, kvs[0])
+			kvs = kvs[1:]
 		}
 		r.kvs = kvs
 		if len(b) == end || len(kvs) == 0 {
 			return appendUpTo(b, end, &r.tail)
 		}
-		r.head, r.value, r.kvs = wire.AppendLength(r.prefix[:0], fieldKVs, len(kvs[0])), kvs[0], kvs[1:]
+		r.head = wire.AppendLength(r.prefix[:0], fieldKVs, len(kvs[0]))
+		r.value = kvs[0]
+		r.kvs = kvs[1:]
 	}
 }
 

@@ -79,7 +79,8 @@ func (k *kv) proposeReserved(ctx context.Context, req *state.Request, raw []byte
 // request's other checks run first and return the same errors as in etcd. The error for this limit
 // reveals the number of keys, so permissions are checked before it is returned.
 func (k *kv) proposeTxn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	v, limit := k.member.View(), k.o.MaxTxnKeys
+	v := k.member.View()
+	limit := k.o.MaxTxnKeys
 	cost, visited := v.EstimateWork(req.Txn, max(limit, bigWrite))
 	if limit > 0 && cost > limit {
 		if err := permit(ctx, v, req); err != nil {

@@ -21,7 +21,8 @@ type deferredRange struct {
 // responds.
 func (k *kv) deferRange(call *unaryCall, r *pb.RangeRequest) (any, error) {
 	d := &deferredRange{unaryCall: call, kv: k, request: r}
-	call.mayDefer, call.read = false, &replica.Read{}
+	call.mayDefer = false
+	call.read = &replica.Read{}
 	if err := k.member.StartBarrier(call.read, d); err != nil {
 		k.metrics.rangeRequests.observe(time.Since(call.began), err)
 		return nil, err

@@ -107,7 +107,8 @@ func (m *meter) Visited(keys int) (err error) {
 	default:
 		return nil
 	}
-	m.visited, m.releaseProcessor = 0, nil
+	m.visited = 0
+	m.releaseProcessor = nil
 	if err != nil {
 		return err
 	}

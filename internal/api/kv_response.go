@@ -83,7 +83,8 @@ func (all *meters) reservationOf(ctx context.Context) *admission.Reservation {
 func (all *meters) takeReservation(ctx context.Context) *meter {
 	m := all.newMeter(ctx)
 	if call, ok := unaryCallOf(ctx); ok && call.reserved != nil {
-		m.memory, call.reserved = call.reserved, nil
+		m.memory = call.reserved
+		call.reserved = nil
 	}
 	return m
 }

@@ -75,7 +75,8 @@ func (k *kv) sorted(c *streamCall, r *pb.RangeRequest, ok permission) error {
 		page.KVs = page.KVs[n:]
 		last := len(page.KVs) == 0
 		if last {
-			chunk.More, chunk.Count = page.More, page.Count
+			chunk.More = page.More
+			chunk.Count = page.Count
 		}
 		size := chunk.Size(began)
 		if err := c.send(encodeChunk(&chunk, began, last)); err != nil || last {
@@ -124,7 +125,8 @@ func (k *kv) chunks(c *streamCall, r *pb.RangeRequest, ok permission) error {
 		chunk := state.RangeReply{Revision: began.Revision, KVs: page.KVs}
 		if last {
 			// This query counted only the keys after those that were already sent.
-			chunk.More, chunk.Count = page.More, sent-n+page.Count
+			chunk.More = page.More
+			chunk.Count = sent - n + page.Count
 		}
 		size := chunk.Size(began)
 		err = c.send(encodeChunk(&chunk, began, last))

@@ -102,7 +102,8 @@ func (l *leases) leaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReque
 		},
 		lease.ErrNotFound)
 	if errors.Is(err, lease.ErrNotFound) {
-		reply, err = &pb.LeaseTimeToLiveResponse{ID: r.ID, TTL: -1}, nil
+		reply = &pb.LeaseTimeToLiveResponse{ID: r.ID, TTL: -1}
+		err = nil
 	}
 	if err != nil {
 		return nil, err

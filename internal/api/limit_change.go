@@ -15,7 +15,8 @@ import (
 // role's other limits, and an ordinary permission that would overwrite a limit.
 func (u *users) roleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPermissionRequest, _ []byte) (any, error) {
 	req := &state.Request{AuthRoleGrantPermission: r}
-	kind, key := int32(r.GetPerm().GetPermType()), r.GetPerm().GetKey()
+	kind := int32(r.GetPerm().GetPermType())
+	key := r.GetPerm().GetKey()
 	if kind != usage.PermissionType && !usage.IsKey(key) {
 		return u.commands.propose(ctx, req, nil)
 	}

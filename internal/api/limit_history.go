@@ -165,7 +165,9 @@ func (h *historyLimits) usageOf(c *core, role string) (written, allowed int64, o
 	for q, quota := range quotas {
 		may := historyAllowance(quota, used[q], total[q])
 		if quota > 0 && (!ok || float64(total[q])*float64(allowed) > float64(written)*float64(may)) {
-			written, allowed, ok = total[q], may, true
+			written = total[q]
+			allowed = may
+			ok = true
 		}
 	}
 	return written, allowed, ok

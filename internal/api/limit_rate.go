@@ -42,7 +42,8 @@ func (p *proposer) throttle(ctx context.Context, req *state.Request) (context.Co
 	if writes == 0 {
 		return ctx, nil
 	}
-	a, each := p.accounts.of(ctx), max(time.Second/time.Duration(l.Value), 1)
+	a := p.accounts.of(ctx)
+	each := max(time.Second/time.Duration(l.Value), 1)
 	wait, ok := a.writes.Reserve(writes, each, limitWait(ctx), time.Now())
 	if !ok {
 		backlog := int64((wait+time.Second)/each) - 1

@@ -125,15 +125,19 @@ func (m rejectionMetrics) Collect(to chan<- prometheus.Metric) {
 // usageReport returns the resource usage of each caller on this member, and the usage of each role
 // limit.
 func (p *proposer) usageReport() (usage.Report, error) {
-	report, users := p.accounts.report(p.memberID), p.member.View().Users
-	rejected, busiest := p.accounts.rejections.counts(), p.accounts.busiestUsers(users)
+	report := p.accounts.report(p.memberID)
+	users := p.member.View().Users
+	rejected := p.accounts.rejections.counts()
+	busiest := p.accounts.busiestUsers(users)
 	for _, role := range users.Roles() {
 		permissions, _ := users.Permissions(role)
 		limits := usage.LimitsIn(permissions)
 		for _, l := range limits {
 			subject := limitSubject{role, l.Kind, l.Prefix}
 			u := busiest[subject]
-			u.Role, u.Limit, u.Rejected = role, l, rejected[subject]
+			u.Role = role
+			u.Limit = l
+			u.Rejected = rejected[subject]
 			if l.Kind.HasPrefix() {
 				var err error
 				u.Used, err = p.space.gauge(l).measure(p.member)
@@ -160,7 +164,8 @@ func (all *accounts) busiestUsers(users *auth.View) map[limitSubject]usage.Limit
 	busiest := map[limitSubject]usage.LimitUsage{}
 	all.each(func(a *account) {
 		for _, l := range users.LimitsOf(a.user) {
-			subject, used := limitSubject{role: l.Role, kind: l.Kind}, a.usageOf(l.Kind)
+			subject := limitSubject{role: l.Role, kind: l.Kind}
+			used := a.usageOf(l.Kind)
 			if used > busiest[subject].Used {
 				busiest[subject] = usage.LimitUsage{User: a.user, Used: used}
 			}

@@ -81,8 +81,11 @@ func (p *proposer) checkLease(ctx context.Context, r *pb.LeaseGrantRequest) erro
 	if _, err := p.throttle(ctx, &state.Request{LeaseGrant: r}); err != nil || r.TTL > lease.MaxTTL {
 		return err
 	}
-	a, limits, all := p.accounts.of(ctx), p.limitsOf(ctx), p.member.View().Leases
-	id, due := lease.ID(r.ID), time.Now().Add(p.o.RequestTimeout).Unix()
+	a := p.accounts.of(ctx)
+	limits := p.limitsOf(ctx)
+	all := p.member.View().Leases
+	id := lease.ID(r.ID)
+	due := time.Now().Add(p.o.RequestTimeout).Unix()
 	if _, exists := all.Lease(id); exists {
 		p.leaseOwners.regrant(id, due)
 		return nil

@@ -69,7 +69,8 @@ func (l *locks) createKey(call context.Context, name []byte, lease int64, value 
 		return nil, err
 	}
 	k.header = l.headerAt(reply.Revision)
-	k.created, k.written = reply.Revision, reply.Revision
+	k.created = reply.Revision
+	k.written = reply.Revision
 	if !reply.Succeeded {
 		found, err := singleKV(reply.Responses[0])
 		if err != nil {
@@ -92,7 +93,8 @@ func (l *locks) createKey(call context.Context, name []byte, lease int64, value 
 
 // putKey puts the key whether or not it exists, and reads which key owns the lock.
 func (l *locks) putKey(ctx context.Context, k *lockKey, value []byte, keep bool) (*state.TxnReply, error) {
-	put, again := putOp(k.key, value, k.lease), touchOp(k.key)
+	put := putOp(k.key, value, k.lease)
+	again := touchOp(k.key)
 	if !keep {
 		again = put
 	}

@@ -53,7 +53,8 @@ func (m *maintenance) alarm(ctx context.Context, r *pb.AlarmRequest, _ []byte) (
 }
 
 func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte) (any, error) {
-	at, v := m.member.Status(), m.member.View()
+	at := m.member.Status()
+	v := m.member.View()
 	job := v.Members.Downgrade()
 	self, _ := v.Members.Member(m.memberID)
 	reply := &pb.StatusResponse{

@@ -100,7 +100,8 @@ func New(o Options, p Dependencies) *Server {
 	peers := cmp.Or[Peers](p.Peers, noPeers{})
 	autopilot := cmp.Or[Autopilot](p.Autopilot, noAutopilot{})
 	accounts := &accounts{view: c.member.View, since: time.Now()}
-	accounts.rejections.logger, accounts.probeTimeout = p.Logger, min(c.o.KeepAlive.Timeout, maxProbeTimeout)
+	accounts.rejections.logger = p.Logger
+	accounts.probeTimeout = min(c.o.KeepAlive.Timeout, maxProbeTimeout)
 	accounts.absent = func() int64 { return c.absentMembers(peers) }
 	p.Registry.MustRegister(newRejectionMetrics(&accounts.rejections))
 	meters := &meters{processors: p.Processors, accounts: accounts, budget: admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes), bigReads: admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1))}
@@ -216,7 +217,8 @@ const (
 //     owners of leases.
 //   - It terminates the streams that read keys, if this member is corrupt.
 func (s *Server) watchMember(ctx context.Context) {
-	without, users := 0, s.member.View().Users
+	without := 0
+	users := s.member.View().Users
 	for range clock.Every(ctx, s.o.Election) {
 		s.health.observe(s.member.Status().Condition.Symptoms())
 		if s.noLeader() {

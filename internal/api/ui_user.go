@@ -55,7 +55,8 @@ func (s *Server) CertificateUser(state *tls.ConnectionState) string {
 // CheckPassword verifies a password as a login does, but contacts no other member and issues no
 // token. It returns the auth revision at which the password was verified.
 func (s *Server) CheckPassword(ctx context.Context, name, password, address string) (revision uint64, err error) {
-	users, r := s.member.View().Users, &pb.AuthenticateRequest{Name: name, Password: password}
+	users := s.member.View().Users
+	r := &pb.AuthenticateRequest{Name: name, Password: password}
 	u := s.UIUser(name, address)
 	ctx = u.callContext(ctx)
 	err = toStatus(s.users.checkPassword(ctx, users, r))
@@ -212,7 +213,8 @@ func (u UIUser) Serve(ctx context.Context, l net.Listener) error {
 // Token returns a token that identifies the user to other members, or "" if none is needed or none
 // can be issued. Without a leader, it returns a token that only kvd members accept.
 func (u UIUser) Token(ctx context.Context) string {
-	users, a := u.s.member.View().Users, u.s.authn
+	users := u.s.member.View().Users
+	a := u.s.authn
 	if !users.Enabled() {
 		return ""
 	}

@@ -89,7 +89,8 @@ func (u *users) checkPassword(ctx context.Context, users *auth.View, r *pb.Authe
 	// Hash even for an unknown user, so that timing does not reveal which users exist.
 	if err == nil || errors.Is(err, auth.ErrFailed) {
 		var hashing time.Duration
-		host, wait := u.accounts.payerOf(ctx).account, admission.BeginWait(ctx)
+		host := u.accounts.payerOf(ctx).account
+		wait := admission.BeginWait(ctx)
 		hashing, err = u.passwords.Check(ctx, credential.Login{Host: host.host, Name: r.Name}, hash, r.Password)
 		wait.End()
 		host.busy.Add(int64(hashing))

@@ -231,7 +231,9 @@ const maxSendSeconds = 0.001
 
 // drain sends up to maxSendBatch pending messages.
 func (w *watchStream) drain() error {
-	began, messages, events := time.Now(), 0, 0
+	began := time.Now()
+	messages := 0
+	events := 0
 	for m := w.sink.Take(); m != nil; m = w.sink.Take() {
 		err := w.sendMessage(m)
 		// Keep the message charged to the hub until it is sent, which applies backpressure.
@@ -290,7 +292,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	}
 	if m.Watcher == nil {
 		if m.Kind == watch.Rejected {
-			r.created, r.canceled, r.reason = true, true, m.Reason
+			r.created = true
+			r.canceled = true
+			r.reason = m.Reason
 		}
 		return w.queue(r.encode(nil))
 	}

@@ -22,7 +22,8 @@ const (
 // on the stream in the meantime, because clients merge only consecutive fragments.
 func (w *watchStream) sendLarge(r watchReply, m *watch.Message) error {
 	threshold.Crossed(threshold.LargeRevision)
-	t, budget := m.Watcher.Tag.(*watcherTag), w.watches.budget
+	t := m.Watcher.Tag.(*watcherTag)
+	budget := w.watches.budget
 	for {
 		w.call.stream.Flush() // Earlier messages must not wait for this one.
 		maxBytes := int(budget.Available())
@@ -49,7 +50,8 @@ func (w *watchStream) sendLarge(r watchReply, m *watch.Message) error {
 // sendPart sends one part, and holds its memory until the connection has taken it. If the part
 // cannot be produced, sendPart cancels the watcher. An error terminates the stream.
 func (w *watchStream) sendPart(r watchReply, m *watch.Message, part watch.Part) (sent bool, err error) {
-	bytes, account := int64(part.Bytes), m.Watcher.Tag.(*watcherTag).account
+	bytes := int64(part.Bytes)
+	account := m.Watcher.Tag.(*watcherTag).account
 	if w.call.stream.InProcess() {
 		bytes = admission.DecodedCostFactor * (bytes + int64(part.Count)*decodedEventBytes)
 	}
@@ -73,7 +75,9 @@ func (w *watchStream) sendPart(r watchReply, m *watch.Message, part watch.Part) 
 // again and watch from the new revision. After any other kind of cancellation, clients would
 // request the same revision forever.
 func (w *watchStream) cancelLarge(r watchReply, m *watch.Message, why error) error {
-	r.header.Revision, r.fragment, r.canceled = 0, false, true
+	r.header.Revision = 0
+	r.fragment = false
+	r.canceled = true
 	switch {
 	case w.ctx.Err() != nil:
 		return w.endError(w.ctx)

@@ -102,7 +102,8 @@ func (w *watchStream) fragments(r *watchReply, pieces [][]byte, limit int) error
 	events := splitEvents(pieces)
 	r.fragment = true
 	for len(events) > 0 {
-		n, size := 1, r.size()+len(events[0])
+		n := 1
+		size := r.size() + len(events[0])
 		for n < len(events) && size+len(events[n]) < limit {
 			size += len(events[n])
 			n++

@@ -62,7 +62,8 @@ func (l *lane) enqueue(r *Request) {
 	}
 	i := l.find(r.account)
 	if i < 0 {
-		i, l.queues = len(l.queues), append(l.queues, &queue{account: r.account})
+		i = len(l.queues)
+		l.queues = append(l.queues, &queue{account: r.account})
 	}
 	r.queueElement = l.queues[i].requests.PushBack(r)
 }

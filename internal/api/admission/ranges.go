@@ -134,8 +134,10 @@ func (b *RangeBudget) Waiting() int64 {
 
 // grantLocked adds bytes to a reservation if they fit and no waiter takes precedence.
 func (b *RangeBudget) grantLocked(r *Reservation, bytes int64) bool {
-	limit, used := b.Available(), b.used.Load()
-	small, ceiling := r.reserved+bytes <= limit/16, limit
+	limit := b.Available()
+	used := b.used.Load()
+	small := r.reserved+bytes <= limit/16
+	ceiling := limit
 	if r.account.ranges.Load()+bytes <= limit/8 {
 		ceiling += limit / 8
 	} else if small {
@@ -154,7 +156,8 @@ func (b *RangeBudget) grantLocked(r *Reservation, bytes int64) bool {
 			return false
 		}
 		if r.overtook != first {
-			r.overtook, r.overtakingBytes = first, 0
+			r.overtook = first
+			r.overtakingBytes = 0
 		}
 		r.overtakingBytes += bytes
 		b.overtaken += bytes
@@ -350,7 +353,8 @@ func (r *Reservation) AwaitApplied(ctx context.Context, bytes int64) error {
 
 func (r *Reservation) wait(ctx context.Context, total int64, timeout <-chan time.Time) error {
 	defer BeginWait(ctx).End()
-	b, w := r.budget, &memoryWaiter{reservation: r, bytes: total, granted: make(chan struct{})}
+	b := r.budget
+	w := &memoryWaiter{reservation: r, bytes: total, granted: make(chan struct{})}
 	b.mu.Lock()
 	r.shrinkLocked(0)
 	b.enqueueLocked(w, r.applied)

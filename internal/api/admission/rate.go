@@ -55,9 +55,11 @@ func (r *RateLimiter) Count(n int64, now time.Time) (perSecond int64) {
 	switch now.Unix() - r.second {
 	case 0:
 	case 1:
-		r.previous, r.current = r.current, 0
+		r.previous = r.current
+		r.current = 0
 	default:
-		r.previous, r.current = 0, 0
+		r.previous = 0
+		r.current = 0
 	}
 	r.second = now.Unix()
 	r.current += n

@@ -281,7 +281,8 @@ func (r *Request) bufferLocked(n int64) {
 
 // moveLocked records progress. The request must be in the given list or in none.
 func (r *Request) moveLocked(in *list.List) {
-	r.progress, r.movedAt = 0, time.Now()
+	r.progress = 0
+	r.movedAt = time.Now()
 	if r.listElement == nil {
 		r.listElement = in.PushBack(r)
 	} else {

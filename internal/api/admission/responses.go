@@ -163,7 +163,8 @@ func (b *Backlog) Fits(size, waiting int) bool {
 	if size <= MaxUncountedBytes || !a.Exceeded() {
 		return true
 	}
-	account, limit := cmp.Or(b.client.Account(), &a.common), a.limits.Bytes()
+	account := cmp.Or(b.client.Account(), &a.common)
+	limit := a.limits.Bytes()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	share := limit / 2 / int64(max(len(a.backlogs), 1))
@@ -195,7 +196,8 @@ func (a *ResponseBudget) sweep() {
 func (a *ResponseBudget) evictStalled() (evicted []*Backlog) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	exceeded, half := a.Exceeded(), a.limits.Bytes()/2
+	exceeded := a.Exceeded()
+	half := a.limits.Bytes() / 2
 	movedAt := map[*Backlog]int64{}
 	for b := range a.backlogs {
 		if at := b.movedAt.Load(); time.Since(a.epoch)-time.Duration(at) >= stalledAfter {

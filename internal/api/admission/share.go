@@ -23,7 +23,8 @@ const ContentionWindow = time.Second
 // acquire adds n to the amount that a caller holds, and reports whether that is allowed. Callers
 // within their share may exceed limit, up to ceiling.
 func (s *sharedCounter) acquire(held *atomic.Int64, n, limit, ceiling int64) bool {
-	total, own := s.used.Add(n), held.Add(n)
+	total := s.used.Add(n)
+	own := held.Add(n)
 	if own == n {
 		s.holders.Add(1)
 	}

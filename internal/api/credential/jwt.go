@@ -158,7 +158,8 @@ func (j *JWT) keys(private, public []byte) error {
 		if len(private) == 0 {
 			return errMissingKey
 		}
-		j.sign, j.verify = private, private
+		j.sign = private
+		j.verify = private
 		return nil
 	case *jwt.SigningMethodECDSA:
 		return pair(j, private, public, jwt.ParseECPrivateKeyFromPEM, jwt.ParseECPublicKeyFromPEM)

@@ -106,7 +106,8 @@ func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password 
 		return 0, nil
 	}
 	defer p.Processors.Acquire(ctx)()
-	began, against := p.now(), hash
+	began := p.now()
+	against := hash
 	if len(hash) == 0 {
 		against = p.dummy
 	}

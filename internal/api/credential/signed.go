@@ -56,7 +56,8 @@ func ReadClaim(token string) (c Claim, ok bool) {
 	if err != nil || len(b) <= macSize+timeSize+nonceSize {
 		return Claim{}, false
 	}
-	c.mac, c.payload = b[:macSize], b[macSize:]
+	c.mac = b[:macSize]
+	c.payload = b[macSize:]
 	c.Made = time.Unix(int64(binary.BigEndian.Uint64(c.payload)), 0)
 	c.User = string(c.payload[timeSize+nonceSize:])
 	return c, true

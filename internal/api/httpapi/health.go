@@ -174,7 +174,9 @@ func (srv *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string
 		err := srv.check(r.Context(), name)
 		status, result := "success", 1.0
 		if err != nil {
-			failed, status, result = true, "error", 0
+			failed = true
+			status = "error"
+			result = 0
 			fmt.Fprintf(&report, "[-]%s failed: %v\n", name, err)
 		} else if len(names) == 1 || !slices.Contains([]string{diskHung, raftProgress, diskSlow}, name) {
 			fmt.Fprintf(&report, "[+]%s ok\n", name)

@@ -105,7 +105,8 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 			return
 		}
 		var md runtime.ServerMetadata
-		out, reserved := newResponse(w, to), false
+		out := newResponse(w, to)
+		reserved := false
 		defer out.free()
 		err = t.services.Invoke(ctx, to.method, in, out.target(), grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
 			responseSent{sent: r.Context(), reserved: &reserved})

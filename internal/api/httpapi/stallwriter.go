@@ -74,7 +74,8 @@ func (p *stallWriter) Write(b []byte) (n int, err error) {
 	if p.held+len(b) <= admission.MaxSmallRequestBytes {
 		return p.ResponseWriter.Write(b) //nolint:wrapcheck // pass the writer's error through
 	}
-	control, limit := http.NewResponseController(p.ResponseWriter), p.handler.stall
+	control := http.NewResponseController(p.ResponseWriter)
+	limit := p.handler.stall
 	backlog := p.handler.newBacklog(p.address)
 	defer backlog.end()
 	abort := func() { control.SetWriteDeadline(time.Unix(1, 0)) } //nolint:errcheck // the connection has ended

@@ -116,12 +116,14 @@ func (r Report) Since(earlier Report) Report {
 
 // Sum adds up the reports of several members by caller.
 func Sum(reports []Report) []Caller {
-	all, at := []Caller{}, map[[2]string]int{}
+	all := []Caller{}
+	at := map[[2]string]int{}
 	for _, r := range reports {
 		for _, c := range r.Callers {
 			i, known := at[c.identity()]
 			if !known {
-				at[c.identity()], all = len(all), append(all, c)
+				at[c.identity()] = len(all)
+				all = append(all, c)
 				continue
 			}
 			sum := &all[i]
