@@ -61,6 +61,44 @@ func TestWaitersForMemoryAreServedRoundRobin(t *testing.T) {
 	})
 }
 
+func TestOvertakingEndsWhenTheFirstWaiterWouldFitExactly(t *testing.T) {
+	for _, tc := range []struct {
+		held     int64 // by a response that has not overtaken the waiter
+		overtake bool
+	}{{held: 0}, {held: 200}, {held: 201, overtake: true}} {
+		synctest.Test(t, func(t *testing.T) {
+			b, granted := &RangeBudget{limit: 1000}, make(chan *Reservation, 1)
+			slow := hold(t, b, &Account{}, 300)
+			enqueue(t, b, &Account{}, 800, granted)
+			medium := hold(t, b, &Account{}, 400)
+			slow.shrink(tc.held)
+			if got := b.Reserve(&Account{}, nil).Try(200); got != tc.overtake {
+				t.Errorf("beside %d bytes, a medium response overtakes: %t, want %t", tc.held, got, tc.overtake)
+			}
+			slow.Release()
+			medium.Release()
+			<-granted
+		})
+	}
+}
+
+func TestAWaiterAboveAReducedLimitIsNotOvertakenForever(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limit := int64(1000)
+		b, granted := NewRangeBudget(limit, func() int64 { return limit }), make(chan *Reservation, 1)
+		slow := hold(t, b, &Account{}, 300)
+		enqueue(t, b, &Account{}, 1000, granted)
+		medium := hold(t, b, &Account{}, 300)
+		limit = 900
+		slow.Release()
+		if b.Reserve(&Account{}, nil).Try(300) {
+			t.Error("a medium response overtakes although only overtaking responses hold memory")
+		}
+		medium.Release()
+		<-granted
+	})
+}
+
 func TestALargeWaiterBlocksOthersOnlyWhenTheyAreInItsWay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, granted := &RangeBudget{limit: 1000}, make(chan *Reservation, 1)

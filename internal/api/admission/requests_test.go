@@ -180,6 +180,23 @@ func TestAnAdmittedRequestThatStallsMakesRoomForWaitingOnes(t *testing.T) {
 	})
 }
 
+func TestWaitDoesNotBlockOnceARequestIsDecided(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLedger(RequestLimits{Admitted: mb, Buffered: mb})
+		defer l.finish(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		l.arrive(mb, "aborted", "fitting")
+		l.expect(t, "end aborted")
+		if err := l.all["aborted"].Wait(ctx, mb); err == nil || ctx.Err() != nil {
+			t.Errorf("an aborted request: %v", err)
+		}
+		if err := l.all["fitting"].Wait(ctx, mb); err != nil {
+			t.Errorf("a request that fits: %v", err)
+		}
+	})
+}
+
 func TestWaitReturnsWithRoomOrAReason(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLedger(RequestLimits{Admitted: mb})

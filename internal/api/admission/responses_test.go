@@ -2,6 +2,23 @@ package admission
 
 import "testing"
 
+func TestNoResponseIsDroppedWithinTheLimit(t *testing.T) {
+	budget := NewResponseBudget(ResponseLimits{Bytes: func() int64 { return 16 * mb }})
+	b := budget.NewBacklog(Client{Close: func() {}})
+	defer b.Set(0, false)
+	b.Set(16*mb, false)
+	if !b.Fits(mb, 16*mb) {
+		t.Error("a response is dropped although the budget is not exceeded")
+	}
+	b.Set(17*mb, false)
+	if b.Fits(MaxUncountedBytes+1, 17*mb) {
+		t.Error("a counted response is queued although the budget is exceeded")
+	}
+	if !b.Fits(MaxUncountedBytes, 17*mb) {
+		t.Error("an uncounted response is dropped")
+	}
+}
+
 func TestBeyondTheLimitOnlyCallersWithinTheirSharesGetLargeAnswers(t *testing.T) {
 	answers := NewResponseBudget(ResponseLimits{Bytes: func() int64 { return 16 * mb }})
 	connect := func(a *Account) *Backlog {
