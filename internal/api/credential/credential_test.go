@@ -37,18 +37,24 @@ func (c *clock) pass(d time.Duration) {
 	c.at = c.at.Add(d)
 }
 
+// userOf uses a token and returns its user.
+func userOf(s *Simple, token string) (user string, ok bool) {
+	user, _, ok = s.Use(token)
+	return user, ok
+}
+
 func TestASimpleTokenLivesAsLongAsItIsUsed(t *testing.T) {
 	c := newClock()
 	s := NewSimple(time.Minute, c.now)
 	s.Add("x.1", "ann")
 	for range 5 {
 		c.pass(59 * time.Second)
-		if user, ok := s.User("x.1"); !ok || user != "ann" {
+		if user, ok := userOf(s, "x.1"); !ok || user != "ann" {
 			t.Fatalf("%q, %v", user, ok)
 		}
 	}
 	c.pass(time.Minute)
-	if user, ok := s.User("x.1"); ok {
+	if user, ok := userOf(s, "x.1"); ok {
 		t.Errorf("%q still", user)
 	}
 	s.Add("y.2", "bob") // This prunes expired tokens.
@@ -67,11 +73,11 @@ func TestATokenMindsNoClockThatIsSet(t *testing.T) {
 	})
 	s.Add("x.1", "ann")
 	set = time.Hour
-	if _, ok := s.User("x.1"); !ok {
+	if _, ok := userOf(s, "x.1"); !ok {
 		t.Error("it has ended with the clock set ahead")
 	}
 	passed, set = 2*time.Minute, -time.Hour
-	if _, ok := s.User("x.1"); ok {
+	if _, ok := userOf(s, "x.1"); ok {
 		t.Error("it lives on with the clock set back")
 	}
 }
@@ -83,7 +89,7 @@ func TestTokensOfOneUserAreVoidedAlone(t *testing.T) {
 	s.Add("a.3", "ann")
 	s.Forget("ann")
 	for token, want := range map[string]bool{"a.1": false, "b.2": true, "a.3": false} {
-		if _, ok := s.User(token); ok != want {
+		if _, ok := userOf(s, token); ok != want {
 			t.Errorf("%s: %v", token, ok)
 		}
 	}
@@ -102,7 +108,7 @@ func TestTokensHaveABound(t *testing.T) {
 	if s.Len() > maxTokens {
 		t.Errorf("%d tokens are kept", s.Len())
 	}
-	if _, ok := s.User(fmt.Sprintf("t.%d", maxTokens+9)); !ok {
+	if _, ok := userOf(s, fmt.Sprintf("t.%d", maxTokens+9)); !ok {
 		t.Error("the last one is not known")
 	}
 }
@@ -151,10 +157,10 @@ func TestAnOldTokenDoesNotComeBackByTheLog(t *testing.T) {
 	s := NewSimple(time.Minute, c.now) // The member restarts and replays its WAL.
 	s.Add(old, "ann")
 	s.Add("etcds.2", "ann") // This token has no timestamp.
-	if _, ok := s.User(old); ok {
+	if _, ok := userOf(s, old); ok {
 		t.Error("a token of an hour ago is good again")
 	}
-	if _, ok := s.User("etcds.2"); !ok {
+	if _, ok := userOf(s, "etcds.2"); !ok {
 		t.Error("a token of etcd is not known")
 	}
 }
@@ -296,7 +302,7 @@ func FuzzTokens(f *testing.F) {
 		if claim, ok := ReadClaim(token); ok && claim.SignedBy(key, scope) && claim.User != "ann" {
 			t.Errorf("%q proves to be of %q", token, claim.User)
 		}
-		if user, ok := s.User(token); ok {
+		if user, ok := userOf(s, token); ok {
 			t.Errorf("%q is known, as of %q", token, user)
 		}
 		if _, err := ParseSpec(token); err != nil && !errors.Is(err, ErrOptions) {

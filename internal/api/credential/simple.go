@@ -91,7 +91,8 @@ func (s *Simple) Add(token, user string) {
 	}
 	now := s.now()
 	c, signed := ReadClaim(token)
-	if signed && !s.caughtUp.Load() && c.Made.Before(s.began) && !s.Fresh(c.Made) {
+	replayed := signed && !s.caughtUp.Load() && c.Made.Before(s.began)
+	if replayed && !s.Fresh(c.Made) {
 		return
 	}
 	t := &simpleToken{user: user}
@@ -133,14 +134,8 @@ func (s *Simple) prune(now time.Time) {
 	}
 }
 
-// User returns the user of a token and extends the token's lifetime.
-func (s *Simple) User(token string) (user string, ok bool) {
-	user, _, ok = s.Use(token)
-	return user, ok
-}
-
-// Use is like User, and also reports whether the token's expiry has moved. The caller should then
-// call RecordUse.
+// Use returns the user of a token and extends the token's lifetime. If it reports that the token's
+// expiry has moved, the caller should call RecordUse.
 func (s *Simple) Use(token string) (user string, extended, ok bool) {
 	s.mu.RLock()
 	t, ok := s.tokens[token]
