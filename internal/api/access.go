@@ -125,7 +125,7 @@ func (r rule) authorize(ctx context.Context, a *authenticator, request any, vali
 }
 
 // afterBarrier wraps a handler so that it first calls confirmCaller, if the rule requires that.
-func afterBarrier[R any](m *method, serve func(context.Context, R, []byte) (any, error)) func(context.Context, R, []byte) (any, error) {
+func afterBarrier[R any](m *method, serve handler[R]) handler[R] {
 	return func(ctx context.Context, r R, raw []byte) (any, error) {
 		if m.rule.needsBarrier(r) {
 			if err := confirmCaller(ctx); err != nil {

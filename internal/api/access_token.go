@@ -148,7 +148,8 @@ func (a *authenticator) userOfSigned(users *auth.View, token string) (name strin
 	fresh := simple.Fresh(c.Made) && !simple.Postdated(c)
 	for _, key := range users.TokenKeys() {
 		signsTokens := time.Since(key.Made) < tokenKeyLife+simple.TTL()
-		if simple.InUse(c, key.Secret[:], scope) || fresh && signsTokens && c.SignedBy(key.Secret[:], scope) {
+		mayBeNew := fresh && signsTokens
+		if simple.InUse(c, key.Secret[:], scope) || mayBeNew && c.SignedBy(key.Secret[:], scope) {
 			// Use the newest key, so that a token in use outlives the key that signed it.
 			simple.RecordUse(c, users.TokenKeys()[0].Secret[:], scope)
 			return c.User, true

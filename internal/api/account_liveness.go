@@ -56,11 +56,13 @@ func (l *liveness) all() []*connection {
 // mayRelease pings the caller's connections, unless a round of pings is running or has just
 // finished. It reports whether any of them may still turn out to be dead or unused.
 func (a *account) mayRelease(timeout time.Duration) bool {
-	l, now := &a.liveness, time.Now()
+	l := &a.liveness
+	now := time.Now()
 	l.round.Lock()
 	defer l.round.Unlock()
 	if now.After(l.ends.Add(probePause)) {
-		l.unconfirmed, l.ends = nil, now.Add(timeout+probePause)
+		l.unconfirmed = nil
+		l.ends = now.Add(timeout + probePause)
 		for _, c := range a.liveness.all() {
 			responded := c.probe(timeout)
 			l.unconfirmed = append(l.unconfirmed, func() bool { return c.releaseIdle(a, now) && responded() })

@@ -20,10 +20,17 @@ func (all *accounts) callers() []usage.Caller {
 	callers := []usage.Caller{}
 	all.each(func(a *account) {
 		callers = append(callers, usage.Caller{
-			User: a.user, Host: a.host,
-			Calls: a.calls.Load(), ReceivedBytes: a.received.Load(), SentBytes: a.sent.Load(), BusySeconds: time.Duration(a.busy.Load()).Seconds(),
-			Connections: a.connections.Load(), Watches: a.watchers.Load(), Leases: a.leases.Load(),
-			Rejected: a.rejected.Load(), MemoryBytes: a.Bytes() + a.watcherCost.Load()*WatcherBytes,
+			User:          a.user,
+			Host:          a.host,
+			Calls:         a.calls.Load(),
+			ReceivedBytes: a.received.Load(),
+			SentBytes:     a.sent.Load(),
+			BusySeconds:   time.Duration(a.busy.Load()).Seconds(),
+			Connections:   a.connections.Load(),
+			Watches:       a.watchers.Load(),
+			Leases:        a.leases.Load(),
+			Rejected:      a.rejected.Load(),
+			MemoryBytes:   a.Bytes() + a.watcherCost.Load()*WatcherBytes,
 		})
 	})
 	usage.Sort(callers)
@@ -67,14 +74,22 @@ func newCallerMetrics(all *accounts, maxCallers int) *callerMetrics {
 		}
 		m.families = append(m.families, callerFamily{prometheus.NewDesc(name, help, []string{"user", "host"}, nil), kind, value})
 	}
-	add("kvd_caller_calls_total", "Requests from the caller, including stream messages.", func(c usage.Caller) float64 { return float64(c.Calls) })
-	add("kvd_caller_received_bytes_total", "Bytes received from the caller.", func(c usage.Caller) float64 { return float64(c.ReceivedBytes) })
-	add("kvd_caller_sent_bytes_total", "Bytes sent to the caller.", func(c usage.Caller) float64 { return float64(c.SentBytes) })
-	add("kvd_caller_busy_seconds_total", "Time spent serving the caller's requests and applying its writes.", func(c usage.Caller) float64 { return c.BusySeconds })
-	add("kvd_caller_connections", "Open gRPC connections of the caller.", func(c usage.Caller) float64 { return float64(c.Connections) })
-	add("kvd_caller_watchers", "Active watchers of the caller.", func(c usage.Caller) float64 { return float64(c.Watches) })
-	add("kvd_caller_leases", "Active leases that this member has granted to the caller.", func(c usage.Caller) float64 { return float64(c.Leases) })
-	add("kvd_caller_memory_bytes", "Memory used by the caller's requests, responses and watchers.", func(c usage.Caller) float64 { return float64(c.MemoryBytes) })
+	add("kvd_caller_calls_total", "Requests from the caller, including stream messages.",
+		func(c usage.Caller) float64 { return float64(c.Calls) })
+	add("kvd_caller_received_bytes_total", "Bytes received from the caller.",
+		func(c usage.Caller) float64 { return float64(c.ReceivedBytes) })
+	add("kvd_caller_sent_bytes_total", "Bytes sent to the caller.",
+		func(c usage.Caller) float64 { return float64(c.SentBytes) })
+	add("kvd_caller_busy_seconds_total", "Time spent serving the caller's requests and applying its writes.",
+		func(c usage.Caller) float64 { return c.BusySeconds })
+	add("kvd_caller_connections", "Open gRPC connections of the caller.",
+		func(c usage.Caller) float64 { return float64(c.Connections) })
+	add("kvd_caller_watchers", "Active watchers of the caller.",
+		func(c usage.Caller) float64 { return float64(c.Watches) })
+	add("kvd_caller_leases", "Active leases that this member has granted to the caller.",
+		func(c usage.Caller) float64 { return float64(c.Leases) })
+	add("kvd_caller_memory_bytes", "Memory used by the caller's requests, responses and watchers.",
+		func(c usage.Caller) float64 { return float64(c.MemoryBytes) })
 	return m
 }
 

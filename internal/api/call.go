@@ -87,12 +87,14 @@ func requiresLeader(ctx context.Context) bool {
 	return len(v) > 0 && v[0] == "true"
 }
 
-// unary registers a unary RPC. The decode function may return a request that aliases its input, and
-// serve receives both the request and the raw bytes.
+// A handler serves a unary RPC. It receives both the decoded request and its raw bytes.
+type handler[R any] = func(ctx context.Context, r R, raw []byte) (any, error)
+
+// unary registers a unary RPC. The decode function may return a request that aliases its input.
 //
 // The optional check functions must repeat the validation that the serve function performs. They
 // run before authorization, because etcd reports a malformed request before a missing permission.
-func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), serve func(ctx context.Context, r R, raw []byte) (any, error), checks ...func(R) error) {
+func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), serve handler[R], checks ...func(R) error) {
 	m := c.method(name)
 	if m.rule.access != keyPermission { // Those handlers check the caller against the view that they read.
 		serve = afterBarrier(m, serve)
@@ -147,7 +149,7 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 }
 
 // serveInSlot serves an authorized unary call as soon as the in-flight limiter admits it.
-func serveInSlot[R any](ctx context.Context, call *unaryCall, r R, raw []byte, serve func(context.Context, R, []byte) (any, error)) (any, error) {
+func serveInSlot[R any](ctx context.Context, call *unaryCall, r R, raw []byte, serve handler[R]) (any, error) {
 	if !call.acquireSlot() {
 		return call.serveAfterWait(ctx, func(ctx context.Context) (any, error) { return serve(ctx, r, raw) })
 	}

@@ -31,8 +31,9 @@ func (m *method) awaitSlot(ctx context.Context, p admission.Priority, a *account
 	}
 	// The numbers go into a status detail, because etcd's client recognizes the error by its exact
 	// text.
-	detailed, detailErr := status.Convert(errTooMany).WithDetails(wrapperspb.String(fmt.Sprintf(
-		"%d requests are running; max-inflight-requests (%d) admits requests of this priority only up to %d", m.dispatcher.inflight.Total(), m.dispatcher.o.MaxInflight, m.dispatcher.inflight.Limit(p))))
+	detail := fmt.Sprintf("%d requests are running; max-inflight-requests (%d) admits requests of this priority only up to %d",
+		m.dispatcher.inflight.Total(), m.dispatcher.o.MaxInflight, m.dispatcher.inflight.Limit(p))
+	detailed, detailErr := status.Convert(errTooMany).WithDetails(wrapperspb.String(detail))
 	if detailErr != nil {
 		return errTooMany
 	}
@@ -76,7 +77,9 @@ const bigRange = 1000
 // priorityOf returns the priority of a request. This is the priority of its method, except that a
 // range request that may return many keys has low priority.
 func (m *method) priorityOf(request any) admission.Priority {
-	if r, ok := request.(*pb.RangeRequest); ok && len(r.RangeEnd) > 0 && !r.CountOnly && (r.Limit <= 0 || r.Limit > bigRange) {
+	r, ok := request.(*pb.RangeRequest)
+	returnsRange := ok && len(r.RangeEnd) > 0 && !r.CountOnly
+	if returnsRange && (r.Limit <= 0 || r.Limit > bigRange) {
 		return admission.PriorityLow
 	}
 	return m.info.Priority

@@ -43,7 +43,8 @@ func (cl *cluster) checkLearner(ctx context.Context, c member.Change) (entryLimi
 	members := cl.member.View().Members
 	err = members.Validate(c, limit.max+spares)
 	if errors.Is(err, member.ErrTooManyLearners) {
-		return 0, cl.logRejection(fmt.Errorf("%w: the cluster has %d, and max-learners is %d %s", err, len(members.ConfState().Learners)-spares, limit.max, limit.source))
+		learners := len(members.ConfState().Learners) - spares
+		return 0, cl.logRejection(fmt.Errorf("%w: the cluster has %d, and max-learners is %d %s", err, learners, limit.max, limit.source))
 	}
 	if err != nil || limit.legacy {
 		return 0, err
@@ -64,7 +65,8 @@ func (cl *cluster) learnerLimit(ctx context.Context, members []member.Member) le
 	}
 	lower := func(n int, format string, id member.ID) {
 		if n < limit.max {
-			limit.max, limit.source = n, fmt.Sprintf(format, id)
+			limit.max = n
+			limit.source = fmt.Sprintf(format, id)
 		}
 	}
 	for i, m := range members {

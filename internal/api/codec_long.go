@@ -79,8 +79,11 @@ const prefetchAhead = 4
 // prefetchPair prefetches the beginning of a pair. The hardware prefetcher loads the rest of a long
 // pair.
 func prefetchPair(kv []byte) {
-	const step, most = 320, 1 << 10 // bytes; one call to prefetch.Value covers one step
-	for at := 0; at < min(len(kv), most); at += step {
+	const (
+		step     = 320 // bytes that one call to prefetch.Value covers
+		maxBytes = 1 << 10
+	)
+	for at := 0; at < min(len(kv), maxBytes); at += step {
 		prefetch.Value(&kv[at])
 	}
 }
@@ -88,7 +91,8 @@ func prefetchPair(kv []byte) {
 // appendUpTo moves bytes from the start of *rest to b until len(b) == end or *rest is empty.
 func appendUpTo(b []byte, end int, rest *[]byte) []byte {
 	n := min(len(*rest), end-len(b))
-	b, *rest = append(b, (*rest)[:n]...), (*rest)[n:]
+	b = append(b, (*rest)[:n]...)
+	*rest = (*rest)[n:]
 	return b
 }
 

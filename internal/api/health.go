@@ -56,12 +56,12 @@ func (h *healthService) publishLocked() {
 
 // registerHealth registers gRPC's health service, subject to the same checks as the other services.
 func registerHealth(c *dispatcher, h *health.Server) {
-	unary(c, rpc.HealthCheck, decodeProto[healthpb.HealthCheckRequest], func(ctx context.Context, r *healthpb.HealthCheckRequest, _ []byte) (any, error) {
+	check := func(ctx context.Context, r *healthpb.HealthCheckRequest, _ []byte) (any, error) {
 		return h.Check(ctx, r)
-	})
-	unary(c, rpc.HealthList, decodeProto[healthpb.HealthListRequest], func(ctx context.Context, r *healthpb.HealthListRequest, _ []byte) (any, error) {
-		return h.List(ctx, r)
-	})
+	}
+	list := func(ctx context.Context, r *healthpb.HealthListRequest, _ []byte) (any, error) { return h.List(ctx, r) }
+	unary(c, rpc.HealthCheck, decodeProto[healthpb.HealthCheckRequest], check)
+	unary(c, rpc.HealthList, decodeProto[healthpb.HealthListRequest], list)
 	stream(c, rpc.HealthWatch, func(c *streamCall) error { return watchHealth(c, h) })
 }
 

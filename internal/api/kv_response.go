@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"math"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -129,8 +130,8 @@ func withValues(result any) (sized, bool) {
 // isCounted reports whether a reply may exceed admission.MaxUncountedBytes with the largest
 // possible header. The transport never drops a smaller reply.
 func isCounted(reply sized) bool {
-	const most = 1<<63 - 1
-	return reply.Size(state.Header{Cluster: most, Member: most, Revision: most, Term: most}) > admission.MaxUncountedBytes-maxPrefixBytes
+	largest := state.Header{Cluster: math.MaxInt64, Member: math.MaxInt64, Revision: math.MaxInt64, Term: math.MaxInt64}
+	return reply.Size(largest) > admission.MaxUncountedBytes-maxPrefixBytes
 }
 
 // respondWithValues responds to a deferred write that returns values. It must not block the

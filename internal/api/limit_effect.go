@@ -42,7 +42,8 @@ func (e *effect) net(req *state.Request) int64 {
 	if req.Put != nil {
 		return e.ofPut(req.Put, false)
 	}
-	e.touched, e.visits = nil, 2*e.keys.Count(e.prefix) // Each branch may delete the whole prefix.
+	e.touched = nil
+	e.visits = 2 * e.keys.Count(e.prefix) // Each branch may delete the whole prefix.
 	return e.ofTxn(req.Txn)
 }
 

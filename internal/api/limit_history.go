@@ -164,7 +164,8 @@ func (h *historyLimits) usageOf(c *core, role string) (written, allowed int64, o
 	total := h.ledgerLocked(role, keys).total
 	for q, quota := range quotas {
 		may := historyAllowance(quota, used[q], total[q])
-		if quota > 0 && (!ok || float64(total[q])*float64(allowed) > float64(written)*float64(may)) {
+		fuller := float64(total[q])*float64(allowed) > float64(written)*float64(may)
+		if quota > 0 && (!ok || fuller) {
 			written = total[q]
 			allowed = may
 			ok = true

@@ -57,7 +57,8 @@ func (r *rejections) add(user string, e *limitError) {
 	c := cmp.Or(r.byLimit[subject], &rejectionCount{})
 	r.byLimit[subject] = c
 	c.count++
-	count, due := c.count, time.Since(c.loggedAt) >= rejectionLogInterval
+	count := c.count
+	due := time.Since(c.loggedAt) >= rejectionLogInterval
 	if due {
 		c.loggedAt = time.Now()
 	}
@@ -98,7 +99,8 @@ type rejectionMetrics struct {
 }
 
 func newRejectionMetrics(r *rejections) rejectionMetrics {
-	return rejectionMetrics{r, prometheus.NewDesc("kvd_role_limit_rejections_total", "Requests rejected by a role limit.", []string{"role", "limit"}, nil)}
+	desc := prometheus.NewDesc("kvd_role_limit_rejections_total", "Requests rejected by a role limit.", []string{"role", "limit"}, nil)
+	return rejectionMetrics{r, desc}
 }
 
 // Describe implements prometheus.Collector.

@@ -100,7 +100,8 @@ func (g *spaceGauge) reserve(ctx context.Context, m Member, l auth.Limit, req *s
 		case !mayWait:
 			return r, err
 		case place == nil:
-			place, expired = g.enqueue(), time.After(time.Until(deadline))
+			place = g.enqueue()
+			expired = time.After(time.Until(deadline))
 			continue
 		}
 		wait := admission.BeginWait(ctx)
@@ -214,7 +215,8 @@ func (g *spaceGauge) measureLocked(keys *mvcc.View) error {
 	}
 	sum, err := sumSizes(keys, g.span)
 	if err == nil {
-		g.used, g.valid = sum, time.Now().Add(scanPauseFactor*time.Since(began))
+		g.used = sum
+		g.valid = time.Now().Add(scanPauseFactor * time.Since(began))
 	}
 	return err
 }

@@ -38,6 +38,8 @@ func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
 		return f.Histogram("etcd_debugging_server_watch_send_loop_"+name+"_seconds", help, metric.Doubling(0.001, 14))
 	}
 	requests := replica.RequestDurations(registry)
+	ranges := f.Histograms("etcd_server_range_duration_seconds", "Time to read a range, excluding the wait for ReadIndex.",
+		metric.Doubling(0.0001, 20), "success")
 	m := &metrics{
 		calls:            newCallCounters(),
 		requests:         f.Counters("etcd_server_client_requests_total", "Client requests, by client API version.", "type", "client_api_version"),
@@ -48,7 +50,7 @@ func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
 		sendPerEvent:     sendLoop("watch_stream_duration_per_event", "Time to send one watch response with events, divided by the number of events."),
 		sendControl:      sendLoop("control_stream_duration", "Time to send one watch response without events."),
 		sendProgress:     sendLoop("progress_duration", "Time to send progress notifications to the idle watchers of a stream."),
-		ranges:           newDurations(f.Histograms("etcd_server_range_duration_seconds", "Time to read a range, excluding the wait for ReadIndex.", metric.Doubling(0.0001, 20), "success")),
+		ranges:           newDurations(ranges),
 		rangeRequests:    newDurations(requests, "Range"),
 		readTxns:         newDurations(requests, "ReadonlyTxn"),
 		hash:             f.Histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the database.", metric.Doubling(0.01, 15)),

@@ -93,17 +93,24 @@ type Server struct {
 func New(o Options, p Dependencies) *Server {
 	open := &openCalls{view: p.Member.View}
 	c := core{
-		gate: &startGate{self: p.ID, restored: p.Restored, view: p.Member.View, calls: open, opened: make(chan struct{})},
-		o:    o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
-		clusterID: p.Cluster, memberID: p.ID, logger: p.Logger, metrics: newMetrics(p.Registry, o.Extensive),
+		o:         o.Complete(),
+		member:    timedMember{p.Member, p.Tracer},
+		store:     p.Store,
+		gate:      &startGate{self: p.ID, restored: p.Restored, view: p.Member.View, calls: open, opened: make(chan struct{})},
+		clusterID: p.Cluster,
+		memberID:  p.ID,
+		logger:    p.Logger,
+		metrics:   newMetrics(p.Registry, o.Extensive),
 	}
 	peers := cmp.Or[Peers](p.Peers, noPeers{})
 	autopilot := cmp.Or[Autopilot](p.Autopilot, noAutopilot{})
-	accounts := &accounts{view: c.member.View, since: time.Now()}
-	accounts.rejections.logger = p.Logger
-	accounts.probeTimeout = min(c.o.KeepAlive.Timeout, maxProbeTimeout)
-	accounts.absent = func() int64 { return c.absentMembers(peers) }
-	p.Registry.MustRegister(newRejectionMetrics(&accounts.rejections))
+	accounts := &accounts{
+		view:         c.member.View,
+		since:        time.Now(),
+		rejections:   rejections{logger: p.Logger},
+		absent:       func() int64 { return c.absentMembers(peers) },
+		probeTimeout: min(c.o.KeepAlive.Timeout, maxProbeTimeout),
+	}
 	meters := &meters{processors: p.Processors, accounts: accounts, budget: admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes), bigReads: admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1))}
 	commands := &proposer{core: c, accounts: accounts, meters: meters}
 	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: &healthService{Server: health.NewServer()}}
@@ -125,29 +132,60 @@ func New(o Options, p Dependencies) *Server {
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
 	s.maintenance = &maintenance{
 		core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, notices: p.Notices, autopilot: autopilot,
-		raise: p.RaiseVersion, restore: p.RestoreVersion,
+		raise: p.RaiseVersion, restore: p.RestoreVersion, warnings: p.Warnings,
 	}
-	s.maintenance.warnings = p.Warnings
 	if p.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}
 	s.users = &users{core: c, commands: commands, accounts: accounts, authn: s.authn, passwords: p.Passwords}
 	s.locks = &locks{core: c, commands: commands, meters: meters, open: open, kv: s.kv, leases: s.leases, hub: p.Hub, shares: &s.watches.shares}
-	if o.MetricsCallers > 0 {
-		p.Registry.MustRegister(newCallerMetrics(accounts, o.MetricsCallers))
-	}
-	c.metrics.registerInflight(p.Registry, s.dispatcher.inflight)
-	c.metrics.registerRangeBudget(p.Registry, meters.budget)
-	c.metrics.registerSemaphores(p.Registry, map[string]*admission.FairSemaphore{"read": meters.bigReads, "write": s.kv.bigWrites})
+	s.registerMetrics(p.Registry)
 	s.register()
-	s.server = rpc.NewServer(rpc.Options{
-		Handlers: s.dispatcher.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: s.countMalformed,
-		Track: listen.Track, BeforeHandshake: c.gate.delayHandshake, Connect: accounts.connect, Memory: p.Memory,
-		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
-		KeepAliveMin: c.o.KeepAlive.Min, KeepAlive: c.o.KeepAlive.Interval, KeepAliveTimeout: c.o.KeepAlive.Timeout,
-		Grace: c.o.Grace, OnStop: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
-	})
+	s.server = rpc.NewServer(s.transportOptions(p))
 	return s
+}
+
+// registerMetrics registers the metrics that are read from the services when they are scraped.
+func (s *Server) registerMetrics(registry prometheus.Registerer) {
+	registry.MustRegister(newRejectionMetrics(&s.accounts.rejections))
+	if s.o.MetricsCallers > 0 {
+		registry.MustRegister(newCallerMetrics(s.accounts, s.o.MetricsCallers))
+	}
+	s.metrics.registerInflight(registry, s.dispatcher.inflight)
+	s.metrics.registerRangeBudget(registry, s.kv.meters.budget)
+	s.metrics.registerSemaphores(registry, map[string]*admission.FairSemaphore{"read": s.kv.meters.bigReads, "write": s.kv.bigWrites})
+}
+
+// transportOptions returns the options of the gRPC server.
+func (s *Server) transportOptions(p Dependencies) rpc.Options {
+	return rpc.Options{
+		Handlers:        s.dispatcher.handlers,
+		Stats:           p.Stats,
+		Malformed:       s.countMalformed,
+		BeforeHandshake: s.gate.delayHandshake,
+		Connect:         s.accounts.connect,
+
+		TLS:       listen.ConnectionState,
+		User:      listen.LocalUser,
+		TryWriter: listen.TryWriter,
+		Track:     listen.Track,
+		Dismissal: listen.Dismissal,
+		MayPing:   listen.OffersHTTP1,
+
+		Memory:         p.Memory,
+		MaxMessage:     s.o.MaxRequestBytes + overhead,
+		MaxHeaderBytes: headerBytes,
+		MaxStreams:     s.o.MaxStreams,
+		MaxOpenBytes:   s.o.OpenRequestBytes,
+
+		KeepAliveMin:     s.o.KeepAlive.Min,
+		KeepAlive:        s.o.KeepAlive.Interval,
+		KeepAliveTimeout: s.o.KeepAlive.Timeout,
+
+		Grace:   s.o.Grace,
+		OnStop:  s.end,
+		Stopped: errStopped,
+	}
 }
 
 // headerBytes limits the decompressed size of a request's headers. It matches the limit for HTTP/1.

@@ -50,7 +50,8 @@ func (u UIUser) permitWrite(span mvcc.Span) error {
 		return nil
 	}
 	who := caller{name: u.name, known: u.name != ""}.asOf(view.Users)
-	if err := view.Permit(who, &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: span.Key, RangeEnd: span.End, PrevKv: true}}); err != nil {
+	readAndWrite := &pb.DeleteRangeRequest{Key: span.Key, RangeEnd: span.End, PrevKv: true}
+	if err := view.Permit(who, &state.Request{DeleteRange: readAndWrite}); err != nil {
 		return toStatus(err)
 	}
 	return nil

@@ -37,10 +37,8 @@ func (w *watches) register(c *dispatcher) {
 	stream(c, rpc.Watch, w.watchKeys)
 }
 
-// Values of cancel_reason in a watch response.
-const (
-	reasonDuplicate = "mvcc: duplicate watch ID provided on the WatchStream"
-)
+// reasonDuplicate and reasonCompacted are values of cancel_reason in a watch response.
+const reasonDuplicate = "mvcc: duplicate watch ID provided on the WatchStream"
 
 var reasonCompacted = rpctypes.ErrCompacted.Error()
 
@@ -302,7 +300,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	r.id = t.id
 	w.guard.recheck()
 	w.trackWithheld(t, m.Kind)
-	if m.Kind == watch.Events && (t.revoked != "" || t.failed) || t.failed && m.Compacted != 0 {
+	dropsEvents := m.Kind == watch.Events && (t.revoked != "" || t.failed)
+	repeatsCancellation := t.failed && m.Compacted != 0
+	if dropsEvents || repeatsCancellation {
 		return nil
 	}
 	switch m.Kind {
@@ -312,7 +312,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 			w.idle[m.Watcher] = true
 		}
 	case watch.Cancelled:
-		r.canceled, r.compacted, r.reason = true, m.Compacted, cmp.Or(t.revoked, m.Reason)
+		r.canceled = true
+		r.compacted = m.Compacted
+		r.reason = cmp.Or(t.revoked, m.Reason)
 		delete(w.idle, m.Watcher)
 	case watch.Events:
 		if t.progress {

@@ -92,7 +92,8 @@ func (w *watchStream) cancelLarge(r watchReply, m *watch.Message, why error) err
 		w.watches.logger.Warn("canceled a watcher because the events of one revision exceed range-memory-bytes",
 			"revision", m.Revision, "range-memory-bytes", limit, "client", clientOf(w.ctx))
 	default:
-		r.header.Revision, r.reason = m.Revision-1, why.Error()
+		r.header.Revision = m.Revision - 1
+		r.reason = why.Error()
 		w.watches.logger.Error("canceled a watcher because its history cannot be read", "error", why)
 	}
 	m.Watcher.Tag.(*watcherTag).failed = true

@@ -70,8 +70,11 @@ const slotPollInterval = time.Millisecond
 // NewInflightLimiter returns a limiter with the given total number of slots.
 func NewInflightLimiter(limit int) *InflightLimiter {
 	n := int64(limit)
-	l := &InflightLimiter{limits: [NumPriorities]int64{PriorityNormal: max(n*7/8, 1), PriorityHigh: max(n, 1), PriorityLow: max(n/4, 1)}, ceiling: n * 15 / 16}
-	l.maxWaiting = max(n/16, 64)
+	l := &InflightLimiter{
+		limits:     [NumPriorities]int64{PriorityNormal: max(n*7/8, 1), PriorityHigh: max(n, 1), PriorityLow: max(n/4, 1)},
+		ceiling:    n * 15 / 16,
+		maxWaiting: max(n/16, 64),
+	}
 	for p := range l.queues {
 		l.queues[p] = NewFairSemaphore(1)
 	}

@@ -152,7 +152,8 @@ func (b *RangeBudget) grantLocked(r *Reservation, bytes int64) bool {
 	}
 	if len(b.waiters) > 0 && !isFirst {
 		first := b.waiters[0]
-		if blockedAnyway := used > b.overtaken && used-b.overtaken+first.bytes > limit; !small && !blockedAnyway {
+		blockedAnyway := used > b.overtaken && used-b.overtaken+first.bytes > limit
+		if !small && !blockedAnyway {
 			return false
 		}
 		if r.overtook != first {
@@ -419,5 +420,8 @@ func (r *Reservation) WhenSent() (taken func()) {
 	}
 	release := sync.OnceFunc(r.Release)
 	late := time.AfterFunc(maxReservationTime, release)
-	return func() { late.Stop(); release() }
+	return func() {
+		late.Stop()
+		release()
+	}
 }

@@ -81,7 +81,8 @@ type RequestBudget struct {
 
 // NewRequestBudget returns a budget with the given limits.
 func NewRequestBudget(l RequestLimits) *RequestBudget {
-	l.Admitted, l.Buffered = cmp.Or(l.Admitted, math.MaxInt64/4), cmp.Or(l.Buffered, math.MaxInt64)
+	l.Admitted = cmp.Or(l.Admitted, math.MaxInt64/4)
+	l.Buffered = cmp.Or(l.Buffered, math.MaxInt64)
 	l.MaxBuffered = max(l.MaxBuffered, l.Buffered)
 	return &RequestBudget{limits: l, lanes: [numLanes]lane{
 		{kind: smallLane, limit: l.Admitted / 4},
@@ -216,7 +217,10 @@ func (r *Request) Wait(ctx context.Context, size int) error {
 	decide := func() { decided <- struct{}{} }
 	r.budget.mu.Lock()
 	onAbort := r.onAbort
-	r.onAbort = func() { onAbort(); decide() }
+	r.onAbort = func() {
+		onAbort()
+		decide()
+	}
 	r.budget.mu.Unlock()
 	if !r.Admit(size, decide) && r.Err() == nil {
 		select {

@@ -169,9 +169,12 @@ func (b *Backlog) Fits(size, waiting int) bool {
 	defer a.mu.Unlock()
 	share := limit / 2 / int64(max(len(a.backlogs), 1))
 	if a.used.Load()-limit > limit/4 {
-		share, waiting = share/8, waiting+size
+		share /= 8
+		waiting += size
 	}
-	return account.unsent+int64(size) <= limit/2/max(a.accounts, 1) || int64(waiting) <= share
+	callerFits := account.unsent+int64(size) <= limit/2/max(a.accounts, 1)
+	connectionFits := int64(waiting) <= share
+	return callerFits || connectionFits
 }
 
 func (a *ResponseBudget) sweepSoonLocked() {
@@ -204,9 +207,11 @@ func (a *ResponseBudget) evictStalled() (evicted []*Backlog) {
 			movedAt[b] = at
 		}
 	}
-	for _, b := range slices.SortedFunc(maps.Keys(movedAt), func(b, c *Backlog) int { return cmp.Compare(movedAt[b], movedAt[c]) }) {
+	oldestFirst := func(x, y *Backlog) int { return cmp.Compare(movedAt[x], movedAt[y]) }
+	for _, b := range slices.SortedFunc(maps.Keys(movedAt), oldestFirst) {
 		if exceeded && a.used.Load() > half {
-			b.evicted, evicted = b.counted, append(evicted, b)
+			b.evicted = b.counted
+			evicted = append(evicted, b)
 			b.countLocked(0)
 		}
 	}

@@ -102,7 +102,9 @@ func mapped(uidMap string, id uint32) bool {
 	lines := bufio.NewScanner(strings.NewReader(uidMap))
 	for lines.Scan() {
 		var inside, outside, count uint64
-		if n, _ := fmt.Sscan(lines.Text(), &inside, &outside, &count); n == 3 && uint64(id) >= inside && uint64(id)-inside < min(count, math.MaxUint32) {
+		n, _ := fmt.Sscan(lines.Text(), &inside, &outside, &count)
+		inRange := uint64(id) >= inside && uint64(id)-inside < min(count, math.MaxUint32)
+		if n == 3 && inRange {
 			return true
 		}
 	}

@@ -53,7 +53,8 @@ func (srv *Server) guard(next http.Handler) http.Handler {
 // to authenticate it. The JSON gateway identifies users only by token. A client that sends or
 // requests a token evidently does not rely on its certificate.
 func (srv *Server) certificateIgnored(r *http.Request) bool {
-	if r.TLS == nil || !srv.o.ClientCertAuth || srv.member.Authenticates == nil || r.URL.Path == loginPath || hasToken(r) {
+	certificatesNameUsers := r.TLS != nil && srv.o.ClientCertAuth && srv.member.Authenticates != nil
+	if !certificatesNameUsers || r.URL.Path == loginPath || hasToken(r) {
 		return false
 	}
 	named := slices.ContainsFunc(r.TLS.VerifiedChains, func(chain []*x509.Certificate) bool {
@@ -71,7 +72,9 @@ func hasToken(r *http.Request) bool {
 	if upgrades(r) {
 		return socketToken(r) != ""
 	}
-	return r.Header.Get("Authorization") != "" || r.Header.Get("Grpc-Metadata-Token") != "" || r.Header.Get("Grpc-Metadata-Authorization") != ""
+	return r.Header.Get("Authorization") != "" ||
+		r.Header.Get("Grpc-Metadata-Token") != "" ||
+		r.Header.Get("Grpc-Metadata-Authorization") != ""
 }
 
 // originAllowed reports whether the request's origin, if it has one, may call RPCs. The server must

@@ -26,7 +26,8 @@ type metrics struct {
 
 func newMetrics(registry prometheus.Registerer, build Build) *metrics {
 	f := metric.In(registry)
-	f.Gauges("kvd_build_info", "Build information of the running binary. The value is always 1.", "version", "commit", "go").WithLabelValues(build.Version, build.Commit, build.Go).Set(1)
+	info := f.Gauges("kvd_build_info", "Build information of the running binary. The value is always 1.", "version", "commit", "go")
+	info.WithLabelValues(build.Version, build.Commit, build.Go).Set(1)
 	return &metrics{
 		healthy:   f.Counter("etcd_server_health_success", "Health checks that succeeded."),
 		unhealthy: f.Counter("etcd_server_health_failures", "Health checks that failed."),

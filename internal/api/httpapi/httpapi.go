@@ -93,7 +93,8 @@ type Server struct {
 // New returns a Server. It serves the metrics from gatherer, and registers its own metrics with
 // registry.
 func New(o Options, member Member, build Build, log *slog.Logger, registry prometheus.Registerer, gatherer prometheus.Gatherer) *Server {
-	o.RequestTimeout, o.MaxRequestBytes = cmp.Or(o.RequestTimeout, 7*time.Second), cmp.Or(o.MaxRequestBytes, 2<<20)
+	o.RequestTimeout = cmp.Or(o.RequestTimeout, 7*time.Second)
+	o.MaxRequestBytes = cmp.Or(o.MaxRequestBytes, 2<<20)
 	build.Go = cmp.Or(build.Go, runtime.Version())
 	return &Server{o: o, member: member, build: build, log: log, gatherer: gatherer, registry: registry, metrics: newMetrics(registry, build)}
 }
@@ -125,7 +126,8 @@ func (srv *Server) json(services Services) http.HandlerFunc {
 		if err != nil {
 			return nil, fmt.Errorf("set up the JSON gateway: %w", err)
 		}
-		v3.stall, v3.memory = srv.o.StallTimeout, srv.o.Memory.Complete()
+		v3.stall = srv.o.StallTimeout
+		v3.memory = srv.o.Memory.Complete()
 		return v3, nil
 	})
 	return func(w http.ResponseWriter, r *http.Request) {
@@ -175,7 +177,8 @@ func get(serve http.HandlerFunc) http.HandlerFunc {
 
 func (srv *Server) version(w http.ResponseWriter, _ *http.Request) {
 	v := srv.member.Versions()
-	v.Cluster, v.Storage = cmp.Or(v.Cluster, "not_decided"), cmp.Or(v.Storage, "unknown")
+	v.Cluster = cmp.Or(v.Cluster, "not_decided")
+	v.Storage = cmp.Or(v.Storage, "unknown")
 	writeJSON(w, v)
 }
 
@@ -194,8 +197,12 @@ func writeJSON(w http.ResponseWriter, v any) {
 // vars serves /debug/vars in the format of package expvar: sorted by name, one variable per line.
 func (srv *Server) vars(w http.ResponseWriter, _ *http.Request) {
 	all := map[string]func() any{
-		"cmdline":  func() any { return srv.o.CommandLine },
-		"memstats": func() any { var m runtime.MemStats; runtime.ReadMemStats(&m); return &m },
+		"cmdline": func() any { return srv.o.CommandLine },
+		"memstats": func() any {
+			var m runtime.MemStats
+			runtime.ReadMemStats(&m)
+			return &m
+		},
 	}
 	maps.Copy(all, srv.member.Vars)
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")

@@ -112,7 +112,8 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 			responseSent{sent: r.Context(), reserved: &reserved})
 		body.finished()
 		ctx = runtime.NewServerMetadataContext(ctx, md)
-		if err == nil && !reserved && t.memory.Responses.Exceeded() && !t.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
+		mayDrop := err == nil && !reserved && t.memory.Responses.Exceeded()
+		if mayDrop && !t.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
 			err = status.Error(codes.Unavailable, t.memory.Responses.DroppedMessage())
 		}
 		if err != nil {
@@ -153,7 +154,7 @@ func (t *jsonHandler) readRequest(ctx context.Context, w http.ResponseWriter, r 
 		}
 	}
 	control := http.NewResponseController(w)
-	control.SetReadDeadline(time.Now().Add(bodyTimeout)) //nolint:errcheck // a WebSocket has no read deadline and limits the body itself
+	control.SetReadDeadline(time.Now().Add(bodyTimeout)) //nolint:errcheck // a WebSocket has no read deadline
 	in := to.in.New().Interface()
 	err := t.marshal.NewDecoder(body).Decode(in)
 	if err != nil && !errors.Is(err, io.EOF) {

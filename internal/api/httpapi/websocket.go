@@ -68,7 +68,8 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 // receive copies each frame, followed by a newline, until the WebSocket closes. It keeps reading
 // after the RPC has ended, so that the client can still receive the error.
 func (t *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
-	body := &meteredBody{budget: t.memory.Requests, abort: func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) }} //nolint:errcheck // fails only if the connection is closed
+	abort := func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) } //nolint:errcheck // fails only if the connection is closed
+	body := &meteredBody{budget: t.memory.Requests, abort: abort}
 	defer body.finished()
 	for {
 		_, frame, err := conn.NextReader()
