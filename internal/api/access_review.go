@@ -45,7 +45,9 @@ func (o *openCalls) review() {
 // whilePermitted returns a context that is canceled when a change to users or roles makes check
 // fail for the caller. The caller was identified when its request began, so the expiry of its token
 // has no effect.
-func (o *openCalls) whilePermitted(ctx context.Context, who caller, check func(*state.View, auth.Caller) error) (_ context.Context, done func()) {
+func (o *openCalls) whilePermitted(
+	ctx context.Context, who caller, check func(*state.View, auth.Caller) error,
+) (_ context.Context, done func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	who = who.established()
 	review := func() {

@@ -59,7 +59,8 @@ func (cl *cluster) tryPromote(ctx context.Context, id member.ID) ([]member.Membe
 	case !known:
 		return nil, member.ErrNotFound
 	case !member.Ready(match, has[cl.memberID]):
-		cl.logger.Warn("cannot promote a learner that has not caught up with the leader", "member", id.String(), "has", match, "of", has[cl.memberID])
+		cl.logger.Warn("cannot promote a learner that has not caught up with the leader",
+			"member", id.String(), "has", match, "of", has[cl.memberID])
 		return nil, peer.ErrNotReady
 	}
 	if err := cl.checkPromotion(ctx, id); err != nil {

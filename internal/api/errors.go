@@ -50,7 +50,9 @@ var (
 	errStreamFilter     = status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 )
 
-var errNoToken = errors.New("cannot forward the request to the leader: the client sent no token, and this member cannot issue one for the root user; send the request to the leader, for example by running the command on its host")
+var errNoToken = errors.New("cannot forward the request to the leader: the client sent no token, " +
+	"and this member cannot issue one for the root user; send the request to the leader, " +
+	"for example by running the command on its host")
 
 // errorTable maps the errors of lower-level packages to status codes and texts. Any other error
 // becomes Unknown and keeps its text. Three entries use Unknown although etcd's own table assigns

@@ -100,7 +100,9 @@ func callerMay(ctx context.Context, r *state.Request) permission {
 // alwaysAllowed is the permission for requests that their access rule has already authorized.
 func alwaysAllowed(*state.View) error { return nil }
 
-func (k *kv) serveRange(ctx context.Context, r *pb.RangeRequest, ok permission, m *meter) (v *state.View, page *state.RangeReply, err error) {
+func (k *kv) serveRange(
+	ctx context.Context, r *pb.RangeRequest, ok permission, m *meter,
+) (v *state.View, page *state.RangeReply, err error) {
 	var began time.Time
 	call, isUnary := ctx.(*unaryCall)
 	if isUnary {

@@ -87,7 +87,8 @@ func (k *kv) proposeTxn(ctx context.Context, req *state.Request, raw []byte) (an
 			return nil, err
 		}
 		return nil, status.Errorf(codes.ResourceExhausted,
-			"etcdserver: the transaction would visit at least %d keys, more than max-txn-keys (%d) allows; split the transaction, or ask the cluster's operator to raise that option", cost, limit)
+			"etcdserver: the transaction would visit at least %d keys, more than max-txn-keys (%d) allows; "+
+				"split the transaction, or ask the cluster's operator to raise that option", cost, limit)
 	}
 	return k.proposeWrite(ctx, req, raw, cost+visited)
 }
@@ -140,8 +141,9 @@ func (k *kv) checkDeletion(ctx context.Context, req *state.Request) error {
 		return err
 	}
 	return status.Errorf(codes.ResourceExhausted,
-		"etcdserver: deleting %d keys would grow the index from %d to about %d bytes until the next compaction, and the member's memory limit "+
-			"allows %d; nothing was deleted: delete fewer keys at once and compact in between", keys, v.Keys.IndexBytes(), needed, limit)
+		"etcdserver: deleting %d keys would grow the index from %d to about %d bytes until the next compaction, "+
+			"and the member's memory limit allows %d; nothing was deleted: delete fewer keys at once and compact in between",
+		keys, v.Keys.IndexBytes(), needed, limit)
 }
 
 // submitExpensive submits an expensive write. The caller must have acquired k.bigWrites, which

@@ -205,10 +205,12 @@ func appliedError(ctx context.Context, reply sized, err error) error {
 	}
 	switch r := reply.(type) {
 	case *state.DeleteReply:
-		return status.Errorf(codes.Unknown, "etcdserver: the deletion was applied (%d keys, revision %d), but their previous values could not be read: %v",
+		return status.Errorf(codes.Unknown,
+			"etcdserver: the deletion was applied (%d keys, revision %d), but their previous values could not be read: %v",
 			r.Deleted, r.Revision, err)
 	case *state.TxnReply:
-		return status.Errorf(codes.Unknown, "etcdserver: the transaction was applied (succeeded: %t, revision %d), but its ranges could not be read: %v",
+		return status.Errorf(codes.Unknown,
+			"etcdserver: the transaction was applied (succeeded: %t, revision %d), but its ranges could not be read: %v",
 			r.Succeeded, r.Revision, err)
 	}
 	return status.Errorf(codes.Unknown, "etcdserver: the put was applied, but the previous value could not be returned: %v", err)

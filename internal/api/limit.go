@@ -25,7 +25,8 @@ type limitError struct {
 
 func newLimitError(l auth.Limit, used, requested int64) *limitError {
 	return &limitError{l.Role, l.Limit, fmt.Sprintf(
-		"etcdserver: the limit %v of role %q is reached; a user with the role root can change it with \"kvctl role limit\" (in use: %d, requested: %d)",
+		"etcdserver: the limit %v of role %q is reached; "+
+			"a user with the role root can change it with \"kvctl role limit\" (in use: %d, requested: %d)",
 		l.Limit, l.Role, used, requested)}
 }
 

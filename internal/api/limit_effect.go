@@ -94,7 +94,14 @@ func (e *effect) ofPut(r *pb.PutRequest, asNew bool) int64 {
 			return 1
 		}
 		rev := e.keys.Revision() + 1
-		return int64(proto.Size(&mvccpb.KeyValue{Key: r.Key, Value: r.Value, CreateRevision: rev, ModRevision: rev, Version: 1, Lease: r.Lease}))
+		return int64(proto.Size(&mvccpb.KeyValue{
+			Key:            r.Key,
+			Value:          r.Value,
+			CreateRevision: rev,
+			ModRevision:    rev,
+			Version:        1,
+			Lease:          r.Lease,
+		}))
 	}
 	if e.kind == usage.Keys {
 		return 0

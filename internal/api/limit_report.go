@@ -64,7 +64,8 @@ func (r *rejections) add(user string, e *limitError) {
 	}
 	r.mu.Unlock()
 	if due {
-		r.logger.Warn("rejecting requests that exceed a role limit", "role", truncate(e.role), "user", truncate(user), "rejected", count, "error", e.message)
+		r.logger.Warn("rejecting requests that exceed a role limit",
+			"role", truncate(e.role), "user", truncate(user), "rejected", count, "error", e.message)
 	}
 }
 
@@ -154,7 +155,10 @@ func (p *proposer) usageReport() (usage.Report, error) {
 		}
 		if written, allowed, ok := p.history.usageOf(&p.core, role); ok {
 			report.Limits = append(report.Limits, usage.LimitUsage{
-				Role: role, Limit: usage.Limit{Kind: usage.History, Value: allowed}, Used: written, Rejected: rejected[limitSubject{role: role, kind: usage.History}],
+				Role:     role,
+				Limit:    usage.Limit{Kind: usage.History, Value: allowed},
+				Used:     written,
+				Rejected: rejected[limitSubject{role: role, kind: usage.History}],
 			})
 		}
 	}

@@ -161,7 +161,12 @@ func (l *locks) predecessor(ctx context.Context, k *lockKey) (key []byte, rev in
 	// The read fails unless this member's view contains k, so the view also contains every key that
 	// was created before k.
 	v, kvs, err := read(&l.core, callerMay(ctx, &state.Request{Range: earlier}), func(v *state.View) ([][]byte, error) {
-		found, err := v.Range(&pb.RangeRequest{Key: []byte(k.key), KeysOnly: true, MinCreateRevision: k.created, MaxCreateRevision: k.created})
+		found, err := v.Range(&pb.RangeRequest{
+			Key:               []byte(k.key),
+			KeysOnly:          true,
+			MinCreateRevision: k.created,
+			MaxCreateRevision: k.created,
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -224,7 +229,8 @@ func (l *locks) release(ctx context.Context, k *lockKey) {
 		err = l.deleteKey(ctx, k)
 	}
 	if err != nil {
-		l.logger.Warn("failed to delete an abandoned lock or election key; it remains until its lease expires", "key", k.key, "lease", k.lease, "error", err)
+		l.logger.Warn("failed to delete an abandoned lock or election key; it remains until its lease expires",
+			"key", k.key, "lease", k.lease, "error", err)
 	}
 }
 
@@ -338,7 +344,9 @@ func putOp(key string, value []byte, lease int64) *pb.RequestOp {
 
 // touchOp rewrites a key unchanged, so that it gets a new mod revision.
 func touchOp(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), IgnoreValue: true, IgnoreLease: true}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), IgnoreValue: true, IgnoreLease: true}},
+	}
 }
 
 func rangeOp(r *pb.RangeRequest) *pb.RequestOp {

@@ -41,30 +41,38 @@ func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
 	ranges := f.Histograms("etcd_server_range_duration_seconds", "Time to read a range, excluding the wait for ReadIndex.",
 		metric.Doubling(0.0001, 20), "success")
 	m := &metrics{
-		calls:            newCallCounters(),
-		requests:         f.Counters("etcd_server_client_requests_total", "Client requests, by client API version.", "type", "client_api_version"),
-		sentBytes:        f.Counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to gRPC clients."),
-		receivedBytes:    f.Counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from gRPC clients."),
-		streamFailures:   f.Counters("etcd_network_server_stream_failures_total", "Stream failures on this member.", "Type", "API"),
-		sendEvents:       sendLoop("watch_stream_duration", "Time to send one watch response with events."),
-		sendPerEvent:     sendLoop("watch_stream_duration_per_event", "Time to send one watch response with events, divided by the number of events."),
-		sendControl:      sendLoop("control_stream_duration", "Time to send one watch response without events."),
-		sendProgress:     sendLoop("progress_duration", "Time to send progress notifications to the idle watchers of a stream."),
-		ranges:           newDurations(ranges),
-		rangeRequests:    newDurations(requests, "Range"),
-		readTxns:         newDurations(requests, "ReadonlyTxn"),
-		hash:             f.Histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the database.", metric.Doubling(0.01, 15)),
-		hashKV:           f.Histogram("etcd_mvcc_hash_rev_duration_seconds", "Time to hash the keys at a revision.", metric.Doubling(0.01, 15)),
-		promotions:       f.Counter("etcd_server_learner_promote_successes", "Successful learner promotions while this member was the leader."),
-		failedPromotions: f.Counters("etcd_server_learner_promote_failures", "Failed learner promotions while this member was the leader.", "Reason"),
-		snapshot:         f.Histogram("etcd_disk_backend_snapshot_duration_seconds", "Time that a database snapshot was held open for sending.", metric.Doubling(0.01, 17)),
-		slow:             f.Counter("kvd_slow_requests_total", "Unary requests that took longer than warning-unary-request-duration."),
-		stalled:          f.Counter("kvd_streams_stalled_total", "Streams closed because the client stopped reading."),
-		malformed:        f.Counter("kvd_malformed_requests_total", "Requests and connections terminated because the client sent malformed data."),
+		calls: newCallCounters(),
+		requests: f.Counters("etcd_server_client_requests_total", "Client requests, by client API version.",
+			"type", "client_api_version"),
+		sentBytes:      f.Counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to gRPC clients."),
+		receivedBytes:  f.Counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from gRPC clients."),
+		streamFailures: f.Counters("etcd_network_server_stream_failures_total", "Stream failures on this member.", "Type", "API"),
+		sendEvents:     sendLoop("watch_stream_duration", "Time to send one watch response with events."),
+		sendPerEvent: sendLoop("watch_stream_duration_per_event",
+			"Time to send one watch response with events, divided by the number of events."),
+		sendControl:   sendLoop("control_stream_duration", "Time to send one watch response without events."),
+		sendProgress:  sendLoop("progress_duration", "Time to send progress notifications to the idle watchers of a stream."),
+		ranges:        newDurations(ranges),
+		rangeRequests: newDurations(requests, "Range"),
+		readTxns:      newDurations(requests, "ReadonlyTxn"),
+		hash:          f.Histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the database.", metric.Doubling(0.01, 15)),
+		hashKV: f.Histogram("etcd_mvcc_hash_rev_duration_seconds", "Time to hash the keys at a revision.",
+			metric.Doubling(0.01, 15)),
+		promotions: f.Counter("etcd_server_learner_promote_successes",
+			"Successful learner promotions while this member was the leader."),
+		failedPromotions: f.Counters("etcd_server_learner_promote_failures",
+			"Failed learner promotions while this member was the leader.", "Reason"),
+		snapshot: f.Histogram("etcd_disk_backend_snapshot_duration_seconds",
+			"Time that a database snapshot was held open for sending.", metric.Doubling(0.01, 17)),
+		slow:    f.Counter("kvd_slow_requests_total", "Unary requests that took longer than warning-unary-request-duration."),
+		stalled: f.Counter("kvd_streams_stalled_total", "Streams closed because the client stopped reading."),
+		malformed: f.Counter("kvd_malformed_requests_total",
+			"Requests and connections terminated because the client sent malformed data."),
 	}
 	registry.MustRegister(m.calls)
 	if extensive {
-		m.handling = f.Histograms("grpc_server_handling_seconds", "Time that the server took to handle an RPC.", prometheus.DefBuckets, "grpc_type", "grpc_service", "grpc_method")
+		m.handling = f.Histograms("grpc_server_handling_seconds", "Time that the server took to handle an RPC.",
+			prometheus.DefBuckets, "grpc_type", "grpc_service", "grpc_method")
 	}
 	rejected := f.Counters("kvd_requests_refused_total", "Requests rejected by the in-flight limit, by priority class.", "class")
 	for p := range admission.NumPriorities {
@@ -77,7 +85,8 @@ func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
 func (m *metrics) registerInflight(registry prometheus.Registerer, g *admission.InflightLimiter) {
 	for p := range admission.NumPriorities {
 		metric.Labelled(registry, "class", p.String()).GaugeFunc("kvd_requests_running",
-			"Requests in flight, by priority class. Watch and lease keepalive streams are not counted.", func() int64 { return g.Running(p) })
+			"Requests in flight, by priority class. Watch and lease keepalive streams are not counted.",
+			func() int64 { return g.Running(p) })
 	}
 }
 
@@ -92,7 +101,8 @@ func (m *metrics) registerRangeBudget(registry prometheus.Registerer, b *admissi
 // registerSemaphores registers a gauge of the queued requests for each kind of expensive work.
 func (m *metrics) registerSemaphores(registry prometheus.Registerer, kinds map[string]*admission.FairSemaphore) {
 	for kind, t := range kinds {
-		metric.Labelled(registry, "kind", kind).GaugeFunc("kvd_big_requests_waiting", "Expensive reads and writes waiting in the fair queue.", t.Waiters)
+		metric.Labelled(registry, "kind", kind).GaugeFunc("kvd_big_requests_waiting",
+			"Expensive reads and writes waiting in the fair queue.", t.Waiters)
 	}
 }
 

@@ -111,7 +111,12 @@ func New(o Options, p Dependencies) *Server {
 		absent:       func() int64 { return c.absentMembers(peers) },
 		probeTimeout: min(c.o.KeepAlive.Timeout, maxProbeTimeout),
 	}
-	meters := &meters{processors: p.Processors, accounts: accounts, budget: admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes), bigReads: admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1))}
+	meters := &meters{
+		processors: p.Processors,
+		accounts:   accounts,
+		budget:     admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes),
+		bigReads:   admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1)),
+	}
 	commands := &proposer{core: c, accounts: accounts, meters: meters}
 	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: &healthService{Server: health.NewServer()}}
 	s.health.setStarting(true)
@@ -138,7 +143,16 @@ func New(o Options, p Dependencies) *Server {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}
 	s.users = &users{core: c, commands: commands, accounts: accounts, authn: s.authn, passwords: p.Passwords}
-	s.locks = &locks{core: c, commands: commands, meters: meters, open: open, kv: s.kv, leases: s.leases, hub: p.Hub, shares: &s.watches.shares}
+	s.locks = &locks{
+		core:     c,
+		commands: commands,
+		meters:   meters,
+		open:     open,
+		kv:       s.kv,
+		leases:   s.leases,
+		hub:      p.Hub,
+		shares:   &s.watches.shares,
+	}
 	s.registerMetrics(p.Registry)
 	s.register()
 	s.server = rpc.NewServer(s.transportOptions(p))

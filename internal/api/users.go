@@ -38,8 +38,12 @@ func (u *users) register(c *dispatcher) {
 	unary(c, rpc.UserList, decodeProto[pb.AuthUserListRequest], u.userList)
 	registerCommand(c, rpc.UserDelete, func(r *pb.AuthUserDeleteRequest) *state.Request { return &state.Request{AuthUserDelete: r} })
 	unary(c, rpc.UserChangePassword, decodeProto[pb.AuthUserChangePasswordRequest], u.userChangePassword)
-	registerCommand(c, rpc.UserGrantRole, func(r *pb.AuthUserGrantRoleRequest) *state.Request { return &state.Request{AuthUserGrantRole: r} })
-	registerCommand(c, rpc.UserRevokeRole, func(r *pb.AuthUserRevokeRoleRequest) *state.Request { return &state.Request{AuthUserRevokeRole: r} })
+	registerCommand(c, rpc.UserGrantRole, func(r *pb.AuthUserGrantRoleRequest) *state.Request {
+		return &state.Request{AuthUserGrantRole: r}
+	})
+	registerCommand(c, rpc.UserRevokeRole, func(r *pb.AuthUserRevokeRoleRequest) *state.Request {
+		return &state.Request{AuthUserRevokeRole: r}
+	})
 	unary(c, rpc.RoleAdd, decodeProto[pb.AuthRoleAddRequest], u.roleAdd)
 	unary(c, rpc.RoleGet, decodeProto[pb.AuthRoleGetRequest], u.roleGet)
 	unary(c, rpc.RoleList, decodeProto[pb.AuthRoleListRequest], u.roleList)
@@ -109,8 +113,9 @@ func (u *users) checkPassword(ctx context.Context, users *auth.View, r *pb.Authe
 // passwords, tokens and writes cross the network unencrypted.
 func (u *users) authEnable(ctx context.Context, r *pb.AuthEnableRequest, _ []byte) (any, error) {
 	if len(u.o.Exposed) > 0 && !u.member.View().Users.Enabled() {
-		return nil, status.Errorf(codes.FailedPrecondition, "kvd: cannot enable authentication, because passwords, tokens and writes would be sent unencrypted to %s: "+
-			"use https URLs on all members first, or set allow-insecure-listen = true if the network is trusted", strings.Join(u.o.Exposed, ", "))
+		return nil, status.Errorf(codes.FailedPrecondition, "kvd: cannot enable authentication, because passwords, "+
+			"tokens and writes would be sent unencrypted to %s: use https URLs on all members first, "+
+			"or set allow-insecure-listen = true if the network is trusted", strings.Join(u.o.Exposed, ", "))
 	}
 	return u.commands.propose(ctx, &state.Request{AuthEnable: r}, nil)
 }

@@ -86,8 +86,9 @@ func (w *watchStream) cancelLarge(r watchReply, m *watch.Message, why error) err
 	case errors.Is(why, admission.ErrNoMemory):
 		limit := w.watches.budget.Available()
 		r.compacted = m.Revision + 1
-		r.reason = fmt.Sprintf("etcdserver: the events of revision %d need more memory than range-memory-bytes (%d) allows at once; "+
-			"read the keys again and watch from the new revision, or enable fragmentation on the watch; the cluster's operator can raise that option", m.Revision, limit)
+		r.reason = fmt.Sprintf("etcdserver: the events of revision %d need more memory than range-memory-bytes (%d) "+
+			"allows at once; read the keys again and watch from the new revision, "+
+			"or enable fragmentation on the watch; the cluster's operator can raise that option", m.Revision, limit)
 		w.watches.budget.CountRejection()
 		w.watches.logger.Warn("canceled a watcher because the events of one revision exceed range-memory-bytes",
 			"revision", m.Revision, "range-memory-bytes", limit, "client", clientOf(w.ctx))

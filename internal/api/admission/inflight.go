@@ -100,7 +100,9 @@ func (l *InflightLimiter) Release(p Priority, a *Account) {
 // Acquire is like TryAcquire, but waits until the deadline. It returns ErrTooManyRequests if the
 // deadline passes or the queue is full. clientOf returns the request's key in the fair queue, and
 // is called only if the request has to wait.
-func (l *InflightLimiter) Acquire(ctx context.Context, p Priority, a *Account, deadline time.Time, clientOf func(context.Context) string) error {
+func (l *InflightLimiter) Acquire(
+	ctx context.Context, p Priority, a *Account, deadline time.Time, clientOf func(context.Context) string,
+) error {
 	if l.TryAcquire(p, a) {
 		return nil
 	}

@@ -224,7 +224,9 @@ func (e *NoMemoryError) Error() string {
 	if e.Permanent() {
 		return fmt.Sprintf("the response needs at least %d bytes of memory, more than range-memory-bytes (%d) allows", e.needed, e.limit)
 	}
-	return fmt.Sprintf("timed out waiting for %d bytes of memory for the response: other responses hold %d of range-memory-bytes (%d)", e.needed, e.used, e.limit)
+	return fmt.Sprintf(
+		"timed out waiting for %d bytes of memory for the response: other responses hold %d of range-memory-bytes (%d)",
+		e.needed, e.used, e.limit)
 }
 
 func (b *RangeBudget) noMemory(needed int64) error {

@@ -262,8 +262,9 @@ func (r *Request) Err() error {
 		return nil
 	}
 	l := r.budget.limits
-	return fmt.Errorf("the memory for requests is exhausted (limits: %d bytes admitted and %d bytes buffered; %s), and this request has been "+
-		"stalled the longest; it was not executed: retry it, and send fewer requests at once (%d bytes are in use)",
+	return fmt.Errorf("the memory for requests is exhausted (limits: %d bytes admitted and %d bytes buffered; "+
+		"%s), and this request has been stalled the longest; it was not executed: retry it, "+
+		"and send fewer requests at once (%d bytes are in use)",
 		l.Admitted, l.MaxBuffered, l.From, r.budget.usedLocked())
 }
 

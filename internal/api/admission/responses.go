@@ -64,8 +64,9 @@ func (a *ResponseBudget) Exceeded() bool {
 
 // DroppedMessage returns the error text that replaces a response that Backlog.Fits has rejected.
 func (a *ResponseBudget) DroppedMessage() string {
-	return fmt.Sprintf("etcdserver: the response was dropped (a write may have taken effect): unread responses exceed "+
-		"%d bytes (%s), and this connection has more than its fair share; send fewer requests at once (%d bytes are in use)", a.limits.Bytes(), a.limits.From, a.Used())
+	return fmt.Sprintf("etcdserver: the response was dropped (a write may have taken effect): "+
+		"unread responses exceed %d bytes (%s), and this connection has more than its fair share; "+
+		"send fewer requests at once (%d bytes are in use)", a.limits.Bytes(), a.limits.From, a.Used())
 }
 
 // UnreadError returns the error for a large request on a connection whose responses are being

@@ -54,7 +54,14 @@ func NewSimple(ttl time.Duration, now func() time.Time) *Simple {
 	if now == nil {
 		now = time.Now
 	}
-	return &Simple{ttl: ttl, now: now, began: now(), tokens: map[string]*simpleToken{}, postdated: map[[macSize]byte]time.Time{}, pruned: now()}
+	return &Simple{
+		ttl:       ttl,
+		now:       now,
+		began:     now(),
+		tokens:    map[string]*simpleToken{},
+		postdated: map[[macSize]byte]time.Time{},
+		pruned:    now(),
+	}
 }
 
 // RandomPrefix returns the part of a token before its dot. The rest is appended when the login is

@@ -21,7 +21,8 @@ func (srv *Server) guard(next http.Handler) http.Handler {
 		}
 		if host := hostname(r.Host); r.TLS == nil && !srv.hostAllowed(host) {
 			host = host[:min(len(host), maxEchoedBytes)]
-			srv.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its host is not in host-whitelist", slog.String("host", host))
+			srv.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its host is not in host-whitelist",
+				slog.String("host", host))
 			http.Error(w, fmt.Sprintf("\nThis server rejects requests for the host %q because it is not on the host whitelist.\n\n"+
 				"Either use TLS, which accepts any host, or add the host:\n  --host-whitelist %q\n\n"+
 				"This check protects against DNS rebinding (CVE-2018-5702).\n", host, host), http.StatusMisdirectedRequest)
@@ -33,7 +34,9 @@ func (srv *Server) guard(next http.Handler) http.Handler {
 			return
 		}
 		if rpc && srv.certificateIgnored(r) {
-			http.Error(w, "CommonName of client sending a request against gateway will be ignored and not used as expected", http.StatusBadRequest)
+			http.Error(w,
+				"CommonName of client sending a request against gateway will be ignored and not used as expected",
+				http.StatusBadRequest)
 			return
 		}
 		if allows(srv.o.CORS, "*") {
@@ -128,7 +131,9 @@ func (srv *Server) rejectOrigin(w http.ResponseWriter, r *http.Request) {
 	origin = origin[:min(len(origin), maxEchoedBytes)]
 	srv.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its origin is not in cors",
 		slog.String("origin", origin), slog.String("path", r.URL.Path))
-	http.Error(w, fmt.Sprintf("This server rejects requests from the origin %q because the cors option does not list it.", origin), http.StatusForbidden)
+	http.Error(w,
+		fmt.Sprintf("This server rejects requests from the origin %q because the cors option does not list it.", origin),
+		http.StatusForbidden)
 }
 
 // maxEchoedBytes limits how much client-supplied text is repeated in a response or log line.

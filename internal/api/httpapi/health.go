@@ -31,8 +31,9 @@ func newMetrics(registry prometheus.Registerer, build Build) *metrics {
 	return &metrics{
 		healthy:   f.Counter("etcd_server_health_success", "Health checks that succeeded."),
 		unhealthy: f.Counter("etcd_server_health_failures", "Health checks that failed."),
-		result:    f.Gauges("etcd_server_healthcheck", "Result of the last run of each health check: 1 for success, 0 for failure.", "type", "name"),
-		results:   f.Counters("etcd_server_healthchecks_total", "Health check runs, by check and result.", "type", "name", "status"),
+		result: f.Gauges("etcd_server_healthcheck",
+			"Result of the last run of each health check: 1 for success, 0 for failure.", "type", "name"),
+		results: f.Counters("etcd_server_healthchecks_total", "Health check runs, by check and result.", "type", "name", "status"),
 	}
 }
 
@@ -82,7 +83,8 @@ func (srv *Server) health(w http.ResponseWriter, r *http.Request) {
 	}
 	if reason != "" {
 		srv.metrics.unhealthy.Inc()
-		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed", slog.String("path", r.URL.Path), slog.String("reason", reason))
+		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
+			slog.String("path", r.URL.Path), slog.String("reason", reason))
 		http.Error(w, string(b), http.StatusServiceUnavailable)
 		return
 	}
@@ -186,7 +188,8 @@ func (srv *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string
 		srv.metrics.results.WithLabelValues(kind, name, status).Inc()
 	}
 	if failed {
-		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed", slog.String("path", r.URL.Path), slog.String("reason", report.String()))
+		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
+			slog.String("path", r.URL.Path), slog.String("reason", report.String()))
 		http.Error(w, report.String(), http.StatusServiceUnavailable)
 		return
 	}

@@ -96,7 +96,15 @@ func New(o Options, member Member, build Build, log *slog.Logger, registry prome
 	o.RequestTimeout = cmp.Or(o.RequestTimeout, 7*time.Second)
 	o.MaxRequestBytes = cmp.Or(o.MaxRequestBytes, 2<<20)
 	build.Go = cmp.Or(build.Go, runtime.Version())
-	return &Server{o: o, member: member, build: build, log: log, gatherer: gatherer, registry: registry, metrics: newMetrics(registry, build)}
+	return &Server{
+		o:        o,
+		member:   member,
+		build:    build,
+		log:      log,
+		gatherer: gatherer,
+		registry: registry,
+		metrics:  newMetrics(registry, build),
+	}
 }
 
 // Client returns the HTTP handler for the client ports. If services is not nil, the handler also
@@ -159,7 +167,8 @@ func (srv *Server) monitoring(mux *http.ServeMux) {
 		mux.HandleFunc(path, get(page))
 	}
 	srv.addChecks(mux, "livez", "serializable_read")
-	srv.addChecks(mux, "readyz", "data_corruption", "serializable_read", "linearizable_read", "non_learner", diskHung, raftProgress, diskSlow)
+	srv.addChecks(mux, "readyz",
+		"data_corruption", "serializable_read", "linearizable_read", "non_learner", diskHung, raftProgress, diskSlow)
 }
 
 // get wraps a handler so that it rejects every method except GET, including HEAD, with etcd's error

@@ -147,7 +147,9 @@ func (t *jsonHandler) meter(from *interruptibleBody) *meteredBody {
 
 // readRequest reads the single request of an RPC. As in etcd, any data after the request is
 // ignored. A large request with a known length is not read until the budget admits it.
-func (t *jsonHandler) readRequest(ctx context.Context, w http.ResponseWriter, r *http.Request, body *meteredBody, to route) (proto.Message, error) {
+func (t *jsonHandler) readRequest(
+	ctx context.Context, w http.ResponseWriter, r *http.Request, body *meteredBody, to route,
+) (proto.Message, error) {
 	if length := int(min(r.ContentLength, t.limit)); readCost*length > admission.MaxSmallRequestBytes {
 		if err := body.admit(ctx, length); err != nil {
 			return nil, body.statusOf(err)

@@ -33,7 +33,11 @@ func (m *marshaler) Marshal(v any) ([]byte, error) {
 
 func (m *marshaler) marshalStreamError(failure *spb.Status) ([]byte, error) {
 	httpCode := runtime.HTTPStatusFromCode(codes.Code(failure.GetCode()))
-	object, err := m.marshalWith(failure, map[string]any{"grpc_code": failure.GetCode(), "http_code": httpCode, "http_status": http.StatusText(httpCode)})
+	object, err := m.marshalWith(failure, map[string]any{
+		"grpc_code":   failure.GetCode(),
+		"http_code":   httpCode,
+		"http_status": http.StatusText(httpCode),
+	})
 	if err != nil {
 		return nil, err
 	}

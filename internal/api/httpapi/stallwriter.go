@@ -53,7 +53,9 @@ func (t *jsonHandler) inPieces(w http.ResponseWriter, r *http.Request) http.Resp
 // withStallTimeouts wraps the function that returns a stream's next message, so that the client
 // must read each message within the stall timeout. No timeout applies while that function is
 // waiting for a message. Call the returned end function after the last message.
-func (t *jsonHandler) withStallTimeouts(w http.ResponseWriter, next func() (proto.Message, error)) (limited func() (proto.Message, error), end func()) {
+func (t *jsonHandler) withStallTimeouts(
+	w http.ResponseWriter, next func() (proto.Message, error),
+) (limited func() (proto.Message, error), end func()) {
 	if t.stall <= 0 {
 		return next, func() {}
 	}

@@ -73,7 +73,9 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 // sendRequests starts a goroutine that forwards the requests in the body. The returned function
 // stops that goroutine and waits for it. If the body cannot be decoded, the goroutine cancels the
 // call.
-func (t *jsonHandler) sendRequests(from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc) (stop func()) {
+func (t *jsonHandler) sendRequests(
+	from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc,
+) (stop func()) {
 	http.NewResponseController(from.w).EnableFullDuplex() //nolint:errcheck // HTTP/2 and WebSockets are always full duplex
 	fed := make(chan struct{})
 	go func() {
