@@ -106,37 +106,37 @@ type staleFollower struct {
 	release chan struct{} // if not nil, barriers wait until it is closed
 }
 
-func (m *staleFollower) catchUp() {
-	if r := m.missed.Swap(nil); r != nil {
-		r.Header = &pb.RequestHeader{Username: "root", AuthRevision: m.View().Users.Revision()}
-		if _, err := m.apply(state.Entry{Request: r}); err != nil {
-			m.t.Error(err)
+func (f *staleFollower) catchUp() {
+	if r := f.missed.Swap(nil); r != nil {
+		r.Header = &pb.RequestHeader{Username: "root", AuthRevision: f.View().Users.Revision()}
+		if _, err := f.apply(state.Entry{Request: r}); err != nil {
+			f.t.Error(err)
 		}
 	}
 }
 
-func (m *staleFollower) Current() bool { return false }
+func (f *staleFollower) Current() bool { return false }
 
-func (m *staleFollower) Barrier(context.Context) error {
-	if m.release != nil && m.missed.Load() != nil {
-		<-m.release
+func (f *staleFollower) Barrier(context.Context) error {
+	if f.release != nil && f.missed.Load() != nil {
+		<-f.release
 	}
-	m.catchUp()
+	f.catchUp()
 	return nil
 }
 
-func (m *staleFollower) StartBarrier(_ *replica.Read, to replica.Proposer) error {
+func (f *staleFollower) StartBarrier(_ *replica.Read, to replica.Proposer) error {
 	go func() {
-		m.catchUp()
+		f.catchUp()
 		to.Answer(nil, nil)
 		to.Flush()
 	}()
 	return nil
 }
 
-func (m *staleFollower) Copy(ctx context.Context) (*store.Copy, error) {
-	m.catchUp()
-	return m.fakeMember.Copy(ctx)
+func (f *staleFollower) Copy(ctx context.Context) (*store.Copy, error) {
+	f.catchUp()
+	return f.fakeMember.Copy(ctx)
 }
 
 func serveStaleFollower(t *testing.T) (*withUsers, *staleFollower) {
@@ -230,18 +230,18 @@ func TestAWatcherThatWasCreatedWithARevokedTokenSeesNoLaterWrite(t *testing.T) {
 }
 
 // installSnapshot applies a command and reloads the state, which loses the history of the users.
-func (m *staleFollower) installSnapshot(r *state.Request) {
-	r.Header = &pb.RequestHeader{Username: "root", AuthRevision: m.View().Users.Revision()}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.index++
-	testkit.Must(m.t, m.machine.Apply(state.Entry{Index: m.index, Term: 2, Request: r}).Err)
-	testkit.Must(m.t, m.flush())
-	rows := testkit.Value(m.file.Read())(m.t)
+func (f *staleFollower) installSnapshot(r *state.Request) {
+	r.Header = &pb.RequestHeader{Username: "root", AuthRevision: f.View().Users.Revision()}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.index++
+	testkit.Must(f.t, f.machine.Apply(state.Entry{Index: f.index, Term: 2, Request: r}).Err)
+	testkit.Must(f.t, f.flush())
+	rows := testkit.Value(f.file.Read())(f.t)
 	defer rows.Close()
-	open := func() (store.Reader, error) { return m.file.Read() }
-	m.machine = testkit.Value(state.Load(rows, open, state.Options{MinLeaseTTL: 2}))(m.t)
-	m.shown.Store(m.machine.View())
+	open := func() (store.Reader, error) { return f.file.Read() }
+	f.machine = testkit.Value(state.Load(rows, open, state.Options{MinLeaseTTL: 2}))(f.t)
+	f.shown.Store(f.machine.View())
 }
 
 func TestASnapshotRevokesATokenOnlyIfThePasswordHasChanged(t *testing.T) {

@@ -31,7 +31,7 @@ func (t Tokens) Changed(changes []state.TokenChange) {
 		case c.User == "":
 			t.Simple.Clear()
 		case c.Token == "":
-			t.Simple.Forget(c.User)
+			t.Simple.RemoveUser(c.User)
 		default:
 			t.Simple.Add(c.Token, c.User)
 		}
@@ -45,15 +45,15 @@ func (t Tokens) CaughtUp() {
 	}
 }
 
-// makeToken issues a token for a user.
-func (a *authenticator) makeToken(ctx context.Context, name string) (*state.TokenReply, error) {
+// issueToken issues a token for a user.
+func (a *authenticator) issueToken(ctx context.Context, name string) (*state.TokenReply, error) {
 	// Every login proposes a simple token, even if this member returns a JWT to the client. Members
 	// that use simple tokens will accept that simple token, so it must always be hard to guess.
-	wanted := &pb.InternalAuthenticateRequest{Name: name, SimpleToken: credential.RandomPrefix()}
+	request := &pb.InternalAuthenticateRequest{Name: name, SimpleToken: credential.RandomPrefix()}
 	if a.tokens.Simple != nil {
-		a.prepareToken(wanted)
+		a.prepareToken(request)
 	}
-	result, err := a.member.Propose(ctx, &state.Request{Authenticate: wanted}, nil)
+	result, err := a.member.Propose(ctx, &state.Request{Authenticate: request}, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -67,9 +67,9 @@ func (a *authenticator) makeToken(ctx context.Context, name string) (*state.Toke
 	return &reply, err
 }
 
-// ownToken returns a token of the root user, for requests that this member sends to another member
+// rootToken returns a token of the root user, for requests that this member sends to another member
 // on its own behalf. The token is empty while authentication is disabled.
-func (a *authenticator) ownToken(ctx context.Context) (string, error) {
+func (a *authenticator) rootToken(ctx context.Context) (string, error) {
 	users := a.member.View().Users
 	if !users.Enabled() {
 		return "", nil
@@ -84,7 +84,7 @@ func (a *authenticator) ownToken(ctx context.Context) (string, error) {
 	if _, err := users.Password(auth.Root); err != nil || a.tokens.Simple == nil {
 		return "", errNoToken
 	}
-	reply, err := a.makeToken(ctx, auth.Root)
+	reply, err := a.issueToken(ctx, auth.Root)
 	if err != nil {
 		return "", fmt.Errorf("issue a token for this member: %w", err)
 	}
@@ -145,7 +145,7 @@ func (a *authenticator) userOfSigned(users *auth.View, token string) (name strin
 		return "", false
 	}
 	simple := a.tokens.Simple
-	fresh := simple.Fresh(c.Made) && !simple.Postdated(c)
+	fresh := simple.Fresh(c.IssuedAt) && !simple.Postdated(c)
 	for _, key := range users.TokenKeys() {
 		signsTokens := time.Since(key.Made) < tokenKeyLife+simple.TTL()
 		mayBeNew := fresh && signsTokens

@@ -30,7 +30,7 @@ func TestTokenExpiresWhateverTheClockOfItsIssuer(t *testing.T) {
 		s.tokens = Tokens{Simple: credential.NewSimple(ttl, func() time.Time { return time.Now().Add(time.Duration(offset.Load())) })}
 		s.tokens.CaughtUp()
 		enableAuth(t, serve(t, s, Options{}))
-		token := testkit.Value(s.server.authn.makeToken(t.Context(), "ann"))(t).Token
+		token := testkit.Value(s.server.authn.issueToken(t.Context(), "ann"))(t).Token
 		if _, err := s.server.authn.verify(t.Context(), token); err != nil {
 			t.Errorf("the issuer is %v ahead: a new token: %v", skew, err)
 		}
@@ -106,7 +106,7 @@ func TestATokenInUseOutlivesTheTokenTable(t *testing.T) {
 			conn := serve(t, s, Options{})
 			enableAuth(t, conn)
 			authn := &authenticator{core: s.server.authn.core, tokens: s.tokens}
-			login := func(user string) string { return testkit.Value(authn.makeToken(t.Context(), user))(t).Token }
+			login := func(user string) string { return testkit.Value(authn.issueToken(t.Context(), user))(t).Token }
 			used, idle, revoked := login("root"), login("root"), login("ann")
 			want := func(what, token string, valid bool) {
 				t.Helper()

@@ -64,36 +64,36 @@ type accounts struct {
 }
 
 // ofUser returns the account of a user. The user must exist.
-func (all *accounts) ofUser(name string) *account {
-	a, ok := all.users.Load(name)
+func (as *accounts) ofUser(name string) *account {
+	a, ok := as.users.Load(name)
 	if !ok {
-		a, _ = all.users.LoadOrStore(name, &account{user: name})
+		a, _ = as.users.LoadOrStore(name, &account{user: name})
 	}
 	return a.(*account)
 }
 
 // ofPeer returns the account of a client's host.
-func (all *accounts) ofPeer(p rpc.Peer) *account {
+func (as *accounts) ofPeer(p rpc.Peer) *account {
 	host, _, err := net.SplitHostPort(p.Address())
 	if err != nil {
 		host = localHost
 	}
-	a, ok := all.hosts.Load(host)
+	a, ok := as.hosts.Load(host)
 	if ok {
 		return a.(*account)
 	}
-	if all.hostCount.Load() >= maxHosts {
+	if as.hostCount.Load() >= maxHosts {
 		host = otherHosts
 	}
-	if a, ok = all.hosts.LoadOrStore(host, &account{host: host}); !ok {
-		all.hostCount.Add(1)
+	if a, ok = as.hosts.LoadOrStore(host, &account{host: host}); !ok {
+		as.hostCount.Add(1)
 	}
 	return a.(*account)
 }
 
 // each calls visit for every account, in no particular order.
-func (all *accounts) each(visit func(*account)) {
-	for _, m := range []*sync.Map{&all.users, &all.hosts} {
+func (as *accounts) each(visit func(*account)) {
+	for _, m := range []*sync.Map{&as.users, &as.hosts} {
 		for _, a := range m.Range {
 			visit(a.(*account))
 		}
@@ -102,20 +102,20 @@ func (all *accounts) each(visit func(*account)) {
 
 // prune removes the idle accounts of deleted users. It also removes idle host accounts once half of
 // maxHosts is in use.
-func (all *accounts) prune(users *auth.View) {
-	all.rejections.prune(users)
-	for name, a := range all.users.Range {
+func (as *accounts) prune(users *auth.View) {
+	as.rejections.prune(users)
+	for name, a := range as.users.Range {
 		if !users.Exists(name.(string)) && a.(*account).idle() {
-			all.users.Delete(name)
+			as.users.Delete(name)
 		}
 	}
-	if all.hostCount.Load() < maxHosts/2 {
+	if as.hostCount.Load() < maxHosts/2 {
 		return
 	}
-	for host, a := range all.hosts.Range {
+	for host, a := range as.hosts.Range {
 		if a.(*account).idle() {
-			all.hosts.Delete(host)
-			all.hostCount.Add(-1)
+			as.hosts.Delete(host)
+			as.hostCount.Add(-1)
 		}
 	}
 }
@@ -128,54 +128,54 @@ type payer struct {
 
 // payerOf returns a payer that charges the request to the client's host. chargeUser later replaces
 // the account if the caller is a user.
-func (all *accounts) payerOf(ctx context.Context) payer {
+func (as *accounts) payerOf(ctx context.Context) payer {
 	if conn, ok := rpc.ConnOf(ctx).(*connection); ok {
 		return payer{conn.host, conn}
 	}
-	return payer{account: all.ofPeer(rpc.PeerOf(ctx))}
+	return payer{account: as.ofPeer(rpc.PeerOf(ctx))}
 }
 
 // chargeUser charges a request to the caller's user account, if the caller is a user. It returns an
 // error if the connection would exceed the user's connection limit. It does not wait; see
 // awaitConnection.
-func (all *accounts) chargeUser(ctx context.Context, p *payer, who caller) error {
+func (as *accounts) chargeUser(ctx context.Context, p *payer, who caller) error {
 	if !who.known {
 		return nil
 	}
 	if p.conn != nil {
-		if a := p.conn.last.Load(); a != nil && a.user == who.name && p.conn.countsFor(a) {
+		if a := p.conn.last.Load(); a != nil && a.user == who.name && p.conn.isChargedTo(a) {
 			p.account = a
 			return nil
 		}
 	}
-	users := all.view().Users
+	users := as.view().Users
 	if !users.Exists(who.name) { // A certificate can contain any name.
 		return nil
 	}
-	p.account = all.ofUser(who.name)
+	p.account = as.ofUser(who.name)
 	if p.conn == nil {
 		return nil
 	}
-	return p.conn.addUser(ctx, p.account, users.LimitsOf(who.name), all.absent)
+	return p.conn.addUser(ctx, p.account, users.LimitsOf(who.name), as.absent)
 }
 
 // awaitConnection retries a failed chargeUser for as long as one of the user's other connections
 // may turn out to be dead.
-func (all *accounts) awaitConnection(ctx context.Context, p *payer, who caller) error {
+func (as *accounts) awaitConnection(ctx context.Context, p *payer, who caller) error {
 	defer admission.BeginWait(ctx).End()
-	return all.admit(ctx, p.account, 0, func() error { return all.chargeUser(ctx, p, who) })
+	return as.admit(ctx, p.account, 0, func() error { return as.chargeUser(ctx, p, who) })
 }
 
 // accountKey is the context key of a request's account.
 type accountKey struct{}
 
 // of returns the account that a request is charged to.
-func (all *accounts) of(ctx context.Context) *account {
+func (as *accounts) of(ctx context.Context) *account {
 	if a, ok := ctx.Value(accountKey{}).(*account); ok {
 		return a
 	}
-	if name := callerOf(ctx).name; all.view().Users.Exists(name) {
-		return all.ofUser(name)
+	if name := callerOf(ctx).name; as.view().Users.Exists(name) {
+		return as.ofUser(name)
 	}
-	return all.payerOf(ctx).account
+	return as.payerOf(ctx).account
 }

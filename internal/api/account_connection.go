@@ -41,16 +41,16 @@ type connectionUse struct {
 const proxyAgent = "kvd-proxy/"
 
 // connect implements rpc.Options.Connect.
-func (all *accounts) connect(p rpc.Peer, probe rpc.Probe) rpc.Conn {
-	c := &connection{host: all.ofPeer(p), probe: probe}
+func (as *accounts) connect(p rpc.Peer, probe rpc.Probe) rpc.Conn {
+	c := &connection{host: as.ofPeer(p), probe: probe}
 	c.host.connections.Add(1)
 	c.host.liveness.add(c)
 	return c
 }
 
-// countsFor reports whether the connection is already charged to a, so that addUser can be skipped.
+// isChargedTo reports whether the connection is already charged to a, so that addUser can be skipped.
 // It takes no lock.
-func (c *connection) countsFor(a *account) bool { return c.last.Load() == a && !c.shared.Load() }
+func (c *connection) isChargedTo(a *account) bool { return c.last.Load() == a && !c.shared.Load() }
 
 // addUser charges the connection to a user, unless that would exceed the user's connection limit.
 // See addWithin for the meaning of absent.

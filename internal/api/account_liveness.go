@@ -78,17 +78,17 @@ func (a *account) mayRelease(timeout time.Duration) bool {
 // admit calls try() repeatedly until it succeeds, or until pings have ruled out that the caller's
 // dead connections cause the failure. It does not give up before minWait has passed. If the final
 // error comes from a role limit, admit counts it as a rejection.
-func (all *accounts) admit(ctx context.Context, a *account, minWait time.Duration, try func() error) error {
+func (as *accounts) admit(ctx context.Context, a *account, minWait time.Duration, try func() error) error {
 	err := try()
 	if err == nil {
 		return nil
 	}
 	began := time.Now()
 	for pause := time.Millisecond; ; pause = min(2*pause, maxAdmitPoll) {
-		pending := a.mayRelease(all.probeTimeout) && time.Since(began) < all.probeTimeout+probePause
+		pending := a.mayRelease(as.probeTimeout) && time.Since(began) < as.probeTimeout+probePause
 		err = try()
 		if err == nil || !pending && time.Since(began) >= minWait {
-			return all.countRejection(a, err)
+			return as.countRejection(a, err)
 		}
 		if clock.Sleep(ctx, pause) != nil {
 			return context.Cause(ctx)
@@ -97,13 +97,13 @@ func (all *accounts) admit(ctx context.Context, a *account, minWait time.Duratio
 }
 
 // probeWatchers pings the connections of all callers that have watchers, at most once per timeout.
-func (all *accounts) probeWatchers(timeout time.Duration) {
-	now := int64(time.Since(all.since))
-	last := all.nextProbe.Load()
-	if now < last || !all.nextProbe.CompareAndSwap(last, now+int64(timeout)) {
+func (as *accounts) probeWatchers(timeout time.Duration) {
+	now := int64(time.Since(as.since))
+	last := as.nextProbe.Load()
+	if now < last || !as.nextProbe.CompareAndSwap(last, now+int64(timeout)) {
 		return
 	}
-	all.each(func(a *account) {
+	as.each(func(a *account) {
 		if a.watchers.Load() == 0 {
 			return
 		}

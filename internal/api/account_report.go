@@ -16,9 +16,9 @@ import (
 )
 
 // callers returns the usage of all callers, busiest first.
-func (all *accounts) callers() []usage.Caller {
+func (as *accounts) callers() []usage.Caller {
 	callers := []usage.Caller{}
-	all.each(func(a *account) {
+	as.each(func(a *account) {
 		callers = append(callers, usage.Caller{
 			User:          a.user,
 			Host:          a.host,
@@ -37,13 +37,13 @@ func (all *accounts) callers() []usage.Caller {
 	return callers
 }
 
-func (all *accounts) report(of member.ID) usage.Report {
-	return usage.Report{Member: of.String(), Seconds: time.Since(all.since).Seconds(), Callers: all.callers()}
+func (as *accounts) report(of member.ID) usage.Report {
+	return usage.Report{Member: of.String(), Seconds: time.Since(as.since).Seconds(), Callers: as.callers()}
 }
 
-func registerUsage(c *dispatcher) {
-	unary(c, rpc.Usage, decodeProto[emptypb.Empty], func(context.Context, *emptypb.Empty, []byte) (any, error) {
-		report, err := c.commands.usageReport()
+func registerUsage(d *dispatcher) {
+	unary(d, rpc.Usage, decodeProto[emptypb.Empty], func(context.Context, *emptypb.Empty, []byte) (any, error) {
+		report, err := d.commands.usageReport()
 		if err != nil {
 			return nil, err
 		}

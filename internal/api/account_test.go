@@ -181,10 +181,10 @@ func TestPruningComesToEveryLeaseInTurn(t *testing.T) {
 
 func TestWaitingForATurnIsNoTimeOfTheMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, turn := newFakeMember(t), admission.NewFairSemaphore(0)
+		s, slots := newFakeMember(t), admission.NewFairSemaphore(0)
 		call := &unaryCall{Context: t.Context(), method: s.services(s, Options{}, slog.New(slog.DiscardHandler)).dispatcher.method(rpc.Range), began: time.Now(), payer: payer{account: &account{}}}
-		time.AfterFunc(time.Minute, turn.Release)
-		testkit.Must(t, turn.Acquire(call, "a"))
+		time.AfterFunc(time.Minute, slots.Release)
+		testkit.Must(t, slots.Acquire(call, "a"))
 		time.Sleep(time.Second) // simulated work
 		if call.finish(nil, nil); time.Duration(call.account.busy.Load()) != time.Second {
 			t.Errorf("busy for %v", time.Duration(call.account.busy.Load()))

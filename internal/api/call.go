@@ -46,14 +46,14 @@ type method struct {
 	handle func(call *unaryCall, in []byte) (any, error)
 }
 
-func (c *dispatcher) method(name string) *method {
+func (d *dispatcher) method(name string) *method {
 	r, ok := rules[name]
 	if !ok {
 		panic("api: no rule for " + name) // Any test that creates a Server catches this.
 	}
 	info := rpc.MethodOf(name)
 	service, short := rpc.Split(name)
-	return &method{dispatcher: c, name: name, rule: r, info: info, methodCounters: c.metrics.method(info.Kind.String(), service, short)}
+	return &method{dispatcher: d, name: name, rule: r, info: info, methodCounters: d.metrics.method(info.Kind.String(), service, short)}
 }
 
 // Metadata that clients send.
@@ -75,7 +75,7 @@ func (m *method) checkCall(ctx context.Context, kind string, request any) error 
 	if !utf8.ValidString(version) {
 		return errClientVersion
 	}
-	m.dispatcher.metrics.client(kind, version)
+	m.dispatcher.metrics.countClient(kind, version)
 	if requiresLeader(ctx) {
 		return m.dispatcher.awaitLeader(ctx)
 	}
@@ -94,8 +94,8 @@ type handler[R any] = func(ctx context.Context, r R, raw []byte) (any, error)
 //
 // The optional check functions must repeat the validation that the serve function performs. They
 // run before authorization, because etcd reports a malformed request before a missing permission.
-func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), serve handler[R], checks ...func(R) error) {
-	m := c.method(name)
+func unary[R any](d *dispatcher, name string, decode func([]byte) (R, error), serve handler[R], checks ...func(R) error) {
+	m := d.method(name)
 	if m.rule.access != keyPermission { // Those handlers check the caller against the view that they read.
 		serve = afterBarrier(m, serve)
 	}
@@ -103,7 +103,7 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 		if err := m.checkCall(call, "unary", r); err != nil {
 			return nil, err
 		}
-		ctx, err := m.rule.authorize(call, c.authn, r, func() error {
+		ctx, err := m.rule.authorize(call, d.authn, r, func() error {
 			for _, check := range checks {
 				if err := check(r); err != nil {
 					return err
@@ -111,7 +111,7 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 			}
 			return nil
 		})
-		tooManyConnections := c.accounts.chargeUser(call, &call.payer, call.caller) != nil
+		tooManyConnections := d.accounts.chargeUser(call, &call.payer, call.caller) != nil
 		if err != nil {
 			return nil, m.rule.rejection(err)
 		}
@@ -119,33 +119,33 @@ func unary[R any](c *dispatcher, name string, decode func([]byte) (R, error), se
 			return serveInSlot(ctx, call, r, in, serve)
 		}
 		return call.later(ctx, func(ctx context.Context) (any, error) {
-			if err := c.accounts.awaitConnection(ctx, &call.payer, call.caller); err != nil {
+			if err := d.accounts.awaitConnection(ctx, &call.payer, call.caller); err != nil {
 				return nil, m.rule.rejection(err)
 			}
 			return serveInSlot(ctx, call, r, in, serve)
 		})
 	}
 	m.handle = func(call *unaryCall, in []byte) (any, error) {
-		call.payer = c.accounts.payerOf(call.Context)
+		call.payer = d.accounts.payerOf(call.Context)
 		call.requestBytes = len(in)
 		r, err := decode(in)
 		if err != nil {
-			return nil, c.malformed(call, err)
+			return nil, d.malformed(call, err)
 		}
 		m.received.Add(1)
 		call.request = r
-		if c.gate.isOpen.Load() {
+		if d.gate.isOpen.Load() {
 			return checkAndServe(call, r, in)
 		}
 		return call.later(call, func(ctx context.Context) (any, error) {
-			if err := c.gate.admit(ctx, m.rule, r); err != nil {
+			if err := d.gate.admit(ctx, m.rule, r); err != nil {
 				return nil, err
 			}
 			reply, err := checkAndServe(call, r, in)
-			return reply, c.gate.redirectIfOutdated(ctx, m.rule, err)
+			return reply, d.gate.redirectIfOutdated(ctx, m.rule, err)
 		})
 	}
-	c.handlers[name] = rpc.Handler{Unary: m.serveSync, Start: m.start}
+	d.handlers[name] = rpc.Handler{Unary: m.serveSync, Start: m.start}
 }
 
 // serveInSlot serves an authorized unary call as soon as the in-flight limiter admits it.
@@ -197,14 +197,14 @@ func (m *method) start(ctx context.Context, request []byte, to rpc.Responder) rp
 }
 
 // serveInline sets the Inline and Prefetch functions of a unary RPC's rpc.Handler.
-func (c *dispatcher) serveInline(name string, isInline func(request []byte) bool, prefetch func(requests [][]byte)) {
-	h, ok := c.handlers[name]
+func (d *dispatcher) serveInline(name string, isInline func(request []byte) bool, prefetch func(requests [][]byte)) {
+	h, ok := d.handlers[name]
 	if !ok {
 		panic("api: no handler for " + name) // Any test that creates a Server catches this.
 	}
 	h.Inline = isInline
 	h.Prefetch = prefetch
-	c.handlers[name] = h
+	d.handlers[name] = h
 }
 
 // malformed returns the error that gRPC uses for a request that cannot be decoded.
@@ -234,9 +234,9 @@ func decodeProto[M any, P interface {
 }
 
 // stream registers a streaming RPC.
-func stream(c *dispatcher, name string, serve func(*streamCall) error) {
-	m := c.method(name)
-	c.handlers[name] = rpc.Handler{Stream: func(s rpc.Stream) error {
+func stream(d *dispatcher, name string, serve func(*streamCall) error) {
+	m := d.method(name)
+	d.handlers[name] = rpc.Handler{Stream: func(s rpc.Stream) error {
 		began := time.Now()
 		m.started.Add(1)
 		err := m.serve(s, serve)
@@ -395,13 +395,13 @@ func (c *streamCall) queue(m *rpc.Message) error {
 	return err
 }
 
-// failed counts and logs a stream failure, unless the client caused it by canceling the stream.
-func (c *streamCall) failed(err error, doing, name string) {
+// countFailure counts and logs a stream failure, unless the client caused it by canceling the stream.
+func (c *streamCall) countFailure(err error, operation, name string) {
 	switch code := status.Code(err); {
 	case c.ctx.Err() != nil, code == codes.Canceled, code == codes.DeadlineExceeded:
 	default:
-		c.dispatcher.metrics.streamFailures.WithLabelValues(doing, name).Inc()
-		c.dispatcher.logger.Warn("stream failed", "method", c.name, "doing", doing, "error", err)
+		c.dispatcher.metrics.streamFailures.WithLabelValues(operation, name).Inc()
+		c.dispatcher.logger.Warn("stream failed", "method", c.name, "doing", operation, "error", err)
 	}
 }
 

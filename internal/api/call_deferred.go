@@ -29,9 +29,9 @@ func (c *core) canProposeInline(request []byte) bool {
 // proposeInline makes the connection's reader goroutine propose the commands of an RPC. It does
 // nothing while tracing is enabled: a traced call is never deferred, so it would block the reader,
 // and with it the whole connection, until the command is applied.
-func (c *dispatcher) proposeInline(name string) {
-	if !c.traced {
-		c.serveInline(name, c.canProposeInline, nil)
+func (d *dispatcher) proposeInline(name string) {
+	if !d.traced {
+		d.serveInline(name, d.canProposeInline, nil)
 	}
 }
 
@@ -60,12 +60,12 @@ func (call *unaryCall) Answer(result any, err error) {
 		return
 	}
 	recordBranch(call, result)
-	c := call.method.dispatcher
+	d := call.method.dispatcher
 	if r, ok := withValues(result); ok {
-		c.commands.respondWithValues(call, r)
+		d.commands.respondWithValues(call, r)
 		return
 	}
-	h := c.header(c.member.View())
+	h := d.header(d.member.View())
 	if r, ok := result.(sized); ok && r.Size(h) > bufferBytes {
 		go func() { // Encoding a large reply must not block the applier.
 			call.respond(encode(r, h), nil)

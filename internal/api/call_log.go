@@ -40,16 +40,16 @@ func (m *method) audited(request any, err error) bool {
 		return !strings.HasPrefix(m.name, "/grpc.health.")
 	case AuditWrites:
 		code := status.Code(err)
-		return code == codes.PermissionDenied || code == codes.Unauthenticated || !m.onlyReads(request)
+		return code == codes.PermissionDenied || code == codes.Unauthenticated || !m.isReadOnly(request)
 	default:
 		return false
 	}
 }
 
-// onlyReads reports whether a request is read-only.
-func (m *method) onlyReads(request any) bool {
+// isReadOnly reports whether a request is read-only.
+func (m *method) isReadOnly(request any) bool {
 	if r, ok := request.(*pb.TxnRequest); ok {
-		only, _ := readsOnly(r)
+		only, _ := isReadOnlyTxn(r)
 		return only
 	}
 	if r, ok := request.(*pb.AlarmRequest); ok {

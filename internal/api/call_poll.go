@@ -70,7 +70,7 @@ func (m *method) repeatsPoll(ctx context.Context, request any, err error) bool {
 func (m *method) isPoll(ctx context.Context, request any) bool {
 	switch m.name {
 	case rpc.Status, rpc.MemberList, rpc.AuthStatus, rpc.Alarm:
-		return m.onlyReads(request) && len(rpc.Metadata(ctx, PollKey)) > 0
+		return m.isReadOnly(request) && len(rpc.Metadata(ctx, PollKey)) > 0
 	}
 	return m.fromUI && m.info.Routine
 }

@@ -30,16 +30,16 @@ type blockingPuts struct {
 	let     chan struct{} // closed to release all puts
 }
 
-func (g blockingPuts) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
-	return startBy(g.Propose, ctx, req, raw, to)
+func (m blockingPuts) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
+	return startBy(m.Propose, ctx, req, raw, to)
 }
 
-func (g blockingPuts) Propose(ctx context.Context, r *state.Request, raw []byte) (any, error) {
+func (m blockingPuts) Propose(ctx context.Context, r *state.Request, raw []byte) (any, error) {
 	if r.Put != nil {
-		g.waiting <- struct{}{}
-		<-g.let
+		m.waiting <- struct{}{}
+		<-m.let
 	}
-	return g.fakeMember.Propose(ctx, r, raw)
+	return m.fakeMember.Propose(ctx, r, raw)
 }
 
 func TestCallsServedByPriorityWhenFull(t *testing.T) {

@@ -32,12 +32,12 @@ type cluster struct {
 	unwritable func(context.Context) []member.ID // see Dependencies.Unwritable
 }
 
-func (cl *cluster) register(c *dispatcher) {
-	unary(c, rpc.MemberList, decodeProto[pb.MemberListRequest], cl.memberList)
-	unary(c, rpc.MemberAdd, decodeProto[pb.MemberAddRequest], cl.memberAdd, checkMemberAdd)
-	unary(c, rpc.MemberRemove, decodeProto[pb.MemberRemoveRequest], cl.memberRemove)
-	unary(c, rpc.MemberUpdate, decodeProto[pb.MemberUpdateRequest], cl.memberUpdate)
-	unary(c, rpc.MemberPromote, decodeProto[pb.MemberPromoteRequest], cl.memberPromote)
+func (cl *cluster) register(d *dispatcher) {
+	unary(d, rpc.MemberList, decodeProto[pb.MemberListRequest], cl.memberList)
+	unary(d, rpc.MemberAdd, decodeProto[pb.MemberAddRequest], cl.memberAdd, checkMemberAdd)
+	unary(d, rpc.MemberRemove, decodeProto[pb.MemberRemoveRequest], cl.memberRemove)
+	unary(d, rpc.MemberUpdate, decodeProto[pb.MemberUpdateRequest], cl.memberUpdate)
+	unary(d, rpc.MemberPromote, decodeProto[pb.MemberPromoteRequest], cl.memberPromote)
 }
 
 // clusterHeader returns the response header of this service, which carries no revision.

@@ -21,13 +21,13 @@ func (cl *cluster) awaitLastVoter(ctx context.Context, v member.View) error {
 	if !v.Removed(cl.memberID) || len(voters) != 1 {
 		return nil
 	}
-	within, cancel := context.WithTimeout(ctx, cl.o.RequestTimeout)
+	bounded, cancel := context.WithTimeout(ctx, cl.o.RequestTimeout)
 	defer cancel()
 	for {
-		if removed, err := cl.peers.HasRemoved(within, voters[0].PeerURLs, cl.memberID); err == nil && removed {
+		if removed, err := cl.peers.HasRemoved(bounded, voters[0].PeerURLs, cl.memberID); err == nil && removed {
 			return nil
 		}
-		if clock.Sleep(within, removalPoll) != nil {
+		if clock.Sleep(bounded, removalPoll) != nil {
 			return timeoutError(ctx, true)
 		}
 	}

@@ -23,7 +23,7 @@ func (cl *cluster) memberPromote(ctx context.Context, r *pb.MemberPromoteRequest
 		func(ctx context.Context, urls []string) ([]member.Member, error) {
 			if !hasToken { // The client was authorized as an administrator by a certificate, which cannot be forwarded.
 				var err error
-				if token, err = cl.authn.ownToken(ctx); err != nil {
+				if token, err = cl.authn.rootToken(ctx); err != nil {
 					return nil, err
 				}
 				hasToken = true
@@ -41,7 +41,7 @@ func (cl *cluster) memberPromote(ctx context.Context, r *pb.MemberPromoteRequest
 func (cl *cluster) promote(ctx context.Context, id member.ID) ([]member.Member, error) {
 	members, err := cl.tryPromote(ctx, id)
 	if !errors.Is(err, replica.ErrNotLeader) {
-		cl.metrics.promoted(err)
+		cl.metrics.countPromotion(err)
 	}
 	return members, err
 }
@@ -50,17 +50,17 @@ func (cl *cluster) tryPromote(ctx context.Context, id member.ID) ([]member.Membe
 	if err := cl.waitApplied(ctx); err != nil {
 		return nil, err
 	}
-	has, err := cl.member.Progress(ctx)
+	progress, err := cl.member.Progress(ctx)
 	if err != nil {
 		return nil, err
 	}
-	match, known := has[id]
+	match, known := progress[id]
 	switch {
 	case !known:
 		return nil, member.ErrNotFound
-	case !member.Ready(match, has[cl.memberID]):
+	case !member.Ready(match, progress[cl.memberID]):
 		cl.logger.Warn("cannot promote a learner that has not caught up with the leader",
-			"member", id.String(), "has", match, "of", has[cl.memberID])
+			"member", id.String(), "has", match, "of", progress[cl.memberID])
 		return nil, peer.ErrNotReady
 	}
 	if err := cl.checkPromotion(ctx, id); err != nil {

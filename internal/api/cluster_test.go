@@ -37,37 +37,37 @@ type fakePeers struct {
 	reports map[string]member.Report
 }
 
-func (o *fakePeers) Report(_ context.Context, url string) (member.Report, error) {
-	report, ok := o.reports[url]
+func (p *fakePeers) Report(_ context.Context, url string) (member.Report, error) {
+	report, ok := p.reports[url]
 	if !ok {
 		return report, context.DeadlineExceeded
 	}
 	return report, nil
 }
 
-func (o *fakePeers) ActiveSince(id member.ID) time.Time { return o.active[id] }
+func (p *fakePeers) ActiveSince(id member.ID) time.Time { return p.active[id] }
 
-func (o *fakePeers) HasRemoved(_ context.Context, urls []string, _ member.ID) (bool, error) {
-	removed, err := o.answerFor(urls)
+func (p *fakePeers) HasRemoved(_ context.Context, urls []string, _ member.ID) (bool, error) {
+	removed, err := p.answerFor(urls)
 	return removed != 0, err
 }
 
-func (o *fakePeers) answerFor(urls []string) (int64, error) {
-	o.asked.Add(1)
-	return o.answer(urls)
+func (p *fakePeers) answerFor(urls []string) (int64, error) {
+	p.asked.Add(1)
+	return p.answer(urls)
 }
 
-func (o *fakePeers) Promote(_ context.Context, urls []string, id member.ID, _ string) ([]member.Member, error) {
-	_, err := o.answerFor(urls)
+func (p *fakePeers) Promote(_ context.Context, urls []string, id member.ID, _ string) ([]member.Member, error) {
+	_, err := p.answerFor(urls)
 	return []member.Member{{ID: id, PeerURLs: urls}}, err
 }
 
-func (o *fakePeers) Renew(_ context.Context, urls []string, _ lease.ID) (int64, error) {
-	return o.answerFor(urls)
+func (p *fakePeers) Renew(_ context.Context, urls []string, _ lease.ID) (int64, error) {
+	return p.answerFor(urls)
 }
 
-func (o *fakePeers) TimeToLive(_ context.Context, urls []string, id lease.ID, _ bool) (*pb.LeaseTimeToLiveResponse, error) {
-	ttl, err := o.answerFor(urls)
+func (p *fakePeers) TimeToLive(_ context.Context, urls []string, id lease.ID, _ bool) (*pb.LeaseTimeToLiveResponse, error) {
+	ttl, err := p.answerFor(urls)
 	if err != nil {
 		return nil, err
 	}

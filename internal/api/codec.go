@@ -100,7 +100,7 @@ func encodeRange(r *state.RangeReply, h state.Header, m *meter) *rpc.Message {
 		m.release()
 		return encodeWhole(r, h, size)
 	}
-	list := newList(r, h)
+	list := newLongRangeReply(r, h)
 	if m != nil {
 		list.sent = m.memory.WhenSent()
 		list.lists = &m.meters.lists

@@ -32,8 +32,8 @@ type longReply struct {
 	index  [][]byte             // the original value of kvs
 }
 
-// newList returns a longReply that encodes a RangeResponse.
-func newList(r *state.RangeReply, h state.Header) *longReply {
+// newLongRangeReply returns a longReply that encodes a RangeResponse.
+func newLongRangeReply(r *state.RangeReply, h state.Header) *longReply {
 	return &longReply{
 		head: (&state.RangeReply{Revision: r.Revision}).AppendTo(nil, h),
 		kvs:  r.KVs,

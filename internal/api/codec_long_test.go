@@ -21,7 +21,7 @@ func TestALongReplyIsTheSameInAnyParts(t *testing.T) {
 		for range r.IntN(12) {
 			page.KVs = append(page.KVs, bytes.Repeat([]byte{byte(r.Int())}, r.IntN(1<<r.IntN(10))))
 		}
-		list, want := newList(page, h), page.AppendTo(nil, h)
+		list, want := newLongRangeReply(page, h), page.AppendTo(nil, h)
 		var got []byte
 		for most := 1 << r.IntN(12); len(got) < len(want); {
 			if left := list.size(); left != len(want)-len(got) {

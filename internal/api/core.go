@@ -99,9 +99,9 @@ func (c *core) noLeader() bool { return c.member.Status().Leader == 0 }
 //
 // A member that has had no leader for an election timeout does not wait. It may be partitioned, and
 // the client needs the rest of its deadline to retry at another member.
-func (c *dispatcher) awaitLeader(ctx context.Context) error {
-	for waited, pause := time.Duration(0), time.Millisecond; c.noLeader(); pause = min(2*pause, 100*time.Millisecond) {
-		if waited >= c.o.Election || c.leaderless.Load() {
+func (d *dispatcher) awaitLeader(ctx context.Context) error {
+	for waited, pause := time.Duration(0), time.Millisecond; d.noLeader(); pause = min(2*pause, 100*time.Millisecond) {
+		if waited >= d.o.Election || d.leaderless.Load() {
 			return errNoLeader
 		}
 		if clock.Sleep(ctx, pause) != nil {
@@ -118,8 +118,8 @@ const applyPoll = 5 * time.Millisecond
 // It waits for at most the request timeout.
 func (c *core) waitApplied(ctx context.Context) error {
 	commit := c.member.Status().Commit
-	for late := time.Now().Add(c.o.RequestTimeout); c.member.Status().Applied < commit; {
-		if !time.Now().Before(late) {
+	for deadline := time.Now().Add(c.o.RequestTimeout); c.member.Status().Applied < commit; {
+		if !time.Now().Before(deadline) {
 			return replica.ErrTimeoutApply
 		}
 		if clock.Sleep(ctx, applyPoll) != nil {

@@ -71,7 +71,7 @@ func atLeader[T any](ctx context.Context, c *core,
 	local func(context.Context) (T, error), remote func(ctx context.Context, urls []string) (T, error), final ...error,
 ) (none T, _ error) {
 	defer admission.BeginWait(ctx).End()
-	within, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
+	bounded, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
 	for {
 		leader, known := c.leaderMember()
@@ -82,14 +82,14 @@ func atLeader[T any](ctx context.Context, c *core,
 				return result, err
 			}
 		case known:
-			attempt, stop := c.whileLeader(within, leader.ID)
+			attempt, stop := c.whileLeader(bounded, leader.ID)
 			result, err := remote(attempt, leader.PeerURLs)
 			stop()
 			if err == nil || slices.ContainsFunc(final, func(kind error) bool { return errors.Is(err, kind) }) {
 				return result, err
 			}
 		}
-		if clock.Sleep(within, forwardPause) != nil {
+		if clock.Sleep(bounded, forwardPause) != nil {
 			return none, timeoutError(ctx, known)
 		}
 	}

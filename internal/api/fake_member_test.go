@@ -85,53 +85,53 @@ func newUnknownMember(t testing.TB) *fakeMember {
 }
 
 // withHub replaces the hub, before the member is served.
-func (s *fakeMember) withHub(o watch.Options) *fakeMember {
-	s.hub = watch.New(o, func() *mvcc.View { return s.shown.Load().Keys }, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
-	return s
+func (m *fakeMember) withHub(o watch.Options) *fakeMember {
+	m.hub = watch.New(o, func() *mvcc.View { return m.shown.Load().Keys }, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
+	return m
 }
 
-func (s *fakeMember) apply(e state.Entry) (any, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.index++
-	e.Index, e.Term, e.NeedReply = s.index, 2, true
-	out := s.machine.Apply(e)
+func (m *fakeMember) apply(e state.Entry) (any, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.index++
+	e.Index, e.Term, e.NeedReply = m.index, 2, true
+	out := m.machine.Apply(e)
 	if out.Fatal != nil {
-		s.t.Error(out.Fatal)
+		m.t.Error(out.Fatal)
 	}
 	for _, l := range out.Leases {
-		if s.granted[l.Lease.ID] = time.Now().Add(time.Duration(l.Lease.TTL) * time.Second); l.Ended {
-			delete(s.granted, l.Lease.ID)
-			s.server.LeaseEnded(l.Lease.ID)
+		if m.granted[l.Lease.ID] = time.Now().Add(time.Duration(l.Lease.TTL) * time.Second); l.Ended {
+			delete(m.granted, l.Lease.ID)
+			m.server.LeaseEnded(l.Lease.ID)
 		}
 	}
-	s.tokens.Changed(out.Tokens)
+	m.tokens.Changed(out.Tokens)
 	if e.Request != nil {
-		s.pending.Add(state.Cost(e.Request))
+		m.pending.Add(state.Cost(e.Request))
 	}
-	view := s.machine.View()
-	s.shown.Store(view)
+	view := m.machine.View()
+	m.shown.Store(view)
 	if len(out.Events) > 0 {
-		s.hub.Publish(view.Keys, out.Revision, out.Events)
+		m.hub.Publish(view.Keys, out.Revision, out.Events)
 	}
 	if e.Request.GetCompaction() != nil {
-		s.sweep()
+		m.sweep()
 	}
 	return out.Reply, out.Err
 }
 
-func (s *fakeMember) Pending() int { return int(s.pending.Load()) }
+func (m *fakeMember) Pending() int { return int(m.pending.Load()) }
 
 // sweep runs a compaction to completion.
-func (s *fakeMember) sweep() {
+func (m *fakeMember) sweep() {
 	for more := true; more; {
-		if err := s.flush(); err != nil {
-			s.t.Error(err)
+		if err := m.flush(); err != nil {
+			m.t.Error(err)
 		}
-		takeHash(s.t, s.machine)
-		more = s.machine.Sweep(100)
+		takeHash(m.t, m.machine)
+		more = m.machine.Sweep(100)
 	}
-	s.shown.Store(s.machine.View())
+	m.shown.Store(m.machine.View())
 }
 
 // takeHash computes the hash that a compaction waits for.
@@ -148,25 +148,25 @@ func takeHash(t testing.TB, m *state.Machine) {
 }
 
 // Propose encodes and decodes the request, as the Raft log does, and applies it.
-func (s *fakeMember) Propose(_ context.Context, req *state.Request, raw []byte) (any, error) {
-	if s.refuse != nil {
-		return nil, s.refuse
+func (m *fakeMember) Propose(_ context.Context, req *state.Request, raw []byte) (any, error) {
+	if m.refuse != nil {
+		return nil, m.refuse
 	}
 	entry, err := state.Encode(req, raw)
 	if err != nil {
 		return nil, err
 	}
-	if s.heard != nil {
-		s.heard(entry)
+	if m.heard != nil {
+		m.heard(entry)
 	}
 	if req, _, err = state.Decode(entry); err != nil {
 		return nil, err
 	}
-	return s.apply(state.Entry{Request: req})
+	return m.apply(state.Entry{Request: req})
 }
 
-func (s *fakeMember) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
-	return startBy(s.Propose, ctx, req, raw, to)
+func (m *fakeMember) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
+	return startBy(m.Propose, ctx, req, raw, to)
 }
 
 // startBy implements Start by calling propose in a goroutine.
@@ -178,49 +178,49 @@ func startBy(propose func(context.Context, *state.Request, []byte) (any, error),
 	return nil
 }
 
-func (s *fakeMember) Barrier(context.Context) error { return s.refuse }
-func (s *fakeMember) Current() bool                 { return true }
-func (s *fakeMember) View() *state.View             { return s.shown.Load() }
+func (m *fakeMember) Barrier(context.Context) error { return m.refuse }
+func (m *fakeMember) Current() bool                 { return true }
+func (m *fakeMember) View() *state.View             { return m.shown.Load() }
 
-func (s *fakeMember) Status() replica.Status {
-	v := s.shown.Load()
-	return replica.Status{Member: fakeMemberID, Leader: s.leader.Load(), Term: v.Term, State: raft.StateLeader, Commit: v.Applied + s.lag.Load(), Applied: v.Applied}
+func (m *fakeMember) Status() replica.Status {
+	v := m.shown.Load()
+	return replica.Status{Member: fakeMemberID, Leader: m.leader.Load(), Term: v.Term, State: raft.StateLeader, Commit: v.Applied + m.lag.Load(), Applied: v.Applied}
 }
 
-func (s *fakeMember) Renew(_ context.Context, id lease.ID) (int64, error) {
-	if s.leader.Load() != fakeMemberID {
+func (m *fakeMember) Renew(_ context.Context, id lease.ID) (int64, error) {
+	if m.leader.Load() != fakeMemberID {
 		return 0, replica.ErrNotLeader
 	}
-	l, ok := s.View().Leases.Lease(id)
+	l, ok := m.View().Leases.Lease(id)
 	if !ok {
 		return 0, lease.ErrNotFound
 	}
 	return l.TTL, nil
 }
 
-func (s *fakeMember) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
+func (m *fakeMember) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
 	for ; n < len(ids) && err == nil; n++ {
-		if ttls[n], err = s.Renew(ctx, ids[n]); err != nil {
+		if ttls[n], err = m.Renew(ctx, ids[n]); err != nil {
 			return n, nil
 		}
 	}
 	return n, nil
 }
 
-func (s *fakeMember) Leases(context.Context) (ids []lease.ID, _ error) {
-	for _, l := range s.View().Leases.All() {
+func (m *fakeMember) Leases(context.Context) (ids []lease.ID, _ error) {
+	for _, l := range m.View().Leases.All() {
 		ids = append(ids, l.ID)
 	}
 	return ids, nil
 }
 
-func (s *fakeMember) Remaining(_ context.Context, id lease.ID) (time.Duration, error) {
-	if s.leader.Load() != fakeMemberID {
+func (m *fakeMember) Remaining(_ context.Context, id lease.ID) (time.Duration, error) {
+	if m.leader.Load() != fakeMemberID {
 		return 0, replica.ErrNotLeader
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	end, ok := s.granted[id]
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	end, ok := m.granted[id]
 	if !ok {
 		return 0, lease.ErrNotFound
 	}
@@ -228,70 +228,70 @@ func (s *fakeMember) Remaining(_ context.Context, id lease.ID) (time.Duration, e
 }
 
 // Change encodes and decodes the change, as the Raft log does, and applies it.
-func (s *fakeMember) Change(_ context.Context, c member.Change) error {
-	if s.refuse != nil {
-		return s.refuse
+func (m *fakeMember) Change(_ context.Context, c member.Change) error {
+	if m.refuse != nil {
+		return m.refuse
 	}
-	s.changes = append(s.changes, c)
-	_, err := s.apply(state.Entry{Change: c.Entry(1)})
+	m.changes = append(m.changes, c)
+	_, err := m.apply(state.Entry{Change: c.Entry(1)})
 	return err
 }
 
-func (s *fakeMember) Progress(context.Context) (map[member.ID]uint64, error) {
-	if s.leader.Load() != fakeMemberID {
+func (m *fakeMember) Progress(context.Context) (map[member.ID]uint64, error) {
+	if m.leader.Load() != fakeMemberID {
 		return nil, replica.ErrNotLeader
 	}
-	return s.matches, nil
+	return m.matches, nil
 }
 
 // join adds members with the given names and with peer URLs derived from those names.
-func (s *fakeMember) join(names ...string) {
+func (m *fakeMember) join(names ...string) {
 	for _, name := range names {
-		s.add(member.Member{ID: idOf(name), Name: name, PeerURLs: []string{"http://" + name + ":1"}})
+		m.add(member.Member{ID: idOf(name), Name: name, PeerURLs: []string{"http://" + name + ":1"}})
 	}
 }
 
-func (s *fakeMember) add(m member.Member) {
-	c := member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m}
-	if m.Learner {
+func (m *fakeMember) add(added member.Member) {
+	c := member.Change{Type: raftpb.ConfChangeAddNode, ID: added.ID, Member: added}
+	if added.Learner {
 		c.Type = raftpb.ConfChangeAddLearnerNode
 	}
-	if _, err := s.apply(state.Entry{Change: c.Entry(1)}); err != nil {
-		s.t.Fatal(err)
+	if _, err := m.apply(state.Entry{Change: c.Entry(1)}); err != nil {
+		m.t.Fatal(err)
 	}
 }
 
 // idOf returns the ID of a member whose name is one letter.
 func idOf(name string) member.ID { return member.ID(name[0]) }
 
-func (s *fakeMember) Transfer(context.Context, member.ID) error { return replica.ErrTimeoutTransfer }
+func (m *fakeMember) Transfer(context.Context, member.ID) error { return replica.ErrTimeoutTransfer }
 
-func (s *fakeMember) Flush(context.Context) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.flush()
+func (m *fakeMember) Flush(context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.flush()
 }
 
-func (s *fakeMember) flush() error {
-	s.pending.Store(0)
-	if batch := s.machine.TakeBatch(); batch != nil {
-		if err := s.file.Commit(store.ConsistentIndex{Index: s.index, Term: 2}, batch); err != nil {
+func (m *fakeMember) flush() error {
+	m.pending.Store(0)
+	if batch := m.machine.TakeBatch(); batch != nil {
+		if err := m.file.Commit(store.ConsistentIndex{Index: m.index, Term: 2}, batch); err != nil {
 			return err
 		}
 	}
-	s.machine.MarkStored(s.machine.Revision())
-	s.shown.Store(s.machine.View())
+	m.machine.MarkStored(m.machine.Revision())
+	m.shown.Store(m.machine.View())
 	return nil
 }
 
-func (s *fakeMember) Copy(ctx context.Context) (*store.Copy, error) {
-	if err := s.Flush(ctx); err != nil {
+func (m *fakeMember) Copy(ctx context.Context) (*store.Copy, error) {
+	if err := m.Flush(ctx); err != nil {
 		return nil, err
 	}
-	return s.file.Copy()
+	return m.file.Copy()
 }
 
-func (s *fakeMember) Defragment(ctx context.Context) error { return s.file.Defragment(ctx) }
+func (m *fakeMember) Defragment(ctx context.Context) error { return m.file.Defragment(ctx) }
 
 // serve serves a member and returns a connection to it.
 func serve(t testing.TB, s *fakeMember, o Options, dial ...grpc.DialOption) *grpc.ClientConn {
@@ -306,16 +306,16 @@ func serving(t testing.TB, s *fakeMember, o Options, dial ...grpc.DialOption) (*
 }
 
 // services returns the services of a member without serving them.
-func (s *fakeMember) services(m Member, o Options, log *slog.Logger) *Server {
-	s.server = New(o, Dependencies{
-		Member: m, Peers: s.peers, Hub: s.hub, Store: s.file,
-		Passwords: credential.NewPasswords(4, nil), Tokens: s.tokens, Cluster: 0xc1, ID: fakeMemberID,
+func (m *fakeMember) services(served Member, o Options, log *slog.Logger) *Server {
+	m.server = New(o, Dependencies{
+		Member: served, Peers: m.peers, Hub: m.hub, Store: m.file,
+		Passwords: credential.NewPasswords(4, nil), Tokens: m.tokens, Cluster: 0xc1, ID: fakeMemberID,
 		Logger: log, Registry: prometheus.NewRegistry(),
 	})
-	if !s.starting {
-		s.server.OpenGate()
+	if !m.starting {
+		m.server.OpenGate()
 	}
-	return s.server
+	return m.server
 }
 
 // servingMember serves s, using m as its Member.

@@ -128,7 +128,7 @@ func maybeSerializable(request any) bool {
 	case *pb.RangeRequest:
 		return r.Serializable
 	case *pb.TxnRequest:
-		only, barrier := readsOnly(r)
+		only, barrier := isReadOnlyTxn(r)
 		return only && !barrier
 	case *pb.MemberListRequest:
 		return !r.Linearizable

@@ -55,14 +55,14 @@ func (h *healthService) publishLocked() {
 }
 
 // registerHealth registers gRPC's health service, subject to the same checks as the other services.
-func registerHealth(c *dispatcher, h *health.Server) {
+func registerHealth(d *dispatcher, h *health.Server) {
 	check := func(ctx context.Context, r *healthpb.HealthCheckRequest, _ []byte) (any, error) {
 		return h.Check(ctx, r)
 	}
 	list := func(ctx context.Context, r *healthpb.HealthListRequest, _ []byte) (any, error) { return h.List(ctx, r) }
-	unary(c, rpc.HealthCheck, decodeProto[healthpb.HealthCheckRequest], check)
-	unary(c, rpc.HealthList, decodeProto[healthpb.HealthListRequest], list)
-	stream(c, rpc.HealthWatch, func(c *streamCall) error { return watchHealth(c, h) })
+	unary(d, rpc.HealthCheck, decodeProto[healthpb.HealthCheckRequest], check)
+	unary(d, rpc.HealthList, decodeProto[healthpb.HealthListRequest], list)
+	stream(d, rpc.HealthWatch, func(c *streamCall) error { return watchHealth(c, h) })
 }
 
 func watchHealth(c *streamCall, h *health.Server) error {

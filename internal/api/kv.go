@@ -24,18 +24,18 @@ type kv struct {
 	defers    bool // whether calls may be deferred; false while tracing is enabled
 }
 
-func (k *kv) register(c *dispatcher) {
-	k.defers = !c.traced
-	unary(c, rpc.Range, state.DecodeRange, k.rangeKeys, checkRange)
-	c.serveInline(rpc.Range, k.canServeInline, k.prefetch)
-	unary(c, rpc.Put, state.DecodePut, k.put, checkPut)
-	unary(c, rpc.DeleteRange, state.DecodeDeleteRange, k.deleteRange, checkDelete)
-	unary(c, rpc.Txn, state.DecodeTxn, k.txn, func(r *pb.TxnRequest) error { return checkTxn(r, k.o.MaxTxnOps) })
-	unary(c, rpc.Compact, decodeProto[pb.CompactionRequest], k.compact)
+func (k *kv) register(d *dispatcher) {
+	k.defers = !d.traced
+	unary(d, rpc.Range, state.DecodeRange, k.rangeKeys, checkRange)
+	d.serveInline(rpc.Range, k.canServeInline, k.prefetch)
+	unary(d, rpc.Put, state.DecodePut, k.put, checkPut)
+	unary(d, rpc.DeleteRange, state.DecodeDeleteRange, k.deleteRange, checkDelete)
+	unary(d, rpc.Txn, state.DecodeTxn, k.txn, func(r *pb.TxnRequest) error { return checkTxn(r, k.o.MaxTxnOps) })
+	unary(d, rpc.Compact, decodeProto[pb.CompactionRequest], k.compact)
 	for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Txn} {
-		c.proposeInline(name)
+		d.proposeInline(name)
 	}
-	stream(c, rpc.RangeStream, k.rangeStream)
+	stream(d, rpc.RangeStream, k.rangeStream)
 }
 
 // canServeInline reports whether a Range request may start on the connection's reader goroutine. It
@@ -101,7 +101,7 @@ func callerMay(ctx context.Context, r *state.Request) permission {
 func alwaysAllowed(*state.View) error { return nil }
 
 func (k *kv) serveRange(
-	ctx context.Context, r *pb.RangeRequest, ok permission, m *meter,
+	ctx context.Context, r *pb.RangeRequest, permitted permission, m *meter,
 ) (v *state.View, page *state.RangeReply, err error) {
 	var began time.Time
 	call, isUnary := ctx.(*unaryCall)
@@ -122,7 +122,7 @@ func (k *kv) serveRange(
 		k.metrics.rangeRequests.observe(time.Since(began), err)
 		return nil, nil, err
 	}
-	v, page, err = k.readRange(r, ok, m)
+	v, page, err = k.readRange(r, permitted, m)
 	took := time.Since(began)
 	k.metrics.ranges.observe(took-waited, err)
 	k.metrics.rangeRequests.observe(took, err)
@@ -133,16 +133,16 @@ func (k *kv) serveRange(
 }
 
 // rangeNow reads a range from the latest view, without a read barrier.
-func (k *kv) rangeNow(r *pb.RangeRequest, ok permission, m *meter) (*state.View, *state.RangeReply, error) {
+func (k *kv) rangeNow(r *pb.RangeRequest, permitted permission, m *meter) (*state.View, *state.RangeReply, error) {
 	began := time.Now()
-	v, page, err := k.readRange(r, ok, m)
+	v, page, err := k.readRange(r, permitted, m)
 	k.metrics.ranges.observe(time.Since(began), err)
 	return v, page, err
 }
 
-func (k *kv) readRange(r *pb.RangeRequest, ok permission, m *meter) (*state.View, *state.RangeReply, error) {
+func (k *kv) readRange(r *pb.RangeRequest, permitted permission, m *meter) (*state.View, *state.RangeReply, error) {
 	for {
-		v, page, err := read(&k.core, ok, func(v *state.View) (*state.RangeReply, error) { return m.on(v).Range(r) })
+		v, page, err := read(&k.core, permitted, func(v *state.View) (*state.RangeReply, error) { return m.on(v).Range(r) })
 		if !errors.Is(err, admission.ErrMemoryBusy) {
 			return v, page, err
 		}
@@ -154,10 +154,10 @@ func (k *kv) readRange(r *pb.RangeRequest, ok permission, m *meter) (*state.View
 
 // read runs query on the latest view. It retries if a compaction removes the data that query is
 // reading. The permission check and the query use the same view.
-func read[R any](c *core, ok permission, query func(*state.View) (R, error)) (*state.View, R, error) {
+func read[R any](c *core, permitted permission, query func(*state.View) (R, error)) (*state.View, R, error) {
 	for {
 		v := c.member.View()
-		if err := ok(v); err != nil {
+		if err := permitted(v); err != nil {
 			var none R
 			return v, none, err
 		}
@@ -198,7 +198,7 @@ func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error)
 	if err := checkTxn(r, k.o.MaxTxnOps); err != nil {
 		return nil, err
 	}
-	only, barrier := readsOnly(r)
+	only, barrier := isReadOnlyTxn(r)
 	if !only {
 		return k.proposeTxn(ctx, req, raw)
 	}

@@ -18,26 +18,26 @@ const (
 )
 
 // reserve returns an empty reservation for a response, or nil if the budget has no limit.
-func (all *meters) reserve(ctx context.Context, a *account) *admission.Reservation {
-	if !all.budget.Limited() {
+func (ms *meters) reserve(ctx context.Context, a *account) *admission.Reservation {
+	if !ms.budget.Limited() {
 		return nil
 	}
 	sent, encoded := rpc.Sent(ctx)
 	if encoded {
-		return all.budget.ReserveEncoded(&a.Account, sent)
+		return ms.budget.ReserveEncoded(&a.Account, sent)
 	}
-	return all.budget.Reserve(&a.Account, sent)
+	return ms.budget.Reserve(&a.Account, sent)
 }
 
 // reject counts an admission.NoMemoryError and converts it to a status. It returns other errors
 // unchanged. A response that can never fit gets ResourceExhausted, which etcd's client does not
 // retry. A request that timed out waiting for memory gets the code in the parameter "transient".
-func (all *meters) reject(err error, transient codes.Code, advice string) error {
+func (ms *meters) reject(err error, transient codes.Code, advice string) error {
 	var e *admission.NoMemoryError
 	if !errors.As(err, &e) {
 		return err
 	}
-	all.budget.CountRejection()
+	ms.budget.CountRejection()
 	if e.Permanent() {
 		return status.Errorf(codes.ResourceExhausted, "etcdserver: %v; %s", e, advice)
 	}

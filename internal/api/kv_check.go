@@ -65,7 +65,7 @@ func checkTxn(r *pb.TxnRequest, limit int) error {
 	}
 	// Check for overlaps last, when the number of operations is known to be small.
 	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
-		if len(ops) < 2 && !nested(ops) || !hasPut(ops) {
+		if len(ops) < 2 && !hasNestedTxn(ops) || !hasPut(ops) {
 			continue
 		}
 		if _, _, err := checkOverlap(ops); err != nil {
@@ -110,7 +110,7 @@ func checkOp(op *pb.RequestOp, limit int) error {
 	}
 }
 
-func nested(ops []*pb.RequestOp) bool {
+func hasNestedTxn(ops []*pb.RequestOp) bool {
 	return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool { return op.GetRequestTxn() != nil })
 }
 
@@ -144,7 +144,7 @@ func checkOverlap(ops []*pb.RequestOp) (puts map[string]struct{}, deleted interv
 		if p == nil {
 			continue
 		}
-		if _, twice := puts[string(p.Key)]; twice || deleted.holds(p.Key) {
+		if _, twice := puts[string(p.Key)]; twice || deleted.contains(p.Key) {
 			return nil, nil, errDuplicateKey
 		}
 		puts[string(p.Key)] = struct{}{}
@@ -165,12 +165,12 @@ func checkNested(t *pb.TxnRequest, puts map[string]struct{}, deleted intervals) 
 		return nil, err
 	}
 	for key := range then {
-		if _, twice := puts[key]; twice || deleted.holds([]byte(key)) {
+		if _, twice := puts[key]; twice || deleted.contains([]byte(key)) {
 			return nil, errDuplicateKey
 		}
 	}
 	for key := range otherwise {
-		if _, twice := puts[key]; twice || deleted.holds([]byte(key)) {
+		if _, twice := puts[key]; twice || deleted.contains([]byte(key)) {
 			return nil, errDuplicateKey
 		}
 	}
@@ -197,11 +197,11 @@ func intervalOf(d *pb.DeleteRangeRequest) interval {
 	return interval{d.Key, d.RangeEnd}
 }
 
-func (all intervals) merged() intervals {
-	all = slices.DeleteFunc(all, func(i interval) bool { return bytes.Compare(i.from, i.to) >= 0 })
-	slices.SortFunc(all, func(a, b interval) int { return cmp.Or(bytes.Compare(a.from, b.from), bytes.Compare(a.to, b.to)) })
-	out := all[:0]
-	for _, i := range all {
+func (ivs intervals) merged() intervals {
+	ivs = slices.DeleteFunc(ivs, func(i interval) bool { return bytes.Compare(i.from, i.to) >= 0 })
+	slices.SortFunc(ivs, func(a, b interval) int { return cmp.Or(bytes.Compare(a.from, b.from), bytes.Compare(a.to, b.to)) })
+	out := ivs[:0]
+	for _, i := range ivs {
 		if n := len(out); n > 0 && bytes.Compare(i.from, out[n-1].to) <= 0 {
 			if bytes.Compare(i.to, out[n-1].to) > 0 {
 				out[n-1].to = i.to
@@ -213,15 +213,15 @@ func (all intervals) merged() intervals {
 	return out
 }
 
-func (all intervals) holds(key []byte) bool {
-	i := sort.Search(len(all), func(i int) bool { return bytes.Compare(key, all[i].to) < 0 })
-	return i < len(all) && bytes.Compare(all[i].from, key) <= 0
+func (ivs intervals) contains(key []byte) bool {
+	i := sort.Search(len(ivs), func(i int) bool { return bytes.Compare(key, ivs[i].to) < 0 })
+	return i < len(ivs) && bytes.Compare(ivs[i].from, key) <= 0
 }
 
-// readsOnly reports whether a transaction is read-only, and so needs no Raft log entry, and whether
+// isReadOnlyTxn reports whether a transaction is read-only, and so needs no Raft log entry, and whether
 // it needs a read barrier. A transaction that contains only comparisons needs a barrier, because
 // clients use it to check whether they still hold a lock.
-func readsOnly(r *pb.TxnRequest) (only, barrier bool) {
+func isReadOnlyTxn(r *pb.TxnRequest) (only, barrier bool) {
 	barrier = len(r.Success)+len(r.Failure) == 0
 	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range ops {

@@ -86,7 +86,7 @@ func TestReadOnlyTxns(t *testing.T) {
 		"a put not taken":  {&pb.TxnRequest{Failure: ops{opPut("a")}}, false, false},
 		"a nested of none": {&pb.TxnRequest{Success: ops{opTxn(nil, nil)}}, false, false},
 	} {
-		if only, barrier := readsOnly(c.txn); only != c.only || barrier != c.barrier {
+		if only, barrier := isReadOnlyTxn(c.txn); only != c.only || barrier != c.barrier {
 			t.Errorf("%s: got %v, %v", name, only, barrier)
 		}
 	}

@@ -33,7 +33,7 @@ func (w *writers) add(a *account, now time.Time) {
 	}
 }
 
-func (w *writers) several() bool {
+func (w *writers) contended() bool {
 	return time.Since(time.Unix(0, w.changedAt.Load())).Abs() < admission.ContentionWindow
 }
 
@@ -65,7 +65,7 @@ func later(ctx context.Context, respond func(context.Context) (any, error)) (any
 
 // proposeReserved proposes a write whose response memory is already reserved.
 func (k *kv) proposeReserved(ctx context.Context, req *state.Request, raw []byte, work int64) (any, error) {
-	if work > bigWrite || len(raw) > bigWriteBytes && k.writers.several() {
+	if work > bigWrite || len(raw) > bigWriteBytes && k.writers.contended() {
 		return k.proposeExpensive(ctx, req, raw)
 	}
 	if err := k.checkDeletion(ctx, req); err != nil {
@@ -149,12 +149,12 @@ func (k *kv) checkDeletion(ctx context.Context, req *state.Request) error {
 // submitExpensive submits an expensive write. The caller must have acquired k.bigWrites, which
 // submitExpensive releases. The write is applied even if the request is canceled.
 func (k *kv) submitExpensive(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	if k.writers.several() { // Other writers are waiting for this write, so reserve a CPU for it.
+	if k.writers.contended() { // Other writers are waiting for this write, so reserve a CPU for it.
 		defer k.meters.processors.Acquire(ctx)()
 	}
 	began := time.Now()
 	result, err := k.commands.submit(context.WithoutCancel(ctx), req, raw)
-	if k.writers.several() {
+	if k.writers.contended() {
 		time.AfterFunc(min(time.Since(began), admission.ContentionWindow), k.bigWrites.Release)
 	} else {
 		k.bigWrites.Release()

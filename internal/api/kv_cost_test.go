@@ -17,13 +17,13 @@ import (
 )
 
 // fill puts n keys with this prefix, in one revision.
-func (s *fakeMember) fill(prefix string, n int, value []byte) {
-	s.t.Helper()
+func (m *fakeMember) fill(prefix string, n int, value []byte) {
+	m.t.Helper()
 	r := &pb.TxnRequest{}
 	for i := range n {
 		r.Success = append(r.Success, putOp(fmt.Sprintf("%s%07d", prefix, i), value, 0))
 	}
-	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: r}}))(s.t)
+	testkit.Value(m.apply(state.Entry{Request: &state.Request{Txn: r}}))(m.t)
 }
 
 // nestedCompares returns a transaction with n times n compares of all keys that begin with prefix.

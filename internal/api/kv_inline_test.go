@@ -50,7 +50,7 @@ func TestWhichRangesArePrompt(t *testing.T) {
 	}
 	for _, broken := range []string{"\x0a", "\x0a\x05k", "\xff"} {
 		if alone.canServeInline([]byte(broken)) {
-			t.Errorf("%q, which cannot be decoded, is prompt", broken)
+			t.Errorf("%q, which cannot be decoded, is served inline", broken)
 		}
 	}
 }
@@ -62,8 +62,8 @@ func TestTracedCommandsDoNotHoldUpTheirConnection(t *testing.T) {
 			Member: m, Hub: m.hub, Store: m.file, Tracer: tracer, Logger: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
 		})
 		for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Txn, rpc.LeaseGrant} {
-			if prompt := s.dispatcher.handlers[name].Inline != nil; prompt != (tracer == nil) {
-				t.Errorf("%s with the tracer %T: prompt is %t", name, tracer, prompt)
+			if inline := s.dispatcher.handlers[name].Inline != nil; inline != (tracer == nil) {
+				t.Errorf("%s with the tracer %T: inline is %t", name, tracer, inline)
 			}
 		}
 	}

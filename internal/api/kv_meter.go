@@ -32,8 +32,8 @@ type meters struct {
 	processors admission.Processors
 }
 
-func (all *meters) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: all.reserve(ctx, all.accounts.of(ctx)), meters: all, bigReads: all.bigReads, processors: all.processors}
+func (ms *meters) newMeter(ctx context.Context) *meter {
+	return &meter{ctx: ctx, memory: ms.reserve(ctx, ms.accounts.of(ctx)), meters: ms, bigReads: ms.bigReads, processors: ms.processors}
 }
 
 // on starts a read. It returns a view like v that reports its reads to the meter. A nil meter

@@ -27,9 +27,9 @@ type shortScan struct{ visited int }
 
 func (*shortScan) Gathered(int) error { return nil }
 
-func (w *shortScan) Visited(keys int) error {
-	w.visited += keys
-	if w.visited > bigRange {
+func (s *shortScan) Visited(keys int) error {
+	s.visited += keys
+	if s.visited > bigRange {
 		return errLongScan
 	}
 	return nil
@@ -69,20 +69,20 @@ func (k *kv) awaitReservation(ctx context.Context, req *state.Request) error {
 
 // reservationOf returns the reservation for the response of the unary call in ctx. The reservation
 // is released when the call finishes, unless takeReservation has taken it.
-func (all *meters) reservationOf(ctx context.Context) *admission.Reservation {
+func (ms *meters) reservationOf(ctx context.Context) *admission.Reservation {
 	call, ok := unaryCallOf(ctx)
 	if !ok {
 		panic("api: write outside a unary call")
 	}
 	if call.reserved == nil {
-		call.reserved = all.reserve(ctx, call.account)
+		call.reserved = ms.reserve(ctx, call.account)
 	}
 	return call.reserved
 }
 
 // takeReservation moves the call's reservation to a new meter, which the caller must release.
-func (all *meters) takeReservation(ctx context.Context) *meter {
-	m := all.newMeter(ctx)
+func (ms *meters) takeReservation(ctx context.Context) *meter {
+	m := ms.newMeter(ctx)
 	if call, ok := unaryCallOf(ctx); ok && call.reserved != nil {
 		m.memory = call.reserved
 		call.reserved = nil

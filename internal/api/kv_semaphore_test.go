@@ -30,10 +30,10 @@ func TestALongReadLetsOthersIn(t *testing.T) {
 		}()
 		synctest.Wait()
 		if testkit.Value(0, long.Visited(yieldKeys))(t); served {
-			t.Error("two reads have one turn")
+			t.Error("two reads hold one slot")
 		}
 		if testkit.Value(0, long.Visited(1))(t); !served {
-			t.Error("the long read keeps its turn")
+			t.Error("the long read keeps its slot")
 		}
 	})
 }
@@ -85,8 +85,8 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 	}
 	reads := []*pb.RequestOp{rangeOp(greatest)}
 	for name, tc := range map[string]struct {
-		turns *admission.FairSemaphore
-		call  func(context.Context) error
+		semaphore *admission.FairSemaphore
+		call      func(context.Context) error
 	}{
 		"range":                {a.kv.meters.bigReads, func(ctx context.Context) error { _, err := kv.Range(ctx, greatest); return err }},
 		"stream":               {a.kv.meters.bigReads, streamed(&pb.RangeRequest{})},
@@ -102,22 +102,22 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 		}})},
 	} {
 		t.Run(name, func(t *testing.T) {
-			release := takeAll(t, tc.turns, atOnce[tc.turns])
+			release := takeAll(t, tc.semaphore, atOnce[tc.semaphore])
 			gone, leave := context.WithCancel(t.Context())
 			ended := make(chan error)
 			for _, ctx := range []context.Context{gone, t.Context()} {
 				go func() { ended <- tc.call(ctx) }()
 			}
-			awaitWaiters(t, tc.turns, 2)
+			awaitWaiters(t, tc.semaphore, 2)
 			put(t, kv, "x", "v")
 			testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte("c")}))(t)
 			testkit.Value(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("x"), RangeEnd: []byte("y")}))(t)
 			leave()
 			<-ended
-			awaitWaiters(t, tc.turns, 1)
+			awaitWaiters(t, tc.semaphore, 1)
 			release()
 			testkit.Value(0, <-ended)(t)
-			takeAll(t, tc.turns, atOnce[tc.turns])() // No slot has leaked.
+			takeAll(t, tc.semaphore, atOnce[tc.semaphore])() // No slot has leaked.
 		})
 	}
 }

@@ -36,7 +36,7 @@ func (k *kv) rangeStream(c *streamCall) error {
 		return err
 	}
 	c.request = r
-	ok := callerMay(c.ctx, &state.Request{Range: &pb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd}})
+	permitted := callerMay(c.ctx, &state.Request{Range: &pb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd}})
 	if !r.Serializable {
 		if err := k.member.Barrier(c.ctx); err != nil {
 			return err
@@ -44,7 +44,7 @@ func (k *kv) rangeStream(c *streamCall) error {
 	}
 	if r.CountOnly {
 		m := k.meters.newMeter(c.ctx) // Counting reserves no memory.
-		v, page, err := k.rangeNow(r, ok, m)
+		v, page, err := k.rangeNow(r, permitted, m)
 		m.releaseSlot()
 		if err != nil {
 			return err
@@ -52,23 +52,23 @@ func (k *kv) rangeStream(c *streamCall) error {
 		return c.send(encodeChunk(page, k.header(v), true))
 	}
 	if r.SortTarget != pb.RangeRequest_KEY {
-		return k.sorted(c, r, ok)
+		return k.sendSorted(c, r, permitted)
 	}
 	r.SortOrder = pb.RangeRequest_NONE // Chunks are already in key order.
-	return k.chunks(c, r, ok)
+	return k.sendChunks(c, r, permitted)
 }
 
-// sorted reads a whole range and sends it in several messages. A result that is not sorted by key
+// sendSorted reads a whole range and sends it in several messages. A result that is not sorted by key
 // cannot be read in chunks, because the chunks would overlap.
-func (k *kv) sorted(c *streamCall, r *pb.RangeRequest, ok permission) error {
+func (k *kv) sendSorted(c *streamCall, r *pb.RangeRequest, permitted permission) error {
 	m := k.meters.newMeter(c.ctx)
 	defer m.memory.Release()
-	v, page, err := k.rangeNow(r, ok, m)
+	v, page, err := k.rangeNow(r, permitted, m)
 	m.releaseSlot()
 	if err != nil {
 		return err
 	}
-	began := k.header(v)
+	header := k.header(v)
 	for limit := int64(firstChunk); ; {
 		n := min(limit, int64(len(page.KVs)))
 		chunk := state.RangeReply{Revision: page.Revision, KVs: page.KVs[:n]}
@@ -78,34 +78,34 @@ func (k *kv) sorted(c *streamCall, r *pb.RangeRequest, ok permission) error {
 			chunk.More = page.More
 			chunk.Count = page.Count
 		}
-		size := chunk.Size(began)
-		if err := c.send(encodeChunk(&chunk, began, last)); err != nil || last {
+		size := chunk.Size(header)
+		if err := c.send(encodeChunk(&chunk, header, last)); err != nil || last {
 			return err
 		}
-		if err := ok(k.member.View()); err != nil { // The permission may have been revoked in the meantime.
+		if err := permitted(k.member.View()); err != nil { // The permission may have been revoked in the meantime.
 			return err
 		}
 		limit = nextChunk(limit, size, k.o.MaxRequestBytes)
 	}
 }
 
-func (k *kv) chunks(c *streamCall, r *pb.RangeRequest, ok permission) error {
+func (k *kv) sendChunks(c *streamCall, r *pb.RangeRequest, permitted permission) error {
 	left := int64(math.MaxInt64) // A negative limit means no limit, and results in a single message.
 	if r.Limit != 0 {
 		left = r.Limit
 	}
 	v := k.member.View()
-	began := k.header(v)
+	header := k.header(v)
 	if r.Revision <= 0 {
-		r.Revision = began.Revision
+		r.Revision = header.Revision
 	}
 	sent := int64(0)
 	for limit := int64(firstChunk); ; {
 		r.Limit = min(limit, left)
-		if err := ok(k.member.View()); err != nil { // The permission may have been revoked in the meantime.
+		if err := permitted(k.member.View()); err != nil { // The permission may have been revoked in the meantime.
 			return err
 		}
-		asked := time.Now()
+		began := time.Now()
 		m := k.meters.newMeter(c.ctx)
 		page, err := readChunk(m, v, r, r.Limit == left)
 		if errors.Is(err, mvcc.ErrViewTooOld) {
@@ -113,7 +113,7 @@ func (k *kv) chunks(c *streamCall, r *pb.RangeRequest, ok permission) error {
 			v = k.member.View() // The next attempt may find that the revision is compacted.
 			continue
 		}
-		k.metrics.ranges.observe(time.Since(asked), err)
+		k.metrics.ranges.observe(time.Since(began), err)
 		if err != nil {
 			m.memory.Release()
 			return err
@@ -122,14 +122,14 @@ func (k *kv) chunks(c *streamCall, r *pb.RangeRequest, ok permission) error {
 		sent += n
 		left -= n
 		last := !page.More || left == 0
-		chunk := state.RangeReply{Revision: began.Revision, KVs: page.KVs}
+		chunk := state.RangeReply{Revision: header.Revision, KVs: page.KVs}
 		if last {
 			// This query counted only the keys after those that were already sent.
 			chunk.More = page.More
 			chunk.Count = sent - n + page.Count
 		}
-		size := chunk.Size(began)
-		err = c.send(encodeChunk(&chunk, began, last))
+		size := chunk.Size(header)
+		err = c.send(encodeChunk(&chunk, header, last))
 		m.memory.Release() // The transport may still hold one flow-control window of the message.
 		if err != nil || last {
 			return err
@@ -177,7 +177,7 @@ func nextChunk(limit int64, size, target int) int64 {
 func encodeChunk(r *state.RangeReply, h state.Header, last bool) *rpc.Message {
 	list := &longReply{kvs: r.KVs}
 	if last {
-		list = newList(r, h)
+		list = newLongRangeReply(r, h)
 	}
 	size := list.size()
 	prefix := wire.AppendLength(nil, 1, size) // The message has a single field.

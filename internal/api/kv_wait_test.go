@@ -22,7 +22,7 @@ func hold(t *testing.T, b *admission.RangeBudget, bytes int64) *admission.Reserv
 	t.Helper()
 	r := b.Reserve(&admission.Account{}, nil)
 	if !r.Try(bytes) {
-		t.Fatalf("no room for %d bytes beside %d", bytes, b.Used())
+		t.Fatalf("no space for %d bytes beside %d", bytes, b.Used())
 	}
 	return r
 }

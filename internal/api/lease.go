@@ -26,13 +26,13 @@ type leases struct {
 	renewalSlots chan struct{} // semaphore; see maxConcurrentRenewals
 }
 
-func (l *leases) register(c *dispatcher) {
-	unary(c, rpc.LeaseGrant, state.DecodeLeaseGrant, l.leaseGrant)
-	c.proposeInline(rpc.LeaseGrant)
-	unary(c, rpc.LeaseRevoke, decodeProto[pb.LeaseRevokeRequest], l.leaseRevoke)
-	unary(c, rpc.LeaseTimeToLive, decodeProto[pb.LeaseTimeToLiveRequest], l.leaseTimeToLive)
-	unary(c, rpc.LeaseLeases, decodeProto[pb.LeaseLeasesRequest], l.leaseLeases)
-	stream(c, rpc.LeaseKeepAlive, l.leaseKeepAlive)
+func (l *leases) register(d *dispatcher) {
+	unary(d, rpc.LeaseGrant, state.DecodeLeaseGrant, l.leaseGrant)
+	d.proposeInline(rpc.LeaseGrant)
+	unary(d, rpc.LeaseRevoke, decodeProto[pb.LeaseRevokeRequest], l.leaseRevoke)
+	unary(d, rpc.LeaseTimeToLive, decodeProto[pb.LeaseTimeToLiveRequest], l.leaseTimeToLive)
+	unary(d, rpc.LeaseLeases, decodeProto[pb.LeaseLeasesRequest], l.leaseLeases)
+	stream(d, rpc.LeaseKeepAlive, l.leaseKeepAlive)
 }
 
 func (l *leases) leaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, _ []byte) (any, error) {
@@ -51,7 +51,7 @@ func (l *leases) leaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, _ []by
 // 0, it chooses a new ID.
 func (l *leases) prepareGrant(ctx context.Context, id, ttl int64) (*state.Request, error) {
 	if id == 0 {
-		id = l.newLease()
+		id = l.newLeaseID()
 	}
 	req := state.NewGrant(id, max(ttl, l.o.Proposals.MinLeaseTTL))
 	if err := l.commands.checkQuota(ctx, req); err != nil {
@@ -60,10 +60,10 @@ func (l *leases) prepareGrant(ctx context.Context, id, ttl int64) (*state.Reques
 	return req, l.commands.checkLease(ctx, req.LeaseGrant)
 }
 
-// newLease returns a new lease ID. The ID is chosen before the command is proposed, because
+// newLeaseID returns a new lease ID. The ID is chosen before the command is proposed, because
 // applying a command must give the same result on all members. IDs increase, so new leases are
 // stored next to each other.
-func (l *leases) newLease() int64 {
+func (l *leases) newLeaseID() int64 {
 	for {
 		if id := int64(l.ids.Next() &^ (1 << 63)); id != 0 {
 			return id
@@ -168,13 +168,13 @@ func (l *leases) leaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest, _ []
 	return reply, nil
 }
 
-func (l *leases) leads() bool { return l.member.Status().Leader == uint64(l.memberID) }
+func (l *leases) isLeader() bool { return l.member.Status().Leader == uint64(l.memberID) }
 
 // renewLocal renews the leases in order for as long as this member can do so without waiting. It
 // returns the number that it has renewed.
 func (l *leases) renewLocal(ctx context.Context, ids []lease.ID, ttls []int64) int {
 	v := l.member.View()
-	if !l.leads() || v.PermitLeases(callerOf(ctx).asOf(v.Users), true, ids...) != nil {
+	if !l.isLeader() || v.PermitLeases(callerOf(ctx).asOf(v.Users), true, ids...) != nil {
 		return 0
 	}
 	n, err := l.member.RenewNow(ctx, ids, ttls)

@@ -95,7 +95,7 @@ func (r *renewals) renewInline(requests [][]byte) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	l, c := r.leases, r.call
-	if r.ended || c.ctx.Err() != nil || !l.leads() {
+	if r.ended || c.ctx.Err() != nil || !l.isLeader() {
 		return 0
 	}
 	r.ids = r.ids[:0]
@@ -142,7 +142,7 @@ func (r *renewals) read(requested chan<- lease.ID) error {
 			return nil
 		}
 		if err != nil {
-			c.failed(err, "receive", "lease-keepalive")
+			c.countFailure(err, "receive", "lease-keepalive")
 			return err
 		}
 		id, err := decodeRenewal(in)
@@ -213,7 +213,7 @@ func (r *renewals) renewAndReply(first lease.ID, requested <-chan lease.ID) erro
 func (r *renewals) sendReplies(ids []lease.ID, ttls []int64, h state.Header) error {
 	for i, id := range ids {
 		if err := r.call.send(encode(renewal{id, ttls[i]}, h)); err != nil {
-			r.call.failed(err, "send", "lease-keepalive")
+			r.call.countFailure(err, "send", "lease-keepalive")
 			return err
 		}
 	}

@@ -74,7 +74,7 @@ func footprintOf(keys *mvcc.View, req *state.Request) footprint {
 }
 
 // quotaUsage returns this member's quotas and their current usage. A quota below 1 is disabled.
-func quotaUsage(c *core, keys *mvcc.View) (quotas, used footprint) {
+func (c *core) quotaUsage(keys *mvcc.View) (quotas, used footprint) {
 	return footprint{c.o.QuotaBytes, c.o.Index.Quota}, footprint{c.store.InUse() + int64(c.member.Pending()), keys.IndexBytes()}
 }
 
@@ -98,7 +98,7 @@ func (h *historyLimits) reserve(c *core, limits []auth.Limit, req *state.Request
 	}
 	keys := c.member.View().Keys
 	cost := footprintOf(keys, req)
-	quotas, used := quotaUsage(c, keys)
+	quotas, used := c.quotaUsage(keys)
 
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -158,16 +158,16 @@ func historyError(role string, q int, quota, allowed, written, requested int64) 
 // if no quota is enabled.
 func (h *historyLimits) usageOf(c *core, role string) (written, allowed int64, ok bool) {
 	keys := c.member.View().Keys
-	quotas, used := quotaUsage(c, keys)
+	quotas, used := c.quotaUsage(keys)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	total := h.ledgerLocked(role, keys).total
 	for q, quota := range quotas {
-		may := historyAllowance(quota, used[q], total[q])
-		fuller := float64(total[q])*float64(allowed) > float64(written)*float64(may)
+		allowance := historyAllowance(quota, used[q], total[q])
+		fuller := float64(total[q])*float64(allowed) > float64(written)*float64(allowance)
 		if quota > 0 && (!ok || fuller) {
 			written = total[q]
-			allowed = may
+			allowed = allowance
 			ok = true
 		}
 	}

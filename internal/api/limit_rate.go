@@ -43,16 +43,16 @@ func (p *proposer) throttle(ctx context.Context, req *state.Request) (context.Co
 		return ctx, nil
 	}
 	a := p.accounts.of(ctx)
-	each := max(time.Second/time.Duration(l.Value), 1)
-	wait, ok := a.writes.Reserve(writes, each, limitWait(ctx), time.Now())
+	interval := max(time.Second/time.Duration(l.Value), 1)
+	wait, ok := a.writes.Reserve(writes, interval, limitWait(ctx), time.Now())
 	if !ok {
-		backlog := int64((wait+time.Second)/each) - 1
+		backlog := int64((wait+time.Second)/interval) - 1
 		return ctx, p.accounts.countRejection(a, newLimitError(l, backlog, writes))
 	}
 	if wait > 0 {
 		defer admission.BeginWait(ctx).End()
 		if err := clock.Sleep(ctx, wait); err != nil {
-			a.writes.Refund(writes, each)
+			a.writes.Refund(writes, interval)
 			return ctx, err
 		}
 	}

@@ -40,10 +40,10 @@ type rejectionCount struct {
 const rejectionLogInterval = 10 * time.Minute
 
 // countRejection counts err if it is a limitError, and returns it.
-func (all *accounts) countRejection(a *account, err error) error {
+func (as *accounts) countRejection(a *account, err error) error {
 	if e, ok := errors.AsType[*limitError](err); ok {
 		a.rejected.Add(1)
-		all.rejections.add(a.user, e)
+		as.rejections.add(a.user, e)
 	}
 	return err
 }
@@ -166,9 +166,9 @@ func (p *proposer) usageReport() (usage.Report, error) {
 }
 
 // busiestUsers returns, for each per-user limit, the user with the highest usage and that usage.
-func (all *accounts) busiestUsers(users *auth.View) map[limitSubject]usage.LimitUsage {
+func (as *accounts) busiestUsers(users *auth.View) map[limitSubject]usage.LimitUsage {
 	busiest := map[limitSubject]usage.LimitUsage{}
-	all.each(func(a *account) {
+	as.each(func(a *account) {
 		for _, l := range users.LimitsOf(a.user) {
 			subject := limitSubject{role: l.Role, kind: l.Kind}
 			used := a.usageOf(l.Kind)

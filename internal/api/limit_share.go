@@ -19,11 +19,11 @@ import (
 	"kvd/internal/state/lease"
 )
 
-func shareError(things, option string, bound, total, held int64) error {
+func shareError(resource, option string, bound, total, held int64) error {
 	return status.Errorf(codes.ResourceExhausted,
 		"etcdserver: there are more %s than %s (%d) allows, and too little of the reserve above that limit is left for "+
 			"this caller; the cluster's operator can raise that option (in use: %d, by this caller: %d)",
-		things, option, bound, total, held)
+		resource, option, bound, total, held)
 }
 
 // Approximate memory per watcher and per lease. A watcher with long keys counts as several

@@ -221,7 +221,7 @@ func TestConnectionsOfAUserAreLimited(t *testing.T) {
 		testkit.Must(t, get(ctx, first))
 	}
 	first.Close()
-	testkit.Eventually(t, "room for the second", func() bool { return get(u.ann, second) == nil })
+	testkit.Eventually(t, "the second connection is accepted", func() bool { return get(u.ann, second) == nil })
 }
 
 // createWatchers creates watchers until one is rejected, and returns their number and the reason.

@@ -22,7 +22,7 @@ func TestLocalCallsAnswerLikeRemoteCalls(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{MaxRequestBytes: 1 << 10})
 	put(t, pb.NewKVClient(conn), "a", "1")
-	big := &pb.PutRequest{Key: []byte("b"), Value: make([]byte, 1<<10+overhead)}
+	big := &pb.PutRequest{Key: []byte("b"), Value: make([]byte, 1<<10+requestOverhead)}
 	leaderless := func(ctx context.Context) context.Context {
 		s.leader.Store(0)
 		return metadata.AppendToOutgoingContext(ctx, requireLeaderKey, "true")

@@ -22,12 +22,12 @@ var (
 	errObserveStopped  = errors.New("the election's watcher was canceled")
 )
 
-func (l *locks) registerElections(c *dispatcher) {
-	unary(c, rpc.Campaign, decodeCampaign, l.campaign)
-	unary(c, rpc.Proclaim, decodeProclaim, l.proclaim)
-	unary(c, rpc.Leader, decodeLeader, l.leader)
-	unary(c, rpc.Resign, decodeResign, l.resign)
-	stream(c, rpc.Observe, l.observe)
+func (l *locks) registerElections(d *dispatcher) {
+	unary(d, rpc.Campaign, decodeCampaign, l.campaign)
+	unary(d, rpc.Proclaim, decodeProclaim, l.proclaim)
+	unary(d, rpc.Leader, decodeLeader, l.leader)
+	unary(d, rpc.Resign, decodeResign, l.resign)
+	stream(d, rpc.Observe, l.observe)
 }
 
 // campaign responds when the caller has been elected. If the request is canceled before that, the
@@ -191,7 +191,7 @@ func (o *observer) observeLeader() error {
 	if err != nil {
 		return err
 	}
-	return o.follow(mvcc.Span{Key: pair.Key}, h.Revision, func(rev int64, e *mvccpb.Event) (over bool, err error) {
+	return o.follow(mvcc.Span{Key: pair.Key}, h.Revision, func(rev int64, e *mvccpb.Event) (done bool, err error) {
 		if e.Type == mvccpb.Event_DELETE {
 			return true, nil
 		}
@@ -210,7 +210,7 @@ func (o *observer) observeLeader() error {
 // follow passes each event in span after revision rev to the callback, together with the latest
 // revision of the event's message. It returns when the callback reports that it is done, or when
 // unread events have been compacted or are too large for memory.
-func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvccpb.Event) (over bool, err error)) error {
+func (o *observer) follow(span mvcc.Span, rev int64, visit func(rev int64, e *mvccpb.Event) (done bool, err error)) error {
 	sink := o.locks.hub.NewSink()
 	sink.SetOwner(o.call.account)
 	defer sink.Close()
@@ -234,7 +234,7 @@ func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvcc
 				if m.Large != nil {
 					return nil
 				}
-				if over, err := eachEvent(m, see); over || err != nil {
+				if done, err := eachEvent(m, visit); done || err != nil {
 					return err
 				}
 			}
@@ -244,15 +244,15 @@ func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvcc
 
 // eachEvent passes the events of a message to the callback until the callback reports that it is
 // done.
-func eachEvent(m *watch.Message, see func(rev int64, e *mvccpb.Event) (over bool, err error)) (over bool, err error) {
+func eachEvent(m *watch.Message, visit func(rev int64, e *mvccpb.Event) (done bool, err error)) (done bool, err error) {
 	for _, piece := range m.Pieces {
 		r := &pb.WatchResponse{}
 		if err := proto.Unmarshal(piece, r); err != nil {
 			return false, err
 		}
 		for _, e := range r.Events {
-			if over, err := see(m.Revision, e); over || err != nil {
-				return over, err
+			if done, err := visit(m.Revision, e); done || err != nil {
+				return done, err
 			}
 		}
 	}

@@ -183,16 +183,16 @@ type blockingTxns struct {
 	goOn     chan struct{} // closed to release them
 }
 
-func (h blockingTxns) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
-	return startBy(h.Propose, ctx, req, raw, to)
+func (m blockingTxns) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
+	return startBy(m.Propose, ctx, req, raw, to)
 }
 
-func (h blockingTxns) Propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	if req.Txn != nil && h.concerns(req.Txn) {
-		h.begun <- struct{}{}
-		<-h.goOn
+func (m blockingTxns) Propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
+	if req.Txn != nil && m.concerns(req.Txn) {
+		m.begun <- struct{}{}
+		<-m.goOn
 	}
-	return h.fakeMember.Propose(ctx, req, raw)
+	return m.fakeMember.Propose(ctx, req, raw)
 }
 
 func putsFirst(r *pb.TxnRequest) bool { return r.Success[0].GetRequestPut() != nil }
@@ -350,15 +350,15 @@ type cancellingMember struct {
 	leave func()
 }
 
-func (l cancellingMember) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
-	return startBy(l.Propose, ctx, req, raw, to)
+func (m cancellingMember) Start(ctx context.Context, _ *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error {
+	return startBy(m.Propose, ctx, req, raw, to)
 }
 
-func (l cancellingMember) Propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	if req.Txn != nil && string(req.Txn.Success[0].GetRequestPut().GetValue()) == l.value {
-		l.leave()
+func (m cancellingMember) Propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
+	if req.Txn != nil && string(req.Txn.Success[0].GetRequestPut().GetValue()) == m.value {
+		m.leave()
 	}
-	return l.fakeMember.Propose(ctx, req, raw)
+	return m.fakeMember.Propose(ctx, req, raw)
 }
 
 func TestCampaignAgainCancelledKeepsLeader(t *testing.T) {

@@ -25,9 +25,9 @@ type locks struct {
 	shares   *watcherShares
 }
 
-func (l *locks) registerLocks(c *dispatcher) {
-	unary(c, rpc.Lock, decodeLock, l.lock)
-	unary(c, rpc.Unlock, decodeUnlock, l.unlock)
+func (l *locks) registerLocks(d *dispatcher) {
+	unary(d, rpc.Lock, decodeLock, l.lock)
+	unary(d, rpc.Unlock, decodeUnlock, l.unlock)
 }
 
 // lock responds when the caller owns the lock. If the request is canceled before that, the caller's
@@ -54,11 +54,11 @@ func (l *locks) lock(ctx context.Context, r lockRequest, _ []byte) (any, error) 
 
 // unlock deletes the key that lock returned. It succeeds if the key does not exist.
 func (l *locks) unlock(ctx context.Context, r unlockRequest, _ []byte) (any, error) {
-	one := &pb.DeleteRangeRequest{Key: r.key}
-	if err := checkDelete(one); err != nil {
+	request := &pb.DeleteRangeRequest{Key: r.key}
+	if err := checkDelete(request); err != nil {
 		return nil, withoutCode(err)
 	}
-	reply, err := l.runCommand(ctx, rpc.DeleteRange, &state.Request{DeleteRange: one})
+	reply, err := l.runCommand(ctx, rpc.DeleteRange, &state.Request{DeleteRange: request})
 	if err != nil {
 		return nil, withoutCode(err)
 	}

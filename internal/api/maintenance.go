@@ -26,26 +26,26 @@ import (
 // maintenance implements the Maintenance service.
 type maintenance struct {
 	core
-	commands       *proposer
-	health         *healthService
-	autopilot      Autopilot
-	notices        *notice.Board
-	warnings       func() symptom.List                                                // see Dependencies.Warnings
-	checkDiskSpace func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
-	raise          func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
-	restore        func(context.Context) error                                        // see Dependencies.RestoreVersion
+	commands         *proposer
+	health           *healthService
+	autopilot        Autopilot
+	notices          *notice.Board
+	warnings         func() symptom.List                                                // see Dependencies.Warnings
+	checkDiskSpace   func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
+	raiseHeldVersion func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
+	restoreVersion   func(context.Context) error                                        // see Dependencies.RestoreVersion
 }
 
-func (m *maintenance) register(c *dispatcher) {
-	unary(c, rpc.Alarm, decodeProto[pb.AlarmRequest], m.alarm)
-	unary(c, rpc.Status, decodeProto[pb.StatusRequest], m.status)
-	unary(c, rpc.Defragment, decodeProto[pb.DefragmentRequest], m.defragment)
-	unary(c, rpc.Hash, decodeProto[pb.HashRequest], m.hash)
-	unary(c, rpc.HashKV, decodeProto[pb.HashKVRequest], m.hashKV)
-	unary(c, rpc.MoveLeader, decodeProto[pb.MoveLeaderRequest], m.moveLeader)
-	unary(c, rpc.Downgrade, decodeProto[pb.DowngradeRequest], m.downgrade)
-	unary(c, rpc.RaiseVersion, decodeProto[wrapperspb.BoolValue], m.raiseVersion)
-	stream(c, rpc.Snapshot, m.snapshot)
+func (m *maintenance) register(d *dispatcher) {
+	unary(d, rpc.Alarm, decodeProto[pb.AlarmRequest], m.alarm)
+	unary(d, rpc.Status, decodeProto[pb.StatusRequest], m.status)
+	unary(d, rpc.Defragment, decodeProto[pb.DefragmentRequest], m.defragment)
+	unary(d, rpc.Hash, decodeProto[pb.HashRequest], m.hash)
+	unary(d, rpc.HashKV, decodeProto[pb.HashKVRequest], m.hashKV)
+	unary(d, rpc.MoveLeader, decodeProto[pb.MoveLeaderRequest], m.moveLeader)
+	unary(d, rpc.Downgrade, decodeProto[pb.DowngradeRequest], m.downgrade)
+	unary(d, rpc.RaiseVersion, decodeProto[wrapperspb.BoolValue], m.raiseVersion)
+	stream(d, rpc.Snapshot, m.snapshot)
 }
 
 func (m *maintenance) alarm(ctx context.Context, r *pb.AlarmRequest, _ []byte) (any, error) {
@@ -53,7 +53,7 @@ func (m *maintenance) alarm(ctx context.Context, r *pb.AlarmRequest, _ []byte) (
 }
 
 func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte) (any, error) {
-	at := m.member.Status()
+	raft := m.member.Status()
 	v := m.member.View()
 	job := v.Members.Downgrade()
 	self, _ := v.Members.Member(m.memberID)
@@ -61,8 +61,8 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 		Header:           m.protoHeader(v),
 		Version:          version.Version,
 		DbSize:           m.store.Size(),
-		Leader:           at.Leader,
-		RaftIndex:        max(at.Commit, v.Applied), // The two values are not read atomically.
+		Leader:           raft.Leader,
+		RaftIndex:        max(raft.Commit, v.Applied), // The two values are not read atomically.
 		RaftTerm:         v.Term,
 		RaftAppliedIndex: v.Applied,
 		DbSizeInUse:      m.store.InUse(),
@@ -71,13 +71,13 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 		DbSizeQuota:      m.o.QuotaBytes,
 		DowngradeInfo:    &pb.DowngradeInfo{Enabled: job.Enabled, TargetVersion: job.Target},
 	}
-	if at.Leader == 0 {
+	if raft.Leader == 0 {
 		reply.Errors = append(reply.Errors, "etcdserver: no leader")
 	}
 	for _, alarm := range v.Alarms {
 		reply.Errors = append(reply.Errors, (&pb.AlarmMember{MemberID: uint64(alarm.Member), Alarm: alarm.Type}).String())
 	}
-	symptoms := at.Condition.Symptoms()
+	symptoms := raft.Condition.Symptoms()
 	if m.warnings != nil {
 		symptoms = append(symptoms, m.warnings()...)
 	}
@@ -187,10 +187,10 @@ func (m *maintenance) moveLeader(ctx context.Context, r *pb.MoveLeaderRequest, _
 
 // raiseVersion raises a held cluster version; see etcdversion.RaiseMethod.
 func (m *maintenance) raiseVersion(ctx context.Context, dryRun *wrapperspb.BoolValue, _ []byte) (any, error) {
-	if m.raise == nil {
+	if m.raiseHeldVersion == nil {
 		return nil, errUnknownMethod
 	}
-	change, err := m.raise(ctx, dryRun.GetValue())
+	change, err := m.raiseHeldVersion(ctx, dryRun.GetValue())
 	if errors.Is(err, etcdversion.ErrCannotRaise) {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
@@ -274,8 +274,8 @@ func (m *maintenance) cancelDowngrade(ctx context.Context) error {
 	if !m.member.View().Members.Downgrade().Enabled {
 		return nil // as in etcd
 	}
-	if m.restore != nil {
-		if err := m.restore(ctx); err != nil {
+	if m.restoreVersion != nil {
+		if err := m.restoreVersion(ctx); err != nil {
 			return err
 		}
 	}

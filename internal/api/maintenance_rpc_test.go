@@ -235,7 +235,7 @@ func TestMoveLeaderAndDowngrade(t *testing.T) {
 func TestADowngradeIsNotCanceledIfTheVersionCannotBeRestored(t *testing.T) {
 	s := newFakeMember(t)
 	maintenance := pb.NewMaintenanceClient(serve(t, s, Options{}))
-	s.server.maintenance.restore = func(context.Context) error { return replica.ErrTimeout }
+	s.server.maintenance.restoreVersion = func(context.Context) error { return replica.ErrTimeout }
 	enable := &pb.DowngradeRequest{Action: pb.DowngradeRequest_ENABLE, Version: "3.6"}
 	testkit.Value(maintenance.Downgrade(t.Context(), enable))(t)
 	_, err := maintenance.Downgrade(t.Context(), &pb.DowngradeRequest{Action: pb.DowngradeRequest_CANCEL})

@@ -106,17 +106,17 @@ type blobWriter struct {
 	sum     hash.Hash
 }
 
-func (c *blobWriter) Write(p []byte) (n int, err error) {
+func (w *blobWriter) Write(p []byte) (n int, err error) {
 	for len(p) > 0 {
-		if c.blob == nil {
-			c.blob = make([]byte, 0, blobBytes) // The transport still references the previous buffer.
+		if w.blob == nil {
+			w.blob = make([]byte, 0, blobBytes) // The transport still references the previous buffer.
 		}
-		part := min(len(p), blobBytes-len(c.blob))
-		c.blob = append(c.blob, p[:part]...)
+		part := min(len(p), blobBytes-len(w.blob))
+		w.blob = append(w.blob, p[:part]...)
 		n += part
 		p = p[part:]
-		if len(c.blob) == blobBytes {
-			if err := c.flush(); err != nil {
+		if len(w.blob) == blobBytes {
+			if err := w.flush(); err != nil {
 				return n, err
 			}
 		}
@@ -124,24 +124,24 @@ func (c *blobWriter) Write(p []byte) (n int, err error) {
 	return n, nil
 }
 
-func (c *blobWriter) flush() error {
-	if len(c.blob) == 0 {
+func (w *blobWriter) flush() error {
+	if len(w.blob) == 0 {
 		return nil
 	}
-	blob := c.blob
-	c.blob = nil
-	c.sum.Write(blob)
-	c.left -= int64(len(blob))
-	return c.send(blob)
+	blob := w.blob
+	w.blob = nil
+	w.sum.Write(blob)
+	w.left -= int64(len(blob))
+	return w.send(blob)
 }
 
 // send sends a SnapshotResponse with this blob.
-func (c *blobWriter) send(blob []byte) error {
-	before := wire.AppendLength(wire.AppendInt(nil, 2, uint64(c.left)), 3, len(blob))
+func (w *blobWriter) send(blob []byte) error {
+	before := wire.AppendLength(wire.AppendInt(nil, 2, uint64(w.left)), 3, len(blob))
 	out := mem.BufferSlice{mem.SliceBuffer(before), mem.SliceBuffer(blob)}
-	if c.version != "" {
-		after := wire.AppendNonEmpty(nil, 4, c.version)
+	if w.version != "" {
+		after := wire.AppendNonEmpty(nil, 4, w.version)
 		out = append(out, mem.SliceBuffer(after))
 	}
-	return c.call.send(&rpc.Message{Data: out})
+	return w.call.send(&rpc.Message{Data: out})
 }

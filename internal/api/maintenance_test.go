@@ -26,6 +26,6 @@ func TestDefragmentRefusedWithoutRoom(t *testing.T) {
 		t.Errorf("it says %v", err)
 	}
 	if want := s.file.InUse() + int64(s.Pending()); asked != want || s.file.Size() != before {
-		t.Errorf("room for %d bytes was looked for, want %d", asked, want)
+		t.Errorf("the disk was checked for %d bytes, want %d", asked, want)
 	}
 }

@@ -106,8 +106,8 @@ func (m *metrics) registerSemaphores(registry prometheus.Registerer, kinds map[s
 	}
 }
 
-// promoted counts the result of a promotion.
-func (m *metrics) promoted(err error) {
+// countPromotion counts the result of a promotion.
+func (m *metrics) countPromotion(err error) {
 	if err != nil {
 		m.failedPromotions.WithLabelValues(status.Convert(toStatus(err)).Message()).Inc()
 		return
@@ -135,8 +135,8 @@ func (d durations) observe(took time.Duration, err error) {
 	}
 	observer := d.observers[at].Load()
 	if observer == nil {
-		made := d.vec.WithLabelValues(append(d.labels[:len(d.labels):len(d.labels)], success)...)
-		observer = &made
+		created := d.vec.WithLabelValues(append(d.labels[:len(d.labels):len(d.labels)], success)...)
+		observer = &created
 		d.observers[at].Store(observer)
 	}
 	(*observer).Observe(took.Seconds())
@@ -151,8 +151,10 @@ func (m *metrics) method(kind, service, name string) *methodCounters {
 	return c
 }
 
-// client counts a request under its client's API version.
-func (m *metrics) client(kind, version string) { m.clients.counter(m.requests, kind, version).Inc() }
+// countClient counts a request under its client's API version.
+func (m *metrics) countClient(kind, version string) {
+	m.clients.counter(m.requests, kind, version).Inc()
+}
 
 // versionCounters caches the counters for client versions. Clients choose the version string, so
 // only a bounded number of versions get their own series and the rest share one.

@@ -114,8 +114,8 @@ func (o Options) Complete() Options {
 	return o
 }
 
-// overhead is how much larger than MaxRequestBytes a message may be.
-const overhead = 512 << 10
+// requestOverhead is how much larger than MaxRequestBytes a message may be.
+const requestOverhead = 512 << 10
 
 // Audit selects the requests that are logged with their caller, their target and their result.
 // Values and passwords are never logged.

@@ -158,14 +158,14 @@ type oneConn struct {
 	ended <-chan struct{}
 }
 
-func (l *oneConn) Accept() (net.Conn, error) {
-	if conn := l.conn; conn != nil {
-		l.conn = nil
+func (c *oneConn) Accept() (net.Conn, error) {
+	if conn := c.conn; conn != nil {
+		c.conn = nil
 		return conn, nil
 	}
-	<-l.ended
+	<-c.ended
 	return nil, errors.New("closed")
 }
 
-func (l *oneConn) Close() error   { return nil }
-func (l *oneConn) Addr() net.Addr { return &net.TCPAddr{} }
+func (c *oneConn) Close() error   { return nil }
+func (c *oneConn) Addr() net.Addr { return &net.TCPAddr{} }

@@ -90,59 +90,59 @@ type Server struct {
 }
 
 // New creates a Server. It serves nothing until Run is called, and little until OpenGate is called.
-func New(o Options, p Dependencies) *Server {
-	open := &openCalls{view: p.Member.View}
+func New(o Options, deps Dependencies) *Server {
+	open := &openCalls{view: deps.Member.View}
 	c := core{
 		o:         o.Complete(),
-		member:    timedMember{p.Member, p.Tracer},
-		store:     p.Store,
-		gate:      &startGate{self: p.ID, restored: p.Restored, view: p.Member.View, calls: open, opened: make(chan struct{})},
-		clusterID: p.Cluster,
-		memberID:  p.ID,
-		logger:    p.Logger,
-		metrics:   newMetrics(p.Registry, o.Extensive),
+		member:    timedMember{deps.Member, deps.Tracer},
+		store:     deps.Store,
+		gate:      &startGate{self: deps.ID, restored: deps.Restored, view: deps.Member.View, calls: open, opened: make(chan struct{})},
+		clusterID: deps.Cluster,
+		memberID:  deps.ID,
+		logger:    deps.Logger,
+		metrics:   newMetrics(deps.Registry, o.Extensive),
 	}
-	peers := cmp.Or[Peers](p.Peers, noPeers{})
-	autopilot := cmp.Or[Autopilot](p.Autopilot, noAutopilot{})
+	peers := cmp.Or[Peers](deps.Peers, noPeers{})
+	autopilot := cmp.Or[Autopilot](deps.Autopilot, noAutopilot{})
 	accounts := &accounts{
 		view:         c.member.View,
 		since:        time.Now(),
-		rejections:   rejections{logger: p.Logger},
+		rejections:   rejections{logger: deps.Logger},
 		absent:       func() int64 { return c.absentMembers(peers) },
 		probeTimeout: min(c.o.KeepAlive.Timeout, maxProbeTimeout),
 	}
 	meters := &meters{
-		processors: p.Processors,
+		processors: deps.Processors,
 		accounts:   accounts,
-		budget:     admission.NewRangeBudget(o.RangeBytes, p.CurrentRangeBytes),
+		budget:     admission.NewRangeBudget(o.RangeBytes, deps.CurrentRangeBytes),
 		bigReads:   admission.NewFairSemaphore(max(runtime.GOMAXPROCS(0)-1, 1)),
 	}
 	commands := &proposer{core: c, accounts: accounts, meters: meters}
 	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: &healthService{Server: health.NewServer()}}
 	s.health.setStarting(true)
-	s.authn = &authenticator{core: c, tokens: p.Tokens}
+	s.authn = &authenticator{core: c, tokens: deps.Tokens}
 	s.dispatcher = &dispatcher{
 		core: c, commands: commands, accounts: accounts, open: open,
-		authn: s.authn, inflight: admission.NewInflightLimiter(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{},
+		authn: s.authn, inflight: admission.NewInflightLimiter(c.o.MaxInflight), traced: deps.Tracer != nil, handlers: rpc.Handlers{},
 	}
 	s.kv = &kv{core: c, commands: commands, meters: meters, bigWrites: admission.NewFairSemaphore(1)}
 	s.watches = &watches{
-		core: c, accounts: accounts, open: open, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers},
-		budget: meters.budget, responses: p.Memory.Complete().Responses,
+		core: c, accounts: accounts, open: open, authn: s.authn, hub: deps.Hub, shares: watcherShares{bound: o.MaxWatchers},
+		budget: meters.budget, responses: deps.Memory.Complete().Responses,
 	}
 	s.leases = &leases{
-		core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now()),
+		core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(deps.ID), time.Now()),
 		renewalSlots: make(chan struct{}, maxConcurrentRenewals),
 	}
-	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
+	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: deps.Unwritable, autopilot: autopilot}
 	s.maintenance = &maintenance{
-		core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, notices: p.Notices, autopilot: autopilot,
-		raise: p.RaiseVersion, restore: p.RestoreVersion, warnings: p.Warnings,
+		core: c, commands: commands, health: s.health, checkDiskSpace: deps.CheckDiskSpace, notices: deps.Notices, autopilot: autopilot,
+		raiseHeldVersion: deps.RaiseVersion, restoreVersion: deps.RestoreVersion, warnings: deps.Warnings,
 	}
-	if p.CheckDiskSpace == nil {
+	if deps.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}
-	s.users = &users{core: c, commands: commands, accounts: accounts, authn: s.authn, passwords: p.Passwords}
+	s.users = &users{core: c, commands: commands, accounts: accounts, authn: s.authn, passwords: deps.Passwords}
 	s.locks = &locks{
 		core:     c,
 		commands: commands,
@@ -150,12 +150,12 @@ func New(o Options, p Dependencies) *Server {
 		open:     open,
 		kv:       s.kv,
 		leases:   s.leases,
-		hub:      p.Hub,
+		hub:      deps.Hub,
 		shares:   &s.watches.shares,
 	}
-	s.registerMetrics(p.Registry)
+	s.registerMetrics(deps.Registry)
 	s.register()
-	s.server = rpc.NewServer(s.transportOptions(p))
+	s.server = rpc.NewServer(s.transportOptions(deps))
 	return s
 }
 
@@ -171,10 +171,10 @@ func (s *Server) registerMetrics(registry prometheus.Registerer) {
 }
 
 // transportOptions returns the options of the gRPC server.
-func (s *Server) transportOptions(p Dependencies) rpc.Options {
+func (s *Server) transportOptions(deps Dependencies) rpc.Options {
 	return rpc.Options{
 		Handlers:        s.dispatcher.handlers,
-		Stats:           p.Stats,
+		Stats:           deps.Stats,
 		Malformed:       s.countMalformed,
 		BeforeHandshake: s.gate.delayHandshake,
 		Connect:         s.accounts.connect,
@@ -186,9 +186,9 @@ func (s *Server) transportOptions(p Dependencies) rpc.Options {
 		Dismissal: listen.Dismissal,
 		MayPing:   listen.OffersHTTP1,
 
-		Memory:         p.Memory,
-		MaxMessage:     s.o.MaxRequestBytes + overhead,
-		MaxHeaderBytes: headerBytes,
+		Memory:         deps.Memory,
+		MaxMessage:     s.o.MaxRequestBytes + requestOverhead,
+		MaxHeaderBytes: maxHeaderBytes,
 		MaxStreams:     s.o.MaxStreams,
 		MaxOpenBytes:   s.o.OpenRequestBytes,
 
@@ -197,13 +197,13 @@ func (s *Server) transportOptions(p Dependencies) rpc.Options {
 		KeepAliveTimeout: s.o.KeepAlive.Timeout,
 
 		Grace:   s.o.Grace,
-		OnStop:  s.end,
+		OnStop:  s.cancelOpenCalls,
 		Stopped: errStopped,
 	}
 }
 
-// headerBytes limits the decompressed size of a request's headers. It matches the limit for HTTP/1.
-const headerBytes = 1 << 20
+// maxHeaderBytes limits the decompressed size of a request's headers. It matches the limit for HTTP/1.
+const maxHeaderBytes = 1 << 20
 
 // register registers the handlers of all services. gRPC reflection is not offered, because it would
 // describe the API to unauthenticated clients.
@@ -247,8 +247,8 @@ func (s *Server) Local() grpc.ClientConnInterface { return s.server.Local() }
 // Run.
 func (s *Server) Web(handler http.Handler) { s.server.Web(handler) }
 
-// end cancels the requests that would otherwise run indefinitely.
-func (s *Server) end() {
+// cancelOpenCalls cancels the requests that would otherwise run indefinitely.
+func (s *Server) cancelOpenCalls() {
 	s.health.Shutdown()
 	s.open.EndAll(errStopped)
 }
@@ -269,17 +269,17 @@ const (
 //     owners of leases.
 //   - It terminates the streams that read keys, if this member is corrupt.
 func (s *Server) watchMember(ctx context.Context) {
-	without := 0
+	leaderlessChecks := 0
 	users := s.member.View().Users
 	for range clock.Every(ctx, s.o.Election) {
 		s.health.observe(s.member.Status().Condition.Symptoms())
 		if s.noLeader() {
-			without++
+			leaderlessChecks++
 		} else {
-			without = 0
+			leaderlessChecks = 0
 		}
-		s.dispatcher.leaderless.Store(without >= 2)
-		if without >= 3 {
+		s.dispatcher.leaderless.Store(leaderlessChecks >= 2)
+		if leaderlessChecks >= 3 {
 			s.open.End(errNoLeader, endsWithoutLeader)
 		}
 		v := s.member.View()

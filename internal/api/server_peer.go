@@ -20,8 +20,8 @@ import (
 
 // PromoteLocal promotes a learner to a voter. The forwarded token must belong to an administrator.
 func (s *Server) PromoteLocal(ctx context.Context, id member.ID) ([]member.Member, error) {
-	leads := s.leases.leads()
-	if leads { // A new leader may not have applied the latest users and roles.
+	isLeader := s.leases.isLeader()
+	if isLeader { // A new leader may not have applied the latest users and roles.
 		if err := s.member.Barrier(ctx); err != nil {
 			return nil, toPeerError(err)
 		}
@@ -38,7 +38,7 @@ func (s *Server) PromoteLocal(ctx context.Context, id member.ID) ([]member.Membe
 			return nil, err
 		}
 	}
-	if !leads {
+	if !isLeader {
 		return nil, toPeerError(replica.ErrNotLeader)
 	}
 	members, err := s.cluster.promote(ctx, id)

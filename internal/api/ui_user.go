@@ -228,7 +228,7 @@ func (u UIUser) Token(ctx context.Context) string {
 		return ""
 	}
 	if !u.s.noLeader() {
-		if reply, err := a.makeToken(ctx, u.name); err == nil {
+		if reply, err := a.issueToken(ctx, u.name); err == nil {
 			return reply.Token
 		}
 	}

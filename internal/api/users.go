@@ -28,37 +28,37 @@ type users struct {
 	passwords *credential.Passwords
 }
 
-func (u *users) register(c *dispatcher) {
-	unary(c, rpc.AuthEnable, decodeProto[pb.AuthEnableRequest], u.authEnable)
-	registerCommand(c, rpc.AuthDisable, func(r *pb.AuthDisableRequest) *state.Request { return &state.Request{AuthDisable: r} })
-	unary(c, rpc.AuthStatus, decodeProto[pb.AuthStatusRequest], u.authStatus)
-	unary(c, rpc.Authenticate, decodeProto[pb.AuthenticateRequest], u.authenticate)
-	unary(c, rpc.UserAdd, decodeProto[pb.AuthUserAddRequest], u.userAdd)
-	unary(c, rpc.UserGet, decodeProto[pb.AuthUserGetRequest], u.userGet)
-	unary(c, rpc.UserList, decodeProto[pb.AuthUserListRequest], u.userList)
-	registerCommand(c, rpc.UserDelete, func(r *pb.AuthUserDeleteRequest) *state.Request { return &state.Request{AuthUserDelete: r} })
-	unary(c, rpc.UserChangePassword, decodeProto[pb.AuthUserChangePasswordRequest], u.userChangePassword)
-	registerCommand(c, rpc.UserGrantRole, func(r *pb.AuthUserGrantRoleRequest) *state.Request {
+func (u *users) register(d *dispatcher) {
+	unary(d, rpc.AuthEnable, decodeProto[pb.AuthEnableRequest], u.authEnable)
+	registerCommand(d, rpc.AuthDisable, func(r *pb.AuthDisableRequest) *state.Request { return &state.Request{AuthDisable: r} })
+	unary(d, rpc.AuthStatus, decodeProto[pb.AuthStatusRequest], u.authStatus)
+	unary(d, rpc.Authenticate, decodeProto[pb.AuthenticateRequest], u.authenticate)
+	unary(d, rpc.UserAdd, decodeProto[pb.AuthUserAddRequest], u.userAdd)
+	unary(d, rpc.UserGet, decodeProto[pb.AuthUserGetRequest], u.userGet)
+	unary(d, rpc.UserList, decodeProto[pb.AuthUserListRequest], u.userList)
+	registerCommand(d, rpc.UserDelete, func(r *pb.AuthUserDeleteRequest) *state.Request { return &state.Request{AuthUserDelete: r} })
+	unary(d, rpc.UserChangePassword, decodeProto[pb.AuthUserChangePasswordRequest], u.userChangePassword)
+	registerCommand(d, rpc.UserGrantRole, func(r *pb.AuthUserGrantRoleRequest) *state.Request {
 		return &state.Request{AuthUserGrantRole: r}
 	})
-	registerCommand(c, rpc.UserRevokeRole, func(r *pb.AuthUserRevokeRoleRequest) *state.Request {
+	registerCommand(d, rpc.UserRevokeRole, func(r *pb.AuthUserRevokeRoleRequest) *state.Request {
 		return &state.Request{AuthUserRevokeRole: r}
 	})
-	unary(c, rpc.RoleAdd, decodeProto[pb.AuthRoleAddRequest], u.roleAdd)
-	unary(c, rpc.RoleGet, decodeProto[pb.AuthRoleGetRequest], u.roleGet)
-	unary(c, rpc.RoleList, decodeProto[pb.AuthRoleListRequest], u.roleList)
-	unary(c, rpc.RoleDelete, decodeProto[pb.AuthRoleDeleteRequest], u.roleDelete)
-	unary(c, rpc.RoleGrantPermission, decodeProto[pb.AuthRoleGrantPermissionRequest], u.roleGrantPermission)
-	unary(c, rpc.RoleRevokePermission, decodeProto[pb.AuthRoleRevokePermissionRequest], u.roleRevokePermission)
+	unary(d, rpc.RoleAdd, decodeProto[pb.AuthRoleAddRequest], u.roleAdd)
+	unary(d, rpc.RoleGet, decodeProto[pb.AuthRoleGetRequest], u.roleGet)
+	unary(d, rpc.RoleList, decodeProto[pb.AuthRoleListRequest], u.roleList)
+	unary(d, rpc.RoleDelete, decodeProto[pb.AuthRoleDeleteRequest], u.roleDelete)
+	unary(d, rpc.RoleGrantPermission, decodeProto[pb.AuthRoleGrantPermissionRequest], u.roleGrantPermission)
+	unary(d, rpc.RoleRevokePermission, decodeProto[pb.AuthRoleRevokePermissionRequest], u.roleRevokePermission)
 }
 
 // registerCommand registers an RPC whose request is proposed unchanged.
 func registerCommand[M any, P interface {
 	*M
 	proto.Message
-}](c *dispatcher, name string, command func(P) *state.Request) {
-	unary(c, name, decodeProto[M, P], func(ctx context.Context, r P, _ []byte) (any, error) {
-		return c.commands.propose(ctx, command(r), nil)
+}](d *dispatcher, name string, command func(P) *state.Request) {
+	unary(d, name, decodeProto[M, P], func(ctx context.Context, r P, _ []byte) (any, error) {
+		return d.commands.propose(ctx, command(r), nil)
 	})
 }
 
@@ -74,7 +74,7 @@ func (u *users) authenticate(ctx context.Context, r *pb.AuthenticateRequest, _ [
 		if err := u.checkPassword(ctx, v.Users, r); err != nil {
 			return nil, err
 		}
-		reply, err := u.authn.makeToken(ctx, r.Name)
+		reply, err := u.authn.issueToken(ctx, r.Name)
 		if err != nil {
 			return nil, err
 		}

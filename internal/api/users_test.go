@@ -70,7 +70,7 @@ func TestAnUnauthenticatedCallerGetsNothingFromAnyCall(t *testing.T) {
 			switch {
 			case r.access == public, r.access == validToken && c.ctx == t.Context():
 				if s := status.Convert(err); s.Message() == c.text {
-					t.Errorf("%s is refused to nobody: %v", name, err)
+					t.Errorf("%s rejects an anonymous caller: %v", name, err)
 				}
 			default:
 				want := c.code
@@ -323,15 +323,15 @@ type laggingMember struct {
 	held atomic.Pointer[state.View] // nil if the member is up to date
 }
 
-func (b *laggingMember) View() *state.View {
-	if v := b.held.Load(); v != nil {
+func (m *laggingMember) View() *state.View {
+	if v := m.held.Load(); v != nil {
 		return v
 	}
-	return b.fakeMember.View()
+	return m.fakeMember.View()
 }
 
-func (b *laggingMember) Barrier(context.Context) error {
-	b.held.Store(nil)
+func (m *laggingMember) Barrier(context.Context) error {
+	m.held.Store(nil)
 	return nil
 }
 

@@ -33,8 +33,8 @@ type watches struct {
 	shares    watcherShares
 }
 
-func (w *watches) register(c *dispatcher) {
-	stream(c, rpc.Watch, w.watchKeys)
+func (w *watches) register(d *dispatcher) {
+	stream(d, rpc.Watch, w.watchKeys)
 }
 
 // reasonDuplicate and reasonCompacted are values of cancel_reason in a watch response.
@@ -160,7 +160,7 @@ func (w *watchStream) read(ctx context.Context) error {
 			return nil
 		}
 		if err != nil {
-			w.call.failed(err, "receive", "watch")
+			w.call.countFailure(err, "receive", "watch")
 			return err
 		}
 		r := &pb.WatchRequest{}
@@ -212,7 +212,7 @@ func (w *watchStream) send() error {
 	}
 	w.guard.recheck()
 	if w.progressDue.Swap(false) {
-		if err := w.progress(); err != nil {
+		if err := w.sendProgress(); err != nil {
 			return err
 		}
 	}
@@ -239,7 +239,7 @@ func (w *watchStream) drain() error {
 			err = w.awaitSent()
 		}
 		if err != nil {
-			w.call.failed(err, "send", "watch")
+			w.call.countFailure(err, "send", "watch")
 			if w.call.ctx.Err() != nil {
 				return w.endError(w.call.ctx)
 			}
@@ -323,8 +323,8 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 		if m.Large != nil {
 			return w.sendLarge(r, m)
 		}
-		if limit := w.watches.o.MaxRequestBytes + overhead; t.fragment && m.Count > 1 && r.size()+m.Bytes >= limit {
-			return w.fragments(&r, m.Pieces, limit)
+		if limit := w.watches.o.MaxRequestBytes + requestOverhead; t.fragment && m.Count > 1 && r.size()+m.Bytes >= limit {
+			return w.sendFragments(&r, m.Pieces, limit)
 		}
 		return w.queue(w.watches.encodeEvents(&r, m.Pieces))
 	}
@@ -343,13 +343,13 @@ func (w *watchStream) trackWithheld(t *watcherTag, kind watch.Kind) {
 	}
 }
 
-// progress sends the current revision to the watchers that requested progress notifications and
+// sendProgress sends the current revision to the watchers that requested progress notifications and
 // received no events in the last interval.
-func (w *watchStream) progress() error {
+func (w *watchStream) sendProgress() error {
 	began := time.Now()
-	for watcher, quiet := range w.idle {
+	for watcher, wasIdle := range w.idle {
 		w.idle[watcher] = true
-		if !quiet {
+		if !wasIdle {
 			continue
 		}
 		rev, ok := watcher.Progress()
@@ -360,7 +360,7 @@ func (w *watchStream) progress() error {
 		h.Revision = rev
 		r := watchReply{header: h, id: watcher.Tag.(*watcherTag).id}
 		if err := w.queue(r.encode(nil)); err != nil {
-			w.call.failed(err, "send", "watch")
+			w.call.countFailure(err, "send", "watch")
 			return err
 		}
 	}

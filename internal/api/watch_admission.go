@@ -120,7 +120,7 @@ func (w *watchStream) admit(ctx context.Context, a *account, limits []auth.Limit
 		minWait = all.probeTimeout
 	}
 	err := all.admit(ctx, a, minWait, func() error {
-		if conn := w.call.conn; conn != nil && a.user != "" && !conn.countsFor(a) {
+		if conn := w.call.conn; conn != nil && a.user != "" && !conn.isChargedTo(a) {
 			if err := conn.addUser(ctx, a, limits, all.absent); err != nil {
 				return err
 			}

@@ -82,8 +82,8 @@ func TestARevisionThatCannotFitCancelsItsWatcherAsCompacted(t *testing.T) {
 }
 
 func TestWatchersOfALargeRevisionTakeTurnsWithTheMemory(t *testing.T) {
-	const room = 1_500_000
-	conn, s := serveLarge(t, room)
+	const rangeBytes = 1_500_000
+	conn, s := serveLarge(t, rangeBytes)
 	budget := s.watches.budget
 	ctx, leave := context.WithCancel(t.Context())
 	defer leave()

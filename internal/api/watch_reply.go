@@ -96,9 +96,9 @@ func appendHeader(b []byte, h state.Header) []byte {
 	return b
 }
 
-// fragments sends a response in fragments that stay below limit bytes. Each fragment contains at
+// sendFragments sends a response in fragments that stay below limit bytes. Each fragment contains at
 // least one event.
-func (w *watchStream) fragments(r *watchReply, pieces [][]byte, limit int) error {
+func (w *watchStream) sendFragments(r *watchReply, pieces [][]byte, limit int) error {
 	events := splitEvents(pieces)
 	r.fragment = true
 	for len(events) > 0 {

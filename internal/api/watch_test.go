@@ -178,7 +178,7 @@ func TestWatchFragmentsLargeResponses(t *testing.T) {
 		if last := events == 20; m.Fragment == last {
 			t.Errorf("part %d with %d of 20 events says fragment=%v", parts, events, m.Fragment)
 		}
-		if size := proto.Size(m); size >= 1000+overhead || m.Header.Revision != 22 {
+		if size := proto.Size(m); size >= 1000+requestOverhead || m.Header.Revision != 22 {
 			t.Errorf("part %d has %d bytes, header %v", parts, size, m.Header)
 		}
 	}

@@ -125,7 +125,7 @@ func warnUnseen(users *credential.SystemUsers, log *slog.Logger) {
 	if err != nil {
 		uidMap = []byte("0 0 4294967295") // The kernel has no user namespaces.
 	}
-	missing, hidden := users.Unseen(string(uidMap))
+	missing, hidden := users.Unmatchable(string(uidMap))
 	if len(missing) > 0 {
 		log.Warn("system-users lists users that do not exist on this host", "users", missing)
 	}

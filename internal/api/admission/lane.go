@@ -26,7 +26,7 @@ type lane struct {
 	limit, used int64
 	waiting     int
 	queues      []*queue  // non-empty queues, most recently served last
-	movedAt     time.Time // when a waiter was last admitted, or when the first one arrived
+	progressAt  time.Time // when a waiter was last admitted, or when the first one arrived
 }
 
 // queue holds the waiting requests of one caller.
@@ -58,7 +58,7 @@ func (l *lane) find(a *Account) int {
 func (l *lane) enqueue(r *Request) {
 	l.waiting++
 	if l.waiting == 1 {
-		l.movedAt = time.Now()
+		l.progressAt = time.Now()
 	}
 	i := l.find(r.account)
 	if i < 0 {
@@ -81,13 +81,13 @@ func (l *lane) dequeue(r *Request) {
 
 // next returns the next request to admit. The lane must have a waiter.
 func (l *lane) next() *Request {
-	least := l.queues[0]
+	smallest := l.queues[0]
 	for _, q := range l.queues[1:] {
-		if q.account.admitted[l.kind] < least.account.admitted[l.kind] {
-			least = q
+		if q.account.admitted[l.kind] < smallest.account.admitted[l.kind] {
+			smallest = q
 		}
 	}
-	return least.requests.Front().Value.(*Request)
+	return smallest.requests.Front().Value.(*Request)
 }
 
 // admitWaiting admits waiters until the next one does not fit.
@@ -98,7 +98,7 @@ func (l *lane) admitWaiting() {
 			return
 		}
 		l.dequeue(r)
-		l.movedAt = time.Now()
+		l.progressAt = time.Now()
 		r.admitLocked()
 	}
 }

@@ -421,9 +421,9 @@ func (r *Reservation) WhenSent() (taken func()) {
 		return nil
 	}
 	release := sync.OnceFunc(r.Release)
-	late := time.AfterFunc(maxReservationTime, release)
+	timer := time.AfterFunc(maxReservationTime, release)
 	return func() {
-		late.Stop()
+		timer.Stop()
 		release()
 	}
 }

@@ -12,7 +12,7 @@ func hold(t *testing.T, b *RangeBudget, a *Account, bytes int64) *Reservation {
 	t.Helper()
 	r := b.Reserve(a, nil)
 	if !r.Try(bytes) {
-		t.Fatalf("no room for %d bytes beside %d", bytes, b.used.Load())
+		t.Fatalf("no space for %d bytes beside %d", bytes, b.used.Load())
 	}
 	return r
 }

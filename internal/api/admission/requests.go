@@ -139,8 +139,8 @@ type Request struct {
 	buffered     int64
 	size         int64 // as passed to Admit
 	onAdmit      func()
-	progress     int64         // bytes received since movedAt
-	movedAt      time.Time     // time of the last progress
+	progress     int64         // bytes received since progressAt
+	progressAt   time.Time     // time of the last progress
 	listElement  *list.Element // in unadmitted or receiving
 	queueElement *list.Element // in its lane's queue
 }
@@ -173,7 +173,7 @@ func (r *Request) Add(n int) {
 	switch r.state {
 	case arriving, queued:
 		r.bufferLocked(int64(n))
-		r.moveLocked(&b.unadmitted)
+		r.recordProgressLocked(&b.unadmitted)
 		for b.buffered.Load() > b.limits.MaxBuffered && b.unadmitted.Len() > 1 {
 			b.unadmitted.Front().Value.(*Request).abortLocked()
 		}
@@ -181,7 +181,7 @@ func (r *Request) Add(n int) {
 	case receiving:
 		r.progress += int64(n)
 		if r.progress >= minProgress {
-			r.moveLocked(&b.receiving)
+			r.recordProgressLocked(&b.receiving)
 		}
 	}
 }
@@ -284,10 +284,10 @@ func (r *Request) bufferLocked(n int64) {
 	r.account.bytes.Add(n)
 }
 
-// moveLocked records progress. The request must be in the given list or in none.
-func (r *Request) moveLocked(in *list.List) {
+// recordProgressLocked records progress. The request must be in the given list or in none.
+func (r *Request) recordProgressLocked(in *list.List) {
 	r.progress = 0
-	r.movedAt = time.Now()
+	r.progressAt = time.Now()
 	if r.listElement == nil {
 		r.listElement = in.PushBack(r)
 	} else {
@@ -314,7 +314,7 @@ func (r *Request) admitLocked() {
 	r.state = running
 	if !r.complete {
 		r.state = receiving
-		r.moveLocked(&r.budget.receiving)
+		r.recordProgressLocked(&r.budget.receiving)
 	}
 	if r.onAdmit != nil {
 		r.onAdmit()
@@ -364,7 +364,7 @@ func (b *RequestBudget) sweep() {
 		}
 	}
 	for i := range b.lanes {
-		for l := &b.lanes[i]; l.waiting > 0 && time.Since(l.movedAt) >= maxBlocked; {
+		for l := &b.lanes[i]; l.waiting > 0 && time.Since(l.progressAt) >= maxBlocked; {
 			l.next().abortLocked()
 		}
 	}
@@ -373,7 +373,7 @@ func (b *RequestBudget) sweep() {
 }
 
 func stalledRequests(in *list.List) (all []*Request) {
-	for e := in.Front(); e != nil && time.Since(e.Value.(*Request).movedAt) >= stalledAfter; e = e.Next() {
+	for e := in.Front(); e != nil && time.Since(e.Value.(*Request).progressAt) >= stalledAfter; e = e.Next() {
 		all = append(all, e.Value.(*Request))
 	}
 	return all

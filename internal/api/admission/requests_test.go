@@ -209,7 +209,7 @@ func TestWaitReturnsWithRoomOrAReason(t *testing.T) {
 		}
 		l.done("impatient")
 		if err := l.request(nil, "patient").Wait(t.Context(), mb); err == nil {
-			t.Error("it is admitted without room")
+			t.Error("it is admitted although the budget is full")
 		}
 		time.AfterFunc(time.Second, l.all["first"].Done)
 		if err := l.request(nil, "lucky").Wait(t.Context(), mb); err != nil {

@@ -37,7 +37,7 @@ type ResponseBudget struct {
 	limits ResponseLimits
 	used   atomic.Int64 // written under mu
 	common Account
-	epoch  time.Time // origin of Backlog.movedAt
+	epoch  time.Time // origin of Backlog.progressAt
 
 	mu       sync.Mutex
 	backlogs map[*Backlog]struct{} // the backlogs that are currently charged
@@ -54,26 +54,26 @@ func NewResponseBudget(l ResponseLimits) *ResponseBudget {
 }
 
 // Used returns the bytes that are currently charged.
-func (a *ResponseBudget) Used() int64 { return a.used.Load() }
+func (b *ResponseBudget) Used() int64 { return b.used.Load() }
 
 // Exceeded reports whether usage is above the limit.
-func (a *ResponseBudget) Exceeded() bool {
-	used := a.used.Load()
-	return used > 0 && used > a.limits.Bytes()
+func (b *ResponseBudget) Exceeded() bool {
+	used := b.used.Load()
+	return used > 0 && used > b.limits.Bytes()
 }
 
 // DroppedMessage returns the error text that replaces a response that Backlog.Fits has rejected.
-func (a *ResponseBudget) DroppedMessage() string {
+func (b *ResponseBudget) DroppedMessage() string {
 	return fmt.Sprintf("etcdserver: the response was dropped (a write may have taken effect): "+
 		"unread responses exceed %d bytes (%s), and this connection has more than its fair share; "+
-		"send fewer requests at once (%d bytes are in use)", a.limits.Bytes(), a.limits.From, a.Used())
+		"send fewer requests at once (%d bytes are in use)", b.limits.Bytes(), b.limits.From, b.Used())
 }
 
 // UnreadError returns the error for a large request on a connection whose responses are being
 // dropped.
-func (a *ResponseBudget) UnreadError() error {
+func (b *ResponseBudget) UnreadError() error {
 	return fmt.Errorf("unread responses exceed %d bytes (%s), and this connection is not reading its responses; "+
-		"the request was not executed (%d bytes are in use)", a.limits.Bytes(), a.limits.From, a.Used())
+		"the request was not executed (%d bytes are in use)", b.limits.Bytes(), b.limits.From, b.Used())
 }
 
 // Client describes the connection of a Backlog. Its functions must be safe for concurrent use.
@@ -85,10 +85,10 @@ type Client struct {
 
 // Backlog tracks the unsent bytes of one connection. Its methods must not be called concurrently.
 type Backlog struct {
-	budget   *ResponseBudget
-	client   Client
-	reported int          // bytes at the last update of the budget
-	movedAt  atomic.Int64 // when the client last read or the backlog formed, relative to budget.epoch
+	budget     *ResponseBudget
+	client     Client
+	reported   int          // bytes at the last update of the budget
+	progressAt atomic.Int64 // when the client last read or the backlog formed, relative to budget.epoch
 
 	// Guarded by budget.mu.
 	account *Account
@@ -97,11 +97,11 @@ type Backlog struct {
 }
 
 // NewBacklog returns the backlog of a connection.
-func (a *ResponseBudget) NewBacklog(c Client) *Backlog {
+func (b *ResponseBudget) NewBacklog(c Client) *Backlog {
 	if c.Account == nil {
 		c.Account = func() *Account { return nil }
 	}
-	return &Backlog{budget: a, client: c}
+	return &Backlog{budget: b, client: c}
 }
 
 // Set records the number of unsent bytes, and whether the client has just read some. The last call
@@ -113,9 +113,9 @@ func (b *Backlog) Set(bytes int, moved bool) {
 }
 
 func (b *Backlog) report(bytes int, moved bool) {
-	a := b.budget
+	budget := b.budget
 	if moved || b.reported == 0 {
-		b.movedAt.Store(int64(time.Since(a.epoch)))
+		b.progressAt.Store(int64(time.Since(budget.epoch)))
 	}
 	if bytes < backlogStep {
 		bytes = 0
@@ -123,34 +123,34 @@ func (b *Backlog) report(bytes int, moved bool) {
 		return
 	}
 	b.reported = bytes
-	account := cmp.Or(b.client.Account(), &a.common)
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	account := cmp.Or(b.client.Account(), &budget.common)
+	budget.mu.Lock()
+	defer budget.mu.Unlock()
 	if b.evicted > 0 {
 		return
 	}
 	if b.counted == 0 {
 		b.account = account
-		a.backlogs[b] = struct{}{}
+		budget.backlogs[b] = struct{}{}
 	}
 	b.countLocked(int64(bytes))
-	a.sweepSoonLocked()
+	budget.sweepSoonLocked()
 }
 
 func (b *Backlog) countLocked(bytes int64) {
-	a, more := b.budget, bytes-b.counted
+	budget, more := b.budget, bytes-b.counted
 	if b.account.unsent == 0 {
-		a.accounts++
+		budget.accounts++
 	}
 	b.counted = bytes
-	a.used.Add(more)
+	budget.used.Add(more)
 	b.account.bytes.Add(more)
 	b.account.unsent += more
 	if b.account.unsent == 0 {
-		a.accounts--
+		budget.accounts--
 	}
 	if bytes == 0 {
-		delete(a.backlogs, b)
+		delete(budget.backlogs, b)
 	}
 }
 
@@ -160,63 +160,63 @@ func (b *Backlog) countLocked(bytes int64) {
 // share. Once the limit is exceeded by a quarter, the connection is allowed only an eighth as much,
 // including the new response.
 func (b *Backlog) Fits(size, waiting int) bool {
-	a := b.budget
-	if size <= MaxUncountedBytes || !a.Exceeded() {
+	budget := b.budget
+	if size <= MaxUncountedBytes || !budget.Exceeded() {
 		return true
 	}
-	account := cmp.Or(b.client.Account(), &a.common)
-	limit := a.limits.Bytes()
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	share := limit / 2 / int64(max(len(a.backlogs), 1))
-	if a.used.Load()-limit > limit/4 {
+	account := cmp.Or(b.client.Account(), &budget.common)
+	limit := budget.limits.Bytes()
+	budget.mu.Lock()
+	defer budget.mu.Unlock()
+	share := limit / 2 / int64(max(len(budget.backlogs), 1))
+	if budget.used.Load()-limit > limit/4 {
 		share /= 8
 		waiting += size
 	}
-	callerFits := account.unsent+int64(size) <= limit/2/max(a.accounts, 1)
+	callerFits := account.unsent+int64(size) <= limit/2/max(budget.accounts, 1)
 	connectionFits := int64(waiting) <= share
 	return callerFits || connectionFits
 }
 
-func (a *ResponseBudget) sweepSoonLocked() {
-	if !a.sweeping && a.Exceeded() {
-		a.sweeping = true
-		time.AfterFunc(sweepInterval, a.sweep)
+func (b *ResponseBudget) sweepSoonLocked() {
+	if !b.sweeping && b.Exceeded() {
+		b.sweeping = true
+		time.AfterFunc(sweepInterval, b.sweep)
 	}
 }
 
 // sweep closes stalled connections, starting with the one that has been stalled the longest. It
 // continues until usage is down to half of the limit, because memory that stays full keeps the
 // garbage collector busy.
-func (a *ResponseBudget) sweep() {
-	for _, b := range a.evictStalled() {
-		if a.limits.Stalled != nil {
-			a.limits.Stalled(b.client.Address, int(b.evicted))
+func (b *ResponseBudget) sweep() {
+	for _, backlog := range b.evictStalled() {
+		if b.limits.Stalled != nil {
+			b.limits.Stalled(backlog.client.Address, int(backlog.evicted))
 		}
-		go b.client.Close() // Closing a TLS connection may wait for the client.
+		go backlog.client.Close() // Closing a TLS connection may wait for the client.
 	}
 }
 
-func (a *ResponseBudget) evictStalled() (evicted []*Backlog) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	exceeded := a.Exceeded()
-	half := a.limits.Bytes() / 2
-	movedAt := map[*Backlog]int64{}
-	for b := range a.backlogs {
-		if at := b.movedAt.Load(); time.Since(a.epoch)-time.Duration(at) >= stalledAfter {
-			movedAt[b] = at
+func (b *ResponseBudget) evictStalled() (evicted []*Backlog) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	exceeded := b.Exceeded()
+	half := b.limits.Bytes() / 2
+	progressAt := map[*Backlog]int64{}
+	for backlog := range b.backlogs {
+		if at := backlog.progressAt.Load(); time.Since(b.epoch)-time.Duration(at) >= stalledAfter {
+			progressAt[backlog] = at
 		}
 	}
-	oldestFirst := func(x, y *Backlog) int { return cmp.Compare(movedAt[x], movedAt[y]) }
-	for _, b := range slices.SortedFunc(maps.Keys(movedAt), oldestFirst) {
-		if exceeded && a.used.Load() > half {
-			b.evicted = b.counted
-			evicted = append(evicted, b)
-			b.countLocked(0)
+	oldestFirst := func(x, y *Backlog) int { return cmp.Compare(progressAt[x], progressAt[y]) }
+	for _, backlog := range slices.SortedFunc(maps.Keys(progressAt), oldestFirst) {
+		if exceeded && b.used.Load() > half {
+			backlog.evicted = backlog.counted
+			evicted = append(evicted, backlog)
+			backlog.countLocked(0)
 		}
 	}
-	a.sweeping = false
-	a.sweepSoonLocked()
+	b.sweeping = false
+	b.sweepSoonLocked()
 	return evicted
 }

@@ -41,7 +41,7 @@ func TestTurnsGoRoundByClient(t *testing.T) {
 			t.Error(got)
 		}
 		if all.free != 1 || len(all.queues)+len(all.order) != 0 {
-			t.Errorf("%d turns are free, and %v wait", all.free, all.order)
+			t.Errorf("%d slots are free, and %v wait", all.free, all.order)
 		}
 	})
 }

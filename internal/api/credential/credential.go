@@ -32,16 +32,16 @@ type Spec struct {
 // pairs. It does not read any files.
 func ParseSpec(text string) (Spec, error) {
 	parts := strings.Split(text, ",")
-	given := map[string]string{}
+	options := map[string]string{}
 	for _, part := range parts[1:] {
 		pair := strings.Split(part, "=")
 		if len(pair) != 2 {
 			return Spec{}, fmt.Errorf("%w: %q is not of the form name=value", ErrOptions, part)
 		}
-		if _, twice := given[pair[0]]; twice {
+		if _, twice := options[pair[0]]; twice {
 			return Spec{}, fmt.Errorf("%w: %s is given twice", ErrOptions, pair[0])
 		}
-		given[pair[0]] = pair[1]
+		options[pair[0]] = pair[1]
 	}
 	s := Spec{Kind: Kind(parts[0])}
 	switch s.Kind {
@@ -49,7 +49,7 @@ func ParseSpec(text string) (Spec, error) {
 		return s, nil
 	case KindJWT:
 		var err error
-		s.JWT, err = parseJWT(given)
+		s.JWT, err = parseJWT(options)
 		return s, err
 	default:
 		return Spec{}, fmt.Errorf("%w: unknown kind of token %q", ErrOptions, parts[0])

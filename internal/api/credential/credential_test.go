@@ -87,7 +87,7 @@ func TestTokensOfOneUserAreVoidedAlone(t *testing.T) {
 	s.Add("a.1", "ann")
 	s.Add("b.2", "bob")
 	s.Add("a.3", "ann")
-	s.Forget("ann")
+	s.RemoveUser("ann")
 	for token, want := range map[string]bool{"a.1": false, "b.2": true, "a.3": false} {
 		if _, ok := userOf(s, token); ok != want {
 			t.Errorf("%s: %v", token, ok)
@@ -122,7 +122,7 @@ func TestATokenProvesWhoseItIs(t *testing.T) {
 		t.Fatalf("etcd would not take %q", token)
 	}
 	claim, ok := ReadClaim(token)
-	if !ok || claim.User != "ann.of.cleves" || !claim.Made.Equal(c.now()) || !claim.SignedBy(key, scope) {
+	if !ok || claim.User != "ann.of.cleves" || !claim.IssuedAt.Equal(c.now()) || !claim.SignedBy(key, scope) {
 		t.Fatalf("%+v, %v", claim, ok)
 	}
 	if claim.SignedBy([]byte("other"), scope) || claim.SignedBy(key, []byte("other")) {
@@ -137,11 +137,11 @@ func TestATokenProvesWhoseItIs(t *testing.T) {
 			t.Errorf("bent at %d it still proves itself", i)
 		}
 	}
-	if !s.Fresh(claim.Made) {
+	if !s.Fresh(claim.IssuedAt) {
 		t.Error("it is not fresh")
 	}
 	c.pass(time.Minute)
-	if s.Fresh(claim.Made) || s.Fresh(c.now().Add(2*clockSkew)) || !s.Fresh(c.now().Add(clockSkew/2)) {
+	if s.Fresh(claim.IssuedAt) || s.Fresh(c.now().Add(2*clockSkew)) || !s.Fresh(c.now().Add(clockSkew/2)) {
 		t.Error("freshness is not by the clock")
 	}
 	one, other := SignedPrefix(key, scope, "ann", c.now()), SignedPrefix(key, scope, "ann", c.now())
@@ -196,11 +196,11 @@ func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
 	if len(p.verified) != 1 {
 		t.Errorf("%d are remembered", len(p.verified))
 	}
-	if p.known(p.digest("bob", hash, "right")) || p.known(p.digest("ann", other, "right")) || !p.known(p.digest("ann", hash, "right")) {
+	if p.isCached(p.digest("bob", hash, "right")) || p.isCached(p.digest("ann", other, "right")) || !p.isCached(p.digest("ann", hash, "right")) {
 		t.Error("what is remembered is not of this user with this password")
 	}
 	c.pass(cacheTime)
-	if p.known(p.digest("ann", hash, "right")) {
+	if p.isCached(p.digest("ann", hash, "right")) {
 		t.Error("it is remembered for ever")
 	}
 	for name, hash := range map[string][]byte{"nobody": nil, "emptied": {}, "damaged": []byte("x")} {
@@ -270,12 +270,12 @@ func TestClaimsMustMakeSense(t *testing.T) {
 		"beyond counting": {"username": "ann", "revision": 1e300},
 		"not yet":         {"username": "ann", "revision": 1, "nbf": c.now().Add(time.Hour).Unix()},
 	} {
-		token := testkit.Value(jwt.NewWithClaims(j.method, said).SignedString(j.sign))(t)
+		token := testkit.Value(jwt.NewWithClaims(j.method, said).SignedString(j.signingKey))(t)
 		if user, revision, err := j.Verify(token); err == nil {
 			t.Errorf("%s: %q, %d", name, user, revision)
 		}
 	}
-	other := testkit.Value(jwt.NewWithClaims(jwt.SigningMethodHS512, jwt.MapClaims{"username": "ann", "revision": 1}).SignedString(j.sign))(t)
+	other := testkit.Value(jwt.NewWithClaims(jwt.SigningMethodHS512, jwt.MapClaims{"username": "ann", "revision": 1}).SignedString(j.signingKey))(t)
 	if _, _, err := j.Verify(other); err == nil {
 		t.Error("another method is taken")
 	}

@@ -54,9 +54,9 @@ func methodOf(name string) (jwt.SigningMethod, bool) {
 	return methods[i], true
 }
 
-func parseJWT(given map[string]string) (JWTSpec, error) {
-	s := JWTSpec{Method: given["sign-method"], PublicKey: given["pub-key"], PrivateKey: given["priv-key"], TTL: defaultTTL}
-	if text := given["ttl"]; text != "" {
+func parseJWT(options map[string]string) (JWTSpec, error) {
+	s := JWTSpec{Method: options["sign-method"], PublicKey: options["pub-key"], PrivateKey: options["priv-key"], TTL: defaultTTL}
+	if text := options["ttl"]; text != "" {
 		var err error
 		s.TTL, err = time.ParseDuration(text)
 		if err != nil {
@@ -71,19 +71,19 @@ func parseJWT(given map[string]string) (JWTSpec, error) {
 		return s, fmt.Errorf("%w: sign-method %q: want one of %s", ErrOptions, s.Method, strings.Join(names, ", "))
 	}
 	for _, known := range []string{"sign-method", "pub-key", "priv-key", "ttl"} {
-		delete(given, known)
+		delete(options, known)
 	}
-	s.Unknown = slices.Sorted(maps.Keys(given))
+	s.Unknown = slices.Sorted(maps.Keys(options))
 	return s, nil
 }
 
 // JWT issues and verifies JSON Web Tokens.
 type JWT struct {
-	method jwt.SigningMethod
-	sign   any // nil if tokens can only be verified
-	verify any
-	ttl    time.Duration
-	parser *jwt.Parser
+	method          jwt.SigningMethod
+	signingKey      any // nil if tokens can only be verified
+	verificationKey any
+	ttl             time.Duration
+	parser          *jwt.Parser
 }
 
 // NewJWT loads the keys. If now is nil, it uses time.Now.
@@ -107,7 +107,7 @@ func NewJWT(s JWTSpec, now func() time.Time) (*JWT, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := j.keys(private, public); err != nil {
+	if err := j.parseKeys(private, public); err != nil {
 		return nil, fmt.Errorf("auth-token jwt, %s: %w", method.Alg(), err)
 	}
 	if err := j.checkFIPS(); err != nil {
@@ -127,7 +127,7 @@ func (j *JWT) checkFIPS() error {
 	if !fips140.Enforced() {
 		return nil
 	}
-	switch key := j.verify.(type) {
+	switch key := j.verificationKey.(type) {
 	case []byte:
 		if len(key) < minHMACBytes {
 			return fmt.Errorf("it has %d bytes; want at least %d", len(key), minHMACBytes)
@@ -151,20 +151,20 @@ func readKey(option, path string) ([]byte, error) {
 	return data, nil
 }
 
-// keys parses the keys from the contents of their files.
-func (j *JWT) keys(private, public []byte) error {
+// parseKeys parses the keys from the contents of their files.
+func (j *JWT) parseKeys(private, public []byte) error {
 	switch j.method.(type) {
 	case *jwt.SigningMethodHMAC:
 		if len(private) == 0 {
 			return errMissingKey
 		}
-		j.sign = private
-		j.verify = private
+		j.signingKey = private
+		j.verificationKey = private
 		return nil
 	case *jwt.SigningMethodECDSA:
-		return pair(j, private, public, jwt.ParseECPrivateKeyFromPEM, jwt.ParseECPublicKeyFromPEM)
+		return parseKeyPair(j, private, public, jwt.ParseECPrivateKeyFromPEM, jwt.ParseECPublicKeyFromPEM)
 	case *jwt.SigningMethodEd25519:
-		return pair(j, private, public,
+		return parseKeyPair(j, private, public,
 			func(b []byte) (ed25519.PrivateKey, error) {
 				return as[ed25519.PrivateKey](jwt.ParseEdPrivateKeyFromPEM(b))
 			},
@@ -172,7 +172,7 @@ func (j *JWT) keys(private, public []byte) error {
 				return as[ed25519.PublicKey](jwt.ParseEdPublicKeyFromPEM(b))
 			})
 	default: // RSA and RSA-PSS
-		return pair(j, private, public, jwt.ParseRSAPrivateKeyFromPEM, jwt.ParseRSAPublicKeyFromPEM)
+		return parseKeyPair(j, private, public, jwt.ParseRSAPrivateKeyFromPEM, jwt.ParseRSAPublicKeyFromPEM)
 	}
 }
 
@@ -184,9 +184,9 @@ func as[T any](key any, err error) (T, error) {
 	return typed, err
 }
 
-// pair parses the keys of an asymmetric method. Either key is sufficient. If both are given, they
+// parseKeyPair parses the keys of an asymmetric method. Either key is sufficient. If both are given, they
 // must match.
-func pair[Private interface{ Public() crypto.PublicKey }, Public interface{ Equal(crypto.PublicKey) bool }](
+func parseKeyPair[Private interface{ Public() crypto.PublicKey }, Public interface{ Equal(crypto.PublicKey) bool }](
 	j *JWT, private, public []byte, parsePrivate func([]byte) (Private, error), parsePublic func([]byte) (Public, error),
 ) error {
 	if len(private) == 0 && len(public) == 0 {
@@ -197,17 +197,17 @@ func pair[Private interface{ Public() crypto.PublicKey }, Public interface{ Equa
 		if err != nil {
 			return fmt.Errorf("private key: %w", err)
 		}
-		j.sign, j.verify = key, key.Public()
+		j.signingKey, j.verificationKey = key, key.Public()
 	}
 	if len(public) > 0 {
 		key, err := parsePublic(public)
 		if err != nil {
 			return fmt.Errorf("public key: %w", err)
 		}
-		if j.verify != nil && !key.Equal(j.verify) {
+		if j.verificationKey != nil && !key.Equal(j.verificationKey) {
 			return errMismatch
 		}
-		j.verify = key
+		j.verificationKey = key
 	}
 	return j.checkCurve()
 }
@@ -219,7 +219,7 @@ func (j *JWT) checkCurve() error {
 	if !elliptic {
 		return nil
 	}
-	key, ok := j.verify.(*ecdsa.PublicKey)
+	key, ok := j.verificationKey.(*ecdsa.PublicKey)
 	if !ok || key.Curve.Params().BitSize != m.CurveBits {
 		return fmt.Errorf("%w: the signing method requires a curve of %d bits", jwt.ErrInvalidKey, m.CurveBits)
 	}
@@ -231,12 +231,12 @@ const maxRevision = 1 << 53
 
 // Sign issues a token for a user at the given auth revision.
 func (j *JWT) Sign(user string, revision uint64, now time.Time) (string, error) {
-	if j.sign == nil {
+	if j.signingKey == nil {
 		return "", ErrVerifyOnly
 	}
 	token, err := jwt.NewWithClaims(j.method, jwt.MapClaims{
 		"username": user, "revision": revision, "exp": now.Add(j.ttl).Unix(),
-	}).SignedString(j.sign)
+	}).SignedString(j.signingKey)
 	if err != nil {
 		return "", fmt.Errorf("sign a token: %w", err)
 	}
@@ -246,7 +246,7 @@ func (j *JWT) Sign(user string, revision uint64, now time.Time) (string, error) 
 // Verify parses and verifies a token. Any error means that the token is invalid.
 func (j *JWT) Verify(token string) (user string, revision uint64, err error) {
 	claims := jwt.MapClaims{}
-	if _, err := j.parser.ParseWithClaims(token, claims, func(*jwt.Token) (any, error) { return j.verify, nil }); err != nil {
+	if _, err := j.parser.ParseWithClaims(token, claims, func(*jwt.Token) (any, error) { return j.verificationKey, nil }); err != nil {
 		return "", 0, err
 	}
 	user, named := claims["username"].(string)

@@ -93,16 +93,16 @@ func HashLegacyPassword(password string) ([]byte, error) {
 // Check compares a password with the stored hash. For an unknown user, hash is empty and the check
 // takes as long as for a known user. Check returns the time spent hashing, excluding waits. The
 // error is ErrPassword, ErrBusy or the context's error.
-func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password string) (hashing time.Duration, err error) {
-	digest := p.digest(who.Name, hash, password)
-	if p.known(digest) {
+func (p *Passwords) Check(ctx context.Context, login Login, hash []byte, password string) (hashing time.Duration, err error) {
+	digest := p.digest(login.Name, hash, password)
+	if p.isCached(digest) {
 		return 0, nil
 	}
-	if err := p.acquire(ctx, who); err != nil {
+	if err := p.acquire(ctx, login); err != nil {
 		return 0, err
 	}
 	defer p.slots.Release()
-	if p.known(digest) { // Another client of the same user may have logged in during the wait.
+	if p.isCached(digest) { // Another client of the same user may have logged in during the wait.
 		return 0, nil
 	}
 	defer p.Processors.Acquire(ctx)()
@@ -114,7 +114,7 @@ func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password 
 	if err := bcrypt.CompareHashAndPassword(against, []byte(password)); err != nil || len(hash) == 0 {
 		return p.now().Sub(began), ErrPassword
 	}
-	p.remember(digest)
+	p.addToCache(digest)
 	return p.now().Sub(began), nil
 }
 
@@ -130,16 +130,16 @@ func (p *Passwords) digest(user string, hash []byte, password string) (sum [sha2
 	return sum
 }
 
-func (p *Passwords) known(digest [sha256.Size]byte) bool {
+func (p *Passwords) isCached(digest [sha256.Size]byte) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	until, ok := p.verified[digest]
 	return ok && p.now().Before(until)
 }
 
-// remember caches a digest for cacheTime; use does not extend that time. If the cache is full,
-// remember evicts expired entries first and then arbitrary ones.
-func (p *Passwords) remember(digest [sha256.Size]byte) {
+// addToCache caches a digest for cacheTime; use does not extend that time. If the cache is full,
+// addToCache evicts expired entries first and then arbitrary ones.
+func (p *Passwords) addToCache(digest [sha256.Size]byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := p.now()

@@ -13,23 +13,23 @@ import (
 )
 
 // busy returns passwords whose only slot is taken.
-func busy(room int) *Passwords {
+func busy(maxWaiters int) *Passwords {
 	p := NewPasswords(bcrypt.MinCost, nil)
-	p.slots = admission.NewBoundedFairSemaphore(0, room)
+	p.slots = admission.NewBoundedFairSemaphore(0, maxWaiters)
 	return p
 }
 
 func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const room = 5
-		p := busy(room)
+		const maxWaiters = 5
+		p := busy(maxWaiters)
 		hash := testkit.Value(bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost))(t)
 		check := func(name, password string) error {
 			_, err := p.Check(t.Context(), Login{Name: name}, hash, password)
 			return err
 		}
-		wrong, right := make(chan error, room), make(chan error)
-		for range room {
+		wrong, right := make(chan error, maxWaiters), make(chan error)
+		for range maxWaiters {
 			go func() { wrong <- check("eve", "wrong") }()
 		}
 		synctest.Wait()
@@ -38,15 +38,15 @@ func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 		}
 		go func() { right <- check("ann", "right") }()
 		if err := <-wrong; !errors.Is(err, ErrBusy) {
-			t.Errorf("who makes room: %v", err)
+			t.Errorf("the evicted waiter: %v", err)
 		}
 		p.slots.Release()
 		if err := <-right; err != nil {
 			t.Errorf("another user: %v", err)
 		}
-		for range room - 1 {
+		for range maxWaiters - 1 {
 			if err := <-wrong; !errors.Is(err, ErrPassword) {
-				t.Errorf("who has waited: %v", err)
+				t.Errorf("a remaining waiter: %v", err)
 			}
 		}
 	})

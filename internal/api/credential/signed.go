@@ -43,8 +43,8 @@ func sign(key, scope, payload []byte) []byte {
 
 // Claim holds the unverified contents of a token with a signed prefix.
 type Claim struct {
-	User string
-	Made time.Time
+	User     string
+	IssuedAt time.Time
 
 	payload, mac []byte
 }
@@ -58,7 +58,7 @@ func ReadClaim(token string) (c Claim, ok bool) {
 	}
 	c.mac = b[:macSize]
 	c.payload = b[macSize:]
-	c.Made = time.Unix(int64(binary.BigEndian.Uint64(c.payload)), 0)
+	c.IssuedAt = time.Unix(int64(binary.BigEndian.Uint64(c.payload)), 0)
 	c.User = string(c.payload[timeSize+nonceSize:])
 	return c, true
 }
@@ -70,9 +70,9 @@ func (c Claim) SignedBy(key, scope []byte) bool {
 
 // Fresh reports whether a token that was created at the given time is still within its initial TTL.
 // After that, the token is valid only while it is InUse.
-func (s *Simple) Fresh(made time.Time) bool {
+func (s *Simple) Fresh(issuedAt time.Time) bool {
 	now := s.now()
-	return now.Before(made.Add(s.ttl)) && !made.After(now.Add(clockSkew))
+	return now.Before(issuedAt.Add(s.ttl)) && !issuedAt.After(now.Add(clockSkew))
 }
 
 // TTL returns how long an unused token stays valid.

@@ -98,8 +98,8 @@ func (s *Simple) Add(token, user string) {
 	}
 	now := s.now()
 	c, signed := ReadClaim(token)
-	replayed := signed && !s.caughtUp.Load() && c.Made.Before(s.began)
-	if replayed && !s.Fresh(c.Made) {
+	replayed := signed && !s.caughtUp.Load() && c.IssuedAt.Before(s.began)
+	if replayed && !s.Fresh(c.IssuedAt) {
 		return
 	}
 	t := &simpleToken{user: user}
@@ -108,8 +108,8 @@ func (s *Simple) Add(token, user string) {
 	defer s.mu.Unlock()
 	s.prune(now)
 	s.tokens[token] = t
-	if signed && c.Made.After(now.Add(clockSkew)) && len(s.postdated) < maxTokens {
-		s.postdated[[macSize]byte(c.mac)] = c.Made.Add(s.ttl)
+	if signed && c.IssuedAt.After(now.Add(clockSkew)) && len(s.postdated) < maxTokens {
+		s.postdated[[macSize]byte(c.mac)] = c.IssuedAt.Add(s.ttl)
 	}
 }
 
@@ -162,8 +162,8 @@ func (s *Simple) Use(token string) (user string, extended, ok bool) {
 	return t.user, extended, true
 }
 
-// Forget removes the tokens of a user.
-func (s *Simple) Forget(user string) {
+// RemoveUser removes the tokens of a user.
+func (s *Simple) RemoveUser(user string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for token, t := range s.tokens {

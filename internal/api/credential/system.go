@@ -10,9 +10,9 @@ import (
 	"strings"
 )
 
-// hiddenUser is the overflow UID, which the kernel reports for a user that is not mapped in this
+// overflowUID is the overflow UID, which the kernel reports for a user that is not mapped in this
 // process's user namespace.
-const hiddenUser = 65534
+const overflowUID = 65534
 
 // otherUsers is the table entry that matches every system user that is not listed.
 const otherUsers = "*"
@@ -34,11 +34,11 @@ func ParseSystemUsers(table []string) (*SystemUsers, error) {
 	s := &SystemUsers{lookup: user.Lookup}
 	seen := map[string]bool{}
 	var errs []error
-	for _, row := range table {
-		system, cluster, ok := strings.Cut(row, "=")
+	for _, entry := range table {
+		system, cluster, ok := strings.Cut(entry, "=")
 		switch {
 		case !ok || system == "" || cluster == "":
-			errs = append(errs, fmt.Errorf("%q is not of the form SYSTEMUSER=USER", row))
+			errs = append(errs, fmt.Errorf("%q is not of the form SYSTEMUSER=USER", entry))
 			continue
 		case seen[system]:
 			errs = append(errs, fmt.Errorf("%s is given twice", system))
@@ -57,9 +57,9 @@ func ParseSystemUsers(table []string) (*SystemUsers, error) {
 // Find returns the cluster user for a UID, or "" if there is none. It looks up names on every call,
 // because the host's users may change.
 func (s *SystemUsers) Find(id uint32) string {
-	if id != hiddenUser {
+	if id != overflowUID {
 		for _, u := range s.table {
-			if n, err := s.number(u.system); err == nil && n == id {
+			if n, err := s.uidOf(u.system); err == nil && n == id {
 				return u.cluster
 			}
 		}
@@ -67,8 +67,8 @@ func (s *SystemUsers) Find(id uint32) string {
 	return s.others
 }
 
-// number returns the UID of a system user.
-func (s *SystemUsers) number(name string) (uint32, error) {
+// uidOf returns the UID of a system user.
+func (s *SystemUsers) uidOf(name string) (uint32, error) {
 	if n, err := strconv.ParseUint(name, 10, 32); err == nil {
 		return uint32(n), nil
 	}
@@ -80,16 +80,16 @@ func (s *SystemUsers) number(name string) (uint32, error) {
 	return uint32(n), err
 }
 
-// Unseen returns the listed system users that no connection can match. The missing ones do not
+// Unmatchable returns the listed system users that no connection can match. The missing ones do not
 // exist, and the hidden ones are not mapped in this process's user namespace. uidMap is the content
 // of /proc/self/uid_map.
-func (s *SystemUsers) Unseen(uidMap string) (missing, hidden []string) {
+func (s *SystemUsers) Unmatchable(uidMap string) (missing, hidden []string) {
 	for _, u := range s.table {
-		n, err := s.number(u.system)
+		n, err := s.uidOf(u.system)
 		switch {
 		case err != nil:
 			missing = append(missing, u.system)
-		case n == hiddenUser || !mapped(uidMap, n):
+		case n == overflowUID || !mapped(uidMap, n):
 			hidden = append(hidden, u.system)
 		}
 	}

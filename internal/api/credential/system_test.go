@@ -24,13 +24,13 @@ func hostUsers(t *testing.T, table ...string) *SystemUsers {
 
 func TestASystemUserIsWhomTheTableSays(t *testing.T) {
 	s := hostUsers(t, "root=root", "alice=app", "1001=batch", "gone=root", "nobody=root")
-	for id, want := range map[uint32]string{0: "root", 1000: "app", 1001: "batch", 1002: "", hiddenUser: ""} {
+	for id, want := range map[uint32]string{0: "root", 1000: "app", 1001: "batch", 1002: "", overflowUID: ""} {
 		if got := s.Find(id); got != want {
 			t.Errorf("%d is %q, want %q", id, got, want)
 		}
 	}
 	others := hostUsers(t, "root=root", "*=reader")
-	for id, want := range map[uint32]string{0: "root", 1000: "reader", hiddenUser: "reader"} {
+	for id, want := range map[uint32]string{0: "root", 1000: "reader", overflowUID: "reader"} {
 		if got := others.Find(id); got != want {
 			t.Errorf("with others, %d is %q, want %q", id, got, want)
 		}
@@ -56,7 +56,7 @@ func TestUsersThatANamespaceHidesAreFound(t *testing.T) {
 		"         0          0          1\n       998        998          1\n": {"alice"},
 		"         0     524288      65536\n":                                   nil,
 	} {
-		missing, hidden := s.Unseen(uidMap)
+		missing, hidden := s.Unmatchable(uidMap)
 		if !slices.Equal(missing, []string{"gone"}) || !slices.Equal(hidden, want) {
 			t.Errorf("%q: missing %v, hidden %v, want %v", uidMap, missing, hidden, want)
 		}

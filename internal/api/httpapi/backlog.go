@@ -19,9 +19,9 @@ type backlog struct {
 	abort func() // aborts the write in progress; nil if there is none
 }
 
-func (t *jsonHandler) newBacklog(address string) *backlog {
+func (h *jsonHandler) newBacklog(address string) *backlog {
 	b := &backlog{}
-	b.Backlog = t.memory.Responses.NewBacklog(admission.Client{Address: address, Close: b.abortWrite})
+	b.Backlog = h.memory.Responses.NewBacklog(admission.Client{Address: address, Close: b.abortWrite})
 	return b
 }
 

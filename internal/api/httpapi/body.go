@@ -15,7 +15,7 @@ import (
 	"kvd/internal/api/admission"
 )
 
-var errTooLong = errors.New("the request body is too large; the limit is derived from max-request-bytes")
+var errBodyTooLarge = errors.New("the request body is too large; the limit is derived from max-request-bytes")
 
 // readCost is the memory charged per byte of a request body. The decoder doubles its buffer when it
 // is full, and the smaller buffers remain as garbage for a while.
@@ -28,73 +28,73 @@ type meteredBody struct {
 	allowed  int64
 	budget   *admission.RequestBudget
 	abort    func() // makes pending and future reads of the body fail
-	part     *admission.Request
+	request  *admission.Request
 	read     int // bytes
 	admitted bool
 }
 
-func (a *meteredBody) Read(p []byte) (int, error) {
-	if a.allowed <= 0 {
-		return 0, errTooLong
+func (b *meteredBody) Read(p []byte) (int, error) {
+	if b.allowed <= 0 {
+		return 0, errBodyTooLarge
 	}
-	n, err := a.from.Read(p[:min(int64(len(p)), a.allowed)])
-	a.allowed -= int64(n)
+	n, err := b.from.Read(p[:min(int64(len(p)), b.allowed)])
+	b.allowed -= int64(n)
 	if n > 0 {
-		a.read += n
-		a.counted().Add(readCost * n)
+		b.read += n
+		b.ensureRequest().Add(readCost * n)
 	}
 	return n, err
 }
 
-func (a *meteredBody) counted() *admission.Request {
-	if a.part == nil {
-		a.part = a.budget.Begin(nil, a.abort)
+func (b *meteredBody) ensureRequest() *admission.Request {
+	if b.request == nil {
+		b.request = b.budget.Begin(nil, b.abort)
 	}
-	return a.part
+	return b.request
 }
 
 // admit waits until the budget admits a request of the given length. Once it has requested
 // admission, further calls do nothing.
-func (a *meteredBody) admit(ctx context.Context, length int) error {
-	if a.admitted || length <= admission.MaxUncountedBytes {
+func (b *meteredBody) admit(ctx context.Context, length int) error {
+	if b.admitted || length <= admission.MaxUncountedBytes {
 		return nil
 	}
-	a.admitted = true
-	return a.counted().Wait(ctx, readCost*length)
+	b.admitted = true
+	return b.ensureRequest().Wait(ctx, readCost*length)
 }
 
 // complete marks the request as fully read, and waits until it is admitted.
-func (a *meteredBody) complete(ctx context.Context) error {
-	if a.read <= admission.MaxUncountedBytes {
-		a.finished()
+func (b *meteredBody) complete(ctx context.Context) error {
+	if b.read <= admission.MaxUncountedBytes {
+		b.release()
 		return nil
 	}
-	a.part.Complete()
-	return cmp.Or(a.admit(ctx, a.read), a.part.Err())
+	b.request.Complete()
+	return cmp.Or(b.admit(ctx, b.read), b.request.Err())
 }
 
-// finished releases the memory that was charged to the budget.
-func (a *meteredBody) finished() {
-	if a.part != nil {
-		a.part.Done()
-		a.part = nil
+// release releases the memory that was charged to the budget.
+func (b *meteredBody) release() {
+	if b.request != nil {
+		b.request.Done()
+		b.request = nil
 	}
 }
 
-// renew calls finished and allows another request of up to limit bytes.
-func (a *meteredBody) renew(limit int64) {
-	a.finished()
-	a.allowed = limit
+// renew calls release and allows another request of up to limit bytes.
+func (b *meteredBody) renew(limit int64) {
+	b.release()
+	b.allowed = limit
 }
 
 // statusOf converts an error from reading the body to a gRPC status.
-func (a *meteredBody) statusOf(err error) error {
+func (b *meteredBody) statusOf(err error) error {
 	switch {
-	case a.part != nil && a.part.Err() != nil:
-		return status.Error(codes.ResourceExhausted, a.part.Err().Error())
+	case b.request != nil && b.request.Err() != nil:
+		return status.Error(codes.ResourceExhausted, b.request.Err().Error())
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return status.FromContextError(err).Err()
-	case errors.Is(err, errTooLong):
+	case errors.Is(err, errBodyTooLarge):
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}
 	return status.Error(codes.InvalidArgument, err.Error())

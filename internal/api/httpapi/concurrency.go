@@ -24,11 +24,11 @@ func concurrencyFiles() ([]protoreflect.FileDescriptor, error) {
 		f.Syntax = proto.String("proto3")
 		// the files of etcd/api that define ResponseHeader and KeyValue
 		f.Dependency = []string{"rpc.proto", "kv.proto"}
-		made, err := protodesc.NewFile(f, protoregistry.GlobalFiles)
+		file, err := protodesc.NewFile(f, protoregistry.GlobalFiles)
 		if err != nil {
 			return nil, err
 		}
-		files = append(files, made)
+		files = append(files, file)
 	}
 	return files, nil
 }
@@ -37,24 +37,24 @@ func electionFile() *descriptorpb.FileDescriptorProto {
 	return &descriptorpb.FileDescriptorProto{
 		Name: proto.String("v3election.proto"), Package: proto.String("v3electionpb"),
 		MessageType: []*descriptorpb.DescriptorProto{
-			message("CampaignRequest", octets("name"), number("lease"), octets("value")),
-			message("CampaignResponse", part("header", headerType), part("leader", leaderType)),
-			message("LeaderKey", octets("name"), octets("key"), number("rev"), number("lease")),
-			message("LeaderRequest", octets("name")),
-			message("LeaderResponse", part("header", headerType), part("kv", kvType)),
-			message("ResignRequest", part("leader", leaderType)),
-			message("ResignResponse", part("header", headerType)),
-			message("ProclaimRequest", part("leader", leaderType), octets("value")),
-			message("ProclaimResponse", part("header", headerType)),
+			message("CampaignRequest", bytesField("name"), int64Field("lease"), bytesField("value")),
+			message("CampaignResponse", messageField("header", headerType), messageField("leader", leaderType)),
+			message("LeaderKey", bytesField("name"), bytesField("key"), int64Field("rev"), int64Field("lease")),
+			message("LeaderRequest", bytesField("name")),
+			message("LeaderResponse", messageField("header", headerType), messageField("kv", kvType)),
+			message("ResignRequest", messageField("leader", leaderType)),
+			message("ResignResponse", messageField("header", headerType)),
+			message("ProclaimRequest", messageField("leader", leaderType), bytesField("value")),
+			message("ProclaimResponse", messageField("header", headerType)),
 		},
 		Service: []*descriptorpb.ServiceDescriptorProto{{
 			Name: proto.String("Election"),
 			Method: []*descriptorpb.MethodDescriptorProto{
-				rpc("Campaign", ".v3electionpb.CampaignRequest", ".v3electionpb.CampaignResponse", "/v3/election/campaign"),
-				rpc("Proclaim", ".v3electionpb.ProclaimRequest", ".v3electionpb.ProclaimResponse", "/v3/election/proclaim"),
-				rpc("Leader", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/leader"),
-				streaming(rpc("Observe", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/observe")),
-				rpc("Resign", ".v3electionpb.ResignRequest", ".v3electionpb.ResignResponse", "/v3/election/resign"),
+				rpcMethod("Campaign", ".v3electionpb.CampaignRequest", ".v3electionpb.CampaignResponse", "/v3/election/campaign"),
+				rpcMethod("Proclaim", ".v3electionpb.ProclaimRequest", ".v3electionpb.ProclaimResponse", "/v3/election/proclaim"),
+				rpcMethod("Leader", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/leader"),
+				streaming(rpcMethod("Observe", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/observe")),
+				rpcMethod("Resign", ".v3electionpb.ResignRequest", ".v3electionpb.ResignResponse", "/v3/election/resign"),
 			},
 		}},
 	}
@@ -64,16 +64,16 @@ func lockFile() *descriptorpb.FileDescriptorProto {
 	return &descriptorpb.FileDescriptorProto{
 		Name: proto.String("v3lock.proto"), Package: proto.String("v3lockpb"),
 		MessageType: []*descriptorpb.DescriptorProto{
-			message("LockRequest", octets("name"), number("lease")),
-			message("LockResponse", part("header", headerType), octets("key")),
-			message("UnlockRequest", octets("key")),
-			message("UnlockResponse", part("header", headerType)),
+			message("LockRequest", bytesField("name"), int64Field("lease")),
+			message("LockResponse", messageField("header", headerType), bytesField("key")),
+			message("UnlockRequest", bytesField("key")),
+			message("UnlockResponse", messageField("header", headerType)),
 		},
 		Service: []*descriptorpb.ServiceDescriptorProto{{
 			Name: proto.String("Lock"),
 			Method: []*descriptorpb.MethodDescriptorProto{
-				rpc("Lock", ".v3lockpb.LockRequest", ".v3lockpb.LockResponse", "/v3/lock/lock"),
-				rpc("Unlock", ".v3lockpb.UnlockRequest", ".v3lockpb.UnlockResponse", "/v3/lock/unlock"),
+				rpcMethod("Lock", ".v3lockpb.LockRequest", ".v3lockpb.LockResponse", "/v3/lock/lock"),
+				rpcMethod("Unlock", ".v3lockpb.UnlockRequest", ".v3lockpb.UnlockResponse", "/v3/lock/unlock"),
 			},
 		}},
 	}
@@ -88,21 +88,21 @@ func message(name string, fields ...*descriptorpb.FieldDescriptorProto) *descrip
 	return &descriptorpb.DescriptorProto{Name: proto.String(name), Field: fields}
 }
 
-func octets(name string) *descriptorpb.FieldDescriptorProto {
+func bytesField(name string) *descriptorpb.FieldDescriptorProto {
 	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_BYTES.Enum()}
 }
 
-func number(name string) *descriptorpb.FieldDescriptorProto {
+func int64Field(name string) *descriptorpb.FieldDescriptorProto {
 	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_INT64.Enum()}
 }
 
-func part(name, of string) *descriptorpb.FieldDescriptorProto {
+func messageField(name, of string) *descriptorpb.FieldDescriptorProto {
 	return &descriptorpb.FieldDescriptorProto{
 		Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_MESSAGE.Enum(), TypeName: proto.String(of),
 	}
 }
 
-func rpc(name, in, out, path string) *descriptorpb.MethodDescriptorProto {
+func rpcMethod(name, in, out, path string) *descriptorpb.MethodDescriptorProto {
 	options := &descriptorpb.MethodOptions{}
 	proto.SetExtension(options, annotations.E_Http, &annotations.HttpRule{
 		Pattern: &annotations.HttpRule_Post{Post: path}, Body: "*",

@@ -14,34 +14,34 @@ import (
 // guard wraps a handler with two checks and adds the CORS headers. It rejects plaintext requests
 // for a host that is not on the whitelist, which prevents DNS rebinding (CVE-2018-5702). It also
 // rejects RPC requests from web pages whose origin is not allowed (CVE-2018-1098).
-func (srv *Server) guard(next http.Handler) http.Handler {
+func (s *Server) guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if rest, ok := strings.CutPrefix(r.URL.Path, "/v3beta/"); ok {
 			r.URL.Path = "/v3/" + rest
 		}
-		if host := hostname(r.Host); r.TLS == nil && !srv.hostAllowed(host) {
+		if host := hostname(r.Host); r.TLS == nil && !s.hostAllowed(host) {
 			host = host[:min(len(host), maxEchoedBytes)]
-			srv.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its host is not in host-whitelist",
+			s.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its host is not in host-whitelist",
 				slog.String("host", host))
 			http.Error(w, fmt.Sprintf("\nThis server rejects requests for the host %q because it is not on the host whitelist.\n\n"+
 				"Either use TLS, which accepts any host, or add the host:\n  --host-whitelist %q\n\n"+
 				"This check protects against DNS rebinding (CVE-2018-5702).\n", host, host), http.StatusMisdirectedRequest)
 			return
 		}
-		rpc := strings.HasPrefix(r.URL.Path, "/v3/")
-		if rpc && !srv.originAllowed(r) {
-			srv.rejectOrigin(w, r)
+		isRPC := strings.HasPrefix(r.URL.Path, "/v3/")
+		if isRPC && !s.originAllowed(r) {
+			s.rejectOrigin(w, r)
 			return
 		}
-		if rpc && srv.certificateIgnored(r) {
+		if isRPC && s.certificateIgnored(r) {
 			http.Error(w,
 				"CommonName of client sending a request against gateway will be ignored and not used as expected",
 				http.StatusBadRequest)
 			return
 		}
-		if allows(srv.o.CORS, "*") {
+		if allows(s.o.CORS, "*") {
 			setCORSHeaders(w, "*")
-		} else if origin := r.Header.Get("Origin"); srv.listsOrigin(origin) {
+		} else if origin := r.Header.Get("Origin"); s.listsOrigin(origin) {
 			setCORSHeaders(w, origin)
 		}
 		if r.Method == http.MethodOptions {
@@ -55,15 +55,15 @@ func (srv *Server) guard(next http.Handler) http.Handler {
 // certificateIgnored reports whether the client might wrongly expect its certificate's common name
 // to authenticate it. The JSON gateway identifies users only by token. A client that sends or
 // requests a token evidently does not rely on its certificate.
-func (srv *Server) certificateIgnored(r *http.Request) bool {
-	certificatesNameUsers := r.TLS != nil && srv.o.ClientCertAuth && srv.member.Authenticates != nil
+func (s *Server) certificateIgnored(r *http.Request) bool {
+	certificatesNameUsers := r.TLS != nil && s.o.ClientCertAuth && s.member.Authenticates != nil
 	if !certificatesNameUsers || r.URL.Path == loginPath || hasToken(r) {
 		return false
 	}
 	named := slices.ContainsFunc(r.TLS.VerifiedChains, func(chain []*x509.Certificate) bool {
 		return len(chain) > 0 && chain[0].Subject.CommonName != ""
 	})
-	return named && srv.member.Authenticates()
+	return named && s.member.Authenticates()
 }
 
 // loginPath is where clients exchange a password for a token.
@@ -72,8 +72,8 @@ const loginPath = "/v3/auth/authenticate"
 // hasToken reports whether a request carries a token, valid or not, in a place where the services
 // look for one.
 func hasToken(r *http.Request) bool {
-	if upgrades(r) {
-		return socketToken(r) != ""
+	if isWebSocket(r) {
+		return webSocketToken(r) != ""
 	}
 	return r.Header.Get("Authorization") != "" ||
 		r.Header.Get("Grpc-Metadata-Token") != "" ||
@@ -83,24 +83,24 @@ func hasToken(r *http.Request) bool {
 // originAllowed reports whether the request's origin, if it has one, may call RPCs. The server must
 // enforce this itself. Browsers send forms and plain text, and open WebSockets, without a preflight
 // request, so the RPC would already have run when the browser sees the CORS headers.
-func (srv *Server) originAllowed(r *http.Request) bool {
+func (s *Server) originAllowed(r *http.Request) bool {
 	given := r.Header.Values("Origin")
-	return len(given) == 0 || allows(srv.o.CORS, "*") || srv.listsOrigin(given[0]) || ownOrigin(r, given[0])
+	return len(given) == 0 || allows(s.o.CORS, "*") || s.listsOrigin(given[0]) || isSameOrigin(r, given[0])
 }
 
 // listsOrigin reports whether Options.CORS contains an origin. The origins are compared in parsed
 // form, because listed origins always have a port and browsers omit default ports.
-func (srv *Server) listsOrigin(origin string) bool {
+func (s *Server) listsOrigin(origin string) bool {
 	asked, ok := parseOrigin(origin)
-	return ok && slices.ContainsFunc(srv.o.CORS, func(listed string) bool {
+	return ok && slices.ContainsFunc(s.o.CORS, func(listed string) bool {
 		l, ok := parseOrigin(listed)
 		return ok && l == asked
 	})
 }
 
-// ownOrigin reports whether the origin is this server. A plaintext request may have either scheme,
+// isSameOrigin reports whether the origin is this server. A plaintext request may have either scheme,
 // because TLS may have been terminated in front of the server.
-func ownOrigin(r *http.Request, text string) bool {
+func isSameOrigin(r *http.Request, text string) bool {
 	asked, ok := parseOrigin(text)
 	own, valid := parseOrigin(asked.scheme + "://" + r.Host)
 	return ok && valid && own == asked && (r.TLS == nil || asked.scheme == "https")
@@ -126,10 +126,10 @@ func parseOrigin(text string) (o origin, ok bool) {
 	return o, true
 }
 
-func (srv *Server) rejectOrigin(w http.ResponseWriter, r *http.Request) {
+func (s *Server) rejectOrigin(w http.ResponseWriter, r *http.Request) {
 	origin := r.Header.Get("Origin")
 	origin = origin[:min(len(origin), maxEchoedBytes)]
-	srv.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its origin is not in cors",
+	s.log.LogAttrs(r.Context(), slog.LevelWarn, "rejected a request because its origin is not in cors",
 		slog.String("origin", origin), slog.String("path", r.URL.Path))
 	http.Error(w,
 		fmt.Sprintf("This server rejects requests from the origin %q because the cors option does not list it.", origin),

@@ -63,17 +63,17 @@ func checkOf(kind symptom.Kind) string {
 	return ""
 }
 
-func (srv *Server) findSymptom(matches func(symptom.Kind) bool) (symptom.Symptom, bool) {
-	if srv.member.Symptoms == nil {
+func (s *Server) findSymptom(matches func(symptom.Kind) bool) (symptom.Symptom, bool) {
+	if s.member.Symptoms == nil {
 		return symptom.Symptom{}, false
 	}
-	return srv.member.Symptoms().Find(matches)
+	return s.member.Symptoms().Find(matches)
 }
 
 // health serves /health. It checks alarms, symptoms, the presence of a leader, and a read.
-func (srv *Server) health(w http.ResponseWriter, r *http.Request) {
+func (s *Server) health(w http.ResponseWriter, r *http.Request) {
 	query := r.URL.Query()
-	reason := srv.healthProblem(r.Context(), query["exclude"], query.Get("serializable") == "true")
+	reason := s.healthProblem(r.Context(), query["exclude"], query.Get("serializable") == "true")
 	b, err := json.Marshal(struct {
 		Health string `json:"health"`
 		Reason string `json:"reason"`
@@ -82,19 +82,19 @@ func (srv *Server) health(w http.ResponseWriter, r *http.Request) {
 		panic(err) // encoding two strings cannot fail
 	}
 	if reason != "" {
-		srv.metrics.unhealthy.Inc()
-		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
+		s.metrics.unhealthy.Inc()
+		s.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
 			slog.String("path", r.URL.Path), slog.String("reason", reason))
 		http.Error(w, string(b), http.StatusServiceUnavailable)
 		return
 	}
-	srv.metrics.healthy.Inc()
+	s.metrics.healthy.Inc()
 	w.Write(b) //nolint:errcheck // the client has disconnected
 }
 
 // healthProblem returns the reason why the member is unhealthy, or "" if it is healthy.
-func (srv *Server) healthProblem(ctx context.Context, exclude []string, serializable bool) string {
-	for _, alarm := range srv.member.Alarms() {
+func (s *Server) healthProblem(ctx context.Context, exclude []string, serializable bool) string {
+	for _, alarm := range s.member.Alarms() {
 		switch {
 		case slices.Contains(exclude, alarm):
 		case alarm == "NOSPACE", alarm == "CORRUPT":
@@ -109,43 +109,43 @@ func (srv *Server) healthProblem(ctx context.Context, exclude []string, serializ
 		check := checkOf(k)
 		return check != "" && !slices.Contains(exclude, check) && (!serializable || check == diskHung)
 	}
-	if s, found := srv.findSymptom(fails); found {
-		return s.String()
+	if found, ok := s.findSymptom(fails); ok {
+		return found.String()
 	}
-	if !serializable && !srv.member.Leader() {
+	if !serializable && !s.member.Leader() {
 		return "RAFT NO LEADER"
 	}
-	ctx, cancel := context.WithTimeout(ctx, srv.o.RequestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.o.RequestTimeout)
 	defer cancel()
-	if err := srv.member.Read(ctx, serializable); err != nil {
+	if err := s.member.Read(ctx, serializable); err != nil {
 		return "RANGE ERROR:" + err.Error()
 	}
 	return ""
 }
 
 // check runs one of the checks behind /livez and /readyz.
-func (srv *Server) check(ctx context.Context, name string) error {
+func (s *Server) check(ctx context.Context, name string) error {
 	switch name {
 	case "serializable_read":
-		return srv.member.Read(ctx, true)
+		return s.member.Read(ctx, true)
 	case "linearizable_read":
-		timeout := srv.o.RequestTimeout
-		if _, blocked := srv.findSymptom(symptom.Kind.BlocksWrites); blocked {
+		timeout := s.o.RequestTimeout
+		if _, blocked := s.findSymptom(symptom.Kind.BlocksWrites); blocked {
 			timeout = min(timeout, blockedReadTimeout)
 		}
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		return srv.member.Read(ctx, false)
+		return s.member.Read(ctx, false)
 	case diskHung, raftProgress, diskSlow:
-		if s, found := srv.findSymptom(func(k symptom.Kind) bool { return checkOf(k) == name }); found {
-			return errors.New(s.Text)
+		if found, ok := s.findSymptom(func(k symptom.Kind) bool { return checkOf(k) == name }); ok {
+			return errors.New(found.Text)
 		}
 	case "data_corruption":
-		if slices.Contains(srv.member.Alarms(), "CORRUPT") {
+		if slices.Contains(s.member.Alarms(), "CORRUPT") {
 			return errors.New("alarm activated: CORRUPT")
 		}
 	case "non_learner":
-		if srv.member.Learner() {
+		if s.member.Learner() {
 			return errors.New("not supported for learner")
 		}
 	}
@@ -154,27 +154,27 @@ func (srv *Server) check(ctx context.Context, name string) error {
 
 // addChecks registers /kind, which runs all of the checks, and /kind/name for each individual
 // check.
-func (srv *Server) addChecks(mux *http.ServeMux, kind string, checks ...string) {
-	mux.HandleFunc("/"+kind, get(func(w http.ResponseWriter, r *http.Request) {
+func (s *Server) addChecks(mux *http.ServeMux, kind string, checks ...string) {
+	mux.HandleFunc("/"+kind, getOnly(func(w http.ResponseWriter, r *http.Request) {
 		exclude := r.URL.Query()["exclude"]
-		srv.runChecks(w, r, kind, slices.DeleteFunc(slices.Clone(checks), func(name string) bool { return slices.Contains(exclude, name) }))
+		s.runChecks(w, r, kind, slices.DeleteFunc(slices.Clone(checks), func(name string) bool { return slices.Contains(exclude, name) }))
 	}))
 	for _, name := range checks {
 		// export 0 from the start, because rate() needs an initial sample
 		for _, status := range []string{"success", "error"} {
-			srv.metrics.results.WithLabelValues(kind, name, status)
+			s.metrics.results.WithLabelValues(kind, name, status)
 		}
-		mux.HandleFunc("/"+kind+"/"+name, get(func(w http.ResponseWriter, r *http.Request) {
-			srv.runChecks(w, r, kind, []string{name})
+		mux.HandleFunc("/"+kind+"/"+name, getOnly(func(w http.ResponseWriter, r *http.Request) {
+			s.runChecks(w, r, kind, []string{name})
 		}))
 	}
 }
 
-func (srv *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string, names []string) {
+func (s *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string, names []string) {
 	var report strings.Builder
 	failed := false
 	for _, name := range names {
-		err := srv.check(r.Context(), name)
+		err := s.check(r.Context(), name)
 		status, result := "success", 1.0
 		if err != nil {
 			failed = true
@@ -184,11 +184,11 @@ func (srv *Server) runChecks(w http.ResponseWriter, r *http.Request, kind string
 		} else if len(names) == 1 || !slices.Contains([]string{diskHung, raftProgress, diskSlow}, name) {
 			fmt.Fprintf(&report, "[+]%s ok\n", name)
 		}
-		srv.metrics.result.WithLabelValues(kind, name).Set(result)
-		srv.metrics.results.WithLabelValues(kind, name, status).Inc()
+		s.metrics.result.WithLabelValues(kind, name).Set(result)
+		s.metrics.results.WithLabelValues(kind, name, status).Inc()
 	}
 	if failed {
-		srv.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
+		s.log.LogAttrs(r.Context(), slog.LevelWarn, "a health check failed",
 			slog.String("path", r.URL.Path), slog.String("reason", report.String()))
 		http.Error(w, report.String(), http.StatusServiceUnavailable)
 		return

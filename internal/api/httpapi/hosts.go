@@ -10,8 +10,8 @@ import (
 
 // hostAllowed reports whether the whitelist allows a host. Listing localhost or any of its
 // addresses allows all of them.
-func (srv *Server) hostAllowed(host string) bool {
-	return allows(srv.o.HostWhitelist, host) || isLocalhost(host) && slices.ContainsFunc(srv.o.HostWhitelist, isLocalhost)
+func (s *Server) hostAllowed(host string) bool {
+	return allows(s.o.HostWhitelist, host) || isLocalhost(host) && slices.ContainsFunc(s.o.HostWhitelist, isLocalhost)
 }
 
 // isLocalhost reports whether a host is localhost, by name or by address.

@@ -109,37 +109,37 @@ func New(o Options, member Member, build Build, log *slog.Logger, registry prome
 
 // Client returns the HTTP handler for the client ports. If services is not nil, the handler also
 // serves the RPCs as JSON under /v3/.
-func (srv *Server) Client(services Services) http.Handler {
+func (s *Server) Client(services Services) http.Handler {
 	mux := http.NewServeMux()
-	srv.monitoring(mux)
-	mux.HandleFunc("/version", get(srv.version))
-	mux.HandleFunc("/kvd/version", get(srv.ownVersion))
-	mux.HandleFunc("/debug/vars", get(srv.vars))
-	if srv.o.Pprof {
-		srv.profiles(mux)
+	s.addMonitoring(mux)
+	mux.HandleFunc("/version", getOnly(s.version))
+	mux.HandleFunc("/kvd/version", getOnly(s.kvdVersion))
+	mux.HandleFunc("/debug/vars", getOnly(s.vars))
+	if s.o.Pprof {
+		s.addProfiles(mux)
 	}
 	all := http.NewServeMux()
-	all.Handle("/", http.MaxBytesHandler(mux, bodyBytes))
+	all.Handle("/", http.MaxBytesHandler(mux, maxBodyBytes))
 	if services != nil {
-		all.Handle("/v3/", srv.json(services))
+		all.Handle("/v3/", s.jsonGateway(services))
 	}
-	return srv.guard(all)
+	return s.guard(all)
 }
 
-// json returns the handler of the JSON gateway. Most members never receive a JSON request, so the
+// jsonGateway returns the handler of the JSON gateway. Most members never receive a JSON request, so the
 // gateway is built on first use.
-func (srv *Server) json(services Services) http.HandlerFunc {
-	made := sync.OnceValues(func() (*jsonHandler, error) {
-		v3, err := newJSONHandler(services, jsonBytes(srv.o.MaxRequestBytes), srv.log)
+func (s *Server) jsonGateway(services Services) http.HandlerFunc {
+	gateway := sync.OnceValues(func() (*jsonHandler, error) {
+		v3, err := newJSONHandler(services, jsonBytes(s.o.MaxRequestBytes), s.log)
 		if err != nil {
 			return nil, fmt.Errorf("set up the JSON gateway: %w", err)
 		}
-		v3.stall = srv.o.StallTimeout
-		v3.memory = srv.o.Memory.Complete()
+		v3.stall = s.o.StallTimeout
+		v3.memory = s.o.Memory.Complete()
 		return v3, nil
 	})
 	return func(w http.ResponseWriter, r *http.Request) {
-		v3, err := made()
+		v3, err := gateway()
 		if err != nil { // only if the service descriptors are invalid
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
@@ -154,26 +154,26 @@ func jsonBytes(request int) int64 { return 2*int64(request) + 1<<20 }
 
 // Metrics returns the HTTP handler for the metrics ports. These ports are meant for operators, so
 // the handler does not check the host or send CORS headers.
-func (srv *Server) Metrics() http.Handler {
+func (s *Server) Metrics() http.Handler {
 	mux := http.NewServeMux()
-	srv.monitoring(mux)
-	return http.MaxBytesHandler(mux, bodyBytes)
+	s.addMonitoring(mux)
+	return http.MaxBytesHandler(mux, maxBodyBytes)
 }
 
-func (srv *Server) monitoring(mux *http.ServeMux) {
-	mux.Handle("/metrics", promhttp.InstrumentMetricHandler(srv.registry, promhttp.HandlerFor(srv.gatherer, promhttp.HandlerOpts{})))
-	mux.HandleFunc("/health", get(srv.health))
-	for path, page := range srv.o.Pages {
-		mux.HandleFunc(path, get(page))
+func (s *Server) addMonitoring(mux *http.ServeMux) {
+	mux.Handle("/metrics", promhttp.InstrumentMetricHandler(s.registry, promhttp.HandlerFor(s.gatherer, promhttp.HandlerOpts{})))
+	mux.HandleFunc("/health", getOnly(s.health))
+	for path, page := range s.o.Pages {
+		mux.HandleFunc(path, getOnly(page))
 	}
-	srv.addChecks(mux, "livez", "serializable_read")
-	srv.addChecks(mux, "readyz",
+	s.addChecks(mux, "livez", "serializable_read")
+	s.addChecks(mux, "readyz",
 		"data_corruption", "serializable_read", "linearizable_read", "non_learner", diskHung, raftProgress, diskSlow)
 }
 
-// get wraps a handler so that it rejects every method except GET, including HEAD, with etcd's error
+// getOnly wraps a handler so that it rejects every method except GET, including HEAD, with etcd's error
 // text.
-func get(serve http.HandlerFunc) http.HandlerFunc {
+func getOnly(serve http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodGet {
 			w.Header().Set("Allow", http.MethodGet)
@@ -184,14 +184,14 @@ func get(serve http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-func (srv *Server) version(w http.ResponseWriter, _ *http.Request) {
-	v := srv.member.Versions()
+func (s *Server) version(w http.ResponseWriter, _ *http.Request) {
+	v := s.member.Versions()
 	v.Cluster = cmp.Or(v.Cluster, "not_decided")
 	v.Storage = cmp.Or(v.Storage, "unknown")
 	writeJSON(w, v)
 }
 
-func (srv *Server) ownVersion(w http.ResponseWriter, _ *http.Request) { writeJSON(w, srv.build) }
+func (s *Server) kvdVersion(w http.ResponseWriter, _ *http.Request) { writeJSON(w, s.build) }
 
 func writeJSON(w http.ResponseWriter, v any) {
 	b, err := json.Marshal(v)
@@ -204,23 +204,23 @@ func writeJSON(w http.ResponseWriter, v any) {
 }
 
 // vars serves /debug/vars in the format of package expvar: sorted by name, one variable per line.
-func (srv *Server) vars(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) vars(w http.ResponseWriter, _ *http.Request) {
 	all := map[string]func() any{
-		"cmdline": func() any { return srv.o.CommandLine },
+		"cmdline": func() any { return s.o.CommandLine },
 		"memstats": func() any {
 			var m runtime.MemStats
 			runtime.ReadMemStats(&m)
 			return &m
 		},
 	}
-	maps.Copy(all, srv.member.Vars)
+	maps.Copy(all, s.member.Vars)
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")
 	fmt.Fprint(w, "{")
 	separator := "\n"
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		b, err := json.Marshal(all[name]())
 		if err != nil {
-			srv.log.Warn("failed to encode a debug variable", "name", name, "error", err)
+			s.log.Warn("failed to encode a debug variable", "name", name, "error", err)
 			continue
 		}
 		fmt.Fprintf(w, "%s%q: %s", separator, name, b)
@@ -229,12 +229,12 @@ func (srv *Server) vars(w http.ResponseWriter, _ *http.Request) {
 	fmt.Fprint(w, "\n}\n")
 }
 
-func (srv *Server) profiles(mux *http.ServeMux) {
+func (s *Server) addProfiles(mux *http.ServeMux) {
 	mux.HandleFunc("/debug/pprof/", pprof.Index) // also serves each profile by name
 	mux.HandleFunc("/debug/pprof/cmdline", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
-		fmt.Fprint(w, strings.Join(srv.o.CommandLine, "\x00"))
+		fmt.Fprint(w, strings.Join(s.o.CommandLine, "\x00"))
 	})
 	mux.HandleFunc("/debug/pprof/profile", pprof.Profile)
 	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)

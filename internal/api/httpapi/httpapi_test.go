@@ -54,8 +54,8 @@ func (m *member) gateway(o Options) *Server {
 }
 
 // client returns the handler of a client port without the RPC services.
-func (g *Server) client() http.Handler {
-	return g.Client(nil)
+func (s *Server) client() http.Handler {
+	return s.Client(nil)
 }
 
 func serveRequest(h http.Handler, method, target string, header ...string) *http.Response {
@@ -293,9 +293,9 @@ func TestServeLetsHandlersDecide(t *testing.T) {
 		prepare := func(server *http.Server) { server.RegisterOnShutdown(func() { close(ended) }) }
 		go func() { done <- Serve(ctx, handler, prepare, l) }()
 		const url = "http://within"
-		r := testkit.Value(client.Post(url, "", bytes.NewReader(make([]byte, bodyBytes+1))))(t)
+		r := testkit.Value(client.Post(url, "", bytes.NewReader(make([]byte, maxBodyBytes+1))))(t)
 		defer r.Body.Close()
-		if text, err := io.ReadAll(r.Body); err != nil || string(text) != fmt.Sprint(bodyBytes+1, " <nil>") {
+		if text, err := io.ReadAll(r.Body); err != nil || string(text) != fmt.Sprint(maxBodyBytes+1, " <nil>") {
 			t.Errorf("the handler read %s, %v", text, err)
 		}
 		endless := testkit.Value(client.Get(url))(t)

@@ -70,87 +70,87 @@ func newJSONHandler(to Services, limit int64, log *slog.Logger) (*jsonHandler, e
 	return t, nil
 }
 
-func (t *jsonHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if upgrades(r) {
-		t.socket(w, r)
+func (h *jsonHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if isWebSocket(r) {
+		h.serveWebSocket(w, r)
 		return
 	}
-	t.serveRPC(w, r)
+	h.serveRPC(w, r)
 }
 
-func (t *jsonHandler) serveRPC(w http.ResponseWriter, r *http.Request) {
-	if serve, ok := t.direct[r.URL.Path]; ok && r.Method == http.MethodPost && r.Header.Get("X-HTTP-Method-Override") == "" {
+func (h *jsonHandler) serveRPC(w http.ResponseWriter, r *http.Request) {
+	if serve, ok := h.direct[r.URL.Path]; ok && r.Method == http.MethodPost && r.Header.Get("X-HTTP-Method-Override") == "" {
 		serve(w, r)
 		return
 	}
-	r.Body = http.MaxBytesReader(w, r.Body, t.limit) // mux parses form bodies to look for a method override
-	t.mux.ServeHTTP(w, r)
+	r.Body = http.MaxBytesReader(w, r.Body, h.limit) // mux parses form bodies to look for a method override
+	h.mux.ServeHTTP(w, r)
 }
 
 // unary returns the handler for a unary RPC.
-func (t *jsonHandler) unary(to route) http.HandlerFunc {
+func (h *jsonHandler) unary(to route) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		ctx, err := t.context(r, to)
+		ctx, err := h.context(r, to)
 		if err != nil {
-			runtime.HTTPError(r.Context(), t.mux, t.marshal, w, r, err)
+			runtime.HTTPError(r.Context(), h.mux, h.marshal, w, r, err)
 			return
 		}
 		from := &interruptibleBody{w: w, r: r}
-		body := t.meter(from)
-		in, err := t.readRequest(ctx, w, r, body, to)
-		defer body.finished()
+		body := h.meter(from)
+		in, err := h.readRequest(ctx, w, r, body, to)
+		defer body.release()
 		if err != nil {
 			from.closeUnlessComplete()
-			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			runtime.HTTPError(ctx, h.mux, h.marshal, w, r, err)
 			return
 		}
 		var md runtime.ServerMetadata
 		out := newResponse(w, to)
 		reserved := false
 		defer out.free()
-		err = t.services.Invoke(ctx, to.method, in, out.target(), grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
+		err = h.services.Invoke(ctx, to.method, in, out.target(), grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD),
 			responseSent{sent: r.Context(), reserved: &reserved})
-		body.finished()
+		body.release()
 		ctx = runtime.NewServerMetadataContext(ctx, md)
-		mayDrop := err == nil && !reserved && t.memory.Responses.Exceeded()
-		if mayDrop && !t.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
-			err = status.Error(codes.Unavailable, t.memory.Responses.DroppedMessage())
+		mayDrop := err == nil && !reserved && h.memory.Responses.Exceeded()
+		if mayDrop && !h.newBacklog(r.RemoteAddr).Fits(responseCost*out.size(), 0) {
+			err = status.Error(codes.Unavailable, h.memory.Responses.DroppedMessage())
 		}
 		if err != nil {
-			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			runtime.HTTPError(ctx, h.mux, h.marshal, w, r, err)
 			return
 		}
-		t.forward(ctx, w, r, out)
+		h.forward(ctx, w, r, out)
 	}
 }
 
 // context returns the context for the RPC. It carries the metadata and the caller's address, and is
 // done when the HTTP request ends or its timeout expires.
-func (t *jsonHandler) context(r *http.Request, to route) (context.Context, error) {
+func (h *jsonHandler) context(r *http.Request, to route) (context.Context, error) {
 	ctx := r.Context()
 	if host, port, err := net.SplitHostPort(r.RemoteAddr); err == nil {
-		ctx = peer.NewContext(ctx, &peer.Peer{Addr: remote{host, port}})
+		ctx = peer.NewContext(ctx, &peer.Peer{Addr: remoteAddr{host, port}})
 	}
-	return runtime.AnnotateContext(ctx, t.mux, r, to.method, runtime.WithHTTPPathPattern(to.path))
+	return runtime.AnnotateContext(ctx, h.mux, r, to.method, runtime.WithHTTPPathPattern(to.path))
 }
 
-// remote is the address of an HTTP client.
-type remote struct{ host, port string }
+// remoteAddr is the address of an HTTP client.
+type remoteAddr struct{ host, port string }
 
-func (remote) Network() string  { return "tcp" }
-func (a remote) String() string { return net.JoinHostPort(a.host, a.port) }
+func (remoteAddr) Network() string  { return "tcp" }
+func (r remoteAddr) String() string { return net.JoinHostPort(r.host, r.port) }
 
-// meter charges a body to the budget until the result's finished method is called.
-func (t *jsonHandler) meter(from *interruptibleBody) *meteredBody {
-	return &meteredBody{from: from, allowed: t.limit, budget: t.memory.Requests, abort: from.interrupt}
+// meter charges a body to the budget until the result's release method is called.
+func (h *jsonHandler) meter(from *interruptibleBody) *meteredBody {
+	return &meteredBody{from: from, allowed: h.limit, budget: h.memory.Requests, abort: from.interrupt}
 }
 
 // readRequest reads the single request of an RPC. As in etcd, any data after the request is
 // ignored. A large request with a known length is not read until the budget admits it.
-func (t *jsonHandler) readRequest(
+func (h *jsonHandler) readRequest(
 	ctx context.Context, w http.ResponseWriter, r *http.Request, body *meteredBody, to route,
 ) (proto.Message, error) {
-	if length := int(min(r.ContentLength, t.limit)); readCost*length > admission.MaxSmallRequestBytes {
+	if length := int(min(r.ContentLength, h.limit)); readCost*length > admission.MaxSmallRequestBytes {
 		if err := body.admit(ctx, length); err != nil {
 			return nil, body.statusOf(err)
 		}
@@ -158,7 +158,7 @@ func (t *jsonHandler) readRequest(
 	control := http.NewResponseController(w)
 	control.SetReadDeadline(time.Now().Add(bodyTimeout)) //nolint:errcheck // a WebSocket has no read deadline
 	in := to.in.New().Interface()
-	err := t.marshal.NewDecoder(body).Decode(in)
+	err := h.marshal.NewDecoder(body).Decode(in)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, body.statusOf(err)
 	}

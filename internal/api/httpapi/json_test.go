@@ -295,7 +295,7 @@ func FuzzAnyBodyIsAnswered(f *testing.F) {
 	} {
 		f.Add(uint8(i), text, "Bearer x")
 	}
-	h := (&Server{o: Options{MaxRequestBytes: 1 << 10}, log: slog.New(slog.DiscardHandler)}).json(&services{})
+	h := (&Server{o: Options{MaxRequestBytes: 1 << 10}, log: slog.New(slog.DiscardHandler)}).jsonGateway(&services{})
 	f.Fuzz(func(t *testing.T, path uint8, text, token string) {
 		to := all[int(path)%len(all)]
 		r := httptest.NewRequest(http.MethodPost, to.path, strings.NewReader(text))

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/wire"
-	rpcserver "kvd/internal/transport/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // fieldKVs is the number of the field kvs in a RangeResponse.
@@ -24,57 +24,57 @@ const fieldKVs = 2
 // can be converted piece by piece, and never exists as a decoded message or as text.
 type response struct {
 	decoded proto.Message
-	encoded *rpcserver.Message // if not nil, it receives the response instead of decoded
+	encoded *rpc.Message // if not nil, it receives the response instead of decoded
 }
 
 func newResponse(w http.ResponseWriter, to route) response {
 	out := response{decoded: to.out.New().Interface()}
 	_, socket := w.(*frameWriter) // A WebSocket message is buffered as a whole.
-	if to.method == rpcserver.Range && !socket {
-		out.encoded = &rpcserver.Message{}
+	if to.method == rpc.Range && !socket {
+		out.encoded = &rpc.Message{}
 	}
 	return out
 }
 
 // target returns the argument for Invoke.
-func (out response) target() any {
-	if out.encoded != nil {
-		return out.encoded
+func (r response) target() any {
+	if r.encoded != nil {
+		return r.encoded
 	}
-	return out.decoded
+	return r.decoded
 }
 
-func (out response) size() int {
-	if out.encoded != nil {
-		return out.encoded.Data.Len()
+func (r response) size() int {
+	if r.encoded != nil {
+		return r.encoded.Data.Len()
 	}
-	return proto.Size(out.decoded)
+	return proto.Size(r.decoded)
 }
 
-func (out response) free() {
-	if out.encoded != nil {
-		out.encoded.Free()
+func (r response) free() {
+	if r.encoded != nil {
+		r.encoded.Free()
 	}
 }
 
 // forward writes a response as JSON.
-func (t *jsonHandler) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, out response) {
+func (h *jsonHandler) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, out response) {
 	if out.encoded != nil {
 		buffer := out.encoded.Data.MaterializeToBuffer(mem.DefaultBufferPool())
 		defer buffer.Free()
 		data := buffer.ReadOnlyData()
 		if len(data) > pieceBytes {
-			runtime.ForwardResponseMessage(ctx, t.mux, headersOnly{t.marshal}, w, r, out.decoded)
+			runtime.ForwardResponseMessage(ctx, h.mux, headersOnly{h.marshal}, w, r, out.decoded)
 			// After a failure, the text is incomplete, so no client can take it for a response.
-			_ = t.writeRange(&stallWriter{ResponseWriter: w, handler: t, address: r.RemoteAddr, held: len(data)}, data)
+			_ = h.writeRange(&stallWriter{ResponseWriter: w, handler: h, address: r.RemoteAddr, held: len(data)}, data)
 			return
 		}
 		if err := proto.Unmarshal(data, out.decoded); err != nil {
-			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			runtime.HTTPError(ctx, h.mux, h.marshal, w, r, err)
 			return
 		}
 	}
-	runtime.ForwardResponseMessage(ctx, t.mux, t.marshal, t.inPieces(w, r), r, out.decoded)
+	runtime.ForwardResponseMessage(ctx, h.mux, h.marshal, h.newStallWriter(w, r), r, out.decoded)
 }
 
 // headersOnly makes the gateway write the headers of a response, and leave the body to the caller.
@@ -84,8 +84,8 @@ type headersOnly struct{ *marshaler }
 func (headersOnly) Marshal(any) ([]byte, error) { return nil, nil }
 
 // writeRange writes an encoded RangeResponse as JSON, decoding one key-value pair at a time.
-func (t *jsonHandler) writeRange(w http.ResponseWriter, data []byte) error {
-	text, tail, err := t.aroundKVs(data)
+func (h *jsonHandler) writeRange(w http.ResponseWriter, data []byte) error {
+	text, tail, err := h.aroundKVs(data)
 	if err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func (t *jsonHandler) writeRange(w http.ResponseWriter, data []byte) error {
 		if err := proto.Unmarshal(f.Bytes, &kv); err != nil {
 			return err
 		}
-		text, err = t.marshal.MarshalAppend(append(text, separator...), &kv)
+		text, err = h.marshal.MarshalAppend(append(text, separator...), &kv)
 		if err != nil {
 			return err
 		}
@@ -116,7 +116,7 @@ func (t *jsonHandler) writeRange(w http.ResponseWriter, data []byte) error {
 
 // aroundKVs returns the JSON of an encoded RangeResponse before its first key-value pair and after
 // its last one.
-func (t *jsonHandler) aroundKVs(data []byte) (head, tail []byte, err error) {
+func (h *jsonHandler) aroundKVs(data []byte) (head, tail []byte, err error) {
 	var others []byte
 	f := wire.Read(data)
 	for f.Next() {
@@ -129,7 +129,7 @@ func (t *jsonHandler) aroundKVs(data []byte) (head, tail []byte, err error) {
 		return nil, nil, err
 	}
 	outline.Kvs = []*mvccpb.KeyValue{{}} // The only list gets a placeholder.
-	text, err := t.marshal.Marshal(&outline)
+	text, err := h.marshal.Marshal(&outline)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -11,10 +11,10 @@ import (
 
 // Limits of an HTTP/1 connection.
 const (
-	headerTimeout = 5 * time.Minute // time to send the request headers; same as in etcd
-	headerBytes   = 1 << 20
-	bodyBytes     = 8 << 20 // per request; only the JSON gateway reads long bodies, and it has its own limit
-	idleTimeout   = 10 * time.Minute
+	headerTimeout  = 5 * time.Minute // time to send the request headers; same as in etcd
+	maxHeaderBytes = 1 << 20
+	maxBodyBytes   = 8 << 20 // per request; only the JSON gateway reads long bodies, and it has its own limit
+	idleTimeout    = 10 * time.Minute
 )
 
 // Serve serves handler on the listeners until ctx is done. It closes the listeners and returns when
@@ -24,7 +24,7 @@ func Serve(ctx context.Context, handler http.Handler, prepare func(*http.Server)
 	server := &http.Server{
 		Handler:           handler,
 		ReadHeaderTimeout: headerTimeout,
-		MaxHeaderBytes:    headerBytes,
+		MaxHeaderBytes:    maxHeaderBytes,
 		IdleTimeout:       idleTimeout,
 	}
 	if prepare != nil {

@@ -23,7 +23,7 @@ import (
 
 	"kvd/internal/api/admission"
 	"kvd/internal/testkit"
-	rpcserver "kvd/internal/transport/rpc"
+	"kvd/internal/transport/rpc"
 )
 
 // talkative is a Services that sends more on each watch than a client's buffers can hold.
@@ -91,8 +91,8 @@ type rangeServices struct {
 }
 
 func (s *rangeServices) Invoke(_ context.Context, _ string, _, out any, _ ...grpc.CallOption) error {
-	data, err := rpcserver.Codec{}.Marshal(s.response)
-	return errors.Join(err, rpcserver.Codec{}.Unmarshal(data, out))
+	data, err := rpc.Codec{}.Marshal(s.response)
+	return errors.Join(err, rpc.Codec{}.Unmarshal(data, out))
 }
 
 // watchedRecorder calls beforeWrite with the data of each write.

@@ -14,16 +14,16 @@ import (
 
 // stream returns the handler for a streaming RPC. It writes each response as a JSON object followed
 // by a newline. If the RPC also streams requests, it reads them from the body concurrently.
-func (t *jsonHandler) stream(to route) http.HandlerFunc {
+func (h *jsonHandler) stream(to route) http.HandlerFunc {
 	desc := &grpc.StreamDesc{ServerStreams: true, ClientStreams: to.clientStreams}
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithCancelCause(r.Context())
 		defer cancel(nil)
-		ctx, err := t.context(r.WithContext(ctx), to)
+		ctx, err := h.context(r.WithContext(ctx), to)
 		from := &interruptibleBody{w: w, r: r}
 		fail := func(err error) {
 			from.closeUnlessComplete()
-			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+			runtime.HTTPError(ctx, h.mux, h.marshal, w, r, err)
 		}
 		if err != nil {
 			ctx = r.Context()
@@ -32,21 +32,21 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 		}
 		var in proto.Message
 		if !to.clientStreams {
-			body := t.meter(from)
-			in, err = t.readRequest(ctx, w, r, body, to)
-			body.finished()
+			body := h.meter(from)
+			in, err = h.readRequest(ctx, w, r, body, to)
+			body.release()
 			if err != nil {
 				fail(err)
 				return
 			}
 		}
-		call, err := t.services.NewStream(ctx, desc, to.method)
+		call, err := h.services.NewStream(ctx, desc, to.method)
 		if err != nil {
 			fail(err)
 			return
 		}
 		if to.clientStreams {
-			defer t.sendRequests(from, to, call, cancel)()
+			defer h.sendRequests(from, to, call, cancel)()
 		} else if err = errors.Join(call.SendMsg(in), call.CloseSend()); err != nil {
 			fail(err)
 			return
@@ -58,7 +58,7 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 		}
 		from.closeUnlessComplete()
 		ctx = runtime.NewServerMetadataContext(ctx, runtime.ServerMetadata{HeaderMD: header})
-		next, end := t.withStallTimeouts(w, func() (proto.Message, error) {
+		next, end := h.withStallTimeouts(w, func() (proto.Message, error) {
 			out := to.out.New().Interface()
 			if err := call.RecvMsg(out); err != nil {
 				return nil, streamError(ctx, err)
@@ -66,40 +66,40 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 			return out, nil
 		})
 		defer end()
-		runtime.ForwardResponseStream(ctx, t.mux, t.marshal, t.inPieces(w, r), r, next)
+		runtime.ForwardResponseStream(ctx, h.mux, h.marshal, h.newStallWriter(w, r), r, next)
 	}
 }
 
 // sendRequests starts a goroutine that forwards the requests in the body. The returned function
 // stops that goroutine and waits for it. If the body cannot be decoded, the goroutine cancels the
 // call.
-func (t *jsonHandler) sendRequests(
+func (h *jsonHandler) sendRequests(
 	from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc,
 ) (stop func()) {
 	http.NewResponseController(from.w).EnableFullDuplex() //nolint:errcheck // HTTP/2 and WebSockets are always full duplex
-	fed := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
-		defer close(fed)
-		if err := t.requests(t.meter(from), to, call); err != nil {
+		defer close(done)
+		if err := h.forwardRequests(h.meter(from), to, call); err != nil {
 			cancel(err)
 		}
 	}()
 	return func() {
 		select {
-		case <-fed:
+		case <-done:
 			return
 		default:
 		}
 		cancel(nil)
 		from.interrupt()
-		<-fed
+		<-done
 	}
 }
 
-// requests decodes and sends one JSON request after another, until the body or the call ends.
-func (t *jsonHandler) requests(body *meteredBody, to route, call grpc.ClientStream) error {
-	defer body.finished()
-	decoder := runtime.DecoderWrapper{Decoder: json.NewDecoder(body), UnmarshalOptions: t.marshal.UnmarshalOptions}
+// forwardRequests decodes and sends one JSON request after another, until the body or the call ends.
+func (h *jsonHandler) forwardRequests(body *meteredBody, to route, call grpc.ClientStream) error {
+	defer body.release()
+	decoder := runtime.DecoderWrapper{Decoder: json.NewDecoder(body), UnmarshalOptions: h.marshal.UnmarshalOptions}
 	for {
 		in := to.in.New().Interface()
 		err := decoder.Decode(in)
@@ -112,7 +112,7 @@ func (t *jsonHandler) requests(body *meteredBody, to route, call grpc.ClientStre
 		if err := call.SendMsg(in); err != nil {
 			return nil // the call has ended; RecvMsg returns the cause
 		}
-		body.renew(t.limit)
+		body.renew(h.limit)
 	}
 }
 

@@ -19,11 +19,11 @@ import (
 // closeTimeout limits the closing handshake of a WebSocket.
 const closeTimeout = time.Second
 
-func upgrades(r *http.Request) bool { return websocket.IsWebSocketUpgrade(r) }
+func isWebSocket(r *http.Request) bool { return websocket.IsWebSocketUpgrade(r) }
 
-// socket serves a WebSocket by treating its frames as the body of a POST request. Closing the
+// serveWebSocket serves a WebSocket by treating its frames as the body of a POST request. Closing the
 // WebSocket cancels the RPC.
-func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
+func (h *jsonHandler) serveWebSocket(w http.ResponseWriter, r *http.Request) {
 	var header http.Header
 	if strings.HasPrefix(r.Header.Get("Sec-WebSocket-Protocol"), "Bearer") {
 		header = http.Header{"Sec-WebSocket-Protocol": {"Bearer"}}
@@ -38,22 +38,22 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 	// 140-only mode.
 	fips140.WithoutEnforcement(func() { conn, err = upgrader.Upgrade(w, r, header) })
 	if err != nil {
-		t.log.Debug("WebSocket upgrade failed", "remote", r.RemoteAddr, "error", err)
+		h.log.Debug("WebSocket upgrade failed", "remote", r.RemoteAddr, "error", err)
 		return // the upgrader has sent the error response
 	}
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })() // unblock all reads and writes
-	conn.SetReadLimit(t.limit)
+	conn.SetReadLimit(h.limit)
 	body, frames := io.Pipe()
 	reading := make(chan struct{})
 	go func() {
 		defer close(reading)
 		defer cancel()
-		frames.CloseWithError(t.receive(conn, frames))
+		frames.CloseWithError(h.receive(conn, frames))
 	}()
-	out := &frameWriter{conn: conn, header: http.Header{}, backlog: t.newBacklog(r.RemoteAddr)}
-	t.serveRPC(out, postOf(ctx, r, body))
+	out := &frameWriter{conn: conn, header: http.Header{}, backlog: h.newBacklog(r.RemoteAddr)}
+	h.serveRPC(out, asPost(ctx, r, body))
 	out.finish()
 	if out.err != nil {
 		cancel() // no close frame will arrive
@@ -67,19 +67,19 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 
 // receive copies each frame, followed by a newline, until the WebSocket closes. It keeps reading
 // after the RPC has ended, so that the client can still receive the error.
-func (t *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
+func (h *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
 	abort := func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) } //nolint:errcheck // fails only if the connection is closed
-	body := &meteredBody{budget: t.memory.Requests, abort: abort}
-	defer body.finished()
+	body := &meteredBody{budget: h.memory.Requests, abort: abort}
+	defer body.release()
 	for {
 		_, frame, err := conn.NextReader()
 		if err != nil {
 			return io.EOF
 		}
 		body.from = frame
-		body.renew(t.limit + 1) // the WebSocket's read limit enforces the size
+		body.renew(h.limit + 1) // the WebSocket's read limit enforces the size
 		text, err := io.ReadAll(body)
-		body.finished()
+		body.release()
 		if err != nil {
 			return io.EOF
 		}
@@ -89,9 +89,9 @@ func (t *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
 	}
 }
 
-// socketToken returns the Authorization header value for a WebSocket's token, or "" if there is no
+// webSocketToken returns the Authorization header value for a WebSocket's token, or "" if there is no
 // token. The client sends the token in a cookie, or as a second subprotocol after "Bearer".
-func socketToken(r *http.Request) string {
+func webSocketToken(r *http.Request) string {
 	if cookie, err := r.Cookie("token"); err == nil {
 		return "Bearer " + cookie.Value
 	}
@@ -102,11 +102,11 @@ func socketToken(r *http.Request) string {
 	return ""
 }
 
-// postOf returns the POST request that is equivalent to a WebSocket request. It keeps only the
+// asPost returns the POST request that is equivalent to a WebSocket request. It keeps only the
 // headers that carry the origin and the token.
-func postOf(ctx context.Context, r *http.Request, body io.ReadCloser) *http.Request {
+func asPost(ctx context.Context, r *http.Request, body io.ReadCloser) *http.Request {
 	header := http.Header{}
-	if token := socketToken(r); token != "" {
+	if token := webSocketToken(r); token != "" {
 		header.Set("Authorization", token)
 	}
 	for _, name := range []string{"Origin", "Referer"} {
