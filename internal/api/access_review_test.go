@@ -36,7 +36,7 @@ func openCall(ctx context.Context, t *testing.T, conn *grpc.ClientConn, method s
 	return func() error { return stream.RecvMsg(&emptypb.Empty{}) }
 }
 
-func TestQuietCallsEndWhenTheirUserLosesThePermission(t *testing.T) {
+func TestIdleCallsEndWhenTheirUserLosesPermission(t *testing.T) {
 	name := &pb.RangeRequest{Key: []byte("a")} // The first field of a lock request is the name.
 	for _, c := range []struct {
 		method     string
@@ -68,7 +68,7 @@ func TestQuietCallsEndWhenTheirUserLosesThePermission(t *testing.T) {
 	}
 }
 
-func TestQuietWatchEndsWhenItsUserIsDeleted(t *testing.T) {
+func TestIdleWatchEndsWhenItsUserIsDeleted(t *testing.T) {
 	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
 	stream := testkit.Value(pb.NewWatchClient(u.conn).Watch(u.ann))(t)
 	testkit.Must(t, stream.Send(watchRequest("a", "")))
@@ -79,7 +79,7 @@ func TestQuietWatchEndsWhenItsUserIsDeleted(t *testing.T) {
 	}
 }
 
-func TestSnapshotEndsWhenItsUserLosesTheRoleRoot(t *testing.T) {
+func TestSnapshotEndsWhenItsUserLosesTheRootRole(t *testing.T) {
 	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
 	for _, key := range "abcdefgh" { // more than the flow-control window
 		testkit.Must(t, u.put(u.root, string(key), 1<<20))
@@ -209,7 +209,7 @@ func (m *electingMember) Barrier(context.Context) error {
 	return nil
 }
 
-func TestAnAdministrativeRequestOutlastsALeaderChangeDuringItsBarrier(t *testing.T) {
+func TestAdminRequestSurvivesALeaderChangeDuringItsBarrier(t *testing.T) {
 	m := &electingMember{fakeMember: newFakeMember(t)}
 	conn, _ := servingMember(t, m.fakeMember, m, Options{}, nil)
 	testkit.Value(pb.NewAuthClient(conn).RoleAdd(t.Context(), &pb.AuthRoleAddRequest{Name: "r"}))(t)

@@ -41,7 +41,7 @@ func TestRulesCoverEveryRPC(t *testing.T) {
 	}
 }
 
-func TestRuleZeroValueRefuses(t *testing.T) {
+func TestZeroRuleDeniesAccess(t *testing.T) {
 	if err := (rule{}).checkServed(nil, nil); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("got %v", err)
 	}

@@ -21,7 +21,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTokenExpiresWhateverTheClockOfItsIssuer(t *testing.T) {
+func TestTokenExpiresDespiteTheClockSkewOfItsIssuer(t *testing.T) {
 	const ttl = 5 * time.Minute
 	for _, skew := range []time.Duration{-400 * 24 * time.Hour, -time.Hour, time.Hour} {
 		s := newFakeMember(t)

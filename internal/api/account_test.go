@@ -40,7 +40,7 @@ func usageOf(ctx context.Context, t *testing.T, conn *grpc.ClientConn, name stri
 	return usage.Caller{}
 }
 
-func TestAUserIsChargedForWhatItUses(t *testing.T) {
+func TestUsageIsChargedToTheUser(t *testing.T) {
 	u := serveUsers(t, Options{})
 	conn := u.dial()
 	kv := pb.NewKVClient(conn)
@@ -69,7 +69,7 @@ func TestAUserIsChargedForWhatItUses(t *testing.T) {
 	}
 }
 
-func TestAccountsOfDeletedUsersAreClosed(t *testing.T) {
+func TestAccountsOfDeletedUsersArePruned(t *testing.T) {
 	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
 	conn := u.dial()
 	stream := testkit.Value(pb.NewWatchClient(conn).Watch(u.ann))(t)
@@ -118,7 +118,7 @@ func TestMetricsNameOnlyTheBusiestCallers(t *testing.T) {
 	}
 }
 
-func TestOthersGetWatchersWhenOneHasTakenAll(t *testing.T) {
+func TestOneCallerCannotExhaustMaxWatchers(t *testing.T) {
 	_, server := serving(t, newFakeMember(t), Options{MaxWatchers: 64})
 	for n, c := range []struct {
 		key  string
@@ -131,7 +131,7 @@ func TestOthersGetWatchersWhenOneHasTakenAll(t *testing.T) {
 	}
 }
 
-func TestOthersGetLeasesWhenOneHasTakenAll(t *testing.T) {
+func TestOneCallerCannotExhaustMaxLeases(t *testing.T) {
 	_, server := serving(t, newFakeMember(t), Options{MaxLeases: 64})
 	for n, want := range []int{64, 8, 4, 2, 1, 0} {
 		var err error
@@ -161,7 +161,7 @@ func TestALeaseThatWasNeverGrantedCountsUntilItsGrantIsOverdue(t *testing.T) {
 	}
 }
 
-func TestPruningComesToEveryLeaseInTurn(t *testing.T) {
+func TestPruningEventuallyVisitsEveryLease(t *testing.T) {
 	var owners leaseOwners
 	var a account
 	now, none := time.Now(), newFakeMember(t).View().Leases
@@ -179,7 +179,7 @@ func TestPruningComesToEveryLeaseInTurn(t *testing.T) {
 	}
 }
 
-func TestWaitingForATurnIsNoTimeOfTheMember(t *testing.T) {
+func TestQueueWaitIsNotChargedAsBusyTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, slots := newFakeMember(t), admission.NewFairSemaphore(0)
 		call := &unaryCall{Context: t.Context(), method: s.services(s, Options{}, slog.New(slog.DiscardHandler)).dispatcher.method(rpc.Range), began: time.Now(), payer: payer{account: &account{}}}

@@ -42,7 +42,7 @@ func (m blockingPuts) Propose(ctx context.Context, r *state.Request, raw []byte)
 	return m.fakeMember.Propose(ctx, r, raw)
 }
 
-func TestCallsServedByPriorityWhenFull(t *testing.T) {
+func TestRequestsAreAdmittedByPriorityUnderOverload(t *testing.T) {
 	s := newFakeMember(t)
 	g := blockingPuts{s, make(chan struct{}), make(chan struct{})}
 	conn, _ := servingMember(t, s, g, Options{MaxInflight: 8, SlowRequest: time.Hour, RequestTimeout: 20 * time.Millisecond}, nil)
@@ -79,7 +79,7 @@ func TestCallsServedByPriorityWhenFull(t *testing.T) {
 }
 
 // If silent streams held a slot, an idle client could block other clients' large ranges.
-func TestSilentStreamsTakeNoPlace(t *testing.T) {
+func TestSilentStreamsHoldNoSlot(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := servingMember(t, s, s, Options{MaxInflight: 4}, nil) // one large range at a time
 	testkit.Value(conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, rpc.RangeStream))(t)
@@ -217,7 +217,7 @@ func TestAuditNamesCallerAndNoValues(t *testing.T) {
 	}
 }
 
-func TestSpansOfDeepTxnAreShort(t *testing.T) {
+func TestLoggedSpansOfADeeplyNestedTxnAreBounded(t *testing.T) {
 	s, log := newFakeMember(t), &testkit.Log{}
 	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger())
 	deep := ops{}
@@ -238,7 +238,7 @@ func TestSpansOfDeepTxnAreShort(t *testing.T) {
 	}
 }
 
-func TestLogTruncatesNamesOfClients(t *testing.T) {
+func TestLogTruncatesClientSuppliedNames(t *testing.T) {
 	s, log := newFakeMember(t), &testkit.Log{}
 	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites, SlowRequest: time.Nanosecond}, log.Logger())
 	enableAuth(t, conn)

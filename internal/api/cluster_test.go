@@ -48,34 +48,34 @@ func (p *fakePeers) Report(_ context.Context, url string) (member.Report, error)
 func (p *fakePeers) ActiveSince(id member.ID) time.Time { return p.active[id] }
 
 func (p *fakePeers) HasRemoved(_ context.Context, urls []string, _ member.ID) (bool, error) {
-	removed, err := p.answerFor(urls)
+	removed, err := p.responseFor(urls)
 	return removed != 0, err
 }
 
-func (p *fakePeers) answerFor(urls []string) (int64, error) {
+func (p *fakePeers) responseFor(urls []string) (int64, error) {
 	p.asked.Add(1)
 	return p.answer(urls)
 }
 
 func (p *fakePeers) Promote(_ context.Context, urls []string, id member.ID, _ string) ([]member.Member, error) {
-	_, err := p.answerFor(urls)
+	_, err := p.responseFor(urls)
 	return []member.Member{{ID: id, PeerURLs: urls}}, err
 }
 
 func (p *fakePeers) Renew(_ context.Context, urls []string, _ lease.ID) (int64, error) {
-	return p.answerFor(urls)
+	return p.responseFor(urls)
 }
 
 func (p *fakePeers) TimeToLive(_ context.Context, urls []string, id lease.ID, _ bool) (*pb.LeaseTimeToLiveResponse, error) {
-	ttl, err := p.answerFor(urls)
+	ttl, err := p.responseFor(urls)
 	if err != nil {
 		return nil, err
 	}
 	return &pb.LeaseTimeToLiveResponse{Header: &pb.ResponseHeader{}, ID: int64(id), TTL: ttl, GrantedTTL: 100, Keys: [][]byte{[]byte("k")}}, nil
 }
 
-// alwaysAnswer returns the same response for every request.
-func alwaysAnswer(ttl int64, err error) func([]string) (int64, error) {
+// alwaysRespond returns the same response for every request.
+func alwaysRespond(ttl int64, err error) func([]string) (int64, error) {
 	return func([]string) (int64, error) { return ttl, err }
 }
 
@@ -158,7 +158,7 @@ func TestLearnerAddPromote(t *testing.T) {
 	expectError(t, err, codes.Unavailable, "etcdserver: request timed out, waiting for the applied index took too long")
 }
 
-func TestAPromotionWaitsForALeaderThatAppliesLate(t *testing.T) {
+func TestPromotionWaitsForALaggingLeader(t *testing.T) {
 	t.Parallel()
 	s := newFakeMember(t)
 	cluster := pb.NewClusterClient(serve(t, s, Options{Strict: true, RequestTimeout: time.Minute}))
@@ -172,7 +172,7 @@ func TestAPromotionWaitsForALeaderThatAppliesLate(t *testing.T) {
 	testkit.Value(cluster.MemberPromote(t.Context(), &pb.MemberPromoteRequest{ID: id}))(t)
 }
 
-func TestMemberAddRefusesBadPeerURLs(t *testing.T) {
+func TestMemberAddRejectsInvalidPeerURLs(t *testing.T) {
 	s := newFakeMember(t)
 	s.join("a", "b")
 	s.peers = &fakePeers{}
@@ -201,7 +201,7 @@ func TestMemberAddRefusesBadPeerURLs(t *testing.T) {
 	}
 }
 
-func TestStrictChangesKeepTheQuorum(t *testing.T) {
+func TestStrictChangesPreserveQuorum(t *testing.T) {
 	for _, strict := range []bool{true, false} {
 		s := newFakeMember(t)
 		s.join("a", "b")
@@ -306,7 +306,7 @@ func TestPromoteThroughFollowerWithCertificate(t *testing.T) {
 	s := newFakeMember(t)
 	s.join("a")
 	s.leader.Store(uint64(idOf("a")))
-	leader := &strictPeers{fakePeers: &fakePeers{answer: alwaysAnswer(0, nil)}}
+	leader := &strictPeers{fakePeers: &fakePeers{answer: alwaysRespond(0, nil)}}
 	s.peers = leader
 	conn, a := serving(t, s, Options{RequestTimeout: time.Minute})
 	leader.verify = a.authn.verify
@@ -328,7 +328,7 @@ func TestPromoteThroughFollowerWithoutPassword(t *testing.T) {
 		s.tokens = tokens
 		s.join("a")
 		s.leader.Store(uint64(idOf("a")))
-		leader := &strictPeers{fakePeers: &fakePeers{answer: alwaysAnswer(0, nil)}}
+		leader := &strictPeers{fakePeers: &fakePeers{answer: alwaysRespond(0, nil)}}
 		s.peers = leader
 		conn, a := serving(t, s, Options{})
 		leader.verify = a.authn.verify
@@ -355,7 +355,7 @@ func renew(t *testing.T, leases pb.LeaseClient, id int64) *pb.LeaseKeepAliveResp
 	return testkit.Value(stream.Recv())(t)
 }
 
-func TestForwardReturnsFinalErrorsAtOnce(t *testing.T) {
+func TestForwardDoesNotRetryFinalErrors(t *testing.T) {
 	var answer atomic.Pointer[error]
 	_, peers, _, cluster, leases := serveFollower(t, Options{RequestTimeout: time.Minute}, func([]string) (int64, error) { return 0, *answer.Load() })
 	for _, c := range []struct {
@@ -384,7 +384,7 @@ func TestForwardReturnsFinalErrorsAtOnce(t *testing.T) {
 	}
 }
 
-func TestForwardRetriesUntilLeaderAnswers(t *testing.T) {
+func TestForwardRetriesUntilTheLeaderResponds(t *testing.T) {
 	var tries atomic.Int64
 	_, _, _, _, leases := serveFollower(t, Options{RequestTimeout: time.Minute}, func([]string) (int64, error) {
 		if tries.Add(1) < 3 {
@@ -404,7 +404,7 @@ func TestForwardRetriesUntilLeaderAnswers(t *testing.T) {
 
 func TestForwardTimesOut(t *testing.T) {
 	t.Parallel()
-	s, _, _, cluster, leases := serveFollower(t, Options{RequestTimeout: 60 * time.Millisecond}, alwaysAnswer(0, errors.New("connection refused")))
+	s, _, _, cluster, leases := serveFollower(t, Options{RequestTimeout: 60 * time.Millisecond}, alwaysRespond(0, errors.New("connection refused")))
 	try := func(code codes.Code, text string) {
 		t.Helper()
 		_, err := cluster.MemberPromote(t.Context(), &pb.MemberPromoteRequest{ID: 9})
@@ -425,7 +425,7 @@ func TestForwardTimesOut(t *testing.T) {
 	try(codes.Unavailable, "etcdserver: no leader")
 }
 
-func TestForwardAnswersLocallyAfterElection(t *testing.T) {
+func TestForwardServesLocallyAfterElection(t *testing.T) {
 	s, peers, _, _, leases := serveFollower(t, Options{RequestTimeout: time.Minute}, nil)
 	peers.answer = func([]string) (int64, error) {
 		s.leader.Store(fakeMemberID)
@@ -475,7 +475,7 @@ func TestStopEndsForwardedCalls(t *testing.T) {
 	expectError(t, <-ended, codes.Unavailable, "etcdserver: server stopped")
 }
 
-func TestLocalAnswersHaveErrorsOfPeer(t *testing.T) {
+func TestForwardedRequestsReturnPeerErrors(t *testing.T) {
 	t.Parallel()
 	s := newFakeMember(t)
 	s.add(member.Member{ID: idOf("l"), PeerURLs: []string{"http://l:1"}, Learner: true})

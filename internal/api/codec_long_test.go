@@ -13,7 +13,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestALongReplyIsTheSameInAnyParts(t *testing.T) {
+func TestLongReplyIsIndependentOfChunkSize(t *testing.T) {
 	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	h := state.Header{Cluster: 1, Member: 2, Revision: 3, Term: 4}
 	for range 2000 {
@@ -40,7 +40,7 @@ func TestALongReplyIsTheSameInAnyParts(t *testing.T) {
 }
 
 // Until it is sent, a range response allocates only its slice of pairs.
-func TestAListIsNotCopiedBeforeItIsSent(t *testing.T) {
+func TestRangeResponseIsNotCopiedBeforeItIsSent(t *testing.T) {
 	const keys, sliceBytes = 10_000, 24
 	s := newFakeMember(t)
 	fillKeys(t, s, keys, 512)
@@ -62,7 +62,7 @@ func TestAListIsNotCopiedBeforeItIsSent(t *testing.T) {
 }
 
 // Responses of several sizes are sent concurrently, and each may reuse another's slice.
-func TestListsDoNotMix(t *testing.T) {
+func TestConcurrentRangeResponsesDoNotSharePooledSlices(t *testing.T) {
 	const keys = 3 * pooledKVs
 	s := newFakeMember(t)
 	fillKeys(t, s, keys, 8)
@@ -99,7 +99,7 @@ func fillKeys(t *testing.T, s *fakeMember, keys, valueBytes int) {
 }
 
 // A queued response is charged its length, so its buffer must not be much larger.
-func TestAReplyKeepsLittleMoreMemoryThanItsLength(t *testing.T) {
+func TestReplyBufferIsNotMuchLargerThanTheReply(t *testing.T) {
 	for size := bufferBytes - 100; size > smallBytes; size -= 777 {
 		m := encode(&state.RangeReply{KVs: [][]byte{make([]byte, size)}}, state.Header{})
 		if b := m.Data[0].ReadOnlyData(); cap(b) > len(b)+bufferStep {

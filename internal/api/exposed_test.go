@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-func TestAuthEnableRefusedWithPlaintextPorts(t *testing.T) {
+func TestAuthEnableIsRejectedWithPlaintextPorts(t *testing.T) {
 	for _, exposed := range [][]string{{"192.0.2.1:2379"}, nil} {
 		users := pb.NewAuthClient(serve(t, newFakeMember(t), Options{Exposed: exposed}))
 		if _, err := users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "x"}); err != nil {

@@ -280,7 +280,7 @@ func TestTheOnlyMemberHoldsRequestsUntilItHasCaughtUp(t *testing.T) {
 	}
 }
 
-func TestARestartedMemberRefusesReadsThatItCannotJudge(t *testing.T) {
+func TestARestartedMemberRefusesReadsThatFailOnStaleState(t *testing.T) {
 	t.Parallel()
 	u := serveUsers(t, Options{})
 	u.member.join("a")

@@ -26,7 +26,7 @@ func awaitMemoryWaiters(t *testing.T, s *Server, n int) {
 // rangeOfAll is a request for all keys.
 var rangeOfAll = &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}
 
-func TestRangeRefusedBeyondBudget(t *testing.T) {
+func TestRangeIsRejectedBeyondTheBudget(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{RangeBytes: 1 << 20})
 	kv := pb.NewKVClient(conn)
@@ -79,7 +79,7 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 }
 
 // Unread responses stay charged until they are sent or their requests are canceled.
-func TestBudgetCountsAnswersUntilSent(t *testing.T) {
+func TestBudgetCountsResponsesUntilSent(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{RangeBytes: 2 << 20}, grpc.WithInitialWindowSize(64<<10), grpc.WithInitialConnWindowSize(8<<20))
 	kv := pb.NewKVClient(conn)
@@ -125,7 +125,7 @@ type sent struct {
 
 func (s sent) Sent() context.Context { return s.ctx }
 
-func TestBudgetCountsLocalAnswersUntilSent(t *testing.T) {
+func TestBudgetCountsLocalResponsesUntilSent(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{RangeBytes: 4 << 20})
 	put(t, pb.NewKVClient(conn), "k", strings.Repeat("v", 1<<20))

@@ -33,7 +33,7 @@ func nestedCompares(prefix string, n int) *pb.TxnRequest {
 	return &pb.TxnRequest{Success: append(slices.Repeat([]*pb.RequestOp{inner}, n), putOp(prefix, nil, 0))}
 }
 
-func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
+func TestExpensiveTxnIsRejectedBeforeItIsProposed(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("a", 2000, nil)
 	s.fill("b", 2000, nil)
@@ -57,7 +57,7 @@ func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
 	testkit.Value(kv.Txn(ann, nestedCompares("a", 9)))(t)
 }
 
-func TestWeightMayBeUnlimited(t *testing.T) {
+func TestMaxTxnKeysMayBeUnlimited(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("a", 2000, nil)
 	testkit.Value(pb.NewKVClient(serve(t, s, Options{MaxTxnKeys: -1})).Txn(t.Context(), nestedCompares("a", 25)))(t)
@@ -117,7 +117,7 @@ func TestLockWithManyEarlierHolders(t *testing.T) {
 	}
 }
 
-func TestFullIndexRefusesPutsAndServesReadsAndDeletions(t *testing.T) {
+func TestFullIndexRejectsPutsAndServesReadsAndDeletions(t *testing.T) {
 	s := newFakeMember(t)
 	kv := pb.NewKVClient(serve(t, s, Options{QuotaBytes: -1, Index: IndexLimits{Quota: 10_000}}))
 	put(t, kv, "b", "v")

@@ -16,24 +16,24 @@ func (*fakeMember) StartBarrier(*replica.Read, replica.Proposer) error {
 	panic("a member that is current needs no barrier")
 }
 
-// askingMember lets the test complete each barrier.
-type askingMember struct {
+// readIndexMember lets the test complete each barrier.
+type readIndexMember struct {
 	*fakeMember
 	barriers chan replica.Proposer
 }
 
-func (askingMember) Current() bool { return false }
+func (readIndexMember) Current() bool { return false }
 
-func (askingMember) Barrier(context.Context) error { panic("a goroutine waits for the barrier") }
+func (readIndexMember) Barrier(context.Context) error { panic("a goroutine waits for the barrier") }
 
-func (m askingMember) StartBarrier(_ *replica.Read, to replica.Proposer) error {
+func (m readIndexMember) StartBarrier(_ *replica.Read, to replica.Proposer) error {
 	m.barriers <- to
 	return nil
 }
 
 func TestKeyIsReadWhenItsBarrierEnds(t *testing.T) {
 	s := newFakeMember(t)
-	m := askingMember{s, make(chan replica.Proposer, 1)}
+	m := readIndexMember{s, make(chan replica.Proposer, 1)}
 	conn, _ := servingMember(t, s, m, Options{}, slog.New(slog.DiscardHandler))
 	kv := pb.NewKVClient(conn)
 	get := func(r *pb.RangeRequest, value string, barrier error) (*pb.RangeResponse, error) {

@@ -22,7 +22,7 @@ func (*remoteMember) Current() bool { return false }
 
 func (*remoteMember) Status() replica.Status { return replica.Status{Leader: 2} }
 
-func TestWhichRangesArePrompt(t *testing.T) {
+func TestOnlyNonBlockingSingleKeyRangesAreServedInline(t *testing.T) {
 	alone, inCluster := &kv{core: core{member: &fakeMember{}}}, &kv{core: core{member: &remoteMember{}}}
 	deferring := &kv{core: inCluster.core, defers: true}
 	for _, c := range []struct {
@@ -55,7 +55,7 @@ func TestWhichRangesArePrompt(t *testing.T) {
 	}
 }
 
-func TestTracedCommandsDoNotHoldUpTheirConnection(t *testing.T) {
+func TestTracedCommandsDoNotBlockTheirConnection(t *testing.T) {
 	m := newFakeMember(t)
 	for _, tracer := range []oteltrace.Tracer{nil, noop.Tracer{}} {
 		s := New(Options{}, Dependencies{

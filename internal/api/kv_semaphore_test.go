@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestALongReadLetsOthersIn(t *testing.T) {
+func TestLongReadYieldsItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := admission.NewFairSemaphore(1)
 		long := &meter{ctx: t.Context(), bigReads: all}
@@ -38,8 +38,8 @@ func TestALongReadLetsOthersIn(t *testing.T) {
 	})
 }
 
-// takeAll acquires n slots and returns a function that releases them.
-func takeAll(t *testing.T, all *admission.FairSemaphore, n int) (release func()) {
+// acquireAll acquires n slots and returns a function that releases them.
+func acquireAll(t *testing.T, all *admission.FairSemaphore, n int) (release func()) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -58,7 +58,7 @@ func awaitWaiters(t *testing.T, all *admission.FairSemaphore, n int) {
 	testkit.Eventually(t, "the waiters", func() bool { return all.Waiters() == int64(n) })
 }
 
-func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
+func TestOnlyExpensiveRequestsWaitInTheFairQueue(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("a", bigWrite+1, nil)
 	s.fill("b", bigRange, nil)
@@ -102,7 +102,7 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 		}})},
 	} {
 		t.Run(name, func(t *testing.T) {
-			release := takeAll(t, tc.semaphore, atOnce[tc.semaphore])
+			release := acquireAll(t, tc.semaphore, atOnce[tc.semaphore])
 			gone, leave := context.WithCancel(t.Context())
 			ended := make(chan error)
 			for _, ctx := range []context.Context{gone, t.Context()} {
@@ -117,15 +117,15 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 			awaitWaiters(t, tc.semaphore, 1)
 			release()
 			testkit.Value(0, <-ended)(t)
-			takeAll(t, tc.semaphore, atOnce[tc.semaphore])() // No slot has leaked.
+			acquireAll(t, tc.semaphore, atOnce[tc.semaphore])() // No slot has leaked.
 		})
 	}
 }
 
-func TestLargeWritesTakeTurnsOnlyWhileOthersWrite(t *testing.T) {
+func TestLargeWritesAreQueuedOnlyWhileOthersWrite(t *testing.T) {
 	conn, a := serving(t, newFakeMember(t), Options{})
 	kv, large := pb.NewKVClient(conn), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, bigWriteBytes)}
-	release := takeAll(t, a.kv.bigWrites, 1)
+	release := acquireAll(t, a.kv.bigWrites, 1)
 	testkit.Value(kv.Put(t.Context(), large))(t)
 
 	var puts sync.WaitGroup
@@ -151,5 +151,5 @@ func TestLargeWritesTakeTurnsOnlyWhileOthersWrite(t *testing.T) {
 	put(t, kv, "small", "v")
 	release()
 	puts.Wait()
-	takeAll(t, a.kv.bigWrites, 1)() // The slot is released after the delay.
+	acquireAll(t, a.kv.bigWrites, 1)() // The slot is released after the delay.
 }

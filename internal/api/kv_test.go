@@ -39,7 +39,7 @@ func put(t testing.TB, kv pb.KVClient, key, value string) *pb.PutResponse {
 }
 
 // Prefetching must extract the key of each request, and skip requests without one.
-func TestPrefetchTakesTheKeysOfRequests(t *testing.T) {
+func TestPrefetchExtractsTheKeyOfEachRequest(t *testing.T) {
 	s := newFakeMember(t)
 	k := &kv{core: core{member: s}}
 	var requests [][]byte
@@ -96,7 +96,7 @@ func TestPutThenRange(t *testing.T) {
 	expectError(t, err, codes.NotFound, "etcdserver: requested lease not found")
 }
 
-func TestRangeReturnsLongAnswers(t *testing.T) {
+func TestRangeReturnsLargeResponses(t *testing.T) {
 	kv := pb.NewKVClient(serve(t, newFakeMember(t), Options{}))
 	r := rand.New(rand.NewPCG(1, 1))
 	want := map[string][]byte{}
@@ -253,7 +253,7 @@ func TestLocalRangeHasEtcdsErrors(t *testing.T) {
 	}
 }
 
-func TestMalformedAndOversizedRequestsAreRefused(t *testing.T) {
+func TestMalformedAndOversizedRequestsAreRejected(t *testing.T) {
 	conn, a := serving(t, newFakeMember(t), Options{})
 	raw := []byte{0x0a, 0x7f, 'x'} // a key longer than the message
 	methods := []string{"KV/Range", "KV/Put", "KV/DeleteRange", "KV/Txn", "KV/Compact", "Lease/LeaseGrant", "Maintenance/Status", "Cluster/MemberList"}
@@ -290,7 +290,7 @@ func TestMetadataIsChecked(t *testing.T) {
 	expectError(t, err, codes.Unavailable, "etcdserver: no leader")
 }
 
-func TestCallsReturnErrorsOfMember(t *testing.T) {
+func TestRequestsReturnReplicaErrors(t *testing.T) {
 	s := newFakeMember(t)
 	kv := pb.NewKVClient(serve(t, s, Options{}))
 	s.refuse = fmt.Errorf("propose: %w", context.DeadlineExceeded)
@@ -306,7 +306,7 @@ func TestCallsReturnErrorsOfMember(t *testing.T) {
 	testkit.Value(kv.Txn(t.Context(), &pb.TxnRequest{Success: local}))(t)
 }
 
-func TestPutRefusedWhenFull(t *testing.T) {
+func TestPutIsRejectedAtTheQuota(t *testing.T) {
 	s := newFakeMember(t)
 	testkit.Must(t, s.Flush(t.Context()))
 	conn := serve(t, s, Options{QuotaBytes: s.file.InUse() + 300 + 256 + 5})

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestLearnerRefusesMostCalls(t *testing.T) {
+func TestLearnerRejectsMostRPCs(t *testing.T) {
 	s := newUnknownMember(t)
 	s.join("a")
 	s.leader.Store(uint64(idOf("a")))
@@ -74,12 +74,12 @@ func callEmpty(ctx context.Context, conn *grpc.ClientConn, name string, streams 
 	return err
 }
 
-func TestUnknownMemberIsNoLearner(t *testing.T) {
+func TestUnknownMemberIsNotTreatedAsALearner(t *testing.T) {
 	kv := pb.NewKVClient(serve(t, newUnknownMember(t), Options{}))
 	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
 }
 
-func TestCorruptMemberRefusesReads(t *testing.T) {
+func TestCorruptMemberRejectsReads(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{Election: time.Millisecond})
 	kv, maintenance := pb.NewKVClient(conn), pb.NewMaintenanceClient(conn)

@@ -30,7 +30,7 @@ func (m *renewalCounter) RenewNow(ctx context.Context, ids []lease.ID, ttls []in
 	return m.fakeMember.RenewNow(ctx, ids, ttls)
 }
 
-func TestARenewalIsNotHandedOver(t *testing.T) {
+func TestLeaderRenewsLeasesInline(t *testing.T) {
 	m := &renewalCounter{fakeMember: newFakeMember(t)}
 	conn, _ := servingMember(t, m.fakeMember, m, Options{}, nil)
 	leases := pb.NewLeaseClient(conn)
@@ -53,7 +53,7 @@ func TestARenewalIsNotHandedOver(t *testing.T) {
 }
 
 // An unknown lease takes the slow path, and the client reads nothing until its windows are full.
-func TestRenewalsAreAnsweredInOrder(t *testing.T) {
+func TestRenewalResponsesKeepRequestOrder(t *testing.T) {
 	leases := pb.NewLeaseClient(serve(t, newFakeMember(t), Options{}))
 	const granted, requests = 20, 20_000
 	for id := range int64(granted) {

@@ -21,7 +21,7 @@ func (u *withUsers) putMany(n int) {
 	testkit.Value(pb.NewKVClient(u.conn).Txn(u.ann, txn))(u.t)
 }
 
-func TestARateLimitSlowsAWriterDown(t *testing.T) {
+func TestRateLimitThrottlesAWriter(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Writes, 100, "")
 	began := time.Now()
@@ -44,7 +44,7 @@ func TestAWriteIsRejectedIfItsDeadlineIsTooCloseToWait(t *testing.T) {
 	wantLimit(t, u.put(ctx, "a", 1), `writes-per-second=1 of role "r"`)
 }
 
-func TestAWriteThatWaitsForItsRateLimitDelaysNobodyElse(t *testing.T) {
+func TestThrottledWriteDoesNotDelayOtherCallers(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Writes, 1, "")
 	u.putMany(4)

@@ -61,7 +61,7 @@ func TestUsageAndRejectionsAreReportedForEachLimit(t *testing.T) {
 	}
 }
 
-func TestTheMetricOfRejectionsIsBounded(t *testing.T) {
+func TestRejectionMetricHasBoundedSeries(t *testing.T) {
 	r := &rejections{logger: slog.New(slog.DiscardHandler)}
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(newRejectionMetrics(r))

@@ -73,7 +73,7 @@ func wantLimit(t *testing.T, err error, limit string) {
 	}
 }
 
-func TestAMemberRefusesLimitsThatContradictEachOther(t *testing.T) {
+func TestContradictoryLimitsAreRejected(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Keys, 10, "a/")
 	for key, want := range map[string]string{
@@ -100,7 +100,7 @@ func TestAMemberRefusesLimitsThatContradictEachOther(t *testing.T) {
 	}
 }
 
-func TestKeysBelowAPrefixAreLimited(t *testing.T) {
+func TestKeysUnderAPrefixAreLimited(t *testing.T) {
 	u := serveUsers(t, Options{})
 	const limit = `keys=2 below "a/" of role "r"`
 	u.limit("r", usage.Keys, 2, "a/")
@@ -126,7 +126,7 @@ func TestKeysBelowAPrefixAreLimited(t *testing.T) {
 	testkit.Value(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a/4", nil, 0)}, Failure: []*pb.RequestOp{putOp("a/5", nil, 0)}}))(t)
 }
 
-func TestPutsAtTheSameTimeDoNotExceedALimit(t *testing.T) {
+func TestConcurrentPutsDoNotExceedALimit(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Keys, 10, "a/")
 	var writers sync.WaitGroup
@@ -147,7 +147,7 @@ func TestPutsAtTheSameTimeDoNotExceedALimit(t *testing.T) {
 	}
 }
 
-func TestShrinkingWritesGoOnAtALimitOfBytes(t *testing.T) {
+func TestShrinkingWritesSucceedAtAByteLimit(t *testing.T) {
 	u := serveUsers(t, Options{})
 	const limit = `bytes=1000 below "a" of role "r"`
 	u.limit("r", usage.Bytes, 1000, "a")
@@ -161,7 +161,7 @@ func TestShrinkingWritesGoOnAtALimitOfBytes(t *testing.T) {
 	testkit.Must(t, u.put(u.ann, "a1", 901))
 }
 
-func TestEveryLimitOfEveryRoleHoldsUntilTheRoleGoes(t *testing.T) {
+func TestLimitsOfAllRolesApplyUntilTheRoleIsRemoved(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Keys, 2, "a")
 	testkit.Value(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
@@ -190,7 +190,7 @@ func TestEveryLimitOfEveryRoleHoldsUntilTheRoleGoes(t *testing.T) {
 	wantLimit(t, u.put(u.ann, "a3", 1), `keys=2 below "a" of role "r"`)
 }
 
-func TestWritesASecondAreLimitedAndDeletesGoOn(t *testing.T) {
+func TestWriteRateLimitDoesNotApplyToDeletes(t *testing.T) {
 	u := serveUsers(t, Options{MaxTxnOps: 1000})
 	const limit = `writes-per-second=1 of role "r"`
 	u.limit("r", usage.Writes, 1, "")

@@ -18,7 +18,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestLocalCallsAnswerLikeRemoteCalls(t *testing.T) {
+func TestLocalCallsRespondLikeRemoteCalls(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{MaxRequestBytes: 1 << 10})
 	put(t, pb.NewKVClient(conn), "a", "1")
@@ -71,7 +71,7 @@ func TestLocalCallsAnswerLikeRemoteCalls(t *testing.T) {
 	}
 }
 
-func TestLocalStreamsCarryBothWays(t *testing.T) {
+func TestLocalStreamsAreBidirectional(t *testing.T) {
 	s := newFakeMember(t)
 	_, a := serving(t, s, Options{})
 	kv := pb.NewKVClient(a.Local())
@@ -119,7 +119,7 @@ func TestLocalStreamEndsWithContext(t *testing.T) {
 	}
 }
 
-func TestLocalCallsRefusedAfterStop(t *testing.T) {
+func TestLocalCallsAreRejectedAfterStop(t *testing.T) {
 	s := newFakeMember(t)
 	_, a := serving(t, s, Options{})
 	w, err := pb.NewWatchClient(a.Local()).Watch(t.Context())

@@ -71,8 +71,8 @@ func leaderBytes(k leaderKey) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(nil, 1, protowire.BytesType), leader)
 }
 
-// octetsOf returns the field with this number.
-func octetsOf(t *testing.T, message []byte, num int) (b []byte) {
+// bytesFieldOf returns the field with this number.
+func bytesFieldOf(t *testing.T, message []byte, num int) (b []byte) {
 	t.Helper()
 	fields := make([]any, num)
 	fields[num-1] = &b
@@ -82,7 +82,7 @@ func octetsOf(t *testing.T, message []byte, num int) (b []byte) {
 
 func (c *lockClient) lock(ctx context.Context, name string, lease int64) (key string, err error) {
 	out, err := c.call(ctx, "/v3lockpb.Lock/Lock", lockBytes(name, lease))
-	return string(octetsOf(c.t, out, 2)), err
+	return string(bytesFieldOf(c.t, out, 2)), err
 }
 
 func (c *lockClient) unlock(key string) {
@@ -230,7 +230,7 @@ func TestLockCancelledWhileKeyIsPutDeletesKey(t *testing.T) {
 func deletesFirst(r *pb.TxnRequest) bool { return r.Success[0].GetRequestDeleteRange() != nil }
 
 // The client stops waiting, and retries with the same lease.
-func TestLockAgainWhileFirstCallIsCancelled(t *testing.T) {
+func TestLockRetrySurvivesCancellationOfTheFirstRequest(t *testing.T) {
 	s := newFakeMember(t)
 	h := blockingTxns{s, deletesFirst, make(chan struct{}, 1), make(chan struct{})}
 	conn, a := servingMember(t, s, h, Options{}, nil)
@@ -361,7 +361,7 @@ func (m cancellingMember) Propose(ctx context.Context, req *state.Request, raw [
 	return m.fakeMember.Propose(ctx, req, raw)
 }
 
-func TestCampaignAgainCancelledKeepsLeader(t *testing.T) {
+func TestCanceledCampaignRetryKeepsTheLeader(t *testing.T) {
 	s := newFakeMember(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	conn, a := servingMember(t, s, cancellingMember{s, "other", cancel}, Options{}, nil)
@@ -467,7 +467,7 @@ func TestObserveSendsLeaders(t *testing.T) {
 		t.Helper()
 		var out []byte
 		testkit.Must(t, s.RecvMsg(&out))
-		kv, err := mvcc.Parse(octetsOf(t, out, 2))
+		kv, err := mvcc.Parse(bytesFieldOf(t, out, 2))
 		if err != nil || string(kv.Value) != value {
 			t.Fatalf("hears %q, want %q (%v)", kv.Value, value, err)
 		}

@@ -73,7 +73,7 @@ func TestLeaseGrantRenewRevoke(t *testing.T) {
 	}
 }
 
-func TestLeaseIDsAscend(t *testing.T) {
+func TestGeneratedLeaseIDsIncrease(t *testing.T) {
 	leases := pb.NewLeaseClient(serve(t, newFakeMember(t), Options{}))
 	last := int64(0)
 	for range 300 { // more than one byte of the counter
@@ -245,7 +245,7 @@ func TestADowngradeIsNotCanceledIfTheVersionCannotBeRestored(t *testing.T) {
 	}
 }
 
-func TestDowngradeRefusedWithoutClusterVersion(t *testing.T) {
+func TestDowngradeIsRejectedWithoutClusterVersion(t *testing.T) {
 	maintenance := pb.NewMaintenanceClient(serve(t, newUnknownMember(t), Options{}))
 	for _, action := range []pb.DowngradeRequest_DowngradeAction{pb.DowngradeRequest_VALIDATE, pb.DowngradeRequest_ENABLE} {
 		_, err := maintenance.Downgrade(t.Context(), &pb.DowngradeRequest{Action: action, Version: "3.6"})

@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestASnapshotHasNoKeyThatSignsTokens(t *testing.T) {
+func TestSnapshotOmitsTokenSigningKeys(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{})
 	put(t, pb.NewKVClient(conn), "key", "a value that is found")

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-func TestDefragmentRefusedWithoutRoom(t *testing.T) {
+func TestDefragmentIsRejectedWithoutDiskSpace(t *testing.T) {
 	s := newFakeMember(t)
 	_, a := serving(t, s, Options{})
 	if _, err := a.maintenance.defragment(t.Context(), nil, nil); err != nil {

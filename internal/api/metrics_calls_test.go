@@ -10,7 +10,7 @@ import (
 )
 
 // The test scrapes between the registration of two methods, as can happen while a member starts.
-func TestMethodsAreShownBeforeTheirFirstCall(t *testing.T) {
+func TestMethodMetricsAreExportedBeforeTheFirstCall(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	m := newMetrics(registry, false)
 	look := func(name string) (series int, sum float64) {

@@ -55,7 +55,7 @@ const (
 	textInvalid = "etcdserver: invalid auth token"
 )
 
-func TestAnUnauthenticatedCallerGetsNothingFromAnyCall(t *testing.T) {
+func TestNoRPCServesDataToAnUnauthenticatedCaller(t *testing.T) {
 	conn := serve(t, newFakeMember(t), Options{})
 	enableAuth(t, conn)
 	bad := metadata.AppendToOutgoingContext(t.Context(), "token", "bad.1")
@@ -210,7 +210,7 @@ func TestProgressDoesNotCoverEventsThatWereWithheld(t *testing.T) {
 	other := watching(root, t, conn, "a", "")
 	put := testkit.Value(kv.Put(root, &pb.PutRequest{Key: []byte("a")}))(t)
 	testkit.Value(other.Recv())(t) // The hub has distributed the event.
-	w.askProgress()
+	w.requestProgress()
 	created(3) // The stream handles its requests in order.
 	testkit.Value(pb.NewAuthClient(conn).UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
 	for {
@@ -289,7 +289,7 @@ func (l *listener) hear(entry []byte) {
 }
 
 // The test commits a token without a random part, as a member with another token type could.
-func TestGuessableTokenIsRefused(t *testing.T) {
+func TestGuessableTokenIsRejected(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{})
 	enableAuth(t, conn)
@@ -335,7 +335,7 @@ func (m *laggingMember) Barrier(context.Context) error {
 	return nil
 }
 
-func TestTokenOfFutureRevisionIsRefused(t *testing.T) {
+func TestTokenWithAFutureRevisionIsRejected(t *testing.T) {
 	key := filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(key, []byte("a secret of some length, for tests"), 0o600))
 	s := newFakeMember(t)
@@ -366,7 +366,7 @@ func TestTokenOfFutureRevisionIsRefused(t *testing.T) {
 }
 
 // This behavior is the reason why unary takes checks that the handler repeats.
-func TestMalformedRequestRefusedBeforeItsCaller(t *testing.T) {
+func TestValidationPrecedesAuthorization(t *testing.T) {
 	conn := serve(t, newFakeMember(t), Options{})
 	enableAuth(t, conn)
 	kv := pb.NewKVClient(conn)

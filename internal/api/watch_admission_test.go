@@ -214,7 +214,7 @@ func TestADeadConnectionDoesNotRejectAWrite(t *testing.T) {
 	testkit.Value(u.etcdClient().Put(t.Context(), "a", "2"))(t)
 }
 
-func TestWatchersOfOthersOnDeadConnectionsGiveWay(t *testing.T) {
+func TestDeadWatchersOfOtherCallersAreReleased(t *testing.T) {
 	t.Parallel()
 	u, link := serveUsers(t, shortProbes(Options{MaxWatchers: 3})), &lossyLink{t: t}
 	conn := u.dial(link.option())

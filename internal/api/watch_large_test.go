@@ -81,7 +81,7 @@ func TestARevisionThatCannotFitCancelsItsWatcherAsCompacted(t *testing.T) {
 	}
 }
 
-func TestWatchersOfALargeRevisionTakeTurnsWithTheMemory(t *testing.T) {
+func TestWatchersOfALargeRevisionQueueForMemory(t *testing.T) {
 	const rangeBytes = 1_500_000
 	conn, s := serveLarge(t, rangeBytes)
 	budget := s.watches.budget
@@ -111,7 +111,7 @@ func TestWatchersOfALargeRevisionTakeTurnsWithTheMemory(t *testing.T) {
 	testkit.Eventually(t, "the memory is given back", func() bool { return budget.Used() == 0 })
 }
 
-func TestALargeRevisionInJSONCountsUntilItIsPassedOn(t *testing.T) {
+func TestALargeRevisionInJSONIsChargedUntilItIsDelivered(t *testing.T) {
 	_, s := serveLarge(t, 4_000_000)
 	w := watchLarge(t.Context(), t, s.Local(), false)
 	if m := testkit.Value(w.stream.Recv())(t); len(m.Events) != largeKeys {

@@ -40,7 +40,7 @@ func (w *watchClient) cancel(id int64) {
 	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
 }
 
-func (w *watchClient) askProgress() {
+func (w *watchClient) requestProgress() {
 	w.t.Helper()
 	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
 }
@@ -73,7 +73,7 @@ func TestWatchCreateCancelProgress(t *testing.T) {
 	w := newWatchClient(t, serve(t, newFakeMember(t), Options{}))
 	// Without watchers, a progress request gets no response. The next response shows that it has been
 	// read. If it were read after a write, it would wait for that write and then find watchers.
-	w.askProgress()
+	w.requestProgress()
 	w.create(&pb.WatchCreateRequest{Key: []byte("b"), RangeEnd: []byte("a"), WatchId: 7})
 	w.expect(`header{revision:1} watch_id:-1 created:true canceled:true cancel_reason:"mvcc: watcher range is empty"`)
 	for _, key := range []string{"w1", "w2", "w1"} {
@@ -96,7 +96,7 @@ func TestWatchCreateCancelProgress(t *testing.T) {
 	w.expect(`header{revision:4} watch_id:-1 created:true canceled:true cancel_reason:"etcdserver: mvcc: required revision has been compacted"`)
 	put(t, w.kv, "w1", "new")
 	w.expect(`header{revision:5} watch_id:7 events{kv{key:"w1" create_revision:2 mod_revision:5 version:3 value:"new"} prev_kv{key:"w1" create_revision:2 mod_revision:4 version:2 value:"v"}}`)
-	w.askProgress()
+	w.requestProgress()
 	w.expect(`header{revision:5} watch_id:-1`)
 	w.cancel(7)
 	w.expect(`header{revision:5} watch_id:7 canceled:true`)
@@ -141,7 +141,7 @@ func TestWatchBehindCompaction(t *testing.T) {
 	w.expect(`watch_id:3 canceled:true compact_revision:4`)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 3})
 	w.expect(`header{revision:6} watch_id:-1 created:true canceled:true cancel_reason:"mvcc: duplicate watch ID provided on the WatchStream"`)
-	w.askProgress() // The canceled watcher blocks the response.
+	w.requestProgress() // The canceled watcher blocks the response.
 	w.cancel(3)
 	w.expect(`header{revision:6} watch_id:3 canceled:true`)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 3, StartRevision: 5})
@@ -268,7 +268,7 @@ func TestAwaitLeaderDoesNotWaitAfterAnElectionTimeoutWithoutLeader(t *testing.T)
 	})
 }
 
-func TestStopEndsStreamsAtOnce(t *testing.T) {
+func TestStopEndsStreamsImmediately(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{Grace: time.Hour})
 	watch := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestGateRefusesLowPriorityFirst(t *testing.T) {
+func TestInflightLimiterRejectsLowPriorityFirst(t *testing.T) {
 	l := NewInflightLimiter(16)
 	var caller Account
 	var entered [NumPriorities]int
@@ -32,7 +32,7 @@ func TestGateRefusesLowPriorityFirst(t *testing.T) {
 	}
 }
 
-func TestACallerTakesAllSlotsUntilAnotherNeedsSome(t *testing.T) {
+func TestOneCallerMayUseAllSlotsUntilThereIsContention(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewInflightLimiter(64)
 		var greedy, other Account
@@ -65,7 +65,7 @@ func TestACallerTakesAllSlotsUntilAnotherNeedsSome(t *testing.T) {
 	})
 }
 
-func TestACallWaitsForASlot(t *testing.T) {
+func TestAcquireWaitsForASlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := NewInflightLimiter(1)
 		var caller Account

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestLongWorkLeavesAProcessorButDoesNotWaitForEver(t *testing.T) {
+func TestProcessorsKeepOneFreeAndBoundTheWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := NewProcessors(3)
 		acquire := func(want time.Duration) (release func()) {

@@ -30,7 +30,7 @@ func enqueue(t *testing.T, b *RangeBudget, a *Account, bytes int64, granted chan
 	synctest.Wait()
 }
 
-func TestACallerWithAllMemoryOfRangesLeavesSomeToOthers(t *testing.T) {
+func TestOneCallerCannotExhaustTheRangeBudget(t *testing.T) {
 	b := &RangeBudget{limit: 16 << 20, currentLimit: func() int64 { return 8 << 20 }}
 	var greedy, other Account
 	hold(t, b, &greedy, 8<<20)

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestRateLimiterAllowsASecondsWritesAtOnce(t *testing.T) {
+func TestRateLimiterAllowsABurstOfOneSecond(t *testing.T) {
 	var r RateLimiter
 	now := time.Now()
 	for _, step := range []struct {

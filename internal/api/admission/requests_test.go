@@ -81,7 +81,7 @@ func (l *ledger) finish(t *testing.T) {
 	}
 }
 
-func TestTheRequestThatHasStalledLongestIsEnded(t *testing.T) {
+func TestLongestStalledRequestIsAborted(t *testing.T) {
 	l := newLedger(RequestLimits{Buffered: 100, From: "a test"})
 	defer l.finish(t)
 	l.arrive(25, "a", "b", "c", "d")
@@ -98,7 +98,7 @@ func TestTheRequestThatHasStalledLongestIsEnded(t *testing.T) {
 	l.expect(t)
 }
 
-func TestRequestsThatAreStillArrivingHaveMoreRoom(t *testing.T) {
+func TestRequestsThatMakeProgressMayExceedTheBufferedLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLedger(RequestLimits{Buffered: 100, MaxBuffered: 300})
 		defer l.finish(t)
@@ -121,7 +121,7 @@ func TestRequestsThatAreStillArrivingHaveMoreRoom(t *testing.T) {
 
 const mb = 1 << 20
 
-func TestRequestsWaitUntilOthersAreAnswered(t *testing.T) {
+func TestRequestsWaitUntilOthersAreDone(t *testing.T) {
 	l := newLedger(RequestLimits{Admitted: 4 * mb})
 	defer l.finish(t)
 	l.admit(nil, mb, true, "a", "b", "c", "d", "e", "f")
@@ -140,7 +140,7 @@ func TestRequestsWaitUntilOthersAreAnswered(t *testing.T) {
 	l.expect(t, "admit huge")
 }
 
-func TestCallersWhoWaitGetEqualShares(t *testing.T) {
+func TestWaitingCallersGetFairShares(t *testing.T) {
 	l := newLedger(RequestLimits{Admitted: 16 * mb / 3})
 	defer l.finish(t)
 	var greedy, other Account
@@ -156,7 +156,7 @@ func TestCallersWhoWaitGetEqualShares(t *testing.T) {
 	l.expect(t, "admit g5", "admit o3")
 }
 
-func TestAnAdmittedRequestThatStallsMakesRoomForWaitingOnes(t *testing.T) {
+func TestStalledAdmittedRequestIsAbortedForWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLedger(RequestLimits{Admitted: 4 * mb})
 		defer l.finish(t)
@@ -197,7 +197,7 @@ func TestWaitDoesNotBlockOnceARequestIsDecided(t *testing.T) {
 	})
 }
 
-func TestWaitReturnsWithRoomOrAReason(t *testing.T) {
+func TestWaitReturnsOnAdmissionAbortOrDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLedger(RequestLimits{Admitted: mb})
 		defer l.finish(t)

@@ -19,10 +19,10 @@ func TestNoResponseIsDroppedWithinTheLimit(t *testing.T) {
 	}
 }
 
-func TestBeyondTheLimitOnlyCallersWithinTheirSharesGetLargeAnswers(t *testing.T) {
-	answers := NewResponseBudget(ResponseLimits{Bytes: func() int64 { return 16 * mb }})
+func TestBeyondTheLimitLargeResponsesRequireAFairShare(t *testing.T) {
+	budget := NewResponseBudget(ResponseLimits{Bytes: func() int64 { return 16 * mb }})
 	connect := func(a *Account) *Backlog {
-		b := answers.NewBacklog(Client{Account: func() *Account { return a }, Close: func() {}})
+		b := budget.NewBacklog(Client{Account: func() *Account { return a }, Close: func() {}})
 		t.Cleanup(func() { b.Set(0, false) })
 		return b
 	}
@@ -32,13 +32,13 @@ func TestBeyondTheLimitOnlyCallersWithinTheirSharesGetLargeAnswers(t *testing.T)
 			b.Set(mb, false)
 		}
 	}
-	if answers.Used() != 21*mb || greedy.Bytes() != 21*mb {
-		t.Errorf("%d bytes wait, %d of them for their caller; want one answer more than five quarters of the limit", answers.Used(), greedy.Bytes())
+	if budget.Used() != 21*mb || greedy.Bytes() != 21*mb {
+		t.Errorf("%d bytes wait, %d of them for their caller; want one response more than five quarters of the limit", budget.Used(), greedy.Bytes())
 	}
 	if !connect(&greedy).Fits(MaxUncountedBytes, 0) {
-		t.Error("a small answer is dropped")
+		t.Error("a small response is dropped")
 	}
 	if !connect(&other).Fits(mb, 0) {
-		t.Error("another caller's answer is dropped")
+		t.Error("another caller's response is dropped")
 	}
 }

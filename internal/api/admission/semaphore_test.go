@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTurnsGoRoundByClient(t *testing.T) {
+func TestSemaphoreServesClientsRoundRobin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := NewFairSemaphore(1)
 		var order []string // guarded by the semaphore
@@ -46,7 +46,7 @@ func TestTurnsGoRoundByClient(t *testing.T) {
 	})
 }
 
-func TestNamesTakeTurns(t *testing.T) {
+func TestSemaphoreServesUsersRoundRobin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := NewBoundedFairSemaphore(0, 10)
 		var served []string
@@ -70,7 +70,7 @@ func TestNamesTakeTurns(t *testing.T) {
 	})
 }
 
-func TestManyNamesOfOneHostHoldUpAnotherHostForOneTurn(t *testing.T) {
+func TestManyUsersOfOneHostDelayAnotherHostByOneSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := NewBoundedFairSemaphore(0, 4)
 		var served, refused string

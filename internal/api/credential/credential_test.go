@@ -43,7 +43,7 @@ func userOf(s *Simple, token string) (user string, ok bool) {
 	return user, ok
 }
 
-func TestASimpleTokenLivesAsLongAsItIsUsed(t *testing.T) {
+func TestUseExtendsASimpleToken(t *testing.T) {
 	c := newClock()
 	s := NewSimple(time.Minute, c.now)
 	s.Add("x.1", "ann")
@@ -64,7 +64,7 @@ func TestASimpleTokenLivesAsLongAsItIsUsed(t *testing.T) {
 }
 
 // The test steps the wall clock backward and forward, which does not affect monotonic time.
-func TestATokenMindsNoClockThatIsSet(t *testing.T) {
+func TestTokenExpiryIgnoresWallClockSteps(t *testing.T) {
 	var passed, set time.Duration
 	s := NewSimple(time.Minute, func() time.Time {
 		now := time.Now().Add(passed)
@@ -82,7 +82,7 @@ func TestATokenMindsNoClockThatIsSet(t *testing.T) {
 	}
 }
 
-func TestTokensOfOneUserAreVoidedAlone(t *testing.T) {
+func TestRemoveUserRevokesOnlyThatUsersTokens(t *testing.T) {
 	s := NewSimple(time.Minute, newClock().now)
 	s.Add("a.1", "ann")
 	s.Add("b.2", "bob")
@@ -99,7 +99,7 @@ func TestTokensOfOneUserAreVoidedAlone(t *testing.T) {
 	}
 }
 
-func TestTokensHaveABound(t *testing.T) {
+func TestTokenTableIsBounded(t *testing.T) {
 	c := newClock()
 	s := NewSimple(time.Hour, c.now)
 	for i := range maxTokens + 10 {
@@ -113,7 +113,7 @@ func TestTokensHaveABound(t *testing.T) {
 	}
 }
 
-func TestATokenProvesWhoseItIs(t *testing.T) {
+func TestSignedTokenAuthenticatesItsUser(t *testing.T) {
 	c := newClock()
 	s := NewSimple(time.Minute, c.now)
 	key, scope := []byte("key"), []byte("scope")
@@ -150,7 +150,7 @@ func TestATokenProvesWhoseItIs(t *testing.T) {
 	}
 }
 
-func TestAnOldTokenDoesNotComeBackByTheLog(t *testing.T) {
+func TestLogReplayDoesNotReviveAnExpiredToken(t *testing.T) {
 	c := newClock()
 	old := SignedPrefix([]byte("k"), nil, "ann", c.now()) + ".1"
 	c.pass(time.Hour)
@@ -165,7 +165,7 @@ func TestAnOldTokenDoesNotComeBackByTheLog(t *testing.T) {
 	}
 }
 
-func TestPrefixesAreOfLettersAndNeverAlike(t *testing.T) {
+func TestRandomPrefixesAreUniqueAndAlphabetic(t *testing.T) {
 	seen := map[string]bool{}
 	for range 1000 {
 		p := RandomPrefix()
@@ -176,7 +176,7 @@ func TestPrefixesAreOfLettersAndNeverAlike(t *testing.T) {
 	}
 }
 
-func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
+func TestOnlyCorrectPasswordsAreCachedAndTheyExpire(t *testing.T) {
 	c := newClock()
 	p := NewPasswords(bcrypt.MinCost, c.now)
 	hash := testkit.Value(p.Hash(t.Context(), "right"))(t)
@@ -213,7 +213,7 @@ func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
 	}
 }
 
-func TestOptionsSayWhatIsWrongWithThem(t *testing.T) {
+func TestInvalidTokenOptionsAreExplained(t *testing.T) {
 	for text, want := range map[string]string{
 		"paper":                         `unknown kind of token "paper"`,
 		"simple,x":                      `"x" is not of the form name=value`,
@@ -245,7 +245,7 @@ func hmacTokens(t testing.TB, c *clock) *JWT {
 	return j
 }
 
-func TestASignedTokenEnds(t *testing.T) {
+func TestJWTExpires(t *testing.T) {
 	c := newClock()
 	j := hmacTokens(t, c)
 	token := testkit.Value(j.Sign("ann", 7, c.now()))(t)
@@ -258,7 +258,7 @@ func TestASignedTokenEnds(t *testing.T) {
 	}
 }
 
-func TestClaimsMustMakeSense(t *testing.T) {
+func TestInvalidJWTClaimsAreRejected(t *testing.T) {
 	c := newClock()
 	j := hmacTokens(t, c)
 	for name, said := range map[string]jwt.MapClaims{

@@ -19,7 +19,7 @@ func busy(maxWaiters int) *Passwords {
 	return p
 }
 
-func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
+func TestFailedLoginsOfOneUserDoNotLockOutOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const maxWaiters = 5
 		p := busy(maxWaiters)
@@ -52,7 +52,7 @@ func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 	})
 }
 
-func TestWhoGoesAwayKeepsNoPlaceAndNoSlot(t *testing.T) {
+func TestCanceledLoginLeavesTheQueueAndLeaksNoSlot(t *testing.T) {
 	p := busy(1)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -22,7 +22,7 @@ func hostUsers(t *testing.T, table ...string) *SystemUsers {
 	return s
 }
 
-func TestASystemUserIsWhomTheTableSays(t *testing.T) {
+func TestSystemUsersAreMappedByTheTable(t *testing.T) {
 	s := hostUsers(t, "root=root", "alice=app", "1001=batch", "gone=root", "nobody=root")
 	for id, want := range map[uint32]string{0: "root", 1000: "app", 1001: "batch", 1002: "", overflowUID: ""} {
 		if got := s.Find(id); got != want {
@@ -37,7 +37,7 @@ func TestASystemUserIsWhomTheTableSays(t *testing.T) {
 	}
 }
 
-func TestAllFaultsOfTheTableAreNamed(t *testing.T) {
+func TestEveryInvalidSystemUserEntryIsReported(t *testing.T) {
 	_, err := ParseSystemUsers([]string{"root", "=x", "y=", "root=root", "a=b", "a=c"})
 	if err == nil {
 		t.Fatal("no error")
@@ -49,7 +49,7 @@ func TestAllFaultsOfTheTableAreNamed(t *testing.T) {
 	}
 }
 
-func TestUsersThatANamespaceHidesAreFound(t *testing.T) {
+func TestUnmappedSystemUsersAreReported(t *testing.T) {
 	s := hostUsers(t, "root=root", "alice=app", "gone=root")
 	for uidMap, want := range map[string][]string{
 		"         0          0 4294967295\n":                                   nil,

@@ -18,8 +18,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// crowded returns a gateway whose request bodies share a budget of 4 KiB, and its address.
-func crowded(t *testing.T) (*httptest.Server, string) {
+// gatewayWithSmallBudget returns a gateway whose request bodies share a budget of 4 KiB, and its address.
+func gatewayWithSmallBudget(t *testing.T) (*httptest.Server, string) {
 	t.Helper()
 	requests := admission.NewRequestBudget(admission.RequestLimits{Buffered: 4 << 10})
 	g := (&member{}).gateway(Options{MaxRequestBytes: 1 << 20, Memory: admission.Memory{Requests: requests}, StallTimeout: time.Minute})
@@ -31,8 +31,8 @@ func crowded(t *testing.T) (*httptest.Server, string) {
 
 // The test starts two bodies, one of which must be aborted. Which one depends on the order in which
 // the server sees them.
-func TestABodyThatStandsStillMakesRoom(t *testing.T) {
-	server, address := crowded(t)
+func TestStalledBodyIsAbortedToFreeMemory(t *testing.T) {
+	server, address := gatewayWithSmallBudget(t)
 	answers := make(chan string, 2)
 	for range 2 {
 		conn := testkit.Value(net.Dial("tcp", address))(t)
@@ -61,8 +61,8 @@ func TestABodyThatStandsStillMakesRoom(t *testing.T) {
 	}
 }
 
-func TestAFrameThatStandsStillMakesRoom(t *testing.T) {
-	_, address := crowded(t)
+func TestStalledFrameIsAbortedToFreeMemory(t *testing.T) {
+	_, address := gatewayWithSmallBudget(t)
 	ends := make(chan error, 2)
 	for range 2 {
 		conn, _, err := websocket.DefaultDialer.Dial("ws://"+address+"/v3/watch", nil)

@@ -13,7 +13,7 @@ import (
 	"kvd/internal/transport/listen"
 )
 
-func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
+func TestIdleConnectionsAreEvictedAndActiveOnesAreKept(t *testing.T) {
 	idle := []string{
 		"",
 		"PRI * HTTP/2",

@@ -13,7 +13,7 @@ import (
 
 func TestAWebsocketOpensInFIPSOnlyMode(t *testing.T) {
 	testkit.InFIPSOnlyMode(t, func() {
-		server := httptest.NewServer(translated(t, &services{}))
+		server := httptest.NewServer(newTestGateway(t, &services{}))
 		defer server.Close()
 		fips140.WithoutEnforcement(func() { // only for the client
 			conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/watch", nil)

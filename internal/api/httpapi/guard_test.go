@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestCORSHeadersSayWhetherAnOriginMayRead(t *testing.T) {
+func TestCORSHeadersAreSetOnlyForAllowedOrigins(t *testing.T) {
 	const allowed = "Access-Control-Allow-Origin"
 	all := (&member{}).gateway(Options{}).client()
 	if r := serveRequest(all, "GET", "/health", "Origin", "http://a.example:80"); r.Header.Get(allowed) != "*" {
@@ -84,7 +84,7 @@ func TestCrossOriginRequestsAreRejected(t *testing.T) {
 }
 
 // The client presents a certificate that has a common name.
-func TestATokenCountsBesideACertificate(t *testing.T) {
+func TestTokenIsAcceptedWithAClientCertificate(t *testing.T) {
 	g := (&member{}).gateway(Options{ClientCertAuth: true})
 	g.member.Authenticates = func() bool { return true }
 	h := g.Client(&services{})

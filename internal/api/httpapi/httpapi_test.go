@@ -79,7 +79,7 @@ func body(t *testing.T, r *http.Response) string {
 	return string(b)
 }
 
-func TestHealthNamesTheFirstIllness(t *testing.T) {
+func TestHealthReportsTheFirstProblem(t *testing.T) {
 	failure := errors.New("etcdserver: request timed out")
 	for _, c := range []struct {
 		member member
@@ -106,7 +106,7 @@ func TestHealthNamesTheFirstIllness(t *testing.T) {
 	}
 }
 
-func TestChecksAreCountedFromZero(t *testing.T) {
+func TestCheckMetricsStartAtZero(t *testing.T) {
 	g := (&member{}).gateway(Options{})
 	g.client()
 	metrics := body(t, serveRequest(g.Metrics(), "GET", "/metrics"))
@@ -218,7 +218,7 @@ func TestPathsAndMethods(t *testing.T) {
 	}
 }
 
-func TestVarsAreJSONInOrder(t *testing.T) {
+func TestVarsAreSortedJSON(t *testing.T) {
 	text := body(t, serveRequest((&member{}).gateway(Options{}).client(), "GET", "/debug/vars"))
 	var got map[string]any
 	if err := json.Unmarshal([]byte(text), &got); err != nil {
@@ -232,7 +232,7 @@ func TestVarsAreJSONInOrder(t *testing.T) {
 	}
 }
 
-func TestTheCommandLineIsShownAsItIsGiven(t *testing.T) {
+func TestConfiguredCommandLineIsServed(t *testing.T) {
 	h := (&member{}).gateway(Options{Pprof: true, CommandLine: []string{"kvd", "--password=(hidden)"}}).client()
 	for path, want := range map[string]string{
 		"/debug/vars": `"cmdline": ["kvd","--password=(hidden)"]`, "/debug/pprof/cmdline": "kvd\x00--password=(hidden)",
@@ -272,7 +272,7 @@ func TestServeEndsWithItsContext(t *testing.T) {
 
 // The test covers what peers need: bodies of any length, and requests that run until the server is
 // stopped.
-func TestServeLetsHandlersDecide(t *testing.T) {
+func TestServeLimitsNeitherBodySizeNorDuration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := bufconn.Listen(1 << 16)
 		client := &http.Client{Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return l.DialContext(ctx) }}}

@@ -78,7 +78,7 @@ func (e *echo) RecvMsg(any) error {
 	}
 }
 
-func translated(t testing.TB, to Services) http.Handler {
+func newTestGateway(t testing.TB, to Services) http.Handler {
 	t.Helper()
 	g := (&member{}).gateway(Options{MaxRequestBytes: 1 << 10})
 	return g.Client(to)
@@ -95,7 +95,7 @@ func post(h http.Handler, path, body string, header ...string) *http.Response {
 	return w.Result()
 }
 
-func TestEveryRPCButOneHasItsPath(t *testing.T) {
+func TestEveryRPCButOneHasARoute(t *testing.T) {
 	all := testkit.Value(routes())(t)
 	methods, paths := map[string]bool{}, map[string]bool{}
 	for _, r := range all {
@@ -119,9 +119,9 @@ func TestEveryRPCButOneHasItsPath(t *testing.T) {
 	}
 }
 
-func TestARequestGoesOutAsItCame(t *testing.T) {
+func TestGatewayForwardsRequestsUnchanged(t *testing.T) {
 	s := &services{}
-	r := post(translated(t, s), "/v3beta/kv/put", `{"key":"a2V5", "value":"dg", "lease":"7", "prevKv":true, "unknown":1}`,
+	r := post(newTestGateway(t, s), "/v3beta/kv/put", `{"key":"a2V5", "value":"dg", "lease":"7", "prevKv":true, "unknown":1}`,
 		"Authorization", "tok", "Grpc-Metadata-hasleader", "true", "Cookie", "x=1")
 	if got := body(t, r); r.StatusCode != 200 || got != "{}" {
 		t.Fatalf("%d %q", r.StatusCode, got)
@@ -143,14 +143,14 @@ func TestARequestGoesOutAsItCame(t *testing.T) {
 	}
 }
 
-func TestErrorsHaveTheirStatus(t *testing.T) {
+func TestErrorsMapToHTTPStatusCodes(t *testing.T) {
 	for code, want := range map[codes.Code]int{
 		codes.Canceled: 499, codes.Unknown: 500, codes.InvalidArgument: 400, codes.DeadlineExceeded: 504, codes.NotFound: 404,
 		codes.AlreadyExists: 409, codes.PermissionDenied: 403, codes.ResourceExhausted: 429, codes.FailedPrecondition: 400,
 		codes.Aborted: 409, codes.OutOfRange: 400, codes.Unimplemented: 501, codes.Internal: 500, codes.Unavailable: 503,
 		codes.DataLoss: 500, codes.Unauthenticated: 401,
 	} {
-		r := post(translated(t, &services{err: status.Error(code, "why")}), "/v3/kv/put", "")
+		r := post(newTestGateway(t, &services{err: status.Error(code, "why")}), "/v3/kv/put", "")
 		var got struct {
 			Code    codes.Code
 			Message string
@@ -166,8 +166,8 @@ func TestErrorsHaveTheirStatus(t *testing.T) {
 	}
 }
 
-func TestALargeBodyIsRefused(t *testing.T) {
-	h := translated(t, &services{})
+func TestOversizedBodyIsRejected(t *testing.T) {
+	h := newTestGateway(t, &services{})
 	long := `{"key":"` + strings.Repeat("A", int(jsonBytes(1<<10))) + `"}`
 	for _, path := range []string{"/v3/kv/put", "/v3/maintenance/snapshot", "/v3/watch"} {
 		if r := post(h, path, long); r.StatusCode != 429 || !strings.Contains(body(t, r), "max-request-bytes") {
@@ -179,17 +179,17 @@ func TestALargeBodyIsRefused(t *testing.T) {
 	}
 }
 
-func TestAStreamTakesMoreThanOneRequestMay(t *testing.T) {
+func TestSizeLimitAppliesToEachRequestOfAStream(t *testing.T) {
 	one := `{"create_request":{"key":"` + strings.Repeat("A", 4000) + `"}}`
 	n := int(jsonBytes(1<<10))/len(one) + 2
-	r := post(translated(t, &services{}), "/v3/watch", strings.Repeat(one, n))
+	r := post(newTestGateway(t, &services{}), "/v3/watch", strings.Repeat(one, n))
 	if got := strings.Count(body(t, r), `{"result":{}}`+"\n"); r.StatusCode != 200 || got != n {
 		t.Errorf("%d, %d of %d are answered", r.StatusCode, got, n)
 	}
 }
 
 func TestAMalformedRequestEndsItsStream(t *testing.T) {
-	r := post(translated(t, &services{}), "/v3/watch", `{"create_request":{"key":"@"}}`)
+	r := post(newTestGateway(t, &services{}), "/v3/watch", `{"create_request":{"key":"@"}}`)
 	if got := body(t, r); r.StatusCode != 400 || !strings.Contains(got, `"error"`) || !strings.Contains(got, "invalid value for bytes field key") {
 		t.Errorf("%d %s", r.StatusCode, got)
 	}
@@ -197,16 +197,16 @@ func TestAMalformedRequestEndsItsStream(t *testing.T) {
 
 // Patroni 4.0 reads only grpc_code, and demotes its primary after an error that it does not recognize.
 func TestTheErrorOfAStreamHasTheFieldsOfEveryEtcdVersion(t *testing.T) {
-	r := post(translated(t, &services{err: status.Error(codes.Unavailable, `"why"`)}), "/v3/lease/keepalive", `{"ID":"1"}`)
+	r := post(newTestGateway(t, &services{err: status.Error(codes.Unavailable, `"why"`)}), "/v3/lease/keepalive", `{"ID":"1"}`)
 	const want = `{"error":{"code":14,"message":"\"why\"","grpc_code":14,"http_code":503,"http_status":"Service Unavailable"}}` + "\n"
 	if got := body(t, r); r.StatusCode != 503 || got != want {
 		t.Errorf("%d %s", r.StatusCode, got)
 	}
 }
 
-// TestASocketIsAStream opens a WebSocket as a script in a browser does.
-func TestASocketIsAStream(t *testing.T) {
-	server := httptest.NewServer(translated(t, &services{}))
+// TestWebSocketCarriesAStream opens a WebSocket as a script in a browser does.
+func TestWebSocketCarriesAStream(t *testing.T) {
+	server := httptest.NewServer(newTestGateway(t, &services{}))
 	defer server.Close()
 	url := "ws" + strings.TrimPrefix(server.URL, "http") + "/v3/watch"
 	conn, r, err := websocket.DefaultDialer.Dial(url, http.Header{"Sec-WebSocket-Protocol": {"Bearer, tok"}})
@@ -233,8 +233,8 @@ func TestASocketIsAStream(t *testing.T) {
 	}
 }
 
-func TestAUnaryCallOverASocketIsAnswered(t *testing.T) {
-	server := httptest.NewServer(translated(t, &services{}))
+func TestWebSocketCarriesAUnaryCall(t *testing.T) {
+	server := httptest.NewServer(newTestGateway(t, &services{}))
 	defer server.Close()
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/kv/put", nil)
 	testkit.Must(t, err)
@@ -247,8 +247,8 @@ func TestAUnaryCallOverASocketIsAnswered(t *testing.T) {
 	}
 }
 
-func TestAFrameHasABound(t *testing.T) {
-	server := httptest.NewServer(translated(t, &services{}))
+func TestWebSocketFrameSizeIsLimited(t *testing.T) {
+	server := httptest.NewServer(newTestGateway(t, &services{}))
 	defer server.Close()
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/watch", nil)
 	testkit.Must(t, err)
@@ -262,7 +262,7 @@ func TestAFrameHasABound(t *testing.T) {
 	}
 }
 
-func TestSocketsObeyCORS(t *testing.T) {
+func TestWebSocketsObeyCORS(t *testing.T) {
 	g := (&member{}).gateway(Options{CORS: []string{"http://good.example:80"}})
 	h := g.Client(&services{})
 	server := httptest.NewServer(h)
@@ -322,9 +322,9 @@ func (waiting) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOpt
 }
 
 // A client waits for a lock, sends unexpected further messages, and disconnects.
-func TestACallEndsWithItsSocket(t *testing.T) {
+func TestClosingAWebSocketCancelsItsCall(t *testing.T) {
 	var calls sync.WaitGroup
-	h := translated(t, waiting{})
+	h := newTestGateway(t, waiting{})
 	calls.Add(1)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer calls.Done()
@@ -378,7 +378,7 @@ func (s *rejectedStream) RecvMsg(any) error            { return status.Error(cod
 // If a read of an HTTP/1 connection is interrupted, net/http cancels all later requests on it. Patroni
 // reuses its connections, and demotes PostgreSQL when a lease renewal is canceled.
 func TestAnEndedStreamDoesNotCancelLaterRequests(t *testing.T) {
-	server := httptest.NewServer(translated(t, rejecting{}))
+	server := httptest.NewServer(newTestGateway(t, rejecting{}))
 	defer server.Close()
 	send := func(path string, request io.Reader, want int) (closes bool) {
 		r := testkit.Value(server.Client().Post(server.URL+path, "application/json", request))(t)

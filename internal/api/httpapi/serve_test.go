@@ -15,7 +15,7 @@ import (
 
 // A client that has already connected gets a response even if it sends its request while the server
 // is stopping.
-func TestWhoHasConnectedIsAnsweredThoughTheServerStops(t *testing.T) {
+func TestConnectedClientIsServedDuringShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		listener := bufconn.Listen(1 << 16)
 		ctx, stop := context.WithCancel(t.Context())

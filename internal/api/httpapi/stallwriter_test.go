@@ -26,10 +26,10 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
-// talkative is a Services that sends more on each watch than a client's buffers can hold.
-type talkative struct{ services }
+// endlessServices is a Services that sends more on each watch than a client's buffers can hold.
+type endlessServices struct{ services }
 
-func (*talkative) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (*endlessServices) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
 	return &endless{echo{ctx: ctx, asked: make(chan struct{}, 1)}}, nil
 }
 
@@ -41,7 +41,7 @@ func (e *endless) RecvMsg(out any) error {
 }
 
 // The test also checks that the connection is released.
-func TestAStreamWhoseClientDoesNotReadEnds(t *testing.T) {
+func TestUnreadStreamIsClosed(t *testing.T) {
 	t.Parallel()
 	full := admission.NewResponseBudget(admission.ResponseLimits{Bytes: func() int64 { return 1 }})
 	for name, o := range map[string]Options{
@@ -56,7 +56,7 @@ func TestAStreamWhoseClientDoesNotReadEnds(t *testing.T) {
 }
 
 func testUnreadStreamsEnd(t *testing.T, o Options) {
-	h := (&member{}).gateway(o).Client(&talkative{})
+	h := (&member{}).gateway(o).Client(&endlessServices{})
 	ended := make(chan string, 2)
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h.ServeHTTP(w, r)

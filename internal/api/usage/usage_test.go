@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestLimitsAreReadAsTheyWereStored(t *testing.T) {
+func TestLimitsRoundTripThroughPermissions(t *testing.T) {
 	for key, want := range map[string]Limit{
 		"kvd-limit:keys=1000:/a:b=c/":     {Keys, 1000, "/a:b=c/"},
 		"kvd-limit:bytes=0:":              {Bytes, 0, ""},
@@ -29,7 +29,7 @@ func TestLimitsAreReadAsTheyWereStored(t *testing.T) {
 	}
 }
 
-func TestContradictingLimitsAreRefused(t *testing.T) {
+func TestContradictoryLimitsAreRejected(t *testing.T) {
 	for _, c := range []struct {
 		limits []Limit
 		want   string
