@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/api/admission"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/systemd"
@@ -248,4 +249,21 @@ func TestLogTruncatesClientSuppliedNames(t *testing.T) {
 	if more := len(log.String()) - before; more > 10<<10 {
 		t.Errorf("one call writes %d bytes", more)
 	}
+}
+
+func TestAPutIsServedWhenASlotBecomesFree(t *testing.T) {
+	conn, a := serving(t, newFakeMember(t), Options{MaxInflight: 1, RequestTimeout: time.Minute})
+	g, other := a.dispatcher.inflight, &admission.Account{}
+	g.TryAcquire(admission.PriorityNormal, other)
+	putWithin := func(timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		defer cancel()
+		_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k")})
+		return err
+	}
+	result := make(chan error, 1)
+	go func() { result <- putWithin(time.Minute) }()
+	testkit.Eventually(t, "the put waits", func() bool { return g.Waiting(admission.PriorityNormal) == 1 })
+	g.Release(admission.PriorityNormal, other)
+	testkit.Must(t, <-result)
 }

@@ -6,14 +6,18 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	oteltrace "go.opentelemetry.io/otel/trace"
+	"go.opentelemetry.io/otel/trace/noop"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -370,5 +374,108 @@ func expectSame(t *testing.T, got *rpc.Message, want proto.Message) {
 	testkit.Must(t, err)
 	if g := got.Data.Materialize(); !bytes.Equal(g, b) {
 		t.Fatalf("got %d bytes, want %d of %v", len(g), len(b), want.ProtoReflect().Descriptor().Name())
+	}
+}
+
+func (*fakeMember) StartBarrier(*replica.Read, replica.Proposer) error {
+	panic("a member that is current needs no barrier")
+}
+
+// readIndexMember lets the test complete each barrier.
+type readIndexMember struct {
+	*fakeMember
+	barriers chan replica.Proposer
+}
+
+func (readIndexMember) Current() bool { return false }
+
+func (readIndexMember) Barrier(context.Context) error { panic("a goroutine waits for the barrier") }
+
+func (m readIndexMember) StartBarrier(_ *replica.Read, to replica.Proposer) error {
+	m.barriers <- to
+	return nil
+}
+
+func TestKeyIsReadWhenItsBarrierEnds(t *testing.T) {
+	s := newFakeMember(t)
+	m := readIndexMember{s, make(chan replica.Proposer, 1)}
+	conn, _ := servingMember(t, s, m, Options{}, slog.New(slog.DiscardHandler))
+	kv := pb.NewKVClient(conn)
+	get := func(r *pb.RangeRequest, value string, barrier error) (*pb.RangeResponse, error) {
+		done := make(chan struct{})
+		defer func() { <-done }()
+		go func() {
+			defer close(done)
+			to := <-m.barriers
+			if _, err := kv.Put(t.Context(), &pb.PutRequest{Key: r.Key, Value: []byte(value)}); err != nil { // on the same connection
+				t.Error(err)
+			}
+			to.Answer(nil, barrier)
+			to.Flush()
+		}()
+		return kv.Range(t.Context(), r)
+	}
+	for _, value := range []string{"short", string(make([]byte, 1<<20))} {
+		if got := testkit.Value(get(&pb.RangeRequest{Key: []byte("k")}, value, nil))(t); len(got.Kvs) != 1 || string(got.Kvs[0].Value) != value {
+			t.Errorf("the value of %d bytes that came before the end of the barrier was not read", len(value))
+		}
+	}
+	_, err := get(&pb.RangeRequest{Key: []byte("k")}, "v", replica.ErrLeaderChanged)
+	expectError(t, err, codes.Unavailable, "etcdserver: leader changed")
+	_, err = get(&pb.RangeRequest{Key: []byte("k"), Revision: 99}, "v", nil)
+	expectError(t, err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
+}
+
+// remoteMember has to ask other members before a linearizable read.
+type remoteMember struct{ fakeMember }
+
+func (*remoteMember) Current() bool { return false }
+
+func (*remoteMember) Status() replica.Status { return replica.Status{Leader: 2} }
+
+func TestOnlyNonBlockingSingleKeyRangesAreServedInline(t *testing.T) {
+	alone, inCluster := &kv{core: core{member: &fakeMember{}}}, &kv{core: core{member: &remoteMember{}}}
+	deferring := &kv{core: inCluster.core, defers: true}
+	for _, c := range []struct {
+		what             string
+		request          *pb.RangeRequest
+		alone, inCluster bool
+	}{
+		{"a key", &pb.RangeRequest{Key: []byte("k")}, true, false},
+		{"a key, serializable", &pb.RangeRequest{Key: []byte("k"), Serializable: true}, true, true},
+		{"an old revision", &pb.RangeRequest{Key: []byte("k"), Revision: 7, Serializable: true, MaxModRevision: 9}, true, true},
+		{"many keys", &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Serializable: true}, false, false},
+		{"no key", &pb.RangeRequest{}, true, false},
+	} {
+		raw, err := proto.Marshal(c.request)
+		testkit.Must(t, err)
+		if got := alone.canServeInline(raw); got != c.alone {
+			t.Errorf("%s, without other members: %t", c.what, got)
+		}
+		if got := inCluster.canServeInline(raw); got != c.inCluster {
+			t.Errorf("%s, with other members and tracing: %t", c.what, got)
+		}
+		if got := deferring.canServeInline(raw); got != c.alone {
+			t.Errorf("%s, with other members: %t", c.what, got)
+		}
+	}
+	for _, broken := range []string{"\x0a", "\x0a\x05k", "\xff"} {
+		if alone.canServeInline([]byte(broken)) {
+			t.Errorf("%q, which cannot be decoded, is served inline", broken)
+		}
+	}
+}
+
+func TestTracedCommandsDoNotBlockTheirConnection(t *testing.T) {
+	m := newFakeMember(t)
+	for _, tracer := range []oteltrace.Tracer{nil, noop.Tracer{}} {
+		s := New(Options{}, Dependencies{
+			Member: m, Hub: m.hub, Store: m.file, Tracer: tracer, Logger: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
+		})
+		for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Txn, rpc.LeaseGrant} {
+			if inline := s.dispatcher.handlers[name].Inline != nil; inline != (tracer == nil) {
+				t.Errorf("%s with the tracer %T: inline is %t", name, tracer, inline)
+			}
+		}
 	}
 }

@@ -6,9 +6,12 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"slices"
 	"strings"
+
+	"kvd/internal/transport/localhost"
 )
 
 // guard wraps a handler with two checks and adds the CORS headers. It rejects plaintext requests
@@ -156,4 +159,16 @@ func setCORSHeaders(w http.ResponseWriter, origin string) {
 	w.Header().Add("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE")
 	w.Header().Add("Access-Control-Allow-Origin", origin)
 	w.Header().Add("Access-Control-Allow-Headers", "accept, content-type, authorization")
+}
+
+// hostAllowed reports whether the whitelist allows a host. Listing localhost or any of its
+// addresses allows all of them.
+func (s *Server) hostAllowed(host string) bool {
+	return allows(s.o.HostWhitelist, host) || isLocalhost(host) && slices.ContainsFunc(s.o.HostWhitelist, isLocalhost)
+}
+
+// isLocalhost reports whether a host is localhost, by name or by address.
+func isLocalhost(host string) bool {
+	at, err := netip.ParseAddr(strings.Trim(host, "[]"))
+	return localhost.Is(host) || err == nil && slices.Contains(localhost.Addresses(), at)
 }

@@ -6,8 +6,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/genproto/googleapis/api/annotations"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 )
 
@@ -62,4 +64,112 @@ func messageType(d protoreflect.MessageDescriptor) protoreflect.MessageType {
 		return t
 	}
 	return dynamicpb.NewMessageType(d)
+}
+
+// The Election and Lock services are defined in etcd's server module, which kvd does not import.
+// The code below rebuilds their descriptors so that they can be served as JSON.
+
+const (
+	headerType = ".etcdserverpb.ResponseHeader"
+	kvType     = ".mvccpb.KeyValue"
+	leaderType = ".v3electionpb.LeaderKey"
+)
+
+func concurrencyFiles() ([]protoreflect.FileDescriptor, error) {
+	var files []protoreflect.FileDescriptor
+	for _, f := range []*descriptorpb.FileDescriptorProto{electionFile(), lockFile()} {
+		f.Syntax = proto.String("proto3")
+		// the files of etcd/api that define ResponseHeader and KeyValue
+		f.Dependency = []string{"rpc.proto", "kv.proto"}
+		file, err := protodesc.NewFile(f, protoregistry.GlobalFiles)
+		if err != nil {
+			return nil, err
+		}
+		files = append(files, file)
+	}
+	return files, nil
+}
+
+func electionFile() *descriptorpb.FileDescriptorProto {
+	return &descriptorpb.FileDescriptorProto{
+		Name: proto.String("v3election.proto"), Package: proto.String("v3electionpb"),
+		MessageType: []*descriptorpb.DescriptorProto{
+			message("CampaignRequest", bytesField("name"), int64Field("lease"), bytesField("value")),
+			message("CampaignResponse", messageField("header", headerType), messageField("leader", leaderType)),
+			message("LeaderKey", bytesField("name"), bytesField("key"), int64Field("rev"), int64Field("lease")),
+			message("LeaderRequest", bytesField("name")),
+			message("LeaderResponse", messageField("header", headerType), messageField("kv", kvType)),
+			message("ResignRequest", messageField("leader", leaderType)),
+			message("ResignResponse", messageField("header", headerType)),
+			message("ProclaimRequest", messageField("leader", leaderType), bytesField("value")),
+			message("ProclaimResponse", messageField("header", headerType)),
+		},
+		Service: []*descriptorpb.ServiceDescriptorProto{{
+			Name: proto.String("Election"),
+			Method: []*descriptorpb.MethodDescriptorProto{
+				rpcMethod("Campaign", ".v3electionpb.CampaignRequest", ".v3electionpb.CampaignResponse", "/v3/election/campaign"),
+				rpcMethod("Proclaim", ".v3electionpb.ProclaimRequest", ".v3electionpb.ProclaimResponse", "/v3/election/proclaim"),
+				rpcMethod("Leader", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/leader"),
+				streaming(rpcMethod("Observe", ".v3electionpb.LeaderRequest", ".v3electionpb.LeaderResponse", "/v3/election/observe")),
+				rpcMethod("Resign", ".v3electionpb.ResignRequest", ".v3electionpb.ResignResponse", "/v3/election/resign"),
+			},
+		}},
+	}
+}
+
+func lockFile() *descriptorpb.FileDescriptorProto {
+	return &descriptorpb.FileDescriptorProto{
+		Name: proto.String("v3lock.proto"), Package: proto.String("v3lockpb"),
+		MessageType: []*descriptorpb.DescriptorProto{
+			message("LockRequest", bytesField("name"), int64Field("lease")),
+			message("LockResponse", messageField("header", headerType), bytesField("key")),
+			message("UnlockRequest", bytesField("key")),
+			message("UnlockResponse", messageField("header", headerType)),
+		},
+		Service: []*descriptorpb.ServiceDescriptorProto{{
+			Name: proto.String("Lock"),
+			Method: []*descriptorpb.MethodDescriptorProto{
+				rpcMethod("Lock", ".v3lockpb.LockRequest", ".v3lockpb.LockResponse", "/v3/lock/lock"),
+				rpcMethod("Unlock", ".v3lockpb.UnlockRequest", ".v3lockpb.UnlockResponse", "/v3/lock/unlock"),
+			},
+		}},
+	}
+}
+
+// message returns the descriptor of a message whose fields are numbered in the order given.
+func message(name string, fields ...*descriptorpb.FieldDescriptorProto) *descriptorpb.DescriptorProto {
+	for i, f := range fields {
+		f.Number = proto.Int32(int32(i + 1))
+		f.Label = descriptorpb.FieldDescriptorProto_LABEL_OPTIONAL.Enum()
+	}
+	return &descriptorpb.DescriptorProto{Name: proto.String(name), Field: fields}
+}
+
+func bytesField(name string) *descriptorpb.FieldDescriptorProto {
+	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_BYTES.Enum()}
+}
+
+func int64Field(name string) *descriptorpb.FieldDescriptorProto {
+	return &descriptorpb.FieldDescriptorProto{Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_INT64.Enum()}
+}
+
+func messageField(name, of string) *descriptorpb.FieldDescriptorProto {
+	return &descriptorpb.FieldDescriptorProto{
+		Name: proto.String(name), Type: descriptorpb.FieldDescriptorProto_TYPE_MESSAGE.Enum(), TypeName: proto.String(of),
+	}
+}
+
+func rpcMethod(name, in, out, path string) *descriptorpb.MethodDescriptorProto {
+	options := &descriptorpb.MethodOptions{}
+	proto.SetExtension(options, annotations.E_Http, &annotations.HttpRule{
+		Pattern: &annotations.HttpRule_Post{Post: path}, Body: "*",
+	})
+	return &descriptorpb.MethodDescriptorProto{
+		Name: proto.String(name), InputType: proto.String(in), OutputType: proto.String(out), Options: options,
+	}
+}
+
+func streaming(m *descriptorpb.MethodDescriptorProto) *descriptorpb.MethodDescriptorProto {
+	m.ServerStreaming = proto.Bool(true)
+	return m
 }

@@ -14,6 +14,60 @@ import (
 	"kvd/internal/transport/rpc"
 )
 
+var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
+
+// locks implements the Lock and Election services, which use the same key layout.
+type locks struct {
+	core
+	commands *proposer
+	meters   *meters
+	open     *openCalls
+	kv       *kv
+	leases   *leases
+	hub      *watch.Hub
+	shares   *watcherShares
+}
+
+func (l *locks) registerLocks(d *dispatcher) {
+	unary(d, rpc.Lock, decodeLock, l.lock)
+	unary(d, rpc.Unlock, decodeUnlock, l.unlock)
+}
+
+// lock responds when the caller owns the lock. If the request is canceled before that, the caller's
+// key is deleted.
+func (l *locks) lock(ctx context.Context, r lockRequest, _ []byte) (any, error) {
+	ctx, done := l.open.Add(ctx, 0)
+	defer done()
+	k, err := l.createKey(ctx, r.name, r.lease, nil, true)
+	if err != nil {
+		return nil, withoutCode(err)
+	}
+	if k.isOwner {
+		return encode(lockReply{k.key}, k.header), nil
+	}
+	if err := l.waitForOwnership(ctx, k); err != nil {
+		l.release(ctx, k)
+		if errors.Is(err, errKeyGone) {
+			err = errSessionExpired
+		}
+		return nil, withoutCode(err)
+	}
+	return encode(lockReply{k.key}, l.header(l.member.View())), nil
+}
+
+// unlock deletes the key that lock returned. It succeeds if the key does not exist.
+func (l *locks) unlock(ctx context.Context, r unlockRequest, _ []byte) (any, error) {
+	request := &pb.DeleteRangeRequest{Key: r.key}
+	if err := checkDelete(request); err != nil {
+		return nil, withoutCode(err)
+	}
+	reply, err := l.runCommand(ctx, rpc.DeleteRange, &state.Request{DeleteRange: request})
+	if err != nil {
+		return nil, withoutCode(err)
+	}
+	return encode(headerReply{}, l.headerAt(reply.(*state.DeleteReply).Revision)), nil
+}
+
 // Locks and elections are stored as keys, in the layout that etcd's client library uses for its own
 // implementation. A caller that requests a lock puts the key name/lease, with the lease ID in
 // hexadecimal, and attaches the key to that lease. The key with the lowest create revision owns the
