@@ -45,7 +45,7 @@ func (c *cluster) damage(damaged ...member.ID) {
 	}
 }
 
-func TestACopyIsVerifiedByAQuorumOfTheVoters(t *testing.T) {
+func TestCopyIsVerifiedByQuorumOfVoters(t *testing.T) {
 	for name, c := range map[string]struct {
 		size          int
 		damaged, down []member.ID
@@ -110,13 +110,13 @@ func TestCopiesConfirmEachOtherOnlyIfNoIntactVoterCanBeOutvoted(t *testing.T) {
 	}
 }
 
-func TestAFailedVerificationNamesTheMembersThatAreDown(t *testing.T) {
+func TestFailedVerificationNamesMembersThatAreDown(t *testing.T) {
 	c := withLearner(t, 3)
 	c.find(2).asleep = true
 	testkit.Contains(t, fmt.Sprint(c.newManager(3, Options{}).VerifyCopy(t.Context(), 3)), "down or behind: n2")
 }
 
-func TestAMemberStartsIfAQuorumWithACopyAgreesButBlamesNoOther(t *testing.T) {
+func TestMemberStartsIfQuorumWithCopyAgreesButBlamesNoOther(t *testing.T) {
 	c := newFilledCluster(t, 3, 3)
 	c.find(2).copied = true
 	for _, f := range c.members[:2] {
@@ -141,14 +141,14 @@ func TestDivergedMembersDoNotOutvoteTheLeader(t *testing.T) {
 	}
 }
 
-func TestACopyIsVerifiedWhenNoWriteHasFollowedACompaction(t *testing.T) {
+func TestCopyIsVerifiedWithoutWriteAfterCompaction(t *testing.T) {
 	c := withLearner(t, 3)
 	c.compact(c.find(1).View().Keys.Revision())
 	c.find(3).load() // A snapshot does not include the hashes of compactions.
 	testkit.Must(t, c.newManager(3, Options{}).VerifyCopy(t.Context(), 3))
 }
 
-func TestALearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
+func TestLearnerPromotesItselfOnlyIfItsDataIsVerified(t *testing.T) {
 	for _, damaged := range [][]member.ID{nil, ids(1, 3)} {
 		synctest.Test(t, func(t *testing.T) {
 			var promoted atomic.Bool
@@ -175,7 +175,7 @@ func (s *slowHashes) HashKV(ctx context.Context, m member.Member, rev int64) (me
 	return h, errors.Join(err, clock.Sleep(ctx, 100*time.Second))
 }
 
-func TestALargeCopyGetsTimeAndIsRarelyHashedAgain(t *testing.T) {
+func TestLargeCopyGetsMoreTimeAndIsRarelyRehashed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		asked := &slowHashes{countingPeers{cluster: withLearner(t, 2, 2)}}
 		u := asked.newManager(2, Options{}, func(p *Dependencies) { p.Others = asked })
@@ -190,7 +190,7 @@ func TestALargeCopyGetsTimeAndIsRarelyHashedAgain(t *testing.T) {
 	})
 }
 
-func TestACopyDoesNotOutvoteAnIntactMember(t *testing.T) {
+func TestCopyDoesNotOutvoteIntactMember(t *testing.T) {
 	for name, c := range map[string]struct {
 		size                      int
 		learners, copies, damaged []member.ID
@@ -229,7 +229,7 @@ func TestACopyDoesNotOutvoteAnIntactMember(t *testing.T) {
 	}
 }
 
-func TestAMemberIsACopyAcrossRestartsUntilItHasVerifiedItsSnapshot(t *testing.T) {
+func TestCopyMarkerSurvivesRestartsUntilVerified(t *testing.T) {
 	for name, c := range map[string]struct {
 		damaged  []member.ID
 		snapshot uint64
@@ -256,7 +256,7 @@ func TestAMemberIsACopyAcrossRestartsUntilItHasVerifiedItsSnapshot(t *testing.T)
 	}
 }
 
-func TestThePeriodicCheckComparesWhenNoWriteHasFollowedACompaction(t *testing.T) {
+func TestPeriodicCheckComparesWithoutWriteAfterCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3, 2)
 		c.compact(c.find(1).View().Keys.Revision())

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestJudgeGoesByAQuorumOfTheVoters(t *testing.T) {
+func TestCompareHashesFollowsQuorumOfVoters(t *testing.T) {
 	type says struct {
 		hash      uint32
 		compacted int64
@@ -96,7 +96,7 @@ func TestMembersThatAgreeRaiseNoAlarm(t *testing.T) {
 	})
 }
 
-func TestTheLeaderFindsWhoHoldsOtherData(t *testing.T) {
+func TestPeriodicCheckFindsCorruptMember(t *testing.T) {
 	for _, c := range []struct {
 		size   int
 		spoilt []member.ID
@@ -122,7 +122,7 @@ func TestTheLeaderFindsWhoHoldsOtherData(t *testing.T) {
 	}
 }
 
-func TestAFollowerComparesNothing(t *testing.T) {
+func TestFollowerRunsNoCorruptionCheck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3, 2)
 		c.compact(3)
@@ -132,7 +132,7 @@ func TestAFollowerComparesNothing(t *testing.T) {
 	})
 }
 
-func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
+func TestLaggingOrUnreachableMemberIsSkipped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 5, 4)
 		c.members[1].asleep = true
@@ -148,7 +148,7 @@ func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 	})
 }
 
-func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
+func TestMemberAheadOfCommittedRevisionIsCorrupt(t *testing.T) {
 	cluster := newFilledCluster(t, 2)
 	cluster.compact(3)
 	now := cluster.find(1).View().Keys
@@ -190,7 +190,7 @@ func (o overstatedRevision) HashKV(ctx context.Context, m member.Member, rev int
 	return h, err
 }
 
-func TestOneRunFindsAllThatIsWrong(t *testing.T) {
+func TestOneCheckFindsAllCorruptMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 5, 2)
 		defer run(t, c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = overstatedRevision{c, 3} }))()
@@ -199,7 +199,7 @@ func TestOneRunFindsAllThatIsWrong(t *testing.T) {
 	})
 }
 
-func TestAFindingThatDoesNotLastRaisesNoAlarm(t *testing.T) {
+func TestTransientMismatchRaisesNoAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3)
 		u := c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = &transientMismatch{cluster: c} })
@@ -224,7 +224,7 @@ func (o *transientMismatch) HashKV(ctx context.Context, m member.Member, rev int
 	return h, err
 }
 
-func TestAMemberAloneComparesNothing(t *testing.T) {
+func TestSingleMemberRunsNoCorruptionCheck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 1)
 		u := c.newManager(1, everyMinute)
@@ -238,7 +238,7 @@ func TestAMemberAloneComparesNothing(t *testing.T) {
 	})
 }
 
-func TestAnAlarmIsRaisedAgainAfterItWasDisarmed(t *testing.T) {
+func TestCorruptAlarmIsRaisedAgainAfterDisarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3, 2)
 		defer run(t, c.newManager(1, everyMinute))()
@@ -256,7 +256,7 @@ func TestAnAlarmIsRaisedAgainAfterItWasDisarmed(t *testing.T) {
 	})
 }
 
-func TestALongComparisonIsFollowedByALongRest(t *testing.T) {
+func TestLongCheckIsFollowedByLongPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3)
 		c.members[2].hang = true // Each comparison takes 30 s.
@@ -276,7 +276,7 @@ func TestALongComparisonIsFollowedByALongRest(t *testing.T) {
 
 var compactionsEveryMinute = Options{CompactHashCheck: time.Minute}
 
-func TestCompactionsTellWhoHoldsOtherData(t *testing.T) {
+func TestCompactionHashCheckFindsCorruptMember(t *testing.T) {
 	for _, c := range []struct {
 		size   int
 		spoilt []member.ID
@@ -296,7 +296,7 @@ func TestCompactionsTellWhoHoldsOtherData(t *testing.T) {
 	}
 }
 
-func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
+func TestCompactionHashCheckFallsBackToCommonCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3, 3)
 		c.compact(4) // All members have this compaction.
@@ -327,7 +327,7 @@ func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
 	})
 }
 
-func TestAMemberThatHasNotCompactedYetIsNotCorrupt(t *testing.T) {
+func TestMemberThatHasNotCompactedYetIsNotCorrupt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.put("a", "v")
@@ -350,7 +350,7 @@ func TestAMemberThatHasNotCompactedYetIsNotCorrupt(t *testing.T) {
 	})
 }
 
-func TestACompactionThatAllAgreeOnIsNotLookedAtAgain(t *testing.T) {
+func TestAgreedCompactionIsNotCheckedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3)
 		c.compact(4)
@@ -369,7 +369,7 @@ func TestACompactionThatAllAgreeOnIsNotLookedAtAgain(t *testing.T) {
 	})
 }
 
-func TestEveryMemberHearsWhoIsCorruptAndWhenThatEnds(t *testing.T) {
+func TestEveryMemberIsNotifiedWhenCorruptAlarmsChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3, 2)
 		defer run(t, c.newManager(1, everyMinute))()
@@ -397,7 +397,7 @@ func TestEveryMemberHearsWhoIsCorruptAndWhenThatEnds(t *testing.T) {
 	})
 }
 
-func TestTheWholeClusterConcernsEveryMember(t *testing.T) {
+func TestClusterWideAlarmConcernsEveryMember(t *testing.T) {
 	for _, c := range []struct {
 		alarmed []member.ID
 		want    bool
@@ -418,7 +418,7 @@ func checkStart(ctx context.Context, f *fakeMember, others Others) error {
 	return w.CheckStart(ctx, false, func(string) {})
 }
 
-func TestAStartIsComparedWithThoseThatRun(t *testing.T) {
+func TestInitialCheckComparesWithRunningMembers(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		size   int
@@ -453,7 +453,7 @@ func TestAStartIsComparedWithThoseThatRun(t *testing.T) {
 	}
 }
 
-func TestAStartDoesNotCompareWhatCannotBeCompared(t *testing.T) {
+func TestInitialCheckSkipsIncomparableMembers(t *testing.T) {
 	c := newFilledCluster(t, 3, 1)
 	c.find(2).silent = true // is running, but has no hash
 	c.find(3).asleep = true
@@ -479,7 +479,7 @@ func TestAStartDoesNotCompareWhatCannotBeCompared(t *testing.T) {
 }
 
 // If no key is live, a compaction's hash differs from the result of HashKV.
-func TestAStartMissesACompactionOfDeletedKeys(t *testing.T) {
+func TestInitialCheckToleratesMissedCompactionOfEmptyKeyspace(t *testing.T) {
 	c := newCluster(t, 3)
 	c.put("a", "v")
 	c.compact(2)
@@ -491,7 +491,7 @@ func TestAStartMissesACompactionOfDeletedKeys(t *testing.T) {
 	}
 }
 
-func TestACancelledStartEnds(t *testing.T) {
+func TestInitialCheckReturnsWhenCanceled(t *testing.T) {
 	c := newFilledCluster(t, 3)
 	c.find(2).hang, c.find(3).hang = true, true
 	ctx, cancel := context.WithCancel(context.Background())
@@ -513,7 +513,7 @@ func (o otherHash) HashKV(ctx context.Context, m member.Member, rev int64) (memb
 	return h, err
 }
 
-func TestOnlyAMemberThatMayBeCompactingAnEmptyKeyspaceMayDiffer(t *testing.T) {
+func TestMismatchInEmptyKeyspaceIsToleratedOnlyIfMemberMayBeCompacting(t *testing.T) {
 	for _, c := range []struct {
 		name                          string
 		etcd, key, compacted, corrupt bool

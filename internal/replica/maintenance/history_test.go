@@ -32,7 +32,7 @@ func history(origin int64, index uint64, revision int64) member.History {
 	return member.History{Origin: member.Position{Index: 3, Revision: origin}, Applied: member.Position{Index: index, Revision: revision}}
 }
 
-func TestHistoriesAreJudged(t *testing.T) {
+func TestCheckReportsDetectsDivergedHistories(t *testing.T) {
 	const own, other = 1, 2 // cluster IDs
 	var (
 		blank    = member.Report{Cluster: own, Members: initialMembers(), History: history(1, 3, 1)}
@@ -82,7 +82,7 @@ func TestHistoriesAreJudged(t *testing.T) {
 	}
 }
 
-func TestTheWatchStopsADivergedMemberThatHasNoLeaderOrHasNotJoined(t *testing.T) {
+func TestHistoryWatchStopsDivergedMemberThatHasNoLeaderOrHasNotJoined(t *testing.T) {
 	for name, c := range map[string]struct {
 		leader           member.ID
 		joined, diverged bool
@@ -126,7 +126,7 @@ func (c *cluster) skip(key string, who ...member.ID) {
 	c.put(key, "v")
 }
 
-func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
+func TestDifferentRevisionAtSameEntryRaisesAlarm(t *testing.T) {
 	for name, c := range map[string]struct {
 		size          int
 		behind, alarm []member.ID
@@ -153,7 +153,7 @@ func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
 	}
 }
 
-func TestAMemberThatHasCompactedWhatTheLeaderHasNotIsAnAlarm(t *testing.T) {
+func TestCompactionAheadOfLeaderRaisesAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFilledCluster(t, 3)
 		c.find(3).etcd = true
@@ -166,7 +166,7 @@ func TestAMemberThatHasCompactedWhatTheLeaderHasNotIsAnAlarm(t *testing.T) {
 	})
 }
 
-func TestAMemberThatIsAheadOfARunningClusterDoesNotStart(t *testing.T) {
+func TestMemberAheadOfRunningClusterDoesNotStart(t *testing.T) {
 	for _, etcd := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newFilledCluster(t, 3)

@@ -12,7 +12,7 @@ import (
 )
 
 // Member 2 receives no requests, and has the smallest quota.
-func TestAFullIndexRaisesTheAlarmUntilKeysAreCompacted(t *testing.T) {
+func TestFullIndexRaisesNoSpaceUntilKeysAreCompacted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")

@@ -44,7 +44,7 @@ func (c *cluster) checkpoint(n int) {
 
 func (c *cluster) checkpoints() int { return len(c.find(1).View().Leases.Checkpointed()) }
 
-func TestCheckpointsAreKeptFromEtcd(t *testing.T) {
+func TestLeaseCheckpointsAreClearedInMixedCluster(t *testing.T) {
 	for _, tc := range []struct {
 		name             string
 		third            *member.Program

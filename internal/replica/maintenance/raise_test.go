@@ -17,7 +17,7 @@ func (c *cluster) setServerVersion(i int, version string) {
 	c.members[i].version = version
 }
 
-func TestTheVersionOfAnOldMemberIsHeldUntilAnOperatorRaisesIt(t *testing.T) {
+func TestClusterVersionIsHeldUntilOperatorRaisesIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.members[2].version = "3.6.4"
@@ -75,7 +75,7 @@ func TestCancelingADowngradeRestoresThePreviousVersion(t *testing.T) {
 	}
 }
 
-func TestANewLeaderRestoresTheVersionOnceAMissingMemberHasReturned(t *testing.T) {
+func TestNewLeaderRestoresVersionOnceMissingMemberReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.setVersion("3.7.0")

@@ -55,7 +55,7 @@ func (o restoredInitialMembers) Report(ctx context.Context, m member.Member) (me
 	return r, err
 }
 
-func TestAFounderIsCheckedHoweverSlowlyItApplies(t *testing.T) {
+func TestInitialMemberIsCheckedHoweverSlowlyItApplies(t *testing.T) {
 	for commit, want := range map[uint64]error{3: ErrNotRestored, 0: nil} { // an initial member, and a joining member
 		synctest.Test(t, func(t *testing.T) {
 			c, applied := newCluster(t, 3), time.Now().Add(time.Minute)

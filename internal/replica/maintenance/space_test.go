@@ -111,7 +111,7 @@ func wantNoSpace(t *testing.T, c *cluster, want ...member.ID) {
 	}
 }
 
-func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
+func TestNoSpaceAlarmIsDisarmedWhenSpaceIsFreed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -134,15 +134,15 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		if got := f.fills[2]; !slices.Equal(got, []Fill{Exhausted, Low}) && !slices.Equal(got, []Fill{Low, Exhausted, Low}) {
-			t.Errorf("member 2 was said to be %v", got)
+			t.Errorf("member 2 has the fill levels %v", got)
 		}
 		if got := f.fills[1]; !slices.Equal(got, []Fill{Low, Plenty}) {
-			t.Errorf("member 1 was said to be %v", got)
+			t.Errorf("member 1 has the fill levels %v", got)
 		}
 	})
 }
 
-func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
+func TestRecurringNoSpaceAlarmStaysLonger(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 1), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -173,7 +173,7 @@ func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 	})
 }
 
-func TestTheAlarmStaysIfThatIsWanted(t *testing.T) {
+func TestManualDisarmKeepsNoSpaceAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 1), newFakeFiles(t)
 		f.set(Space{Used: 1}, 1)
@@ -184,7 +184,7 @@ func TestTheAlarmStaysIfThatIsWanted(t *testing.T) {
 	})
 }
 
-func TestTheLeaderLowersTheAlarmOfARemovedMember(t *testing.T) {
+func TestLeaderDisarmsAlarmOfRemovedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -200,7 +200,7 @@ func TestTheLeaderLowersTheAlarmOfARemovedMember(t *testing.T) {
 
 var tidy = Options{DefragFreePercent: 50, DefragFreeBytes: 1000}
 
-func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
+func TestMembersDefragmentOneAtATimeAndLeaderLast(t *testing.T) {
 	for seed := range 3 {
 		synctest.Test(t, func(t *testing.T) {
 			c, f := newCluster(t, 5), newFakeFiles(t)
@@ -216,14 +216,14 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 			time.Sleep(15 * time.Minute)
 			got := f.defragmented()
 			if last := member.ID(seed + 1); last != 5 && (len(got) != 4 || got[3] != last) {
-				t.Errorf("%v worked, and %v leads", got, last)
+				t.Errorf("%v defragmented, and %v leads", got, last)
 			}
 			slices.Sort(got)
 			if !slices.Equal(got, ids(1, 2, 3, 4)) {
-				t.Errorf("%v worked", got)
+				t.Errorf("%v defragmented", got)
 			}
 			if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
-				t.Error("somebody still has its turn")
+				t.Error("a member still holds the lock")
 			}
 			time.Sleep(35 * time.Minute)
 			if n := len(f.defragmented()); n != 4 {
@@ -233,7 +233,7 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 	}
 }
 
-func TestAMemberAloneNeedsNoTurn(t *testing.T) {
+func TestSingleMemberDefragmentsWithoutLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 1), newFakeFiles(t)
 		f.set(Space{Used: 1000, Free: 1000, Size: 2000}, 1)
@@ -242,7 +242,7 @@ func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 		defer run(t, u)()
 		time.Sleep(3 * time.Minute)
 		if got := f.defragmented(); !slices.Equal(got, ids(1)) {
-			t.Errorf("%v worked", got)
+			t.Errorf("%v defragmented", got)
 		}
 		if n := value(t, u.defragmenter.results.WithLabelValues(defragDone)); n != 1 {
 			t.Errorf("%v counted", n)
@@ -255,7 +255,7 @@ func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 	})
 }
 
-func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
+func TestDefragmentationNeedsEnoughFreePagesAndDiskSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -269,15 +269,15 @@ func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 		}
 		time.Sleep(10 * time.Minute)
 		if got := f.defragmented(); len(got) != 0 {
-			t.Errorf("%v worked", got)
+			t.Errorf("%v defragmented", got)
 		}
 		if n := h.Count("not enough disk space"); n != 1 {
-			t.Errorf("said %d times that there is no room", n)
+			t.Errorf("logged %d times that there is not enough disk space", n)
 		}
 	})
 }
 
-func TestATurnEnds(t *testing.T) {
+func TestDefragmentationTimesOutAndReleasesLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 2), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -287,11 +287,11 @@ func TestATurnEnds(t *testing.T) {
 		defer run(t, u)()
 		time.Sleep(2 * time.Minute)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held {
-			t.Error("no turn was taken")
+			t.Error("the lock was not acquired")
 		}
 		time.Sleep(maxDefragTime)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
-			t.Error("the turn has not ended")
+			t.Error("the lock was not released")
 		}
 		if n := value(t, u.defragmenter.results.WithLabelValues(defragFailed)); n != 1 {
 			t.Errorf("%v failed", n)
@@ -299,7 +299,7 @@ func TestATurnEnds(t *testing.T) {
 	})
 }
 
-func TestAnOrphanedTurnCostsAMinute(t *testing.T) {
+func TestOrphanedDefragLockExpiresAfterAMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -308,16 +308,16 @@ func TestAnOrphanedTurnCostsAMinute(t *testing.T) {
 		defer run(t, c.newManager(2, tidy, f.of(2)))()
 		time.Sleep(61 * time.Second) // until its first check
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held || len(f.defragmented()) > 0 {
-			t.Fatalf("the turn is held: %v; %v worked", held, f.defragmented())
+			t.Fatalf("the lock is held: %v; %v defragmented", held, f.defragmented())
 		}
 		time.Sleep(2 * time.Minute)
 		if got := f.defragmented(); !slices.Equal(got, ids(2)) {
-			t.Errorf("%v worked", got)
+			t.Errorf("%v defragmented", got)
 		}
 	})
 }
 
-func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
+func TestLongDefragmentationKeepsItsLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -328,12 +328,12 @@ func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
 		}
 		time.Sleep(45 * time.Minute)
 		if got := f.defragmented(); len(got) != 3 { // files checks that no two ran concurrently.
-			t.Errorf("%v worked", got)
+			t.Errorf("%v defragmented", got)
 		}
 	})
 }
 
-func TestWhoCannotRenewItsTurnStops(t *testing.T) {
+func TestDefragmentationStopsIfLockCannotBeRenewed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -347,14 +347,14 @@ func TestWhoCannotRenewItsTurnStops(t *testing.T) {
 		defer run(t, u)()
 		time.Sleep(time.Minute + lockLostAfter + time.Second)
 		if n := value(t, u.defragmenter.results.WithLabelValues(defragFailed)); n != 1 || h.Count(errLockLost.Error()) != 1 {
-			t.Errorf("%v failed, said %d times that the turn was lost", n, h.Count(errLockLost.Error()))
+			t.Errorf("%v failed, logged %d times that the lock was lost", n, h.Count(errLockLost.Error()))
 		}
 	})
 }
 
 // A member that has lost the lock must not release the next member's lock, even if its own work
 // finishes late, as on a hung disk.
-func TestWhoHasLostItsTurnDoesNotEndTheNext(t *testing.T) {
+func TestMemberThatLostDefragLockDoesNotReleaseIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -365,18 +365,18 @@ func TestWhoHasLostItsTurnDoesNotEndTheNext(t *testing.T) {
 		}))()
 		time.Sleep(time.Minute + lockTTL + time.Second)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
-			t.Fatal("its turn has not ended")
+			t.Fatal("its lock has not expired")
 		}
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
 		time.Sleep(time.Minute)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held {
-			t.Error("it has ended the turn of another member")
+			t.Error("it has released another member's lock")
 		}
 	})
 }
 
 // Another member has acquired the lock for half an hour, and does not renew it.
-func TestTheTurnOfAnEarlierMemberCounts(t *testing.T) {
+func TestDefragLockWithLongerTTLIsRespected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
@@ -385,12 +385,12 @@ func TestTheTurnOfAnEarlierMemberCounts(t *testing.T) {
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
 		time.Sleep(25 * time.Minute)
 		if got := f.defragmented(); len(got) > 0 {
-			t.Errorf("%v worked beside it", got)
+			t.Errorf("%v defragmented beside it", got)
 		}
 		c.revoke(DefragLease)
 		time.Sleep(2 * time.Minute)
 		if got := f.defragmented(); !slices.Equal(got, ids(2)) {
-			t.Errorf("%v worked", got)
+			t.Errorf("%v defragmented", got)
 		}
 	})
 }

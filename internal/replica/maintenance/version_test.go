@@ -22,7 +22,7 @@ func parse(t *testing.T, s string) member.Version {
 	return v
 }
 
-func TestDecideFollowsEtcdsRules(t *testing.T) {
+func TestNextClusterVersionFollowsEtcdsRules(t *testing.T) {
 	for _, c := range []struct {
 		name, cluster, lowest, target string
 		want, fault                   string
@@ -62,7 +62,7 @@ func TestDecideFollowsEtcdsRules(t *testing.T) {
 	}
 }
 
-func TestServerVersionsAreReadAsPeopleRelease(t *testing.T) {
+func TestServerVersionsWithSuffixesAreParsed(t *testing.T) {
 	for text, want := range map[string]string{
 		"3.7.5": "3.7.5", "3.8.0-alpha.1": "3.8.0", "3.6.0+git": "3.6.0", "": "", "three": "", "0.0.0": "", "not_decided": "",
 	} {
@@ -73,7 +73,7 @@ func TestServerVersionsAreReadAsPeopleRelease(t *testing.T) {
 	}
 }
 
-func TestTheLeaderSetsTheVersionAsSoonAsItLeads(t *testing.T) {
+func TestLeaderSetsClusterVersionOnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.leader = 0
@@ -91,7 +91,7 @@ func TestTheLeaderSetsTheVersionAsSoonAsItLeads(t *testing.T) {
 	})
 }
 
-func TestAFollowerAndALeaderThatHasNotAppliedSetNothing(t *testing.T) {
+func TestOnlyCaughtUpLeaderSetsClusterVersion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.elect(2)
@@ -105,7 +105,7 @@ func TestAFollowerAndALeaderThatHasNotAppliedSetNothing(t *testing.T) {
 	})
 }
 
-func TestANudgeLooksAtOnce(t *testing.T) {
+func TestNudgeChecksVersionsImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
 		u := c.newManager(1, Options{})
@@ -119,7 +119,7 @@ func TestANudgeLooksAtOnce(t *testing.T) {
 	})
 }
 
-func TestAMemberThatDoesNotAnswerIsWaitedForBriefly(t *testing.T) {
+func TestVersionRequestToUnresponsiveMemberTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.members[2].hang = true
@@ -135,7 +135,7 @@ func TestAMemberThatDoesNotAnswerIsWaitedForBriefly(t *testing.T) {
 	})
 }
 
-func TestAMemberThatStartsLaterIsNoticedSoon(t *testing.T) {
+func TestVersionOfLateStartingMemberIsDetectedSoon(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testkit.Log
 		c := newCluster(t, 3)
@@ -146,7 +146,7 @@ func TestAMemberThatStartsLaterIsNoticedSoon(t *testing.T) {
 			t.Errorf("it is %s", got)
 		}
 		if n := log.Count("failed to get the version of a member"); n != 1 {
-			t.Errorf("said %d times that a member does not answer", n)
+			t.Errorf("logged %d times that a member does not respond", n)
 		}
 		c.mu.Lock()
 		c.members[2].version = "3.7.1"
@@ -161,7 +161,7 @@ func TestAMemberThatStartsLaterIsNoticedSoon(t *testing.T) {
 	})
 }
 
-func TestANewerMemberIsSaidOnce(t *testing.T) {
+func TestNewerMemberIsLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testkit.Log
 		c := newCluster(t, 3)
@@ -169,7 +169,7 @@ func TestANewerMemberIsSaidOnce(t *testing.T) {
 		defer run(t, c.newManager(1, Options{}, func(p *Dependencies) { p.Logger = log.Logger() }))()
 		time.Sleep(time.Minute)
 		if n := log.Count("leader found higher-versioned member"); n != 1 {
-			t.Errorf("said %d times", n)
+			t.Errorf("logged %d times", n)
 		}
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("it is %s", got)
@@ -177,7 +177,7 @@ func TestANewerMemberIsSaidOnce(t *testing.T) {
 	})
 }
 
-func TestADowngradeLowersTheVersionAndEndsWhenAllHaveMadeIt(t *testing.T) {
+func TestDowngradeLowersVersionAndEndsWhenAllMembersRunTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		c.setVersion("3.7.0")
@@ -207,7 +207,7 @@ func TestADowngradeLowersTheVersionAndEndsWhenAllHaveMadeIt(t *testing.T) {
 		defer run(t, c.newManager(1, Options{Version: "3.6.1"}))()
 		time.Sleep(20 * time.Second)
 		if !c.members[0].View().Members.Downgrade().Enabled {
-			t.Error("ended while a member does not answer")
+			t.Error("ended while a member does not respond")
 		}
 		c.mu.Lock()
 		c.members[2].version = "3.6.0"
@@ -215,12 +215,12 @@ func TestADowngradeLowersTheVersionAndEndsWhenAllHaveMadeIt(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		synctest.Wait()
 		if c.members[0].View().Members.Downgrade().Enabled {
-			t.Error("it has not ended")
+			t.Error("the downgrade has not ended")
 		}
 	})
 }
 
-func TestOptionsThatMakeNoSenseAreRefused(t *testing.T) {
+func TestInvalidOptionsAreRejected(t *testing.T) {
 	c := newCluster(t, 1)
 	for _, o := range []Options{{Version: "new"}, {CorruptCheck: -1}} {
 		if _, err := New(o, Dependencies{Member: c.members[0], Others: c, ID: 1}); err == nil {
@@ -229,7 +229,7 @@ func TestOptionsThatMakeNoSenseAreRefused(t *testing.T) {
 	}
 }
 
-func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
+func TestLearnerRetriesPromotionUntilItIsVoter(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		learner bool

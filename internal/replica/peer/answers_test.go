@@ -41,9 +41,9 @@ func with(h http.Header, pairs ...string) http.Header {
 	return h
 }
 
-// TestStreamsAreRefusedInOrder requests streams with one more error each time. The response must be
+// TestStreamRequestChecksRunInEtcdsOrder requests streams with one more error each time. The response must be
 // for the error that etcd checks first.
-func TestStreamsAreRefusedInOrder(t *testing.T) {
+func TestStreamRequestChecksRunInEtcdsOrder(t *testing.T) {
 	b := newUnconnectedMember(t)
 	good := func(from member.ID, pairs ...string) http.Header {
 		return with(peerHeaders(from), append([]string{headerTo, "b"}, pairs...)...)
@@ -93,7 +93,7 @@ func TestStreamsAreRefusedInOrder(t *testing.T) {
 	}
 }
 
-func TestNewerVersionsAreLetIn(t *testing.T) {
+func TestNewerPeerVersionsAreAccepted(t *testing.T) {
 	b := newUnconnectedMember(t)
 	for _, version := range []string{"3.8.1", "4.0.0-alpha.1+build", "3.5.0"} {
 		header := with(peerHeaders(0xa), headerVersion, version)
@@ -103,7 +103,7 @@ func TestNewerVersionsAreLetIn(t *testing.T) {
 	}
 }
 
-func TestPostsAreChecked(t *testing.T) {
+func TestPostedMessagesAreValidated(t *testing.T) {
 	b := newUnconnectedMember(t, func(o *Options, _ *receivers) { o.MaxMessageBytes = 1000 })
 	wire := func(m *raftpb.Message) []byte {
 		body := testkit.Value(appendMessage(nil, m))(t)
@@ -148,7 +148,7 @@ func TestPostsAreChecked(t *testing.T) {
 	}
 }
 
-func TestWhatIsNotThereIs404(t *testing.T) {
+func TestUnknownPathsReturn404(t *testing.T) {
 	b := newUnconnectedMember(t)
 	for _, path := range []string{"/", "/raft/other", "/raft/probing/", "/members/", "/members", "/health", "/metrics", "/v3/kv/range", "/leases/x", "/version"} {
 		if status, _, text := request(t, "GET", b.url+path, nil, nil); status != 404 || text != "404 page not found\n" {
@@ -174,12 +174,12 @@ func (m *testMember) openStream(t *testing.T, k streamKind) (*http.Response, net
 	response := testkit.Value(http.ReadResponse(bufio.NewReader(conn), nil))(t)
 	if response.StatusCode != 200 || response.Header.Get(headerVersion) != "3.7.5" || response.Header.Get(headerCluster) != "c1" ||
 		response.Header.Get("Content-Type") != "" || len(response.TransferEncoding) != 1 {
-		t.Fatalf("the stream is answered with %d, %v, %v", response.StatusCode, response.Header, response.TransferEncoding)
+		t.Fatalf("the stream request got %d, %v, %v", response.StatusCode, response.Header, response.TransferEncoding)
 	}
 	return response, conn
 }
 
-func TestStreamsShowSignsOfLife(t *testing.T) {
+func TestIdleStreamsSendKeepalives(t *testing.T) {
 	b := newUnconnectedMember(t, withShortTimeout)
 	for k, want := range map[streamKind]string{
 		generalStream: "\x00\x00\x00\x00\x00\x00\x00\x02\x08\x08",
@@ -205,7 +205,7 @@ func nextMessage(t *testing.T, from decoder) *raftpb.Message {
 	}
 }
 
-func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
+func TestNewStreamReplacesOldOne(t *testing.T) {
 	b := newUnconnectedMember(t, withShortTimeout)
 	first, _ := b.openStream(t, appendStream)
 	second, _ := b.openStream(t, appendStream)
@@ -246,7 +246,7 @@ func TestAbandonedRequestsDoNotEndAStream(t *testing.T) {
 }
 
 // The test sends appends before their dedicated stream is open.
-func TestAppendsGoOnAnyStream(t *testing.T) {
+func TestAppendsFallBackToGeneralStream(t *testing.T) {
 	b := newUnconnectedMember(t)
 	response, _ := b.openStream(t, generalStream)
 	testkit.Eventually(t, "the stream is open", func() bool { return b.recipients.Load().peers[0xa].open(generalStream) })
@@ -264,7 +264,7 @@ func TestAppendsGoOnAnyStream(t *testing.T) {
 }
 
 // The receiving member does not read its stream.
-func TestAFullQueueDropsAndTells(t *testing.T) {
+func TestFullStreamQueueDropsAndReportsMessages(t *testing.T) {
 	b := newUnconnectedMember(t)
 	_, conn := b.openStream(t, appendStream)
 	conn.(*net.TCPConn).SetReadBuffer(4 << 10)
@@ -275,7 +275,7 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 	for ; b.fake.count(b.fake.lost, 0xa) == 0; n++ {
 		b.Send([]*raftpb.Message{m})
 		if n > 100*outStreamMessages {
-			t.Fatal("the queue has no end")
+			t.Fatal("the queue is unbounded")
 		}
 	}
 	if !p.open(appendStream) {
@@ -309,7 +309,7 @@ func (m *testMember) stallAppends(t *testing.T) *http.Response {
 
 func withShortWriteTimeout(o *Options, _ *receivers) { o.WriteTimeout = shortTimeout }
 
-func TestAStalledStreamIsBypassedUntilItRecovers(t *testing.T) {
+func TestStalledStreamIsBypassedUntilItRecovers(t *testing.T) {
 	b := newUnconnectedMember(t, withShortWriteTimeout)
 	general, _ := b.openStream(t, generalStream)
 	stalled := b.stallAppends(t)
@@ -321,7 +321,7 @@ func TestAStalledStreamIsBypassedUntilItRecovers(t *testing.T) {
 	testkit.Eventually(t, "the stream is used again", func() bool { return b.recipients.Load().peers[0xa].open(appendStream) })
 }
 
-func TestAStalledStreamEnds(t *testing.T) {
+func TestStalledStreamCanBeClosed(t *testing.T) {
 	t.Run("with the transport", func(t *testing.T) {
 		t.Parallel()
 		b := newUnconnectedMember(t, withShortWriteTimeout)
@@ -345,7 +345,7 @@ func TestAStalledStreamEnds(t *testing.T) {
 	})
 }
 
-func TestAFullPipelineDropsAndTells(t *testing.T) {
+func TestFullPipelineDropsAndReportsMessages(t *testing.T) {
 	silent := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t) // accepts connections but never responds
 	defer silent.Close()
 	b := newMember(t, 0xb)
@@ -356,7 +356,7 @@ func TestAFullPipelineDropsAndTells(t *testing.T) {
 	testkit.Eventually(t, "one was dropped", func() bool { return b.fake.count(b.fake.lost, 0xa) > 0 })
 }
 
-func TestSlowHeadersCostTheirConnection(t *testing.T) {
+func TestSlowRequestHeadersCloseConnection(t *testing.T) {
 	b := newUnconnectedMember(t, withShortTimeout)
 	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
@@ -372,14 +372,14 @@ func TestSlowHeadersCostTheirConnection(t *testing.T) {
 		case <-ended:
 			return
 		case <-late:
-			t.Fatal("it goes on and on")
+			t.Fatal("the connection stays open")
 		case <-time.After(shortTimeout / 10):
 			conn.Write([]byte("x"))
 		}
 	}
 }
 
-func TestSlowBodiesCostTheirConnection(t *testing.T) {
+func TestSlowRequestBodyClosesConnection(t *testing.T) {
 	b := newUnconnectedMember(t, withShortTimeout)
 	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
@@ -390,13 +390,13 @@ func TestSlowBodiesCostTheirConnection(t *testing.T) {
 	conn.Write(says.Bytes())
 	response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	if err != nil || response.StatusCode != 400 {
-		t.Fatalf("answered with %v, %v", response, err)
+		t.Fatalf("the response is %v, %v", response, err)
 	}
 }
 
 // The peers violate the protocol in various ways. That has no effect except that the connection is
 // closed and retried.
-func TestStrangePeersCostTheirConnection(t *testing.T) {
+func TestProtocolViolationsCloseConnection(t *testing.T) {
 	const ok = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\nTransfer-Encoding: chunked\r\n\r\n"
 	for name, c := range map[string]struct {
 		says   string
@@ -459,7 +459,7 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 	}
 }
 
-func TestProbesAreAnswered(t *testing.T) {
+func TestProbesMeasureRoundTripAndClockDrift(t *testing.T) {
 	b := newUnconnectedMember(t)
 	status, header, text := request(t, "GET", b.url+"/raft/probing", nil, nil)
 	if status != 200 || header.Get("Content-Type") != "text/plain; charset=utf-8" || header.Get(headerCluster) != "" ||
@@ -471,7 +471,7 @@ func TestProbesAreAnswered(t *testing.T) {
 	h := &probeResult{}
 	p.probeOnce(h, b.posts)
 	if !h.ok || h.roundTrip <= 0 || h.drift.Abs() > time.Minute {
-		t.Errorf("the probe says %+v", h)
+		t.Errorf("the probe's result is %+v", h)
 	}
 	h.succeeded(time.Now().Add(-time.Second), time.Now(), probeResponse{OK: true, Now: time.Now().Add(-time.Hour)})
 	p.reportProbes(probePosts, h)
@@ -480,7 +480,7 @@ func TestProbesAreAnswered(t *testing.T) {
 	}
 	p.urls.replace([]string{"http://127.0.0.1:1"})
 	if p.probeOnce(h, b.posts); h.ok || h.err == nil {
-		t.Errorf("the probe says %+v", h)
+		t.Errorf("the probe's result is %+v", h)
 	}
 	if b.metric("etcd_network_peer_round_trip_time_seconds", "a") < 1 {
 		t.Error("the round trip is not measured")
@@ -491,7 +491,7 @@ func TestProbesAreAnswered(t *testing.T) {
 	}
 }
 
-func TestAHashRequestEndsOnlyWhenTheMemberStopsResponding(t *testing.T) {
+func TestHashRequestIsCanceledOnlyWhenMemberStopsResponding(t *testing.T) {
 	t.Parallel()
 	var probes atomic.Int32
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

@@ -14,7 +14,7 @@ func put(index uint64) *raftpb.Message {
 	return appended(1, 1, index, index, entry(1, index+1, string(make([]byte, 256))))
 }
 
-func TestEncodingTakesNoMemory(t *testing.T) {
+func TestEncodingDoesNotAllocate(t *testing.T) {
 	for _, k := range []streamKind{generalStream, appendStream} {
 		enc, buf := k.encoder(), make([]byte, 0, 1<<20)
 		messages := []*raftpb.Message{put(1), put(2), put(3), heartbeat(1, 2, 3)}

@@ -32,7 +32,7 @@ func appended(term, logTerm, index, commit uint64, entries ...*raftpb.Entry) *ra
 }
 
 // The test uses the bytes of both kinds of stream as etcd 3.7.5 writes them.
-func TestStreamsReadAsEtcdsDo(t *testing.T) {
+func TestStreamEncodingMatchesEtcd(t *testing.T) {
 	preVote := &raftpb.Message{
 		Type: raftpb.MsgPreVoteResp.Enum(), To: new(uint64(0x7689fd9fc688eed3)),
 		From: new(uint64(0x6f6027b3564e89d8)), Term: new(uint64(2)),
@@ -139,7 +139,7 @@ func someMessage(r *rand.Rand) *raftpb.Message {
 	return m
 }
 
-func TestMessagesAreEncodedAsPackageProtoDoes(t *testing.T) {
+func TestMessageEncodingMatchesPackageProto(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 5000 {
@@ -156,7 +156,7 @@ func TestMessagesAreEncodedAsPackageProtoDoes(t *testing.T) {
 	}
 }
 
-func TestOddMessagesLoseNothing(t *testing.T) {
+func TestUncommonMessagesKeepAllFields(t *testing.T) {
 	for name, text := range map[string]string{
 		"a type that is not known":         "08ff01",
 		"a type of the wrong kind":         "0a0101",
@@ -179,7 +179,7 @@ func TestOddMessagesLoseNothing(t *testing.T) {
 	}
 }
 
-func TestPartsBeyondTheLimitAreRefusedUnread(t *testing.T) {
+func TestOversizedPartsAreRejectedUnread(t *testing.T) {
 	frame := binary.BigEndian.AppendUint64(nil, 101)
 	for k, stream := range map[streamKind][]byte{
 		generalStream: frame,
@@ -192,9 +192,9 @@ func TestPartsBeyondTheLimitAreRefusedUnread(t *testing.T) {
 	}
 }
 
-// TestLengthsAreNotBelieved reads streams with huge length prefixes. Memory must be allocated only
+// TestLengthPrefixesAreNotTrusted reads streams with huge length prefixes. Memory must be allocated only
 // for data that has arrived.
-func TestLengthsAreNotBelieved(t *testing.T) {
+func TestLengthPrefixesAreNotTrusted(t *testing.T) {
 	huge := binary.BigEndian.AppendUint64(nil, 1<<40)
 	for k, stream := range map[streamKind][]byte{
 		generalStream: append(huge, "some"...),
@@ -212,7 +212,7 @@ func TestLengthsAreNotBelieved(t *testing.T) {
 	}
 }
 
-func TestLargePartsAreWhole(t *testing.T) {
+func TestLargeEntriesAreDecodedIntact(t *testing.T) {
 	data := make([]byte, 5<<20+3)
 	for i := range data {
 		data[i] = byte(i * 7)

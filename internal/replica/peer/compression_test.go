@@ -98,7 +98,7 @@ func TestEachSnapshotIsEncodedForItsReceiver(t *testing.T) {
 	}
 }
 
-func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
+func TestCorruptCompressedSnapshotIsDetected(t *testing.T) {
 	pieces := [][]byte{noise(50), bytes.Repeat([]byte("/registry/pods/"), 5000), noise(20)}
 	var sent bytes.Buffer
 	var ends []int
@@ -126,7 +126,7 @@ func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
 			continue // padding
 		}
 		if _, err := decode(whole[:at]); err == nil {
-			t.Errorf("%d of %d bytes were taken for the whole", at, len(whole))
+			t.Errorf("%d of %d bytes were accepted as complete", at, len(whole))
 		}
 		got, err := decode(whole[:at], []byte{whole[at] ^ 1<<(at%8)}, whole[at+1:])
 		if !bytes.HasPrefix(want, got) || err == nil && len(got) < len(want) {
@@ -135,7 +135,7 @@ func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
 	}
 }
 
-func TestABlockCannotExceedItsLimit(t *testing.T) {
+func TestCompressedBlockCannotExceedItsLimit(t *testing.T) {
 	encoder := testkit.Value(zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1)))(t)
 	full := encoder.EncodeAll(make([]byte, maxBlockBytes), nil)
 	for name, frame := range map[string][]byte{
@@ -155,9 +155,9 @@ func TestABlockCannotExceedItsLimit(t *testing.T) {
 	}
 }
 
-// TestEveryWriteShowsProgress checks what the timeouts rely on: data is sent immediately, and its
+// TestCompressorSendsEveryWriteImmediately checks what the timeouts rely on: data is sent immediately, and its
 // size is in proportion to the work that it causes.
-func TestEveryWriteShowsProgress(t *testing.T) {
+func TestCompressorSendsEveryWriteImmediately(t *testing.T) {
 	var sent bytes.Buffer
 	c, d := testkit.Value(newCompressor(&sent))(t), newDecompressor(&sent)
 	for i, chunk := range [][]byte{noise(maxBlockBytes), make([]byte, 3*maxBlockBytes+1), make([]byte, 5000)} {

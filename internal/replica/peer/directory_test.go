@@ -12,7 +12,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestOnlyAMemberWithItsCertificateMayRedirectATLSCluster(t *testing.T) {
+func TestRedirectInTLSClusterRequiresMembersCertificate(t *testing.T) {
 	o := address.Observations{Cluster: 0xc1, Members: []member.Member{{ID: 0xa, PeerURLs: []string{"https://127.0.0.1:1"}}}}
 	d := newDirectory(&identity{}, dialOptions{}, func(c *x509.Certificate) member.ID { return member.ID(c.Version) })
 	certified := func(id int) *tls.ConnectionState {
@@ -40,7 +40,7 @@ func TestOnlyAMemberWithItsCertificateMayRedirectATLSCluster(t *testing.T) {
 	}
 }
 
-func TestHeardURLsAreBounded(t *testing.T) {
+func TestCandidateURLsAreBounded(t *testing.T) {
 	d := newDirectory(&identity{}, dialOptions{}, nil)
 	for port := range 2 * maxCandidates {
 		d.addCandidates([]string{fmt.Sprintf("http://127.0.0.1:%d", port+1)})

@@ -62,7 +62,7 @@ func answering(t *testing.T, f *fakeHandlers) *testMember {
 	return newMember(t, 0xb, func(_ *Options, p *receivers) { p.Handlers = f.handlers() })
 }
 
-func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
+func TestHandlerResponsesMatchEtcd(t *testing.T) {
 	two := []member.Member{
 		{ID: 8025458187174840792, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m1", ClientURLs: []string{"http://127.0.0.1:2"}},
 		{ID: 9, PeerURLs: []string{"http://127.0.0.1:3"}, Learner: true},
@@ -143,7 +143,7 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 	}
 }
 
-func TestTheClientUnderstandsHandlers(t *testing.T) {
+func TestClientDecodesHandlerResponses(t *testing.T) {
 	d := &fakeHandlers{
 		members:  []member.Member{{ID: 5, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m"}},
 		versions: Versions{Server: "3.7.5"}, hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1, Unverified: true}, ttl: 3, downgrade: true,
@@ -181,7 +181,7 @@ func TestTheClientUnderstandsHandlers(t *testing.T) {
 	}
 }
 
-func TestTheClientTellsErrorsApart(t *testing.T) {
+func TestClientDistinguishesErrors(t *testing.T) {
 	d := &fakeHandlers{}
 	b := answering(t, d)
 	c, ctx, urls := b.Client(), t.Context(), []string{b.url, "http://127.0.0.1:1"}
@@ -214,7 +214,7 @@ func TestTheClientTellsErrorsApart(t *testing.T) {
 }
 
 // In each case, the server gives the same invalid response to every request.
-func TestTheClientTakesNoNonsense(t *testing.T) {
+func TestClientRejectsInvalidResponses(t *testing.T) {
 	c, ctx := NewClient(ClientOptions{}), t.Context()
 	defer c.Close()
 	for name, response := range map[string]http.HandlerFunc{
@@ -247,17 +247,17 @@ func TestTheClientTakesNoNonsense(t *testing.T) {
 				continue // This case is slow.
 			}
 			if query() == nil {
-				t.Errorf("%s: %s was taken for an answer", what, name)
+				t.Errorf("%s: %s was accepted as a response", what, name)
 			}
 		}
 	}
 	if _, err := c.Promote(ctx, nil, 5, ""); err == nil {
-		t.Error("nobody promotes")
+		t.Error("the promotion without a handler succeeded")
 	}
 }
 
 // A hash reads all data, so the caller's context sets its time limit.
-func TestAHashMayTakeLongerThanOtherAnswers(t *testing.T) {
+func TestHashRequestMayExceedRequestTimeout(t *testing.T) {
 	const patience, endless = 50 * time.Millisecond, 2
 	s := newMember(t, 0xa, func(_ *Options, p *receivers) {
 		p.Handlers.HashKV = func(ctx context.Context, rev int64) (member.Hash, error) {

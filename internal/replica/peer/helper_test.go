@@ -198,7 +198,7 @@ func (m *testMember) end() error {
 	select {
 	case <-m.ended:
 	case <-time.After(time.Minute):
-		m.t.Errorf("Run of %s has not ended", m.id)
+		m.t.Errorf("Run of %s has not returned", m.id)
 	}
 	return m.err
 }

@@ -16,7 +16,7 @@ func withHistory(h member.History) func(*Options, *receivers) {
 	}
 }
 
-func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
+func TestRaftRequestsWithDivergedHistoryAreRejected(t *testing.T) {
 	own := member.History{Origin: member.Position{Index: 3, Revision: 800}, Applied: member.Position{Index: 20, Revision: 810}}
 	s := newMember(t, 1, withHistory(own))
 	for told, refused := range map[string]bool{

@@ -15,7 +15,7 @@ import (
 )
 
 // The other member stands in for an impostor, which never closes a stream.
-func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
+func TestStreamsCloseWhenCertificateIsNoLongerTrusted(t *testing.T) {
 	t.Parallel()
 	for reason, change := range map[string]func(*testing.T, *listen.Files, *testkit.CA, testkit.Cert){
 		"unknown authority": func(t *testing.T, f *listen.Files, _ *testkit.CA, _ testkit.Cert) {
@@ -45,7 +45,7 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 	}
 }
 
-func TestASilentStreamGetsNoGracePeriod(t *testing.T) {
+func TestSilentStreamGetsNoGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var distrust error
 		body := &verifiedBody{

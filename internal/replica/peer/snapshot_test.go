@@ -52,7 +52,7 @@ func snapshotMessage(from, to member.ID) *raftpb.Message {
 	}
 }
 
-func TestSnapshotsArriveWhole(t *testing.T) {
+func TestSnapshotsArriveIntact(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	c := image(t, 5)
 	var want, got bytes.Buffer
@@ -96,7 +96,7 @@ func TestSnapshotsArriveWhole(t *testing.T) {
 	}
 }
 
-func TestSnapshotsThatFailAreReported(t *testing.T) {
+func TestFailedSnapshotsAreReported(t *testing.T) {
 	for name, c := range map[string]struct {
 		receive func(b *testMember) func(context.Context, *raftpb.Message, io.Reader) error
 	}{
@@ -127,7 +127,7 @@ func TestSnapshotsThatFailAreReported(t *testing.T) {
 	}
 }
 
-func TestASnapshotEndsWithItsSender(t *testing.T) {
+func TestSnapshotTransferFailsWhenSenderStops(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	result := make(chan error, 1)
 	b.fake.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
@@ -143,16 +143,16 @@ func TestASnapshotEndsWithItsSender(t *testing.T) {
 	connectAll(t, a, b)
 	a.SendSnapshot(snapshotMessage(0xa, 0xb), image(t, 20))
 	if err := <-result; err == nil {
-		t.Error("half of a snapshot was taken for the whole")
+		t.Error("half of a snapshot was accepted as complete")
 	}
 	if b.end() != nil {
 		t.Error("Run failed")
 	}
 }
 
-// TestABrokenTransferIsAnError interrupts the request halfway, once by closing it and once by
+// TestInterruptedSnapshotTransferFails interrupts the request halfway, once by closing it and once by
 // stalling it.
-func TestABrokenTransferIsAnError(t *testing.T) {
+func TestInterruptedSnapshotTransferFails(t *testing.T) {
 	for _, stall := range []bool{false, true} {
 		b := newMember(t, 0xb, withShortTimeout)
 		result := make(chan error, 1)
@@ -173,12 +173,12 @@ func TestABrokenTransferIsAnError(t *testing.T) {
 			conn.Close()
 		}
 		if err := <-result; err == nil {
-			t.Errorf("stall %v: a part was taken for the whole", stall)
+			t.Errorf("stall %v: a part was accepted as complete", stall)
 		}
 	}
 }
 
-func TestSnapshotPostsAreChecked(t *testing.T) {
+func TestPostedSnapshotsAreValidated(t *testing.T) {
 	b := newMember(t, 0xb)
 	b.Follow(viewOf(t, []member.Member{b.member(), {ID: 0xa, PeerURLs: []string{"http://127.0.0.1:1"}}, {ID: 0xd, PeerURLs: []string{"http://127.0.0.1:2"}}}, 0xd))
 	b.fake.receive = func(context.Context, *raftpb.Message, io.Reader) error { return errors.New("no room") }

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAMemberWhoseStreamsWorkIsActiveAgainAfterALateFailure(t *testing.T) {
+func TestPeerWithWorkingStreamsIsActiveAgainAfterLateFailure(t *testing.T) {
 	t.Parallel()
 	signEachSecond := func(o *Options, _ *receivers) { o.ReadTimeout = 3 * time.Second }
 	a, b := newMember(t, 0xa, signEachSecond), newMember(t, 0xb, signEachSecond)

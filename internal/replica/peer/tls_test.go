@@ -51,7 +51,7 @@ func showClientCertificate(t *testing.T, c *listen.Credentials) string {
 	return files.ClientCert
 }
 
-func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
+func TestDismissedStreamLosesNoMessage(t *testing.T) {
 	a, ofA := secure(t, 0xa)
 	b, ofB := secure(t, 0xb)
 	shown := showClientCertificate(t, ofB)
@@ -75,11 +75,11 @@ func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
 		testkit.Eventually(t, "each proposal has come", func() bool { return b.fake.received(0xa, i) })
 	}
 	if !b.ActiveSince(0xa).Equal(since) {
-		t.Error("the member was taken for lost")
+		t.Error("the member was reported as lost")
 	}
 }
 
-func TestMembersSpeakOverTLS(t *testing.T) {
+func TestMembersCommunicateOverTLS(t *testing.T) {
 	a, _ := secure(t, 0xa)
 	b, _ := secure(t, 0xb)
 	connectAll(t, a, b)
@@ -101,7 +101,7 @@ func TestMembersSpeakOverTLS(t *testing.T) {
 	}
 }
 
-func TestOtherProtocolsThanHTTP1AreRefused(t *testing.T) {
+func TestProtocolsOtherThanHTTP1AreRejected(t *testing.T) {
 	_, err := New(Options{Member: 1, TLS: func() *tls.Config {
 		return &tls.Config{NextProtos: []string{"h2", "http/1.1"}}
 	}}, Dependencies{})
@@ -110,7 +110,7 @@ func TestOtherProtocolsThanHTTP1AreRefused(t *testing.T) {
 	}
 }
 
-func TestConnectionsAreMadeWithTheCredentialsOfNow(t *testing.T) {
+func TestNewConnectionsUseCurrentTLSConfig(t *testing.T) {
 	b, _ := secure(t, 0xb)
 	trusting := func() *tls.Config { return &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS13} }
 	distrusting := func() *tls.Config { return &tls.Config{MinVersion: tls.VersionTLS13} }

@@ -21,7 +21,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestThreeMembersHearEachOther(t *testing.T) {
+func TestThreeMembersExchangeMessages(t *testing.T) {
 	a, b, c := newMember(t, 0xa), newMember(t, 0xb), newMember(t, 0xc)
 	connectAll(t, a, b, c)
 	for _, s := range []*testMember{a, b, c} {
@@ -64,13 +64,13 @@ func TestMessagesToUnknownMembersAreDropped(t *testing.T) {
 
 // The test covers a join: the leader knows the new member, but the new member does not know the
 // leader.
-func TestWhoIsNotKnownYetIsAnswered(t *testing.T) {
+func TestJoiningMemberRespondsToUnknownLeader(t *testing.T) {
 	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
 	leader.Follow(viewOf(t, []member.Member{leader.member(), joiner.member()}))
 	leader.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 1)})
 	testkit.Eventually(t, "the leader's message was posted", func() bool { return joiner.fake.received(0xa, 1) })
 	joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 2)})
-	testkit.Eventually(t, "the joiner's answer was posted", func() bool { return leader.fake.received(0xb, 2) })
+	testkit.Eventually(t, "the joiner's response was posted", func() bool { return leader.fake.received(0xb, 2) })
 	if joiner.active(0xa) {
 		t.Error("a remote counts as a peer")
 	}
@@ -82,21 +82,21 @@ func TestWhoIsNotKnownYetIsAnswered(t *testing.T) {
 	joiner.meet(leader)
 }
 
-func TestAJoinerAnswersALeaderThatHasMoved(t *testing.T) {
+func TestJoiningMemberRespondsToLeaderThatHasMoved(t *testing.T) {
 	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
 	joiner.AddRemote(0xa, []string{"http://" + testkit.FreeAddress(t)})
 	leader.Follow(viewOf(t, []member.Member{leader.member(), joiner.member()}))
-	testkit.Eventually(t, "the joiner's answer was posted", func() bool {
+	testkit.Eventually(t, "the joiner's response was posted", func() bool {
 		joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
 		return leader.fake.received(0xb, 1)
 	})
 }
 
-func TestAJoinerKeepsTheRegisteredURLOfALeaderBehindNAT(t *testing.T) {
+func TestJoiningMemberKeepsRegisteredURLOfLeaderBehindNAT(t *testing.T) {
 	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
 	joiner.AddRemote(0xa, []string{leader.url})
 	joiner.AddRemote(0xa, []string{"http://" + testkit.FreeAddress(t)})
-	testkit.Eventually(t, "the joiner's answer was posted", func() bool {
+	testkit.Eventually(t, "the joiner's response was posted", func() bool {
 		joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
 		return leader.fake.received(0xb, 1)
 	})
@@ -115,14 +115,14 @@ func TestRemotesAreBounded(t *testing.T) {
 	}
 }
 
-func TestAMemberThatComesBackIsFound(t *testing.T) {
+func TestRestartedMemberIsReconnected(t *testing.T) {
 	// No other test takes this port while b is down.
 	a, b := newMember(t, 0xa), newMemberAt(t, 0xb, testkit.FreeAddress(t))
 	connectAll(t, a, b)
 	b.server.Close()
 	testkit.Must(t, b.end())
 	testkit.Eventually(t, "a has lost b", func() bool { return !a.active(0xb) })
-	testkit.Eventually(t, "raft was told that nobody listens", func() bool { return a.fake.count(a.fake.refusals, 0xb) > 0 })
+	testkit.Eventually(t, "raft was told that the connection was refused", func() bool { return a.fake.count(a.fake.refusals, 0xb) > 0 })
 	if a.metric("etcd_network_active_peers", "b") != 0 || a.metric("etcd_network_disconnected_peers_total", "b") == 0 {
 		t.Error("the metrics do not show it")
 	}
@@ -214,7 +214,7 @@ func (m *testMember) awaitMessagesFrom(other *testMember) {
 	})
 }
 
-func TestASilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
+func TestSilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
 	t.Parallel()
 	a, b, l := mutablePair(t)
 	// With no other way to a, b's messages can arrive only on the streams that a has opened.
@@ -228,7 +228,7 @@ func TestASilentStreamIsKeptWhileNewConnectionsFail(t *testing.T) {
 	a.awaitActive(b)
 }
 
-func TestAProposalThatWaitedOutASilenceIsDropped(t *testing.T) {
+func TestProposalDelayedBySilentStreamIsDropped(t *testing.T) {
 	t.Parallel()
 	a, b, l := mutablePair(t, func(o *Options, _ *receivers) { o.Election = 2 * time.Second })
 	b.recipients.Load().peers[0xa].urls.replace([]string{"http://127.0.0.1:1"})
@@ -252,7 +252,7 @@ func TestAProposalThatWaitedOutASilenceIsDropped(t *testing.T) {
 	}
 }
 
-func TestASilentStreamIsReplacedAndThenClosed(t *testing.T) {
+func TestSilentStreamIsReplacedAndThenClosed(t *testing.T) {
 	t.Parallel()
 	a, b, l := mutablePair(t)
 	l.mute(t)
@@ -261,7 +261,7 @@ func TestASilentStreamIsReplacedAndThenClosed(t *testing.T) {
 	testkit.Eventually(t, "a has closed the silent connections", func() bool { return l.closedWhileMuted.Load() >= 2 })
 }
 
-func TestOtherURLsAreUsed(t *testing.T) {
+func TestTransportFallsBackToOtherURLs(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	at := b.member()
 	at.PeerURLs = []string{"http://127.0.0.1:1"} // unreachable
@@ -274,7 +274,7 @@ func TestOtherURLsAreUsed(t *testing.T) {
 	b.meet(a)
 }
 
-func TestARemovedMemberLearnsOfItsRemoval(t *testing.T) {
+func TestRemovedMemberLearnsOfItsRemoval(t *testing.T) {
 	t.Run("by a stream", func(t *testing.T) {
 		a, b := newMember(t, 0xa), newMember(t, 0xb)
 		connectAll(t, a, b)
@@ -303,7 +303,7 @@ func TestARemovedMemberLearnsOfItsRemoval(t *testing.T) {
 	})
 }
 
-func TestAnotherClusterIsRefusedInBothLogs(t *testing.T) {
+func TestClusterIDMismatchIsLoggedByBothMembers(t *testing.T) {
 	began := time.Now()
 	a := newMember(t, 0xa)
 	b := newMember(t, 0xb, func(o *Options, _ *receivers) { o.Cluster = 0xc2 })
@@ -321,7 +321,7 @@ func TestAnotherClusterIsRefusedInBothLogs(t *testing.T) {
 	for i := range uint64(20) {
 		before := a.fake.count(a.fake.lost, 0xb)
 		a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, i)})
-		testkit.Eventually(t, "the post was refused", func() bool { return a.fake.count(a.fake.lost, 0xb) > before })
+		testkit.Eventually(t, "the post was rejected", func() bool { return a.fake.count(a.fake.lost, 0xb) > before })
 	}
 	for _, s := range []*testMember{a, b} {
 		if n := len(s.log.Lines("level=WARN", "another cluster")); n > 2 && time.Since(began) < limitedLogInterval {
@@ -329,7 +329,7 @@ func TestAnotherClusterIsRefusedInBothLogs(t *testing.T) {
 		}
 	}
 	if len(b.fake.deliveries()) > 0 || a.active(0xb) {
-		t.Error("it was taken for a peer")
+		t.Error("it was accepted as a peer")
 	}
 }
 
@@ -343,7 +343,7 @@ func TestShutdownDoesNotWaitForStreams(t *testing.T) {
 	}
 }
 
-func TestRunLeavesNothingBehind(t *testing.T) {
+func TestRunStopsAllActivityBeforeReturning(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	connectAll(t, a, b)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 1)})
@@ -368,11 +368,11 @@ func TestRunLeavesNothingBehind(t *testing.T) {
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 2)})
 	a.Follow(viewOf(t, []member.Member{a.member()}))
 	if status, _, _ := request(t, http.MethodPost, a.url+"/raft", peerHeaders(0xb), http.NoBody); status != http.StatusServiceUnavailable {
-		t.Errorf("after Run a post is answered with %d", status)
+		t.Errorf("after Run a post gets the status %d", status)
 	}
 }
 
-func TestOptionsNameEveryFault(t *testing.T) {
+func TestOptionsReportEveryError(t *testing.T) {
 	_, err := New(Options{
 		LocalAddress: "localhost", MaxMessageBytes: -1, MaxRemotes: -1, ReadTimeout: -1, URLs: []string{"ftp://x"},
 	}, Dependencies{})
@@ -383,7 +383,7 @@ func TestOptionsNameEveryFault(t *testing.T) {
 	}
 }
 
-func TestARecoveredMemberIgnoresMembersThatItsFormerClusterHasAdded(t *testing.T) {
+func TestRecoveredMemberIgnoresNewMembersOfItsFormerCluster(t *testing.T) {
 	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	both := []member.Member{a.member(), b.member()}
 	a.Follow(viewOf(t, both))

@@ -48,7 +48,7 @@ func copyAt(url string, index uint64) Response {
 	return r
 }
 
-func TestAHintNeedsTheSameClusterHistoryAndMember(t *testing.T) {
+func TestHintRequiresSameClusterHistoryAndMember(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*Response)
 		also   []Response
@@ -77,7 +77,7 @@ func TestAHintNeedsTheSameClusterHistoryAndMember(t *testing.T) {
 	}
 }
 
-func TestOnlyAChangedConfigurationThatWorksIsPublished(t *testing.T) {
+func TestOnlyChangedAndReachableURLsArePublished(t *testing.T) {
 	itself := []Response{response(new1, 1, 10)}
 	for name, c := range map[string]struct {
 		change          func(*Observations)
@@ -108,7 +108,7 @@ func TestOnlyAChangedConfigurationThatWorksIsPublished(t *testing.T) {
 	}
 }
 
-func TestAMemberThatNoOtherReachesNamesTheCommand(t *testing.T) {
+func TestUnreachableMemberSuggestsMemberUpdate(t *testing.T) {
 	o := moved()
 	o.DialedAt, o.Responses, o.Quorum = nil, []Response{response(new1, 1, 10)}, LongGrace
 	if d := Decide(o); d.Publish != nil || d.State != notice.Waiting {
@@ -120,7 +120,7 @@ func TestAMemberThatNoOtherReachesNamesTheCommand(t *testing.T) {
 	}
 }
 
-func TestAnUpgradedMemberBehindNATDoesNotReportAMove(t *testing.T) {
+func TestUpgradedMemberBehindNATDoesNotReportMove(t *testing.T) {
 	o := moved()
 	o.Settled, o.DialedAt, o.Quorum = nil, nil, 0
 	if d := Decide(o); d.State != "" {
@@ -136,7 +136,7 @@ func TestAnUpgradedMemberBehindNATDoesNotReportAMove(t *testing.T) {
 	}
 }
 
-func TestMembersThatSwapAddressesGoThroughAnAlias(t *testing.T) {
+func TestMembersSwapAddressesThroughAlias(t *testing.T) {
 	o := moved()
 	o.Configured, o.DialedAt, o.Responses = []string{old2}, []string{old2}, []Response{response(old1, 2, 20), response(old2, 1, 10)}
 	d := Decide(o)
@@ -153,7 +153,7 @@ func TestMembersThatSwapAddressesGoThroughAnAlias(t *testing.T) {
 	}
 }
 
-func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
+func TestCloneStaysIsolatedAfterOriginalStops(t *testing.T) {
 	o := moved()
 	o.Responses = []Response{copyAt(old1, 10)}
 	o.Clone, o.Responses = Decide(o).Clone, nil
@@ -166,7 +166,7 @@ func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
 	}
 }
 
-func TestAWeakSignIsolatesAMemberWithoutAVerdict(t *testing.T) {
+func TestSuspicionIsolatesMemberWithoutVerdict(t *testing.T) {
 	rejected := settled()
 	rejected.Rejected = true
 	denied := moved()
@@ -199,7 +199,7 @@ func TestAWeakSignIsolatesAMemberWithoutAVerdict(t *testing.T) {
 	}
 }
 
-func TestARejectionOrADenialIsAVerdictOnlyWithEvidence(t *testing.T) {
+func TestRejectionOrDenialIsVerdictOnlyWithEvidence(t *testing.T) {
 	itself := response(old1, 1, 10)
 	knownClone := copyAt(old1, 10)
 	knownClone.Clone = true
@@ -226,7 +226,7 @@ func TestARejectionOrADenialIsAVerdictOnlyWithEvidence(t *testing.T) {
 	}
 }
 
-func TestAMemberRejectsAndReportsTheCloneOfAnother(t *testing.T) {
+func TestMemberRejectsAndReportsCloneOfAnother(t *testing.T) {
 	o := moved()
 	o.Responses = []Response{response(old2, 2, 20)}
 	if o.OriginalOf(2, 21) != old2 || o.OriginalOf(2, 20) != "" || o.OriginalOf(3, 30) != "" {
@@ -238,7 +238,7 @@ func TestAMemberRejectsAndReportsTheCloneOfAnother(t *testing.T) {
 	}
 }
 
-func TestAMemberThatFindsNoQuorumNamesTheRemedy(t *testing.T) {
+func TestMovedMemberWithoutQuorumReportsRemedy(t *testing.T) {
 	o := moved()
 	o.Quorum = 0
 	if d := Decide(o); d.State != notice.Waiting || !strings.Contains(d.Text, "has not found member two, member three") {
