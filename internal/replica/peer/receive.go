@@ -96,7 +96,8 @@ func (t *Transport) servePost(w http.ResponseWriter, r *http.Request) {
 	body, done := t.body(w, r)
 	defer done()
 	var all bytes.Buffer // grows as data arrives; Content-Length is not trusted
-	if n, err := all.ReadFrom(io.LimitReader(body, int64(t.options.MaxMessageBytes)+1)); err != nil || n > int64(t.options.MaxMessageBytes) {
+	limit := int64(t.options.MaxMessageBytes)
+	if n, err := all.ReadFrom(io.LimitReader(body, limit+1)); err != nil || n > limit {
 		t.limitedLog.warn("failed to read a posted Raft message", requester(r), "remote-addr", r.RemoteAddr, "bytes", n, "error", err)
 		failures.Inc()
 		http.Error(w, "error reading raft message", http.StatusBadRequest)
