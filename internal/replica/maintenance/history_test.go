@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/state/member"
 )
@@ -229,5 +230,44 @@ func TestLearnersDoNotCountTowardTheQuorumThatSupersedesAMember(t *testing.T) {
 		if _, err := (localState{ID: 1, Cluster: 1, Members: members, Starting: true}).checkReports(reports); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
+	}
+}
+
+// committedTo is a member whose log is committed up to an index.
+type committedTo struct {
+	*fakeMember
+	index uint64
+}
+
+func (m committedTo) Status() replica.Status { return replica.Status{Commit: m.index} }
+
+// restoredInitialMembers are initial members that were restored from a snapshot and have not run yet.
+type restoredInitialMembers struct{ *cluster }
+
+func (o restoredInitialMembers) Report(ctx context.Context, m member.Member) (member.Report, error) {
+	r, err := o.cluster.Report(ctx, m)
+	r.History = history(50, 3, 50)
+	return r, err
+}
+
+func TestInitialMemberIsCheckedHoweverSlowlyItApplies(t *testing.T) {
+	for commit, want := range map[uint64]error{3: ErrNotRestored, 0: nil} { // an initial member, and a joining member
+		synctest.Test(t, func(t *testing.T) {
+			c, applied := newCluster(t, 3), time.Now().Add(time.Minute)
+			w := &HistoryWatch{
+				IsCopy: func() bool { return false },
+				ID:     1, Member: committedTo{c.find(1), commit}, Others: restoredInitialMembers{c}, Bootstrapping: true,
+				Joined: func() bool { return false },
+				History: func() member.History {
+					if time.Now().Before(applied) {
+						return history(1, 0, 1)
+					}
+					return history(1, 3, 1)
+				},
+			}
+			if err := w.CheckInitialMembers(t.Context()); !errors.Is(err, want) {
+				t.Errorf("with entries committed up to %d: got %v, want %v", commit, err, want)
+			}
+		})
 	}
 }

@@ -3,12 +3,15 @@ package peer
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state/member"
+	"kvd/internal/systemd"
 )
 
 // remote is a member to which messages can be posted. It need not be in this member's view of the
@@ -135,4 +138,56 @@ func (p *peer) retryStreams() {
 		default:
 		}
 	}
+}
+
+// peerStatus tracks whether another member is reachable, according to the last attempt on any of its
+// connections.
+type peerStatus struct {
+	logger *slog.Logger // includes the member's ID
+	active prometheus.Gauge
+	lost   prometheus.Counter
+
+	mu        sync.Mutex
+	since     time.Time // when the member became active; zero if it is inactive
+	forgotten bool      // the member was removed; later results are ignored
+}
+
+func (s *peerStatus) up() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.forgotten || !s.since.IsZero() {
+		return
+	}
+	s.since = time.Now()
+	s.active.Set(1)
+	s.logger.Info("peer became active")
+}
+
+// down records a failure. The argument doing describes the operation that failed.
+func (s *peerStatus) down(doing string, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.since.IsZero() {
+		s.logger.Debug("peer is still inactive", slog.String("doing", doing), slog.Any("error", err))
+		return
+	}
+	s.since = time.Time{}
+	s.active.Set(0)
+	s.lost.Inc()
+	s.logger.Warn("peer became inactive", systemd.Message(systemd.MessagePeerDown), slog.String("doing", doing), slog.Any("error", err))
+}
+
+// forget stops tracking a removed member.
+func (s *peerStatus) forget() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.since = time.Time{}
+	s.forgotten = true
+	s.active.Set(0)
+}
+
+func (s *peerStatus) activeSince() time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.since
 }
