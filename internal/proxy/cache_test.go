@@ -30,7 +30,7 @@ func TestResponseIsCachedUntilTheWatchReportsAChange(t *testing.T) {
 	h.put("k", "1")
 	member.setRevision(2)
 	serializable := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-	testkit.Eventually(t, "it is answered without the member", func() bool {
+	testkit.Eventually(t, "the request is served without the member", func() bool {
 		before := rangesAt(member)
 		return readRevision(t, conn, serializable) == 2 && rangesAt(member) == before
 	})
@@ -50,7 +50,7 @@ func TestResponseIsCachedUntilTheWatchReportsAChange(t *testing.T) {
 		for range 3 {
 			before := rangesAt(member)
 			if readRevision(t, conn, r); rangesAt(member) == before {
-				t.Errorf("%s was not asked of the member", what)
+				t.Errorf("%s was not forwarded to the member", what)
 			}
 		}
 	}
@@ -58,7 +58,7 @@ func TestResponseIsCachedUntilTheWatchReportsAChange(t *testing.T) {
 	for range 3 {
 		before := rangesAt(member)
 		if _, err := pb.NewKVClient(conn).Range(ctx, serializable); err != nil || rangesAt(member) == before {
-			t.Errorf("who has a token was answered from what is kept: %v", err)
+			t.Errorf("a caller with a token was served from the cache: %v", err)
 		}
 	}
 
@@ -86,9 +86,9 @@ func TestCacheStaysWithinItsLimit(t *testing.T) {
 	kept, bytes := len(p.forwarder.cache.all), p.forwarder.cache.bytes
 	p.forwarder.cache.mu.Unlock()
 	if kept == 0 || bytes > 4<<10 {
-		t.Errorf("%d answers of %d bytes are kept", kept, bytes)
+		t.Errorf("%d responses of %d bytes are cached", kept, bytes)
 	}
-	testkit.Eventually(t, "there are no more watches than answers", func() bool {
+	testkit.Eventually(t, "there are no more watches than cached responses", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		return len(p.watches.shared) <= kept

@@ -61,11 +61,11 @@ func TestDiscoveryRunsAtTheRefreshInterval(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
 	defer func() { cancel(); <-ended }()
-	testkit.Eventually(t, "it was asked five times", func() bool { return len(f.times()) >= 5 })
+	testkit.Eventually(t, "discovery has run five times", func() bool { return len(f.times()) >= 5 })
 	at := f.times()
 	for i := 1; i < len(at); i++ {
 		if gap := at[i].Sub(at[i-1]); gap < interval {
-			t.Errorf("it is asked again after %s", gap)
+			t.Errorf("discovery ran again after %s", gap)
 		}
 	}
 	known := func(want ...string) bool {
@@ -79,8 +79,8 @@ func TestDiscoveryRunsAtTheRefreshInterval(t *testing.T) {
 	}
 	f.set(nil, one.address, two.address)
 	testkit.Eventually(t, "the second member is known", func() bool { return known(one.address, two.address) })
-	f.set(errors.New("nobody answers"))
-	testkit.Eventually(t, "nobody answers", func() bool { return len(f.times()) >= 3 })
+	f.set(errors.New("no member responds"))
+	testkit.Eventually(t, "no member responds", func() bool { return len(f.times()) >= 3 })
 	if !known(one.address, two.address) {
 		t.Errorf("what was known is forgotten: %v", p.Endpoints())
 	}
@@ -91,14 +91,14 @@ func TestDiscoveryRunsAtTheRefreshInterval(t *testing.T) {
 // This holds regardless of the refresh interval.
 func TestDiscoveryRunsEverySecondWhileNoMemberIsKnown(t *testing.T) {
 	t.Parallel()
-	f := &recordingFinder{err: errors.New("nobody answers")}
+	f := &recordingFinder{err: errors.New("no member responds")}
 	p := New(Options{Refresh: time.Hour, Grace: time.Second},
 		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
 	defer func() { cancel(); <-ended }()
-	testkit.Eventually(t, "it was asked three times", func() bool { return len(f.times()) >= 3 })
+	testkit.Eventually(t, "discovery has run three times", func() bool { return len(f.times()) >= 3 })
 }
 
 // An endpoint is ejected only if there is another one.
@@ -111,9 +111,9 @@ func TestAnEndpointThatFailedIsEjectedForTheFailureWait(t *testing.T) {
 	testkit.Eventually(t, "both are connected", func() bool { return es.healthy() == 2 })
 	failed := es.pick(nil)
 	before := time.Now()
-	es.eject(failed, errors.New("it did not answer"))
+	es.eject(failed, errors.New("it did not respond"))
 	if states := es.states(); !slices.ContainsFunc(states, func(e Endpoint) bool {
-		return e.URL == failed.url && e.State == "set aside" && e.Reason == "it did not answer"
+		return e.URL == failed.url && e.State == "set aside" && e.Reason == "it did not respond"
 	}) && time.Since(before) < wait {
 		t.Errorf("the endpoints are %v", states)
 	}
@@ -186,7 +186,7 @@ func TestInProcessCallsShareWatchesAndTheCache(t *testing.T) {
 		t.Errorf("there are %d watches at the member", n)
 	}
 	member.setRevision(4)
-	testkit.Eventually(t, "a range is answered without the member", func() bool {
+	testkit.Eventually(t, "a range is served without the member", func() bool {
 		before := rangesAt(member)
 		r, err := pb.NewKVClient(p.Local()).Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
 		return err == nil && r.Header.Revision == 4 && rangesAt(member) == before
@@ -204,13 +204,13 @@ func TestInProcessCallsShareWatchesAndTheCache(t *testing.T) {
 	other := testkit.Value(pb.NewWatchClient(p.Local()).Watch(ended))(t)
 	cancel()
 	if _, err := other.Recv(); status.Code(err) != codes.Canceled {
-		t.Errorf("a call that was cancelled ends with %v", err)
+		t.Errorf("a canceled call failed with %v", err)
 	}
 	member.mu.Lock()
 	member.refuse = errDown
 	member.mu.Unlock()
 	if _, err := pb.NewKVClient(p.Local()).Range(t.Context(), &pb.RangeRequest{Key: []byte("j")}); status.Convert(err).Message() != status.Convert(errDown).Message() {
-		t.Errorf("a refusal arrives as %v", err)
+		t.Errorf("a rejection arrived as %v", err)
 	}
 }
 
@@ -268,7 +268,7 @@ func TestUnhealthyMemberIsAvoided(t *testing.T) {
 		}
 	}
 	if n := rangesAt(unhealthy) - before; n != 0 {
-		t.Errorf("it was asked %d times", n)
+		t.Errorf("it was called %d times", n)
 	}
 	testkit.Eventually(t, "the watch is at the other member", func() bool { return counted(well, func() int { return well.watches }) == 1 })
 	w.until(h.put("k", "v"))

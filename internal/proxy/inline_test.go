@@ -64,7 +64,7 @@ func TestPendingCallsNeedNoGoroutineAndPropagateCancellation(t *testing.T) {
 	for i := range calls {
 		calls[i].Cancel(context.Canceled)
 	}
-	testkit.Eventually(t, "all are cancelled there", func() bool { return int(member.cancelled.Load()) == len(calls) })
+	testkit.Eventually(t, "all calls are canceled on the member", func() bool { return int(member.cancelled.Load()) == len(calls) })
 	for range calls {
 		(<-member.calls).Reply(nil, context.Canceled)
 	}

@@ -41,14 +41,14 @@ func TestProxyReportsTheClusterVersions(t *testing.T) {
 		fmt.Fprintf(w, `{"etcdserver":"3.9.9","etcdcluster":"3.%d.0","storage":"3.%[1]d.0"}`, now)
 	})).URL()
 	p := connectedProxy(t, silent, talks)
-	testkit.Eventually(t, "it tells the version of the cluster", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
+	testkit.Eventually(t, "the proxy reports the cluster version", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
 	line.Store(7)
 	testkit.Eventually(t, "the cluster has another version", func() bool { return p.Versions() == Versions{"3.7.0", "3.7.0"} })
 	line.Store(0)
 	asked := p.versions.queriedAt
-	testkit.Eventually(t, "it has asked again", func() bool { p.Versions(); return p.versions.queriedAt != asked })
+	testkit.Eventually(t, "the proxy has queried a member again", func() bool { p.Versions(); return p.versions.queriedAt != asked })
 	if got := p.Versions(); got != (Versions{"3.7.0", "3.7.0"}) {
-		t.Errorf("while no member answers it tells %v", got)
+		t.Errorf("while no member responds, the proxy reports %v", got)
 	}
 }
 

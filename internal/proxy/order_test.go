@@ -77,7 +77,7 @@ func TestOrderedRangeStreamsAreMonotonic(t *testing.T) {
 		past := member.serializable
 		member.mu.Unlock()
 		if past == ordered {
-			t.Errorf("ordered %v: it may be answered from the past: %v", ordered, past)
+			t.Errorf("ordered %v: the response may be stale: %v", ordered, past)
 		}
 	}
 }

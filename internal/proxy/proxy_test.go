@@ -57,7 +57,7 @@ func TestOnlyReadsAreRetriedWhenAMemberHasNoLeader(t *testing.T) {
 		}
 	}
 	if refused == 0 {
-		t.Error("no write met the member that refuses: they were tried again elsewhere")
+		t.Error("no write failed on the rejecting member, so writes were retried")
 	}
 }
 
@@ -130,7 +130,7 @@ func TestALearnerAmongTheEndpointsLeavesTheProxyHealthy(t *testing.T) {
 	p, _ := startProxy(t, Options{}, learner, voter)
 	for range 2 { // Requests alternate between the members.
 		if err := p.Probe(t.Context(), false); err != nil {
-			t.Errorf("it says of itself: %v", err)
+			t.Errorf("the proxy reports its health as %v", err)
 		}
 	}
 }
@@ -247,7 +247,7 @@ func (w *testWatch) until(rev int64) {
 	for len(w.seen) == 0 || w.seen[len(w.seen)-1] < rev {
 		r := testkit.Value(w.stream.Recv())(w.t)
 		if r.Canceled {
-			w.t.Fatalf("cancelled at %v: %v", w.seen, r)
+			w.t.Fatalf("canceled at %v: %v", w.seen, r)
 		}
 		for _, e := range r.Events {
 			w.seen = append(w.seen, e.Kv.ModRevision)
@@ -410,10 +410,10 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 			}
 		}
 	}()
-	testkit.Eventually(t, "answers fill what may wait for them", func() bool { return largest() >= buffer })
+	testkit.Eventually(t, "responses fill the queue", func() bool { return largest() >= buffer })
 	for range 300 {
 		if n := largest(); n > buffer+512 {
-			t.Fatalf("%d bytes wait for who does not read", n)
+			t.Fatalf("%d bytes are queued for a client that does not read", n)
 		}
 		time.Sleep(time.Millisecond)
 	}

@@ -33,7 +33,7 @@ func TestAClientSeesItsOwnWrite(t *testing.T) {
 	member.mu.Unlock()
 	serializable := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Serializable: true}
 	for range 3 {
-		testkit.Eventually(t, "it is answered without the member", func() bool {
+		testkit.Eventually(t, "the request is served without the member", func() bool {
 			before := rangesAt(member)
 			readRevision(t, conn, serializable)
 			return rangesAt(member) == before
@@ -109,12 +109,12 @@ func TestWritesInvalidateOnlyTheirOwnRanges(t *testing.T) {
 		}
 		for _, s := range c.hits {
 			if !w.writtenSince(s, 8, 0) || w.writtenSince(s, 9, 0) {
-				t.Errorf("%s: an answer of %q before it is given, or one behind it is not", c.method, s)
+				t.Errorf("%s: a response for %q from before the write is served, or one from after it is not", c.method, s)
 			}
 		}
 		for _, s := range c.spare {
 			if w.writtenSince(s, 8, 0) {
-				t.Errorf("%s: an answer of %q is not given any more", c.method, s)
+				t.Errorf("%s: a response for %q is no longer served", c.method, s)
 			}
 		}
 	}

@@ -25,7 +25,7 @@ func TestRegistrationSurvivesAFailedRenewal(t *testing.T) {
 		return counted(member, func() int { return member.renewals }) > renewalTries+1
 	})
 	if n := counted(member, func() int { return member.revoked }); n > 0 {
-		t.Errorf("its row was removed %d times", n)
+		t.Errorf("the registration was removed %d times", n)
 	}
 }
 
@@ -44,6 +44,6 @@ func TestRepeatedRegistrationFailureIsLoggedOnce(t *testing.T) {
 	cancel()
 	running.Wait()
 	if n := strings.Count(said.String(), "failed to register this proxy"); n != 1 {
-		t.Errorf("said %d times:\n%s", n, said.String())
+		t.Errorf("logged %d times:\n%s", n, said.String())
 	}
 }

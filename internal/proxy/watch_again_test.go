@@ -58,7 +58,7 @@ func TestStaleTokenFailsTheWatchStreamAsUnavailable(t *testing.T) {
 			t.Errorf("%s: got %v, %v", reason, r, err)
 		}
 		if r, err := requestWatchK(t, conn).Recv(); err != nil || !r.Created || !r.Canceled || r.CancelReason != reason {
-			t.Errorf("who comes with such a token is told %v, %v", r, err)
+			t.Errorf("a new watch with such a token got %v, %v", r, err)
 		}
 	}
 }
@@ -80,7 +80,7 @@ func TestWatchFromTheCurrentRevisionGetsNoEarlierEvents(t *testing.T) {
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{}, member)
 	first := &testWatch{t: t, stream: requestWatchK(t, conn)}
-	testkit.Eventually(t, "the member has been asked", func() bool { return counted(member, func() int { return member.watches }) == 1 })
+	testkit.Eventually(t, "the member has received the request", func() bool { return counted(member, func() int { return member.watches }) == 1 })
 	before := h.put("k", "v")
 	second := &testWatch{t: t, stream: requestWatchK(t, conn)}
 	testkit.Eventually(t, "both wait", func() bool {

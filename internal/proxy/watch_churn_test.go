@@ -90,7 +90,7 @@ func visit(t *testing.T, conn *grpc.ClientConn, h *history, lost bool) {
 		case r.Created && start == 0:
 			next = r.Header.Revision + 1
 		case r.Canceled && (next >= r.CompactRevision || !lost && (start == 0 || seen > 0 || start > r.Header.Revision)):
-			t.Errorf("from %d on, at %d after %d events, cancelled for a compaction at %d", start, next, seen, r.CompactRevision)
+			t.Errorf("from %d on, at %d after %d events, canceled for a compaction at %d", start, next, seen, r.CompactRevision)
 			return
 		case r.Canceled:
 			return

@@ -59,7 +59,7 @@ func TestNoProgressIsSentForAWatchThatStartsToLag(t *testing.T) {
 	for next := int64(2); next <= 5; {
 		r := testkit.Value(w.stream.Recv())(t)
 		if r.WatchId == -1 && r.Header.Revision >= next {
-			t.Errorf("progress of %d is told before event %d", r.Header.Revision, next)
+			t.Errorf("progress %d was reported before event %d", r.Header.Revision, next)
 		}
 		for _, e := range r.Events {
 			if e.Kv.ModRevision != next {
@@ -99,7 +99,7 @@ func TestProgressIsMonotonic(t *testing.T) {
 		s.queue = nil
 		behind.handle(&response{revision: revision, sameID: noID})
 		if reached := s.reachesLocked(revision); reached != told || len(s.queue) > 0 != told {
-			t.Errorf("progress of %d is told: %v, when asked: %v, want %v", revision, len(s.queue) > 0, reached, told)
+			t.Errorf("progress %d was notified: %v, on request: %v, want %v", revision, len(s.queue) > 0, reached, told)
 		}
 	}
 }
@@ -118,7 +118,7 @@ func TestProgressRequestExpiresOnlyAfterItsTimeout(t *testing.T) {
 			u.expireProgress()
 		}
 		if u.completeProgressLocked(&response{}); answers != want {
-			t.Errorf("after %d looks and an answer, %d were told, want %d", looks, answers, want)
+			t.Errorf("after %d checks and a response, %d callbacks ran, want %d", looks, answers, want)
 		}
 	}
 }
@@ -143,12 +143,12 @@ func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 		r := testkit.Value(s.Recv())(t)
 		if len(r.Events) > 0 {
 			if told != 1 {
-				t.Errorf("progress was told %d times", told)
+				t.Errorf("progress was reported %d times", told)
 			}
 			return
 		}
 		if told++; r.WatchId != 0 {
-			t.Errorf("progress of %d is told to who waits for 4", r.Header.Revision)
+			t.Errorf("progress %d was reported to a watch that starts at 4", r.Header.Revision)
 		}
 	}
 }

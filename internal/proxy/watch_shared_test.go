@@ -40,7 +40,7 @@ func TestCompactionOfOneWatchDoesNotCancelAnother(t *testing.T) {
 	close(late)
 	for _, w := range []*testWatch{past, later} {
 		if at := w.compactedAt(); at != 5 {
-			t.Errorf("cancelled for a compaction at %d", at)
+			t.Errorf("canceled for a compaction at %d", at)
 		}
 	}
 	now.until(h.put("k", "v"))
@@ -69,7 +69,7 @@ func TestAWatchAfterACompactionSurvivesAFailover(t *testing.T) {
 		t.Fatalf("they have %d watches at members", watches)
 	}
 	if at := early.compactedAt(); at != 5 {
-		t.Errorf("cancelled for a compaction at %d", at)
+		t.Errorf("canceled for a compaction at %d", at)
 	}
 	late.until(h.put("k", "v"))
 	late.exactly(7, 7)
@@ -106,7 +106,7 @@ func TestCanceledWatchIsNotResumed(t *testing.T) {
 	p.watches.mu.Lock()
 	defer p.watches.mu.Unlock()
 	if w.upstream != nil || len(p.watches.shared) > 0 {
-		t.Error("a watch that was cancelled is told events")
+		t.Error("a canceled watch received events")
 	}
 }
 
@@ -128,7 +128,7 @@ func TestLateSubscriberIsCreatedBeforeItIsCanceledAsCompacted(t *testing.T) {
 		h.put("other", "v")
 	}
 	if at := watchK(t, conn, 10).compactedAt(); at != 15 {
-		t.Errorf("cancelled for a compaction at %d", at)
+		t.Errorf("canceled for a compaction at %d", at)
 	}
 }
 

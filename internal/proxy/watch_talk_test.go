@@ -109,7 +109,7 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 		}
 		answer, err := s.Recv()
 		if err != nil {
-			t.Errorf("with %d watches, and %d asked for: %v", len(all), len(asked), err)
+			t.Errorf("with %d watches, and %d requested: %v", len(all), len(asked), err)
 			return
 		}
 		if answer.Created && !answer.Canceled {
@@ -134,7 +134,7 @@ func checkResponse(all map[int64]*observedWatch, r *pb.WatchResponse, h *history
 	case w == nil && r.WatchId != -1:
 		return fmt.Errorf("of no watch: %v", r)
 	case r.Canceled && !w.cancelled:
-		return fmt.Errorf("cancelled by nobody: %v", r)
+		return fmt.Errorf("canceled unexpectedly: %v", r)
 	case r.Canceled:
 		delete(all, r.WatchId)
 	case len(r.Events) == 0:
@@ -143,7 +143,7 @@ func checkResponse(all map[int64]*observedWatch, r *pb.WatchResponse, h *history
 				continue
 			}
 			if left, _, _ := h.from(w.next, w.key); len(left) > 0 && left[0].Kv.ModRevision <= r.Header.Revision {
-				return fmt.Errorf("progress of %d is told before event %d", r.Header.Revision, left[0].Kv.ModRevision)
+				return fmt.Errorf("progress %d was reported before event %d", r.Header.Revision, left[0].Kv.ModRevision)
 			}
 		}
 	}

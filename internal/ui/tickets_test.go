@@ -88,7 +88,7 @@ func TestTheLoopbackPortIsOpenWhileItIsNeeded(t *testing.T) {
 	answer.Body.Close()
 	l.closeUnless(func() bool { return false })
 	if _, err := net.Dial("tcp", address); !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Errorf("when nobody needs it: %v", err)
+		t.Errorf("when the port is not needed: %v", err)
 	}
 	if err := open(); err != nil {
 		t.Errorf("for the next link: %v", err)

@@ -39,11 +39,11 @@ func newTableOwning(t *testing.T, long time.Duration, keys ...string) *ownedKeys
 func startAcquisition(t *testing.T, o *ownedKeys, key string) *acquisition {
 	t.Helper()
 	if o.tryAcquire(key) != nil {
-		t.Fatalf("%s is asked for when it is read once", key)
+		t.Fatalf("%s is acquired on its first read", key)
 	}
 	a := o.tryAcquire(key)
 	if a == nil {
-		t.Fatalf("%s is not asked for", key)
+		t.Fatalf("%s is not acquired", key)
 	}
 	return a
 }
@@ -65,14 +65,14 @@ func TestOwnedKeyIsServedOnlyWhileItsSessionIsValid(t *testing.T) {
 		o := newTableOwning(t, 5*time.Second, "k")
 		time.Sleep(5*time.Second - 1)
 		if r := localResponse(t, o, "k"); r == nil || r.Count != 1 || string(r.Kvs[0].Value) != "v" || r.Header.Revision != 20 || r.Header.ClusterId != 3 {
-			t.Errorf("answered %v", r)
+			t.Errorf("served %v", r)
 		}
 		time.Sleep(1 * time.Nanosecond)
 		if r := localResponse(t, o, "k"); r != nil {
 			t.Errorf("when it is not trusted: %v", r)
 		}
 		if o.tryAcquire("j"); o.tryAcquire("j") != nil {
-			t.Error("a session that is not trusted asks for keys")
+			t.Error("an invalid session acquires keys")
 		}
 		o.renewSession(ourSession, leaseValidity{time.Now(), 5 * time.Second})
 		if localResponse(t, o, "k") == nil {
@@ -114,11 +114,11 @@ func TestKeyIsNotServedDuringAWrite(t *testing.T) {
 		t.Errorf("the guards are %v", g)
 	}
 	if answer, token := read(); answer || token != nil {
-		t.Error("it is answered, or learned, while it is written")
+		t.Error("the key is served or learned during a write")
 	}
 	first.end(nil)
 	if answer, token := read(); answer || token != nil {
-		t.Error("it is answered, or learned, while another write is under way")
+		t.Error("the key is served or learned during another write")
 	}
 	second.end(nil)
 	_, early := read()
@@ -129,7 +129,7 @@ func TestKeyIsNotServedDuringAWrite(t *testing.T) {
 	third.end(status.Error(codes.InvalidArgument, "no such lease"))
 	o.learn(early, &mvccpb.KeyValue{Key: []byte("k"), Value: []byte("old")})
 	if r := localResponse(t, o, "k"); r != nil {
-		t.Errorf("what was read before a write is answered: %v", r)
+		t.Errorf("a value from before the write is served: %v", r)
 	}
 	_, late := read()
 	o.learn(late, nil)
@@ -157,19 +157,19 @@ func TestRevokedKeyIsNeverOwned(t *testing.T) {
 		before, after func(o *ownedKeys)
 		owned         bool
 	}{
-		"nobody asks": {owned: true},
-		"somebody asks before the key is known as ours": {before: func(o *ownedKeys) { o.revokeRequested("k", 30, 31, ourSession) }},
-		"somebody asks after":                           {after: func(o *ownedKeys) { o.revokeRequested("k", 30, 31, ourSession) }},
-		"somebody asked the owner before":               {before: func(o *ownedKeys) { o.revokeRequested("k", 28, 29, 5) }, owned: true},
-		"the owner before has left":                     {before: func(o *ownedKeys) { o.ownershipDeleted("k", 29) }, owned: true},
-		"the ownership is deleted before it is known":   {before: func(o *ownedKeys) { o.ownershipDeleted("k", 31) }},
-		"the ownership is deleted":                      {after: func(o *ownedKeys) { o.ownershipDeleted("k", 31) }},
-		"an earlier ownership of ours is found":         {before: func(o *ownedKeys) { o.disown("k", 28) }, owned: true},
-		"a writer finds this one before it is known":    {before: func(o *ownedKeys) { o.disown("k", 30) }},
-		"a writer finds an earlier one":                 {after: func(o *ownedKeys) { o.disown("k", 28) }, owned: true},
-		"the session ends":                              {before: func(o *ownedKeys) { o.endSession(); o.startSession(ourSession+1, leaseValidity{time.Now(), time.Hour}) }},
-		"a range is written":                            {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "a", End: "\x00"}}) }},
-		"the ownership keys are deleted":                {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "l/", End: "l0"}}) }},
+		"no revocation":                               {owned: true},
+		"revoked during the acquisition":              {before: func(o *ownedKeys) { o.revokeRequested("k", 30, 31, ourSession) }},
+		"revoked after the acquisition":               {after: func(o *ownedKeys) { o.revokeRequested("k", 30, 31, ourSession) }},
+		"revoked from the previous owner":             {before: func(o *ownedKeys) { o.revokeRequested("k", 28, 29, 5) }, owned: true},
+		"the owner before has left":                   {before: func(o *ownedKeys) { o.ownershipDeleted("k", 29) }, owned: true},
+		"the ownership is deleted before it is known": {before: func(o *ownedKeys) { o.ownershipDeleted("k", 31) }},
+		"the ownership is deleted":                    {after: func(o *ownedKeys) { o.ownershipDeleted("k", 31) }},
+		"an earlier ownership of ours is found":       {before: func(o *ownedKeys) { o.disown("k", 28) }, owned: true},
+		"a writer finds this one before it is known":  {before: func(o *ownedKeys) { o.disown("k", 30) }},
+		"a writer finds an earlier one":               {after: func(o *ownedKeys) { o.disown("k", 28) }, owned: true},
+		"the session ends":                            {before: func(o *ownedKeys) { o.endSession(); o.startSession(ourSession+1, leaseValidity{time.Now(), time.Hour}) }},
+		"a range is written":                          {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "a", End: "\x00"}}) }},
+		"the ownership keys are deleted":              {after: func(o *ownedKeys) { o.beginWrite("l/", []keyrange.Range{{Key: "l/", End: "l0"}}) }},
 	} {
 		o := newTableOwning(t, time.Hour)
 		a := startAcquisition(t, o, "k")
@@ -184,7 +184,7 @@ func TestRevokedKeyIsNeverOwned(t *testing.T) {
 			t.Errorf("%s: it is owned: %t", what, got)
 		}
 		if o.tryAcquire("k"); !c.owned && o.session == ourSession && o.tryAcquire("k") != nil {
-			t.Errorf("%s: it is asked for again at once", what)
+			t.Errorf("%s: the key is acquired again immediately", what)
 		}
 	}
 }
@@ -299,12 +299,12 @@ func TestTransactionOnOwnedKeysIsServedLocally(t *testing.T) {
 	header := &pb.ResponseHeader{Revision: 20, ClusterId: 3}
 	want := &pb.TxnResponse{Header: header, Responses: []*pb.ResponseOp{pair(1, j), pair(0), pair(1, bare), pair(1)}}
 	if got := o.evaluate(r); !proto.Equal(got, want) {
-		t.Errorf("answered %v, want %v", got, want)
+		t.Errorf("served %v, want %v", got, want)
 	}
 	r.Compare = r.Compare[:1]
 	want = &pb.TxnResponse{Header: header, Succeeded: true, Responses: []*pb.ResponseOp{pair(1, k)}}
 	if got := o.evaluate(r); !proto.Equal(got, want) {
-		t.Errorf("answered %v, want %v", got, want)
+		t.Errorf("served %v, want %v", got, want)
 	}
 	w := o.beginWrite("l/", []keyrange.Range{{Key: "k"}})
 	if got := o.evaluate(r); got != nil {
@@ -315,7 +315,7 @@ func TestTransactionOnOwnedKeysIsServedLocally(t *testing.T) {
 		t.Errorf("before it is known what was written: %v", got)
 	}
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("j")}}); got == nil {
-		t.Error("another key is not answered")
+		t.Error("another key is not served")
 	}
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("j"), get("other")}}); got != nil {
 		t.Errorf("with a key that is not owned: %v", got)
@@ -333,10 +333,10 @@ func TestTransactionWithALargeResponseIsForwarded(t *testing.T) {
 	o := newTableOwning(t, time.Hour)
 	o.acquired(startAcquisition(t, o, "long"), 15, &mvccpb.KeyValue{Key: []byte("long"), Value: bytes.Repeat([]byte("x"), evaluatedBytes/2)})
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("long")}}); got == nil {
-		t.Error("one of half the length is not answered")
+		t.Error("a response of half the limit is not served")
 	}
 	if got := o.evaluate(&pb.TxnRequest{Success: []*pb.RequestOp{get("long"), get("long")}}); got != nil {
-		t.Errorf("%d bytes are answered", proto.Size(got))
+		t.Errorf("%d bytes are served", proto.Size(got))
 	}
 }
 

@@ -57,7 +57,7 @@ func TestGuardsKeepATransactionWithinTheOperationLimit(t *testing.T) {
 	}
 	done := testkit.Value(l.Write(t.Context(), &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: r}}))(t)
 	if got, ok := done.(*pb.TxnResponse); !ok || !got.Succeeded || len(got.Responses) != 128 || got.Header.GetRevision() != 2 {
-		t.Errorf("answered %v", done)
+		t.Errorf("served %v", done)
 	}
 }
 
@@ -96,6 +96,6 @@ func TestLearnedValueIsNotNewerThanItsHeader(t *testing.T) {
 	testkit.Must(t, err)
 	l.Learn(token, mem.BufferSlice{mem.SliceBuffer(data[:4]), mem.SliceBuffer(data[4:])})
 	if r := localResponse(t, l.keys, "k"); r == nil || r.Header.Revision < r.Kvs[0].ModRevision {
-		t.Errorf("answered %v", r)
+		t.Errorf("served %v", r)
 	}
 }

@@ -62,7 +62,7 @@ func TestNoChangeOfAnOwnershipKeyIsSkipped(t *testing.T) {
 	select {
 	case <-told.gone:
 	default:
-		t.Error("nobody is told that the key is deleted")
+		t.Error("the waiter was not notified of the deletion")
 	}
 	if next != at+1 {
 		t.Errorf("behind revision %d it goes on at %d", at, next)

@@ -85,7 +85,7 @@ func TestRediscoveryKeepsTheStateOfKnownEndpoints(t *testing.T) {
 	dns.mu.Lock()
 	dns.err = &net.DNSError{Err: "server misbehaving", IsTemporary: true}
 	dns.mu.Unlock()
-	testkit.Eventually(t, "the trouble is told", func() bool { return strings.Contains(out.String(), "keeping the current endpoints") })
+	testkit.Eventually(t, "the failure is reported", func() bool { return strings.Contains(out.String(), "keeping the current endpoints") })
 	if got, err := exchange(r.listener.Addr(), ""); err != nil || got != "one:" {
 		t.Fatalf("while DNS has trouble: %q, %v", got, err)
 	}
@@ -107,7 +107,7 @@ func TestPlaintextEndpointsRequireInsecureDiscovery(t *testing.T) {
 	}{
 		{"only records without TLS", SRV{"ex", "", false}, plain, nil, "and 1 without TLS; set --insecure-discovery to use those"},
 		{"no records", SRV{"ex", "", true}, nil, nil, "_etcd-client-ssl._tcp.ex"},
-		{"trouble", SRV{"ex", "", true}, plain, errors.New("no answer"), "no answer"},
+		{"trouble", SRV{"ex", "", true}, plain, errors.New("no response"), "no response"},
 		{"allowed", SRV{"ex", "", true}, plain, nil, ""},
 	} {
 		r, err := New(t.Context(), Options{Listen: "127.0.0.1:0", SRV: c.srv, Endpoints: []string{"127.0.0.1:2379"}},
@@ -145,7 +145,7 @@ func TestAdvisoryEndpointsOfTheCommandLineAreAuthenticatedToo(t *testing.T) {
 	}
 	testkit.Eventually(t, "one of four is active", func() bool { text, _ := status.now(); return strings.Contains(text, "1 of 4") })
 	if n := strings.Count(out.String(), "cannot verify the certificate"); n < 3 {
-		t.Errorf("%d refusals are told in\n%s", n, out)
+		t.Errorf("%d rejections are logged in\n%s", n, out)
 	}
 	_, err := New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{"http://127.0.0.1:1"}, TrustedCAFile: ours.CertFile},
 		Dependencies{Log: slog.New(slog.DiscardHandler)})
@@ -168,7 +168,7 @@ func TestAdvisoryReachableEndpointIsNotAuthenticated(t *testing.T) {
 	ours, plain := testkit.NewCA(t), echo(t, "plain")
 	dns := &fakeResolver{records: map[string][]*net.SRV{"etcd-client-ssl": {{Target: "127.0.0.1", Port: portOf(plain)}}}}
 	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.CertFile, DialTimeout: 300 * time.Millisecond, RetryDelay: time.Hour}, dns)
-	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "cannot verify the certificate") })
+	testkit.Eventually(t, "the client is rejected", func() bool { return strings.Contains(out.String(), "cannot verify the certificate") })
 	if got, _ := exchange(r.listener.Addr(), "x"); got != "" {
 		t.Errorf("a client was sent there: %q", got)
 	}
@@ -187,7 +187,7 @@ func TestAdvisoryAnEndpointIsAuthenticatedAgain(t *testing.T) {
 	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: ours.CertFile, RetryDelay: 20 * time.Millisecond}, nil)
 	testkit.Eventually(t, "it is active", func() bool { _, ready := status.now(); return ready })
 	shows.Store(&bad)
-	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "deactivated endpoint") })
+	testkit.Eventually(t, "the client is rejected", func() bool { return strings.Contains(out.String(), "deactivated endpoint") })
 	if got, err := exchangeTLS(r.listener.Addr(), others, "127.0.0.1"); err == nil {
 		t.Errorf("a client was sent there: %q", got)
 	}
@@ -210,7 +210,7 @@ func TestTrustedCAsAreReloaded(t *testing.T) {
 	ours, others := testkit.NewCA(t), testkit.NewCA(t)
 	member := secureMember(t, "m", &tls.Config{Certificates: []tls.Certificate{issue(ours, "127.0.0.1")}})
 	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: others.CertFile, RetryDelay: time.Hour}, nil)
-	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "cannot verify the certificate") })
+	testkit.Eventually(t, "the client is rejected", func() bool { return strings.Contains(out.String(), "cannot verify the certificate") })
 	text := testkit.Value(os.ReadFile(ours.CertFile))(t)
 	testkit.Must(t, os.WriteFile(others.CertFile, text, 0o600))
 	r.Retry()
@@ -253,7 +253,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 }
 
 func awaitDNS(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes bool) {
-	testkit.Eventually(t, "dnsmasq answers or ends", func() bool {
+	testkit.Eventually(t, "dnsmasq responds or exits", func() bool {
 		_, err := resolver.LookupNetIP(t.Context(), "ip4", "up.ex.test")
 		var problem *net.DNSError
 		yes = err == nil || errors.As(err, &problem) && problem.IsNotFound

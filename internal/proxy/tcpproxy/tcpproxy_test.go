@@ -61,7 +61,7 @@ func TestFailedEndpointIsSkippedUntilItRecovers(t *testing.T) {
 	}
 	testkit.Eventually(t, "one of two is active", func() bool { text, ready := status.now(); return ready && strings.Contains(text, "1 of 2") })
 	if !strings.Contains(out.String(), "failed to activate endpoint") {
-		t.Errorf("nothing is said of the endpoint in\n%s", out)
+		t.Errorf("the endpoint is not logged in\n%s", out)
 	}
 
 	back := testkit.Value(net.Listen("tcp", place))(t)
@@ -74,14 +74,14 @@ func TestFailedEndpointIsSkippedUntilItRecovers(t *testing.T) {
 		heard[got] = true
 	}
 	if !heard["alive:"] || !heard["back:"] {
-		t.Errorf("heard %v", heard)
+		t.Errorf("got %v", heard)
 	}
 }
 
 func TestAnEndpointIsTriedAgainAfterTheRetryDelay(t *testing.T) {
 	place := testkit.FreeAddress(t)
 	_, _, status, _ := run(t, Options{Endpoints: []string{place}, RetryDelay: 20 * time.Millisecond}, nil)
-	testkit.Eventually(t, "it is said that none is active", func() bool { text, ready := status.now(); return !ready && strings.Contains(text, "0 of 1") })
+	testkit.Eventually(t, "the status shows no active endpoint", func() bool { text, ready := status.now(); return !ready && strings.Contains(text, "0 of 1") })
 	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
 	testkit.Eventually(t, "it is ready", func() bool { _, ready := status.now(); return ready })
@@ -96,9 +96,9 @@ func TestInactiveEndpointsAreTriedWhenAllHaveFailed(t *testing.T) {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
-	testkit.Eventually(t, "it is said", func() bool { return strings.Contains(out.String(), "rejecting client connections") })
+	testkit.Eventually(t, "it is logged", func() bool { return strings.Contains(out.String(), "rejecting client connections") })
 	if n := strings.Count(out.String(), "rejecting client connections"); n != 1 {
-		t.Errorf("it is said %d times", n)
+		t.Errorf("it is logged %d times", n)
 	}
 	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
@@ -124,7 +124,7 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 	go func() { got, _ := exchange(r.listener.Addr(), "third"); answered <- got }()
 	select {
 	case got := <-answered:
-		t.Fatalf("the third was answered: %q", got)
+		t.Fatalf("the third client was served: %q", got)
 	case <-time.After(200 * time.Millisecond):
 	}
 	testkit.Must(t, first[0].Close())
@@ -149,7 +149,7 @@ func TestStopClosesConnectionsAfterTheGracePeriod(t *testing.T) {
 		testkit.Must(t, err)
 		testkit.Eventually(t, "it is passed on", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 2 })
 		cancel()
-		testkit.Eventually(t, "nobody is let in", func() bool {
+		testkit.Eventually(t, "no client is accepted", func() bool {
 			conn, err := net.Dial("tcp", r.listener.Addr().String())
 			if err == nil {
 				conn.Close()
@@ -213,7 +213,7 @@ func TestDialTimesOut(t *testing.T) {
 	alive := echo(t, "alive")
 	r, _, _, _ := run(t, Options{Endpoints: []string{l.Addr().String(), alive.Addr().String()}, DialTimeout: 100 * time.Millisecond, RetryDelay: time.Hour}, nil)
 	for range 3 { // On a busy machine, the live member may also time out.
-		testkit.Eventually(t, "a client is sent to the one that answers", func() bool { got, err := exchange(r.listener.Addr(), ""); return err == nil && got == "alive:" })
+		testkit.Eventually(t, "a client is sent to the member that responds", func() bool { got, err := exchange(r.listener.Addr(), ""); return err == nil && got == "alive:" })
 	}
 }
 

@@ -121,7 +121,7 @@ func TestOverBudgetDropsResponsesOnlyAboveTheFairShare(t *testing.T) {
 			synctest.Wait()
 		}
 		if got := greedy.response(179); got != "" {
-			t.Errorf("the last answer has %d bytes", len(got))
+			t.Errorf("the last response has %d bytes", len(got))
 		}
 		synctest.Wait()
 		if n := responses.Used(); n <= limit || n > limit+2*size+batchBytes {
@@ -139,7 +139,7 @@ func TestOverBudgetDropsResponsesOnlyAboveTheFairShare(t *testing.T) {
 		synctest.Wait()
 		greedy.ok(greedy.WriteWindowUpdate(0, 2*limit))
 		if got := greedy.response(181); len(got) != 100 {
-			t.Errorf("a small answer has %d bytes", len(got))
+			t.Errorf("a small response has %d bytes", len(got))
 		}
 	})
 }

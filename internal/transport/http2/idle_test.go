@@ -39,10 +39,10 @@ func TestSessionReportsIdlenessAndGoAwayWaitsForRequests(t *testing.T) {
 		session.GoAway("no room")
 		c.request(5, "/now", true)
 		if code, text := c.goAway(); code != http2.ErrCodeNo || text != "no room" {
-			t.Errorf("GOAWAY says %v, %q", code, text)
+			t.Errorf("GOAWAY has %v, %q", code, text)
 		}
 		if c.response(3) == "" {
-			t.Error("the open request has no answer")
+			t.Error("the open request got no response")
 		}
 		if f, err := c.ReadFrame(); err != io.EOF { //nolint:errorlint // the framer returns the error unwrapped
 			t.Errorf("then comes %v, %v", f, err)

@@ -32,7 +32,7 @@ func TestHPACKBombIsRejected(t *testing.T) {
 	}
 	c.request(3, "/", true) // The HPACK tables are still in sync.
 	if got := c.response(3); got != "this is a page" {
-		t.Errorf("the next request is answered %q", got)
+		t.Errorf("the next request got %q", got)
 	}
 }
 
@@ -162,7 +162,7 @@ func TestTooFrequentPingsCloseTheConnection(t *testing.T) {
 		c.ok(c.WritePing(false, [8]byte{}))
 	}
 	if code, text := c.goAway(); code != http2.ErrCodeEnhanceYourCalm || text != "too_many_pings" {
-		t.Errorf("the client is told %v, %q", code, text)
+		t.Errorf("the client got %v, %q", code, text)
 	}
 }
 

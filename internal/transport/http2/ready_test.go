@@ -53,11 +53,11 @@ func TestRequestsFromOneReadReachBeforeRunAsABatch(t *testing.T) {
 		}
 	})
 	if got := c.endedStreams(20); !slices.Equal(got, want) {
-		t.Errorf("answered are %v", got)
+		t.Errorf("the streams with a response are %v", got)
 	}
 	for _, want := range []int{8, 8, 4} {
 		if got := <-told; got != want {
-			t.Errorf("%d requests are told at once instead of %d", got, want)
+			t.Errorf("the batch has %d requests, want %d", got, want)
 		}
 	}
 }
@@ -77,7 +77,7 @@ func TestSlowRequestDoesNotBlockItsBatch(t *testing.T) {
 		c.request(9, "/now", true)
 	})
 	if got := c.endedStreams(3); !slices.Equal(got, []uint32{1, 5, 9}) {
-		t.Errorf("answered are %v", got)
+		t.Errorf("the streams with a response are %v", got)
 	}
 	close(release)
 	got := c.endedStreams(2)
@@ -108,7 +108,7 @@ func TestCompleteRequestGetsItsResponseDespiteALaterError(t *testing.T) {
 				follows(c)
 			})
 			if got := c.endedStreams(2); !slices.Equal(got, []uint32{1, 3}) {
-				t.Errorf("answered are %v", got)
+				t.Errorf("the streams with a response are %v", got)
 			}
 		})
 	}

@@ -56,7 +56,7 @@ func TestResponsesRespectTheClientsWindows(t *testing.T) {
 		t.Errorf("%d bytes come back of %d", len(got), len(long))
 	}
 	if len(short) == 0 {
-		t.Error("the short answer comes after the long one")
+		t.Error("the short response arrived after the long one")
 	}
 }
 
@@ -70,15 +70,15 @@ func TestSlowResponseDoesNotDelayOthers(t *testing.T) {
 	c.request(1, "/now", true, "slow", "yes")
 	c.request(3, "/now", true)
 	if got := c.response(3); got == "" {
-		t.Error("the second request has no answer")
+		t.Error("the second request got no response")
 	}
 	close(release)
 	if got := c.response(1); got == "" {
-		t.Error("the first request has no answer")
+		t.Error("the first request got no response")
 	}
 	c.request(5, "/now", true)
 	if got := c.response(5); got == "" {
-		t.Error("the third request has no answer")
+		t.Error("the third request got no response")
 	}
 }
 
@@ -106,7 +106,7 @@ func TestDrainLetsRequestsFinish(t *testing.T) {
 		drained := make(chan struct{})
 		go func() { s.Drain(); close(drained) }()
 		if code, text := c.goAway(); code != http2.ErrCodeNo || text != "graceful_stop" {
-			t.Errorf("the client is told %v, %q", code, text)
+			t.Errorf("the client got %v, %q", code, text)
 		}
 		c.request(3, "/slow", true) // sent as if before the client saw GOAWAY
 		f, err := c.ReadFrame()
@@ -118,11 +118,11 @@ func TestDrainLetsRequestsFinish(t *testing.T) {
 			t.Errorf("got %v", f)
 		}
 		if got := c.response(3); got == "" {
-			t.Error("a request that was on its way has no answer")
+			t.Error("an in-flight request got no response")
 		}
 		c.ok(c.WriteData(1, true, []byte("the end")))
 		if got := c.response(1); got != "the end" {
-			t.Errorf("a request that was open is answered %q", got)
+			t.Errorf("an open request got %q", got)
 		}
 		testkit.Receive(t, "the end of the connection", drained)
 		if _, err := c.ReadFrame(); !errors.Is(err, io.EOF) {
@@ -166,11 +166,11 @@ func TestClientWithoutAPrefaceIsDisconnected(t *testing.T) {
 		quiet, silent := greet(t, dialInMemory(t, l)), dialInMemory(t, l)
 		silent.SetDeadline(time.Now().Add(time.Minute))
 		if _, err := io.Copy(io.Discard, silent); err != nil {
-			t.Errorf("the connection of a client that says nothing: %v", err)
+			t.Errorf("the connection of a silent client: %v", err)
 		}
 		quiet.request(1, "/", true)
 		if got := quiet.response(1); got == "" {
-			t.Error("who has greeted is not answered")
+			t.Error("a client that sent the preface got no response")
 		}
 	})
 }

@@ -36,10 +36,10 @@ func TestAddingToACompleteResponseDoesNotBlock(t *testing.T) {
 		select {
 		case err := <-waited:
 			if !errors.Is(err, ErrEnded) {
-				t.Errorf("who wanted to add something is told %v", err)
+				t.Errorf("adding to the response returned %v", err)
 			}
 		default:
-			t.Error("somebody waits to add something")
+			t.Error("adding to the response blocks")
 		}
 	})
 }

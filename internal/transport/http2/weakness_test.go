@@ -193,14 +193,14 @@ func TestPublishedAttacksAreContained(t *testing.T) {
 			}()
 			if !w.survives {
 				if code := client.awaitClose(); code != http2.ErrCodeEnhanceYourCalm {
-					t.Errorf("the client is told %v", code)
+					t.Errorf("the client got %v", code)
 				}
 				client.conn.Close()
 			}
 			<-said
 			other.request(1, "/", true)
 			if got := other.response(1); got != "this is a page" {
-				t.Errorf("another client is answered %q", got)
+				t.Errorf("another client got %q", got)
 			}
 			cpu, memory := v.cpu(t)-before, v.memory(t, "VmHWM")
 			t.Logf("%v of CPU time, %d MiB", cpu, memory>>20)

@@ -50,7 +50,7 @@ func TestAnonymousClientsReachOnlyTheirOwnListener(t *testing.T) {
 			_, err = conn.Read(make([]byte, 1))
 		}
 		if err == nil || isTimeout(err) {
-			t.Errorf("who offers %q without a certificate is let in: %v", protocols, err)
+			t.Errorf("a client that offers %q without a certificate was accepted: %v", protocols, err)
 		}
 	}
 	port.Close()

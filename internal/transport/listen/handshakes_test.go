@@ -42,7 +42,7 @@ func TestSilentConnectionsDoNotLockClientsOut(t *testing.T) {
 	serveEcho(t, port)
 	idle := silent(t, port, 64)
 	if !echoes(t, port, ca.ClientConfig()) {
-		t.Error("who spoke was kept out")
+		t.Error("an active client was locked out")
 	}
 	closed := 0
 	for _, conn := range idle[:48] { // The oldest connections were evicted.
@@ -122,7 +122,7 @@ func TestHealthChecksCauseNoWarning(t *testing.T) {
 	}
 	port.Close()
 	if logged.String() != "" {
-		t.Errorf("the log says\n%s", &logged)
+		t.Errorf("the log is\n%s", &logged)
 	}
 }
 
@@ -160,7 +160,7 @@ func TestOneAddressServesTLSAndPlainText(t *testing.T) {
 			}
 			heard := make([]byte, len(speaks))
 			if _, err := io.ReadFull(served, heard); err != nil || string(heard) != speaks {
-				t.Errorf("heard %q, %v; want %q", heard, err, speaks)
+				t.Errorf("got %q, %v; want %q", heard, err, speaks)
 			}
 		}
 	}
@@ -214,7 +214,7 @@ func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 	client, server := net.Pipe()
 	defer client.Close()
 	if _, err := peekPlain(closed, newConn(server, nil, nil)); !errors.Is(err, io.ErrClosedPipe) {
-		t.Errorf("a client that says nothing is waited for: %v", err)
+		t.Errorf("a silent client was not disconnected: %v", err)
 	}
 }
 

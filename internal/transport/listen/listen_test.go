@@ -93,7 +93,7 @@ func TestAStaleUnixSocketIsReplaced(t *testing.T) {
 	ports := openRole(t, role)
 	exchange(t, ports[0])
 	if _, err := Open(t.Context(), role, nil); !errors.Is(err, syscall.EADDRINUSE) {
-		t.Errorf("took over a socket that answers: %v", err)
+		t.Errorf("replaced a socket that is in use: %v", err)
 	}
 	testkit.Must(t, ports.Close())
 	if _, err := os.Stat(sock); !errors.Is(err, os.ErrNotExist) {

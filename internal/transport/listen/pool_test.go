@@ -106,7 +106,7 @@ func TestEvictedConnectionsThatStayOpenAreLimited(t *testing.T) {
 		}
 		wantClosed(t, conns, 0, 1)
 		if !strings.Contains(session.told, "the limit is 1 (a file)") {
-			t.Errorf("clients are told %q", session.told)
+			t.Errorf("clients got %q", session.told)
 		}
 		for _, c := range conns {
 			c.Close()
@@ -127,7 +127,7 @@ func TestOneClientMayFillThePoolUntilAnotherConnects(t *testing.T) {
 		}
 		time.AfterFunc(maxBlock/2, func() { conns[0].Close() })
 		if conns[0] = connect(p, "greedy", true); conns[0] == nil {
-			t.Fatal("a burst does not wait for room")
+			t.Fatal("a burst does not wait for a slot")
 		}
 		began := time.Now()
 		for range 100 {
@@ -158,7 +158,7 @@ func TestConnectionFloodDoesNotBlockOtherClients(t *testing.T) {
 			}
 		}
 		if connect(p, "app", true) == nil || time.Since(began) > 0 {
-			t.Errorf("the other client is refused, or has waited %v", time.Since(began))
+			t.Errorf("the other client was rejected, or waited %v", time.Since(began))
 		}
 		wantClosed(t, conns, 2) // the one without a request
 	})

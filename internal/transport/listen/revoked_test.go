@@ -48,7 +48,7 @@ func TestRevokedCertificatesAreRejected(t *testing.T) {
 		port := openRole(t, secureRole(t, ca, Options{Credentials: credentials, Log: slog.New(slog.NewTextHandler(&logged, nil))}))[0]
 		serveEcho(t, port)
 		if !echoes(t, port, ca.ClientConfig(alice)) {
-			t.Error("alice was refused")
+			t.Error("alice was rejected")
 		}
 		if echoes(t, port, ca.ClientConfig(bob)) {
 			t.Error("bob was let in, though revoked")
@@ -59,7 +59,7 @@ func TestRevokedCertificatesAreRejected(t *testing.T) {
 			t.Error("alice was let in, though revoked meanwhile")
 		}
 		if !echoes(t, port, ca.ClientConfig(bob)) {
-			t.Error("bob was refused, though on the list no more")
+			t.Error("bob was rejected although no longer revoked")
 		}
 		port.Close()
 		if !strings.Contains(logged.String(), "is revoked by") {
@@ -83,7 +83,7 @@ func TestOneFileMayHoldTheCRLsOfSeveralCAs(t *testing.T) {
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Policy{})}))[0]
 	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig(ca.Issue("carol"))) {
-		t.Error("carol was refused")
+		t.Error("carol was rejected")
 	}
 	if echoes(t, port, ca.ClientConfig(alice)) || echoes(t, port, ca.ClientConfig(bob)) {
 		t.Error("one was let in, though revoked")
@@ -96,6 +96,6 @@ func TestCRLDoesNotRejectClientsWithoutCertificates(t *testing.T) {
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{CRL: ca.File("revoked.crl")}, Policy{})}))[0]
 	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig()) {
-		t.Error("refused")
+		t.Error("the client was rejected")
 	}
 }

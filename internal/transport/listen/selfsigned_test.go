@@ -42,7 +42,7 @@ func TestSelfSignedCertificateServes(t *testing.T) {
 		}
 	}
 	if echoes(t, port, &tls.Config{ServerName: "127.0.0.1"}) {
-		t.Error("trusted by who does not have it")
+		t.Error("trusted by a client that does not have the certificate")
 	}
 }
 

@@ -89,7 +89,7 @@ func TestTrustedCAFileRequiresClientCertificates(t *testing.T) {
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"alice"}})}))[0]
 	serveEcho(t, port)
 	if !echoes(t, port, ca.ClientConfig(ca.Issue("alice"))) {
-		t.Error("alice was refused")
+		t.Error("alice was rejected")
 	}
 	if echoes(t, port, ca.ClientConfig()) {
 		t.Error("accepted without a certificate")
@@ -98,7 +98,7 @@ func TestTrustedCAFileRequiresClientCertificates(t *testing.T) {
 		t.Error("bob is not on the list")
 	}
 	if echoes(t, port, ca.ClientConfig(other.Issue("alice"))) {
-		t.Error("accepted another authority's alice")
+		t.Error("accepted another CA's alice")
 	}
 }
 
@@ -121,7 +121,7 @@ func TestRejectedClientReceivesTheAlert(t *testing.T) {
 			t.Fatal("it is let in")
 		}
 		if !strings.Contains(err.Error(), "certificate required") && time.Since(began) < lingerTimeout {
-			t.Fatalf("it hears %v", err)
+			t.Fatalf("got %v", err)
 		}
 	}
 }

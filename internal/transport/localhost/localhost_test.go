@@ -37,7 +37,7 @@ func TestIsLoopbackAcceptsTheNameAndTheAddresses(t *testing.T) {
 type failingResolver struct{}
 
 func (failingResolver) LookupNetIP(context.Context, string, string) ([]netip.Addr, error) {
-	return nil, errors.New("it was asked")
+	return nil, errors.New("the resolver was queried")
 }
 
 func TestLocalhostNeedsNoResolver(t *testing.T) {
@@ -60,7 +60,7 @@ func TestLocalhostNeedsNoResolver(t *testing.T) {
 		t.Errorf("%v, %v", all, err)
 	}
 	if _, err := Lookup(t.Context(), failingResolver{}, "example"); err == nil {
-		t.Error("nobody was asked for another name")
+		t.Error("the resolver was not queried for another name")
 	}
 }
 

@@ -186,38 +186,38 @@ func TestCallCompletesOnceWhateverTheServerDoes(t *testing.T) {
 		code        codes.Code
 		unprocessed bool
 	}{
-		"answers": {func(s *scriptedServer) { s.respond(1, one) }, codes.OK, false},
-		"answers after 103, padded and in pieces": {func(s *scriptedServer) {
+		"responds": {func(s *scriptedServer) { s.respond(1, one) }, codes.OK, false},
+		"responds after 103, padded and in pieces": {func(s *scriptedServer) {
 			s.fields(1, false, ":status", "103")
 			s.begin(1)
 			s.WriteDataPadded(1, false, one[:2], make([]byte, 9))
 			s.WriteData(1, false, one[2:])
 			s.fields(1, true, "grpc-status", "0")
 		}, codes.OK, false},
-		"answers and closes":      {func(s *scriptedServer) { s.respond(1, one); s.exchange(); s.conn.Close() }, codes.OK, false},
-		"answers after GOAWAY":    {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.respond(1, one) }, codes.OK, false},
-		"refuses by GOAWAY":       {func(s *scriptedServer) { s.WriteGoAway(1<<31-1, 0, nil); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, true},
-		"refuses the stream":      {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeRefusedStream) }, codes.Unavailable, true},
-		"refuses what it began":   {func(s *scriptedServer) { s.begin(1); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, false},
-		"accepts and closes":      {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.conn.Close() }, codes.Unavailable, false},
-		"closes":                  {func(s *scriptedServer) { s.conn.Close() }, codes.Unavailable, false},
-		"cancels":                 {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeCancel) }, codes.Canceled, false},
-		"resets without an error": {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeNo) }, codes.Internal, false},
+		"responds and closes":                 {func(s *scriptedServer) { s.respond(1, one); s.exchange(); s.conn.Close() }, codes.OK, false},
+		"responds after GOAWAY":               {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.respond(1, one) }, codes.OK, false},
+		"rejects with GOAWAY":                 {func(s *scriptedServer) { s.WriteGoAway(1<<31-1, 0, nil); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, true},
+		"refuses the stream":                  {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeRefusedStream) }, codes.Unavailable, true},
+		"refuses the stream after responding": {func(s *scriptedServer) { s.begin(1); s.WriteGoAway(0, 0, nil) }, codes.Unavailable, false},
+		"accepts and closes":                  {func(s *scriptedServer) { s.WriteGoAway(1, 0, nil); s.exchange(); s.conn.Close() }, codes.Unavailable, false},
+		"closes":                              {func(s *scriptedServer) { s.conn.Close() }, codes.Unavailable, false},
+		"cancels":                             {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeCancel) }, codes.Canceled, false},
+		"resets without an error":             {func(s *scriptedServer) { s.WriteRSTStream(1, http2.ErrCodeNo) }, codes.Internal, false},
 		"sends trailers only": {func(s *scriptedServer) {
 			s.fields(1, true, ":status", "200", "content-type", contentType, "grpc-status", "7")
 		}, codes.PermissionDenied, false},
-		"is a load balancer":       {func(s *scriptedServer) { s.fields(1, false, ":status", "503") }, codes.Unavailable, false},
-		"sends no message":         {func(s *scriptedServer) { s.respond(1, nil) }, codes.Internal, false},
-		"sends two":                {func(s *scriptedServer) { s.respond(1, bytes.Repeat(one, 2)) }, codes.Internal, false},
-		"sends a part":             {func(s *scriptedServer) { s.respond(1, one[:6]) }, codes.Internal, false},
-		"compresses":               {func(s *scriptedServer) { s.respond(1, grpcMessage(1, "one")) }, codes.Internal, false},
-		"announces 4 GiB":          {func(s *scriptedServer) { s.respond(1, []byte{0, 255, 255, 255, 255}) }, codes.ResourceExhausted, false},
-		"sends no trailers":        {func(s *scriptedServer) { s.begin(1); s.WriteData(1, true, one) }, codes.Internal, false},
-		"sends no status":          {func(s *scriptedServer) { s.begin(1); s.WriteData(1, false, one); s.fields(1, true, "a", "b") }, codes.Unknown, false},
-		"sends no header":          {func(s *scriptedServer) { s.WriteData(1, false, one) }, codes.Internal, false},
-		"answers another stream":   {func(s *scriptedServer) { s.respond(3, one) }, codes.Unavailable, false},
-		"makes a window too large": {func(s *scriptedServer) { s.WriteWindowUpdate(0, 1<<31-1) }, codes.Unavailable, false},
-		"pushes":                   {func(s *scriptedServer) { s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2}) }, codes.Unavailable, false},
+		"is a load balancer":         {func(s *scriptedServer) { s.fields(1, false, ":status", "503") }, codes.Unavailable, false},
+		"sends no message":           {func(s *scriptedServer) { s.respond(1, nil) }, codes.Internal, false},
+		"sends two":                  {func(s *scriptedServer) { s.respond(1, bytes.Repeat(one, 2)) }, codes.Internal, false},
+		"sends a part":               {func(s *scriptedServer) { s.respond(1, one[:6]) }, codes.Internal, false},
+		"compresses":                 {func(s *scriptedServer) { s.respond(1, grpcMessage(1, "one")) }, codes.Internal, false},
+		"announces 4 GiB":            {func(s *scriptedServer) { s.respond(1, []byte{0, 255, 255, 255, 255}) }, codes.ResourceExhausted, false},
+		"sends no trailers":          {func(s *scriptedServer) { s.begin(1); s.WriteData(1, true, one) }, codes.Internal, false},
+		"sends no status":            {func(s *scriptedServer) { s.begin(1); s.WriteData(1, false, one); s.fields(1, true, "a", "b") }, codes.Unknown, false},
+		"sends no header":            {func(s *scriptedServer) { s.WriteData(1, false, one) }, codes.Internal, false},
+		"responds on another stream": {func(s *scriptedServer) { s.respond(3, one) }, codes.Unavailable, false},
+		"makes a window too large":   {func(s *scriptedServer) { s.WriteWindowUpdate(0, 1<<31-1) }, codes.Unavailable, false},
+		"pushes":                     {func(s *scriptedServer) { s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2}) }, codes.Unavailable, false},
 		"pings and does not read": {func(s *scriptedServer) {
 			s.reading <- struct{}{}
 			for range 40000 {
@@ -235,7 +235,7 @@ func TestCallCompletesOnceWhateverTheServerDoes(t *testing.T) {
 				s.exchange()
 				o.Cancel(context.Canceled)
 				if o.answers.Load() != 1 || o.flushes.Load() != 1 || status.Code(o.err) != c.code || errors.Is(o.err, context.Canceled) || Unprocessed(o.err) != c.unprocessed {
-					st.t.Errorf("%d answers, %d flushes: %v; unprocessed: %t", o.answers.Load(), o.flushes.Load(), o.err, Unprocessed(o.err))
+					st.t.Errorf("%d responses, %d flushes: %v; unprocessed: %t", o.answers.Load(), o.flushes.Load(), o.err, Unprocessed(o.err))
 				}
 			})
 		})
@@ -259,7 +259,7 @@ func TestCorruptResponseCompletesItsCallOnce(t *testing.T) {
 			}
 			s.exchange()
 			if st.Close(); o.answers.Load() != 1 || o.flushes.Load() != 1 {
-				st.t.Fatalf("%d answers, %d flushes", o.answers.Load(), o.flushes.Load())
+				st.t.Fatalf("%d responses, %d flushes", o.answers.Load(), o.flushes.Load())
 			}
 		})
 	}
@@ -298,7 +298,7 @@ func TestConcurrentCallsShareAWriteAndAFlush(t *testing.T) {
 		}
 		all[0].flushed = func() {
 			if all[9].answers.Load() == 0 {
-				st.t.Error("the first answer is flushed before the last is there")
+				st.t.Error("the first response was flushed before the last arrived")
 			}
 		}
 		s.WritePing(false, [8]byte{2, 4, 16, 16, 9, 14, 7, 7}) // as grpc-go's server does after data
@@ -306,11 +306,11 @@ func TestConcurrentCallsShareAWriteAndAFlush(t *testing.T) {
 			s.respond(uint32(2*i+1), grpcMessage(0, ""))
 		}
 		if frames := s.exchange(); len(frames) > 0 || all[0].flushes.Load() != 1 {
-			st.t.Errorf("the answers have led to %v, and to %d flushes of the first", frames, all[0].flushes.Load())
+			st.t.Errorf("the responses caused %v, and %d flushes of the first", frames, all[0].flushes.Load())
 		}
 		st.start(nil)
 		if frames := s.exchange(); frames[0].Type != http2.FramePing {
-			st.t.Errorf("the ping is not answered before the next call: %v", frames)
+			st.t.Errorf("the ping was not acknowledged before the next call: %v", frames)
 		}
 	})
 }
@@ -372,7 +372,7 @@ func TestCallsAboveTheStreamLimitWaitOrOpenAConnection(t *testing.T) {
 		defer cancel()
 		first, impatient, last := st.start(nil), st.invoke(soon), st.invoke(st.t.Context())
 		if err := <-impatient; status.Code(err) != codes.DeadlineExceeded {
-			st.t.Errorf("who cannot wait gets %v", err)
+			st.t.Errorf("a caller that cannot wait got %v", err)
 		}
 		if n, _ := s.sum(http2.FrameHeaders); n != 1 || len(st.servers) > 0 {
 			st.t.Errorf("%d calls are open, and %d more connections", n, len(st.servers))

@@ -154,7 +154,7 @@ func oddCalls() []oddCall {
 		{what: "identity", fields: []string{"grpc-encoding", "identity"}, body: one},
 		{what: "an unknown encoding", fields: []string{"grpc-encoding", "zip"}, body: one},
 		{what: "a stream of an unknown encoding", fields: []string{":path", Watch, "grpc-encoding", "zip"}, body: one},
-		{what: "an answer before the end", body: one, open: true},
+		{what: "a response before the end", body: one, open: true},
 		{what: "an unknown method before the end", fields: []string{":path", "/a.B/C"}, open: true},
 	}
 }

@@ -15,7 +15,7 @@ func TestMalformedRequestIsReportedOnce(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		if !strings.HasPrefix(from, "127.0.0.1:") {
-			t.Errorf("told of %s", from)
+			t.Errorf("reported %s", from)
 		}
 		told = append(told, why.Error())
 	}})
@@ -31,7 +31,7 @@ func TestMalformedRequestIsReportedOnce(t *testing.T) {
 		c.send(t, address)
 		mu.Lock()
 		if want := unreadable[c.what]; want != (len(told) == 1) || len(told) > 1 {
-			t.Errorf("%s: told %q", c.what, told)
+			t.Errorf("%s: reported %q", c.what, told)
 		}
 		told = nil
 		mu.Unlock()

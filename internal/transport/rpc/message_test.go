@@ -38,7 +38,7 @@ func TestASourceIsCopiedFrameByFrameAndClosedOnce(t *testing.T) {
 		var got Message
 		testkit.Must(t, conn.Invoke(t.Context(), HealthCheck, check(""), &got, grpc.ForceCodecV2(Codec{})))
 		if !bytes.Equal(got.Take(), want) {
-			t.Errorf("%s: the answer differs", way)
+			t.Errorf("%s: the response differs", way)
 		}
 		if n := s.longest.Load(); way == "network" && n > 16<<10 {
 			t.Errorf("%d bytes were made at once", n)

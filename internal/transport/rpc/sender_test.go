@@ -144,14 +144,14 @@ func TestNoStreamWaitsLongForABlockedOne(t *testing.T) {
 		time.Sleep(2 * maxSendWait)
 		synctest.Wait()
 		if served.Load() != others {
-			t.Fatalf("%d of %d streams were served beside one that is held up", served.Load(), others)
+			t.Fatalf("%d of %d streams were served while one was blocked", served.Load(), others)
 		}
 		// Streams that become ready later do not wait at all.
 		began = time.Now()
 		join(&p, 0, func() { served.Add(1) }).Ready()
 		synctest.Wait()
 		if served.Load() != others+1 || time.Since(began) != 0 {
-			t.Error("a stream waited though the one that is held up was known")
+			t.Error("a stream waited although the blocked one was known")
 		}
 		// The blocked stream does not lose a call of Ready, and never has two turns at once.
 		slow.Ready()
@@ -162,7 +162,7 @@ func TestNoStreamWaitsLongForABlockedOne(t *testing.T) {
 		close(release)
 		synctest.Wait()
 		if turns != 2 {
-			t.Errorf("%d turns after it was held up, not 2", turns)
+			t.Errorf("%d turns after it was blocked, want 2", turns)
 		}
 		// The stream stays on probation for some turns, during which it cannot block others.
 		for range probationTurns {
@@ -258,7 +258,7 @@ func TestTurnsOfAStreamNeverOverlap(t *testing.T) {
 		select {
 		case <-done:
 		case <-late:
-			t.Fatalf("%d of %d streams saw the last that they were asked for", i, n)
+			t.Fatalf("%d of %d streams saw their last update", i, n)
 		}
 	}
 }

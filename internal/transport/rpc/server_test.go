@@ -146,7 +146,7 @@ func TestNetworkAndInProcessCallsBehaveAlike(t *testing.T) {
 			err = errors.Join(s.SendMsg(check("")), s.CloseSend(), s.RecvMsg(check("")))
 		}
 		if !errors.Is(err, refused) {
-			t.Errorf("%s: a stream that is refused ends with %v", way, err)
+			t.Errorf("%s: a rejected stream failed with %v", way, err)
 		}
 	}
 }
@@ -232,7 +232,7 @@ func TestRunReturnsWhenAcceptFails(t *testing.T) {
 	told := false
 	err := NewServer(Options{}).Run(t.Context(), []net.Listener{l}, func(ctx context.Context) { <-ctx.Done(); told = true })
 	if !errors.Is(err, net.ErrClosed) || !told {
-		t.Errorf("got %v, the task was told: %v", err, told)
+		t.Errorf("got %v; the task was canceled: %v", err, told)
 	}
 }
 
@@ -357,7 +357,7 @@ func TestTakeReturnsBytesThatTheCallerMayRetain(t *testing.T) {
 	small := Message{Data: mem.BufferSlice{mem.SliceBuffer("abc")[:2]}}
 	b := small.Take()
 	if string(b) != "ab" || cap(b) != 2 {
-		t.Errorf("got %q with room for %d", b, cap(b))
+		t.Errorf("got %q with capacity %d", b, cap(b))
 	}
 	pooled := make([]byte, 2<<10)
 	pooled[0] = 'a'

@@ -112,12 +112,12 @@ func TestClientChurnMixesUpNoResponseAndLeaksNothing(t *testing.T) {
 		late := time.AfterFunc(time.Minute, server.close)
 		server.stop()
 		if !late.Stop() {
-			t.Error("the server does not stop by itself")
+			t.Error("the server is still running")
 		}
 		running.Wait()
 		testkit.Eventually(t, "its goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
 		if requests, responses := memory.Requests.Used(), memory.Responses.Used(); requests != 0 || responses != 0 {
-			t.Errorf("%d bytes of requests and %d of answers still count", requests, responses)
+			t.Errorf("%d bytes of requests and %d of responses are still charged", requests, responses)
 		}
 	}
 }

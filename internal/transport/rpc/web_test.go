@@ -60,7 +60,7 @@ func TestNonGRPCRequestsGoToTheWebHandler(t *testing.T) {
 	}
 	if response, err := post(t, c, url+"/panic", "", nil); err == nil {
 		response.Body.Close()
-		t.Errorf("a handler that panics answers %s", response.Status)
+		t.Errorf("a handler that panics responded with %s", response.Status)
 	}
 	response := testkit.Value(post(t, c, url, "application/grpc-web", nil))(t)
 	response.Body.Close()
@@ -70,7 +70,7 @@ func TestNonGRPCRequestsGoToTheWebHandler(t *testing.T) {
 }
 
 func TestPlaintextHTTP2ServesOnlyGRPC(t *testing.T) {
-	c, url := webClient(t, false, func(http.ResponseWriter, *http.Request) { t.Error("the handler is asked") })
+	c, url := webClient(t, false, func(http.ResponseWriter, *http.Request) { t.Error("the handler was called") })
 	response := testkit.Value(post(t, c, url, "", nil))(t)
 	response.Body.Close()
 	if response.StatusCode != http.StatusUnsupportedMediaType {
@@ -102,7 +102,7 @@ func TestWebHandlerStreamsInBothDirections(t *testing.T) {
 			say.Write([]byte(word))
 		}
 		if _, err := io.ReadFull(response.Body, heard); err != nil || string(heard) != word {
-			t.Errorf("%q is answered by %q, %v", word, heard, err)
+			t.Errorf("%q got the response %q, %v", word, heard, err)
 		}
 	}
 	say.CloseWithError(io.ErrUnexpectedEOF) // the client resets the request

@@ -51,7 +51,7 @@ func TestBarIsDrawnAndErased(t *testing.T) {
 	b.Add(5)
 	b.Clear()
 	if line.Len() != 0 {
-		t.Errorf("shown where nobody looks: %q", &line)
+		t.Errorf("drawn although there is no terminal: %q", &line)
 	}
 	b = NewBar(&line, "saving", 0, Bytes())
 	if _, err := io.Copy(b, strings.NewReader("xyz")); err != nil {
