@@ -17,8 +17,8 @@ import (
 // readRevision reads a key and returns the response's revision.
 func readRevision(t *testing.T, conn *grpc.ClientConn, r *pb.RangeRequest) int64 {
 	t.Helper()
-	answer := testkit.Value(pb.NewKVClient(conn).Range(t.Context(), r))(t)
-	return answer.Header.Revision
+	resp := testkit.Value(pb.NewKVClient(conn).Range(t.Context(), r))(t)
+	return resp.Header.Revision
 }
 
 func rangesAt(f *fakeMember) int { return counted(f, func() int { return f.ranges }) }
@@ -98,7 +98,7 @@ func TestCacheStaysWithinItsLimit(t *testing.T) {
 // This holds however large the requests are.
 func TestRequestsSeenOnceAreNotRetained(t *testing.T) {
 	p := New(Options{CacheBytes: 64 << 20}, Dependencies{Metrics: NewMetrics(prometheus.NewRegistry())})
-	answer := framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 2}}).Data.Materialize()
+	resp := framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 2}}).Data.Materialize()
 	inUse := func() int64 {
 		var m runtime.MemStats
 		runtime.GC()
@@ -107,7 +107,7 @@ func TestRequestsSeenOnceAreNotRetained(t *testing.T) {
 	}
 	before := inUse()
 	for i := range 64 {
-		p.forwarder.cache.put(&pb.RangeRequest{}, strings.Repeat(" ", 1<<20)+fmt.Sprint(i), answer)
+		p.forwarder.cache.put(&pb.RangeRequest{}, strings.Repeat(" ", 1<<20)+fmt.Sprint(i), resp)
 	}
 	if more := inUse() - before; more > 32<<20 {
 		t.Errorf("they take %d bytes", more)

@@ -16,11 +16,11 @@ import (
 // holdingMember is a member that passes its range requests to the test, and counts those that are
 // canceled.
 type holdingMember struct {
-	calls     chan rpc.Responder
-	cancelled atomic.Int64
+	calls    chan rpc.Responder
+	canceled atomic.Int64
 }
 
-func (h *holdingMember) Cancel(error) { h.cancelled.Add(1) }
+func (h *holdingMember) Cancel(error) { h.canceled.Add(1) }
 
 // results is an rpc.ResponseHandler that passes errors on.
 type results chan error
@@ -64,7 +64,7 @@ func TestPendingCallsNeedNoGoroutineAndPropagateCancellation(t *testing.T) {
 	for i := range calls {
 		calls[i].Cancel(context.Canceled)
 	}
-	testkit.Eventually(t, "all calls are canceled on the member", func() bool { return int(member.cancelled.Load()) == len(calls) })
+	testkit.Eventually(t, "all calls are canceled on the member", func() bool { return int(member.canceled.Load()) == len(calls) })
 	for range calls {
 		(<-member.calls).Reply(nil, context.Canceled)
 	}
@@ -76,11 +76,11 @@ func TestPendingCallsNeedNoGoroutineAndPropagateCancellation(t *testing.T) {
 func TestACallThroughAProxyAllocatesLittle(t *testing.T) {
 	_, member, client := throughProxy(t)
 	request, ended := []byte("request"), make(results, 1)
-	answer := &rpc.Message{Data: mem.BufferSlice{mem.SliceBuffer("answer")}}
+	resp := &rpc.Message{Data: mem.BufferSlice{mem.SliceBuffer("answer")}}
 	allocations := testing.AllocsPerRun(300, func() {
 		client.Start(t.Context(), new(rpc.Call), rpc.Range, request, ended)
 		to := <-member.calls
-		to.Reply(answer, nil)
+		to.Reply(resp, nil)
 		to.Flush()
 		testkit.Must(t, <-ended)
 	})

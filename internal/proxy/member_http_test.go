@@ -45,8 +45,8 @@ func TestProxyReportsTheClusterVersions(t *testing.T) {
 	line.Store(7)
 	testkit.Eventually(t, "the cluster has another version", func() bool { return p.Versions() == Versions{"3.7.0", "3.7.0"} })
 	line.Store(0)
-	asked := p.versions.queriedAt
-	testkit.Eventually(t, "the proxy has queried a member again", func() bool { p.Versions(); return p.versions.queriedAt != asked })
+	requested := p.versions.queriedAt
+	testkit.Eventually(t, "the proxy has queried a member again", func() bool { p.Versions(); return p.versions.queriedAt != requested })
 	if got := p.Versions(); got != (Versions{"3.7.0", "3.7.0"}) {
 		t.Errorf("while no member responds, the proxy reports %v", got)
 	}

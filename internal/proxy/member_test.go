@@ -41,11 +41,11 @@ type fakeMember struct {
 	refuse   error  // if not nil, the error of every request
 	denies   string // the reason for denying a watch
 	// serializable records whether the last streamed range was serializable.
-	serializable bool
-	held         chan struct{} // If not nil, renewals wait for it.
-	refused      int           // number of renewals still to be rejected
-	revoked      int           // number of revoked leases
-	lost         chan struct{} // closed to break its watches
+	serializable   bool
+	held           chan struct{} // If not nil, renewals wait for it.
+	rejectRenewals int           // number of renewals still to be rejected
+	revoked        int           // number of revoked leases
+	lost           chan struct{} // closed to break its watches
 }
 
 // history holds the puts of a cluster.
@@ -346,8 +346,8 @@ func (f *fakeMember) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 		f.renewals++
 		held := f.held
 		learns := f.refuse
-		refuse := f.refused > 0
-		f.refused--
+		refuse := f.rejectRenewals > 0
+		f.rejectRenewals--
 		f.mu.Unlock()
 		if learns != nil {
 			return learns

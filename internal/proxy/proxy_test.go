@@ -47,16 +47,16 @@ func TestOnlyReadsAreRetriedWhenAMemberHasNoLeader(t *testing.T) {
 	unhealthy.refuse = errDown
 	_, conn := startProxy(t, Options{}, unhealthy, well)
 	kv := pb.NewKVClient(conn)
-	refused := 0
+	rejected := 0
 	for range 6 {
 		if r, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}); err != nil || string(r.Kvs[0].Value) != well.address {
 			t.Errorf("a read: %v, %v", r, err)
 		}
 		if _, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")}); err != nil {
-			refused++
+			rejected++
 		}
 	}
-	if refused == 0 {
+	if rejected == 0 {
 		t.Error("no write failed on the rejecting member, so writes were retried")
 	}
 }
@@ -136,10 +136,10 @@ func TestALearnerAmongTheEndpointsLeavesTheProxyHealthy(t *testing.T) {
 }
 
 func TestTheProxysOwnCallGoesToAnotherMemberAfterARefusedStream(t *testing.T) {
-	var refused atomic.Bool
+	var rejected atomic.Bool
 	starting := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{rpc.Range: {
 		Unary: func(context.Context, *rpc.Message) (*rpc.Message, error) {
-			refused.Store(true)
+			rejected.Store(true)
 			return nil, rpc.Refusal{Status: status.New(codes.Unavailable, "starting"), ResetStream: true}
 		},
 	}}})
@@ -151,7 +151,7 @@ func TestTheProxysOwnCallGoesToAnotherMemberAfterARefusedStream(t *testing.T) {
 	testkit.Eventually(t, "both members are connected", func() bool { return p.Healthy() == 2 })
 	testkit.Eventually(t, "a read reaches the starting member", func() bool {
 		testkit.Value(p.members.revision(t.Context(), false))(t)
-		return refused.Load()
+		return rejected.Load()
 	})
 }
 
@@ -396,7 +396,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 		reader.until(h.put("k", string(make([]byte, 60<<10))))
 	}
 	testkit.Eventually(t, "they are sent", func() bool { return largest() == 0 })
-	asked := make(chan error, 1)
+	requested := make(chan error, 1)
 	go func() { // Every two requests cause three responses of about 30 bytes, and none is read.
 		for {
 			for _, r := range []*pb.WatchRequest{
@@ -404,7 +404,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 				{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 7}}},
 			} {
 				if err := stream.Send(r); err != nil {
-					asked <- err
+					requested <- err
 					return
 				}
 			}
@@ -418,7 +418,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	cancel()
-	<-asked
+	<-requested
 }
 
 func TestProgressIsSentForTheWholeStream(t *testing.T) {
@@ -427,12 +427,12 @@ func TestProgressIsSentForTheWholeStream(t *testing.T) {
 	w := watchK(t, conn, 0)
 	h.put("k", "v")
 	w.until(2)
-	told := make(chan struct{})
-	defer close(told)
+	reported := make(chan struct{})
+	defer close(reported)
 	go func() { // Repeat the request, because one that gets no response for a second is dropped, as on a busy machine.
 		for w.stream.Send(askProgress) == nil {
 			select {
-			case <-told:
+			case <-reported:
 				return
 			case <-time.After(time.Second):
 			}

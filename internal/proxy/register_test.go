@@ -19,7 +19,7 @@ import (
 func TestRegistrationSurvivesAFailedRenewal(t *testing.T) {
 	t.Parallel()
 	member := startFake(t, newHistory())
-	member.refused = renewalTries
+	member.rejectRenewals = renewalTries
 	startProxy(t, Options{Registration: Registration{Prefix: "proxies", Address: "here:1", TTL: 6 * time.Second}}, member)
 	testkit.Eventually(t, "its lease is renewed", func() bool {
 		return counted(member, func() int { return member.renewals }) > renewalTries+1
@@ -34,16 +34,16 @@ func TestRepeatedRegistrationFailureIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	member := startFake(t, newHistory())
 	member.refuse = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
-	var said strings.Builder
+	var logged strings.Builder
 	p := New(Options{Refresh: time.Hour, DialTimeout: time.Minute, Registration: Registration{Prefix: "proxies", Address: "here:1", TTL: time.Minute}},
-		Dependencies{Finder: Fixed(member.address), Log: slog.New(slog.NewTextHandler(&said, nil)), Metrics: NewMetrics(prometheus.NewRegistry())})
+		Dependencies{Finder: Fixed(member.address), Log: slog.New(slog.NewTextHandler(&logged, nil)), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { _ = p.Run(ctx) })
 	testkit.Eventually(t, "it has tried twice", func() bool { return counted(member, func() int { return member.revoked }) >= 2 })
 	cancel()
 	running.Wait()
-	if n := strings.Count(said.String(), "failed to register this proxy"); n != 1 {
-		t.Errorf("logged %d times:\n%s", n, said.String())
+	if n := strings.Count(logged.String(), "failed to register this proxy"); n != 1 {
+		t.Errorf("logged %d times:\n%s", n, logged.String())
 	}
 }

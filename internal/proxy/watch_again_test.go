@@ -131,26 +131,26 @@ func TestWatchThatRequiresALeaderSurvivesAShortOutage(t *testing.T) {
 		if r, err := s.Recv(); err != nil || !r.Created {
 			t.Fatal(r, err)
 		}
-		told := make(chan error, 1)
+		reported := make(chan error, 1)
 		go func() {
 			_, err := s.Recv()
-			told <- err
+			reported <- err
 		}()
 		p.endpoints.replace(nil)
 		if patience == 0 {
-			if err := <-told; status.Convert(err).Message() != status.Convert(errNoLeader).Message() {
+			if err := <-reported; status.Convert(err).Message() != status.Convert(errNoLeader).Message() {
 				t.Errorf("without members it ends with %v", err)
 			}
 			continue
 		}
 		select {
 		case <-looking:
-		case err := <-told:
+		case err := <-reported:
 			t.Fatalf("it ends with %v", err)
 		}
 		h.put("k", "v")
 		p.endpoints.replace([]string{member.address})
-		if err := <-told; err != nil {
+		if err := <-reported; err != nil {
 			t.Errorf("it ends with %v", err)
 		}
 	}

@@ -95,11 +95,11 @@ func TestProgressIsMonotonic(t *testing.T) {
 	if w.upstream != behind {
 		t.Fatal("they have not met")
 	}
-	for revision, told := range map[int64]bool{9: false, 11: true} {
+	for revision, reported := range map[int64]bool{9: false, 11: true} {
 		s.queue = nil
 		behind.handle(&response{revision: revision, sameID: noID})
-		if reached := s.reachesLocked(revision); reached != told || len(s.queue) > 0 != told {
-			t.Errorf("progress %d was notified: %v, on request: %v, want %v", revision, len(s.queue) > 0, reached, told)
+		if reached := s.reachesLocked(revision); reached != reported || len(s.queue) > 0 != reported {
+			t.Errorf("progress %d was notified: %v, on request: %v, want %v", revision, len(s.queue) > 0, reached, reported)
 		}
 	}
 }
@@ -107,18 +107,18 @@ func TestProgressIsMonotonic(t *testing.T) {
 // A progress request survives a check for overdue requests that runs right after it was sent, but
 // it does expire eventually.
 func TestProgressRequestExpiresOnlyAfterItsTimeout(t *testing.T) {
-	answers := 0
+	responses := 0
 	u := &upstreamWatch{set: &watches{}, opened: true, next: 1, subscriptions: map[*subscription]bool{{}: true}, wake: make(chan struct{}, 1)}
 	for looks, want := range []int{1, 2, 2} {
-		u.requestProgressLocked(func(*response) { answers++ })
+		u.requestProgressLocked(func(*response) { responses++ })
 		if n := len(u.requests()); n != 1 {
 			t.Fatalf("%d requests are sent", n)
 		}
 		for range looks {
 			u.expireProgress()
 		}
-		if u.completeProgressLocked(&response{}); answers != want {
-			t.Errorf("after %d checks and a response, %d callbacks ran, want %d", looks, answers, want)
+		if u.completeProgressLocked(&response{}); responses != want {
+			t.Errorf("after %d checks and a response, %d callbacks ran, want %d", looks, responses, want)
 		}
 	}
 }
@@ -139,15 +139,15 @@ func TestNoProgressIsNotifiedBeforeTheStartRevision(t *testing.T) {
 	}
 	h.tick <- struct{}{}
 	now.until(h.put("k", "v"))
-	for told := 0; ; {
+	for reported := 0; ; {
 		r := testkit.Value(s.Recv())(t)
 		if len(r.Events) > 0 {
-			if told != 1 {
-				t.Errorf("progress was reported %d times", told)
+			if reported != 1 {
+				t.Errorf("progress was reported %d times", reported)
 			}
 			return
 		}
-		if told++; r.WatchId != 0 {
+		if reported++; r.WatchId != 0 {
 			t.Errorf("progress %d was reported to a watch that starts at 4", r.Header.Revision)
 		}
 	}

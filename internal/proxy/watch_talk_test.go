@@ -58,9 +58,9 @@ func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 
 // observedWatch is the state of a watch as its client sees it.
 type observedWatch struct {
-	key       string
-	next      int64
-	cancelled bool // The cancellation is not confirmed yet.
+	key      string
+	next     int64
+	canceled bool // The cancellation is not confirmed yet.
 }
 
 // converse runs one stream, and fails if it receives nothing for a long time.
@@ -75,24 +75,24 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 		t.Error(err)
 		return
 	}
-	all, asked, lastID := map[int64]*observedWatch{}, []*observedWatch{}, int64(0)
+	all, requested, lastID := map[int64]*observedWatch{}, []*observedWatch{}, int64(0)
 	for turn := 0; turn < 150 && time.Now().Before(end); turn++ {
 		silence.Reset(patience)
 		var r *pb.WatchRequest
 		switch n := rand.IntN(10); {
-		case n < 2 && len(all)+len(asked) < 5:
+		case n < 2 && len(all)+len(requested) < 5:
 			lastID++
 			w := &observedWatch{key: fmt.Sprint("k", rand.IntN(2))}
 			if _, newest, _ := h.from(1<<40, ""); rand.IntN(2) == 0 {
 				w.next = max(1, newest+10-rand.Int64N(40))
 			}
-			asked = append(asked, w)
+			requested = append(requested, w)
 			r = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
 				Key: []byte(w.key), StartRevision: w.next, WatchId: lastID, ProgressNotify: rand.IntN(2) == 0,
 			}}}
 		case n < 4:
-			if w := all[lastID]; w != nil && !w.cancelled {
-				w.cancelled = true
+			if w := all[lastID]; w != nil && !w.canceled {
+				w.canceled = true
 				r = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: lastID}}}
 			}
 		case n < 6:
@@ -104,23 +104,23 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 				return
 			}
 		}
-		if len(all)+len(asked) == 0 {
+		if len(all)+len(requested) == 0 {
 			continue
 		}
-		answer, err := s.Recv()
+		resp, err := s.Recv()
 		if err != nil {
-			t.Errorf("with %d watches, and %d requested: %v", len(all), len(asked), err)
+			t.Errorf("with %d watches, and %d requested: %v", len(all), len(requested), err)
 			return
 		}
-		if answer.Created && !answer.Canceled {
-			w := asked[0]
-			asked, all[answer.WatchId] = asked[1:], w
+		if resp.Created && !resp.Canceled {
+			w := requested[0]
+			requested, all[resp.WatchId] = requested[1:], w
 			if w.next == 0 {
-				w.next = answer.Header.Revision + 1
+				w.next = resp.Header.Revision + 1
 			}
 			continue
 		}
-		if err := checkResponse(all, answer, h); err != nil {
+		if err := checkResponse(all, resp, h); err != nil {
 			t.Error(err)
 			return
 		}
@@ -133,13 +133,13 @@ func checkResponse(all map[int64]*observedWatch, r *pb.WatchResponse, h *history
 	switch {
 	case w == nil && r.WatchId != -1:
 		return fmt.Errorf("of no watch: %v", r)
-	case r.Canceled && !w.cancelled:
+	case r.Canceled && !w.canceled:
 		return fmt.Errorf("canceled unexpectedly: %v", r)
 	case r.Canceled:
 		delete(all, r.WatchId)
 	case len(r.Events) == 0:
 		for id, w := range all {
-			if id != r.WatchId && r.WatchId != -1 || w.cancelled {
+			if id != r.WatchId && r.WatchId != -1 || w.canceled {
 				continue
 			}
 			if left, _, _ := h.from(w.next, w.key); len(left) > 0 && left[0].Kv.ModRevision <= r.Header.Revision {

@@ -81,11 +81,11 @@ func TestTheLoopbackPortIsOpenWhileItIsNeeded(t *testing.T) {
 	}
 	testkit.Must(t, open())
 	l.closeUnless(func() bool { return true })
-	answer, err := http.Get("http://" + address)
+	resp, err := http.Get("http://" + address)
 	if host, _, _ := net.SplitHostPort(address); err != nil || host != "127.0.0.1" {
 		t.Fatalf("at %s: %v", address, err)
 	}
-	answer.Body.Close()
+	resp.Body.Close()
 	l.closeUnless(func() bool { return false })
 	if _, err := net.Dial("tcp", address); !errors.Is(err, syscall.ECONNREFUSED) {
 		t.Errorf("when the port is not needed: %v", err)

@@ -105,19 +105,19 @@ func TestElapsedUsesTheLargerOfBothClocks(t *testing.T) {
 func TestKeyIsNotServedDuringAWrite(t *testing.T) {
 	o := newTableOwning(t, time.Hour, "k", "j")
 	read := func() (bool, *ReadToken) {
-		answer, _, token := o.read("k", &pb.RangeRequest{Key: []byte("k")})
-		return answer != nil, token
+		resp, _, token := o.read("k", &pb.RangeRequest{Key: []byte("k")})
+		return resp != nil, token
 	}
 	first := o.beginWrite("l/", []keyrange.Range{{Key: "k"}})
 	second := o.beginWrite("l/", []keyrange.Range{{Key: "k"}})
 	if g := first.guards; len(g) != 1 || g[0].keys.Key != "l/k" || g[0].created != 10 {
 		t.Errorf("the guards are %v", g)
 	}
-	if answer, token := read(); answer || token != nil {
+	if resp, token := read(); resp || token != nil {
 		t.Error("the key is served or learned during a write")
 	}
 	first.end(nil)
-	if answer, token := read(); answer || token != nil {
+	if resp, token := read(); resp || token != nil {
 		t.Error("the key is served or learned during another write")
 	}
 	second.end(nil)

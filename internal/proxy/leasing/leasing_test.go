@@ -21,7 +21,7 @@ import (
 // limitedMembers is a Members that accepts every transaction within the limits on size and operations.
 type limitedMembers struct{ Members }
 
-func (limitedMembers) Invoke(_ context.Context, _ string, request, answer proto.Message) error {
+func (limitedMembers) Invoke(_ context.Context, _ string, request, resp proto.Message) error {
 	if proto.Size(request) > 3<<19 { // a member's default limit
 		return status.Error(codes.InvalidArgument, "etcdserver: request is too large")
 	}
@@ -32,7 +32,7 @@ func (limitedMembers) Invoke(_ context.Context, _ string, request, answer proto.
 	for range request.(*pb.TxnRequest).Success {
 		done.Responses = append(done.Responses, &pb.ResponseOp{})
 	}
-	proto.Merge(answer, done)
+	proto.Merge(resp, done)
 	return nil
 }
 

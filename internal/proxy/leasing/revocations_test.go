@@ -54,13 +54,13 @@ func TestNoChangeOfAnOwnershipKeyIsSkipped(t *testing.T) {
 	l := New(Options{Prefix: "l/", Members: &scriptedMembers{stream: stream{responses: []*pb.WatchResponse{
 		{Header: header, Created: true}, {Header: header, Events: []*mvccpb.Event{deleted}},
 	}}}})
-	told := l.revocations.add("l/")
+	waiting := l.revocations.add("l/")
 	next := int64(at)
 	if err := l.watchOnce(t.Context(), &next); status.Code(err) != codes.Unavailable {
 		t.Error(err)
 	}
 	select {
-	case <-told.gone:
+	case <-waiting.gone:
 	default:
 		t.Error("the waiter was not notified of the deletion")
 	}

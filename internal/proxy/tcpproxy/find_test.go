@@ -232,12 +232,12 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 		resolver := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, network, address.String())
 		}}
-		said := &bytes.Buffer{}
+		logged := &bytes.Buffer{}
 		process := exec.Command(program, append([]string{
 			"--keep-in-foreground", "--user=" + self.Username, "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/test/", "--pid-file=",
 			"--listen-address=127.0.0.1", "--bind-interfaces", fmt.Sprintf("--port=%d", address.Port()),
 		}, records...)...)
-		process.Stderr = said
+		process.Stderr = logged
 		testkit.Must(t, process.Start())
 		ended := make(chan struct{})
 		go func() { process.Wait(); close(ended) }()
@@ -246,7 +246,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 			return resolver
 		}
 		<-ended
-		t.Logf("dnsmasq ended: %s", said)
+		t.Logf("dnsmasq ended: %s", logged)
 	}
 	t.Fatal("dnsmasq does not run")
 	return nil
@@ -291,15 +291,15 @@ func TestDiscoveryWorksWithARealDNSServer(t *testing.T) {
 	}
 	got := map[string]int{}
 	for n := 0; n < 60 || got["first:hello"] == 0 && n < 1000; n++ { // One in ten connections goes to the first member.
-		answer := testkit.Value(exchangeTLS(r.listener.Addr(), ours, "service.test"))(t)
-		got[answer]++
+		resp := testkit.Value(exchangeTLS(r.listener.Addr(), ours, "service.test"))(t)
+		got[resp]++
 	}
 	if got["heavy:hello"] < 35 || len(got) != 2 {
 		t.Errorf("%v", got)
 	}
 	members["first"].Close()
 	members["heavy"].Close()
-	if answer, err := exchangeTLS(r.listener.Addr(), ours, "service.test"); err != nil || answer != "last:hello" {
-		t.Errorf("when the better ones are gone: %q, %v", answer, err)
+	if resp, err := exchangeTLS(r.listener.Addr(), ours, "service.test"); err != nil || resp != "last:hello" {
+		t.Errorf("when the better ones are gone: %q, %v", resp, err)
 	}
 }

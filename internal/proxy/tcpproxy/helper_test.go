@@ -125,8 +125,8 @@ func exchange(at net.Addr, word string) (string, error) {
 	if err := conn.(*net.TCPConn).CloseWrite(); err != nil {
 		return "", err
 	}
-	answer, err := io.ReadAll(conn)
-	return string(answer), err
+	resp, err := io.ReadAll(conn)
+	return string(resp), err
 }
 
 // issue issues a server certificate for a host name or an address.
@@ -157,8 +157,8 @@ func exchangeTLS(at net.Addr, a *testkit.CA, name string) (string, error) {
 	if err := conn.(*tls.Conn).CloseWrite(); err != nil {
 		return "", err
 	}
-	answer, err := io.ReadAll(conn)
-	return string(answer), err
+	resp, err := io.ReadAll(conn)
+	return string(resp), err
 }
 
 func portOf(l net.Listener) uint16 { return uint16(l.Addr().(*net.TCPAddr).Port) }

@@ -68,13 +68,13 @@ func TestFailedEndpointIsSkippedUntilItRecovers(t *testing.T) {
 	serveEcho(t, back, "back")
 	r.Retry()
 	testkit.Eventually(t, "both are active", func() bool { active, _ := r.targets.counts(); return active == 2 })
-	heard := map[string]bool{}
+	received := map[string]bool{}
 	for range 4 {
 		got := testkit.Value(exchange(r.listener.Addr(), ""))(t)
-		heard[got] = true
+		received[got] = true
 	}
-	if !heard["alive:"] || !heard["back:"] {
-		t.Errorf("got %v", heard)
+	if !received["alive:"] || !received["back:"] {
+		t.Errorf("got %v", received)
 	}
 }
 
@@ -120,15 +120,15 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 		first = append(first, conn)
 	}
 	testkit.Eventually(t, "both are taken", func() bool { return r.clients.Load() == 2 })
-	answered := make(chan string, 1)
-	go func() { got, _ := exchange(r.listener.Addr(), "third"); answered <- got }()
+	responded := make(chan string, 1)
+	go func() { got, _ := exchange(r.listener.Addr(), "third"); responded <- got }()
 	select {
-	case got := <-answered:
+	case got := <-responded:
 		t.Fatalf("the third client was served: %q", got)
 	case <-time.After(200 * time.Millisecond):
 	}
 	testkit.Must(t, first[0].Close())
-	if got := <-answered; got != "m:third" {
+	if got := <-responded; got != "m:third" {
 		t.Errorf("the third got %q", got)
 	}
 }

@@ -27,12 +27,12 @@ func TestSessionReportsIdlenessAndGoAwayWaitsForRequests(t *testing.T) {
 		}
 		want(time.Time{}, true)
 		time.Sleep(time.Minute)
-		asked := time.Now()
+		requested := time.Now()
 		c.request(1, "/now", true)
 		c.response(1)
 		time.Sleep(time.Minute)
 		c.ok(c.WritePing(false, [8]byte{})) // A ping is not a request.
-		want(asked, true)
+		want(requested, true)
 		c.request(3, "/slow", true)
 		want(time.Now(), false)
 

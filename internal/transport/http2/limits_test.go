@@ -118,12 +118,12 @@ func endAfterResponses(t *testing.T, end func(*client, uint32) error) {
 		for i := range uint32(atOnce) {
 			c.ok(c.open(first+i, false))
 		}
-		for answered := 0; answered < atOnce; {
+		for responded := 0; responded < atOnce; {
 			f, err := c.ReadFrame()
 			c.ok(err)
 			switch f := f.(type) {
 			case *http2.MetaHeadersFrame:
-				answered++
+				responded++
 			case *http2.GoAwayFrame:
 				t.Fatalf("after %d requests comes %v", first, f)
 			}

@@ -35,13 +35,13 @@ func (c *client) endedStreams(n int) (streams []uint32) {
 
 // The test also checks that the responses are sent in request order.
 func TestRequestsFromOneReadReachBeforeRunAsABatch(t *testing.T) {
-	told := make(chan int, 10)
+	batches := make(chan int, 10)
 	o := echoOptions()
 	o.BeforeRun = func(_ any, next []Exchange) {
 		if slices.Contains(next, nil) {
 			t.Error("an exchange is missing")
 		}
-		told <- len(next)
+		batches <- len(next)
 	}
 	_, address := serveTCP(t, o)
 	c := dial(t, address)
@@ -56,7 +56,7 @@ func TestRequestsFromOneReadReachBeforeRunAsABatch(t *testing.T) {
 		t.Errorf("the streams with a response are %v", got)
 	}
 	for _, want := range []int{8, 8, 4} {
-		if got := <-told; got != want {
+		if got := <-batches; got != want {
 			t.Errorf("the batch has %d requests, want %d", got, want)
 		}
 	}

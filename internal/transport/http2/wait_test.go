@@ -12,10 +12,10 @@ import (
 // This holds even if the client does not read.
 func TestAddingToACompleteResponseDoesNotBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o, asked := echoOptions(), make(chan *echoExchange, 1)
+		o, requested := echoOptions(), make(chan *echoExchange, 1)
 		o.New = func(any) Exchange {
 			p := &echoExchange{}
-			asked <- p
+			requested <- p
 			return p
 		}
 		_, l, end := inMemory(t, o)
@@ -23,7 +23,7 @@ func TestAddingToACompleteResponseDoesNotBlock(t *testing.T) {
 		c := greet(t, dialInMemory(t, l))
 		c.request(1, "/never", true)
 		synctest.Wait()
-		p := <-asked
+		p := <-requested
 		c.ok(p.Send(&Response{
 			Header: []hpack.HeaderField{{Name: ":status", Value: "200"}},
 			Data:   mem.BufferSlice{mem.SliceBuffer(make([]byte, defaultWindow+maxQueuedData))},

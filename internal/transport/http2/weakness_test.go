@@ -182,9 +182,9 @@ func TestPublishedAttacksAreContained(t *testing.T) {
 			client.AllowIllegalWrites = true
 			client.plain("/never") // unless do prepares another request
 			before := v.cpu(t)
-			said := make(chan struct{})
+			sent := make(chan struct{})
 			go func() {
-				defer close(said)
+				defer close(sent)
 				for i := range cmp.Or(w.times, 10*emptyFramesBurst) {
 					if w.do(client, i) != nil {
 						return
@@ -197,7 +197,7 @@ func TestPublishedAttacksAreContained(t *testing.T) {
 				}
 				client.conn.Close()
 			}
-			<-said
+			<-sent
 			other.request(1, "/", true)
 			if got := other.response(1); got != "this is a page" {
 				t.Errorf("another client got %q", got)

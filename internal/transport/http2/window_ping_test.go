@@ -18,7 +18,7 @@ func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 		c := greet(t, dialInMemory(t, l))
 
 		ping := [8]byte([]byte(windowPing))
-		answered := func(want time.Duration) {
+		responded := func(want time.Duration) {
 			t.Helper()
 			began := time.Now()
 			f := await[*http2.PingFrame](c)
@@ -29,12 +29,12 @@ func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 		c.request(1, "/now", true)
 		c.response(1)
 		c.ok(c.WritePing(false, ping))
-		answered(windowPingDelay)
+		responded(windowPingDelay)
 
 		c.ok(c.WritePing(false, ping))
 		c.ok(c.WritePing(false, ping))
-		answered(0)
-		answered(windowPingDelay)
+		responded(0)
+		responded(windowPingDelay)
 
 		c.request(3, "/now", false) // The response is larger than the client's window.
 		body := strings.Repeat("x", maxFrame)
@@ -43,6 +43,6 @@ func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 		}
 		c.ok(c.WriteData(3, true, []byte(body)))
 		c.ok(c.WritePing(false, ping))
-		answered(0)
+		responded(0)
 	})
 }

@@ -50,7 +50,7 @@ func mutualPort(t *testing.T, ca *testkit.CA) *Port {
 }
 
 func TestClientVerifiesTheServerCertificate(t *testing.T) {
-	ca, stranger := testkit.NewCA(t), testkit.NewCA(t)
+	ca, otherCA := testkit.NewCA(t), testkit.NewCA(t)
 	port := mutualPort(t, ca)
 	pair := testkit.Value(tls.LoadX509KeyPair(ca.File("server.crt"), ca.File("server.key")))(t)
 	ca.Revoke("revoked.crl", testkit.Cert{X509: pair.Leaf})
@@ -64,7 +64,7 @@ func TestClientVerifiesTheServerCertificate(t *testing.T) {
 		"trusted":               {Files{TrustedCA: ca.CertFile}, Policy{}, "127.0.0.1", ""},
 		"another host":          {Files{TrustedCA: ca.CertFile}, Policy{}, "127.0.0.2", "127.0.0.2"},
 		"a name that it has":    {Files{TrustedCA: ca.CertFile}, Policy{ServerName: "127.0.0.1"}, "127.0.0.2", ""},
-		"another CA":            {Files{TrustedCA: stranger.CertFile}, Policy{}, "127.0.0.1", "unknown authority"},
+		"another CA":            {Files{TrustedCA: otherCA.CertFile}, Policy{}, "127.0.0.1", "unknown authority"},
 		"the system's roots":    {Files{}, Policy{}, "127.0.0.1", "unknown authority"},
 		"anybody":               {Files{}, Policy{SkipVerify: true, AllowedCNs: []string{"x"}}, "127.0.0.2", ""},
 		"a common name":         {Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"server"}}, "127.0.0.1", ""},

@@ -24,12 +24,12 @@ func (c slowCloseConn) Close() error {
 }
 
 func TestPoolClosesOneSocketAtATime(t *testing.T) {
-	const crowd = 1000
-	p := newPool(poolOptions{limit: crowd})
+	const clients = 1000
+	p := newPool(poolOptions{limit: clients})
 	var closing, together atomic.Int64
 	var leaving sync.WaitGroup
 	now := make(chan struct{})
-	for range crowd {
+	for range clients {
 		c := &conn{Conn: slowCloseConn{closing: &closing, together: &together}, pool: p}
 		p.admit(c, nil)
 		leaving.Go(func() { <-now; c.Close() })

@@ -221,13 +221,13 @@ func TestFollowPollsAtEachIntervalUntilCanceled(t *testing.T) {
 	install(t, ca, "first", cert, key)
 	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key}, Policy{})
 	synctest.Test(t, func(t *testing.T) {
-		told := make(chan error, 1)
+		reported := make(chan error, 1)
 		done := make(chan error, 1)
 		ctx, cancel := context.WithCancel(t.Context())
-		go func() { done <- credentials.Follow(ctx, time.Second, func(err error) { told <- err }) }()
+		go func() { done <- credentials.Follow(ctx, time.Second, func(err error) { reported <- err }) }()
 		begun := time.Now()
 		install(t, ca, "second", cert, key)
-		if err := <-told; err != nil {
+		if err := <-reported; err != nil {
 			t.Error(err)
 		}
 		if took := time.Since(begun); took != 2*time.Second {

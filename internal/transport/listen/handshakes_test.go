@@ -83,10 +83,10 @@ func TestCompletedHandshakeIsNotEvicted(t *testing.T) {
 func TestRejectedHandshakesAreCountedAndLogged(t *testing.T) {
 	ca := testkit.NewCA(t)
 	var logged testkit.Log
-	var refused atomic.Int64
+	var rejected atomic.Int64
 	port := openRole(t, secureRole(t, ca, Options{
 		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
-		Rejected: func() { refused.Add(1) },
+		Rejected: func() { rejected.Add(1) },
 	}))[0]
 	serveEcho(t, port)
 	const tries = 100
@@ -98,7 +98,7 @@ func TestRejectedHandshakesAreCountedAndLogged(t *testing.T) {
 		}
 	}
 	port.Close()
-	if n := refused.Load(); n != tries {
+	if n := rejected.Load(); n != tries {
 		t.Errorf("%d refusals were counted", n)
 	}
 	if n := strings.Count(logged.String(), "rejected connection"); n != tries {
@@ -110,15 +110,15 @@ func TestRejectedHandshakesAreCountedAndLogged(t *testing.T) {
 func TestHealthChecksCauseNoWarning(t *testing.T) {
 	ca := testkit.NewCA(t)
 	var logged testkit.Log
-	refused := make(chan struct{})
+	rejected := make(chan struct{})
 	port := openRole(t, secureRole(t, ca, Options{
 		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
-		Rejected: func() { refused <- struct{}{} },
+		Rejected: func() { rejected <- struct{}{} },
 	}))[0]
 	for _, linger := range []int{-1, 0} { // 0 causes a reset.
 		conn := dial(t, port).(*net.TCPConn)
 		testkit.Must(t, errors.Join(conn.SetLinger(linger), conn.Close()))
-		<-refused
+		<-rejected
 	}
 	port.Close()
 	if logged.String() != "" {
@@ -158,9 +158,9 @@ func TestOneAddressServesTLSAndPlainText(t *testing.T) {
 			if _, is := ConnectionState(served); is != secure {
 				t.Errorf("%q: over TLS: %t, want %t", speaks, is, secure)
 			}
-			heard := make([]byte, len(speaks))
-			if _, err := io.ReadFull(served, heard); err != nil || string(heard) != speaks {
-				t.Errorf("got %q, %v; want %q", heard, err, speaks)
+			received := make([]byte, len(speaks))
+			if _, err := io.ReadFull(served, received); err != nil || string(received) != speaks {
+				t.Errorf("got %q, %v; want %q", received, err, speaks)
 			}
 		}
 	}

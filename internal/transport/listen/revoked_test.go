@@ -72,9 +72,9 @@ func TestOneFileMayHoldTheCRLsOfSeveralCAs(t *testing.T) {
 	ca, other := testkit.NewCA(t), testkit.NewCA(t)
 	alice, bob := ca.Issue("alice"), ca.Issue("bob")
 	var both []byte
-	for who, cert := range map[*testkit.CA]testkit.Cert{ca: alice, other: bob} {
-		list := who.File("revoked.crl")
-		revoke(t, who, true, cert)
+	for issuer, cert := range map[*testkit.CA]testkit.Cert{ca: alice, other: bob} {
+		list := issuer.File("revoked.crl")
+		revoke(t, issuer, true, cert)
 		text := testkit.Value(os.ReadFile(list))(t)
 		both = append(both, text...)
 	}

@@ -218,9 +218,9 @@ func TestPlainHTTPOnATLSPortGetsAResponseAndIsLogged(t *testing.T) {
 	serveEcho(t, port)
 	client := dial(t, port)
 	testkit.Value(io.WriteString(client, "GET /health HTTP/1.1\r\n\r\n"))(t)
-	answer := make([]byte, len(plainHTTPResponse))
-	if _, err := io.ReadFull(client, answer); err != nil || string(answer) != plainHTTPResponse {
-		t.Errorf("%q, %v", answer, err)
+	resp := make([]byte, len(plainHTTPResponse))
+	if _, err := io.ReadFull(client, resp); err != nil || string(resp) != plainHTTPResponse {
+		t.Errorf("%q, %v", resp, err)
 	}
 	port.Close()
 	if !strings.Contains(lines.String(), "rejected connection on client endpoint") {

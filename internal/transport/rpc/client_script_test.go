@@ -89,11 +89,11 @@ func (s *scriptedServer) read(settings []http2.Setting) {
 			close(s.frames)
 			return
 		}
-		heard := receivedFrame{FrameHeader: f.Header()}
+		received := receivedFrame{FrameHeader: f.Header()}
 		if update, ok := f.(*http2.WindowUpdateFrame); ok {
-			heard.more = update.Increment
+			received.more = update.Increment
 		}
-		s.frames <- heard
+		s.frames <- received
 	}
 }
 
@@ -151,12 +151,12 @@ func (s *scriptedServer) respond(stream uint32, body []byte) {
 // outcome records the result of a request.
 type outcome struct {
 	Call
-	answers, flushes atomic.Int64
-	err              error
-	flushed          func()
+	responses, flushes atomic.Int64
+	err                error
+	flushed            func()
 }
 
-func (o *outcome) HandleResponse(_ mem.BufferSlice, err error) { o.err = err; o.answers.Add(1) }
+func (o *outcome) HandleResponse(_ mem.BufferSlice, err error) { o.err = err; o.responses.Add(1) }
 
 func (o *outcome) Flush() {
 	if o.flushes.Add(1); o.flushed != nil {
@@ -234,8 +234,8 @@ func TestCallCompletesOnceWhateverTheServerDoes(t *testing.T) {
 				c.do(s)
 				s.exchange()
 				o.Cancel(context.Canceled)
-				if o.answers.Load() != 1 || o.flushes.Load() != 1 || status.Code(o.err) != c.code || errors.Is(o.err, context.Canceled) || Unprocessed(o.err) != c.unprocessed {
-					st.t.Errorf("%d responses, %d flushes: %v; unprocessed: %t", o.answers.Load(), o.flushes.Load(), o.err, Unprocessed(o.err))
+				if o.responses.Load() != 1 || o.flushes.Load() != 1 || status.Code(o.err) != c.code || errors.Is(o.err, context.Canceled) || Unprocessed(o.err) != c.unprocessed {
+					st.t.Errorf("%d responses, %d flushes: %v; unprocessed: %t", o.responses.Load(), o.flushes.Load(), o.err, Unprocessed(o.err))
 				}
 			})
 		})
@@ -258,8 +258,8 @@ func TestCorruptResponseCompletesItsCallOnce(t *testing.T) {
 				s.out.Bytes()[r.IntN(s.out.Len())] ^= 1 << r.IntN(8)
 			}
 			s.exchange()
-			if st.Close(); o.answers.Load() != 1 || o.flushes.Load() != 1 {
-				st.t.Fatalf("%d responses, %d flushes", o.answers.Load(), o.flushes.Load())
+			if st.Close(); o.responses.Load() != 1 || o.flushes.Load() != 1 {
+				st.t.Fatalf("%d responses, %d flushes", o.responses.Load(), o.flushes.Load())
 			}
 		})
 	}
@@ -297,7 +297,7 @@ func TestConcurrentCallsShareAWriteAndAFlush(t *testing.T) {
 			st.t.Errorf("nine calls took %d writes", st.writes.Load()-before)
 		}
 		all[0].flushed = func() {
-			if all[9].answers.Load() == 0 {
+			if all[9].responses.Load() == 0 {
 				st.t.Error("the first response was flushed before the last arrived")
 			}
 		}

@@ -74,12 +74,12 @@ func onBothServers(t *testing.T, handlers Handlers, test func(t *testing.T, c *C
 }
 
 func TestClientResultsMatchGRPCGo(t *testing.T) {
-	type asked struct {
+	type requested struct {
 		name     string
 		bytes    int
 		metadata []string
 	}
-	calls := []asked{
+	calls := []requested{
 		{HealthCheck, 0, nil},
 		{HealthCheck, 16<<10 - messageHeaderLen, nil},
 		{HealthCheck, oddMax, nil},
@@ -91,7 +91,7 @@ func TestClientResultsMatchGRPCGo(t *testing.T) {
 		{HealthCheck, 1, []string{"no good", "1"}},
 	}
 	for _, n := range []int{chunkBytes - 1, chunkBytes, chunkBytes + 1, 2*responseWindow + 7} {
-		calls = append(calls, asked{HealthCheck, 1, []string{"size", strconv.Itoa(n)}})
+		calls = append(calls, requested{HealthCheck, 1, []string{"size", strconv.Itoa(n)}})
 	}
 	onBothServers(t, sizedHandlers(), func(t *testing.T, c *Client, theirs *grpc.ClientConn) {
 		for i, call := range calls {

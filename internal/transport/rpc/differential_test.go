@@ -160,7 +160,7 @@ func oddCalls() []oddCall {
 }
 
 // send sends the request and returns the relevant frames of the response.
-func (c oddCall) send(t *testing.T, address string) (heard []string) {
+func (c oddCall) send(t *testing.T, address string) (received []string) {
 	conn := testkit.Value(net.Dial("tcp", address))(t)
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(time.Minute))
@@ -201,41 +201,41 @@ func (c oddCall) send(t *testing.T, address string) (heard []string) {
 		frame, err := f.ReadFrame()
 		if err != nil {
 			if !errors.Is(err, io.EOF) && !rest {
-				heard = append(heard, "the connection is lost")
+				received = append(received, "the connection is lost")
 			}
-			return heard
+			return received
 		}
 		if frame.Header().StreamID == 1 {
 			switch frame := frame.(type) {
 			case *http2.MetaHeadersFrame:
 				if len(data) > 0 {
-					heard = append(heard, fmt.Sprintf("data of %d bytes %x", len(data), data[:min(len(data), 60)]))
+					received = append(received, fmt.Sprintf("data of %d bytes %x", len(data), data[:min(len(data), 60)]))
 				}
 				var lines []string
 				for _, f := range frame.Fields {
 					lines = append(lines, f.Name+": "+f.Value)
 				}
 				slices.Sort(lines)
-				heard = append(heard, strings.Join(lines, "; "))
+				received = append(received, strings.Join(lines, "; "))
 				rest = frame.StreamEnded()
 			case *http2.DataFrame:
 				data = append(data, frame.Data()...)
 			case *http2.RSTStreamFrame:
 				// This reset depends on whether the server had seen the end of the request.
 				if frame.ErrCode == http2.ErrCodeNo {
-					return heard
+					return received
 				}
-				return append(heard, "reset: "+frame.ErrCode.String())
+				return append(received, "reset: "+frame.ErrCode.String())
 			}
 			if rest {
 				f.WritePing(false, [8]byte{2}) // Check whether any further frames follow.
 			}
 		}
 		if p, ok := frame.(*http2.PingFrame); ok && p.IsAck() && p.Data[0] == 2 {
-			return heard
+			return received
 		}
 		if g, ok := frame.(*http2.GoAwayFrame); ok {
-			return append(heard, "go away: "+g.ErrCode.String())
+			return append(received, "go away: "+g.ErrCode.String())
 		}
 	}
 }

@@ -10,14 +10,14 @@ import (
 // reasons are not reported.
 func TestMalformedRequestIsReportedOnce(t *testing.T) {
 	var mu sync.Mutex
-	var told []string
+	var reported []string
 	server := NewServer(Options{Handlers: oddHandlers(), MaxMessage: oddMax, Malformed: func(from string, why error) {
 		mu.Lock()
 		defer mu.Unlock()
 		if !strings.HasPrefix(from, "127.0.0.1:") {
 			t.Errorf("reported %s", from)
 		}
-		told = append(told, why.Error())
+		reported = append(reported, why.Error())
 	}})
 	address := run(t, server, newListener(t))
 	unreadable := map[string]bool{
@@ -30,10 +30,10 @@ func TestMalformedRequestIsReportedOnce(t *testing.T) {
 	for _, c := range oddCalls() {
 		c.send(t, address)
 		mu.Lock()
-		if want := unreadable[c.what]; want != (len(told) == 1) || len(told) > 1 {
-			t.Errorf("%s: reported %q", c.what, told)
+		if want := unreadable[c.what]; want != (len(reported) == 1) || len(reported) > 1 {
+			t.Errorf("%s: reported %q", c.what, reported)
 		}
-		told = nil
+		reported = nil
 		mu.Unlock()
 	}
 }

@@ -222,7 +222,7 @@ func TestTurnsOfAStreamNeverOverlap(t *testing.T) {
 	var p SendPool
 	const n, calls = 300, 200
 	var callers sync.WaitGroup
-	asked, seen := make([]atomic.Int64, n), make([]int64, n)
+	requested, seen := make([]atomic.Int64, n), make([]int64, n)
 	done := make(chan struct{}, n)
 	for i := range n {
 		var inside atomic.Bool
@@ -233,7 +233,7 @@ func TestTurnsOfAStreamNeverOverlap(t *testing.T) {
 			if rand.N(2000) == 0 {
 				time.Sleep(3 * maxSendWait)
 			}
-			seen[i] = asked[i].Load()
+			seen[i] = requested[i].Load()
 			inside.Store(false)
 			if seen[i] == calls {
 				select {
@@ -244,7 +244,7 @@ func TestTurnsOfAStreamNeverOverlap(t *testing.T) {
 		})
 		callers.Go(func() {
 			for range calls {
-				asked[i].Add(1)
+				requested[i].Add(1)
 				s.Ready()
 				if rand.N(10) == 0 {
 					time.Sleep(time.Duration(rand.N(100)) * time.Microsecond)

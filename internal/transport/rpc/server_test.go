@@ -99,12 +99,12 @@ func check(text string) *healthpb.HealthCheckRequest {
 
 // The server behaves the same over the network and in process.
 func TestNetworkAndInProcessCallsBehaveAlike(t *testing.T) {
-	refused := status.Error(codes.PermissionDenied, "not this one")
+	rejected := status.Error(codes.PermissionDenied, "not this one")
 	conns := connections(t, Options{
 		Handlers: echo(), MaxMessage: 64 << 10, Stopped: errStopped,
 		Reject: func(name string) error {
 			if name == HealthWatch {
-				return refused
+				return rejected
 			}
 			return nil
 		},
@@ -145,7 +145,7 @@ func TestNetworkAndInProcessCallsBehaveAlike(t *testing.T) {
 		if err == nil { // Over the network, only the response reports the rejection.
 			err = errors.Join(s.SendMsg(check("")), s.CloseSend(), s.RecvMsg(check("")))
 		}
-		if !errors.Is(err, refused) {
+		if !errors.Is(err, rejected) {
 			t.Errorf("%s: a rejected stream failed with %v", way, err)
 		}
 	}
@@ -229,10 +229,10 @@ func TestFallbackServesMethodsWithoutAHandler(t *testing.T) {
 func TestRunReturnsWhenAcceptFails(t *testing.T) {
 	l := newListener(t)
 	l.Close()
-	told := false
-	err := NewServer(Options{}).Run(t.Context(), []net.Listener{l}, func(ctx context.Context) { <-ctx.Done(); told = true })
-	if !errors.Is(err, net.ErrClosed) || !told {
-		t.Errorf("got %v; the task was canceled: %v", err, told)
+	reported := false
+	err := NewServer(Options{}).Run(t.Context(), []net.Listener{l}, func(ctx context.Context) { <-ctx.Done(); reported = true })
+	if !errors.Is(err, net.ErrClosed) || !reported {
+		t.Errorf("got %v; the task was canceled: %v", err, reported)
 	}
 }
 
@@ -294,8 +294,8 @@ func TestLocalStreamWaitsForItsHandler(t *testing.T) {
 
 func TestLocalCallsIgnoreClientCertificates(t *testing.T) {
 	l := newLocal(Options{})
-	who := &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7}, AuthInfo: &credentials.TLSInfo{}}
-	ctx := l.handlerContext(peer.NewContext(metadata.AppendToOutgoingContext(t.Context(), "authorization", "x"), who))
+	caller := &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7}, AuthInfo: &credentials.TLSInfo{}}
+	ctx := l.handlerContext(peer.NewContext(metadata.AppendToOutgoingContext(t.Context(), "authorization", "x"), caller))
 	if got := PeerOf(ctx); got.TLS() != nil || got.Address() != "10.0.0.1:7" {
 		t.Errorf("the peer is %v", got.peer)
 	}

@@ -96,13 +96,13 @@ func TestWebHandlerStreamsInBothDirections(t *testing.T) {
 	})
 	body, say := io.Pipe()
 	response := testkit.Value(post(t, c, url, "application/json", io.MultiReader(bytes.NewReader([]byte("one ")), body)))(t)
-	heard := make([]byte, 4)
+	received := make([]byte, 4)
 	for i, word := range []string{"one ", "two "} {
 		if i > 0 {
 			say.Write([]byte(word))
 		}
-		if _, err := io.ReadFull(response.Body, heard); err != nil || string(heard) != word {
-			t.Errorf("%q got the response %q, %v", word, heard, err)
+		if _, err := io.ReadFull(response.Body, received); err != nil || string(received) != word {
+			t.Errorf("%q got the response %q, %v", word, received, err)
 		}
 	}
 	say.CloseWithError(io.ErrUnexpectedEOF) // the client resets the request
