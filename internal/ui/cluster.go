@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/api/usage"
 	"kvd/internal/client/browse"
 	"kvd/internal/doctor"
 	"kvd/internal/doctor/notice"
@@ -172,4 +173,16 @@ func (s *Server) beginJob(v api.UIUser) (done func(), err error) {
 			Problem: "This member is running another preview or data comparison. Try again when it has finished.",
 		}
 	}
+}
+
+// showUsage returns this member's resource usage by caller.
+func showUsage(ctx context.Context, v api.UIUser, _ struct{}) (usage.Report, error) {
+	report, err := v.Usage(ctx)
+	if err != nil {
+		return report, errNoAdmin
+	}
+	for i, c := range report.Callers {
+		report.Callers[i].User = browse.Escape(c.User)
+	}
+	return report, nil
 }

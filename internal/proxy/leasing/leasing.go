@@ -16,12 +16,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/base/metric"
 	"kvd/internal/base/wire"
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/transport/rpc"
@@ -192,4 +194,30 @@ func (l *Leasing) acquire(ctx context.Context, r *pb.RangeRequest, a *acquisitio
 		return nil
 	}
 	return rangeResponse(head, requestedFields(kv, r), kv != nil)
+}
+
+// Metrics holds the leasing metrics.
+type Metrics struct {
+	owned  prometheus.Gauge
+	ranges prometheus.Counter // served from owned keys
+	txns   prometheus.Counter // served from owned keys
+}
+
+// NewMetrics registers the leasing metrics.
+func NewMetrics(registry prometheus.Registerer) *Metrics {
+	f := metric.In(registry)
+	return &Metrics{
+		owned: f.Gauge("kvd_proxy_leased_keys",
+			"Keys that this proxy owns through the leasing protocol (proxy-leasing-prefix)."),
+		ranges: f.Counter("kvd_proxy_leased_ranges_total",
+			"Range requests served from keys that this proxy owns, without contacting a member."),
+		txns: f.Counter("kvd_proxy_leased_txns_total",
+			"Transactions served from keys that this proxy owns, without contacting a member."),
+	}
+}
+
+// update sets the gauge of owned keys.
+func (m *Metrics) update(keys *ownedKeys) {
+	held, _ := keys.counts()
+	m.owned.Set(float64(held))
 }

@@ -3,12 +3,14 @@ package tcpproxy
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -168,4 +170,11 @@ func contains(t *testing.T, err error, want string) {
 	if err == nil || !strings.Contains(err.Error(), want) {
 		t.Errorf("error %v, want %q in it", err, want)
 	}
+}
+
+// shrinkBacklog makes a listener's accept queue as short as possible.
+func shrinkBacklog(raw syscall.RawConn) error {
+	var failed error
+	err := raw.Control(func(fd uintptr) { failed = syscall.Listen(int(fd), 0) })
+	return errors.Join(err, failed)
 }

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -206,3 +207,114 @@ func (r *reader) end(err error) {
 	r.server.removeConn(&r.Conn)
 	r.server.running.Done()
 }
+
+// readyExchanges is the queue of exchanges that the read goroutine will run inline. They wait until
+// no complete frame is left in the input, so that BeforeRun can prepare for the whole batch.
+type readyExchanges struct {
+	all  [8]Exchange
+	next int // index in all of the next exchange to run
+	end  int // index in all after the last exchange
+}
+
+func (r *readyExchanges) add(e Exchange) {
+	r.all[r.end] = e
+	r.end++
+}
+
+func (r *readyExchanges) empty() bool { return r.end == 0 }
+
+// pop removes and returns the next exchange. The queue must not be empty.
+func (r *readyExchanges) pop() Exchange {
+	e := r.all[r.next]
+	r.all[r.next] = nil
+	r.next++
+	if r.next == r.end {
+		r.next = 0
+		r.end = 0
+	}
+	return e
+}
+
+// mustRunReady reports whether the queued exchanges must run before the next frame is handled. That
+// is the case if the frame could affect one of them, if the queue is full, or if the read goroutine
+// might block.
+func (r *reader) mustRunReady() bool {
+	kind, complete := r.in.peek()
+	switch kind {
+	case http2.FrameHeaders, http2.FrameData, http2.FrameWindowUpdate:
+		return !complete || r.failure != nil || r.ready.end == len(r.ready.all) || r.abandoned.Load() > 0
+	}
+	return true
+}
+
+// runReady runs the queued exchanges and reports whether the caller is still the read goroutine. If
+// it is not, the new read goroutine runs the remaining exchanges.
+func (r *reader) runReady() bool {
+	if queue := &r.ready; queue.end-queue.next > 1 && r.server.o.BeforeRun != nil {
+		r.server.o.BeforeRun(r.value, queue.all[queue.next:queue.end])
+	}
+	for !r.ready.empty() {
+		run := r.ready.pop()
+		seq := r.handoff.begin()
+		finished := run.Run()
+		if !r.handoff.end(seq) {
+			r.flush(true)
+			return false
+		}
+		if finished && run.stream().detached {
+			run.Free()
+		}
+	}
+	return true
+}
+
+// readHandoff starts a new read goroutine when the current one is blocked by a slow handler or by a
+// client that is not reading.
+type readHandoff struct {
+	seq      atomic.Uint64
+	timerSet atomic.Bool // the timer is running
+	timer    *time.Timer
+	seenSeq  uint64 // the value of seq when the timer last fired
+}
+
+// handoffAfter is the minimum time that the read goroutine stays blocked before another takes over.
+// The maximum is twice as long.
+const handoffAfter = 20 * time.Millisecond
+
+func (h *readHandoff) init(r *reader) {
+	h.timer = time.AfterFunc(time.Hour, func() { h.check(r) })
+	h.timer.Stop()
+}
+
+// begin must be called before any operation that may block. It returns the value to pass to end.
+func (h *readHandoff) begin() uint64 {
+	n := h.seq.Add(1)
+	if !h.timerSet.Load() && h.timerSet.CompareAndSwap(false, true) {
+		h.timer.Reset(handoffAfter)
+	}
+	return n
+}
+
+// end reports whether the caller is still the read goroutine. If it returns false, another
+// goroutine has taken over.
+func (h *readHandoff) end(began uint64) bool { return h.seq.CompareAndSwap(began, began+1) }
+
+// check starts a new read goroutine if the current one has been blocked in the same operation since
+// the previous check.
+func (h *readHandoff) check(r *reader) {
+	now := h.seq.Load()
+	switch {
+	case now != h.seenSeq:
+		h.seenSeq = now
+	case now%2 == 0: // the goroutine is waiting for input, so the timer can stop
+		h.timerSet.Store(false)
+		if h.seq.Load() == now || !h.timerSet.CompareAndSwap(false, true) {
+			return
+		}
+	case h.end(now):
+		r.server.running.Go(r.read)
+	}
+	h.timer.Reset(handoffAfter)
+}
+
+func (h *readHandoff) stop() { h.timer.Stop() }

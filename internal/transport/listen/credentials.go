@@ -1,14 +1,10 @@
 package listen
 
 import (
-	"bytes"
 	"container/list"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"fmt"
-	"os"
-	"regexp"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -297,60 +293,4 @@ func (c *Credentials) checkPeer(s *credentialSet, state tls.ConnectionState, che
 func (c *Credentials) allowed(cert *x509.Certificate) bool {
 	return slices.Contains(c.policy.AllowedCNs, cert.Subject.CommonName) ||
 		slices.ContainsFunc(c.policy.AllowedHostnames, func(host string) bool { return cert.VerifyHostname(host) == nil })
-}
-
-// readPair loads a certificate and its key. It returns nil if both file names are empty.
-func readPair(certFile, keyFile string) (*tls.Certificate, error) {
-	if certFile == "" && keyFile == "" {
-		return nil, nil
-	}
-	certText, err := readPEM(certFile)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
-	}
-	keyText, err := readPEM(keyFile)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
-	}
-	if encryptedKey.Match(keyText) {
-		return nil, fmt.Errorf("key %s is encrypted with a password, which is not supported; "+
-			"decrypt it with: openssl pkey -in %[1]s -out FILE", keyFile)
-	}
-	cert, err := tls.X509KeyPair(certText, keyText)
-	if err != nil {
-		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
-	}
-	return &cert, nil
-}
-
-// encryptedKey matches both PEM formats of a password-protected key.
-var encryptedKey = regexp.MustCompile(`-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: 4,ENCRYPTED`)
-
-// readPEM reads a file and removes the byte order mark that some editors add.
-func readPEM(file string) ([]byte, error) {
-	text, err := os.ReadFile(file)
-	return bytes.TrimPrefix(text, []byte("\ufeff")), err
-}
-
-// readPool loads the trusted CA certificates.
-func (s *credentialSet) readPool(file string) (*x509.CertPool, error) {
-	text, err := readPEM(file)
-	if err != nil {
-		return nil, fmt.Errorf("trusted CA: %w", err)
-	}
-	certs, err := parseCertificates(text)
-	if err != nil {
-		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
-	}
-	s.trustedCAs = certs
-	s.addExpiry("trusted CA", file, slices.MaxFunc(certs, byExpiry))
-	return poolOf(certs), nil
-}
-
-func poolOf(certs []*x509.Certificate) *x509.CertPool {
-	pool := x509.NewCertPool()
-	for _, cert := range certs {
-		pool.AddCert(cert)
-	}
-	return pool
 }

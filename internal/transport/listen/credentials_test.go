@@ -1,9 +1,15 @@
 package listen
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
+	"encoding/pem"
 	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/url"
 	"os"
 	"strings"
 	"testing"
@@ -264,5 +270,178 @@ func TestExpiryIsTheEarliestInAChainAndTheLatestAmongCAs(t *testing.T) {
 		if is, known := near[what]; !known || is != want[what] {
 			t.Errorf("%s: soon %t, known %t", what, is, known)
 		}
+	}
+}
+
+// greet connects a client to a port, and returns the common name that the server saw.
+func greet(t *testing.T, port *Port, config *tls.Config, host string) (name string, err error) {
+	t.Helper()
+	config = config.Clone()
+	if config.ServerName == "" {
+		config.ServerName = host
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	raw, err := (&net.Dialer{}).DialContext(ctx, "tcp", port.Addr().String())
+	testkit.Must(t, err)
+	conn := tls.Client(raw, config)
+	defer conn.Close()
+	if err := conn.HandshakeContext(ctx); err != nil {
+		return "", err
+	}
+	served, err := port.Accept()
+	testkit.Must(t, err)
+	defer served.Close()
+	state, _ := ConnectionState(served)
+	if state.NegotiatedProtocol != "" {
+		t.Errorf("the protocol is %q", state.NegotiatedProtocol)
+	}
+	if len(state.PeerCertificates) > 0 {
+		name = state.PeerCertificates[0].Subject.CommonName
+	}
+	return name, nil
+}
+
+// mutualPort opens a port that requires client certificates from the CA.
+func mutualPort(t *testing.T, ca *testkit.CA) *Port {
+	t.Helper()
+	return openRole(t, Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{
+		Protocol: HTTP, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Policy{}),
+	}})[0]
+}
+
+func TestClientVerifiesTheServerCertificate(t *testing.T) {
+	ca, otherCA := testkit.NewCA(t), testkit.NewCA(t)
+	port := mutualPort(t, ca)
+	pair := testkit.Value(tls.LoadX509KeyPair(ca.File("server.crt"), ca.File("server.key")))(t)
+	ca.Revoke("revoked.crl", testkit.Cert{X509: pair.Leaf})
+	ca.Issue("me")
+	for name, c := range map[string]struct {
+		f    Files
+		o    Policy
+		host string
+		want string // part of the error
+	}{
+		"trusted":               {Files{TrustedCA: ca.CertFile}, Policy{}, "127.0.0.1", ""},
+		"another host":          {Files{TrustedCA: ca.CertFile}, Policy{}, "127.0.0.2", "127.0.0.2"},
+		"a name that it has":    {Files{TrustedCA: ca.CertFile}, Policy{ServerName: "127.0.0.1"}, "127.0.0.2", ""},
+		"another CA":            {Files{TrustedCA: otherCA.CertFile}, Policy{}, "127.0.0.1", "unknown authority"},
+		"the system's roots":    {Files{}, Policy{}, "127.0.0.1", "unknown authority"},
+		"anybody":               {Files{}, Policy{SkipVerify: true, AllowedCNs: []string{"x"}}, "127.0.0.2", ""},
+		"a common name":         {Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"server"}}, "127.0.0.1", ""},
+		"another common name":   {Files{TrustedCA: ca.CertFile}, Policy{AllowedCNs: []string{"other"}}, "127.0.0.1", "authentication failed"},
+		"another host name":     {Files{TrustedCA: ca.CertFile}, Policy{AllowedHostnames: []string{"other"}}, "127.0.0.1", "authentication failed"},
+		"a version that is new": {Files{TrustedCA: ca.CertFile}, Policy{MinVersion: tls.VersionTLS13}, "127.0.0.1", ""},
+		"one that is revoked":   {Files{TrustedCA: ca.CertFile, CRL: ca.File("revoked.crl")}, Policy{}, "127.0.0.1", "revoked"},
+	} {
+		c.f.Cert, c.f.Key = ca.File("me.crt"), ca.File("me.key")
+		_, err := greet(t, port, credentialsOf(t, ca, c.f, c.o).Client(), c.host)
+		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: %v, want %q", name, err, c.want)
+		}
+	}
+}
+
+func TestClientPresentsTheConfiguredCertificate(t *testing.T) {
+	ca := testkit.NewCA(t)
+	port := mutualPort(t, ca)
+	ca.Issue("first")
+	ca.Issue("second")
+	first, second := ca.File("first"), ca.File("second")
+	trusted := ca.CertFile
+	for want, files := range map[string]Files{
+		"first":  {Cert: first + ".crt", Key: first + ".key", TrustedCA: trusted},
+		"second": {Cert: first + ".crt", Key: first + ".key", ClientCert: second + ".crt", ClientKey: second + ".key", TrustedCA: trusted},
+	} {
+		if got, err := greet(t, port, credentialsOf(t, ca, files, Policy{}).Client(), "127.0.0.1"); err != nil || got != want {
+			t.Errorf("the server saw %q (%v), want %q", got, err, want)
+		}
+	}
+}
+
+// revoke writes the CA's revocation list to revoked.crl, in PEM if armored is true and otherwise in
+// DER.
+func revoke(t testing.TB, ca *testkit.CA, armored bool, certs ...testkit.Cert) {
+	t.Helper()
+	if path := ca.Revoke("revoked.crl", certs...); armored {
+		der := testkit.Value(os.ReadFile(path))(t)
+		testkit.Must(t, os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o600))
+	}
+}
+
+// echoes reports whether an echoing port accepts a client.
+func echoes(t *testing.T, port *Port, config *tls.Config) bool {
+	t.Helper()
+	client, err := handshake(t, port, config)
+	if err != nil {
+		return false
+	}
+	if _, err := client.Write([]byte("x")); err != nil {
+		return false
+	}
+	_, err = io.ReadFull(client, make([]byte, 1)) // TLS 1.3 reports a rejection only now.
+	return err == nil
+}
+
+func TestRevokedCertificatesAreRejected(t *testing.T) {
+	for _, armored := range []bool{false, true} {
+		ca := testkit.NewCA(t)
+		list := ca.File("revoked.crl")
+		alice, bob := ca.Issue("alice"), ca.Issue("bob")
+		revoke(t, ca, armored, bob, ca.Issue("carol"))
+		var logged bytes.Buffer
+		credentials := credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Policy{})
+		port := openRole(t, secureRole(t, ca, Options{Credentials: credentials, Log: slog.New(slog.NewTextHandler(&logged, nil))}))[0]
+		serveEcho(t, port)
+		if !echoes(t, port, ca.ClientConfig(alice)) {
+			t.Error("alice was rejected")
+		}
+		if echoes(t, port, ca.ClientConfig(bob)) {
+			t.Error("bob was let in, though revoked")
+		}
+		revoke(t, ca, armored, alice)
+		testkit.Must(t, credentials.Replace(credentials.files))
+		if echoes(t, port, ca.ClientConfig(alice)) {
+			t.Error("alice was let in, though revoked meanwhile")
+		}
+		if !echoes(t, port, ca.ClientConfig(bob)) {
+			t.Error("bob was rejected although no longer revoked")
+		}
+		port.Close()
+		if !strings.Contains(logged.String(), "is revoked by") {
+			t.Errorf("logged %s", logged.String())
+		}
+	}
+}
+
+func TestOneFileMayHoldTheCRLsOfSeveralCAs(t *testing.T) {
+	ca, other := testkit.NewCA(t), testkit.NewCA(t)
+	alice, bob := ca.Issue("alice"), ca.Issue("bob")
+	var both []byte
+	for issuer, cert := range map[*testkit.CA]testkit.Cert{ca: alice, other: bob} {
+		list := issuer.File("revoked.crl")
+		revoke(t, issuer, true, cert)
+		text := testkit.Value(os.ReadFile(list))(t)
+		both = append(both, text...)
+	}
+	list := ca.File("both.crl")
+	testkit.Must(t, os.WriteFile(list, both, 0o600))
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Policy{})}))[0]
+	serveEcho(t, port)
+	if !echoes(t, port, ca.ClientConfig(ca.Issue("carol"))) {
+		t.Error("carol was rejected")
+	}
+	if echoes(t, port, ca.ClientConfig(alice)) || echoes(t, port, ca.ClientConfig(bob)) {
+		t.Error("one was let in, though revoked")
+	}
+}
+
+func TestCRLDoesNotRejectClientsWithoutCertificates(t *testing.T) {
+	ca := testkit.NewCA(t)
+	ca.Revoke("revoked.crl", ca.Issue("bob"))
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{CRL: ca.File("revoked.crl")}, Policy{})}))[0]
+	serveEcho(t, port)
+	if !echoes(t, port, ca.ClientConfig()) {
+		t.Error("the client was rejected")
 	}
 }

@@ -1,0 +1,257 @@
+package listen
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"kvd/internal/base/clock"
+)
+
+// readPair loads a certificate and its key. It returns nil if both file names are empty.
+func readPair(certFile, keyFile string) (*tls.Certificate, error) {
+	if certFile == "" && keyFile == "" {
+		return nil, nil
+	}
+	certText, err := readPEM(certFile)
+	if err != nil {
+		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
+	}
+	keyText, err := readPEM(keyFile)
+	if err != nil {
+		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
+	}
+	if encryptedKey.Match(keyText) {
+		return nil, fmt.Errorf("key %s is encrypted with a password, which is not supported; "+
+			"decrypt it with: openssl pkey -in %[1]s -out FILE", keyFile)
+	}
+	cert, err := tls.X509KeyPair(certText, keyText)
+	if err != nil {
+		return nil, fmt.Errorf("certificate %s, key %s: %w", certFile, keyFile, err)
+	}
+	return &cert, nil
+}
+
+// encryptedKey matches both PEM formats of a password-protected key.
+var encryptedKey = regexp.MustCompile(`-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: 4,ENCRYPTED`)
+
+// readPEM reads a file and removes the byte order mark that some editors add.
+func readPEM(file string) ([]byte, error) {
+	text, err := os.ReadFile(file)
+	return bytes.TrimPrefix(text, []byte("\ufeff")), err
+}
+
+// readPool loads the trusted CA certificates.
+func (s *credentialSet) readPool(file string) (*x509.CertPool, error) {
+	text, err := readPEM(file)
+	if err != nil {
+		return nil, fmt.Errorf("trusted CA: %w", err)
+	}
+	certs, err := parseCertificates(text)
+	if err != nil {
+		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
+	}
+	s.trustedCAs = certs
+	s.addExpiry("trusted CA", file, slices.MaxFunc(certs, byExpiry))
+	return poolOf(certs), nil
+}
+
+func poolOf(certs []*x509.Certificate) *x509.CertPool {
+	pool := x509.NewCertPool()
+	for _, cert := range certs {
+		pool.AddCert(cert)
+	}
+	return pool
+}
+
+// Follow reloads the credentials when their files change, until ctx is done. It polls the files at
+// the given interval. It reloads them only after they have been stable for one interval, because a
+// certificate and its key are rarely written at the same time.
+//
+// report receives the result of each reload. Unchanged files are not loaded again. After an error,
+// the previous credentials stay in use until the files change again.
+//
+// Follow polls instead of using file notifications. Polling works on every file system and detects
+// a changed symbolic link anywhere in the path, which is how Kubernetes and systemd rotate
+// credentials. A poll takes a few microseconds.
+func (c *Credentials) Follow(ctx context.Context, every time.Duration, report func(error)) error {
+	var last string
+	for range clock.Every(ctx, every) {
+		if read, err := c.reloadIfChanged(&last); read {
+			report(err)
+		}
+	}
+	return nil
+}
+
+// reloadIfChanged reloads the files if they differ from the last load and have been stable since the
+// previous poll.
+func (c *Credentials) reloadIfChanged(last *string) (read bool, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	current := fingerprint(c.files)
+	stable := current == *last
+	*last = current
+	// retry after a temporary error, such as too many open files
+	if !stable || current == c.tried && !temporary(c.LoadError()) {
+		return false, nil
+	}
+	return true, c.replaceLocked(c.files)
+}
+
+// fingerprint returns a string that changes whenever one of the files changes.
+func fingerprint(f Files) string {
+	var b strings.Builder
+	files := []string{f.Cert, f.Key, f.ClientCert, f.ClientKey, f.AnonymousCert, f.AnonymousKey, f.TrustedCA, f.CRL}
+	for _, file := range files {
+		if file == "" {
+			continue
+		}
+		info, err := os.Stat(file)
+		if err != nil {
+			fmt.Fprintf(&b, "%s: %v\n", file, err)
+			continue
+		}
+		fmt.Fprintf(&b, "%s: %s\n", file, fileState(info))
+	}
+	return b.String()
+}
+
+// fileState describes one version of a file. It distinguishes versions even if the modification
+// time is too coarse or was copied from another file.
+func fileState(info fs.FileInfo) string {
+	text := fmt.Sprint(info.Size(), info.ModTime().UnixNano(), info.Mode())
+	if s, ok := info.Sys().(*syscall.Stat_t); ok {
+		text += fmt.Sprint(" ", s.Dev, s.Ino, s.Ctim.Nano())
+	}
+	return text
+}
+
+// Expiry is the expiration time of a loaded file.
+type Expiry struct {
+	What string // "certificate", "client certificate", "trusted CA" or "CRL"
+	File string
+	At   time.Time
+	Life time.Duration // the length of the validity period
+}
+
+// Expiries returns the expiration times of the loaded files. For a certificate, this is the
+// earliest expiration in its chain. For a CA file, it is the latest expiration of any certificate
+// in the file. A CRL expires when its next update is due, but it stays in use after that.
+func (c *Credentials) Expiries() []Expiry { return c.current.Load().expiries }
+
+func (s *credentialSet) addPairExpiry(what, file string, pair *tls.Certificate) {
+	if pair == nil {
+		return
+	}
+	s.addExpiry(what, file, slices.MinFunc(chainOf(pair), byExpiry))
+}
+
+func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+
+// chainOf returns the certificate chain of a key pair, skipping certificates that cannot be parsed.
+func chainOf(pair *tls.Certificate) []*x509.Certificate {
+	chain := []*x509.Certificate{pair.Leaf}
+	for _, der := range pair.Certificate[1:] {
+		if cert, err := x509.ParseCertificate(der); err == nil {
+			chain = append(chain, cert)
+		}
+	}
+	return chain
+}
+
+func (s *credentialSet) addExpiry(what, file string, cert *x509.Certificate) {
+	s.expiries = append(s.expiries, Expiry{what, file, cert.NotAfter, cert.NotAfter.Sub(cert.NotBefore)})
+}
+
+// parseCertificates parses every block of a PEM text as a certificate. As in etcd, any other kind
+// of block is an error.
+func parseCertificates(text []byte) ([]*x509.Certificate, error) {
+	var certs []*x509.Certificate
+	for {
+		var block *pem.Block
+		if block, text = pem.Decode(text); block == nil {
+			break
+		}
+		cert, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, fmt.Errorf("block %d: %w", len(certs)+1, err)
+		}
+		certs = append(certs, cert)
+	}
+	if len(certs) == 0 {
+		return nil, errors.New("no certificate found")
+	}
+	return certs, nil
+}
+
+// revocations is the set of revoked certificates. As in etcd, the issuer and signature of the CRL
+// are not checked: the file itself is trusted.
+type revocations struct {
+	file    string
+	serials map[string]bool // keyed by the bytes of the serial number
+}
+
+// readRevocations loads a file that holds one DER-encoded CRL or any number of PEM-encoded CRLs.
+func (s *credentialSet) readRevocations(file string) (revocations, error) {
+	r := revocations{file: file, serials: map[string]bool{}}
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return r, fmt.Errorf("certificate revocation list: %w", err)
+	}
+	lists, err := parseRevocations(text)
+	if err != nil {
+		return r, fmt.Errorf("certificate revocation list %s: %w", file, err)
+	}
+	expiry := Expiry{What: "CRL", File: file}
+	for _, list := range lists {
+		for i := range list.RevokedCertificateEntries {
+			r.serials[string(list.RevokedCertificateEntries[i].SerialNumber.Bytes())] = true
+		}
+		if next := list.NextUpdate; !next.IsZero() && (expiry.At.IsZero() || next.Before(expiry.At)) {
+			expiry.At = next
+		}
+	}
+	if !expiry.At.IsZero() {
+		s.expiries = append(s.expiries, expiry)
+	}
+	return r, nil
+}
+
+func parseRevocations(text []byte) ([]*x509.RevocationList, error) {
+	block, rest := pem.Decode(text)
+	if block == nil {
+		list, err := x509.ParseRevocationList(text)
+		return []*x509.RevocationList{list}, err
+	}
+	var lists []*x509.RevocationList
+	for ; block != nil; block, rest = pem.Decode(rest) {
+		list, err := x509.ParseRevocationList(block.Bytes)
+		if err != nil {
+			return nil, fmt.Errorf("block %d: %w", len(lists)+1, err)
+		}
+		lists = append(lists, list)
+	}
+	return lists, nil
+}
+
+// check returns an error if any of the certificates is revoked.
+func (r revocations) check(certs []*x509.Certificate) error {
+	for _, cert := range certs {
+		if r.serials[string(cert.SerialNumber.Bytes())] {
+			return fmt.Errorf("the certificate with serial number %x is %w by %s", cert.SerialNumber, ErrRevoked, r.file)
+		}
+	}
+	return nil
+}
