@@ -442,3 +442,33 @@ func TestCheckDurableDetectsMessagesAheadOfWAL(t *testing.T) {
 		}
 	}
 }
+
+// A stream that recovers can deliver messages from an earlier term of the current leader.
+func TestResponseToAStaleMessageCausesNoSnapshot(t *testing.T) {
+	b := newCoreCluster(t, 1, 2, 3)
+	leader := b.cores[1]
+	follower := b.cores[3]
+	delete(b.cores, 3) // It misses the leader's first append.
+	earlierLeader := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), Term: new(uint64(2))}
+	testkit.Must(t, leader.core.Step(earlierLeader))
+	b.work()
+	testkit.Must(t, leader.core.Campaign())
+	b.work()
+	term := leader.core.term
+	if status := leader.core.node.BasicStatus(); status.Lead != 1 {
+		t.Fatalf("member 1 does not lead: %+v", status)
+	}
+
+	var sent []*raftpb.Message
+	for _, heartbeatTerm := range []uint64{term, term - 1} {
+		heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(uint64(3)), Term: &heartbeatTerm}
+		for _, response := range stepGuarded(t, follower.core, heartbeat).sent {
+			if response.GetTo() == 1 {
+				sent = append(sent, stepGuarded(t, leader.core, response).sent...)
+			}
+		}
+	}
+	if o := (coreOutput{sent: sent}); o.has(raftpb.MsgSnap) || !o.has(raftpb.MsgApp) {
+		t.Errorf("the leader must send entries and no snapshot, but sent %v", sent)
+	}
+}

@@ -133,8 +133,12 @@ func (g *logGuard) check(m *raftpb.Message, term, commit uint64, soleVoter func(
 		return g.checkLeader(m, term, commit, soleVoter)
 	case raftpb.MsgAppResp:
 		// If a follower acknowledges an index beyond the end of this leader's log, its entries
-		// differ from the leader's. Drop the acknowledgment.
-		if m.GetTerm() == term && !m.GetReject() && m.GetIndex() > g.last.index {
+		// differ from the leader's.
+		diverged := m.GetIndex() > g.last.index
+		// Index 0 answers a delayed message from an earlier term, and only announces the current term.
+		// A leader that is still probing the follower would take its log for empty, and send a snapshot.
+		onlyTerm := m.GetIndex() == 0
+		if m.GetTerm() == term && !m.GetReject() && (diverged || onlyTerm) {
 			return guardDecision{}
 		}
 	case raftpb.MsgVote, raftpb.MsgPreVote:
