@@ -215,6 +215,12 @@ func (h *host) id() member.ID { return h.wal.member }
 // history returns the history that the host's data belongs to, or nil.
 func (h *host) history() *history { return h.wal.history }
 
+// isTieBreaker reports whether the host has priority 0. No simulated spare may replace such a host.
+func (h *host) isTieBreaker() bool {
+	priorities := h.world.setup.Priorities
+	return h.index < len(priorities) && priorities[h.index] == 0
+}
+
 // url returns the URL of a port in a static configuration.
 func (h *host) url(port int) string {
 	if h.world.setup.HostNames {

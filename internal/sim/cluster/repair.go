@@ -102,7 +102,9 @@ func (o *operator) assessDamage() {
 		return h.role == spare && h.isServing() && kept.member(h) != nil && !kept.isVoter(h)
 	}
 	// A host whose addition was interrupted has never voted, so no spare is meant to take its place.
-	hasLostVoter := o.lacksVoter(kept) && len(filter(kept.serving(), kept.isVoter)) < kept.mostVoters
+	servingVoters := filter(kept.serving(), kept.isVoter)
+	isReplaceable := func(h *host) bool { return h.role == voter && !h.isTieBreaker() && !slices.Contains(servingVoters, h) }
+	hasLostVoter := o.lacksVoter(kept) && len(servingVoters) < kept.mostVoters && slices.ContainsFunc(o.hosts, isReplaceable)
 	if o.isWorking(kept) && len(o.histories.all) == 1 && hasLostVoter && slices.ContainsFunc(o.hosts, isIdleSpare) {
 		o.harm(plan.RedundancyLost)
 	}
