@@ -233,7 +233,8 @@ func TokenKeyOf(r *pb.InternalAuthenticateRequest) (key auth.TokenKey, ok bool) 
 // runAuthCommand runs a command that changes users or roles. It returns false for any other
 // command.
 func (m *Machine) runAuthCommand(r *Request) (out Outcome, known bool) {
-	u, rows := m.users, m.batch
+	u := m.users
+	rows := m.batch
 	var err error
 	switch {
 	case r.AuthEnable != nil:

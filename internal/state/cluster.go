@@ -105,7 +105,8 @@ func (m *Machine) setClusterVersion(index uint64, r *membershippb.ClusterVersion
 		return Outcome{Fatal: &UnknownCommandError{index, fmt.Sprintf("it sets the cluster version to %q: %v", r.Ver, err)}}
 	}
 	if v.Line().Compare(ClusterVersion) > 0 {
-		return Outcome{Fatal: &UnknownCommandError{index, fmt.Sprintf("it raises the cluster version to %s, but this version of kvd supports only %s", v, ClusterVersion)}}
+		reason := fmt.Sprintf("it raises the cluster version to %s, but this version of kvd supports only %s", v, ClusterVersion)
+		return Outcome{Fatal: &UnknownCommandError{index, reason}}
 	}
 	m.members.SetVersion(v, m.batch)
 	m.setStorageVersion(v.Line())

@@ -79,7 +79,8 @@ func (m *Machine) checkPut(w *mvcc.WriteTxn, r *pb.PutRequest) error {
 // runPut runs a put that checkPut has accepted. An error means that the store could not
 // be read.
 func (m *Machine) runPut(w *mvcc.WriteTxn, r *pb.PutRequest) (*PutReply, error) {
-	value, id := r.Value, r.Lease
+	value := r.Value
+	id := r.Lease
 	reply := &PutReply{}
 	if readsPrevious(r) {
 		if item, ok := w.Item(r.Key); ok {

@@ -15,8 +15,9 @@ import (
 )
 
 // ErrV2 indicates that the Raft log or a Raft snapshot contains data of etcd's v2 API.
-var ErrV2 = errors.New("etcd's v2 API, which neither kvd nor etcd 3.6 and later supports; start the etcd version that wrote it, switch the clients " +
-	"that use that API to v3 (Patroni: etcd3), then run 'etcdctl snapshot save' and restore the snapshot into an empty directory " +
+var ErrV2 = errors.New("etcd's v2 API, which neither kvd nor etcd 3.6 and later supports; " +
+	"start the etcd version that wrote it, switch the clients that use that API to v3 (Patroni: etcd3), " +
+	"then run 'etcdctl snapshot save' and restore the snapshot into an empty directory " +
 	"with 'kvd snapshot restore'; snapshots do not include v2 keys")
 
 // Legacy is a request of the v2 API. etcd up to 3.5 writes two such requests to the Raft log: one

@@ -44,7 +44,8 @@ type UnknownCommandError struct {
 }
 
 func (e *UnknownCommandError) Error() string {
-	return fmt.Sprintf("log entry %d cannot be applied: %s; start a version that supports this entry on this data directory", e.Index, e.Reason)
+	return fmt.Sprintf("log entry %d cannot be applied: %s; start a version that supports this entry on this data directory",
+		e.Index, e.Reason)
 }
 
 // Options holds the local settings of a machine. Do not add a setting that affects the outcome of

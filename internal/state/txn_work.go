@@ -50,7 +50,8 @@ func isFlat(r *pb.TxnRequest) bool {
 	}
 	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range ops {
-			if op.GetRequestTxn() != nil || len(op.GetRequestRange().GetRangeEnd()) > 0 || len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 {
+			hasRange := len(op.GetRequestRange().GetRangeEnd()) > 0 || len(op.GetRequestDeleteRange().GetRangeEnd()) > 0
+			if op.GetRequestTxn() != nil || hasRange {
 				return false
 			}
 		}

@@ -109,7 +109,10 @@ func newRole(record *authpb.Role) *role {
 // Load reads the users and roles. In a new store authentication is disabled and the
 // revision is 0.
 func Load(r store.Reader) (*Users, error) {
-	us := &Users{now: View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)}, roleLimits: map[string][]Limit{}}
+	us := &Users{
+		now:        View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)},
+		roleLimits: map[string][]Limit{},
+	}
 	switch v := r.Value(store.Auth, []byte(enabledKey)); {
 	case len(v) == 0:
 	case len(v) == 1 && v[0] <= 1:
@@ -175,7 +178,8 @@ func (us *Users) Now() *View { return &us.now }
 func (us *Users) View() *View {
 	if us.lastView == nil {
 		view := us.now
-		view.users, view.roles = us.now.users.Copy(), us.now.roles.Copy()
+		view.users = us.now.users.Copy()
+		view.roles = us.now.roles.Copy()
 		view.limits = us.userLimits()
 		us.lastView = &view
 	}

@@ -97,7 +97,8 @@ func (d *Deadlines) Promote(v View, now time.Time, extend time.Duration) {
 	d.expiries.fill(leases, func(l Lease) time.Time {
 		left := seconds(l.Left())
 		delay := time.Duration(0)
-		switch n++; {
+		n++
+		switch {
 		case len(leases) < spreadThreshold:
 		case n == 1 || left > to:
 			from = left

@@ -27,7 +27,10 @@ func (v View) Attached(id ID) iter.Seq[Key] {
 
 // LastAttached returns the last key that Attached yields. The lease must have at least one key.
 func (v View) LastAttached(id ID) (key Key) {
-	stop := func(a attachment) bool { key = a.key; return a.id != id }
+	stop := func(a attachment) bool {
+		key = a.key
+		return a.id != id
+	}
 	if id == math.MaxInt64 {
 		v.keys.Reverse(stop)
 	} else {

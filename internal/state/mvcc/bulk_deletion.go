@@ -191,7 +191,8 @@ func (d *bulkDeletion) rows(yield func(key, value []byte) bool) {
 	var key, value []byte
 	var values byteSlab
 	for i := range d.keys {
-		key, value = d.ref(i).appendRowKey(key[:0]), wire.AppendNonEmpty(value[:0], fieldKey, d.keys[i].key.key())
+		key = d.ref(i).appendRowKey(key[:0])
+		value = wire.AppendNonEmpty(value[:0], fieldKey, d.keys[i].key.key())
 		if !yield(key, values.copy(value)) {
 			return
 		}

@@ -58,7 +58,8 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	}
 	k.removedBelow.Store(k.compacted) // must precede any removal; see View.tooOldFor
 	if k.compactQueue.compaction != k.compacted {
-		k.compactQueue.compaction, k.compactQueue.left = k.compacted, k.compactQueue.len()
+		k.compactQueue.compaction = k.compacted
+		k.compactQueue.left = k.compactQueue.len()
 		k.size.nextDiscount = 0
 	}
 	for left := limit; left > 0 && k.compactQueue.left > 0; left-- {
@@ -133,7 +134,8 @@ func (e *keyEntry) compactRecords(rev int64, removed func(*record)) {
 	for r := newer.previous.Load(); r != nil; r = newer.previous.Load() {
 		kept := r
 		for kept != nil && removedByCompaction(kept.ref(), replaced, rev) {
-			kept, replaced = kept.previous.Load(), kept.main
+			replaced = kept.main
+			kept = kept.previous.Load()
 		}
 		if kept == r {
 			newer, replaced = r, r.main

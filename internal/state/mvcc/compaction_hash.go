@@ -43,7 +43,9 @@ func (k *Keyspace) PendingHash() *CompactionHasher {
 		return nil
 	}
 	if h.index == nil {
-		h.index, h.hashIndex, h.settled = k.View().index, k.hashIndex, !k.unsettledUpTo(k.compacted)
+		h.index = k.View().index
+		h.hashIndex = k.hashIndex
+		h.settled = !k.unsettledUpTo(k.compacted)
 	}
 	return h
 }
@@ -74,16 +76,19 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	defer reader.Close()
 	sum := historyHash{index: h.index, hashIndex: h.hashIndex, rev: h.result.Revision, compacted: h.result.Previous, crc: h.result.Hash}
 	if !h.started {
-		h.started, h.anyLive = true, sum.hasLiveKey(true)
+		h.started = true
+		h.anyLive = sum.hasLiveKey(true)
 	}
-	sum.anyLive, sum.missingKept = h.anyLive, h.settled && sum.onlyPackedKeysMiss(reader)
+	sum.anyLive = h.anyLive
+	sum.missingKept = h.settled && sum.onlyPackedKeysMiss(reader)
 	read, size := 0, 0
 	err = sum.addRows(reader, h.next, func(key, value []byte) bool {
-		if more = read == limit || size > hashStepBytes; more {
+		more = read == limit || size > hashStepBytes
+		if more {
 			h.next = bytes.Clone(key)
 		}
-		read = read + 1
-		size = size + len(key) + len(value)
+		read++
+		size += len(key) + len(value)
 		return !more
 	})
 	if err != nil {

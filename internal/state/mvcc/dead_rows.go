@@ -25,7 +25,8 @@ func (d *deadRows) count() int64 {
 func (d *deadRows) next(rev int64) (first *deadRowQueue) {
 	for _, q := range [...]*deadRowQueue{&d.single, &d.bulkDeleted, &d.bulkTombstones} {
 		if q.count > 0 && q.frontRemovableAt() <= rev {
-			first, rev = q, q.frontRemovableAt()
+			first = q
+			rev = q.frontRemovableAt()
 		}
 	}
 	return first

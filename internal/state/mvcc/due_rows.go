@@ -52,7 +52,7 @@ func (d *dueRows) add(run []rowRef) {
 	if len(run) > 0 {
 		slices.SortFunc(run, compareRefs)
 		d.runs = append(d.runs, run)
-		d.count = d.count + int64(len(run))
+		d.count += int64(len(run))
 	}
 }
 

@@ -236,8 +236,12 @@ func (v *View) collectRows(g *eventCollector, from Revision, to int64) error {
 			bad = fmt.Errorf("row %v: %w", rev, err)
 			return false
 		}
-		return !g.span.Contains(f.Key) ||
-			g.add(&Event{key: string(f.Key), revision: rev, create: f.Create, tombstone: tombstone, rowValue: append([]byte(nil), value...)})
+		if !g.span.Contains(f.Key) {
+			return true
+		}
+		return g.add(&Event{
+			key: string(f.Key), revision: rev, create: f.Create, tombstone: tombstone, rowValue: append([]byte(nil), value...),
+		})
 	})
 	if bad != nil {
 		return fmt.Errorf("read history: %w", bad)

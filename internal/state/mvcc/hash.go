@@ -60,8 +60,12 @@ func (v *View) hash(rev int64, tombstones bool) (uint32, error) {
 	if removing() {
 		return 0, ErrViewTooOld
 	}
-	h := historyHash{index: v.index, hashIndex: v.hashIndex, rev: rev, compacted: v.compacted, crc: crc32.Checksum([]byte(store.Key), castagnoli)}
-	h.anyLive, h.missingKept = h.hasLiveKey(tombstones), !v.unsettled && h.onlyPackedKeysMiss(reader)
+	h := historyHash{
+		index: v.index, hashIndex: v.hashIndex, rev: rev, compacted: v.compacted,
+		crc: crc32.Checksum([]byte(store.Key), castagnoli),
+	}
+	h.anyLive = h.hasLiveKey(tombstones)
+	h.missingKept = !v.unsettled && h.onlyPackedKeysMiss(reader)
 	if err := h.addRows(reader, nil, func([]byte, []byte) bool { return true }); err != nil {
 		return 0, fmt.Errorf("hash: %w", err)
 	}
@@ -167,7 +171,8 @@ func (h *historyHash) addRows(r store.Reader, from []byte, take func(key, value 
 			}
 			names = append(names, f.Key)
 		}
-		if rows = append(rows, hashedRow{key, value, at}); len(rows) == cap(rows) {
+		rows = append(rows, hashedRow{key, value, at})
+		if len(rows) == cap(rows) {
 			add()
 		}
 		return true

@@ -105,7 +105,9 @@ func (x *index) snapshot() *node {
 func (x *index) mutable(place **node) *node {
 	if n := *place; n.generation != x.generation {
 		fresh := *n
-		fresh.generation, fresh.children, fresh.sharesSlots = x.generation, slices.Clone(n.children), true
+		fresh.generation = x.generation
+		fresh.children = slices.Clone(n.children)
+		fresh.sharesSlots = true
 		*place = &fresh
 	}
 	return *place
@@ -122,15 +124,16 @@ func (x *index) insert(e *keyEntry, rev int64) {
 }
 
 func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
-	n.keys = n.keys + 1
-	n.live = n.live + 1
+	n.keys++
+	n.live++
 	n.changed = rev
 	if n.isLeaf() {
 		i := searchSlots(n.slots, e.key)
 		if n.sharesSlots || len(n.slots) == cap(n.slots) {
 			n.copySlots()
 		}
-		x.newest, x.ascending = e, i > 0 && n.slots[i-1] == slot(refOf(x.newest))
+		x.ascending = i > 0 && n.slots[i-1] == slot(refOf(x.newest))
+		x.newest = e
 		n.slots = slices.Insert(n.slots, i, slot(refOf(e)))
 		n.liveBits = n.liveBits&lowBits(i) | 1<<i | n.liveBits>>i<<(i+1)
 		return
@@ -214,10 +217,11 @@ func (n *node) copySlots() {
 
 // recount recomputes the counts of n from its slots or children, and returns n.
 func (n *node) recount() *node {
-	n.keys, n.live = int32(len(n.slots)), int32(bits.OnesCount64(n.liveBits))
+	n.keys = int32(len(n.slots))
+	n.live = int32(bits.OnesCount64(n.liveBits))
 	for _, child := range n.children {
-		n.keys = n.keys + child.keys
-		n.live = n.live + child.live
+		n.keys += child.keys
+		n.live += child.live
 		n.changed = max(n.changed, child.changed)
 	}
 	return n
@@ -322,11 +326,12 @@ func (n *node) liveIn(from, to int) int { return bits.OnesCount64(n.liveBits & l
 // key.
 func (n *node) count(span Span) (keys, live int) {
 	n.scan(span, func(whole *node) bool {
-		keys = keys + int(whole.keys)
-		live = live + int(whole.live)
+		keys += int(whole.keys)
+		live += int(whole.live)
 		return true
 	}, func(leaf *node, from, to int) bool {
-		keys, live = keys+to-from, live+leaf.liveIn(from, to)
+		keys += to - from
+		live += leaf.liveIn(from, to)
 		return true
 	})
 	return keys, live

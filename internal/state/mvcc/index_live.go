@@ -17,7 +17,7 @@ func (x *index) toggleBelow(place **node, e *keyEntry, rev int64) (added int32) 
 	n := x.mutable(place)
 	if n.isLeaf() {
 		bit := uint64(1) << n.slotOf(refOf(e))
-		n.liveBits = n.liveBits ^ bit
+		n.liveBits ^= bit
 		added = 1
 		if n.liveBits&bit == 0 {
 			added = -1
@@ -25,7 +25,7 @@ func (x *index) toggleBelow(place **node, e *keyEntry, rev int64) (added int32) 
 	} else {
 		added = x.toggleBelow(&n.children[n.childFor(e.key)], e, rev)
 	}
-	n.live = n.live + added
+	n.live += added
 	n.changed = rev
 	return added
 }
@@ -86,7 +86,7 @@ func (c *clearing) below(place **node, end string) {
 			c.below(&n.children[i], end)
 		}
 	}
-	n.live = n.live - int32(len(c.cleared)-before)
+	n.live -= int32(len(c.cleared) - before)
 	n.changed = c.rev
 }
 
@@ -97,7 +97,7 @@ func (c *clearing) inLeaf(n *node) {
 			continue
 		}
 		if n.liveBits&(1<<i) != 0 {
-			n.liveBits = n.liveBits &^ (1 << i)
+			n.liveBits &^= 1 << i
 			cleared = append(cleared, rest[0])
 		}
 		rest = rest[1:]

@@ -173,7 +173,8 @@ func (k *Keyspace) MarkStored(rev int64) {
 		k.storedBytes += g.bytes
 	}
 	k.stored = rev
-	cut, before := 0, k.storedBytes
+	cut := 0
+	before := k.storedBytes
 	for have := k.recentIndex(rev + 1); cut < have && (have-cut > k.keepRecent || k.storedBytes > recentBytes); cut++ {
 		k.storedBytes -= k.recent[cut].bytes
 		k.retire(k.recent[cut])

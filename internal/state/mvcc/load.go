@@ -106,10 +106,11 @@ func buildIndex(o Options, runs []sortedRun, w Workers) *LoadedIndex {
 	entries := 0
 	for _, p := range l.parts {
 		leaves = append(leaves, p.leaves...)
-		entries = entries + len(p.entries)
+		entries += len(p.entries)
 		l.last = max(l.last, p.last)
 	}
-	l.index, l.hashIndex = newIndex(leaves), newHashIndex(seed, entries)
+	l.index = newIndex(leaves)
+	l.hashIndex = newHashIndex(seed, entries)
 	l.hashIndex.partial.Store(pack)
 	w.Run(w.Count, func(i int) {
 		for _, p := range l.parts {
@@ -154,7 +155,8 @@ func (b *partBuilder) addRow(r *row) {
 	if r.ref.tombstone() {
 		b.deadRows = append(b.deadRows, deadRow{r.ref, r.ref.main() + 1})
 	}
-	b.newest, b.last = *r, max(b.last, r.ref.main())
+	b.newest = *r
+	b.last = max(b.last, r.ref.main())
 }
 
 // endKey adds the current key to the leaf, after all its rows have been seen.
@@ -167,14 +169,15 @@ func (b *partBuilder) endKey() {
 	if b.leaf == nil {
 		b.leaf = &node{slots: make([]slot, 0, splitSize-1)}
 	}
-	leaf, i := b.leaf, len(b.leaf.slots)
+	leaf := b.leaf
+	i := len(leaf.slots)
 	leaf.slots = leaf.slots[:i+1]
-	b.names = b.names + int64(len(key))
+	b.names += int64(len(key))
 	if r.ref.tombstone() {
 		leaf.changed = max(leaf.changed, r.ref.main())
 	} else {
 		leaf.changed = max(leaf.changed, r.create)
-		leaf.liveBits = leaf.liveBits | 1<<i
+		leaf.liveBits |= 1 << i
 	}
 	if b.pack && len(b.history) == 0 && !r.ref.tombstone() && r.lease == 0 {
 		b.block.add(&leaf.slots[i], "", key, *r)
@@ -185,7 +188,9 @@ func (b *partBuilder) endKey() {
 		e.newest.Store(newest)
 		e.setHistory(slices.Clone(b.history))
 		leaf.slots[i].store(refOf(e))
-		b.entries, b.hashes, b.history = append(b.entries, e), append(b.hashes, maphash.String(b.seed, key)), b.history[:0]
+		b.entries = append(b.entries, e)
+		b.hashes = append(b.hashes, maphash.String(b.seed, key))
+		b.history = b.history[:0]
 	}
 	if len(leaf.slots) == cap(leaf.slots) {
 		b.endLeaf()

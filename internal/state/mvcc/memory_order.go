@@ -35,7 +35,7 @@ func inMemoryOrder(keys []deletedKey) iter.Seq[*deletedKey] {
 			sum := int32(0)
 			for i, n := range starts {
 				starts[i] = sum
-				sum = sum + n
+				sum += n
 			}
 			for i := range order {
 				next := bucket(&keys[i])

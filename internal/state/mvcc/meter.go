@@ -73,7 +73,9 @@ func (s *valueReader) scan(span Span, skip func(*node) bool, visit func(leaf *no
 	unreported := 0
 	s.view.index.scan(span, skip, func(leaf *node, from, to int) bool {
 		if unreported >= meterKeys {
-			if unreported, err = 0, s.visited(unreported); err != nil {
+			err = s.visited(unreported)
+			unreported = 0
+			if err != nil {
 				return false
 			}
 		}

@@ -29,7 +29,10 @@ type row struct {
 
 // fillRecord copies the fields of w into r.
 func (w row) fillRecord(r *record) {
-	r.main, r.sub, r.tombstone, r.kvSize = w.ref.main(), int32(w.ref.revision().Sub), w.ref.tombstone(), w.kvSize
+	r.main = w.ref.main()
+	r.sub = int32(w.ref.revision().Sub)
+	r.tombstone = w.ref.tombstone()
+	r.kvSize = w.kvSize
 	r.create = w.create
 	r.version = w.version
 	r.lease = w.lease
@@ -74,7 +77,8 @@ func (b *blockBuilder) finish() (bytes int) {
 		if len(out)%2 != packedTag {
 			out = append(out, 0)
 		}
-		w, at := &b.rows[i], len(out)
+		w := &b.rows[i]
+		at := len(out)
 		out = appendString(binary.AppendUvarint(out, uint64(at)), w.key[shared:])
 		offsets = append(offsets, at)
 		for _, n := range [...]int64{w.ref.main(), int64(w.ref.sub), w.ref.main() - w.create, w.version, int64(w.kvSize)} {
@@ -154,6 +158,8 @@ func (k keyRef) packedRow() row {
 func (r *blockReader) row() (w row) {
 	main := r.number()
 	w.ref = newRowRef(main, int32(r.number()), false)
-	w.create, w.version, w.kvSize = main-r.number(), r.number(), uint32(r.number())
+	w.create = main - r.number()
+	w.version = r.number()
+	w.kvSize = uint32(r.number())
 	return w
 }

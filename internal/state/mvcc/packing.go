@@ -46,7 +46,8 @@ func (k *Keyspace) packStep() {
 	p.running = false
 	k.index.root.scanBetween(p.next, "", nil, func(leaf *node, from, _ int) bool {
 		if work <= 0 {
-			p.running, p.next = true, leaf.slots[from].load().key()
+			p.running = true
+			p.next = leaf.slots[from].load().key()
 			return false
 		}
 		work -= k.packLeaf(leaf)
@@ -61,7 +62,8 @@ func (k *Keyspace) packLeaf(leaf *node) (work int) {
 	for i := 0; i < len(leaf.slots) && !due; i++ {
 		work++
 		if e := leaf.slots[i].load().entry(); e != nil {
-			work, due = work+entryWork, e.atRest()
+			work += entryWork
+			due = e.atRest()
 		}
 	}
 	if !due {

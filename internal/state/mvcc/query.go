@@ -186,7 +186,8 @@ func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, err err
 // count returns the number of keys in span that exist at rev. It uses the counts in the tree's
 // nodes, and visits only the leaves in which a key was created or deleted after rev.
 func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
-	v, complete := s.view, rev
+	v := s.view
+	complete := rev
 	if v.changes > 0 && rev == v.revision { // the nodes' counts include the rest of the transaction
 		complete--
 	}

@@ -97,7 +97,8 @@ func (v *View) RangeBytes(q Query) (bytes int64, err error) {
 		if r.kind == partial {
 			var kv []byte
 			if kv, err = s.load(r); err == nil {
-				size, err = len(kv), s.complete(r)
+				size = len(kv)
+				err = s.complete(r)
 			}
 			if err != nil {
 				return false

@@ -88,7 +88,7 @@ func (e *runEncoder) add(r *row) {
 	}
 	e.data = out
 	e.last = append(e.last[:shared], r.key[shared:]...)
-	e.rows = e.rows + 1
+	e.rows++
 }
 
 // finish returns the run, whose data is valid until the next add.
@@ -132,8 +132,12 @@ func (c *runCursor) next() bool {
 	c.key = append(c.key[:c.shared], r.string()...)
 	main := r.number()
 	sub := r.number()
-	c.row.key, c.row.ref = stringOf(c.key), newRowRef(main, int32(sub>>1), sub&1 != 0)
-	c.row.create, c.row.version, c.row.lease, c.row.kvSize = main-r.number(), r.number(), r.number(), uint32(r.number())
+	c.row.key = stringOf(c.key)
+	c.row.ref = newRowRef(main, int32(sub>>1), sub&1 != 0)
+	c.row.create = main - r.number()
+	c.row.version = r.number()
+	c.row.lease = r.number()
+	c.row.kvSize = uint32(r.number())
 	c.at = r
 	return true
 }

@@ -163,7 +163,8 @@ func (s *valueReader) load(r *record) ([]byte, error) {
 		if s.view.tooOldFor(r.main) {
 			return nil, ErrViewTooOld
 		}
-		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: the database file is damaged; restore it from a snapshot or another member", r.revision())
+		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: "+
+			"the database file is damaged; restore it from a snapshot or another member", r.revision())
 	}
 	kv := s.view.cache.restore(r, value)
 	if kv == nil {

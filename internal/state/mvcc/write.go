@@ -160,7 +160,8 @@ func (w *WriteTxn) DeleteSet(set KeySet, detach func(key Key, lease int64)) (del
 		}
 		keys = append(keys, deletedKey{key: refOf(key.entry)})
 	}
-	if keys = k.index.clearEach(keys, w.main); w.inBulk(len(keys)) {
+	keys = k.index.clearEach(keys, w.main)
+	if w.inBulk(len(keys)) {
 		w.deleteInBulk(keys)
 		return int64(len(keys))
 	}

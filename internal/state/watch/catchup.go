@@ -115,7 +115,8 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err
 	enc := encoder{view: view, events: events, logger: h.logger, remaining: room}
 	all := enc.allEvents()
 	if n := enc.fitting(all, w.spec.PrevKV, limit); n < len(all) {
-		all, next = all[:n], events[n].Revision().Main
+		all = all[:n]
+		next = events[n].Revision().Main
 		if n == 0 {
 			return largeBatch(w, next), next + 1, nil
 		}
@@ -133,7 +134,8 @@ func (h *Hub) cancelFailed(w *Watcher, err error) {
 	if errors.Is(err, mvcc.ErrCompacted) {
 		m.Compacted = h.Compacted()
 	} else {
-		m.Revision, m.Reason = h.distributed, err.Error()
+		m.Revision = h.distributed
+		m.Reason = err.Error()
 		h.logger.Error("canceling a watcher because its history cannot be read", "error", err)
 	}
 	h.stopWatcher(w, stateFailed)

@@ -77,7 +77,9 @@ func (x *encoder) bulkEvents(i int32, previous bool) []byte {
 		return b.bytes
 	}
 	for e := range x.events[i].Within(x.span) {
-		if b = (encodedBulk{x.append(b.bytes, e, previous), b.count + 1}); b.bytes == nil {
+		b.bytes = x.append(b.bytes, e, previous)
+		b.count++
+		if b.bytes == nil {
 			return nil
 		}
 	}
@@ -119,7 +121,8 @@ func appendEvent(b []byte, e *mvcc.Event, previous []byte) []byte {
 func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
 	before, ok, err := view.Previous(e)
 	if err != nil {
-		log.Error("sending a watch event without prev_kv because the previous value cannot be read", "revision", e.Revision().String(), "error", err)
+		log.Error("sending a watch event without prev_kv because the previous value cannot be read",
+			"revision", e.Revision().String(), "error", err)
 	}
 	if err != nil || !ok {
 		return nil

@@ -83,7 +83,7 @@ func (x *groupIndex) group(s *Spec) *group {
 		x.singles[want.key] = want
 		return want
 	}
-	want.interval = (&interval{openEnd: s.Span.Open()})
+	want.interval = &interval{openEnd: s.Span.Open()}
 	if !want.openEnd {
 		want.end = string(s.Span.End)
 	}

@@ -81,7 +81,8 @@ func (in *inbox) leaveIdle() (discarded int64) {
 		return 0
 	}
 	in.idle = false
-	discarded, in.discarded = in.discarded, 0
+	discarded = in.discarded
+	in.discarded = 0
 	return discarded
 }
 

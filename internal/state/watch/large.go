@@ -42,7 +42,8 @@ func (l *Large) NextPart(ctx context.Context, maxBytes int) (Part, error) {
 	err := l.visit(ctx, p.first, func(e *mvcc.Event, previous []byte) bool {
 		size := wire.SizeBytes(eventsField, e.Size(previous))
 		if p.Count > 0 && p.Bytes+size > maxBytes {
-			p.Last, l.next = false, e.Revision()
+			p.Last = false
+			l.next = e.Revision()
 			return false
 		}
 		p.Bytes += size
@@ -82,7 +83,8 @@ func (l *Large) visit(ctx context.Context, from mvcc.Revision, see func(e *mvcc.
 		}
 		release()
 		if errors.Is(err, mvcc.ErrViewTooOld) {
-			more, err = true, clock.Sleep(ctx, newViewPoll)
+			more = true
+			err = clock.Sleep(ctx, newViewPoll)
 		}
 	}
 	return err

@@ -16,7 +16,8 @@ type metrics struct {
 
 func newMetrics(h *Hub, registry prometheus.Registerer) *metrics {
 	f := metric.In(registry)
-	f.GaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Unsynced (slow) watchers, which are catching up from history.", h.unsyncedCount.Load)
+	f.GaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Unsynced (slow) watchers, which are catching up from history.",
+		h.unsyncedCount.Load)
 	return &metrics{
 		streams:  f.Gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
 		watchers: f.Gauge("etcd_debugging_mvcc_watcher_total", "Open watchers."),

@@ -270,11 +270,13 @@ func (s *Sink) appendLocked(m *Message) {
 func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.hub.budget.needsOverdraft(s.bytes+len(b.bytes)) {
+	exceedsLimit := s.bytes > 0 && s.bytes+len(b.bytes) > s.limit
+	if len(s.blocked) > 0 || exceedsLimit || s.hub.budget.needsOverdraft(s.bytes+len(b.bytes)) {
 		return false, false
 	}
 	if s.head == len(s.queue) && !s.awaited && !s.closed {
-		s.awaited, s.distribution = true, s.hub.sending.add()
+		s.awaited = true
+		s.distribution = s.hub.sending.add()
 	}
 	return true, s.pushEventsLocked(w, b, b.last)
 }
@@ -300,7 +302,9 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 	h := s.hub
 	m := w.lastMessage
 	cost := b.cost()
-	if m == nil || b.large != nil || m.epoch != s.epoch || m.revisions+b.revisions > h.o.MessageRevisions || m.Bytes+cost > h.o.MessageBytes {
+	canAppend := m != nil && b.large == nil && m.epoch == s.epoch
+	fits := canAppend && m.revisions+b.revisions <= h.o.MessageRevisions && m.Bytes+cost <= h.o.MessageBytes
+	if !fits {
 		if m = s.spare.Swap(nil); m == nil {
 			m = &Message{}
 		}
