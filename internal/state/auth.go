@@ -21,7 +21,7 @@ import (
 // yields the ranges of both branches, at every nesting level. keysOf returns the keys of a lease.
 func accesses(r *Request, keysOf func(lease.ID) iter.Seq[string]) iter.Seq[auth.Access] {
 	return func(yield func(auth.Access) bool) {
-		w := walker{keysOf: keysOf, yield: yield}
+		w := accessWalker{keysOf: keysOf, yield: yield}
 		switch {
 		case r.Put != nil:
 			w.put(r.Put)
@@ -38,23 +38,23 @@ func accesses(r *Request, keysOf func(lease.ID) iter.Seq[string]) iter.Seq[auth.
 	}
 }
 
-// walker passes accesses to yield. Its methods return false once yield has returned false.
-type walker struct {
+// accessWalker passes accesses to yield. Its methods return false once yield has returned false.
+type accessWalker struct {
 	keysOf func(lease.ID) iter.Seq[string]
 	yield  func(auth.Access) bool
 	first  int64          // the first lease that was visited
 	others map[int64]bool // the other visited leases; nil for most commands
 }
 
-func (w *walker) read(key, end []byte) bool { return w.yield(auth.Access{Key: key, End: end}) }
+func (w *accessWalker) read(key, end []byte) bool { return w.yield(auth.Access{Key: key, End: end}) }
 
-func (w *walker) write(key, end []byte) bool {
+func (w *accessWalker) write(key, end []byte) bool {
 	return w.yield(auth.Access{Key: key, End: end, Write: true})
 }
 
 // lease yields a write access for each key of a lease, because revoking the lease deletes them.
 // Each lease is visited only once, however many puts refer to it.
-func (w *walker) lease(id int64) bool {
+func (w *accessWalker) lease(id int64) bool {
 	switch {
 	case id == 0, id == w.first, w.others[id]:
 		return true
@@ -73,11 +73,11 @@ func (w *walker) lease(id int64) bool {
 	return true
 }
 
-func (w *walker) put(r *pb.PutRequest) bool {
+func (w *accessWalker) put(r *pb.PutRequest) bool {
 	return w.write(r.Key, nil) && w.lease(r.Lease) && (!r.PrevKv || w.read(r.Key, nil))
 }
 
-func (w *walker) txn(r *pb.TxnRequest) bool {
+func (w *accessWalker) txn(r *pb.TxnRequest) bool {
 	for _, c := range r.Compare {
 		if !w.read(c.Key, c.RangeEnd) {
 			return false
@@ -93,7 +93,7 @@ func (w *walker) txn(r *pb.TxnRequest) bool {
 	return true
 }
 
-func (w *walker) op(op *pb.RequestOp) bool {
+func (w *accessWalker) op(op *pb.RequestOp) bool {
 	switch o := op.GetRequest().(type) {
 	case *pb.RequestOp_RequestRange:
 		return o.RequestRange == nil || w.read(o.RequestRange.Key, o.RequestRange.RangeEnd)
@@ -307,9 +307,9 @@ func (m *Machine) password(plain, hashed string) ([]byte, error) {
 	if plain != "" && hashed == "" {
 		return credential.HashLegacyPassword(plain)
 	}
-	kept, err := base64.StdEncoding.DecodeString(hashed)
+	hash, err := base64.StdEncoding.DecodeString(hashed)
 	if err != nil {
 		return nil, auth.ErrNoPassword
 	}
-	return kept, nil
+	return hash, nil
 }

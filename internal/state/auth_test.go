@@ -13,7 +13,7 @@ import (
 )
 
 func TestAnAdministratorKeepsALeaseWithoutALookAtItsKeys(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	c.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
 	for i := range 1000 {
 		c.apply(&Request{Put: &pb.PutRequest{Key: fmt.Append(nil, "k", i), Lease: 7}})
@@ -34,7 +34,7 @@ func TestAnAdministratorKeepsALeaseWithoutALookAtItsKeys(t *testing.T) {
 }
 
 func TestPlaintextPasswordsOfEtcd34AreHashed(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	long := strings.Repeat("long", 20) // more than bcrypt's 72 bytes
 	for _, step := range []struct {
 		password string

@@ -32,7 +32,7 @@ func BenchmarkBigDeletion(b *testing.B) {
 		b.Run(c.name, func(b *testing.B) {
 			for range b.N {
 				b.StopTimer()
-				m := newConversationWith(b, mvcc.Options{Workers: workers(runtime.GOMAXPROCS(0))})
+				m := newSessionWith(b, mvcc.Options{Workers: workers(runtime.GOMAXPROCS(0))})
 				m.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
 				m.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 8, TTL: 100}})
 				for numbers := range slices.Chunk(rand.New(rand.NewPCG(1, 2)).Perm(keys), 1000) {

@@ -61,7 +61,7 @@ func describeEvents(t testing.TB, v *mvcc.View, events []*mvcc.Event) (lines []s
 	return lines
 }
 
-func describeOutcome(c *conversation, out Outcome) []string {
+func describeOutcome(c *session, out Outcome) []string {
 	lines := append(describeEvents(c.t, c.machine.View().Keys, out.Events), fmt.Sprint(out.Err))
 	if reply, ok := out.Reply.(interface{ AppendTo([]byte, Header) []byte }); ok {
 		lines = append(lines, fmt.Sprintf("%q", reply.AppendTo(nil, Header{})))
@@ -72,8 +72,8 @@ func describeOutcome(c *conversation, out Outcome) []string {
 // describeView returns what clients can read at revision rev, and of the revisions after it.
 func describeView(t *testing.T, v *View, rev int64) (lines []string) {
 	for _, limit := range []int64{0, 2} {
-		page := testkit.Value(v.Keys.Range(mvcc.Query{Span: mvcc.AllKeys(), Revision: rev, Limit: limit}))(t)
-		lines = append(lines, fmt.Sprintf("%d %q", page.Count, page.KVs))
+		result := testkit.Value(v.Keys.Range(mvcc.Query{Span: mvcc.AllKeys(), Revision: rev, Limit: limit}))(t)
+		lines = append(lines, fmt.Sprintf("%d %q", result.Count, result.KVs))
 	}
 	groups, _, err := v.Keys.Events(mvcc.Span{Key: []byte("1"), End: []byte("3")}, mvcc.Revision{Main: rev + 1}, mvcc.EventLimit{Revisions: 10, Bytes: 1 << 20})
 	testkit.Must(t, err)
@@ -87,7 +87,7 @@ func describeView(t *testing.T, v *View, rev int64) (lines []string) {
 }
 
 // describeStore finishes all work, and returns the rows and what is left in memory.
-func describeStore(c *conversation) (lines []string) {
+func describeStore(c *session) (lines []string) {
 	for c.flush(); c.machine.keys.Unsettled(); {
 		c.flush()
 	}
@@ -114,11 +114,11 @@ func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 	first := testkit.Seed(t)
 	for seed := first; seed < first+10; seed++ {
 		rng := rand.New(rand.NewPCG(seed, 0))
-		plain := newConversationWith(t, mvcc.Options{BulkKeys: -1})
-		bulk := newConversationWith(t, mvcc.Options{
+		plain := newSessionWith(t, mvcc.Options{BulkKeys: -1})
+		bulk := newSessionWith(t, mvcc.Options{
 			BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000), PackAbove: 1,
 		})
-		same := func(what string, describe func(*conversation) []string) {
+		same := func(what string, describe func(*session) []string) {
 			t.Helper()
 			if got, want := describe(bulk), describe(plain); !slices.Equal(got, want) {
 				for len(got) > 0 && len(want) > 0 && got[0] == want[0] {
@@ -128,7 +128,7 @@ func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 			}
 		}
 		apply := func(r *Request) {
-			same(r.String(), func(c *conversation) []string { return describeOutcome(c, c.apply(r)) })
+			same(r.String(), func(c *session) []string { return describeOutcome(c, c.apply(r)) })
 		}
 		for range 500 {
 			oldest := max(plain.machine.View().Keys.Compacted(), 1)
@@ -146,7 +146,7 @@ func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 				bulk.flush()
 				apply(&Request{Compaction: &pb.CompactionRequest{Revision: rev}})
 			case n < 97:
-				same("hash", func(c *conversation) []string {
+				same("hash", func(c *session) []string {
 					c.commit()
 					return []string{fmt.Sprint(c.machine.View().Keys.HashKV(rev))}
 				})
@@ -156,13 +156,13 @@ func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 					same("index", describeStore)
 				}
 			default: // a crash, possibly during a compaction
-				for _, c := range []*conversation{plain, bulk} {
+				for _, c := range []*session{plain, bulk} {
 					c.commit()
 					testkit.Must(t, c.disk.Commit(store.ConsistentIndex{Index: c.index, Term: 1}))
 					c.load()
 				}
 			}
-			same("view", func(c *conversation) []string { return describeView(t, c.machine.View(), rev) })
+			same("view", func(c *session) []string { return describeView(t, c.machine.View(), rev) })
 		}
 	}
 }
@@ -180,7 +180,7 @@ func workers(n int) mvcc.Workers {
 
 func TestWorkersDeleteEveryKeyOfALargeDeletion(t *testing.T) {
 	const keys = 3500
-	c := newConversationWith(t, mvcc.Options{BulkKeys: 1, Workers: workers(3)})
+	c := newSessionWith(t, mvcc.Options{BulkKeys: 1, Workers: workers(3)})
 	ops := puts("k", keys)
 	c.apply(&Request{Txn: txnOf(ops...)})
 	c.apply(&Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}})
@@ -194,9 +194,9 @@ func TestWorkersDeleteEveryKeyOfALargeDeletion(t *testing.T) {
 	}
 }
 
-// newFilledConversation returns a machine with n keys that begin with "k", all attached to lease 7.
-func newFilledConversation(t *testing.T, n int) *conversation {
-	c := newConversation(t)
+// newFilledSession returns a machine with n keys that begin with "k", all attached to lease 7.
+func newFilledSession(t *testing.T, n int) *session {
+	c := newSession(t)
 	c.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
 	ops := puts("k", n)
 	for _, op := range ops {
@@ -228,7 +228,7 @@ func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
 	for name, r := range map[string]*Request{
 		"range": {DeleteRange: all}, "transaction": {Txn: txnOf(tenths...)}, "revoke": {LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}},
 	} {
-		c := newFilledConversation(t, keys)
+		c := newFilledSession(t, keys)
 		var out Outcome
 		if objects, bytes := allocated(func() { out = c.apply(r) }); objects > keys/10 || bytes > keys*100 {
 			t.Errorf("%s: %d objects, %d bytes", name, objects, bytes)
@@ -246,7 +246,7 @@ func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
 
 // As in etcd, keys whose lease was missing at the start do not belong to a new lease with its ID.
 func TestRevokeLeavesKeysThatWereNeverAttached(t *testing.T) {
-	c := newFilledConversation(t, 10)
+	c := newFilledSession(t, 10)
 	var rows store.Batch
 	rows.Delete(store.Lease, binary.BigEndian.AppendUint64(nil, 7))
 	testkit.Must(t, c.disk.Commit(store.ConsistentIndex{Index: c.index, Term: 1}, &rows))
@@ -263,7 +263,7 @@ func TestRevokeLeavesKeysThatWereNeverAttached(t *testing.T) {
 }
 
 func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.T) {
-	c := newFilledConversation(t, 5000)
+	c := newFilledSession(t, 5000)
 	for _, name := range []string{auth.Root, "ann"} {
 		c.apply(&Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: name, Options: &authpb.UserAddOptions{NoPassword: true}}})
 		c.apply(&Request{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: name}})
@@ -294,7 +294,7 @@ func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.
 // wrong if some deleted keys are still attached.
 func TestRevokeLeavesAKeyOfNoLeaseBetweenItsOwn(t *testing.T) {
 	for _, settled := range []bool{false, true} {
-		c := newFilledConversation(t, 1000)
+		c := newFilledSession(t, 1000)
 		gone := c.apply(&Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k5"), RangeEnd: []byte("k6")}}).Reply.(*DeleteReply).Deleted
 		c.apply(&Request{Txn: txnOf(puts("k5-", int(gone))...)})
 		if settled {

@@ -85,9 +85,9 @@ func (m *Machine) applyConfChange(cc *raftpb.ConfChange) Outcome {
 		m.members.WriteConfState(m.batch)
 	}
 	if err != nil {
-		none := proto.CloneOf(cc)
-		none.NodeId = new(uint64(0))
-		return Outcome{Err: err, Change: none}
+		noop := proto.CloneOf(cc)
+		noop.NodeId = new(uint64(0))
+		return Outcome{Err: err, Change: noop}
 	}
 	m.members.Apply(c, m.batch)
 	return Outcome{Reply: m.emptyReply(), Change: cc}

@@ -33,11 +33,11 @@ type rangeOp struct {
 }
 
 // appendFirst is like append, but stores the first element of a nil list in backing.
-func appendFirst[T any](list []T, backing *[1]T, one T) []T {
+func appendFirst[T any](list []T, backing *[1]T, item T) []T {
 	if list == nil {
 		list = backing[:0]
 	}
-	return append(list, one)
+	return append(list, item)
 }
 
 // DecodeTxn decodes a TxnRequest. The result aliases b.

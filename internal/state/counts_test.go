@@ -8,7 +8,7 @@ import (
 
 // The figures are what etcd 3.7.5 shows after the same requests.
 func TestCountsMatchEtcd(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	var last Counts
 	counts := func(what string, want Counts) {
 		t.Helper()

@@ -7,8 +7,8 @@ import (
 	"kvd/internal/state/mvcc"
 )
 
-// query converts a RangeRequest to an mvcc.Query.
-func query(r *pb.RangeRequest) mvcc.Query {
+// toQuery converts a RangeRequest to an mvcc.Query.
+func toQuery(r *pb.RangeRequest) mvcc.Query {
 	return mvcc.Query{
 		Span:     mvcc.Span{Key: r.Key, End: r.RangeEnd},
 		Revision: r.Revision, Limit: r.Limit,
@@ -30,11 +30,11 @@ func (m *Machine) rangeInLog(r *pb.RangeRequest, needReply bool) Outcome {
 		return Outcome{Reply: m.emptyReply()}
 	}
 	m.counts.Ranges++
-	page, err := m.keys.View().Range(query(r))
+	result, err := m.keys.View().Range(toQuery(r))
 	if err != nil {
 		return Outcome{Err: err}
 	}
-	return Outcome{Reply: rangeReply(page)}
+	return Outcome{Reply: rangeReply(result)}
 }
 
 // endWrite ends a write transaction and returns its outcome.
@@ -131,20 +131,20 @@ func (m *Machine) deleteRange(r *pb.DeleteRangeRequest, needReply bool) Outcome 
 
 // delete executes a deletion. If the previous KeyValues are requested, it first reads them as an
 // ordinary range.
-func (x *txnRun) delete(r *pb.DeleteRangeRequest) (*DeleteReply, error) {
+func (t *txnRun) delete(r *pb.DeleteRangeRequest) (*DeleteReply, error) {
 	span := mvcc.Span{Key: r.Key, End: r.RangeEnd}
 	reply := &DeleteReply{}
-	x.counts.Deletes++
+	t.counts.Deletes++
 	if r.PrevKv {
-		x.counts.Ranges++
+		t.counts.Ranges++
 	}
-	if r.PrevKv && x.needReply {
-		if err := x.readOrDefer(mvcc.Query{Span: span}, reply); err != nil {
+	if r.PrevKv && t.needReply {
+		if err := t.readOrDefer(mvcc.Query{Span: span}, reply); err != nil {
 			return nil, err
 		}
 	}
-	reply.Deleted = x.write.Delete(span, x.machine.detach)
-	reply.Revision = x.write.Revision()
+	reply.Deleted = t.write.Delete(span, t.machine.detach)
+	reply.Revision = t.write.Revision()
 	return reply, nil
 }
 

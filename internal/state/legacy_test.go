@@ -73,7 +73,7 @@ func TestV2ExpiryAndHealthCheckChangeNothing(t *testing.T) {
 		if err != nil || l != nil {
 			t.Fatalf("%s: %v, %v", method, l, err)
 		}
-		c := newConversation(t)
+		c := newSession(t)
 		before := c.machine.Revision()
 		if out := c.apply(r); out.Fatal != nil || c.machine.Revision() != before {
 			t.Errorf("%s: %+v, revision %d", method, out, c.machine.Revision())

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func (c *conversation) change(change member.Change) Outcome {
+func (c *session) change(change member.Change) Outcome {
 	c.index++
 	out := c.machine.Apply(Entry{Index: c.index, Term: 1, Change: change.Entry(c.index)})
 	if out.Fatal != nil {
@@ -22,7 +22,7 @@ func (c *conversation) change(change member.Change) Outcome {
 
 // etcd applies a change with an invalid peer URL, which then crashes its members.
 func TestInvalidPeerURLIsApplied(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	m := member.Member{ID: 5, PeerURLs: []string{"http://a:1"}}
 	if out := c.change(member.Change{Type: raftpb.ConfChangeAddNode, ID: 5, Member: m}); out.Err != nil {
 		t.Fatal(out.Err)

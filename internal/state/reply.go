@@ -68,7 +68,7 @@ type (
 	EmptyReply struct{ Revision int64 }
 )
 
-func number(v bool) uint64 {
+func boolToUint(v bool) uint64 {
 	if v {
 		return 1
 	}
@@ -101,7 +101,7 @@ func (h Header) sizeField(rev int64) int {
 
 // Size returns the number of bytes that AppendTo appends.
 func (r *RangeReply) Size(h Header) int {
-	n := h.sizeField(r.Revision) + wire.SizeInt(3, number(r.More)) + wire.SizeInt(4, uint64(r.Count))
+	n := h.sizeField(r.Revision) + wire.SizeInt(3, boolToUint(r.More)) + wire.SizeInt(4, uint64(r.Count))
 	for _, kv := range r.KVs {
 		n += wire.SizeBytes(2, len(kv))
 	}
@@ -114,7 +114,7 @@ func (r *RangeReply) AppendTo(b []byte, h Header) []byte {
 	for _, kv := range r.KVs {
 		b = wire.AppendBytes(b, 2, kv)
 	}
-	b = wire.AppendInt(b, 3, number(r.More))
+	b = wire.AppendInt(b, 3, boolToUint(r.More))
 	return wire.AppendInt(b, 4, uint64(r.Count))
 }
 
@@ -155,8 +155,8 @@ func (r *DeleteReply) AppendTo(b []byte, h Header) []byte {
 	return b
 }
 
-// sized is a reply to an operation inside a transaction.
-type sized interface {
+// sizedReply is a reply to an operation inside a transaction.
+type sizedReply interface {
 	Size(Header) int
 	AppendTo([]byte, Header) []byte
 }
@@ -185,7 +185,7 @@ func (r *TxnReply) AppendTo(b []byte, h Header) []byte {
 }
 
 func (r *TxnReply) sizeBody() int {
-	n := wire.SizeInt(2, number(r.Succeeded))
+	n := wire.SizeInt(2, boolToUint(r.Succeeded))
 	for _, op := range r.Responses {
 		n += wire.SizeBytes(3, wire.SizeBytes(opField(op), sizeInner(op)))
 	}
@@ -193,7 +193,7 @@ func (r *TxnReply) sizeBody() int {
 }
 
 func (r *TxnReply) appendBody(b []byte) []byte {
-	b = wire.AppendInt(b, 2, number(r.Succeeded))
+	b = wire.AppendInt(b, 2, boolToUint(r.Succeeded))
 	for _, op := range r.Responses {
 		num := opField(op)
 		size := sizeInner(op)
@@ -202,7 +202,7 @@ func (r *TxnReply) appendBody(b []byte) []byte {
 		if nested, ok := op.(*TxnReply); ok {
 			b = nested.appendBody(Header{}.appendField(b, 0))
 		} else {
-			b = op.(sized).AppendTo(b, Header{})
+			b = op.(sizedReply).AppendTo(b, Header{})
 		}
 	}
 	return b
@@ -212,7 +212,7 @@ func sizeInner(op any) int {
 	if nested, ok := op.(*TxnReply); ok {
 		return Header{}.sizeField(0) + nested.sizeBody()
 	}
-	return op.(sized).Size(Header{})
+	return op.(sizedReply).Size(Header{})
 }
 
 // AppendTo appends a serialized CompactionResponse.

@@ -19,7 +19,7 @@ func (v *View) ResponseBytes(r *Request, m mvcc.Meter) (int64, error) {
 	var size int64
 	switch {
 	case r.Range != nil:
-		size = s.query(query(r.Range))
+		size = s.query(toQuery(r.Range))
 	case r.Put != nil:
 		size = s.put(r.Put)
 	case r.DeleteRange != nil:
@@ -52,7 +52,7 @@ func (s *responseSizer) ops(ops []*pb.RequestOp) (size int64) {
 	for _, op := range ops {
 		switch o := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
-			q := query(o.RequestRange)
+			q := toQuery(o.RequestRange)
 			size += s.query(q) + s.written(q)
 		case *pb.RequestOp_RequestPut:
 			size += s.put(o.RequestPut)

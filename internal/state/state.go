@@ -104,7 +104,7 @@ type Machine struct {
 	counts  Counts
 	reads   *readCounts
 
-	allowance allowance // of the running transaction; stored here to avoid an allocation
+	allowance readAllowance // of the running transaction; stored here to avoid an allocation
 }
 
 // Entry is a decoded Raft log entry. An Entry with neither Request nor Change is the empty entry
@@ -144,7 +144,7 @@ type TokenChange struct{ User, Token string }
 // Load reads a machine from r. The rows function opens further readers, which must show the same
 // state as r. The caller may pass a key index that it has already loaded in parallel. Otherwise
 // Load builds the index itself.
-func Load(r store.Reader, rows mvcc.OpenReader, o Options, whole ...*mvcc.LoadedIndex) (_ *Machine, err error) {
+func Load(r store.Reader, rows mvcc.OpenReader, o Options, preloaded ...*mvcc.LoadedIndex) (_ *Machine, err error) {
 	defer store.Catch(&err)
 	m := &Machine{options: o, batch: &store.Batch{}, reads: &readCounts{}}
 	switch n := m.options.MaxLearners; {
@@ -172,8 +172,8 @@ func Load(r store.Reader, rows mvcc.OpenReader, o Options, whole ...*mvcc.Loaded
 	}
 	// As in etcd, a key whose lease does not exist is left unattached.
 	attach := func(key mvcc.Key, id int64) { m.leases.Attach(lease.ID(id), key) }
-	if len(whole) > 0 {
-		m.keys, err = mvcc.NewKeyspace(o.Keys, rows, r, attach, whole[0])
+	if len(preloaded) > 0 {
+		m.keys, err = mvcc.NewKeyspace(o.Keys, rows, r, attach, preloaded[0])
 	} else {
 		m.keys, err = mvcc.Load(o.Keys, rows, r, attach)
 	}

@@ -21,8 +21,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// conversation runs the commands of a golden file on a machine and prints the results.
-type conversation struct {
+// session runs the commands of a golden file on a machine and prints the results.
+type session struct {
 	t       testing.TB
 	options mvcc.Options
 	machine *Machine
@@ -31,15 +31,15 @@ type conversation struct {
 	out     strings.Builder
 }
 
-func newConversation(t testing.TB) *conversation { return newConversationWith(t, mvcc.Options{}) }
+func newSession(t testing.TB) *session { return newSessionWith(t, mvcc.Options{}) }
 
-func newConversationWith(t testing.TB, o mvcc.Options) *conversation {
-	c := &conversation{t: t, options: o, disk: store.NewMem()}
+func newSessionWith(t testing.TB, o mvcc.Options) *session {
+	c := &session{t: t, options: o, disk: store.NewMem()}
 	c.load()
 	return c
 }
 
-func (c *conversation) load() {
+func (c *session) load() {
 	c.t.Helper()
 	reader, err := c.disk.Read()
 	testkit.Must(c.t, err)
@@ -50,7 +50,7 @@ func (c *conversation) load() {
 	c.index, _ = c.machine.Applied()
 }
 
-func (c *conversation) apply(r *Request) Outcome {
+func (c *session) apply(r *Request) Outcome {
 	c.index++
 	out := c.machine.Apply(Entry{Index: c.index, Term: 1, Request: r, NeedReply: true})
 	if out.Fatal != nil {
@@ -60,7 +60,7 @@ func (c *conversation) apply(r *Request) Outcome {
 }
 
 // commit commits the rows so far, and computes the hash that a compaction waits for.
-func (c *conversation) commit() {
+func (c *session) commit() {
 	rev := c.machine.Revision()
 	if b := c.machine.TakeBatch(); b != nil {
 		testkit.Must(c.t, c.disk.Commit(store.ConsistentIndex{Index: c.index, Term: 1}, b))
@@ -78,7 +78,7 @@ func (c *conversation) commit() {
 }
 
 // flush commits all rows, as the flusher does.
-func (c *conversation) flush() {
+func (c *session) flush() {
 	for more := true; more; {
 		c.commit()
 		more = c.machine.Sweep(2)
@@ -97,9 +97,9 @@ func kv(t testing.TB, wire []byte) string {
 	return s + ")"
 }
 
-func (c *conversation) printf(format string, args ...any) { fmt.Fprintf(&c.out, format+"\n", args...) }
+func (c *session) printf(format string, args ...any) { fmt.Fprintf(&c.out, format+"\n", args...) }
 
-func (c *conversation) printReply(reply any) {
+func (c *session) printReply(reply any) {
 	switch r := reply.(type) {
 	case *PutReply:
 		if r.Previous != nil {
@@ -127,7 +127,7 @@ func (c *conversation) printReply(reply any) {
 	}
 }
 
-func (c *conversation) printOutcome(o Outcome) {
+func (c *session) printOutcome(o Outcome) {
 	if o.Err != nil {
 		c.printf("error: %v", o.Err)
 		return
@@ -143,7 +143,7 @@ func (c *conversation) printOutcome(o Outcome) {
 }
 
 // command runs one line: a command name, its arguments, and options in the form name or name=value.
-func (c *conversation) command(line string) {
+func (c *session) command(line string) {
 	verb, words, options := parse(line)
 	number := func(i int) int64 {
 		n, err := strconv.ParseInt(words[i], 10, 64)
@@ -226,7 +226,7 @@ func parse(line string) (verb string, words []string, options map[string]string)
 	return verb, words, options
 }
 
-// TestGoldens runs every conversation in testdata: commands, a line of dashes,
+// TestGoldens runs every script in testdata: commands, a line of dashes,
 // the results, and an empty line.
 func TestGoldens(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.golden")
@@ -236,7 +236,7 @@ func TestGoldens(t *testing.T) {
 	for _, file := range files {
 		t.Run(strings.TrimSuffix(filepath.Base(file), ".golden"), func(t *testing.T) {
 			want := testkit.Value(os.ReadFile(file))(t)
-			c := newConversation(t)
+			c := newSession(t)
 			var got bytes.Buffer
 			for block := range strings.SplitSeq(strings.TrimSpace(string(want)), "\n\n") {
 				commands, _, _ := strings.Cut(block, "\n----")

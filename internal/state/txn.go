@@ -9,8 +9,8 @@ import (
 	"kvd/internal/state/mvcc"
 )
 
-// source is what a transaction reads from: a view, or an open write transaction.
-type source interface {
+// txnSource is what a transaction reads from: a view, or an open write transaction.
+type txnSource interface {
 	Range(mvcc.Query) (mvcc.RangeResult, error)
 	Items(span mvcc.Span, visit func(mvcc.Item) bool) error
 	KV(mvcc.Item) ([]byte, error)
@@ -25,7 +25,7 @@ type source interface {
 //  2. The operations in the chosen branches are checked.
 //  3. The operations run. At this point they can no longer be rejected.
 type txnRun struct {
-	source    source
+	source    txnSource
 	counts    *Counts
 	write     *mvcc.WriteTxn // same as source; nil for a read-only transaction
 	machine   *Machine
@@ -34,9 +34,9 @@ type txnRun struct {
 }
 
 // prepare performs the first two steps, and returns the path that evalCompares chose.
-func (x *txnRun) prepare(r *pb.TxnRequest, buf []bool) (path []bool, err error) {
-	if path, err = x.evalCompares(r, buf); err == nil {
-		_, err = x.checkOps(r, path)
+func (t *txnRun) prepare(r *pb.TxnRequest, buf []bool) (path []bool, err error) {
+	if path, err = t.evalCompares(r, buf); err == nil {
+		_, err = t.checkOps(r, path)
 	}
 	return path, err
 }
@@ -48,7 +48,7 @@ const pathCapacity = 8
 // beginRun begins a write transaction of the applier.
 func (m *Machine) beginRun(needReply bool) txnRun {
 	w := m.keys.Begin()
-	m.allowance = allowance{inlineKeys, inlineBytes}
+	m.allowance = readAllowance{inlineKeys, inlineBytes}
 	return txnRun{source: w, counts: &m.counts, write: w, machine: m, needReply: needReply}
 }
 
@@ -105,10 +105,10 @@ func chosenOps(r *pb.TxnRequest, succeeded bool) []*pb.RequestOp {
 
 // evalCompares evaluates the compares of r and appends the result to path. It then does the same,
 // depth first, for the nested transactions in the chosen branch.
-func (x *txnRun) evalCompares(r *pb.TxnRequest, path []bool) ([]bool, error) {
+func (t *txnRun) evalCompares(r *pb.TxnRequest, path []bool) ([]bool, error) {
 	succeeded := true
 	for _, c := range r.Compare {
-		holds, err := x.compare(c)
+		holds, err := t.compare(c)
 		if err != nil {
 			return nil, err
 		}
@@ -121,7 +121,7 @@ func (x *txnRun) evalCompares(r *pb.TxnRequest, path []bool) ([]bool, error) {
 	for _, op := range chosenOps(r, succeeded) {
 		if nested := op.GetRequestTxn(); nested != nil {
 			var err error
-			if path, err = x.evalCompares(nested, path); err != nil {
+			if path, err = t.evalCompares(nested, path); err != nil {
 				return nil, err
 			}
 		}
@@ -131,26 +131,26 @@ func (x *txnRun) evalCompares(r *pb.TxnRequest, path []bool) ([]bool, error) {
 
 // compare reports whether all keys in the span of c satisfy c. If the span has no keys, it compares
 // against a key whose numeric fields are all 0, and a comparison by value fails.
-func (x *txnRun) compare(c *pb.Compare) (bool, error) {
-	x.counts.Ranges++
-	if len(c.RangeEnd) > 0 || x.write == nil {
-		return compareSpan(x.source, c)
+func (t *txnRun) compare(c *pb.Compare) (bool, error) {
+	t.counts.Ranges++
+	if len(c.RangeEnd) > 0 || t.write == nil {
+		return compareSpan(t.source, c)
 	}
-	if item, exists := x.write.Item(c.Key); exists {
-		return compareItem(x.source, c, item)
+	if item, exists := t.write.Item(c.Key); exists {
+		return compareItem(t.source, c, item)
 	}
 	return compareMissing(c), nil
 }
 
-func compareSpan(s source, c *pb.Compare) (holds bool, err error) {
+func compareSpan(s txnSource, c *pb.Compare) (holds bool, err error) {
 	found := false
-	unread := s.Items(mvcc.Span{Key: c.Key, End: c.RangeEnd}, func(i mvcc.Item) bool {
+	readErr := s.Items(mvcc.Span{Key: c.Key, End: c.RangeEnd}, func(i mvcc.Item) bool {
 		found = true
 		holds, err = compareItem(s, c, i)
 		return holds && err == nil
 	})
-	if unread != nil {
-		return false, unread
+	if readErr != nil {
+		return false, readErr
 	}
 	if err != nil || found {
 		return holds, err
@@ -162,7 +162,7 @@ func compareMissing(c *pb.Compare) bool {
 	return c.Target != pb.Compare_VALUE && satisfied(c.Result, compareNumber(c, 0, 0, 0, 0))
 }
 
-func compareItem(s source, c *pb.Compare, i mvcc.Item) (bool, error) {
+func compareItem(s txnSource, c *pb.Compare, i mvcc.Item) (bool, error) {
 	if c.Target != pb.Compare_VALUE {
 		return satisfied(c.Result, compareNumber(c, i.Version(), i.Create(), i.Mod(), i.Lease())), nil
 	}
@@ -216,16 +216,16 @@ func satisfied(want pb.Compare_CompareResult, got int) bool {
 
 // checkOps returns an error if an operation on the path must be rejected. rest is the part of the
 // path that follows this transaction.
-func (x *txnRun) checkOps(r *pb.TxnRequest, path []bool) (rest []bool, err error) {
+func (t *txnRun) checkOps(r *pb.TxnRequest, path []bool) (rest []bool, err error) {
 	succeeded, rest := path[0], path[1:]
 	for _, op := range chosenOps(r, succeeded) {
 		switch o := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
-			err = checkRevision(x.source, o.RequestRange.GetRevision())
+			err = checkRevision(t.source, o.RequestRange.GetRevision())
 		case *pb.RequestOp_RequestPut:
-			err = x.machine.checkPut(x.write, o.RequestPut)
+			err = t.machine.checkPut(t.write, o.RequestPut)
 		case *pb.RequestOp_RequestTxn:
-			rest, err = x.checkOps(o.RequestTxn, rest)
+			rest, err = t.checkOps(o.RequestTxn, rest)
 		}
 		if err != nil {
 			return nil, err
@@ -236,7 +236,7 @@ func (x *txnRun) checkOps(r *pb.TxnRequest, path []bool) (rest []bool, err error
 
 // checkRevision checks the revision of a range inside a transaction. A negative revision can count
 // as compacted here, whereas in a standalone range it means the newest revision.
-func checkRevision(s source, rev int64) error {
+func checkRevision(s txnSource, rev int64) error {
 	switch {
 	case rev == 0:
 		return nil
@@ -250,7 +250,7 @@ func checkRevision(s source, rev int64) error {
 
 // run executes the operations of the branches on the path. rest is the part of the path that
 // follows this transaction.
-func (x *txnRun) run(r *pb.TxnRequest, path []bool) (reply *TxnReply, rest []bool, err error) {
+func (t *txnRun) run(r *pb.TxnRequest, path []bool) (reply *TxnReply, rest []bool, err error) {
 	reply = &TxnReply{Succeeded: path[0]}
 	rest = path[1:]
 	ops := chosenOps(r, path[0])
@@ -265,16 +265,16 @@ func (x *txnRun) run(r *pb.TxnRequest, path []bool) (reply *TxnReply, rest []boo
 		var response any
 		switch o := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
-			response, err = x.read(o.RequestRange)
+			response, err = t.read(o.RequestRange)
 		case *pb.RequestOp_RequestPut:
 			if readsPrevious(o.RequestPut) {
-				x.machine.counts.Ranges++ // in addition to the read that checkPut counted
+				t.machine.counts.Ranges++ // in addition to the read that checkPut counted
 			}
-			response, err = x.machine.runPut(x.write, o.RequestPut)
+			response, err = t.machine.runPut(t.write, o.RequestPut)
 		case *pb.RequestOp_RequestDeleteRange:
-			response, err = x.delete(o.RequestDeleteRange)
+			response, err = t.delete(o.RequestDeleteRange)
 		case *pb.RequestOp_RequestTxn:
-			response, rest, err = x.run(o.RequestTxn, rest)
+			response, rest, err = t.run(o.RequestTxn, rest)
 		default:
 			continue // the API rejects such requests
 		}
@@ -286,18 +286,18 @@ func (x *txnRun) run(r *pb.TxnRequest, path []bool) (reply *TxnReply, rest []boo
 	return reply, rest, nil
 }
 
-func (x *txnRun) read(r *pb.RangeRequest) (*RangeReply, error) {
-	if !x.needReply {
-		return &RangeReply{Revision: x.source.Revision()}, nil
+func (t *txnRun) read(r *pb.RangeRequest) (*RangeReply, error) {
+	if !t.needReply {
+		return &RangeReply{Revision: t.source.Revision()}, nil
 	}
-	x.counts.Ranges++
-	if x.write != nil {
+	t.counts.Ranges++
+	if t.write != nil {
 		reply := &RangeReply{}
-		return reply, x.readOrDefer(query(r), reply)
+		return reply, t.readOrDefer(toQuery(r), reply)
 	}
-	page, err := x.source.Range(query(r))
+	result, err := t.source.Range(toQuery(r))
 	if err != nil {
 		return nil, err
 	}
-	return rangeReply(page), nil
+	return rangeReply(result), nil
 }

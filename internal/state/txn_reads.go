@@ -13,24 +13,24 @@ const (
 	inlineBytes = 4 << 20
 )
 
-// allowance is the unused part of those limits. It implements mvcc.Meter for the applier.
-type allowance struct{ keys, bytes int }
+// readAllowance is the unused part of those limits. It implements mvcc.Meter for the applier.
+type readAllowance struct{ keys, bytes int }
 
-var errAllowanceSpent = errors.New("the applier's read allowance for this transaction is exhausted")
+var errAllowanceExhausted = errors.New("the applier's read allowance for this transaction is exhausted")
 
-func (a *allowance) Gathered(bytes int) error {
+func (a *readAllowance) Gathered(bytes int) error {
 	a.bytes -= bytes
 	return a.check()
 }
 
-func (a *allowance) Visited(keys int) error {
+func (a *readAllowance) Visited(keys int) error {
 	a.keys -= keys
 	return a.check()
 }
 
-func (a *allowance) check() error {
+func (a *readAllowance) check() error {
 	if a.keys < 0 || a.bytes < 0 {
-		return errAllowanceSpent
+		return errAllowanceExhausted
 	}
 	return nil
 }
@@ -57,25 +57,25 @@ func (r *DeleteReply) setRange(p mvcc.RangeResult) { r.Previous = p.KVs }
 
 // readOrDefer executes a range that is part of a write request. If the range exceeds the allowance,
 // readOrDefer defers it to Complete.
-func (x *txnRun) readOrDefer(q mvcc.Query, reply rangeHolder) error {
-	if left := &x.machine.allowance; left.check() == nil {
-		page, err := x.write.RangeWithMeter(q, left)
-		if !errors.Is(err, errAllowanceSpent) {
-			reply.setRange(page)
+func (t *txnRun) readOrDefer(q mvcc.Query, reply rangeHolder) error {
+	if allowance := &t.machine.allowance; allowance.check() == nil {
+		result, err := t.write.RangeWithMeter(q, allowance)
+		if !errors.Is(err, errAllowanceExhausted) {
+			reply.setRange(result)
 			return err
 		}
 	}
 	threshold.Crossed(threshold.DeferredRange)
-	x.deferred = append(x.deferred, deferredRange{q, x.write.Position(), reply})
+	t.deferred = append(t.deferred, deferredRange{q, t.write.Position(), reply})
 	return nil
 }
 
 // pinDeferred returns the deferred reads of a write that has just ended.
-func (x *txnRun) pinDeferred() *deferredReads {
-	if x.deferred == nil {
+func (t *txnRun) pinDeferred() *deferredReads {
+	if t.deferred == nil {
 		return nil
 	}
-	return &deferredReads{x.machine.keys.Pin(), x.deferred}
+	return &deferredReads{t.machine.keys.Pin(), t.deferred}
 }
 
 // Incomplete reports whether the reply still lacks range results or previous KeyValues. If so, the
@@ -90,11 +90,11 @@ func (d *deferredReads) Complete(m mvcc.Meter) error {
 	d.pin = nil
 	defer pin.Release()
 	for _, read := range d.ranges {
-		page, err := pin.View(read.at).WithMeter(m).Range(read.query)
+		result, err := pin.View(read.at).WithMeter(m).Range(read.query)
 		if err != nil {
 			return err
 		}
-		read.reply.setRange(page)
+		read.reply.setRange(result)
 	}
 	return nil
 }

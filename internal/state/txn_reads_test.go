@@ -40,7 +40,7 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
 	testkit.Slow(t)
 	rng := rand.New(rand.NewPCG(testkit.Seed(t), 0))
-	inline, deferring := newConversation(t), newConversationWith(t, mvcc.Options{BulkKeys: 1, PackAbove: 1})
+	inline, deferring := newSession(t), newSessionWith(t, mvcc.Options{BulkKeys: 1, PackAbove: 1})
 	both := func(r *Request) { inline.apply(r); deferring.apply(r) }
 	both(&Request{Txn: txnOf(puts("z", inlineKeys+1)...)})
 	for round := range 200 {
@@ -74,25 +74,25 @@ func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
 }
 
 // flushAndSweep commits all rows, and does as much of a compaction as can be done.
-func (c *conversation) flushAndSweep() {
+func (c *session) flushAndSweep() {
 	c.commit()
 	c.machine.Sweep(1 << 20)
 }
 
-type refusingMeter struct{ err error }
+type rejectingMeter struct{ err error }
 
-func (m refusingMeter) Gathered(int) error { return m.err }
-func (m refusingMeter) Visited(int) error  { return m.err }
+func (m rejectingMeter) Gathered(int) error { return m.err }
+func (m rejectingMeter) Visited(int) error  { return m.err }
 
 func TestLargeValuesAreDeferredAndAFailedReadHoldsUpNoCompaction(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	c.apply(&Request{Txn: txnOf(opPut("a", make([]byte, inlineBytes/4)))})
 	reply := c.apply(&Request{Txn: txnOf(append(times(5, opRange("a", "")), opPut("a", nil))...)}).Reply.(*TxnReply)
 	if !reply.Incomplete() {
 		t.Fatal("the applier has read all values")
 	}
 	refused := errors.New("refused")
-	if err := reply.Complete(refusingMeter{refused}); !errors.Is(err, refused) {
+	if err := reply.Complete(rejectingMeter{refused}); !errors.Is(err, refused) {
 		t.Fatal(err)
 	}
 	c.apply(&Request{Compaction: &pb.CompactionRequest{Revision: c.machine.Revision()}})
@@ -113,7 +113,7 @@ func (r countedReader) Close() error {
 }
 
 func TestDeferredRangesOutlastASnapshot(t *testing.T) {
-	c, open := newConversation(t), 0
+	c, open := newSession(t), 0
 	read := func() (store.Reader, error) {
 		r, err := c.disk.Read()
 		open++

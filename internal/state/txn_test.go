@@ -12,7 +12,7 @@ import (
 // A compaction may remove the key that a comparison reads. The wrong branch is then chosen, and its
 // error must not reach the caller.
 func TestAnOutdatedViewTellsNoErrorOfTheWrongBranch(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	key := []byte("k")
 	c.apply(&Request{Put: &pb.PutRequest{Key: key}})
 	outdated := c.machine.View()

@@ -97,63 +97,63 @@ type workEstimator struct {
 // branches.
 type visits struct{ read, deleted int64 }
 
-func (s *workEstimator) txn(r *pb.TxnRequest) visits {
+func (e *workEstimator) txn(r *pb.TxnRequest) visits {
 	for _, c := range r.Compare {
-		if s.work > s.limit {
+		if e.work > e.limit {
 			break
 		}
-		s.compare(c)
+		e.compare(c)
 	}
-	then := s.ops(r.Success)
-	otherwise := s.ops(r.Failure)
+	then := e.ops(r.Success)
+	otherwise := e.ops(r.Failure)
 	return visits{max(then.read, otherwise.read), max(then.deleted, otherwise.deleted)}
 }
 
-func (s *workEstimator) compare(c *pb.Compare) {
+func (e *workEstimator) compare(c *pb.Compare) {
 	span := mvcc.Span{Key: c.Key, End: c.RangeEnd}
 	keys := int64(1)
 	if !span.Single() {
-		visited := int64(s.keys.Count(span))
-		free := min(visited, s.freeCompares)
-		s.freeCompares -= free
-		s.compared += visited
-		s.work += spanWork + visited - free
-		keys = int64(s.keys.CountLive(span))
+		visited := int64(e.keys.Count(span))
+		free := min(visited, e.freeCompares)
+		e.freeCompares -= free
+		e.compared += visited
+		e.work += spanWork + visited - free
+		keys = int64(e.keys.CountLive(span))
 	}
-	s.work += opWork
+	e.work += opWork
 	if c.Target == pb.Compare_VALUE {
-		s.values(span, keys)
+		e.values(span, keys)
 	}
 }
 
 // values adds the work of reading the values of a span that has the given number of keys.
-func (s *workEstimator) values(span mvcc.Span, keys int64) {
-	s.work += keys * valueWork
-	if s.work <= s.limit {
-		s.work += s.keys.NewestBytes(span) / bytesPerWorkUnit
+func (e *workEstimator) values(span mvcc.Span, keys int64) {
+	e.work += keys * valueWork
+	if e.work <= e.limit {
+		e.work += e.keys.NewestBytes(span) / bytesPerWorkUnit
 	}
 }
 
-func (s *workEstimator) ops(ops []*pb.RequestOp) (sum visits) {
+func (e *workEstimator) ops(ops []*pb.RequestOp) (sum visits) {
 	for _, op := range ops {
-		if s.work > s.limit {
+		if e.work > e.limit {
 			break
 		}
-		s.work += opWork
+		e.work += opWork
 		switch o := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
-			keys := s.span(mvcc.Span{Key: o.RequestRange.GetKey(), End: o.RequestRange.GetRangeEnd()})
+			keys := e.span(mvcc.Span{Key: o.RequestRange.GetKey(), End: o.RequestRange.GetRangeEnd()})
 			if !countsFromSums(o.RequestRange) {
 				sum.read += keys
 			}
 		case *pb.RequestOp_RequestDeleteRange:
-			sum.deleted += s.span(mvcc.Span{Key: o.RequestDeleteRange.GetKey(), End: o.RequestDeleteRange.GetRangeEnd()})
+			sum.deleted += e.span(mvcc.Span{Key: o.RequestDeleteRange.GetKey(), End: o.RequestDeleteRange.GetRangeEnd()})
 		case *pb.RequestOp_RequestPut:
 			if readsPrevious(o.RequestPut) {
-				s.values(mvcc.Span{Key: o.RequestPut.Key}, 1)
+				e.values(mvcc.Span{Key: o.RequestPut.Key}, 1)
 			}
 		case *pb.RequestOp_RequestTxn:
-			nested := s.txn(o.RequestTxn)
+			nested := e.txn(o.RequestTxn)
 			sum.read += nested.read
 			sum.deleted += nested.deleted
 		}
@@ -167,15 +167,15 @@ func countsFromSums(r *pb.RangeRequest) bool { return r.GetCountOnly() && r.GetR
 
 // span adds the work of searching for a span, and returns the number of keys that an operation on
 // it visits.
-func (s *workEstimator) span(span mvcc.Span) int64 {
+func (e *workEstimator) span(span mvcc.Span) int64 {
 	if span.Single() {
 		return 0
 	}
-	s.work += spanWork
-	from, _ := slices.BinarySearchFunc(s.puts, span.Key, bytes.Compare)
-	to := len(s.puts)
+	e.work += spanWork
+	from, _ := slices.BinarySearchFunc(e.puts, span.Key, bytes.Compare)
+	to := len(e.puts)
 	if !span.Open() {
-		to, _ = slices.BinarySearchFunc(s.puts, span.End, bytes.Compare)
+		to, _ = slices.BinarySearchFunc(e.puts, span.End, bytes.Compare)
 	}
-	return int64(s.keys.Count(span) + max(to-from, 0))
+	return int64(e.keys.Count(span) + max(to-from, 0))
 }

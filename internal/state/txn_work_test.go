@@ -41,7 +41,7 @@ func puts(prefix string, n int) (ops []*pb.RequestOp) {
 
 func TestWeightIsTheWorkOfAllLevels(t *testing.T) {
 	const keys, limit = 20_000, 10_000
-	c := newConversation(t)
+	c := newSession(t)
 	c.apply(&Request{Txn: txnOf(slices.Concat(puts("a", keys), puts("b", 500))...)})
 	c.apply(&Request{Txn: txnOf(opPut("large", make([]byte, 1<<20)))})
 	c.apply(&Request{Txn: txnOf(puts("gone", 400)...)})

@@ -10,7 +10,7 @@ import (
 )
 
 func TestStorageVersionFollowsClusterVersion(t *testing.T) {
-	c := newConversation(t)
+	c := newSession(t)
 	for _, step := range []struct{ set, want string }{
 		{"3.0.0", ""}, {"3.6.0", "3.6.0"}, {"3.7.0", "3.7.0"}, {"3.0.0", "3.7.0"}, {"3.6.0", "3.6.0"}, {"3.5.0", ""}, {"3.7.0", "3.7.0"},
 	} {

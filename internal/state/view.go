@@ -47,30 +47,30 @@ func (m *Machine) View() *View {
 // WithMeter returns a copy of the view that reports key reads to m. The copy is meant for a single
 // request.
 func (v *View) WithMeter(m mvcc.Meter) *View {
-	one := *v
-	one.Keys = v.Keys.WithMeter(m)
-	return &one
+	metered := *v
+	metered.Keys = v.Keys.WithMeter(m)
+	return &metered
 }
 
 // Range executes a RangeRequest.
 func (v *View) Range(r *pb.RangeRequest) (*RangeReply, error) {
 	v.reads.ranges.Add(1)
-	page, err := v.Keys.Range(query(r))
+	result, err := v.Keys.Range(toQuery(r))
 	if err != nil {
 		return nil, err
 	}
-	return rangeReply(page), nil
+	return rangeReply(result), nil
 }
 
 // RangeUpToLimit is like Range, but stops reading at the limit, so Count does not include the
 // remaining keys.
 func (v *View) RangeUpToLimit(r *pb.RangeRequest) (*RangeReply, error) {
 	v.reads.ranges.Add(1)
-	q := query(r)
+	q := toQuery(r)
 	q.StopAtLimit = true
-	page, err := v.Keys.Range(q)
+	result, err := v.Keys.Range(q)
 	if err != nil {
 		return nil, err
 	}
-	return rangeReply(page), nil
+	return rangeReply(result), nil
 }

@@ -74,7 +74,7 @@ type View struct {
 
 // Users holds the users and roles.
 type Users struct {
-	now        View
+	current    View
 	roleLimits map[string][]Limit // by role name; only roles that have limits
 	minKeyTime int64              // token keys must be newer than this; Unix seconds
 	lastView   *View              // cached result of View; nil after a change
@@ -110,13 +110,13 @@ func newRole(record *authpb.Role) *role {
 // revision is 0.
 func Load(r store.Reader) (*Users, error) {
 	us := &Users{
-		now:        View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)},
+		current:    View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)},
 		roleLimits: map[string][]Limit{},
 	}
 	switch v := r.Value(store.Auth, []byte(enabledKey)); {
 	case len(v) == 0:
 	case len(v) == 1 && v[0] <= 1:
-		us.now.enabled = v[0] == 1
+		us.current.enabled = v[0] == 1
 	default:
 		return nil, fmt.Errorf("load auth: row %s holds %x, want 00 or 01", enabledKey, v)
 	}
@@ -124,8 +124,8 @@ func Load(r store.Reader) (*Users, error) {
 		if len(v) != 8 {
 			return nil, fmt.Errorf("load auth: row %s has %d bytes, want 8", revisionKey, len(v))
 		}
-		us.now.revision = binary.BigEndian.Uint64(v)
-		us.now.since = us.now.revision
+		us.current.revision = binary.BigEndian.Uint64(v)
+		us.current.since = us.current.revision
 	}
 	if err := us.loadUsers(r); err != nil {
 		return nil, err
@@ -143,7 +143,7 @@ func (us *Users) loadUsers(r store.Reader) (err error) {
 			err = fmt.Errorf("load user %q: %w", key, err)
 			return false
 		}
-		us.now.users.Set(string(key), newUser(record))
+		us.current.users.Set(string(key), newUser(record))
 		return true
 	})
 	return err
@@ -156,7 +156,7 @@ func (us *Users) loadRoles(r store.Reader) (err error) {
 			err = fmt.Errorf("load role %q: %w", key, err)
 			return false
 		}
-		us.now.roles.Set(string(key), newRole(record))
+		us.current.roles.Set(string(key), newRole(record))
 		us.indexLimits(string(key), record.KeyPermission)
 		return true
 	})
@@ -165,21 +165,21 @@ func (us *Users) loadRoles(r store.Reader) (err error) {
 
 // Begin sets the auth revision of a new database to 1, as etcd does when it first starts.
 func (us *Users) Begin(rows *store.Batch) {
-	if us.now.revision == 0 {
+	if us.current.revision == 0 {
 		us.commit(rows)
 	}
 }
 
 // Now returns a live view that reflects later changes. Only the goroutine that modifies Users may
 // use it.
-func (us *Users) Now() *View { return &us.now }
+func (us *Users) Now() *View { return &us.current }
 
 // View returns an immutable snapshot of the users and roles.
 func (us *Users) View() *View {
 	if us.lastView == nil {
-		view := us.now
-		view.users = us.now.users.Copy()
-		view.roles = us.now.roles.Copy()
+		view := us.current
+		view.users = us.current.users.Copy()
+		view.roles = us.current.roles.Copy()
 		view.limits = us.userLimits()
 		us.lastView = &view
 	}
@@ -189,24 +189,24 @@ func (us *Users) View() *View {
 // commit increments the auth revision after a change.
 func (us *Users) commit(rows *store.Batch) {
 	us.lastView = nil
-	us.now.revision++
-	rows.Put(store.Auth, []byte(revisionKey), binary.BigEndian.AppendUint64(nil, us.now.revision))
+	us.current.revision++
+	rows.Put(store.Auth, []byte(revisionKey), binary.BigEndian.AppendUint64(nil, us.current.revision))
 }
 
 // Enable enables authentication. The root user must exist and have the root role; the
 // role itself need not exist.
 func (us *Users) Enable(rows *store.Batch) error {
-	if us.now.enabled {
+	if us.current.enabled {
 		return nil
 	}
-	u, ok := us.now.users.Get(Root)
+	u, ok := us.current.users.Get(Root)
 	switch {
 	case !ok:
 		return ErrRootUserMissing
 	case !u.admin:
 		return ErrRootRoleMissing
 	}
-	us.now.enabled = true
+	us.current.enabled = true
 	us.lastView = nil
 	rows.Put(store.Auth, []byte(enabledKey), []byte{1})
 	return nil
@@ -214,14 +214,14 @@ func (us *Users) Enable(rows *store.Batch) error {
 
 // Disable disables authentication. It reports whether it was enabled.
 func (us *Users) Disable(rows *store.Batch) bool {
-	if !us.now.enabled {
+	if !us.current.enabled {
 		return false
 	}
-	us.now.enabled = false
+	us.current.enabled = false
 	rows.Put(store.Auth, []byte(enabledKey), []byte{0})
 	us.dropKeys(rows)
 	us.commit(rows)
-	us.now.since = us.now.revision
+	us.current.since = us.current.revision
 	return true
 }
 

@@ -29,11 +29,11 @@ func (us *Users) indexLimits(role string, permissions []*authpb.Permission) {
 
 // userLimits returns the limits of each user that has any.
 func (us *Users) userLimits() map[string][]Limit {
-	if len(us.roleLimits) == 0 || !us.now.enabled {
+	if len(us.roleLimits) == 0 || !us.current.enabled {
 		return nil
 	}
 	all := map[string][]Limit{}
-	us.now.users.Scan(func(name string, u *user) bool {
+	us.current.users.Scan(func(name string, u *user) bool {
 		for _, role := range u.record.Roles {
 			if limits := us.roleLimits[role]; limits != nil && !u.admin {
 				all[name] = append(all[name], limits...)

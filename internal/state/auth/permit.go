@@ -88,14 +88,14 @@ type span struct{ from, to []byte }
 // spans is a sorted list of spans that neither overlap nor touch.
 type spans []span
 
-func toEndOfKeys(end []byte) bool { return len(end) == 1 && end[0] == 0 }
+func isUnbounded(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 
 // spanOf returns the span for a range of a request or a permission.
 func spanOf(key, end []byte) span {
 	switch {
 	case len(end) == 0:
 		return span{key, append(slices.Clip(slices.Clone(key)), 0)}
-	case toEndOfKeys(end):
+	case isUnbounded(end):
 		return span{key, nil}
 	default:
 		return span{key, end}
@@ -150,12 +150,12 @@ func mergedSpans(permissions []*authpb.Permission, write bool) spans {
 }
 
 // spanWith returns the span that contains a key.
-func (all spans) spanWith(key []byte) (span, bool) {
-	i := sort.Search(len(all), func(i int) bool { return bytes.Compare(all[i].from, key) > 0 })
-	if i == 0 || !before(key, all[i-1].to) {
+func (s spans) spanWith(key []byte) (span, bool) {
+	i := sort.Search(len(s), func(i int) bool { return bytes.Compare(s[i].from, key) > 0 })
+	if i == 0 || !before(key, s[i-1].to) {
 		return span{}, false
 	}
-	return all[i-1], true
+	return s[i-1], true
 }
 
 // covers reports whether the roles of a user together grant an access.

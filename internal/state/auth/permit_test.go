@@ -15,21 +15,21 @@ import (
 	"kvd/internal/testkit"
 )
 
-// kept combines Users with the store that persists them.
-type kept struct {
+// storedUsers combines Users with the store that persists them.
+type storedUsers struct {
 	*Users
 	t    *testing.T
 	disk *store.Mem
 }
 
-func newKept(t *testing.T) *kept {
-	k := &kept{t: t, disk: store.NewMem()}
+func newStoredUsers(t *testing.T) *storedUsers {
+	k := &storedUsers{t: t, disk: store.NewMem()}
 	k.reload()
 	return k
 }
 
 // reload loads the users from the store.
-func (k *kept) reload() {
+func (k *storedUsers) reload() {
 	k.t.Helper()
 	r, err := k.disk.Read()
 	testkit.Must(k.t, err)
@@ -40,7 +40,7 @@ func (k *kept) reload() {
 }
 
 // do applies a change and commits it to the store.
-func (k *kept) do(change func(rows *store.Batch) error) error {
+func (k *storedUsers) do(change func(rows *store.Batch) error) error {
 	k.t.Helper()
 	var rows store.Batch
 	err := change(&rows)
@@ -53,7 +53,7 @@ func (k *kept) do(change func(rows *store.Batch) error) error {
 	return err
 }
 
-func (k *kept) must(changes ...func(rows *store.Batch) error) {
+func (k *storedUsers) must(changes ...func(rows *store.Batch) error) {
 	k.t.Helper()
 	for i, c := range changes {
 		if err := k.do(c); err != nil {
@@ -63,8 +63,8 @@ func (k *kept) must(changes ...func(rows *store.Batch) error) {
 }
 
 // enabled returns users with authentication enabled: root, and ann, who has the role r.
-func enabled(t *testing.T) *kept {
-	k := newKept(t)
+func enabled(t *testing.T) *storedUsers {
+	k := newStoredUsers(t)
 	k.must(
 		func(rows *store.Batch) error { return k.AddUser(Root, []byte("x"), nil, rows) },
 		func(rows *store.Batch) error { return k.GrantRole(Root, Root, rows) },
@@ -131,7 +131,7 @@ func TestARangeIsAllowedIfAllItsKeysAre(t *testing.T) {
 	}
 }
 
-func (k *kept) records(role string) []*authpb.Permission {
+func (k *storedUsers) records(role string) []*authpb.Permission {
 	granted, _ := k.Now().Permissions(role)
 	return granted
 }
@@ -235,7 +235,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 }
 
 func TestNamesFitIntoRows(t *testing.T) {
-	k := newKept(t)
+	k := newStoredUsers(t)
 	long := strings.Repeat("x", MaxName+1)
 	if err := k.do(func(rows *store.Batch) error { return k.AddUser(long, nil, nil, rows) }); !errors.Is(err, ErrNameTooLong) {
 		t.Errorf("user: %v", err)
@@ -267,7 +267,7 @@ func TestABookIsReadBack(t *testing.T) {
 	}
 }
 
-func (k *kept) dump() string { return dump(k.View()) }
+func (k *storedUsers) dump() string { return dump(k.View()) }
 
 func dump(v *View) string {
 	var b strings.Builder

@@ -12,10 +12,10 @@ import (
 
 // AddRole adds a role without permissions.
 func (us *Users) AddRole(name string, rows *store.Batch) error {
-	if err := newName(name, ErrRoleEmpty); err != nil {
+	if err := checkNewName(name, ErrRoleEmpty); err != nil {
 		return err
 	}
-	if _, exists := us.now.roles.Get(name); exists {
+	if _, exists := us.current.roles.Get(name); exists {
 		return ErrRoleExists
 	}
 	us.setRole(&authpb.Role{Name: []byte(name)}, rows)
@@ -25,16 +25,16 @@ func (us *Users) AddRole(name string, rows *store.Batch) error {
 
 // DeleteRole removes a role and revokes it from all users.
 func (us *Users) DeleteRole(name string, rows *store.Batch) error {
-	if us.now.enabled && name == Root {
+	if us.current.enabled && name == Root {
 		return ErrManagement
 	}
-	if _, ok := us.now.roles.Delete(name); !ok {
+	if _, ok := us.current.roles.Delete(name); !ok {
 		return ErrRoleNotFound
 	}
 	delete(us.roleLimits, name)
 	rows.Delete(store.AuthRoles, []byte(name))
 	var changed []*authpb.User
-	us.now.users.Scan(func(_ string, u *user) bool {
+	us.current.users.Scan(func(_ string, u *user) bool {
 		if record, had := u.without(name); had {
 			changed = append(changed, record)
 		}
@@ -56,7 +56,7 @@ func (us *Users) Grant(name string, p *authpb.Permission, rows *store.Batch) err
 	case !validRange(p.Key, p.RangeEnd):
 		return ErrManagement
 	}
-	r, ok := us.now.roles.Get(name)
+	r, ok := us.current.roles.Get(name)
 	if !ok {
 		return ErrRoleNotFound
 	}
@@ -76,7 +76,7 @@ func (us *Users) Grant(name string, p *authpb.Permission, rows *store.Batch) err
 }
 
 func validRange(key, end []byte) bool {
-	return len(key) > 0 && (len(end) == 0 || bytes.Compare(key, end) < 0 || toEndOfKeys(end))
+	return len(key) > 0 && (len(end) == 0 || bytes.Compare(key, end) < 0 || isUnbounded(end))
 }
 
 func sameRange(p *authpb.Permission, key, end []byte) bool {
@@ -85,7 +85,7 @@ func sameRange(p *authpb.Permission, key, end []byte) bool {
 
 // Revoke removes all permissions with exactly this range from a role.
 func (us *Users) Revoke(name string, key, end []byte, rows *store.Batch) error {
-	r, ok := us.now.roles.Get(name)
+	r, ok := us.current.roles.Get(name)
 	if !ok {
 		return ErrRoleNotFound
 	}
@@ -100,7 +100,7 @@ func (us *Users) Revoke(name string, key, end []byte, rows *store.Batch) error {
 
 // setRole stores a record.
 func (us *Users) setRole(record *authpb.Role, rows *store.Batch) {
-	us.now.roles.Set(string(record.Name), newRole(record))
+	us.current.roles.Set(string(record.Name), newRole(record))
 	us.indexLimits(string(record.Name), record.KeyPermission)
 	rows.Put(store.AuthRoles, record.Name, mustMarshal(record))
 }

@@ -60,7 +60,7 @@ func (us *Users) loadTokenKeys(r store.Reader) error {
 	}
 	for ; len(row) >= tokenKeySize; row = row[tokenKeySize:] {
 		k, _ := DecodeTokenKey(row[:tokenKeySize])
-		us.now.keys = append(us.now.keys, k)
+		us.current.keys = append(us.current.keys, k)
 	}
 	if len(row) > 0 {
 		return fmt.Errorf("load auth: row %s has %d trailing bytes", tokenKeysRow, len(row))
@@ -71,17 +71,17 @@ func (us *Users) loadTokenKeys(r store.Reader) error {
 // OfferKey adds a key if it is newer than all known keys.
 func (us *Users) OfferKey(k TokenKey, rows *store.Batch) {
 	newest := us.minKeyTime
-	if len(us.now.keys) > 0 {
-		newest = us.now.keys[0].Made.Unix()
+	if len(us.current.keys) > 0 {
+		newest = us.current.keys[0].Made.Unix()
 	}
 	if k.Made.Unix() <= newest {
 		return
 	}
-	keys := append([]TokenKey{k}, us.now.keys...)
-	us.now.keys = keys[:min(len(keys), tokenKeysKept)]
+	keys := append([]TokenKey{k}, us.current.keys...)
+	us.current.keys = keys[:min(len(keys), tokenKeysKept)]
 	us.lastView = nil
 	var row []byte
-	for _, k := range us.now.keys {
+	for _, k := range us.current.keys {
 		row = append(row, k.Encode()...)
 	}
 	rows.Put(store.Meta, []byte(tokenKeysRow), row)
@@ -90,11 +90,11 @@ func (us *Users) OfferKey(k TokenKey, rows *store.Batch) {
 // dropKeys removes the keys, which invalidates all tokens. OfferKey will not accept any
 // of them again.
 func (us *Users) dropKeys(rows *store.Batch) {
-	if len(us.now.keys) == 0 {
+	if len(us.current.keys) == 0 {
 		return
 	}
-	us.minKeyTime = us.now.keys[0].Made.Unix()
-	us.now.keys = nil
+	us.minKeyTime = us.current.keys[0].Made.Unix()
+	us.current.keys = nil
 	rows.Put(store.Meta, []byte(tokenKeysRow), binary.BigEndian.AppendUint64(nil, uint64(us.minKeyTime)))
 }
 

@@ -17,10 +17,10 @@ import (
 
 // AddUser adds a user. Options may be nil; with no_password the password is not stored.
 func (us *Users) AddUser(name string, password []byte, options *authpb.UserAddOptions, rows *store.Batch) error {
-	if err := newName(name, ErrUserEmpty); err != nil {
+	if err := checkNewName(name, ErrUserEmpty); err != nil {
 		return err
 	}
-	if _, exists := us.now.users.Get(name); exists {
+	if _, exists := us.current.users.Get(name); exists {
 		return ErrUserExists
 	}
 	if options == nil {
@@ -34,7 +34,7 @@ func (us *Users) AddUser(name string, password []byte, options *authpb.UserAddOp
 	return nil
 }
 
-func newName(name string, empty error) error {
+func checkNewName(name string, empty error) error {
 	switch {
 	case name == "":
 		return empty
@@ -46,10 +46,10 @@ func newName(name string, empty error) error {
 
 // DeleteUser removes a user.
 func (us *Users) DeleteUser(name string, rows *store.Batch) error {
-	if us.now.enabled && name == Root {
+	if us.current.enabled && name == Root {
 		return ErrManagement
 	}
-	if _, ok := us.now.users.Delete(name); !ok {
+	if _, ok := us.current.users.Delete(name); !ok {
 		return ErrUserNotFound
 	}
 	rows.Delete(store.AuthUsers, []byte(name))
@@ -60,7 +60,7 @@ func (us *Users) DeleteUser(name string, rows *store.Batch) error {
 // SetPassword replaces a user's password. A user that was created with no_password remains without
 // one.
 func (us *Users) SetPassword(name string, password []byte, rows *store.Batch) error {
-	u, ok := us.now.users.Get(name)
+	u, ok := us.current.users.Get(name)
 	if !ok {
 		return ErrUserNotFound
 	}
@@ -74,11 +74,11 @@ func (us *Users) SetPassword(name string, password []byte, rows *store.Batch) er
 
 // GrantRole gives a user a role. It changes nothing if the user has the role already.
 func (us *Users) GrantRole(name, role string, rows *store.Batch) error {
-	u, ok := us.now.users.Get(name)
+	u, ok := us.current.users.Get(name)
 	if !ok {
 		return ErrUserNotFound
 	}
-	if _, ok := us.now.roles.Get(role); !ok && role != Root {
+	if _, ok := us.current.roles.Get(role); !ok && role != Root {
 		return ErrRoleNotFound
 	}
 	if slices.Contains(u.record.Roles, role) {
@@ -94,10 +94,10 @@ func (us *Users) GrantRole(name, role string, rows *store.Batch) error {
 
 // RevokeRole revokes a role from a user.
 func (us *Users) RevokeRole(name, role string, rows *store.Batch) error {
-	if us.now.enabled && name == Root && role == Root {
+	if us.current.enabled && name == Root && role == Root {
 		return ErrManagement
 	}
-	u, ok := us.now.users.Get(name)
+	u, ok := us.current.users.Get(name)
 	if !ok {
 		return ErrUserNotFound
 	}
@@ -120,11 +120,11 @@ func (u *user) without(role string) (*authpb.User, bool) {
 // setUser stores a record. The caller commits it.
 func (us *Users) setUser(record *authpb.User, rows *store.Batch) {
 	u := newUser(record)
-	u.since = us.now.revision + 1
-	if before, ok := us.now.users.Get(string(record.Name)); ok && bytes.Equal(before.record.Password, record.Password) {
+	u.since = us.current.revision + 1
+	if before, ok := us.current.users.Get(string(record.Name)); ok && bytes.Equal(before.record.Password, record.Password) {
 		u.since = before.since
 	}
-	us.now.users.Set(string(record.Name), u)
+	us.current.users.Set(string(record.Name), u)
 	rows.Put(store.AuthUsers, record.Name, encodeUser(record))
 }
 

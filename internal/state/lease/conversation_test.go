@@ -21,7 +21,7 @@ func TestConversation(t *testing.T) {
 	for _, path := range paths {
 		t.Run(path, func(t *testing.T) {
 			text := testkit.Value(os.ReadFile(path))(t)
-			s := newScene(t)
+			s := newScript(t)
 			for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
 				commands, want, ok := strings.Cut(block+"\n", "\n----\n")
 				if !ok {
@@ -30,7 +30,7 @@ func TestConversation(t *testing.T) {
 				var got strings.Builder
 				for _, line := range strings.Split(commands, "\n") {
 					if !strings.HasPrefix(line, "#") {
-						got.WriteString(s.answer(strings.Fields(line)))
+						got.WriteString(s.output(strings.Fields(line)))
 					}
 				}
 				if got.String() != want {
@@ -41,7 +41,7 @@ func TestConversation(t *testing.T) {
 	}
 }
 
-type scene struct {
+type script struct {
 	t      *testing.T
 	mem    *store.Mem
 	leases *Leases
@@ -50,13 +50,13 @@ type scene struct {
 	leader Deadlines
 }
 
-func newScene(t *testing.T) *scene {
-	s := &scene{t: t, mem: store.NewMem(), views: map[string]View{}, clock: newClock()}
+func newScript(t *testing.T) *script {
+	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}, clock: newClock()}
 	s.reload()
 	return s
 }
 
-func (s *scene) reload() {
+func (s *script) reload() {
 	r, err := s.mem.Read()
 	testkit.Must(s.t, err)
 	defer r.Close()
@@ -65,14 +65,14 @@ func (s *scene) reload() {
 	}
 }
 
-func (s *scene) answer(c []string) string {
+func (s *script) output(c []string) string {
 	var rows store.Batch
 	out := s.do(c, &rows)
 	testkit.Must(s.t, s.mem.Commit(store.ConsistentIndex{}, &rows))
 	return out
 }
 
-func (s *scene) do(c []string, rows *store.Batch) string {
+func (s *script) do(c []string, rows *store.Batch) string {
 	n := func(i int) int64 {
 		v := testkit.Value(strconv.ParseInt(c[i], 0, 64))(s.t)
 		return v
@@ -131,7 +131,7 @@ func show(v View) string {
 	return out.String()
 }
 
-func (s *scene) rows() string {
+func (s *script) rows() string {
 	var out strings.Builder
 	r := testkit.Value(s.mem.Read())(s.t)
 	defer r.Close()
@@ -143,7 +143,7 @@ func (s *scene) rows() string {
 }
 
 // lead runs the commands that correspond to a leader's calls to Deadlines.
-func (s *scene) lead(c []string, n func(int) int64) string {
+func (s *script) lead(c []string, n func(int) int64) string {
 	d := &s.leader
 	switch c[0] {
 	case "set": // id, seconds since the start

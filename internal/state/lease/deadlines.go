@@ -25,8 +25,8 @@ type Deadlines struct {
 	Retry       time.Duration // delay before a due lease is returned again; default 7 s
 	Checkpoints bool          // whether Schedule and Promote plan checkpoints
 
-	expiries    queue // every lease; one whose revocation has been proposed is suspended
-	checkpoints queue
+	expiries    deadlineQueue // every lease; one whose revocation has been proposed is suspended
+	checkpoints deadlineQueue
 }
 
 // Set sets the time at which a lease expires, replacing any earlier deadline.
@@ -43,8 +43,8 @@ func (d *Deadlines) Remove(id ID) {
 
 // Clear forgets all leases. It is called when the member loses leadership.
 func (d *Deadlines) Clear() {
-	d.expiries = queue{}
-	d.checkpoints = queue{}
+	d.expiries = deadlineQueue{}
+	d.checkpoints = deadlineQueue{}
 }
 
 // Len returns the number of leases.

@@ -28,8 +28,8 @@ func (clock) duration(s string) time.Duration {
 
 func (c clock) at(s string) time.Time { return c.zero.Add(c.duration(s)) }
 
-// crowdOf grants n leases. Lease i has a TTL of ttl(i) seconds.
-func crowdOf(t testing.TB, n int, ttl func(i int) int64) View {
+// manyLeases grants n leases. Lease i has a TTL of ttl(i) seconds.
+func manyLeases(t testing.TB, n int, ttl func(i int) int64) View {
 	t.Helper()
 	r := testkit.Value(store.NewMem().Read())(t)
 	b := testkit.Value(Load(r))(t)
@@ -76,7 +76,7 @@ func TestPromotionSpreadsACrowd(t *testing.T) {
 		"a dense ramp":  {8000, func(i int) int64 { return 60 + int64(i)/2000 }},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := crowdOf(t, c.n, c.ttl)
+			v := manyLeases(t, c.n, c.ttl)
 			var d Deadlines
 			now := newClock().zero
 			d.Promote(v, now, time.Second)
@@ -97,7 +97,7 @@ func TestPromotionSpreadsACrowd(t *testing.T) {
 }
 
 func TestPromotionOfFewerThanACrowdMovesNone(t *testing.T) {
-	v := crowdOf(t, spreadThreshold-1, func(int) int64 { return 60 })
+	v := manyLeases(t, spreadThreshold-1, func(int) int64 { return 60 })
 	var d Deadlines
 	now := newClock().zero
 	d.Promote(v, now, time.Second)
@@ -110,7 +110,7 @@ func TestPromotionOfFewerThanACrowdMovesNone(t *testing.T) {
 // the first 750 keep their deadline, and every later one, the n-th, expires n/750 seconds after
 // them.
 func TestCrowdIsSpreadAsEtcdDoes(t *testing.T) {
-	v := crowdOf(t, 2000, func(i int) int64 { return 60 + int64(i)/1000*100 })
+	v := manyLeases(t, 2000, func(i int) int64 { return 60 + int64(i)/1000*100 })
 	var d Deadlines
 	now := newClock().zero
 	d.Promote(v, now, 0)
@@ -180,7 +180,7 @@ func TestDeadlinesAgreeWithASlowList(t *testing.T) {
 // leader for most of a second.
 func TestPromotionTakesNoMemoryForEachLease(t *testing.T) {
 	const leases = 20_000
-	v := crowdOf(t, leases, func(i int) int64 { return int64(60 + i%1000) })
+	v := manyLeases(t, leases, func(i int) int64 { return int64(60 + i%1000) })
 	d := Deadlines{Checkpoints: true}
 	now := newClock().zero
 	if n := testing.AllocsPerRun(1, func() { d.Promote(v, now, time.Second) }); n > leases/10 {
@@ -194,7 +194,7 @@ func BenchmarkPromoteAMillion(b *testing.B) {
 		"a few TTLs":  func(i int) int64 { return int64(10 + i%7*10) },
 		"all of them": func(i int) int64 { return int64(10 + i*7919%100_000) },
 	} {
-		v := crowdOf(b, 1_000_000, ttl)
+		v := manyLeases(b, 1_000_000, ttl)
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				var d Deadlines

@@ -55,7 +55,7 @@ type attachment struct {
 	key Key // nil sorts before all keys of the lease
 }
 
-func before(a, b attachment) bool {
+func attachmentLess(a, b attachment) bool {
 	if a.id != b.id {
 		return a.id < b.id
 	}
@@ -74,7 +74,7 @@ type Leases struct {
 func Load(r store.Reader) (*Leases, error) {
 	ls := &Leases{
 		leases: btree.NewMap[ID, Lease](8), // small nodes, because the first change after a view copies a path
-		keys:   btree.NewBTreeGOptions(before, btree.Options{NoLocks: true}),
+		keys:   btree.NewBTreeGOptions(attachmentLess, btree.Options{NoLocks: true}),
 	}
 	var err error
 	r.Scan(store.Lease, nil, nil, func(key, value []byte) bool {

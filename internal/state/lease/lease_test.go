@@ -91,7 +91,7 @@ func TestRowsSurviveTheRoundTrip(t *testing.T) {
 func TestBookAgreesWithASlowOne(t *testing.T) {
 	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
-	s := newScene(t)
+	s := newScript(t)
 	slow := map[ID]map[string]bool{}
 	taken := map[string]View{} // keyed by their contents when they were taken
 	for range 20_000 {
@@ -152,10 +152,10 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 	}
 }
 
-// alone returns Leases that contain only lease 1.
-func alone(t *testing.T) *Leases {
+// withOneLease returns Leases that contain only lease 1.
+func withOneLease(t *testing.T) *Leases {
 	t.Helper()
-	s := newScene(t)
+	s := newScript(t)
 	var rows store.Batch
 	if _, err := s.leases.Grant(1, 60, 1, &rows); err != nil {
 		t.Fatal(err)
@@ -164,7 +164,7 @@ func alone(t *testing.T) *Leases {
 }
 
 func TestViewIsFreeWithoutAChange(t *testing.T) {
-	b := alone(t)
+	b := withOneLease(t)
 	v := b.View()
 	b.Detach(1, keyName("nothing"))
 	if b.View() != v {
@@ -183,7 +183,7 @@ func TestEveryChangeShowsInTheNextView(t *testing.T) {
 		"grant":      func(b *Leases) { _, _ = b.Grant(2, 60, 1, &store.Batch{}) },
 		"revoke":     func(b *Leases) { _ = b.Revoke(1, &store.Batch{}) },
 	} {
-		b := alone(t)
+		b := withOneLease(t)
 		b.Attach(1, keyName("a"))
 		before := show(b.View())
 		if change(b); show(b.View()) == before {

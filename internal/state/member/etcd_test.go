@@ -62,15 +62,15 @@ func TestRowsAreByteForByteEtcds(t *testing.T) {
 	if want := NewID([]string{"http://127.0.0.1:32380"}, "tok1"); voter.ID != want {
 		t.Errorf("the voter is %s, want %s", voter.ID, want)
 	}
-	gone := Member{ID: loaded.View().RemovedIDs()[0], PeerURLs: []string{"http://gone:1"}, Learner: true}
+	removed := Member{ID: loaded.View().RemovedIDs()[0], PeerURLs: []string{"http://gone:1"}, Learner: true}
 
-	s := &scene{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	var rows store.Batch
 	for _, c := range []Change{
 		{Type: raftpb.ConfChangeAddNode, ID: voter.ID, Member: Member{ID: voter.ID, PeerURLs: voter.PeerURLs, Name: "m1"}},
-		{Type: raftpb.ConfChangeAddLearnerNode, ID: gone.ID, Member: gone},
-		{Type: raftpb.ConfChangeRemoveNode, ID: gone.ID},
+		{Type: raftpb.ConfChangeAddLearnerNode, ID: removed.ID, Member: removed},
+		{Type: raftpb.ConfChangeRemoveNode, ID: removed.ID},
 		{Type: raftpb.ConfChangeAddLearnerNode, ID: learner.ID, Member: learner},
 	} {
 		if out := s.change(c, &rows); out != "" {
@@ -140,13 +140,13 @@ func snapshotData(t *testing.T) []byte {
 }
 
 func TestTreeOfManyMembersStaysReadable(t *testing.T) {
-	s := &scene{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	var rows store.Batch
 	for id := ID(1); id <= 1500; id++ { // more than the event ring holds
 		s.change(Change{Type: raftpb.ConfChangeAddNode, ID: id, Member: Member{ID: id, PeerURLs: []string{id.String()}}}, &rows)
 	}
-	var d dump
+	var d treeDump
 	testkit.Must(t, json.Unmarshal(s.members.Tree(), &d))
 	members := d.Root.Children["0"].Children["members"]
 	if len(members.Children) != 1500 || members.Children["5dc"].Children["raftAttributes"].Value != `{"peerURLs":["5dc"]}` {

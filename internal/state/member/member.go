@@ -43,7 +43,7 @@ func (id ClusterID) String() string { return strconv.FormatUint(uint64(id), 16) 
 // NewID derives the ID of an initial member. The exact spelling of the URLs affects the result, but
 // their order does not.
 func NewID(peerURLs []string, token string) ID {
-	return ID(hash(strings.Join(slices.Sorted(slices.Values(peerURLs)), "") + token))
+	return ID(deriveID(strings.Join(slices.Sorted(slices.Values(peerURLs)), "") + token))
 }
 
 // AddedID derives the ID of a member that is added to a running cluster. now is truncated to whole
@@ -58,12 +58,12 @@ func ClusterIDOf(ids []ID) ClusterID {
 	for _, id := range slices.Sorted(slices.Values(ids)) {
 		b = binary.BigEndian.AppendUint64(b, uint64(id))
 	}
-	return ClusterID(hash(string(b)))
+	return ClusterID(deriveID(string(b)))
 }
 
-// hash derives an ID as etcd does. An ID has no security function, so SHA-1 is acceptable even in
+// deriveID derives an ID as etcd does. An ID has no security function, so SHA-1 is acceptable even in
 // FIPS 140-only mode.
-func hash(s string) uint64 {
+func deriveID(s string) uint64 {
 	var sum [sha1.Size]byte
 	fips140.WithoutEnforcement(func() { sum = sha1.Sum([]byte(s)) })
 	return binary.BigEndian.Uint64(sum[:8])

@@ -35,7 +35,7 @@ const (
 
 // Members holds the members, the cluster version and the downgrade.
 type Members struct {
-	now *membership // immutable; every change replaces it
+	current *membership // immutable; every change replaces it
 }
 
 // membership is one immutable version of the contents of Members.
@@ -48,12 +48,12 @@ type membership struct {
 
 // Load reads the membership, which is empty before the cluster is bootstrapped.
 func Load(r store.Reader) (*Members, error) {
-	f := &membership{}
+	loaded := &membership{}
 	var err error
 	r.Scan(store.Members, nil, nil, func(key, value []byte) bool {
 		var m Member
 		if m, err = parseRow(key, value); err == nil {
-			f.members = append(f.members, m)
+			loaded.members = append(loaded.members, m)
 		}
 		return err == nil
 	})
@@ -63,7 +63,7 @@ func Load(r store.Reader) (*Members, error) {
 	r.Scan(store.MembersRemoved, nil, nil, func(key, _ []byte) bool {
 		var id ID
 		if id, err = ParseID(string(key)); err == nil {
-			f.removed = append(f.removed, id)
+			loaded.removed = append(loaded.removed, id)
 		}
 		return err == nil
 	})
@@ -71,20 +71,20 @@ func Load(r store.Reader) (*Members, error) {
 		return nil, fmt.Errorf("load removed members: %w", err)
 	}
 	if v := r.Value(store.Cluster, []byte(versionKey)); v != nil {
-		f.version, err = ParseVersion(string(v))
+		loaded.version, err = ParseVersion(string(v))
 		if err != nil {
 			return nil, fmt.Errorf("load cluster version: %w", err)
 		}
 	}
 	if v := r.Value(store.Cluster, []byte(downgradeKey)); v != nil {
-		if err := json.Unmarshal(v, &f.downgrade); err != nil {
+		if err := json.Unmarshal(v, &loaded.downgrade); err != nil {
 			return nil, fmt.Errorf("load downgrade: %w", err)
 		}
 	}
 	// the rows are sorted as text, not numerically
-	slices.SortFunc(f.members, func(a, b Member) int { return byID(a, b.ID) })
-	slices.Sort(f.removed)
-	return &Members{now: f}, nil
+	slices.SortFunc(loaded.members, func(a, b Member) int { return byID(a, b.ID) })
+	slices.Sort(loaded.removed)
+	return &Members{current: loaded}, nil
 }
 
 // parseRow reads a member's row. The key decides which member it is, and the value must
@@ -105,7 +105,7 @@ func parseRow(key, value []byte) (Member, error) {
 }
 
 // View returns an immutable snapshot of the membership in constant time.
-func (ms *Members) View() View { return View{ms.now} }
+func (ms *Members) View() View { return View{ms.current} }
 
 // Validate returns an error if a change must not be applied. maxLearners applies only if the change
 // does not carry its own limit.
@@ -115,43 +115,43 @@ func (ms *Members) Validate(c Change, maxLearners int) error {
 
 // Validate is like Members.Validate, for the membership in the view.
 func (v View) Validate(c Change, maxLearners int) error {
-	if err := v.f.validate(c, cmp.Or(c.MaxLearners, maxLearners)); err != nil {
+	if err := v.membership.validate(c, cmp.Or(c.MaxLearners, maxLearners)); err != nil {
 		return fmt.Errorf("change member %s: %w", c.ID, err)
 	}
 	return nil
 }
 
-func (f *membership) validate(c Change, maxLearners int) error {
-	if _, gone := slices.BinarySearch(f.removed, c.ID); gone {
+func (m *membership) validate(c Change, maxLearners int) error {
+	if _, removed := slices.BinarySearch(m.removed, c.ID); removed {
 		return ErrRemoved
 	}
-	m, known := f.member(c.ID)
+	existing, known := m.member(c.ID)
 	switch {
 	case c.Promote:
 		if !known {
 			return ErrNotFound
 		}
-		if !m.Learner {
+		if !existing.Learner {
 			return ErrNotLearner
 		}
 	case c.Type == raftpb.ConfChangeAddNode || c.Type == raftpb.ConfChangeAddLearnerNode:
 		if known {
 			return ErrExists
 		}
-		if f.urlTaken(c) {
+		if m.urlTaken(c) {
 			return ErrURLExists
 		}
-		if c.Type == raftpb.ConfChangeAddLearnerNode && c.Member.Learner && f.learners() >= maxLearners {
+		if c.Type == raftpb.ConfChangeAddLearnerNode && c.Member.Learner && m.learners() >= maxLearners {
 			return ErrTooManyLearners
 		}
 	default:
 		if !known {
 			return ErrNotFound
 		}
-		if c.Type == raftpb.ConfChangeUpdateNode && f.urlTaken(c) {
+		if c.Type == raftpb.ConfChangeUpdateNode && m.urlTaken(c) {
 			return ErrURLExists
 		}
-		if c.Type == raftpb.ConfChangeRemoveNode && !m.Learner && len(f.members)-f.learners() == 1 {
+		if c.Type == raftpb.ConfChangeRemoveNode && !existing.Learner && len(m.members)-m.learners() == 1 {
 			// Without a voter, Raft would panic on every member, at every startup.
 			return fmt.Errorf("it is the last voter: %w", ErrNotEnoughStarted)
 		}
@@ -161,13 +161,13 @@ func (f *membership) validate(c Change, maxLearners int) error {
 
 // urlTaken reports whether another member already has one of the change's peer URLs. URLs are
 // compared as strings.
-func (f *membership) urlTaken(c Change) bool {
-	for _, m := range f.members {
-		if m.ID == c.ID {
+func (m *membership) urlTaken(c Change) bool {
+	for _, other := range m.members {
+		if other.ID == c.ID {
 			continue
 		}
 		for _, url := range c.Member.PeerURLs {
-			if slices.Contains(m.PeerURLs, url) {
+			if slices.Contains(other.PeerURLs, url) {
 				return true
 			}
 		}
@@ -175,26 +175,26 @@ func (f *membership) urlTaken(c Change) bool {
 	return false
 }
 
-func (f *membership) learners() (n int) {
-	for _, m := range f.members {
-		if m.Learner {
+func (m *membership) learners() (n int) {
+	for _, member := range m.members {
+		if member.Learner {
 			n++
 		}
 	}
 	return n
 }
 
-func (f *membership) member(id ID) (Member, bool) {
-	at, ok := slices.BinarySearchFunc(f.members, id, byID)
+func (m *membership) member(id ID) (Member, bool) {
+	at, ok := slices.BinarySearchFunc(m.members, id, byID)
 	if !ok {
 		return Member{}, false
 	}
-	return f.members[at], true
+	return m.members[at], true
 }
 
 // Apply applies a change that Validate has accepted.
 func (ms *Members) Apply(c Change, rows *store.Batch) {
-	m, known := ms.now.member(c.ID)
+	m, known := ms.current.member(c.ID)
 	switch {
 	case c.Type == raftpb.ConfChangeRemoveNode:
 		ms.remove(c.ID, rows)
@@ -232,25 +232,25 @@ type confStateRow struct {
 }
 
 func (ms *Members) put(m Member, rows *store.Batch) {
-	f := *ms.now
-	at, known := slices.BinarySearchFunc(f.members, m.ID, byID)
-	f.members = slices.Clone(f.members)
+	next := *ms.current
+	at, known := slices.BinarySearchFunc(next.members, m.ID, byID)
+	next.members = slices.Clone(next.members)
 	if known {
-		f.members[at] = m
+		next.members[at] = m
 	} else {
-		f.members = slices.Insert(f.members, at, m)
+		next.members = slices.Insert(next.members, at, m)
 	}
-	ms.now = &f
+	ms.current = &next
 	rows.Put(store.Members, []byte(m.ID.String()), mustJSON(m))
 }
 
 func (ms *Members) remove(id ID, rows *store.Batch) {
-	f := *ms.now
-	f.members = slices.DeleteFunc(slices.Clone(f.members), func(m Member) bool { return m.ID == id })
-	if at, gone := slices.BinarySearch(f.removed, id); !gone {
-		f.removed = slices.Insert(slices.Clone(f.removed), at, id)
+	next := *ms.current
+	next.members = slices.DeleteFunc(slices.Clone(next.members), func(m Member) bool { return m.ID == id })
+	if at, removed := slices.BinarySearch(next.removed, id); !removed {
+		next.removed = slices.Insert(slices.Clone(next.removed), at, id)
 	}
-	ms.now = &f
+	ms.current = &next
 	rows.Delete(store.Members, []byte(id.String()))
 	rows.Put(store.MembersRemoved, []byte(id.String()), []byte(removedValue))
 }
@@ -259,7 +259,7 @@ func (ms *Members) remove(id ID, rows *store.Batch) {
 // nothing and returns ErrRemoved if the member has been removed since, or ErrNotFound if the member
 // never existed.
 func (ms *Members) SetAttributes(id ID, name string, clientURLs []string, rows *store.Batch) error {
-	m, known := ms.now.member(id)
+	m, known := ms.current.member(id)
 	if !known {
 		err := ErrNotFound
 		if ms.Removed(id) {
@@ -275,34 +275,34 @@ func (ms *Members) SetAttributes(id ID, name string, clientURLs []string, rows *
 
 // SetVersion sets the cluster version.
 func (ms *Members) SetVersion(v Version, rows *store.Batch) {
-	f := *ms.now
-	f.version = v
-	ms.now = &f
+	next := *ms.current
+	next.version = v
+	ms.current = &next
 	rows.Put(store.Cluster, []byte(versionKey), []byte(v.String()))
 }
 
 // SetDowngrade begins or ends a downgrade.
 func (ms *Members) SetDowngrade(d Downgrade, rows *store.Batch) {
-	f := *ms.now
-	f.downgrade = d
-	ms.now = &f
+	next := *ms.current
+	next.downgrade = d
+	ms.current = &next
 	rows.Put(store.Cluster, []byte(downgradeKey), mustJSON(d))
 }
 
 // The following methods mirror those of View, for use by the state machine.
 
 // Members returns all members, sorted by ID. The caller must not modify them.
-func (ms *Members) Members() []Member { return ms.now.members }
+func (ms *Members) Members() []Member { return ms.current.members }
 
 // Member returns the member with the given ID, and whether it exists.
-func (ms *Members) Member(id ID) (Member, bool) { return ms.now.member(id) }
+func (ms *Members) Member(id ID) (Member, bool) { return ms.current.member(id) }
 
 // Removed reports whether the ID belongs to a member that has been removed.
 func (ms *Members) Removed(id ID) bool { return ms.View().Removed(id) }
 
 // ClusterVersion returns the version that all members support, or the zero Version until they have
 // agreed on one.
-func (ms *Members) ClusterVersion() Version { return ms.now.version }
+func (ms *Members) ClusterVersion() Version { return ms.current.version }
 
 // ConfState returns the Raft configuration, which is derived from the members.
 func (ms *Members) ConfState() *raftpb.ConfState { return ms.View().ConfState() }

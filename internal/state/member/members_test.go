@@ -18,7 +18,7 @@ import (
 // expected output. A change is validated, and then applied and committed.
 func TestConversation(t *testing.T) {
 	text := testkit.Value(os.ReadFile("testdata/book.txt"))(t)
-	s := &scene{t: t, mem: store.NewMem(), views: map[string]View{}}
+	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}}
 	s.reload()
 	for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
 		commands, want, ok := strings.Cut(block+"\n", "\n----\n")
@@ -28,7 +28,7 @@ func TestConversation(t *testing.T) {
 		var got strings.Builder
 		for _, line := range strings.Split(commands, "\n") {
 			if !strings.HasPrefix(line, "#") {
-				got.WriteString(s.answer(strings.Fields(line)))
+				got.WriteString(s.output(strings.Fields(line)))
 			}
 		}
 		if got.String() != want {
@@ -37,33 +37,33 @@ func TestConversation(t *testing.T) {
 	}
 }
 
-type scene struct {
+type script struct {
 	t       *testing.T
 	mem     *store.Mem
 	members *Members
 	views   map[string]View
 }
 
-func (s *scene) reader() store.Reader {
+func (s *script) reader() store.Reader {
 	r := testkit.Value(s.mem.Read())(s.t)
 	return r
 }
 
-func (s *scene) reload() {
+func (s *script) reload() {
 	var err error
 	if s.members, err = Load(s.reader()); err != nil {
 		s.t.Fatal(err)
 	}
 }
 
-func (s *scene) answer(c []string) string {
+func (s *script) output(c []string) string {
 	var rows store.Batch
 	out := s.do(c, &rows)
 	testkit.Must(s.t, s.mem.Commit(store.ConsistentIndex{}, &rows))
 	return out
 }
 
-func (s *scene) do(c []string, rows *store.Batch) string {
+func (s *script) do(c []string, rows *store.Batch) string {
 	types := map[string]raftpb.ConfChangeType{
 		"add": raftpb.ConfChangeAddNode, "add-learner": raftpb.ConfChangeAddLearnerNode, "promote": raftpb.ConfChangeAddNode,
 		"update": raftpb.ConfChangeUpdateNode, "remove": raftpb.ConfChangeRemoveNode,
@@ -109,7 +109,7 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 
 // change encodes c as a Raft entry and parses it again, as the state machine receives it, and then
 // applies it.
-func (s *scene) change(c Change, rows *store.Batch) string {
+func (s *script) change(c Change, rows *store.Batch) string {
 	c = testkit.Value(ParseChange(c.Entry(1)))(s.t)
 	if err := s.members.Validate(c, 1); err != nil {
 		return err.Error() + "\n"
@@ -118,7 +118,7 @@ func (s *scene) change(c Change, rows *store.Batch) string {
 	return ""
 }
 
-func (s *scene) id(text string) ID {
+func (s *script) id(text string) ID {
 	n := testkit.Value(strconv.ParseUint(text, 16, 64))(s.t)
 	return ID(n)
 }
@@ -153,10 +153,10 @@ func rowsOf(r store.Reader) string {
 }
 
 func TestValidateKnowsEveryRefusal(t *testing.T) {
-	s := &scene{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	for _, c := range []string{"add 1 a1 a2", "add 2 b", "add 3 c", "remove 3", "add-learner 4 d"} {
-		if out := s.answer(strings.Fields(c)); out != "" {
+		if out := s.output(strings.Fields(c)); out != "" {
 			t.Fatal(out)
 		}
 	}
@@ -194,10 +194,10 @@ func TestValidateKnowsEveryRefusal(t *testing.T) {
 }
 
 func TestTheLastVoterStays(t *testing.T) {
-	s := &scene{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	for _, c := range []string{"add 1 a", "add 2 b", "add-learner 4 d", "remove 2"} {
-		if out := s.answer(strings.Fields(c)); out != "" {
+		if out := s.output(strings.Fields(c)); out != "" {
 			t.Fatal(out)
 		}
 	}

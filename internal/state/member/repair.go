@@ -19,7 +19,7 @@ func (v Version) RowsAreReliable() bool { return v.Compare(Version{Major: 3, Min
 // because a snapshot restore writes them only to the database.
 func (ms *Members) Repair(log View, rows *store.Batch) (differences []string) {
 	stored := ms.View()
-	ms.now = &membership{removed: log.f.removed, version: stored.f.version, downgrade: stored.f.downgrade}
+	ms.current = &membership{removed: log.membership.removed, version: stored.membership.version, downgrade: stored.membership.downgrade}
 	differ := func(format string, args ...any) { differences = append(differences, fmt.Sprintf(format, args...)) }
 	for _, m := range log.Members() {
 		row, known := stored.Member(m.ID)

@@ -40,8 +40,8 @@ func ShareURL(a, b []string) bool {
 	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
 }
 
-func (r Report) find(is func(Member) bool) (Member, bool) {
-	if at := slices.IndexFunc(r.Members, is); at >= 0 {
+func (r Report) find(match func(Member) bool) (Member, bool) {
+	if at := slices.IndexFunc(r.Members, match); at >= 0 {
 		return r.Members[at], true
 	}
 	return Member{}, false
@@ -51,8 +51,8 @@ func (r Report) find(is func(Member) bool) (Member, bool) {
 // URLs that has not run yet. That member must be restored from the same snapshot, because the
 // leader does not send it the data that precedes the Raft log.
 func (r Report) AwaitsRestoreAt(urls []string) bool {
-	m, there := r.At(urls)
-	return there && r.History.Restored() && m.Started() && !m.HasRun()
+	m, found := r.At(urls)
+	return found && r.History.Restored() && m.Started() && !m.HasRun()
 }
 
 // HasToken reports whether there is evidence that the cluster uses the given initial-cluster-token.

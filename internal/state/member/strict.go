@@ -26,11 +26,11 @@ type Connections struct {
 }
 
 // countStable counts the members that have been connected for at least stableAfter, including Self.
-func (s Connections) countStable(members []Member) (n int) {
+func (c Connections) countStable(members []Member) (n int) {
 	for _, m := range members {
-		if m.ID == s.Self {
+		if m.ID == c.Self {
 			n++
-		} else if since := s.ActiveSince(m.ID); !since.IsZero() && since.Before(s.Now.Add(-stableAfter)) {
+		} else if since := c.ActiveSince(m.ID); !since.IsZero() && since.Before(c.Now.Add(-stableAfter)) {
 			n++
 		}
 	}
@@ -40,13 +40,13 @@ func (s Connections) countStable(members []Member) (n int) {
 // MayAdd returns an error if adding a member now could cause a loss of quorum. A new voter raises
 // the quorum before it is running. A learner does not, so adding one requires only a quorum of the
 // current voters.
-func (v View) MayAdd(learner bool, s Connections) error {
+func (v View) MayAdd(learner bool, conns Connections) error {
 	voters := Voters(v.Members())
 	n := len(voters)
 	if !learner {
 		// A single-member cluster may add a second member that has never run. This is how a
 		// restored cluster is expanded.
-		started := startedOf(voters)
+		started := countStarted(voters)
 		if started < quorum.Size(n+1) && !(n == 1 && started == 1) {
 			return fmt.Errorf("add a voter with %d of %d started: %w", started, n, ErrNotEnoughStarted)
 		}
@@ -55,7 +55,7 @@ func (v View) MayAdd(learner bool, s Connections) error {
 	if len(voters) == 1 {
 		return nil
 	}
-	if connected := s.countStable(voters); connected < quorum.Size(n) {
+	if connected := conns.countStable(voters); connected < quorum.Size(n) {
 		return fmt.Errorf("add a member with %d of %d connected for %v: %w", connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -63,7 +63,7 @@ func (v View) MayAdd(learner bool, s Connections) error {
 
 // MayRemove returns an error if the remaining members would not have a quorum. A learner can always
 // be removed. A voter that is down can be removed regardless of how many others are connected.
-func (v View) MayRemove(id ID, s Connections) error {
+func (v View) MayRemove(id ID, conns Connections) error {
 	if m, ok := v.Member(id); ok && m.Learner {
 		return nil
 	}
@@ -81,10 +81,10 @@ func (v View) MayRemove(id ID, s Connections) error {
 	if started < quorum.Size(n) {
 		return fmt.Errorf("remove %s and leave %d of %d started: %w", id, started, n, ErrNotEnoughStarted)
 	}
-	if id != s.Self && s.ActiveSince(id).IsZero() {
+	if id != conns.Self && conns.ActiveSince(id).IsZero() {
 		return nil
 	}
-	if connected := s.countStable(voters); connected-1 < quorum.Size(len(voters)-1) {
+	if connected := conns.countStable(voters); connected-1 < quorum.Size(len(voters)-1) {
 		return fmt.Errorf("remove %s with %d of %d connected for %v: %w", id, connected, len(voters), stableAfter, ErrUnhealthy)
 	}
 	return nil
@@ -93,7 +93,7 @@ func (v View) MayRemove(id ID, s Connections) error {
 // MayPromote returns an error if too few voters have started to promote a learner safely.
 func (v View) MayPromote() error {
 	voters := Voters(v.Members())
-	if started := startedOf(voters); started+1 < quorum.Size(len(voters)+1) {
+	if started := countStarted(voters); started+1 < quorum.Size(len(voters)+1) {
 		return fmt.Errorf("promote a learner with %d of %d started: %w", started, len(voters), ErrNotEnoughStarted)
 	}
 	return nil
@@ -110,7 +110,7 @@ func Ready(match, last uint64) bool {
 	return match >= last || float64(match)/float64(last) >= 0.9 && last-match <= maxMissingEntries
 }
 
-func startedOf(members []Member) (n int) {
+func countStarted(members []Member) (n int) {
 	for _, m := range members {
 		if m.Started() {
 			n++

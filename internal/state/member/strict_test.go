@@ -82,14 +82,14 @@ func TestStrictChecks(t *testing.T) {
 		{"promote beside three, two never started", "suul", promote, ErrNotEnoughStarted},
 		{"promote while one is down", "ssdl", promote, nil},
 	} {
-		v, s := sightOf(t, c.cluster)
+		v, s := connectionsOf(t, c.cluster)
 		if err := c.ask(v, s); !errors.Is(err, c.want) {
 			t.Errorf("%s (%s): %v, want %v", c.name, c.cluster, err, c.want)
 		}
 	}
 }
 
-func sightOf(t *testing.T, cluster string) (View, Connections) {
+func connectionsOf(t *testing.T, cluster string) (View, Connections) {
 	t.Helper()
 	b := testkit.Value(Load(mustRead(t, store.NewMem())))(t)
 	now := time.Unix(1_000_000, 0)

@@ -5,11 +5,11 @@ import (
 	"time"
 )
 
-// dump is the JSON form of etcd's v2 store, which now holds only the membership. etcd up to 3.6
+// treeDump is the JSON form of etcd's v2 store, which now holds only the membership. etcd up to 3.6
 // reads it from Raft snapshots, and 3.7 still writes it. kvd builds each dump from scratch, by
 // simulating the writes that add the membership to an empty store. The indexes in the dump
 // therefore count only those writes.
-type dump struct {
+type treeDump struct {
 	Root           *treeNode
 	WatcherHub     treeHub
 	CurrentIndex   uint64
@@ -26,29 +26,29 @@ type treeNode struct {
 	Children      map[string]*treeNode // nil in a leaf
 }
 
-type treeHub struct{ EventHistory history }
+type treeHub struct{ EventHistory treeHistory }
 
-type history struct {
-	Queue      ring
+type treeHistory struct {
+	Queue      treeRing
 	StartIndex uint64
 	LastIndex  uint64
 }
 
-// ring is a fixed-size circular queue. An etcd that loads the dump continues to append to it.
-type ring struct {
-	Events   []*event
+// treeRing is a fixed-size circular queue. An etcd that loads the dump continues to append to it.
+type treeRing struct {
+	Events   []*treeEvent
 	Size     int
 	Front    int
 	Back     int
 	Capacity int
 }
 
-type event struct {
-	Action string    `json:"action"`
-	Node   eventNode `json:"node"`
+type treeEvent struct {
+	Action string        `json:"action"`
+	Node   treeEventNode `json:"node"`
 }
 
-type eventNode struct {
+type treeEventNode struct {
 	Key      string `json:"key"`
 	Value    string `json:"value"`
 	Modified uint64 `json:"modifiedIndex"`
@@ -90,43 +90,43 @@ type treeAttributes struct {
 	ClientURLs []string `json:"clientURLs,omitempty"`
 }
 
-func tree(f *membership) []byte {
-	d := &dump{
+func encodeTree(ms *membership) []byte {
+	d := &treeDump{
 		Root:           &treeNode{Path: "/", Children: map[string]*treeNode{}},
 		CurrentVersion: treeFormat,
 	}
 	d.Root.dir("0", 0)
 	d.Root.dir("1", 0)
-	d.WatcherHub.EventHistory.Queue = ring{Events: make([]*event, ringLength), Capacity: ringLength}
+	d.WatcherHub.EventHistory.Queue = treeRing{Events: make([]*treeEvent, ringLength), Capacity: ringLength}
 	d.Stats.GetFail = 1 // etcd checks whether the store is empty
-	for _, m := range f.members {
+	for _, m := range ms.members {
 		at := "/0/members/" + m.ID.String()
 		d.create(at+"/raftAttributes", string(mustJSON(treeRaftAttributes{m.PeerURLs, m.Learner})))
 		if m.ClientURLs != nil {
 			d.set(at+"/attributes", string(mustJSON(treeAttributes{m.Name, m.ClientURLs})))
 		}
 	}
-	for _, id := range f.removed {
+	for _, id := range ms.removed {
 		d.create("/0/removed_members/"+id.String(), "")
 	}
-	if f.version.Known() {
-		d.set("/0/version", f.version.String())
+	if ms.version.Known() {
+		d.set("/0/version", ms.version.String())
 	}
 	return mustJSON(d)
 }
 
-func (d *dump) create(path, value string) {
+func (d *treeDump) create(path, value string) {
 	d.Stats.CreateSuccess++
 	d.write("create", path, value)
 }
 
-func (d *dump) set(path, value string) {
+func (d *treeDump) set(path, value string) {
 	d.Stats.SetSuccess++
 	d.write("set", path, value)
 }
 
 // write adds a leaf, with the directories above it, and records the event.
-func (d *dump) write(action, path, value string) {
+func (d *treeDump) write(action, path, value string) {
 	d.CurrentIndex++
 	at := d.Root
 	names := strings.Split(path[1:], "/")
@@ -136,7 +136,7 @@ func (d *dump) write(action, path, value string) {
 	at.Children[names[len(names)-1]] = &treeNode{
 		Path: path, CreatedIndex: d.CurrentIndex, ModifiedIndex: d.CurrentIndex, Value: value,
 	}
-	d.WatcherHub.EventHistory.add(&event{action, eventNode{path, value, d.CurrentIndex, d.CurrentIndex}})
+	d.WatcherHub.EventHistory.add(&treeEvent{action, treeEventNode{path, value, d.CurrentIndex, d.CurrentIndex}})
 }
 
 // dir returns the child directory with the given name, creating it at index if it does not exist.
@@ -153,7 +153,7 @@ func (n *treeNode) dir(name string, index uint64) *treeNode {
 }
 
 // add appends an event, overwriting the oldest one if the queue is full.
-func (h *history) add(e *event) {
+func (h *treeHistory) add(e *treeEvent) {
 	q := &h.Queue
 	q.Events[q.Back] = e
 	q.Back = (q.Back + 1) % q.Capacity

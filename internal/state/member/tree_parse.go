@@ -18,7 +18,7 @@ type Tree struct {
 }
 
 // EmptyTree returns the tree before the first entry of the Raft log.
-func EmptyTree() Tree { return Tree{Members: &Members{now: &membership{}}} }
+func EmptyTree() Tree { return Tree{Members: &Members{current: &membership{}}} }
 
 // ParseTree decodes the v2 store dump of a Raft snapshot. The snapshot's Raft configuration
 // determines which members are learners. ParseTree returns an error if the dump and the
@@ -31,7 +31,7 @@ func ParseTree(s *raftpb.Snapshot) (Tree, error) {
 	t := EmptyTree()
 	conf := s.GetMetadata().GetConfState()
 	t.V2Key = strings.TrimPrefix(d.Root.child("1").firstLeaf(), "/1")
-	f := t.Members.now
+	loaded := t.Members.current
 	cluster := d.Root.child("0")
 	for _, id := range slices.Sorted(slices.Values(slices.Concat(conf.GetVoters(), conf.GetLearners()))) {
 		m, err := parseTreeMember(ID(id), cluster.child("members").child(ID(id).String()))
@@ -39,20 +39,20 @@ func ParseTree(s *raftpb.Snapshot) (Tree, error) {
 			return Tree{}, err
 		}
 		m.Learner = slices.Contains(conf.GetLearners(), id)
-		f.members = append(f.members, m)
+		loaded.members = append(loaded.members, m)
 	}
-	if listed := len(cluster.child("members").children()); listed != len(f.members) {
-		return Tree{}, fmt.Errorf("the v2 store lists %d members, but the Raft configuration has %d", listed, len(f.members))
+	if listed := len(cluster.child("members").children()); listed != len(loaded.members) {
+		return Tree{}, fmt.Errorf("the v2 store lists %d members, but the Raft configuration has %d", listed, len(loaded.members))
 	}
 	for _, n := range cluster.child("removed_members").children() {
 		id, err := ParseID(path.Base(n.Path))
 		if err != nil {
 			return Tree{}, fmt.Errorf("decode the removed members in the v2 store: %w", err)
 		}
-		f.removed = append(f.removed, id)
+		loaded.removed = append(loaded.removed, id)
 	}
-	slices.Sort(f.removed)
-	f.version = d.Root.version()
+	slices.Sort(loaded.removed)
+	loaded.version = d.Root.version()
 	return t, nil
 }
 

@@ -27,7 +27,7 @@ func TestRowsAndTreeOfEtcd37NeedNoRepair(t *testing.T) {
 }
 
 func TestTreeMustListTheMembersOfTheRaftConfiguration(t *testing.T) {
-	data := tree(&membership{members: []Member{{ID: 1}, {ID: 2}}})
+	data := encodeTree(&membership{members: []Member{{ID: 1}, {ID: 2}}})
 	for want, s := range map[string]*raftpb.Snapshot{
 		"lists 2 members":     snapshotWith(data, &raftpb.ConfState{Voters: []uint64{1}}),
 		"not in the v2 store": snapshotWith(data, &raftpb.ConfState{Voters: []uint64{1, 3}}),

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// dying makes the given number of changes to random keys, one per revision. It returns the dead
+// newDeadRows makes the given number of changes to random keys, one per revision. It returns the dead
 // rows and the key of each revision.
-func dying(keys, changes int) (d *deadRows, keyOf []int) {
+func newDeadRows(keys, changes int) (d *deadRows, keyOf []int) {
 	rng, newest := rand.New(rand.NewPCG(1, 2)), make([]rowRef, keys)
 	d, keyOf = &deadRows{}, []int{-1}
 	for main := int64(1); main <= int64(changes); main++ {
@@ -40,7 +40,7 @@ func removeAll(t *testing.T, d *deadRows, rev int64, limit int) (rows []rowRef) 
 }
 
 func TestRowsAreRemovedInTheOrderOfTheFile(t *testing.T) {
-	d, _ := dying(3000, 10_000)
+	d, _ := newDeadRows(3000, 10_000)
 	all := d.count()
 	rows := removeAll(t, d, 10_001, 10)
 	if int64(len(rows)) != all || !slices.IsSortedFunc(rows, func(a, b rowRef) int { return int(a.main() - b.main()) }) {
@@ -49,8 +49,8 @@ func TestRowsAreRemovedInTheOrderOfTheFile(t *testing.T) {
 }
 
 func TestNoTombstoneIsRemovedBeforeWhatItHasDeleted(t *testing.T) {
-	d, keyOf := dying(3000, 10_000) // more than can be sorted at once
-	removed := map[int]int64{}      // the newest revision of each key
+	d, keyOf := newDeadRows(3000, 10_000) // more than can be sorted at once
+	removed := map[int]int64{}            // the newest revision of each key
 	for _, rev := range []int64{5000, 10_001} {
 		for _, row := range removeAll(t, d, rev, 1) {
 			key := keyOf[row.main()]

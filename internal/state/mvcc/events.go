@@ -31,16 +31,16 @@ type RevisionEvents struct {
 // newRevisionEvents returns a RevisionEvents whose first event is first, with record r. Most
 // revisions have only one event, so it uses a single allocation.
 func newRevisionEvents(first Event, r *record) *RevisionEvents {
-	one := &struct {
+	box := &struct {
 		group   RevisionEvents
 		event   Event
 		events  [1]*Event
 		records [1]*record
 	}{event: first}
-	one.events[0] = &one.event
-	one.records[0] = r
-	one.group = RevisionEvents{Revision: r.main, Events: one.events[:], records: one.records[:]}
-	return &one.group
+	box.events[0] = &box.event
+	box.records[0] = r
+	box.group = RevisionEvents{Revision: r.main, Events: box.events[:], records: box.records[:]}
+	return &box.group
 }
 
 // Key returns the key that was changed.
@@ -160,27 +160,27 @@ type eventCollector struct {
 const eventOverhead = 128
 
 // add adds an event. It returns false, without adding e, if the revision must be split before e.
-func (g *eventCollector) add(e *Event) bool {
-	if maxBytes := g.limit.RevisionBytes; maxBytes > 0 && g.currentBytes >= maxBytes {
-		g.endRevision(e.revision.Main)
-		g.next = e.revision
-		g.full = true
+func (c *eventCollector) add(e *Event) bool {
+	if maxBytes := c.limit.RevisionBytes; maxBytes > 0 && c.currentBytes >= maxBytes {
+		c.endRevision(e.revision.Main)
+		c.next = e.revision
+		c.full = true
 		return false
 	}
-	g.current = append(g.current, e)
-	g.currentBytes += e.kvSize() + eventOverhead
-	g.bytes += e.kvSize()
+	c.current = append(c.current, e)
+	c.currentBytes += e.kvSize() + eventOverhead
+	c.bytes += e.kvSize()
 	return true
 }
 
 // addRevision adds the events of an in-memory revision, starting at g.next.
-func (g *eventCollector) addRevision(group *RevisionEvents) {
+func (c *eventCollector) addRevision(group *RevisionEvents) {
 	var from int64
-	if group.Revision == g.next.Main {
-		from = g.next.Sub
+	if group.Revision == c.next.Main {
+		from = c.next.Sub
 	}
 	for _, e := range group.Events {
-		span := g.span
+		span := c.span
 		before := from - e.revision.Sub
 		if before >= int64(e.Len()) {
 			continue
@@ -188,24 +188,24 @@ func (g *eventCollector) addRevision(group *RevisionEvents) {
 		if before > 0 { // a bulk deletion was split here, so this key is in the span
 			span = Span{Key: []byte(e.bulk.keys[before].key.key()), End: span.End}
 		}
-		for one := range e.Within(span) {
-			if !g.add(one) {
+		for single := range e.Within(span) {
+			if !c.add(single) {
 				return
 			}
 		}
 	}
-	g.endRevision(group.Revision)
+	c.endRevision(group.Revision)
 }
 
 // endRevision completes revision rev.
-func (g *eventCollector) endRevision(rev int64) {
-	if len(g.current) > 0 {
-		g.groups = append(g.groups, &RevisionEvents{Revision: rev, Events: g.current})
-		g.current = nil
-		g.currentBytes = 0
+func (c *eventCollector) endRevision(rev int64) {
+	if len(c.current) > 0 {
+		c.groups = append(c.groups, &RevisionEvents{Revision: rev, Events: c.current})
+		c.current = nil
+		c.currentBytes = 0
 	}
-	g.next = Revision{Main: rev + 1}
-	g.full = len(g.groups) >= g.limit.Revisions || g.bytes >= g.limit.Bytes
+	c.next = Revision{Main: rev + 1}
+	c.full = len(c.groups) >= c.limit.Revisions || c.bytes >= c.limit.Bytes
 }
 
 // collectRows reads the events of the revisions in [from, to) from the store.
@@ -216,12 +216,12 @@ func (v *View) collectRows(g *eventCollector, from Revision, to int64) error {
 		return fmt.Errorf("read history: %w", err)
 	}
 	defer reader.Close()
-	var bad error
+	var parseErr error
 	var last int64
 	reader.Scan(store.Key, from.AppendRowKey(nil), Revision{Main: to}.AppendRowKey(nil), func(k, value []byte) bool {
 		rev, tombstone, err := ParseRowKey(k)
 		if err != nil {
-			bad = err
+			parseErr = err
 			return false
 		}
 		if rev.Main != last && last != 0 {
@@ -233,7 +233,7 @@ func (v *View) collectRows(g *eventCollector, from Revision, to int64) error {
 		last = rev.Main
 		f, err := Parse(value)
 		if err != nil {
-			bad = fmt.Errorf("row %v: %w", rev, err)
+			parseErr = fmt.Errorf("row %v: %w", rev, err)
 			return false
 		}
 		if !g.span.Contains(f.Key) {
@@ -243,8 +243,8 @@ func (v *View) collectRows(g *eventCollector, from Revision, to int64) error {
 			key: string(f.Key), revision: rev, create: f.Create, tombstone: tombstone, rowValue: append([]byte(nil), value...),
 		})
 	})
-	if bad != nil {
-		return fmt.Errorf("read history: %w", bad)
+	if parseErr != nil {
+		return fmt.Errorf("read history: %w", parseErr)
 	}
 	if !g.full && last != 0 {
 		g.endRevision(last)

@@ -158,15 +158,15 @@ func (h *historyHash) addRows(r store.Reader, from []byte, take func(key, value 
 		if !take(key, value) {
 			return false
 		}
-		at, tombstone, bad := ParseRowKey(key)
+		at, tombstone, parseErr := ParseRowKey(key)
 		// newer etcd versions keep this tombstone; older ones remove it
-		if err = bad; err != nil || at.Main == h.compacted && tombstone {
+		if err = parseErr; err != nil || at.Main == h.compacted && tombstone {
 			return err == nil
 		}
 		if at.Main <= h.compacted { // these rows come first; all later rows are always hashed
-			f, bad := Parse(value)
-			if bad != nil {
-				err = fmt.Errorf("row %v: %w", at, bad)
+			f, parseErr := Parse(value)
+			if parseErr != nil {
+				err = fmt.Errorf("row %v: %w", at, parseErr)
 				return false
 			}
 			names = append(names, f.Key)

@@ -68,8 +68,8 @@ func newShard(slots int) *shard {
 	return &shard{tags: make([]atomic.Uint32, slots), slots: make([]atomic.Pointer[keyEntry], slots)}
 }
 
-func (p *hashIndex) hash(key []byte) (shard int, tag uint32, at uint64) {
-	return splitHash(maphash.Bytes(p.seed, key))
+func (h *hashIndex) hash(key []byte) (shard int, tag uint32, at uint64) {
+	return splitHash(maphash.Bytes(h.seed, key))
 }
 
 func splitHash(h uint64) (shard int, tag uint32, at uint64) {
@@ -78,10 +78,10 @@ func splitHash(h uint64) (shard int, tag uint32, at uint64) {
 
 // fill adds the entries that belong to the shards in [from, to). It fills one shard at a time,
 // because a single shard fits in the CPU cache.
-func (p *hashIndex) fill(entries []*keyEntry, hashes []uint64, from, to int) {
+func (h *hashIndex) fill(entries []*keyEntry, hashes []uint64, from, to int) {
 	var ends [shardCount]int // end of each shard's range in numbers
-	for _, h := range hashes {
-		i, _, _ := splitHash(h)
+	for _, hash := range hashes {
+		i, _, _ := splitHash(hash)
 		ends[i]++
 	}
 	n := 0
@@ -89,21 +89,21 @@ func (p *hashIndex) fill(entries []*keyEntry, hashes []uint64, from, to int) {
 		n, ends[i] = n+ends[i], n
 	}
 	numbers := make([]uint32, n)
-	for number, h := range hashes {
-		if i, _, _ := splitHash(h); i >= from && i < to {
+	for number, hash := range hashes {
+		if i, _, _ := splitHash(hash); i >= from && i < to {
 			numbers[ends[i]] = uint32(number)
 			ends[i]++
 		}
 	}
 	for _, number := range numbers {
-		p.insert(entries[number], hashes[number])
+		h.insert(entries[number], hashes[number])
 	}
 }
 
 // find returns the entry of key, or nil. It may be called from any goroutine.
-func (p *hashIndex) find(key []byte) *keyEntry {
-	i, tag, at := p.hash(key)
-	return p.shards[i].Load().find(key, tag, at)
+func (h *hashIndex) find(key []byte) *keyEntry {
+	i, tag, at := h.hash(key)
+	return h.shards[i].Load().find(key, tag, at)
 }
 
 func (s *shard) find(key []byte, tag uint32, at uint64) *keyEntry {
@@ -129,32 +129,32 @@ func (s *shard) find(key []byte, tag uint32, at uint64) *keyEntry {
 
 // prefetch loads into the CPU cache what find will need for the given keys. A single lookup makes
 // four dependent memory accesses. Processing several keys in stages lets those accesses overlap.
-func (p *hashIndex) prefetch(keys [][]byte) {
-	var places [prefetchKeys]struct {
+func (h *hashIndex) prefetch(keys [][]byte) {
+	var lookups [prefetchKeys]struct {
 		shard *shard
 		tag   uint32
 		at    uint64
 		entry *keyEntry
 	}
-	for ; len(keys) > 0; keys = keys[min(len(keys), len(places)):] {
-		now := places[:min(len(keys), len(places))]
-		for i := range now {
-			n, tag, at := p.hash(keys[i])
-			s := p.shards[n].Load()
+	for ; len(keys) > 0; keys = keys[min(len(keys), len(lookups)):] {
+		batch := lookups[:min(len(keys), len(lookups))]
+		for i := range batch {
+			n, tag, at := h.hash(keys[i])
+			s := h.shards[n].Load()
 			at &= uint64(len(s.slots) - 1)
-			now[i].shard = s
-			now[i].tag = tag
-			now[i].at = at
+			batch[i].shard = s
+			batch[i].tag = tag
+			batch[i].at = at
 			prefetch.Line(unsafe.Pointer(&s.slots[at]))
 			prefetch.Line(unsafe.Pointer(&s.tags[at]))
 		}
-		for i := range now {
-			l := &now[i]
+		for i := range batch {
+			l := &batch[i]
 			l.entry = l.shard.candidate(l.tag, l.at)
 			prefetch.Line(unsafe.Pointer(l.entry))
 		}
-		for i := range now {
-			if e := now[i].entry; e != nil {
+		for i := range batch {
+			if e := batch[i].entry; e != nil {
 				prefetch.Line(unsafe.Pointer(unsafe.StringData(e.key)))
 				prefetch.Line(unsafe.Pointer(e.newest.Load()))
 			}
@@ -174,24 +174,24 @@ func (s *shard) candidate(tag uint32, at uint64) *keyEntry {
 }
 
 // add adds an entry for a key that has none.
-func (p *hashIndex) add(e *keyEntry) {
-	p.insert(e, maphash.String(p.seed, e.key))
-	p.count(e, 1)
+func (h *hashIndex) add(e *keyEntry) {
+	h.insert(e, maphash.String(h.seed, e.key))
+	h.count(e, 1)
 }
 
 // count records that an entry was added (change is 1) or removed (change is -1). fill does not call
 // count; its caller must.
-func (p *hashIndex) count(e *keyEntry, change int) {
-	p.entries += change
-	p.names += int64(change * len(e.key))
+func (h *hashIndex) count(e *keyEntry, change int) {
+	h.entries += change
+	h.names += int64(change * len(e.key))
 }
 
-func (p *hashIndex) insert(e *keyEntry, hash uint64) {
+func (h *hashIndex) insert(e *keyEntry, hash uint64) {
 	i, tag, at := splitHash(hash)
-	s := p.shards[i].Load()
+	s := h.shards[i].Load()
 	if (s.used+1)*4 > len(s.slots)*3 {
-		s = p.grow(s)
-		p.shards[i].Store(s)
+		s = h.grow(s)
+		h.shards[i].Store(s)
 	}
 	s.insert(e, tag, at)
 }
@@ -214,7 +214,7 @@ func (s *shard) insert(e *keyEntry, tag uint32, at uint64) {
 
 // grow copies a shard into a larger one, or into one of the same size if many of its slots are
 // deleted. Concurrent readers continue to use the old shard.
-func (p *hashIndex) grow(old *shard) *shard {
+func (h *hashIndex) grow(old *shard) *shard {
 	live := 0
 	for i := range old.slots {
 		if e := old.slots[i].Load(); e != nil && e != deletedSlot {
@@ -228,7 +228,7 @@ func (p *hashIndex) grow(old *shard) *shard {
 	s := newShard(slots)
 	for i := range old.slots {
 		if e := old.slots[i].Load(); e != nil && e != deletedSlot {
-			_, tag, at := p.hash(bytesOf(e.key))
+			_, tag, at := h.hash(bytesOf(e.key))
 			s.insert(e, tag, at)
 		}
 	}
@@ -236,15 +236,15 @@ func (p *hashIndex) grow(old *shard) *shard {
 }
 
 // remove removes e if it is present.
-func (p *hashIndex) remove(e *keyEntry) {
-	i, _, at := p.hash(bytesOf(e.key))
-	s := p.shards[i].Load()
+func (h *hashIndex) remove(e *keyEntry) {
+	i, _, at := h.hash(bytesOf(e.key))
+	s := h.shards[i].Load()
 	mask := uint64(len(s.slots) - 1)
 	for i := at & mask; ; i = (i + 1) & mask {
 		switch s.slots[i].Load() {
 		case e:
 			s.slots[i].Store(deletedSlot)
-			p.count(e, -1)
+			h.count(e, -1)
 			return
 		case nil:
 			return
@@ -254,16 +254,16 @@ func (p *hashIndex) remove(e *keyEntry) {
 
 // suggest asks the writer to add e to the hash index. Any goroutine may call it. Suggestions are
 // best effort and may be dropped.
-func (p *hashIndex) suggest(e *keyEntry) {
-	if p.suggestedCount.Load() < maxSuggestions {
-		p.suggested[(p.suggestedCount.Add(1)-1)%maxSuggestions].Store(e)
+func (h *hashIndex) suggest(e *keyEntry) {
+	if h.suggestedCount.Load() < maxSuggestions {
+		h.suggested[(h.suggestedCount.Add(1)-1)%maxSuggestions].Store(e)
 	}
 }
 
 // suggestions yields the entries that were suggested since the last call.
-func (p *hashIndex) suggestions(yield func(*keyEntry) bool) {
-	for i := range min(p.suggestedCount.Swap(0), maxSuggestions) {
-		if e := p.suggested[i].Swap(nil); e != nil && !yield(e) {
+func (h *hashIndex) suggestions(yield func(*keyEntry) bool) {
+	for i := range min(h.suggestedCount.Swap(0), maxSuggestions) {
+		if e := h.suggested[i].Swap(nil); e != nil && !yield(e) {
 			return
 		}
 	}

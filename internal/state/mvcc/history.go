@@ -23,26 +23,26 @@ func newRowRef(main int64, sub int32, tombstone bool) rowRef {
 	return m
 }
 
-func (m rowRef) main() int64        { return int64(uint64(m.mainHigh)<<32 | uint64(m.mainLow)) }
-func (m rowRef) tombstone() bool    { return m.sub&tombstoneBit != 0 }
-func (m rowRef) isZero() bool       { return m == rowRef{} }
-func (m rowRef) revision() Revision { return Revision{m.main(), int64(m.sub &^ tombstoneBit)} }
+func (r rowRef) main() int64        { return int64(uint64(r.mainHigh)<<32 | uint64(r.mainLow)) }
+func (r rowRef) tombstone() bool    { return r.sub&tombstoneBit != 0 }
+func (r rowRef) isZero() bool       { return r == rowRef{} }
+func (r rowRef) revision() Revision { return Revision{r.main(), int64(r.sub &^ tombstoneBit)} }
 
 // live reports whether m refers to a row that is not a tombstone.
-func (m rowRef) live() bool { return !m.isZero() && !m.tombstone() }
+func (r rowRef) live() bool { return !r.isZero() && !r.tombstone() }
 
 // appendRowKey appends the key of the row.
-func (m rowRef) appendRowKey(b []byte) []byte {
-	b = m.revision().AppendRowKey(b)
-	if m.tombstone() {
+func (r rowRef) appendRowKey(b []byte) []byte {
+	b = r.revision().AppendRowKey(b)
+	if r.tombstone() {
 		b = append(b, tombstoneSuffix)
 	}
 	return b
 }
 
 // partialRecord returns a record with the fields that are known without reading the row.
-func (m rowRef) partialRecord() *record {
-	return &record{main: m.main(), sub: int32(m.sub &^ tombstoneBit), tombstone: m.tombstone(), kind: partial}
+func (r rowRef) partialRecord() *record {
+	return &record{main: r.main(), sub: int32(r.sub &^ tombstoneBit), tombstone: r.tombstone(), kind: partial}
 }
 
 // history holds the references to a key's older rows, oldest first. Only the writer appends to it.
@@ -52,11 +52,11 @@ type history struct {
 	n    atomic.Int64
 }
 
-func (p *history) all() []rowRef {
-	if p == nil {
+func (h *history) all() []rowRef {
+	if h == nil {
 		return nil
 	}
-	return p.refs[:p.n.Load()]
+	return h.refs[:h.n.Load()]
 }
 
 // countUpTo returns the number of leading refs whose revision is at most rev.

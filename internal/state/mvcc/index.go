@@ -104,11 +104,11 @@ func (x *index) snapshot() *node {
 // replaces it with a copy.
 func (x *index) mutable(place **node) *node {
 	if n := *place; n.generation != x.generation {
-		fresh := *n
-		fresh.generation = x.generation
-		fresh.children = slices.Clone(n.children)
-		fresh.sharesSlots = true
-		*place = &fresh
+		clone := *n
+		clone.generation = x.generation
+		clone.children = slices.Clone(n.children)
+		clone.sharesSlots = true
+		*place = &clone
 	}
 	return *place
 }

@@ -3,12 +3,12 @@ package mvcc
 // Memory used by the parts of the index, in bytes, including the typical slack in its tables.
 // TestIndexBytesMatchTheHeap compares the resulting estimate with the actual heap.
 const (
-	slotBytes      = 13  // every key: its slot and its portion of the tree's nodes
-	minPackedBytes = 8   // minimum size of a key in a packed block
-	entryBytes     = 136 // an unpacked key, excluding its name: keyEntry, record and hash index slot
-	historyBytes   = 56  // extra for a key that has been overwritten or deleted
-	rowBytes       = 20  // a dead row: its rowRef and its element in deadRows
-	tombstoneSaves = 48  // bytes to subtract for a deleted key, whose tombstone has no rowRef and often shares a record
+	slotBytes        = 13  // every key: its slot and its portion of the tree's nodes
+	minPackedBytes   = 8   // minimum size of a key in a packed block
+	entryBytes       = 136 // an unpacked key, excluding its name: keyEntry, record and hash index slot
+	historyBytes     = 56  // extra for a key that has been overwritten or deleted
+	rowBytes         = 20  // a dead row: its rowRef and its element in deadRows
+	tombstoneSavings = 48  // bytes to subtract for a deleted key, whose tombstone has no rowRef and often shares a record
 
 	// deletionBytes is the peak memory needed to delete a packed key, excluding its name. The
 	// memory first holds the key's row in the store's transaction, and then the key's keyEntry,
@@ -42,7 +42,7 @@ func discountOf(e *keyEntry, rev int64) int64 {
 	if r := e.newest.Load(); !r.tombstone || r.main != rev {
 		return 0
 	}
-	return (slotBytes+entryBytes+int64(len(e.key)))/2 + historyBytes + rowBytes - tombstoneSaves
+	return (slotBytes+entryBytes+int64(len(e.key)))/2 + historyBytes + rowBytes - tombstoneSavings
 }
 
 func (k *Keyspace) indexUsage() indexUsage {
@@ -50,7 +50,7 @@ func (k *Keyspace) indexUsage() indexUsage {
 	hashed := k.hashIndex
 	keys := int64(root.keys)*slotBytes + k.index.blockBytes + int64(hashed.entries)*entryBytes + hashed.names
 	deleted := max(int(root.keys-root.live)-k.size.unsettled, 0)
-	history := int64(k.compactQueue.len())*historyBytes + k.deadRows.count()*rowBytes - int64(deleted)*tombstoneSaves
+	history := int64(k.compactQueue.len())*historyBytes + k.deadRows.count()*rowBytes - int64(deleted)*tombstoneSavings
 	return indexUsage{
 		bytes: max(keys+history-k.size.discount, 0), names: k.size.names,
 		packed: int(root.keys) - hashed.entries, unsettled: k.size.unsettled,

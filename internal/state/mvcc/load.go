@@ -67,14 +67,14 @@ func withReader(open OpenReader, read func(store.Reader) error) (err error) {
 func readRuns(r store.Reader, from, to int64) (_ []sortedRun, err error) {
 	var w runWriter
 	r.Scan(store.Key, Revision{Main: from}.AppendRowKey(nil), Revision{Main: to}.AppendRowKey(nil), func(k, value []byte) bool {
-		rev, tombstone, bad := ParseRowKey(k)
-		if bad != nil {
-			err = bad
+		rev, tombstone, parseErr := ParseRowKey(k)
+		if parseErr != nil {
+			err = parseErr
 			return false
 		}
-		f, bad := Parse(value)
-		if bad != nil {
-			err = fmt.Errorf("row %v: %w", rev, bad)
+		f, parseErr := Parse(value)
+		if parseErr != nil {
+			err = fmt.Errorf("row %v: %w", rev, parseErr)
 			return false
 		}
 		w.add(row{

@@ -25,9 +25,9 @@ type Grower interface {
 
 // WithMeter returns a copy of the view that reports to m. The copy is meant for a single request.
 func (v *View) WithMeter(m Meter) *View {
-	one := *v
-	one.meter = m
-	return &one
+	metered := *v
+	metered.meter = m
+	return &metered
 }
 
 // meterKeys is the approximate number of keys visited between two calls to Meter.Visited.
@@ -35,13 +35,13 @@ const meterKeys = 256
 
 // walk visits the entries in span in key order until visit returns false, and reports the visits to
 // the meter.
-func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
+func (r *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
 	if span.Single() {
-		walk(s.view.index, s.view.hashIndex, span, visit)
+		walk(r.view.index, r.view.hashIndex, span, visit)
 		return nil
 	}
 	long := false // most short walks end in their first leaf, which is therefore not prefetched
-	return s.scan(span, nil, func(leaf *node, from, to int) (int, bool) {
+	return r.scan(span, nil, func(leaf *node, from, to int) (int, bool) {
 		if long {
 			prefetchSlots(leaf.slots[from:to])
 		}
@@ -69,11 +69,11 @@ func prefetchSlots(slots []slot) {
 
 // scan is like node.scan, but visit also returns the number of keys that it examined, which scan
 // reports to the meter.
-func (s *valueReader) scan(span Span, skip func(*node) bool, visit func(leaf *node, from, to int) (keys int, more bool)) (err error) {
+func (r *valueReader) scan(span Span, skip func(*node) bool, visit func(leaf *node, from, to int) (keys int, more bool)) (err error) {
 	unreported := 0
-	s.view.index.scan(span, skip, func(leaf *node, from, to int) bool {
+	r.view.index.scan(span, skip, func(leaf *node, from, to int) bool {
 		if unreported >= meterKeys {
-			err = s.visited(unreported)
+			err = r.visited(unreported)
 			unreported = 0
 			if err != nil {
 				return false
@@ -86,20 +86,20 @@ func (s *valueReader) scan(span Span, skip func(*node) bool, visit func(leaf *no
 	if err != nil {
 		return err
 	}
-	return s.visited(unreported)
+	return r.visited(unreported)
 }
 
-func (s *valueReader) visited(keys int) error {
-	if s.view.meter == nil {
+func (r *valueReader) visited(keys int) error {
+	if r.view.meter == nil {
 		return nil
 	}
-	s.close() // an open reader blocks commits that grow the file
-	return s.view.meter.Visited(keys)
+	r.close() // an open reader blocks commits that grow the file
+	return r.view.meter.Visited(keys)
 }
 
 // grow ensures that kvs has capacity for n more KeyValues.
-func (s *valueReader) grow(kvs [][]byte, n int) [][]byte {
-	if g, ok := s.view.meter.(Grower); ok {
+func (r *valueReader) grow(kvs [][]byte, n int) [][]byte {
+	if g, ok := r.view.meter.(Grower); ok {
 		return g.Grow(kvs, n)
 	}
 	return slices.Grow(kvs, n)
@@ -109,9 +109,9 @@ func (s *valueReader) grow(kvs [][]byte, n int) [][]byte {
 const kvOverhead = 32
 
 // charge reports to the meter that the result will hold kv.
-func (s *valueReader) charge(kv []byte) error {
-	if s.view.meter == nil {
+func (r *valueReader) charge(kv []byte) error {
+	if r.view.meter == nil {
 		return nil
 	}
-	return s.view.meter.Gathered(len(kv) + kvOverhead)
+	return r.view.meter.Gathered(len(kv) + kvOverhead)
 }

@@ -200,16 +200,16 @@ func (p *modelTest) load() {
 	if p.rand.IntN(2) == 0 {
 		o.CacheBytes = 60 // a key whose value is in memory is not packed
 	}
-	workers, stopped := mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel}, p.keys
+	workers, walkErr := mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel}, p.keys
 	open := func(index *mvcc.LoadedIndex) *mvcc.Keyspace {
 		return testkit.Value(mvcc.NewKeyspace(o, p.disk.Read, reader, func(mvcc.Key, int64) {}, index))(p.t)
 	}
 	p.keys = open(testkit.Value(mvcc.ReadIndex(o, p.disk.Read, workers))(p.t))
-	if stopped != nil {
+	if walkErr != nil {
 		var onDisk store.KeySum
 		reader.Scan(store.Key, nil, nil, func(key, _ []byte) bool { onDisk = onDisk.With(key); return true })
-		saved, sum := p.saveIndex(stopped)
-		if sum != onDisk && stopped.Swept() == stopped.Compacted() {
+		saved, sum := p.saveIndex(walkErr)
+		if sum != onDisk && walkErr.Swept() == walkErr.Compacted() {
 			p.t.Fatal("the saved index has other rows than the store")
 		}
 		if read, _ := p.saveIndex(p.keys); sum == onDisk && !slices.EqualFunc(saved, read, bytes.Equal) {

@@ -27,15 +27,15 @@ type row struct {
 	kvSize                 uint32
 }
 
-// fillRecord copies the fields of w into r.
-func (w row) fillRecord(r *record) {
-	r.main = w.ref.main()
-	r.sub = int32(w.ref.revision().Sub)
-	r.tombstone = w.ref.tombstone()
-	r.kvSize = w.kvSize
-	r.create = w.create
-	r.version = w.version
-	r.lease = w.lease
+// fillRecord copies the fields of r into dst.
+func (r row) fillRecord(dst *record) {
+	dst.main = r.ref.main()
+	dst.sub = int32(r.ref.revision().Sub)
+	dst.tombstone = r.ref.tombstone()
+	dst.kvSize = r.kvSize
+	dst.create = r.create
+	dst.version = r.version
+	dst.lease = r.lease
 }
 
 // keyBuffer holds copies of keys until it is reset.

@@ -3,7 +3,7 @@ package mvcc
 import "kvd/internal/base/threshold"
 
 // In a large keyspace, the writer periodically makes a pass over the leaves and packs the keys that
-// are at rest, which means that they have no history, no lease and no value in memory.
+// have no history, no lease and no value in memory.
 
 const (
 	// A pass begins once the number of candidates (see packing.candidates) exceeds 1/passDivisor of
@@ -55,7 +55,7 @@ func (k *Keyspace) packStep() {
 	})
 }
 
-// packLeaf builds a new block from the leaf's entries that are at rest and its keys that are
+// packLeaf builds a new block from the leaf's packable entries and its keys that are
 // already packed. It returns the work done.
 func (k *Keyspace) packLeaf(leaf *node) (work int) {
 	due := false
@@ -63,7 +63,7 @@ func (k *Keyspace) packLeaf(leaf *node) (work int) {
 		work++
 		if e := leaf.slots[i].load().entry(); e != nil {
 			work += entryWork
-			due = e.atRest()
+			due = e.packable()
 		}
 	}
 	if !due {
@@ -77,7 +77,7 @@ func (k *Keyspace) packLeaf(leaf *node) (work int) {
 		if key := s.load(); key.isPacked() {
 			prefix, suffix := key.name()
 			b.add(s, prefix, suffix, key.packedRow())
-		} else if e := key.entry(); e != nil && e.atRest() {
+		} else if e := key.entry(); e != nil && e.packable() {
 			r := e.newest.Load()
 			b.add(s, "", e.key, row{create: r.create, version: r.version, ref: r.ref(), kvSize: r.kvSize})
 			k.hashIndex.remove(e)
@@ -88,9 +88,9 @@ func (k *Keyspace) packLeaf(leaf *node) (work int) {
 	return work
 }
 
-// atRest reports whether e can be packed without losing information: it has no history, no lease
+// packable reports whether e can be packed without losing information: it has no history, no lease
 // and no value in memory. The last condition implies that its row is on disk.
-func (e *keyEntry) atRest() bool {
+func (e *keyEntry) packable() bool {
 	r := e.newest.Load()
 	return !e.compactable(r) && r.lease == 0 && r.kvData.Load() == nil
 }

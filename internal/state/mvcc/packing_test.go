@@ -98,8 +98,8 @@ func numberedKey(n int) []byte {
 	return fmt.Appendf(nil, "%c/%s%d", 'a'+n%3, strings.Repeat("long", n%2*40), n)
 }
 
-// answers returns a view's results for queries that are derived from seed.
-func answers(v *View, seed uint64, keys int) (all []any, err error) {
+// queryResults returns a view's results for queries that are derived from seed.
+func queryResults(v *View, seed uint64, keys int) (all []any, err error) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	oldest := max(v.compacted, 1)
 	for range 6 {
@@ -116,8 +116,8 @@ func answers(v *View, seed uint64, keys int) (all []any, err error) {
 	groups, _, err := v.Events(AllKeys(), Revision{Main: max(v.revision-1, oldest+1)}, EventLimit{Revisions: 2, Bytes: 1 << 20})
 	for _, g := range groups {
 		for _, e := range g.Events {
-			previous, _, bad := v.Previous(e)
-			all, err = append(all, e.Append(nil, previous)), errors.Join(err, bad)
+			previous, _, parseErr := v.Previous(e)
+			all, err = append(all, e.Append(nil, previous)), errors.Join(err, parseErr)
 		}
 	}
 	if err == nil && v.tooOldFor(oldest) { // Previous does not report this error.
@@ -130,8 +130,8 @@ func answers(v *View, seed uint64, keys int) (all []any, err error) {
 type twinViews struct{ plain, packing *View }
 
 func (v *twinViews) compare(t *testing.T, seed uint64, keys int) {
-	want, plainErr := answers(v.plain, seed, keys)
-	got, packingErr := answers(v.packing, seed, keys)
+	want, plainErr := queryResults(v.plain, seed, keys)
+	got, packingErr := queryResults(v.packing, seed, keys)
 	for _, err := range []error{plainErr, packingErr} {
 		if err != nil && !errors.Is(err, ErrViewTooOld) && !errors.Is(err, ErrCompacted) {
 			t.Error(err)

@@ -56,33 +56,33 @@ func (q *Query) isPlain() bool {
 }
 
 // listPlain executes a plain query in a single pass. Most queries are plain.
-func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err error) {
+func (r *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err error) {
 	limit := int64(math.MaxInt64)
 	maxCount := q.fetchLimit()
 	if q.Limit > 0 {
 		limit = q.Limit
 	}
-	v := s.view
-	stopped := s.walk(q.Span, func(e *keyEntry) bool {
-		r := v.recordAt(e, rev)
-		if r == nil || r.tombstone {
+	v := r.view
+	walkErr := r.walk(q.Span, func(e *keyEntry) bool {
+		rec := v.recordAt(e, rev)
+		if rec == nil || rec.tombstone {
 			return true
 		}
 		result.Count++
 		if result.Count <= limit {
 			var kv []byte
-			if kv, err = s.kv(r); err != nil {
+			if kv, err = r.kv(rec); err != nil {
 				return false
 			}
 			if n := len(result.KVs); n == cap(result.KVs) && n >= fewKVs {
-				result.KVs = s.grow(result.KVs, moreKVs(n, min(int64(v.CountLive(q.Span)), limit)))
+				result.KVs = r.grow(result.KVs, moreKVs(n, min(int64(v.CountLive(q.Span)), limit)))
 			}
 			result.KVs = append(result.KVs, kv)
 		}
 		return result.Count < maxCount
 	})
 	result.More = result.Count > limit
-	return cmp.Or(err, stopped)
+	return cmp.Or(err, walkErr)
 }
 
 // fewKVs is the length up to which a result grows by append. For such short results, asking the
@@ -172,11 +172,11 @@ func (v *View) Range(q Query) (RangeResult, error) {
 }
 
 // findMatches returns the keys that exist at rev, up to the fetchLimit.
-func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, err error) {
+func (r *valueReader) findMatches(q *Query, rev int64) (matches []match, err error) {
 	limit := q.fetchLimit()
-	err = s.walk(q.Span, func(e *keyEntry) bool {
-		if m, r := s.view.find(e, rev); m.live() {
-			matches = append(matches, match{e, orPartial(m, r)})
+	err = r.walk(q.Span, func(e *keyEntry) bool {
+		if m, rec := r.view.find(e, rev); m.live() {
+			matches = append(matches, match{e, orPartial(m, rec)})
 		}
 		return int64(len(matches)) < limit
 	})
@@ -185,8 +185,8 @@ func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, err err
 
 // count returns the number of keys in span that exist at rev. It uses the counts in the tree's
 // nodes, and visits only the leaves in which a key was created or deleted after rev.
-func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
-	v := s.view
+func (r *valueReader) count(span Span, rev int64) (n int64, err error) {
+	v := r.view
 	complete := rev
 	if v.changes > 0 && rev == v.revision { // the nodes' counts include the rest of the transaction
 		complete--
@@ -198,10 +198,10 @@ func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
 		return true
 	}
 	if span.Single() {
-		err = s.walk(span, countEntry)
+		err = r.walk(span, countEntry)
 		return n, err
 	}
-	err = s.scan(span, func(whole *node) bool {
+	err = r.scan(span, func(whole *node) bool {
 		if whole.changed <= complete {
 			n += int64(whole.live)
 		}
@@ -217,10 +217,10 @@ func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
 }
 
 // filterAndSort applies the bounds and the sort order.
-func (s *valueReader) filterAndSort(q *Query, matches []match) ([]match, error) {
+func (r *valueReader) filterAndSort(q *Query, matches []match) ([]match, error) {
 	if q.MinCreate != 0 || q.MaxCreate != 0 || q.Target == ByCreate || q.Target == ByVersion {
 		for _, m := range matches {
-			if err := s.complete(m.record); err != nil {
+			if err := r.complete(m.record); err != nil {
 				return nil, err
 			}
 		}
@@ -231,7 +231,7 @@ func (s *valueReader) filterAndSort(q *Query, matches []match) ([]match, error) 
 	if q.Order == Unsorted && q.Target == ByKey || q.Order == Ascending && q.Target == ByKey {
 		return matches, nil // they were collected in this order
 	}
-	compare, err := s.compareBy(q.Target, matches)
+	compare, err := r.compareBy(q.Target, matches)
 	if err != nil {
 		return nil, err
 	}
@@ -249,7 +249,7 @@ func (q *Query) excludes(r *record) bool {
 		q.MaxCreate != 0 && r.create > q.MaxCreate || q.MinCreate != 0 && r.create < q.MinCreate
 }
 
-func (s *valueReader) compareBy(target Target, matches []match) (func(a, b match) int, error) {
+func (r *valueReader) compareBy(target Target, matches []match) (func(a, b match) int, error) {
 	switch target {
 	case ByVersion:
 		return func(a, b match) int { return cmp.Compare(a.record.version, b.record.version) }, nil
@@ -260,7 +260,7 @@ func (s *valueReader) compareBy(target Target, matches []match) (func(a, b match
 	case ByValue:
 		values := make(map[*record][]byte, len(matches))
 		for _, m := range matches {
-			kv, err := s.kv(m.record)
+			kv, err := r.kv(m.record)
 			if err != nil {
 				return nil, err
 			}
@@ -278,23 +278,23 @@ func (s *valueReader) compareBy(target Target, matches []match) (func(a, b match
 
 // kvs returns the serialized KeyValues of the matches. For a KeysOnly query it builds them from the
 // index.
-func (s *valueReader) kvs(q *Query, matches []match) ([][]byte, error) {
+func (r *valueReader) kvs(q *Query, matches []match) ([][]byte, error) {
 	if len(matches) == 0 {
 		return nil, nil
 	}
 	kvs := make([][]byte, len(matches))
 	for i, m := range matches {
 		if q.KeysOnly {
-			if err := s.complete(m.record); err != nil {
+			if err := r.complete(m.record); err != nil {
 				return nil, err
 			}
 			kvs[i] = encode(m.entry.key, m.record.create, m.record.main, m.record.version, nil, m.record.lease)
-			if err := s.charge(kvs[i]); err != nil {
+			if err := r.charge(kvs[i]); err != nil {
 				return nil, err
 			}
 			continue
 		}
-		kv, err := s.kv(m.record)
+		kv, err := r.kv(m.record)
 		if err != nil {
 			return nil, err
 		}

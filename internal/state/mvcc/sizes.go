@@ -88,7 +88,7 @@ func (v *View) RangeBytes(q Query) (bytes int64, err error) {
 	defer s.close()
 	var found, matches, values, keys int64
 	maxCount := q.fetchLimit()
-	stopped := s.walk(q.Span, func(e *keyEntry) bool {
+	walkErr := s.walk(q.Span, func(e *keyEntry) bool {
 		r := v.recordAt(e, rev)
 		if r == nil || r.tombstone {
 			return true
@@ -122,5 +122,5 @@ func (v *View) RangeBytes(q Query) (bytes int64, err error) {
 	if q.Target == ByValue {
 		bytes += values
 	}
-	return bytes, cmp.Or(err, stopped)
+	return bytes, cmp.Or(err, walkErr)
 }

@@ -21,26 +21,26 @@ type sortItem struct {
 }
 
 // sortedByKey returns the rows in key order. Rows with equal keys stay in revision order.
-func (c *rowSorter) sortedByKey() []sortItem {
-	items := c.items[:0]
-	for i := range c.rows {
+func (s *rowSorter) sortedByKey() []sortItem {
+	items := s.items[:0]
+	for i := range s.rows {
 		items = append(items, sortItem{row: uint32(i)})
 	}
-	c.items = items
-	c.sort(items, 0)
+	s.items = items
+	s.sort(items, 0)
 	return items
 }
 
 // sort sorts rows whose keys share their first depth bytes. It compares eight bytes at a time and
 // skips the bytes that all keys have in common. Keys often have long common prefixes, which a plain
 // string comparison would reread every time.
-func (c *rowSorter) sort(items []sortItem, depth int) {
+func (s *rowSorter) sort(items []sortItem, depth int) {
 	if len(items) < 2 {
 		return
 	}
-	depth += c.commonPrefix(items, depth)
+	depth += s.commonPrefix(items, depth)
 	for i := range items {
-		items[i].setPrefix(c.rows[items[i].row].key[depth:])
+		items[i].setPrefix(s.rows[items[i].row].key[depth:])
 	}
 	slices.SortFunc(items, sortItem.compare)
 	for len(items) > 0 {
@@ -49,7 +49,7 @@ func (c *rowSorter) sort(items []sortItem, depth int) {
 			same++
 		}
 		if items[0].left > 8 {
-			c.sort(items[:same], depth+8)
+			s.sort(items[:same], depth+8)
 		}
 		items = items[same:]
 	}
@@ -57,10 +57,10 @@ func (c *rowSorter) sort(items []sortItem, depth int) {
 
 // commonPrefix returns the number of bytes that all keys have in common after the first depth
 // bytes.
-func (c *rowSorter) commonPrefix(items []sortItem, depth int) int {
-	first := c.rows[items[0].row].key[depth:]
+func (s *rowSorter) commonPrefix(items []sortItem, depth int) int {
+	first := s.rows[items[0].row].key[depth:]
 	for _, p := range items[1:] {
-		if key := c.rows[p.row].key[depth:]; !strings.HasPrefix(key, first) {
+		if key := s.rows[p.row].key[depth:]; !strings.HasPrefix(key, first) {
 			first = first[:commonPrefix(first, key)]
 		}
 	}
@@ -68,28 +68,28 @@ func (c *rowSorter) commonPrefix(items []sortItem, depth int) int {
 }
 
 // setPrefix loads the next bytes to compare from rest, the remainder of the key.
-func (p *sortItem) setPrefix(rest string) {
-	p.left = uint8(min(len(rest), 9))
+func (s *sortItem) setPrefix(rest string) {
+	s.left = uint8(min(len(rest), 9))
 	if len(rest) >= 8 {
-		p.prefix = binary.BigEndian.Uint64([]byte(rest[:8]))
+		s.prefix = binary.BigEndian.Uint64([]byte(rest[:8]))
 		return
 	}
 	var b [8]byte
 	copy(b[:], rest)
-	p.prefix = binary.BigEndian.Uint64(b[:])
+	s.prefix = binary.BigEndian.Uint64(b[:])
 }
 
-func (p sortItem) compare(o sortItem) int {
+func (s sortItem) compare(o sortItem) int {
 	switch {
-	case p.prefix < o.prefix:
+	case s.prefix < o.prefix:
 		return -1
-	case p.prefix > o.prefix:
+	case s.prefix > o.prefix:
 		return 1
-	case p.left != o.left:
-		return int(p.left) - int(o.left)
+	case s.left != o.left:
+		return int(s.left) - int(o.left)
 	default:
-		return int(p.row) - int(o.row)
+		return int(s.row) - int(o.row)
 	}
 }
 
-func (p sortItem) samePrefix(o sortItem) bool { return p.prefix == o.prefix && p.left == o.left }
+func (s sortItem) samePrefix(o sortItem) bool { return s.prefix == o.prefix && s.left == o.left }

@@ -59,8 +59,8 @@ func (w *runWriter) flush() {
 	items := w.sorter.sortedByKey()
 	for i, item := range items {
 		prefetch.Ends(unsafe.Pointer(&rows[items[min(i+2*prefetchDistance, len(items)-1)].row]), int(unsafe.Sizeof(row{})))
-		soon := rows[items[min(i+prefetchDistance, len(items)-1)].row].key
-		prefetch.Ends(unsafe.Pointer(unsafe.StringData(soon)), len(soon))
+		upcoming := rows[items[min(i+prefetchDistance, len(items)-1)].row].key
+		prefetch.Ends(unsafe.Pointer(unsafe.StringData(upcoming)), len(upcoming))
 		w.run.add(&rows[item.row])
 	}
 	run := w.run.finish()

@@ -17,10 +17,10 @@ type revisionRange struct {
 // SplitRevisions divides the revisions in r into n intervals with about the same number of rows.
 // Interval i is [bounds[i], bounds[i+1]).
 func SplitRevisions(r store.Reader, n int) ([]int64, error) {
-	const pieces = 64 // the number of rows in each is estimated from a sample
+	const maxRanges = 64 // the number of rows in each is estimated from a sample
 	last := LastRevision(r)
-	all := append(make([]revisionRange, 0, pieces), revisionRange{from: 0, to: last + 1})
-	for len(all) < pieces {
+	all := append(make([]revisionRange, 0, maxRanges), revisionRange{from: 0, to: last + 1})
+	for len(all) < maxRanges {
 		at, maxRows := 0, -1.0 // split the range with the most rows: after a restore, most revisions have none
 		for i, s := range all {
 			if s.rows > maxRows && s.to-s.from > 1 {

@@ -102,7 +102,7 @@ func visitEach(slots []slot, visit func(*keyEntry) bool) bool {
 func (v *View) Items(span Span, visit func(Item) bool) (err error) {
 	s := valueReader{view: v}
 	defer s.close()
-	stopped := s.walk(span, func(e *keyEntry) bool {
+	walkErr := s.walk(span, func(e *keyEntry) bool {
 		r := v.recordAt(e, v.revision)
 		if r == nil || r.tombstone {
 			return true
@@ -110,7 +110,7 @@ func (v *View) Items(span Span, visit func(Item) bool) (err error) {
 		err = s.complete(r)
 		return err == nil && visit(Item{r})
 	})
-	return cmp.Or(err, stopped)
+	return cmp.Or(err, walkErr)
 }
 
 // KV returns the serialized KeyValue of an item. The caller must not modify it.
@@ -129,74 +129,74 @@ type valueReader struct {
 	slab   byteSlab // holds copies of uncached values, because the reader's memory is valid only until Close
 }
 
-// kv returns the read-only serialized KeyValue of r, and charges it to the meter.
-func (s *valueReader) kv(r *record) ([]byte, error) {
-	kv, err := s.load(r)
+// kv returns the read-only serialized KeyValue of rec, and charges it to the meter.
+func (r *valueReader) kv(rec *record) ([]byte, error) {
+	kv, err := r.load(rec)
 	if err == nil {
-		err = s.charge(kv)
+		err = r.charge(kv)
 	}
 	return kv, err
 }
 
-func (s *valueReader) load(r *record) ([]byte, error) {
-	if !r.accessed.Load() {
-		r.accessed.Store(true)
+func (r *valueReader) load(rec *record) ([]byte, error) {
+	if !rec.accessed.Load() {
+		rec.accessed.Store(true)
 	}
-	if kv := r.kv(); kv != nil {
+	if kv := rec.kv(); kv != nil {
 		return kv, nil
 	}
-	s.key = r.ref().appendRowKey(s.key[:0])
+	r.key = rec.ref().appendRowKey(r.key[:0])
 	var value []byte
-	if s.reader != nil {
-		value = s.reader.Value(store.Key, s.key)
+	if r.reader != nil {
+		value = r.reader.Value(store.Key, r.key)
 	}
 	if value == nil { // no reader is open, or the row was committed and evicted after it was opened
-		s.close() // close first: a commit that waits for the old reader would block opening a new one
-		reader, err := s.view.openReader()
+		r.close() // close first: a commit that waits for the old reader would block opening a new one
+		reader, err := r.view.openReader()
 		if err != nil {
 			return nil, fmt.Errorf("read values: %w", err)
 		}
-		s.reader = reader
-		value = reader.Value(store.Key, s.key)
+		r.reader = reader
+		value = reader.Value(store.Key, r.key)
 	}
 	if value == nil {
-		if s.view.tooOldFor(r.main) {
+		if r.view.tooOldFor(rec.main) {
 			return nil, ErrViewTooOld
 		}
 		return nil, fmt.Errorf("read values: revision %v is in the index but has no row in the database: "+
-			"the database file is damaged; restore it from a snapshot or another member", r.revision())
+			"the database file is damaged; restore it from a snapshot or another member", rec.revision())
 	}
-	kv := s.view.cache.restore(r, value)
+	kv := r.view.cache.restore(rec, value)
 	if kv == nil {
-		kv = s.slab.copy(value)
+		kv = r.slab.copy(value)
 	}
 	return kv, nil
 }
 
 // complete reads the row of a partial record and fills in the missing fields.
-func (s *valueReader) complete(r *record) error {
-	if r.kind != partial {
+func (r *valueReader) complete(rec *record) error {
+	if rec.kind != partial {
 		return nil
 	}
-	kv, err := s.load(r)
+	kv, err := r.load(rec)
 	if err != nil {
 		return err
 	}
 	f, err := Parse(kv)
 	if err != nil {
-		return fmt.Errorf("row %v: %w", r.revision(), err)
+		return fmt.Errorf("row %v: %w", rec.revision(), err)
 	}
-	r.create = f.Create
-	r.version = f.Version
-	r.lease = f.Lease
-	r.kind = 0
+	rec.create = f.Create
+	rec.version = f.Version
+	rec.lease = f.Lease
+	rec.kind = 0
 	return nil
 }
 
-func (s *valueReader) close() {
-	if s.reader != nil {
-		s.reader.Close()
-		s.reader = nil
+func (r *valueReader) close() {
+	if r.reader != nil {
+		r.reader.Close()
+		r.reader = nil
 	}
 }
 

@@ -41,8 +41,8 @@ func (b *sinkBudget) needsOverdraft(bytes int) bool {
 	return bytes > guaranteedBytes && b.overTotal() || bytes > 0 && b.overCeiling()
 }
 
-// encoderRoom returns how many bytes may be encoded at once.
-func (b *sinkBudget) encoderRoom(o *Options) int {
+// encoderLimit returns how many bytes may be encoded at once.
+func (b *sinkBudget) encoderLimit(o *Options) int {
 	switch {
 	case o.LargeBytes == 0:
 		return math.MaxInt

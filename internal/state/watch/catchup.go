@@ -16,7 +16,7 @@ func (h *Hub) catchUp() {
 		if w == nil {
 			return
 		}
-		release := h.o.Processors.Acquire(context.Background())
+		release := h.options.Processors.Acquire(context.Background())
 		h.catchUpOnce(w)
 		release()
 	}
@@ -88,10 +88,10 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 // readHistory reads at most one message of history for w. The result next is the first revision
 // that it did not read.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	limit := h.budget.historyBytes(&h.o)
-	room := h.budget.encoderRoom(&h.o)
+	limit := h.budget.historyBytes(&h.options)
+	encoderLimit := h.budget.encoderLimit(&h.options)
 	groups, after, err := view.Events(w.spec.Span, mvcc.Revision{Main: w.next},
-		mvcc.EventLimit{Revisions: h.o.MessageRevisions, Bytes: limit, RevisionBytes: room})
+		mvcc.EventLimit{Revisions: h.options.MessageRevisions, Bytes: limit, RevisionBytes: encoderLimit})
 	if err != nil {
 		return b, w.next, err
 	}
@@ -112,7 +112,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err
 	if len(events) == 0 {
 		return b, next, nil
 	}
-	enc := encoder{view: view, events: events, logger: h.logger, remaining: room}
+	enc := encoder{view: view, events: events, logger: h.logger, remaining: encoderLimit}
 	all := enc.allEvents()
 	if n := enc.fitting(all, w.spec.PrevKV, limit); n < len(all) {
 		all = all[:n]

@@ -51,59 +51,59 @@ type encodedBulk struct {
 }
 
 // event returns the encoding of event i, or nil if it would exceed the encoder's limit.
-func (x *encoder) event(i int32, previous bool) []byte {
-	e := x.events[i]
+func (enc *encoder) event(i int32, previous bool) []byte {
+	e := enc.events[i]
 	if e.Len() > 1 {
-		return x.bulkEvents(i, previous)
+		return enc.bulkEvents(i, previous)
 	}
 	previous = previous && !e.Created()
-	cache := &x.withoutPrev
+	cache := &enc.withoutPrev
 	if previous {
-		cache = &x.withPrev
+		cache = &enc.withPrev
 	}
 	if *cache == nil {
-		*cache = make([][]byte, len(x.events))
+		*cache = make([][]byte, len(enc.events))
 	}
 	if (*cache)[i] == nil {
-		(*cache)[i] = x.append(nil, e, previous)
+		(*cache)[i] = enc.append(nil, e, previous)
 	}
 	return (*cache)[i]
 }
 
 // bulkEvents returns the encoded events for the keys of bulk deletion i that are in x.span.
-func (x *encoder) bulkEvents(i int32, previous bool) []byte {
-	b, done := x.bulk[i]
+func (enc *encoder) bulkEvents(i int32, previous bool) []byte {
+	b, done := enc.bulk[i]
 	if done {
 		return b.bytes
 	}
-	for e := range x.events[i].Within(x.span) {
-		b.bytes = x.append(b.bytes, e, previous)
+	for e := range enc.events[i].Within(enc.span) {
+		b.bytes = enc.append(b.bytes, e, previous)
 		b.count++
 		if b.bytes == nil {
 			return nil
 		}
 	}
-	if x.bulk == nil {
-		x.bulk = map[int32]encodedBulk{}
+	if enc.bulk == nil {
+		enc.bulk = map[int32]encodedBulk{}
 	}
-	x.bulk[i] = b
+	enc.bulk[i] = b
 	return b.bytes
 }
 
 // append appends an encoded event to b. It returns nil if the event exceeds the encoder's limit.
 // All later calls then return nil without checking whether their event would fit, because measuring
 // an event costs as much as encoding it.
-func (x *encoder) append(b []byte, e *mvcc.Event, previous bool) []byte {
-	if x.remaining <= 0 {
+func (enc *encoder) append(b []byte, e *mvcc.Event, previous bool) []byte {
+	if enc.remaining <= 0 {
 		return nil
 	}
 	var before []byte
 	if previous {
-		before = prevKV(x.view, e, x.logger)
+		before = prevKV(enc.view, e, enc.logger)
 	}
 	size := wire.SizeBytes(eventsField, e.Size(before))
-	x.remaining -= size
-	if x.remaining < 0 {
+	enc.remaining -= size
+	if enc.remaining < 0 {
 		return nil
 	}
 	if b == nil {
@@ -134,13 +134,13 @@ func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
 // revision. The first revision may be larger than maxBytes, but if it exceeds the encoder's limit,
 // fitting returns 0. Previous values count toward the size, because some clients reject messages
 // larger than 4 MiB.
-func (x *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
+func (enc *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 	bytes, whole := 0, 0
 	for at, i := range matched {
-		if at > 0 && x.events[i].Revision().Main != x.events[matched[at-1]].Revision().Main {
+		if at > 0 && enc.events[i].Revision().Main != enc.events[matched[at-1]].Revision().Main {
 			whole = at
 		}
-		encoded := x.event(i, previous)
+		encoded := enc.event(i, previous)
 		bytes += len(encoded)
 		if encoded == nil || bytes > maxBytes && whole > 0 {
 			return whole
@@ -151,9 +151,9 @@ func (x *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 
 // batch builds a batch from the matched events. There must be at least one, and x.fitting must have
 // reported that they fit. Batches that contain the same single event share its bytes.
-func (x *encoder) batch(matched []int32, previous bool) batch {
-	first := x.events[matched[0]]
-	last := x.events[matched[len(matched)-1]]
+func (enc *encoder) batch(matched []int32, previous bool) batch {
+	first := enc.events[matched[0]]
+	last := enc.events[matched[len(matched)-1]]
 	b := batch{
 		matched: matched,
 		first:   first.Revision().Main,
@@ -161,27 +161,27 @@ func (x *encoder) batch(matched []int32, previous bool) batch {
 	}
 	size, rev := 0, int64(0)
 	for _, i := range matched {
-		size += len(x.event(i, previous))
-		b.count += max(x.bulk[i].count, 1)
-		if r := x.events[i].Revision().Main; r != rev {
+		size += len(enc.event(i, previous))
+		b.count += max(enc.bulk[i].count, 1)
+		if r := enc.events[i].Revision().Main; r != rev {
 			b.revisions++
 			rev = r
 		}
 	}
 	if len(matched) == 1 {
-		b.bytes = x.event(matched[0], previous)
+		b.bytes = enc.event(matched[0], previous)
 		return b
 	}
 	b.bytes = make([]byte, 0, size)
 	for _, i := range matched {
-		b.bytes = append(b.bytes, x.event(i, previous)...)
+		b.bytes = append(b.bytes, enc.event(i, previous)...)
 	}
 	return b
 }
 
 // allEvents returns the indexes of all events.
-func (x *encoder) allEvents() []int32 {
-	all := make([]int32, len(x.events))
+func (enc *encoder) allEvents() []int32 {
+	all := make([]int32, len(enc.events))
 	for i := range all {
 		all[i] = int32(i)
 	}
@@ -189,9 +189,9 @@ func (x *encoder) allEvents() []int32 {
 }
 
 // eventsFrom returns the indexes of the events in b that belong to revision rev or later.
-func (x *encoder) eventsFrom(b *batch, rev int64) []int32 {
+func (enc *encoder) eventsFrom(b *batch, rev int64) []int32 {
 	for at, i := range b.matched {
-		if x.events[i].Revision().Main >= rev {
+		if enc.events[i].Revision().Main >= rev {
 			return b.matched[at:]
 		}
 	}

@@ -151,8 +151,8 @@ func (x *groupIndex) visitBulk(e *mvcc.Event, f func(*group)) {
 		}
 		return
 	}
-	for one := range e.Within(mvcc.AllKeys()) {
-		x.visitSingles(one.Key(), f)
+	for single := range e.Within(mvcc.AllKeys()) {
+		x.visitSingles(single.Key(), f)
 	}
 }
 

@@ -14,10 +14,10 @@ import (
 type inbox struct {
 	mu           sync.Mutex
 	publications []publication
-	queued       load  // total of all publications
-	largest      load  // highest event count and highest size of a single publication
-	discarded    int64 // newest revision whose events were discarded; 0 for none
-	idle         bool  // discard all events without waking the hub; see Hub.idleIfUnused
+	queued       queueSize // total of all publications
+	largest      queueSize // highest event count and highest size of a single publication
+	discarded    int64     // newest revision whose events were discarded; 0 for none
+	idle         bool      // discard all events without waking the hub; see Hub.idleIfUnused
 	wake         chan struct{}
 }
 
@@ -29,8 +29,8 @@ type publication struct {
 	bytes    int
 }
 
-// load is the size of one or more publications.
-type load struct{ events, bytes int }
+// queueSize is the size of one or more publications.
+type queueSize struct{ events, bytes int }
 
 func (in *inbox) put(p publication, o Options) {
 	in.mu.Lock()
@@ -40,8 +40,8 @@ func (in *inbox) put(p publication, o Options) {
 		return
 	}
 	in.publications = append(in.publications, p)
-	in.queued = load{in.queued.events + len(p.events), in.queued.bytes + p.bytes}
-	in.largest = load{max(in.largest.events, len(p.events)), max(in.largest.bytes, p.bytes)}
+	in.queued = queueSize{in.queued.events + len(p.events), in.queued.bytes + p.bytes}
+	in.largest = queueSize{max(in.largest.events, len(p.events)), max(in.largest.bytes, p.bytes)}
 	if in.queued.events-in.largest.events > o.QueueEvents || in.queued.bytes-in.largest.bytes > o.QueueBytes {
 		in.discardLocked(p.revision)
 	}
@@ -59,8 +59,8 @@ func (in *inbox) discard(rev int64) {
 
 func (in *inbox) discardLocked(rev int64) {
 	in.publications = nil
-	in.queued = load{}
-	in.largest = load{}
+	in.queued = queueSize{}
+	in.largest = queueSize{}
 	in.discarded = rev
 }
 
@@ -98,8 +98,8 @@ func (in *inbox) takeAll() (publications []publication, discarded int64) {
 	publications = in.publications
 	discarded = in.discarded
 	in.publications = nil
-	in.queued = load{}
-	in.largest = load{}
+	in.queued = queueSize{}
+	in.largest = queueSize{}
 	in.discarded = 0
 	return publications, discarded
 }

@@ -74,12 +74,12 @@ func (l *Large) Encode(ctx context.Context, p Part) ([]byte, error) {
 // visit passes each event to the callback, starting at the given position, until the callback
 // returns false. Each step reads the newest view, because holding an old view would pin memory that
 // the keyspace has released.
-func (l *Large) visit(ctx context.Context, from mvcc.Revision, see func(e *mvcc.Event, previous []byte) bool) (err error) {
+func (l *Large) visit(ctx context.Context, from mvcc.Revision, visit func(e *mvcc.Event, previous []byte) bool) (err error) {
 	h := l.watcher.sink.hub
 	for more := true; more && err == nil; {
-		release := h.o.Processors.Acquire(ctx)
+		release := h.options.Processors.Acquire(ctx)
 		if err = ctx.Err(); err == nil {
-			from, more, err = l.step(h.source(), from, see)
+			from, more, err = l.step(h.source(), from, visit)
 		}
 		release()
 		if errors.Is(err, mvcc.ErrViewTooOld) {
@@ -90,7 +90,7 @@ func (l *Large) visit(ctx context.Context, from mvcc.Revision, see func(e *mvcc.
 	return err
 }
 
-func (l *Large) step(view *mvcc.View, from mvcc.Revision, see func(*mvcc.Event, []byte) bool) (next mvcc.Revision, more bool, err error) {
+func (l *Large) step(view *mvcc.View, from mvcc.Revision, visit func(*mvcc.Event, []byte) bool) (next mvcc.Revision, more bool, err error) {
 	spec := &l.watcher.spec
 	log := l.watcher.sink.hub.logger
 	groups, next, err := view.Events(spec.Span, from, mvcc.EventLimit{Revisions: 1, Bytes: 1, RevisionBytes: largeStepBytes})
@@ -108,7 +108,7 @@ func (l *Large) step(view *mvcc.View, from mvcc.Revision, see func(*mvcc.Event, 
 		if spec.PrevKV {
 			previous = prevKV(view, e, log)
 		}
-		if !see(e, previous) {
+		if !visit(e, previous) {
 			return next, false, nil
 		}
 	}

@@ -59,7 +59,7 @@ func (h *Hub) awaitSending(ctx context.Context) {
 	if h.sending.total < minAwaitedSinks || h.sending.count() == 0 {
 		return
 	}
-	timer := time.NewTimer(h.o.MaxBatchDelay)
+	timer := time.NewTimer(h.options.MaxBatchDelay)
 	defer timer.Stop()
 	for h.sending.count() > 0 {
 		select {

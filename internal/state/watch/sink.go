@@ -63,7 +63,7 @@ func (h *Hub) NewSink() *Sink {
 // during the call, so notify must not block or use the sink or the hub.
 func (h *Hub) NewSinkFunc(notify func()) *Sink {
 	h.metrics.streams.Inc()
-	s := &Sink{hub: h, limit: h.o.SinkBytes, notify: notify, replyTaken: make(chan struct{}, 1)}
+	s := &Sink{hub: h, limit: h.options.SinkBytes, notify: notify, replyTaken: make(chan struct{}, 1)}
 	s.owner = s
 	return s
 }
@@ -303,7 +303,7 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 	m := w.lastMessage
 	cost := b.cost()
 	canAppend := m != nil && b.large == nil && m.epoch == s.epoch
-	fits := canAppend && m.revisions+b.revisions <= h.o.MessageRevisions && m.Bytes+cost <= h.o.MessageBytes
+	fits := canAppend && m.revisions+b.revisions <= h.options.MessageRevisions && m.Bytes+cost <= h.options.MessageBytes
 	if !fits {
 		if m = s.spare.Swap(nil); m == nil {
 			m = &Message{}

@@ -109,7 +109,7 @@ func (o Options) complete() Options {
 // serialized. Watcher state changes only under mu. Workers read history without holding it. Only
 // the hub's goroutine uses matchedGroups and toWake.
 type Hub struct {
-	o       Options
+	options Options
 	source  func() *mvcc.View
 	logger  *slog.Logger
 	metrics *metrics
@@ -139,9 +139,9 @@ type Hub struct {
 // New creates a hub. Call Run to start it. The function source must return the newest view of the
 // keyspace.
 func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
-	h := &Hub{o: o.complete(), source: source, logger: log, distributed: source().Revision()}
+	h := &Hub{options: o.complete(), source: source, logger: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
-	h.budget.total = int64(h.o.TotalBytes)
+	h.budget.total = int64(h.options.TotalBytes)
 	h.budget.overdrawn = map[any]struct{}{}
 	h.groups.singles = map[string]*group{}
 	h.inbox.wake = make(chan struct{}, 1)
@@ -158,7 +158,7 @@ func (h *Hub) Publish(view *mvcc.View, rev int64, events []*mvcc.Event) {
 	for _, e := range events {
 		bytes += e.Size(nil)
 	}
-	h.inbox.put(publication{view: view, revision: rev, events: events, bytes: bytes}, h.o)
+	h.inbox.put(publication{view: view, revision: rev, events: events, bytes: bytes}, h.options)
 }
 
 // Reset makes all watchers read from history. It must be called when a snapshot has
@@ -180,7 +180,7 @@ func (h *Hub) Watchers() int {
 // does not close the sinks; their owners do.
 func (h *Hub) Run(ctx context.Context) error {
 	var workers sync.WaitGroup
-	for range h.o.Workers {
+	for range h.options.Workers {
 		workers.Go(h.catchUp)
 	}
 	defer workers.Wait()
@@ -209,7 +209,7 @@ func (h *Hub) distributeAll(publications []publication) {
 	for _, p := range publications {
 		h.distribute(p)
 		bytes += p.bytes
-		if bytes > h.o.MessageBytes/4 {
+		if bytes > h.options.MessageBytes/4 {
 			h.wakeSinks()
 			bytes = 0
 		}
@@ -269,7 +269,7 @@ func (h *Hub) chunkLen(events []*mvcc.Event) int {
 	for i, e := range events {
 		if i > 0 && e.Revision().Main != events[i-1].Revision().Main {
 			revisions++
-			if revisions == h.o.MessageRevisions || bytes >= h.o.MessageBytes {
+			if revisions == h.options.MessageRevisions || bytes >= h.options.MessageBytes {
 				return i
 			}
 		}
@@ -284,7 +284,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	if rev := events[0].Revision().Main; rev <= h.distributed {
 		panic(fmt.Sprintf("watch: revision %d published after %d", rev, h.distributed))
 	}
-	enc := encoder{view: view, events: events, logger: h.logger, remaining: h.budget.encoderRoom(&h.o)}
+	enc := encoder{view: view, events: events, logger: h.logger, remaining: h.budget.encoderLimit(&h.options)}
 	for i, e := range events {
 		match := func(g *group) {
 			if !g.wants(e) {
@@ -305,7 +305,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 		enc.span = g.span()
 		enc.bulk = nil
 		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
-			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
+			n := enc.fitting(rest, g.prevKV, h.options.MessageBytes)
 			if n == 0 {
 				// too large to encode here; the workers do it under Options.Processors
 				h.unsyncGroup(g, events[rest[0]].Revision().Main)

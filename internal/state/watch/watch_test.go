@@ -458,9 +458,9 @@ func TestCloseRemovesWatchers(t *testing.T) {
 	}
 }
 
-// audience returns as many sinks as the hub waits for, each with a watcher of "a" that has
+// manyWatchers returns as many sinks as the hub waits for, each with a watcher of "a" that has
 // just been sent its first event.
-func (k *keyspace) audience() []*Sink {
+func (k *keyspace) manyWatchers() []*Sink {
 	k.t.Helper()
 	sinks := make([]*Sink, minAwaitedSinks)
 	for i := range sinks {
@@ -485,7 +485,7 @@ func (k *keyspace) sent(s *Sink) {
 func TestEventsGatherWhileThoseBeforeThemAreSent(t *testing.T) {
 	k := newKeyspace(t, Options{MaxBatchDelay: time.Hour})
 	k.run()
-	sinks := k.audience()
+	sinks := k.manyWatchers()
 	k.put("a", "second")
 	k.put("a", "third")
 	for _, s := range sinks {
@@ -508,7 +508,7 @@ func TestEventsGatherWhileThoseBeforeThemAreSent(t *testing.T) {
 func TestAClientThatDoesNotReadDelaysOthersOnce(t *testing.T) {
 	k := newKeyspace(t, Options{MaxBatchDelay: time.Millisecond})
 	k.run()
-	sinks := k.audience()
+	sinks := k.manyWatchers()
 	slow, others := sinks[0], append(sinks[1:], k.hub.NewSink())
 	last := others[len(others)-1]
 	k.expect(last, Created, k.watch(last, Spec{Span: prefix("a")}))
@@ -602,7 +602,7 @@ func TestUnsyncedWatchersKeepSinkLimit(t *testing.T) {
 			events += m.Count
 		}
 	}
-	if most > limit+2*piece*k.hub.o.Workers {
+	if most > limit+2*piece*k.hub.options.Workers {
 		t.Errorf("%d bytes have waited", most)
 	}
 }

@@ -44,17 +44,17 @@ type Watcher struct {
 	// nextBytes is the cost of the history batch that starts at w.next, capped just above
 	// guaranteedBytes. It is 0 if unknown.
 	nextBytes int32
-	state     state
+	state     watcherState
 
 	// Sink.mu guards the fields below.
 	lastMessage *Message // queued message to which events may be appended, or nil
 	queued      int32    // number of messages in the sink's queue
 }
 
-type state uint8
+type watcherState uint8
 
 const (
-	stateNew state = iota
+	stateNew watcherState = iota
 	stateUnsynced
 	stateSynced
 	stateFailed    // canceled by the hub; the owner may still call Cancel
@@ -155,14 +155,14 @@ func (h *Hub) addUnsynced(w *Watcher) {
 
 // stopWatcher stops delivery to a watcher. The watcher stays in its sink. An unsynced watcher also
 // stays in its queue, and is skipped when it is dequeued.
-func (h *Hub) stopWatcher(w *Watcher, s state) {
+func (h *Hub) stopWatcher(w *Watcher, s watcherState) {
 	if w.state == stateSynced {
 		h.leaveGroup(w)
 	}
 	w.setState(s)
 }
 
-func (w *Watcher) setState(s state) {
+func (w *Watcher) setState(s watcherState) {
 	if w.state == stateUnsynced {
 		w.sink.hub.unsyncedCount.Add(-1)
 	}
