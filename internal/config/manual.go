@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"strings"
+
+	"kvd/internal/base/roff"
 )
 
 // Verb describes a kvd subcommand for the help text and the man page.
@@ -14,71 +16,71 @@ type Verb struct {
 
 // DaemonPage returns the kvd(8) man page.
 func DaemonPage(verbs []Verb) string {
-	p := &page{}
-	p.head("KVD", 8)
-	p.section("NAME", `kvd \- key\-value store with the etcd v3 API`)
-	p.section("SYNOPSIS", ".nf\n\\fBkvd\\fR [\\fIflags\\fR]\n\\fBkvd\\fR \\fIcommand\\fR ...\n.fi")
-	p.section("DESCRIPTION", troff("kvd runs one member of a key-value store that implements the etcd v3 API. It is compatible with etcd's clients, files, flags\nand members. It normally runs under systemd as kvd.service and reads its options from "+DefaultFile+". Each option\nis also available as a flag and as an environment variable. The variable's name is KVD_ followed by the option's name in uppercase, with _ in place of -.\nFlags override environment variables, which override the file."))
-	p.paragraph(troff("On its first start, kvd bootstraps or joins a cluster according to its options, so write the configuration file first.\nRun \"kvd config check\" to validate the file. Use kvctl(1) to access the cluster."))
-	p.section("COMMANDS", troff("Without a command, kvd runs the server. The commands work on its configuration and files. Run \"kvd COMMAND --help\" for their options."))
+	p := &roff.Page{}
+	p.Title("KVD", 8, "kvd")
+	p.Section("NAME", `kvd \- key\-value store with the etcd v3 API`)
+	p.Section("SYNOPSIS", ".nf\n\\fBkvd\\fR [\\fIflags\\fR]\n\\fBkvd\\fR \\fIcommand\\fR ...\n.fi")
+	p.Section("DESCRIPTION", roff.Escape("kvd runs one member of a key-value store that implements the etcd v3 API. It is compatible with etcd's clients, files, flags\nand members. It normally runs under systemd as kvd.service and reads its options from "+DefaultFile+". Each option\nis also available as a flag and as an environment variable. The variable's name is KVD_ followed by the option's name in uppercase, with _ in place of -.\nFlags override environment variables, which override the file."))
+	p.Paragraph(roff.Escape("On its first start, kvd bootstraps or joins a cluster according to its options, so write the configuration file first.\nRun \"kvd config check\" to validate the file. Use kvctl(1) to access the cluster."))
+	p.Section("COMMANDS", roff.Escape("Without a command, kvd runs the server. The commands work on its configuration and files. Run \"kvd COMMAND --help\" for their options."))
 	for _, v := range verbs {
-		p.item("kvd "+v.Name, v.Does)
+		p.Item("kvd "+v.Name, v.Does)
 	}
-	p.section("SIGNALS", "")
-	p.item("SIGTERM, SIGINT", "Transfer leadership, close requests and streams, flush all data, and exit with status 0. A second signal makes kvd exit immediately, which also loses no data.")
-	p.item("SIGHUP", "Reload the configuration and apply the options that kvd.toml(5) marks as reloadable. If the configuration has errors, nothing changes.")
-	p.item("SIGUSR1", "Restart as soon as this member holds the cluster's restart lock and the other members have quorum without it. Requires systemd.")
-	p.section("EXIT STATUS", "")
-	p.item("0", "kvd stopped on request.")
-	p.item("1", "kvd failed to start or cannot continue. The last log message gives the cause and the remedy.")
-	p.item("65", "The member's data must be replaced with \"kvd member rejoin\". systemd does not restart the service.")
-	p.item(fmt.Sprint(ExitStatus), "The configuration is invalid. systemd does not restart the service.")
-	p.section("UNITS", "")
-	p.item("kvd.service", "Runs a member. The status line in \"systemctl status kvd\" shows its state, or what it is waiting for.")
-	p.item("kvd@NAME.service", "Runs an additional member on the same host, with its configuration in /etc/kvd/NAME.toml and its data in /var/lib/kvd/NAME.")
-	p.item("kvd.socket, kvd-peer.socket", "Let systemd open the configured listen addresses, and keep them open while kvd restarts. Disabled by default.")
-	p.item("kvd@NAME.socket, kvd-peer@NAME.socket", "The socket units for instance NAME.")
-	p.item("kvd-sockets.service, kvd-sockets@NAME.service", "Run before each start of a service that has socket units, and move the sockets to the configured addresses.")
-	p.item("kvd-restart.socket, kvd-restart@.service", "Check and restart a member's unit at its request, for a coordinated restart, and close its sockets after a stop. The kvd services start them automatically.")
-	p.item("kvd-backup.service, kvd-backup.timer", "The service saves a verified snapshot in /var/backups/kvd, and the timer runs it daily. The newest KVD_BACKUP_KEEP snapshots (14 by default) are retained. Set that variable, and those of kvctl(1), in /etc/kvd/backup.env. Disabled by default.")
-	p.item("kvd-backup@NAME.service, kvd-backup@NAME.timer", "The snapshot units for instance NAME. They use /etc/kvd/NAME.backup.env and /var/backups/kvd/NAME.")
-	p.section("FILES", "")
-	p.item(DefaultFile, "The configuration file; see kvd.toml(5).")
-	p.item(DropInDir(DefaultFile)+"/*.toml", "Drop-in files, which are read together with the configuration file.")
-	p.item("/var/lib/kvd", "The data directory.")
-	p.item("/var/backups/kvd", "Snapshots.")
-	p.item("/etc/kvd/purge-data", "If this file exists, purging the Debian package also deletes the data.")
-	p.item("/usr/share/doc/kvd/docs/README.md", "The manual, which covers clusters, backups and disaster recovery.")
-	p.section("JOURNAL", troff("Journal entries have the fields MEMBER_ID, CLUSTER_ID, TERM and REVISION, and PEER if they concern another member.\nEntries that require operator action have a MESSAGE_ID, and \"journalctl --catalog -u kvd\" explains them."))
-	p.section("OPTIONS", troff("See kvd.toml(5) for the syntax of each option's value."))
+	p.Section("SIGNALS", "")
+	p.Item("SIGTERM, SIGINT", "Transfer leadership, close requests and streams, flush all data, and exit with status 0. A second signal makes kvd exit immediately, which also loses no data.")
+	p.Item("SIGHUP", "Reload the configuration and apply the options that kvd.toml(5) marks as reloadable. If the configuration has errors, nothing changes.")
+	p.Item("SIGUSR1", "Restart as soon as this member holds the cluster's restart lock and the other members have quorum without it. Requires systemd.")
+	p.Section("EXIT STATUS", "")
+	p.Item("0", "kvd stopped on request.")
+	p.Item("1", "kvd failed to start or cannot continue. The last log message gives the cause and the remedy.")
+	p.Item("65", "The member's data must be replaced with \"kvd member rejoin\". systemd does not restart the service.")
+	p.Item(fmt.Sprint(ExitStatus), "The configuration is invalid. systemd does not restart the service.")
+	p.Section("UNITS", "")
+	p.Item("kvd.service", "Runs a member. The status line in \"systemctl status kvd\" shows its state, or what it is waiting for.")
+	p.Item("kvd@NAME.service", "Runs an additional member on the same host, with its configuration in /etc/kvd/NAME.toml and its data in /var/lib/kvd/NAME.")
+	p.Item("kvd.socket, kvd-peer.socket", "Let systemd open the configured listen addresses, and keep them open while kvd restarts. Disabled by default.")
+	p.Item("kvd@NAME.socket, kvd-peer@NAME.socket", "The socket units for instance NAME.")
+	p.Item("kvd-sockets.service, kvd-sockets@NAME.service", "Run before each start of a service that has socket units, and move the sockets to the configured addresses.")
+	p.Item("kvd-restart.socket, kvd-restart@.service", "Check and restart a member's unit at its request, for a coordinated restart, and close its sockets after a stop. The kvd services start them automatically.")
+	p.Item("kvd-backup.service, kvd-backup.timer", "The service saves a verified snapshot in /var/backups/kvd, and the timer runs it daily. The newest KVD_BACKUP_KEEP snapshots (14 by default) are retained. Set that variable, and those of kvctl(1), in /etc/kvd/backup.env. Disabled by default.")
+	p.Item("kvd-backup@NAME.service, kvd-backup@NAME.timer", "The snapshot units for instance NAME. They use /etc/kvd/NAME.backup.env and /var/backups/kvd/NAME.")
+	p.Section("FILES", "")
+	p.Item(DefaultFile, "The configuration file; see kvd.toml(5).")
+	p.Item(DropInDir(DefaultFile)+"/*.toml", "Drop-in files, which are read together with the configuration file.")
+	p.Item("/var/lib/kvd", "The data directory.")
+	p.Item("/var/backups/kvd", "Snapshots.")
+	p.Item("/etc/kvd/purge-data", "If this file exists, purging the Debian package also deletes the data.")
+	p.Item("/usr/share/doc/kvd/docs/README.md", "The manual, which covers clusters, backups and disaster recovery.")
+	p.Section("JOURNAL", roff.Escape("Journal entries have the fields MEMBER_ID, CLUSTER_ID, TERM and REVISION, and PEER if they concern another member.\nEntries that require operator action have a MESSAGE_ID, and \"journalctl --catalog -u kvd\" explains them."))
+	p.Section("OPTIONS", roff.Escape("See kvd.toml(5) for the syntax of each option's value."))
 	for _, o := range table(new(Config)) {
-		p.item("--"+o.name+" "+metavariable(o), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
+		p.Item("--"+o.name+" "+metavariable(o), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
 	}
-	p.section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
-	return p.b.String()
+	p.Section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
+	return p.String()
 }
 
 // FilePage returns the kvd.toml(5) man page.
 func FilePage() string {
-	p := &page{}
-	p.head("KVD.TOML", 5)
-	p.section("NAME", `kvd.toml \- configuration of kvd`)
-	p.section("SYNOPSIS", `\fI`+troff(DefaultFile)+`\fR`)
-	p.section("DESCRIPTION", troff("The configuration file is in TOML format. All options are top-level keys, and _ may be used in place of -. A list is a TOML array or a\ncomma-separated string. A duration is a string such as \"100ms\"; options measured in milliseconds or seconds also accept an integer.\nA size is an integer number of bytes or a string such as \"2GiB\"."))
-	p.paragraph(troff("kvd also reads the *.toml files in the directory that has the file's name plus .d, such as " + DropInDir(DefaultFile) + ", where \"kvd cluster\"\nwrites its settings. An option that has different values in two files is an error."))
-	p.paragraph(troff("The path of a certificate or key, including the keys in auth-token, may be written as \"credential:NAME\". It then refers to the credential that\nsystemd passes with LoadCredential=NAME:... in the unit."))
-	p.paragraph(troff("kvd reports all configuration errors at once, with file, line and column, and does not start if there are any. \"kvd config check\" runs the same\nchecks without starting the server, and \"kvd config explain\" shows each option's value and source. When run from a terminal, these commands assume\nthe data directory of the packaged units and do not check credentials."))
-	p.paragraph(troff("Names, defaults and meanings are the same as in etcd, except for options marked \"kvd only\". \"systemctl reload kvd\" applies changes to\noptions marked \"reloadable\". All other options require a restart."))
+	p := &roff.Page{}
+	p.Title("KVD.TOML", 5, "kvd")
+	p.Section("NAME", `kvd.toml \- configuration of kvd`)
+	p.Section("SYNOPSIS", `\fI`+roff.Escape(DefaultFile)+`\fR`)
+	p.Section("DESCRIPTION", roff.Escape("The configuration file is in TOML format. All options are top-level keys, and _ may be used in place of -. A list is a TOML array or a\ncomma-separated string. A duration is a string such as \"100ms\"; options measured in milliseconds or seconds also accept an integer.\nA size is an integer number of bytes or a string such as \"2GiB\"."))
+	p.Paragraph(roff.Escape("kvd also reads the *.toml files in the directory that has the file's name plus .d, such as " + DropInDir(DefaultFile) + ", where \"kvd cluster\"\nwrites its settings. An option that has different values in two files is an error."))
+	p.Paragraph(roff.Escape("The path of a certificate or key, including the keys in auth-token, may be written as \"credential:NAME\". It then refers to the credential that\nsystemd passes with LoadCredential=NAME:... in the unit."))
+	p.Paragraph(roff.Escape("kvd reports all configuration errors at once, with file, line and column, and does not start if there are any. \"kvd config check\" runs the same\nchecks without starting the server, and \"kvd config explain\" shows each option's value and source. When run from a terminal, these commands assume\nthe data directory of the packaged units and do not check credentials."))
+	p.Paragraph(roff.Escape("Names, defaults and meanings are the same as in etcd, except for options marked \"kvd only\". \"systemctl reload kvd\" applies changes to\noptions marked \"reloadable\". All other options require a restart."))
 	for _, c := range chapters() {
-		p.section(strings.ToUpper(c.title), "")
+		p.Section(strings.ToUpper(c.title), "")
 		for _, o := range c.options {
 			if !o.is(notInFile) {
-				p.item(o.name+" = "+o.literal(), o.help+" "+upperFirst(o.want())+o.remark()+".")
+				p.Item(o.name+" = "+o.literal(), o.help+" "+upperFirst(o.want())+o.remark()+".")
 			}
 		}
 	}
-	p.section("SEE ALSO", `\fBkvd\fR(8), \fBsystemd.exec\fR(5)`)
-	return p.b.String()
+	p.Section("SEE ALSO", `\fBkvd\fR(8), \fBsystemd.exec\fR(5)`)
+	return p.String()
 }
 
 // metavariable returns the placeholder for a flag's value.
@@ -94,41 +96,4 @@ func upperFirst(text string) string {
 		return ""
 	}
 	return strings.ToUpper(text[:1]) + text[1:]
-}
-
-// page builds a man page.
-type page struct{ b strings.Builder }
-
-// head writes the title line. It omits the date so that the output is reproducible.
-func (p *page) head(title string, section int) {
-	fmt.Fprintf(&p.b, ".TH %s %d \"\" kvd\n", title, section)
-}
-
-// section starts a section. The text must already be escaped for roff.
-func (p *page) section(title, text string) {
-	fmt.Fprintf(&p.b, ".SH %s\n", quoted(title))
-	if text != "" {
-		p.b.WriteString(text + "\n")
-	}
-}
-
-func (p *page) paragraph(text string) { p.b.WriteString(".PP\n" + text + "\n") }
-
-// item writes a term and its description.
-func (p *page) item(term, text string) {
-	fmt.Fprintf(&p.b, ".TP\n\\fB%s\\fR\n%s\n", troff(strings.TrimSpace(term)), troff(text))
-}
-
-func quoted(text string) string { return `"` + troff(text) + `"` }
-
-// troff escapes text so that roff prints it literally.
-func troff(text string) string {
-	text = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "^", `\(ha`, "~", `\(ti`).Replace(text)
-	lines := strings.Split(text, "\n")
-	for i, line := range lines {
-		if strings.HasPrefix(line, ".") {
-			lines[i] = `\&` + line
-		}
-	}
-	return strings.Join(lines, "\n")
 }

@@ -5,7 +5,6 @@ package manual
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,18 +12,19 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/internal/base/roff"
 )
 
-// Section is the man page section for commands.
-const Section = "1"
+// manSection is the man page section for commands.
+const manSection = 1
 
 // WriteAll writes a man page for root and for each of its subcommands to dir. Each file is named
 // after the command's path, with dashes for spaces, as in kvctl-member-add.1.
 func WriteAll(dir string, root *cobra.Command) error {
 	for _, cmd := range commands(root) {
-		var page strings.Builder
-		Roff(&page, cmd)
-		if err := os.WriteFile(filepath.Join(dir, pageName(cmd)+"."+Section), []byte(page.String()), 0o644); err != nil {
+		name := fmt.Sprintf("%s.%d", pageName(cmd), manSection)
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(manPage(cmd)), 0o644); err != nil {
 			return fmt.Errorf("write the man pages: %w", err)
 		}
 	}
@@ -117,6 +117,8 @@ type block struct {
 	verbatim bool
 }
 
+func (b block) text() string { return strings.Join(b.lines, "\n") }
+
 // blocks splits a help text at blank lines. Examples and tables, recognized by a prompt,
 // indentation or columns, become verbatim blocks.
 func blocks(text string) (all []block) {
@@ -146,47 +148,57 @@ func blocks(text string) (all []block) {
 	return all
 }
 
-// Roff writes a command's man page.
-func Roff(w io.Writer, cmd *cobra.Command) {
-	fmt.Fprintf(w, ".TH %s %s\n", quoted(strings.ToUpper(pageName(cmd))), Section)
-	summary := lowerFirst(strings.TrimSuffix(cmd.Short, "."))
-	fmt.Fprintf(w, ".SH NAME\n%s \\- %s\n", escapeRoff(pageName(cmd)), escapeRoff(summary))
-	fmt.Fprintf(w, ".SH SYNOPSIS\n.nf\n\\fB%s\\fR\n.fi\n", escapeRoff(cmd.UseLine()))
-	section(w, "DESCRIPTION", description(cmd))
+// manPage returns a command's man page.
+func manPage(cmd *cobra.Command) string {
+	p := &roff.Page{}
+	p.Title(strings.ToUpper(pageName(cmd)), manSection, "")
+	p.Section("NAME", roff.Escape(pageName(cmd)+" - "+lowerFirst(strings.TrimSuffix(cmd.Short, "."))))
+	p.Section("SYNOPSIS", ".nf\n"+roff.Bold(cmd.UseLine())+"\n.fi")
+	textSection(p, "DESCRIPTION", description(cmd))
 	if shown := flags(cmd); len(shown) > 0 {
-		fmt.Fprint(w, ".SH OPTIONS\n")
+		p.Section("OPTIONS", "")
 		for _, f := range shown {
-			fmt.Fprintf(w, ".TP\n\\fB%s\\fR\n%s\n", escapeRoff(signature(f)), escapeRoff(flagDescription(f)))
+			p.Item(signature(f), flagDescription(f))
 		}
 	}
 	if subs := sorted(cmd); len(subs) > 0 {
-		fmt.Fprint(w, ".SH COMMANDS\n")
+		p.Section("COMMANDS", "")
 		for _, sub := range subs {
-			fmt.Fprintf(w, ".TP\n\\fB%s\\fR(%s)\n%s\n", escapeRoff(pageName(sub)), Section, escapeRoff(sub.Short))
+			p.Tagged(reference(sub), sub.Short)
 		}
 	}
 	if cmd.Example != "" {
-		section(w, "EXAMPLES", dedent(cmd.Example))
+		textSection(p, "EXAMPLES", dedent(cmd.Example))
 	}
 	if cmd.HasParent() {
-		fmt.Fprintf(w, ".SH SEE ALSO\n\\fB%s\\fR(%s)", escapeRoff(pageName(cmd.Parent())), Section)
-		if root := cmd.Root(); root != cmd.Parent() {
-			fmt.Fprintf(w, ", \\fB%s\\fR(%s)", escapeRoff(pageName(root)), Section)
+		related := reference(cmd.Parent())
+		if cmd.Root() != cmd.Parent() {
+			related += ", " + reference(cmd.Root())
 		}
-		fmt.Fprintln(w)
+		p.Section("SEE ALSO", related)
 	}
+	return p.String()
 }
 
-func section(w io.Writer, title, text string) {
-	fmt.Fprintf(w, ".SH %s\n", title)
-	for i, b := range blocks(text) {
-		switch {
-		case b.verbatim:
-			fmt.Fprintf(w, ".PP\n.RS\n.nf\n%s\n.fi\n.RE\n", escapeRoffLines(b.lines))
-		case i > 0:
-			fmt.Fprintf(w, ".PP\n%s\n", escapeRoffLines(b.lines))
-		default:
-			fmt.Fprintf(w, "%s\n", escapeRoffLines(b.lines))
+// reference returns the markup that refers to a command's man page.
+func reference(cmd *cobra.Command) string {
+	return fmt.Sprintf("%s(%d)", roff.Bold(pageName(cmd)), manSection)
+}
+
+// textSection writes a help text as a section.
+func textSection(p *roff.Page, title, text string) {
+	all := blocks(text)
+	first := ""
+	if len(all) > 0 && !all[0].verbatim {
+		first = roff.Escape(all[0].text())
+		all = all[1:]
+	}
+	p.Section(title, first)
+	for _, b := range all {
+		if b.verbatim {
+			p.Verbatim(b.text())
+		} else {
+			p.Paragraph(roff.Escape(b.text()))
 		}
 	}
 }
@@ -205,25 +217,6 @@ func dedent(text string) string {
 	}
 	return strings.Join(lines, "\n")
 }
-
-func escapeRoffLines(lines []string) string {
-	safe := make([]string, len(lines))
-	for i, line := range lines {
-		safe[i] = escapeRoff(line)
-	}
-	return strings.Join(safe, "\n")
-}
-
-// escapeRoff escapes text so that roff prints it literally.
-func escapeRoff(text string) string {
-	text = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", "\\`", "^", `\(ha`, "~", `\(ti`).Replace(text)
-	if strings.HasPrefix(text, ".") {
-		text = `\&` + text
-	}
-	return text
-}
-
-func quoted(text string) string { return `"` + escapeRoff(text) + `"` }
 
 func lowerFirst(text string) string {
 	if len(text) > 1 && text[1] >= 'a' && text[1] <= 'z' {

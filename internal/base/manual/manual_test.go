@@ -66,10 +66,9 @@ func TestManRendersThePagesWithoutAWarning(t *testing.T) {
 	if err != nil {
 		t.Skip("there is no groff here")
 	}
-	var page strings.Builder
-	Roff(&page, tree().Commands()[0].Commands()[0])
+	page := manPage(tree().Commands()[0].Commands()[0])
 	cmd := exec.CommandContext(t.Context(), groff, "-man", "-Tascii", "-ww", "-z")
-	cmd.Stdin = strings.NewReader(page.String())
+	cmd.Stdin = strings.NewReader(page)
 	if out, err := cmd.CombinedOutput(); err != nil || len(out) > 0 {
 		t.Errorf("groff: %v\n%s", err, out)
 	}

@@ -54,7 +54,7 @@ func options(w io.Writer, cmd *cobra.Command) {
 func prose(text string) string {
 	var out []string
 	for _, b := range blocks(text) {
-		lines := strings.Join(b.lines, "\n")
+		lines := b.text()
 		if b.verbatim {
 			lines = "```\n" + lines + "\n```"
 		} else {
