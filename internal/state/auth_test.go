@@ -12,7 +12,7 @@ import (
 	"kvd/internal/state/auth"
 )
 
-func TestAnAdministratorKeepsALeaseWithoutALookAtItsKeys(t *testing.T) {
+func TestAdminLeaseCheckDoesNotVisitKeys(t *testing.T) {
 	c := newSession(t)
 	c.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
 	for i := range 1000 {

@@ -108,7 +108,7 @@ func describeStore(c *session) (lines []string) {
 
 // Two machines apply the same entries. One deletes key by key. The other deletes in bulk, settles
 // at random times, and packs keys.
-func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
+func TestBulkDeletionsMatchPlainDeletions(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	first := testkit.Seed(t)
@@ -217,7 +217,7 @@ func allocated(f func()) (objects, bytes uint64) {
 	return after.Mallocs - before.Mallocs, after.TotalAlloc - before.TotalAlloc
 }
 
-func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
+func TestBulkDeletionAllocatesNothingPerKey(t *testing.T) {
 	testkit.Slow(t)
 	const keys = 50_000
 	all := &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}
@@ -262,7 +262,7 @@ func TestRevokeLeavesKeysThatWereNeverAttached(t *testing.T) {
 	}
 }
 
-func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.T) {
+func TestLeasePermissionCoversExistingKeysWithoutVisitingEach(t *testing.T) {
 	c := newFilledSession(t, 5000)
 	for _, name := range []string{auth.Root, "ann"} {
 		c.apply(&Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: name, Options: &authpb.UserAddOptions{NoPassword: true}}})
@@ -292,7 +292,7 @@ func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.
 
 // The index's counts suggest that only the lease's keys lie between its first and last key. That is
 // wrong if some deleted keys are still attached.
-func TestRevokeLeavesAKeyOfNoLeaseBetweenItsOwn(t *testing.T) {
+func TestRevokeKeepsUnleasedKeyBetweenLeasedKeys(t *testing.T) {
 	for _, settled := range []bool{false, true} {
 		c := newFilledSession(t, 1000)
 		gone := c.apply(&Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k5"), RangeEnd: []byte("k6")}}).Reply.(*DeleteReply).Deleted

@@ -31,7 +31,7 @@ func TestDecodeLegacyRequestsOfEtcd35(t *testing.T) {
 	}
 }
 
-func TestDecodeRefusesOtherV2Requests(t *testing.T) {
+func TestDecodeRejectsOtherV2Requests(t *testing.T) {
 	request := func(method, path string) []byte {
 		b := protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), 7)
 		b = protowire.AppendString(protowire.AppendTag(b, 2, protowire.BytesType), method)
@@ -44,7 +44,7 @@ func TestDecodeRefusesOtherV2Requests(t *testing.T) {
 		t.Errorf("a key of the v2 API is not named as one: %v", err)
 	}
 	if _, _, err := Decode([]byte{0xff}); errors.Is(err, ErrV2) {
-		t.Errorf("damage passes for the v2 API: %v", err)
+		t.Errorf("corruption is reported as a v2 request: %v", err)
 	}
 	for name, data := range map[string][]byte{
 		"a key":                    request("PUT", "/1/a"),

@@ -16,7 +16,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestNoNewOptionReachesTheMachine(t *testing.T) {
+func TestMachineHasNoUnreviewedOptions(t *testing.T) {
 	var fields func(prefix string, of reflect.Type) []string
 	fields = func(prefix string, of reflect.Type) (names []string) {
 		for _, f := range reflect.VisibleFields(of) {
@@ -65,7 +65,7 @@ func addLearner(id member.ID, limit int) Entry {
 	return Entry{Change: c.Entry(1)}
 }
 
-func TestOptionsDoNotDecideTheOutcomeOfAnEntry(t *testing.T) {
+func TestOptionsDoNotAffectEntryOutcome(t *testing.T) {
 	for _, o := range []Options{{}, {MinLeaseTTL: 1, MaxLearners: -1}, {MinLeaseTTL: 75, MaxLearners: 9}} {
 		disk := store.NewMem()
 		m := loadWith(t, disk, o)

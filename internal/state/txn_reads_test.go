@@ -37,7 +37,7 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 
 // Each transaction runs on two machines. On one it starts with a large range, so that all its
 // ranges are deferred. They are read only after further writes and a compaction.
-func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
+func TestDeferredRangesSeeStateAtTheirPositionInTxn(t *testing.T) {
 	testkit.Slow(t)
 	rng := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	inline, deferring := newSession(t), newSessionWith(t, mvcc.Options{BulkKeys: 1, PackAbove: 1})
@@ -84,7 +84,7 @@ type rejectingMeter struct{ err error }
 func (m rejectingMeter) Gathered(int) error { return m.err }
 func (m rejectingMeter) Visited(int) error  { return m.err }
 
-func TestLargeValuesAreDeferredAndAFailedReadHoldsUpNoCompaction(t *testing.T) {
+func TestLargeValuesAreDeferredAndFailedReadBlocksNoCompaction(t *testing.T) {
 	c := newSession(t)
 	c.apply(&Request{Txn: txnOf(opPut("a", make([]byte, inlineBytes/4)))})
 	reply := c.apply(&Request{Txn: txnOf(append(times(5, opRange("a", "")), opPut("a", nil))...)}).Reply.(*TxnReply)
@@ -112,7 +112,7 @@ func (r countedReader) Close() error {
 	return r.Reader.Close()
 }
 
-func TestDeferredRangesOutlastASnapshot(t *testing.T) {
+func TestDeferredRangesSurviveSnapshotInstall(t *testing.T) {
 	c, open := newSession(t), 0
 	read := func() (store.Reader, error) {
 		r, err := c.disk.Read()

@@ -11,7 +11,7 @@ import (
 
 // A compaction may remove the key that a comparison reads. The wrong branch is then chosen, and its
 // error must not reach the caller.
-func TestAnOutdatedViewTellsNoErrorOfTheWrongBranch(t *testing.T) {
+func TestOutdatedViewHidesErrorOfWrongBranch(t *testing.T) {
 	c := newSession(t)
 	key := []byte("k")
 	c.apply(&Request{Put: &pb.PutRequest{Key: key}})
@@ -29,6 +29,6 @@ func TestAnOutdatedViewTellsNoErrorOfTheWrongBranch(t *testing.T) {
 		Failure: get(1000),
 	})
 	if !errors.Is(err, mvcc.ErrViewTooOld) {
-		t.Errorf("%v, want that a newer view is asked", err)
+		t.Errorf("%v, want ErrViewTooOld", err)
 	}
 }

@@ -39,7 +39,7 @@ func puts(prefix string, n int) (ops []*pb.RequestOp) {
 	return ops
 }
 
-func TestWeightIsTheWorkOfAllLevels(t *testing.T) {
+func TestEstimateWorkCoversAllNestingLevels(t *testing.T) {
 	const keys, limit = 20_000, 10_000
 	c := newSession(t)
 	c.apply(&Request{Txn: txnOf(slices.Concat(puts("a", keys), puts("b", 500))...)})
@@ -79,15 +79,15 @@ func TestWeightIsTheWorkOfAllLevels(t *testing.T) {
 		"many nested operations":        {txnOf(times(30, opTxn(txnOf(times(30, opRange("a", ""))...)))...), true},
 	} {
 		if weight, _ := c.machine.View().EstimateWork(tc.txn, limit); weight > limit != tc.heavy {
-			t.Errorf("%s: weight %d with a limit of %d", name, weight, limit)
+			t.Errorf("%s: work %d with a limit of %d", name, weight, limit)
 		}
 	}
 	if _, visited := c.machine.View().EstimateWork(compares(1, pb.Compare_MOD, "a", "b"), limit); visited != keys {
-		t.Errorf("a free compare visits %d keys, so it would not take its turn", visited)
+		t.Errorf("a free compare visits %d keys, so it would bypass the fair queue", visited)
 	}
 	huge := txnOf(times(100, opTxn(compares(100, pb.Compare_MOD, "a", "b")))...)
 	if weight, _ := c.machine.View().EstimateWork(huge, limit); weight > 2*keys {
-		t.Errorf("weighing went on to %d", weight)
+		t.Errorf("the estimate continued to %d", weight)
 	}
 }
 

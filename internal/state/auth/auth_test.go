@@ -40,7 +40,7 @@ func TestLoadReadsEnabledAndRevision(t *testing.T) {
 	}
 }
 
-func TestDamagedRowsAreRefused(t *testing.T) {
+func TestCorruptRowsAreRejected(t *testing.T) {
 	for want, rows := range map[string][]string{
 		"row authEnabled holds 02":      {"authEnabled", "\x02"},
 		"row authEnabled holds 0100":    {"authEnabled", "\x01\x00"},

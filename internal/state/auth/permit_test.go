@@ -45,7 +45,7 @@ func (k *storedUsers) do(change func(rows *store.Batch) error) error {
 	var rows store.Batch
 	err := change(&rows)
 	if err != nil && rows.Len() > 0 {
-		k.t.Errorf("refused with %v, and yet there are rows", err)
+		k.t.Errorf("rejected with %v, but there are rows", err)
 	}
 	if fault := k.disk.Commit(store.ConsistentIndex{}, &rows); fault != nil {
 		k.t.Fatal(fault)
@@ -87,7 +87,7 @@ func one(a Access) func(func(Access) bool) {
 // The test checks every key of up to two letters from a four-letter alphabet, and every range
 // between such keys. A range is allowed if and only if all keys in it are allowed, including longer
 // keys that lie between two of the short ones.
-func TestARangeIsAllowedIfAllItsKeysAre(t *testing.T) {
+func TestRangeIsAllowedIfAllItsKeysAre(t *testing.T) {
 	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 2))
 	var keys []string
@@ -165,7 +165,7 @@ func coversRange(granted []*authpb.Permission, key, end string, write bool) bool
 	return true
 }
 
-func TestWhoMayIsDecidedInEtcdsOrder(t *testing.T) {
+func TestPermissionChecksRunInEtcdsOrder(t *testing.T) {
 	k := enabled(t)
 	k.must(func(rows *store.Batch) error { return k.Grant("r", permission(authpb.READ, "a", "b"), rows) })
 	v := k.View()
@@ -201,7 +201,7 @@ func TestWhoMayIsDecidedInEtcdsOrder(t *testing.T) {
 }
 
 // A put may use a lease with 100,000 keys, and requests access to each of them.
-func TestAnAdministratorIsCheckedOnce(t *testing.T) {
+func TestAdminIsCheckedOnce(t *testing.T) {
 	v := enabled(t).View()
 	asked := 0
 	err := v.Permit(Caller{Root, v.Revision()}, func(yield func(Access) bool) {
@@ -213,7 +213,7 @@ func TestAnAdministratorIsCheckedOnce(t *testing.T) {
 	}
 }
 
-func TestTheLastAdministratorStays(t *testing.T) {
+func TestRootUserCannotBeRemovedWhileAuthIsEnabled(t *testing.T) {
 	k := enabled(t)
 	for name, change := range map[string]func(*store.Batch) error{
 		"delete root":      func(rows *store.Batch) error { return k.DeleteUser(Root, rows) },
@@ -227,14 +227,14 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	}
 	k.must(func(rows *store.Batch) error { k.Disable(rows); return nil })
 	if err := k.do(func(rows *store.Batch) error { return k.DeleteUser(Root, rows) }); err != nil {
-		t.Errorf("nobody is asked, but root stays: %v", err)
+		t.Errorf("authentication is disabled, but root cannot be removed: %v", err)
 	}
 	if err := k.do(k.Enable); !errors.Is(err, ErrRootUserMissing) {
 		t.Errorf("enable: %v", err)
 	}
 }
 
-func TestNamesFitIntoRows(t *testing.T) {
+func TestNamesLongerThanRowKeyAreRejected(t *testing.T) {
 	k := newStoredUsers(t)
 	long := strings.Repeat("x", MaxName+1)
 	if err := k.do(func(rows *store.Batch) error { return k.AddUser(long, nil, nil, rows) }); !errors.Is(err, ErrNameTooLong) {
@@ -246,7 +246,7 @@ func TestNamesFitIntoRows(t *testing.T) {
 }
 
 // The reloaded users equal the stored ones, and a published view never changes.
-func TestABookIsReadBack(t *testing.T) {
+func TestUsersAndRolesSurviveReload(t *testing.T) {
 	k := enabled(t)
 	k.must(
 		func(rows *store.Batch) error { return k.Grant("r", permission(authpb.READWRITE, "a", "\x00"), rows) },
@@ -322,7 +322,7 @@ func TestTokenKeysAreReplacedAndDropped(t *testing.T) {
 	}
 }
 
-func TestAUserIsTheSameUntilItsPasswordChanges(t *testing.T) {
+func TestUserIsTheSameUntilPasswordChanges(t *testing.T) {
 	k := enabled(t)
 	since := k.Now().Revision()
 	for _, c := range []struct {
@@ -345,7 +345,7 @@ func TestAUserIsTheSameUntilItsPasswordChanges(t *testing.T) {
 				same = append(same, name)
 			}
 			if !k.View().SameSince(k.Now().Revision(), name) && name != "nobody" {
-				t.Errorf("%s is not who it is", name)
+				t.Errorf("%s does not count as the same user", name)
 			}
 		}
 		if got := strings.Join(same, " "); got != c.same {

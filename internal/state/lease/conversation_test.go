@@ -13,10 +13,10 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestConversation runs the golden files. Each block has commands, a line of dashes, and the
+// TestLeaseGoldenScripts runs the golden files. Each block has commands, a line of dashes, and the
 // expected output. Each command's writes are committed, and "reload" restarts from the committed
 // state.
-func TestConversation(t *testing.T) {
+func TestLeaseGoldenScripts(t *testing.T) {
 	paths := []string{"testdata/book.txt", "testdata/deadlines.txt"}
 	for _, path := range paths {
 		t.Run(path, func(t *testing.T) {
@@ -34,7 +34,7 @@ func TestConversation(t *testing.T) {
 					}
 				}
 				if got.String() != want {
-					t.Errorf("after\n%s\nthe answer is\n%s\nwant\n%s", commands, got.String(), want)
+					t.Errorf("after\n%s\nthe output is\n%s\nwant\n%s", commands, got.String(), want)
 				}
 			}
 		})

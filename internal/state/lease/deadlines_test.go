@@ -65,7 +65,7 @@ func mostPerSecond(ends []time.Duration) (most int) {
 	return most
 }
 
-func TestPromotionSpreadsACrowd(t *testing.T) {
+func TestPromoteSpreadsManySimultaneousExpiries(t *testing.T) {
 	for name, c := range map[string]struct {
 		n   int
 		ttl func(int) int64
@@ -82,21 +82,21 @@ func TestPromotionSpreadsACrowd(t *testing.T) {
 			d.Promote(v, now, time.Second)
 			all := ends(&d, v, now)
 			if most := mostPerSecond(all); most > spreadThreshold {
-				t.Errorf("%d end within a second", most)
+				t.Errorf("%d expire within a second", most)
 			}
 			for _, l := range v.All() {
 				if at, ok := d.Deadline(l.ID); !ok || at.Sub(now) < time.Second+seconds(l.TTL) {
-					t.Fatalf("lease %d of %d s ends after %v", l.ID, l.TTL, at.Sub(now))
+					t.Fatalf("lease %d of %d s expires after %v", l.ID, l.TTL, at.Sub(now))
 				}
 			}
 			if last, want := all[len(all)-1], time.Second+seconds(c.ttl(c.n-1))+time.Duration(c.n)*time.Second/maxExpiriesPerSecond; last > want {
-				t.Errorf("the last ends after %v, want at most %v", last, want)
+				t.Errorf("the last expires after %v, want at most %v", last, want)
 			}
 		})
 	}
 }
 
-func TestPromotionOfFewerThanACrowdMovesNone(t *testing.T) {
+func TestPromoteDoesNotSpreadFewLeases(t *testing.T) {
 	v := manyLeases(t, spreadThreshold-1, func(int) int64 { return 60 })
 	var d Deadlines
 	now := newClock().zero
@@ -109,7 +109,7 @@ func TestPromotionOfFewerThanACrowdMovesNone(t *testing.T) {
 // The expected times follow from etcd's rule for two groups of 1000 equal leases. In each group,
 // the first 750 keep their deadline, and every later one, the n-th, expires n/750 seconds after
 // them.
-func TestCrowdIsSpreadAsEtcdDoes(t *testing.T) {
+func TestExpirySpreadingMatchesEtcd(t *testing.T) {
 	v := manyLeases(t, 2000, func(i int) int64 { return 60 + int64(i)/1000*100 })
 	var d Deadlines
 	now := newClock().zero
@@ -120,14 +120,14 @@ func TestCrowdIsSpreadAsEtcdDoes(t *testing.T) {
 			want += time.Duration(float64(time.Second) * float64(n) / 750)
 		}
 		if at != want {
-			t.Fatalf("lease %d of 2000 ends after %v, want %v", i+1, at, want)
+			t.Fatalf("lease %d of 2000 expires after %v, want %v", i+1, at, want)
 		}
 	}
 }
 
-// TestDeadlinesAgreeWithASlowList compares Deadlines with a naive model under random sets, removals
+// TestDeadlinesMatchModel compares Deadlines with a naive model under random sets, removals
 // and expiries.
-func TestDeadlinesAgreeWithASlowList(t *testing.T) {
+func TestDeadlinesMatchModel(t *testing.T) {
 	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	d := Deadlines{Retry: 3 * time.Second}
@@ -178,7 +178,7 @@ func TestDeadlinesAgreeWithASlowList(t *testing.T) {
 
 // Promotion must not allocate per lease. With a million leases, such allocations would block a new
 // leader for most of a second.
-func TestPromotionTakesNoMemoryForEachLease(t *testing.T) {
+func TestPromoteAllocatesNothingPerLease(t *testing.T) {
 	const leases = 20_000
 	v := manyLeases(t, leases, func(i int) int64 { return int64(60 + i%1000) })
 	d := Deadlines{Checkpoints: true}

@@ -50,7 +50,7 @@ func unpack(t *testing.T, name string) (path string) {
 	return path
 }
 
-func TestDamagedRowIsNamed(t *testing.T) {
+func TestLoadErrorNamesCorruptRow(t *testing.T) {
 	for name, value := range map[string]string{
 		"no lease":  "\x10\x02",
 		"cut short": "\x08\xe9\x07\x10",
@@ -86,9 +86,9 @@ func TestRowsSurviveTheRoundTrip(t *testing.T) {
 	}
 }
 
-// TestBookAgreesWithASlowOne compares Leases with a map of maps under random commands, and checks
+// TestLeasesMatchModel compares Leases with a map of maps under random commands, and checks
 // that earlier views do not change.
-func TestBookAgreesWithASlowOne(t *testing.T) {
+func TestLeasesMatchModel(t *testing.T) {
 	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	s := newScript(t)
@@ -163,7 +163,7 @@ func withOneLease(t *testing.T) *Leases {
 	return s.leases
 }
 
-func TestViewIsFreeWithoutAChange(t *testing.T) {
+func TestViewIsReusedWithoutChange(t *testing.T) {
 	b := withOneLease(t)
 	v := b.View()
 	b.Detach(1, keyName("nothing"))

@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
+func TestChangeEncodingMatchesEtcd(t *testing.T) {
 	m := Member{ID: 5, PeerURLs: []string{"http://a:1"}}
 	learner := Member{ID: 5, PeerURLs: []string{"http://a:1"}, Learner: true}
 	named := Member{ID: 5, PeerURLs: []string{"http://a:1"}, Name: "m1"}
@@ -48,7 +48,7 @@ func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
 	}
 }
 
-func TestMalformedChangesAreRefused(t *testing.T) {
+func TestMalformedChangesAreRejected(t *testing.T) {
 	five := uint64(5)
 	for want, cc := range map[string]*raftpb.ConfChange{
 		"unknown type":       {Type: raftpb.ConfChangeType(9).Enum(), NodeId: &five},

@@ -44,9 +44,9 @@ func etcdReader(t *testing.T) store.Reader {
 	return r
 }
 
-// TestRowsAreByteForByteEtcds replays that member's history on an empty store, and compares all
+// TestRowsMatchEtcdByteForByte replays that member's history on an empty store, and compares all
 // rows.
-func TestRowsAreByteForByteEtcds(t *testing.T) {
+func TestRowsMatchEtcdByteForByte(t *testing.T) {
 	theirs := etcdReader(t)
 	loaded := testkit.Value(Load(theirs))(t)
 	if len(loaded.Members()) != 2 || len(loaded.View().RemovedIDs()) != 1 || loaded.ClusterVersion() != (Version{3, 7, 0}) {
@@ -104,9 +104,9 @@ func compare(t *testing.T, bucket store.Bucket, a, b store.Reader) {
 	})
 }
 
-// TestTreeIsByteForByteEtcds compares the tree with the data of a real Raft snapshot. etcd writes
+// TestTreeMatchesEtcdByteForByte compares the tree with the data of a real Raft snapshot. etcd writes
 // the members in map order, and in this snapshot they happen to be sorted by ID.
-func TestTreeIsByteForByteEtcds(t *testing.T) {
+func TestTreeMatchesEtcdByteForByte(t *testing.T) {
 	want := snapshotData(t)
 	b := testkit.Value(Load(etcdReader(t)))(t)
 	if got := b.Tree(); !bytes.Equal(got, want) {

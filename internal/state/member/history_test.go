@@ -2,7 +2,7 @@ package member
 
 import "testing"
 
-func TestPositionsContradictOnlyWhereNoLogLeadsThroughBoth(t *testing.T) {
+func TestPositionsContradictOnlyIfNoLogContainsBoth(t *testing.T) {
 	for name, c := range map[string]struct {
 		p, q Position
 		want bool
@@ -24,14 +24,14 @@ func TestPositionsContradictOnlyWhereNoLogLeadsThroughBoth(t *testing.T) {
 	}
 }
 
-func TestTheOriginTellsApartWhatTheNewestPositionsDoNot(t *testing.T) {
+func TestOriginDistinguishesHistoriesWithCompatiblePositions(t *testing.T) {
 	old := History{Origin: Position{3, 1}, Applied: Position{1000, 900}}
 	restored := History{Origin: Position{3, 800}, Applied: Position{20, 810}}
 	if old.Applied.Contradicts(restored.Applied) || !old.Contradicts(restored) || !restored.Contradicts(old) {
-		t.Errorf("%v and %v pass for one", old, restored)
+		t.Errorf("%v and %v count as the same history", old, restored)
 	}
 	joined := History{Applied: Position{15, 805}}
 	if joined.Contradicts(restored) || (History{}).Contradicts(restored) {
-		t.Errorf("%v is refused by %v", joined, restored)
+		t.Errorf("%v is rejected by %v", joined, restored)
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestIDsAreThoseOfEtcd(t *testing.T) {
+func TestMemberIDsMatchEtcd(t *testing.T) {
 	for _, c := range []struct {
 		urls  []string
 		token string
@@ -26,7 +26,7 @@ func TestIDsAreThoseOfEtcd(t *testing.T) {
 	}
 }
 
-func TestNewIDLeavesTheURLsAsTheyAre(t *testing.T) {
+func TestNewIDDoesNotModifyURLs(t *testing.T) {
 	urls := []string{"b", "a"}
 	NewID(urls, "")
 	if urls[0] != "b" {
@@ -34,7 +34,7 @@ func TestNewIDLeavesTheURLsAsTheyAre(t *testing.T) {
 	}
 }
 
-func TestClusterIDsAreThoseOfEtcd(t *testing.T) {
+func TestClusterIDsMatchEtcd(t *testing.T) {
 	for _, c := range []struct {
 		ids  []ID
 		want string
@@ -60,7 +60,7 @@ func TestIDsHaveNoLeadingZeros(t *testing.T) {
 	}
 }
 
-func TestMemberJSONIsEtcds(t *testing.T) {
+func TestMemberJSONMatchesEtcd(t *testing.T) {
 	for want, m := range map[string]Member{
 		`{"id":7,"peerURLs":null}`:             {ID: 7},
 		`{"id":7,"peerURLs":["u"],"name":"m"}`: {ID: 7, PeerURLs: []string{"u"}, Name: "m"},
@@ -74,7 +74,7 @@ func TestMemberJSONIsEtcds(t *testing.T) {
 	}
 }
 
-func TestVersionsAreReadAndOrdered(t *testing.T) {
+func TestVersionsAreParsedAndOrdered(t *testing.T) {
 	for text, want := range map[string]Version{
 		"3.7.0": {3, 7, 0}, "3.7": {3, 7, 0}, "3.10.12": {3, 10, 12}, "0.0.0": {},
 	} {

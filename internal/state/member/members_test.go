@@ -14,9 +14,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestConversation runs testdata/book.txt. Each block has commands, a line of dashes, and the
+// TestMembershipGoldenScript runs testdata/book.txt. Each block has commands, a line of dashes, and the
 // expected output. A change is validated, and then applied and committed.
-func TestConversation(t *testing.T) {
+func TestMembershipGoldenScript(t *testing.T) {
 	text := testkit.Value(os.ReadFile("testdata/book.txt"))(t)
 	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}}
 	s.reload()
@@ -32,7 +32,7 @@ func TestConversation(t *testing.T) {
 			}
 		}
 		if got.String() != want {
-			t.Errorf("after\n%s\nthe answer is\n%s\nwant\n%s", commands, got.String(), want)
+			t.Errorf("after\n%s\nthe output is\n%s\nwant\n%s", commands, got.String(), want)
 		}
 	}
 }
@@ -152,7 +152,7 @@ func rowsOf(r store.Reader) string {
 	return out.String()
 }
 
-func TestValidateKnowsEveryRefusal(t *testing.T) {
+func TestValidateReturnsEachRejection(t *testing.T) {
 	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	for _, c := range []string{"add 1 a1 a2", "add 2 b", "add 3 c", "remove 3", "add-learner 4 d"} {
@@ -193,7 +193,7 @@ func TestValidateKnowsEveryRefusal(t *testing.T) {
 	}
 }
 
-func TestTheLastVoterStays(t *testing.T) {
+func TestLastVoterCannotBeRemoved(t *testing.T) {
 	s := &script{t: t, mem: store.NewMem()}
 	s.reload()
 	for _, c := range []string{"add 1 a", "add 2 b", "add-learner 4 d", "remove 2"} {
@@ -209,7 +209,7 @@ func TestTheLastVoterStays(t *testing.T) {
 	}
 }
 
-func TestDamagedRowsAreNamed(t *testing.T) {
+func TestLoadErrorNamesCorruptRow(t *testing.T) {
 	for want, r := range map[string]struct {
 		bucket     store.Bucket
 		key, value string

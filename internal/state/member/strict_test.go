@@ -118,7 +118,7 @@ func mustRead(t *testing.T, m *store.Mem) store.Reader {
 	return r
 }
 
-func TestALearnerIsReadyWhenItHasAlmostEverything(t *testing.T) {
+func TestLearnerIsReadyWhenNearlyCaughtUp(t *testing.T) {
 	for _, c := range []struct {
 		match, last uint64
 		want        bool
@@ -141,7 +141,7 @@ func TestALearnerIsReadyWhenItHasAlmostEverything(t *testing.T) {
 }
 
 // etcd accepts any string as a peer URL, and then crashes.
-func TestABadURLIsSurvived(t *testing.T) {
+func TestInvalidPeerURLIsTolerated(t *testing.T) {
 	mem, rows := store.NewMem(), &store.Batch{}
 	b, err := Load(mustRead(t, mem))
 	testkit.Must(t, err)

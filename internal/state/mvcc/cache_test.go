@@ -113,7 +113,7 @@ func TestCachePrefersValuesThatWereRead(t *testing.T) {
 		return in
 	}
 	if in := put("unread", false); in < keys/unreadShare || in > keys/unreadShare*5/4 {
-		t.Errorf("%d of %d values are in memory that nobody has read", in, keys)
+		t.Errorf("%d of %d values are in memory that were never read", in, keys)
 	}
 	if in := put("read", true); in < keys*3/4 {
 		t.Errorf("%d of %d values are in memory that were read", in, keys)
@@ -162,7 +162,7 @@ func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 	}
 }
 
-func TestValuesThatAreReadOnceDisplaceFewOthers(t *testing.T) {
+func TestScanEvictsFewFrequentlyReadValues(t *testing.T) {
 	const room, size = 1000, 100
 	c := newCache(room * cost(size))
 	read := func(records []record) (hits int) {
@@ -180,7 +180,7 @@ func TestValuesThatAreReadOnceDisplaceFewOthers(t *testing.T) {
 	}
 	used := make([]record, room/2)
 	if read(used); read(used) != len(used) {
-		t.Error("a cache with room has not kept all values")
+		t.Error("a cache with free space has not kept all values")
 	}
 	read(make([]record, 3*room))
 	if hits := read(used); hits < len(used)*9/10 {
@@ -196,7 +196,7 @@ func TestValuesThatAreReadOnceDisplaceFewOthers(t *testing.T) {
 }
 
 // A full cache admits few of the values that a scan reads. They must not keep the others alive.
-func TestTheCacheTakesNoMoreMemoryThanItsBudget(t *testing.T) {
+func TestCacheStaysWithinItsBudget(t *testing.T) {
 	const keys, size, budget = 30_000, 1000, 4 << 20
 	k := newStoredKeyspace(t, Options{CacheBytes: budget})
 	k.write(func(w *WriteTxn) {

@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestADeletedKeyStaysDeletedWhileACompactionRemovesIt(t *testing.T) {
+func TestDeletedKeyStaysDeletedDuringCompaction(t *testing.T) {
 	disk := store.NewMem()
 	reader := testkit.Value(disk.Read())(t)
 	k := testkit.Value(Load(Options{}, disk.Read, reader, nil))(t)

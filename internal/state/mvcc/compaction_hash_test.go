@@ -34,6 +34,6 @@ func TestCompactionHasherStepIsLimitedByBytes(t *testing.T) {
 		}
 	}
 	if least := rows * each / (piece + each + 1000); pieces < least {
-		t.Errorf("the hash of %d KiB was taken in %d pieces, want at least %d", rows*each>>10, pieces, least)
+		t.Errorf("the hash of %d KiB was taken in %d steps, want at least %d", rows*each>>10, pieces, least)
 	}
 }

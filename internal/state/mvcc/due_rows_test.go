@@ -39,7 +39,7 @@ func removeAll(t *testing.T, d *deadRows, rev int64, limit int) (rows []rowRef) 
 	return rows
 }
 
-func TestRowsAreRemovedInTheOrderOfTheFile(t *testing.T) {
+func TestDeadRowsAreRemovedInRevisionOrder(t *testing.T) {
 	d, _ := newDeadRows(3000, 10_000)
 	all := d.count()
 	rows := removeAll(t, d, 10_001, 10)
@@ -48,7 +48,7 @@ func TestRowsAreRemovedInTheOrderOfTheFile(t *testing.T) {
 	}
 }
 
-func TestNoTombstoneIsRemovedBeforeWhatItHasDeleted(t *testing.T) {
+func TestTombstoneIsRemovedAfterTheValueItDeleted(t *testing.T) {
 	d, keyOf := newDeadRows(3000, 10_000) // more than can be sorted at once
 	removed := map[int]int64{}            // the newest revision of each key
 	for _, rev := range []int64{5000, 10_001} {
@@ -65,7 +65,7 @@ func TestNoTombstoneIsRemovedBeforeWhatItHasDeleted(t *testing.T) {
 	}
 }
 
-func TestATombstoneIsSortedByItsRevision(t *testing.T) {
+func TestTombstoneIsSortedByItsRevision(t *testing.T) {
 	if compareRefs(newRowRef(7, 1, true), newRowRef(7, 2, false)) >= 0 || compareRefs(newRowRef(7, 0, false), newRowRef(7, 1, true)) >= 0 {
 		t.Error("a tombstone does not lie between the changes of its transaction")
 	}

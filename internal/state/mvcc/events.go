@@ -173,7 +173,7 @@ func (c *eventCollector) add(e *Event) bool {
 	return true
 }
 
-// addRevision adds the events of an in-memory revision, starting at g.next.
+// addRevision adds the events of an in-memory revision, starting at c.next.
 func (c *eventCollector) addRevision(group *RevisionEvents) {
 	var from int64
 	if group.Revision == c.next.Main {

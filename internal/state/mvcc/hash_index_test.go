@@ -31,7 +31,7 @@ func TestHashIndexMatchesMap(t *testing.T) {
 }
 
 // The test includes lookups past deleted entries, and more keys than one prefetch batch holds.
-func TestPrefetchFindsWhatFindFinds(t *testing.T) {
+func TestPrefetchLocatesTheSameEntriesAsFind(t *testing.T) {
 	p := newHashIndex(maphash.MakeSeed(), 0)
 	var keys [][]byte
 	for i := range 200 {

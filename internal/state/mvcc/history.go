@@ -28,7 +28,7 @@ func (r rowRef) tombstone() bool    { return r.sub&tombstoneBit != 0 }
 func (r rowRef) isZero() bool       { return r == rowRef{} }
 func (r rowRef) revision() Revision { return Revision{r.main(), int64(r.sub &^ tombstoneBit)} }
 
-// live reports whether m refers to a row that is not a tombstone.
+// live reports whether r refers to a row that is not a tombstone.
 func (r rowRef) live() bool { return !r.isZero() && !r.tombstone() }
 
 // appendRowKey appends the key of the row.

@@ -85,7 +85,7 @@ func TestOldViewHasAllFieldsOfOverwrittenKey(t *testing.T) {
 	}
 }
 
-func TestSweepRemovesLongHistoryInPieces(t *testing.T) {
+func TestSweepRemovesLongHistoryInSteps(t *testing.T) {
 	const times, piece = 1000, 10
 	k, _ := newKeyWithHistory(t, times)
 	testkit.Must(t, k.Compact(k.Revision()-3))
@@ -103,7 +103,7 @@ func TestSweepRemovesLongHistoryInPieces(t *testing.T) {
 		pieces++
 	}
 	if pieces < times/piece || k.Removed() != times-4 {
-		t.Errorf("%d records left in %d pieces, want %d in at least %d", k.Removed(), pieces, times-4, times/piece)
+		t.Errorf("%d records left in %d steps, want %d in at least %d", k.Removed(), pieces, times-4, times/piece)
 	}
 	for rev := k.Compacted(); rev <= k.Revision(); rev++ {
 		page, err := k.View().Range(mvcc.Query{Span: mvcc.Span{Key: []byte("k")}, Revision: rev})

@@ -64,7 +64,7 @@ func TestIndexBytesMatchTheHeap(t *testing.T) {
 	}
 }
 
-func TestIndexBytesReturnToZeroWhateverFormsTheKeysHad(t *testing.T) {
+func TestIndexBytesReturnToZeroForEveryKeyRepresentation(t *testing.T) {
 	const keys = 3000
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: 20_000, RecentRevisions: 1})
 	for round := range 3 {
@@ -96,7 +96,7 @@ type gatheredBytes int64
 func (g *gatheredBytes) Gathered(bytes int) error { *g += gatheredBytes(bytes); return nil }
 func (g *gatheredBytes) Visited(int) error        { return nil }
 
-func TestRangeBytesPredictWhatARangeGathers(t *testing.T) {
+func TestRangeBytesPredictMeteredBytes(t *testing.T) {
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: -1, RecentRevisions: 1})
 	for _, size := range []int{1000, 10, 300} {
 		k.write(func(w *WriteTxn) {

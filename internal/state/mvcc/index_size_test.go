@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestDeletingAndCompactingMakesRoomInTheIndex(t *testing.T) {
+func TestDeletingAndCompactingShrinksIndex(t *testing.T) {
 	k := newFlushableKeyspace(t)
 	for i := range 1000 {
 		k.put(fmt.Sprint("k", i))

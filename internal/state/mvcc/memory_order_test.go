@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestKeysInMemoryOrderComeOnceEachAndPageByPage(t *testing.T) {
+func TestInMemoryOrderYieldsEachKeyOnceGroupedByPage(t *testing.T) {
 	for _, n := range []int{0, 1, 70, 2*orderedKeys + 1} {
 		entries, keys := make([]keyEntry, n), make([]deletedKey, n)
 		for i, at := range rand.New(rand.NewPCG(1, 2)).Perm(n) {

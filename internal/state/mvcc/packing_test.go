@@ -176,7 +176,7 @@ func (k *storedKeyspace) changeAtRandom(seed uint64, keys int) {
 
 // Two keyspaces get the same changes, but only one packs keys. A concurrent reader compares their
 // views, including old ones.
-func TestPackedKeysDifferInNothingFromEntries(t *testing.T) {
+func TestPackedKeysBehaveLikeEntries(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	const keys = 3000
@@ -240,7 +240,7 @@ func fillPods(k *storedKeyspace, keys int) {
 	}
 }
 
-func TestKeysAtRestTakeLittleMemory(t *testing.T) {
+func TestPackedKeysUseLittleMemory(t *testing.T) {
 	testkit.Slow(t)
 	const keys = 80_000 // more than two runs
 	k := newStoredKeyspace(t, Options{PackAbove: 1000, CacheBytes: -1, RecentRevisions: 1})
@@ -262,7 +262,7 @@ func TestKeysAtRestTakeLittleMemory(t *testing.T) {
 	}
 }
 
-func TestAPackedKeyThatIsReadAgainIsFoundByItsHash(t *testing.T) {
+func TestRereadPackedKeyEntersHashIndex(t *testing.T) {
 	k := newStoredKeyspace(t, Options{PackAbove: 1})
 	fillPods(k, 1000)
 	k.load()
@@ -276,7 +276,7 @@ func TestAPackedKeyThatIsReadAgainIsFoundByItsHash(t *testing.T) {
 	}
 }
 
-func TestDeletingPackedKeysAllocatesNothingForEach(t *testing.T) {
+func TestDeletingPackedKeysAllocatesNothingPerKey(t *testing.T) {
 	testkit.Slow(t)
 	const keys = 20_000
 	k := newStoredKeyspace(t, Options{PackAbove: 1})
@@ -303,7 +303,7 @@ func (r interruptedReader) Scan(bucket store.Bucket, from, to []byte, visit func
 
 // A hash assumes that a key that is missing from the hash index is packed. That is wrong for a key
 // that a concurrent compaction removes.
-func TestAHashNoticesACompactionThatRemovesKeysBesideIt(t *testing.T) {
+func TestHashDetectsConcurrentCompaction(t *testing.T) {
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: -1})
 	fillPods(k, 1000)
 	k.compact(k.current)

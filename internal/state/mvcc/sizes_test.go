@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestSizesAreThoseOfTheViewsKeyValues(t *testing.T) {
+func TestSizesMatchViewsKeyValues(t *testing.T) {
 	k := newFlushableKeyspace(t)
 	for _, key := range []string{"a", "bb", "ccc", "d"} {
 		k.put(key)
@@ -55,7 +55,7 @@ func TestDataSizesCountOnlyKeysAndValues(t *testing.T) {
 	}
 }
 
-func TestCountIsThatOfAWalk(t *testing.T) {
+func TestCountMatchesWalk(t *testing.T) {
 	k := newFlushableKeyspace(t)
 	const keys = 5000
 	name := func(i int) []byte { return fmt.Appendf(nil, "%05d", i) }
@@ -90,7 +90,7 @@ func (c *keyCounter) Visited(keys int) error {
 	return nil
 }
 
-func TestCountOfAPageVisitsOnlyWhatChangedSinceItsRevision(t *testing.T) {
+func TestCountVisitsOnlyKeysChangedSinceItsRevision(t *testing.T) {
 	k := newFlushableKeyspace(t)
 	const keys = 20_000
 	name := func(i int) []byte { return fmt.Appendf(nil, "%05d", i) }

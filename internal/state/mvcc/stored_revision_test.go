@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTheStoredRevisionIsNotBelowTheCompaction(t *testing.T) {
+func TestStoredRevisionIsNotBelowCompaction(t *testing.T) {
 	disk := store.NewMem()
 	for i, step := range []struct {
 		bucket     store.Bucket

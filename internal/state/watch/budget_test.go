@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
+func TestStreamsOfOneClientStayWithinTotalBytes(t *testing.T) {
 	const total, size, streams = 1 << 20, 200 << 10, 100
 	k := newKeyspace(t, Options{TotalBytes: total, Workers: 2})
 	k.run()
@@ -61,7 +61,7 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 	}
 }
 
-func TestSmallEventsOfVeryManyStreamsKeepBelowTheCeiling(t *testing.T) {
+func TestSmallEventsOfManyStreamsStayBelowCeiling(t *testing.T) {
 	const total, size, streams = 100 << 10, 10 << 10, 100
 	k := newKeyspace(t, Options{TotalBytes: total, Workers: 1})
 	k.run()

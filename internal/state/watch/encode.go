@@ -70,7 +70,7 @@ func (enc *encoder) event(i int32, previous bool) []byte {
 	return (*cache)[i]
 }
 
-// bulkEvents returns the encoded events for the keys of bulk deletion i that are in x.span.
+// bulkEvents returns the encoded events for the keys of bulk deletion i that are in enc.span.
 func (enc *encoder) bulkEvents(i int32, previous bool) []byte {
 	b, done := enc.bulk[i]
 	if done {
@@ -149,7 +149,7 @@ func (enc *encoder) fitting(matched []int32, previous bool, maxBytes int) int {
 	return len(matched)
 }
 
-// batch builds a batch from the matched events. There must be at least one, and x.fitting must have
+// batch builds a batch from the matched events. There must be at least one, and enc.fitting must have
 // reported that they fit. Batches that contain the same single event share its bytes.
 func (enc *encoder) batch(matched []int32, previous bool) batch {
 	first := enc.events[matched[0]]

@@ -54,17 +54,17 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 			got[c] = true
 		})
 		if len(got) != len(want) {
-			t.Fatalf("seed %d: found %d classes for %s, want %d", seed, len(got), at, len(want))
+			t.Fatalf("seed %d: found %d groups for %s, want %d", seed, len(got), at, len(want))
 		}
 		for c := range want {
 			if !got[c] {
-				t.Fatalf("seed %d: a class that contains %s is not found", seed, at)
+				t.Fatalf("seed %d: a group that contains %s is not found", seed, at)
 			}
 		}
 	}
 }
 
-func TestAWatcherOfOneKeyTakesLittleMemory(t *testing.T) {
+func TestSingleKeyWatcherUsesLittleMemory(t *testing.T) {
 	const watchers, mostBytes, mostObjects = 50_000, 400, 4 // the watcher, its group, and a key for each of the two
 	heap := func() (m runtime.MemStats) {
 		runtime.GC()
@@ -89,7 +89,7 @@ func TestAWatcherOfOneKeyTakesLittleMemory(t *testing.T) {
 	}
 }
 
-func TestAnEventAllocatesNothingForEachWatcher(t *testing.T) {
+func TestEventAllocatesNothingPerWatcher(t *testing.T) {
 	allocations := func(watchers int) float64 {
 		k := newKeyspace(t, Options{})
 		sinks := make([]*Sink, watchers)

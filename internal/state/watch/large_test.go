@@ -26,7 +26,7 @@ func (k *keyspace) removeAll() int64 {
 	return k.write(func(w *mvcc.WriteTxn) { w.Delete(prefix("a"), func(mvcc.Key, int64) {}) })
 }
 
-func TestALargeRevisionWaitsInNoSink(t *testing.T) {
+func TestLargeRevisionIsNotQueuedInSink(t *testing.T) {
 	for _, c := range []struct {
 		name       string
 		keys, size int
@@ -76,7 +76,7 @@ func TestALargeRevisionWaitsInNoSink(t *testing.T) {
 	}
 }
 
-func TestALargeRevisionThatIsCompactedSaysSo(t *testing.T) {
+func TestCompactedLargeRevisionReturnsErrCompacted(t *testing.T) {
 	k := newKeyspace(t, Options{LargeBytes: 1000})
 	k.fill(100, 100)
 	k.run()
@@ -91,11 +91,11 @@ func TestALargeRevisionThatIsCompactedSaysSo(t *testing.T) {
 		t.Errorf("encoding: %v", err)
 	}
 	if _, err := large.NextPart(t.Context(), 1000); !errors.Is(err, mvcc.ErrCompacted) {
-		t.Errorf("weighing: %v", err)
+		t.Errorf("measuring: %v", err)
 	}
 }
 
-func TestASnapshotCancelsNoWatcher(t *testing.T) {
+func TestSnapshotCancelsNoWatcher(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := newKeyspace(t, Options{LargeBytes: 1000})
 		k.fill(100, 100)
@@ -117,7 +117,7 @@ func TestASnapshotCancelsNoWatcher(t *testing.T) {
 	})
 }
 
-func TestACatchUpOutlastsASnapshot(t *testing.T) {
+func TestCatchUpSurvivesSnapshotInstall(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	rev := k.put("a", "v")
 	k.flush()

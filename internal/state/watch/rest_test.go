@@ -8,7 +8,7 @@ import (
 )
 
 // The watcher must get all events that are written while it joins and afterwards.
-func TestAWatcherThatJoinsWhileTheHubRestsMissesNothing(t *testing.T) {
+func TestWatcherCreatedWhileHubIsIdleMissesNothing(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	k.run()
 	stop := make(chan struct{})
@@ -51,7 +51,7 @@ func TestAWatcherThatJoinsWhileTheHubRestsMissesNothing(t *testing.T) {
 }
 
 // The progress notification covers writes that had no watcher.
-func TestProgressIsSentWhileTheHubRests(t *testing.T) {
+func TestProgressIsSentWhileHubIsIdle(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	k.run()
 	k.put("k", "v")
@@ -74,7 +74,7 @@ func TestProgressIsSentWhileTheHubRests(t *testing.T) {
 
 // An idle hub must not forget the revision of writes that had no watcher. A Publish from before the
 // hub became idle can wake it, because Publish signals last.
-func TestAHubThatIsWokenWhileItRestsForgetsNothing(t *testing.T) {
+func TestSpuriousWakeupOfIdleHubLosesNoRevision(t *testing.T) {
 	for name, woken := range map[string]func(h *Hub, write func()){
 		"before a write": func(h *Hub, write func()) {
 			h.inbox.takeAll()

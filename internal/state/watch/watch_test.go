@@ -299,7 +299,7 @@ func TestSlowReaderGetsAllEvents(t *testing.T) {
 
 // Some clients reject messages above 4 MiB, and some resume from the revision in a message's
 // header. In this test, the previous value is the largest part of each event.
-func TestMessagesAreShortAndNameTheirLastRevision(t *testing.T) {
+func TestMessagesAreBoundedAndCarryTheirLastRevision(t *testing.T) {
 	const n, most = 10, 10_000
 	k := newKeyspace(t, Options{MessageBytes: most})
 	for i := range n {
@@ -359,7 +359,7 @@ func TestFullInboxReadsHistory(t *testing.T) {
 }
 
 // If the revision had to be read from history, each watcher would search it for its own keys.
-func TestALargeRevisionIsDistributedOnce(t *testing.T) {
+func TestLargeRevisionIsDistributedOnce(t *testing.T) {
 	k := newKeyspace(t, Options{QueueEvents: 10})
 	var sinks [2]*Sink
 	for i := range sinks {
@@ -403,7 +403,7 @@ func TestEventEncodedOnceForAllWatchers(t *testing.T) {
 	}
 }
 
-func TestAQueueThatIsNeverEmptyDoesNotGrow(t *testing.T) {
+func TestNeverEmptySinkQueueDoesNotGrow(t *testing.T) {
 	s := newKeyspace(t, Options{}).hub.NewSink()
 	s.pushReply(&Message{Revision: 1})
 	for rev := int64(1); rev <= 100_000; rev++ {
@@ -413,7 +413,7 @@ func TestAQueueThatIsNeverEmptyDoesNotGrow(t *testing.T) {
 		}
 	}
 	if n := cap(s.queue); n > 100 {
-		t.Errorf("room for %d messages, and one waits", n)
+		t.Errorf("capacity for %d messages, and one waits", n)
 	}
 }
 
@@ -429,7 +429,7 @@ func TestThrottleWhenRepliesAreNotRead(t *testing.T) {
 	go func() { admitted <- s.Throttle(ctx) }()
 	select {
 	case <-admitted:
-		t.Fatal("admitted though no answer was taken")
+		t.Fatal("admitted although no reply was taken")
 	case <-time.After(10 * time.Millisecond):
 	}
 	s.Take()
@@ -482,7 +482,7 @@ func (k *keyspace) sent(s *Sink) {
 	}
 }
 
-func TestEventsGatherWhileThoseBeforeThemAreSent(t *testing.T) {
+func TestEventsAreBatchedWhileEarlierOnesAreSent(t *testing.T) {
 	k := newKeyspace(t, Options{MaxBatchDelay: time.Hour})
 	k.run()
 	sinks := k.manyWatchers()
@@ -505,7 +505,7 @@ func TestEventsGatherWhileThoseBeforeThemAreSent(t *testing.T) {
 	k.expect(sinks[1], Events, sinks[1].watchers[0])
 }
 
-func TestAClientThatDoesNotReadDelaysOthersOnce(t *testing.T) {
+func TestStalledClientDelaysOthersOnlyOnce(t *testing.T) {
 	k := newKeyspace(t, Options{MaxBatchDelay: time.Millisecond})
 	k.run()
 	sinks := k.manyWatchers()
