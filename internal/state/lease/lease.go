@@ -9,9 +9,13 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"iter"
+	"math"
+	"sort"
 
 	"github.com/tidwall/btree"
 
+	"kvd/internal/base/wire"
 	"kvd/internal/storage/store"
 )
 
@@ -176,4 +180,110 @@ func (ls *Leases) View() View {
 // rowKey returns the key of a lease's row.
 func rowKey(id ID) []byte {
 	return binary.BigEndian.AppendUint64(nil, uint64(id))
+}
+
+// View is an immutable snapshot of Leases. It is safe for concurrent use.
+type View struct {
+	leases *btree.Map[ID, Lease]
+	keys   *btree.BTreeG[attachment]
+}
+
+// Lease returns the lease with the given ID, and whether it exists.
+func (v View) Lease(id ID) (Lease, bool) { return v.leases.Get(id) }
+
+// Attached yields the keys that are attached to a lease, in key order. It may include bulk-deleted
+// keys, which are detached later; state.View.LeaseKeys filters those out.
+func (v View) Attached(id ID) iter.Seq[Key] {
+	return func(yield func(Key) bool) {
+		v.keys.Ascend(attachment{id: id}, func(a attachment) bool { return a.id == id && yield(a.key) })
+	}
+}
+
+// LastAttached returns the last key that Attached yields. The lease must have at least one key.
+func (v View) LastAttached(id ID) (key Key) {
+	stop := func(a attachment) bool {
+		key = a.key
+		return a.id != id
+	}
+	if id == math.MaxInt64 {
+		v.keys.Reverse(stop)
+	} else {
+		v.keys.Descend(attachment{id: id + 1}, stop)
+	}
+	return key
+}
+
+// CountAttached returns the number of keys that Attached yields, without visiting them all.
+func (v View) CountAttached(id ID) int {
+	idAt := func(i int) ID {
+		a, _ := v.keys.GetAt(i)
+		return a.id
+	}
+	n := v.keys.Len()
+	return sort.Search(n, func(i int) bool { return idAt(i) > id }) - sort.Search(n, func(i int) bool { return idAt(i) >= id })
+}
+
+// All returns all leases, sorted by ID.
+func (v View) All() []Lease {
+	all := make([]Lease, 0, v.leases.Len())
+	v.leases.Scan(func(_ ID, l Lease) bool {
+		all = append(all, l)
+		return true
+	})
+	return all
+}
+
+// Checkpointed returns the IDs of the leases that have a checkpoint, in ascending order.
+func (v View) Checkpointed() (ids []ID) {
+	v.leases.Scan(func(id ID, l Lease) bool {
+		if l.Remaining > 0 {
+			ids = append(ids, id)
+		}
+		return true
+	})
+	return ids
+}
+
+// Len returns the number of leases.
+func (v View) Len() int { return v.leases.Len() }
+
+// Fields of leasepb.Lease, the value of a lease's row.
+const (
+	fieldID        wire.Number = 1
+	fieldTTL       wire.Number = 2
+	fieldRemaining wire.Number = 3
+)
+
+// encode returns a lease's row, in one allocation.
+func (l Lease) encode() (key, value []byte) {
+	const idBytes = 8
+	b := make([]byte, 0, idBytes+3*(1+binary.MaxVarintLen64))
+	b = binary.BigEndian.AppendUint64(b, uint64(l.ID))
+	b = wire.AppendInt(b, fieldID, uint64(l.ID))
+	b = wire.AppendInt(b, fieldTTL, uint64(l.TTL))
+	b = wire.AppendInt(b, fieldRemaining, uint64(l.Remaining))
+	return b[:idBytes:idBytes], b[idBytes:]
+}
+
+// decode decodes a row that encode or etcd wrote. It skips unknown fields.
+func decode(b []byte) (Lease, error) {
+	var l Lease
+	r := wire.Read(b)
+	for r.Next() {
+		switch {
+		case r.IsVarint(fieldID):
+			l.ID = ID(r.Uint)
+		case r.IsVarint(fieldTTL):
+			l.TTL = int64(r.Uint)
+		case r.IsVarint(fieldRemaining):
+			l.Remaining = int64(r.Uint)
+		}
+	}
+	if err := r.Err(); err != nil {
+		return Lease{}, fmt.Errorf("the row is damaged: %w", err)
+	}
+	if l.ID == 0 {
+		return Lease{}, errors.New("the row is damaged: it has no lease ID")
+	}
+	return l, nil
 }

@@ -14,10 +14,10 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestMembershipGoldenScript runs testdata/book.txt. Each block has commands, a line of dashes, and the
+// TestMembershipGoldenScript runs testdata/membership.txt. Each block has commands, a line of dashes, and the
 // expected output. A change is validated, and then applied and committed.
 func TestMembershipGoldenScript(t *testing.T) {
-	text := testkit.Value(os.ReadFile("testdata/book.txt"))(t)
+	text := testkit.Value(os.ReadFile("testdata/membership.txt"))(t)
 	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}}
 	s.reload()
 	for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {

@@ -7,11 +7,6 @@ import (
 	"kvd/internal/storage/store"
 )
 
-// RowsAreReliable reports whether all members of a cluster with this version keep their membership
-// rows up to date. etcd up to 3.5 reads the membership from the Raft log and its snapshots, and
-// does not notice when the rows are wrong.
-func (v Version) RowsAreReliable() bool { return v.Compare(Version{Major: 3, Minor: 6}) >= 0 }
-
 // Repair makes the stored membership match the Raft log at the same index, and adds the
 // necessary changes to rows. It returns a description of each difference.
 //

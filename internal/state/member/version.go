@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+
+	"kvd/internal/base/etcdversion"
 )
 
 // Version is major.minor.patch. The zero Version means unknown.
@@ -49,3 +51,17 @@ func (v Version) Compare(w Version) int {
 
 // Line returns the version with its patch number set to 0. A cluster agrees only on major.minor.
 func (v Version) Line() Version { return Version{Major: v.Major, Minor: v.Minor} }
+
+// Program describes the server that a member runs.
+type Program struct {
+	Version string // the etcd version that it reports
+	Kvd     bool   // false for etcd, and for kvd up to 1.4, which does not identify itself
+}
+
+// Held reports whether v is a cluster version that only an operator raises; see etcdversion.Held.
+func (v Version) Held() bool { return etcdversion.Held(v.String()) }
+
+// RowsAreReliable reports whether all members of a cluster with this version keep their membership
+// rows up to date. etcd up to 3.5 reads the membership from the Raft log and its snapshots, and
+// does not notice when the rows are wrong.
+func (v Version) RowsAreReliable() bool { return v.Compare(Version{Major: 3, Minor: 6}) >= 0 }

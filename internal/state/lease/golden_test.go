@@ -17,7 +17,7 @@ import (
 // expected output. Each command's writes are committed, and "reload" restarts from the committed
 // state.
 func TestLeaseGoldenScripts(t *testing.T) {
-	paths := []string{"testdata/book.txt", "testdata/deadlines.txt"}
+	paths := []string{"testdata/leases.txt", "testdata/deadlines.txt"}
 	for _, path := range paths {
 		t.Run(path, func(t *testing.T) {
 			text := testkit.Value(os.ReadFile(path))(t)
