@@ -122,7 +122,7 @@ func signedSession(t *testing.T, option string) {
 }
 
 // A member that can only verify gives out no tokens.
-func TestAMemberWithThePublicKeyAloneVerifies(t *testing.T) {
+func TestMemberWithOnlyThePublicKeyIssuesNoTokens(t *testing.T) {
 	t.Parallel()
 	private, public := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))
 	signs := newUsers(t, "--auth-token=jwt,sign-method=ES256,priv-key="+private)
@@ -137,7 +137,7 @@ func TestAMemberWithThePublicKeyAloneVerifies(t *testing.T) {
 }
 
 // Where a token stands in a call, and what else stands there.
-func TestTokensAreFoundWhereEtcdFindsThem(t *testing.T) {
+func TestTokensAreReadFromMetadataAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	u := newUsers(t)
@@ -179,7 +179,7 @@ func TestTokensAreFoundWhereEtcdFindsThem(t *testing.T) {
 }
 
 // What makes no sense as an option stops the start of both.
-func TestTokenOptionsAreRefusedAsInEtcd(t *testing.T) {
+func TestInvalidTokenOptionsAreRejectedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	private, _ := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))
 	_, other := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))

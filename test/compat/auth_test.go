@@ -345,7 +345,7 @@ func authOps() []op {
 	}
 }
 
-func TestEveryCallIsAllowedAndDeniedAsInEtcd(t *testing.T) {
+func TestEveryRequestIsAllowedOrDeniedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	u := newUsers(t)

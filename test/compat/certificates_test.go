@@ -45,9 +45,9 @@ func flagsFor(t *testing.T, said, heading string) []string {
 	return regexp.MustCompile(`--[^ \n]+`).FindAllString(rest, -1)
 }
 
-// TestAnEtcdMemberJoinsByExportedFiles has etcd and etcdctl take part in a cluster that makes its
+// TestEtcdMemberJoinsWithExportedCertificates has etcd and etcdctl take part in a cluster that makes its
 // certificates itself, by the flags that are printed.
-func TestAnEtcdMemberJoinsByExportedFiles(t *testing.T) {
+func TestEtcdMemberJoinsWithExportedCertificates(t *testing.T) {
 	t.Parallel()
 	h := oracle.NewHost(t, "one")
 	h.CreateCluster()

@@ -15,9 +15,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestClaimsNeedPermissions has users lock and campaign under names that they may
+// TestLocksAndElectionsRequirePermissions has users lock and campaign under names that they may
 // write, and under others.
-func TestClaimsNeedPermissions(t *testing.T) {
+func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()

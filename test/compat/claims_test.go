@@ -322,8 +322,8 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	wait(1)
 }
 
-// TestALockHoldsAcrossMembers has waiters on every member of a cluster.
-func TestALockHoldsAcrossMembers(t *testing.T) {
+// TestLockIsExclusiveAcrossMembers has waiters on every member of a cluster.
+func TestLockIsExclusiveAcrossMembers(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()

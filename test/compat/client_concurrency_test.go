@@ -25,7 +25,7 @@ func mustSession(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOp
 	return s
 }
 
-func TestClientsElectLockAndTransact(t *testing.T) {
+func TestClientElectionsLocksAndTransactionsWork(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()

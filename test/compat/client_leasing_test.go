@@ -27,7 +27,7 @@ func leasingKV(t *testing.T, c *clientv3.Client, prefix string, opts ...concurre
 	return kv
 }
 
-func TestClientsLeaseKeys(t *testing.T) {
+func TestLeasingClientWorks(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()

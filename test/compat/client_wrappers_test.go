@@ -78,8 +78,8 @@ func TestNamespacesPrefixEveryKey(t *testing.T) {
 	wantValue(t, c, "outside", "x")
 }
 
-// TestAMirrorFollows copies a keyspace and keeps up with it.
-func TestAMirrorFollows(t *testing.T) {
+// TestMirrorCopiesAndFollowsAPrefix copies a keyspace and keeps up with it.
+func TestMirrorCopiesAndFollowsAPrefix(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
@@ -132,8 +132,8 @@ func TestAMirrorFollows(t *testing.T) {
 	}
 }
 
-// TestAMirrorOfEverythingBeginsAtARevision is the syncer without a prefix.
-func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
+// TestMirrorWithoutPrefixStartsAtARevision is the syncer without a prefix.
+func TestMirrorWithoutPrefixStartsAtARevision(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
@@ -163,9 +163,9 @@ func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
 	}
 }
 
-// TestAnOlderAnswerIsDetected has a member fall behind and a client that goes to
+// TestOrderingClientDetectsAStaleResponse has a member fall behind and a client that goes to
 // it: answers that are older than what the client has seen are found out.
-func TestAnOlderAnswerIsDetected(t *testing.T) {
+func TestOrderingClientDetectsAStaleResponse(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	shared := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{})

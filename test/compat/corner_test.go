@@ -80,7 +80,7 @@ func TestKeepAliveKeepsALeaseAlive(t *testing.T) {
 	}
 }
 
-func TestServerChoosesALeaseIDThatIsFree(t *testing.T) {
+func TestServerChoosesAnUnusedLeaseID(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	leases, seen := pb.NewLeaseClient(m.Dial()), map[int64]bool{}
@@ -95,7 +95,7 @@ func TestServerChoosesALeaseIDThatIsFree(t *testing.T) {
 
 // A revision whose events are larger than a message may be is cut, for those
 // who asked for it, where etcd cuts it.
-func TestLargeRevisionIsCutAsEtcdCutsIt(t *testing.T) {
+func TestLargeRevisionIsFragmentedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	s := sessionOf(t)
@@ -124,7 +124,7 @@ func TestLargeRevisionIsCutAsEtcdCutsIt(t *testing.T) {
 
 // An idle watcher that asked for it hears of the store's revision from time to
 // time; one that did not ask does not.
-func TestProgressIsNotifiedToThoseWhoAsked(t *testing.T) {
+func TestProgressNotificationsAreSentOnlyIfRequested(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	s := sessionOf(t, "--watch-progress-notify-interval=300ms")
@@ -152,7 +152,7 @@ func TestProgressIsNotifiedToThoseWhoAsked(t *testing.T) {
 	}
 }
 
-func TestWatchOutlivesTheEndOfRequests(t *testing.T) {
+func TestWatchContinuesAfterCloseSend(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	s := sessionOf(t)
@@ -201,7 +201,7 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 
 // A full backend refuses writes but not reads and deletes, tells it in health,
 // and serves again once room was made and the alarm was ended.
-func TestQuotaIsHeldAsEtcdHoldsIt(t *testing.T) {
+func TestQuotaIsEnforcedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	judge, judged := pair(t, "--quota-backend-bytes=4000000")
@@ -269,7 +269,7 @@ func TestPeriodicCompactionHappens(t *testing.T) {
 // Three requests end etcd 3.7.5 (TestRequestsThatCrashEtcdDoNotCrashKvd). kvd is to survive them,
 // and a restart after.
 
-func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
+func TestIgnoreValueAfterDeleteInATxnCreatesAnEmptyKey(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	keys := pb.NewKVClient(m.Dial())
@@ -288,7 +288,7 @@ func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	survives(t, m)
 }
 
-func TestCompactionKeepsWhatItsRevisionPutAgain(t *testing.T) {
+func TestCompactionKeepsAKeyRecreatedAtItsRevision(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	keys := pb.NewKVClient(m.Dial())
@@ -314,7 +314,7 @@ func TestCompactionKeepsWhatItsRevisionPutAgain(t *testing.T) {
 	survives(t, m)
 }
 
-func TestAlarmWithAnUnknownAction(t *testing.T) {
+func TestAlarmWithAnUnknownActionIsIgnored(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	resp, err := pb.NewMaintenanceClient(m.Dial()).Alarm(context.Background(), &pb.AlarmRequest{Action: 9})

@@ -32,7 +32,7 @@ var (
 
 // Whatever has happened to the files of an etcd 3.7.5, every verb that opens
 // them ends with an answer, or with status 1 and what is wrong with which file.
-func TestDamagedFilesOfEtcdAreDiagnosed(t *testing.T) {
+func TestDamagedEtcdFilesAreDiagnosed(t *testing.T) {
 	t.Parallel()
 	seed := testkit.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))

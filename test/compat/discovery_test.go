@@ -77,9 +77,9 @@ func discovering(t *testing.T, r *registry, name string, more ...string) oracle.
 	}
 }
 
-// TestMembersRegisterAsEtcdsDo lets a member of each kind register in the place
+// TestDiscoveryRegistrationMatchesEtcd lets a member of each kind register in the place
 // of the other, at a service of each kind.
-func TestMembersRegisterAsEtcdsDo(t *testing.T) {
+func TestDiscoveryRegistrationMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	for _, service := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		t.Run("at "+service.Name, func(t *testing.T) {
@@ -105,8 +105,8 @@ func TestMembersRegisterAsEtcdsDo(t *testing.T) {
 	}
 }
 
-// TestMembersOfBothKindsDiscoverEachOther: they must come to the same cluster.
-func TestMembersOfBothKindsDiscoverEachOther(t *testing.T) {
+// TestKvdAndEtcdMembersDiscoverEachOther: they must come to the same cluster.
+func TestKvdAndEtcdMembersDiscoverEachOther(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "2")
 	ours := oracle.Launch(t, oracle.UnderTest(t), discovering(t, r, "m1"))
@@ -163,7 +163,7 @@ func clusterOf(m *oracle.Member) string {
 	return rest[:end]
 }
 
-func TestDiscoveryFailsAsEtcds(t *testing.T) {
+func TestDiscoveryFailuresMatchEtcd(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "")
 	for _, c := range []struct{ size, row, want string }{
@@ -188,9 +188,9 @@ func TestDiscoveryFailsAsEtcds(t *testing.T) {
 	}
 }
 
-// TestAMemberDiscoversItself: a size of one is how a single member is tried out.
+// TestDiscoveryBootstrapsASingleMember: a size of one is how a single member is tried out.
 // Later starts do not ask again.
-func TestAMemberDiscoversItself(t *testing.T) {
+func TestDiscoveryBootstrapsASingleMember(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.UnderTest(t), "1")
 	o := discovering(t, r, "m1")
@@ -208,9 +208,9 @@ func TestAMemberDiscoversItself(t *testing.T) {
 	}
 }
 
-// TestDiscoveryLogsInOverTLS asks a service that shows a certificate and wants
+// TestDiscoveryAuthenticatesOverTLS asks a service that shows a certificate and wants
 // a user.
-func TestDiscoveryLogsInOverTLS(t *testing.T) {
+func TestDiscoveryAuthenticatesOverTLS(t *testing.T) {
 	t.Parallel()
 	plain, secure := "http://"+testkit.FreeAddress(t), "https://"+testkit.FreeAddress(t)
 	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{ClientURL: plain, Args: []string{

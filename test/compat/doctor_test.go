@@ -8,7 +8,7 @@ import (
 )
 
 // Hosts that have each run alone with the defaults have the same IDs; with other peer URLs they do not.
-func TestEndpointsOfSeveralClustersAreAProblem(t *testing.T) {
+func TestEndpointsOfDifferentClustersAreReported(t *testing.T) {
 	t.Parallel()
 	kvctl := oracle.Kvctl(t)
 	defaults := []string{"--initial-advertise-peer-urls=http://localhost:2380", "--initial-cluster=same=http://localhost:2380"}
@@ -36,7 +36,7 @@ func TestEndpointsOfSeveralClustersAreAProblem(t *testing.T) {
 	}
 }
 
-func TestStatusTellsKvdFromEtcdAndMembersAreFoundByAnyName(t *testing.T) {
+func TestStatusIdentifiesEtcdAndFindsMembersByAnyName(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Member: func(i int, o *oracle.Options) { o.Name = []string{"a", "b", "db1"}[i] },

@@ -121,13 +121,13 @@ var today = []step{
 }
 
 // kvctl has etcdctl's names, flags and output: it is given the same session.
-func TestEtcdctlSeesNoDifference(t *testing.T) {
+func TestEtcdctlOutputMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	compareSessions(t, oracle.Etcdctl(t), append(common[:len(common):len(common)], today...), oracle.Kvctl(t))
 }
 
-func TestDebiansEtcdctlSeesNoDifference(t *testing.T) {
+func TestDebianEtcdctlOutputMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	old, err := debiansEtcdctl()

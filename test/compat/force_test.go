@@ -25,9 +25,9 @@ func membersOf(t *testing.T, m *oracle.Member) (answer *pb.MemberListResponse) {
 	return answer
 }
 
-// TestForceNewClusterFreesAMemberOfEtcds lets kvd and etcd each make a cluster
+// TestForceNewClusterWorksOnEtcdData lets kvd and etcd each make a cluster
 // of the same member of three, and etcd go on with what kvd has made.
-func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
+func TestForceNewClusterWorksOnEtcdData(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*oracle.Member){
 		"in order": (*oracle.Member).Stop,

@@ -65,9 +65,9 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	}
 }
 
-// TestTokensPassTheGateway has users at both gateways: with a token, with one that
+// TestGatewayAuthenticatesTokens has users at both gateways: with a token, with one that
 // is none, and without.
-func TestTokensPassTheGateway(t *testing.T) {
+func TestGatewayAuthenticatesTokens(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	judge, judged := pair(t, "--bcrypt-cost=4")
@@ -160,8 +160,8 @@ func overSocketAs(t *testing.T, d gatewayClient, m *oracle.Member, protocol stri
 	return fmt.Sprint("socket ", canonical(local.ReplaceAllString(d.names.Replace(string(frame)), `"$1":"N"`)), err != nil)
 }
 
-// TestACertificateIsNoUserAtTheGateway shows root's certificate to both gateways.
-func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
+// TestGatewayDoesNotAuthenticateByCertificate shows root's certificate to both gateways.
+func TestGatewayDoesNotAuthenticateByCertificate(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server")

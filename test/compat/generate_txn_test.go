@@ -33,7 +33,7 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 // delete passes the check for keys that are given twice; a put behind it that
 // keeps the value or lease of a key just deleted ends the process of etcd
 // 3.7.5, now and at each start after. The judge is spared it; what kvd does is
-// in TestPutThatKeepsWhatTheTxnDeleted.
+// in TestIgnoreValueAfterDeleteInATxnCreatesAnEmptyKey.
 func deletesOpenEnd(r *pb.TxnRequest) bool {
 	for _, o := range append(r.Success[:len(r.Success):len(r.Success)], r.Failure...) {
 		if d := o.GetRequestDeleteRange(); d != nil && string(d.RangeEnd) == "\x00" {

@@ -70,7 +70,7 @@ var pages = []page{
 // healthPages are those that an alarm changes.
 var healthPages = pages[:18]
 
-func TestPagesMatchEtcd(t *testing.T) {
+func TestHTTPEndpointsMatchEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
 	comparePages(t, "", judge, judged, pages)

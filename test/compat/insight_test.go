@@ -100,7 +100,7 @@ var selector = regexp.MustCompile(`([a-zA-Z_:][a-zA-Z0-9_:]*)\{`)
 
 // A cluster is at risk when its next member that fails takes the majority with it,
 // and one of a single member only when that is down. Another cluster does not matter.
-func TestTheAlertOfTheQuorumKnowsHowManyMayFail(t *testing.T) {
+func TestQuorumAlertAccountsForFaultTolerance(t *testing.T) {
 	t.Parallel()
 	var cases strings.Builder
 	for members, most := range map[int]int{1: 0, 2: 0, 3: 0, 4: 0, 5: 1, 7: 2} { // that may be down without an alert
@@ -121,7 +121,7 @@ func TestTheAlertOfTheQuorumKnowsHowManyMayFail(t *testing.T) {
 }
 
 // A member of 1.4.0 may be the signer without saying so, and one of etcd never is.
-func TestAuthorityAlertsAllowForOlderMembers(t *testing.T) {
+func TestCAAlertsAllowForOlderMembers(t *testing.T) {
 	t.Parallel()
 	const (
 		signer  = "kvd_authority_signer"

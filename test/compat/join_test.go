@@ -11,9 +11,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestASecondMemberJoinsEitherKind adds a second member to one that runs, in each mixture that has a
+// TestSecondMemberJoinsKvdOrEtcd adds a second member to one that runs, in each mixture that has a
 // member of kvd.
-func TestASecondMemberJoinsEitherKind(t *testing.T) {
+func TestSecondMemberJoinsKvdOrEtcd(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ first, second oracle.Binary }{
 		{oracle.Etcd(t), oracle.UnderTest(t)}, {oracle.UnderTest(t), oracle.Etcd(t)}, {oracle.UnderTest(t), oracle.UnderTest(t)},

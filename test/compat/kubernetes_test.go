@@ -161,7 +161,7 @@ func TestKubernetesDirectoryIsServedAsRecorded(t *testing.T) {
 	}
 }
 
-func TestKubernetesHistoryIsWatchedAsEtcdDoes(t *testing.T) {
+func TestKubernetesHistoryIsWatchedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	want := readRecorded(t)
 	var told [2][]event
@@ -219,7 +219,7 @@ func TestKubernetesDirectoryReturnsToEtcd(t *testing.T) {
 }
 
 // A directory that kvd made goes to etcd and back, stopped in order and not.
-func TestDirectoryOfKvdIsOpenedByEtcd(t *testing.T) {
+func TestEtcdOpensAKvdDataDirectory(t *testing.T) {
 	for name, end := range map[string]func(*oracle.Member){"stopped": (*oracle.Member).Stop, "killed": (*oracle.Member).Kill} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

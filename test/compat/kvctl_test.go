@@ -19,7 +19,7 @@ import (
 var patient = []string{"--dial-timeout=20s", "--command-timeout=20s"}
 
 // What kvctl has for itself works with both servers alike.
-func TestKvctlTellsHowAClusterIs(t *testing.T) {
+func TestKvctlReportsClusterState(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	kvctl := oracle.Kvctl(t)

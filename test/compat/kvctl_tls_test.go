@@ -27,7 +27,7 @@ type secured struct {
 
 // The flags of TLS, and the variables, have the effect that they have on
 // etcdctl, with either server.
-func TestTLSFlagsOfKvctlMatchEtcdctl(t *testing.T) {
+func TestKvctlTLSFlagsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	a, stranger := testkit.NewCA(t), testkit.NewCA(t)
 	a.Issue("server")

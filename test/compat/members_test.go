@@ -19,7 +19,7 @@ import (
 // has. It is held by etcdctl with etcd, the judge, and by etcdctl and kvctl
 // with kvd; identities, addresses and positions in the log taken out, the
 // outputs are the same.
-func TestMembershipSessionsSeeNoDifference(t *testing.T) {
+func TestMembershipCommandsMatchEtcd(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 3, func(s *membership) {
 		s.queryAll()
@@ -37,7 +37,7 @@ func TestMembershipSessionsSeeNoDifference(t *testing.T) {
 
 // A member that is alone is the one case where a majority may be given away:
 // the cluster stands still until the second one has been started.
-func TestOneMemberGrowsAsEtcdDoes(t *testing.T) {
+func TestSingleMemberClusterGrowsAsInEtcd(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 1, func(s *membership) {
 		s.play("member remove $m1id", "move-leader $m1id", "endpoint status --cluster", "put a 1")

@@ -95,7 +95,7 @@ func (m *model) answersProgress(w *watching) bool {
 // spared returns the revision to compact instead of one at which a transaction
 // deleted a key, from another on, and put it again. etcd 3.7.5 compacts such a
 // key away, and ends at the next Range that meets it; what kvd does is in
-// TestCompactionKeepsWhatItsRevisionPutAgain.
+// TestCompactionKeepsAKeyRecreatedAtItsRevision.
 func (m *model) spared(revision int64) int64 {
 	seen := map[string]bool{}
 	for _, e := range m.history {

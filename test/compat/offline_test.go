@@ -28,7 +28,7 @@ func copied(t *testing.T, path string) string {
 	return to
 }
 
-func TestHashKVIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
+func TestHashKVOutputMatchesEtcdutl(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	bumped := filepath.Join(t.TempDir(), "data")
@@ -65,7 +65,7 @@ func TestHashKVIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
 
 // What etcd has written is sound, dumped to its end, and served by etcd after a
 // defragmentation, which gains what etcdutl's gains.
-func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
+func TestEtcdFilesAreCheckedDumpedAndDefragmented(t *testing.T) {
 	t.Parallel()
 	ours, theirs := t.TempDir(), t.TempDir()
 	for _, dir := range []string{ours, theirs} {
@@ -121,7 +121,7 @@ func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
 }
 
 // The files of a member that runs, of either kind, are refused by every verb.
-func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
+func TestOfflineCommandsRejectARunningMember(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
 		m := oracle.Start(t, bin, oracle.Options{})
@@ -153,7 +153,7 @@ func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
 
 // etcd and kvd are started by one file of etcd's, and kvd's file that is made of it
 // is one that kvd would start with.
-func TestAMemberStartsByEtcdsFile(t *testing.T) {
+func TestMemberStartsWithAnEtcdConfigFile(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		dir := t.TempDir()
@@ -184,7 +184,7 @@ func TestAMemberStartsByEtcdsFile(t *testing.T) {
 
 // Every verb of etcdutl is kvd's, with each of its flags. Two have another
 // default, and no flag has another kind of value.
-func TestEveryVerbAndFlagOfEtcdutlIsHere(t *testing.T) {
+func TestEveryEtcdutlSubcommandAndFlagExists(t *testing.T) {
 	t.Parallel()
 	flag := regexp.MustCompile(`(?m)^ +(?:-\w, )?(--[\w-]+(?: [a-z]\w*)?)(?:  |$)`)
 	verb := regexp.MustCompile(`(?m)^  ([a-z]+)  `)

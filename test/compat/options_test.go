@@ -62,7 +62,7 @@ func TestDatabaseIsDefragmentedAtStart(t *testing.T) {
 	}
 }
 
-func TestHealthDuringDefragmentationFollowsItsGate(t *testing.T) {
+func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 	t.Parallel()
 	for _, on := range []bool{true, false} {
 		judge, judged := pair(t, fmt.Sprintf("--feature-gates=StopGRPCServiceOnDefrag=%t", on))
@@ -162,7 +162,7 @@ func TestFullLogFileIsRotated(t *testing.T) {
 	}
 }
 
-func TestAllFeatureGatesMayBeOn(t *testing.T) {
+func TestAllFeatureGatesCanBeEnabled(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t, "--feature-gates=AllAlpha=true,AllBeta=true")
 	for _, m := range []*oracle.Member{judge, judged} {

@@ -270,7 +270,7 @@ func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 	}
 }
 
-func TestPeersOfBothKindsUnderstandEachOther(t *testing.T) {
+func TestKvdAndEtcdPeersExchangeMessages(t *testing.T) {
 	p := newTwoSides(t)
 	p.addPeers(t)
 	seed := testkit.Seed(t)
@@ -347,7 +347,7 @@ func snapshotFor(from, to member.ID) *raftpb.Message {
 	}
 }
 
-func TestPeersOfBothKindsExchangeSnapshots(t *testing.T) {
+func TestKvdAndEtcdPeersExchangeSnapshots(t *testing.T) {
 	p := newTwoSides(t)
 	p.addPeers(t)
 	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
@@ -381,7 +381,7 @@ func etcdSnapshot(image []byte) *snap.Message {
 	return snap.NewMessage(snapshotFor(etcdSide, kvdSide), io.NopCloser(bytes.NewReader(image)), int64(len(image)))
 }
 
-func TestPeersOfBothKindsLearnThatTheyAreRemoved(t *testing.T) {
+func TestKvdAndEtcdPeersDetectTheirRemoval(t *testing.T) {
 	t.Run("kvd", func(t *testing.T) {
 		p := newTwoSides(t)
 		p.addPeers(t)
@@ -403,9 +403,9 @@ func TestPeersOfBothKindsLearnThatTheyAreRemoved(t *testing.T) {
 	})
 }
 
-// TestPeerPortsAnswerAlike sends the same requests to both sides. What etcd
+// TestPeerPortResponsesMatchEtcd sends the same requests to both sides. What etcd
 // answers with a panic is not among them.
-func TestPeerPortsAnswerAlike(t *testing.T) {
+func TestPeerPortResponsesMatchEtcd(t *testing.T) {
 	p := newTwoSides(t)
 	p.addPeers(t)
 	for name, c := range map[string]struct {

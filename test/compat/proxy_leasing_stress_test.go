@@ -179,9 +179,9 @@ func readTxn(ctx context.Context, kv clientv3.KV, key string) (value string, err
 	return value, nil
 }
 
-// TestAPausedProxyAnswersNothingStale stops a proxy until another has written
+// TestPausedProxyServesNoStaleReads stops a proxy until another has written
 // the keys that it owned, asks it for them, and lets it go on.
-func TestAPausedProxyAnswersNothingStale(t *testing.T) {
+func TestPausedProxyServesNoStaleReads(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		owner, c := leasingProxy(t, m, "owner", "--proxy-leasing-ttl=2s")

@@ -69,9 +69,9 @@ func bothKinds(t *testing.T, run func(t *testing.T, m *oracle.Member)) {
 	}
 }
 
-// TestALeasingProxyAnswersWithoutTheMember stops the member while the proxy owns a
+// TestLeasingProxyServesReadsWithoutTheMember stops the member while the proxy owns a
 // key that is there and one that is not.
-func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
+func TestLeasingProxyServesReadsWithoutTheMember(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy", "--proxy-leasing-ttl=600s")
@@ -264,9 +264,9 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 	}
 }
 
-// TestALeasingProxyGivesUpWhatItMayNotKeep: keys with a lease are not owned; a
+// TestLeasingProxyReleasesKeysThatItCannotKeep: keys with a lease are not owned; a
 // stopped proxy leaves nothing behind; and keys that are read once are not worth it.
-func TestALeasingProxyGivesUpWhatItMayNotKeep(t *testing.T) {
+func TestLeasingProxyReleasesKeysThatItCannotKeep(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p, c := leasingProxy(t, m, "proxy", "--proxy-namespace=ns/")
@@ -306,9 +306,9 @@ func TestALeasingProxyGivesUpWhatItMayNotKeep(t *testing.T) {
 	}
 }
 
-// TestLeasingNeedsNoTrustOnceThereAreUsers: when authentication is enabled, who has
+// TestLeasingProxyEnforcesAuthentication: when authentication is enabled, who has
 // no token reads nothing any more, and who has one writes as it may.
-func TestLeasingNeedsNoTrustOnceThereAreUsers(t *testing.T) {
+func TestLeasingProxyEnforcesAuthentication(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy")

@@ -15,9 +15,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestANamespaceIsSeenFromOutsideOnly writes through a proxy with a namespace and
+// TestProxyNamespaceIsVisibleOnlyAtTheMember writes through a proxy with a namespace and
 // looks at the member what was written.
-func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
+func TestProxyNamespaceIsVisibleOnlyAtTheMember(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-namespace=ns/"}})

@@ -17,9 +17,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestACachedRangeIsNeverTakenBack writes past a proxy that keeps answers, and reads
+// TestProxyCacheNeverServesAnOlderRevision writes past a proxy that keeps answers, and reads
 // through it.
-func TestACachedRangeIsNeverTakenBack(t *testing.T) {
+func TestProxyCacheNeverServesAnOlderRevision(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-cache-bytes=1MiB"}})
@@ -53,9 +53,9 @@ func TestACachedRangeIsNeverTakenBack(t *testing.T) {
 	})
 }
 
-// TestOrderedReadsAreNeverOlderThanWhatWasSeen reads from any of three members what
+// TestOrderedReadsAreMonotonic reads from any of three members what
 // was written a moment ago; and from a member alone that has not heard of it.
-func TestOrderedReadsAreNeverOlderThanWhatWasSeen(t *testing.T) {
+func TestOrderedReadsAreMonotonic(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3})
 	var urls []string
@@ -83,9 +83,9 @@ func TestOrderedReadsAreNeverOlderThanWhatWasSeen(t *testing.T) {
 	}
 }
 
-// TestRenewalsOfALeaseAreJoinedAtAProxy has many clients renew one lease while the
+// TestProxyCoalescesLeaseRenewals has many clients renew one lease while the
 // member is stopped, and looks how many renewals it has seen.
-func TestRenewalsOfALeaseAreJoinedAtAProxy(t *testing.T) {
+func TestProxyCoalescesLeaseRenewals(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		const holders = 50
@@ -122,8 +122,8 @@ func TestRenewalsOfALeaseAreJoinedAtAProxy(t *testing.T) {
 	})
 }
 
-// TestWatchesOverJSONAreJoinedToo, with those of gRPC clients.
-func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
+// TestProxyCoalescesJSONWatches, with those of gRPC clients.
+func TestProxyCoalescesJSONWatches(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
@@ -172,9 +172,9 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 // says.
 const addedAtMost = time.Millisecond
 
-// TestAProxyAddsNoMoreThanItSays compares calls through a proxy with those to the
+// TestProxyAddsBoundedLatency compares calls through a proxy with those to the
 // member, taken in turns. A machine that is busy with other things gets more tries.
-func TestAProxyAddsNoMoreThanItSays(t *testing.T) {
+func TestProxyAddsBoundedLatency(t *testing.T) {
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
 	mustPut(t, m.Client(), "k", "v")

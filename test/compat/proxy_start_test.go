@@ -67,7 +67,7 @@ func exists(path string) bool {
 	return err == nil
 }
 
-func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
+func TestDataDirectoryDeterminesProxyMode(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustPut(t, m.Client(), "k", "v")
@@ -109,7 +109,7 @@ func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 	}
 }
 
-func TestABrokenStateFileIsRefused(t *testing.T) {
+func TestCorruptProxyStateFileIsRejected(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "proxy"), 0o700))
@@ -118,7 +118,7 @@ func TestABrokenStateFileIsRefused(t *testing.T) {
 	p.WantFailure(t, 78, filepath.Join(dir, "proxy", "cluster"), "remove the file")
 }
 
-func TestADirectoryIsOfAProxyByItsTOML(t *testing.T) {
+func TestProxyModeCanBeSetInTOML(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustPut(t, m.Client(), "k", "v")
@@ -130,7 +130,7 @@ func TestADirectoryIsOfAProxyByItsTOML(t *testing.T) {
 	wantServed(t, p, "k", "v")
 }
 
-func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
+func TestFullDiscoveryFallsBackToProxyOrExits(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "1")
 	first := discovering(t, r, "m1")
@@ -162,7 +162,7 @@ func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
 }
 
 // Whoever is a proxy by its option only reads what has been registered.
-func TestAProxyObservesDiscovery(t *testing.T) {
+func TestProxyUsesDiscoveryWithoutRegistering(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "1")
 	o := discovering(t, r, "p")
@@ -188,7 +188,7 @@ func isReady(m *oracle.Member) error {
 }
 
 // What the state file says is used with what is configured: either may be stale.
-func TestAProxyWhoseClusterMovedFindsIt(t *testing.T) {
+func TestProxyFindsAClusterThatMoved(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustPut(t, m.Client(), "k", "v")

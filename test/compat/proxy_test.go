@@ -42,9 +42,9 @@ var readers = []string{
 	"grpc.health.v1.Health.Check", "grpc.health.v1.Health.List", "grpc.health.v1.Health.Watch",
 }
 
-// TestAReadOnlyProxyRefusesEveryRPCThatWrites walks all services and all paths
+// TestReadOnlyProxyRejectsEveryWriteRPC walks all services and all paths
 // of the gateway with empty messages.
-func TestAReadOnlyProxyRefusesEveryRPCThatWrites(t *testing.T) {
+func TestReadOnlyProxyRejectsEveryWriteRPC(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustPut(t, m.Client(), "k", "v")
@@ -142,9 +142,9 @@ func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 	}
 }
 
-// TestAProxyServesClustersOfBothKinds lets etcd's client do all that it can do,
+// TestProxyServesKvdAndEtcdClusters lets etcd's client do all that it can do,
 // while a member that serves is killed.
-func TestAProxyServesClustersOfBothKinds(t *testing.T) {
+func TestProxyServesKvdAndEtcdClusters(t *testing.T) {
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("of "+bin.Name, func(t *testing.T) {
 			t.Parallel()
@@ -223,9 +223,9 @@ func useAll(t *testing.T, client *clientv3.Client, prefix string) {
 	fail("compact", func() error { _, err := client.Compact(ctx, txn.Header.Revision); return err }())
 }
 
-// TestAProxyOutlivesAllMembersThatItKnew replaces one member after the other
+// TestProxySurvivesReplacementOfAllMembers replaces one member after the other
 // while somebody writes and watches through a proxy.
-func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
+func TestProxySurvivesReplacementOfAllMembers(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--strict-reconfig-check=false"}})
 	first := slices.Clone(c.Members)
@@ -299,9 +299,9 @@ func memberOf(t *testing.T, client *clientv3.Client, name string) uint64 {
 	return 0
 }
 
-// TestUsersShareNothingAtAProxy: who may not read is told nothing by the watch of
+// TestProxyIsolatesWatchesOfDifferentUsers: who may not read is told nothing by the watch of
 // one who may, nor is who may no longer.
-func TestUsersShareNothingAtAProxy(t *testing.T) {
+func TestProxyIsolatesWatchesOfDifferentUsers(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("before "+bin.Name, func(t *testing.T) {

@@ -13,9 +13,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAProxyHoldsNoBigRange streams far more than the proxy may have in memory,
+// TestProxyDoesNotBufferALargeRange streams far more than the proxy may have in memory,
 // to a client that does not read for a while.
-func TestAProxyHoldsNoBigRange(t *testing.T) {
+func TestProxyDoesNotBufferALargeRange(t *testing.T) {
 	t.Parallel()
 	const values, mostMiB = 160, 64
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})

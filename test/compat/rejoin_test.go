@@ -107,7 +107,7 @@ func waitForVoters(t *testing.T, c *clientv3.Client) {
 	})
 }
 
-func TestAMemberWithOtherDataDoesNotStartAndRejoins(t *testing.T) {
+func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)
@@ -117,7 +117,7 @@ func TestAMemberWithOtherDataDoesNotStartAndRejoins(t *testing.T) {
 	})
 }
 
-func TestAMemberWithAnOldCopyOfItsDataEndsAndRejoins(t *testing.T) {
+func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		old := filepath.Join(t.TempDir(), "old")
@@ -146,7 +146,7 @@ func TestAMemberWithAnOldCopyOfItsDataEndsAndRejoins(t *testing.T) {
 	})
 }
 
-func TestAMemberThatIsFoundCorruptStopsTheClusterUntilItRejoins(t *testing.T) {
+func TestCorruptMemberStopsTheClusterUntilItRejoins(t *testing.T) {
 	withFaultyMember(t, func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)

@@ -58,9 +58,9 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 	}
 }
 
-// TestAGatewayLeavesAMemberThatStops: clients go on with the other members, and
+// TestGatewayFailsOverFromAStoppedMember: clients go on with the other members, and
 // come back when it does.
-func TestAGatewayLeavesAMemberThatStops(t *testing.T) {
+func TestGatewayFailsOverFromAStoppedMember(t *testing.T) {
 	t.Parallel()
 	bins := []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}
 	cluster := oracle.StartCluster(t, bins, oracle.ClusterOptions{})

@@ -116,7 +116,7 @@ func read(t *testing.T, pattern string) string {
 	return string(b)
 }
 
-func TestRestoreWritesWhatEtcdutlWrites(t *testing.T) {
+func TestRestoredFilesMatchEtcdutl(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	unpacked := t.TempDir()
@@ -150,7 +150,7 @@ func TestRestoreWritesWhatEtcdutlWrites(t *testing.T) {
 	}
 }
 
-func TestRestorePutsTheLogWhereItIsTold(t *testing.T) {
+func TestRestoreHonorsTheWALDirectory(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	dir := t.TempDir()
@@ -162,7 +162,7 @@ func TestRestorePutsTheLogWhereItIsTold(t *testing.T) {
 
 // What etcdutl refuses is refused, with its words and its status, and nothing is
 // left behind.
-func TestRestoreRefusesWhatEtcdutlRefuses(t *testing.T) {
+func TestRestoreErrorsMatchEtcdutl(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	bad := filepath.Join(t.TempDir(), "bad")
@@ -273,7 +273,7 @@ func TestWholeClusterIsRestoredFromOneSnapshot(t *testing.T) {
 	write(t, all[2])
 }
 
-func TestSnapshotStatusIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
+func TestSnapshotStatusOutputMatchesEtcdutl(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	bumped := filepath.Join(t.TempDir(), "data")

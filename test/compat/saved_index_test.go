@@ -11,7 +11,7 @@ import (
 	"kvd/test/oracle"
 )
 
-func TestASavedIndexIsUsedUnlessEtcdHadTheDirectorySince(t *testing.T) {
+func TestSavedIndexIsUsedUnlessEtcdOpenedTheDirectory(t *testing.T) {
 	t.Parallel()
 	const keys, inTxn = 100_000, 5000 // from so many on it is saved
 	o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: []string{fmt.Sprint("--max-txn-ops=", inTxn), "--log-format=json"}}

@@ -33,9 +33,9 @@ import (
 // one that has not answered has not said that it is not implemented.
 const servedWithin = 2 * time.Second
 
-// TestNoCallIsUnimplemented calls every RPC that etcd describes, and every path of
+// TestEveryRPCIsImplemented calls every RPC that etcd describes, and every path of
 // its gateway, with an empty message.
-func TestNoCallIsUnimplemented(t *testing.T) {
+func TestEveryRPCIsImplemented(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
@@ -109,8 +109,8 @@ func callEmpty(conn *grpc.ClientConn, m protoreflect.MethodDescriptor, limit tim
 	return s.RecvMsg(out)
 }
 
-// TestNoFlagIsUnknown gives kvd every flag that etcd's help names.
-func TestNoFlagIsUnknown(t *testing.T) {
+// TestEveryEtcdFlagIsAccepted gives kvd every flag that etcd's help names.
+func TestEveryEtcdFlagIsAccepted(t *testing.T) {
 	t.Parallel()
 	help, err := exec.Command(oracle.Etcd(t).Path, "--help").CombinedOutput()
 	if err != nil {
@@ -161,9 +161,9 @@ func unknownFlag(path, flag string) bool {
 	return bytes.Contains(out, []byte("flag provided but not defined"))
 }
 
-// TestCompatibilityListsEverything looks for every RPC in the compatibility reference,
+// TestReferenceListsEveryRPCAndGatewayPath looks for every RPC in the compatibility reference,
 // and for every path of the JSON gateway in the list of HTTP endpoints.
-func TestCompatibilityListsEverything(t *testing.T) {
+func TestReferenceListsEveryRPCAndGatewayPath(t *testing.T) {
 	page := testkit.Value(os.ReadFile("../../docs/reference/compatibility.md"))(t)
 	endpoints := testkit.Value(os.ReadFile("../../docs/reference/http-endpoints.md"))(t)
 	for _, path := range gatewayPaths(t) {

@@ -62,7 +62,7 @@ func saved(t *testing.T) (file string, before state) {
 	return file, before
 }
 
-func TestSnapshotOfKvctlIsRestoredByEtcdutl(t *testing.T) {
+func TestEtcdutlRestoresAKvctlSnapshot(t *testing.T) {
 	t.Parallel()
 	file, before := saved(t)
 	s := statusOf(t, file)
@@ -93,7 +93,7 @@ func TestDirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
 
 // A restore can raise the revision, so that clients do not see it go back, and
 // mark what was before as compacted, so that they list again.
-func TestRestoreWithABumpedRevisionIsAsEtcdServesIt(t *testing.T) {
+func TestRestoreWithABumpedRevisionMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	file, before := saved(t)
 	var told [2]state
@@ -119,7 +119,7 @@ func revisionOf(t *testing.T, m *oracle.Member) int64 {
 	return r.Header.Revision
 }
 
-func TestSnapshotOfKubernetesIsRestoredAndServed(t *testing.T) {
+func TestKubernetesSnapshotIsRestoredAndServed(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "snapshot.db")
 	unpackFile(t, filepath.Join(kubernetesFiles, "snapshot.db.xz"), file)
@@ -128,7 +128,7 @@ func TestSnapshotOfKubernetesIsRestoredAndServed(t *testing.T) {
 }
 
 // The stream itself: pieces of 32 KiB, then the digest of all before.
-func TestSnapshotStreamIsCutAsEtcdCutsIt(t *testing.T) {
+func TestSnapshotStreamIsChunkedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
@@ -179,7 +179,7 @@ func checkParts(t *testing.T, name string, parts []*pb.SnapshotResponse) {
 	}
 }
 
-func TestSnapshotWithAWrongDigestIsRefused(t *testing.T) {
+func TestSnapshotWithAWrongDigestIsRejected(t *testing.T) {
 	t.Parallel()
 	file, _ := saved(t)
 	b := testkit.Value(os.ReadFile(file))(t)

@@ -35,7 +35,7 @@ func setAlarm(action pb.AlarmRequest_AlarmAction, kind pb.AlarmType, member uint
 
 // Whatever alarms are raised, both servers refuse the same requests, with the
 // same words and in the same order of what is looked at.
-func TestAlarmsRefuseWhatEtcdRefuses(t *testing.T) {
+func TestAlarmsRejectTheSameRequestsAsEtcd(t *testing.T) {
 	t.Parallel()
 	s := sessionOf(t)
 	ops := func(round int) []op {
@@ -93,7 +93,7 @@ func TestAlarmsRefuseWhatEtcdRefuses(t *testing.T) {
 
 // A restart while a CORRUPT alarm stands changes no answer, nor does a proxy
 // before the member.
-func TestACorruptAlarmOutlivesARestart(t *testing.T) {
+func TestCorruptAlarmSurvivesARestart(t *testing.T) {
 	t.Parallel()
 	judged := oracle.UnderTest(t)
 	through := judged
@@ -178,7 +178,7 @@ func alarmed(t *testing.T, c *clientv3.Client) bool {
 
 // A member that compacts of its own accord comes back from a full database without
 // anybody's hand: no compaction, no defragmentation, no alarm to lower.
-func TestAFullMemberWithAutoCompactionRecoversByItself(t *testing.T) {
+func TestFullMemberRecoversWithAutoCompaction(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{
 		"--quota-backend-bytes=4000000", "--auto-compaction-mode=periodic", "--auto-compaction-retention=5s",
@@ -223,7 +223,7 @@ func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 }
 
 // An alarm outlives a restart, and goes by itself when the restart has brought space.
-func TestARaisedQuotaEndsTheAlarm(t *testing.T) {
+func TestRaisingTheQuotaClearsTheAlarm(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{"--quota-backend-bytes=4000000"}})
 	fill(t, m.Client())
@@ -242,7 +242,7 @@ func TestARaisedQuotaEndsTheAlarm(t *testing.T) {
 	}
 }
 
-func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
+func TestAutoDefragmentationRunsOneMemberAtATime(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Args: []string{"--auto-defrag-interval=300ms", "--auto-defrag-free-percent=60", "--auto-defrag-free-bytes=4MiB"},

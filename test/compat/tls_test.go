@@ -248,7 +248,7 @@ func TestUnixSocketsServeClients(t *testing.T) {
 	}
 }
 
-func TestHTTPAndGRPCMayHaveSecurePortsOfTheirOwn(t *testing.T) {
+func TestHTTPAndGRPCCanUseSeparateTLSPorts(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server")
@@ -299,9 +299,9 @@ func TestOneAddressServesBothSchemes(t *testing.T) {
 	}
 }
 
-// TestMembersOfBothKindsMeetOverTLS has members that show each other certificates
+// TestKvdAndEtcdPeersConnectOverTLS has members that show each other certificates
 // of one authority, and others that they made themselves.
-func TestMembersOfBothKindsMeetOverTLS(t *testing.T) {
+func TestKvdAndEtcdPeersConnectOverTLS(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server")
@@ -323,9 +323,9 @@ func TestMembersOfBothKindsMeetOverTLS(t *testing.T) {
 	}
 }
 
-// TestMembersOfBothKindsMeetOverUnixSockets has peer URLs whose host names a file
+// TestKvdAndEtcdPeersConnectOverUnixSockets has peer URLs whose host names a file
 // in the working directory, as etcd takes them.
-func TestMembersOfBothKindsMeetOverUnixSockets(t *testing.T) {
+func TestKvdAndEtcdPeersConnectOverUnixSockets(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}, oracle.ClusterOptions{

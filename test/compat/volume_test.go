@@ -27,7 +27,7 @@ func bulk(round int) op {
 	return kv("Txn", r)
 }
 
-func TestManyKeysAreListedAsEtcdListsThem(t *testing.T) {
+func TestListingManyKeysMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	s := sessionOf(t)
@@ -56,7 +56,7 @@ func TestManyKeysAreListedAsEtcdListsThem(t *testing.T) {
 
 // A sort target without an order is nothing that RangeStream refuses, and etcd
 // 3.7.5 loses or repeats keys over it. kvd streams what Range answers.
-func TestRangeStreamWithATargetIsWhatRangeAnswers(t *testing.T) {
+func TestRangeStreamWithASortTargetMatchesRange(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
@@ -111,7 +111,7 @@ func TestLargeCompactionMatchesEtcd(t *testing.T) {
 
 // A log of several segments and snapshots, of which the oldest were purged, is
 // read by the other.
-func TestManySegmentsAreReadByTheOther(t *testing.T) {
+func TestKvdAndEtcdReadEachOthersWALSegments(t *testing.T) {
 	t.Parallel()
 	flags := []string{"--snapshot-count=30", "--snapshot-catchup-entries=10", "--max-wals=2"}
 	for _, order := range [][2]oracle.Binary{{oracle.Etcd(t), oracle.UnderTest(t)}, {oracle.UnderTest(t), oracle.Etcd(t)}} {
@@ -134,7 +134,7 @@ func TestManySegmentsAreReadByTheOther(t *testing.T) {
 }
 
 // A snapshot that is saved while others write is of one moment.
-func TestSnapshotUnderLoadIsOfOneMoment(t *testing.T) {
+func TestSnapshotUnderLoadIsConsistent(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	ctx, cancel := context.WithCancel(context.Background())
