@@ -132,9 +132,9 @@ func waitOneAuthority(t *testing.T, holder *managed) {
 	})
 }
 
-// TestAPlainClusterGetsAnAuthorityWhileItServes turns members that speak plain text into such with
+// TestPlaintextClusterAdoptsTheCAWhileServing turns members that speak plain text into such with
 // certificates, one after the other. Then the keys are kept on one host, which is lost.
-func TestAPlainClusterGetsAnAuthorityWhileItServes(t *testing.T) {
+func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := setByHand(t, "http")
 	moveLeader(hosts, hosts[2])
@@ -212,9 +212,9 @@ func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 	return lines, ca.ClientConfig(cert)
 }
 
-// TestAClusterWithCertificatesByHandGetsAnAuthorityWhileItServes does so with members that have one certificate
+// TestClusterWithManualCertificatesAdoptsTheCAWhileServing does so with members that have one certificate
 // together. That opens nothing among members afterwards; clients are let in as before.
-func TestAClusterWithCertificatesByHandGetsAnAuthorityWhileItServes(t *testing.T) {
+func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	lines, files := sharedCertificate(t)
 	hosts := setByHand(t, "https", lines...)

@@ -12,9 +12,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestAMemberThatIsAloneSurvivesKills and gets a learner and a second voter in between: alone it answers reads without
+// TestSingleMemberSurvivesKills and gets a learner and a second voter in between: alone it answers reads without
 // asking anybody, and applies what it has written to its log by itself.
-func TestAMemberThatIsAloneSurvivesKills(t *testing.T) {
+func TestSingleMemberSurvivesKills(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 1, args: []string{"--snapshot-count=100"}})
 	l := c.load()
@@ -31,9 +31,9 @@ func TestAMemberThatIsAloneSurvivesKills(t *testing.T) {
 	l.finish()
 }
 
-// TestSoakOfAMemberThatIsAlone kills it again and again, and does what else it meets, until the time that
+// TestSoakSingleMember kills it again and again, and does what else it meets, until the time that
 // KVD_ROBUST_SOAK gives is over.
-func TestSoakOfAMemberThatIsAlone(t *testing.T) {
+func TestSoakSingleMember(t *testing.T) {
 	limit, err := time.ParseDuration(os.Getenv("KVD_ROBUST_SOAK"))
 	if err != nil {
 		t.Skip("KVD_ROBUST_SOAK says for how long; see make soak")

@@ -38,10 +38,10 @@ func startBackup(t *testing.T, kvd oracle.Binary, target string, m *oracle.Membe
 	return end
 }
 
-// TestBackupRunBacksUpAClusterOfEtcd kills "kvd backup run" while etcd is written to, and begins it
+// TestBackupRunBacksUpAnEtcdCluster kills "kvd backup run" while etcd is written to, and begins it
 // again. What it has seen comes back with the hash that etcd answered; between its two lives it
 // names the gap.
-func TestBackupRunBacksUpAClusterOfEtcd(t *testing.T) {
+func TestBackupRunBacksUpAnEtcdCluster(t *testing.T) {
 	t.Parallel()
 	kvd, target := oracle.Kvd(t), "file://"+t.TempDir()
 	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{Args: quick})

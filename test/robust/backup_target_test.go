@@ -21,8 +21,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestOfTwoClustersWithOnePrefixOneIsRefused starts both at once.
-func TestOfTwoClustersWithOnePrefixOneIsRefused(t *testing.T) {
+// TestSecondClusterWithTheSameBackupPrefixIsRejected starts both at once.
+func TestSecondClusterWithTheSameBackupPrefixIsRejected(t *testing.T) {
 	t.Parallel()
 	s3 := startS3(t)
 	var both []*oracle.Member

@@ -98,8 +98,8 @@ func runsIn(t *testing.T, process string, from, to uint64) bool {
 	return false
 }
 
-// TestABackupOutlivesStepsOfTheClock sets the clock of the member that sends it forward and back.
-func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
+// TestBackupSurvivesClockSteps sets the clock of the member that sends it forward and back.
+func TestBackupSurvivesClockSteps(t *testing.T) {
 	t.Parallel()
 	kvd, target := oracle.Kvd(t), "file://"+t.TempDir()
 	m := oracle.Start(t, kvd, oracle.Options{Args: append([]string{"--backup=" + target, "--backup-verify=false"}, slowElections...)})

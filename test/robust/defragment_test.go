@@ -16,7 +16,7 @@ import (
 
 // Puts go on all the while that a database is defragmented: from its beginning, through
 // the change of files, to the end. The bench measures how much slower they are.
-func TestPutsGoOnWhileADatabaseIsDefragmented(t *testing.T) {
+func TestPutsContinueDuringDefragmentation(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	conn := m.Dial()

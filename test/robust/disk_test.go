@@ -44,7 +44,7 @@ func unmount(dir string) error {
 	return testkit.RetryFor(callTimeout, func(context.Context) error { return syscall.Unmount(dir, 0) })
 }
 
-func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
+func TestFullDiskCausesAnExitWithoutAcknowledging(t *testing.T) {
 	t.Parallel()
 	dir, grow := smallDisk(t, "200m")
 	o := oracle.Options{DataDir: filepath.Join(dir, "data"), Args: slowElections}
@@ -202,7 +202,7 @@ var faults = []fault{
 // used is how much of a log's file holds records; the rest is zeroes.
 func used(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
 
-func TestBrokenFileIsRefused(t *testing.T) {
+func TestCorruptFileIsRejected(t *testing.T) {
 	t.Parallel()
 	sound, _ := filledDataDir(t)
 	for _, f := range faults {
@@ -252,7 +252,7 @@ func contents(t *testing.T, dir string) map[string][]byte {
 
 // The last record of a log may be cut short by a crash. It was not
 // acknowledged, so the log is repaired and the member goes on.
-func TestTornTailOfTheLogIsRepaired(t *testing.T) {
+func TestTornWALTailIsRepaired(t *testing.T) {
 	t.Parallel()
 	sound, n := filledDataDir(t)
 	for name, tear := range map[string]func(content []byte, at int) []byte{

@@ -13,7 +13,7 @@ import (
 )
 
 // All three answer, and have a leader.
-func TestTheDoctorNamesTwoMembersThatDoNotReachEachOther(t *testing.T) {
+func TestDoctorReportsTwoDisconnectedMembers(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3)})
 	leader := c.leader()
@@ -49,7 +49,7 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 }
 
 // The signer answers late, as on a busy host, but well within the command's timeout.
-func TestRemovingAMemberOffersToEndItsCertificate(t *testing.T) {
+func TestRemovingAMemberOffersToRevokeItsCertificate(t *testing.T) {
 	t.Parallel()
 	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
 	id, _, _ := strings.Cut(lineWith(hosts[1].MustKvctl("member", "list"), ", two, "), ",")

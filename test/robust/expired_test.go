@@ -29,9 +29,9 @@ func (h *managed) awaitEnd(is func(end time.Time) bool) {
 	})
 }
 
-// TestClusterGetsANewAuthorityAfterItsCertificatesExpired loses the only host that signs, and nobody acts
+// TestClusterGetsANewCAAfterItsCertificatesExpired loses the only host that signs, and nobody acts
 // until there is no majority any more.
-func TestClusterGetsANewAuthorityAfterItsCertificatesExpired(t *testing.T) {
+func TestClusterGetsANewCAAfterItsCertificatesExpired(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	const life = 30 * time.Second
 	hosts := newManagedCluster(t)

@@ -17,9 +17,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAuthenticationAndPlainPortsDoNotGoTogether has a member that listens on all
+// TestAuthenticationRejectsExposedPlaintextPorts has a member that listens on all
 // addresses of a network namespace of its own. It is spoken with over a socket.
-func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
+func TestAuthenticationRejectsExposedPlaintextPorts(t *testing.T) {
 	n := newNetwork(t, 1)
 	socket := filepath.Join(t.TempDir(), "s")
 	const plain, loopback = "http://0.0.0.0:2379", "http://127.0.0.1:2379"

@@ -34,7 +34,7 @@ type swap struct {
 
 // One host is given each kind of files from elsewhere, in an order that the seed decides, while clients
 // use all three. What is refused is mended: by the files that it had, and in the end by kvd member rejoin.
-func TestForeignDataDirectoryMixesNoHistories(t *testing.T) {
+func TestForeignDataDirectoryCausesNoDivergence(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
 	l := c.load()

@@ -33,7 +33,7 @@ const (
 // Strangers on every peer port send headers without an end, bodies without an
 // end and messages that are none, some of them under a member's name. The
 // cluster must not notice, and nothing of them may stay.
-func TestGarbageOnPeerPortsHarmsNoCluster(t *testing.T) {
+func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
 	l := c.load()
@@ -193,7 +193,7 @@ func sleep(ctx context.Context, pause time.Duration) {
 // One of the members speaks garbage where it is asked: it is added as a
 // learner, so that no quorum needs it. The others must go on, and get rid of
 // it.
-func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
+func TestClusterSurvivesAMemberThatRespondsWithGarbage(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
 	l := c.load()

@@ -9,9 +9,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAHostJoinsByItsSecondAddress: its connections come from the first one, and members want the address of
+// TestHostJoinsWithItsSecondaryAddress: its connections come from the first one, and members want the address of
 // a connection in its certificate. Loopback cannot show that, as all certificates name 127.0.0.1.
-func TestAHostJoinsByItsSecondAddress(t *testing.T) {
+func TestHostJoinsWithItsSecondaryAddress(t *testing.T) {
 	t.Parallel()
 	n := newNetwork(t, 3)
 	hosts := []*managed{newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three")}

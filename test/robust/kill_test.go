@@ -15,7 +15,7 @@ import (
 // rounds is how often a test of a cluster repeats its fault.
 func rounds(t *testing.T) int { return testkit.Number(t, "KVD_ROBUST_ROUNDS", 1) }
 
-func TestClusterSurvivesKillOfAllAtOnce(t *testing.T) {
+func TestClusterSurvivesKillingAllMembers(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=300"}})
 	l := c.load()

@@ -13,7 +13,7 @@ import (
 )
 
 // Such a cluster has a root without a password, who gets no token: the host's certificates are all that the others see.
-func TestThePageOfAManagedHostSeesAllMembers(t *testing.T) {
+func TestWebUIOfAManagedHostShowsAllMembers(t *testing.T) {
 	t.Parallel()
 	one := newManagedCluster(t)[0]
 	if said := one.MustKvctl("auth", "status"); !strings.Contains(said, "true") {

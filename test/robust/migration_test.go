@@ -398,7 +398,7 @@ func TestMigrationOfARestoredEtcd34Cluster(t *testing.T) {
 	wantAllVoters(t, c, 0)
 }
 
-func TestMigrationRefusesV2Keys(t *testing.T) {
+func TestMigrationRejectsV2Keys(t *testing.T) {
 	t.Parallel()
 	for name, snapshotCount := range map[string]int{"in an applied entry": 100000, "in a snapshot": 2} {
 		t.Run(name, func(t *testing.T) {

@@ -18,7 +18,7 @@ import (
 
 // A cluster that began as etcd 3.5 has requests of the v2 API in its log, which its leader
 // sends to whoever is added.
-func TestMixedClusterThatBeganAsEtcd35IsJoined(t *testing.T) {
+func TestKvdJoinsAClusterBootstrappedByEtcd35(t *testing.T) {
 	t.Parallel()
 	for _, leader := range []string{"e", "k"} {
 		t.Run(leader, func(t *testing.T) {
@@ -153,7 +153,7 @@ func TestMigrationFromEtcd34AllAtOnce(t *testing.T) {
 	checkHashes(t, c)
 }
 
-func TestMigrationRefusesV2WritesInTheLog(t *testing.T) {
+func TestMigrationRejectsV2WritesInTheWAL(t *testing.T) {
 	t.Parallel()
 	m := oracle.Launch(t, etcd34(t), oracle.Options{Args: []string{"--enable-v2"}})
 	putV2(t, m, "/service/leader")

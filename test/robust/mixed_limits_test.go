@@ -16,7 +16,7 @@ import (
 
 // Limits that are set through a member of etcd hold at those of kvd, also after a restart and in a member
 // that is restored from etcd's snapshot. They grant nothing, and all members keep the same rows.
-func TestMixedClusterKeepsLimitsOfRoles(t *testing.T) {
+func TestMixedClusterKeepsRoleLimits(t *testing.T) {
 	t.Parallel()
 	g := newAuthCluster(t, "ekk")
 	g.enableAuth()

@@ -195,7 +195,7 @@ func (n *network) apply() {
 	}
 }
 
-func TestNetworkCutsOneWay(t *testing.T) {
+func TestNetworkCanBePartitionedOneWay(t *testing.T) {
 	n := newNetwork(t, 2)
 	listen := func(s *space) net.Listener {
 		var l net.Listener

@@ -57,7 +57,7 @@ func (c *cluster) checkNoQuorum(i int) {
 
 // Two sides of two do not see each other; the fifth sees all. There is a
 // majority, and it stays with one leader.
-func TestBridgeBetweenTwoSidesKeepsOneLeader(t *testing.T) {
+func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5), args: electionFlag(longElection)})
 	l := c.load()
@@ -80,7 +80,7 @@ func TestBridgeBetweenTwoSidesKeepsOneLeader(t *testing.T) {
 }
 
 // A leader that is not heard, or does not hear, gives way to another.
-func TestOneWayCutOfTheLeaderIsSurvived(t *testing.T) {
+func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
 	for name, turn := range map[string]func(leader, other int) [2]int{
 		"its words are lost": func(leader, other int) [2]int { return [2]int{leader, other} },
 		"it hears nothing":   func(leader, other int) [2]int { return [2]int{other, leader} },
@@ -106,7 +106,7 @@ func TestOneWayCutOfTheLeaderIsSurvived(t *testing.T) {
 }
 
 // A follower of which one other does not hear: the rest must not suffer.
-func TestCutBetweenFollowersIsHardlyNoticed(t *testing.T) {
+func TestPartitionBetweenFollowersHasLittleEffect(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3), args: electionFlag(longElection)})
 	l := c.load()

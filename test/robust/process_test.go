@@ -24,7 +24,7 @@ import (
 	"kvd/test/oracle"
 )
 
-func TestSecondProcessSaysWhoHoldsTheDirectory(t *testing.T) {
+func TestSecondProcessReportsTheDirectoryLockOwner(t *testing.T) {
 	t.Parallel()
 	first := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	second := oracle.Launch(t, oracle.UnderTest(t), oracle.Options{DataDir: first.DataDir, Args: slowElections})
@@ -37,7 +37,7 @@ func TestSecondProcessSaysWhoHoldsTheDirectory(t *testing.T) {
 // What was under way when SIGTERM came is finished: a large answer that the
 // client reads slowly arrives whole. A member waits seven seconds for that: if the
 // machine was too busy, another one is tried.
-func TestStopFinishesWhatIsUnderWay(t *testing.T) {
+func TestStopCompletesRequestsInFlight(t *testing.T) {
 	t.Parallel()
 	const grace, tries = 7 * time.Second, 5
 	for try := range tries {

@@ -21,9 +21,9 @@ const (
 	proxyStreams  = 100 // that they are spread over
 )
 
-// TestAThousandWatchersThroughAProxyMissAndRepeatNothing kills and restarts each
+// TestWatchersThroughAProxyGetEachEventOnce kills and restarts each
 // member in turn, with one of either kind in the cluster, while somebody writes.
-func TestAThousandWatchersThroughAProxyMissAndRepeatNothing(t *testing.T) {
+func TestWatchersThroughAProxyGetEachEventOnce(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t), oracle.Kvd(t), oracle.Etcd(t)}, oracle.ClusterOptions{})
 	p := oracle.Start(t, oracle.Kvd(t), oracle.Options{
 		Name: "proxy", Proxy: "on", Cluster: c.Members[0].Cluster, Args: []string{"--proxy-refresh-interval=500ms", "--proxy-failure-wait=500ms"},

@@ -17,7 +17,7 @@ import (
 // Many callers count in one key as Kubernetes updates an object: read, then
 // put if the revision is still the one that was read. No count may be lost,
 // and no read may be older than what was acknowledged before it began.
-func TestCompareAndPutLosesNoCount(t *testing.T) {
+func TestCompareAndPutLosesNoIncrement(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	var known, done atomic.Int64 // counts acknowledged at least; counts in all

@@ -60,7 +60,7 @@ func (b *backedUp) expect(prefix string, keys int, value string) {
 	}
 }
 
-func TestRestoreIntoWaitsUntilTheBackupHasTheAccident(t *testing.T) {
+func TestRestoreIntoWaitsForTheBackupToCatchUp(t *testing.T) {
 	t.Parallel()
 	b := startBackedUp(t)
 	b.write("app/", 3, 3, "older")

@@ -39,8 +39,8 @@ func awaitRevision(t *testing.T, dir, kind string, revision int64) {
 	})
 }
 
-// TestKeysArePutBackIntoEtcd, by TLS and within limits of its own.
-func TestKeysArePutBackIntoEtcd(t *testing.T) {
+// TestKeysAreRestoredIntoEtcd, by TLS and within limits of its own.
+func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	t.Parallel()
 	kvd, dir := oracle.Kvd(t), t.TempDir()
 	plain, secure := "http://"+testkit.FreeAddress(t), "https://"+testkit.FreeAddress(t)

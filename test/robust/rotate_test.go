@@ -83,10 +83,10 @@ func setCertificateLife(hosts []*managed, files *tls.Config, life time.Duration)
 	return end
 }
 
-// TestNoCallFailsDuringRenewalAndCARotation has programs call a cluster whose certificates live for
+// TestNoRequestFailsDuringRenewalAndCARotation has programs call a cluster whose certificates live for
 // less than a minute, and are renewed. Then the authority is exchanged: at each step of that one member is
 // killed, and then the first of those that hold the keys. Programs go on until the first certificates have ended.
-func TestNoCallFailsDuringRenewalAndCARotation(t *testing.T) {
+func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := newManagedCluster(t)
 	holder, leader, other := hosts[0], hosts[1], hosts[2]

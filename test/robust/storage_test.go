@@ -54,7 +54,7 @@ type disk struct {
 
 // A member whose disk fails must stop: it cannot know what it has. The others
 // go on, whoever led, and it comes back when the disk does.
-func TestMemberWhoseDiskFailsIsSurvived(t *testing.T) {
+func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 	for name, make := range map[string]func(t *testing.T) disk{
 		"it is full":    fullDisk,
 		"a fsync fails": failingDisk,

@@ -78,7 +78,7 @@ func abandonStreams(t *testing.T, m *oracle.Member) {
 
 // What is no protocol at all, on the port for clients and on that for peers,
 // is turned away.
-func TestGarbageOnThePortsHarmsNoMember(t *testing.T) {
+func TestMemberSurvivesGarbageOnItsPorts(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	preface := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -206,7 +206,7 @@ func ioctl(fd, request uintptr, argument unsafe.Pointer) unix.Errno {
 	return errno
 }
 
-func TestTheEndOfASyncFilterKillsNoOtherProcess(t *testing.T) {
+func TestClosingASyncFilterKillsNoOtherProcess(t *testing.T) {
 	ended := make(chan error, 20)
 	for range cap(ended) {
 		t.Run("", func(inner *testing.T) {

@@ -7,7 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-func TestTokenIsValidAtEveryMemberWhateverTheirClocks(t *testing.T) {
+func TestTokenIsValidOnEveryMemberDespiteClockSkew(t *testing.T) {
 	t.Parallel()
 	g := newAuthCluster(t, "kkk")
 	g.enableAuth()

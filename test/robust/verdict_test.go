@@ -59,7 +59,7 @@ func TestCheckerAcceptsAValidHistory(t *testing.T) {
 }
 
 // Every check must be able to fail.
-func TestCheckerFindsPlantedFaults(t *testing.T) {
+func TestCheckerFindsInjectedViolations(t *testing.T) {
 	for name, test := range map[string]struct {
 		plant func(a *account)
 		says  string // by our own checks
@@ -108,7 +108,7 @@ func TestCheckerFindsPlantedFaults(t *testing.T) {
 }
 
 // What a watcher must not be told is noticed.
-func TestObserverFindsFaults(t *testing.T) {
+func TestObserverFindsViolations(t *testing.T) {
 	events := func(revisions ...int64) *pb.WatchResponse {
 		r := &pb.WatchResponse{Header: &pb.ResponseHeader{Revision: revisions[len(revisions)-1]}}
 		for _, at := range revisions {
