@@ -33,16 +33,16 @@ func serves(t *testing.T, bin string) {
 	m.Stop()
 }
 
-func TestTheProgramsOfThePackagesServe(t *testing.T) {
+func TestPackagedBinariesServe(t *testing.T) {
 	t.Parallel()
 	deb, rpm := unpack(t, runtime.GOARCH)
 	serves(t, filepath.Join(deb, "usr/bin"))
 	serves(t, filepath.Join(rpm, "usr/bin"))
 }
 
-// TestACloneBuildsAndInstallsWhatServes is what somebody does who has the address of
+// TestCloneBuildsAndInstallsWorkingBinaries is what somebody does who has the address of
 // the repository: clone, make, make install, here without being root.
-func TestACloneBuildsAndInstallsWhatServes(t *testing.T) {
+func TestCloneBuildsAndInstallsWorkingBinaries(t *testing.T) {
 	t.Parallel()
 	packageDir(t) // it takes a minute, and belongs to the tests of what is handed out
 	top, err := exec.CommandContext(t.Context(), "git", "rev-parse", "--show-toplevel").Output()

@@ -43,10 +43,10 @@ func on(hosts ...string) string {
 	return strings.Join(urls, ",") + " --cacert=/etc/kvd/tls/tls.crt"
 }
 
-// TestAClusterOfHosts is three hosts on a bridge: upgraded one after the other
+// TestClusterOfHostsSurvivesUpgradeAndReconfiguration is three hosts on a bridge: upgraded one after the other
 // while a client writes, and one of them powered off and on again. Then they forget kvd, and
 // are a cluster in plain text that gets an authority. Then three commands make a cluster of them.
-func TestAClusterOfHosts(t *testing.T) {
+func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 	t.Parallel()
 	p, net := fixtures(t), oracle.NewNetwork(t)
 	hosts := make(hostGroup, 3)

@@ -85,7 +85,7 @@ func rpmFiles(t *testing.T, rpm string) []string {
 	return strings.Split(strings.TrimSpace(out), "\n")
 }
 
-func TestThePackagesHoldWhatTheyPromiseAndNothingElse(t *testing.T) {
+func TestPackagesContainExactlyTheExpectedFiles(t *testing.T) {
 	t.Parallel()
 	for debian, rpm := range architectures {
 		for kind, found := range map[string][]string{
@@ -134,9 +134,9 @@ func TestThePackagesHoldWhatTheyPromiseAndNothingElse(t *testing.T) {
 	}
 }
 
-// TestConfigurationIsTheAdministrators: what is packed is the sample, of which
+// TestConfigurationFilesAreMarkedAsSuch: what is packed is the sample, of which
 // internal/config shows that it has every option, commented out.
-func TestConfigurationIsTheAdministrators(t *testing.T) {
+func TestConfigurationFilesAreMarkedAsSuch(t *testing.T) {
 	t.Parallel()
 	deb, rpm := unpack(t, runtime.GOARCH)
 	for _, packed := range []string{deb + "/usr/share/kvd/kvd.toml", rpm + "/usr/share/kvd/kvd.toml", rpm + "/etc/kvd/kvd.toml"} {
@@ -170,7 +170,7 @@ func unpack(t *testing.T, debian string) (deb, rpm string) {
 // unpacking is held while packages are unpacked, which is done once.
 var unpacking sync.Mutex
 
-func TestTheProgramsAreStaticPositionIndependentAndKnowTheirVersion(t *testing.T) {
+func TestBinariesAreStaticPIEsWithTheRightVersion(t *testing.T) {
 	t.Parallel()
 	version := strings.TrimSpace(testkit.Read(t, "../../VERSION"))
 	for debian := range architectures {

@@ -16,8 +16,8 @@ initial-advertise-peer-urls = "http://127.0.0.1:%[3]d"
 `, name, port, port+1)
 }
 
-// TestInstancesAreMembersOfTheirOwn is kvd@.service, beside kvd.service.
-func TestInstancesAreMembersOfTheirOwn(t *testing.T) {
+// TestUnitInstancesAreSeparateMembers is kvd@.service, beside kvd.service.
+func TestUnitInstancesAreSeparateMembers(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "instances")
 	h.serve()

@@ -12,9 +12,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestLinksInThePackagedDocumentsLeadSomewhere follows the relative links of the
+// TestLinksInPackagedDocumentsResolve follows the relative links of the
 // documents as both packages install them.
-func TestLinksInThePackagedDocumentsLeadSomewhere(t *testing.T) {
+func TestLinksInPackagedDocumentsResolve(t *testing.T) {
 	t.Parallel()
 	link := regexp.MustCompile(`\]\(([^)#]+)(#[^)]*)?\)`)
 	deb, rpm := unpack(t, runtime.GOARCH)

@@ -23,10 +23,10 @@ func stubPrograms(t *testing.T, version string) string {
 	return bin
 }
 
-// TestAMakeInstallThatIsInterruptedLeavesOneVersionWhole ends an installation over
+// TestInterruptedMakeInstallLeavesOneCompleteVersion ends an installation over
 // an older one at commands that it calls: by a signal that it can see, and by one
 // that it cannot.
-func TestAMakeInstallThatIsInterruptedLeavesOneVersionWhole(t *testing.T) {
+func TestInterruptedMakeInstallLeavesOneCompleteVersion(t *testing.T) {
 	t.Parallel()
 	packageDir(t) // with the other tests of what is handed out
 	older, newer, cuts := stubPrograms(t, "older"), stubPrograms(t, "newer"), t.TempDir()

@@ -2,8 +2,8 @@ package system
 
 import "testing"
 
-// TestAnInstallationThatIsCutShortIsFinishedLater kills it at several points.
-func TestAnInstallationThatIsCutShortIsFinishedLater(t *testing.T) {
+// TestInterruptedInstallationCanBeCompleted kills it at several points.
+func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "cutshort")

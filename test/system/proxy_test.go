@@ -8,9 +8,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestAProxyIsAServiceLikeAMember runs a proxy as an instance beside the member
+// TestProxyRunsAsAServiceInstance runs a proxy as an instance beside the member
 // that it passes calls to.
-func TestAProxyIsAServiceLikeAMember(t *testing.T) {
+func TestProxyRunsAsAServiceInstance(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "proxied")
 	h.install()

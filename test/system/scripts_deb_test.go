@@ -20,7 +20,7 @@ cat /told
 
 // Debian has either program of systemd also by itself, and one may be there without
 // the other.
-func TestWhatPostinstCallsIsDependedOn(t *testing.T) {
+func TestPackageDependsOnTheCommandsOfPostinst(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 mkdir -p /alone/updates /alone/info
@@ -36,7 +36,7 @@ command dpkg --admindir=/alone --no-act --configure kvd 2>&1 || true
 	wantAbsent(t, out, "depends on libc6", "depends on systemd | systemd-standalone-sysusers")
 }
 
-func TestAnUpgradeRestartsWhatRunsAndKeepsTheRest(t *testing.T) {
+func TestUpgradeRestartsOnlyRunningServices(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 older
@@ -90,7 +90,7 @@ dpkg -i /newer.deb </dev/null
 	wantLines(t, out, `name = "mine"`, "# another-option = 1", "not made again")
 }
 
-func TestAnUpgradeLeavesAloneWhatWouldNotStartAgain(t *testing.T) {
+func TestUpgradeSkipsServicesThatFailTheCheck(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 printf '#!/bin/sh\ncase "$*" in *--unit=kvd@second.service) echo "fault: name"; exit 78 ;; esac\n' >/small/usr/bin/kvd
@@ -118,7 +118,7 @@ state
 	wantLines(t, out, "kvd did not start; 'systemctl status kvd.service' says why.", "install ok installed")
 }
 
-func TestPolicyRcDIsAsked(t *testing.T) {
+func TestPolicyRcDIsHonored(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 older
@@ -154,7 +154,7 @@ cat /var/lib/kvd/data
 		`name = "mine"`, "data")
 }
 
-func TestAPurgeTakesTheConfigurationAndKeepsTheData(t *testing.T) {
+func TestPurgeRemovesConfigurationAndKeepsData(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 dpkg -i "$deb"
@@ -171,7 +171,7 @@ ls /etc/systemd/system/multi-user.target.wants
 	wantAbsent(t, out, "/etc/kvd/kvd.toml", "/etc/kvd/second", "/etc/kvd 750", "deb-systemd-helper-enabled/", "kvd@second")
 }
 
-func TestAPurgeTakesTheDataThatItWasAskedToTakeBeforehand(t *testing.T) {
+func TestPurgeRemovesDataIfRequested(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 dpkg -i "$deb"
@@ -193,7 +193,7 @@ find /elsewhere
 	wantAbsent(t, out, "/elsewhere/kvd/member", "/var/lib/kvd ", "/etc/kvd")
 }
 
-func TestAnOverrideOfTheAdministratorStays(t *testing.T) {
+func TestUpgradeKeepsAStatOverride(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
 dpkg -i "$deb"
@@ -257,9 +257,9 @@ var steps = map[string]struct{ before, call string }{
 		touch /etc/kvd/purge-data`, `kvd.postrm purge`},
 }
 
-// TestWhatIsCutShortIsFinishedByTheNextRun kills the maintainer scripts at each
+// TestInterruptedDebScriptsCompleteOnTheNextRun kills the maintainer scripts at each
 // command that they call. The next run must come to where an undisturbed one does.
-func TestWhatIsCutShortIsFinishedByTheNextRun(t *testing.T) {
+func TestInterruptedDebScriptsCompleteOnTheNextRun(t *testing.T) {
 	for name, s := range steps {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

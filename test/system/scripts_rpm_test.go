@@ -26,7 +26,7 @@ cat /told
 }
 
 // An older version enabled them for sockets.target alone.
-func TestAnUpgradeOfTheRPMHasTheServiceWantItsSockets(t *testing.T) {
+func TestRPMUpgradeMakesTheServiceWantItsSockets(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`
 rpm -i "$rpm"
@@ -64,7 +64,7 @@ tail -qn 1 /etc/kvd/kvd.toml /etc/kvd/kvd.toml.rpmsave | xargs
 	wantLines(t, out, "name = new name = old")
 }
 
-func TestAnRPMWithoutItsUserIsNotInstalledByHalves(t *testing.T) {
+func TestRPMIsNotUnpackedIfItsUserCannotBeCreated(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`
 cp /usr/bin/systemd-sysusers /kept 2>/dev/null || cp /bin/systemd-sysusers /kept
@@ -109,10 +109,10 @@ var rpmSteps = map[string]struct{ before, script, times string }{
 	"after a removal": {`rpm -i "$rpm"; echo data >/var/lib/kvd/data; rpm -e --noscripts kvd`, "POSTUN", "0"},
 }
 
-// TestAScriptOfTheRPMThatIsCutShortIsFinishedByTheNextRun kills the scripts at
+// TestInterruptedRPMScriptsCompleteOnTheNextRun kills the scripts at
 // each command that they call. The next run must come to where an undisturbed one
 // does.
-func TestAScriptOfTheRPMThatIsCutShortIsFinishedByTheNextRun(t *testing.T) {
+func TestInterruptedRPMScriptsCompleteOnTheNextRun(t *testing.T) {
 	for name, s := range rpmSteps {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -2,8 +2,8 @@ package system
 
 import "testing"
 
-// TestUnitsNeedLittleOfRoot covers the hooks, the restart socket and the generator, on the oldest systemd.
-func TestUnitsNeedLittleOfRoot(t *testing.T) {
+// TestUnitsRunWithFewPrivileges covers the hooks, the restart socket and the generator, on the oldest systemd.
+func TestUnitsRunWithFewPrivileges(t *testing.T) {
 	t.Parallel()
 	h := debian11.newHost(t, "units")
 	h.install()

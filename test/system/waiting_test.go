@@ -2,9 +2,9 @@ package system
 
 import "testing"
 
-// TestAMinimalHostIsNotHeldUp has no file of hosts, and a member whose cluster is not
+// TestMinimalHostDoesNotStall has no file of hosts, and a member whose cluster is not
 // there yet.
-func TestAMinimalHostIsNotHeldUp(t *testing.T) {
+func TestMinimalHostDoesNotStall(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "minimal")
 	h.install()
