@@ -34,7 +34,7 @@ func TestEveryMembersFlagsNameAllMembers(t *testing.T) {
 	}
 }
 
-func TestSingleMemberIsAClusterOfItself(t *testing.T) {
+func TestSingleMemberFlagsNameOnlyThatMember(t *testing.T) {
 	args := etcdArgs(&process{name: "bench", addr: "h:1", peer: "h:2"}, true)
 	for _, want := range []string{"--initial-cluster=bench=http://h:2", "--initial-cluster-state=new", "--enable-pprof"} {
 		if !slices.Contains(args, want) {
@@ -43,7 +43,7 @@ func TestSingleMemberIsAClusterOfItself(t *testing.T) {
 	}
 }
 
-func TestLeaderIsTheOneThatAllName(t *testing.T) {
+func TestLeaderRequiresAgreementOfAllMembers(t *testing.T) {
 	says := func(self, leader uint64) *pb.StatusResponse {
 		return &pb.StatusResponse{Header: &pb.ResponseHeader{MemberId: self}, Leader: leader}
 	}
@@ -64,7 +64,7 @@ func TestLeaderIsTheOneThatAllName(t *testing.T) {
 	}
 }
 
-func TestSplitLeavesTheMembersAsTheyAre(t *testing.T) {
+func TestSplitDoesNotModifyTheMembers(t *testing.T) {
 	c := newCluster(&subject{}, "/data", threeAddrs, false)
 	lead, rest := splitAt(c.members, 1)
 	if lead.name != "m2" || len(rest) != 2 || rest[0].name != "m1" || rest[1].name != "m3" {
@@ -92,7 +92,7 @@ func TestConnectionsAreSpreadOverTheMembers(t *testing.T) {
 	}
 }
 
-func TestATryThatHangsHidesNoSuccess(t *testing.T) {
+func TestHangingAttemptDoesNotHideASuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
 		at, err := firstOf(t.Context(), 5*time.Millisecond, 2, func(ctx context.Context, i int) error {
@@ -107,7 +107,7 @@ func TestATryThatHangsHidesNoSuccess(t *testing.T) {
 	})
 }
 
-func TestNoSuccessIsAnErrorAfterAMinute(t *testing.T) {
+func TestAttemptsFailAfterAMinuteWithoutSuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
 		_, err := firstOf(t.Context(), time.Second, 1, func(context.Context, int) error { return errors.New("no leader") })
@@ -117,7 +117,7 @@ func TestNoSuccessIsAnErrorAfterAMinute(t *testing.T) {
 	})
 }
 
-func TestPacedCountsFromWhenItWasDue(t *testing.T) {
+func TestPacedMeasuresLatencyFromTheScheduledTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 35*time.Millisecond)
 		defer cancel()
@@ -135,7 +135,7 @@ func TestPacedCountsFromWhenItWasDue(t *testing.T) {
 	})
 }
 
-func TestPacedEndsAtAnError(t *testing.T) {
+func TestPacedStopsAtAnError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		broken := errors.New("broken")
 		if _, err := paced(t.Context(), time.Now(), time.Millisecond, func() error { return broken }); !errors.Is(err, broken) {
@@ -144,7 +144,7 @@ func TestPacedEndsAtAnError(t *testing.T) {
 	})
 }
 
-func TestLearnerSpaceHoldsSoManyMiB(t *testing.T) {
+func TestLearnerKeySpaceHasTheRequestedSize(t *testing.T) {
 	if s := learnerSpace(3); s.n*s.bytes != 3<<20 {
 		t.Errorf("%d values of %d bytes", s.n, s.bytes)
 	}

@@ -9,7 +9,7 @@ import (
 	"kvd/test/oracle"
 )
 
-func TestCrowdsComeStayAndLeave(t *testing.T) {
+func TestCrowdWorkloadsMeasureEveryPhase(t *testing.T) {
 	t.Parallel()
 	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t).with("--unsafe-no-fsync")
 	for _, w := range crowdWorks() {

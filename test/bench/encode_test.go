@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestEncodingsAreWhatTheAPIDefines(t *testing.T) {
+func TestEncodingsMatchTheAPI(t *testing.T) {
 	key, end, value := []byte("a"), []byte("b"), []byte("v")
 	s := space{prefix: "/p-", n: 2, bytes: 4}
 	put := func(k, v []byte) *pb.RequestOp {
@@ -65,7 +65,7 @@ func TestModRevisionIsFoundWithoutDecoding(t *testing.T) {
 	}
 }
 
-func TestKeysSortAsTheirNumbers(t *testing.T) {
+func TestKeysSortInNumericOrder(t *testing.T) {
 	if a, b := string(small.key(9)), string(small.key(10)); a >= b {
 		t.Errorf("%s is not before %s", a, b)
 	}

@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestQuickYieldsToWhatIsGiven(t *testing.T) {
+func TestExplicitOptionsOverrideQuick(t *testing.T) {
 	o, err := parseOptions([]string{"-kvd=kvd", "-quick", "-rounds", "5"}, io.Discard)
 	testkit.Must(t, err)
 	if o.rounds != 5 || o.duration != 1500*time.Millisecond || o.fillKeys != 200_000 || o.kills != 3 || o.learnerMB != 128 || o.defragMB != 128 {
@@ -17,7 +17,7 @@ func TestQuickYieldsToWhatIsGiven(t *testing.T) {
 	}
 }
 
-func TestQuickLearnerYieldsToWhatIsGiven(t *testing.T) {
+func TestExplicitLearnerOptionsOverrideQuick(t *testing.T) {
 	o, err := parseOptions([]string{"-kvd=kvd", "-quick", "-kills", "7", "-learner-mb", "256", "-only", "learner,failover"}, io.Discard)
 	testkit.Must(t, err)
 	if o.kills != 7 || o.learnerMB != 256 || o.wants("put3") || !o.wants("learner") {
@@ -25,7 +25,7 @@ func TestQuickLearnerYieldsToWhatIsGiven(t *testing.T) {
 	}
 }
 
-func TestAllFaultsOfTheCommandLineAreNamed(t *testing.T) {
+func TestAllCommandLineErrorsAreReported(t *testing.T) {
 	_, err := parseOptions([]string{"-only", "put,pit", "-rounds", "0", "rest"}, io.Discard)
 	if err == nil {
 		t.Fatal("accepted")

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestEachPeerIsJudgedByItsOwnGoal(t *testing.T) {
+func TestEachPeerIsComparedWithItsOwnGoal(t *testing.T) {
 	r := &results{}
 	for subject, rate := range map[string]float64{kvdName: 300, zookeeperName: 100, natsName: 200} {
 		r.Measurements = append(r.Measurements, measurement{Workload: peerPut3, Subject: subject, Round: 1, Metrics: metrics{opsPerSecond: rate}})

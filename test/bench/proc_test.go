@@ -16,7 +16,7 @@ func TestStatOfACommandWithSpacesAndParentheses(t *testing.T) {
 	}
 }
 
-func TestBadStatIsRefused(t *testing.T) {
+func TestInvalidStatIsRejected(t *testing.T) {
 	for _, stat := range []string{"", "42 kvd S 1 2 3", "42 (kvd) S 1 2 3", "42 (kvd) S 1 2 3 4 5 6 7 8 9 10 x 12 13"} {
 		if got, err := parseStat([]byte(stat)); err == nil {
 			t.Errorf("parsed %q as %v", stat, got)

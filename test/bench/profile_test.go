@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestMergedProfilesDoNotTellWhereTheProgramLay(t *testing.T) {
+func TestMergedProfilesOmitTheBinaryPath(t *testing.T) {
 	dir := t.TempDir()
 	for _, name := range []string{"kvd-a.cpu.pprof", "kvd-b.cpu.pprof"} {
 		var b bytes.Buffer

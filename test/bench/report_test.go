@@ -65,7 +65,7 @@ func TestTableShowsTheRatioOfMedians(t *testing.T) {
 	}
 }
 
-func TestAGoalOfItsOwnIsJudgedByKvdsFigure(t *testing.T) {
+func TestAbsoluteGoalIsComparedWithKvdsResult(t *testing.T) {
 	r := &results{}
 	for subject, v := range map[string]float64{etcdName: 900, kvdName: 1.5} {
 		r.Measurements = append(r.Measurements, measurement{Workload: defragName, Subject: subject, Round: 1, Metrics: metrics{tailOfIdle: v}})
@@ -87,7 +87,7 @@ func TestFaultsAreShown(t *testing.T) {
 	}
 }
 
-func TestDocumentKeepsWhatIsOutsideTheMarkers(t *testing.T) {
+func TestDocumentKeepsTextOutsideTheMarkers(t *testing.T) {
 	const markerBegin, markerEnd = "<!-- bench: begin -->", "<!-- bench: end -->"
 	document := "before\n" + markerBegin + "\nold\n" + markerEnd + "\nafter\n"
 	got, err := intoDocument(document, "bench", "new\n")
@@ -102,7 +102,7 @@ func TestDocumentKeepsWhatIsOutsideTheMarkers(t *testing.T) {
 	}
 }
 
-func TestResultsSurviveTheirFile(t *testing.T) {
+func TestResultsRoundTripThroughAFile(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "results.json")
 	r := twoRounds()
 	testkit.Must(t, r.save(name))
@@ -145,7 +145,7 @@ func TestAnOlderBuildHasItsColumns(t *testing.T) {
 	}
 }
 
-func TestEveryWorkShowsItsMemory(t *testing.T) {
+func TestEveryWorkloadShowsItsMemory(t *testing.T) {
 	with := map[string]int{}
 	for _, l := range lines() {
 		if with[l.workload] += 0; l.metric == residentAfter {

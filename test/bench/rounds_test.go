@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestSubjectsPlayOneAfterTheOtherOrByTurns(t *testing.T) {
+func TestSubjectsRunSequentiallyOrInterleaved(t *testing.T) {
 	for turns, want := range map[int]string{
 		1: "x:a1 y:a1 x:b1 y:b1 x:a2 y:a2 x:b2 y:b2",
 		2: "x:a1 x:b1 x:a2 x:b2 y:a1 y:b1 y:a2 y:b2 x:a3 x:b3 x:a4 x:b4 y:a3 y:b3 y:a4 y:b4",

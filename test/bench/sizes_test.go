@@ -28,7 +28,7 @@ func TestEveryLineOfSizesIsMeasuredAtEachSize(t *testing.T) {
 	}
 }
 
-func TestSizesAreJudgedByTheLargestGrowthOrAtTheirOwnSize(t *testing.T) {
+func TestSizeGoalsUseTheLargestGrowthOrAFixedSize(t *testing.T) {
 	r := &results{}
 	for size, v := range map[float64]float64{1e6: 1, 10e6: 1.5, 30e6: 1.1} {
 		r.Measurements = append(r.Measurements,
@@ -53,7 +53,7 @@ func TestSizesAreJudgedByTheLargestGrowthOrAtTheirOwnSize(t *testing.T) {
 	}
 }
 
-func TestSizesBeyondTheDiskAreRefusedAtOnce(t *testing.T) {
+func TestSizesLargerThanTheDiskAreRejectedEarly(t *testing.T) {
 	if err := haveDisk(t.TempDir(), 1<<50); err == nil || !strings.Contains(err.Error(), "GB are free") {
 		t.Errorf("got %v", err)
 	}

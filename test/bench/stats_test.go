@@ -47,7 +47,7 @@ func TestMedianIgnoresOrderAndOneOutlier(t *testing.T) {
 	}
 }
 
-func TestPairwiseComparesRoundWithRound(t *testing.T) {
+func TestPairwiseComparesMatchingRounds(t *testing.T) {
 	low, high := pairwise([]float64{1, 6, 5}, []float64{2, 3})
 	if low != 0.5 || high != 2 {
 		t.Errorf("ratios from %v to %v, want 0.5 to 2", low, high)

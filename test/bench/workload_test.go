@@ -114,7 +114,7 @@ func wantFigures(t *testing.T, m metrics, names ...string) {
 	}
 }
 
-func TestDriveEndsAtItsLimit(t *testing.T) {
+func TestDriveStopsAtItsLimit(t *testing.T) {
 	calls := op(func(context.Context) error { return nil })
 	tally, err := drive(t.Context(), []op{calls, calls}, time.Minute, 100)
 	if err != nil || tally.ops != 100 {
