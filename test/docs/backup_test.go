@@ -15,9 +15,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestCommandsOnABackupDoAsShown runs the blocks on a member with a continuous backup, which
+// TestBackupExamplesRunAsShown runs the blocks on a member with a continuous backup, which
 // has everything before the next block begins.
-func TestCommandsOnABackupDoAsShown(t *testing.T) {
+func TestBackupExamplesRunAsShown(t *testing.T) {
 	const name = "docs/guides/restore.md"
 	target := "file://" + t.TempDir()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local", Args: []string{"--backup=" + target}})
@@ -34,9 +34,9 @@ func TestCommandsOnABackupDoAsShown(t *testing.T) {
 	t.Run("metrics are documented", func(t *testing.T) { documentsMetrics(t, m) }) // those of a backup, too
 }
 
-// TestTheFirstTryOfABackupDoesAsShown runs the backup tutorial on free ports. It replaces each
+// TestBackupTutorialRunsAsShown runs the backup tutorial on free ports. It replaces each
 // sleep with a wait for the file that the sleep is for.
-func TestTheFirstTryOfABackupDoesAsShown(t *testing.T) {
+func TestBackupTutorialRunsAsShown(t *testing.T) {
 	const name = "docs/tutorials/backup-and-restore.md"
 	all := sessions(t, name, "<!-- tested as a first try -->")
 	if len(all) != 5 {

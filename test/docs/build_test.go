@@ -10,9 +10,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestAPlainBuildIsTheReleased builds kvd without the Makefile and looks for the
+// TestPlainBuildHasTheReleaseVersionAndProfile builds kvd without the Makefile and looks for the
 // version of VERSION and for the profile.
-func TestAPlainBuildIsTheReleased(t *testing.T) {
+func TestPlainBuildHasTheReleaseVersionAndProfile(t *testing.T) {
 	version := testkit.Value(os.ReadFile("../../VERSION"))(t)
 	program := filepath.Join(t.TempDir(), "kvd")
 	run := func(name string, args ...string) string {

@@ -84,7 +84,7 @@ func (c *trialCluster) waitHealthy(ports ...int) {
 	}
 }
 
-func TestMakeClusterServesAndOutlivesAMember(t *testing.T) {
+func TestMakeClusterServesAndSurvivesAMemberFailure(t *testing.T) {
 	first := firstPort(t)
 	c := startTrialCluster(t, first)
 	c.waitHealthy(first, first+10, first+20)

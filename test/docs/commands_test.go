@@ -186,9 +186,9 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 	}
 }
 
-// TestCommandsInTheDocumentsDoAsShown runs the marked blocks, in order, against
+// TestDocumentExamplesRunAsShown runs the marked blocks, in order, against
 // one member for each document.
-func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
+func TestDocumentExamplesRunAsShown(t *testing.T) {
 	for _, name := range []string{
 		"docs/guides/configuration.md", "docs/guides/maintenance.md", "docs/guides/performance-tuning.md",
 		"docs/guides/backup.md", "docs/guides/migrating-from-etcd.md", "docs/reference/http-endpoints.md",
@@ -202,9 +202,9 @@ func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
 	}
 }
 
-// TestCommandsInTheREADMEDoAsShown runs them on a member with a backup, as "make run" starts it, and waits for
+// TestREADMEExamplesRunAsShown runs them on a member with a backup, as "make run" starts it, and waits for
 // what the text sleeps for.
-func TestCommandsInTheREADMEDoAsShown(t *testing.T) {
+func TestREADMEExamplesRunAsShown(t *testing.T) {
 	all := sessions(t, "README.md", tested)
 	if len(all) < 3 {
 		t.Fatalf("%d blocks are marked as tested", len(all))
@@ -217,9 +217,9 @@ func TestCommandsInTheREADMEDoAsShown(t *testing.T) {
 	runAll(t, all, "README.md", dir, places{{address, m.Address()}, {"sleep 10", "until ls run/backup/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"}})
 }
 
-// TestCommandsWithTLSDoAsShown runs the blocks that begin with nothing, and start
+// TestTLSExamplesRunAsShown runs the blocks that begin with nothing, and start
 // a member of their own.
-func TestCommandsWithTLSDoAsShown(t *testing.T) {
+func TestTLSExamplesRunAsShown(t *testing.T) {
 	const name = "docs/guides/tls.md"
 	all := sessions(t, name, "<!-- tested with TLS -->")
 	dir := newClone(t)
@@ -228,9 +228,9 @@ func TestCommandsWithTLSDoAsShown(t *testing.T) {
 	runAll(t, all, name, dir, at)
 }
 
-// TestCommandsOfAProxyDoAsShown runs the blocks on a proxy and a gateway
+// TestProxyExamplesRunAsShown runs the blocks on a proxy and a gateway
 // of one member.
-func TestCommandsOfAProxyDoAsShown(t *testing.T) {
+func TestProxyExamplesRunAsShown(t *testing.T) {
 	const name = "docs/guides/proxy.md"
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local"})
 	dir := newClone(t)
@@ -246,8 +246,8 @@ func TestCommandsOfAProxyDoAsShown(t *testing.T) {
 	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+m.Address())
 }
 
-// TestCommandsOnAClusterDoAsShown runs the blocks on a cluster of three.
-func TestCommandsOnAClusterDoAsShown(t *testing.T) {
+// TestClusterExamplesRunAsShown runs the blocks on a cluster of three.
+func TestClusterExamplesRunAsShown(t *testing.T) {
 	const name = "docs/guides/bootstrap.md"
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{
 		Member: func(i int, o *oracle.Options) { o.Name = string(rune('a' + i)) },

@@ -24,7 +24,7 @@ func install(t *testing.T, bin, destination string) (string, error) {
 	return string(out), err
 }
 
-func TestMakeInstallPutsAUnitThatFindsItsProgramAndKeepsTheConfiguration(t *testing.T) {
+func TestMakeInstallWritesAWorkingUnitAndKeepsTheConfiguration(t *testing.T) {
 	bin, root := filepath.Join(newClone(t), "bin"), t.TempDir()
 	if out, err := install(t, bin, root); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -243,7 +243,7 @@ func TestAnOrdinaryUserCanFollowTheQuickStart(t *testing.T) {
 	h.serve(h.user, "make cluster", "bin/kvctl --endpoints=127.0.0.1:2399 put greeting hello")()
 }
 
-func TestGoInstallInstallsTheTwoPrograms(t *testing.T) {
+func TestGoInstallInstallsBothBinaries(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "go", "list", "-find", "-f", `{{if eq .Name "main"}}{{.ImportPath}}{{end}}`, "./...")
 	cmd.Dir = "../.."
 	if out, err := cmd.Output(); err != nil || string(out) != "kvd/cmd/kvctl\nkvd/cmd/kvd\n" {

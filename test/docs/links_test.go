@@ -12,8 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestLinksLeadSomewhere follows every relative link in every document, to the heading that it names.
-func TestLinksLeadSomewhere(t *testing.T) {
+// TestLinksResolve follows every relative link in every document, to the heading that it names.
+func TestLinksResolve(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^)#\s]*)(?:#([^)]*))?\)`)
 	headings := map[string][]string{}
 	found := 0

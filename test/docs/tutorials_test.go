@@ -11,9 +11,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestGettingStartedDoesAsShown runs the tutorial on an empty member. It replaces the
+// TestGettingStartedRunsAsShown runs the tutorial on an empty member. It replaces the
 // sleep with a wait for the lease to expire.
-func TestGettingStartedDoesAsShown(t *testing.T) {
+func TestGettingStartedRunsAsShown(t *testing.T) {
 	const name = "docs/tutorials/getting-started.md"
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local"})
 	at := places{
