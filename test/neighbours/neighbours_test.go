@@ -29,7 +29,7 @@ const (
 	longestRun  = time.Minute
 )
 
-func TestAnOrdinaryClientIsServedBesideBadNeighbours(t *testing.T) {
+func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
 	eachNeighbourhood(t, oracle.Kvd(t), func(t *testing.T, r result) {
 		if r.killed {
 			t.Fatal("the member has ended")
@@ -49,8 +49,8 @@ func TestAnOrdinaryClientIsServedBesideBadNeighbours(t *testing.T) {
 	})
 }
 
-// TestEtcdBesideTheSameNeighbours gives the other column of the table in docs/reference/performance.md.
-func TestEtcdBesideTheSameNeighbours(t *testing.T) {
+// TestEtcdBesideNoisyNeighbors gives the other column of the table in docs/reference/performance.md.
+func TestEtcdBesideNoisyNeighbors(t *testing.T) {
 	if !*full {
 		t.Skip("a measurement: make neighbours FULL=1")
 	}
