@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAMembersChildrenHaveEndedWithIt(t *testing.T) {
+func TestChildProcessesExitWithTheirMember(t *testing.T) {
 	read, write, err := os.Pipe()
 	testkit.Must(t, err)
 	defer read.Close()

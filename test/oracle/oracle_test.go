@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestEtcdStartsAnswersAndStops(t *testing.T) {
+func TestEtcdStartsRespondsAndStops(t *testing.T) {
 	m := Start(t, Etcd(t), Options{})
 	resp := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{}))(t)
 	if resp.Version != Version {
@@ -19,7 +19,7 @@ func TestEtcdStartsAnswersAndStops(t *testing.T) {
 	m.Stop()
 }
 
-func TestClusterOfEtcdLosesItsLeaderAndGrows(t *testing.T) {
+func TestEtcdClusterFailsOverAndGrows(t *testing.T) {
 	c := StartCluster(t, []Binary{Etcd(t)}, ClusterOptions{})
 	leader := c.Leader()
 	leader.Kill()
