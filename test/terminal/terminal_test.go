@@ -17,7 +17,7 @@ func member(t *testing.T) (*oracle.Member, oracle.Binary) {
 	return oracle.Start(t, oracle.Kvd(t), oracle.Options{}), oracle.Kvctl(t)
 }
 
-func TestPasswordsAreNotShown(t *testing.T) {
+func TestPasswordsAreNotEchoed(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "user", "add", "alice", "--endpoints", m.ClientURL)
@@ -48,7 +48,7 @@ func TestPasswordsAreNotShown(t *testing.T) {
 	}
 }
 
-func TestThePasswordOfAUserIsAskedFor(t *testing.T) {
+func TestUserPasswordIsPromptedFor(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	for _, line := range []string{"user add root:geheim", "auth enable"} {
@@ -86,7 +86,7 @@ func TestThePasswordOfAUserIsAskedFor(t *testing.T) {
 	}
 }
 
-func TestCtrlCAtAPasswordLeavesTheTerminalAsItWas(t *testing.T) {
+func TestCtrlCAtAPasswordPromptRestoresTheTerminal(t *testing.T) {
 	t.Parallel()
 	s := open(t, oracle.Kvctl(t), 80, "--user", "root", "get", "a")
 	s.expect("Password: ")
@@ -100,7 +100,7 @@ func TestCtrlCAtAPasswordLeavesTheTerminalAsItWas(t *testing.T) {
 	}
 }
 
-func TestErrorsComeWithWhatToDo(t *testing.T) {
+func TestErrorsIncludeARemedy(t *testing.T) {
 	t.Parallel()
 	s := open(t, oracle.Kvctl(t), 80, "get", "a", "--endpoints", "127.0.0.1:1", "--command-timeout", "5s")
 	code, text := s.end()
@@ -112,7 +112,7 @@ func TestErrorsComeWithWhatToDo(t *testing.T) {
 	}
 }
 
-func TestLongWorkShowsHowFarItIs(t *testing.T) {
+func TestLongCommandsShowProgress(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	there, _ := member(t)
@@ -171,7 +171,7 @@ func TestAnInterruptedCheckLeavesNothingBehind(t *testing.T) {
 	}
 }
 
-func TestStatusIsDrawnAnewUntilCtrlC(t *testing.T) {
+func TestStatusIsRedrawnUntilCtrlC(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 60, "status", "--watch", "--interval", "100ms", "--endpoints", m.ClientURL)
@@ -196,7 +196,7 @@ func TestStatusIsDrawnAnewUntilCtrlC(t *testing.T) {
 	}
 }
 
-func TestStatusReportsThatNoMemberAnswersAndGoesOn(t *testing.T) {
+func TestStatusContinuesWhenNoMemberResponds(t *testing.T) {
 	t.Parallel()
 	s := open(t, oracle.Kvctl(t), 100, "status", "--watch", "--interval", "50ms", "--command-timeout", "300ms", "--endpoints", "127.0.0.1:1")
 	for range 2 {
@@ -207,7 +207,7 @@ func TestStatusReportsThatNoMemberAnswersAndGoesOn(t *testing.T) {
 	s.mustEnd()
 }
 
-func TestTransactionsAreAskedFor(t *testing.T) {
+func TestInteractiveTransactionShowsPrompts(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "txn", "-i", "--endpoints", m.ClientURL)
@@ -233,7 +233,7 @@ func TestPutWithoutAValuePromptsForIt(t *testing.T) {
 	}
 }
 
-func TestWatchesAreTypedAndEndedByCtrlC(t *testing.T) {
+func TestInteractiveWatchStopsOnCtrlC(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "watch", "-i", "--endpoints", m.ClientURL)
@@ -245,7 +245,7 @@ func TestWatchesAreTypedAndEndedByCtrlC(t *testing.T) {
 	s.end()
 }
 
-func TestALockIsGivenBackOnCtrlC(t *testing.T) {
+func TestLockIsReleasedOnCtrlC(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	first := open(t, kvctl, 80, "lock", "door", "--ttl", "60", "--endpoints", m.ClientURL)
@@ -269,7 +269,7 @@ func TestALockIsGivenBackOnCtrlC(t *testing.T) {
 	}
 }
 
-func TestAWrongLineOfATransactionIsTypedAgain(t *testing.T) {
+func TestInteractiveTransactionRepromptsAfterAnError(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "txn", "-i", "--endpoints", m.ClientURL)
@@ -293,7 +293,7 @@ func TestAWrongLineOfATransactionIsTypedAgain(t *testing.T) {
 	}
 }
 
-func TestTypedWatchesOutliveMistakesAndEndInOrder(t *testing.T) {
+func TestInteractiveWatchSurvivesErrorsAndExitsCleanly(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	for _, end := range []string{"exit\n", "quit\n", "\x04"} {
@@ -308,7 +308,7 @@ func TestTypedWatchesOutliveMistakesAndEndInOrder(t *testing.T) {
 	}
 }
 
-func TestAnInterruptedTopShowsWhatItHasSeen(t *testing.T) {
+func TestInterruptedTopShowsItsPartialResults(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "top", "--time", "10m", "--endpoints", m.ClientURL)
