@@ -27,7 +27,7 @@ func (b *tab) says(m *member, beginning string, flags ...string) {
 	})
 }
 
-func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
+func TestUIFollowsAClusterThatLosesQuorum(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	_, members := startThree(t, func(*member, *oracle.Options) {})
@@ -105,7 +105,7 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 }
 
 // No token can go through the log then, and the others would be taken for down.
-func TestAMemberThatStartsWithoutAMajorityAsksTheOthersAsTheVisitor(t *testing.T) {
+func TestMemberWithoutQuorumQueriesPeersAsTheUIUser(t *testing.T) {
 	t.Parallel()
 	key := filepath.Join(t.TempDir(), "key")
 	os.WriteFile(key, []byte(strings.Repeat("k", 32)), 0o600)
@@ -148,7 +148,7 @@ func TestAMemberThatStartsWithoutAMajorityAsksTheOthersAsTheVisitor(t *testing.T
 	}
 }
 
-func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
+func TestEtcdMembersAndLearnersAreLabeled(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t)}, oracle.ClusterOptions{Size: 1})
 	m := newMember(t)
@@ -170,7 +170,7 @@ func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
 	b.sees("#keys", "There are no keys.")
 }
 
-func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
+func TestPreviewShowsWhatARestoreWouldChange(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	m := start(t, "--backup=file://"+t.TempDir())

@@ -89,7 +89,7 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 	b.sees("#keys", "eu: 1", "us: 1")
 }
 
-func TestAKeyIsShownWithItsLeaseAndItsPast(t *testing.T) {
+func TestKeyIsShownWithItsLeaseAndHistory(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	m := start(t)
@@ -208,7 +208,7 @@ func TestPreviewsAreBounded(t *testing.T) {
 	}
 }
 
-func TestKeysAndValuesMadeOfHTMLStayText(t *testing.T) {
+func TestHTMLInKeysAndValuesIsShownAsText(t *testing.T) {
 	t.Parallel()
 	const (
 		folder = `<img src=x onerror="document.title='ran'">`

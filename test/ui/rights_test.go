@@ -11,7 +11,7 @@ import (
 	"kvd/test/oracle"
 )
 
-func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
+func TestUserSeesOnlyPermittedKeys(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	m := start(t)
@@ -55,7 +55,7 @@ var views = append([]string{
 	"search", "leases", "locks", "access",
 }, editViews...)
 
-func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
+func TestPermissionsAreCheckedOnEveryRequest(t *testing.T) {
 	t.Parallel()
 	m := start(t, "--audit-log=all")
 	m.kvctl("put /app/a hush")
@@ -103,7 +103,7 @@ func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
 	}
 }
 
-func TestTheLoopbackPortTakesOnlyLinksAndEachOnce(t *testing.T) {
+func TestLoopbackPortAcceptsOnlySingleUseLinks(t *testing.T) {
 	t.Parallel()
 	m := start(t)
 	url := m.link()
@@ -143,7 +143,7 @@ func TestKvctlSaysWhyThereIsNoLink(t *testing.T) {
 	}
 }
 
-func TestWithoutALinkOrTheOptionThereIsNoPage(t *testing.T) {
+func TestUIIsNotServedWithoutALinkOrTheOption(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	for _, path := range []string{"/", "/page.js", "/kvd/cluster/ui"} {
@@ -156,7 +156,7 @@ func TestWithoutALinkOrTheOptionThereIsNoPage(t *testing.T) {
 	}
 }
 
-func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
+func TestClientCertificateIdentifiesTheUIUser(t *testing.T) {
 	t.Parallel()
 	valid := testkit.Valid(-time.Hour, 90*24*time.Hour)
 	ca := testkit.NewCA(t, valid)
