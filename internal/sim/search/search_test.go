@@ -21,7 +21,7 @@ func fakeRunner(outcome func(*Run)) Runner {
 	}
 }
 
-func TestAMechanismIsBlamedOnlyIfEveryReplayWithoutItEndsWell(t *testing.T) {
+func TestMechanismIsBlamedOnlyIfEveryReplayWithoutItPasses(t *testing.T) {
 	p := plan.Plan{Seed: 10, Setup: plan.Setup{AutoRejoin: true, Autopilot: true}, Steps: []plan.Step{{Action: plan.WipeDisk}}}
 	for name, c := range map[string]struct {
 		replay func(*Run) // changes a replay without autopilot, which otherwise ends well
