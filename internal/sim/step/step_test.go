@@ -110,7 +110,7 @@ var happenings = []string{
 var rareHappenings = []string{"read on a single member"}
 
 // A simulator that finds nothing may be unable to, so it must find these injected bugs.
-func TestPlantedBugsAreFound(t *testing.T) {
+func TestInjectedBugsAreFound(t *testing.T) {
 	testkit.Slow(t)
 	for name, c := range map[string]struct {
 		bug  bug
