@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-func TestRetryEndsWithSuccessOrTheLastError(t *testing.T) {
+func TestRetryReturnsSuccessOrTheLastError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start := time.Now()
 		err := RetryFor(time.Minute, func(context.Context) error { return io.EOF })
