@@ -31,7 +31,7 @@ copies. In that case, back up <data-dir>/authority.`,
   kvctl cluster authority --certificate-life=8760h`,
 		Run: p.runInSession(func(s *session, cmd *cobra.Command) error {
 			if cmd.Flags().Changed("certificate-life") {
-				wanted.Life = life.String()
+				wanted.Validity = life.String()
 			}
 			now, err := caClient(s).UpdatePolicy(wanted)
 			if err != nil {
@@ -48,9 +48,9 @@ copies. In that case, back up <data-dir>/authority.`,
 
 func describePolicy(a adminclient.Policy) string {
 	signers := cmp.Or(a.Signers, "one (not configured; with --signers=several the CA survives the loss of a host)")
-	lines := []string{"Signers: " + signers, "Member certificate lifetime: " + a.Life}
-	if a.Holders != nil {
-		lines = append(lines, "Available signers: "+strings.Join(a.Holders, ", "))
+	lines := []string{"Signers: " + signers, "Member certificate lifetime: " + a.Validity}
+	if a.SignerNames != nil {
+		lines = append(lines, "Available signers: "+strings.Join(a.SignerNames, ", "))
 	}
 	return strings.Join(lines, "\n")
 }

@@ -49,12 +49,12 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 }
 
 func showToken(p *program, i adminclient.JoinToken) error {
-	return p.printLine("Run this on the new host before %s:\n\n  kvd cluster join %s\n", i.Ends.Local().Format(time.DateTime), i.Token)
+	return p.printLine("Run this on the new host before %s:\n\n  kvd cluster join %s\n", i.Expires.Local().Format(time.DateTime), i.Token)
 }
 
 func showJoinTokens(p *program, all []adminclient.JoinToken) error {
 	for _, i := range all {
-		if err := p.printLine("%s, until %s, %d of %d used %s", i.ID, i.Ends.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
+		if err := p.printLine("%s, until %s, %d of %d used %s", i.ID, i.Expires.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
 			return err
 		}
 	}

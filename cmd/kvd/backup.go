@@ -37,7 +37,7 @@ func openBackup(ctx context.Context, target, keyFile string) (*backup.History, e
 }
 
 func newRestoreCommand(t *tool) *cobra.Command {
-	f, m, p := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
+	f, point, live := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
 	cmd := &cobra.Command{
 		Use:   "restore <target> --data-dir {output dir} [options]",
 		Short: "Restores a continuous backup to a point in time, as a new member or into a running cluster",
@@ -71,26 +71,26 @@ temporarily needs twice the size of the database.`,
   kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --data-dir /var/lib/kvd
   kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --prefix /registry/secrets/ --into https://10.0.0.1:2379
   kvd restore file:///mnt/backup --revision 81234 --data-dir test --bump-revision=0`,
-		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, m, p, args) }),
+		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, point, live, args) }),
 	}
 	t.addFileFlags(cmd)
 	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
 	flags.Uint64Var(&f.bump, "bump-revision", defaultBump, "Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
-	m.add(flags)
-	p.add(flags)
+	point.add(flags)
+	live.add(flags)
 	return cmd
 }
 
-func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlags, p *liveFlags, args []string) error {
+func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTimeFlags, live *liveFlags, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, the URL of the backup")
 	}
 	from := args[0]
-	if _, is := snapshotFile(from); is && len(p.into) == 0 {
+	if _, is := snapshotFile(from); is && len(live.into) == 0 {
 		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
 	}
-	if err := errors.Join(t.checkFormat(), p.check(cmd.Flags())); err != nil {
+	if err := errors.Join(t.checkFormat(), live.check(cmd.Flags())); err != nil {
 		return err
 	}
 	o, err := t.fileOptions()
@@ -100,12 +100,12 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlag
 	ctx, stop := cli.InterruptContext()
 	defer stop()
 	switch {
-	case len(p.into) > 0:
-		return restoreKeys(ctx, t, from, m, p, o)
-	case p.preview:
-		return explainCancel(runPreview(ctx, t, from, m, p, o))
+	case len(live.into) > 0:
+		return restoreKeys(ctx, t, from, point, live, o)
+	case live.preview:
+		return explainCancel(runPreview(ctx, t, from, point, live, o))
 	}
-	return explainCancel(restoreMember(ctx, t, from, f, m, o))
+	return explainCancel(restoreMember(ctx, t, from, f, point, o))
 }
 
 // snapshotFile returns the path that from refers to, and reports whether it is a regular file.
@@ -125,7 +125,7 @@ func explainCancel(err error) error {
 }
 
 // restoreMember creates a member's data directory from a continuous backup.
-func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m *pointInTimeFlags, o offline.Options) error {
+func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, point *pointInTimeFlags, o offline.Options) error {
 	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has its own digests
 	done, err := f.describeMember(&r)
 	if err != nil {
@@ -137,14 +137,14 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 		return err
 	}
 	var history *backup.History
-	var made restore.Rebuilt
+	var rebuilt restore.Rebuilt
 	var outcome offline.Outcome
 	err = restore.WithScratchDir(r.Member.DataDir, func(scratch string) (err error) {
-		if history, err = m.list(ctx, from); err != nil {
+		if history, err = point.list(ctx, from); err != nil {
 			return err
 		}
 		r.Snapshot = filepath.Join(scratch, "db")
-		if made, err = m.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
+		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
 			return err
 		}
 		outcome, err = restoreChecked(ctx, &r, o)
@@ -154,7 +154,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 		return restore.ExplainMemberSpace(err, r.Member.DataDir)
 	}
 	r.Snapshot = from
-	reportRestored(t, &r, outcome, "point in time (--at "+made.At.String()+")")
+	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
 	if outcome.Cluster.String() != history.Cluster {
 		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. This target still belongs to the old cluster.\n", backup.SiblingURL(from))
 	}
@@ -163,14 +163,14 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 
 // rebuild writes the database that the flags select to path. The caller copies it into the new
 // member.
-func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress) (made restore.Rebuilt, err error) {
+func (f *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress) (rebuilt restore.Rebuilt, err error) {
 	defer restore.TuneGC()()
 	defer reportSkipped(t.errs, h)
 	reader := restore.NewReader(h, filepath.Dir(path))
 	reader.Progress = progress
-	goal, _, err := m.find(ctx, t, h, reader)
+	goal, _, err := f.find(ctx, t, h, reader)
 	if err = errors.Join(err, reader.Close()); err != nil {
-		return made, err
+		return rebuilt, err
 	}
 	return restore.Rebuild(ctx, h, goal, path, progress)
 }

@@ -59,8 +59,8 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	if err != nil {
 		return err
 	}
-	a := newListOutput(history.Cluster, inventory, overlaps)
-	if len(a.Spans) == 0 {
+	output := newListOutput(history.Cluster, inventory, overlaps)
+	if len(output.Spans) == 0 {
 		if _, err := restore.NewPlan(ctx, history, backup.PointInTime{}); err != nil { // report the same error as a restore
 			return err
 		}
@@ -69,10 +69,10 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	for _, o := range overlaps {
 		fmt.Fprintf(t.errs, "Warning: %s. Stop the copy, or set its backup to another location. A restore asks which generation to use.\n", o)
 	}
-	if a.Unreadable > 0 {
-		fmt.Fprintf(t.errs, "Warning: unreadable files that are named like backup objects: %d. They are damaged, archived, or encrypted with another key.\n", a.Unreadable)
+	if output.Unreadable > 0 {
+		fmt.Fprintf(t.errs, "Warning: unreadable files that are named like backup objects: %d. They are damaged, archived, or encrypted with another key.\n", output.Unreadable)
 	}
-	return a.print(t)
+	return output.print(t)
 }
 
 // listOutput is the output of "kvd backup list". Spans and gaps are ordered oldest first.
@@ -106,35 +106,35 @@ type listedGap struct {
 }
 
 func newListOutput(cluster string, inventory []backup.GenerationInventory, overlaps []backup.Overlap) *listOutput {
-	a := &listOutput{Cluster: cluster, Gaps: []listedGap{}, Overlaps: [][2]string{}}
-	for _, held := range slices.Backward(inventory) {
-		a.Snapshots, a.Objects, a.Size, a.Unreadable = a.Snapshots+held.Snapshots, a.Objects+held.Objects, a.Size+held.Bytes, a.Unreadable+held.Unreadable
-		for _, s := range held.Spans {
-			a.Spans = append(a.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified})
+	output := &listOutput{Cluster: cluster, Gaps: []listedGap{}, Overlaps: [][2]string{}}
+	for _, generation := range slices.Backward(inventory) {
+		output.Snapshots, output.Objects, output.Size, output.Unreadable = output.Snapshots+generation.Snapshots, output.Objects+generation.Objects, output.Size+generation.Bytes, output.Unreadable+generation.Unreadable
+		for _, s := range generation.Spans {
+			output.Spans = append(output.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified})
 			if !s.Verified.IsZero() {
-				a.Verified = s.Verified
+				output.Verified = s.Verified
 			}
 			if gap := s.Gap; gap != nil {
-				a.Gaps = append(a.Gaps, listedGap{s.Generation, s.To, gap.Until, gap.First, gap.Last})
+				output.Gaps = append(output.Gaps, listedGap{s.Generation, s.To, gap.Until, gap.First, gap.Last})
 			}
 		}
 	}
 	for _, o := range overlaps {
-		a.Overlaps = append(a.Overlaps, [2]string{o.Older.Generation, o.Newer.Generation})
+		output.Overlaps = append(output.Overlaps, [2]string{o.Older.Generation, o.Newer.Generation})
 	}
-	return a
+	return output
 }
 
-func (a *listOutput) print(t *tool) error {
-	verified, size := "never", humanize.Bytes(uint64(a.Size))
-	if !a.Verified.IsZero() {
-		verified = a.Verified.Format(time.RFC3339)
+func (o *listOutput) print(t *tool) error {
+	verified, size := "never", humanize.Bytes(uint64(o.Size))
+	if !o.Verified.IsZero() {
+		verified = o.Verified.Format(time.RFC3339)
 	}
 	if t.format == "fields" {
-		size = fmt.Sprint(a.Size)
+		size = fmt.Sprint(o.Size)
 	}
-	summary := []field{{"cluster", a.Cluster}, {"proven", verified}, {"snapshots", a.Snapshots}, {"parts", a.Objects}, {"size", size}}
-	return t.printReport(a, summary, []string{"generation", "from", "to", "revisions", "state"}, a.rows())
+	summary := []field{{"cluster", o.Cluster}, {"proven", verified}, {"snapshots", o.Snapshots}, {"parts", o.Objects}, {"size", size}}
+	return t.printReport(o, summary, []string{"generation", "from", "to", "revisions", "state"}, o.rows())
 }
 
 // printReport prints a summary followed by a table. In JSON format it prints whole instead.
@@ -166,15 +166,15 @@ func (t *tool) printReport(whole any, summary []field, header []string, rows [][
 
 // rows returns a row for each span, followed by a row for its gap. Times are in a format that --at
 // accepts.
-func (a *listOutput) rows() (rows [][]string) {
+func (o *listOutput) rows() (rows [][]string) {
 	const exact = "2006-01-02T15:04:05.000Z07:00"
-	for _, s := range a.Spans {
+	for _, s := range o.Spans {
 		state := "restorable"
 		if !s.Verified.IsZero() {
 			state = "restorable, proven"
 		}
 		rows = append(rows, []string{s.Generation, s.From.Format(exact), s.To.Format(exact), fmt.Sprintf("%d to %d", s.FromRevision, s.ToRevision), state})
-		for _, g := range a.Gaps {
+		for _, g := range o.Gaps {
 			if g.Generation == s.Generation && g.From.Equal(s.To) {
 				rows = append(rows, []string{g.Generation, g.From.Format(exact), g.To.Format(exact), "", "GAP: objects are missing"})
 			}

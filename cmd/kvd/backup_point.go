@@ -29,67 +29,67 @@ type pointInTimeFlags struct {
 	keyFile    string
 }
 
-func (m *pointInTimeFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&m.at, "at", "", "Point in time, such as 2026-12-18T14:03:00Z or the value that an earlier run printed (default: the newest)")
-	flags.Int64Var(&m.revision, "revision", 0, "Use the point in time just after this revision was written")
-	flags.StringVar(&m.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or 'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
-	flags.StringVar(&m.generation, "generation", "", "Backup generation to read if two clusters have written to the backup")
-	flags.StringVar(&m.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
+func (f *pointInTimeFlags) add(flags *pflag.FlagSet) {
+	flags.StringVar(&f.at, "at", "", "Point in time, such as 2026-12-18T14:03:00Z or the value that an earlier run printed (default: the newest)")
+	flags.Int64Var(&f.revision, "revision", 0, "Use the point in time just after this revision was written")
+	flags.StringVar(&f.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or 'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
+	flags.StringVar(&f.generation, "generation", "", "Backup generation to read if two clusters have written to the backup")
+	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
 }
 
 // goal returns the point in time that the flags specify. With --before, it is where the backward
 // search starts.
-func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
-	if _, err := restore.ParseChange(m.before); err != nil && m.before != "" {
+func (f *pointInTimeFlags) goal() (backup.PointInTime, error) {
+	if _, err := restore.ParseChange(f.before); err != nil && f.before != "" {
 		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
 	}
 	switch {
-	case m.revision < 0:
-		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--revision must be at least 1, but is %d", m.revision)
-	case m.revision > 0 && m.at != "":
+	case f.revision < 0:
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--revision must be at least 1, but is %d", f.revision)
+	case f.revision > 0 && f.at != "":
 		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--at and --revision both select a point in time; use only one of them")
-	case m.at == "":
-		return backup.PointInTime{Revision: m.revision, Generation: m.generation}, nil
+	case f.at == "":
+		return backup.PointInTime{Revision: f.revision, Generation: f.generation}, nil
 	}
-	goal, err := backup.ParsePointInTime(m.at)
+	goal, err := backup.ParsePointInTime(f.at)
 	// the number may also be a date without hyphens
-	if _, number := strconv.ParseInt(m.at, 10, 64); err != nil && number == nil {
+	if _, number := strconv.ParseInt(f.at, 10, 64); err != nil && number == nil {
 		err = fmt.Errorf("%w; to select a revision, use --revision", err)
 	}
 	switch {
 	case err != nil:
 		return goal, cli.Failf(cli.ExitBadArgs, "--at: %v", err)
 	case goal.Generation == "":
-		goal.Generation = m.generation
-	case m.generation != "" && m.generation != goal.Generation:
+		goal.Generation = f.generation
+	case f.generation != "" && f.generation != goal.Generation:
 		return goal, cli.Failf(cli.ExitBadArgs, "--at selects generation %s, but --generation selects another; use only one of them", goal.Generation)
 	}
 	return goal, nil
 }
 
 // list validates the flags and lists the backup at target.
-func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.History, error) {
-	if _, err := m.goal(); err != nil {
+func (f *pointInTimeFlags) list(ctx context.Context, target string) (*backup.History, error) {
+	if _, err := f.goal(); err != nil {
 		return nil, err
 	}
-	return openBackup(ctx, target, m.keyFile)
+	return openBackup(ctx, target, f.keyFile)
 }
 
 // backupCatchUp is how long a restore waits for the backup to reach the cluster's revision.
 const backupCatchUp = 30 * time.Second
 
 // endsAtLatest reports whether the flags select the backup's latest state, or search back from it.
-func (m *pointInTimeFlags) endsAtLatest() bool {
-	return m.at == "" && m.revision == 0 && m.generation == ""
+func (f *pointInTimeFlags) endsAtLatest() bool {
+	return f.at == "" && f.revision == 0 && f.generation == ""
 }
 
 // catchUp returns a listing of the backup that has reached the revision of its running cluster. A
 // search in a backup that lacks the accident would find an earlier change, and older values.
-func (m *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, listed *backup.History, revision int64) (*backup.History, error) {
+func (f *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, listed *backup.History, revision int64) (*backup.History, error) {
 	if restore.LatestRevision(listed) >= revision {
 		return listed, nil
 	}
-	list := func() (*backup.History, error) { return m.list(ctx, target) }
+	list := func() (*backup.History, error) { return f.list(ctx, target) }
 	history, err := restore.AwaitRevision(ctx, list, revision, backupCatchUp, func(e *restore.BehindError) {
 		fmt.Fprintf(t.errs, "Waiting for up to %s: %v.\n", backupCatchUp, e)
 	})
@@ -106,8 +106,8 @@ const staleAfter = 5 * time.Minute
 
 // find returns the point in time that the flags select, and the candidates that --before found. It
 // reports its choice on standard error.
-func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History, reader *restore.Reader) (goal backup.PointInTime, found restore.Candidates, err error) {
-	if goal, err = m.goal(); err != nil {
+func (f *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History, reader *restore.Reader) (goal backup.PointInTime, found restore.Candidates, err error) {
+	if goal, err = f.goal(); err != nil {
 		return goal, found, err
 	}
 	plan, err := restore.NewPlan(ctx, h, goal)
@@ -120,14 +120,14 @@ func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History,
 	if err != nil {
 		return goal, found, err
 	}
-	if end := plan.Span().To; m.at == "" && m.revision == 0 && t.now().Sub(end) > staleAfter {
+	if end := plan.Span().To; f.at == "" && f.revision == 0 && t.now().Sub(end) > staleAfter {
 		fmt.Fprintf(t.errs, "The backup ends %s, at %s. If the cluster ran after that, its later changes are missing from this backup.\n",
 			humanize.RelTime(end, t.now(), "ago", ""), end.Format(time.RFC3339))
 	}
-	if m.before == "" {
+	if f.before == "" {
 		return goal, found, nil
 	}
-	change, err := restore.ParseChange(m.before)
+	change, err := restore.ParseChange(f.before)
 	if err == nil {
 		found, err = reader.Before(ctx, change, goal)
 	}
@@ -250,9 +250,9 @@ type pastDatabase struct {
 }
 
 // open reads the point in time that the flags select.
-func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History, reader *restore.Reader) (*pastDatabase, error) {
+func (f *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History, reader *restore.Reader) (*pastDatabase, error) {
 	defer reportSkipped(t.errs, h)
-	goal, found, err := m.find(ctx, t, h, reader)
+	goal, found, err := f.find(ctx, t, h, reader)
 	if err != nil {
 		return nil, err
 	}
@@ -261,10 +261,10 @@ func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 }
 
 // read builds the selected database in a temporary directory and calls do with it.
-func (m *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error) error {
+func (f *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error) error {
 	return restore.WithReader(h, progress, func(reader *restore.Reader, scratch string) error {
 		end := restore.TuneGC()
-		opened, err := m.open(ctx, t, h, reader)
+		opened, err := f.open(ctx, t, h, reader)
 		end()
 		if err != nil {
 			return restore.ExplainTempSpace(err, scratch)

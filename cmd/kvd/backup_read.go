@@ -19,7 +19,7 @@ import (
 // RangeRequest from standard input and writes the RangeResponse to standard output, both in
 // protobuf encoding.
 func newBackupReadCommand(t *tool) *cobra.Command {
-	m := &pointInTimeFlags{}
+	point := &pointInTimeFlags{}
 	var keep time.Duration
 	var serve bool
 	cmd := &cobra.Command{
@@ -31,28 +31,28 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 			ctx, stop := cli.InterruptContext()
 			defer stop()
 			if serve {
-				return newCacheServer(args[0], m.keyFile).Run(ctx)
+				return newCacheServer(args[0], point.keyFile).Run(ctx)
 			}
-			return runBackupRead(ctx, t, m, args[0], keep)
+			return runBackupRead(ctx, t, point, args[0], keep)
 		}),
 	}
-	m.add(cmd.Flags())
+	point.add(cmd.Flags())
 	cmd.Flags().DurationVar(&keep, "backup-cache", restore.DefaultCacheTime, "How long to keep the database for the next request; 0 disables the cache")
 	cmd.Flags().BoolVar(&serve, "serve-cache", false, "Run as the cache server")
 	return cmd
 }
 
-func runBackupRead(ctx context.Context, t *tool, m *pointInTimeFlags, target string, keep time.Duration) error {
-	if revision, err := strconv.ParseInt(m.at, 10, 64); err == nil {
+func runBackupRead(ctx context.Context, t *tool, point *pointInTimeFlags, target string, keep time.Duration) error {
+	if revision, err := strconv.ParseInt(point.at, 10, 64); err == nil {
 		if revision < 1 {
-			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision must be at least 1", m.at)
+			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision must be at least 1", point.at)
 		}
-		m.at, m.revision = "", revision
+		point.at, point.revision = "", revision
 	}
 	if keep < 0 || keep > restore.MaxCacheTime {
 		return cli.Failf(cli.ExitBadArgs, "--backup-cache=%v: want a duration from 0 to %v", keep, restore.MaxCacheTime)
 	}
-	if _, err := m.goal(); err != nil {
+	if _, err := point.goal(); err != nil {
 		return err
 	}
 	request, err := untilDone(ctx, func() ([]byte, error) { return io.ReadAll(t.in) })
@@ -64,15 +64,15 @@ func runBackupRead(ctx context.Context, t *tool, m *pointInTimeFlags, target str
 		return err
 	}
 	response, err := restore.QueryCache(ctx, restore.CacheQuery{
-		Target: target, KeyFile: m.keyFile, Request: request, Keep: keep,
-		Selection: restore.Selection{At: m.at, Before: m.before, Generation: m.generation, Revision: m.revision},
+		Target: target, KeyFile: point.keyFile, Request: request, Keep: keep,
+		Selection: restore.Selection{At: point.at, Before: point.before, Generation: point.generation, Revision: point.revision},
 		Stderr:    t.errs, Terminal: t.terminal, Progress: o.Progress,
 	})
 	if failure, ok := errors.AsType[*restore.CacheError](err); ok {
 		return cli.Fail(failure.ExitCode, failure)
 	}
 	if errors.Is(err, restore.ErrNoCache) {
-		response, err = readOnce(ctx, t, target, m, request, o.Progress)
+		response, err = readOnce(ctx, t, target, point, request, o.Progress)
 	}
 	if err != nil {
 		return err
@@ -105,13 +105,13 @@ func newCacheServer(target, keyFile string) restore.CacheServer {
 }
 
 // readOnce serves a request without the cache, from a database that it builds and then discards.
-func readOnce(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, progress restore.Progress) (response []byte, err error) {
-	history, err := m.list(ctx, target)
+func readOnce(ctx context.Context, t *tool, target string, point *pointInTimeFlags, request []byte, progress restore.Progress) (response []byte, err error) {
+	history, err := point.list(ctx, target)
 	if err != nil {
 		return nil, err
 	}
-	err = m.read(ctx, t, history, progress, func(then *pastDatabase) (err error) {
-		response, err = restore.ServeRange(then.Database, request)
+	err = point.read(ctx, t, history, progress, func(past *pastDatabase) (err error) {
+		response, err = restore.ServeRange(past.Database, request)
 		return err
 	})
 	return response, err

@@ -72,26 +72,26 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	}
 	history, err := backup.Open(ctx, args[0], keys)
 	if err != nil {
-		return withVerdict(err)
+		return withChildExitCode(err)
 	}
 	dir, err := restore.MakeTempDir(f.dir, "kvd-verify-*")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // a leftover directory is harmless and clearly named
-	made, err := restore.Verify(ctx, history, dir, progress)
+	verified, err := restore.Verify(ctx, history, dir, progress)
 	if errors.Is(err, context.Canceled) {
 		return errors.New("canceled; no problem had been found so far")
 	}
 	if err != nil {
-		return withVerdict(err)
+		return withChildExitCode(err)
 	}
-	a := verifyOutput{Cluster: history.Cluster, At: made.At.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash}
-	when := a.Time.Format(time.RFC3339Nano)
-	return t.printRow(a,
-		[]field{{"Cluster", a.Cluster}, {"Moment", a.At}, {"Time", when}, {"Revision", a.Revision}, {"Hash", a.Hash}},
+	output := verifyOutput{Cluster: history.Cluster, At: verified.At.String(), Time: verified.Time, Revision: verified.KeysHash.Revision, Hash: verified.Hash}
+	when := output.Time.Format(time.RFC3339Nano)
+	return t.printRow(output,
+		[]field{{"Cluster", output.Cluster}, {"Moment", output.At}, {"Time", when}, {"Revision", output.Revision}, {"Hash", output.Hash}},
 		[]string{"cluster", "moment", "time", "revision", "hash"},
-		[]string{a.Cluster, a.At, when, fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)})
+		[]string{output.Cluster, output.At, when, fmt.Sprint(output.Revision), fmt.Sprint(output.Hash)})
 }
 
 // verifyOutput is the output of "kvd backup verify".
@@ -103,14 +103,14 @@ type verifyOutput struct {
 	Hash     uint32    `json:"hash"`
 }
 
-// verifyBackup returns the arguments of the child process that verifies a member's backup.
-func verifyBackup(target, keyFile string) []string {
+// verifyBackupArgs returns the arguments of the child process that verifies a member's backup.
+func verifyBackupArgs(target, keyFile string) []string {
 	return []string{"backup", "verify", target, "--gently", "--backup-key-file=" + keyFile}
 }
 
-// withVerdict gives err a private exit code if this process is a member's child and the backup is
+// withChildExitCode gives err a private exit code if this process is a member's child and the backup is
 // broken. For users and scripts, every failed verification has exit code 1.
-func withVerdict(err error) error {
+func withChildExitCode(err error) error {
 	if daemon.IsChild() && restore.IsBroken(err) {
 		return cli.Fail(daemon.ExitBackupBroken, err)
 	}

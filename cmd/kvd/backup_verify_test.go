@@ -30,7 +30,7 @@ func TestOnlyAMembersChildHasItsOwnExitCodes(t *testing.T) {
 	p.hear(t, "the backup was verified: a test restore has the same keys")
 	p.stop(t)
 
-	verify, preview := verifyBackup(target, ""), []string{"restore", target, "--preview"}
+	verify, preview := verifyBackupArgs(target, ""), []string{"restore", target, "--preview"}
 	ample, tiny := []string{"_KVD_CHILD_MEMORY_BYTES=1000000000"}, []string{"_KVD_CHILD_MEMORY_BYTES=1"}
 	ends(t, command(t, ample, preview...), 0)
 	ends(t, command(t, tiny, preview...), 81, "needs more than")

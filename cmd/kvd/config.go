@@ -73,14 +73,14 @@ func isHelp(arg string) bool { return arg == "help" || arg == "--help" || arg ==
 
 // checkHost checks a configuration against this host's files and, if a packaged service reads it,
 // against that service's user and socket units.
-func checkHost(c *config.Config) config.Faults {
-	faults := daemon.Validate(c)
+func checkHost(c *config.Config) config.Errors {
+	errs := daemon.Validate(c)
 	service, packaged := units.ServiceOf(c.File)
 	if !packaged {
-		return faults
+		return errs
 	}
-	if len(faults) == 0 {
+	if len(errs) == 0 {
 		daemon.WarnOfPermissions(c, service.User())
 	}
-	return append(faults, service.CheckSockets(context.Background(), c, nil)...)
+	return append(errs, service.CheckSockets(context.Background(), c, nil)...)
 }

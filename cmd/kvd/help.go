@@ -63,7 +63,7 @@ func printUsage(out io.Writer) int {
 // printFullUsage prints every command and every option of the daemon.
 func printFullUsage(out io.Writer) int {
 	const indent = "    " // of descriptions
-	lines := strings.Split(config.Usage(manualVerbs(newRootCommand(newTool(out, out)), "")), "\n")
+	lines := strings.Split(config.Usage(manualSubcommands(newRootCommand(newTool(out, out)), "")), "\n")
 	for i, line := range lines {
 		if description, ok := strings.CutPrefix(line, indent); ok {
 			lines[i] = cli.WrapAfter(indent, description)

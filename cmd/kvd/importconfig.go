@@ -119,8 +119,8 @@ func reportImport(t *tool, f *importFlags, imported *config.Imported) error {
 	if imported.Secret {
 		fmt.Fprintln(t.errs, "The file contains a password. Make it readable only by root and the user that kvd runs as.")
 	}
-	if len(imported.Faults) == 0 {
+	if len(imported.Errors) == 0 {
 		return nil
 	}
-	return cli.Failf(config.ExitStatus, "kvd would not start with this configuration:\n%w", imported.Faults)
+	return cli.Failf(config.ExitStatus, "kvd would not start with this configuration:\n%w", imported.Errors)
 }

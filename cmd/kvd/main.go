@@ -173,7 +173,7 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 	err = daemon.Run(ctx, daemon.Inputs{
 		Config: c, Logger: log, Version: version, Commit: commit, Notifier: systemd.NewNotifier(),
 		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,
-		VerifyBackup: verifyBackup,
+		VerifyBackup: verifyBackupArgs,
 	})
 	return reportExit(ctx, err, log, errs)
 }
@@ -200,7 +200,7 @@ func reportExit(ctx context.Context, err error, log *logging.Logger, errs io.Wri
 		log.Error("exiting: the member must be replaced", systemd.Message(systemd.MessageMustReplace), slog.Any("error", err))
 		return daemon.ExitReplace
 	case err != nil:
-		log.Error("exiting because of an error", systemd.Message(systemd.MessageEnded), slog.Any("error", err))
+		log.Error("exiting because of an error", systemd.Message(systemd.MessageExited), slog.Any("error", err))
 		return 1
 	}
 	return 0

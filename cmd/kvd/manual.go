@@ -60,25 +60,25 @@ func newGenManCommand(t *tool) *cobra.Command {
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
 			return errors.Join(
-				os.WriteFile(filepath.Join(args[0], "kvd.8"), []byte(config.DaemonPage(manualVerbs(cmd.Root(), ""))), 0o644),
+				os.WriteFile(filepath.Join(args[0], "kvd.8"), []byte(config.DaemonPage(manualSubcommands(cmd.Root(), ""))), 0o644),
 				os.WriteFile(filepath.Join(args[0], "kvd.toml.5"), []byte(config.FilePage()), 0o644))
 		}),
 	}
 }
 
-// manualVerbs returns the synopsis and summary of every runnable command below cmd.
-func manualVerbs(cmd *cobra.Command, above string) (all []config.Verb) {
+// manualSubcommands returns the synopsis and summary of every runnable command below cmd.
+func manualSubcommands(cmd *cobra.Command, above string) (all []config.Subcommand) {
 	for _, sub := range cmd.Commands() {
 		name := above + sub.Use
 		switch {
 		case sub.Hidden || sub.Name() == "completion" || sub.Name() == "help":
 		case sub.HasSubCommands():
-			all = append(all, manualVerbs(sub, above+sub.Name()+" ")...)
+			all = append(all, manualSubcommands(sub, above+sub.Name()+" ")...)
 		case sub.ValidArgsFunction != nil && sub.DisableFlagParsing:
 			words, _ := sub.ValidArgsFunction(sub, nil, "")
-			all = append(all, config.Verb{Name: name + " " + strings.Join(words, "|") + " [flags]", Does: sub.Short + "."})
+			all = append(all, config.Subcommand{Name: name + " " + strings.Join(words, "|") + " [flags]", Summary: sub.Short + "."})
 		default:
-			all = append(all, config.Verb{Name: name, Does: sub.Short + "."})
+			all = append(all, config.Subcommand{Name: name, Summary: sub.Short + "."})
 		}
 	}
 	return all

@@ -18,36 +18,36 @@ import (
 
 // runPreview summarizes the keys in a backup at a point in time, and how a running cluster differs
 // from them.
-func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) error {
+func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFlags, live *liveFlags, o offline.Options) error {
 	stopGuard := daemon.GuardChild(t.errs)
 	defer stopGuard()
-	history, err := m.list(ctx, from)
+	history, err := point.list(ctx, from)
 	if err != nil {
 		return err
 	}
-	return m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error {
-		a := &previewResult{
-			Cluster: history.Cluster, At: then.At.String(), Revision: then.Revision, Candidates: then.candidates,
-			Summary: putback.Summary{Compared: len(p.endpoints) > 0},
+	return point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error {
+		result := &previewResult{
+			Cluster: history.Cluster, At: past.At.String(), Revision: past.Revision, Candidates: past.candidates,
+			Summary: putback.Summary{Compared: len(live.endpoints) > 0},
 		}
-		a.Oldest, a.Newest = history.Range()
+		result.Oldest, result.Newest = history.Range()
 		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
-		if a.Compared {
-			running, err := p.Dial(ctx, p.endpoints)
+		if result.Compared {
+			running, err := live.Dial(ctx, live.endpoints)
 			if err != nil {
 				return err
 			}
 			defer running.Close()
 			cluster := putback.NewCluster(running.ActiveConnection())
-			if _, err := cluster.Probe(ctx, p.Prefix); err != nil {
-				return fmt.Errorf("compare with the cluster at %s: %w", strings.Join(p.endpoints, ", "), cmp.Or(ctx.Err(), err))
+			if _, err := cluster.Probe(ctx, live.Prefix); err != nil {
+				return fmt.Errorf("compare with the cluster at %s: %w", strings.Join(live.endpoints, ", "), cmp.Or(ctx.Err(), err))
 			}
 			now = cluster.Reader(ctx)
 		}
-		if err := a.Count(then.Range, now, p.Prefix); err != nil {
+		if err := result.Count(past.Range, now, live.Prefix); err != nil {
 			return fmt.Errorf("read the keys: %w", err)
 		}
-		return a.print(t)
+		return result.print(t)
 	})
 }
 
@@ -66,22 +66,22 @@ type previewResult struct {
 // maxPrefixes limits the rows of the human-readable table.
 const maxPrefixes = 30
 
-func (a *previewResult) print(t *tool) error {
-	header, rows := a.rows(t.format != "fields")
-	return t.printReport(a, []field{
-		{"cluster", a.Cluster},
-		{"oldest moment", a.Oldest.Format(time.RFC3339)},
-		{"newest moment", a.Newest.Format(time.RFC3339)},
-		{"previewed", a.At},
-		{"revision", a.Revision},
+func (r *previewResult) print(t *tool) error {
+	header, rows := r.rows(t.format != "fields")
+	return t.printReport(r, []field{
+		{"cluster", r.Cluster},
+		{"oldest moment", r.Oldest.Format(time.RFC3339)},
+		{"newest moment", r.Newest.Format(time.RFC3339)},
+		{"previewed", r.At},
+		{"revision", r.Revision},
 	}, header, rows)
 }
 
 // rows returns the table of prefixes. If short is set, it formats sizes with units, and keeps only
 // the maxPrefixes prefixes with the most changes or, among those, the most data.
-func (a *previewResult) rows(short bool) (header []string, rows [][]string) {
+func (r *previewResult) rows(short bool) (header []string, rows [][]string) {
 	header = []string{"prefix", "keys", "size"}
-	if a.Compared {
+	if r.Compared {
 		header = append(header, "added since", "changed since", "gone since")
 	}
 	add := func(s *putback.PrefixSummary, name string) {
@@ -89,12 +89,12 @@ func (a *previewResult) rows(short bool) (header []string, rows [][]string) {
 		if short {
 			row[2] = humanize.Bytes(uint64(s.Size))
 		}
-		if a.Compared {
+		if r.Compared {
 			row = append(row, fmt.Sprint(s.Added), fmt.Sprint(s.Changed), fmt.Sprint(s.Gone))
 		}
 		rows = append(rows, row)
 	}
-	shown := a.Prefixes
+	shown := r.Prefixes
 	if short && len(shown) > maxPrefixes {
 		differences := func(s *putback.PrefixSummary) int64 { return s.Added + s.Changed + s.Gone }
 		shown = slices.Clone(shown)
@@ -106,6 +106,6 @@ func (a *previewResult) rows(short bool) (header []string, rows [][]string) {
 	for _, s := range shown {
 		add(s, cmp.Or(s.Prefix, "(no prefix)"))
 	}
-	add(&a.Total, "all")
+	add(&r.Total, "all")
 	return header, rows
 }

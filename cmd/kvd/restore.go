@@ -108,11 +108,11 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	made, err := restoreChecked(ctx, &r, o)
+	outcome, err := restoreChecked(ctx, &r, o)
 	if err != nil {
 		return explainCancel(err)
 	}
-	reportRestored(t, &r, made, "file")
+	reportRestored(t, &r, outcome, "file")
 	return nil
 }
 
@@ -172,20 +172,20 @@ func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
 // reportRestored describes the restored member. same names what the other members must be restored
 // from. It writes to standard error, because etcdutl prints nothing on standard output and scripts
 // may rely on that.
-func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same string) {
+func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same string) {
 	fmt.Fprintf(t.errs, "Restored %s into %s: member %s (%s) of the new cluster %s, at revision %d.\n",
-		r.Snapshot, r.Member.DataDir, made.ID, r.Member.Name, made.Cluster, made.Revision)
-	if made.Revision != made.From {
-		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as compacted (--bump-revision=0 keeps the revision).\n", made.From, made.Revision)
+		r.Snapshot, r.Member.DataDir, outcome.ID, r.Member.Name, outcome.Cluster, outcome.Revision)
+	if outcome.Revision != outcome.From {
+		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
 	}
 	if r.Member.WALDir != "" {
 		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)
 	}
-	if made.FreelistDamage != nil {
-		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. That affects no data, but check the disk.\n", made.FreelistDamage)
+	if outcome.FreelistDamage != nil {
+		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. That affects no data, but check the disk.\n", outcome.FreelistDamage)
 	}
-	if made.Alarms > 0 {
-		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", made.Alarms)
+	if outcome.Alarms > 0 {
+		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", outcome.Alarms)
 	}
 	var others []string
 	for _, s := range r.Member.Cluster {
@@ -197,8 +197,8 @@ func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same stri
 		slices.Sort(others)
 		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
 	}
-	if made.Token != r.Member.Token && !made.Random {
+	if outcome.Token != r.Member.Token && !outcome.Random {
 		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then overwrite the restored data, so the new members have different IDs. "+
-			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n", r.Member.Token, made.Token)
+			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n", r.Member.Token, outcome.Token)
 	}
 }

@@ -35,20 +35,20 @@ type liveFlags struct {
 	connection
 }
 
-func (p *liveFlags) add(flags *pflag.FlagSet) {
-	flags.BoolVar(&p.preview, "preview", false, "Show what would be restored without writing anything")
-	flags.StringSliceVar(&p.endpoints, "endpoints", nil, "With --preview: client URLs of a running cluster to compare with")
-	flags.StringSliceVar(&p.into, "into", nil, "Client URLs of a running cluster to put keys back into, instead of creating a member")
-	flags.StringVar(&p.Prefix, "prefix", "", "With --into or --preview: only keys with this prefix; '' selects all keys")
-	flags.BoolVar(&p.Overwrite, "overwrite", false, "With --into: also overwrite keys whose value has changed")
-	flags.BoolVar(&p.RegrantLeases, "regrant-leases", false, "With --into: grant expired or revoked leases again, and put their keys back too")
-	flags.BoolVar(&p.otherCluster, "other-cluster", false, "With --into: allow a cluster other than the one that was backed up")
-	flags.BoolVar(&p.yes, "yes", false, "With --into: do not ask for confirmation")
-	p.connection.add(flags)
+func (f *liveFlags) add(flags *pflag.FlagSet) {
+	flags.BoolVar(&f.preview, "preview", false, "Show what would be restored without writing anything")
+	flags.StringSliceVar(&f.endpoints, "endpoints", nil, "With --preview: client URLs of a running cluster to compare with")
+	flags.StringSliceVar(&f.into, "into", nil, "Client URLs of a running cluster to put keys back into, instead of creating a member")
+	flags.StringVar(&f.Prefix, "prefix", "", "With --into or --preview: only keys with this prefix; '' selects all keys")
+	flags.BoolVar(&f.Overwrite, "overwrite", false, "With --into: also overwrite keys whose value has changed")
+	flags.BoolVar(&f.RegrantLeases, "regrant-leases", false, "With --into: grant expired or revoked leases again, and put their keys back too")
+	flags.BoolVar(&f.otherCluster, "other-cluster", false, "With --into: allow a cluster other than the one that was backed up")
+	flags.BoolVar(&f.yes, "yes", false, "With --into: do not ask for confirmation")
+	f.connection.add(flags)
 }
 
 // check rejects combinations in which a flag would have no effect.
-func (p *liveFlags) check(flags *pflag.FlagSet) error {
+func (f *liveFlags) check(flags *pflag.FlagSet) error {
 	given := func(names ...string) string {
 		if i := slices.IndexFunc(names, flags.Changed); i >= 0 {
 			return names[i]
@@ -57,10 +57,10 @@ func (p *liveFlags) check(flags *pflag.FlagSet) error {
 	}
 	keysOnly := given("overwrite", "regrant-leases", "other-cluster", "yes")
 	memberOnly := given("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls", "bump-revision")
-	switch into := len(p.into) > 0; {
+	switch into := len(f.into) > 0; {
 	case !into && flags.Changed("into"):
 		return cli.Failf(cli.ExitBadArgs, "--into is empty; want the client URL of a member, like https://10.0.0.1:2379")
-	case into && len(p.endpoints) > 0:
+	case into && len(f.endpoints) > 0:
 		return cli.Failf(cli.ExitBadArgs, "--into and --endpoints both specify a cluster; use only --into")
 	case into && memberOnly != "":
 		return cli.Failf(cli.ExitBadArgs, "--%s is for a new member, but --into puts keys back into a running cluster; use only one of them", memberOnly)
@@ -68,9 +68,9 @@ func (p *liveFlags) check(flags *pflag.FlagSet) error {
 		return cli.Failf(cli.ExitBadArgs, "--into needs --prefix to select the keys to put back; --prefix '' selects all keys")
 	case !into && keysOnly != "":
 		return cli.Failf(cli.ExitBadArgs, "--%s requires --into, which specifies the cluster to put keys back into", keysOnly)
-	case !into && !p.preview && flags.Changed("prefix"):
+	case !into && !f.preview && flags.Changed("prefix"):
 		return cli.Failf(cli.ExitBadArgs, "--prefix requires --into or --preview: a new member gets all keys")
-	case !p.preview && len(p.endpoints) > 0:
+	case !f.preview && len(f.endpoints) > 0:
 		return cli.Failf(cli.ExitBadArgs, "--endpoints specifies a cluster to compare with, and requires --preview; to put keys back, use --into")
 	}
 	return nil
@@ -88,16 +88,16 @@ type keyRestore struct {
 }
 
 // restoreKeys puts keys from a backup or a snapshot file back into a running cluster.
-func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) (err error) {
-	if _, err := m.goal(); err != nil {
+func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFlags, live *liveFlags, o offline.Options) (err error) {
+	if _, err := point.goal(); err != nil {
 		return err
 	}
 	path, isFile := snapshotFile(from)
-	if isFile && cmp.Or(m.at, m.before, m.generation, m.keyFile) != "" {
+	if isFile && cmp.Or(point.at, point.before, point.generation, point.keyFile) != "" {
 		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no timestamps: --at, --before, --generation and --backup-key-file apply only to a continuous backup; use --revision to select an earlier point in time", from)
 	}
-	r := &keyRestore{liveFlags: p, tool: t, files: o, endpoint: strings.Join(p.into, ", ")}
-	r.running, err = p.Dial(ctx, p.into)
+	r := &keyRestore{liveFlags: live, tool: t, files: o, endpoint: strings.Join(live.into, ", ")}
+	r.running, err = live.Dial(ctx, live.into)
 	if err != nil {
 		return explainCancel(err)
 	}
@@ -105,8 +105,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	// Probe the cluster first, so that a wrong certificate is reported before the slow read of the
 	// backup.
 	r.cluster = putback.NewCluster(r.running.ActiveConnection())
-	header, err := r.cluster.Probe(ctx, p.Prefix)
-	if p.User != "" && errors.Is(err, rpctypes.ErrUserEmpty) {
+	header, err := r.cluster.Probe(ctx, live.Prefix)
+	if live.User != "" && errors.Is(err, rpctypes.ErrUserEmpty) {
 		return cli.Failf(cli.ExitError, "--user has no password; use NAME:PASSWORD, or set %s", apiclient.PasswordVariable)
 	}
 	if err != nil {
@@ -115,22 +115,22 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	}
 	r.id = member.ClusterID(header.GetClusterId())
 	if isFile {
-		return explainCancel(r.fromSnapshot(ctx, path, m.revision))
+		return explainCancel(r.fromSnapshot(ctx, path, point.revision))
 	}
-	history, err := m.list(ctx, from)
+	history, err := point.list(ctx, from)
 	if err != nil {
 		return explainCancel(err)
 	}
-	if history.Cluster != r.id.String() && !p.otherCluster {
+	if history.Cluster != r.id.String() && !live.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
-	if history.Cluster == r.id.String() && m.before != "" && m.endsAtLatest() {
-		history, err = m.catchUp(ctx, t, from, history, header.GetRevision())
+	if history.Cluster == r.id.String() && point.before != "" && point.endsAtLatest() {
+		history, err = point.catchUp(ctx, t, from, history, header.GetRevision())
 		if err != nil {
 			return explainCancel(err)
 		}
 	}
-	return explainCancel(m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error { return r.run(ctx, then) }))
+	return explainCancel(point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error { return r.run(ctx, past) }))
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
@@ -167,43 +167,43 @@ type keysOutput struct {
 }
 
 // run shows the plan, asks for confirmation, and applies the plan.
-func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
-	a := keysOutput{Cluster: r.id.String(), Revision: then.Revision, Prefix: r.Prefix, Candidates: then.candidates}
-	if then.history != nil {
-		a.At = then.At.String()
+func (r *keyRestore) run(ctx context.Context, past *pastDatabase) (err error) {
+	output := keysOutput{Cluster: r.id.String(), Revision: past.Revision, Prefix: r.Prefix, Candidates: past.candidates}
+	if past.history != nil {
+		output.At = past.At.String()
 	}
 	if !r.otherCluster {
-		if err := r.cluster.CheckNames(ctx, then, then.Revision, r.Prefix); err != nil {
+		if err := r.cluster.CheckNames(ctx, past, past.Revision, r.Prefix); err != nil {
 			return fmt.Errorf("cluster at %s: %w; nothing has been changed. Pass the client URL of a member to --into, and the full prefix to --prefix", r.endpoint, err)
 		}
 	}
-	a.Plan, err = putback.Compare(ctx, then, r.cluster, r.Options)
+	output.Plan, err = putback.Compare(ctx, past, r.cluster, r.Options)
 	if err != nil {
 		return fmt.Errorf("cluster at %s: %w", r.endpoint, err)
 	}
-	if a.Plan.Missing.Count+a.Plan.Changed.Count+a.Plan.LeaseEnded.Count+a.Plan.Unchanged.Count == 0 {
-		return fmt.Errorf("at revision %d no key began with %q; select an earlier point in time with --before, --at or --revision. To see the prefixes in a backup, use --preview without --into", then.Revision, r.Prefix)
+	if output.Plan.Missing.Count+output.Plan.Changed.Count+output.Plan.LeaseEnded.Count+output.Plan.Unchanged.Count == 0 {
+		return fmt.Errorf("at revision %d no key began with %q; select an earlier point in time with --before, --at or --revision. To see the prefixes in a backup, use --preview without --into", past.Revision, r.Prefix)
 	}
-	say := r.tool.out
+	report := r.tool.out
 	if r.tool.format == "json" {
-		say = r.tool.errs
+		report = r.tool.errs
 	}
-	r.showPlan(say, &a)
-	if a.Plan.Writes > 0 && !r.preview {
-		if err := a.Plan.CheckQuota(ctx); err != nil {
+	r.showPlan(report, &output)
+	if output.Plan.Writes > 0 && !r.preview {
+		if err := output.Plan.CheckQuota(ctx); err != nil {
 			return err
 		}
 		if err := r.confirm(ctx); err != nil {
 			return err
 		}
-		result, failed := a.Plan.Apply(ctx, r.files.Progress)
-		showResult(say, &result)
-		a.Result, err = &result, r.resultError(&a, &result, failed)
+		result, failed := output.Plan.Apply(ctx, r.files.Progress)
+		showResult(report, &result)
+		output.Result, err = &result, r.resultError(&output, &result, failed)
 	}
 	if r.tool.format != "json" {
 		return err
 	}
-	return cmp.Or(r.tool.writeJSON(a), err)
+	return cmp.Or(r.tool.writeJSON(output), err)
 }
 
 func (r *keyRestore) confirm(ctx context.Context) error {
@@ -218,12 +218,12 @@ func (r *keyRestore) confirm(ctx context.Context) error {
 }
 
 // resultError returns an error with a remedy if the restore is incomplete, and nil otherwise.
-func (r *keyRestore) resultError(a *keysOutput, result *putback.Result, failed error) error {
+func (r *keyRestore) resultError(output *keysOutput, result *putback.Result, failed error) error {
 	again := "the same command again"
-	if a.At != "" { // --before and the default may select a different point in time on the next run
-		again = "the command again with --at " + a.At + " as its point in time"
+	if output.At != "" { // --before and the default may select a different point in time on the next run
+		again = "the command again with --at " + output.At + " as its point in time"
 	}
-	switch left := a.Plan.Writes - result.Tried(); {
+	switch left := output.Plan.Writes - result.Tried(); {
 	case errors.Is(failed, context.Canceled):
 		return fmt.Errorf("canceled with %s remaining; to finish, run %s", prose.Plural(left, "key"), again)
 	case failed != nil:
@@ -236,9 +236,9 @@ func (r *keyRestore) resultError(a *keysOutput, result *putback.Result, failed e
 	return nil
 }
 
-func (r *keyRestore) showPlan(to io.Writer, a *keysOutput) {
-	p := a.Plan
-	fmt.Fprintf(to, "The keys that begin with %q at revision %d, compared with cluster %s:\n", r.Prefix, a.Revision, a.Cluster)
+func (r *keyRestore) showPlan(to io.Writer, output *keysOutput) {
+	p := output.Plan
+	fmt.Fprintf(to, "The keys that begin with %q at revision %d, compared with cluster %s:\n", r.Prefix, output.Revision, output.Cluster)
 	showGroup(to, p.Missing, "missing: to put back")
 	if r.Overwrite {
 		showGroup(to, p.Changed, "changed since: to overwrite")

@@ -146,10 +146,10 @@ func checkReload(pid string, out io.Writer) error {
 // checkAsService runs "kvd config check" in a process that systemd has started with the service's
 // user, environment and credentials.
 func checkAsService(ctx context.Context, service units.Service, flags []string, out io.Writer) int {
-	text, status := config.Check(flags, os.Environ(), os.ReadFile, func(c *config.Config) config.Faults {
+	text, status := config.Check(flags, os.Environ(), os.ReadFile, func(c *config.Config) config.Errors {
 		_, err := load(flags) // Unlike a tool, the daemon rejects a credential that the unit does not pass.
-		if faults, ok := errors.AsType[config.Faults](err); ok {
-			return faults
+		if errs, ok := errors.AsType[config.Errors](err); ok {
+			return errs
 		}
 		return slices.Concat(daemon.ValidateAsService(ctx, c), service.CheckSockets(ctx, c, nil), service.CheckAddresses(ctx, daemon.AtCurrentAddress(c)))
 	})

@@ -6,21 +6,21 @@ import (
 	"kvd/internal/config/etcdconfig"
 )
 
-// ShownCommandLine returns a copy of a command line with the values of secret options redacted. The
+// RedactCommandLine returns a copy of a command line with the values of secret options redacted. The
 // first element of line is the program name.
-func ShownCommandLine(line []string) []string {
-	shown := slices.Clone(line)
-	for i := 1; i < len(shown); i++ {
-		name, text, given, _ := etcdconfig.SplitFlag(shown[i])
+func RedactCommandLine(line []string) []string {
+	redacted := slices.Clone(line)
+	for i := 1; i < len(redacted); i++ {
+		name, text, given, _ := etcdconfig.SplitFlag(redacted[i])
 		o := optionNamed(name)
 		switch {
 		case o == nil || !o.is(secret):
 		case given:
-			shown[i] = shown[i][:len(shown[i])-len(text)] + o.shown(text)
-		case i+1 < len(shown): // the value is the next word
+			redacted[i] = redacted[i][:len(redacted[i])-len(text)] + o.redact(text)
+		case i+1 < len(redacted): // the value is the next word
 			i++
-			shown[i] = o.shown(shown[i])
+			redacted[i] = o.redact(redacted[i])
 		}
 	}
-	return shown
+	return redacted
 }

@@ -15,7 +15,7 @@ func TestACommandLineIsShownWithoutItsSecrets(t *testing.T) {
 		"--discovery-password=", "--data-dir", "d", "--discovery-password",
 	}
 	before := slices.Clone(line)
-	if got := ShownCommandLine(line); !slices.Equal(got, want) {
+	if got := RedactCommandLine(line); !slices.Equal(got, want) {
 		t.Errorf("got  %q\nwant %q", got, want)
 	}
 	if !slices.Equal(line, before) {

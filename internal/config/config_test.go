@@ -53,14 +53,14 @@ func mustLoad(t *testing.T, s sources) *Config {
 	return c
 }
 
-func faultsOf(t *testing.T, s sources) Faults {
+func faultsOf(t *testing.T, s sources) Errors {
 	t.Helper()
 	_, err := s.load()
-	var faults Faults
-	if !errors.As(err, &faults) {
+	var errs Errors
+	if !errors.As(err, &errs) {
 		t.Fatalf("%+v: want faults, got %v", s, err)
 	}
-	return faults
+	return errs
 }
 
 func valueOf(t *testing.T, c *Config, name string) string {
@@ -355,9 +355,9 @@ func TestCredentialsBecomePaths(t *testing.T) {
 		t.Errorf("%s", c.ClientTLS.KeyFile)
 	}
 	s.env = nil
-	faults := faultsOf(t, s)
-	if len(faults) != 1 || faults[0].Source != "flag --key-file" || !strings.Contains(faults[0].Problem, "LoadCredential=") {
-		t.Errorf("%v", faults)
+	errs := faultsOf(t, s)
+	if len(errs) != 1 || errs[0].Source != "flag --key-file" || !strings.Contains(errs[0].Problem, "LoadCredential=") {
+		t.Errorf("%v", errs)
 	}
 }
 
@@ -368,8 +368,8 @@ func TestKeysOfTokensMayBeCredentials(t *testing.T) {
 		t.Error(c.Auth.Token)
 	}
 	s.env = nil
-	if faults := faultsOf(t, s); len(faults) != 1 || !strings.Contains(faults[0].Problem, "LoadCredential=") {
-		t.Errorf("%v", faults)
+	if errs := faultsOf(t, s); len(errs) != 1 || !strings.Contains(errs[0].Problem, "LoadCredential=") {
+		t.Errorf("%v", errs)
 	}
 }
 

@@ -98,22 +98,22 @@ func (l *loader) deriveLocalSocket() {
 func (l *loader) derived(name, from, text string) {
 	o := l.names[name]
 	if err := o.value.set(text); err != nil {
-		at := l.blame(from)
-		l.faults = append(l.faults, at.fault(name, fmt.Sprintf("derived from %s: %v", from, err), ""))
+		at := l.firstLocation(from)
+		l.errs = append(l.errs, at.newError(name, fmt.Sprintf("derived from %s: %v", from, err), ""))
 		return
 	}
 	l.config.origins[name] = Origin{Derived, "derived from " + from}
 }
 
-// blame takes a space-separated list of option names, and returns the location of the first one
+// firstLocation takes a space-separated list of option names, and returns the location of the first one
 // that was set explicitly.
-func (l *loader) blame(names string) at {
+func (l *loader) firstLocation(names string) location {
 	for _, name := range strings.Fields(names) {
 		if place, ok := l.places[name]; ok {
 			return place
 		}
 	}
-	return at{Origin: Origin{FromDefault, "defaults"}}
+	return location{Origin: Origin{FromDefault, "defaults"}}
 }
 
 // ownCluster returns an initial-cluster value that contains only this member.
@@ -172,7 +172,7 @@ func (l *loader) deriveDataDir() {
 	if dir := systemd.State.Path(l.getenv); dir != "" && !l.asEtcd {
 		dir, problem := usedStateDirectory(dir, systemd.State.Paths(l.getenv)[0])
 		if problem != "" {
-			l.faults = append(l.faults, atVariable(string(systemd.State)).fault("data-dir", problem, "set data-dir to the one to serve"))
+			l.errs = append(l.errs, atVariable(string(systemd.State)).newError("data-dir", problem, "set data-dir to the one to serve"))
 		}
 		l.derived("data-dir", string(systemd.State), dir)
 		return
@@ -266,7 +266,7 @@ func (l *loader) deriveRetention() {
 		return
 	case err == nil && n >= 0:
 		if int64(n) > math.MaxInt64/int64(time.Hour) {
-			l.retentionFault(errRange)
+			l.rejectRetention(errRange)
 			return
 		}
 		c.Window = time.Duration(n) * time.Hour
@@ -274,7 +274,7 @@ func (l *loader) deriveRetention() {
 	}
 	d, err := time.ParseDuration(c.Retention)
 	if err != nil {
-		l.retentionFault(err)
+		l.rejectRetention(err)
 		return
 	}
 	if c.Mode == "revision" { // etcd treats the nanoseconds as a revision count
@@ -284,10 +284,10 @@ func (l *loader) deriveRetention() {
 	c.Window = d
 }
 
-func (l *loader) retentionFault(err error) {
+func (l *loader) rejectRetention(err error) {
 	const name = "auto-compaction-retention"
 	l.bad[name] = true
-	l.faults = append(l.faults, l.blame(name).fault(name, fmt.Sprintf("error parsing CompactionRetention: %v", err),
+	l.errs = append(l.errs, l.firstLocation(name).newError(name, fmt.Sprintf("error parsing CompactionRetention: %v", err),
 		"want "+l.names[name].want()))
 }
 
@@ -307,7 +307,7 @@ func (l *loader) deriveCredentials() {
 		}
 		if err != nil {
 			l.bad[o.name] = true
-			l.faults = append(l.faults, l.blame(o.name).fault(o.name, err.Error(), ""))
+			l.errs = append(l.errs, l.firstLocation(o.name).newError(o.name, err.Error(), ""))
 		}
 	}
 }

@@ -61,19 +61,19 @@ func (l *loader) parseFiles(read ReadFile, name string, data []byte) {
 	l.parseFile(name, data)
 	found, err := listDropIns(name)
 	if err != nil {
-		l.refuseFile(atFile(DropInDir(name), position{}).fault("", fmt.Sprintf("cannot read the directory: %v", err), ""))
+		l.rejectFile(atFile(DropInDir(name), position{}).newError("", fmt.Sprintf("cannot read the directory: %v", err), ""))
 	}
 	l.config.DropIns = slices.Compact(slices.Sorted(slices.Values(append(found, l.previewed...))))
 	for _, path := range l.config.DropIns {
 		from := atFile(path, position{})
 		data, err := read(path)
 		if err != nil {
-			l.refuseFile(from.fault("", fmt.Sprintf("cannot read the file: %v", err), ""))
+			l.rejectFile(from.newError("", fmt.Sprintf("cannot read the file: %v", err), ""))
 			continue
 		}
 		l.parseFile(path, data)
 		if l.etcdFile {
-			l.refuseFile(from.fault("", "drop-in files cannot be combined with etcd's configuration format", "convert it with: kvd import-config"))
+			l.rejectFile(from.newError("", "drop-in files cannot be combined with etcd's configuration format", "convert it with: kvd import-config"))
 			return
 		}
 	}

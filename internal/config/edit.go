@@ -23,13 +23,13 @@ type OnConflict bool
 
 // The ways to handle a conflict.
 const (
-	Refuse    OnConflict = false // report an error
+	Reject    OnConflict = false // report an error
 	Overwrite OnConflict = true  // change the value if it comes from the file
 )
 
 // Diff returns the subset of settings that Edit must write for the configuration to contain all of
 // them.
-func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Setting, faults []error) {
+func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Setting, errs []error) {
 	for _, s := range settings {
 		o, from := c.option(s.Name), c.Origin(s.Name)
 		has, wanted := o.value, optionNamed(s.Name).value
@@ -39,15 +39,15 @@ func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Settin
 		}
 		switch err := wanted.set(s.Value); {
 		case err != nil:
-			faults = append(faults, fmt.Errorf("%s: %q: %w; want %s", s.Name, s.Value, err, o.want()))
+			errs = append(errs, fmt.Errorf("%s: %q: %w; want %s", s.Name, s.Value, err, o.want()))
 		case c.Given(s.Name) && has.text() == wanted.text():
 		case !c.Given(s.Name), conflict == Overwrite && from.Layer == FromFile:
 			changes = append(changes, s)
 		default:
-			faults = append(faults, fmt.Errorf("%s: %s is %q, but must be %q: %s", from, s.Name, has.text(), wanted.text(), remedy))
+			errs = append(errs, fmt.Errorf("%s: %s is %q, but must be %q: %s", from, s.Name, has.text(), wanted.text(), remedy))
 		}
 	}
-	return changes, faults
+	return changes, errs
 }
 
 // Sets reports whether the contents of a file set an option.

@@ -21,12 +21,12 @@ peer-client-cert-auth = false
 		return c
 	}
 	wanted := []Setting{{"name", "one"}, {"listen-peer-urls", "http://127.0.0.1:2390"}, {"peer-client-cert-auth", "true"}}
-	changes, faults := load().Diff(wanted, Overwrite)
-	if len(changes) != 2 || len(faults) != 0 {
-		t.Errorf("%v, %v", changes, faults)
+	changes, errs := load().Diff(wanted, Overwrite)
+	if len(changes) != 2 || len(errs) != 0 {
+		t.Errorf("%v, %v", changes, errs)
 	}
-	if _, faults := load("KVD_PEER_CLIENT_CERT_AUTH=false").Diff(wanted, Overwrite); len(faults) != 1 || !strings.Contains(faults[0].Error(), "remove it there") {
-		t.Errorf("what the environment says: %v", faults)
+	if _, errs := load("KVD_PEER_CLIENT_CERT_AUTH=false").Diff(wanted, Overwrite); len(errs) != 1 || !strings.Contains(errs[0].Error(), "remove it there") {
+		t.Errorf("what the environment says: %v", errs)
 	}
 	file = string(Edit([]byte(file), "Why.", changes))
 	const want = `name = "one" # stays
@@ -42,7 +42,7 @@ peer-client-cert-auth = true
 	if file != want {
 		t.Errorf("it is\n%s", file)
 	}
-	if changes, faults := load().Diff(wanted, Overwrite); len(changes)+len(faults) > 0 {
-		t.Errorf("once more: %v, %v", changes, faults)
+	if changes, errs := load().Diff(wanted, Overwrite); len(changes)+len(errs) > 0 {
+		t.Errorf("once more: %v, %v", changes, errs)
 	}
 }

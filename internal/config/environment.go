@@ -26,7 +26,7 @@ func (l *loader) readEnvironment() {
 	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
 		text := l.environ[name]
 		if suffix, etcd := strings.CutPrefix(name, etcdPrefix); etcd && !l.asEtcd {
-			l.warnOfEtcdVariable(name, variablePrefix+suffix, byVariable)
+			l.warnAboutEtcdVariable(name, variablePrefix+suffix, byVariable)
 			continue
 		}
 		if !strings.HasPrefix(name, variablePrefix) || text == "" || name == DropInVariable {
@@ -37,11 +37,11 @@ func (l *loader) readEnvironment() {
 		case o == nil && serviceLink.MatchString(name):
 			l.config.warn("%s is not an option; it looks like a link to a Kubernetes service (enableServiceLinks: false)", name)
 		case o == nil:
-			l.faults = append(l.faults, atVariable(name).fault("", "unknown option",
+			l.errs = append(l.errs, atVariable(name).newError("", "unknown option",
 				didYouMean(name, known)))
 		case o.name == "version":
 			l.config.warn("%s has no effect", name)
-		case l.ignoredBesideEtcdFile(o, atVariable(name)):
+		case l.ignoredWithEtcdFile(o, atVariable(name)):
 		default:
 			l.assignFromVariable(o, name, text)
 		}
@@ -50,12 +50,12 @@ func (l *loader) readEnvironment() {
 
 func (l *loader) assignFromVariable(o *option, name, text string) {
 	l.assign(o, text, atVariable(name), func(err error) string {
-		return fmt.Sprintf("invalid value %q for %s: %v", o.shown(text), name, err)
+		return fmt.Sprintf("invalid value %q for %s: %v", o.redact(text), name, err)
 	})
 }
 
-// warnOfEtcdVariable warns that an ETCD_ variable is ignored.
-func (l *loader) warnOfEtcdVariable(name, ours string, byVariable map[string]*option) {
+// warnAboutEtcdVariable warns that an ETCD_ variable is ignored.
+func (l *loader) warnAboutEtcdVariable(name, ours string, byVariable map[string]*option) {
 	if byVariable[ours] == nil {
 		l.config.warn("%s is not read", name)
 		return
@@ -75,7 +75,7 @@ func (l *loader) checkReplacedEtcd() {
 	}
 	err := cmp.Or(datadir.CheckRelative(c.Member.DataDir, c.Member.WALDir), datadir.CheckOtherImages(c.Member.DataDir))
 	if err != nil {
-		l.faults = append(l.faults, Fault{Source: "data-dir or wal-dir", Problem: err.Error()})
+		l.errs = append(l.errs, Error{Source: "data-dir or wal-dir", Problem: err.Error()})
 	}
 	if kind, err := datadir.Identify(c.Member.DataDir); err != nil || kind != datadir.Empty {
 		return
@@ -87,7 +87,7 @@ func (l *loader) checkReplacedEtcd() {
 		if l.asEtcd {
 			remedy = "unset it, or make it agree with " + c.File
 		}
-		l.faults = append(l.faults, atVariable(etcdVariable(option)).fault(option, problem, remedy))
+		l.errs = append(l.errs, atVariable(etcdVariable(option)).newError(option, problem, remedy))
 	}
 	if dir := l.getenv("ETCD_DATA_DIR"); dir != "" && !chosen("data-dir") && !sameDirectory(dir, c.Member.DataDir) {
 		problem := "kvd ignores this variable and would start with an empty database in " + c.Member.DataDir

@@ -12,7 +12,7 @@ import (
 func (l *loader) experimentalOption(flag string) *option {
 	name, ok := strings.CutPrefix(flag, "experimental-")
 	o := l.names[name]
-	if !ok || o == nil || o.is(secret) { // ShownCommandLine would not redact a secret under this name
+	if !ok || o == nil || o.is(secret) { // RedactCommandLine would not redact a secret under this name
 		return nil
 	}
 	l.config.warn("--%s is deprecated; use --%s", flag, name)
@@ -21,7 +21,7 @@ func (l *loader) experimentalOption(flag string) *option {
 
 // experimentalGate translates a boolean experimental flag to the feature gate that has replaced it,
 // and warns of the old name.
-func (l *loader) experimentalGate(from at, flag, gate, text string, given bool) assignment {
+func (l *loader) experimentalGate(from location, flag, gate, text string, given bool) assignment {
 	if !given {
 		text = "true"
 	}

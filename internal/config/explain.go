@@ -17,50 +17,50 @@ const jsonFlag = "--json"
 // status is 0 if the server would start and ExitStatus otherwise. args, environ and readFile are as
 // for LoadForTools. If examine is not nil, Check calls it to inspect the resources that the
 // configuration refers to, as the server does at startup.
-func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faults) (text string, status int) {
+func Check(args, environ []string, readFile ReadFile, examine func(*Config) Errors) (text string, status int) {
 	args, asJSON := cutJSON(args)
 	c, err := LoadForTools(args, environ, readFile)
 	if err == nil && examine != nil {
-		if faults := examine(c); len(faults) > 0 {
-			err = faults
+		if errs := examine(c); len(errs) > 0 {
+			err = errs
 		}
 	}
-	verdict := struct {
+	report := struct {
 		Valid    bool     `json:"valid"`
 		File     string   `json:"file,omitempty"`
 		DropIns  []string `json:"drop_ins,omitempty"`
-		Faults   Faults   `json:"faults,omitempty"`
+		Faults   Errors   `json:"faults,omitempty"`
 		Warnings []string `json:"warnings,omitempty"`
 	}{Valid: err == nil}
-	if err != nil && !errors.As(err, &verdict.Faults) {
+	if err != nil && !errors.As(err, &report.Faults) {
 		return Usage(nil), 0
 	}
 	if c != nil {
-		verdict.Faults = append(verdict.Faults, c.checkFiles(readFile)...)
-		verdict.Valid = len(verdict.Faults) == 0
-		verdict.File, verdict.DropIns, verdict.Warnings = c.File, c.DropIns, c.Warnings
+		report.Faults = append(report.Faults, c.checkFiles(readFile)...)
+		report.Valid = len(report.Faults) == 0
+		report.File, report.DropIns, report.Warnings = c.File, c.DropIns, c.Warnings
 	}
-	if !verdict.Valid {
+	if !report.Valid {
 		status = ExitStatus
 	}
 	if asJSON {
-		return toJSON(verdict), status
+		return toJSON(report), status
 	}
 	var b strings.Builder
-	for _, fault := range verdict.Faults {
-		fmt.Fprintf(&b, "fault: %v\n", fault)
+	for _, e := range report.Faults {
+		fmt.Fprintf(&b, "fault: %v\n", e)
 	}
-	for _, warning := range verdict.Warnings {
+	for _, warning := range report.Warnings {
 		fmt.Fprintf(&b, "warning: %s\n", warning)
 	}
 	switch {
-	case !verdict.Valid:
+	case !report.Valid:
 		fmt.Fprintf(&b, "the configuration is not valid\n")
-	case verdict.File != "":
-		for _, file := range verdict.DropIns {
+	case report.File != "":
+		for _, file := range report.DropIns {
 			fmt.Fprintf(&b, "drop-in: %s\n", file)
 		}
-		fmt.Fprintf(&b, "the configuration is valid (%s)\n", verdict.File)
+		fmt.Fprintf(&b, "the configuration is valid (%s)\n", report.File)
 	default:
 		fmt.Fprintf(&b, "the configuration is valid (no file)\n")
 	}
@@ -89,7 +89,7 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 				text = g.effective()
 			}
 			if !o.is(notInFile) {
-				rows = append(rows, row{s.title, o.name, o.shown(text), c.Origin(o.name).String()})
+				rows = append(rows, row{s.title, o.name, o.redact(text), c.Origin(o.name).String()})
 			}
 		}
 	}
@@ -107,16 +107,16 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 	return columns(cells), 0
 }
 
-// widestValue is the maximum width of the value column. A longer value shifts the origin in its own
+// maxValueWidth is the maximum width of the value column. A longer value shifts the origin in its own
 // row only.
-const widestValue = 30
+const maxValueWidth = 30
 
 // columns formats rows of name, value and origin as an aligned table.
 func columns(rows [][3]string) string {
 	name, value := 0, 0
 	for _, r := range rows {
 		name = max(name, utf8.RuneCountInString(r[0]))
-		if n := utf8.RuneCountInString(r[1]); n <= widestValue {
+		if n := utf8.RuneCountInString(r[1]); n <= maxValueWidth {
 			value = max(value, n)
 		}
 	}

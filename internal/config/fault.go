@@ -8,8 +8,8 @@ import (
 	"kvd/internal/base/prose"
 )
 
-// Fault is a single configuration error.
-type Fault struct {
+// Error is a single configuration error.
+type Error struct {
 	Source     string `json:"source"` // "/etc/kvd/kvd.toml:12:1", "environment KVD_NAME", "flag --name"
 	File       string `json:"file,omitempty"`
 	Line       int    `json:"line,omitempty"` // starting at 1
@@ -19,55 +19,55 @@ type Fault struct {
 	Suggestion string `json:"suggestion,omitempty"` // the remedy
 }
 
-func (f Fault) Error() string {
-	text := f.Source + ": "
-	if f.Key != "" && !strings.HasSuffix(f.Source, "--"+f.Key) {
-		text += f.Key + ": "
+func (e Error) Error() string {
+	text := e.Source + ": "
+	if e.Key != "" && !strings.HasSuffix(e.Source, "--"+e.Key) {
+		text += e.Key + ": "
 	}
-	text += f.Problem
-	if f.Suggestion != "" {
-		text += "; " + f.Suggestion
+	text += e.Problem
+	if e.Suggestion != "" {
+		text += "; " + e.Suggestion
 	}
 	return text
 }
 
-// Faults is a list of configuration errors, ordered by source.
-type Faults []Fault
+// Errors is a list of configuration errors, ordered by source.
+type Errors []Error
 
-func (f Faults) Error() string {
-	texts := make([]string, len(f))
-	for i, fault := range f {
-		texts[i] = fault.Error()
+func (e Errors) Error() string {
+	texts := make([]string, len(e))
+	for i, e := range e {
+		texts[i] = e.Error()
 	}
 	return strings.Join(texts, "\n")
 }
 
-// at is the location of a value or an error.
-type at struct {
+// location is where a value was set or an error was found.
+type location struct {
 	Origin
 	file         string
 	line, column int
 }
 
-func atFlag(name string) at {
-	return at{Origin: Origin{FromFlag, "flag --" + name}}
+func atFlag(name string) location {
+	return location{Origin: Origin{FromFlag, "flag --" + name}}
 }
 
-func atVariable(name string) at {
-	return at{Origin: Origin{FromEnvironment, "environment " + name}}
+func atVariable(name string) location {
+	return location{Origin: Origin{FromEnvironment, "environment " + name}}
 }
 
-func atFile(file string, p position) at {
+func atFile(file string, p position) location {
 	place := file
 	if p.line > 0 {
 		place = fmt.Sprintf("%s:%d:%d", file, p.line, p.column)
 	}
-	return at{Origin: Origin{FromFile, place}, file: file, line: p.line, column: p.column}
+	return location{Origin: Origin{FromFile, place}, file: file, line: p.line, column: p.column}
 }
 
-func (a at) fault(key, problem, suggestion string) Fault {
-	return Fault{
-		Source: a.Place, File: a.file, Line: a.line, Column: a.column,
+func (l location) newError(key, problem, suggestion string) Error {
+	return Error{
+		Source: l.Place, File: l.file, Line: l.line, Column: l.column,
 		Key: key, Problem: problem, Suggestion: suggestion,
 	}
 }
@@ -115,10 +115,10 @@ func suggest(name string, known []string) string {
 // didYouMean suggests the known word that is closest to word. It returns "" if none is close enough
 // for word to be a misspelling.
 func didYouMean(word string, known []string) string {
-	best, least := "", 1+max(1, min(3, len(word)/3))
+	best, minDistance := "", 1+max(1, min(3, len(word)/3))
 	for _, k := range known {
-		if d := prose.Distance(word, k); d < least {
-			best, least = k, d
+		if d := prose.Distance(word, k); d < minDistance {
+			best, minDistance = k, d
 		}
 	}
 	if best == "" {

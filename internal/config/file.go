@@ -16,7 +16,7 @@ import (
 func (l *loader) parseFile(name string, data []byte) {
 	data, err := textfile.Decode(data)
 	if err != nil {
-		l.refuseFile(atFile(name, position{}).fault("", err.Error(), ""))
+		l.rejectFile(atFile(name, position{}).newError("", err.Error(), ""))
 		return
 	}
 	if etcdconfig.LooksLikeYAML(name, data) {
@@ -24,13 +24,13 @@ func (l *loader) parseFile(name string, data []byte) {
 		return
 	}
 	if line := etcdconfig.FirstVariable(data); line > 0 {
-		l.refuseFile(atFile(name, position{line, 1}).fault("",
+		l.rejectFile(atFile(name, position{line, 1}).newError("",
 			"this file contains etcd environment variables", "convert it with: kvd import-config --environment-file "+name))
 		return
 	}
 	values := map[string]any{}
 	if _, err := toml.Decode(string(data), &values); err != nil {
-		l.refuseFile(syntaxFault(name, data, err))
+		l.rejectFile(syntaxError(name, data, err))
 		return
 	}
 	taken := map[string]string{} // maps each option to the key that set it
@@ -41,13 +41,13 @@ func (l *loader) parseFile(name string, data []byte) {
 		}
 		from := atFile(name, k.position)
 		if k.table {
-			l.faults = append(l.faults, from.fault(k.name, "expected an option, found a table",
+			l.errs = append(l.errs, from.newError(k.name, "expected an option, found a table",
 				"options are flat: name = value, without [table]"))
 			continue
 		}
 		option := strings.ReplaceAll(k.name, "_", "-")
 		if earlier, twice := taken[option]; twice {
-			l.faults = append(l.faults, from.fault(k.name, fmt.Sprintf("set a second time, after %s", earlier), ""))
+			l.errs = append(l.errs, from.newError(k.name, fmt.Sprintf("set a second time, after %s", earlier), ""))
 			continue
 		}
 		taken[option] = k.name
@@ -56,25 +56,25 @@ func (l *loader) parseFile(name string, data []byte) {
 	}
 }
 
-// refuseFile records an error that makes the whole file unusable.
-func (l *loader) refuseFile(why Fault) {
+// rejectFile records an error that makes the whole file unusable.
+func (l *loader) rejectFile(why Error) {
 	l.unreadable = true
-	l.faults = append(l.faults, why)
+	l.errs = append(l.errs, why)
 }
 
 // fromFile sets one option from a TOML value.
-func (l *loader) fromFile(name, key string, v any, from at) {
+func (l *loader) fromFile(name, key string, v any, from location) {
 	o := l.names[name]
-	if name == undecided {
-		l.faults = append(l.faults, from.fault(key, undecidedProblem, undecidedHint))
+	if name == unconvertedKey {
+		l.errs = append(l.errs, from.newError(key, unconvertedProblem, unconvertedHint))
 		return
 	}
 	if o == nil {
-		l.faults = append(l.faults, from.fault(key, "unknown option", suggest(name, l.known)))
+		l.errs = append(l.errs, from.newError(key, "unknown option", suggest(name, l.known)))
 		return
 	}
 	if o.is(notInFile) {
-		l.faults = append(l.faults, from.fault(key, "this option cannot be set in the file",
+		l.errs = append(l.errs, from.newError(key, "this option cannot be set in the file",
 			"use the flag --"+name))
 		return
 	}
@@ -85,7 +85,7 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 	if !ok {
 		l.bad[name] = true
 		l.places[name] = from
-		l.faults = append(l.faults, from.fault(key, "wrong type: "+tomlKind(v), "want "+o.want()))
+		l.errs = append(l.errs, from.newError(key, "wrong type: "+tomlKind(v), "want "+o.want()))
 		return
 	}
 	l.assignFromFile(o, text, from)
@@ -93,15 +93,15 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 
 // assignFromFile sets an option from a file. Several files may set an option only to the same value.
 // If one of them took precedence, an edit of the other would have no effect.
-func (l *loader) assignFromFile(o *option, text string, from at) {
+func (l *loader) assignFromFile(o *option, text string, from location) {
 	earlier, was := l.places[o.name], o.value.text()
 	isRepeated := earlier.Layer == FromFile && earlier.file != from.file && !l.bad[o.name]
 	l.assign(o, text, from, func(err error) string {
-		return fmt.Sprintf("invalid value %q: %v", o.shown(text), err)
+		return fmt.Sprintf("invalid value %q: %v", o.redact(text), err)
 	})
 	if isRepeated && !l.bad[o.name] && o.value.text() != was {
 		l.bad[o.name] = true
-		l.faults = append(l.faults, from.fault(o.name, "set to a different value in "+earlier.Place, "remove one of the two settings"))
+		l.errs = append(l.errs, from.newError(o.name, "set to a different value in "+earlier.Place, "remove one of the two settings"))
 	}
 }
 
@@ -124,11 +124,11 @@ func tomlKind(v any) string {
 	return "a date or time"
 }
 
-// syntaxFault converts a TOML parse error to a Fault.
-func syntaxFault(name string, data []byte, err error) Fault {
+// syntaxError converts a TOML parse error to an Error.
+func syntaxError(name string, data []byte, err error) Error {
 	var parse toml.ParseError
 	if !errors.As(err, &parse) {
-		return atFile(name, position{}).fault("", err.Error(), "")
+		return atFile(name, position{}).newError("", err.Error(), "")
 	}
 	message := parse.Message
 	if message == "" {
@@ -142,7 +142,7 @@ func syntaxFault(name string, data []byte, err error) Fault {
 		hint = "strings need quotes"
 	}
 	hint = cmp.Or(textfile.PasteHint(lineOf(data, parse.Position.Line)), hint)
-	return atFile(name, position{parse.Position.Line, max(1, parse.Position.Col)}).fault(parse.LastKey, message, hint)
+	return atFile(name, position{parse.Position.Line, max(1, parse.Position.Col)}).newError(parse.LastKey, message, hint)
 }
 
 // hasSecret reports whether a line sets a secret option.

@@ -25,8 +25,8 @@ func etcdSchema() etcdconfig.Schema {
 	return etcdconfig.Schema{Options: options, Suggest: func(name string) string { return suggest(name, names) }}
 }
 
-func atEtcdPlace(p etcdconfig.Place) at {
-	return at{Origin{FromFile, p.Text}, p.File, p.Line, p.Column}
+func atEtcdPlace(p etcdconfig.Place) location {
+	return location{Origin{FromFile, p.Text}, p.File, p.Line, p.Column}
 }
 
 // parseEtcdFile applies the options in an etcd configuration file. Settings that etcd ignores cause
@@ -34,19 +34,19 @@ func atEtcdPlace(p etcdconfig.Place) at {
 func (l *loader) parseEtcdFile(name string, data []byte) {
 	file, err := etcdSchema().ParseYAML(name, data)
 	if err != nil {
-		l.refuseFile(atFile(name, position{}).fault("", err.Error(), ""))
+		l.rejectFile(atFile(name, position{}).newError("", err.Error(), ""))
 		return
 	}
 	l.etcdFile = true
 	for _, lost := range file.Lost {
-		switch fault := atEtcdPlace(lost.From).fault("", lost.Why, ""); lost.Effect {
+		switch e := atEtcdPlace(lost.From).newError("", lost.Why, ""); lost.Effect {
 		case etcdconfig.NoEffect:
 			l.config.warn("%s: %s", lost.From.Text, lost.Why)
 		case etcdconfig.OnFirstStart:
-			l.firstStartFaults = append(l.firstStartFaults, fault)
+			l.firstStartErrs = append(l.firstStartErrs, e)
 		case etcdconfig.OnEveryStart:
 			l.bad[lost.Option] = true
-			l.faults = append(l.faults, fault)
+			l.errs = append(l.errs, e)
 		}
 	}
 	for _, o := range l.table {
@@ -66,23 +66,23 @@ func (l *loader) parseEtcdFile(name string, data []byte) {
 // checkFirstStart reports the errors in etcd's settings that matter only on a first start. If the
 // member already has data, they become warnings.
 func (l *loader) checkFirstStart() {
-	if len(l.firstStartFaults) == 0 {
+	if len(l.firstStartErrs) == 0 {
 		return
 	}
 	kind, err := datadir.Identify(l.config.Member.DataDir)
-	for _, fault := range l.firstStartFaults {
+	for _, e := range l.firstStartErrs {
 		if err == nil && kind != datadir.Empty {
-			l.config.warn("%s: ignored because the member already has data", fault.Source)
+			l.config.warn("%s: ignored because the member already has data", e.Source)
 			continue
 		}
-		l.faults = append(l.faults, fault)
+		l.errs = append(l.errs, e)
 	}
 }
 
-// ignoredBesideEtcdFile reports whether a flag or variable is ignored because the configuration
+// ignoredWithEtcdFile reports whether a flag or variable is ignored because the configuration
 // file is in etcd's format, and warns if so. With such a file, etcd ignores all variables and all
 // but two flags. Options that only kvd has are accepted from any source.
-func (l *loader) ignoredBesideEtcdFile(o *option, from at) bool {
+func (l *loader) ignoredWithEtcdFile(o *option, from location) bool {
 	if !l.etcdFile || !o.inEtcd() || from.Layer == FromFlag && slices.Contains([]string{"raft-read-timeout", "raft-write-timeout"}, o.name) {
 		return false
 	}

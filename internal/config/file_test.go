@@ -87,16 +87,16 @@ func TestFaultsOfTheFileNameTheirPlace(t *testing.T) {
 		{"heartbeat-interval = 300\nelection-timeout = 1000", ":2:1: election-timeout: --election-timeout[1000ms]"},
 		{"listen-client-urls = \"http://127.0.0.1:1\"", ":1:1: listen-client-urls: --advertise-client-urls is required"},
 	} {
-		faults := faultsOf(t, sources{file: c.file})
+		errs := faultsOf(t, sources{file: c.file})
 		found := false
-		for _, f := range faults {
+		for _, f := range errs {
 			found = found || strings.Contains(f.Error(), c.text)
 			if f.File != DefaultFile || !strings.HasPrefix(f.Source, DefaultFile+":") || f.Line == 0 || f.Column == 0 {
 				t.Errorf("%q: no place in %+v", c.file, f)
 			}
 		}
 		if !found {
-			t.Errorf("%q:\n got %v\nwant %s", c.file, faults, c.text)
+			t.Errorf("%q:\n got %v\nwant %s", c.file, errs, c.text)
 		}
 	}
 }
@@ -150,8 +150,8 @@ func TestFilesAreReadHoweverTheyWereSaved(t *testing.T) {
 		"listen-peer-urls = \"localhost:1\"":       "write http://localhost:1",
 		"initial-cluster = \"http://h:1\"":         "has no name; write NAME=URL",
 	} {
-		if faults := faultsOf(t, sources{file: file}); !strings.Contains(faults.Error(), want) {
-			t.Errorf("%q: %v\nwant %s", file, faults, want)
+		if errs := faultsOf(t, sources{file: file}); !strings.Contains(errs.Error(), want) {
+			t.Errorf("%q: %v\nwant %s", file, errs, want)
 		}
 	}
 }
@@ -177,14 +177,14 @@ func FuzzFile(f *testing.F) {
 		if err == nil {
 			return
 		}
-		var faults Faults
-		if !errors.As(err, &faults) || len(faults) == 0 {
+		var errs Errors
+		if !errors.As(err, &errs) || len(errs) == 0 {
 			t.Fatalf("%q: %v", file, err)
 		}
 		lines := strings.Count(file, "\n") + 1
-		for _, fault := range faults {
-			if fault.File != DefaultFile || fault.Problem == "" || fault.Line < 0 || fault.Line > lines {
-				t.Errorf("%q: %+v", file, fault)
+		for _, e := range errs {
+			if e.File != DefaultFile || e.Problem == "" || e.Line < 0 || e.Line > lines {
+				t.Errorf("%q: %+v", file, e)
 			}
 		}
 	})

@@ -28,15 +28,15 @@ const (
 	allBeta  Gate = "AllBeta"
 )
 
-// beta reports whether a gate is in the beta stage in etcd. etcd enables beta gates by default and
+// isBeta reports whether a gate is in the beta stage in etcd. etcd enables beta gates by default and
 // disables alpha gates.
-func beta(g Gate) bool { return g == FastLeaseKeepAlive || g == TxnModeWriteWithSharedBuffer }
+func (g Gate) isBeta() bool { return g == FastLeaseKeepAlive || g == TxnModeWriteWithSharedBuffer }
 
 // onByDefault reports whether a gate is enabled by default. In addition to the beta gates, kvd
 // enables the corruption checks, which detect diverged members, and lease checkpoints, which keep a
 // leader change from resetting lease TTLs.
-func onByDefault(g Gate) bool {
-	return beta(g) || g == CompactHashCheck || g == InitialCorruptCheck || g == LeaseCheckpoint
+func (g Gate) onByDefault() bool {
+	return g.isBeta() || g == CompactHashCheck || g == InitialCorruptCheck || g == LeaseCheckpoint
 }
 
 func knownGates() []Gate {
@@ -64,13 +64,13 @@ func (g Gates) On(gate Gate) bool {
 	if on, ok := g.set[gate]; ok {
 		return on
 	}
-	if all, ok := g.set[allBeta]; ok && beta(gate) {
+	if all, ok := g.set[allBeta]; ok && gate.isBeta() {
 		return all
 	}
-	if all, ok := g.set[allAlpha]; ok && !beta(gate) {
+	if all, ok := g.set[allAlpha]; ok && !gate.isBeta() {
 		return all
 	}
-	return onByDefault(gate)
+	return gate.onByDefault()
 }
 
 // GateState is the stage and state of one gate.
@@ -84,7 +84,7 @@ type GateState struct {
 func (g Gates) States() []GateState {
 	all := []GateState{{allAlpha, false, g.set[allAlpha]}, {allBeta, true, g.set[allBeta]}}
 	for _, gate := range knownGates() {
-		all = append(all, GateState{gate, beta(gate), g.On(gate)})
+		all = append(all, GateState{gate, gate.isBeta(), g.On(gate)})
 	}
 	return all
 }

@@ -20,7 +20,7 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 	for name, text := range map[string]string{
 		"../../etc/kvd.toml":                    Sample(),
 		"../../docs/reference/configuration.md": Reference(),
-		"testdata/help.txt":                     Usage([]Verb{{"check [flags]", "Checks."}}),
+		"testdata/help.txt":                     Usage([]Subcommand{{"check [flags]", "Checks."}}),
 	} {
 		if *update {
 			testkit.Must(t, os.WriteFile(name, []byte(text), 0o644))
@@ -120,7 +120,7 @@ func TestExplainShowsValueAndOrigin(t *testing.T) {
 }
 
 func TestCheckRefusesWhatAnExaminationFinds(t *testing.T) {
-	found := func(*Config) Faults { return Faults{{Source: "somewhere", Problem: "no key"}} }
+	found := func(*Config) Errors { return Errors{{Source: "somewhere", Problem: "no key"}} }
 	if text, status := Check(nil, nil, files{}.read, found); status != ExitStatus || !strings.Contains(text, "fault: somewhere: no key\n") {
 		t.Errorf("%d %s", status, text)
 	}

@@ -11,12 +11,12 @@ import (
 	"kvd/internal/config/etcdconfig"
 )
 
-// undecided is the key under which import-config lists the settings that it could not convert. It
+// unconvertedKey is the key under which import-config lists the settings that it could not convert. It
 // is not an option, so kvd does not start until the operator has reviewed and removed it.
 const (
-	undecided        = "not-taken-over"
-	undecidedProblem = "import-config could not convert all of the etcd configuration"
-	undecidedHint    = "review the listed settings, then remove this key"
+	unconvertedKey     = "not-taken-over"
+	unconvertedProblem = "import-config could not convert all of the etcd configuration"
+	unconvertedHint    = "review the listed settings, then remove this key"
 )
 
 // Imported is an etcd configuration converted to a kvd configuration file.
@@ -24,7 +24,7 @@ type Imported struct {
 	Text   string // TOML, with a comment on every setting
 	Lost   []string
 	Secret bool   // only root and the service should read it
-	Faults Faults // errors that "kvd config check" reports for Text
+	Errors Errors // errors that "kvd config check" reports for Text
 }
 
 // ImportFile converts an etcd configuration. The file may be an etcd configuration file, a file of
@@ -48,7 +48,7 @@ func toFile(from *etcdconfig.Config, err error) (*Imported, error) {
 	if err != nil {
 		return nil, err
 	}
-	made := &Imported{}
+	imported := &Imported{}
 	var body, head strings.Builder
 	for _, s := range sections(new(Config)) {
 		given := slices.DeleteFunc(s.options, func(o *option) bool { return from.Settings[o.name] == nil })
@@ -56,18 +56,18 @@ func toFile(from *etcdconfig.Config, err error) (*Imported, error) {
 			fmt.Fprintf(&body, "\n# --- %s ---\n", s.title)
 		}
 		for _, o := range given {
-			made.Secret = made.Secret || o.is(secret)
+			imported.Secret = imported.Secret || o.is(secret)
 			o.writeSetting(&body, from.Settings[o.name])
 		}
 	}
-	warnings := made.check(body.String())
-	undecidedLines := made.addLosses(from.Lost)
+	warnings := imported.check(body.String())
+	unconvertedLines := imported.addLosses(from.Lost)
 	fmt.Fprintf(&head, "# kvd configuration, converted from %s by \"kvd import-config\".\n", from.Source)
 	head.WriteString("# Options not listed here have their defaults, as in etcd. See docs/reference/configuration.md for all options.\n")
-	writeList(&head, "Not converted:", made.Lost)
+	writeList(&head, "Not converted:", imported.Lost)
 	writeList(&head, `Reported by "kvd config check":`, warnings)
-	made.Text = head.String() + undecidedLines + body.String()
-	return made, nil
+	imported.Text = head.String() + unconvertedLines + body.String()
+	return imported, nil
 }
 
 // addLosses records the settings that were not converted. If any of them would make kvd behave
@@ -84,9 +84,9 @@ func (m *Imported) addLosses(lost []etcdconfig.Loss) string {
 	if items == "" {
 		return ""
 	}
-	m.Faults = append(m.Faults, Fault{Source: "the new file", Key: undecided, Problem: undecidedProblem, Suggestion: undecidedHint})
+	m.Errors = append(m.Errors, Error{Source: "the new file", Key: unconvertedKey, Problem: unconvertedProblem, Suggestion: unconvertedHint})
 	return "\n# kvd does not start while these lines are present. Review each setting, then remove them.\n" +
-		undecided + " = [\n" + items + "]\n"
+		unconvertedKey + " = [\n" + items + "]\n"
 }
 
 // writeList writes a comment with a title and items, if there are any.
@@ -104,10 +104,10 @@ func (m *Imported) check(text string) (warnings []string) {
 	const name = "the new file"
 	c, err := Load([]string{"--config-file=" + name}, nil, func(string) ([]byte, error) { return []byte(text), nil })
 	if c == nil {
-		if !errors.As(err, &m.Faults) {
-			m.Faults = Faults{{Source: name, Problem: err.Error()}}
+		if !errors.As(err, &m.Errors) {
+			m.Errors = Errors{{Source: name, Problem: err.Error()}}
 		}
-		for _, f := range m.Faults {
+		for _, f := range m.Errors {
 			f.Source = name
 			warnings = append(warnings, f.Error())
 		}

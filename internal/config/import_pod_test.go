@@ -78,8 +78,8 @@ func TestImportOfAPod(t *testing.T) {
 			t.Errorf("%s = %v, want %s", name, got[name], want)
 		}
 	}
-	if len(got) != 20 || len(made.Lost) > 0 || len(made.Faults) > 0 {
-		t.Errorf("%d options, lost %q, faults %v", len(got), made.Lost, made.Faults)
+	if len(got) != 20 || len(made.Lost) > 0 || len(made.Errors) > 0 {
+		t.Errorf("%d options, lost %q, faults %v", len(got), made.Lost, made.Errors)
 	}
 	if want := "Set by etcd.yaml:16 --cert-file"; !strings.Contains(made.Text, want) {
 		t.Errorf("no %q in\n%s", want, made.Text)

@@ -17,7 +17,7 @@ type EtcdProcess struct {
 }
 
 // ImportProcess converts the configuration of a running etcd member. Relative paths become
-// absolute. A setting that kvd cannot honor is reported in Faults, unless it only affects a first
+// absolute. A setting that kvd cannot honor is reported in Errors, unless it only affects a first
 // start.
 func ImportProcess(p EtcdProcess, read ReadFile) (*Imported, error) {
 	from, err := etcdSchema().ReadProcess(p.Source, p.Args, p.Environ, func(name string) ([]byte, error) { return read(p.absolute(name)) })
@@ -30,19 +30,19 @@ func ImportProcess(p EtcdProcess, read ReadFile) (*Imported, error) {
 			s.Text, s.Remark = p.absolute(s.Text), "it was relative to etcd's working directory"
 		}
 	}
-	var faults Faults
+	var errs Errors
 	for i, l := range from.Lost {
 		if l.Effect == etcdconfig.OnEveryStart {
-			faults = append(faults, Fault{
-				Source: l.From.Text, Problem: strings.TrimPrefix(l.Why, etcdconfig.Refused),
+			errs = append(errs, Error{
+				Source: l.From.Text, Problem: strings.TrimPrefix(l.Why, etcdconfig.RejectedPrefix),
 				Suggestion: "kvd does not accept this setting, so change it and restart etcd",
 			})
 		}
-		from.Lost[i].Effect, from.Lost[i].Why = etcdconfig.NoEffect, strings.TrimPrefix(l.Why, etcdconfig.Refused)
+		from.Lost[i].Effect, from.Lost[i].Why = etcdconfig.NoEffect, strings.TrimPrefix(l.Why, etcdconfig.RejectedPrefix)
 	}
 	imported, err := toFile(from, nil)
 	if err == nil {
-		imported.Faults = append(faults, imported.Faults...)
+		imported.Errors = append(errs, imported.Errors...)
 	}
 	return imported, err
 }

@@ -14,8 +14,8 @@ func TestImportOfAProcessMakesPathsAbsolute(t *testing.T) {
 		Args: []string{"--trusted-ca-file", "tls/ca.pem", "--enable-v2", "--logger=capnslog", "--discovery=https://example.com/token"},
 	}
 	imported := testkit.Value(ImportProcess(p, files{}.read))(t)
-	if got, want := fmt.Sprint(optionsOf(t, imported)), "map[data-dir:/srv/one.etcd name:one trusted-ca-file:/srv/tls/ca.pem]"; got != want || len(imported.Faults) > 0 {
-		t.Errorf("got %s with the faults %v, want %s", got, imported.Faults, want)
+	if got, want := fmt.Sprint(optionsOf(t, imported)), "map[data-dir:/srv/one.etcd name:one trusted-ca-file:/srv/tls/ca.pem]"; got != want || len(imported.Errors) > 0 {
+		t.Errorf("got %s with the faults %v, want %s", got, imported.Errors, want)
 	}
 
 	p.Args = []string{"--config-file=etcd.yml"}
@@ -26,7 +26,7 @@ func TestImportOfAProcessMakesPathsAbsolute(t *testing.T) {
 
 	p.Args = []string{"--max-txn-ops=many"}
 	imported = testkit.Value(ImportProcess(p, files{}.read))(t)
-	if len(imported.Faults) != 1 || !strings.Contains(imported.Faults.Error(), "etcd's flag --max-txn-ops") {
-		t.Errorf("an invalid value gave the faults %v", imported.Faults)
+	if len(imported.Errors) != 1 || !strings.Contains(imported.Errors.Error(), "etcd's flag --max-txn-ops") {
+		t.Errorf("an invalid value gave the faults %v", imported.Errors)
 	}
 }

@@ -31,8 +31,8 @@ ETCD_MAX_WALS=
 	made := testkit.Value(ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
 	want := `map[data-dir:/data heartbeat-interval:100 listen-peer-urls:[http://127.0.0.1:1] log-format:json ` +
 		`log-outputs:[stderr /var/log/etcd] log-rotation-config-json:{"maxsize": 7} name:alpha]`
-	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Faults) > 0 {
-		t.Errorf("%s\nwant %s\n%v", got, want, made.Faults)
+	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Errors) > 0 {
+		t.Errorf("%s\nwant %s\n%v", got, want, made.Errors)
 	}
 	if len(made.Lost) != 1 || !strings.Contains(made.Lost[0], "/etc/default/etcd:14 (ETCD_WHAT)") {
 		t.Error(made.Lost)
@@ -63,8 +63,8 @@ func TestImportRefusesWhatItCannotRead(t *testing.T) {
 func TestImportReadsTheFileThatEtcdReads(t *testing.T) {
 	f := files{"f": "ETCD_NAME=a\nETCD_CONFIG_FILE=/etcd.yml\n", "/etcd.yml": "name: b\ndata-dir: /d\n"}
 	made := testkit.Value(ImportFile("f", f.read))(t)
-	if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:b]" || len(made.Faults) > 0 {
-		t.Errorf("%s, %v", got, made.Faults)
+	if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:b]" || len(made.Errors) > 0 {
+		t.Errorf("%s, %v", got, made.Errors)
 	}
 	if len(made.Lost) != 1 || !strings.Contains(made.Lost[0], "etcd reads /etcd.yml instead") {
 		t.Error(made.Lost)
@@ -88,8 +88,8 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 	}
 	made := testkit.Value(ImportFile("/u/etcd.service", f.read))(t)
 	want := "map[data-dir:/var/lib/etcd/100% enable-pprof:true log-outputs:[stderr] max-txn-ops:9 max-wals:4 name:n1 pre-vote:false snapshot-count:5]"
-	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Faults) > 0 || len(made.Lost) > 0 {
-		t.Errorf("%s\nwant %s\n%v %v", got, want, made.Faults, made.Lost)
+	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Errors) > 0 || len(made.Lost) > 0 {
+		t.Errorf("%s\nwant %s\n%v %v", got, want, made.Errors, made.Lost)
 	}
 	for _, c := range []struct{ text, want string }{
 		{"EnvironmentFile=/none\nExecStart=/bin/etcd", "u:2 (EnvironmentFile): open /none: file does not exist"},
@@ -112,14 +112,14 @@ func TestImportMakesAProxyOfAnOldOne(t *testing.T) {
 	old := "proxy: %s\nproxy-refresh-interval: 2000\nproxy-read-timeout: 7\ndata-dir: /d\ninitial-cluster: a=http://h:1\n"
 	made, got := imported(t, fmt.Sprintf(old, "on"))
 	want := "map[data-dir:/d initial-cluster:a=http://h:1 proxy:on proxy-refresh-interval:2s]"
-	if fmt.Sprint(got) != want || len(made.Faults) > 0 || len(made.Lost) != 1 {
-		t.Errorf("%v\nwant %s\n%v %v", got, want, made.Faults, made.Lost)
+	if fmt.Sprint(got) != want || len(made.Errors) > 0 || len(made.Lost) != 1 {
+		t.Errorf("%v\nwant %s\n%v %v", got, want, made.Errors, made.Lost)
 	}
 	made, got = imported(t, fmt.Sprintf(old, "off"))
 	if fmt.Sprint(got) != "map[data-dir:/d initial-cluster:a=http://h:1]" || len(made.Lost) > 0 {
 		t.Errorf("%v, %v", got, made.Lost)
 	}
-	if made, _ = imported(t, fmt.Sprintf(old, "maybe")); len(made.Faults) == 0 {
+	if made, _ = imported(t, fmt.Sprintf(old, "maybe")); len(made.Errors) == 0 {
 		t.Error("etcd did not start with it")
 	}
 }
@@ -131,8 +131,8 @@ func TestWhatIsNotTakenOverAndCountsIsRefused(t *testing.T) {
 		"discovery-config: {client: {secure: {server-name: x}}}\n",
 	} {
 		made, got := imported(t, text)
-		if len(made.Lost) != 1 || len(made.Faults) != 1 || got["not-taken-over"] == nil || !strings.Contains(made.Faults[0].Error(), "not-taken-over") {
-			t.Errorf("%q: %v, %v", text, made.Lost, made.Faults)
+		if len(made.Lost) != 1 || len(made.Errors) != 1 || got["not-taken-over"] == nil || !strings.Contains(made.Errors[0].Error(), "not-taken-over") {
+			t.Errorf("%q: %v, %v", text, made.Lost, made.Errors)
 		}
 	}
 }
@@ -155,23 +155,23 @@ peer-transport-security:
 `)
 	want := "map[cert-file:/mine data-dir:/d key-file:/k name:a peer-cert-allowed-cn:[/ca] peer-cert-file:/c peer-key-file:/other " +
 		"peer-trusted-ca-file:/ca trusted-ca-file:/ca]"
-	if fmt.Sprint(got) != want || len(made.Faults) > 0 {
-		t.Errorf("%v\nwant %s\n%v", got, want, made.Faults)
+	if fmt.Sprint(got) != want || len(made.Errors) > 0 {
+		t.Errorf("%v\nwant %s\n%v", got, want, made.Errors)
 	}
 }
 
 func TestAFileWithoutAdvertisedURLsHasEtcdsDefault(t *testing.T) {
 	made, got := imported(t, "name: a\ndata-dir: /d\nlisten-client-urls: http://10.0.0.1:2379\n")
-	if fmt.Sprint(got["advertise-client-urls"]) != "[http://localhost:2379]" || len(made.Faults) > 0 {
-		t.Errorf("%v, %v", got, made.Faults)
+	if fmt.Sprint(got["advertise-client-urls"]) != "[http://localhost:2379]" || len(made.Errors) > 0 {
+		t.Errorf("%v, %v", got, made.Errors)
 	}
 }
 
 // etcd ignores an option at the top level of the file if it belongs to a group.
 func TestImportPassesOverWhatEtcdPassesOver(t *testing.T) {
 	made, got := imported(t, "name: a\ndata-dir: /d\ncert-file: /c\nraft-read-timeout: 9000000000\nnama: b\ndiscovery:\n")
-	if fmt.Sprint(got) != "map[data-dir:/d name:a]" || len(made.Lost) != 3 || len(made.Faults) > 0 {
-		t.Errorf("%v, %q, %v", got, made.Lost, made.Faults)
+	if fmt.Sprint(got) != "map[data-dir:/d name:a]" || len(made.Lost) != 3 || len(made.Errors) > 0 {
+		t.Errorf("%v, %q, %v", got, made.Lost, made.Errors)
 	}
 }
 
@@ -181,8 +181,8 @@ func TestAUnitThatUsesAShellOnlyToStartEtcdIsImported(t *testing.T) {
 		`/bin/sh -c "exec etcd --name=\"${NODE}\""` + "\nEnvironment=NODE=n1",
 	} {
 		made := testkit.Value(ImportFile("u", files{"u": "[Service]\nEnvironment=ETCD_DATA_DIR=/d\nExecStart=" + command + "\n"}.read))(t)
-		if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:n1]" || len(made.Faults) > 0 || len(made.Lost) > 0 {
-			t.Errorf("%s: %s %v %v", command, got, made.Faults, made.Lost)
+		if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:n1]" || len(made.Errors) > 0 || len(made.Lost) > 0 {
+			t.Errorf("%s: %s %v %v", command, got, made.Errors, made.Lost)
 		}
 	}
 }

@@ -103,7 +103,7 @@ func TestImportTakesOverWhatEtcdReads(t *testing.T) {
 func TestImportReadsTheBooleansOfOldYAML(t *testing.T) {
 	made, got := imported(t, "name: on\nenable-pprof: yes\npre-vote: off\npeer-transport-security: {client-cert-auth: On}\n"+
 		"experimental-initial-corrupt-check: No\nsocket-options: {reuse-port: \"yes\"}\n")
-	delete(got, undecided)
+	delete(got, unconvertedKey)
 	want := "map[data-dir:on.etcd enable-pprof:true feature-gates:InitialCorruptCheck=false name:on peer-client-cert-auth:true pre-vote:false]"
 	if fmt.Sprint(got) != want || len(made.Lost) != 1 { // etcd would reject the quoted value.
 		t.Errorf("%v\nwant %s\nlost %q", got, want, made.Lost)
@@ -112,7 +112,7 @@ func TestImportReadsTheBooleansOfOldYAML(t *testing.T) {
 
 func TestImportReadsIntegersWithAnExponent(t *testing.T) {
 	made, got := imported(t, "name: a\nquota-backend-bytes: 8.589934592e+09\nsnapshot-count: 1E4\nwarning-apply-duration: 1e+09\nmax-txn-ops: 0x1e\nmax-wals: 1.5\n")
-	delete(got, undecided)
+	delete(got, unconvertedKey)
 	want := "map[data-dir:a.etcd max-txn-ops:30 name:a quota-backend-bytes:8589934592 snapshot-count:10000 warning-apply-duration:1s]"
 	if fmt.Sprint(got) != want || len(made.Lost) != 1 {
 		t.Errorf("%v\nwant %s\nlost %q", got, want, made.Lost)
@@ -128,8 +128,8 @@ func TestImportedFilePassesTheCheck(t *testing.T) {
 		}
 	}
 	made, err := ImportEnvironment(environ, nil)
-	if err != nil || len(made.Faults) > 0 || len(made.Lost) > 0 {
-		t.Fatalf("%v, faults %v, lost %v", err, made.Faults, made.Lost)
+	if err != nil || len(made.Errors) > 0 || len(made.Lost) > 0 {
+		t.Fatalf("%v, faults %v, lost %v", err, made.Errors, made.Lost)
 	}
 	if got := optionsOf(t, made); len(got) < len(environ) {
 		t.Errorf("%d options of %d", len(got), len(environ))
@@ -138,8 +138,8 @@ func TestImportedFilePassesTheCheck(t *testing.T) {
 
 func TestImportSaysWhatKvdCannotDo(t *testing.T) {
 	made, _ := imported(t, "name: a\nlisten-client-urls: http://etcd.example:2379\n")
-	if len(made.Faults) == 0 || !strings.Contains(made.Text, "expected IP in URL") {
-		t.Errorf("no fault: %v\n%s", made.Faults, made.Text)
+	if len(made.Errors) == 0 || !strings.Contains(made.Text, "expected IP in URL") {
+		t.Errorf("no fault: %v\n%s", made.Errors, made.Text)
 	}
 }
 

@@ -20,7 +20,7 @@ var (
 
 // Load merges the defaults, the files, the environment and the command line, in order of increasing
 // precedence, and validates the result. args excludes the program name, environ has the format of
-// os.Environ, and readFile is os.ReadFile or a test double. The error is a Faults, ErrHelp or
+// os.Environ, and readFile is os.ReadFile or a test double. The error is an Errors, ErrHelp or
 // ErrVersion.
 func Load(args, environ []string, readFile func(string) ([]byte, error)) (*Config, error) {
 	return load(args, environ, readFile, defaultHost, false)
@@ -42,14 +42,14 @@ func load(
 
 // finish applies the KVD_ variables and the command line, derives the remaining values and
 // validates the result.
-func (l *loader) finish(line command, host func() (string, error)) (*Config, error) {
+func (l *loader) finish(line commandLine, host func() (string, error)) (*Config, error) {
 	l.readEnvironment()
 	for _, a := range line.assignments {
-		if !l.ignoredBesideEtcdFile(a.option, a.at) {
+		if !l.ignoredWithEtcdFile(a.option, a.at) {
 			l.assign(a.option, a.text, a.at, a.describe)
 		}
 	}
-	if l.config.legacy.version && len(l.faults) == 0 {
+	if l.config.legacy.version && len(l.errs) == 0 {
 		return nil, ErrVersion
 	}
 	l.checkPaths()
@@ -60,16 +60,16 @@ func (l *loader) finish(line command, host func() (string, error)) (*Config, err
 	if !l.unreadable { // otherwise the rules would check values that the file overrides
 		l.checkRules()
 	}
-	if len(l.faults) > 0 {
-		slices.SortStableFunc(l.faults, inOrder)
-		return nil, l.faults
+	if len(l.errs) > 0 {
+		slices.SortStableFunc(l.errs, compareErrors)
+		return nil, l.errs
 	}
-	l.config.warnOfOddValues()
+	l.config.warnAboutOddValues()
 	return l.config, nil
 }
 
-// inOrder sorts errors in files first, by file and line number.
-func inOrder(a, b Fault) int {
+// compareErrors sorts errors in files first, by file and line number.
+func compareErrors(a, b Error) int {
 	switch {
 	case a.File != "" && b.File != "":
 		return cmp.Or(cmp.Compare(a.File, b.File), a.Line-b.Line)
@@ -83,20 +83,20 @@ func inOrder(a, b Fault) int {
 
 // loader builds a Config and collects errors.
 type loader struct {
-	config           *Config
-	table            []*option
-	names            map[string]*option
-	known            []string // all names, for suggestions
-	environ          map[string]string
-	previewed        []string        // drop-in files that count as existing; see Preview
-	places           map[string]at   // where each option was set
-	bad              map[string]bool // options whose value is unknown because of an error
-	unreadable       bool            // the file could not be read or parsed
-	forTool          bool            // loading for a tool, without the service's systemd environment
-	asEtcd           bool            // the binary was invoked as etcd; see LoadAsEtcd
-	etcdFile         bool            // the file is in etcd's format
-	firstStartFaults Faults          // errors in etcd's settings that apply only to a first start
-	faults           Faults
+	config         *Config
+	table          []*option
+	names          map[string]*option
+	known          []string // all names, for suggestions
+	environ        map[string]string
+	previewed      []string            // drop-in files that count as existing; see Preview
+	places         map[string]location // where each option was set
+	bad            map[string]bool     // options whose value is unknown because of an error
+	unreadable     bool                // the file could not be read or parsed
+	forTool        bool                // loading for a tool, without the service's systemd environment
+	asEtcd         bool                // the binary was invoked as etcd; see LoadAsEtcd
+	etcdFile       bool                // the file is in etcd's format
+	firstStartErrs Errors              // errors in etcd's settings that apply only to a first start
+	errs           Errors
 }
 
 func newLoader(environ []string) *loader {
@@ -104,7 +104,7 @@ func newLoader(environ []string) *loader {
 	l := &loader{
 		config: c, table: table(c),
 		names: map[string]*option{}, environ: map[string]string{},
-		places: map[string]at{}, bad: map[string]bool{},
+		places: map[string]location{}, bad: map[string]bool{},
 	}
 	for _, o := range l.table {
 		l.names[o.name] = o
@@ -130,25 +130,25 @@ func (l *loader) getenv(name string) string { return l.environ[name] }
 // even for feature-gates, which accumulates within a layer. Under etcd's rules, feature-gates also
 // accumulates across layers, because each experimental option that became a gate is a separate
 // setting.
-func (l *loader) assign(o *option, text string, from at, describe func(error) string) {
-	if gathering, ok := o.value.(gates); ok && !l.asEtcd && l.places[o.name].Layer != from.Layer {
-		gathering.reset()
+func (l *loader) assign(o *option, text string, from location, describe func(error) string) {
+	if accumulated, ok := o.value.(gates); ok && !l.asEtcd && l.places[o.name].Layer != from.Layer {
+		accumulated.reset()
 	}
 	l.places[o.name] = from
 	l.config.origins[o.name] = from.Origin
 	l.config.given[o.name] = true
-	err := checkCurlyQuotes(o, text)
+	err := o.checkCurlyQuotes(text)
 	if err == nil {
 		err = o.value.set(text)
 	}
-	odd := quotingHint(o.value, text)
+	hint := quotingHint(o.value, text)
 	if err != nil {
 		l.bad[o.name] = true
-		l.faults = append(l.faults, from.fault(o.name, describe(err), cmp.Or(odd, o.syntaxHint(err))))
+		l.errs = append(l.errs, from.newError(o.name, describe(err), cmp.Or(hint, o.syntaxHint(err))))
 		return
 	}
-	if odd != "" && !o.is(secret) {
-		l.config.warn("%s: %s: %s", from.Place, o.name, odd)
+	if hint != "" && !o.is(secret) {
+		l.config.warn("%s: %s: %s", from.Place, o.name, hint)
 	}
 	delete(l.bad, o.name) // a valid value overrides an earlier invalid one
 }
@@ -161,8 +161,8 @@ func (o *option) syntaxHint(err error) string {
 	return ""
 }
 
-// command is a parsed command line.
-type command struct {
+// commandLine is a parsed command line.
+type commandLine struct {
 	help        bool
 	assignments []assignment
 }
@@ -170,12 +170,12 @@ type command struct {
 type assignment struct {
 	option   *option
 	text     string
-	at       at
+	at       location
 	describe func(error) string
 }
 
 // last returns the value from the last occurrence of a flag.
-func (c command) last(name string) (string, bool) {
+func (c commandLine) last(name string) (string, bool) {
 	for _, a := range slices.Backward(c.assignments) {
 		if a.option.name == name {
 			return a.text, true
@@ -186,19 +186,19 @@ func (c command) last(name string) (string, bool) {
 
 // parseArgs parses flags as etcd does: --f v or --f=v, with one or two dashes. Boolean flags must
 // be written --f or --f=v. Parsing continues after an error so that all errors are reported.
-func (l *loader) parseArgs(args []string) command {
-	var line command
+func (l *loader) parseArgs(args []string) commandLine {
+	var line commandLine
 	for len(args) > 0 {
 		arg := args[0]
 		args = args[1:]
 		if arg == "--" {
 			for _, rest := range args {
-				l.stray(rest)
+				l.rejectArgument(rest)
 			}
 			return line
 		}
 		if arg == "grpc-proxy" {
-			l.faults = append(l.faults, at{Origin: Origin{FromFlag, "command line"}}.fault("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
+			l.errs = append(l.errs, location{Origin: Origin{FromFlag, "command line"}}.newError("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
 			if len(args) > 0 && args[0] == "start" {
 				args = args[1:]
 			}
@@ -206,7 +206,7 @@ func (l *loader) parseArgs(args []string) command {
 		}
 		name, text, given, ok := etcdconfig.SplitFlag(arg)
 		if !ok {
-			l.stray(arg)
+			l.rejectArgument(arg)
 			continue
 		}
 		if name == "help" || name == "h" {
@@ -223,7 +223,7 @@ func (l *loader) parseArgs(args []string) command {
 			l.config.warn("--%s is obsolete and has no effect", name)
 			continue
 		case o == nil:
-			l.faults = append(l.faults, atFlag(name).fault("", "flag provided but not defined: -"+name,
+			l.errs = append(l.errs, atFlag(name).newError("", "flag provided but not defined: -"+name,
 				suggest(name, l.known)))
 			if !given && len(args) > 0 && !strings.HasPrefix(args[0], "-") {
 				args = args[1:] // skip what is probably its value
@@ -236,7 +236,7 @@ func (l *loader) parseArgs(args []string) command {
 		}
 		if !given {
 			if len(args) == 0 {
-				l.faults = append(l.faults, atFlag(name).fault(name, "flag needs an argument: -"+name, "want "+o.want()))
+				l.errs = append(l.errs, atFlag(name).newError(name, "flag needs an argument: -"+name, "want "+o.want()))
 				return line
 			}
 			text, args = args[0], args[1:]
@@ -245,28 +245,28 @@ func (l *loader) parseArgs(args []string) command {
 			if isBool {
 				return fmt.Sprintf("invalid boolean value %q for -%s: %v", text, name, err)
 			}
-			return fmt.Sprintf("invalid value %q for flag -%s: %v", o.shown(text), name, err)
+			return fmt.Sprintf("invalid value %q for flag -%s: %v", o.redact(text), name, err)
 		}})
 	}
 	return line
 }
 
-// stray reports an argument that is neither a flag nor a flag's value.
-func (l *loader) stray(arg string) {
-	from := at{Origin: Origin{FromFlag, "command line"}}
+// rejectArgument reports an argument that is neither a flag nor a flag's value.
+func (l *loader) rejectArgument(arg string) {
+	from := location{Origin: Origin{FromFlag, "command line"}}
 	if strings.HasPrefix(arg, "-") && arg != "-" {
-		l.faults = append(l.faults, from.fault("", "bad flag syntax: "+arg, ""))
+		l.errs = append(l.errs, from.newError("", "bad flag syntax: "+arg, ""))
 		return
 	}
 	hint := "commands such as 'check' come before all flags, and 'kvd --help' lists them"
 	if arg == "true" || arg == "false" {
 		hint = "a boolean flag takes its value as --flag=" + arg
 	}
-	l.faults = append(l.faults, from.fault("", fmt.Sprintf("%q is not a valid flag", arg), hint))
+	l.errs = append(l.errs, from.newError("", fmt.Sprintf("%q is not a valid flag", arg), hint))
 }
 
-// shown returns text, or a placeholder if the option is secret.
-func (o *option) shown(text string) string {
+// redact returns text, or a placeholder if the option is secret.
+func (o *option) redact(text string) string {
 	if o.is(secret) && text != "" {
 		return "(hidden)"
 	}
@@ -275,7 +275,7 @@ func (o *option) shown(text string) string {
 
 // readFile reads the specified configuration file, or DefaultFile if none is specified and it
 // exists.
-func (l *loader) readFile(read func(string) ([]byte, error), line command) {
+func (l *loader) readFile(read func(string) ([]byte, error), line commandLine) {
 	from := atFlag("config-file")
 	name, named := line.last("config-file")
 	if name == "" {
@@ -302,7 +302,7 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 		if !named {
 			from = atFile(name, position{})
 		}
-		l.refuseFile(from.fault("config-file", fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
+		l.rejectFile(from.newError("config-file", fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
 		return
 	}
 	l.parseFiles(read, name, data)

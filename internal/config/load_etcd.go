@@ -17,9 +17,6 @@ const etcdPrefix = "ETCD_"
 // etcdVariable returns the name of etcd's environment variable for a flag.
 func etcdVariable(flag string) string { return etcdPrefix + variableSuffix(flag) }
 
-// etcdLoader adds the sources that kvd reads only when it is invoked as etcd.
-type etcdLoader struct{ *loader }
-
 // LoadAsEtcd is like Load, but for a binary that was invoked as etcd. It accepts the flags and
 // ETCD_ variables of etcd 3.5 to 3.7, and combines them by etcd's rules:
 //
@@ -30,7 +27,7 @@ type etcdLoader struct{ *loader }
 // kvd's own flags and the KVD_ variables apply as well. If a kvd.toml is in use, LoadAsEtcd is the
 // same as Load.
 func LoadAsEtcd(args, environ []string, readFile ReadFile) (*Config, error) {
-	l := etcdLoader{newLoader(environ)}
+	l := newLoader(environ)
 	l.asEtcd = true
 	l.addRemovedOptions()
 	line := l.parseArgs(args)
@@ -38,7 +35,7 @@ func LoadAsEtcd(args, environ []string, readFile ReadFile) (*Config, error) {
 		return nil, ErrHelp
 	}
 	text, _ := line.last("version")
-	if version, _ := strconv.ParseBool(text); version && len(l.faults) == 0 {
+	if version, _ := strconv.ParseBool(text); version && len(l.errs) == 0 {
 		return nil, ErrVersion // the file and the variables do not matter
 	}
 	if l.usesKvdFile(readFile, line) {
@@ -54,7 +51,7 @@ func LoadAsEtcd(args, environ []string, readFile ReadFile) (*Config, error) {
 // usesKvdFile reports whether a TOML file is named or, in the absence of any ETCD_ variable, the default
 // file exists. A host with such a file relies on kvd's rules, even if it starts kvd through a link
 // named etcd.
-func (l etcdLoader) usesKvdFile(read ReadFile, line command) bool {
+func (l *loader) usesKvdFile(read ReadFile, line commandLine) bool {
 	name, given := line.last("config-file")
 	name = cmp.Or(name, l.getenv("KVD_CONFIG_FILE"))
 	if given || name != "" {
@@ -71,7 +68,7 @@ func (l etcdLoader) usesKvdFile(read ReadFile, line command) bool {
 
 // readEtcdFile reads the file that --config-file or ETCD_CONFIG_FILE names. It returns false if
 // neither names one.
-func (l etcdLoader) readEtcdFile(read ReadFile, line command) bool {
+func (l *loader) readEtcdFile(read ReadFile, line commandLine) bool {
 	const option = "config-file"
 	from := atFlag(option)
 	name, _ := line.last(option)
@@ -87,7 +84,7 @@ func (l etcdLoader) readEtcdFile(read ReadFile, line command) bool {
 		data, err = textfile.Decode(data)
 	}
 	if err != nil {
-		l.refuseFile(from.fault(option, fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
+		l.rejectFile(from.newError(option, fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
 		return true
 	}
 	l.config.File = name
@@ -97,7 +94,7 @@ func (l etcdLoader) readEtcdFile(read ReadFile, line command) bool {
 
 // readEtcdVariables applies the ETCD_ variables. Unknown names are not errors, because Kubernetes
 // adds variables such as ETCD_PORT for a service named etcd.
-func (l etcdLoader) readEtcdVariables(line command) {
+func (l *loader) readEtcdVariables(line commandLine) {
 	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
 		flag := strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(name, etcdPrefix), "_", "-"))
 		if !strings.HasPrefix(name, etcdPrefix) || flag == "config-file" {
@@ -112,10 +109,10 @@ func (l etcdLoader) readEtcdVariables(line command) {
 		switch {
 		case o == nil || name != etcdVariable(flag) || !o.inEtcd() && flag != "proxy":
 			l.config.warn("%s is not read, because etcd has no such option", name)
-		case l.ignoredBesideEtcdFile(o, from):
+		case l.ignoredWithEtcdFile(o, from):
 		case slices.ContainsFunc(line.assignments, func(a assignment) bool { return a.at == atFlag(flag) }):
 			// etcd rejects this even if the variable is empty.
-			l.faults = append(l.faults, from.fault("", "the variable conflicts with the flag --"+flag, "remove one of them"))
+			l.errs = append(l.errs, from.newError("", "the variable conflicts with the flag --"+flag, "remove one of them"))
 		case text == "":
 		case gate != "":
 			a := l.experimentalGate(from, flag, gate, text, true)

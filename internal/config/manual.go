@@ -8,14 +8,14 @@ import (
 	"kvd/internal/base/roff"
 )
 
-// Verb describes a kvd subcommand for the help text and the man page.
-type Verb struct {
-	Name string // for example, "snapshot restore"
-	Does string // one-line summary
+// Subcommand describes a kvd subcommand for the help text and the man page.
+type Subcommand struct {
+	Name    string // for example, "snapshot restore"
+	Summary string // one-line summary
 }
 
 // DaemonPage returns the kvd(8) man page.
-func DaemonPage(verbs []Verb) string {
+func DaemonPage(subcommands []Subcommand) string {
 	p := &roff.Page{}
 	p.Title("KVD", 8, "kvd")
 	p.Section("NAME", `kvd \- key\-value store with the etcd v3 API`)
@@ -23,8 +23,8 @@ func DaemonPage(verbs []Verb) string {
 	p.Section("DESCRIPTION", roff.Escape("kvd runs one member of a key-value store that implements the etcd v3 API. It is compatible with etcd's clients, files, flags\nand members. It normally runs under systemd as kvd.service and reads its options from "+DefaultFile+". Each option\nis also available as a flag and as an environment variable. The variable's name is KVD_ followed by the option's name in uppercase, with _ in place of -.\nFlags override environment variables, which override the file."))
 	p.Paragraph(roff.Escape("On its first start, kvd bootstraps or joins a cluster according to its options, so write the configuration file first.\nRun \"kvd config check\" to validate the file. Use kvctl(1) to access the cluster."))
 	p.Section("COMMANDS", roff.Escape("Without a command, kvd runs the server. The commands work on its configuration and files. Run \"kvd COMMAND --help\" for their options."))
-	for _, v := range verbs {
-		p.Item("kvd "+v.Name, v.Does)
+	for _, v := range subcommands {
+		p.Item("kvd "+v.Name, v.Summary)
 	}
 	p.Section("SIGNALS", "")
 	p.Item("SIGTERM, SIGINT", "Transfer leadership, close requests and streams, flush all data, and exit with status 0. A second signal makes kvd exit immediately, which also loses no data.")
@@ -54,7 +54,7 @@ func DaemonPage(verbs []Verb) string {
 	p.Section("JOURNAL", roff.Escape("Journal entries have the fields MEMBER_ID, CLUSTER_ID, TERM and REVISION, and PEER if they concern another member.\nEntries that require operator action have a MESSAGE_ID, and \"journalctl --catalog -u kvd\" explains them."))
 	p.Section("OPTIONS", roff.Escape("See kvd.toml(5) for the syntax of each option's value."))
 	for _, o := range table(new(Config)) {
-		p.Item("--"+o.name+" "+metavariable(o), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
+		p.Item("--"+o.name+" "+o.metavariable(), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
 	}
 	p.Section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
 	return p.String()
@@ -84,7 +84,7 @@ func FilePage() string {
 }
 
 // metavariable returns the placeholder for a flag's value.
-func metavariable(o *option) string {
+func (o *option) metavariable() string {
 	if o.isBoolean() {
 		return ""
 	}

@@ -26,7 +26,7 @@ func sections(c *Config) []section {
 		{"Distributed tracing", tracingOptions(c)},
 		{"Features", featureOptions(c)},
 		{"Self-healing", healingOptions(c)},
-		{"kvd extensions", ownOptions(c)},
+		{"kvd extensions", extensionOptions(c)},
 		{"Unsafe", unsafeOptions(c)},
 	}
 }

@@ -7,7 +7,7 @@ import (
 
 // addRemovedOptions makes the loader accept the options and values of etcd 3.5 and 3.6 that etcd 3.7
 // has removed. They are not in the table, so the help and the reference do not list them.
-func (l etcdLoader) addRemovedOptions() {
+func (l *loader) addRemovedOptions() {
 	for _, name := range append(removedOptions(), "discovery") {
 		l.names[name] = &option{name: name, value: text{new(string)}}
 	}
@@ -35,7 +35,7 @@ func (l *loader) checkRemovedOptions() {
 		}
 	}
 	if inUse("discovery") {
-		l.firstStartFaults = append(l.firstStartFaults, l.places["discovery"].fault("",
+		l.firstStartErrs = append(l.firstStartErrs, l.places["discovery"].newError("",
 			"the etcd v2 discovery service is not supported, so a first start would bootstrap a separate cluster",
 			"list the members in initial-cluster"))
 	}

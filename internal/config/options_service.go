@@ -133,7 +133,7 @@ func featureOptions(c *Config) []*option {
 	}
 }
 
-func ownOptions(c *Config) []*option {
+func extensionOptions(c *Config) []*option {
 	return []*option{
 		{
 			name: "config-file", value: text{&c.legacy.configFile}, accepts: "path", flags: kvdOnly | notInFile,

@@ -41,10 +41,10 @@ func (l *loader) checkPaths() {
 				l.config.warn("%s: %s: %s is not expanded: %s is under a directory named %[3]q in the working directory; use its absolute path",
 					from.Place, o.name, u.Prefix, file)
 			case o.name == "data-dir" || o.name == "wal-dir":
-				l.faults = append(l.faults, from.fault(o.name, u.Error(),
+				l.errs = append(l.errs, from.newError(o.name, u.Error(),
 					"if a member has already run with this setting, its data is under the directory where it was started; use that path"))
 			default:
-				l.faults = append(l.faults, from.fault(o.name, u.Error(), ""))
+				l.errs = append(l.errs, from.newError(o.name, u.Error(), ""))
 			}
 		}
 	}

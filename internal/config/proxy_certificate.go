@@ -9,9 +9,9 @@ import (
 	"strings"
 )
 
-// JudgeShown returns an error if the certificate that a proxy presents to members has a common
+// CheckProxyCertificate returns an error if the certificate that a proxy presents to members has a common
 // name. The members would authenticate every client of the proxy as that user.
-func (c *Config) JudgeShown(file string, cert *x509.Certificate) error {
+func (c *Config) CheckProxyCertificate(file string, cert *x509.Certificate) error {
 	if problem, suggestion := c.checkCommonName(file, cert); problem != "" {
 		return errors.New(problem + "; " + suggestion)
 	}
@@ -20,16 +20,16 @@ func (c *Config) JudgeShown(file string, cert *x509.Certificate) error {
 
 func (c *Config) checkCommonName(file string, cert *x509.Certificate) (problem, suggestion string) {
 	name := cert.Subject.CommonName
-	if name == "" || c.Proxy.ShareUser || !c.Proxy.mayShow() {
+	if name == "" || c.Proxy.ShareUser || !c.Proxy.mayPresentCertificate() {
 		return "", ""
 	}
 	return fmt.Sprintf("%s has the common name %q: members would authenticate every client of this proxy as the user %[2]q, with all of that user's permissions", file, name),
 		"set client-cert-file and client-key-file to a certificate without a common name or, if this is intended, set proxy-share-certificate-user to true"
 }
 
-// mayShow reports whether the proxy might present its certificate to a member. This can be ruled
+// mayPresentCertificate reports whether the proxy might present its certificate to a member. This can be ruled
 // out only if the endpoints are configured and none uses TLS.
-func (p Proxy) mayShow() bool {
+func (p Proxy) mayPresentCertificate() bool {
 	return len(p.Endpoints) == 0 || slices.ContainsFunc(p.Endpoints, func(e string) bool {
 		return strings.HasPrefix(e, "https://") || strings.HasPrefix(e, "unixs://")
 	})
@@ -37,7 +37,7 @@ func (p Proxy) mayShow() bool {
 
 // checkFiles reports the errors that the service would find in the proxy's certificate file. It
 // skips a file that it cannot read.
-func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (faults Faults) {
+func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (errs Errors) {
 	option, file := "client-cert-file", c.ClientTLS.ClientCertFile
 	if file == "" {
 		option, file = "cert-file", c.ClientTLS.CertFile
@@ -61,7 +61,7 @@ func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (faults Fault
 		return nil
 	}
 	if problem, suggestion := c.checkCommonName(file, cert); problem != "" {
-		faults = append(faults, Fault{Source: c.Origin(option).Place, Key: option, Problem: problem, Suggestion: suggestion})
+		errs = append(errs, Error{Source: c.Origin(option).Place, Key: option, Problem: problem, Suggestion: suggestion})
 	}
-	return faults
+	return errs
 }

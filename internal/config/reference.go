@@ -9,7 +9,7 @@ import (
 
 // Usage returns the help of the daemon: the program's commands, and every flag with its
 // default.
-func Usage(verbs []Verb) string {
+func Usage(subcommands []Subcommand) string {
 	var b strings.Builder
 	b.WriteString(`Usage:
 
@@ -17,8 +17,8 @@ func Usage(verbs []Verb) string {
     Start a member.
 
 `)
-	for _, v := range verbs {
-		fmt.Fprintf(&b, "  kvd %s\n    %s\n", v.Name, v.Does)
+	for _, v := range subcommands {
+		fmt.Fprintf(&b, "  kvd %s\n    %s\n", v.Name, v.Summary)
 	}
 	b.WriteString(`
   kvd --version | --help

@@ -36,7 +36,7 @@ func (l *loader) reject(problem, suggestion string, options ...string) {
 			break
 		}
 	}
-	l.faults = append(l.faults, l.blame(name).fault(name, problem, suggestion))
+	l.errs = append(l.errs, l.firstLocation(name).newError(name, problem, suggestion))
 }
 
 // checkRules reports values that are out of range or that conflict.

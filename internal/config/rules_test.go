@@ -181,13 +181,13 @@ var broken = []struct {
 
 func TestEachViolatedRuleIsOneError(t *testing.T) {
 	for _, c := range broken {
-		faults := faultsOf(t, sources{args: strings.Split(c.args, " ")})
-		if len(faults) != 1 {
-			t.Errorf("%s: %d faults\n%v", c.args, len(faults), faults)
+		errs := faultsOf(t, sources{args: strings.Split(c.args, " ")})
+		if len(errs) != 1 {
+			t.Errorf("%s: %d faults\n%v", c.args, len(errs), errs)
 			continue
 		}
-		if faults[0].Source != c.source || !strings.Contains(faults[0].Error(), c.text) {
-			t.Errorf("%s:\n got %v\nwant %s: %s", c.args, faults[0], c.source, c.text)
+		if errs[0].Source != c.source || !strings.Contains(errs[0].Error(), c.text) {
+			t.Errorf("%s:\n got %v\nwant %s: %s", c.args, errs[0], c.source, c.text)
 		}
 	}
 }
@@ -202,9 +202,9 @@ func TestFaultsNameTheVariable(t *testing.T) {
 		`KVD_CONFIG_FILE='/absent'`:   `environment KVD_CONFIG_FILE: config-file: cannot read '/absent': open '/absent': file does not exist; the quotes are part of the value`,
 		"KVD_CONFIG_FILE=/absent":     "environment KVD_CONFIG_FILE: config-file: cannot read /absent",
 	} {
-		faults := faultsOf(t, sources{env: []string{variable}})
-		if len(faults) != 1 || !strings.HasPrefix(faults[0].Error(), text) {
-			t.Errorf("%s:\n got %v\nwant %s", variable, faults, text)
+		errs := faultsOf(t, sources{env: []string{variable}})
+		if len(errs) != 1 || !strings.HasPrefix(errs[0].Error(), text) {
+			t.Errorf("%s:\n got %v\nwant %s", variable, errs, text)
 		}
 	}
 }
@@ -221,8 +221,8 @@ func TestSecretsAreNotShown(t *testing.T) {
 // A parser's error message quotes the invalid text, which would put the password into the journal.
 func TestAPasswordWithoutQuotesIsNotShown(t *testing.T) {
 	for _, line := range []string{"discovery-password = hunter2", "\"discovery_password\" = 12.34.5", "name = \"a\"\ndiscovery-user = a:hunter"} {
-		faults := faultsOf(t, sources{file: line})
-		text := faults.Error()
+		errs := faultsOf(t, sources{file: line})
+		text := errs.Error()
 		if strings.Contains(text, "hunter") || strings.Contains(text, "12.34") || !strings.Contains(text, "strings need quotes") {
 			t.Errorf("%s: %s", line, text)
 		}
@@ -230,18 +230,18 @@ func TestAPasswordWithoutQuotesIsNotShown(t *testing.T) {
 }
 
 func TestAllFaultsAreReportedAtOnce(t *testing.T) {
-	faults := faultsOf(t, sources{
+	errs := faultsOf(t, sources{
 		file: "max-wals = \"many\"\nheartbeat-interval = 300\nlisten-client-url = \"http://localhost:1\"\npre-vote = 1\n",
 		env:  []string{"KVD_MAX_TXN_OPS=x", "KVD_MAX_TXN_OP=1"},
 		args: []string{"--nonsense", "--metrics", "basic", "--auto-compaction-mode=x", "--tls-min-version", "TLS1.0"},
 	})
 	var sources []string
-	for _, f := range faults {
+	for _, f := range errs {
 		sources = append(sources, f.Source)
 	}
 	want := DefaultFile + ":1:1 " + DefaultFile + ":2:1 " + DefaultFile + ":3:1 " + DefaultFile + ":4:1 " +
 		"flag --nonsense environment KVD_MAX_TXN_OP environment KVD_MAX_TXN_OPS flag --tls-min-version flag --auto-compaction-mode"
 	if got := strings.Join(sources, " "); got != want {
-		t.Errorf("got  %s\nwant %s\n%v", got, want, faults)
+		t.Errorf("got  %s\nwant %s\n%v", got, want, errs)
 	}
 }

@@ -10,7 +10,7 @@ import (
 
 // checkUI ensures that the web UI is no less protected than the client ports.
 func checkUI(c *Config, reject rejectFunc) {
-	if problem, suggestion := unusableUI(c.Listen); problem != "" {
+	if problem, suggestion := c.Listen.uiProblem(); problem != "" {
 		reject(problem, suggestion, "listen-ui-urls", "listen-client-urls")
 	}
 	for _, u := range c.Listen.UI {
@@ -25,9 +25,9 @@ func checkUI(c *Config, reject rejectFunc) {
 	}
 }
 
-// unusableUI returns the reason why the web UI cannot be served at its URLs, or "".
-func unusableUI(l Listen) (problem, suggestion string) {
-	if u, both := shared(l.UI, l.services()); both {
+// uiProblem returns the reason why the web UI cannot be served at its URLs, or "".
+func (l Listen) uiProblem() (problem, suggestion string) {
+	if u, both := sharedAddress(l.UI, l.services()); both {
 		return "listen-ui-urls and another listener both name " + u, "give each its own port"
 	}
 	for _, u := range l.UI {

@@ -32,17 +32,17 @@ func checkURLs(c *Config, reject rejectFunc) {
 	l := c.Listen
 	checkHosts(c.Advertise.Peer, `must be "host:port"`, reject, "initial-advertise-peer-urls")
 	checkHosts(c.Advertise.Client, `must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"`, reject, "advertise-client-urls")
-	if c.Given("listen-client-urls") && !c.Given("advertise-client-urls") && !mayBeProxy(c) {
+	if c.Given("listen-client-urls") && !c.Given("advertise-client-urls") && !c.mayBeProxy() {
 		reject("--advertise-client-urls is required when --listen-client-urls is set explicitly",
 			"set it to the URL at which clients reach this member", "listen-client-urls", "advertise-client-urls")
 	}
-	if u, both := shared(l.ClientHTTP, l.Client); both {
+	if u, both := sharedAddress(l.ClientHTTP, l.Client); both {
 		reject("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url "+u, "", "listen-client-http-urls", "listen-client-urls")
 	}
 	listeners := []string{"listen-metrics-urls", "listen-client-urls", "listen-client-http-urls", "listen-peer-urls"}
-	if u, both := shared(l.Metrics, l.clients()); both {
+	if u, both := sharedAddress(l.Metrics, l.clients()); both {
 		reject("listen-metrics-urls and the client URLs both name "+u, "give each its own port", listeners...)
-	} else if u, both := shared(l.Peer, append(l.clients(), l.Metrics...)); both {
+	} else if u, both := sharedAddress(l.Peer, append(l.clients(), l.Metrics...)); both {
 		reject("listen-peer-urls and another listener both name "+u, "give each its own port", listeners...)
 	}
 	if _, path, isURL := strings.Cut(l.Local, "://"); isURL {
@@ -60,13 +60,13 @@ func (l Listen) services() []url.URL { return slices.Concat(l.clients(), l.Metri
 
 // servesAt reports whether one of the service URLs is the Unix socket at path.
 func (l Listen) servesAt(path string) bool {
-	_, taken := shared([]url.URL{{Scheme: "unix", Path: path}}, l.services())
+	_, taken := sharedAddress([]url.URL{{Scheme: "unix", Path: path}}, l.services())
 	return taken
 }
 
 // mayBeProxy reports whether the process is or may become a proxy: because of its data directory,
 // because of the proxy option, or as the fallback when the discovered cluster is full.
-func mayBeProxy(c *Config) bool {
+func (c *Config) mayBeProxy() bool {
 	if kind, err := datadir.Identify(c.Member.DataDir); err == nil && kind == datadir.Proxy {
 		return true
 	}
@@ -96,7 +96,7 @@ func sameAddress(a, b url.URL) bool {
 	return a.Host == b.Host && a.Port() != "0"
 }
 
-func shared(some, others []url.URL) (string, bool) {
+func sharedAddress(some, others []url.URL) (string, bool) {
 	for _, u := range some {
 		if slices.ContainsFunc(others, func(o url.URL) bool { return sameAddress(u, o) }) {
 			return u.String(), true

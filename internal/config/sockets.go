@@ -77,7 +77,7 @@ func LoadFile(name string, data []byte) (*Config, error) {
 	clients, _ := l.config.socketOptions(systemd.SocketClient)
 	peers, _ := l.config.socketOptions(systemd.SocketPeer)
 	if l.unreadable || slices.ContainsFunc(slices.Concat(clients, peers), func(o listenOption) bool { return l.bad[o.name] }) {
-		return nil, l.faults
+		return nil, l.errs
 	}
 	return l.config, nil
 }

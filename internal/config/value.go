@@ -236,7 +236,7 @@ var errCurly = errors.New(`the curly quotes “ and ” would be part of the val
 
 // checkCurlyQuotes rejects a value enclosed in curly quotes, which no parser treats as quotation
 // marks.
-func checkCurlyQuotes(o *option, text string) error {
+func (o *option) checkCurlyQuotes(text string) error {
 	text = strings.TrimSpace(text)
 	if o.is(secret) || !strings.ContainsAny(text, textfile.CurlyQuotes) || strings.Trim(text, textfile.CurlyQuotes) == text {
 		return nil

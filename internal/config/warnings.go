@@ -14,8 +14,8 @@ const (
 	minUsefulRequest = 128
 )
 
-// warnOfOddValues warns about values that are valid but probably unintended.
-func (c *Config) warnOfOddValues() {
+// warnAboutOddValues warns about values that are valid but probably unintended.
+func (c *Config) warnAboutOddValues() {
 	switch {
 	case c.Member.Name != "default" || c.Proxy.Mode != "off":
 	case c.Given("initial-advertise-peer-urls") && !c.Given("initial-cluster") && c.Cluster.Initial.Members["default"] != nil:
@@ -52,12 +52,12 @@ func (c *Config) warnOfOddValues() {
 		c.warn("metrics %q is unknown; using basic", c.HTTP.Metrics)
 		c.HTTP.Metrics = "basic"
 	}
-	c.warnOfUnusedTLS("the client URLs", c.Listen.clients(), c.ClientTLS)
-	c.warnOfUnusedTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
+	c.warnAboutUnusedTLS("the client URLs", c.Listen.clients(), c.ClientTLS)
+	c.warnAboutUnusedTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
 }
 
-// warnOfUnusedTLS warns about TLS settings that do not apply to unencrypted URLs.
-func (c *Config) warnOfUnusedTLS(where string, all []url.URL, files Certificates) {
+// warnAboutUnusedTLS warns about TLS settings that do not apply to unencrypted URLs.
+func (c *Config) warnAboutUnusedTLS(where string, all []url.URL, files Certificates) {
 	for _, u := range all {
 		if u.Scheme != "http" && u.Scheme != "unix" {
 			continue

@@ -253,7 +253,7 @@ func (s *settings) gatewayOptions(endpoints map[string]http.HandlerFunc) httpapi
 		ClientCertAuth:  c.ClientTLS.ClientCertAuth,
 		Memory:          s.memory,
 		StallTimeout:    c.Watch.StallTimeout,
-		CommandLine:     config.ShownCommandLine(os.Args),
+		CommandLine:     config.RedactCommandLine(os.Args),
 		Pages:           endpoints,
 	}
 }

@@ -188,7 +188,7 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (line string
 	}()
 	if again.Err != nil {
 		p.logger.LogAttrs(ctx, slog.LevelError, "failed to reload the configuration; the previous configuration stays in effect",
-			systemd.Message(systemd.MessageReloadRefused), slog.Any("error", again.Err))
+			systemd.Message(systemd.MessageReloadRejected), slog.Any("error", again.Err))
 		return line
 	}
 	p.tls.reload(ctx, again.Config)

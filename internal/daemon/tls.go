@@ -105,7 +105,7 @@ func (l tlsLoader) member() (t tlsSides, err error) {
 // used only for the connections to members.
 func (l tlsLoader) proxy() (t tlsSides, err error) {
 	check := func(file string, cert *x509.Certificate) error {
-		if err := l.config.JudgeShown(file, cert); err != nil {
+		if err := l.config.CheckProxyCertificate(file, cert); err != nil {
 			return &ConfigError{err}
 		}
 		return nil

@@ -95,7 +95,7 @@ func (f *tlsFiles) report(ctx context.Context, err error) {
 	if err != nil {
 		f.rejected.Add(1)
 		f.logger.LogAttrs(ctx, slog.LevelError, "failed to load the new "+f.side+" TLS files; the previous ones remain in use",
-			systemd.Message(systemd.MessageFilesRefused), slog.Any("error", err))
+			systemd.Message(systemd.MessageFilesRejected), slog.Any("error", err))
 		return
 	}
 	f.replaced.Add(1)

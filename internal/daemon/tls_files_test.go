@@ -140,7 +140,7 @@ func TestFilesWithAFaultStayOutOfService(t *testing.T) {
 
 	install(t, a, "second", a.File("now.crt"), "") // without the matching key
 	refused := d.log.wait(t, notInService, 0)
-	if field(refused, "message_id") != systemd.MessageFilesRefused || !strings.Contains(field(refused, "error"), "now.key") {
+	if field(refused, "message_id") != systemd.MessageFilesRejected || !strings.Contains(field(refused, "error"), "now.key") {
 		t.Errorf("refused with %s, %s", field(refused, "message_id"), field(refused, "error"))
 	}
 	if got := shown(t, d.client(t), trust); got != "first" {

@@ -25,16 +25,16 @@ import (
 // An expired certificate does not prevent a start, so it is only added to c.Warnings. An unreadable
 // backup key does not prevent a start either, but is reported as an error because no backup would
 // be sent.
-func Validate(c *config.Config) config.Faults { return validate(c, false) }
+func Validate(c *config.Config) config.Errors { return validate(c, false) }
 
 // ValidateAsService is like Validate, for a process that runs with the service's user and sandbox.
 // A file that it cannot read is therefore an error. It also checks the running member's data
 // against this version's limits.
-func ValidateAsService(ctx context.Context, c *config.Config) config.Faults {
+func ValidateAsService(ctx context.Context, c *config.Config) config.Errors {
 	return slices.Concat(validate(c, true), validateResources(c), validateRunning(ctx, c))
 }
 
-func validate(c *config.Config, asService bool) config.Faults {
+func validate(c *config.Config, asService bool) config.Errors {
 	e := &validation{config: c, asService: asService, logger: slog.New(slog.DiscardHandler)}
 	kind, err := KindOf(c)
 	e.report("data-dir", err)
@@ -78,7 +78,7 @@ type validation struct {
 	config    *config.Config
 	asService bool // this process has the permissions of the service
 	logger    *slog.Logger
-	faults    config.Faults
+	faults    config.Errors
 }
 
 // report records err, if it is not nil, as a problem with an option. A permission error is only a
@@ -96,7 +96,7 @@ func (e *validation) report(option string, err error) {
 		if from := e.config.Origin(option); from.Layer != config.FromDefault {
 			source = from.Place
 		}
-		e.faults = append(e.faults, config.Fault{Source: source, Key: option, Problem: err.Error()})
+		e.faults = append(e.faults, config.Error{Source: source, Key: option, Problem: err.Error()})
 	}
 }
 

@@ -40,7 +40,7 @@ const (
 // returns the limits of configuration c that this data would exceed. The default limits derive from
 // the memory limit, so the caller must run with the service's memory limit. If the member does not
 // respond, validateRunning adds a warning to c.
-func validateRunning(ctx context.Context, c *config.Config) config.Faults {
+func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
 	defer cancel()
 	gauges, err := readGauges(ctx, c.Listen.Local)

@@ -18,7 +18,7 @@ import (
 
 // validateResources returns the problems that can be detected only with the service's own user and
 // sandbox. It also reports settings that an unattended restart must not apply.
-func validateResources(c *config.Config) config.Faults {
+func validateResources(c *config.Config) config.Errors {
 	e := &validation{config: c, asService: true}
 	_, err := listen.ConnectionLimit()
 	e.report("LimitNOFILE=", err)

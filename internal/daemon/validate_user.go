@@ -20,7 +20,7 @@ func WarnOfPermissions(c *config.Config, name string) {
 	if err != nil || os.Geteuid() != 0 {
 		return
 	}
-	var found config.Faults
+	var found config.Errors
 	theirs := *c
 	if err := runAsUser(u, func() { found = validate(&theirs, false) }); err != nil {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("cannot check what the user %s can read: %v", u.Username, err))

@@ -30,10 +30,10 @@ type caCert struct {
 
 // newCACert creates a self-signed CA. Its NotBefore is later than the NotBefore of the given
 // earlier CAs, because hosts compare NotBefore to decide which CA is newer.
-func newCACert(name string, now time.Time, before caList) (s caCert, err error) {
-	s.key, _, err = NewKey()
+func newCACert(name string, now time.Time, before caList) (c caCert, err error) {
+	c.key, _, err = NewKey()
 	if err != nil {
-		return s, err
+		return c, err
 	}
 	template := &x509.Certificate{
 		SerialNumber: serial(), Subject: pkix.Name{CommonName: fmt.Sprintf("kvd %s %s", name, now.UTC().Format(time.DateOnly))},
@@ -46,12 +46,12 @@ func newCACert(name string, now time.Time, before caList) (s caCert, err error) 
 			template.NotBefore = next
 		}
 	}
-	template.SubjectKeyId, err = keyID(s.key.Public())
+	template.SubjectKeyId, err = keyID(c.key.Public())
 	if err != nil {
-		return s, err
+		return c, err
 	}
-	s.cert, err = createCertificate(template, template, s.key.Public(), s.key)
-	return s, err
+	c.cert, err = createCertificate(template, template, c.key.Public(), c.key)
+	return c, err
 }
 
 // keyID returns the SHA-1 key identifier of RFC 5280, section 4.2.1.2, which is the identifier that

@@ -44,7 +44,7 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	if err := a.recordIssued(issued{User: user, Issued: now, NotAfter: template.NotAfter, Issuer: k.clients.active().id()}, template.SerialNumber, now); err != nil {
+	if err := a.recordIssued(issuedRecord{User: user, Issued: now, NotAfter: template.NotAfter, Issuer: k.clients.active().id()}, template.SerialNumber, now); err != nil {
 		return nil, err
 	}
 	return &ClientCertificate{Certificate: cert, Clients: append(k.clients.pem(), k.clients.parentRoots()...), NotAfter: template.NotAfter}, nil

@@ -63,11 +63,11 @@ func serveConns(ctx context.Context, l net.Listener, limit int, handle func(cont
 }
 
 // roundTrip sends one request to a JoinServer, reads the response and closes the connection.
-func roundTrip(ctx context.Context, conn net.Conn, q *joinRequest) (*JoinResponse, error) {
+func roundTrip(ctx context.Context, conn net.Conn, request *joinRequest) (*JoinResponse, error) {
 	defer conn.Close()
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // interrupts reads and writes
 	defer stop()
-	if err := json.NewEncoder(conn).Encode(q); err != nil {
+	if err := json.NewEncoder(conn).Encode(request); err != nil {
 		return nil, err
 	}
 	response := &JoinResponse{}

@@ -55,11 +55,11 @@ func (f *Fleet) write(ctx context.Context, m member.Member, k *keys, c *Certific
 	if m.ID == f.Self {
 		return f.Host.replace(ctx, c)
 	}
-	d, err := k.signMessage(c)
+	msg, err := k.signMessage(c)
 	if err != nil {
 		return err
 	}
-	body, err := json.Marshal(d)
+	body, err := json.Marshal(msg)
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ const maxMessageBytes = 8 << 20
 
 // HandlePeer registers a JSON endpoint on the peer port, which other members call with CallPeer.
 // The endpoint requires a client certificate.
-func HandlePeer[Q any](mux *http.ServeMux, endpoint string, response func(*http.Request, Q) (any, error)) {
+func HandlePeer[Q any](mux *http.ServeMux, endpoint string, handle func(*http.Request, Q) (any, error)) {
 	mux.HandleFunc("POST /kvd/authority/"+endpoint, func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
 			http.Error(w, "this endpoint requires a member certificate", http.StatusBadRequest)
@@ -83,7 +83,7 @@ func HandlePeer[Q any](mux *http.ServeMux, endpoint string, response func(*http.
 		var result any
 		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxMessageBytes)).Decode(&request)
 		if err == nil {
-			result, err = response(r, request)
+			result, err = handle(r, request)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
@@ -120,30 +120,30 @@ func (k *keys) signMessage(content any) (*signedMessage, error) {
 	if err != nil {
 		return nil, err
 	}
-	d := &signedMessage{Content: text}
+	msg := &signedMessage{Content: text}
 	sum := sha256.Sum256(text)
-	for _, s := range k.members {
-		if s.external {
+	for _, ca := range k.members {
+		if ca.external {
 			continue
 		}
-		signature, err := s.key.Sign(rand.Reader, sum[:], crypto.SHA256)
+		signature, err := ca.key.Sign(rand.Reader, sum[:], crypto.SHA256)
 		if err != nil {
 			return nil, err
 		}
-		d.Signatures = append(d.Signatures, signature)
+		msg.Signatures = append(msg.Signatures, signature)
 	}
-	return d, nil
+	return msg, nil
 }
 
 // verify returns an error unless a CA in the given trust bundle signed the message.
-func (d *signedMessage) verify(trusted []byte) error {
+func (m *signedMessage) verify(trusted []byte) error {
 	all, err := parseCertificates(trusted)
 	if err != nil {
 		return err
 	}
 	for _, cert := range all {
-		for _, signature := range d.Signatures {
-			if cert.CheckSignature(x509.ECDSAWithSHA256, d.Content, signature) == nil {
+		for _, signature := range m.Signatures {
+			if cert.CheckSignature(x509.ECDSAWithSHA256, m.Content, signature) == nil {
 				return nil
 			}
 		}

@@ -73,15 +73,15 @@ type certificateFile struct {
 // Read returns the certificates as they are on disk.
 func (h *Host) Read() (*Certificates, error) {
 	c := &Certificates{}
-	for _, p := range c.files() {
-		data, err := h.Files.Read(filepath.Join(TLSDirectory, p.name))
-		if errors.Is(err, fs.ErrNotExist) && p.name == RevokedFile {
+	for _, file := range c.files() {
+		data, err := h.Files.Read(filepath.Join(TLSDirectory, file.name))
+		if errors.Is(err, fs.ErrNotExist) && file.name == RevokedFile {
 			data, err = []byte("{}"), nil // No certificate has ever been revoked.
 		}
 		if err != nil {
 			return nil, err
 		}
-		*p.data = data
+		*file.data = data
 	}
 	return c, nil
 }
@@ -90,11 +90,11 @@ func (h *Host) Read() (*Certificates, error) {
 // mix of old and new files works, because the private key does not change and CAs are rotated in
 // steps.
 func (h *Host) Write(c *Certificates) error {
-	for _, p := range c.files() {
-		name := filepath.Join(TLSDirectory, p.name)
-		data := *p.data
+	for _, file := range c.files() {
+		name := filepath.Join(TLSDirectory, file.name)
+		data := *file.data
 		was, err := h.Files.Read(name)
-		if err == nil && data != nil && p.name == RevokedFile {
+		if err == nil && data != nil && file.name == RevokedFile {
 			if data, err = mergeRevoked(data, was, h.clock()); err != nil {
 				return err
 			}
@@ -171,28 +171,28 @@ func (h *Host) Routes(mux *http.ServeMux) {
 }
 
 func (h *Host) accept(r *http.Request) error {
-	var d signedMessage
-	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, maxMessageBytes)).Decode(&d); err != nil {
+	var msg signedMessage
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, maxMessageBytes)).Decode(&msg); err != nil {
 		return err
 	}
-	return h.install(r.Context(), &d)
+	return h.install(r.Context(), &msg)
 }
 
 // install verifies a message from an untrusted sender and installs the certificates in it. A CA
 // that this member already trusts must have signed the message.
-func (h *Host) install(ctx context.Context, d *signedMessage) error {
+func (h *Host) install(ctx context.Context, msg *signedMessage) error {
 	fresh := &Certificates{}
-	if err := json.Unmarshal(d.Content, fresh); err != nil {
+	if err := json.Unmarshal(msg.Content, fresh); err != nil {
 		return err
 	}
-	now, err := h.Read()
+	current, err := h.Read()
 	if err != nil {
 		return err
 	}
-	if err := d.verify(now.Members); err != nil {
+	if err := msg.verify(current.Members); err != nil {
 		return err
 	}
-	if err := fresh.checkSuccessor(now, h.clock()); err != nil {
+	if err := fresh.checkSuccessor(current, h.clock()); err != nil {
 		return err
 	}
 	return h.replace(ctx, fresh)
@@ -203,19 +203,19 @@ func (h *Host) install(ctx context.Context, d *signedMessage) error {
 // one that is not valid yet.
 func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error {
 	for _, side := range []struct{ was, is, by []byte }{{before.Peer, c.Peer, c.Members}, {before.Client, c.Client, c.Clients}} {
-		was, err := parseCertificate(side.was)
+		current, err := parseCertificate(side.was)
 		if err != nil {
 			return err
 		}
-		is, err := parseCertificate(side.is)
+		next, err := parseCertificate(side.is)
 		if err != nil {
 			return err
 		}
-		if !sameKey(was, is) {
+		if !sameKey(current, next) {
 			return errors.New("the new certificate does not match this member's private key")
 		}
-		if is.NotBefore.Before(was.NotBefore) && !now.Before(was.NotBefore) {
-			return fmt.Errorf("the new certificate is valid from %v, earlier than the current one (%v); compare the clocks of the hosts", is.NotBefore, was.NotBefore)
+		if next.NotBefore.Before(current.NotBefore) && !now.Before(current.NotBefore) {
+			return fmt.Errorf("the new certificate is valid from %v, earlier than the current one (%v); compare the clocks of the hosts", next.NotBefore, current.NotBefore)
 		}
 		if err := verifyChain(side.is, side.by, now); err != nil {
 			return fmt.Errorf("verify the new certificate: %w", err)
@@ -235,9 +235,9 @@ func (c *Certificates) Expired(now time.Time) bool {
 // Refresh writes the certificates that were issued to a returning member. It keeps the member's
 // current certificates if they are still adequate, because other members may not trust the new CA
 // yet.
-func (h *Host) Refresh(made *Certificates, now time.Time) error {
-	next := *made
-	if present, err := h.Read(); err == nil && !present.Expired(now) && present.equivalentTo(made, now) {
+func (h *Host) Refresh(issued *Certificates, now time.Time) error {
+	next := *issued
+	if present, err := h.Read(); err == nil && !present.Expired(now) && present.equivalentTo(issued, now) {
 		next.Peer, next.Client = present.Peer, present.Client
 	}
 	return h.Write(&next)
@@ -245,12 +245,12 @@ func (h *Host) Refresh(made *Certificates, now time.Time) error {
 
 // equivalentTo reports whether c can stand in for newly issued certificates. It must have the same
 // key, cover all of their hosts, and verify against their trust bundle.
-func (c *Certificates) equivalentTo(made *Certificates, now time.Time) bool {
-	was, err := parseCertificate(c.Peer)
+func (c *Certificates) equivalentTo(issued *Certificates, now time.Time) bool {
+	current, err := parseCertificate(c.Peer)
 	if err != nil {
 		return false
 	}
-	is, err := parseCertificate(made.Peer)
-	lacks := func(host string) bool { return was.VerifyHostname(host) != nil }
-	return err == nil && sameKey(was, is) && !slices.ContainsFunc(hostsIn(is), lacks) && verifyChain(c.Peer, made.Members, now) == nil
+	next, err := parseCertificate(issued.Peer)
+	lacks := func(host string) bool { return current.VerifyHostname(host) != nil }
+	return err == nil && sameKey(current, next) && !slices.ContainsFunc(hostsIn(next), lacks) && verifyChain(c.Peer, issued.Members, now) == nil
 }

@@ -15,8 +15,8 @@ import (
 // issuedDirectory holds one record for each client certificate, named after its serial number.
 const issuedDirectory = Directory + "/issued"
 
-// issued is the record of a client certificate. The certificate itself is not stored.
-type issued struct {
+// issuedRecord is the record of a client certificate. The certificate itself is not stored.
+type issuedRecord struct {
 	User     string    `json:"user"` // empty if the certificate is known only from a member's revocation list
 	Issued   time.Time `json:"made"`
 	NotAfter time.Time `json:"ends"`
@@ -28,42 +28,42 @@ type issued struct {
 func (c *caCert) id() string { return c.cert.SerialNumber.Text(16) }
 
 // recordIssued adds a record and removes the expired ones.
-func (a *CA) recordIssued(i issued, serial *big.Int, now time.Time) error {
-	old, err := a.issued()
-	for name, it := range old {
-		if now.After(it.NotAfter) {
+func (a *CA) recordIssued(record issuedRecord, serial *big.Int, now time.Time) error {
+	old, err := a.readIssued()
+	for name, earlier := range old {
+		if now.After(earlier.NotAfter) {
 			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, name)))
 		}
 	}
-	return errors.Join(err, a.merge(map[string]issued{serial.Text(16): i}))
+	return errors.Join(err, a.mergeIssued(map[string]issuedRecord{serial.Text(16): record}))
 }
 
-// merge adds records to the local ones. A record only ever gains information (its user, or its
+// mergeIssued adds records to the local ones. A record only ever gains information (its user, or its
 // revocation), so signers converge regardless of the order of merges.
-func (a *CA) merge(incoming map[string]issued) error {
+func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
 	if len(incoming) == 0 {
 		return nil
 	}
 	a.issuedMu.Lock()
 	defer a.issuedMu.Unlock()
-	known, err := a.issued()
+	known, err := a.readIssued()
 	if err != nil {
 		return err
 	}
-	for serial, i := range incoming {
+	for serial, record := range incoming {
 		if n, ok := new(big.Int).SetString(serial, 16); !ok || n.Text(16) != serial {
 			return fmt.Errorf("invalid serial number %q", serial)
 		}
 		was, has := known[serial]
-		if has && (was.Revoked || !i.Revoked) && (was.User != "" || i.User == "") || !a.now().Before(i.NotAfter) {
+		if has && (was.Revoked || !record.Revoked) && (was.User != "" || record.User == "") || !a.now().Before(record.NotAfter) {
 			continue
 		}
-		revoked := was.Revoked || i.Revoked
+		revoked := was.Revoked || record.Revoked
 		if was.User != "" {
-			i = was
+			record = was
 		}
-		i.Revoked = revoked
-		text, err := json.Marshal(i)
+		record.Revoked = revoked
+		text, err := json.Marshal(record)
 		if err != nil {
 			return err
 		}
@@ -77,13 +77,13 @@ func (a *CA) merge(incoming map[string]issued) error {
 
 // unexpired returns the records that have not expired. The times are in UTC, so that the records
 // hash to the same value on every host.
-func (a *CA) unexpired() (map[string]issued, error) {
-	records, err := a.issued()
-	all := map[string]issued{}
-	for serial, i := range records {
-		if a.now().Before(i.NotAfter) {
-			i.Issued, i.NotAfter = i.Issued.UTC(), i.NotAfter.UTC()
-			all[serial] = i
+func (a *CA) unexpired() (map[string]issuedRecord, error) {
+	records, err := a.readIssued()
+	all := map[string]issuedRecord{}
+	for serial, record := range records {
+		if a.now().Before(record.NotAfter) {
+			record.Issued, record.NotAfter = record.Issued.UTC(), record.NotAfter.UTC()
+			all[serial] = record
 		}
 	}
 	return all, err
@@ -91,11 +91,11 @@ func (a *CA) unexpired() (map[string]issued, error) {
 
 // newestByUser returns each user's newest unrevoked certificate. Its clients may still use an older
 // one; see Use.
-func newestByUser(all map[string]issued) map[string]issued {
-	newest := map[string]issued{}
-	for _, i := range all {
-		if !i.Revoked && !i.Issued.Before(newest[i.User].Issued) {
-			newest[i.User] = i
+func newestByUser(all map[string]issuedRecord) map[string]issuedRecord {
+	newest := map[string]issuedRecord{}
+	for _, record := range all {
+		if !record.Revoked && !record.Issued.Before(newest[record.User].Issued) {
+			newest[record.User] = record
 		}
 	}
 	return newest
@@ -113,15 +113,15 @@ type Expiry struct {
 func (a *CA) Expiries() ([]Expiry, error) {
 	records, err := a.unexpired()
 	var all []Expiry
-	for user, i := range newestByUser(records) {
-		all = append(all, Expiry{User: user, At: i.NotAfter, Validity: i.NotAfter.Sub(i.Issued)})
+	for user, record := range newestByUser(records) {
+		all = append(all, Expiry{User: user, At: record.NotAfter, Validity: record.NotAfter.Sub(record.Issued)})
 	}
 	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
 	return all, err
 }
 
-// issued returns all records, keyed by serial number.
-func (a *CA) issued() (map[string]issued, error) {
+// readIssued returns all records, keyed by serial number.
+func (a *CA) readIssued() (map[string]issuedRecord, error) {
 	entries, err := fs.ReadDir(a.files.Root.FS(), issuedDirectory)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -129,7 +129,7 @@ func (a *CA) issued() (map[string]issued, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := map[string]issued{}
+	all := map[string]issuedRecord{}
 	for _, e := range entries {
 		if filepath.Ext(e.Name()) != "" {
 			continue // a temporary file
@@ -141,12 +141,12 @@ func (a *CA) issued() (map[string]issued, error) {
 		if err != nil {
 			return nil, err
 		}
-		var i issued
-		if err := json.Unmarshal(text, &i); err != nil {
+		var record issuedRecord
+		if err := json.Unmarshal(text, &record); err != nil {
 			return nil, fmt.Errorf("cannot read the user and revocation status of the certificate with serial number %s; restore %s from a copy, or remove it: %w",
 				e.Name(), filepath.Join(issuedDirectory, e.Name()), err)
 		}
-		all[e.Name()] = i
+		all[e.Name()] = record
 	}
 	return all, nil
 }

@@ -25,13 +25,13 @@ const maxRequestBytes = 64 << 10
 // joinRequest is the message that a joining host sends. It is idempotent, and the host repeats it
 // until its member is a voter.
 type joinRequest struct {
-	Secret  []byte    `json:"secret"` // the token's secret; nil if a member authenticates with its key
-	Name    string    `json:"name"`
-	PeerURL string    `json:"peer-url"`
-	Request []byte    `json:"request"` // PKCS #10 request, signed with the host's private key
-	Clock   time.Time `json:"clock"`
-	Member  member.ID `json:"member,omitempty"` // the member whose data the host has, or 0
-	Serves  bool      `json:"serves,omitempty"` // that member has loaded certificates from the built-in CA
+	Secret    []byte    `json:"secret"` // the token's secret; nil if a member authenticates with its key
+	Name      string    `json:"name"`
+	PeerURL   string    `json:"peer-url"`
+	Request   []byte    `json:"request"` // PKCS #10 request, signed with the host's private key
+	Clock     time.Time `json:"clock"`
+	Member    member.ID `json:"member,omitempty"` // the member whose data the host has, or 0
+	IsServing bool      `json:"serves,omitempty"` // that member has loaded certificates from the built-in CA
 	// Certificate is that member's peer certificate, in PEM.
 	Certificate []byte `json:"certificate,omitempty"`
 	// DryRun carries the signing request in place of Request when the server must not change
@@ -57,7 +57,7 @@ type JoinResponse struct {
 	Certificates *Certificates `json:"certificates,omitempty"`
 	Member       member.ID     `json:"member,omitempty"` // the joining host's member ID
 	Cluster      []Peer        `json:"cluster,omitempty"`
-	Votes        bool          `json:"votes,omitempty"`
+	IsVoter      bool          `json:"votes,omitempty"`
 	// ClusterID is 0 if the server runs kvd 1.10 or older.
 	ClusterID member.ClusterID `json:"cluster-id,omitempty"`
 	// Settings holds the options that must be the same on all members, keyed by name.
@@ -96,55 +96,55 @@ const reasonUnreadable = "the request cannot be read: do both hosts have the sam
 // joiningHost is a parsed joinRequest.
 type joiningHost struct {
 	JoinedHost
-	host, port string // from the host's peer URL
-	key        crypto.PublicKey
-	rawKey     []byte // in DER
-	clock      time.Time
-	memberID   member.ID         // the member whose data the host has, or 0
-	cert       *x509.Certificate // that member's peer certificate, not yet verified; may be nil
-	chain      []byte            // cert and its intermediates, in PEM
-	serves     bool              // that member has loaded certificates from the built-in CA
-	bound      bool              // the signed request includes this connection's channel binding
-	dryRun     bool
-	preview    bool
-	replaces   member.ID
-	from, to   net.Addr // the remote and local addresses of the connection
+	host, port            string // from the host's peer URL
+	key                   crypto.PublicKey
+	rawKey                []byte // in DER
+	clock                 time.Time
+	memberID              member.ID         // the member whose data the host has, or 0
+	cert                  *x509.Certificate // that member's peer certificate, not yet verified; may be nil
+	chain                 []byte            // cert and its intermediates, in PEM
+	isServing             bool              // that member has loaded certificates from the built-in CA
+	channelBound          bool              // the signed request includes this connection's channel binding
+	dryRun                bool
+	preview               bool
+	replaces              member.ID
+	remoteAddr, localAddr net.Addr // the remote and local addresses of the connection
 }
 
 // parse validates a request that arrived on conn.
-func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
-	request, err := x509.ParseCertificateRequest(append(q.Request, q.DryRun...))
-	if err != nil || CheckRequestSignature(request) != nil || len(q.Secret) != secretBytes && q.Secret != nil {
+func (r *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
+	request, err := x509.ParseCertificateRequest(append(r.Request, r.DryRun...))
+	if err != nil || CheckRequestSignature(request) != nil || len(r.Secret) != secretBytes && r.Secret != nil {
 		return nil, rejected(reasonUnreadable)
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)
-	a := &joiningHost{
-		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
-		clock: q.Clock, memberID: q.Member, serves: q.Serves, dryRun: q.DryRun != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
-		preview: q.Preview, replaces: q.Replaces,
+	host := &joiningHost{
+		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: r.Name, URL: r.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
+		clock: r.Clock, memberID: r.Member, isServing: r.IsServing, dryRun: r.DryRun != nil, remoteAddr: conn.RemoteAddr(), localAddr: conn.LocalAddr(),
+		preview: r.Preview, replaces: r.Replaces,
 	}
 	binding := channelBinding(conn)
-	a.bound = binding != "" && request.Subject.SerialNumber == binding
-	if cert, err := parseCertificate(q.Certificate); err == nil {
-		a.cert, a.chain = cert, q.Certificate
+	host.channelBound = binding != "" && request.Subject.SerialNumber == binding
+	if cert, err := parseCertificate(r.Certificate); err == nil {
+		host.cert, host.chain = cert, r.Certificate
 	}
-	u, err := url.Parse(q.PeerURL)
+	u, err := url.Parse(r.PeerURL)
 	if err != nil || u.Scheme != "https" || u.Port() == "" || u.Hostname() == "" || u.Path != "" {
-		return nil, rejected("invalid peer URL %q: expected https://HOST:PORT", q.PeerURL)
+		return nil, rejected("invalid peer URL %q: expected https://HOST:PORT", r.PeerURL)
 	}
-	a.host, a.port = u.Hostname(), u.Port()
-	if !ValidName(q.Name) && (q.Secret != nil || q.Name != "") { // A member has no name until it has seen a leader.
-		return nil, rejected("invalid member name %q", q.Name)
+	host.host, host.port = u.Hostname(), u.Port()
+	if !ValidName(r.Name) && (r.Secret != nil || r.Name != "") { // A member has no name until it has seen a leader.
+		return nil, rejected("invalid member name %q", r.Name)
 	}
-	return a, nil
+	return host, nil
 }
 
 // hosts returns the host's source address and its advertised host. Other members require both in
 // its certificate.
-func (a *joiningHost) hosts() []string { return append(ipOf(a.from), a.host) }
+func (h *joiningHost) hosts() []string { return append(ipOf(h.remoteAddr), h.host) }
 
-func (a *joiningHost) checkClock(now time.Time) error {
-	if off := a.clock.Sub(now).Abs(); off > clockSkew {
+func (h *joiningHost) checkClock(now time.Time) error {
+	if off := h.clock.Sub(now).Abs(); off > clockSkew {
 		return rejected("the clocks of the two hosts are %v apart, and certificate validity depends on the time; synchronize them, for example with systemd-timesyncd", off.Round(time.Second))
 	}
 	return nil
@@ -158,19 +158,19 @@ func ValidName(name string) bool {
 // findMember returns the existing member that corresponds to the host, or nil if there is none. It
 // rejects a host whose name, URL or data conflicts with the membership. earlier is the record of
 // the host's previous request, or nil if this is its first.
-func (a *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
-	if earlier != nil && (earlier.Name != a.Name || earlier.URL != a.URL) {
+func (h *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
+	if earlier != nil && (earlier.Name != h.Name || earlier.URL != h.URL) {
 		return nil, rejected("this host has already started to join as %s at %s; repeat the command with the same arguments, or %s", earlier.Name, earlier.URL, remedyReset)
 	}
-	at := slices.IndexFunc(all, func(m member.Member) bool { return slices.Contains(m.PeerURLs, a.URL) })
+	at := slices.IndexFunc(all, func(m member.Member) bool { return slices.Contains(m.PeerURLs, h.URL) })
 	if at >= 0 && earlier == nil {
-		return nil, rejected("member %s %s already uses %s; if that member ran on this host and has just stopped, try again in a few seconds; otherwise remove it first (kvctl member remove %[1]s)", all[at].ID, all[at].Name, a.URL)
+		return nil, rejected("member %s %s already uses %s; if that member ran on this host and has just stopped, try again in a few seconds; otherwise remove it first (kvctl member remove %[1]s)", all[at].ID, all[at].Name, h.URL)
 	}
-	if a.memberID != 0 && (at < 0 || all[at].ID != a.memberID) {
-		return nil, rejected("the host has the data of member %s, but the cluster has no such member at %s; %s", a.memberID, a.URL, remedyReset)
+	if h.memberID != 0 && (at < 0 || all[at].ID != h.memberID) {
+		return nil, rejected("the host has the data of member %s, but the cluster has no such member at %s; %s", h.memberID, h.URL, remedyReset)
 	}
 	for i, m := range all {
-		if i != at && m.Name == a.Name {
+		if i != at && m.Name == h.Name {
 			return nil, rejected("a member named %s already exists at %s; choose a different --name", m.Name, strings.Join(m.PeerURLs, ","))
 		}
 	}

@@ -22,12 +22,12 @@ const maxIdentityConns = 256
 
 // JoinClient is the joining host's side of the join protocol.
 type JoinClient struct {
-	Token   Token
-	Key     crypto.Signer // the host's private key
-	Name    string
-	PeerURL string
-	Member  member.ID // the member whose data the host has, or 0
-	Serves  bool      // that member has loaded certificates from the built-in CA
+	Token     Token
+	Key       crypto.Signer // the host's private key
+	Name      string
+	PeerURL   string
+	Member    member.ID // the member whose data the host has, or 0
+	IsServing bool      // that member has loaded certificates from the built-in CA
 	// Certificate is the peer certificate of Member, in PEM. It may have expired, and is nil if the
 	// host has lost it. If it matches Key, the request does not count as a use of the token.
 	Certificate []byte
@@ -70,32 +70,32 @@ func (c *JoinClient) send(ctx context.Context, mode sendMode) (*JoinResponse, er
 	dryRun := mode != sendJoin
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	var all []error
+	var errs []error
 	for _, address := range c.Token.Addresses {
 		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error { return c.verify(state, address) })
 		if errors.Is(err, context.DeadlineExceeded) {
 			err = fmt.Errorf("%w; check that the host is running, that no firewall blocks the port, and that no wrong MTU blocks the TLS handshake", err)
 		}
 		if err != nil {
-			all = append(all, fmt.Errorf("%s: %w", address, err))
+			errs = append(errs, fmt.Errorf("%s: %w", address, err))
 			continue
 		}
-		q, err := c.newRequest(conn, time.Now())
+		request, err := c.newRequest(conn, time.Now())
 		if err != nil {
 			return nil, errors.Join(err, conn.Close())
 		}
-		q.Secret, c.Sent = c.Token.Secret[:], c.Sent || !dryRun
-		q.Preview, q.Replaces = mode == sendPreview, c.Replaces
+		request.Secret, c.Sent = c.Token.Secret[:], c.Sent || !dryRun
+		request.Preview, request.Replaces = mode == sendPreview, c.Replaces
 		if dryRun {
-			q.DryRun, q.Request = q.Request, nil
+			request.DryRun, request.Request = request.Request, nil
 		}
-		response, err := roundTrip(ctx, conn, q)
+		response, err := roundTrip(ctx, conn, request)
 		if err != nil && asRejection(err) == nil {
 			err = fmt.Errorf("%s: %w", address, err)
 		}
 		return response, err
 	}
-	return nil, errors.Join(all...)
+	return nil, errors.Join(errs...)
 }
 
 // requestReissue requests new certificates without a token. The response has no Delivery if the
@@ -108,18 +108,18 @@ func (c *JoinClient) requestReissue(ctx context.Context, address string, now tim
 	if err != nil {
 		return nil, err
 	}
-	q, err := c.newRequest(conn, now)
+	request, err := c.newRequest(conn, now)
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
-	return roundTrip(ctx, conn, q)
+	return roundTrip(ctx, conn, request)
 }
 
 // newRequest returns a request whose signature covers the channel binding of conn.
 func (c *JoinClient) newRequest(conn net.Conn, now time.Time) (*joinRequest, error) {
 	template := &x509.CertificateRequest{Subject: pkix.Name{CommonName: c.Name, SerialNumber: channelBinding(conn)}}
 	request, err := x509.CreateCertificateRequest(rand.Reader, template, c.Key)
-	return &joinRequest{Name: c.Name, PeerURL: c.PeerURL, Request: request, Clock: now, Member: c.Member, Serves: c.Serves, Certificate: c.Certificate}, err
+	return &joinRequest{Name: c.Name, PeerURL: c.PeerURL, Request: request, Clock: now, Member: c.Member, IsServing: c.IsServing, Certificate: c.Certificate}, err
 }
 
 // verify returns an error unless the server's certificate chains to the certificate that the token

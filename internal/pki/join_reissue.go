@@ -76,7 +76,7 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 // valid member certificate. A host that has moved uses the list to find signers that have moved
 // too.
 func (s *JoinServer) referral(host *joiningHost) []Peer {
-	if host.cert == nil || !host.bound || !bytes.Equal(host.cert.RawSubjectPublicKeyInfo, host.rawKey) {
+	if host.cert == nil || !host.channelBound || !bytes.Equal(host.cert.RawSubjectPublicKeyInfo, host.rawKey) {
 		return nil
 	}
 	trusted, err := s.keyring.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
@@ -91,19 +91,19 @@ const remedyJoin = `run "kvd cluster join TOKEN" on that host, which keeps its d
 
 // reissueByToken issues certificates to a host that has a token and a member's data. The host may
 // use any key. Like reissueByKey, it does not require a quorum.
-func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, i *TokenRecord, host *joiningHost) (*JoinResponse, error) {
+func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, record *TokenRecord, host *joiningHost) (*JoinResponse, error) {
 	existing, all, err := s.knownMember(ctx, host)
 	if err != nil {
 		return nil, err
 	}
-	k, earlier := a.current(), i.host(host.Key)
-	adopts := k.migrated && isAt(*existing, host.URL) && (earlier != nil || k.step == Migrating)
+	k, earlier := a.current(), record.host(host.Key)
+	migrates := k.migrated && isAt(*existing, host.URL) && (earlier != nil || k.step == Migrating)
 	switch {
 	case earlier != nil && earlier.Member != existing.ID:
 		return nil, rejected("this host has already used the token for a member other than %s; create a new token with kvctl cluster invite", existing.ID)
 	case host.dryRun:
 		return &JoinResponse{}, nil
-	case adopts:
+	case migrates:
 		err = s.acquireRestartSlot(ctx, host, existing, earlier != nil, a.now())
 	case earlier == nil || earlier.URL != host.URL:
 		err = host.checkAddress(ctx, existing, all)
@@ -112,14 +112,14 @@ func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, i *TokenRecord, 
 		return nil, err
 	}
 	if earlier != nil || !host.provesMembership(k) {
-		if err := s.tokens.recordUse(i.ID(), host.JoinedHost.withMember(existing.ID)); err != nil {
+		if err := s.tokens.recordUse(record.ID(), host.JoinedHost.withMember(existing.ID)); err != nil {
 			return nil, err
 		}
 	}
 	if earlier == nil {
-		s.logger.Info("reissued the certificates of a member that presented a join token", "name", host.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL, "invitation", i.ID())
+		s.logger.Info("reissued the certificates of a member that presented a join token", "name", host.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL, "invitation", record.ID())
 	}
-	if a.now().Before(i.Expires) {
+	if a.now().Before(record.Expires) {
 		return s.issue(a, host, existing, all, 0)
 	}
 	// The token has expired, so only the key authenticated the host.
@@ -184,23 +184,23 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 // provesMembership reports whether the host has the private key of its member's certificate. The
 // built-in CA must have issued that certificate, which may have expired. A certificate from an
 // external CA does not count, because that CA can sign any name.
-func (a *joiningHost) provesMembership(k *keys) bool {
-	if a.cert == nil || !a.bound || a.memberID == 0 || MemberOf(a.cert) != a.memberID || !bytes.Equal(a.cert.RawSubjectPublicKeyInfo, a.rawKey) {
+func (h *joiningHost) provesMembership(k *keys) bool {
+	if h.cert == nil || !h.channelBound || h.memberID == 0 || MemberOf(h.cert) != h.memberID || !bytes.Equal(h.cert.RawSubjectPublicKeyInfo, h.rawKey) {
 		return false
 	}
-	by := k.members.issuerOf(a.cert)
+	by := k.members.issuerOf(h.cert)
 	return by != nil && !by.external
 }
 
 // checkAddress is like checkMove, for a host that chooses its name and address. It also rejects a
 // name or an address that belongs to another member.
-func (a *joiningHost) checkAddress(ctx context.Context, existing *member.Member, all []member.Member) error {
+func (h *joiningHost) checkAddress(ctx context.Context, existing *member.Member, all []member.Member) error {
 	for _, m := range all {
-		if m.ID != existing.ID && (m.Name == a.Name || isAt(m, a.URL)) {
+		if m.ID != existing.ID && (m.Name == h.Name || isAt(m, h.URL)) {
 			return rejected("member %s, named %s at %s, conflicts with this host, which has the data of member %s; check --name and --address", m.ID, m.Name, strings.Join(m.PeerURLs, ","), existing.ID)
 		}
 	}
-	return a.checkMove(ctx, existing)
+	return h.checkMove(ctx, existing)
 }
 
 // stillRunning is part of the reason for rejecting a copy of a running member. Recovery matches this
@@ -210,11 +210,11 @@ const stillRunning = " is still running at "
 // checkMove verifies that the host is reachable at the address that it claims, and that its member is
 // not still running at another address. Another member may be registered at the claimed address,
 // because hosts can swap addresses.
-func (a *joiningHost) checkMove(ctx context.Context, existing *member.Member) error {
-	if !isAt(*existing, a.URL) && runsAt(ctx, existing.ID, existing.PeerURLs) {
-		return rejected("member %s"+stillRunning+"%s, but this host (%s) has the same member's data; if this host is a copy, %s; if you moved the member, stop it at the old address and restart it here", existing.ID, strings.Join(existing.PeerURLs, ","), a.URL, remedyReset)
+func (h *joiningHost) checkMove(ctx context.Context, existing *member.Member) error {
+	if !isAt(*existing, h.URL) && runsAt(ctx, existing.ID, existing.PeerURLs) {
+		return rejected("member %s"+stillRunning+"%s, but this host (%s) has the same member's data; if this host is a copy, %s; if you moved the member, stop it at the old address and restart it here", existing.ID, strings.Join(existing.PeerURLs, ","), h.URL, remedyReset)
 	}
-	return a.checkReachable(ctx)
+	return h.checkReachable(ctx)
 }
 
 // runsAt reports whether a server at one of the URLs presents a certificate with the given member
@@ -240,13 +240,13 @@ func certificateAt(ctx context.Context, address string) (*x509.Certificate, erro
 
 // checkReachable connects back to the host's peer address and requires the host's key there. This
 // prevents the use of a token for an unreachable address or for the address of another host.
-func (a *joiningHost) checkReachable(ctx context.Context) error {
-	address := net.JoinHostPort(a.host, a.port)
+func (h *joiningHost) checkReachable(ctx context.Context) error {
+	address := net.JoinHostPort(h.host, h.port)
 	cert, err := certificateAt(ctx, address)
 	switch {
 	case err != nil:
-		return rejected("the member at %v cannot reach this host at %s (%v); members connect to each other, so check --address and the firewall for port %s", a.to, address, err, a.port)
-	case !bytes.Equal(cert.RawSubjectPublicKeyInfo, a.rawKey):
+		return rejected("the member at %v cannot reach this host at %s (%v); members connect to each other, so check --address and the firewall for port %s", h.localAddr, address, err, h.port)
+	case !bytes.Equal(cert.RawSubjectPublicKeyInfo, h.rawKey):
 		return rejected("a different server is listening at %s; check --address and where it routes to; if that server is a member whose key is lost, stop it first", address)
 	}
 	return nil

@@ -213,7 +213,7 @@ func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
 		g.Token, g.Member = token, 2
 		testkit.Must(t, g.Check(t.Context()))
 		a := testkit.Value(join(t, g))(t)
-		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || verifyChain(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
+		if !a.IsVoter || a.Member != 2 || a.Settings["shared"] != "yes" || verifyChain(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
 			t.Errorf("it is answered %+v", a)
 		}
 	}
@@ -270,7 +270,7 @@ func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 
 func TestCertificatesNameTheAddressesThatHostsConnectFrom(t *testing.T) {
 	i := newJoinFixture(t)
-	who := &joiningHost{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
+	who := &joiningHost{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", remoteAddr: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
 	key := newKey(t)
 	who.key = key.Public()
 	a := testkit.Value(i.server.issue(i.authority, who, &member.Member{ID: 2}, nil, 0))(t)

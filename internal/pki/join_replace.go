@@ -12,21 +12,21 @@ import (
 	"kvd/internal/state/member"
 )
 
-// Standing is the cluster's view of the member whose data a joining host has.
-type Standing string
+// MemberState is the cluster's view of the member whose data a joining host has.
+type MemberState string
 
-// The standings of a member.
+// The states of a member.
 const (
-	StandingMember  Standing = "member"
-	StandingCorrupt Standing = "corrupt" // a member that a CORRUPT alarm applies to
-	StandingRemoved Standing = "removed"
-	StandingUnknown Standing = "unknown" // the host has no data, or the data of another cluster
+	MemberActive  MemberState = "member"
+	MemberCorrupt MemberState = "corrupt" // a member that a CORRUPT alarm applies to
+	MemberRemoved MemberState = "removed"
+	MemberUnknown MemberState = "unknown" // the host has no data, or the data of another cluster
 )
 
 // Preview describes what would happen if a host joined as a new member, without its present data.
 type Preview struct {
-	Standing Standing `json:"standing"`
-	Cluster  []Peer   `json:"cluster"`
+	MemberState MemberState `json:"standing"`
+	Cluster     []Peer      `json:"cluster"`
 	// Replaces is the member with the host's name, which the cluster would remove first, or 0.
 	Replaces   member.ID `json:"replaces,omitempty"`
 	ReplacesAt []string  `json:"replaces-at,omitempty"` // that member's peer URLs
@@ -56,9 +56,9 @@ func (c *JoinClient) Preview(ctx context.Context) (*Preview, error) {
 func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, host *joiningHost, now time.Time) *Preview {
 	c := s.cluster.View()
 	all := c.Members.Membership()
-	p := &Preview{Standing: standingOf(host.memberID, c), Cluster: PeersOf(all, 0, ""), Members: all, Vacancy: c.Vacancy().Awaits(host.Name)}
+	p := &Preview{MemberState: memberStateOf(host.memberID, c), Cluster: PeersOf(all, 0, ""), Members: all, Vacancy: c.Vacancy().Awaits(host.Name)}
 	var old survey.Member
-	if m := host.namesake(all, record.host(host.Key)); m != nil {
+	if m := host.replacedMember(all, record.host(host.Key)); m != nil {
 		old, _ = c.Members.Find(m.ID)
 	}
 	// A host stops its own member before it asks for the removal.
@@ -89,24 +89,24 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 	return p
 }
 
-func standingOf(id member.ID, c survey.Cluster) Standing {
+func memberStateOf(id member.ID, c survey.Cluster) MemberState {
 	_, isListed := c.Members.Find(id)
 	switch {
 	case slices.Contains(c.Removed, id):
-		return StandingRemoved
+		return MemberRemoved
 	case !isListed:
-		return StandingUnknown
+		return MemberUnknown
 	case slices.Contains(c.Corrupt, id) || slices.Contains(c.Corrupt, 0):
-		return StandingCorrupt
+		return MemberCorrupt
 	}
-	return StandingMember
+	return MemberActive
 }
 
-// namesake returns the member that the host would replace, or nil. That is the member with the
+// replacedMember returns the member that the host would replace, or nil. That is the member with the
 // host's name, or an unstarted member at its URL that the host did not add with this token.
-func (a *joiningHost) namesake(all []member.Member, earlier *JoinedHost) *member.Member {
+func (h *joiningHost) replacedMember(all []member.Member, earlier *JoinedHost) *member.Member {
 	at := slices.IndexFunc(all, func(m member.Member) bool {
-		return m.Name == a.Name || !m.Started() && earlier == nil && isAt(m, a.URL)
+		return m.Name == h.Name || !m.Started() && earlier == nil && isAt(m, h.URL)
 	})
 	if at < 0 {
 		return nil
@@ -116,8 +116,8 @@ func (a *joiningHost) namesake(all []member.Member, earlier *JoinedHost) *member
 
 // checkReplacement returns an error if the host could not join even after the given member is
 // removed. An ID of 0 means that no member is removed.
-func (a *joiningHost) checkReplacement(known Membership, record *TokenRecord, old member.ID, now time.Time) error {
-	earlier := record.host(a.Key)
+func (h *joiningHost) checkReplacement(known Membership, record *TokenRecord, old member.ID, now time.Time) error {
+	earlier := record.host(h.Key)
 	switch {
 	case earlier == nil:
 		if err := record.checkUsable(now, known); err != nil {
@@ -129,9 +129,9 @@ func (a *joiningHost) checkReplacement(known Membership, record *TokenRecord, ol
 		return record.errExpired()
 	}
 	for _, m := range known.Members() {
-		if m.ID != old && (m.ID == a.memberID || m.Name == a.Name || isAt(m, a.URL)) {
+		if m.ID != old && (m.ID == h.memberID || m.Name == h.Name || isAt(m, h.URL)) {
 			return rejected("member %s, named %s at %s, conflicts with this host, named %s at %s; check --name and --address, or run kvctl member remove %[1]s",
-				m.ID, m.Name, strings.Join(m.PeerURLs, ","), a.Name, a.URL)
+				m.ID, m.Name, strings.Join(m.PeerURLs, ","), h.Name, h.URL)
 		}
 	}
 	return nil

@@ -80,22 +80,22 @@ func (s *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // interrupts reads and writes
 	defer stop()
 	from := conn.RemoteAddr().String()
-	var q joinRequest
+	var request joinRequest
 	err := conn.SetReadDeadline(time.Now().Add(requestTimeout))
 	if err == nil {
-		err = json.NewDecoder(io.LimitReader(conn, maxRequestBytes)).Decode(&q)
+		err = json.NewDecoder(io.LimitReader(conn, maxRequestBytes)).Decode(&request)
 	}
 	if err != nil {
 		s.logger.Debug("invalid join request", "remote", from, "error", err)
 		return
 	}
-	response, err := s.handle(ctx, &q, conn)
+	response, err := s.handle(ctx, &request, conn)
 	if rejection := asRejection(err); rejection != nil {
 		response = &JoinResponse{Rejected: rejection.Reason, Known: rejection.Known}
-		s.logger.Warn("rejected a join request", "remote", from, "name", q.Name, "peer-url", q.PeerURL, "reason", rejection.Reason)
+		s.logger.Warn("rejected a join request", "remote", from, "name", request.Name, "peer-url", request.PeerURL, "reason", rejection.Reason)
 	} else if err != nil {
 		response = &JoinResponse{Wait: err.Error()}
-		s.logger.Warn("postponed a join request", "remote", from, "name", q.Name, "error", err)
+		s.logger.Warn("postponed a join request", "remote", from, "name", request.Name, "error", err)
 	}
 	if err := json.NewEncoder(conn).Encode(response); err != nil {
 		s.logger.Debug("failed to send the join response", "remote", from, "error", err)
@@ -104,29 +104,29 @@ func (s *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 
 // handle performs the next step of a host's join. It makes all checks that can reject the request
 // before it changes anything.
-func (s *JoinServer) handle(ctx context.Context, q *joinRequest, conn net.Conn) (*JoinResponse, error) {
-	if q.IsRemoved != 0 {
-		return &JoinResponse{Removed: s.cluster.Known().Removed(q.IsRemoved)}, nil
+func (s *JoinServer) handle(ctx context.Context, request *joinRequest, conn net.Conn) (*JoinResponse, error) {
+	if request.IsRemoved != 0 {
+		return &JoinResponse{Removed: s.cluster.Known().Removed(request.IsRemoved)}, nil
 	}
-	if q.Rejoin != nil {
-		return s.handleRejoin(ctx, q.Rejoin, conn)
+	if request.Rejoin != nil {
+		return s.handleRejoin(ctx, request.Rejoin, conn)
 	}
-	host, err := q.parse(conn)
+	host, err := request.parse(conn)
 	if err != nil {
 		return nil, err
 	}
 	a := s.keyring.CA()
 	switch {
-	case q.Secret == nil && s.cluster.Known().Removed(host.memberID):
+	case request.Secret == nil && s.cluster.Known().Removed(host.memberID):
 		return nil, errRemoved(host.memberID)
-	case q.Secret == nil && (a == nil || a.External()):
+	case request.Secret == nil && (a == nil || a.External()):
 		return &JoinResponse{Wait: "this host does not have the CA keys", Cluster: s.referral(host)}, nil
-	case q.Secret == nil:
+	case request.Secret == nil:
 		return s.reissueByKey(ctx, a, host)
 	case a == nil:
 		return nil, rejected("the host that created the token no longer has the CA keys; create a new token with kvctl cluster invite")
 	}
-	return s.handleToken(ctx, a, [secretBytes]byte(q.Secret), host)
+	return s.handleToken(ctx, a, [secretBytes]byte(request.Secret), host)
 }
 
 // handleToken handles a request that carries a join token.
@@ -175,7 +175,7 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 // issue issues the certificates for a member's host and reports the progress of its join. A
 // validity of 0 selects the policy's validity period.
 func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, all []member.Member, validity time.Duration) (_ *JoinResponse, err error) {
-	response := &JoinResponse{Member: existing.ID, ClusterID: s.cluster.ID(), Cluster: PeersOf(all, existing.ID, host.Name), Votes: existing.Started() && !existing.Learner, Settings: s.cluster.Settings()}
+	response := &JoinResponse{Member: existing.ID, ClusterID: s.cluster.ID(), Cluster: PeersOf(all, existing.ID, host.Name), IsVoter: existing.Started() && !existing.Learner, Settings: s.cluster.Settings()}
 	switch {
 	case !existing.Started():
 		response.Wait = "the member has not started"
@@ -197,7 +197,7 @@ func (s *JoinServer) findOrAddMember(ctx context.Context, record *TokenRecord, h
 	if err != nil {
 		return nil, nil, err
 	}
-	old := host.namesake(all, nil)
+	old := host.replacedMember(all, nil)
 	if old == nil || old.ID != host.replaces {
 		old = &member.Member{}
 		if existing, err := host.findMember(all, record.host(host.Key)); err != nil || existing != nil {

@@ -233,7 +233,7 @@ func TestRepeatingAJoinRequestLeadsToAVote(t *testing.T) {
 	asks := func(want string, votes bool) {
 		t.Helper()
 		a := testkit.Value(join(t, g))(t)
-		if a.Votes != votes || a.Wait != want || a.Member != 2 || len(a.Cluster) != 2 || a.Cluster[1].Name != "two" || a.Cluster[1].PeerURLs[0] != g.PeerURL {
+		if a.IsVoter != votes || a.Wait != want || a.Member != 2 || len(a.Cluster) != 2 || a.Cluster[1].Name != "two" || a.Cluster[1].PeerURLs[0] != g.PeerURL {
 			t.Errorf("want %q, votes %t, answered %+v", want, votes, a)
 		}
 		cert := certIn(t, a.Certificates.Peer)

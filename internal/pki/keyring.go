@@ -83,7 +83,7 @@ func (r *Keyring) Renew(ctx context.Context, fleet Fleet) error {
 // Routes registers the endpoints that other signers call on the peer port.
 func (r *Keyring) Routes(mux *http.ServeMux) {
 	HandlePeer(mux, statusEndpoint, func(_ *http.Request, caller version) (any, error) { return r.status(caller) })
-	HandlePeer(mux, keysEndpoint, func(_ *http.Request, d signedMessage) (any, error) { return r.receive(&d) })
+	HandlePeer(mux, keysEndpoint, func(_ *http.Request, msg signedMessage) (any, error) { return r.receive(&msg) })
 }
 
 // keyringStatus is what a member reports about its keyring.
@@ -121,42 +121,42 @@ func (r *Keyring) status(caller version) (keyringStatus, error) {
 // keyUpdate is the message that one signer sends to another. A newer version without Keys tells the
 // receiver to delete its keys.
 type keyUpdate struct {
-	Version version           `json:"version"`
-	Keys    *keysText         `json:"keys,omitempty"`
-	Issued  map[string]issued `json:"issued"`
+	Version version                 `json:"version"`
+	Keys    *keysText               `json:"keys,omitempty"`
+	Issued  map[string]issuedRecord `json:"issued"`
 }
 
 // receive applies a keyUpdate that a trusted CA has signed, and returns this member's
 // issued-certificate records.
-func (r *Keyring) receive(d *signedMessage) (map[string]issued, error) {
+func (r *Keyring) receive(msg *signedMessage) (map[string]issuedRecord, error) {
 	trusted, err := r.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
 	if err != nil {
 		return nil, err
 	}
-	if err := d.verify(trusted); err != nil {
+	if err := msg.verify(trusted); err != nil {
 		return nil, err
 	}
-	var p keyUpdate
-	if err := json.Unmarshal(d.Content, &p); err != nil {
+	var update keyUpdate
+	if err := json.Unmarshal(msg.Content, &update); err != nil {
 		return nil, err
 	}
 	r.receiving.Lock()
 	defer r.receiving.Unlock()
 	a := r.CA()
 	if a == nil {
-		return nil, r.install(&p)
+		return nil, r.install(&update)
 	}
-	if err := a.merge(p.Issued); err != nil {
+	if err := a.mergeIssued(update.Issued); err != nil {
 		return nil, err
 	}
 	known, err := a.unexpired()
 	if err != nil {
 		return nil, err
 	}
-	if p.Keys != nil {
-		return known, a.updateKeys(p.Keys)
+	if update.Keys != nil {
+		return known, a.updateKeys(update.Keys)
 	}
-	retired, err := a.deleteKeys(p.Version)
+	retired, err := a.deleteKeys(update.Version)
 	if retired {
 		r.setCA(nil)
 		r.logger.Info("deleted the CA keys from this host because it is no longer a signer")
@@ -166,19 +166,19 @@ func (r *Keyring) receive(d *signedMessage) (map[string]issued, error) {
 
 // install makes this member a signer. It writes the keys after the records, so that the member
 // never signs without knowing the revocations, even after a crash.
-func (r *Keyring) install(p *keyUpdate) error {
-	if p.Keys == nil {
+func (r *Keyring) install(update *keyUpdate) error {
+	if update.Keys == nil {
 		return nil
 	}
 	if err := r.Locked(); err != nil && r.files.Secret == nil {
 		return fmt.Errorf("install the CA keys on this host: %w", err)
 	}
-	k, err := p.Keys.keys(nil)
+	k, err := update.Keys.keys(nil)
 	if err != nil {
 		return err
 	}
 	a := newCA(r.files, k, r.now)
-	if err := a.merge(p.Issued); err != nil {
+	if err := a.mergeIssued(update.Issued); err != nil {
 		return err
 	}
 	if err := k.write(r.files); err != nil {

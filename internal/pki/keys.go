@@ -146,34 +146,34 @@ func (text *keysText) parseCAs(purpose string, from []caText, secret []byte) (li
 	return list, nil
 }
 
-func (t caText) parse(secret []byte) (s caCert, err error) {
-	s.cert, err = parseCertificate([]byte(t.Certificate))
+func (t caText) parse(secret []byte) (c caCert, err error) {
+	c.cert, err = parseCertificate([]byte(t.Certificate))
 	if err != nil || t.External {
-		s.external = t.External
-		return s, err
+		c.external = t.External
+		return c, err
 	}
 	key := []byte(t.Key)
 	if t.Sealed != nil && secret != nil {
-		if key, err = unseal(secret, t.Sealed, s.cert); err != nil {
-			return s, err
+		if key, err = unseal(secret, t.Sealed, c.cert); err != nil {
+			return c, err
 		}
 	}
 	if len(key) > 0 || t.Sealed == nil {
-		s.key, err = ParseKey(key)
+		c.key, err = ParseKey(key)
 		if err != nil {
-			return s, err
+			return c, err
 		}
 	}
 	if t.CrossSigned != "" {
-		s.crossSigned, err = parseCertificate([]byte(t.CrossSigned))
+		c.crossSigned, err = parseCertificate([]byte(t.CrossSigned))
 		if err != nil {
-			return s, err
+			return c, err
 		}
 	}
 	if t.ParentChain != "" {
-		s.parentChain, err = parseCertificates([]byte(t.ParentChain))
+		c.parentChain, err = parseCertificates([]byte(t.ParentChain))
 	}
-	return s, err
+	return c, err
 }
 
 func (k *keys) write(files Files) error {
@@ -191,10 +191,10 @@ func (k *keys) write(files Files) error {
 // publicText returns the encoding without the private keys.
 func (k *keys) publicText() *keysText {
 	texts := func(all caList) (list []caText) {
-		for _, s := range all {
-			t := caText{Certificate: string(encodeCerts(s.cert)), External: s.external, ParentChain: string(encodeCerts(s.parentChain...))}
-			if s.crossSigned != nil {
-				t.CrossSigned = string(encodeCerts(s.crossSigned))
+		for _, c := range all {
+			t := caText{Certificate: string(encodeCerts(c.cert)), External: c.external, ParentChain: string(encodeCerts(c.parentChain...))}
+			if c.crossSigned != nil {
+				t.CrossSigned = string(encodeCerts(c.crossSigned))
 			}
 			list = append(list, t)
 		}
@@ -214,11 +214,11 @@ func (k *keys) text(secret []byte) (*keysText, error) {
 		from caList
 		to   []caText
 	}{{k.members, text.Members}, {k.clients, text.Clients}} {
-		for i, s := range kind.from {
-			if s.external {
+		for i, c := range kind.from {
+			if c.external {
 				continue
 			}
-			der, err := x509.MarshalPKCS8PrivateKey(s.key)
+			der, err := x509.MarshalPKCS8PrivateKey(c.key)
 			if err != nil {
 				return nil, err
 			}
@@ -227,7 +227,7 @@ func (k *keys) text(secret []byte) (*keysText, error) {
 				kind.to[i].Key = string(key)
 				continue
 			}
-			kind.to[i].Sealed, err = seal(secret, key, s.cert)
+			kind.to[i].Sealed, err = seal(secret, key, c.cert)
 			if err != nil {
 				return nil, err
 			}

@@ -103,20 +103,20 @@ func entry(of, purpose string, text []byte) Entry {
 
 // clientEntries lists the client certificates that have not expired.
 func (a *CA) clientEntries() ([]Entry, error) {
-	records, err := a.issued()
+	records, err := a.readIssued()
 	active, newest := a.current().clients.active().id(), newestByUser(records)
 	var list []Entry
-	for serial, i := range records {
-		if a.now().After(i.NotAfter) {
+	for serial, record := range records {
+		if a.now().After(record.NotAfter) {
 			continue
 		}
-		e := Entry{Of: "user " + cmp.Or(i.User, "(unknown)"), For: clientPurpose, NotAfter: i.NotAfter, Serial: serial}
+		e := Entry{Of: "user " + cmp.Or(record.User, "(unknown)"), For: clientPurpose, NotAfter: record.NotAfter, Serial: serial}
 		switch {
-		case i.Revoked:
+		case record.Revoked:
 			e.Note = "revoked"
-		case i.Issuer != active && newest[i.User].Issuer != active:
+		case record.Issuer != active && newest[record.User].Issuer != active:
 			e.Note = "issued by the old CA; issue a new one"
-		case i.Issuer != active:
+		case record.Issuer != active:
 			e.Note = "issued by the old CA, and replaced"
 		}
 		list = append(list, e)

@@ -105,11 +105,11 @@ func withTLS(text string) string {
 // acquireRestartSlot admits a migrating member if the request comes from the member's own host and
 // no other member is restarting. It releases the slot when the member reports that it is serving
 // again.
-func (s *JoinServer) acquireRestartSlot(ctx context.Context, joining *joiningHost, existing *member.Member, known bool, now time.Time) error {
-	if !known && !comesFrom(ctx, joining.from, existing.PeerURLs) {
-		return rejected("the request comes from %v, but member %s %s is at %s; run the command on the member's host", joining.from, existing.ID, existing.Name, strings.Join(existing.PeerURLs, ","))
+func (s *JoinServer) acquireRestartSlot(ctx context.Context, host *joiningHost, existing *member.Member, known bool, now time.Time) error {
+	if !known && !comesFrom(ctx, host.remoteAddr, existing.PeerURLs) {
+		return rejected("the request comes from %v, but member %s %s is at %s; run the command on the member's host", host.remoteAddr, existing.ID, existing.Name, strings.Join(existing.PeerURLs, ","))
 	}
-	if joining.serves {
+	if host.isServing {
 		if s.restart.member == existing.ID {
 			s.restart = restartSlot{}
 		}

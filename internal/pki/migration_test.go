@@ -69,13 +69,13 @@ func TestMembersMigrateOneAtATime(t *testing.T) {
 		return join(t, g)
 	}
 	two, three := newJoinClient(t, token, "two"), newJoinClient(t, token, "three")
-	if a, err := asks(two, 2, "https://127.0.0.1:2"); err != nil || a.Certificates == nil || !a.Votes || a.Member != 2 {
+	if a, err := asks(two, 2, "https://127.0.0.1:2"); err != nil || a.Certificates == nil || !a.IsVoter || a.Member != 2 {
 		t.Errorf("two is answered %+v, %v", a, err)
 	}
 	if a, err := asks(three, 3, "https://127.0.0.1:3"); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "only one member may be down at a time") {
 		t.Errorf("three does not wait for two: %+v, %v", a, err)
 	}
-	two.Serves = true
+	two.IsServing = true
 	testkit.Value(join(t, two))(t)
 	if a, err := join(t, three); err != nil || a.Certificates == nil {
 		t.Errorf("three is answered %+v, %v", a, err)

@@ -23,14 +23,14 @@ type ParentCAState struct {
 // clients CA its intermediate. Clients that trust the parent then accept the members. Members never
 // trust the parent.
 func (a *CA) ParentCA() (*ParentCAState, error) {
-	s := a.current().newestForClients()
+	c := a.current().newestForClients()
 	// The extensions mark the certificate as a CA and identify its key.
-	template := &x509.CertificateRequest{RawSubject: s.cert.RawSubject, ExtraExtensions: s.cert.Extensions}
-	der, err := x509.CreateCertificateRequest(rand.Reader, template, s.key)
+	template := &x509.CertificateRequest{RawSubject: c.cert.RawSubject, ExtraExtensions: c.cert.Extensions}
+	der, err := x509.CreateCertificateRequest(rand.Reader, template, c.key)
 	if err != nil {
 		return nil, err
 	}
-	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(s.parentChain...)}, nil
+	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(c.parentChain...)}, nil
 }
 
 // newestForClients returns the clients CA that is active, or that is about to become active in a
@@ -90,12 +90,12 @@ func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now
 	if err != nil {
 		return err
 	}
-	roots, between := x509.NewCertPool(), x509.NewCertPool()
+	roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
 	roots.AddCert(root)
 	for _, c := range chain {
-		between.AddCert(c)
+		intermediates.AddCert(c)
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: between, CurrentTime: now}); err != nil {
+	if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates, CurrentTime: now}); err != nil {
 		return fmt.Errorf("clients that trust %q would reject the members: %w", root.Subject, err)
 	}
 	return nil
@@ -105,8 +105,8 @@ func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now
 // them. Clients would otherwise reject the whole certificate (RFC 5280, section 4.2.1.10).
 func omitForbidden(template *x509.Certificate, by caList) {
 	isLocalhost := func(domain string) bool { return domain == "" || strings.EqualFold(domain, "localhost") }
-	for _, s := range by {
-		for _, cert := range s.parentChain {
+	for _, c := range by {
+		for _, cert := range c.parentChain {
 			template.DNSNames = slices.DeleteFunc(template.DNSNames, func(name string) bool {
 				return name == "localhost" && forbids(cert.PermittedDNSDomains, cert.ExcludedDNSDomains, isLocalhost)
 			})
@@ -140,9 +140,9 @@ func (c *caCert) pathToParent() []*x509.Certificate {
 // parentRoots returns the roots of the parent CAs, in PEM.
 func (l caList) parentRoots() []byte {
 	var roots []*x509.Certificate
-	for _, s := range l {
-		if len(s.parentChain) > 0 && !slices.ContainsFunc(roots, s.parentChain[len(s.parentChain)-1].Equal) {
-			roots = append(roots, s.parentChain[len(s.parentChain)-1])
+	for _, c := range l {
+		if len(c.parentChain) > 0 && !slices.ContainsFunc(roots, c.parentChain[len(c.parentChain)-1].Equal) {
+			roots = append(roots, c.parentChain[len(c.parentChain)-1])
 		}
 	}
 	return encodeCerts(roots...)
@@ -150,12 +150,12 @@ func (l caList) parentRoots() []byte {
 
 // parentEntries returns one Entry for each clients CA that a parent CA has signed.
 func (k *keys) parentEntries(now time.Time) (list []Entry) {
-	for _, s := range k.clients {
-		if s.parentChain == nil {
+	for _, c := range k.clients {
+		if c.parentChain == nil {
 			continue
 		}
-		first := slices.MinFunc(s.parentChain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
-		e := Entry{Of: s.cert.Subject.CommonName, For: "clients that trust " + nameOf(s.parentChain[len(s.parentChain)-1]), NotAfter: first.NotAfter}
+		first := slices.MinFunc(c.parentChain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+		e := Entry{Of: c.cert.Subject.CommonName, For: "clients that trust " + nameOf(c.parentChain[len(c.parentChain)-1]), NotAfter: first.NotAfter}
 		if first.NotAfter.Sub(now) < parentExpiryWarning {
 			e.Note = "have the parent CA sign again: kvctl cluster certify --ca-cert=FILE"
 		}

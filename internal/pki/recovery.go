@@ -220,17 +220,17 @@ func (h *Host) ReissueExpired(a *CA) error {
 }
 
 func (h *Host) reissue(a *CA) (reissued bool, err error) {
-	now, err := h.Read()
+	current, err := h.Read()
 	if err != nil {
 		return false, err
 	}
-	cert, err := parseCertificate(now.Peer)
+	cert, err := parseCertificate(current.Peer)
 	// If none of this host's CAs issued the certificate, its keys may predate a rotation. Such keys
 	// cannot issue a usable certificate.
 	if err != nil || validAt(cert, a.now()) || a.current().members.issuerOf(cert) == nil {
 		return false, err
 	}
-	fresh, err := a.reissue(now, member.Member{ID: MemberOf(cert)})
+	fresh, err := a.reissue(current, member.Member{ID: MemberOf(cert)})
 	if err != nil {
 		return false, err
 	}

@@ -139,7 +139,7 @@ type RejoiningHost struct {
 // handleRejoin authenticates a host with a RejoinCredential and passes its request to the handler.
 // Each reason for a rejection is worded to follow this member's name, which the host prints before
 // it.
-func (s *JoinServer) handleRejoin(ctx context.Context, q *rejoinRequest, conn net.Conn) (*JoinResponse, error) {
+func (s *JoinServer) handleRejoin(ctx context.Context, request *rejoinRequest, conn net.Conn) (*JoinResponse, error) {
 	a := s.keyring.CA()
 	switch {
 	case s.Rejoins == nil:
@@ -147,23 +147,23 @@ func (s *JoinServer) handleRejoin(ctx context.Context, q *rejoinRequest, conn ne
 	case a == nil || a.External():
 		return &JoinResponse{Rejected: "does not have the CA keys"}, nil
 	}
-	host, err := a.authenticateRejoin(q, conn.RemoteAddr())
+	host, err := a.authenticateRejoin(request, conn.RemoteAddr())
 	if err != nil {
 		return nil, err
 	}
-	body, err := s.Rejoins(ctx, host, q.Body)
+	body, err := s.Rejoins(ctx, host, request.Body)
 	return &JoinResponse{Rejoin: body}, err
 }
 
 // authenticateRejoin verifies a credential, and that it is used from one of its member's addresses.
-func (a *CA) authenticateRejoin(q *rejoinRequest, from net.Addr) (*RejoiningHost, error) {
+func (a *CA) authenticateRejoin(request *rejoinRequest, from net.Addr) (*RejoiningHost, error) {
 	invalid := rejected("does not accept this host's credential, which is damaged or predates a CA rotation")
-	cert, err := parseCertificate([]byte(q.Certificate))
+	cert, err := parseCertificate([]byte(request.Certificate))
 	if err != nil {
 		return nil, invalid
 	}
 	by := a.current().members.issuerOf(cert)
-	if by == nil || by.external || MemberOf(cert) == 0 || !signedFor(credentialPurpose, cert, cert.Raw, q.Secret) {
+	if by == nil || by.external || MemberOf(cert) == 0 || !signedFor(credentialPurpose, cert, cert.Raw, request.Secret) {
 		return nil, invalid
 	}
 	if source := ipOf(from); source == nil || cert.VerifyHostname(source[0]) != nil {

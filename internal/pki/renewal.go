@@ -61,7 +61,7 @@ type Renewal struct {
 	incomplete        bool                 // the last pass left work undone
 	tooFewSigners     bool                 // there are too few signers although all members are reachable
 	keysRejected      bool                 // a member rejected the keys in the last pass
-	awaySince         time.Time            // when all signers were last reachable
+	allReachableAt    time.Time            // when all signers were last reachable
 }
 
 // Run performs passes until ctx is canceled or the keys are deleted.
@@ -228,10 +228,10 @@ func (r *Renewal) renewalReason(ctx context.Context, k *keys, m member.Member, h
 		return "the trusted CAs have changed", nil
 	}
 	now := r.CA.now()
-	if reason, err = k.due(has.Peer, k.members, m, now); reason != "" || err != nil {
+	if reason, err = k.renewalDue(has.Peer, k.members, m, now); reason != "" || err != nil {
 		return reason, err
 	}
-	if reason, err = k.due(has.Client, k.clients, m, now); reason != "" || err != nil {
+	if reason, err = k.renewalDue(has.Client, k.clients, m, now); reason != "" || err != nil {
 		return reason, err
 	}
 	if reason, err = r.CA.missingRevocations(has); reason != "" || err != nil {
@@ -287,9 +287,9 @@ func (r *Renewal) servesOldCA(ctx context.Context, m member.Member, k *keys) (wh
 	return why, err
 }
 
-// due returns the reason why one of a member's certificates must be renewed, or "" if there is
+// renewalDue returns the reason why one of a member's certificates must be renewed, or "" if there is
 // none. cas is the CA list for that certificate's purpose.
-func (k *keys) due(text []byte, cas caList, m member.Member, now time.Time) (reason string, err error) {
+func (k *keys) renewalDue(text []byte, cas caList, m member.Member, now time.Time) (reason string, err error) {
 	cert, err := parseCertificate(text)
 	if err != nil {
 		return "", err

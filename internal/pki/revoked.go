@@ -37,16 +37,16 @@ func (a *CA) Revoke(name string) ([]Entry, error) {
 	}
 	digits := strings.ToLower(strings.ReplaceAll(name, ":", "")) // Accept the format that openssl prints.
 	digits = strings.TrimLeft(digits, "0")
-	revoked := map[string]issued{}
-	for serial, i := range records {
-		if name != "" && i.User == name || len(digits) >= minSerialDigits && strings.HasPrefix(serial, digits) {
-			revoked[serial] = issued{NotAfter: i.NotAfter, Revoked: true}
+	revoked := map[string]issuedRecord{}
+	for serial, record := range records {
+		if name != "" && record.User == name || len(digits) >= minSerialDigits && strings.HasPrefix(serial, digits) {
+			revoked[serial] = issuedRecord{NotAfter: record.NotAfter, Revoked: true}
 		}
 	}
 	if len(revoked) == 0 {
 		return nil, fmt.Errorf("no unexpired certificate has the user or serial number %s; list the certificates with kvctl cluster certificates", name)
 	}
-	if err := a.merge(revoked); err != nil {
+	if err := a.mergeIssued(revoked); err != nil {
 		return nil, err
 	}
 	all, err := a.clientEntries()
@@ -57,9 +57,9 @@ func (a *CA) Revoke(name string) ([]Entry, error) {
 func (a *CA) revoked() (Revoked, error) {
 	records, err := a.unexpired()
 	list := Revoked{}
-	for serial, i := range records {
-		if i.Revoked {
-			list[serial] = i.NotAfter
+	for serial, record := range records {
+		if record.Revoked {
+			list[serial] = record.NotAfter
 		}
 	}
 	return list, err
@@ -94,11 +94,11 @@ func (a *CA) learnRevoked(c *Certificates) error {
 	if err != nil {
 		return err
 	}
-	incoming := map[string]issued{}
-	for serial, ends := range list {
-		incoming[serial] = issued{NotAfter: ends, Revoked: true}
+	incoming := map[string]issuedRecord{}
+	for serial, notAfter := range list {
+		incoming[serial] = issuedRecord{NotAfter: notAfter, Revoked: true}
 	}
-	return a.merge(incoming)
+	return a.mergeIssued(incoming)
 }
 
 // mergeRevoked adds the unexpired entries of an earlier list to a new one, so that a signer with
@@ -112,7 +112,7 @@ func mergeRevoked(fresh, earlier []byte, now time.Time) ([]byte, error) {
 	if err != nil || all == nil {
 		all = Revoked{}
 	}
-	maps.DeleteFunc(all, func(_ string, ends time.Time) bool { return !now.Before(ends) })
+	maps.DeleteFunc(all, func(_ string, notAfter time.Time) bool { return !now.Before(notAfter) })
 	maps.Copy(all, list)
 	return json.Marshal(all)
 }

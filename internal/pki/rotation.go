@@ -274,7 +274,7 @@ const maxClientGrace = time.Hour
 // one. A client may be disconnected at any one moment, so both must have been true for a whole grace
 // period, which every member must have observed. If no valid certificate from the old CA is on record,
 // only a client that a member has seen can delay the rotation.
-func (r *Rotation) awaitClients(k *keys, records map[string]issued, u usage, now time.Time) {
+func (r *Rotation) awaitClients(k *keys, records map[string]issuedRecord, u usage, now time.Time) {
 	grace := min(k.validity/6, maxClientGrace)
 	var until time.Time
 	lastNeeded := func(at time.Time) {
@@ -283,13 +283,13 @@ func (r *Rotation) awaitClients(k *keys, records map[string]issued, u usage, now
 		}
 	}
 	active, newest := k.clients.active().id(), newestByUser(records)
-	for _, i := range records {
-		if i.Revoked || i.Issuer == active {
+	for _, record := range records {
+		if record.Revoked || record.Issuer == active {
 			continue
 		}
-		renewed := newest[i.User]
+		renewed := newest[record.User]
 		if renewed.Issuer != active {
-			r.Users = append(r.Users, i.User)
+			r.Users = append(r.Users, record.User)
 		}
 		lastNeeded(renewed.Issued)
 		lastNeeded(now.Add(-u.Observed))
@@ -321,9 +321,9 @@ func (a *CA) rotation(survey func() usage) (Rotation, error) {
 	a.mu.Lock()
 	k := a.keys
 	r := Rotation{Step: a.keys.step, Waiting: a.waiting, MembersTrustOld: len(a.keys.members) > 1 || a.keys.plain}
-	for _, s := range a.keys.clients {
-		if a.keys.clients[0].external && s.external {
-			r.ExternalCAs = append(r.ExternalCAs, s.cert.Subject.CommonName)
+	for _, c := range a.keys.clients {
+		if a.keys.clients[0].external && c.external {
+			r.ExternalCAs = append(r.ExternalCAs, c.cert.Subject.CommonName)
 		}
 	}
 	a.mu.Unlock()
@@ -352,7 +352,7 @@ func (k *keys) checkNotSuperseded(c *Certificates, now time.Time) error {
 		theirs = theirs[:1]
 	}
 	for _, cert := range theirs {
-		known := slices.ContainsFunc(k.members, func(s caCert) bool { return s.cert.Equal(cert) })
+		known := slices.ContainsFunc(k.members, func(ca caCert) bool { return ca.cert.Equal(cert) })
 		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) && cert.NotBefore.Before(now) {
 			return fmt.Errorf("the member trusts the CA %s, which this host does not have, because another host with the CA keys has rotated the CA; copy the directory %s from that host, or remove it on this host",
 				strings.TrimSpace(cert.Subject.CommonName), Directory)

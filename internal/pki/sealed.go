@@ -60,5 +60,5 @@ func unseal(secret, sealed []byte, of *x509.Certificate) ([]byte, error) {
 
 // locked reports whether a private key is unavailable because it is sealed.
 func (k *keys) locked() bool {
-	return slices.ContainsFunc(slices.Concat(k.members, k.clients), func(s caCert) bool { return s.key == nil && !s.external })
+	return slices.ContainsFunc(slices.Concat(k.members, k.clients), func(c caCert) bool { return c.key == nil && !c.external })
 }

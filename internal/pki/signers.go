@@ -76,7 +76,7 @@ func (f *Fleet) Signers(ctx context.Context, all []member.Member, own *Keyring) 
 // shared reports whether the keys may be replicated, which requires that a signer policy is set and
 // that no migration is in progress.
 func (k *keys) shared() bool {
-	return k.signerPolicy != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(s caCert) bool { return s.external })
+	return k.signerPolicy != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(c caCert) bool { return c.external })
 }
 
 // replicateKeys chooses the signers and sends them the keys and the issued-certificate records. It
@@ -156,9 +156,9 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 	}
 	lacking := wantedSigners(all) - len(chosen)
 	now := r.CA.now()
-	if away == 0 || r.awaySince.IsZero() {
-		r.awaySince = now
-	} else if now.Sub(r.awaySince) > k.validity/absenceDivisor {
+	if away == 0 || r.allReachableAt.IsZero() {
+		r.allReachableAt = now
+	} else if now.Sub(r.allReachableAt) > k.validity/absenceDivisor {
 		lacking += away
 	}
 	slices.SortStableFunc(candidates, func(a, b member.ID) int { return cmp.Compare(seen[b].Preference, seen[a].Preference) })
@@ -192,33 +192,33 @@ func (a *CA) setSigners(since *keys, signers []member.ID) error {
 // updateSigner sends a member the records and, for a signer, the keys that it lacks according to
 // its status. It then merges the issued-certificate records that the member returns.
 func (r *Renewal) updateSigner(ctx context.Context, k *keys, m member.Member, s keyringStatus) (err error) {
-	p := keyUpdate{Version: k.version()}
-	p.Issued, err = r.CA.unexpired()
+	update := keyUpdate{Version: k.version()}
+	update.Issued, err = r.CA.unexpired()
 	if err != nil {
 		return err
 	}
 	listed := slices.Contains(k.signers, m.ID)
-	if !s.HasKeys && !listed || s.Version == p.Version && s.Issued == sumOf(p.Issued) {
+	if !s.HasKeys && !listed || s.Version == update.Version && s.Issued == sumOf(update.Issued) {
 		return nil
 	}
-	if listed && s.Version != p.Version && r.mayReceiveKeys(m, s) {
-		p.Keys, err = k.text(nil)
+	if listed && s.Version != update.Version && r.mayReceiveKeys(m, s) {
+		update.Keys, err = k.text(nil)
 		if err != nil {
 			return err
 		}
 	}
-	d, err := k.signMessage(p)
+	msg, err := k.signMessage(update)
 	if err != nil {
 		return err
 	}
-	theirs, err := CallPeer[map[string]issued](ctx, r.Remote, m.PeerURLs, keysEndpoint, d)
+	theirs, err := CallPeer[map[string]issuedRecord](ctx, r.Remote, m.PeerURLs, keysEndpoint, msg)
 	if err != nil {
 		return err
 	}
-	if p.Keys != nil && !s.HasKeys {
+	if update.Keys != nil && !s.HasKeys {
 		r.Logger.Info("sent the CA keys to a member", "name", m.Name, "remote-peer-id", m.ID.String())
 	}
-	return r.CA.merge(theirs)
+	return r.CA.mergeIssued(theirs)
 }
 
 // catchUp drops the old CA if a member's trust bundles show that another signer has already dropped

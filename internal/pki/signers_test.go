@@ -347,7 +347,7 @@ func TestExpiriesListsTheNewestCertificateOfEachUser(t *testing.T) {
 func TestKeysReachAHostAfterAClientCertificateWasIssued(t *testing.T) {
 	v := newFleet(t)
 	v.restart()
-	testkit.Must(t, v.at("one").recordIssued(issued{User: "app", Issued: v.now, NotAfter: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
+	testkit.Must(t, v.at("one").recordIssued(issuedRecord{User: "app", Issued: v.now, NotAfter: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
 	v.wantHolders("with a certificate on record", "one two")
 	if known, err := v.at("two").unexpired(); err != nil || known["7"].User != "app" {
 		t.Errorf("the second holder knows %v, %v", known, err)

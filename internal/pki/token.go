@@ -46,8 +46,8 @@ func ParseToken(word string) (t Token, err error) {
 	if err != nil || len(text) <= sha256.Size+secretBytes+sumBytes {
 		return t, broken
 	}
-	text, told := text[:len(text)-sumBytes], text[len(text)-sumBytes:]
-	if sum := sha256.Sum256(text); !bytes.Equal(sum[:sumBytes], told) {
+	text, checksum := text[:len(text)-sumBytes], text[len(text)-sumBytes:]
+	if sum := sha256.Sum256(text); !bytes.Equal(sum[:sumBytes], checksum) {
 		return t, broken
 	}
 	text = text[copy(t.Fingerprint[:], text):]

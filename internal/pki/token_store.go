@@ -51,29 +51,29 @@ func (j JoinedHost) withMember(id member.ID) JoinedHost {
 }
 
 // ID returns the identifier of the token in listings.
-func (i *TokenRecord) ID() string { return i.Hash[:shortID] }
+func (r *TokenRecord) ID() string { return r.Hash[:shortID] }
 
-func (i *TokenRecord) host(key string) *JoinedHost {
-	at := slices.IndexFunc(i.Hosts, func(j JoinedHost) bool { return j.Key == key })
+func (r *TokenRecord) host(key string) *JoinedHost {
+	at := slices.IndexFunc(r.Hosts, func(j JoinedHost) bool { return j.Key == key })
 	if at < 0 {
 		return nil
 	}
-	return &i.Hosts[at]
+	return &r.Hosts[at]
 }
 
-func (i *TokenRecord) errExpired() error {
-	return rejected("the token expired at %s; create a new one with kvctl cluster invite", i.Expires.Format(time.RFC3339))
+func (r *TokenRecord) errExpired() error {
+	return rejected("the token expired at %s; create a new one with kvctl cluster invite", r.Expires.Format(time.RFC3339))
 }
 
 // checkUsable rejects a new host if the token has been invalidated, has expired or is used up.
-func (i *TokenRecord) checkUsable(now time.Time, known Membership) error {
+func (r *TokenRecord) checkUsable(now time.Time, known Membership) error {
 	switch {
-	case i.By != 0 && known.Removed(i.By):
-		return rejected("the token was requested by member %s, which has been removed; create a new one with kvctl cluster invite", i.By)
-	case !now.Before(i.Expires):
-		return i.errExpired()
-	case len(i.Hosts) >= i.Uses:
-		return rejected("the token is used up: %d of %d hosts have joined with it; create a new one with kvctl cluster invite", len(i.Hosts), i.Uses)
+	case r.By != 0 && known.Removed(r.By):
+		return rejected("the token was requested by member %s, which has been removed; create a new one with kvctl cluster invite", r.By)
+	case !now.Before(r.Expires):
+		return r.errExpired()
+	case len(r.Hosts) >= r.Uses:
+		return rejected("the token is used up: %d of %d hosts have joined with it; create a new one with kvctl cluster invite", len(r.Hosts), r.Uses)
 	}
 	return nil
 }
@@ -109,10 +109,10 @@ func (s *TokenStore) Offer(hostKey []byte, addresses []string, validity time.Dur
 		return s.Create(addresses, validity, uses, now)
 	}
 	live, _ := s.List(now.Add(validity / 2)) // A record that cannot be read is not reused.
-	for _, i := range live {
-		if secret := deriveSecret(hostKey, i.Nonce); i.Hash == hashOf(secret) && i.Uses == uses && len(i.Hosts) == 0 {
+	for _, record := range live {
+		if secret := deriveSecret(hostKey, record.Nonce); record.Hash == hashOf(secret) && record.Uses == uses && len(record.Hosts) == 0 {
 			t, err := s.token(secret, addresses)
-			return t, i, err
+			return t, record, err
 		}
 	}
 	nonce := rand.Text()
@@ -126,16 +126,16 @@ func deriveSecret(hostKey []byte, nonce string) [secretBytes]byte {
 }
 
 // create completes and stores the record of a new token.
-func (s *TokenStore) create(secret [secretBytes]byte, addresses []string, i *TokenRecord, now time.Time) (Token, *TokenRecord, error) {
+func (s *TokenStore) create(secret [secretBytes]byte, addresses []string, record *TokenRecord, now time.Time) (Token, *TokenRecord, error) {
 	t, err := s.token(secret, addresses)
 	if err != nil {
 		return Token{}, nil, err
 	}
-	i.Hash = hashOf(secret)
-	i.Expires = i.Expires.UTC().Truncate(time.Second)
+	record.Hash = hashOf(secret)
+	record.Expires = record.Expires.UTC().Truncate(time.Second)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return t, i, errors.Join(s.write(i), s.removeExpired(now))
+	return t, record, errors.Join(s.write(record), s.removeExpired(now))
 }
 
 // token returns the token with a secret, which pins the cluster's CA.
@@ -144,19 +144,19 @@ func (s *TokenStore) token(secret [secretBytes]byte, addresses []string) (Token,
 	if err != nil {
 		return Token{}, fmt.Errorf("read the CA keys on this host: %w", err)
 	}
-	known, err := k.pinnedCertificate()
+	pinned, err := k.pinnedCertificate()
 	if err != nil {
 		return Token{}, err
 	}
-	return Token{Fingerprint: sha256.Sum256(known.Raw), Secret: secret, Addresses: addresses}, nil
+	return Token{Fingerprint: sha256.Sum256(pinned.Raw), Secret: secret, Addresses: addresses}, nil
 }
 
 // removeExpired removes the records that expired more than expiredTokenRetention ago.
 func (s *TokenStore) removeExpired(now time.Time) error {
 	all, err := s.all()
-	for _, i := range all {
-		if now.After(i.Expires.Add(expiredTokenRetention)) {
-			err = errors.Join(err, s.files.Remove(filepath.Join(tokenDirectory, i.ID())))
+	for _, record := range all {
+		if now.After(record.Expires.Add(expiredTokenRetention)) {
+			err = errors.Join(err, s.files.Remove(filepath.Join(tokenDirectory, record.ID())))
 		}
 	}
 	return err
@@ -165,7 +165,7 @@ func (s *TokenStore) removeExpired(now time.Time) error {
 // List returns the unexpired records, earliest expiry first.
 func (s *TokenStore) List(now time.Time) ([]*TokenRecord, error) {
 	all, err := s.all()
-	all = slices.DeleteFunc(all, func(i *TokenRecord) bool { return !now.Before(i.Expires) })
+	all = slices.DeleteFunc(all, func(record *TokenRecord) bool { return !now.Before(record.Expires) })
 	slices.SortFunc(all, func(a, b *TokenRecord) int {
 		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.Hash, b.Hash))
 	})
@@ -182,10 +182,10 @@ func (s *TokenStore) all() (all []*TokenRecord, err error) {
 		if len(e.Name()) != shortID {
 			continue // a temporary file
 		}
-		i, failed := s.read(e.Name())
-		err = errors.Join(err, failed)
-		if i != nil {
-			all = append(all, i)
+		record, readErr := s.read(e.Name())
+		err = errors.Join(err, readErr)
+		if record != nil {
+			all = append(all, record)
 		}
 	}
 	return all, err
@@ -213,31 +213,31 @@ func (s *TokenStore) Revoke(id string) error {
 func (s *TokenStore) recordUse(id string, host JoinedHost) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i, err := s.read(id)
+	record, err := s.read(id)
 	if err != nil {
 		return err
 	}
-	if i == nil {
+	if record == nil {
 		return errUnknownToken()
 	}
-	at := i.host(host.Key)
+	earlier := record.host(host.Key)
 	switch {
-	case at == nil:
-		i.Hosts = append(i.Hosts, host)
-	case *at == host:
+	case earlier == nil:
+		record.Hosts = append(record.Hosts, host)
+	case *earlier == host:
 		return nil
 	default:
-		*at = host
+		*earlier = host
 	}
-	return s.write(i)
+	return s.write(record)
 }
 
-func (s *TokenStore) write(i *TokenRecord) error {
-	text, err := json.Marshal(i)
+func (s *TokenStore) write(record *TokenRecord) error {
+	text, err := json.Marshal(record)
 	if err != nil {
 		return err
 	}
-	return s.files.Write(filepath.Join(tokenDirectory, i.ID()), text)
+	return s.files.Write(filepath.Join(tokenDirectory, record.ID()), text)
 }
 
 // read returns the record with the given ID, or nil if there is none.
@@ -249,27 +249,27 @@ func (s *TokenStore) read(id string) (*TokenRecord, error) {
 	if err != nil {
 		return nil, err
 	}
-	i := &TokenRecord{}
-	if err := json.Unmarshal(text, i); err != nil {
+	record := &TokenRecord{}
+	if err := json.Unmarshal(text, record); err != nil {
 		return nil, fmt.Errorf("cannot read join token %s: %w", id, err)
 	}
-	if len(i.Hash) < shortID || i.ID() != id {
+	if len(record.Hash) < shortID || record.ID() != id {
 		return nil, fmt.Errorf("cannot read join token %s: the file belongs to a different token", id)
 	}
-	return i, nil
+	return record, nil
 }
 
 // find returns the record of the token with the given secret.
 func (s *TokenStore) find(secret [secretBytes]byte) (*TokenRecord, error) {
 	hash := hashOf(secret)
-	i, err := s.read(hash[:shortID])
+	record, err := s.read(hash[:shortID])
 	if err != nil {
 		return nil, err
 	}
-	if i == nil || subtle.ConstantTimeCompare([]byte(i.Hash), []byte(hash)) != 1 {
+	if record == nil || subtle.ConstantTimeCompare([]byte(record.Hash), []byte(hash)) != 1 {
 		return nil, errUnknownToken()
 	}
-	return i, nil
+	return record, nil
 }
 
 func errUnknownToken() error {

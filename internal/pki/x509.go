@@ -39,11 +39,11 @@ func ParseKey(text []byte) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	signs, ok := key.(crypto.Signer)
+	signer, ok := key.(crypto.Signer)
 	if !ok {
 		return nil, fmt.Errorf("a key of type %T cannot sign", key)
 	}
-	return signs, nil
+	return signer, nil
 }
 
 // serial returns a random serial number.

@@ -29,9 +29,9 @@ const (
 	// sendTimeout is how long a log call may wait for a busy journal. After that the record is
 	// dropped, and the next record reports the number of dropped records.
 	sendTimeout = 100 * time.Millisecond
-	// patientTimeout replaces sendTimeout after SetOutput, because log calls then no longer wait
+	// asyncSendTimeout replaces sendTimeout after SetOutput, because log calls then no longer wait
 	// for Send. It is long enough for journald to restart.
-	patientTimeout = time.Second
+	asyncSendTimeout = time.Second
 	// closeTimeout is how long Close waits for the journal.
 	closeTimeout = 2 * time.Second
 )
@@ -67,12 +67,12 @@ type CommonFields func(field func(name, value string))
 
 // SetCommonFields sets the fields to add to all later records, including those of derived handlers.
 // They do not override a record's own fields, and are not appended to the message.
-func (j *Journal) SetCommonFields(about CommonFields) { j.conn.commonFields.Store(&about) }
+func (j *Journal) SetCommonFields(fields CommonFields) { j.conn.commonFields.Store(&fields) }
 
 // SetOutput makes the handler write each record to w, in a single Write, instead of sending it. The
 // caller must pass the records to Send later. SetOutput must be called before the first record is
 // logged.
-func (j *Journal) SetOutput(w io.Writer) { j.conn.output, j.conn.timeout = w, patientTimeout }
+func (j *Journal) SetOutput(w io.Writer) { j.conn.output, j.conn.timeout = w, asyncSendTimeout }
 
 // Send sends a record that the handler wrote to the writer given to SetOutput.
 func (j *Journal) Send(data []byte) error { return j.conn.send(data) }
@@ -106,15 +106,15 @@ func (j *Journal) Close() error {
 // waitLocked waits up to closeTimeout for journald to process the records sent so far. journald
 // asks the kernel which service the sender belongs to. If the process has exited by then,
 // "journalctl -u" omits the record.
-func (l *journalConn) waitLocked() {
-	end := time.Now().Add(l.closeTimeout)
-	l.timeout = l.closeTimeout
+func (c *journalConn) waitLocked() {
+	end := time.Now().Add(c.closeTimeout)
+	c.timeout = c.closeTimeout
 	// journald ignores an empty datagram. Once it has read this one, it has processed all earlier
 	// ones.
-	if l.sendControlLocked(nil) != nil {
+	if c.sendControlLocked(nil) != nil {
 		return
 	}
-	raw, err := l.conn.SyscallConn()
+	raw, err := c.conn.SyscallConn()
 	if err != nil {
 		return
 	}
@@ -187,55 +187,55 @@ func (j *Journal) Handle(_ context.Context, in slog.Record) error {
 
 // send sends a record. It retries only if journald has closed the connection, because only then is
 // it certain that the record did not arrive.
-func (l *journalConn) send(data []byte) error {
-	lost := l.dropped.Load()
+func (c *journalConn) send(data []byte) error {
+	lost := c.dropped.Load()
 	if lost > 0 {
 		data = fmt.Appendf(data[:len(data):len(data)], "KVD_DROPPED=%d\n", lost)
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	err := l.writeLocked(data)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	err := c.writeLocked(data)
 	if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ENOTCONN) {
-		if err = l.dialLocked(); err == nil {
-			err = l.writeLocked(data)
+		if err = c.dialLocked(); err == nil {
+			err = c.writeLocked(data)
 		}
 	}
 	if err != nil {
-		l.dropped.Add(1)
-		return fmt.Errorf("journal %s: %w", l.socket, err)
+		c.dropped.Add(1)
+		return fmt.Errorf("journal %s: %w", c.socket, err)
 	}
-	l.dropped.Add(-lost)
+	c.dropped.Add(-lost)
 	return nil
 }
 
 // dialLocked replaces the connection. It uses a connected socket. On an unconnected one, a write
 // that blocks on a busy journal would not be woken when journald resumes reading.
-func (l *journalConn) dialLocked() error {
-	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: l.socket, Net: "unixgram"})
+func (c *journalConn) dialLocked() error {
+	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: c.socket, Net: "unixgram"})
 	if err != nil {
 		return err
 	}
-	if l.conn != nil {
-		l.conn.Close() // The old connection is broken, so the error is irrelevant.
+	if c.conn != nil {
+		c.conn.Close() // The old connection is broken, so the error is irrelevant.
 	}
-	l.conn = conn
+	c.conn = conn
 	return nil
 }
 
-func (l *journalConn) writeLocked(data []byte) error {
-	if err := l.conn.SetWriteDeadline(time.Now().Add(l.timeout)); err != nil {
+func (c *journalConn) writeLocked(data []byte) error {
+	if err := c.conn.SetWriteDeadline(time.Now().Add(c.timeout)); err != nil {
 		return err
 	}
-	_, err := l.conn.Write(data)
+	_, err := c.conn.Write(data)
 	if errors.Is(err, syscall.EMSGSIZE) || errors.Is(err, syscall.ENOBUFS) {
-		return l.writeLargeLocked(data)
+		return c.writeLargeLocked(data)
 	}
 	return err
 }
 
 // writeLargeLocked sends a record that is too large for a datagram. The protocol requires such a
 // record to be passed in a sealed memfd.
-func (l *journalConn) writeLargeLocked(data []byte) error {
+func (c *journalConn) writeLargeLocked(data []byte) error {
 	// Use MFD_NOEXEC_SEAL only if the kernel requires it (vm.memfd_noexec). It adds a fifth seal,
 	// and journald in systemd 252 accepts only files with exactly the four seals below.
 	const flags = unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING
@@ -254,17 +254,17 @@ func (l *journalConn) writeLargeLocked(data []byte) error {
 	if _, err := unix.FcntlInt(file.Fd(), unix.F_ADD_SEALS, seals); err != nil {
 		return os.NewSyscallError("fcntl", err)
 	}
-	return l.sendControlLocked(unix.UnixRights(int(file.Fd())))
+	return c.sendControlLocked(unix.UnixRights(int(file.Fd())))
 }
 
 // sendControlLocked sends control data without a message. Package net cannot do that on a
 // connected datagram socket.
-func (l *journalConn) sendControlLocked(rights []byte) error {
-	raw, err := l.conn.SyscallConn()
+func (c *journalConn) sendControlLocked(rights []byte) error {
+	raw, err := c.conn.SyscallConn()
 	if err != nil {
 		return err
 	}
-	if err := l.conn.SetWriteDeadline(time.Now().Add(l.timeout)); err != nil {
+	if err := c.conn.SetWriteDeadline(time.Now().Add(c.timeout)); err != nil {
 		return err
 	}
 	var sent error

@@ -10,14 +10,14 @@ const (
 	MessageFailed   = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c03"
 	MessageReloaded = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c04"
 	// the new configuration is invalid; the old one stays in effect
-	MessageReloadRefused = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c05"
-	MessageCorrupt       = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c06" // this member is corrupt
-	MessageEnded         = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c07" // the process exits with an error
-	MessageMustReplace   = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c08" // the member must be replaced
-	MessageRemoved       = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c09" // the member was removed from the cluster
-	MessageConfig        = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0a" // the configuration is invalid, so kvd cannot start
-	MessageStalled       = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0b" // the member is stalled and does not notify the watchdog
-	MessageDisk          = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0c" // the disk does not respond
+	MessageReloadRejected = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c05"
+	MessageCorrupt        = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c06" // this member is corrupt
+	MessageExited         = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c07" // the process exits with an error
+	MessageMustReplace    = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c08" // the member must be replaced
+	MessageRemoved        = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c09" // the member was removed from the cluster
+	MessageConfig         = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0a" // the configuration is invalid, so kvd cannot start
+	MessageStalled        = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0b" // the member is stalled and does not notify the watchdog
+	MessageDisk           = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0c" // the disk does not respond
 	// members' data has diverged, and no quorum agrees on one version
 	MessageDisagree     = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0d"
 	MessagePeerDown     = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c0e" // another member has become unreachable
@@ -28,7 +28,7 @@ const (
 // The MESSAGE_IDs of events about TLS and unencrypted ports.
 const (
 	MessageFilesReplaced = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c21" // new TLS files were loaded
-	MessageFilesRefused  = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c22" // new TLS files are invalid; the old ones stay in use
+	MessageFilesRejected = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c22" // new TLS files are invalid; the old ones stay in use
 	MessageExpires       = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c23" // a certificate expires soon, or has expired
 	MessageExposed       = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c24" // a port that other machines can reach is not encrypted
 )
@@ -45,11 +45,11 @@ func Message(id string) slog.Attr { return slog.String(MessageIDKey, id) }
 
 // The MESSAGE_IDs of events about continuous backups.
 const (
-	MessageBackupOld    = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c41" // uploads to a target have been failing for a long time
-	MessageBackupBroken = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c42" // verification could not restore a backup
-	MessageBackupProven = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c43"
+	MessageBackupOld      = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c41" // uploads to a target have been failing for a long time
+	MessageBackupBroken   = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c42" // verification could not restore a backup
+	MessageBackupVerified = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c43"
 	// uploaded objects are missing, or another cluster writes to the target
-	MessageBackupFault = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c44"
+	MessageBackupError = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c44"
 )
 
 // MessageSelfHealing is the MESSAGE_ID of an automatic action, or of a reason for not taking one.

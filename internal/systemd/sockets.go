@@ -26,19 +26,19 @@ type Sockets map[string][]*os.File
 func Inherit() (Sockets, error) {
 	files := activation.Files(true)
 	sockets := Sockets{}
-	var strange []string
+	var unknown []string
 	for _, file := range files {
 		name := file.Name()
 		if !slices.Contains([]string{SocketClient, SocketPeer, SocketMetrics}, name) {
-			strange = append(strange, fmt.Sprintf("%q (descriptor %d)", name, file.Fd()))
+			unknown = append(unknown, fmt.Sprintf("%q (descriptor %d)", name, file.Fd()))
 		}
 		sockets[name] = append(sockets[name], file)
 	}
-	if len(strange) > 0 {
+	if len(unknown) > 0 {
 		sockets.Close()
 		return nil, fmt.Errorf("inherited sockets: unknown name %s; "+
 			"set FileDescriptorName= in the socket unit to client, peer or metrics",
-			strings.Join(strange, ", "))
+			strings.Join(unknown, ", "))
 	}
 	return sockets, nil
 }

@@ -100,7 +100,7 @@ func (v *verifier) collect() (wantSnapshot bool) {
 		v.broken = false
 		v.setVerified(result.at)
 		v.metrics.broken.Set(0)
-		v.log.Info("the backup was verified: a test restore has the same keys as the cluster", systemd.Message(systemd.MessageBackupProven), slog.Time("moment", result.at))
+		v.log.Info("the backup was verified: a test restore has the same keys as the cluster", systemd.Message(systemd.MessageBackupVerified), slog.Time("moment", result.at))
 		return false
 	}
 	v.broken = true

@@ -127,7 +127,7 @@ func (f *configFile) assign(settings []config.Setting) (byFile map[string][]conf
 	}
 	home := f.path
 	_, hasOwnFile := texts[f.ownPath()]
-	isSetup := f.hasChanges() && f.conflict == config.Refuse && !bytes.Contains(texts[f.path], []byte(writtenBy))
+	isSetup := f.hasChanges() && f.conflict == config.Reject && !bytes.Contains(texts[f.path], []byte(writtenBy))
 	if hasOwnFile || isSetup {
 		home = f.ownPath()
 	}

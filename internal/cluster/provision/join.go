@@ -161,7 +161,7 @@ func (j *join) planReturn(otherCA bool) (action, []error) {
 	if j.hasMoved() {
 		return j.run, append(j.planMove(), j.options.checkAddress()...)
 	}
-	missing, differing := j.config.Diff(append(j.memberSettings(), existingState), config.Refuse)
+	missing, differing := j.config.Diff(append(j.memberSettings(), existingState), config.Reject)
 	migrated := len(missing)+len(differing) > 0
 	if (otherCA || migrated) && j.options.external == nil && j.member.isRunning() && j.data.hasKey() {
 		return planMigrationJoin(j.setup, j.request)
@@ -202,23 +202,23 @@ func (j *join) run(ctx context.Context) error {
 		j.askForStart()
 		return nil
 	}
-	j.request.client.Serves = j.data.member != 0 // The next host of a migration may now restart.
+	j.request.client.IsServing = j.data.member != 0 // The next host of a migration may now restart.
 	var learner learnerStatus
 	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool {
-		if r.Votes {
+		if r.IsVoter {
 			return true
 		}
 		learner = j.member.learnerStatus(ctx)
 		return learner.undersized || learner.spare && j.config.Healing.Spare
 	})
 	switch {
-	case err == nil && !response.Votes && learner.undersized:
+	case err == nil && !response.IsVoter && learner.undersized:
 		return errors.New(notice.Undersized)
 	case err != nil && j.spare:
 		return withRepeatHint(fmt.Errorf("the spare has not received the cluster's data yet: %w", err))
 	case err != nil:
 		return withRepeatHint(fmt.Errorf("the member has not been promoted to voter yet: %w", err))
-	case !response.Votes:
+	case !response.IsVoter:
 		j.reportSpare(response.Settings)
 		return nil
 	}
@@ -315,7 +315,7 @@ func (j *join) isVoter(ctx context.Context) bool {
 }
 
 func isOutsider(p *pki.Preview) bool {
-	return p.Standing == pki.StandingUnknown || p.Standing == pki.StandingRemoved
+	return p.MemberState == pki.MemberUnknown || p.MemberState == pki.MemberRemoved
 }
 
 // install stores the cluster's response, writes the settings and starts the member.
@@ -347,7 +347,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.config.commit(joinedComment); err != nil {
 		return err
 	}
-	if !response.Votes {
+	if !response.IsVoter {
 		j.warnOfClosedPorts(ctx, response.Cluster)
 		return j.start(ctx, j.options.Wait)
 	}

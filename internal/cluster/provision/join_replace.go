@@ -72,15 +72,15 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 		return "its WAL is missing"
 	case j.data.member == 0:
 		return ""
-	case p.Standing == pki.StandingCorrupt:
+	case p.MemberState == pki.MemberCorrupt:
 		return "it has a CORRUPT alarm"
-	case p.Standing == pki.StandingMember && j.wasRecoveredApart(ctx, p):
+	case p.MemberState == pki.MemberActive && j.wasRecoveredApart(ctx, p):
 		return "it was recovered as a separate cluster, whose writes are not copied"
-	case p.Standing == pki.StandingMember:
+	case p.MemberState == pki.MemberActive:
 		return j.whyDamaged(ctx)
 	case !j.isSuperseded(ctx, p, sameCA):
 		return ""
-	case p.Standing == pki.StandingRemoved && sameCA:
+	case p.MemberState == pki.MemberRemoved && sameCA:
 		return fmt.Sprintf("member %s has been removed from the cluster", j.data.member)
 	}
 	return "it belongs to the cluster from before a recovery or restore"
@@ -142,7 +142,7 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 	if slices.ContainsFunc(known, j.createdToken) {
 		return true
 	}
-	if !sameCA && (p.Standing != pki.StandingRemoved || len(known) == 1) {
+	if !sameCA && (p.MemberState != pki.MemberRemoved || len(known) == 1) {
 		return false
 	}
 	if j.member.isRunning() {
@@ -161,7 +161,7 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 // checkOldCluster returns an error if r would take the local member out of another cluster that is
 // still in use.
 func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
-	if r.reason == "" || j.data.member == 0 || r.Standing == pki.StandingMember || r.Standing == pki.StandingCorrupt {
+	if r.reason == "" || j.data.member == 0 || r.MemberState == pki.MemberActive || r.MemberState == pki.MemberCorrupt {
 		return nil
 	}
 	id, err := wal.IdentityOf(j.data.layout.Paths().Log)

@@ -393,7 +393,7 @@ func (m *migration) join(ctx context.Context, request *joinRequest) error {
 	if done, err := m.restart(ctx, filesEndpoint); err != nil || !done {
 		return err
 	}
-	request.client.Serves = true
+	request.client.IsServing = true
 	if _, err := request.poll(ctx, response, isSigned); err != nil {
 		return withRepeatHint(err)
 	}

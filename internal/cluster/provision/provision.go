@@ -225,7 +225,7 @@ func (s setup) memberSettings(alsoListen ...string) []config.Setting {
 // different value is an error.
 func (s setup) planSettings(settings []config.Setting) []error {
 	s.config.stale = !s.configured()
-	return append(s.config.plan(settings, config.Refuse), s.options.external.check(s.options.Address, s.data.Owner)...)
+	return append(s.config.plan(settings, config.Reject), s.options.external.check(s.options.Address, s.data.Owner)...)
 }
 
 // hasMoved reports whether the host's address has changed since it was provisioned.

@@ -51,7 +51,7 @@ func (o *Options) roleSettings() (settings []config.Setting) {
 // checkRoleUnchanged rejects a flag that would change the role of an existing member, because the
 // command does not restart the member to apply it.
 func (s setup) checkRoleUnchanged() []error {
-	missing, problems := s.config.Diff(s.options.roleSettings(), config.Refuse)
+	missing, problems := s.config.Diff(s.options.roleSettings(), config.Reject)
 	for _, setting := range missing {
 		remedy := fmt.Sprintf("add %q to %s and restart the member", setting, s.config.path)
 		if setting.Name == spareOption {

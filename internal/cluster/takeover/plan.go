@@ -143,7 +143,7 @@ func (p *plan) importSettings() (string, error) {
 		return "", fmt.Errorf("read etcd's settings: %w", err)
 	}
 	var problems []error
-	for _, fault := range imported.Faults {
+	for _, fault := range imported.Errors {
 		problems = append(problems, fmt.Errorf("etcd's settings: %w", fault))
 	}
 	for _, lost := range imported.Lost {

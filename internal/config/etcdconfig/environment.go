@@ -95,7 +95,7 @@ func (schema Schema) ReadEnvironmentFile(name string, read readFunc) (*Config, e
 		if LooksLikeYAML(name, []byte(text)) {
 			hint = "; it looks like an etcd configuration file, so pass it without --environment-file"
 		}
-		return nil, fmt.Errorf("%s: %w: it sets no ETCD_ variable%s", name, errNotEtcds, hint)
+		return nil, fmt.Errorf("%s: %w: it sets no ETCD_ variable%s", name, errNotEtcdConfig, hint)
 	}
 	return s.resolve(read)
 }
@@ -109,29 +109,29 @@ func (schema Schema) ReadEnvironment(environ []string, read readFunc) (*Config, 
 		}
 	}
 	if len(s.variables) == 0 {
-		return nil, fmt.Errorf("the environment: %w: it has no ETCD_ variable", errNotEtcds)
+		return nil, fmt.Errorf("the environment: %w: it has no ETCD_ variable", errNotEtcdConfig)
 	}
 	return s.resolve(read)
 }
 
 // addEnvironmentFile adds the variables in a file. It rejects lines that a shell and systemd would
 // parse differently, because the value that etcd received is then unknown.
-func (s *invocation) addEnvironmentFile(name, text string) error {
-	var doubts []error
+func (inv *invocation) addEnvironmentFile(name, text string) error {
+	var errs []error
 	for _, v := range systemd.ParseEnvironmentFile(text) {
 		switch {
 		case !strings.HasPrefix(v.Name, "ETCD_"):
 		case v.Warning != "":
-			doubts = append(doubts, fmt.Errorf("%s:%d: %s: %s", name, v.Line, v.Name, v.Warning))
+			errs = append(errs, fmt.Errorf("%s:%d: %s: %s", name, v.Line, v.Name, v.Warning))
 		default:
-			s.variables = append(s.variables, assignment{v.Name, v.Value, variablePlace(name, v.Line, v.Name)})
+			inv.variables = append(inv.variables, assignment{v.Name, v.Value, variablePlace(name, v.Line, v.Name)})
 		}
 	}
-	return errors.Join(doubts...)
+	return errors.Join(errs...)
 }
 
 // addFlags adds the flags in a command line. A flag's value may be in the next word.
-func (s *invocation) addFlags(words []located) error {
+func (inv *invocation) addFlags(words []located) error {
 	for len(words) > 0 {
 		first := words[0]
 		name, text, given, ok := SplitFlag(first.text)
@@ -141,21 +141,21 @@ func (s *invocation) addFlags(words []located) error {
 		words = words[1:]
 		switch next := len(words) > 0 && !strings.HasPrefix(words[0].text, "-"); {
 		case given:
-		case next && !s.schema.Options[name].Boolean:
+		case next && !inv.schema.Options[name].Boolean:
 			text, words = words[0].text, words[1:]
 		default:
 			text = "true"
 		}
-		s.flags = append(s.flags, assignment{name, text, Place{Text: first.place + " --" + name}})
+		inv.flags = append(inv.flags, assignment{name, text, Place{Text: first.place + " --" + name}})
 	}
 	return nil
 }
 
 // resolve computes the effective configuration from the flags and variables, as etcd would.
-func (s *invocation) resolve(read readFunc) (*Config, error) {
-	variables := lastOf(s.variables)
+func (inv *invocation) resolve(read readFunc) (*Config, error) {
+	variables := lastOf(inv.variables)
 	file, others := assignment{}, 0
-	for _, w := range slices.Concat(variables, s.flags) {
+	for _, w := range slices.Concat(variables, inv.flags) {
 		if w.name == "ETCD_CONFIG_FILE" || w.name == "config-file" {
 			file = w
 			continue
@@ -167,7 +167,7 @@ func (s *invocation) resolve(read readFunc) (*Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the etcd configuration file named by %s: %w", file.from.Text, err)
 		}
-		c := s.schema.newConfig(file.text)
+		c := inv.schema.newConfig(file.text)
 		if others > 0 {
 			c.lose(NoEffect, file.from, "etcd reads %s instead, and none of the other variables and flags", textfile.OneLine(file.text))
 		}
@@ -176,11 +176,11 @@ func (s *invocation) resolve(read readFunc) (*Config, error) {
 		}
 		return c.withDataDir(), nil
 	}
-	c := s.schema.newConfig(s.source)
+	c := inv.schema.newConfig(inv.source)
 	for _, v := range variables {
 		c.set(strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(v.name, "ETCD_"), "_", "-")), v.text, v.from)
 	}
-	for _, flag := range s.flags {
+	for _, flag := range inv.flags {
 		delete(c.Settings, flag.name) // a flag overrides a variable, which is not a loss
 		c.set(flag.name, flag.text, flag.from)
 	}

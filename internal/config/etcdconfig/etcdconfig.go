@@ -81,12 +81,12 @@ func (c *Config) lose(effect Effect, from Place, format string, args ...any) {
 	c.Lost = append(c.Lost, Loss{From: from, Why: fmt.Sprintf(format, args...), Effect: effect})
 }
 
-// Refused is the prefix of Loss.Why for a setting whose value is invalid.
-const Refused = "etcd would not start with it: "
+// RejectedPrefix is the prefix of Loss.Why for a setting whose value is invalid.
+const RejectedPrefix = "etcd would not start with it: "
 
-// refuse records a value that would stop etcd from starting.
-func (c *Config) refuse(option string, from Place, format string, args ...any) {
-	c.Lost = append(c.Lost, Loss{from, option, Refused + fmt.Sprintf(format, args...), OnEveryStart})
+// reject records a value that would stop etcd from starting.
+func (c *Config) reject(option string, from Place, format string, args ...any) {
+	c.Lost = append(c.Lost, Loss{from, option, RejectedPrefix + fmt.Sprintf(format, args...), OnEveryStart})
 }
 
 // set records the value of an option, given its etcd name.
@@ -117,7 +117,7 @@ func (c *Config) set(name, text string, from Place) {
 		if o.Secret {
 			shown = "(hidden)"
 		}
-		c.refuse(ours, from, "invalid value %q: %v", shown, o.Check(text))
+		c.reject(ours, from, "invalid value %q: %v", shown, o.Check(text))
 	default:
 		if before := c.Settings[ours]; before != nil && before.From.File != "" && before.From.Text != from.Text {
 			c.lose(NoEffect, before.From, "it is set again at %s", from.Text)
@@ -147,7 +147,7 @@ func (c *Config) setGate(gate, text string, from Place) {
 	const name = "feature-gates"
 	on, err := strconv.ParseBool(text)
 	if err != nil {
-		c.refuse(name, from, "invalid value %q", text)
+		c.reject(name, from, "invalid value %q", text)
 		return
 	}
 	all := fmt.Sprintf("%s=%t", gate, on)
@@ -156,7 +156,7 @@ func (c *Config) setGate(gate, text string, from Place) {
 		from.Text = s.From.Text + " and " + from.Text
 	}
 	if err := c.schema.Options[name].Check(all); err != nil {
-		c.refuse(name, from, "the gate %s cannot be set: %v", gate, err)
+		c.reject(name, from, "the gate %s cannot be set: %v", gate, err)
 		return
 	}
 	c.Settings[name] = &Setting{all, from, "experimental options became gates"}

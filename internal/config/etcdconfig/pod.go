@@ -44,7 +44,7 @@ func (schema Schema) importPod(name string, root *yaml.Node, read readFunc) (*Co
 		}
 		return s.resolve(read)
 	}
-	return nil, fmt.Errorf("%s: %w: it is a pod, and no container has etcd as its command", name, errNotEtcds)
+	return nil, fmt.Errorf("%s: %w: it is a pod, and no container has etcd as its command", name, errNotEtcdConfig)
 }
 
 // checkPodFlags rejects flags whose values would mean something different outside the container.
@@ -95,7 +95,7 @@ func textOf(n *yaml.Node) string {
 }
 
 // podVariable adds an ETCD_ variable of a container.
-func (s *invocation) podVariable(file string, v *yaml.Node) error {
+func (inv *invocation) podVariable(file string, v *yaml.Node) error {
 	name, value := child(v, "name"), child(v, "value")
 	if name == nil || !strings.HasPrefix(name.Value, "ETCD_") {
 		return nil
@@ -105,7 +105,7 @@ func (s *invocation) podVariable(file string, v *yaml.Node) error {
 		return errors.New(place.Text + ": Kubernetes takes its value from elsewhere (valueFrom); replace that with the literal value")
 	}
 	if value != nil {
-		s.variables = append(s.variables, assignment{name.Value, value.Value, place})
+		inv.variables = append(inv.variables, assignment{name.Value, value.Value, place})
 	}
 	return nil
 }

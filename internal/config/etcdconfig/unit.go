@@ -132,9 +132,9 @@ func (u *unit) addDropIns(file string) error {
 // readFiles adds the variables from EnvironmentFile=, which override Environment=.
 func (u *unit) readFiles(s *invocation) error {
 	for _, f := range u.files {
-		name, mayMiss := strings.CutPrefix(f.text, "-")
+		name, optional := strings.CutPrefix(f.text, "-")
 		text, err := readText(name, u.read)
-		if mayMiss && errors.Is(err, fs.ErrNotExist) {
+		if optional && errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
 		if err != nil {

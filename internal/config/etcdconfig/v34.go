@@ -30,7 +30,7 @@ func (c *Config) translateV34() {
 	case "true":
 		proxy.Text = "on"
 	default:
-		c.refuse("proxy", proxy.From, "invalid value %q for proxy", proxy.Text)
+		c.reject("proxy", proxy.From, "invalid value %q for proxy", proxy.Text)
 		return
 	}
 	c.Settings["proxy"] = &Setting{proxy.Text, proxy.From, "kvd's proxy serves the v3 API"}
@@ -41,7 +41,7 @@ func (c *Config) translateV34() {
 		}
 		n, err := strconv.ParseUint(set.Text, 10, 32)
 		if err != nil {
-			c.refuse(name, set.From, "invalid value %q: want milliseconds", set.Text)
+			c.reject(name, set.From, "invalid value %q: want milliseconds", set.Text)
 			continue
 		}
 		c.Settings[name] = &Setting{Text: (time.Duration(n) * time.Millisecond).String(), From: set.From}

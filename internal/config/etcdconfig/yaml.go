@@ -18,8 +18,8 @@ import (
 	"kvd/internal/base/textfile"
 )
 
-// errNotEtcds means that a file is not an etcd configuration.
-var errNotEtcds = errors.New("not a configuration file of etcd")
+// errNotEtcdConfig means that a file is not an etcd configuration.
+var errNotEtcdConfig = errors.New("not a configuration file of etcd")
 
 // ParseYAML parses an etcd configuration file, which is YAML or JSON.
 func (s Schema) ParseYAML(name string, data []byte) (*Config, error) {
@@ -36,7 +36,7 @@ func (s Schema) importYAML(name string, data []byte) (*Config, error) {
 	known := func(l Loss) bool { return !strings.HasPrefix(l.Why, noSuchOption) }
 	if len(c.Settings) == 0 && len(c.Lost) > 0 && !slices.ContainsFunc(c.Lost, known) {
 		return nil, fmt.Errorf("%s: %w: it has none of etcd's options; if it describes containers, create a file with a [Service] line "+
-			"followed by the etcd command as ExecStart=etcd --name=…, and import that file", c.Source, errNotEtcds)
+			"followed by the etcd command as ExecStart=etcd --name=…, and import that file", c.Source, errNotEtcdConfig)
 	}
 	return c.withDataDir(), nil
 }
@@ -65,23 +65,23 @@ func (c *Config) readYAML(data []byte) error {
 func parseYAML(data []byte) (_ *yaml.Node, err error) {
 	defer func() {
 		if p := recover(); p != nil { // the parser can panic on malformed input
-			err = fmt.Errorf("%w: the YAML parser failed: %v", errNotEtcds, p)
+			err = fmt.Errorf("%w: the YAML parser failed: %v", errNotEtcdConfig, p)
 		}
 	}()
 	var document yaml.Node
 	switch err := yaml.Unmarshal(data, &document); {
 	case errors.Is(err, io.EOF):
-		return nil, fmt.Errorf("%w: it is empty", errNotEtcds)
+		return nil, fmt.Errorf("%w: it is empty", errNotEtcdConfig)
 	case err != nil && bytes.Contains(data, []byte("\n\t")):
-		return nil, fmt.Errorf("%w: %w; YAML does not allow tabs, so indent with spaces", errNotEtcds, err)
+		return nil, fmt.Errorf("%w: %w; YAML does not allow tabs, so indent with spaces", errNotEtcdConfig, err)
 	case err != nil:
-		return nil, fmt.Errorf("%w: %w%s", errNotEtcds, err, textfile.FirstPasteHint(data))
+		return nil, fmt.Errorf("%w: %w%s", errNotEtcdConfig, err, textfile.FirstPasteHint(data))
 	case len(document.Content) == 0:
-		return nil, fmt.Errorf("%w: it is empty", errNotEtcds)
+		return nil, fmt.Errorf("%w: it is empty", errNotEtcdConfig)
 	}
 	root := document.Content[0]
 	if root.Kind != yaml.MappingNode {
-		return nil, fmt.Errorf("%w: it holds no options (name: value)%s", errNotEtcds, textfile.FirstPasteHint(data))
+		return nil, fmt.Errorf("%w: it holds no options (name: value)%s", errNotEtcdConfig, textfile.FirstPasteHint(data))
 	}
 	return root, nil
 }
@@ -210,7 +210,7 @@ func (c *Config) readTop(p pair) {
 func (c *Config) readGroup(path string, p pair) {
 	if p.value.Kind != yaml.MappingNode {
 		if p.value.Tag != "!!null" {
-			c.refuse("", c.place(path, p.key), "expected a mapping of options")
+			c.reject("", c.place(path, p.key), "expected a mapping of options")
 		}
 		return
 	}
@@ -254,7 +254,7 @@ func (c *Config) readValue(name, shown string, p pair) {
 		var all []string
 		for _, item := range value.Content {
 			if item = resolve(item); item.Kind != yaml.ScalarNode {
-				c.refuse(name, from, "a list with something other than strings")
+				c.reject(name, from, "a list with something other than strings")
 				return
 			}
 			all = append(all, item.Value)
@@ -265,7 +265,7 @@ func (c *Config) readValue(name, shown string, p pair) {
 			c.lose(NoEffect, from, "%s", c.whyUnknown(name))
 			return
 		}
-		c.refuse(name, from, "expected a value, found a mapping")
+		c.reject(name, from, "expected a value, found a mapping")
 	}
 }
 

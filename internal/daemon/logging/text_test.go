@@ -43,7 +43,7 @@ func TestALineReadsAsASentence(t *testing.T) {
 	}
 }
 
-func messageIDField() slog.Attr { return systemd.Message(systemd.MessageEnded) }
+func messageIDField() slog.Attr { return systemd.Message(systemd.MessageExited) }
 
 func TestDerivedLinesCarryTheirFields(t *testing.T) {
 	var out strings.Builder
@@ -64,7 +64,7 @@ func TestDerivedLinesCarryTheirFields(t *testing.T) {
 func TestJSONHasEtcdsKeys(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "log")
 	l := testkit.Value(New(Options{Format: "json", Level: slog.LevelInfo, Outputs: []string{path}}))(t)
-	l.LogAttrs(t.Context(), slog.LevelWarn, "slow", slog.Duration("took", 1500*time.Millisecond), systemd.Message(systemd.MessageEnded),
+	l.LogAttrs(t.Context(), slog.LevelWarn, "slow", slog.Duration("took", 1500*time.Millisecond), systemd.Message(systemd.MessageExited),
 		slog.Any("error", errors.New("late")), slog.Any("urls", []string{"a", "b"}), slog.Group("g", slog.Duration("d", time.Second)))
 	closeLog(t, l)
 	var got map[string]any

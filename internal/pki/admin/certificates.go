@@ -50,9 +50,9 @@ func (s *Server) setPolicy(r *http.Request, ca *pki.CA) (any, error) {
 	if err := ca.SetPolicy(wanted, s.Self); err != nil {
 		return nil, err
 	}
-	now := ca.Policy()
-	s.Logger.Info("updated the CA policy", "signers", now.Signers, "life", now.Validity, "by", listen.UserOf(r))
-	return now, nil
+	policy := ca.Policy()
+	s.Logger.Info("updated the CA policy", "signers", policy.Signers, "life", policy.Validity, "by", listen.UserOf(r))
+	return policy, nil
 }
 
 // rotate returns the progress of a CA rotation. If the request sets Begin, it first starts a
@@ -131,38 +131,38 @@ func (s *Server) certificateFiles(*http.Request) (any, error) {
 
 // signingRequest requests a certificate for a user (User and Life) or for a member (Name and Host).
 type signingRequest struct {
-	Request []byte `json:"request"` // PKCS #10
-	User    string `json:"user"`
-	Life    string `json:"life"`
-	Name    string `json:"name"`
-	Host    string `json:"host"`
+	Request  []byte `json:"request"` // PKCS #10
+	User     string `json:"user"`
+	Validity string `json:"life"`
+	Name     string `json:"name"`
+	Host     string `json:"host"`
 }
 
-func readSigningRequest(r *http.Request) (q signingRequest, request *x509.CertificateRequest, err error) {
-	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&q); err != nil {
-		return q, nil, err
+func readSigningRequest(r *http.Request) (body signingRequest, request *x509.CertificateRequest, err error) {
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&body); err != nil {
+		return body, nil, err
 	}
-	request, err = x509.ParseCertificateRequest(q.Request)
+	request, err = x509.ParseCertificateRequest(body.Request)
 	if err == nil {
 		err = pki.CheckRequestSignature(request)
 	}
-	return q, request, err
+	return body, request, err
 }
 
 func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
-	q, request, err := readSigningRequest(r)
+	body, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
 	}
-	ttl, err := time.ParseDuration(q.Life)
+	ttl, err := time.ParseDuration(body.Validity)
 	if err != nil {
 		return nil, err
 	}
-	signed, err := ca.SignClient(request.PublicKey, q.User, ttl)
+	signed, err := ca.SignClient(request.PublicKey, body.User, ttl)
 	if err != nil {
 		return nil, err
 	}
-	s.Logger.Info("issued a client certificate", "user", q.User, "not-after", signed.NotAfter, "by", listen.UserOf(r))
+	s.Logger.Info("issued a client certificate", "user", body.User, "not-after", signed.NotAfter, "by", listen.UserOf(r))
 	return signed, nil
 }
 
@@ -170,34 +170,34 @@ func (s *Server) signClient(r *http.Request, ca *pki.CA) (any, error) {
 // The member must already be in the cluster, so that its certificates carry its ID and removing it
 // invalidates them.
 func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
-	q, request, err := readSigningRequest(r)
+	body, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
 	}
 	// Use the local membership, because a cluster that is waiting for its second member has no
 	// quorum.
 	all := s.Cluster.Known().Members()
-	at := slices.IndexFunc(all, func(it member.Member) bool { return it.Name == q.Name && isAt(it, q.Host) })
+	at := slices.IndexFunc(all, func(m member.Member) bool { return m.Name == body.Name && isAt(m, body.Host) })
 	if at < 0 { // A member has no name until it has started.
-		at = slices.IndexFunc(all, func(it member.Member) bool { return !it.Started() && isAt(it, q.Host) })
+		at = slices.IndexFunc(all, func(m member.Member) bool { return !m.Started() && isAt(m, body.Host) })
 	}
 	if at < 0 {
-		return nil, fmt.Errorf("the cluster has no member %s at %s; add it first (kvctl member add %[1]s --peer-urls=https://%[3]s)", q.Name, q.Host, net.JoinHostPort(q.Host, "2380"))
+		return nil, fmt.Errorf("the cluster has no member %s at %s; add it first (kvctl member add %[1]s --peer-urls=https://%[3]s)", body.Name, body.Host, net.JoinHostPort(body.Host, "2380"))
 	}
-	if q.Name == "" || q.Host == "" {
+	if body.Name == "" || body.Host == "" {
 		return nil, errors.New("a member certificate requires a name and a host")
 	}
-	signed, err := ca.SignMember(request.PublicKey, pki.Identity{ID: all[at].ID, Name: q.Name, Hosts: []string{q.Host}})
+	signed, err := ca.SignMember(request.PublicKey, pki.Identity{ID: all[at].ID, Name: body.Name, Hosts: []string{body.Host}})
 	if err != nil {
 		return nil, err
 	}
-	s.Logger.Info("issued certificates for a member", "name", q.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
+	s.Logger.Info("issued certificates for a member", "name", body.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
 	return signed, nil
 }
 
 // isAt reports whether one of a member's peer URLs has the given host.
-func isAt(it member.Member, host string) bool {
-	return slices.ContainsFunc(it.PeerURLs, func(text string) bool {
+func isAt(m member.Member, host string) bool {
+	return slices.ContainsFunc(m.PeerURLs, func(text string) bool {
 		u, err := url.Parse(text)
 		return err == nil && u.Hostname() == host
 	})

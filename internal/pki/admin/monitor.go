@@ -38,18 +38,18 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 				systemd.Message(systemd.MessageExpires), slog.String("user", u.User), slog.String("remote-addr", u.Address), slog.Time("not-after", u.NotAfter))
 		}
 	}
-	a := s.Keyring.CA()
-	if a == nil {
+	ca := s.Keyring.CA()
+	if ca == nil {
 		return
 	}
-	if a.Policy().Signers == "" && members >= minMembersToShare {
+	if ca.Policy().Signers == "" && members >= minMembersToShare {
 		log.Warn("only this host has the CA keys, so certificates cannot be renewed if it is lost; " +
 			`run "kvctl cluster authority --signers=several" to replicate the keys, or use --signers=one to keep them only here`)
 	}
-	if from := a.NotBefore(); now.Before(from) {
+	if from := ca.NotBefore(); now.Before(from) {
 		log.Warn(`the CA certificate is not valid yet, so TLS connections will fail; if this host's clock is correct, run "kvctl cluster rotate"`, "not-before", from)
 	}
-	expiries, err := a.Expiries()
+	expiries, err := ca.Expiries()
 	if err != nil {
 		log.Warn("failed to check when client certificates expire", "error", err)
 	}
@@ -97,30 +97,30 @@ func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Colle
 }
 
 // Describe implements prometheus.Collector.
-func (m collector) Describe(to chan<- *prometheus.Desc) {
-	to <- m.uses
-	to <- m.useExpiry
-	to <- m.signer
-	to <- m.expiry
+func (c collector) Describe(to chan<- *prometheus.Desc) {
+	to <- c.uses
+	to <- c.useExpiry
+	to <- c.signer
+	to <- c.expiry
 }
 
 // Collect implements prometheus.Collector.
-func (m collector) Collect(to chan<- prometheus.Metric) {
-	uses := m.inUse()
-	to <- prometheus.MustNewConstMetric(m.uses, prometheus.GaugeValue, float64(len(uses)))
+func (c collector) Collect(to chan<- prometheus.Metric) {
+	uses := c.inUse()
+	to <- prometheus.MustNewConstMetric(c.uses, prometheus.GaugeValue, float64(len(uses)))
 	for _, u := range earliest(uses) {
-		to <- prometheus.MustNewConstMetric(m.useExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
+		to <- prometheus.MustNewConstMetric(c.useExpiry, prometheus.GaugeValue, float64(u.NotAfter.Unix()), u.User, u.Address)
 	}
-	a := m.keyring.CA()
+	ca := c.keyring.CA()
 	isSigner := 0.0
-	if a != nil {
+	if ca != nil {
 		isSigner = 1
 	}
-	to <- prometheus.MustNewConstMetric(m.signer, prometheus.GaugeValue, isSigner)
-	if a == nil {
+	to <- prometheus.MustNewConstMetric(c.signer, prometheus.GaugeValue, isSigner)
+	if ca == nil {
 		return
 	}
-	if expiries, err := a.Expiries(); err == nil && len(expiries) > 0 { // Monitor logs the error.
-		to <- prometheus.MustNewConstMetric(m.expiry, prometheus.GaugeValue, float64(expiries[0].At.Unix()), expiries[0].User)
+	if expiries, err := ca.Expiries(); err == nil && len(expiries) > 0 { // Monitor logs the error.
+		to <- prometheus.MustNewConstMetric(c.expiry, prometheus.GaugeValue, float64(expiries[0].At.Unix()), expiries[0].User)
 	}
 }

@@ -36,14 +36,14 @@ type tokenRequest struct {
 }
 
 // ttl validates the request and returns the token's lifetime.
-func (q tokenRequest) ttl() (time.Duration, error) {
-	ttl, err := time.ParseDuration(q.TTL)
+func (r tokenRequest) ttl() (time.Duration, error) {
+	ttl, err := time.ParseDuration(r.TTL)
 	var errs []error
 	if err != nil || ttl <= 0 || ttl > maxTokenTTL {
-		errs = append(errs, fmt.Errorf("invalid token lifetime %q: expected a duration of at most %v, such as 1h", q.TTL, maxTokenTTL))
+		errs = append(errs, fmt.Errorf("invalid token lifetime %q: expected a duration of at most %v, such as 1h", r.TTL, maxTokenTTL))
 	}
-	if q.Uses < 1 || q.Uses > maxTokenUses {
-		errs = append(errs, fmt.Errorf("invalid number of token uses %d: it must be between 1 and %d", q.Uses, maxTokenUses))
+	if r.Uses < 1 || r.Uses > maxTokenUses {
+		errs = append(errs, fmt.Errorf("invalid number of token uses %d: it must be between 1 and %d", r.Uses, maxTokenUses))
 	}
 	return ttl, errors.Join(errs...)
 }
@@ -147,8 +147,8 @@ func (s *Server) listTokens(r *http.Request) (any, error) {
 	}
 	all, err := s.listLocalTokens()
 	for _, m := range others {
-		theirs, failed := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m.PeerURLs, listTokensEndpoint, struct{}{})
-		all, err = append(all, theirs...), errors.Join(err, failed)
+		theirs, callErr := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m.PeerURLs, listTokensEndpoint, struct{}{})
+		all, err = append(all, theirs...), errors.Join(err, callErr)
 	}
 	slices.SortStableFunc(all, func(a, b tokenResponse) int { return a.Expires.Compare(b.Expires) })
 	return all, err
@@ -157,12 +157,12 @@ func (s *Server) listTokens(r *http.Request) (any, error) {
 func (s *Server) listLocalTokens() ([]tokenResponse, error) {
 	found, err := s.Tokens.List(time.Now())
 	all := []tokenResponse{}
-	for _, i := range found {
-		a := tokenResponse{ID: i.ID(), Expires: i.Expires, Uses: i.Uses}
-		for _, j := range i.Hosts {
-			a.Joiners = append(a.Joiners, strings.Join([]string{j.Name, j.URL}, "="))
+	for _, record := range found {
+		token := tokenResponse{ID: record.ID(), Expires: record.Expires, Uses: record.Uses}
+		for _, host := range record.Hosts {
+			token.Joiners = append(token.Joiners, strings.Join([]string{host.Name, host.URL}, "="))
 		}
-		all = append(all, a)
+		all = append(all, token)
 	}
 	return all, err
 }

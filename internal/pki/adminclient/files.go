@@ -100,15 +100,15 @@ func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
 
 // newClientKey generates a private key in PEM, and a certificate signing request for it.
 func newClientKey(name string) (key, request []byte, err error) {
-	made, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
-	der, err := x509.MarshalPKCS8PrivateKey(made)
+	der, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		return nil, nil, err
 	}
-	request, err = requestFor(made, name)
+	request, err = requestFor(private, name)
 	return pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), request, err
 }
 

@@ -10,7 +10,7 @@ import (
 type JoinToken struct {
 	ID      string    `json:"id"`
 	Token   string    `json:"token"`
-	Ends    time.Time `json:"ends"`
+	Expires time.Time `json:"ends"`
 	Uses    int       `json:"uses"`
 	Joiners []string  `json:"joiners"`
 }

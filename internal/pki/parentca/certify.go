@@ -38,8 +38,8 @@ type Member struct {
 
 // IsSigned reports whether the member says that a parent CA has signed the cluster's clients CA.
 func (m Member) IsSigned() bool {
-	var now state
-	return m.Call(http.MethodGet, nil, &now) == nil && len(now.Signed) > 0
+	var current state
+	return m.Call(http.MethodGet, nil, &current) == nil && len(current.Signed) > 0
 }
 
 // Certify gets the parent CA to sign the cluster's clients CA. If the parent's key is available, it
@@ -47,11 +47,11 @@ func (m Member) IsSigned() bool {
 // again once the signed certificate exists. If once is set, Certify does nothing for a CA that is
 // already signed.
 func (a *CA) Certify(m Member, once bool) error {
-	var now state
-	if err := m.Call(http.MethodGet, nil, &now); err != nil || once && len(now.Signed) > 0 {
+	var current state
+	if err := m.Call(http.MethodGet, nil, &current); err != nil || once && len(current.Signed) > 0 {
 		return err
 	}
-	block, _ := pem.Decode(now.Request)
+	block, _ := pem.Decode(current.Request)
 	if block == nil {
 		return errors.New("the member returned no signing request; check that kvd and this command have the same version")
 	}
@@ -63,7 +63,7 @@ func (a *CA) Certify(m Member, once bool) error {
 	if a.key != nil {
 		signed, err = a.sign(request, time.Now())
 	} else {
-		signed, err = a.fetch(request, now.Request, m)
+		signed, err = a.fetch(request, current.Request, m)
 	}
 	if err != nil || signed == nil {
 		return err
@@ -73,7 +73,7 @@ func (a *CA) Certify(m Member, once bool) error {
 	for _, cert := range chain {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 	}
-	if err := m.Call(http.MethodPut, state{Signed: text}, &now); err != nil {
+	if err := m.Call(http.MethodPut, state{Signed: text}, &current); err != nil {
 		return err
 	}
 	first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })

@@ -84,8 +84,8 @@ func parseKey(path string, der []byte) (crypto.Signer, error) {
 		func(der []byte) (any, error) { return x509.ParsePKCS1PrivateKey(der) },
 	} {
 		if key, err := parse(der); err == nil {
-			if signs, ok := key.(crypto.Signer); ok {
-				return signs, nil
+			if signer, ok := key.(crypto.Signer); ok {
+				return signer, nil
 			}
 			return nil, fmt.Errorf("the key in %s (%T) cannot sign", path, key)
 		}

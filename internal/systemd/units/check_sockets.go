@@ -20,7 +20,7 @@ import (
 // reject at startup. It adds a warning to c for each generated socket that the next start will
 // move. The argument "file" is the configuration without flags and environment variables; if it is
 // nil, CheckSockets reads it from disk.
-func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (faults config.Faults) {
+func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (errs config.Errors) {
 	if file == nil {
 		var err error
 		if file, err = s.loadFile(); err != nil {
@@ -34,7 +34,7 @@ func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (faul
 		addresses := s.addresses(u, file)
 		for _, address := range addresses {
 			if _, err := c.OptionOfSocket(u.role, parseListenStream(address)); err != nil {
-				faults = append(faults, s.mismatch(u, err))
+				errs = append(errs, s.mismatch(u, err))
 			}
 		}
 		generated := socketUnit{name: u.name}
@@ -45,8 +45,8 @@ func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (faul
 		}
 	}
 	// If systemd does not respond to this user, the start checks the restrictions through root.
-	lacking, _ := errors.AsType[config.Faults](s.checkRestrictions(ctx))
-	return append(faults, lacking...)
+	lacking, _ := errors.AsType[config.Errors](s.checkRestrictions(ctx))
+	return append(errs, lacking...)
 }
 
 // describe formats ListenStream= values for a message.
@@ -59,8 +59,8 @@ func describe(values []string) string {
 }
 
 // mismatch returns the error for a socket that does not match the configuration.
-func (s Service) mismatch(u socketUnit, err error) config.Fault {
-	f := config.Fault{Source: u.overriddenIn, Key: "ListenStream=", Problem: fmt.Sprintf("%s %v", u.name, err)}
+func (s Service) mismatch(u socketUnit, err error) config.Error {
+	f := config.Error{Source: u.overriddenIn, Key: "ListenStream=", Problem: fmt.Sprintf("%s %v", u.name, err)}
 	switch {
 	case u.overriddenIn == "":
 		f.Source = s.configFile()
@@ -83,7 +83,7 @@ func CheckInherited(ctx context.Context) error {
 	groups, _ := os.ReadFile("/proc/self/cgroup") // If it is unreadable, the service is unknown.
 	if s, err := ParseService(path.Base(serviceInCgroup.FindString(string(groups)))); err == nil {
 		err := s.checkRestrictions(ctx)
-		if _, lacking := errors.AsType[config.Faults](err); lacking || err == nil {
+		if _, lacking := errors.AsType[config.Errors](err); lacking || err == nil {
 			return err
 		}
 		// Without D-Bus, only root can query systemd.
@@ -98,14 +98,14 @@ func CheckInherited(ctx context.Context) error {
 
 var serviceInCgroup = regexp.MustCompile(`/kvd(@[^/\n]+)?\.service`)
 
-// checkRestrictions returns config.Faults if sockets in use lack network restrictions of the service,
+// checkRestrictions returns config.Errors if sockets in use lack network restrictions of the service,
 // and another error if systemd does not respond.
 func (s Service) checkRestrictions(ctx context.Context) error {
 	service, err := showRestrictions(ctx, s.unit())
 	if err != nil || lackingRestrictions(service, nil) == nil {
 		return err
 	}
-	var faults config.Faults
+	var errs config.Errors
 	names := slices.Concat(s.Sockets(), strings.Fields(service.Get("TriggeredBy")))
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
 		socket, err := showRestrictions(ctx, name)
@@ -115,7 +115,7 @@ func (s Service) checkRestrictions(ctx context.Context) error {
 		inUse := s.enabled(name) || socket.Get("ActiveState") == "active"
 		onNetwork := slices.ContainsFunc(loadedAddresses(socket), func(a string) bool { return !strings.ContainsAny(a[:1], "/@") })
 		if lines := lackingRestrictions(service, socket); inUse && onNetwork && lines != nil {
-			faults = append(faults, config.Fault{
+			errs = append(errs, config.Error{
 				Source:  name,
 				Problem: fmt.Sprintf("the socket would bypass the network restrictions of %s", s.unit()),
 				Suggestion: fmt.Sprintf("run 'systemctl disable --now %s', or run 'systemctl edit %[1]s' and add these lines: [Socket], %s",
@@ -123,10 +123,10 @@ func (s Service) checkRestrictions(ctx context.Context) error {
 			})
 		}
 	}
-	if faults == nil {
+	if errs == nil {
 		return nil
 	}
-	return faults
+	return errs
 }
 
 // otherRestrictions returns the settings that restrict a unit's traffic, apart from the address lists.

@@ -49,8 +49,8 @@ func bound(listeners []listener, address string) bool {
 		slices.ContainsFunc(listeners, func(l listener) bool { return canonical(l.address.String()) == address })
 }
 
-// overlap reports whether two addresses cannot both be bound.
-func overlap(a, b *net.TCPAddr) bool {
+// addressesOverlap reports whether two addresses cannot both be bound.
+func addressesOverlap(a, b *net.TCPAddr) bool {
 	return a.Port == b.Port && (a.IP.IsUnspecified() || b.IP.IsUnspecified() || a.IP.Equal(b.IP))
 }
 
@@ -63,7 +63,7 @@ const (
 
 // CheckAddresses returns an error for each listen address that could not be bound at the next
 // start, or that would be unreachable. The caller must run with the service's user and sandbox.
-func (s Service) CheckAddresses(ctx context.Context, c *config.Config) config.Faults {
+func (s Service) CheckAddresses(ctx context.Context, c *config.Config) config.Errors {
 	listeners, err := readListeners()
 	if err != nil {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("the listen addresses were not checked: %v", err))
@@ -124,7 +124,7 @@ func descriptorsOf(pid string) ([]string, error) {
 }
 
 // checkAddresses implements CheckAddresses. systemd binds the inherited addresses, as root.
-func checkAddresses(c *config.Config, listeners []listener, ours func(listener) bool, inherited []string) (faults config.Faults) {
+func checkAddresses(c *config.Config, listeners []listener, ours func(listener) bool, inherited []string) (errs config.Errors) {
 	urls := c.SocketURLs(systemd.SocketClient)
 	if c.Proxy.Mode == "off" { // a proxy opens no peer port
 		urls = append(urls, c.SocketURLs(systemd.SocketPeer)...)
@@ -138,17 +138,17 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 		}
 		address := parseListenStream(value).(*net.TCPAddr)
 		reject := func(problem, suggestion string) {
-			faults = append(faults, config.Fault{Source: u.String(), Problem: problem, Suggestion: suggestion})
+			errs = append(errs, config.Error{Source: u.String(), Problem: problem, Suggestion: suggestion})
 		}
 		for host, other := range seen {
-			if overlap(address, other) && !c.Listen.ReusePort {
+			if addressesOverlap(address, other) && !c.Listen.ReusePort {
 				reject("it overlaps the listen address "+host, "remove one of them; a wildcard address includes all others, in IPv4 and IPv6")
 			}
 		}
 		seen[u.Host] = address
 		err := tryBind(address)
 		switch {
-		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, func(l listener) bool { return overlap(address, l.address) && !ours(l) }):
+		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, func(l listener) bool { return addressesOverlap(address, l.address) && !ours(l) }):
 			reject("another process listens on this port", fmt.Sprintf("'ss -ltnp sport = :%d' shows the process", address.Port))
 		// An address that is already bound may be a floating IP address, and localhost may be ::1 instead.
 		case errors.Is(err, unix.EADDRNOTAVAIL) && !bound(listeners, value) && !address.IP.IsLoopback():
@@ -158,7 +158,7 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 				"for a port below 1024, enable the socket units, or add CAP_NET_BIND_SERVICE to AmbientCapabilities= and CapabilityBoundingSet=")
 		}
 	}
-	return faults
+	return errs
 }
 
 // tryBind binds an address and releases it. It does not listen, so it accepts no connection and

@@ -119,11 +119,11 @@ func TestMismatchesNameBothAddressesAndTheFix(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := Service{root: newRoot(t, c.files)}
-			faults := s.CheckSockets(t.Context(), testkit.Value(s.loadFile())(t), nil)
-			if len(faults) != min(len(c.want), 1) {
-				t.Fatalf("got %v", faults)
+			errs := s.CheckSockets(t.Context(), testkit.Value(s.loadFile())(t), nil)
+			if len(errs) != min(len(c.want), 1) {
+				t.Fatalf("got %v", errs)
 			}
-			testkit.Contains(t, faults.Error(), c.want...)
+			testkit.Contains(t, errs.Error(), c.want...)
 		})
 	}
 }
@@ -262,9 +262,9 @@ func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
 		"http://0.0.0.0:2380":                    "overlaps",
 	} {
 		c := testkit.Value(config.LoadFile(mainFile, []byte(`listen-client-urls = "`+urls+`"`)))(t)
-		faults := checkAddresses(c, listeners, func(l listener) bool { return l.uid == 1 }, []string{"127.0.0.1:1", "4", "127.0.0.1:4"})
-		if len(faults) != min(len(want), 1) || !strings.Contains(faults.Error(), want) {
-			t.Errorf("%s: %v", urls, faults)
+		errs := checkAddresses(c, listeners, func(l listener) bool { return l.uid == 1 }, []string{"127.0.0.1:1", "4", "127.0.0.1:4"})
+		if len(errs) != min(len(want), 1) || !strings.Contains(errs.Error(), want) {
+			t.Errorf("%s: %v", urls, errs)
 		}
 	}
 }
