@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
-	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func opPut(key string) *pb.RequestOp {
@@ -153,7 +153,7 @@ func FuzzTxn(f *testing.F) {
 		if err != nil || checkTxn(r, 128) != nil {
 			return
 		}
-		disk := store.NewMem()
+		disk := memstore.New()
 		reader, err := disk.Read()
 		testkit.Must(t, err)
 		defer reader.Close()

@@ -11,8 +11,8 @@ import (
 
 	"kvd/internal/pki/admin"
 	"kvd/internal/state/auth"
-	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // walkLocalEndpoints calls visit for each endpoint that a member's local socket can serve.
@@ -61,7 +61,7 @@ func TestALocalPageWithoutAnAccessRuleIsRefused(t *testing.T) {
 
 func TestBeforeTheFirstJoinOnlyRootMayUseTheCAsAdminAPI(t *testing.T) {
 	for name, want := range map[string]int{"root": http.StatusOK, "ann": http.StatusForbidden, "": http.StatusForbidden} {
-		users := testkit.Value(auth.Load(testkit.Value(store.NewMem().Read())(t)))(t).View()
+		users := testkit.Value(auth.Load(testkit.Value(memstore.New().Read())(t)))(t).View()
 		if status, why := readAccess.deny(users, false, name); status != want {
 			t.Errorf("%q: %d %s", name, status, why)
 		}

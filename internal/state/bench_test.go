@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state/mvcc"
-	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // BenchmarkUpdate applies the transaction with which a Kubernetes API server changes an object: put
@@ -21,7 +21,7 @@ import (
 // discarded.
 func BenchmarkUpdate(b *testing.B) {
 	const keys, applied, flushed = 100_000, 25, 2000 // applied and flushed are batch sizes.
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader, err := disk.Read()
 	testkit.Must(b, err)
 	defer reader.Close()

@@ -10,6 +10,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func (c *session) change(change member.Change) Outcome {
@@ -41,7 +42,7 @@ func TestInvalidPeerURLIsApplied(t *testing.T) {
 
 func TestMaxLearners(t *testing.T) {
 	for limit, want := range map[int]int{-1: 0, 0: 1, 1: 1, 3: 3} {
-		reader := testkit.Value(store.NewMem().Read())(t)
+		reader := testkit.Value(memstore.New().Read())(t)
 		m := testkit.Value(Load(reader, nil, Options{MaxLearners: limit}))(t)
 		n := 0
 		for id := member.ID(1); id < 9; id++ {

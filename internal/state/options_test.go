@@ -14,6 +14,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func TestMachineHasNoUnreviewedOptions(t *testing.T) {
@@ -40,7 +41,7 @@ func TestMachineHasNoUnreviewedOptions(t *testing.T) {
 	}
 }
 
-func loadWith(t *testing.T, disk *store.Mem, o Options) *Machine {
+func loadWith(t *testing.T, disk *memstore.Store, o Options) *Machine {
 	t.Helper()
 	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
@@ -67,7 +68,7 @@ func addLearner(id member.ID, limit int) Entry {
 
 func TestOptionsDoNotAffectEntryOutcome(t *testing.T) {
 	for _, o := range []Options{{}, {MinLeaseTTL: 1, MaxLearners: -1}, {MinLeaseTTL: 75, MaxLearners: 9}} {
-		disk := store.NewMem()
+		disk := memstore.New()
 		m := loadWith(t, disk, o)
 		for _, e := range []Entry{addLearner(1, 2), addLearner(2, 2), addLearner(3, 2), {Request: NewGrant(7, 3)}} {
 			applyNext(t, m, e)
@@ -82,7 +83,7 @@ func TestOptionsDoNotAffectEntryOutcome(t *testing.T) {
 }
 
 func TestLegacyGrantGetsTheLocalMinimum(t *testing.T) {
-	m := loadWith(t, store.NewMem(), Options{MinLeaseTTL: 8})
+	m := loadWith(t, memstore.New(), Options{MinLeaseTTL: 8})
 	out := applyNext(t, m, Entry{Request: &Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 3}}})
 	if ttl := out.Reply.(*GrantReply).TTL; ttl != 8 {
 		t.Errorf("the TTL is %d, want 8 as on the member that wrote the entry", ttl)
@@ -90,7 +91,7 @@ func TestLegacyGrantGetsTheLocalMinimum(t *testing.T) {
 }
 
 func TestRejectedLegacyLearnerIsNotReplayedWithAHigherLimit(t *testing.T) {
-	disk := store.NewMem()
+	disk := memstore.New()
 	m := loadWith(t, disk, Options{MaxLearners: 1})
 	log := []Entry{addLearner(1, 0), addLearner(2, 0)}
 	for i, e := range log {
@@ -110,7 +111,7 @@ func TestRejectedLegacyLearnerIsNotReplayedWithAHigherLimit(t *testing.T) {
 }
 
 func TestEntryOfAnUnknownMemberNamesTheRemedy(t *testing.T) {
-	m := loadWith(t, store.NewMem(), Options{})
+	m := loadWith(t, memstore.New(), Options{})
 	out := applyNext(t, m, Entry{Request: &Request{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{Member_ID: 5}}})
 	if !errors.Is(out.Fatal, ErrUnknownMember) {
 		t.Fatalf("got %v", out.Fatal)

@@ -17,6 +17,7 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -26,7 +27,7 @@ type session struct {
 	t       testing.TB
 	options mvcc.Options
 	machine *Machine
-	disk    *store.Mem
+	disk    *memstore.Store
 	index   uint64
 	out     strings.Builder
 }
@@ -34,7 +35,7 @@ type session struct {
 func newSession(t testing.TB) *session { return newSessionWith(t, mvcc.Options{}) }
 
 func newSessionWith(t testing.TB, o mvcc.Options) *session {
-	c := &session{t: t, options: o, disk: store.NewMem()}
+	c := &session{t: t, options: o, disk: memstore.New()}
 	c.load()
 	return c
 }

@@ -12,6 +12,7 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // A compaction may remove the key that a comparison reads. The wrong branch is then chosen, and its
@@ -152,7 +153,7 @@ func TestDeferredRangesSurviveSnapshotInstall(t *testing.T) {
 	c.flush()
 
 	c.machine.InvalidateViews()
-	c.disk = store.NewMem() // The snapshot has compacted all rows.
+	c.disk = memstore.New() // The snapshot has compacted all rows.
 	testkit.Must(t, reply.Complete(nil))
 	for _, i := range []int{0, 2} {
 		if n := len(reply.Responses[i].(*RangeReply).KVs); n != inlineKeys+1 {

@@ -31,6 +31,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // The two members of the tests in this file: one has the transport of etcd 3.7.5,
@@ -168,7 +169,7 @@ func newTwoSides(t *testing.T) *twoSides {
 // view is the membership that kvd is told of.
 func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	t.Helper()
-	reader := testkit.Value(store.NewMem().Read())(t)
+	reader := testkit.Value(memstore.New().Read())(t)
 	book := testkit.Value(member.Load(reader))(t)
 	for id, url := range map[member.ID]string{etcdSide: p.etcdURL, kvdSide: p.kvdURL, removedOne: "http://127.0.0.1:1"} {
 		m := member.Member{ID: id, PeerURLs: []string{url}}

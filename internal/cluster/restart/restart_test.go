@@ -22,8 +22,8 @@ import (
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
-	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // cluster is a set of coordinators that share one real state machine, which commits while a quorum
@@ -60,7 +60,7 @@ type node struct {
 func withCluster(t *testing.T, voters int, test func(t *testing.T, c *cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		disk := store.NewMem()
+		disk := memstore.New()
 		reader := testkit.Value(disk.Read())(t)
 		defer reader.Close()
 		c := &cluster{t: t, cut: map[[2]member.ID]bool{}, random: rand.New(rand.NewPCG(testkit.FirstSeed(), 0))}

@@ -21,6 +21,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // cluster is a set of members that share one Raft log. All members that are awake apply each
@@ -49,7 +50,7 @@ type fakeMember struct {
 	c       *cluster
 	id      member.ID
 	machine *state.Machine
-	disk    *store.Mem
+	disk    *memstore.Store
 	view    *state.View
 	version string // the version that it reports; if empty, it does not respond
 	asleep  bool   // applies nothing
@@ -66,7 +67,7 @@ type fakeMember struct {
 func newCluster(t *testing.T, n int, learners ...member.ID) *cluster {
 	c := &cluster{t: t, term: 1, leader: 1, leases: map[lease.ID]*time.Timer{}}
 	for i := range n {
-		f := &fakeMember{c: c, id: member.ID(i + 1), disk: store.NewMem(), version: "3.7.5"}
+		f := &fakeMember{c: c, id: member.ID(i + 1), disk: memstore.New(), version: "3.7.5"}
 		f.load()
 		c.members = append(c.members, f)
 	}

@@ -21,6 +21,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 	"kvd/internal/transport/listen"
 )
 
@@ -229,7 +230,7 @@ func (sample *testMember) metric(name, label string) float64 {
 // viewOf returns a membership view with the given members and removed IDs.
 func viewOf(t *testing.T, members []member.Member, removed ...member.ID) member.View {
 	t.Helper()
-	reader := testkit.Value(store.NewMem().Read())(t)
+	reader := testkit.Value(memstore.New().Read())(t)
 	book := testkit.Value(member.Load(reader))(t)
 	rows := &store.Batch{}
 	for _, m := range members {

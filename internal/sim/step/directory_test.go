@@ -7,6 +7,7 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/store"
 	"kvd/internal/storage/wal"
+	"kvd/internal/testkit/memstore"
 )
 
 const (
@@ -20,13 +21,13 @@ var founders = []uint64{1, 2, 3}
 // directory is the state that survives a crash.
 type directory struct {
 	disk   *disk // holds the WAL
-	store  *store.Mem
-	images map[uint64]*store.Mem // the snapshots received from leaders, by index
+	store  *memstore.Store
+	images map[uint64]*memstore.Store // the snapshots received from leaders, by index
 }
 
 // newDirectory creates an empty database and a WAL.
 func (w *world) newDirectory(id uint64, initial []uint64) directory {
-	d := directory{disk: newDisk(), store: store.NewMem(), images: map[uint64]*store.Mem{}}
+	d := directory{disk: newDisk(), store: memstore.New(), images: map[uint64]*memstore.Store{}}
 	d.disk.lies = w.bug == lyingDisks
 	must(d.createLog(id, initial).Close())
 	return d
@@ -68,7 +69,7 @@ var buckets = []store.Bucket{
 }
 
 // clone copies a store row by row.
-func clone(from *store.Mem) *store.Mem {
+func clone(from *memstore.Store) *memstore.Store {
 	reader, err := from.Read()
 	must(err)
 	defer reader.Close()
@@ -79,12 +80,12 @@ func clone(from *store.Mem) *store.Mem {
 			return true
 		})
 	}
-	to := store.NewMem()
+	to := memstore.New()
 	must(to.Commit(reader.ConsistentIndex(), rows))
 	return to
 }
 
-func membersIn(s *store.Mem) *member.Members {
+func membersIn(s *memstore.Store) *member.Members {
 	reader, err := s.Read()
 	must(err)
 	defer reader.Close()

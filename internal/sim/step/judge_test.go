@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state/member"
-	"kvd/internal/storage/store"
+	"kvd/internal/testkit/memstore"
 )
 
 // heal repairs all failures and runs until the members have converged: there is one leader, and all
@@ -213,7 +213,7 @@ func (w *world) compare() {
 	}
 }
 
-func rowsOf(s *store.Mem) (rows [][]byte) {
+func rowsOf(s *memstore.Store) (rows [][]byte) {
 	reader, err := s.Read()
 	must(err)
 	defer reader.Close()

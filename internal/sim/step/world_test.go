@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
-	"kvd/internal/storage/store"
+	"kvd/internal/testkit/memstore"
 )
 
 // bug is an injected bug that a run must find.
@@ -65,7 +65,7 @@ type ballot struct{ member, term uint64 }
 type packet struct {
 	from, to uint64
 	m        *raftpb.Message
-	image    *store.Mem // the database that accompanies a snapshot
+	image    *memstore.Store // the database that accompanies a snapshot
 }
 
 const (

@@ -6,11 +6,12 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func load(t *testing.T, rows ...string) (*Users, error) {
 	t.Helper()
-	m := store.NewMem()
+	m := memstore.New()
 	var b store.Batch
 	for i := 0; i < len(rows); i += 2 {
 		b.Put(store.Auth, []byte(rows[i]), []byte(rows[i+1]))

@@ -13,17 +13,18 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // storedUsers combines Users with the store that persists them.
 type storedUsers struct {
 	*Users
 	t    *testing.T
-	disk *store.Mem
+	disk *memstore.Store
 }
 
 func newStoredUsers(t *testing.T) *storedUsers {
-	k := &storedUsers{t: t, disk: store.NewMem()}
+	k := &storedUsers{t: t, disk: memstore.New()}
 	k.reload()
 	return k
 }

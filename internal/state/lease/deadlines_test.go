@@ -8,6 +8,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // clock is a fake clock that the test advances.
@@ -31,7 +32,7 @@ func (c clock) at(s string) time.Time { return c.zero.Add(c.duration(s)) }
 // manyLeases grants n leases. Lease i has a TTL of ttl(i) seconds.
 func manyLeases(t testing.TB, n int, ttl func(i int) int64) View {
 	t.Helper()
-	r := testkit.Value(store.NewMem().Read())(t)
+	r := testkit.Value(memstore.New().Read())(t)
 	b := testkit.Value(Load(r))(t)
 	var rows store.Batch
 	for i := range n {

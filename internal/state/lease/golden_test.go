@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // TestLeaseGoldenScripts runs the golden files. Each block has commands, a line of dashes, and the
@@ -43,7 +44,7 @@ func TestLeaseGoldenScripts(t *testing.T) {
 
 type script struct {
 	t      *testing.T
-	mem    *store.Mem
+	mem    *memstore.Store
 	leases *Leases
 	views  map[string]View
 	clock  clock
@@ -51,7 +52,7 @@ type script struct {
 }
 
 func newScript(t *testing.T) *script {
-	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}, clock: newClock()}
+	s := &script{t: t, mem: memstore.New(), views: map[string]View{}, clock: newClock()}
 	s.reload()
 	return s
 }

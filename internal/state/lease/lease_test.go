@@ -14,6 +14,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // TestLeasesOfEtcdAreRead loads a database that etcd 3.7.3 wrote. store/testdata/README.md
@@ -56,7 +57,7 @@ func TestLoadErrorNamesCorruptRow(t *testing.T) {
 		"cut short": "\x08\xe9\x07\x10",
 		"no field":  "\xff",
 	} {
-		m := store.NewMem()
+		m := memstore.New()
 		var b store.Batch
 		b.Put(store.Lease, rowKey(1001), []byte(value))
 		testkit.Must(t, m.Commit(store.ConsistentIndex{}, &b))

@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // The same etcd 3.7.3 member wrote both files: its database after it was stopped, and its last Raft
@@ -65,7 +66,7 @@ func TestRowsMatchEtcdByteForByte(t *testing.T) {
 	}
 	removed := Member{ID: loaded.View().RemovedIDs()[0], PeerURLs: []string{"http://gone:1"}, Learner: true}
 
-	s := &script{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: memstore.New()}
 	s.reload()
 	var rows store.Batch
 	for _, c := range []Change{
@@ -141,7 +142,7 @@ func snapshotData(t *testing.T) []byte {
 }
 
 func TestTreeOfManyMembersStaysReadable(t *testing.T) {
-	s := &script{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: memstore.New()}
 	s.reload()
 	var rows store.Batch
 	for id := ID(1); id <= 1500; id++ { // more than the event ring holds

@@ -12,13 +12,14 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // TestMembershipGoldenScript runs testdata/membership.txt. Each block has commands, a line of dashes, and the
 // expected output. A change is validated, and then applied and committed.
 func TestMembershipGoldenScript(t *testing.T) {
 	text := testkit.Value(os.ReadFile("testdata/membership.txt"))(t)
-	s := &script{t: t, mem: store.NewMem(), views: map[string]View{}}
+	s := &script{t: t, mem: memstore.New(), views: map[string]View{}}
 	s.reload()
 	for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
 		commands, want, ok := strings.Cut(block+"\n", "\n----\n")
@@ -39,7 +40,7 @@ func TestMembershipGoldenScript(t *testing.T) {
 
 type script struct {
 	t       *testing.T
-	mem     *store.Mem
+	mem     *memstore.Store
 	members *Members
 	views   map[string]View
 }
@@ -153,7 +154,7 @@ func rowsOf(r store.Reader) string {
 }
 
 func TestValidateReturnsEachRejection(t *testing.T) {
-	s := &script{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: memstore.New()}
 	s.reload()
 	for _, c := range []string{"add 1 a1 a2", "add 2 b", "add 3 c", "remove 3", "add-learner 4 d"} {
 		if out := s.output(strings.Fields(c)); out != "" {
@@ -194,7 +195,7 @@ func TestValidateReturnsEachRejection(t *testing.T) {
 }
 
 func TestLastVoterCannotBeRemoved(t *testing.T) {
-	s := &script{t: t, mem: store.NewMem()}
+	s := &script{t: t, mem: memstore.New()}
 	s.reload()
 	for _, c := range []string{"add 1 a", "add 2 b", "add-learner 4 d", "remove 2"} {
 		if out := s.output(strings.Fields(c)); out != "" {
@@ -221,7 +222,7 @@ func TestLoadErrorNamesCorruptRow(t *testing.T) {
 		`load cluster version: version "3.x.1`:      {store.Cluster, "clusterVersion", "3.x.1"},
 		"load downgrade: ":                          {store.Cluster, "downgrade", "[]"},
 	} {
-		m := store.NewMem()
+		m := memstore.New()
 		var b store.Batch
 		b.Put(r.bucket, []byte(r.key), []byte(r.value))
 		testkit.Must(t, m.Commit(store.ConsistentIndex{}, &b))

@@ -10,6 +10,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // TestStrictChecks describes a cluster as a word with one letter per member, in order of ID
@@ -91,7 +92,7 @@ func TestStrictChecks(t *testing.T) {
 
 func connectionsOf(t *testing.T, cluster string) (View, Connections) {
 	t.Helper()
-	b := testkit.Value(Load(mustRead(t, store.NewMem())))(t)
+	b := testkit.Value(Load(mustRead(t, memstore.New())))(t)
 	now := time.Unix(1_000_000, 0)
 	since := map[ID]time.Time{}
 	for i, letter := range cluster {
@@ -112,7 +113,7 @@ func connectionsOf(t *testing.T, cluster string) (View, Connections) {
 	}}
 }
 
-func mustRead(t *testing.T, m *store.Mem) store.Reader {
+func mustRead(t *testing.T, m *memstore.Store) store.Reader {
 	t.Helper()
 	r := testkit.Value(m.Read())(t)
 	return r
@@ -142,7 +143,7 @@ func TestLearnerIsReadyWhenNearlyCaughtUp(t *testing.T) {
 
 // etcd accepts any string as a peer URL, and then crashes.
 func TestInvalidPeerURLIsTolerated(t *testing.T) {
-	mem, rows := store.NewMem(), &store.Batch{}
+	mem, rows := memstore.New(), &store.Batch{}
 	b, err := Load(mustRead(t, mem))
 	testkit.Must(t, err)
 	b.Apply(Change{Type: raftpb.ConfChangeAddNode, ID: 1, Member: Member{ID: 1, PeerURLs: []string{"http://a:1"}}}, rows)

@@ -8,6 +8,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func TestFifoKeepsOrder(t *testing.T) {
@@ -126,7 +127,7 @@ func TestCachePrefersValuesThatWereRead(t *testing.T) {
 // A key that is read and then changed, as Kubernetes does, is likely to be read again.
 func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
-	disk := store.NewMem()
+	disk := memstore.New()
 	k := newKeyspace(Options{CacheBytes: keys * cost(size+100), RecentRevisions: 1}, disk.Read)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	inMemory := func() (n int) {

@@ -7,10 +7,11 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func TestDeletedKeyStaysDeletedDuringCompaction(t *testing.T) {
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader := testkit.Value(disk.Read())(t)
 	k := testkit.Value(Load(Options{}, disk.Read, reader, nil))(t)
 	one := Span{Key: []byte("k")}
@@ -102,7 +103,7 @@ func TestTombstoneIsSortedByItsRevision(t *testing.T) {
 }
 
 func TestStoredRevisionIsNotBelowCompaction(t *testing.T) {
-	disk := store.NewMem()
+	disk := memstore.New()
 	for i, step := range []struct {
 		bucket     store.Bucket
 		key, value []byte

@@ -6,12 +6,13 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // A step is limited by bytes, too: a thousand rows of the largest size would keep the disk
 // busy for a second.
 func TestCompactionHasherStepIsLimitedByBytes(t *testing.T) {
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader, err := disk.Read()
 	testkit.Must(t, err)
 	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500}, disk.Read, reader, nil)

@@ -10,6 +10,7 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // compareFields compares results that contain only metadata and no values.
@@ -49,7 +50,7 @@ func (p *modelTest) compareFields(v *mvcc.View, span mvcc.Span, rev int64) {
 // newKeyWithHistory returns a keyspace with one key that has the given number of stored versions,
 // and a function that puts the key once more.
 func newKeyWithHistory(t *testing.T, times int) (*mvcc.Keyspace, func()) {
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
 	k := testkit.Value(mvcc.Load(mvcc.Options{RecentRevisions: 1}, disk.Read, reader, nil))(t)

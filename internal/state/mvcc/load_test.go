@@ -7,11 +7,12 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 func TestSplitRevisionsBalancesRows(t *testing.T) {
 	for _, restored := range []bool{false, true} {
-		disk, rows := store.NewMem(), &store.Batch{}
+		disk, rows := memstore.New(), &store.Batch{}
 		row := func(main, sub int64) {
 			rows.Put(store.Key, mvcc.Revision{Main: main, Sub: sub}.AppendRowKey(nil), fmt.Appendf(nil, "\x0a\x04%04d", main%1000))
 		}

@@ -13,6 +13,7 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 var seed = flag.Uint64("mvcc.seed", 0, "seed of the random tests; 0: as testkit says")
@@ -172,7 +173,7 @@ type modelTest struct {
 	rand    *rand.Rand
 	keys    *mvcc.Keyspace
 	model   *model
-	disk    *store.Mem
+	disk    *memstore.Store
 	batch   *store.Batch
 	pending []pendingBatch // batches that are not committed yet
 	index   uint64
@@ -184,7 +185,7 @@ type pendingBatch struct {
 }
 
 func newModelTest(t *testing.T, r *rand.Rand) *modelTest {
-	p := &modelTest{t: t, rand: r, model: newModel(), disk: store.NewMem(), batch: &store.Batch{}}
+	p := &modelTest{t: t, rand: r, model: newModel(), disk: memstore.New(), batch: &store.Batch{}}
 	p.load()
 	return p
 }

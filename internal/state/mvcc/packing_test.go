@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // InParallel implements Workers.Run. It is exported for the external tests.
@@ -29,11 +30,11 @@ type storedKeyspace struct {
 	*Keyspace
 	t       *testing.T
 	options Options
-	disk    *store.Mem
+	disk    *memstore.Store
 }
 
 func newStoredKeyspace(t *testing.T, o Options) *storedKeyspace {
-	k := &storedKeyspace{t: t, options: o, disk: store.NewMem()}
+	k := &storedKeyspace{t: t, options: o, disk: memstore.New()}
 	k.load()
 	return k
 }

@@ -10,6 +10,7 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // TestViewsAreConsistentDuringWrites writes the same value to all keys in each transaction, and
@@ -17,7 +18,7 @@ import (
 // every result shows all keys at the same revision.
 func TestViewsAreConsistentDuringWrites(t *testing.T) {
 	const keys, rounds = 40, 400
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader := testkit.Value(disk.Read())(t)
 	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3, BulkKeys: 10, PackAbove: 1}, disk.Read, reader, nil)
 	reader.Close()
@@ -95,7 +96,7 @@ func checkView(v *mvcc.View, keys int) error {
 type writer struct {
 	t     *testing.T
 	keys  *mvcc.Keyspace
-	disk  *store.Mem
+	disk  *memstore.Store
 	index uint64
 }
 
@@ -147,11 +148,11 @@ func hashAndSweep(t *testing.T, k *mvcc.Keyspace, limit int) (more bool) {
 type flushableKeyspace struct {
 	*mvcc.Keyspace
 	t    *testing.T
-	disk *store.Mem
+	disk *memstore.Store
 }
 
 func newFlushableKeyspace(t *testing.T) *flushableKeyspace {
-	disk := store.NewMem()
+	disk := memstore.New()
 	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
 	k := testkit.Value(mvcc.Load(mvcc.Options{CacheBytes: -1, RecentRevisions: 3}, disk.Read, reader, nil))(t)

@@ -16,13 +16,14 @@ import (
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memstore"
 )
 
 // keyspace is a keyspace in memory with a hub.
 type keyspace struct {
 	t       testing.TB
 	keys    *mvcc.Keyspace
-	mem     *store.Mem
+	mem     *memstore.Store
 	index   uint64
 	shown   atomic.Pointer[mvcc.View]
 	hub     *Hub
@@ -31,7 +32,7 @@ type keyspace struct {
 
 func newKeyspace(t testing.TB, o Options) *keyspace {
 	t.Helper()
-	k := &keyspace{t: t, mem: store.NewMem()}
+	k := &keyspace{t: t, mem: memstore.New()}
 	r, err := k.mem.Read()
 	testkit.Must(t, err)
 	defer r.Close()

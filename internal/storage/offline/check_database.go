@@ -104,7 +104,7 @@ func (c *checker) bucket(name store.Bucket) string { return fmt.Sprintf("bucket 
 func (c *checker) meta(r store.Reader) {
 	c.consistent = bootstrap.ConsistentIndexOf(r)
 	c.Applied = c.consistent.Index
-	for _, name := range []string{"consistent_index", "term"} {
+	for _, name := range []string{store.IndexKey, store.TermKey} {
 		if v := r.Value(store.Meta, []byte(name)); v != nil && len(v) != 8 {
 			c.add(SeverityError, c.bucket(store.Meta), c.remedy, "record %s has %d bytes instead of 8", name, len(v))
 		}

@@ -56,6 +56,26 @@ func (b *Batch) Len() int { return b.rows }
 // Bytes returns the approximate memory usage of the batch.
 func (b *Batch) Bytes() int { return b.bytes }
 
+// Change is a put or a deletion of one row.
+type Change struct {
+	Bucket     Bucket
+	Key, Value []byte
+	Deleted    bool
+}
+
+// Changes yields the changes in the order in which a commit writes them. A key is valid until the
+// next one is yielded.
+func (b *Batch) Changes(yield func(Change) bool) {
+	for i := range b.groups {
+		g := &b.groups[i]
+		for r := range g.all {
+			if !yield(Change{Bucket: g.bucket, Key: r.key, Value: r.value, Deleted: r.deleted}) {
+				return
+			}
+		}
+	}
+}
+
 // maxPreallocatedRows is the maximum number of rows for which Next allocates capacity.
 const maxPreallocatedRows = 64
 

@@ -190,13 +190,13 @@ func write(tx *bolt.Tx, s ConsistentIndex, batches []*Batch) error {
 	if err != nil {
 		return err
 	}
-	if err := meta.Put([]byte(indexKey), binary.BigEndian.AppendUint64(nil, s.Index)); err != nil {
+	if err := meta.Put([]byte(IndexKey), binary.BigEndian.AppendUint64(nil, s.Index)); err != nil {
 		return err
 	}
 	if s.Term == 0 {
 		return nil
 	}
-	return meta.Put([]byte(termKey), binary.BigEndian.AppendUint64(nil, s.Term))
+	return meta.Put([]byte(TermKey), binary.BigEndian.AppendUint64(nil, s.Term))
 }
 
 func (g *group) write(b *bolt.Bucket) error {

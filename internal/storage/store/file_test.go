@@ -339,3 +339,10 @@ func TestCloseWritesFreelistOfLargeFile(t *testing.T) {
 		t.Errorf("%d rows of 200", n)
 	}
 }
+
+func open(t *testing.T, path string) *File {
+	t.Helper()
+	f := testkit.Value(Open(path, Options{NoSync: true}))(t)
+	t.Cleanup(func() { f.Close() })
+	return f
+}

@@ -8,7 +8,7 @@ import (
 )
 
 // memberRows lists the rows of the meta bucket that may differ between members with the same data.
-var memberRows = [...]string{indexKey, termKey, "storageVersion"}
+var memberRows = [...]string{IndexKey, TermKey, "storageVersion"}
 
 // Hash returns the CRC-32C of the names and rows of all buckets, excluding memberRows. It matches
 // the Hash RPC of etcd's maintenance API.

@@ -147,20 +147,18 @@ func (w *Defragmentation) openSource() (err error) {
 // recordCommit records the keys that a commit has changed.
 func (w *Defragmentation) recordCommit(batches []*Batch) {
 	for _, b := range batches {
-		for i := range b.groups {
-			for r := range b.groups[i].all {
-				w.recordRow(b.groups[i].bucket, r)
-			}
+		for c := range b.Changes {
+			w.recordChange(c)
 		}
 	}
-	w.recordRow(Meta, row{key: []byte(indexKey)})
-	w.recordRow(Meta, row{key: []byte(termKey)})
+	w.recordChange(Change{Bucket: Meta, Key: []byte(IndexKey)})
+	w.recordChange(Change{Bucket: Meta, Key: []byte(TermKey)})
 }
 
-func (w *Defragmentation) recordRow(bucket Bucket, r row) {
-	w.pendingBytes.Add(int64(len(r.key) + len(r.value)))
-	if bytes.Compare(r.key, w.lastKeys[bucket]) <= 0 {
-		w.changedKeys[bucket] = w.changedKeys[bucket].add(r.key)
+func (w *Defragmentation) recordChange(c Change) {
+	w.pendingBytes.Add(int64(len(c.Key) + len(c.Value)))
+	if bytes.Compare(c.Key, w.lastKeys[c.Bucket]) <= 0 {
+		w.changedKeys[c.Bucket] = w.changedKeys[c.Bucket].add(c.Key)
 	}
 }
 

@@ -18,7 +18,7 @@ func TestAPackedCopyHasTheRowsAndNothingElse(t *testing.T) {
 		testkit.Must(t, err)
 	}
 	f, _ := newFileWithHoles(t)
-	want := allRows(t, f)
+	want := AllRows(t, f)
 	for _, secret := range []string{"the earlier secret", "the present secret"} {
 		var b Batch
 		b.Put(Meta, []byte("omitted"), []byte(secret))
@@ -44,7 +44,7 @@ func TestAPackedCopyHasTheRowsAndNothingElse(t *testing.T) {
 	}
 	path := filepath.Join(t.TempDir(), "db")
 	check(os.WriteFile(path, file.Bytes(), 0o600))
-	if got := allRows(t, open(t, path)); !slices.Equal(got, want) {
+	if got := AllRows(t, open(t, path)); !slices.Equal(got, want) {
 		t.Errorf("%d rows, which are not the %d of the original", len(got), len(want))
 	}
 	image.Abort()

@@ -1,7 +1,6 @@
 // Package store keeps rows (key-value pairs) in the named buckets of a bbolt file, using etcd's
-// database layout. It also has an in-memory implementation for tests. A commit atomically writes
-// batches of rows together with the consistent index, which identifies the last Raft log entry that
-// they include. The package does not interpret the rows.
+// database layout. A commit atomically writes batches of rows together with the consistent index,
+// which identifies the last Raft log entry that they include. The package does not interpret the rows.
 //
 // One goroutine at a time may commit, and any goroutine may read. DESIGN.md describes the possible
 // states of the file after a crash.
@@ -37,8 +36,8 @@ var buckets = [...]Bucket{
 
 // Keys in the meta bucket that hold the consistent index.
 const (
-	indexKey = "consistent_index"
-	termKey  = "term"
+	IndexKey = "consistent_index"
+	TermKey  = "term"
 )
 
 var (
@@ -105,7 +104,7 @@ func Catch(err *error) {
 }
 
 func readConsistentIndex(value func(Bucket, []byte) []byte) ConsistentIndex {
-	return ConsistentIndex{Index: number(value(Meta, []byte(indexKey))), Term: number(value(Meta, []byte(termKey)))}
+	return ConsistentIndex{Index: number(value(Meta, []byte(IndexKey))), Term: number(value(Meta, []byte(TermKey)))}
 }
 
 func number(b []byte) uint64 {
