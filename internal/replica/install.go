@@ -101,7 +101,7 @@ func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader)
 	path := filepath.Join(r.deps.SnapDir, snapDBName(meta.GetIndex()))
 	// An earlier snapshot with the same index may already be open and about to replace the store.
 	// Do not overwrite its file.
-	if _, err := os.Stat(path); err != nil {
+	if !vfs.Exists(path) {
 		if err := os.Rename(temp, path); err != nil {
 			return fmt.Errorf("save snapshot at entry %d: %w", meta.GetIndex(), err)
 		}

@@ -129,7 +129,7 @@ func New(o Options, deps Dependencies) (*Replica, error) {
 			ElectionTicks: int(o.Election / o.Heartbeat),
 			PreVote:       o.PreVote,
 			Applied:       index,
-		}, raftStorage{deps.WAL, index}, deps.Logger)
+		}, StorageOf(deps.WAL, index), deps.Logger)
 		return err
 	})
 	if err != nil {

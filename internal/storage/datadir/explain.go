@@ -19,9 +19,11 @@ func Explain(err error) error {
 	}
 	switch {
 	case is(syscall.ENOSPC, syscall.EDQUOT):
-		return fmt.Errorf("%w; the disk is full or a disk quota is exceeded: free some space and start again; no acknowledged write is lost", err)
+		return fmt.Errorf("%w; the disk is full or a disk quota is exceeded: free some space and start again; "+
+			"no acknowledged write is lost", err)
 	case is(syscall.EROFS):
-		return fmt.Errorf("%w; the file system is mounted read-only, or the systemd unit does not allow writes to it (ReadWritePaths=)", err)
+		return fmt.Errorf("%w; the file system is mounted read-only, or the systemd unit does not allow writes to it "+
+			"(ReadWritePaths=)", err)
 	case is(syscall.EACCES, syscall.EPERM):
 		return fmt.Errorf("%w; the path must be owned by the user that kvd runs as (user ID %d)%s", err, os.Geteuid(), describeOwner(err))
 	case is(syscall.ELOOP):
@@ -29,7 +31,8 @@ func Explain(err error) error {
 	case is(syscall.EBUSY):
 		return fmt.Errorf("%w; a mount point cannot be replaced: specify a directory below it", err)
 	case is(syscall.EIO):
-		return fmt.Errorf("%w; the disk failed (see the kernel log); kvd does not retry, because the state of the data on disk is unknown", err)
+		return fmt.Errorf("%w; the disk failed (see the kernel log); "+
+			"kvd does not retry, because the state of the data on disk is unknown", err)
 	}
 	return err
 }

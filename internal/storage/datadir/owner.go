@@ -73,7 +73,9 @@ func (d Dir) chownIfRootOwned(name string) error {
 	if err != nil {
 		return err
 	}
-	if is := info.Sys().(*syscall.Stat_t); is.Uid != 0 || !info.IsDir() && (!info.Mode().IsRegular() || is.Nlink != 1) {
+	stat := info.Sys().(*syscall.Stat_t)
+	isSafe := info.IsDir() || info.Mode().IsRegular() && stat.Nlink == 1
+	if stat.Uid != 0 || !isSafe {
 		return nil
 	}
 	return chown(f, d.Owner)
@@ -141,7 +143,8 @@ func setUser(to Owner, dataDir string) (path string, err error) {
 		err = syscall.Setresuid(to.UID, to.UID, to.UID)
 	}
 	if err != nil {
-		return "", fmt.Errorf("%s belongs to user %d, and root cannot switch to that user here: %w; run the command as that user", dataDir, to.UID, err)
+		return "", fmt.Errorf("%s belongs to user %d, and root cannot switch to that user here: %w; "+
+			"run the command as that user", dataDir, to.UID, err)
 	}
 	if _, err := os.Stat(dataDir); err == nil && filepath.IsAbs(dataDir) {
 		return dataDir, nil

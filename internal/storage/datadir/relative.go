@@ -28,7 +28,8 @@ func checkRelative(workDir, root string, dirs []string) error {
 			continue
 		}
 		if there, _ := isDir(filepath.Join(root, dir)); there && filepath.Clean(dir) != "." || inVolume(root, dir) {
-			return fmt.Errorf("the relative path %s would be created in %s, but %s exists or is in a volume; use an absolute path", dir, workDir, filepath.Join(root, dir))
+			return fmt.Errorf("the relative path %s would be created in %s, but %s exists or is in a volume; "+
+				"use an absolute path", dir, workDir, filepath.Join(root, dir))
 		}
 	}
 	return nil

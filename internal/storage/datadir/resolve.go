@@ -58,7 +58,8 @@ func CheckLinks(path string) error {
 			return nil
 		}
 		if target, err := os.Readlink(path); err == nil {
-			return fmt.Errorf("%s is a symbolic link to %s, which does not exist; restore or mount the target, or remove the link", path, target)
+			return fmt.Errorf("%s is a symbolic link to %s, which does not exist; "+
+				"restore or mount the target, or remove the link", path, target)
 		}
 	}
 	return nil
@@ -194,7 +195,9 @@ func (w *walker) checkLinkOwners() error {
 	}
 	for _, l := range w.links {
 		if at := uidOf(info); at != l.user {
-			return fmt.Errorf("%s is a link to %s that user %d may have created, but %s belongs to user %d: root does not follow such a link, and the target is unchanged; remove the link, or specify the directory itself",
+			return fmt.Errorf("%s is a link to %s that user %d may have created, but %s belongs to user %d: "+
+				"root does not follow such a link, and the target is unchanged; "+
+				"remove the link, or specify the directory itself",
 				l.path, l.to, l.user, w.real, at)
 		}
 	}

@@ -78,7 +78,8 @@ func (s *Stage) lock() error {
 		return err
 	}
 	if !info.IsDir() {
-		return fmt.Errorf("%s is in the way: it is not a directory from an earlier restore, but %s of user %d; nothing has been changed; remove it and try again",
+		return fmt.Errorf("%s is in the way: it is not a directory from an earlier restore, but %s of user %d; "+
+			"nothing has been changed; remove it and try again",
 			s.path, describeType(info.Mode()), uidOf(info))
 	}
 	s.dir, err = s.parent.Root.OpenFile(s.name, unix.O_DIRECTORY, 0)

@@ -71,7 +71,8 @@ func (r *Report) add(w Severity, where, remedy, format string, args ...any) {
 
 // Remedies that several findings share.
 const (
-	remedyReplace     = "keep a copy of the files; then fetch the data from the other members if they are healthy (kvd member rejoin), or restore a snapshot (kvd snapshot restore)"
+	remedyReplace = "keep a copy of the files; then fetch the data from the other members if they are healthy " +
+		"(kvd member rejoin), or restore a snapshot (kvd snapshot restore)"
 	remedyNewSnapshot = "take another snapshot"
 	remedyVersion     = "find out which version wrote the file; an intermediate version can restore a snapshot"
 )
@@ -152,7 +153,8 @@ func (c *checker) databaseOf(ctx context.Context, paths bootstrap.Paths) error {
 	_, err := os.Stat(paths.Database)
 	if errors.Is(err, os.ErrNotExist) {
 		if c.health != nil && c.health.Start.Index == 0 {
-			c.add(SeverityWarning, paths.Database, "start the member: it rebuilds the database from the WAL, which is complete", "it is missing")
+			c.add(SeverityWarning, paths.Database, "start the member: it rebuilds the database from the WAL, which is complete",
+				"it is missing")
 			return nil
 		}
 		c.add(SeverityError, paths.Database, remedyReplace, "it is missing, and the WAL does not go back to the first entry")
@@ -170,14 +172,16 @@ func (c *checker) checkLogMatchesDatabase(paths bootstrap.Paths) {
 	at := c.consistent
 	switch {
 	case at.Index < h.Start.Index:
-		if _, err := os.Stat(paths.ReceivedSnapshot(h.Start.Index)); err == nil {
-			c.add(SeverityNote, paths.ReceivedSnapshot(h.Start.Index), "start the member", "this snapshot from the leader has not yet replaced the database")
+		if vfs.Exists(paths.ReceivedSnapshot(h.Start.Index)) {
+			c.add(SeverityNote, paths.ReceivedSnapshot(h.Start.Index), "start the member",
+				"this snapshot from the leader has not yet replaced the database")
 			return
 		}
 		c.add(SeverityError, paths.Database, "put the newer database back; otherwise "+remedyReplace,
 			"it ends at entry %d, but the WAL starts after entry %d: the entries in between are lost", at.Index, h.Start.Index)
 	case at.Index > h.Last:
-		c.add(SeverityError, paths.Log, "if the power failed while etcd was running here, start etcd once more; otherwise put the complete WAL back; failing that, "+remedyReplace,
+		c.add(SeverityError, paths.Log, "if the power failed while etcd was running here, start etcd once more; "+
+			"otherwise put the complete WAL back; failing that, "+remedyReplace,
 			"the database holds entries up to %d, but the WAL ends at %d: acknowledged entries are missing", at.Index, h.Last)
 	default:
 		pairing := bootstrap.Pairing{
@@ -190,11 +194,14 @@ func (c *checker) checkLogMatchesDatabase(paths bootstrap.Paths) {
 			pairing.Origins = bootstrap.Origins{}
 		}
 		if err := pairing.Mismatch(); err != nil {
-			c.add(SeverityError, paths.Database, paths.Remedy(), "it does not belong to the same member as the WAL in %s: %v", paths.Log, err)
+			c.add(SeverityError, paths.Database, paths.Remedy(), "it does not belong to the same member as the WAL in %s: %v",
+				paths.Log, err)
 		}
 	}
-	if at.Index > 0 && len(c.members) > 0 && !slices.ContainsFunc(c.members, func(m member.Member) bool { return uint64(m.ID) == h.Identity.Member }) {
-		c.add(SeverityWarning, paths.Database, "if the member was removed from its cluster, delete its data; otherwise check that the WAL and the database belong to the same member",
+	ownsWAL := func(m member.Member) bool { return uint64(m.ID) == h.Identity.Member }
+	if at.Index > 0 && len(c.members) > 0 && !slices.ContainsFunc(c.members, ownsWAL) {
+		c.add(SeverityWarning, paths.Database, "if the member was removed from its cluster, delete its data; "+
+			"otherwise check that the WAL and the database belong to the same member",
 			"the WAL belongs to member %s, which is not among the members of the cluster", member.ID(h.Identity.Member))
 	}
 }
@@ -202,12 +209,15 @@ func (c *checker) checkLogMatchesDatabase(paths bootstrap.Paths) {
 // checkOtherFiles reports leftover files next to the WAL and the database, and sorts the findings
 // by severity.
 func (c *checker) checkOtherFiles(paths bootstrap.Paths) {
-	for pattern, what := range map[string]string{
-		filepath.Join(filepath.Dir(paths.Database), "tmp*"):      "an unfinished temporary file; the next start removes it",
-		paths.Database + ".tmp.*":                                "a leftover from a defragmentation; the next start removes it",
-		filepath.Join(paths.Log, "*.broken"):                     "a copy of a WAL segment from before a repair; remove it when you no longer need to inspect it",
-		filepath.Join(filepath.Dir(paths.Database), "*.snap.db"): "a snapshot received from a leader; the next start installs or removes it",
-	} {
+	snapDir := filepath.Dir(paths.Database)
+	leftovers := map[string]string{
+		filepath.Join(snapDir, "tmp*"):      "an unfinished temporary file; the next start removes it",
+		filepath.Join(snapDir, "*.snap.db"): "a snapshot received from a leader; the next start installs or removes it",
+		paths.Database + ".tmp.*":           "a leftover from a defragmentation; the next start removes it",
+		filepath.Join(paths.Log, "*.broken"): "a copy of a WAL segment from before a repair; " +
+			"remove it when you no longer need to inspect it",
+	}
+	for pattern, what := range leftovers {
 		found, err := vfs.Glob(pattern)
 		if err != nil {
 			continue // the directory cannot be listed
@@ -216,7 +226,7 @@ func (c *checker) checkOtherFiles(paths bootstrap.Paths) {
 			c.add(SeverityNote, path, "", "%s", what)
 		}
 	}
-	c.snaps(filepath.Dir(paths.Database))
+	c.snaps(snapDir)
 	slices.SortStableFunc(c.Findings, func(a, b Finding) int { return order(a.Severity) - order(b.Severity) })
 }
 

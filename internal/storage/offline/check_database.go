@@ -113,7 +113,8 @@ func (c *checker) meta(r store.Reader) {
 		c.Version = string(v)
 	}
 	if err := bootstrap.CheckVersion(r, c.Database); err != nil {
-		c.add(SeverityError, c.bucket(store.Meta), remedyVersion, "the storage version is %q, which this version of kvd does not support", c.Version)
+		c.add(SeverityError, c.bucket(store.Meta), remedyVersion,
+			"the storage version is %q, which this version of kvd does not support", c.Version)
 	}
 }
 
@@ -126,7 +127,8 @@ func (c *checker) cluster(r store.Reader) {
 	c.members = book.Members()
 	c.Members = len(c.members)
 	if v := book.ClusterVersion(); v.Line().Compare(state.ClusterVersion) > 0 {
-		c.add(SeverityError, c.bucket(store.Cluster), remedyVersion, "the cluster version is %s, but this binary supports only %s", v, state.ClusterVersion)
+		c.add(SeverityError, c.bucket(store.Cluster), remedyVersion,
+			"the cluster version is %s, but this binary supports only %s", v, state.ClusterVersion)
 	}
 	if len(c.members) > 0 && !slices.ContainsFunc(c.members, func(m member.Member) bool { return !m.Learner }) {
 		c.add(SeverityError, c.bucket(store.Members), c.remedy, "the cluster has no voting member")
@@ -158,12 +160,11 @@ func (c *checker) alarms(r store.Reader) {
 			c.add(SeverityError, c.bucket(store.Alarm), c.remedy, "record %x: %v", key, err)
 			return true
 		}
-		w := SeverityWarning
 		remedy := "free space (compact, then defragment), then run 'kvctl alarm disarm'"
 		if a.Alarm == pb.AlarmType_CORRUPT {
 			remedy = "replace the members whose data differs (kvd member rejoin), then run 'kvctl alarm disarm'"
 		}
-		c.add(w, c.bucket(store.Alarm), remedy, "the alarm %v of member %s is active", a.Alarm, member.ID(a.MemberID))
+		c.add(SeverityWarning, c.bucket(store.Alarm), remedy, "the alarm %v of member %s is active", a.Alarm, member.ID(a.MemberID))
 		return true
 	})
 }
@@ -177,7 +178,8 @@ func (c *checker) users(r store.Reader) {
 	r.Scan(store.AuthRoles, nil, nil, func(key, value []byte) bool {
 		var role authpb.Role
 		if err := proto.Unmarshal(value, &role); err != nil || string(role.Name) != string(key) {
-			c.add(SeverityError, c.bucket(store.AuthRoles), c.remedy, "role %q cannot be read: its record contains %q (%v)", key, role.Name, err)
+			c.add(SeverityError, c.bucket(store.AuthRoles), c.remedy,
+				"role %q cannot be read: its record contains %q (%v)", key, role.Name, err)
 		}
 		roles[string(key)] = true
 		return true
@@ -186,13 +188,15 @@ func (c *checker) users(r store.Reader) {
 	r.Scan(store.AuthUsers, nil, nil, func(key, value []byte) bool {
 		user, err := auth.DecodeUser(value)
 		if err != nil || string(user.GetName()) != string(key) {
-			c.add(SeverityError, c.bucket(store.AuthUsers), c.remedy, "user %q cannot be read: its record contains %q (%v)", key, user.GetName(), err)
+			c.add(SeverityError, c.bucket(store.AuthUsers), c.remedy,
+				"user %q cannot be read: its record contains %q (%v)", key, user.GetName(), err)
 			return true
 		}
 		for _, role := range user.Roles {
 			root = root || role == "root"
 			if !roles[role] && role != "root" {
-				c.add(SeverityWarning, c.bucket(store.AuthUsers), fmt.Sprintf("kvctl user revoke-role %s %s", key, role), "user %q has the role %q, which does not exist", key, role)
+				c.add(SeverityWarning, c.bucket(store.AuthUsers), fmt.Sprintf("kvctl user revoke-role %s %s", key, role),
+					"user %q has the role %q, which does not exist", key, role)
 			}
 		}
 		return true

@@ -77,7 +77,8 @@ func (k *keyChecker) row(row, value []byte) {
 	case len(kv.Key) == 0:
 		k.addError("revision %v has no key", rev)
 	case !dead && (kv.Mod != rev.Main || kv.Create < 1 || kv.Create > kv.Mod || kv.Version < 1):
-		k.addError("revision %v, key %q: create revision %d, mod revision %d and version %d are inconsistent", rev, kv.Key, kv.Create, kv.Mod, kv.Version)
+		k.addError("revision %v, key %q: create revision %d, mod revision %d and version %d are inconsistent",
+			rev, kv.Key, kv.Create, kv.Mod, kv.Version)
 	case rev.Main > k.compacted:
 		k.checkSuccessor(rev, dead, &kv)
 	}
@@ -107,7 +108,8 @@ func (k *keyChecker) checkSuccessor(rev mvcc.Revision, dead bool, kv *mvcc.KeyVa
 		k.addError("revision %v deletes %q, which did not exist", rev, kv.Key)
 	case dead:
 	case alive && (kv.Create != before.create || kv.Version != before.version+1):
-		k.addError("revision %v, key %q: version %d (created at %d) follows version %d (created at %d)", rev, kv.Key, kv.Version, kv.Create, before.version, before.create)
+		k.addError("revision %v, key %q: version %d (created at %d) follows version %d (created at %d)",
+			rev, kv.Key, kv.Version, kv.Create, before.version, before.create)
 	case !alive && (kv.Create != rev.Main || kv.Version != 1):
 		k.addError("revision %v, key %q: version %d (created at %d) has no previous version", rev, kv.Key, kv.Version, kv.Create)
 	}
@@ -130,7 +132,8 @@ func (k *keyChecker) end() (alive int) {
 		k.c.add(SeverityError, k.c.bucket(store.Key), k.c.remedy, "and %d more", k.errors-maxErrors)
 	}
 	if k.orphaned > 0 {
-		k.c.add(SeverityWarning, k.c.bucket(store.Lease), "delete the keys or write them again; nothing else will remove them", "%d keys are attached to leases that do not exist", k.orphaned)
+		k.c.add(SeverityWarning, k.c.bucket(store.Lease), "delete the keys or write them again; nothing else will remove them",
+			"%d keys are attached to leases that do not exist", k.orphaned)
 	}
 	return alive
 }
@@ -142,7 +145,8 @@ func (k *keyChecker) index(file *store.File, r store.Reader) error {
 		return err
 	}
 	if made.Revision() != k.c.Revision || made.Compacted() != k.compacted {
-		k.addError("the index is at revision %d, compacted at %d, but the records give %d and %d", made.Revision(), made.Compacted(), k.c.Revision, k.compacted)
+		k.addError("the index is at revision %d, compacted at %d, but the records give %d and %d",
+			made.Revision(), made.Compacted(), k.c.Revision, k.compacted)
 	}
 	names := slices.Sorted(maps.Keys(k.newest))
 	names = slices.DeleteFunc(names, func(name string) bool { return k.newest[name].deleted })

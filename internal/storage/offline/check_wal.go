@@ -34,12 +34,14 @@ func (c *checker) checkWAL() error {
 		return nil
 	}
 	c.health = &health
-	c.Member, c.Cluster = member.ID(health.Identity.Member).String(), member.ClusterID(health.Identity.Cluster).String()
+	c.Member = member.ID(health.Identity.Member).String()
+	c.Cluster = member.ClusterID(health.Identity.Cluster).String()
 	c.First = health.Start.Index + 1
 	c.Last = health.Last
 	c.Commit = health.State.Commit
 	if health.Torn != "" {
-		c.add(SeverityNote, c.WAL, "start the member: it truncates the incomplete record, which was never acknowledged", "a crash left a torn write at the end of the WAL: %s", health.Torn)
+		c.add(SeverityNote, c.WAL, "start the member: it truncates the incomplete record, which was never acknowledged",
+			"a crash left a torn write at the end of the WAL: %s", health.Torn)
 	}
 	c.records(&health)
 	return nil

@@ -66,16 +66,20 @@ func (d *Dump) line(r *wal.Record) (l Line, show bool) {
 	l = Line{File: r.File, Offset: r.Offset, Kind: r.Kind.String()}
 	switch r.Kind {
 	case wal.KindEntry:
-		l.Term, l.Index = r.Entry.GetTerm(), r.Entry.GetIndex()
+		l.Term = r.Entry.GetTerm()
+		l.Index = r.Entry.GetIndex()
 		if l.Index < d.First || d.Last > 0 && l.Index > d.Last {
 			return l, false
 		}
 		d.entry(&l, r.Entry)
 		return l, len(d.Types) == 0 || slices.Contains(d.Types, l.Type) || slices.Contains(d.Types, l.Request)
 	case wal.KindState:
-		l.Term, l.Text = r.State.Term, fmt.Sprintf("vote=%s commit=%d", member.ID(r.State.Vote), r.State.Commit)
+		l.Term = r.State.Term
+		l.Text = fmt.Sprintf("vote=%s commit=%d", member.ID(r.State.Vote), r.State.Commit)
 	case wal.KindSnapshot:
-		l.Term, l.Index, l.Text = r.Snapshot.Term, r.Snapshot.Index, confText(r.Snapshot.ConfState)
+		l.Term = r.Snapshot.Term
+		l.Index = r.Snapshot.Index
+		l.Text = confText(r.Snapshot.ConfState)
 	case wal.KindMetadata:
 		l.Text = fmt.Sprintf("member=%s cluster=%s", member.ID(r.Identity.Member), member.ClusterID(r.Identity.Cluster))
 	case wal.KindCRC:
@@ -117,7 +121,8 @@ func (d *Dump) entry(l *Line, e *raftpb.Entry) {
 		}
 		t := formatter{maxBytes: d.maxBytes()}
 		if legacy != nil {
-			l.Request, l.Text = "v2", t.legacy(legacy)
+			l.Request = "v2"
+			l.Text = t.legacy(legacy)
 			return
 		}
 		l.Request = requestName(r.ProtoReflect())

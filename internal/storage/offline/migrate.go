@@ -82,7 +82,8 @@ func layoutOf(file *store.File) (at store.ConsistentIndex, v member.Version, err
 		v, err = member.ParseVersion(string(row))
 		return at, v, err
 	case at.Term == 0:
-		return at, v, errors.New("cannot detect storage schema version: missing term information; start a data directory from etcd 3.4 or older once with etcd 3.5")
+		return at, v, errors.New("cannot detect storage schema version: missing term information; " +
+			"start a data directory from etcd 3.4 or older once with etcd 3.5")
 	}
 	return at, firstLayout, nil
 }
@@ -109,7 +110,8 @@ func (m *Migration) allowed(from member.Version, log string) error {
 		return err
 	}
 	if to.Compare(needed) < 0 {
-		return fmt.Errorf("cannot downgrade storage, WAL contains newer entries, as the target version (%s) is lower than the version (%s) detected from WAL logs", to, needed)
+		return fmt.Errorf("cannot downgrade storage, WAL contains newer entries, "+
+			"as the target version (%s) is lower than the version (%s) detected from WAL logs", to, needed)
 	}
 	return nil
 }
@@ -122,7 +124,9 @@ func oldestReader(dir string) (needed member.Version, err error) {
 		return needed, err
 	}
 	err = wal.Dump(dir, func(r wal.Record) error {
-		if r.Kind != wal.KindEntry || r.Entry.GetIndex() <= health.Start.Index || r.Entry.GetType() != raftpb.EntryNormal || len(r.Entry.GetData()) == 0 {
+		isReplayed := r.Kind == wal.KindEntry && r.Entry.GetIndex() > health.Start.Index
+		isCommand := r.Entry.GetType() == raftpb.EntryNormal && len(r.Entry.GetData()) > 0
+		if !isReplayed || !isCommand {
 			return nil
 		}
 		request, legacy, err := state.Decode(r.Entry.GetData())

@@ -20,6 +20,7 @@ import (
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/store"
+	"kvd/internal/storage/vfs"
 )
 
 // Options apply to every operation that opens files.
@@ -81,7 +82,9 @@ func checkUncompressed(path string) error {
 
 // openForWriting opens a member's database, and locks out all other processes until release is
 // called.
-func (o *Options) openForWriting(ctx context.Context, at bootstrap.Options, how store.Options) (_ *store.File, release func() error, err error) {
+func (o *Options) openForWriting(
+	ctx context.Context, at bootstrap.Options, how store.Options,
+) (_ *store.File, release func() error, err error) {
 	paths := at.Paths()
 	if _, err := os.Stat(paths.Database); err != nil { // store.Open would create a missing file
 		return nil, nil, err
@@ -92,7 +95,7 @@ func (o *Options) openForWriting(ctx context.Context, at bootstrap.Options, how 
 	}
 	old.Release() // release the shared locks before taking exclusive ones
 	unlock := func() error { return nil }
-	if _, err := os.Stat(paths.Own); err == nil {
+	if vfs.Exists(paths.Own) {
 		lock, err := datadir.Acquire(paths.Own)
 		if err != nil {
 			return nil, nil, err
@@ -122,7 +125,8 @@ func decompressorOf(path string) (program string, err error) {
 	if _, err := io.ReadFull(file, start); err != nil {
 		return "", nil //nolint:nilerr // store.Open diagnoses a short file
 	}
-	for begin, program := range map[string]string{"\x1f\x8b": "gunzip", "\x28\xb5\x2f\xfd": "unzstd", "\xfd7zX": "unxz", "BZh": "bunzip2"} {
+	byMagic := map[string]string{"\x1f\x8b": "gunzip", "\x28\xb5\x2f\xfd": "unzstd", "\xfd7zX": "unxz", "BZh": "bunzip2"}
+	for begin, program := range byMagic {
 		if strings.HasPrefix(string(start), begin) {
 			return program, nil
 		}

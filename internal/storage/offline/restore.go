@@ -65,7 +65,9 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 		switch {
 		case r.Unverified:
 		case errors.Is(err, ErrNoDigest):
-			return made, fmt.Errorf("snapshot missing hash but --skip-hash-check=false: %w; if the file is a database copied from a data directory while no process was writing to it, use --skip-hash-check", err)
+			return made, fmt.Errorf("snapshot missing hash but --skip-hash-check=false: %w; "+
+				"if the file is a database copied from a data directory while no process was writing to it, "+
+				"use --skip-hash-check", err)
 		default:
 			return made, err
 		}
@@ -113,7 +115,8 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 	if _, err := auth.Load(reader); err != nil {
 		return made, err
 	}
-	made.Token, made.From = r.Member.Token, mvcc.LastRevision(reader)
+	made.Token = r.Member.Token
+	made.From = mvcc.LastRevision(reader)
 	switch {
 	case r.needsRandomToken(reader):
 		made.Token = "kvd-" + rand.Text()
@@ -139,7 +142,10 @@ func (r *Restore) needsRandomToken(reader store.Reader) bool {
 		return false
 	}
 	members := 0
-	reader.Scan(store.Members, nil, nil, func(_, _ []byte) bool { members++; return true })
+	reader.Scan(store.Members, nil, nil, func(_, _ []byte) bool {
+		members++
+		return true
+	})
 	id := member.NewID(r.Member.Cluster[0].PeerURLs, r.Member.Token)
 	return r.AnyToken && members > 1 || r.Member.Paths().SetAsideWithPeers(id)
 }

@@ -125,7 +125,8 @@ func VerifyDigest(path string, o *Options) error {
 	}
 	sum := sha256.New()
 	size := info.Size() - sha256.Size
-	if _, err := io.Copy(sum, &progressReader{from: io.LimitReader(file, size), total: size, what: "verifying the digest", options: o}); err != nil {
+	content := &progressReader{from: io.LimitReader(file, size), total: size, what: "verifying the digest", options: o}
+	if _, err := io.Copy(sum, content); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	want := make([]byte, sha256.Size)
@@ -133,7 +134,8 @@ func VerifyDigest(path string, o *Options) error {
 		return fmt.Errorf("%s: read the digest: %w", path, err)
 	}
 	if got := sum.Sum(nil); !bytes.Equal(got, want) {
-		return fmt.Errorf("%s: %w (sha256 %x, expected %x): it was damaged or truncated after it was saved; use another snapshot", path, ErrDigest, got, want)
+		return fmt.Errorf("%s: %w (sha256 %x, expected %x): it was damaged or truncated after it was saved; "+
+			"use another snapshot", path, ErrDigest, got, want)
 	}
 	return nil
 }

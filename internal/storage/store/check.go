@@ -25,12 +25,15 @@ func checkFile(ctx context.Context, file *os.File, path string) (newest newestMe
 		if err != nil {
 			return err
 		}
-		newest = newestMeta{offset: int64(w.metaOffset), content: bytes.Clone(data[w.metaOffset:min(w.metaOffset+w.pageSize, len(data))])}
-		w.mapped, w.workers = true, runtime.GOMAXPROCS(0) // nothing else needs the CPUs during Open
+		page := data[w.metaOffset:min(w.metaOffset+w.pageSize, len(data))]
+		newest = newestMeta{offset: int64(w.metaOffset), content: bytes.Clone(page)}
+		w.mapped = true
+		w.workers = runtime.GOMAXPROCS(0) // nothing else needs the CPUs during Open
 		if err := w.checkAll(); err != nil {
 			return err
 		}
-		newest.keys, newest.freelist = KeySum(w.keys.Load()), w.planFreelist()
+		newest.keys = KeySum(w.keys.Load())
+		newest.freelist = w.planFreelist()
 		newest.freelistDamage = w.freelistDamage
 		return nil
 	})
@@ -81,7 +84,8 @@ func withMapping(file *os.File, path string, read func([]byte) error) (err error
 	defer func() {
 		p := recover()
 		if _, fault := p.(interface{ Addr() uintptr }); fault {
-			err = &CorruptError{File: path, Reason: fmt.Sprintf("the disk could not read all %d bytes of the file (see the kernel log)", len(data))}
+			reason := fmt.Sprintf("the disk could not read all %d bytes of the file (see the kernel log)", len(data))
+			err = &CorruptError{File: path, Reason: reason}
 		} else if p != nil {
 			panic(p)
 		}

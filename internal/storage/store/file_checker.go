@@ -351,9 +351,10 @@ func sliceWithin(b []byte, skip, pos, n, more uint32) ([]byte, bool) {
 // check returns an error if key, which is row i of a page, is out of bounds or does not sort after
 // the preceding key.
 func (in bounds) check(id uint64, i int, before, key []byte) error {
-	if i > 0 && bytes.Compare(before, key) >= 0 ||
-		i == 0 && in.from != nil && bytes.Compare(key, in.from) < 0 ||
-		in.to != nil && bytes.Compare(key, in.to) >= 0 {
+	unsorted := i > 0 && bytes.Compare(before, key) >= 0
+	tooLow := i == 0 && in.from != nil && bytes.Compare(key, in.from) < 0
+	tooHigh := in.to != nil && bytes.Compare(key, in.to) >= 0
+	if unsorted || tooLow || tooHigh {
 		return formatErrorf("page %d: row %d (key %x) is out of order", id, i, key)
 	}
 	return nil

@@ -190,7 +190,8 @@ func (f *File) attach(file *os.File) (h *handle, err error) {
 	o.OpenFile = func(string, int, os.FileMode) (*os.File, error) { return file, nil }
 	db, err := bolt.Open(file.Name(), 0o600, &o)
 	if f.options.Mlock && (errors.Is(err, unix.ENOMEM) || errors.Is(err, unix.EPERM) || errors.Is(err, unix.EAGAIN)) {
-		return nil, fmt.Errorf("%s: %w (%s); raise the limit (LimitMEMLOCK= in the systemd unit, or ulimit -l) to twice the size of the file, including its expected growth",
+		return nil, fmt.Errorf("%s: %w (%s); raise the limit (LimitMEMLOCK= in the systemd unit, or ulimit -l) "+
+			"to twice the size of the file, including its expected growth",
 			f.path, ErrMemoryLimit, err.Error()) // not wrapped, so that callers cannot match the errno
 	}
 	if err != nil {

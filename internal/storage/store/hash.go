@@ -55,7 +55,9 @@ func (m *fileReader) bucketNames() (bucketNames []string) {
 	return bucketNames
 }
 
-func hashBucket(h hash.Hash32, bucket string, m *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error) (err error) {
+func hashBucket(
+	h hash.Hash32, bucket string, m *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
+) (err error) {
 	h.Write([]byte(bucket))
 	m.Scan(Bucket(bucket), nil, nil, func(key, value []byte) bool {
 		if !skip(bucket, key) {

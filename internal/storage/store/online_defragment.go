@@ -210,7 +210,9 @@ func (w *Defragmentation) NextRound() error {
 	}
 	w.round = round{lastKeys: w.lastKeys, changedKeys: w.changedKeys}
 	left := w.pendingBytes.Load()
-	w.roundBytes, w.unthrottled = left, w.unthrottled || left > w.roundBytes/2 && left > finishBytes
+	fallingBehind := left > w.roundBytes/2 && left > finishBytes
+	w.unthrottled = w.unthrottled || fallingBehind
+	w.roundBytes = left
 	return w.wrap(w.openSource())
 }
 

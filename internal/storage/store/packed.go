@@ -25,7 +25,8 @@ func (c *Copy) Pack(omit func(bucket Bucket, key []byte) bool, pace io.Writer) (
 	if err := p.build(pages); err != nil {
 		return nil, err
 	}
-	p.metas, p.size = pages.metas, int64(len(pages.metas))+pages.written
+	p.metas = pages.metas
+	p.size = int64(len(pages.metas)) + pages.written
 	return p, nil
 }
 

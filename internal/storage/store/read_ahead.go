@@ -27,7 +27,8 @@ func (m *fileReader) readAhead(rows []row) {
 	first := offsetOf(rows[0])
 	last := offsetOf(rows[len(rows)-1])
 	next := (last/readAheadBytes + 1) * readAheadBytes
-	if first < 0 || last < first || last-first > readAheadSpread*size || next == m.readAheadOffset || int64(next) >= m.tx.Size() {
+	contiguous := first >= 0 && last >= first && last-first <= readAheadSpread*size
+	if !contiguous || next == m.readAheadOffset || int64(next) >= m.tx.Size() {
 		return
 	}
 	m.readAheadOffset = next

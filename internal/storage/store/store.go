@@ -67,7 +67,8 @@ type CorruptError struct {
 
 // Error returns the file name, the reason and the recovery steps.
 func (e *CorruptError) Error() string {
-	return fmt.Sprintf("%s is corrupt: %s; keep a copy of the file; then, if the other members are healthy, fetch the data from them (kvd member rejoin); "+
+	return fmt.Sprintf("%s is corrupt: %s; keep a copy of the file; "+
+		"then, if the other members are healthy, fetch the data from them (kvd member rejoin); "+
 		"restore the cluster from a snapshot (kvd snapshot restore) only if no healthy member is left", e.File, e.Reason)
 }
 

@@ -48,14 +48,17 @@ func Check(dir string, o Options) (h Health, err error) {
 	p := &r.replay
 	h = Health{
 		Identity: p.identity, Start: p.start, State: p.state,
-		view: &memoryLog{compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries), state: p.state},
+		view: &memoryLog{
+			compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries), state: p.state,
+		},
 	}
 	h.Last = h.view.lastIndex()
+	lastName := filepath.Base(r.segments[len(segments)-1].path)
 	switch {
 	case r.tail.torn != nil:
-		h.Torn = fmt.Sprintf("%s at offset %d: %s", filepath.Base(r.segments[len(segments)-1].path), r.tail.end, r.tail.torn.reason)
+		h.Torn = fmt.Sprintf("%s at offset %d: %s", lastName, r.tail.end, r.tail.torn.reason)
 	case r.tail.garbage:
-		h.Torn = fmt.Sprintf("%s: remains of an interrupted write follow the end of the data at offset %d", filepath.Base(r.segments[len(segments)-1].path), r.tail.end)
+		h.Torn = fmt.Sprintf("%s: remains of an interrupted write follow the end of the data at offset %d", lastName, r.tail.end)
 	}
 	return h, nil
 }

@@ -154,7 +154,8 @@ func (m *memoryLog) CompactionIndex(maxBytes int, limit uint64) uint64 {
 	if m.bytes <= maxBytes {
 		return 0
 	}
-	rest, n := m.bytes, 0
+	rest := m.bytes
+	n := 0
 	for ; rest > maxBytes && m.compacted.index+uint64(n) < limit; n++ {
 		rest -= entries.Size(m.entries[n])
 	}
@@ -165,7 +166,8 @@ func (m *memoryLog) checkLocked() {
 	if !invariant.On {
 		return
 	}
-	invariant.Check(len(m.entries) > 1000 || m.bytes == entriesSize(m.entries), "the in-memory log accounts for %d bytes but holds %d", m.bytes, entriesSize(m.entries))
+	invariant.Check(len(m.entries) > 1000 || m.bytes == entriesSize(m.entries),
+		"the in-memory log accounts for %d bytes but holds %d", m.bytes, entriesSize(m.entries))
 	for i := max(0, len(m.entries)-64); i < len(m.entries); i++ {
 		at := m.compacted.index + uint64(i) + 1
 		invariant.Check(m.entries[i].GetIndex() == at, "got entry %d, want %d", m.entries[i].GetIndex(), at)

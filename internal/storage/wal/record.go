@@ -196,7 +196,8 @@ func headerMatchesSize(b []byte, size int64) bool {
 		if n < 0 {
 			return len(b) <= 10 // b ends within the varint
 		}
-		b, left = b[1+n:], left-1-int64(n)
+		b = b[1+n:]
+		left -= 1 + int64(n)
 		if field == 3 {
 			return left >= 0 && v == uint64(left)
 		}

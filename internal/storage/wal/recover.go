@@ -88,7 +88,8 @@ func (r *recovery) readLastSegment(s *segment) (startRecords, error) {
 		return startRecords{}, err
 	}
 	if in.offset == 0 {
-		return startRecords{}, corrupt(s.path, 0, "the last segment has no intact record; segments are created atomically, so a crash cannot have caused this")
+		return startRecords{}, corrupt(s.path, 0,
+			"the last segment has no intact record; segments are created atomically, so a crash cannot have caused this")
 	}
 	r.tail = tail{end: in.offset, size: in.size, crc: in.crc, torn: d}
 	if d == nil {

@@ -121,7 +121,8 @@ func (p *replay) applySnapshot(s Snapshot) error {
 	p.startFound = true
 	p.start.ConfState = s.ConfState
 	if s.Index > 0 && (!p.startEntrySeen || p.startTerm != s.Term) {
-		p.entries, p.discarded = nil, p.entries // a snapshot from the leader replaces all entries
+		p.discarded = p.entries // a snapshot from the leader replaces all entries
+		p.entries = nil
 	}
 	return nil
 }

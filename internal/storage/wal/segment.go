@@ -109,7 +109,8 @@ func checkContiguous(dir string, segments []segment) error {
 		if after.seq == before.seq {
 			reason = fmt.Sprintf("%s and %s have the same sequence number", filepath.Base(before.path), filepath.Base(after.path))
 		}
-		return &CorruptError{File: dir, Offset: -1, Reason: reason, Remedy: "put the correct files back in place; otherwise, " + remedyReplace}
+		remedy := "put the correct files back in place; otherwise, " + remedyReplace
+		return &CorruptError{File: dir, Offset: -1, Reason: reason, Remedy: remedy}
 	}
 	return nil
 }

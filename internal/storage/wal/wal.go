@@ -144,7 +144,8 @@ func Create(dir string, id Identity, o Options) (*Log, error) {
 }
 
 func (l *Log) create() error {
-	files, in := l.o.Files, l.dir
+	files := l.o.Files
+	in := l.dir
 	names, err := files.List(in)
 	switch {
 	case errors.Is(err, os.ErrNotExist):
@@ -227,8 +228,11 @@ func Open(dir string, o Options) (*Log, error) {
 	p := &r.replay
 	l := &Log{
 		o: o, dir: dir, identity: p.identity, start: p.start,
-		memoryLog: memoryLog{compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries), state: p.state, snapshot: p.start.message()},
-		segments:  r.segments[r.firstNeeded:], offset: r.tail.end, encoder: encoder{crc: r.tail.crc}, hardState: p.state,
+		memoryLog: memoryLog{
+			compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries),
+			state: p.state, snapshot: p.start.message(),
+		},
+		segments: r.segments[r.firstNeeded:], offset: r.tail.end, encoder: encoder{crc: r.tail.crc}, hardState: p.state,
 		snapshotIndex: p.start.Index,
 	}
 	l.sinceSnapshot.Store(int64(l.bytes))

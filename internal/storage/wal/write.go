@@ -70,7 +70,7 @@ func (l *Log) flush() error {
 		l.evict(l.offset, l.offset+l.unsynced)
 	}
 	l.sinceSnapshot.Add(l.unsynced)
-	l.offset = l.offset + l.unsynced
+	l.offset += l.unsynced
 	l.unsynced = 0
 	return nil
 }
