@@ -110,7 +110,7 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 	return err
 }
 
-// writeSnapshot writes the encoded message and then the image, in pieces of the given size.
+// writeSnapshot writes the encoded message and then the image, in chunks of the given size.
 func writeSnapshot(to io.Writer, head []byte, image *store.Copy, chunkBytes int) error {
 	if _, err := to.Write(head); err != nil {
 		return err

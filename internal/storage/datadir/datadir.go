@@ -115,11 +115,11 @@ func (d Dir) mkdir(name string) error {
 	}
 	// Open with O_DIRECTORY, because another user may have replaced the new directory with a hard
 	// link to a file, and chown must not give that file away.
-	made, err := d.Root.OpenFile(name, unix.O_DIRECTORY, 0)
+	created, err := d.Root.OpenFile(name, unix.O_DIRECTORY, 0)
 	if err != nil {
 		return err
 	}
-	return errors.Join(chown(made, d.Owner), made.Close(), d.Sync(filepath.Dir(name)))
+	return errors.Join(chown(created, d.Owner), created.Close(), d.Sync(filepath.Dir(name)))
 }
 
 // mkdir creates one directory and gives it to owner.
@@ -129,7 +129,7 @@ func mkdir(path string, owner *Owner) error {
 
 // MkdirAll creates a directory and any missing parents, and gives them to the owner of the nearest
 // existing directory. It returns the directories that it created, innermost first.
-func MkdirAll(path string) (made []string, err error) {
+func MkdirAll(path string) (created []string, err error) {
 	owner, err := OwnerOf(path)
 	if err != nil {
 		return nil, err
@@ -149,19 +149,19 @@ func MkdirAllOwn(path string) error {
 	return err
 }
 
-func mkdirAll(path string, mkdir func(string) error) (made []string, err error) {
+func mkdirAll(path string, mkdir func(string) error) (created []string, err error) {
 	_, missing, err := nearest(path)
 	if err != nil {
 		return nil, err
 	}
 	for _, dir := range slices.Backward(missing) {
 		if err := mkdir(dir); err == nil {
-			made = slices.Insert(made, 0, dir)
+			created = slices.Insert(created, 0, dir)
 		} else if !errors.Is(err, fs.ErrExist) { // if it exists, another process created it first
-			return made, err
+			return created, err
 		}
 	}
-	return made, nil
+	return created, nil
 }
 
 // nearest returns the innermost existing directory of a path, and the missing directories below it,

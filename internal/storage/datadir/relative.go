@@ -27,7 +27,7 @@ func checkRelative(workDir, root string, dirs []string) error {
 		if dir == "" || filepath.IsAbs(dir) || len(entries) > 0 || inVolume(workDir, dir) {
 			continue
 		}
-		if there, _ := isDir(filepath.Join(root, dir)); there && filepath.Clean(dir) != "." || inVolume(root, dir) {
+		if exists, _ := isDir(filepath.Join(root, dir)); exists && filepath.Clean(dir) != "." || inVolume(root, dir) {
 			return fmt.Errorf("the relative path %s would be created in %s, but %s exists or is in a volume; "+
 				"use an absolute path", dir, workDir, filepath.Join(root, dir))
 		}

@@ -25,10 +25,10 @@ func openRoot(dir string) (*os.Root, error) {
 	if err != nil {
 		return nil, err
 	}
-	meant, err := w.at.Stat()
+	expected, err := w.at.Stat()
 	if err == nil {
 		var found os.FileInfo
-		if found, err = root.Stat("."); err == nil && !os.SameFile(meant, found) {
+		if found, err = root.Stat("."); err == nil && !os.SameFile(expected, found) {
 			err = fmt.Errorf("%s was moved by another process while it was being opened; identify that process and try again", dir)
 		}
 	}
@@ -65,8 +65,8 @@ func CheckLinks(path string) error {
 	return nil
 }
 
-// walker resolves a path one element at a time.
-type walker struct {
+// pathWalker resolves a path one element at a time.
+type pathWalker struct {
 	at    *os.File // current directory, opened with O_PATH; the caller closes it
 	real  string   // path of that directory, without symbolic links
 	links []link   // links that a user other than root may have created
@@ -82,8 +82,8 @@ const maxLinks = 40
 
 // walk resolves a directory one element at a time, so that it can check the owner of each symbolic
 // link.
-func walk(dir string) (_ *walker, err error) {
-	w := &walker{}
+func walk(dir string) (_ *pathWalker, err error) {
+	w := &pathWalker{}
 	defer func() {
 		if err != nil && w.at != nil {
 			w.at.Close()
@@ -121,7 +121,7 @@ func walk(dir string) (_ *walker, err error) {
 }
 
 // start moves to the directory from which path is resolved: the root or the working directory.
-func (w *walker) start(path string) error {
+func (w *pathWalker) start(path string) error {
 	from := "."
 	if filepath.IsAbs(path) {
 		from = "/"
@@ -134,7 +134,7 @@ func (w *walker) start(path string) error {
 	return nil
 }
 
-func (w *walker) move(at *os.File, real string) {
+func (w *pathWalker) move(at *os.File, real string) {
 	if w.at != nil {
 		w.at.Close()
 	}
@@ -144,7 +144,7 @@ func (w *walker) move(at *os.File, real string) {
 
 // step moves into the named subdirectory. If name is a symbolic link, step returns its target and
 // does not move.
-func (w *walker) step(name string) (to string, err error) {
+func (w *pathWalker) step(name string) (to string, err error) {
 	path := filepath.Join(w.real, name)
 	fd, err := unix.Openat(int(w.at.Fd()), name, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -167,7 +167,7 @@ func (w *walker) step(name string) (to string, err error) {
 
 // readLink reads a symbolic link. It records the link if a user other than root may have created
 // it, which means that such a user owns the link or its directory.
-func (w *walker) readLink(path string, at *os.File) (to string, err error) {
+func (w *pathWalker) readLink(path string, at *os.File) (to string, err error) {
 	text := make([]byte, unix.PathMax)
 	n, err := unix.Readlinkat(int(at.Fd()), "", text)
 	if err != nil {
@@ -188,7 +188,7 @@ func (w *walker) readLink(path string, at *os.File) (to string, err error) {
 
 // checkLinkOwners rejects a path that leads through one user's link to a directory that another
 // user owns.
-func (w *walker) checkLinkOwners() error {
+func (w *pathWalker) checkLinkOwners() error {
 	info, err := w.at.Stat()
 	if err != nil {
 		return err

@@ -22,11 +22,11 @@ const (
 // Stage is a staging directory, in which files are built next to their final location. While root
 // uses it, no other user can enter it, so it cannot contain another user's symbolic links.
 type Stage struct {
-	parent Dir      // its Owner receives the finished files
-	name   string   // within parent
-	path   string   // as the caller gave it, for messages
-	dir    *os.File // holds the lock that excludes other processes
-	made   []string // parent directories that were created for the stage, innermost first
+	parent  Dir      // its Owner receives the finished files
+	name    string   // within parent
+	path    string   // as the caller gave it, for messages
+	dir     *os.File // holds the lock that excludes other processes
+	created []string // parent directories that were created for the stage, innermost first
 }
 
 // NewStage creates a staging directory and any missing parents. The finished files will belong to
@@ -39,15 +39,15 @@ func NewStage(path string, owner *Owner) (_ *Stage, err error) {
 			s.removeParents()
 		}
 	}()
-	above := filepath.Dir(path)
-	s.made, err = mkdirAll(above, func(dir string) error { return mkdir(dir, owner) })
+	parent := filepath.Dir(path)
+	s.created, err = mkdirAll(parent, func(dir string) error { return mkdir(dir, owner) })
 	if err != nil {
 		return nil, fmt.Errorf("create the data directory: %w", err)
 	}
-	if err := CheckWritable(above); err != nil {
+	if err := CheckWritable(parent); err != nil {
 		return nil, err
 	}
-	s.parent.Root, err = openRoot(above)
+	s.parent.Root, err = openRoot(parent)
 	if err != nil {
 		return nil, err
 	}
@@ -201,7 +201,7 @@ func (s *Stage) Remove() error {
 }
 
 func (s *Stage) removeParents() {
-	for _, dir := range s.made {
+	for _, dir := range s.created {
 		if within(filepath.Dir(dir), func(d Dir) error { return d.Remove(filepath.Base(dir)) }) != nil {
 			return // the directory is no longer empty
 		}

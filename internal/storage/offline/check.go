@@ -65,8 +65,8 @@ func (r *Report) Intact() bool {
 	return !slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Severity == SeverityError })
 }
 
-func (r *Report) add(w Severity, where, remedy, format string, args ...any) {
-	r.Findings = append(r.Findings, Finding{Severity: w, Where: where, Problem: fmt.Sprintf(format, args...), Remedy: remedy})
+func (r *Report) add(severity Severity, where, remedy, format string, args ...any) {
+	r.Findings = append(r.Findings, Finding{Severity: severity, Where: where, Problem: fmt.Sprintf(format, args...), Remedy: remedy})
 }
 
 // Remedies that several findings share.
@@ -81,7 +81,7 @@ const (
 // An error means that the check could not run.
 func CheckFile(ctx context.Context, path string, o Options) (*Report, error) {
 	c := &checker{Report: Report{Database: path}, options: &o, remedy: remedyNewSnapshot}
-	if err := c.database(ctx); err != nil {
+	if err := c.checkDatabase(ctx); err != nil {
 		return nil, err
 	}
 	switch err := VerifyDigest(path, &o); {
@@ -112,10 +112,10 @@ func CheckMember(ctx context.Context, at bootstrap.Options, o Options) (*Report,
 	if err := c.checkWAL(); err != nil {
 		return nil, err
 	}
-	if err := c.databaseOf(ctx, paths); err != nil {
+	if err := c.checkMemberDatabase(ctx, paths); err != nil {
 		return nil, err
 	}
-	c.checkLogMatchesDatabase(paths)
+	c.checkWALMatchesDatabase(paths)
 	c.checkOtherFiles(paths)
 	return &c.Report, nil
 }
@@ -123,16 +123,16 @@ func CheckMember(ctx context.Context, at bootstrap.Options, o Options) (*Report,
 // lockMember locks a member's data directory. It waits at most the given time for other processes
 // to release the directory.
 func lockMember(ctx context.Context, at bootstrap.Options, wait time.Duration) (old *bootstrap.OldMember, err error) {
-	err = await(ctx, wait, datadir.ErrHeld, func() error {
+	err = retryWhileLocked(ctx, wait, datadir.ErrHeld, func() error {
 		old, err = bootstrap.Inspect(at)
 		return err
 	})
 	return old, err
 }
 
-// await retries the try callback for as long as it fails with the given lock error. It gives up
+// retryWhileLocked retries the try callback for as long as it fails with the given lock error. It gives up
 // when the wait has elapsed or ctx is canceled. A wait of 0 means no limit.
-func await(ctx context.Context, wait time.Duration, held error, try func() error) error {
+func retryWhileLocked(ctx context.Context, wait time.Duration, held error, try func() error) error {
 	until := time.Now().Add(wait)
 	for {
 		err := try()
@@ -148,8 +148,8 @@ func await(ctx context.Context, wait time.Duration, held error, try func() error
 // lockRetryInterval is the time between attempts to acquire a lock.
 const lockRetryInterval = 50 * time.Millisecond
 
-// databaseOf checks the member's database, or reports that it is missing.
-func (c *checker) databaseOf(ctx context.Context, paths bootstrap.Paths) error {
+// checkMemberDatabase checks the member's database, or reports that it is missing.
+func (c *checker) checkMemberDatabase(ctx context.Context, paths bootstrap.Paths) error {
 	_, err := os.Stat(paths.Database)
 	if errors.Is(err, os.ErrNotExist) {
 		if c.health != nil && c.health.Start.Index == 0 {
@@ -160,11 +160,11 @@ func (c *checker) databaseOf(ctx context.Context, paths bootstrap.Paths) error {
 		c.add(SeverityError, paths.Database, remedyReplace, "it is missing, and the WAL does not go back to the first entry")
 		return nil
 	}
-	return c.database(ctx)
+	return c.checkDatabase(ctx)
 }
 
-// checkLogMatchesDatabase checks that the WAL continues where the database ends.
-func (c *checker) checkLogMatchesDatabase(paths bootstrap.Paths) {
+// checkWALMatchesDatabase checks that the WAL continues where the database ends.
+func (c *checker) checkWALMatchesDatabase(paths bootstrap.Paths) {
 	h := c.health
 	if h == nil || !c.read {
 		return
@@ -226,12 +226,12 @@ func (c *checker) checkOtherFiles(paths bootstrap.Paths) {
 			c.add(SeverityNote, path, "", "%s", what)
 		}
 	}
-	c.snaps(snapDir)
-	slices.SortStableFunc(c.Findings, func(a, b Finding) int { return order(a.Severity) - order(b.Severity) })
+	c.checkSnapFiles(snapDir)
+	slices.SortStableFunc(c.Findings, func(a, b Finding) int { return severityRank(a.Severity) - severityRank(b.Severity) })
 }
 
-// snaps checks the .snap files, which kvd writes only for etcd to read.
-func (c *checker) snaps(dir string) {
+// checkSnapFiles checks the .snap files, which kvd writes only for etcd to read.
+func (c *checker) checkSnapFiles(dir string) {
 	found, err := vfs.Glob(filepath.Join(dir, "*.snap"))
 	if err != nil {
 		return // the directory cannot be listed
@@ -243,8 +243,8 @@ func (c *checker) snaps(dir string) {
 	}
 }
 
-func order(w Severity) int {
-	return slices.Index([]Severity{SeverityError, SeverityWarning, SeverityNote}, w)
+func severityRank(s Severity) int {
+	return slices.Index([]Severity{SeverityError, SeverityWarning, SeverityNote}, s)
 }
 
 // reasonOf returns the description of a database's damage, without the remedy.

@@ -38,9 +38,9 @@ var knownBuckets = []store.Bucket{
 	store.Lease, store.Members, store.MembersRemoved, store.Meta,
 }
 
-// database checks the file's pages and then their content. It reports damage as findings, and
+// checkDatabase checks the file's pages and then their content. It reports damage as findings, and
 // returns an error only if the check cannot run.
-func (c *checker) database(ctx context.Context) (err error) {
+func (c *checker) checkDatabase(ctx context.Context) (err error) {
 	file, err := c.options.open(ctx, c.Database)
 	switch damage, damaged := errors.AsType[*store.CorruptError](err); {
 	case damaged:
@@ -58,7 +58,7 @@ func (c *checker) database(ctx context.Context) (err error) {
 		c.add(SeverityWarning, c.Database, "check the disk; kvd rebuilds the freelist when it starts or restores from this file",
 			"the freelist is damaged, which affects no data: %v", damage)
 	}
-	if err := c.contents(ctx, file); err != nil {
+	if err := c.checkContents(ctx, file); err != nil {
 		if ctx.Err() != nil {
 			return err
 		}
@@ -67,7 +67,7 @@ func (c *checker) database(ctx context.Context) (err error) {
 	return nil
 }
 
-func (c *checker) contents(ctx context.Context, file *store.File) (err error) {
+func (c *checker) checkContents(ctx context.Context, file *store.File) (err error) {
 	defer store.Catch(&err)
 	reader, err := file.Read()
 	if err != nil {
@@ -90,18 +90,18 @@ func (c *checker) contents(ctx context.Context, file *store.File) (err error) {
 		}
 	}
 	c.read = true
-	c.meta(reader)
-	c.cluster(reader)
-	leases := c.leases(reader)
-	c.alarms(reader)
-	c.users(reader)
-	return c.keyspace(ctx, file, reader, leases)
+	c.checkMeta(reader)
+	c.checkCluster(reader)
+	leases := c.checkLeases(reader)
+	c.checkAlarms(reader)
+	c.checkUsers(reader)
+	return c.checkKeyspace(ctx, file, reader, leases)
 }
 
 func (c *checker) bucket(name store.Bucket) string { return fmt.Sprintf("bucket %s", name) }
 
-// meta checks the consistent index, the term and the storage version.
-func (c *checker) meta(r store.Reader) {
+// checkMeta checks the consistent index, the term and the storage version.
+func (c *checker) checkMeta(r store.Reader) {
 	c.consistent = bootstrap.ConsistentIndexOf(r)
 	c.Applied = c.consistent.Index
 	for _, name := range []string{store.IndexKey, store.TermKey} {
@@ -118,15 +118,15 @@ func (c *checker) meta(r store.Reader) {
 	}
 }
 
-func (c *checker) cluster(r store.Reader) {
-	book, err := member.Load(r)
+func (c *checker) checkCluster(r store.Reader) {
+	loaded, err := member.Load(r)
 	if err != nil {
 		c.add(SeverityError, c.bucket(store.Members), c.remedy, "%v", err)
 		return
 	}
-	c.members = book.Members()
+	c.members = loaded.Members()
 	c.Members = len(c.members)
-	if v := book.ClusterVersion(); v.Line().Compare(state.ClusterVersion) > 0 {
+	if v := loaded.ClusterVersion(); v.Line().Compare(state.ClusterVersion) > 0 {
 		c.add(SeverityError, c.bucket(store.Cluster), remedyVersion,
 			"the cluster version is %s, but this binary supports only %s", v, state.ClusterVersion)
 	}
@@ -135,8 +135,8 @@ func (c *checker) cluster(r store.Reader) {
 	}
 }
 
-func (c *checker) leases(r store.Reader) *lease.Leases {
-	book, err := lease.Load(r)
+func (c *checker) checkLeases(r store.Reader) *lease.Leases {
+	loaded, err := lease.Load(r)
 	if err != nil {
 		c.add(SeverityError, c.bucket(store.Lease), c.remedy, "%v", err)
 		return nil
@@ -144,16 +144,16 @@ func (c *checker) leases(r store.Reader) *lease.Leases {
 	r.Scan(store.Lease, nil, nil, func(key, _ []byte) bool {
 		if len(key) != 8 {
 			c.add(SeverityError, c.bucket(store.Lease), c.remedy, "record %x is not a lease", key)
-		} else if _, ok := book.Now().Lease(lease.ID(binary.BigEndian.Uint64(key))); !ok {
+		} else if _, ok := loaded.Now().Lease(lease.ID(binary.BigEndian.Uint64(key))); !ok {
 			c.add(SeverityError, c.bucket(store.Lease), c.remedy, "record %x contains a different lease", key)
 		}
 		return true
 	})
-	c.Leases = book.Now().Len()
-	return book
+	c.Leases = loaded.Now().Len()
+	return loaded
 }
 
-func (c *checker) alarms(r store.Reader) {
+func (c *checker) checkAlarms(r store.Reader) {
 	r.Scan(store.Alarm, nil, nil, func(key, _ []byte) bool {
 		var a pb.AlarmMember
 		if err := proto.Unmarshal(key, &a); err != nil {
@@ -169,8 +169,8 @@ func (c *checker) alarms(r store.Reader) {
 	})
 }
 
-func (c *checker) users(r store.Reader) {
-	book, err := auth.Load(r)
+func (c *checker) checkUsers(r store.Reader) {
+	loaded, err := auth.Load(r)
 	if err != nil {
 		c.add(SeverityError, c.bucket(store.Auth), c.remedy, "%v", err)
 	}
@@ -201,16 +201,16 @@ func (c *checker) users(r store.Reader) {
 		}
 		return true
 	})
-	if err == nil && book.Now().Enabled() && !root {
+	if err == nil && loaded.Now().Enabled() && !root {
 		c.add(SeverityError, c.bucket(store.Auth), c.remedy, "authentication is enabled, but no user has the root role")
 	}
 }
 
-// keyspace checks the rows of the key bucket. It then builds the key index as a member would, and
+// checkKeyspace checks the rows of the key bucket. It then builds the key index as a member would, and
 // checks that the index agrees with the rows.
-func (c *checker) keyspace(ctx context.Context, file *store.File, r store.Reader, leases *lease.Leases) error {
+func (c *checker) checkKeyspace(ctx context.Context, file *store.File, r store.Reader, leases *lease.Leases) error {
 	k := newKeyChecker(c, leases)
-	if err := k.compaction(r); err != nil {
+	if err := k.readCompaction(r); err != nil {
 		c.add(SeverityError, c.bucket(store.Meta), c.remedy, "%v", err)
 		return nil
 	}
@@ -219,7 +219,7 @@ func (c *checker) keyspace(ctx context.Context, file *store.File, r store.Reader
 	dropped := int64(0)
 	var stop error
 	r.Scan(store.Key, nil, nil, func(key, value []byte) bool {
-		k.row(key, value)
+		k.checkRow(key, value)
 		read += int64(len(key) + len(value))
 		if read-dropped < dropEvery {
 			return true
@@ -239,5 +239,5 @@ func (c *checker) keyspace(ctx context.Context, file *store.File, r store.Reader
 	if k.errors > 0 {
 		return nil
 	}
-	return k.index(file, r)
+	return k.checkIndex(file, r)
 }

@@ -32,8 +32,8 @@ func newKeyChecker(c *checker, leases *lease.Leases) *keyChecker {
 	return &keyChecker{c: c, leases: leases, compacted: -1, newest: map[string]latestRecord{}}
 }
 
-// compaction reads the compacted revision.
-func (k *keyChecker) compaction(r store.Reader) error {
+// readCompaction reads the compacted revision.
+func (k *keyChecker) readCompaction(r store.Reader) error {
 	for _, name := range []string{"scheduledCompactRev", "finishedCompactRev"} {
 		v := r.Value(store.Meta, []byte(name))
 		if v == nil {
@@ -55,9 +55,9 @@ func (k *keyChecker) addError(format string, args ...any) {
 	}
 }
 
-func (k *keyChecker) row(row, value []byte) {
+func (k *keyChecker) checkRow(row, value []byte) {
 	k.rows++
-	rev, dead, err := mvcc.ParseRowKey(row)
+	rev, deleted, err := mvcc.ParseRowKey(row)
 	if err != nil {
 		k.addError("%v", err)
 		return
@@ -76,13 +76,13 @@ func (k *keyChecker) row(row, value []byte) {
 		}
 	case len(kv.Key) == 0:
 		k.addError("revision %v has no key", rev)
-	case !dead && (kv.Mod != rev.Main || kv.Create < 1 || kv.Create > kv.Mod || kv.Version < 1):
+	case !deleted && (kv.Mod != rev.Main || kv.Create < 1 || kv.Create > kv.Mod || kv.Version < 1):
 		k.addError("revision %v, key %q: create revision %d, mod revision %d and version %d are inconsistent",
 			rev, kv.Key, kv.Create, kv.Mod, kv.Version)
 	case rev.Main > k.compacted:
-		k.checkSuccessor(rev, dead, &kv)
+		k.checkSuccessor(rev, deleted, &kv)
 	}
-	k.newest[string(kv.Key)] = latestRecord{create: kv.Create, main: rev.Main, version: kv.Version, lease: kv.Lease, deleted: dead}
+	k.newest[string(kv.Key)] = latestRecord{create: kv.Create, main: rev.Main, version: kv.Version, lease: kv.Lease, deleted: deleted}
 }
 
 // checkOrder checks that no revision after the compacted one is missing.
@@ -100,13 +100,13 @@ func (k *keyChecker) checkOrder(rev mvcc.Revision) {
 }
 
 // checkSuccessor checks that a change of a key is consistent with the key's previous change.
-func (k *keyChecker) checkSuccessor(rev mvcc.Revision, dead bool, kv *mvcc.KeyValue) {
+func (k *keyChecker) checkSuccessor(rev mvcc.Revision, deleted bool, kv *mvcc.KeyValue) {
 	before, ok := k.newest[string(kv.Key)]
 	alive := ok && !before.deleted
 	switch {
-	case dead && !alive:
+	case deleted && !alive:
 		k.addError("revision %v deletes %q, which did not exist", rev, kv.Key)
-	case dead:
+	case deleted:
 	case alive && (kv.Create != before.create || kv.Version != before.version+1):
 		k.addError("revision %v, key %q: version %d (created at %d) follows version %d (created at %d)",
 			rev, kv.Key, kv.Version, kv.Create, before.version, before.create)
@@ -138,20 +138,20 @@ func (k *keyChecker) end() (alive int) {
 	return alive
 }
 
-// index builds the key index as a member does, and compares it with the rows.
-func (k *keyChecker) index(file *store.File, r store.Reader) error {
-	made, err := mvcc.Load(mvcc.Options{}, file.Read, r, func(mvcc.Key, int64) {})
+// checkIndex builds the key index as a member does, and compares it with the rows.
+func (k *keyChecker) checkIndex(file *store.File, r store.Reader) error {
+	result, err := mvcc.Load(mvcc.Options{}, file.Read, r, func(mvcc.Key, int64) {})
 	if err != nil {
 		return err
 	}
-	if made.Revision() != k.c.Revision || made.Compacted() != k.compacted {
+	if result.Revision() != k.c.Revision || result.Compacted() != k.compacted {
 		k.addError("the index is at revision %d, compacted at %d, but the records give %d and %d",
-			made.Revision(), made.Compacted(), k.c.Revision, k.compacted)
+			result.Revision(), result.Compacted(), k.c.Revision, k.compacted)
 	}
 	names := slices.Sorted(maps.Keys(k.newest))
 	names = slices.DeleteFunc(names, func(name string) bool { return k.newest[name].deleted })
 	at := 0
-	err = made.View().Items(mvcc.Span{Key: []byte{}, End: []byte{0}}, func(i mvcc.Item) bool {
+	err = result.View().Items(mvcc.Span{Key: []byte{}, End: []byte{0}}, func(i mvcc.Item) bool {
 		if at == len(names) {
 			at++
 			return false

@@ -81,7 +81,7 @@ func TestEachPartOfADatabaseIsChecked(t *testing.T) {
 }
 
 func TestLogAndDatabaseMustMeet(t *testing.T) {
-	dir := lived(t)
+	dir := newUsedMember(t)
 	db, log := filepath.Join(dir, "member/snap/db"), filepath.Join(dir, "member/wal")
 	good := testkit.Value(os.ReadFile(db))(t)
 	check := func(w Severity, word string) {

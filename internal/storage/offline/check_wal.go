@@ -24,7 +24,7 @@ func (c *checker) checkWAL() error {
 	case errors.Is(err, vfs.ErrLocked):
 		return fmt.Errorf("%w: another process is writing to the WAL in %s; stop it first", datadir.ErrHeld, c.WAL)
 	case damaged:
-		c.damage(SeverityError, damage)
+		c.addDamage(SeverityError, damage)
 		return nil
 	case errors.Is(err, wal.ErrNotFound), errors.Is(err, os.ErrNotExist):
 		c.add(SeverityError, c.WAL, "put the WAL back; otherwise "+remedyReplace, "the WAL is missing")
@@ -43,23 +43,23 @@ func (c *checker) checkWAL() error {
 		c.add(SeverityNote, c.WAL, "start the member: it truncates the incomplete record, which was never acknowledged",
 			"a crash left a torn write at the end of the WAL: %s", health.Torn)
 	}
-	c.records(&health)
+	c.checkRecords(&health)
 	return nil
 }
 
-func (c *checker) damage(w Severity, d *wal.CorruptError) {
+func (c *checker) addDamage(severity Severity, d *wal.CorruptError) {
 	where := d.File
 	if d.Offset >= 0 {
 		where = fmt.Sprintf("%s at offset %d", d.File, d.Offset)
 	}
-	c.add(w, where, d.Remedy, "%s", d.Reason)
+	c.add(severity, where, d.Remedy, "%s", d.Reason)
 }
 
-// records checks every record in the WAL.
-func (c *checker) records(h *wal.Health) {
+// checkRecords checks every record in the WAL.
+func (c *checker) checkRecords(h *wal.Health) {
 	p := &walChecker{c: c, needed: h.Start.Index}
 	err := wal.Dump(c.WAL, func(r wal.Record) error {
-		p.record(r)
+		p.checkRecord(r)
 		return nil
 	})
 	damage, damaged := errors.AsType[*wal.CorruptError](err)
@@ -67,7 +67,7 @@ func (c *checker) records(h *wal.Health) {
 	case err == nil, h.Torn != "" && p.last >= h.Last:
 	case damaged: // the records that a member needs were already found intact
 		damage.Remedy = "start the member: it no longer needs this part of the WAL, and eventually removes it"
-		c.damage(SeverityWarning, damage)
+		c.addDamage(SeverityWarning, damage)
 	default:
 		c.add(SeverityWarning, c.WAL, "", "%v", err)
 	}
@@ -85,46 +85,46 @@ type walChecker struct {
 // maxErrors limits the number of findings of one kind that are listed.
 const maxErrors = 10
 
-func (p *walChecker) addError(r *wal.Record, format string, args ...any) {
-	p.errors++
-	if p.errors > maxErrors {
+func (w *walChecker) addError(r *wal.Record, format string, args ...any) {
+	w.errors++
+	if w.errors > maxErrors {
 		return
 	}
 	where := fmt.Sprintf("%s at offset %d", r.File, r.Offset)
-	if r.Entry != nil && r.Entry.GetIndex() <= p.needed {
-		p.c.add(SeverityWarning, where, "", format, args...)
+	if r.Entry != nil && r.Entry.GetIndex() <= w.needed {
+		w.c.add(SeverityWarning, where, "", format, args...)
 		return
 	}
-	p.c.add(SeverityError, where, remedyReplace, format, args...)
+	w.c.add(SeverityError, where, remedyReplace, format, args...)
 }
 
-func (p *walChecker) record(r wal.Record) {
+func (w *walChecker) checkRecord(r wal.Record) {
 	switch r.Kind {
 	case wal.KindState:
-		if r.State.Term < p.term {
-			p.addError(&r, "the term decreases from %d to %d", p.term, r.State.Term)
+		if r.State.Term < w.term {
+			w.addError(&r, "the term decreases from %d to %d", w.term, r.State.Term)
 		}
-		p.term = max(p.term, r.State.Term)
+		w.term = max(w.term, r.State.Term)
 	case wal.KindSnapshot:
-		p.last = max(p.last, r.Snapshot.Index)
+		w.last = max(w.last, r.Snapshot.Index)
 	case wal.KindEntry:
-		p.entry(&r)
+		w.checkEntry(&r)
 	}
 }
 
-func (p *walChecker) entry(r *wal.Record) {
+func (w *walChecker) checkEntry(r *wal.Record) {
 	e := r.Entry
-	if p.last > 0 && e.GetIndex() > p.last+1 {
-		p.addError(r, "entry %d follows entry %d", e.GetIndex(), p.last)
+	if w.last > 0 && e.GetIndex() > w.last+1 {
+		w.addError(r, "entry %d follows entry %d", e.GetIndex(), w.last)
 	}
-	p.last = e.GetIndex()
-	if err := decodable(e); err != nil {
-		p.addError(r, "entry %d: %v", e.GetIndex(), err)
+	w.last = e.GetIndex()
+	if err := checkDecodable(e); err != nil {
+		w.addError(r, "entry %d: %v", e.GetIndex(), err)
 	}
 }
 
-// decodable returns an error if a member could not decode the entry.
-func decodable(e *raftpb.Entry) error {
+// checkDecodable returns an error if a member could not decode the entry.
+func checkDecodable(e *raftpb.Entry) error {
 	switch e.GetType() {
 	case raftpb.EntryNormal:
 		if len(e.GetData()) == 0 {

@@ -35,9 +35,9 @@ func options(dir string) bootstrap.Options {
 	}
 }
 
-// lived creates a member from the sample snapshot. Its WAL has several segments, and the last third
+// newUsedMember creates a member from the sample snapshot. Its WAL has several segments, and the last third
 // of the entries is not applied to the database.
-func lived(t testing.TB) (dir string) {
+func newUsedMember(t testing.TB) (dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "data")
 	r := Restore{Snapshot: snapshot(t), Member: options(dir), Bump: 10}
@@ -89,7 +89,7 @@ func write(t testing.TB, dir string, files map[string][]byte) {
 }
 
 func TestAMemberThatHasLivedIsSound(t *testing.T) {
-	dir := lived(t)
+	dir := newUsedMember(t)
 	before := filesOf(t, dir)
 	r := testkit.Value(CheckMember(t.Context(), options(dir), Options{}))(t)
 	if !r.Intact() || len(r.Findings) > 0 || r.Applied != 101 || r.Last != 151 || r.Revision != 55+10+99 || r.Compacted != 65 {
@@ -122,7 +122,7 @@ func damageFreelist(t *testing.T, path string) {
 }
 
 func TestADamagedFreelistIsReportedAndBlocksNothing(t *testing.T) {
-	member := options(lived(t))
+	member := options(newUsedMember(t))
 	database := member.Paths().Database
 	damageFreelist(t, database)
 	damaged := testkit.Value(os.ReadFile(database))(t)
@@ -133,9 +133,9 @@ func TestADamagedFreelistIsReportedAndBlocksNothing(t *testing.T) {
 	}
 
 	restore := Restore{Snapshot: database, Member: options(filepath.Join(t.TempDir(), "data")), Unverified: true}
-	made := testkit.Value(restore.Run(t.Context(), Options{}))(t)
-	if made.FreelistDamage == nil || made.Revision != report.Revision {
-		t.Errorf("the restore gives %+v", made)
+	result := testkit.Value(restore.Run(t.Context(), Options{}))(t)
+	if result.FreelistDamage == nil || result.Revision != report.Revision {
+		t.Errorf("the restore gives %+v", result)
 	}
 	if !bytes.Equal(testkit.Value(os.ReadFile(database))(t), damaged) {
 		t.Error("the check or the restore has changed the file")
@@ -198,7 +198,7 @@ func kindsOfDamage() []kindOfDamage {
 func TestDamageIsDiagnosed(t *testing.T) {
 	testkit.Slow(t)
 	rng := rand.New(rand.NewPCG(testkit.Seed(t), 1))
-	whole := filesOf(t, lived(t))
+	whole := filesOf(t, newUsedMember(t))
 	var names []string
 	for name := range whole {
 		if filepath.Base(name) != "lock" {

@@ -14,7 +14,7 @@ func TestADefragmentedDatabaseBelongsToWhomItBelonged(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
 	}
-	dir := lived(t)
+	dir := newUsedMember(t)
 	at := options(dir)
 	path := at.Paths().Database
 	testkit.Must(t, os.Chown(path, 12345, 12346))

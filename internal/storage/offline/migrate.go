@@ -18,11 +18,11 @@ import (
 	"kvd/internal/storage/wal"
 )
 
-// firstLayout is the oldest supported storage version. firstVersionedLayout is the first storage
+// oldestStorageVersion is the oldest supported storage version. firstRecordedVersion is the first storage
 // version that a database records.
 var (
-	firstLayout          = member.Version{Major: 3, Minor: 5}
-	firstVersionedLayout = member.Version{Major: 3, Minor: 6}
+	oldestStorageVersion = member.Version{Major: 3, Minor: 5}
+	firstRecordedVersion = member.Version{Major: 3, Minor: 6}
 )
 
 // Migration changes the storage version of a stopped member's database to that of another etcd
@@ -48,19 +48,19 @@ func (m *Migration) Run(o Options) (done Migrated, err error) {
 		return done, err
 	}
 	defer func() { err = errors.Join(err, release()) }()
-	consistent, from, err := layoutOf(file)
+	consistent, from, err := storageVersionOf(file)
 	done.From = from
 	if err != nil || from.Compare(m.Target) == 0 {
 		return done, err
 	}
-	if err := m.allowed(from, m.Member.Paths().Log); err != nil {
+	if err := m.checkAllowed(from, m.Member.Paths().Log); err != nil {
 		if !m.Force {
 			return done, err
 		}
 		done.Refused = err
 	}
 	batch := &store.Batch{}
-	if m.Target.Compare(firstVersionedLayout) < 0 {
+	if m.Target.Compare(firstRecordedVersion) < 0 {
 		batch.Delete(store.Meta, []byte(state.StorageVersion))
 	} else {
 		batch.Put(store.Meta, []byte(state.StorageVersion), []byte(m.Target.String()))
@@ -68,8 +68,8 @@ func (m *Migration) Run(o Options) (done Migrated, err error) {
 	return done, file.Commit(consistent, batch)
 }
 
-// layoutOf returns a database's consistent index and storage version.
-func layoutOf(file *store.File) (at store.ConsistentIndex, v member.Version, err error) {
+// storageVersionOf returns a database's consistent index and storage version.
+func storageVersionOf(file *store.File) (at store.ConsistentIndex, v member.Version, err error) {
 	defer store.Catch(&err)
 	reader, err := file.Read()
 	if err != nil {
@@ -85,11 +85,11 @@ func layoutOf(file *store.File) (at store.ConsistentIndex, v member.Version, err
 		return at, v, errors.New("cannot detect storage schema version: missing term information; " +
 			"start a data directory from etcd 3.4 or older once with etcd 3.5")
 	}
-	return at, firstLayout, nil
+	return at, oldestStorageVersion, nil
 }
 
-// allowed returns an error if a database cannot be migrated from the given version to m.Target.
-func (m *Migration) allowed(from member.Version, log string) error {
+// checkAllowed returns an error if a database cannot be migrated from the given version to m.Target.
+func (m *Migration) checkAllowed(from member.Version, log string) error {
 	to := m.Target
 	if from.Major != to.Major {
 		return errors.New("cannot create migration plan: changing major storage version is not supported")

@@ -25,7 +25,7 @@ func TestALogNeedsTheVersionOfItsNewestField(t *testing.T) {
 }
 
 func TestALayoutIsTakenBackAndForth(t *testing.T) {
-	dir := lived(t)
+	dir := newUsedMember(t)
 	m := Migration{Member: options(dir), Target: member.Version{Major: 3, Minor: 5}}
 	if done, err := m.Run(Options{}); err != nil || done.From.Minor != 7 {
 		t.Fatalf("%+v, %v", done, err)

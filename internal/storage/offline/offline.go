@@ -58,7 +58,7 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 	if err := checkUncompressed(path); err != nil {
 		return nil, err
 	}
-	err = await(ctx, o.Timeout, store.ErrLocked, func() error {
+	err = retryWhileLocked(ctx, o.Timeout, store.ErrLocked, func() error {
 		file, err = store.Open(path, store.Options{ReadOnly: true, Timeout: 1, OnCopyProgress: func(done, total int64) {
 			o.progress("copying the database", done, total)
 		}})

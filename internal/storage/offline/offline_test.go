@@ -12,7 +12,7 @@ import (
 
 // An unlimited wait for a member to stop can be canceled.
 func TestAWaitWithoutEndEndsWithItsContext(t *testing.T) {
-	dir := lived(t)
+	dir := newUsedMember(t)
 	m := testkit.Value(bootstrap.Open(t.Context(), options(dir)))(t)
 	defer m.Close()
 	for name, work := range map[string]func(context.Context) error{

@@ -50,43 +50,43 @@ type Outcome struct {
 
 // Run performs the restore. It writes nothing until it has read the whole snapshot once, and
 // renames the new files into place only when they are completely on disk.
-func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) {
+func (r *Restore) Run(ctx context.Context, o Options) (result Outcome, err error) {
 	defer useSnapshotRemedy(r.Snapshot, &err)
 	// check first, because reading the snapshot may take long
 	if err := bootstrap.MayCreate(ctx, r.Member); err != nil {
-		return made, err
+		return result, err
 	}
 	file, err := o.open(ctx, r.Snapshot)
 	if err != nil {
-		return made, err
+		return result, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 	if err := VerifyDigest(r.Snapshot, &o); err != nil {
 		switch {
 		case r.Unverified:
 		case errors.Is(err, ErrNoDigest):
-			return made, fmt.Errorf("snapshot missing hash but --skip-hash-check=false: %w; "+
+			return result, fmt.Errorf("snapshot missing hash but --skip-hash-check=false: %w; "+
 				"if the file is a database copied from a data directory while no process was writing to it, "+
 				"use --skip-hash-check", err)
 		default:
-			return made, err
+			return result, err
 		}
 	}
 	rows := &store.Batch{}
-	if made, err = r.prepare(file, rows); err != nil {
-		return made, fmt.Errorf("%s: %w", r.Snapshot, err)
+	if result, err = r.prepare(file, rows); err != nil {
+		return result, fmt.Errorf("%s: %w", r.Snapshot, err)
 	}
-	made.FreelistDamage = file.FreelistDamage()
+	result.FreelistDamage = file.FreelistDamage()
 	as := r.Member
-	as.Token = made.Token
+	as.Token = result.Token
 	if err := bootstrap.CheckIDsUnused(ctx, as); err != nil {
-		return made, err
+		return result, err
 	}
-	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
+	result.ID, result.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
 		Database: file, Rows: rows, Former: r.Former, Staged: r.Staged,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
 			if bucket == store.Alarm {
-				made.Alarms++
+				result.Alarms++
 			}
 			if err := checkRow(bucket, key, value); err != nil {
 				return fmt.Errorf("%s: %w", r.Snapshot, err)
@@ -94,41 +94,41 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 			return nil
 		},
 	})
-	return made, err
+	return result, err
 }
 
 // prepare validates the snapshot. If the revision is to be bumped, it adds the necessary rows to
 // the batch. It returns the old and new revisions and the token.
-func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, err error) {
+func (r *Restore) prepare(file *store.File, rows *store.Batch) (result Outcome, err error) {
 	defer store.Catch(&err)
 	reader, err := file.Read()
 	if err != nil {
-		return made, err
+		return result, err
 	}
 	defer reader.Close()
 	if err := checkKnownFormat(file, reader, r.Snapshot); err != nil {
-		return made, err
+		return result, err
 	}
 	if _, err := lease.Load(reader); err != nil {
-		return made, err
+		return result, err
 	}
 	if _, err := auth.Load(reader); err != nil {
-		return made, err
+		return result, err
 	}
-	made.Token = r.Member.Token
-	made.From = mvcc.LastRevision(reader)
+	result.Token = r.Member.Token
+	result.From = mvcc.LastRevision(reader)
 	switch {
 	case r.needsRandomToken(reader):
-		made.Token = "kvd-" + rand.Text()
-		made.Random = true
+		result.Token = "kvd-" + rand.Text()
+		result.Random = true
 	case r.reusesOldID(reader):
-		made.Token += fmt.Sprintf(", restored at entry %d", reader.ConsistentIndex().Index) // the same on all members
+		result.Token += fmt.Sprintf(", restored at entry %d", reader.ConsistentIndex().Index) // the same on all members
 	}
-	made.Revision = made.From
+	result.Revision = result.From
 	if r.Bump > 0 {
-		made.Revision, err = mvcc.BumpRevision(reader, r.Bump, rows)
+		result.Revision, err = mvcc.BumpRevision(reader, r.Bump, rows)
 	}
-	return made, err
+	return result, err
 }
 
 // needsRandomToken reports whether a single-member restore needs a random cluster token. Without

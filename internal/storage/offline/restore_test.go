@@ -28,9 +28,9 @@ func TestRestoreClearsWhatOneThatDiedHasLeft(t *testing.T) {
 		testkit.Must(t, os.MkdirAll(filepath.Join(dir, name), 0o700))
 	}
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
-	made := testkit.Value(r.Run(t.Context(), Options{}))(t)
-	if made.From != 55 || made.Revision != 55 || made.Alarms != 1 {
-		t.Errorf("%+v", made)
+	result := testkit.Value(r.Run(t.Context(), Options{}))(t)
+	if result.From != 55 || result.Revision != 55 || result.Alarms != 1 {
+		t.Errorf("%+v", result)
 	}
 	starts(t, dir)
 	if entries, _ := os.ReadDir(dir); len(entries) != 1+len(beside) {
@@ -46,8 +46,8 @@ func TestARestoredClusterIsNotTheOldOne(t *testing.T) {
 		o := options(filepath.Join(t.TempDir(), "data"))
 		o.Name, o.Cluster, o.Advertised = as.Name, seeds, as.PeerURLs
 		r := Restore{Snapshot: file, Member: o, Unverified: true}
-		made := testkit.Value(r.Run(t.Context(), Options{}))(t)
-		return made, o.Paths().Database
+		result := testkit.Value(r.Run(t.Context(), Options{}))(t)
+		return result, o.Paths().Database
 	}
 	old, database := restore(snapshot(t), seeds[0])
 	one, _ := restore(database, seeds[0]) // with the old cluster's token

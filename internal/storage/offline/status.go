@@ -83,7 +83,7 @@ func StatusOf(path string, o Options) (s Status, err error) {
 
 // count updates the status with one row of the key bucket.
 func (s *Status) count(seen map[string]struct{}, row, value []byte) error {
-	rev, dead, err := mvcc.ParseRowKey(row)
+	rev, deleted, err := mvcc.ParseRowKey(row)
 	if err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ func (s *Status) count(seen map[string]struct{}, row, value []byte) error {
 	switch {
 	case err != nil:
 		return fmt.Errorf("record %v: %w", rev, err)
-	case dead:
+	case deleted:
 		delete(seen, string(kv.Key))
 	default:
 		seen[string(kv.Key)] = struct{}{}
@@ -148,9 +148,9 @@ type progressReader struct {
 	options     *Options
 }
 
-func (t *progressReader) Read(p []byte) (int, error) {
-	n, err := t.from.Read(p)
-	t.done += int64(n)
-	t.options.progress(t.what, t.done, t.total)
+func (r *progressReader) Read(p []byte) (int, error) {
+	n, err := r.from.Read(p)
+	r.done += int64(n)
+	r.options.progress(r.what, r.done, r.total)
 	return n, err
 }

@@ -31,47 +31,47 @@ func requestName(m protoreflect.Message) string {
 	return ""
 }
 
-func (t formatter) message(m protoreflect.Message) string {
+func (f formatter) message(m protoreflect.Message) string {
 	fields := m.Descriptor().Fields()
 	var words []string
 	for i := range fields.Len() {
-		f := fields.Get(i)
-		if !m.Has(f) {
+		field := fields.Get(i)
+		if !m.Has(field) {
 			continue
 		}
-		value := m.Get(f)
+		value := m.Get(field)
 		switch {
-		case f.IsList():
+		case field.IsList():
 			list := value.List()
 			all := make([]string, 0, list.Len())
 			for j := range list.Len() {
-				all = append(all, t.value(f, list.Get(j)))
+				all = append(all, f.value(field, list.Get(j)))
 			}
-			words = append(words, fmt.Sprintf("%s:[%s]", f.Name(), strings.Join(all, " ")))
-		case slices.Contains(secretFields, f.Name()):
-			words = append(words, fmt.Sprintf("%s:<not shown>", f.Name()))
+			words = append(words, fmt.Sprintf("%s:[%s]", field.Name(), strings.Join(all, " ")))
+		case slices.Contains(secretFields, field.Name()):
+			words = append(words, fmt.Sprintf("%s:<not shown>", field.Name()))
 		default:
-			words = append(words, fmt.Sprintf("%s:%s", f.Name(), t.value(f, value)))
+			words = append(words, fmt.Sprintf("%s:%s", field.Name(), f.value(field, value)))
 		}
 	}
 	return strings.Join(words, " ")
 }
 
 // legacy formats a v2 API request in the same style as message.
-func (t formatter) legacy(l *state.Legacy) string {
-	return fmt.Sprintf("ID:%d method:%s path:%s val:%s", l.ID, t.quote([]byte(l.Method)), t.quote([]byte(l.Path)), t.quote([]byte(l.Value)))
+func (f formatter) legacy(l *state.Legacy) string {
+	return fmt.Sprintf("ID:%d method:%s path:%s val:%s", l.ID, f.quote([]byte(l.Method)), f.quote([]byte(l.Path)), f.quote([]byte(l.Value)))
 }
 
-func (t formatter) value(f protoreflect.FieldDescriptor, v protoreflect.Value) string {
-	switch f.Kind() {
+func (f formatter) value(field protoreflect.FieldDescriptor, v protoreflect.Value) string {
+	switch field.Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
-		return "{" + t.message(v.Message()) + "}"
+		return "{" + f.message(v.Message()) + "}"
 	case protoreflect.BytesKind:
-		return t.quote(v.Bytes())
+		return f.quote(v.Bytes())
 	case protoreflect.StringKind:
-		return t.quote([]byte(v.String()))
+		return f.quote([]byte(v.String()))
 	case protoreflect.EnumKind:
-		if name := f.Enum().Values().ByNumber(v.Enum()); name != nil {
+		if name := field.Enum().Values().ByNumber(v.Enum()); name != nil {
 			return string(name.Name())
 		}
 		return strconv.Itoa(int(v.Enum()))
@@ -80,9 +80,9 @@ func (t formatter) value(f protoreflect.FieldDescriptor, v protoreflect.Value) s
 }
 
 // quote returns b as a quoted string, truncated to maxBytes.
-func (t formatter) quote(b []byte) string {
-	if len(b) <= t.maxBytes {
+func (f formatter) quote(b []byte) string {
+	if len(b) <= f.maxBytes {
 		return strconv.Quote(string(b))
 	}
-	return fmt.Sprintf("%s…(%d bytes)", strconv.Quote(string(b[:t.maxBytes])), len(b))
+	return fmt.Sprintf("%s…(%d bytes)", strconv.Quote(string(b[:f.maxBytes])), len(b))
 }

@@ -21,20 +21,20 @@ func checkFile(ctx context.Context, file *os.File, path string) (newest newestMe
 		return newest, err
 	}
 	err = withMapping(file, path, func(data []byte) error {
-		w, err := newFileChecker(ctx, data)
+		checker, err := newFileChecker(ctx, data)
 		if err != nil {
 			return err
 		}
-		page := data[w.metaOffset:min(w.metaOffset+w.pageSize, len(data))]
-		newest = newestMeta{offset: int64(w.metaOffset), content: bytes.Clone(page)}
-		w.mapped = true
-		w.workers = runtime.GOMAXPROCS(0) // nothing else needs the CPUs during Open
-		if err := w.checkAll(); err != nil {
+		page := data[checker.metaOffset:min(checker.metaOffset+checker.pageSize, len(data))]
+		newest = newestMeta{offset: int64(checker.metaOffset), content: bytes.Clone(page)}
+		checker.mapped = true
+		checker.workers = runtime.GOMAXPROCS(0) // nothing else needs the CPUs during Open
+		if err := checker.checkAll(); err != nil {
 			return err
 		}
-		newest.keys = KeySum(w.keys.Load())
-		newest.freelist = w.planFreelist()
-		newest.freelistDamage = w.freelistDamage
+		newest.keys = KeySum(checker.keys.Load())
+		newest.freelist = checker.planFreelist()
+		newest.freelistDamage = checker.freelistDamage
 		return nil
 	})
 	return newest, err

@@ -34,9 +34,9 @@ var kinds = map[string]func(*testing.T) committer{
 }
 
 func TestConversation(t *testing.T) {
-	for name, fresh := range kinds {
+	for name, next := range kinds {
 		t.Run(name, func(t *testing.T) {
-			s := fresh(t)
+			s := next(t)
 			readers := map[string]store.Reader{}
 			batches := []*store.Batch{{}}
 			runGolden(t, "testdata/conformance.txt", func(c []string) string {
@@ -170,9 +170,9 @@ func TestSequenceIsWrittenInItsPlaceInTheBatch(t *testing.T) {
 }
 
 func TestClosedStoreAnswersErrClosed(t *testing.T) {
-	for name, fresh := range kinds {
+	for name, next := range kinds {
 		t.Run(name, func(t *testing.T) {
-			s := fresh(t)
+			s := next(t)
 			r := testkit.Value(s.Read())(t)
 			testkit.Must(t, errors.Join(s.Close(), s.Close()))
 			if _, err := s.Read(); !errors.Is(err, store.ErrClosed) {

@@ -22,14 +22,14 @@ type CopyOptions struct {
 
 // CopyInto writes the current rows to a new file at path, in key order and without free pages, and
 // syncs it. The file must not exist yet. If CopyInto fails, it removes the file.
-func (f *File) CopyInto(ctx context.Context, path string, a CopyOptions) error {
-	if err := f.copyInto(ctx, path, a); err != nil {
+func (f *File) CopyInto(ctx context.Context, path string, o CopyOptions) error {
+	if err := f.copyInto(ctx, path, o); err != nil {
 		return fmt.Errorf("copy %s: %w", f.path, err)
 	}
 	return nil
 }
 
-func (f *File) copyInto(ctx context.Context, path string, a CopyOptions) (err error) {
+func (f *File) copyInto(ctx context.Context, path string, o CopyOptions) (err error) {
 	from, err := f.newReader()
 	if err != nil {
 		return err
@@ -47,7 +47,7 @@ func (f *File) copyInto(ctx context.Context, path string, a CopyOptions) (err er
 	if err := lock(file, false, f.options.Timeout); err != nil {
 		return errors.Join(err, file.Close())
 	}
-	c := copier{ctx: ctx, from: from, skipRows: a.SkipRows, visit: a.Visit, total: from.tx.Size(), onProgress: f.options.OnCopyProgress}
+	c := copier{ctx: ctx, from: from, skipRows: o.SkipRows, visit: o.Visit, total: from.tx.Size(), onProgress: f.options.OnCopyProgress}
 	if err := errors.Join(c.copyAll(file), ctx.Err()); err != nil {
 		return errors.Join(err, file.Close())
 	}
@@ -57,14 +57,14 @@ func (f *File) copyInto(ctx context.Context, path string, a CopyOptions) (err er
 		return err
 	}
 	defer func() { err = errors.Join(err, to.Close()) }()
-	rows := a.Rows
+	rows := o.Rows
 	if rows == nil {
 		rows = &Batch{}
 	}
 	if err := makeBuckets(to.live.db); err != nil {
 		return err
 	}
-	if err := to.Commit(a.ConsistentIndex, rows); err != nil {
+	if err := to.Commit(o.ConsistentIndex, rows); err != nil {
 		return err
 	}
 	to.live.db.NoSync = false // Close may write the free list

@@ -34,7 +34,7 @@ func pagesOf(t *testing.T, data []byte, flags uint16) (offsets []int) {
 	testkit.Must(t, w.checkAll())
 	for id := range w.highWater {
 		at := int(id) * w.pageSize
-		if w.isSeen(id) && order.Uint64(data[at:]) == id && order.Uint16(data[at+8:]) == flags {
+		if w.isSeen(id) && byteOrder.Uint64(data[at:]) == id && byteOrder.Uint16(data[at+8:]) == flags {
 			offsets = append(offsets, at)
 		}
 	}
@@ -72,14 +72,14 @@ func TestDamageIsNamedAndRefused(t *testing.T) {
 		},
 		"a leaf of another kind": {
 			func(t *testing.T, data []byte) []byte {
-				order.PutUint16(data[pagesOf(t, data, leafPage)[3]+8:], 0x40)
+				byteOrder.PutUint16(data[pagesOf(t, data, leafPage)[3]+8:], 0x40)
 				return data
 			},
 			"neither branch nor leaf",
 		},
 		"a row beyond its page": {
 			func(t *testing.T, data []byte) []byte {
-				order.PutUint32(data[pagesOf(t, data, leafPage)[3]+headerBytes+4:], 1<<30)
+				byteOrder.PutUint32(data[pagesOf(t, data, leafPage)[3]+headerBytes+4:], 1<<30)
 				return data
 			},
 			"lies outside the page",
@@ -88,7 +88,7 @@ func TestDamageIsNamedAndRefused(t *testing.T) {
 			func(t *testing.T, data []byte) []byte {
 				page := data[pagesOf(t, data, leafPage)[3]:]
 				row := page[headerBytes+rowBytes:]
-				binary.BigEndian.PutUint64(row[order.Uint32(row[4:]):], 1<<60)
+				binary.BigEndian.PutUint64(row[byteOrder.Uint32(row[4:]):], 1<<60)
 				return data
 			},
 			"out of order",
@@ -96,15 +96,15 @@ func TestDamageIsNamedAndRefused(t *testing.T) {
 		"a key that belongs on another page": {
 			func(t *testing.T, data []byte) []byte {
 				page := data[pagesOf(t, data, leafPage)[3]:]
-				row := page[headerBytes+rowBytes*(int(order.Uint16(page[10:]))-1):]
-				binary.BigEndian.PutUint64(row[order.Uint32(row[4:]):], 1<<60)
+				row := page[headerBytes+rowBytes*(int(byteOrder.Uint16(page[10:]))-1):]
+				binary.BigEndian.PutUint64(row[byteOrder.Uint32(row[4:]):], 1<<60)
 				return data
 			},
 			"out of order",
 		},
 		"a branch that points nowhere": {
 			func(t *testing.T, data []byte) []byte {
-				order.PutUint64(data[pagesOf(t, data, branchPage)[0]+headerBytes+8:], 1<<40)
+				byteOrder.PutUint64(data[pagesOf(t, data, branchPage)[0]+headerBytes+8:], 1<<40)
 				return data
 			},
 			"reference to page 1099511627776 is out of range",
@@ -112,7 +112,7 @@ func TestDamageIsNamedAndRefused(t *testing.T) {
 		"a loop": {
 			func(t *testing.T, data []byte) []byte {
 				at := pagesOf(t, data, branchPage)[0]
-				order.PutUint64(data[at+headerBytes+8:], uint64(at/4096))
+				byteOrder.PutUint64(data[at+headerBytes+8:], uint64(at/4096))
 				return data
 			},
 			"twice",

@@ -33,15 +33,15 @@ const (
 // it, so commits are blocked meanwhile, but reads continue. To defragment while commits continue,
 // use StartDefragment.
 func (f *File) Defragment(ctx context.Context) (err error) {
-	w, err := f.StartDefragment()
+	d, err := f.StartDefragment()
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, w.Close()) }()
-	if err := w.copy(ctx, false); err != nil {
-		return w.wrap(err)
+	defer func() { err = errors.Join(err, d.Close()) }()
+	if err := d.copy(ctx, false); err != nil {
+		return d.wrap(err)
 	}
-	return w.Finish(ctx)
+	return d.Finish(ctx)
 }
 
 // copier copies the rows of a file into a new file. It uses fileBuilder for the initial full copy,
@@ -53,7 +53,7 @@ type copier struct {
 	skipRows   []Bucket // buckets that are created but left empty
 	visit      func(bucket Bucket, key, value []byte) error
 	onProgress func(done, total int64)
-	throttle   bool // sync and pause after each piece
+	throttle   bool // sync and pause after each chunk
 
 	done, total int64 // bytes of rows
 	released    int64 // value of done when memory was last released
@@ -227,7 +227,7 @@ func (c *copier) visitRow(name Bucket, key, value []byte) error {
 	return nil
 }
 
-// pause runs between two pieces of a copy. It releases memory and reports progress. If the copy is
+// pause runs between two chunks of a copy. It releases memory and reports progress. If the copy is
 // throttled, it also syncs the new file and sleeps.
 func (c *copier) pause(began time.Time, sync func() error) error {
 	if c.throttle {

@@ -14,21 +14,21 @@ func (f *File) DropCache() error {
 	if f.options.Mlock {
 		return nil
 	}
-	m, err := f.newReader() // bbolt does not remap the file while a reader is open
+	r, err := f.newReader() // bbolt does not remap the file while a reader is open
 	if err != nil {
 		return err
 	}
-	return errors.Join(m.dropCache(), m.Close())
+	return errors.Join(r.dropCache(), r.Close())
 }
 
-func (m *fileReader) dropCache() error {
-	if m.file.options.Mlock {
+func (r *fileReader) dropCache() error {
+	if r.file.options.Mlock {
 		return nil
 	}
-	info := m.handle.db.Info()
-	_, _, errno := unix.Syscall(unix.SYS_MADVISE, info.Data, uintptr(m.tx.Size()), unix.MADV_DONTNEED)
+	info := r.handle.db.Info()
+	_, _, errno := unix.Syscall(unix.SYS_MADVISE, info.Data, uintptr(r.tx.Size()), unix.MADV_DONTNEED)
 	if errno != 0 {
-		return fmt.Errorf("drop cached pages of %s: %w", m.file.path, errno)
+		return fmt.Errorf("drop cached pages of %s: %w", r.file.path, errno)
 	}
 	return nil
 }

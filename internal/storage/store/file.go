@@ -104,7 +104,7 @@ func makeBuckets(db *bolt.DB) error {
 // Commit atomically writes the batches, in order, together with the consistent index. It returns
 // once they are on disk. After a failed commit the contents of the disk are unknown, so all later
 // commits fail too.
-func (f *File) Commit(s ConsistentIndex, batches ...*Batch) error {
+func (f *File) Commit(at ConsistentIndex, batches ...*Batch) error {
 	if f.options.ReadOnly {
 		return fmt.Errorf("commit to %s: %w", f.path, ErrReadOnly)
 	}
@@ -116,8 +116,8 @@ func (f *File) Commit(s ConsistentIndex, batches ...*Batch) error {
 		return fmt.Errorf("commit to %s: %w", f.path, err)
 	}
 	defer h.release() //nolint:errcheck // the commit has synced, or its error is the one that counts
-	if err := f.commit(h, s, batches); err != nil {
-		f.failed = fmt.Errorf("commit index %d to %s: %w", s.Index, f.path, err)
+	if err := f.commit(h, at, batches); err != nil {
+		f.failed = fmt.Errorf("commit index %d to %s: %w", at.Index, f.path, err)
 		return f.failed
 	}
 	if f.defrag != nil {
@@ -126,7 +126,7 @@ func (f *File) Commit(s ConsistentIndex, batches ...*Batch) error {
 	return nil
 }
 
-func (f *File) commit(h *handle, s ConsistentIndex, batches []*Batch) (err error) {
+func (f *File) commit(h *handle, at ConsistentIndex, batches []*Batch) (err error) {
 	start := time.Now()
 	tx, err := h.db.Begin(true)
 	if err != nil {
@@ -138,7 +138,7 @@ func (f *File) commit(h *handle, s ConsistentIndex, batches []*Batch) (err error
 			rollbackAfterPanic(tx)
 		}
 	}()
-	if err := write(tx, s, batches); err != nil {
+	if err := writeBatches(tx, at, batches); err != nil {
 		return errors.Join(err, tx.Rollback())
 	}
 	if err := tx.Commit(); err != nil {
@@ -156,9 +156,9 @@ func (f *File) commit(h *handle, s ConsistentIndex, batches []*Batch) (err error
 	return f.measure(h)
 }
 
-// write writes the rows and the consistent index in the transaction. It looks up each bucket only
+// writeBatches writes the rows and the consistent index in the transaction. It looks up each bucket only
 // once.
-func write(tx *bolt.Tx, s ConsistentIndex, batches []*Batch) error {
+func writeBatches(tx *bolt.Tx, at ConsistentIndex, batches []*Batch) error {
 	handles := make(map[Bucket]*bolt.Bucket, len(buckets))
 	open := func(name Bucket) (*bolt.Bucket, error) {
 		b := handles[name]
@@ -190,13 +190,13 @@ func write(tx *bolt.Tx, s ConsistentIndex, batches []*Batch) error {
 	if err != nil {
 		return err
 	}
-	if err := meta.Put([]byte(IndexKey), binary.BigEndian.AppendUint64(nil, s.Index)); err != nil {
+	if err := meta.Put([]byte(IndexKey), binary.BigEndian.AppendUint64(nil, at.Index)); err != nil {
 		return err
 	}
-	if s.Term == 0 {
+	if at.Term == 0 {
 		return nil
 	}
-	return meta.Put([]byte(TermKey), binary.BigEndian.AppendUint64(nil, s.Term))
+	return meta.Put([]byte(TermKey), binary.BigEndian.AppendUint64(nil, at.Term))
 }
 
 func (g *group) write(b *bolt.Bucket) error {

@@ -27,7 +27,7 @@ type pageRow struct {
 	key, value []byte
 }
 
-func (e *pageRow) size() int { return rowBytes + len(e.key) + len(e.value) }
+func (r *pageRow) size() int { return rowBytes + len(r.key) + len(r.value) }
 
 // newFileBuilder returns a builder that writes to file, which must be empty.
 func newFileBuilder(file io.WriterAt, bufLimit int, written func() error) *fileBuilder {
@@ -61,14 +61,14 @@ func encodePage(page []byte, id uint64, flags uint16, rows []pageRow, overflow i
 		row := page[from:]
 		pos := uint32(data - from)
 		if flags == branchPage {
-			order.PutUint32(row, pos)
-			order.PutUint32(row[4:], uint32(len(e.key)))
-			order.PutUint64(row[8:], e.child)
+			byteOrder.PutUint32(row, pos)
+			byteOrder.PutUint32(row[4:], uint32(len(e.key)))
+			byteOrder.PutUint64(row[8:], e.child)
 		} else {
-			order.PutUint32(row, e.flags)
-			order.PutUint32(row[4:], pos)
-			order.PutUint32(row[8:], uint32(len(e.key)))
-			order.PutUint32(row[12:], uint32(len(e.value)))
+			byteOrder.PutUint32(row, e.flags)
+			byteOrder.PutUint32(row[4:], pos)
+			byteOrder.PutUint32(row[8:], uint32(len(e.key)))
+			byteOrder.PutUint32(row[12:], uint32(len(e.value)))
 		}
 		data += copy(page[data:], e.key)
 		data += copy(page[data:], e.value)
@@ -76,10 +76,10 @@ func encodePage(page []byte, id uint64, flags uint16, rows []pageRow, overflow i
 }
 
 func encodePageHeader(page []byte, id uint64, flags uint16, rows, overflow int) {
-	order.PutUint64(page, id)
-	order.PutUint16(page[8:], flags)
-	order.PutUint16(page[10:], uint16(rows))
-	order.PutUint32(page[12:], uint32(overflow))
+	byteOrder.PutUint64(page, id)
+	byteOrder.PutUint16(page[8:], flags)
+	byteOrder.PutUint16(page[10:], uint16(rows))
+	byteOrder.PutUint32(page[12:], uint32(overflow))
 }
 
 func (b *fileBuilder) flush() error {
@@ -98,8 +98,8 @@ func (b *fileBuilder) flush() error {
 // bbolt does not have to search for free pages when it opens the file.
 func (b *fileBuilder) finish(buckets []builtBucket) error {
 	t := bucketBuilder{file: b}
-	for _, one := range buckets {
-		if err := t.put(pageRow{flags: bucketRow, key: []byte(one.name), value: one.value}); err != nil {
+	for _, bucket := range buckets {
+		if err := t.put(pageRow{flags: bucketRow, key: []byte(bucket.name), value: bucket.value}); err != nil {
 			return err
 		}
 	}
@@ -119,10 +119,10 @@ func (b *fileBuilder) finish(buckets []builtBucket) error {
 		page := metas[tx*b.pageSize:]
 		encodePageHeader(page, uint64(tx), metaPage, 0, 0)
 		m := page[headerBytes:][:metaBytes]
-		order.PutUint32(m, magic)
-		order.PutUint32(m[4:], version)
-		order.PutUint32(m[8:], uint32(b.pageSize))
-		order.PutUint64(m[16:], root)
+		byteOrder.PutUint32(m, magic)
+		byteOrder.PutUint32(m[4:], formatVersion)
+		byteOrder.PutUint32(m[8:], uint32(b.pageSize))
+		byteOrder.PutUint64(m[16:], root)
 		sealMeta(m, free, b.next, uint64(tx))
 	}
 	if _, err := b.file.WriteAt(metas, 0); err != nil {
@@ -153,25 +153,25 @@ type level struct {
 
 // put adds a row. It returns a *formatError unless the key is greater than all previous keys. The
 // slices must remain valid until the tree is finished.
-func (t *bucketBuilder) put(e pageRow) error {
-	if t.last != nil && bytes.Compare(e.key, t.last) <= 0 {
-		return formatErrorf("key %x comes after %x", e.key, t.last)
+func (b *bucketBuilder) put(e pageRow) error {
+	if b.last != nil && bytes.Compare(e.key, b.last) <= 0 {
+		return formatErrorf("key %x comes after %x", e.key, b.last)
 	}
-	t.last = e.key
-	return t.add(0, e)
+	b.last = e.key
+	return b.add(0, e)
 }
 
-func (t *bucketBuilder) add(height int, e pageRow) error {
-	if height == len(t.levels) {
-		t.levels = append(t.levels, level{size: headerBytes})
+func (b *bucketBuilder) add(height int, e pageRow) error {
+	if height == len(b.levels) {
+		b.levels = append(b.levels, level{size: headerBytes})
 	}
-	l := &t.levels[height]
+	l := &b.levels[height]
 	// Like bbolt, put at least two rows on a page, even if they are large.
-	if len(l.rows) >= 2 && (l.size+e.size() > int(keyFill*float64(t.file.pageSize)) || len(l.rows) == maxPageRows) {
-		if err := t.close(height); err != nil {
+	if len(l.rows) >= 2 && (l.size+e.size() > int(keyFill*float64(b.file.pageSize)) || len(l.rows) == maxPageRows) {
+		if err := b.close(height); err != nil {
 			return err
 		}
-		l = &t.levels[height]
+		l = &b.levels[height]
 	}
 	if height > 0 {
 		at := len(l.keys)
@@ -184,15 +184,15 @@ func (t *bucketBuilder) add(height int, e pageRow) error {
 }
 
 // close writes the page of a level, and adds it to the level above.
-func (t *bucketBuilder) close(height int) error {
-	id, err := t.write(height)
+func (b *bucketBuilder) close(height int) error {
+	id, err := b.write(height)
 	if err != nil {
 		return err
 	}
-	if err := t.add(height+1, pageRow{child: id, key: t.levels[height].rows[0].key}); err != nil {
+	if err := b.add(height+1, pageRow{child: id, key: b.levels[height].rows[0].key}); err != nil {
 		return err
 	}
-	l := &t.levels[height]
+	l := &b.levels[height]
 	clear(l.rows)
 	l.rows = l.rows[:0]
 	l.keys = l.keys[:0]
@@ -200,56 +200,56 @@ func (t *bucketBuilder) close(height int) error {
 	return nil
 }
 
-func (t *bucketBuilder) write(height int) (id uint64, err error) {
+func (b *bucketBuilder) write(height int) (id uint64, err error) {
 	if height == 0 {
-		return t.file.addPage(leafPage, t.levels[0].rows)
+		return b.file.addPage(leafPage, b.levels[0].rows)
 	}
-	return t.file.addPage(branchPage, t.levels[height].rows)
+	return b.file.addPage(branchPage, b.levels[height].rows)
 }
 
 // finish writes the remaining pages and returns the root page.
-func (t *bucketBuilder) finish() (root uint64, err error) {
-	if len(t.levels) == 0 {
-		return t.file.addPage(leafPage, nil)
+func (b *bucketBuilder) finish() (root uint64, err error) {
+	if len(b.levels) == 0 {
+		return b.file.addPage(leafPage, nil)
 	}
 	// A level exists only if the level below it has more than one page, so the top level ends up
 	// with several rows.
-	for height := 0; height < len(t.levels)-1; height++ {
-		if err := t.close(height); err != nil {
+	for height := 0; height < len(b.levels)-1; height++ {
+		if err := b.close(height); err != nil {
 			return 0, err
 		}
 	}
-	return t.write(len(t.levels) - 1)
+	return b.write(len(b.levels) - 1)
 }
 
 // finishBucket finishes the tree and returns the value of the bucket's row. Like bbolt, it inlines
 // the rows in that value if they fill at most a quarter of a page.
-func (t *bucketBuilder) finishBucket() (value []byte, err error) {
-	if t.file.pageSize/4 < t.size() {
-		root, err := t.finish()
+func (b *bucketBuilder) finishBucket() (value []byte, err error) {
+	if b.file.pageSize/4 < b.size() {
+		root, err := b.finish()
 		if err != nil {
 			return nil, err
 		}
 		value = make([]byte, bucketBytes)
-		order.PutUint64(value, root)
+		byteOrder.PutUint64(value, root)
 		return value, nil
 	}
-	value = make([]byte, bucketBytes+t.size())
+	value = make([]byte, bucketBytes+b.size())
 	var rows []pageRow
-	if len(t.levels) > 0 {
-		rows = t.levels[0].rows
+	if len(b.levels) > 0 {
+		rows = b.levels[0].rows
 	}
 	encodePage(value[bucketBytes:], 0, leafPage, rows, 0)
 	return value, nil
 }
 
 // size returns the size of the tree's only page, or math.MaxInt if the tree has several pages.
-func (t *bucketBuilder) size() int {
-	switch len(t.levels) {
+func (b *bucketBuilder) size() int {
+	switch len(b.levels) {
 	case 0:
 		return headerBytes
 	case 1:
-		return t.levels[0].size
+		return b.levels[0].size
 	default:
 		return math.MaxInt
 	}

@@ -19,7 +19,7 @@ const releaseEvery = 16 << 10 // number of pages to read before releasing their 
 // formatError describes a violation of the bbolt file format.
 type formatError struct{ reason string }
 
-func (f *formatError) Error() string { return f.reason }
+func (e *formatError) Error() string { return e.reason }
 
 func formatErrorf(format string, args ...any) error {
 	return &formatError{fmt.Sprintf(format, args...)}
@@ -54,8 +54,8 @@ func newFileChecker(ctx context.Context, data []byte) (*fileChecker, error) {
 	if !ok {
 		// The first meta page is damaged. The second is at an offset of one page size.
 		for size := 1 << 10; size <= 16<<20; size <<= 1 {
-			if w, ok := parseMeta(data, size); ok && w.pageSize == size {
-				first = w
+			if checker, ok := parseMeta(data, size); ok && checker.pageSize == size {
+				first = checker
 				break
 			}
 		}
@@ -76,111 +76,111 @@ func parseMeta(data []byte, at int) (*fileChecker, bool) {
 		return nil, false
 	}
 	m := data[at+headerBytes:][:metaBytes]
-	if order.Uint32(m) != magic || order.Uint32(m[4:]) != version || order.Uint64(m[56:]) != metaChecksum(m) {
+	if byteOrder.Uint32(m) != magic || byteOrder.Uint32(m[4:]) != formatVersion || byteOrder.Uint64(m[56:]) != metaChecksum(m) {
 		return nil, false
 	}
-	w := &fileChecker{
+	checker := &fileChecker{
 		data:       data,
 		metaOffset: at,
-		pageSize:   int(order.Uint32(m[8:])),
-		root:       order.Uint64(m[16:]),
-		freelistID: order.Uint64(m[32:]),
-		highWater:  order.Uint64(m[40:]),
-		tx:         order.Uint64(m[48:]),
+		pageSize:   int(byteOrder.Uint32(m[8:])),
+		root:       byteOrder.Uint64(m[16:]),
+		freelistID: byteOrder.Uint64(m[32:]),
+		highWater:  byteOrder.Uint64(m[40:]),
+		tx:         byteOrder.Uint64(m[48:]),
 	}
-	return w, w.pageSize >= 1<<10
+	return checker, checker.pageSize >= 1<<10
 }
 
 // checkAll reads the tree of buckets and the freelist. A freelist that is damaged in itself is not
 // an error, because it can be rebuilt from the tree.
-func (w *fileChecker) checkAll() error {
-	if need := w.highWater * uint64(w.pageSize); need > uint64(len(w.data)) {
-		return formatErrorf("the file is truncated: it has %d of %d bytes", len(w.data), need)
+func (c *fileChecker) checkAll() error {
+	if need := c.highWater * uint64(c.pageSize); need > uint64(len(c.data)) {
+		return formatErrorf("the file is truncated: it has %d of %d bytes", len(c.data), need)
 	}
-	w.seen = make([]uint64, w.highWater/64+1)
-	w.pages = new(atomic.Int64)
-	w.keys = new(atomic.Uint64)
-	if err := w.tree(w.root, bounds{}, 0); err != nil {
+	c.seen = make([]uint64, c.highWater/64+1)
+	c.pages = new(atomic.Int64)
+	c.keys = new(atomic.Uint64)
+	if err := c.tree(c.root, bounds{}, 0); err != nil {
 		return err
 	}
-	if w.freelistID == noFreelist {
+	if c.freelistID == noFreelist {
 		return nil
 	}
-	return w.checkFreelist()
+	return c.checkFreelist()
 }
 
 // bounds restricts the keys of a page to [from, to). A nil bound means unbounded.
 type bounds struct{ from, to []byte }
 
 // tree checks a page and all pages below it.
-func (w *fileChecker) tree(id uint64, in bounds, depth int) error {
+func (c *fileChecker) tree(id uint64, in bounds, depth int) error {
 	if depth > maxDepth {
 		return formatErrorf("page %d: the tree is deeper than %d", id, maxDepth)
 	}
-	page, err := w.page(id)
+	page, err := c.page(id)
 	if err != nil {
 		return err
 	}
-	switch flags := order.Uint16(page[8:]); flags {
+	switch flags := byteOrder.Uint16(page[8:]); flags {
 	case branchPage:
-		return w.branch(id, page, in, depth)
+		return c.branch(id, page, in, depth)
 	case leafPage:
-		return w.leaf(id, page, in, depth)
+		return c.leaf(id, page, in, depth)
 	default:
 		return formatErrorf("page %d: neither branch nor leaf (flags %#x)", id, flags)
 	}
 }
 
 // page returns a page with its overflow pages, and marks them as seen.
-func (w *fileChecker) page(id uint64) ([]byte, error) {
-	if read := w.pages.Add(1); read%1024 == 0 {
-		if err := w.pause(read); err != nil {
+func (c *fileChecker) page(id uint64) ([]byte, error) {
+	if read := c.pages.Add(1); read%1024 == 0 {
+		if err := c.pause(read); err != nil {
 			return nil, err
 		}
 	}
-	if id < metaPages || id >= w.highWater {
-		return nil, formatErrorf("reference to page %d is out of range (the file has %d pages)", id, w.highWater)
+	if id < metaPages || id >= c.highWater {
+		return nil, formatErrorf("reference to page %d is out of range (the file has %d pages)", id, c.highWater)
 	}
-	at := id * uint64(w.pageSize)
-	head := w.data[at:][:headerBytes]
-	if self := order.Uint64(head); self != id {
+	at := id * uint64(c.pageSize)
+	head := c.data[at:][:headerBytes]
+	if self := byteOrder.Uint64(head); self != id {
 		return nil, formatErrorf("page %d at offset %d has page number %d in its header", id, at, self)
 	}
-	last := id + uint64(order.Uint32(head[12:]))
-	if last >= w.highWater {
-		return nil, formatErrorf("page %d at offset %d overflows to page %d, but the file has %d pages", id, at, last, w.highWater)
+	last := id + uint64(byteOrder.Uint32(head[12:]))
+	if last >= c.highWater {
+		return nil, formatErrorf("page %d at offset %d overflows to page %d, but the file has %d pages", id, at, last, c.highWater)
 	}
 	for i := id; i <= last; i++ {
-		if !w.markSeen(i) {
+		if !c.markSeen(i) {
 			return nil, formatErrorf("page %d is referenced twice", i)
 		}
 	}
-	return w.data[at : (last+1)*uint64(w.pageSize)], nil
+	return c.data[at : (last+1)*uint64(c.pageSize)], nil
 }
 
 // pause releases the memory of the pages that have been read, so that checking a large file needs
 // little memory. It returns an error if the context was canceled.
-func (w *fileChecker) pause(read int64) error {
-	if w.mapped && read%releaseEvery == 0 {
-		if err := unix.Madvise(w.data, unix.MADV_DONTNEED); err != nil {
+func (c *fileChecker) pause(read int64) error {
+	if c.mapped && read%releaseEvery == 0 {
+		if err := unix.Madvise(c.data, unix.MADV_DONTNEED); err != nil {
 			return fmt.Errorf("madvise: %w", err)
 		}
 	}
-	return w.ctx.Err()
+	return c.ctx.Err()
 }
 
-func (w *fileChecker) isSeen(id uint64) bool {
-	return id < w.highWater && w.seen[id/64]>>(id%64)&1 == 1
+func (c *fileChecker) isSeen(id uint64) bool {
+	return id < c.highWater && c.seen[id/64]>>(id%64)&1 == 1
 }
 
 // markSeen marks a page as seen. It returns false if the page was already marked.
-func (w *fileChecker) markSeen(id uint64) bool {
+func (c *fileChecker) markSeen(id uint64) bool {
 	bit := uint64(1) << (id % 64)
-	return atomic.OrUint64(&w.seen[id/64], bit)&bit == 0
+	return atomic.OrUint64(&c.seen[id/64], bit)&bit == 0
 }
 
-func (w *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error {
-	rows := int(order.Uint16(page[10:]))
+func (c *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error {
+	rows := int(byteOrder.Uint16(page[10:]))
 	if rows == 0 {
 		return formatErrorf("page %d: branch has no children", id)
 	}
@@ -190,7 +190,7 @@ func (w *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error
 		if err != nil {
 			return err
 		}
-		key, ok := sliceWithin(row, 0, order.Uint32(row), order.Uint32(row[4:]), 0)
+		key, ok := sliceWithin(row, 0, byteOrder.Uint32(row), byteOrder.Uint32(row[4:]), 0)
 		if !ok {
 			return formatErrorf("page %d: the key of row %d lies outside the page", id, i)
 		}
@@ -199,23 +199,23 @@ func (w *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error
 		}
 		before = key
 	}
-	return w.eachChild(rows, func(w *fileChecker, i int) error {
+	return c.eachChild(rows, func(c *fileChecker, i int) error {
 		child, from := branchRow(page, i)
 		to := in.to
 		if i+1 < rows {
 			var next uint64
 			next, to = branchRow(page, i+1)
-			w.prefetchPage(next)
+			c.prefetchPage(next)
 		}
-		return w.tree(child, bounds{from, to}, depth+1)
+		return c.tree(child, bounds{from, to}, depth+1)
 	})
 }
 
 // branchRow decodes an element of a branch page that has already been validated.
 func branchRow(page []byte, i int) (child uint64, key []byte) {
 	row := page[headerBytes+i*rowBytes:]
-	at := order.Uint32(row)
-	return order.Uint64(row[8:]), row[at : at+order.Uint32(row[4:])]
+	at := byteOrder.Uint32(row)
+	return byteOrder.Uint64(row[8:]), row[at : at+byteOrder.Uint32(row[4:])]
 }
 
 // minParallel is the minimum number of children that are checked in parallel.
@@ -223,25 +223,25 @@ const minParallel = 32
 
 // eachChild runs the callback for each of the n children, in parallel if there are enough children
 // and several workers. If several calls fail, it returns the error of the lowest-numbered worker.
-func (w *fileChecker) eachChild(n int, do func(w *fileChecker, child int) error) error {
-	if w.workers <= 1 || n < minParallel {
+func (c *fileChecker) eachChild(n int, do func(c *fileChecker, child int) error) error {
+	if c.workers <= 1 || n < minParallel {
 		for i := range n {
-			if err := do(w, i); err != nil {
+			if err := do(c, i); err != nil {
 				return err
 			}
 		}
 		return nil
 	}
-	errs := make([]error, w.workers)
-	panics := make([]any, w.workers)
+	errs := make([]error, c.workers)
+	panics := make([]any, c.workers)
 	var wg sync.WaitGroup
-	for k := range w.workers {
+	for k := range c.workers {
 		wg.Go(func() {
 			defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // this setting is per goroutine
 			defer func() { panics[k] = recover() }()
-			worker := *w
+			worker := *c
 			worker.workers = 1
-			for i := n * k / w.workers; i < n*(k+1)/w.workers && errs[k] == nil; i++ {
+			for i := n * k / c.workers; i < n*(k+1)/c.workers && errs[k] == nil; i++ {
 				errs[k] = do(&worker, i)
 			}
 		})
@@ -258,19 +258,19 @@ func (w *fileChecker) eachChild(n int, do func(w *fileChecker, child int) error)
 	return nil
 }
 
-func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
+func (c *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 	prefetchKeys(page)
 	var before []byte
 	var sum KeySum
-	for i := range int(order.Uint16(page[10:])) {
+	for i := range int(byteOrder.Uint16(page[10:])) {
 		row, err := rowAt(id, page, i)
 		if err != nil {
 			return err
 		}
-		flags := order.Uint32(row)
-		pos := order.Uint32(row[4:])
-		keyLen := order.Uint32(row[8:])
-		valueLen := order.Uint32(row[12:])
+		flags := byteOrder.Uint32(row)
+		pos := byteOrder.Uint32(row[4:])
+		keyLen := byteOrder.Uint32(row[8:])
+		valueLen := byteOrder.Uint32(row[12:])
 		key, ok := sliceWithin(row, 0, pos, keyLen, valueLen)
 		if !ok {
 			return formatErrorf("page %d: row %d lies outside the page", id, i)
@@ -284,49 +284,49 @@ func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 			continue
 		}
 		value, _ := sliceWithin(row, keyLen, pos, valueLen, 0)
-		inner := *w
+		inner := *c
 		inner.inKeys = Bucket(key) == Key
 		if err := inner.bucket(id, value, depth); err != nil {
 			return err
 		}
 	}
-	if w.inKeys {
-		w.keys.Add(uint64(sum))
+	if c.inKeys {
+		c.keys.Add(uint64(sum))
 	}
 	return nil
 }
 
 // prefetchKeys prefetches the keys of a leaf. The leaf has not been validated yet.
 func prefetchKeys(page []byte) {
-	end := min(headerBytes+int(order.Uint16(page[10:]))*rowBytes, len(page))
+	end := min(headerBytes+int(byteOrder.Uint16(page[10:]))*rowBytes, len(page))
 	for at := headerBytes; at+rowBytes <= end; at += rowBytes {
-		if key := uint64(at) + uint64(order.Uint32(page[at+4:])); key < uint64(len(page)) {
-			prefetch.Ends(unsafe.Pointer(&page[key]), int(min(uint64(order.Uint32(page[at+8:])), uint64(len(page))-key)))
+		if key := uint64(at) + uint64(byteOrder.Uint32(page[at+4:])); key < uint64(len(page)) {
+			prefetch.Ends(unsafe.Pointer(&page[key]), int(min(uint64(byteOrder.Uint32(page[at+8:])), uint64(len(page))-key)))
 		}
 	}
 }
 
 // prefetchPage prefetches the header of a page. The page number has not been validated yet.
-func (w *fileChecker) prefetchPage(id uint64) {
-	if id < w.highWater {
-		prefetch.Value(&w.data[id*uint64(w.pageSize)])
+func (c *fileChecker) prefetchPage(id uint64) {
+	if id < c.highWater {
+		prefetch.Value(&c.data[id*uint64(c.pageSize)])
 	}
 }
 
 // bucket validates a bucket. Its rows are either on their own pages or inlined in value after the
 // header.
-func (w *fileChecker) bucket(id uint64, value []byte, depth int) error {
+func (c *fileChecker) bucket(id uint64, value []byte, depth int) error {
 	if len(value) < bucketBytes {
 		return formatErrorf("page %d: bucket header has only %d bytes", id, len(value))
 	}
-	if root := order.Uint64(value); root != 0 {
-		return w.tree(root, bounds{}, depth+1)
+	if root := byteOrder.Uint64(value); root != 0 {
+		return c.tree(root, bounds{}, depth+1)
 	}
 	page := value[bucketBytes:]
-	if len(page) < headerBytes || order.Uint16(page[8:]) != leafPage || depth > maxDepth {
+	if len(page) < headerBytes || byteOrder.Uint16(page[8:]) != leafPage || depth > maxDepth {
 		return formatErrorf("page %d: inline bucket has no valid leaf page", id)
 	}
-	return w.leaf(id, page, bounds{}, depth+1)
+	return c.leaf(id, page, bounds{}, depth+1)
 }
 
 // rowAt returns the page starting at the header of element i, because an element's positions are
@@ -350,10 +350,10 @@ func sliceWithin(b []byte, skip, pos, n, more uint32) ([]byte, bool) {
 
 // check returns an error if key, which is row i of a page, is out of bounds or does not sort after
 // the preceding key.
-func (in bounds) check(id uint64, i int, before, key []byte) error {
+func (b bounds) check(id uint64, i int, before, key []byte) error {
 	unsorted := i > 0 && bytes.Compare(before, key) >= 0
-	tooLow := i == 0 && in.from != nil && bytes.Compare(key, in.from) < 0
-	tooHigh := in.to != nil && bytes.Compare(key, in.to) >= 0
+	tooLow := i == 0 && b.from != nil && bytes.Compare(key, b.from) < 0
+	tooHigh := b.to != nil && bytes.Compare(key, b.to) >= 0
 	if unsorted || tooLow || tooHigh {
 		return formatErrorf("page %d: row %d (key %x) is out of order", id, i, key)
 	}

@@ -7,12 +7,12 @@ import (
 
 // Constants of the bbolt file format. All numbers are in the machine's native byte order.
 const (
-	magic       = 0xED0CDAED
-	version     = 2
-	headerBytes = 16 // page header: id u64, flags u16, count u16, overflow u32
-	metaBytes   = 64 // magic, version, page size, flags u32; root, sequence, freelist, high, tx, checksum u64
-	rowBytes    = 16 // branch element: pos, ksize u32, page u64; leaf element: flags, pos, ksize, vsize u32
-	bucketBytes = 16 // root, sequence u64
+	magic         = 0xED0CDAED
+	formatVersion = 2
+	headerBytes   = 16 // page header: id u64, flags u16, count u16, overflow u32
+	metaBytes     = 64 // magic, version, page size, flags u32; root, sequence, freelist, high, tx, checksum u64
+	rowBytes      = 16 // branch element: pos, ksize u32, page u64; leaf element: flags, pos, ksize, vsize u32
+	bucketBytes   = 16 // root, sequence u64
 
 	metaPages    = 2
 	maxPageRows  = 0xFFFE
@@ -28,14 +28,14 @@ const (
 	maxDepth   = 64 // no disk could hold a deeper tree
 )
 
-var order = binary.NativeEndian
+var byteOrder = binary.NativeEndian
 
 // sealMeta sets the last four fields of the meta record m.
 func sealMeta(m []byte, freelist, highWater, tx uint64) {
-	order.PutUint64(m[32:], freelist)
-	order.PutUint64(m[40:], highWater)
-	order.PutUint64(m[48:], tx)
-	order.PutUint64(m[56:], metaChecksum(m))
+	byteOrder.PutUint64(m[32:], freelist)
+	byteOrder.PutUint64(m[40:], highWater)
+	byteOrder.PutUint64(m[48:], tx)
+	byteOrder.PutUint64(m[56:], metaChecksum(m))
 }
 
 func metaChecksum(m []byte) uint64 {

@@ -18,20 +18,20 @@ const freelistMinBytes = threshold.FreelistFrom
 // checkFreelist checks the list of free pages after the tree has been read. It records a malformed
 // list in freelistDamage. If a well-formed list contradicts the tree, it returns an error, because
 // the tree may be at fault: a reference to a freed page leads to outdated rows that look valid.
-func (w *fileChecker) checkFreelist() error {
-	if w.isSeen(w.freelistID) {
-		return formatErrorf("page %d is referenced twice", w.freelistID)
+func (c *fileChecker) checkFreelist() error {
+	if c.isSeen(c.freelistID) {
+		return formatErrorf("page %d is referenced twice", c.freelistID)
 	}
-	free, err := w.readFreelist()
+	free, err := c.readFreelist()
 	if _, malformed := errors.AsType[*formatError](err); malformed {
-		w.freelistDamage = err
+		c.freelistDamage = err
 		return nil
 	}
 	if err != nil {
 		return err
 	}
 	for _, id := range free {
-		if !w.markSeen(id) {
+		if !c.markSeen(id) {
 			return formatErrorf("page %d is listed as free, but is in use", id)
 		}
 	}
@@ -39,31 +39,31 @@ func (w *fileChecker) checkFreelist() error {
 }
 
 // readFreelist returns the numbers of the free pages, which bbolt writes in ascending order.
-func (w *fileChecker) readFreelist() ([]uint64, error) {
-	page, err := w.page(w.freelistID)
+func (c *fileChecker) readFreelist() ([]uint64, error) {
+	page, err := c.page(c.freelistID)
 	if err != nil {
 		return nil, err
 	}
-	if flags := order.Uint16(page[8:]); flags != freelistPage {
-		return nil, formatErrorf("page %d: expected a freelist page (flags %#x)", w.freelistID, flags)
+	if flags := byteOrder.Uint16(page[8:]); flags != freelistPage {
+		return nil, formatErrorf("page %d: expected a freelist page (flags %#x)", c.freelistID, flags)
 	}
 	ids := page[headerBytes:]
-	n := uint64(order.Uint16(page[10:]))
+	n := uint64(byteOrder.Uint16(page[10:]))
 	if n == longFreelist && len(ids) >= 8 {
-		n = order.Uint64(ids)
+		n = byteOrder.Uint64(ids)
 		ids = ids[8:]
 	}
 	if n > uint64(len(ids)/8) {
-		return nil, formatErrorf("page %d: a freelist of %d pages does not fit in the page", w.freelistID, n)
+		return nil, formatErrorf("page %d: a freelist of %d pages does not fit in the page", c.freelistID, n)
 	}
 	free := make([]uint64, n)
 	for i := range free {
-		id := order.Uint64(ids[8*i:])
-		if id < metaPages || id >= w.highWater {
-			return nil, formatErrorf("page %d: free page %d is out of range (the file has %d pages)", w.freelistID, id, w.highWater)
+		id := byteOrder.Uint64(ids[8*i:])
+		if id < metaPages || id >= c.highWater {
+			return nil, formatErrorf("page %d: free page %d is out of range (the file has %d pages)", c.freelistID, id, c.highWater)
 		}
 		if i > 0 && id <= free[i-1] {
-			return nil, formatErrorf("page %d: free page %d is out of order", w.freelistID, id)
+			return nil, formatErrorf("page %d: free page %d is out of order", c.freelistID, id)
 		}
 		free[i] = id
 	}
@@ -96,42 +96,42 @@ type freelistCommit struct {
 
 // planFreelist returns a commit that discards a damaged freelist, or that adds a freelist of all
 // pages that checkAll has not visited. The freelist goes after the last page in use.
-func (w *fileChecker) planFreelist() freelistCommit {
-	if w.freelistDamage != nil {
-		return w.planMeta(noFreelist, w.highWater)
+func (c *fileChecker) planFreelist() freelistCommit {
+	if c.freelistDamage != nil {
+		return c.planMeta(noFreelist, c.highWater)
 	}
-	pageSize := uint64(w.pageSize)
-	if w.freelistID != noFreelist || w.highWater*pageSize < freelistMinBytes {
+	pageSize := uint64(c.pageSize)
+	if c.freelistID != noFreelist || c.highWater*pageSize < freelistMinBytes {
 		return freelistCommit{}
 	}
-	pages := encodeFreelist(w.highWater, w.unseenPages(), w.pageSize)
-	c := w.planMeta(w.highWater, w.highWater+uint64(len(pages))/pageSize)
-	c.pages = pages
-	c.pagesOffset = int64(w.highWater * pageSize)
-	return c
+	pages := encodeFreelist(c.highWater, c.unseenPages(), c.pageSize)
+	commit := c.planMeta(c.highWater, c.highWater+uint64(len(pages))/pageSize)
+	commit.pages = pages
+	commit.pagesOffset = int64(c.highWater * pageSize)
+	return commit
 }
 
 // planMeta returns a commit of a meta page with the same tree. It replaces the older of the two meta
 // pages, so an incomplete write leaves the newest commit intact.
-func (w *fileChecker) planMeta(freelistID, highWater uint64) freelistCommit {
-	pageSize := uint64(w.pageSize)
-	slot := 1 - uint64(w.metaOffset)/pageSize
-	tx := w.tx + 1
+func (c *fileChecker) planMeta(freelistID, highWater uint64) freelistCommit {
+	pageSize := uint64(c.pageSize)
+	slot := 1 - uint64(c.metaOffset)/pageSize
+	tx := c.tx + 1
 	if tx%metaPages != slot { // bbolt derives the slot from the transaction ID, but a copy of a file need not follow that rule.
 		tx++
 	}
-	meta := make([]byte, w.pageSize)
+	meta := make([]byte, c.pageSize)
 	encodePageHeader(meta, slot, metaPage, 0, 0)
-	copy(meta[headerBytes:], w.data[w.metaOffset+headerBytes:][:metaBytes])
+	copy(meta[headerBytes:], c.data[c.metaOffset+headerBytes:][:metaBytes])
 	sealMeta(meta[headerBytes:], freelistID, highWater, tx)
 	return freelistCommit{meta: meta, metaOffset: int64(slot * pageSize)}
 }
 
 // unseenPages returns the numbers of the free pages in ascending order.
-func (w *fileChecker) unseenPages() (ids []uint64) {
-	for i, seen := range w.seen {
+func (c *fileChecker) unseenPages() (ids []uint64) {
+	for i, seen := range c.seen {
 		for free := ^seen; free != 0; free &= free - 1 {
-			if id := uint64(i*64 + bits.TrailingZeros64(free)); id >= metaPages && id < w.highWater {
+			if id := uint64(i*64 + bits.TrailingZeros64(free)); id >= metaPages && id < c.highWater {
 				ids = append(ids, id)
 			}
 		}
@@ -143,10 +143,10 @@ func (w *fileChecker) unseenPages() (ids []uint64) {
 func encodeFreelist(id uint64, free []uint64, pageSize int) []byte {
 	pages := make([]byte, headerBytes, headerBytes+8*(len(free)+1)+pageSize)
 	if len(free) >= longFreelist {
-		pages = order.AppendUint64(pages, uint64(len(free)))
+		pages = byteOrder.AppendUint64(pages, uint64(len(free)))
 	}
 	for _, page := range free {
-		pages = order.AppendUint64(pages, page)
+		pages = byteOrder.AppendUint64(pages, page)
 	}
 	overflow := (len(pages) - 1) / pageSize
 	encodePageHeader(pages, id, freelistPage, min(len(free), longFreelist), overflow)
@@ -164,19 +164,19 @@ func (c freelistCommit) write(file *os.File) error {
 	if err == nil {
 		err = writeAndSync(file, c.meta, c.metaOffset)
 	}
-	if errors.Is(err, errNoRoom) {
+	if errors.Is(err, errNoSpace) {
 		return nil
 	}
 	return err
 }
 
-// errNoRoom means that a write failed for lack of space. It is not returned for a failed sync.
-var errNoRoom = errors.New("no room for the write")
+// errNoSpace means that a write failed for lack of space. It is not returned for a failed sync.
+var errNoSpace = errors.New("no room for the write")
 
 func writeAndSync(file *os.File, data []byte, offset int64) error {
 	_, err := file.WriteAt(data, offset)
 	if errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) || errors.Is(err, unix.EFBIG) {
-		return errNoRoom
+		return errNoSpace
 	}
 	if err != nil {
 		return err

@@ -168,9 +168,9 @@ func TestDamagedDataIsNotTakenForADamagedFreelist(t *testing.T) {
 		"is listed as free, but is in use": func(image, list []byte) {
 			pageSize := uint64(os.Getpagesize())
 			child := image[pagesOf(t, image, branchPage)[0]+headerBytes+8:]
-			stale := order.Uint64(list[headerBytes:])
-			copy(image[stale*pageSize+8:], image[order.Uint64(child)*pageSize:][8:pageSize])
-			order.PutUint64(child, stale)
+			stale := byteOrder.Uint64(list[headerBytes:])
+			copy(image[stale*pageSize+8:], image[byteOrder.Uint64(child)*pageSize:][8:pageSize])
+			byteOrder.PutUint64(child, stale)
 		},
 		"neither branch nor leaf": func(image, list []byte) {
 			image[pagesOf(t, image, leafPage)[0]+8] ^= 0x40

@@ -57,7 +57,7 @@ func (f *File) closeReplaced(h *handle) error {
 
 // markReplaced records that another file has durably replaced this one. The caller must call
 // release next.
-func (h *handle) markReplaced(of *File) { h.replacedIn = of }
+func (h *handle) markReplaced(file *File) { h.replacedIn = file }
 
 // trim truncates the file after the last page in use. A later commit extends it again.
 func (h *handle) trim() error {
@@ -86,11 +86,11 @@ func (h *handle) writeFreelist() (err error) {
 }
 
 // swapHandle makes the given handle the live one, and returns the previous live handle.
-func (f *File) swapHandle(fresh *handle) (old *handle) {
+func (f *File) swapHandle(next *handle) (old *handle) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	old = f.live
-	f.live = fresh
+	f.live = next
 	return old
 }
 

@@ -22,20 +22,20 @@ func (f *File) HashEach(visit func(bucket Bucket, key, value []byte) error) (uin
 }
 
 func (f *File) hash(skip func(bucket string, key []byte) bool, visit func(Bucket, []byte, []byte) error) (sum uint32, err error) {
-	m, err := f.newReader()
+	r, err := f.newReader()
 	if err != nil {
 		return 0, err
 	}
 	defer func() {
-		closeErr := m.Close()
+		closeErr := r.Close()
 		if err == nil {
 			err = closeErr
 		}
 	}()
 	defer Catch(&err)
 	h := crc32.New(crc32.MakeTable(crc32.Castagnoli))
-	for _, name := range m.bucketNames() {
-		if err := hashBucket(h, name, m, skip, visit); err != nil {
+	for _, name := range r.bucketNames() {
+		if err := hashBucket(h, name, r, skip, visit); err != nil {
 			return 0, err
 		}
 	}
@@ -43,11 +43,11 @@ func (f *File) hash(skip func(bucket string, key []byte) bool, visit func(Bucket
 }
 
 // bucketNames returns the names of all buckets, in order.
-func (m *fileReader) bucketNames() (bucketNames []string) {
-	defer m.catchDamage()
-	c := m.tx.Cursor()
+func (r *fileReader) bucketNames() (bucketNames []string) {
+	defer r.catchCorruption()
+	c := r.tx.Cursor()
 	for name, _ := c.First(); name != nil; name, _ = c.Next() {
-		if m.tx.Bucket(name) == nil {
+		if r.tx.Bucket(name) == nil {
 			panic(fmt.Sprintf("top-level key %q is not a bucket", name))
 		}
 		bucketNames = append(bucketNames, string(name))
@@ -56,10 +56,10 @@ func (m *fileReader) bucketNames() (bucketNames []string) {
 }
 
 func hashBucket(
-	h hash.Hash32, bucket string, m *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
+	h hash.Hash32, bucket string, r *fileReader, skip func(string, []byte) bool, visit func(Bucket, []byte, []byte) error,
 ) (err error) {
 	h.Write([]byte(bucket))
-	m.Scan(Bucket(bucket), nil, nil, func(key, value []byte) bool {
+	r.Scan(Bucket(bucket), nil, nil, func(key, value []byte) bool {
 		if !skip(bucket, key) {
 			h.Write(key)
 			h.Write(value)

@@ -60,17 +60,17 @@ type round struct {
 // keyList packs many keys into one slice, because a compaction deletes millions of them.
 type keyList []byte
 
-func (n keyList) add(key []byte) keyList {
-	return append(binary.AppendUvarint(n, uint64(len(key))), key...)
+func (l keyList) add(key []byte) keyList {
+	return append(binary.AppendUvarint(l, uint64(len(key))), key...)
 }
 
 // keys returns the sorted, deduplicated keys. They alias the list.
-func (n keyList) keys() (all [][]byte) {
-	for len(n) > 0 {
-		size, head := binary.Uvarint(n)
+func (l keyList) keys() (all [][]byte) {
+	for len(l) > 0 {
+		size, head := binary.Uvarint(l)
 		end := head + int(size)
-		all = append(all, n[head:end:end])
-		n = n[end:]
+		all = append(all, l[head:end:end])
+		l = l[end:]
 	}
 	slices.SortFunc(all, bytes.Compare)
 	return slices.CompactFunc(all, bytes.Equal)
@@ -78,7 +78,7 @@ func (n keyList) keys() (all [][]byte) {
 
 // StartDefragment starts a defragmentation. Only one may run at a time, and the caller must
 // call Close at the end.
-func (f *File) StartDefragment() (w *Defragmentation, err error) {
+func (f *File) StartDefragment() (d *Defragmentation, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("defragment %s: %w", f.path, err)
@@ -92,22 +92,22 @@ func (f *File) StartDefragment() (w *Defragmentation, err error) {
 	case f.defrag != nil:
 		return nil, ErrDefragmenting
 	}
-	w = &Defragmentation{file: f, started: time.Now(), total: f.InUse(), roundBytes: f.InUse()}
-	if err := w.openSource(); err != nil {
+	d = &Defragmentation{file: f, started: time.Now(), total: f.InUse(), roundBytes: f.InUse()}
+	if err := d.openSource(); err != nil {
 		return nil, err
 	}
 	file, err := os.CreateTemp(filepath.Dir(f.path), filepath.Base(tempPattern(f.path)))
 	if err != nil {
-		return nil, errors.Join(err, w.source.Close())
+		return nil, errors.Join(err, d.source.Close())
 	}
-	w.tempPath = file.Name()
-	w.newFile = file
+	d.tempPath = file.Name()
+	d.newFile = file
 	// Lock the new file before it has any content.
 	if err := errors.Join(copyOwner(file, f.live.file), lock(file, false, 0)); err != nil {
-		return nil, errors.Join(err, w.discard(), w.source.Close())
+		return nil, errors.Join(err, d.discard(), d.source.Close())
 	}
-	f.defrag = w
-	return w, nil
+	f.defrag = d
+	return d, nil
 }
 
 // copyOwner gives the new file the same owner as the old one. This matters when root defragments a
@@ -124,104 +124,104 @@ func copyOwner(file, old *os.File) error {
 }
 
 // openSource opens the current state of the old file for the next round.
-func (w *Defragmentation) openSource() (err error) {
-	w.source, err = w.file.newReader()
+func (d *Defragmentation) openSource() (err error) {
+	d.source, err = d.file.newReader()
 	if err != nil {
 		return err
 	}
 	defer func() {
 		if p := recover(); p != nil {
-			err = errors.Join(w.file.corruptError(p), w.source.Close())
+			err = errors.Join(d.file.corruptError(p), d.source.Close())
 		}
 	}()
-	w.lastKeys = map[Bucket]lastKey{}
-	w.changedKeys = map[Bucket]keyList{}
-	w.pendingBytes.Store(0)
-	for _, name := range w.source.bucketNames() {
-		last, _ := w.source.tx.Bucket([]byte(name)).Cursor().Last()
-		w.lastKeys[Bucket(name)] = slices.Clone(last)
+	d.lastKeys = map[Bucket]lastKey{}
+	d.changedKeys = map[Bucket]keyList{}
+	d.pendingBytes.Store(0)
+	for _, name := range d.source.bucketNames() {
+		last, _ := d.source.tx.Bucket([]byte(name)).Cursor().Last()
+		d.lastKeys[Bucket(name)] = slices.Clone(last)
 	}
 	return nil
 }
 
 // recordCommit records the keys that a commit has changed.
-func (w *Defragmentation) recordCommit(batches []*Batch) {
+func (d *Defragmentation) recordCommit(batches []*Batch) {
 	for _, b := range batches {
 		for c := range b.Changes {
-			w.recordChange(c)
+			d.recordChange(c)
 		}
 	}
-	w.recordChange(Change{Bucket: Meta, Key: []byte(IndexKey)})
-	w.recordChange(Change{Bucket: Meta, Key: []byte(TermKey)})
+	d.recordChange(Change{Bucket: Meta, Key: []byte(IndexKey)})
+	d.recordChange(Change{Bucket: Meta, Key: []byte(TermKey)})
 }
 
-func (w *Defragmentation) recordChange(c Change) {
-	w.pendingBytes.Add(int64(len(c.Key) + len(c.Value)))
-	if bytes.Compare(c.Key, w.lastKeys[c.Bucket]) <= 0 {
-		w.changedKeys[c.Bucket] = w.changedKeys[c.Bucket].add(c.Key)
+func (d *Defragmentation) recordChange(c Change) {
+	d.pendingBytes.Add(int64(len(c.Key) + len(c.Value)))
+	if bytes.Compare(c.Key, d.lastKeys[c.Bucket]) <= 0 {
+		d.changedKeys[c.Bucket] = d.changedKeys[c.Bucket].add(c.Key)
 	}
 }
 
 // CopyRound copies the rows of the current round. It pauses between writes to leave disk bandwidth
 // for other work, unless it would then never catch up with the commits. It closes its reader when
 // it is done, because a commit that has to remap the file waits for all readers.
-func (w *Defragmentation) CopyRound(ctx context.Context) error {
-	err := w.copy(ctx, !w.file.options.NoSync && !w.file.options.Trim && !w.unthrottled)
-	if err == nil && w.unthrottled && !w.file.options.NoSync {
-		err = w.newHandle.db.Sync() // sync now, so that Finish has little left to sync
+func (d *Defragmentation) CopyRound(ctx context.Context) error {
+	err := d.copy(ctx, !d.file.options.NoSync && !d.file.options.Trim && !d.unthrottled)
+	if err == nil && d.unthrottled && !d.file.options.NoSync {
+		err = d.newHandle.db.Sync() // sync now, so that Finish has little left to sync
 	}
-	return w.wrap(errors.Join(err, w.source.Close()))
+	return d.wrap(errors.Join(err, d.source.Close()))
 }
 
-func (w *Defragmentation) copy(ctx context.Context, throttle bool) error {
+func (d *Defragmentation) copy(ctx context.Context, throttle bool) error {
 	c := copier{
-		ctx: ctx, from: w.source, throttle: throttle,
-		total: w.total, done: w.done, released: w.done, onProgress: w.file.options.OnCopyProgress,
+		ctx: ctx, from: d.source, throttle: throttle,
+		total: d.total, done: d.done, released: d.done, onProgress: d.file.options.OnCopyProgress,
 	}
-	defer func() { w.done = c.done }()
-	if w.newHandle != nil {
-		c.to = w.newHandle.db
-		return c.copyRound(w.round)
+	defer func() { d.done = c.done }()
+	if d.newHandle != nil {
+		c.to = d.newHandle.db
+		return c.copyRound(d.round)
 	}
-	if err := c.copyAll(w.newFile); err != nil {
+	if err := c.copyAll(d.newFile); err != nil {
 		return err
 	}
-	file := w.newFile
-	w.newFile = nil // on failure, attach closes the file
-	fresh, err := w.file.attach(file)
+	file := d.newFile
+	d.newFile = nil // on failure, attach closes the file
+	next, err := d.file.attach(file)
 	if err != nil {
 		return err
 	}
-	fresh.db.NoSync = true // CopyRound and Finish sync explicitly
-	w.newHandle = fresh
+	next.db.NoSync = true // CopyRound and Finish sync explicitly
+	d.newHandle = next
 	return nil
 }
 
 // ReadyToFinish reports whether the remaining data is small enough for Finish to copy quickly.
-func (w *Defragmentation) ReadyToFinish() bool { return w.pendingBytes.Load() <= finishBytes }
+func (d *Defragmentation) ReadyToFinish() bool { return d.pendingBytes.Load() <= finishBytes }
 
 // NextRound begins a round that copies what was committed since the previous round began.
-func (w *Defragmentation) NextRound() error {
-	if err := w.checkUsable(); err != nil {
-		return w.wrap(err)
+func (d *Defragmentation) NextRound() error {
+	if err := d.checkUsable(); err != nil {
+		return d.wrap(err)
 	}
-	if err := w.source.Close(); err != nil {
-		return w.wrap(err)
+	if err := d.source.Close(); err != nil {
+		return d.wrap(err)
 	}
-	w.round = round{lastKeys: w.lastKeys, changedKeys: w.changedKeys}
-	left := w.pendingBytes.Load()
-	fallingBehind := left > w.roundBytes/2 && left > finishBytes
-	w.unthrottled = w.unthrottled || fallingBehind
-	w.roundBytes = left
-	return w.wrap(w.openSource())
+	d.round = round{lastKeys: d.lastKeys, changedKeys: d.changedKeys}
+	left := d.pendingBytes.Load()
+	fallingBehind := left > d.roundBytes/2 && left > finishBytes
+	d.unthrottled = d.unthrottled || fallingBehind
+	d.roundBytes = left
+	return d.wrap(d.openSource())
 }
 
 // checkUsable returns an error if the new file may no longer replace the old one.
-func (w *Defragmentation) checkUsable() error {
+func (d *Defragmentation) checkUsable() error {
 	switch {
-	case w.file.failed != nil:
-		return w.file.failed
-	case w.file.defrag != w:
+	case d.file.failed != nil:
+		return d.file.failed
+	case d.file.defrag != d:
 		return ErrReplaced
 	}
 	return nil
@@ -230,83 +230,83 @@ func (w *Defragmentation) checkUsable() error {
 // Finish copies what was committed since the last round began, and replaces the old file.
 // Open readers keep the old file until they close. If anything fails before the new file
 // has been renamed, the old one stays in use.
-func (w *Defragmentation) Finish(ctx context.Context) error {
-	f := w.file
-	if err := w.NextRound(); err != nil {
+func (d *Defragmentation) Finish(ctx context.Context) error {
+	f := d.file
+	if err := d.NextRound(); err != nil {
 		return err
 	}
-	if err := w.copy(ctx, false); err != nil {
-		return w.wrap(err)
+	if err := d.copy(ctx, false); err != nil {
+		return d.wrap(err)
 	}
-	fresh := w.newHandle
-	fresh.db.NoSync = f.options.NoSync
+	next := d.newHandle
+	next.db.NoSync = f.options.NoSync
 	if !f.options.NoSync {
-		if err := fresh.db.Sync(); err != nil {
-			return w.wrap(err)
+		if err := next.db.Sync(); err != nil {
+			return d.wrap(err)
 		}
 	}
 	if f.options.Trim {
-		if err := fresh.trim(); err != nil {
-			return w.wrap(err)
+		if err := next.trim(); err != nil {
+			return d.wrap(err)
 		}
 	}
-	if err := atomicfile.KeepAccess(w.tempPath, f.path); err != nil {
-		return w.wrap(err)
+	if err := atomicfile.KeepAccess(d.tempPath, f.path); err != nil {
+		return d.wrap(err)
 	}
-	if err := os.Rename(w.tempPath, f.path); err != nil {
-		return w.wrap(err)
+	if err := os.Rename(d.tempPath, f.path); err != nil {
+		return d.wrap(err)
 	}
 	f.defrag = nil
-	w.newHandle = nil
-	w.tempPath = ""
-	err := w.source.Close()
-	old := f.swapHandle(fresh)
+	d.newHandle = nil
+	d.tempPath = ""
+	err := d.source.Close()
+	old := f.swapHandle(next)
 	if failed := atomicfile.SyncDir(filepath.Dir(f.path)); failed != nil {
 		// A power failure could bring back the old file, which would lack any later commits. So no
 		// later commit may succeed.
-		f.failed = w.wrap(fmt.Errorf("the new file is in place, but the rename may not be durable: %w", failed))
+		f.failed = d.wrap(fmt.Errorf("the new file is in place, but the rename may not be durable: %w", failed))
 		return errors.Join(f.failed, err, old.release())
 	}
 	old.markReplaced(f)
-	if err := errors.Join(err, f.measure(fresh), old.release()); err != nil {
-		return w.wrap(err)
+	if err := errors.Join(err, f.measure(next), old.release()); err != nil {
+		return d.wrap(err)
 	}
 	if f.options.OnDefragment != nil {
-		f.options.OnDefragment(time.Since(w.started))
+		f.options.OnDefragment(time.Since(d.started))
 	}
 	return nil
 }
 
 // Close ends the defragmentation, and removes the new file if it was not finished.
-func (w *Defragmentation) Close() error {
-	if w.tempPath == "" {
+func (d *Defragmentation) Close() error {
+	if d.tempPath == "" {
 		return nil
 	}
-	if w.file.defrag == w {
-		w.file.defrag = nil
+	if d.file.defrag == d {
+		d.file.defrag = nil
 	}
-	return errors.Join(w.source.Close(), w.discard())
+	return errors.Join(d.source.Close(), d.discard())
 }
 
 // discard removes the new file.
-func (w *Defragmentation) discard() error {
+func (d *Defragmentation) discard() error {
 	var err error
 	switch {
-	case w.newHandle != nil:
-		err = w.newHandle.release()
-	case w.newFile != nil:
-		err = w.newFile.Close()
+	case d.newHandle != nil:
+		err = d.newHandle.release()
+	case d.newFile != nil:
+		err = d.newFile.Close()
 	}
-	err = errors.Join(err, os.Remove(w.tempPath))
-	w.newFile = nil
-	w.newHandle = nil
-	w.tempPath = ""
+	err = errors.Join(err, os.Remove(d.tempPath))
+	d.newFile = nil
+	d.newHandle = nil
+	d.tempPath = ""
 	return err
 }
 
-func (w *Defragmentation) wrap(err error) error {
+func (d *Defragmentation) wrap(err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("defragment %s: %w", w.file.path, err)
+	return fmt.Errorf("defragment %s: %w", d.file.path, err)
 }

@@ -57,7 +57,7 @@ func TestDefragmentationIncludesConcurrentCommits(t *testing.T) {
 		for range rng.IntN(20) {
 			commitRandomRows(t, f, rng, &next)
 		}
-		f.options.OnCopyProgress = func(int64, int64) { // between two pieces
+		f.options.OnCopyProgress = func(int64, int64) { // between two chunks
 			if rng.IntN(4) == 0 {
 				commitRandomRows(t, f, rng, &next)
 			}
@@ -124,7 +124,7 @@ func TestDefragmentationCatchesUpWithFastCommits(t *testing.T) {
 		testkit.Must(t, f.Commit(ConsistentIndex{Index: uint64(next), Term: 1}, &b))
 	}
 	write(4 << 20)
-	f.options.OnCopyProgress = func(int64, int64) { write(syncBytes * 5 / 4) } // between two pieces
+	f.options.OnCopyProgress = func(int64, int64) { write(syncBytes * 5 / 4) } // between two chunks
 	w := startDefragment(t, f)
 	behind := int64(0)
 	for range 4 {
@@ -220,7 +220,7 @@ func TestOnlyOneDefragmentationAtATime(t *testing.T) {
 	}
 }
 
-// An fdatasync of the WAL may have to wait for each piece.
+// An fdatasync of the WAL may have to wait for each chunk.
 func TestCopyRoundIsThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := testkit.Value(Open(filepath.Join(t.TempDir(), "db"), Options{}))(t)

@@ -39,22 +39,22 @@ func (f *File) newReader() (*fileReader, error) {
 // Read returns a Reader of the current state. While it is open, the file grows instead of
 // reusing the pages that the Reader sees.
 func (f *File) Read() (Reader, error) {
-	m, err := f.newReader()
+	r, err := f.newReader()
 	if err != nil {
 		return nil, err
 	}
-	return m, nil
+	return r, nil
 }
 
 // Buckets returns the names of all buckets in the file, in order.
 func (f *File) Buckets() (all []Bucket, err error) {
-	m, err := f.newReader()
+	r, err := f.newReader()
 	if err != nil {
 		return nil, err
 	}
 	defer Catch(&err)
-	defer m.Close() //nolint:errcheck // nothing was written
-	for _, name := range m.bucketNames() {
+	defer r.Close() //nolint:errcheck // nothing was written
+	for _, name := range r.bucketNames() {
 		all = append(all, Bucket(name))
 	}
 	return all, nil
@@ -72,9 +72,9 @@ func (f *File) OpenReads() int {
 }
 
 // Value implements Reader.
-func (m *fileReader) Value(bucket Bucket, key []byte) []byte {
-	defer m.catchDamage()
-	b := m.tx.Bucket([]byte(bucket))
+func (r *fileReader) Value(bucket Bucket, key []byte) []byte {
+	defer r.catchCorruption()
+	b := r.tx.Bucket([]byte(bucket))
 	if b == nil {
 		return nil
 	}
@@ -82,17 +82,17 @@ func (m *fileReader) Value(bucket Bucket, key []byte) []byte {
 }
 
 // Scan implements Reader.
-func (m *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
+func (r *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
 	var ahead [scanAhead]row
-	c, key, value := m.seek(bucket, from)
+	c, key, value := r.seek(bucket, from)
 	rows := append(ahead[:0], row{key: key, value: value})
 	for key != nil && len(rows) > 0 {
-		for _, r := range rows {
-			if to != nil && bytes.Compare(r.key, to) >= 0 || !visit(r.key, r.value) {
+		for _, row := range rows {
+			if to != nil && bytes.Compare(row.key, to) >= 0 || !visit(row.key, row.value) {
 				return
 			}
 		}
-		rows = m.next(c, ahead[:0:min(2*len(rows), scanAhead)])
+		rows = r.next(c, ahead[:0:min(2*len(rows), scanAhead)])
 	}
 }
 
@@ -102,9 +102,9 @@ const scanAhead = 32
 
 // seek positions a cursor at the first key >= from. seek and next are separate from Scan so that a
 // panic in bbolt is reported as corruption, but a panic in visit is not.
-func (m *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, value []byte) {
-	defer m.catchDamage()
-	b := m.tx.Bucket([]byte(bucket))
+func (r *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, value []byte) {
+	defer r.catchCorruption()
+	b := r.tx.Bucket([]byte(bucket))
 	if b == nil {
 		return nil, nil, nil
 	}
@@ -118,8 +118,8 @@ func (m *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, valu
 }
 
 // next fills rows up to its capacity, or to the end of the bucket.
-func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
-	defer m.catchDamage()
+func (r *fileReader) next(c *bolt.Cursor, rows []row) []row {
+	defer r.catchCorruption()
 	for len(rows) < cap(rows) {
 		key, value := c.Next()
 		if key == nil {
@@ -130,28 +130,28 @@ func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
 		rows = append(rows, row{key: key, value: value})
 	}
 	if len(rows) == scanAhead {
-		m.readAhead(rows)
+		r.readAhead(rows)
 	}
 	return rows
 }
 
-func (m *fileReader) catchDamage() {
+func (r *fileReader) catchCorruption() {
 	if p := recover(); p != nil {
-		panic(m.file.corruptError(p))
+		panic(r.file.corruptError(p))
 	}
 }
 
 // ConsistentIndex implements Reader.
-func (m *fileReader) ConsistentIndex() ConsistentIndex { return readConsistentIndex(m.Value) }
+func (r *fileReader) ConsistentIndex() ConsistentIndex { return readConsistentIndex(r.Value) }
 
 // Close implements Reader.
-func (m *fileReader) Close() error {
-	if m.closed {
+func (r *fileReader) Close() error {
+	if r.closed {
 		return nil
 	}
-	m.closed = true
-	err := m.tx.Rollback()
-	releaseErr := m.handle.release()
+	r.closed = true
+	err := r.tx.Rollback()
+	releaseErr := r.handle.release()
 	if err == nil {
 		err = releaseErr
 	}
@@ -168,11 +168,11 @@ type Copy struct {
 // Copy opens an image of the current state. Like a Reader, it keeps pages from being reused
 // until it is closed.
 func (f *File) Copy() (*Copy, error) {
-	m, err := f.newReader()
+	r, err := f.newReader()
 	if err != nil {
 		return nil, err
 	}
-	return &Copy{reader: m}, nil
+	return &Copy{reader: r}, nil
 }
 
 // Size returns the exact number of bytes that WriteTo writes.
@@ -211,16 +211,16 @@ type abortableWriter struct {
 // copyBufferBytes is how much is read and written at once.
 const copyBufferBytes = 256 << 10
 
-func (p abortableWriter) Write(b []byte) (int, error) {
-	if p.copy.aborted.Load() {
+func (w abortableWriter) Write(b []byte) (int, error) {
+	if w.copy.aborted.Load() {
 		return 0, ErrCopyAborted
 	}
-	return p.to.Write(b)
+	return w.to.Write(b)
 }
 
 // ReadFrom implements io.ReaderFrom, because io.Copy would use a small buffer.
-func (p abortableWriter) ReadFrom(r io.Reader) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{p}, r, make([]byte, copyBufferBytes))
+func (w abortableWriter) ReadFrom(r io.Reader) (int64, error) {
+	return io.CopyBuffer(struct{ io.Writer }{w}, r, make([]byte, copyBufferBytes))
 }
 
 // Close releases the image; a second Close does nothing.

@@ -105,10 +105,10 @@ func Catch(err *error) {
 }
 
 func readConsistentIndex(value func(Bucket, []byte) []byte) ConsistentIndex {
-	return ConsistentIndex{Index: number(value(Meta, []byte(IndexKey))), Term: number(value(Meta, []byte(TermKey)))}
+	return ConsistentIndex{Index: decodeUint64(value(Meta, []byte(IndexKey))), Term: decodeUint64(value(Meta, []byte(TermKey)))}
 }
 
-func number(b []byte) uint64 {
+func decodeUint64(b []byte) uint64 {
 	if len(b) != 8 {
 		return 0
 	}

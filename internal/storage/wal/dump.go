@@ -58,14 +58,14 @@ func dumpSegment(path string, chain *uint32, visit func(Record) error) (crc uint
 	}
 	for {
 		rec, err := in.next()
-		var d *badFrame
+		var bad *badFrame
 		switch {
 		case errors.Is(err, io.EOF) && in.offset == 0:
 			return 0, corrupt(path, 0, "the segment has no records; segments are created atomically, so a crash cannot have caused this")
 		case errors.Is(err, io.EOF):
 			return in.crc, nil
-		case errors.As(err, &d):
-			return 0, in.corrupt(d)
+		case errors.As(err, &bad):
+			return 0, in.corrupt(bad)
 		case err != nil:
 			return 0, err
 		}
@@ -79,17 +79,17 @@ func dumpSegment(path string, chain *uint32, visit func(Record) error) (crc uint
 	}
 }
 
-func (rec record) export(path string) (out Record, err error) {
-	out = Record{File: filepath.Base(path), Offset: rec.offset, Kind: rec.kind, CRC: rec.crc}
-	switch rec.kind {
+func (r record) export(path string) (out Record, err error) {
+	out = Record{File: filepath.Base(path), Offset: r.offset, Kind: r.kind, CRC: r.crc}
+	switch r.kind {
 	case KindMetadata:
-		out.Identity, err = parseIdentity(rec.data)
+		out.Identity, err = parseIdentity(r.data)
 	case KindEntry:
-		out.Entry, err = parseEntry(rec.data)
+		out.Entry, err = parseEntry(r.data)
 	case KindState:
-		out.State, err = parseState(rec.data)
+		out.State, err = parseState(r.data)
 	case KindSnapshot:
-		out.Snapshot, err = parseSnapshot(rec.data)
+		out.Snapshot, err = parseSnapshot(r.data)
 	}
 	return out, err
 }

@@ -12,24 +12,24 @@ import (
 	"kvd/internal/testkit"
 )
 
-// piecesFS counts the writes and syncs of files, and fails one of the writes.
-type piecesFS struct {
+// chunkFS counts the writes and syncs of files, and fails one of the writes.
+type chunkFS struct {
 	vfs.FS
 	writes, syncs, bytes int
 	failing              int // the number of the write that fails, or 0
 }
 
-func (p *piecesFS) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
+func (p *chunkFS) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
 	file, err := p.FS.Open(name, flag, perm)
-	return piecesFile{file, p}, err
+	return chunkFile{file, p}, err
 }
 
-type piecesFile struct {
+type chunkFile struct {
 	vfs.File
-	fs *piecesFS
+	fs *chunkFS
 }
 
-func (f piecesFile) WriteAt(b []byte, at int64) (int, error) {
+func (f chunkFile) WriteAt(b []byte, at int64) (int, error) {
 	if f.fs.writes++; f.fs.writes == f.fs.failing {
 		return 0, syscall.ENOSPC
 	}
@@ -37,21 +37,21 @@ func (f piecesFile) WriteAt(b []byte, at int64) (int, error) {
 	return f.File.WriteAt(b, at)
 }
 
-func (f piecesFile) Datasync() error {
+func (f chunkFile) Datasync() error {
 	f.fs.syncs++
 	return f.File.Datasync()
 }
 
 // largeBatch opens a log with one small entry, and returns entries to follow it, each of which fills a piece.
-func largeBatch(t *testing.T) (*Log, Options, *piecesFS, []*raftpb.Entry) {
-	m, o := inMemory(16 * pieceBytes)
-	files := &piecesFS{FS: m}
+func largeBatch(t *testing.T) (*Log, Options, *chunkFS, []*raftpb.Entry) {
+	m, o := inMemory(16 * chunkBytes)
+	files := &chunkFS{FS: m}
 	o.Files = files
 	l := testkit.Value(Create("/wal", testID, o))(t)
 	testkit.Must(t, l.Append(hardState(1, 1, 0), makeEntries(1, 1, 1), true))
 	var batch []*raftpb.Entry
 	for i := range uint64(4) {
-		batch = append(batch, entry(1, 2+i, string(bytes.Repeat([]byte{'a' + byte(i)}, pieceBytes))))
+		batch = append(batch, entry(1, 2+i, string(bytes.Repeat([]byte{'a' + byte(i)}, chunkBytes))))
 	}
 	files.writes, files.syncs, files.bytes = 0, 0, 0
 	return l, o, files, batch
@@ -62,7 +62,7 @@ func TestLargeBatchIsWrittenInPiecesAndSyncedOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			l, o, files, batch := largeBatch(t)
 			testkit.Must(t, l.Append(state, batch, true))
-			if files.syncs != 1 || files.bytes > len(batch)*(pieceBytes+100) || cap(l.encoder.buf) > 2*pieceBytes {
+			if files.syncs != 1 || files.bytes > len(batch)*(chunkBytes+100) || cap(l.encoder.buf) > 2*chunkBytes {
 				t.Errorf("%d syncs, %d bytes written, a buffer of %d", files.syncs, files.bytes, cap(l.encoder.buf))
 			}
 			testkit.Must(t, l.Append(nil, makeEntries(1, 6, 7), true))

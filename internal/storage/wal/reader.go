@@ -49,7 +49,7 @@ type badFrame struct {
 	kind   Kind // kind of the record, or 0 if unknown
 }
 
-func (d *badFrame) Error() string { return d.reason }
+func (bad *badFrame) Error() string { return bad.reason }
 
 // next returns the next record, whose data is valid until the following call. It returns io.EOF at
 // the end of the data. For a damaged frame it returns a *badFrame and does not advance.
@@ -121,7 +121,7 @@ func (r *reader) newBadFrame(kind Kind, format string, args ...any) *badFrame {
 	return &badFrame{offset: r.offset, kind: kind, reason: fmt.Sprintf(format, args...)}
 }
 
-func (r *reader) corrupt(d *badFrame) error { return corrupt(r.path, d.offset, "%s", d.reason) }
+func (r *reader) corrupt(bad *badFrame) error { return corrupt(r.path, bad.offset, "%s", bad.reason) }
 
 // peek returns the next n bytes without consuming them. It returns fewer only at the end of the
 // file.

@@ -80,10 +80,10 @@ func (r *recovery) readLastSegment(s *segment) (startRecords, error) {
 	if err != nil {
 		return startRecords{}, err
 	}
-	sum, err := readStartRecords(in)
-	var d *badFrame
+	records, err := readStartRecords(in)
+	var bad *badFrame
 	switch {
-	case errors.As(err, &d):
+	case errors.As(err, &bad):
 	case err != nil:
 		return startRecords{}, err
 	}
@@ -91,37 +91,37 @@ func (r *recovery) readLastSegment(s *segment) (startRecords, error) {
 		return startRecords{}, corrupt(s.path, 0,
 			"the last segment has no intact record; segments are created atomically, so a crash cannot have caused this")
 	}
-	r.tail = tail{end: in.offset, size: in.size, crc: in.crc, torn: d}
-	if d == nil {
+	r.tail = tail{end: in.offset, size: in.size, crc: in.crc, torn: bad}
+	if bad == nil {
 		at, err := in.findGarbage()
 		if err != nil || at < 0 {
-			return sum, err
+			return records, err
 		}
 		r.tail.garbage = true
-		d = &badFrame{offset: in.offset, reason: fmt.Sprintf("the data ends here, but more data follows at offset %d", at)}
+		bad = &badFrame{offset: in.offset, reason: fmt.Sprintf("the data ends here, but more data follows at offset %d", at)}
 	}
 	torn, err := in.isTornWrite(r.tail.torn)
 	if err != nil {
 		return startRecords{}, err
 	}
 	if !torn {
-		return startRecords{}, in.corrupt(d)
+		return startRecords{}, in.corrupt(bad)
 	}
-	return sum, nil
+	return records, nil
 }
 
 // findStart returns the last valid snapshot record. It begins with the records of the last
 // segment, and reads older segments as necessary.
-func (r *recovery) findStart(sum startRecords) (*Snapshot, error) {
+func (r *recovery) findStart(records startRecords) (*Snapshot, error) {
 	for i := len(r.segments) - 1; ; i-- {
-		if sum.state != nil || i == 0 {
+		if records.state != nil || i == 0 {
 			commit := uint64(0)
-			if sum.state != nil {
-				commit = sum.state.Commit
+			if records.state != nil {
+				commit = records.state.Commit
 			}
-			for j := len(sum.snapshots) - 1; j >= 0; j-- {
-				if sum.snapshots[j].Index <= commit {
-					return &sum.snapshots[j], nil
+			for j := len(records.snapshots) - 1; j >= 0; j-- {
+				if records.snapshots[j].Index <= commit {
+					return &records.snapshots[j], nil
 				}
 			}
 		}
@@ -139,14 +139,14 @@ func (r *recovery) findStart(sum startRecords) (*Snapshot, error) {
 		if err != nil {
 			return nil, err
 		}
-		sum.snapshots = append(older.snapshots, sum.snapshots...)
-		if sum.state == nil {
-			sum.state = older.state
+		records.snapshots = append(older.snapshots, records.snapshots...)
+		if records.state == nil {
+			records.state = older.state
 		}
 	}
 }
 
-func (r *recovery) readOlderSegment(path string) (sum startRecords, err error) {
+func (r *recovery) readOlderSegment(path string) (records startRecords, err error) {
 	file, err := r.Files.Open(path, os.O_RDONLY, fileMode)
 	if err != nil {
 		return startRecords{}, fmt.Errorf("open WAL segment: %w", err)
@@ -156,38 +156,38 @@ func (r *recovery) readOlderSegment(path string) (sum startRecords, err error) {
 	if err != nil {
 		return startRecords{}, err
 	}
-	sum, err = readStartRecords(in)
-	var d *badFrame
-	if errors.As(err, &d) {
-		return startRecords{}, in.corrupt(d)
+	records, err = readStartRecords(in)
+	var bad *badFrame
+	if errors.As(err, &bad) {
+		return startRecords{}, in.corrupt(bad)
 	}
-	return sum, err
+	return records, err
 }
 
 // readStartRecords reads a segment to its end.
-func readStartRecords(in *reader) (sum startRecords, err error) {
+func readStartRecords(in *reader) (records startRecords, err error) {
 	newest := false // no entry has followed the last snapshot record
 	for {
 		rec, err := in.next()
 		switch {
 		case errors.Is(err, io.EOF):
-			return sum, nil
+			return records, nil
 		case err != nil:
-			return sum, err
+			return records, err
 		}
 		switch rec.kind {
 		case KindState:
 			state, err := parseState(rec.data)
 			if err != nil {
-				return sum, corrupt(in.path, rec.offset, "hard state: %v", err)
+				return records, corrupt(in.path, rec.offset, "hard state: %v", err)
 			}
-			sum.state = &state
+			records.state = &state
 		case KindSnapshot:
 			s, err := parseSnapshot(rec.data)
 			if err != nil {
-				return sum, corrupt(in.path, rec.offset, "snapshot record: %v", err)
+				return records, corrupt(in.path, rec.offset, "snapshot record: %v", err)
 			}
-			sum.snapshots = append(sum.snapshots, s)
+			records.snapshots = append(records.snapshots, s)
 			newest = true
 		case KindEntry:
 			if !newest {
@@ -196,16 +196,16 @@ func readStartRecords(in *reader) (sum startRecords, err error) {
 			newest = false
 			e, err := new(entries.Slot).Parse(rec.data)
 			if err != nil {
-				return sum, corrupt(in.path, rec.offset, "entry: %v", err)
+				return records, corrupt(in.path, rec.offset, "entry: %v", err)
 			}
-			if last := len(sum.snapshots) - 1; e.GetIndex() <= sum.snapshots[last].Index {
+			if last := len(records.snapshots) - 1; e.GetIndex() <= records.snapshots[last].Index {
 				// A crash prevented the leader's snapshot from taking effect, and the log continued
 				// from its old entries. The commit index may have passed the snapshot since then.
-				sum.snapshots = sum.snapshots[:last]
+				records.snapshots = records.snapshots[:last]
 			}
 		case KindMetadata, KindCRC:
 		default:
-			return sum, corrupt(in.path, rec.offset, "record of unknown %v: it was written by a newer version", rec.kind)
+			return records, corrupt(in.path, rec.offset, "record of unknown %v: it was written by a newer version", rec.kind)
 		}
 	}
 }
@@ -226,11 +226,11 @@ func (r *recovery) replaySegments() error {
 			return err
 		}
 		err = r.replay.read(in)
-		var d *badFrame
+		var bad *badFrame
 		switch {
-		case errors.As(err, &d) && (i < len(r.segments)-1 || in.offset < r.tail.end):
-			return in.corrupt(d)
-		case err != nil && d == nil:
+		case errors.As(err, &bad) && (i < len(r.segments)-1 || in.offset < r.tail.end):
+			return in.corrupt(bad)
+		case err != nil && bad == nil:
 			return err
 		}
 		chain = &in.crc

@@ -160,34 +160,34 @@ type preallocation struct {
 // preallocate starts a goroutine that creates the next segment file. The caller must call either
 // wait or discard, exactly once.
 func preallocate(files vfs.FS, dir string, size int64) *preallocation {
-	s := &preallocation{path: filepath.Join(dir, "0"+tempSuffix), done: make(chan struct{})}
+	p := &preallocation{path: filepath.Join(dir, "0"+tempSuffix), done: make(chan struct{})}
 	go func() {
-		defer close(s.done)
-		s.file, s.err = createSegmentFile(files, s.path, size)
+		defer close(p.done)
+		p.file, p.err = createSegmentFile(files, p.path, size)
 	}()
-	return s
+	return p
 }
 
 // wait returns the file once it is ready. If the allocation failed, wait retries it, because disk
 // space may have been freed since.
-func (s *preallocation) wait(files vfs.FS, size int64) (vfs.File, error) {
-	<-s.done
-	if s.err != nil {
-		s.file, s.err = createSegmentFile(files, s.path, size)
+func (p *preallocation) wait(files vfs.FS, size int64) (vfs.File, error) {
+	<-p.done
+	if p.err != nil {
+		p.file, p.err = createSegmentFile(files, p.path, size)
 	}
-	if s.err != nil {
-		return nil, fmt.Errorf("allocate next WAL segment: %w", s.err)
+	if p.err != nil {
+		return nil, fmt.Errorf("allocate next WAL segment: %w", p.err)
 	}
-	return s.file, nil
+	return p.file, nil
 }
 
 // discard removes the file when it is ready.
-func (s *preallocation) discard(files vfs.FS) error {
-	<-s.done
-	if s.err != nil {
+func (p *preallocation) discard(files vfs.FS) error {
+	<-p.done
+	if p.err != nil {
 		return nil //nolint:nilerr // the file was not needed
 	}
-	return errors.Join(files.Remove(s.path), s.file.Close())
+	return errors.Join(files.Remove(p.path), p.file.Close())
 }
 
 // createSegmentFile returns a new, locked, zero-filled file. It truncates any file that a crash

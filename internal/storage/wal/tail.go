@@ -26,13 +26,13 @@ type Tail struct {
 	file  vfs.File
 	in    *reader
 
-	last   position     // the last entry that Next returned
-	begun  bool         // last was found in the files
-	after  []tailEntry  // entries after last that have been read
-	buffer []byte       // holds those entries, and some that were returned or replaced
-	out    []Encoded    // the last result of Next
-	slot   entries.Slot // memory for the entry being decoded
-	commit uint64       // entries up to this index can no longer be replaced
+	last    position     // the last entry that Next returned
+	started bool         // last was found in the files
+	after   []tailEntry  // entries after last that have been read
+	buffer  []byte       // holds those entries, and some that were returned or replaced
+	out     []Encoded    // the last result of Next
+	slot    entries.Slot // memory for the entry being decoded
+	commit  uint64       // entries up to this index can no longer be replaced
 }
 
 // tailEntry is an entry that has been read, with its location in Tail.buffer.
@@ -50,11 +50,11 @@ type Encoded struct {
 // Tail returns a reader for the entries after index. The first call to Next also returns the entry
 // at index itself, so that the caller can verify that this is the log it expects.
 func (l *Log) Tail(index uint64) *Tail {
-	return &Tail{files: l.o.Files, dir: l.dir, last: position{index: max(index, 1) - 1}}
+	return &Tail{files: l.options.Files, dir: l.dir, last: position{index: max(index, 1) - 1}}
 }
 
-// reserve describes how much of the log is retained for a lagging reader.
-type reserve struct {
+// reservation describes how much of the log is retained for a lagging reader.
+type reservation struct {
 	bytes  int64
 	needed func() uint64
 }
@@ -65,11 +65,11 @@ type reserve struct {
 func (l *Log) Reserve(bytes int64, needed func() uint64) {
 	l.diskMu.Lock()
 	defer l.diskMu.Unlock()
-	l.reserve = reserve{bytes, needed}
+	l.reserved = reservation{bytes, needed}
 }
 
 // segments returns how many of the newest segments must be kept.
-func (r reserve) segments(all []segment, size int64) int {
+func (r reservation) segments(all []segment, size int64) int {
 	if r.needed == nil {
 		return 0
 	}
@@ -113,9 +113,9 @@ func (t *Tail) Next(index, term uint64, limit int) ([]Encoded, error) {
 			}
 			continue
 		}
-		var d *badFrame
-		if errors.As(err, &d) {
-			return nil, t.in.corrupt(d)
+		var bad *badFrame
+		if errors.As(err, &bad) {
+			return nil, t.in.corrupt(bad)
 		}
 		if err != nil {
 			return nil, err
@@ -202,7 +202,7 @@ func (t *Tail) record(rec record) error {
 func (t *Tail) entry(at position, encoded []byte) error {
 	index := at.index
 	switch {
-	case index <= t.last.index && !t.begun, index < t.last.index:
+	case index <= t.last.index && !t.started, index < t.last.index:
 		return nil
 	case index == t.last.index:
 		if at.term != t.last.term {
@@ -214,7 +214,7 @@ func (t *Tail) entry(at position, encoded []byte) error {
 	if keep > uint64(len(t.after)) {
 		return fmt.Errorf("%w: entry %d follows entry %d", ErrMissing, index, t.last.index+uint64(len(t.after)))
 	}
-	t.begun = true
+	t.started = true
 	from := len(t.buffer)
 	if cap(t.buffer)-from < len(encoded) {
 		// double the buffer; append's smaller steps would dominate the cost

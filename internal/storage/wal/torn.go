@@ -7,17 +7,17 @@ import (
 
 // isTornWrite determines why the last segment cannot be read past r.offset. It returns true if a
 // crash may have interrupted an unsynced write there, and false if synced records are damaged. A
-// nil d means that a zero length word is followed by other data. DESIGN.md explains the rules.
-func (r *reader) isTornWrite(d *badFrame) (bool, error) {
+// nil bad means that a zero length word is followed by other data. DESIGN.md explains the rules.
+func (r *reader) isTornWrite(bad *badFrame) (bool, error) {
 	rest, err := r.readRest()
 	if err != nil {
 		return false, err
 	}
-	entry := d != nil && d.kind == KindEntry
+	entry := bad != nil && bad.kind == KindEntry
 	if wasSynced(rest, entry) {
 		return false, nil
 	}
-	if d == nil {
+	if bad == nil {
 		// A torn write explains this only if its first sector was lost, so the rest of that sector
 		// must be zero.
 		return allZero(rest[:min(int64(len(rest)), sectorSize-r.offset%sectorSize)]), nil

@@ -87,7 +87,7 @@ func (o *Options) complete() {
 type Log struct {
 	memoryLog // implements raft.Storage
 
-	o        Options
+	options  Options
 	dir      string
 	identity Identity
 	start    Snapshot
@@ -103,7 +103,7 @@ type Log struct {
 	snapshotIndex  uint64       // index of the newest snapshot record
 	sinceSnapshot  atomic.Int64 // bytes written after that record; may be read without diskMu
 	nextFile       *preallocation
-	reserve        reserve
+	reserved       reservation
 	err            error // first failure; all later writes return it
 }
 
@@ -135,7 +135,7 @@ func Create(dir string, id Identity, o Options) (*Log, error) {
 	if exists(o.Files, dir) {
 		return nil, fmt.Errorf("create %s: %w", dir, ErrExists)
 	}
-	l := &Log{o: o, dir: dir, identity: id}
+	l := &Log{options: o, dir: dir, identity: id}
 	if err := l.create(); err != nil {
 		return nil, fmt.Errorf("create %s: %w", dir, errors.Join(err, l.closeSegments()))
 	}
@@ -144,7 +144,7 @@ func Create(dir string, id Identity, o Options) (*Log, error) {
 }
 
 func (l *Log) create() error {
-	files := l.o.Files
+	files := l.options.Files
 	in := l.dir
 	names, err := files.List(in)
 	switch {
@@ -166,7 +166,7 @@ func (l *Log) create() error {
 	if in == l.dir { // the segment is renamed once it is complete
 		first = filepath.Join(in, "0"+tempSuffix)
 	}
-	file, err := createSegmentFile(files, first, l.o.SegmentBytes)
+	file, err := createSegmentFile(files, first, l.options.SegmentBytes)
 	if err != nil {
 		return err
 	}
@@ -227,7 +227,7 @@ func Open(dir string, o Options) (*Log, error) {
 	}
 	p := &r.replay
 	l := &Log{
-		o: o, dir: dir, identity: p.identity, start: p.start,
+		options: o, dir: dir, identity: p.identity, start: p.start,
 		memoryLog: memoryLog{
 			compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries),
 			state: p.state, snapshot: p.start.message(),
@@ -280,7 +280,7 @@ func (l *Log) Append(hs *raftpb.HardState, entries []*raftpb.Entry, sync bool) e
 		}
 	}
 	l.append(l.hardState, entries)
-	if l.offset >= l.o.SegmentBytes {
+	if l.offset >= l.options.SegmentBytes {
 		return l.cut()
 	}
 	return nil
@@ -378,26 +378,26 @@ func (l *Log) Purge(keep int) error {
 	if l.err != nil {
 		return l.err
 	}
-	all, _, err := listSegments(l.o.Files, l.dir)
+	all, _, err := listSegments(l.options.Files, l.dir)
 	if err != nil {
 		return err
 	}
 	removed := 0
-	keep = max(keep, l.reserve.segments(all, l.o.SegmentBytes))
+	keep = max(keep, l.reserved.segments(all, l.options.SegmentBytes))
 	for _, s := range all[:max(0, len(all)-keep)] {
 		if s.seq >= l.segments[0].seq {
 			break
 		}
-		if err := l.o.Files.Remove(s.path); err != nil {
+		if err := l.options.Files.Remove(s.path); err != nil {
 			return fmt.Errorf("purge WAL: %w", err)
 		}
-		l.o.Logger.Info("purged a WAL segment", "file", s.path)
+		l.options.Logger.Info("purged a WAL segment", "file", s.path)
 		removed++
 	}
 	if removed == 0 {
 		return nil
 	}
-	return l.o.Files.SyncDir(l.dir)
+	return l.options.Files.SyncDir(l.dir)
 }
 
 // Close writes any deferred commit index and closes all files.
@@ -412,7 +412,7 @@ func (l *Log) Close() error {
 		errs = append(errs, l.flush())
 	}
 	if l.nextFile != nil {
-		errs = append(errs, l.nextFile.discard(l.o.Files))
+		errs = append(errs, l.nextFile.discard(l.options.Files))
 	}
 	errs = append(errs, l.closeSegments())
 	l.err = ErrClosed

@@ -13,7 +13,7 @@ import (
 
 const (
 	maxIdleBuffer = 4 << 20     // a larger encoder buffer is freed after the write
-	pieceBytes    = 512 << 10   // a large batch is encoded and written in pieces of this size
+	chunkBytes    = 512 << 10   // a large batch is encoded and written in chunks of this size
 	slowSync      = time.Second // an fsync that takes longer is logged
 
 	// zeroBytes is the granularity at which zeros are written ahead of the data. The first write to
@@ -30,12 +30,12 @@ func (l *Log) encodeUnwrittenState() {
 	}
 }
 
-// encodeEntries adds entries to the batch. It writes a large batch in pieces of whole frames, which
-// keeps the buffer small and lets the disk work on one piece while the next is encoded.
+// encodeEntries adds entries to the batch. It writes a large batch in chunks of whole frames, which
+// keeps the buffer small and lets the disk work on one chunk while the next is encoded.
 func (l *Log) encodeEntries(entries []*raftpb.Entry) error {
 	for _, e := range entries {
 		l.encoder.addEntry(e)
-		if len(l.encoder.buf) < pieceBytes {
+		if len(l.encoder.buf) < chunkBytes {
 			continue
 		}
 		from := l.offset + l.unsynced
@@ -89,8 +89,8 @@ func (l *Log) write(padded []byte) error {
 		err = fmt.Errorf("write %s: %w", tail.path, err)
 		return l.fail(errors.Join(err, tail.file.Truncate(l.offset), tail.file.Datasync()))
 	}
-	if l.o.OnWrite != nil {
-		l.o.OnWrite(len(l.encoder.buf), time.Since(begin))
+	if l.options.OnWrite != nil {
+		l.options.OnWrite(len(l.encoder.buf), time.Since(begin))
 	}
 	l.unsynced += int64(len(l.encoder.buf))
 	l.encoder.buf = l.encoder.buf[:0]
@@ -102,7 +102,7 @@ func (l *Log) write(padded []byte) error {
 
 // evict calls vfs.File.Evict for a range of the last segment.
 func (l *Log) evict(from, to int64) {
-	if !l.o.NoSync {
+	if !l.options.NoSync {
 		l.segments[len(l.segments)-1].file.Evict(from, to-from)
 	}
 }
@@ -113,17 +113,17 @@ func (l *Log) evict(from, to int64) {
 func (l *Log) addZeros() []byte {
 	batch := l.encoder.buf
 	end := l.offset + int64(len(batch))
-	if end <= l.written || l.unsynced > 0 || l.o.NoSync {
+	if end <= l.written || l.unsynced > 0 || l.options.NoSync {
 		return batch
 	}
-	l.written = max(end, min((end/zeroBytes+1)*zeroBytes, l.o.SegmentBytes))
+	l.written = max(end, min((end/zeroBytes+1)*zeroBytes, l.options.SegmentBytes))
 	all := append(batch, make([]byte, l.written-end)...)
 	l.encoder.buf = all[:len(batch)] // append may have reallocated the buffer
 	return all
 }
 
 func (l *Log) datasync(s *segment) error {
-	if l.o.NoSync {
+	if l.options.NoSync {
 		return nil
 	}
 	begin := time.Now()
@@ -132,10 +132,10 @@ func (l *Log) datasync(s *segment) error {
 	}
 	took := time.Since(begin)
 	if took > slowSync {
-		l.o.Logger.Warn("slow fdatasync", "file", s.path, "took", took, "expected-duration", slowSync)
+		l.options.Logger.Warn("slow fdatasync", "file", s.path, "took", took, "expected-duration", slowSync)
 	}
-	if l.o.OnFsync != nil {
-		l.o.OnFsync(took)
+	if l.options.OnFsync != nil {
+		l.options.OnFsync(took)
 	}
 	return nil
 }
@@ -167,7 +167,7 @@ func (l *Log) beginSegment() error {
 			return err
 		}
 	}
-	file, err := l.nextFile.wait(l.o.Files, l.o.SegmentBytes)
+	file, err := l.nextFile.wait(l.options.Files, l.options.SegmentBytes)
 	if err != nil {
 		return err
 	}
@@ -185,14 +185,14 @@ func (l *Log) beginSegment() error {
 	if err := l.flush(); err != nil {
 		return err
 	}
-	if err := l.o.Files.Rename(temp, next.path); err != nil {
+	if err := l.options.Files.Rename(temp, next.path); err != nil {
 		return fmt.Errorf("create WAL segment: %w", err)
 	}
-	if err := l.o.Files.SyncDir(l.dir); err != nil {
+	if err := l.options.Files.SyncDir(l.dir); err != nil {
 		return fmt.Errorf("create WAL segment: %w", err)
 	}
-	l.nextFile = preallocate(l.o.Files, l.dir, l.o.SegmentBytes)
-	l.o.Logger.Info("created a WAL segment", "file", next.path)
+	l.nextFile = preallocate(l.options.Files, l.dir, l.options.SegmentBytes)
+	l.options.Logger.Info("created a WAL segment", "file", next.path)
 	return nil
 }
 
