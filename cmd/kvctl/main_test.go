@@ -4,6 +4,8 @@ import (
 	"os"
 	"testing"
 
+	"kvd/internal/testkit"
+
 	"github.com/spf13/cobra"
 )
 
@@ -19,5 +21,6 @@ func TestMain(m *testing.M) {
 	}
 	cobra.EnablePrefixMatching = true // as main does
 	version = "0.0.0-dev"             // the version in the golden files
+	testkit.ResetSignalsInChildren()
 	os.Exit(m.Run())
 }

@@ -6,7 +6,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"os/signal"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -187,9 +186,6 @@ func TestAnInterruptedSupportLeavesNothing(t *testing.T) {
 	self := testkit.Value(os.Executable())(t)
 	newHost(t)
 	for _, sig := range []os.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP} {
-		if signal.Ignored(sig) {
-			continue // The tests run under nohup, so their children ignore the signal too.
-		}
 		mute := listenOnLoopback(t)
 		cmd := exec.CommandContext(t.Context(), self, "support", "--endpoints", mute.Addr().String(), "--command-timeout", "1m")
 		cmd.Dir = t.TempDir()

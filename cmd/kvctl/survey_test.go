@@ -5,7 +5,6 @@ import (
 	"errors"
 	"os"
 	"os/exec"
-	"os/signal"
 	"strings"
 	"testing"
 
@@ -60,9 +59,6 @@ func TestAMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
 
 // Members that had not responded yet would be reported as down.
 func TestAnInterruptedSurveyPrintsNothing(t *testing.T) {
-	if signal.Ignored(os.Interrupt) {
-		t.Skip("the tests run where SIGINT is ignored, and so does what they start")
-	}
 	self := testkit.Value(os.Executable())(t)
 	for _, command := range []string{"status", "doctor"} {
 		a, _ := newFakes(t)

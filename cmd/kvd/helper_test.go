@@ -47,6 +47,7 @@ func TestMain(m *testing.M) {
 		os.Unsetenv(name) // These are meant for other packages, and kvd would read them as options.
 	}
 	flag.Set("test.parallel", "4") // The tests mostly wait for processes. The command line overrides this value.
+	testkit.ResetSignalsInChildren()
 	status := m.Run()
 	os.RemoveAll(home)
 	os.Exit(status)

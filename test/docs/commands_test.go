@@ -20,6 +20,11 @@ import (
 	"kvd/test/oracle"
 )
 
+func TestMain(m *testing.M) {
+	testkit.ResetSignalsInChildren()
+	os.Exit(m.Run())
+}
+
 // tested is the line before a block whose commands are run.
 const tested = "<!-- tested -->"
 

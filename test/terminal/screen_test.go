@@ -3,7 +3,6 @@ package terminal
 import (
 	"os"
 	"os/exec"
-	"os/signal"
 	"regexp"
 	"slices"
 	"strings"
@@ -41,12 +40,8 @@ type screen struct {
 	changed chan struct{}
 }
 
-// TestMain has programs end by Ctrl-C though these tests may be run in the background of a script: there
-// shells have SIGINT ignored, which programs inherit unless it is handled here.
 func TestMain(m *testing.M) {
-	if signal.Ignored(os.Interrupt) {
-		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
-	}
+	testkit.ResetSignalsInChildren()
 	os.Exit(m.Run())
 }
 
