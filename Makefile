@@ -109,8 +109,11 @@ $(ETCD35) $(ETCD36):
 	cd tools/$(MODULE) && $(GO) build -buildvcs=false -ldflags '-s -w' -o $(abspath $@).make go.etcd.io/etcd/server/v3
 	@mv $@.make $@
 
-# The releases from which test/robust upgrades. A clone without their commits cannot build them.
-GIT      = git -c safe.directory=$(CURDIR)
+GIT = git -c safe.directory=$(CURDIR)
+require_commit = $(GIT) cat-file -e '$(1)^{commit}' 2>/dev/null || { \
+	echo 'commit $(1) of an earlier release is missing; run "git fetch --unshallow", or use a full clone' >&2; exit 1; }
+
+# The releases from which the tests upgrade.
 RELEASES := test/.cache/bin/kvd-1.7.2 test/.cache/bin/kvd-1.11.3
 
 .PHONY: releases
@@ -119,8 +122,7 @@ releases: $(RELEASES)
 test/.cache/bin/kvd-1.7.2:  RELEASE_COMMIT := 72778b0a
 test/.cache/bin/kvd-1.11.3: RELEASE_COMMIT := 0b539a3d
 $(RELEASES): test/.cache/bin/kvd-%:
-	@test "$$($(GIT) show $(RELEASE_COMMIT):VERSION)" = $* || \
-		{ echo 'this clone does not have the commit of kvd $*; run "git fetch --unshallow"' >&2; exit 1; }
+	@$(call require_commit,$(RELEASE_COMMIT))
 	rm -rf $@.make && mkdir -p $@.make
 	$(GIT) archive $(RELEASE_COMMIT) | tar -x -C $@.make
 	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(GO) build -C $@.make -buildvcs=false \
@@ -324,16 +326,13 @@ repository: ## add the built packages to the apt and dnf repository in REPOSITOR
 
 # The oldest packages from which upgrades, and downgrades back, are tested. They are built
 # with the current compiler and profile, so shared dependencies are compiled only once.
-OLDEST := a15a94f
-packages_of = test/.cache/system/packages-$(shell { $(GIT) rev-parse -q --verify '$(1)^{commit}' || $(GIT) rev-parse HEAD; } 2>/dev/null)
-OLDER  := $(call packages_of,$(OLDEST))
+OLDER := test/.cache/system/packages-a15a94f8ad287facde4734fba97d5b8d223f4b06
 # The packages of 1.7.2, the last release that does not coordinate its restarts.
-UNCOORDINATED_COMMIT := 72778b0a
-UNCOORDINATED := $(call packages_of,$(UNCOORDINATED_COMMIT))
-$(OLDER):         RELEASE := VERSION=0.1.0-dev COMMIT=$(OLDEST)
-$(UNCOORDINATED): RELEASE := VERSION=1.7.2 COMMIT=$(UNCOORDINATED_COMMIT)
-test/.cache/system/packages-%:
-	@case $* in $(OLDEST)* | $(UNCOORDINATED_COMMIT)*) ;; *) echo 'this clone does not have the commit for $(RELEASE); building those packages from HEAD instead' >&2 ;; esac
+UNCOORDINATED := test/.cache/system/packages-72778b0af4156f71b13998edc049586fc8888a3c
+$(OLDER):         RELEASE := VERSION=0.1.0-dev COMMIT=a15a94f
+$(UNCOORDINATED): RELEASE := VERSION=1.7.2 COMMIT=72778b0a
+$(OLDER) $(UNCOORDINATED): test/.cache/system/packages-%:
+	@$(call require_commit,$*)
 	rm -rf $@.make && mkdir -p $@.make
 	$(GIT) archive $* | tar -x -C $@.make
 	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package $(RELEASE) \
