@@ -37,9 +37,11 @@ ETCD_VERSION := $(shell awk '$$1 == "go.etcd.io/etcd/server/v3" && $$2 ~ /^v/ { 
 ORACLE := $(foreach p,etcd etcdctl etcdutl,test/.cache/bin/$(p)-$(ETCD_VERSION))
 ORACLE_ENV = $(foreach b,$(shell ls $(abspath $(ORACLE)) 2>/dev/null),KVD_TEST_$(shell echo $(notdir $(b:-$(ETCD_VERSION)=)) | tr a-z A-Z)=$(b))
 
+# CI replaces this command with one that also fails on an unexpected skip.
+GOTEST  ?= $(GO) test
 # Tests that start processes mostly wait for elections, leases and startup, so more of
 # them run in parallel than there are CPUs. "make lint" vets the test code.
-TEST    := test -p 4 -parallel 8 -vet=off
+TEST     = $(GOTEST) -p 4 -parallel 8 -vet=off
 # These variables make the tests use the binaries from "make build".
 BUILT   := KVD_TEST_KVD=$(abspath $(BIN))/kvd KVD_TEST_KVCTL=$(abspath $(BIN))/kvctl
 
@@ -77,11 +79,11 @@ cluster: build ## run three members on loopback, with their data in run/; FIRST 
 	@BIN=$(BIN) DIR=$(RUN_DIR) tools/cluster 3
 
 .PHONY: test
-test: oracle unit compat ## run the unit tests and the compatibility tests
+test: oracle unit compat ## run the unit tests and the compatibility tests; NIGHTLY=1 adds all seeds and variants, also to other targets
 
 .PHONY: unit
 unit: ## run the unit tests with assertions enabled
-	$(ORACLE_ENV) $(GO) $(TEST) -tags invariants ./...
+	$(ORACLE_ENV) $(TEST) -tags invariants $(if $(NIGHTLY),-timeout 30m) ./...
 
 .PHONY: oracle
 oracle: $(ORACLE) ## build the reference etcd, etcdctl and etcdutl that the tests compare kvd with
@@ -138,14 +140,14 @@ kvd-low:
 	$(GO) build -buildvcs=false -tags lowthresholds -ldflags '-s -w' -o $(LOW) ./cmd/kvd
 
 .PHONY: compat
-compat: build kvd-low oracle etcdctl34 promtool ## compare kvd with etcd, and exchange data files between them
+compat: build kvd-low oracle etcdctl34 etcd34 etcd35 promtool $(if $(NIGHTLY),releases) ## compare kvd with etcd, and exchange data files between them
 	cd test && $(BUILT) KVD_TEST_KVD_LOW=$(abspath $(LOW)) KVD_TEST_SKIP_DEBIAN=$$(test -x .cache/bin/etcdctl-3.4 || echo 1) \
-		$(GO) $(TEST) -count=1 -timeout 30m ./compat
+		$(TEST) -count=1 -timeout 30m ./compat
 
 # ./robust takes the longest, so it starts first. The excluded packages have their own targets.
 .PHONY: test-e2e
-test-e2e: build oracle etcd34 etcd35 releases ## run the fault-injection, mixed-cluster, documentation and client tests; some need root
-	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust \
+test-e2e: build oracle etcdctl34 etcd34 etcd35 releases ## run the fault-injection, mixed-cluster, documentation and client tests; some need root
+	cd test && $(BUILT) $(TEST) -count=1 -timeout $(if $(NIGHTLY),1h,30m) ./robust \
 		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$')
 
 APPLICATIONS := test/.cache/applications
@@ -154,27 +156,27 @@ test-applications: build ## run Patroni, CoreDNS and a Node.js client through a 
 	command -v patroni && /usr/bin/python3 -c 'import idna'
 	test -d $(APPLICATIONS)/coredns || micromamba create -y -p $(abspath $(APPLICATIONS))/coredns -c conda-forge coredns=1.8.4
 	test -d $(APPLICATIONS)/node || npm install --ignore-scripts --prefix $(APPLICATIONS)/node etcd3@1.1.2
-	cd test && $(BUILT) KVD_TEST_APPLICATIONS=$(abspath $(APPLICATIONS)) $(GO) test -count=1 -timeout 20m -v -run '^TestApplications' ./patroni
+	cd test && $(BUILT) KVD_TEST_APPLICATIONS=$(abspath $(APPLICATIONS)) $(GOTEST) -count=1 -timeout 20m -v -run '^TestApplications' ./patroni
 
 .PHONY: neighbours
 neighbours: build oracle ## test isolation from noisy neighbors; needs root and an idle machine; FULL=1 for the long version
-	cd test && $(BUILT) $(GO) test -vet=off -count=1 -timeout 30m -v ./neighbours $(if $(FULL),-full)
+	cd test && $(BUILT) $(GOTEST) -vet=off -count=1 -timeout 30m -v ./neighbours $(if $(FULL),-full)
 
 # Tests opt in to the next two targets; see test/oracle/marks.go.
 .PHONY: compat-proxy
 compat-proxy: build oracle etcdctl34 ## repeat the API tests with a proxy in front of each kvd member
 	tests=$$(tools/marked-tests oracle.AlsoViaProxy test/compat) && \
 	cd test && $(BUILT) KVD_TEST_PROXY=1 KVD_COMPAT_OPS=3000 KVD_TEST_SKIP_DEBIAN=$$(test -x .cache/bin/etcdctl-3.4 || echo 1) \
-		$(GO) $(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
+		$(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
 
 .PHONY: compat-proxy-kept
-compat-proxy-kept: oracle build ## repeat the API tests with caching proxies and with leasing proxies
+compat-proxy-kept: build oracle etcdctl34 ## repeat the API tests with caching proxies and with leasing proxies
 	tests=$$(tools/marked-tests oracle.AlsoViaProxy test/compat) && \
 	cd test && $(BUILT) KVD_TEST_PROXY=1 KVD_TEST_PROXY_ARGS=--proxy-cache-bytes=16MiB KVD_COMPAT_OPS=3000 KVD_TEST_SKIP_DEBIAN=1 \
-		$(GO) $(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
+		$(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
 	tests=$$(tools/marked-tests oracle.AlsoViaLeasingProxy test/compat) && \
 	cd test && $(BUILT) KVD_TEST_PROXY=1 KVD_TEST_PROXY_ARGS=--proxy-leasing-prefix=leased-below/ KVD_TEST_SKIP_DEBIAN=1 \
-		$(GO) $(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
+		$(TEST) -count=1 -timeout 10m ./compat -run "$$tests"
 
 # The next four targets extract a binary from a Debian package without installing
 # the package.
@@ -204,20 +206,24 @@ LONGEST := kvd/internal/daemon
 # -short skips the tests that call testkit.Slow.
 .PHONY: race
 race: ## run the unit tests under the race detector, except those marked slow
-	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
+	$(GOTEST) -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
 		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
 
 .PHONY: stress
 stress: ## run the tests of PKG (for example ./internal/storage/wal) 100 times under the race detector
-	$(GO) test -race -count=100 -failfast $(PKG)
+	$(GOTEST) -race -count=100 -failfast $(PKG)
 
 .PHONY: rejoin-time
 rejoin-time: build oracle ## measure how long a wiped member with 100 MB of data takes to vote again
-	cd test && $(BUILT) KVD_TEST_REJOIN_MB=100 $(GO) test -vet=off -count=1 -v -run '^TestTimeToRejoin$$' ./compat
+	cd test && $(BUILT) KVD_TEST_REJOIN_MB=100 $(GOTEST) -vet=off -count=1 -v -run '^TestTimeToRejoin$$' ./compat
+
+.PHONY: restore-time
+restore-time: build ## measure how long deleted keys take to return from a backup of 1 GiB
+	cd test && $(BUILT) KVD_RESTORE_MIB=1024 $(GOTEST) -vet=off -count=1 -timeout 30m -v -run '^TestHowFastKeysAreBack$$' ./robust
 
 .PHONY: fault-matrix
 fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
-	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' $(GO) test -vet=off -count=1 -timeout 30m -v -run '^TestFaultMatrix$$' ./robust; \
+	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' $(GOTEST) -vet=off -count=1 -timeout 1h -v -run '^TestFaultMatrix$$' ./robust; \
 		status=$$?; cat .cache/robust/fault-matrix.md; exit $$status
 
 # SEED alone runs one seed and prints its timeline.
@@ -228,7 +234,7 @@ sim: ## simulate whole clusters: SEEDS (120) seeds from SEED (0), or FOR a time;
 
 .PHONY: sim-test
 sim-test: ## test the cluster simulator itself
-	$(GO) test -count=1 -timeout 1h -tags simulation ./internal/sim/search
+	$(GOTEST) -count=1 -timeout 1h -tags simulation ./internal/sim/search
 
 # A simulation controls all randomness in its process, so two processes share the seeds.
 .PHONY: sim-step
@@ -244,17 +250,17 @@ fuzz: ## run each fuzz target on FUZZTIME (5000x) inputs, or FUZZFILES (300x) if
 	@COUNT=$(or $(FUZZTIME),5000x) COUNT_FILES=$(or $(FUZZFILES),300x) tools/fuzz
 
 .PHONY: explore
-explore: build oracle ## run the randomized tests with new seeds for FOR (10m), or until one fails
-	@tools/explore $(or $(FOR),10m)
+explore: build oracle etcdctl34 etcd34 etcd35 releases ## run the randomized tests with new seeds for FOR (10m), or until one fails
+	@$(ORACLE_ENV) tools/explore $(or $(FOR),10m)
 
 .PHONY: churn
 churn: build ## run EVENTS (200) random failures against a self-healing cluster; OLD_KVD names an older kvd to upgrade from; needs root
 	cd test && $(BUILT) KVD_CHURN_EVENTS=$(or $(EVENTS),200) $(if $(OLD_KVD),KVD_TEST_OLD_KVD=$(abspath $(OLD_KVD))) \
-		$(GO) test -vet=off -count=1 -timeout 24h -v -run '^TestChurn' ./robust
+		$(GOTEST) -vet=off -count=1 -timeout 24h -v -run '^TestChurn' ./robust
 
 .PHONY: soak
 soak: ## inject random faults into five members, then into a single member, for SOAK (10m) each; needs root
-	cd test && KVD_TEST_EXPLORE=1 KVD_ROBUST_SOAK=$(or $(SOAK),10m) $(GO) test -count=1 -timeout 24h -v -run '^TestSoak' ./robust
+	cd test && KVD_TEST_EXPLORE=1 KVD_ROBUST_SOAK=$(or $(SOAK),10m) $(GOTEST) -count=1 -timeout 24h -v -run '^TestSoak' ./robust
 
 # The linter and the generators compile the tests. They use the build tag of "make unit"
 # so that all three share the compiled packages.
@@ -354,26 +360,26 @@ ifdef PACKAGED
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
 
 .PHONY: test-slips
 test-slips: ## run the disaster recovery guide in such containers, with every command typed too early, twice and on the wrong hosts
-	KVD_TEST_SLIPS=1 $(MAKE) test-system SYSTEM_TESTS="-run '^TestEveryRecovery'"
+	KVD_TEST_SLIPS=1 NIGHTLY=1 $(MAKE) test-system SYSTEM_TESTS="-run '^TestEveryRecovery'"
 
 .PHONY: system-needs
 system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## prepare and cache the Debian image and the old packages for "make test-system"; needs root
 
 .PHONY: system-tree
 system-tree:
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system -hosts
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system -hosts
 
 .PHONY: test-packages
 test-packages: $(if $(PACKAGED),,package) ## test the contents and maintainer scripts of the packages; needs root
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 4 -count=1 -timeout 30m ./system
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -parallel 4 -count=1 -timeout 30m ./system
 
 .PHONY: test-image
 test-image: $(if $(PACKAGED),,image) ## run the container image as kubeadm and etcd-operator do; needs root, runc and skopeo
-	cd test && KVD_TEST_IMAGE=$(abspath $(DIST))/kvd-image-$(VERSION).tar $(GO) $(TEST) -count=1 -timeout 30m ./image
+	cd test && KVD_TEST_IMAGE=$(abspath $(DIST))/kvd-image-$(VERSION).tar $(TEST) -count=1 -timeout 30m ./image
 
 .PHONY: bench
 bench: build $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) ## benchmark kvd against etcd, an earlier kvd with BASE=COMMIT, and ZooKeeper and NATS with PEERS=1; see test/bench
@@ -401,8 +407,12 @@ profile: build ## record a new CPU profile for profile-guided optimization
 		-profile .cache/profiles -pgo ../$(PGO)
 
 .PHONY: check
-check: ## run all of CI; needs root and changes the host (see ".ci/run --help")
+check: ## run CI without its nightly stages; needs root and changes the host (see ".ci/run --help")
 	bash .ci/run
+
+.PHONY: nightly
+nightly: ## run the nightly stages of CI, which take hours; needs root and changes the host
+	bash .ci/run setup-build setup-test nightly
 
 .PHONY: clean
 clean: ## remove build output, except the package repository, which holds older releases

@@ -37,7 +37,7 @@ jobs:
         stages:
           - test proxy
           - race
-          - sim fuzz
+          - sim
           - e2e
           - system-images package package-scripts image system takeover
           - neighbours
@@ -54,5 +54,6 @@ jobs:
           # The upgrade tests build packages from earlier commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/delegate-cgroups
       - run: .ci/run setup-build setup-test
       - run: .ci/run --keep-going ${{ matrix.stages }}

@@ -31,6 +31,7 @@ const serversAnswerIn = 5 * time.Minute
 // or kvd, and compares the output and exit codes. Each combination has its own single-member
 // cluster. The members have the same IDs, because they advertise the same peer address.
 func TestEqualsEtcdctl(t *testing.T) {
+	testkit.Slow(t)
 	t.Parallel()
 	etcd, etcdctl := os.Getenv("KVD_TEST_ETCD"), os.Getenv("KVD_TEST_ETCDCTL")
 	if etcd == "" || etcdctl == "" {

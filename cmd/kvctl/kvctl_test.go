@@ -91,6 +91,7 @@ func TestKvctlDoesNotLinkTheServer(t *testing.T) {
 // TestEveryCommandAndFlagOfEtcdctlIsHere walks etcdctl's help from command to
 // command, and compares flags, their types and defaults with those of ours.
 func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
+	testkit.Slow(t)
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if etcdctl == "" {

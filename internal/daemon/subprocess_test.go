@@ -25,7 +25,7 @@ func childArgs(behavior string) []string { return []string{"-test.run=^TestChild
 // TestChildProcess is the child process of the other tests.
 func TestChildProcess(t *testing.T) {
 	if !IsChild() {
-		t.Skip("other tests run this in a child process")
+		testkit.SkipExpected(t, "other tests run it in a child process")
 	}
 	GuardChild(os.Stderr)
 	switch flag.Arg(0) {

@@ -112,7 +112,7 @@ func TestWatchdogInterval(t *testing.T) {
 // TestInheritInAChild runs only as the child of the tests below.
 func TestInheritInAChild(t *testing.T) {
 	if os.Getenv("SD_TEST_CHILD") == "" {
-		t.Skip("run by TestInheritSocketsByName")
+		testkit.SkipExpected(t, "other tests run it in a child process")
 	}
 	sockets, err := Inherit()
 	if err != nil {

@@ -340,7 +340,7 @@ func TestAVoterAndASpareKeepTheirRolesWhenTheyRejoin(t *testing.T) {
 func TestTimeToRejoin(t *testing.T) {
 	megabytes := testkit.Number(t, "KVD_TEST_REJOIN_MB", 0)
 	if megabytes == 0 {
-		t.Skip("set KVD_TEST_REJOIN_MB, or run make rejoin-time")
+		testkit.SkipExpected(t, "make rejoin-time runs it")
 	}
 	c := startSelfHealing(t, kvdMembers(t, 3))
 	good, bad := c.Client(t, 0), c.Members[2]

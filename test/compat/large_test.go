@@ -27,7 +27,7 @@ const (
 // responses, errors, watch events and hashes. KVD_TEST_SEED replays a history.
 func TestLargeDataPathsMatchEtcd(t *testing.T) {
 	if os.Getenv("KVD_TEST_PROXY") != "" {
-		t.Skip("it tests a member")
+		testkit.SkipExpected(t, "it runs without a proxy")
 	}
 	t.Parallel()
 	h := newLargeHistory(t, testkit.Seed(t))

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -22,9 +23,7 @@ func txnOfRequests(requests ...proto.Message) *pb.TxnRequest {
 
 // This test backs the table in "Mixed clusters with etcd 3.5 and 3.6" of the compatibility reference.
 func TestOlderEtcdDivergesOnlyAsDocumented(t *testing.T) {
-	if !oracle.AllMixedClusters() {
-		t.Skip("set KVD_TEST_ALL_MIXED=1 to run this test")
-	}
+	testkit.Nightly(t)
 	t.Parallel()
 	activate := func(kind pb.AlarmType) op {
 		return maintenance("Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 77, Alarm: kind})

@@ -127,10 +127,7 @@ func TestDatabaseIsLockedInMemory(t *testing.T) {
 	for _, on := range []bool{true, false} {
 		judge, judged := pair(t, fmt.Sprintf("--memory-mlock=%t", on))
 		for _, m := range []*oracle.Member{judge, judged} {
-			status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid()))
-			if err != nil {
-				t.Skip(err)
-			}
+			status := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid())))(t)
 			var locked int
 			if _, after, ok := bytes.Cut(status, []byte("VmLck:")); ok {
 				fmt.Sscan(string(after), &locked) // then it is none

@@ -9,7 +9,6 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
-	"os"
 	"sync/atomic"
 	"testing"
 
@@ -69,12 +68,8 @@ func (m *snapshotMeter) start(t *testing.T, target string) string {
 func TestOnlyKvdGetsACompressedSnapshot(t *testing.T) {
 	t.Parallel()
 	old := func(t testing.TB) oracle.Binary {
-		bin := oracle.Kvd(t)
-		bin.Path = os.Getenv("KVD_TEST_OLD_KVD")
-		if bin.Path == "" {
-			t.Skip("KVD_TEST_OLD_KVD is not set")
-		}
-		return bin
+		testkit.Nightly(t)
+		return oracle.KvdRelease(t, "1.7.2") // It does not know compression.
 	}
 	for name, c := range map[string]struct {
 		from, to          func(testing.TB) oracle.Binary

@@ -89,19 +89,32 @@ func memoryLimit(t *testing.T) []string {
 		t.Skip("a limit of memory needs root")
 	}
 	own := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(testkit.Value(os.ReadFile("/proc/self/cgroup"))(t))
-	if own == nil { // version 2, whose tree is systemd's
-		if _, err := os.Stat("/run/systemd/system"); err != nil {
-			t.Skip("a limit of memory needs systemd, or version 1 of control groups")
-		}
+	if own != nil {
+		parent := filepath.Join("/sys/fs/cgroup/memory", string(own[1]))
+		return inNewGroup(t, parent, "memory.limit_in_bytes", "memory.swappiness")
+	}
+	if _, err := os.Stat("/run/systemd/system"); err == nil { // The tree of version 2 belongs to systemd.
 		return []string{"systemd-run", "--scope", "--quiet", "-p", fmt.Sprint("MemoryMax=", memoryMax), "-p", "MemorySwapMax=0"}
 	}
-	group, err := os.MkdirTemp(filepath.Join("/sys/fs/cgroup/memory", string(own[1])), "kvd-") //nolint:usetesting // a control group, not a directory for files
+	if _, err := os.Stat("/sys/fs/cgroup/cgroup.controllers"); err != nil {
+		t.Skip("there are no control groups:", err)
+	}
+	return inNewGroup(t, "/sys/fs/cgroup", "memory.max", "memory.swap.max")
+}
+
+// inNewGroup creates a control group with a memory limit and without swap, and returns a command that
+// runs its arguments there.
+func inNewGroup(t *testing.T, parent, limitFile, swapFile string) []string {
+	t.Helper()
+	group, err := os.MkdirTemp(parent, "kvd-") //nolint:usetesting // a control group, not a directory for files
 	if err != nil {
 		t.Skip("no control group can be made:", err)
 	}
 	t.Cleanup(func() { os.Remove(group) })
-	testkit.Must(t, os.WriteFile(filepath.Join(group, "memory.limit_in_bytes"), fmt.Append(nil, memoryMax), 0))
-	testkit.Must(t, os.WriteFile(filepath.Join(group, "memory.swappiness"), []byte("0"), 0))
+	if err := os.WriteFile(filepath.Join(group, limitFile), fmt.Append(nil, memoryMax), 0); err != nil {
+		t.Skip("the memory controller is unavailable:", err)
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(group, swapFile), []byte("0"), 0))
 	return []string{"sh", "-c", `echo $$ >"$0/cgroup.procs" && exec "$@"`, group}
 }
 

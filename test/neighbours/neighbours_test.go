@@ -52,7 +52,7 @@ func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
 // TestEtcdBesideNoisyNeighbors gives the other column of the table in docs/reference/performance.md.
 func TestEtcdBesideNoisyNeighbors(t *testing.T) {
 	if !*full {
-		t.Skip("a measurement: make neighbours FULL=1")
+		testkit.SkipExpected(t, "make neighbours FULL=1 runs it")
 	}
 	eachNeighbourhood(t, oracle.Etcd(t), func(*testing.T, result) {})
 }

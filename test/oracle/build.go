@@ -125,6 +125,27 @@ func S3(t testing.TB) Binary {
 	})
 }
 
+// NodeModules returns a node_modules directory that holds an npm package, given as NAME@VERSION. It
+// installs the package once, and skips the test if npm is missing or fails.
+func NodeModules(t testing.TB, pkg string) string {
+	t.Helper()
+	cache := filepath.Join(testkit.Value(root())(t), ".cache", "npm")
+	unlock := testkit.Value(Lock(cache))(t)
+	defer unlock()
+	prefix := filepath.Join(cache, filepath.Base(pkg))
+	modules := filepath.Join(prefix, "node_modules")
+	name := pkg[:strings.LastIndex(pkg, "@")]
+	if _, err := os.Stat(filepath.Join(modules, name)); err == nil {
+		return modules
+	}
+	testkit.Need(t, "npm", "npm")
+	install := exec.CommandContext(t.Context(), "npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefix="+prefix, pkg)
+	if out, err := install.CombinedOutput(); err != nil {
+		t.Skipf("npm install %s: %v\n%s", pkg, err, out)
+	}
+	return modules
+}
+
 // built remembers what this process has built already; ours change between
 // test runs, so each process builds them once and Go's cache makes it short.
 var built = struct {

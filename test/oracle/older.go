@@ -1,7 +1,6 @@
 package oracle
 
 import (
-	"os"
 	"testing"
 )
 
@@ -20,7 +19,3 @@ func OlderEtcds() []OlderEtcd {
 		{"3.6-latest", "3.6", Etcd36},
 	}
 }
-
-// AllMixedClusters reports whether the tests of clusters with an older etcd should run all their
-// combinations, rather than a sample.
-func AllMixedClusters() bool { return os.Getenv("KVD_TEST_ALL_MIXED") == "1" }

@@ -83,7 +83,7 @@ func TestApplicationsSurviveRenewalAndRotation(t *testing.T) {
 func newSite(t *testing.T) *site {
 	installation := os.Getenv("KVD_TEST_APPLICATIONS")
 	if installation == "" {
-		t.Skip(`run "make test-applications"`)
+		testkit.SkipExpected(t, "make test-applications runs it")
 	}
 	dir, err := os.MkdirTemp("", "kvd-applications-") //nolint:usetesting // another user must be able to enter it
 	testkit.Must(t, err)

@@ -36,7 +36,7 @@ func TestSingleMemberSurvivesKills(t *testing.T) {
 func TestSoakSingleMember(t *testing.T) {
 	limit, err := time.ParseDuration(os.Getenv("KVD_ROBUST_SOAK"))
 	if err != nil {
-		t.Skip("KVD_ROBUST_SOAK says for how long; see make soak")
+		testkit.SkipExpected(t, "make soak runs it")
 	}
 	for end := time.Now().Add(limit); time.Now().Before(end) && !t.Failed(); {
 		c := newCluster(t, clusterConfig{size: 1, args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"}})

@@ -33,9 +33,7 @@ const longLeaseID = 41
 // then leads while a member of each program is killed and partitioned, and sends a snapshot to the
 // other program.
 func TestMixedClusterWithOlderEtcdSurvivesKillsAndPartitions(t *testing.T) {
-	if !oracle.AllMixedClusters() {
-		t.Skip("set KVD_TEST_ALL_MIXED=1 to run this test, which takes several minutes")
-	}
+	testkit.Nightly(t)
 	t.Parallel()
 	for _, old := range oracle.OlderEtcds() {
 		for kvds := 1; kvds <= 2; kvds++ {

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
@@ -16,7 +18,7 @@ const epoch = time.Minute
 func TestSoak(t *testing.T) {
 	text := os.Getenv("KVD_ROBUST_SOAK")
 	if text == "" {
-		t.Skip("KVD_ROBUST_SOAK says for how long; see make soak")
+		testkit.SkipExpected(t, "make soak runs it")
 	}
 	limit, err := time.ParseDuration(text)
 	if err != nil {

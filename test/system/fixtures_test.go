@@ -213,7 +213,7 @@ func hostTree(t testing.TB, d debian) string {
 func needHosts(t testing.TB) {
 	t.Helper()
 	if !*withHosts {
-		t.Skip("it boots hosts; make test-system runs it")
+		testkit.SkipExpected(t, "it boots hosts; make test-system runs it")
 	}
 }
 

@@ -33,7 +33,8 @@ func TestClientsInOtherLanguages(t *testing.T) {
 		run(t, exec.CommandContext(t.Context(), python, "testdata/client.py", member.Address()))
 	})
 	t.Run("Node.js", func(t *testing.T) {
-		modules := nodeModules(t)
+		testkit.Need(t, "nodejs", "node")
+		modules := oracle.NodeModules(t, grpcJS)
 		c := exec.CommandContext(t.Context(), "node", "testdata/client.js", member.Address())
 		c.Env = append(os.Environ(), "NODE_PATH="+modules)
 		run(t, c)
@@ -81,20 +82,4 @@ func callByH2load(t *testing.T, member *oracle.Member) {
 	if !strings.Contains(out, "20000 succeeded, 0 failed, 0 errored, 0 timeout") {
 		t.Errorf("h2load says\n%s", out)
 	}
-}
-
-// nodeModules returns where Node.js finds gRPC, which npm gets once.
-func nodeModules(t *testing.T) string {
-	t.Helper()
-	testkit.Need(t, "nodejs", "node")
-	testkit.Need(t, "npm", "npm")
-	at := testkit.Value(filepath.Abs(filepath.Join("../.cache/npm", filepath.Base(grpcJS))))(t)
-	modules := filepath.Join(at, "node_modules")
-	if _, err := os.Stat(filepath.Join(modules, "@grpc", "grpc-js")); err == nil {
-		return modules
-	}
-	if out, err := exec.CommandContext(t.Context(), "npm", "install", "--no-audit", "--no-fund", "--prefix="+at, grpcJS).CombinedOutput(); err != nil {
-		t.Skipf("npm has no %s: %v\n%s", grpcJS, err, out)
-	}
-	return modules
 }

@@ -4,6 +4,9 @@ import (
 	"os"
 	"path/filepath"
 
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+
 	"github.com/chromedp/cdproto/accessibility"
 	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/page"
@@ -64,15 +67,17 @@ func (b *tab) checkAccessible(name string) {
 	}
 }
 
-// runAxe checks the view with axe-core, if KVD_TEST_AXE is the path of its axe.min.js.
+// axeCore is the npm package of the accessibility checker.
+const axeCore = "axe-core@4.10.3"
+
+// runAxe checks the view with axe-core in the nightly run.
 func (b *tab) runAxe(name string) {
 	b.t.Helper()
-	path := os.Getenv("KVD_TEST_AXE")
-	if path == "" {
+	if !testkit.IsNightly() {
 		return
 	}
 	if b.eval(`'axe' in window`) != "true" {
-		script, err := os.ReadFile(path)
+		script, err := os.ReadFile(filepath.Join(oracle.NodeModules(b.t, axeCore), "axe-core", "axe.min.js"))
 		b.must(err)
 		_, err = chromedp.Run(b.ctx, chromedp.Evaluate[string](string(script)+";''"))
 		b.must(err)

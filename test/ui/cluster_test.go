@@ -216,7 +216,7 @@ func TestPreviewShowsWhatARestoreWouldChange(t *testing.T) {
 // TestPicture makes the picture for the README.
 func TestPicture(t *testing.T) {
 	if os.Getenv("KVD_TEST_PICTURES") == "" {
-		t.Skip("KVD_TEST_PICTURES names no directory")
+		testkit.SkipExpected(t, "it runs if KVD_TEST_PICTURES names a directory")
 	}
 	b := newTab(t)
 	m := start(t, allowEdit)

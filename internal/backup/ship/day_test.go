@@ -6,9 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -24,16 +22,14 @@ import (
 
 // TestADayTakesLittleSpace runs a member and its sender, in simulated time, under the load of a
 // Kubernetes cluster with 100 nodes and 3,000 pods. It compares the size of the backup with the
-// amount of data written. KVD_BACKUP_HOURS=24 simulates a whole day, which takes three minutes of
-// CPU time.
+// amount of data written. It simulates a quarter of an hour. The nightly run simulates a whole
+// day, which takes three minutes of CPU time.
 func TestADayTakesLittleSpace(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	hours := 0.25
-	if text := os.Getenv("KVD_BACKUP_HOURS"); text != "" {
-		var err error
-		hours, err = strconv.ParseFloat(text, 64)
-		testkit.Must(t, err)
+	if testkit.IsNightly() {
+		hours = 24
 	}
 	synctest.Test(t, func(t *testing.T) {
 		dir, h := t.TempDir(), newRealisticDataDir(t)

@@ -145,7 +145,7 @@ func TestAHangingCredentialProcessTimesOut(t *testing.T) {
 
 func TestCancellationKillsACredentialProcessAndItsChildren(t *testing.T) {
 	if hasTerminal() {
-		t.Skip("with a controlling terminal the process has no group of its own")
+		testkit.SkipExpected(t, "it runs without a controlling terminal, where the process has its own group")
 	}
 	p := storedProvider(t)
 	script := writeScript(t, "keys", `sleep 600 & echo $! >"$0.new"; mv "$0.new" "$0.pid"; wait`)

@@ -5,6 +5,8 @@ import (
 	"math"
 	"testing"
 
+	"kvd/internal/testkit"
+
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -47,7 +49,7 @@ func FuzzReaderAgreesWithProto(f *testing.F) {
 			raw = append(raw, r.Raw()...)
 			switch {
 			case r.Num > protowire.MaxValidNumber:
-				t.Skip("package proto is stricter than protowire")
+				testkit.SkipExpected(t, "package proto is stricter than protowire")
 			case r.IsBytes(1):
 				key = r.Bytes
 			case r.IsVarint(3):

@@ -81,6 +81,7 @@ func TestDefragmentKeepsHashOfEtcdFile(t *testing.T) {
 
 // TestEtcdutlReadsOurFiles needs etcdutl 3.7.3, named by KVD_TEST_ETCDUTL.
 func TestEtcdutlReadsOurFiles(t *testing.T) {
+	testkit.Slow(t)
 	etcdutl := os.Getenv("KVD_TEST_ETCDUTL")
 	if etcdutl == "" {
 		t.Skip("KVD_TEST_ETCDUTL names no etcdutl")

@@ -1,0 +1,145 @@
+// Command gotest runs "go test" with its own arguments, and also fails if a test was skipped
+// unexpectedly or if no test ran. CI uses it in place of "go test", so that a missing program or a
+// mistyped pattern cannot pass as success. A skip is expected if testkit.SkipExpected caused it.
+//
+// It prints what "go test" prints, plus a line for each slow test.
+package main
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+
+	"kvd/internal/testkit"
+)
+
+// slowSeconds is the duration from which a test that passes is listed.
+const slowSeconds = 30
+
+func main() {
+	if err := run(os.Args[1:], os.Stdout); err != nil {
+		fmt.Fprintln(os.Stderr, "gotest:", err)
+		os.Exit(1)
+	}
+}
+
+func run(args []string, out io.Writer) error {
+	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
+	cmd.Stderr = os.Stderr
+	events, err := cmd.StdoutPipe()
+	if err != nil {
+		return err
+	}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	r := &report{out: out, verbose: slices.Contains(args, "-v"), output: map[testID][]string{}}
+	readErr := r.read(events)
+	events.Close() // After a read error, the command must not block on the pipe.
+	return errors.Join(readErr, cmd.Wait(), r.check())
+}
+
+// An event is a line of the output of "go test -json".
+type event struct {
+	Action  string
+	Package string
+	Test    string // empty if the event concerns a package or a build
+	Output  string
+	Elapsed float64 // seconds
+}
+
+type testID struct{ pkg, name string }
+
+// A report prints events, and records which tests passed and which were skipped.
+type report struct {
+	out     io.Writer
+	verbose bool
+	output  map[testID][]string // of the tests that have not ended
+	passed  int
+	skipped []string // the output of each unexpected skip
+}
+
+func (r *report) read(events io.Reader) error {
+	decoder := json.NewDecoder(events)
+	for {
+		var e event
+		err := decoder.Decode(&e)
+		switch {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return fmt.Errorf("read the output of go test: %w", err)
+		case e.Test == "":
+			r.packageEvent(e)
+		default:
+			r.testEvent(e)
+		}
+	}
+}
+
+func (r *report) packageEvent(e event) {
+	if e.Action == "fail" {
+		// A panic or a timeout leaves tests without a result, and their output holds the cause.
+		byName := func(a, b testID) int { return strings.Compare(a.name, b.name) }
+		for _, id := range slices.SortedFunc(maps.Keys(r.output), byName) {
+			if id.pkg == e.Package {
+				r.printFailure(id)
+			}
+		}
+	}
+	if r.verbose || e.Output != "PASS\n" {
+		fmt.Fprint(r.out, e.Output)
+	}
+}
+
+func (r *report) testEvent(e event) {
+	id := testID{e.Package, e.Test}
+	switch e.Action {
+	case "output":
+		if r.verbose {
+			fmt.Fprint(r.out, e.Output)
+		}
+		if !strings.HasPrefix(e.Output, "=== ") {
+			r.output[id] = append(r.output[id], e.Output)
+		}
+		return
+	case "pass":
+		r.passed++
+		if e.Elapsed >= slowSeconds && !r.verbose {
+			fmt.Fprintf(r.out, "slow\t%s\t%s\t%.0fs\n", e.Package, e.Test, e.Elapsed)
+		}
+	case "fail":
+		r.printFailure(id)
+	case "skip":
+		if output := strings.Join(r.output[id], ""); !strings.Contains(output, testkit.ExpectedSkip) {
+			r.skipped = append(r.skipped, e.Package+":\n"+output)
+		}
+	default:
+		return
+	}
+	delete(r.output, id)
+}
+
+func (r *report) printFailure(id testID) {
+	if !r.verbose {
+		fmt.Fprint(r.out, strings.Join(r.output[id], ""))
+	}
+}
+
+// check returns an error if tests that should have run did not.
+func (r *report) check() error {
+	if len(r.skipped) > 0 {
+		return fmt.Errorf("unexpected skips:\n%sProvide what these tests need. "+
+			"If a test belongs to another stage, skip it with testkit.SkipExpected", strings.Join(r.skipped, ""))
+	}
+	if r.passed == 0 {
+		return errors.New("no test passed")
+	}
+	return nil
+}

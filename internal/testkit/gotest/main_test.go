@@ -1,0 +1,29 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+func TestOnlyPassesAndExpectedSkipsSucceed(t *testing.T) {
+	testkit.Slow(t)
+	for _, c := range []struct{ pattern, err, output string }{
+		{"Pass|Expected", "<nil>", "ok"},
+		{"Pass|Skip", "no such program", "ok"},
+		{"Expected", "no test passed", "ok"},
+		{"Pass|Fail", "exit status 1", "wrong result"},
+		{"Pass|Exit", "exit status 1", "last words"},
+	} {
+		var out strings.Builder
+		err := run([]string{"-vet=off", "-run", c.pattern, "./testdata/fixture"}, &out)
+		if !strings.Contains(fmt.Sprint(err), c.err) {
+			t.Errorf("%s: got the error %v, want %q", c.pattern, err, c.err)
+		}
+		if got := out.String(); !strings.Contains(got, c.output) || strings.Contains(got, "quiet") {
+			t.Errorf("%s: got this output, want %q and no log of a test that passed:\n%s", c.pattern, c.output, got)
+		}
+	}
+}
