@@ -144,7 +144,8 @@ func (a *autoRejoin) beforeOpen(ctx context.Context, p *process) error {
 	}
 	serving, stop := context.WithCancel(ctx)
 	defer stop()
-	served, handler := make(chan error, 1), a.recovery
+	served := make(chan error, 1)
+	handler := a.recovery
 	go func() { served <- httpapi.Serve(serving, handler, nil, borrowed...) }()
 	client := peer.NewClient(peerClientOptions(p.config, p.tls.peers.Client))
 	defer client.Close()
@@ -226,7 +227,8 @@ type rejoinCluster struct {
 
 // HasHadElection implements autorejoin.Cluster.
 func (c rejoinCluster) HasHadElection() bool {
-	status, members := c.Replica.Status(), c.Replica.View().Members.Members()
+	status := c.Replica.Status()
+	members := c.Replica.View().Members.Members()
 	// A raised term counts only with pre-vote. Without pre-vote, a member raises its term even if
 	// no other member has started.
 	return c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(members))

@@ -19,7 +19,8 @@ func (s *settings) openBudgets(unsent admission.ResponseLimits, log *slog.Logger
 		log.Warn("closed a connection whose client is not reading its responses", "remote-addr", client,
 			"unsent-bytes", waiting, "limit", unsent.Bytes(), "limit-from", unsent.From)
 	}
-	requests, responses := admission.NewRequestBudget(s.limit.RequestLimits()), admission.NewResponseBudget(unsent)
+	requests := admission.NewRequestBudget(s.limit.RequestLimits())
+	responses := admission.NewResponseBudget(unsent)
 	f.CounterFunc("kvd_unread_requests_ended_total", "Requests that were aborted while being received, because requests exceeded their memory budget.", requests.Aborted)
 	f.GaugeFunc("kvd_request_memory_bytes", "Memory used by requests larger than 2 KiB that are being received, queued or executed, in bytes.", requests.Used)
 	f.GaugeFunc("kvd_requests_waiting", "Number of requests waiting for memory.", requests.Waiting)
@@ -33,6 +34,7 @@ func (s *settings) memberResponseLimits() admission.ResponseLimits {
 	if s.rangeMemory() == 0 {
 		return admission.ResponseLimits{}
 	}
-	room, more := s.rangeRoom(), s.limit.Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
+	room := s.rangeRoom()
+	more := s.limit.Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
 	return admission.ResponseLimits{Bytes: func() int64 { return room() + more }, From: "a little more than range-memory-bytes"}
 }

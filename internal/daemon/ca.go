@@ -150,13 +150,16 @@ func (c *builtinCA) prepare(files *tlsLoader, sides *tlsSides, ports *config.Lis
 }
 
 func (c *builtinCA) connect(self member.ID, cluster caCluster, peers *peer.Client) {
-	c.self, c.cluster, c.peers = self, cluster, peers
+	c.self = self
+	c.cluster = cluster
+	c.peers = peers
 	c.admin = &admin.Server{
 		Keyring: c.keyring, Tokens: c.tokens, Cluster: cluster, Self: self, Remote: peers,
 		PeerURLs: c.config.Advertise.Peer, Logger: c.logger, Fleet: c.fleet,
 	}
 	if c.managed != nil {
-		c.admin.TLSDir, c.admin.InUse = c.managed.dir, c.managed.host.InUse
+		c.admin.TLSDir = c.managed.dir
+		c.admin.InUse = c.managed.host.InUse
 	}
 }
 

@@ -39,7 +39,8 @@ type managedCertificates struct {
 // warnOfCopiedDataDir warns if the data directory has a certificate but the configuration names a
 // certificate in another data directory, as happens after the directory is copied.
 func warnOfCopiedDataDir(c *config.Config, log *slog.Logger) {
-	own, named := filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile), c.PeerTLS.CertFile
+	own := filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)
+	named := c.PeerTLS.CertFile
 	if _, err := os.Stat(own); err == nil && named != own && strings.HasSuffix(named, filepath.Join("/", pki.TLSDirectory, pki.PeerFile)) {
 		log.Warn("peer-cert-file points into a different data directory, where the certificate is not renewed; "+
 			"change all options that point there to this data directory, and restart the member", "peer-cert-file", named, "renewed", own)
@@ -76,7 +77,9 @@ func certificatesError(dataDir, what string, err error) error {
 }
 
 func (c *managedCertificates) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) {
-	files.reject, files.presented, files.managedDir = c.reject, c.presented, c.dir
+	files.reject = c.reject
+	files.presented = c.presented
+	files.managedDir = c.dir
 	c.sides, *ports = sides, c.plaintext.listen(*ports)
 }
 

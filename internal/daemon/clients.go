@@ -64,7 +64,8 @@ func (p *process) splitClients() (forRPCs, web []net.Listener) {
 			continue
 		}
 		split := p.split(port)
-		forRPCs, web = append(forRPCs, split.GRPC), append(web, split.HTTP)
+		forRPCs = append(forRPCs, split.GRPC)
+		web = append(web, split.HTTP)
 	}
 	return forRPCs, append(web, listeners(p.ports.http)...)
 }

@@ -43,8 +43,10 @@ func (m *memberRole) awaitReady(ctx context.Context) error {
 // join publishes this member's name and client URLs through the Raft log, which requires a leader.
 // It returns when they are published and the cluster has a version.
 func (m *memberRole) join(ctx context.Context) error {
-	name, urls := m.config.Member.Name, config.URLStrings(m.config.Advertise.Client)
-	id, cluster := m.opened.ID.String(), m.opened.Cluster.String()
+	name := m.config.Member.Name
+	urls := config.URLStrings(m.config.Advertise.Client)
+	id := m.opened.ID.String()
+	cluster := m.opened.Cluster.String()
 	attributes := &state.Request{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
 		Member_ID:        uint64(m.opened.ID),
 		MemberAttributes: &membershippb.Attributes{Name: name, ClientUrls: urls},

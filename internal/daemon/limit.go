@@ -24,7 +24,8 @@ func (s *settings) rangeMemory() int64 {
 // the operator has set range-memory-bytes, the available amount shrinks to a quarter as the index
 // grows from half of its quota to the full quota.
 func (s *settings) rangeRoom() func() int64 {
-	budget, heap := s.rangeMemory(), s.limit.Heap
+	budget := s.rangeMemory()
+	heap := s.limit.Heap
 	if heap == 0 || s.config.Given("range-memory-bytes") {
 		return func() int64 { return budget }
 	}

@@ -46,7 +46,8 @@ func (p *process) listenLocal(ctx context.Context, local listen.Local) (*listen.
 	if err != nil {
 		return nil, err
 	}
-	local.Identify, local.Log = users.Find, p.logger
+	local.Identify = users.Find
+	local.Log = p.logger
 	if local.MaxConnections == localConnections {
 		local.LimitFrom = ""
 	}

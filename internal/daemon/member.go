@@ -113,7 +113,8 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	files, ports := tlsLoader{config: m.config, logger: m.logger}, m.config.Listen
+	files := tlsLoader{config: m.config, logger: m.logger}
+	ports := m.config.Listen
 	m.anonymous = m.certificates.prepare(&files, &m.tls, &ports)
 	m.tls, err = files.member()
 	if err != nil {

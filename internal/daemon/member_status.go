@@ -31,7 +31,8 @@ type memberKey struct {
 
 // statusKey implements reporter.
 func (m *memberRole) statusKey() any {
-	s, view := m.replica.Status(), m.replica.View()
+	s := m.replica.Status()
+	view := m.replica.View()
 	up, members := m.cluster.countUp()
 	return memberKey{leader: s.Leader, term: s.Term, leading: s.Leading(), up: up, members: members, alarms: len(view.Alarms), restart: m.restarts.StatusLine()}
 }
@@ -61,7 +62,8 @@ func withSymptom(line string, symptoms symptom.List) string {
 
 // condition describes the state of the member and its cluster, or what startup is waiting for.
 func (m *memberRole) condition(ready bool) string {
-	s, view := m.replica.Status(), m.replica.View()
+	s := m.replica.Status()
+	view := m.replica.View()
 	if !ready {
 		return waitingFor(s, m.firstApplied)
 	}

@@ -88,7 +88,8 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	f.CounterFunc("kvd_log_dropped_lines_total", "Log lines that were dropped because the log output had stalled.", p.in.Logger.Dropped)
 	reserved, local, clients := shareConnections(limit, l)
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.logger)
-	peers.CheckRemote, peers.Anonymous = !p.config.PeerTLS.SkipSANCheck, p.anonymous
+	peers.CheckRemote = !p.config.PeerTLS.SkipSANCheck
+	peers.Anonymous = p.anonymous
 	buffers := clientBuffers(p.settings.limit, p.registry, p.logger)
 	forClients := func(protocol listen.Protocol) listen.Options {
 		o := portOptions(l, p.tls.clients, protocol, p.logger)
@@ -108,7 +109,8 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	} {
 		r.role.Name = r.name
 		r.role.Configured = p.config.Given(r.role.Option)
-		r.role.Options.MaxConnections, r.role.Options.LimitFrom = r.limit, from
+		r.role.Options.MaxConnections = r.limit
+		r.role.Options.LimitFrom = from
 		r.role.Options.Rejected = rejected.WithLabelValues(r.role.Option).Inc
 		r.role.Options.Evicted = evicted.WithLabelValues(r.role.Option).Inc
 		*r.to, err = listen.Open(ctx, r.role, inherited[r.role.Option])

@@ -76,7 +76,8 @@ func newSettings(c *config.Config, root string) *settings {
 // handles reloads. It updates the status line and the watchdog throughout. It returns when ctx is
 // canceled, a service fails or the role exits on its own.
 func (p *process) run(ctx context.Context, r role) error {
-	ready, ended := make(chan error, 1), make(chan error, 1)
+	ready := make(chan error, 1)
+	ended := make(chan error, 1)
 	waiting, cancel := context.WithCancel(ctx)
 	var waiters sync.WaitGroup
 	waiters.Go(func() { ready <- r.awaitReady(waiting) })
@@ -197,7 +198,8 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (line string
 	if p.reloadSystemUsers(again.Config) {
 		changed = append(changed, "system-users")
 	}
-	was, is := p.in.Logger.Level(), again.Config.Log.Level
+	was := p.in.Logger.Level()
+	is := again.Config.Log.Level
 	if was != is {
 		changed = append(changed, "log-level")
 	}

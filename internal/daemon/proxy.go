@@ -181,7 +181,8 @@ func (r *proxyRole) statusKey() any { return r.statusLine(true) }
 
 // statusLine implements reporter.
 func (r *proxyRole) statusLine(bool) string {
-	healthy, all := r.proxy.Healthy(), len(r.proxy.Endpoints())
+	healthy := r.proxy.Healthy()
+	all := len(r.proxy.Endpoints())
 	mode := "proxy"
 	if r.config.Proxy.Mode == "readonly" {
 		mode = "read-only proxy"

@@ -46,14 +46,16 @@ func newSpaceMonitor(m *memberRole) *spaceMonitor {
 // measure returns the database's space usage for maintenance. pending is the number of bytes
 // waiting to be written to it.
 func (s *spaceMonitor) measure(pending int) maintenance.Space {
-	size, used := s.store.Size(), s.store.InUse()
+	size := s.store.Size()
+	used := s.store.InUse()
 	return maintenance.Space{Used: used + int64(pending), Size: size, Free: size - used}
 }
 
 // reportFill logs when the database approaches or reaches its quota, and when it is back below the
 // warning level.
 func (s *spaceMonitor) reportFill(fill maintenance.Fill, usage maintenance.Usage) {
-	was, used := maintenance.Fill(s.fill.Swap(uint32(fill))), usage.Database
+	was := maintenance.Fill(s.fill.Swap(uint32(fill)))
+	used := usage.Database
 	s.ofIndex.Store(fill != maintenance.Plenty && usage.IndexIsFuller)
 	if s.ofIndex.Load() {
 		s.reportIndex(was, fill, usage.Index)

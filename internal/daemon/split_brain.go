@@ -180,7 +180,8 @@ func (w *splitWatch) ask(ctx context.Context, client *peer.Client, own peer.Side
 		asking.Go(func() {
 			theirs, err := firstResponse(ctx, m.PeerURLs, exchange)
 			if errors.Is(err, peer.ErrRemoved) {
-				theirs, err = peer.Side{Cluster: w.id}, nil
+				theirs = peer.Side{Cluster: w.id}
+				err = nil
 			}
 			isGone[i] = err == nil && !w.observe(theirs)
 		})
@@ -257,7 +258,8 @@ func (w *splitWatch) post(own peer.Side, other *peer.Side) {
 		return
 	}
 	// A member that both sides list is on the recovered side, which has removed the others.
-	here, there := own.Members, other.Members
+	here := own.Members
+	there := other.Members
 	consequence := ""
 	if w.hasRemovedAny(there) {
 		there = withoutMembers(there, here)
@@ -268,7 +270,8 @@ func (w *splitWatch) post(own peer.Side, other *peer.Side) {
 	if names == w.posted && time.Since(w.postedAt) < revisionInterval {
 		return
 	}
-	w.posted, w.postedAt = names, time.Now()
+	w.posted = names
+	w.postedAt = time.Now()
 	w.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(
 		"a recovery has split the cluster: this side has %s, and a separate cluster has %s; "+
 			"choose the side whose data you keep, as described under %s%s",

@@ -81,7 +81,8 @@ func newStatusUpdater(s *managerStatus, about reporter) *statusUpdater {
 
 // becomeReady records that the role has announced its readiness with the given status line.
 func (r *statusUpdater) becomeReady(line string) {
-	r.ready, r.updated = true, time.Now()
+	r.ready = true
+	r.updated = time.Now()
 	r.key = r.about.statusKey()
 	r.sent(line)
 }
@@ -95,7 +96,8 @@ func (r *statusUpdater) update(now time.Time) {
 	if key == r.key && now.Sub(r.updated) < statusPace {
 		return
 	}
-	r.key, r.updated = key, now
+	r.key = key
+	r.updated = now
 	text := r.about.statusLine(r.ready)
 	if text != r.last {
 		r.status.set(text)

@@ -170,7 +170,8 @@ func runSelf(ctx context.Context, scratch string, allowance int64, args []string
 	cmd.WaitDelay = pipeTimeout
 	stdout := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
 	stderr := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
-	cmd.Stdout, cmd.Stderr = stdout, stderr
+	cmd.Stdout = stdout
+	cmd.Stderr = stderr
 	err := cmd.Run()
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)

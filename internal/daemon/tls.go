@@ -137,7 +137,9 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 		return nil, err
 	}
 	policy := tlsPolicy(c, c.ClientTLS)
-	policy.CheckPresented, policy.CheckClient, policy.CheckOpen = check, l.reject, l.reject
+	policy.CheckPresented = check
+	policy.CheckClient = l.reject
+	policy.CheckOpen = l.reject
 	// With the built-in CA, close a connection when its certificate expires, because an expired
 	// certificate cannot be revoked. Otherwise leave it open: manually managed certificates often
 	// all expire unnoticed, and then only the open connections keep the cluster in service.
@@ -146,7 +148,8 @@ func (l tlsLoader) clients(check func(file string, cert *x509.Certificate) error
 	if err != nil {
 		return nil, err
 	}
-	files.selfSigned, files.managedDir = selfSigned, l.managedDir
+	files.selfSigned = selfSigned
+	files.managedDir = l.managedDir
 	return files, nil
 }
 
@@ -161,7 +164,9 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	// A removed member must be able to connect in order to be told of its removal; see
 	// managedCertificates.peerHandler. Expiry does not close peer connections, because that would
 	// stop the cluster, and a member's key gets a new certificate anyway.
-	policy.Anonymous, policy.CheckServer, policy.CheckOpen = l.anonymous, l.reject, l.reject
+	policy.Anonymous = l.anonymous
+	policy.CheckServer = l.reject
+	policy.CheckOpen = l.reject
 	policy.Mutual = true
 	// Self-signed certificates have no trusted issuer, so a member that uses one does not verify
 	// its peers.
@@ -177,7 +182,10 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	if err != nil {
 		return nil, err
 	}
-	files.selfSigned, files.managedDir, files.presented, files.named = selfSigned, l.managedDir, l.presented, names
+	files.selfSigned = selfSigned
+	files.managedDir = l.managedDir
+	files.presented = l.presented
+	files.named = names
 	return files, nil
 }
 
@@ -212,6 +220,7 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 	default:
 		log.Info("using the existing self-signed certificate for the " + side + " URLs")
 	}
-	f.Cert, f.Key = made.CertFile, made.KeyFile
+	f.Cert = made.CertFile
+	f.Key = made.KeyFile
 	return f, true, nil
 }

@@ -67,7 +67,8 @@ func (f *tlsFiles) reload(ctx context.Context, c config.Certificates) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.selfSigned {
-		names.Cert, names.Key = f.named.Cert, f.named.Key
+		names.Cert = f.named.Cert
+		names.Key = f.named.Key
 	}
 	f.named = names
 	f.replaceLocked(ctx) //nolint:errcheck // it is reported
@@ -111,9 +112,11 @@ func (f *tlsFiles) report(ctx context.Context, err error) {
 // warn logs each file that expires soon or has expired.
 func (f *tlsFiles) warn(ctx context.Context, now time.Time) {
 	for _, e := range f.expiring(now) {
-		level, text := slog.LevelWarn, "expires soon"
+		level := slog.LevelWarn
+		text := "expires soon"
 		if e.At.Before(now) {
-			level, text = slog.LevelError, "has expired"
+			level = slog.LevelError
+			text = "has expired"
 		}
 		f.logger.LogAttrs(ctx, level, fmt.Sprintf("the %s of %s TLS %s; %s", e.What, f.side, text, f.remedy(e)),
 			systemd.Message(systemd.MessageExpires), slog.String("file", e.File), slog.Time("not-after", e.At), slog.Int("days-left", days(e.At.Sub(now))))

@@ -19,7 +19,8 @@ const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kv
 // reports whether authentication is enabled in the copy. The WAL must be in its default place within dir.
 func OpenCopy(ctx context.Context, c *config.Config, dir string) (authEnabled bool, err error) {
 	o := identityOptions(c)
-	o.DataDir, o.WALDir = dir, ""
+	o.DataDir = dir
+	o.WALDir = ""
 	o.Store.NoSync, o.Log.NoSync = true, true
 	o.Machine = (&settings{config: c}).machineOptions()
 	opened, err := bootstrap.Open(ctx, o)

@@ -136,7 +136,8 @@ func (b *backlog) next() (next task, ok bool) {
 		}
 		b.work.Wait()
 	}
-	next, b.waiting[0] = b.waiting[0], task{}
+	next = b.waiting[0]
+	b.waiting[0] = task{}
 	b.waiting = b.waiting[1:]
 	return next, true
 }

@@ -33,14 +33,16 @@ const PollInterval = 10 * time.Millisecond
 func FindCapacity(root string, l Limit) Capacity {
 	info := filepath.Join(root, "proc/meminfo")
 	text, _ := os.ReadFile(info) // A sandbox may hide the file.
-	host, swap := bytesAfter(text, "MemTotal:"), bytesAfter(text, "SwapTotal:")
+	host := bytesAfter(text, "MemTotal:")
+	swap := bytesAfter(text, "SwapTotal:")
 	c := Capacity{host: host, bytes: host + swap, from: info}
 	c.MaxUsage = c.bytes / 8 * 7 // Leave the rest to the kernel and other processes.
 	if l.Heap == 0 {
 		c.loadLimit = c.bytes - c.bytes/nonHeapDivisor
 	}
 	if group, file := lowestCgroupLimit(root); group > 0 && filepath.Base(file) != "memory.high" && (host == 0 || group < host) {
-		c.bytes, c.from = group+swap, file
+		c.bytes = group + swap
+		c.from = file
 		c.MaxUsage = c.bytes - min(c.bytes/nonHeapDivisor, maxNonHeapBytes)/4
 	}
 	return c

@@ -235,7 +235,8 @@ func (h *HeapController) adapt(s heapState) {
 // idle period, and only if enough memory is unused.
 func (h *HeapController) idleLongEnough(s heapState, newlyAllocated uint64) bool {
 	if newlyAllocated > idleBytes*uint64(tuneInterval/time.Second) {
-		h.idleTicks, h.released = 0, false
+		h.idleTicks = 0
+		h.released = false
 		return false
 	}
 	h.idleTicks++

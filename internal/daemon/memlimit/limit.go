@@ -37,7 +37,9 @@ func FindLimit(root string, runtimeLimit int64) Limit {
 	if runtimeLimit < unlimited {
 		l.Explicit = true
 		if l.Bytes == 0 || runtimeLimit < l.Heap {
-			l.Bytes, l.From, l.Heap = runtimeLimit, "GOMEMLIMIT", runtimeLimit
+			l.Bytes = runtimeLimit
+			l.From = "GOMEMLIMIT"
+			l.Heap = runtimeLimit
 		}
 	}
 	return l

@@ -48,7 +48,8 @@ func (t *Threads) Adapt(busy bool) {
 	case t.raised && t.polls >= idlePolls:
 		t.Restore()
 	case !t.raised && t.polls >= busyPolls:
-		t.raised, t.polls = true, 0
+		t.raised = true
+		t.polls = 0
 		runtime.GOMAXPROCS(t.processors + t.processors/4 + spareThreads) // The garbage collector uses a quarter of GOMAXPROCS.
 	}
 }
@@ -62,5 +63,6 @@ func (t *Threads) Restore() {
 	default:
 		runtime.GOMAXPROCS(t.processors)
 	}
-	t.raised, t.polls = false, 0
+	t.raised = false
+	t.polls = 0
 }

@@ -92,7 +92,8 @@ func isAsRecent(t, original time.Time) bool {
 
 // describe says what a start with the configuration c would find.
 func describe(c *config.Config) string {
-	paths, where := pathsOf(c), "data-dir "+c.Member.DataDir
+	paths := pathsOf(c)
+	where := "data-dir " + c.Member.DataDir
 	if c.Member.WALDir != "" {
 		where += " with wal-dir " + c.Member.WALDir
 	}

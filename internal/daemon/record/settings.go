@@ -50,7 +50,8 @@ func identityOptions() []string { return []string{"name", "data-dir", "wal-dir",
 
 // guardedSources returns the value of record.Sources.
 func guardedSources(c *config.Config) map[string]string {
-	sources, protected := c.Sources(), protections(c)
+	sources := c.Sources()
+	protected := protections(c)
 	maps.DeleteFunc(sources, func(option, _ string) bool {
 		return !protected[option] && !slices.Contains(identityOptions(), option)
 	})
@@ -60,7 +61,8 @@ func guardedSources(c *config.Config) map[string]string {
 // checkSettings returns an error if a guarded option was lost together with everything else from its
 // source. The loss of only some settings is an edit, and is the administrator's decision.
 func (r record) checkSettings(c *config.Config) error {
-	sources, kept := slices.Collect(maps.Values(c.Sources())), protections(c)
+	sources := slices.Collect(maps.Values(c.Sources()))
+	kept := protections(c)
 	for _, option := range identityOptions() {
 		kept[option] = c.Given(option) || hasData(pathsOf(c))
 	}
