@@ -181,7 +181,8 @@ func (a *autoRejoin) ended(err error) error {
 		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, because its data may be the version to keep; compare the members, and replace the wrong ones manually")
 	}
 	removed, wasRemoved := errors.AsType[*RemovedError](err)
-	if !isDamage(err) && (!wasRemoved || !a.host.Removes(removed.Member)) {
+	mustRejoin := isDamage(err) || wasRemoved && a.host.Removes(removed.Member)
+	if !mustRejoin {
 		return err
 	}
 	if failed := a.host.MarkDamaged(err); failed != nil {
@@ -194,8 +195,9 @@ func (a *autoRejoin) ended(err error) error {
 func isDamage(err error) bool {
 	_, inWAL := errors.AsType[*wal.CorruptError](err)
 	_, inStore := errors.AsType[*store.CorruptError](err)
-	return inWAL || inStore || MustReplace(err) && !hasDiverged(err) ||
-		errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch) || errors.Is(err, autorejoin.ErrAlarm)
+	isInconsistent := errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch)
+	isUnfit := MustReplace(err) && !hasDiverged(err)
+	return inWAL || inStore || isInconsistent || isUnfit || errors.Is(err, autorejoin.ErrAlarm)
 }
 
 // hasDiverged reports whether err means that this member has readable data that the others lack,
@@ -208,7 +210,7 @@ func hasDiverged(err error) bool {
 
 // newRejoinHelper returns the part of auto-rejoin that runs on a connected member, or nil if the
 // option is off.
-func newRejoinHelper(host *autorejoin.Host, m *memberRole) *autorejoin.Helper {
+func (m *memberRole) newRejoinHelper(host *autorejoin.Host) *autorejoin.Helper {
 	if host == nil {
 		return nil
 	}
@@ -231,5 +233,7 @@ func (c rejoinCluster) HasHadElection() bool {
 	members := c.Replica.View().Members.Members()
 	// A raised term counts only with pre-vote. Without pre-vote, a member raises its term even if
 	// no other member has started.
-	return c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(members))
+	termWasRaised := c.preVote && status.Term > member.BootstrapTerm
+	hasCommitted := status.Commit > uint64(len(members))
+	return termWasRaised || status.Leader != 0 || hasCommitted
 }

@@ -18,7 +18,12 @@ func newPilot(m *memberRole) *autopilot.Pilot {
 	// A promoted spare that rejoins as a voter still has spare = true in its configuration.
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	promotesItself := err == nil && note != nil && note.Member == m.opened.ID && note.Promote
-	options := autopilot.Options{Autopilot: h.Autopilot, DeadAfter: h.DeadAfter, Spare: h.Spare && !promotesItself, Priority: h.LeaderPriority}
+	options := autopilot.Options{
+		Autopilot: h.Autopilot,
+		DeadAfter: h.DeadAfter,
+		Spare:     h.Spare && !promotesItself,
+		Priority:  h.LeaderPriority,
+	}
 	layout := identityOptions(m.config)
 	return autopilot.New(options, autopilot.Dependencies{
 		Surveyor: m.cluster.surveyor, Replica: m.replica, RolesFile: filepath.Join(layout.Paths().Own, "roles.json"),

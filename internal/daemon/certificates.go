@@ -12,7 +12,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -22,6 +21,7 @@ import (
 	"kvd/internal/pki"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"
 	"kvd/internal/transport/localhost"
 )
@@ -41,7 +41,8 @@ type managedCertificates struct {
 func warnOfCopiedDataDir(c *config.Config, log *slog.Logger) {
 	own := filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)
 	named := c.PeerTLS.CertFile
-	if _, err := os.Stat(own); err == nil && named != own && strings.HasSuffix(named, filepath.Join("/", pki.TLSDirectory, pki.PeerFile)) {
+	isElsewhere := named != own && strings.HasSuffix(named, filepath.Join("/", pki.TLSDirectory, pki.PeerFile))
+	if isElsewhere && vfs.Exists(own) {
 		log.Warn("peer-cert-file points into a different data directory, where the certificate is not renewed; "+
 			"change all options that point there to this data directory, and restart the member", "peer-cert-file", named, "renewed", own)
 	}
@@ -80,7 +81,8 @@ func (c *managedCertificates) prepare(files *tlsLoader, sides *tlsSides, ports *
 	files.reject = c.reject
 	files.presented = c.presented
 	files.managedDir = c.dir
-	c.sides, *ports = sides, c.plaintext.listen(*ports)
+	c.sides = sides
+	*ports = c.plaintext.listen(*ports)
 }
 
 // readRevoked loads the list of revoked client certificates.
@@ -96,14 +98,12 @@ func (c *managedCertificates) readRevoked() error {
 // members see the previous certificate until all of them trust the new CA. Joining hosts trust only
 // the new CA, so they see a certificate from it.
 func (c *managedCertificates) presented(f listen.Files) listen.Files {
-	there := func(name string) bool {
-		_, err := os.Stat(filepath.Join(c.dir, name))
-		return err == nil
+	has := func(name string) bool { return vfs.Exists(filepath.Join(c.dir, name)) }
+	if has(pki.JoinCertFile) {
+		f.AnonymousCert = filepath.Join(c.dir, pki.JoinCertFile)
+		f.AnonymousKey = filepath.Join(c.dir, pki.KeyFile)
 	}
-	if there(pki.JoinCertFile) {
-		f.AnonymousCert, f.AnonymousKey = filepath.Join(c.dir, pki.JoinCertFile), filepath.Join(c.dir, pki.KeyFile)
-	}
-	if there(pki.PreviousCertFile) {
+	if has(pki.PreviousCertFile) {
 		f.Cert = filepath.Join(c.dir, pki.PreviousCertFile)
 		f.Key = f.Cert
 	}
@@ -138,8 +138,8 @@ func (c *managedCertificates) membersChanged(v member.View) {
 // everMember reports whether an ID belongs to a current or removed member of this cluster.
 func (c *managedCertificates) everMember(id member.ID) bool {
 	members := c.members.Load()
-	_, is := members.Member(id)
-	return is || members.Removed(id)
+	_, isMember := members.Member(id)
+	return isMember || members.Removed(id)
 }
 
 // reject returns an error for a revoked client certificate, and for the certificate of a removed
@@ -190,8 +190,9 @@ func (c *managedCertificates) servedBy(ctx context.Context, urls []string) (cert
 		return verify(state)
 	}
 	for _, text := range urls {
-		u, failed := url.Parse(text)
-		if err = failed; err != nil {
+		var u *url.URL
+		u, err = url.Parse(text)
+		if err != nil {
 			continue
 		}
 		var conn net.Conn

@@ -23,7 +23,8 @@ type rpcServer interface {
 // newGateway creates the HTTP API of the process. It can serve requests before the member or proxy
 // is running.
 func (p *process) newGateway(member httpapi.Member, endpoints map[string]http.HandlerFunc) *httpapi.Server {
-	return httpapi.New(p.settings.gatewayOptions(endpoints), member, httpapi.Build{Version: p.in.Version, Commit: p.in.Commit}, p.logger, p.registry, p.registry)
+	build := httpapi.Build{Version: p.in.Version, Commit: p.in.Commit}
+	return httpapi.New(p.settings.gatewayOptions(endpoints), member, build, p.logger, p.registry, p.registry)
 }
 
 // serveClients starts the gRPC server and the HTTP API on the client ports and the local socket.

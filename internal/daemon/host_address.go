@@ -282,7 +282,8 @@ func followHost(ctx context.Context, p *process, mayStop func(context.Context) b
 	address := configured
 	if move != nil {
 		address = move.to
-		p.move, p.config = move, move.apply(p.config)
+		p.move = move
+		p.config = move.apply(p.config)
 		p.settings.config = p.config
 		p.logger.Warn("this host does not have the configured address; using its current address instead",
 			"configured", configured.String(), "current", address.String())
@@ -317,7 +318,8 @@ func watchHost(ctx context.Context, c *config.Config, r addressRecord, address n
 			log.Warn("failed to record this host's addresses, so the member may not follow a change of its address", "error", err)
 		}
 		failing = err != nil
-		if address != r.Configured && hostHas(r.Configured) && (!hostHas(address) || mayStop(ctx)) {
+		isRegained := address != r.Configured && hostHas(r.Configured)
+		if isRegained && (!hostHas(address) || mayStop(ctx)) {
 			return fmt.Errorf("this host has its configured address %s again; the member must be restarted to use it", r.Configured)
 		}
 		if clock.Sleep(ctx, addressCheckPause) != nil {

@@ -53,8 +53,12 @@ func (s *settings) indexCeiling() int64 {
 // packAbove returns the number of keys above which inactive keys are packed. It is lower under a
 // small memory limit, where the default number of unpacked keys would fill the quota.
 func (s *settings) packAbove() int {
-	const defaultKeys, unpackedKeyBytes, unpackedPart = threshold.PackAbove, 192, 8
-	return int(s.limit.Budget(defaultKeys*unpackedKeyBytes, unpackedPart) / unpackedKeyBytes)
+	const (
+		defaultKeys      = threshold.PackAbove
+		unpackedKeyBytes = 192
+		unpackedDivisor  = 8
+	)
+	return int(s.limit.Budget(defaultKeys*unpackedKeyBytes, unpackedDivisor) / unpackedKeyBytes)
 }
 
 // largeRevision returns the size above which the events of one revision are charged to the Range

@@ -67,7 +67,8 @@ type memberRole struct {
 func runMember(ctx context.Context, p *process) (err error) {
 	p.settings.openBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
 	m := &memberRole{process: p, info: memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)}, removed: make(chan struct{}, 1)}
-	m.processors, m.threads = admission.NewProcessors(runtime.GOMAXPROCS(0)), memlimit.NewThreads()
+	m.processors = admission.NewProcessors(runtime.GOMAXPROCS(0))
+	m.threads = memlimit.NewThreads()
 	defer m.threads.Restore()
 	defer markRestartable(m.logger)()
 	rejoin := newAutoRejoin(p, m.info.notices)
@@ -98,7 +99,7 @@ func runMember(ctx context.Context, p *process) (err error) {
 	}
 	m.prepared.Store(true)
 	saveRecord(m.config, datadir.Member, m.logger)
-	return m.end(ctx, m.serve(ctx, newRejoinHelper(rejoin.host, m)))
+	return m.end(ctx, m.serve(ctx, m.newRejoinHelper(rejoin.host)))
 }
 
 // listen loads the credentials and opens the ports. If it succeeds, the caller must close the

@@ -28,10 +28,12 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	}
 	m.space.children = newChildRunner(cmp.Or(m.in.Root, "/"), m.settings.limit, m.opened.Store, m.replica.View)
 	machine := m.settings.machineOptions()
-	sender, err := ship.New(c.Targets, ship.Options{
+	options := ship.Options{
 		Keys: keys, KeyFile: c.KeyFile, Retention: ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
 		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners, Recovered: m.opened.Forced(),
-	}, ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry, CheckUnencrypted: m.checkNoPeerEncrypts})
+	}
+	deps := ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry, CheckUnencrypted: m.checkNoPeerEncrypts}
+	sender, err := ship.New(c.Targets, options, deps)
 	if err != nil {
 		return nil, &ConfigError{err}
 	}

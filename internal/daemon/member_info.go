@@ -53,7 +53,8 @@ func (a *memberInfo) versions() httpapi.Versions {
 		return v
 	}
 	if cluster := live.View().Members.ClusterVersion(); cluster.Known() {
-		v.Cluster, v.Storage = cluster.String(), cluster.Line().String()
+		v.Cluster = cluster.String()
+		v.Storage = cluster.Line().String()
 	}
 	return v
 }

@@ -57,7 +57,8 @@ func (m *memberRole) connect() (err error) {
 		RestoreVersion: func(ctx context.Context) error { return m.maintenance.RestoreVersion(ctx) },
 	})
 	m.cluster.pilot.Changer = m.api.Membership()
-	m.certificates.connect(m.opened.ID, caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config}, m.transport.Client())
+	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config}
+	m.certificates.connect(m.opened.ID, forCA, m.transport.Client())
 	m.restarts = newCoordinator(m)
 	m.split = newSplitWatch(m)
 	handlers := m.peerHandlers()

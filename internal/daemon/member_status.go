@@ -71,8 +71,9 @@ func (m *memberRole) condition(ready bool) string {
 		return "CORRUPT: this member's data differs from the other members'; replace the member with 'kvd member rejoin'"
 	}
 	up, members := m.cluster.countUp()
-	text := fmt.Sprintf("%s, term %d, %d of %d members up, %s, revision %d", m.cluster.role(s), s.Term, up, members, m.space.statusNote(), view.Keys.Revision()) +
-		m.tls.statusNote() + m.plaintext.statusNote()
+	text := fmt.Sprintf("%s, term %d, %d of %d members up, %s, revision %d",
+		m.cluster.role(s), s.Term, up, members, m.space.statusNote(), view.Keys.Revision())
+	text += m.tls.statusNote() + m.plaintext.statusNote()
 	var alarms []string
 	for _, a := range view.Alarms {
 		alarms = append(alarms, a.Type.String()+" of "+m.cluster.nameOf(a.Member))

@@ -29,7 +29,8 @@ func memberFamilies() []family {
 			self, _ := r.view.Members.Member(r.id)
 			return int(boolToFloat(self.Learner))
 		}),
-		gauge("etcd_debugging_auth_revision", "The current revision of the users and roles.", func(r *sample) uint64 { return r.view.Users.Revision() }),
+		gauge("etcd_debugging_auth_revision", "The current revision of the users and roles.",
+			func(r *sample) uint64 { return r.view.Users.Revision() }),
 	}
 }
 

@@ -31,8 +31,9 @@ func newNotices(logger *slog.Logger, registry prometheus.Registerer) *notice.Boa
 	for _, m := range notice.Mechanisms() {
 		actions.WithLabelValues(string(m))
 	}
-	registry.MustRegister(noticeCollector{board, labeled("kvd_self_healing",
-		"Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).", []string{"mechanism", "state"}, nil).Desc})
+	desc := prometheus.NewDesc("kvd_self_healing",
+		"Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).", []string{"mechanism", "state"}, nil)
+	registry.MustRegister(noticeCollector{board, desc})
 	return board
 }
 

@@ -81,7 +81,8 @@ func identityOptions(c *config.Config) bootstrap.Options {
 
 // bootstrapOptions returns the complete options for opening or creating the member.
 func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metrics) bootstrap.Options {
-	c, o := p.config, identityOptions(p.config)
+	c := p.config
+	o := identityOptions(p.config)
 	o.ForceNew = c.Unsafe.ForceNewCluster
 	o.Spares = c.Healing.Autopilot || c.Healing.Spare
 	o.Peers = peers
@@ -147,8 +148,10 @@ func (s *settings) replicaOptions() replica.Options {
 
 func (s *settings) watchOptions(processors admission.Processors) watch.Options {
 	return watch.Options{
-		QueueBytes: int(s.limit.Budget(64<<20, 2*memlimit.WatchDivisor)), TotalBytes: int(s.limit.Budget(256<<20, memlimit.WatchDivisor)),
-		LargeBytes: s.largeRevision(), Processors: processors,
+		QueueBytes: int(s.limit.Budget(64<<20, 2*memlimit.WatchDivisor)),
+		TotalBytes: int(s.limit.Budget(256<<20, memlimit.WatchDivisor)),
+		LargeBytes: s.largeRevision(),
+		Processors: processors,
 	}
 }
 
@@ -267,7 +270,8 @@ func (s *settings) proxyOptions() proxy.Options {
 		DialTimeout: c.Proxy.DialTimeout,
 		Namespace:   []byte(c.Proxy.Namespace),
 
-		LeasingPrefix: c.Proxy.LeasingPrefix, LeasingTTL: c.Proxy.LeasingTTL,
+		LeasingPrefix: c.Proxy.LeasingPrefix,
+		LeasingTTL:    c.Proxy.LeasingTTL,
 
 		Ordered:    c.Proxy.Ordering,
 		CacheBytes: int(min(s.limit.OptionBudget(c.Given("proxy-cache-bytes"), c.Proxy.CacheBytes, 4), math.MaxInt32)),
@@ -278,9 +282,12 @@ func (s *settings) proxyOptions() proxy.Options {
 		MaxRequestBytes:  int(min(c.Limits.RequestBytes+requestOverhead, math.MaxInt32)),
 		MaxStreams:       c.Limits.ConcurrentStreams,
 		OpenRequestBytes: s.limit.Budget(256<<20, 4),
-		KeepAlive:        c.GRPC.KeepAliveInterval, KeepAliveTimeout: c.GRPC.KeepAliveTimeout, KeepAliveMin: c.GRPC.KeepAliveMinTime,
-		Grace: proxyGrace, WatchStall: c.Watch.StallTimeout,
-		Memory: s.memory,
+		KeepAlive:        c.GRPC.KeepAliveInterval,
+		KeepAliveTimeout: c.GRPC.KeepAliveTimeout,
+		KeepAliveMin:     c.GRPC.KeepAliveMinTime,
+		Grace:            proxyGrace,
+		WatchStall:       c.Watch.StallTimeout,
+		Memory:           s.memory,
 	}
 }
 
@@ -309,8 +316,10 @@ func tlsFileNames(side config.Certificates) listen.Files {
 // portOptions returns the options for accepting connections on one group of ports.
 func portOptions(l config.Listen, files *tlsFiles, protocol listen.Protocol, log *slog.Logger) listen.Options {
 	return listen.Options{
-		Protocol:  protocol,
-		ReusePort: l.ReusePort, ReuseAddress: l.ReuseAddress,
-		Credentials: files.credentials(), Log: log,
+		Protocol:     protocol,
+		ReusePort:    l.ReusePort,
+		ReuseAddress: l.ReuseAddress,
+		Credentials:  files.credentials(),
+		Log:          log,
 	}
 }

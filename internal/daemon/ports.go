@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/url"
 	"os"
 	"syscall"
 
@@ -82,10 +83,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	if len(l.ClientHTTP) > 0 {
 		both = listen.GRPC
 	}
-	f := metric.In(p.registry)
-	rejected := f.Counters("kvd_tls_rejected_connections_total", "Connections that failed the TLS handshake, by the option that configures their port.", "option")
-	evicted := f.Counters("kvd_connections_evicted_total", "Connections that were closed to admit new ones, by the option that configures their port.", "option")
-	f.CounterFunc("kvd_log_dropped_lines_total", "Log lines that were dropped because the log output had stalled.", p.in.Logger.Dropped)
+	rejected, evicted := p.registerPortMetrics()
 	reserved, local, clients := shareConnections(limit, l)
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.logger)
 	peers.CheckRemote = !p.config.PeerTLS.SkipSANCheck
@@ -97,23 +95,25 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		return o
 	}
 	for _, r := range []struct {
-		to    *listen.Ports
-		name  string
-		limit int // the connection limit
-		role  listen.Role
+		to      *listen.Ports
+		name    string
+		limit   int // the connection limit
+		option  string
+		urls    []url.URL
+		options listen.Options
 	}{
-		{&p.ports.peer, systemd.SocketPeer, reserved, listen.Role{Option: "listen-peer-urls", URLs: l.Peer, Options: peers}},
-		{&p.ports.client, systemd.SocketClient, clients, listen.Role{Option: "listen-client-urls", URLs: l.Client, Options: forClients(both)}},
-		{&p.ports.http, "", clients, listen.Role{Option: "listen-client-http-urls", URLs: l.ClientHTTP, Options: forClients(listen.HTTP)}},
-		{&p.ports.metrics, systemd.SocketMetrics, reserved, listen.Role{Option: "listen-metrics-urls", URLs: l.Metrics, Options: forClients(listen.HTTP)}},
+		{&p.ports.peer, systemd.SocketPeer, reserved, "listen-peer-urls", l.Peer, peers},
+		{&p.ports.client, systemd.SocketClient, clients, "listen-client-urls", l.Client, forClients(both)},
+		{&p.ports.http, "", clients, "listen-client-http-urls", l.ClientHTTP, forClients(listen.HTTP)},
+		{&p.ports.metrics, systemd.SocketMetrics, reserved, "listen-metrics-urls", l.Metrics, forClients(listen.HTTP)},
 	} {
-		r.role.Name = r.name
-		r.role.Configured = p.config.Given(r.role.Option)
-		r.role.Options.MaxConnections = r.limit
-		r.role.Options.LimitFrom = from
-		r.role.Options.Rejected = rejected.WithLabelValues(r.role.Option).Inc
-		r.role.Options.Evicted = evicted.WithLabelValues(r.role.Option).Inc
-		*r.to, err = listen.Open(ctx, r.role, inherited[r.role.Option])
+		role := listen.Role{Name: r.name, Option: r.option, URLs: r.urls, Configured: p.config.Given(r.option), Options: r.options}
+
+		role.Options.MaxConnections = r.limit
+		role.Options.LimitFrom = from
+		role.Options.Rejected = rejected.WithLabelValues(r.option).Inc
+		role.Options.Evicted = evicted.WithLabelValues(r.option).Inc
+		*r.to, err = listen.Open(ctx, role, inherited[r.option])
 		if err == nil {
 			continue
 		}
@@ -133,6 +133,14 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	}
 	p.tls.follow(p.services, p.registry)
 	return nil
+}
+
+// registerPortMetrics registers the counters of connections, which have the port's option as their label.
+func (p *process) registerPortMetrics() (rejected, evicted *prometheus.CounterVec) {
+	f := metric.In(p.registry)
+	rejected = f.Counters("kvd_tls_rejected_connections_total", "Connections that failed the TLS handshake, by the option that configures their port.", "option")
+	evicted = f.Counters("kvd_connections_evicted_total", "Connections that were closed to admit new ones, by the option that configures their port.", "option")
+	return rejected, evicted
 }
 
 // assignSockets groups the inherited sockets by the option that configures each of them. It

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
+	"kvd/internal/base/metric"
 	"kvd/internal/config"
 	"kvd/internal/daemon/memlimit"
 	"kvd/internal/replica"
@@ -63,6 +64,7 @@ func newProcess(in Inputs) *process {
 	p.settings = newSettings(in.Config, cmp.Or(in.Root, "/"))
 	p.heap = memlimit.NewHeapController(p.settings.limit, p.settings.capacity, p.logger)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	metric.In(p.registry).CounterFunc("kvd_log_dropped_lines_total", "Log lines that were dropped because the log output had stalled.", in.Logger.Dropped)
 	return p
 }
 
@@ -160,11 +162,14 @@ func (p *process) ready(ctx context.Context, r role) (line string) {
 func (p *process) logTraffic(ports listen.Ports, traffic string) {
 	for _, port := range ports {
 		address := port.Addr().String()
-		if port.Plain() && port.Addr().Network() == "unix" {
+		tcp, isTCP := port.Addr().(*net.TCPAddr)
+		switch {
+		case !port.Plain():
+		case port.Addr().Network() == "unix":
 			p.logger.Info("serving client traffic on a local socket", "traffic", traffic, "address", address)
-		} else if tcp, ok := port.Addr().(*net.TCPAddr); ok && port.Plain() && tcp.IP.IsLoopback() {
+		case isTCP && tcp.IP.IsLoopback():
 			p.logger.Info("serving client traffic insecurely, to this host only", "traffic", traffic, "address", address)
-		} else if port.Plain() {
+		default:
 			p.logger.Warn("serving client traffic insecurely; this is strongly discouraged!", "traffic", traffic, "address", address)
 		}
 		if port.Secure() {

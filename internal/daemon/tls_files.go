@@ -18,9 +18,8 @@ import (
 	"kvd/internal/transport/listen"
 )
 
-const (
-	tlsFilesPoll = time.Second // between checks for changed TLS files
-)
+// tlsFilesPoll is the interval between checks for changed TLS files.
+const tlsFilesPoll = time.Second
 
 // tlsFiles holds the TLS credentials of one side, and tracks the reloading of their files. A nil
 // *tlsFiles represents a side without TLS.

@@ -85,12 +85,13 @@ type validation struct {
 // warning for an unprivileged user, because the service may have access.
 func (e *validation) report(option string, err error) {
 	var file *fs.PathError
+	isDenied := errors.Is(err, fs.ErrPermission) && errors.As(err, &file)
 	switch {
 	case err == nil:
-	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && os.Geteuid() != 0 && !e.asService:
-		e.config.Warnings = append(e.config.Warnings, fmt.Sprintf("%s: not checked, because that requires root or the service's user: %v", option, err))
-	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && awaitsSystemd(file.Path):
-		e.config.Warnings = append(e.config.Warnings, fmt.Sprintf("%s: not checked, because systemd gives the directory to the service's user only at the next start: %v", option, err))
+	case isDenied && os.Geteuid() != 0 && !e.asService:
+		e.warn("%s: not checked, because that requires root or the service's user: %v", option, err)
+	case isDenied && awaitsSystemd(file.Path):
+		e.warn("%s: not checked, because systemd gives the directory to the service's user only at the next start: %v", option, err)
 	default:
 		source := "the configuration"
 		if from := e.config.Origin(option); from.Layer != config.FromDefault {
@@ -98,6 +99,11 @@ func (e *validation) report(option string, err error) {
 		}
 		e.faults = append(e.faults, config.Error{Source: source, Key: option, Problem: err.Error()})
 	}
+}
+
+// warn records a problem that does not prevent a start.
+func (e *validation) warn(format string, args ...any) {
+	e.config.Warnings = append(e.config.Warnings, fmt.Sprintf(format, args...))
 }
 
 // certificates loads the TLS files that startup would load.
@@ -124,7 +130,7 @@ func (e *validation) certificates(kind datadir.Kind) {
 		now := time.Now()
 		for _, x := range made.Expiries() {
 			if x.At.Before(now) {
-				c.Warnings = append(c.Warnings, fmt.Sprintf("the %s of %s TLS has expired: %s", x.What, side.name, x.File))
+				e.warn("the %s of %s TLS has expired: %s", x.What, side.name, x.File)
 			}
 		}
 	}

@@ -3,12 +3,12 @@ package daemon
 import (
 	"context"
 	"fmt"
-	"os"
 	"path/filepath"
 
 	"kvd/internal/config"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
+	"kvd/internal/storage/vfs"
 )
 
 // remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings
@@ -21,7 +21,8 @@ func OpenCopy(ctx context.Context, c *config.Config, dir string) (authEnabled bo
 	o := identityOptions(c)
 	o.DataDir = dir
 	o.WALDir = ""
-	o.Store.NoSync, o.Log.NoSync = true, true
+	o.Store.NoSync = true
+	o.Log.NoSync = true
 	o.Machine = (&settings{config: c}).machineOptions()
 	opened, err := bootstrap.Open(ctx, o)
 	if err != nil {
@@ -35,12 +36,8 @@ func OpenCopy(ctx context.Context, c *config.Config, dir string) (authEnabled bo
 // returns "".
 func lostSettings(c *config.Config) string {
 	certificates := filepath.Join(c.Member.DataDir, pki.TLSDirectory)
-	for _, path := range []string{filepath.Join(certificates, pki.PeerFile), filepath.Join(c.Member.DataDir, "member")} {
-		if _, err := os.Stat(path); err != nil {
-			return ""
-		}
-	}
-	if c.PeerTLS.CertFile != "" || c.PeerTLS.Auto {
+	isSetUp := vfs.Exists(filepath.Join(certificates, pki.PeerFile)) && vfs.Exists(filepath.Join(c.Member.DataDir, "member"))
+	if !isSetUp || c.PeerTLS.CertFile != "" || c.PeerTLS.Auto {
 		return ""
 	}
 	return fmt.Sprintf("%s contains the certificates of a member set up by 'kvd cluster', but the configuration has none of its settings, so other members cannot reach this one; "+

@@ -43,14 +43,14 @@ const (
 func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
 	defer cancel()
+	e := &validation{config: c, asService: true}
 	gauges, err := readGauges(ctx, c.Listen.Local)
 	if err != nil {
 		if kind, _ := KindOf(c); kind == datadir.Member { // validate reports the error.
-			c.Warnings = append(c.Warnings, fmt.Sprintf("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err))
+			e.warn("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err)
 		}
 		return nil
 	}
-	e := &validation{config: c, asService: true}
 	o := identityOptions(c)
 	own := o.Paths().Own
 	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
@@ -63,7 +63,7 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	if exposed.authError() != nil {
 		enabled, err := authEnabledAt(ctx, c.Listen.Local)
 		if err != nil {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("could not determine whether authentication is enabled, which would prevent a start with unencrypted ports: %v", err))
+			e.warn("could not determine whether authentication is enabled, which would prevent a start with unencrypted ports: %v", err)
 		} else if enabled {
 			e.report("allow-insecure-listen", exposed.authError())
 		}
@@ -89,7 +89,9 @@ func (e *validation) limits(s *settings, gauges map[string]int64) {
 		{"max-leases", "the number of leases is", "reject new leases", gauges["kvd_leases"], s.maxLeases(), 0, count},
 		{"max-watchers", "the number of watchers is", "reject watchers", gauges["etcd_debugging_mvcc_watcher_total"], s.maxWatchers(), 0, count},
 	} {
-		if l.limit > 0 && l.used > l.limit && (l.running <= 0 || l.used <= l.running) {
+		wouldExceed := l.limit > 0 && l.used > l.limit
+		exceedsAlready := l.running > 0 && l.used > l.running
+		if wouldExceed && !exceedsAlready {
 			e.report(l.option, fmt.Errorf("%s %s and the limit would be %s, so the member would %s after a restart; set a higher limit",
 				l.what, l.format(l.used), l.format(l.limit), l.effect))
 		}

@@ -30,7 +30,9 @@ func validateResources(c *config.Config) config.Errors {
 	for _, u := range slices.Concat(c.SocketURLs(systemd.SocketClient), c.SocketURLs(systemd.SocketPeer)) {
 		// Skip an existing socket, because it may belong to systemd and be in a directory that the
 		// service cannot write.
-		if network, path := listen.Address(u); network == "unix" && !strings.HasPrefix(path, "@") && unix.Access(path, unix.F_OK) != nil {
+		network, path := listen.Address(u)
+		isFile := network == "unix" && !strings.HasPrefix(path, "@")
+		if isFile && unix.Access(path, unix.F_OK) != nil {
 			e.report(u.String(), checkWritable(path))
 		}
 	}

@@ -76,7 +76,11 @@ func (l *Logger) open(o Options) (slog.Handler, error) {
 	if err != nil {
 		return nil, err
 	}
-	l.backlog = newBacklog(func(line []byte) error { _, err := all.Write(line); return err }, l.reportLost)
+	write := func(line []byte) error {
+		_, err := all.Write(line)
+		return err
+	}
+	l.backlog = newBacklog(write, l.reportLost)
 	if format == "json" {
 		return newJSONHandler(l.backlog, l.level), nil
 	}

@@ -40,7 +40,9 @@ func FindCapacity(root string, l Limit) Capacity {
 	if l.Heap == 0 {
 		c.loadLimit = c.bytes - c.bytes/nonHeapDivisor
 	}
-	if group, file := lowestCgroupLimit(root); group > 0 && filepath.Base(file) != "memory.high" && (host == 0 || group < host) {
+	group, file := lowestCgroupLimit(root)
+	isHardLimit := group > 0 && filepath.Base(file) != "memory.high"
+	if isHardLimit && (host == 0 || group < host) {
 		c.bytes = group + swap
 		c.from = file
 		c.MaxUsage = c.bytes - min(c.bytes/nonHeapDivisor, maxNonHeapBytes)/4

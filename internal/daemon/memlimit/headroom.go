@@ -45,7 +45,8 @@ func FindMemoryPools(root string, l Limit) (pools []MemoryPool) {
 	// The real root cgroup has no memory.current. If the top of the mount has that file, it is a
 	// nested cgroup whose ancestors are hidden. In that case, assume that an ancestor has a limit,
 	// and that GOMEMLIMIT was set to the usual heap share of that limit.
-	if top := filepath.Join(root, "sys/fs/cgroup"); l.Explicit && len(limits) == 0 && numberIn(filepath.Join(top, "memory.current")) > 0 {
+	top := filepath.Join(root, "sys/fs/cgroup")
+	if l.Explicit && len(limits) == 0 && numberIn(filepath.Join(top, "memory.current")) > 0 {
 		size := l.Heap + l.NonHeapBytes()
 		pools = append(pools, MemoryPool{Size: size, From: "GOMEMLIMIT", Used: func() int64 { return cgroupUsage(top, false) }})
 	}
@@ -67,7 +68,8 @@ func cgroupUsage(dir string, v1 bool) int64 {
 	if v1 { // memory.usage_in_bytes includes kernel caches, whose size v1 does not report.
 		return stat["total_rss"] + stat["total_shmem"] + stat["total_unevictable"]
 	}
-	return max(numberIn(filepath.Join(dir, "memory.current"))-stat["active_file"]-stat["inactive_file"]-stat["slab_reclaimable"], 0)
+	reclaimable := stat["active_file"] + stat["inactive_file"] + stat["slab_reclaimable"]
+	return max(numberIn(filepath.Join(dir, "memory.current"))-reclaimable, 0)
 }
 
 // MeasureHeadroom returns the headroom of the pool with the least spare memory. pools must not be

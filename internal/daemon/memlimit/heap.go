@@ -102,7 +102,12 @@ func NewHeapController(l Limit, c Capacity, logger *slog.Logger) *HeapController
 	if l.Heap > 0 && !l.Explicit {
 		debug.SetMemoryLimit(l.Heap)
 	}
-	h := &HeapController{logger: logger, limit: l, memory: uint64(min(cmp.Or(l.Bytes, c.host), c.host)), adaptive: os.Getenv("GOGC") == "" && !l.Explicit}
+	h := &HeapController{
+		logger:   logger,
+		limit:    l,
+		memory:   uint64(min(cmp.Or(l.Bytes, c.host), c.host)),
+		adaptive: os.Getenv("GOGC") == "" && !l.Explicit,
+	}
 	if h.adaptive {
 		debug.SetGCPercent(maxGCPercent) // Avoid a GC cycle during startup.
 	}
@@ -270,7 +275,9 @@ func gcPercent(s heapState, allocRate, memory uint64) int {
 	live := s.live
 	collection := float64(live) / (1 << 20) * markTime.Seconds()
 	slack := uint64(float64(allocRate) / tuneInterval.Seconds() * collection * gcTimeDivisor)
-	slack = min(slack, max(min(live/4*3, max(maxSlackBytes, memory/maxSlackDivisor)), min(s.scanned, live)/100*maxSlackPercent))
+	byLiveHeap := min(live/4*3, max(maxSlackBytes, memory/maxSlackDivisor))
+	byScannedHeap := min(s.scanned, live) / 100 * maxSlackPercent
+	slack = min(slack, max(byLiveHeap, byScannedHeap))
 	slack = max(slack, minSlackBytes, live/minSlackDivisor)
 	return int(min(slack*100/max(live, 1), maxGCPercent))
 }
