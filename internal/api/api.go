@@ -128,8 +128,14 @@ func New(o Options, deps Dependencies) *Server {
 	s.health.setStarting(true)
 	s.authn = &authenticator{core: c, tokens: deps.Tokens}
 	s.dispatcher = &dispatcher{
-		core: c, commands: commands, accounts: accounts, open: open,
-		authn: s.authn, inflight: admission.NewInflightLimiter(c.o.MaxInflight), traced: deps.Tracer != nil, handlers: rpc.Handlers{},
+		core:     c,
+		commands: commands,
+		accounts: accounts,
+		open:     open,
+		authn:    s.authn,
+		inflight: admission.NewInflightLimiter(c.o.MaxInflight),
+		traced:   deps.Tracer != nil,
+		handlers: rpc.Handlers{},
 	}
 	s.kv = &kv{core: c, commands: commands, meters: meters, bigWrites: admission.NewFairSemaphore(1)}
 	s.watches = &watches{
@@ -142,8 +148,15 @@ func New(o Options, deps Dependencies) *Server {
 	}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: deps.Unwritable, autopilot: autopilot}
 	s.maintenance = &maintenance{
-		core: c, commands: commands, health: s.health, checkDiskSpace: deps.CheckDiskSpace, notices: deps.Notices, autopilot: autopilot,
-		raiseHeldVersion: deps.RaiseVersion, restoreVersion: deps.RestoreVersion, warnings: deps.Warnings,
+		core:             c,
+		commands:         commands,
+		health:           s.health,
+		checkDiskSpace:   deps.CheckDiskSpace,
+		notices:          deps.Notices,
+		autopilot:        autopilot,
+		raiseHeldVersion: deps.RaiseVersion,
+		restoreVersion:   deps.RestoreVersion,
+		warnings:         deps.Warnings,
 	}
 	if deps.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }

@@ -105,8 +105,13 @@ func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
 		return &autoRejoin{}
 	}
 	return &autoRejoin{host: &autorejoin.Host{
-		Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv), Interval: c.Healing.RejoinInterval, TieBreaker: c.Healing.LeaderPriority == 0,
-		BuiltinCA: hasManagedCertificates(c), Notices: notices, Logger: p.logger,
+		Member:     identityOptions(c),
+		Dir:        rejoinDir(c, os.Getenv),
+		Interval:   c.Healing.RejoinInterval,
+		TieBreaker: c.Healing.LeaderPriority == 0,
+		BuiltinCA:  hasManagedCertificates(c),
+		Notices:    notices,
+		Logger:     p.logger,
 		Advertised: func() []string { return config.URLStrings(AtCurrentAddress(c).Advertise.Peer) },
 	}}
 }
@@ -178,7 +183,8 @@ func (a *autoRejoin) ended(err error) error {
 		return err
 	}
 	if hasDiverged(err) {
-		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, because its data may be the version to keep; compare the members, and replace the wrong ones manually")
+		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, "+
+			"because its data may be the version to keep; compare the members, and replace the wrong ones manually")
 	}
 	removed, wasRemoved := errors.AsType[*RemovedError](err)
 	mustRejoin := isDamage(err) || wasRemoved && a.host.Removes(removed.Member)

@@ -13,7 +13,8 @@ import (
 // openBudgets creates the memory budgets for client requests and responses and registers their metrics.
 func (s *settings) openBudgets(unsent admission.ResponseLimits, log *slog.Logger, registry prometheus.Registerer) {
 	f := metric.In(registry)
-	stalled := f.Counter("kvd_connections_stalled_total", "Connections that were closed because the client stopped reading while unsent responses exceeded their memory budget.")
+	stalled := f.Counter("kvd_connections_stalled_total",
+		"Connections that were closed because the client stopped reading while unsent responses exceeded their memory budget.")
 	unsent.Stalled = func(client string, waiting int) {
 		stalled.Inc()
 		log.Warn("closed a connection whose client is not reading its responses", "remote-addr", client,
@@ -21,8 +22,11 @@ func (s *settings) openBudgets(unsent admission.ResponseLimits, log *slog.Logger
 	}
 	requests := admission.NewRequestBudget(s.limit.RequestLimits())
 	responses := admission.NewResponseBudget(unsent)
-	f.CounterFunc("kvd_unread_requests_ended_total", "Requests that were aborted while being received, because requests exceeded their memory budget.", requests.Aborted)
-	f.GaugeFunc("kvd_request_memory_bytes", "Memory used by requests larger than 2 KiB that are being received, queued or executed, in bytes.", requests.Used)
+	f.CounterFunc("kvd_unread_requests_ended_total",
+		"Requests that were aborted while being received, because requests exceeded their memory budget.",
+		requests.Aborted)
+	f.GaugeFunc("kvd_request_memory_bytes",
+		"Memory used by requests larger than 2 KiB that are being received, queued or executed, in bytes.", requests.Used)
 	f.GaugeFunc("kvd_requests_waiting", "Number of requests waiting for memory.", requests.Waiting)
 	f.GaugeFunc("kvd_answer_memory_bytes", "Memory used by responses that clients have not read yet, in bytes.", responses.Used)
 	s.memory = admission.Memory{Requests: requests, Responses: responses}

@@ -90,7 +90,8 @@ func Run(ctx context.Context, in Inputs) error {
 		return runProxy(ctx, p, nil)
 	}
 	if kind == datadir.Member && in.Config.Proxy.Mode != "off" {
-		p.logger.Warn("ignoring the proxy option because the data directory belongs to a member", "data-dir", in.Config.Member.DataDir, "proxy", in.Config.Proxy.Mode)
+		p.logger.Warn("ignoring the proxy option because the data directory belongs to a member",
+			"data-dir", in.Config.Member.DataDir, "proxy", in.Config.Proxy.Mode)
 	}
 	if warning := lostSettings(in.Config); warning != "" {
 		p.logger.Warn(warning)

@@ -307,7 +307,10 @@ func describeWait(r addressRecord) string {
 // watchHost keeps the record of a member that uses an address up to date. It fails if the host regains
 // the configured address, so that the service manager restarts the member there. A member that
 // still has the address that it uses waits for mayStop first.
-func watchHost(ctx context.Context, c *config.Config, r addressRecord, address netip.Addr, mayStop func(context.Context) bool, log *slog.Logger) error {
+func watchHost(
+	ctx context.Context, c *config.Config, r addressRecord, address netip.Addr, mayStop func(context.Context) bool,
+	log *slog.Logger,
+) error {
 	for failing := false; ; {
 		interfaces, err := listen.InterfaceAddresses()
 		if err == nil {

@@ -27,10 +27,13 @@ type RemovedError struct {
 }
 
 func (e *RemovedError) Error() string {
-	text := fmt.Sprintf("member %s has been permanently removed from the cluster; the data-dir used by this member must be removed: "+
-		"to set %s aside and add this host as a new member, run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")", e.Member, e.DataDir)
+	text := fmt.Sprintf("member %s has been permanently removed from the cluster; "+
+		"the data-dir used by this member must be removed: to set %s aside and add this host as a new member, "+
+		"run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")", e.Member, e.DataDir)
 	if e.DeadAfter > 0 {
-		text += fmt.Sprintf("; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare", e.DeadAfter)
+		text += fmt.Sprintf(
+			"; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare",
+			e.DeadAfter)
 	}
 	if e.Reporters != "" {
 		text += fmt.Sprintf("; the removal was reported by %s, and this member's data is unchanged: "+

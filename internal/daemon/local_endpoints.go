@@ -85,7 +85,8 @@ func (a endpointAccess) deny(users *auth.View, joined bool, name string) (status
 		return http.StatusForbidden, "this member has not joined its cluster yet, so it does not know the users; " +
 			"this requires a Unix user that is mapped to root (system-users)"
 	case a == writeAccess && !users.WouldAdmin(name):
-		return http.StatusBadRequest, "authentication is disabled, but a restart affects the whole cluster, and a token or a certificate stays valid after authentication is enabled; " +
+		return http.StatusBadRequest, "authentication is disabled, but a restart affects the whole cluster, " +
+			"and a token or a certificate stays valid after authentication is enabled; " +
 			"this requires a Unix user that would then have the root role (system-users), such as root"
 	}
 	return http.StatusOK, ""

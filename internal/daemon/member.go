@@ -66,7 +66,11 @@ type memberRole struct {
 // runMember runs a member until ctx is canceled or the member fails.
 func runMember(ctx context.Context, p *process) (err error) {
 	p.settings.openBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
-	m := &memberRole{process: p, info: memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)}, removed: make(chan struct{}, 1)}
+	m := &memberRole{
+		process: p,
+		info:    memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)},
+		removed: make(chan struct{}, 1),
+	}
 	m.processors = admission.NewProcessors(runtime.GOMAXPROCS(0))
 	m.threads = memlimit.NewThreads()
 	defer m.threads.Restore()

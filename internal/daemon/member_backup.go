@@ -24,15 +24,29 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	}
 	keys, err := backup.ReadKeys(c.KeyFile)
 	if err != nil { // Log this now, because the sender reads the file only while this member is the leader.
-		m.logger.Error("cannot read backup-key-file; this member serves clients but sends no backup until the file is readable; provide the file, or correct the option and restart", "error", err)
+		m.logger.Error("cannot read backup-key-file; "+
+			"this member serves clients but sends no backup until the file is readable; "+
+			"provide the file, or correct the option and restart", "error", err)
 	}
 	m.space.children = newChildRunner(cmp.Or(m.in.Root, "/"), m.settings.limit, m.opened.Store, m.replica.View)
 	machine := m.settings.machineOptions()
 	options := ship.Options{
-		Keys: keys, KeyFile: c.KeyFile, Retention: ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
-		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners, Recovered: m.opened.Forced(),
+		Keys:        keys,
+		KeyFile:     c.KeyFile,
+		Retention:   ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)},
+		Verify:      m.backupVerifier(),
+		MinLeaseTTL: machine.MinLeaseTTL,
+		MaxLearners: machine.MaxLearners,
+		Recovered:   m.opened.Forced(),
 	}
-	deps := ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry, CheckUnencrypted: m.checkNoPeerEncrypts}
+	deps := ship.Dependencies{
+		Replica:          m.replica,
+		Log:              m.opened.Log,
+		Cluster:          m.opened.Cluster,
+		Logger:           m.logger,
+		Registry:         m.registry,
+		CheckUnencrypted: m.checkNoPeerEncrypts,
+	}
 	sender, err := ship.New(c.Targets, options, deps)
 	if err != nil {
 		return nil, &ConfigError{err}
@@ -57,7 +71,8 @@ func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
 		for _, url := range other.PeerURLs {
 			standing, _ := m.transport.Client().MemberStatus(ctx, url) // zero on error, as for etcd
 			if standing.EncryptsBackup {
-				return fmt.Errorf("member %s encrypts the backup, but this member has no backup-key-file; set that option on all members or on none", other.Name)
+				return fmt.Errorf("member %s encrypts the backup, but this member has no backup-key-file; "+
+					"set that option on all members or on none", other.Name)
 			}
 		}
 	}

@@ -19,11 +19,22 @@ import (
 func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
 	identity := identityOptions(m.config)
 	p := maintenance.Dependencies{
-		Member: m.replica, Others: m.others(), ID: m.opened.ID, Cluster: m.opened.Cluster, History: m.history,
-		Programs: m.transport.Program, Corrupt: m.reportCorrupt, Notices: m.info.notices, Logger: m.logger, Registry: m.registry,
-		Space:  func() maintenance.Space { return m.space.measure(m.replica.Pending()) },
-		Filled: m.space.reportFill, CheckDiskSpace: m.space.checkSpaceToDefragment, Defragment: m.api.Defragment, Renew: m.renewLease,
-		CopyMarker: identity.Paths().CopyMarker,
+		Member:         m.replica,
+		Others:         m.others(),
+		ID:             m.opened.ID,
+		Cluster:        m.opened.Cluster,
+		History:        m.history,
+		Programs:       m.transport.Program,
+		Corrupt:        m.reportCorrupt,
+		Notices:        m.info.notices,
+		Logger:         m.logger,
+		Registry:       m.registry,
+		Space:          func() maintenance.Space { return m.space.measure(m.replica.Pending()) },
+		Filled:         m.space.reportFill,
+		CheckDiskSpace: m.space.checkSpaceToDefragment,
+		Defragment:     m.api.Defragment,
+		Renew:          m.renewLease,
+		CopyMarker:     identity.Paths().CopyMarker,
 	}
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	if err == nil && note != nil && note.Member == m.opened.ID {
@@ -58,12 +69,15 @@ func (m *memberRole) reportCorrupt(alarmed []member.ID) {
 	switch {
 	case mine && !was:
 		m.logger.LogAttrs(context.Background(), slog.LevelError,
-			"this member's data differs from the other members', so the cluster rejects requests; replace the member with 'kvd member rejoin', which also clears its alarm",
-			systemd.Message(systemd.MessageCorrupt), slog.String("local-member-id", m.opened.ID.String()), slog.Any("alarmed-members", alarmed))
+			"this member's data differs from the other members', so the cluster rejects requests; "+
+				"replace the member with 'kvd member rejoin', which also clears its alarm",
+			systemd.Message(systemd.MessageCorrupt), slog.String("local-member-id", m.opened.ID.String()),
+			slog.Any("alarmed-members", alarmed))
 	case was && !mine:
 		m.logger.Info("this member's CORRUPT alarm was cleared", "local-member-id", m.opened.ID.String())
 	case len(alarmed) > 0 && !mine:
-		m.logger.Error("another member's data is corrupt, so the cluster rejects requests", systemd.Message(systemd.MessageOtherCorrupt), slog.Any("alarmed-members", alarmed))
+		m.logger.Error("another member's data is corrupt, so the cluster rejects requests",
+			systemd.Message(systemd.MessageOtherCorrupt), slog.Any("alarmed-members", alarmed))
 	}
 }
 

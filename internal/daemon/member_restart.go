@@ -27,7 +27,9 @@ func markRestartable(log *slog.Logger) (remove func()) {
 	}
 	path := filepath.Join(dir, restartMarker)
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
-		log.Warn("failed to create the restart marker; a package upgrade will restart this member without waiting for the others", "error", err)
+		log.Warn(
+			"failed to create the restart marker; a package upgrade will restart this member without waiting for the others",
+			"error", err)
 	}
 	return func() { os.Remove(path) } //nolint:errcheck // systemd removes the directory, too
 }
@@ -105,9 +107,17 @@ func newCoordinator(m *memberRole) *restart.Coordinator {
 		return err
 	}
 	return restart.New(restart.Dependencies{
-		Surveyor: m.cluster.surveyor, Propose: m.replica.Propose, RequestRestart: request, Serving: m.api.CaughtUp, Renew: m.renewLease,
-		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
-		IsDisputed: func() bool { return len(m.split.reports.current()) > 0 },
-		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
+		Surveyor:       m.cluster.surveyor,
+		Propose:        m.replica.Propose,
+		RequestRestart: request,
+		Serving:        m.api.CaughtUp,
+		Renew:          m.renewLease,
+		Check:          m.in.CheckUnit,
+		Restart:        m.in.RestartUnit,
+		Role:           m.cluster.pilot.Role,
+		IsDisputed:     func() bool { return len(m.split.reports.current()) > 0 },
+		Supervised:     m.in.Notifier.Supervised(),
+		Logger:         m.logger,
+		Registry:       m.registry,
 	})
 }

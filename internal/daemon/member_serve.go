@@ -36,7 +36,12 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, logger: m.logger}
-	m.cluster.surveyor = &survey.Surveyor{Self: m.opened.ID, Cluster: m.opened.Cluster, Replica: m.replica, Peers: surveyPeers{m.transport, m}}
+	m.cluster.surveyor = &survey.Surveyor{
+		Self:    m.opened.ID,
+		Cluster: m.opened.Cluster,
+		Replica: m.replica,
+		Peers:   surveyPeers{m.transport, m},
+	}
 	m.cluster.pilot = newPilot(m)
 	m.auth.passwords.Processors = m.processors
 	m.hub = watch.New(m.settings.watchOptions(m.processors), func() *mvcc.View { return m.replica.View().Keys }, m.logger, m.registry)
@@ -45,12 +50,27 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
-		Memory: m.settings.memory, CurrentRangeBytes: m.settings.rangeRoom(), Processors: m.processors,
-		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
-		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters, Autopilot: m.cluster.pilot,
-		Cluster: m.opened.Cluster, ID: m.opened.ID, CheckDiskSpace: m.space.checkSpaceToCopy, Logger: m.logger, Registry: m.registry,
-		Notices: m.info.notices, Warnings: m.info.warnings, Stats: tracing.handler, Tracer: tracing.tracer,
-		Restored: m.opened.Restored,
+		Memory:            m.settings.memory,
+		CurrentRangeBytes: m.settings.rangeRoom(),
+		Processors:        m.processors,
+		Member:            m.replica,
+		Peers:             otherMembers{m.transport.Client(), m.transport},
+		Hub:               m.hub,
+		Store:             m.opened.Store,
+		Passwords:         m.auth.passwords,
+		Tokens:            m.auth.tokens,
+		Unwritable:        m.cluster.unwritableVoters,
+		Autopilot:         m.cluster.pilot,
+		Cluster:           m.opened.Cluster,
+		ID:                m.opened.ID,
+		CheckDiskSpace:    m.space.checkSpaceToCopy,
+		Logger:            m.logger,
+		Registry:          m.registry,
+		Notices:           m.info.notices,
+		Warnings:          m.info.warnings,
+		Stats:             tracing.handler,
+		Tracer:            tracing.tracer,
+		Restored:          m.opened.Restored,
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},

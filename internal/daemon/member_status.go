@@ -34,7 +34,15 @@ func (m *memberRole) statusKey() any {
 	s := m.replica.Status()
 	view := m.replica.View()
 	up, members := m.cluster.countUp()
-	return memberKey{leader: s.Leader, term: s.Term, leading: s.Leading(), up: up, members: members, alarms: len(view.Alarms), restart: m.restarts.StatusLine()}
+	return memberKey{
+		leader:  s.Leader,
+		term:    s.Term,
+		leading: s.Leading(),
+		up:      up,
+		members: members,
+		alarms:  len(view.Alarms),
+		restart: m.restarts.StatusLine(),
+	}
 }
 
 // statusLine implements reporter.

@@ -11,7 +11,8 @@ import (
 // them, so kvd exports them as 0.
 func registerAbsent(registry prometheus.Registerer) {
 	f := metric.In(registry)
-	f.Counter("etcd_server_heartbeat_send_failures_total", "Heartbeats that the leader sent late. Exported for compatibility with etcd; always 0.")
+	f.Counter("etcd_server_heartbeat_send_failures_total",
+		"Heartbeats that the leader sent late. Exported for compatibility with etcd; always 0.")
 	f.Counter("etcd_debugging_store_expires_total", "Expired keys in the v2 store. Always 0, because kvd has no v2 store.")
 	f.Counter("etcd_debugging_store_watch_requests_total", "Watch requests on the v2 store. Always 0, because kvd has no v2 store.")
 	f.Counter("etcd_grpc_proxy_events_coalescing_total", "Events coalesced by the gRPC proxy. Always 0 on a member.")

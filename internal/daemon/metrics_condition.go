@@ -21,7 +21,8 @@ func conditionFamilies() []family {
 				emit(c.ApplyStalled.Seconds(), "apply")
 				emit(c.CommitStalled.Seconds(), "commit")
 			}),
-		labeled("kvd_disk_write_latency_seconds", "Median duration of durable writes over the last ten seconds, including a write in progress.",
+		labeled("kvd_disk_write_latency_seconds",
+			"Median duration of durable writes over the last ten seconds, including a write in progress.",
 			[]string{"file"}, func(r *sample, emit emitFunc) {
 				emit(r.status.Condition.WAL.Latency.Seconds(), "wal")
 				emit(r.status.Condition.Database.Latency.Seconds(), "database")

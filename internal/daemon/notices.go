@@ -15,7 +15,8 @@ import (
 // newNotices returns the board on which the self-healing mechanisms report, and connects it to the
 // log and the metrics. The log and the metrics are available even before the member is open.
 func newNotices(logger *slog.Logger, registry prometheus.Registerer) *notice.Board {
-	actions := metric.In(registry).Counters("kvd_self_healing_actions_total", "Automatic actions that this member has taken, by mechanism.", "mechanism")
+	actions := metric.In(registry).Counters("kvd_self_healing_actions_total",
+		"Automatic actions that this member has taken, by mechanism.", "mechanism")
 	board := notice.NewBoard(func(n notice.Notice) {
 		level := slog.LevelWarn
 		switch n.State {
@@ -32,7 +33,8 @@ func newNotices(logger *slog.Logger, registry prometheus.Registerer) *notice.Boa
 		actions.WithLabelValues(string(m))
 	}
 	desc := prometheus.NewDesc("kvd_self_healing",
-		"Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).", []string{"mechanism", "state"}, nil)
+		"Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).",
+		[]string{"mechanism", "state"}, nil)
 	registry.MustRegister(noticeCollector{board, desc})
 	return board
 }

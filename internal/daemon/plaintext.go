@@ -64,7 +64,8 @@ func (p *plaintextPorts) authError() error {
 		return nil
 	}
 	return fmt.Errorf("authentication is enabled, but passwords, tokens and writes would be exposed to the network on %s; "+
-		"use https URLs, listen on loopback, or set allow-insecure-listen = true (in a container, KVD_ALLOW_INSECURE_LISTEN=true) if the network is trusted", strings.Join(p.addresses, ", "))
+		"use https URLs, listen on loopback, or set allow-insecure-listen = true (in a container, "+
+		"KVD_ALLOW_INSECURE_LISTEN=true) if the network is trusted", strings.Join(p.addresses, ", "))
 }
 
 // checkStart returns a ConfigError if authentication is enabled and the member has exposed ports.
@@ -77,12 +78,14 @@ func (p *plaintextPorts) checkStart(auth bool) error {
 
 // warn registers the metric for exposed ports and logs a warning if there are any.
 func (p *plaintextPorts) warn(ctx context.Context, log *slog.Logger, registry prometheus.Registerer) {
-	metric.In(registry).GaugeFunc("kvd_insecure_listeners", "Number of plaintext ports that other hosts can reach; 0 if allow-insecure-listen is set.",
+	metric.In(registry).GaugeFunc("kvd_insecure_listeners",
+		"Number of plaintext ports that other hosts can reach; 0 if allow-insecure-listen is set.",
 		func() int64 { return int64(len(p.addresses)) })
 	if len(p.addresses) == 0 {
 		return
 	}
-	log.LogAttrs(ctx, slog.LevelWarn, "listening in plaintext on a non-loopback address, so an attacker on the network can read and modify the traffic; "+
+	log.LogAttrs(ctx, slog.LevelWarn, "listening in plaintext on a non-loopback address, "+
+		"so an attacker on the network can read and modify the traffic; "+
 		"use https URLs, or set allow-insecure-listen = true if the network is trusted",
 		systemd.Message(systemd.MessageExposed), slog.Any("addresses", p.addresses))
 }

@@ -58,7 +58,8 @@ func maxConnections(l memlimit.Limit, byFiles int) (n int, from string) {
 // clientBuffers limits the kernel buffers of client sockets to half of the memory outside the heap.
 // It returns nil if there is no memory limit.
 func clientBuffers(l memlimit.Limit, registry prometheus.Registerer, log *slog.Logger) *listen.Buffers {
-	reset := metric.In(registry).Counter("kvd_connections_reset_total", "Connections that were reset because the kernel's buffers for client sockets used too much memory.")
+	reset := metric.In(registry).Counter("kvd_connections_reset_total",
+		"Connections that were reset because the kernel's buffers for client sockets used too much memory.")
 	return listen.NewBuffers(listen.BufferOptions{Limit: l.NonHeapBytes() / 2, From: memoryLimit, Evicted: reset.Inc, Log: log})
 }
 
@@ -108,7 +109,6 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		{&p.ports.metrics, systemd.SocketMetrics, reserved, "listen-metrics-urls", l.Metrics, forClients(listen.HTTP)},
 	} {
 		role := listen.Role{Name: r.name, Option: r.option, URLs: r.urls, Configured: p.config.Given(r.option), Options: r.options}
-
 		role.Options.MaxConnections = r.limit
 		role.Options.LimitFrom = from
 		role.Options.Rejected = rejected.WithLabelValues(r.option).Inc
@@ -123,7 +123,13 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		}
 		return explainAddress(err)
 	}
-	socket := listen.Local{Path: l.Local, MaxConnections: local, LimitFrom: from, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers}
+	socket := listen.Local{
+		Path:           l.Local,
+		MaxConnections: local,
+		LimitFrom:      from,
+		Evicted:        evicted.WithLabelValues("local-socket").Inc,
+		Buffers:        buffers,
+	}
 	if err = p.openLocal(ctx, socket); err == nil {
 		err = p.ports.openUI(ctx, l, p.tls.clients, inherited[uiOption], p.logger)
 	}
@@ -138,8 +144,10 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 // registerPortMetrics registers the counters of connections, which have the port's option as their label.
 func (p *process) registerPortMetrics() (rejected, evicted *prometheus.CounterVec) {
 	f := metric.In(p.registry)
-	rejected = f.Counters("kvd_tls_rejected_connections_total", "Connections that failed the TLS handshake, by the option that configures their port.", "option")
-	evicted = f.Counters("kvd_connections_evicted_total", "Connections that were closed to admit new ones, by the option that configures their port.", "option")
+	rejected = f.Counters("kvd_tls_rejected_connections_total",
+		"Connections that failed the TLS handshake, by the option that configures their port.", "option")
+	evicted = f.Counters("kvd_connections_evicted_total",
+		"Connections that were closed to admit new ones, by the option that configures their port.", "option")
 	return rejected, evicted
 }
 
@@ -158,7 +166,8 @@ func assignSockets(sockets systemd.Sockets, c *config.Config, move *hostMove, lo
 			}
 			option, err := c.OptionOfSocket(name, address)
 			if err != nil {
-				return nil, fmt.Errorf("%w: systemd's %s socket %w; 'kvd config check' names the ListenStream= line and the command that fixes it",
+				return nil, fmt.Errorf(
+					"%w: systemd's %s socket %w; 'kvd config check' names the ListenStream= line and the command that fixes it",
 					listen.ErrMismatch, name, err)
 			}
 			byOption[option] = append(byOption[option], file)

@@ -64,7 +64,8 @@ func newProcess(in Inputs) *process {
 	p.settings = newSettings(in.Config, cmp.Or(in.Root, "/"))
 	p.heap = memlimit.NewHeapController(p.settings.limit, p.settings.capacity, p.logger)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	metric.In(p.registry).CounterFunc("kvd_log_dropped_lines_total", "Log lines that were dropped because the log output had stalled.", in.Logger.Dropped)
+	metric.In(p.registry).CounterFunc("kvd_log_dropped_lines_total",
+		"Log lines that were dropped because the log output had stalled.", in.Logger.Dropped)
 	return p
 }
 
@@ -145,7 +146,8 @@ func (p *process) ready(ctx context.Context, r role) (line string) {
 		traffic = "grpc"
 	}
 	for _, port := range p.ports.client {
-		p.logger.LogAttrs(ctx, slog.LevelInfo, "ready to serve client requests", systemd.Message(systemd.MessageReady), slog.String("address", port.Addr().String()))
+		p.logger.LogAttrs(ctx, slog.LevelInfo, "ready to serve client requests",
+			systemd.Message(systemd.MessageReady), slog.String("address", port.Addr().String()))
 	}
 	p.logTraffic(p.ports.client, traffic)
 	p.logTraffic(p.ports.http, "http")
@@ -210,7 +212,8 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (line string
 	}
 	p.in.Logger.SetLevel(min(was, is)) // Use the more verbose level, so that the change itself is logged.
 	defer p.in.Logger.SetLevel(is)
-	p.logger.LogAttrs(ctx, slog.LevelInfo, "reloaded the configuration", systemd.Message(systemd.MessageReloaded), slog.Any("changed", changed))
+	p.logger.LogAttrs(ctx, slog.LevelInfo, "reloaded the configuration",
+		systemd.Message(systemd.MessageReloaded), slog.Any("changed", changed))
 	if len(later) > 0 {
 		p.logger.Warn("some changes need a restart", "options", later)
 	}

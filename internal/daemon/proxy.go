@@ -77,13 +77,19 @@ func (r *proxyRole) listen(ctx context.Context, discovered []string) (err error)
 		return err
 	}
 	// Connections are not reused, so each request verifies the server with the current TLS files.
-	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, DisableKeepAlives: true, ResponseHeaderTimeout: peerTimeout}}
+	r.peers = &http.Client{
+		Transport: &http.Transport{DialTLSContext: r.dialPeer, DisableKeepAlives: true, ResponseHeaderTimeout: peerTimeout},
+	}
 	finder, err := r.finder(discovered)
 	if err != nil {
 		return err
 	}
 	r.proxy = proxy.New(r.settings.proxyOptions(), proxy.Dependencies{
-		Finder: finder, TLS: r.tls.memberTLS, Review: r.tls.reviewMember, Log: r.logger, Metrics: proxy.NewMetrics(r.registry),
+		Finder:  finder,
+		TLS:     r.tls.memberTLS,
+		Review:  r.tls.reviewMember,
+		Log:     r.logger,
+		Metrics: proxy.NewMetrics(r.registry),
 	})
 	ports := r.config.Listen
 	ports.Peer = nil // A proxy serves no peer requests.

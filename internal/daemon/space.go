@@ -67,9 +67,13 @@ func (s *spaceMonitor) reportFill(fill maintenance.Fill, usage maintenance.Usage
 	}
 	switch {
 	case fill == maintenance.Exhausted && s.autoDisarm:
-		report(slog.LevelError, "the database is full: writes are rejected until keys are deleted or compacted, or the quota is raised", systemd.MessageSpaceFull)
+		report(slog.LevelError,
+			"the database is full: writes are rejected until keys are deleted or compacted, or the quota is raised",
+			systemd.MessageSpaceFull)
 	case fill == maintenance.Exhausted:
-		report(slog.LevelError, "the database is full: writes are rejected until space is freed and the alarm is cleared with 'kvctl alarm disarm'", systemd.MessageSpaceFull)
+		report(slog.LevelError,
+			"the database is full: writes are rejected until space is freed and the alarm is cleared with 'kvctl alarm disarm'",
+			systemd.MessageSpaceFull)
 	case fill > was:
 		report(slog.LevelWarn, "the database is nearly full: compact or delete keys, or raise quota-backend-bytes", systemd.MessageSpaceLow)
 	case fill == maintenance.Plenty:
@@ -84,9 +88,11 @@ func (s *spaceMonitor) reportIndex(was, fill maintenance.Fill, used int64) {
 	log = log.With("advice", "delete at most a fifth of the keys at a time, because deletions also need memory")
 	switch {
 	case fill == maintenance.Exhausted && s.autoDisarm:
-		log.Error("the index is full: writes are rejected until keys are deleted and compacted, or the memory limit or quota-index-bytes is raised")
+		log.Error("the index is full: writes are rejected until keys are deleted and compacted, " +
+			"or the memory limit or quota-index-bytes is raised")
 	case fill == maintenance.Exhausted:
-		log.Error("the index is full: writes are rejected until keys are deleted and compacted, and the alarm is cleared with 'kvctl alarm disarm'")
+		log.Error("the index is full: writes are rejected until keys are deleted and compacted, " +
+			"and the alarm is cleared with 'kvctl alarm disarm'")
 	case fill > was:
 		log.Warn("the index is nearly full: delete keys and compact, or raise the memory limit or quota-index-bytes")
 	}
@@ -146,7 +152,8 @@ func checkFreeSpace(dir string, bytes, spare int64) error {
 		return err
 	}
 	if free < bytes+spare {
-		return fmt.Errorf("%w: %s has %s free, but %s are needed, including a reserve", errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+spare))
+		return fmt.Errorf("%w: %s has %s free, but %s are needed, including a reserve",
+			errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+spare))
 	}
 	return nil
 }

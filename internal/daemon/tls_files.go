@@ -118,7 +118,8 @@ func (f *tlsFiles) warn(ctx context.Context, now time.Time) {
 			text = "has expired"
 		}
 		f.logger.LogAttrs(ctx, level, fmt.Sprintf("the %s of %s TLS %s; %s", e.What, f.side, text, f.remedy(e)),
-			systemd.Message(systemd.MessageExpires), slog.String("file", e.File), slog.Time("not-after", e.At), slog.Int("days-left", days(e.At.Sub(now))))
+			systemd.Message(systemd.MessageExpires), slog.String("file", e.File), slog.Time("not-after", e.At),
+			slog.Int("days-left", days(e.At.Sub(now))))
 	}
 }
 

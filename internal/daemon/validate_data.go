@@ -13,7 +13,8 @@ import (
 
 // remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings
 // or its certificates.
-const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' ('kvd cluster create' if this is the only member); the data is kept"
+const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' ('kvd cluster " +
+	"create' if this is the only member); the data is kept"
 
 // OpenCopy opens a copy of the member's data directory as a start would, but contacts no peer. It
 // reports whether authentication is enabled in the copy. The WAL must be in its default place within dir.
@@ -40,6 +41,7 @@ func lostSettings(c *config.Config) string {
 	if !isSetUp || c.PeerTLS.CertFile != "" || c.PeerTLS.Auto {
 		return ""
 	}
-	return fmt.Sprintf("%s contains the certificates of a member set up by 'kvd cluster', but the configuration has none of its settings, so other members cannot reach this one; "+
+	return fmt.Sprintf("%s contains the certificates of a member set up by 'kvd cluster', "+
+		"but the configuration has none of its settings, so other members cannot reach this one; "+
 		"restore the configuration, or %s", certificates, remedyJoinAgain)
 }

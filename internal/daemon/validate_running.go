@@ -47,7 +47,8 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	gauges, err := readGauges(ctx, c.Listen.Local)
 	if err != nil {
 		if kind, _ := KindOf(c); kind == datadir.Member { // validate reports the error.
-			e.warn("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err)
+			e.warn("the data was not checked against this version's limits, "+
+				"because the member does not respond on its local socket: %v", err)
 		}
 		return nil
 	}
@@ -56,7 +57,8 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
 		e.report("data-dir", err)
 	} else if !datadir.Held(own) {
-		e.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; move the data while the member is stopped, or change the option back", c.Member.DataDir))
+		e.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; "+
+			"move the data while the member is stopped, or change the option back", c.Member.DataDir))
 	}
 	e.limits(newSettings(c, "/"), gauges)
 	exposed := plaintextPorts{addresses: PlaintextURLs(c.Listen)}
@@ -83,11 +85,21 @@ func (e *validation) limits(s *settings, gauges map[string]int64) {
 	}{
 		{
 			"quota-backend-bytes", "the database takes", "raise the NOSPACE alarm",
-			gauges["etcd_mvcc_db_total_size_in_use_in_bytes"], s.config.Store.QuotaBytes, gauges["etcd_server_quota_backend_bytes"], prose.Bytes,
+			gauges["etcd_mvcc_db_total_size_in_use_in_bytes"], s.config.Store.QuotaBytes,
+			gauges["etcd_server_quota_backend_bytes"], prose.Bytes,
 		},
-		{"quota-index-bytes", "the index takes", "raise the NOSPACE alarm", index, s.indexQuota(), gauges["kvd_index_quota_bytes"], prose.Bytes},
-		{"max-leases", "the number of leases is", "reject new leases", gauges["kvd_leases"], s.maxLeases(), 0, count},
-		{"max-watchers", "the number of watchers is", "reject watchers", gauges["etcd_debugging_mvcc_watcher_total"], s.maxWatchers(), 0, count},
+		{
+			"quota-index-bytes", "the index takes", "raise the NOSPACE alarm",
+			index, s.indexQuota(), gauges["kvd_index_quota_bytes"], prose.Bytes,
+		},
+		{
+			"max-leases", "the number of leases is", "reject new leases",
+			gauges["kvd_leases"], s.maxLeases(), 0, count,
+		},
+		{
+			"max-watchers", "the number of watchers is", "reject watchers",
+			gauges["etcd_debugging_mvcc_watcher_total"], s.maxWatchers(), 0, count,
+		},
 	} {
 		wouldExceed := l.limit > 0 && l.used > l.limit
 		exceedsAlready := l.running > 0 && l.used > l.running

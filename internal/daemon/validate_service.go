@@ -42,13 +42,15 @@ func validateResources(c *config.Config) config.Errors {
 	if unix.Access(paths.Database, unix.F_OK) == nil {
 		e.report("data-dir", checkWritable(paths.Database))
 		if len(segments) == 0 {
-			e.report("wal-dir", fmt.Errorf("%s has no WAL for the database %s; move the WAL there while the member is stopped", paths.Log, paths.Database))
+			e.report("wal-dir", fmt.Errorf("%s has no WAL for the database %s; move the WAL there while the member is stopped",
+				paths.Log, paths.Database))
 		} else {
 			e.report("wal-dir", checkWritable(filepath.Join(paths.Log, segments[len(segments)-1])))
 		}
 	}
 	if c.Unsafe.ForceNewCluster && !paths.Forced() {
-		e.report("force-new-cluster", errors.New("a restart would remove all other members from the cluster; remove the option, or restart with systemctl if that is intended"))
+		e.report("force-new-cluster", errors.New("a restart would remove all other members from the cluster; "+
+			"remove the option, or restart with systemctl if that is intended"))
 	}
 	return e.faults
 }

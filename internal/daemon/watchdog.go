@@ -34,7 +34,8 @@ func newWatchdog(of liveness, notify systemd.Notifier, log *slog.Logger) *watchd
 	w.ctx, w.cancel = context.WithCancel(context.Background())
 	interval, err := systemd.Watchdog()
 	if err != nil {
-		log.Warn("failed to read the service manager's watchdog interval; no keep-alive notifications will be sent", systemd.Message(systemd.MessageStalled), slog.Any("error", err))
+		log.Warn("failed to read the service manager's watchdog interval; no keep-alive notifications will be sent",
+			systemd.Message(systemd.MessageStalled), slog.Any("error", err))
 	}
 	if err == nil && interval > 0 {
 		w.limit = interval / 2
@@ -56,7 +57,8 @@ func (w *watchdog) beat() {
 	go func() {
 		defer func() { <-w.pulsing }()
 		warn := func(err error) {
-			w.logger.Warn("the member is stalled; withholding watchdog keep-alive notifications", systemd.Message(systemd.MessageStalled), slog.Any("error", err))
+			w.logger.Warn("the member is stalled; withholding watchdog keep-alive notifications",
+				systemd.Message(systemd.MessageStalled), slog.Any("error", err))
 		}
 		late := time.AfterFunc(w.limit, func() { warn(context.DeadlineExceeded) })
 		defer late.Stop()

@@ -266,7 +266,8 @@ func (h *HeapController) warn(live uint64) {
 		return
 	}
 	h.warned = true
-	h.logger.Warn("the memory limit is too small for the data: keys and their history use nearly all of it; raise the limit, or keep less history (auto-compaction-retention)",
+	h.logger.Warn("the memory limit is too small for the data: keys and their history use nearly all of it; "+
+		"raise the limit, or keep less history (auto-compaction-retention)",
 		"needed", live, "limit", h.limit.Bytes, "from", h.limit.From)
 }
 

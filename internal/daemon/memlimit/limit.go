@@ -91,8 +91,10 @@ const (
 // RequestLimits returns the limits for the request budget.
 func (l Limit) RequestLimits() admission.RequestLimits {
 	limits := admission.RequestLimits{
-		Admitted: l.Budget(16<<20, requestsDivisor), Buffered: l.Budget(64<<20, bufferedDivisor), MaxBuffered: l.Budget(384<<20, bufferedDivisor),
-		From: "the built-in maximum",
+		Admitted:    l.Budget(16<<20, requestsDivisor),
+		Buffered:    l.Budget(64<<20, bufferedDivisor),
+		MaxBuffered: l.Budget(384<<20, bufferedDivisor),
+		From:        "the built-in maximum",
 	}
 	if l.Heap > 0 {
 		limits.From = "derived from the memory limit, which the operator can raise"
@@ -103,7 +105,10 @@ func (l Limit) RequestLimits() admission.RequestLimits {
 // ProxyResponseLimits returns the limits for a proxy's response budget.
 func (l Limit) ProxyResponseLimits() admission.ResponseLimits {
 	bytes := l.Budget(1<<30, 4) + l.Budget(64<<20, 16)
-	return admission.ResponseLimits{Bytes: func() int64 { return bytes }, From: "derived from the proxy's memory limit, or the built-in maximum"}
+	return admission.ResponseLimits{
+		Bytes: func() int64 { return bytes },
+		From:  "derived from the proxy's memory limit, or the built-in maximum",
+	}
 }
 
 // NonHeapBytes returns the memory outside the heap that corresponds to the heap limit.

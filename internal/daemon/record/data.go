@@ -56,7 +56,8 @@ func (r record) checkData(c *config.Config) error {
 				was, p.Mount, ErrNotMounted, now, rejoinRemedy)
 		}
 		if found := placeOf(p.Path); found.Path == p.Path && found.Mount != p.Mount {
-			return fmt.Errorf("%s, but a file system has since been mounted at %s; now %s; to serve the member's data, run 'umount %[2]s'; %[4]s",
+			return fmt.Errorf(
+				"%s, but a file system has since been mounted at %s; now %s; to serve the member's data, run 'umount %[2]s'; %[4]s",
 				was, found.Mount, now, rejoinRemedy)
 		}
 	}
@@ -65,7 +66,8 @@ func (r record) checkData(c *config.Config) error {
 	if isSamePlace || errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return fmt.Errorf("%s, which still exists; now %s; to serve the member's data, set data-dir and wal-dir as before, or move the data; %s",
+	return fmt.Errorf(
+		"%s, which still exists; now %s; to serve the member's data, set data-dir and wal-dir as before, or move the data; %s",
 		was, now, rejoinRemedy)
 }
 

@@ -105,8 +105,9 @@ func checkUnconfigured(dir string, c *config.Config) error {
 	anyway := fmt.Sprintf("to start with the defaults anyway, set data-dir = %q", c.Member.DataDir)
 	// Only root can read the takeover's own record, so the existence of its directory has to suffice.
 	if takeover := filepath.Join(filepath.Dir(dir), takeoverDir); vfs.Exists(takeover) {
-		return fmt.Errorf("'kvd takeover' has run on this host, but %s; to run etcd's member with kvd, restore the file from its copy in %s, "+
-			"or run 'kvd takeover' after a rollback; to return to etcd, run 'kvd takeover --rollback'; %s", now, takeover, anyway)
+		return fmt.Errorf("'kvd takeover' has run on this host, but %s; to run etcd's member with kvd, "+
+			"restore the file from its copy in %s, or run 'kvd takeover' after a rollback; "+
+			"to return to etcd, run 'kvd takeover --rollback'; %s", now, takeover, anyway)
 	}
 	if hasData(pathsOf(c)) && vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)) {
 		return fmt.Errorf("%s contains a member set up by 'kvd cluster', but %s, so it would start without TLS; %s; %s",
