@@ -80,7 +80,7 @@ func checkHost(c *config.Config) config.Errors {
 		return errs
 	}
 	if len(errs) == 0 {
-		daemon.WarnOfPermissions(c, service.User())
+		daemon.WarnAboutPermissions(c, service.User())
 	}
 	return append(errs, service.CheckSockets(context.Background(), c, nil)...)
 }

@@ -18,7 +18,7 @@ import (
 const lookupTimeout = 2 * time.Second
 
 // newLocator returns the component that follows changed addresses.
-func newLocator(m *memberRole) (*peer.Locator, error) {
+func (m *memberRole) newLocator() (*peer.Locator, error) {
 	identity := identityOptions(m.config)
 	return peer.NewLocator(m.transport, peer.LocatorOptions{
 		Dir:       identity.Paths().Own,

@@ -21,19 +21,19 @@ import (
 // These tests check a kvd member against etcd's security advisories about users and permissions.
 // docs/reference/security-advisories.md lists all advisories and the tests that cover the rest.
 
-// besieged is a member with authentication enabled. The user ann may access keys that begin with
+// advisoryFixture is a member with authentication enabled. The user ann may access keys that begin with
 // "a", and bob may access nothing. Only root may access the keys "secret" and "leased"; the latter
 // is attached to lease 7.
-type besieged struct {
+type advisoryFixture struct {
 	t              *testing.T
 	conn           *grpc.ClientConn
 	root, ann, bob context.Context
 }
 
-func newBesieged(t *testing.T) besieged {
+func newAdvisoryFixture(t *testing.T) advisoryFixture {
 	t.Helper()
 	d := start(t, flags(t.TempDir(), "--bcrypt-cost=4")...)
-	b := besieged{t: t, conn: dialRPC(t, d.client(t))}
+	b := advisoryFixture{t: t, conn: dialRPC(t, d.client(t))}
 	testkit.Value(pb.NewAuthClient(b.conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "bobpw"}))(t)
 	usersOf(t, b.conn)
 	b.root, b.ann, b.bob = logIn(t, b.conn, "root", "rootpw"), logIn(t, b.conn, "ann", "annpw"), logIn(t, b.conn, "bob", "bobpw")
@@ -44,7 +44,7 @@ func newBesieged(t *testing.T) besieged {
 	return b
 }
 
-func (b besieged) denied(what string, err error) {
+func (b advisoryFixture) denied(what string, err error) {
 	b.t.Helper()
 	wantStatus(b.t, what, err, codes.PermissionDenied, denied)
 }
@@ -52,9 +52,9 @@ func (b besieged) denied(what string, err error) {
 // CVE-2026-33413, GHSA-q8m4-xhhv-38mg: membership, alarm, lease and compaction requests were
 // allowed without authentication, or for any user.
 func TestAdvisoryCallsThatCheckedNoPermission(t *testing.T) {
-	b := newBesieged(t)
-	nobody := t.Context()
-	for who, ctx := range map[string]context.Context{"nobody": nobody, "bob": b.bob} {
+	b := newAdvisoryFixture(t)
+	anonymous := t.Context()
+	for who, ctx := range map[string]context.Context{"anonymous": anonymous, "bob": b.bob} {
 		_, alarm := pb.NewMaintenanceClient(b.conn).Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
 		_, compact := pb.NewKVClient(b.conn).Compact(ctx, &pb.CompactionRequest{Revision: 2})
 		_, revoke := pb.NewLeaseClient(b.conn).LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: 7})
@@ -66,15 +66,15 @@ func TestAdvisoryCallsThatCheckedNoPermission(t *testing.T) {
 			}
 		}
 	}
-	_, list := pb.NewClusterClient(b.conn).MemberList(nobody, &pb.MemberListRequest{})
+	_, list := pb.NewClusterClient(b.conn).MemberList(anonymous, &pb.MemberListRequest{})
 	wantStatus(t, "member list", list, codes.InvalidArgument, userEmpty)
-	_, grant := pb.NewLeaseClient(b.conn).LeaseGrant(nobody, &pb.LeaseGrantRequest{ID: 8, TTL: 10})
+	_, grant := pb.NewLeaseClient(b.conn).LeaseGrant(anonymous, &pb.LeaseGrantRequest{ID: 8, TTL: 10})
 	wantStatus(t, "lease grant", grant, codes.InvalidArgument, userEmpty)
-	_, state := pb.NewMaintenanceClient(b.conn).Status(nobody, &pb.StatusRequest{})
+	_, state := pb.NewMaintenanceClient(b.conn).Status(anonymous, &pb.StatusRequest{})
 	wantStatus(t, "status", state, codes.InvalidArgument, userEmpty)
 }
 
-func (b besieged) keepAlive(ctx context.Context, id int64) error {
+func (b advisoryFixture) keepAlive(ctx context.Context, id int64) error {
 	stream, err := pb.NewLeaseClient(b.conn).LeaseKeepAlive(ctx)
 	testkit.Must(b.t, err)
 	// Recv reports an early rejection.
@@ -88,7 +88,7 @@ func (b besieged) keepAlive(ctx context.Context, id int64) error {
 // CVE-2026-33343, GHSA-rfx7-8w68-q57q: operations in nested transactions were not authorized.
 // CVE-2026-44283: neither were the previous value and the lease of a put in a transaction.
 func TestAdvisoryPermissionsInsideTransactions(t *testing.T) {
-	b := newBesieged(t)
+	b := newAdvisoryFixture(t)
 	inside := func(op *pb.RequestOp) *pb.TxnRequest {
 		return &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{
 			RequestTxn: &pb.TxnRequest{Failure: []*pb.RequestOp{op}},
@@ -127,7 +127,7 @@ func TestAdvisoryPermissionsInsideTransactions(t *testing.T) {
 
 // GHSA-xg4h-6gfc-h4m8: an open-ended watch was allowed for any user who could read its first key.
 func TestAdvisoryOpenEndedWatch(t *testing.T) {
-	b := newBesieged(t)
+	b := newAdvisoryFixture(t)
 	for _, c := range [][2]string{{"a", "\x00"}, {"a", "c"}, {"\x00", "\x00"}, {"", "\x00"}, {"secret", ""}} {
 		stream := testkit.Value(pb.NewWatchClient(b.conn).Watch(b.ann))(t)
 		testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
@@ -142,7 +142,7 @@ func TestAdvisoryOpenEndedWatch(t *testing.T) {
 
 // CVE-2023-32082, GHSA-3p4g-rcw5-8298: any user could list the keys of a lease.
 func TestAdvisoryTheKeysOfALease(t *testing.T) {
-	b := newBesieged(t)
+	b := newAdvisoryFixture(t)
 	got, err := pb.NewLeaseClient(b.conn).LeaseTimeToLive(b.ann, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
 	b.denied("keys", err)
 	if len(got.GetKeys()) > 0 {
@@ -201,7 +201,7 @@ func TestAdvisoryTheCertificateOfTheGateway(t *testing.T) {
 // This is not an advisory, but a similar bug in etcd 3.5: permissions were not checked while an
 // alarm was active (etcd pull request 22386).
 func TestAdvisoryAlarmsDoNotEndChecks(t *testing.T) {
-	b := newBesieged(t)
+	b := newAdvisoryFixture(t)
 	_, err := pb.NewMaintenanceClient(b.conn).Alarm(b.root, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 99})
 	testkit.Must(t, err)
 	_, err = pb.NewAuthClient(b.conn).AuthDisable(b.ann, &pb.AuthDisableRequest{})

@@ -36,12 +36,12 @@ const restartPause = 500 * time.Millisecond
 // Reexec replaces the process with a new one that has the same ID, arguments and environment. It is
 // for ErrRestart without a service manager, and returns only if it fails.
 func Reexec() error {
-	program, err := os.Executable()
+	executable, err := os.Executable()
 	if err != nil {
 		return err
 	}
 	time.Sleep(restartPause)
-	return os.NewSyscallError("execve", syscall.Exec(program, os.Args, os.Environ()))
+	return os.NewSyscallError("execve", syscall.Exec(executable, os.Args, os.Environ()))
 }
 
 // rejoinSuffix is the suffix of the default auto-rejoin-dir.
@@ -176,9 +176,9 @@ func (a *autoRejoin) openFailed(ctx context.Context, err error) error {
 	return err
 }
 
-// ended returns the error with which the process exits. If err shows that the member must be
+// exitError returns the error with which the process exits. If err shows that the member must be
 // replaced, it records that for the next start.
-func (a *autoRejoin) ended(err error) error {
+func (a *autoRejoin) exitError(err error) error {
 	if a.host == nil || err == nil {
 		return err
 	}
@@ -191,8 +191,8 @@ func (a *autoRejoin) ended(err error) error {
 	if !mustRejoin {
 		return err
 	}
-	if failed := a.host.MarkDamaged(err); failed != nil {
-		return errors.Join(err, fmt.Errorf("auto-rejoin cannot replace the member: %w", failed))
+	if markErr := a.host.MarkDamaged(err); markErr != nil {
+		return errors.Join(err, fmt.Errorf("auto-rejoin cannot replace the member: %w", markErr))
 	}
 	return fmt.Errorf("%w: %w", ErrRestart, err)
 }
@@ -202,8 +202,8 @@ func isDamage(err error) bool {
 	_, inWAL := errors.AsType[*wal.CorruptError](err)
 	_, inStore := errors.AsType[*store.CorruptError](err)
 	isInconsistent := errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch)
-	isUnfit := MustReplace(err) && !hasDiverged(err)
-	return inWAL || inStore || isInconsistent || isUnfit || errors.Is(err, autorejoin.ErrAlarm)
+	mustReplace := MustReplace(err) && !hasDiverged(err)
+	return inWAL || inStore || isInconsistent || mustReplace || errors.Is(err, autorejoin.ErrAlarm)
 }
 
 // hasDiverged reports whether err means that this member has readable data that the others lack,

@@ -13,7 +13,7 @@ import (
 
 // newPilot creates the pilot of a member. The maintenance manager need not exist yet, because the
 // pilot uses it only once the member is serving.
-func newPilot(m *memberRole) *autopilot.Pilot {
+func (m *memberRole) newPilot() *autopilot.Pilot {
 	h := m.config.Healing
 	// A promoted spare that rejoins as a voter still has spare = true in its configuration.
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)

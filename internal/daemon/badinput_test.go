@@ -20,8 +20,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// stranger connects to a port over TLS. If h2 is true, it negotiates HTTP/2.
-func stranger(t *testing.T, a *testkit.CA, address string, h2 bool, also ...string) *tls.Conn {
+// dialUnauthenticated connects to a port over TLS. If h2 is true, it negotiates HTTP/2.
+func dialUnauthenticated(t *testing.T, a *testkit.CA, address string, h2 bool, also ...string) *tls.Conn {
 	t.Helper()
 	config := a.ClientConfig()
 	if h2 {
@@ -33,8 +33,8 @@ func stranger(t *testing.T, a *testkit.CA, address string, h2 bool, also ...stri
 	return conn
 }
 
-// ends reads until a connection is closed, and returns what it read.
-func ends(t *testing.T, conn net.Conn, subject string) string {
+// readUntilClosed reads until a connection is closed, and returns what it read.
+func readUntilClosed(t *testing.T, conn net.Conn, subject string) string {
 	t.Helper()
 	b, err := io.ReadAll(io.LimitReader(conn, 1<<20))
 	if failed, ok := err.(net.Error); ok && failed.Timeout() { //nolint:errorlint // the connection returns the error unwrapped
@@ -43,10 +43,10 @@ func ends(t *testing.T, conn net.Conn, subject string) string {
 	return string(b)
 }
 
-// greeted returns a connection that has sent the HTTP/2 preface and settings.
-func greeted(t *testing.T, a *testkit.CA, address string, also ...string) (*tls.Conn, *http2.Framer) {
+// dialHTTP2 returns a connection that has sent the HTTP/2 preface and settings.
+func dialHTTP2(t *testing.T, a *testkit.CA, address string, also ...string) (*tls.Conn, *http2.Framer) {
 	t.Helper()
-	conn := stranger(t, a, address, true, also...)
+	conn := dialUnauthenticated(t, a, address, true, also...)
 	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
 	f := http2.NewFramer(conn, conn)
 	testkit.Must(t, f.WriteSettings())
@@ -114,11 +114,11 @@ func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
 			return err
 		},
 	} {
-		conn, f := greeted(t, a, address)
+		conn, f := dialHTTP2(t, a, address)
 		if err := say(conn, f); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		ends(t, conn, name)
+		readUntilClosed(t, conn, name)
 	}
 	testkit.Must(t, put(t, good, "k", "after"))
 }
@@ -129,7 +129,7 @@ func TestClaimedLengthsAreNotBelieved(t *testing.T) {
 	d, a := startSecure(t)
 	before := memory()
 	for _, claimed := range []uint32{1 << 30, 1<<32 - 1} {
-		conn, f := greeted(t, a, d.client(t))
+		conn, f := dialHTTP2(t, a, d.client(t))
 		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
 		testkit.Must(t, f.WriteData(1, false, binary.BigEndian.AppendUint32([]byte{0}, claimed)))
 		decoder := http2.NewFramer(io.Discard, conn)
@@ -160,7 +160,7 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 	address := d.client(t)
 	const most = 64 << 20
 	t.Run("HTTP/1", func(t *testing.T) {
-		conn := stranger(t, a, address, false)
+		conn := dialUnauthenticated(t, a, address, false)
 		_, err := io.WriteString(conn, "GET /health HTTP/1.1\r\n")
 		testkit.Must(t, err)
 		line := []byte("X-Header: " + strings.Repeat("x", 4096) + "\r\n")
@@ -181,7 +181,7 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 		}
 	})
 	t.Run("HTTP/2", func(t *testing.T) {
-		conn, f := greeted(t, a, address)
+		conn, f := dialHTTP2(t, a, address)
 		go io.Copy(io.Discard, conn) // until it is closed
 		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put")}))
 		var b bytes.Buffer

@@ -10,8 +10,8 @@ import (
 	"kvd/internal/daemon/memlimit"
 )
 
-// openBudgets creates the memory budgets for client requests and responses and registers their metrics.
-func (s *settings) openBudgets(unsent admission.ResponseLimits, log *slog.Logger, registry prometheus.Registerer) {
+// initBudgets creates the memory budgets for client requests and responses and registers their metrics.
+func (s *settings) initBudgets(unsent admission.ResponseLimits, log *slog.Logger, registry prometheus.Registerer) {
 	f := metric.In(registry)
 	stalled := f.Counter("kvd_connections_stalled_total",
 		"Connections that were closed because the client stopped reading while unsent responses exceeded their memory budget.")
@@ -38,7 +38,7 @@ func (s *settings) memberResponseLimits() admission.ResponseLimits {
 	if s.rangeMemory() == 0 {
 		return admission.ResponseLimits{}
 	}
-	room := s.rangeRoom()
-	more := s.limit.Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
-	return admission.ResponseLimits{Bytes: func() int64 { return room() + more }, From: "a little more than range-memory-bytes"}
+	available := s.availableRangeBytes()
+	extra := s.limit.Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
+	return admission.ResponseLimits{Bytes: func() int64 { return available() + extra }, From: "a little more than range-memory-bytes"}
 }

@@ -105,7 +105,7 @@ func certifiedMember(c *config.Config) func(*x509.Certificate) member.ID {
 // openCertificates returns the certManager for a configuration. If the cluster has a built-in CA,
 // it opens the keyring, which loads the CA keys if this host has them.
 func openCertificates(c *config.Config, log *slog.Logger) (_ certManager, err error) {
-	warnOfCopiedDataDir(c, log)
+	warnIfDataDirCopied(c, log)
 	root, err := os.OpenRoot(c.Member.DataDir)
 	if errors.Is(err, fs.ErrNotExist) && !hasManagedCertificates(c) {
 		return manualCertificates{}, nil
@@ -248,30 +248,30 @@ type caCluster struct {
 }
 
 // Members implements pki.Cluster.
-func (j caCluster) Members(ctx context.Context) ([]member.Member, error) {
-	if err := j.replica.Barrier(ctx); err != nil {
+func (c caCluster) Members(ctx context.Context) ([]member.Member, error) {
+	if err := c.replica.Barrier(ctx); err != nil {
 		return nil, err
 	}
-	return j.replica.View().Members.Members(), nil
+	return c.replica.View().Members.Members(), nil
 }
 
 // ID implements pki.Cluster.
-func (j caCluster) ID() member.ClusterID { return j.Surveyor.Cluster }
+func (c caCluster) ID() member.ClusterID { return c.Surveyor.Cluster }
 
 // Known implements pki.Cluster.
-func (j caCluster) Known() pki.Membership { return j.replica.View().Members }
+func (c caCluster) Known() pki.Membership { return c.replica.View().Members }
 
 // Settings implements pki.Cluster.
-func (j caCluster) Settings() map[string]string {
+func (c caCluster) Settings() map[string]string {
 	settings := map[string]string{}
-	maps.Copy(settings, sharedSettings(j.config))
-	if targets := j.config.Backup.Targets; len(targets) > 0 {
+	maps.Copy(settings, sharedSettings(c.config))
+	if targets := c.config.Backup.Targets; len(targets) > 0 {
 		settings["backup"] = strings.Join(targets, ",")
 	}
 	return settings
 }
 
 // Move changes a member's peer URLs. See pki.Fleet.
-func (j caCluster) Move(ctx context.Context, id member.ID, urls []string) error {
-	return j.api.MoveMember(ctx, id, urls)
+func (c caCluster) Move(ctx context.Context, id member.ID, urls []string) error {
+	return c.api.MoveMember(ctx, id, urls)
 }

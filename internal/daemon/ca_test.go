@@ -21,8 +21,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// holders waits until two members hold the CA keys, and returns those two and the third member.
-func (c securedCluster) holders(t *testing.T) (first, second, without *securedMember) {
+// signers waits until two members hold the CA keys, and returns those two and the third member.
+func (c securedCluster) signers(t *testing.T) (first, second, without *securedMember) {
 	t.Helper()
 	testkit.Within(t, firstLife, "a second host has the keys", func() bool {
 		_, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/policy", "")
@@ -65,7 +65,7 @@ func newFiles(t *testing.T) pki.Files {
 func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	c := startSecured(t, 3)
-	lost, holder, moved := c.holders(t)
+	lost, holder, moved := c.signers(t)
 	for _, m := range c {
 		testkit.Must(t, m.stop(t))
 	}
@@ -79,7 +79,7 @@ func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 	}
 	moved.ready(t)
 	holder.ready(t)
-	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.program(t, "app"), Logger: zap.NewNop()}))(t)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.clientConfig(t, "app"), Logger: zap.NewNop()}))(t)
 	defer client.Close()
 	testkit.Within(t, firstLife, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
 	testkit.Within(t, firstLife, "the cluster knows the new address", func() bool {
@@ -92,7 +92,7 @@ func TestEachHostInvites(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
 	c.appointOperator(t)
-	first, second, without := c.holders(t)
+	first, second, without := c.signers(t)
 	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {
 		t.Helper()
 		// On a busy machine, the other members may lag.

@@ -36,9 +36,9 @@ type managedCertificates struct {
 	plaintext *plaintextPeers             // nil if the peer port accepts only TLS
 }
 
-// warnOfCopiedDataDir warns if the data directory has a certificate but the configuration names a
+// warnIfDataDirCopied warns if the data directory has a certificate but the configuration names a
 // certificate in another data directory, as happens after the directory is copied.
-func warnOfCopiedDataDir(c *config.Config, log *slog.Logger) {
+func warnIfDataDirCopied(c *config.Config, log *slog.Logger) {
 	own := filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)
 	named := c.PeerTLS.CertFile
 	isElsewhere := named != own && strings.HasSuffix(named, filepath.Join("/", pki.TLSDirectory, pki.PeerFile))

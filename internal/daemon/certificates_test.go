@@ -84,7 +84,7 @@ func (m *securedMember) signFor(t *testing.T, a *pki.CA) {
 }
 
 const (
-	// firstLife is the lifetime of the first certificates, and laterLife that of renewed ones. The
+	// firstLife is the lifetime of the first certificates, and laterLife applies to renewed ones. The
 	// first certificates are renewed a few seconds after they are issued and minutes before they
 	// expire, so a busy machine does not affect the tests.
 	firstLife = 190 * time.Second
@@ -130,8 +130,8 @@ func startSecured(t *testing.T, size int) securedCluster {
 	return c
 }
 
-// program returns the TLS configuration of a client that authenticates as a user.
-func (c securedCluster) program(t *testing.T, user string) *tls.Config {
+// clientConfig returns the TLS configuration of a client that authenticates as a user.
+func (c securedCluster) clientConfig(t *testing.T, user string) *tls.Config {
 	t.Helper()
 	a := testkit.Value(pki.Open(c[0].files))(t)
 	key, text, err := pki.NewKey()
@@ -156,7 +156,7 @@ func (c securedCluster) traffic(t *testing.T) *traffic {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	l := &traffic{t: t, stop: cancel}
-	config := c.program(t, "app")
+	config := c.clientConfig(t, "app")
 	for _, m := range c {
 		for _, lasting := range []bool{true, false} {
 			l.done.Go(func() { l.run(ctx, config, m, lasting) })
@@ -166,7 +166,7 @@ func (c securedCluster) traffic(t *testing.T) *traffic {
 	return l
 }
 
-func (l *traffic) run(ctx context.Context, config *tls.Config, m *securedMember, lasting bool) {
+func (tr *traffic) run(ctx context.Context, config *tls.Config, m *securedMember, lasting bool) {
 	var c *clientv3.Client
 	defer func() {
 		if c != nil {
@@ -182,15 +182,15 @@ func (l *traffic) run(ctx context.Context, config *tls.Config, m *securedMember,
 		if c == nil {
 			var err error
 			if c, err = clientv3.New(clientv3.Config{Endpoints: []string{"https://" + m.client}, TLS: config.Clone(), Logger: zap.NewNop()}); err != nil {
-				l.t.Errorf("%s: %v", m.name, err)
+				tr.t.Errorf("%s: %v", m.name, err)
 				return
 			}
 		}
 		if err := writeAndRead(c, key, fmt.Sprint(n)); err != nil {
-			l.t.Errorf("%s: call %d has failed: %v", m.name, n, err)
+			tr.t.Errorf("%s: call %d has failed: %v", m.name, n, err)
 			return
 		}
-		l.calls.Add(1)
+		tr.calls.Add(1)
 		select {
 		case <-time.After(20 * time.Millisecond): // Keep the load on the machine low.
 		case <-ctx.Done():
@@ -211,17 +211,17 @@ func writeAndRead(c *clientv3.Client, key, value string) error {
 	return err
 }
 
-// goesOn waits until further requests have succeeded.
-func (l *traffic) goesOn() {
-	l.t.Helper()
-	calls := l.calls.Load()
-	testkit.Eventually(l.t, "calls are answered", func() bool { return l.t.Failed() || l.calls.Load() > calls+30 })
+// expectProgress waits until further requests have succeeded.
+func (tr *traffic) expectProgress() {
+	tr.t.Helper()
+	calls := tr.calls.Load()
+	testkit.Eventually(tr.t, "calls are answered", func() bool { return tr.t.Failed() || tr.calls.Load() > calls+30 })
 }
 
 // end stops the clients.
-func (l *traffic) end() {
-	l.stop()
-	l.done.Wait()
+func (tr *traffic) end() {
+	tr.stop()
+	tr.done.Wait()
 }
 
 // presented returns the certificates that the server at an address presents.
@@ -251,7 +251,7 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 			testkit.Within(t, firstLife, m.name+" shows a later certificate", func() bool { return presented(t, address)[0].NotAfter.After(first) })
 		}
 	}
-	l.goesOn()
+	l.expectProgress()
 	before := presented(t, c[2].client)
 	post := func(question string) (r pki.Rotation) {
 		status, body := c[0].administer(t, http.MethodPost, "/kvd/cluster/rotation", question)
@@ -261,19 +261,19 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 		testkit.Must(t, json.Unmarshal([]byte(body), &r))
 		return r
 	}
-	stolen := append(c[1].holdAsMember(t, c[2]), hold(t, c[2].client, c.program(t, "app")))
+	stolen := append(c[1].holdAsMember(t, c[2]), hold(t, c[2].client, c.clientConfig(t, "app")))
 	post(`{"begin":true}`)
-	testkit.Within(t, firstLife, "members trust the next authority alone", func() bool {
+	testkit.Within(t, firstLife, "members trust only the new CA", func() bool {
 		r := post(`{}`)
 		return r.Step == pki.SignNew && !r.MembersTrustOld && slices.Equal(r.Users, []string{"app"})
 	})
-	l.goesOn() // with the certificate that the previous CA signed
+	l.expectProgress() // with the certificate that the previous CA signed
 	l.end()
 	if r := post(`{"now":true}`); r.Step != pki.Idle {
 		t.Errorf("it is at %+v", r)
 	}
-	stolen.areEnded(t)
-	testkit.Within(t, firstLife, "another authority signs", func() bool {
+	stolen.expectClosed(t)
+	testkit.Within(t, firstLife, "the new CA signs", func() bool {
 		return presented(t, c[2].client)[0].CheckSignatureFrom(before[1]) != nil
 	})
 }
@@ -287,15 +287,15 @@ func (m *securedMember) administer(t *testing.T, method, path, question string) 
 	return status, answer
 }
 
-// opens presents this member's certificates to another member, and returns the HTTP status from its
+// tryPorts presents this member's certificates to another member, and returns the HTTP status from its
 // peer port and the error from its client port.
-func (m *securedMember) opens(t *testing.T, other *securedMember) (peers int, clients error) {
+func (m *securedMember) tryPorts(t *testing.T, other *securedMember) (peers int, clients error) {
 	t.Helper()
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: m.shows(t, pki.PeerFile), DisableKeepAlives: true}}
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: m.tlsConfig(t, pki.PeerFile), DisableKeepAlives: true}}
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+other.peer+"/members", nil)
 	testkit.Must(t, err)
 	peers, _, _ = roundTrip(t, web, r)
-	conn, err := tls.Dial("tcp", other.client, m.shows(t, pki.ClientFile))
+	conn, err := tls.Dial("tcp", other.client, m.tlsConfig(t, pki.ClientFile))
 	if err == nil { // With TLS 1.3, the client learns of a rejection only after the handshake.
 		defer conn.Close()
 		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
@@ -388,8 +388,8 @@ func TestKeysThatAreNotTheServicesAreNamedWithWhereTheyAre(t *testing.T) {
 	}
 }
 
-// greet requests a member's version over a new connection, and returns the connection.
-func (m *securedMember) greet(t *testing.T, as *tls.Config) (*tls.Conn, error) {
+// handshake requests a member's version over a new connection, and returns the connection.
+func (m *securedMember) handshake(t *testing.T, as *tls.Config) (*tls.Conn, error) {
 	t.Helper()
 	conn, err := tls.Dial("tcp", m.client, as)
 	if err != nil {
@@ -402,12 +402,12 @@ func (m *securedMember) greet(t *testing.T, as *tls.Config) (*tls.Conn, error) {
 	return conn, err
 }
 
-// revokes revokes a client's certificate, and returns the client's TLS configuration once the first
+// revokeClient revokes a client's certificate, and returns the client's TLS configuration once the first
 // two members have closed its connections. They may receive the revocation list in any order.
-func (c securedCluster) revokes(t *testing.T) *tls.Config {
+func (c securedCluster) revokeClient(t *testing.T) *tls.Config {
 	t.Helper()
-	thief := c.program(t, "thief")
-	open := []*tls.Conn{testkit.Value(c[0].greet(t, thief))(t), testkit.Value(c[1].greet(t, thief))(t)}
+	thief := c.clientConfig(t, "thief")
+	open := []*tls.Conn{testkit.Value(c[0].handshake(t, thief))(t), testkit.Value(c[1].handshake(t, thief))(t)}
 	if status, said := c[0].administer(t, http.MethodDelete, "/kvd/cluster/certificates/thief", ""); status != http.StatusOK || !strings.Contains(said, `"note":"revoked"`) {
 		t.Errorf("%d %s", status, said)
 	}
@@ -478,10 +478,10 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	c := startSecured(t, 3)
 	c.appointOperator(t)
 	one, two, lost := c[0], c[1], c[2]
-	if peers, clients := lost.opens(t, two); peers != http.StatusOK || clients != nil {
+	if peers, clients := lost.tryPorts(t, two); peers != http.StatusOK || clients != nil {
 		t.Fatalf("a member is answered %d, %v", peers, clients)
 	}
-	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + one.client}, TLS: c.program(t, "root"), Logger: zap.NewNop()}))(t)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + one.client}, TLS: c.clientConfig(t, "root"), Logger: zap.NewNop()}))(t)
 	defer client.Close()
 	id := uint64(pki.MemberOf(presented(t, lost.client)[0]))
 	stolen := lost.holdAsMember(t, two)
@@ -491,18 +491,18 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 		return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
 	})
 	refuses := func(m *securedMember) bool {
-		peers, clients := lost.opens(t, m)
+		peers, clients := lost.tryPorts(t, m)
 		return peers == http.StatusGone && clients != nil
 	}
 	testkit.Within(t, firstLife, "one refuses it", func() bool { return refuses(one) })
 	testkit.Within(t, firstLife, "two refuses it", func() bool { return refuses(two) })
-	stolen.areEnded(t)
+	stolen.expectClosed(t)
 	lost.instance = run(t, Inputs{Config: configured(t, lost.flags()...)})
 	var removed *RemovedError
 	if err := lost.wait(t); !errors.As(err, &removed) {
 		t.Errorf("it comes back, and does not hear that it was removed: %v", err)
 	}
-	thief := c.revokes(t)
+	thief := c.revokeClient(t)
 	testkit.Must(t, two.stop(t))
 	two.instance = run(t, Inputs{Config: configured(t, two.flags()...)})
 	two.ready(t)
@@ -510,7 +510,7 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 		t.Error("it is let in again after a restart")
 	}
 	for _, m := range []*securedMember{one, two} {
-		if _, err := m.greet(t, thief); err == nil {
+		if _, err := m.handshake(t, thief); err == nil {
 			t.Errorf("%s lets in a program whose certificate was revoked", m.name)
 		}
 	}

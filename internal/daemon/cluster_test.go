@@ -43,7 +43,7 @@ func TestMembersTrustEachOther(t *testing.T) {
 		args   []string
 	}{
 		"plain": {"http", nil},
-		"certificates of an authority": {"https", []string{
+		"certificates from a CA": {"https", []string{
 			"--peer-cert-file=" + a.File("peer.crt"), "--peer-key-file=" + a.File("peer.key"),
 			"--peer-trusted-ca-file=" + a.CertFile, "--peer-client-cert-auth", "--peer-cert-allowed-cn=peer",
 		}},

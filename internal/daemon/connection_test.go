@@ -22,7 +22,7 @@ func nextFrame[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) 
 
 func TestAConnectionIsSentItsLimitOfStreams(t *testing.T) {
 	d, a := startSecure(t, "--max-concurrent-streams=3")
-	conn, f := greeted(t, a, d.client(t))
+	conn, f := dialHTTP2(t, a, d.client(t))
 	settings := nextFrame(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })
 	if most, ok := settings.Value(http2.SettingMaxConcurrentStreams); !ok || most != 3 {
 		t.Errorf("%d streams, %v", most, ok)
@@ -51,7 +51,7 @@ func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
 		away  bool
 	}{{"1h", nil, true}, {"1ns", nil, false}, {"1h", []string{"http/1.1"}, false}} {
 		d := start(t, append(secureFlags(a, t.TempDir()), "--grpc-keepalive-min-time="+c.least)...)
-		conn, f := greeted(t, a, d.client(t), c.also...)
+		conn, f := dialHTTP2(t, a, d.client(t), c.also...)
 		testkit.Must(t, f.WriteSettingsAck())
 		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
 		pings, away := 0, false

@@ -87,7 +87,7 @@ func Run(ctx context.Context, in Inputs) error {
 		return err
 	}
 	if kind == datadir.Proxy {
-		return runProxy(ctx, p, nil)
+		return p.runProxy(ctx, nil)
 	}
 	if kind == datadir.Member && in.Config.Proxy.Mode != "off" {
 		p.logger.Warn("ignoring the proxy option because the data directory belongs to a member",
@@ -96,13 +96,13 @@ func Run(ctx context.Context, in Inputs) error {
 	if warning := lostSettings(in.Config); warning != "" {
 		p.logger.Warn(warning)
 	}
-	err = runMember(ctx, p)
+	err = p.runMember(ctx)
 	var full *bootstrap.FullError
 	if !errors.As(err, &full) || in.Config.Proxy.Fallback != "proxy" {
 		return err
 	}
 	p.logger.Warn("the discovered cluster is full; running as a proxy for it", "peer-urls", full.PeerURLs)
-	return runProxy(ctx, newProcess(in), full.PeerURLs)
+	return newProcess(in).runProxy(ctx, full.PeerURLs)
 }
 
 // KindOf returns whether a process with this configuration runs as a member or as a proxy, as far

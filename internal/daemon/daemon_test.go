@@ -137,8 +137,8 @@ func TestHTTPMayHavePortsOfItsOwn(t *testing.T) {
 	}
 }
 
-// held locks a member's database, as another server would.
-func held(t *testing.T, dir string) (release func()) {
+// lockDatabase locks a member's database, as another server would.
+func lockDatabase(t *testing.T, dir string) (release func()) {
 	t.Helper()
 	db := testkit.Value(os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0))(t)
 	testkit.Must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
@@ -149,7 +149,7 @@ func held(t *testing.T, dir string) (release func()) {
 func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, start(t, flags(dir)...).stop(t))
-	release := held(t, dir)
+	release := lockDatabase(t, dir)
 	port := filepath.Join(t.TempDir(), "metrics")
 	d := run(t, Inputs{Config: configured(t, flags(dir, "--listen-metrics-urls=unix://"+port)...)})
 	web := &http.Client{Transport: &http.Transport{DialContext: dialSocket(port), DisableKeepAlives: true}}
@@ -179,7 +179,7 @@ func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, start(t, flags(dir)...).stop(t))
-	held(t, dir)
+	lockDatabase(t, dir)
 	manager, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(dir)...), Notifier: notifier})
 	manager.expect(t, "STATUS=opening the database", "")
@@ -253,27 +253,27 @@ func TestAReloadTakesOverTheLevelAndNamesTheRest(t *testing.T) {
 	}
 }
 
-// brittle is a file system whose fsync can be made to fail.
-type brittle struct {
+// failingFS is a file system whose fsync can be made to fail.
+type failingFS struct {
 	vfs.OS
 	broken *atomic.Bool
 }
 
-func (b brittle) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
+func (b failingFS) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
 	f, err := b.OS.Open(name, flag, perm)
 	if err != nil {
 		return nil, err
 	}
-	return brittleFile{f, b.broken, name}, nil
+	return failingFile{f, b.broken, name}, nil
 }
 
-type brittleFile struct {
+type failingFile struct {
 	vfs.File
 	broken *atomic.Bool
 	name   string
 }
 
-func (f brittleFile) Datasync() error {
+func (f failingFile) Datasync() error {
 	if f.broken.Load() {
 		return &os.PathError{Op: "fdatasync", Path: f.name, Err: unix.EIO}
 	}
@@ -284,7 +284,7 @@ func TestAFailedSyncEndsItWithoutAnAcknowledgement(t *testing.T) {
 	dir := t.TempDir()
 	broken := &atomic.Bool{}
 	manager, notifier := newManager(t)
-	d := run(t, Inputs{Config: configured(t, flags(dir)...), Files: brittle{broken: broken}, Notifier: notifier})
+	d := run(t, Inputs{Config: configured(t, flags(dir)...), Files: failingFS{broken: broken}, Notifier: notifier})
 	d.ready(t)
 	c := d.dial(t)
 	testkit.Must(t, put(t, c, "before", "v"))
@@ -315,7 +315,7 @@ func TestAFailedSyncEndsItWithoutAnAcknowledgement(t *testing.T) {
 
 func TestAStopThatCannotWriteIsAFailure(t *testing.T) {
 	broken := &atomic.Bool{}
-	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Files: brittle{broken: broken}})
+	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Files: failingFS{broken: broken}})
 	d.ready(t)
 	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	broken.Store(true) // The WAL still has to write a commit index.

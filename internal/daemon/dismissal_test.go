@@ -21,17 +21,17 @@ import (
 	"kvd/internal/testkit"
 )
 
-// shows returns the TLS configuration of a client that has a copy of the member's certificate and
+// tlsConfig returns the TLS configuration of a client that has a copy of the member's certificate and
 // key.
-func (m *securedMember) shows(t *testing.T, cert string) *tls.Config {
+func (m *securedMember) tlsConfig(t *testing.T, cert string) *tls.Config {
 	t.Helper()
 	dir := filepath.Join(m.dir, pki.TLSDirectory)
 	own := testkit.Value(tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, pki.KeyFile)))(t)
 	return &tls.Config{Certificates: []tls.Certificate{own}, InsecureSkipVerify: true}
 }
 
-// heldOpen is a set of connections that their clients keep open.
-type heldOpen []net.Conn
+// openConns is a set of connections that their clients keep open.
+type openConns []net.Conn
 
 // hold opens a connection, completes one request on it, and leaves it open.
 func hold(t *testing.T, address string, as *tls.Config) net.Conn {
@@ -45,12 +45,12 @@ func hold(t *testing.T, address string, as *tls.Config) net.Conn {
 }
 
 // holdAsMember connects to both ports of another member with this member's current certificates.
-func (m *securedMember) holdAsMember(t *testing.T, other *securedMember) heldOpen {
+func (m *securedMember) holdAsMember(t *testing.T, other *securedMember) openConns {
 	t.Helper()
-	return heldOpen{hold(t, other.peer, m.shows(t, pki.PeerFile)), hold(t, other.client, m.shows(t, pki.ClientFile))}
+	return openConns{hold(t, other.peer, m.tlsConfig(t, pki.PeerFile)), hold(t, other.client, m.tlsConfig(t, pki.ClientFile))}
 }
 
-func (h heldOpen) areEnded(t *testing.T) {
+func (h openConns) expectClosed(t *testing.T) {
 	t.Helper()
 	for i, conn := range h {
 		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
@@ -66,7 +66,7 @@ func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testi
 	a := testkit.Value(pki.Open(c[0].files))(t)
 	key, text, err := pki.NewKey()
 	testkit.Must(t, err)
-	renewed := c.program(t, "app")
+	renewed := c.clientConfig(t, "app")
 	made := testkit.Value(a.SignClient(key.Public(), "app", 10*time.Second))(t)
 	first := testkit.Value(tls.X509KeyPair(made.Certificate, text))(t)
 	forgotten := hold(t, c[0].client, &tls.Config{Certificates: []tls.Certificate{first}, RootCAs: renewed.RootCAs})
@@ -85,7 +85,7 @@ func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testi
 	if late := time.Since(first.Leaf.NotAfter); late < 0 {
 		t.Errorf("it was sent away %v early", -late)
 	}
-	heldOpen{forgotten}.areEnded(t)
+	openConns{forgotten}.expectClosed(t)
 }
 
 // renewing returns the TLS configuration of a client that presents the certificates in first, and

@@ -41,8 +41,8 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 	}
 }
 
-// standingOf returns the handler that describes a member to "kvd cluster recover" and to its leader.
-func standingOf(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.MemberStatus {
+// memberStatusHandler returns the handler that describes a member to "kvd cluster recover" and to its leader.
+func memberStatusHandler(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.MemberStatus {
 	return func() peer.MemberStatus {
 		s := peer.MemberStatus{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
 		// These calls fail only if a leader truncates the log between them. The position is then

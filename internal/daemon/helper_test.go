@@ -158,44 +158,44 @@ func start(t testing.TB, args ...string) *instance {
 	return d
 }
 
-func (d *instance) ready(t testing.TB) {
+func (in *instance) ready(t testing.TB) {
 	t.Helper()
-	d.log.wait(t, "ready to serve client requests", 0)
+	in.log.wait(t, "ready to serve client requests", 0)
 }
 
 // stop stops the daemon and returns the result of Run.
-func (d *instance) stop(t testing.TB) error {
+func (in *instance) stop(t testing.TB) error {
 	t.Helper()
-	d.cancel()
-	return d.wait(t)
+	in.cancel()
+	return in.wait(t)
 }
 
-func (d *instance) wait(t testing.TB) error {
+func (in *instance) wait(t testing.TB) error {
 	t.Helper()
 	select {
-	case <-d.ended:
-		return d.err
+	case <-in.ended:
+		return in.err
 	case <-time.After(testkit.Timeout):
-		t.Fatalf("it does not end\n%s", d.log)
+		t.Fatalf("it does not end\n%s", in.log)
 		return nil
 	}
 }
 
 // client returns the daemon's client address.
-func (d *instance) client(t testing.TB) string {
+func (in *instance) client(t testing.TB) string {
 	t.Helper()
-	return field(d.log.wait(t, "ready to serve client requests", 0), "address")
+	return field(in.log.wait(t, "ready to serve client requests", 0), "address")
 }
 
 // url returns the named URL from the log line that lists the daemon's listeners.
-func (d *instance) url(t testing.TB, key string) string {
+func (in *instance) url(t testing.TB, key string) string {
 	t.Helper()
-	return strings.Trim(field(d.log.wait(t, "now serving peer/client/metrics", 0), key), "[]")
+	return strings.Trim(field(in.log.wait(t, "now serving peer/client/metrics", 0), key), "[]")
 }
 
-func (d *instance) dial(t testing.TB) *clientv3.Client {
+func (in *instance) dial(t testing.TB) *clientv3.Client {
 	t.Helper()
-	return dial(t, d.client(t))
+	return dial(t, in.client(t))
 }
 
 func dial(t testing.TB, address string) *clientv3.Client {

@@ -261,7 +261,7 @@ func (h *hostMove) vacated(address net.Addr) bool {
 
 // followHost waits until the host has an address for the member, and makes the member use it. See
 // watchHost for mayStop.
-func followHost(ctx context.Context, p *process, mayStop func(context.Context) bool) error {
+func (p *process) followHost(ctx context.Context, mayStop func(context.Context) bool) error {
 	configured := configuredAddress(p.config)
 	if !configured.IsValid() {
 		return nil

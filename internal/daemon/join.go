@@ -84,8 +84,8 @@ func (m *memberRole) join(ctx context.Context) error {
 // that is applied late is harmless.
 func proposeUntilApplied(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
 	for timeout := minPublishTimeout; ; timeout = min(2*timeout, maxPublishTimeout) {
-		try, cancel := context.WithTimeout(ctx, timeout)
-		err := propose(try)
+		attempt, cancel := context.WithTimeout(ctx, timeout)
+		err := propose(attempt)
 		cancel()
 		switch {
 		case err == nil, errors.Is(err, replica.ErrStopped), ctx.Err() != nil:

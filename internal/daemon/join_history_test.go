@@ -230,7 +230,7 @@ func TestARejoinAsksTheInitialCluster(t *testing.T) {
 	t.Parallel()
 	h := newThreeHosts(t)
 	if _, err := QueryInitialCluster(t.Context(), h.config(t, 2), 0); err == nil || !strings.Contains(err.Error(), h.urls[1]) {
-		t.Errorf("nobody runs: %v", err)
+		t.Errorf("no member is running: %v", err)
 	}
 	h.run(t, 1, "--initial-cluster=m1="+h.urls[1]).ready(t) // as after force-new-cluster
 	if members, err := QueryInitialCluster(t.Context(), h.config(t, 2), 0); err != nil || len(members) != 1 {
@@ -273,7 +273,7 @@ func TestOptionsThatTheDataOverrulesAreWarnedOf(t *testing.T) {
 	purged.log.wait(t, serving, 0)
 	const lost = "the configuration has none of its settings"
 	if !purged.log.has("the cluster knows this member at "+h.urls[0]) || !purged.log.has(lost) || !strings.Contains(checked(configured(t, flags(h.dirs[0])...)), lost) {
-		t.Error("nobody says that the settings are gone")
+		t.Error("the lost settings are not reported")
 	}
 	if again.log.has("the cluster knows this member at") {
 		t.Error("a member that has not moved is warned")

@@ -71,12 +71,12 @@ func (m *memberRole) awaitEnd(ctx context.Context) error {
 	case <-ctx.Done():
 		return nil
 	}
-	last := time.Now().Add(successorTimeout)
+	deadline := time.Now().Add(successorTimeout)
 	for {
 		if clock.Sleep(ctx, removalGrace) != nil {
 			return nil
 		}
-		if !time.Now().Before(last) || !m.cluster.waitForSuccessor(ctx) {
+		if !time.Now().Before(deadline) || !m.cluster.waitForSuccessor(ctx) {
 			return m.removedError()
 		}
 	}

@@ -20,10 +20,10 @@ func (s *settings) rangeMemory() int64 {
 	return s.limit.OptionBudget(s.config.Given("range-memory-bytes"), s.config.Limits.RangeBytes, memlimit.RangesDivisor)
 }
 
-// rangeRoom returns a function that reports how much of rangeMemory is currently available. Unless
+// availableRangeBytes returns a function that reports how much of rangeMemory is currently available. Unless
 // the operator has set range-memory-bytes, the available amount shrinks to a quarter as the index
 // grows from half of its quota to the full quota.
-func (s *settings) rangeRoom() func() int64 {
+func (s *settings) availableRangeBytes() func() int64 {
 	budget := s.rangeMemory()
 	heap := s.limit.Heap
 	if heap == 0 || s.config.Given("range-memory-bytes") {

@@ -42,8 +42,8 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 			t.Error("admitted requests can fill the queue of proposals, and then small ones are refused")
 		}
 	}
-	if p.indexBytes.Store(0); p.rangeRoom()() != l.Heap/4 {
-		t.Errorf("beside a small index, ranges have %d bytes", p.rangeRoom()())
+	if p.indexBytes.Store(0); p.availableRangeBytes()() != l.Heap/4 {
+		t.Errorf("beside a small index, ranges have %d bytes", p.availableRangeBytes()())
 	}
 }
 

@@ -69,7 +69,7 @@ func (p *process) readSystemUsers(c *config.Config) (*credential.SystemUsers, er
 	users, err := credential.ParseSystemUsers(table)
 	if err == nil {
 		p.systemUsers = table
-		warnUnseen(users, p.logger)
+		warnAboutUnmatchableUsers(users, p.logger)
 	}
 	return users, err
 }
@@ -120,8 +120,8 @@ func atDefaultEndpoint(port *listen.Port) bool {
 	return ok && at.Port == 2379 && (at.IP == nil || at.IP.IsUnspecified() || at.IP.Equal(net.IPv4(127, 0, 0, 1)))
 }
 
-// warnUnseen warns about users in system-users that the member cannot identify.
-func warnUnseen(users *credential.SystemUsers, log *slog.Logger) {
+// warnAboutUnmatchableUsers warns about users in system-users that the member cannot identify.
+func warnAboutUnmatchableUsers(users *credential.SystemUsers, log *slog.Logger) {
 	uidMap, err := os.ReadFile("/proc/self/uid_map")
 	if err != nil {
 		uidMap = []byte("0 0 4294967295") // The kernel has no user namespaces.

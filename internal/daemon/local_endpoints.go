@@ -38,15 +38,15 @@ type localEndpoint struct {
 }
 
 // endpoints returns the endpoints of the CA's admin API.
-func (c *builtinCA) endpoints() (rows []localEndpoint) {
+func (c *builtinCA) endpoints() (endpoints []localEndpoint) {
 	for _, e := range c.admin.Endpoints() {
 		access := writeAccess
 		if e.ReadOnly {
 			access = readAccess
 		}
-		rows = append(rows, localEndpoint{e.Pattern, access, jsonHandler(e.Handle)})
+		endpoints = append(endpoints, localEndpoint{e.Pattern, access, jsonHandler(e.Handle)})
 	}
-	return rows
+	return endpoints
 }
 
 // localEndpoints returns all endpoints that a member serves only on its local socket. Every such
@@ -59,14 +59,14 @@ func localEndpoints(c certManager, restarts *restart.Coordinator, link http.Hand
 // authorizeEndpoints returns the handlers by pattern, each wrapped in the check of its access rule.
 func authorizeEndpoints(table []localEndpoint, view func() *state.View, hasJoined func() bool) map[string]http.HandlerFunc {
 	handlers := map[string]http.HandlerFunc{}
-	for _, row := range table {
-		handlers[row.pattern] = func(w http.ResponseWriter, r *http.Request) {
+	for _, endpoint := range table {
+		handlers[endpoint.pattern] = func(w http.ResponseWriter, r *http.Request) {
 			joined := hasJoined() // Ask first, so that the view is no older than the answer.
-			if status, why := row.access.deny(view().Users, joined, listen.UserOf(r)); why != "" {
+			if status, why := endpoint.access.deny(view().Users, joined, listen.UserOf(r)); why != "" {
 				http.Error(w, why, status)
 				return
 			}
-			row.serve(w, r)
+			endpoint.serve(w, r)
 		}
 	}
 	return handlers

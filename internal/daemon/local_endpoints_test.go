@@ -27,7 +27,7 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 1)
 	m := c[0]
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.program(t, "root"), DisableKeepAlives: true}}
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.clientConfig(t, "root"), DisableKeepAlives: true}}
 	walkLocalEndpoints(func(method, path string) {
 		r := testkit.Value(http.NewRequestWithContext(t.Context(), method, "https://"+m.client+path, nil))(t)
 		if status, _, _ := roundTrip(t, web, r); status != http.StatusNotFound {

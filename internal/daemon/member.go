@@ -49,7 +49,7 @@ type memberRole struct {
 	transport   *peer.Transport
 	replica     *replica.Replica
 	cluster     *cluster
-	split       *splitWatch
+	splitBrain  *splitBrainWatch
 	hub         *watch.Hub
 	api         *api.Server
 	maintenance *maintenance.Manager
@@ -64,8 +64,8 @@ type memberRole struct {
 }
 
 // runMember runs a member until ctx is canceled or the member fails.
-func runMember(ctx context.Context, p *process) (err error) {
-	p.settings.openBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
+func (p *process) runMember(ctx context.Context) (err error) {
+	p.settings.initBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
 	m := &memberRole{
 		process: p,
 		info:    memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)},
@@ -76,11 +76,11 @@ func runMember(ctx context.Context, p *process) (err error) {
 	defer m.threads.Restore()
 	defer markRestartable(m.logger)()
 	rejoin := newAutoRejoin(p, m.info.notices)
-	defer func() { err = rejoin.ended(err) }()
+	defer func() { err = rejoin.exitError(err) }()
 	if err := rejoin.beforeListen(ctx, p); err != nil {
 		return m.abortStart(ctx, err)
 	}
-	if err := followHost(ctx, p, m.mayStop); err != nil {
+	if err := p.followHost(ctx, m.mayStop); err != nil {
 		return m.abortStart(ctx, err)
 	}
 	if err := m.listen(ctx); err != nil {
@@ -103,7 +103,7 @@ func runMember(ctx context.Context, p *process) (err error) {
 	}
 	m.prepared.Store(true)
 	saveRecord(m.config, datadir.Member, m.logger)
-	return m.end(ctx, m.serve(ctx, m.newRejoinHelper(rejoin.host)))
+	return m.shutDown(ctx, m.serve(ctx, m.newRejoinHelper(rejoin.host)))
 }
 
 // listen loads the credentials and opens the ports. If it succeeds, the caller must close the
@@ -201,11 +201,11 @@ func (m *memberRole) prepare(ctx context.Context) error {
 	return m.checkStart(ctx)
 }
 
-// end shuts down a member that has been serving. How it does so depends on err, the reason for the
+// shutDown shuts down a member that has been serving. How it does so depends on err, the reason for the
 // shutdown.
-func (m *memberRole) end(ctx context.Context, err error) error {
-	var refused *ConfigError
-	if errors.As(err, &refused) {
+func (m *memberRole) shutDown(ctx context.Context, err error) error {
+	var configErr *ConfigError
+	if errors.As(err, &configErr) {
 		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))
 	}
 	var removed *RemovedError

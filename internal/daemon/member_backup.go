@@ -53,7 +53,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	}
 	disk := cmp.Or(m.config.Member.WALDir, filepath.Dir(m.opened.Store.Path()))
 	m.opened.Log.Reserve(c.KeepLog, func() uint64 {
-		if err := checkFreeSpace(disk, 0, backupSpare); errors.Is(err, errNoSpace) {
+		if err := checkFreeSpace(disk, 0, backupReserve); errors.Is(err, errNoSpace) {
 			return math.MaxUint64 // A gap in the backup is better than a full disk.
 		}
 		return sender.Delivered()
@@ -69,8 +69,8 @@ func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
 			continue
 		}
 		for _, url := range other.PeerURLs {
-			standing, _ := m.transport.Client().MemberStatus(ctx, url) // zero on error, as for etcd
-			if standing.EncryptsBackup {
+			status, _ := m.transport.Client().MemberStatus(ctx, url) // zero on error, as for etcd
+			if status.EncryptsBackup {
 				return fmt.Errorf("member %s encrypts the backup, but this member has no backup-key-file; "+
 					"set that option on all members or on none", other.Name)
 			}
@@ -79,9 +79,9 @@ func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
 	return nil
 }
 
-// backupSpare is the free disk space below which the member stops retaining WAL segments for the
+// backupReserve is the free disk space below which the member stops retaining WAL segments for the
 // backup.
-const backupSpare = 1 << 30
+const backupReserve = 1 << 30
 
 // newChildRunner returns the runner for a member's backup verifications and restore previews. root
 // is Inputs.Root.

@@ -33,22 +33,22 @@ type liveMember struct {
 }
 
 // httpMember returns the callbacks through which the HTTP API reads the member's state.
-func (a *memberInfo) httpMember() httpapi.Member {
+func (i *memberInfo) httpMember() httpapi.Member {
 	return httpapi.Member{
-		Versions:      a.versions,
-		Alarms:        a.alarms,
-		Leader:        a.hasLeader,
-		Learner:       a.learner,
-		Symptoms:      a.symptoms,
-		Authenticates: a.authEnabled,
-		Read:          a.probe,
-		Vars:          map[string]func() any{"raft.status": a.raftStatus},
+		Versions:      i.versions,
+		Alarms:        i.alarms,
+		Leader:        i.hasLeader,
+		Learner:       i.learner,
+		Symptoms:      i.symptoms,
+		Authenticates: i.authEnabled,
+		Read:          i.probe,
+		Vars:          map[string]func() any{"raft.status": i.raftStatus},
 	}
 }
 
-func (a *memberInfo) versions() httpapi.Versions {
+func (i *memberInfo) versions() httpapi.Versions {
 	v := httpapi.Versions{Server: member.EtcdVersion}
-	live := a.live.Load()
+	live := i.live.Load()
 	if live == nil {
 		return v
 	}
@@ -59,8 +59,8 @@ func (a *memberInfo) versions() httpapi.Versions {
 	return v
 }
 
-func (a *memberInfo) alarms() []string {
-	live := a.live.Load()
+func (i *memberInfo) alarms() []string {
+	live := i.live.Load()
 	if live == nil {
 		return nil
 	}
@@ -71,31 +71,31 @@ func (a *memberInfo) alarms() []string {
 	return names
 }
 
-func (a *memberInfo) symptoms() symptom.List {
-	live := a.live.Load()
+func (i *memberInfo) symptoms() symptom.List {
+	live := i.live.Load()
 	if live == nil {
 		return nil
 	}
-	return symptom.Merge(live.Status().Condition.Symptoms(), a.warnings())
+	return symptom.Merge(live.Status().Condition.Symptoms(), i.warnings())
 }
 
 // warnings returns the symptoms that are detected outside the replica. They are only reported: the
 // replica, the restart coordinator and the autopilot never see them.
-func (a *memberInfo) warnings() symptom.List {
-	live := a.live.Load()
+func (i *memberInfo) warnings() symptom.List {
+	live := i.live.Load()
 	if live == nil {
 		return nil
 	}
 	return symptom.Merge(live.disks.symptoms(), live.transport.Symptoms())
 }
 
-func (a *memberInfo) hasLeader() bool {
-	live := a.live.Load()
+func (i *memberInfo) hasLeader() bool {
+	live := i.live.Load()
 	return live != nil && live.Status().Leader != 0
 }
 
-func (a *memberInfo) learner() bool {
-	live := a.live.Load()
+func (i *memberInfo) learner() bool {
+	live := i.live.Load()
 	if live == nil {
 		return false
 	}
@@ -104,16 +104,16 @@ func (a *memberInfo) learner() bool {
 }
 
 // authEnabled reports whether authentication is enabled.
-func (a *memberInfo) authEnabled() bool {
-	live := a.live.Load()
+func (i *memberInfo) authEnabled() bool {
+	live := i.live.Load()
 	return live != nil && live.View().Users.Enabled()
 }
 
 // probe reads one key as a client would, with either a serializable or a linearizable read.
-func (a *memberInfo) probe(ctx context.Context, serializable bool) error {
-	live := a.live.Load()
+func (i *memberInfo) probe(ctx context.Context, serializable bool) error {
+	live := i.live.Load()
 	if live == nil {
-		return fmt.Errorf("the member is not open yet: %s", a.status.last())
+		return fmt.Errorf("the member is not open yet: %s", i.status.last())
 	}
 	_, _, err := live.services.Range(ctx, &pb.RangeRequest{
 		Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1, Serializable: serializable,
@@ -122,8 +122,8 @@ func (a *memberInfo) probe(ctx context.Context, serializable bool) error {
 }
 
 // raftStatus returns the Raft status in etcd's format.
-func (a *memberInfo) raftStatus() any {
-	live := a.live.Load()
+func (i *memberInfo) raftStatus() any {
+	live := i.live.Load()
 	if live == nil {
 		return nil
 	}

@@ -38,7 +38,7 @@ func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
 	}
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	if err == nil && note != nil && note.Member == m.opened.ID {
-		p.Joined = func() { forgetRejoin(m.config.Member.DataDir, m.logger) }
+		p.Joined = func() { removeRejoinMarker(m.config.Member.DataDir, m.logger) }
 		if note.Promote {
 			// A promotion request to the leader would need an administrator's token when
 			// authentication is enabled, so the member proposes the change directly.
@@ -55,8 +55,8 @@ func (m *memberRole) renewLease(ctx context.Context, id lease.ID) error {
 	return err
 }
 
-// forgetRejoin completes "kvd member rejoin" by removing its marker file.
-func forgetRejoin(dataDir string, logger *slog.Logger) {
+// removeRejoinMarker completes "kvd member rejoin" by removing its marker file.
+func removeRejoinMarker(dataDir string, logger *slog.Logger) {
 	if err := bootstrap.ForgetRejoin(dataDir); err != nil {
 		logger.Warn("failed to remove the marker file of 'kvd member rejoin' from the data directory; remove it manually", "error", err)
 	}
@@ -93,20 +93,20 @@ type maintenancePeers struct {
 }
 
 // Version implements maintenance.Others.
-func (o maintenancePeers) Version(ctx context.Context, of member.Member) (string, error) {
-	v, err := firstResponse(ctx, of.PeerURLs, o.client.Versions)
+func (p maintenancePeers) Version(ctx context.Context, of member.Member) (string, error) {
+	v, err := firstResponse(ctx, of.PeerURLs, p.client.Versions)
 	return v.Server, err
 }
 
 // Report implements maintenance.Others.
-func (o maintenancePeers) Report(ctx context.Context, of member.Member) (member.Report, error) {
-	return firstResponse(ctx, of.PeerURLs, o.client.Report)
+func (p maintenancePeers) Report(ctx context.Context, of member.Member) (member.Report, error) {
+	return firstResponse(ctx, of.PeerURLs, p.client.Report)
 }
 
 // Barrier implements maintenance.Others. It uses the only peer request that etcd serves with a
 // linearizable read.
-func (o maintenancePeers) Barrier(ctx context.Context, of member.Member) error {
-	_, err := firstResponse(ctx, of.PeerURLs, o.client.DowngradeEnabled)
+func (p maintenancePeers) Barrier(ctx context.Context, of member.Member) error {
+	_, err := firstResponse(ctx, of.PeerURLs, p.client.DowngradeEnabled)
 	return err
 }
 
@@ -130,6 +130,6 @@ func firstResponse[T any](ctx context.Context, urls []string, call func(context.
 }
 
 // HashKV implements maintenance.Others.
-func (o maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int64) (member.Hash, error) {
-	return o.client.HashKV(ctx, of.PeerURLs, o.cluster, rev)
+func (p maintenancePeers) HashKV(ctx context.Context, of member.Member, rev int64) (member.Hash, error) {
+	return p.client.HashKV(ctx, of.PeerURLs, p.cluster, rev)
 }

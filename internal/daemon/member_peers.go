@@ -16,14 +16,14 @@ import (
 	"kvd/internal/state/member"
 )
 
-// otherMembers implements api.Peers, through which the API server reaches other members.
-type otherMembers struct {
+// apiPeers implements api.Peers, through which the API server reaches other members.
+type apiPeers struct {
 	*peer.Client
 	transport *peer.Transport
 }
 
 // ActiveSince implements api.Peers.
-func (o otherMembers) ActiveSince(id member.ID) time.Time { return o.transport.ActiveSince(id) }
+func (o apiPeers) ActiveSince(id member.ID) time.Time { return o.transport.ActiveSince(id) }
 
 // peerHandlers returns the handlers for peer requests other than Raft messages.
 func (m *memberRole) peerHandlers() peer.Handlers {
@@ -37,8 +37,8 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Renew:        m.api.RenewLocal,
 		TimeToLive:   m.api.TimeToLiveLocal,
 		Restarts:     m.restarts,
-		MemberStatus: standingOf(m.replica, m.opened.Log, m.config),
-		Side:         m.split.exchange,
+		MemberStatus: memberStatusHandler(m.replica, m.opened.Log, m.config),
+		Side:         m.splitBrain.exchange,
 
 		TokensInUse: m.exportTokensInUse,
 	}
@@ -88,14 +88,14 @@ func flushUnlessHung(ctx context.Context, r *replica.Replica) error {
 
 // servePeers starts the transport and serves the peer ports.
 func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
-	m.transport.OnRemovalReport(m.split.reports.add)
+	m.transport.OnRemovalReport(m.splitBrain.reports.add)
 	m.services.start("transport", func(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		var removed error
 		var checking sync.WaitGroup
 		checking.Go(func() {
-			removed = m.split.reports.run(ctx)
+			removed = m.splitBrain.reports.run(ctx)
 			cancel() // A removed member must commit nothing while it shuts down.
 		})
 		err := m.transport.Run(ctx)
@@ -103,7 +103,7 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 		checking.Wait()
 		return cmp.Or(removed, err)
 	})
-	m.services.start("split-brain check", m.split.run)
+	m.services.start("split-brain check", m.splitBrain.run)
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
 	peer.HandlePins(mux, m.cluster.pilot.Pin)

@@ -99,7 +99,7 @@ func (p surveyPeers) State(ctx context.Context, m member.Member) (rolling.Member
 }
 
 // newCoordinator creates the restart coordinator of a member.
-func newCoordinator(m *memberRole) *restart.Coordinator {
+func (m *memberRole) newCoordinator() *restart.Coordinator {
 	request := func(ctx context.Context, to member.Member, r rolling.Request) error {
 		_, err := firstResponse(ctx, to.PeerURLs, func(ctx context.Context, url string) (struct{}, error) {
 			return struct{}{}, m.transport.Client().RequestRestart(ctx, url, m.opened.Cluster, r)
@@ -115,7 +115,7 @@ func newCoordinator(m *memberRole) *restart.Coordinator {
 		Check:          m.in.CheckUnit,
 		Restart:        m.in.RestartUnit,
 		Role:           m.cluster.pilot.Role,
-		IsDisputed:     func() bool { return len(m.split.reports.current()) > 0 },
+		IsDisputed:     func() bool { return len(m.splitBrain.reports.current()) > 0 },
 		Supervised:     m.in.Notifier.Supervised(),
 		Logger:         m.logger,
 		Registry:       m.registry,

@@ -42,7 +42,7 @@ func (m *memberRole) connect() (err error) {
 		Replica: m.replica,
 		Peers:   surveyPeers{m.transport, m},
 	}
-	m.cluster.pilot = newPilot(m)
+	m.cluster.pilot = m.newPilot()
 	m.auth.passwords.Processors = m.processors
 	m.hub = watch.New(m.settings.watchOptions(m.processors), func() *mvcc.View { return m.replica.View().Keys }, m.logger, m.registry)
 	tracing, err := m.startTracing(context.Background())
@@ -51,10 +51,10 @@ func (m *memberRole) connect() (err error) {
 	}
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
 		Memory:            m.settings.memory,
-		CurrentRangeBytes: m.settings.rangeRoom(),
+		CurrentRangeBytes: m.settings.availableRangeBytes(),
 		Processors:        m.processors,
 		Member:            m.replica,
-		Peers:             otherMembers{m.transport.Client(), m.transport},
+		Peers:             apiPeers{m.transport.Client(), m.transport},
 		Hub:               m.hub,
 		Store:             m.opened.Store,
 		Passwords:         m.auth.passwords,
@@ -79,8 +79,8 @@ func (m *memberRole) connect() (err error) {
 	m.cluster.pilot.Changer = m.api.Membership()
 	forCA := caCluster{m.api.Membership(), m.cluster.surveyor, m.replica, m.api, m.config}
 	m.certificates.connect(m.opened.ID, forCA, m.transport.Client())
-	m.restarts = newCoordinator(m)
-	m.split = newSplitWatch(m)
+	m.restarts = m.newCoordinator()
+	m.splitBrain = newSplitBrainWatch(m)
 	handlers := m.peerHandlers()
 	handlers.History = m.history
 	markCopy := func(index uint64) error { return m.maintenance.MarkCopy(index) } // The manager is created below.
@@ -160,7 +160,7 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.auth.keepTokensInUse(m.services, layout.Paths().Own, m.logger)
 	m.services.start("watch hub", m.hub.Run)
 	m.services.start("disk monitor", m.space.disks.run)
-	locator, err := newLocator(m)
+	locator, err := m.newLocator()
 	if err != nil {
 		return err
 	}
@@ -168,7 +168,7 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	m.certificates.start(m.services, m.registry, rejoins, locator)
 	m.services.start("locator", locator.Run)
 	m.services.start("token exchange", m.importTokensInUse)
-	if err := m.split.reports.checkStart(ctx); err != nil {
+	if err := m.splitBrain.reports.checkStart(ctx); err != nil {
 		return err
 	}
 	if err := m.watchHistory(ctx); err != nil {

@@ -54,7 +54,7 @@ func (m *memberRole) registerMetrics() {
 		c.families = append(c.families, topic...)
 	}
 	m.registry.MustRegister(c)
-	registerAbsent(m.registry)
+	registerCompatibilityMetrics(m.registry)
 }
 
 // Describe implements prometheus.Collector.

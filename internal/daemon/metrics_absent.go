@@ -6,10 +6,10 @@ import (
 	"kvd/internal/base/metric"
 )
 
-// registerAbsent registers etcd metrics that have no counterpart in kvd, such as those of the v2
+// registerCompatibilityMetrics registers etcd metrics that have no counterpart in kvd, such as those of the v2
 // store and the gRPC proxy. etcd exports them in every process, and dashboards and alerts expect
 // them, so kvd exports them as 0.
-func registerAbsent(registry prometheus.Registerer) {
+func registerCompatibilityMetrics(registry prometheus.Registerer) {
 	f := metric.In(registry)
 	f.Counter("etcd_server_heartbeat_send_failures_total",
 		"Heartbeats that the leader sent late. Exported for compatibility with etcd; always 0.")

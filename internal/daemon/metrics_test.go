@@ -17,11 +17,11 @@ import (
 )
 
 // metrics returns the member's metrics, keyed by name and labels.
-func (d *instance) metrics(t *testing.T) map[string]float64 {
+func (in *instance) metrics(t *testing.T) map[string]float64 {
 	t.Helper()
-	at := d.url(t, "listen-metrics-urls")
+	at := in.url(t, "listen-metrics-urls")
 	if at == "" {
-		at = "http://" + d.client(t)
+		at = "http://" + in.client(t)
 	}
 	status, _, text := httpGet(t, at+"/metrics")
 	if status != http.StatusOK {
@@ -39,13 +39,13 @@ func (d *instance) metrics(t *testing.T) map[string]float64 {
 	return all
 }
 
-// shows waits until the member's metrics have the given values. It has to wait because a member
+// expectMetrics waits until the member's metrics have the given values. It has to wait because a member
 // that is ready may still be setting the cluster version and writing to its database.
-func (d *instance) shows(t *testing.T, want map[string]float64) {
+func (in *instance) expectMetrics(t *testing.T, want map[string]float64) {
 	t.Helper()
 	for limit := time.Now().Add(testkit.Timeout); ; time.Sleep(5 * time.Millisecond) {
 		var wrong []string
-		got := d.metrics(t)
+		got := in.metrics(t)
 		for name, value := range want {
 			if now, shown := got[name]; !shown || now != value {
 				wrong = append(wrong, fmt.Sprintf("%s is %v (shown: %v), want %v", name, now, shown, value))
@@ -74,7 +74,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 	status, err := maintenance.Status(t.Context(), &pb.StatusRequest{})
 	did(status, err)
 	id := strconv.FormatUint(status.Header.MemberId, 16)
-	d.shows(t, map[string]float64{
+	d.expectMetrics(t, map[string]float64{
 		`etcd_server_id{server_id="` + id + `"}`:                                              1,
 		`etcd_network_known_peers{Local="` + id + `",Remote="` + id + `"}`:                    1,
 		`etcd_server_version{server_version="3.7.5"}`:                                         1,
@@ -123,7 +123,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 	if !errors.Is(err, io.EOF) {
 		t.Fatal(err)
 	}
-	d.shows(t, map[string]float64{
+	d.expectMetrics(t, map[string]float64{
 		"etcd_debugging_mvcc_current_revision":                                          6,
 		"etcd_debugging_mvcc_compact_revision":                                          5,
 		"etcd_debugging_mvcc_keys_total":                                                1,
@@ -164,7 +164,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 
 	testkit.Must(t, d.stop(t))
 	d = start(t, flags(dir)...)
-	d.shows(t, map[string]float64{ // Counters restart from zero, but stored values do not.
+	d.expectMetrics(t, map[string]float64{ // Counters restart from zero, but stored values do not.
 		"etcd_debugging_mvcc_current_revision":                               6,
 		"etcd_debugging_mvcc_compact_revision":                               5,
 		"etcd_debugging_mvcc_keys_total":                                     1,

@@ -39,7 +39,7 @@ type settings struct {
 	config     *config.Config
 	limit      memlimit.Limit
 	capacity   memlimit.Capacity
-	memory     admission.Memory // budgets for client requests and responses; see openBudgets
+	memory     admission.Memory // budgets for client requests and responses; see initBudgets
 	indexBytes atomic.Int64     // the size of a member's index at the last poll
 }
 

@@ -94,9 +94,9 @@ func (p *plaintextPeers) run(ctx context.Context, known func() pki.Membership, l
 		if clock.Sleep(ctx, pause) != nil {
 			return nil
 		}
-		over := !slices.ContainsFunc(known().Members(), isPlain)
+		allUseTLS := !slices.ContainsFunc(known().Members(), isPlain)
 		switch {
-		case !over:
+		case !allUseTLS:
 			pause = plaintextInterval
 		case pause != plaintextGrace:
 			pause = plaintextGrace

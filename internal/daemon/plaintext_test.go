@@ -19,19 +19,19 @@ import (
 	"kvd/internal/transport/listen"
 )
 
-// bare is a listener that only has an address, because tests must not listen on external
+// fakeListener is a listener that only has an address, because tests must not listen on external
 // interfaces.
-type bare struct {
+type fakeListener struct {
 	net.Listener
 	addr net.Addr
 }
 
-func (b bare) Addr() net.Addr { return b.addr }
+func (b fakeListener) Addr() net.Addr { return b.addr }
 
 func portAt(scheme, ip string) *listen.Port {
-	p := &listen.Port{URL: url.URL{Scheme: scheme}, Listener: bare{addr: &net.TCPAddr{IP: net.ParseIP(ip), Port: 2379}}}
+	p := &listen.Port{URL: url.URL{Scheme: scheme}, Listener: fakeListener{addr: &net.TCPAddr{IP: net.ParseIP(ip), Port: 2379}}}
 	if scheme == "unix" {
-		p.Listener = bare{addr: &net.UnixAddr{Name: "/run/kvd", Net: "unix"}}
+		p.Listener = fakeListener{addr: &net.UnixAddr{Name: "/run/kvd", Net: "unix"}}
 	}
 	return p
 }

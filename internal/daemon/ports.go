@@ -137,7 +137,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		p.ports.close()
 		return err
 	}
-	p.tls.follow(p.services, p.registry)
+	p.tls.startWatching(p.services, p.registry)
 	return nil
 }
 
@@ -171,15 +171,15 @@ func assignSockets(sockets systemd.Sockets, c *config.Config, move *hostMove, lo
 					listen.ErrMismatch, name, err)
 			}
 			byOption[option] = append(byOption[option], file)
-			warnOfAbsentAddress(address, log)
+			warnIfAddressAbsent(address, log)
 		}
 	}
 	return byOption, nil
 }
 
-// warnOfAbsentAddress warns if a socket is bound to an address that this host does not have. With
+// warnIfAddressAbsent warns if a socket is bound to an address that this host does not have. With
 // FreeBind=, systemd binds such a socket without an error, but no client can reach it.
-func warnOfAbsentAddress(address net.Addr, log *slog.Logger) {
+func warnIfAddressAbsent(address net.Addr, log *slog.Logger) {
 	tcp, ok := address.(*net.TCPAddr)
 	if !ok {
 		return

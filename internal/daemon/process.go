@@ -108,7 +108,7 @@ func (p *process) run(ctx context.Context, r role) error {
 			if err != nil {
 				return p.rootCause(err)
 			}
-			report.becomeReady(p.ready(ctx, r))
+			report.becomeReady(p.announceReady(ctx, r))
 			reload = p.in.Reload
 		case now := <-tick.C:
 			r.poll(ctx)
@@ -139,8 +139,8 @@ func (p *process) rootCause(err error) error {
 	}
 }
 
-// ready announces that the process serves clients, and returns the status line that it sent.
-func (p *process) ready(ctx context.Context, r role) (line string) {
+// announceReady announces that the process serves clients, and returns the status line that it sent.
+func (p *process) announceReady(ctx context.Context, r role) (line string) {
 	traffic := "grpc+http"
 	if len(p.ports.http) > 0 {
 		traffic = "grpc"
@@ -184,7 +184,7 @@ func (p *process) logTraffic(ports listen.Ports, traffic string) {
 // files. It reads the TLS files again even if their names are unchanged. An invalid configuration
 // changes nothing. Changed options that require a restart are logged on every reload until the
 // restart happens. reload returns the status line that it sent at the end.
-func (p *process) reload(ctx context.Context, again Reload, r role) (line string) {
+func (p *process) reload(ctx context.Context, next Reload, r role) (line string) {
 	if err := p.in.Notifier.Reloading("reloading the configuration"); err != nil {
 		p.logger.Warn("failed to notify the service manager of the reload", "error", err)
 	}
@@ -194,28 +194,28 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (line string
 			p.logger.Warn("failed to notify the service manager that the reload has finished", "error", err)
 		}
 	}()
-	if again.Err != nil {
+	if next.Err != nil {
 		p.logger.LogAttrs(ctx, slog.LevelError, "failed to reload the configuration; the previous configuration stays in effect",
-			systemd.Message(systemd.MessageReloadRejected), slog.Any("error", again.Err))
+			systemd.Message(systemd.MessageReloadRejected), slog.Any("error", next.Err))
 		return line
 	}
-	p.tls.reload(ctx, again.Config)
-	_, later := config.Changes(p.in.Config, again.Config)
+	p.tls.reload(ctx, next.Config)
+	_, needRestart := config.Changes(p.in.Config, next.Config)
 	changed := []string{}
-	if p.reloadSystemUsers(again.Config) {
+	if p.reloadSystemUsers(next.Config) {
 		changed = append(changed, "system-users")
 	}
-	was := p.in.Logger.Level()
-	is := again.Config.Log.Level
-	if was != is {
+	oldLevel := p.in.Logger.Level()
+	newLevel := next.Config.Log.Level
+	if oldLevel != newLevel {
 		changed = append(changed, "log-level")
 	}
-	p.in.Logger.SetLevel(min(was, is)) // Use the more verbose level, so that the change itself is logged.
-	defer p.in.Logger.SetLevel(is)
+	p.in.Logger.SetLevel(min(oldLevel, newLevel)) // Use the more verbose level, so that the change itself is logged.
+	defer p.in.Logger.SetLevel(newLevel)
 	p.logger.LogAttrs(ctx, slog.LevelInfo, "reloaded the configuration",
 		systemd.Message(systemd.MessageReloaded), slog.Any("changed", changed))
-	if len(later) > 0 {
-		p.logger.Warn("some changes need a restart", "options", later)
+	if len(needRestart) > 0 {
+		p.logger.Warn("some changes need a restart", "options", needRestart)
 	}
 	return line
 }

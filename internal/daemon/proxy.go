@@ -35,8 +35,8 @@ type proxyRole struct {
 
 // runProxy runs a proxy until ctx is canceled. discovered holds additional peer URLs of the
 // cluster, if discovery found any.
-func runProxy(ctx context.Context, p *process, discovered []string) error {
-	p.settings.openBudgets(p.settings.limit.ProxyResponseLimits(), p.logger, p.registry)
+func (p *process) runProxy(ctx context.Context, discovered []string) error {
+	p.settings.initBudgets(p.settings.limit.ProxyResponseLimits(), p.logger, p.registry)
 	r := &proxyRole{process: p}
 	if err := r.listen(ctx, discovered); err != nil {
 		r.status.set("not started: " + err.Error())
@@ -133,9 +133,9 @@ func findBySRV(ctx context.Context, peers *proxy.Peers, srv bootstrap.SRV) ([]st
 	if err == nil {
 		return urls, nil
 	}
-	urls, problem := srv.ClientURLs(ctx, nil)
-	if problem != nil {
-		return nil, errors.Join(err, problem)
+	urls, srvErr := srv.ClientURLs(ctx, nil)
+	if srvErr != nil {
+		return nil, errors.Join(err, srvErr)
 	}
 	return urls, nil
 }

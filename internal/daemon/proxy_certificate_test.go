@@ -30,7 +30,7 @@ func TestAProxyWhoseCertificateNamesAUserIsRefused(t *testing.T) {
 		args      []string
 		refused   bool
 	}{
-		"that of its own ports":             {secure, own("root"), true},
+		"its server certificate":            {secure, own("root"), true},
 		"with TLS for its clients":          {secure, append(own("root"), "--listen-client-urls=https://127.0.0.1:0"), true},
 		"that for members":                  {secure, append(own("front"), shown("root")...), true},
 		"some members without TLS":          {plain + "," + secure, own("root"), true},
@@ -115,7 +115,7 @@ func TestAProxyLeavesAMemberWhoseCertificateIsRefused(t *testing.T) {
 				}
 			}
 			testkit.Eventually(t, "the member is not used", func() bool {
-				all, _ := seen(t, "http://"+p.client(t))
+				all, _ := proxyEndpoints(t, "http://"+p.client(t))
 				return strings.Contains(all[0].Reason, why)
 			})
 		})

@@ -28,8 +28,8 @@ func proxyFlags(dir, endpoints string, more ...string) []string {
 	}, more...)
 }
 
-// seen returns the response of /proxy/endpoints.
-func seen(t *testing.T, at string) (all []proxy.Endpoint, readOnly bool) {
+// proxyEndpoints returns the response of /proxy/endpoints.
+func proxyEndpoints(t *testing.T, at string) (all []proxy.Endpoint, readOnly bool) {
 	t.Helper()
 	status, head, body := httpGet(t, at+"/proxy/endpoints")
 	var answer struct {
@@ -88,7 +88,7 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 	p := start(t, proxyFlags(t.TempDir(), "http://"+place+",http://"+nowhere, "--listen-metrics-urls="+metrics, "--proxy=readonly", "--host-whitelist=127.0.0.1")...)
 	client := "http://" + p.client(t)
 	testkit.Eventually(t, "the proxy lists both endpoints", func() bool {
-		all, readOnly := seen(t, client)
+		all, readOnly := proxyEndpoints(t, client)
 		return len(all) == 2 && readOnly && all[0].URL == "http://"+place && all[0].State == "ready" && !all[0].Since.IsZero() &&
 			all[1].URL == "http://"+nowhere && all[1].State != "ready" && all[1].Reason != ""
 	})
@@ -112,7 +112,7 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 				t.Errorf("%s%s: %d, want %s: %.300s", at, page, status, want, body)
 			}
 		}
-		if all, _ := seen(t, at); len(all) != 2 {
+		if all, _ := proxyEndpoints(t, at); len(all) != 2 {
 			t.Errorf("%s tells %v", at, all)
 		}
 	}
@@ -156,7 +156,7 @@ func TestAProxySpeaksTLSOnBothSidesAndReloadsIt(t *testing.T) {
 	trust := &tls.Config{RootCAs: a.Pool(), Certificates: []tls.Certificate{alice.TLS}}
 	c := secureClient(t, address, trust)
 	testkit.Must(t, put(t, c, "k", "v"))
-	if got := shown(t, address, trust); got != "first" {
+	if got := servedCertificate(t, address, trust); got != "first" {
 		t.Errorf("it shows %s", got)
 	}
 	soon, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -166,15 +166,15 @@ func TestAProxySpeaksTLSOnBothSidesAndReloadsIt(t *testing.T) {
 	}
 
 	install(t, a, "second", a.File("now.crt"), a.File("now.key")) // detected by polling
-	testkit.Eventually(t, "it shows the second", func() bool { return shown(t, address, trust) == "second" })
+	testkit.Eventually(t, "it shows the second", func() bool { return servedCertificate(t, address, trust) == "second" })
 	install(t, a, "first", a.File("now.crt"), a.File("now.key"))
 	p.reload <- Reload{Config: configured(t, args...)}
-	testkit.Eventually(t, "it shows the first", func() bool { return shown(t, address, trust) == "first" })
+	testkit.Eventually(t, "it shows the first", func() bool { return servedCertificate(t, address, trust) == "first" })
 	testkit.Must(t, put(t, c, "k", "w"))
 
 	testkit.Must(t, os.WriteFile(a.File("now.key"), []byte("no key"), 0o600))
 	p.log.wait(t, notInService, 0)
-	if got := shown(t, address, trust); got != "first" {
+	if got := servedCertificate(t, address, trust); got != "first" {
 		t.Errorf("with a fault in the new files it shows %s", got)
 	}
 	testkit.Must(t, put(t, secureClient(t, address, trust), "k", "x"))
@@ -212,7 +212,7 @@ func TestAProxyTellsWhatItsMembersTell(t *testing.T) {
 	a, place := testkit.NewCA(t), testkit.FreeAddress(t)
 	a.Issue("front", testkit.CommonName(""))
 	own := []string{"--cert-file=" + a.File("front.crt"), "--key-file=" + a.File("front.key"), "--trusted-ca-file=" + a.CertFile, "--client-cert-auth"}
-	founder := start(t, append(flags(t.TempDir(), own...), "--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place)...)
+	initial := start(t, append(flags(t.TempDir(), own...), "--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place)...)
 	p := start(t, proxyFlags(t.TempDir(), "https://"+place, own...)...)
 	client := "http://" + p.client(t)
 	testkit.Eventually(t, "the proxy tells the versions", func() bool {
@@ -234,5 +234,5 @@ func TestAProxyTellsWhatItsMembersTell(t *testing.T) {
 	testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE}))(t)
 	healthIs(http.StatusServiceUnavailable, "ALARM NOSPACE")
 	testkit.Must(t, p.stop(t))
-	testkit.Must(t, founder.stop(t))
+	testkit.Must(t, initial.stop(t))
 }

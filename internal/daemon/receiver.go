@@ -56,7 +56,7 @@ type spaceCheckReader struct {
 }
 
 // spaceCheckBytes is how much of an image is read between checks. It must be much smaller than
-// walSpare.
+// walReserve.
 const spaceCheckBytes = 4 << 20
 
 func (r *spaceCheckReader) Read(p []byte) (int, error) {

@@ -18,13 +18,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// keepsImages is a peer.Raft that only receives snapshots.
-type keepsImages struct {
+// imageRecorder is a peer.Raft that only receives snapshots.
+type imageRecorder struct {
 	peer.Raft
 	saved *bytes.Buffer
 }
 
-func (k keepsImages) Receive(_ context.Context, _ *raftpb.Message, image io.Reader) error {
+func (k imageRecorder) Receive(_ context.Context, _ *raftpb.Message, image io.Reader) error {
 	_, err := k.saved.ReadFrom(image)
 	return err
 }
@@ -43,7 +43,7 @@ func TestASnapshotWithoutRoomIsRefusedBeforeItIsSaved(t *testing.T) {
 		var saved bytes.Buffer
 		receive := func(free, othersTake int64) error {
 			saved.Reset()
-			return receiver{keepsImages{saved: &saved}, func(bytes int64) error {
+			return receiver{imageRecorder{saved: &saved}, func(bytes int64) error {
 				if bytes > free-int64(saved.Len()) {
 					return errNoSpace
 				}
@@ -55,10 +55,10 @@ func TestASnapshotWithoutRoomIsRefusedBeforeItIsSaved(t *testing.T) {
 			t.Errorf("with a byte too few: %v, and %d bytes are saved", err, saved.Len())
 		}
 		if err := receive(size, 1); !errors.Is(err, errNoSpace) || int64(saved.Len()) >= size {
-			t.Errorf("when the room is taken meanwhile: %v, and %d bytes are saved", err, saved.Len())
+			t.Errorf("when the disk fills up meanwhile: %v, and %d bytes are saved", err, saved.Len())
 		}
 		if err := receive(size, 0); err != nil || !bytes.Equal(saved.Bytes(), image.Bytes()) {
-			t.Errorf("with room: %v, and %d of %d bytes are saved", err, saved.Len(), size)
+			t.Errorf("with enough space: %v, and %d of %d bytes are saved", err, saved.Len(), size)
 		}
 	})
 }

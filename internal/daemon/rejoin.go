@@ -15,9 +15,9 @@ import (
 // NewPeerClient returns a client for the peer ports of a cluster, with the TLS settings of the member
 // that c configures. It writes nothing to disk.
 func NewPeerClient(c *config.Config) (*peer.Client, error) {
-	asking := *c
-	asking.Listen.Peer = nil // Nothing is served, so do not generate a self-signed certificate.
-	files, err := tlsLoader{config: &asking, logger: slog.New(slog.DiscardHandler)}.peers()
+	clientOnly := *c
+	clientOnly.Listen.Peer = nil // Nothing is served, so do not generate a self-signed certificate.
+	files, err := tlsLoader{config: &clientOnly, logger: slog.New(slog.DiscardHandler)}.peers()
 	if err != nil {
 		return nil, err
 	}
@@ -37,25 +37,25 @@ func QueryInitialCluster(ctx context.Context, c *config.Config, cluster member.C
 	own := config.URLStrings(c.Advertise.Peer)
 	var first member.Report
 	var firstName string
-	var silent, divided error
+	var unreachable, conflict error
 	for _, seed := range c.Cluster.Initial.Seeds() {
 		if seed.Name == c.Member.Name || member.SameURLs(seed.PeerURLs, own) {
 			continue
 		}
 		r, err := firstResponse(ctx, seed.PeerURLs, client.Report)
-		switch _, there := r.At(own); {
+		switch _, isListed := r.At(own); {
 		case err != nil:
-			silent = errors.Join(silent, err)
-		case there || r.Cluster == cluster:
+			unreachable = errors.Join(unreachable, err)
+		case isListed || r.Cluster == cluster:
 			return r.Members, nil
 		case firstName == "":
 			first, firstName = r, seed.Name
 		case r.Cluster != first.Cluster:
-			divided = fmt.Errorf("%s is in cluster %s and %s in cluster %s", firstName, first.Cluster, seed.Name, r.Cluster)
+			conflict = fmt.Errorf("%s is in cluster %s and %s in cluster %s", firstName, first.Cluster, seed.Name, r.Cluster)
 		}
 	}
-	if firstName == "" || divided != nil {
-		return nil, cmp.Or(divided, silent, errors.New("initial-cluster has no other member"))
+	if firstName == "" || conflict != nil {
+		return nil, cmp.Or(conflict, unreachable, errors.New("initial-cluster has no other member"))
 	}
 	return first.Members, nil
 }

@@ -16,22 +16,22 @@ const (
 	// reportLifetime is how long a removal report, or any other sign of a split brain, stays valid.
 	// Both are repeated more often than that.
 	reportLifetime = 10 * time.Second
-	// minPatience is the lower limit of quorumStreak.patience. It exceeds the time that the transport
+	// minQuorumTolerance is the lower limit of quorumStreak.tolerance. It exceeds the time that the transport
 	// needs to redial a peer, so a report that was waiting when the quorum formed arrives within it.
-	minPatience = 5 * time.Second
+	minQuorumTolerance = 5 * time.Second
 )
 
 // quorumStreak is the current period in which a member has had quorum without interruption.
 type quorumStreak struct {
-	// patience is the longest gap that is no interruption, such as an election. It is also how long a
+	// tolerance is the longest gap that is no interruption, such as an election. It is also how long a
 	// streak must last to count.
-	patience    time.Duration
+	tolerance   time.Duration
 	first, last time.Time // when the member was seen to have quorum; zero before the first time
 }
 
 // extend records that the member has quorum now.
 func (s *quorumStreak) extend(now time.Time) {
-	if now.Sub(s.last) > s.patience {
+	if now.Sub(s.last) > s.tolerance {
 		s.first = now
 	}
 	s.last = now
@@ -39,7 +39,7 @@ func (s *quorumStreak) extend(now time.Time) {
 
 // isKept reports whether the member has kept its quorum.
 func (s *quorumStreak) isKept(now time.Time) bool {
-	return s.last.Sub(s.first) >= s.patience && now.Sub(s.last) <= s.patience
+	return s.last.Sub(s.first) >= s.tolerance && now.Sub(s.last) <= s.tolerance
 }
 
 // removalReports decides what a member does when a peer reports it as removed. There is one rule:
@@ -48,7 +48,7 @@ func (s *quorumStreak) isKept(now time.Time) bool {
 // A member that has just started, or has been without quorum, may have been given up in a recovery,
 // and must not revive the old cluster. A member that has kept its quorum was not lost: the reporter
 // was recovered while it was cut off. Exiting would then stop a working cluster, so the member keeps
-// serving, and splitWatch reports the split brain.
+// serving, and splitBrainWatch reports the split brain.
 type removalReports struct {
 	cluster *cluster
 	removed func() *RemovedError
@@ -63,7 +63,7 @@ func newRemovalReports(m *memberRole) *removalReports {
 	return &removalReports{
 		cluster:  m.cluster,
 		removed:  m.removedError,
-		streak:   quorumStreak{patience: max(minPatience, 5*m.config.Raft.ElectionTimeout)},
+		streak:   quorumStreak{tolerance: max(minQuorumTolerance, 5*m.config.Raft.ElectionTimeout)},
 		added:    make(chan struct{}, 1),
 		reported: map[member.ID]time.Time{},
 	}
@@ -102,7 +102,7 @@ func (r *removalReports) current() (reporters []member.Member) {
 func (r *removalReports) checkStart(ctx context.Context) error {
 	r.cluster.transport.AwaitFirstContact(ctx)
 	if reporters := r.current(); len(reporters) > 0 {
-		return r.exit(reporters)
+		return r.exitError(reporters)
 	}
 	return nil
 }
@@ -123,7 +123,7 @@ func (r *removalReports) run(ctx context.Context) error {
 		hasQuorum := r.cluster.replica.Status().Leader != 0
 		if len(reporters) > 0 {
 			if !wasKept || !r.quorumRemains(reporters) {
-				return r.exit(reporters)
+				return r.exitError(reporters)
 			}
 			hasQuorum = r.cluster.confirmQuorum(ctx) == nil
 		}
@@ -136,8 +136,8 @@ func (r *removalReports) run(ctx context.Context) error {
 	}
 }
 
-// exit returns the error with which this member exits.
-func (r *removalReports) exit(reporters []member.Member) error {
+// exitError returns the error with which this member exits.
+func (r *removalReports) exitError(reporters []member.Member) error {
 	removed := r.removed()
 	if !r.cluster.replica.View().Members.Removed(r.cluster.self) {
 		removed.Reporters = memberNames(reporters)

@@ -33,7 +33,7 @@ func TestOnlyALongAndUnbrokenQuorumIsKept(t *testing.T) {
 	} {
 		start := time.Now()
 		at := func(second int) time.Time { return start.Add(time.Duration(second) * time.Second) }
-		streak := quorumStreak{patience: 5 * time.Second}
+		streak := quorumStreak{tolerance: 5 * time.Second}
 		for _, second := range tc.seen {
 			streak.extend(at(second))
 		}

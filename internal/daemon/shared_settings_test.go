@@ -14,7 +14,7 @@ func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
 	dir := t.TempDir()
 	compacts := configured(t, append(flags(dir), "--auto-compaction-retention=5m")...)
 	if got := sharedSettings(compacts); len(got) > 0 {
-		t.Errorf("a line that was added by hand is shared: %v", got)
+		t.Errorf("a line that was added manually is shared: %v", got)
 	}
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, pki.TLSDirectory), 0o700))
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, pki.TLSDirectory, pki.SharedFile), nil, 0o600))

@@ -120,21 +120,21 @@ func (s *spaceMonitor) statusNote() string {
 
 // The disk space, in bytes, that must remain free for the WAL when the database is copied.
 const (
-	ownSpare = 256 << 20 // for copies that the member makes on its own initiative
-	walSpare = 64 << 20  // for requested copies; the size of one WAL segment
+	automaticCopyReserve = 256 << 20 // for copies that the member makes on its own initiative
+	walReserve           = 64 << 20  // for requested copies; the size of one WAL segment
 )
 
 // checkSpaceToDefragment returns an error if the disk cannot hold the copy of the database that an
 // automatic defragmentation makes.
 func (s *spaceMonitor) checkSpaceToDefragment(bytes int64) error {
-	return checkFreeSpace(filepath.Dir(s.store.Path()), bytes, ownSpare)
+	return checkFreeSpace(filepath.Dir(s.store.Path()), bytes, automaticCopyReserve)
 }
 
 // checkSpaceToCopy returns an error if the disk cannot hold a copy of the database that a client
 // requested or that the leader is sending. A small copy needs a smaller reserve, because it
 // finishes before the WAL can grow much.
 func (s *spaceMonitor) checkSpaceToCopy(bytes int64) error {
-	err := checkFreeSpace(filepath.Dir(s.store.Path()), bytes, min(walSpare, bytes))
+	err := checkFreeSpace(filepath.Dir(s.store.Path()), bytes, min(walReserve, bytes))
 	if err == nil || errors.Is(err, errNoSpace) {
 		return err
 	}
@@ -145,15 +145,15 @@ func (s *spaceMonitor) checkSpaceToCopy(bytes int64) error {
 var errNoSpace = errors.New("not enough disk space")
 
 // checkFreeSpace returns errNoSpace if writing the given number of bytes to dir would leave less
-// free space than the reserve given in spare.
-func checkFreeSpace(dir string, bytes, spare int64) error {
+// free space than the reserve.
+func checkFreeSpace(dir string, bytes, reserve int64) error {
 	free, err := datadir.FreeBytes(dir)
 	if err != nil {
 		return err
 	}
-	if free < bytes+spare {
+	if free < bytes+reserve {
 		return fmt.Errorf("%w: %s has %s free, but %s are needed, including a reserve",
-			errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+spare))
+			errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+reserve))
 	}
 	return nil
 }
@@ -162,7 +162,7 @@ const (
 	diskInterval = 2 * time.Second // between checks of the free space and inodes
 	// lowDiskBytes is the free space below which a disk is nearly full. The symptom ends one WAL
 	// segment higher, so that creating and purging segments does not make it flap.
-	lowDiskBytes = ownSpare
+	lowDiskBytes = automaticCopyReserve
 	// lowInodes is the number of free inodes below which a file system is nearly full. For a small
 	// file system, the limit is a tenth of its inodes.
 	lowInodes = 1000
@@ -207,7 +207,7 @@ func (d *diskMonitor) run(ctx context.Context) error {
 func (d *diskMonitor) check(before symptom.List) (found symptom.List) {
 	minBytes := int64(lowDiskBytes)
 	if before.Has(symptom.DiskSpaceLow) {
-		minBytes += walSpare
+		minBytes += walReserve
 	}
 	add := func(kind symptom.Kind, format string, args ...any) {
 		if !found.Has(kind) {

@@ -64,7 +64,7 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 		t.Errorf("it is %v", plenty)
 	}
 	if got := level(); got != "0" {
-		t.Errorf("with room again, the level is %s", got)
+		t.Errorf("after space was freed, the level is %s", got)
 	}
 	testkit.Must(t, d.stop(t))
 }
@@ -120,7 +120,7 @@ func TestADiskThatStaysNearlyFullIsLoggedOnce(t *testing.T) {
 		d := diskMonitor{dirs: []string{"data"}, logger: log.Logger()}
 		d.spaceOf = func(string) (datadir.Space, error) {
 			checks++
-			return datadir.Space{FreeBytes: lowDiskBytes - 1 + int64(checks%2)*walSpare}, nil // a WAL segment comes and goes
+			return datadir.Space{FreeBytes: lowDiskBytes - 1 + int64(checks%2)*walReserve}, nil // a WAL segment comes and goes
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()

@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// sideInterval is how often splitWatch asks, and sideTimeout limits each request.
+	// sideInterval is how often splitBrainWatch asks, and sideTimeout limits each request.
 	sideInterval = 2 * time.Second
 	sideTimeout  = 3 * time.Second
 	// revisionInterval is how often the notice is updated if only the revisions have changed.
@@ -35,12 +35,12 @@ const (
 	splitBrainGuide = `"Split brain" in the disaster recovery guide`
 )
 
-// splitWatch reports a split brain that a recovery has caused. It only reports.
+// splitBrainWatch reports a split brain that a recovery has caused. It only reports.
 //
 // A member that has quorum exchanges its peer.Side with the members that may have another: those that
 // its recovery has removed, and those that report it as removed. One exchange informs both sides, so
 // the report needs no state on the side that was not recovered.
-type splitWatch struct {
+type splitBrainWatch struct {
 	cluster  *cluster
 	id       member.ClusterID
 	reports  *removalReports
@@ -62,11 +62,11 @@ type seenSide struct {
 	at time.Time
 }
 
-// newSplitWatch reads the record of the member's recovery. At the first start after a recovery, which
+// newSplitBrainWatch reads the record of the member's recovery. At the first start after a recovery, which
 // precedes the creation of a new CA, it adds the member's certificates to the record.
-func newSplitWatch(m *memberRole) *splitWatch {
+func newSplitBrainWatch(m *memberRole) *splitBrainWatch {
 	identity := identityOptions(m.config)
-	w := &splitWatch{
+	w := &splitBrainWatch{
 		cluster: m.cluster, id: m.opened.Cluster, reports: newRemovalReports(m),
 		notices: m.info.notices, config: m.config, tls: m.tls.peers.Client, paths: identity.Paths(),
 	}
@@ -75,11 +75,11 @@ func newSplitWatch(m *memberRole) *splitWatch {
 	if err == nil && len(w.recovery.Former) > 0 && w.recovery.Certificate == nil && hasManagedCertificates(m.config) {
 		err = w.recordCertificates()
 	}
-	w.warnOfRecord(err)
+	w.warnIfRecordFailed(err)
 	return w
 }
 
-func (w *splitWatch) recordCertificates() error {
+func (w *splitBrainWatch) recordCertificates() error {
 	own, err := w.tls().GetClientCertificate(nil)
 	if err != nil {
 		return err
@@ -92,7 +92,7 @@ func (w *splitWatch) recordCertificates() error {
 	return w.paths.WriteRecovery(w.recovery)
 }
 
-func (w *splitWatch) warnOfRecord(err error) {
+func (w *splitBrainWatch) warnIfRecordFailed(err error) {
 	if err != nil {
 		w.cluster.logger.Warn("failed to access the record of this member's recovery, so a split brain may go unreported",
 			"path", w.paths.Own, "error", err)
@@ -100,7 +100,7 @@ func (w *splitWatch) warnOfRecord(err error) {
 }
 
 // run maintains the notice until ctx is canceled.
-func (w *splitWatch) run(ctx context.Context) error {
+func (w *splitBrainWatch) run(ctx context.Context) error {
 	for range clock.Every(ctx, sideInterval) {
 		reporters := w.reports.current()
 		if len(w.recovery.Former) == 0 && len(reporters) == 0 && w.otherSide() == nil {
@@ -112,8 +112,8 @@ func (w *splitWatch) run(ctx context.Context) error {
 			w.post(own, nil) // Without quorum, this side accepts no writes.
 			continue
 		}
-		w.askFormer(ctx, own)
-		w.ask(ctx, w.cluster.transport.Client(), own, reporters)
+		w.exchangeWithFormer(ctx, own)
+		w.exchangeWith(ctx, w.cluster.transport.Client(), own, reporters)
 		other := w.otherSide()
 		if other == nil && len(reporters) > 0 {
 			other = &peer.Side{Members: reporters}
@@ -124,7 +124,7 @@ func (w *splitWatch) run(ctx context.Context) error {
 }
 
 // exchange implements peer.Handlers.Side.
-func (w *splitWatch) exchange(ctx context.Context, theirs peer.Side) (peer.Side, error) {
+func (w *splitBrainWatch) exchange(ctx context.Context, theirs peer.Side) (peer.Side, error) {
 	own, err := w.ownSide(ctx)
 	if err == nil {
 		w.observe(theirs)
@@ -133,7 +133,7 @@ func (w *splitWatch) exchange(ctx context.Context, theirs peer.Side) (peer.Side,
 }
 
 // ownSide describes this member's cluster, and fails if it has no quorum.
-func (w *splitWatch) ownSide(ctx context.Context) (peer.Side, error) {
+func (w *splitBrainWatch) ownSide(ctx context.Context) (peer.Side, error) {
 	if err := w.cluster.confirmQuorum(ctx); err != nil {
 		return peer.Side{}, err
 	}
@@ -146,7 +146,7 @@ func (w *splitWatch) ownSide(ctx context.Context) (peer.Side, error) {
 }
 
 // observe records a cluster if it is the other side of a split brain, and reports whether it is.
-func (w *splitWatch) observe(theirs peer.Side) bool {
+func (w *splitBrainWatch) observe(theirs peer.Side) bool {
 	isSameCluster := hasMember(theirs.Members, w.cluster.self) && !w.hasRemovedAny(theirs.Members)
 	if theirs.Cluster != w.id || isSameCluster {
 		return false
@@ -155,29 +155,31 @@ func (w *splitWatch) observe(theirs peer.Side) bool {
 	return true
 }
 
-func (w *splitWatch) hasRemovedAny(members []member.Member) bool {
+func (w *splitBrainWatch) hasRemovedAny(members []member.Member) bool {
 	v := w.cluster.replica.View().Members
 	return slices.ContainsFunc(members, func(m member.Member) bool { return v.Removed(m.ID) })
 }
 
 // otherSide returns the other side, or nil if there is no recent sign of one.
-func (w *splitWatch) otherSide() *peer.Side {
+func (w *splitBrainWatch) otherSide() *peer.Side {
 	if s := w.lastSeen.Load(); s != nil && time.Since(s.at) <= reportLifetime {
 		return &s.Side
 	}
 	return nil
 }
 
-// ask exchanges sides with members. It returns those whose addresses now belong to this cluster or to
+// exchangeWith exchanges sides with members. It returns those whose addresses now belong to this cluster or to
 // an unrelated one.
-func (w *splitWatch) ask(ctx context.Context, client *peer.Client, own peer.Side, members []member.Member) (gone []member.Member) {
+func (w *splitBrainWatch) exchangeWith(
+	ctx context.Context, client *peer.Client, own peer.Side, members []member.Member,
+) (gone []member.Member) {
 	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
 	defer cancel()
 	exchange := func(ctx context.Context, url string) (peer.Side, error) { return client.ExchangeSides(ctx, url, own) }
 	isGone := make([]bool, len(members))
-	var asking sync.WaitGroup
+	var requests sync.WaitGroup
 	for i, m := range members {
-		asking.Go(func() {
+		requests.Go(func() {
 			theirs, err := firstResponse(ctx, m.PeerURLs, exchange)
 			if errors.Is(err, peer.ErrRemoved) {
 				theirs = peer.Side{Cluster: w.id}
@@ -186,7 +188,7 @@ func (w *splitWatch) ask(ctx context.Context, client *peer.Client, own peer.Side
 			isGone[i] = err == nil && !w.observe(theirs)
 		})
 	}
-	asking.Wait()
+	requests.Wait()
 	for i, m := range members {
 		if isGone[i] {
 			gone = append(gone, m)
@@ -195,8 +197,8 @@ func (w *splitWatch) ask(ctx context.Context, client *peer.Client, own peer.Side
 	return gone
 }
 
-// askFormer asks the members that the recovery has removed, and forgets those that cannot return.
-func (w *splitWatch) askFormer(ctx context.Context, own peer.Side) {
+// exchangeWithFormer asks the members that the recovery has removed, and forgets those that cannot return.
+func (w *splitBrainWatch) exchangeWithFormer(ctx context.Context, own peer.Side) {
 	r := &w.recovery
 	if len(r.Former) == 0 {
 		return
@@ -209,7 +211,7 @@ func (w *splitWatch) askFormer(ctx context.Context, own peer.Side) {
 	}
 	client := peer.NewClient(peerClientOptions(w.config, w.formerTLS()))
 	defer client.Close()
-	gone := w.ask(ctx, client, own, r.Former)
+	gone := w.exchangeWith(ctx, client, own, r.Former)
 
 	// Seen is renewed only once a day, because that writes the record.
 	isRenewed := w.otherSide() != nil && time.Since(r.Seen) > 24*time.Hour
@@ -219,13 +221,13 @@ func (w *splitWatch) askFormer(ctx context.Context, own peer.Side) {
 	isExpired := time.Since(r.Seen) > formerLifetime
 	r.Former = slices.DeleteFunc(r.Former, func(m member.Member) bool { return isExpired || hasMember(gone, m.ID) })
 	if isRenewed || len(r.Former) < before {
-		w.warnOfRecord(w.paths.WriteRecovery(*r))
+		w.warnIfRecordFailed(w.paths.WriteRecovery(*r))
 	}
 }
 
 // isReplaced reports whether a member of this cluster has run at the address of a former member. That
 // includes the former member itself, if an interrupted recovery has not removed it.
-func (w *splitWatch) isReplaced(former member.Member) bool {
+func (w *splitBrainWatch) isReplaced(former member.Member) bool {
 	return slices.ContainsFunc(w.cluster.replica.View().Members.Members(), func(m member.Member) bool {
 		return m.ID == former.ID || m.Started() && member.ShareURL(m.PeerURLs, former.PeerURLs)
 	})
@@ -233,7 +235,7 @@ func (w *splitWatch) isReplaced(former member.Member) bool {
 
 // formerTLS returns the TLS configuration for requests to former members. With the built-in CA, it
 // accepts the certificates of removed members, and uses the recorded certificates until they expire.
-func (w *splitWatch) formerTLS() func() *tls.Config {
+func (w *splitBrainWatch) formerTLS() func() *tls.Config {
 	if len(w.recovery.Certificate) == 0 || !hasManagedCertificates(w.config) {
 		return w.tls
 	}
@@ -251,7 +253,7 @@ func (w *splitWatch) formerTLS() func() *tls.Config {
 }
 
 // post updates the notice, or clears it if other is nil.
-func (w *splitWatch) post(own peer.Side, other *peer.Side) {
+func (w *splitBrainWatch) post(own peer.Side, other *peer.Side) {
 	if other == nil {
 		w.posted = ""
 		w.notices.Clear(notice.SplitBrain)

@@ -11,12 +11,12 @@ const (
 	// statusPoll is how often the status line is checked for a change of role, leader, term or
 	// membership.
 	statusPoll = 200 * time.Millisecond
-	// statusPace is the minimum interval between other updates of the status line. The revision and
+	// minStatusInterval is the minimum interval between other updates of the status line. The revision and
 	// the space in use change with every write.
-	statusPace = time.Second
-	// extendBy is the timeout extension that each step of a shutdown requests from the service
+	minStatusInterval = time.Second
+	// stopTimeoutExtension is the timeout extension that each step of a shutdown requests from the service
 	// manager.
-	extendBy = 30 * time.Second
+	stopTimeoutExtension = 30 * time.Second
 )
 
 // managerStatus sends the status line of the process to the service manager. It ignores errors,
@@ -44,7 +44,7 @@ func (s *managerStatus) set(text string) {
 // timeout is never extended, because a start can wait for other hosts indefinitely.
 func (s *managerStatus) stopStep(text string) {
 	s.set(text)
-	s.notify.ExtendTimeout(extendBy) //nolint:errcheck // see above
+	s.notify.ExtendTimeout(stopTimeoutExtension) //nolint:errcheck // see above
 }
 
 // stopping reports that the process is shutting down, with the reason.
@@ -65,42 +65,42 @@ type reporter interface {
 
 // statusUpdater keeps the service manager's status line up to date.
 type statusUpdater struct {
-	status  *managerStatus
-	about   reporter
-	ready   bool
-	key     any
-	updated time.Time
-	last    string // the last status line sent
+	status   *managerStatus
+	reporter reporter
+	ready    bool
+	key      any
+	updated  time.Time
+	last     string // the last status line sent
 }
 
 func newStatusUpdater(s *managerStatus, about reporter) *statusUpdater {
-	r := &statusUpdater{status: s, about: about}
-	r.update(time.Now())
-	return r
+	u := &statusUpdater{status: s, reporter: about}
+	u.update(time.Now())
+	return u
 }
 
 // becomeReady records that the role has announced its readiness with the given status line.
-func (r *statusUpdater) becomeReady(line string) {
-	r.ready = true
-	r.updated = time.Now()
-	r.key = r.about.statusKey()
-	r.sent(line)
+func (u *statusUpdater) becomeReady(line string) {
+	u.ready = true
+	u.updated = time.Now()
+	u.key = u.reporter.statusKey()
+	u.sent(line)
 }
 
 // sent records a status line that was sent by other means.
-func (r *statusUpdater) sent(text string) { r.last = text }
+func (u *statusUpdater) sent(text string) { u.last = text }
 
 // update sends the status line if it has changed.
-func (r *statusUpdater) update(now time.Time) {
-	key := r.about.statusKey()
-	if key == r.key && now.Sub(r.updated) < statusPace {
+func (u *statusUpdater) update(now time.Time) {
+	key := u.reporter.statusKey()
+	if key == u.key && now.Sub(u.updated) < minStatusInterval {
 		return
 	}
-	r.key = key
-	r.updated = now
-	text := r.about.statusLine(r.ready)
-	if text != r.last {
-		r.status.set(text)
-		r.last = text
+	u.key = key
+	u.updated = now
+	text := u.reporter.statusLine(u.ready)
+	if text != u.last {
+		u.status.set(text)
+		u.last = text
 	}
 }

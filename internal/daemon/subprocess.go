@@ -106,7 +106,7 @@ func (r *childRunner) runLocked(ctx context.Context, name string, args []string)
 		return nil, err
 	}
 	defer os.RemoveAll(scratch) //nolint:errcheck // the next call does it
-	if err := checkFreeSpace(r.home, r.fileBytes()*5/4, ownSpare); err != nil {
+	if err := checkFreeSpace(r.home, r.fileBytes()*5/4, automaticCopyReserve); err != nil {
 		return nil, err
 	}
 	pools := r.pools()

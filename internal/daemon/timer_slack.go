@@ -30,7 +30,7 @@ func SetTimerSlack() error {
 	if os.Getenv(slackVariable) == pid {
 		return os.Unsetenv(slackVariable)
 	}
-	program, err := os.Executable()
+	executable, err := os.Executable()
 	if err != nil {
 		return err
 	}
@@ -39,7 +39,7 @@ func SetTimerSlack() error {
 	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0, 0, 0); err != nil {
 		return os.NewSyscallError("prctl", err)
 	}
-	err = syscall.Exec(program, os.Args, append(os.Environ(), slackVariable+"="+pid))
+	err = syscall.Exec(executable, os.Args, append(os.Environ(), slackVariable+"="+pid))
 	_ = unix.Prctl(unix.PR_SET_TIMERSLACK, 0, 0, 0, 0) // Restore the default slack.
 	return os.NewSyscallError("execve", err)
 }

@@ -31,9 +31,9 @@ func (t *tlsSides) all() []*tlsFiles {
 	return slices.DeleteFunc([]*tlsFiles{t.clients, t.peers, t.members}, func(f *tlsFiles) bool { return f == nil })
 }
 
-// follow starts the services that reload the TLS files when they change and that warn of their
+// startWatching starts the services that reload the TLS files when they change and that warn of their
 // expiry.
-func (t *tlsSides) follow(s *services, registry prometheus.Registerer) {
+func (t *tlsSides) startWatching(s *services, registry prometheus.Registerer) {
 	sides := t.all()
 	registry.MustRegister(newTLSMetrics(sides))
 	s.start("certificate expiry", t.watchExpiry)
@@ -174,18 +174,18 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	if domain := c.SRV.Domain; domain != "" && c.PeerTLS.TrustedCAFile == "" {
 		policy.ServerName = domain // As in etcd, members found through DNS present certificates for that domain.
 	}
-	shown := names
+	presented := names
 	if l.presented != nil {
-		shown = l.presented(names)
+		presented = l.presented(names)
 	}
-	files, err := newTLSFiles("peer", shown, policy, l.logger)
+	files, err := newTLSFiles("peer", presented, policy, l.logger)
 	if err != nil {
 		return nil, err
 	}
 	files.selfSigned = selfSigned
 	files.managedDir = l.managedDir
 	files.presented = l.presented
-	files.named = names
+	files.configured = names
 	return files, nil
 }
 
@@ -207,20 +207,20 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 	if !slices.ContainsFunc(users, listen.Secure) {
 		return f, false, nil
 	}
-	made, err := listen.SelfSign(filepath.Join(l.config.Member.DataDir, "fixtures", side), named, l.config.TLS.SelfSignedValidity)
+	cert, err := listen.SelfSign(filepath.Join(l.config.Member.DataDir, "fixtures", side), named, l.config.TLS.SelfSignedValidity)
 	if err != nil {
 		return f, false, fmt.Errorf("%s auto TLS: %w", side, datadir.Explain(err))
 	}
-	log := l.logger.With("cert-file", made.CertFile, "not-after", made.NotAfter)
+	log := l.logger.With("cert-file", cert.CertFile, "not-after", cert.NotAfter)
 	switch {
-	case made.Generated:
+	case cert.Generated:
 		log.Warn("generated a self-signed certificate for the " + side + " URLs; no other host trusts it yet")
-	case made.NotAfter.Before(time.Now()):
+	case cert.NotAfter.Before(time.Now()):
 		log.Warn("the certificate for the " + side + " URLs has expired; remove it and its key to have a new one generated")
 	default:
 		log.Info("using the existing self-signed certificate for the " + side + " URLs")
 	}
-	f.Cert = made.CertFile
-	f.Key = made.KeyFile
+	f.Cert = cert.CertFile
+	f.Key = cert.KeyFile
 	return f, true, nil
 }

@@ -32,9 +32,9 @@ type tlsFiles struct {
 	logger     *slog.Logger
 	// presented maps the configured files to the ones that are presented. If it is nil, the
 	// configured files are presented.
-	presented func(listen.Files) listen.Files
-	mu        sync.Mutex   // serializes replacements
-	named     listen.Files // the files in the current configuration; guarded by mu
+	presented  func(listen.Files) listen.Files
+	mu         sync.Mutex   // serializes replacements
+	configured listen.Files // the files in the current configuration; guarded by mu
 
 	replaced, rejected atomic.Uint64
 }
@@ -45,7 +45,7 @@ func newTLSFiles(side string, names listen.Files, policy listen.Policy, log *slo
 	if err != nil {
 		return nil, fmt.Errorf("%s TLS: %w", side, err)
 	}
-	return &tlsFiles{Credentials: c, side: side, logger: log, named: names}, nil
+	return &tlsFiles{Credentials: c, side: side, logger: log, configured: names}, nil
 }
 
 // credentials returns the credentials for the side's ports, or nil if it does not use TLS.
@@ -66,10 +66,10 @@ func (f *tlsFiles) reload(ctx context.Context, c config.Certificates) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.selfSigned {
-		names.Cert = f.named.Cert
-		names.Key = f.named.Key
+		names.Cert = f.configured.Cert
+		names.Key = f.configured.Key
 	}
-	f.named = names
+	f.configured = names
 	f.replaceLocked(ctx) //nolint:errcheck // it is reported
 }
 
@@ -81,7 +81,7 @@ func (f *tlsFiles) renew(ctx context.Context) error {
 }
 
 func (f *tlsFiles) replaceLocked(ctx context.Context) error {
-	names := f.named
+	names := f.configured
 	if f.presented != nil {
 		names = f.presented(names)
 	}

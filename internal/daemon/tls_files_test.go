@@ -35,8 +35,8 @@ func install(t *testing.T, a *testkit.CA, name, cert, key string) {
 	}
 }
 
-// shown returns the common name of the certificate that a port presents.
-func shown(t *testing.T, address string, config *tls.Config) string {
+// servedCertificate returns the common name of the certificate that a port presents.
+func servedCertificate(t *testing.T, address string, config *tls.Config) string {
 	t.Helper()
 	conn := testkit.Value(tls.DialWithDialer(&net.Dialer{Timeout: testkit.Timeout}, "tcp", address, config))(t)
 	defer conn.Close()
@@ -110,7 +110,7 @@ func TestCertificatesAreRenewedUnderLoadWithoutALostConnection(t *testing.T) {
 		if i >= 2 { // The first two changes are detected by polling.
 			d.reload <- Reload{Config: configured(t, args...)}
 		}
-		testkit.Eventually(t, "the new certificate is shown", func() bool { return shown(t, address, a.ClientConfig()) == name })
+		testkit.Eventually(t, "the new certificate is shown", func() bool { return servedCertificate(t, address, a.ClientConfig()) == name })
 		testkit.Eventually(t, "puts go on", func() bool { return puts.Load() > before })
 	}
 	cancel()
@@ -143,7 +143,7 @@ func TestFilesWithAFaultStayOutOfService(t *testing.T) {
 	if field(refused, "message_id") != systemd.MessageFilesRejected || !strings.Contains(field(refused, "error"), "now.key") {
 		t.Errorf("refused with %s, %s", field(refused, "message_id"), field(refused, "error"))
 	}
-	if got := shown(t, d.client(t), trust); got != "first" {
+	if got := servedCertificate(t, d.client(t), trust); got != "first" {
 		t.Errorf("it shows %s", got)
 	}
 	testkit.Must(t, put(t, secureClient(t, d.client(t), trust), "k", "v"))
@@ -160,7 +160,7 @@ func TestFilesWithAFaultStayOutOfService(t *testing.T) {
 	if field(replaced, "message_id") != systemd.MessageFilesReplaced {
 		t.Errorf("replaced with %s", field(replaced, "message_id"))
 	}
-	if got := shown(t, d.client(t), trust); got != "second" {
+	if got := servedCertificate(t, d.client(t), trust); got != "second" {
 		t.Errorf("it shows %s", got)
 	}
 	if m := d.metrics(t); m[`kvd_tls_files_refused{side="client"}`] != 0 {
@@ -177,12 +177,12 @@ func TestAReloadTakesOtherFilesOfTLS(t *testing.T) {
 	trust := a.ClientConfig()
 	d.reload <- Reload{Config: configured(t, secureFlags(a, dir, "--cert-file="+a.File("other.crt"), "--key-file="+a.File("other.key"))...)}
 	d.log.wait(t, inService, 0)
-	if got := shown(t, d.client(t), trust); got != "other" {
+	if got := servedCertificate(t, d.client(t), trust); got != "other" {
 		t.Errorf("it shows %s", got)
 	}
 	d.reload <- Reload{Config: configured(t, secureFlags(a, dir, "--cert-file="+a.File("absent.crt"), "--key-file="+a.File("other.key"))...)}
 	d.log.wait(t, notInService, 0)
-	if got := shown(t, d.client(t), trust); got != "other" {
+	if got := servedCertificate(t, d.client(t), trust); got != "other" {
 		t.Errorf("it shows %s", got)
 	}
 }

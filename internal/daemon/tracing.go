@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	samplesOf = 1_000_000
+	samplingRateScale = 1_000_000
 	// tracingGrace is how long a shutdown waits for the last spans to reach the collector.
 	tracingGrace = 2 * time.Second
 )
@@ -59,7 +59,7 @@ func newTracing(ctx context.Context, c config.Tracing, version string, log *slog
 	}
 	sampler := sdktrace.NeverSample() // With a rate of 0, sample only the requests that the client already traces.
 	if c.SamplingRate > 0 {
-		sampler = sdktrace.TraceIDRatioBased(float64(c.SamplingRate) / samplesOf)
+		sampler = sdktrace.TraceIDRatioBased(float64(c.SamplingRate) / samplingRateScale)
 	}
 	provider := sdktrace.NewTracerProvider(
 		sdktrace.WithBatcher(&loggingExporter{SpanExporter: exporter, logger: log}),

@@ -90,7 +90,7 @@ func TestCallsAreTraced(t *testing.T) {
 // The failure appears in the member's own logs.
 func TestACollectorThatIsAwayIsLoggedOnce(t *testing.T) {
 	log := newRecords()
-	away := &collects{err: errors.New("unavailable")}
+	away := &fakeExporter{err: errors.New("unavailable")}
 	e := &loggingExporter{SpanExporter: away, logger: slog.New(log)}
 	for range 3 {
 		testkit.Must(t, e.ExportSpans(t.Context(), make([]sdktrace.ReadOnlySpan, 2)))
@@ -104,8 +104,8 @@ func TestACollectorThatIsAwayIsLoggedOnce(t *testing.T) {
 	}
 }
 
-// collects is a span exporter that fails with err, if that is set.
-type collects struct{ err error }
+// fakeExporter is a span exporter that fails with err, if that is set.
+type fakeExporter struct{ err error }
 
-func (c *collects) ExportSpans(context.Context, []sdktrace.ReadOnlySpan) error { return c.err }
-func (c *collects) Shutdown(context.Context) error                             { return nil }
+func (c *fakeExporter) ExportSpans(context.Context, []sdktrace.ReadOnlySpan) error { return c.err }
+func (c *fakeExporter) Shutdown(context.Context) error                             { return nil }

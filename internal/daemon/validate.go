@@ -35,39 +35,39 @@ func ValidateAsService(ctx context.Context, c *config.Config) config.Errors {
 }
 
 func validate(c *config.Config, asService bool) config.Errors {
-	e := &validation{config: c, asService: asService, logger: slog.New(slog.DiscardHandler)}
+	v := &validation{config: c, asService: asService, logger: slog.New(slog.DiscardHandler)}
 	kind, err := KindOf(c)
-	e.report("data-dir", err)
-	e.report("service record", validateRecord(c, asService))
+	v.report("data-dir", err)
+	v.report("service record", validateRecord(c, asService))
 	if !isCredential(c.Auth.Token) {
-		_, err := newAuthentication(c.Auth, e.logger)
-		e.report("auth-token", err)
+		_, err := newAuthentication(c.Auth, v.logger)
+		v.report("auth-token", err)
 	}
-	e.report("auto-rejoin-dir", checkRejoinDir(c))
-	e.certificates(kind)
+	v.report("auto-rejoin-dir", checkRejoinDir(c))
+	v.checkCertificates(kind)
 	if err == nil && kind != datadir.Proxy {
 		o := identityOptions(c)
 		// Skip a directory that systemd creates. A derived, absolute path is one.
 		derived := c.Origin("data-dir").Layer == config.Derived && filepath.IsAbs(o.DataDir)
 		if !derived && !awaitsSystemd(o.DataDir) {
-			e.report("data-dir", o.Paths().Writable())
+			v.report("data-dir", o.Paths().Writable())
 		}
-		e.report("initial-cluster", o.Precheck())
+		v.report("initial-cluster", o.Precheck())
 		if warning := o.FoundedAlone(); warning != "" {
 			c.Warnings = append(c.Warnings, warning)
 		}
 		// The member would start, but could not reach its cluster.
 		if lost := lostSettings(c); lost != "" && asService {
-			e.report("peer-cert-file", errors.New(lost))
+			v.report("peer-cert-file", errors.New(lost))
 		} else if lost != "" {
 			c.Warnings = append(c.Warnings, lost)
 		}
 		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !isCredential(key) {
 			_, err := backup.ReadKeys(key)
-			e.report("backup-key-file", err)
+			v.report("backup-key-file", err)
 		}
 	}
-	return e.faults
+	return v.faults
 }
 
 // isCredential reports whether a value refers to a systemd credential, which only the service can
@@ -83,32 +83,32 @@ type validation struct {
 
 // report records err, if it is not nil, as a problem with an option. A permission error is only a
 // warning for an unprivileged user, because the service may have access.
-func (e *validation) report(option string, err error) {
+func (v *validation) report(option string, err error) {
 	var file *fs.PathError
 	isDenied := errors.Is(err, fs.ErrPermission) && errors.As(err, &file)
 	switch {
 	case err == nil:
-	case isDenied && os.Geteuid() != 0 && !e.asService:
-		e.warn("%s: not checked, because that requires root or the service's user: %v", option, err)
+	case isDenied && os.Geteuid() != 0 && !v.asService:
+		v.warn("%s: not checked, because that requires root or the service's user: %v", option, err)
 	case isDenied && awaitsSystemd(file.Path):
-		e.warn("%s: not checked, because systemd gives the directory to the service's user only at the next start: %v", option, err)
+		v.warn("%s: not checked, because systemd gives the directory to the service's user only at the next start: %v", option, err)
 	default:
 		source := "the configuration"
-		if from := e.config.Origin(option); from.Layer != config.FromDefault {
+		if from := v.config.Origin(option); from.Layer != config.FromDefault {
 			source = from.Place
 		}
-		e.faults = append(e.faults, config.Error{Source: source, Key: option, Problem: err.Error()})
+		v.faults = append(v.faults, config.Error{Source: source, Key: option, Problem: err.Error()})
 	}
 }
 
 // warn records a problem that does not prevent a start.
-func (e *validation) warn(format string, args ...any) {
-	e.config.Warnings = append(e.config.Warnings, fmt.Sprintf(format, args...))
+func (v *validation) warn(format string, args ...any) {
+	v.config.Warnings = append(v.config.Warnings, fmt.Sprintf(format, args...))
 }
 
-// certificates loads the TLS files that startup would load.
-func (e *validation) certificates(kind datadir.Kind) {
-	c := e.config
+// checkCertificates loads the TLS files that startup would load.
+func (v *validation) checkCertificates(kind datadir.Kind) {
+	c := v.config
 	clients := slices.Concat(c.Listen.Client, c.Listen.ClientHTTP, c.Listen.Metrics)
 	for _, side := range []struct {
 		option, name string
@@ -122,15 +122,15 @@ func (e *validation) certificates(kind datadir.Kind) {
 		if !side.read || f == (listen.Files{}) || isCredential(fmt.Sprint(f)) {
 			continue
 		}
-		made, err := newTLSFiles(side.name, f, tlsPolicy(c, side.files), e.logger)
+		loaded, err := newTLSFiles(side.name, f, tlsPolicy(c, side.files), v.logger)
 		if err != nil {
-			e.report(side.option, err)
+			v.report(side.option, err)
 			continue
 		}
 		now := time.Now()
-		for _, x := range made.Expiries() {
+		for _, x := range loaded.Expiries() {
 			if x.At.Before(now) {
-				e.warn("the %s of %s TLS has expired: %s", x.What, side.name, x.File)
+				v.warn("the %s of %s TLS has expired: %s", x.What, side.name, x.File)
 			}
 		}
 	}

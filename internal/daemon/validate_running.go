@@ -43,11 +43,11 @@ const (
 func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
 	defer cancel()
-	e := &validation{config: c, asService: true}
+	v := &validation{config: c, asService: true}
 	gauges, err := readGauges(ctx, c.Listen.Local)
 	if err != nil {
 		if kind, _ := KindOf(c); kind == datadir.Member { // validate reports the error.
-			e.warn("the data was not checked against this version's limits, "+
+			v.warn("the data was not checked against this version's limits, "+
 				"because the member does not respond on its local socket: %v", err)
 		}
 		return nil
@@ -55,27 +55,27 @@ func validateRunning(ctx context.Context, c *config.Config) config.Errors {
 	o := identityOptions(c)
 	own := o.Paths().Own
 	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
-		e.report("data-dir", err)
+		v.report("data-dir", err)
 	} else if !datadir.Held(own) {
-		e.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; "+
+		v.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; "+
 			"move the data while the member is stopped, or change the option back", c.Member.DataDir))
 	}
-	e.limits(newSettings(c, "/"), gauges)
+	v.checkLimits(newSettings(c, "/"), gauges)
 	exposed := plaintextPorts{addresses: PlaintextURLs(c.Listen)}
 	if exposed.authError() != nil {
 		enabled, err := authEnabledAt(ctx, c.Listen.Local)
 		if err != nil {
-			e.warn("could not determine whether authentication is enabled, which would prevent a start with unencrypted ports: %v", err)
+			v.warn("could not determine whether authentication is enabled, which would prevent a start with unencrypted ports: %v", err)
 		} else if enabled {
-			e.report("allow-insecure-listen", exposed.authError())
+			v.report("allow-insecure-listen", exposed.authError())
 		}
 	}
-	return e.faults
+	return v.faults
 }
 
-// limits reports the limits that the running member's data would exceed. It ignores a limit that is
+// checkLimits reports the limits that the running member's data would exceed. It ignores a limit that is
 // already exceeded under the running version, because that is no reason to block a restart.
-func (e *validation) limits(s *settings, gauges map[string]int64) {
+func (v *validation) checkLimits(s *settings, gauges map[string]int64) {
 	count := func(n int64) string { return strconv.FormatInt(n, 10) }
 	index := cmp.Or(gauges["kvd_index_bytes"], mvcc.MinIndexBytes(gauges["etcd_debugging_mvcc_keys_total"]))
 	for _, l := range []struct {
@@ -104,7 +104,7 @@ func (e *validation) limits(s *settings, gauges map[string]int64) {
 		wouldExceed := l.limit > 0 && l.used > l.limit
 		exceedsAlready := l.running > 0 && l.used > l.running
 		if wouldExceed && !exceedsAlready {
-			e.report(l.option, fmt.Errorf("%s %s and the limit would be %s, so the member would %s after a restart; set a higher limit",
+			v.report(l.option, fmt.Errorf("%s %s and the limit would be %s, so the member would %s after a restart; set a higher limit",
 				l.what, l.format(l.used), l.format(l.limit), l.effect))
 		}
 	}

@@ -28,7 +28,7 @@ func TestDataBeyondTheNewLimitsIsReported(t *testing.T) {
 		"watchers":                  {map[string]int64{"etcd_debugging_mvcc_watcher_total": 10_000_000}, "max-watchers"},
 	} {
 		e := &validation{config: configured(t, flags(t.TempDir())...)}
-		e.limits(&settings{config: e.config, limit: memlimit.Limit{Heap: 96 * mib}}, c.gauges)
+		e.checkLimits(&settings{config: e.config, limit: memlimit.Limit{Heap: 96 * mib}}, c.gauges)
 		if len(e.faults) != min(len(c.want), 1) || c.want != "" && e.faults[0].Key != c.want {
 			t.Errorf("%s: %v", name, e.faults)
 		}

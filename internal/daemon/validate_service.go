@@ -19,12 +19,12 @@ import (
 // validateResources returns the problems that can be detected only with the service's own user and
 // sandbox. It also reports settings that an unattended restart must not apply.
 func validateResources(c *config.Config) config.Errors {
-	e := &validation{config: c, asService: true}
+	v := &validation{config: c, asService: true}
 	_, err := listen.ConnectionLimit()
-	e.report("LimitNOFILE=", err)
+	v.report("LimitNOFILE=", err)
 	for _, output := range c.Log.Outputs {
 		if !slices.Contains([]string{"default", "stderr", "stdout", "systemd/journal"}, output) {
-			e.report("log-outputs", checkWritable(output))
+			v.report("log-outputs", checkWritable(output))
 		}
 	}
 	for _, u := range slices.Concat(c.SocketURLs(systemd.SocketClient), c.SocketURLs(systemd.SocketPeer)) {
@@ -33,26 +33,26 @@ func validateResources(c *config.Config) config.Errors {
 		network, path := listen.Address(u)
 		isFile := network == "unix" && !strings.HasPrefix(path, "@")
 		if isFile && unix.Access(path, unix.F_OK) != nil {
-			e.report(u.String(), checkWritable(path))
+			v.report(u.String(), checkWritable(path))
 		}
 	}
 	o := identityOptions(c)
 	paths := o.Paths()
 	segments, _ := fs.Glob(os.DirFS(paths.Log), "*.wal") // The data-dir check reports an unreadable directory.
 	if unix.Access(paths.Database, unix.F_OK) == nil {
-		e.report("data-dir", checkWritable(paths.Database))
+		v.report("data-dir", checkWritable(paths.Database))
 		if len(segments) == 0 {
-			e.report("wal-dir", fmt.Errorf("%s has no WAL for the database %s; move the WAL there while the member is stopped",
+			v.report("wal-dir", fmt.Errorf("%s has no WAL for the database %s; move the WAL there while the member is stopped",
 				paths.Log, paths.Database))
 		} else {
-			e.report("wal-dir", checkWritable(filepath.Join(paths.Log, segments[len(segments)-1])))
+			v.report("wal-dir", checkWritable(filepath.Join(paths.Log, segments[len(segments)-1])))
 		}
 	}
 	if c.Unsafe.ForceNewCluster && !paths.Forced() {
-		e.report("force-new-cluster", errors.New("a restart would remove all other members from the cluster; "+
+		v.report("force-new-cluster", errors.New("a restart would remove all other members from the cluster; "+
 			"remove the option, or restart with systemctl if that is intended"))
 	}
-	return e.faults
+	return v.faults
 }
 
 // checkWritable returns an error if a file can be neither written nor created.

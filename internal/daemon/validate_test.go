@@ -11,8 +11,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// examined validates a configuration and returns its errors and its warnings, each as one string.
-func examined(t *testing.T, args ...string) (faults, warnings string) {
+// validateFlags validates a configuration and returns its errors and its warnings, each as one string.
+func validateFlags(t *testing.T, args ...string) (faults, warnings string) {
 	t.Helper()
 	dir := t.TempDir()
 	c := testkit.Value(config.Load(flags(dir, args...), nil, os.ReadFile))(t)
@@ -48,7 +48,7 @@ func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
 		{[]string{"--data-dir=/dev/null/x"}, "data-dir"},
 		{[]string{"--auth-token=jwt,sign-method=RS256,pub-key=/none,priv-key=/none"}, "auth-token"},
 	} {
-		faults, _ := examined(t, c.args...)
+		faults, _ := validateFlags(t, c.args...)
 		if (faults == "") != (c.want == "") || !strings.Contains(faults, c.want) {
 			t.Errorf("%v: %s\nwant %s", c.args, faults, c.want)
 		}
@@ -57,7 +57,7 @@ func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
 
 // A member starts without the key, so only the check finds a mistyped file name.
 func TestTheCheckFindsAMissingBackupKey(t *testing.T) {
-	faults, _ := examined(t, "--backup=file://"+t.TempDir(), "--backup-key-file="+t.TempDir()+"/none")
+	faults, _ := validateFlags(t, "--backup=file://"+t.TempDir(), "--backup-key-file="+t.TempDir()+"/none")
 	if !strings.Contains(faults, "backup-key-file") || !strings.Contains(faults, "no such file") {
 		t.Errorf("found %q", faults)
 	}
@@ -76,7 +76,7 @@ func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
 func TestTheCheckWarnsOfWhatHasExpired(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("old", testkit.Valid(-time.Hour, -time.Minute))
-	faults, warnings := examined(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.File("old.crt"), "--key-file="+a.File("old.key"))
+	faults, warnings := validateFlags(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.File("old.crt"), "--key-file="+a.File("old.key"))
 	if faults != "" || !strings.Contains(warnings, "has expired: "+a.File("old.crt")) {
 		t.Errorf("faults %q, warnings %q", faults, warnings)
 	}

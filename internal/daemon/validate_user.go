@@ -12,10 +12,10 @@ import (
 	"kvd/internal/config"
 )
 
-// WarnOfPermissions repeats Validate with the file permissions of a service's user, and adds the problems
+// WarnAboutPermissions repeats Validate with the file permissions of a service's user, and adds the problems
 // to c.Warnings. They are only warnings, because the unit may grant further groups or capabilities.
 // It does nothing unless it runs as root and the user exists.
-func WarnOfPermissions(c *config.Config, name string) {
+func WarnAboutPermissions(c *config.Config, name string) {
 	u, err := user.Lookup(name)
 	if err != nil || os.Geteuid() != 0 {
 		return

@@ -21,7 +21,7 @@ func TestRootSeesFilesAsAnotherUser(t *testing.T) {
 	testkit.Must(t, os.WriteFile(file, nil, 0o600))
 	testkit.Must(t, runAsUser(nobody, func() { _, err = os.ReadFile(file) }))
 	if !os.IsPermission(err) {
-		t.Errorf("nobody reads a key of root's: %v", err)
+		t.Errorf("an unprivileged user can read root's key: %v", err)
 	}
 	for range 100 { // Try many times, to run on different threads.
 		_, err := os.ReadFile(file)

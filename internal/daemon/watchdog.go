@@ -21,7 +21,7 @@ type watchdog struct {
 	due     <-chan time.Time // nil if the watchdog is disabled
 	ticker  *time.Ticker
 	limit   time.Duration // a pulse that takes longer causes a warning
-	of      liveness
+	role    liveness
 	notify  systemd.Notifier
 	logger  *slog.Logger
 	pulsing chan struct{} // holds a value while a pulse is in progress
@@ -30,7 +30,7 @@ type watchdog struct {
 }
 
 func newWatchdog(of liveness, notify systemd.Notifier, log *slog.Logger) *watchdog {
-	w := &watchdog{of: of, notify: notify, logger: log, pulsing: make(chan struct{}, 1)}
+	w := &watchdog{role: of, notify: notify, logger: log, pulsing: make(chan struct{}, 1)}
 	w.ctx, w.cancel = context.WithCancel(context.Background())
 	interval, err := systemd.Watchdog()
 	if err != nil {
@@ -62,7 +62,7 @@ func (w *watchdog) beat() {
 		}
 		late := time.AfterFunc(w.limit, func() { warn(context.DeadlineExceeded) })
 		defer late.Stop()
-		if err := w.of.Pulse(w.ctx); err != nil {
+		if err := w.role.Pulse(w.ctx); err != nil {
 			if w.ctx.Err() == nil {
 				warn(err)
 			}

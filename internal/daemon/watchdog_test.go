@@ -12,10 +12,10 @@ import (
 	"kvd/internal/testkit"
 )
 
-// patient is a member whose Pulse returns only when the test sends a result.
-type patient struct{ moves chan error }
+// manualPulse is a member whose Pulse returns only when the test sends a result.
+type manualPulse struct{ moves chan error }
 
-func (p patient) Pulse(ctx context.Context) error {
+func (p manualPulse) Pulse(ctx context.Context) error {
 	select {
 	case err := <-p.moves:
 		return err
@@ -28,10 +28,10 @@ func TestTheWatchdogHearsOnlyOfAMemberThatMoves(t *testing.T) {
 	manager, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int(time.Second.Microseconds())))
 	synctest.Test(t, func(t *testing.T) { // Time advances only while all goroutines are blocked.
-		member := patient{make(chan error, 1)}
+		member := manualPulse{make(chan error, 1)}
 		p := newWatchdog(member, notifier, slog.New(slog.DiscardHandler))
 		if p.due == nil {
-			t.Fatal("nobody watches")
+			t.Fatal("the watchdog is disabled")
 		}
 		<-p.due
 		member.moves <- nil
@@ -53,7 +53,7 @@ func TestTheWatchdogHearsOnlyOfAMemberThatMoves(t *testing.T) {
 			}
 		}
 		if beats != 1 {
-			t.Errorf("%d signs of life, want that of the one time it moved: %q", beats, manager.heard)
+			t.Errorf("%d keep-alive notifications, want one for the only pulse: %q", beats, manager.heard)
 		}
 	})
 }
@@ -62,7 +62,7 @@ func TestAPulseThatASlowDiskDelaysFeedsTheWatchdog(t *testing.T) {
 	manager, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int((30 * time.Second).Microseconds())))
 	synctest.Test(t, func(t *testing.T) {
-		member := patient{make(chan error, 1)}
+		member := manualPulse{make(chan error, 1)}
 		p := newWatchdog(member, notifier, slog.New(slog.DiscardHandler))
 		defer p.stop()
 		p.beat()
@@ -75,7 +75,7 @@ func TestAPulseThatASlowDiskDelaysFeedsTheWatchdog(t *testing.T) {
 func TestAStopDoesNotWaitForAnAnswer(t *testing.T) {
 	_, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int(time.Hour.Microseconds())))
-	p := newWatchdog(patient{make(chan error)}, notifier, slog.New(slog.DiscardHandler))
+	p := newWatchdog(manualPulse{make(chan error)}, notifier, slog.New(slog.DiscardHandler))
 	p.beat()
 	p.stop()
 }

@@ -19,8 +19,8 @@ const (
 	closeTimeout = 2 * time.Second
 )
 
-// errNotTaken means that an output did not accept all queued lines.
-var errNotTaken = errors.New("the logs were not fully written")
+// errNotFlushed means that an output did not accept all queued lines.
+var errNotFlushed = errors.New("the logs were not fully written")
 
 // backlog is a bounded queue of lines for an output that may stall, such as an unread pipe, a
 // stopped journal or a hung disk. Only its own goroutine writes to the output.
@@ -61,7 +61,7 @@ func newBacklog(out func(line []byte) error, reportLost func(lines uint64)) *bac
 func (b *backlog) Write(line []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if !b.roomLocked(len(line)) {
+	if !b.awaitSpaceLocked(len(line)) {
 		b.lost++
 		b.dropped++
 		return len(line), nil
@@ -72,9 +72,9 @@ func (b *backlog) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// roomLocked reports whether n more bytes fit, after waiting up to writeTimeout. An empty queue
+// awaitSpaceLocked reports whether n more bytes fit, after waiting up to writeTimeout. An empty queue
 // accepts a line of any size.
-func (b *backlog) roomLocked(n int) bool {
+func (b *backlog) awaitSpaceLocked(n int) bool {
 	full := func() bool { return b.bytes > 0 && b.bytes+n > backlogBytes }
 	if b.closing {
 		return false
@@ -184,6 +184,6 @@ func (b *backlog) close(within time.Duration) error {
 	case <-b.finished:
 		return nil
 	case <-limit.C:
-		return fmt.Errorf("%w: the output was blocked for %v", errNotTaken, within)
+		return fmt.Errorf("%w: the output was blocked for %v", errNotFlushed, within)
 	}
 }

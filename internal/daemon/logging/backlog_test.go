@@ -78,7 +78,7 @@ func TestTheEndWaitsForTheLastWordsWithinABound(t *testing.T) {
 		b := newBacklog(r.write, func(uint64) {})
 		fmt.Fprintln(b, "it ends")
 		began := time.Now()
-		if err := b.close(closeTimeout); !errors.Is(err, errNotTaken) || time.Since(began) != closeTimeout {
+		if err := b.close(closeTimeout); !errors.Is(err, errNotFlushed) || time.Since(began) != closeTimeout {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 		close(r.reads)

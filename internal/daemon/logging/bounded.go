@@ -13,11 +13,11 @@ import (
 // Any client that can reach a port can trigger warnings and control part of their text. These
 // limits keep such warnings from pushing other records out of the journal.
 const (
-	warningTextBytes = 1 << 10  // limit for a warning's message and each of its values
-	textBytes        = 16 << 10 // the same limit for other levels
-	repeatBurst      = 100      // burst size for warnings or errors with the same message
-	repeatInterval   = time.Second
-	maxMessages      = 1024 // distinct messages tracked; others are not limited
+	maxWarningTextBytes = 1 << 10  // limit for a warning's message and each of its values
+	maxTextBytes        = 16 << 10 // the same limit for other levels
+	repeatBurst         = 100      // burst size for warnings or errors with the same message
+	repeatInterval      = time.Second
+	maxMessages         = 1024 // distinct messages tracked; others are not limited
 )
 
 // boundedHandler truncates long texts and rate-limits repeated warnings and errors. It never drops
@@ -33,7 +33,7 @@ func newBoundedHandler(next slog.Handler) slog.Handler {
 
 // WithAttrs implements slog.Handler.
 func (h boundedHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return boundedHandler{h.Handler.WithAttrs(shortenAll(attrs, warningTextBytes)), h.repeats}
+	return boundedHandler{h.Handler.WithAttrs(shortenAll(attrs, maxWarningTextBytes)), h.repeats}
 }
 
 // WithGroup implements slog.Handler.
@@ -43,9 +43,9 @@ func (h boundedHandler) WithGroup(name string) slog.Handler {
 
 // Handle implements slog.Handler.
 func (h boundedHandler) Handle(ctx context.Context, r slog.Record) error {
-	limit := textBytes
+	limit := maxTextBytes
 	if r.Level == slog.LevelWarn {
-		limit = warningTextBytes
+		limit = maxWarningTextBytes
 	}
 	short := slog.NewRecord(r.Time, r.Level, shortenText(r.Message, limit), r.PC)
 	skipped := 0

@@ -30,7 +30,7 @@ func TestNoTextMakesAWarningLong(t *testing.T) {
 			warn(log.Logger)
 			closeLog(t, log)
 			line := testkit.Read(t, file)
-			if len(line) > warningTextBytes+300 || !utf8.ValidString(line) ||
+			if len(line) > maxWarningTextBytes+300 || !utf8.ValidString(line) ||
 				!strings.Contains(line, "beginä") || !strings.Contains(line, " bytes) …ä") || !strings.Contains(line, "äend") {
 				t.Errorf("%s as %s: %d bytes: %.2000s", name, format, len(line), line)
 			}

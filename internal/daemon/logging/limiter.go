@@ -30,7 +30,7 @@ func (l *Limiter) Admit(key string) (skipped int, ok bool) {
 	defer l.mu.Unlock()
 	now := time.Now()
 	b, known := l.buckets[key]
-	if !known && !l.makeRoomLocked(now) {
+	if !known && !l.makeSpaceLocked(now) {
 		return 0, l.PassOthers
 	}
 	debt := max(b.full.Sub(now), 0) + l.Interval
@@ -42,7 +42,7 @@ func (l *Limiter) Admit(key string) (skipped int, ok bool) {
 	return b.skipped, true
 }
 
-func (l *Limiter) makeRoomLocked(now time.Time) bool {
+func (l *Limiter) makeSpaceLocked(now time.Time) bool {
 	if l.buckets == nil {
 		l.buckets = map[string]bucket{}
 	}

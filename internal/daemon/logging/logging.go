@@ -113,9 +113,9 @@ func (l *Logger) openOutputs(o Options) (io.Writer, error) {
 type outputs []io.Writer
 
 // Write implements io.Writer.
-func (all outputs) Write(line []byte) (int, error) {
+func (o outputs) Write(line []byte) (int, error) {
 	var problems []error
-	for _, out := range all {
+	for _, out := range o {
 		if _, err := out.Write(line); err != nil {
 			problems = append(problems, err)
 		}

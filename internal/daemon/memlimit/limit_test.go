@@ -130,7 +130,7 @@ func TestLimitThatIsTooSmallForTheDataIsSaidOnce(t *testing.T) {
 		h.warn(live)
 	}
 	if said.Len() > 0 {
-		t.Fatalf("said while there was room: %s", &said)
+		t.Fatalf("warned below the threshold: %s", &said)
 	}
 	for range 3 {
 		h.warn(100 * mib)

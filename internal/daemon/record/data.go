@@ -21,21 +21,21 @@ var ErrNotMounted = errors.New("not mounted")
 // rejoinRemedy says how a member of a larger cluster gives up its data.
 const rejoinRemedy = "to fetch the data from other members, run 'kvd member rejoin' ('kvd cluster join TOKEN' with the built-in CA)"
 
-// place is the location of a file or directory.
-type place struct {
+// location is the location of a file or directory.
+type location struct {
 	Path  string `json:"path"`  // absolute, and without symbolic links
 	Mount string `json:"mount"` // the mount point of its file system
 }
 
-// placeOf returns the location that a path has, or would have if it were created.
-func placeOf(path string) place {
+// locationOf returns the location that a path has, or would have if it were created.
+func locationOf(path string) location {
 	path, _ = filepath.Abs(path) // This fails only without a working directory.
 	resolved, err := filepath.EvalSymlinks(path)
 	if err == nil || path == filepath.Dir(path) {
-		return place{resolved, datadir.MountPointOf(resolved)}
+		return location{resolved, datadir.MountPointOf(resolved)}
 	}
-	parent := placeOf(filepath.Dir(path))
-	return place{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
+	parent := locationOf(filepath.Dir(path))
+	return location{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
 }
 
 // checkData returns an error if the start would leave the recorded data behind. That data must be at the
@@ -50,20 +50,20 @@ func (r record) checkData(c *config.Config) error {
 		was += " and its WAL in " + r.WAL.Path
 	}
 	now := describe(c)
-	for _, p := range []place{r.Database, r.WAL} {
-		if placeOf(p.Mount).Mount != p.Mount {
+	for _, p := range []location{r.Database, r.WAL} {
+		if locationOf(p.Mount).Mount != p.Mount {
 			return fmt.Errorf("%s, on a file system at %s, which is %w; now %s; to serve the member's data, run 'mount %[2]s'; %[5]s",
 				was, p.Mount, ErrNotMounted, now, rejoinRemedy)
 		}
-		if found := placeOf(p.Path); found.Path == p.Path && found.Mount != p.Mount {
+		if found := locationOf(p.Path); found.Path == p.Path && found.Mount != p.Mount {
 			return fmt.Errorf(
 				"%s, but a file system has since been mounted at %s; now %s; to serve the member's data, run 'umount %[2]s'; %[4]s",
 				was, found.Mount, now, rejoinRemedy)
 		}
 	}
-	isSamePlace := placeOf(paths.Database) == r.Database && placeOf(paths.Log) == r.WAL
+	isSameLocation := locationOf(paths.Database) == r.Database && locationOf(paths.Log) == r.WAL
 	_, err := os.Stat(r.Database.Path)
-	if isSamePlace || errors.Is(err, fs.ErrNotExist) {
+	if isSameLocation || errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	return fmt.Errorf(

@@ -35,8 +35,8 @@ type record struct {
 	Member   member.ID        `json:"member,omitempty"`
 	Cluster  member.ClusterID `json:"cluster,omitempty"`
 	DataDir  string           `json:"data-dir,omitempty"`
-	Database place            `json:"database,omitzero"`
-	WAL      place            `json:"wal,omitzero"`
+	Database location         `json:"database,omitzero"`
+	WAL      location         `json:"wal,omitzero"`
 	Written  time.Time        `json:"written,omitzero"` // the modification time of the WAL
 }
 
@@ -51,9 +51,9 @@ func Save(dir string, c *config.Config, kind datadir.Kind) error {
 		}
 		r.Member = member.ID(id.Member)
 		r.Cluster = member.ClusterID(id.Cluster)
-		r.DataDir = placeOf(paths.Data).Path
-		r.Database = placeOf(paths.Database)
-		r.WAL = placeOf(paths.Log)
+		r.DataDir = locationOf(paths.Data).Path
+		r.Database = locationOf(paths.Database)
+		r.WAL = locationOf(paths.Log)
 		r.Written = lastWrite(paths.Log)
 	}
 	text, err := json.MarshalIndent(r, "", "  ")
@@ -63,7 +63,7 @@ func Save(dir string, c *config.Config, kind datadir.Kind) error {
 	if _, err := datadir.MkdirAll(dir); err != nil {
 		return err
 	}
-	return within(dir, func(d datadir.Dir) error { return d.Write(fileName, append(text, '\n')) })
+	return withDir(dir, func(d datadir.Dir) error { return d.Write(fileName, append(text, '\n')) })
 }
 
 // Check returns an error if the service whose record is in dir must not start with the configuration
@@ -113,7 +113,7 @@ func Forget(file string) error {
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return within(dir, func(d datadir.Dir) error { return errors.Join(d.Remove(fileName), d.Sync(".")) })
+	return withDir(dir, func(d datadir.Dir) error { return errors.Join(d.Remove(fileName), d.Sync(".")) })
 }
 
 // read returns the stored record, or an empty one if there is none or it cannot be read.
@@ -133,7 +133,7 @@ func read(dir string) (record, error) {
 	return r, nil
 }
 
-func within(dir string, do func(datadir.Dir) error) error {
+func withDir(dir string, do func(datadir.Dir) error) error {
 	d, err := datadir.Open(dir)
 	if err != nil {
 		return err
