@@ -51,7 +51,7 @@ func (b advisoryFixture) denied(what string, err error) {
 
 // CVE-2026-33413, GHSA-q8m4-xhhv-38mg: membership, alarm, lease and compaction requests were
 // allowed without authentication, or for any user.
-func TestAdvisoryCallsThatCheckedNoPermission(t *testing.T) {
+func TestAdvisoryEveryRPCChecksPermissions(t *testing.T) {
 	b := newAdvisoryFixture(t)
 	anonymous := t.Context()
 	for who, ctx := range map[string]context.Context{"anonymous": anonymous, "bob": b.bob} {
@@ -141,7 +141,7 @@ func TestAdvisoryOpenEndedWatch(t *testing.T) {
 }
 
 // CVE-2023-32082, GHSA-3p4g-rcw5-8298: any user could list the keys of a lease.
-func TestAdvisoryTheKeysOfALease(t *testing.T) {
+func TestAdvisoryLeaseKeysRequirePermission(t *testing.T) {
 	b := newAdvisoryFixture(t)
 	got, err := pb.NewLeaseClient(b.conn).LeaseTimeToLive(b.ann, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
 	b.denied("keys", err)
@@ -179,7 +179,7 @@ func TestAdvisoryPasswordsOnDebugPages(t *testing.T) {
 
 // CVE-2018-16886, GHSA-h6xx-pmxh-3wgp: requests through the JSON gateway were authenticated as the
 // name in the member's certificate.
-func TestAdvisoryTheCertificateOfTheGateway(t *testing.T) {
+func TestAdvisoryGatewayCertificateAuthenticatesNoUser(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("root") // The member's own certificate has the name root.
 	d := start(t, append(flags(t.TempDir()), "--bcrypt-cost=4",
@@ -200,7 +200,7 @@ func TestAdvisoryTheCertificateOfTheGateway(t *testing.T) {
 
 // This is not an advisory, but a similar bug in etcd 3.5: permissions were not checked while an
 // alarm was active (etcd pull request 22386).
-func TestAdvisoryAlarmsDoNotEndChecks(t *testing.T) {
+func TestAdvisoryPermissionsAreCheckedDuringAlarms(t *testing.T) {
 	b := newAdvisoryFixture(t)
 	_, err := pb.NewMaintenanceClient(b.conn).Alarm(b.root, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 99})
 	testkit.Must(t, err)
@@ -215,7 +215,7 @@ func TestAdvisoryAlarmsDoNotEndChecks(t *testing.T) {
 // CVE-2020-15115, GHSA-4993-m7g5-r9hh: passwords of any length are accepted. kvd also accepts them,
 // because etcd's clients expect that, but it logs a warning. The limit on concurrent password
 // checks bounds the rate of guessing.
-func TestAdvisoryShortPasswordsAreWarnedOf(t *testing.T) {
+func TestAdvisoryShortPasswordsCauseAWarning(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--bcrypt-cost=4")...)
 	testkit.Value(pb.NewAuthClient(dialRPC(t, d.client(t))).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "short"}))(t)
 	if rec := d.log.wait(t, "a short password is easily guessed", 0); field(rec, "user") != "bob" {
@@ -225,7 +225,7 @@ func TestAdvisoryShortPasswordsAreWarnedOf(t *testing.T) {
 
 // CVE-2026-59818, GHSA-3wh4-j44w-pg92: when HTTP had separate ports, the gRPC port ignored the
 // certificate revocation list.
-func TestAdvisoryRevokedClientsWhereHTTPHasItsOwnPort(t *testing.T) {
+func TestAdvisoryCRLAppliesWithSeparateHTTPPorts(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	alice, bob := ca.Issue("alice"), ca.Issue("bob")
@@ -262,7 +262,7 @@ func TestAdvisoryRevokedClientsWhereHTTPHasItsOwnPort(t *testing.T) {
 
 // GHSA-vjg6-93fv-qv64: denied requests were logged without the user's name if the user
 // authenticated with a certificate.
-func TestAdvisoryDeniedCertificatesAreNamed(t *testing.T) {
+func TestAdvisoryDeniedCertificateUsersAreLogged(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	d := start(t, append(flags(t.TempDir()), "--bcrypt-cost=4", "--audit-log=writes",

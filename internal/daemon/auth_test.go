@@ -65,7 +65,7 @@ const (
 	badToken  = "etcdserver: invalid auth token"
 )
 
-func TestACertificateSaysWhoCalls(t *testing.T) {
+func TestClientCertificateIdentifiesTheCaller(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	d := start(t, append(flags(t.TempDir()), "--bcrypt-cost=4",

@@ -78,7 +78,7 @@ func memory() int64 {
 	return int64(s.HeapAlloc + s.StackInuse)
 }
 
-func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
+func TestMalformedFramesCloseOnlyTheirConnection(t *testing.T) {
 	t.Parallel()
 	d, a := startSecure(t)
 	address := d.client(t)
@@ -123,9 +123,9 @@ func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
 	testkit.Must(t, put(t, good, "k", "after"))
 }
 
-// TestClaimedLengthsAreNotBelieved sends messages with oversized length prefixes. The server must
+// TestOversizedLengthPrefixesAreRejected sends messages with oversized length prefixes. The server must
 // reject them without waiting for their contents.
-func TestClaimedLengthsAreNotBelieved(t *testing.T) {
+func TestOversizedLengthPrefixesAreRejected(t *testing.T) {
 	d, a := startSecure(t)
 	before := memory()
 	for _, claimed := range []uint32{1 << 30, 1<<32 - 1} {
@@ -155,7 +155,7 @@ func TestClaimedLengthsAreNotBelieved(t *testing.T) {
 	}
 }
 
-func TestEndlessHeadersAreCutOff(t *testing.T) {
+func TestUnboundedHeadersAreRejected(t *testing.T) {
 	d, a := startSecure(t)
 	address := d.client(t)
 	const most = 64 << 20
@@ -199,9 +199,9 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 	testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "v"))
 }
 
-// TestThousandsOfIdleConnectionsHarmNoClient opens connections that send no request. Most do not
+// TestThousandsOfIdleConnectionsDoNotAffectClients opens connections that send no request. Most do not
 // even start a TLS handshake, and the rest only complete one.
-func TestThousandsOfIdleConnectionsHarmNoClient(t *testing.T) {
+func TestThousandsOfIdleConnectionsDoNotAffectClients(t *testing.T) {
 	d, a := startSecure(t)
 	address := d.client(t)
 	good := secureClient(t, address, a.ClientConfig())

@@ -62,7 +62,7 @@ func newFiles(t *testing.T) pki.Files {
 
 // While the certificates are expired, the host that created the CA is lost, and the member without
 // the CA keys returns at a different address.
-func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
+func TestClusterRecoversAfterAllCertificatesHaveExpired(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	c := startSecured(t, 3)
 	lost, holder, moved := c.signers(t)
@@ -88,7 +88,7 @@ func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 	})
 }
 
-func TestEachHostInvites(t *testing.T) {
+func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
 	c.appointOperator(t)

@@ -305,7 +305,7 @@ func (m *securedMember) tryPorts(t *testing.T, other *securedMember) (peers int,
 	return peers, err
 }
 
-func TestACredentialSealsTheAuthority(t *testing.T) {
+func TestSystemdCredentialSealsTheCAKeys(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, pki.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", dir)
@@ -320,7 +320,7 @@ func TestACredentialSealsTheAuthority(t *testing.T) {
 
 // If an operator copies the data to a larger disk and changes only data-dir, the member works until
 // its certificates, which are no longer renewed, expire.
-func TestCertificatesOfTheDataDirectoryBeforeAreWarnedOf(t *testing.T) {
+func TestCertificatesInAnotherDataDirectoryCauseAWarning(t *testing.T) {
 	dir, before := t.TempDir(), t.TempDir()
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, pki.TLSDirectory), 0o700))
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, pki.TLSDirectory, pki.PeerFile), nil, 0o600))
@@ -334,7 +334,7 @@ func TestCertificatesOfTheDataDirectoryBeforeAreWarnedOf(t *testing.T) {
 }
 
 // A CA that a reload added is still trusted after the next renewal.
-func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
+func TestRenewalKeepsAReloadedConfiguration(t *testing.T) {
 	m := &securedMember{name: "one", dir: t.TempDir(), peer: "127.0.0.1:1", client: "127.0.0.1:2"}
 	root := testkit.Value(os.OpenRoot(m.dir))(t)
 	defer root.Close()
@@ -357,7 +357,7 @@ func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 }
 
 // A service manager retries after a full disk, but not after a configuration error.
-func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
+func TestFullDiskIsNotAConfigError(t *testing.T) {
 	dir, secrets := t.TempDir(), t.TempDir()
 	root, err := os.OpenRoot(dir)
 	testkit.Must(t, err)
@@ -372,7 +372,7 @@ func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
 	}
 }
 
-func TestKeysThatAreNotTheServicesAreNamedWithWhereTheyAre(t *testing.T) {
+func TestErrorAboutUnreadableCAKeysNamesTheirPath(t *testing.T) {
 	dir := t.TempDir()
 	root, err := os.OpenRoot(dir)
 	testkit.Must(t, err)
@@ -437,7 +437,7 @@ func (c securedCluster) appointOperator(t *testing.T) {
 
 // The test requests certificates while authentication is disabled, first as an unknown user and
 // then as a user with the root role.
-func TestCertificatesAreIssuedToAdministratorsAlone(t *testing.T) {
+func TestOnlyAdministratorsCanIssueCertificates(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
 	if status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", ""); status != http.StatusOK || strings.Count(said, `"of":"`) != 8 {
@@ -473,7 +473,7 @@ func TestCertificatesAreIssuedToAdministratorsAlone(t *testing.T) {
 	}
 }
 
-func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
+func TestRemovedMembersCertificateIsRejected(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 3)
 	c.appointOperator(t)

@@ -33,8 +33,8 @@ func clusterOf(t *testing.T, n int, scheme string, more ...string) []*instance {
 	return all
 }
 
-// TestMembersTrustEachOther runs a cluster with each kind of peer connection.
-func TestMembersTrustEachOther(t *testing.T) {
+// TestClusterFormsWithEachKindOfPeerConnection runs a cluster with each kind of peer connection.
+func TestClusterFormsWithEachKindOfPeerConnection(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("peer")
@@ -71,7 +71,7 @@ func TestMembersTrustEachOther(t *testing.T) {
 }
 
 // A leader that stops transfers leadership before it exits, so clients do not wait for an election.
-func TestStoppedLeaderHandsOver(t *testing.T) {
+func TestStoppingLeaderTransfersLeadership(t *testing.T) {
 	all := clusterOf(t, 3, "http", "--election-timeout=10000")
 	for try := 1; ; try++ { // Retry, because a busy machine may be as slow as an election.
 		leader := leaderOf(t, all)

@@ -20,7 +20,7 @@ func nextFrame[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) 
 	}
 }
 
-func TestAConnectionIsSentItsLimitOfStreams(t *testing.T) {
+func TestMaxConcurrentStreamsIsAdvertised(t *testing.T) {
 	d, a := startSecure(t, "--max-concurrent-streams=3")
 	conn, f := dialHTTP2(t, a, d.client(t))
 	settings := nextFrame(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })
@@ -42,7 +42,7 @@ func TestAConnectionIsSentItsLimitOfStreams(t *testing.T) {
 	conn.Close()
 }
 
-func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
+func TestClientThatPingsTooOftenGetsGoAway(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("now")
 	for _, c := range []struct {

@@ -32,7 +32,7 @@ func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 	return frames
 }
 
-func TestIdleConnectionsKeepNoClientOut(t *testing.T) {
+func TestIdleConnectionsDoNotLockOutClients(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path)...)
@@ -63,7 +63,7 @@ func TestIdleConnectionsKeepNoClientOut(t *testing.T) {
 	testkit.Must(t, d.stop(t))
 }
 
-func TestConnectionsWithAWatchEachKeepNoClientOut(t *testing.T) {
+func TestWatchingConnectionsDoNotLockOutClients(t *testing.T) {
 	var files syscall.Rlimit
 	testkit.Must(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
 	// enough for 400 clients
@@ -116,7 +116,7 @@ func TestTheResponseToAWriteIsNeverDropped(t *testing.T) {
 	}
 }
 
-func TestUnreadAnswersAreBounded(t *testing.T) {
+func TestUnreadResponsesAreBounded(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path, "--range-memory-bytes=1MiB")...)

@@ -49,7 +49,7 @@ func TestTwoMembersShareOneProcess(t *testing.T) {
 	again.log.wait(t, "restarting local member", 0)
 }
 
-func TestAStartIsLoggedInEtcdsWords(t *testing.T) {
+func TestStartupLogsEtcdsMessages(t *testing.T) {
 	d := start(t, flags(t.TempDir())...)
 	d.log.wait(t, "set initial cluster version", 0) // This may be logged before or after the member is ready.
 	testkit.Must(t, d.stop(t))
@@ -107,7 +107,7 @@ func TestHTTPIsServedAsConfigured(t *testing.T) {
 	}
 }
 
-func TestProfilesAreServedWhereAskedFor(t *testing.T) {
+func TestProfilesAreServedOnlyIfEnabled(t *testing.T) {
 	for flag, want := range map[string]int{"--enable-pprof": http.StatusOK, "--log-level=debug": http.StatusNotFound} {
 		d := start(t, flags(t.TempDir(), flag)...)
 		if got, _, _ := httpGet(t, "http://"+d.client(t)+"/debug/pprof/"); got != want {
@@ -117,14 +117,14 @@ func TestProfilesAreServedWhereAskedFor(t *testing.T) {
 	}
 }
 
-func TestPlainTextIsWarnedOfBeyondLoopback(t *testing.T) {
+func TestPlaintextBeyondLoopbackCausesAWarning(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--listen-client-http-urls=http://0.0.0.0:0")...)
 	if traffic := field(d.log.wait(t, "serving client traffic insecurely; this is strongly discouraged!", 0), "traffic"); traffic != "http" {
 		t.Errorf("the port for %s is warned of", traffic)
 	}
 }
 
-func TestHTTPMayHavePortsOfItsOwn(t *testing.T) {
+func TestHTTPCanUseSeparatePorts(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--listen-client-http-urls=http://127.0.0.1:0")...)
 	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	web := field(d.log.wait(t, "serving client traffic insecurely, to this host only", 1), "address")
@@ -176,7 +176,7 @@ func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 	}
 }
 
-func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
+func TestStopDuringStartupIsNotAnError(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, start(t, flags(dir)...).stop(t))
 	lockDatabase(t, dir)
@@ -220,7 +220,7 @@ func TestTheServiceManagerIsNotifiedInOrder(t *testing.T) {
 	manager.expect(t, "STATUS=stopping: closing the WAL and the database", "")
 }
 
-func TestAReloadTakesOverTheLevelAndNamesTheRest(t *testing.T) {
+func TestReloadAppliesTheLogLevelAndListsOtherChanges(t *testing.T) {
 	dir := t.TempDir()
 	d := start(t, flags(dir)...)
 	for i, change := range []struct {
@@ -280,7 +280,7 @@ func (f failingFile) Datasync() error {
 	return f.File.Datasync()
 }
 
-func TestAFailedSyncEndsItWithoutAnAcknowledgement(t *testing.T) {
+func TestFailedFsyncStopsTheMemberWithoutAcknowledging(t *testing.T) {
 	dir := t.TempDir()
 	broken := &atomic.Bool{}
 	manager, notifier := newManager(t)
@@ -313,7 +313,7 @@ func TestAFailedSyncEndsItWithoutAnAcknowledgement(t *testing.T) {
 	}
 }
 
-func TestAStopThatCannotWriteIsAFailure(t *testing.T) {
+func TestWriteFailureDuringShutdownIsAnError(t *testing.T) {
 	broken := &atomic.Bool{}
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Files: failingFS{broken: broken}})
 	d.ready(t)
@@ -325,7 +325,7 @@ func TestAStopThatCannotWriteIsAFailure(t *testing.T) {
 }
 
 // The other members of the cluster never start.
-func TestForceNewClusterFreesAMember(t *testing.T) {
+func TestForceNewClusterRestoresQuorumOnOneMember(t *testing.T) {
 	dir := t.TempDir()
 	trio := "--initial-cluster=n1=http://127.0.0.1:2,n2=http://127.0.0.1:3,n3=http://127.0.0.1:4"
 	d := run(t, Inputs{Config: configured(t, flags(dir, trio)...)})
@@ -347,7 +347,7 @@ func TestForceNewClusterFreesAMember(t *testing.T) {
 	}
 }
 
-func TestWhatCannotBeHonouredIsAConfigurationError(t *testing.T) {
+func TestUnusableSettingsAreConfigErrors(t *testing.T) {
 	for _, c := range []struct {
 		args []string
 		part string

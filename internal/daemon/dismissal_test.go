@@ -60,7 +60,7 @@ func (h openConns) expectClosed(t *testing.T) {
 	}
 }
 
-func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testing.T) {
+func TestClientWithARenewedCertificateSurvivesExpiryOfTheOldOne(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	c := startSecured(t, 1)
 	a := testkit.Value(pki.Open(c[0].files))(t)

@@ -144,7 +144,7 @@ func TestEmptyMembersDoNotServeBesideARestoredOne(t *testing.T) {
 	})
 }
 
-func TestARestoredMemberDoesNotJoinALivingCluster(t *testing.T) {
+func TestARestoredMemberDoesNotJoinARunningCluster(t *testing.T) {
 	t.Parallel()
 	h := newThreeHosts(t)
 	all := h.start(t, 0, 1, 2)
@@ -169,7 +169,7 @@ func TestARestoredMemberDoesNotJoinALivingCluster(t *testing.T) {
 	writeKey(t, all[0], "on")
 }
 
-func TestAForgottenHostPutsNoOldDataBack(t *testing.T) {
+func TestHostLeftOutOfARestoreDoesNotReviveOldData(t *testing.T) {
 	t.Parallel()
 	h := newThreeHosts(t)
 	old := h.start(t, 0, 1, 2)
@@ -226,7 +226,7 @@ func TestAClusterIsReplacedInPlaceMemberByMember(t *testing.T) {
 	}
 }
 
-func TestARejoinAsksTheInitialCluster(t *testing.T) {
+func TestRejoinQueriesTheInitialCluster(t *testing.T) {
 	t.Parallel()
 	h := newThreeHosts(t)
 	if _, err := QueryInitialCluster(t.Context(), h.config(t, 2), 0); err == nil || !strings.Contains(err.Error(), h.urls[1]) {
@@ -242,7 +242,7 @@ func TestARejoinAsksTheInitialCluster(t *testing.T) {
 	}
 }
 
-func TestOptionsThatTheDataOverrulesAreWarnedOf(t *testing.T) {
+func TestOptionsOverriddenByTheDataCauseAWarning(t *testing.T) {
 	t.Parallel()
 	const alone = "initial-cluster is ignored"
 	checked := func(c *config.Config) string {

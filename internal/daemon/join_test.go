@@ -22,7 +22,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAPublicationThatIsLostIsSoonRepeated(t *testing.T) {
+func TestLostPublishIsRetriedQuickly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begun, tries := time.Now(), 0
 		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
@@ -38,7 +38,7 @@ func TestAPublicationThatIsLostIsSoonRepeated(t *testing.T) {
 	})
 }
 
-func TestAPublicationGivesALeaderMoreTimeAtEachTry(t *testing.T) {
+func TestPublishTimeoutGrowsWithEachRetry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
 			select {
@@ -54,7 +54,7 @@ func TestAPublicationGivesALeaderMoreTimeAtEachTry(t *testing.T) {
 	})
 }
 
-func TestAPublicationEndsWithTheMember(t *testing.T) {
+func TestPublishEndsWhenTheMemberStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()

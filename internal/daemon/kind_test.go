@@ -11,7 +11,7 @@ import (
 )
 
 // The proxy option decides only if the data directory is empty.
-func TestWhatTheDirectoryHoldsDecides(t *testing.T) {
+func TestDataDirectoryDecidesBetweenMemberAndProxy(t *testing.T) {
 	for _, test := range []struct {
 		holds, mode string
 		want        datadir.Kind

@@ -47,7 +47,7 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 	}
 }
 
-func TestWithoutALimitTheIndexHasTwoThirdsOfTheHostAndCrowdsHaveNoBound(t *testing.T) {
+func TestWithoutAMemoryLimitOnlyTheIndexHasAQuota(t *testing.T) {
 	root := system(t, map[string]string{"proc/meminfo": "MemTotal: 805306368 kB"})
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Root: root})
 	d.ready(t)

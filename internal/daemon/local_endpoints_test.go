@@ -23,7 +23,7 @@ func walkLocalEndpoints(visit func(method, path string)) {
 	}
 }
 
-func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
+func TestLocalEndpointsRequireAnAdministrator(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t, 1)
 	m := c[0]
@@ -53,7 +53,7 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 	})
 }
 
-func TestALocalPageWithoutAnAccessRuleIsRefused(t *testing.T) {
+func TestLocalEndpointWithoutAnAccessRuleIsDenied(t *testing.T) {
 	if status, _ := (localEndpoint{}).access.deny(nil, true, "root"); status != http.StatusForbidden {
 		t.Errorf("it is answered %d", status)
 	}

@@ -25,7 +25,7 @@ func dialRPC(t *testing.T, target string) *grpc.ClientConn {
 	return conn
 }
 
-func TestAUserOfThisHostNeedsNoPassword(t *testing.T) {
+func TestLocalSocketAuthenticatesUnixUsers(t *testing.T) {
 	t.Parallel()
 	for user, want := range map[string]map[string]string{ // the expected errors for the keys a and b
 		fmt.Sprintf("%d=ann", os.Getuid()):       {"a": "", "b": denied},
@@ -100,7 +100,7 @@ func TestOpenConnectionsFollowAReloadOfSystemUsers(t *testing.T) {
 	wantStatus(t, "a new connection", err, codes.PermissionDenied, denied)
 }
 
-func TestASocketThatIsNotConfiguredFailsNoStart(t *testing.T) {
+func TestFailureOfTheDefaultSocketDoesNotPreventStartup(t *testing.T) {
 	t.Setenv("RUNTIME_DIRECTORY", filepath.Join(t.TempDir(), "gone"))
 	in := configured(t, flags(t.TempDir())...)
 	// as derived from a systemd unit's environment
@@ -115,7 +115,7 @@ func TestASocketThatIsNotConfiguredFailsNoStart(t *testing.T) {
 }
 
 // The daily snapshot runs as the service's user.
-func TestTheMembersOwnUserIsRootWhereTheClusterSignsCertificates(t *testing.T) {
+func TestServiceUserIsRootWithTheBuiltinCA(t *testing.T) {
 	const self = 990
 	dir := t.TempDir()
 	signed := filepath.Join(dir, "tls", "peer.crt")

@@ -12,7 +12,7 @@ import (
 )
 
 // In a single-member cluster, no other member can send the writes of the last few seconds.
-func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
+func TestShutdownUploadsPendingWritesToTheBackup(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	target := "file://" + t.TempDir()
@@ -47,7 +47,7 @@ func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
 
 // Missing credentials must block only the backup, because a tool may rewrite their file on all
 // members at once.
-func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
+func TestMissingCredentialsBlockOnlyTheBackup(t *testing.T) {
 	for _, name := range []string{"AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"} {
 		t.Setenv(name, "")
 	}
@@ -59,7 +59,7 @@ func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
 	testkit.Must(t, d.stop(t))
 }
 
-func TestAMissingKeyHoldsUpTheBackupAlone(t *testing.T) {
+func TestMissingKeyBlocksOnlyTheBackup(t *testing.T) {
 	t.Parallel()
 	dir, key := t.TempDir(), t.TempDir()+"/key"
 	d := start(t, flags(t.TempDir(), "--backup=file://"+dir, "--backup-key-file="+key)...)

@@ -21,7 +21,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestACorruptMemberSaysSo(t *testing.T) {
+func TestCorruptMemberReportsItsAlarm(t *testing.T) {
 	m, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Notifier: notifier})
 	d.ready(t)
@@ -48,7 +48,7 @@ func TestACorruptMemberSaysSo(t *testing.T) {
 	testkit.Must(t, d.stop(t))
 }
 
-func TestOnlyWhatARestartCannotHealIsUnfit(t *testing.T) {
+func TestMustReplaceOnlyIfARestartCannotHelp(t *testing.T) {
 	for err, want := range map[error]bool{
 		fmt.Errorf("replica: %w", replica.ErrLogRegressed): true,
 		fmt.Errorf("replica: %w", replica.ErrDiverged):     true,

@@ -14,7 +14,7 @@ import (
 
 // The defaults are declared twice: in the configuration, and in each component for its tests and
 // other users. This test keeps them equal.
-func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
+func TestComponentDefaultsMatchTheConfiguration(t *testing.T) {
 	p := &settings{config: configured(t)}
 	own := replica.Options{}
 	testkit.Must(t, own.Complete())

@@ -36,7 +36,7 @@ func portAt(scheme, ip string) *listen.Port {
 	return p
 }
 
-func TestPlainPortsBeyondThisMachineAreExposed(t *testing.T) {
+func TestNonLoopbackPlaintextPortsAreExposed(t *testing.T) {
 	mixed := portAt("https", "192.0.2.2")
 	mixed.Mixed = true
 	var m ports
@@ -67,7 +67,7 @@ func withAuth(t *testing.T, on byte) *bootstrap.Member {
 	return &bootstrap.Member{Store: f, Machine: machine}
 }
 
-func TestExposedPortsAndAuthenticationDoNotGoTogether(t *testing.T) {
+func TestExposedPortsAndAuthenticationExcludeEachOther(t *testing.T) {
 	for _, c := range []struct {
 		ip      string
 		on      byte

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/transport/listen"
 )
 
-func TestAStartWithoutItsAddressNamesThoseOfTheHost(t *testing.T) {
+func TestMissingAddressErrorListsTheHostsAddresses(t *testing.T) {
 	const absent = "--listen-peer-urls=http://203.0.113.7:2380" // reserved for documentation
 	err := run(t, Inputs{Config: configured(t, append(flags(t.TempDir()), absent)...)}).wait(t)
 	if err == nil || !strings.Contains(err.Error(), listen.DescribeHost()+"; if its address has changed") {

@@ -13,7 +13,7 @@ import (
 )
 
 // Members would authenticate every client of the proxy as that user.
-func TestAProxyWhoseCertificateNamesAUserIsRefused(t *testing.T) {
+func TestAProxyWhoseCertificateNamesAUserDoesNotStart(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("root")
@@ -91,7 +91,7 @@ func TestAProxyKeepsItsCertificateIfTheNextNamesAUser(t *testing.T) {
 }
 
 // The member continues to trust the proxy, as an impostor would.
-func TestAProxyLeavesAMemberWhoseCertificateIsRefused(t *testing.T) {
+func TestAProxyDisconnectsFromAnUntrustedMember(t *testing.T) {
 	t.Parallel()
 	for _, why := range []string{"unknown authority", "is revoked"} {
 		t.Run(why, func(t *testing.T) {

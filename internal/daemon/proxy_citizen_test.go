@@ -80,7 +80,7 @@ func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
 }
 
 // The test checks both the client port and the metrics port.
-func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
+func TestAProxyReportsItsHealthAndEndpoints(t *testing.T) {
 	t.Parallel()
 	place, nowhere := testkit.FreeAddress(t), testkit.FreeAddress(t)
 	member := start(t, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...)
@@ -137,7 +137,7 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 
 // The proxy reloads its server certificate on SIGHUP and when the file changes. It also reloads the
 // certificate that it presents to members, and the CA that it trusts.
-func TestAProxySpeaksTLSOnBothSidesAndReloadsIt(t *testing.T) {
+func TestAProxyUsesAndReloadsTLSOnBothSides(t *testing.T) {
 	t.Parallel()
 	a, dir, place := testkit.NewCA(t), t.TempDir(), testkit.FreeAddress(t)
 	for _, name := range []string{"first", "second", "member"} {
@@ -181,7 +181,7 @@ func TestAProxySpeaksTLSOnBothSidesAndReloadsIt(t *testing.T) {
 }
 
 // The proxy uses a new CA and a new certificate for all later connections to members.
-func TestAProxyTakesNewFilesTowardsMembers(t *testing.T) {
+func TestAProxyReloadsItsTLSFilesForMembers(t *testing.T) {
 	t.Parallel()
 	ours, others, place := testkit.NewCA(t), testkit.NewCA(t), testkit.FreeAddress(t)
 	ours.Issue("member")
@@ -207,7 +207,7 @@ func TestAProxyTakesNewFilesTowardsMembers(t *testing.T) {
 
 // The proxy reports the cluster's versions, which clients check before any other request, and its
 // alarms, although only authenticated users may list those. The test uses TLS.
-func TestAProxyTellsWhatItsMembersTell(t *testing.T) {
+func TestAProxyReportsTheClustersVersionsAndAlarms(t *testing.T) {
 	t.Parallel()
 	a, place := testkit.NewCA(t), testkit.FreeAddress(t)
 	a.Issue("front", testkit.CommonName(""))

@@ -29,7 +29,7 @@ func (k imageRecorder) Receive(_ context.Context, _ *raftpb.Message, image io.Re
 	return err
 }
 
-func TestASnapshotWithoutRoomIsRefusedBeforeItIsSaved(t *testing.T) {
+func TestSnapshotThatDoesNotFitIsRejectedBeforeItIsSaved(t *testing.T) {
 	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
 	var rows store.Batch
 	rows.Put(store.Key, []byte("k"), make([]byte, 3*spaceCheckBytes))

@@ -12,7 +12,7 @@ import (
 
 // The test starts a member in the state that "kvd member rejoin" leaves. The member has no auth
 // token with which to request its promotion.
-func TestARejoinedMemberGetsItsVoteWhereUsersLogIn(t *testing.T) {
+func TestRejoinedMemberIsPromotedWithAuthenticationEnabled(t *testing.T) {
 	t.Parallel()
 	quick := []string{"--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"}
 	here, there := "http://"+testkit.FreeAddress(t), "http://"+testkit.FreeAddress(t)

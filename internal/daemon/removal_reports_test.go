@@ -78,7 +78,7 @@ func wantSplit(t *testing.T, d *instance, here, there string) {
 	testkit.Eventually(t, "the member reports: "+want, func() bool { return strings.Contains(d.log.String(), want) })
 }
 
-func TestOldMembersThatStartTogetherStayOut(t *testing.T) {
+func TestRemovedMembersThatStartTogetherExit(t *testing.T) {
 	t.Parallel()
 	h := newRecoveredHosts(t)
 	h.start(t, 2)

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
+func TestCompactionIsSharedOnlyIfTheClusterWasCreatedWithIt(t *testing.T) {
 	dir := t.TempDir()
 	compacts := configured(t, append(flags(dir), "--auto-compaction-retention=5m")...)
 	if got := sharedSettings(compacts); len(got) > 0 {

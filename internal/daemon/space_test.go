@@ -28,7 +28,7 @@ func TestTheFreeSpaceCheckNamesTheDirectory(t *testing.T) {
 	}
 }
 
-func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
+func TestNearlyFullDatabaseIsReportedInLogsMetricsAndStatus(t *testing.T) {
 	m, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir(), "--quota-backend-bytes=4000000")...), Notifier: notifier})
 	d.ready(t)

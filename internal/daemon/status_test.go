@@ -7,7 +7,7 @@ import (
 	"kvd/internal/replica"
 )
 
-func TestAStartSaysWhatItWaitsFor(t *testing.T) {
+func TestStartupStatusNamesWhatItWaitsFor(t *testing.T) {
 	for _, c := range []struct {
 		status replica.Status
 		first  uint64

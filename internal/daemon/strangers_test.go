@@ -25,7 +25,7 @@ func wantShortLines(t *testing.T, log *records) {
 	}
 }
 
-func TestRefusedRequestsLeaveShortLines(t *testing.T) {
+func TestRejectedRequestsLogShortLines(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--host-whitelist=127.0.0.1", "--cors=http://good.example:8080")...)
 	long := strings.Repeat("a", 100_000)
 	for message, spoil := range map[string]func(*http.Request){
@@ -42,7 +42,7 @@ func TestRefusedRequestsLeaveShortLines(t *testing.T) {
 	wantShortLines(t, d.log)
 }
 
-func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
+func TestUnknownPeersCauseFewAndShortLogLines(t *testing.T) {
 	t.Parallel()
 	m := startSecured(t, 1)[0]
 	say := func(conn net.Conn, text string) {

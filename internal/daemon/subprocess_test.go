@@ -123,7 +123,7 @@ func TestOnlyOneChildRunsAtATime(t *testing.T) {
 	}
 }
 
-func TestOnlyAVerdictOfTheChildMakesABackupBroken(t *testing.T) {
+func TestOnlyTheChildCanReportABackupAsBroken(t *testing.T) {
 	for behavior, want := range map[string]struct {
 		skipped bool
 		message string

@@ -23,7 +23,7 @@ func secureClient(t *testing.T, address string, config *tls.Config) *clientv3.Cl
 	return c
 }
 
-func TestMemberMakesItsOwnCertificates(t *testing.T) {
+func TestAutoTLSGeneratesCertificates(t *testing.T) {
 	dir := t.TempDir()
 	args := append(flags(dir), "--auto-tls", "--peer-auto-tls",
 		"--listen-client-urls=https://127.0.0.1:0", "--listen-metrics-urls=https://127.0.0.1:0",
@@ -58,7 +58,7 @@ func TestMemberMakesItsOwnCertificates(t *testing.T) {
 	}
 }
 
-func TestGivenCertificatesComeBeforeOwnOnes(t *testing.T) {
+func TestConfiguredCertificatesOverrideAutoTLS(t *testing.T) {
 	ca, dir := testkit.NewCA(t), t.TempDir()
 	ca.Issue("here")
 	d := start(t, append(flags(dir), "--auto-tls", "--listen-client-urls=https://127.0.0.1:0",
@@ -70,7 +70,7 @@ func TestGivenCertificatesComeBeforeOwnOnes(t *testing.T) {
 	}
 }
 
-func TestPlainMemberMakesNoCertificates(t *testing.T) {
+func TestAutoTLSGeneratesNothingForPlaintextPorts(t *testing.T) {
 	dir := t.TempDir()
 	start(t, append(flags(dir), "--auto-tls", "--peer-auto-tls")...)
 	if _, err := os.Stat(filepath.Join(dir, "fixtures")); err == nil {
@@ -78,7 +78,7 @@ func TestPlainMemberMakesNoCertificates(t *testing.T) {
 	}
 }
 
-func TestOwnCertificateStillAsksForTheClients(t *testing.T) {
+func TestAutoTLSStillRequiresClientCertificates(t *testing.T) {
 	ca := testkit.NewCA(t)
 	alice := ca.Issue("alice")
 	d := start(t, append(flags(t.TempDir()), "--auto-tls", "--listen-client-urls=https://127.0.0.1:0",
@@ -96,7 +96,7 @@ func TestOwnCertificateStillAsksForTheClients(t *testing.T) {
 	}
 }
 
-func TestRevokedClientsAndPeersAreRefused(t *testing.T) {
+func TestRevokedClientsAndPeersAreRejected(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	alice, bob := ca.Issue("alice"), ca.Issue("bob")
@@ -120,7 +120,7 @@ func TestRevokedClientsAndPeersAreRefused(t *testing.T) {
 	}
 }
 
-func TestMemberThatExistsIgnoresHowItWasToBeMade(t *testing.T) {
+func TestExistingMemberIgnoresBootstrapOptions(t *testing.T) {
 	dir := t.TempDir()
 	d := start(t, flags(dir)...)
 	testkit.Must(t, put(t, d.dial(t), "k", "v"))

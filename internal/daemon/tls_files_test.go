@@ -120,7 +120,7 @@ func TestCertificatesAreRenewedUnderLoadWithoutALostConnection(t *testing.T) {
 	}
 }
 
-func TestFilesWithAFaultStayOutOfService(t *testing.T) {
+func TestInvalidTLSFilesAreNotUsed(t *testing.T) {
 	a, dir := testkit.NewCA(t), t.TempDir()
 	a.Issue("first")
 	a.Issue("second")
@@ -168,7 +168,7 @@ func TestFilesWithAFaultStayOutOfService(t *testing.T) {
 	}
 }
 
-func TestAReloadTakesOtherFilesOfTLS(t *testing.T) {
+func TestReloadSwitchesToOtherTLSFiles(t *testing.T) {
 	t.Parallel()
 	a, dir := testkit.NewCA(t), t.TempDir()
 	a.Issue("now")
@@ -187,7 +187,7 @@ func TestAReloadTakesOtherFilesOfTLS(t *testing.T) {
 	}
 }
 
-func TestACertificateThatExpiresSoonIsWarnedOf(t *testing.T) {
+func TestExpiringCertificateCausesAWarning(t *testing.T) {
 	a, dir := testkit.NewCA(t), t.TempDir()
 	a.Issue("now", testkit.Valid(-80*24*time.Hour, 10*24*time.Hour+time.Hour))
 	manager, notifier := newManager(t)
@@ -215,7 +215,7 @@ func TestACertificateThatExpiresSoonIsWarnedOf(t *testing.T) {
 	}
 }
 
-func TestWhoRenewsACertificateIsSaidWithTheWarning(t *testing.T) {
+func TestExpiryWarningNamesTheRemedy(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("now", testkit.Valid(-time.Hour, -time.Hour))
 	c := testkit.Value(listen.NewCredentials(listen.Files{Cert: a.File("now.crt"), Key: a.File("now.key")}, listen.Policy{}))(t)
@@ -232,7 +232,7 @@ func TestWhoRenewsACertificateIsSaidWithTheWarning(t *testing.T) {
 	}
 }
 
-func TestTheLastThirdOfAShortLifeIsWarnedOf(t *testing.T) {
+func TestShortLivedCertificateWarnsInItsLastThird(t *testing.T) {
 	a := testkit.NewCA(t)
 	for left, want := range map[time.Duration]int{9 * time.Hour: 0, 7 * time.Hour: 1, -time.Hour: 1} {
 		a.Issue("short", testkit.Valid(left-24*time.Hour, left))
@@ -243,7 +243,7 @@ func TestTheLastThirdOfAShortLifeIsWarnedOf(t *testing.T) {
 	}
 }
 
-func TestMembersRenewCertificatesAndAuthoritiesWhileTheyRun(t *testing.T) {
+func TestRunningMembersReloadCertificatesAndCAs(t *testing.T) {
 	t.Parallel()
 	old, fresh := testkit.NewCA(t), testkit.NewCA(t)
 	old.Issue("peer")
@@ -284,7 +284,7 @@ func TestMembersRenewCertificatesAndAuthoritiesWhileTheyRun(t *testing.T) {
 	}
 }
 
-func TestOneAddressServesClientsOverTLSAndInPlainText(t *testing.T) {
+func TestOneAddressServesBothTLSAndPlaintext(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("now")

@@ -71,7 +71,7 @@ func TestSecurePorts(t *testing.T) {
 	})
 }
 
-func TestPeersNeedNotShowWhereTheyAre(t *testing.T) {
+func TestPeerSANVerificationCanBeSkipped(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	elsewhere := ca.Issue("elsewhere", testkit.Hosts("192.0.2.1"))

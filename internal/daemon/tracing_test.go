@@ -88,7 +88,7 @@ func TestCallsAreTraced(t *testing.T) {
 }
 
 // The failure appears in the member's own logs.
-func TestACollectorThatIsAwayIsLoggedOnce(t *testing.T) {
+func TestUnreachableCollectorIsLoggedOnce(t *testing.T) {
 	log := newRecords()
 	away := &fakeExporter{err: errors.New("unavailable")}
 	e := &loggingExporter{SpanExporter: away, logger: slog.New(log)}

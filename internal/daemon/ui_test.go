@@ -16,7 +16,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestLinksAndSessionsOfThePageEndWithWhatTheyWereGivenFor(t *testing.T) {
+func TestUILinksAndSessionsEndWithTheirCredentials(t *testing.T) {
 	t.Parallel()
 	dir, path := t.TempDir(), filepath.Join(socketDir(t), "s")
 	as := func(user string) []string {

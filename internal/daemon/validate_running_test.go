@@ -35,7 +35,7 @@ func TestDataBeyondTheNewLimitsIsReported(t *testing.T) {
 	}
 }
 
-func TestTheRunningMemberIsAskedForItsDataAndAuthentication(t *testing.T) {
+func TestValidationQueriesTheRunningMember(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	args := flags(filepath.Join(dir, "data"), "--local-socket="+filepath.Join(dir, "s"))

@@ -24,7 +24,7 @@ func validateFlags(t *testing.T, args ...string) (faults, warnings string) {
 	return found.Error(), strings.Join(c.Warnings, "\n")
 }
 
-func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
+func TestValidateFindsWhatPreventsStartup(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("one")
 	a.Issue("two")
@@ -56,14 +56,14 @@ func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
 }
 
 // A member starts without the key, so only the check finds a mistyped file name.
-func TestTheCheckFindsAMissingBackupKey(t *testing.T) {
+func TestValidateFindsAMissingBackupKey(t *testing.T) {
 	faults, _ := validateFlags(t, "--backup=file://"+t.TempDir(), "--backup-key-file="+t.TempDir()+"/none")
 	if !strings.Contains(faults, "backup-key-file") || !strings.Contains(faults, "no such file") {
 		t.Errorf("found %q", faults)
 	}
 }
 
-func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
+func TestValidateSkipsSystemdCredentials(t *testing.T) {
 	c, err := config.LoadForTools(flags(t.TempDir(), "--listen-client-urls=https://127.0.0.1:0", "--cert-file=credential:c", "--key-file=credential:k",
 		"--auth-token=jwt,sign-method=RS256,pub-key=credential:p,priv-key=credential:q"), nil, os.ReadFile)
 	testkit.Must(t, err)
@@ -73,7 +73,7 @@ func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
 }
 
 // A member starts with an expired certificate, but no client can connect to it.
-func TestTheCheckWarnsOfWhatHasExpired(t *testing.T) {
+func TestValidateWarnsAboutExpiredCertificates(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("old", testkit.Valid(-time.Hour, -time.Minute))
 	faults, warnings := validateFlags(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.File("old.crt"), "--key-file="+a.File("old.key"))

@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestRootSeesFilesAsAnotherUser(t *testing.T) {
+func TestRunAsUserAppliesThatUsersPermissions(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can")
 	}

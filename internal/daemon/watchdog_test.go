@@ -24,7 +24,7 @@ func (p manualPulse) Pulse(ctx context.Context) error {
 	}
 }
 
-func TestTheWatchdogHearsOnlyOfAMemberThatMoves(t *testing.T) {
+func TestWatchdogIsNotifiedOnlyOnProgress(t *testing.T) {
 	manager, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int(time.Second.Microseconds())))
 	synctest.Test(t, func(t *testing.T) { // Time advances only while all goroutines are blocked.
@@ -58,7 +58,7 @@ func TestTheWatchdogHearsOnlyOfAMemberThatMoves(t *testing.T) {
 	})
 }
 
-func TestAPulseThatASlowDiskDelaysFeedsTheWatchdog(t *testing.T) {
+func TestLatePulseStillNotifiesTheWatchdog(t *testing.T) {
 	manager, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int((30 * time.Second).Microseconds())))
 	synctest.Test(t, func(t *testing.T) {
@@ -72,7 +72,7 @@ func TestAPulseThatASlowDiskDelaysFeedsTheWatchdog(t *testing.T) {
 	})
 }
 
-func TestAStopDoesNotWaitForAnAnswer(t *testing.T) {
+func TestStoppingTheWatchdogCancelsAPendingPulse(t *testing.T) {
 	_, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int(time.Hour.Microseconds())))
 	p := newWatchdog(manualPulse{make(chan error)}, notifier, slog.New(slog.DiscardHandler))

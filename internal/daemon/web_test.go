@@ -24,7 +24,7 @@ func onlyHTTP2(a *testkit.CA) *http.Client {
 	return c
 }
 
-func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
+func TestHTTP2OnlyClientsAreNotMistakenForGRPC(t *testing.T) {
 	d, ca := startSecure(t, "--host-whitelist=only.example", "--max-request-bytes=1000")
 	c, both := onlyHTTP2(ca), webClient(ca)
 	defer c.CloseIdleConnections()
@@ -80,7 +80,7 @@ func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
 	testkit.Must(t, d.stop(t))
 }
 
-func TestPortsForGRPCAloneStaySo(t *testing.T) {
+func TestGRPCOnlyPortsServeNoHTTP(t *testing.T) {
 	ca := testkit.NewCA(t)
 	ca.Issue("here")
 	d := start(t, append(flags(t.TempDir()),
@@ -94,7 +94,7 @@ func TestPortsForGRPCAloneStaySo(t *testing.T) {
 }
 
 // Reverse proxies send both gRPC and plain HTTP requests on one connection.
-func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
+func TestOneConnectionCarriesBothGRPCAndHTTP(t *testing.T) {
 	d, ca := startSecure(t)
 	transport := webClient(ca).Transport.(*http.Transport)
 	transport.ForceAttemptHTTP2 = true
@@ -116,7 +116,7 @@ func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
 	}
 }
 
-func TestStreamsOfWhoOffersBothProtocolsEndWithEitherSide(t *testing.T) {
+func TestStreamsOnAMixedConnectionEndWithEitherSide(t *testing.T) {
 	d, ca := startSecure(t)
 	conn := dialAs(t, ca, "proxy", d.client(t), "http/1.1")
 	watch := func(ctx context.Context) pb.Watch_WatchClient {

@@ -26,7 +26,7 @@ func (r *reader) write(line []byte) error {
 	return nil
 }
 
-func TestALogThatIsNotReadBlocksNoCaller(t *testing.T) {
+func TestUnreadOutputDoesNotBlockCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
 		missing := 0
@@ -57,7 +57,7 @@ func TestALogThatIsNotReadBlocksNoCaller(t *testing.T) {
 	})
 }
 
-func TestABurstThatIsReadLosesNothing(t *testing.T) {
+func TestBurstLosesNoLinesIfTheOutputIsRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
 		b := newBacklog(func([]byte) error { time.Sleep(time.Millisecond); n++; return nil }, func(uint64) { t.Error("a gap") })
@@ -72,7 +72,7 @@ func TestABurstThatIsReadLosesNothing(t *testing.T) {
 	})
 }
 
-func TestTheEndWaitsForTheLastWordsWithinABound(t *testing.T) {
+func TestCloseWaitsForQueuedLinesUpToATimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
 		b := newBacklog(r.write, func(uint64) {})
@@ -90,7 +90,7 @@ func TestTheEndWaitsForTheLastWordsWithinABound(t *testing.T) {
 }
 
 // The test renames the log file, as logrotate does.
-func TestARenamedLogIsBegunAnew(t *testing.T) {
+func TestReopenCreatesANewFileAfterARename(t *testing.T) {
 	for _, rotation := range []*Rotation{nil, {}} {
 		c := Options{Rotation: rotation}
 		log, dir := logFile(t, c)
@@ -110,7 +110,7 @@ func TestARenamedLogIsBegunAnew(t *testing.T) {
 	}
 }
 
-func TestAFullPipeHoldsUpNoMember(t *testing.T) {
+func TestFullPipeDoesNotBlockLogging(t *testing.T) {
 	from, to, err := os.Pipe()
 	testkit.Must(t, err)
 	defer from.Close()

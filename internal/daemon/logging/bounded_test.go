@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestNoTextMakesAWarningLong(t *testing.T) {
+func TestLongWarningsAreTruncated(t *testing.T) {
 	long := "begin" + strings.Repeat("ä", 50_000) + "end"
 	for name, warn := range map[string]func(*slog.Logger){
 		"message": func(l *slog.Logger) { l.Warn(long) },
@@ -38,7 +38,7 @@ func TestNoTextMakesAWarningLong(t *testing.T) {
 	}
 }
 
-func TestAFloodOfOneWarningIsCountedAndHidesNothingElse(t *testing.T) {
+func TestRepeatedWarningIsRateLimitedWithoutHidingOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
 		log := To(NewTextHandler(&out, slog.LevelInfo))
@@ -58,7 +58,7 @@ func TestAFloodOfOneWarningIsCountedAndHidesNothingElse(t *testing.T) {
 	})
 }
 
-func TestTheKeysThatAreCountedAreBounded(t *testing.T) {
+func TestLimiterTracksABoundedNumberOfKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, others := range []bool{false, true} {
 			l := Limiter{Burst: 1, Interval: time.Second, Keys: 4, PassOthers: others}

@@ -49,7 +49,7 @@ func fillLog(log *Logger, mib int) {
 	}
 }
 
-func TestLogRotatesAtItsSize(t *testing.T) {
+func TestLogRotatesAtMaxSize(t *testing.T) {
 	defer unix.Umask(unix.Umask(0o022)) // The mode of the files depends on the umask.
 	log, dir := logFile(t, Options{Rotation: &Rotation{MaxSize: 1, MaxBackups: 2}})
 	fillLog(log, 5)
@@ -85,7 +85,7 @@ func TestOldLogFilesAreCompressed(t *testing.T) {
 	}
 }
 
-func TestLogGoesOnInTheFileThatIsThere(t *testing.T) {
+func TestLogAppendsToAnExistingFile(t *testing.T) {
 	c := Options{Rotation: &Rotation{}, Format: "json"}
 	c.Outputs = []string{filepath.Join(t.TempDir(), "kvd.log")}
 	for _, line := range []string{"one", "two"} {
@@ -100,7 +100,7 @@ func TestLogGoesOnInTheFileThatIsThere(t *testing.T) {
 	}
 }
 
-func TestLogFileThatCannotBeOpenedIsAFault(t *testing.T) {
+func TestLogFileThatCannotBeOpenedIsAnError(t *testing.T) {
 	for _, rotation := range []*Rotation{nil, {}} {
 		c := Options{Rotation: rotation, Outputs: []string{filepath.Join(t.TempDir(), "absent", "kvd.log")}}
 		if _, err := New(c); err == nil || !strings.Contains(err.Error(), "log-outputs: ") {
@@ -110,7 +110,7 @@ func TestLogFileThatCannotBeOpenedIsAFault(t *testing.T) {
 }
 
 // An operator needs the output that still works.
-func TestAnOutputThatFailsKeepsNothingFromTheOthers(t *testing.T) {
+func TestFailingOutputDoesNotAffectTheOthers(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "kvd.log")
 	log := testkit.Value(New(Options{Outputs: []string{"/dev/full", path}, Format: "text"}))(t)
 	log.Info("a line")

@@ -16,7 +16,7 @@ import (
 // moment is the timestamp of all records in these tests.
 var moment = time.Date(2026, 5, 4, 3, 2, 1, 678_000_000, time.UTC)
 
-func TestALineReadsAsASentence(t *testing.T) {
+func TestTextFormatIsHumanReadable(t *testing.T) {
 	for _, c := range []struct {
 		level   slog.Level
 		message string
@@ -45,7 +45,7 @@ func TestALineReadsAsASentence(t *testing.T) {
 
 func messageIDField() slog.Attr { return systemd.Message(systemd.MessageExited) }
 
-func TestDerivedLinesCarryTheirFields(t *testing.T) {
+func TestDerivedHandlersKeepTheirFields(t *testing.T) {
 	var out strings.Builder
 	level := &slog.LevelVar{}
 	log := slog.New(NewTextHandler(&out, level)).With("a", 1).WithGroup("g").With("b", 2)
@@ -85,7 +85,7 @@ func TestJSONHasEtcdsKeys(t *testing.T) {
 	}
 }
 
-func TestEveryOutputGetsTheLog(t *testing.T) {
+func TestEveryOutputReceivesEachRecord(t *testing.T) {
 	paths := []string{filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")}
 	l := testkit.Value(New(Options{Format: "auto", Outputs: paths}))(t)
 	l.Info("hello")

@@ -17,7 +17,7 @@ const (
 	fourGiBHost = "MemTotal:        4194304 kB\nMemFree:          100000 kB\nSwapTotal:             0 kB"
 )
 
-func TestTheHostIsTheLimitWhereNoneIsLess(t *testing.T) {
+func TestCapacityIsTheHostsMemoryUnlessALimitIsLower(t *testing.T) {
 	const info, group = "proc/meminfo", "sys/fs/cgroup/"
 	for name, c := range map[string]struct {
 		files        map[string]string
@@ -45,7 +45,7 @@ func TestTheHostIsTheLimitWhereNoneIsLess(t *testing.T) {
 	}
 }
 
-func TestADatabaseBeyondTheMemoryIsGivenUpWithTheNumbers(t *testing.T) {
+func TestGuardFailsALoadThatExceedsTheCapacity(t *testing.T) {
 	c := FindCapacity(system(t, map[string]string{"proc/meminfo": fourGiBHost}), Limit{})
 	synctest.Test(t, func(t *testing.T) {
 		var taken atomic.Int64

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/base/prose"
 )
 
-func TestHeadroomIsThatOfTheTightestPool(t *testing.T) {
+func TestTightestPoolDeterminesTheHeadroom(t *testing.T) {
 	const host, group = "MemTotal: 4194304 kB\nMemAvailable: 2097152 kB", "sys/fs/cgroup/"
 	mb := func(n int64) string { return fmt.Sprint(n * mib) }
 	for name, c := range map[string]struct {

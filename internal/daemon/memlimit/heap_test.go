@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-func TestGarbageGathersAsFastAsItIsMade(t *testing.T) {
+func TestGCPercentFollowsTheAllocationRate(t *testing.T) {
 	for _, c := range []struct {
 		live, pace uint64 // MiB
 		flat       uint64 // MiB of live that have no pointers
@@ -40,7 +40,7 @@ func TestGarbageGathersAsFastAsItIsMade(t *testing.T) {
 	}
 }
 
-func TestARushIsRememberedForAWhile(t *testing.T) {
+func TestAllocationRateDecaysAfterABurst(t *testing.T) {
 	h := &HeapController{logger: slog.New(slog.DiscardHandler)}
 	s := heapState{live: 50 * mib}
 	s.allocated += 160 * mib
@@ -60,7 +60,7 @@ func TestARushIsRememberedForAWhile(t *testing.T) {
 }
 
 // The test checks GOGC before the first tick, when requests may already arrive.
-func TestLittleGarbageGathersRightAfterLoading(t *testing.T) {
+func TestGCPercentIsLowRightAfterLoading(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
 	h := &HeapController{adaptive: true}
 	h.BeginLoad()
@@ -84,7 +84,7 @@ func TestLittleGarbageGathersRightAfterLoading(t *testing.T) {
 }
 
 // Every GC cycle is signaled until the context is canceled.
-func TestEachCollectionIsSignalled(t *testing.T) {
+func TestEachGCCycleIsSignaled(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	collected := make(chan struct{}, 1)

@@ -26,7 +26,7 @@ func system(t *testing.T, files map[string]string) (root string) {
 	return root
 }
 
-func TestLeastLimitOfAllGroupsCounts(t *testing.T) {
+func TestLowestCgroupLimitApplies(t *testing.T) {
 	for name, c := range map[string]struct {
 		files map[string]string
 		bytes int64
@@ -123,7 +123,7 @@ func TestBudgetsFollowTheLimit(t *testing.T) {
 	}
 }
 
-func TestLimitThatIsTooSmallForTheDataIsSaidOnce(t *testing.T) {
+func TestTooSmallLimitIsLoggedOnce(t *testing.T) {
 	var said bytes.Buffer
 	h := &HeapController{logger: slog.New(slog.NewTextHandler(&said, nil)), limit: Limit{Bytes: 160 * mib, Heap: 120 * mib, From: "memory.max"}}
 	for _, live := range []uint64{50 * mib, 95 * mib} {
@@ -145,7 +145,7 @@ func TestLimitThatIsTooSmallForTheDataIsSaidOnce(t *testing.T) {
 	}
 }
 
-func TestIdleProcessGivesMemoryBackOnce(t *testing.T) {
+func TestIdleProcessReleasesMemoryOnce(t *testing.T) {
 	h := &HeapController{logger: slog.New(slog.DiscardHandler)}
 	s := heapState{live: 20 * mib, held: 100 * mib}
 	given := 0

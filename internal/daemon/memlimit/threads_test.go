@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestThereAreMoreThreadsWhileLongWorkGoesOn(t *testing.T) {
+func TestGOMAXPROCSIsRaisedDuringExpensiveWork(t *testing.T) {
 	t.Setenv("GOMAXPROCS", "2")
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
 	own, operators := &Threads{processors: 2}, &Threads{}
