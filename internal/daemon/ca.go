@@ -25,6 +25,7 @@ import (
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
 )
@@ -274,4 +275,24 @@ func (c caCluster) Settings() map[string]string {
 // Move changes a member's peer URLs. See pki.Fleet.
 func (c caCluster) Move(ctx context.Context, id member.ID, urls []string) error {
 	return c.api.MoveMember(ctx, id, urls)
+}
+
+// sharedSettings returns the options that a joining host copies from this member, keyed by name.
+func sharedSettings(c *config.Config) map[string]string {
+	shared := map[string]string{}
+	isShared := vfs.Exists(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.SharedFile))
+	if isShared && c.Given("auto-compaction-retention") {
+		shared["auto-compaction-mode"] = c.Compaction.Mode
+		shared["auto-compaction-retention"] = c.Compaction.Retention
+	}
+	if c.Healing.AutoRejoin {
+		shared["auto-rejoin"] = "true"
+	}
+	if c.Healing.Autopilot {
+		shared["autopilot"] = "true"
+	}
+	if c.Given("dead-after") {
+		shared["dead-after"] = c.Healing.DeadAfter.String()
+	}
+	return shared
 }

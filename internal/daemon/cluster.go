@@ -5,13 +5,17 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"time"
 
 	"kvd/internal/cluster/autopilot"
 	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/pki"
 	"kvd/internal/replica"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 )
@@ -152,4 +156,51 @@ func (c *cluster) waitForSuccessor(ctx context.Context) bool {
 	}
 	c.logger.Info("transferred leadership", "to", voters[0].String())
 	return true
+}
+
+// confirmQuorum completes a linearizable read, after which this member has applied every change of
+// the membership that its cluster has committed.
+func (c *cluster) confirmQuorum(ctx context.Context) error {
+	if c.replica.Status().Leader == 0 {
+		return errors.New("there is no leader")
+	}
+	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
+	defer cancel()
+	return c.replica.Barrier(ctx)
+}
+
+// newPilot creates the pilot of a member. The maintenance manager need not exist yet, because the
+// pilot uses it only once the member is serving.
+func (m *memberRole) newPilot() *autopilot.Pilot {
+	h := m.config.Healing
+	// A promoted spare that rejoins as a voter still has spare = true in its configuration.
+	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
+	promotesItself := err == nil && note != nil && note.Member == m.opened.ID && note.Promote
+	options := autopilot.Options{
+		Autopilot: h.Autopilot,
+		DeadAfter: h.DeadAfter,
+		Spare:     h.Spare && !promotesItself,
+		Priority:  h.LeaderPriority,
+	}
+	layout := identityOptions(m.config)
+	return autopilot.New(options, autopilot.Dependencies{
+		Surveyor: m.cluster.surveyor, Replica: m.replica, RolesFile: filepath.Join(layout.Paths().Own, "roles.json"),
+		PinLeader: func(ctx context.Context, to member.Member, leader member.ID) error {
+			return m.transport.Client().PinLeader(ctx, to.PeerURLs, leader)
+		},
+		VerifyCopy:  func(ctx context.Context, id member.ID) error { return m.maintenance.VerifyCopy(ctx, id) },
+		Undersized:  func() bool { return m.maintenance.Undersized() },
+		LacksCAKeys: m.certificates.lacksCAKeys, Notices: m.info.notices, Logger: m.logger,
+	})
+}
+
+// signerPreference returns how willing a member is to become a signer.
+func signerPreference(h config.Healing) pki.Preference {
+	switch {
+	case h.LeaderPriority == 0:
+		return pki.Declines
+	case h.Spare:
+		return pki.Volunteers
+	}
+	return pki.Indifferent
 }

@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"bytes"
+	"crypto/tls"
 	"io"
 	"net"
 	"net/http"
@@ -13,8 +14,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
 )
@@ -161,4 +164,126 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 	_, err = keys.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	testkit.Must(t, err)
 	testkit.Must(t, d.stop(t))
+}
+
+// nextFrame reads frames until it finds one of type F that satisfies good.
+func nextFrame[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) F {
+	t.Helper()
+	for {
+		frame := testkit.Value(f.ReadFrame())(t)
+		if got, ok := frame.(F); ok && good(got) {
+			return got
+		}
+	}
+}
+
+func TestMaxConcurrentStreamsIsAdvertised(t *testing.T) {
+	d, a := startSecure(t, "--max-concurrent-streams=3")
+	conn, f := dialHTTP2(t, a, d.client(t))
+	settings := nextFrame(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })
+	if most, ok := settings.Value(http2.SettingMaxConcurrentStreams); !ok || most != 3 {
+		t.Errorf("%d streams, %v", most, ok)
+	}
+	testkit.Must(t, f.WriteSettingsAck())
+	for id := uint32(1); id <= 9; id += 2 { // watches, which stay open
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+	}
+	refused := map[uint32]bool{}
+	for len(refused) < 2 {
+		r := nextFrame(t, f, func(r *http2.RSTStreamFrame) bool { return r.ErrCode == http2.ErrCodeRefusedStream })
+		refused[r.StreamID] = true
+	}
+	if !refused[7] || !refused[9] {
+		t.Errorf("refused are %v", refused)
+	}
+	conn.Close()
+}
+
+func TestClientThatPingsTooOftenGetsGoAway(t *testing.T) {
+	a := testkit.NewCA(t)
+	a.Issue("now")
+	for _, c := range []struct {
+		least string
+		also  []string // further protocols that the client offers; a reverse proxy has its own rules for pings
+		away  bool
+	}{{"1h", nil, true}, {"1ns", nil, false}, {"1h", []string{"http/1.1"}, false}} {
+		d := start(t, append(secureFlags(a, t.TempDir()), "--grpc-keepalive-min-time="+c.least)...)
+		conn, f := dialHTTP2(t, a, d.client(t), c.also...)
+		testkit.Must(t, f.WriteSettingsAck())
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+		pings, away := 0, false
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
+		for pings < 10 && !away {
+			testkit.Must(t, f.WritePing(false, [8]byte{byte(pings)}))
+			for answered := false; !answered && !away; {
+				frame := testkit.Value(f.ReadFrame())(t)
+				switch got := frame.(type) {
+				case *http2.PingFrame:
+					answered = got.IsAck()
+				case *http2.GoAwayFrame:
+					away = got.ErrCode == http2.ErrCodeEnhanceYourCalm
+				}
+			}
+			pings++
+		}
+		if away != c.away {
+			t.Errorf("at least %s between pings: after %d at once, sent away: %v", c.least, pings, away)
+		}
+		conn.Close()
+		testkit.Must(t, d.stop(t))
+	}
+}
+
+// putAndNeverRead rewrites an existing key the given number of times, requests its previous value
+// each time, and never reads a response.
+func putAndNeverRead(t *testing.T, conn net.Conn, key string, puts uint32) {
+	t.Helper()
+	t.Cleanup(func() { conn.Close() })
+	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
+	f := http2.NewFramer(conn, nil)
+	testkit.Must(t, f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
+	testkit.Must(t, f.WriteWindowUpdate(0, 1<<30))
+	b := testkit.Value(proto.Marshal(&pb.PutRequest{Key: []byte(key), IgnoreValue: true, PrevKv: true}))(t)
+	for i := range puts {
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
+		testkit.Must(t, f.WriteData(2*i+1, true, append([]byte{0, 0, 0, 0, byte(len(b))}, b...)))
+	}
+}
+
+// This holds even though the goroutine that writes the WAL also sends the responses.
+func TestAClientThatNeverReadsDelaysNoOther(t *testing.T) {
+	a := testkit.NewCA(t)
+	a.Issue("now")
+	local := filepath.Join(t.TempDir(), "s")
+	d := start(t, append(flags(t.TempDir()), "--local-socket="+local, "--system-users=*=root")...)
+	secured := start(t, secureFlags(a, t.TempDir())...)
+	dialer := net.Dialer{Timeout: testkit.Timeout}
+	plain := func() *clientv3.Client { return d.dial(t) }
+	for name, c := range map[string]struct {
+		other func() *clientv3.Client
+		dial  func() (net.Conn, error)
+	}{
+		"TCP":           {plain, func() (net.Conn, error) { return dialer.Dial("tcp", d.client(t)) }},
+		"a unix socket": {plain, func() (net.Conn, error) { return dialer.Dial("unix", local) }},
+		"TLS": {
+			func() *clientv3.Client { return secureClient(t, secured.client(t), a.ClientConfig()) },
+			func() (net.Conn, error) {
+				return tls.DialWithDialer(&dialer, "tcp", secured.client(t), &tls.Config{RootCAs: a.Pool(), NextProtos: []string{"h2"}})
+			},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			other := c.other()
+			conn := testkit.Value(c.dial())(t)
+			testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
+			testkit.Must(t, put(t, other, name, strings.Repeat("x", 16<<10)))
+			const puts = 600 // 9 MiB of responses, more than the kernel buffers
+			putAndNeverRead(t, conn, name, puts)
+			for version := int64(0); version <= puts; {
+				testkit.Must(t, put(t, other, "k", "v"))
+				r := testkit.Value(other.Get(t.Context(), name))(t)
+				version = r.Kvs[0].Version
+			}
+		})
+	}
 }

@@ -16,8 +16,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/config"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/vfs"
 	"kvd/internal/testkit"
+	"kvd/internal/transport/listen"
 )
 
 func TestTwoMembersShareOneProcess(t *testing.T) {
@@ -365,5 +368,40 @@ func TestUnusableSettingsAreConfigErrors(t *testing.T) {
 		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("%q: something was written: %v", c.args, err)
 		}
+	}
+}
+
+// The proxy option decides only if the data directory is empty.
+func TestDataDirectoryDecidesBetweenMemberAndProxy(t *testing.T) {
+	for _, test := range []struct {
+		holds, mode string
+		want        datadir.Kind
+	}{
+		{"", "off", datadir.Empty},
+		{"", "on", datadir.Proxy},
+		{"", "readonly", datadir.Proxy},
+		{"proxy", "off", datadir.Proxy},
+		{"member", "on", datadir.Member},
+		{"member", "off", datadir.Member},
+	} {
+		c := &config.Config{}
+		c.Member.DataDir, c.Proxy.Mode = t.TempDir(), test.mode
+		if test.holds != "" {
+			testkit.Must(t, os.Mkdir(filepath.Join(c.Member.DataDir, test.holds), 0o700))
+		}
+		if got, err := KindOf(c); got != test.want || err != nil {
+			t.Errorf("a directory with %q and proxy = %q: kind %d, %v, want %d", test.holds, test.mode, got, err, test.want)
+		}
+	}
+}
+
+func TestMissingAddressErrorListsTheHostsAddresses(t *testing.T) {
+	const absent = "--listen-peer-urls=http://203.0.113.7:2380" // reserved for documentation
+	err := run(t, Inputs{Config: configured(t, append(flags(t.TempDir()), absent)...)}).wait(t)
+	if err == nil || !strings.Contains(err.Error(), listen.DescribeHost()+"; if its address has changed") {
+		t.Errorf("it ends with %v", err)
+	}
+	if refused := (*ConfigError)(nil); errors.As(err, &refused) {
+		t.Error("systemd would not try again when the address has come")
 	}
 }

@@ -1,11 +1,8 @@
 package daemon
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"log/slog"
-	"time"
 
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/replica/maintenance"
@@ -108,25 +105,6 @@ func (p maintenancePeers) Report(ctx context.Context, of member.Member) (member.
 func (p maintenancePeers) Barrier(ctx context.Context, of member.Member) error {
 	_, err := firstResponse(ctx, of.PeerURLs, p.client.DowngradeEnabled)
 	return err
-}
-
-// firstResponse tries each URL in turn and returns the first successful response. Each attempt gets
-// an equal share of the remaining time.
-func firstResponse[T any](ctx context.Context, urls []string, call func(context.Context, string) (T, error)) (none T, _ error) {
-	var errs []error
-	for i, url := range urls {
-		share, cancel := ctx, func() {}
-		if end, ok := ctx.Deadline(); ok {
-			share, cancel = context.WithTimeout(ctx, time.Until(end)/time.Duration(len(urls)-i))
-		}
-		response, err := call(share, url)
-		cancel()
-		if err == nil {
-			return response, nil
-		}
-		errs = append(errs, err)
-	}
-	return none, cmp.Or(errors.Join(errs...), errors.New("the member has no peer URL"))
 }
 
 // HashKV implements maintenance.Others.

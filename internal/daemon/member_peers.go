@@ -1,19 +1,30 @@
 package daemon
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"io"
+	"net"
 	"net/http"
+	"net/url"
+	"slices"
 	"sync"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"kvd/internal/base/clock"
+	"kvd/internal/base/prose"
 	"kvd/internal/cluster/autorejoin"
+	"kvd/internal/config"
 	"kvd/internal/replica"
 	"kvd/internal/replica/maintenance"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/storage/store"
 )
 
 // apiPeers implements api.Peers, through which the API server reaches other members.
@@ -111,4 +122,148 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
 	m.serveHTTP("peers", m.certificates.peerHandler(mux), listeners(m.ports.peer), m.transport.Prepare)
+}
+
+// firstResponse tries each URL in turn and returns the first successful response. Each attempt gets
+// an equal share of the remaining time.
+func firstResponse[T any](ctx context.Context, urls []string, call func(context.Context, string) (T, error)) (none T, _ error) {
+	var errs []error
+	for i, url := range urls {
+		share, cancel := ctx, func() {}
+		if end, ok := ctx.Deadline(); ok {
+			share, cancel = context.WithTimeout(ctx, time.Until(end)/time.Duration(len(urls)-i))
+		}
+		response, err := call(share, url)
+		cancel()
+		if err == nil {
+			return response, nil
+		}
+		errs = append(errs, err)
+	}
+	return none, cmp.Or(errors.Join(errs...), errors.New("the member has no peer URL"))
+}
+
+// lookupTimeout limits the DNS queries of one search for the other members.
+const lookupTimeout = 2 * time.Second
+
+// newLocator returns the component that follows changed addresses.
+func (m *memberRole) newLocator() (*peer.Locator, error) {
+	identity := identityOptions(m.config)
+	return peer.NewLocator(m.transport, peer.LocatorOptions{
+		Dir:       identity.Paths().Own,
+		Recovered: m.opened.Forced(),
+		Listed: func(ctx context.Context) []string {
+			return listedPeers(ctx, m.config, m.opened.ID, m.replica.View().Members.Members())
+		},
+		Confirm: func(ctx context.Context) error {
+			if m.replica.Status().Leader == 0 {
+				return errors.New("there is no leader")
+			}
+			return m.replica.Barrier(ctx)
+		},
+		Publish:  func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
+		Obstacle: m.certificates.obstacle,
+		Notices:  m.info.notices,
+	})
+}
+
+// listedPeers returns the members' current peer URLs according to the configuration and DNS. With
+// the built-in CA, the configuration lists no members, so it also resolves the members' names,
+// which are their host names by default.
+func listedPeers(ctx context.Context, c *config.Config, self member.ID, members []member.Member) (urls []string) {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	if c.Given("initial-cluster") {
+		for _, seed := range c.Cluster.Initial.Seeds() {
+			urls = append(urls, seed.PeerURLs...)
+		}
+	}
+	if c.SRV.Domain != "" {
+		found, _ := c.SRV.PeerURLs(ctx, nil) // The next search tries again.
+		urls = append(urls, found...)
+	}
+	if !hasManagedCertificates(c) {
+		return urls
+	}
+	resolved := make([][]string, len(members))
+	var lookups sync.WaitGroup
+	for i, m := range members {
+		if m.ID != self && m.Started() {
+			lookups.Go(func() { resolved[i] = resolveName(ctx, m) })
+		}
+	}
+	lookups.Wait()
+	return append(urls, slices.Concat(resolved...)...)
+}
+
+// resolveName returns a member's peer URLs with the addresses that its name resolves to.
+func resolveName(ctx context.Context, m member.Member) (urls []string) {
+	addresses, _ := net.DefaultResolver.LookupHost(ctx, m.Name) // The name need not be a host name.
+	for _, text := range m.PeerURLs {
+		u, err := url.Parse(text)
+		if err != nil {
+			continue
+		}
+		for _, address := range addresses {
+			urls = append(urls, u.Scheme+"://"+net.JoinHostPort(address, u.Port()))
+		}
+	}
+	return urls
+}
+
+// rejectionDelay slows down the rejection of a snapshot, because the leader sends the next one soon
+// afterward.
+const rejectionDelay = 2 * time.Second
+
+// receiver wraps the replica for the transport. It rejects a snapshot that does not fit on the disk
+// before saving any of it. Otherwise the snapshot would fill the disk, and the next WAL write would
+// stop the member.
+type receiver struct {
+	peer.Raft
+	checkSpace func(bytes int64) error
+	markCopy   func(index uint64) error // see maintenance.Manager.MarkCopy
+}
+
+// Receive implements peer.Raft.
+func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
+	buffered := bufio.NewReader(image)
+	head, err := buffered.Peek(store.ImageHeadBytes)
+	if err != nil {
+		return fmt.Errorf("read the database header: %w", err)
+	}
+	size, _ := store.ImageSize(head) // The replica rejects an image that is not a database.
+	if err := r.checkSpace(size); err != nil {
+		_ = clock.Sleep(ctx, rejectionDelay)
+		return fmt.Errorf("receive a database of %s: %w", prose.Bytes(size), err)
+	}
+	if err := r.markCopy(m.GetSnapshot().GetMetadata().GetIndex()); err != nil {
+		return fmt.Errorf("record that this member's data is a copy: %w", err)
+	}
+	return r.Raft.Receive(ctx, m, &spaceCheckReader{Reader: buffered, checkSpace: r.checkSpace, left: size})
+}
+
+// spaceCheckReader reads a snapshot image and fails as soon as the remainder no longer fits on the
+// disk, which other writers also use.
+type spaceCheckReader struct {
+	io.Reader
+	checkSpace func(bytes int64) error
+	left       int64 // bytes of the image not yet read
+	unchecked  int   // bytes read since the last check
+}
+
+// spaceCheckBytes is how much of an image is read between checks. It must be much smaller than
+// walReserve.
+const spaceCheckBytes = 4 << 20
+
+func (r *spaceCheckReader) Read(p []byte) (int, error) {
+	if r.unchecked >= spaceCheckBytes {
+		if err := r.checkSpace(max(r.left, 0)); err != nil {
+			return 0, fmt.Errorf("receive the last %s of a database: %w", prose.Bytes(r.left), err)
+		}
+		r.unchecked = 0
+	}
+	n, err := r.Reader.Read(p)
+	r.left = r.left - int64(n)
+	r.unchecked = r.unchecked + n
+	return n, err
 }

@@ -1,18 +1,21 @@
 package daemon
 
 import (
-	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
+	"os"
 	"path/filepath"
+	"runtime"
+	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/api/httpapi"
 	"kvd/internal/base/clock"
@@ -199,22 +202,36 @@ func (r *proxyRole) statusLine(bool) string {
 	return fmt.Sprintf("%s, %d of %d endpoints connected", mode, healthy, all) + r.tls.statusNote()
 }
 
-// memberFiles returns the TLS files for a proxy's connections to the members' client ports, or nil.
-func (t *tlsSides) memberFiles() *tlsFiles { return cmp.Or(t.members, t.clients) }
+const (
+	// timerSlack is how late the kernel may fire a proxy's timers. While any goroutine runs, the Go
+	// runtime's monitor thread wakes every 20 µs plus the slack, which costs a tenth of a proxy's
+	// CPU time. A member keeps the default slack, because a thread that is blocked on a WAL write
+	// holds its processor until the monitor thread notices.
+	timerSlack = time.Millisecond
+	// slackVariable holds the ID of the process that has already set its slack. The leading
+	// underscore keeps it from being parsed as an option.
+	slackVariable = "_KVD_TIMER_SLACK_OF"
+)
 
-// memberTLS returns the TLS configuration for a new connection to a member's client port.
-func (t *tlsSides) memberTLS() *tls.Config {
-	if files := t.memberFiles(); files != nil {
-		return files.Client()
+// SetTimerSlack sets the timer slack of all threads of the process. Threads inherit the slack when
+// they are created, but the runtime starts some before main. SetTimerSlack therefore re-executes
+// the binary in the same process, and returns nil when the new image calls it again. It returns an
+// error if the exec is not permitted.
+func SetTimerSlack() error {
+	pid := strconv.Itoa(os.Getpid())
+	if os.Getenv(slackVariable) == pid {
+		return os.Unsetenv(slackVariable)
 	}
-	return &tls.Config{MinVersion: tls.VersionTLS12}
-}
-
-// reviewMember returns an error if the member at the other end of an open connection is no longer
-// trusted.
-func (t *tlsSides) reviewMember(state *tls.ConnectionState) error {
-	if files := t.memberFiles(); files != nil {
-		return files.ReviewServer(state)
+	executable, err := os.Executable()
+	if err != nil {
+		return err
 	}
-	return nil
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	if err := unix.Prctl(unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0, 0, 0); err != nil {
+		return os.NewSyscallError("prctl", err)
+	}
+	err = syscall.Exec(executable, os.Args, append(os.Environ(), slackVariable+"="+pid))
+	_ = unix.Prctl(unix.PR_SET_TIMERSLACK, 0, 0, 0, 0) // Restore the default slack.
+	return os.NewSyscallError("execve", err)
 }

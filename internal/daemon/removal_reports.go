@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -151,17 +150,6 @@ func (r *removalReports) quorumRemains(reporters []member.Member) bool {
 	members := r.cluster.replica.View().Members.Members()
 	isSilent := func(m member.Member) bool { return !hasMember(reporters, m.ID) }
 	return hasMember(members, r.cluster.self) && member.FormQuorum(members, isSilent)
-}
-
-// confirmQuorum completes a linearizable read, after which this member has applied every change of
-// the membership that its cluster has committed.
-func (c *cluster) confirmQuorum(ctx context.Context) error {
-	if c.replica.Status().Leader == 0 {
-		return errors.New("there is no leader")
-	}
-	ctx, cancel := context.WithTimeout(ctx, sideTimeout)
-	defer cancel()
-	return c.replica.Barrier(ctx)
 }
 
 func hasMember(members []member.Member, id member.ID) bool {

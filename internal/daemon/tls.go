@@ -1,7 +1,9 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"fmt"
 	"log/slog"
@@ -223,4 +225,37 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 	f.Cert = cert.CertFile
 	f.Key = cert.KeyFile
 	return f, true, nil
+}
+
+// memberFiles returns the TLS files for a proxy's connections to the members' client ports, or nil.
+func (t *tlsSides) memberFiles() *tlsFiles { return cmp.Or(t.members, t.clients) }
+
+// memberTLS returns the TLS configuration for a new connection to a member's client port.
+func (t *tlsSides) memberTLS() *tls.Config {
+	if files := t.memberFiles(); files != nil {
+		return files.Client()
+	}
+	return &tls.Config{MinVersion: tls.VersionTLS12}
+}
+
+// reviewMember returns an error if the member at the other end of an open connection is no longer
+// trusted.
+func (t *tlsSides) reviewMember(state *tls.ConnectionState) error {
+	if files := t.memberFiles(); files != nil {
+		return files.ReviewServer(state)
+	}
+	return nil
+}
+
+// clientConfig returns the TLS configuration for a connection to another member's client port or,
+// if peer is set, its peer port.
+func (t *tlsSides) clientConfig(peer bool) *tls.Config {
+	files := t.clients
+	if peer {
+		files = t.peers
+	}
+	if files == nil {
+		return new(tls.Config)
+	}
+	return files.Client().Clone()
 }

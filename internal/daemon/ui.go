@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -62,19 +61,6 @@ func (m *memberRole) sample() ui.Sample {
 	}
 	s.State = state
 	return s
-}
-
-// clientConfig returns the TLS configuration for a connection to another member's client port or,
-// if peer is set, its peer port.
-func (t *tlsSides) clientConfig(peer bool) *tls.Config {
-	files := t.clients
-	if peer {
-		files = t.peers
-	}
-	if files == nil {
-		return new(tls.Config)
-	}
-	return files.Client().Clone()
 }
 
 // runPreview runs a restore preview in a child process, which builds a database next to the

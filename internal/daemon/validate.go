@@ -7,14 +7,22 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"os/user"
 	"path/filepath"
+	"runtime"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"kvd/internal/backup"
 	"kvd/internal/config"
+	"kvd/internal/pki"
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/storage/datadir"
+	"kvd/internal/storage/vfs"
 	"kvd/internal/transport/listen"
 )
 
@@ -134,4 +142,95 @@ func (v *validation) checkCertificates(kind datadir.Kind) {
 			}
 		}
 	}
+}
+
+// remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings
+// or its certificates.
+const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' " +
+	"('kvd cluster create' if this is the only member); the data is kept"
+
+// OpenCopy opens a copy of the member's data directory as a start would, but contacts no peer. It
+// reports whether authentication is enabled in the copy. The WAL must be in its default place within dir.
+func OpenCopy(ctx context.Context, c *config.Config, dir string) (authEnabled bool, err error) {
+	o := identityOptions(c)
+	o.DataDir = dir
+	o.WALDir = ""
+	o.Store.NoSync = true
+	o.Log.NoSync = true
+	o.Machine = (&settings{config: c}).machineOptions()
+	opened, err := bootstrap.Open(ctx, o)
+	if err != nil {
+		return false, err
+	}
+	return opened.Machine.View().Users.Enabled(), opened.Close()
+}
+
+// lostSettings returns a warning if the data directory was set up by "kvd cluster" but the
+// configuration lacks the matching settings, for example after the package was purged. Otherwise it
+// returns "".
+func lostSettings(c *config.Config) string {
+	certificates := filepath.Join(c.Member.DataDir, pki.TLSDirectory)
+	isSetUp := vfs.Exists(filepath.Join(certificates, pki.PeerFile)) && vfs.Exists(filepath.Join(c.Member.DataDir, "member"))
+	if !isSetUp || c.PeerTLS.CertFile != "" || c.PeerTLS.Auto {
+		return ""
+	}
+	return fmt.Sprintf("%s contains the certificates of a member set up by 'kvd cluster', "+
+		"but the configuration has none of its settings, so other members cannot reach this one; "+
+		"restore the configuration, or %s", certificates, remedyJoinAgain)
+}
+
+// WarnAboutPermissions repeats Validate with the file permissions of a service's user, and adds the problems
+// to c.Warnings. They are only warnings, because the unit may grant further groups or capabilities.
+// It does nothing unless it runs as root and the user exists.
+func WarnAboutPermissions(c *config.Config, name string) {
+	u, err := user.Lookup(name)
+	if err != nil || os.Geteuid() != 0 {
+		return
+	}
+	var found config.Errors
+	theirs := *c
+	if err := runAsUser(u, func() { found = validate(&theirs, false) }); err != nil {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("cannot check what the user %s can read: %v", u.Username, err))
+	}
+	for _, f := range found {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("for the user %s, which the service runs as: %v", u.Username, f))
+	}
+}
+
+// runAsUser calls f with the file system permissions of a user. It requires root.
+func runAsUser(u *user.User, f func()) error {
+	uid, err := strconv.Atoi(u.Uid)
+	if err != nil {
+		return err
+	}
+	gid, err := strconv.Atoi(u.Gid)
+	if err != nil {
+		return err
+	}
+	texts, err := u.GroupIds()
+	if err != nil {
+		return err
+	}
+	var groups []int
+	for _, text := range texts {
+		if id, err := strconv.Atoi(text); err == nil {
+			groups = append(groups, id)
+		}
+	}
+	done := make(chan error, 1)
+	go func() {
+		runtime.LockOSThread() // Never unlock the thread, so that it exits along with its changed credentials.
+		err := unix.Setgroups(groups)
+		if err == nil {
+			_, err = unix.SetfsgidRetGid(gid)
+		}
+		if err == nil {
+			_, err = unix.SetfsuidRetUid(uid)
+		}
+		if err == nil {
+			f()
+		}
+		done <- err
+	}()
+	return <-done
 }

@@ -1,19 +1,38 @@
 package daemon
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
+	"net"
+	"net/http"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
+	"kvd/internal/base/prose"
 	"kvd/internal/config"
+	"kvd/internal/doctor"
+	"kvd/internal/state/mvcc"
+	"kvd/internal/storage/datadir"
 	"kvd/internal/systemd"
 	"kvd/internal/transport/listen"
+	"kvd/internal/transport/localhost"
 )
 
 // validateResources returns the problems that can be detected only with the service's own user and
@@ -86,4 +105,136 @@ func awaitsSystemd(path string) bool {
 		}
 	}
 	return false
+}
+
+const (
+	validateTimeout = 10 * time.Second // for the running member's responses
+	maxMetricsBytes = 16 << 20
+)
+
+// validateRunning reads the data sizes of the running member, which may be an older version. It
+// returns the limits of configuration c that this data would exceed. The default limits derive from
+// the memory limit, so the caller must run with the service's memory limit. If the member does not
+// respond, validateRunning adds a warning to c.
+func validateRunning(ctx context.Context, c *config.Config) config.Errors {
+	ctx, cancel := context.WithTimeout(ctx, validateTimeout)
+	defer cancel()
+	v := &validation{config: c, asService: true}
+	gauges, err := readGauges(ctx, c.Listen.Local)
+	if err != nil {
+		if kind, _ := KindOf(c); kind == datadir.Member { // validate reports the error.
+			v.warn("the data was not checked against this version's limits, "+
+				"because the member does not respond on its local socket: %v", err)
+		}
+		return nil
+	}
+	o := identityOptions(c)
+	own := o.Paths().Own
+	if _, err := os.Stat(own); errors.Is(err, os.ErrPermission) {
+		v.report("data-dir", err)
+	} else if !datadir.Held(own) {
+		v.report("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it; "+
+			"move the data while the member is stopped, or change the option back", c.Member.DataDir))
+	}
+	v.checkLimits(newSettings(c, "/"), gauges)
+	exposed := plaintextPorts{addresses: PlaintextURLs(c.Listen)}
+	if exposed.authError() != nil {
+		enabled, err := authEnabledAt(ctx, c.Listen.Local)
+		if err != nil {
+			v.warn("could not determine whether authentication is enabled, which would prevent a start with unencrypted ports: %v", err)
+		} else if enabled {
+			v.report("allow-insecure-listen", exposed.authError())
+		}
+	}
+	return v.faults
+}
+
+// checkLimits reports the limits that the running member's data would exceed. It ignores a limit that is
+// already exceeded under the running version, because that is no reason to block a restart.
+func (v *validation) checkLimits(s *settings, gauges map[string]int64) {
+	count := func(n int64) string { return strconv.FormatInt(n, 10) }
+	index := cmp.Or(gauges["kvd_index_bytes"], mvcc.MinIndexBytes(gauges["etcd_debugging_mvcc_keys_total"]))
+	for _, l := range []struct {
+		option, what, effect string
+		used, limit, running int64 // a limit of 0 or less means unlimited
+		format               func(int64) string
+	}{
+		{
+			"quota-backend-bytes", "the database takes", "raise the NOSPACE alarm",
+			gauges["etcd_mvcc_db_total_size_in_use_in_bytes"], s.config.Store.QuotaBytes,
+			gauges["etcd_server_quota_backend_bytes"], prose.Bytes,
+		},
+		{
+			"quota-index-bytes", "the index takes", "raise the NOSPACE alarm",
+			index, s.indexQuota(), gauges["kvd_index_quota_bytes"], prose.Bytes,
+		},
+		{
+			"max-leases", "the number of leases is", "reject new leases",
+			gauges["kvd_leases"], s.maxLeases(), 0, count,
+		},
+		{
+			"max-watchers", "the number of watchers is", "reject watchers",
+			gauges["etcd_debugging_mvcc_watcher_total"], s.maxWatchers(), 0, count,
+		},
+	} {
+		wouldExceed := l.limit > 0 && l.used > l.limit
+		exceedsAlready := l.running > 0 && l.used > l.running
+		if wouldExceed && !exceedsAlready {
+			v.report(l.option, fmt.Errorf("%s %s and the limit would be %s, so the member would %s after a restart; set a higher limit",
+				l.what, l.format(l.used), l.format(l.limit), l.effect))
+		}
+	}
+}
+
+// readGauges returns the unlabeled gauges of the member at a local socket.
+func readGauges(ctx context.Context, socket string) (map[string]int64, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/metrics", nil)
+	if err != nil {
+		return nil, err
+	}
+	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}}
+	response, err := transport.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("GET /metrics: %s", response.Status)
+	}
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(io.LimitReader(response.Body, maxMetricsBytes))
+	gauges := map[string]int64{}
+	for name, family := range families {
+		if all := family.GetMetric(); len(all) == 1 {
+			gauges[name] = int64(all[0].GetGauge().GetValue())
+		}
+	}
+	return gauges, err
+}
+
+// PlaintextURLs returns the listen URLs that need allow-insecure-listen while authentication is
+// enabled. Unlike findPlaintextPorts, it works from the configuration instead of the open ports.
+func PlaintextURLs(l config.Listen) []string {
+	if l.AllowPlain {
+		return nil
+	}
+	return config.URLStrings(slices.DeleteFunc(slices.Concat(l.Client, l.ClientHTTP, l.Peer), func(u url.URL) bool {
+		return listen.Secure(u) || strings.HasPrefix(u.Scheme, "unix") || localhost.IsLoopback(u.Hostname())
+	}))
+}
+
+// authEnabledAt asks the member at a local socket whether authentication is enabled.
+func authEnabledAt(ctx context.Context, socket string) (bool, error) {
+	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return false, err
+	}
+	defer conn.Close()
+	status, err := pb.NewAuthClient(conn).AuthStatus(ctx, &pb.AuthStatusRequest{})
+	if doctor.IsPermission(rpctypes.Error(err)) {
+		return true, nil
+	}
+	return status.GetEnabled(), err
 }

@@ -3,6 +3,8 @@ package daemon
 import (
 	"encoding/pem"
 	"os"
+	"os/user"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -79,5 +81,25 @@ func TestValidateWarnsAboutExpiredCertificates(t *testing.T) {
 	faults, warnings := validateFlags(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.File("old.crt"), "--key-file="+a.File("old.key"))
 	if faults != "" || !strings.Contains(warnings, "has expired: "+a.File("old.crt")) {
 		t.Errorf("faults %q, warnings %q", faults, warnings)
+	}
+}
+
+func TestRunAsUserAppliesThatUsersPermissions(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can")
+	}
+	nobody, err := user.Lookup("nobody")
+	if err != nil {
+		t.Skip(err)
+	}
+	file := filepath.Join(t.TempDir(), "key")
+	testkit.Must(t, os.WriteFile(file, nil, 0o600))
+	testkit.Must(t, runAsUser(nobody, func() { _, err = os.ReadFile(file) }))
+	if !os.IsPermission(err) {
+		t.Errorf("an unprivileged user can read root's key: %v", err)
+	}
+	for range 100 { // Try many times, to run on different threads.
+		_, err := os.ReadFile(file)
+		testkit.Must(t, err)
 	}
 }

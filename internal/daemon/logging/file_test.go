@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -118,4 +119,12 @@ func TestFailingOutputDoesNotAffectTheOthers(t *testing.T) {
 	if text := testkit.Read(t, path); !strings.Contains(text, "a line") {
 		t.Errorf("beside a full disk the log is %q", text)
 	}
+}
+
+// closeLog flushes and closes a logger whose outputs work, however slow they are. Close alone waits
+// only as long as an exiting process may.
+func closeLog(t testing.TB, log *Logger) {
+	t.Helper()
+	testkit.Must(t, log.backlog.close(time.Minute))
+	testkit.Must(t, log.Close())
 }

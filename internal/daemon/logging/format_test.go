@@ -73,7 +73,7 @@ func TestJSONHasEtcdsKeys(t *testing.T) {
 	if err != nil || time.Since(at) > time.Minute {
 		t.Errorf("ts %v: %v", got["ts"], err)
 	}
-	if caller := got["caller"].(string); !strings.HasPrefix(caller, "logging/text_test.go:") {
+	if caller := got["caller"].(string); !strings.HasPrefix(caller, "logging/format_test.go:") {
 		t.Error(caller)
 	}
 	delete(got, "ts")
