@@ -64,7 +64,7 @@ func TestSplit(t *testing.T) {
 // All code that serves RPCs must go through this package, so that the transport stays replaceable.
 func TestNoOtherPackageUsesGRPCGosServer(t *testing.T) {
 	var files []string
-	for _, pattern := range []string{"../../*/*.go", "../../*/*/*.go"} {
+	for _, pattern := range []string{"../../*/*.go", "../../*/*/*.go", "../../*/*/*/*.go"} {
 		files = append(files, testkit.Value(filepath.Glob(pattern))(t)...)
 	}
 	if !slices.Contains(files, "../../transport/rpc/server.go") {
