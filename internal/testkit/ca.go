@@ -75,7 +75,9 @@ func NewCA(t testing.TB, options ...CertOption) *CA {
 // Intermediate returns an intermediate CA signed by ca.
 func (ca *CA) Intermediate(name string, options ...CertOption) *CA {
 	ca.t.Helper()
-	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign}
+	template := &x509.Certificate{
+		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+	}
 	return &CA{Cert: ca.issue(name, template, options), t: ca.t, dir: ca.dir}
 }
 

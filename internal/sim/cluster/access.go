@@ -69,12 +69,15 @@ func (c *clients) runAnonymous() {
 }
 
 func (c *clients) requestAnonymously(h *host, name string) {
-	timeout, e := 30*time.Second, c.endpoint(h)
+	timeout := 30 * time.Second
+	e := c.endpoint(h)
 	if c.setup.BuiltInCA {
 		withoutCertificate := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
-		conn := dial("passthrough:///"+h.Name, grpc.WithTransportCredentials(withoutCertificate), grpc.WithContextDialer(c.dialHost))
+		conn := dial("passthrough:///"+h.Name, grpc.WithTransportCredentials(withoutCertificate),
+			grpc.WithContextDialer(c.dialHost))
 		defer conn.Close()
-		timeout, e = 100*time.Millisecond, &endpoint{ClientConn: conn, host: h}
+		timeout = 100 * time.Millisecond
+		e = &endpoint{ClientConn: conn, host: h}
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -92,7 +95,8 @@ func (c *clients) runTokens() {
 	for password := 0; ; password++ {
 		c.sleep(rand.N(3 * time.Second))
 		c.request(c.pickHost(), 10*time.Second, func(ctx context.Context, e *endpoint) {
-			auth, x := pb.NewAuthClient(e), newExchange(e.host)
+			auth := pb.NewAuthClient(e)
+			x := newExchange(e.host)
 			_, err := auth.UserAdd(ctx, &pb.AuthUserAddRequest{Name: user, Password: "initial"})
 			if err == nil || password == 0 && errors.Is(err, rpctypes.ErrGRPCUserAlreadyExist) {
 				_, _ = auth.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: user, Role: "root"})
@@ -104,7 +108,8 @@ func (c *clients) runTokens() {
 			token := c.logIn(ctx, e, user, change.Password)
 			time.Sleep(rand.N(time.Second))
 			change.Password += "-changed"
-			if response, err := auth.UserChangePassword(ctx, change); err == nil && token != "" && x.answeredBy(response.Header) {
+			response, err := auth.UserChangePassword(ctx, change)
+			if err == nil && token != "" && x.answeredBy(response.Header) {
 				for _, h := range x.history.serving() {
 					go c.checkRevoked(token, h, x.history)
 				}

@@ -31,7 +31,9 @@ func (a *action) selectTargets(subject *host) []*host {
 	hosts := filter(w.hosts, func(h *host) bool { return !h.lost && h.role != retired })
 	if a.Hosts != nil {
 		hosts = filter(hosts, func(h *host) bool { return slices.Contains(a.Hosts, h.index) })
-		slices.SortFunc(hosts, func(x, y *host) int { return slices.Index(a.Hosts, x.index) - slices.Index(a.Hosts, y.index) })
+		slices.SortFunc(hosts, func(x, y *host) int {
+			return slices.Index(a.Hosts, x.index) - slices.Index(a.Hosts, y.index)
+		})
 		return hosts
 	}
 	a.random.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })

@@ -74,7 +74,8 @@ func (c *clients) checkAttempt(ctx context.Context, method string, request, resp
 	h := c.hosts[i]
 	wasStarting := h.isStarting() && h.service.startedAt < sent && h.isAvailable() && c.lastChange < sent
 	if history := h.history(); wasStarting && history != nil && history.lastWrite > sent {
-		c.failf(plan.RequestMisrouted, "%v has not joined, and has held a request for %v while the others served: %v", h, c.now()-sent, err)
+		c.failf(plan.RequestMisrouted, "%v has not joined, and has held a request for %v while the others served: %v",
+			h, c.now()-sent, err)
 	}
 	return err
 }

@@ -62,12 +62,15 @@ func (w *world) checkReturnedMembers(old *history) {
 			return
 		}
 	}
-	w.failf(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes", old.serving(), survivor)
+	w.failf(plan.SecondCluster, "%v have returned after the recovery of %v, can reach it, and accept writes",
+		old.serving(), survivor)
 }
 
 // wasCutSince reports whether any fault has interrupted the network since a time.
 func (w *world) wasCutSince(since time.Duration) bool {
-	network := []plan.Action{plan.Isolate, plan.CutLinks, plan.Pause, plan.NoNewConnections, plan.DNSOutage, plan.LateNetwork}
+	network := []plan.Action{
+		plan.Isolate, plan.CutLinks, plan.Pause, plan.NoNewConnections, plan.DNSOutage, plan.LateNetwork,
+	}
 	return slices.ContainsFunc(w.result.Executed, func(step plan.Step) bool {
 		return slices.Contains(network, step.Action) && w.readyAt+step.At+step.Duration > since
 	})
@@ -85,7 +88,8 @@ func (w *world) checkEnd(kept *history) {
 			w.failf(plan.NotRepaired, "%v serves no linearizable read", v)
 		}
 		if missing := missingFrom(keys, expected); len(missing) > 0 {
-			w.failf(plan.WriteLost, "%v lacks %d of %d acknowledged writes, such as %s", v, len(missing), len(expected), missing[0])
+			w.failf(plan.WriteLost, "%v lacks %d of %d acknowledged writes, such as %s",
+				v, len(missing), len(expected), missing[0])
 		}
 		for _, other := range w.histories.all {
 			if other != kept && w.mayBlameMechanisms() && len(missingFrom(keys, other.ledger)) > 0 {

@@ -125,9 +125,11 @@ func (f fault) contendForCPU() {
 // impairDisk affects the disk of the WAL, or the disk of the database if they differ.
 func (f fault) impairDisk(h *host) (undo func()) {
 	database := cmp.Or(h.Disks[dataDir], h.Disks["/"])
-	disk, counter := cmp.Or(h.Disks[walMount], database), &h.impairments
+	disk := cmp.Or(h.Disks[walMount], database)
+	counter := &h.impairments
 	if f.Action == plan.HungDatabase && disk != database {
-		disk, counter = database, &h.databaseImpairments
+		disk = database
+		counter = &h.databaseImpairments
 	} else if f.Action != plan.HungDisk {
 		disk = choose(f.action, disk, database)
 	}
@@ -209,12 +211,14 @@ func (f fault) unmountDisk() {
 // Raft cannot survive every forgotten vote or acknowledgment. So the old disks return only once all
 // other voters have everything that the host may have acknowledged, and have reached its term.
 func (f fault) rollBack() {
-	h, history := f.targets[0], f.world.currentHistory()
+	h := f.targets[0]
+	history := f.world.currentHistory()
 	if !h.isServing() || !history.isVoter(h) || history.voterCount() < 3 {
 		return
 	}
 	f.begin()
-	disks, taken := h.snapshotDisks(), f.world.now()
+	disks := h.snapshotDisks()
+	taken := f.world.now()
 	time.Sleep(f.Duration / 2)
 	if h.history() != history || h.unmounted {
 		return
@@ -235,11 +239,14 @@ func (f fault) rollBack() {
 // clone starts a copy of a host at another address. kvd can recognize a clone only if the original
 // responds, so no other step begins until it has had the time.
 func (f fault) clone() {
-	w, original := f.world, f.targets[0]
+	w := f.world
+	original := f.targets[0]
 	isWell := func(h *host) bool {
 		return !h.isInUse() || h.isAvailable() && h.isServing() && h.dialFailures == 0
 	}
-	if len(filter(w.hosts, isWell)) < len(w.hosts) || !original.isInUse() || w.operator.commands > 0 || len(w.histories.all) > 1 {
+	allWell := len(filter(w.hosts, isWell)) == len(w.hosts)
+	hasForked := len(w.histories.all) > 1
+	if !allWell || !original.isInUse() || w.operator.commands > 0 || hasForked {
 		return
 	}
 	f.begin()

@@ -229,7 +229,8 @@ func newKeyHistory(w *world) keyHistory {
 // complete records a response at a revision, which must not be lower than least.
 func (k *keyHistory) complete(by *host, revision, least int64) {
 	if revision < least {
-		k.world.failf(plan.NotLinearizable, "%v responds at revision %d; earlier responses require at least %d", by, revision, least)
+		k.world.failf(plan.NotLinearizable, "%v responds at revision %d; earlier responses require at least %d",
+			by, revision, least)
 	}
 	k.revision = max(k.revision, revision)
 }
@@ -267,7 +268,8 @@ func (k *keyHistory) checkReads() {
 	for _, r := range k.reads {
 		all := revisions[r.key]
 		if next, _ := slices.BinarySearch(all, r.modified+1); next < len(all) && all[next] <= r.at {
-			k.world.failf(plan.NotLinearizable, "a read of %s at %v and revision %d has missed revision %d", r.key, r.by, r.at, all[next])
+			k.world.failf(plan.NotLinearizable, "a read of %s at %v and revision %d has missed revision %d",
+				r.key, r.by, r.at, all[next])
 		}
 	}
 }

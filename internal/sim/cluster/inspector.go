@@ -86,7 +86,8 @@ func (h *host) inspectOnce(ctx context.Context, conn *grpc.ClientConn, thoroughl
 
 // compareState checks that members have equal state at equal indexes.
 func (h *host) compareState(ctx context.Context, conn *grpc.ClientConn, before *pb.StatusResponse) {
-	w, history := h.world, h.history()
+	w := h.world
+	history := h.history()
 	maintenance := pb.NewMaintenanceClient(conn)
 	hash, err := maintenance.HashKV(ctx, &pb.HashKVRequest{})
 	if err != nil {
@@ -102,7 +103,8 @@ func (h *host) compareState(ctx context.Context, conn *grpc.ClientConn, before *
 	history.hashes[at] = hash.Hash
 	// The fields of a status are not read atomically, so it counts only if nothing has changed.
 	after, err := maintenance.Status(ctx, &pb.StatusRequest{})
-	index, revision := before.RaftAppliedIndex, before.Header.Revision
+	index := before.RaftAppliedIndex
+	revision := before.Header.Revision
 	if err != nil || after.RaftAppliedIndex != index || after.Header.Revision != revision {
 		return
 	}
@@ -118,7 +120,9 @@ func (h *host) ledgerKeys(serializable bool) map[string]bool {
 	h.call(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
-		request := &pb.RangeRequest{Key: []byte(ledgerPrefix), RangeEnd: []byte(ledgerEnd), KeysOnly: true, Serializable: serializable}
+		request := &pb.RangeRequest{
+			Key: []byte(ledgerPrefix), RangeEnd: []byte(ledgerEnd), KeysOnly: true, Serializable: serializable,
+		}
 		response, err := pb.NewKVClient(dialLocal()).Range(ctx, request)
 		if err != nil {
 			return

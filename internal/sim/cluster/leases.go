@@ -59,7 +59,8 @@ type heldLease struct {
 func (c *clients) newLease(ttl int64) *heldLease {
 	l := &heldLease{clients: c}
 	c.request(c.pickHost(), requestTimeout, func(ctx context.Context, e *endpoint) {
-		x, sent := newExchange(e.host), c.now()
+		x := newExchange(e.host)
+		sent := c.now()
 		granted, err := pb.NewLeaseClient(e).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: ttl})
 		if err != nil {
 			return
@@ -76,7 +77,8 @@ func (c *clients) newLease(ttl int64) *heldLease {
 }
 
 func (l *heldLease) renew(ctx context.Context, e *endpoint) {
-	x, sent := newExchange(e.host), l.now()
+	x := newExchange(e.host)
+	sent := l.now()
 	stream, err := pb.NewLeaseClient(e).LeaseKeepAlive(ctx)
 	if err != nil || stream.Send(&pb.LeaseKeepAliveRequest{ID: l.id}) != nil {
 		return

@@ -184,7 +184,8 @@ func (o *operator) join(h, via *host, slip plan.Slip) bool {
 		}
 		line = joinCommand(h, token)
 	}
-	target, before := via.history(), h.id()
+	target := via.history()
+	before := h.id()
 	if !o.execute(h, slip, line).ok() {
 		return false
 	}

@@ -43,14 +43,16 @@ func (w *world) checkProgress(h *history, leaderSeen time.Duration) {
 		w.count(plan.CheckedProgress)
 	}
 	if healthy != nil && since(h.lastWrite) > limit {
-		w.failf(plan.NoProgress, "%v are a connected quorum with healthy disks, but no write has succeeded for %v", healthy, limit)
+		w.failf(plan.NoProgress, "%v are a connected quorum with healthy disks, but no write has succeeded for %v",
+			healthy, limit)
 	}
 	// A member can vote without its database, but it cannot lead.
 	electors := w.connectedQuorum(h, filter(voters, (*host).canVote))
 	canLead := slices.ContainsFunc(electors, (*host).isAvailable)
 	allServing := len(filter(electors, (*host).isServing)) == len(electors)
 	if canLead && allServing && since(max(leaderSeen, h.lastWrite)) > electionLimit {
-		w.failf(plan.NoLeader, "%v are a connected quorum that can vote, but have had no leader for %v", electors, electionLimit)
+		w.failf(plan.NoLeader, "%v are a connected quorum that can vote, but have had no leader for %v",
+			electors, electionLimit)
 	}
 	for _, v := range h.serving() {
 		workedDespiteFaults := v.status.lastRead > w.lastChange+5*time.Second

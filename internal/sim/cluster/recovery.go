@@ -51,7 +51,8 @@ func (o *operator) recoverHastily(a *action, h *host) {
 
 // recoverOn runs "kvd cluster recover", and checks what the command promises.
 func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
-	old, began := cmp.Or(h.history(), o.currentHistory()), o.now()
+	old := cmp.Or(h.history(), o.currentHistory())
+	began := o.now()
 	acknowledged := slices.Clone(old.ledger)
 	held, witnesses := o.keysInReach(h, old)
 	for key := range h.ledgerKeys(true) { // Its own data counts even if it has not joined since it started.
@@ -95,7 +96,8 @@ func (o *operator) recoverOn(h *host, fromBackup bool, slip plan.Slip) bool {
 	}
 	isWarned := strings.Contains(result.output, "Warning: the backup")
 	if i := slices.IndexFunc(lost, func(key string) bool { return backedUp[key] }); i >= 0 && !isWarned {
-		o.failf(plan.BackupIgnored, "the recovery of %v, %s, has lost %s, which was in the backup, without a warning", h, kind, lost[i])
+		o.failf(plan.BackupIgnored, "the recovery of %v, %s, has lost %s, which was in the backup, without a warning",
+			h, kind, lost[i])
 	}
 	if fromBackup {
 		o.count(plan.CheckedRestores)

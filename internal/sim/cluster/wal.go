@@ -151,7 +151,8 @@ func (o *walObserver) synced(file kernel.File) {
 
 // checkVote checks that the request for a vote has not left before the candidate's term was durable.
 func (o *walObserver) checkVote(state *raftpb.HardState) {
-	w, candidate := o.host.world, member.ID(state.GetVote())
+	w := o.host.world
+	candidate := member.ID(state.GetVote())
 	if o.replaying || candidate == o.member || state.GetTerm() == o.term {
 		return
 	}
@@ -161,7 +162,8 @@ func (o *walObserver) checkVote(state *raftpb.HardState) {
 	}
 	w.count(plan.CheckedVotes)
 	if hosts[0].wal.term < state.GetTerm() {
-		w.failf(plan.NotDurable, "%v votes for %v in term %d, whose disk has only term %d", o.host, hosts[0], state.GetTerm(), hosts[0].wal.term)
+		w.failf(plan.NotDurable, "%v votes for %v in term %d, whose disk has only term %d",
+			o.host, hosts[0], state.GetTerm(), hosts[0].wal.term)
 	}
 }
 

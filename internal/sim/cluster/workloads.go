@@ -32,7 +32,9 @@ func (c *clients) runTransactions() {
 		put := &pb.PutRequest{Key: get.Key, Value: c.newValue(0)}
 		read := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: get}}
 		response, err := pb.NewKVClient(e).Txn(ctx, &pb.TxnRequest{
-			Compare: []*pb.Compare{{Key: get.Key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: expected}}},
+			Compare: []*pb.Compare{{
+				Key: get.Key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: expected},
+			}},
 			Success: []*pb.RequestOp{read, {Request: &pb.RequestOp_RequestPut{RequestPut: put}}},
 			Failure: []*pb.RequestOp{read},
 		})
@@ -44,14 +46,16 @@ func (c *clients) runTransactions() {
 
 // checkSwap checks the response to a compare-and-swap, and returns the key's revision.
 func (c *clients) checkSwap(x exchange, put *pb.PutRequest, expected int64, response *pb.TxnResponse) int64 {
-	keys, revision := &x.history.keys, response.Header.Revision
+	keys := &x.history.keys
+	revision := response.Header.Revision
 	before := response.Responses[0].GetResponseRange()
 	var found int64
 	for _, kv := range before.Kvs {
 		found = kv.ModRevision
 	}
 	if response.Succeeded != (found == expected) {
-		c.failf(plan.NotLinearizable, "%v finds revision %d of %s, but its comparison with %d is %t", x.host, found, put.Key, expected, response.Succeeded)
+		c.failf(plan.NotLinearizable, "%v finds revision %d of %s, but its comparison with %d is %t",
+			x.host, found, put.Key, expected, response.Succeeded)
 	}
 	if !response.Succeeded {
 		keys.complete(x.host, revision, x.least)
@@ -94,12 +98,15 @@ func (c *clients) watch(ctx context.Context, e *endpoint) {
 	if x.least > 30 && rand.N(2) == 0 {
 		create.StartRevision = x.least - rand.N[int64](10)
 	}
+	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
 	stream, err := pb.NewWatchClient(e).Watch(ctx)
-	if err != nil || stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}) != nil {
+	if err != nil || stream.Send(request) != nil {
 		return
 	}
 	go func() {
-		progress := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
+		progress := &pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+		}
 		for pause := time.Millisecond; stream.Send(progress) == nil && ctx.Err() == nil; pause = min(2*pause, time.Second) {
 			time.Sleep(rand.N(pause))
 		}
@@ -118,8 +125,11 @@ func (c *clients) watch(ctx context.Context, e *endpoint) {
 		w.check(x, response)
 	}
 	wasHealthy := c.lastChange < began && e.host.isAvailable() && e.host.isServing()
-	if ctx.Err() != nil && c.now()-began > 3*time.Second && wasHealthy && 0 < w.next && w.next <= w.due && x.history.isContiguous() {
-		c.failf(plan.WatchBroken, "%v has applied revision %d, but has not delivered revision %d for seconds", e.host, w.due, w.next)
+	hadTime := ctx.Err() != nil && c.now()-began > 3*time.Second
+	isOverdue := 0 < w.next && w.next <= w.due
+	if hadTime && wasHealthy && isOverdue && x.history.isContiguous() {
+		c.failf(plan.WatchBroken, "%v has applied revision %d, but has not delivered revision %d for seconds",
+			e.host, w.due, w.next)
 	}
 }
 
@@ -134,7 +144,8 @@ type watcher struct {
 }
 
 func (w *watcher) check(x exchange, response *pb.WatchResponse) {
-	h, revision := x.host, response.Header.Revision
+	h := x.host
+	revision := response.Header.Revision
 	switch {
 	case response.Created && w.start > 0:
 		w.next = w.start
@@ -142,10 +153,12 @@ func (w *watcher) check(x exchange, response *pb.WatchResponse) {
 		w.next = revision + 1
 		// A member may lag, but not behind the time when it was added.
 		if added := x.history.addedAt[h.id()]; revision < added {
-			w.failf(plan.WatchBroken, "%v starts a watch from now at revision %d, but was added after revision %d", h, revision, added)
+			w.failf(plan.WatchBroken, "%v starts a watch from now at revision %d, but was added after revision %d",
+				h, revision, added)
 		}
 	case len(response.Events) == 0 && revision < w.delivered:
-		w.failf(plan.WatchBroken, "%v reports progress at revision %d after an event of revision %d", h, revision, w.delivered)
+		w.failf(plan.WatchBroken, "%v reports progress at revision %d after an event of revision %d",
+			h, revision, w.delivered)
 	case len(response.Events) == 0 && w.next > 0 && revision >= w.next && x.history.isContiguous():
 		w.failf(plan.WatchBroken, "%v reports progress at revision %d before the event of revision %d", h, revision, w.next)
 	}
@@ -180,7 +193,8 @@ func (c *clients) runSnapshots() {
 			return
 		}
 		if !bytes.Contains(database, []byte(markerKey)) && e.host.history() == c.histories.all[0] {
-			c.failf(plan.SnapshotEmpty, "%v has sent a snapshot of %d bytes without the cluster's keys", e.host, len(database))
+			c.failf(plan.SnapshotEmpty, "%v has sent a snapshot of %d bytes without the cluster's keys",
+				e.host, len(database))
 		}
 		c.count(plan.CheckedSnapshots)
 	})

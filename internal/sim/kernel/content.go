@@ -131,7 +131,8 @@ func (c *content) losePower() {
 	}
 	lostPercent := [...]int{100, 100, 50, 10, 0}[rand.N(5)]
 	for index, old := range durable {
-		before, torn := clonePage(old), c.writable(index)
+		before := clonePage(old)
+		torn := c.writable(index)
 		for at := 0; at < pageBytes; at += sectorBytes {
 			if rand.N(100) < lostPercent {
 				copy(torn[at:at+sectorBytes], before[at:])

@@ -154,7 +154,8 @@ func (c fileCall) sync() (int, unix.Errno) {
 			c.host.kernel.Outside(func() { observer(File{node}) })
 		}
 	}
-	disk, changes := node.disk, node.disk.journal
+	disk := node.disk
+	changes := disk.journal
 	hasNewMetadata := node.data.size != node.data.durableSize || node.data.allocated != node.data.syncedAllocation
 	node.data.syncedAllocation = node.data.allocated
 	finish := node.data.beginSync()
@@ -163,7 +164,9 @@ func (c fileCall) sync() (int, unix.Errno) {
 	disk.awaitWritable()
 	finish()
 	if node.is(unix.S_IFDIR) || hasNewMetadata && !disk.Strict {
-		disk.journal = slices.DeleteFunc(slices.Clone(disk.journal), func(c *directoryChange) bool { return slices.Contains(changes, c) })
+		disk.journal = slices.DeleteFunc(slices.Clone(disk.journal), func(c *directoryChange) bool {
+			return slices.Contains(changes, c)
+		})
 	}
 	report(c.host.Synced)
 	return 0, 0
@@ -180,7 +183,8 @@ func (c fileCall) allocate() (int, unix.Errno) {
 }
 
 func (c fileCall) seek() (int, unix.Errno) {
-	offset, data := c.int64(1), &c.node.data
+	offset := c.int64(1)
+	data := &c.node.data
 	switch c.int(2) {
 	case io.SeekCurrent:
 		offset += c.offset

@@ -269,7 +269,9 @@ func (c pathCall) statfs() unix.Errno {
 		return cmp.Or(err, unix.ENOENT)
 	}
 	const blocks, inodes = diskBytes / pageBytes, 1 << 20
-	info := unix.Statfs_t{Type: unix.EXT4_SUPER_MAGIC, Bsize: pageBytes, Frsize: pageBytes, Blocks: blocks, Files: inodes, Ffree: inodes}
+	info := unix.Statfs_t{
+		Type: unix.EXT4_SUPER_MAGIC, Bsize: pageBytes, Frsize: pageBytes, Blocks: blocks, Files: inodes, Ffree: inodes,
+	}
 	if at.node.disk.Full == 0 {
 		info.Bfree = blocks
 		info.Bavail = blocks

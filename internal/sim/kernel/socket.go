@@ -225,7 +225,8 @@ func (c socketCall) peerName() (int, unix.Errno) {
 }
 
 func (c socketCall) setOption() (int, unix.Errno) {
-	option, value := [2]int{c.int(1), c.int(2)}, int(*pointer[int32](c.call, 3))
+	option := [2]int{c.int(1), c.int(2)}
+	value := int(*pointer[int32](c.call, 3))
 	if option == [2]int{unix.SOL_SOCKET, unix.SO_KEEPALIVE} && c.options[option] == 0 && !c.listening {
 		c.keepAlive(0)
 	}

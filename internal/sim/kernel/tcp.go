@@ -62,7 +62,9 @@ func (s *socket) sendSYN(timeout time.Duration) {
 	if s.closed || !s.hasPower() {
 		return
 	}
-	k, from, to := s.kernel(), s.owner.host, s.route()
+	k := s.kernel()
+	from := s.owner.host
+	to := s.route()
 	if to == nil || to != from && (from.DropsNewConnections || to.DropsNewConnections) {
 		if timeout > maxRetransmitTimeout {
 			s.fail(unix.ETIMEDOUT)

@@ -272,7 +272,9 @@ func (g *generator) focusOnAction(r recipe) {
 func (g *generator) focusOnEvent(event Event) {
 	s := &g.Setup
 	s.Voters = pick(g, 3, 5)
-	cause, load, lead := on(pick(g, PowerCut, Isolate, Pause), Leader), Action(""), 10*time.Second
+	cause := on(pick(g, PowerCut, Isolate, Pause), Leader)
+	load := Action("")
+	lead := 10 * time.Second
 	switch event {
 	case Stalled:
 		s.Voters = 3
@@ -280,7 +282,9 @@ func (g *generator) focusOnEvent(event Event) {
 		s.WALDisk = true
 		s.MemoryLimit = smallMemory // The applier then stalls after a few megabytes.
 		s.BytesPerSecond = 0
-		cause, load, lead = on(HungDatabase, Follower, Follower, Leader), BulkLoad, 40*time.Second
+		cause = on(HungDatabase, Follower, Follower, Leader)
+		load = BulkLoad
+		lead = 40 * time.Second
 	case Resigned:
 		cause = on(pick(g, HungDisk, SlowDisk), Leader)
 	case Snapshotted:
@@ -288,13 +292,16 @@ func (g *generator) focusOnEvent(event Event) {
 		s.SnapshotCount = 10
 		s.DataBytes = pick(g, 500_000, 2_000_000, 2_000_000)
 		s.BytesPerSecond = SlowLink
-		cause, lead = on(pick(g, PowerCut, Stop), Follower), 15*time.Second
+		cause = on(pick(g, PowerCut, Stop), Follower)
+		lead = 15 * time.Second
 	case Joined:
 		s.DataBytes = 300_000
 		s.BytesPerSecond = SlowLink
 		cause = recipeOf(pick(g, AddMember, ReplaceMember))
 	case Checkpointed:
-		s.Voters, s.Learners, s.Spares = 3, 0, 0
+		s.Voters = 3
+		s.Learners = 0
+		s.Spares = 0
 		g.chooseWorkload(0) // The run is long, so it has no other clients.
 		s.Clients = []Client{LongLeases}
 		for round := range 4 {
@@ -379,6 +386,7 @@ func (g *generator) causesOf(mechanism Event) []recipe {
 		recovery = recipeOf(Restore)
 	}
 	// The last of these losses leaves a quorum, so the command must reject the recovery.
-	loss := pick(g, on(PowerCut, Majority), on(Disaster, Majority), on(Isolate, Leader), on(Isolate, Leader, Follower), on(PowerCut, Any))
+	loss := pick(g, on(PowerCut, Majority), on(Disaster, Majority),
+		on(Isolate, Leader), on(Isolate, Leader, Follower), on(PowerCut, Any))
 	return []recipe{loss, recovery}
 }

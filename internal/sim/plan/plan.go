@@ -104,7 +104,8 @@ func (s Step) String() string {
 	if s.On != "" {
 		words = append(words, "on the next "+string(s.On))
 	}
-	words = append(words, string(s.Action), "target: "+string(s.Target), fmt.Sprint("for ", s.Duration.Round(time.Millisecond)))
+	words = append(words, string(s.Action), "target: "+string(s.Target),
+		fmt.Sprint("for ", s.Duration.Round(time.Millisecond)))
 	if s.Load != "" {
 		words = append(words, "with a "+string(s.Load))
 	}
@@ -218,7 +219,9 @@ func Mechanisms() []Event {
 
 // Events returns all events.
 func Events() []Event {
-	consensus := []Event{Started, Campaigned, Elected, Stalled, Resigned, Checkpointed, Snapshotted, Joined, Promoted, Removed}
+	consensus := []Event{
+		Started, Campaigned, Elected, Stalled, Resigned, Checkpointed, Snapshotted, Joined, Promoted, Removed,
+	}
 	return append(consensus, Mechanisms()...)
 }
 

@@ -62,7 +62,9 @@ func recipes() []recipe {
 
 // isCommand reports whether the operator types a single command, and so can make a slip.
 func (r recipe) isCommand() bool {
-	commands := []Action{ClusterRestart, MoveLeader, Defragment, RotateCA, AddMember, RemoveMember, ReplaceMember, Recover, Restore}
+	commands := []Action{
+		ClusterRestart, MoveLeader, Defragment, RotateCA, AddMember, RemoveMember, ReplaceMember, Recover, Restore,
+	}
 	return slices.Contains(commands, r.action)
 }
 

@@ -26,7 +26,10 @@ func (run Runner) Judge(ctx context.Context, p plan.Plan) (*Run, error) {
 		}
 		if len(avoided) > 0 {
 			gravest := slices.MinFunc(avoided, plan.Harm.Compare)
-			original.Failure = &plan.Failure{Check: plan.MechanismDidHarm, Detail: fmt.Sprintf("%s, but not without %s", gravest, c.without)}
+			original.Failure = &plan.Failure{
+				Check:  plan.MechanismDidHarm,
+				Detail: fmt.Sprintf("%s, but not without %s", gravest, c.without),
+			}
 			break
 		}
 	}
@@ -43,7 +46,8 @@ type control struct {
 // controlsOf turns off each mechanism that has acted, and then all of them.
 func controlsOf(original *Run) []control {
 	var controls []control
-	setup, harms := original.Plan.Setup, original.Harms
+	setup := original.Plan.Setup
+	harms := original.Harms
 	none := setup
 	add := func(mechanism plan.Event, harms []plan.Harm, disable func(*plan.Setup)) {
 		if original.Counts[string(mechanism)] > 0 {
@@ -136,10 +140,16 @@ func simplifications(p plan.Plan) []plan.Plan {
 		add(func(c *plan.Plan) { c.Setup.Clients = slices.Delete(slices.Clone(p.Setup.Clients), i, i+1) })
 	}
 	add(func(c *plan.Plan) { c.Setup.AutoRejoin = false })
-	add(func(c *plan.Plan) { c.Setup.Autopilot, c.Setup.Spares = false, 0 })
+	add(func(c *plan.Plan) {
+		c.Setup.Autopilot = false
+		c.Setup.Spares = 0
+	})
 	add(func(c *plan.Plan) { c.Setup.Priorities = nil })
 	add(func(c *plan.Plan) { c.Setup.Backup = false })
 	add(func(c *plan.Plan) { c.Setup.Learners = 0 })
-	add(func(c *plan.Plan) { c.Setup.DataBytes, c.Setup.BytesPerSecond = 0, 0 })
+	add(func(c *plan.Plan) {
+		c.Setup.DataBytes = 0
+		c.Setup.BytesPerSecond = 0
+	})
 	return simpler
 }

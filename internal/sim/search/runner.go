@@ -44,7 +44,10 @@ func NewRunner(binary string, verbose bool) Runner {
 		defer cancel()
 		cmd := exec.CommandContext(ctx, binary, fmt.Sprint("-verbose=", verbose))
 		// A run collects its garbage itself. Post-quantum key exchange would only cost time.
-		cmd.Env = []string{"GOMAXPROCS=1", "GOGC=off", "TZ=UTC", "GODEBUG=gcstoptheworld=2,asyncpreemptoff=1,memprofilerate=0,tlsmlkem=0,tlssecpmlkem=0"}
+		cmd.Env = []string{
+			"GOMAXPROCS=1", "GOGC=off", "TZ=UTC",
+			"GODEBUG=gcstoptheworld=2,asyncpreemptoff=1,memprofilerate=0,tlsmlkem=0,tlssecpmlkem=0",
+		}
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGQUIT) } // It prints the stacks.
 		cmd.Stdin = bytes.NewReader(input)
 		var printed, timeline, result bytes.Buffer

@@ -175,7 +175,8 @@ func (s *Search) printSummary() {
 
 func (s *Search) printFailure(ctx context.Context) error {
 	seed := s.failed.Plan.Seed
-	fmt.Fprintf(s.Out, "\nFAIL: seed %d: %v\nTo replay it, run \"make sim SEED=%[1]d\". VERBOSE=1 adds the members' logs.\n", seed, s.failed.Failure)
+	fmt.Fprintf(s.Out, "\nFAIL: seed %d: %v\nTo replay it, run \"make sim SEED=%[1]d\". VERBOSE=1 adds the members' logs.\n",
+		seed, s.failed.Failure)
 	fmt.Fprintf(s.Out, "Shrinking its %d steps...\n", len(s.failed.Plan.Steps))
 	shrunk, err := s.Runner.Shrink(ctx, s.failed, shrinkAttempts)
 	if err != nil {

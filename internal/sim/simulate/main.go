@@ -25,7 +25,8 @@ func main() {
 	flag.IntVar(&s.Seeds, "seeds", 0, "the number of seeds; with 1, the timeline is printed")
 	flag.DurationVar(&s.Duration, "for", 0, "start no more seeds after this time")
 	flag.IntVar(&s.Jobs, "jobs", runtime.GOMAXPROCS(0), "the number of concurrent runs")
-	flag.BoolVar(&s.RequireGoals, "require-goals", false, "fail unless every action, event and pair of mechanisms is reached")
+	flag.BoolVar(&s.RequireGoals, "require-goals", false,
+		"fail unless every action, event and pair of mechanisms is reached")
 	verbose := flag.Bool("verbose", false, "add the members' logs to timelines")
 	binary := flag.String("binary", "bin/sim/cluster", "where to put the simulator")
 	flag.Parse()

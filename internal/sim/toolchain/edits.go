@@ -24,14 +24,21 @@ func after(file, function, anchor, text string) edit {
 func schedulerEdits() []edit {
 	const proc, time, types = "runtime/proc.go", "runtime/time.go", "runtime/runtime2.go"
 	return []edit{
-		after(types, "", "bubble  *synctestBubble", "; simProcess *SimProcess; simRandom simRandom; simStack stack; simLocks, simLocksAt int64"),
+		after(types, "", "bubble  *synctestBubble",
+			"; simProcess *SimProcess; simRandom simRandom; simStack stack; simLocks, simLocksAt int64"),
 		after(proc, "newproc1", "newg.bubble = callergp.bubble", "; simInherit(newg, callergp)"),
 		after(proc, "gdestroy", "gp.bubble = nil", "; gp.simProcess = nil"),
 		prologue(proc, "runqput", "if simEnqueue(gp) { return }"),
 		prologue(proc, "gosched_m", "if gp == sim.current.ptr() && gp.bubble != nil { simYield(gp) }"),
 		after(proc, "goexit0", "gdestroy(gp)", "; simRelease(gp)"),
-		{proc, "park_m", "\tschedule()", "if bubble != nil && gp.waitreason.isIdleInSynctest() { simRelease(gp) }; schedule()"},
-		{"runtime/coro.go", "coroswitch_m", "gogo(&gnext.sched)", "if bubble != nil { sim.current.set(gnext) }; gogo(&gnext.sched)"},
+		{
+			proc, "park_m", "\tschedule()",
+			"if bubble != nil && gp.waitreason.isIdleInSynctest() { simRelease(gp) }; schedule()",
+		},
+		{
+			"runtime/coro.go", "coroswitch_m", "gogo(&gnext.sched)",
+			"if bubble != nil { sim.current.set(gnext) }; gogo(&gnext.sched)",
+		},
 
 		// Time must advance while a goroutine waits for a lock, because the holder may be waiting for
 		// a slow disk.
@@ -46,7 +53,10 @@ func schedulerEdits() []edit {
 		after(time, "", "type timer struct {", "simProcess *SimProcess"),
 		after(time, "newTimer", "t.isFake = true", "; t.simProcess = getg().simProcess"),
 		prologue(time, "unlockAndRun", "if t.simProcess != nil && t.simProcess.dead { t.period = 0 }"),
-		{time, "unlockAndRun", "\tf(arg, seq, delay)", "getg().simProcess = t.simProcess; f(arg, seq, delay); getg().simProcess = nil"},
+		{
+			time, "unlockAndRun", "\tf(arg, seq, delay)",
+			"getg().simProcess = t.simProcess; f(arg, seq, delay); getg().simProcess = nil",
+		},
 
 		prologue("runtime/rand.go", "randinit", "startupRand = simStartupRand[:]"),
 		prologue("runtime/rand.go", "rand", "if simScheduled() { return getg().simRandom.next() }"),
@@ -88,8 +98,10 @@ func kernelEdits() []edit {
 		prologue(calls, "Syscall6", "if runtime.Simulated() { return simulatedSyscall(trap, a1, a2, a3, a4, a5, a6) }"),
 		prologue(calls, "RawSyscall6", "if runtime.Simulated() { return simulatedSyscall(trap, a1, a2, a3, a4, a5, a6) }"),
 		{"syscall/zsyscall_linux_" + architecture + ".go", "", "rawSyscallNoError(", "maybeSimulatedNoError("},
-		prologue("os/proc.go", "Exit", "if runtime.Simulated() { syscall.Syscall(syscall.SYS_EXIT_GROUP, uintptr(code), 0, 0) }"),
-		prologue("syscall/exec_unix.go", "forkExec", "if p := simulated(); p != nil { return p.ForkExec(argv0, argv, attr.Env, attr.Files) }"),
+		prologue("os/proc.go", "Exit",
+			"if runtime.Simulated() { syscall.Syscall(syscall.SYS_EXIT_GROUP, uintptr(code), 0, 0) }"),
+		prologue("syscall/exec_unix.go", "forkExec",
+			"if p := simulated(); p != nil { return p.ForkExec(argv0, argv, attr.Env, attr.Files) }"),
 		prologue(env, "Getenv", "if p := simulated(); p != nil { return p.Getenv(key) }"),
 		prologue(env, "Unsetenv", "if p := simulated(); p != nil { p.Unsetenv(key); return nil }"),
 		prologue(env, "Environ", "if p := simulated(); p != nil { return p.Environ() }"),
@@ -105,7 +117,10 @@ func kernelEdits() []edit {
 		{poll, "wait", "runtime_pollWait(", "poller().PollWait("},
 		{poll, "setDeadlineImpl", "runtime_pollSetDeadline(", "poller().PollSetDeadline("},
 
-		{"net/lookup.go", "lookupIPAddr", "trace, _ :=", "if simulated() != nil { return simulatedLookupIPAddr(ctx, host) }; trace, _ :="},
+		{
+			"net/lookup.go", "lookupIPAddr", "trace, _ :=",
+			"if simulated() != nil { return simulatedLookupIPAddr(ctx, host) }; trace, _ :=",
+		},
 		prologue(lookup, "lookupHost", "if h := simulated(); h != nil { return h.LookupHost(ctx, host) }"),
 		prologue(lookup, "lookupAddr", `if simulated() != nil { return nil, newDNSError(errNoSuchHost, addr, "") }`),
 		prologue(devices, "interfaceTable", "if simulated() != nil { return simulatedInterfaces(ifindex), nil }"),

@@ -41,7 +41,9 @@ func (k Keys) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		answer.More = r.Limit > 0 && answer.Count > r.Limit
 		if !answer.More {
 			created := int64(i + 2)
-			answer.Kvs = append(answer.Kvs, &mvccpb.KeyValue{Key: []byte(key), Value: []byte(k[key]), CreateRevision: created, ModRevision: created, Version: 1})
+			answer.Kvs = append(answer.Kvs, &mvccpb.KeyValue{
+				Key: []byte(key), Value: []byte(k[key]), CreateRevision: created, ModRevision: created, Version: 1,
+			})
 		}
 	}
 	return answer, nil
@@ -84,7 +86,9 @@ func (m *Member) RoleGet(context.Context, *pb.AuthRoleGetRequest) (*pb.AuthRoleG
 }
 
 // RoleGrantPermission implements API.
-func (m *Member) RoleGrantPermission(_ context.Context, r *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
+func (m *Member) RoleGrantPermission(
+	_ context.Context, r *pb.AuthRoleGrantPermissionRequest,
+) (*pb.AuthRoleGrantPermissionResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.granted = append(m.granted, r.Perm)
@@ -92,7 +96,9 @@ func (m *Member) RoleGrantPermission(_ context.Context, r *pb.AuthRoleGrantPermi
 }
 
 // RoleRevokePermission implements API.
-func (m *Member) RoleRevokePermission(_ context.Context, r *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
+func (m *Member) RoleRevokePermission(
+	_ context.Context, r *pb.AuthRoleRevokePermissionRequest,
+) (*pb.AuthRoleRevokePermissionResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.granted = slices.DeleteFunc(m.granted, func(p *authpb.Permission) bool { return string(p.Key) == string(r.Key) })

@@ -316,7 +316,8 @@ func (f *memFile) do(op Op) error {
 	if f.closed {
 		return &os.PathError{Op: op.Kind.String(), Path: f.name, Err: os.ErrClosed}
 	}
-	op.Name, op.inode = f.name, f.id
+	op.Name = f.name
+	op.inode = f.id
 	return f.m.doLocked(op)
 }
 
