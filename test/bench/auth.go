@@ -53,7 +53,7 @@ func guarded(run func(ctx context.Context, st *stage, token string) (metrics, er
 	}
 }
 
-// makeUsers makes root, and bench who may have every key, by ranges.
+// makeUsers creates root, and the user bench, whose range permissions cover every key.
 func makeUsers(ctx context.Context, users pb.AuthClient) error {
 	for _, name := range []string{"root", "bench"} {
 		_, err := users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: name + "pw-1"})

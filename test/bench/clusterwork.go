@@ -64,7 +64,7 @@ func spread(name string, count, conns int, to func(cs *clusterStage) []*process,
 	}}
 }
 
-// failOvers kills the leader, whoever it is, again and again.
+// failOvers repeatedly kills the current leader.
 func failOvers(ctx context.Context, cs *clusterStage) (metrics, error) {
 	var gaps []int64
 	for range cs.options.kills {

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// endingLeases have a key each, and nobody renews them. They end evenly within a span of time.
+// endingLeases have one key each and are not renewed. They expire evenly over a period.
 type endingLeases struct {
 	server      *process
 	keys        space

@@ -23,7 +23,7 @@ const (
 	leaveLag   = "lag_s" // from when the last one left until the server had forgotten all
 )
 
-// visitors are very many of one kind that come to a server, stay and leave.
+// visitors is a large number of clients, watches or leases that arrive at a server, stay and leave.
 type visitors interface {
 	come(ctx context.Context) error
 	stay(ctx context.Context, d time.Duration) error
@@ -121,7 +121,8 @@ type phase struct {
 	memory    memory  // at its end
 }
 
-// visitedBy measures n visitors, and ordinary puts meanwhile. What those cost alone is subtracted.
+// visitedBy measures a population of n, with ordinary puts in the background. The cost of the puts is
+// subtracted.
 func (p *process) visitedBy(ctx context.Context, who visitors, n int, ordinary space, d time.Duration) (metrics, error) {
 	conns, closeAll, err := dialMany(p.addr, meanwhileCallers)
 	if err != nil {

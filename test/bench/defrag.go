@@ -52,8 +52,7 @@ func (c *contest) defrags(ctx context.Context) error {
 	return nil
 }
 
-// defrag fills a new server, and puts at a steady pace: first alone, then while
-// the server defragments its store.
+// defrag fills a new server and puts at a steady rate, before and then during a defragmentation.
 func (c *contest) defrag(ctx context.Context, round int, sub *subject) (metrics, error) {
 	dir, err := os.MkdirTemp(c.dir, "defrag-"+sub.Name+"-")
 	if err != nil {

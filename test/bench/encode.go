@@ -55,7 +55,7 @@ func (s space) end() []byte {
 
 // value returns the value of a number; the caller must not change it.
 func (s space) value(number int) []byte {
-	const stride = 61 // values of neighbours differ
+	const stride = 61 // adjacent keys have different values
 	at := number * stride % (len(noise) - s.bytes)
 	return noise[at : at+s.bytes]
 }

@@ -104,8 +104,7 @@ func (s space) get(c caller, serializable bool) op {
 	}
 }
 
-// checkGet checks the answer to a Range of one key that nobody deletes and
-// everybody gives the same value.
+// checkGet checks the response to a Range of one key that is never deleted and always has the same value.
 func checkGet(body []byte, s space, number int) error {
 	var r pb.RangeResponse
 	if err := proto.Unmarshal(body, &r); err != nil {

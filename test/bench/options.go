@@ -186,7 +186,7 @@ func (o *options) wants(name string) bool {
 	return len(names) == 0 || slices.Contains(names, name)
 }
 
-// String tells what shapes the figures.
+// String lists the options that affect the results.
 func (o *options) String() string {
 	s := fmt.Sprintf("%d rounds of %v, %d keys for the restart, %v to settle, %d kills, %d MiB for the learner, %d MiB defragmented",
 		o.rounds, o.duration, o.fillKeys, o.settle, o.kills, o.learnerMB, o.defragMB)

@@ -20,8 +20,8 @@ const (
 // paged is the list of which pages are read.
 var paged = space{prefix: "/registry/services/bench/service-", n: 200_000, bytes: 256}
 
-// pages reads the same pages of a long list and of its first hundredth, by turns:
-// what else the machine does befalls both alike. The figures are those of the long list.
+// pages alternately reads the same pages of a long list and of its first hundredth, so that other load on the
+// machine affects both equally. The results are for the long list.
 func pages(ctx context.Context, st *stage) (metrics, error) {
 	const turns = 3
 	if err := fill(ctx, st.process.addr, paged); err != nil {

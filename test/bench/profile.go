@@ -77,8 +77,8 @@ func download(url, name string) error {
 	return os.WriteFile(name, body, 0o644)
 }
 
-// mergeProfiles writes what the profiles say together, without where the program
-// lay that they are of: the compiler asks for functions and lines only.
+// mergeProfiles merges the profiles and omits the path of the profiled binary, because the compiler needs
+// only functions and lines.
 func mergeProfiles(into, pattern string) error {
 	names, err := filepath.Glob(pattern)
 	if err != nil {

@@ -27,7 +27,7 @@ func TestMergedProfilesOmitTheBinaryPath(t *testing.T) {
 	merged, err := profile.ParseData(data)
 	testkit.Must(t, err)
 	if len(merged.Mapping) == 0 {
-		t.Error("nothing is known of the program")
+		t.Error("the profile has no mapping for the binary")
 	}
 	for _, m := range merged.Mapping {
 		if m.File != "" {

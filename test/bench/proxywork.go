@@ -22,8 +22,8 @@ const (
 	watchesBehind = "watches" // at the member, for all of the proxy's watchers
 )
 
-// proxyStage is where a work of a proxy plays. In its stage the process is the
-// proxy, so that its CPU alone counts.
+// proxyStage is where a proxy workload runs. The process of its stage is the proxy, so only the proxy's CPU
+// time counts.
 type proxyStage struct {
 	stage
 	member  string // where clients connect to the member behind it

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// request is a message that is already encoded. Its bytes may change only
-// when no call that carries it is under way.
+// request is a message that is already encoded. Its bytes must not change while a request that carries it is
+// in flight.
 type request struct{ bytes []byte }
 
 // reply takes a message as it came. Unless keep is set only its length is
@@ -59,8 +59,7 @@ func (rawCodec) Name() string { return "proto" }
 // again quickly, since the restart trial waits for it.
 func dial(addr string) (*grpc.ClientConn, error) { return dialWith(addr, insecure.NewCredentials()) }
 
-// dialTLS is dial over TLS. The server's certificate is its own work, and nobody's
-// to verify.
+// dialTLS is like dial, but uses TLS. It does not verify the server's certificate, which is self-signed.
 func dialTLS(addr string) (*grpc.ClientConn, error) {
 	return dialWith(addr, credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})) //nolint:gosec // on loopback, for a measurement
 }

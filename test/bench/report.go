@@ -225,7 +225,7 @@ func (r *results) markdown(p part) string {
 	return b.String()
 }
 
-// intoDocument replaces what stands between the markers of a part: that belongs to this program.
+// intoDocument replaces the generated text between the markers of a section.
 func intoDocument(document, name, content string) (string, error) {
 	begin, end := "<!-- "+name+": begin -->", "<!-- "+name+": end -->"
 	before, rest, found := strings.Cut(document, begin)

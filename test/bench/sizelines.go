@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// mostGrowth is what a cost may grow by from the smallest size to any other, but
-// those of memory, restarts and copies.
+// mostGrowth is the factor by which a cost may grow from the smallest size to any other. It does not apply to
+// memory, restarts and copies.
 const mostGrowth = 1.2
 
 // sizeLine is one line of the table of sizes.

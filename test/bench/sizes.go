@@ -156,8 +156,8 @@ func (c *contest) playSizes(ctx context.Context, sub *subject, g *growing) error
 	return nil
 }
 
-// cacheDatabase has the server read its database, as each compaction does, unless it has just done so. A kernel may drop
-// from its cache what nobody has used for a minute, and a step would then measure the disk.
+// cacheDatabase makes the server read its database, as each compaction does, unless it has just done so. The
+// kernel may evict pages that were unused for a minute, and a step would then measure the disk.
 func (g *growing) cacheDatabase(ctx context.Context) error {
 	if time.Since(g.cached) < 15*time.Second {
 		return nil

@@ -19,7 +19,7 @@ var (
 // the end of the name.
 type metrics map[string]float64
 
-// Names of metrics. "cpu" is the server's alone.
+// Names of metrics. "cpu" counts only the server.
 const (
 	cpuPerOp      = "cpu_us_per_op"
 	generatorCPU  = "generator_cpu_us_per_op"

@@ -29,8 +29,8 @@ func median(values []float64) float64 {
 	return (sorted[half-1] + sorted[half]) / 2
 }
 
-// pairwise returns the smallest and the largest ratio of the values of the
-// same round: how far chance alone moved the result.
+// pairwise returns the smallest and the largest ratio between values of the same round, which shows the
+// random variation of the result.
 func pairwise(over, under []float64) (low, high float64) {
 	low, high = math.NaN(), math.NaN()
 	for i := range min(len(over), len(under)) {

@@ -75,7 +75,7 @@ func watch(ctx context.Context, st *stage, name string, puts, perSecond int64) (
 	return st.audience(ctx, a, name, st.process.addr, puts, perSecond)
 }
 
-// audience measures what it costs to tell the audience of puts at a server.
+// audience measures the cost of delivering puts at a server to the audience.
 func (st *stage) audience(ctx context.Context, a *audience, name, at string, puts, perSecond int64) (metrics, error) {
 	writers, closeAll, err := dialMany(at, 2)
 	if err != nil {
@@ -105,7 +105,7 @@ func (st *stage) audience(ctx context.Context, a *audience, name, at string, put
 	return m, nil
 }
 
-// crowd says who watches what.
+// crowd describes the watchers and the keys that they watch.
 type crowd struct {
 	watchers, conns int
 	keys            space  // that the writers put
@@ -248,7 +248,7 @@ func (w *watcher) checkEvents() error {
 	for _, e := range r.Events {
 		kv := e.Kv
 		if !bytes.HasPrefix(kv.GetKey(), []byte(w.audience.keys.prefix)) || len(kv.GetValue()) != w.audience.keys.bytes {
-			return fmt.Errorf("an event of %q with a value of %d bytes, which nobody put", kv.GetKey(), len(kv.GetValue()))
+			return fmt.Errorf("an event of %q with a value of %d bytes, which was never written", kv.GetKey(), len(kv.GetValue()))
 		}
 		if kv.ModRevision <= w.last {
 			return fmt.Errorf("an event of revision %d after one of %d", kv.ModRevision, w.last)

@@ -47,8 +47,8 @@ func isEC(key crypto.Signer) bool {
 	return ok
 }
 
-// A token that one of the two has signed is good for the other, by each method; after a new password it is old for both.
-// Any other change of users makes it old for etcd alone.
+// A token that either server has signed is valid on the other, with every signing method. A password change
+// invalidates it on both. Any other change to users invalidates it only on etcd.
 func TestSignedTokensMatchEtcd(t *testing.T) {
 	t.Parallel()
 	secret := filepath.Join(t.TempDir(), "secret")

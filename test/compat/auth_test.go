@@ -26,7 +26,7 @@ type users struct {
 	pace   pace
 }
 
-// nobody shows no token, and stranger one that nobody has given out.
+// nobody sends no token, and stranger sends a token that was never issued.
 const (
 	nobody   = "nobody"
 	stranger = "stranger"
@@ -109,7 +109,7 @@ func (s *side) renewOnce(md metadata.MD, req *pb.LeaseKeepAliveRequest) answer {
 	if err == nil {
 		err = stream.Send(req)
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // which says only that Recv tells the reason
+	if err != nil && !errors.Is(err, io.EOF) { // which means only that Recv returns the error
 		return failed(err)
 	}
 	resp, err := stream.Recv()
@@ -141,7 +141,7 @@ func (s *side) watchOnce(md metadata.MD, req *pb.WatchRequest) answer {
 	if err == nil {
 		err = stream.Send(req)
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // which says only that Recv tells the reason
+	if err != nil && !errors.Is(err, io.EOF) { // which means only that Recv returns the error
 		return failed(err)
 	}
 	resp, err := stream.Recv()
@@ -181,8 +181,8 @@ func watchOf(key, end string) op {
 
 var authStatus = authOp("AuthStatus", &pb.AuthStatusRequest{})
 
-// prepare makes users and roles while nobody is asked, with everything that is
-// refused then, and turns authentication on.
+// prepare creates users and roles while authentication is off, sends the requests that are rejected in that
+// state, and enables authentication.
 func (u *users) prepare() {
 	u.do(nobody,
 		authStatus, authOp("AuthDisable", &pb.AuthDisableRequest{}), authStatus,
@@ -328,7 +328,7 @@ func otherOps(round int64) []op {
 	}
 }
 
-// authOps manage users in ways that leave those of the session alone.
+// authOps manage users without affecting the session's users.
 func authOps() []op {
 	return []op{
 		authStatus,

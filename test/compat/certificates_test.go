@@ -45,8 +45,7 @@ func flagsFor(t *testing.T, said, heading string) []string {
 	return regexp.MustCompile(`--[^ \n]+`).FindAllString(rest, -1)
 }
 
-// TestEtcdMemberJoinsWithExportedCertificates has etcd and etcdctl take part in a cluster that makes its
-// certificates itself, by the flags that are printed.
+// etcd and etcdctl join a cluster that has the built-in CA, using the flags that are printed.
 func TestEtcdMemberJoinsWithExportedCertificates(t *testing.T) {
 	t.Parallel()
 	h := oracle.NewHost(t, "one")
@@ -54,7 +53,7 @@ func TestEtcdMemberJoinsWithExportedCertificates(t *testing.T) {
 	port, clients, files := testkit.FreePort(t), testkit.FreePort(t), filepath.Join(t.TempDir(), "four")
 	export := []string{"cluster", "certificates", "--export=" + files, "--name=four", "--host=127.0.0.1"}
 	if said, err := h.Kvctl(export...); err == nil || !strings.Contains(said, "add it first") {
-		t.Errorf("files for who is no member: %v\n%s", err, said)
+		t.Errorf("files for a name that is not a member: %v\n%s", err, said)
 	}
 	h.MustKvctl("member", "add", "four", "--peer-urls=https://127.0.0.1:"+port)
 	said := h.MustKvctl(export...)
@@ -85,7 +84,7 @@ func TestEtcdMemberJoinsWithExportedCertificates(t *testing.T) {
 	}
 }
 
-// TestAClientCertificateAuthenticatesItsUser has a program call by the files that are written for it.
+// A client connects with the files that were written for it.
 func TestAClientCertificateAuthenticatesItsUser(t *testing.T) {
 	t.Parallel()
 	h := oracle.NewHost(t, "one")

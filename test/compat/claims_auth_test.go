@@ -15,8 +15,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestLocksAndElectionsRequirePermissions has users lock and campaign under names that they may
-// write, and under others.
+// Users lock and campaign under names that they may write, and under other names.
 func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
@@ -38,7 +37,7 @@ func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	}
 }
 
-// prepareClaims has a user who may write below mine/, and turns authentication on.
+// prepareClaims creates a user that may write below mine/, and enables authentication.
 func (u *users) prepareClaims() {
 	u.do(nobody,
 		userAdd("root", "root"), roleAdd("root"), grantRole("root", "root"),
@@ -82,8 +81,7 @@ func claimAs(t *testing.T, s *side, md metadata.MD, name string) (told []string)
 	return told
 }
 
-// TestAWaiterThatCancelsLeavesNoKeyWithAuthOn is where etcd leaves the key: it
-// removes it in nobody's name.
+// etcd leaves the key behind, because it deletes the key without the user's identity.
 func TestAWaiterThatCancelsLeavesNoKeyWithAuthOn(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)

@@ -34,7 +34,7 @@ type claims struct {
 	judge    bool
 }
 
-// TestElectionAndLockMatchEtcd holds one conversation with both servers.
+// TestElectionAndLockMatchEtcd sends the same sequence of requests to both servers.
 func TestElectionAndLockMatchEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
@@ -291,8 +291,7 @@ func (c *claims) edgeCases() {
 	testkit.Eventually(c.t, "a waiter that is late goes", func() bool { return len(c.keys("own/")) == 1 })
 }
 
-// TestWaitersLeaveNoLeaseBehind is where kvd does more than etcd, which keeps the
-// lease that it has granted for the waiter.
+// This differs from etcd, which keeps the lease that it has granted for the waiter.
 func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -322,7 +321,7 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	wait(1)
 }
 
-// TestLockIsExclusiveAcrossMembers has waiters on every member of a cluster.
+// There are waiters on every member of a cluster.
 func TestLockIsExclusiveAcrossMembers(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
@@ -372,8 +371,7 @@ func TestLockIsExclusiveAcrossMembers(t *testing.T) {
 	}
 }
 
-// TestElectionObserverGetsTheLastValue is told of a leader that is there already, and hears
-// the end of the server.
+// The observer is notified of an existing leader, and of the server's shutdown.
 func TestElectionObserverGetsTheLastValue(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()

@@ -30,7 +30,8 @@ func TestClientElectionsLocksAndTransactionsWork(t *testing.T) {
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()
 	shared := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{})
-	// Alone: others ask for a key and watch from the answer's revision on, which must not be compacted in between.
+	// This does not run in parallel: other cases read a key and watch from the response's revision, which
+	// must not be compacted in between.
 	t.Run("an observer hears of a leader behind a compaction", func(t *testing.T) { electionCompacted(t, shared) })
 	for _, c := range []struct {
 		name string
@@ -314,7 +315,7 @@ func mutexWaitsForHolder(t *testing.T, shared *oracle.Cluster) {
 func sessionEnds(t *testing.T, shared *oracle.Cluster) {
 	c := shared.Client(t, 0)
 	s := mustSession(t, c, concurrency.WithTTL(3))                                                               // it hears of its end when it next renews
-	if _, err := c.Revoke(testContext(t), s.Lease()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // it has ended by itself
+	if _, err := c.Revoke(testContext(t), s.Lease()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // it has already ended
 		t.Fatal(err)
 	}
 	select {
@@ -429,7 +430,7 @@ func stmSerialize(t *testing.T, shared *oracle.Cluster) {
 		}
 		stop()
 		if err := <-wrote; err == nil {
-			t.Error("the writer failed before it was told to end")
+			t.Error("the writer failed before it was stopped")
 		}
 	}
 }

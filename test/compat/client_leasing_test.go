@@ -384,7 +384,7 @@ func leasingSessionEnds(t *testing.T, shared *oracle.Cluster, p string) {
 	c := shared.Client(t, 0)
 	owner := leasingKV(t, c, "leases/"+p, concurrency.WithTTL(3))
 	other := leasingKV(t, shared.Client(t, 0), "leases/"+p)
-	testkit.Eventually(t, "the end of a session that owns", func() bool { // on a busy machine it may end by itself
+	testkit.Eventually(t, "the end of a session that owns", func() bool { // on a busy machine it may have expired
 		wantValue(t, owner, p+"k", "")
 		leased, err := c.Get(ctx, "leases/"+p, clientv3.WithPrefix())
 		testkit.Must(t, err)
@@ -397,7 +397,7 @@ func leasingSessionEnds(t *testing.T, shared *oracle.Cluster, p string) {
 		}
 		return err == nil
 	})
-	mustPut(t, other, p+"k", "1") // nobody has the key any more
+	mustPut(t, other, p+"k", "1") // no client owns the key any more
 	testkit.Eventually(t, "the owner's new session", func() bool {
 		r, err := owner.Get(ctx, p+"k")
 		return err == nil && len(r.Kvs) == 1 && string(r.Kvs[0].Value) == "1"

@@ -132,7 +132,7 @@ func TestMirrorCopiesAndFollowsAPrefix(t *testing.T) {
 	}
 }
 
-// TestMirrorWithoutPrefixStartsAtARevision is the syncer without a prefix.
+// TestMirrorWithoutPrefixStartsAtARevision tests the syncer without a prefix.
 func TestMirrorWithoutPrefixStartsAtARevision(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -163,8 +163,8 @@ func TestMirrorWithoutPrefixStartsAtARevision(t *testing.T) {
 	}
 }
 
-// TestOrderingClientDetectsAStaleResponse has a member fall behind and a client that goes to
-// it: answers that are older than what the client has seen are found out.
+// A client switches to a member that has fallen behind, and must detect responses that are older than those
+// it has already seen.
 func TestOrderingClientDetectsAStaleResponse(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()

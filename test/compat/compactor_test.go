@@ -21,8 +21,7 @@ import (
 // etcd's compacts, and to which revision. Its headings say what is played.
 const compactions = "../../internal/replica/testdata/compactions.txt"
 
-// TestCompactionModesMatchEtcd plays all that the file plays with etcd's own
-// compactor, by a clock of its own.
+// TestCompactionModesMatchEtcd runs every scenario of the file with etcd's own compactor and a fake clock.
 func TestCompactionModesMatchEtcd(t *testing.T) {
 	kept := testkit.Value(os.ReadFile(compactions))(t)
 	var played bytes.Buffer

@@ -93,8 +93,8 @@ func TestServerChoosesAnUnusedLeaseID(t *testing.T) {
 	}
 }
 
-// A revision whose events are larger than a message may be is cut, for those
-// who asked for it, where etcd cuts it.
+// If the events of a revision exceed the message size, watchers that requested fragments get the same
+// fragments as from etcd.
 func TestLargeRevisionIsFragmentedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -166,7 +166,7 @@ func TestWatchContinuesAfterCloseSend(t *testing.T) {
 	}
 }
 
-// A client that does not read must neither lose events nor hold up the others.
+// A client that does not read must neither lose events nor block other clients.
 func TestSlowWatcherLosesNothing(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -180,7 +180,7 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 	}
 	const n = 3000
 	keys, value := pb.NewKVClient(m.Dial()), bytes.Repeat([]byte{'v'}, 4<<10)
-	for i := range n { // 36 MB of events, nobody reading
+	for i := range n { // 36 MB of events, which are not read
 		testkit.Value(keys.Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "s/%d", i%7), Value: value}))(t)
 	}
 	next := map[int64]int64{0: 2, 1: 2, 2: 2}
@@ -199,8 +199,8 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 	}
 }
 
-// A full backend refuses writes but not reads and deletes, tells it in health,
-// and serves again once room was made and the alarm was ended.
+// A full database rejects writes but not reads and deletes, and reports this in its health. It accepts writes
+// again once space is freed and the alarm is disarmed.
 func TestQuotaIsEnforcedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()

@@ -30,8 +30,8 @@ var (
 	}}
 )
 
-// Whatever has happened to the files of an etcd 3.7.5, every verb that opens
-// them ends with an answer, or with status 1 and what is wrong with which file.
+// However the files of etcd 3.7.5 are damaged, every subcommand that opens them either succeeds, or exits
+// with status 1 and says what is wrong with which file.
 func TestDamagedEtcdFilesAreDiagnosed(t *testing.T) {
 	t.Parallel()
 	seed := testkit.Seed(t)
@@ -43,7 +43,7 @@ func TestDamagedEtcdFilesAreDiagnosed(t *testing.T) {
 	for _, one := range []struct {
 		file       string // of the data directory; empty: the snapshot
 		corruption corruption
-		// A database has no checksums: that of etcd cannot tell of every bit.
+		// etcd's database has no checksums, so not every flipped bit can be detected.
 		certain bool
 	}{
 		{"", emptied, true},
@@ -105,7 +105,7 @@ func copyDamaged(t *testing.T, rng *rand.Rand, from, to, pattern string, h corru
 			damage(t, rng, path, copied, h)
 			return nil
 		}
-		return os.Link(path, copied) // nobody writes into what is there
+		return os.Link(path, copied) // existing files are not modified
 	})
 	if err != nil || damaged == "" {
 		t.Fatalf("%s: nothing to damage (%v)", pattern, err)
@@ -113,7 +113,7 @@ func copyDamaged(t *testing.T, rng *rand.Rand, from, to, pattern string, h corru
 	return damaged
 }
 
-// examine runs a verb and judges how it speaks of damage in or below about.
+// examine runs a subcommand and checks how it reports damage in or below the path about.
 func examine(t *testing.T, what, about string, args ...string) toolResult {
 	t.Helper()
 	said := runTool(t, oracle.Kvd(t), args...)

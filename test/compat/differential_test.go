@@ -28,13 +28,11 @@ var variants = []struct {
 	{"often a snapshot", []string{"--snapshot-count=50", "--snapshot-catchup-entries=20"}, limits{txnOps: 128, requestBytes: 1_572_864}},
 }
 
-// TestEveryAnswerMatchesEtcd sends generated sequences to etcd and to kvd in
-// lockstep and compares every answer. KVD_COMPAT_SEED replays the sequence of
-// that seed alone, KVD_COMPAT_OPS sets how many operations are sent in all,
-// KVD_COMPAT_TARGET names the program to judge, KVD_COMPAT_DIFFERENCES how many
-// differences end a sequence, KVD_COMPAT_SCRIPT how many operations before a
-// difference are shown, and with KVD_COMPAT_SHRINK=1 fewer operations are
-// looked for that make the first difference.
+// TestEveryAnswerMatchesEtcd sends generated sequences to etcd and to kvd in lockstep and compares every
+// response. KVD_COMPAT_SEED replays only the sequence of that seed. KVD_COMPAT_OPS sets the total number of
+// operations, KVD_COMPAT_TARGET the binary under test, KVD_COMPAT_DIFFERENCES how many differences stop a
+// sequence, and KVD_COMPAT_SCRIPT how many operations before a difference are shown. KVD_COMPAT_SHRINK=1
+// searches for a shorter sequence that causes the first difference.
 func TestEveryAnswerMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	judge, judged := oracle.Etcd(t), oracle.UnderTest(t)

@@ -77,8 +77,7 @@ func discovering(t *testing.T, r *registry, name string, more ...string) oracle.
 	}
 }
 
-// TestDiscoveryRegistrationMatchesEtcd lets a member of each kind register in the place
-// of the other, at a service of each kind.
+// kvd and etcd each register in place of the other, with both kvd and etcd as the discovery service.
 func TestDiscoveryRegistrationMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	for _, service := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
@@ -105,7 +104,7 @@ func TestDiscoveryRegistrationMatchesEtcd(t *testing.T) {
 	}
 }
 
-// TestKvdAndEtcdMembersDiscoverEachOther: they must come to the same cluster.
+// The members must form the same cluster.
 func TestKvdAndEtcdMembersDiscoverEachOther(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "2")
@@ -135,7 +134,7 @@ func TestKvdAndEtcdMembersDiscoverEachOther(t *testing.T) {
 	}
 }
 
-// memberID is the ID of a founding member with one URL.
+// memberID returns the ID of an initial member with one URL.
 func memberID(url, token string) string {
 	sum := sha1.Sum([]byte(url + token))
 	return fmt.Sprintf("%x", binary.BigEndian.Uint64(sum[:]))
@@ -188,8 +187,8 @@ func TestDiscoveryFailuresMatchEtcd(t *testing.T) {
 	}
 }
 
-// TestDiscoveryBootstrapsASingleMember: a size of one is how a single member is tried out.
-// Later starts do not ask again.
+// A cluster size of one is how users try discovery with a single member. Later starts do not use discovery
+// again.
 func TestDiscoveryBootstrapsASingleMember(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.UnderTest(t), "1")
@@ -208,8 +207,7 @@ func TestDiscoveryBootstrapsASingleMember(t *testing.T) {
 	}
 }
 
-// TestDiscoveryAuthenticatesOverTLS asks a service that shows a certificate and wants
-// a user.
+// The discovery service presents a certificate and requires a user.
 func TestDiscoveryAuthenticatesOverTLS(t *testing.T) {
 	t.Parallel()
 	plain, secure := "http://"+testkit.FreeAddress(t), "https://"+testkit.FreeAddress(t)

@@ -7,7 +7,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// Hosts that have each run alone with the defaults have the same IDs; with other peer URLs they do not.
+// Hosts that have each run a single-member cluster with the defaults have the same IDs. With different peer
+// URLs, their IDs differ.
 func TestEndpointsOfDifferentClustersAreReported(t *testing.T) {
 	t.Parallel()
 	kvctl := oracle.Kvctl(t)

@@ -21,7 +21,7 @@ import (
 type step struct {
 	args  string // split at spaces
 	stdin string
-	lines int // of a command that does not end by itself: how many to read
+	lines int // how many to read from a command that runs until it is stopped
 }
 
 // common is what both etcdctl 3.7.5 and 3.4 know.
@@ -245,7 +245,7 @@ func firstLines(cmd *exec.Cmd, n int) ([]byte, error) {
 	for lines := bufio.NewScanner(pipe); n > 0 && lines.Scan(); n-- {
 		out = append(append(out, lines.Bytes()...), '\n')
 	}
-	cmd.Process.Kill() // or it ended by itself
+	cmd.Process.Kill() // unless it has already exited
 	cmd.Wait()
 	if n > 0 {
 		return out, fmt.Errorf("%d lines are missing", n)

@@ -25,8 +25,8 @@ func membersOf(t *testing.T, m *oracle.Member) (answer *pb.MemberListResponse) {
 	return answer
 }
 
-// TestForceNewClusterWorksOnEtcdData lets kvd and etcd each make a cluster
-// of the same member of three, and etcd go on with what kvd has made.
+// kvd and etcd each force a new cluster from the same member of three, and etcd then continues with the data
+// that kvd has written.
 func TestForceNewClusterWorksOnEtcdData(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*oracle.Member){

@@ -18,7 +18,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestTheGatewayObeysItsFlags asks both servers under flags that concern it.
+// TestTheGatewayObeysItsFlags compares both servers with the flags that affect the gateway.
 func TestTheGatewayObeysItsFlags(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -45,8 +45,8 @@ func TestTheGatewayObeysItsFlags(t *testing.T) {
 	}
 }
 
-// TestOnlyListedHostsReachTheGateway is the guard against rebound names. What is
-// said to who is refused is kvd's own.
+// TestOnlyListedHostsReachTheGateway tests the protection against DNS rebinding. The text of the rejection is
+// kvd's own.
 func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -65,8 +65,8 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	}
 }
 
-// TestGatewayAuthenticatesTokens has users at both gateways: with a token, with one that
-// is none, and without.
+// TestGatewayAuthenticatesTokens sends requests to both gateways with a valid token, an invalid token and no
+// token.
 func TestGatewayAuthenticatesTokens(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
@@ -142,8 +142,7 @@ func tokenFor(t *testing.T, m *oracle.Member, name string) string {
 	return r.Token
 }
 
-// overSocketAs watches a key over a websocket with a token, and tells the first
-// answer.
+// overSocketAs watches a key over a WebSocket with a token, and returns the first response.
 func overSocketAs(t *testing.T, d gatewayClient, m *oracle.Member, protocol string) string {
 	t.Helper()
 	header := http.Header{}

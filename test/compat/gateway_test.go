@@ -284,7 +284,7 @@ func newGatewayClient(t *testing.T, m *oracle.Member) gatewayClient {
 	)}
 }
 
-// local are fields whose values are a server's own, or of the moment.
+// local matches the fields whose values depend on the server or on the time.
 var local = regexp.MustCompile(`"(raft_term|raftTerm|raftIndex|raftAppliedIndex|dbSize|dbSizeInUse|remaining_bytes|token)": ?"[^"]*"`)
 
 // left is what remains of the 600 seconds of a lease.
@@ -333,7 +333,7 @@ func (d gatewayClient) send(l gatewayRequest) string {
 		body = snapshotShape(body)
 	}
 	body = local.ReplaceAllString(d.names.Replace(body), `"$1":"N"`)
-	body = strings.ReplaceAll(body, "\u00a0", " ") // package protobuf takes either, by the program
+	body = strings.ReplaceAll(body, "\u00a0", " ") // package protobuf takes either, depending on the binary
 	if l.path == "/v3/maintenance/hash" {
 		body = hash.ReplaceAllString(body, `"hash":0`)
 	}
@@ -379,8 +379,8 @@ func withoutLegacyErrorFields(answer map[string]any) {
 	}
 }
 
-// nameless takes the IDs of other members out of an answer, which depend on the
-// time, and puts the members in another order than that of their IDs.
+// nameless removes the IDs of other members from a response, because they depend on the time, and sorts the
+// members independently of their IDs.
 func nameless(answer map[string]any) {
 	members, _ := answer["members"].([]any)
 	for _, m := range append(slices.Clone(members), answer["member"]) {
@@ -391,7 +391,7 @@ func nameless(answer map[string]any) {
 	slices.SortFunc(members, func(a, b any) int { return strings.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
 }
 
-// snapshotShape tells of a snapshot what does not depend on its size.
+// snapshotShape returns the properties of a snapshot that do not depend on its size.
 func snapshotShape(body string) string {
 	var first, last map[string]any
 	n := 0

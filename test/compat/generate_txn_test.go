@@ -29,11 +29,10 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 	return r
 }
 
-// deletesOpenEnd tells whether some branch deletes from a key onwards. Such a
-// delete passes the check for keys that are given twice; a put behind it that
-// keeps the value or lease of a key just deleted ends the process of etcd
-// 3.7.5, now and at each start after. The judge is spared it; what kvd does is
-// in TestIgnoreValueAfterDeleteInATxnCreatesAnEmptyKey.
+// deletesOpenEnd reports whether a branch deletes all keys from some key onward. Such a delete passes the
+// check for duplicate keys. A later put that keeps the value or lease of a deleted key then crashes etcd
+// 3.7.5, immediately and at every later start. The generator therefore avoids this case, and
+// TestIgnoreValueAfterDeleteInATxnCreatesAnEmptyKey covers kvd's behavior.
 func deletesOpenEnd(r *pb.TxnRequest) bool {
 	for _, o := range append(r.Success[:len(r.Success):len(r.Success)], r.Failure...) {
 		if d := o.GetRequestDeleteRange(); d != nil && string(d.RangeEnd) == "\x00" {
@@ -96,7 +95,7 @@ func (g *generator) ops(n, depth int) (ops []*pb.RequestOp) {
 	return ops
 }
 
-// rangeInTxn always returns the values it sorts by, so that ties can be told.
+// rangeInTxn always returns the values that it sorts by, so that ties can be recognized.
 func (g *generator) rangeInTxn() *pb.RangeRequest {
 	r := g.rangeRequest(true)
 	if r.SortTarget == pb.RangeRequest_VALUE {
@@ -160,7 +159,7 @@ func (g *generator) malformed() op {
 		return op{method: method, raw: append(body, 0xff)}
 	case 3: // a field number of zero
 		return op{method: method, raw: []byte{0x02, 0x01, 'a'}}
-	default: // a field nobody knows; not malformed, and no change asked for
+	default: // an unknown field, which is well formed and changes nothing
 		return op{method: "/etcdserverpb.KV/Range", raw: []byte{0x0a, 0x01, 'a', 0xf8, 0x7f, 0x01}}
 	}
 }

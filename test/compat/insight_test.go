@@ -98,8 +98,8 @@ func panelExpressions(t *testing.T) (all []string) {
 // selector is a metric with its labels: nothing is asked for without some.
 var selector = regexp.MustCompile(`([a-zA-Z_:][a-zA-Z0-9_:]*)\{`)
 
-// A cluster is at risk when its next member that fails takes the majority with it,
-// and one of a single member only when that is down. Another cluster does not matter.
+// A cluster is at risk when one more failure would lose quorum. A single-member cluster is at risk only when
+// its member is down. Other clusters have no effect.
 func TestQuorumAlertAccountsForFaultTolerance(t *testing.T) {
 	t.Parallel()
 	var cases strings.Builder
@@ -262,7 +262,8 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 	return shown
 }
 
-// metricsOfASigner returns those of a member that holds its cluster's authority, and has signed for a program.
+// metricsOfASigner returns the metrics of a member that holds the CA keys and has issued a client
+// certificate.
 func metricsOfASigner(t *testing.T) string {
 	t.Helper()
 	h := oracle.NewHost(t, "signer")
@@ -300,7 +301,7 @@ func exerciseMetrics(t *testing.T, c *clientv3.Client) {
 	did(granted, e)
 	did(c.Compact(t.Context(), 2))
 	did(c.AlarmList(t.Context()))
-	// An alarm of nobody: only alarms that are raised are shown.
+	// Only raised alarms are shown, so raise one that belongs to no member.
 	did(raiseAlarm(t, c))
 	testkit.Must(t, err)
 }

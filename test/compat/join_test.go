@@ -40,7 +40,7 @@ func TestSecondMemberJoinsKvdOrEtcd(t *testing.T) {
 			if a.hash.Hash != b.hash.Hash {
 				t.Errorf("hash %d and %d", a.hash.Hash, b.hash.Hash)
 			}
-			for _, m := range []*oracle.Member{first, second} { // kvd serves before it has told its name
+			for _, m := range []*oracle.Member{first, second} { // kvd serves before it has published its name
 				testkit.Eventually(t, m.Name+" knows both", func() bool { return slices.Equal(namesOf(t, m), []string{"m1", "m2"}) })
 			}
 			if b.identity.member != added.Member.ID {
@@ -53,7 +53,7 @@ func TestSecondMemberJoinsKvdOrEtcd(t *testing.T) {
 	}
 }
 
-// TestAMemberThatLostItsDataIsNotBootstrappedAgain: the others know that it has run.
+// The other members know that the member has run before.
 func TestAMemberThatLostItsDataIsNotBootstrappedAgain(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {

@@ -21,8 +21,8 @@ type apiServer struct {
 	notes  []string
 }
 
-// checkKubernetesCalls has a user of kvd make all calls of kube-apiserver, and compares the answers
-// with those of an etcd that asks nobody who he is.
+// checkKubernetesCalls sends all of kube-apiserver's requests to kvd as a user, and compares the responses
+// with those from an etcd without authentication.
 func checkKubernetesCalls(t *testing.T, user *clientv3.Client) {
 	t.Helper()
 	etcd := oracle.Start(t, oracle.Etcd(t), oracle.Options{}).Client()
@@ -39,7 +39,8 @@ func checkKubernetesCalls(t *testing.T, user *clientv3.Client) {
 	if !slices.Equal(notes[0], notes[1]) {
 		t.Errorf("etcd: %q\nkvd:  %q", notes[0], notes[1])
 	}
-	// It is told to leave compaction to the members, as this is root's alone in etcd, too.
+	// kube-apiserver is configured to leave compaction to the members, because only root may compact, as in
+	// etcd.
 	if _, err := user.Compact(t.Context(), 1); !errors.Is(err, rpctypes.ErrPermissionDenied) {
 		t.Errorf("compaction: %v", err)
 	}

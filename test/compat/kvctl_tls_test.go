@@ -110,7 +110,7 @@ func (s *secured) run(t *testing.T, line string) toolResult {
 	return said
 }
 
-// make-mirror writes to a destination that wants a certificate.
+// make-mirror writes to a destination that requires a client certificate.
 func TestAMirrorWritesOverTLS(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)

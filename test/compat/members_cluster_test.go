@@ -47,7 +47,7 @@ func (s *membership) learnIDs() {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
-		list, err := s.direct(m).MemberList(ctx, clientv3.WithSerializable()) // without a majority, too
+		list, err := s.direct(m).MemberList(ctx, clientv3.WithSerializable()) // even without quorum
 		cancel()
 		if err != nil {
 			continue // it is down
@@ -255,9 +255,8 @@ var fleeting = []struct {
 	{regexp.MustCompile(`──+`), "─"},
 }
 
-// comparable takes out of an output what may differ between two clusters, and
-// puts members into the order of their names: the cluster's own is that of
-// their identities, which differ.
+// comparable removes what may differ between two clusters from the output, and sorts the members by name. A
+// cluster sorts them by ID, and the IDs differ.
 func (s *membership) comparable(command, text string) string {
 	names := map[string]string{}
 	for name, id := range s.ids {

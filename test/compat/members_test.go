@@ -35,8 +35,8 @@ func TestMembershipCommandsMatchEtcd(t *testing.T) {
 	})
 }
 
-// A member that is alone is the one case where a majority may be given away:
-// the cluster stands still until the second one has been started.
+// Adding a voter to a single-member cluster is the only change that may give up quorum: the cluster is
+// unavailable until the second member has started.
 func TestSingleMemberClusterGrowsAsInEtcd(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 1, func(s *membership) {
@@ -167,8 +167,8 @@ func (s *membership) moveLeader() {
 	s.play("move-leader $m1id")
 }
 
-// refuseWhileOneIsDown: what would leave no majority if the one that is down
-// stayed so. Not a learner: kvd takes one, as it needs no majority.
+// refuseWhileOneIsDown tries the changes that would lose quorum if the failed member stayed down. It adds no
+// learner: kvd accepts one, because a learner does not affect quorum.
 func (s *membership) refuseWhileOneIsDown() {
 	s.lacks = true
 	defer func() { s.lacks = false }()
@@ -235,8 +235,8 @@ func (s *membership) grow() {
 		"endpoint hashkv --cluster")
 }
 
-// alarm raises one after the other, as of several etcd tells in no order. None
-// of the five is corrupt: it would answer with no more keys, if it is kvd.
+// alarm raises one alarm at a time, because etcd lists several in no fixed order. None of the five members is
+// marked corrupt, because kvd would then stop returning keys.
 func (s *membership) alarm() {
 	s.moveLeaderTo("m1")
 	for _, alarm := range []*pb.AlarmRequest{
@@ -313,8 +313,8 @@ func (s *membership) playOnceHealthy(command string) string {
 	return output
 }
 
-// playInTime plays what is not done in time: client and server tell of it in
-// different words, and either may be first.
+// playInTime runs a command that times out. The client and the server report the timeout in different words,
+// and either may be first.
 func (s *membership) playInTime(command string) {
 	s.record(command, inTime.ReplaceAllString(s.run(command), "Error: not in time"))
 }

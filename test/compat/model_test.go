@@ -28,7 +28,7 @@ type alarm struct {
 // watching is what is known of one watch stream.
 type watching struct {
 	watchers map[int64]*watcher
-	stuck    map[int64]bool // ids that a compaction ended and nobody cancelled
+	stuck    map[int64]bool // IDs that a compaction has ended and the client has not canceled
 	control  int            // control messages that were compared
 }
 
@@ -43,7 +43,7 @@ type watcher struct {
 	seen     int    // events that were compared
 }
 
-// An event is one change that a watcher is told of.
+// An event is one change that is delivered to a watcher.
 type event = *mvccpb.Event
 
 func newModel() *model {
@@ -53,7 +53,7 @@ func newModel() *model {
 	}
 }
 
-// wants tells whether a watcher is to deliver an event.
+// wants reports whether the watcher should deliver the event.
 func (w *watcher) wants(e event) bool {
 	switch {
 	case e.Kv.ModRevision < w.from:
@@ -81,8 +81,8 @@ func (m *model) due(w *watcher) []event {
 	return due
 }
 
-// answersProgress tells whether a manual progress request on a stream will be
-// answered: it has watchers, all of them live by now, and none stuck.
+// answersProgress reports whether a progress request on the stream gets a response: the stream has watchers,
+// all of them have caught up, and none is stuck.
 func (m *model) answersProgress(w *watching) bool {
 	for _, one := range w.watchers {
 		if one.start > m.revision {

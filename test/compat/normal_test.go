@@ -13,9 +13,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// What two correct servers may answer differently, and nothing else, is made
-// equal here: who they are, where they listen, how big their files are, the
-// order of what has no order, and the passing of time.
+// This file normalizes exactly what may differ between the responses of two correct servers: their IDs,
+// addresses and file sizes, the order of unordered results, and elapsed time.
 
 // normal returns an answer with the server's identity taken out.
 func (s *side) normal(a answer) answer {
@@ -110,12 +109,12 @@ func (s *session) settle(o op, a, b proto.Message) {
 	}
 }
 
-// headerPatience is how long a proxy waits for the revision of now before it tells of
-// the end of a watch with the newest revision that it knows.
+// headerPatience is how long a proxy waits for the current revision before it reports the cancellation of a
+// watch with the newest revision that it knows.
 const headerPatience = 500 * time.Millisecond
 
-// settleCancel makes the revisions equal with which the end of a watch is told, if a
-// proxy had to wait for its member.
+// settleCancel equalizes the revisions in the responses that cancel a watch, if a proxy had to wait for its
+// member.
 func (s *session) settleCancel(req *pb.WatchRequest, a, b *pb.WatchResponse) {
 	waited := s.target.member.Front != nil && time.Since(s.pace.began) >= headerPatience
 	if req.GetCancelRequest() != nil && waited && a.Canceled && b.Canceled && b.Header.Revision < a.Header.Revision {
@@ -156,8 +155,8 @@ func settleTTL(a, b proto.Message, apart time.Duration) {
 	}
 }
 
-// settleLeases orders leases of the same length by id once a restart has
-// renewed them all at the same moment; before, their order is that of renewal.
+// settleLeases sorts leases with equal TTLs by ID once a restart has renewed them all at the same time.
+// Before that, they are in the order of their renewals.
 func (s *session) settleLeases(m *pb.LeaseLeasesResponse) {
 	if !s.restarted {
 		return

@@ -63,8 +63,8 @@ func TestHashKVOutputMatchesEtcdutl(t *testing.T) {
 	}
 }
 
-// What etcd has written is sound, dumped to its end, and served by etcd after a
-// defragmentation, which gains what etcdutl's gains.
+// etcd's files pass the check, are dumped completely, and are served by etcd after a defragmentation, which
+// frees as much space as etcdutl's.
 func TestEtcdFilesAreCheckedDumpedAndDefragmented(t *testing.T) {
 	t.Parallel()
 	ours, theirs := t.TempDir(), t.TempDir()
@@ -120,7 +120,7 @@ func TestEtcdFilesAreCheckedDumpedAndDefragmented(t *testing.T) {
 	}
 }
 
-// The files of a member that runs, of either kind, are refused by every verb.
+// Every subcommand rejects the files of a running member, whether it is kvd or etcd.
 func TestOfflineCommandsRejectARunningMember(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
@@ -182,8 +182,8 @@ func TestMemberStartsWithAnEtcdConfigFile(t *testing.T) {
 	}
 }
 
-// Every verb of etcdutl is kvd's, with each of its flags. Two have another
-// default, and no flag has another kind of value.
+// kvd has every subcommand of etcdutl, with all its flags. Two flags have a different default, and none has a
+// different type.
 func TestEveryEtcdutlSubcommandAndFlagExists(t *testing.T) {
 	t.Parallel()
 	flag := regexp.MustCompile(`(?m)^ +(?:-\w, )?(--[\w-]+(?: [a-z]\w*)?)(?:  |$)`)
@@ -220,7 +220,7 @@ func TestEveryEtcdutlSubcommandAndFlagExists(t *testing.T) {
 	}
 	walk()
 	if compared != 7 {
-		t.Errorf("%d verbs of etcdutl were found", compared)
+		t.Errorf("%d subcommands of etcdutl were found", compared)
 	}
 }
 

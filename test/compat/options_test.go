@@ -82,7 +82,7 @@ func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 			next := func() healthpb.HealthCheckResponse_ServingStatus {
 				s, ok := <-heard
 				if !ok {
-					t.Fatalf("%s: gate %t: it tells no more", m.Binary.Name, on)
+					t.Fatalf("%s: gate %t: the health stream has ended", m.Binary.Name, on)
 				}
 				return s
 			}
@@ -94,10 +94,10 @@ func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 			}
 			defragment()
 			if on {
-				for len(heard) == 0 { // a stream that is late is told of no state that has passed
+				for len(heard) == 0 { // a stream that opens late does not get past states
 					select {
 					case <-ctx.Done():
-						t.Fatalf("%s: nothing is told of a defragmentation", m.Binary.Name)
+						t.Fatalf("%s: the defragmentation is not reported", m.Binary.Name)
 					case <-time.After(time.Second):
 						if len(heard) == 0 {
 							churn(t, m)

@@ -43,7 +43,7 @@ const (
 	peerCluster member.ClusterID = 0xaa3e9fbe54ec35b6
 )
 
-// listener notes what either transport tells its raft.
+// listener records what either transport passes to Raft.
 type listener struct {
 	dir string // for what kvd receives
 
@@ -166,7 +166,7 @@ func newTwoSides(t *testing.T) *twoSides {
 	return p
 }
 
-// view is the membership that kvd is told of.
+// view returns the membership that is given to kvd.
 func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	t.Helper()
 	reader := testkit.Value(memstore.New().Read())(t)
@@ -239,8 +239,7 @@ func noise(r *rand.Rand, n int) []byte {
 	return b
 }
 
-// compare wants the same messages on the other side, each kind of stream in its
-// order.
+// compare checks that the other side has received the same messages, in order within each kind of stream.
 func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 	t.Helper()
 	testkit.Eventually(t, "all messages have come", func() bool { return len(by.received()) >= len(sent) })
@@ -316,7 +315,7 @@ func (p *twoSides) settle(t *testing.T) {
 	}
 }
 
-// TestPeersPostToUnknownMembers has both sides send before the other knows them.
+// Both sides send before the other side knows them.
 func TestPeersPostToUnknownMembers(t *testing.T) {
 	for _, knows := range []string{"etcd", "kvd"} {
 		t.Run(knows+" knows the other", func(t *testing.T) {
@@ -445,7 +444,7 @@ func TestPeerPortResponsesMatchEtcd(t *testing.T) {
 	}
 	for _, side := range []struct {
 		url string
-		id  member.ID // who reads from it
+		id  member.ID // the reader of the stream
 	}{{p.etcdURL, kvdSide}, {p.kvdURL, etcdSide}} {
 		answer := p.request(t, side.url, "GET", "/raft/stream/message/"+side.id.String(), []string{"X-Raft-To", "1"}, nil)
 		if !strings.HasPrefix(answer, "412") || !strings.HasSuffix(answer, "to field mismatch\n") {
@@ -454,8 +453,7 @@ func TestPeerPortResponsesMatchEtcd(t *testing.T) {
 	}
 }
 
-// request sends a request of a stranger, and returns all of the answer that should be
-// the same.
+// request sends a request as an unknown peer, and returns the parts of the response that should be the same.
 func (p *twoSides) request(t *testing.T, url, verb, path string, change []string, body []byte) string {
 	t.Helper()
 	r := testkit.Value(http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body)))(t)

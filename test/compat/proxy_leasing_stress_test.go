@@ -21,7 +21,7 @@ type keyOp struct {
 	key    int
 	write  bool
 	value  string // written, or read
-	failed bool   // a write of which nobody knows whether it was done
+	failed bool   // a write with an unknown outcome
 }
 
 // register is a key that is written and read; of a write that failed it is open
@@ -50,10 +50,9 @@ var register = porcupine.Model{
 	DescribeOperation: func(in, _ any) string { return fmt.Sprintf("%+v", in) },
 }
 
-// TestLeasedReadsAreLinearizable has clients of two leasing proxies read and write
-// the same keys, while a proxy is stopped for longer than its session lives, and the
-// leader for as long. (etcd's leasing library does some writes twice, and so does
-// not take part.)
+// Clients of two leasing proxies read and write the same keys, while a proxy is paused for longer than its
+// session's TTL, and the leader is paused for as long. etcd's leasing library does not take part, because it
+// applies some writes twice.
 func TestLeasedReadsAreLinearizable(t *testing.T) {
 	t.Parallel()
 	const keys, clients, ttl = 3, 3, 2 * time.Second
@@ -179,8 +178,8 @@ func readTxn(ctx context.Context, kv clientv3.KV, key string) (value string, err
 	return value, nil
 }
 
-// TestPausedProxyServesNoStaleReads stops a proxy until another has written
-// the keys that it owned, asks it for them, and lets it go on.
+// TestPausedProxyServesNoStaleReads pauses a proxy until another has written the keys that it owned, sends it
+// reads of those keys, and resumes it.
 func TestPausedProxyServesNoStaleReads(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {

@@ -29,7 +29,7 @@ func leasingProxy(t *testing.T, m *oracle.Member, name string, more ...string) (
 	return p, connect(t, p.ClientURL)
 }
 
-// owner is the lease that owns a key, as a member tells; 0: nobody does.
+// owner asks a member for the lease that owns a key. It returns 0 if the key has no owner.
 func owner(t *testing.T, direct *clientv3.Client, key string) int64 {
 	t.Helper()
 	r := testkit.Value(direct.Get(testContext(t), leasedBelow+key))(t)
@@ -39,7 +39,7 @@ func owner(t *testing.T, direct *clientv3.Client, key string) int64 {
 	return r.Kvs[0].Lease
 }
 
-// readUntilLeased reads a key until somebody owns it.
+// readUntilLeased reads a key until it has an owner.
 func readUntilLeased(t *testing.T, kv clientv3.KV, direct *clientv3.Client, key string) {
 	t.Helper()
 	testkit.Eventually(t, key+" is owned", func() bool {
@@ -114,7 +114,8 @@ func TestLeasingProxyServesReadsWithoutTheMember(t *testing.T) {
 		if text := postJSON(t, p, "/v3/kv/range", `{"key":"aw=="}`); !strings.Contains(text, `"value":"dg=="`) {
 			t.Errorf("over JSON: %s", text)
 		}
-		// Who has a token is not answered from it, and what is past needs the member.
+		// A request with a token is not served from the cache, and a read of a past revision needs the
+		// member.
 		soon, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", "alice.7"), 200*time.Millisecond)
 		defer cancel()
 		if r, err := pb.NewKVClient(p.Dial()).Range(soon, &pb.RangeRequest{Key: []byte("k")}); err == nil {
@@ -166,8 +167,7 @@ func leasedTxns(revision int64) []leasedTxn {
 	return all
 }
 
-// TestLeasingMatchesEtcd has a proxy of ours and etcd's leasing client take keys from
-// each other, in every way that there is to write.
+// A kvd proxy and etcd's leasing client take keys from each other with every kind of write.
 func TestLeasingMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
@@ -179,7 +179,7 @@ func TestLeasingMatchesEtcd(t *testing.T) {
 	})
 }
 
-// TestLeasingMatchesTheGRPCProxy does so with etcd's own proxy.
+// TestLeasingMatchesTheGRPCProxy does the same with etcd's gRPC proxy.
 func TestLeasingMatchesTheGRPCProxy(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
@@ -264,8 +264,8 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 	}
 }
 
-// TestLeasingProxyReleasesKeysThatItCannotKeep: keys with a lease are not owned; a
-// stopped proxy leaves nothing behind; and keys that are read once are not worth it.
+// A proxy does not own keys that have a lease or that are read only once, and a stopped proxy leaves nothing
+// behind.
 func TestLeasingProxyReleasesKeysThatItCannotKeep(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
@@ -306,8 +306,8 @@ func TestLeasingProxyReleasesKeysThatItCannotKeep(t *testing.T) {
 	}
 }
 
-// TestLeasingProxyEnforcesAuthentication: when authentication is enabled, who has
-// no token reads nothing any more, and who has one writes as it may.
+// Once authentication is enabled, a client without a token can no longer read, and a client with a token can
+// write what its permissions allow.
 func TestLeasingProxyEnforcesAuthentication(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
@@ -325,7 +325,7 @@ func TestLeasingProxyEnforcesAuthentication(t *testing.T) {
 			testkit.Must(t, err)
 		}
 		plain := pb.NewKVClient(p.Dial())
-		testkit.Eventually(t, "who has no token is refused", func() bool {
+		testkit.Eventually(t, "a client without a token is rejected", func() bool {
 			_, err := plain.Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 			return status.Code(err) == codes.InvalidArgument
 		})

@@ -104,13 +104,13 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 		for _, m := range list.Members {
 			addresses = append(addresses, m.ClientURLs...)
 			if m.Name != host || m.ID != 0 {
-				t.Errorf("a proxy is told as %v", m)
+				t.Errorf("a proxy is listed as %v", m)
 			}
 		}
 		slices.Sort(addresses)
 		return addresses
 	}
-	testkit.Eventually(t, "both proxies are told", func() bool { return slices.Equal(told(), want) })
+	testkit.Eventually(t, "both proxies are listed", func() bool { return slices.Equal(told(), want) })
 	manager := testkit.Value(endpoints.NewManager(direct, "proxies"))(t)
 	found, err := manager.List(testContext(t))
 	if err != nil || len(found) != 2 || found["proxies/"+want[0]].Addr != want[0] {
@@ -130,10 +130,10 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 	// A proxy that ends goes at once, one that is killed with its lease.
 	proxies[1].Stop()
 	if got, want := told(), []string{proxies[0].Address()}; !slices.Equal(got, want) {
-		t.Errorf("after one has ended, %q are told", got)
+		t.Errorf("after one has exited, %q are listed", got)
 	}
 	list, err := pb.NewClusterClient(m.Dial()).MemberList(testContext(t), &pb.MemberListRequest{})
 	if err != nil || len(list.Members) != 1 || list.Members[0].ID == 0 {
-		t.Errorf("the member itself tells %v, %v", list, err)
+		t.Errorf("the member itself lists %v, %v", list, err)
 	}
 }

@@ -53,8 +53,8 @@ func TestProxyCacheNeverServesAnOlderRevision(t *testing.T) {
 	})
 }
 
-// TestOrderedReadsAreMonotonic reads from any of three members what
-// was written a moment ago; and from a member alone that has not heard of it.
+// TestOrderedReadsAreMonotonic reads a recent write from any of three members, and then from a single member
+// that has not received it.
 func TestOrderedReadsAreMonotonic(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3})
@@ -83,8 +83,8 @@ func TestOrderedReadsAreMonotonic(t *testing.T) {
 	}
 }
 
-// TestProxyCoalescesLeaseRenewals has many clients renew one lease while the
-// member is stopped, and looks how many renewals it has seen.
+// TestProxyCoalescesLeaseRenewals renews one lease from many clients while the member is paused, and counts
+// the renewals that the member receives.
 func TestProxyCoalescesLeaseRenewals(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
@@ -107,7 +107,7 @@ func TestProxyCoalescesLeaseRenewals(t *testing.T) {
 			for _, s := range streams {
 				testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}))
 			}
-			time.Sleep(300 * time.Millisecond) // they arrive at the proxy; who comes late costs one renewal more
+			time.Sleep(300 * time.Millisecond) // they arrive at the proxy; a late one causes one more renewal
 			testkit.Must(t, m.Resume())
 			for _, s := range streams {
 				if r, err := s.Recv(); err != nil || r.TTL != 60 || r.ID != int64(lease.ID) {
@@ -122,7 +122,7 @@ func TestProxyCoalescesLeaseRenewals(t *testing.T) {
 	})
 }
 
-// TestProxyCoalescesJSONWatches, with those of gRPC clients.
+// Watches over JSON are coalesced with the watches of gRPC clients.
 func TestProxyCoalescesJSONWatches(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})

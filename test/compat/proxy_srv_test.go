@@ -10,8 +10,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAProxyFindsTheMembersByDNS has a name service tell the members' peer URLs,
-// or only where they listen for clients.
+// A DNS server returns either the members' peer URLs or only their client addresses.
 func TestAProxyFindsTheMembersByDNS(t *testing.T) {
 	t.Parallel()
 	if os.Getuid() != 0 {

@@ -76,7 +76,7 @@ func TestDataDirectoryDeterminesProxyMode(t *testing.T) {
 	p := proxyBefore(t, m, oracle.Options{Name: "empty", DataDir: dir})
 	wantServed(t, p, "k", "v")
 	if urls := waitProxyState(t, dir, func(urls []string) bool { return len(urls) > 0 }); !slices.Equal(urls, []string{m.PeerURL}) {
-		t.Errorf("the state file tells of %q", urls)
+		t.Errorf("the state file lists %q", urls)
 	}
 	if exists(filepath.Join(dir, "member")) {
 		t.Error("a proxy has made a member's directory")
@@ -161,7 +161,7 @@ func TestFullDiscoveryFallsBackToProxyOrExits(t *testing.T) {
 	wantServed(t, p, "k", "v")
 }
 
-// Whoever is a proxy by its option only reads what has been registered.
+// A process that is configured as a proxy only reads the registrations.
 func TestProxyUsesDiscoveryWithoutRegistering(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "1")
@@ -176,7 +176,7 @@ func TestProxyUsesDiscoveryWithoutRegistering(t *testing.T) {
 	}
 }
 
-// isReady asks for the page alone: a proxy's versions are not told.
+// isReady checks only the HTTP endpoint, because a proxy does not report versions.
 func isReady(m *oracle.Member) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()

@@ -128,8 +128,8 @@ func readOnlyPath(t *testing.T, p *oracle.Member, path string) {
 	}
 }
 
-// TestEveryAnswerThroughAProxyMatchesEtcd plays a generated sequence on a proxy
-// before etcd and on one before kvd.
+// TestEveryAnswerThroughAProxyMatchesEtcd sends a generated sequence to a proxy in front of etcd and to one
+// in front of kvd.
 func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 	first := testkit.FirstSeed()
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
@@ -142,8 +142,7 @@ func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 	}
 }
 
-// TestProxyServesKvdAndEtcdClusters lets etcd's client do all that it can do,
-// while a member that serves is killed.
+// TestProxyServesKvdAndEtcdClusters uses every feature of etcd's client while a serving member is killed.
 func TestProxyServesKvdAndEtcdClusters(t *testing.T) {
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("of "+bin.Name, func(t *testing.T) {
@@ -223,8 +222,8 @@ func useAll(t *testing.T, client *clientv3.Client, prefix string) {
 	fail("compact", func() error { _, err := client.Compact(ctx, txn.Header.Revision); return err }())
 }
 
-// TestProxySurvivesReplacementOfAllMembers replaces one member after the other
-// while somebody writes and watches through a proxy.
+// TestProxySurvivesReplacementOfAllMembers replaces one member after another while a client writes and
+// watches through a proxy.
 func TestProxySurvivesReplacementOfAllMembers(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--strict-reconfig-check=false"}})
@@ -280,7 +279,7 @@ func TestProxySurvivesReplacementOfAllMembers(t *testing.T) {
 			revisions = append(revisions, e.Kv.ModRevision)
 		}
 	}
-	// What it was told to begin with is all gone; its file leads to the members.
+	// All of the proxy's configured members are gone, so it must use its state file.
 	p.Stop()
 	p.Restart()
 	wantServed(t, p, "k", "v")
@@ -299,8 +298,7 @@ func memberOf(t *testing.T, client *clientv3.Client, name string) uint64 {
 	return 0
 }
 
-// TestProxyIsolatesWatchesOfDifferentUsers: who may not read is told nothing by the watch of
-// one who may, nor is who may no longer.
+// A user that lacks read permission, or has lost it, gets no events from the watch of a user that has it.
 func TestProxyIsolatesWatchesOfDifferentUsers(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
@@ -354,7 +352,7 @@ func usersShareNothing(t *testing.T, p *oracle.Member) {
 		t.Errorf("bob reads %v, %v", r, err)
 	}
 	if r, err := kv.Range(testContext(t), &pb.RangeRequest{Key: []byte("k"), Serializable: true}); err == nil {
-		t.Errorf("nobody reads %v", r)
+		t.Errorf("an anonymous client reads %v", r)
 	}
 	watch := func(user string) *pb.WatchResponse {
 		t.Helper()

@@ -72,7 +72,7 @@ func rejoin(t *testing.T, m *oracle.Member, good *clientv3.Client) {
 		"--listen-client-urls="+m.ClientURL, "--advertise-client-urls="+m.ClientURL,
 		"--listen-peer-urls="+m.PeerURL, "--initial-advertise-peer-urls="+m.PeerURL)
 	t.Log(out)
-	m.Restart() // with the options that it was founded with
+	m.Restart() // with the options that it was bootstrapped with
 	waitForVoters(t, good)
 	mustPut(t, good, "after", "v")
 	testkit.Retry(t, "equal hashes", func(ctx context.Context) error {
@@ -177,7 +177,7 @@ func TestCorruptMemberStopsTheClusterUntilItRejoins(t *testing.T) {
 	})
 }
 
-// Where there are users nobody has to be there for the member to get its vote.
+// With authentication enabled, the member becomes a voter without an operator.
 func TestMemberRejoinsAClusterWithUsers(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--bcrypt-cost=4"}})

@@ -21,8 +21,8 @@ func runGateway(t *testing.T, bin oracle.Binary, flags ...string) (address strin
 	return address
 }
 
-// TestGatewaysPassTLSThrough: the same flags, in front of members of both kinds;
-// the member sees the client's certificate, and the client the member's.
+// The gateways run with the same flags in front of both kvd and etcd. The member sees the client's
+// certificate, and the client sees the member's.
 func TestGatewaysPassTLSThrough(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
@@ -50,7 +50,7 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 			case <-time.After(answerWithin):
 				t.Errorf("through %s's: nothing is heard", bin.Name)
 			}
-			stranger := a.ClientConfig() // the member wants a certificate
+			stranger := a.ClientConfig() // the member requires a certificate
 			if got := getOverTLS(t, "tcp", gateway, stranger); got != "refused" {
 				t.Errorf("through %s's, without a certificate: %s", bin.Name, got)
 			}
@@ -58,8 +58,7 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 	}
 }
 
-// TestGatewayFailsOverFromAStoppedMember: clients go on with the other members, and
-// come back when it does.
+// Clients continue with the other members, and return to the member when it is back.
 func TestGatewayFailsOverFromAStoppedMember(t *testing.T) {
 	t.Parallel()
 	bins := []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}

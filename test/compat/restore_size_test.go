@@ -77,10 +77,9 @@ func addDigest(t *testing.T, path string) {
 	testkit.Value(f.Write(sum.Sum(nil)))(t)
 }
 
-// peak runs a program and returns the most memory that it ever had resident,
-// files that it had mapped included, and what it showed on a terminal. Once the
-// file is there that it writes, it is held up again and again, for half a second in
-// all: progress is shown of long work only, whatever the machine.
+// peak runs a binary and returns its peak resident memory, including mapped files, and its terminal output.
+// Once the file that it writes exists, the process is paused repeatedly, for half a second in all, because
+// progress is shown only for long operations.
 func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes int64, shown string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), bin.Path, args...)
@@ -91,7 +90,7 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 	screen.Close()
 	written := make(chan string, 1)
 	go func() {
-		b, _ := io.ReadAll(terminal) // EIO when the program has ended
+		b, _ := io.ReadAll(terminal) // EIO when the process has exited
 		written <- string(b)
 	}()
 	ended := make(chan error, 1)
@@ -123,7 +122,7 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 // takes more than its size.
 func TestAMillionKeysAreRestoredWithinHalfAGibibyte(t *testing.T) {
 	testkit.Slow(t)
-	t.Parallel() // only the program's own memory counts
+	t.Parallel() // only the process's own memory counts
 	const keys, limit = 1_000_000, 512 << 20
 	file := bigSnapshot(t, keys, 120)
 	info := testkit.Value(os.Stat(file))(t)

@@ -22,7 +22,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// toolResult is what a program wrote and how it ended.
+// toolResult holds the output and the exit status of a command.
 type toolResult struct {
 	out, errs string
 	status    int
@@ -75,7 +75,7 @@ func rowsOf(t *testing.T, path string) map[string]string {
 func wantSameMember(t *testing.T, ours, theirs, ourWAL, theirWAL string) {
 	t.Helper()
 	a, b := rowsOf(t, filepath.Join(ours, "member/snap/db")), rowsOf(t, filepath.Join(theirs, "member/snap/db"))
-	// Theirs is that of the old cluster, and nobody reads it.
+	// etcdutl keeps the old cluster's value, which is never read.
 	var conf struct{ Voters []uint64 }
 	if err := json.Unmarshal([]byte(a[`meta "confState"`]), &conf); err != nil || len(conf.Voters) == 0 {
 		t.Errorf("conf state %q: %v", a[`meta "confState"`], err)
@@ -123,7 +123,7 @@ func TestRestoredFilesMatchEtcdutl(t *testing.T) {
 	unpackDataDir(t, unpacked)
 	for name, c := range map[string]struct {
 		file         string
-		flags, plain []string // for both; for kvd alone
+		flags, plain []string // for both; only for kvd
 	}{
 		"one":       {file, nil, []string{"--bump-revision=0"}},
 		"not, said": {file, nil, []string{"--mark-compacted=false"}},

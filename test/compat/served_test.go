@@ -133,7 +133,7 @@ func TestEveryEtcdFlagIsAccepted(t *testing.T) {
 			t.Errorf("--%s is not in docs/reference/compatibility.md", f)
 		}
 		if f == "config-file" || f == "version" || f == "help" {
-			continue // they end the program before it looks at others
+			continue // they make kvd exit before it parses other flags
 		}
 		if unknownFlag(oracle.UnderTest(t).Path, f) {
 			if !unknownFlag(oracle.Etcd(t).Path, f) { // its help names one that it no longer has

@@ -47,8 +47,8 @@ func newSession(t testing.TB, judge, judged oracle.Binary, flags []string) *sess
 	return s
 }
 
-// pairOf starts one server of each program, with the same flags.
-// The judge knows nothing of kvd's variables.
+// pairOf starts one server of each binary, with the same flags. The reference server ignores kvd's
+// environment variables.
 func pairOf(t testing.TB, judge, judged oracle.Binary, flags []string) (m, n *oracle.Member) {
 	t.Helper()
 	environment := append(slices.Clone(asEtcd), oracle.OneProcessor) // they are asked one thing after the other
@@ -61,7 +61,7 @@ func pairOf(t testing.TB, judge, judged oracle.Binary, flags []string) (m, n *or
 	return m, n
 }
 
-// asEtcd has kvd leave alone what etcd leaves alone.
+// asEtcd disables the automatic actions that etcd does not have.
 var asEtcd = []string{"KVD_AUTO_DISARM_NOSPACE=false"}
 
 // watchAll opens the watcher of everything on both servers.
@@ -141,8 +141,8 @@ func (s *side) send(o op) answer {
 	return s.call(o.md, o.method, o.req, response(o.method))
 }
 
-// sortsByTarget tells what etcd streams wrongly: it sorts each chunk by itself and goes on
-// behind the chunk's last key, so that keys come twice or not at all. Its Range is right.
+// sortsByTarget reports whether etcd streams the range incorrectly. It sorts each chunk separately and
+// continues after the chunk's last key, so keys are repeated or omitted. Its Range is correct.
 func sortsByTarget(r *pb.RangeRequest) bool {
 	return r.SortOrder == pb.RangeRequest_NONE && r.SortTarget != pb.RangeRequest_KEY &&
 		r.MinModRevision == 0 && r.MaxModRevision == 0 && r.MinCreateRevision == 0 && r.MaxCreateRevision == 0
@@ -219,7 +219,7 @@ func (s *session) restart(o op) *difference {
 
 // restart ends the server and starts it again with the same options.
 func (s *side) restart(t testing.TB, kill bool) *side {
-	s.cancel() // an open stream would hold up the stop
+	s.cancel() // an open stream would delay the shutdown
 	if kill {
 		s.member.Kill()
 	} else {

@@ -29,8 +29,7 @@ func shrink(t testing.TB, judge, judged oracle.Binary, flags []string, ops []op)
 	return ops
 }
 
-// differs tells whether the last of the operations, and none before it, is
-// answered differently.
+// differs reports whether the last operation, and no earlier one, gets different responses.
 func differs(t testing.TB, judge, judged oracle.Binary, flags []string, ops []op) bool {
 	t.Helper()
 	s := newSession(t, judge, judged, flags)

@@ -82,7 +82,7 @@ func (s *side) call(md metadata.MD, method string, req, resp proto.Message) answ
 	return answer{msg: resp}
 }
 
-// raw sends bytes as they are to a unary method and wants an error back.
+// raw sends raw bytes to a unary method and expects an error.
 func (s *side) raw(method string, body []byte) answer {
 	ctx, cancel := context.WithTimeout(s.ctx, answerWithin)
 	defer cancel()
@@ -138,7 +138,7 @@ func (s *side) keepAlive(req *pb.LeaseKeepAliveRequest) answer {
 		}
 		s.alive = stream
 	}
-	if err := s.alive.Send(req); err != nil && !errors.Is(err, io.EOF) { // which says only that Recv tells the reason
+	if err := s.alive.Send(req); err != nil && !errors.Is(err, io.EOF) { // which means only that Recv returns the error
 		s.alive = nil
 		return failed(err)
 	}
@@ -270,10 +270,9 @@ func (w *watchStream) controlAt(n int) answer {
 	return answer{msg: proto.Clone(w.control[n])}
 }
 
-// flatten returns the events of a watcher as one list and checks how they were
-// grouped: all events of a revision in one message, revisions rising, and the
-// header neither behind them nor ahead of the store, which is at a revision.
-// Only who reads history may find the header ahead of events still to come.
+// flatten returns a watcher's events as one list and checks how they were grouped: all events of a revision
+// are in one message, revisions increase, and the header is neither behind the events nor ahead of the given
+// revision of the store. The header may be ahead of later events only for a watcher that reads history.
 func (w *watchStream) flatten(id, revision int64, live bool) (events []event, fault string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -83,7 +83,7 @@ func TestAlarmsRejectTheSameRequestsAsEtcd(t *testing.T) {
 		setAlarm(off, pb.AlarmType_NOSPACE, 77),
 		setAlarm(on, pb.AlarmType_CORRUPT, 77),
 		setAlarm(off, pb.AlarmType_NOSPACE, 0),
-		setAlarm(off, pb.AlarmType_CORRUPT, 78), // nobody's
+		setAlarm(off, pb.AlarmType_CORRUPT, 78), // the ID of no member
 		setAlarm(off, pb.AlarmType_CORRUPT, 77),
 	} {
 		s.play(change)
@@ -132,8 +132,8 @@ func fillBy(t testing.TB, c *clientv3.Client, size int) (revision int64) {
 	return 0
 }
 
-// What was compacted away is space again, without a defragmentation; the alarm
-// goes by itself, and is in the log for all members.
+// Compacted space is reused without a defragmentation. The alarm is disarmed automatically, through the Raft
+// log and so on all members.
 func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Args: []string{"--quota-backend-bytes=4000000"}})
@@ -152,7 +152,7 @@ func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 		alarms, err := client.AlarmList(t.Context())
 		return err == nil && len(alarms.Alarms) == 0
 	})
-	for i, m := range c.Members { // who refused may be behind
+	for i, m := range c.Members { // the member that rejected the write may be behind
 		other := c.Client(t, i)
 		testkit.Eventually(t, m.Name+" takes puts", func() bool {
 			_, err := other.Put(t.Context(), "a", "b")
@@ -176,8 +176,8 @@ func alarmed(t *testing.T, c *clientv3.Client) bool {
 	return err != nil || len(alarms.Alarms) > 0
 }
 
-// A member that compacts of its own accord comes back from a full database without
-// anybody's hand: no compaction, no defragmentation, no alarm to lower.
+// With auto-compaction, a member recovers from a full database without a manual compaction, defragmentation
+// or alarm disarm.
 func TestFullMemberRecoversWithAutoCompaction(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{
@@ -194,8 +194,8 @@ func TestFullMemberRecoversWithAutoCompaction(t *testing.T) {
 	}
 }
 
-// With auto-disarm-nospace = false the alarm is somebody's to lower, as with etcd,
-// though another member with as much space has lowered its own by itself.
+// With auto-disarm-nospace = false, an operator must disarm the alarm, as with etcd, although another member
+// with as much space has disarmed its own automatically.
 func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 	t.Parallel()
 	const quota = "--quota-backend-bytes=4000000"
@@ -208,7 +208,7 @@ func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 	other := full()
 	testkit.Eventually(t, "the other's alarm goes", func() bool { return !alarmed(t, other) })
 	if !alarmed(t, kept) {
-		t.Fatal("the alarm has gone by itself")
+		t.Fatal("the alarm was disarmed automatically")
 	}
 	if _, err := kept.Put(t.Context(), "again", "v"); err == nil || !strings.Contains(err.Error(), "database space exceeded") {
 		t.Errorf("a put while the alarm is raised: %v", err)
@@ -222,7 +222,7 @@ func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 	}
 }
 
-// An alarm outlives a restart, and goes by itself when the restart has brought space.
+// An alarm survives a restart, and is disarmed automatically if the restart has raised the quota.
 func TestRaisingTheQuotaClearsTheAlarm(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{"--quota-backend-bytes=4000000"}})
@@ -230,7 +230,7 @@ func TestRaisingTheQuotaClearsTheAlarm(t *testing.T) {
 	m.Stop()
 	m.Restart()
 	if !alarmed(t, m.Client()) {
-		t.Error("a restart alone has ended the alarm")
+		t.Error("a restart with the same quota has cleared the alarm")
 	}
 	m.Stop()
 	m.Args = []string{"--quota-backend-bytes=40000000"}

@@ -51,7 +51,7 @@ func getOverTLS(t *testing.T, network, address string, config *tls.Config) strin
 	}
 	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	if err != nil {
-		return "refused" // TLS 1.3 tells it only now
+		return "refused" // TLS 1.3 reports a rejection only now
 	}
 	answer.Body.Close()
 	state := conn.ConnectionState()
@@ -117,8 +117,8 @@ func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
 	}
 }
 
-// TestClientCertificatesAreAcceptedAsInEtcd has real handshakes of clients of every kind with ports
-// of every kind.
+// TestClientCertificatesAreAcceptedAsInEtcd performs real handshakes between every kind of client and every
+// kind of port.
 func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	for name, more := range map[string][]string{
@@ -178,7 +178,7 @@ func plainOver(t *testing.T, address string) string {
 	t.Helper()
 	conn := testkit.Value(net.DialTimeout("tcp", address, answerWithin))(t)
 	defer conn.Close()
-	conn.SetDeadline(time.Now().Add(answerWithin)) // the read tells
+	conn.SetDeadline(time.Now().Add(answerWithin)) // the read reports the error
 	if _, err := io.WriteString(conn, "GET /health HTTP/1.1\r\nHost: x\r\n\r\n"); err != nil {
 		return "refused"
 	}
@@ -186,8 +186,8 @@ func plainOver(t *testing.T, address string) string {
 	return string(b)
 }
 
-// TestPeerCertificatesAreAcceptedAsInEtcd does the same at the ports of members, which look at
-// the address that a certificate comes from, too.
+// TestPeerCertificatesAreAcceptedAsInEtcd does the same on peer ports, which also check a certificate against
+// the source address.
 func TestPeerCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	for name, more := range map[string][]string{
@@ -299,8 +299,7 @@ func TestOneAddressServesBothSchemes(t *testing.T) {
 	}
 }
 
-// TestKvdAndEtcdPeersConnectOverTLS has members that show each other certificates
-// of one authority, and others that they made themselves.
+// The members use certificates from one CA, and also self-signed certificates.
 func TestKvdAndEtcdPeersConnectOverTLS(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
@@ -323,8 +322,7 @@ func TestKvdAndEtcdPeersConnectOverTLS(t *testing.T) {
 	}
 }
 
-// TestKvdAndEtcdPeersConnectOverUnixSockets has peer URLs whose host names a file
-// in the working directory, as etcd takes them.
+// The host of each peer URL names a file in the working directory, as in etcd.
 func TestKvdAndEtcdPeersConnectOverUnixSockets(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -133,7 +133,7 @@ func TestKvdAndEtcdReadEachOthersWALSegments(t *testing.T) {
 	}
 }
 
-// A snapshot that is saved while others write is of one moment.
+// A snapshot that is saved during concurrent writes reflects a single point in time.
 func TestSnapshotUnderLoadIsConsistent(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})

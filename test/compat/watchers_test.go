@@ -64,9 +64,9 @@ func (s *session) watch(o op) *difference {
 	return nil
 }
 
-// spareWatch keeps a watch from beginning behind the compaction if a proxy has another
-// one of the same keys. That one may have told of all that was written to them since; then
-// the proxy lets the new one join it, and it misses nothing, while a member refuses it.
+// spareWatch keeps a watch from starting before the compaction if a proxy has another watch on the same keys.
+// That watch may have delivered every write to them since. The proxy then lets the new watch join it without
+// missing anything, whereas a member rejects it.
 func (s *session) spareWatch(r *pb.WatchCreateRequest) {
 	if s.target.member.Front == nil || r.StartRevision <= 0 || r.StartRevision >= s.model.compacted {
 		return
@@ -169,10 +169,9 @@ func (s *session) settleWatchers() *difference {
 	return nil
 }
 
-// catchUp waits until no watcher reads history any more, and compares what all
-// delivered. A server takes up those that read history in the order they came,
-// or all at once; so one more, on a stream of its own, tells when the others
-// are done.
+// catchUp waits until no watcher reads history any more, and compares what all have delivered. A server
+// serves such watchers either in order of arrival or all at once, so one more watcher, on its own stream,
+// shows when the others are done.
 func (s *session) catchUp() *difference {
 	if s.model.behind {
 		for _, one := range s.sides() {

@@ -103,7 +103,7 @@ func TestMakeClusterSaysWhichPortIsInUse(t *testing.T) {
 	defer taken.Close()
 	c := startTrialCluster(t, first)
 	c.waitOutput(fmt.Sprintf(`member a has ended with status \d+: .*:%d.* in use.*\nFor other ports: make cluster FIRST=`, first))
-	c.waitOutput(fmt.Sprintf(`KVCTL_ENDPOINTS=127.0.0.1:%d,127.0.0.1:%d\n`, first+10, first+20)) // not the stranger's
+	c.waitOutput(fmt.Sprintf(`KVCTL_ENDPOINTS=127.0.0.1:%d,127.0.0.1:%d\n`, first+10, first+20)) // not the unrelated process's
 	c.kill("b")
 	c.kill("c")
 	if err := <-c.ended; err == nil {

@@ -28,8 +28,8 @@ func TestMain(m *testing.M) {
 // tested is the line before a block whose commands are run.
 const tested = "<!-- tested -->"
 
-// untilInterrupt ends a command that goes on until it is interrupted: once it
-// has written what the text shows.
+// untilInterrupt marks a command that runs until it is interrupted. The test stops it once it has printed
+// what the text shows.
 const untilInterrupt = "# until Ctrl-C"
 
 // address is where the README's member serves its clients.
@@ -143,9 +143,9 @@ func newClone(t *testing.T) string {
 	return dir
 }
 
-// environment is ours without what would configure the programs, with their
-// directory in front of the path and the member as the one to talk to. An example that would read the
-// configuration of an installed service fails, because KVD_CONFIG_FILE names a missing file.
+// environment returns this process's environment without the variables that configure kvd and kvctl, with
+// their directory first in PATH and the member as the endpoint. An example that would read the configuration
+// of an installed service fails, because KVD_CONFIG_FILE names a missing file.
 func environment(dir, member string) []string {
 	env := []string{"PATH=" + filepath.Join(dir, "bin") + ":" + os.Getenv("PATH"), "ETCDCTL_ENDPOINTS=" + member, "no_proxy=127.0.0.1,localhost"}
 	env = append(env, "KVD_CONFIG_FILE=/the/example/needs/a/config-file/flag")
@@ -269,8 +269,7 @@ func TestClusterExamplesRunAsShown(t *testing.T) {
 	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+strings.Join(endpoints, ","))
 }
 
-// TestMakeRunServes runs the README's first command, on other ports and
-// directories than a person who tries it would use.
+// TestMakeRunServes runs the README's first command, with ports and directories that differ from a user's.
 func TestMakeRunServes(t *testing.T) {
 	dir, client, peer := t.TempDir(), testkit.FreeAddress(t), testkit.FreeAddress(t)
 	cmd := exec.CommandContext(t.Context(), "make", "-C", "../..", "run", "BIN="+filepath.Join(dir, "bin"),

@@ -12,8 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// called finds a call of one of our programs in code, where a command begins, and up to
-// what ends one.
+// called matches an invocation of kvd or kvctl in code, from the start of a command to its end.
 var called = regexp.MustCompile(`(?:^\s*|[|;&($#] *|sudo |/|=\S+ )(kvctl|kvd)((?: +[^ |;&>#)]+)+)`)
 
 // word is a command or a plain argument; a name in capitals stands for something.
@@ -107,7 +106,7 @@ func TestCommandsThatDocumentsNameExist(t *testing.T) {
 	}
 }
 
-// options are those that all commands of a program take.
+// options returns the options that all subcommands of a binary accept.
 func options(t *testing.T, root, program string) string {
 	t.Helper()
 	arg := map[string]string{"kvctl": "options", "kvd": "--help-all"}[program]

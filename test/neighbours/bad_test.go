@@ -16,7 +16,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// A neighbour is a client that makes one kind of call as often as it can, served or not.
+// A neighbour is a noisy client that sends one kind of request as fast as it can, whether or not it is
+// served.
 type neighbour struct {
 	name, does           string
 	connections, callers int   // callers on each connection
@@ -24,7 +25,7 @@ type neighbour struct {
 	call                 func(ctx context.Context, c *client, conn *grpc.ClientConn, n int) error
 }
 
-// fillsIndex is the neighbour whom the others notice: a full store is full for all.
+// fillsIndex names the neighbor that affects the others, because a full database is full for all clients.
 const fillsIndex = "index"
 
 func all() []neighbour {

@@ -1,3 +1,3 @@
-// Package neighbours runs an ordinary client beside others that take all they can, on a
-// member with two processors and 512 MiB. It wants the machine to itself: "make neighbours".
+// Package neighbours runs an ordinary client beside noisy neighbors, on a member with two CPUs and 512 MiB.
+// It needs an idle machine; run it with "make neighbours".
 package neighbours

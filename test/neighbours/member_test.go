@@ -24,11 +24,11 @@ import (
 
 const (
 	memoryMax = 512 << 20
-	openFiles = 2048 // few, so that a neighbour can fill the port in a moment
+	openFiles = 2048 // few, so that a neighbor can exhaust them quickly
 
 	password   = "secret"
-	ordinary   = "ordinary" // the user who must not notice the others
-	sharedKeys = 50_000     // of 256 bytes below "shared/keys/", which the neighbours read
+	ordinary   = "ordinary" // the user that the others must not affect
+	sharedKeys = 50_000     // of 256 bytes below "shared/keys/", which the neighbors read
 )
 
 // prepare returns a data directory with keys, and a user for each client.
@@ -142,7 +142,8 @@ func socketsMiB(m *oracle.Member) int {
 	return sum >> 20
 }
 
-// fillIndex adds keys until the index is at its quota. First it writes what neighbours need, whose own puts will be refused.
+// fillIndex adds keys until the index is at its quota. It first writes the keys that the neighbors need,
+// because their own puts will be rejected.
 func fillIndex(t *testing.T, m *oracle.Member) {
 	conn := m.Dial()
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", testkit.Value(login(t.Context(), pb.NewAuthClient(conn), fillsIndex))(t))

@@ -57,7 +57,7 @@ func TestEtcdBesideNoisyNeighbors(t *testing.T) {
 	eachNeighbourhood(t, oracle.Etcd(t), func(*testing.T, result) {})
 }
 
-// eachNeighbourhood measures a new member beside each neighbour, and one beside all of them.
+// eachNeighbourhood measures a new member with each neighbor, and one with all of them.
 func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T, result)) {
 	memoryLimit(t) // skips
 	data, length := prepare(t, server), time.Second
@@ -113,7 +113,7 @@ func p99(latencies []time.Duration) time.Duration {
 	return slices.Sorted(slices.Values(latencies))[len(latencies)*99/100].Round(100 * time.Microsecond)
 }
 
-// measure runs the ordinary client beside neighbours, for at least length after all have begun.
+// measure runs the ordinary client beside the neighbors, for at least length after all have started.
 func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Duration) (r result) {
 	auth := pb.NewAuthClient(m.Dial())
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", testkit.Value(login(t.Context(), auth, ordinary))(t))
@@ -168,7 +168,7 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 
 	for _, p := range running {
 		if waiting(p) && !r.killed {
-			t.Errorf("the neighbour %s has not got to its point", p.name)
+			t.Errorf("the neighbor %s has not reached its full load", p.name)
 		}
 		r.neighbours = append(r.neighbours, fmt.Sprintf("%s %d of %d", p.name, p.served.Load(), p.begun.Load()))
 	}
@@ -199,8 +199,8 @@ func (c *ordinaryClient) put(ctx context.Context, conn *grpc.ClientConn, value [
 	return err
 }
 
-// waitForQuiet returns when no put has been slow for some seconds. A virtual machine can stand still
-// while it gives back the memory of the member before, which is no neighbour's doing.
+// waitForQuiet returns when no put has been slow for several seconds. A virtual machine can stall while it
+// releases the memory of the previous member, which no neighbor has caused.
 func (c *ordinaryClient) waitForQuiet(ctx context.Context, t *testing.T) {
 	quietSince := time.Now()
 	testkit.Eventually(t, "the machine is quiet", func() bool {

@@ -23,8 +23,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestMain is a neighbour if it is called so: each is a process, so that neither its
-// goroutines nor its garbage delay the client that measures.
+// TestMain runs a neighbor if the binary was started as one. Each neighbor is a separate process, so that its
+// goroutines and garbage do not delay the measuring client.
 func TestMain(m *testing.M) {
 	if len(os.Args) == 5 && os.Args[1] == "neighbour" {
 		i, _ := strconv.Atoi(os.Args[2])
@@ -106,7 +106,7 @@ func (c stallingConn) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// A process is a neighbour that runs.
+// A process is a running neighbor.
 type process struct {
 	neighbour
 	input         io.Writer
@@ -115,8 +115,8 @@ type process struct {
 
 func (p *process) begin() { p.input.Write([]byte{0}) }
 
-// startNeighbour starts a neighbour, which waits for begin and runs until the test ends. It has the
-// lowest priority, so that it loads the member by its calls and not by taking its processors.
+// startNeighbour starts a neighbor, which waits for begin and runs until the test ends. It has the lowest
+// priority, so that it loads the member with requests and not by competing for CPU time.
 func startNeighbour(t *testing.T, i int, address, token string) *process {
 	t.Helper()
 	cmd := exec.Command("nice", "-n19", os.Args[0], "neighbour", strconv.Itoa(i), address, token)
@@ -141,7 +141,7 @@ func startNeighbour(t *testing.T, i int, address, token string) *process {
 		cmd.Process.Kill()
 		reader.Wait()
 		if cmd.Wait(); cmd.ProcessState.Exited() {
-			t.Errorf("the neighbour %s has ended by itself: %v", p.name, cmd.ProcessState)
+			t.Errorf("the neighbor %s has exited unexpectedly: %v", p.name, cmd.ProcessState)
 		}
 	})
 	return p

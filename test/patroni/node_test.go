@@ -26,14 +26,14 @@ import (
 // patience is how long a test waits for what must happen: the host may be busy.
 const patience = 3 * time.Minute
 
-// programs are where Patroni and PostgreSQL are, and who runs them: PostgreSQL
-// refuses to run as root.
+// programs holds the paths of Patroni and PostgreSQL and the user that runs them, because PostgreSQL does not
+// run as root.
 type programs struct {
 	patroni, postgres string // a file, and a directory
 	as                *syscall.Credential
 }
 
-// installed skips the test where the programs are not there.
+// installed skips the test unless Patroni and PostgreSQL are installed.
 func installed(t *testing.T) programs {
 	t.Helper()
 	path, err := exec.LookPath("patroni")
@@ -196,8 +196,8 @@ func (n *node) is(role string) bool {
 	return answer.StatusCode == http.StatusOK
 }
 
-// leads reports whether a node is the primary, and takes writes: Patroni says the one
-// a moment before PostgreSQL does the other.
+// leads reports whether a node is the primary and accepts writes. Patroni reports the role shortly before
+// PostgreSQL accepts writes.
 func (n *node) leads() bool {
 	if !n.is("primary") {
 		return false

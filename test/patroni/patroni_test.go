@@ -9,8 +9,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestPatroniFailsOver: it bootstraps, the other node takes over when the leader is
-// killed, and the old one comes back as a replica of it.
+// Patroni bootstraps, the other node takes over when the leader is killed, and the old leader returns as a
+// replica.
 func TestPatroniFailsOver(t *testing.T) {
 	programs := installed(t)
 	kvd := oracle.Kvd(t)
@@ -60,7 +60,7 @@ func TestPatroniFailsOver(t *testing.T) {
 				}
 			}
 			next.eventually("it follows", func() bool { return next.is("replica") })
-			next.eventually("it has what the leader was told", said(next, "before"))
+			next.eventually("it has the leader's writes", said(next, "before"))
 			lap("there is a replica")
 
 			old.kill()

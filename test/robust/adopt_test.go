@@ -17,7 +17,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// setByHand returns three hosts whose members are set up by hand, with more lines in each
+// setByHand returns three hosts whose members are configured manually, with extra lines in each
 // configuration.
 func setByHand(t *testing.T, scheme string, lines ...string) (hosts []*managed) {
 	t.Helper()
@@ -84,8 +84,8 @@ func (h *managed) adoptCertificates(want string, args ...string) string {
 	return said
 }
 
-// moveLeaderUnderLoad makes a host's member the leader while programs write: what is on its way to the one before
-// may be lost, which etcd tells as an error.
+// moveLeaderUnderLoad makes a host's member the leader while clients write. Requests on their way to the
+// previous leader may be lost, which etcd reports as an error.
 func moveLeaderUnderLoad(hosts []*managed, next *managed) {
 	for _, h := range hosts {
 		h.disturbances.Add(1)
@@ -96,8 +96,7 @@ func moveLeaderUnderLoad(hosts []*managed, next *managed) {
 	}
 }
 
-// adopt has a cluster that was set up by hand get an authority of its own, and returns when nothing
-// else is trusted.
+// adopt moves a manually configured cluster to the built-in CA, and returns when no other CA is trusted.
 func adopt(t *testing.T, hosts []*managed) {
 	t.Helper()
 	word := token.FindString(hosts[0].adoptCertificates("kvd cluster join kvd1-", "create"))
@@ -107,7 +106,7 @@ func adopt(t *testing.T, hosts []*managed) {
 		}
 		h.adoptCertificates("has taken the cluster's certificates", "join", word)
 	}
-	for _, h := range hosts[1:] { // whoever runs it once more, while the members exchange what they trust, breaks nothing
+	for _, h := range hosts[1:] { // running it again while the members change their trusted CAs is harmless
 		for range 5 {
 			h.KvdCluster("join", word)
 		}
@@ -120,10 +119,10 @@ func adopt(t *testing.T, hosts []*managed) {
 	}
 }
 
-// waitOneAuthority waits until members trust one authority alone.
+// waitOneAuthority waits until the members trust only one CA.
 func waitOneAuthority(t *testing.T, holder *managed) {
 	t.Helper()
-	testkit.Retry(t, "members trust one authority", func(context.Context) error {
+	testkit.Retry(t, "members trust one CA", func(context.Context) error {
 		if at := holder.rotationState(); !strings.HasSuffix(at, " 1 1") && !strings.HasSuffix(at, " 1 2") {
 			said, _ := holder.Kvctl("cluster", "certificates")
 			return fmt.Errorf("it is at %q: %s", at, said)
@@ -177,7 +176,7 @@ func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	word := token.FindString(hosts[0].KvdCluster("create"))
 	hosts[1].KvdCluster("join", word)
 	waitOneAuthority(t, hosts[0])
-	p.waitWrites() // by certificates of the authority that is lost
+	p.waitWrites() // with certificates from the lost CA
 	p.files.Store(func() *tls.Config {
 		hosts[0].MustKvctl("cluster", "certificates", "--export="+files)
 		return exported(t, files)
@@ -199,8 +198,8 @@ func lineWith(text, part string) string {
 	return ""
 }
 
-// sharedCertificate makes an authority, and one certificate for all hosts, as some do by hand. It
-// returns the lines of the configuration, and how programs connect.
+// sharedCertificate creates a CA and one certificate for all hosts, as some manual setups do. It returns the
+// configuration lines and the clients' TLS configuration.
 func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 	t.Helper()
 	ca := testkit.NewCA(t)
@@ -212,8 +211,8 @@ func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 	return lines, ca.ClientConfig(cert)
 }
 
-// TestClusterWithManualCertificatesAdoptsTheCAWhileServing does so with members that have one certificate
-// together. That opens nothing among members afterwards; clients are let in as before.
+// The members start with one shared certificate. Afterward, that certificate no longer grants peer access,
+// and clients are accepted as before.
 func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	lines, files := sharedCertificate(t)

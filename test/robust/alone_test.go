@@ -12,8 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestSingleMemberSurvivesKills and gets a learner and a second voter in between: alone it answers reads without
-// asking anybody, and applies what it has written to its log by itself.
+// A single member serves reads without a quorum round, and applies entries as soon as it has written them to
+// its WAL. Between the kills, it gets a learner and a second voter.
 func TestSingleMemberSurvivesKills(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 1, args: []string{"--snapshot-count=100"}})
@@ -78,7 +78,7 @@ func TestSoakSingleMember(t *testing.T) {
 	}
 }
 
-// addSecond adds a learner to a member that is alone, and makes it a voter half of the time.
+// addSecond adds a learner to a single-member cluster, and promotes it half of the time.
 func (c *cluster) addSecond(l *load) (guest int) {
 	c.t.Helper()
 	fresh := &node{options: c.memberOptions(len(c.members))}
@@ -113,7 +113,7 @@ func (c *cluster) addSecond(l *load) (guest int) {
 	return guest
 }
 
-// removeSecond removes the guest, which ends by itself and in order.
+// removeSecond removes the guest, which must then exit cleanly.
 func (c *cluster) removeSecond(l *load, guest int) {
 	c.t.Helper()
 	s := c.members[guest]
@@ -157,7 +157,7 @@ func (c *cluster) reconcileMember(what string, s *node, change func(context.Cont
 	return last
 }
 
-// asked is the error of a change that was asked for: whether it was made the next list tells.
+// asked returns the error of a membership request. The next member list shows whether the change was made.
 func asked[Answer any](_ Answer, err error) error {
 	if err == nil {
 		err = errors.New("not listed yet")

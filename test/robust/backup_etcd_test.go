@@ -38,9 +38,9 @@ func startBackup(t *testing.T, kvd oracle.Binary, target string, m *oracle.Membe
 	return end
 }
 
-// TestBackupRunBacksUpAnEtcdCluster kills "kvd backup run" while etcd is written to, and begins it
-// again. What it has seen comes back with the hash that etcd answered; between its two lives it
-// names the gap.
+// TestBackupRunBacksUpAnEtcdCluster kills "kvd backup run" while etcd takes writes, and restarts it. The
+// revisions that it has seen are restored with the hash that etcd reported, and it reports the gap between
+// its two runs.
 func TestBackupRunBacksUpAnEtcdCluster(t *testing.T) {
 	t.Parallel()
 	kvd, target := oracle.Kvd(t), "file://"+t.TempDir()
@@ -84,7 +84,7 @@ func TestBackupRunBacksUpAnEtcdCluster(t *testing.T) {
 		t.Errorf("a revision that never was: %s", out)
 	}
 	if out, err := runWith(kvd, nil, "restore", target, "--preview", "--revision", fmt.Sprint(lost)); err == nil || !strings.Contains(err.Error(), "does not cover that point in time") {
-		t.Errorf("revision %d, which nobody has seen: %s, %v", lost, out, err)
+		t.Errorf("revision %d, which the backup has not seen: %s, %v", lost, out, err)
 	}
 	defer startBackup(t, kvd, target, m, "50ms")()
 	checkCompactionAndUserAreBackedUp(t, kvd, target, client, w)

@@ -98,7 +98,7 @@ func delaying(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 	return false
 }
 
-// losing does what a request wants, but the client never hears of it.
+// losing executes a request but drops the response.
 func losing(_ http.ResponseWriter, r *http.Request, server http.Handler) bool {
 	if r.Method != http.MethodPut {
 		return false

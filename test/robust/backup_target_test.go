@@ -41,7 +41,7 @@ func TestSecondClusterWithTheSameBackupPrefixIsRejected(t *testing.T) {
 	waitBackup(t, s3.variables, "s3://backups/shared", 0)
 }
 
-// TestLargeSnapshotIsRestoredOverBreakingConnections: a real server checks the pieces on their way up, and answers the ranges.
+// A real server verifies the uploaded pieces and serves the range requests.
 func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 	t.Parallel()
 	const target = "s3://backups/large"
@@ -80,7 +80,8 @@ func putNoise(t *testing.T, m *oracle.Member, values, size int) (newest int64) {
 	return newest
 }
 
-// TestBackupCatchesUpAfterItsDiskWasFull writes more than a target has room for, which holds up no write.
+// TestBackupCatchesUpAfterItsDiskWasFull writes more than the target has space for, which must not block any
+// write.
 func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
 	dir, grow := smallDisk(t, "1m")
 	target := "file://" + dir

@@ -239,7 +239,7 @@ func TestBackupKeepsWriteTimesAcrossALeaderChange(t *testing.T) {
 	before := parts()
 	testkit.Eventually(t, "a part was sent", func() bool { return parts() > before })
 	want, written := put(), time.Now()
-	testkit.Eventually(t, "times are told apart", func() bool { return time.Since(written) > 3*time.Second })
+	testkit.Eventually(t, "the times differ", func() bool { return time.Since(written) > 3*time.Second })
 	asked := time.Now()
 	leader.Kill()
 	last := put()

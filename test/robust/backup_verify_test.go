@@ -10,8 +10,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAMemberVerifiesItsBackup, by a process of its own, and says so; "kvd backup verify" finds what is
-// damaged afterwards.
+// The member verifies its backup in a separate process and reports the result. "kvd backup verify" finds
+// later damage.
 func TestAMemberVerifiesItsBackup(t *testing.T) {
 	t.Parallel()
 	kvd, kvctl, dir, key := oracle.Kvd(t), oracle.Kvctl(t), t.TempDir(), filepath.Join(t.TempDir(), "key")

@@ -39,8 +39,8 @@ func (c *cluster) putMany(through, entries int) {
 	}
 }
 
-// compact drops the past, as far as the watcher that asks any member was told
-// of it. Others may miss some.
+// compact compacts up to the revision that the watcher of all members has received. Other watchers may miss
+// revisions.
 func (c *cluster) compact(l *load, through int) {
 	c.t.Helper()
 	conn := c.dial(through)

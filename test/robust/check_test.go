@@ -12,8 +12,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// overlap is how many revisions that were told before a kill are asked for
-// again after it.
+// overlap is how many revisions that were received before a kill are requested again after it.
 const overlap = 30
 
 // check compares what a server serves after a start with what was
@@ -51,7 +50,7 @@ func (l *lane) check(m *oracle.Member, when string) {
 		l.sum.done += changes
 	}
 	if len(leases) > 0 {
-		l.t.Errorf("%s: leases %v are nobody's", when, leases)
+		l.t.Errorf("%s: leases %v belong to no writer", when, leases)
 	}
 	if all.Header.Revision != revision {
 		l.t.Errorf("%s: revision %d; %d follows from what was acknowledged and what is there", when, all.Header.Revision, revision)
@@ -126,8 +125,7 @@ func differ(want map[string]record, got map[string]*mvccpb.KeyValue) string {
 	return ""
 }
 
-// catchUp goes on watching where the watch was, and compares what it is told
-// with what was told and acknowledged before.
+// catchUp resumes the watch, and compares its events with those that were received and acknowledged before.
 func (l *lane) catchUp(ctx context.Context, m *oracle.Member, when string, revision int64) {
 	l.t.Helper()
 	from := max(l.compacted+1, l.revision-overlap, 2)

@@ -9,14 +9,11 @@ import (
 	"kvd/test/oracle"
 )
 
-// Each member has a monotonic clock of its own, days from the others', and
-// every life another one, also an earlier: none may be compared with another
-// member's or life's. Leases must neither end early for it nor stay.
+// Each member's monotonic clock is days away from the others', and changes at every restart, also backward.
+// No reading may be compared with one from another member or run. Leases must expire neither early nor late.
 //
-// A wall clock that jumps cannot be had here: a time namespace does not change
-// it, a static program takes nothing preloaded, and the machine's own is not
-// ours to set. What a member does with wall time is tested where it is passed
-// in.
+// This test cannot step the wall clock: a time namespace does not change it, a static binary ignores
+// LD_PRELOAD, and the machine's clock must not be set. The use of wall time is tested where it is passed in.
 func TestClocksMayDifferBetweenMembersAndRestarts(t *testing.T) {
 	t.Parallel()
 	if out, err := exec.Command("unshare", "--time", "--monotonic", "60", "true").CombinedOutput(); err != nil {

@@ -28,8 +28,8 @@ var steppedClock = []byte{
 	0xc3, // ret
 }
 
-// stepClock lets a member see another time of day than the machine has. A time namespace cannot do
-// that, and a static program takes no other library; so it is done as a debugger would do it.
+// stepClock shifts the wall clock that a member sees. A time namespace cannot do that, and a static binary
+// loads no library, so it works as a debugger does.
 func stepClock(t *testing.T, m *oracle.Member, ahead time.Duration) {
 	t.Helper()
 	if runtime.GOARCH != "amd64" {
@@ -57,7 +57,7 @@ func stepClock(t *testing.T, m *oracle.Member, ahead time.Duration) {
 	})
 }
 
-// clockFunction returns where a process has the function that tells the time.
+// clockFunction returns the address of the function that reads the time in a process.
 func clockFunction(t *testing.T, process string, memory *os.File) (from, size uint64) {
 	t.Helper()
 	maps := testkit.Value(os.ReadFile(filepath.Join(process, "maps")))(t)
@@ -133,7 +133,7 @@ func TestBackupSurvivesClockSteps(t *testing.T) {
 			t.Errorf("revision %d: %+v, the member answered %+v", s.revision, got, s.hash)
 		}
 	}
-	// A time means the last moment at which the clock showed no more than that.
+	// A time selects the last point at which the clock showed no later time.
 	for at, want := range map[int]int{0: 2, 2: 2, 3: 3} {
 		there, err := previewed(t, nil, target, "--at", steps[at].at.Format(time.RFC3339Nano))
 		if err != nil || there.Revision != steps[want].revision {

@@ -26,17 +26,16 @@ const (
 	callTimeout = time.Minute
 )
 
-// slowElections lets a member that is alone wait longer for a disk that others use, too: a write may take
-// five seconds and two election timeouts.
+// slowElections lets a single member wait longer for a shared disk: a write may take five seconds plus two
+// election timeouts.
 var slowElections = []string{"--heartbeat-interval=100", "--election-timeout=5000"}
 
-// quick makes an etcd that is alone lead soon after its start. A kvd does so anyway.
+// quick makes a single etcd member become leader soon after its start. kvd does so anyway.
 var quick = []string{"--heartbeat-interval=20", "--election-timeout=200"}
 
-// TestKillLosesNothingAcknowledged kills a server under load again and again.
-// Each time it starts, every acknowledged write must be there, no other may be
-// half there, and a watch that goes on where it was must see every revision
-// once. At the end etcd must read the same from the directory.
+// TestKillLosesNothingAcknowledged repeatedly kills a server under load. After each start, every acknowledged
+// write must be present, no other write may be partly present, and a resumed watch must see every revision
+// once. At the end, etcd must read the same data from the directory.
 func TestKillLosesNothingAcknowledged(t *testing.T) {
 	rounds := testkit.Number(t, "KVD_CRASH_ROUNDS", roundsInAll)
 	seed := uint64(testkit.Number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
@@ -182,8 +181,7 @@ func (w *writer) write(conn *grpc.ClientConn) error {
 	}
 }
 
-// follow watches from a revision until the server is gone, and returns what it
-// was told of each revision.
+// follow watches from a revision until the server is gone, and returns the events of each revision.
 func follow(m *oracle.Member, from int64) map[int64][]string {
 	told := map[int64][]string{}
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(context.Background())

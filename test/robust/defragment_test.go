@@ -14,8 +14,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// Puts go on all the while that a database is defragmented: from its beginning, through
-// the change of files, to the end. The bench measures how much slower they are.
+// Puts continue throughout a defragmentation, including the switch of files. The benchmark measures how much
+// slower they are.
 func TestPutsContinueDuringDefragmentation(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
@@ -30,7 +30,7 @@ func TestPutsContinueDuringDefragmentation(t *testing.T) {
 		}
 		testkit.Value(keys.Txn(t.Context(), &pb.TxnRequest{Success: all}))(t)
 	}
-	for try := 1; ; try++ { // on a busy machine a disk may hold up everything once
+	for try := 1; ; try++ { // on a busy machine a disk may stall everything once
 		said := putWhileDefragmented(t, conn)
 		if said == "" || t.Failed() {
 			break

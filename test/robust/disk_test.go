@@ -38,8 +38,8 @@ func smallDisk(t *testing.T, size string) (dir string, grow func(size string)) {
 	}
 }
 
-// unmount tries to unmount a file system until nobody uses it. A loop device may use its image for a moment
-// after it was unmounted itself: the kernel frees it later, and udev looks at it.
+// unmount retries until the file system is no longer in use. A loop device may use its image briefly after it
+// was unmounted: the kernel frees it later, and udev probes it.
 func unmount(dir string) error {
 	return testkit.RetryFor(callTimeout, func(context.Context) error { return syscall.Unmount(dir, 0) })
 }
@@ -155,7 +155,7 @@ func filledDataDir(t *testing.T) (o oracle.Options, keys int) {
 	return o, n
 }
 
-// withCopyOfData returns options whose data directory is a copy of that of o.
+// withCopyOfData returns options with a copy of o's data directory.
 func withCopyOfData(t *testing.T, o oracle.Options) oracle.Options {
 	t.Helper()
 	from := o.DataDir
@@ -250,8 +250,8 @@ func contents(t *testing.T, dir string) map[string][]byte {
 	return all
 }
 
-// The last record of a log may be cut short by a crash. It was not
-// acknowledged, so the log is repaired and the member goes on.
+// A crash may truncate the last WAL record. That record was not acknowledged, so the member repairs the WAL
+// and continues.
 func TestTornWALTailIsRepaired(t *testing.T) {
 	t.Parallel()
 	sound, n := filledDataDir(t)
@@ -268,8 +268,7 @@ func TestTornWALTailIsRepaired(t *testing.T) {
 			put := &pb.PutRequest{Key: []byte("large"), Value: bytes.Repeat([]byte("large "), 5000)}
 			testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), put))(t)
 			m.Kill()
-			// The database from before, and the log as if its last write had
-			// been cut short.
+			// Use the earlier database, and a WAL whose last write is truncated.
 			log := logOf(t, o.DataDir)
 			content := testkit.Value(os.ReadFile(log))(t)
 			content = tear(content, large(content)+15_000)

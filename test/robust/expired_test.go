@@ -11,13 +11,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// awaitSocket waits until the member answers on its host, with a majority or without.
+// awaitSocket waits until the member responds on its host, with or without quorum.
 func (h *managed) awaitSocket() {
 	h.t.Helper()
 	testkit.Retry(h.t, "the local socket answers", func(context.Context) error { _, err := h.Kvctl("member", "list", "--consistency=s"); return err })
 }
 
-// awaitEnd waits until the certificate on a host's disk is as a condition wants its end.
+// awaitEnd waits until the expiry time of the certificate on the host's disk satisfies a condition.
 func (h *managed) awaitEnd(is func(end time.Time) bool) {
 	h.t.Helper()
 	testkit.Retry(h.t, "the end of the certificate", func(context.Context) error {
@@ -29,8 +29,7 @@ func (h *managed) awaitEnd(is func(end time.Time) bool) {
 	})
 }
 
-// TestClusterGetsANewCAAfterItsCertificatesExpired loses the only host that signs, and nobody acts
-// until there is no majority any more.
+// The only signer is lost, and no operator acts until the cluster has lost quorum.
 func TestClusterGetsANewCAAfterItsCertificatesExpired(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	const life = 30 * time.Second
@@ -52,7 +51,7 @@ func TestClusterGetsANewCAAfterItsCertificatesExpired(t *testing.T) {
 		h.awaitSocket()
 	}
 	if said, err := two.Kvctl("cluster", "invite"); err == nil || !strings.Contains(said, "kvd cluster create --new-authority") {
-		t.Errorf("without an authority: %v: %s", err, said)
+		t.Errorf("without a CA: %v: %s", err, said)
 	}
 	two.KvdCluster("create", "--new-authority")
 	two.Kill()

@@ -17,8 +17,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestAuthenticationRejectsExposedPlaintextPorts has a member that listens on all
-// addresses of a network namespace of its own. It is spoken with over a socket.
+// The member listens on all addresses of its own network namespace. The test connects through a Unix socket.
 func TestAuthenticationRejectsExposedPlaintextPorts(t *testing.T) {
 	n := newNetwork(t, 1)
 	socket := filepath.Join(t.TempDir(), "s")

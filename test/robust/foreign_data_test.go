@@ -32,8 +32,9 @@ type swap struct {
 	want outcome // "": refused or caught up, by what the leader remembers of the member
 }
 
-// One host is given each kind of files from elsewhere, in an order that the seed decides, while clients
-// use all three. What is refused is mended: by the files that it had, and in the end by kvd member rejoin.
+// One host is given each kind of foreign files, in an order that the seed decides, while clients use all
+// three hosts. If the member rejects the files, it is repaired with its original files, and at the end with
+// "kvd member rejoin".
 func TestForeignDataDirectoryCausesNoDivergence(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database

@@ -27,12 +27,11 @@ import (
 
 const (
 	strangers = 60       // connections at a time
-	mayGrow   = 96 << 20 // bytes of memory; their headers alone are more if nobody stops them
+	mayGrow   = 96 << 20 // bytes of memory; their headers alone are more if they are not limited
 )
 
-// Strangers on every peer port send headers without an end, bodies without an
-// end and messages that are none, some of them under a member's name. The
-// cluster must not notice, and nothing of them may stay.
+// Unknown clients send endless headers, endless bodies and invalid messages to every peer port, some under a
+// member's name. The cluster must be unaffected and must leak nothing.
 func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
@@ -58,10 +57,10 @@ func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	})
 	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != term {
-		t.Errorf("term %d, before the strangers came %d", after, term)
+		t.Errorf("term %d, before the garbage %d", after, term)
 	}
 	l.finish()
-	t.Logf("strangers sent %d MB and were hung up on %d times", sent.bytes.Load()>>20, sent.ends.Load())
+	t.Logf("the garbage clients sent %d MB and were disconnected %d times", sent.bytes.Load()>>20, sent.ends.Load())
 }
 
 // A footprint is what a process takes.
@@ -94,10 +93,10 @@ func (c *cluster) bounded(before []footprint, more int) {
 	c.t.Logf("bytes and files before %v, now %v", before, all)
 }
 
-// A garbageStats is what strangers got rid of.
+// garbageStats counts the bytes that the garbage clients have sent, and their disconnections.
 type garbageStats struct{ bytes, ends atomic.Int64 }
 
-// startGarbageClients lets strangers at all members, until they are told to go.
+// startGarbageClients sends garbage to all members until it is stopped.
 func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *garbageStats) {
 	ctx, cancel := context.WithCancel(context.Background())
 	sum := &garbageStats{}
@@ -147,7 +146,7 @@ func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *ga
 	}
 }
 
-// sendGarbage is one connection of a stranger: it ends when the server hangs up.
+// sendGarbage sends garbage on one connection until the server closes it.
 func sendGarbage(ctx context.Context, address, once string, then []byte, sum *garbageStats) {
 	var dialer net.Dialer
 	conn, err := dialer.DialContext(ctx, "tcp", address)
@@ -190,9 +189,8 @@ func sleep(ctx context.Context, pause time.Duration) {
 	}
 }
 
-// One of the members speaks garbage where it is asked: it is added as a
-// learner, so that no quorum needs it. The others must go on, and get rid of
-// it.
+// One member responds with garbage. It is added as a learner, so that quorum does not depend on it. The other
+// members must keep serving and be able to remove it.
 func TestClusterSurvivesAMemberThatRespondsWithGarbage(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})

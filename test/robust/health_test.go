@@ -71,7 +71,7 @@ func (c *cluster) awaitKvctl(at int, args, text string) (output string) {
 	return output
 }
 
-// notifications records what a member tells systemd.
+// notifications records what a member sends to systemd.
 type notifications struct {
 	path   string
 	fed    atomic.Int64 // when the watchdog was last fed, in Unix nanoseconds

@@ -11,8 +11,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// Clients work on groups of a few keys. A request touches one group only, so
-// that each group's history can be judged by itself.
+// Clients work on groups of a few keys. A request touches only one group, so that each group's history can be
+// checked separately.
 const (
 	groups   = 6
 	inGroup  = 3
@@ -61,10 +61,10 @@ type call struct {
 	Deleted   []int64             `json:",omitempty"` // of each delete
 }
 
-// answered tells whether the client knows what came of it.
+// answered reports whether the client knows the outcome.
 func (c *call) answered() bool { return c.Fault == "" }
 
-// reads tells whether it cannot change anything.
+// reads reports whether the request is read-only.
 func (c *call) reads() bool {
 	for _, branch := range [][]subOp{c.Then, c.Else} {
 		for _, a := range branch {

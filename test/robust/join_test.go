@@ -9,8 +9,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestHostJoinsWithItsSecondaryAddress: its connections come from the first one, and members want the address of
-// a connection in its certificate. Loopback cannot show that, as all certificates name 127.0.0.1.
+// The host's connections come from its first address, and members require the source address to be in the
+// certificate. Loopback cannot show this, because all certificates name 127.0.0.1.
 func TestHostJoinsWithItsSecondaryAddress(t *testing.T) {
 	t.Parallel()
 	n := newNetwork(t, 3)
@@ -33,7 +33,7 @@ func TestHostJoinsWithItsSecondaryAddress(t *testing.T) {
 	}
 }
 
-// TestAHostThatMissedARotationJoinsAgain: nobody believes its certificates, nor the keys that it may hold.
+// No member trusts the host's certificates, or the CA keys that it may hold.
 func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 	t.Parallel()
 	for name, signs := range map[string]bool{"a signer": true, "no signer": false} {
@@ -54,7 +54,7 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 			away.Launch()
 			away.awaitSocket()
 			if said, err := away.Kvctl("get", "greeting", "--command-timeout=2s"); err == nil {
-				t.Fatalf("it is believed without a token: %q", said)
+				t.Fatalf("it is trusted without a token: %q", said)
 			}
 			away.KvdCluster("join", token.FindString(one.MustKvctl("cluster", "invite")))
 			away.WaitReady()

@@ -24,7 +24,7 @@ type account struct {
 	From, Last int64 // the first revision after the beginning, and the last
 	Begin      [groups][inGroup]keyState
 	Calls      []*call
-	Changes    map[int64][]change // as the watcher that asks any member was told
+	Changes    map[int64][]change // as received by the watcher of all members
 	Leases     []*heldLease       `json:",omitempty"`
 	Lapsed     map[string]time.Duration
 }
@@ -148,7 +148,7 @@ func (a *account) faults() (faults []string) {
 	return append(faults, a.kept()...)
 }
 
-// contiguous checks that the watch told of every revision.
+// contiguous checks that the watch has delivered every revision.
 func (a *account) contiguous() (faults []string) {
 	for at := a.From; at <= a.Last; at++ {
 		if len(a.Changes[at]) == 0 {
@@ -164,7 +164,7 @@ func (a *account) contiguous() (faults []string) {
 // deletes of that key that began before it, and which of them does not matter.
 func (a *account) settle() (faults []string) {
 	made := map[string]int64{}    // value to revision
-	orphans := map[int64]change{} // revisions of a single delete that nobody was told of
+	orphans := map[int64]change{} // revisions of a single delete that was not acknowledged
 	for at, changes := range a.Changes {
 		for _, one := range changes {
 			if _, _, ours := placeOf([]byte(one.Key)); !ours {
@@ -232,8 +232,7 @@ func (c *call) found(made map[string]int64) bool {
 	return false
 }
 
-// floors returns for each call the highest revision that somebody was told
-// before it began.
+// floors returns, for each call, the highest revision that any client had received before the call began.
 func floors(told, calls []*call) []int64 {
 	ended := slices.Clone(told)
 	slices.SortFunc(ended, func(a, b *call) int { return cmp.Compare(a.End, b.End) })
@@ -303,8 +302,8 @@ func (c *call) changes(told []change) (changes []change) {
 	return changes
 }
 
-// inTime checks that revisions follow real time: a linearizable call is not
-// before what anybody was told when it began, and a member does not go back.
+// inTime checks that revisions follow real time: a linearizable call is not older than what any client had
+// received when it began, and a member's revision does not decrease.
 func (a *account) inTime() (faults []string) {
 	lives := map[[2]int][]*call{}
 	var strict []*call
@@ -499,7 +498,7 @@ func (l *load) saveAccount(a *account) string {
 	return path
 }
 
-// compare checks that an observer was told what another was.
+// compare checks that an observer has received the same events as another.
 func (o *observer) compare(scribe *observer, number int, last int64) (faults []string) {
 	for _, fault := range o.faults {
 		faults = append(faults, fmt.Sprintf("observer %d: %s", number, fault))

@@ -38,7 +38,7 @@ func TestWatchersMoveToAMemberWhereTheirUserIsAtItsLimits(t *testing.T) {
 	testkit.Contains(t, kvctl("role get one"), "\twatches=3\t(in use: 3 by ann, 100%; rejected: 1)\n", "\tkeys=10 below \"a\"\t(in use: ", "History since")
 
 	if out := oracle.Kvctl(t).MustRun(t, "--endpoints", g.cluster.Members[2].ClientURL, "--user", "ann:annpw", "role", "get", "one"); strings.Contains(out, "denied") {
-		t.Errorf("ann, who gets no usage, is shown %s", out)
+		t.Errorf("ann may not see the usage, but is shown %s", out)
 	}
 
 	clients[1].SetEndpoints(stops.ClientURL, stays.ClientURL)

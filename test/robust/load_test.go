@@ -25,7 +25,7 @@ type load struct {
 	begin time.Time
 	stop  chan struct{} // closed when clients and lease holders are to end
 	ended atomic.Bool
-	last  atomic.Int64 // observers end when they were told of this revision; 0: not yet
+	last  atomic.Int64 // observers stop at this revision; 0 if it is not known yet
 	acked [16]atomic.Int64
 
 	listening context.Context
@@ -95,7 +95,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 // now is the time since the load began.
 func (l *load) now() time.Duration { return time.Since(l.begin) }
 
-// stopped tells whether clients are to end.
+// stopped reports whether the clients should stop.
 func (l *load) stopped() bool { return l.ended.Load() }
 
 // sleep pauses, but not past the end.
@@ -106,7 +106,7 @@ func (l *load) sleep(pause time.Duration) {
 	}
 }
 
-// watched tells whether an observer that was told of a revision may end.
+// watched reports whether an observer that has received the revision may stop.
 func (l *load) watched(revision int64) bool {
 	last := l.last.Load()
 	return last > 0 && revision >= last
@@ -179,8 +179,8 @@ func (l *load) drain() int64 {
 	return revision
 }
 
-// streams is what the observers' streams live in. Those that are open when
-// everything has been said are broken, so that all observers look up.
+// streams returns the context of the observers' streams. Streams that are open when the load ends are
+// canceled, so that every observer checks whether it is done.
 func (l *load) streams() context.Context {
 	if l.last.Load() > 0 {
 		return context.Background()

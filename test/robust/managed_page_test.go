@@ -12,7 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// Such a cluster has a root without a password, who gets no token: the host's certificates are all that the others see.
+// In such a cluster, root has no password and gets no token, so the other members see only the host's
+// certificates.
 func TestWebUIOfAManagedHostShowsAllMembers(t *testing.T) {
 	t.Parallel()
 	one := newManagedCluster(t)[0]

@@ -20,7 +20,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// authCluster is a cluster of both kinds that asks who calls.
+// authCluster is a cluster of kvd and etcd members with authentication.
 type authCluster struct {
 	t       *testing.T
 	cluster *oracle.Cluster
@@ -38,7 +38,7 @@ func newAuthCluster(t *testing.T, kinds string) *authCluster {
 	return g
 }
 
-// call makes a call through a member in the name of a user; nobody is "".
+// call sends a request through a member as a user. The name "" is anonymous.
 func (g *authCluster) call(at int, who, method string, request, reply any) error {
 	ctx, cancel := context.WithTimeout(g.t.Context(), testkit.Timeout)
 	defer cancel()
@@ -143,11 +143,11 @@ func (g *authCluster) moveLeader(to int) {
 				return g.call(i, "root", "Maintenance/MoveLeader", &pb.MoveLeaderRequest{TargetID: want}, &pb.MoveLeaderResponse{})
 			}
 		}
-		return errors.New("nobody leads")
+		return errors.New("there is no leader")
 	})
 }
 
-// randomCall is done by somebody somewhere: a write, or a change of permissions.
+// randomCall sends a write or a permission change as a random user through a random member.
 func (g *authCluster) randomCall(random *rand.Rand) error {
 	at, who := random.IntN(len(g.conns)), []string{"ann", "ann", "ann", "root", "bob", ""}[random.IntN(6)]
 	key := func() []byte { return []byte{byte('a' + random.IntN(8))} }
@@ -242,7 +242,7 @@ func TestUsersSurviveMigrationFromEtcdAndBack(t *testing.T) {
 				t.Errorf("ann at member %d: %v", at, err)
 			}
 			if err := g.call(at, "", "KV/Range", &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}); status.Code(err) != codes.InvalidArgument {
-				t.Errorf("nobody at member %d: %v", at, err)
+				t.Errorf("an anonymous client at member %d: %v", at, err)
 			}
 		}
 	}

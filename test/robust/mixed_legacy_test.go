@@ -16,8 +16,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// A cluster that began as etcd 3.5 has requests of the v2 API in its log, which its leader
-// sends to whoever is added.
+// The Raft log of a cluster that was bootstrapped by etcd 3.5 contains v2 API requests, which the leader
+// sends to each new member.
 func TestKvdJoinsAClusterBootstrappedByEtcd35(t *testing.T) {
 	t.Parallel()
 	for _, leader := range []string{"e", "k"} {
@@ -79,7 +79,7 @@ func etcd35(t *testing.T) oracle.Binary {
 func describeData(t *testing.T, c *oracle.Cluster, i int) (text string) {
 	t.Helper()
 	client := c.Client(t, i)
-	testkit.Retry(t, "a member tells what it holds", func(ctx context.Context) error {
+	testkit.Retry(t, "a member reports its data", func(ctx context.Context) error {
 		now, err := client.Get(ctx, "", clientv3.WithPrefix())
 		if err != nil {
 			return err

@@ -14,8 +14,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// Limits that are set through a member of etcd hold at those of kvd, also after a restart and in a member
-// that is restored from etcd's snapshot. They grant nothing, and all members keep the same rows.
+// Limits that are set through an etcd member apply on kvd members, also after a restart and on a member that
+// is restored from etcd's snapshot. They grant nothing, and all members keep the same records.
 func TestMixedClusterKeepsRoleLimits(t *testing.T) {
 	t.Parallel()
 	g := newAuthCluster(t, "ekk")

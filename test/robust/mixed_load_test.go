@@ -35,7 +35,7 @@ type mixedLoad struct {
 	done    sync.WaitGroup
 	watched sync.WaitGroup
 	acked   atomic.Int64
-	told    atomic.Int64 // the watcher was told of everything up to here
+	told    atomic.Int64 // the watcher has received everything up to this revision
 	last    atomic.Int64 // and ends when that is this revision
 
 	mu      sync.Mutex
@@ -135,8 +135,7 @@ func (l *mixedLoad) write(number int) {
 	}
 }
 
-// watch follows the own keys through any member, from where it was, until it was
-// told of all.
+// watch watches the load's keys through any member, and resumes until it has received every write.
 func (l *mixedLoad) watch() {
 	random := rand.New(rand.NewPCG(9, 9))
 	next := int64(1)
@@ -193,7 +192,7 @@ func (l *mixedLoad) waitWrites(more int) {
 	testkit.Eventually(l.t, fmt.Sprint(more, " more writes are acknowledged"), func() bool { return count() >= from+more })
 }
 
-// changeMembers does something to the members while nobody looks for one.
+// changeMembers changes the members while no client is choosing one.
 func (l *mixedLoad) changeMembers(do func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -215,7 +214,7 @@ func (l *mixedLoad) finish() {
 	select {
 	case <-told:
 	case <-time.After(testkit.Timeout):
-		l.t.Error("the watcher is not told of everything")
+		l.t.Error("the watcher has not received every write")
 		l.last.Store(1)
 		<-told
 	}
@@ -225,8 +224,7 @@ func (l *mixedLoad) finish() {
 	l.verify(ctx)
 }
 
-// verify looks for what was acknowledged, and whether the watcher was told of it
-// once.
+// verify checks that each acknowledged write is present, and that the watcher has received it once.
 func (l *mixedLoad) verify(ctx context.Context) {
 	l.t.Helper()
 	for _, i := range runningMembers(l.c) {
@@ -235,7 +233,7 @@ func (l *mixedLoad) verify(ctx context.Context) {
 		for _, kv := range got.Kvs {
 			there[string(kv.Key)] = string(kv.Value)
 			if n := l.events[kv.ModRevision]; n != 1 {
-				l.t.Errorf("the watcher was told %d times of %s at %d", n, kv.Key, kv.ModRevision)
+				l.t.Errorf("the watcher has received %d events for %s at %d", n, kv.Key, kv.ModRevision)
 			}
 		}
 		lost := 0

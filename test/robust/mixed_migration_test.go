@@ -10,8 +10,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// A cluster of etcds becomes one of kvds and back, each member in its place, on
-// its own data, while clients go on.
+// An etcd cluster moves to kvd and back while clients keep working. Each member is swapped in place and keeps
+// its data.
 func TestMigrationInPlaceFromEtcdAndBack(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, binariesOf(t, "eee"), oracle.ClusterOptions{Args: frequentSnapshots})
@@ -32,8 +32,8 @@ func TestMigrationInPlaceFromEtcdAndBack(t *testing.T) {
 	l.finish()
 }
 
-// A cluster of etcds becomes one of kvds and back, each member removed and
-// another one added, while clients go on.
+// An etcd cluster moves to kvd and back while clients keep working. Each member is removed and a new one is
+// added.
 func TestMigrationByReplacementFromEtcdAndBack(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, binariesOf(t, "eee"), oracle.ClusterOptions{Args: frequentSnapshots})

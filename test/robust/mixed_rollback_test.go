@@ -15,7 +15,7 @@ import (
 // logHeld is what a kvd leader logs when all members could run a higher cluster version.
 const logHeld = "holding the cluster version"
 
-// swapAll replaces the program of each member in turn, while the load continues.
+// swapAll replaces the binary of each member in turn, while the load continues.
 func swapAll(t *testing.T, l *mixedLoad, to oracle.Binary) {
 	t.Helper()
 	for _, m := range l.c.Members {

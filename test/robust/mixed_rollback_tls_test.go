@@ -95,8 +95,8 @@ func (s *secureCluster) write(ctx context.Context) {
 	}
 }
 
-// swap replaces the program of a member, and checks that the member serves the user app, enforces
-// its permissions, and that writes continue.
+// swap replaces the binary of a member, and checks that the member serves the user app and enforces its
+// permissions, and that writes continue.
 func (s *secureCluster) swap(m *oracle.Member, to oracle.Binary) {
 	s.t.Helper()
 	m.Stop()

@@ -21,9 +21,8 @@ type change struct {
 	Delete bool   `json:",omitempty"`
 }
 
-// An observer watches everything and must be told of every revision exactly
-// once, in order, over any number of streams. Its fields are read when it has
-// ended.
+// An observer watches all keys and must receive every revision exactly once, in order, over any number of
+// streams. Its fields are read after it has stopped.
 type observer struct {
 	*rand.Rand
 	load    *load
@@ -31,9 +30,9 @@ type observer struct {
 	from    int64
 	changes map[int64][]change // of each revision
 	heard   map[int64]time.Duration
-	next    int64        // revisions before it were told, or compacted
+	next    int64        // revisions before it were received or compacted
 	told    atomic.Int64 // next - 1, for others to read
-	missed  int64        // how many revisions were compacted before they were told
+	missed  int64        // how many revisions were compacted before they were received
 	faults  []string
 	streams int
 }
@@ -47,8 +46,7 @@ func newObserver(l *load, random *rand.Rand, home int, from int64) *observer {
 	}
 }
 
-// run watches until the load wants no more and everything up to the last
-// revision was told, or the time for that is over.
+// run watches until the load has stopped and every revision has been received, or until the time limit.
 func (o *observer) run() {
 	for len(o.faults) == 0 && !o.load.watched(o.next-1) {
 		endpoints := o.load.endpoints()
@@ -95,7 +93,7 @@ func (o *observer) watch(conn *grpc.ClientConn) {
 	}
 }
 
-// record files an answer and returns whether the stream goes on.
+// record records a response and reports whether the stream continues.
 func (o *observer) record(r *pb.WatchResponse) bool {
 	at := o.load.now()
 	if r.CompactRevision > 0 {
@@ -143,7 +141,7 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 	return true
 }
 
-// brief is a value, or what tells a long one from others.
+// brief returns a value, or an abbreviation that distinguishes a long one.
 func brief(value []byte) string {
 	if len(value) <= 64 {
 		return string(value)

@@ -55,8 +55,8 @@ func (c *cluster) checkNoQuorum(i int) {
 	}
 }
 
-// Two sides of two do not see each other; the fifth sees all. There is a
-// majority, and it stays with one leader.
+// Two pairs of members cannot reach each other, and the fifth member reaches all. The cluster has quorum and
+// keeps one leader.
 func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5), args: electionFlag(longElection)})

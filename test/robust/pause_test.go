@@ -12,9 +12,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// A leader that was stopped for longer than it takes to elect another does not
-// know of it when it goes on. It must neither answer from what it had nor end
-// leases that were renewed meanwhile. (etcd 3.7.5 sometimes ends them.)
+// A leader that was paused for longer than an election does not know of the new leader when it resumes. It
+// must neither serve stale reads nor revoke leases that were renewed meanwhile. (etcd 3.7.5 sometimes revokes
+// them.)
 func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3})
@@ -54,9 +54,8 @@ func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 	l.finish()
 }
 
-// queueReads sends linearizable reads to a member that is stopped: they lie in its
-// sockets when it goes on. The function returned waits for the answers, each of
-// which must be the new value or none.
+// queueReads sends linearizable reads to a paused member, so that they are in its sockets when it resumes.
+// The returned function waits for the responses, each of which must be the new value or an error.
 func (c *cluster) queueReads(member int, key []byte) (answers func()) {
 	var all sync.WaitGroup
 	for range 20 {
@@ -67,7 +66,7 @@ func (c *cluster) queueReads(member int, key []byte) (answers func()) {
 			for range 3 {
 				r, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: key})
 				if err == nil && (len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "new") {
-					c.t.Errorf("a stopped leader reads %v when it goes on", r.Kvs)
+					c.t.Errorf("a paused leader reads %v when it resumes", r.Kvs)
 				}
 			}
 		})
@@ -114,7 +113,7 @@ func renewOnce(ctx context.Context, client pb.LeaseClient, lease int64) error {
 	return err
 }
 
-// A follower that was stopped goes on as one: nobody is deposed for it.
+// A paused follower resumes as a follower, and does not depose the leader.
 func TestPausedFollowerCausesNoElection(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})

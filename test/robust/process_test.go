@@ -34,9 +34,8 @@ func TestSecondProcessReportsTheDirectoryLockOwner(t *testing.T) {
 	}
 }
 
-// What was under way when SIGTERM came is finished: a large answer that the
-// client reads slowly arrives whole. A member waits seven seconds for that: if the
-// machine was too busy, another one is tried.
+// Requests in flight at SIGTERM are completed: a large response that the client reads slowly arrives whole. A
+// member waits seven seconds for that. If the machine was too busy, the test tries another member.
 func TestStopCompletesRequestsInFlight(t *testing.T) {
 	t.Parallel()
 	const grace, tries = 7 * time.Second, 5
@@ -100,8 +99,8 @@ func listens(address string) bool {
 	return err == nil
 }
 
-// Streams that have no end of their own do not hold up the stop, and every
-// write that was acknowledged while it stopped is there after.
+// Open-ended streams do not delay the shutdown, and every write that was acknowledged during the shutdown is
+// present afterward.
 func TestStopUnderLoadLosesNothing(t *testing.T) {
 	t.Parallel()
 	o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: slowElections}
@@ -129,7 +128,7 @@ func TestStopUnderLoadLosesNothing(t *testing.T) {
 			}
 		})
 	}
-	time.Sleep(300 * time.Millisecond) // some load, so that something is under way
+	time.Sleep(300 * time.Millisecond) // some load, so that requests are in flight
 	m.Stop()
 	all.Wait()
 	m = oracle.Start(t, oracle.UnderTest(t), o)

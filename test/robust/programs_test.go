@@ -23,8 +23,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// programs runs one client for each managed host of a cluster. Each client writes and watches there.
-// A call may fail only if its member was ended meanwhile. Nothing is tried again unseen.
+// programs runs one client for each managed host of a cluster. Each client writes and watches on its host. A
+// request may fail only if its member was stopped meanwhile. No request is retried silently.
 type programs struct {
 	t     *testing.T
 	hosts []*managed
@@ -40,7 +40,7 @@ type programs struct {
 	seen  []map[string]bool // by the watch at each host
 }
 
-// exported returns how programs connect that have the files of "kvctl cluster certificates --export".
+// exported returns the TLS configuration for the files of "kvctl cluster certificates --export".
 func exported(t *testing.T, dir string) *tls.Config {
 	t.Helper()
 	pair := testkit.Value(tls.LoadX509KeyPair(filepath.Join(dir, "root.crt"), filepath.Join(dir, "root.key")))(t)
@@ -67,7 +67,7 @@ func beginPrograms(t *testing.T, hosts []*managed, files *tls.Config) *programs 
 	return p
 }
 
-// connection is a program's connection to a host, by the files that it has had.
+// connection is a client's connection to a host, with the certificate files that the client had at the time.
 type connection struct {
 	*grpc.ClientConn
 	by *tls.Config
@@ -130,8 +130,8 @@ func (p *programs) put(c *connection, key string) error {
 	}
 }
 
-// watch follows all programs' keys, from where it was if the member was ended, or has sent away a
-// connection whose certificate the program has replaced.
+// watch watches the keys of all clients. It resumes if the member was stopped, or has closed a connection
+// whose certificate the client has replaced.
 func (p *programs) watch(ctx context.Context, at int) {
 	host, last := p.hosts[at], int64(0)
 	for ctx.Err() == nil {
@@ -165,7 +165,7 @@ func (p *programs) follow(ctx context.Context, c *connection, at int, last *int6
 		p.mu.Lock()
 		for _, e := range r.Events {
 			if e.Type != mvccpb.Event_PUT || e.Kv.ModRevision <= *last || p.seen[at][string(e.Kv.Key)] {
-				p.t.Errorf("the watch at %s is told %v after revision %d", p.hosts[at].Name, e, *last)
+				p.t.Errorf("the watch at %s receives %v after revision %d", p.hosts[at].Name, e, *last)
 			}
 			*last, p.seen[at][string(e.Kv.Key)] = e.Kv.ModRevision, true
 		}
@@ -173,7 +173,7 @@ func (p *programs) follow(ctx context.Context, c *connection, at int, last *int6
 	}
 }
 
-// missing returns how many acknowledged writes are not in what somebody has seen.
+// missing returns how many acknowledged writes are not in seen.
 func (p *programs) missing(seen map[string]bool) (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -185,7 +185,7 @@ func (p *programs) missing(seen map[string]bool) (n int) {
 	return n
 }
 
-// finish ends the programs, and wants each acknowledged write to be at each member and in each watch.
+// finish stops the clients, and checks that each acknowledged write is on each member and in each watch.
 func (p *programs) finish() {
 	p.t.Helper()
 	p.stop()
@@ -214,7 +214,7 @@ func (p *programs) finish() {
 	p.t.Logf("%d acknowledged writes", len(p.acked))
 }
 
-// waitWrites waits until each program has written some more.
+// waitWrites waits until each client has completed more writes.
 func (p *programs) waitWrites() {
 	p.t.Helper()
 	count := func() int { p.mu.Lock(); defer p.mu.Unlock(); return len(p.acked) }

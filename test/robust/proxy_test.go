@@ -21,8 +21,8 @@ const (
 	proxyStreams  = 100 // that they are spread over
 )
 
-// TestWatchersThroughAProxyGetEachEventOnce kills and restarts each
-// member in turn, with one of either kind in the cluster, while somebody writes.
+// TestWatchersThroughAProxyGetEachEventOnce kills and restarts each member of a mixed cluster in turn, while
+// a client writes.
 func TestWatchersThroughAProxyGetEachEventOnce(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t), oracle.Kvd(t), oracle.Etcd(t)}, oracle.ClusterOptions{})
 	p := oracle.Start(t, oracle.Kvd(t), oracle.Options{
@@ -183,7 +183,7 @@ func lastWrite(t *testing.T, p *oracle.Member) int64 {
 	}
 }
 
-// history are all revisions of the key up to one, as a member tells them itself.
+// history returns all revisions of the key up to last, read directly from a member.
 func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)

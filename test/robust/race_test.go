@@ -47,7 +47,7 @@ func TestCompareAndPutLosesNoIncrement(t *testing.T) {
 	}
 }
 
-// count tries to add one, and tells whether it was the first to.
+// count tries to increment the counter, and reports whether it won the race.
 func count(ctx context.Context, keys pb.KVClient, known *atomic.Int64) (counted bool, err error) {
 	key, floor := []byte("count"), known.Load()
 	r, err := keys.Range(ctx, &pb.RangeRequest{Key: key, Limit: 1})

@@ -21,7 +21,7 @@ func TestARestoreChecksTheFreeSpaceBeforeItChangesAnything(t *testing.T) {
 	h.Stop()
 	before := testkit.Read(t, h.ConfigFile)
 
-	resize("100m") // The old WAL leaves no room for a new one.
+	resize("100m") // The old WAL leaves no space for a new one.
 	said, err := h.TryKvdCluster("recover", "--from="+snapshot)
 	if err == nil || testkit.Read(t, h.ConfigFile) != before {
 		t.Fatalf("the command must fail and leave the configuration unchanged: %v\n%s", err, said)

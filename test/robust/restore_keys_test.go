@@ -39,7 +39,7 @@ func awaitRevision(t *testing.T, dir, kind string, revision int64) {
 	})
 }
 
-// TestKeysAreRestoredIntoEtcd, by TLS and within limits of its own.
+// The restore uses TLS and stays within etcd's request limits.
 func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	t.Parallel()
 	kvd, dir := oracle.Kvd(t), t.TempDir()
@@ -62,7 +62,7 @@ func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	testkit.Value(client.Revoke(t.Context(), leases[0]))(t)
 	args := []string{"restore", "file://" + dir, "--before=deleted app/", "--prefix=app/", "--into=" + secure, "--yes"}
 	if _, err := runWith(kvd, nil, args...); err == nil || !strings.Contains(err.Error(), "certificate") || !strings.Contains(err.Error(), "--cacert") {
-		t.Errorf("without the authority: %v", err)
+		t.Errorf("without the CA: %v", err)
 	}
 	args = append(args, "--cacert="+filepath.Join(m.DataDir, "fixtures", "client", "cert.pem"))
 	if out, err := runWith(kvd, nil, args...); err != nil || !strings.Contains(string(out), "Put back 199 keys") || !strings.Contains(string(out), "1 whose lease has ended") {
@@ -107,7 +107,7 @@ func TestHowFastKeysAreBack(t *testing.T) {
 	accident := commitAll(t, client, 1, 1, func(int) clientv3.Op { return clientv3.OpDelete("/registry/secrets/", clientv3.WithPrefix()) })
 	testkit.Value(client.Compact(t.Context(), accident, clientv3.WithCompactPhysical()))(t) // as Kubernetes does
 	awaitRevision(t, dir, "log", commitAll(t, client, 1, 1, func(int) clientv3.Op { return clientv3.OpPut("later", "x") }))
-	testkit.Eventually(t, "no snapshot is under way", func() bool {
+	testkit.Eventually(t, "no snapshot is in progress", func() bool {
 		writing, _ := filepath.Glob(dir + "/*/.writing-*")
 		return len(writing) == 0
 	})

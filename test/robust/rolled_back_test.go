@@ -66,7 +66,7 @@ func TestForgottenHostExitsAfterACompaction(t *testing.T) {
 	}
 	conn := c.dial(0)
 	defer conn.Close()
-	for range 5 { // Entries that leave the revision unchanged keep the two histories plausible.
+	for range 5 { // Entries that leave the revision unchanged keep the diverged data plausible.
 		revision := c.putKeys(0, "second", 4)
 		testkit.Retry(t, "a compaction", func(ctx context.Context) error {
 			_, err := pb.NewKVClient(conn).Compact(ctx, &pb.CompactionRequest{Revision: revision})

@@ -21,7 +21,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// rotationState is how far the exchange of the authority is, by the keys on the first host.
+// rotationState is the progress of a CA rotation, according to the keys on the first host.
 type rotationState struct {
 	Step             string
 	Members, Clients []struct{}
@@ -57,7 +57,8 @@ func moveLeader(hosts []*managed, next *managed) {
 	})
 }
 
-// setCertificateLife has all certificates live for some time from now on, and returns when the last of them ends.
+// setCertificateLife sets the lifetime of all certificates from now on, and returns when the last of them
+// expires.
 func setCertificateLife(hosts []*managed, files *tls.Config, life time.Duration) (end time.Time) {
 	holder := hosts[0]
 	t := holder.t
@@ -72,7 +73,7 @@ func setCertificateLife(hosts []*managed, files *tls.Config, life time.Duration)
 			defer conn.Close()
 			shown := conn.ConnectionState().PeerCertificates[0]
 			if lives := shown.NotAfter.Sub(shown.NotBefore) - time.Minute; (lives - life).Abs() > time.Second { // a minute is for clocks that are off
-				return fmt.Errorf("%s shows a certificate that lives for %v", h.Name, lives)
+				return fmt.Errorf("%s presents a certificate that is valid for %v", h.Name, lives)
 			}
 			if shown.NotAfter.After(end) {
 				end = shown.NotAfter
@@ -83,9 +84,9 @@ func setCertificateLife(hosts []*managed, files *tls.Config, life time.Duration)
 	return end
 }
 
-// TestNoRequestFailsDuringRenewalAndCARotation has programs call a cluster whose certificates live for
-// less than a minute, and are renewed. Then the authority is exchanged: at each step of that one member is
-// killed, and then the first of those that hold the keys. Programs go on until the first certificates have ended.
+// Clients use a cluster whose certificates are valid for less than a minute, and are renewed. Then the CA is
+// rotated. One member is killed at each step of the rotation, and then the first signer. The clients continue
+// until the first certificates have expired.
 func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := newManagedCluster(t)
@@ -126,7 +127,7 @@ func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 			return nil
 		})
 	}()
-	follow("replacing 1 2") // the one before is trusted for programs alone
+	follow("replacing 1 2") // the previous CA is trusted only for clients
 	if err := <-done; err != nil {
 		t.Error(err)
 	}

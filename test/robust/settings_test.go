@@ -109,7 +109,7 @@ func TestMembersWhoseOptionsAllDifferHaveTheSameState(t *testing.T) {
 		racers.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 			defer cancel()
-			client.MemberAddAsLearner(ctx, []string{url}) // the lists tell what was accepted
+			client.MemberAddAsLearner(ctx, []string{url}) // the lists show what was accepted
 		})
 	}
 	racers.Wait()

@@ -10,11 +10,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// epoch is how long faults go on before all is judged.
+// epoch is how long faults are injected before the results are checked.
 const epoch = time.Minute
 
-// TestSoak has one cluster of five meet faults at random until the time that
-// KVD_ROBUST_SOAK gives is over.
+// TestSoak injects random faults into one cluster of five members for the duration in KVD_ROBUST_SOAK.
 func TestSoak(t *testing.T) {
 	text := os.Getenv("KVD_ROBUST_SOAK")
 	if text == "" {

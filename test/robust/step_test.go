@@ -13,8 +13,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// A record is a key as it must be. A zero create or mod is not known: nobody
-// was told.
+// A record is the expected state of a key. A zero create or mod revision is unknown, because the write was
+// not acknowledged.
 type record struct {
 	value       string
 	create, mod int64
@@ -35,7 +35,8 @@ type put struct {
 	lease      int64
 }
 
-// keysOfAWriter is how many keys a writer has; nobody else writes them, so its steps are their history.
+// keysOfAWriter is the number of keys per writer. No other client writes them, so the writer's steps are
+// their history.
 const keysOfAWriter = 8
 
 // choose makes a writer's next step. Every value is written once only.
@@ -106,13 +107,13 @@ func (p put) request() *pb.PutRequest {
 	return &pb.PutRequest{Key: []byte(p.key), Value: []byte(p.value), Lease: p.lease}
 }
 
-// empty tells whether there is nothing to ask for.
+// empty reports whether the step has no operations.
 func (s step) empty() bool {
 	return len(s.puts) == 0 && len(s.dels) == 0 && s.grant == 0 && s.revoke == 0
 }
 
-// after returns what a writer's keys are once the step was done at a revision,
-// or at one that nobody was told if it is zero, and the events it makes.
+// after returns a writer's keys after the step was applied at a revision, and the step's events. The revision
+// is zero if it is unknown.
 func (s step) after(keys map[string]record, revision int64) (then map[string]record, events []string) {
 	then = maps.Clone(keys)
 	for _, p := range s.puts {
@@ -152,8 +153,7 @@ func (s step) leasesAfter(leases []int64) []int64 {
 	return then
 }
 
-// A writer sends one step after the other. What it knows of its keys follows
-// from the answers alone.
+// A writer sends one step at a time. It knows the state of its keys only from the responses.
 type writer struct {
 	*rand.Rand
 	prefix string

@@ -48,12 +48,12 @@ func (c *cluster) setLeader(i int, yes bool) {
 type disk struct {
 	dir   string
 	smash func() // from now on writes of new blocks fail
-	mend  func() // as if nothing had been; nobody has files open
+	mend  func() // undoes the fault; no process has files open
 	says  []string
 }
 
-// A member whose disk fails must stop: it cannot know what it has. The others
-// go on, whoever led, and it comes back when the disk does.
+// A member whose disk fails must exit, because it cannot know what is durable. The others continue, whichever
+// member was the leader, and the member returns when its disk does.
 func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 	for name, make := range map[string]func(t *testing.T) disk{
 		"it is full":    fullDisk,
@@ -83,8 +83,7 @@ func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 	}
 }
 
-// waitFailure waits until a member has ended by itself, which must be a failure
-// and said in words.
+// waitFailure waits until a member exits, which it must do with a failure status and an explanation.
 func (c *cluster) waitFailure(i int, says []string) {
 	c.t.Helper()
 	m := c.members[i].Member
@@ -177,7 +176,7 @@ func loopDisk(t *testing.T) (dir, image string) {
 	return dir, image
 }
 
-// fillDisk writes a file until the file system has no room any more.
+// fillDisk writes a file until the file system is full.
 func fillDisk(t *testing.T, path string) {
 	t.Helper()
 	f := testkit.Value(os.Create(path))(t)

@@ -17,8 +17,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// Clients vanish in the middle of their streams. Nothing of them may stay
-// behind, and nobody else may notice.
+// Clients vanish in the middle of their streams. Nothing may leak, and other clients must be unaffected.
 func TestBrokenStreamsLeaveNothingBehind(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})

@@ -107,7 +107,7 @@ func TestCheckerFindsInjectedViolations(t *testing.T) {
 	}
 }
 
-// What a watcher must not be told is noticed.
+// The observer detects events that a watcher must not receive.
 func TestObserverFindsViolations(t *testing.T) {
 	events := func(revisions ...int64) *pb.WatchResponse {
 		r := &pb.WatchResponse{Header: &pb.ResponseHeader{Revision: revisions[len(revisions)-1]}}

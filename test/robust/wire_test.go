@@ -50,8 +50,7 @@ const inFlight = 2000
 
 func newWire() *wire { return &wire{random: rand.New(rand.NewPCG(0, 0)), ends: map[[4]byte]*end{}} }
 
-// seed makes the wire's choices those of a seed. Which packets they meet is
-// for the kernel's timing to say.
+// seed seeds the wire's random choices. Which packets they affect depends on the kernel's timing.
 func (w *wire) seed(seed uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// plainConfig is what an administrator adds to the configuration of a member that is set up by hand. $N is
-// its number.
+// plainConfig is what an administrator adds to the configuration of a manually configured member. $N is the
+// member's number.
 const plainConfig = `
 name = "kvd$N"
 initial-cluster = "kvd1=http://10.78.0.1:2380,kvd2=http://10.78.0.2:2380,kvd3=http://10.78.0.3:2380"
@@ -17,8 +17,8 @@ advertise-client-urls = "http://10.78.0.$N:2379"
 allow-insecure-listen = true
 `
 
-// adoptAuthority sets up a cluster of three hosts by hand, in plain text, and turns it into one that makes its
-// certificates, as docs/guides/tls.md says. Each command restarts the member of its host while a program writes.
+// adoptAuthority configures a plaintext cluster of three hosts manually, and moves it to the built-in CA, as
+// docs/guides/tls.md describes. Each command restarts the member on its host while a client writes.
 func adoptAuthority(one, two, three *host) {
 	all := hostGroup{one, two, three}
 	all.step("a cluster that was set up by hand gets an authority while it serves", func() {

@@ -1,8 +1,8 @@
 package system
 
-// checkBackupVerification lets the service send a continuous backup to a directory, as docs/guides/backup.md says,
-// and restore it by itself: with the rights, the walls and the limits of its unit, and the memory of a
-// small host.
+// checkBackupVerification makes the service send a continuous backup to a directory, as docs/guides/backup.md
+// describes, and verify it with an automatic restore. That restore runs with the privileges, sandbox and
+// limits of the unit, and the memory of a small host.
 func (h *host) checkBackupVerification() {
 	h.run("install -d -o kvd -g kvd /mnt/backup/kvd")
 	h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\nMemoryMax=256M\n")

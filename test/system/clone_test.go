@@ -16,7 +16,7 @@ import (
 
 const nobody = 65534
 
-// serves runs a member of programs that lie in bin, puts a key and gets it.
+// serves runs a member with the binaries in bin, puts a key and gets it.
 func serves(t *testing.T, bin string) {
 	t.Helper()
 	m := oracle.Start(t, oracle.Binary{Name: "kvd", Path: filepath.Join(bin, "kvd")}, oracle.Options{})
@@ -40,8 +40,7 @@ func TestPackagedBinariesServe(t *testing.T) {
 	serves(t, filepath.Join(rpm, "usr/bin"))
 }
 
-// TestCloneBuildsAndInstallsWorkingBinaries is what somebody does who has the address of
-// the repository: clone, make, make install, here without being root.
+// TestCloneBuildsAndInstallsWorkingBinaries runs git clone, make and make install as an unprivileged user.
 func TestCloneBuildsAndInstallsWorkingBinaries(t *testing.T) {
 	t.Parallel()
 	packageDir(t) // it takes a minute, and belongs to the tests of what is handed out
@@ -64,7 +63,7 @@ func TestCloneBuildsAndInstallsWorkingBinaries(t *testing.T) {
 		t.Fatalf("%v\n%s", err, out)
 	}
 
-	// "go install" makes the same, whatever the linker was told of version and commit.
+	// "go install" builds equivalent binaries, although it passes no version and commit to the linker.
 	plain := exec.CommandContext(t.Context(), "go", "install", "./cmd/kvd")
 	plain.Dir = clone
 	plain.Env = append(os.Environ(), "GOBIN="+base, "CGO_ENABLED=0", "GOFLAGS=-trimpath -buildvcs=false "+os.Getenv("BUILDFLAGS"))

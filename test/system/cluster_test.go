@@ -43,9 +43,9 @@ func on(hosts ...string) string {
 	return strings.Join(urls, ",") + " --cacert=/etc/kvd/tls/tls.crt"
 }
 
-// TestClusterOfHostsSurvivesUpgradeAndReconfiguration is three hosts on a bridge: upgraded one after the other
-// while a client writes, and one of them powered off and on again. Then they forget kvd, and
-// are a cluster in plain text that gets an authority. Then three commands make a cluster of them.
+// Three hosts on a bridge are upgraded one at a time while a client writes, and one is powered off and on.
+// Then they are wiped, and form a plaintext cluster that adopts the built-in CA. Finally, three commands form
+// a new cluster from them.
 func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 	t.Parallel()
 	p, net := fixtures(t), oracle.NewNetwork(t)
@@ -110,7 +110,7 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 		two.expect("kvd member rejoin --dry-run --cacert=/etc/kvd/tls/tls.crt", before)
 		two.run("kvd member rejoin --yes --cacert=/etc/kvd/tls/tls.crt")
 		two.run("systemctl start kvd")
-		// It is a learner, which answers nobody, until it has the data.
+		// The member is a learner, which serves no clients, until it has the data.
 		two.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up")
 		two.waitFor("kvctl get while", "away")
 		two.expect("ls -d /var/lib/kvd/member.bad-*", "/var/lib/kvd/member.bad-")

@@ -22,7 +22,8 @@ func (h *host) wipe() {
 	h.expectNot("ls -A /var/lib/kvd || true", "member", "tls", "authority")
 }
 
-// installAndRun installs kvd and runs the one command that makes the host a member. Nobody answers a question.
+// installAndRun installs kvd and runs the one command that makes the host a member, without any interactive
+// input.
 func (h *host) installAndRun(command string, parts ...string) string {
 	h.t.Helper()
 	p := fixtures(h.t)
@@ -139,7 +140,7 @@ func (h *host) sealingRecipe() (commands []string, edited string) {
 	return commands, edited
 }
 
-// sealKeys types the commands that seal the keys of the cluster's authority, and returns the secret in base64.
+// sealKeys runs the commands that seal the CA keys, and returns the secret in base64.
 func (h *host) sealKeys() string {
 	h.t.Helper()
 	commands, edited := h.sealingRecipe()
@@ -176,8 +177,8 @@ func (h *host) copySealedKeys(lost *host, secret string) {
 	h.expectNot("cat /var/lib/kvd/authority/keys", "PRIVATE KEY")
 }
 
-// certify has an authority of openssl sign the cluster's by the line that kvctl prints. curl, which trusts
-// that authority alone, believes the member at an address then.
+// certify signs the cluster's CA with an OpenSSL CA, using the command that kvctl prints. curl, which trusts
+// only that parent CA, must then accept the member at the address.
 func (h *host) certify(address string) {
 	h.t.Helper()
 	h.run(`openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 30 -subj '/O=Example/CN=Example Corp' -keyout company.key -out company.crt`)

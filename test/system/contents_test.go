@@ -45,7 +45,7 @@ var files = []struct{ both, deb, rpm string }{
 	{both: `-rw-r--r-- root:root /usr/share/fish/vendor_completions\.d/(kvd|kvctl)\.fish`},
 	{both: `-rw-r--r-- root:root /usr/share/kvd/prometheus/kvd\.rules\.yml`},
 	{both: `-rw-r--r-- root:root /usr/share/kvd/grafana/kvd\.json`},
-	{rpm: `drwxr-xr-x root:root /usr/share/kvd/reserved/(member|proxy)`}, // a deb's are looked at by themselves
+	{rpm: `drwxr-xr-x root:root /usr/share/kvd/reserved/(member|proxy)`}, // a deb's are checked separately
 	{deb: `-rw-r--r-- root:root /usr/share/doc/kvd/copyright`, rpm: `-rw-r--r-- root:root /usr/share/licenses/kvd/LICENSE`},
 	{deb: `-rw-r--r-- root:root /usr/share/doc/kvd/changelog\.Debian\.gz`, rpm: `-rw-r--r-- root:root /usr/share/doc/kvd/CHANGELOG\.md`},
 	{deb: `-rw-r--r-- root:root /usr/share/doc/kvd/changelog\.gz`},
@@ -134,8 +134,8 @@ func TestPackagesContainExactlyTheExpectedFiles(t *testing.T) {
 	}
 }
 
-// TestConfigurationFilesAreMarkedAsSuch: what is packed is the sample, of which
-// internal/config shows that it has every option, commented out.
+// The packaged file is the sample configuration. The tests of internal/config check that it has every option,
+// commented out.
 func TestConfigurationFilesAreMarkedAsSuch(t *testing.T) {
 	t.Parallel()
 	deb, rpm := unpack(t, runtime.GOARCH)
@@ -188,9 +188,9 @@ func TestBinariesAreStaticPIEsWithTheRightVersion(t *testing.T) {
 			}
 			wantLines(t, settings, "-buildmode=pie", "-trimpath=true", "CGO_ENABLED=0", "GOARCH="+debian)
 			if file, err := elf.NewFile(bytes.NewReader(program)); err != nil || file.Type != elf.ET_DYN {
-				t.Errorf("%s for %s is no position-independent program: %v", name, debian, err)
+				t.Errorf("%s for %s is not a position-independent executable: %v", name, debian, err)
 			} else if libraries, err := file.ImportedLibraries(); err != nil || len(libraries) > 0 {
-				t.Errorf("%s for %s wants libraries: %q, %v", name, debian, libraries, err)
+				t.Errorf("%s for %s needs libraries: %q, %v", name, debian, libraries, err)
 			}
 			if !bytes.Contains(program, []byte(version)) {
 				t.Errorf("%s for %s does not know version %s", name, debian, version)
@@ -206,8 +206,7 @@ func TestBinariesAreStaticPIEsWithTheRightVersion(t *testing.T) {
 	}
 }
 
-// TestManPagesAndCompletionsAreOfThisVersion asks the programs that are packed,
-// and the shells that are there.
+// TestManPagesAndCompletionsAreOfThisVersion uses the packaged binaries and the installed shells.
 func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 	t.Parallel()
 	deb, _ := unpack(t, runtime.GOARCH)

@@ -111,8 +111,7 @@ func configureTree(root string) error {
 	return os.WriteFile(filepath.Join(root, "etc/hosts"), []byte(hosts), 0o644)
 }
 
-// olderVersion is that of the packages from which hosts upgrade: the oldest that the
-// Makefile knows, as they were.
+// olderVersion is the version of the packages from which hosts upgrade: the oldest that the Makefile builds.
 const olderVersion = "0.1.0-dev"
 
 // packages are what the tests install, in one directory.

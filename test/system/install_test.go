@@ -77,8 +77,7 @@ func TestDebInstallsAsDocumented(t *testing.T) {
 	h.expect("test -e /etc/kvd || test -e /var/lib/kvd || test -e /usr/bin/kvd || echo gone", "gone")
 }
 
-// TestRPMInstallsAsDocumented is the same with the other package: installed,
-// upgraded and removed.
+// TestRPMInstallsAsDocumented does the same with the rpm: it installs, upgrades and removes it.
 func TestRPMInstallsAsDocumented(t *testing.T) {
 	t.Parallel()
 	all := blocks(t, withRPM)
@@ -86,7 +85,7 @@ func TestRPMInstallsAsDocumented(t *testing.T) {
 		t.Fatalf("%d blocks are marked", len(all))
 	}
 	h := newHost(t, "redhat")
-	// A Debian's rpm wants to be told that it is meant, and knows none of what is installed.
+	// On Debian, rpm must be forced to install, and does not know the installed packages.
 	h.write("/usr/local/sbin/rpm", "#!/bin/sh\nexec /usr/bin/rpm --nodeps --force-debian \"$@\"\n")
 	h.run("chmod +x /usr/local/sbin/rpm; ln -s /packages/previous /root/dist")
 	block := func(text string) { h.run("PATH=/usr/local/sbin:$PATH; " + text) }

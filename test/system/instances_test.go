@@ -16,7 +16,7 @@ initial-advertise-peer-urls = "http://127.0.0.1:%[3]d"
 `, name, port, port+1)
 }
 
-// TestUnitInstancesAreSeparateMembers is kvd@.service, beside kvd.service.
+// TestUnitInstancesAreSeparateMembers runs kvd@.service beside kvd.service.
 func TestUnitInstancesAreSeparateMembers(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "instances")
@@ -77,7 +77,7 @@ func TestUnitInstancesAreSeparateMembers(t *testing.T) {
 		}
 		h.expect("systemctl status kvd@west || true", "status=78/CONFIG")
 		h.waitFor("journalctl -u kvd@west -n 20 --catalog", "/etc/kvd/west.toml:", "tls.key", "LoadCredential=", "systemd does not retry")
-		// Whoever asks at a terminal is not the service.
+		// A command that is run from a terminal is not the service.
 		h.expect("kvd config check --config-file=/etc/kvd/west.toml", "only the service can read", "the configuration is valid")
 		h.run("cat /root/good.toml >/etc/kvd/west.toml; systemctl start kvd@west")
 	})
@@ -87,7 +87,7 @@ func TestUnitInstancesAreSeparateMembers(t *testing.T) {
 		main, east := h.property("kvd", "MainPID"), h.property("kvd@east", "MainPID")
 		h.run("apt-get install -y --reinstall " + p.deb)
 		if h.property("kvd", "MainPID") == main || h.property("kvd@east", "MainPID") == east || h.property("kvd@west", "MainPID") != "0" {
-			h.t.Error("not those that ran, and those alone, were restarted")
+			h.t.Error("the restarted instances differ from those that were running")
 		}
 		h.expect("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
 		h.run("apt-get remove -y kvd")

@@ -11,8 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// stubPrograms writes programs that say a version wherever kvd and kvctl are asked for
-// text.
+// stubPrograms writes stubs for kvd and kvctl that print a version in response to every command.
 func stubPrograms(t *testing.T, version string) string {
 	t.Helper()
 	bin := t.TempDir()

@@ -19,9 +19,9 @@ func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
 		h.run("dpkg --configure -a")
 		whole()
 	})
-	// apt would not look where this test puts its own programs.
+	// By default, apt does not search the directory of this test's stubs.
 	const apt = "apt-get -o DPkg::Path=/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin install -y "
-	// A program that the scripts call hangs, and all is killed.
+	// A command that the scripts call hangs, and the whole installation is killed.
 	killed := func(install string) {
 		h.t.Helper()
 		h.write("/usr/local/sbin/systemd-sysusers", "#!/bin/sh\ntouch /root/there\nexec sleep 600\n")
@@ -59,7 +59,7 @@ func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
 	})
 }
 
-// TestTheTimerSavesSnapshots is the backup unit, started by its timer.
+// TestTheTimerSavesSnapshots starts the backup unit through its timer.
 func TestTheTimerSavesSnapshots(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "backup")
@@ -83,8 +83,8 @@ func TestTheTimerSavesSnapshots(t *testing.T) {
 	})
 }
 
-// TestTheRPMRunsItsScripts installs, upgrades and removes with rpm. The host is a
-// Debian, so rpm is told to ask nobody for dependencies.
+// TestTheRPMRunsItsScripts installs, upgrades and removes the package with rpm. The host runs Debian, so rpm
+// skips the dependency check.
 func TestTheRPMRunsItsScripts(t *testing.T) {
 	t.Parallel()
 	p := fixtures(t)

@@ -27,7 +27,7 @@ func (h *host) serve() {
 	h.run("systemctl start kvd")
 }
 
-// notices are what kvd has told systemd since it was last asked to log them.
+// notices returns the notifications that kvd has sent to systemd since their logging was last enabled.
 func (h *host) notices() []string {
 	h.t.Helper()
 	var all []string
@@ -39,8 +39,7 @@ func (h *host) notices() []string {
 	return all
 }
 
-// inOrder checks that each part is in one of the lines behind that of the part
-// before.
+// inOrder checks that the parts appear in the lines in the given order.
 func inOrder(t *testing.T, lines []string, parts ...string) {
 	t.Helper()
 	next := 0
@@ -55,7 +54,7 @@ func inOrder(t *testing.T, lines []string, parts ...string) {
 	}
 }
 
-// TestThePackageFromInstallationToPurge is the life of one member on one host.
+// TestThePackageFromInstallationToPurge follows one member on one host through its whole life cycle.
 func TestThePackageFromInstallationToPurge(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "kvd1")

@@ -166,7 +166,7 @@ ETCD_ADVERTISE_CLIENT_URLS=http://10.0.0.3:2379
 ETCD_QUOTA_BACKEND_BYTES=8388608
 `
 
-// lossesBesideEtcd lets etcd be the third member of a cluster by hand, and then kvd again.
+// lossesBesideEtcd makes etcd the third member of a manually configured cluster, and then kvd again.
 func lossesBesideEtcd(s *site) {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	s.hosts.step("a member of etcd loses its data", func() {
@@ -228,7 +228,8 @@ func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site 
 	return s
 }
 
-// checkServing wants one healthy cluster of three that takes a write, and has all that it took before.
+// checkServing checks for one healthy cluster of three members that accepts a write and has all earlier
+// writes.
 func (s *site) checkServing() {
 	s.hosts[0].t.Helper()
 	s.hosts[0].waitFor("kvctl status --command-timeout=2s", "healthy: 3 of 3 voters are up")

@@ -18,8 +18,7 @@ cat /told
 	wantAbsent(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
 }
 
-// Debian has either program of systemd also by itself, and one may be there without
-// the other.
+// Debian also packages each of systemd's two commands separately, so one may be installed without the other.
 func TestPackageDependsOnTheCommandsOfPostinst(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `

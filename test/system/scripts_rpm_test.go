@@ -5,8 +5,7 @@ import (
 	"testing"
 )
 
-// byRPM are functions of the scripts. This machine is a Debian, so rpm is told to
-// ask nobody for dependencies.
+// byRPM defines shell functions for the scripts. This machine runs Debian, so rpm skips the dependency check.
 const byRPM = `
 rpm() { command rpm "$@" --nodeps --force-debian; }
 # links: what is enabled.
@@ -25,7 +24,7 @@ cat /told
 	wantAbsent(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
 }
 
-// An older version enabled them for sockets.target alone.
+// An older version enabled the sockets only for sockets.target.
 func TestRPMUpgradeMakesTheServiceWantItsSockets(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`

@@ -37,9 +37,9 @@ func findPackage(t *testing.T, pattern string) string {
 	return found[0]
 }
 
-// setup makes the root that a script runs in: this machine's, below a layer in
-// memory, which is also below /changed. systemctl is one that only says what it was told,
-// into /told; the units of /running run.
+// setup creates the root directory for a script: this machine's root under an in-memory overlay, whose upper
+// layer is also at /changed. systemctl is a stub that logs its arguments to /told, and reports the units in
+// /running as active.
 const setup = `
 set -eu
 mount --make-rprivate /
@@ -97,7 +97,7 @@ state() {
 }
 `
 
-// slim is the deb without its programs and pages, which take most of the time of unpacking it.
+// slim is the deb without its binaries and man pages, which take most of the time to unpack.
 var slim = sync.OnceValues(func() (string, error) {
 	path := filepath.Join(workdir, "slim.deb")
 	out, err := exec.Command("sh", "-euc", `

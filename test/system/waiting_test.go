@@ -2,8 +2,7 @@ package system
 
 import "testing"
 
-// TestMinimalHostDoesNotStall has no file of hosts, and a member whose cluster is not
-// there yet.
+// The host has no /etc/hosts, and the member's cluster does not exist yet.
 func TestMinimalHostDoesNotStall(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "minimal")

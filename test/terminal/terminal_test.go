@@ -79,7 +79,7 @@ func TestUserPasswordIsPromptedFor(t *testing.T) {
 	if text := s.mustEnd(); !strings.Contains(text, "1 created") || strings.Contains(text, "geheim") {
 		t.Errorf("on the screen:\n%q", text)
 	}
-	// Who does not say who asks is told how to.
+	// A client without credentials gets instructions.
 	s = open(t, kvctl, 80, "get", "a", "--endpoints", m.ClientURL)
 	if code, text := s.end(); code == 0 || !strings.Contains(text, "use --user") {
 		t.Errorf("exit code %d:\n%q", code, text)

@@ -20,7 +20,7 @@ import (
 // grpcJS is the version of the client for Node.js that calls a member.
 const grpcJS = "@grpc/grpc-js@1.14.0"
 
-// TestClientsInOtherLanguages call a member, each where its program is installed.
+// TestClientsInOtherLanguages runs each client that is installed against a member.
 func TestClientsInOtherLanguages(t *testing.T) {
 	member := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	t.Run("curl", func(t *testing.T) { callByCurl(t, member) })

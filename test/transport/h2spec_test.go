@@ -61,9 +61,9 @@ func (p *page) Run() (finished bool) {
 func (*page) Cancel() {}
 func (*page) Free()   {}
 
-// TestConformsToTheSpecification of HTTP/2 and HPACK, by all cases of h2spec, the strict ones
-// included. It says on the standard output what it tries. Where a busy machine had the answer overtake
-// what a case says before it, later answers are tried.
+// TestConformsToTheSpecification runs all of h2spec's HTTP/2 and HPACK cases, including the strict ones.
+// h2spec prints the cases to standard output. If a busy machine lets a response overtake a case's earlier
+// frames, the test retries with delayed responses.
 func TestConformsToTheSpecification(t *testing.T) {
 	for name, secure := range transports(t) {
 		t.Run(name, func(t *testing.T) {
@@ -72,7 +72,7 @@ func TestConformsToTheSpecification(t *testing.T) {
 				conforms, err = conformance(t, secure, after)
 			}
 			if err != nil || !conforms {
-				t.Errorf("h2spec finds faults, which it has told above; error: %v", err)
+				t.Errorf("h2spec has found the violations above; error: %v", err)
 			}
 		})
 	}

@@ -26,7 +26,7 @@ const (
 	mostOfAll         = 150 << 20
 )
 
-// TestIdleConnectionsTakeLittleMemory of a member, once each has asked something.
+// TestIdleConnectionsTakeLittleMemory measures a member after each connection has sent one request.
 func TestIdleConnectionsTakeLittleMemory(t *testing.T) {
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil || files.Cur < mostConnections+1000 {

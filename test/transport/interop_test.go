@@ -35,8 +35,8 @@ func (headers) Method() string                    { return "" }
 func (h headers) SendHeader(md metadata.MD) error { return h.SetHeader(md) }
 func (h headers) SetTrailer(md metadata.MD) error { h.Stream.SetTrailer(md); return nil }
 
-// testService is that of gRPC's interoperability tests. Calls of one message are served as
-// such or, as only streams can have metadata in their answers, as streams.
+// testService implements the service of gRPC's interoperability tests. Unary methods are served as such or,
+// because only streams can have response metadata, as streams.
 func testService(metadata bool) rpc.Handlers {
 	handlers, service := rpc.Handlers{}, interop.NewTestServer()
 	name := func(method string) string { return "/" + testgrpc.TestService_ServiceDesc.ServiceName + "/" + method }
@@ -88,9 +88,8 @@ func serve(t *testing.T, handlers rpc.Handlers, secure *tls.Config) string {
 	return address
 }
 
-// TestInteroperability plays the cases of gRPC's own interoperability tests that a server
-// without their load balancers and identity services can answer. A case that fails ends the
-// process, and says why.
+// TestInteroperability runs those of gRPC's interoperability cases that need no load balancer or identity
+// service. A failing case prints the reason and exits the process.
 func TestInteroperability(t *testing.T) {
 	for name, secure := range transports(t) {
 		for kind, withMetadata := range map[string]bool{"calls": false, "calls with metadata": true} {

@@ -13,7 +13,7 @@ import (
 	"github.com/chromedp/chromedp"
 )
 
-// worstContrast is the lowest ratio of a text's luminance to that of what lies behind it, as WCAG defines it.
+// worstContrast computes the lowest WCAG contrast ratio between any text and its background.
 const worstContrast = `(() => {
 	const luminance = colour => colour.match(/[\d.]+/g).slice(0, 3).map(c => c / 255)
 		.map(c => c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4).reduce((sum, c, i) => sum + c * [0.2126, 0.7152, 0.0722][i], 0.05);

@@ -113,7 +113,7 @@ func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
 	b.must(chromedp.Do(ctx, steps...))
 }
 
-// open loads an address anew, even if only its fragment is another.
+// open reloads the page at an address, even if only the fragment differs.
 func (b *tab) open(url string) {
 	b.t.Helper()
 	b.do(chromedp.Navigate("about:blank"), chromedp.Navigate(url))

@@ -36,7 +36,7 @@ func TestUIFollowsAClusterThatLosesQuorum(t *testing.T) {
 	m.enableUsers()
 	const root = "--user=root:rootsecret"
 
-	b.open(m.link()) // by the system user, who has no token for the other members
+	b.open(m.link()) // as the Unix user, which has no token for the other members
 	b.says(m, "healthy", root)
 	b.sees("#visitor", "root on m1")
 	b.sees("#members", " leader Version kvd ", "follower", "Lag none", " of 2.1 GB", members[2].Address())

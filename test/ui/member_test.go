@@ -17,7 +17,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// member is one of kvd with a local socket and a port for the page. Whoever runs the tests is root there.
+// member is a kvd member with a local socket and a port for the web UI. The user that runs the tests is
+// mapped to root.
 type member struct {
 	*oracle.Member
 	t            *testing.T
