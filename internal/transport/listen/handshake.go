@@ -137,7 +137,7 @@ func (l *tlsListener) handOver(c *conn) {
 	defer func() { <-l.slots }()
 	served, err := l.secure(c)
 	if err != nil {
-		closeGently(c)
+		c.closeGently()
 		return
 	}
 	if l.o.Credentials.isAnonymous(served) {
@@ -157,7 +157,7 @@ const lingerTimeout = 500 * time.Millisecond
 // closeGently closes a connection after giving the client time to read the TLS alert. Closing a
 // socket with unread input sends a TCP reset, which can discard the alert. Unread input is common,
 // because a TLS 1.3 client sends its first request before it learns that it was rejected.
-func closeGently(c *conn) {
+func (c *conn) closeGently() {
 	defer c.abort()
 	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
 		io.CopyN(io.Discard, c, 64<<10) //nolint:errcheck // best effort
@@ -176,7 +176,7 @@ func (l *tlsListener) secure(c *conn) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(l.ctx, l.o.HandshakeTimeout)
 	defer cancel()
 	if l.mixed {
-		if plain, err := peekPlain(ctx, c); err != nil || plain {
+		if plain, err := c.peekPlain(ctx); err != nil || plain {
 			return c, err
 		}
 	}
@@ -195,7 +195,7 @@ func (l *tlsListener) secure(c *conn) (net.Conn, error) {
 }
 
 // peekPlain reports whether the client's first byte shows that it is not using TLS.
-func peekPlain(ctx context.Context, c *conn) (bool, error) {
+func (c *conn) peekPlain(ctx context.Context) (bool, error) {
 	defer context.AfterFunc(ctx, c.abort)()
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {

@@ -213,7 +213,7 @@ func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 	cancel()
 	client, server := net.Pipe()
 	defer client.Close()
-	if _, err := peekPlain(closed, newConn(server, nil, nil)); !errors.Is(err, io.ErrClosedPipe) {
+	if _, err := newConn(server, nil, nil).peekPlain(closed); !errors.Is(err, io.ErrClosedPipe) {
 		t.Errorf("a silent client was not disconnected: %v", err)
 	}
 }

@@ -174,12 +174,12 @@ type exhaustedListener struct {
 	fails int
 }
 
-func (s *exhaustedListener) Accept() (net.Conn, error) {
-	if s.fails > 0 {
-		s.fails--
+func (l *exhaustedListener) Accept() (net.Conn, error) {
+	if l.fails > 0 {
+		l.fails--
 		return nil, &net.OpError{Op: "accept", Err: os.NewSyscallError("accept4", syscall.EMFILE)}
 	}
-	return s.Listener.Accept()
+	return l.Listener.Accept()
 }
 
 func TestAcceptRetriesWhenOutOfDescriptors(t *testing.T) {
