@@ -37,7 +37,9 @@ func openBackup(ctx context.Context, target, keyFile string) (*backup.History, e
 }
 
 func newRestoreCommand(t *tool) *cobra.Command {
-	f, point, live := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
+	f := &restoreFlags{}
+	point := &pointInTimeFlags{}
+	live := &liveFlags{}
 	cmd := &cobra.Command{
 		Use:   "restore <target> --data-dir {output dir} [options]",
 		Short: "Restores a continuous backup to a point in time, as a new member or into a running cluster",

@@ -207,7 +207,8 @@ func shortlist(found restore.Candidates) (all []candidate) {
 // reportFound prints the result of a search.
 func reportFound(to io.Writer, change restore.Change, found restore.Candidates) {
 	chosen := found.All[found.Chosen]
-	keys, what := fmt.Sprintf("%q", chosen.Key), "changed"
+	keys := fmt.Sprintf("%q", chosen.Key)
+	what := "changed"
 	if chosen.Changes > 1 {
 		keys = fmt.Sprintf("%d keys, starting with %s,", chosen.Changes, keys)
 	}

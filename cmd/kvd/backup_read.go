@@ -47,7 +47,8 @@ func runBackupRead(ctx context.Context, t *tool, point *pointInTimeFlags, target
 		if revision < 1 {
 			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision must be at least 1", point.at)
 		}
-		point.at, point.revision = "", revision
+		point.at = ""
+		point.revision = revision
 	}
 	if keep < 0 || keep > restore.MaxCacheTime {
 		return cli.Failf(cli.ExitBadArgs, "--backup-cache=%v: want a duration from 0 to %v", keep, restore.MaxCacheTime)

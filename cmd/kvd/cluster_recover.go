@@ -43,7 +43,8 @@ If this host has no cluster settings and no "backup" option, the new cluster's
 backup is written next to the --from location. To prevent that, set backup = [] first.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
-	o, point := newClusterOptions(), &pointInTimeFlags{}
+	o := newClusterOptions()
+	point := &pointInTimeFlags{}
 	var from, replace string
 	cmd := &cobra.Command{
 		Use:   "recover",

@@ -92,7 +92,8 @@ func (f *importFlags) read(args []string) (*config.Imported, error) {
 func (f *importFlags) writeOutput(t *tool, imported *config.Imported) error {
 	o := atomicfile.Options{Stdout: t.out, Mode: 0o644}
 	if imported.Secret {
-		o.Mode, o.Private = 0o600, true
+		o.Mode = 0o600
+		o.Private = true
 	}
 	to, err := atomicfile.Create(f.output, o)
 	if err != nil {

@@ -89,7 +89,8 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "snapshot restore requires exactly one argument")
 	}
-	bumped, marked := cmd.Flags().Changed("bump-revision"), cmd.Flags().Changed("mark-compacted")
+	bumped := cmd.Flags().Changed("bump-revision")
+	marked := cmd.Flags().Changed("mark-compacted")
 	switch {
 	case marked && !f.compacted && bumped && f.bump > 0, marked && f.compacted && bumped && f.bump == 0:
 		return cli.Failf(cli.ExitBadArgs, "--mark-compacted required if --bump-revision > 0, and has no meaning without; to restore without either use --bump-revision=0")

@@ -81,7 +81,8 @@ func (l *loader) deriveLocalSocket() {
 	default:
 		return
 	}
-	dir, from := systemd.Runtime.Path(l.getenv), string(systemd.Runtime)
+	dir := systemd.Runtime.Path(l.getenv)
+	from := string(systemd.Runtime)
 	if dir == "" && l.forTool {
 		from, dir = unitRuntimeDir(c.File)
 	}

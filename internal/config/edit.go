@@ -31,8 +31,10 @@ const (
 // them.
 func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Setting, errs []error) {
 	for _, s := range settings {
-		o, from := c.option(s.Name), c.Origin(s.Name)
-		has, wanted := o.value, optionNamed(s.Name).value
+		o := c.option(s.Name)
+		from := c.Origin(s.Name)
+		has := o.value
+		wanted := optionNamed(s.Name).value
 		remedy := "change or remove it"
 		if conflict == Overwrite {
 			remedy = "remove it there"

@@ -38,7 +38,9 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Erro
 	if c != nil {
 		report.Faults = append(report.Faults, c.checkFiles(readFile)...)
 		report.Valid = len(report.Faults) == 0
-		report.File, report.DropIns, report.Warnings = c.File, c.DropIns, c.Warnings
+		report.File = c.File
+		report.DropIns = c.DropIns
+		report.Warnings = c.Warnings
 	}
 	if !report.Valid {
 		status = ExitStatus

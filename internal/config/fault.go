@@ -115,7 +115,8 @@ func suggest(name string, known []string) string {
 // didYouMean suggests the known word that is closest to word. It returns "" if none is close enough
 // for word to be a misspelling.
 func didYouMean(word string, known []string) string {
-	best, minDistance := "", 1+max(1, min(3, len(word)/3))
+	best := ""
+	minDistance := 1 + max(1, min(3, len(word)/3))
 	for _, k := range known {
 		if d := prose.Distance(word, k); d < minDistance {
 			best, minDistance = k, d

@@ -94,7 +94,8 @@ func (l *loader) fromFile(name, key string, v any, from location) {
 // assignFromFile sets an option from a file. Several files may set an option only to the same value.
 // If one of them took precedence, an edit of the other would have no effect.
 func (l *loader) assignFromFile(o *option, text string, from location) {
-	earlier, was := l.places[o.name], o.value.text()
+	earlier := l.places[o.name]
+	was := o.value.text()
 	isRepeated := earlier.Layer == FromFile && earlier.file != from.file && !l.bad[o.name]
 	l.assign(o, text, from, func(err error) string {
 		return fmt.Sprintf("invalid value %q: %v", o.redact(text), err)

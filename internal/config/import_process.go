@@ -27,7 +27,8 @@ func ImportProcess(p EtcdProcess, read ReadFile) (*Imported, error) {
 	delete(from.Settings, "logger") // It only chooses between logging libraries of etcd 3.4.
 	for name, s := range from.Settings {
 		if o := optionNamed(name); o.accepts == "path" && !filepath.IsAbs(s.Text) {
-			s.Text, s.Remark = p.absolute(s.Text), "it was relative to etcd's working directory"
+			s.Text = p.absolute(s.Text)
+			s.Remark = "it was relative to etcd's working directory"
 		}
 	}
 	var errs Errors

@@ -100,7 +100,8 @@ func (l *loader) readEtcdVariables(line commandLine) {
 		if !strings.HasPrefix(name, etcdPrefix) || flag == "config-file" {
 			continue
 		}
-		text, from := l.environ[name], atVariable(name)
+		text := l.environ[name]
+		from := atVariable(name)
 		gate := etcdconfig.GateOf(flag)
 		o := cmp.Or(l.names[flag], l.names[strings.TrimPrefix(flag, "experimental-")])
 		if gate != "" {

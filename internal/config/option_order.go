@@ -38,7 +38,8 @@ func chapters() []section {
 		}
 		return s
 	}
-	all, apart := []section{named("Essential", essentialOptions())}, slices.Concat(essentialOptions(), rareOptions())
+	all := []section{named("Essential", essentialOptions())}
+	apart := slices.Concat(essentialOptions(), rareOptions())
 	for _, s := range sections(c) {
 		s.options = slices.DeleteFunc(s.options, func(o *option) bool { return slices.Contains(apart, o.name) })
 		all = append(all, s)

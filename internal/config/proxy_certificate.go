@@ -38,9 +38,11 @@ func (p Proxy) mayPresentCertificate() bool {
 // checkFiles reports the errors that the service would find in the proxy's certificate file. It
 // skips a file that it cannot read.
 func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (errs Errors) {
-	option, file := "client-cert-file", c.ClientTLS.ClientCertFile
+	option := "client-cert-file"
+	file := c.ClientTLS.ClientCertFile
 	if file == "" {
-		option, file = "cert-file", c.ClientTLS.CertFile
+		option = "cert-file"
+		file = c.ClientTLS.CertFile
 	}
 	if c.Proxy.Mode == "off" || file == "" {
 		return nil

@@ -93,7 +93,9 @@ func checkRotation(c *Config, reject rejectFunc) {
 
 func checkCluster(c *Config, reject rejectFunc) {
 	d := c.Discovery
-	listed, bySRV, byService := len(c.Cluster.Initial.Members) > 0, c.SRV.Domain != "", len(d.Endpoints) > 0
+	listed := len(c.Cluster.Initial.Members) > 0
+	bySRV := c.SRV.Domain != ""
+	byService := len(d.Endpoints) > 0
 	if listed && (bySRV || byService) || bySRV && byService {
 		reject(`multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"`,
 			"", "initial-cluster", "discovery-endpoints", "discovery-srv")
@@ -108,7 +110,8 @@ func checkCluster(c *Config, reject rejectFunc) {
 }
 
 func checkRaft(c *Config, reject rejectFunc) {
-	heartbeat, election := c.Raft.HeartbeatInterval, c.Raft.ElectionTimeout
+	heartbeat := c.Raft.HeartbeatInterval
+	election := c.Raft.ElectionTimeout
 	if heartbeat == 0 {
 		reject("--heartbeat-interval must be >0 (set to 0ms)", "", "heartbeat-interval")
 	}

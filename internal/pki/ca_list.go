@@ -138,7 +138,8 @@ func (l caList) chain() []byte {
 	if active.crossSigned != nil {
 		cross = append(cross, active.crossSigned)
 	}
-	first, second := slices.Concat(cross, previous.pathToParent()), active.pathToParent()
+	first := slices.Concat(cross, previous.pathToParent())
+	second := active.pathToParent()
 	previousDropped := len(cross) > 0 && (len(l) == 1 || !bytes.Equal(cross[0].AuthorityKeyId, previous.cert.SubjectKeyId))
 	if previousDropped || !withinPathLen(slices.Concat(cross, previous.parentChain)) {
 		first, second = second, first

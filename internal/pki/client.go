@@ -33,7 +33,8 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
 	}
-	k, now := a.current(), a.now()
+	k := a.current()
+	now := a.now()
 	template := &x509.Certificate{
 		SerialNumber: serial(), Subject: pkix.Name{CommonName: user},
 		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(validity),

@@ -125,7 +125,8 @@ func (h *Host) reloadLocked(ctx context.Context) error {
 	if err == nil {
 		err = h.Reload(ctx)
 	}
-	h.stale, h.loadedRevoked = err != nil, nil
+	h.stale = err != nil
+	h.loadedRevoked = nil
 	return err
 }
 
@@ -238,7 +239,8 @@ func (c *Certificates) Expired(now time.Time) bool {
 func (h *Host) Refresh(issued *Certificates, now time.Time) error {
 	next := *issued
 	if present, err := h.Read(); err == nil && !present.Expired(now) && present.equivalentTo(issued, now) {
-		next.Peer, next.Client = present.Peer, present.Client
+		next.Peer = present.Peer
+		next.Client = present.Client
 	}
 	return h.Write(&next)
 }

@@ -126,7 +126,8 @@ func (r *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	binding := channelBinding(conn)
 	host.channelBound = binding != "" && request.Subject.SerialNumber == binding
 	if cert, err := parseCertificate(r.Certificate); err == nil {
-		host.cert, host.chain = cert, r.Certificate
+		host.cert = cert
+		host.chain = r.Certificate
 	}
 	u, err := url.Parse(r.PeerURL)
 	if err != nil || u.Scheme != "https" || u.Port() == "" || u.Hostname() == "" || u.Path != "" {

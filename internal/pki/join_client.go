@@ -84,10 +84,13 @@ func (c *JoinClient) send(ctx context.Context, mode sendMode) (*JoinResponse, er
 		if err != nil {
 			return nil, errors.Join(err, conn.Close())
 		}
-		request.Secret, c.Sent = c.Token.Secret[:], c.Sent || !dryRun
-		request.Preview, request.Replaces = mode == sendPreview, c.Replaces
+		request.Secret = c.Token.Secret[:]
+		c.Sent = c.Sent || !dryRun
+		request.Preview = mode == sendPreview
+		request.Replaces = c.Replaces
 		if dryRun {
-			request.DryRun, request.Request = request.Request, nil
+			request.DryRun = request.Request
+			request.Request = nil
 		}
 		response, err := roundTrip(ctx, conn, request)
 		if err != nil && asRejection(err) == nil {
@@ -146,7 +149,8 @@ func (c *JoinClient) verify(state tls.ConnectionState, address string) error {
 	if err != nil {
 		return err
 	}
-	leaf, now := state.PeerCertificates[0], time.Now()
+	leaf := state.PeerCertificates[0]
+	now := time.Now()
 	if !validAt(leaf, now) {
 		return rejected("the certificate of %s is valid from %s to %s, but this host's clock reads %s; correct the clock if it is wrong", address,
 			leaf.NotBefore.Format(time.RFC3339), leaf.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339))

@@ -28,7 +28,8 @@ const (
 // its old certificate. It does not require a quorum, because expired certificates may be the reason
 // why the cluster has no quorum.
 func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost) (*JoinResponse, error) {
-	k, now := a.current(), a.now()
+	k := a.current()
+	now := a.now()
 	if !host.provesMembership(k) {
 		return nil, rejected("this host's certificate was not issued to member %s by the cluster's CA; %s", host.memberID, remedyJoin)
 	}
@@ -96,7 +97,8 @@ func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, record *TokenRec
 	if err != nil {
 		return nil, err
 	}
-	k, earlier := a.current(), record.host(host.Key)
+	k := a.current()
+	earlier := record.host(host.Key)
 	migrates := k.migrated && isAt(*existing, host.URL) && (earlier != nil || k.step == Migrating)
 	switch {
 	case earlier != nil && earlier.Member != existing.ID:

@@ -137,7 +137,9 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 	if err != nil {
 		return nil, err
 	}
-	k, now, earlier := a.current(), a.now(), record.host(host.Key)
+	k := a.current()
+	now := a.now()
+	earlier := record.host(host.Key)
 	defer func() {
 		if rejection := asRejection(err); rejection != nil {
 			rejection.Known = earlier != nil

@@ -196,7 +196,8 @@ func (r *Keyring) install(update *keyUpdate) error {
 func (r *Keyring) setCA(a *CA) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.ca, r.locked = a, nil
+	r.ca = a
+	r.locked = nil
 }
 
 // errKeysDeleted is returned by a CA whose keys have been deleted.

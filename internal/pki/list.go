@@ -104,7 +104,8 @@ func entry(of, purpose string, text []byte) Entry {
 // clientEntries lists the client certificates that have not expired.
 func (a *CA) clientEntries() ([]Entry, error) {
 	records, err := a.readIssued()
-	active, newest := a.current().clients.active().id(), newestByUser(records)
+	active := a.current().clients.active().id()
+	newest := newestByUser(records)
 	var list []Entry
 	for serial, record := range records {
 		if a.now().After(record.NotAfter) {

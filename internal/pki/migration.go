@@ -38,7 +38,9 @@ type PreviousTrust struct {
 // alongside the new ones. It does nothing if KeysFile already exists.
 func CreateForMigration(files Files, before PreviousTrust, now time.Time) error {
 	k := newKeys(now)
-	k.step, k.migrated, k.plain = Migrating, true, before.Plain
+	k.step = Migrating
+	k.migrated = true
+	k.plain = before.Plain
 	return k.create(files, before, now)
 }
 

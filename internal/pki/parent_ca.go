@@ -67,7 +67,8 @@ func (a *CA) Certify(text []byte, hosts ...string) error {
 // checkParentChain checks that a certificate issued by this CA would verify against the root of
 // chain.
 func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now time.Time) error {
-	cert, root := chain[0], chain[len(chain)-1]
+	cert := chain[0]
+	root := chain[len(chain)-1]
 	var errs []error
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
 		errs = append(errs, errors.New("the signed certificate is not allowed to sign other certificates; sign the request as a CA (basicConstraints CA:TRUE, keyUsage keyCertSign)"))
@@ -90,7 +91,8 @@ func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now
 	if err != nil {
 		return err
 	}
-	roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
+	roots := x509.NewCertPool()
+	intermediates := x509.NewCertPool()
 	roots.AddCert(root)
 	for _, c := range chain {
 		intermediates.AddCert(c)

@@ -168,7 +168,8 @@ func (a *CA) update(edit func(*keys) error) error {
 	if err := next.write(a.files); err != nil {
 		return err
 	}
-	a.keys, a.waiting = &next, ""
+	a.keys = &next
+	a.waiting = ""
 	a.Wake()
 	return nil
 }

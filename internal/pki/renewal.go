@@ -81,7 +81,8 @@ func (r *Renewal) Run(ctx context.Context) {
 		case before.step != Idle || r.revocationPending:
 			pause = min(pause, time.Second)
 		case r.incomplete:
-			pause, retry = min(pause, retry), min(2*retry, maxRenewalPause)
+			pause = min(pause, retry)
+			retry = min(2*retry, maxRenewalPause)
 		default:
 			retry = time.Second
 		}
@@ -104,10 +105,12 @@ func (r *Renewal) pass(ctx context.Context) error {
 	if r.logged == nil {
 		r.logged = map[member.ID]string{}
 	}
-	before, missing := r.CA.current(), []string(nil)
+	before := r.CA.current()
+	missing := []string(nil)
 	all, err := r.Members(ctx)
 	if err != nil {
-		missing, err = []string{"cannot confirm the current membership: " + err.Error()}, nil
+		missing = []string{"cannot confirm the current membership: " + err.Error()}
+		err = nil
 	} else if before, missing, err = r.replicateKeys(ctx, all); err == nil {
 		missing = append(r.checkMembers(ctx, all), missing...)
 	}
@@ -119,7 +122,8 @@ func (r *Renewal) pass(ctx context.Context) error {
 		return err
 	}
 	waiting := strings.Join(missing, "\n")
-	r.incomplete, r.revocationPending = waiting != "" || r.tooFewSigners, waiting != "" && len(revoked) > 0
+	r.incomplete = waiting != "" || r.tooFewSigners
+	r.revocationPending = waiting != "" && len(revoked) > 0
 	if before.plain && before.step == SignNew && waiting == "" {
 		if moved, err := r.upgradeNextPeerURL(ctx); moved || err != nil {
 			return err

@@ -101,7 +101,9 @@ func (a *CA) Rotate() error {
 // crossSignBy signs this CA's certificate with the previous CA.
 func (c *caCert) crossSignBy(before caCert) (err error) {
 	template := *c.cert
-	template.SerialNumber, template.MaxPathLen, template.MaxPathLenZero = serial(), 0, true
+	template.SerialNumber = serial()
+	template.MaxPathLen = 0
+	template.MaxPathLenZero = true
 	// Two CAs created on the same day have the same name. Without AuthorityKeyId, verifiers would
 	// treat the certificate as self-signed.
 	template.AuthorityKeyId = before.cert.SubjectKeyId
@@ -189,10 +191,12 @@ func (a *CA) dropOldCA(extent dropExtent) error {
 		if k.step != SignNew {
 			return nil
 		}
-		k.members, k.plain = k.members.fromActive()[:1], false
+		k.members = k.members.fromActive()[:1]
+		k.plain = false
 		k.members[0].crossSigned = nil
 		if extent >= forClients {
-			k.clients, k.step = k.clients.fromActive()[:1], Idle
+			k.clients = k.clients.fromActive()[:1]
+			k.step = Idle
 		}
 		if extent == entirely {
 			k.dropCrossSignature()
@@ -252,7 +256,8 @@ func (a *CA) ForceStep() error {
 // in which case the external CA must not be dropped yet.
 func (a *CA) activateClientsCA() (behind bool, err error) {
 	a.mu.Lock()
-	all, underWay := a.keys.clients, a.waiting == "" && a.confirmed != a.keys
+	all := a.keys.clients
+	underWay := a.waiting == "" && a.confirmed != a.keys
 	a.mu.Unlock()
 	if !all[0].external {
 		return underWay && all[len(all)-1].external, nil
@@ -282,7 +287,8 @@ func (r *Rotation) awaitClients(k *keys, records map[string]issuedRecord, u usag
 			until = end
 		}
 	}
-	active, newest := k.clients.active().id(), newestByUser(records)
+	active := k.clients.active().id()
+	newest := newestByUser(records)
 	for _, record := range records {
 		if record.Revoked || record.Issuer == active {
 			continue

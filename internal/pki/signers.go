@@ -141,7 +141,8 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 				chosen = append(chosen, m.ID)
 			}
 		case listed && !reachable:
-			chosen, away = append(chosen, m.ID), away+1
+			chosen = append(chosen, m.ID)
+			away = away + 1
 		case listed && (s.HasKeys || r.mayReceiveKeys(m, s)):
 			chosen = append(chosen, m.ID)
 		case !m.Learner && s.Preference != Declines && r.mayReceiveKeys(m, s):

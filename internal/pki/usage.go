@@ -68,7 +68,8 @@ func (h *Host) uses(activeCA []byte) (u usage) {
 // report returns the uses for a signer. If there are too many, it keeps those that decide whether a
 // rotation can end: the most recent uses of valid certificates from an old CA.
 func (h *Host) report(activeCA []byte) usage {
-	u, now := h.uses(activeCA), h.clock()
+	u := h.uses(activeCA)
+	now := h.clock()
 	rank := func(use Use) int {
 		if use.OldCA && now.Before(use.NotAfter) {
 			return 0
@@ -123,7 +124,8 @@ func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
 	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
 	defer cancel()
 	activeCA := k.clients.active().cert.SubjectKeyId
-	reports, errs := make([]usage, len(all)), make([]error, len(all))
+	reports := make([]usage, len(all))
+	errs := make([]error, len(all))
 	var requests sync.WaitGroup
 	for i, m := range all {
 		if m.ID == f.Self {

@@ -67,7 +67,9 @@ func (v *Variable) compareWithShell(raw string) {
 		return
 	}
 	if !variableName.MatchString(v.Name) {
-		v.Name, v.Value, v.ShellOnly = s.name, s.value, true
+		v.Name = s.name
+		v.Value = s.value
+		v.ShellOnly = true
 	}
 	switch {
 	case s.hasMore:

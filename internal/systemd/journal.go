@@ -72,7 +72,10 @@ func (j *Journal) SetCommonFields(fields CommonFields) { j.conn.commonFields.Sto
 // SetOutput makes the handler write each record to w, in a single Write, instead of sending it. The
 // caller must pass the records to Send later. SetOutput must be called before the first record is
 // logged.
-func (j *Journal) SetOutput(w io.Writer) { j.conn.output, j.conn.timeout = w, asyncSendTimeout }
+func (j *Journal) SetOutput(w io.Writer) {
+	j.conn.output = w
+	j.conn.timeout = asyncSendTimeout
+}
 
 // Send sends a record that the handler wrote to the writer given to SetOutput.
 func (j *Journal) Send(data []byte) error { return j.conn.send(data) }
@@ -138,7 +141,8 @@ func (j *Journal) WithAttrs(attrs []slog.Attr) slog.Handler {
 		r.addAttr(j.group, a)
 	}
 	derived := *j
-	derived.fields, derived.text = r.fields, r.text
+	derived.fields = r.fields
+	derived.text = r.text
 	return &derived
 }
 

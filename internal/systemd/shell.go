@@ -28,7 +28,8 @@ func parseShell(raw string) (s shellAssignment) {
 	s.name = m[1]
 	rest := raw[len(m[0]):]
 	if strings.HasPrefix(rest, "~") {
-		s.isSet, s.expands = true, true
+		s.isSet = true
+		s.expands = true
 		return s
 	}
 	var b strings.Builder
@@ -39,7 +40,8 @@ word:
 		c := rest[i]
 		switch {
 		case quote != '\'' && expansion.MatchString(rest[i:]):
-			s.isSet, s.expands = true, true // the value is not known here
+			s.isSet = true
+			s.expands = true // the value is not known here
 			return s
 		case quote != 0 && c == quote:
 			quote = 0

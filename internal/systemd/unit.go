@@ -18,7 +18,9 @@ type Setting struct {
 // it with the next one.
 func ParseUnit(text string) []Setting {
 	var all []Setting
-	section, whole, begin := "", "", 0
+	section := ""
+	whole := ""
+	begin := 0
 	for i, line := range strings.Split(strings.ReplaceAll(text, "\r\n", "\n"), "\n") {
 		trimmed := strings.TrimSpace(line)
 		if trimmed != "" && strings.IndexByte("#;", trimmed[0]) >= 0 {

@@ -99,7 +99,8 @@ func (c *Config) set(name, text string, from Place) {
 		c.setGate(gate, text, from)
 		return
 	}
-	ours, remark := strings.TrimPrefix(name, "experimental-"), ""
+	ours := strings.TrimPrefix(name, "experimental-")
+	remark := ""
 	if ours != name {
 		remark = "it is no longer experimental, and so has another name since etcd 3.7"
 	}

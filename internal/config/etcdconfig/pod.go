@@ -96,7 +96,8 @@ func textOf(n *yaml.Node) string {
 
 // podVariable adds an ETCD_ variable of a container.
 func (inv *invocation) podVariable(file string, v *yaml.Node) error {
-	name, value := child(v, "name"), child(v, "value")
+	name := child(v, "name")
+	value := child(v, "value")
 	if name == nil || !strings.HasPrefix(name.Value, "ETCD_") {
 		return nil
 	}

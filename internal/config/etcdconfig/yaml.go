@@ -96,7 +96,8 @@ func (p pair) name() string { return strings.ToLower(p.key.Value) }
 // not override.
 func pairsOf(m *yaml.Node) []pair {
 	var all []pair
-	set, seen := map[string]bool{}, map[*yaml.Node]bool{}
+	set := map[string]bool{}
+	seen := map[*yaml.Node]bool{}
 	var add func(m *yaml.Node)
 	add = func(m *yaml.Node) {
 		if m = resolve(m); seen[m] {
@@ -147,7 +148,8 @@ func groups() map[string]map[string]string {
 		"skip-client-san-verification": "peer-skip-client-san-verification",
 	}
 	for _, name := range []string{"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls"} {
-		client[name], peer[name] = name, "peer-"+name
+		client[name] = name
+		peer[name] = "peer-" + name
 	}
 	return map[string]map[string]string{
 		"client-transport-security": client,
@@ -236,7 +238,8 @@ func (c *Config) readGroup(path string, p pair) {
 
 // readValue reads the value of the named option.
 func (c *Config) readValue(name, shown string, p pair) {
-	from, value := c.place(shown, p.key), p.value
+	from := c.place(shown, p.key)
+	value := p.value
 	switch value.Kind {
 	case yaml.ScalarNode:
 		text := value.Value

@@ -63,7 +63,8 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 	cmd := exec.Command("systemd-creds", "encrypt", "--tpm2-pcrs=", "--name="+name, "-", "-")
 	cmd.Stdin = bytes.NewReader(key)
 	var sealed, stderr bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &sealed, &stderr
+	cmd.Stdout = &sealed
+	cmd.Stderr = &stderr
 	if err := cmd.Run(); err != nil {
 		return nil, fmt.Errorf("%w: %w\n%s", ErrEncrypt, err, strings.TrimSpace(stderr.String()))
 	}

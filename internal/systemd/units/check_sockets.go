@@ -152,7 +152,8 @@ func showRestrictions(ctx context.Context, unit string) (Properties, error) {
 // its service.
 func lackingRestrictions(service, socket Properties) (lines []string) {
 	addresses := func(p Properties, name string) []string { return strings.Fields(p.Get(name)) }
-	denied, allowed := addresses(service, "IPAddressDeny"), addresses(service, "IPAddressAllow")
+	denied := addresses(service, "IPAddressDeny")
+	allowed := addresses(service, "IPAddressAllow")
 	deniesAsMuch := covers(addresses(socket, "IPAddressDeny"), denied)
 	allowsNoMore := covers(allowed, addresses(socket, "IPAddressAllow"))
 	if len(denied) > 0 && !(deniesAsMuch && allowsNoMore) {

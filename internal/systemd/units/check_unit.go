@@ -60,7 +60,8 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 		return "", err
 	}
 	defer os.RemoveAll(dir) //nolint:errcheck // /run is emptied by the next boot
-	unit, output := filepath.Base(dir)+".service", filepath.Join(dir, "output")
+	unit := filepath.Base(dir) + ".service"
+	output := filepath.Join(dir, "output")
 	text, err := s.checkUnit(definition+"\n"+dropIn, loaded.Get("Slice"), output)
 	if err != nil {
 		return "", err

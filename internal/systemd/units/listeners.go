@@ -170,7 +170,8 @@ func tryBind(address *net.TCPAddr) error {
 	if ip := address.IP.To4(); ip != nil {
 		local = &unix.SockaddrInet4{Port: address.Port, Addr: [4]byte(ip)}
 	} else if !address.IP.IsUnspecified() {
-		family, local = unix.AF_INET6, &unix.SockaddrInet6{Port: address.Port, Addr: [16]byte(address.IP)}
+		family = unix.AF_INET6
+		local = &unix.SockaddrInet6{Port: address.Port, Addr: [16]byte(address.IP)}
 	}
 	fd, err := unix.Socket(family, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
