@@ -108,10 +108,10 @@ type listedGap struct {
 func newListOutput(cluster string, inventory []backup.GenerationInventory, overlaps []backup.Overlap) *listOutput {
 	output := &listOutput{Cluster: cluster, Gaps: []listedGap{}, Overlaps: [][2]string{}}
 	for _, generation := range slices.Backward(inventory) {
-		output.Snapshots = output.Snapshots + generation.Snapshots
-		output.Objects = output.Objects + generation.Objects
-		output.Size = output.Size + generation.Bytes
-		output.Unreadable = output.Unreadable + generation.Unreadable
+		output.Snapshots += generation.Snapshots
+		output.Objects += generation.Objects
+		output.Size += generation.Bytes
+		output.Unreadable += generation.Unreadable
 		for _, s := range generation.Spans {
 			output.Spans = append(output.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified})
 			if !s.Verified.IsZero() {

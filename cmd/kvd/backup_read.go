@@ -94,7 +94,9 @@ func newCacheServer(target, keyFile string) restore.CacheServer {
 		List: func(ctx context.Context, s restore.Selection) (*backup.History, error) {
 			return flagsOf(s).list(ctx, target)
 		},
-		Open: func(ctx context.Context, s restore.Selection, h *backup.History, reader *restore.Reader, stderr io.Writer) (*restore.Database, error) {
+		Open: func(
+			ctx context.Context, s restore.Selection, h *backup.History, reader *restore.Reader, stderr io.Writer,
+		) (*restore.Database, error) {
 			past, err := flagsOf(s).open(ctx, &tool{errs: stderr, now: time.Now}, h, reader)
 			if err != nil {
 				return nil, err

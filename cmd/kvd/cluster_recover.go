@@ -150,7 +150,10 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 }
 
 // fetchBackup builds the selected point in time of a continuous backup as a database at path.
-func fetchBackup(ctx context.Context, t *tool, point *pointInTimeFlags, from, path string, running provision.RunningRevision, progress restore.Progress) (provision.Fetched, error) {
+func fetchBackup(
+	ctx context.Context, t *tool, point *pointInTimeFlags, from, path string,
+	running provision.RunningRevision, progress restore.Progress,
+) (provision.Fetched, error) {
 	fetched := provision.Fetched{Path: path}
 	history, err := point.list(ctx, from)
 	if err != nil {
@@ -165,7 +168,8 @@ func fetchBackup(ctx context.Context, t *tool, point *pointInTimeFlags, from, pa
 		if err != nil {
 			return fetched, err
 		}
-		fetched.Cluster, fetched.LatestRevision = history.Cluster, restore.LatestRevision(history)
+		fetched.Cluster = history.Cluster
+		fetched.LatestRevision = restore.LatestRevision(history)
 	}
 	_, err = point.rebuild(ctx, t, history, path, progress)
 	return fetched, err

@@ -57,10 +57,12 @@ func subcommands() []subcommand {
 		{"gen-man", newGenManCommand},
 		{"cluster", newClusterCommand},
 		{"config", func(t *tool) *cobra.Command {
-			return completeWords(newRawCommand(t, "config", "Validates and explains the configuration", configUsage, runConfig), "check", "explain")
+			cmd := newRawCommand(t, "config", "Validates and explains the configuration", configUsage, runConfig)
+			return completeWords(cmd, "check", "explain")
 		}},
 		{"member", func(t *tool) *cobra.Command {
-			return completeWords(newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt", memberUsage, runMemberWithStdin), "rejoin")
+			cmd := newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt", memberUsage, runMemberWithStdin)
+			return completeWords(cmd, "rejoin")
 		}},
 		{"systemd", func(t *tool) *cobra.Command {
 			return newRawCommand(t, "systemd", "Provides helper commands for kvd's systemd units and package scripts", systemdUsage, runSystemd)

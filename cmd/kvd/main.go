@@ -3,7 +3,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,7 +83,11 @@ func runHelp(args []string, out, errs io.Writer) int {
 	case isSubcommand(args[0]):
 		return newTool(out, errs).execute(append(args, "--help"))
 	}
-	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, terminal.WritesToTerminal(errs)), fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])))
+	hint := cli.Redirect("kvd", args, terminal.WritesToTerminal(errs))
+	if hint == "" {
+		hint = fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])
+	}
+	fmt.Fprintf(errs, "Error: %s\n", hint)
 	return cli.ExitBadArgs
 }
 

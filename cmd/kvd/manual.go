@@ -59,8 +59,9 @@ func newGenManCommand(t *tool) *cobra.Command {
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
+			daemonPage := config.DaemonPage(manualSubcommands(cmd.Root(), ""))
 			return errors.Join(
-				os.WriteFile(filepath.Join(args[0], "kvd.8"), []byte(config.DaemonPage(manualSubcommands(cmd.Root(), ""))), 0o644),
+				os.WriteFile(filepath.Join(args[0], "kvd.8"), []byte(daemonPage), 0o644),
 				os.WriteFile(filepath.Join(args[0], "kvd.toml.5"), []byte(config.FilePage()), 0o644))
 		}),
 	}

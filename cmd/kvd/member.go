@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
@@ -93,12 +92,14 @@ func parseRejoinOptions(args []string) (o provision.RejoinOptions, rest []string
 }
 
 func runMember(args []string, in io.Reader, out, errs io.Writer) int {
-	if len(args) > 0 && slices.Contains([]string{"help", "--help", "-h"}, args[0]) ||
-		len(args) > 1 && args[0] == "rejoin" && slices.Contains([]string{"--help", "-h"}, args[1]) {
+	isRejoin := len(args) > 0 && args[0] == "rejoin"
+	asksForGroupHelp := len(args) > 0 && isHelp(args[0])
+	asksForRejoinHelp := isRejoin && len(args) > 1 && (args[1] == "--help" || args[1] == "-h")
+	if asksForGroupHelp || asksForRejoinHelp {
 		fmt.Fprint(out, memberUsage)
 		return 0
 	}
-	if len(args) == 0 || args[0] != "rejoin" {
+	if !isRejoin {
 		fmt.Fprint(errs, memberUsage)
 		return config.ExitStatus
 	}

@@ -140,7 +140,8 @@ func (f *restoreFlags) describeMember(r *offline.Restore) (done func(), err erro
 			client = configured
 		}
 	}
-	r.Member.Peers, r.AnyToken = client, !f.given("initial-cluster-token")
+	r.Member.Peers = client
+	r.AnyToken = !f.given("initial-cluster-token")
 	return client.Close, nil
 }
 

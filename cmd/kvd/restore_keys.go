@@ -198,7 +198,8 @@ func (r *keyRestore) run(ctx context.Context, past *pastDatabase) (err error) {
 		}
 		result, failed := output.Plan.Apply(ctx, r.files.Progress)
 		showResult(report, &result)
-		output.Result, err = &result, r.resultError(&output, &result, failed)
+		output.Result = &result
+		err = r.resultError(&output, &result, failed)
 	}
 	if r.tool.format != "json" {
 		return err

@@ -53,6 +53,10 @@ func atFlag(name string) location {
 	return location{Origin: Origin{FromFlag, "flag --" + name}}
 }
 
+func atCommandLine() location {
+	return location{Origin: Origin{FromFlag, "command line"}}
+}
+
 func atVariable(name string) location {
 	return location{Origin: Origin{FromEnvironment, "environment " + name}}
 }

@@ -1,8 +1,6 @@
 package config
 
 import (
-	"slices"
-
 	"kvd/internal/config/etcdconfig"
 	"kvd/internal/storage/datadir"
 )
@@ -18,8 +16,13 @@ func etcdSchema() etcdconfig.Schema {
 		_, isDuration := o.value.(duration)
 		names = append(names, o.name)
 		options[o.name] = etcdconfig.Option{
-			InEtcd: o.inEtcd(), InFile: !o.is(notInFile), Boolean: o.isBoolean(), Duration: isDuration, Secret: o.is(secret), Default: o.defaultText,
-			Check: o.value.set,
+			InEtcd:   o.inEtcd(),
+			InFile:   !o.is(notInFile),
+			Boolean:  o.isBoolean(),
+			Duration: isDuration,
+			Secret:   o.is(secret),
+			Default:  o.defaultText,
+			Check:    o.value.set,
 		}
 	}
 	return etcdconfig.Schema{Options: options, Suggest: func(name string) string { return suggest(name, names) }}
@@ -83,7 +86,8 @@ func (l *loader) checkFirstStart() {
 // file is in etcd's format, and warns if so. With such a file, etcd ignores all variables and all
 // but two flags. Options that only kvd has are accepted from any source.
 func (l *loader) ignoredWithEtcdFile(o *option, from location) bool {
-	if !l.etcdFile || !o.inEtcd() || from.Layer == FromFlag && slices.Contains([]string{"raft-read-timeout", "raft-write-timeout"}, o.name) {
+	isExempt := from.Layer == FromFlag && (o.name == "raft-read-timeout" || o.name == "raft-write-timeout")
+	if !l.etcdFile || !o.inEtcd() || isExempt {
 		return false
 	}
 	l.config.warn("%s has no effect: as in etcd, only %s is used", from.Place, l.config.File)

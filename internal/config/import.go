@@ -118,7 +118,8 @@ func (m *Imported) check(text string) (warnings []string) {
 
 // writeSetting writes an option, preceded by comments with its help text and source.
 func (o *option) writeSetting(b *strings.Builder, s *etcdconfig.Setting) {
-	v, byDefault := o.value, optionNamed(o.name).value
+	v := o.value
+	byDefault := optionNamed(o.name).value
 	valid := v.set(s.Text) == nil
 	origin := "Set by " + s.From.Text
 	if s.From.Text == "" {

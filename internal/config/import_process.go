@@ -39,7 +39,8 @@ func ImportProcess(p EtcdProcess, read ReadFile) (*Imported, error) {
 				Suggestion: "kvd does not accept this setting, so change it and restart etcd",
 			})
 		}
-		from.Lost[i].Effect, from.Lost[i].Why = etcdconfig.NoEffect, strings.TrimPrefix(l.Why, etcdconfig.RejectedPrefix)
+		from.Lost[i].Effect = etcdconfig.NoEffect
+		from.Lost[i].Why = strings.TrimPrefix(l.Why, etcdconfig.RejectedPrefix)
 	}
 	imported, err := toFile(from, nil)
 	if err == nil {

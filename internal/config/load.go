@@ -198,7 +198,7 @@ func (l *loader) parseArgs(args []string) commandLine {
 			return line
 		}
 		if arg == "grpc-proxy" {
-			l.errs = append(l.errs, location{Origin: Origin{FromFlag, "command line"}}.newError("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
+			l.errs = append(l.errs, atCommandLine().newError("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
 			if len(args) > 0 && args[0] == "start" {
 				args = args[1:]
 			}
@@ -253,7 +253,7 @@ func (l *loader) parseArgs(args []string) commandLine {
 
 // rejectArgument reports an argument that is neither a flag nor a flag's value.
 func (l *loader) rejectArgument(arg string) {
-	from := location{Origin: Origin{FromFlag, "command line"}}
+	from := atCommandLine()
 	if strings.HasPrefix(arg, "-") && arg != "-" {
 		l.errs = append(l.errs, from.newError("", "bad flag syntax: "+arg, ""))
 		return

@@ -26,6 +26,20 @@ func DaemonPage(subcommands []Subcommand) string {
 	for _, v := range subcommands {
 		p.Item("kvd "+v.Name, v.Summary)
 	}
+	writeProcessSections(p)
+	writeUnitsSection(p)
+	writeFilesSection(p)
+	p.Section("JOURNAL", roff.Escape("Journal entries have the fields MEMBER_ID, CLUSTER_ID, TERM and REVISION, and PEER if they concern another member.\nEntries that require operator action have a MESSAGE_ID, and \"journalctl --catalog -u kvd\" explains them."))
+	p.Section("OPTIONS", roff.Escape("See kvd.toml(5) for the syntax of each option's value."))
+	for _, o := range table(new(Config)) {
+		p.Item("--"+o.name+" "+o.metavariable(), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
+	}
+	p.Section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
+	return p.String()
+}
+
+// writeProcessSections adds the sections on signals and exit statuses to kvd(8).
+func writeProcessSections(p *roff.Page) {
 	p.Section("SIGNALS", "")
 	p.Item("SIGTERM, SIGINT", "Transfer leadership, close requests and streams, flush all data, and exit with status 0. A second signal makes kvd exit immediately, which also loses no data.")
 	p.Item("SIGHUP", "Reload the configuration and apply the options that kvd.toml(5) marks as reloadable. If the configuration has errors, nothing changes.")
@@ -35,6 +49,10 @@ func DaemonPage(subcommands []Subcommand) string {
 	p.Item("1", "kvd failed to start or cannot continue. The last log message gives the cause and the remedy.")
 	p.Item("65", "The member's data must be replaced with \"kvd member rejoin\". systemd does not restart the service.")
 	p.Item(fmt.Sprint(ExitStatus), "The configuration is invalid. systemd does not restart the service.")
+}
+
+// writeUnitsSection adds the section on the systemd units to kvd(8).
+func writeUnitsSection(p *roff.Page) {
 	p.Section("UNITS", "")
 	p.Item("kvd.service", "Runs a member. The status line in \"systemctl status kvd\" shows its state, or what it is waiting for.")
 	p.Item("kvd@NAME.service", "Runs an additional member on the same host, with its configuration in /etc/kvd/NAME.toml and its data in /var/lib/kvd/NAME.")
@@ -44,6 +62,10 @@ func DaemonPage(subcommands []Subcommand) string {
 	p.Item("kvd-restart.socket, kvd-restart@.service", "Check and restart a member's unit at its request, for a coordinated restart, and close its sockets after a stop. The kvd services start them automatically.")
 	p.Item("kvd-backup.service, kvd-backup.timer", "The service saves a verified snapshot in /var/backups/kvd, and the timer runs it daily. The newest KVD_BACKUP_KEEP snapshots (14 by default) are retained. Set that variable, and those of kvctl(1), in /etc/kvd/backup.env. Disabled by default.")
 	p.Item("kvd-backup@NAME.service, kvd-backup@NAME.timer", "The snapshot units for instance NAME. They use /etc/kvd/NAME.backup.env and /var/backups/kvd/NAME.")
+}
+
+// writeFilesSection adds the section on files and directories to kvd(8).
+func writeFilesSection(p *roff.Page) {
 	p.Section("FILES", "")
 	p.Item(DefaultFile, "The configuration file; see kvd.toml(5).")
 	p.Item(DropInDir(DefaultFile)+"/*.toml", "Drop-in files, which are read together with the configuration file.")
@@ -51,13 +73,6 @@ func DaemonPage(subcommands []Subcommand) string {
 	p.Item("/var/backups/kvd", "Snapshots.")
 	p.Item("/etc/kvd/purge-data", "If this file exists, purging the Debian package also deletes the data.")
 	p.Item("/usr/share/doc/kvd/docs/README.md", "The manual, which covers clusters, backups and disaster recovery.")
-	p.Section("JOURNAL", roff.Escape("Journal entries have the fields MEMBER_ID, CLUSTER_ID, TERM and REVISION, and PEER if they concern another member.\nEntries that require operator action have a MESSAGE_ID, and \"journalctl --catalog -u kvd\" explains them."))
-	p.Section("OPTIONS", roff.Escape("See kvd.toml(5) for the syntax of each option's value."))
-	for _, o := range table(new(Config)) {
-		p.Item("--"+o.name+" "+o.metavariable(), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
-	}
-	p.Section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
-	return p.String()
 }
 
 // FilePage returns the kvd.toml(5) man page.

@@ -24,7 +24,8 @@ func checkSpace(c *Config, reject rejectFunc) {
 		reject(fmt.Sprintf("%d is not a valid percentage", p), "use 0 to 100", "auto-defrag-free-percent")
 	}
 	if d := c.Store.DefragInterval; d < minDefragInterval {
-		reject(fmt.Sprintf("%v is too short", d), fmt.Sprintf("use %v or more; auto-defrag-free-percent = 0 disables automatic defragmentation", minDefragInterval), "auto-defrag-interval")
+		suggestion := fmt.Sprintf("use %v or more; auto-defrag-free-percent = 0 disables automatic defragmentation", minDefragInterval)
+		reject(fmt.Sprintf("%v is too short", d), suggestion, "auto-defrag-interval")
 	}
 	if n := c.Limits.Inflight; n < 1 || n > maxInflight {
 		reject(fmt.Sprintf("%d is not between 1 and %d", n, maxInflight), "the default is 16384", "max-inflight-requests")

@@ -118,7 +118,8 @@ func (z size) set(s string) error {
 func withUnit(s string) (int64, error) {
 	digits := strings.TrimRightFunc(s, unicode.IsLetter)
 	unit := map[string]float64{
-		"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "KB": 1e3, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "B": 1,
+		"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40,
+		"KB": 1e3, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "B": 1,
 	}[s[len(digits):]]
 	n, err := strconv.ParseFloat(strings.TrimSpace(digits), 64)
 	if err != nil || unit == 0 {

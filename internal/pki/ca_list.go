@@ -140,7 +140,8 @@ func (l caList) chain() []byte {
 	}
 	first := slices.Concat(cross, previous.pathToParent())
 	second := active.pathToParent()
-	previousDropped := len(cross) > 0 && (len(l) == 1 || !bytes.Equal(cross[0].AuthorityKeyId, previous.cert.SubjectKeyId))
+	previousDropped := len(cross) > 0 &&
+		(len(l) == 1 || !bytes.Equal(cross[0].AuthorityKeyId, previous.cert.SubjectKeyId))
 	if previousDropped || !withinPathLen(slices.Concat(cross, previous.parentChain)) {
 		first, second = second, first
 	}

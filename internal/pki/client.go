@@ -45,7 +45,8 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if err != nil {
 		return nil, err
 	}
-	if err := a.recordIssued(issuedRecord{User: user, Issued: now, NotAfter: template.NotAfter, Issuer: k.clients.active().id()}, template.SerialNumber, now); err != nil {
+	record := issuedRecord{User: user, Issued: now, NotAfter: template.NotAfter, Issuer: k.clients.active().id()}
+	if err := a.recordIssued(record, template.SerialNumber, now); err != nil {
 		return nil, err
 	}
 	return &ClientCertificate{Certificate: cert, Clients: append(k.clients.pem(), k.clients.parentRoots()...), NotAfter: template.NotAfter}, nil

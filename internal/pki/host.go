@@ -203,12 +203,16 @@ func (h *Host) install(ctx context.Context, msg *signedMessage) error {
 // ones and are not older, which prevents replay. As an exception, an older certificate may replace
 // one that is not valid yet.
 func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error {
-	for _, side := range []struct{ was, is, by []byte }{{before.Peer, c.Peer, c.Members}, {before.Client, c.Client, c.Clients}} {
-		current, err := parseCertificate(side.was)
+	sides := []struct{ current, next, trusted []byte }{
+		{before.Peer, c.Peer, c.Members},
+		{before.Client, c.Client, c.Clients},
+	}
+	for _, side := range sides {
+		current, err := parseCertificate(side.current)
 		if err != nil {
 			return err
 		}
-		next, err := parseCertificate(side.is)
+		next, err := parseCertificate(side.next)
 		if err != nil {
 			return err
 		}
@@ -218,7 +222,7 @@ func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error
 		if next.NotBefore.Before(current.NotBefore) && !now.Before(current.NotBefore) {
 			return fmt.Errorf("the new certificate is valid from %v, earlier than the current one (%v); compare the clocks of the hosts", next.NotBefore, current.NotBefore)
 		}
-		if err := verifyChain(side.is, side.by, now); err != nil {
+		if err := verifyChain(side.next, side.trusted, now); err != nil {
 			return fmt.Errorf("verify the new certificate: %w", err)
 		}
 	}
@@ -253,6 +257,10 @@ func (c *Certificates) equivalentTo(issued *Certificates, now time.Time) bool {
 		return false
 	}
 	next, err := parseCertificate(issued.Peer)
+	if err != nil {
+		return false
+	}
 	lacks := func(host string) bool { return current.VerifyHostname(host) != nil }
-	return err == nil && sameKey(current, next) && !slices.ContainsFunc(hostsIn(next), lacks) && verifyChain(c.Peer, issued.Members, now) == nil
+	coversHosts := !slices.ContainsFunc(hostsIn(next), lacks)
+	return sameKey(current, next) && coversHosts && verifyChain(c.Peer, issued.Members, now) == nil
 }

@@ -54,8 +54,11 @@ func (a *CA) mergeIssued(incoming map[string]issuedRecord) error {
 		if n, ok := new(big.Int).SetString(serial, 16); !ok || n.Text(16) != serial {
 			return fmt.Errorf("invalid serial number %q", serial)
 		}
-		was, has := known[serial]
-		if has && (was.Revoked || !record.Revoked) && (was.User != "" || record.User == "") || !a.now().Before(record.NotAfter) {
+		was, isKnown := known[serial]
+		addsRevocation := record.Revoked && !was.Revoked
+		addsUser := record.User != "" && was.User == ""
+		addsInformation := !isKnown || addsRevocation || addsUser
+		if !addsInformation || !a.now().Before(record.NotAfter) {
 			continue
 		}
 		revoked := was.Revoked || record.Revoked
@@ -82,7 +85,8 @@ func (a *CA) unexpired() (map[string]issuedRecord, error) {
 	all := map[string]issuedRecord{}
 	for serial, record := range records {
 		if a.now().Before(record.NotAfter) {
-			record.Issued, record.NotAfter = record.Issued.UTC(), record.NotAfter.UTC()
+			record.Issued = record.Issued.UTC()
+			record.NotAfter = record.NotAfter.UTC()
 			all[serial] = record
 		}
 	}

@@ -114,14 +114,23 @@ type joiningHost struct {
 // parse validates a request that arrived on conn.
 func (r *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	request, err := x509.ParseCertificateRequest(append(r.Request, r.DryRun...))
-	if err != nil || CheckRequestSignature(request) != nil || len(r.Secret) != secretBytes && r.Secret != nil {
+	isSecretMalformed := r.Secret != nil && len(r.Secret) != secretBytes
+	if err != nil || CheckRequestSignature(request) != nil || isSecretMalformed {
 		return nil, rejected(reasonUnreadable)
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)
 	host := &joiningHost{
-		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: r.Name, URL: r.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
-		clock: r.Clock, memberID: r.Member, isServing: r.IsServing, dryRun: r.DryRun != nil, remoteAddr: conn.RemoteAddr(), localAddr: conn.LocalAddr(),
-		preview: r.Preview, replaces: r.Replaces,
+		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: r.Name, URL: r.PeerURL},
+		key:        request.PublicKey,
+		rawKey:     request.RawSubjectPublicKeyInfo,
+		clock:      r.Clock,
+		memberID:   r.Member,
+		isServing:  r.IsServing,
+		dryRun:     r.DryRun != nil,
+		remoteAddr: conn.RemoteAddr(),
+		localAddr:  conn.LocalAddr(),
+		preview:    r.Preview,
+		replaces:   r.Replaces,
 	}
 	binding := channelBinding(conn)
 	host.channelBound = binding != "" && request.Subject.SerialNumber == binding
@@ -153,7 +162,8 @@ func (h *joiningHost) checkClock(now time.Time) error {
 
 // ValidName reports whether a member name can be used in initial-cluster and in certificates.
 func ValidName(name string) bool {
-	return name != "" && len(name) <= 128 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r == '=' || r == ',' || r > '~' })
+	isForbidden := func(r rune) bool { return r <= ' ' || r == '=' || r == ',' || r > '~' }
+	return name != "" && len(name) <= 128 && !strings.ContainsFunc(name, isForbidden)
 }
 
 // findMember returns the existing member that corresponds to the host, or nil if there is none. It

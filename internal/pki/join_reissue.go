@@ -77,7 +77,7 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 // valid member certificate. A host that has moved uses the list to find signers that have moved
 // too.
 func (s *JoinServer) referral(host *joiningHost) []Peer {
-	if host.cert == nil || !host.channelBound || !bytes.Equal(host.cert.RawSubjectPublicKeyInfo, host.rawKey) {
+	if !host.provesKey() {
 		return nil
 	}
 	trusted, err := s.keyring.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
@@ -183,11 +183,17 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 	return removed.Load()
 }
 
+// provesKey reports whether the host has the private key of the certificate that it has sent. It
+// does not verify that certificate.
+func (h *joiningHost) provesKey() bool {
+	return h.cert != nil && h.channelBound && bytes.Equal(h.cert.RawSubjectPublicKeyInfo, h.rawKey)
+}
+
 // provesMembership reports whether the host has the private key of its member's certificate. The
 // built-in CA must have issued that certificate, which may have expired. A certificate from an
 // external CA does not count, because that CA can sign any name.
 func (h *joiningHost) provesMembership(k *keys) bool {
-	if h.cert == nil || !h.channelBound || h.memberID == 0 || MemberOf(h.cert) != h.memberID || !bytes.Equal(h.cert.RawSubjectPublicKeyInfo, h.rawKey) {
+	if !h.provesKey() || h.memberID == 0 || MemberOf(h.cert) != h.memberID {
 		return false
 	}
 	by := k.members.issuerOf(h.cert)

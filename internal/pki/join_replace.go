@@ -72,7 +72,9 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 	case k.step == Migrating:
 		err = errMigrating
 	default:
-		p.Replaces, p.ReplacesAt, p.ReplacesVoter = old.ID, old.PeerURLs, old.ID != 0 && c.WantsVote(old)
+		p.Replaces = old.ID
+		p.ReplacesAt = old.PeerURLs
+		p.ReplacesVoter = old.ID != 0 && c.WantsVote(old)
 		err = host.checkReplacement(s.cluster.Known(), record, old.ID, now)
 	}
 	if err == nil {

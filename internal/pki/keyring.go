@@ -109,7 +109,9 @@ func (r *Keyring) status(caller version) (keyringStatus, error) {
 	if a == nil {
 		return s, nil
 	}
-	s.HasKeys, s.Version, s.Policy = true, a.current().version(), a.Policy()
+	s.HasKeys = true
+	s.Version = a.current().version()
+	s.Policy = a.Policy()
 	if caller != (version{}) && caller.compare(s.Version) < 0 {
 		a.Wake()
 	}

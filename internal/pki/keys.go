@@ -117,8 +117,15 @@ func readKeys(files Files) (*keys, error) {
 
 func (text *keysText) keys(secret []byte) (k *keys, err error) {
 	k = &keys{
-		step: text.Step, migrated: text.Migrated, plain: text.Plain, externalCert: text.ExternalCert, signerPolicy: text.SignerPolicy, signers: text.Signers,
-		generation: text.Generation, revision: text.Revision, signerChanges: text.SignerChanges,
+		step:          text.Step,
+		migrated:      text.Migrated,
+		plain:         text.Plain,
+		externalCert:  text.ExternalCert,
+		signerPolicy:  text.SignerPolicy,
+		signers:       text.Signers,
+		generation:    text.Generation,
+		revision:      text.Revision,
+		signerChanges: text.SignerChanges,
 	}
 	k.validity, err = time.ParseDuration(text.Validity)
 	if err != nil || k.validity <= 0 {
@@ -201,8 +208,18 @@ func (k *keys) publicText() *keysText {
 		return list
 	}
 	return &keysText{
-		Validity: k.validity.String(), Step: k.step, Migrated: k.migrated, Plain: k.plain, Members: texts(k.members), Clients: texts(k.clients), ExternalCert: k.externalCert,
-		SignerPolicy: k.signerPolicy, Signers: k.signers, Generation: k.generation, Revision: k.revision, SignerChanges: k.signerChanges,
+		Validity:      k.validity.String(),
+		Step:          k.step,
+		Migrated:      k.migrated,
+		Plain:         k.plain,
+		Members:       texts(k.members),
+		Clients:       texts(k.clients),
+		ExternalCert:  k.externalCert,
+		SignerPolicy:  k.signerPolicy,
+		Signers:       k.signers,
+		Generation:    k.generation,
+		Revision:      k.revision,
+		SignerChanges: k.signerChanges,
 	}
 }
 

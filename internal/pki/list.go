@@ -31,7 +31,8 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
 	for _, m := range all {
 		c, err := f.read(ctx, m)
 		if a != nil {
-			if k := a.current(); k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !k.trustedBy(c)) {
+			k := a.current()
+			if k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !k.trustedBy(c)) {
 				err = errNotMigrated
 			}
 		}

@@ -113,7 +113,8 @@ func omitForbidden(template *x509.Certificate, by caList) {
 				return name == "localhost" && forbids(cert.PermittedDNSDomains, cert.ExcludedDNSDomains, isLocalhost)
 			})
 			template.IPAddresses = slices.DeleteFunc(template.IPAddresses, func(ip net.IP) bool {
-				return ip.IsLoopback() && forbids(cert.PermittedIPRanges, cert.ExcludedIPRanges, func(n *net.IPNet) bool { return n.Contains(ip) })
+				containsIP := func(n *net.IPNet) bool { return n.Contains(ip) }
+				return ip.IsLoopback() && forbids(cert.PermittedIPRanges, cert.ExcludedIPRanges, containsIP)
 			})
 		}
 	}

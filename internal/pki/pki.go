@@ -161,7 +161,8 @@ func (a *CA) update(edit func(*keys) error) error {
 		return errKeysDeleted
 	}
 	next := *a.keys
-	next.members, next.clients = slices.Clone(next.members), slices.Clone(next.clients)
+	next.members = slices.Clone(next.members)
+	next.clients = slices.Clone(next.clients)
 	if err := edit(&next); err != nil || next.version() == a.keys.version() {
 		return err
 	}

@@ -118,7 +118,8 @@ func (c *RejoinCredential) verify(state tls.ConnectionState, address string) err
 	if err != nil {
 		return err
 	}
-	if verifyChain(encodeCerts(state.PeerCertificates...), []byte(c.Trusted), time.Now()) != nil || state.PeerCertificates[0].VerifyHostname(host) != nil {
+	isTrusted := verifyChain(encodeCerts(state.PeerCertificates...), []byte(c.Trusted), time.Now()) == nil
+	if !isTrusted || state.PeerCertificates[0].VerifyHostname(host) != nil {
 		return rejected("has a certificate that this host's credential does not trust")
 	}
 	return nil

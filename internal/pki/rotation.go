@@ -144,7 +144,9 @@ func (a *CA) advance(before *keys, waiting string, survey func() usage, log *slo
 	}
 	var r Rotation
 	r.awaitClients(before, records, survey(), a.now())
-	needed := len(r.Users) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0 || !r.Until.IsZero() || before.clients[0].external
+	clientsPending := len(r.Users) > 0 || len(r.Clients) > 0 || len(r.Unknown) > 0
+	inGracePeriod := !r.Until.IsZero()
+	needed := clientsPending || inGracePeriod || before.clients[0].external
 	if needed && len(before.members) == 1 {
 		return nil
 	}

@@ -76,7 +76,8 @@ func (f *Fleet) Signers(ctx context.Context, all []member.Member, own *Keyring) 
 // shared reports whether the keys may be replicated, which requires that a signer policy is set and
 // that no migration is in progress.
 func (k *keys) shared() bool {
-	return k.signerPolicy != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(c caCert) bool { return c.external })
+	trustsExternal := slices.ContainsFunc(k.members, func(c caCert) bool { return c.external })
+	return k.signerPolicy != "" && k.step != Migrating && !k.plain && !trustsExternal
 }
 
 // replicateKeys chooses the signers and sends them the keys and the issued-certificate records. It
@@ -142,7 +143,7 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 			}
 		case listed && !reachable:
 			chosen = append(chosen, m.ID)
-			away = away + 1
+			away++
 		case listed && (s.HasKeys || r.mayReceiveKeys(m, s)):
 			chosen = append(chosen, m.ID)
 		case !m.Learner && s.Preference != Declines && r.mayReceiveKeys(m, s):

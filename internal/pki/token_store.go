@@ -110,13 +110,15 @@ func (s *TokenStore) Offer(hostKey []byte, addresses []string, validity time.Dur
 	}
 	live, _ := s.List(now.Add(validity / 2)) // A record that cannot be read is not reused.
 	for _, record := range live {
-		if secret := deriveSecret(hostKey, record.Nonce); record.Hash == hashOf(secret) && record.Uses == uses && len(record.Hosts) == 0 {
+		secret := deriveSecret(hostKey, record.Nonce)
+		if record.Hash == hashOf(secret) && record.Uses == uses && len(record.Hosts) == 0 {
 			t, err := s.token(secret, addresses)
 			return t, record, err
 		}
 	}
 	nonce := rand.Text()
-	return s.create(deriveSecret(hostKey, nonce), addresses, &TokenRecord{Expires: now.Add(validity), Uses: uses, Nonce: nonce}, now)
+	record := &TokenRecord{Expires: now.Add(validity), Uses: uses, Nonce: nonce}
+	return s.create(deriveSecret(hostKey, nonce), addresses, record, now)
 }
 
 func deriveSecret(hostKey []byte, nonce string) [secretBytes]byte {

@@ -114,7 +114,12 @@ func distinct(all []Use) []Use {
 		return u.Idle > 0 && u.NotBefore.Before(newest[client{u.User, u.Address}])
 	})
 	slices.SortFunc(all, func(a, b Use) int {
-		return cmp.Or(cmp.Compare(a.User, b.User), cmp.Compare(a.Address, b.Address), cmp.Compare(a.Serial, b.Serial), cmp.Compare(a.Idle, b.Idle))
+		return cmp.Or(
+			cmp.Compare(a.User, b.User),
+			cmp.Compare(a.Address, b.Address),
+			cmp.Compare(a.Serial, b.Serial),
+			cmp.Compare(a.Idle, b.Idle),
+		)
 	})
 	return slices.CompactFunc(all, func(a, b Use) bool { return a.Serial == b.Serial && a.Address == b.Address })
 }

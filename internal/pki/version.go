@@ -20,8 +20,13 @@ type version struct {
 }
 
 func (v version) compare(other version) int {
-	return cmp.Or(cmp.Compare(v.Generation, other.Generation), cmp.Compare(v.Progress, other.Progress),
-		cmp.Compare(v.Revision, other.Revision), cmp.Compare(v.SignerChanges, other.SignerChanges), cmp.Compare(v.Sum, other.Sum))
+	return cmp.Or(
+		cmp.Compare(v.Generation, other.Generation),
+		cmp.Compare(v.Progress, other.Progress),
+		cmp.Compare(v.Revision, other.Revision),
+		cmp.Compare(v.SignerChanges, other.SignerChanges),
+		cmp.Compare(v.Sum, other.Sum),
+	)
 }
 
 // version returns the version of the keys. Two signers that have made the same change get the same

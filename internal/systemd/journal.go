@@ -123,7 +123,8 @@ func (c *journalConn) waitLocked() {
 	}
 	for ; time.Now().Before(end); time.Sleep(time.Millisecond) {
 		unread := 0
-		if raw.Control(func(fd uintptr) { unread, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) }) != nil || err != nil || unread == 0 {
+		controlErr := raw.Control(func(fd uintptr) { unread, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) })
+		if controlErr != nil || err != nil || unread == 0 {
 			return
 		}
 	}

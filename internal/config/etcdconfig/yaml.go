@@ -147,7 +147,8 @@ func groups() map[string]map[string]string {
 		"allowed-cn": "peer-cert-allowed-cn", "allowed-hostname": "peer-cert-allowed-hostname",
 		"skip-client-san-verification": "peer-skip-client-san-verification",
 	}
-	for _, name := range []string{"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls"} {
+	common := []string{"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls"}
+	for _, name := range common {
 		client[name] = name
 		peer[name] = "peer-" + name
 	}
@@ -159,12 +160,18 @@ func groups() map[string]map[string]string {
 		"socket-options":            {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 		"discovery-config":          {"token": "discovery-token"},
 		"discovery-config.client": {
-			"endpoints": "discovery-endpoints", "request-timeout": "discovery-request-timeout", "dial-timeout": "discovery-dial-timeout",
-			"keepalive-time": "discovery-keepalive-time", "keepalive-timeout": "discovery-keepalive-timeout",
+			"endpoints":         "discovery-endpoints",
+			"request-timeout":   "discovery-request-timeout",
+			"dial-timeout":      "discovery-dial-timeout",
+			"keepalive-time":    "discovery-keepalive-time",
+			"keepalive-timeout": "discovery-keepalive-timeout",
 		},
 		"discovery-config.client.secure": {
-			"cert": "discovery-cert", "key": "discovery-key", "cacert": "discovery-cacert",
-			"insecure-transport": "discovery-insecure-transport", "insecure-skip-tls-verify": "discovery-insecure-skip-tls-verify",
+			"cert":                     "discovery-cert",
+			"key":                      "discovery-key",
+			"cacert":                   "discovery-cacert",
+			"insecure-transport":       "discovery-insecure-transport",
+			"insecure-skip-tls-verify": "discovery-insecure-skip-tls-verify",
 		},
 		"discovery-config.client.auth": {"username": "discovery-user", "password": "discovery-password"},
 	}

@@ -109,9 +109,12 @@ var ErrNotSigner = errors.New(adminclient.NotSignerPrefix)
 
 // notSigner returns ErrNotSigner, wrapped with the members to use instead.
 func (s *Server) notSigner(signers []member.Member) error {
-	remedy := `no member with the CA keys is reachable; start one, or run the command on its host if it runs an older kvd; if all are lost, see "kvd cluster create --new-authority"`
+	remedy := "no member with the CA keys is reachable; start one, or run the command on its host if it runs an older kvd; " +
+		`if all are lost, see "kvd cluster create --new-authority"`
 	if signers != nil {
-		remedy = "run the command where a signer runs: on " + strings.Join(slices.Sorted(slices.Values(namesOf(signers))), " or ")
+		names := namesOf(signers)
+		slices.Sort(names)
+		remedy = "run the command where a signer runs: on " + strings.Join(names, " or ")
 	}
 	if err := s.Keyring.Locked(); err != nil {
 		return fmt.Errorf("%w (%w): %s", ErrNotSigner, err, remedy)

@@ -123,9 +123,11 @@ func (s *Server) listCertificates(r *http.Request) (any, error) {
 func (s *Server) certificateFiles(*http.Request) (any, error) {
 	dir, err := filepath.Abs(s.TLSDir)
 	return map[string]string{
-		"key":         filepath.Join(dir, pki.KeyFile),
-		"certificate": filepath.Join(dir, pki.ClientFile), "authorities": filepath.Join(dir, pki.ClientsCAFile),
-		"peerCertificate": filepath.Join(dir, pki.PeerFile), "peerAuthorities": filepath.Join(dir, pki.MembersCAFile),
+		"key":             filepath.Join(dir, pki.KeyFile),
+		"certificate":     filepath.Join(dir, pki.ClientFile),
+		"authorities":     filepath.Join(dir, pki.ClientsCAFile),
+		"peerCertificate": filepath.Join(dir, pki.PeerFile),
+		"peerAuthorities": filepath.Join(dir, pki.MembersCAFile),
 	}, err
 }
 

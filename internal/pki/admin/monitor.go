@@ -55,8 +55,9 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 	for _, e := range expiries {
 		if left := e.At.Sub(now); left < pki.ExpiryWarningPeriod(e.Validity) {
-			log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf("the certificate of user %s expires soon; renew it (kvctl client-certificate %[1]s), or revoke it if it is no longer needed", e.User),
-				systemd.Message(systemd.MessageExpires), slog.Time("not-after", e.At), slog.Int("days-left", int(left/(24*time.Hour))))
+			message := fmt.Sprintf("the certificate of user %s expires soon; renew it (kvctl client-certificate %[1]s), or revoke it if it is no longer needed", e.User)
+			log.LogAttrs(ctx, slog.LevelWarn, message, systemd.Message(systemd.MessageExpires),
+				slog.Time("not-after", e.At), slog.Int("days-left", int(left/(24*time.Hour))))
 		}
 	}
 }
@@ -85,13 +86,14 @@ type collector struct {
 // NewCollector returns the collector of the CA's metrics. inUse is pki.Host.InUse.
 func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Collector {
 	return collector{
-		keyring, inUse,
-		prometheus.NewDesc("kvd_authority_client_certificates_in_use",
+		keyring: keyring,
+		inUse:   inUse,
+		uses: prometheus.NewDesc("kvd_authority_client_certificates_in_use",
 			"Client certificates in use on this member, counted once for each client address.", nil, nil),
-		prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
+		useExpiry: prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
 			"Unix time at which a client certificate in use on this member expires, for the ten clients with the earliest expiry.", []string{"user", "address"}, nil),
-		prometheus.NewDesc("kvd_authority_signer", "Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
-		prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
+		signer: prometheus.NewDesc("kvd_authority_signer", "Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
+		expiry: prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
 			"Unix time of the earliest expiry among the client certificates that have not been replaced or revoked.", []string{"user"}, nil),
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
-	"strings"
 	"time"
 
 	"kvd/internal/pki"
@@ -69,7 +68,8 @@ func (s *Server) PeerRoutes(mux *http.ServeMux) {
 // RequestToken asks the signer at a peer URL for a join token that one host can use. remote must
 // present the certificate of a current member.
 func RequestToken(ctx context.Context, remote pki.Remote, peerURL string, ttl time.Duration) (pki.Token, error) {
-	created, err := pki.CallPeer[tokenResponse](ctx, remote, []string{peerURL}, createTokenEndpoint, tokenRequest{TTL: ttl.String(), Uses: 1})
+	request := tokenRequest{TTL: ttl.String(), Uses: 1}
+	created, err := pki.CallPeer[tokenResponse](ctx, remote, []string{peerURL}, createTokenEndpoint, request)
 	if err != nil {
 		return pki.Token{}, err
 	}
@@ -148,7 +148,8 @@ func (s *Server) listTokens(r *http.Request) (any, error) {
 	all, err := s.listLocalTokens()
 	for _, m := range others {
 		theirs, callErr := pki.CallPeer[[]tokenResponse](r.Context(), s.Remote, m.PeerURLs, listTokensEndpoint, struct{}{})
-		all, err = append(all, theirs...), errors.Join(err, callErr)
+		all = append(all, theirs...)
+		err = errors.Join(err, callErr)
 	}
 	slices.SortStableFunc(all, func(a, b tokenResponse) int { return a.Expires.Compare(b.Expires) })
 	return all, err
@@ -160,7 +161,7 @@ func (s *Server) listLocalTokens() ([]tokenResponse, error) {
 	for _, record := range found {
 		token := tokenResponse{ID: record.ID(), Expires: record.Expires, Uses: record.Uses}
 		for _, host := range record.Hosts {
-			token.Joiners = append(token.Joiners, strings.Join([]string{host.Name, host.URL}, "="))
+			token.Joiners = append(token.Joiners, host.Name+"="+host.URL)
 		}
 		all = append(all, token)
 	}

@@ -42,7 +42,8 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) 
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(key.save(), out.write("ca.crt", issued.TrustBundle), out.write(user+".crt", issued.Certificate)); err != nil {
+	err = errors.Join(key.save(), out.write("ca.crt", issued.TrustBundle), out.write(user+".crt", issued.Certificate))
+	if err != nil {
 		return nil, fileError(err)
 	}
 	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(user + ".key"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter, Renewed: renewed}, nil
@@ -73,7 +74,8 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 	if err != nil {
 		return nil, err
 	}
-	for file, data := range map[string][]byte{user + ".crt": issued.Certificate, "ca.crt": issued.TrustBundle, name + ".cred": sealed.Bytes()} {
+	files := map[string][]byte{user + ".crt": issued.Certificate, "ca.crt": issued.TrustBundle, name + ".cred": sealed.Bytes()}
+	for file, data := range files {
 		if err := out.write(file, data); err != nil {
 			return nil, fileError(err)
 		}
@@ -93,10 +95,12 @@ func (c Client) IssueMember(out OutputDir, name, host string) error {
 		return fileError(err)
 	}
 	var issued memberCertificates
-	if err := c.Call(http.MethodPost, "/certificates/member", map[string]any{"request": csr, "name": name, "host": host}, &issued); err != nil {
+	request := map[string]any{"request": csr, "name": name, "host": host}
+	if err := c.Call(http.MethodPost, "/certificates/member", request, &issued); err != nil {
 		return err
 	}
-	for file, data := range map[string][]byte{"members.crt": issued.Members, "clients.crt": issued.Clients, "peer.crt": issued.Peer, "client.crt": issued.Client} {
+	files := map[string][]byte{"members.crt": issued.Members, "clients.crt": issued.Clients, "peer.crt": issued.Peer, "client.crt": issued.Client}
+	for file, data := range files {
 		if err := out.write(file, data); err != nil {
 			return fileError(err)
 		}

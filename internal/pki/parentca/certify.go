@@ -97,7 +97,8 @@ func (a *CA) fetch(request *x509.CertificateRequest, text []byte, m Member) (*x5
 		return nil, err
 	}
 	if len(signed) > 0 {
-		if err := m.Printf("%s is for a different key, possibly from an earlier request.", filepath.Join(dir, signedFile)); err != nil {
+		err := m.Printf("%s is for a different key, possibly from an earlier request.", filepath.Join(dir, signedFile))
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -63,7 +63,8 @@ func Read(certFile, keyFile string, now time.Time) (*CA, error) {
 func newest(all []*x509.Certificate) (kept []*x509.Certificate) {
 	for _, cert := range all {
 		at := slices.IndexFunc(kept, func(other *x509.Certificate) bool {
-			return bytes.Equal(other.RawSubject, cert.RawSubject) && bytes.Equal(other.RawIssuer, cert.RawIssuer) && sameKey(other.PublicKey, cert.PublicKey)
+			sameNames := bytes.Equal(other.RawSubject, cert.RawSubject) && bytes.Equal(other.RawIssuer, cert.RawIssuer)
+			return sameNames && sameKey(other.PublicKey, cert.PublicKey)
 		})
 		if at < 0 {
 			kept = append(kept, cert)
@@ -99,7 +100,8 @@ func (a *CA) chain(from *x509.Certificate) []*x509.Certificate {
 	chain := []*x509.Certificate{from}
 	for cert := from; !selfSigned(cert); {
 		at := slices.IndexFunc(a.certs, func(by *x509.Certificate) bool {
-			return !slices.Contains(chain, by) && bytes.Equal(by.RawSubject, cert.RawIssuer) && cert.CheckSignatureFrom(by) == nil
+			isIssuer := bytes.Equal(by.RawSubject, cert.RawIssuer)
+			return isIssuer && !slices.Contains(chain, by) && cert.CheckSignatureFrom(by) == nil
 		})
 		if at < 0 {
 			break

@@ -22,7 +22,8 @@ func (s Service) AllowBackupDirs(ctx context.Context, dirs []string) error {
 	if err := os.MkdirAll(dropIns, 0o755); err != nil {
 		return err
 	}
-	if err := atomicfile.Write(filepath.Join(dropIns, "restored-backup.conf"), []byte(text), atomicfile.Options{Mode: 0o644}); err != nil {
+	path := filepath.Join(dropIns, "restored-backup.conf")
+	if err := atomicfile.Write(path, []byte(text), atomicfile.Options{Mode: 0o644}); err != nil {
 		return fmt.Errorf("write the drop-in for the backup directory: %w", err)
 	}
 	_, err := Systemctl(ctx, "daemon-reload")

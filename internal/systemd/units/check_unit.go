@@ -93,7 +93,8 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 // checkUnit returns the text of a unit that runs the check with the settings of a service definition.
 func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	// Expand these specifiers now, or they would refer to the temporary unit.
-	specifiers := strings.NewReplacer("%%", "%%", "%n", s.unit(), "%N", s.Name(), "%p", "kvd", "%i", s.instance, "%I", s.instance)
+	specifiers := strings.NewReplacer(
+		"%%", "%%", "%n", s.unit(), "%N", s.Name(), "%p", "kvd", "%i", s.instance, "%I", s.instance)
 	var text strings.Builder
 	fmt.Fprintf(&text, "[Unit]\nDescription=Configuration check of %s\nDefaultDependencies=no\n[Service]\n", s.unit())
 	var command string
@@ -180,7 +181,7 @@ func checkPrograms(commands []string) error {
 		program, _, _ := strings.Cut(strings.TrimLeft(command, "@:+!"), " ")
 		// Check only system directories, because the caller's sandbox hides the home directories
 		// and /tmp.
-		if !slices.ContainsFunc([]string{"/usr/", "/bin/", "/sbin/", "/opt/", "/etc/"}, func(dir string) bool { return strings.HasPrefix(program, dir) }) {
+		if !hasAnyPrefix(program, "/usr/", "/bin/", "/sbin/", "/opt/", "/etc/") {
 			continue
 		}
 		if _, err := os.Stat(program); errors.Is(err, fs.ErrNotExist) && !strings.Contains(program, "%") {
@@ -194,9 +195,14 @@ func checkPrograms(commands []string) error {
 // stopped, as opposed to the environment in which it runs.
 func controlsLifecycle(name string) bool {
 	switch name {
-	case "Type", "ExitType", "Sockets", "PIDFile", "BusName", "RemainAfterExit", "RemoveIPC", "SuccessExitStatus", "FailureAction", "RuntimeMaxSec":
+	case "Type", "ExitType", "Sockets", "PIDFile", "BusName", "RemainAfterExit", "RemoveIPC",
+		"SuccessExitStatus", "FailureAction", "RuntimeMaxSec":
 		return true
 	}
-	return slices.ContainsFunc([]string{"ExecStart", "ExecStop", "ExecReload", "ExecCondition", "Restart", "Timeout", "Watchdog", "StartLimit"},
-		func(prefix string) bool { return strings.HasPrefix(name, prefix) })
+	return hasAnyPrefix(name, "ExecStart", "ExecStop", "ExecReload", "ExecCondition",
+		"Restart", "Timeout", "Watchdog", "StartLimit")
+}
+
+func hasAnyPrefix(text string, prefixes ...string) bool {
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(text, prefix) })
 }

@@ -17,8 +17,11 @@ func (s Service) SyncSockets(ctx context.Context) (reopened []string, err error)
 	// function. It also runs no ExecStopPost= hook, because there is no process yet. In that case,
 	// close the sockets here.
 	defer func() {
-		if p, unknown := Show(ctx, s.unit(), "ActiveState", "Job"); unknown == nil && p.Get("Job") == "" && slices.Contains([]string{"inactive", "failed"}, p.Get("ActiveState")) {
-			reopened, err = nil, s.StopSockets(ctx)
+		p, showErr := Show(ctx, s.unit(), "ActiveState", "Job")
+		isStopped := p.Get("ActiveState") == "inactive" || p.Get("ActiveState") == "failed"
+		if showErr == nil && isStopped && p.Get("Job") == "" {
+			reopened = nil
+			err = s.StopSockets(ctx)
 		}
 	}()
 	return s.reopenStaleSockets(ctx)

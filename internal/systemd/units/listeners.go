@@ -36,7 +36,7 @@ func readListeners() (all []listener, err error) {
 	v6, _ := self.NetTCP6() //nolint:staticcheck // as above; an error means that the host has no IPv6
 	for _, socket := range slices.Concat(v4, v6) {
 		if socket.St == stateListen {
-			all = append(all, listener{&net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, int(socket.UID), socket.Inode})
+			all = append(all, listener{address: &net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, uid: int(socket.UID), inode: socket.Inode})
 		}
 	}
 	return all, nil
@@ -147,8 +147,9 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 		}
 		seen[u.Host] = address
 		err := tryBind(address)
+		conflicts := func(l listener) bool { return addressesOverlap(address, l.address) && !ours(l) }
 		switch {
-		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, func(l listener) bool { return addressesOverlap(address, l.address) && !ours(l) }):
+		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, conflicts):
 			reject("another process listens on this port", fmt.Sprintf("'ss -ltnp sport = :%d' shows the process", address.Port))
 		// An address that is already bound may be a floating IP address, and localhost may be ::1 instead.
 		case errors.Is(err, unix.EADDRNOTAVAIL) && !bound(listeners, value) && !address.IP.IsLoopback():

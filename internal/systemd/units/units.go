@@ -79,7 +79,8 @@ func Systemctl(ctx context.Context, args ...string) (string, error) {
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return string(out), fmt.Errorf("systemctl %s: %w\n%s", strings.Join(args, " "), err, cmp.Or(strings.TrimSpace(stderr.String()), strings.TrimSpace(string(out)), "no output"))
+		printed := cmp.Or(strings.TrimSpace(stderr.String()), strings.TrimSpace(string(out)), "no output")
+		return string(out), fmt.Errorf("systemctl %s: %w\n%s", strings.Join(args, " "), err, printed)
 	}
 	return string(out), nil
 }
