@@ -78,7 +78,8 @@ temporarily needs twice the size of the database.`,
 	t.addFileFlags(cmd)
 	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
-	flags.Uint64Var(&f.bump, "bump-revision", defaultBump, "Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
+	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
+		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
 	point.add(flags)
 	live.add(flags)
 	return cmd
@@ -90,7 +91,8 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTime
 	}
 	from := args[0]
 	if _, is := snapshotFile(from); is && len(live.into) == 0 {
-		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
+		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; "+
+			"use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
 	}
 	if err := errors.Join(t.checkFormat(), live.check(cmd.Flags())); err != nil {
 		return err
@@ -158,14 +160,17 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, p
 	r.Snapshot = from
 	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
 	if outcome.Cluster.String() != history.Cluster {
-		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. This target still belongs to the old cluster.\n", backup.SiblingURL(from))
+		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. "+
+			"This target still belongs to the old cluster.\n", backup.SiblingURL(from))
 	}
 	return nil
 }
 
 // rebuild writes the database that the flags select to path. The caller copies it into the new
 // member.
-func (f *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress) (rebuilt restore.Rebuilt, err error) {
+func (f *pointInTimeFlags) rebuild(
+	ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress,
+) (rebuilt restore.Rebuilt, err error) {
 	defer restore.TuneGC()()
 	defer reportSkipped(t.errs, h)
 	reader := restore.NewReader(h, filepath.Dir(path))

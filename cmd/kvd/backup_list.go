@@ -64,13 +64,16 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 		if _, err := restore.NewPlan(ctx, history, backup.PointInTime{}); err != nil { // report the same error as a restore
 			return err
 		}
-		return fmt.Errorf("%w: no snapshot can be read; if the backup is encrypted, specify --backup-key-file", backup.ErrNoBackup)
+		return fmt.Errorf("%w: no snapshot can be read; if the backup is encrypted, specify --backup-key-file",
+			backup.ErrNoBackup)
 	}
 	for _, o := range overlaps {
-		fmt.Fprintf(t.errs, "Warning: %s. Stop the copy, or set its backup to another location. A restore asks which generation to use.\n", o)
+		fmt.Fprintf(t.errs, "Warning: %s. Stop the copy, or set its backup to another location. "+
+			"A restore asks which generation to use.\n", o)
 	}
 	if output.Unreadable > 0 {
-		fmt.Fprintf(t.errs, "Warning: unreadable files that are named like backup objects: %d. They are damaged, archived, or encrypted with another key.\n", output.Unreadable)
+		fmt.Fprintf(t.errs, "Warning: unreadable files that are named like backup objects: %d. "+
+			"They are damaged, archived, or encrypted with another key.\n", output.Unreadable)
 	}
 	return output.print(t)
 }
@@ -113,7 +116,9 @@ func newListOutput(cluster string, inventory []backup.GenerationInventory, overl
 		output.Size += generation.Bytes
 		output.Unreadable += generation.Unreadable
 		for _, s := range generation.Spans {
-			output.Spans = append(output.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified})
+			output.Spans = append(output.Spans, listedSpan{
+				s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified,
+			})
 			if !s.Verified.IsZero() {
 				output.Verified = s.Verified
 			}
@@ -137,7 +142,13 @@ func (o *listOutput) print(t *tool) error {
 	if t.format == "fields" {
 		size = fmt.Sprint(o.Size)
 	}
-	summary := []field{{"cluster", o.Cluster}, {"proven", verified}, {"snapshots", o.Snapshots}, {"parts", o.Objects}, {"size", size}}
+	summary := []field{
+		{"cluster", o.Cluster},
+		{"proven", verified},
+		{"snapshots", o.Snapshots},
+		{"parts", o.Objects},
+		{"size", size},
+	}
 	return t.printReport(o, summary, []string{"generation", "from", "to", "revisions", "state"}, o.rows())
 }
 
@@ -177,10 +188,15 @@ func (o *listOutput) rows() (rows [][]string) {
 		if !s.Verified.IsZero() {
 			state = "restorable, proven"
 		}
-		rows = append(rows, []string{s.Generation, s.From.Format(exact), s.To.Format(exact), fmt.Sprintf("%d to %d", s.FromRevision, s.ToRevision), state})
+		rows = append(rows, []string{
+			s.Generation, s.From.Format(exact), s.To.Format(exact),
+			fmt.Sprintf("%d to %d", s.FromRevision, s.ToRevision), state,
+		})
 		for _, g := range o.Gaps {
 			if g.Generation == s.Generation && g.From.Equal(s.To) {
-				rows = append(rows, []string{g.Generation, g.From.Format(exact), g.To.Format(exact), "", "GAP: objects are missing"})
+				rows = append(rows, []string{
+					g.Generation, g.From.Format(exact), g.To.Format(exact), "", "GAP: objects are missing",
+				})
 			}
 		}
 	}

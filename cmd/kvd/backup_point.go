@@ -30,9 +30,11 @@ type pointInTimeFlags struct {
 }
 
 func (f *pointInTimeFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.at, "at", "", "Point in time, such as 2026-12-18T14:03:00Z or the value that an earlier run printed (default: the newest)")
+	flags.StringVar(&f.at, "at", "",
+		"Point in time, such as 2026-12-18T14:03:00Z or the value that an earlier run printed (default: the newest)")
 	flags.Int64Var(&f.revision, "revision", 0, "Use the point in time just after this revision was written")
-	flags.StringVar(&f.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or 'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
+	flags.StringVar(&f.before, "before", "", "Use the point in time just before an event: 'deleted KEY' or "+
+		"'changed KEY'. A KEY that ends in / or * is a prefix. The search goes back from --at, or from the newest state")
 	flags.StringVar(&f.generation, "generation", "", "Backup generation to read if two clusters have written to the backup")
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
 }
@@ -47,7 +49,8 @@ func (f *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	case f.revision < 0:
 		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--revision must be at least 1, but is %d", f.revision)
 	case f.revision > 0 && f.at != "":
-		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--at and --revision both select a point in time; use only one of them")
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs,
+			"--at and --revision both select a point in time; use only one of them")
 	case f.at == "":
 		return backup.PointInTime{Revision: f.revision, Generation: f.generation}, nil
 	}
@@ -62,7 +65,8 @@ func (f *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	case goal.Generation == "":
 		goal.Generation = f.generation
 	case f.generation != "" && f.generation != goal.Generation:
-		return goal, cli.Failf(cli.ExitBadArgs, "--at selects generation %s, but --generation selects another; use only one of them", goal.Generation)
+		return goal, cli.Failf(cli.ExitBadArgs,
+			"--at selects generation %s, but --generation selects another; use only one of them", goal.Generation)
 	}
 	return goal, nil
 }
@@ -85,7 +89,9 @@ func (f *pointInTimeFlags) endsAtLatest() bool {
 
 // catchUp returns a listing of the backup that has reached the revision of its running cluster. A
 // search in a backup that lacks the accident would find an earlier change, and older values.
-func (f *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, listed *backup.History, revision int64) (*backup.History, error) {
+func (f *pointInTimeFlags) catchUp(
+	ctx context.Context, t *tool, target string, listed *backup.History, revision int64,
+) (*backup.History, error) {
 	if restore.LatestRevision(listed) >= revision {
 		return listed, nil
 	}
@@ -94,7 +100,8 @@ func (f *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, 
 		fmt.Fprintf(t.errs, "Waiting for up to %s: %v.\n", backupCatchUp, e)
 	})
 	if behind, ok := errors.AsType[*restore.BehindError](err); ok {
-		err = fmt.Errorf("%w, so the backup may lack the change that you are looking for; nothing has been changed. \"kvctl status\" shows why the backup is behind. "+
+		err = fmt.Errorf("%w, so the backup may lack the change that you are looking for; nothing has been changed. "+
+			"\"kvctl status\" shows why the backup is behind. "+
 			"To use the backup as it is, add --revision %d", err, behind.Backup)
 	}
 	return history, err
@@ -106,7 +113,9 @@ const staleAfter = 5 * time.Minute
 
 // find returns the point in time that the flags select, and the candidates that --before found. It
 // reports its choice on standard error.
-func (f *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History, reader *restore.Reader) (goal backup.PointInTime, found restore.Candidates, err error) {
+func (f *pointInTimeFlags) find(
+	ctx context.Context, t *tool, h *backup.History, reader *restore.Reader,
+) (goal backup.PointInTime, found restore.Candidates, err error) {
 	if goal, err = f.goal(); err != nil {
 		return goal, found, err
 	}
@@ -121,7 +130,8 @@ func (f *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History,
 		return goal, found, err
 	}
 	if end := plan.Span().To; f.at == "" && f.revision == 0 && t.now().Sub(end) > staleAfter {
-		fmt.Fprintf(t.errs, "The backup ends %s, at %s. If the cluster ran after that, its later changes are missing from this backup.\n",
+		fmt.Fprintf(t.errs, "The backup ends %s, at %s. If the cluster ran after that, its later changes are missing "+
+			"from this backup.\n",
 			humanize.RelTime(end, t.now(), "ago", ""), end.Format(time.RFC3339))
 	}
 	if f.before == "" {
@@ -229,7 +239,8 @@ func reportFound(to io.Writer, change restore.Change, found restore.Candidates) 
 		if c.Mass {
 			kind = "at once"
 		}
-		fmt.Fprintf(to, "%s %s  revision %-10d %7d %s, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, what, kind, c.At)
+		fmt.Fprintf(to, "%s %s  revision %-10d %7d %s, %-8s  --at %s\n",
+			mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, what, kind, c.At)
 	}
 }
 
@@ -262,7 +273,9 @@ func (f *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 }
 
 // read builds the selected database in a temporary directory and calls do with it.
-func (f *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error) error {
+func (f *pointInTimeFlags) read(
+	ctx context.Context, t *tool, h *backup.History, progress restore.Progress, do func(*pastDatabase) error,
+) error {
 	return restore.WithReader(h, progress, func(reader *restore.Reader, scratch string) error {
 		end := restore.TuneGC()
 		opened, err := f.open(ctx, t, h, reader)

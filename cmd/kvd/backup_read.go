@@ -37,7 +37,8 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 		}),
 	}
 	point.add(cmd.Flags())
-	cmd.Flags().DurationVar(&keep, "backup-cache", restore.DefaultCacheTime, "How long to keep the database for the next request; 0 disables the cache")
+	cmd.Flags().DurationVar(&keep, "backup-cache", restore.DefaultCacheTime,
+		"How long to keep the database for the next request; 0 disables the cache")
 	cmd.Flags().BoolVar(&serve, "serve-cache", false, "Run as the cache server")
 	return cmd
 }
@@ -66,8 +67,13 @@ func runBackupRead(ctx context.Context, t *tool, point *pointInTimeFlags, target
 	}
 	response, err := restore.QueryCache(ctx, restore.CacheQuery{
 		Target: target, KeyFile: point.keyFile, Request: request, Keep: keep,
-		Selection: restore.Selection{At: point.at, Before: point.before, Generation: point.generation, Revision: point.revision},
-		Stderr:    t.errs, Terminal: t.terminal, Progress: o.Progress,
+		Selection: restore.Selection{
+			At:         point.at,
+			Before:     point.before,
+			Generation: point.generation,
+			Revision:   point.revision,
+		},
+		Stderr: t.errs, Terminal: t.terminal, Progress: o.Progress,
 	})
 	if failure, ok := errors.AsType[*restore.CacheError](err); ok {
 		return cli.Fail(failure.ExitCode, failure)
@@ -108,7 +114,9 @@ func newCacheServer(target, keyFile string) restore.CacheServer {
 }
 
 // readOnce serves a request without the cache, from a database that it builds and then discards.
-func readOnce(ctx context.Context, t *tool, target string, point *pointInTimeFlags, request []byte, progress restore.Progress) (response []byte, err error) {
+func readOnce(
+	ctx context.Context, t *tool, target string, point *pointInTimeFlags, request []byte, progress restore.Progress,
+) (response []byte, err error) {
 	history, err := point.list(ctx, target)
 	if err != nil {
 		return nil, err

@@ -52,8 +52,10 @@ a service.`,
 	flags.StringSliceVar(&r.endpoints, "endpoints", nil, "Client URLs of the cluster")
 	r.connection.add(flags)
 	flags.StringVar(&r.keyFile, "backup-key-file", "", "Key file for encrypting the backup")
-	flags.IntVar(&r.options.Retention.All, "backup-keep-all", 2, "Days for which every point in time can be restored, counted back from the newest backup; 0 keeps everything")
-	flags.IntVar(&r.options.Retention.Daily, "backup-keep-daily", 30, "Days for which one snapshot per day is kept, counted back from the newest backup")
+	flags.IntVar(&r.options.Retention.All, "backup-keep-all", 2,
+		"Days for which every point in time can be restored, counted back from the newest backup; 0 keeps everything")
+	flags.IntVar(&r.options.Retention.Daily, "backup-keep-daily", 30,
+		"Days for which one snapshot per day is kept, counted back from the newest backup")
 	flags.DurationVar(&r.options.Interval, "interval", 5*time.Second, "Time between two backup segments")
 	return cmd
 }

@@ -41,7 +41,8 @@ metrics, in its logs and in "kvctl status".`,
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
-	flags.StringVar(&f.dir, "dir", "", "Parent of the scratch directory, which needs space for the database (default: $TMPDIR, or /var/tmp)")
+	flags.StringVar(&f.dir, "dir", "",
+		"Parent of the scratch directory, which needs space for the database (default: $TMPDIR, or /var/tmp)")
 	flags.BoolVar(&f.throttle, "gently", false, "Use at most a quarter of one CPU, for running on a member's host")
 	_ = cmd.MarkFlagDirname("dir") // fails only for an unknown flag
 	return cmd
@@ -86,10 +87,22 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if err != nil {
 		return withChildExitCode(err)
 	}
-	output := verifyOutput{Cluster: history.Cluster, At: verified.At.String(), Time: verified.Time, Revision: verified.KeysHash.Revision, Hash: verified.Hash}
+	output := verifyOutput{
+		Cluster:  history.Cluster,
+		At:       verified.At.String(),
+		Time:     verified.Time,
+		Revision: verified.KeysHash.Revision,
+		Hash:     verified.Hash,
+	}
 	when := output.Time.Format(time.RFC3339Nano)
 	return t.printRow(output,
-		[]field{{"Cluster", output.Cluster}, {"Moment", output.At}, {"Time", when}, {"Revision", output.Revision}, {"Hash", output.Hash}},
+		[]field{
+			{"Cluster", output.Cluster},
+			{"Moment", output.At},
+			{"Time", when},
+			{"Revision", output.Revision},
+			{"Hash", output.Hash},
+		},
 		[]string{"cluster", "moment", "time", "revision", "hash"},
 		[]string{output.Cluster, output.At, when, fmt.Sprint(output.Revision), fmt.Sprint(output.Hash)})
 }

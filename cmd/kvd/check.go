@@ -50,7 +50,8 @@ or "kvd hashkv" across members.`,
 	}
 	t.addFileFlags(cmd)
 	cmd.Flags().StringVar(&at.DataDir, "data-dir", "", "Path to the data directory of a stopped member")
-	cmd.Flags().StringVar(&at.WALDir, "wal-dir", "", "Path to the WAL directory (default: the wal-dir configured for this data directory, or else inside --data-dir)")
+	cmd.Flags().StringVar(&at.WALDir, "wal-dir", "",
+		"Path to the WAL directory (default: the wal-dir configured for this data directory, or else inside --data-dir)")
 	_ = cmd.MarkFlagDirname("data-dir") // These calls fail only for an unknown flag.
 	_ = cmd.MarkFlagDirname("wal-dir")
 	return cmd
@@ -101,10 +102,12 @@ func reportText(r *offline.Report) string {
 		}
 	}
 	if r.Size > 0 {
-		line("database: %s, %s, storage version %s, at entry %d", r.Database, humanize.Bytes(uint64(r.Size)), cmp.Or(r.Version, "3.5 or older"), r.Applied)
+		line("database: %s, %s, storage version %s, at entry %d",
+			r.Database, humanize.Bytes(uint64(r.Size)), cmp.Or(r.Version, "3.5 or older"), r.Applied)
 	}
 	if r.Revision > 0 {
-		line("keys:     %d in %d rows, revision %d, %s; %s, %s", r.Keys, r.Rows, r.Revision, compactedText(r.Compacted), prose.Plural(r.Leases, "lease"), prose.Plural(r.Members, "member"))
+		line("keys:     %d in %d rows, revision %d, %s; %s, %s", r.Keys, r.Rows, r.Revision, compactedText(r.Compacted),
+			prose.Plural(r.Leases, "lease"), prose.Plural(r.Members, "member"))
 	}
 	counts := map[offline.Severity]int{}
 	for _, f := range r.Findings {

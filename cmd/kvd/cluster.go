@@ -74,10 +74,14 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 	}
 	o.bind(cmd, "default: the address of the default route")
 	o.bindParentCA(cmd)
-	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "", "How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
-	cmd.Flags().BoolVar(&o.AutoRejoin, "auto-rejoin", false, "Make a member whose data is missing or damaged replace itself; joining hosts inherit the setting")
-	cmd.Flags().BoolVar(&o.Autopilot, "autopilot", false, "Replace a voter that stays down with a spare; joining hosts inherit the setting")
-	cmd.Flags().BoolVar(&o.NewCA, "new-authority", false, "Create a new CA for this host's cluster after all copies of its CA keys were lost")
+	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "",
+		"How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
+	cmd.Flags().BoolVar(&o.AutoRejoin, "auto-rejoin", false,
+		"Make a member whose data is missing or damaged replace itself; joining hosts inherit the setting")
+	cmd.Flags().BoolVar(&o.Autopilot, "autopilot", false,
+		"Replace a voter that stays down with a spare; joining hosts inherit the setting")
+	cmd.Flags().BoolVar(&o.NewCA, "new-authority", false,
+		"Create a new CA for this host's cluster after all copies of its CA keys were lost")
 	o.deferFlagErrors(cmd, t)
 	return cmd
 }
@@ -114,7 +118,8 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 				o.FlagErrors = append(o.FlagErrors, err)
 			}
 			if o.CACert != "" && !o.External.Given() {
-				o.FlagErrors = append(o.FlagErrors, errors.New("--ca-cert requires --cert; a cluster with the built-in CA sends the joining host its CA certificates"))
+				o.FlagErrors = append(o.FlagErrors, errors.New("--ca-cert requires --cert; "+
+					"a cluster with the built-in CA sends the joining host its CA certificates"))
 			}
 			plan, err := provision.PlanJoin(cmd.Context(), &o.Options, token, o.console(t))
 			return applyPlan(cmd.Context(), plan, err)
@@ -123,8 +128,10 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 	o.bind(cmd, "default: the source address of the route to the cluster")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "File that contains the join token")
 	cmd.Flags().StringVar(&o.CACert, "ca-cert", "", "With --cert: certificates of the external CA that all members trust")
-	cmd.Flags().BoolVar(&o.Spare, "spare", false, "Join as a spare, which holds all data and votes only after autopilot promotes it in place of a dead voter")
-	cmd.Flags().BoolVar(&o.TieBreaker, "tie-breaker", false, "Join as the tie-breaker for two main hosts. It votes and stores all data, but does not stay leader and holds no CA keys")
+	cmd.Flags().BoolVar(&o.Spare, "spare", false,
+		"Join as a spare, which holds all data and votes only after autopilot promotes it in place of a dead voter")
+	cmd.Flags().BoolVar(&o.TieBreaker, "tie-breaker", false, "Join as the tie-breaker for two main hosts. "+
+		"It votes and stores all data, but does not stay leader and holds no CA keys")
 	o.bindExternal(cmd)
 	cmd.Flags().DurationVar(&o.Wait, "wait", 10*time.Minute, "How long to wait for the member to become a voter")
 	o.deferFlagErrors(cmd, t)

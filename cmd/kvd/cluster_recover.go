@@ -87,7 +87,8 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 // explainInterruption replaces the error of a step that Ctrl-C has interrupted.
 func explainInterruption(err error) error {
 	if errors.Is(err, context.Canceled) {
-		return errors.New("interrupted; it is safe to run the command again, and necessary if it has already stopped the service")
+		return errors.New("interrupted; it is safe to run the command again, and necessary if it has already " +
+			"stopped the service")
 	}
 	return err
 }
@@ -119,7 +120,8 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 	}
 	if path, is := snapshotFile(from); is {
 		if *point != (pointInTimeFlags{}) {
-			return s, fmt.Errorf("%s is a snapshot file, which holds a single point in time; the flags that select one need a continuous backup", from)
+			return s, fmt.Errorf("%s is a snapshot file, which holds a single point in time; "+
+				"the flags that select one need a continuous backup", from)
 		}
 		info, err := os.Stat(path)
 		if err != nil {
@@ -162,7 +164,8 @@ func fetchBackup(
 	if point.endsAtLatest() {
 		revision, err := running(ctx, history.Cluster)
 		if err != nil {
-			return fetched, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; try again, or add --revision %d to use the backup as it is", err, restore.LatestRevision(history))
+			return fetched, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; "+
+				"try again, or add --revision %d to use the backup as it is", err, restore.LatestRevision(history))
 		}
 		history, err = point.catchUp(ctx, t, from, history, revision)
 		if err != nil {

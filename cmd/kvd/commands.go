@@ -61,11 +61,13 @@ func subcommands() []subcommand {
 			return completeWords(cmd, "check", "explain")
 		}},
 		{"member", func(t *tool) *cobra.Command {
-			cmd := newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt", memberUsage, runMemberWithStdin)
+			cmd := newRawCommand(t, "member", "Replaces a member whose data is lost or corrupt",
+				memberUsage, runMemberWithStdin)
 			return completeWords(cmd, "rejoin")
 		}},
 		{"systemd", func(t *tool) *cobra.Command {
-			return newRawCommand(t, "systemd", "Provides helper commands for kvd's systemd units and package scripts", systemdUsage, runSystemd)
+			return newRawCommand(t, "systemd", "Provides helper commands for kvd's systemd units and package scripts",
+				systemdUsage, runSystemd)
 		}},
 		{"version", func(t *tool) *cobra.Command {
 			return newRawCommand(t, "version", "Prints the version", "", runVersion)

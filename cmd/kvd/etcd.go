@@ -66,7 +66,8 @@ func runEtcdutl(args []string, out, errs io.Writer) int {
 		Short: "Prints the version",
 		Run: t.run(func(*cobra.Command, []string) error {
 			version, _ := kvd.Release(version, commit)
-			return t.write(fmt.Sprintf("etcdutl version: %s\nAPI version: %s\nkvd version: %s\n", member.EtcdVersion, etcd.APIVersion, version))
+			return t.write(fmt.Sprintf("etcdutl version: %s\nAPI version: %s\nkvd version: %s\n",
+				member.EtcdVersion, etcd.APIVersion, version))
 		}),
 	})
 	return t.executeTree(root, moveSubcommandToFront(t, args))

@@ -96,6 +96,7 @@ func runDefrag(t *tool, at bootstrap.Options) error {
 	case err != nil:
 		return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", named.DataDir, err) //nolint:staticcheck // etcdutl's error text
 	}
-	fmt.Fprintf(t.errs, "Defragmented %s: %s, was %s.\n", named.Paths().Database, humanize.Bytes(uint64(d.After)), humanize.Bytes(uint64(d.Before)))
+	fmt.Fprintf(t.errs, "Defragmented %s: %s, was %s.\n",
+		named.Paths().Database, humanize.Bytes(uint64(d.After)), humanize.Bytes(uint64(d.Before)))
 	return nil
 }

@@ -39,18 +39,28 @@ connections.`,
 		Args: cobra.NoArgs,
 		Run:  serve,
 	}
-	start := &cobra.Command{Use: "start", Short: `Forwards TCP connections to members; same as "kvd gateway"`, Args: cobra.NoArgs, Run: serve}
+	start := &cobra.Command{
+		Use:   "start",
+		Short: `Forwards TCP connections to members; same as "kvd gateway"`,
+		Args:  cobra.NoArgs,
+		Run:   serve,
+	}
 	cmd.AddCommand(start)
 	flags := cmd.PersistentFlags()
 	flags.StringVar(&o.Listen, "listen-addr", "127.0.0.1:23790", "Address to listen on for clients, as host:port")
-	flags.StringSliceVar(&o.Endpoints, "endpoints", []string{"127.0.0.1:2379"}, "Comma-separated members to forward connections to, as host:port or URLs")
+	flags.StringSliceVar(&o.Endpoints, "endpoints", []string{"127.0.0.1:2379"},
+		"Comma-separated members to forward connections to, as host:port or URLs")
 	flags.StringVar(&o.SRV.Domain, "discovery-srv", "", "Domain whose SRV records list the members; overrides --endpoints")
 	flags.StringVar(&o.SRV.Suffix, "discovery-srv-name", "", "Suffix of the service name in the SRV records")
-	flags.BoolVar(&o.SRV.Insecure, "insecure-discovery", false, "Also use members whose SRV records specify no TLS, and verify certificates only if --trusted-ca-file is set")
-	flags.StringVar(&o.TrustedCAFile, "trusted-ca-file", "", "File with the CA certificates that members' certificates are verified against")
-	flags.DurationVar(&o.RetryDelay, "retry-delay", time.Minute, "Delay before a failed endpoint is retried, and interval between DNS lookups")
+	flags.BoolVar(&o.SRV.Insecure, "insecure-discovery", false,
+		"Also use members whose SRV records specify no TLS, and verify certificates only if --trusted-ca-file is set")
+	flags.StringVar(&o.TrustedCAFile, "trusted-ca-file", "",
+		"File with the CA certificates that members' certificates are verified against")
+	flags.DurationVar(&o.RetryDelay, "retry-delay", time.Minute,
+		"Delay before a failed endpoint is retried, and interval between DNS lookups")
 	flags.DurationVar(&o.DialTimeout, "dial-timeout", 3*time.Second, "Timeout for connecting to a member")
-	flags.IntVar(&o.MaxConnections, "max-connections", 10_000, "Maximum number of concurrent client connections; further connections wait")
+	flags.IntVar(&o.MaxConnections, "max-connections", 10_000,
+		"Maximum number of concurrent client connections; further connections wait")
 	flags.DurationVar(&o.Grace, "drain-timeout", 5*time.Second, "How long open connections may continue during shutdown")
 	_ = cmd.MarkPersistentFlagFilename("trusted-ca-file") // This fails only for an unknown flag.
 	return cmd

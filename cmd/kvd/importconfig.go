@@ -60,7 +60,8 @@ func runImportConfig(t *tool, f *importFlags, args []string) error {
 		}
 	}
 	if sources != 1 {
-		return cli.Failf(cli.ExitBadArgs, "import-config requires exactly one source: an etcd configuration file, --environment-file or --environment")
+		return cli.Failf(cli.ExitBadArgs,
+			"import-config requires exactly one source: an etcd configuration file, --environment-file or --environment")
 	}
 	imported, err := f.read(args)
 	if err != nil {

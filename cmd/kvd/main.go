@@ -97,7 +97,8 @@ func runMemberWithStdin(args []string, out, errs io.Writer) int {
 
 func printVersion(out io.Writer) int {
 	version, commit := kvd.Release(version, commit)
-	fmt.Fprintf(out, "kvd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\netcd API: %s\n", version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH, member.EtcdVersion)
+	fmt.Fprintf(out, "kvd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\netcd API: %s\n",
+		version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH, member.EtcdVersion)
 	return 0
 }
 
@@ -188,13 +189,15 @@ func reportExit(ctx context.Context, err error, log *logging.Logger, errs io.Wri
 	var removed *daemon.RemovedError
 	switch {
 	case errors.Is(err, daemon.ErrRestart):
-		log.Error("restarting, so that auto-rejoin can replace the member", systemd.Message(systemd.MessageSelfHealing), slog.Any("error", err))
+		log.Error("restarting, so that auto-rejoin can replace the member",
+			systemd.Message(systemd.MessageSelfHealing), slog.Any("error", err))
 		if !systemd.NewNotifier().Supervised() && ctx.Err() == nil {
 			fmt.Fprintln(errs, "kvd:", errors.Join(log.Close(), daemon.Reexec()))
 		}
 		return 1
 	case errors.As(err, &removed):
-		log.Error("exiting: this member was removed from the cluster; do not restart it with this data directory", systemd.Message(systemd.MessageRemoved), slog.Any("error", err))
+		log.Error("exiting: this member was removed from the cluster; do not restart it with this data directory",
+			systemd.Message(systemd.MessageRemoved), slog.Any("error", err))
 		return config.ExitStatus
 	case errors.As(err, &invalid):
 		log.Error("exiting: the configuration cannot be used", systemd.Message(systemd.MessageConfig), slog.Any("error", err))

@@ -77,7 +77,10 @@ func manualSubcommands(cmd *cobra.Command, above string) (all []config.Subcomman
 			all = append(all, manualSubcommands(sub, above+sub.Name()+" ")...)
 		case sub.ValidArgsFunction != nil && sub.DisableFlagParsing:
 			words, _ := sub.ValidArgsFunction(sub, nil, "")
-			all = append(all, config.Subcommand{Name: name + " " + strings.Join(words, "|") + " [flags]", Summary: sub.Short + "."})
+			all = append(all, config.Subcommand{
+				Name:    name + " " + strings.Join(words, "|") + " [flags]",
+				Summary: sub.Short + ".",
+			})
 		default:
 			all = append(all, config.Subcommand{Name: name, Summary: sub.Short + "."})
 		}

@@ -59,8 +59,20 @@ The command also accepts the daemon's flags; "kvd --help-all" lists them.
 func parseRejoinOptions(args []string) (o provision.RejoinOptions, rest []string, err error) {
 	o.RetryFor = 30 * time.Second
 	var endpoints string
-	switches := map[string]*bool{"--dry-run": &o.DryRun, "--yes": &o.Yes, "--voter": &o.Voter, "--delete": &o.Delete, "--no-start": &o.NoStart}
-	values := map[string]*string{"--endpoints": &endpoints, "--user": &o.User, "--cacert": &o.CACert, "--cert": &o.Cert, "--key": &o.Key}
+	switches := map[string]*bool{
+		"--dry-run":  &o.DryRun,
+		"--yes":      &o.Yes,
+		"--voter":    &o.Voter,
+		"--delete":   &o.Delete,
+		"--no-start": &o.NoStart,
+	}
+	values := map[string]*string{
+		"--endpoints": &endpoints,
+		"--user":      &o.User,
+		"--cacert":    &o.CACert,
+		"--cert":      &o.Cert,
+		"--key":       &o.Key,
+	}
 	for i := 0; i < len(args); i++ {
 		name, value, given := strings.Cut(args[i], "=")
 		if s := switches[name]; s != nil {

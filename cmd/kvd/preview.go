@@ -40,7 +40,8 @@ func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFla
 			defer running.Close()
 			cluster := putback.NewCluster(running.ActiveConnection())
 			if _, err := cluster.Probe(ctx, live.Prefix); err != nil {
-				return fmt.Errorf("compare with the cluster at %s: %w", strings.Join(live.endpoints, ", "), cmp.Or(ctx.Err(), err))
+				return fmt.Errorf("compare with the cluster at %s: %w",
+					strings.Join(live.endpoints, ", "), cmp.Or(ctx.Err(), err))
 			}
 			now = cluster.Reader(ctx)
 		}

@@ -64,10 +64,14 @@ If you run the command as root, the files get the owner of the data directory.`,
 	}
 	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
-	flags.BoolVar(&f.unverified, "skip-hash-check", false, "Do not verify the snapshot's checksum; required for a database file that was copied from a data directory")
-	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "Ignored: a restore uses the same amount of memory for any database size")
-	flags.Uint64Var(&f.bump, "bump-revision", defaultBump, "Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
-	flags.BoolVar(&f.compacted, "mark-compacted", true, "Treat all revisions before the bumped revision as compacted; requires --bump-revision > 0")
+	flags.BoolVar(&f.unverified, "skip-hash-check", false,
+		"Do not verify the snapshot's checksum; required for a database file that was copied from a data directory")
+	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0,
+		"Ignored: a restore uses the same amount of memory for any database size")
+	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
+		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
+	flags.BoolVar(&f.compacted, "mark-compacted", true,
+		"Treat all revisions before the bumped revision as compacted; requires --bump-revision > 0")
 	return cmd
 }
 
@@ -76,10 +80,14 @@ func (f *restoreFlags) addMemberFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	f.given = flags.Changed
 	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
-	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (default: wal-dir from the configuration that uses this data directory, or inside --data-dir)")
-	flags.StringVar(&f.cluster, "initial-cluster", "default=http://localhost:2380", "Names and peer URLs of all members of the restored cluster")
-	flags.StringVar(&f.token, "initial-cluster-token", "etcd-cluster", "Token that distinguishes the restored cluster from others with the same members")
-	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", "http://localhost:2380", "List of this member's peer URLs to advertise to the rest of the cluster")
+	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (default: wal-dir from the configuration that "+
+		"uses this data directory, or inside --data-dir)")
+	flags.StringVar(&f.cluster, "initial-cluster", "default=http://localhost:2380",
+		"Names and peer URLs of all members of the restored cluster")
+	flags.StringVar(&f.token, "initial-cluster-token", "etcd-cluster",
+		"Token that distinguishes the restored cluster from others with the same members")
+	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", "http://localhost:2380",
+		"List of this member's peer URLs to advertise to the rest of the cluster")
 	flags.StringVar(&f.name, "name", "default", "Human-readable name for this member")
 	_ = cmd.MarkFlagDirname("data-dir") // these calls fail only for an unknown flag
 	_ = cmd.MarkFlagDirname("wal-dir")
@@ -93,7 +101,8 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	marked := cmd.Flags().Changed("mark-compacted")
 	switch {
 	case marked && !f.compacted && bumped && f.bump > 0, marked && f.compacted && bumped && f.bump == 0:
-		return cli.Failf(cli.ExitBadArgs, "--mark-compacted required if --bump-revision > 0, and has no meaning without; to restore without either use --bump-revision=0")
+		return cli.Failf(cli.ExitBadArgs, "--mark-compacted required if --bump-revision > 0, "+
+			"and has no meaning without; to restore without either use --bump-revision=0")
 	case marked && !f.compacted:
 		f.bump = 0
 	}
@@ -178,16 +187,19 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 	fmt.Fprintf(t.errs, "Restored %s into %s: member %s (%s) of the new cluster %s, at revision %d.\n",
 		r.Snapshot, r.Member.DataDir, outcome.ID, r.Member.Name, outcome.Cluster, outcome.Revision)
 	if outcome.Revision != outcome.From {
-		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
+		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as "+
+			"compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
 	}
 	if r.Member.WALDir != "" {
 		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)
 	}
 	if outcome.FreelistDamage != nil {
-		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. That affects no data, but check the disk.\n", outcome.FreelistDamage)
+		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. "+
+			"That affects no data, but check the disk.\n", outcome.FreelistDamage)
 	}
 	if outcome.Alarms > 0 {
-		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", outcome.Alarms)
+		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, "+
+			"run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", outcome.Alarms)
 	}
 	var others []string
 	for _, s := range r.Member.Cluster {
@@ -197,10 +209,13 @@ func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same s
 	}
 	if len(others) > 0 {
 		slices.Sort(others)
-		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
+		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. "+
+			"They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
 	}
 	if outcome.Token != r.Member.Token && !outcome.Random {
-		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then overwrite the restored data, so the new members have different IDs. "+
-			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n", r.Member.Token, outcome.Token)
+		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then "+
+			"overwrite the restored data, so the new members have different IDs. "+
+			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n",
+			r.Member.Token, outcome.Token)
 	}
 }

@@ -38,10 +38,12 @@ type liveFlags struct {
 func (f *liveFlags) add(flags *pflag.FlagSet) {
 	flags.BoolVar(&f.preview, "preview", false, "Show what would be restored without writing anything")
 	flags.StringSliceVar(&f.endpoints, "endpoints", nil, "With --preview: client URLs of a running cluster to compare with")
-	flags.StringSliceVar(&f.into, "into", nil, "Client URLs of a running cluster to put keys back into, instead of creating a member")
+	flags.StringSliceVar(&f.into, "into", nil,
+		"Client URLs of a running cluster to put keys back into, instead of creating a member")
 	flags.StringVar(&f.Prefix, "prefix", "", "With --into or --preview: only keys with this prefix; '' selects all keys")
 	flags.BoolVar(&f.Overwrite, "overwrite", false, "With --into: also overwrite keys whose value has changed")
-	flags.BoolVar(&f.RegrantLeases, "regrant-leases", false, "With --into: grant expired or revoked leases again, and put their keys back too")
+	flags.BoolVar(&f.RegrantLeases, "regrant-leases", false,
+		"With --into: grant expired or revoked leases again, and put their keys back too")
 	flags.BoolVar(&f.otherCluster, "other-cluster", false, "With --into: allow a cluster other than the one that was backed up")
 	flags.BoolVar(&f.yes, "yes", false, "With --into: do not ask for confirmation")
 	f.connection.add(flags)
@@ -56,14 +58,16 @@ func (f *liveFlags) check(flags *pflag.FlagSet) error {
 		return ""
 	}
 	keysOnly := given("overwrite", "regrant-leases", "other-cluster", "yes")
-	memberOnly := given("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls", "bump-revision")
+	memberOnly := given("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token",
+		"initial-advertise-peer-urls", "bump-revision")
 	switch into := len(f.into) > 0; {
 	case !into && flags.Changed("into"):
 		return cli.Failf(cli.ExitBadArgs, "--into is empty; want the client URL of a member, like https://10.0.0.1:2379")
 	case into && len(f.endpoints) > 0:
 		return cli.Failf(cli.ExitBadArgs, "--into and --endpoints both specify a cluster; use only --into")
 	case into && memberOnly != "":
-		return cli.Failf(cli.ExitBadArgs, "--%s is for a new member, but --into puts keys back into a running cluster; use only one of them", memberOnly)
+		return cli.Failf(cli.ExitBadArgs,
+			"--%s is for a new member, but --into puts keys back into a running cluster; use only one of them", memberOnly)
 	case into && !flags.Changed("prefix"):
 		return cli.Failf(cli.ExitBadArgs, "--into needs --prefix to select the keys to put back; --prefix '' selects all keys")
 	case !into && keysOnly != "":
@@ -71,7 +75,8 @@ func (f *liveFlags) check(flags *pflag.FlagSet) error {
 	case !into && !f.preview && flags.Changed("prefix"):
 		return cli.Failf(cli.ExitBadArgs, "--prefix requires --into or --preview: a new member gets all keys")
 	case !f.preview && len(f.endpoints) > 0:
-		return cli.Failf(cli.ExitBadArgs, "--endpoints specifies a cluster to compare with, and requires --preview; to put keys back, use --into")
+		return cli.Failf(cli.ExitBadArgs,
+			"--endpoints specifies a cluster to compare with, and requires --preview; to put keys back, use --into")
 	}
 	return nil
 }
@@ -94,7 +99,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 	}
 	path, isFile := snapshotFile(from)
 	if isFile && cmp.Or(point.at, point.before, point.generation, point.keyFile) != "" {
-		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no timestamps: --at, --before, --generation and --backup-key-file apply only to a continuous backup; use --revision to select an earlier point in time", from)
+		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no timestamps: --at, --before, --generation and "+
+			"--backup-key-file apply only to a continuous backup; use --revision to select an earlier point in time", from)
 	}
 	r := &keyRestore{liveFlags: live, tool: t, files: o, endpoint: strings.Join(live.into, ", ")}
 	r.running, err = live.Dial(ctx, live.into)
@@ -110,7 +116,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 		return cli.Failf(cli.ExitError, "--user has no password; use NAME:PASSWORD, or set %s", apiclient.PasswordVariable)
 	}
 	if err != nil {
-		return explainCancel(fmt.Errorf("read the cluster at %s: %w; specify --cacert, --cert, --key and --user as for kvctl, or on a member's host use --into unix:///run/kvd/kvd.sock, which needs none of them",
+		return explainCancel(fmt.Errorf("read the cluster at %s: %w; specify --cacert, --cert, --key and --user as for "+
+			"kvctl, or on a member's host use --into unix:///run/kvd/kvd.sock, which needs none of them",
 			r.endpoint, cmp.Or(ctx.Err(), err)))
 	}
 	r.id = member.ClusterID(header.GetClusterId())
@@ -134,7 +141,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, point *pointInTimeFl
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
-	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because the cluster has since been restored, add --other-cluster", found, r.endpoint, r.id)
+	return fmt.Errorf("%s, but %s is cluster %s; if this is intended, for example because the cluster has since been "+
+		"restored, add --other-cluster", found, r.endpoint, r.id)
 }
 
 func (r *keyRestore) fromSnapshot(ctx context.Context, path string, revision int64) error {
@@ -174,7 +182,8 @@ func (r *keyRestore) run(ctx context.Context, past *pastDatabase) (err error) {
 	}
 	if !r.otherCluster {
 		if err := r.cluster.CheckNames(ctx, past, past.Revision, r.Prefix); err != nil {
-			return fmt.Errorf("cluster at %s: %w; nothing has been changed. Pass the client URL of a member to --into, and the full prefix to --prefix", r.endpoint, err)
+			return fmt.Errorf("cluster at %s: %w; nothing has been changed. Pass the client URL of a member to --into, "+
+				"and the full prefix to --prefix", r.endpoint, err)
 		}
 	}
 	output.Plan, err = putback.Compare(ctx, past, r.cluster, r.Options)
@@ -182,7 +191,8 @@ func (r *keyRestore) run(ctx context.Context, past *pastDatabase) (err error) {
 		return fmt.Errorf("cluster at %s: %w", r.endpoint, err)
 	}
 	if output.Plan.Missing.Count+output.Plan.Changed.Count+output.Plan.LeaseEnded.Count+output.Plan.Unchanged.Count == 0 {
-		return fmt.Errorf("at revision %d no key began with %q; select an earlier point in time with --before, --at or --revision. To see the prefixes in a backup, use --preview without --into", past.Revision, r.Prefix)
+		return fmt.Errorf("at revision %d no key began with %q; select an earlier point in time with --before, "+
+			"--at or --revision. To see the prefixes in a backup, use --preview without --into", past.Revision, r.Prefix)
 	}
 	report := r.tool.out
 	if r.tool.format == "json" {
@@ -230,16 +240,19 @@ func (r *keyRestore) resultError(output *keysOutput, result *putback.Result, fai
 	case failed != nil:
 		return fmt.Errorf("%w; fix the cause, then run %s for the other %s", failed, again, prose.Plural(left, "key"))
 	case result.TooLarge.Count > 0:
-		return fmt.Errorf("the cluster rejected %s as too large; raise max-request-bytes on its members, and run %s", prose.Plural(result.TooLarge.Count, "key"), again)
+		return fmt.Errorf("the cluster rejected %s as too large; raise max-request-bytes on its members, and run %s",
+			prose.Plural(result.TooLarge.Count, "key"), again)
 	case result.Conflicts.Count > 0 && r.Overwrite:
-		return fmt.Errorf("another client wrote %s during the restore; stop that client, and run %s", prose.Plural(result.Conflicts.Count, "key"), again)
+		return fmt.Errorf("another client wrote %s during the restore; stop that client, and run %s",
+			prose.Plural(result.Conflicts.Count, "key"), again)
 	}
 	return nil
 }
 
 func (r *keyRestore) showPlan(to io.Writer, output *keysOutput) {
 	p := output.Plan
-	fmt.Fprintf(to, "The keys that begin with %q at revision %d, compared with cluster %s:\n", r.Prefix, output.Revision, output.Cluster)
+	fmt.Fprintf(to, "The keys that begin with %q at revision %d, compared with cluster %s:\n",
+		r.Prefix, output.Revision, output.Cluster)
 	showGroup(to, p.Missing, "missing: to put back")
 	if r.Overwrite {
 		showGroup(to, p.Changed, "changed since: to overwrite")

@@ -53,7 +53,16 @@ func runSnapshotStatus(t *tool, args []string) error {
 		return err
 	}
 	return t.printRow(s,
-		[]field{{"Hash", s.Hash}, {"Revision", s.Revision}, {"Keys", s.TotalKey}, {"Size", s.TotalSize}, {"Version", s.Version}},
+		[]field{
+			{"Hash", s.Hash},
+			{"Revision", s.Revision},
+			{"Keys", s.TotalKey},
+			{"Size", s.TotalSize},
+			{"Version", s.Version},
+		},
 		[]string{"hash", "revision", "total keys", "total size", "version"},
-		[]string{fmt.Sprintf("%x", s.Hash), fmt.Sprint(s.Revision), fmt.Sprint(s.TotalKey), humanize.Bytes(uint64(s.TotalSize)), s.Version})
+		[]string{
+			fmt.Sprintf("%x", s.Hash), fmt.Sprint(s.Revision), fmt.Sprint(s.TotalKey),
+			humanize.Bytes(uint64(s.TotalSize)), s.Version,
+		})
 }

@@ -134,7 +134,8 @@ func checkReload(pid string, out io.Writer) error {
 	case err == nil && name == "etcd":
 		_, err = config.LoadAsEtcd(args[1:], environ, os.ReadFile)
 	default:
-		fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; see the member's log")
+		fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; "+
+			"see the member's log")
 		return nil
 	}
 	if err != nil {
@@ -151,7 +152,8 @@ func checkAsService(ctx context.Context, service units.Service, flags []string, 
 		if errs, ok := errors.AsType[config.Errors](err); ok {
 			return errs
 		}
-		return slices.Concat(daemon.ValidateAsService(ctx, c), service.CheckSockets(ctx, c, nil), service.CheckAddresses(ctx, daemon.AtCurrentAddress(c)))
+		return slices.Concat(daemon.ValidateAsService(ctx, c), service.CheckSockets(ctx, c, nil),
+			service.CheckAddresses(ctx, daemon.AtCurrentAddress(c)))
 	})
 	fmt.Fprint(out, text)
 	return status

@@ -62,11 +62,13 @@ func newTakeoverCommand(t *tool) *cobra.Command {
 	flags.BoolVar(&o.DryRun, "dry-run", false, "Run the checks and print the plan without changing anything")
 	flags.BoolVar(&yes, "yes", false, "Do not ask for confirmation")
 	flags.BoolVar(&rollback, "rollback", false, "Return this host to etcd, with all writes since the takeover")
-	flags.BoolVar(&finish, "finish", false, "Raise the cluster version once all hosts run kvd. After that, returning to etcd 3.6 needs a downgrade, and returning to 3.5 is impossible")
+	flags.BoolVar(&finish, "finish", false, "Raise the cluster version once all hosts run kvd. "+
+		"After that, returning to etcd 3.6 needs a downgrade, and returning to 3.5 is impossible")
 	flags.BoolVar(&o.Offline, "offline", false, "Stop etcd, and start kvd only when no member runs etcd; required for etcd 3.4")
 	flags.StringVar(&o.Snapshot, "snapshot-file", "", "File with the snapshot that a rollback to etcd 3.4 restores")
 	flags.StringVar(&o.Unit, "unit", "", "etcd's systemd unit, if several members run on this host")
-	flags.BoolVar(&o.AcceptPurgeRisk, "accept-purge-risk", false, "Allow files to stay in /var/lib/etcd, which a purge of Debian's etcd-server package deletes")
+	flags.BoolVar(&o.AcceptPurgeRisk, "accept-purge-risk", false,
+		"Allow files to stay in /var/lib/etcd, which a purge of Debian's etcd-server package deletes")
 	flags.DurationVar(&o.Timeout, "timeout", 5*time.Minute, "How long to wait for the new server to become ready")
 	cmd.MarkFlagsMutuallyExclusive("rollback", "finish")
 	return cmd

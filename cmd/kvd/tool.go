@@ -76,7 +76,8 @@ func (t *tool) run(f func(cmd *cobra.Command, args []string) error) func(*cobra.
 // addFileFlags adds the flags that all subcommands for offline files share.
 func (t *tool) addFileFlags(cmd *cobra.Command) {
 	flags := cmd.PersistentFlags()
-	flags.DurationVar(&t.timeout, "timeout", 10*time.Second, "How long to wait for the lock on the database file; 0 waits indefinitely")
+	flags.DurationVar(&t.timeout, "timeout", 10*time.Second,
+		"How long to wait for the lock on the database file; 0 waits indefinitely")
 	flags.StringVarP(&t.format, "write-out", "w", "simple", "Output format: fields, json, protobuf, simple or table")
 	_ = cmd.RegisterFlagCompletionFunc("write-out", // This fails only for an unknown flag.
 		cli.OneOf(cli.Formats()...))
@@ -155,5 +156,6 @@ func (c *connection) add(flags *pflag.FlagSet) {
 	flags.StringVar(&c.CACert, "cacert", "", "File with the CA certificates that the endpoints are verified against")
 	flags.StringVar(&c.Cert, "cert", "", "File with the TLS client certificate")
 	flags.StringVar(&c.Key, "key", "", "File with the private key of the client certificate")
-	flags.StringVar(&c.User, "user", "", "NAME[:PASSWORD] to log in with; if the password is omitted, it is read from KVD_PASSWORD")
+	flags.StringVar(&c.User, "user", "",
+		"NAME[:PASSWORD] to log in with; if the password is omitted, it is read from KVD_PASSWORD")
 }

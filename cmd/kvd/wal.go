@@ -55,7 +55,8 @@ its position and exits with code 1.`,
 	flags.Uint64Var(&d.First, "start-index", 0, "Index of the first entry to print")
 	flags.Uint64Var(&d.Last, "end-index", 0, "Index of the last entry to print; 0 means no limit")
 	flags.StringSliceVar(&d.Types, "entry-type", nil, "Print only these types: conf, norm, or command names such as put,txn")
-	flags.BoolVar(&d.All, "all", false, "Also print records other than entries: Raft state, snapshots, checksums and member metadata")
+	flags.BoolVar(&d.All, "all", false,
+		"Also print records other than entries: Raft state, snapshots, checksums and member metadata")
 	flags.BoolVar(&d.Full, "full", false, "Print keys and values without truncating them")
 	_ = cmd.MarkFlagDirname("data-dir") // These calls fail only for an unknown flag.
 	_ = cmd.MarkFlagDirname("wal-dir")

@@ -173,7 +173,8 @@ func (l *loader) deriveDataDir() {
 	if dir := systemd.State.Path(l.getenv); dir != "" && !l.asEtcd {
 		dir, problem := usedStateDirectory(dir, systemd.State.Paths(l.getenv)[0])
 		if problem != "" {
-			l.errs = append(l.errs, atVariable(string(systemd.State)).newError("data-dir", problem, "set data-dir to the one to serve"))
+			l.errs = append(l.errs,
+				atVariable(string(systemd.State)).newError("data-dir", problem, "set data-dir to the one to serve"))
 		}
 		l.derived("data-dir", string(systemd.State), dir)
 		return

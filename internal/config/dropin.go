@@ -73,7 +73,8 @@ func (l *loader) parseFiles(read ReadFile, name string, data []byte) {
 		}
 		l.parseFile(path, data)
 		if l.etcdFile {
-			l.rejectFile(from.newError("", "drop-in files cannot be combined with etcd's configuration format", "convert it with: kvd import-config"))
+			l.rejectFile(from.newError("", "drop-in files cannot be combined with etcd's configuration format",
+				"convert it with: kvd import-config"))
 			return
 		}
 	}

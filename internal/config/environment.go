@@ -100,7 +100,8 @@ func (l *loader) checkReplacedEtcd() {
 	if text := l.getenv("ETCD_INITIAL_CLUSTER"); text != "" && !chosen(name) && !l.bad[name] {
 		unread, err := ParseInitialCluster(text)
 		if err != nil || !maps.EqualFunc(unread.Members, c.Cluster.Initial.Members, slices.Equal) {
-			reject(name, fmt.Sprintf("kvd ignores this variable and would bootstrap a member with %s=%q", name, c.Cluster.Initial))
+			reject(name, fmt.Sprintf("kvd ignores this variable and would bootstrap a member with %s=%q",
+				name, c.Cluster.Initial))
 		}
 	}
 }

@@ -102,7 +102,8 @@ func (l *loader) assignFromFile(o *option, text string, from location) {
 	})
 	if isRepeated && !l.bad[o.name] && o.value.text() != was {
 		l.bad[o.name] = true
-		l.errs = append(l.errs, from.newError(o.name, "set to a different value in "+earlier.Place, "remove one of the two settings"))
+		l.errs = append(l.errs, from.newError(o.name, "set to a different value in "+earlier.Place,
+			"remove one of the two settings"))
 	}
 }
 

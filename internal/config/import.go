@@ -63,7 +63,8 @@ func toFile(from *etcdconfig.Config, err error) (*Imported, error) {
 	warnings := imported.check(body.String())
 	unconvertedLines := imported.addLosses(from.Lost)
 	fmt.Fprintf(&head, "# kvd configuration, converted from %s by \"kvd import-config\".\n", from.Source)
-	head.WriteString("# Options not listed here have their defaults, as in etcd. See docs/reference/configuration.md for all options.\n")
+	head.WriteString("# Options not listed here have their defaults, as in etcd. " +
+		"See docs/reference/configuration.md for all options.\n")
 	writeList(&head, "Not converted:", imported.Lost)
 	writeList(&head, `Reported by "kvd config check":`, warnings)
 	imported.Text = head.String() + unconvertedLines + body.String()
@@ -84,7 +85,12 @@ func (m *Imported) addLosses(lost []etcdconfig.Loss) string {
 	if items == "" {
 		return ""
 	}
-	m.Errors = append(m.Errors, Error{Source: "the new file", Key: unconvertedKey, Problem: unconvertedProblem, Suggestion: unconvertedHint})
+	m.Errors = append(m.Errors, Error{
+		Source:     "the new file",
+		Key:        unconvertedKey,
+		Problem:    unconvertedProblem,
+		Suggestion: unconvertedHint,
+	})
 	return "\n# kvd does not start while these lines are present. Review each setting, then remove them.\n" +
 		unconvertedKey + " = [\n" + items + "]\n"
 }

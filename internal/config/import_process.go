@@ -20,7 +20,9 @@ type EtcdProcess struct {
 // absolute. A setting that kvd cannot honor is reported in Errors, unless it only affects a first
 // start.
 func ImportProcess(p EtcdProcess, read ReadFile) (*Imported, error) {
-	from, err := etcdSchema().ReadProcess(p.Source, p.Args, p.Environ, func(name string) ([]byte, error) { return read(p.absolute(name)) })
+	from, err := etcdSchema().ReadProcess(p.Source, p.Args, p.Environ, func(name string) ([]byte, error) {
+		return read(p.absolute(name))
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -113,7 +113,8 @@ func parseURLs(texts []string) ([]url.URL, error) {
 // parseURL parses one URL. For a bare HOST:PORT, the error suggests the correct form.
 func parseURL(text string) (*url.URL, error) {
 	if _, _, err := net.SplitHostPort(text); err == nil && !strings.Contains(text, "/") && !strings.HasPrefix(text, "unix") {
-		return nil, fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s; write http://%[1]s, or https:// for TLS", text)
+		return nil, fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s; "+
+			"write http://%[1]s, or https:// for TLS", text)
 	}
 	return bootstrap.ParseURL(text)
 }

@@ -198,7 +198,8 @@ func (l *loader) parseArgs(args []string) commandLine {
 			return line
 		}
 		if arg == "grpc-proxy" {
-			l.errs = append(l.errs, atCommandLine().newError("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
+			l.errs = append(l.errs,
+				atCommandLine().newError("", "kvd has no command grpc-proxy", "to run a proxy, use --proxy=on"))
 			if len(args) > 0 && args[0] == "start" {
 				args = args[1:]
 			}

@@ -3,25 +3,31 @@ package config
 func clusterOptions(c *Config) []*option {
 	return []*option{
 		{
-			name: "initial-advertise-peer-urls", value: urls{&c.Advertise.Peer, "http://localhost:2380"}, defaultText: "http://localhost:2380",
-			help: "Peer URLs that this member advertises to the other members.",
+			name: "initial-advertise-peer-urls", value: urls{&c.Advertise.Peer, "http://localhost:2380"},
+			defaultText: "http://localhost:2380",
+			help:        "Peer URLs that this member advertises to the other members.",
 		},
 		{
 			name: "initial-cluster", value: members{&c.Cluster.Initial}, defaultText: "default=http://localhost:2380",
 			accepts: "list of NAME=URL",
-			help:    "Names and peer URLs of the members at first start. If this option is not set, kvd bootstraps a single-member cluster. In that case, if --name is set, the member's peer URLs are taken from --initial-advertise-peer-urls.",
+			help: "Names and peer URLs of the members at first start. If this option is not set, " +
+				"kvd bootstraps a single-member cluster. In that case, if --name is set, the member's peer URLs are " +
+				"taken from --initial-advertise-peer-urls.",
 		},
 		{
-			name: "initial-cluster-state", value: choice{&c.Cluster.State, []string{"new", "existing"}, "unexpected clusterState %q"}, defaultText: "new",
-			help: "Specifies whether this member bootstraps a new cluster or joins an existing one. Ignored once the member has data.",
+			name:  "initial-cluster-state",
+			value: choice{&c.Cluster.State, []string{"new", "existing"}, "unexpected clusterState %q"}, defaultText: "new",
+			help: "Specifies whether this member bootstraps a new cluster or joins an existing one. " +
+				"Ignored once the member has data.",
 		},
 		{
 			name: "initial-cluster-token", value: text{&c.Cluster.Token}, defaultText: "etcd-cluster",
 			help: "Token that distinguishes new clusters that have the same members. Use a unique token for each cluster.",
 		},
 		{
-			name: "advertise-client-urls", value: urls{&c.Advertise.Client, "http://localhost:2379"}, defaultText: "http://localhost:2379",
-			help: "Client URLs that this member advertises to clients. Required when listen-client-urls is set.",
+			name: "advertise-client-urls", value: urls{&c.Advertise.Client, "http://localhost:2379"},
+			defaultText: "http://localhost:2379",
+			help:        "Client URLs that this member advertises to clients. Required when listen-client-urls is set.",
 		},
 		{
 			name: "strict-reconfig-check", value: boolean{&c.Cluster.StrictReconfig}, defaultText: "true",
@@ -29,20 +35,27 @@ func clusterOptions(c *Config) []*option {
 		},
 		{
 			name: "pre-vote", value: boolean{&c.Raft.PreVote}, defaultText: "true",
-			help: "Enables the Raft pre-vote phase, which prevents a member from disrupting the cluster when it returns from a network partition.",
+			help: "Enables the Raft pre-vote phase, which prevents a member from disrupting the cluster when it " +
+				"returns from a network partition.",
 		},
 		{
-			name: "max-learners", value: number[int]{&c.Cluster.MaxLearners}, defaultText: "1", accepts: "number of members", flags: clusterWide,
-			help: "Maximum number of learners in the cluster. The lowest value among the voters applies. kvd assumes a value of 1 for a voter that is down, runs etcd, or runs kvd 1.8 or earlier. Use the same value on all members.",
+			name: "max-learners", value: number[int]{&c.Cluster.MaxLearners}, defaultText: "1",
+			accepts: "number of members", flags: clusterWide,
+			help: "Maximum number of learners in the cluster. The lowest value among the voters applies. " +
+				"kvd assumes a value of 1 for a voter that is down, runs etcd, or runs kvd 1.8 or earlier. " +
+				"Use the same value on all members.",
 		},
 		{
-			name: "auto-compaction-mode", value: text{&c.Compaction.Mode}, defaultText: "periodic", accepts: "periodic or revision", flags: clusterWide,
-			help: "Specifies whether auto-compaction-retention is a period of time or a number of revisions. Use the same value on all members.",
+			name: "auto-compaction-mode", value: text{&c.Compaction.Mode}, defaultText: "periodic",
+			accepts: "periodic or revision", flags: clusterWide,
+			help: "Specifies whether auto-compaction-retention is a period of time or a number of revisions. " +
+				"Use the same value on all members.",
 		},
 		{
 			name: "auto-compaction-retention", value: text{&c.Compaction.Retention}, defaultText: "0", flags: clusterWide,
 			accepts: "duration, number of hours, or number of revisions",
-			help:    "Amount of history that automatic compaction retains. 0 disables automatic compaction. Use the same value on all members.",
+			help: "Amount of history that automatic compaction retains. 0 disables automatic compaction. " +
+				"Use the same value on all members.",
 		},
 		{
 			name: "v2-deprecation", value: deprecation{&c.legacy.v2Deprecation}, defaultText: "write-only",

@@ -10,39 +10,50 @@ func memberOptions(c *Config) []*option {
 		},
 		{
 			name: "data-dir", value: text{&c.Member.DataDir}, accepts: "path",
-			help: "Path to the data directory. Defaults to the unit's state directory under systemd, and to NAME.etcd otherwise.",
+			help: "Path to the data directory. Defaults to the unit's state directory under systemd, " +
+				"and to NAME.etcd otherwise.",
 		},
 		{
 			name: "wal-dir", value: text{&c.Member.WALDir}, accepts: "path",
-			help: "Path to a dedicated directory for the write-ahead log (WAL). Set it to put the WAL on a separate disk. By default, the WAL is in the data directory.",
+			help: "Path to a dedicated directory for the write-ahead log (WAL). " +
+				"Set it to put the WAL on a separate disk. By default, the WAL is in the data directory.",
 		},
 		{
-			name: "snapshot-count", value: number[uint64]{&c.Raft.SnapshotCount}, defaultText: "10000", accepts: "number of entries",
-			help: "Number of committed entries between Raft snapshots. 0 selects the default.",
+			name: "snapshot-count", value: number[uint64]{&c.Raft.SnapshotCount}, defaultText: "10000",
+			accepts: "number of entries",
+			help:    "Number of committed entries between Raft snapshots. 0 selects the default.",
 		},
 		{
-			name: "snapshot-catchup-entries", value: number[uint64]{&c.Raft.SnapshotCatchupEntries}, defaultText: "5000", accepts: "number of entries",
-			help: "Number of Raft log entries retained after a snapshot, so that slow followers can catch up from the log.",
+			name: "snapshot-catchup-entries", value: number[uint64]{&c.Raft.SnapshotCatchupEntries}, defaultText: "5000",
+			accepts: "number of entries",
+			help:    "Number of Raft log entries retained after a snapshot, so that slow followers can catch up from the log.",
 		},
 		{
-			name: "heartbeat-interval", value: wholeUnits{&c.Raft.HeartbeatInterval, time.Millisecond}, defaultText: "100", flags: clusterWide,
-			help: "Interval between the leader's heartbeats. Use the same value on all members.",
+			name: "heartbeat-interval", value: wholeUnits{&c.Raft.HeartbeatInterval, time.Millisecond}, defaultText: "100",
+			flags: clusterWide,
+			help:  "Interval between the leader's heartbeats. Use the same value on all members.",
 		},
 		{
-			name: "election-timeout", value: wholeUnits{&c.Raft.ElectionTimeout, time.Millisecond}, defaultText: "1000", flags: clusterWide,
-			help: "Time that a follower waits without hearing from a leader before it starts an election. It must be at least 5 heartbeat intervals and at most 50 s. Increase it on high-latency networks. Use the same value on all members.",
+			name: "election-timeout", value: wholeUnits{&c.Raft.ElectionTimeout, time.Millisecond}, defaultText: "1000",
+			flags: clusterWide,
+			help: "Time that a follower waits without hearing from a leader before it starts an election. " +
+				"It must be at least 5 heartbeat intervals and at most 50 s. Increase it on high-latency networks. " +
+				"Use the same value on all members.",
 		},
 		{
 			name: "initial-election-tick-advance", value: boolean{&c.Raft.InitialTickAdvance}, defaultText: "true",
 			help: "Shortens the first election timeout at startup if the other members are reachable.",
 		},
 		{
-			name: "listen-peer-urls", value: urls{&c.Listen.Peer, "http://localhost:2380"}, defaultText: "http://localhost:2380",
-			help: "URLs to listen on for peer traffic from other members.",
+			name: "listen-peer-urls", value: urls{&c.Listen.Peer, "http://localhost:2380"},
+			defaultText: "http://localhost:2380",
+			help:        "URLs to listen on for peer traffic from other members.",
 		},
 		{
-			name: "listen-client-urls", value: urls{&c.Listen.Client, "http://localhost:2379"}, defaultText: "http://localhost:2379",
-			help: "URLs to listen on for client traffic. They serve gRPC, and also HTTP unless listen-client-http-urls is set.",
+			name: "listen-client-urls", value: urls{&c.Listen.Client, "http://localhost:2379"},
+			defaultText: "http://localhost:2379",
+			help: "URLs to listen on for client traffic. " +
+				"They serve gRPC, and also HTTP unless listen-client-http-urls is set.",
 		},
 		{
 			name: "listen-client-http-urls", value: urls{&c.Listen.ClientHTTP, ""},
@@ -62,11 +73,14 @@ func memberOptions(c *Config) []*option {
 		},
 		{
 			name: "quota-backend-bytes", value: size{&c.Store.QuotaBytes, true}, defaultText: "0", flags: clusterWide,
-			help: "Database quota. When the space in use exceeds it, kvd raises the NOSPACE alarm and rejects writes. Unlike in etcd, free pages do not count. 0 means 2 GiB, and a negative value disables the quota. Use the same value on all members.",
+			help: "Database quota. When the space in use exceeds it, kvd raises the NOSPACE alarm and rejects writes. " +
+				"Unlike in etcd, free pages do not count. 0 means 2 GiB, and a negative value disables the quota. " +
+				"Use the same value on all members.",
 		},
 		{
-			name: "backend-bbolt-freelist-type", value: text{&c.Store.FreelistType}, defaultText: "map", accepts: "array or map",
-			help: "Type of freelist that the bbolt database uses to track free pages.",
+			name: "backend-bbolt-freelist-type", value: text{&c.Store.FreelistType}, defaultText: "map",
+			accepts: "array or map",
+			help:    "Type of freelist that the bbolt database uses to track free pages.",
 		},
 		{
 			name: "backend-batch-interval", value: duration{&c.legacy.batchInterval}, defaultText: "0",
@@ -74,19 +88,22 @@ func memberOptions(c *Config) []*option {
 		},
 		{
 			name: "backend-batch-limit", value: number[int]{&c.Store.BatchLimit}, defaultText: "0", accepts: "number of rows",
-			help: "Accepted for compatibility. It has no effect: kvd flushes to the database based on flush-interval and memory use.",
+			help: "Accepted for compatibility. It has no effect: kvd flushes to the database based on " +
+				"flush-interval and memory use.",
 		},
 		{
-			name: "max-txn-ops", value: number[uint]{&c.Limits.TxnOps}, defaultText: "128", accepts: "number of operations", flags: clusterWide,
-			help: "Maximum number of operations in a transaction. Use the same value on all members.",
+			name: "max-txn-ops", value: number[uint]{&c.Limits.TxnOps}, defaultText: "128", accepts: "number of operations",
+			flags: clusterWide,
+			help:  "Maximum number of operations in a transaction. Use the same value on all members.",
 		},
 		{
 			name: "max-request-bytes", value: size{&c.Limits.RequestBytes, false}, defaultText: "1572864", flags: clusterWide,
 			help: "Maximum size of a client request. Increase it to store larger values. Use the same value on all members.",
 		},
 		{
-			name: "max-concurrent-streams", value: number[uint32]{&c.Limits.ConcurrentStreams}, defaultText: "4294967295", accepts: "number of streams",
-			help: "Maximum number of concurrent streams on each client connection.",
+			name: "max-concurrent-streams", value: number[uint32]{&c.Limits.ConcurrentStreams}, defaultText: "4294967295",
+			accepts: "number of streams",
+			help:    "Maximum number of concurrent streams on each client connection.",
 		},
 		{
 			name: "grpc-keepalive-min-time", value: duration{&c.GRPC.KeepAliveMinTime}, defaultText: "5s",
@@ -122,7 +139,8 @@ func memberOptions(c *Config) []*option {
 		},
 		{
 			name: "feature-gates", value: gates{&c.Gates}, accepts: "list of GATE=true or GATE=false",
-			help: "Enables or disables alpha and beta features. The feature gates are: " + gateNames() + ". Unlike in etcd, CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint are enabled by default.",
+			help: "Enables or disables alpha and beta features. The feature gates are: " + gateNames() +
+				". Unlike in etcd, CompactHashCheck, InitialCorruptCheck and LeaseCheckpoint are enabled by default.",
 		},
 	}
 }

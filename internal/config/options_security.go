@@ -77,7 +77,8 @@ func peerSecurity(c *Config) []*option {
 		},
 		{
 			name: "peer-skip-client-san-verification", value: boolean{&c.PeerTLS.SkipSANCheck}, defaultText: "false",
-			help: "Skips the check that a peer certificate's subject alternative names (SANs) match the connection's source address.",
+			help: "Skips the check that a peer certificate's subject alternative names (SANs) match the " +
+				"connection's source address.",
 		},
 		{
 			name: "peer-auto-tls", value: boolean{&c.PeerTLS.Auto}, defaultText: "false",
@@ -93,8 +94,9 @@ func peerSecurity(c *Config) []*option {
 func commonSecurity(c *Config) []*option {
 	return []*option{
 		{
-			name: "self-signed-cert-validity", value: number[uint]{&c.TLS.SelfSignedValidity}, defaultText: "1", accepts: "number of years",
-			help: "Validity period of the certificates that auto-tls and peer-auto-tls generate.",
+			name: "self-signed-cert-validity", value: number[uint]{&c.TLS.SelfSignedValidity}, defaultText: "1",
+			accepts: "number of years",
+			help:    "Validity period of the certificates that auto-tls and peer-auto-tls generate.",
 		},
 		{
 			name: "cipher-suites", value: ciphers{&c.TLS.CipherSuites}, accepts: "list of cipher suites, by their Go names",

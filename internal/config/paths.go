@@ -38,11 +38,13 @@ func (l *loader) checkPaths() {
 			switch {
 			case u == nil:
 			case u.Exists:
-				l.config.warn("%s: %s: %s is not expanded: %s is under a directory named %[3]q in the working directory; use its absolute path",
+				l.config.warn("%s: %s: %s is not expanded: %s is under a directory named %[3]q in the working "+
+					"directory; use its absolute path",
 					from.Place, o.name, u.Prefix, file)
 			case o.name == "data-dir" || o.name == "wal-dir":
 				l.errs = append(l.errs, from.newError(o.name, u.Error(),
-					"if a member has already run with this setting, its data is under the directory where it was started; use that path"))
+					"if a member has already run with this setting, its data is under the directory where it was "+
+						"started; use that path"))
 			default:
 				l.errs = append(l.errs, from.newError(o.name, u.Error(), ""))
 			}

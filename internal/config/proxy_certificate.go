@@ -23,8 +23,10 @@ func (c *Config) checkCommonName(file string, cert *x509.Certificate) (problem, 
 	if name == "" || c.Proxy.ShareUser || !c.Proxy.mayPresentCertificate() {
 		return "", ""
 	}
-	problem = fmt.Sprintf("%s has the common name %q: members would authenticate every client of this proxy as the user %[2]q, with all of that user's permissions", file, name)
-	suggestion = "set client-cert-file and client-key-file to a certificate without a common name or, if this is intended, set proxy-share-certificate-user to true"
+	problem = fmt.Sprintf("%s has the common name %q: members would authenticate every client of this proxy as the "+
+		"user %[2]q, with all of that user's permissions", file, name)
+	suggestion = "set client-cert-file and client-key-file to a certificate without a common name or, " +
+		"if this is intended, set proxy-share-certificate-user to true"
 	return problem, suggestion
 }
 

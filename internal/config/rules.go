@@ -97,7 +97,8 @@ func checkCluster(c *Config, reject rejectFunc) {
 	bySRV := c.SRV.Domain != ""
 	byService := len(d.Endpoints) > 0
 	if listed && (bySRV || byService) || bySRV && byService {
-		reject(`multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"`,
+		reject(`multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery-endpoints" `+
+			`or "discovery-srv"`,
 			"", "initial-cluster", "discovery-endpoints", "discovery-srv")
 	}
 	if (d.Token != "") != byService {
@@ -119,11 +120,13 @@ func checkRaft(c *Config, reject rejectFunc) {
 		reject("--election-timeout must be >0 (set to 0ms)", "", "election-timeout")
 	}
 	if election > maxElection {
-		reject(fmt.Sprintf("--election-timeout[%vms] is too long, and should be set less than %vms", election.Milliseconds(), maxElection.Milliseconds()),
+		reject(fmt.Sprintf("--election-timeout[%vms] is too long, and should be set less than %vms",
+			election.Milliseconds(), maxElection.Milliseconds()),
 			"", "election-timeout")
 	}
 	if election > 0 && heartbeat > election/electionPerHeartbeat {
-		reject(fmt.Sprintf("--election-timeout[%vms] should be at least as 5 times as --heartbeat-interval[%vms]", election.Milliseconds(), heartbeat.Milliseconds()),
+		reject(fmt.Sprintf("--election-timeout[%vms] should be at least as 5 times as --heartbeat-interval[%vms]",
+			election.Milliseconds(), heartbeat.Milliseconds()),
 			"", "election-timeout", "heartbeat-interval")
 	}
 }
@@ -134,7 +137,8 @@ func checkFeatures(c *Config, reject rejectFunc) {
 	case "":
 		reject("undefined auto-compaction-mode", "want periodic or revision", "auto-compaction-mode")
 	default:
-		reject(fmt.Sprintf("unknown auto-compaction-mode %q", c.Compaction.Mode), "want periodic or revision", "auto-compaction-mode")
+		reject(fmt.Sprintf("unknown auto-compaction-mode %q", c.Compaction.Mode),
+			"want periodic or revision", "auto-compaction-mode")
 	}
 	if c.Compaction.Window < 0 || c.Compaction.Revisions < 0 { // etcd would compact in a busy loop
 		reject(c.Compaction.Retention+" is out of range", "want 0 or more", "auto-compaction-retention")
@@ -144,16 +148,20 @@ func checkFeatures(c *Config, reject rejectFunc) {
 	case c.Tracing.Enabled && rate < 0:
 		reject(fmt.Sprintf(wrongRate, "positive"), "", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
 	case c.Tracing.Enabled && rate > maxSamplingRate:
-		reject(fmt.Sprintf(wrongRate, fmt.Sprint("less than ", maxSamplingRate)), "", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
+		reject(fmt.Sprintf(wrongRate, fmt.Sprint("less than ", maxSamplingRate)),
+			"", "distributed-tracing-sampling-rate", "enable-distributed-tracing")
 	}
 	if c.Gates.On(LeaseCheckpointPersist) && !c.Gates.On(LeaseCheckpoint) {
-		reject("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint", "", "feature-gates")
+		reject("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
+			"", "feature-gates")
 	}
 	if c.Checks.CompactHashInterval <= 0 {
-		reject(fmt.Sprintf("--compact-hash-check-time must be >0 (set to %v)", c.Checks.CompactHashInterval), "", "compact-hash-check-time")
+		reject(fmt.Sprintf("--compact-hash-check-time must be >0 (set to %v)", c.Checks.CompactHashInterval),
+			"", "compact-hash-check-time")
 	}
 	if _, err := credential.ParseSpec(c.Auth.Token); err != nil { // an empty value is valid
-		reject(err.Error(), "want simple, or jwt with its options: jwt,sign-method=RS256,pub-key=…,priv-key=…,ttl=5m", "auth-token")
+		reject(err.Error(),
+			"want simple, or jwt with its options: jwt,sign-method=RS256,pub-key=…,priv-key=…,ttl=5m", "auth-token")
 	}
 	if _, err := credential.ParseSystemUsers(c.Auth.SystemUsers); err != nil {
 		reject(strings.ReplaceAll(err.Error(), "\n", "; "), `want a list such as ["root=root", "alice=app"]`, "system-users")
@@ -164,11 +172,13 @@ func checkFeatures(c *Config, reject rejectFunc) {
 	checkNotNegative(c.Compaction.BatchLimit, reject, "compaction-batch-limit")
 	checkNotNegative(c.Cluster.MaxLearners, reject, "max-learners")
 	if c.Healing.DeadAfter < time.Second {
-		reject(fmt.Sprintf("%v is too short", c.Healing.DeadAfter), "want at least 1s; choose a time much longer than a reboot", "dead-after")
+		reject(fmt.Sprintf("%v is too short", c.Healing.DeadAfter),
+			"want at least 1s; choose a time much longer than a reboot", "dead-after")
 	}
 	flush := c.Store.FlushInterval
 	if flush < minFlush || flush > maxFlush {
-		reject(fmt.Sprintf("%v is out of range", flush), fmt.Sprintf("want %v to %v", minFlush, durationText(maxFlush)), "flush-interval")
+		reject(fmt.Sprintf("%v is out of range", flush),
+			fmt.Sprintf("want %v to %v", minFlush, durationText(maxFlush)), "flush-interval")
 	}
 	if old := c.legacy.batchInterval; c.Given("flush-interval") && old != 0 && old != flush {
 		reject(fmt.Sprintf("%v contradicts backend-batch-interval %v, which means the same", flush, old),

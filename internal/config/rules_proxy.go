@@ -16,7 +16,8 @@ func checkProxy(c *Config, reject rejectFunc) {
 	}
 	if p.LeasingPrefix != "" {
 		if p.Mode == "readonly" {
-			reject("a read-only proxy cannot write the keys that record ownership", "remove the prefix option", "proxy-leasing-prefix", "proxy")
+			reject("a read-only proxy cannot write the keys that record ownership",
+				"remove the prefix option", "proxy-leasing-prefix", "proxy")
 		}
 		checkTTL(p.LeasingTTL, reject, "proxy-leasing-ttl", "proxy-leasing-prefix")
 	}
@@ -28,7 +29,8 @@ func checkProxy(c *Config, reject rejectFunc) {
 	case strings.HasSuffix(p.ResolverPrefix, "/"):
 		reject("the prefix must not end with a slash", "remove the trailing slash", options...)
 	case p.Mode != "off" && !c.Given("advertise-client-urls"):
-		reject("a proxy registers its --advertise-client-urls, which is not set", "set it to the URL at which clients reach this proxy", options...)
+		reject("a proxy registers its --advertise-client-urls, which is not set",
+			"set it to the URL at which clients reach this proxy", options...)
 	case p.Mode == "readonly":
 		reject("a read-only proxy cannot write its registration", "remove the prefix option", options...)
 	}

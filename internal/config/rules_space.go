@@ -24,7 +24,8 @@ func checkSpace(c *Config, reject rejectFunc) {
 		reject(fmt.Sprintf("%d is not a valid percentage", p), "use 0 to 100", "auto-defrag-free-percent")
 	}
 	if d := c.Store.DefragInterval; d < minDefragInterval {
-		suggestion := fmt.Sprintf("use %v or more; auto-defrag-free-percent = 0 disables automatic defragmentation", minDefragInterval)
+		suggestion := fmt.Sprintf("use %v or more; auto-defrag-free-percent = 0 disables automatic defragmentation",
+			minDefragInterval)
 		reject(fmt.Sprintf("%v is too short", d), suggestion, "auto-defrag-interval")
 	}
 	if n := c.Limits.Inflight; n < 1 || n > maxInflight {
@@ -37,9 +38,11 @@ func checkSpace(c *Config, reject rejectFunc) {
 		}
 	}
 	if n := max(c.Backup.KeepAll, c.Backup.KeepDaily); n > maxBackupDays {
-		reject(fmt.Sprintf("%d days exceeds the maximum of %d", n, maxBackupDays), "backup-keep-all = 0 keeps everything", "backup-keep-all", "backup-keep-daily")
+		reject(fmt.Sprintf("%d days exceeds the maximum of %d", n, maxBackupDays),
+			"backup-keep-all = 0 keeps everything", "backup-keep-all", "backup-keep-daily")
 	}
 	if d := c.Watch.StallTimeout; d != 0 && d < minStallTimeout {
-		reject(fmt.Sprintf("%v is too short", d), fmt.Sprintf("use %v or more, or 0 to disable the timeout", minStallTimeout), "watch-stall-timeout")
+		reject(fmt.Sprintf("%v is too short", d),
+			fmt.Sprintf("use %v or more, or 0 to disable the timeout", minStallTimeout), "watch-stall-timeout")
 	}
 }

@@ -11,14 +11,16 @@ func checkTLS(c *Config, reject rejectFunc) {
 	if u := firstSecure(c.Listen.clients()); u != nil {
 		options := []string{"cert-file", "key-file", "listen-client-urls", "listen-client-http-urls", "auto-tls"}
 		if !clients.Auto && clients.empty() {
-			reject(fmt.Sprintf("TLS key/cert (--cert-file, --key-file) must be provided for client url %s with HTTPS scheme", u), "", options...)
+			reject(fmt.Sprintf("TLS key/cert (--cert-file, --key-file) must be provided for client url %s "+
+				"with HTTPS scheme", u), "", options...)
 		}
 		checkPair(clients.CertFile, clients.KeyFile, reject, options...)
 	}
 	if u := firstSecure(c.Listen.Peer); u != nil {
 		options := []string{"peer-cert-file", "peer-key-file", "listen-peer-urls", "peer-auto-tls"}
 		if !peers.Auto && peers.empty() {
-			reject(fmt.Sprintf("cannot listen on TLS for %s: KeyFile and CertFile are not presented", u.Host), "set peer-cert-file and peer-key-file", options...)
+			reject(fmt.Sprintf("cannot listen on TLS for %s: KeyFile and CertFile are not presented", u.Host),
+				"set peer-cert-file and peer-key-file", options...)
 		}
 		checkPair(peers.CertFile, peers.KeyFile, reject, options...)
 	}
@@ -29,14 +31,17 @@ func checkTLS(c *Config, reject rejectFunc) {
 	checkClientPair(clients, reject, "client-cert-file", "client-key-file")
 	checkClientPair(peers, reject, "peer-client-cert-file", "peer-client-key-file")
 	if !peers.empty() && len(peers.AllowedCNs) > 0 && len(peers.AllowedHostnames) > 0 {
-		reject(fmt.Sprintf("AllowedCNs and AllowedHostnames are mutually exclusive (cns=%q, hostnames=%q)", peers.AllowedCNs, peers.AllowedHostnames),
+		reject(fmt.Sprintf("AllowedCNs and AllowedHostnames are mutually exclusive (cns=%q, hostnames=%q)",
+			peers.AllowedCNs, peers.AllowedHostnames),
 			"", "peer-cert-allowed-cn", "peer-cert-allowed-hostname")
 	}
 	if c.TLS.SelfSignedValidity == 0 && (clients.Auto || peers.Auto) {
-		reject("selfSignedCertValidity is invalid,it should be greater than 0", "", "self-signed-cert-validity", "auto-tls", "peer-auto-tls")
+		reject("selfSignedCertValidity is invalid,it should be greater than 0",
+			"", "self-signed-cert-validity", "auto-tls", "peer-auto-tls")
 	}
 	if c.TLS.MaxVersion != 0 && c.TLS.MinVersion > c.TLS.MaxVersion {
-		reject(fmt.Sprintf("min version (%s) is greater than max version (%s)", tlsVersion{&c.TLS.MinVersion}.text(), tlsVersion{&c.TLS.MaxVersion}.text()),
+		reject(fmt.Sprintf("min version (%s) is greater than max version (%s)",
+			tlsVersion{&c.TLS.MinVersion}.text(), tlsVersion{&c.TLS.MaxVersion}.text()),
 			"", "tls-max-version", "tls-min-version")
 	}
 	if c.TLS.MinVersion == tls.VersionTLS13 && len(c.TLS.CipherSuites) > 0 {
@@ -62,10 +67,12 @@ func (l *loader) derivePeerAuth() {
 	switch {
 	case !side.Auto || !side.empty():
 	case side.TrustedCAFile != "":
-		l.config.warn("with peer-auto-tls, each member has a self-signed certificate and is accepted only if peer-trusted-ca-file contains it; remove one of the two options")
+		l.config.warn("with peer-auto-tls, each member has a self-signed certificate and is accepted only if " +
+			"peer-trusted-ca-file contains it; remove one of the two options")
 	case side.ClientCertAuth:
 		l.derived("peer-client-cert-auth", "peer-auto-tls", "false")
-		l.config.warn("peer-client-cert-auth has no effect with peer-auto-tls, because self-signed certificates cannot be verified: any host that can reach the peer port is accepted as a member; " +
+		l.config.warn("peer-client-cert-auth has no effect with peer-auto-tls, because self-signed certificates cannot " +
+			"be verified: any host that can reach the peer port is accepted as a member; " +
 			"set peer-cert-file, peer-key-file and peer-trusted-ca-file, or use the built-in CA (kvd cluster create)")
 	}
 }
@@ -83,7 +90,8 @@ func checkPair(cert, key string, reject rejectFunc, options ...string) {
 // checkClientPair is like checkPair for the certificate that this member presents as a client.
 func checkClientPair(c Certificates, reject rejectFunc, options ...string) {
 	if !c.empty() && (c.ClientCertFile == "") != (c.ClientKeyFile == "") {
-		reject(fmt.Sprintf("ClientKeyFile and ClientCertFile must both be present or both absent: key: %v, cert: %v", c.ClientKeyFile, c.ClientCertFile),
+		reject(fmt.Sprintf("ClientKeyFile and ClientCertFile must both be present or both absent: key: %v, cert: %v",
+			c.ClientKeyFile, c.ClientCertFile),
 			"", options...)
 	}
 }

@@ -16,7 +16,8 @@ func checkUI(c *Config, reject rejectFunc) {
 	for _, u := range c.Listen.UI {
 		if host := u.Hostname(); u.Scheme == "http" && !c.Listen.AllowPlain && !localhost.IsLoopback(host) {
 			reject("passwords and values would be sent unencrypted over the network at "+u.String(),
-				"use https or 127.0.0.1, or set allow-insecure-listen = true if the network is safe", "listen-ui-urls", "allow-insecure-listen")
+				"use https or 127.0.0.1, or set allow-insecure-listen = true if the network is safe",
+				"listen-ui-urls", "allow-insecure-listen")
 			break
 		}
 	}

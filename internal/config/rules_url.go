@@ -16,7 +16,8 @@ func checkBindable(c *Config, reject rejectFunc) {
 	check := func(option string, all []url.URL) {
 		for _, u := range all {
 			if host := u.Hostname(); !isSocket(u) && !localhost.Is(host) && net.ParseIP(host) == nil {
-				reject(fmt.Sprintf("expected IP in URL for binding (%s)", &u), "listen on an address of this machine, or on 0.0.0.0, and advertise the name", option)
+				reject(fmt.Sprintf("expected IP in URL for binding (%s)", &u),
+					"listen on an address of this machine, or on 0.0.0.0, and advertise the name", option)
 				return
 			}
 		}
@@ -31,13 +32,15 @@ func checkBindable(c *Config, reject rejectFunc) {
 func checkURLs(c *Config, reject rejectFunc) {
 	l := c.Listen
 	checkHosts(c.Advertise.Peer, `must be "host:port"`, reject, "initial-advertise-peer-urls")
-	checkHosts(c.Advertise.Client, `must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"`, reject, "advertise-client-urls")
+	checkHosts(c.Advertise.Client, `must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"`,
+		reject, "advertise-client-urls")
 	if c.Given("listen-client-urls") && !c.Given("advertise-client-urls") && !c.mayBeProxy() {
 		reject("--advertise-client-urls is required when --listen-client-urls is set explicitly",
 			"set it to the URL at which clients reach this member", "listen-client-urls", "advertise-client-urls")
 	}
 	if u, both := sharedAddress(l.ClientHTTP, l.Client); both {
-		reject("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url "+u, "", "listen-client-http-urls", "listen-client-urls")
+		reject("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url "+u,
+			"", "listen-client-http-urls", "listen-client-urls")
 	}
 	listeners := []string{"listen-metrics-urls", "listen-client-urls", "listen-client-http-urls", "listen-peer-urls"}
 	if u, both := sharedAddress(l.Metrics, l.clients()); both {

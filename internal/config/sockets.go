@@ -29,7 +29,12 @@ func (c *Config) socketOptions(socket string) ([]listenOption, Certificates) {
 	case systemd.SocketMetrics:
 		return []listenOption{metrics}, c.ClientTLS
 	}
-	return []listenOption{{"listen-client-urls", l.Client}, {"listen-client-http-urls", l.ClientHTTP}, metrics, {"listen-ui-urls", l.UI}}, c.ClientTLS
+	return []listenOption{
+		{"listen-client-urls", l.Client},
+		{"listen-client-http-urls", l.ClientHTTP},
+		metrics,
+		{"listen-ui-urls", l.UI},
+	}, c.ClientTLS
 }
 
 // SocketURLs returns the listen URLs that belong to the socket unit with the given
@@ -62,7 +67,8 @@ func (c *Config) OptionOfSocket(socket string, address net.Addr) (string, error)
 	case c.Given(main.name):
 		return "", fmt.Errorf("listens on %s, but %s = %s", address, main.name, joinURLs(main.urls))
 	case tls.CertFile != "" || tls.Auto:
-		return "", fmt.Errorf("listens on %s and would serve it without TLS, although certificates are configured: set %s = \"https://%[1]s\"", address, main.name)
+		return "", fmt.Errorf("listens on %s and would serve it without TLS, although certificates are configured: "+
+			"set %s = \"https://%[1]s\"", address, main.name)
 	}
 	return main.name, nil
 }

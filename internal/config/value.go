@@ -251,7 +251,8 @@ func (o *option) checkCurlyQuotes(text string) error {
 func quotingHint(v value, written string) string {
 	switch n := len(written); {
 	case n > 1 && (written[0] == '"' || written[0] == '\'') && written[0] == written[n-1]:
-		return "the quotes are part of the value; remove them (docker --env-file and lists in Compose files do not strip quotes)"
+		return "the quotes are part of the value; " +
+			"remove them (docker --env-file and lists in Compose files do not strip quotes)"
 	case written != strings.TrimSpace(written):
 		if _, literal := v.(text); literal {
 			return "the surrounding spaces are part of the value; remove them"

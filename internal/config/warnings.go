@@ -19,7 +19,8 @@ func (c *Config) warnAboutOddValues() {
 	switch {
 	case c.Member.Name != "default" || c.Proxy.Mode != "off":
 	case c.Given("initial-advertise-peer-urls") && !c.Given("initial-cluster") && c.Cluster.Initial.Members["default"] != nil:
-		c.warn("name is not set, so initial-cluster is default=http://localhost:2380, and a first start that advertises other peer URLs will fail; set name")
+		c.warn("name is not set, so initial-cluster is default=http://localhost:2380, and a first start that " +
+			"advertises other peer URLs will fail; set name")
 	default:
 		c.warn("name is not set; members of one cluster must not share the name %q", c.Member.Name)
 	}
@@ -36,7 +37,8 @@ func (c *Config) warnAboutOddValues() {
 		c.warn("quota-backend-bytes %d is more than the suggested maximum of %d", c.Store.QuotaBytes, int64(suggestedMaxQuota))
 	}
 	if n := c.Store.QuotaBytes; n > 0 && n < minUsefulQuota {
-		c.warn(`quota-backend-bytes is %d bytes, less than an empty database, so every write is rejected; a size may have a unit, like "8GiB"`, n)
+		c.warn(`quota-backend-bytes is %d bytes, less than an empty database, so every write is rejected; `+
+			`a size may have a unit, like "8GiB"`, n)
 	}
 	if n := c.Limits.RequestBytes; n > 0 && n < minUsefulRequest {
 		c.warn(`max-request-bytes is %d bytes, too few for most requests; a size may have a unit, like "10MiB"`, n)

@@ -25,10 +25,12 @@ type ClientCertificate struct {
 func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duration) (*ClientCertificate, error) {
 	var errs []error
 	if user == "" || strings.ContainsAny(user, " \t\r\n") {
-		errs = append(errs, fmt.Errorf("invalid user name %q for a certificate: it must not be empty or contain white space", user))
+		errs = append(errs, fmt.Errorf("invalid user name %q for a certificate: it must not be empty or "+
+			"contain white space", user))
 	}
 	if validity <= 0 || validity > MaxClientValidity {
-		errs = append(errs, fmt.Errorf("invalid certificate lifetime %v: it must be positive and at most %v", validity, MaxClientValidity))
+		errs = append(errs, fmt.Errorf("invalid certificate lifetime %v: it must be positive and at most %v",
+			validity, MaxClientValidity))
 	}
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
@@ -49,5 +51,9 @@ func (a *CA) SignClient(key crypto.PublicKey, user string, validity time.Duratio
 	if err := a.recordIssued(record, template.SerialNumber, now); err != nil {
 		return nil, err
 	}
-	return &ClientCertificate{Certificate: cert, Clients: append(k.clients.pem(), k.clients.parentRoots()...), NotAfter: template.NotAfter}, nil
+	return &ClientCertificate{
+		Certificate: cert,
+		Clients:     append(k.clients.pem(), k.clients.parentRoots()...),
+		NotAfter:    template.NotAfter,
+	}, nil
 }

@@ -62,7 +62,13 @@ func (h *Host) clock() time.Time {
 // files pairs each field with its file name, in the order in which the files must be written: trust
 // bundles come before the certificates that depend on them.
 func (c *Certificates) files() []certificateFile {
-	return []certificateFile{{MembersCAFile, &c.Members}, {ClientsCAFile, &c.Clients}, {RevokedFile, &c.Revoked}, {ClientFile, &c.Client}, {PeerFile, &c.Peer}}
+	return []certificateFile{
+		{MembersCAFile, &c.Members},
+		{ClientsCAFile, &c.Clients},
+		{RevokedFile, &c.Revoked},
+		{ClientFile, &c.Client},
+		{PeerFile, &c.Peer},
+	}
 }
 
 type certificateFile struct {
@@ -220,7 +226,8 @@ func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error
 			return errors.New("the new certificate does not match this member's private key")
 		}
 		if next.NotBefore.Before(current.NotBefore) && !now.Before(current.NotBefore) {
-			return fmt.Errorf("the new certificate is valid from %v, earlier than the current one (%v); compare the clocks of the hosts", next.NotBefore, current.NotBefore)
+			return fmt.Errorf("the new certificate is valid from %v, earlier than the current one (%v); "+
+				"compare the clocks of the hosts", next.NotBefore, current.NotBefore)
 		}
 		if err := verifyChain(side.next, side.trusted, now); err != nil {
 			return fmt.Errorf("verify the new certificate: %w", err)

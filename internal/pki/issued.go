@@ -147,7 +147,8 @@ func (a *CA) readIssued() (map[string]issuedRecord, error) {
 		}
 		var record issuedRecord
 		if err := json.Unmarshal(text, &record); err != nil {
-			return nil, fmt.Errorf("cannot read the user and revocation status of the certificate with serial number %s; restore %s from a copy, or remove it: %w",
+			return nil, fmt.Errorf("cannot read the user and revocation status of the certificate with serial number "+
+				"%s; restore %s from a copy, or remove it: %w",
 				e.Name(), filepath.Join(issuedDirectory, e.Name()), err)
 		}
 		all[e.Name()] = record

@@ -155,7 +155,8 @@ func (h *joiningHost) hosts() []string { return append(ipOf(h.remoteAddr), h.hos
 
 func (h *joiningHost) checkClock(now time.Time) error {
 	if off := h.clock.Sub(now).Abs(); off > clockSkew {
-		return rejected("the clocks of the two hosts are %v apart, and certificate validity depends on the time; synchronize them, for example with systemd-timesyncd", off.Round(time.Second))
+		return rejected("the clocks of the two hosts are %v apart, and certificate validity depends on the time; "+
+			"synchronize them, for example with systemd-timesyncd", off.Round(time.Second))
 	}
 	return nil
 }
@@ -171,18 +172,23 @@ func ValidName(name string) bool {
 // the host's previous request, or nil if this is its first.
 func (h *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
 	if earlier != nil && (earlier.Name != h.Name || earlier.URL != h.URL) {
-		return nil, rejected("this host has already started to join as %s at %s; repeat the command with the same arguments, or %s", earlier.Name, earlier.URL, remedyReset)
+		return nil, rejected("this host has already started to join as %s at %s; "+
+			"repeat the command with the same arguments, or %s", earlier.Name, earlier.URL, remedyReset)
 	}
 	at := slices.IndexFunc(all, func(m member.Member) bool { return slices.Contains(m.PeerURLs, h.URL) })
 	if at >= 0 && earlier == nil {
-		return nil, rejected("member %s %s already uses %s; if that member ran on this host and has just stopped, try again in a few seconds; otherwise remove it first (kvctl member remove %[1]s)", all[at].ID, all[at].Name, h.URL)
+		return nil, rejected("member %s %s already uses %s; if that member ran on this host and has just stopped, "+
+			"try again in a few seconds; otherwise remove it first (kvctl member remove %[1]s)",
+			all[at].ID, all[at].Name, h.URL)
 	}
 	if h.memberID != 0 && (at < 0 || all[at].ID != h.memberID) {
-		return nil, rejected("the host has the data of member %s, but the cluster has no such member at %s; %s", h.memberID, h.URL, remedyReset)
+		return nil, rejected("the host has the data of member %s, but the cluster has no such member at %s; %s",
+			h.memberID, h.URL, remedyReset)
 	}
 	for i, m := range all {
 		if i != at && m.Name == h.Name {
-			return nil, rejected("a member named %s already exists at %s; choose a different --name", m.Name, strings.Join(m.PeerURLs, ","))
+			return nil, rejected("a member named %s already exists at %s; choose a different --name",
+				m.Name, strings.Join(m.PeerURLs, ","))
 		}
 	}
 	if at < 0 {

@@ -72,9 +72,12 @@ func (c *JoinClient) send(ctx context.Context, mode sendMode) (*JoinResponse, er
 	defer cancel()
 	var errs []error
 	for _, address := range c.Token.Addresses {
-		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error { return c.verify(state, address) })
+		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error {
+			return c.verify(state, address)
+		})
 		if errors.Is(err, context.DeadlineExceeded) {
-			err = fmt.Errorf("%w; check that the host is running, that no firewall blocks the port, and that no wrong MTU blocks the TLS handshake", err)
+			err = fmt.Errorf("%w; check that the host is running, that no firewall blocks the port, "+
+				"and that no wrong MTU blocks the TLS handshake", err)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", address, err))
@@ -122,17 +125,32 @@ func (c *JoinClient) requestReissue(ctx context.Context, address string, now tim
 func (c *JoinClient) newRequest(conn net.Conn, now time.Time) (*joinRequest, error) {
 	template := &x509.CertificateRequest{Subject: pkix.Name{CommonName: c.Name, SerialNumber: channelBinding(conn)}}
 	request, err := x509.CreateCertificateRequest(rand.Reader, template, c.Key)
-	return &joinRequest{Name: c.Name, PeerURL: c.PeerURL, Request: request, Clock: now, Member: c.Member, IsServing: c.IsServing, Certificate: c.Certificate}, err
+	return &joinRequest{
+		Name:        c.Name,
+		PeerURL:     c.PeerURL,
+		Request:     request,
+		Clock:       now,
+		Member:      c.Member,
+		IsServing:   c.IsServing,
+		Certificate: c.Certificate,
+	}, err
 }
 
 // verify returns an error unless the server's certificate chains to the certificate that the token
 // pins.
 func (c *JoinClient) verify(state tls.ConnectionState, address string) error {
-	wrongCluster := &RejectedError{Known: c.Sent, Reason: fmt.Sprintf("the server at %s does not belong to the token's cluster, so the token was not sent; check that this address reaches the cluster, or, if its CA has been rotated since, get a new token with \"kvctl cluster invite\"", address)}
+	wrongCluster := &RejectedError{
+		Known: c.Sent,
+		Reason: fmt.Sprintf("the server at %s does not belong to the token's cluster, so the token was not sent; "+
+			"check that this address reaches the cluster, or, if its CA has been rotated since, get a new token with "+
+			"\"kvctl cluster invite\"", address),
+	}
 	if state.NegotiatedProtocol != Protocol {
 		return wrongCluster
 	}
-	at := slices.IndexFunc(state.PeerCertificates, func(cert *x509.Certificate) bool { return sha256.Sum256(cert.Raw) == c.Token.Fingerprint })
+	at := slices.IndexFunc(state.PeerCertificates, func(cert *x509.Certificate) bool {
+		return sha256.Sum256(cert.Raw) == c.Token.Fingerprint
+	})
 	if at < 0 {
 		return wrongCluster
 	}
@@ -152,11 +170,13 @@ func (c *JoinClient) verify(state tls.ConnectionState, address string) error {
 	leaf := state.PeerCertificates[0]
 	now := time.Now()
 	if !validAt(leaf, now) {
-		return rejected("the certificate of %s is valid from %s to %s, but this host's clock reads %s; correct the clock if it is wrong", address,
+		return rejected("the certificate of %s is valid from %s to %s, but this host's clock reads %s; "+
+			"correct the clock if it is wrong", address,
 			leaf.NotBefore.Format(time.RFC3339), leaf.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
 	}
 	if !validAt(root, now) {
-		return rejected("the cluster's CA certificate is valid from %s to %s, but the current time is %s; run \"kvctl cluster rotate\" on %s and create a new join token there",
+		return rejected("the cluster's CA certificate is valid from %s to %s, but the current time is %s; "+
+			"run \"kvctl cluster rotate\" on %s and create a new join token there",
 			root.NotBefore.Format(time.RFC3339), root.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339), host)
 	}
 	roots := x509.NewCertPool()
@@ -170,12 +190,20 @@ func (c *JoinClient) verify(state tls.ConnectionState, address string) error {
 // closes the listener.
 func (c *JoinClient) ServeIdentity(ctx context.Context, l net.Listener) error {
 	now := time.Now()
-	template := &x509.Certificate{SerialNumber: serial(), Subject: pkix.Name{CommonName: c.Name}, NotBefore: now.Add(-clockSkew), NotAfter: now.Add(time.Hour)}
+	template := &x509.Certificate{
+		SerialNumber: serial(),
+		Subject:      pkix.Name{CommonName: c.Name},
+		NotBefore:    now.Add(-clockSkew),
+		NotAfter:     now.Add(time.Hour),
+	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, c.Key.Public(), c.Key)
 	if err != nil {
 		return errors.Join(err, l.Close())
 	}
-	config := &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: c.Key}}}
+	config := &tls.Config{
+		MinVersion:   tls.VersionTLS13,
+		Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: c.Key}},
+	}
 	return serveConns(ctx, l, maxIdentityConns, func(ctx context.Context, conn net.Conn) {
 		ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 		defer cancel()

@@ -31,7 +31,8 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 	k := a.current()
 	now := a.now()
 	if !host.provesMembership(k) {
-		return nil, rejected("this host's certificate was not issued to member %s by the cluster's CA; %s", host.memberID, remedyJoin)
+		return nil, rejected("this host's certificate was not issued to member %s by the cluster's CA; %s",
+			host.memberID, remedyJoin)
 	}
 	if err := host.checkClock(now); err != nil {
 		return nil, err
@@ -52,7 +53,13 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 	if err != nil {
 		return nil, err
 	}
-	id := Identity{ID: existing.ID, Name: nameIn(host.cert), Hosts: slices.Concat(hostsIn(host.cert), missingHosts(host.cert, *existing)), notBefore: host.cert.NotBefore, validity: min(k.validity, provisionalValidity)}
+	id := Identity{
+		ID:        existing.ID,
+		Name:      nameIn(host.cert),
+		Hosts:     slices.Concat(hostsIn(host.cert), missingHosts(host.cert, *existing)),
+		notBefore: host.cert.NotBefore,
+		validity:  min(k.validity, provisionalValidity),
+	}
 	switch {
 	case !checked:
 	case moveErr == nil:
@@ -68,7 +75,8 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 	if err != nil {
 		return nil, err
 	}
-	s.logger.Info("reissued the certificates of a member that had no valid ones", "name", existing.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL)
+	s.logger.Info("reissued the certificates of a member that had no valid ones",
+		"name", existing.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL)
 	a.Wake()
 	return &JoinResponse{Member: existing.ID, Delivery: signed}, nil
 }
@@ -102,7 +110,8 @@ func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, record *TokenRec
 	migrates := k.migrated && isAt(*existing, host.URL) && (earlier != nil || k.step == Migrating)
 	switch {
 	case earlier != nil && earlier.Member != existing.ID:
-		return nil, rejected("this host has already used the token for a member other than %s; create a new token with kvctl cluster invite", existing.ID)
+		return nil, rejected("this host has already used the token for a member other than %s; "+
+			"create a new token with kvctl cluster invite", existing.ID)
 	case host.dryRun:
 		return &JoinResponse{}, nil
 	case migrates:
@@ -119,7 +128,8 @@ func (s *JoinServer) reissueByToken(ctx context.Context, a *CA, record *TokenRec
 		}
 	}
 	if earlier == nil {
-		s.logger.Info("reissued the certificates of a member that presented a join token", "name", host.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL, "invitation", record.ID())
+		s.logger.Info("reissued the certificates of a member that presented a join token",
+			"name", host.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL, "invitation", record.ID())
 	}
 	if a.now().Before(record.Expires) {
 		return s.issue(a, host, existing, all, 0)
@@ -139,7 +149,8 @@ func (s *JoinServer) knownMember(ctx context.Context, host *joiningHost) (*membe
 	case known.Removed(host.memberID) || at >= 0 && removedElsewhere(ctx, host.memberID, all):
 		return nil, nil, errRemoved(host.memberID)
 	case at < 0:
-		return nil, nil, rejected("the host has the data of member %s, which is not in the cluster; to add the host as a new member, %s; %s", host.memberID, remedyReset, remedyUpgrade)
+		return nil, nil, rejected("the host has the data of member %s, which is not in the cluster; "+
+			"to add the host as a new member, %s; %s", host.memberID, remedyReset, remedyUpgrade)
 	}
 	return &all[at], all, nil
 }
@@ -151,7 +162,8 @@ const remedyReset = `run "kvd cluster reset" on the host and create a new join t
 const remedyUpgrade = "if the host has kvd 1.9 or older, upgrade it first"
 
 func errRemoved(id member.ID) error {
-	return rejected("this host was member %s, which has been removed from the cluster; create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host; %s", id, remedyUpgrade)
+	return rejected("this host was member %s, which has been removed from the cluster; "+
+		"create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host; %s", id, remedyUpgrade)
 }
 
 // removedElsewhere reports whether any other member knows that a member was removed. It does not
@@ -205,7 +217,8 @@ func (h *joiningHost) provesMembership(k *keys) bool {
 func (h *joiningHost) checkAddress(ctx context.Context, existing *member.Member, all []member.Member) error {
 	for _, m := range all {
 		if m.ID != existing.ID && (m.Name == h.Name || isAt(m, h.URL)) {
-			return rejected("member %s, named %s at %s, conflicts with this host, which has the data of member %s; check --name and --address", m.ID, m.Name, strings.Join(m.PeerURLs, ","), existing.ID)
+			return rejected("member %s, named %s at %s, conflicts with this host, which has the data of member %s; "+
+				"check --name and --address", m.ID, m.Name, strings.Join(m.PeerURLs, ","), existing.ID)
 		}
 	}
 	return h.checkMove(ctx, existing)
@@ -220,7 +233,9 @@ const stillRunning = " is still running at "
 // because hosts can swap addresses.
 func (h *joiningHost) checkMove(ctx context.Context, existing *member.Member) error {
 	if !isAt(*existing, h.URL) && runsAt(ctx, existing.ID, existing.PeerURLs) {
-		return rejected("member %s"+stillRunning+"%s, but this host (%s) has the same member's data; if this host is a copy, %s; if you moved the member, stop it at the old address and restart it here", existing.ID, strings.Join(existing.PeerURLs, ","), h.URL, remedyReset)
+		return rejected("member %s"+stillRunning+"%s, but this host (%s) has the same member's data; "+
+			"if this host is a copy, %s; if you moved the member, stop it at the old address and restart it here",
+			existing.ID, strings.Join(existing.PeerURLs, ","), h.URL, remedyReset)
 	}
 	return h.checkReachable(ctx)
 }
@@ -253,9 +268,11 @@ func (h *joiningHost) checkReachable(ctx context.Context) error {
 	cert, err := certificateAt(ctx, address)
 	switch {
 	case err != nil:
-		return rejected("the member at %v cannot reach this host at %s (%v); members connect to each other, so check --address and the firewall for port %s", h.localAddr, address, err, h.port)
+		return rejected("the member at %v cannot reach this host at %s (%v); members connect to each other, "+
+			"so check --address and the firewall for port %s", h.localAddr, address, err, h.port)
 	case !bytes.Equal(cert.RawSubjectPublicKeyInfo, h.rawKey):
-		return rejected("a different server is listening at %s; check --address and where it routes to; if that server is a member whose key is lost, stop it first", address)
+		return rejected("a different server is listening at %s; check --address and where it routes to; "+
+			"if that server is a member whose key is lost, stop it first", address)
 	}
 	return nil
 }

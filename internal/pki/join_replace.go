@@ -56,7 +56,12 @@ func (c *JoinClient) Preview(ctx context.Context) (*Preview, error) {
 func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, host *joiningHost, now time.Time) *Preview {
 	c := s.cluster.View()
 	all := c.Members.Membership()
-	p := &Preview{MemberState: memberStateOf(host.memberID, c), Cluster: PeersOf(all, 0, ""), Members: all, Vacancy: c.Vacancy().Awaits(host.Name)}
+	p := &Preview{
+		MemberState: memberStateOf(host.memberID, c),
+		Cluster:     PeersOf(all, 0, ""),
+		Members:     all,
+		Vacancy:     c.Vacancy().Awaits(host.Name),
+	}
 	var old survey.Member
 	if m := host.replacedMember(all, record.host(host.Key)); m != nil {
 		old, _ = c.Members.Find(m.ID)
@@ -66,7 +71,8 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 	var err error
 	switch {
 	case isOwn && old.ID == c.Self:
-		err = errors.New("the token was created by the member that is to be replaced; run kvctl cluster invite on another signer (kvctl status lists the signers)")
+		err = errors.New("the token was created by the member that is to be replaced; " +
+			"run kvctl cluster invite on another signer (kvctl status lists the signers)")
 	case old.ID != 0 && !isOwn && (old.IsUp() || runsAt(ctx, old.ID, old.PeerURLs)):
 		err = errRunning(old.Member)
 	case k.step == Migrating:
@@ -132,7 +138,8 @@ func (h *joiningHost) checkReplacement(known Membership, record *TokenRecord, ol
 	}
 	for _, m := range known.Members() {
 		if m.ID != old && (m.ID == h.memberID || m.Name == h.Name || isAt(m, h.URL)) {
-			return rejected("member %s, named %s at %s, conflicts with this host, named %s at %s; check --name and --address, or run kvctl member remove %[1]s",
+			return rejected("member %s, named %s at %s, conflicts with this host, named %s at %s; "+
+				"check --name and --address, or run kvctl member remove %[1]s",
 				m.ID, m.Name, strings.Join(m.PeerURLs, ","), h.Name, h.URL)
 		}
 	}
@@ -140,7 +147,8 @@ func (h *joiningHost) checkReplacement(known Membership, record *TokenRecord, ol
 }
 
 func errRunning(m member.Member) error {
-	return rejected("a member named %s already exists and is running at %s; choose a different --name, or stop that member first", m.Name, strings.Join(m.PeerURLs, ","))
+	return rejected("a member named %s already exists and is running at %s; choose a different --name, "+
+		"or stop that member first", m.Name, strings.Join(m.PeerURLs, ","))
 }
 
 // admit adds a host as a learner, in place of the member old, whose ID may be 0.
@@ -168,9 +176,11 @@ func (s *JoinServer) admit(ctx context.Context, record *TokenRecord, host *joini
 	return replace.Execute(ctx, s.cluster, steps, func(step replace.Step) {
 		switch step.Kind {
 		case replace.Remove:
-			s.logger.Info("removed a member that a joining host replaces", "name", host.Name, "remote-peer-id", old.ID.String(), "invitation", record.ID())
+			s.logger.Info("removed a member that a joining host replaces",
+				"name", host.Name, "remote-peer-id", old.ID.String(), "invitation", record.ID())
 		case replace.Add:
-			s.logger.Info("added a joining host to the cluster", "name", host.Name, "peer-url", host.URL, "invitation", record.ID())
+			s.logger.Info("added a joining host to the cluster",
+				"name", host.Name, "peer-url", host.URL, "invitation", record.ID())
 		default:
 		}
 	})

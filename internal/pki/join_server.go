@@ -92,7 +92,8 @@ func (s *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 	response, err := s.handle(ctx, &request, conn)
 	if rejection := asRejection(err); rejection != nil {
 		response = &JoinResponse{Rejected: rejection.Reason, Known: rejection.Known}
-		s.logger.Warn("rejected a join request", "remote", from, "name", request.Name, "peer-url", request.PeerURL, "reason", rejection.Reason)
+		s.logger.Warn("rejected a join request", "remote", from, "name", request.Name, "peer-url", request.PeerURL,
+			"reason", rejection.Reason)
 	} else if err != nil {
 		response = &JoinResponse{Wait: err.Error()}
 		s.logger.Warn("postponed a join request", "remote", from, "name", request.Name, "error", err)
@@ -124,7 +125,8 @@ func (s *JoinServer) handle(ctx context.Context, request *joinRequest, conn net.
 	case request.Secret == nil:
 		return s.reissueByKey(ctx, a, host)
 	case a == nil:
-		return nil, rejected("the host that created the token no longer has the CA keys; create a new token with kvctl cluster invite")
+		return nil, rejected("the host that created the token no longer has the CA keys; " +
+			"create a new token with kvctl cluster invite")
 	}
 	return s.handleToken(ctx, a, [secretBytes]byte(request.Secret), host)
 }
@@ -176,8 +178,16 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 
 // issue issues the certificates for a member's host and reports the progress of its join. A
 // validity of 0 selects the policy's validity period.
-func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, all []member.Member, validity time.Duration) (_ *JoinResponse, err error) {
-	response := &JoinResponse{Member: existing.ID, ClusterID: s.cluster.ID(), Cluster: PeersOf(all, existing.ID, host.Name), IsVoter: existing.Started() && !existing.Learner, Settings: s.cluster.Settings()}
+func (s *JoinServer) issue(
+	a *CA, host *joiningHost, existing *member.Member, all []member.Member, validity time.Duration,
+) (_ *JoinResponse, err error) {
+	response := &JoinResponse{
+		Member:    existing.ID,
+		ClusterID: s.cluster.ID(),
+		Cluster:   PeersOf(all, existing.ID, host.Name),
+		IsVoter:   existing.Started() && !existing.Learner,
+		Settings:  s.cluster.Settings(),
+	}
 	switch {
 	case !existing.Started():
 		response.Wait = "the member has not started"
@@ -194,7 +204,9 @@ func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, al
 
 // findOrAddMember returns the host's member, and all members. If the host is new, it first adds the
 // host as a learner, in place of the member that the host has asked to replace.
-func (s *JoinServer) findOrAddMember(ctx context.Context, record *TokenRecord, host *joiningHost, now time.Time) (*member.Member, []member.Member, error) {
+func (s *JoinServer) findOrAddMember(
+	ctx context.Context, record *TokenRecord, host *joiningHost, now time.Time,
+) (*member.Member, []member.Member, error) {
 	all, err := s.cluster.Members(ctx)
 	if err != nil {
 		return nil, nil, err

@@ -199,7 +199,11 @@ func (k *keys) write(files Files) error {
 func (k *keys) publicText() *keysText {
 	texts := func(all caList) (list []caText) {
 		for _, c := range all {
-			t := caText{Certificate: string(encodeCerts(c.cert)), External: c.external, ParentChain: string(encodeCerts(c.parentChain...))}
+			t := caText{
+				Certificate: string(encodeCerts(c.cert)),
+				External:    c.external,
+				ParentChain: string(encodeCerts(c.parentChain...)),
+			}
 			if c.crossSigned != nil {
 				t.CrossSigned = string(encodeCerts(c.crossSigned))
 			}

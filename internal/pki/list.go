@@ -38,7 +38,11 @@ func (f *Fleet) List(ctx context.Context, a *CA) ([]Entry, error) {
 		}
 		switch {
 		case errors.Is(err, errors.ErrUnsupported):
-			list = append(list, Entry{Of: m.Name, For: members, Note: "not reported by the member and not renewed automatically; export new files before it expires"})
+			list = append(list, Entry{
+				Of:   m.Name,
+				For:  members,
+				Note: "not reported by the member and not renewed automatically; export new files before it expires",
+			})
 		case err != nil:
 			list = append(list, Entry{Of: cmp.Or(m.Name, m.ID.String()), For: members, Note: err.Error()})
 		default:
@@ -112,7 +116,12 @@ func (a *CA) clientEntries() ([]Entry, error) {
 		if a.now().After(record.NotAfter) {
 			continue
 		}
-		e := Entry{Of: "user " + cmp.Or(record.User, "(unknown)"), For: clientPurpose, NotAfter: record.NotAfter, Serial: serial}
+		e := Entry{
+			Of:       "user " + cmp.Or(record.User, "(unknown)"),
+			For:      clientPurpose,
+			NotAfter: record.NotAfter,
+			Serial:   serial,
+		}
 		switch {
 		case record.Revoked:
 			e.Note = "revoked"

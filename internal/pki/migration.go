@@ -84,7 +84,8 @@ func (h *Host) FinishMigration() error {
 			return err
 		}
 	}
-	return errors.Join(h.Files.Remove(filepath.Join(TLSDirectory, PreviousCertFile)), h.Files.Remove(filepath.Join(TLSDirectory, JoinCertFile)))
+	return errors.Join(h.Files.Remove(filepath.Join(TLSDirectory, PreviousCertFile)),
+		h.Files.Remove(filepath.Join(TLSDirectory, JoinCertFile)))
 }
 
 // restartSlotTimeout is how long other hosts wait for a migrating member to restart.
@@ -109,7 +110,8 @@ func withTLS(text string) string {
 // again.
 func (s *JoinServer) acquireRestartSlot(ctx context.Context, host *joiningHost, existing *member.Member, known bool, now time.Time) error {
 	if !known && !comesFrom(ctx, host.remoteAddr, existing.PeerURLs) {
-		return rejected("the request comes from %v, but member %s %s is at %s; run the command on the member's host", host.remoteAddr, existing.ID, existing.Name, strings.Join(existing.PeerURLs, ","))
+		return rejected("the request comes from %v, but member %s %s is at %s; run the command on the member's host",
+			host.remoteAddr, existing.ID, existing.Name, strings.Join(existing.PeerURLs, ","))
 	}
 	if host.isServing {
 		if s.restart.member == existing.ID {
@@ -118,7 +120,8 @@ func (s *JoinServer) acquireRestartSlot(ctx context.Context, host *joiningHost, 
 		return nil
 	}
 	if s.restart.member != 0 && s.restart.member != existing.ID && now.Before(s.restart.until) {
-		return fmt.Errorf("member %s is currently installing its certificates, and only one member may be down at a time", s.restart.member)
+		return fmt.Errorf("member %s is currently installing its certificates, and only one member may be down at a time",
+			s.restart.member)
 	}
 	s.restart = restartSlot{existing.ID, now.Add(restartSlotTimeout)}
 	return nil
@@ -158,7 +161,8 @@ func (r *Renewal) upgradeNextPeerURL(ctx context.Context) (bool, error) {
 		if _, err := r.ServedCertificate(ctx, urls); err != nil {
 			return true, fmt.Errorf("member %s is unreachable at %s: %w", m.Name, strings.Join(urls, ","), err)
 		}
-		r.Logger.Info("switching a member's peer URLs to TLS", "name", m.Name, "remote-peer-id", m.ID.String(), "peer-urls", urls)
+		r.Logger.Info("switching a member's peer URLs to TLS",
+			"name", m.Name, "remote-peer-id", m.ID.String(), "peer-urls", urls)
 		return true, r.Move(ctx, m.ID, urls)
 	}
 	return false, nil

@@ -53,7 +53,8 @@ func (a *CA) Certify(text []byte, hosts ...string) error {
 	return a.update(func(k *keys) error {
 		at := slices.IndexFunc(k.clients, func(c caCert) bool { return !c.external && sameKey(c.cert, chain[0]) })
 		if at < 0 {
-			return errors.New("the signed certificate does not match the key of the cluster's CA; the request may be from another cluster or from before kvctl cluster rotate; sign the current request")
+			return errors.New("the signed certificate does not match the key of the cluster's CA; " +
+				"the request may be from another cluster or from before kvctl cluster rotate; sign the current request")
 		}
 		if err := k.clients[at].checkParentChain(chain, hosts, a.now()); err != nil {
 			return err
@@ -71,16 +72,21 @@ func (c *caCert) checkParentChain(chain []*x509.Certificate, hosts []string, now
 	root := chain[len(chain)-1]
 	var errs []error
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
-		errs = append(errs, errors.New("the signed certificate is not allowed to sign other certificates; sign the request as a CA (basicConstraints CA:TRUE, keyUsage keyCertSign)"))
+		errs = append(errs, errors.New("the signed certificate is not allowed to sign other certificates; "+
+			"sign the request as a CA (basicConstraints CA:TRUE, keyUsage keyCertSign)"))
 	}
 	if !bytes.Equal(cert.RawSubject, c.cert.RawSubject) {
-		errs = append(errs, fmt.Errorf("the signed certificate has the subject %q, but must keep the request's subject, %q", cert.Subject, c.cert.Subject))
+		errs = append(errs, fmt.Errorf("the signed certificate has the subject %q, but must keep the request's subject, %q",
+			cert.Subject, c.cert.Subject))
 	}
 	if len(cert.SubjectKeyId) > 0 && !bytes.Equal(cert.SubjectKeyId, c.cert.SubjectKeyId) {
-		errs = append(errs, errors.New("the signed certificate has a different subjectKeyIdentifier than the request; have the parent CA copy it; if the parent CA requires the SHA-1 hash of the key, kvctl cluster rotate creates a CA with that identifier"))
+		errs = append(errs, errors.New("the signed certificate has a different subjectKeyIdentifier than the request; "+
+			"have the parent CA copy it; if the parent CA requires the SHA-1 hash of the key, kvctl cluster rotate "+
+			"creates a CA with that identifier"))
 	}
 	if len(chain) == 1 || root.CheckSignatureFrom(root) != nil {
-		errs = append(errs, fmt.Errorf("the parent CA's chain does not end at a root: the certificate of %q is missing", root.Issuer))
+		errs = append(errs, fmt.Errorf("the parent CA's chain does not end at a root: the certificate of %q is missing",
+			root.Issuer))
 	}
 	if len(errs) > 0 {
 		return errors.Join(errs...)
@@ -158,7 +164,11 @@ func (k *keys) parentEntries(now time.Time) (list []Entry) {
 			continue
 		}
 		first := slices.MinFunc(c.parentChain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
-		e := Entry{Of: c.cert.Subject.CommonName, For: "clients that trust " + nameOf(c.parentChain[len(c.parentChain)-1]), NotAfter: first.NotAfter}
+		e := Entry{
+			Of:       c.cert.Subject.CommonName,
+			For:      "clients that trust " + nameOf(c.parentChain[len(c.parentChain)-1]),
+			NotAfter: first.NotAfter,
+		}
 		if first.NotAfter.Sub(now) < parentExpiryWarning {
 			e.Note = "have the parent CA sign again: kvctl cluster certify --ca-cert=FILE"
 		}

@@ -46,7 +46,8 @@ func (a *CA) SetPolicy(p Policy, self member.ID) error {
 	}
 	validity, err := time.ParseDuration(cmp.Or(p.Validity, DefaultValidity.String()))
 	if err != nil || validity < minValidity || validity > maxValidity {
-		errs = append(errs, fmt.Errorf("invalid member certificate lifetime %q: it must be between %v and %v", p.Validity, minValidity, maxValidity))
+		errs = append(errs, fmt.Errorf("invalid member certificate lifetime %q: it must be between %v and %v",
+			p.Validity, minValidity, maxValidity))
 	}
 	if len(errs) > 0 {
 		return errors.Join(errs...)

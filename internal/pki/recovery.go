@@ -22,7 +22,8 @@ const (
 	maxReferrals     = 16               // URLs to try from the referrals of unauthenticated servers
 )
 
-var errNoSigner = errors.New("no member with the CA keys is reachable; start one, or if all are lost, see \"kvd cluster create --new-authority\"")
+var errNoSigner = errors.New("no member with the CA keys is reachable; start one, or if all are lost, " +
+	"see \"kvd cluster create --new-authority\"")
 
 // Locator knows about changed addresses. Its methods are safe for concurrent use.
 type Locator interface {
@@ -114,7 +115,8 @@ func (r *Recovery) step(ctx context.Context) error {
 		// A copy never asks again, because it would succeed as soon as its original is down.
 	case !validAt(cert, r.Host.clock()):
 		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
-			return fmt.Errorf("the member's certificate is valid only from %s to %s: %w", cert.NotBefore.Format(time.RFC3339), cert.NotAfter.Format(time.RFC3339), err)
+			return fmt.Errorf("the member's certificate is valid only from %s to %s: %w",
+				cert.NotBefore.Format(time.RFC3339), cert.NotAfter.Format(time.RFC3339), err)
 		}
 	case (moved || atHome) && len(missingHosts(cert, member.Member{PeerURLs: r.URLs[:1]})) > 0:
 		return r.certifyAddress(ctx, c.Peer, all)

@@ -92,7 +92,9 @@ type rejoinRequest struct {
 func (c *RejoinCredential) Send(ctx context.Context, urls []string, body []byte) ([]byte, error) {
 	errs := []error{errors.New("no peer URL is reachable")}
 	for _, address := range addressesOf(urls) {
-		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error { return c.verify(state, address) })
+		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error {
+			return c.verify(state, address)
+		})
 		if err != nil {
 			errs = append(errs, err)
 			continue

@@ -170,7 +170,8 @@ func (r *Renewal) withSources(ctx context.Context, self member.Member, all []mem
 }
 
 // errNotMigrated means that a migration is waiting for a member.
-var errNotMigrated = errors.New("the member has no certificates from the built-in CA yet; run \"kvd cluster join TOKEN\" on its host (create a token with kvctl cluster invite)")
+var errNotMigrated = errors.New("the member has no certificates from the built-in CA yet; " +
+	"run \"kvd cluster join TOKEN\" on its host (create a token with kvctl cluster invite)")
 
 // checkUnmanaged checks a member whose certificates are copied to it by an operator, such as an
 // etcd member.
@@ -188,7 +189,8 @@ func (r *Renewal) logOnce(m member.Member, err error) {
 		delete(r.logged, m.ID)
 	} else if err.Error() != r.logged[m.ID] {
 		r.logged[m.ID] = err.Error()
-		r.Logger.Warn("failed to renew a member's certificates; retrying", "name", m.Name, "remote-peer-id", m.ID.String(), "error", err)
+		r.Logger.Warn("failed to renew a member's certificates; retrying",
+			"name", m.Name, "remote-peer-id", m.ID.String(), "error", err)
 	}
 }
 
@@ -337,7 +339,12 @@ func (a *CA) reissue(c *Certificates, m member.Member) (*Certificates, error) {
 	if a.current().members.issuerOf(was) == nil {
 		return nil, errNotMadeFor(m)
 	}
-	identity := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), missingHosts(was, m)), notBefore: was.NotBefore}
+	identity := Identity{
+		ID:        m.ID,
+		Name:      nameIn(was),
+		Hosts:     slices.Concat(hostsIn(was), missingHosts(was, m)),
+		notBefore: was.NotBefore,
+	}
 	// The clock was wrong either then or now, so make the certificates valid at both times.
 	if a.now().Before(was.NotBefore) {
 		identity.notAfter = was.NotAfter

@@ -44,7 +44,8 @@ func (a *CA) Revoke(name string) ([]Entry, error) {
 		}
 	}
 	if len(revoked) == 0 {
-		return nil, fmt.Errorf("no unexpired certificate has the user or serial number %s; list the certificates with kvctl cluster certificates", name)
+		return nil, fmt.Errorf("no unexpired certificate has the user or serial number %s; "+
+			"list the certificates with kvctl cluster certificates", name)
 	}
 	if err := a.mergeIssued(revoked); err != nil {
 		return nil, err

@@ -239,7 +239,8 @@ func (a *CA) dropExpiringCrossSignature() error {
 func (a *CA) ForceStep() error {
 	switch a.current().step {
 	case Migrating:
-		return errors.New("some members have no certificates from the built-in CA yet and would be cut off; run \"kvd cluster join\" on their hosts, or remove them; " +
+		return errors.New("some members have no certificates from the built-in CA yet and would be cut off; " +
+			"run \"kvd cluster join\" on their hosts, or remove them; " +
 			"if the last host has just joined, try again in a minute")
 	case TrustNew:
 		return a.activateNewCAs()
@@ -362,7 +363,8 @@ func (k *keys) checkNotSuperseded(c *Certificates, now time.Time) error {
 	for _, cert := range theirs {
 		known := slices.ContainsFunc(k.members, func(ca caCert) bool { return ca.cert.Equal(cert) })
 		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) && cert.NotBefore.Before(now) {
-			return fmt.Errorf("the member trusts the CA %s, which this host does not have, because another host with the CA keys has rotated the CA; copy the directory %s from that host, or remove it on this host",
+			return fmt.Errorf("the member trusts the CA %s, which this host does not have, because another host with "+
+				"the CA keys has rotated the CA; copy the directory %s from that host, or remove it on this host",
 				strings.TrimSpace(cert.Subject.CommonName), Directory)
 		}
 	}

@@ -27,7 +27,8 @@ var errOtherSecret = errors.New("the CA key was sealed with a different secret t
 
 func aead(secret []byte) (cipher.AEAD, error) {
 	if len(secret) < minSecretBytes {
-		return nil, fmt.Errorf("the credential %s has %d bytes; it must have at least %d random bytes", Credential, len(secret), minSecretBytes)
+		return nil, fmt.Errorf("the credential %s has %d bytes; it must have at least %d random bytes",
+			Credential, len(secret), minSecretBytes)
 	}
 	key := sha256.Sum256(secret)
 	block, err := aes.NewCipher(key[:])

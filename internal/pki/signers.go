@@ -99,7 +99,8 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 	k = r.CA.current()
 	short := k.signerPolicy == Several && len(k.signers) < wantedSigners(all) && len(seen) == len(all)-1
 	if short && !r.tooFewSigners {
-		r.Logger.Warn("too few hosts have the CA keys; the keys are sent only to members whose kvd version supports that, and sealed keys only to hosts with the systemd credential "+Credential,
+		r.Logger.Warn("too few hosts have the CA keys; the keys are sent only to members whose kvd version supports "+
+			"that, and sealed keys only to hosts with the systemd credential "+Credential,
 			"holders", len(k.signers), "wanted", wantedSigners(all))
 	}
 	r.tooFewSigners = short

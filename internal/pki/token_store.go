@@ -69,11 +69,13 @@ func (r *TokenRecord) errExpired() error {
 func (r *TokenRecord) checkUsable(now time.Time, known Membership) error {
 	switch {
 	case r.By != 0 && known.Removed(r.By):
-		return rejected("the token was requested by member %s, which has been removed; create a new one with kvctl cluster invite", r.By)
+		return rejected("the token was requested by member %s, which has been removed; "+
+			"create a new one with kvctl cluster invite", r.By)
 	case !now.Before(r.Expires):
 		return r.errExpired()
 	case len(r.Hosts) >= r.Uses:
-		return rejected("the token is used up: %d of %d hosts have joined with it; create a new one with kvctl cluster invite", len(r.Hosts), r.Uses)
+		return rejected("the token is used up: %d of %d hosts have joined with it; "+
+			"create a new one with kvctl cluster invite", len(r.Hosts), r.Uses)
 	}
 	return nil
 }
@@ -98,13 +100,17 @@ func (s *TokenStore) Create(addresses []string, validity time.Duration, uses int
 }
 
 // CreateFor is like Create, but acts on behalf of another member that is not a signer.
-func (s *TokenStore) CreateFor(by member.ID, addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+func (s *TokenStore) CreateFor(
+	by member.ID, addresses []string, validity time.Duration, uses int, now time.Time,
+) (Token, *TokenRecord, error) {
 	return s.create(newSecret(), addresses, &TokenRecord{Expires: now.Add(validity), Uses: uses, By: by}, now)
 }
 
 // Offer is like Create, but returns the token of an earlier call if no host has used it and at least half of
 // its validity is left. The store holds no secrets, so Offer derives them from hostKey, the member's private key.
-func (s *TokenStore) Offer(hostKey []byte, addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+func (s *TokenStore) Offer(
+	hostKey []byte, addresses []string, validity time.Duration, uses int, now time.Time,
+) (Token, *TokenRecord, error) {
 	if len(hostKey) == 0 {
 		return s.Create(addresses, validity, uses, now)
 	}

@@ -145,7 +145,8 @@ func (f *Fleet) usage(ctx context.Context, all []member.Member, k *keys) usage {
 		name := cmp.Or(m.Name, m.ID.String())
 		switch err := errs[i]; {
 		case errors.Is(err, errors.ErrUnsupported):
-			total.unknown = append(total.unknown, fmt.Sprintf("member %s runs etcd or an older kvd, which does not report its clients", name))
+			total.unknown = append(total.unknown,
+				fmt.Sprintf("member %s runs etcd or an older kvd, which does not report its clients", name))
 		case err != nil:
 			total.unknown = append(total.unknown, fmt.Sprintf("member %s did not report its clients: %v", name, err))
 		default:

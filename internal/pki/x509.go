@@ -129,7 +129,12 @@ func verifyChain(chainPEM, rootsPEM []byte, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	o := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
+	o := x509.VerifyOptions{
+		Roots:         x509.NewCertPool(),
+		Intermediates: x509.NewCertPool(),
+		CurrentTime:   now,
+		KeyUsages:     []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	}
 	o.Roots.AppendCertsFromPEM(rootsPEM)
 	o.Intermediates.AppendCertsFromPEM(chainPEM)
 	_, err = cert.Verify(o)

@@ -36,7 +36,8 @@ func ParseEnvironmentFile(text string) []Variable {
 			if hidden := r.skipComment(); hidden != "" {
 				all = append(all, Variable{
 					Name: hidden, Line: line + 1, ShellOnly: true,
-					Warning: "systemd treats the line as part of the preceding comment, which ends in a backslash; remove the backslash",
+					Warning: "systemd treats the line as part of the preceding comment, which ends in a backslash; " +
+						"remove the backslash",
 				})
 			}
 			continue

@@ -136,7 +136,11 @@ func (r release) writeLayout(filename string, root blob, children []blob, extra 
 }
 
 func index(manifests []oci.Descriptor) []byte {
-	return encode(oci.Index{Versioned: specs.Versioned{SchemaVersion: 2}, MediaType: oci.MediaTypeImageIndex, Manifests: manifests})
+	return encode(oci.Index{
+		Versioned: specs.Versioned{SchemaVersion: 2},
+		MediaType: oci.MediaTypeImageIndex,
+		Manifests: manifests,
+	})
 }
 
 // encode returns the JSON encoding of a value that is known to have one.

@@ -169,7 +169,8 @@ func (inv *invocation) resolve(read readFunc) (*Config, error) {
 		}
 		c := inv.schema.newConfig(file.text)
 		if others > 0 {
-			c.lose(NoEffect, file.from, "etcd reads %s instead, and none of the other variables and flags", textfile.OneLine(file.text))
+			c.lose(NoEffect, file.from, "etcd reads %s instead, and none of the other variables and flags",
+				textfile.OneLine(file.text))
 		}
 		if err := c.readYAML([]byte(text)); err != nil {
 			return nil, fmt.Errorf("%s: %w", c.Source, err)

@@ -166,7 +166,8 @@ func (c *Config) setGate(gate, text string, from Place) {
 // whyUnknown explains why an unknown option is not translated.
 func (c *Config) whyUnknown(name string) string {
 	gone := []string{
-		"enable-v2", "enable-v2v3", "debug", "log-package-levels", "strict-reconfig", "discovery-proxy", "max-concurrent-stream",
+		"enable-v2", "enable-v2v3", "debug", "log-package-levels", "strict-reconfig",
+		"discovery-proxy", "max-concurrent-stream",
 	}
 	switch {
 	case strings.HasPrefix(name, "experimental-"):
@@ -189,8 +190,9 @@ func (c *Config) withDataDir() *Config {
 	switch dir, name := c.Settings["data-dir"], cmp.Or(c.Settings["name"], &Setting{Text: "default"}); {
 	case dir == nil:
 		c.Settings["data-dir"] = &Setting{
-			Text:   name.Text + ".etcd",
-			Remark: "etcd's default, in the directory that it was started in; make it an absolute path, or remove the line for the unit's own directory",
+			Text: name.Text + ".etcd",
+			Remark: "etcd's default, in the directory that it was started in; make it an absolute path, " +
+				"or remove the line for the unit's own directory",
 		}
 	case dir.Remark == "" && !strings.HasPrefix(dir.Text, "/"):
 		dir.Remark = "it is relative to the directory that etcd was started in; make it an absolute path"

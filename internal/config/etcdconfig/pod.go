@@ -103,7 +103,8 @@ func (inv *invocation) podVariable(file string, v *yaml.Node) error {
 	}
 	place := variablePlace(file, name.Line, name.Value)
 	if child(v, "valueFrom") != nil {
-		return errors.New(place.Text + ": Kubernetes takes its value from elsewhere (valueFrom); replace that with the literal value")
+		return errors.New(place.Text + ": Kubernetes takes its value from elsewhere (valueFrom); " +
+			"replace that with the literal value")
 	}
 	if value != nil {
 		inv.variables = append(inv.variables, assignment{name.Value, value.Value, place})

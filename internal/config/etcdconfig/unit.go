@@ -17,7 +17,10 @@ import (
 
 // unitDirs returns the directories for units and drop-ins, in order of decreasing precedence.
 func unitDirs() []string {
-	return []string{"/etc/systemd/system", "/run/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"}
+	return []string{
+		"/etc/systemd/system", "/run/systemd/system", "/usr/local/lib/systemd/system",
+		"/usr/lib/systemd/system", "/lib/systemd/system",
+	}
 }
 
 // unit holds the settings of a systemd unit that determine how its service starts.
@@ -49,7 +52,8 @@ func (schema Schema) importUnit(name, text string, read readFunc) (*Config, erro
 		return nil, err
 	}
 	if len(u.commands) != 1 {
-		return nil, fmt.Errorf("%s: it has %d commands (ExecStart=); expected exactly one, which starts etcd", name, len(u.commands))
+		return nil, fmt.Errorf("%s: it has %d commands (ExecStart=); expected exactly one, which starts etcd",
+			name, len(u.commands))
 	}
 	if err := u.command(&s, u.commands[0]); err != nil {
 		return nil, fmt.Errorf("%s: %w", u.commands[0].place, err)
@@ -169,7 +173,8 @@ func (u *unit) command(s *invocation, c located) error {
 	}
 	words = u.expand(words[1:], s.variables)
 	if len(words) > 0 && !strings.HasPrefix(words[0], "-") {
-		return fmt.Errorf("it does not start a member (%s); see kvd gateway for etcd's gateway, and the proxy option in kvd.toml for grpc-proxy", words[0])
+		return fmt.Errorf("it does not start a member (%s); see kvd gateway for etcd's gateway, and the proxy option "+
+			"in kvd.toml for grpc-proxy", words[0])
 	}
 	var given []located
 	for _, w := range words {

@@ -20,7 +20,8 @@ func isV34(name string) bool {
 // options are ignored unless proxy mode is enabled.
 func (c *Config) translateV34() {
 	if d := c.v34["discovery"]; d.Text != "" {
-		c.lose(OnFirstStart, d.From, "the etcd v2 discovery service is not supported, so a first start would bootstrap a separate cluster; list the members in initial-cluster")
+		c.lose(OnFirstStart, d.From, "the etcd v2 discovery service is not supported, so a first start would bootstrap "+
+			"a separate cluster; list the members in initial-cluster")
 	}
 	proxy := c.v34["proxy"]
 	switch proxy.Text {

@@ -35,7 +35,8 @@ func (s Schema) importYAML(name string, data []byte) (*Config, error) {
 	}
 	known := func(l Loss) bool { return !strings.HasPrefix(l.Why, noSuchOption) }
 	if len(c.Settings) == 0 && len(c.Lost) > 0 && !slices.ContainsFunc(c.Lost, known) {
-		return nil, fmt.Errorf("%s: %w: it has none of etcd's options; if it describes containers, create a file with a [Service] line "+
+		return nil, fmt.Errorf("%s: %w: it has none of etcd's options; if it describes containers, "+
+			"create a file with a [Service] line "+
 			"followed by the etcd command as ExecStart=etcd --name=…, and import that file", c.Source, errNotEtcdConfig)
 	}
 	return c.withDataDir(), nil
@@ -147,7 +148,9 @@ func groups() map[string]map[string]string {
 		"allowed-cn": "peer-cert-allowed-cn", "allowed-hostname": "peer-cert-allowed-hostname",
 		"skip-client-san-verification": "peer-skip-client-san-verification",
 	}
-	common := []string{"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls"}
+	common := []string{
+		"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls",
+	}
 	for _, name := range common {
 		client[name] = name
 		peer[name] = "peer-" + name
@@ -181,7 +184,8 @@ func groups() map[string]map[string]string {
 func unsupportedKeys() []string {
 	return []string{
 		"discovery-config.client.secure.server-name",
-		"clienttlsinfo.insecureskipverify", "clienttlsinfo.servername", "peertlsinfo.insecureskipverify", "peertlsinfo.servername",
+		"clienttlsinfo.insecureskipverify", "clienttlsinfo.servername",
+		"peertlsinfo.insecureskipverify", "peertlsinfo.servername",
 	}
 }
 

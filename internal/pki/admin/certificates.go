@@ -184,7 +184,9 @@ func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
 		at = slices.IndexFunc(all, func(m member.Member) bool { return !m.Started() && isAt(m, body.Host) })
 	}
 	if at < 0 {
-		return nil, fmt.Errorf("the cluster has no member %s at %s; add it first (kvctl member add %[1]s --peer-urls=https://%[3]s)", body.Name, body.Host, net.JoinHostPort(body.Host, "2380"))
+		return nil, fmt.Errorf("the cluster has no member %s at %s; "+
+			"add it first (kvctl member add %[1]s --peer-urls=https://%[3]s)",
+			body.Name, body.Host, net.JoinHostPort(body.Host, "2380"))
 	}
 	if body.Name == "" || body.Host == "" {
 		return nil, errors.New("a member certificate requires a name and a host")
@@ -193,7 +195,8 @@ func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.Logger.Info("issued certificates for a member", "name", body.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
+	s.Logger.Info("issued certificates for a member",
+		"name", body.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
 	return signed, nil
 }
 

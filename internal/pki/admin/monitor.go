@@ -34,8 +34,10 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 	for _, u := range earliest(s.InUse()) {
 		if u.NotAfter.Sub(now) < pki.ExpiryWarningPeriod(u.NotAfter.Sub(u.NotBefore)) {
-			log.LogAttrs(ctx, slog.LevelWarn, "a client uses a certificate that expires soon; renew the certificate if necessary, and restart the application",
-				systemd.Message(systemd.MessageExpires), slog.String("user", u.User), slog.String("remote-addr", u.Address), slog.Time("not-after", u.NotAfter))
+			log.LogAttrs(ctx, slog.LevelWarn, "a client uses a certificate that expires soon; "+
+				"renew the certificate if necessary, and restart the application",
+				systemd.Message(systemd.MessageExpires), slog.String("user", u.User), slog.String("remote-addr", u.Address),
+				slog.Time("not-after", u.NotAfter))
 		}
 	}
 	ca := s.Keyring.CA()
@@ -44,10 +46,12 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 	if ca.Policy().Signers == "" && members >= minMembersToShare {
 		log.Warn("only this host has the CA keys, so certificates cannot be renewed if it is lost; " +
-			`run "kvctl cluster authority --signers=several" to replicate the keys, or use --signers=one to keep them only here`)
+			`run "kvctl cluster authority --signers=several" to replicate the keys, or use --signers=one to ` +
+			`keep them only here`)
 	}
 	if from := ca.NotBefore(); now.Before(from) {
-		log.Warn(`the CA certificate is not valid yet, so TLS connections will fail; if this host's clock is correct, run "kvctl cluster rotate"`, "not-before", from)
+		log.Warn(`the CA certificate is not valid yet, so TLS connections will fail; if this host's clock is correct, `+
+			`run "kvctl cluster rotate"`, "not-before", from)
 	}
 	expiries, err := ca.Expiries()
 	if err != nil {
@@ -55,7 +59,8 @@ func (s *Server) warn(ctx context.Context, now time.Time, members int) {
 	}
 	for _, e := range expiries {
 		if left := e.At.Sub(now); left < pki.ExpiryWarningPeriod(e.Validity) {
-			message := fmt.Sprintf("the certificate of user %s expires soon; renew it (kvctl client-certificate %[1]s), or revoke it if it is no longer needed", e.User)
+			message := fmt.Sprintf("the certificate of user %s expires soon; "+
+				"renew it (kvctl client-certificate %[1]s), or revoke it if it is no longer needed", e.User)
 			log.LogAttrs(ctx, slog.LevelWarn, message, systemd.Message(systemd.MessageExpires),
 				slog.Time("not-after", e.At), slog.Int("days-left", int(left/(24*time.Hour))))
 		}
@@ -91,10 +96,13 @@ func NewCollector(keyring *pki.Keyring, inUse func() []pki.Use) prometheus.Colle
 		uses: prometheus.NewDesc("kvd_authority_client_certificates_in_use",
 			"Client certificates in use on this member, counted once for each client address.", nil, nil),
 		useExpiry: prometheus.NewDesc("kvd_authority_client_certificate_in_use_expiry_timestamp_seconds",
-			"Unix time at which a client certificate in use on this member expires, for the ten clients with the earliest expiry.", []string{"user", "address"}, nil),
-		signer: prometheus.NewDesc("kvd_authority_signer", "Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
+			"Unix time at which a client certificate in use on this member expires, for the ten clients with "+
+				"the earliest expiry.", []string{"user", "address"}, nil),
+		signer: prometheus.NewDesc("kvd_authority_signer",
+			"Whether this member has the CA keys and can issue certificates (1) or not (0).", nil, nil),
 		expiry: prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
-			"Unix time of the earliest expiry among the client certificates that have not been replaced or revoked.", []string{"user"}, nil),
+			"Unix time of the earliest expiry among the client certificates that have not been replaced or revoked.",
+			[]string{"user"}, nil),
 	}
 }
 

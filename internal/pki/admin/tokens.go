@@ -39,7 +39,8 @@ func (r tokenRequest) ttl() (time.Duration, error) {
 	ttl, err := time.ParseDuration(r.TTL)
 	var errs []error
 	if err != nil || ttl <= 0 || ttl > maxTokenTTL {
-		errs = append(errs, fmt.Errorf("invalid token lifetime %q: expected a duration of at most %v, such as 1h", r.TTL, maxTokenTTL))
+		errs = append(errs, fmt.Errorf("invalid token lifetime %q: expected a duration of at most %v, such as 1h",
+			r.TTL, maxTokenTTL))
 	}
 	if r.Uses < 1 || r.Uses > maxTokenUses {
 		errs = append(errs, fmt.Errorf("invalid number of token uses %d: it must be between 1 and %d", r.Uses, maxTokenUses))

@@ -92,7 +92,8 @@ func (d OutputDir) key(name, of string) (*unsavedKey, []byte, error) {
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	signer, ok := parsed.(crypto.Signer)
 	if err != nil || !ok {
-		return nil, nil, fmt.Errorf("%s is not a usable private key (%w); move it away or choose another directory", d.Path(name), err)
+		return nil, nil, fmt.Errorf("%s is not a usable private key (%w); move it away or choose another directory",
+			d.Path(name), err)
 	}
 	request, err := requestFor(signer, of)
 	return &unsavedKey{dir: d, name: name}, request, err

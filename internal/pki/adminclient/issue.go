@@ -46,7 +46,13 @@ func (c Client) IssueClient(out OutputDir, user string, validity time.Duration) 
 	if err != nil {
 		return nil, fileError(err)
 	}
-	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(user + ".key"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter, Renewed: renewed}, nil
+	return &ClientFiles{
+		Cert:     out.Path(user + ".crt"),
+		Key:      out.Path(user + ".key"),
+		CA:       out.Path("ca.crt"),
+		NotAfter: issued.NotAfter,
+		Renewed:  renewed,
+	}, nil
 }
 
 // ErrEncrypt means that systemd-creds failed to encrypt a private key.
@@ -80,7 +86,13 @@ func (c Client) IssueSealedClient(out OutputDir, user string, validity time.Dura
 			return nil, fileError(err)
 		}
 	}
-	return &ClientFiles{Cert: out.Path(user + ".crt"), Key: out.Path(name + ".cred"), CA: out.Path("ca.crt"), NotAfter: issued.NotAfter, Renewed: renewed}, nil
+	return &ClientFiles{
+		Cert:     out.Path(user + ".crt"),
+		Key:      out.Path(name + ".cred"),
+		CA:       out.Path("ca.crt"),
+		NotAfter: issued.NotAfter,
+		Renewed:  renewed,
+	}, nil
 }
 
 // memberCertificates holds a member's certificates and trust bundles, in PEM. It mirrors pki.Certificates.
@@ -99,7 +111,12 @@ func (c Client) IssueMember(out OutputDir, name, host string) error {
 	if err := c.Call(http.MethodPost, "/certificates/member", request, &issued); err != nil {
 		return err
 	}
-	files := map[string][]byte{"members.crt": issued.Members, "clients.crt": issued.Clients, "peer.crt": issued.Peer, "client.crt": issued.Client}
+	files := map[string][]byte{
+		"members.crt": issued.Members,
+		"clients.crt": issued.Clients,
+		"peer.crt":    issued.Peer,
+		"client.crt":  issued.Client,
+	}
 	for file, data := range files {
 		if err := out.write(file, data); err != nil {
 			return fileError(err)

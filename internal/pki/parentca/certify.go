@@ -77,7 +77,8 @@ func (a *CA) Certify(m Member, once bool) error {
 		return err
 	}
 	first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
-	return m.Printf("Clients that trust %q now accept the members, until %s.", a.Name(), first.NotAfter.Local().Format(time.DateTime))
+	return m.Printf("Clients that trust %q now accept the members, until %s.",
+		a.Name(), first.NotAfter.Local().Format(time.DateTime))
 }
 
 // fetch returns the certificate that was signed offline. If it does not exist yet, fetch writes the
@@ -102,7 +103,8 @@ func (a *CA) fetch(request *x509.CertificateRequest, text []byte, m Member) (*x5
 			return nil, err
 		}
 	}
-	return nil, m.Printf("The parent CA must sign the cluster's CA as an intermediate. The request is in\n%s. For example, run this on the host that has the parent CA's key:\n\n"+
+	return nil, m.Printf("The parent CA must sign the cluster's CA as an intermediate. The request is in\n"+
+		"%s. For example, run this on the host that has the parent CA's key:\n\n"+
 		"  openssl x509 -req -in %s -CA %s -CAkey KEY -days 1825 -copy_extensions copy -out %s\n\n"+
 		"Put %[4]s next to the request, and run this command again.",
 		filepath.Join(dir, requestFile), requestFile, filepath.Base(a.file), signedFile)

@@ -53,7 +53,8 @@ func ReadCertificates(path string) (certs []*x509.Certificate, err error) {
 	case isUTF16(text):
 		return nil, fmt.Errorf("%s is encoded in UTF-16; save it as plain ASCII or UTF-8 text", path)
 	case err != nil || len(certs) == 0:
-		return nil, fmt.Errorf("%s contains no PEM or DER certificate (to convert a .p7b file: openssl pkcs7 -print_certs -in FILE)", path)
+		return nil, fmt.Errorf("%s contains no PEM or DER certificate (to convert a .p7b file: "+
+			"openssl pkcs7 -print_certs -in FILE)", path)
 	}
 	return certs, nil
 }
@@ -67,7 +68,8 @@ func ReadKey(path string) (crypto.Signer, error) {
 	}
 	for _, block := range blocks(text) {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || strings.Contains(block.Headers["Proc-Type"], "ENCRYPTED") {
-			return nil, fmt.Errorf("the key in %s is encrypted; decrypt it without writing a file by passing --ca-key=<(openssl pkey -in %[1]s)", path)
+			return nil, fmt.Errorf("the key in %s is encrypted; decrypt it without writing a file by passing "+
+				"--ca-key=<(openssl pkey -in %[1]s)", path)
 		}
 		if strings.HasSuffix(block.Type, "PRIVATE KEY") {
 			return parseKey(path, block.Bytes)

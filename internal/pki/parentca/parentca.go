@@ -119,7 +119,9 @@ func selfSigned(cert *x509.Certificate) bool {
 		return false
 	}
 	var err error
-	fips140.WithoutEnforcement(func() { err = cert.CheckSignature(cert.SignatureAlgorithm, cert.RawTBSCertificate, cert.Signature) })
+	fips140.WithoutEnforcement(func() {
+		err = cert.CheckSignature(cert.SignatureAlgorithm, cert.RawTBSCertificate, cert.Signature)
+	})
 	return err == nil
 }
 
@@ -130,11 +132,13 @@ func check(signer *x509.Certificate, chain []*x509.Certificate, now time.Time) (
 		return []error{fmt.Errorf("%q is not a CA: it is not allowed to sign certificates", signer.Subject)}
 	}
 	if last := chain[len(chain)-1]; !selfSigned(last) {
-		errs = append(errs, fmt.Errorf("the certificate of %q, which signed %q, is missing; add it to the file", last.Issuer, last.Subject))
+		errs = append(errs, fmt.Errorf("the certificate of %q, which signed %q, is missing; add it to the file",
+			last.Issuer, last.Subject))
 	}
 	for i, cert := range chain {
 		if cert.MaxPathLen >= 0 && cert.MaxPathLen <= i {
-			errs = append(errs, fmt.Errorf("%q does not allow another CA below it (path length %d); use a CA higher in the chain that does", cert.Subject, cert.MaxPathLen))
+			errs = append(errs, fmt.Errorf("%q does not allow another CA below it (path length %d); "+
+				"use a CA higher in the chain that does", cert.Subject, cert.MaxPathLen))
 		}
 		if now.After(cert.NotAfter) || now.Before(cert.NotBefore) {
 			errs = append(errs, fmt.Errorf("%q is valid from %s to %s, but the current time is %s", cert.Subject,

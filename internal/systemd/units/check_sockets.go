@@ -40,7 +40,8 @@ func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (errs
 		generated := socketUnit{name: u.name}
 		s.applySocketFile(&generated, filepath.Join(generatorDir, u.name+".d", dropIn), true)
 		if u.overriddenIn == "" && generated.listen != nil && !sameAddresses(generated.listen, addresses) {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("%s listens on %s, but the configuration now specifies %s; \"systemctl restart %s\" moves the socket",
+			c.Warnings = append(c.Warnings, fmt.Sprintf("%s listens on %s, but the configuration now specifies %s; "+
+				"\"systemctl restart %s\" moves the socket",
 				u.name, describe(generated.listen), describe(addresses), s.Name()))
 		}
 	}
@@ -64,9 +65,11 @@ func (s Service) mismatch(u socketUnit, err error) config.Error {
 	switch {
 	case u.overriddenIn == "":
 		f.Source = s.configFile()
-		f.Suggestion = "the socket units take their addresses from this file, so set the listen addresses here instead of in flags, environment variables or another file; or run: systemctl disable --now " + u.name
+		f.Suggestion = "the socket units take their addresses from this file, so set the listen addresses here instead " +
+			"of in flags, environment variables or another file; or run: systemctl disable --now " + u.name
 	case slices.Contains(s.Sockets(), u.name):
-		f.Suggestion = fmt.Sprintf("to make the socket use the addresses in %s, run: systemctl revert %s && systemctl enable %[2]s", s.configFile(), u.name)
+		f.Suggestion = fmt.Sprintf("to make the socket use the addresses in %s, run: systemctl revert %s && "+
+			"systemctl enable %[2]s", s.configFile(), u.name)
 	default:
 		f.Suggestion = fmt.Sprintf("to disable this socket, run: systemctl disable --now %s", u.name)
 	}
@@ -113,12 +116,15 @@ func (s Service) checkRestrictions(ctx context.Context) error {
 			return err
 		}
 		inUse := s.enabled(name) || socket.Get("ActiveState") == "active"
-		onNetwork := slices.ContainsFunc(loadedAddresses(socket), func(a string) bool { return !strings.ContainsAny(a[:1], "/@") })
+		onNetwork := slices.ContainsFunc(loadedAddresses(socket), func(a string) bool {
+			return !strings.ContainsAny(a[:1], "/@")
+		})
 		if lines := lackingRestrictions(service, socket); inUse && onNetwork && lines != nil {
 			errs = append(errs, config.Error{
 				Source:  name,
 				Problem: fmt.Sprintf("the socket would bypass the network restrictions of %s", s.unit()),
-				Suggestion: fmt.Sprintf("run 'systemctl disable --now %s', or run 'systemctl edit %[1]s' and add these lines: [Socket], %s",
+				Suggestion: fmt.Sprintf("run 'systemctl disable --now %s', or run 'systemctl edit %[1]s' and add these "+
+					"lines: [Socket], %s",
 					name, strings.Join(lines, ", ")),
 			})
 		}
@@ -131,7 +137,10 @@ func (s Service) checkRestrictions(ctx context.Context) error {
 
 // otherRestrictions returns the settings that restrict a unit's traffic, apart from the address lists.
 func otherRestrictions() []string {
-	return []string{"IPIngressFilterPath", "IPEgressFilterPath", "BPFProgram", "RestrictNetworkInterfaces", "NFTSet", "PrivateNetwork", "NetworkNamespacePath"}
+	return []string{
+		"IPIngressFilterPath", "IPEgressFilterPath", "BPFProgram", "RestrictNetworkInterfaces",
+		"NFTSet", "PrivateNetwork", "NetworkNamespacePath",
+	}
 }
 
 // showRestrictions returns the properties of a unit. Its restrictions include those of its slices.

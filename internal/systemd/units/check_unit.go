@@ -86,7 +86,8 @@ func (s Service) CheckWith(ctx context.Context, dropIn string) (string, error) {
 	case result.Get("ExecMainStatus") == strconv.Itoa(config.ExitStatus):
 		return string(printed), ErrRejected
 	}
-	return string(printed), fmt.Errorf("the check could not run with the settings of %s (result %s, status %s), so a restart would probably fail too; \"journalctl -u %s\" shows the cause",
+	return string(printed), fmt.Errorf("the check could not run with the settings of %s (result %s, status %s), "+
+		"so a restart would probably fail too; \"journalctl -u %s\" shows the cause",
 		s.unit(), result.Get("Result"), result.Get("ExecMainStatus"), unit)
 }
 
@@ -123,10 +124,12 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	path := strings.Trim(program, `"'`)
 	target, _ := filepath.EvalSymlinks(path) // empty if systemd looks up the binary in its search path
 	if filepath.Base(path) != "kvd" && filepath.Base(target) != "kvd" || strings.HasPrefix(program, "@") {
-		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s); move what the wrapper does into the unit", s.unit(), program)
+		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly "+
+			"(ExecStart=%s); move what the wrapper does into the unit", s.unit(), program)
 	}
 	text.WriteString(directories.withoutSideEffects())
-	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",
+	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nSlice=%s\n"+
+		"StandardOutput=file:%s\nStandardError=inherit\n",
 		program, s.Name(), flags, slice, output)
 	return text.String(), nil
 }

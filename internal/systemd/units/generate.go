@@ -93,7 +93,8 @@ ExecStopPost=
 // are mounted. Connections would otherwise wait for a service that cannot start.
 func (s Service) mountDependencies() string {
 	// A socket normally starts before sockets.target, and a network mount after it.
-	text := "[Unit]\nDefaultDependencies=no\nRequires=sysinit.target\nAfter=sysinit.target\nConflicts=shutdown.target\nBefore=shutdown.target\n"
+	text := "[Unit]\nDefaultDependencies=no\nRequires=sysinit.target\nAfter=sysinit.target\nConflicts=shutdown.target\n" +
+		"Before=shutdown.target\n"
 	var stateDirs []string
 	for _, setting := range s.settings(s.unitFiles(s.unit())...) {
 		switch setting.Name {
@@ -130,11 +131,13 @@ func (s Service) writeSocketDropIns(dir string) error {
 	c, err := s.loadFile()
 	if err != nil {
 		// The error itself may quote a secret, and every user may be able to read the kernel's log.
-		return fmt.Errorf("cannot read the listen addresses in %s; run \"kvd config check --config-file=%[1]s\"", s.configFile())
+		return fmt.Errorf("cannot read the listen addresses in %s; run \"kvd config check --config-file=%[1]s\"",
+			s.configFile())
 	}
 	for _, name := range s.Sockets() {
 		var text strings.Builder
-		fmt.Fprintf(&text, "# Generated from %s by kvd-generator.\n%s[Socket]\nFreeBind=yes\n", s.configFile(), s.mountDependencies())
+		fmt.Fprintf(&text, "# Generated from %s by kvd-generator.\n%s[Socket]\nFreeBind=yes\n",
+			s.configFile(), s.mountDependencies())
 		if u := s.readSocket(name); u.overriddenIn == "" {
 			fmt.Fprintf(&text, "BindIPv6Only=both\nReusePort=%t\nListenStream=\n", c.Listen.ReusePort)
 			for _, address := range s.addresses(u, c) {

@@ -36,7 +36,11 @@ func readListeners() (all []listener, err error) {
 	v6, _ := self.NetTCP6() //nolint:staticcheck // as above; an error means that the host has no IPv6
 	for _, socket := range slices.Concat(v4, v6) {
 		if socket.St == stateListen {
-			all = append(all, listener{address: &net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, uid: int(socket.UID), inode: socket.Inode})
+			all = append(all, listener{
+				address: &net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)},
+				uid:     int(socket.UID),
+				inode:   socket.Inode,
+			})
 		}
 	}
 	return all, nil
@@ -142,7 +146,8 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 		}
 		for host, other := range seen {
 			if addressesOverlap(address, other) && !c.Listen.ReusePort {
-				reject("it overlaps the listen address "+host, "remove one of them; a wildcard address includes all others, in IPv4 and IPv6")
+				reject("it overlaps the listen address "+host,
+					"remove one of them; a wildcard address includes all others, in IPv4 and IPv6")
 			}
 		}
 		seen[u.Host] = address
@@ -150,13 +155,15 @@ func checkAddresses(c *config.Config, listeners []listener, ours func(listener) 
 		conflicts := func(l listener) bool { return addressesOverlap(address, l.address) && !ours(l) }
 		switch {
 		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, conflicts):
-			reject("another process listens on this port", fmt.Sprintf("'ss -ltnp sport = :%d' shows the process", address.Port))
+			reject("another process listens on this port",
+				fmt.Sprintf("'ss -ltnp sport = :%d' shows the process", address.Port))
 		// An address that is already bound may be a floating IP address, and localhost may be ::1 instead.
 		case errors.Is(err, unix.EADDRNOTAVAIL) && !bound(listeners, value) && !address.IP.IsLoopback():
 			reject("this host does not have the address", "'ip address' lists the host's addresses")
 		case errors.Is(err, os.ErrPermission) && !slices.Contains(inherited, value):
 			reject("the service is not permitted to bind this port",
-				"for a port below 1024, enable the socket units, or add CAP_NET_BIND_SERVICE to AmbientCapabilities= and CapabilityBoundingSet=")
+				"for a port below 1024, enable the socket units, or add CAP_NET_BIND_SERVICE to AmbientCapabilities= "+
+					"and CapabilityBoundingSet=")
 		}
 	}
 	return errs

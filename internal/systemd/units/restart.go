@@ -56,11 +56,13 @@ func request(ctx context.Context, line string) error {
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", restartSocket)
 	if errors.Is(err, fs.ErrPermission) {
-		return fmt.Errorf("%w: %w; add SupplementaryGroups=%s to the service, and restart it with systemctl", ErrNoResponse, err, restartGroup)
+		return fmt.Errorf("%w: %w; add SupplementaryGroups=%s to the service, and restart it with systemctl",
+			ErrNoResponse, err, restartGroup)
 	}
 	if err != nil {
 		// The unit may be active without listening, in which case "systemctl start" does nothing.
-		return fmt.Errorf("%w: %w; to open the socket, run: systemctl unmask kvd-restart.socket && systemctl restart kvd-restart.socket", ErrNoResponse, err)
+		return fmt.Errorf("%w: %w; to open the socket, run: systemctl unmask kvd-restart.socket && systemctl restart "+
+			"kvd-restart.socket", ErrNoResponse, err)
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
@@ -70,7 +72,8 @@ func request(ctx context.Context, line string) error {
 	response, err := io.ReadAll(io.LimitReader(conn, maxResponseBytes))
 	switch {
 	case len(response) == 0:
-		return fmt.Errorf("%w (see \"journalctl -u 'kvd-restart@*'\"): %w", ErrNoResponse, errors.Join(sendErr, err, io.ErrUnexpectedEOF))
+		return fmt.Errorf("%w (see \"journalctl -u 'kvd-restart@*'\"): %w",
+			ErrNoResponse, errors.Join(sendErr, err, io.ErrUnexpectedEOF))
 	case strings.HasSuffix("\n"+string(response), "\n"+responseOK):
 		return nil
 	}
@@ -139,7 +142,8 @@ func serviceOfPeer(ctx context.Context, conn *os.File) (Service, error) {
 			return s, err
 		}
 	}
-	return Service{}, errors.New("the member is not the main process of kvd.service or kvd@NAME.service, so it cannot be checked or restarted")
+	return Service{}, errors.New("the member is not the main process of kvd.service or kvd@NAME.service, " +
+		"so it cannot be checked or restarted")
 }
 
 // belongsTo reports whether a peer is the main process or the hook of a service with the properties p.
