@@ -31,13 +31,14 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	m.space.children = newChildRunner(cmp.Or(m.in.Root, "/"), m.settings.limit, m.opened.Store, m.replica.View)
 	machine := m.settings.machineOptions()
 	options := ship.Options{
-		Keys:        keys,
-		KeyFile:     c.KeyFile,
-		Retention:   ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)},
-		Verify:      m.backupVerifier(),
-		MinLeaseTTL: machine.MinLeaseTTL,
-		MaxLearners: machine.MaxLearners,
-		Recovered:   m.opened.Forced(),
+		Keys:         keys,
+		KeyFile:      c.KeyFile,
+		Retention:    ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)},
+		Verify:       m.backupVerifier(),
+		MinLeaseTTL:  machine.MinLeaseTTL,
+		MaxLearners:  machine.MaxLearners,
+		Recovered:    m.opened.Forced(),
+		SegmentBytes: m.settings.backupSegmentBytes(),
 	}
 	deps := ship.Dependencies{
 		Replica:          m.replica,

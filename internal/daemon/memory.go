@@ -74,6 +74,11 @@ func (s *settings) largeRevision() int {
 	return int(s.limit.Budget(threshold.LargeRevisionBytes, 3*memlimit.WatchDivisor))
 }
 
+// backupSegmentBytes returns the size limit of a backup segment.
+func (s *settings) backupSegmentBytes() int {
+	return int(s.limit.Budget(8<<20, memlimit.SegmentDivisor))
+}
+
 // maxWatchers returns the limit on watchers, or 0 if there is none. The default is the number that
 // fits in a sixteenth of the heap.
 func (s *settings) maxWatchers() int64 {

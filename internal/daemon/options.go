@@ -105,7 +105,11 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 
 func (s *settings) machineOptions() state.Options {
 	return state.Options{
-		Keys:        mvcc.Options{CacheBytes: cmp.Or(s.valueCache(), off), PackAbove: s.packAbove()},
+		Keys: mvcc.Options{
+			CacheBytes:  cmp.Or(s.valueCache(), off),
+			RecentBytes: int(s.limit.Budget(8<<20, memlimit.RecentDivisor)),
+			PackAbove:   s.packAbove(),
+		},
 		MinLeaseTTL: minLeaseTTL(s.config.Raft),
 		MaxLearners: cmp.Or(s.config.Cluster.MaxLearners, off),
 	}

@@ -31,7 +31,7 @@ func TestMachineHasNoUnreviewedOptions(t *testing.T) {
 	}
 	reviewed := []string{
 		// These affect no outcome.
-		"Keys.CacheBytes", "Keys.RecentRevisions", "Keys.BulkKeys", "Keys.PackAbove", "Keys.Workers",
+		"Keys.CacheBytes", "Keys.RecentRevisions", "Keys.RecentBytes", "Keys.BulkKeys", "Keys.PackAbove", "Keys.Workers",
 		"MinLeaseTTL", "MaxLearners", // for legacy entries only
 	}
 	for _, name := range fields("", reflect.TypeFor[Options]()) {

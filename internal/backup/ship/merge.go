@@ -65,7 +65,7 @@ func (s *shipper) sendMerged(ctx context.Context, run entryRun) (err error) {
 	if len(all) == 0 || all[0].Index != first || all[len(all)-1].Index != last {
 		return fmt.Errorf("%w: entries %d to %d", wal.ErrMissing, first, last)
 	}
-	made, err := s.encodeRun(run, all, backup.NewEncoder())
+	made, err := s.encodeRun(run, all, s.newEncoder())
 	if err != nil {
 		return err
 	}

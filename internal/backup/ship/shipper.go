@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/bits"
 	"sync/atomic"
 	"time"
 
@@ -43,7 +44,7 @@ type shipper struct {
 }
 
 func newShipper(d destination, delivered *atomic.Uint64) *shipper {
-	return &shipper{destination: d, delivered: delivered, encoder: backup.NewEncoder()}
+	return &shipper{destination: d, delivered: delivered, encoder: d.newEncoder()}
 }
 
 func (s *shipper) hasSnapshot() bool { return s.snapshot.Size > 0 }
@@ -217,6 +218,12 @@ func (s *shipper) encode(all []wal.Encoded) (*encodedSegment, error) {
 		run.previous = backup.EntryDigest(s.archive.Keys.First(), s.last.Bytes)
 	}
 	return s.encodeRun(run, all, s.encoder)
+}
+
+// newEncoder returns a compressor whose memory is proportional to the size of a segment.
+func (d *destination) newEncoder(more ...zstd.EOption) *zstd.Encoder {
+	window := 1 << bits.Len(uint(d.options.SegmentBytes/4)) // a power of two, at most half a segment
+	return backup.NewEncoder(append(more, zstd.WithWindowSize(max(window, zstd.MinWindowSize)))...)
 }
 
 // encodeRun builds the segment for a run from the run's entries.

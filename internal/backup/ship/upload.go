@@ -86,7 +86,7 @@ func (d *destination) sendSnapshot(ctx context.Context, p backup.Object, h backu
 	out, in := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
-		err := compress(ctx, in, h, d.archive.Keys.First(), packed, rate)
+		err := d.compress(ctx, in, h, packed)
 		in.CloseWithError(err)
 		written <- err
 	}()
@@ -97,12 +97,12 @@ func (d *destination) sendSnapshot(ctx context.Context, p backup.Object, h backu
 }
 
 // compress writes a database image as a snapshot object.
-func compress(ctx context.Context, to io.Writer, h backup.Header, key *backup.Key, image io.WriterTo, rate int64) error {
-	w, err := backup.NewObjectWriter(to, h, key, backup.NewEncoder(zstd.WithEncoderLevel(zstd.SpeedFastest)))
+func (d *destination) compress(ctx context.Context, to io.Writer, h backup.Header, image io.WriterTo) error {
+	w, err := backup.NewObjectWriter(to, h, d.archive.Keys.First(), d.newEncoder(zstd.WithEncoderLevel(zstd.SpeedFastest)))
 	if err != nil {
 		return err
 	}
-	if _, err := image.WriteTo(&rateLimitedWriter{ctx: ctx, to: w, rate: rate, begun: time.Now()}); err != nil {
+	if _, err := image.WriteTo(&rateLimitedWriter{ctx: ctx, to: w, rate: d.options.SnapshotRate, begun: time.Now()}); err != nil {
 		return err
 	}
 	return w.Close()

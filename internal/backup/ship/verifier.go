@@ -175,7 +175,7 @@ func (d *destination) hashNow(ctx context.Context) (*state.View, backup.KeysHash
 func (d *destination) sendHash(ctx context.Context, p backup.Object, term uint64, hash backup.KeysHash) error {
 	h := d.newHeader(p, term)
 	h.Hash = &hash
-	body, err := backup.EncodeSegment(h, d.archive.Keys.First(), nil, backup.NewEncoder())
+	body, err := backup.EncodeSegment(h, d.archive.Keys.First(), nil, d.newEncoder())
 	if err == nil {
 		err = d.create(ctx, p.Name(), body)
 	}

@@ -88,6 +88,10 @@ const (
 	SendingDivisor    = 32 // additional entries kept while a snapshot is sent
 	PendingDivisor    = 32 // rows waiting to be flushed
 	WatchDivisor      = 32 // events queued for watchers; bursts and the hub's queue may each add 50%
+	RecentDivisor     = 64 // the newest revisions, kept for watchers that lag
+	// SegmentDivisor gives the size of a backup segment. A segment, a merge of segments and a snapshot can be in
+	// progress at once, and their entries, compressors and output then take up to twelve times that size.
+	SegmentDivisor = 256
 )
 
 // RequestLimits returns the limits for the request budget.

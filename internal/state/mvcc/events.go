@@ -25,7 +25,7 @@ type RevisionEvents struct {
 	Revision int64
 	Events   []*Event
 	records  []*record // one per event; writer only; nil after retire
-	bytes    int       // size of the rows; writer only
+	bytes    int       // memory that the events keep alive; writer only
 }
 
 // newRevisionEvents returns a RevisionEvents whose first event is first, with record r. Most

@@ -64,6 +64,27 @@ func TestIndexBytesMatchTheHeap(t *testing.T) {
 	}
 }
 
+func TestRecentRevisionsStayWithinTheirMemoryBudget(t *testing.T) {
+	const budget = 1 << 20
+	heapAfterWrites := func(recentBytes int) int64 {
+		k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: -1, RecentBytes: recentBytes})
+		for revision := range 400 {
+			k.write(func(w *WriteTxn) {
+				for i := range 64 {
+					w.Put(fmt.Appendf(nil, "k/%04d/%02d", revision, i), []byte("small"), 0)
+				}
+			})
+			k.flush()
+		}
+		with := int64(heapBytes())
+		k.Keyspace = nil
+		return with - int64(heapBytes())
+	}
+	if taken := heapAfterWrites(budget) - heapAfterWrites(1); taken < budget/2 || taken > budget*5/4 {
+		t.Errorf("the recent revisions take %d bytes, and their budget is %d", taken, budget)
+	}
+}
+
 func TestIndexBytesReturnToZeroForEveryKeyRepresentation(t *testing.T) {
 	const keys = 3000
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: 20_000, RecentRevisions: 1})

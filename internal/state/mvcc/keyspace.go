@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	// defaultRecentRevisions and recentBytes limit how many revisions stay in memory after they
+	// defaultRecentRevisions and defaultRecentBytes limit how many revisions stay in memory after they
 	// reach the disk. Keeping them lets a slightly lagging watcher catch up without disk reads.
 	defaultRecentRevisions = threshold.RecentRevisions
-	recentBytes            = 8 << 20
+	defaultRecentBytes     = 8 << 20
 
 	defaultCacheBytes = 64 << 20
 	defaultBulkKeys   = threshold.BulkKeys
@@ -26,6 +26,7 @@ const (
 type Options struct {
 	CacheBytes      int64 // value cache budget in serialized bytes; default 64 MiB; negative disables it
 	RecentRevisions int   // on-disk revisions kept in memory for watchers; default 512
+	RecentBytes     int   // memory that those revisions may keep alive; default 8 MiB
 	// BulkKeys is the threshold for bulk deletions. A multi-key deletion is done in bulk if it
 	// brings its transaction to more than BulkKeys changes. The owner of the keyspace must then
 	// expand events with Event.Within and call Settle. The default is 64. A negative value disables
@@ -89,9 +90,8 @@ type Keyspace struct {
 
 	// recent holds, in ascending order, the events of all revisions that are not yet on disk and of
 	// the newest ones that are.
-	recent      []*RevisionEvents
-	keepRecent  int // number of on-disk revisions to keep in recent
-	storedBytes int // size of the on-disk revisions in recent
+	recent    []*RevisionEvents
+	retention retention
 
 	bulk      bulkOptions
 	unsettled fifo[*bulkDeletion] // oldest first
@@ -112,9 +112,26 @@ type Keyspace struct {
 	txn          WriteTxn
 }
 
+// retention limits the on-disk revisions in Keyspace.recent.
+type retention struct {
+	maxRevisions int
+	maxBytes     int
+	bytes        int // memory that those revisions keep alive
+	// droppedBytes is the memory of the revisions that were dropped since recent was last copied. Its
+	// array, which views share, may still keep them alive.
+	droppedBytes int
+}
+
+func newRetention(o Options) retention {
+	return retention{
+		maxRevisions: cmp.Or(o.RecentRevisions, defaultRecentRevisions),
+		maxBytes:     cmp.Or(o.RecentBytes, defaultRecentBytes),
+	}
+}
+
 func newKeyspace(o Options, rows OpenReader) *Keyspace {
 	return &Keyspace{
-		keepRecent:   cmp.Or(o.RecentRevisions, defaultRecentRevisions),
+		retention:    newRetention(o),
 		index:        newIndex(nil),
 		bulk:         bulkOptions{cmp.Or(o.BulkKeys, defaultBulkKeys), o.Workers},
 		packing:      packing{above: o.packAbove()},
@@ -170,20 +187,27 @@ func (k *Keyspace) MarkStored(rev int64) {
 		for _, r := range g.records {
 			k.cache.add(r)
 		}
-		k.storedBytes += g.bytes
+		k.retention.bytes += g.bytes
 	}
 	k.stored = rev
-	cut := 0
-	before := k.storedBytes
-	for have := k.recentIndex(rev + 1); cut < have && (have-cut > k.keepRecent || k.storedBytes > recentBytes); cut++ {
-		k.storedBytes -= k.recent[cut].bytes
-		k.retire(k.recent[cut])
-	}
-	k.recent = k.recent[cut:]
-	if before-k.storedBytes > recentBytes/8 {
-		k.recent = slices.Clone(k.recent) // otherwise the array, which views share, keeps the dropped revisions alive
-	}
+	k.trimRecent()
 	k.Tidy()
+}
+
+// trimRecent retires the oldest on-disk revisions until the rest are within their limits.
+func (k *Keyspace) trimRecent() {
+	r := &k.retention
+	for onDisk := k.recentIndex(k.stored + 1); onDisk > r.maxRevisions || r.bytes > r.maxBytes; onDisk-- {
+		oldest := k.recent[0]
+		k.recent = k.recent[1:]
+		r.bytes -= oldest.bytes
+		r.droppedBytes += oldest.bytes
+		k.retire(oldest)
+	}
+	if r.droppedBytes > r.maxBytes/8 {
+		k.recent = slices.Clone(k.recent)
+		r.droppedBytes = 0
+	}
 }
 
 // retire moves the records that g overwrote into the history. Those records stay in memory as long

@@ -221,7 +221,9 @@ func (w *WriteTxn) addRecord(e *keyEntry, old, r *record, kv []byte) {
 	if r.tombstone {
 		w.tombstones = append(w.tombstones, r.ref())
 	}
-	w.addEvent(Event{entry: e, key: e.key, revision: r.revision(), create: r.create, tombstone: r.tombstone, rowValue: kv}, r, len(kv))
+	event := Event{entry: e, key: e.key, revision: r.revision(), create: r.create, tombstone: r.tombstone, rowValue: kv}
+	// The event also keeps the record and the entry alive, after the index has packed the key and no longer counts them.
+	w.addEvent(event, r, eventOverhead+len(kv)+entryBytes+len(e.key))
 }
 
 // addEvent adds the event for record r. bytes is the amount of memory that the event keeps alive.
