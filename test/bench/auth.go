@@ -26,9 +26,9 @@ func dialPlain(addr string) (*grpc.ClientConn, error) {
 	return grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// guarded runs a workload while authentication is on. Its user may do what the
-// work does, and no more.
-func guarded(run func(ctx context.Context, st *stage, token string) (metrics, error)) func(context.Context, *stage) (metrics, error) {
+// withAuth runs a workload with authentication enabled. Its user has only the permissions that the workload
+// needs.
+func withAuth(run func(ctx context.Context, st *stage, token string) (metrics, error)) func(context.Context, *stage) (metrics, error) {
 	return func(ctx context.Context, st *stage) (m metrics, err error) {
 		conn, err := dialPlain(st.process.addr)
 		if err != nil {
@@ -43,7 +43,7 @@ func guarded(run func(ctx context.Context, st *stage, token string) (metrics, er
 			return nil, fmt.Errorf("turn authentication on: %w", err)
 		}
 		defer func() {
-			err = errors.Join(err, endGuard(context.WithoutCancel(ctx), users))
+			err = errors.Join(err, disableAuth(context.WithoutCancel(ctx), users))
 		}()
 		got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: "bench", Password: "benchpw-1"})
 		if err != nil {
@@ -73,8 +73,8 @@ func makeUsers(ctx context.Context, users pb.AuthClient) error {
 	return err
 }
 
-// endGuard leaves the server as it was found: other works follow on it.
-func endGuard(ctx context.Context, users pb.AuthClient) error {
+// disableAuth restores the state of the server, because other workloads follow on it.
+func disableAuth(ctx context.Context, users pb.AuthClient) error {
 	got, err := users.Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "rootpw-1"})
 	if err != nil {
 		return fmt.Errorf("log in as root: %w", err)
@@ -112,7 +112,7 @@ type authPut struct {
 func (a authPut) run(ctx context.Context, st *stage) (metrics, error) {
 	part := *st
 	part.duration, part.warm = st.duration/2, st.warm/2
-	works := []func(context.Context, *stage) (metrics, error){a.asNobody, guarded(a.asUser)}
+	works := []func(context.Context, *stage) (metrics, error){a.anonymously, withAuth(a.asUser)}
 	var ops, cpu [2]float64
 	var m metrics
 	for turn := range 2 * authTurns {
@@ -133,7 +133,7 @@ func (a authPut) run(ctx context.Context, st *stage) (metrics, error) {
 	return m, nil
 }
 
-func (a authPut) asNobody(ctx context.Context, st *stage) (metrics, error) {
+func (a authPut) anonymously(ctx context.Context, st *stage) (metrics, error) {
 	conns, closeAll, err := dialMany(st.process.addr, 8)
 	if err != nil {
 		return nil, err

@@ -23,7 +23,7 @@ type connections struct {
 	files  int // that the server had open before
 }
 
-func newConnections(p *process, keys space) visitors {
+func newConnections(p *process, keys space) population {
 	return &connections{server: p, keys: keys, all: make([]*bareConn, keys.n)}
 }
 

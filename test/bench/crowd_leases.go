@@ -21,8 +21,8 @@ type endingLeases struct {
 	last time.Time // the latest end
 }
 
-func leasesEnding(after, span time.Duration) func(*process, space) visitors {
-	return func(p *process, keys space) visitors {
+func leasesEnding(after, span time.Duration) func(*process, space) population {
+	return func(p *process, keys space) population {
 		return &endingLeases{server: p, keys: keys, after: after, span: span}
 	}
 }
@@ -35,10 +35,10 @@ func (l *endingLeases) come(ctx context.Context) error {
 	defer closeAll()
 	l.first = time.Now().Add(l.after)
 	return inTurn(ctx, l.keys.n, 64, func(ctx context.Context, i int) error {
-		const leastTTL = 5 // the put must not find its lease gone
+		const minTTL = 5 // the put must not find its lease gone
 		conn, id := conns[i%len(conns)], int64(i+1)
 		end := l.first.Add(l.span / time.Duration(l.keys.n) * time.Duration(i))
-		ttl := max(int64(time.Until(end).Round(time.Second)/time.Second), leastTTL)
+		ttl := max(int64(time.Until(end).Round(time.Second)/time.Second), minTTL)
 		if err := conn.Invoke(ctx, methodLeaseGrant, &request{appendInt(appendLeaseGrant(nil, ttl), 2, id)}, &reply{}); err != nil {
 			return err
 		}

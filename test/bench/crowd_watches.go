@@ -22,7 +22,7 @@ type keyWatches struct {
 	failure   atomic.Pointer[error]
 }
 
-func newKeyWatches(p *process, keys space) visitors {
+func newKeyWatches(p *process, keys space) population {
 	return &keyWatches{server: p, keys: keys, hangUp: func() {}}
 }
 

@@ -23,8 +23,8 @@ const (
 	leaveLag   = "lag_s" // from when the last one left until the server had forgotten all
 )
 
-// visitors is a large number of clients, watches or leases that arrive at a server, stay and leave.
-type visitors interface {
+// population is a large number of clients, watches or leases that arrive at a server, stay and leave.
+type population interface {
 	come(ctx context.Context) error
 	stay(ctx context.Context, d time.Duration) error
 	// leave returns when the server has forgotten them, and how long after the last one left that was.
@@ -38,7 +38,7 @@ type crowdWork struct {
 	name, title string
 	n           int
 	filled      bool // each has a key before it comes
-	gather      func(p *process, keys space) visitors
+	gather      func(p *process, keys space) population
 }
 
 func crowdWorks() []crowdWork {
@@ -51,13 +51,13 @@ func crowdWorks() []crowdWork {
 
 // crowdLines are the lines of all crowds in the table.
 func crowdLines() []line {
-	const mostTail = 50_000 // µs
+	const maxTail = 50_000 // µs
 	var all []line
 	for _, w := range crowdWorks() {
 		all = append(all, []line{
-			{w.title, "p99 of a put while they come", w.name, comeTail, ownAtMost(mostTail)},
-			{"", "while they stay", w.name, stayTail, ownAtMost(mostTail)},
-			{"", "while they leave", w.name, leaveTail, ownAtMost(mostTail)},
+			{w.title, "p99 of a put while they come", w.name, comeTail, ownAtMost(maxTail)},
+			{"", "while they stay", w.name, stayTail, ownAtMost(maxTail)},
+			{"", "while they leave", w.name, leaveTail, ownAtMost(maxTail)},
 			{"", "CPU for one that comes", w.name, comeCPU, goal{}},
 			{"", "CPU for one that leaves", w.name, leaveCPU, goal{}},
 			{"", "memory for one", w.name, eachMemory, goal{}},
@@ -111,7 +111,7 @@ func (c *contest) crowd(ctx context.Context, sub *subject, w crowdWork) (metrics
 	}
 	who := w.gather(p, keys)
 	defer who.close()
-	return p.visitedBy(ctx, who, w.n, ordinary, c.options.duration)
+	return p.measurePopulation(ctx, who, w.n, ordinary, c.options.duration)
 }
 
 // phase is what was measured while a crowd did one thing.
@@ -121,9 +121,9 @@ type phase struct {
 	memory    memory  // at its end
 }
 
-// visitedBy measures a population of n, with ordinary puts in the background. The cost of the puts is
+// measurePopulation measures a population of n, with ordinary puts in the background. The cost of the puts is
 // subtracted.
-func (p *process) visitedBy(ctx context.Context, who visitors, n int, ordinary space, d time.Duration) (metrics, error) {
+func (p *process) measurePopulation(ctx context.Context, who population, n int, ordinary space, d time.Duration) (metrics, error) {
 	conns, closeAll, err := dialMany(p.addr, meanwhileCallers)
 	if err != nil {
 		return nil, err

@@ -100,12 +100,12 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 		return nil, err
 	}
 	defer plain.Close()
-	alone, err := meanwhile(ctx, conns, seed, patientPut, func(ctx context.Context) error { return pause(ctx, idle) })
+	alone, err := meanwhile(ctx, conns, seed, putDespiteTimeouts, func(ctx context.Context) error { return pause(ctx, idle) })
 	if err != nil {
 		return nil, fmt.Errorf("idle: %w", err)
 	}
 	var compacted time.Duration
-	compacting, err := meanwhile(ctx, conns, seed+2, patientPut, func(ctx context.Context) (err error) {
+	compacting, err := meanwhile(ctx, conns, seed+2, putDespiteTimeouts, func(ctx context.Context) (err error) {
 		compacted, err = compactOnce(ctx, plain)
 		return err
 	})
@@ -119,7 +119,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	profiled := profile.begin(p, defragName, idle)
 	defer profiled()
 	var wall time.Duration
-	busy, err := meanwhile(ctx, conns, seed+1, patientPut, func(ctx context.Context) (err error) {
+	busy, err := meanwhile(ctx, conns, seed+1, putDespiteTimeouts, func(ctx context.Context) (err error) {
 		wall, err = defragmentOnce(ctx, plain)
 		return err
 	})
@@ -166,9 +166,9 @@ func defragmentOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, 
 	return time.Since(at), err
 }
 
-// patientPut is putOp for a server that stands still while it defragments, as
+// putDespiteTimeouts is putOp for a server that stands still while it defragments, as
 // etcd does: a put that times out has taken that long, and the next is tried.
-func patientPut(c caller) op {
+func putDespiteTimeouts(c caller) op {
 	put := putOp(c)
 	return func(ctx context.Context) error {
 		err := put(ctx)

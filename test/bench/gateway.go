@@ -25,7 +25,7 @@ func gatewayPut(ctx context.Context, st *stage) (metrics, error) {
 			return nil, err
 		}
 		defer conn.Close()
-		b := &browser{conn: conn, answers: bufio.NewReader(conn), host: st.process.addr}
+		b := &httpConn{conn: conn, answers: bufio.NewReader(conn), host: st.process.addr}
 		ops = append(ops, b.putOp(rand.New(rand.NewPCG(st.seed, uint64(i)))))
 	}
 	if _, err := drive(ctx, ops, st.warm, st.limit); err != nil {
@@ -34,8 +34,8 @@ func gatewayPut(ctx context.Context, st *stage) (metrics, error) {
 	return st.window("gateway", func() (tally, error) { return drive(ctx, ops, st.duration, st.limit) })
 }
 
-// browser is one HTTP/1 connection.
-type browser struct {
+// httpConn is one HTTP/1 connection.
+type httpConn struct {
 	conn    net.Conn
 	answers *bufio.Reader
 	host    string
@@ -46,7 +46,7 @@ type browser struct {
 }
 
 // putOp puts a random key.
-func (b *browser) putOp(rng *rand.Rand) op {
+func (b *httpConn) putOp(rng *rand.Rand) op {
 	return func(ctx context.Context) error {
 		number := rng.IntN(small.n)
 		b.body = append(b.body[:0], `{"key":"`...)
@@ -66,7 +66,7 @@ func (b *browser) putOp(rng *rand.Rand) op {
 
 // call sends what is written and looks at the answer: at each status, and at the
 // whole of one in so many.
-func (b *browser) call(ctx context.Context) error {
+func (b *httpConn) call(ctx context.Context) error {
 	if deadline, ok := ctx.Deadline(); ok && b.calls%sampleSmall == 0 {
 		if err := b.conn.SetDeadline(deadline); err != nil {
 			return err
@@ -96,7 +96,7 @@ func (b *browser) call(ctx context.Context) error {
 	return err
 }
 
-func (b *browser) check(body []byte) error {
+func (b *httpConn) check(body []byte) error {
 	var answer struct {
 		Header struct {
 			Revision int64 `json:"revision,string"`

@@ -114,15 +114,15 @@ func (k *keeper) renew(n int) error {
 		k.sent++
 	}
 	for range n {
-		if err := k.hear(); err != nil {
+		if err := k.receive(); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// hear takes the next answer, and looks at one in so many.
-func (k *keeper) hear() error {
+// receive takes the next answer, and looks at one in so many.
+func (k *keeper) receive() error {
 	id := k.leases[k.heard%len(k.leases)]
 	k.out.keep = k.heard%sampleSmall == 0
 	k.heard++

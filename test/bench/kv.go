@@ -41,7 +41,7 @@ func workloads() []workload {
 		{"watchflood", "Watch, 100 watchers, puts unpaced", watchFlood},
 		{"authput", "4,000 puts a second with authentication on, 64 callers", authPut{"authput", 4000}.run},
 		{"authputmax", "Put 256 B with authentication on, 64 callers", authPut{"authputmax", 0}.run},
-		{"login", "Authenticate, 64 callers", guarded(login)},
+		{"login", "Authenticate, 64 callers", withAuth(login)},
 		{"gateway", "JSON gateway: Put 256 B, 64 callers", gatewayPut},
 		{"keepalive", "10,000 keep-alives a second, as etcd's clients send them", keepBursts},
 		{"keepalive1", "10,000 keep-alives a second, one at a time", keepEvenly},

@@ -83,13 +83,13 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	given := map[string]bool{}
 	f.Visit(func(fl *flag.Flag) { given[fl.Name] = true })
 	if o.quick {
-		o.hurry(given)
+		o.applyQuickDefaults(given)
 	}
 	return o, o.check(f.Args())
 }
 
-// hurry sets what was not given to what a quick run takes.
-func (o *options) hurry(given map[string]bool) {
+// applyQuickDefaults sets the options that were not given to the values for a quick run.
+func (o *options) applyQuickDefaults(given map[string]bool) {
 	if !given["rounds"] {
 		o.rounds = 2
 	}

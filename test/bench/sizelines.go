@@ -8,16 +8,16 @@ import (
 	"strings"
 )
 
-// mostGrowth is the factor by which a cost may grow from the smallest size to any other. It does not apply to
+// maxGrowth is the factor by which a cost may grow from the smallest size to any other. It does not apply to
 // memory, restarts and copies.
-const mostGrowth = 1.2
+const maxGrowth = 1.2
 
 // sizeLine is one line of the table of sizes.
 type sizeLine struct {
 	figure string // as shown
 	step   string
 	metric string
-	flat   bool            // the goal is mostGrowth
+	flat   bool            // the goal is maxGrowth
 	atMost map[int]float64 // or these values, by size
 }
 
@@ -96,7 +96,7 @@ func (r *results) sizesTable(subject string) [][]string {
 // judge writes the line's goals, and whether each is reached.
 func (l sizeLine) judge(values map[int]float64, growth float64) (goals, reached string) {
 	if l.flat {
-		return "growth " + atMost(mostGrowth).String(), atMost(mostGrowth).reached(growth)
+		return "growth " + atMost(maxGrowth).String(), atMost(maxGrowth).reached(growth)
 	}
 	var each, met []string
 	for _, size := range slices.Sorted(maps.Keys(l.atMost)) {

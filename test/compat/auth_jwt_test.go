@@ -82,7 +82,7 @@ func TestSignedTokensMatchEtcd(t *testing.T) {
 
 func signedSession(t *testing.T, option string) {
 	u := newUsers(t, "--auth-token="+option)
-	u.do(nobody, userAdd("root", "rootpw"), grantRole("root", "root"), roleAdd("r"), grantKeys("r", 2, "a", "b"),
+	u.do(anonymous, userAdd("root", "rootpw"), grantRole("root", "root"), roleAdd("r"), grantKeys("r", 2, "a", "b"),
 		userAdd("ann", "annpw"), grantRole("ann", "r"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
 	u.logIn("root", "rootpw")
 	u.logIn("ann", "annpw")
@@ -95,7 +95,7 @@ func signedSession(t *testing.T, option string) {
 		u.tokens[i]["none"] = "eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0." + strings.Split(rest, ".")[0] + "."
 		u.tokens[i]["bent"] = u.tokens[i]["ann"][:len(u.tokens[i]["ann"])-8] + "AAAAAAAA"
 	}
-	for _, who := range []string{nobody, stranger, "cut", "none", "bent", "ann", "root"} {
+	for _, who := range []string{anonymous, unknownToken, "cut", "none", "bent", "ann", "root"} {
 		u.do(who, put, status, kv("Range", &pb.RangeRequest{Key: []byte("b")}), authStatus, watchOf("a", ""), watchOf("b", ""))
 	}
 	everything := []op{
@@ -128,9 +128,9 @@ func TestMemberWithOnlyThePublicKeyIssuesNoTokens(t *testing.T) {
 	signs := newUsers(t, "--auth-token=jwt,sign-method=ES256,priv-key="+private)
 	verifies := newUsers(t, "--auth-token=jwt,sign-method=ES256,pub-key="+public)
 	for _, u := range []*users{signs, verifies} {
-		u.do(nobody, userAdd("root", "rootpw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
+		u.do(anonymous, userAdd("root", "rootpw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
 	}
-	verifies.do(nobody, authenticate("root", "rootpw"), authenticate("root", "wrong"))
+	verifies.do(anonymous, authenticate("root", "rootpw"), authenticate("root", "wrong"))
 	signs.logIn("root", "rootpw")
 	verifies.tokens = signs.tokens
 	verifies.do("root", kv("Put", &pb.PutRequest{Key: []byte("a")}), authStatus)
@@ -141,7 +141,7 @@ func TestTokensAreReadFromMetadataAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
 	u := newUsers(t)
-	u.do(nobody, userAdd("root", "rootpw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
+	u.do(anonymous, userAdd("root", "rootpw"), grantRole("root", "root"), authOp("AuthEnable", &pb.AuthEnableRequest{}))
 	u.logIn("root", "rootpw")
 	for _, shown := range [][]string{
 		{"token", "Bearer $"},

@@ -26,10 +26,10 @@ type users struct {
 	pace   pace
 }
 
-// nobody sends no token, and stranger sends a token that was never issued.
+// anonymous sends no token, and unknownToken sends a token that was never issued.
 const (
-	nobody   = "nobody"
-	stranger = "stranger"
+	anonymous    = "nobody"
+	unknownToken = "stranger"
 )
 
 func newUsers(t *testing.T, flags ...string) *users {
@@ -37,14 +37,14 @@ func newUsers(t *testing.T, flags ...string) *users {
 	etcd, kvd := pairOf(t, oracle.Etcd(t), oracle.UnderTest(t), append([]string{"--bcrypt-cost=4", "--auth-token-ttl=3600"}, flags...))
 	u := &users{t: t, sides: [2]*side{newSide(t, etcd), newSide(t, kvd)}}
 	for i := range u.tokens {
-		u.tokens[i] = map[string]string{stranger: "abcdefghijklmnop.1"}
+		u.tokens[i] = map[string]string{unknownToken: "abcdefghijklmnop.1"}
 	}
 	return u
 }
 
 // bearer is the metadata that a user sends to a server.
 func (u *users) bearer(i int, who string) metadata.MD {
-	if who == nobody {
+	if who == anonymous {
 		return nil
 	}
 	token, ok := u.tokens[i][who]
@@ -184,7 +184,7 @@ var authStatus = authOp("AuthStatus", &pb.AuthStatusRequest{})
 // prepare creates users and roles while authentication is off, sends the requests that are rejected in that
 // state, and enables authentication.
 func (u *users) prepare() {
-	u.do(nobody,
+	u.do(anonymous,
 		authStatus, authOp("AuthDisable", &pb.AuthDisableRequest{}), authStatus,
 		authOp("AuthEnable", &pb.AuthEnableRequest{}), userAdd("", "x"), userAdd("root", "rootpw"), userAdd("root", "again"), authStatus,
 		authOp("AuthEnable", &pb.AuthEnableRequest{}), grantRole("nobody", "root"), grantRole("root", "none"),
@@ -199,7 +199,7 @@ func (u *users) prepare() {
 		authenticate("root", "rootpw"),
 		authOp("UserAdd", &pb.AuthUserAddRequest{Name: "long", Password: strings.Repeat("x", 73)}),
 	)
-	u.do(nobody,
+	u.do(anonymous,
 		roleAdd("abc"), grantKeys("abc", authpb.READWRITE, "a", "d"), grantKeys("abc", authpb.READ, "d", ""),
 		grantKeys("abc", authpb.WRITE, "e", ""), grantKeys("abc", authpb.READ, "e", "f"), grantKeys("abc", authpb.READWRITE, "e", "f"),
 		grantKeys("abc", authpb.WRITE, "e", "f"), grantKeys("abc", authpb.READ, "z", "\x00"),
@@ -228,8 +228,8 @@ func (u *users) prepare() {
 	for _, c := range [][2]string{
 		{"root", "wrong"}, {"none", "x"}, {"cert", "ignored"}, {"plain", "plainpw"}, {"plain", ""}, {"empty", "x"}, {"", ""}, {"root", strings.Repeat("x", 100)},
 	} {
-		u.do(nobody, authenticate(c[0], c[1]))
-		u.do(stranger, authenticate(c[0], c[1]))
+		u.do(anonymous, authenticate(c[0], c[1]))
+		u.do(unknownToken, authenticate(c[0], c[1]))
 	}
 	for _, c := range [][2]string{{"root", "rootpw"}, {"ann", "annpw"}, {"bob", "bobpw"}, {"empty", ""}} {
 		u.logIn(c[0], c[1])
@@ -350,7 +350,7 @@ func TestEveryRequestIsAllowedOrDeniedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	u := newUsers(t)
 	u.prepare()
-	for round, who := range []string{nobody, stranger, "bob", "ann", "empty", "root"} {
+	for round, who := range []string{anonymous, unknownToken, "bob", "ann", "empty", "root"} {
 		u.do(who, keyOps()...)
 		u.do(who, otherOps(int64(round))...)
 		u.do(who, authOps()...)
@@ -358,10 +358,10 @@ func TestEveryRequestIsAllowedOrDeniedAsInEtcd(t *testing.T) {
 	u.changes()
 	u.do("ann", authOp("AuthDisable", &pb.AuthDisableRequest{}))
 	u.do("root", authOp("AuthDisable", &pb.AuthDisableRequest{}))
-	for _, who := range []string{"ann", nobody, stranger} { // now tokens mean nothing
+	for _, who := range []string{"ann", anonymous, unknownToken} { // now tokens mean nothing
 		u.do(who, authStatus, kv("Put", &pb.PutRequest{Key: []byte("secret")}), authenticate("root", "rootpw"))
 	}
-	u.do(nobody, authOp("AuthEnable", &pb.AuthEnableRequest{}))
+	u.do(anonymous, authOp("AuthEnable", &pb.AuthEnableRequest{}))
 	u.do("root", authStatus) // the token went with the end of authentication
 	u.compareStores()
 }
@@ -373,7 +373,7 @@ func TestAnExplicitlyEmptyRangeEndSelectsOneKey(t *testing.T) {
 	t.Parallel()
 	u := newUsers(t)
 	key := []byte("a")
-	u.do(nobody, put("a", "a"), put("secret", "x"), userAdd("root", "pw"), grantRole("root", "root"),
+	u.do(anonymous, put("a", "a"), put("secret", "x"), userAdd("root", "pw"), grantRole("root", "root"),
 		roleAdd("r"), grantKeys("r", authpb.READWRITE, "a", ""), userAdd("ann", "pw"), grantRole("ann", "r"),
 		authOp("AuthEnable", &pb.AuthEnableRequest{}))
 	u.logIn("root", "pw")
@@ -406,7 +406,7 @@ func (u *users) changes() {
 	u.do("ann", read)
 	u.do("root", authOp("UserChangePassword", &pb.AuthUserChangePasswordRequest{Name: "ann", Password: "next"}))
 	u.do("ann", kv("Range", &pb.RangeRequest{Key: []byte("a")}), authStatus)
-	u.do(nobody, authenticate("ann", "annpw"))
+	u.do(anonymous, authenticate("ann", "annpw"))
 	u.logIn("ann", "next")
 	u.do("ann", kv("Range", &pb.RangeRequest{Key: []byte("a")}))
 	u.do("root", grantRole("bob", "root"))

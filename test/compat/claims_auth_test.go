@@ -21,12 +21,12 @@ func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()
 	u := newUsers(t)
-	u.prepareClaims()
-	for _, who := range []string{nobody, "holder", "root"} {
+	u.prepareLocks()
+	for _, who := range []string{anonymous, "holder", "root"} {
 		for _, name := range []string{"mine", "other"} {
 			var told [2][]string
 			for i, s := range u.sides {
-				told[i] = claimAs(t, s, u.bearer(i, who), name)
+				told[i] = acquireAs(t, s, u.bearer(i, who), name)
 			}
 			for line := range told[0] {
 				if a, b := told[0][line], told[1][line]; a != b {
@@ -37,9 +37,9 @@ func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	}
 }
 
-// prepareClaims creates a user that may write below mine/, and enables authentication.
-func (u *users) prepareClaims() {
-	u.do(nobody,
+// prepareLocks creates a user that may write below mine/, and enables authentication.
+func (u *users) prepareLocks() {
+	u.do(anonymous,
 		userAdd("root", "root"), roleAdd("root"), grantRole("root", "root"),
 		userAdd("holder", "holder"), roleAdd("holds"), grantKeys("holds", 2, "mine/", "mine0"), grantRole("holder", "holds"),
 		lease("LeaseGrant", &pb.LeaseGrantRequest{ID: 0xa1, TTL: 600}),
@@ -49,7 +49,7 @@ func (u *users) prepareClaims() {
 	u.logIn("holder", "holder")
 }
 
-func claimAs(t *testing.T, s *side, md metadata.MD, name string) (told []string) {
+func acquireAs(t *testing.T, s *side, md metadata.MD, name string) (told []string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(metadata.NewOutgoingContext(t.Context(), md), answerWithin)
 	defer cancel()
@@ -87,7 +87,7 @@ func TestAWaiterThatCancelsLeavesNoKeyWithAuthOn(t *testing.T) {
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()
 	u := newUsers(t)
-	u.prepareClaims()
+	u.prepareLocks()
 	kvd := u.sides[1]
 	ctx, cancel := context.WithTimeout(metadata.NewOutgoingContext(t.Context(), u.bearer(1, "holder")), answerWithin)
 	defer cancel()

@@ -21,9 +21,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// claims is a conversation with the services Election and Lock of one server,
-// written down in its own words but for what differs between servers.
-type claims struct {
+// lockSession records a sequence of requests to the Election and Lock services of one server, with the
+// responses normalized where servers may differ.
+type lockSession struct {
 	t        *testing.T
 	ctx      context.Context
 	kv       pb.KVClient
@@ -45,7 +45,7 @@ func TestElectionAndLockMatchEtcd(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*answerWithin)
 		defer cancel()
 		conn := m.Dial()
-		c := &claims{
+		c := &lockSession{
 			t: t, ctx: ctx, kv: pb.NewKVClient(conn), lease: pb.NewLeaseClient(conn),
 			lock: v3lockpb.NewLockClient(conn), election: v3electionpb.NewElectionClient(conn),
 			judge: m == judge,
@@ -71,12 +71,12 @@ func TestElectionAndLockMatchEtcd(t *testing.T) {
 	}
 }
 
-func (c *claims) record(format string, args ...any) {
+func (c *lockSession) record(format string, args ...any) {
 	c.told = append(c.told, fmt.Sprintf(format, args...))
 }
 
 // answer writes down what an RPC came to.
-func (c *claims) answer(what string, h *pb.ResponseHeader, rest any, err error) {
+func (c *lockSession) answer(what string, h *pb.ResponseHeader, rest any, err error) {
 	if err != nil {
 		c.record("%s: %s %q", what, status.Code(err), status.Convert(err).Message())
 		return
@@ -87,13 +87,13 @@ func (c *claims) answer(what string, h *pb.ResponseHeader, rest any, err error) 
 	c.record("%s: at %d: %v", what, h.GetRevision(), rest)
 }
 
-func (c *claims) grant(id int64) {
+func (c *lockSession) grant(id int64) {
 	testkit.Value(c.lease.LeaseGrant(c.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600}))(c.t)
 }
 
 // repeated follows a claim that its caller has made before. kvd has written the key
 // again, so that no other member takes it away; etcd's is written here.
-func (c *claims) repeated(key string) {
+func (c *lockSession) repeated(key string) {
 	if !c.judge {
 		return
 	}
@@ -101,7 +101,7 @@ func (c *claims) repeated(key string) {
 }
 
 // keys writes down what lies under a prefix.
-func (c *claims) keys(prefix string) []*mvccpb.KeyValue {
+func (c *lockSession) keys(prefix string) []*mvccpb.KeyValue {
 	r, err := c.kv.Range(c.ctx, &pb.RangeRequest{
 		Key: []byte(prefix), RangeEnd: []byte(prefix[:len(prefix)-1] + "0"), SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND,
 	})
@@ -110,7 +110,7 @@ func (c *claims) keys(prefix string) []*mvccpb.KeyValue {
 }
 
 // settle waits until n keys lie under a prefix, and writes them down.
-func (c *claims) settle(prefix string, n int) {
+func (c *lockSession) settle(prefix string, n int) {
 	c.t.Helper()
 	testkit.Eventually(c.t, fmt.Sprint(n, " keys under ", prefix), func() bool { return len(c.keys(prefix)) == n })
 	for _, kv := range c.keys(prefix) {
@@ -120,7 +120,7 @@ func (c *claims) settle(prefix string, n int) {
 
 // claiming makes a call that waits, and returns when its key is the nth under
 // the prefix, with what hands over the answer.
-func (c *claims) claiming(ctx context.Context, prefix string, n int, call func(context.Context) string) (answer func()) {
+func (c *lockSession) claiming(ctx context.Context, prefix string, n int, call func(context.Context) string) (answer func()) {
 	done := make(chan string, 1)
 	go func() { done <- call(ctx) }()
 	c.settle(prefix, n)
@@ -134,7 +134,7 @@ func (c *claims) claiming(ctx context.Context, prefix string, n int, call func(c
 	}
 }
 
-func (c *claims) locks() {
+func (c *lockSession) locks() {
 	lock := func(name string, lease int64) {
 		r, err := c.lock.Lock(c.ctx, &v3lockpb.LockRequest{Name: []byte(name), Lease: lease})
 		c.answer(fmt.Sprintf("lock %q for %x", name, lease), r.GetHeader(), string(r.GetKey()), err)
@@ -180,7 +180,7 @@ func (c *claims) locks() {
 	c.settle("l/", 0)
 }
 
-func (c *claims) elections() {
+func (c *lockSession) elections() {
 	campaign := func(lease int64, value string) {
 		r, err := c.election.Campaign(c.ctx, &v3electionpb.CampaignRequest{Name: []byte("e"), Lease: lease, Value: []byte(value)})
 		l := r.GetLeader()
@@ -249,7 +249,7 @@ func (c *claims) elections() {
 }
 
 // observe begins to observe; what it returns writes down what is heard next.
-func (c *claims) observe(name string) (heard func()) {
+func (c *lockSession) observe(name string) (heard func()) {
 	s := testkit.Value(c.election.Observe(c.ctx, &v3electionpb.LeaderRequest{Name: []byte(name)}))(c.t)
 	return func() {
 		r, err := s.Recv()
@@ -257,7 +257,7 @@ func (c *claims) observe(name string) (heard func()) {
 	}
 }
 
-func (c *claims) edgeCases() {
+func (c *lockSession) edgeCases() {
 	c.grant(0xc1)
 	for _, l := range []*v3electionpb.LeaderKey{
 		nil,

@@ -353,7 +353,7 @@ func canonical(line string) string {
 		return line
 	}
 	if answer, ok := v.(map[string]any); ok {
-		nameless(answer)
+		removeMemberIDs(answer)
 		withoutLegacyErrorFields(answer)
 	}
 	b, err := json.Marshal(v)
@@ -379,9 +379,9 @@ func withoutLegacyErrorFields(answer map[string]any) {
 	}
 }
 
-// nameless removes the IDs of other members from a response, because they depend on the time, and sorts the
+// removeMemberIDs removes the IDs of other members from a response, because they depend on the time, and sorts the
 // members independently of their IDs.
-func nameless(answer map[string]any) {
+func removeMemberIDs(answer map[string]any) {
 	members, _ := answer["members"].([]any)
 	for _, m := range append(slices.Clone(members), answer["member"]) {
 		if one, ok := m.(map[string]any); ok && one["ID"] != "MEMBER" {

@@ -54,7 +54,7 @@ var choices = []choice{
 	{2, func(g *generator) op { return op{method: methodWatch, stream: g.IntN(4), req: &pb.WatchRequest{}} }},
 	{10, (*generator).status},
 	{16, (*generator).alarm},
-	{6, (*generator).upkeep},
+	{6, (*generator).maintenanceOp},
 	{10, (*generator).malformed},
 	{3, (*generator).oversize},
 }
@@ -371,7 +371,7 @@ func (g *generator) silence() op {
 	})
 }
 
-func (g *generator) upkeep() op {
+func (g *generator) maintenanceOp() op {
 	switch g.IntN(6) {
 	case 0:
 		return maintenance("Defragment", &pb.DefragmentRequest{})

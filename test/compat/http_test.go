@@ -96,7 +96,7 @@ func comparePages(t *testing.T, when string, judge, judged *oracle.Member, pages
 	for _, p := range pages {
 		a, b := fetch(t, judge.ClientURL, p), fetch(t, judged.ClientURL, p)
 		if strings.HasPrefix(p.path, "/version") && p.method == http.MethodGet {
-			b = withoutMore(a, b)
+			b = withoutKvdFields(a, b)
 		}
 		if a != b {
 			t.Errorf("%s%s %s\n--- etcd\n%s\n--- kvd\n%s", when, p.method, p.path, a, b)
@@ -140,9 +140,9 @@ func fetch(t *testing.T, url string, p page) string {
 	return b.String()
 }
 
-// withoutMore returns kvd's answer without what it says beyond etcd's: its own
-// version stands beside etcd's under a name of its own.
-func withoutMore(a, b string) string {
+// withoutKvdFields returns kvd's response without the fields that etcd lacks: kvd reports its own version
+// beside etcd's, under a separate name.
+func withoutKvdFields(a, b string) string {
 	_, want, _ := strings.Cut(a, "\n\n")
 	head, got, _ := strings.Cut(b, "\n\n")
 	var more, less map[string]string

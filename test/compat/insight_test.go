@@ -196,7 +196,7 @@ func TestAlertsAndDashboardQueryMetricsThatExist(t *testing.T) {
 	if said, err := runPromtool(t, tool, "", "rules", file); err != nil {
 		t.Errorf("promtool check rules, of the dashboard: %v\n%s", err, said)
 	}
-	shown := shownByMembers(t, tool)
+	shown := exportedMetrics(t, tool)
 	for _, expr := range slices.Concat(rules, panels) {
 		found := selector.FindAllStringSubmatch(expr, -1)
 		if len(found) == 0 {
@@ -210,10 +210,10 @@ func TestAlertsAndDashboardQueryMetricsThatExist(t *testing.T) {
 	}
 }
 
-// shownByMembers is every name in the metrics of a cluster that has been used,
+// exportedMetrics is every name in the metrics of a cluster that has been used,
 // of a member with TLS, and of one that signs. What is kvd's own must please promtool;
 // etcd's names are as they are.
-func shownByMembers(t *testing.T, tool string) map[string]bool {
+func exportedMetrics(t *testing.T, tool string) map[string]bool {
 	t.Helper()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Args: []string{"--metrics=extensive"}})
 	client := c.Client(t, 0)

@@ -185,7 +185,7 @@ func (s *membership) storage(version string) {
 func (s *membership) waitRemoved(name string) {
 	s.t.Helper()
 	exit := s.member(name).WaitExit()
-	s.said = append(s.said, said{name + " was removed", exit.String() + "\n"})
+	s.said = append(s.said, commandOutput{name + " was removed", exit.String() + "\n"})
 }
 
 // expand puts names and addresses of this cluster into a command.

@@ -23,10 +23,10 @@ func TestMembershipCommandsMatchEtcd(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 3, func(s *membership) {
 		s.queryAll()
-		s.refuseNonsense()
+		s.rejectInvalidChanges()
 		s.moveLeader()
-		s.refuseWhileOneIsDown()
-		s.refuseWhileOneIsYoung()
+		s.rejectWhileOneIsDown()
+		s.rejectWhileOneIsNew()
 		s.addLearner()
 		s.grow()
 		s.alarm()
@@ -44,7 +44,7 @@ func TestSingleMemberClusterGrowsAsInEtcd(t *testing.T) {
 		s.play("member add m4 --learner --peer-urls $peer4 -w json", "member promote $m4id", "member remove $m4id", "get a")
 		added := s.playOnceHealthy("member add m5 --peer-urls $peer5")
 		s.play("member add six --peer-urls $peer6", "member list --consistency s", "get a --consistency s")
-		s.playInTime("get a --command-timeout 1s")
+		s.playTimeout("get a --command-timeout 1s")
 		s.start("m5", added, "$peer5", "$client5", false)
 		s.play("member list", "get a", "get a --endpoints $m5", "endpoint hashkv --cluster", "move-leader $m5id")
 		s.waitLeader("m5")
@@ -89,8 +89,8 @@ func compareMemberships(t *testing.T, size int, session func(*membership)) {
 	}
 }
 
-// said is one command and what came of it.
-type said struct{ command, output string }
+// commandOutput is one command and its output.
+type commandOutput struct{ command, output string }
 
 // A membership session has a cluster whose members are called m1, m2, … The
 // client asks m1, which leads, unless a command names others by $m2 or $all. On a
@@ -103,7 +103,7 @@ type membership struct {
 	clients map[*oracle.Member]*clientv3.Client
 	ids     map[string]uint64 // of all members that were ever seen, by their names
 	spare   map[string]string // URLs for members to come, by the words that stand for them
-	said    []said
+	said    []commandOutput
 	lacks   bool // a member is down that belongs to the cluster
 }
 
@@ -145,8 +145,8 @@ func (s *membership) queryAll() {
 	)
 }
 
-// refuseNonsense asks for changes that no cluster makes.
-func (s *membership) refuseNonsense() {
+// rejectInvalidChanges requests changes that every cluster rejects.
+func (s *membership) rejectInvalidChanges() {
 	s.playOnceHealthy("member add x --peer-urls $peer1")
 	s.play(
 		"member add x", "member add x --peer-urls nonsense", "member add x --peer-urls http://127.0.0.1", "member add x --peer-urls http://127.0.0.1:1/path",
@@ -167,9 +167,9 @@ func (s *membership) moveLeader() {
 	s.play("move-leader $m1id")
 }
 
-// refuseWhileOneIsDown tries the changes that would lose quorum if the failed member stayed down. It adds no
+// rejectWhileOneIsDown tries the changes that would lose quorum if the failed member stayed down. It adds no
 // learner: kvd accepts one, because a learner does not affect quorum.
-func (s *membership) refuseWhileOneIsDown() {
+func (s *membership) rejectWhileOneIsDown() {
 	s.lacks = true
 	defer func() { s.lacks = false }()
 	s.member("m3").Kill()
@@ -178,13 +178,13 @@ func (s *membership) refuseWhileOneIsDown() {
 		"member add four --peer-urls $peer4", "member remove $m2id", "member remove $m1id -w json",
 		"endpoint status --cluster", "endpoint hashkv --cluster", "endpoint health --cluster --command-timeout 1s", "member list", "put c 3",
 	)
-	s.playInTime("move-leader $m3id --command-timeout 1s")
+	s.playTimeout("move-leader $m3id --command-timeout 1s")
 	s.moveLeaderTo("m1")
 }
 
-// refuseWhileOneIsYoung: a member counts when it has been connected for five
+// rejectWhileOneIsNew checks that a member counts toward quorum only after it has been connected for five
 // seconds.
-func (s *membership) refuseWhileOneIsYoung() {
+func (s *membership) rejectWhileOneIsNew() {
 	m3 := s.member("m3")
 	for {
 		m3.Relaunch()
@@ -276,7 +276,7 @@ func (s *membership) shrink() {
 	s.member("m3").Stop()
 	s.play("get a --consistency s --endpoints $m2", "member list --consistency s --endpoints $m2")
 	s.play("get a --endpoints $m2 --command-timeout 1s")
-	s.playInTime("member remove $m3id --endpoints $m2 --command-timeout 1s")
+	s.playTimeout("member remove $m3id --endpoints $m2 --command-timeout 1s")
 }
 
 // play gives commands to the client and keeps what it says.
@@ -313,16 +313,16 @@ func (s *membership) playOnceHealthy(command string) string {
 	return output
 }
 
-// playInTime runs a command that times out. The client and the server report the timeout in different words,
+// playTimeout runs a command that times out. The client and the server report the timeout in different words,
 // and either may be first.
-func (s *membership) playInTime(command string) {
+func (s *membership) playTimeout(command string) {
 	s.record(command, inTime.ReplaceAllString(s.run(command), "Error: not in time"))
 }
 
 var inTime = regexp.MustCompile(`Error: (.*context deadline exceeded|.*etcdserver: request timed out.*)`)
 
 func (s *membership) record(command, output string) {
-	s.said = append(s.said, said{command, s.comparable(command, output)})
+	s.said = append(s.said, commandOutput{command, s.comparable(command, output)})
 }
 
 // poll retries until it succeeds. An attempt may run a client, or wait for a leader.

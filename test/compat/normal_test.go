@@ -109,14 +109,14 @@ func (s *session) settle(o op, a, b proto.Message) {
 	}
 }
 
-// headerPatience is how long a proxy waits for the current revision before it reports the cancellation of a
+// headerTimeout is how long a proxy waits for the current revision before it reports the cancellation of a
 // watch with the newest revision that it knows.
-const headerPatience = 500 * time.Millisecond
+const headerTimeout = 500 * time.Millisecond
 
 // settleCancel equalizes the revisions in the responses that cancel a watch, if a proxy had to wait for its
 // member.
 func (s *session) settleCancel(req *pb.WatchRequest, a, b *pb.WatchResponse) {
-	waited := s.target.member.Front != nil && time.Since(s.pace.began) >= headerPatience
+	waited := s.target.member.Front != nil && time.Since(s.pace.began) >= headerTimeout
 	if req.GetCancelRequest() != nil && waited && a.Canceled && b.Canceled && b.Header.Revision < a.Header.Revision {
 		b.Header.Revision = a.Header.Revision
 	}

@@ -187,7 +187,7 @@ func TestMemberStartsWithAnEtcdConfigFile(t *testing.T) {
 func TestEveryEtcdutlSubcommandAndFlagExists(t *testing.T) {
 	t.Parallel()
 	flag := regexp.MustCompile(`(?m)^ +(?:-\w, )?(--[\w-]+(?: [a-z]\w*)?)(?:  |$)`)
-	verb := regexp.MustCompile(`(?m)^  ([a-z]+)  `)
+	subcommand := regexp.MustCompile(`(?m)^  ([a-z]+)  `)
 	flags := func(help string) (found []string) {
 		for _, m := range flag.FindAllStringSubmatch(help, -1) {
 			found = append(found, m[1])
@@ -198,10 +198,10 @@ func TestEveryEtcdutlSubcommandAndFlagExists(t *testing.T) {
 	var walk func(path ...string)
 	walk = func(path ...string) {
 		theirs := runTool(t, oracle.Etcdutl(t), append(path, "--help")...).out
-		_, list, hasVerbs := strings.Cut(theirs, "Available Commands:\n")
-		if hasVerbs {
+		_, list, hasSubcommands := strings.Cut(theirs, "Available Commands:\n")
+		if hasSubcommands {
 			list, _, _ = strings.Cut(list, "\n\n")
-			for _, m := range verb.FindAllStringSubmatch(list, -1) {
+			for _, m := range subcommand.FindAllStringSubmatch(list, -1) {
 				if m[1] != "help" {
 					walk(append(slices.Clone(path), m[1])...)
 				}

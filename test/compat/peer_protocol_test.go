@@ -104,8 +104,8 @@ func (l *listener) snapshotResults() []bool {
 	return slices.Clone(l.snapshots)
 }
 
-// twoSides is a member of either kind, and the peer ports of both.
-type twoSides struct {
+// peerPair is one kvd and one etcd transport, with their peer ports.
+type peerPair struct {
 	etcd       *rafthttp.Transport
 	kvd        *peer.Transport
 	etcdHears  *listener
@@ -118,7 +118,7 @@ type twoSides struct {
 }
 
 // counting counts what is posted to a server that handles it.
-func (p *twoSides) counting(handles http.Handler) http.Handler {
+func (p *peerPair) counting(handles http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost && r.URL.Path == "/raft" {
 			p.posts.Add(1)
@@ -127,9 +127,9 @@ func (p *twoSides) counting(handles http.Handler) http.Handler {
 	})
 }
 
-func newTwoSides(t *testing.T) *twoSides {
+func newPeerPair(t *testing.T) *peerPair {
 	t.Helper()
-	p := &twoSides{
+	p := &peerPair{
 		etcdHears: &listener{dir: t.TempDir()}, kvdHears: &listener{dir: t.TempDir()},
 		etcdFailed: make(chan error, 1), kvdEnded: make(chan error, 1),
 	}
@@ -167,7 +167,7 @@ func newTwoSides(t *testing.T) *twoSides {
 }
 
 // view returns the membership that is given to kvd.
-func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
+func (p *peerPair) view(t *testing.T, removed ...member.ID) member.View {
 	t.Helper()
 	reader := testkit.Value(memstore.New().Read())(t)
 	book := testkit.Value(member.Load(reader))(t)
@@ -181,7 +181,7 @@ func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	return book.View()
 }
 
-func (p *twoSides) addPeers(t *testing.T) {
+func (p *peerPair) addPeers(t *testing.T) {
 	t.Helper()
 	p.etcd.AddPeer(types.ID(kvdSide), []string{p.kvdURL})
 	p.kvd.Follow(p.view(t))
@@ -271,7 +271,7 @@ func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 }
 
 func TestKvdAndEtcdPeersExchangeMessages(t *testing.T) {
-	p := newTwoSides(t)
+	p := newPeerPair(t)
 	p.addPeers(t)
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -288,7 +288,7 @@ func TestKvdAndEtcdPeersExchangeMessages(t *testing.T) {
 }
 
 // settle sends until nothing is posted any more, and forgets it.
-func (p *twoSides) settle(t *testing.T) {
+func (p *peerPair) settle(t *testing.T) {
 	t.Helper()
 	probes := func(from, to member.ID) []*raftpb.Message { // for each of the two streams
 		f, o, one, none := uint64(from), uint64(to), uint64(1), uint64(0)
@@ -319,7 +319,7 @@ func (p *twoSides) settle(t *testing.T) {
 func TestPeersPostToUnknownMembers(t *testing.T) {
 	for _, knows := range []string{"etcd", "kvd"} {
 		t.Run(knows+" knows the other", func(t *testing.T) {
-			p := newTwoSides(t)
+			p := newPeerPair(t)
 			r := rand.New(rand.NewPCG(1, 0))
 			toEtcd, toKvd := traffic(r, kvdSide, etcdSide, 1), traffic(r, etcdSide, kvdSide, 1)
 			if knows == "etcd" {
@@ -348,7 +348,7 @@ func snapshotFor(from, to member.ID) *raftpb.Message {
 }
 
 func TestKvdAndEtcdPeersExchangeSnapshots(t *testing.T) {
-	p := newTwoSides(t)
+	p := newPeerPair(t)
 	p.addPeers(t)
 	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
 	defer f.Close()
@@ -383,7 +383,7 @@ func etcdSnapshot(image []byte) *snap.Message {
 
 func TestKvdAndEtcdPeersDetectTheirRemoval(t *testing.T) {
 	t.Run("kvd", func(t *testing.T) {
-		p := newTwoSides(t)
+		p := newPeerPair(t)
 		p.addPeers(t)
 		p.etcdHears.mu.Lock()
 		p.etcdHears.removed = true
@@ -394,7 +394,7 @@ func TestKvdAndEtcdPeersDetectTheirRemoval(t *testing.T) {
 		}
 	})
 	t.Run("etcd", func(t *testing.T) {
-		p := newTwoSides(t)
+		p := newPeerPair(t)
 		p.addPeers(t)
 		p.kvd.Follow(p.view(t, etcdSide))
 		if err := <-p.etcdFailed; !strings.Contains(err.Error(), "removed") {
@@ -406,7 +406,7 @@ func TestKvdAndEtcdPeersDetectTheirRemoval(t *testing.T) {
 // TestPeerPortResponsesMatchEtcd sends the same requests to both sides. What etcd
 // answers with a panic is not among them.
 func TestPeerPortResponsesMatchEtcd(t *testing.T) {
-	p := newTwoSides(t)
+	p := newPeerPair(t)
 	p.addPeers(t)
 	for name, c := range map[string]struct {
 		verb, path string
@@ -454,9 +454,9 @@ func TestPeerPortResponsesMatchEtcd(t *testing.T) {
 }
 
 // request sends a request as an unknown peer, and returns the parts of the response that should be the same.
-func (p *twoSides) request(t *testing.T, url, verb, path string, change []string, body []byte) string {
+func (p *peerPair) request(t *testing.T, url, method, path string, change []string, body []byte) string {
 	t.Helper()
-	r := testkit.Value(http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body)))(t)
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), method, url+path, bytes.NewReader(body)))(t)
 	for name, value := range map[string]string{
 		"X-Server-From": "1", "X-Server-Version": "3.7.5", "X-Min-Cluster-Version": "3.0.0", "X-Etcd-Cluster-Id": peerCluster.String(),
 	} {

@@ -182,7 +182,7 @@ func readTxn(ctx context.Context, kv clientv3.KV, key string) (value string, err
 // reads of those keys, and resumes it.
 func TestPausedProxyServesNoStaleReads(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		owner, c := leasingProxy(t, m, "owner", "--proxy-leasing-ttl=2s")
 		_, other := leasingProxy(t, m, "other")
 		direct := connect(t, m.ClientURL)

@@ -59,7 +59,7 @@ func postJSON(t *testing.T, m *oracle.Member, path, body string) string {
 	return string(text)
 }
 
-func bothKinds(t *testing.T, run func(t *testing.T, m *oracle.Member)) {
+func forKvdAndEtcd(t *testing.T, run func(t *testing.T, m *oracle.Member)) {
 	t.Helper()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("before "+bin.Name, func(t *testing.T) {
@@ -73,7 +73,7 @@ func bothKinds(t *testing.T, run func(t *testing.T, m *oracle.Member)) {
 // key that is there and one that is not.
 func TestLeasingProxyServesReadsWithoutTheMember(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy", "--proxy-leasing-ttl=600s")
 		direct := connect(t, m.ClientURL)
 		put := mustPut(t, c, "k", "v")
@@ -170,7 +170,7 @@ func leasedTxns(revision int64) []leasedTxn {
 // A kvd proxy and etcd's leasing client take keys from each other with every kind of write.
 func TestLeasingMatchesEtcd(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		_, ours := leasingProxy(t, m, "proxy")
 		direct := connect(t, m.ClientURL)
 		etcds := leasingKV(t, connect(t, m.ClientURL), leasedBelow)
@@ -310,7 +310,7 @@ func TestLeasingProxyReleasesKeysThatItCannotKeep(t *testing.T) {
 // write what its permissions allow.
 func TestLeasingProxyEnforcesAuthentication(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy")
 		direct := connect(t, m.ClientURL)
 		ctx := testContext(t)

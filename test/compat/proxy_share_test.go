@@ -21,7 +21,7 @@ import (
 // through it.
 func TestProxyCacheNeverServesAnOlderRevision(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-cache-bytes=1MiB"}})
 		through, direct := connect(t, p.ClientURL), connect(t, m.ClientURL)
 		hits := func() int { return int(p.Metric(t, "etcd_grpc_proxy_cache_hits_total")) }
@@ -87,7 +87,7 @@ func TestOrderedReadsAreMonotonic(t *testing.T) {
 // the renewals that the member receives.
 func TestProxyCoalescesLeaseRenewals(t *testing.T) {
 	t.Parallel()
-	bothKinds(t, func(t *testing.T, m *oracle.Member) {
+	forKvdAndEtcd(t, func(t *testing.T, m *oracle.Member) {
 		const holders = 50
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
 		client := connect(t, p.ClientURL)

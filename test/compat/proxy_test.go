@@ -60,7 +60,7 @@ func TestReadOnlyProxyRejectsEveryWriteRPC(t *testing.T) {
 				known[name] = true
 				calls.Go(func() {
 					reads := slices.Contains(readers, name)
-					err := callEmpty(conn, method, refusedWithin(reads))
+					err := callEmpty(conn, method, rejectionTimeout(reads))
 					refused := status.Code(err) == codes.PermissionDenied && strings.Contains(err.Error(), "this proxy is read-only")
 					if refused == reads {
 						t.Errorf("%s, which reads: %t: %v", name, reads, err)
@@ -93,9 +93,9 @@ func TestReadOnlyProxyRejectsEveryWriteRPC(t *testing.T) {
 	}
 }
 
-// refusedWithin is how long a read-only proxy may take to refuse a call: no answer proves that a call is let
-// through, if it reads, but not that it is refused.
-func refusedWithin(reads bool) time.Duration {
+// rejectionTimeout is how long a read-only proxy may take to reject a request. For a read, a timeout shows
+// that the request was forwarded. It never shows that a request was rejected.
+func rejectionTimeout(reads bool) time.Duration {
 	if reads {
 		return servedWithin
 	}
@@ -108,7 +108,7 @@ func readOnlyPath(t *testing.T, p *oracle.Member, path string) {
 		"range", "rangestream", "txn", "watch", "timetolive", "leases", "member/list", "alarm", "status", "hash", "hashkv", "snapshot",
 		"user/get", "user/list", "role/get", "role/list", "authenticate", "leader", "observe",
 	}, func(end string) bool { return strings.HasSuffix(path, "/"+end) })
-	ctx, cancel := context.WithTimeout(t.Context(), refusedWithin(reads))
+	ctx, cancel := context.WithTimeout(t.Context(), rejectionTimeout(reads))
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, p.ClientURL+path, strings.NewReader("{}"))
 	if err != nil {
@@ -306,12 +306,12 @@ func TestProxyIsolatesWatchesOfDifferentUsers(t *testing.T) {
 			t.Parallel()
 			m := oracle.Start(t, bin, oracle.Options{})
 			p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-endpoints", m.ClientURL}})
-			usersShareNothing(t, p)
+			checkUserIsolation(t, p)
 		})
 	}
 }
 
-func usersShareNothing(t *testing.T, p *oracle.Member) {
+func checkUserIsolation(t *testing.T, p *oracle.Member) {
 	t.Helper()
 	conn := p.Dial()
 	auth, kv := pb.NewAuthClient(conn), pb.NewKVClient(conn)

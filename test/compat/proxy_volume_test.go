@@ -17,7 +17,7 @@ import (
 // to a client that does not read for a while.
 func TestProxyDoesNotBufferALargeRange(t *testing.T) {
 	t.Parallel()
-	const values, mostMiB = 160, 64
+	const values, maxMiB = 160, 64
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
 	kv := pb.NewKVClient(m.Dial())
@@ -43,7 +43,7 @@ func TestProxyDoesNotBufferALargeRange(t *testing.T) {
 	if got != values {
 		t.Errorf("%d of %d values came", got, values)
 	}
-	if after := testkit.Value(testkit.Memory(p.Pid(), "VmHWM"))(t); after-before > mostMiB<<20 {
+	if after := testkit.Value(testkit.Memory(p.Pid(), "VmHWM"))(t); after-before > maxMiB<<20 {
 		t.Errorf("the proxy grew from %d to %d MiB for a range of %d MiB", before>>20, after>>20, values)
 	}
 }

@@ -55,8 +55,8 @@ func corruptValue(t *testing.T, m *oracle.Member) {
 	testkit.Must(t, err)
 }
 
-// wantUnfit waits for the end of a member that must be replaced.
-func wantUnfit(t *testing.T, m *oracle.Member, said string) {
+// wantUnfitExit waits for the exit of a member that must be replaced.
+func wantUnfitExit(t *testing.T, m *oracle.Member, said string) {
 	t.Helper()
 	exit := m.WaitExit()
 	if exit.ExitCode() != 65 || !strings.Contains(m.Log(), said) || strings.Contains(m.Log(), "goroutine ") {
@@ -112,7 +112,7 @@ func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
 		bad.Stop()
 		corruptValue(t, bad)
 		bad.Relaunch()
-		wantUnfit(t, bad, "this member's data differs from that of most members")
+		wantUnfitExit(t, bad, "this member's data differs from that of most members")
 		rejoin(t, bad, good)
 	})
 }
@@ -141,7 +141,7 @@ func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
 		testkit.Must(t, os.RemoveAll(bad.DataDir))
 		testkit.Must(t, os.CopyFS(bad.DataDir, os.DirFS(old)))
 		bad.Relaunch()
-		wantUnfit(t, bad, "this member's WAL has lost acknowledged entries")
+		wantUnfitExit(t, bad, "this member's WAL has lost acknowledged entries")
 		rejoin(t, bad, good)
 	})
 }

@@ -146,17 +146,17 @@ func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 			_, judge := startSecure(t, oracle.Etcd(t), flags...)
 			_, judged := startSecure(t, oracle.UnderTest(t), flags...)
 			in := 0
-			for visitor, config := range who {
+			for clientKind, config := range who {
 				want, got := getOverTLS(t, "tcp", judge, config), getOverTLS(t, "tcp", judged, config)
 				if want != got {
-					t.Errorf("%s, by HTTP/1: etcd %q, kvd %q", visitor, want, got)
+					t.Errorf("%s, by HTTP/1: etcd %q, kvd %q", clientKind, want, got)
 				}
 				if want != "refused" {
 					in++
 				}
 				want, got = callOver(t, judge, credentials.NewTLS(config)), callOver(t, judged, credentials.NewTLS(config))
 				if want != got {
-					t.Errorf("%s, by gRPC: etcd %q, kvd %q", visitor, want, got)
+					t.Errorf("%s, by gRPC: etcd %q, kvd %q", clientKind, want, got)
 				}
 			}
 			if in == 0 || in == len(who) {
@@ -215,9 +215,9 @@ func TestPeerCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 				at[i] = testkit.FreeAddress(t)
 				oracle.Start(t, bin, oracle.Options{PeerURL: "https://" + at[i], Args: flags})
 			}
-			for visitor, config := range who {
+			for clientKind, config := range who {
 				if want, got := getOverTLS(t, "tcp", at[0], config), getOverTLS(t, "tcp", at[1], config); want != got {
-					t.Errorf("%s: etcd %q, kvd %q", visitor, want, got)
+					t.Errorf("%s: etcd %q, kvd %q", clientKind, want, got)
 				}
 			}
 		})

@@ -73,7 +73,7 @@ func unreadAnswers(times int, options ...grpc.DialOption) func(context.Context, 
 	return func(ctx context.Context, c *client, _ *grpc.ClientConn, _ int) error {
 		var stalled atomic.Bool
 		conn := c.dial(&stalled, options...)
-		if err := putUnread(ctx, conn); err != nil && !refusedAsFull(err) {
+		if err := putUnread(ctx, conn); err != nil && !isNoSpaceError(err) {
 			conn.Close()
 			return err
 		}
@@ -181,7 +181,7 @@ func watchDeletion() func(context.Context, *client, *grpc.ClientConn, int) error
 		mu.Lock()
 		defer mu.Unlock()
 		for ; written < doomedKeys; written++ {
-			if err := putDoomed(ctx, conn, written); refusedAsFull(err) {
+			if err := putDoomed(ctx, conn, written); isNoSpaceError(err) {
 				break
 			} else if err != nil {
 				return 0, err

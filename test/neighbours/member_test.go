@@ -155,7 +155,7 @@ func fillIndex(t *testing.T, m *oracle.Member) {
 	for n := 0; err == nil; n++ {
 		err = longKeys(ctx, nil, conn, n)
 	}
-	if !refusedAsFull(err) {
+	if !isNoSpaceError(err) {
 		t.Fatal(err)
 	}
 	testkit.Eventually(t, "the index, and not the database, is what is full", func() bool { // the gauge follows once a second
@@ -177,8 +177,8 @@ func metrics(t *testing.T, m *oracle.Member) (after func(text string) int) {
 	}
 }
 
-// refusedAsFull reports whether a write was refused for want of space.
-func refusedAsFull(err error) bool {
+// isNoSpaceError reports whether a write was rejected for lack of space.
+func isNoSpaceError(err error) bool {
 	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "space exceeded")
 }
 

@@ -193,7 +193,7 @@ type ordinaryClient struct {
 
 func (c *ordinaryClient) put(ctx context.Context, conn *grpc.ClientConn, value []byte) error {
 	err := errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key"), Value: value}))
-	if c.mayBeFull && refusedAsFull(err) {
+	if c.mayBeFull && isNoSpaceError(err) {
 		return nil
 	}
 	return err

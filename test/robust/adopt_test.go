@@ -17,9 +17,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// setByHand returns three hosts whose members are configured manually, with extra lines in each
+// newManualCluster returns three hosts whose members are configured manually, with extra lines in each
 // configuration.
-func setByHand(t *testing.T, scheme string, lines ...string) (hosts []*managed) {
+func newManualCluster(t *testing.T, scheme string, lines ...string) (hosts []*managed) {
 	t.Helper()
 	var all []string
 	for _, name := range []string{"one", "two", "three"} {
@@ -111,7 +111,7 @@ func adopt(t *testing.T, hosts []*managed) {
 			h.KvdCluster("join", word)
 		}
 	}
-	waitOneAuthority(t, hosts[0])
+	waitOneCA(t, hosts[0])
 	for _, h := range hosts {
 		if _, err := os.Stat(h.DataFile("tls/before.pem")); err == nil {
 			t.Errorf("%s shows what it has shown before", h.Name)
@@ -119,8 +119,8 @@ func adopt(t *testing.T, hosts []*managed) {
 	}
 }
 
-// waitOneAuthority waits until the members trust only one CA.
-func waitOneAuthority(t *testing.T, holder *managed) {
+// waitOneCA waits until the members trust only one CA.
+func waitOneCA(t *testing.T, holder *managed) {
 	t.Helper()
 	testkit.Retry(t, "members trust one CA", func(context.Context) error {
 		if at := holder.rotationState(); !strings.HasSuffix(at, " 1 1") && !strings.HasSuffix(at, " 1 2") {
@@ -135,9 +135,9 @@ func waitOneAuthority(t *testing.T, holder *managed) {
 // certificates, one after the other. Then the keys are kept on one host, which is lost.
 func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	hosts := setByHand(t, "http")
+	hosts := newManualCluster(t, "http")
 	moveLeader(hosts, hosts[2])
-	p := beginPrograms(t, hosts, nil)
+	p := startApplications(t, hosts, nil)
 	adopt(t, hosts)
 	awaitSigners(t, hosts, 2)
 	testkit.Retry(t, "members refuse plain text", func(context.Context) error {
@@ -165,7 +165,7 @@ func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	hosts = hosts[1:]
 	id, _, _ := strings.Cut(lineWith(hosts[0].MustKvctl("member", "list"), ", one, "), ",")
 	hosts[0].removeMember(id)
-	p = beginPrograms(t, hosts, exported(t, files))
+	p = startApplications(t, hosts, exportedTLSConfig(t, files))
 	p.waitWrites()
 	if said := hosts[0].KvdCluster("create", "--new-authority"); !strings.Contains(said, "Restart the member now") {
 		t.Errorf("it says\n%s", said)
@@ -175,11 +175,11 @@ func TestPlaintextClusterAdoptsTheCAWhileServing(t *testing.T) {
 	hosts[1].disturbances.Add(1)
 	word := token.FindString(hosts[0].KvdCluster("create"))
 	hosts[1].KvdCluster("join", word)
-	waitOneAuthority(t, hosts[0])
+	waitOneCA(t, hosts[0])
 	p.waitWrites() // with certificates from the lost CA
 	p.files.Store(func() *tls.Config {
 		hosts[0].MustKvctl("cluster", "certificates", "--export="+files)
-		return exported(t, files)
+		return exportedTLSConfig(t, files)
 	}())
 	p.waitWrites()
 	if said := hosts[0].MustKvctl("cluster", "rotate", "--now"); !strings.Contains(said, "The old CA is no longer trusted") {
@@ -216,9 +216,9 @@ func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	lines, files := sharedCertificate(t)
-	hosts := setByHand(t, "https", lines...)
+	hosts := newManualCluster(t, "https", lines...)
 	moveLeader(hosts, hosts[2])
-	p := beginPrograms(t, hosts, files)
+	p := startApplications(t, hosts, files)
 	adopt(t, hosts)
 	p.waitWrites()
 	p.finish()

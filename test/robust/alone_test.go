@@ -86,7 +86,7 @@ func (c *cluster) addSecond(l *load) (guest int) {
 		if m != nil {
 			return nil
 		}
-		return asked(cluster.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{fresh.options.PeerURL}, IsLearner: true}))
+		return requestError(cluster.MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{fresh.options.PeerURL}, IsLearner: true}))
 	})
 	guest = len(c.members)
 	c.mu.Lock()
@@ -106,7 +106,7 @@ func (c *cluster) addSecond(l *load) (guest int) {
 			if !m.GetIsLearner() {
 				return nil
 			}
-			return asked(cluster.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: added.ID}))
+			return requestError(cluster.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: added.ID}))
 		})
 		l.waitWrites(guest)
 	}
@@ -124,7 +124,7 @@ func (c *cluster) removeSecond(l *load, guest int) {
 		if m == nil {
 			return nil
 		}
-		return asked(cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: m.ID}))
+		return requestError(cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: m.ID}))
 	})
 	const useless = 78 // to start it again: it was removed before the cluster had accepted it
 	exit, err := s.Wait(recoveryTimeout)
@@ -157,8 +157,8 @@ func (c *cluster) reconcileMember(what string, s *node, change func(context.Cont
 	return last
 }
 
-// asked returns the error of a membership request. The next member list shows whether the change was made.
-func asked[Answer any](_ Answer, err error) error {
+// requestError returns the error of a membership request. The next member list shows whether the change was made.
+func requestError[Answer any](_ Answer, err error) error {
 	if err == nil {
 		err = errors.New("not listed yet")
 	}

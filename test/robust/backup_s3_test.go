@@ -77,8 +77,8 @@ func (b *bucket) front(t *testing.T, server string) string {
 	return s.URL
 }
 
-// refusing answers every request with an error of S3's.
-func refusing(status int, code string) s3Fault {
+// respondWithError responds to every request with an S3 error.
+func respondWithError(status int, code string) s3Fault {
 	return func(answer http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 		answer.Header().Set("Content-Type", "application/xml")
 		answer.WriteHeader(status)
@@ -89,8 +89,8 @@ func refusing(status int, code string) s3Fault {
 	}
 }
 
-// delaying answers later than an impatient client would wait.
-func delaying(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
+// delayResponse responds later than a client with a short timeout would wait.
+func delayResponse(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 	select {
 	case <-time.After(700 * time.Millisecond):
 	case <-r.Context().Done():
@@ -98,8 +98,8 @@ func delaying(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 	return false
 }
 
-// losing executes a request but drops the response.
-func losing(_ http.ResponseWriter, r *http.Request, server http.Handler) bool {
+// dropResponse executes a request but drops the response.
+func dropResponse(_ http.ResponseWriter, r *http.Request, server http.Handler) bool {
 	if r.Method != http.MethodPut {
 		return false
 	}
@@ -107,14 +107,14 @@ func losing(_ http.ResponseWriter, r *http.Request, server http.Handler) bool {
 	panic(http.ErrAbortHandler)
 }
 
-// breaking is an answer whose connection breaks after some bytes.
-type breaking struct {
+// breakingWriter writes a response whose connection breaks after some bytes.
+type breakingWriter struct {
 	http.ResponseWriter
 	left   int
 	breaks *atomic.Int64
 }
 
-func (b *breaking) Write(p []byte) (int, error) {
+func (b *breakingWriter) Write(p []byte) (int, error) {
 	if b.left -= len(p); b.left < 0 {
 		b.breaks.Add(1)
 		panic(http.ErrAbortHandler)

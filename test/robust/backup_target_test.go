@@ -46,7 +46,7 @@ func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 	t.Parallel()
 	const target = "s3://backups/large"
 	s3, kvd := startS3(t), oracle.Kvd(t)
-	s3.inject(refusing(http.StatusServiceUnavailable, "SlowDown")) // until there is much for a snapshot
+	s3.inject(respondWithError(http.StatusServiceUnavailable, "SlowDown")) // until there is much for a snapshot
 	m := oracle.Start(t, kvd, oracle.Options{Env: s3.variables, Args: append([]string{"--backup=" + target}, slowElections...)})
 	newest := putNoise(t, m, 20, 1<<20)
 	var pieces, breaks atomic.Int64
@@ -54,7 +54,7 @@ func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 		if r.URL.Query().Has("partNumber") {
 			pieces.Add(1)
 		}
-		server.ServeHTTP(&breaking{ResponseWriter: answer, left: 3 << 20, breaks: &breaks}, r)
+		server.ServeHTTP(&breakingWriter{ResponseWriter: answer, left: 3 << 20, breaks: &breaks}, r)
 		return true
 	})
 	waitBackup(t, s3.variables, target, newest)

@@ -100,10 +100,10 @@ func replace(t *testing.T, c *oracle.Cluster, leader *oracle.Member) {
 }
 
 var backupFaults = []backupFault{
-	{what: "the sender is killed, and the bucket throttles", bucket: refusing(http.StatusServiceUnavailable, "SlowDown"), begin: kill, end: (*oracle.Member).Relaunch},
-	{what: "the sender is cut off, and the bucket is slow", bucket: delaying, begin: pause, end: resume},
-	{what: "the sender is replaced, and answers of the bucket are lost", bucket: losing, begin: replace},
-	{what: "the sender is killed, and the bucket is full", bucket: refusing(http.StatusInsufficientStorage, "XMinioStorageFull"), begin: kill, end: (*oracle.Member).Relaunch},
+	{what: "the sender is killed, and the bucket throttles", bucket: respondWithError(http.StatusServiceUnavailable, "SlowDown"), begin: kill, end: (*oracle.Member).Relaunch},
+	{what: "the sender is cut off, and the bucket is slow", bucket: delayResponse, begin: pause, end: resume},
+	{what: "the sender is replaced, and answers of the bucket are lost", bucket: dropResponse, begin: replace},
+	{what: "the sender is killed, and the bucket is full", bucket: respondWithError(http.StatusInsufficientStorage, "XMinioStorageFull"), begin: kill, end: (*oracle.Member).Relaunch},
 	{what: "nothing happens"},
 }
 

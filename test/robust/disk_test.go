@@ -204,10 +204,10 @@ func used(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
 
 func TestCorruptFileIsRejected(t *testing.T) {
 	t.Parallel()
-	sound, _ := filledDataDir(t)
+	intact, _ := filledDataDir(t)
 	for _, f := range faults {
 		t.Run(f.name, func(t *testing.T) {
-			o := withCopyOfData(t, sound)
+			o := withCopyOfData(t, intact)
 			names, err := filepath.Glob(filepath.Join(o.DataDir, f.file))
 			if err != nil || len(names) == 0 {
 				t.Fatalf("no %s: %v", f.file, err)
@@ -254,7 +254,7 @@ func contents(t *testing.T, dir string) map[string][]byte {
 // and continues.
 func TestTornWALTailIsRepaired(t *testing.T) {
 	t.Parallel()
-	sound, n := filledDataDir(t)
+	intact, n := filledDataDir(t)
 	for name, tear := range map[string]func(content []byte, at int) []byte{
 		"the rest is zeroes":    func(b []byte, at int) []byte { clear(b[at:]); return b },
 		"the file ends":         func(b []byte, at int) []byte { return b[:at] },
@@ -263,7 +263,7 @@ func TestTornWALTailIsRepaired(t *testing.T) {
 		"only its first sector": func(b []byte, _ int) []byte { at := large(b); clear(b[at-at%512+512:]); return b },
 	} {
 		t.Run(name, func(t *testing.T) {
-			o, spare := withCopyOfData(t, sound), withCopyOfData(t, sound).DataDir
+			o, spare := withCopyOfData(t, intact), withCopyOfData(t, intact).DataDir
 			m := oracle.Start(t, oracle.UnderTest(t), o)
 			put := &pb.PutRequest{Key: []byte("large"), Value: bytes.Repeat([]byte("large "), 5000)}
 			testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), put))(t)

@@ -60,8 +60,8 @@ func onlyAt(name string, bin oracle.Binary, limit time.Duration, holds func(cont
 	}) == nil
 }
 
-// fate describes whether a starting member becomes ready.
-func fate(m *oracle.Member) string {
+// startupOutcome describes whether a starting member becomes ready.
+func startupOutcome(m *oracle.Member) string {
 	if m.Ready(oracle.ReadyWithin) == nil {
 		return "starts"
 	}
@@ -155,7 +155,7 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 		{"the WAL directory is a mount point", "status 2", "starts", func(t *testing.T, bin oracle.Binary) string {
 			disk, _ := smallDisk(t, "200m")
 			testkit.Must(t, os.Mkdir(filepath.Join(disk, "lost+found"), 0o700))
-			return fate(oracle.Launch(t, bin, oracle.Options{Args: []string{"--wal-dir=" + disk}}))
+			return startupOutcome(oracle.Launch(t, bin, oracle.Options{Args: []string{"--wal-dir=" + disk}}))
 		}},
 		{"defragmentation without disk space", "fills the disk", "ResourceExhausted", func(t *testing.T, bin oracle.Binary) string {
 			disk, _ := smallDisk(t, "48m")
@@ -202,7 +202,7 @@ func TestCorruptionDiffersAsDocumented(t *testing.T) {
 			return fmt.Sprint("starts: ", onlyAt("kvd", bin, time.Second, func(context.Context) bool {
 				c.kill(1)
 				c.launch(1)
-				return fate(c.members[1].Member) == "starts" && strings.Contains(c.members[1].Log(), "found different hash values")
+				return startupOutcome(c.members[1].Member) == "starts" && strings.Contains(c.members[1].Log(), "found different hash values")
 			}))
 		}},
 		{"the leader is corrupt", "names the leader: false", "names the leader: true", func(t *testing.T, bin oracle.Binary) string {
@@ -300,7 +300,7 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 			c.kill(2)
 			c.members[2].options.Args = append(c.members[2].options.Args, "--force-new-cluster")
 			c.launch(2)
-			return fate(c.members[2].Member)
+			return startupOutcome(c.members[2].Member)
 		}},
 		{"a removed member starts empty", "bootstraps: true", "bootstraps: false", func(t *testing.T, bin oracle.Binary) string {
 			c := newCluster(t, clusterConfig{size: 3, server: bin, args: []string{"--strict-reconfig-check=false"}})

@@ -26,8 +26,8 @@ import (
 )
 
 const (
-	strangers = 60       // connections at a time
-	mayGrow   = 96 << 20 // bytes of memory; their headers alone are more if they are not limited
+	garbageConnections = 60       // connections at a time
+	mayGrow            = 96 << 20 // bytes of memory; their headers alone are more if they are not limited
 )
 
 // Unknown clients send endless headers, endless bodies and invalid messages to every peer port, some under a
@@ -43,7 +43,7 @@ func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	crowd := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
 	for range 4 * rounds(t) {
 		l.runFor(time.Second)
-		c.bounded(before, strangers)
+		c.bounded(before, garbageConnections)
 	}
 	l.waitWrites(0, 1, 2)
 	sent := crowd()
@@ -128,7 +128,7 @@ func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *ga
 		{"POST /leases HTTP/1.1\r\nHost: x\r\nContent-Length: 99999999\r\n\r\n", noise},
 		{"POST /members/promote/1 HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", []byte("10000\r\n" + strings.Repeat("a", 0x10000) + "\r\n")},
 	}
-	for i := range strangers {
+	for i := range garbageConnections {
 		subOp := acts[i%len(acts)]
 		for _, s := range c.members {
 			address := strings.TrimPrefix(s.options.PeerURL, "http://")
@@ -217,7 +217,7 @@ func TestClusterSurvivesAMemberThatRespondsWithGarbage(t *testing.T) {
 	})
 	for range 6 * rounds(t) {
 		l.runFor(time.Second)
-		c.bounded(before, strangers)
+		c.bounded(before, garbageConnections)
 	}
 	l.waitWrites(0, 1, 2)
 	testkit.Retry(c.t, "the garbage server is removed", func(ctx context.Context) error {

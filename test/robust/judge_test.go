@@ -438,8 +438,8 @@ func (l *load) judge(last int64) {
 // something is wrong.
 func (l *load) violations(last int64) []string {
 	l.t.Helper()
-	scribe := l.observers[0]
-	a := &account{From: scribe.from, Last: last, Begin: l.before, Changes: scribe.changes, Lapsed: map[string]time.Duration{}}
+	reference := l.observers[0]
+	a := &account{From: reference.from, Last: last, Begin: l.before, Changes: reference.changes, Lapsed: map[string]time.Duration{}}
 	for _, c := range l.clients {
 		a.Calls = append(a.Calls, c.calls...)
 	}
@@ -448,7 +448,7 @@ func (l *load) violations(last int64) []string {
 	}
 	var faults []string
 	for i, o := range l.observers {
-		faults = append(faults, o.compare(scribe, i, last)...)
+		faults = append(faults, o.compare(reference, i, last)...)
 		for at, heard := range o.heard {
 			for _, one := range o.changes[at] {
 				if was, ok := a.Lapsed[one.Key]; !ok || heard < was {
@@ -499,7 +499,7 @@ func (l *load) saveAccount(a *account) string {
 }
 
 // compare checks that an observer has received the same events as another.
-func (o *observer) compare(scribe *observer, number int, last int64) (faults []string) {
+func (o *observer) compare(reference *observer, number int, last int64) (faults []string) {
 	for _, fault := range o.faults {
 		faults = append(faults, fmt.Sprintf("observer %d: %s", number, fault))
 	}
@@ -510,8 +510,8 @@ func (o *observer) compare(scribe *observer, number int, last int64) (faults []s
 		faults = append(faults, fmt.Sprintf("observer %d: %d revisions were compacted before it was told", number, o.missed))
 	}
 	for at, changes := range o.changes {
-		if at <= last && !slices.Equal(changes, scribe.changes[at]) {
-			faults = append(faults, fmt.Sprintf("observer %d: revision %d is %v, and was %v elsewhere", number, at, changes, scribe.changes[at]))
+		if at <= last && !slices.Equal(changes, reference.changes[at]) {
+			faults = append(faults, fmt.Sprintf("observer %d: revision %d is %v, and was %v elsewhere", number, at, changes, reference.changes[at]))
 		}
 	}
 	return firstFew(faults)

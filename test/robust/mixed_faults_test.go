@@ -47,7 +47,7 @@ func TestMixedClusterWithOlderEtcdSurvivesKillsAndPartitions(t *testing.T) {
 
 func runMixedFaults(t *testing.T, old oracle.OlderEtcd, kvds int) {
 	restored := old.Line == "3.5" && kvds == 2
-	c := newClusterWithAPast(t, old, restored)
+	c := newUsedCluster(t, old, restored)
 	l := c.loadOf(6, 60*time.Millisecond)
 	for i := len(c.members) - kvds; i < len(c.members); i++ {
 		c.kill(i)
@@ -99,7 +99,7 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 	t.Parallel()
 	for _, old := range oracle.OlderEtcds() {
 		t.Run(old.Name, func(t *testing.T) {
-			c := newClusterWithAPast(t, old, false)
+			c := newUsedCluster(t, old, false)
 			c.kill(kvdMember)
 			put := func(i int) {
 				conn := c.dial(i)
@@ -135,11 +135,11 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 	}
 }
 
-// newClusterWithAPast starts three members of an older etcd in network namespaces. Two of them were
+// newUsedCluster starts three members of an older etcd in network namespaces. Two of them were
 // learners, one has changed its peer URL, the user app has changed its password, and a key has a
 // long lease. A load authenticates as app by certificate. If restored is true, the cluster began
 // with a snapshot restore.
-func newClusterWithAPast(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster {
+func newUsedCluster(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster {
 	t.Helper()
 	ca, net := testkit.NewCA(t), newNetwork(t, 3)
 	c := newCluster(t, clusterConfig{
@@ -215,7 +215,7 @@ func (c *cluster) restoreSoleMember() {
 	c.waitServing(0)
 }
 
-// checkPast checks that every member reflects the changes of newClusterWithAPast.
+// checkPast checks that every member reflects the changes of newUsedCluster.
 func (c *cluster) checkPast() {
 	c.t.Helper()
 	var want []string

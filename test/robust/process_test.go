@@ -40,7 +40,7 @@ func TestStopCompletesRequestsInFlight(t *testing.T) {
 	t.Parallel()
 	const grace, tries = 7 * time.Second, 5
 	for try := range tries {
-		took, err := stopWhileItAnswers(t)
+		took, err := stopDuringResponse(t)
 		if err == nil {
 			return
 		}
@@ -50,9 +50,9 @@ func TestStopCompletesRequestsInFlight(t *testing.T) {
 	}
 }
 
-// stopWhileItAnswers stops a member that is sending an answer, and returns when that had come or
+// stopDuringResponse stops a member that is sending a response, and returns when the response has arrived or
 // was cut off.
-func stopWhileItAnswers(t *testing.T) (took time.Duration, cutOff error) {
+func stopDuringResponse(t *testing.T) (took time.Duration, cutOff error) {
 	t.Helper()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	const n, size = 100, 50 << 10

@@ -23,9 +23,9 @@ import (
 	"kvd/test/oracle"
 )
 
-// programs runs one client for each managed host of a cluster. Each client writes and watches on its host. A
+// applications runs one client for each managed host of a cluster. Each client writes and watches on its host. A
 // request may fail only if its member was stopped meanwhile. No request is retried silently.
-type programs struct {
+type applications struct {
 	t     *testing.T
 	hosts []*managed
 	space string                     // their keys begin with it
@@ -40,8 +40,8 @@ type programs struct {
 	seen  []map[string]bool // by the watch at each host
 }
 
-// exported returns the TLS configuration for the files of "kvctl cluster certificates --export".
-func exported(t *testing.T, dir string) *tls.Config {
+// exportedTLSConfig returns the TLS configuration for the files of "kvctl cluster certificates --export".
+func exportedTLSConfig(t *testing.T, dir string) *tls.Config {
 	t.Helper()
 	pair := testkit.Value(tls.LoadX509KeyPair(filepath.Join(dir, "root.crt"), filepath.Join(dir, "root.key")))(t)
 	text := testkit.Value(os.ReadFile(filepath.Join(dir, "ca.crt")))(t)
@@ -50,10 +50,10 @@ func exported(t *testing.T, dir string) *tls.Config {
 	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
 }
 
-// beginPrograms begins to call the hosts.
-func beginPrograms(t *testing.T, hosts []*managed, files *tls.Config) *programs {
+// startApplications starts sending requests to the hosts.
+func startApplications(t *testing.T, hosts []*managed, files *tls.Config) *applications {
 	t.Helper()
-	p := &programs{t: t, hosts: hosts, space: fmt.Sprintf("program/%d/", time.Now().UnixNano()), acked: map[string]bool{}}
+	p := &applications{t: t, hosts: hosts, space: fmt.Sprintf("program/%d/", time.Now().UnixNano()), acked: map[string]bool{}}
 	p.files.Store(files)
 	p.ended, p.stop = context.WithCancel(context.Background())
 	watching, end := context.WithCancel(context.Background())
@@ -74,7 +74,7 @@ type connection struct {
 }
 
 // connect returns the connection, or another one if there are new files.
-func (p *programs) connect(host *managed, c *connection) *connection {
+func (p *applications) connect(host *managed, c *connection) *connection {
 	files := p.files.Load()
 	if c != nil && c.by == files {
 		return c
@@ -94,7 +94,7 @@ func (p *programs) connect(host *managed, c *connection) *connection {
 	return &connection{conn, files}
 }
 
-func (p *programs) write(at int) {
+func (p *applications) write(at int) {
 	host := p.hosts[at]
 	var c *connection
 	for n := 0; p.ended.Err() == nil; n++ {
@@ -118,7 +118,7 @@ func (p *programs) write(at int) {
 
 // put writes a key. Members that get no processor for seconds, as on a machine where much else runs, are
 // asked twice more: those that a certificate has cut off will not answer then either.
-func (p *programs) put(c *connection, key string) error {
+func (p *applications) put(c *connection, key string) error {
 	for tries := 1; ; tries++ {
 		ctx, cancel := context.WithTimeout(context.Background(), recoveryTimeout)
 		_, err := pb.NewKVClient(c).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte("v")})
@@ -132,7 +132,7 @@ func (p *programs) put(c *connection, key string) error {
 
 // watch watches the keys of all clients. It resumes if the member was stopped, or has closed a connection
 // whose certificate the client has replaced.
-func (p *programs) watch(ctx context.Context, at int) {
+func (p *applications) watch(ctx context.Context, at int) {
 	host, last := p.hosts[at], int64(0)
 	for ctx.Err() == nil {
 		before := host.disturbances.Load()
@@ -147,7 +147,7 @@ func (p *programs) watch(ctx context.Context, at int) {
 	}
 }
 
-func (p *programs) follow(ctx context.Context, c *connection, at int, last *int64) error {
+func (p *applications) follow(ctx context.Context, c *connection, at int, last *int64) error {
 	stream, err := pb.NewWatchClient(c).Watch(ctx)
 	if err != nil {
 		return err
@@ -174,7 +174,7 @@ func (p *programs) follow(ctx context.Context, c *connection, at int, last *int6
 }
 
 // missing returns how many acknowledged writes are not in seen.
-func (p *programs) missing(seen map[string]bool) (n int) {
+func (p *applications) missing(seen map[string]bool) (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for key := range p.acked {
@@ -186,7 +186,7 @@ func (p *programs) missing(seen map[string]bool) (n int) {
 }
 
 // finish stops the clients, and checks that each acknowledged write is on each member and in each watch.
-func (p *programs) finish() {
+func (p *applications) finish() {
 	p.t.Helper()
 	p.stop()
 	for i, host := range p.hosts {
@@ -215,7 +215,7 @@ func (p *programs) finish() {
 }
 
 // waitWrites waits until each client has completed more writes.
-func (p *programs) waitWrites() {
+func (p *applications) waitWrites() {
 	p.t.Helper()
 	count := func() int { p.mu.Lock(); defer p.mu.Unlock(); return len(p.acked) }
 	before := count()

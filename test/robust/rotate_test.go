@@ -95,9 +95,9 @@ func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 	files := filepath.Join(t.TempDir(), "root")
 	export := func() *tls.Config {
 		holder.MustKvctl("cluster", "certificates", "--export="+files)
-		return exported(t, files)
+		return exportedTLSConfig(t, files)
 	}
-	p := beginPrograms(t, hosts, export())
+	p := startApplications(t, hosts, export())
 	p.waitWrites()
 	const life = 45 * time.Second
 	first := setCertificateLife(hosts, p.files.Load(), life)
@@ -134,7 +134,7 @@ func TestNoRequestFailsDuringRenewalAndCARotation(t *testing.T) {
 	renewed := export()
 	testkit.Contains(t, holder.MustKvctl("cluster", "rotate"), "restart them:\n\n  user root at 127.0.0.1\n")
 	p.finish()
-	p = beginPrograms(t, hosts, renewed)
+	p = startApplications(t, hosts, renewed)
 	follow(" 1 1")
 	if steps < 3 {
 		t.Errorf("only %d steps were seen", steps)
@@ -152,7 +152,7 @@ func TestDoctorNamesAReplacedCertificateInUseAndCausesNoFailedRequest(t *testing
 		t.Errorf("a misspelled role: %v: %s", err, said)
 	}
 	signer.MustKvctl("client-certificate", "root", "--ttl=48h", "--dir="+dir)
-	conn := testkit.Value(tls.Dial("tcp", "127.0.0.1:"+other.ClientPort, exported(t, dir)))(t)
+	conn := testkit.Value(tls.Dial("tcp", "127.0.0.1:"+other.ClientPort, exportedTLSConfig(t, dir)))(t)
 	defer conn.Close()
 	testkit.Value(io.WriteString(conn, "GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"))(t)
 	testkit.Value(conn.Read(make([]byte, 1)))(t)

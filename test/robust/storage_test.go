@@ -46,10 +46,10 @@ func (c *cluster) setLeader(i int, yes bool) {
 
 // A disk is a file system of a member's own that can be broken.
 type disk struct {
-	dir   string
-	smash func() // from now on writes of new blocks fail
-	mend  func() // undoes the fault; no process has files open
-	says  []string
+	dir    string
+	smash  func() // from now on writes of new blocks fail
+	repair func() // undoes the fault; no process has files open
+	says   []string
 }
 
 // A member whose disk fails must exit, because it cannot know what is durable. The others continue, whichever
@@ -74,7 +74,7 @@ func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 				d.smash()
 				c.waitFailure(0, d.says)
 				l.waitWrites(1, 2)
-				d.mend()
+				d.repair()
 				c.launch(0)
 				l.waitWrites(0, 1, 2)
 				l.finish()
@@ -105,7 +105,7 @@ func fullDisk(t *testing.T) disk {
 	return disk{
 		dir:   dir,
 		smash: func() { fillDisk(t, ballast) },
-		mend: func() {
+		repair: func() {
 			testkit.Must(t, os.Remove(ballast))
 		},
 		says: []string{syscall.ENOSPC.Error()},
@@ -121,7 +121,7 @@ func failingDisk(t *testing.T) disk {
 	return disk{
 		dir:   dir,
 		smash: func() { fillDisk(t, ballast) },
-		mend: func() {
+		repair: func() {
 			testkit.Must(t, errors.Join(os.Remove(ballast), unmount(dir)))
 			if out, err := exec.Command("e2fsck", "-fy", image).CombinedOutput(); err != nil {
 				t.Logf("%v: %s", err, out) // it says 1 when it had to repair something

@@ -17,9 +17,9 @@ advertise-client-urls = "http://10.78.0.$N:2379"
 allow-insecure-listen = true
 `
 
-// adoptAuthority configures a plaintext cluster of three hosts manually, and moves it to the built-in CA, as
+// adoptBuiltInCA configures a plaintext cluster of three hosts manually, and moves it to the built-in CA, as
 // docs/guides/tls.md describes. Each command restarts the member on its host while a client writes.
-func adoptAuthority(one, two, three *host) {
+func adoptBuiltInCA(one, two, three *host) {
 	all := hostGroup{one, two, three}
 	all.step("a cluster that was set up by hand gets an authority while it serves", func() {
 		p := fixtures(one.t)

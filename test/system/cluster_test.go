@@ -124,7 +124,7 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 	for _, h := range hosts {
 		h.wipe()
 	}
-	adoptAuthority(one, two, three)
+	adoptBuiltInCA(one, two, three)
 	threeCommands(one, two, three)
 }
 

@@ -23,7 +23,7 @@ func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 			t.Errorf("no test types the commands %q", untyped)
 		}
 	})
-	for kind, losses := range map[clusterKind]func(*site){builtinCA: lossesWithAnAuthority, staticConfig: lossesByHand} {
+	for kind, losses := range map[clusterKind]func(*site){builtinCA: lossesWithBuiltInCA, staticConfig: lossesWithManualSetup} {
 		for suffix, sockets := range map[string]bool{"": false, " and sockets": true} {
 			t.Run(string(kind)+suffix, func(t *testing.T) {
 				ran++
@@ -34,7 +34,7 @@ func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	}
 }
 
-func lossesWithAnAuthority(s *site) {
+func lossesWithBuiltInCA(s *site) {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	next := joinCommand.FindString(one.run("kvd cluster create --yes"))
 	two.run(next + " --yes")
@@ -98,7 +98,7 @@ func lossesWithAnAuthority(s *site) {
 	s.hosts.step("two hosts have swapped their addresses", s.swapAddresses)
 }
 
-func lossesByHand(s *site) {
+func lossesWithManualSetup(s *site) {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
 	s.hosts.step("each host has run alone", func() {
 		for i, h := range s.hosts {

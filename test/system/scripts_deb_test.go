@@ -267,7 +267,7 @@ export DPKG_MAINTSCRIPT_PACKAGE=kvd DPKG_MAINTSCRIPT_NAME=script
 call() { /var/lib/dpkg/info/`+s.call+`; }
 cut_everywhere
 `)
-			if n := cuts(t, out); strings.Count(out, "survived") > n/2 {
+			if n := interruptions(t, out); strings.Count(out, "survived") > n/2 {
 				t.Errorf("of %d cuts most were none:\n%s", n, out)
 			}
 		})

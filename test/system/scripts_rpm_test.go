@@ -123,7 +123,7 @@ call() { sh /scriptlet `+s.times+`; }
 state() { find /etc/kvd /var/lib/kvd /var/backups/kvd -printf '%p %m %u:%g\n' 2>/dev/null | LC_ALL=C sort; getent passwd kvd; links; }
 cut_everywhere
 `)
-			if n := cuts(t, out); n > 1 && strings.Count(out, "survived") > n/2 {
+			if n := interruptions(t, out); n > 1 && strings.Count(out, "survived") > n/2 {
 				t.Errorf("of %d cuts most were none:\n%s", n, out)
 			}
 		})

@@ -204,8 +204,8 @@ cut_everywhere() {
 }
 `
 
-// cuts is how often the scripts of a step were killed.
-func cuts(t *testing.T, out string) int {
+// interruptions returns how often the scripts of a step were killed.
+func interruptions(t *testing.T, out string) int {
 	t.Helper()
 	found := regexp.MustCompile(`(?m)^cut (\d+) times$`).FindStringSubmatch(out)
 	if found == nil {

@@ -181,8 +181,8 @@ func (s *screen) mustEnd() string {
 	return text
 }
 
-// left is what one still sees of text, where lines were erased and written anew.
-func left(text string) string {
+// visibleText returns the text that remains visible after lines were erased and redrawn.
+func visibleText(text string) string {
 	var lines []string
 	for line := range strings.SplitSeq(strings.ReplaceAll(text, "\r\n", "\n"), "\n") {
 		if at := strings.LastIndex(line, eraseLine); at >= 0 {

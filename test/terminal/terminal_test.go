@@ -122,7 +122,7 @@ func TestLongCommandsShowProgress(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "saved.db")
 	s := open(t, kvctl, 80, "snapshot", "save", file, "--endpoints", m.ClientURL)
 	s.expect(eraseLine + "saving  [")
-	if text := left(s.mustEnd()); text != "Snapshot saved at "+file+"\nServer version 3.7.0\n" {
+	if text := visibleText(s.mustEnd()); text != "Snapshot saved at "+file+"\nServer version 3.7.0\n" {
 		t.Errorf("left on the screen:\n%q", text)
 	}
 	if _, err := os.Stat(file); err != nil {
@@ -132,8 +132,8 @@ func TestLongCommandsShowProgress(t *testing.T) {
 	s = open(t, kvctl, 40, "defrag", "--endpoints", m.ClientURL)
 	s.expect(eraseLine + "defragmenting http")
 	text := s.mustEnd()
-	if !regexp.MustCompile(`^Finished defragmenting etcd member\[\S+\]. took \S+\n$`).MatchString(left(text)) {
-		t.Errorf("left on the screen:\n%q", left(text))
+	if !regexp.MustCompile(`^Finished defragmenting etcd member\[\S+\]. took \S+\n$`).MatchString(visibleText(text)) {
+		t.Errorf("left on the screen:\n%q", visibleText(text))
 	}
 
 	s = open(t, kvctl, 80, "make-mirror", there.ClientURL+",http://127.0.0.1:1", "--endpoints", m.ClientURL)
@@ -142,8 +142,8 @@ func TestLongCommandsShowProgress(t *testing.T) {
 	kvctl.MustRun(t, "put", "a/later", "y", "--endpoints", m.ClientURL)
 	s.expect("1 changes")
 	s.typed(ctrlC)
-	if code, text := s.end(); code != 130 || !regexp.MustCompile(`^(\^C)?Changes were replicated up to revision 22\. To resume, use --rev=23\.\n$`).MatchString(left(text)) {
-		t.Errorf("exit code %d, left on the screen:\n%q", code, left(text))
+	if code, text := s.end(); code != 130 || !regexp.MustCompile(`^(\^C)?Changes were replicated up to revision 22\. To resume, use --rev=23\.\n$`).MatchString(visibleText(text)) {
+		t.Errorf("exit code %d, left on the screen:\n%q", code, visibleText(text))
 	}
 	if got := kvctl.MustRun(t, "get", "a/", "--prefix", "--count-only", "-w", "fields", "--endpoints", there.ClientURL); !strings.Contains(got, `"Count" : 21`) {
 		t.Errorf("the mirror has\n%s", got)
@@ -151,7 +151,7 @@ func TestLongCommandsShowProgress(t *testing.T) {
 
 	s = open(t, kvctl, 80, "top", "--time", "300ms", "--endpoints", m.ClientURL)
 	s.expect(eraseLine + "watching  [")
-	if text := left(s.mustEnd()); !strings.HasPrefix(text, "Busiest prefixes") || !strings.Contains(text, "a/      21    200 kB") {
+	if text := visibleText(s.mustEnd()); !strings.HasPrefix(text, "Busiest prefixes") || !strings.Contains(text, "a/      21    200 kB") {
 		t.Errorf("left on the screen:\n%s", text)
 	}
 }

@@ -21,16 +21,16 @@ import (
 // many of them. A connection takes 11 KiB; the rest is for garbage, which is counted and
 // depends on when it was collected last.
 const (
-	mostPerConnection = 15 << 10
-	mostConnections   = 10_000
-	mostOfAll         = 150 << 20
+	maxBytesPerConnection = 15 << 10
+	maxConnections        = 10_000
+	maxTotalBytes         = 150 << 20
 )
 
 // TestIdleConnectionsTakeLittleMemory measures a member after each connection has sent one request.
 func TestIdleConnectionsTakeLittleMemory(t *testing.T) {
 	var files syscall.Rlimit
-	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil || files.Cur < mostConnections+1000 {
-		t.Skipf("there may be %d files open, %v: not enough for %d connections", files.Cur, err, mostConnections)
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil || files.Cur < maxConnections+1000 {
+		t.Skipf("there may be %d files open, %v: not enough for %d connections", files.Cur, err, maxConnections)
 	}
 	member := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	request := rangeRequest(t)
@@ -45,15 +45,15 @@ func TestIdleConnectionsTakeLittleMemory(t *testing.T) {
 			conns = append(conns, askOnce(t, member.Address(), request))
 		}
 	}
-	connect(mostConnections / 10)
+	connect(maxConnections / 10)
 	few := settled(t, member.Pid())
-	connect(mostConnections)
+	connect(maxConnections)
 	// If there is much garbage, this lasts until the idle member gives it back.
 	testkit.Eventually(t, "the connections take little memory", func() bool {
 		many := settled(t, member.Pid())
-		each := (many - few) / (mostConnections - mostConnections/10)
-		t.Logf("%d bytes for each connection, %d MiB for %d", each, many>>20, mostConnections)
-		return each <= mostPerConnection && many <= mostOfAll
+		each := (many - few) / (maxConnections - maxConnections/10)
+		t.Logf("%d bytes for each connection, %d MiB for %d", each, many>>20, maxConnections)
+		return each <= maxBytesPerConnection && many <= maxTotalBytes
 	})
 }
 

@@ -35,7 +35,7 @@ type history struct {
 	// members is the newest membership that a member has reported, as of the index membersIndex.
 	members           []*pb.Member
 	membersIndex      uint64
-	mostVoters        int    // the largest number of voters so far
+	maxVoters         int    // the largest number of voters so far
 	reconfiguredIndex uint64 // of the latest entry that changes the membership
 	lastReconfigured  time.Duration
 	lastPromotion     time.Duration

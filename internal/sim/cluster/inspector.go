@@ -64,7 +64,7 @@ func (h *host) inspectOnce(ctx context.Context, conn *grpc.ClientConn, thoroughl
 		if list, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{}); err == nil {
 			history.members = list.Members
 			history.membersIndex = status.RaftAppliedIndex
-			history.mostVoters = max(history.mostVoters, history.voterCount())
+			history.maxVoters = max(history.maxVoters, history.voterCount())
 		}
 	}
 	if thoroughly && h.isServing() {

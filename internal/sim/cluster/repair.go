@@ -104,7 +104,7 @@ func (o *operator) assessDamage() {
 	// A host whose addition was interrupted has never voted, so no spare is meant to take its place.
 	servingVoters := filter(kept.serving(), kept.isVoter)
 	isReplaceable := func(h *host) bool { return h.role == voter && !h.isTieBreaker() && !slices.Contains(servingVoters, h) }
-	hasLostVoter := o.lacksVoter(kept) && len(servingVoters) < kept.mostVoters && slices.ContainsFunc(o.hosts, isReplaceable)
+	hasLostVoter := o.lacksVoter(kept) && len(servingVoters) < kept.maxVoters && slices.ContainsFunc(o.hosts, isReplaceable)
 	if o.isWorking(kept) && len(o.histories.all) == 1 && hasLostVoter && slices.ContainsFunc(o.hosts, isIdleSpare) {
 		o.harm(plan.RedundancyLost)
 	}

@@ -15,8 +15,8 @@ const (
 	walDir    = "/m/wal"
 )
 
-// founders are the IDs of the initial members.
-var founders = []uint64{1, 2, 3}
+// initialMembers are the IDs of the initial members.
+var initialMembers = []uint64{1, 2, 3}
 
 // directory is the state that survives a crash.
 type directory struct {

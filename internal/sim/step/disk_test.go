@@ -46,7 +46,7 @@ func (d *disk) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
 	}
 	f, err := d.Mem.Open(name, flag, perm)
 	if err == nil && d.lies {
-		f = liar{f}
+		f = nonSyncingFile{f}
 	}
 	return f, err
 }
@@ -64,6 +64,6 @@ type unallocated struct{ vfs.File }
 
 func (unallocated) Allocate(int64) error { return nil }
 
-type liar struct{ vfs.File }
+type nonSyncingFile struct{ vfs.File }
 
-func (liar) Datasync() error { return nil }
+func (nonSyncingFile) Datasync() error { return nil }

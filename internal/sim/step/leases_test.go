@@ -14,7 +14,7 @@ import (
 const (
 	leaseIDs = 5
 	stepTime = 10 * time.Millisecond // the duration of one step, for leases
-	mostTTL  = 4                     // seconds: 400 steps
+	maxTTL   = 4                     // seconds: 400 steps
 	// A new leader extends leases by this much, because the old leader may take that long to
 	// notice.
 	handover   = 25 * time.Second
@@ -41,7 +41,7 @@ func newPromises() promises {
 
 // lease makes a client grant, renew, use or revoke a lease.
 func (w *world) lease() {
-	n := w.some(works)
+	n := w.some(isRunning)
 	if n == nil {
 		return
 	}
@@ -51,7 +51,7 @@ func (w *world) lease() {
 	case 0, 1, 2:
 		w.promises.newest++
 		id = lease.ID(w.promises.newest)
-		ttl := int64(w.random.IntN(mostTTL) + 1)
+		ttl := int64(w.random.IntN(maxTTL) + 1)
 		w.promises.asked[w.request+1] = w.clock()
 		w.tracef("member %d: lease %d for %d s, request %d", n.id, id, ttl, w.request+1)
 		w.propose(n, nil, &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(id), TTL: ttl}})
@@ -64,9 +64,9 @@ func (w *world) lease() {
 	}
 }
 
-// office starts or stops tracking lease deadlines. A leader tracks them once it has applied all
+// trackLeadership starts or stops tracking lease deadlines. A leader tracks them once it has applied all
 // entries from earlier terms.
-func (n *node) office() {
+func (n *node) trackLeadership() {
 	switch {
 	case n.led == 0 && n.inOffice:
 		n.inOffice = false
@@ -82,9 +82,9 @@ func (n *node) office() {
 	}
 }
 
-// doubt is called on a leader that was paused. It makes no decisions about leases until a ReadIndex
+// suspendLeases is called on a leader that was paused. It makes no decisions about leases until a ReadIndex
 // round confirms its leadership.
-func (n *node) doubt() {
+func (n *node) suspendLeases() {
 	n.w.request++
 	n.doubts = n.w.request
 	var id [8]byte

@@ -115,7 +115,7 @@ func (n *node) resume() {
 		n.core.SnapshotSent(d.to, d.arrived)
 	}
 	n.sent = nil
-	n.doubt()
+	n.suspendLeases()
 }
 
 // crash stops the member in the middle of its current work.
@@ -271,7 +271,7 @@ func (n *node) apply() {
 		n.rows = append(n.rows, rows)
 	}
 	n.view = n.machine.View()
-	n.office()
+	n.trackLeadership()
 	for _, answer := range o.entries.GetResponses() {
 		must(n.core.Step(answer))
 	}

@@ -128,8 +128,8 @@ func (w *world) run() (fault string) {
 			fault = fmt.Sprintf("panic: %v\n%s", p, debug.Stack())
 		}
 	}()
-	for _, id := range founders {
-		w.startMember(id, founders)
+	for _, id := range initialMembers {
+		w.startMember(id, initialMembers)
 	}
 	for range runSteps {
 		w.turn()
@@ -168,7 +168,7 @@ func (w *world) some(fit func(*node) bool) *node {
 	return all[w.random.IntN(len(all))]
 }
 
-func works(n *node) bool { return n.up && !n.paused }
+func isRunning(n *node) bool { return n.up && !n.paused }
 
 func mayStart(n *node) bool { return !n.up && !n.removed }
 
@@ -186,12 +186,12 @@ func (w *world) depart() {
 		switch {
 		case len(voters) > 1:
 			n.crash()
-		case works(last) && !last.counts(id):
+		case isRunning(last) && !last.counts(id):
 			last.flush() // A real member keeps running for a second, and a store commits within a tenth of that.
 			n.crash()
 		default:
 			n.leaves = w.now + removalGrace
-			if works(n) && n.core.Leading() {
+			if isRunning(n) && n.core.Leading() {
 				n.core.Transfer(voters[0])
 				n.work()
 			}
@@ -209,19 +209,19 @@ func (w *world) turn() {
 	case p < 4800:
 		w.deliver()
 	case p < 5500:
-		if n := w.some(works); n != nil {
+		if n := w.some(isRunning); n != nil {
 			n.tick()
 		}
 	case p < 7000:
-		if n := w.some(func(n *node) bool { return works(n) && len(n.appends) > 0 }); n != nil {
+		if n := w.some(func(n *node) bool { return isRunning(n) && len(n.appends) > 0 }); n != nil {
 			n.append()
 		}
 	case p < 8500:
-		if n := w.some(func(n *node) bool { return works(n) && len(n.applies) > 0 }); n != nil {
+		if n := w.some(func(n *node) bool { return isRunning(n) && len(n.applies) > 0 }); n != nil {
 			n.apply()
 		}
 	case p < 8800:
-		if n := w.some(works); n != nil {
+		if n := w.some(isRunning); n != nil {
 			n.flush()
 		}
 	case p < 9700:
@@ -332,7 +332,7 @@ func (w *world) deliver() {
 
 func (w *world) pass(p *packet, lost bool) {
 	to := w.nodes[p.to]
-	arrives := !lost && works(to) && !w.blocked[[2]uint64{p.from, p.to}]
+	arrives := !lost && isRunning(to) && !w.blocked[[2]uint64{p.from, p.to}]
 	if arrives {
 		if w.traced {
 			w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
@@ -360,7 +360,7 @@ func (w *world) pass(p *packet, lost bool) {
 // operate performs an operator's action: a membership change, a leadership transfer or a
 // compaction.
 func (w *world) operate() {
-	n := w.some(works)
+	n := w.some(isRunning)
 	if n == nil {
 		return
 	}
@@ -416,7 +416,7 @@ func (w *world) watch(n *node) {
 	}
 	w.check(s.Commit >= n.commit, "member %d: committed %d after %d", n.id, s.Commit, n.commit)
 	n.commit = s.Commit
-	n.office()
+	n.trackLeadership()
 }
 
 // voted checks that no member votes for two candidates in a term.
