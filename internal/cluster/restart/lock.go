@@ -32,7 +32,7 @@ func (c *Coordinator) lockHolder() (holder survey.Member, held bool) {
 	v := c.Surveyor.Replica.View()
 	l, held := v.Leases.Lease(survey.RestartLockLease)
 	members := v.Members.Members()
-	if at := l.TTL - int64(lockTTL/time.Second); held && at >= 0 && at < int64(len(members)) {
+	if at := l.TTL - int64(lockTTL/time.Second); at >= 0 && at < int64(len(members)) {
 		holder.Member = members[at]
 	}
 	return holder, held

@@ -567,3 +567,20 @@ func TestARequestAppliesToOneProcess(t *testing.T) {
 		}
 	})
 }
+
+func TestLockTTLIdentifiesOnlyAListedMember(t *testing.T) {
+	const first = int64(lockTTL / time.Second)
+	for ttl, want := range map[int64]member.ID{first - 1: 0, first: 1, first + 2: 3, first + 3: 0, ExternalLockTTL(0): 0} {
+		withCluster(t, 3, func(t *testing.T, c *cluster) {
+			coordinator := c.nodes[0].current()
+			for _, n := range c.nodes { // The holder would release the lock.
+				c.with(n.stop)
+			}
+			synctest.Wait()
+			testkit.Must(t, c.commit(state.NewGrant(int64(survey.RestartLockLease), ttl)))
+			if holder, held := coordinator.lockHolder(); !held || holder.ID != want {
+				t.Errorf("TTL %d: held is %t, by member %s; want member %s", ttl, held, holder.ID, want)
+			}
+		})
+	}
+}
