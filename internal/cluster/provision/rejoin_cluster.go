@@ -1,7 +1,6 @@
 package provision
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,14 +12,12 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/apiclient/memberlist"
-	"kvd/internal/cluster/restart/rolling"
 	"kvd/internal/cluster/survey"
+	"kvd/internal/cluster/survey/remote"
 	"kvd/internal/config"
-	"kvd/internal/doctor/notice"
 	"kvd/internal/replica/peer"
 	"kvd/internal/state"
 	"kvd/internal/state/lease"
@@ -38,7 +35,7 @@ type clusterClient struct {
 // different clusters. That can happen after a restore or a split brain. A client that balanced its
 // requests across such endpoints would apply some steps of the rejoin to one cluster and the rest
 // to another.
-func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own config.Certificates) (*clusterClient, error) {
+func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own *config.Config) (*clusterClient, error) {
 	if len(endpoints) == 1 {
 		return dialCluster(ctx, c, endpoints, own)
 	}
@@ -95,16 +92,10 @@ func shareMember(a, b []member.Member) bool {
 }
 
 // dialCluster connects to the other members. TLS files that c does not name are taken from the last
-// argument, which holds the TLS settings of this member's client port.
-func dialCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own config.Certificates) (*clusterClient, error) {
+// argument, which is this member's configuration.
+func dialCluster(ctx context.Context, c apiclient.Credentials, endpoints []string, own *config.Config) (*clusterClient, error) {
 	if slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasPrefix(e, "https://") }) {
-		c.CACert = cmp.Or(c.CACert, own.TrustedCAFile)
-		// Present the member's certificate, unless its key is a systemd credential and
-		// client-cert-auth is off. A cluster that does not require a certificate accepts a client
-		// without one.
-		if c.Cert == "" && c.Key == "" && (own.ClientCertAuth || !strings.HasPrefix(own.KeyFile, apiclient.CredentialPrefix)) {
-			c.Cert, c.Key = own.CertFile, own.KeyFile
-		}
+		c = remote.Credentials(c, own, remote.OtherMembers)
 	}
 	client, err := c.Dial(ctx, endpoints)
 	if err != nil {
@@ -175,68 +166,20 @@ func (d *clusterClient) survey(ctx context.Context, isLocal func(member.Member) 
 	if err != nil {
 		return survey.Cluster{}, fmt.Errorf("get the member list: %w", err)
 	}
-	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true}
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout+apiclient.DialTimeout)
 	defer cancel()
-	raised, err := d.client.AlarmList(ctx)
+	surveyor := remote.Surveyor{Cluster: id, API: d.client, Peers: d.peers}
+	c, err := surveyor.Confirm(ctx, all)
 	if err != nil {
 		return c, fmt.Errorf("get the alarms: %w", err)
 	}
-	c.Alarms = len(raised.Alarms)
-	for _, a := range raised.Alarms {
-		if a.Alarm == pb.AlarmType_CORRUPT {
-			c.Corrupt = append(c.Corrupt, member.ID(a.MemberID))
-		}
-	}
-	// If this request fails although there is a record, the attempt to make one fails, too.
-	if record, err := d.client.TimeToLive(ctx, clientv3.LeaseID(survey.VacancyLease)); err == nil {
-		c.Record = survey.Record(record.GrantedTTL)
-	}
 	var probes sync.WaitGroup
-	for i := range c.Members {
-		m := &c.Members[i]
-		// The cluster checks the learner limit again, so a member of unknown role need not prevent an attempt.
-		m.Presence, m.Role = survey.Down, &rolling.Role{Autopilot: true, Priority: survey.DefaultPriority}
-		if !isLocal(m.Member) {
-			probes.Go(func() { d.probe(ctx, id, m) })
+	for i, m := range all {
+		c.Members[i] = remote.Absent(m)
+		if !isLocal(m) {
+			probes.Go(func() { c.Members[i] = surveyor.Find(ctx, m) })
 		}
 	}
 	probes.Wait()
 	return c, nil
-}
-
-// probe asks both of the member's ports, because this host may lack the certificate for one of them. An
-// open port alone proves nothing, since it may belong to a proxy.
-func (d *clusterClient) probe(ctx context.Context, id member.ClusterID, m *survey.Member) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var status *clientv3.StatusResponse
-	var asking sync.WaitGroup
-	asking.Go(func() {
-		for _, url := range m.ClientURLs {
-			if status == nil && survey.Accepts(ctx, url) { // The client would retry until its deadline.
-				status, _ = d.client.Status(metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true"), url) // nil on error
-			}
-		}
-	})
-	isRunning := d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
-		state, err := d.peers.RestartState(ctx, url, id)
-		isMember := err == nil && state.ID == uint64(m.ID)
-		if err == nil && state.Process == "" { // It does not tell its ID.
-			report, err := d.peers.Report(ctx, url)
-			isMember = err == nil && report.Cluster == id
-		}
-		if isMember {
-			m.Role = state.Role
-			cancel()
-		}
-		return isMember
-	})
-	asking.Wait()
-	if !isRunning && status != nil && member.ID(status.Header.GetMemberId()) == m.ID {
-		isRunning, m.Role.Spare = true, slices.Contains(status.Errors, notice.SpareStatus)
-	}
-	if isRunning {
-		m.Presence = survey.Up
-	}
 }

@@ -79,7 +79,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	if rest := slices.DeleteFunc(slices.Clone(endpoints), func(e string) bool { return slices.Contains(own, e) }); len(rest) > 0 {
 		endpoints = rest
 	}
-	others, err := dialOneCluster(ctx, o.Credentials, endpoints, c.ClientTLS)
+	others, err := dialOneCluster(ctx, o.Credentials, endpoints, c)
 	if err != nil {
 		return withAdvice(err)
 	}

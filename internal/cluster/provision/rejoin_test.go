@@ -426,7 +426,7 @@ func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
 	c := &config.Config{}
 	c.ClientTLS.TrustedCAFile, c.ClientTLS.CertFile, c.ClientTLS.KeyFile = "/ca", "credential:crt", "credential:key"
 	c.ClientTLS.ClientCertAuth = true
-	_, err := dialCluster(t.Context(), apiclient.Credentials{}, []string{"https://127.0.0.1:1"}, c.ClientTLS)
+	_, err := dialCluster(t.Context(), apiclient.Credentials{}, []string{"https://127.0.0.1:1"}, c)
 	if err == nil || !strings.Contains(err.Error(), "only the service can read credential:crt; specify a file with --cert") {
 		t.Error(err)
 	}

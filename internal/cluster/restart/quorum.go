@@ -103,14 +103,13 @@ func (c *Coordinator) exemption(s survey.Cluster, a attempt) string {
 func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt) rolling.Wait {
 	self, _ := s.Members.Find(s.Self)
 	joining := s.Members.Where(func(m survey.Member) bool { return m.Learner && !m.Started() })
-	alarms := c.Surveyor.Replica.View().Alarms
 	switch vacancy, locked := s.Vacancy(), c.waitForLock(); {
 	case !s.Confirmed:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
 	case c.IsDisputed():
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, because this member would not start again (see "kvctl doctor")`}
-	case len(alarms) > 0:
-		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", alarms[0].Type)}
+	case s.Alarms > 0:
+		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", s.FirstAlarm)}
 	case vacancy.Phase == survey.Open && !self.Learner:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: vacancy.String()}
 	// The learner may replace a voter whose removal has left no record, as that by an older command.

@@ -103,12 +103,46 @@ func (m *Member) describe(ctx context.Context, client *peer.Client, url string) 
 		responder.PeerURLs = m.PeerURLs
 		m.Member = responder
 	}
-	// kvd and etcd both serve the downgrade status with a linearizable read. Without a leader, the
-	// request would only time out.
-	if m.Standing == nil || m.Standing.HasLeader {
-		_, err := client.DowngradeEnabled(ctx, url)
-		m.HasQuorum = err == nil
+	if m.Standing == nil || m.Standing.HasLeader { // Without a leader, the request would only time out.
+		m.HasQuorum = hasQuorum(ctx, client, url)
 	}
+}
+
+// Client is the part of *peer.Client that WithQuorum uses.
+type Client interface {
+	Report(ctx context.Context, url string) (member.Report, error)
+	DowngradeEnabled(ctx context.Context, url string) (bool, error)
+}
+
+// hasQuorum reports whether the member at url completes a linearizable read. kvd and etcd both serve the
+// downgrade status with one.
+func hasQuorum(ctx context.Context, client Client, url string) bool {
+	_, err := client.DowngradeEnabled(ctx, url)
+	return err == nil
+}
+
+// WithQuorum returns the members that have quorum in the cluster, each with the peer URL at which it has
+// responded. A member that reports the caller as removed counts too, because its cluster has continued.
+// Unlike Probe, WithQuorum waits for a member that has no leader, because an election may be under way.
+func WithQuorum(ctx context.Context, client Client, cluster member.ClusterID, members Members) Members {
+	all := slices.Clone(members)
+	var probes sync.WaitGroup
+	for i := range all {
+		m := &all[i]
+		probes.Go(func() {
+			at := slices.IndexFunc(m.PeerURLs, func(url string) bool {
+				report, err := client.Report(ctx, url)
+				isInCluster := err == nil && report.Cluster == cluster
+				return errors.Is(err, peer.ErrRemoved) || isInCluster && hasQuorum(ctx, client, url)
+			})
+			m.HasQuorum = at >= 0
+			if m.HasQuorum {
+				m.PeerURLs = []string{m.PeerURLs[at]}
+			}
+		})
+	}
+	probes.Wait()
+	return all.Where(func(m Member) bool { return m.HasQuorum })
 }
 
 // Accepts reports whether a TCP connection to any of the URLs succeeds.

@@ -2,15 +2,18 @@
 // and whether they have quorum. Every command and every automatic mechanism that changes a cluster
 // decides on a survey.
 //
-// A running member takes one with a [Surveyor]. A process that is not a running member uses [Hosts].
-// ../DESIGN.md has the design.
+// A running member takes one with a [Surveyor]. Any other process uses [Hosts] or [WithQuorum] if the
+// cluster may have no quorum, and package remote otherwise. ../DESIGN.md has the design.
 package survey
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/cluster/quorum"
 	"kvd/internal/cluster/restart/rolling"
@@ -35,10 +38,22 @@ type Cluster struct {
 	Confirmed bool
 
 	Alarms      int           // the number of active alarms of all kinds
+	FirstAlarm  pb.AlarmType  // the kind of the first of them
 	Corrupt     []member.ID   // the members with a CORRUPT alarm; 0 is the whole cluster
 	RestartLock bool          // a member holds the restart lock
 	Record      Record        // of the replacement in progress; see Cluster.Vacancy
 	RecordAge   time.Duration // for how long the observer has known that record
+}
+
+// AddAlarm adds an active alarm to the survey.
+func (c *Cluster) AddAlarm(id member.ID, kind pb.AlarmType) {
+	if c.Alarms == 0 {
+		c.FirstAlarm = kind
+	}
+	c.Alarms++
+	if kind == pb.AlarmType_CORRUPT {
+		c.Corrupt = append(c.Corrupt, id)
+	}
 }
 
 // Presence says whether a member runs.
@@ -56,6 +71,7 @@ const (
 type Member struct {
 	member.Member
 	Presence Presence
+	Err      error // why it is not Up, if it was asked
 
 	// The following fields are set by a Surveyor.
 	ConnectedSince time.Time // when it connected to the observer; zero if it is not connected
@@ -67,10 +83,27 @@ type Member struct {
 	Ready     bool           // it has completed a linearizable read, can write, and is not about to stop
 
 	// The following fields are set by Probe.
-	Err       error              // why it is not Up
 	Report    member.Report      // its own cluster ID and member list
 	Standing  *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
 	HasQuorum bool               // it has completed a linearizable read
+}
+
+// SetState records the result of a request for the member's state. The member becomes Unknown if the request
+// has failed, or if another member has responded at its address.
+func (m *Member) SetState(response rolling.Member, err error) {
+	tellsID := response.Process != ""
+	if err == nil && tellsID && member.ID(response.ID) != m.ID {
+		err = fmt.Errorf("member %s responds at its address", member.ID(response.ID))
+	}
+	m.Err = err
+	if err != nil {
+		m.Presence = Unknown
+		return
+	}
+	m.Presence = Up
+	m.State = response
+	m.Ready = response.Unavailable == ""
+	m.Role, m.RoleKnown = response.Role, true
 }
 
 // Label returns the member's name, or its ID if it has not published a name.

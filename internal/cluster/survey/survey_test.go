@@ -1,11 +1,13 @@
 package survey
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -138,5 +140,40 @@ func TestAnOpenPortWithoutAResponseIsUnknown(t *testing.T) {
 	defer client.Close()
 	if m := Probe(t.Context(), client, []member.Member{{PeerURLs: []string{server.URL}}})[0]; !m.IsUnknown() || m.Err == nil {
 		t.Errorf("got %+v", m)
+	}
+}
+
+// fakeClient responds as members of cluster 7. Each URL names the member's condition.
+type fakeClient struct{}
+
+func (fakeClient) Report(_ context.Context, url string) (member.Report, error) {
+	switch url {
+	case "down":
+		return member.Report{}, syscall.ECONNREFUSED
+	case "has removed the caller":
+		return member.Report{}, peer.ErrRemoved
+	case "foreign":
+		return member.Report{Cluster: 8}, nil
+	}
+	return member.Report{Cluster: 7}, nil
+}
+
+func (fakeClient) DowngradeEnabled(_ context.Context, url string) (bool, error) {
+	if url == "leaderless" {
+		return false, context.DeadlineExceeded
+	}
+	return false, nil
+}
+
+func TestWithQuorumTriesEveryURLAndCountsARemoval(t *testing.T) {
+	lost := []string{"down", "foreign", "leaderless"}
+	all := MembersOf([]member.Member{
+		{Name: "a", PeerURLs: lost},
+		{Name: "b", PeerURLs: slices.Concat(lost, []string{"healthy"})},
+		{Name: "c", PeerURLs: []string{"has removed the caller", "down"}},
+	})
+	const want = "b at healthy and c at has removed the caller"
+	if got := WithQuorum(t.Context(), fakeClient{}, 7, all).String(); got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -101,12 +101,9 @@ func (s *Surveyor) View() Cluster {
 // readConditions sets the alarms and the restart lock.
 func (c *Cluster) readConditions(v *state.View) {
 	_, c.RestartLock = v.Leases.Lease(RestartLockLease)
-	c.Alarms = len(v.Alarms)
-	c.Corrupt = nil
+	c.Alarms, c.FirstAlarm, c.Corrupt = 0, pb.AlarmType_NONE, nil
 	for _, alarm := range v.Alarms {
-		if alarm.Type == pb.AlarmType_CORRUPT {
-			c.Corrupt = append(c.Corrupt, alarm.Member)
-		}
+		c.AddAlarm(alarm.Member, alarm.Type)
 	}
 }
 
@@ -156,15 +153,10 @@ func (s *Surveyor) AskOne(ctx context.Context, id member.ID) Member {
 }
 
 func (s *Surveyor) ask(ctx context.Context, m *Member) {
-	response, err := s.Peers.State(ctx, m.Member)
-	if err != nil || response.Process != "" && response.ID != uint64(m.ID) { // Another member may have its address.
-		m.Presence, m.Err = Unknown, err
-		return
+	m.SetState(s.Peers.State(ctx, m.Member))
+	if m.IsUp() {
+		s.remember(m.ID, knownRole{role: m.Role, isReported: true, connection: m.ConnectedSince})
 	}
-	m.State = response
-	m.Ready = response.Unavailable == ""
-	m.Role, m.RoleKnown = response.Role, true
-	s.remember(m.ID, knownRole{role: m.Role, isReported: true, connection: m.ConnectedSince})
 }
 
 // AssumeRole sets the role of a member until that member reports one.

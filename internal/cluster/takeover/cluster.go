@@ -3,13 +3,10 @@ package takeover
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/url"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -20,6 +17,7 @@ import (
 	"kvd/internal/base/prose"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/snapshotfile"
+	"kvd/internal/cluster/survey/remote"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/peer"
@@ -117,7 +115,7 @@ func (k *cluster) connect(ctx context.Context) error {
 	if at := k.position(); at >= 0 && k.members[at].Learner {
 		return errors.New(`this member is a learner, which serves no administrative requests; promote it first with "member promote"`)
 	}
-	credentials := k.defaultCredentials()
+	credentials := remote.Credentials(k.credentials, k.config, remote.LocalMember)
 	urls := slices.Concat(dialable(k.config.Listen.Client), config.URLStrings(k.config.Advertise.Client))
 	err := firstSuccess(ctx, urls, func(request context.Context, url string) error {
 		spec := &clientv3.ConfigSpec{
@@ -151,28 +149,6 @@ func (k *cluster) connect(ctx context.Context) error {
 		return fmt.Errorf("the client port requires a certificate, and the member's own lacks the clientAuth key usage; give --cert and --key (%w)", err)
 	}
 	return fmt.Errorf("this member does not serve requests on its client port; check that it has quorum and, with TLS, give --cacert, --cert and --key (%w)", err)
-}
-
-// defaultCredentials completes the administrator's credentials with the member's own files.
-func (k *cluster) defaultCredentials() apiclient.Credentials {
-	c, own := k.credentials, k.config.ClientTLS
-	if own.Auto && own.CertFile == "" {
-		c.CACert = cmp.Or(c.CACert, filepath.Join(k.config.Member.DataDir, "fixtures/client/cert.pem"))
-	}
-	// Trust the member's certificate itself, because its issuer may not be in trusted-ca-file.
-	c.CACert = cmp.Or(c.CACert, own.CertFile)
-	if c.Cert != "" || c.Key != "" || own.TrustedCAFile == "" && !own.ClientCertAuth {
-		return c
-	}
-	peers := k.config.PeerTLS
-	for _, pair := range [][2]string{{own.ClientCertFile, own.ClientKeyFile}, {own.CertFile, own.KeyFile}, {peers.ClientCertFile, peers.ClientKeyFile}, {peers.CertFile, peers.KeyFile}} {
-		loaded, err := tls.LoadX509KeyPair(pair[0], pair[1])
-		if err == nil && (len(loaded.Leaf.ExtKeyUsage) == 0 || slices.Contains(loaded.Leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth)) {
-			c.Cert, c.Key = pair[0], pair[1]
-			break
-		}
-	}
-	return c
 }
 
 // saveSnapshot saves a snapshot of the local member.

@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-
-	clientv3 "go.etcd.io/etcd/client/v3"
+	"time"
 
 	"kvd/internal/cluster/survey"
+	"kvd/internal/cluster/survey/remote"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
 )
@@ -30,29 +30,32 @@ func (k *cluster) checkHealth(ctx context.Context) error {
 	}
 	request, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if alarms, err := k.client.AlarmList(request); err != nil {
+	c, err := k.surveyor().Confirm(request, k.members)
+	if err != nil {
 		problems = append(problems, fmt.Errorf("the cluster does not commit requests: %w", err))
-	} else if len(alarms.Alarms) > 0 {
-		problems = append(problems, fmt.Errorf(`the alarm %s is active; remove its cause, and clear it with "alarm disarm"`, alarms.Alarms[0].Alarm))
 	}
-	if record, err := k.client.TimeToLive(request, clientv3.LeaseID(survey.VacancyLease)); err == nil {
-		c := survey.Cluster{Members: survey.MembersOf(k.members), Record: survey.Record(record.GrantedTTL)}
-		if v := c.Vacancy(); v.Phase == survey.Open {
-			problems = append(problems, fmt.Errorf("the cluster is waiting for %s", v))
-		}
+	if c.Alarms > 0 {
+		problems = append(problems, fmt.Errorf(`the alarm %s is active; remove its cause, and clear it with "alarm disarm"`, c.FirstAlarm))
+	}
+	if v := c.Vacancy(); v.Phase == survey.Open {
+		problems = append(problems, fmt.Errorf("the cluster is waiting for %s", v))
 	}
 	return errors.Join(problems...)
 }
 
+func (k *cluster) surveyor() remote.Surveyor {
+	return remote.Surveyor{Cluster: k.id, API: k.client, Peers: k.peers}
+}
+
 // checkServes returns an error unless a member completes a linearizable read.
 func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
-	return firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error {
-		state, err := k.peers.RestartState(ctx, url, k.id)
-		if err == nil && state.Unavailable != "" {
-			err = errors.New("it " + state.Unavailable)
-		}
-		return err
-	})
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(len(m.PeerURLs))*requestTimeout)
+	defer cancel()
+	asked := k.surveyor().Ask(ctx, m)
+	if asked.IsUp() && !asked.Ready {
+		return errors.New("it " + asked.State.Unavailable)
+	}
+	return asked.Err
 }
 
 // ownHash returns the local member's hash at its current revision.

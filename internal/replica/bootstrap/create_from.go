@@ -84,7 +84,7 @@ func CheckIDsUnused(ctx context.Context, o Options) error {
 	if err != nil {
 		return err
 	}
-	return o.survey().queryAll(ctx, o.Cluster, func(url string, r member.Report) error {
+	return o.peerQuery().queryAll(ctx, o.Cluster, func(url string, r member.Report) error {
 		if self, _ := r.Member(as.self); r.Cluster != as.cluster || !self.HasRun() {
 			return nil
 		}

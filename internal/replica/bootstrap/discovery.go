@@ -132,7 +132,7 @@ func (c candidate) discover(ctx context.Context) (*identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return as, c.o.survey().checkNeverRan(ctx, seeds, as) // a registration outlives the member's data
+	return as, c.o.peerQuery().checkNeverRan(ctx, seeds, as) // a registration outlives the member's data
 }
 
 // registration is one member's registration at the discovery service.

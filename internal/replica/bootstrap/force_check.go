@@ -1,14 +1,11 @@
 package bootstrap
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"sync"
 
-	"kvd/internal/replica/peer"
+	"kvd/internal/cluster/survey"
 	"kvd/internal/state/member"
 )
 
@@ -40,35 +37,10 @@ func (c forceCheck) checkQuorumLost(ctx context.Context, all []member.Member) er
 	c.o.Progress("asking the other members whether they have quorum")
 	ctx, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
-	found := make([]error, len(all))
-	var asking sync.WaitGroup
-	for i, other := range all {
-		if other.ID == c.self {
-			continue
-		}
-		asking.Go(func() {
-			at := slices.IndexFunc(other.PeerURLs, func(url string) bool { return c.hasQuorumAt(ctx, url) })
-			if at >= 0 {
-				found[i] = &liveClusterError{other.Name, other.PeerURLs[at]}
-			}
-		})
+	if live := survey.WithQuorum(ctx, c.o.Peers, c.cluster, survey.MembersOf(all).Without(c.self)); len(live) > 0 {
+		return &liveClusterError{live[0].Name, live[0].PeerURLs[0]}
 	}
-	asking.Wait()
-	return cmp.Or(found...)
-}
-
-// hasQuorumAt reports whether a member of this cluster runs at url and has quorum. It asks for the
-// downgrade status, because kvd and etcd both serve that with a linearizable read.
-func (c forceCheck) hasQuorumAt(ctx context.Context, url string) bool {
-	r, err := c.o.Peers.Report(ctx, url)
-	if errors.Is(err, peer.ErrRemoved) { // The cluster has continued without this member.
-		return true
-	}
-	if err != nil || r.Cluster != c.cluster {
-		return false
-	}
-	_, err = c.o.Peers.DowngradeEnabled(ctx, url)
-	return err == nil
+	return nil
 }
 
 // isCopy reports whether this process runs on a copy of the member's data: either the process has
@@ -80,7 +52,7 @@ func (c forceCheck) isCopy(ctx context.Context, self member.Member) bool {
 		return true
 	}
 	// This process does not serve its peer port yet, so any response comes from another process.
-	r, err := c.o.survey().members(ctx, self.PeerURLs, probeTimeout)
+	r, err := c.o.peerQuery().members(ctx, self.PeerURLs, probeTimeout)
 	return err == nil && r.Cluster == c.cluster
 }
 

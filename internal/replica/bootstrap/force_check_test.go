@@ -66,7 +66,7 @@ func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			o, report := oneOfThree(t)
-			peers := runningPeers{report: report, urls: o.survey().otherURLs(o.Cluster), quorum: true}
+			peers := runningPeers{report: report, urls: o.peerQuery().otherURLs(o.Cluster), quorum: true}
 			c.prepare(&o, &peers)
 			o.ForceNew, o.Peers = true, peers
 			if !c.forced {
@@ -95,7 +95,7 @@ func TestForceNewClusterRecordsMembersThatOnlyTheWALHas(t *testing.T) {
 	for _, m := range testkit.Value(o.Paths().ReadRecovery())(t).Former {
 		urls = append(urls, m.PeerURLs...)
 	}
-	want := o.survey().otherURLs(o.Cluster)
+	want := o.peerQuery().otherURLs(o.Cluster)
 	if !slices.Equal(slices.Sorted(slices.Values(urls)), slices.Sorted(slices.Values(want))) {
 		t.Errorf("the recorded URLs are %v, want %v", urls, want)
 	}
@@ -117,7 +117,7 @@ func TestForceNewClusterKeepsUncommittedEntries(t *testing.T) {
 func TestARequestToForceAppliesOnceUnlessQuorumIsBack(t *testing.T) {
 	for _, quorum := range []bool{false, true} {
 		o, report := oneOfThree(t)
-		o.Peers = runningPeers{report: report, urls: o.survey().otherURLs(o.Cluster), quorum: quorum}
+		o.Peers = runningPeers{report: report, urls: o.peerQuery().otherURLs(o.Cluster), quorum: quorum}
 		testkit.Must(t, o.Paths().RequestForce())
 		m := testkit.Value(Open(t.Context(), o))(t)
 		testkit.Must(t, m.Close())
@@ -130,7 +130,7 @@ func TestARequestToForceAppliesOnceUnlessQuorumIsBack(t *testing.T) {
 
 func TestARestoreRejectsTheIDsOfARunningCluster(t *testing.T) {
 	o, report := oneOfThree(t)
-	o.Peers = runningPeers{report: report, urls: o.survey().otherURLs(o.Cluster)}
+	o.Peers = runningPeers{report: report, urls: o.peerQuery().otherURLs(o.Cluster)}
 	testkit.Must(t, CheckIDsUnused(t.Context(), o)) // The others were restored first, and wait for this member.
 	for i := range report.Members {
 		report.Members[i].ClientURLs = []string{"http://127.0.0.1:9"}

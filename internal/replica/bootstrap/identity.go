@@ -55,7 +55,7 @@ func (c candidate) newCluster(ctx context.Context, seeds []Seed) (*identity, err
 	if err != nil {
 		return nil, err
 	}
-	return as, c.o.survey().checkNeverRan(ctx, seeds, as)
+	return as, c.o.peerQuery().checkNeverRan(ctx, seeds, as)
 }
 
 // checkInitialCluster validates the initial cluster and returns this member's identity in it.

@@ -24,12 +24,12 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err := distinct("initial cluster", seeds); err != nil {
 		return nil, err
 	}
-	if len(c.o.survey().otherURLs(seeds)) == 0 {
+	if len(c.o.peerQuery().otherURLs(seeds)) == 0 {
 		return nil, fmt.Errorf("this member's data is missing, and initial-cluster has only this member (%s), so it cannot join a cluster. "+
 			"If the member has run before, put its data back, or replace it: run 'kvd cluster join' with a token from 'kvctl cluster invite' (built-in CA), "+
 			"or 'kvd member rejoin'. For a new member, also list the other members and their peer URLs, as printed by 'kvctl member add'", pairs(own))
 	}
-	report, err := c.o.survey().members(ctx, c.o.survey().otherURLs(seeds), membersTimeout)
+	report, err := c.o.peerQuery().members(ctx, c.o.peerQuery().otherURLs(seeds), membersTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
 	}
@@ -46,7 +46,7 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if self, _ := report.Member(matched[own.Name]); self.HasRun() {
 		return nil, fmt.Errorf("%w: member %s has run before, but its data is missing; %s", ErrCluster, self.ID, lostDataRemedy)
 	}
-	if err := c.o.survey().checkVersions(ctx, seeds); err != nil {
+	if err := c.o.peerQuery().checkVersions(ctx, seeds); err != nil {
 		return nil, err
 	}
 	if err := checkLearners(members, c.o); err != nil {
@@ -98,16 +98,16 @@ var oldestCluster = member.Version{Major: 3}
 // checkVersions checks that this version can join the cluster: at least one member must report a
 // cluster version, and none may report an incompatible one. A cluster that is downgrading by one
 // minor version accepts a member of the older version. No member may run etcd 3.4 or older.
-func (s survey) checkVersions(ctx context.Context, seeds []Seed) error {
-	others := s.others(seeds)
-	s.progress("asking the members for the version of the cluster")
+func (q peerQuery) checkVersions(ctx context.Context, seeds []Seed) error {
+	others := q.others(seeds)
+	q.progress("asking the members for the version of the cluster")
 	versions := make([]peer.Versions, len(others))
 	var asking sync.WaitGroup
 	for i, seed := range others {
-		asking.Go(func() { versions[i], _ = askInTurn(ctx, s, "version", seed.PeerURLs, s.timeout, s.peers.Versions) })
+		asking.Go(func() { versions[i], _ = askInTurn(ctx, q, "version", seed.PeerURLs, q.timeout, q.peers.Versions) })
 	}
 	oldest, newest := oldestCluster, state.ClusterVersion
-	if downgrading, _ := askInTurn(ctx, s, "downgrade status", peerURLsOf(others), s.timeout, s.peers.DowngradeEnabled); downgrading {
+	if downgrading, _ := askInTurn(ctx, q, "downgrade status", peerURLsOf(others), q.timeout, q.peers.DowngradeEnabled); downgrading {
 		newest.Minor++
 		oldest = newest
 	}
@@ -129,7 +129,7 @@ func (s survey) checkVersions(ctx context.Context, seeds []Seed) error {
 		switch {
 		case text == "": // no response
 		case err != nil:
-			s.log.Warn("failed to parse cluster version of remote member",
+			q.log.Warn("failed to parse cluster version of remote member",
 				"remote-member-name", others[i].Name, "remote-member-cluster-version", text, "error", err)
 		case v.Compare(oldest) < 0 || v.Compare(newest) > 0:
 			return fmt.Errorf("%s: %s reports cluster version %s, but this member supports %s to %s", incompatible, others[i].Name, v, oldest, newest)

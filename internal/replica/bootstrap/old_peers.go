@@ -22,10 +22,10 @@ var oldestInPlace = member.Version{Major: 3, Minor: 4}
 
 // checkPeerVersion returns ErrOldPeer if the member at url is too old. It ignores a member that
 // does not respond, because the transport rejects an old member that appears later.
-func (s survey) checkPeerVersion(ctx context.Context, url string) error {
+func (q peerQuery) checkPeerVersion(ctx context.Context, url string) error {
 	ctx, cancel := context.WithTimeout(ctx, versionTimeout)
 	defer cancel()
-	versions, err := s.peers.Versions(ctx, url)
+	versions, err := q.peers.Versions(ctx, url)
 	if err != nil {
 		return nil //nolint:nilerr // see above
 	}

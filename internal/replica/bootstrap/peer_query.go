@@ -44,8 +44,8 @@ func (noPeers) Versions(context.Context, string) (peer.Versions, error) {
 
 func (noPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, errNoPeers }
 
-// survey queries the other members of the cluster that this member bootstraps or joins.
-type survey struct {
+// peerQuery queries the other members of the cluster that this member bootstraps or joins.
+type peerQuery struct {
 	peers      Peers
 	name       string   // this member's name
 	advertised []string // this member's peer URLs
@@ -55,17 +55,17 @@ type survey struct {
 	progress   func(string)
 }
 
-func (o *Options) survey() survey {
-	return survey{o.Peers, o.Name, o.Advertised, o.Token, o.RequestTimeout, o.Logger, o.Progress}
+func (o *Options) peerQuery() peerQuery {
+	return peerQuery{o.Peers, o.Name, o.Advertised, o.Token, o.RequestTimeout, o.Logger, o.Progress}
 }
 
-func (s survey) others(seeds []Seed) []Seed {
-	return slices.DeleteFunc(slices.Clone(seeds), func(seed Seed) bool { return seed.Name == s.name })
+func (q peerQuery) others(seeds []Seed) []Seed {
+	return slices.DeleteFunc(slices.Clone(seeds), func(seed Seed) bool { return seed.Name == q.name })
 }
 
 // otherURLs returns the sorted peer URLs of the other members.
-func (s survey) otherURLs(seeds []Seed) []string {
-	all := peerURLsOf(s.others(seeds))
+func (q peerQuery) otherURLs(seeds []Seed) []string {
+	all := peerURLsOf(q.others(seeds))
 	slices.Sort(all)
 	return all
 }
@@ -74,40 +74,40 @@ func (s survey) otherURLs(seeds []Seed) []string {
 // cluster, or should have been restored from a snapshot. If it bootstrapped anyway, it could vote
 // twice in a term, stay isolated, or serve an empty database. Unreachable members are ignored,
 // because that is normal in a new cluster.
-func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
-	if len(s.otherURLs(seeds)) == 0 {
+func (q peerQuery) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
+	if len(q.otherURLs(seeds)) == 0 {
 		return nil
 	}
-	s.progress("asking the other members whether this one is new")
-	return s.queryAll(ctx, seeds, func(url string, r member.Report) error {
-		if err := checkNew(url, r, as.self, s.advertised); err != nil {
+	q.progress("asking the other members whether this one is new")
+	return q.queryAll(ctx, seeds, func(url string, r member.Report) error {
+		if err := checkNew(url, r, as.self, q.advertised); err != nil {
 			return err
 		}
-		if err := s.checkNotLeftBehind(url, r, as); err != nil {
+		if err := q.checkNotLeftBehind(url, r, as); err != nil {
 			return err
 		}
 		if r.Cluster == as.cluster {
-			if err := s.checkPeerVersion(ctx, url); err != nil {
+			if err := q.checkPeerVersion(ctx, url); err != nil {
 				return err
 			}
 		}
-		return s.checkOtherCluster(url, r, as.cluster, as.self)
+		return q.checkOtherCluster(url, r, as.cluster, as.self)
 	})
 }
 
 // checkNotLeftBehind returns an error if the cluster that this member would bootstrap has continued
 // without it. Two members that were left behind could form a quorum, and would serve an empty
 // database beside the real one.
-func (s survey) checkNotLeftBehind(url string, r member.Report, as *identity) error {
+func (q peerQuery) checkNotLeftBehind(url string, r member.Report, as *identity) error {
 	_, listed := r.Member(as.self)
-	_, there := r.At(s.advertised)
+	_, there := r.At(q.advertised)
 	var found string
 	switch {
 	case listed || !slices.ContainsFunc(r.Members, member.Member.HasRun):
 		return nil
 	case r.Cluster == as.cluster:
 		found = "has removed this member"
-	case !there && r.History.Restored() && r.HasToken(s.token):
+	case !there && r.History.Restored() && r.HasToken(q.token):
 		found = "was restored without this member"
 	default:
 		return nil
@@ -132,10 +132,10 @@ func checkNew(url string, r member.Report, self member.ID, advertised []string) 
 }
 
 // members queries the URLs in turn and returns the first report that it receives.
-func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.Report, error) {
-	r, err := askInTurn(ctx, s, "members", urls, limit, func(ctx context.Context, url string) (member.Report, error) {
-		s.progress("asking " + url + " for the members")
-		return s.peers.Report(ctx, url)
+func (q peerQuery) members(ctx context.Context, urls []string, limit time.Duration) (member.Report, error) {
+	r, err := askInTurn(ctx, q, "members", urls, limit, func(ctx context.Context, url string) (member.Report, error) {
+		q.progress("asking " + url + " for the members")
+		return q.peers.Report(ctx, url)
 	})
 	if err == nil && len(r.Members) == 0 {
 		return r, errors.New("failed to get raft cluster member(s) from the given URLs")
@@ -146,7 +146,7 @@ func (s survey) members(ctx context.Context, urls []string, limit time.Duration)
 var errNoResponse = errors.New("could not retrieve cluster information from the given URLs")
 
 // askInTurn returns the first response from any of the URLs, each of which gets the given time.
-func askInTurn[T any](ctx context.Context, s survey, what string, urls []string, limit time.Duration,
+func askInTurn[T any](ctx context.Context, s peerQuery, what string, urls []string, limit time.Duration,
 	ask func(ctx context.Context, url string) (T, error),
 ) (none T, _ error) {
 	for _, u := range urls {

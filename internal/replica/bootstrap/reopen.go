@@ -212,7 +212,7 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 // connects sends its own URLs.
 func (m *Member) awaitContact(ctx context.Context, o *Options) error {
 	o.Logger.Info("the WAL has no entries yet; waiting for the cluster to contact this member", "local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
-	ask := o.survey()
+	ask := o.peerQuery()
 	report, err := ask.members(ctx, ask.otherURLs(o.Cluster), probeTimeout)
 	if err == nil && report.Cluster == m.Cluster {
 		m.Remotes = report.Members

@@ -50,13 +50,13 @@ func (e *otherClusterError) Error() string {
 // checkOtherCluster returns an error if the report shows this member in a cluster other than its
 // own. It makes an exception if the member has run there and now has a different token, which is
 // how a cluster is replaced in place.
-func (s survey) checkOtherCluster(at string, r member.Report, own member.ClusterID, self member.ID) error {
-	m, there := r.At(s.advertised)
+func (q peerQuery) checkOtherCluster(at string, r member.Report, own member.ClusterID, self member.ID) error {
+	m, there := r.At(q.advertised)
 	switch {
 	case r.Cluster == own || !there:
 		return nil
-	case m.HasRun() && !r.HasToken(s.token):
-		s.log.Warn("a member of the initial cluster is in a cluster with another initial-cluster-token, in which this host has run; "+
+	case m.HasRun() && !r.HasToken(q.token):
+		q.log.Warn("a member of the initial cluster is in a cluster with another initial-cluster-token, in which this host has run; "+
 			"bootstrapping a new cluster and waiting for the others to follow", "address", at, "its-cluster-id", r.Cluster.String(), "cluster-id", own.String())
 		return nil
 	}
@@ -66,28 +66,28 @@ func (s survey) checkOtherCluster(at string, r member.Report, own member.Cluster
 // queryAll queries all other members concurrently, for up to probeTimeout, and calls check on each
 // report. It returns the first error that blocks the start, in URL order. Members that do not
 // respond are ignored.
-func (s survey) queryAll(ctx context.Context, seeds []Seed, check func(url string, r member.Report) error) error {
-	urls := s.otherURLs(seeds)
+func (q peerQuery) queryAll(ctx context.Context, seeds []Seed, check func(url string, r member.Report) error) error {
+	urls := q.otherURLs(seeds)
 	found := make([]error, len(urls))
 	limited, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var asking sync.WaitGroup
 	for i, u := range urls {
 		asking.Go(func() {
-			if r, err := s.peers.Report(limited, u); err == nil {
+			if r, err := q.peers.Report(limited, u); err == nil {
 				found[i] = check(u, r)
 			}
 		})
 	}
 	asking.Wait()
-	return cmp.Or(s.firstBlockingFault(seeds, urls, found), ctx.Err())
+	return cmp.Or(q.firstBlockingFault(seeds, urls, found), ctx.Err())
 }
 
 // firstBlockingFault returns the first of the given errors that must block the start. Members that
 // belong to another cluster do not block the start as long as the remaining members form a quorum,
 // so one forgotten host cannot prevent bootstrapping. The start is always blocked if the other
 // cluster has added this member and is waiting for it.
-func (s survey) firstBlockingFault(seeds []Seed, urls []string, found []error) error {
+func (q peerQuery) firstBlockingFault(seeds []Seed, urls []string, found []error) error {
 	elsewhere := map[string]bool{} // keyed by URL
 	var first error
 	for i, err := range found {
@@ -110,7 +110,7 @@ func (s survey) firstBlockingFault(seeds []Seed, urls []string, found []error) e
 	if first == nil || left < quorum.Size(len(seeds)) {
 		return first
 	}
-	s.log.Warn("a member of the initial cluster is in another cluster; this cluster can reach quorum without it", "error", first)
+	q.log.Warn("a member of the initial cluster is in another cluster; this cluster can reach quorum without it", "error", first)
 	return nil
 }
 
@@ -136,8 +136,8 @@ func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (anew bool, 
 		seeds = found
 	}
 	o.Progress("asking the other members whether they are in the cluster that this member bootstrapped")
-	err = o.survey().queryAll(ctx, seeds, func(url string, r member.Report) error {
-		return o.survey().checkOtherCluster(url, r, m.Cluster, m.ID)
+	err = o.peerQuery().queryAll(ctx, seeds, func(url string, r member.Report) error {
+		return o.peerQuery().checkOtherCluster(url, r, m.Cluster, m.ID)
 	})
 	if _, other := errors.AsType[*otherClusterError](err); !other || !o.Existing {
 		return false, err

@@ -212,7 +212,7 @@ func TestFoundersThatDisagreeAreRefused(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	o.complete()
 	self := member.NewID(o.Advertised, o.Token)
-	err := o.survey().checkOtherCluster("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)
+	err := o.peerQuery().checkOtherCluster("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)
 	var runs *otherClusterError
 	if !errors.As(err, &runs) || !strings.Contains(err.Error(), "give all its members the same initial-cluster") {
 		t.Error(err)

@@ -36,7 +36,7 @@ var layers = []layer{
 	{"tools", `backup/restore/putback base/manual cluster/autorejoin config/etcdconfig < config doctor/support storage/offline ui
 		client/connector client/keyspace client/keystats client/loadtest client/mirror client/snapshotfile
 		client/subprocess client/txnsyntax`},
-	{"assembly", `backup/external daemon/record < daemon systemd/units`},
+	{"assembly", `backup/external cluster/survey/remote daemon/record < daemon systemd/units`},
 	{"provisioning", `cluster/provision cluster/takeover`},
 }
 
