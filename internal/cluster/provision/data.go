@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"kvd/internal/base/atomicfile"
@@ -199,4 +200,35 @@ func (d *dataDirectory) signForSelf(name string, hosts []string) (*pki.Certifica
 func (d *dataDirectory) createToken(addresses []string, hosts int) (pki.Token, error) {
 	token, _, err := pki.NewTokenStore(d.Files).Create(addresses, tokenValidity, hosts, time.Now())
 	return token, err
+}
+
+// setAside renames the member's directories, and the other given entries of the data directory, to
+// timestamped names, which later starts ignore.
+func (s setup) setAside(others ...string) error {
+	old, err := bootstrap.Inspect(s.data.layout)
+	if err != nil {
+		return err
+	}
+	defer old.Release()
+	date := old.AsideDate(time.Now(), s.data.path)
+	aside, err := old.SetAside(badSuffix + date)
+	if err != nil {
+		return err
+	}
+	for _, name := range others {
+		to := bootstrap.AsidePrefix + date + "-" + name
+		if err := s.data.Rename(name, to); err != nil {
+			return fmt.Errorf("in %s: %w", s.data.path, err)
+		}
+		aside = append(aside, filepath.Join(s.data.path, to))
+	}
+	if len(aside) > 0 {
+		s.Printf("Moved aside; delete these when you no longer need them:\n  %s", strings.Join(aside, "\n  "))
+	}
+	return bootstrap.ForgetRejoin(s.data.path)
+}
+
+// certificates returns the key and certificate directories that exist on this host.
+func (d *dataDirectory) certificates() []string {
+	return slices.DeleteFunc([]string{pki.TLSDirectory, pki.Directory}, func(name string) bool { return !d.has(name) })
 }

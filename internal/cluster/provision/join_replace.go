@@ -236,7 +236,7 @@ func (j *join) clearData(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := (&reset{setup: j.setup}).setAside(); err != nil || j.replacement.key == nil {
+	if err := j.setAside(j.data.certificates()...); err != nil || j.replacement.key == nil {
 		return err
 	}
 	return j.data.writeTLS(pki.KeyFile, j.replacement.key)

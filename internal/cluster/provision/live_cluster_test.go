@@ -80,7 +80,7 @@ func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
 	urls := []string{"http://127.0.0.1:" + testkit.FreePort(t)}
 	var c claim
-	c.hold(t.Context(), urls)
+	c.hold(t.Context(), testkit.Value(config.ParseURLs(urls[0]))(t))
 	defer c.release()
 	testkit.Eventually(t, "the claim's greeting", func() bool { return greetingAt(t.Context(), urls[0]) == c.greeting })
 	c.release()

@@ -36,11 +36,10 @@ type claim struct {
 
 // hold listens on the TCP addresses among urls. It skips an address that is in use, because any
 // open peer port makes a recovery on another host stop, no matter which process holds the port.
-func (c *claim) hold(ctx context.Context, urls []string) {
+func (c *claim) hold(ctx context.Context, urls []url.URL) {
 	c.greeting = claimGreeting + rand.Text() + "\n"
-	for _, text := range urls {
-		u, err := url.Parse(text)
-		if err != nil || strings.HasPrefix(u.Scheme, "unix") {
+	for _, u := range urls {
+		if strings.HasPrefix(u.Scheme, "unix") {
 			continue
 		}
 		if l, err := new(net.ListenConfig).Listen(ctx, "tcp", u.Host); err == nil {
@@ -104,11 +103,7 @@ func (r *recovery) claimPort(ctx context.Context) {
 	if err != nil { // Writing the configuration reports the error.
 		c = r.config.Config
 	}
-	var urls []string
-	for _, u := range c.Listen.Peer {
-		urls = append(urls, u.String())
-	}
-	r.claim.hold(ctx, urls)
+	r.claim.hold(ctx, c.Listen.Peer)
 }
 
 // checkUnrivaled asks the other hosts again, after claimPort and before the first change to the data.

@@ -314,7 +314,7 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 	// Clients of the old cluster, which may itself have been restored, must not see the revision
 	// decrease.
 	bump := r.source.Bump + uint64(max(r.highestRevision(ctx)-contents.Revision, 0))
-	if err := r.setMemberAside(); err != nil {
+	if err := r.setAside(); err != nil { // The certificates stay.
 		return err
 	}
 	c := r.config
@@ -349,23 +349,6 @@ func (r *restoration) writeSettings(ctx context.Context) error {
 		return r.config.write(bootstrappedComment, missing...)
 	}
 	return nil
-}
-
-// setMemberAside moves the old member's directories aside. The certificates stay.
-func (r *restoration) setMemberAside() error {
-	old, err := bootstrap.Inspect(r.data.layout)
-	if err != nil {
-		return err
-	}
-	defer old.Release()
-	aside, err := old.SetAside(badSuffix + old.AsideDate(time.Now(), r.data.path))
-	if err != nil {
-		return err
-	}
-	if len(aside) > 0 {
-		r.Printf("Moved aside; delete these when you no longer need them:\n  %s", strings.Join(aside, "\n  "))
-	}
-	return bootstrap.ForgetRejoin(r.data.path)
 }
 
 // removeOthers shuts the old cluster down on the other hosts by removing their members. A removed

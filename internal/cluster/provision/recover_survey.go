@@ -34,7 +34,7 @@ func (l localState) report() member.Report {
 
 // readLocalState inspects the local member, whether or not it is running.
 func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
-	dir := s.data.layout.Paths().Log
+	paths := s.data.layout.Paths()
 	old, err := bootstrap.Inspect(s.data.layout)
 	l.running = errors.Is(err, datadir.ErrHeld)
 	switch {
@@ -50,9 +50,9 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		l.members, l.damage = old.Members, errors.Join(old.Faults...)
 	}
 	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
-	if id, err := wal.IdentityOf(dir); err == nil {
+	if id, err := wal.IdentityOf(paths.Log); err == nil {
 		l.id, l.cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
-		l.log, err = logEnd(dir)
+		l.log, err = logEnd(paths)
 		l.damage = cmp.Or(l.damage, err)
 	}
 	return l, nil
@@ -86,9 +86,9 @@ func (s setup) ownPeerURLs() []string {
 	return config.URLStrings(current.Advertise.Peer)
 }
 
-// logEnd returns the last entry of the WAL in dir, which may be in use.
-func logEnd(dir string) (end peer.LogEnd, err error) {
-	health, err := wal.Check(dir, wal.Options{})
+// logEnd returns the last entry of a member's WAL, which may be in use.
+func logEnd(paths bootstrap.Paths) (end peer.LogEnd, err error) {
+	health, err := wal.Check(paths.Log, wal.Options{})
 	if err == nil {
 		term, _ := health.Term(health.Last)
 		return peer.LogEnd{Term: term, Index: health.Last}, nil
@@ -96,15 +96,7 @@ func logEnd(dir string) (end peer.LogEnd, err error) {
 	if !errors.Is(err, vfs.ErrLocked) {
 		return end, err
 	}
-	err = wal.Dump(dir, func(r wal.Record) error {
-		switch {
-		case r.Kind == wal.KindEntry:
-			end = peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
-		case r.Kind == wal.KindSnapshot && r.Snapshot.Index > end.Index:
-			end = peer.LogEnd{Term: r.Snapshot.Term, Index: r.Snapshot.Index}
-		}
-		return nil
-	})
+	end, err = paths.LogEnd()
 	if _, torn := errors.AsType[*wal.CorruptError](err); torn { // The member may be writing the tail.
 		err = nil
 	}

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize/english"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -17,7 +16,6 @@ import (
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
 	"kvd/internal/daemon/record"
-	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
 )
@@ -52,7 +50,7 @@ func PlanReset(ctx context.Context, o *Options, c Console) (*Plan, error) {
 }
 
 func (r *reset) confirmAndRun(ctx context.Context) error {
-	if r.content == "" && len(r.certificates())+len(r.removed) == 0 {
+	if r.content == "" && len(r.data.certificates())+len(r.removed) == 0 {
 		r.Printf("There is nothing to undo on this host.")
 		return nil
 	}
@@ -145,11 +143,6 @@ func (r *reset) planRemoval() error {
 	return nil
 }
 
-// certificates returns the key and certificate directories that exist on this host.
-func (r *reset) certificates() []string {
-	return slices.DeleteFunc([]string{pki.TLSDirectory, pki.Directory}, func(name string) bool { return !r.data.has(name) })
-}
-
 // show prints the steps of the reset.
 func (r *reset) show() {
 	if !r.options.NoStart {
@@ -159,7 +152,7 @@ func (r *reset) show() {
 	if r.content != "" {
 		r.Printf("  - move %s aside to %s", r.content, aside)
 	}
-	for _, name := range r.certificates() {
+	for _, name := range r.data.certificates() {
 		r.Printf("  - move %s aside to %s-%s", filepath.Join(r.data.path, name), aside, name)
 	}
 	for _, path := range slices.Sorted(maps.Keys(r.removed)) {
@@ -180,7 +173,7 @@ func (r *reset) run(ctx context.Context) error {
 		}
 	}
 	if r.data.Root != nil {
-		if err := r.setAside(); err != nil {
+		if err := r.setAside(r.data.certificates()...); err != nil {
 			return err
 		}
 	}
@@ -192,30 +185,4 @@ func (r *reset) run(ctx context.Context) error {
 		return err
 	}
 	return r.config.store(r.rest)
-}
-
-// setAside renames the member's data, keys and certificates to timestamped names, which later
-// starts ignore.
-func (r *reset) setAside() error {
-	old, err := bootstrap.Inspect(r.data.layout)
-	if err != nil {
-		return err
-	}
-	defer old.Release()
-	date := old.AsideDate(time.Now(), r.data.path)
-	aside, err := old.SetAside(badSuffix + date)
-	if err != nil {
-		return err
-	}
-	for _, name := range r.certificates() {
-		to := bootstrap.AsidePrefix + date + "-" + name
-		if err := r.data.Rename(name, to); err != nil {
-			return fmt.Errorf("in %s: %w", r.data.path, err)
-		}
-		aside = append(aside, filepath.Join(r.data.path, to))
-	}
-	if len(aside) > 0 {
-		r.Printf("Moved aside; delete these when you no longer need them:\n  %s", strings.Join(aside, "\n  "))
-	}
-	return bootstrap.ForgetRejoin(r.data.path)
 }

@@ -24,7 +24,6 @@ import (
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/vfs"
-	"kvd/internal/storage/wal"
 )
 
 // continueOffline advances an offline migration as far as it can: it stops etcd and prepares the
@@ -38,7 +37,7 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 		return err
 	}
 	if !r.KvdStarted {
-		r.EtcdLogEnd = logEnd(pathsOf(settings).Log)
+		r.EtcdLogEnd = logEnd(settings)
 		c.Printf("Saving a snapshot to %s.", snapshotPath)
 		if err := copyAsSnapshot(pathsOf(settings).Database, snapshotPath); err != nil {
 			return fmt.Errorf("save a snapshot: %w\netcd is stopped; run the command again, or \"kvd takeover --rollback\"", err)
@@ -85,7 +84,7 @@ func (k *cluster) findOlderEtcd(ctx context.Context, members []member.Member) (r
 		case errors.Is(err, syscall.ECONNREFUSED):
 		case err != nil:
 			silent = append(silent, m)
-		case releaseLine(v.Server).Compare(releaseLine(member.EtcdVersion)) < 0:
+		case member.ReleaseLine(v.Server).Compare(member.ReleaseLine(member.EtcdVersion)) < 0:
 			running = append(running, m)
 		}
 	}
@@ -129,17 +128,9 @@ func metaPages(database *os.File) ([]byte, error) {
 	return pages, err
 }
 
-// logEnd returns the last entry of a WAL, which may be in use. It returns the zero value if the WAL
-// cannot be read to its end.
-func logEnd(dir string) (end peer.LogEnd) {
-	err := wal.Dump(dir, func(r wal.Record) error {
-		if r.Kind == wal.KindEntry {
-			end = peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
-		} else if r.Kind == wal.KindSnapshot && r.Snapshot.Index > end.Index {
-			end = peer.LogEnd{Term: r.Snapshot.Term, Index: r.Snapshot.Index}
-		}
-		return nil
-	})
+// logEnd returns the last entry of a member's WAL, or the zero value if the WAL cannot be read to its end.
+func logEnd(c *config.Config) peer.LogEnd {
+	end, err := pathsOf(c).LogEnd()
 	if err != nil {
 		return peer.LogEnd{}
 	}
@@ -150,7 +141,7 @@ func logEnd(dir string) (end peer.LogEnd) {
 // kvd has had no quorum: it has added no entry to this member's WAL, and the other members that respond
 // neither have quorum under kvd nor have been restored from a snapshot.
 func (k *cluster) checkUnusedByKvd(ctx context.Context, r *record) error {
-	isUnchanged := !r.KvdStarted || r.EtcdLogEnd.Index > 0 && r.EtcdLogEnd == logEnd(pathsOf(k.config).Log)
+	isUnchanged := !r.KvdStarted || r.EtcdLogEnd.Index > 0 && r.EtcdLogEnd == logEnd(k.config)
 	hosts := survey.Probe(ctx, k.peers, r.Members)
 	if isUnchanged && len(hosts.Where(runsKvd).Live()) == 0 && len(k.etcdOfOtherCluster(hosts)) == 0 {
 		return nil

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/survey"
@@ -50,7 +49,7 @@ func (p *plan) noteClientChanges(authEnabled bool) {
 		p.note("Authentication is enabled, and etcd before 3.5.30 or 3.6.11 applies some unauthorized transactions that kvd rejects. " +
 			"Such a transaction makes the members' data diverge. To rule that out, upgrade etcd first or use --offline.")
 	}
-	if releaseLine(p.record.EtcdVersion) != releaseLine(member.EtcdVersion) {
+	if member.ReleaseLine(p.record.EtcdVersion) != member.ReleaseLine(member.EtcdVersion) {
 		p.note(`Clients will see etcd %s. Read "What changes for clients" in the guide "Migrating from etcd".`, member.EtcdVersion)
 	}
 }
@@ -67,9 +66,9 @@ func servesAnonymousRequests(version string) bool {
 // The first argument holds the local member's versions, and the second those of every member that
 // responds.
 func checkVersions(own peer.Versions, all []peer.Versions, offline bool) error {
-	kvdLine, local, oldest := releaseLine(member.EtcdVersion), releaseLine(own.Server), releaseLine(own.Cluster)
+	kvdLine, local, oldest := member.ReleaseLine(member.EtcdVersion), member.ReleaseLine(own.Server), member.ReleaseLine(own.Cluster)
 	for _, v := range append(all, own) {
-		if line := releaseLine(v.Server); !oldest.Known() || line.Compare(oldest) < 0 {
+		if line := member.ReleaseLine(v.Server); !oldest.Known() || line.Compare(oldest) < 0 {
 			oldest = line
 		}
 	}
@@ -85,11 +84,4 @@ func checkVersions(own peer.Versions, all []peer.Versions, offline bool) error {
 			"stop your applications, and run \"kvd takeover --offline\" on each host", oldest.Major, oldest.Minor)
 	}
 	return nil
-}
-
-// releaseLine returns the major and minor version in text, or the zero Version if text is invalid.
-func releaseLine(text string) member.Version {
-	release, _, _ := strings.Cut(text, "-")
-	v, _ := member.ParseVersion(release)
-	return v.Line()
 }

@@ -104,7 +104,7 @@ func (r *record) discard(ctx context.Context) error {
 
 // isFromEtcd34 reports whether the member ran an etcd that cannot read kvd's log entries.
 func (r *record) isFromEtcd34() bool {
-	return releaseLine(r.EtcdVersion).Compare(peer.OldestVersion) < 0
+	return member.ReleaseLine(r.EtcdVersion).Compare(peer.OldestVersion) < 0
 }
 
 // config returns kvd's configuration, with the data directory set to wherever the member's data is

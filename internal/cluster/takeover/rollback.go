@@ -99,7 +99,7 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	}
 	c.Printf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.", r.Unit, r.EtcdVersion, r.EtcdDataDir)
 	c.Printf("etcd uses its old settings. kvd's configuration is kept in %s.", lastConfigPath)
-	if len(k.members) == 1 && releaseLine(r.EtcdVersion) == releaseLine(member.EtcdVersion) {
+	if len(k.members) == 1 && member.ReleaseLine(r.EtcdVersion) == member.ReleaseLine(member.EtcdVersion) {
 		c.Printf("Leases of more than five minutes can expire early unless etcd runs with --feature-gates=LeaseCheckpoint=true.")
 	}
 	if proceed, err := c.approved(); !proceed {
@@ -128,7 +128,7 @@ func (c command) rollback(ctx context.Context, r *record) error {
 func (c command) checkRunningMember(ctx context.Context, r *record, k *cluster) error {
 	own, err := k.refresh(ctx)
 	if err == nil {
-		if err := k.checkClusterVersion(ctx, r, releaseLine(own.Cluster)); err != nil {
+		if err := k.checkClusterVersion(ctx, r, member.ReleaseLine(own.Cluster)); err != nil {
 			return err
 		}
 		err = k.connect(ctx)
@@ -164,9 +164,9 @@ func (k *cluster) checkStoppedMember(ctx context.Context, r *record) error {
 func (k *cluster) checkClusterVersion(ctx context.Context, r *record, own member.Version) error {
 	lines := []member.Version{own}
 	for _, v := range k.versions(ctx) {
-		lines = append(lines, releaseLine(v.Cluster))
+		lines = append(lines, member.ReleaseLine(v.Cluster))
 	}
-	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(releaseLine(r.EtcdVersion)) > 0 {
+	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(member.ReleaseLine(r.EtcdVersion)) > 0 {
 		return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide \"Migrating from etcd\"",
 			line.Major, line.Minor, r.EtcdVersion)
 	}

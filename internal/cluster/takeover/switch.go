@@ -92,7 +92,7 @@ func (c command) conclude(ctx context.Context, r *record, target server) error {
 	c.Printf("This member now runs %s.", target)
 	if target == kvd && !r.Offline {
 		c.Printf(`Run "kvd takeover" on each remaining host. "kvd takeover --rollback" returns this host to etcd.`)
-		if releaseLine(r.EtcdVersion).Held() {
+		if member.ReleaseLine(r.EtcdVersion).Held() {
 			c.Printf(`When you no longer need the rollback, run "kvd takeover --finish" on one host.`)
 		}
 	}
@@ -302,7 +302,7 @@ func (k *cluster) checkReady(ctx context.Context) error {
 		return fmt.Errorf("member %s is not in the member list", k.self)
 	}
 	v, err := k.versionsOf(ctx, k.members[at])
-	if err == nil && releaseLine(v.Server).Compare(peer.OldestVersion) < 0 && releaseLine(v.Cluster).Known() {
+	if err == nil && member.ReleaseLine(v.Server).Compare(peer.OldestVersion) < 0 && member.ReleaseLine(v.Cluster).Known() {
 		return nil
 	}
 	return k.checkServes(ctx, k.members[at])

@@ -96,7 +96,7 @@ func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []mem
 		return err
 	}
 	err = eachEntry(log, last, func(e *raftpb.Entry) error {
-		if c := changeIn(e); len(c.Member.PeerURLs) > 0 {
+		if c, ok := parseChange(e); ok && len(c.Member.PeerURLs) > 0 {
 			urls[c.ID] = c.Member.PeerURLs
 		}
 		return nil
@@ -132,8 +132,8 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 		if e.GetIndex() <= commit {
 			return nil
 		}
-		switch c := changeIn(e); {
-		case c.Type == raftpb.ConfChangeRemoveNode && c.ID == m.ID:
+		switch c, ok := parseChange(e); {
+		case ok && c.Type == raftpb.ConfChangeRemoveNode && c.ID == m.ID:
 			tail = append(tail, &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: e.Term, Index: e.Index})
 			return nil
 		case len(tail) > 0:
@@ -142,16 +142,6 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 		return applyConfChange(votes, removed, e)
 	})
 	return votes, tail, err
-}
-
-// changeIn returns the membership change in an entry, or the zero Change if it has no valid one.
-func changeIn(e *raftpb.Entry) member.Change {
-	var cc raftpb.ConfChange
-	if e.GetType() != raftpb.EntryConfChange || proto.Unmarshal(e.GetData(), &cc) != nil {
-		return member.Change{}
-	}
-	c, _ := member.ParseChange(&cc) // zero on error
-	return c
 }
 
 // cutOff records the other members, so that PeerView can hide them. It covers the members in the

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
 	"kvd/internal/storage/datadir"
 	"kvd/internal/storage/store"
@@ -228,4 +229,19 @@ func (r *OldMember) stays(dir string) bool {
 func (r *OldMember) isEmpty(dir string) bool {
 	parts, err := partsIn(dir)
 	return err == nil && len(parts) == 0 && (dir == r.log || r.stays(dir))
+}
+
+// LogEnd returns the last entry of the WAL, which may be in use. With an error, it returns the last entry
+// that it could read.
+func (p Paths) LogEnd() (end peer.LogEnd, err error) {
+	err = wal.Dump(p.Log, func(r wal.Record) error {
+		switch {
+		case r.Kind == wal.KindEntry:
+			end = peer.LogEnd{Term: r.Entry.GetTerm(), Index: r.Entry.GetIndex()}
+		case r.Kind == wal.KindSnapshot && r.Snapshot.Index > end.Index:
+			end = peer.LogEnd{Term: r.Snapshot.Term, Index: r.Snapshot.Index}
+		}
+		return nil
+	})
+	return end, err
 }

@@ -34,7 +34,7 @@ func (q peerQuery) checkPeerVersion(ctx context.Context, url string) error {
 
 // checkServerVersion returns ErrOldPeer if the version that the member at url reports is too old.
 func checkServerVersion(url, version string) error {
-	v := releaseLine(version)
+	v := member.ReleaseLine(version)
 	if !v.Known() || v.Compare(peer.OldestVersion) >= 0 {
 		return nil
 	}
@@ -46,20 +46,13 @@ func checkServerVersion(url, version string) error {
 		ErrOldPeer, url, version, remedy)
 }
 
-// releaseLine returns the major and minor version in text, or the zero Version if text is invalid.
-func releaseLine(text string) member.Version {
-	release, _, _ := strings.Cut(text, "-")
-	v, _ := member.ParseVersion(release)
-	return v.Line()
-}
-
 // checkUpgradeFinished returns ErrOldPeer if the cluster is being upgraded from etcd 3.4 to 3.5 and
 // a member has not responded. That member may still run etcd 3.4. It would accept kvd's entries
 // from a leader that runs etcd 3.5, so the transport cannot protect it. The argument has one
 // element for each of the other members. An empty element means that the member has not responded.
 func checkUpgradeFinished(reported []peer.Versions) error {
 	upgrading := func(v peer.Versions) bool {
-		return releaseLine(v.Server) == peer.OldestVersion && releaseLine(v.Cluster) == oldestInPlace
+		return member.ReleaseLine(v.Server) == peer.OldestVersion && member.ReleaseLine(v.Cluster) == oldestInPlace
 	}
 	if slices.ContainsFunc(reported, upgrading) && slices.Contains(reported, peer.Versions{}) {
 		return fmt.Errorf("%w: the cluster version is still 3.4, and a member that does not respond may run etcd 3.4; "+

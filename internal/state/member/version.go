@@ -65,3 +65,11 @@ func (v Version) Held() bool { return etcdversion.Held(v.String()) }
 // rows up to date. etcd up to 3.5 reads the membership from the Raft log and its snapshots, and
 // does not notice when the rows are wrong.
 func (v Version) RowsAreReliable() bool { return v.Compare(Version{Major: 3, Minor: 6}) >= 0 }
+
+// ReleaseLine returns the major and minor version in text, which may name a prerelease. It returns
+// the zero Version if text is invalid.
+func ReleaseLine(text string) Version {
+	release, _, _ := strings.Cut(text, "-")
+	v, _ := ParseVersion(release)
+	return v.Line()
+}
