@@ -43,7 +43,7 @@ esac
 func newServiceHost(t *testing.T, name string) *testHost {
 	t.Helper()
 	h := newTestHost(t, name)
-	program := testkit.Value(build())(t)
+	program := kvdProgram(t)
 	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
 	// Another process writes the script, so that no child of this process inherits the file while
 	// it is open for writing.

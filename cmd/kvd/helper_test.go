@@ -62,6 +62,14 @@ func flags(dir string, more ...string) []string {
 	}, more...)
 }
 
+// kvdProgram returns the path of kvd. The program is built without the race detector, so "make race"
+// skips the tests that run it.
+func kvdProgram(t testing.TB) string {
+	t.Helper()
+	testkit.Slow(t)
+	return testkit.Value(build())(t)
+}
+
 // process is a kvd child process.
 type process struct {
 	cmd    *exec.Cmd
@@ -73,7 +81,7 @@ type process struct {
 // that keeps it from reading the configuration of an installed service.
 func command(t testing.TB, environ []string, args ...string) *exec.Cmd {
 	t.Helper()
-	program := testkit.Value(build())(t)
+	program := kvdProgram(t)
 	cmd := exec.Command(program, args...)
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir(), "KVD_CONFIG_FILE=/dev/null"}, environ...)
 	cmd.Dir = t.TempDir()

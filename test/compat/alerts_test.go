@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"os"
@@ -103,7 +104,11 @@ var selector = regexp.MustCompile(`([a-zA-Z_:][a-zA-Z0-9_:]*)\{`)
 func TestQuorumAlertAccountsForFaultTolerance(t *testing.T) {
 	t.Parallel()
 	var cases strings.Builder
-	for members, most := range map[int]int{1: 0, 2: 0, 3: 0, 4: 0, 5: 1, 7: 2} { // that may be down without an alert
+	tolerated := map[int]int{3: 0, 5: 1} // by cluster size, how many members may be down without an alert
+	if testkit.IsNightly() {
+		maps.Copy(tolerated, map[int]int{1: 0, 2: 0, 4: 0, 7: 2})
+	}
+	for members, most := range tolerated {
 		for down := range members + 1 {
 			fmt.Fprintf(&cases, "  - name: %d of %d are down\n    interval: 1m\n    input_series:\n", down, members)
 			for i := range members {

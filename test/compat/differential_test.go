@@ -12,10 +12,7 @@ import (
 	"kvd/test/oracle"
 )
 
-const (
-	opsInAll       = 21_000 // of a run, unless KVD_COMPAT_OPS says otherwise
-	opsOfASequence = 1_000
-)
+const opsOfASequence = 1_000
 
 // variants are the flags that sequences start their servers with, in turn.
 var variants = []struct {
@@ -35,13 +32,14 @@ var variants = []struct {
 // searches for a shorter sequence that causes the first difference.
 func TestEveryAnswerMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
+	t.Parallel()
 	judge, judged := oracle.Etcd(t), oracle.UnderTest(t)
 	if text := os.Getenv("KVD_COMPAT_SEED"); text != "" {
 		seed := testkit.Value(strconv.ParseUint(text, 10, 64))(t)
 		runSequence(t, judge, judged, seed, min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		return
 	}
-	total := testkit.Number(t, "KVD_COMPAT_OPS", opsInAll)
+	total := testkit.Number(t, "KVD_COMPAT_OPS", testkit.Repetitions(6, 21)*opsOfASequence)
 	first := testkit.FirstSeed()
 	for i := 0; total > 0; i++ {
 		seed, n := first+uint64(i), min(total, opsOfASequence)

@@ -131,6 +131,7 @@ func readOnlyPath(t *testing.T, p *oracle.Member, path string) {
 // TestEveryAnswerThroughAProxyMatchesEtcd sends a generated sequence to a proxy in front of etcd and to one
 // in front of kvd.
 func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
+	t.Parallel()
 	first := testkit.FirstSeed()
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("before "+bin.Name, func(t *testing.T) {
@@ -144,6 +145,7 @@ func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 
 // TestProxyServesKvdAndEtcdClusters uses every feature of etcd's client while a serving member is killed.
 func TestProxyServesKvdAndEtcdClusters(t *testing.T) {
+	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("of "+bin.Name, func(t *testing.T) {
 			t.Parallel()

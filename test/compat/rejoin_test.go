@@ -108,6 +108,7 @@ func waitForVoters(t *testing.T, c *clientv3.Client) {
 }
 
 func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
+	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)
@@ -118,6 +119,7 @@ func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
 }
 
 func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
+	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		old := filepath.Join(t.TempDir(), "old")
@@ -147,6 +149,7 @@ func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
 }
 
 func TestCorruptMemberStopsTheClusterUntilItRejoins(t *testing.T) {
+	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)

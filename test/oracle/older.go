@@ -2,6 +2,8 @@ package oracle
 
 import (
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // An OlderEtcd is a release of etcd 3.5 or 3.6 that can run in one cluster with kvd.
@@ -11,10 +13,14 @@ type OlderEtcd struct {
 	Binary func(testing.TB) Binary
 }
 
-// OlderEtcds returns the releases with which mixed clusters are tested.
+// OlderEtcds returns the releases with which mixed clusters are tested. Outside the nightly run, the
+// first one skips the test that asks for its binary.
 func OlderEtcds() []OlderEtcd {
 	return []OlderEtcd{
-		{"3.5.16", "3.5", func(t testing.TB) Binary { return DebianEtcd(t, "3.5") }},
+		{"3.5.16", "3.5", func(t testing.TB) Binary {
+			testkit.Nightly(t)
+			return DebianEtcd(t, "3.5")
+		}},
 		{"3.5-latest", "3.5", Etcd35Latest},
 		{"3.6-latest", "3.6", Etcd36},
 	}

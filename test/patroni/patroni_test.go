@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -33,6 +34,7 @@ func TestPatroniFailsOver(t *testing.T) {
 		},
 	} {
 		t.Run(how, func(t *testing.T) {
+			testkit.NightlyIf(t, how == "through a proxy")
 			t.Parallel()
 			where, members := store(t)
 			const ttl = 11 // Patroni accepts less, but on a busy machine a leader would then lose its lock.

@@ -83,6 +83,7 @@ func putNoise(t *testing.T, m *oracle.Member, values, size int) (newest int64) {
 // TestBackupCatchesUpAfterItsDiskWasFull writes more than the target has space for, which must not block any
 // write.
 func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
+	t.Parallel()
 	dir, grow := smallDisk(t, "1m")
 	target := "file://" + dir
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--backup=" + target}, slowElections...)})

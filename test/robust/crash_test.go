@@ -37,6 +37,7 @@ var quick = []string{"--heartbeat-interval=20", "--election-timeout=200"}
 // write must be present, no other write may be partly present, and a resumed watch must see every revision
 // once. At the end, etcd must read the same data from the directory.
 func TestKillLosesNothingAcknowledged(t *testing.T) {
+	t.Parallel()
 	rounds := testkit.Number(t, "KVD_CRASH_ROUNDS", roundsInAll)
 	seed := uint64(testkit.Number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
 	for i := range lanes {

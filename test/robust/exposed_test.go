@@ -19,6 +19,7 @@ import (
 
 // The member listens on all addresses of its own network namespace. The test connects through a Unix socket.
 func TestAuthenticationRejectsExposedPlaintextPorts(t *testing.T) {
+	t.Parallel()
 	n := newNetwork(t, 1)
 	socket := filepath.Join(t.TempDir(), "s")
 	const plain, loopback = "http://0.0.0.0:2379", "http://127.0.0.1:2379"

@@ -14,7 +14,7 @@ import (
 )
 
 // matrixSample selects the cells that run by default.
-const matrixSample = `^kvd/(wal-150ms/.*|(wal-1600ms|wal-hung|mtu)/leader|restart/isolated|pair/killed-follower.brief-mtu)$`
+const matrixSample = `^kvd/((wal-150ms|wal-hung|mtu)/leader|restart/isolated|pair/killed-follower.brief-mtu)$`
 
 const (
 	// stallLimit is how long the test may go without CPU before its results are in doubt. The

@@ -81,6 +81,7 @@ func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 
 // A leader that is not heard, or does not hear, gives way to another.
 func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
+	t.Parallel()
 	for name, turn := range map[string]func(leader, other int) [2]int{
 		"its words are lost": func(leader, other int) [2]int { return [2]int{leader, other} },
 		"it hears nothing":   func(leader, other int) [2]int { return [2]int{other, leader} },

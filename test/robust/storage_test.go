@@ -55,12 +55,14 @@ type disk struct {
 // A member whose disk fails must exit, because it cannot know what is durable. The others continue, whichever
 // member was the leader, and the member returns when its disk does.
 func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
+	t.Parallel()
 	for name, make := range map[string]func(t *testing.T) disk{
 		"it is full":    fullDisk,
 		"a fsync fails": failingDisk,
 	} {
 		for _, leads := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, leader %t", name, leads), func(t *testing.T) {
+				testkit.NightlyIf(t, leads == (name == "it is full"))
 				t.Parallel()
 				d := make(t)
 				c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {

@@ -170,6 +170,7 @@ func TestVersionChangesDuringAMemberRejoin(t *testing.T) {
 		{thisVersion, previousRelease, thisVersion},
 	} {
 		t.Run(fmt.Sprintf("%s to %s with the command of %s", test.from, test.to, test.command), func(t *testing.T) {
+			testkit.NightlyIf(t, test.from == oldestRelease || test.command != thisVersion)
 			t.Parallel()
 			u := startUpgrade(t, test.from)
 			first, second, host := u.Members[0], u.Members[1], u.Members[2]
@@ -205,6 +206,7 @@ func TestVersionChangesBetweenTheStepsOfAnAutoRejoin(t *testing.T) {
 		"downgrade after the addition": {oldHelpers, oldHost, oldHost, allOld},
 	} {
 		t.Run(name, func(t *testing.T) {
+			testkit.NightlyIf(t, strings.HasSuffix(name, "after the addition"))
 			t.Parallel()
 			u := startUpgrade(t, test.intent.helpers, "--auto-rejoin")
 			helpers, host := u.Members[:2], u.Members[2]
@@ -258,6 +260,7 @@ func TestAutopilotFinishesTheReplacementOfAnotherVersion(t *testing.T) {
 	t.Parallel()
 	for from, to := range map[string]string{previousRelease: thisVersion, thisVersion: previousRelease} {
 		t.Run(from+" to "+to, func(t *testing.T) {
+			testkit.NightlyIf(t, from == thisVersion)
 			t.Parallel()
 			u := startUpgrade(t, from, "--autopilot", "--dead-after="+shortDeadAfter)
 			first, second := u.Members[0], u.Members[1]

@@ -30,8 +30,9 @@ func TestNoAdministratorMakesAHostServeTheWrongData(t *testing.T) {
 	if os.Getenv("KVD_TEST_SEED") != "" || os.Getenv("KVD_TEST_EXPLORE") != "" {
 		seeds = []uint64{testkit.Seed(t)}
 	}
-	for _, seed := range seeds {
+	for i, seed := range seeds {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			testkit.NightlyIf(t, i > 0)
 			t.Parallel()
 			initial, plan := newPlan(seed)
 			t.Logf("KVD_TEST_SEED=%d: %s", seed, describePlan(initial, plan))

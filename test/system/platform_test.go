@@ -5,7 +5,7 @@ import "testing"
 // TestTheServiceOnEachDebian covers images, hardened and minimal hosts, and the check before a restart.
 func TestTheServiceOnEachDebian(t *testing.T) {
 	t.Parallel()
-	onEachDebian(t, "platform", func(h *host) {
+	onEachDebian(t, "platform", debian13, func(h *host) {
 		h.install()
 		h.step("the first boot of an image starts and enables nothing", h.checkFirstBoot)
 		h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; systemctl start kvd; kvctl put greeting hello")

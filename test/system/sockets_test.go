@@ -3,13 +3,16 @@ package system
 import (
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
-// onEachDebian runs a test on a host of every release.
-func onEachDebian(t *testing.T, name string, test func(h *host)) {
+// onEachDebian runs a test on a host of the usual release, and in the nightly run on each release.
+func onEachDebian(t *testing.T, name string, usual debian, test func(h *host)) {
 	t.Helper()
 	for _, d := range debians {
 		t.Run(d.name, func(t *testing.T) {
+			testkit.NightlyIf(t, d.name != usual.name)
 			t.Parallel()
 			h := d.newHost(t, name+d.systemd)
 			h.expect("systemctl --version", "systemd "+d.systemd)
@@ -26,7 +29,7 @@ const addAddresses = `ip link add d0 type veth peer name d1 && ip link set d0 up
 // on and across restarts, and it follows the configuration.
 func TestSocketActivation(t *testing.T) {
 	t.Parallel()
-	onEachDebian(t, "sockets", func(h *host) {
+	onEachDebian(t, "sockets", debian11, func(h *host) {
 		h.install()
 		h.run(configure + "; cp -p /etc/kvd/kvd.toml base.toml; " + addAddresses)
 		h.run("systemctl enable --now kvd.socket kvd-peer.socket")

@@ -126,6 +126,7 @@ func (l *load) waitForWrite(t *testing.T) int {
 
 // expectNoPause runs do and fails the test if more than maxPause passes between two acknowledgements.
 // The measurement extends to the first write after do, so it includes a pause that outlasts do.
+// A test that calls it must not be parallel.
 func (l *load) expectNoPause(t *testing.T, what string, do func()) {
 	t.Helper()
 	first := l.waitForWrite(t)

@@ -45,6 +45,7 @@ func endOfMigration(t *testing.T) (all []string) {
 // TestTakeoverNeverServesOtherData takes a single member of etcd 3.5 from the first check to the end of the
 // migration, with an administrator's mistake at each stage.
 func TestTakeoverNeverServesOtherData(t *testing.T) {
+	t.Parallel()
 	needHosts(t)
 	h := debian12.newHostIn(t, "single", "", "--bind-ro="+oracle.Etcd35Latest(t).Path+":/etcd")
 	const kvctl = "kvctl --endpoints=127.0.0.1:443 --dial-timeout=60s --command-timeout=60s "

@@ -159,6 +159,7 @@ func TestTakeoverOfDebianPackage(t *testing.T) {
 // TestTakeoverOfALinkedDataDirectory moves a single member whose data is on another file system, behind
 // a link that a purge of etcd's package deletes.
 func TestTakeoverOfALinkedDataDirectory(t *testing.T) {
+	t.Parallel()
 	h := debian13.newHostIn(t, "linked", "", debian13.etcdPackages(t), "--bind="+t.TempDir()+":/data")
 	const etcdctl = "etcdctl --dial-timeout=60s --command-timeout=60s "
 	h.write("/etc/systemd/system/etcd.service.d/filter.conf", "[Service]\nIPAddressDeny=any\nIPAddressAllow=localhost\n")
@@ -191,6 +192,7 @@ func TestTakeoverOfALinkedDataDirectory(t *testing.T) {
 // TestTakeoverOfAWrapperNeverLeavesEtcdOnOtherData changes etcd's data directory after the takeover, first
 // in the wrapper script and then in a file that the script reads.
 func TestTakeoverOfAWrapperNeverLeavesEtcdOnOtherData(t *testing.T) {
+	t.Parallel()
 	h := debian13.newHostIn(t, "wrapped", "", debian13.etcdPackages(t))
 	const etcdctl = "etcdctl --dial-timeout=60s --command-timeout=60s "
 	h.run("apt-get install -y /etcd/*.deb " + fixtures(t).deb)
@@ -215,6 +217,7 @@ func TestTakeoverOfAWrapperNeverLeavesEtcdOnOtherData(t *testing.T) {
 // TestTakeoverOfAnIdleClusterSurvivesAReinstallation moves a cluster that was compacted at its current
 // revision, and rolls one host back after etcd's package was purged and installed again.
 func TestTakeoverOfAnIdleClusterSurvivesAReinstallation(t *testing.T) {
+	t.Parallel()
 	c := newPackagedCluster(t, debian13, "3.5.")
 	one := c.hostGroup[0]
 	const etcdctl = "etcdctl --dial-timeout=60s --command-timeout=60s "
@@ -326,6 +329,7 @@ mkdir -m 0700 /var/lib/etcd`)
 
 // TestTakeoverOfKubesprayUnit moves etcd 3.6 with mutual TLS to kvd and back, with failures on the way.
 func TestTakeoverOfKubesprayUnit(t *testing.T) {
+	testkit.Nightly(t)
 	c := newKubesprayCluster(t)
 	all := c.hostGroup
 	one, two, three := all[0], all[1], all[2]
@@ -461,6 +465,7 @@ func (h *host) keepsPatroniLeader(do func()) {
 // and back while Patroni runs on the first host. Like autobase, it uses the upstream build of etcd.
 // Debian's build encodes errors in a way that Patroni 4.0 does not recognize.
 func TestTakeoverOfShellUnitKeepsPatroniLeader(t *testing.T) {
+	testkit.Nightly(t)
 	patroni := debian13.download(t, "patroni", "python3-etcd", "postgresql-17")
 	c := newEtcdCluster(t, debian13, "--bind-ro="+oracle.Etcd35Latest(t).Path+":/etcd", "--bind-ro="+patroni+":/patroni")
 	all := c.hostGroup
@@ -492,6 +497,7 @@ chown -R etcd: /etc/etcd`)
 
 // TestTakeoverOfEtcd34IsOffline moves Debian 12's etcd 3.4, with authentication, to kvd.
 func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
+	t.Parallel()
 	c := newPackagedCluster(t, debian12, "3.4.")
 	all := c.hostGroup
 	one := all[0]
