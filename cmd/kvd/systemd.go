@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/systemd"
 	"kvd/internal/systemd/units"
 )
 
@@ -63,7 +63,11 @@ func runSystemd(args []string, out, errs io.Writer) int {
 			return 0
 		}
 	case command == "check-reload":
-		err = checkReload(os.Getenv("MAINPID"), out)
+		if err = units.CheckReload(os.Getenv("MAINPID")); errors.Is(err, units.ErrUnknownProcess) {
+			fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; "+
+				"see the member's log")
+			return 0
+		}
 	default:
 		var reopened []string
 		if reopened, err = service.SyncSockets(ctx); err == nil && reopened != nil {
@@ -99,49 +103,9 @@ func generateUnits(dir string) error {
 	}
 	err = units.Generate(dir, binary)
 	if err != nil {
-		logToKernel(err.Error())
+		systemd.LogToKernel(generatorName, err.Error())
 	}
 	return err
-}
-
-// logToKernel writes errors to the kernel's log, which is a generator's only way into the journal.
-func logToKernel(text string) {
-	kmsg, err := os.OpenFile("/dev/kmsg", os.O_WRONLY|os.O_APPEND, 0)
-	if err != nil {
-		return // A container has no such device.
-	}
-	defer kmsg.Close()
-	const daemonError = 3<<3 | 3 // the syslog facility and level
-	for line := range strings.SplitSeq(text, "\n") {
-		fmt.Fprintf(kmsg, "<%d>%s[%d]: %s\n", daemonError, generatorName, os.Getpid(), line)
-	}
-}
-
-// checkReload loads the configuration as the daemon with the given process ID does after SIGHUP. It
-// takes the flags and variables from that process, because a drop-in may have changed ExecStart=, and
-// because systemd may pass no credentials to a reload command.
-func checkReload(pid string, out io.Writer) error {
-	read := func(name string) ([]string, error) {
-		data, err := os.ReadFile(filepath.Join("/proc", pid, name))
-		return strings.Split(strings.TrimSuffix(string(data), "\x00"), "\x00"), err
-	}
-	args, argsErr := read("cmdline")
-	environ, environErr := read("environ")
-	err := errors.Join(argsErr, environErr)
-	switch name := filepath.Base(args[0]); {
-	case err == nil && name == "kvd":
-		_, err = config.Load(args[1:], environ, os.ReadFile)
-	case err == nil && name == "etcd":
-		_, err = config.LoadAsEtcd(args[1:], environ, os.ReadFile)
-	default:
-		fmt.Fprintln(out, "the result of the reload is unknown, because the main process is hidden or is not kvd; "+
-			"see the member's log")
-		return nil
-	}
-	if err != nil {
-		return fmt.Errorf("the configuration is invalid, so the previous one stays in effect:\n%w", err)
-	}
-	return nil
 }
 
 // checkAsService runs "kvd config check" in a process that systemd has started with the service's

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -313,4 +314,18 @@ func UnderJournal() bool {
 		return false
 	}
 	return stat.Dev == device && stat.Ino == inode
+}
+
+// LogToKernel writes each line of an error message to the kernel's log, which is a generator's only
+// way into the journal.
+func LogToKernel(identifier, text string) {
+	kmsg, err := os.OpenFile("/dev/kmsg", os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return // A container has no such device.
+	}
+	defer kmsg.Close()
+	const daemonError = 3<<3 | 3 // the syslog facility and level
+	for line := range strings.SplitSeq(text, "\n") {
+		fmt.Fprintf(kmsg, "<%d>%s[%d]: %s\n", daemonError, identifier, os.Getpid(), line)
+	}
 }

@@ -1,8 +1,10 @@
 package units
 
 import (
+	"errors"
 	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -313,4 +315,42 @@ func TestADropInOverridesTheServiceUser(t *testing.T) {
 	expect("kvd")
 	files[adminDir+"/kvd.service.d/takeover.conf"] = "[Service]\nUser=etcd\n"
 	expect("etcd")
+}
+
+// startNamed starts an idle process with the given name and environment, and returns its process ID.
+func startNamed(t *testing.T, name string, environ ...string) string {
+	t.Helper()
+	cmd := &exec.Cmd{Path: "/bin/sh", Args: []string{name}, Env: environ}
+	stdin := testkit.Value(cmd.StdinPipe())(t)
+	stdout := testkit.Value(cmd.StdoutPipe())(t)
+	testkit.Must(t, cmd.Start())
+	t.Cleanup(func() {
+		stdin.Close()
+		cmd.Wait()
+	})
+	// Once the shell responds, /proc shows its arguments.
+	testkit.Value(stdin.Write([]byte("echo\n")))(t)
+	testkit.Value(stdout.Read(make([]byte, 1)))(t)
+	return strconv.Itoa(cmd.Process.Pid)
+}
+
+func TestCheckReloadUsesNameAndEnvironmentOfTheProcess(t *testing.T) {
+	dir := t.TempDir()
+	file := filepath.Join(dir, "kvd.toml")
+	testkit.Must(t, os.WriteFile(file, nil, 0o600))
+	dataDir := "KVD_DATA_DIR=" + filepath.Join(dir, "data")
+	pid := startNamed(t, "kvd", "KVD_CONFIG_FILE="+file, dataDir, "ETCD_MAX_WALS=many")
+	testkit.Must(t, CheckReload(pid))
+
+	testkit.Must(t, os.WriteFile(file, []byte(`max-wals = "many"`), 0o600))
+	for _, pid := range []string{pid, startNamed(t, "etcd", dataDir, "ETCD_MAX_WALS=many")} {
+		if err := CheckReload(pid); err == nil || !strings.Contains(err.Error(), "max-wals") {
+			t.Errorf("got %v, want an error for max-wals", err)
+		}
+	}
+	for _, pid := range []string{startNamed(t, "wrapper"), "0"} {
+		if err := CheckReload(pid); !errors.Is(err, ErrUnknownProcess) {
+			t.Errorf("got %v, want %v", err, ErrUnknownProcess)
+		}
+	}
 }
