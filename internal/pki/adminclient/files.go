@@ -17,6 +17,7 @@ import (
 	"strings"
 
 	"kvd/internal/base/atomicfile"
+	"kvd/internal/storage/vfs"
 )
 
 // A FileError is an error in reading or writing a local file, as opposed to an error from the member.
@@ -49,10 +50,7 @@ func MakeOutputDir(dir string) (OutputDir, error) {
 	return OutputDir(path), fileError(err)
 }
 
-func (d OutputDir) has(name string) bool {
-	_, err := os.Stat(d.Path(name))
-	return err == nil
-}
+func (d OutputDir) has(name string) bool { return vfs.Exists(d.Path(name)) }
 
 // write atomically writes a file. Only its owner can read a new file.
 func (d OutputDir) write(name string, text []byte) error {

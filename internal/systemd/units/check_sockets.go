@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"kvd/internal/config"
+	"kvd/internal/storage/vfs"
 )
 
 // CheckSockets returns an error for each socket in use that a member with the configuration c would
@@ -93,7 +94,7 @@ func CheckInherited(ctx context.Context) error {
 		return request(ctx, requestRestrictions)
 	}
 	// A cgroup namespace hides the name of the service, but the server can identify it.
-	if _, err := os.Stat(restartSocket); err == nil && strings.HasSuffix(string(groups), "0::/\n") {
+	if vfs.Exists(restartSocket) && strings.HasSuffix(string(groups), "0::/\n") {
 		return request(ctx, requestRestrictions)
 	}
 	return nil

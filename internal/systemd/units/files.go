@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/storage/vfs"
 	"kvd/internal/systemd"
 )
 
@@ -98,7 +99,7 @@ func (s Service) unitFiles(unit string) (files []string) {
 	dropIns := map[string]string{} // by base name
 	for _, name := range names {
 		for _, dir := range unitDirs() {
-			if _, err := os.Stat(s.root + filepath.Join(dir, name)); err == nil && files == nil {
+			if files == nil && vfs.Exists(s.root+filepath.Join(dir, name)) {
 				files = []string{filepath.Join(dir, name)}
 			}
 			for _, base := range s.list(filepath.Join(dir, name+".d"), ".conf") {
