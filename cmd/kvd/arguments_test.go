@@ -16,11 +16,11 @@ import (
 	"kvd/internal/testkit"
 )
 
-// eachVerb calls f for every runnable subcommand, with a command line that has a value for each of
+// eachSubcommand calls f for every runnable subcommand, with a command line that has a value for each of
 // its parameters.
-func eachVerb(cmd *cobra.Command, f func(cmd *cobra.Command, line []string)) {
+func eachSubcommand(cmd *cobra.Command, f func(cmd *cobra.Command, line []string)) {
 	for _, sub := range cmd.Commands() {
-		eachVerb(sub, f)
+		eachSubcommand(sub, f)
 	}
 	if !cmd.Runnable() {
 		return
@@ -37,30 +37,30 @@ func eachVerb(cmd *cobra.Command, f func(cmd *cobra.Command, line []string)) {
 	f(cmd, append(line, slices.Repeat([]string{"none"}, len(names))...))
 }
 
-func TestNoVerbIgnoresAnArgument(t *testing.T) {
+func TestNoSubcommandIgnoresExtraArgument(t *testing.T) {
 	t.Chdir(t.TempDir())
 	aboutArguments := regexp.MustCompile(`"extra"|argument|arg\(s\)|requires|takes`)
-	eachVerb(newRootCommand(newTool(nil, nil)), func(cmd *cobra.Command, line []string) {
+	eachSubcommand(newRootCommand(newTool(nil, nil)), func(cmd *cobra.Command, line []string) {
 		line = append(line, "extra")
 		if cmd.Flags().Lookup("config-file") != nil { // Do not read this host's configuration.
 			line = append(line, "--config-file=none/kvd.toml")
 		}
-		if out, errs, status := verbs(line...); status == 0 || !aboutArguments.MatchString(out+errs) {
+		if out, errs, status := runInProcess(line...); status == 0 || !aboutArguments.MatchString(out+errs) {
 			t.Errorf("%s: status %d\n%s%s", line, status, out, errs)
 		}
 	})
 }
 
-func TestEveryPathOfAVerbThatNoShellHasExpandedIsRefused(t *testing.T) {
+func TestSubcommandsRejectUnexpandedPaths(t *testing.T) {
 	t.Chdir(t.TempDir())
 	t.Setenv("HOME", "/home/ann")
 	describesAPath := regexp.MustCompile(`(?i)^(file|directory|path) `)
 	refuses := func(line ...string) {
-		if _, errs, status := verbs(line...); status != cli.ExitBadArgs || !strings.Contains(errs, "like /home/ann/x") {
+		if _, errs, status := runInProcess(line...); status != cli.ExitBadArgs || !strings.Contains(errs, "like /home/ann/x") {
 			t.Errorf("%s: status %d\n%s", line, status, errs)
 		}
 	}
-	eachVerb(newRootCommand(newTool(nil, nil)), func(cmd *cobra.Command, line []string) {
+	eachSubcommand(newRootCommand(newTool(nil, nil)), func(cmd *cobra.Command, line []string) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			if f.Annotations[cobra.BashCompOneRequiredFlag] != nil {
 				line = append(line, "--"+f.Name+"=none")
@@ -76,8 +76,8 @@ func TestEveryPathOfAVerbThatNoShellHasExpandedIsRefused(t *testing.T) {
 	refuses("snapshot", "restore", "~/x")
 }
 
-func TestKvctlKnowsTheVerbsOfKvd(t *testing.T) {
-	eachVerb(newRootCommand(newTool(nil, nil)), func(_ *cobra.Command, line []string) {
+func TestKvctlRecognizesKvdSubcommands(t *testing.T) {
+	eachSubcommand(newRootCommand(newTool(nil, nil)), func(_ *cobra.Command, line []string) {
 		both := slices.Contains([]string{"check", "defrag", "gen-man", "help", "snapshot", "version"}, line[0])
 		if hint := cli.Redirect("kvctl", line, false); both != (hint == "") {
 			t.Errorf("kvctl says of %s: %q; see cli.OwnCommands", line, hint)
@@ -85,7 +85,7 @@ func TestKvctlKnowsTheVerbsOfKvd(t *testing.T) {
 	})
 }
 
-func TestACommandOfKvctlIsSentThere(t *testing.T) {
+func TestKvctlCommandIsRedirectedToKvctl(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, c := range []struct {
 		args   string
@@ -99,17 +99,17 @@ func TestACommandOfKvctlIsSentThere(t *testing.T) {
 		{"cluster invite", cli.ExitError, "Hint: that is a command of kvctl: kvctl cluster invite\nRun 'kvd cluster --help' for usage.\n"},
 		{"help doctor", cli.ExitBadArgs, "Error: that is a command of kvctl: kvctl doctor\n"},
 	} {
-		if _, errs, status := verbs(strings.Fields(c.args)...); status != c.status || !strings.HasSuffix(errs, c.end) {
+		if _, errs, status := runInProcess(strings.Fields(c.args)...); status != c.status || !strings.HasSuffix(errs, c.end) {
 			t.Errorf("%s: status %d\n%s", c.args, status, errs)
 		}
 	}
-	if _, errs, _ := verbs("--name", "status", "--nonsense"); !strings.Contains(errs, "not defined: -nonsense") {
-		t.Errorf("a member named status is told: %s", errs)
+	if _, errs, _ := runInProcess("--name", "status", "--nonsense"); !strings.Contains(errs, "not defined: -nonsense") {
+		t.Errorf("with the member name status, the output is: %s", errs)
 	}
 }
 
-func TestHelpWithAVerbIsThatVerbs(t *testing.T) {
-	if out, errs, status := verbs("help", "snapshot", "status"); status != 0 || !strings.Contains(out, "Usage:\n  kvd snapshot status") {
+func TestHelpPrintsHelpOfNamedSubcommand(t *testing.T) {
+	if out, errs, status := runInProcess("help", "snapshot", "status"); status != 0 || !strings.Contains(out, "Usage:\n  kvd snapshot status") {
 		t.Errorf("status %d\n%s%s", status, out, errs)
 	}
 }
@@ -120,11 +120,11 @@ func TestImportConfigWritesThroughALink(t *testing.T) {
 	testkit.Must(t, os.WriteFile("kept.toml", nil, 0o600))
 	testkit.Must(t, os.Symlink("kept.toml", "kvd.toml"))
 	testkit.Must(t, os.Symlink("/dev/stdout", "out"))
-	if _, errs, status := verbs("import-config", "etcd.yml", "-o", "kvd.toml", "--force"); status != 0 {
+	if _, errs, status := runInProcess("import-config", "etcd.yml", "-o", "kvd.toml", "--force"); status != 0 {
 		t.Fatalf("status %d: %s", status, errs)
 	}
 	// Nothing is replaced, so --force is not needed.
-	out, errs, status := verbs("import-config", "etcd.yml", "-o", "out")
+	out, errs, status := runInProcess("import-config", "etcd.yml", "-o", "out")
 	if kept, _ := os.ReadFile("kept.toml"); status != 0 || string(kept) != out || !strings.Contains(out, `name = "a"`) {
 		t.Errorf("status %d: %s\nthe file has\n%s\nand the output\n%s", status, errs, kept, out)
 	}

@@ -17,37 +17,37 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
+func TestBackupReadCachesDatabaseBetweenRequests(t *testing.T) {
 	t.Parallel()
 	key := filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(key, []byte(strings.Repeat("ab", 32)), 0o600))
 	m := startBackedUp(t, "--backup-key-file="+key)
 	first := m.do(clientv3.OpPut("color", "red"))
 	m.do(clientv3.OpPut("color", "green"))
-	m.sent(key)
+	m.awaitUpload(key)
 	m.do(clientv3.OpPut("color", "blue"))
 	temp, err := os.MkdirTemp("", "") //nolint:usetesting // the name of a socket has to be short
 	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(temp) })
 	socket := filepath.Join(temp, fmt.Sprint("kvd-cache-", os.Geteuid()), "backup.sock")
-	get := func(args ...string) (value, said string) {
+	get := func(args ...string) (value, output string) {
 		t.Helper()
 		request := testkit.Value(proto.Marshal(&pb.RangeRequest{Key: []byte("color")}))(t)
 		var errs bytes.Buffer
 		cmd := command(t, []string{"TMPDIR=" + temp}, append([]string{"backup", "read", m.target, "--backup-key-file=" + key}, args...)...)
 		cmd.Stdin, cmd.Stderr = bytes.NewReader(request), &errs
 		out, _ := cmd.Output()
-		answer := &pb.RangeResponse{}
-		testkit.Must(t, proto.Unmarshal(out, answer))
-		for _, kv := range answer.Kvs {
+		response := &pb.RangeResponse{}
+		testkit.Must(t, proto.Unmarshal(out, response))
+		for _, kv := range response.Kvs {
 			value = string(kv.Value)
 		}
 		return value, errs.String()
 	}
 	expect := func(want, word string, args ...string) {
 		t.Helper()
-		if got, said := get(args...); got != want || !strings.Contains(said, word) || word == "" && said != "" {
-			t.Errorf("%q: %q, and it says %q; want %q and %q", args, got, said, want, word)
+		if got, output := get(args...); got != want || !strings.Contains(output, word) || word == "" && output != "" {
+			t.Errorf("%q: got %q and the output %q; want %q and %q", args, got, output, want, word)
 		}
 	}
 	gone := func() bool {
@@ -60,13 +60,13 @@ func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 	testkit.Must(t, filepath.WalkDir(temp, func(path string, d fs.DirEntry, err error) error {
 		testkit.Must(t, err)
 		if info, err := d.Info(); err != nil || d.Type().IsRegular() || d.IsDir() && info.Mode().Perm() != 0o700 {
-			t.Errorf("%s lies about: %v, %v", path, info, err)
+			t.Errorf("%s was left behind: %v, %v", path, info, err)
 		}
 		return nil
 	}))
 	expect("red", "", "--at", fmt.Sprint(first))
 	expect("", "does not cover that point in time", "--at=999")
-	m.sent(key)
+	m.awaitUpload(key)
 	expect("blue", "")
 
 	expect("", "is encrypted", "--backup-key-file=") // The cached copy is not readable without the key.
@@ -76,7 +76,7 @@ func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 
 	expect("blue", made)
 	expect("blue", "", "--backup-cache=0")
-	testkit.Eventually(t, "the process ends when it is told", gone)
+	testkit.Eventually(t, "the process exits on request", gone)
 
 	expect("blue", made)
 	testkit.Must(t, os.Remove(socket))
@@ -86,6 +86,6 @@ func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 	expect("blue", "")
 	if conn, err := net.Dial("unix", socket); err == nil {
 		conn.Close()
-		t.Error("a process listens where others may come")
+		t.Error("a process listens where other users can connect")
 	}
 }

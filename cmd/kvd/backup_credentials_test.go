@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAFailingCredentialProcessIsLoggedAndAHangingOneDoesNotDelayAStop(t *testing.T) {
+func TestCredentialProcessFailureIsLoggedAndHangDoesNotDelayStop(t *testing.T) {
 	t.Parallel()
 	script, file := filepath.Join(t.TempDir(), "keys"), filepath.Join(t.TempDir(), "credentials")
 	testkit.Must(t, os.WriteFile(script, []byte(`#!/bin/sh
@@ -20,7 +20,7 @@ exec sleep 600
 	testkit.Must(t, os.WriteFile(file, []byte("[default]\ncredential_process = "+script+"\n"), 0o600))
 	args := flags(t.TempDir(), "--backup=s3://bucket/prefix?region=test&endpoint=http://"+testkit.FreeAddress(t))
 	p := launch(t, command(t, []string{"AWS_SHARED_CREDENTIALS_FILE=" + file}, args...))
-	testkit.Contains(t, p.hear(t, "credential_process"), file, "exit status 3")
+	testkit.Contains(t, p.awaitLine(t, "credential_process"), file, "exit status 3")
 	testkit.Must(t, os.WriteFile(script+".hang", nil, 0o600))
 	testkit.Eventually(t, "the process hangs", func() bool {
 		_, err := os.Stat(script + ".hanging")

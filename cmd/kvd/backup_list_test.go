@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestBackupListShowsWhatCanBeRestored(t *testing.T) {
+func TestBackupListShowsRestorableRanges(t *testing.T) {
 	list := func(dir string, more ...string) (status int, out, errs string) {
 		var stdout, stderr strings.Builder
 		status = newTool(&stdout, &stderr).execute(append([]string{"backup", "list", "file://" + dir}, more...))
@@ -45,10 +45,10 @@ size:      2.7 kB
 	if status, out, _ := list(dir); status != 0 || !strings.Contains(out, "GAP") {
 		t.Errorf("without a part of the log, status %d:\n%s", status, out)
 	}
-	var answer listOutput
+	var response listOutput
 	_, out, _ := list(dir, "-w", "json")
-	testkit.Must(t, json.Unmarshal([]byte(out), &answer))
-	if len(answer.Gaps) != 1 || answer.Gaps[0].FirstEntry != 5 || answer.Gaps[0].LastEntry != 5 || !answer.Spans[0].To.Equal(answer.Spans[0].From) {
+	testkit.Must(t, json.Unmarshal([]byte(out), &response))
+	if len(response.Gaps) != 1 || response.Gaps[0].FirstEntry != 5 || response.Gaps[0].LastEntry != 5 || !response.Spans[0].To.Equal(response.Spans[0].From) {
 		t.Errorf("without a part of the log: %s", out)
 	}
 

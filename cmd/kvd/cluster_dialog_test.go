@@ -16,30 +16,30 @@ import (
 
 const question = "? ["
 
-func lastLine(said string) string {
-	lines := strings.Split(strings.TrimSpace(said), "\n")
+func lastLine(output string) string {
+	lines := strings.Split(strings.TrimSpace(output), "\n")
 	return strings.TrimSpace(lines[len(lines)-1])
 }
 
-func TestSettingUpThreeHostsAsksOneQuestion(t *testing.T) {
+func TestSettingUpThreeHostsPromptsOnce(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	said := ends(t, answering(t, one.typed(t, "create"), "\n"), 0,
+	output := wantExit(t, withTerminalInput(t, one.operatorCommand(t, "create"), "\n"), 0,
 		"older than an hour? [Y/n]", `To undo this, run "kvd cluster reset --config-file=`+one.file+`"`, "Keep a copy",
 		"The cluster has 1 member, TLS, authentication on; it tolerates no failure.")
-	token := tokenWord.FindString(said)
-	if strings.Count(said, question) != 1 || strings.Count(said, "kvd cluster join") != 1 || lastLine(said) != "kvd cluster join "+token {
-		t.Errorf("it says\n%s", said)
+	token := tokenWord.FindString(output)
+	if strings.Count(output, question) != 1 || strings.Count(output, "kvd cluster join") != 1 || lastLine(output) != "kvd cluster join "+token {
+		t.Errorf("the output is\n%s", output)
 	}
 
 	two.address = "" // The route to the first host determines the address.
-	said = ends(t, answering(t, two.typed(t, "join", token), ""), 0, isMember, "kvctl member remove ",
+	output = wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), ""), 0, isMember, "kvctl member remove ",
 		"The cluster has 2 members, TLS, authentication on; it tolerates no failure.", "one more host")
-	piped := three.typed(t, "join", "-")
+	piped := three.operatorCommand(t, "join", "-")
 	piped.Stdin = strings.NewReader("On the next host:\n\n  kvd cluster join " + token + "\n")
-	said += ends(t, piped, 0, "The cluster has 3 members, TLS, authentication on; it tolerates 1 failure.", "kvctl client-certificate NAME")
-	if strings.Contains(said, question) || strings.Contains(said, "Warning") || strings.Contains(said, "Could not check") || strings.Contains(said, "etcdserver") {
-		t.Errorf("they say\n%s", said)
+	output += wantExit(t, piped, 0, "The cluster has 3 members, TLS, authentication on; it tolerates 1 failure.", "kvctl client-certificate NAME")
+	if strings.Contains(output, question) || strings.Contains(output, "Warning") || strings.Contains(output, "Could not check") || strings.Contains(output, "etcdserver") {
+		t.Errorf("the output is\n%s", output)
 	}
 	for _, h := range []*testHost{one, two, three} {
 		if text := h.configText(t); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
@@ -49,23 +49,23 @@ func TestSettingUpThreeHostsAsksOneQuestion(t *testing.T) {
 
 	// The token is used up, and the command reports that before it prompts.
 	four := newServiceHost(t, "four")
-	if said := ends(t, answering(t, four.typed(t, "join", token, "--ask"), "y\n"), 1, "used up"); strings.Contains(said, question) || four.has(".")() {
-		t.Errorf("it says\n%s", said)
+	if output := wantExit(t, withTerminalInput(t, four.operatorCommand(t, "join", token, "--ask"), "y\n"), 1, "used up"); strings.Contains(output, question) || four.has(".")() {
+		t.Errorf("the output is\n%s", output)
 	}
 
 	two.service(t, "stop")
-	ends(t, three.typed(t, "join", token), 0, "this host cannot reach two at https://127.0.0.1:"+two.peerPort, "ufw allow "+two.peerPort+"/tcp",
+	wantExit(t, three.operatorCommand(t, "join", token), 0, "this host cannot reach two at https://127.0.0.1:"+two.peerPort, "ufw allow "+two.peerPort+"/tcp",
 		"3 members (1 unreachable from this host), TLS, authentication on; it tolerates no failure.", "Next: kvctl doctor")
-	ends(t, three.typed(t, "reset", "--yes"), 78, "kvctl member remove ")
+	wantExit(t, three.operatorCommand(t, "reset", "--yes"), 78, "kvctl member remove ")
 }
 
 // Scripts add the retention option to each host themselves, so it must not be in the file already.
-func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
+func TestCompactionIsEnabledOnlyOnRequest(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newTestHost(t, "two")
-	ends(t, one.typed(t, "create"), 0, "Old revisions are kept")
+	wantExit(t, one.operatorCommand(t, "create"), 0, "Old revisions are kept")
 	declines := newServiceHost(t, "declines")
-	ends(t, answering(t, declines.typed(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
+	wantExit(t, withTerminalInput(t, declines.operatorCommand(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
 	for _, h := range []*testHost{one, declines} {
 		if text := h.configText(t); strings.Contains(text, provision.RetentionOption) {
 			t.Errorf("%s has\n%s", h.name, text)
@@ -73,35 +73,35 @@ func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
 	}
 	one.addConfig(t, provision.RetentionOption+" = \"5m\"\n")
 	one.service(t, "restart")
-	two.sets(t, startManually, "join", one.token(t))
+	two.mustRunCluster(t, startManually, "join", one.token(t))
 	if text := two.configText(t); strings.Contains(text, provision.RetentionOption) {
 		t.Errorf("two has\n%s", text)
 	}
 
 	told := newTestHost(t, "told")
-	ends(t, told.setting(t, "create", "--"+provision.RetentionOption+"=long"), 78, "such as 1h")
-	told.sets(t, provision.RetentionOption+` = "5m"`, "create", "--"+provision.RetentionOption+"=5m")
+	wantExit(t, told.clusterCommand(t, "create", "--"+provision.RetentionOption+"=long"), 78, "such as 1h")
+	told.mustRunCluster(t, provision.RetentionOption+` = "5m"`, "create", "--"+provision.RetentionOption+"=5m")
 	if !told.has(filepath.Join(pki.TLSDirectory, pki.SharedFile))() {
-		t.Error("hosts that join do not take it over")
+		t.Error("joining hosts do not inherit the setting")
 	}
 }
 
-func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
+func TestResetUndoesCreateAndDeletesNothing(t *testing.T) {
 	t.Parallel()
 	h := newServiceHost(t, "one")
 	before := testkit.Read(t, h.file)
-	ends(t, h.typed(t, "create", "--ask"), 1, "use --yes in scripts")
-	ends(t, h.typed(t, "reset"), 0, "nothing to undo")
-	asked := h.typed(t, "create", "--ask", "--"+provision.RetentionOption+"=1h")
+	wantExit(t, h.operatorCommand(t, "create", "--ask"), 1, "use --yes in scripts")
+	wantExit(t, h.operatorCommand(t, "reset"), 0, "nothing to undo")
+	asked := h.operatorCommand(t, "create", "--ask", "--"+provision.RetentionOption+"=1h")
 	asked.Stdin = strings.NewReader("y\n")
-	ends(t, asked, 0)
-	testkit.Value(h.client(t).Put(limited(t), "greeting", "hello"))(t)
+	wantExit(t, asked, 0)
+	testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	const own = "max-learners = 2\n"
 	h.addConfig(t, own)
 
-	ends(t, answering(t, h.typed(t, "reset"), "\n"), 1, "with 1 key,", "canceled")
+	wantExit(t, withTerminalInput(t, h.operatorCommand(t, "reset"), "\n"), 1, "with 1 key,", "canceled")
 	h.wantGreeting(t)
-	ends(t, h.typed(t, "reset", "--yes"), 0, "This host is no longer in a cluster.")
+	wantExit(t, h.operatorCommand(t, "reset", "--yes"), 0, "This host is no longer in a cluster.")
 	if text := h.configText(t); text != before+own {
 		t.Errorf("the configuration is\n%s", text)
 	}
@@ -110,59 +110,59 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 			t.Errorf("%s is not there: %q", pattern, h.files(t))
 		}
 	}
-	ends(t, h.typed(t, "create"), 0, "first member of a new cluster")
-	if got, err := h.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 0 {
+	wantExit(t, h.operatorCommand(t, "create"), 0, "first member of a new cluster")
+	if got, err := h.client(t).Get(boundedContext(t), "greeting"); err != nil || got.Count != 0 {
 		t.Errorf("the new cluster has %v, %v", got, err)
 	}
 
 	h.service(t, "stop")
 	logs := testkit.Value(filepath.Glob(filepath.Join(h.data(), "member", "wal", "*.wal")))(t)
 	testkit.Must(t, os.WriteFile(logs[0], []byte("what a bad disk has left"), 0o600))
-	ends(t, h.typed(t, "create"), 78, "kvd cluster reset")
-	ends(t, h.typed(t, "reset", "--yes"), 0, "move the member's data aside")
+	wantExit(t, h.operatorCommand(t, "create"), 78, "kvd cluster reset")
+	wantExit(t, h.operatorCommand(t, "reset", "--yes"), 0, "move the member's data aside")
 	if h.has("member")() {
 		t.Error("damaged data stays")
 	}
 }
 
-func TestAHostThatHasRunAloneJoinsAfterOneQuestion(t *testing.T) {
+func TestSingleMemberHostJoinsAfterOnePrompt(t *testing.T) {
 	t.Parallel()
-	_, token := found(t)
+	_, token := createCluster(t)
 	two := newServiceHost(t, "two")
-	ends(t, two.typed(t, "create"), 0)
-	testkit.Value(two.client(t).Put(limited(t), "greeting", "hello"))(t)
-	ends(t, answering(t, two.typed(t, "join", token, "--yes"), ""), 78, "that was bootstrapped on this host", "kvd cluster reset")
-	ends(t, answering(t, two.typed(t, "join", token), "n\n"), 1, "with 1 key,", "canceled")
+	wantExit(t, two.operatorCommand(t, "create"), 0)
+	testkit.Value(two.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
+	wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token, "--yes"), ""), 78, "that was bootstrapped on this host", "kvd cluster reset")
+	wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), "n\n"), 1, "with 1 key,", "canceled")
 	two.wantGreeting(t)
-	said := ends(t, answering(t, two.typed(t, "join", token), "y\n"), 0, isMember, "The cluster has 2 members")
-	if got, err := two.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 0 || strings.Count(said, question) != 1 {
-		t.Errorf("it has %v, %v, and says\n%s", got, err, said)
+	output := wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), "y\n"), 0, isMember, "The cluster has 2 members")
+	if got, err := two.client(t).Get(boundedContext(t), "greeting"); err != nil || got.Count != 0 || strings.Count(output, question) != 1 {
+		t.Errorf("got %v, %v, and the output\n%s", got, err, output)
 	}
 }
 
-func TestJoinLeavesThePortToAMemberThatStarts(t *testing.T) {
+func TestJoinLeavesPeerPortToStartingMember(t *testing.T) {
 	t.Parallel()
-	_, token := found(t)
+	_, token := createCluster(t)
 	two := newTestHost(t, "two")
-	two.sets(t, startManually, "join", token)
+	two.mustRunCluster(t, startManually, "join", token)
 	// a member without a local socket yet
 	starting, err := net.Listen("tcp", net.JoinHostPort(two.address, two.peerPort))
 	testkit.Must(t, err)
 	defer starting.Close()
-	two.sets(t, startManually, "join", token)
+	two.mustRunCluster(t, startManually, "join", token)
 }
 
-func TestAClusterThatCannotBeReachedIsNamedWithItsPort(t *testing.T) {
+func TestJoinErrorNamesUnreachableAddressAndPort(t *testing.T) {
 	t.Parallel()
 	closed := testkit.FreeAddress(t)
 	_, port, _ := net.SplitHostPort(closed)
 	h := newTestHost(t, "two")
-	cmd := h.setting(t, "join")
+	cmd := h.clusterCommand(t, "join")
 	cmd.Env = append(cmd.Env, provision.TokenVariable+"="+pki.Token{Addresses: []string{closed}}.String())
-	ends(t, cmd, 1, "this host cannot reach the cluster", "check that kvd is running on 127.0.0.1", "ufw allow "+port+"/tcp")
+	wantExit(t, cmd, 1, "this host cannot reach the cluster", "check that kvd is running on 127.0.0.1", "ufw allow "+port+"/tcp")
 }
 
-func TestATokenIsReadFromWhereOthersDoNotSeeIt(t *testing.T) {
+func TestJoinReadsTokenFromPrivateSources(t *testing.T) {
 	word := pki.Token{Addresses: []string{"10.0.0.1:2380"}}.String()
 	file := filepath.Join(t.TempDir(), "token")
 	testkit.Must(t, os.WriteFile(file, []byte("  kvd cluster join "+word+"\r\n"), 0o600))
@@ -196,7 +196,7 @@ func TestATokenIsReadFromWhereOthersDoNotSeeIt(t *testing.T) {
 }
 
 // Each command runs in its own network namespace, with the addresses and routes that the test sets.
-func TestCreateTakesTheAddressOfTheDefaultRoute(t *testing.T) {
+func TestCreateUsesAddressOfDefaultRoute(t *testing.T) {
 	t.Parallel()
 	const two = `ip link add docker0 type veth peer name eth0; ip link set docker0 up; ip link set eth0 up
 ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; ip address add 10.0.0.6/24 dev eth0; `
@@ -209,7 +209,7 @@ ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; i
 	probe := command(t, nil, "version")
 	probe.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNET}
 	if probe.Run() != nil || inNetwork(two, "--help").status(t) != 0 {
-		t.Skip("it takes root, ip and network namespaces")
+		t.Skip("the test needs root, ip and network namespaces")
 	}
 	for _, c := range []struct {
 		network, flag string
@@ -225,25 +225,25 @@ ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; i
 	}
 }
 
-func TestAPermissionErrorSuggestsRoot(t *testing.T) {
+func TestPermissionErrorSuggestsRoot(t *testing.T) {
 	t.Parallel()
 	h := newTestHost(t, "one")
 	testkit.Must(t, os.Chmod(h.file, 0))
-	cmd := h.setting(t, "create")
+	cmd := h.clusterCommand(t, "create")
 	if os.Geteuid() == 0 {
 		cmd.Dir, cmd.SysProcAttr = "/", &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	}
-	ends(t, cmd, 78, "permission denied: run the command as root")
+	wantExit(t, cmd, 78, "permission denied: run the command as root")
 }
 
-func TestNoStartSaysThatTheMemberNeedsALocalSocket(t *testing.T) {
+func TestNoStartReportsMissingLocalSocket(t *testing.T) {
 	t.Parallel()
 	const hint = "local-socket to a path"
 	h := newTestHost(t, "one")
-	if said := h.sets(t, startManually, "create"); strings.Contains(said, hint) {
-		t.Errorf("local-socket is set, and the command says:\n%s", said)
+	if output := h.mustRunCluster(t, startManually, "create"); strings.Contains(output, hint) {
+		t.Errorf("local-socket is set, and the command says:\n%s", output)
 	}
 	without := strings.Replace(testkit.Read(t, h.file), "local-socket =", "# local-socket =", 1)
 	testkit.Must(t, os.WriteFile(h.file, []byte(without), 0o600))
-	h.sets(t, hint, "create")
+	h.mustRunCluster(t, hint, "create")
 }

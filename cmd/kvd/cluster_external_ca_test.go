@@ -15,12 +15,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-// certifyAuthority signs the cluster's CA with a parent CA, and checks that a client that trusts
+// certifyWithParentCA signs the cluster's CA with a parent CA, and checks that a client that trusts
 // only the parent CA accepts all members.
-func certifyAuthority(t *testing.T, one *testHost, all ...*testHost) {
+func certifyWithParentCA(t *testing.T, one *testHost, all ...*testHost) {
 	t.Helper()
 	ca := testkit.NewCA(t, testkit.CommonName("Example Corp"))
-	one.sets(t, `Clients that trust "Example Corp" now accept the members`, "create", "--ca-cert="+ca.CertFile, "--ca-key="+ca.KeyFile)
+	one.mustRunCluster(t, `Clients that trust "Example Corp" now accept the members`, "create", "--ca-cert="+ca.CertFile, "--ca-key="+ca.KeyFile)
 	for _, h := range append(all, one) {
 		testkit.Retry(t, "a handshake with "+h.name, func(context.Context) error {
 			conn, err := tls.Dial("tcp", net.JoinHostPort(h.address, h.userPort), ca.ClientConfig())
@@ -38,7 +38,7 @@ func certFlags(ca *testkit.CA, options ...testkit.CertOption) []string {
 	return []string{"--ca-cert=" + ca.CertFile, "--cert=" + c.CertFile, "--key=" + c.KeyFile, "--member-hostname=kvd.example.com"}
 }
 
-func TestHostsBringCertificatesOfTheirCompany(t *testing.T) {
+func TestClusterRunsWithExternalCA(t *testing.T) {
 	t.Parallel()
 	c, one := testkit.NewCA(t), newTestHost(t, "one")
 	for want, flags := range map[string][]string{
@@ -52,26 +52,26 @@ func TestHostsBringCertificatesOfTheirCompany(t *testing.T) {
 		"--ca-key and --cert cannot be combined":                                             append(certFlags(c), "--ca-key="+c.KeyFile),
 	} {
 		want = strings.Replace(want, "$", strings.TrimPrefix(flags[1], "--cert="), 1)
-		if status, said := one.set(t, append([]string{"create"}, flags...)...); status != 78 || !strings.Contains(said, want) || one.isConfigured() {
-			t.Errorf("want %q: status %d\n%s", want, status, said)
+		if status, output := one.runCluster(t, append([]string{"create"}, flags...)...); status != 78 || !strings.Contains(output, want) || one.isConfigured() {
+			t.Errorf("want %q: status %d\n%s", want, status, output)
 		}
 	}
 	flags := append([]string{"create"}, certFlags(c)...)
-	one.sets(t, startManually, flags...)
-	one.start(t).hear(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", flags...))
+	one.mustRunCluster(t, startManually, flags...)
+	one.start(t).awaitLine(t, "ready to serve client requests")
+	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", flags...))
 
-	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "uses an external CA; specify --ca-cert", "join", token)
-	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "is not trusted, so the token was not sent", append([]string{"join", token}, certFlags(testkit.NewCA(t))...)...)
+	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "uses an external CA; specify --ca-cert", "join", token)
+	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "is not trusted, so the token was not sent", append([]string{"join", token}, certFlags(testkit.NewCA(t))...)...)
 	two := newTestHost(t, "two")
 	joining := append([]string{"join", token}, certFlags(c)...)
-	two.sets(t, startManually, joining...)
+	two.mustRunCluster(t, startManually, joining...)
 	two.start(t)
 	two.awaitSocket(t)
-	two.sets(t, "votes", joining...)
+	two.mustRunCluster(t, "votes", joining...)
 	status, text, err := apiclient.AskLocal(t.Context(), one.socket(), http.MethodPost, "/rotation", nil)
 	testkit.Must(t, err)
 	if status != http.StatusBadRequest || !strings.Contains(string(text), "this cluster does not issue certificates") {
-		t.Errorf("it rotates: %d %s", status, text)
+		t.Errorf("a rotation is not rejected: %d %s", status, text)
 	}
 }

@@ -27,8 +27,8 @@ import (
 func newPair(t *testing.T) (one, two *testHost) {
 	t.Helper()
 	one, two = newServiceHost(t, "one"), newServiceHost(t, "two")
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
-	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	two.wantGreeting(t)
 	return one, two
 }
@@ -41,38 +41,38 @@ func (h *testHost) clusterID(t *testing.T) string {
 func TestRecoverAfterQuorumLoss(t *testing.T) {
 	t.Parallel()
 	one, two := newPair(t)
-	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed", "quorum")
-	ends(t, newServiceHost(t, "empty").typed(t, "recover", "--yes"), 78, "contains no data", "--from")
+	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed", "quorum")
+	wantExit(t, newServiceHost(t, "empty").operatorCommand(t, "recover", "--yes"), 78, "contains no data", "--from")
 	one.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes"), 78, "this member and the running members are a quorum")
-	ends(t, two.typed(t, "recover"), 1, "one at https://", "does not respond", "are lost", "a new CA will be created", "use --yes")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes"), 78, "this member and the running members are a quorum")
+	wantExit(t, two.operatorCommand(t, "recover"), 1, "one at https://", "does not respond", "are lost", "a new CA will be created", "use --yes")
 
 	two.address = "127.0.0.2"
-	ends(t, two.typed(t, "recover", "--yes"), 0, "kvd cluster join kvd1-")
+	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 0, "kvd cluster join kvd1-")
 	two.wantGreeting(t)
-	token := tokenWord.FindString(ends(t, two.typed(t, "recover"), 0, "already has the only member"))
+	token := tokenWord.FindString(wantExit(t, two.operatorCommand(t, "recover"), 0, "already has the only member"))
 	three := newServiceHost(t, "three")
-	ends(t, three.typed(t, "join", token), 0, "The cluster has 2 members")
+	wantExit(t, three.operatorCommand(t, "join", token), 0, "The cluster has 2 members")
 	three.wantGreeting(t)
-	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed")
+	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed")
 }
 
 // The old member rejects the new CA, so it cannot dial the recovered one.
-func TestAnOldMemberLearnsOfItsRemovalDespiteANewCA(t *testing.T) {
+func TestOldMemberDetectsRemovalDespiteNewCA(t *testing.T) {
 	t.Parallel()
 	one, two := newPair(t)
 	one.service(t, "stop")
-	ends(t, two.typed(t, "recover", "--yes"), 0, "a new CA will be created")
-	_ = exec.CommandContext(limited(t), one.systemctl(), "start", "kvd").Run() // The member never becomes ready.
+	wantExit(t, two.operatorCommand(t, "recover", "--yes"), 0, "a new CA will be created")
+	_ = exec.CommandContext(boundedContext(t), one.systemctl(), "start", "kvd").Run() // The member never becomes ready.
 	one.wantLogged(t, "the removal was reported by two")
 }
 
 // The other survivor cannot hear of its removal from a member with a new CA.
-func TestARecoveryWithoutTheCAKeysEndsTheOtherSurvivors(t *testing.T) {
+func TestRecoveryWithoutCAKeysStopsOtherSurvivors(t *testing.T) {
 	t.Parallel()
 	hosts := []*testHost{newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three"), newServiceHost(t, "four")}
 	for _, h := range hosts[1:] {
-		ends(t, h.typed(t, "join", tokenWord.FindString(ends(t, hosts[0].typed(t, "create"), 0))), 0)
+		wantExit(t, h.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, hosts[0].operatorCommand(t, "create"), 0))), 0)
 	}
 	var survivors []*testHost
 	testkit.Eventually(t, "two signers", func() bool {
@@ -85,16 +85,16 @@ func TestARecoveryWithoutTheCAKeysEndsTheOtherSurvivors(t *testing.T) {
 		}
 	}
 	// If the other survivor has the newer log, the command names it.
-	said, err := survivors[0].typed(t, "recover", "--yes").CombinedOutput()
-	if strings.Contains(string(said), "the best survivor is") {
+	output, err := survivors[0].operatorCommand(t, "recover", "--yes").CombinedOutput()
+	if strings.Contains(string(output), "the best survivor is") {
 		slices.Reverse(survivors)
-		said, err = survivors[0].typed(t, "recover", "--yes").CombinedOutput()
+		output, err = survivors[0].operatorCommand(t, "recover", "--yes").CombinedOutput()
 	}
 	testkit.Must(t, err)
-	testkit.Contains(t, string(said), "a new CA will be created", "kvd cluster join kvd1-")
+	testkit.Contains(t, string(output), "a new CA will be created", "kvd cluster join kvd1-")
 	if conn, err := net.Dial("tcp", net.JoinHostPort(survivors[1].address, survivors[1].peerPort)); err == nil {
 		conn.Close()
-		t.Errorf("the other survivor is still running:\n%s", said)
+		t.Errorf("the other survivor is still running:\n%s", output)
 	}
 }
 
@@ -103,33 +103,33 @@ func TestRecoverFromASnapshot(t *testing.T) {
 	one, two := newPair(t)
 	file, first := one.snapshot(t), one.clusterID(t)
 	from := "--from=" + file
-	testkit.Value(one.client(t).Delete(limited(t), "greeting"))(t)
-	ends(t, one.typed(t, "recover", "--yes", from), 78, "add --replace="+first)
-	ends(t, one.typed(t, "recover", "--yes", from, "--replace=1"), 78, "not a member of cluster 1")
-	ends(t, one.typed(t, "recover", "--yes", from, "--revision=2"), 78, "single point in time")
+	testkit.Value(one.client(t).Delete(boundedContext(t), "greeting"))(t)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 78, "add --replace="+first)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace=1"), 78, "not a member of cluster 1")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--revision=2"), 78, "single point in time")
 	fresh := newServiceHost(t, "fresh")
-	ends(t, fresh.typed(t, "recover", "--yes", from), 1, "the cluster may be alive", "kvd cluster join TOKEN")
+	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 1, "the cluster may be alive", "kvd cluster join TOKEN")
 
 	damaged := []byte(testkit.Read(t, file))
 	damaged[len(damaged)-1]++
 	testkit.Must(t, os.WriteFile(file+".bad", damaged, 0o600))
-	ends(t, one.typed(t, "recover", "--yes", from+".bad", "--replace="+first), 1, "nothing was changed", "digest")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from+".bad", "--replace="+first), 1, "nothing was changed", "digest")
 	testkit.Must(t, os.WriteFile(file+".gz", append([]byte{0x1f, 0x8b, 8, 0}, damaged...), 0o600))
-	ends(t, one.typed(t, "recover", "--yes", from+".gz", "--replace="+first), 1, "is compressed")
-	testkit.Value(two.client(t).Put(limited(t), "still", "alive"))(t)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from+".gz", "--replace="+first), 1, "is compressed")
+	testkit.Value(two.client(t).Put(boundedContext(t), "still", "alive"))(t)
 
-	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "kvd cluster join kvd1-")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "kvd cluster join kvd1-")
 	one.wantGreeting(t)
 	second := one.clusterID(t)
-	later := testkit.Value(one.client(t).Put(limited(t), "later", "kept"))(t).Header.Revision
+	later := testkit.Value(one.client(t).Put(boundedContext(t), "later", "kept"))(t).Header.Revision
 	one.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+first), 0, "has already restored", "kvd cluster join kvd1-")
-	if got := testkit.Value(one.client(t).Get(limited(t), "later"))(t); got.Count != 1 {
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+first), 0, "has already restored", "kvd cluster join kvd1-")
+	if got := testkit.Value(one.client(t).Get(boundedContext(t), "later"))(t); got.Count != 1 {
 		t.Error("the repeated command has discarded a write")
 	}
 
-	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+second), 0)
-	got := testkit.Value(one.client(t).Get(limited(t), "later"))(t)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+second), 0)
+	got := testkit.Value(one.client(t).Get(boundedContext(t), "later"))(t)
 	third := one.clusterID(t)
 	if got.Count != 0 || got.Header.Revision <= later || third == second || third == first || second == first {
 		t.Errorf("the clusters are %s, %s and %s; after revision %d, the last returns %v", first, second, third, later, got)
@@ -138,20 +138,20 @@ func TestRecoverFromASnapshot(t *testing.T) {
 	// This is what a run leaves if it is interrupted after it has moved the data aside.
 	one.service(t, "stop")
 	testkit.Must(t, os.Rename(filepath.Join(one.data(), "member"), filepath.Join(one.data(), "member.bad-interrupted")))
-	if said := ends(t, one.typed(t, "recover", "--yes", from, "--replace="+third), 0); strings.Contains(said, "Warning") {
-		t.Errorf("the repeated command warns: %s", said)
+	if output := wantExit(t, one.operatorCommand(t, "recover", "--yes", from, "--replace="+third), 0); strings.Contains(output, "Warning") {
+		t.Errorf("the repeated command warns: %s", output)
 	}
-	if now := testkit.Value(one.client(t).Get(limited(t), "later"))(t).Header.Revision; now <= got.Header.Revision {
+	if now := testkit.Value(one.client(t).Get(boundedContext(t), "later"))(t).Header.Revision; now <= got.Header.Revision {
 		t.Errorf("the revision has gone from %d to %d", got.Header.Revision, now)
 	}
 
 	one.service(t, "stop")
 	two.service(t, "stop")
-	ends(t, fresh.typed(t, "recover", "--yes", from), 0, "create a new CA", "kvd cluster join kvd1-")
+	wantExit(t, fresh.operatorCommand(t, "recover", "--yes", from), 0, "create a new CA", "kvd cluster join kvd1-")
 	fresh.wantGreeting(t)
 }
 
-func TestARecoveryYieldsToOneOnAnotherHost(t *testing.T) {
+func TestRecoveryYieldsToRecoveryOnAnotherHost(t *testing.T) {
 	t.Parallel()
 	one, two := newPair(t)
 	from := "--from=" + one.snapshot(t)
@@ -159,11 +159,11 @@ func TestARecoveryYieldsToOneOnAnotherHost(t *testing.T) {
 	two.service(t, "stop")
 	// The other host's command begins while this one waits for confirmation.
 	for _, args := range [][]string{{"recover"}, {"recover", from}} {
-		waiting := one.typed(t, append(args, "--no-start")...)
+		waiting := one.operatorCommand(t, append(args, "--no-start")...)
 		keyboard, terminal := testkit.Terminal(t, 0)
 		waiting.Stdin = terminal
 		p := launch(t, waiting)
-		p.hear(t, "are lost")
+		p.awaitLine(t, "are lost")
 
 		rival := testkit.Value(new(net.ListenConfig).Listen(t.Context(), "tcp", net.JoinHostPort(two.address, two.peerPort)))(t)
 		var serving sync.WaitGroup
@@ -183,35 +183,35 @@ func TestARecoveryYieldsToOneOnAnotherHost(t *testing.T) {
 	}
 }
 
-func TestARestoreDoesNotFormASecondCluster(t *testing.T) {
+func TestRestoreDoesNotFormSecondCluster(t *testing.T) {
 	t.Parallel()
 	one, two := newPair(t)
 	three := newServiceHost(t, "three")
-	ends(t, three.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	wantExit(t, three.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
 	file := one.snapshot(t)
 	restore := func(dir string) *exec.Cmd {
 		return command(t, []string{"KVD_CONFIG_FILE=" + three.file}, "snapshot", "restore", file, "--data-dir="+dir)
 	}
 	three.service(t, "stop")
-	ends(t, three.typed(t, "recover", "--yes", "--from="+file), 78, "this host's member is stopped; start it")
+	wantExit(t, three.operatorCommand(t, "recover", "--yes", "--from="+file), 78, "this host's member is stopped; start it")
 	testkit.Must(t, os.RemoveAll(filepath.Join(three.data(), "member")))
-	ends(t, restore(three.data()), 1, "has quorum", "second cluster")
+	wantExit(t, restore(three.data()), 1, "has quorum", "second cluster")
 	testkit.Must(t, os.RemoveAll(three.data()))
-	ends(t, restore(three.data()), 1, "still accepts connections", "second cluster")
-	ends(t, restore(t.TempDir()), 0)
+	wantExit(t, restore(three.data()), 1, "still accepts connections", "second cluster")
+	wantExit(t, restore(t.TempDir()), 0)
 	one.service(t, "stop")
 	two.service(t, "stop")
-	ends(t, restore(three.data()), 0)
+	wantExit(t, restore(three.data()), 0)
 }
 
-func TestAnInterruptedRecoveryContinues(t *testing.T) {
+func TestInterruptedRecoveryResumes(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.addConfig(t, "wal-dir = \""+filepath.Join(one.dir, "wal")+"\"\nbackup = [\"file://"+one.dir+"/backup\"]\n")
-	one.sets(t, startManually, "create")
+	one.mustRunCluster(t, startManually, "create")
 	running := one.start(t)
-	running.hear(t, "ready to serve client requests")
-	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	running.awaitLine(t, "ready to serve client requests")
+	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	from := "--from=" + one.snapshot(t)
 	running.stop(t)
 	exists := func(pattern string) func() bool {
@@ -219,7 +219,7 @@ func TestAnInterruptedRecoveryContinues(t *testing.T) {
 	}
 	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
 		before := testkit.Read(t, one.file)
-		one.cut(t, exists(step), "recover", from)
+		one.killWhen(t, exists(step), "recover", from)
 		after := testkit.Read(t, one.file)
 		moved := strings.Contains(after, "backup-restored-")
 		if moved && after != before && !exists("data/member*/kvd/restored-from")() {
@@ -230,19 +230,19 @@ func TestAnInterruptedRecoveryContinues(t *testing.T) {
 			t.Errorf("after an interruption at %s, the restored member lacks its backup target or the record of its source", step)
 		}
 	}
-	one.sets(t, startManually, "recover", from)
-	one.start(t).hear(t, "ready to serve client requests")
-	one.sets(t, "kvd cluster join kvd1-", "recover", from)
+	one.mustRunCluster(t, startManually, "recover", from)
+	one.start(t).awaitLine(t, "ready to serve client requests")
+	one.mustRunCluster(t, "kvd cluster join kvd1-", "recover", from)
 	one.wantGreeting(t)
 	testkit.Eventually(t, "a backup in the new location", exists("backup-restored-*/kvd-backup.json"))
 }
 
-func TestARestoredMemberGetsNewIDsEveryTime(t *testing.T) {
+func TestRestoredMemberGetsNewIDsEveryTime(t *testing.T) {
 	t.Parallel()
 	one, _ := newPair(t)
 	file, cluster := one.snapshot(t), regexp.MustCompile(`new cluster \w+`)
 	restore := func(flags ...string) string {
-		return cluster.FindString(ends(t, command(t, nil, append([]string{"snapshot", "restore", file, "--data-dir=" + t.TempDir()}, flags...)...), 0))
+		return cluster.FindString(wantExit(t, command(t, nil, append([]string{"snapshot", "restore", file, "--data-dir=" + t.TempDir()}, flags...)...), 0))
 	}
 	if first, second := restore(), restore(); first == second {
 		t.Errorf("both restores have created the %s", first)
@@ -256,9 +256,9 @@ func TestForceNewClusterWorksAgainAfterItWasRemovedWithoutARestart(t *testing.T)
 	t.Parallel()
 	const option = "force-new-cluster = true\n"
 	one := newTestHost(t, "one")
-	one.sets(t, startManually, "create")
+	one.mustRunCluster(t, startManually, "create")
 	one.addConfig(t, option)
-	one.start(t).hear(t, "ready to serve client requests")
+	one.start(t).awaitLine(t, "ready to serve client requests")
 	applied := one.has("member/kvd/forced")
 	if !applied() {
 		t.Fatal("the option was not applied")
@@ -270,64 +270,64 @@ func TestForceNewClusterWorksAgainAfterItWasRemovedWithoutARestart(t *testing.T)
 func TestCreateRegistersARestoredMemberWhoseCAWasReplaced(t *testing.T) {
 	t.Parallel()
 	one := newServiceHost(t, "one")
-	ends(t, one.typed(t, "create"), 0)
+	wantExit(t, one.operatorCommand(t, "create"), 0)
 	file := one.snapshot(t)
 	one.service(t, "stop")
 	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
 	one.service(t, "start")
-	ends(t, one.typed(t, "create", "--new-authority"), 0)
+	wantExit(t, one.operatorCommand(t, "create", "--new-authority"), 0)
 	one.service(t, "stop")
 	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member")))
-	ends(t, command(t, nil, "snapshot", "restore", file, "--data-dir="+one.data()), 0)
+	wantExit(t, command(t, nil, "snapshot", "restore", file, "--data-dir="+one.data()), 0)
 	one.service(t, "start")
-	ends(t, one.typed(t, "create"), 0)
-	list := testkit.Value(one.client(t).MemberList(limited(t)))(t)
+	wantExit(t, one.operatorCommand(t, "create"), 0)
+	list := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t)
 	one.wantPeerAddress(t, list.Header.GetMemberId(), one.address)
 }
 
 func TestRecoverOnARunningSpare(t *testing.T) {
 	t.Parallel()
 	voter, spare := newServiceHost(t, "voter"), newServiceHost(t, "spare")
-	ends(t, spare.typed(t, "join", tokenWord.FindString(ends(t, voter.typed(t, "create", "--autopilot"), 0)), "--spare"), 0)
-	testkit.Value(voter.client(t).Put(limited(t), "greeting", "hello"))(t)
+	wantExit(t, spare.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, voter.operatorCommand(t, "create", "--autopilot"), 0)), "--spare"), 0)
+	testkit.Value(voter.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	testkit.Eventually(t, "the spare has the key", func() bool {
-		got, err := spare.client(t).Get(limited(t), "greeting", clientv3.WithSerializable())
+		got, err := spare.client(t).Get(boundedContext(t), "greeting", clientv3.WithSerializable())
 		return err == nil && got.Count == 1
 	})
-	ends(t, spare.typed(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
+	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
 	voter.service(t, "stop")
-	ends(t, spare.typed(t, "recover", "--yes"), 0, "restart the clients that watch", "kvd cluster join kvd1-")
+	wantExit(t, spare.operatorCommand(t, "recover", "--yes"), 0, "restart the clients that watch", "kvd cluster join kvd1-")
 	spare.wantGreeting(t)
 }
 
-func TestARollbackWaitsUntilTheBackupHasTheAccident(t *testing.T) {
+func TestRollbackWaitsForBackupToCatchUp(t *testing.T) {
 	t.Parallel()
 	h := newServiceHost(t, "one")
 	backupURL := "file://" + t.TempDir() + "/backup"
 	testkit.Must(t, os.Mkdir(strings.TrimPrefix(backupURL, "file://"), 0o700))
 	h.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
-	ends(t, h.typed(t, "create"), 0)
+	wantExit(t, h.operatorCommand(t, "create"), 0)
 	client := h.client(t)
-	testkit.Value(client.Put(limited(t), "greeting", "outdated"))(t)
-	earlier := testkit.Value(client.Delete(limited(t), "greeting"))(t).Header.Revision
+	testkit.Value(client.Put(boundedContext(t), "greeting", "outdated"))(t)
+	earlier := testkit.Value(client.Delete(boundedContext(t), "greeting"))(t).Header.Revision
 	list := func() (*backup.History, error) { return openBackup(t.Context(), backupURL, "") }
 	testkit.Eventually(t, "the backup has the earlier deletion", func() bool {
 		_, err := restore.AwaitRevision(t.Context(), list, earlier, 0, func(*restore.BehindError) {})
 		return err == nil
 	})
-	testkit.Value(client.Put(limited(t), "greeting", "hello"))(t)
-	testkit.Value(client.Delete(limited(t), "greeting"))(t)
-	ends(t, h.typed(t, "recover", "--yes", "--from="+backupURL, "--before=deleted greeting", "--replace="+h.clusterID(t)), 0)
+	testkit.Value(client.Put(boundedContext(t), "greeting", "hello"))(t)
+	testkit.Value(client.Delete(boundedContext(t), "greeting"))(t)
+	wantExit(t, h.operatorCommand(t, "recover", "--yes", "--from="+backupURL, "--before=deleted greeting", "--replace="+h.clusterID(t)), 0)
 	h.wantGreeting(t)
 }
 
-func TestARestoreDoesNotDiscardWritesThatTheBackupLacks(t *testing.T) {
+func TestRestoreDoesNotDiscardWritesMissingFromBackup(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	live, stale := t.TempDir(), filepath.Join(t.TempDir(), "stale")
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+live))
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
-	backedUp := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	backedUp := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
 	testkit.Eventually(t, "a copy of the backup has the key", func() bool {
 		testkit.Must(t, os.RemoveAll(stale))
 		if os.CopyFS(stale, os.DirFS(live)) != nil { // A temporary file has disappeared.
@@ -336,22 +336,22 @@ func TestARestoreDoesNotDiscardWritesThatTheBackupLacks(t *testing.T) {
 		h, err := openBackup(t.Context(), "file://"+stale, "")
 		return err == nil && restore.LatestRevision(h) == backedUp
 	})
-	testkit.Value(one.client(t).Put(limited(t), "later", "kept"))(t)
-	testkit.Value(two.client(t).Get(limited(t), "later"))(t)
+	testkit.Value(one.client(t).Put(boundedContext(t), "later", "kept"))(t)
+	testkit.Value(two.client(t).Get(boundedContext(t), "later"))(t)
 
 	from := "--from=file://" + stale
 	two.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
 	two.service(t, "start")
 	one.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
 	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member"))) // Only the backup names the other member now.
-	ends(t, one.typed(t, "recover", "--yes", from), 1, "but two at https://")
-	ends(t, one.typed(t, "recover", "--yes", from, fmt.Sprint("--revision=", backedUp)), 0)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 1, "but two at https://")
+	wantExit(t, one.operatorCommand(t, "recover", "--yes", from, fmt.Sprint("--revision=", backedUp)), 0)
 	one.wantGreeting(t)
 }
 
-func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
+func TestOldHostJoinsClusterRestoredOnNewHost(t *testing.T) {
 	t.Parallel()
 	one, two, fresh := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "fresh")
 	dir := t.TempDir()
@@ -362,36 +362,36 @@ func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
 		h.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+source, keyFile))
 	}
 	awaitBackupOfAPut := func(h *testHost, url string) {
-		revision := testkit.Value(h.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+		revision := testkit.Value(h.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
 		testkit.Eventually(t, "the backup has the put", func() bool {
 			history, err := openBackup(t.Context(), url, keyFile)
 			return err == nil && restore.LatestRevision(history) == revision
 		})
 		testkit.Value(restore.NewPlan(t.Context(), testkit.Value(openBackup(t.Context(), url, keyFile))(t), backup.PointInTime{}))(t)
 	}
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
 	awaitBackupOfAPut(one, "file://"+source)
 	one.service(t, "stop")
 	two.service(t, "stop")
 
-	said := ends(t, fresh.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "create a new CA", "encrypt that backup")
-	moved := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(said)
+	output := wantExit(t, fresh.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "create a new CA", "encrypt that backup")
+	moved := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(output)
 	awaitBackupOfAPut(fresh, moved)
-	ends(t, two.typed(t, "join", tokenWord.FindString(said), "--yes"), 0, "from before a recovery or restore", "changes to "+moved, "The cluster has 2 members")
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(output), "--yes"), 0, "from before a recovery or restore", "changes to "+moved, "The cluster has 2 members")
 	two.wantGreeting(t)
 	fresh.service(t, "restart")
 	fresh.wantGreeting(t)
 
 	fresh.service(t, "stop")
 	two.service(t, "stop")
-	ends(t, two.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "kvd cluster recover --from "+moved+" --backup-key-file "+keyFile)
+	wantExit(t, two.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "kvd cluster recover --from "+moved+" --backup-key-file "+keyFile)
 
 	drill := newServiceHost(t, "drill")
 	drill.addConfig(t, "backup = []\n")
-	ends(t, drill.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup")
+	wantExit(t, drill.operatorCommand(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup")
 }
 
-func TestAJoiningHostDoesNotAdoptTheBackupTargetOfAnotherCluster(t *testing.T) {
+func TestJoinDoesNotAdoptBackupTargetOfAnotherCluster(t *testing.T) {
 	t.Parallel()
 	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is older than"} {
 		one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
@@ -400,22 +400,22 @@ func TestAJoiningHostDoesNotAdoptTheBackupTargetOfAnotherCluster(t *testing.T) {
 		testkit.Must(t, os.WriteFile(filepath.Join(stale, backup.IdentityName), []byte(identity), 0o600))
 		one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
 		two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
-		ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0, "keeps its backup target", reason)
+		wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0, "keeps its backup target", reason)
 		if strings.Contains(two.configText(t), stale) {
 			t.Errorf("the host has adopted %s", stale)
 		}
 	}
 }
 
-func TestALeaderWithoutTheKeyDoesNotUploadUnencryptedData(t *testing.T) {
+func TestLeaderWithoutKeyDoesNotUploadUnencryptedData(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	dir, keyFile := t.TempDir(), filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+dir, keyFile))
 	two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+dir))
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
-	testkit.Value(one.client(t).MoveLeader(limited(t), two.memberID(t)))(t)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).MoveLeader(boundedContext(t), two.memberID(t)))(t)
 	log := filepath.Join(two.dir, "log")
 	testkit.Eventually(t, "the backup stalls", func() bool {
 		return strings.Contains(testkit.Read(t, log), "member one encrypts the backup, but this member has no backup-key-file")
@@ -425,36 +425,36 @@ func TestALeaderWithoutTheKeyDoesNotUploadUnencryptedData(t *testing.T) {
 	}
 }
 
-func TestARemovedVoterReturnsAsASpare(t *testing.T) {
+func TestRemovedVoterReturnsAsSpare(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-	token := tokenWord.FindString(ends(t, one.typed(t, "create", "--autopilot"), 0))
-	ends(t, two.typed(t, "join", token), 0)
-	id := testkit.Value(two.client(t).MemberList(limited(t)))(t).Header.MemberId
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create", "--autopilot"), 0))
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
+	id := testkit.Value(two.client(t).MemberList(boundedContext(t)))(t).Header.MemberId
 	testkit.Eventually(t, "the removal", func() bool {
-		_, err := one.client(t).MemberRemove(limited(t), id)
+		_, err := one.client(t).MemberRemove(boundedContext(t), id)
 		return err == nil
 	})
-	ends(t, two.typed(t, "join", token, "--spare", "--yes"), 0, "This host is a spare")
+	wantExit(t, two.operatorCommand(t, "join", token, "--spare", "--yes"), 0, "This host is a spare")
 }
 
 // Two restores create two clusters that have the same CA.
-func TestJoinDoesNotTakeAClusterWithTheSameCAForItsOwn(t *testing.T) {
+func TestJoinDistinguishesClustersWithSameCA(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
-	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	from := "--from=" + one.snapshot(t)
 	one.service(t, "stop")
 	two.service(t, "stop")
 	testkit.Must(t, os.RemoveAll(filepath.Join(two.data(), pki.Directory)))
 	testkit.Must(t, os.CopyFS(filepath.Join(two.data(), pki.Directory), os.DirFS(filepath.Join(one.data(), pki.Directory))))
-	ends(t, two.typed(t, "recover", "--yes", from), 0)
+	wantExit(t, two.operatorCommand(t, "recover", "--yes", from), 0)
 	two.service(t, "stop")
-	token := tokenWord.FindString(ends(t, one.typed(t, "recover", "--yes", from), 0))
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "recover", "--yes", from), 0))
 	two.service(t, "start")
-	ends(t, two.typed(t, "join", token, "--yes"), 78, "single-member cluster", "kvd cluster reset")
-	ends(t, answering(t, two.typed(t, "join", token), "y\n"), 0, "already has its own single-member cluster", "The cluster has 2 members")
+	wantExit(t, two.operatorCommand(t, "join", token, "--yes"), 78, "single-member cluster", "kvd cluster reset")
+	wantExit(t, withTerminalInput(t, two.operatorCommand(t, "join", token), "y\n"), 0, "already has its own single-member cluster", "The cluster has 2 members")
 	two.wantGreeting(t)
 }
 
@@ -462,9 +462,9 @@ func TestJoinDoesNotTakeAClusterWithTheSameCAForItsOwn(t *testing.T) {
 func newTrio(t *testing.T) (one, signer, plain *testHost) {
 	t.Helper()
 	one, signer, plain = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
-	ends(t, signer.typed(t, "join", token), 0)
-	ends(t, plain.typed(t, "join", token), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	wantExit(t, signer.operatorCommand(t, "join", token), 0)
+	wantExit(t, plain.operatorCommand(t, "join", token), 0)
 	testkit.Eventually(t, "a second signer", func() bool {
 		signer, plain = plain, signer
 		return signer.has(pki.KeysFile)()
@@ -477,7 +477,7 @@ func (h *testHost) splitOff(t *testing.T, first, second *testHost) (output strin
 	t.Helper()
 	first.service(t, "stop")
 	second.service(t, "stop")
-	output = ends(t, h.typed(t, "recover", "--yes"), 0)
+	output = wantExit(t, h.operatorCommand(t, "recover", "--yes"), 0)
 	h.service(t, "stop")
 	var starting sync.WaitGroup
 	for _, other := range []*testHost{first, second} {
@@ -497,53 +497,53 @@ func (h *testHost) wantLogged(t *testing.T, text string) {
 	})
 }
 
-func TestASplitIsReportedDespiteANewCAAndARemoval(t *testing.T) {
+func TestSplitBrainIsReportedDespiteNewCAAndRemoval(t *testing.T) {
 	t.Parallel()
 	one, signer, recovered := newTrio(t)
 	testkit.Contains(t, recovered.splitOff(t, one, signer), "a new CA will be created")
 	id := testkit.Value(wal.IdentityOf(filepath.Join(recovered.data(), "member", "wal")))(t).Member
-	testkit.Value(one.client(t).MemberRemove(limited(t), id))(t)
+	testkit.Value(one.client(t).MemberRemove(boundedContext(t), id))(t)
 	recovered.service(t, "start")
 	recovered.wantLogged(t, "a separate cluster has one, "+signer.name+" (revision")
 	one.wantLogged(t, "a separate cluster has "+recovered.name+" (revision")
 }
 
-func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {
+func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
 	one, signer, plain := newTrio(t)
 	one.splitOff(t, signer, plain)
-	testkit.Value(signer.client(t).Put(limited(t), "greeting", "hello"))(t)
+	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
 	one.wantLogged(t, "split-brain: ")
 	signer.wantLogged(t, "split-brain: ")
 
-	token := tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
-	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
+	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
 
-func TestARecoveredHostThatHasGrownJoinsItsFormerCluster(t *testing.T) {
+func TestRecoveredHostWithNewMembersJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
 	one, signer, plain := newTrio(t)
 	ownToken := tokenWord.FindString(one.splitOff(t, signer, plain))
-	testkit.Value(signer.client(t).Put(limited(t), "greeting", "hello"))(t)
+	testkit.Value(signer.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	one.service(t, "start")
-	ends(t, newServiceHost(t, "four").typed(t, "join", ownToken), 0, "The cluster has 2 members")
+	wantExit(t, newServiceHost(t, "four").operatorCommand(t, "join", ownToken), 0, "The cluster has 2 members")
 
-	token := tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
-	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
+	token := tokenWord.FindString(wantExit(t, signer.operatorCommand(t, "create"), 0))
+	wantExit(t, one.operatorCommand(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
 
 // The former cluster may still be writing to the newest generation.
-func TestARecoveredMemberStartsItsOwnBackupGeneration(t *testing.T) {
+func TestRecoveredMemberStartsNewBackupGeneration(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	backupURL := "file://" + t.TempDir()
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	wantExit(t, two.operatorCommand(t, "join", tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))), 0)
 	generationOfAPut := func() (name string) {
-		revision := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+		revision := testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t).Header.Revision
 		testkit.Eventually(t, "the backup has the put", func() bool {
 			h, err := openBackup(t.Context(), backupURL, "")
 			if err != nil || restore.LatestRevision(h) != revision {
@@ -556,7 +556,7 @@ func TestARecoveredMemberStartsItsOwnBackupGeneration(t *testing.T) {
 	}
 	before := generationOfAPut()
 	two.service(t, "stop")
-	ends(t, one.typed(t, "recover", "--yes"), 0)
+	wantExit(t, one.operatorCommand(t, "recover", "--yes"), 0)
 	if generationOfAPut() == before {
 		t.Errorf("the recovered member has continued generation %s", before)
 	}

@@ -62,44 +62,44 @@ func TestDryRunsAndRepeatedCommandsChangeNothing(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	template := testkit.Read(t, one.file)
 	wantUnchanged(t, func() {
-		ends(t, one.typed(t, "create", "--dry-run"), 0, "added to "+one.clusterFile(), "create the cluster's CA", "start the service", dryRunEnded)
+		wantExit(t, one.operatorCommand(t, "create", "--dry-run"), 0, "added to "+one.clusterFile(), "create the cluster's CA", "start the service", dryRunEnded)
 	}, one)
-	said := ends(t, one.typed(t, "create"), 0)
-	token := tokenWord.FindString(said)
-	if strings.Contains(said, alreadySetUp) || testkit.Read(t, one.file) != template {
-		t.Errorf("the first run has edited %s, or claims to have changed nothing:\n%s", one.file, said)
+	output := wantExit(t, one.operatorCommand(t, "create"), 0)
+	token := tokenWord.FindString(output)
+	if strings.Contains(output, alreadySetUp) || testkit.Read(t, one.file) != template {
+		t.Errorf("the first run has edited %s, or claims to have changed nothing:\n%s", one.file, output)
 	}
 	wantUnchanged(t, func() {
-		ends(t, one.typed(t, "create", "--dry-run"), 0, alreadySetUp, dryRunEnded)
-		ends(t, one.typed(t, "create"), 0, alreadySetUp, "kvd cluster join "+token)
-		ends(t, two.typed(t, "join", token, "--dry-run"), 0, "add this host to the cluster", dryRunEnded)
+		wantExit(t, one.operatorCommand(t, "create", "--dry-run"), 0, alreadySetUp, dryRunEnded)
+		wantExit(t, one.operatorCommand(t, "create"), 0, alreadySetUp, "kvd cluster join "+token)
+		wantExit(t, two.operatorCommand(t, "join", token, "--dry-run"), 0, "add this host to the cluster", dryRunEnded)
 	}, one, two)
-	if list := testkit.Value(one.client(t).MemberList(limited(t)))(t); len(list.Members) != 1 {
+	if list := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t); len(list.Members) != 1 {
 		t.Errorf("after a dry run, the cluster has %v", list.Members)
 	}
 
-	if said := ends(t, two.typed(t, "join", token), 0, isMember); strings.Contains(said, alreadySetUp) {
-		t.Errorf("the first join says:\n%s", said)
+	if output := wantExit(t, two.operatorCommand(t, "join", token), 0, isMember); strings.Contains(output, alreadySetUp) {
+		t.Errorf("the first join says:\n%s", output)
 	}
 	pid := testkit.Read(t, filepath.Join(two.dir, "pid"))
 	wantUnchanged(t, func() {
-		ends(t, two.typed(t, "join", token, "--dry-run"), 0, alreadySetUp, dryRunEnded)
-		ends(t, two.typed(t, "join", token), 0, alreadySetUp, isMember)
+		wantExit(t, two.operatorCommand(t, "join", token, "--dry-run"), 0, alreadySetUp, dryRunEnded)
+		wantExit(t, two.operatorCommand(t, "join", token), 0, alreadySetUp, isMember)
 	}, two)
 	if testkit.Read(t, filepath.Join(two.dir, "pid")) != pid {
 		t.Error("the repeated join has restarted the member")
 	}
-	if strings.Contains(ends(t, one.typed(t, "create"), 0, "kvd cluster join kvd1-"), token) {
+	if strings.Contains(wantExit(t, one.operatorCommand(t, "create"), 0, "kvd cluster join kvd1-"), token) {
 		t.Error("a token that a host has used is offered for two more")
 	}
 }
 
 // A template has removed the settings of a running member, so the command writes them again and restarts it.
-func TestARestartByJoinWaitsForTheRestartLock(t *testing.T) {
+func TestJoinWaitsForRestartLock(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
-	ends(t, two.typed(t, "join", token), 0)
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
 	mayStop := func(method string) string {
 		_, text, err := apiclient.AskLocal(t.Context(), one.socket(), method, "/may-stop", nil)
 		testkit.Must(t, err)
@@ -109,8 +109,8 @@ func TestARestartByJoinWaitsForTheRestartLock(t *testing.T) {
 	testkit.Must(t, os.Remove(two.clusterFile()))
 	restarts := func() int { return strings.Count(testkit.Read(t, filepath.Join(two.dir, "calls")), "restart kvd") }
 
-	join := launch(t, two.typed(t, "join", token))
-	join.hear(t, "The restart is waiting for the restart lock, which one")
+	join := launch(t, two.operatorCommand(t, "join", token))
+	join.awaitLine(t, "The restart is waiting for the restart lock, which one")
 	if restarts() != 0 {
 		t.Error("the member was restarted without the lock")
 	}
@@ -126,18 +126,18 @@ func TestSettingsInTheMainFileStayThere(t *testing.T) {
 	t.Parallel()
 	h := newServiceHost(t, "one")
 	template := testkit.Read(t, h.file)
-	ends(t, h.typed(t, "create"), 0)
+	wantExit(t, h.operatorCommand(t, "create"), 0)
 	h.addConfig(t, "\n"+testkit.Read(t, h.clusterFile()))
 	testkit.Must(t, os.RemoveAll(filepath.Dir(h.clusterFile())))
-	wantUnchanged(t, func() { ends(t, h.typed(t, "create"), 0, alreadySetUp) }, h)
+	wantUnchanged(t, func() { wantExit(t, h.operatorCommand(t, "create"), 0, alreadySetUp) }, h)
 
 	h.address = "127.0.0.3"
-	ends(t, h.typed(t, "create", "--auto-compaction-retention=1h"), 0, "written to "+h.file+", replacing")
-	ends(t, h.typed(t, "create", "--auto-compaction-retention=1h"), 0, "added to "+h.file+":")
+	wantExit(t, h.operatorCommand(t, "create", "--auto-compaction-retention=1h"), 0, "written to "+h.file+", replacing")
+	wantExit(t, h.operatorCommand(t, "create", "--auto-compaction-retention=1h"), 0, "added to "+h.file+":")
 	if _, err := os.Stat(h.clusterFile()); err == nil {
 		t.Errorf("the command has written %s", h.clusterFile())
 	}
-	ends(t, h.typed(t, "reset", "--yes"), 0)
+	wantExit(t, h.operatorCommand(t, "reset", "--yes"), 0)
 	if text := h.configText(t); text != template {
 		t.Errorf("after the reset, the configuration is\n%s", text)
 	}
@@ -150,12 +150,12 @@ func TestCreateLeavesNothingBehindIfTheConfigurationIsReadOnly(t *testing.T) {
 	etc := t.TempDir()
 	testkit.Must(t, os.Rename(h.file, filepath.Join(etc, "kvd.toml")))
 	h.file = filepath.Join(etc, "kvd.toml")
-	cmd := h.setting(t, "create")
+	cmd := h.clusterCommand(t, "create")
 	cmd.Args = append([]string{"sh", "-c", fmt.Sprintf(`mount -o bind,ro %[1]q %[1]q && exec "$@"`, etc), "sh", cmd.Path}, cmd.Args[1:]...)
 	cmd.Path = testkit.Value(exec.LookPath("sh"))(t)
 	cmd.Env = append(cmd.Env, "PATH="+os.Getenv("PATH"))
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS}
-	ends(t, cmd, 78, h.clusterFile()+" cannot be written: read-only file system")
+	wantExit(t, cmd, 78, h.clusterFile()+" cannot be written: read-only file system")
 	if _, err := os.Stat(h.data()); err == nil {
 		t.Errorf("the command has left %q", h.files(t))
 	}

@@ -72,9 +72,9 @@ func (h *testHost) service(t *testing.T, verb string) {
 	testkit.Must(t, exec.Command(h.systemctl(), verb, "kvd").Run())
 }
 
-// typed returns a command as an operator would type it on a host created by newServiceHost, that
+// operatorCommand returns a command as an operator would type it on a host created by newServiceHost, that
 // is, without --yes and --no-start.
-func (h *testHost) typed(t *testing.T, args ...string) *exec.Cmd {
+func (h *testHost) operatorCommand(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
 	args = append(slices.Concat([]string{"cluster"}, args), "--config-file="+h.file)
 	if args[1] != "reset" {
@@ -86,8 +86,8 @@ func (h *testHost) typed(t *testing.T, args ...string) *exec.Cmd {
 	return command(t, []string{"PATH=" + filepath.Dir(h.systemctl()) + ":" + os.Getenv("PATH")}, args...)
 }
 
-// answering connects a command to a terminal and types the given lines into it.
-func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
+// withTerminalInput connects a command to a terminal and types the given lines into it.
+func withTerminalInput(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 	t.Helper()
 	keyboard, terminal := testkit.Terminal(t, 0)
 	testkit.Value(keyboard.WriteString(lines + "\x04"))(t) // An unexpected prompt reads end of file.
@@ -111,21 +111,21 @@ func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
 
 // At boot, systemd-tmpfiles gives the data directory to the service user. systemd then does not
 // change the owner of the files inside it.
-func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
+func TestJoinInterruptedByRebootLeavesFilesOwnedByService(t *testing.T) {
 	nobody, err := user.Lookup("nobody")
 	if err != nil || os.Geteuid() != 0 {
-		t.Skip("it takes root, and the user nobody")
+		t.Skip("the test needs root, and the user nobody")
 	}
 	uid := testkit.Value(strconv.Atoi(nobody.Uid))(t)
-	_, token := found(t)
+	_, token := createCluster(t)
 	two := newTestHost(t, "two")
-	two.sets(t, startManually, "join", token)
+	two.mustRunCluster(t, startManually, "join", token)
 	testkit.Must(t, os.Chown(two.data(), uid, -1))
 	secret := filepath.Join(two.dir, "secret") // a file that the service user must not get
 	testkit.Must(t, os.WriteFile(secret, nil, 0o600))
 	testkit.Must(t, os.Link(secret, filepath.Join(two.data(), "tls", "hard")))
 	testkit.Must(t, os.Symlink(secret, filepath.Join(two.data(), "tls", "soft")))
-	two.sets(t, startManually, "join", token)
+	two.mustRunCluster(t, startManually, "join", token)
 	if others := notOwnedBy(t, two.data(), uid); !slices.Equal(others, []string{"hard", "soft"}) {
 		t.Errorf("root has %q", others)
 	}

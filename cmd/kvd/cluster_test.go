@@ -60,31 +60,31 @@ func (h *testHost) configText(t *testing.T) string {
 	return testkit.Read(t, h.file) + string(own)
 }
 
-// setting returns a "kvd cluster" command that sets up the host.
-func (h *testHost) setting(t *testing.T, up ...string) *exec.Cmd {
+// clusterCommand returns a "kvd cluster" command that sets up the host.
+func (h *testHost) clusterCommand(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
-	return command(t, h.environ, append(slices.Concat([]string{"cluster"}, up), "--config-file="+h.file, "--name="+h.name,
+	return command(t, h.environ, append(slices.Concat([]string{"cluster"}, args), "--config-file="+h.file, "--name="+h.name,
 		"--address="+h.address, "--peer-port="+h.peerPort, "--client-port="+h.userPort, "--no-start", "--yes")...)
 }
 
-// set runs a command that sets up the host, and returns its exit status and output.
-func (h *testHost) set(t *testing.T, up ...string) (status int, said string) {
+// runCluster runs a command that sets up the host, and returns its exit status and output.
+func (h *testHost) runCluster(t *testing.T, args ...string) (status int, output string) {
 	t.Helper()
-	p := launch(t, h.setting(t, up...))
+	p := launch(t, h.clusterCommand(t, args...))
 	select { // Promoting a member takes longer than the other events that tests wait for.
 	case <-p.ended:
 	case <-time.After(4 * testkit.Timeout):
 	}
-	return p.status(t), p.said()
+	return p.status(t), p.outputText()
 }
 
-func (h *testHost) sets(t *testing.T, want string, up ...string) string {
+func (h *testHost) mustRunCluster(t *testing.T, want string, args ...string) string {
 	t.Helper()
-	status, said := h.set(t, up...)
-	if status != 0 || !strings.Contains(said, want) {
-		t.Fatalf("%s: %q: status %d, want %q in\n%s", h.name, up, status, want, said)
+	status, output := h.runCluster(t, args...)
+	if status != 0 || !strings.Contains(output, want) {
+		t.Fatalf("%s: %q: status %d, want %q in\n%s", h.name, args, status, want, output)
 	}
-	return said
+	return output
 }
 
 // start runs the member until the test ends.
@@ -113,34 +113,34 @@ func (h *testHost) addConfig(t *testing.T, lines string) {
 
 var tokenWord = regexp.MustCompile(`kvd1-\S+`)
 
-// found bootstraps a cluster on a new host, and returns the host and a join token.
-func found(t *testing.T) (h *testHost, token string) {
+// createCluster bootstraps a cluster on a new host, and returns the host and a join token.
+func createCluster(t *testing.T) (h *testHost, token string) {
 	t.Helper()
 	h = newTestHost(t, "one")
-	h.sets(t, startManually, "create")
-	h.start(t).hear(t, "ready to serve client requests")
-	said := h.sets(t, "kvd cluster join kvd1-", "create")
+	h.mustRunCluster(t, startManually, "create")
+	h.start(t).awaitLine(t, "ready to serve client requests")
+	output := h.mustRunCluster(t, "kvd cluster join kvd1-", "create")
 	// Without compaction, the database eventually fills up.
-	testkit.Contains(t, said, `auto-compaction-retention = "1h"`)
-	return h, tokenWord.FindString(said)
+	testkit.Contains(t, output, `auto-compaction-retention = "1h"`)
+	return h, tokenWord.FindString(output)
 }
 
-func TestThreeCommandsMakeACluster(t *testing.T) {
+func TestCreateAndTwoJoinsFormCluster(t *testing.T) {
 	t.Parallel()
-	one, token := found(t)
+	one, token := createCluster(t)
 	var others []*testHost
 	for _, name := range []string{"two", "three"} {
 		h := newTestHost(t, name)
 		others = append(others, h)
-		h.sets(t, startManually, "join", token)
+		h.mustRunCluster(t, startManually, "join", token)
 		h.start(t)
 		h.awaitSocket(t)
-		h.sets(t, "This host is a member of the cluster, and votes.", "join", token)
-		h.sets(t, "votes", "join", token) // Repeating a completed join succeeds.
+		h.mustRunCluster(t, "This host is a member of the cluster, and votes.", "join", token)
+		h.mustRunCluster(t, "votes", "join", token) // Repeating a completed join succeeds.
 	}
 	// It also succeeds with another token.
-	others[0].sets(t, "votes", "join", tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create")))
-	ctx := limited(t)
+	others[0].mustRunCluster(t, "votes", "join", tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create")))
+	ctx := boundedContext(t)
 	c := one.client(t)
 	list := testkit.Value(c.MemberList(ctx))(t)
 	for _, m := range list.Members {
@@ -169,10 +169,10 @@ func TestThreeCommandsMakeACluster(t *testing.T) {
 			t.Errorf("port %s without a certificate: %v", port, err)
 		}
 	}
-	certifyAuthority(t, one, others...)
+	certifyWithParentCA(t, one, others...)
 }
 
-func TestAMemberThatRunsBecomesTheFirstWithItsData(t *testing.T) {
+func TestCreateKeepsDataOfRunningMember(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.address = "127.0.0.2" // the address at which other hosts reach it
@@ -181,28 +181,28 @@ func TestAMemberThatRunsBecomesTheFirstWithItsData(t *testing.T) {
 	present := fmt.Appendf(nil, "%sname = \"one\"\nlisten-client-urls = %q\nadvertise-client-urls = %[2]q\nlisten-peer-urls = %q\ninitial-advertise-peer-urls = %[3]q\n", settings, plain, peers)
 	testkit.Must(t, os.WriteFile(one.file, present, 0o600))
 	member := one.start(t)
-	member.hear(t, "ready to serve client requests")
-	testkit.Value(dial(t, plain).Put(limited(t), "greeting", "hello"))(t)
-	ends(t, one.setting(t, "create"), 78, "listen-client-urls is")
+	member.awaitLine(t, "ready to serve client requests")
+	testkit.Value(dial(t, plain).Put(boundedContext(t), "greeting", "hello"))(t)
+	wantExit(t, one.clusterCommand(t, "create"), 78, "listen-client-urls is")
 	testkit.Must(t, os.WriteFile(one.file, []byte(settings), 0o600)) // Restore the default URLs.
 	member.stop(t)
-	ends(t, one.setting(t, "create"), 78, "a member that is not running; to keep the data, start the member")
+	wantExit(t, one.clusterCommand(t, "create"), 78, "a member that is not running; to keep the data, start the member")
 	testkit.Must(t, os.WriteFile(one.file, present, 0o600))
 	member = one.start(t)
-	member.hear(t, "ready to serve client requests")
+	member.awaitLine(t, "ready to serve client requests")
 	testkit.Must(t, os.WriteFile(one.file, []byte(settings), 0o600))
-	one.sets(t, startManually, "create")
+	one.mustRunCluster(t, startManually, "create")
 	member.stop(t)
-	ends(t, one.setting(t, "create"), 0, startManually)
-	one.start(t).hear(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
-	got := testkit.Value(dial(t, plain).Get(limited(t), "greeting"))(t)
+	wantExit(t, one.clusterCommand(t, "create"), 0, startManually)
+	one.start(t).awaitLine(t, "ready to serve client requests")
+	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+	got := testkit.Value(dial(t, plain).Get(boundedContext(t), "greeting"))(t)
 	if got.Count != 1 {
 		t.Error("the data is gone")
 	}
 	two := newTestHost(t, "two")
-	two.joins(t, token)
-	list := testkit.Value(one.client(t).MemberList(limited(t)))(t)
+	two.join(t, token)
+	list := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t)
 	for _, m := range list.Members {
 		if !strings.HasPrefix(m.PeerURLs[0], "https://") {
 			t.Errorf("%s is at %s", m.Name, m.PeerURLs)
@@ -221,39 +221,39 @@ func (h *testHost) files(t *testing.T) (all []string) {
 }
 
 // callTokens sends a request to the member's HTTP endpoint for join tokens.
-func (h *testHost) callTokens(t *testing.T, method, path, body string) (status int, answer string) {
+func (h *testHost) callTokens(t *testing.T, method, path, body string) (status int, response string) {
 	t.Helper()
 	status, text, err := apiclient.AskLocal(t.Context(), h.socket(), method, "/invitations"+path, json.RawMessage(cmp.Or(body, "null")))
 	testkit.Must(t, err)
 	return status, string(text)
 }
 
-func TestTokensAreMadeListedAndRevoked(t *testing.T) {
+func TestTokensAreCreatedListedAndRevoked(t *testing.T) {
 	t.Parallel()
-	one, _ := found(t)
-	if status, said := one.callTokens(t, "POST", "", `{"ttl":"1000h","uses":0}`); status != 400 || !strings.Contains(said, "1000h") || !strings.Contains(said, "number of token uses 0") {
-		t.Errorf("%d %s", status, said)
+	one, _ := createCluster(t)
+	if status, output := one.callTokens(t, "POST", "", `{"ttl":"1000h","uses":0}`); status != 400 || !strings.Contains(output, "1000h") || !strings.Contains(output, "number of token uses 0") {
+		t.Errorf("%d %s", status, output)
 	}
-	status, said := one.callTokens(t, "POST", "", `{"ttl":"1h","uses":1}`)
+	status, output := one.callTokens(t, "POST", "", `{"ttl":"1h","uses":1}`)
 	var made struct{ ID, Token string }
-	testkit.Must(t, json.Unmarshal([]byte(said), &made))
+	testkit.Must(t, json.Unmarshal([]byte(output), &made))
 	if _, listed := one.callTokens(t, "GET", "", ""); status != 200 || !strings.Contains(listed, made.ID) || strings.Contains(listed, "kvd1-") {
-		t.Errorf("%d %s: the list is %s", status, said, listed)
+		t.Errorf("%d %s: the list is %s", status, output, listed)
 	}
-	if status, said := one.callTokens(t, "DELETE", "/"+made.ID, ""); status != 200 {
-		t.Errorf("%d %s", status, said)
+	if status, output := one.callTokens(t, "DELETE", "/"+made.ID, ""); status != 200 {
+		t.Errorf("%d %s", status, output)
 	}
-	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "unknown token: it was revoked", "join", made.Token)
+	wantRejectedUnchanged(t, one, newTestHost(t, "two"), "unknown token: it was revoked", "join", made.Token)
 }
 
-// cut runs a command and kills it as soon as a condition holds, unless it exits first.
-func (h *testHost) cut(t *testing.T, when func() bool, up ...string) {
+// killWhen runs a command and kills it as soon as a condition holds, unless it exits first.
+func (h *testHost) killWhen(t *testing.T, when func() bool, args ...string) {
 	t.Helper()
-	p := launch(t, h.setting(t, up...))
+	p := launch(t, h.clusterCommand(t, args...))
 	// Poll more often than testkit does.
-	for limit := time.Now().Add(testkit.Timeout); !when() && !p.hasEnded(); time.Sleep(100 * time.Microsecond) {
+	for limit := time.Now().Add(testkit.Timeout); !when() && !p.hasExited(); time.Sleep(100 * time.Microsecond) {
 		if time.Now().After(limit) {
-			t.Fatalf("%q never comes that far:\n%s", up, p.said())
+			t.Fatalf("%q never comes that far:\n%s", args, p.outputText())
 		}
 	}
 	p.cmd.Process.Kill() // It may have exited already.
@@ -274,16 +274,16 @@ func (h *testHost) isConfigured() bool {
 	return err == nil && strings.Contains(string(text), "peer-cert-file")
 }
 
-func TestSettingUpIsCutAtEveryStepAndGoesOn(t *testing.T) {
+func TestSetupResumesAfterInterruptionAtEveryStep(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	for _, step := range []func() bool{one.has("authority"), one.has("tls/member.key"), one.has("tls/client.crt"), one.has("tls/peer.crt"), one.isConfigured} {
-		one.cut(t, step, "create")
+		one.killWhen(t, step, "create")
 	}
-	one.sets(t, startManually, "create")
+	one.mustRunCluster(t, startManually, "create")
 	one.addConfig(t, "max-learners = 2\n")
-	one.start(t).hear(t, "ready to serve client requests")
-	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
+	one.start(t).awaitLine(t, "ready to serve client requests")
+	token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
 	if text := one.configText(t); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
 		t.Errorf("the configuration is %s", text)
 	}
@@ -297,21 +297,21 @@ func TestSettingUpIsCutAtEveryStepAndGoesOn(t *testing.T) {
 	for _, step := range []func() bool{
 		two.has("tls/member.key"), two.has("tls/client.crt"), two.has("tls/peer.crt"), two.has("kvd-rejoin.json"), two.isConfigured,
 	} {
-		two.cut(t, step, "join", token)
+		two.killWhen(t, step, "join", token)
 	}
 	// Another host joins before this one starts.
-	three.joins(t, token)
+	three.join(t, token)
 
-	two.sets(t, startManually, "join", token)
+	two.mustRunCluster(t, startManually, "join", token)
 	member := two.start(t)
 	two.awaitSocket(t)
-	two.cut(t, func() bool { return true }, "join", token)
+	two.killWhen(t, func() bool { return true }, "join", token)
 	member.signal(t, syscall.SIGKILL)
 	member.status(t)
 	testkit.Must(t, os.Remove(two.socket()))
 	two.start(t)
 	two.awaitSocket(t)
-	two.sets(t, "votes", "join", token)
+	two.mustRunCluster(t, "votes", "join", token)
 	list := testkit.Value(one.client(t).MemberList(t.Context()))(t)
 	if len(list.Members) != 3 {
 		t.Errorf("the cluster is %v", list.Members)

@@ -9,28 +9,28 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAClusterRunsInBothFIPSModes(t *testing.T) {
+func TestClusterRunsInBothFIPSModes(t *testing.T) {
 	for _, mode := range []string{"on", "only"} {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			one, two := newTestHost(t, "one"), newTestHost(t, "two")
 			one.environ = []string{"GODEBUG=fips140=" + mode}
 			two.environ = one.environ
-			one.sets(t, startManually, "create")
+			one.mustRunCluster(t, startManually, "create")
 			one.addConfig(t, `backup = ["file://`+t.TempDir()+`"]`+"\n")
 			first := one.start(t)
-			first.hear(t, "ready to serve client requests")
-			first.hear(t, "the backup was verified")
-			token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
-			two.sets(t, startManually, "join", token)
+			first.awaitLine(t, "ready to serve client requests")
+			first.awaitLine(t, "the backup was verified")
+			token := tokenWord.FindString(one.mustRunCluster(t, "kvd cluster join kvd1-", "create"))
+			two.mustRunCluster(t, startManually, "join", token)
 			two.start(t)
 			two.awaitSocket(t)
-			two.sets(t, "votes", "join", token)
+			two.mustRunCluster(t, "votes", "join", token)
 			c := two.client(t)
-			testkit.Value(c.Put(limited(t), "key", "value"))(t)
-			testkit.Value(c.UserAdd(limited(t), "ann", "password"))(t)
-			testkit.Value(c.Authenticate(limited(t), "ann", "password"))(t)
-			certifyAuthority(t, one, two)
+			testkit.Value(c.Put(boundedContext(t), "key", "value"))(t)
+			testkit.Value(c.UserAdd(boundedContext(t), "ann", "password"))(t)
+			testkit.Value(c.Authenticate(boundedContext(t), "ann", "password"))(t)
+			certifyWithParentCA(t, one, two)
 		})
 	}
 }
@@ -42,12 +42,12 @@ func TestBackupEncryptionIsRejectedOnlyInFIPSOnlyMode(t *testing.T) {
 	args := flags(t.TempDir(), "--backup=file://"+t.TempDir(), "--backup-key-file="+key)
 	const rejection = "backup encryption is not available with GODEBUG=fips140=only"
 	only := []string{"GODEBUG=fips140=only"}
-	ends(t, command(t, only, append([]string{"config", "check"}, args...)...), 78, rejection)
+	wantExit(t, command(t, only, append([]string{"config", "check"}, args...)...), 78, rejection)
 	p := launch(t, command(t, only, args...))
-	testkit.Contains(t, p.hear(t, "sends no backup"), rejection)
-	testkit.Value(dial(t, "http://"+p.client(t)).Put(limited(t), "key", "value"))(t)
+	testkit.Contains(t, p.awaitLine(t, "sends no backup"), rejection)
+	testkit.Value(dial(t, "http://"+p.client(t)).Put(boundedContext(t), "key", "value"))(t)
 	p.stop(t)
 	p = launch(t, command(t, []string{"GODEBUG=fips140=on"}, args...))
-	p.hear(t, "the backup was verified")
+	p.awaitLine(t, "the backup was verified")
 	p.stop(t)
 }

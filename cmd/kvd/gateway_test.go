@@ -12,7 +12,7 @@ import (
 
 // The gateway reports readiness once it has reached a member, sends watchdog notifications, retries
 // its endpoints on request, and drains connections when it is stopped.
-func TestSystemdIsNotifiedByAGateway(t *testing.T) {
+func TestGatewayNotifiesSystemd(t *testing.T) {
 	t.Parallel()
 	m := newManager(t)
 	at, place := testkit.FreeAddress(t), testkit.FreeAddress(t)
@@ -30,16 +30,16 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	p.signal(t, syscall.SIGHUP)
 	before = append(before, m.expect(t, "READY=1\nSTATUS=gateway, 1 of 1 endpoints active")...)
 	if strings.Contains(strings.Join(before, "\n"), "EXTEND_TIMEOUT_USEC=") {
-		t.Errorf("it extended the start timeout: %q", before)
+		t.Errorf("the gateway extended the start timeout: %q", before)
 	}
 	m.expect(t, "WATCHDOG=1")
-	p.hear(t, "activated")
+	p.awaitLine(t, "activated")
 
 	c := dial(t, at)
-	testkit.Value(c.Put(limited(t), "k", "v"))(t)
-	answer := testkit.Value(c.Get(limited(t), "k"))(t)
-	if len(answer.Kvs) != 1 || string(answer.Kvs[0].Value) != "v" {
-		t.Errorf("got %v", answer.Kvs)
+	testkit.Value(c.Put(boundedContext(t), "k", "v"))(t)
+	response := testkit.Value(c.Get(boundedContext(t), "k"))(t)
+	if len(response.Kvs) != 1 || string(response.Kvs[0].Value) != "v" {
+		t.Errorf("got %v", response.Kvs)
 	}
 	m.expect(t, "1 connections")
 	p.signal(t, syscall.SIGTERM)
@@ -48,7 +48,7 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	p.wantStatus(t, 0)
 }
 
-func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
+func TestGatewayClosesConnectionsAfterDrainTimeout(t *testing.T) {
 	t.Parallel()
 	place := testkit.FreeAddress(t)
 	member, err := net.Listen("tcp", place)
@@ -56,7 +56,7 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 	defer member.Close()
 	at := testkit.FreeAddress(t)
 	p := launch(t, command(t, nil, "gateway", "--listen-addr="+at, "--endpoints="+place, "--drain-timeout=100ms"))
-	p.hear(t, "activated")
+	p.awaitLine(t, "activated")
 	conn := testkit.Value(net.Dial("tcp", at))(t)
 	defer conn.Close()
 	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
@@ -68,13 +68,13 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 	_, err = conn.Read(make([]byte, 1)) // The gateway forwards the byte.
 	testkit.Must(t, err)
 	p.stop(t)
-	p.hear(t, "closing the remaining connections")
+	p.awaitLine(t, "closing the remaining connections")
 	if _, err := conn.Read(make([]byte, 1)); err == nil {
-		t.Error("it is still connected")
+		t.Error("the client is still connected")
 	}
 }
 
-func TestAGatewayThatCannotWorkSaysWhy(t *testing.T) {
+func TestGatewayReportsStartupErrors(t *testing.T) {
 	t.Parallel()
 	taken := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer taken.Close()
@@ -88,9 +88,9 @@ func TestAGatewayThatCannotWorkSaysWhy(t *testing.T) {
 		"unknown flag: --nonsense":    {"--nonsense"},
 		`unknown command "stop"`:      {"stop"},
 	} {
-		status, said := outcome(t, nil, append([]string{"gateway", "--listen-addr=" + at}, args...)...)
-		if status != 1 || !strings.Contains(said, want) {
-			t.Errorf("%v: status %d, want %q in\n%s", args, status, want, said)
+		status, output := runToExit(t, nil, append([]string{"gateway", "--listen-addr=" + at}, args...)...)
+		if status != 1 || !strings.Contains(output, want) {
+			t.Errorf("%v: status %d, want %q in\n%s", args, status, want, output)
 		}
 	}
 }

@@ -16,7 +16,7 @@ import (
 
 func helpOf(t *testing.T, args ...string) string {
 	t.Helper()
-	out, errs, status := verbs(args...)
+	out, errs, status := runInProcess(args...)
 	if status != 0 {
 		t.Fatalf("%q: status %d: %s", args, status, errs)
 	}

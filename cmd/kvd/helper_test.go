@@ -102,15 +102,15 @@ func launch(t testing.TB, cmd *exec.Cmd) *process {
 		cmd.Process.Kill()
 		<-p.ended
 		if t.Failed() {
-			t.Logf("process %d said:\n%s", cmd.Process.Pid, p.said())
+			t.Logf("process %d said:\n%s", cmd.Process.Pid, p.outputText())
 		}
 	})
 	return p
 }
 
-func (p *process) said() string { return strings.TrimSuffix(p.output.String(), "\n") }
+func (p *process) outputText() string { return strings.TrimSuffix(p.output.String(), "\n") }
 
-func (p *process) hasEnded() bool {
+func (p *process) hasExited() bool {
 	select {
 	case <-p.ended:
 		return true
@@ -119,13 +119,13 @@ func (p *process) hasEnded() bool {
 	}
 }
 
-// hear waits for an output line that contains part, and returns that line.
-func (p *process) hear(t testing.TB, part string) string {
+// awaitLine waits for an output line that contains part, and returns that line.
+func (p *process) awaitLine(t testing.TB, part string) string {
 	t.Helper()
-	testkit.Eventually(t, "a line with "+part, func() bool { return p.hasEnded() || p.output.Count(part) > 0 })
+	testkit.Eventually(t, "a line with "+part, func() bool { return p.hasExited() || p.output.Count(part) > 0 })
 	lines := p.output.Lines(part)
 	if len(lines) == 0 {
-		t.Fatalf("it ended without saying %q", part)
+		t.Fatalf("the process exited without printing %q", part)
 	}
 	return lines[0]
 }
@@ -141,11 +141,11 @@ func (p *process) status(t testing.TB) int {
 // words.
 func (p *process) wantStatus(t testing.TB, status int, words ...string) string {
 	t.Helper()
-	got, said := p.status(t), p.said()
-	if got != status || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(said, w) }) {
+	got, output := p.status(t), p.outputText()
+	if got != status || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(output, w) }) {
 		t.Fatalf("%q: status %d, want %d and %q", p.cmd.Args[1:], got, status, words)
 	}
-	return said
+	return output
 }
 
 // stop shuts the process down gracefully.
@@ -165,15 +165,15 @@ var address = regexp.MustCompile(`address=(\S+)`)
 // client waits until the process is ready and returns its client address.
 func (p *process) client(t testing.TB) string {
 	t.Helper()
-	found := address.FindStringSubmatch(p.hear(t, "ready to serve client requests"))
+	found := address.FindStringSubmatch(p.awaitLine(t, "ready to serve client requests"))
 	if found == nil {
-		t.Fatal("it does not say where")
+		t.Fatal("the output has no client address")
 	}
 	return found[1]
 }
 
-// ends runs a command, and checks its exit status and that its output contains words.
-func ends(t testing.TB, cmd *exec.Cmd, status int, words ...string) string {
+// wantExit runs a command, and checks its exit status and that its output contains words.
+func wantExit(t testing.TB, cmd *exec.Cmd, status int, words ...string) string {
 	t.Helper()
 	return launch(t, cmd).wantStatus(t, status, words...)
 }
@@ -191,12 +191,12 @@ func chownAll(t testing.TB, dir string, user int) {
 	}))
 }
 
-// outcome runs kvd until it exits, and returns its exit status and output.
-func outcome(t testing.TB, environ []string, args ...string) (status int, said string) {
+// runToExit runs kvd until it exits, and returns its exit status and output.
+func runToExit(t testing.TB, environ []string, args ...string) (status int, output string) {
 	t.Helper()
 	p := launch(t, command(t, environ, args...))
 	status = p.status(t)
-	return status, p.said()
+	return status, p.outputText()
 }
 
 func dial(t testing.TB, endpoint string) *clientv3.Client {
@@ -207,7 +207,7 @@ func dial(t testing.TB, endpoint string) *clientv3.Client {
 	return c
 }
 
-func limited(t testing.TB) context.Context {
+func boundedContext(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	t.Cleanup(cancel)
 	return ctx
@@ -261,7 +261,7 @@ func (m *manager) expect(t testing.TB, part string) (before []string) {
 			}
 			before = append(before, text)
 		case <-limit:
-			t.Fatalf("never told %q, but\n%s", part, strings.Join(before, "\n"))
+			t.Fatalf("no notification contains %q; got\n%s", part, strings.Join(before, "\n"))
 		}
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAllFaultsAreListedAtOnce(t *testing.T) {
+func TestAllConfigurationErrorsAreListedAtOnce(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(file, []byte("name = \"n1\"\n\nheartbeet-interval = \"100ms\"\n"), 0o600))
@@ -22,46 +22,46 @@ func TestAllFaultsAreListedAtOnce(t *testing.T) {
 	data := filepath.Join(dir, "data")
 	args := []string{"--config-file=" + file, "--data-dir=" + data, "--election-timeout=1ms", "--no-such-flag"}
 	parts := []string{file + ":3:", "heartbeet-interval", "heartbeat-interval", "KVD_MAX_TXN_OPS", "election-timeout", "no-such-flag"}
-	ends(t, command(t, environ, args...), 78, parts...)
+	wantExit(t, command(t, environ, args...), 78, parts...)
 	if _, err := os.Stat(data); err == nil {
 		t.Error("something was written")
 	}
-	ends(t, command(t, environ, append([]string{"config", "check"}, args...)...), 78, parts...)
+	wantExit(t, command(t, environ, append([]string{"config", "check"}, args...)...), 78, parts...)
 }
 
-func TestTheConfigurationIsExplained(t *testing.T) {
-	ends(t, command(t, []string{"KVD_NAME=n7"}, "config", "explain", "--config-file=/dev/null", "--max-txn-ops=9"), 0, "n7", "environment KVD_NAME", "flag --max-txn-ops", "default")
-	ends(t, command(t, nil, "config", "check", "--config-file=/dev/null"), 0)
+func TestConfigurationIsExplained(t *testing.T) {
+	wantExit(t, command(t, []string{"KVD_NAME=n7"}, "config", "explain", "--config-file=/dev/null", "--max-txn-ops=9"), 0, "n7", "environment KVD_NAME", "flag --max-txn-ops", "default")
+	wantExit(t, command(t, nil, "config", "check", "--config-file=/dev/null"), 0)
 	for _, args := range [][]string{{"config"}, {"config", "chekc"}} {
-		ends(t, command(t, nil, args...), 78, "Usage:")
+		wantExit(t, command(t, nil, args...), 78, "Usage:")
 	}
-	ends(t, command(t, nil, "config", "--help"), 0, "config explain")
+	wantExit(t, command(t, nil, "config", "--help"), 0, "config explain")
 }
 
 func TestVersionAndHelpArePrinted(t *testing.T) {
 	for _, args := range [][]string{{"--version"}, {"-version"}, {"version"}, {"--version=true", "--name=x"}} {
-		status, said := outcome(t, nil, args...)
-		if status != 0 || !strings.HasPrefix(said, "kvd Version: ") || !strings.Contains(said, "etcd API: 3.7.5") {
-			t.Errorf("%q: status %d: %s", args, status, said)
+		status, output := runToExit(t, nil, args...)
+		if status != 0 || !strings.HasPrefix(output, "kvd Version: ") || !strings.Contains(output, "etcd API: 3.7.5") {
+			t.Errorf("%q: status %d: %s", args, status, output)
 		}
 	}
 	for _, arg := range []string{"--help", "-h", "help"} {
-		status, said := outcome(t, nil, arg)
-		if status != 0 || !strings.Contains(said, "--listen-client-urls") || !strings.Contains(said, "\n  snapshot ") {
-			t.Errorf("%s: status %d: %s", arg, status, said)
+		status, output := runToExit(t, nil, arg)
+		if status != 0 || !strings.Contains(output, "--listen-client-urls") || !strings.Contains(output, "\n  snapshot ") {
+			t.Errorf("%s: status %d: %s", arg, status, output)
 		}
 	}
 	// The invalid option makes kvd exit no matter how it interprets "--version".
-	if status, said := outcome(t, nil, "--data-dir", "--version", "--max-txn-ops=many"); status != 78 || strings.HasPrefix(said, "kvd Version") {
-		t.Errorf("a value was taken for a flag: status %d: %s", status, said)
+	if status, output := runToExit(t, nil, "--data-dir", "--version", "--max-txn-ops=many"); status != 78 || strings.HasPrefix(output, "kvd Version") {
+		t.Errorf("a value was taken for a flag: status %d: %s", status, output)
 	}
 }
 
-func TestASecondKvdNamesTheHolderOfTheDirectory(t *testing.T) {
+func TestSecondProcessNamesOwnerOfDataDirLock(t *testing.T) {
 	dir := t.TempDir()
 	first := launch(t, command(t, nil, flags(dir)...))
 	first.client(t)
-	ends(t, command(t, nil, flags(dir)...), 1, fmt.Sprintf("process %d (kvd)", first.cmd.Process.Pid), dir)
+	wantExit(t, command(t, nil, flags(dir)...), 1, fmt.Sprintf("process %d (kvd)", first.cmd.Process.Pid), dir)
 	first.stop(t)
 }
 
@@ -73,30 +73,30 @@ func TestSystemdIsNotifiedOfStartReloadAndStop(t *testing.T) {
 	args := append(flags(filepath.Join(dir, "data")), "--config-file="+file)
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, args...))
 	before := m.expect(t, "READY=1\nSTATUS=leader")
-	p.hear(t, "ready to serve client requests") // Alerts match this phrase.
+	p.awaitLine(t, "ready to serve client requests") // Alerts match this phrase.
 	if !slices.ContainsFunc(before, func(s string) bool { return strings.Contains(s, "STATUS=opening the database") }) {
 		t.Errorf("no progress was reported before it was ready: %q", before)
 	}
 	testkit.Must(t, os.WriteFile(file, []byte("log-level = \"debug\"\n"), 0o600))
-	ends(t, command(t, nil, "config", "check", "--config-file="+file), 0)
+	wantExit(t, command(t, nil, "config", "check", "--config-file="+file), 0)
 	p.signal(t, syscall.SIGHUP)
 	m.expect(t, "RELOADING=1\nMONOTONIC_USEC=")
 	m.expect(t, "READY=1")
-	testkit.Contains(t, p.hear(t, "reloaded the configuration"), "changed=[log-level]")
+	testkit.Contains(t, p.awaitLine(t, "reloaded the configuration"), "changed=[log-level]")
 
 	testkit.Must(t, os.WriteFile(file, []byte("nonsense = 1\n"), 0o600))
 	p.signal(t, syscall.SIGHUP)
 	m.expect(t, "RELOADING=1")
 	m.expect(t, "READY=1")
-	testkit.Contains(t, p.hear(t, "failed to reload the configuration"), file+":1", "nonsense")
+	testkit.Contains(t, p.awaitLine(t, "failed to reload the configuration"), file+":1", "nonsense")
 
 	p.signal(t, syscall.SIGTERM)
 	m.expect(t, "STOPPING=1")
 	p.wantStatus(t, 0)
-	p.hear(t, "received signal; shutting down signal=terminated")
+	p.awaitLine(t, "received signal; shutting down signal=terminated")
 }
 
-func TestTheWatchdogHearsNothingOfAStoppedProcess(t *testing.T) {
+func TestStoppedProcessDoesNotNotifyWatchdog(t *testing.T) {
 	t.Parallel()
 	const interval = 600 * time.Millisecond
 	m := newManager(t)
@@ -108,7 +108,7 @@ func TestTheWatchdogHearsNothingOfAStoppedProcess(t *testing.T) {
 	m.mark(t) // Some earlier notifications may still be unread.
 	select {
 	case text := <-m.told:
-		t.Errorf("a stopped process told %q", text)
+		t.Errorf("a stopped process sent %q", text)
 	case <-time.After(2 * interval):
 	}
 	p.signal(t, syscall.SIGCONT)
@@ -128,7 +128,7 @@ func waitStopped(t testing.TB, pid int) {
 	})
 }
 
-func TestADirectoryThatIsNotOursIsNamed(t *testing.T) {
+func TestErrorNamesInaccessibleDataDir(t *testing.T) {
 	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(dir), 0o755)) // Let the other user reach dir.
@@ -147,7 +147,7 @@ func asNobody(t *testing.T, args ...string) *process {
 	return launch(t, cmd)
 }
 
-func TestTheOwnerOfADirectoryOfAnotherUserIsNamed(t *testing.T) {
+func TestErrorNamesOwnerOfDataDir(t *testing.T) {
 	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(dir), 0o755))
@@ -155,11 +155,11 @@ func TestTheOwnerOfADirectoryOfAnotherUserIsNamed(t *testing.T) {
 	testkit.Must(t, os.Chmod(dir, 0o700)) // The other user cannot see the contents.
 	p := asNobody(t, flags(dir)...)
 	p.status(t)
-	testkit.Contains(t, p.said(), "permission denied", "user ID 65534", dir+" belongs to root", "chown")
+	testkit.Contains(t, p.outputText(), "permission denied", "user ID 65534", dir+" belongs to root", "chown")
 }
 
 // The WAL is on a separate disk, below a directory that root owns.
-func TestARestartNeedsOnlyTheDirectoryOfTheLog(t *testing.T) {
+func TestRestartNeedsNoWriteAccessToParentOfWALDir(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(top), 0o755))
@@ -174,27 +174,27 @@ func TestARestartNeedsOnlyTheDirectoryOfTheLog(t *testing.T) {
 	asNobody(t, args...).client(t)
 }
 
-func TestTooFewDescriptorsAreRefused(t *testing.T) {
+func TestLowDescriptorLimitIsRejected(t *testing.T) {
 	p := launch(t, inShell(command(t, nil, flags(t.TempDir())...), `ulimit -n 150; exec "$@"`))
 	p.wantStatus(t, 1, "the open file limit of 150 is too low", "LimitNOFILE=")
 }
 
-func TestALogThatCannotBeWrittenIsNamed(t *testing.T) {
-	ends(t, command(t, nil, flags(t.TempDir(), "--log-outputs=/no/such/directory/log")...), 1, "log-outputs", "/no/such/directory/log")
+func TestErrorNamesUnwritableLogOutput(t *testing.T) {
+	wantExit(t, command(t, nil, flags(t.TempDir(), "--log-outputs=/no/such/directory/log")...), 1, "log-outputs", "/no/such/directory/log")
 }
 
-func TestACorruptLogEndsTheStartWithStatusOne(t *testing.T) {
+func TestCorruptWALFailsStartupWithStatusOne(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
 	c := dial(t, p.client(t))
 	for range 20 {
-		testkit.Value(c.Put(limited(t), "k", strings.Repeat("v", 100)))(t)
+		testkit.Value(c.Put(boundedContext(t), "k", strings.Repeat("v", 100)))(t)
 	}
 	p.stop(t)
 	segments := testkit.Value(filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal")))(t)
 	f := testkit.Value(os.OpenFile(segments[0], os.O_RDWR, 0))(t)
 	testkit.Value(f.WriteAt([]byte("damage"), 900))(t)
 	testkit.Must(t, f.Close())
-	ends(t, command(t, nil, flags(dir)...), 1, "log is corrupt", segments[0], "at offset", "restore")
+	wantExit(t, command(t, nil, flags(dir)...), 1, "log is corrupt", segments[0], "at offset", "restore")
 }

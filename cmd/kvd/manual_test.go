@@ -26,7 +26,7 @@ func pages(t *testing.T) map[string]string {
 	return all
 }
 
-func TestTheManualHasEveryOptionAndVerb(t *testing.T) {
+func TestManPagesListEveryOptionAndSubcommand(t *testing.T) {
 	all := pages(t)
 	for _, f := range config.Flags() {
 		if name := `\fB\-\-` + strings.ReplaceAll(f.Name, "-", `\-`); !strings.Contains(all["kvd.8"], name) {
@@ -43,7 +43,7 @@ func TestTheManualHasEveryOptionAndVerb(t *testing.T) {
 	}
 }
 
-func TestManRendersTheManualWithoutAWarning(t *testing.T) {
+func TestManPagesRenderWithoutWarnings(t *testing.T) {
 	groff, err := exec.LookPath("groff")
 	if err != nil {
 		t.Skip("there is no groff here")
@@ -69,15 +69,15 @@ func TestCommandLinesAreCompleted(t *testing.T) {
 		{[]string{"config", "check", "--data"}, []string{"--data-dir"}},
 		{[]string{"member", ""}, []string{"rejoin"}},
 	} {
-		status, said := outcome(t, nil, append([]string{"__complete"}, c.args...)...)
+		status, output := runToExit(t, nil, append([]string{"__complete"}, c.args...)...)
 		if status != 0 {
 			t.Errorf("%q: status %d", c.args, status)
 		}
-		testkit.Contains(t, said, c.want...)
+		testkit.Contains(t, output, c.want...)
 	}
 	for shell, part := range map[string]string{"bash": "__start_kvd", "zsh": "#compdef kvd", "fish": "complete -c kvd"} {
-		status, said := outcome(t, nil, "completion", shell)
-		if status != 0 || !strings.Contains(said, part) {
+		status, output := runToExit(t, nil, "completion", shell)
+		if status != 0 || !strings.Contains(output, part) {
 			t.Errorf("%s: status %d, no %q", shell, status, part)
 		}
 	}

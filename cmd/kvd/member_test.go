@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTheOptionsOfRejoinAreSeparatedFromTheDaemons(t *testing.T) {
+func TestRejoinFlagsAreSeparatedFromDaemonFlags(t *testing.T) {
 	o, rest, err := parseRejoinOptions(strings.Fields("--endpoints http://a:1,http://b:1 --name=n3 --yes --data-dir d --user=root:x --delete"))
 	if err != nil || !slices.Equal(o.Endpoints, []string{"http://a:1", "http://b:1"}) || !o.Yes || !o.Delete || o.User != "root:x" ||
 		!slices.Equal(rest, []string{"--name=n3", "--data-dir", "d"}) {
@@ -18,31 +18,31 @@ func TestTheOptionsOfRejoinAreSeparatedFromTheDaemons(t *testing.T) {
 	}
 	for _, bad := range []string{"--yes=true", "--endpoints"} {
 		if _, _, err := parseRejoinOptions([]string{bad}); err == nil {
-			t.Errorf("%s is taken", bad)
+			t.Errorf("%s is accepted", bad)
 		}
 	}
 	for _, args := range [][]string{{"member"}, {"member", "rejoice"}, {"member", "rejoin", "--yes=1"}, {"member", "rejoin", "--no-such-flag"}} {
-		if status, _ := outcome(t, nil, args...); status != 78 {
+		if status, _ := runToExit(t, nil, args...); status != 78 {
 			t.Errorf("%v: status %d", args, status)
 		}
 	}
-	ends(t, command(t, nil, "member", "rejoin", "--help"), 0, "--dry-run")
+	wantExit(t, command(t, nil, "member", "rejoin", "--help"), 0, "--dry-run")
 }
 
-func TestThePasswordInTheEnvironmentIsNoUnknownOption(t *testing.T) {
-	status, said := outcome(t, []string{"KVD_PASSWORD=secret"}, "member", "rejoin", "--user=root", "--name=n3", "--data-dir="+t.TempDir())
-	if status != 1 || !strings.Contains(said, "specify their client URLs with --endpoints") {
-		t.Errorf("status %d: %s", status, said)
+func TestPasswordVariableIsNotAnUnknownOption(t *testing.T) {
+	status, output := runToExit(t, []string{"KVD_PASSWORD=secret"}, "member", "rejoin", "--user=root", "--name=n3", "--data-dir="+t.TempDir())
+	if status != 1 || !strings.Contains(output, "specify their client URLs with --endpoints") {
+		t.Errorf("status %d: %s", status, output)
 	}
 }
 
-func TestARunningMemberIsNotReplaced(t *testing.T) {
+func TestRunningMemberIsNotReplaced(t *testing.T) {
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
-	p.hear(t, "ready to serve client requests")
-	status, said := outcome(t, nil, append([]string{"member", "rejoin", "--yes", "--endpoints=http://127.0.0.1:9"}, flags(dir)...)...)
-	if status != 1 || !strings.Contains(said, "stop it first") {
-		t.Errorf("status %d: %s", status, said)
+	p.awaitLine(t, "ready to serve client requests")
+	status, output := runToExit(t, nil, append([]string{"member", "rejoin", "--yes", "--endpoints=http://127.0.0.1:9"}, flags(dir)...)...)
+	if status != 1 || !strings.Contains(output, "stop it first") {
+		t.Errorf("status %d: %s", status, output)
 	}
 }
 
@@ -60,7 +60,7 @@ func newStaticHost(t *testing.T, name string) *staticHost {
 	h.addConfig(t, fmt.Sprintf("name = %q\nlisten-client-urls = %q\nadvertise-client-urls = %[2]q\nlisten-peer-urls = %q\ninitial-advertise-peer-urls = %[3]q\n",
 		name, h.clientURL(), h.peerURL()))
 	h.member = h.start(t)
-	h.member.hear(t, "ready to serve client requests")
+	h.member.awaitLine(t, "ready to serve client requests")
 	return h
 }
 
@@ -75,26 +75,26 @@ func (h *staticHost) rejoin(t *testing.T, args ...string) *exec.Cmd {
 func TestRejoinMergesASplitBrainAndSparesRunningMembers(t *testing.T) {
 	t.Parallel()
 	one, two, three := newStaticHost(t, "one"), newStaticHost(t, "two"), newStaticHost(t, "three")
-	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	testkit.Value(one.client(t).Put(boundedContext(t), "greeting", "hello"))(t)
 	kept := "--endpoints=" + one.clientURL()
 	three.member.stop(t)
-	ends(t, three.rejoin(t, kept), 1, "which this host does not know")
+	wantExit(t, three.rejoin(t, kept), 1, "which this host does not know")
 	for _, h := range []*staticHost{two, three} {
 		h.addConfig(t, fmt.Sprintf("initial-cluster = \"one=%s,two=%s,three=%s\"\n", one.peerURL(), two.peerURL(), three.peerURL()))
 	}
-	ends(t, three.rejoin(t, kept+","+two.clientURL()), 1, "belong to different clusters")
+	wantExit(t, three.rejoin(t, kept+","+two.clientURL()), 1, "belong to different clusters")
 	two.member.stop(t)
 
 	// A second voter that has not started would leave the cluster without quorum.
-	ends(t, two.rejoin(t, kept, "--voter"), 0, "as a learner despite --voter", "member.bad-")
-	testkit.Value(one.client(t).Put(limited(t), "still", "serving"))(t)
+	wantExit(t, two.rejoin(t, kept, "--voter"), 0, "as a learner despite --voter", "member.bad-")
+	testkit.Value(one.client(t).Put(boundedContext(t), "still", "serving"))(t)
 	two.start(t)
 	testkit.Eventually(t, "the promotion", func() bool { return !two.has("kvd-rejoin.json")() })
 	two.wantGreeting(t)
 
 	// A new host gets the configuration of a running one.
-	ends(t, two.rejoin(t, kept, "--data-dir="+t.TempDir()), 1, "two at "+two.peerURL()+", is running")
-	if list := testkit.Value(one.client(t).MemberList(limited(t)))(t); len(list.Members) != 2 {
+	wantExit(t, two.rejoin(t, kept, "--data-dir="+t.TempDir()), 1, "two at "+two.peerURL()+", is running")
+	if list := testkit.Value(one.client(t).MemberList(boundedContext(t)))(t); len(list.Members) != 2 {
 		t.Errorf("the cluster is %v", list.Members)
 	}
 }

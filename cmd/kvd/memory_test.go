@@ -11,9 +11,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// limitedGroup creates a cgroup with the given memory limit, using whichever cgroup version the
+// limitedCgroup creates a cgroup with the given memory limit, using whichever cgroup version the
 // host has.
-func limitedGroup(t *testing.T, bytes int) (dir string) {
+func limitedCgroup(t *testing.T, bytes int) (dir string) {
 	t.Helper()
 	for _, v := range []struct{ mount, file string }{{"/sys/fs/cgroup/memory", "memory.limit_in_bytes"}, {"/sys/fs/cgroup", "memory.max"}} {
 		dir := filepath.Join(v.mount, fmt.Sprint("kvd-test-", os.Getpid()))
@@ -29,12 +29,12 @@ func limitedGroup(t *testing.T, bytes int) (dir string) {
 	return ""
 }
 
-func TestAMemberLivesWithinTheLimitOfItsControlGroup(t *testing.T) {
+func TestMemberStaysWithinCgroupMemoryLimit(t *testing.T) {
 	t.Parallel()
-	group := limitedGroup(t, 150<<20)
+	group := limitedCgroup(t, 150<<20)
 	p := launch(t, inShell(command(t, []string{"GROUP=" + group}, flags(t.TempDir())...), `echo $$ >"$GROUP/cgroup.procs"; exec "$@"`))
-	if line := p.hear(t, "memory is limited"); !strings.Contains(line, "limit=157286400") || !strings.Contains(line, group) {
-		t.Errorf("it says of the limit: %s", line)
+	if line := p.awaitLine(t, "memory is limited"); !strings.Contains(line, "limit=157286400") || !strings.Contains(line, group) {
+		t.Errorf("the log line about the limit is: %s", line)
 	}
 	c := dial(t, p.client(t))
 	value := string(bytes.Repeat([]byte("v"), 10_000))
@@ -43,8 +43,8 @@ func TestAMemberLivesWithinTheLimitOfItsControlGroup(t *testing.T) {
 		for i := range 10 {
 			puts = append(puts, clientv3.OpPut(fmt.Sprint("k", i), value))
 		}
-		if _, err := c.Txn(limited(t)).Then(puts...).Commit(); err != nil {
-			t.Fatalf("it does not live on: %v", err)
+		if _, err := c.Txn(boundedContext(t)).Then(puts...).Commit(); err != nil {
+			t.Fatalf("the member did not survive: %v", err)
 		}
 	}
 }

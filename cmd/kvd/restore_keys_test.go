@@ -47,10 +47,10 @@ func startBackedUp(t *testing.T, more ...string) *backedUpMember {
 	return m
 }
 
-// sent waits until the backup has reached the member's current revision.
-func (m *backedUpMember) sent(keyFile string) {
+// awaitUpload waits until the backup has reached the member's current revision.
+func (m *backedUpMember) awaitUpload(keyFile string) {
 	m.t.Helper()
-	now := testkit.Value(m.Get(limited(m.t), "any"))(m.t)
+	now := testkit.Value(m.Get(boundedContext(m.t), "any"))(m.t)
 	keys := testkit.Value(backup.ReadKeys(keyFile))(m.t)
 	testkit.Eventually(m.t, "the backup has all", func() bool {
 		h, err := backup.Open(m.t.Context(), m.target, keys)
@@ -62,8 +62,8 @@ func (m *backedUpMember) sent(keyFile string) {
 
 func (m *backedUpMember) do(ops ...clientv3.Op) (revision int64) {
 	m.t.Helper()
-	answer := testkit.Value(m.Txn(limited(m.t)).Then(ops...).Commit())(m.t)
-	return answer.Header.Revision
+	response := testkit.Value(m.Txn(boundedContext(m.t)).Then(ops...).Commit())(m.t)
+	return response.Header.Revision
 }
 
 // fill writes the given number of keys with a prefix.
@@ -83,9 +83,9 @@ func (m *backedUpMember) fill(prefix string, keys int) (revision int64) {
 func (m *backedUpMember) has(want map[string]string) {
 	m.t.Helper()
 	for key, want := range want {
-		answer := testkit.Value(m.Get(limited(m.t), key))(m.t)
+		response := testkit.Value(m.Get(boundedContext(m.t), key))(m.t)
 		got := ""
-		for _, kv := range answer.Kvs {
+		for _, kv := range response.Kvs {
 			got = fmt.Sprintf("%s %d", terminal.Cut(string(kv.Value), 10), kv.Lease)
 		}
 		if got != want {
@@ -108,7 +108,7 @@ func (p scriptedInput) Read(b []byte) (int, error) {
 }
 
 // into runs "kvd restore FROM --into" against the member.
-func (m *backedUpMember) into(in scriptedInput, from string, more ...string) (said string, status int) {
+func (m *backedUpMember) into(in scriptedInput, from string, more ...string) (output string, status int) {
 	var out bytes.Buffer
 	t := newTool(&out, &out)
 	t.in = in
@@ -118,27 +118,27 @@ func (m *backedUpMember) into(in scriptedInput, from string, more ...string) (sa
 
 func (m *backedUpMember) expect(status int, in scriptedInput, from string, args []string, words ...string) {
 	m.t.Helper()
-	said, got := m.into(in, from, args...)
-	if testkit.Contains(m.t, said, words...); got != status {
-		m.t.Errorf("%q: status %d, want %d:\n%s", args, got, status, said)
+	output, got := m.into(in, from, args...)
+	if testkit.Contains(m.t, output, words...); got != status {
+		m.t.Errorf("%q: status %d, want %d:\n%s", args, got, status, output)
 	}
 }
 
-func TestADeletedPrefixIsPutBack(t *testing.T) {
+func TestRestoreIntoPutsBackDeletedPrefix(t *testing.T) {
 	t.Parallel()
 	m := startBackedUp(t)
 	for _, id := range []int64{7, 8, 9} {
-		_, err := pb.NewLeaseClient(m.ActiveConnection()).LeaseGrant(limited(t), &pb.LeaseGrantRequest{ID: id, TTL: 900})
+		_, err := pb.NewLeaseClient(m.ActiveConnection()).LeaseGrant(boundedContext(t), &pb.LeaseGrantRequest{ID: id, TTL: 900})
 		testkit.Must(t, err)
 		m.do(clientv3.OpPut(fmt.Sprint("app/leased-", id), "old", clientv3.WithLease(clientv3.LeaseID(id))))
 	}
 	m.fill("app/", 300)
 	m.do(clientv3.OpPut("app/\xff\x00", "old"), clientv3.OpPut("app0", "old"))
 	revision := m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()), clientv3.OpDelete("app0"))
-	testkit.Value(m.Compact(limited(t), revision))(t)
-	testkit.Value(m.Revoke(limited(t), 8))(t)
+	testkit.Value(m.Compact(boundedContext(t), revision))(t)
+	testkit.Value(m.Revoke(boundedContext(t), 8))(t)
 	m.do(clientv3.OpPut("app/001", "new"), clientv3.OpPut("app/added", "new"))
-	m.sent("")
+	m.awaitUpload("")
 	args := func(more ...string) []string {
 		return append([]string{"--before", "deleted app/", "--prefix", "app/"}, more...)
 	}
@@ -153,15 +153,15 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	cmd := command(t, nil, append([]string{"restore", m.target, "--into", m.endpoint}, args()...)...)
 	cmd.Stdin = silent
 	asking := launch(t, cmd)
-	asking.hear(t, "This writes")
-	if asking.signal(t, os.Interrupt); asking.status(t) != 1 || !strings.Contains(asking.said(), "nothing has been changed") {
-		t.Errorf("Ctrl-C at the question: %s", asking.said())
+	asking.awaitLine(t, "This writes")
+	if asking.signal(t, os.Interrupt); asking.status(t) != 1 || !strings.Contains(asking.outputText(), "nothing has been changed") {
+		t.Errorf("Ctrl-C at the question: %s", asking.outputText())
 	}
 	m.has(map[string]string{"app/000": ""})
 
 	meanwhile := func() {
 		m.do(clientv3.OpPut("app/002", "new"))
-		testkit.Value(m.Revoke(limited(t), 9))(t)
+		testkit.Value(m.Revoke(boundedContext(t), 9))(t)
 	}
 	m.expect(0, scriptedInput{meanwhile, "yes\n"}, m.target, args(), "Put back 300 keys", "1 written by another client meanwhile", "1 whose lease has ended meanwhile")
 	m.has(map[string]string{
@@ -173,20 +173,20 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	again := func() { m.do(clientv3.OpPut("app/002", "newer")) }
 	m.expect(1, scriptedInput{again, "yes\n"}, m.target, args("--overwrite", "--regrant-leases"), "grants 2 leases again", "Put back 3 keys", "another client wrote 1 key during the restore")
 	m.has(map[string]string{"app/001": "old 0", "app/002": "newer 0", "app/leased-8": "old 8", "app/leased-9": "old 9"})
-	if left, err := m.TimeToLive(limited(t), 8); err != nil || left.GrantedTTL != 900 {
+	if left, err := m.TimeToLive(boundedContext(t), 8); err != nil || left.GrantedTTL != 900 {
 		t.Errorf("the lease: %+v, %v", left, err)
 	}
 
-	out, errs, status := verbs(append([]string{"restore", m.target, "--into", m.endpoint}, args("--overwrite", "--yes", "-w", "json")...)...)
-	var answer keysOutput
-	if err := json.Unmarshal([]byte(out), &answer); err != nil || status != 0 || answer.Result.Restored.Count != 1 || answer.Revision != revision-1 {
+	out, errs, status := runInProcess(append([]string{"restore", m.target, "--into", m.endpoint}, args("--overwrite", "--yes", "-w", "json")...)...)
+	var response keysOutput
+	if err := json.Unmarshal([]byte(out), &response); err != nil || status != 0 || response.Result.Restored.Count != 1 || response.Revision != revision-1 {
 		t.Errorf("status %d, %v:\n%s%s", status, err, out, errs)
 	}
 }
 
 // saveSnapshot saves a snapshot of the member and returns the file's path.
 func (m *backedUpMember) saveSnapshot() string {
-	from := testkit.Value(m.Snapshot(limited(m.t)))(m.t)
+	from := testkit.Value(m.Snapshot(boundedContext(m.t)))(m.t)
 	defer from.Close()
 	content := testkit.Value(io.ReadAll(from))(m.t)
 	path := filepath.Join(m.t.TempDir(), "snapshot.db")
@@ -194,7 +194,7 @@ func (m *backedUpMember) saveSnapshot() string {
 	return path
 }
 
-func TestKeysGoIntoAnotherClusterWithinItsLimits(t *testing.T) {
+func TestRestoreIntoAnotherClusterRespectsItsLimits(t *testing.T) {
 	t.Parallel()
 	m := startBackedUp(t)
 	early := m.fill("app/", 100)
@@ -232,14 +232,14 @@ type unreliableKV struct {
 }
 
 func (u unreliableKV) Txn(ctx context.Context, r *pb.TxnRequest, o ...grpc.CallOption) (*pb.TxnResponse, error) {
-	answer, err := u.KVClient.Txn(ctx, r, o...)
+	response, err := u.KVClient.Txn(ctx, r, o...)
 	if lost := u.after(); lost != nil {
 		return nil, lost
 	}
-	return answer, err
+	return response, err
 }
 
-func TestPuttingBackSurvivesLostAnswersAndAnInterrupt(t *testing.T) {
+func TestRestoreIntoSurvivesLostResponsesAndInterruption(t *testing.T) {
 	t.Parallel()
 	m := startBackedUp(t)
 	m.fill("app/", 300)
@@ -268,12 +268,12 @@ func TestPuttingBackSurvivesLostAnswersAndAnInterrupt(t *testing.T) {
 	if err != nil || result.Restored.Count != 300-127 || result.Tried() != result.Restored.Count {
 		t.Errorf("%+v, %v", result, err)
 	}
-	if now, err := m.Get(limited(t), "app/", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil || now.Count != 300 || now.Header.Revision != deleted+3 {
+	if now, err := m.Get(boundedContext(t), "app/", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil || now.Count != 300 || now.Header.Revision != deleted+3 {
 		t.Errorf("%+v, %v; want all keys by three transactions", now, err)
 	}
 }
 
-func TestKeysArePutBackWithAUsersRights(t *testing.T) {
+func TestRestoreIntoUsesPermissionsOfUser(t *testing.T) {
 	t.Parallel()
 	m := startBackedUp(t, "--bcrypt-cost=4")
 	m.fill("app/", 3)
@@ -282,19 +282,19 @@ func TestKeysArePutBackWithAUsersRights(t *testing.T) {
 	m.do(clientv3.OpDelete("", clientv3.WithPrefix()))
 	check := func(_ any, err error) { testkit.Must(t, err) }
 	for _, name := range []string{"root", "app"} {
-		check(m.UserAdd(limited(t), name, "secret"))
-		check(m.RoleAdd(limited(t), name))
-		check(m.UserGrantRole(limited(t), name, name))
+		check(m.UserAdd(boundedContext(t), name, "secret"))
+		check(m.RoleAdd(boundedContext(t), name))
+		check(m.UserGrantRole(boundedContext(t), name, name))
 	}
-	check(m.RoleGrantPermission(limited(t), "app", "app/", "app0", clientv3.PermissionType(clientv3.PermReadWrite)))
-	check(m.RoleGrantPermission(limited(t), "app", "other/", "other0", clientv3.PermissionType(clientv3.PermRead)))
-	check(m.AuthEnable(limited(t)))
+	check(m.RoleGrantPermission(boundedContext(t), "app", "app/", "app0", clientv3.PermissionType(clientv3.PermReadWrite)))
+	check(m.RoleGrantPermission(boundedContext(t), "app", "other/", "other0", clientv3.PermissionType(clientv3.PermRead)))
+	check(m.AuthEnable(boundedContext(t)))
 	m.expect(1, scriptedInput{}, file, []string{"--prefix=app/", "--yes"}, "user name is empty", "--user")
 	m.expect(1, scriptedInput{}, file, []string{"--prefix=other/", "--yes", "--user=app:secret"}, "Put back 0 keys", "permission denied", "the other 3 keys")
 	m.expect(0, scriptedInput{}, file, []string{"--prefix=app/", "--yes", "--user=app:secret"}, "Put back 3 keys")
 }
 
-func TestFlagsOfARestoreThatHaveNoEffectAreRefused(t *testing.T) {
+func TestRestoreRejectsFlagsWithoutEffect(t *testing.T) {
 	for args, word := range map[string]string{
 		"--into x":                          "--into needs --prefix",
 		"--into= --prefix a":                "--into is empty",
@@ -306,13 +306,13 @@ func TestFlagsOfARestoreThatHaveNoEffectAreRefused(t *testing.T) {
 		"--into x --prefix a --before gone": "is not a valid change",
 		"--preview --at 000001-00000000/5 --generation 000002-00000000": "use only one of them",
 	} {
-		if _, errs, status := verbs(strings.Fields("restore file:///nowhere " + args)...); status != cli.ExitBadArgs || !strings.Contains(errs, word) {
+		if _, errs, status := runInProcess(strings.Fields("restore file:///nowhere " + args)...); status != cli.ExitBadArgs || !strings.Contains(errs, word) {
 			t.Errorf("%s: status %d, %s", args, status, errs)
 		}
 	}
 }
 
-func TestARestoreSaysThatTheBackupIsOld(t *testing.T) {
+func TestRestoreReportsStaleBackup(t *testing.T) {
 	t.Parallel()
 	m := startBackedUp(t)
 	for age, want := range map[time.Duration]bool{0: false, 3*time.Hour + time.Minute: true} {
@@ -326,7 +326,7 @@ func TestARestoreSaysThatTheBackupIsOld(t *testing.T) {
 	}
 }
 
-func TestAPersonChoosesAGenerationByItsName(t *testing.T) {
+func TestGenerationPromptSelectsByName(t *testing.T) {
 	overlap := &backup.OverlapError{Spans: []backup.Span{{Generation: "000002-00000000"}, {Generation: "000001-00000000"}}}
 	for typed, want := range map[string]string{"000001-00000000\n": "000001-00000000", "yes\n": "", "": ""} {
 		var errs bytes.Buffer
@@ -343,11 +343,11 @@ func TestCandidatesAreListedWithTheChosenOne(t *testing.T) {
 		found.All = append(found.All, restore.Match{Before: backup.PointInTime{Generation: "000001-00000000", Index: uint64(100 - i)}, Changes: 1})
 	}
 	found.Chosen, found.All[8].Mass, found.All[8].Changes = 8, true, 3000
-	var said strings.Builder
-	reportFound(&said, restore.Change{Deleted: true}, found)
-	lines := strings.Split(strings.TrimSpace(said.String()), "\n")
+	var output strings.Builder
+	reportFound(&output, restore.Change{Deleted: true}, found)
+	lines := strings.Split(strings.TrimSpace(output.String()), "\n")
 	if len(lines) != 2+maxCandidates+1 || !strings.HasPrefix(lines[len(lines)-1], "*") {
-		t.Fatal(said.String())
+		t.Fatal(output.String())
 	}
 	testkit.Contains(t, lines[0], "Found: 3000 keys")
 	testkit.Contains(t, lines[2], "1 deleted, ordinary", "--at 000001-00000000/100")

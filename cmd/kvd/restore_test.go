@@ -18,7 +18,7 @@ func emptyDatabase(t *testing.T) string {
 	return path
 }
 
-func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
+func TestRestoreUsesConfiguredWALDir(t *testing.T) {
 	dir := t.TempDir()
 	data, disk, file := filepath.Join(dir, "data"), filepath.Join(dir, "disk"), filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(file, []byte("data-dir = '"+data+"'\nwal-dir = '"+disk+"'\n"), 0o600))
@@ -28,23 +28,23 @@ func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
 	environ, database := []string{"KVD_CONFIG_FILE=" + file}, emptyDatabase(t)
 	restore := func(want int, into string, parts ...string) {
 		t.Helper()
-		status, said := outcome(t, environ, "snapshot", "restore", database, "--skip-hash-check", "--data-dir="+into)
+		status, output := runToExit(t, environ, "snapshot", "restore", database, "--skip-hash-check", "--data-dir="+into)
 		if status != want {
-			t.Fatalf("status %d: %s", status, said)
+			t.Fatalf("status %d: %s", status, output)
 		}
-		testkit.Contains(t, said, parts...)
+		testkit.Contains(t, output, parts...)
 	}
 	restore(1, data, disk, "move the contents elsewhere first")
 	restore(0, filepath.Join(dir, "another"))
 	testkit.Must(t, os.Remove(old))
 	restore(0, data+"/", "Its WAL is in "+disk)
-	status, said := outcome(t, environ, "check", "--data-dir="+data)
-	if testkit.Contains(t, said, disk); status != 0 {
-		t.Errorf("status %d: %s", status, said)
+	status, output := runToExit(t, environ, "check", "--data-dir="+data)
+	if testkit.Contains(t, output, disk); status != 0 {
+		t.Errorf("status %d: %s", status, output)
 	}
 }
 
-func TestAMemberThatIsAloneIsRestoredByItsName(t *testing.T) {
+func TestSingleMemberRestoreNeedsNoInitialCluster(t *testing.T) {
 	cmd, f := newRestoreCommand(&tool{}), &restoreFlags{}
 	cmd.ResetFlags()
 	f.addMemberFlags(cmd)

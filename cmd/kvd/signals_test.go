@@ -18,9 +18,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// held creates a data directory and locks its database, so that a member's startup blocks for a
+// lockedDataDir creates a data directory and locks its database, so that a member's startup blocks for a
 // while.
-func held(t *testing.T) string {
+func lockedDataDir(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
@@ -32,17 +32,17 @@ func held(t *testing.T) string {
 	return dir
 }
 
-func TestATermBeforeReadinessEndsTheStart(t *testing.T) {
+func TestSIGTERMCancelsStartup(t *testing.T) {
 	t.Parallel()
 	m := newManager(t)
-	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, flags(held(t))...))
+	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, flags(lockedDataDir(t))...))
 	m.expect(t, "STATUS=opening the database")
 	p.stop(t)
-	p.hear(t, "stopped before the member was open")
+	p.awaitLine(t, "stopped before the member was open")
 }
 
-func TestASecondSignalEndsItAtOnce(t *testing.T) {
-	m, dir := newManager(t), held(t)
+func TestSecondSignalExitsImmediately(t *testing.T) {
+	m, dir := newManager(t), lockedDataDir(t)
 	status := -1
 	// The first signal makes the process exit after two seconds. On a busy machine that can happen
 	// before the second signal arrives, so retry.
@@ -50,18 +50,18 @@ func TestASecondSignalEndsItAtOnce(t *testing.T) {
 		p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, flags(dir)...))
 		m.expect(t, "STATUS=opening the database")
 		p.signal(t, syscall.SIGTERM)
-		p.hear(t, "received signal; shutting down")
+		p.awaitLine(t, "received signal; shutting down")
 		time.Sleep(repeatWindow + 50*time.Millisecond) // An earlier signal would count as a duplicate.
 		p.cmd.Process.Signal(syscall.SIGINT)           // The exit status shows whether it arrived.
 		if status = p.status(t); status == 128+int(syscall.SIGINT) {
-			p.hear(t, "received a second stop signal; exiting immediately")
+			p.awaitLine(t, "received a second stop signal; exiting immediately")
 			return
 		}
 	}
 	t.Errorf("status %d", status)
 }
 
-func TestASignalThatComesTwiceIsOne(t *testing.T) {
+func TestDuplicateSignalCountsOnce(t *testing.T) {
 	status := -1
 	for range 20 { // A busy machine may stall this test or the process between the two signals, so retry.
 		p := launch(t, command(t, nil, flags(t.TempDir())...))
@@ -77,26 +77,26 @@ func TestASignalThatComesTwiceIsOne(t *testing.T) {
 
 // The test stops a member while clients write and watch. It retries because a single shutdown may
 // be slow on a busy machine.
-func TestATermLosesNothingAcknowledged(t *testing.T) {
+func TestSIGTERMLosesNoAcknowledgedWrite(t *testing.T) {
 	var all []time.Duration
 	for len(all) < 10 {
-		took := endUnderLoad(t)
+		took := stopUnderLoad(t)
 		if took < 5*time.Second || t.Failed() {
 			return
 		}
 		all = append(all, took)
 	}
-	t.Errorf("the ends took %v, though nothing hung", all)
+	t.Errorf("the shutdowns took %v, although nothing was blocked", all)
 }
 
-// endUnderLoad starts a member, stops it under load, and checks that it kept all acknowledged
+// stopUnderLoad starts a member, stops it under load, and checks that it kept all acknowledged
 // writes. It returns how long the shutdown took.
-func endUnderLoad(t *testing.T) (took time.Duration) {
+func stopUnderLoad(t *testing.T) (took time.Duration) {
 	t.Helper()
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
 	c := dial(t, p.client(t))
-	events := c.Watch(limited(t), "k", clientv3.WithPrefix())
+	events := c.Watch(boundedContext(t), "k", clientv3.WithPrefix())
 	var mu sync.Mutex
 	acknowledged := map[string]string{}
 	var writing sync.WaitGroup
@@ -104,7 +104,7 @@ func endUnderLoad(t *testing.T) (took time.Duration) {
 		writing.Go(func() {
 			for i := range 1_000_000 {
 				key, value := fmt.Sprintf("k%d/%d", w, i), fmt.Sprint(i)
-				if _, err := c.Put(limited(t), key, value); err != nil {
+				if _, err := c.Put(boundedContext(t), key, value); err != nil {
 					return
 				}
 				mu.Lock()
@@ -124,7 +124,7 @@ func endUnderLoad(t *testing.T) (took time.Duration) {
 	writing.Wait()
 
 	again := launch(t, command(t, nil, flags(dir)...))
-	r := testkit.Value(dial(t, again.client(t)).Get(limited(t), "k", clientv3.WithPrefix()))(t)
+	r := testkit.Value(dial(t, again.client(t)).Get(boundedContext(t), "k", clientv3.WithPrefix()))(t)
 	for _, kv := range r.Kvs {
 		if acknowledged[string(kv.Key)] == string(kv.Value) {
 			delete(acknowledged, string(kv.Key))
@@ -143,7 +143,7 @@ func signalSelf(t *testing.T, s syscall.Signal) {
 
 // A second reload replaces one that has not been consumed yet, because the configuration may have
 // changed between the two.
-func TestTheLastReloadCounts(t *testing.T) {
+func TestLatestReloadReplacesPendingOne(t *testing.T) {
 	reads := make(chan error) // the result of each read of the configuration
 	s := watchSignals(&logging.Logger{Logger: slog.New(slog.DiscardHandler)}, func() {}, func() daemon.Reload { return daemon.Reload{Err: <-reads} })
 	defer s.release()
@@ -154,12 +154,12 @@ func TestTheLastReloadCounts(t *testing.T) {
 	signalSelf(t, syscall.SIGHUP) // This signal is received only after the second was handled.
 	reads <- nil
 	if again := <-s.reload; again.Err != nil {
-		t.Errorf("what was read first is taken over: %v", again.Err)
+		t.Errorf("the earlier reload was delivered: %v", again.Err)
 	}
 }
 
 // Signals are dropped when their channel is full, so pending reloads must not crowd out SIGTERM.
-func TestManyReloadsDoNotKeepFromTheEnd(t *testing.T) {
+func TestReloadBurstDoesNotBlockShutdown(t *testing.T) {
 	reading, goOn, told := make(chan struct{}, 100), make(chan struct{}), make(chan struct{})
 	s := watchSignals(&logging.Logger{Logger: slog.New(slog.DiscardHandler)}, func() { close(told) }, func() daemon.Reload {
 		reading <- struct{}{}

@@ -24,16 +24,16 @@ func socket(t testing.TB) (*os.File, string) {
 	return file, l.Addr().String()
 }
 
-// handing returns a command that inherits sockets with the given names. It runs through a shell
+// withSockets returns a command that inherits sockets with the given names. It runs through a shell
 // because LISTEN_PID must contain the process's own ID.
-func handing(t testing.TB, names string, files []*os.File, args ...string) *exec.Cmd {
+func withSockets(t testing.TB, names string, files []*os.File, args ...string) *exec.Cmd {
 	t.Helper()
 	cmd := command(t, []string{"LISTEN_FDS=" + strconv.Itoa(len(files)), "LISTEN_FDNAMES=" + names}, args...)
 	cmd.ExtraFiles = files
 	return inShell(cmd, `LISTEN_PID=$$ exec "$@"`)
 }
 
-func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
+func TestInheritedSocketsReplaceConfiguredListeners(t *testing.T) {
 	for _, named := range []bool{false, true} { // whether the options also name the addresses
 		client, clientAt := socket(t)
 		metrics, metricsAt := socket(t)
@@ -41,12 +41,12 @@ func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
 		if named {
 			args = append(args, "--listen-client-urls=http://"+clientAt, "--advertise-client-urls=http://"+clientAt, "--listen-metrics-urls=http://"+metricsAt)
 		}
-		p := launch(t, handing(t, "client:metrics", []*os.File{client, metrics}, args...))
+		p := launch(t, withSockets(t, "client:metrics", []*os.File{client, metrics}, args...))
 		if got := p.client(t); got != clientAt {
 			t.Errorf("clients at %s, want the inherited %s", got, clientAt)
 		}
-		testkit.Value(dial(t, clientAt).Put(limited(t), "k", "v"))(t)
-		testkit.Contains(t, p.hear(t, "now serving peer/client/metrics"), "listen-metrics-urls=[http://"+metricsAt+"]")
+		testkit.Value(dial(t, clientAt).Put(boundedContext(t), "k", "v"))(t)
+		testkit.Contains(t, p.awaitLine(t, "now serving peer/client/metrics"), "listen-metrics-urls=[http://"+metricsAt+"]")
 		for page, want := range map[string]string{"/readyz": "HTTP/1.0 200", "/metrics": "etcd_server_has_leader 1"} {
 			conn := testkit.Value(net.Dial("tcp", metricsAt))(t)
 			defer conn.Close()
@@ -58,7 +58,7 @@ func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
 	}
 }
 
-func TestSocketsThatDoNotMatchAreAConfigurationError(t *testing.T) {
+func TestMismatchedSocketsAreConfigurationError(t *testing.T) {
 	for _, c := range []struct {
 		names string
 		args  []string
@@ -69,9 +69,9 @@ func TestSocketsThatDoNotMatchAreAConfigurationError(t *testing.T) {
 	} {
 		file, at := socket(t)
 		dir := filepath.Join(t.TempDir(), "data")
-		p := launch(t, handing(t, c.names, []*os.File{file}, append([]string{"--config-file=/dev/null", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
-		if said := p.wantStatus(t, 78, c.parts...); c.names == "client" {
-			testkit.Contains(t, said, at)
+		p := launch(t, withSockets(t, c.names, []*os.File{file}, append([]string{"--config-file=/dev/null", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
+		if output := p.wantStatus(t, 78, c.parts...); c.names == "client" {
+			testkit.Contains(t, output, at)
 		}
 		if _, err := os.Stat(dir); err == nil {
 			t.Error("something was written")

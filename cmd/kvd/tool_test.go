@@ -13,14 +13,14 @@ import (
 	"kvd/internal/testkit"
 )
 
-// verbs runs kvd in this process and returns its output and exit status.
-func verbs(args ...string) (out, errs string, status int) {
+// runInProcess runs kvd in this process and returns its output and exit status.
+func runInProcess(args ...string) (out, errs string, status int) {
 	var o, e bytes.Buffer
 	status = run(args, &o, &e)
 	return o.String(), e.String(), status
 }
 
-func TestVerbsThatAreMisusedSayHow(t *testing.T) {
+func TestSubcommandsReportUsageErrors(t *testing.T) {
 	dir, file := t.TempDir(), filepath.Join(t.TempDir(), "backup.db")
 	testkit.Must(t, os.WriteFile(file, nil, 0o600))
 	for _, c := range []struct {
@@ -58,7 +58,7 @@ func TestVerbsThatAreMisusedSayHow(t *testing.T) {
 		{"restore file:///nowhere --name n1 --initial-cluster n2=http://localhost:2380", cli.ExitError, "n1"},
 		{"restore file:///nowhere --at 81234", cli.ExitBadArgs, "to select a revision, use --revision"},
 	} {
-		out, errs, status := verbs(strings.Fields(c.args)...)
+		out, errs, status := runInProcess(strings.Fields(c.args)...)
 		if status != c.status || !strings.Contains(errs, c.word) {
 			t.Errorf("%s: status %d\n%s%s", c.args, status, out, errs)
 		}
@@ -68,28 +68,28 @@ func TestVerbsThatAreMisusedSayHow(t *testing.T) {
 	}
 }
 
-func TestImportConfigKeepsAFileThatIsThere(t *testing.T) {
+func TestImportConfigKeepsExistingFile(t *testing.T) {
 	dir := t.TempDir()
 	in, to := filepath.Join(dir, "etcd.yml"), filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(in, []byte("name: a\ndiscovery-config: {client: {auth: {password: p}}}\nmax-wals: many\n"), 0o600))
-	_, errs, status := verbs("import-config", in, "-o", to)
+	_, errs, status := runInProcess("import-config", in, "-o", to)
 	if status != 78 || !strings.Contains(errs, "kvd would not start with this configuration") || !strings.Contains(errs, "The file contains a password") {
-		t.Errorf("a file that kvd refuses: status %d, %s", status, errs)
+		t.Errorf("a file that kvd rejects: status %d, %s", status, errs)
 	}
 	info := testkit.Value(os.Stat(to))(t)
 	if info.Mode().Perm() != 0o600 {
-		t.Errorf("a password for everybody to read: %v", info.Mode())
+		t.Errorf("a file with a password is world-readable: %v", info.Mode())
 	}
 	testkit.Must(t, os.WriteFile(to, []byte("mine"), 0o600))
-	if _, errs, status := verbs("import-config", in, "-o", to); status != cli.ExitError || !strings.Contains(errs, "--force") {
+	if _, errs, status := runInProcess("import-config", in, "-o", to); status != cli.ExitError || !strings.Contains(errs, "--force") {
 		t.Errorf("status %d, %s", status, errs)
 	}
 	if b, _ := os.ReadFile(to); string(b) != "mine" {
-		t.Errorf("it was replaced by %q", b)
+		t.Errorf("the file was replaced by %q", b)
 	}
-	verbs("import-config", in, "-o", to, "--force")
+	runInProcess("import-config", in, "-o", to, "--force")
 	if b, _ := os.ReadFile(to); !strings.Contains(string(b), `name = "a"`) {
-		t.Errorf("it was not replaced: %q", b)
+		t.Errorf("the file was not replaced: %q", b)
 	}
 	left, err := os.ReadDir(dir)
 	if err != nil || len(left) != 2 {
@@ -97,7 +97,7 @@ func TestImportConfigKeepsAFileThatIsThere(t *testing.T) {
 	}
 }
 
-func TestFlagsMayStandBeforeTheVerb(t *testing.T) {
+func TestFlagsMayPrecedeSubcommand(t *testing.T) {
 	for _, c := range [][2]string{
 		{"--write-out=table snapshot status f", "snapshot status f --write-out=table"},
 		{"-w json --timeout 5s hashkv f", "hashkv f -w json --timeout 5s"},
@@ -118,7 +118,7 @@ func TestFlagsMayStandBeforeTheVerb(t *testing.T) {
 	}
 }
 
-func TestVerbsHaveTheNamesThatTheyAreFoundBy(t *testing.T) {
+func TestSubcommandTableMatchesCommandNames(t *testing.T) {
 	for _, v := range subcommands() {
 		if cmd := v.command(newTool(nil, nil)); cmd.Name() != v.name || len(cmd.Aliases) > 0 {
 			t.Errorf("%s is %s, also %v", v.name, cmd.Name(), cmd.Aliases)
@@ -126,47 +126,47 @@ func TestVerbsHaveTheNamesThatTheyAreFoundBy(t *testing.T) {
 	}
 }
 
-// full is a writer that always fails, like a full disk.
-type full struct{}
+// failingWriter is a writer that always fails, like a full disk.
+type failingWriter struct{}
 
-func (full) Write([]byte) (int, error) { return 0, errors.New("no space left on device") }
+func (failingWriter) Write([]byte) (int, error) { return 0, errors.New("no space left on device") }
 
-func TestAnAnswerThatCannotBeWrittenIsNoSuccess(t *testing.T) {
+func TestFailedOutputWriteIsAnError(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "etcd.yml")
 	testkit.Must(t, os.WriteFile(file, []byte("name: a\n"), 0o600))
 	var errs bytes.Buffer
-	if status := run([]string{"import-config", file}, full{}, &errs); status != cli.ExitIO || !strings.Contains(errs.String(), "no space left") {
+	if status := run([]string{"import-config", file}, failingWriter{}, &errs); status != cli.ExitIO || !strings.Contains(errs.String(), "no space left") {
 		t.Errorf("status %d, %s", status, errs.String())
 	}
 }
 
-func TestCompletionKnowsTheVerbs(t *testing.T) {
-	out, _, _ := verbs("__complete", "snapshot", "")
+func TestCompletionListsSubcommands(t *testing.T) {
+	out, _, _ := runInProcess("__complete", "snapshot", "")
 	for _, word := range []string{"restore", "status"} {
 		if !strings.Contains(out, word) {
 			t.Errorf("completion of snapshot has no %s:\n%s", word, out)
 		}
 	}
 	for _, shell := range []string{"bash", "zsh", "fish", "powershell"} {
-		if out, errs, status := verbs("completion", shell); status != 0 || len(out) < 1000 {
+		if out, errs, status := runInProcess("completion", shell); status != 0 || len(out) < 1000 {
 			t.Errorf("%s: status %d, %d bytes, %s", shell, status, len(out), errs)
 		}
 	}
 }
 
 // The package assigns /etc/kvd/kvd.toml to the service's group.
-func TestImportConfigKeepsTheGroupThatMayReadTheFile(t *testing.T) {
+func TestImportConfigKeepsGroupOfFile(t *testing.T) {
 	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	from, to := filepath.Join(dir, "etcd.conf.yml"), filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(from, []byte("name: n1\ndiscovery-config: {client: {auth: {password: secret}}}\n"), 0o600))
 	testkit.Must(t, os.WriteFile(to, nil, 0o640))
 	testkit.Must(t, os.Chown(to, 0, 4711))
-	if _, errs, status := verbs("import-config", from, "-o", to, "--force"); status != 0 {
+	if _, errs, status := runInProcess("import-config", from, "-o", to, "--force"); status != 0 {
 		t.Fatalf("status %d: %s", status, errs)
 	}
 	info := testkit.Value(os.Stat(to))(t)
 	if group := info.Sys().(*syscall.Stat_t).Gid; group != 4711 || info.Mode() != 0o640 {
-		t.Errorf("it has group %d and mode %v", group, info.Mode())
+		t.Errorf("the file has group %d and mode %v", group, info.Mode())
 	}
 }

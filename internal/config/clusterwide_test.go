@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestOptionsThatShouldBeEqualAreMarkedAndSaySo(t *testing.T) {
+func TestClusterWideFlagMatchesHelpText(t *testing.T) {
 	for _, s := range sections(&Config{}) {
 		for _, o := range s.options {
 			if says := strings.Contains(o.help, "the same value on all members"); says != o.is(clusterWide) {

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestACommandLineIsShownWithoutItsSecrets(t *testing.T) {
+func TestCommandLineSecretsAreRedacted(t *testing.T) {
 	line := []string{
 		"kvd", "--name=a", "--discovery-password=p1", "-discovery-password=p2", "--discovery-password", "p3", "--discovery-user", "u:p4",
 		"--discovery-password=", "--data-dir", "d", "--discovery-password",

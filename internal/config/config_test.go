@@ -53,12 +53,12 @@ func mustLoad(t *testing.T, s sources) *Config {
 	return c
 }
 
-func faultsOf(t *testing.T, s sources) Errors {
+func errorsOf(t *testing.T, s sources) Errors {
 	t.Helper()
 	_, err := s.load()
 	var errs Errors
 	if !errors.As(err, &errs) {
-		t.Fatalf("%+v: want faults, got %v", s, err)
+		t.Fatalf("%+v: want errors, got %v", s, err)
 	}
 	return errs
 }
@@ -72,7 +72,7 @@ func valueOf(t *testing.T, c *Config, name string) string {
 	return o.value.text()
 }
 
-func TestTheTableIsSound(t *testing.T) {
+func TestOptionTableIsConsistent(t *testing.T) {
 	seen := map[string]bool{}
 	places := map[any]string{}
 	for _, o := range table(new(Config)) {
@@ -121,7 +121,7 @@ func etcdHelp(t *testing.T) map[string]string {
 	return shown
 }
 
-func TestEveryOptionOfEtcdHasItsDefault(t *testing.T) {
+func TestEveryEtcdOptionHasEtcdDefault(t *testing.T) {
 	shown := etcdHelp(t)
 	if len(shown) < 110 {
 		t.Fatalf("only %d options in the help", len(shown))
@@ -191,7 +191,7 @@ func TestDefaultsAreTyped(t *testing.T) {
 	}
 }
 
-func TestALaterLayerBeatsAnEarlierOne(t *testing.T) {
+func TestLaterLayerOverridesEarlierLayer(t *testing.T) {
 	s := sources{
 		file: "max-txn-ops = 1\nmax-learners = 1\nmax-wals = 1\nfeature-gates = \"PriorityRequest=true\"\n",
 		env:  []string{"KVD_MAX_LEARNERS=2", "KVD_MAX_WALS=2", "KVD_MAX_SNAPSHOTS=", "KVD_FEATURE_GATES=SetMemberLocalAddr=true"},
@@ -215,7 +215,7 @@ func TestALaterLayerBeatsAnEarlierOne(t *testing.T) {
 	}
 }
 
-func TestFlagsAreReadAsEtcdReadsThem(t *testing.T) {
+func TestFlagsAreParsedLikeEtcd(t *testing.T) {
 	for _, c := range []struct {
 		args []string
 		name string
@@ -265,7 +265,7 @@ func TestFlagsAreReadAsEtcdReadsThem(t *testing.T) {
 	}
 }
 
-func TestHelpAndVersionAreAnswered(t *testing.T) {
+func TestHelpAndVersionFlagsAreRecognized(t *testing.T) {
 	for _, args := range [][]string{{"-h"}, {"--help"}, {"--name", "a", "-help"}, {"--nonsense", "-h"}} {
 		if _, err := (sources{args: args}).load(); !errors.Is(err, ErrHelp) {
 			t.Errorf("%v: %v", args, err)
@@ -279,7 +279,7 @@ func TestHelpAndVersionAreAnswered(t *testing.T) {
 	}
 }
 
-func TestDefaultsFollowTheMachine(t *testing.T) {
+func TestAdvertisedURLsDefaultToAddressOfDefaultRoute(t *testing.T) {
 	host := func() (string, error) { return "10.1.2.3", nil }
 	args := []string{
 		"--listen-peer-urls=http://0.0.0.0:1", "--listen-client-urls=http://0.0.0.0:2",
@@ -304,7 +304,7 @@ func TestDefaultsFollowTheMachine(t *testing.T) {
 	}
 }
 
-func TestTheStateDirectoryOfTheUnitIsTheDefault(t *testing.T) {
+func TestDataDirDefaultsToStateDirectory(t *testing.T) {
 	c := mustLoad(t, sources{env: []string{"STATE_DIRECTORY=/var/lib/kvd"}})
 	if c.Member.DataDir != "/var/lib/kvd" || c.Origin("data-dir").String() != "derived from STATE_DIRECTORY" {
 		t.Errorf("%s from %s", c.Member.DataDir, c.Origin("data-dir"))
@@ -315,7 +315,7 @@ func TestTheStateDirectoryOfTheUnitIsTheDefault(t *testing.T) {
 	}
 }
 
-func TestAMemberInAnotherStateDirectoryIsNotLeftBehind(t *testing.T) {
+func TestExistingMemberInAnotherStateDirectoryIsUsed(t *testing.T) {
 	root := t.TempDir()
 	env := []string{"STATE_DIRECTORY=" + root + "/etcd:" + root + "/kvd"}
 	if got := mustLoad(t, sources{env: env}).Member.DataDir; got != root+"/kvd" {
@@ -330,7 +330,7 @@ func TestAMemberInAnotherStateDirectoryIsNotLeftBehind(t *testing.T) {
 	testkit.Contains(t, fmt.Sprint(err), "both contain a member", "set data-dir")
 }
 
-func TestTheLocalSocketIsInTheRuntimeDirectory(t *testing.T) {
+func TestLocalSocketDefaultsToRuntimeDirectory(t *testing.T) {
 	const variable = "RUNTIME_DIRECTORY=/run/kvd"
 	for _, c := range []struct {
 		from sources
@@ -349,55 +349,55 @@ func TestTheLocalSocketIsInTheRuntimeDirectory(t *testing.T) {
 	}
 }
 
-func TestCredentialsBecomePaths(t *testing.T) {
+func TestCredentialsResolveToPaths(t *testing.T) {
 	s := sources{args: []string{"--key-file=credential:key"}, env: []string{"CREDENTIALS_DIRECTORY=/run/c"}}
 	if c := mustLoad(t, s); c.ClientTLS.KeyFile != "/run/c/key" {
 		t.Errorf("%s", c.ClientTLS.KeyFile)
 	}
 	s.env = nil
-	errs := faultsOf(t, s)
+	errs := errorsOf(t, s)
 	if len(errs) != 1 || errs[0].Source != "flag --key-file" || !strings.Contains(errs[0].Problem, "LoadCredential=") {
 		t.Errorf("%v", errs)
 	}
 }
 
-func TestKeysOfTokensMayBeCredentials(t *testing.T) {
+func TestAuthTokenKeysMayBeCredentials(t *testing.T) {
 	const jwt = "jwt,pub-key=%s/pub,priv-key=%s/key,sign-method=RS256"
 	s := sources{args: []string{"--auth-token=jwt,pub-key=credential:pub,priv-key=credential:key,sign-method=RS256"}, env: []string{"CREDENTIALS_DIRECTORY=/run/c"}}
 	if c := mustLoad(t, s); c.Auth.Token != strings.ReplaceAll(jwt, "%s", "/run/c") {
 		t.Error(c.Auth.Token)
 	}
 	s.env = nil
-	if errs := faultsOf(t, s); len(errs) != 1 || !strings.Contains(errs[0].Problem, "LoadCredential=") {
+	if errs := errorsOf(t, s); len(errs) != 1 || !strings.Contains(errs[0].Problem, "LoadCredential=") {
 		t.Errorf("%v", errs)
 	}
 }
 
-// aside loads a configuration as the administrative tools do.
-func aside(t *testing.T, path, text string) (*Config, error) {
+// loadAsTool loads a configuration as the administrative tools do.
+func loadAsTool(t *testing.T, path, text string) (*Config, error) {
 	t.Helper()
 	return load([]string{"--config-file=" + path}, nil, files{path: text}.read, noHost, true)
 }
 
-func TestWhoIsNotTheServiceSeesItsDataDirectory(t *testing.T) {
+func TestToolsUseDataDirOfService(t *testing.T) {
 	for path, want := range map[string]string{
 		"/etc/kvd/kvd.toml":   "/var/lib/kvd, derived from kvd.service",
 		"/etc/kvd/other.toml": "/var/lib/kvd/other, derived from kvd@other.service",
 		"/srv/kvd.toml":       "n1.etcd, derived from name",
 	} {
-		c := testkit.Value(aside(t, path, `name = "n1"`))(t)
+		c := testkit.Value(loadAsTool(t, path, `name = "n1"`))(t)
 		if got := c.Member.DataDir + ", " + c.Origin("data-dir").String(); got != want {
 			t.Errorf("%s: %s, want %s", path, got, want)
 		}
 	}
-	c, err := aside(t, "/etc/kvd/kvd.toml", `data-dir = "/srv/data"`)
+	c, err := loadAsTool(t, "/etc/kvd/kvd.toml", `data-dir = "/srv/data"`)
 	if err != nil || c.Member.DataDir != "/srv/data" {
 		t.Errorf("%+v, %v", c, err)
 	}
 }
 
-func TestWhoIsNotTheServiceIsNotAskedForItsCredentials(t *testing.T) {
-	c, err := aside(t, "/etc/kvd/kvd.toml", `
+func TestToolsDoNotRequireCredentialsOfService(t *testing.T) {
+	c, err := loadAsTool(t, "/etc/kvd/kvd.toml", `
 cert-file = "credential:crt"
 key-file = "credential:key"
 auth-token = "jwt,priv-key=credential:jwt,sign-method=HS256"
@@ -409,12 +409,12 @@ auth-token = "jwt,priv-key=credential:jwt,sign-method=HS256"
 	if all := strings.Join(c.Warnings, "\n"); strings.Count(all, "only the service can read") != 3 || !strings.Contains(all, "key-file is credential:key, which only") {
 		t.Errorf("warnings: %s", all)
 	}
-	if _, err := aside(t, "/etc/kvd/kvd.toml", `cert-file = "credential:../crt"`); err == nil || !strings.Contains(err.Error(), "a single path component") {
-		t.Errorf("a name that is none: %v", err)
+	if _, err := loadAsTool(t, "/etc/kvd/kvd.toml", `cert-file = "credential:../crt"`); err == nil || !strings.Contains(err.Error(), "a single path component") {
+		t.Errorf("an invalid name: %v", err)
 	}
 }
 
-func TestRetentionIsReadAsItsModeSays(t *testing.T) {
+func TestRetentionIsParsedByCompactionMode(t *testing.T) {
 	for _, c := range []struct {
 		mode, text string
 		window     time.Duration
@@ -433,7 +433,7 @@ func TestRetentionIsReadAsItsModeSays(t *testing.T) {
 	}
 }
 
-func TestForeignVariablesAreOnlyWarnedOf(t *testing.T) {
+func TestForeignVariablesOnlyCauseWarnings(t *testing.T) {
 	c := mustLoad(t, sources{env: []string{
 		"ETCD_NAME=x", "ETCD_UNSUPPORTED_ARCH=arm", "KVD_SERVICE_HOST=10.0.0.1", "KVD_PORT_2379_TCP=tcp://10.0.0.1:2379", "PATH=/bin",
 	}})
@@ -451,13 +451,13 @@ func TestForeignVariablesAreOnlyWarnedOf(t *testing.T) {
 	}
 }
 
-func TestDataThatEtcdLeftIsNotPassedOver(t *testing.T) {
+func TestDataInEtcdDataDirPreventsEmptyStart(t *testing.T) {
 	left, own := t.TempDir(), t.TempDir()
 	for _, dir := range []string{left, own} {
 		testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	}
 	variable := "ETCD_DATA_DIR=" + left
-	if text := faultsOf(t, sources{env: []string{variable}}).Error(); !strings.Contains(text, "the directory contains a member's data") || !strings.Contains(text, "KVD_DATA_DIR") {
+	if text := errorsOf(t, sources{env: []string{variable}}).Error(); !strings.Contains(text, "the directory contains a member's data") || !strings.Contains(text, "KVD_DATA_DIR") {
 		t.Error(text)
 	}
 	for _, s := range []sources{
@@ -471,7 +471,7 @@ func TestDataThatEtcdLeftIsNotPassedOver(t *testing.T) {
 
 // Docker keeps the quotes in an --env-file, so the data would go to a directory with quotes in its
 // name.
-func TestWhatStandsAroundAValueIsWarnedOf(t *testing.T) {
+func TestSurroundingQuotesAndSpacesCauseWarnings(t *testing.T) {
 	for variable, want := range map[string]string{
 		`KVD_DATA_DIR="/data"`:            "environment KVD_DATA_DIR: data-dir: the quotes are part of the value",
 		`KVD_LOG_OUTPUTS='stdout'`:        "environment KVD_LOG_OUTPUTS: log-outputs: the quotes are part of the value",
@@ -482,13 +482,13 @@ func TestWhatStandsAroundAValueIsWarnedOf(t *testing.T) {
 	} {
 		said := strings.Join(mustLoad(t, sources{env: []string{variable}}).Warnings, "\n")
 		if !strings.Contains(said, want) || want == "" && strings.Contains(said, "part of the value") {
-			t.Errorf("%s: warned of %s", variable, said)
+			t.Errorf("%s: the warnings are %s", variable, said)
 		}
 	}
 }
 
 // Without a name, the initial cluster is etcd's default, regardless of the advertised URLs.
-func TestAdvertisingWithoutANameReportsWhatIsMissing(t *testing.T) {
+func TestAdvertisingWithoutNameReportsMissingName(t *testing.T) {
 	const advertised, missing = "--initial-advertise-peer-urls=http://10.0.0.1:2380", "will fail; set name"
 	for _, c := range []struct {
 		args []string
@@ -507,19 +507,19 @@ func TestAdvertisingWithoutANameReportsWhatIsMissing(t *testing.T) {
 
 // kvd accepts insecure cipher suites as etcd does, but warns because of etcd's advisory
 // GHSA-5x4g-q5rc-36jp.
-func TestInsecureCipherSuitesAreWarnedOf(t *testing.T) {
+func TestInsecureCipherSuitesCauseWarnings(t *testing.T) {
 	const good, bad = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_CBC_SHA"
 	c := mustLoad(t, sources{args: []string{"--cipher-suites=" + good + "," + bad}})
 	warnings := strings.Join(c.Warnings, "\n")
 	if !strings.Contains(warnings, "cipher-suites: "+bad+" is no longer considered secure") || strings.Contains(warnings, good) {
-		t.Errorf("warned of %q", c.Warnings)
+		t.Errorf("the warnings are %q", c.Warnings)
 	}
 	if c := mustLoad(t, sources{}); len(c.TLS.CipherSuites) != 0 {
 		t.Errorf("without the option, Go's own are not in force: %v", c.TLS.CipherSuites)
 	}
 }
 
-func TestWhatEtcdCanDoThisVersionCan(t *testing.T) {
+func TestEtcdFeatureFlagsAreAccepted(t *testing.T) {
 	for _, args := range []string{
 		"--feature-gates=AllAlpha=true",
 		"--initial-cluster=default=http://127.0.0.1:1,b=http://127.0.0.1:2",
@@ -537,7 +537,7 @@ func TestWhatEtcdCanDoThisVersionCan(t *testing.T) {
 }
 
 // The default initial cluster would be a second, conflicting way to find the other members.
-func TestDiscoveryTakesTheInitialClustersPlace(t *testing.T) {
+func TestDiscoveryReplacesDefaultInitialCluster(t *testing.T) {
 	for _, args := range []string{
 		"--discovery-srv=example.com", "--discovery-srv-name=x", "--discovery-endpoints=a:1,b:2 --discovery-token=t",
 		"--name=n1 --discovery-srv=example.com", "--name=n1 --discovery-endpoints=a:1 --discovery-token=t",
@@ -549,7 +549,7 @@ func TestDiscoveryTakesTheInitialClustersPlace(t *testing.T) {
 	}
 }
 
-func TestOneMemberOfKubeadmIsPossible(t *testing.T) {
+func TestKubeadmFlagsAreAccepted(t *testing.T) {
 	c := mustLoad(t, sources{args: strings.Fields(`
 		--advertise-client-urls=https://10.0.0.5:2379 --cert-file=/etc/kubernetes/pki/etcd/server.crt
 		--client-cert-auth=true --data-dir=/var/lib/etcd --feature-gates=InitialCorruptCheck=true

@@ -40,7 +40,7 @@ func TestDropInFilesAreMergedWithTheFile(t *testing.T) {
 	testkit.Contains(t, report, "drop-in: "+file+".d/b.toml\n", "is valid ("+file+")")
 }
 
-func TestAnErrorInADropInFileNamesThatFile(t *testing.T) {
+func TestErrorInDropInFileNamesThatFile(t *testing.T) {
 	for name, c := range map[string]struct{ file, dropIn, want string }{
 		"two values":    {"\nmax-txn-ops = 1", "max-txn-ops = 2", "FILE.d/a.toml:1:1: max-txn-ops: set to a different value in FILE:2:1"},
 		"syntax":        {"", "\nname = one", "FILE.d/a.toml:2:"},

@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestSettingsTakeThePlaceOfWhatAFileSays(t *testing.T) {
+func TestEditReplacesSettingsInFile(t *testing.T) {
 	file := `name = "one" # stays
 listen_peer_urls = [ # all of it goes
   "http://127.0.0.1:2380",
@@ -40,7 +40,7 @@ listen-peer-urls = "http://127.0.0.1:2390"
 peer-client-cert-auth = true
 `
 	if file != want {
-		t.Errorf("it is\n%s", file)
+		t.Errorf("the file is\n%s", file)
 	}
 	if changes, errs := load().Diff(wanted, Overwrite); len(changes)+len(errs) > 0 {
 		t.Errorf("once more: %v, %v", changes, errs)

@@ -11,7 +11,7 @@ import (
 
 // testdata/etcd.conf.yml has the options of the sample that etcd publishes
 // (etcd.conf.yml.sample, Apache License 2.0), old ones included.
-func TestEtcdsSampleIsAConfiguration(t *testing.T) {
+func TestEtcdSampleFileLoads(t *testing.T) {
 	sample := testkit.Value(os.ReadFile("testdata/etcd.conf.yml"))(t)
 	const name = "/etc/etcd/etcd.conf.yml"
 	c := testkit.Value(load([]string{"--config-file", name}, nil, files{name: string(sample)}.read, noHost, false))(t)
@@ -32,7 +32,7 @@ func TestEtcdsSampleIsAConfiguration(t *testing.T) {
 
 // etcd ignores flags and environment variables if it has a configuration file. Options that only
 // kvd has still apply, because they were never meant for etcd.
-func TestBesideEtcdsFileOnlyOptionsOfKvdCount(t *testing.T) {
+func TestEtcdFileOverridesAllButKvdOnlyOptions(t *testing.T) {
 	c := mustLoad(t, sources{
 		args: []string{"--name=flag", "--raft-read-timeout=9s", "--value-cache-bytes=1"},
 		env:  []string{"KVD_DATA_DIR=/variable", "KVD_FLUSH_INTERVAL=2s"},
@@ -52,13 +52,13 @@ func TestBesideEtcdsFileOnlyOptionsOfKvdCount(t *testing.T) {
 		"does not set advertise-client-urls: http://localhost:2379 is etcd's default", "(nama): neither etcd 3.7 nor kvd has such an option",
 	} {
 		if !strings.Contains(said, word) {
-			t.Errorf("not said: %s\n%s", word, said)
+			t.Errorf("%s is missing from\n%s", word, said)
 		}
 	}
 }
 
 // The old discovery service affected only the bootstrap of a cluster.
-func TestOldDiscoveryIsOfNoEffectWhereThereIsData(t *testing.T) {
+func TestV2DiscoveryIsIgnoredIfMemberHasData(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	c := mustLoad(t, sources{file: "discovery: https://discovery.example/x\ndata-dir: " + dir + "\n"})

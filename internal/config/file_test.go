@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestTheFileTakesNaturalTypes(t *testing.T) {
+func TestFileAcceptsNativeTOMLTypes(t *testing.T) {
 	c := mustLoad(t, sources{file: `
 # a comment with = and [brackets]
 "name" = "m1"
@@ -58,7 +58,7 @@ initial-advertise-peer-urls = [
 	}
 }
 
-func TestFaultsOfTheFileNameTheirPlace(t *testing.T) {
+func TestFileErrorsReportTheirLocation(t *testing.T) {
 	for _, c := range []struct{ file, text string }{
 		{"\n\n  max-wals = \"x\"", ":3:3: max-wals: wrong type: a string; want number of files"},
 		{"name = 123", ":1:1: name: wrong type: an integer; want string"},
@@ -87,7 +87,7 @@ func TestFaultsOfTheFileNameTheirPlace(t *testing.T) {
 		{"heartbeat-interval = 300\nelection-timeout = 1000", ":2:1: election-timeout: --election-timeout[1000ms]"},
 		{"listen-client-urls = \"http://127.0.0.1:1\"", ":1:1: listen-client-urls: --advertise-client-urls is required"},
 	} {
-		errs := faultsOf(t, sources{file: c.file})
+		errs := errorsOf(t, sources{file: c.file})
 		found := false
 		for _, f := range errs {
 			found = found || strings.Contains(f.Error(), c.text)
@@ -101,7 +101,7 @@ func TestFaultsOfTheFileNameTheirPlace(t *testing.T) {
 	}
 }
 
-func TestANamedFileReplacesTheUsualOne(t *testing.T) {
+func TestNamedFileReplacesDefaultFile(t *testing.T) {
 	f := files{DefaultFile: "name = \"usual\"", "/a.toml": "name = \"a\"", "/b.toml": "name = \"b\""}
 	for _, c := range []struct {
 		args, env []string
@@ -119,7 +119,7 @@ func TestANamedFileReplacesTheUsualOne(t *testing.T) {
 	}
 }
 
-func TestAByteOrderMarkHidesNoOption(t *testing.T) {
+func TestByteOrderMarkDoesNotHideFirstOption(t *testing.T) {
 	c := mustLoad(t, sources{file: "\ufeffdata-dir = \"/d\"\nname = \"n1\"\n"})
 	if got, at := valueOf(t, c, "data-dir"), c.Origin("data-dir").Place; got != "/d" || at != DefaultFile+":1:1" {
 		t.Errorf("data-dir is %q, from %s", got, at)
@@ -127,7 +127,7 @@ func TestAByteOrderMarkHidesNoOption(t *testing.T) {
 }
 
 // The files come from Windows, are copied from a web page, or contain extra spaces.
-func TestFilesAreReadHoweverTheyWereSaved(t *testing.T) {
+func TestFileEncodingsAndPastedTextAreHandled(t *testing.T) {
 	text := "name = \"n1\"\r\n\thost-whitelist = \"b, a\"\r\ninitial-cluster = \"n1=http://127.0.0.1:1, n2 = http://127.0.0.1:2\"\r\n"
 	wide := "\xff\xfe"
 	for _, r := range text {
@@ -150,13 +150,13 @@ func TestFilesAreReadHoweverTheyWereSaved(t *testing.T) {
 		"listen-peer-urls = \"localhost:1\"":       "write http://localhost:1",
 		"initial-cluster = \"http://h:1\"":         "has no name; write NAME=URL",
 	} {
-		if errs := faultsOf(t, sources{file: file}); !strings.Contains(errs.Error(), want) {
+		if errs := errorsOf(t, sources{file: file}); !strings.Contains(errs.Error(), want) {
 			t.Errorf("%q: %v\nwant %s", file, errs, want)
 		}
 	}
 }
 
-func TestAFileThatCannotBeReadIsAFault(t *testing.T) {
+func TestUnreadableFileIsAnError(t *testing.T) {
 	denied := func(string) ([]byte, error) { return nil, errors.New("permission denied") }
 	_, err := load(nil, nil, denied, noHost, false)
 	if err == nil || !strings.Contains(err.Error(), DefaultFile) || !strings.Contains(err.Error(), "permission denied") {

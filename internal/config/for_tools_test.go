@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestAnInstanceHasTheWALDirOfItsOwnFile(t *testing.T) {
+func TestInstanceUsesWALDirFromItsOwnFile(t *testing.T) {
 	read := func(name string) ([]byte, error) {
 		if name == "/etc/kvd/b.toml" {
 			return []byte("wal-dir = '/disk/b'\n"), nil

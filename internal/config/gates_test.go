@@ -11,7 +11,7 @@ import (
 
 // The expected states are those that etcd 3.7.5 reports in etcd_server_feature_enabled for the same
 // flags, except that the two corruption checks and lease checkpoints are enabled by default.
-func TestStatesOfGatesAreEtcds(t *testing.T) {
+func TestGateStatesMatchEtcd(t *testing.T) {
 	for given, want := range map[string]string{
 		"":              "CompactHashCheck FastLeaseKeepAlive InitialCorruptCheck LeaseCheckpoint TxnModeWriteWithSharedBuffer",
 		"AllBeta=false": "CompactHashCheck InitialCorruptCheck LeaseCheckpoint",
@@ -41,7 +41,7 @@ func TestStatesOfGatesAreEtcds(t *testing.T) {
 	}
 }
 
-func TestExplainNamesTheGatesThatAreOn(t *testing.T) {
+func TestExplainListsEnabledGates(t *testing.T) {
 	read := func(string) ([]byte, error) { return nil, os.ErrNotExist }
 	for _, c := range []struct{ flag, want string }{
 		{"--name=a", "CompactHashCheck=true,FastLeaseKeepAlive=true,InitialCorruptCheck=true,LeaseCheckpoint=true,TxnModeWriteWithSharedBuffer=true"},

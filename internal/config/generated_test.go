@@ -31,7 +31,7 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 	}
 }
 
-func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
+func TestSampleListsEveryOptionWithItsDefault(t *testing.T) {
 	as := mustLoad(t, sources{file: Sample()})
 	if reload, restart := Changes(mustLoad(t, sources{}), as); len(reload)+len(restart) > 0 {
 		t.Errorf("the sample changes %v %v", reload, restart)
@@ -52,7 +52,7 @@ func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
 	}
 }
 
-func TestCheckAnswersForTheDaemon(t *testing.T) {
+func TestCheckReportsValidityAndExitStatus(t *testing.T) {
 	for _, c := range []struct {
 		args   []string
 		status int
@@ -119,7 +119,7 @@ func TestExplainShowsValueAndOrigin(t *testing.T) {
 	}
 }
 
-func TestCheckRefusesWhatAnExaminationFinds(t *testing.T) {
+func TestCheckReportsErrorsFromExamine(t *testing.T) {
 	found := func(*Config) Errors { return Errors{{Source: "somewhere", Problem: "no key"}} }
 	if text, status := Check(nil, nil, files{}.read, found); status != ExitStatus || !strings.Contains(text, "fault: somewhere: no key\n") {
 		t.Errorf("%d %s", status, text)
@@ -143,7 +143,7 @@ func TestExplainFitsATerminal(t *testing.T) {
 	}
 }
 
-func TestChangesTellWhatAReloadTakesOver(t *testing.T) {
+func TestChangesSeparatesReloadFromRestart(t *testing.T) {
 	running := mustLoad(t, sources{})
 	read := mustLoad(t, sources{args: []string{"--log-level=debug", "--max-txn-ops=5"}})
 	reload, restart := Changes(running, read)
@@ -164,13 +164,13 @@ func TestMisspellingsAreRecognized(t *testing.T) {
 	}
 }
 
-func TestTheReferenceHasEveryOptionOnceAndTheEssentialOnesFirst(t *testing.T) {
+func TestReferenceListsEachOptionOnceWithEssentialFirst(t *testing.T) {
 	var names []string
 	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z0-9-]+)`").FindAllStringSubmatch(Reference(), -1) {
 		names = append(names, row[1])
 	}
 	if all := slices.Sorted(slices.Values(newLoader(nil).known)); !slices.Equal(slices.Sorted(slices.Values(names)), all) {
-		t.Fatalf("it has %q", names)
+		t.Fatalf("the reference has %q", names)
 	}
 	if !slices.Equal(names[:25], essentialOptions()) || !slices.Contains(names[len(names)-2:], "proxy-leasing-prefix") {
 		t.Errorf("the order is %q", names)

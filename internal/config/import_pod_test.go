@@ -67,9 +67,9 @@ spec:
 status: {}
 `
 
-func TestImportOfAPod(t *testing.T) {
-	made := testkit.Value(ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read))(t)
-	got := optionsOf(t, made)
+func TestImportReadsPodManifest(t *testing.T) {
+	imported := testkit.Value(ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read))(t)
+	got := optionsOf(t, imported)
 	for name, want := range map[string]string{
 		"name": "one", "data-dir": "/var/lib/etcd", "client-cert-auth": "true", "listen-client-urls": "[https://127.0.0.1:2379 https://10.0.0.1:2379]",
 		"peer-key-file": "/etc/kubernetes/pki/etcd/peer.key", "watch-progress-notify-interval": "5s", "max-wals": "3",
@@ -78,15 +78,15 @@ func TestImportOfAPod(t *testing.T) {
 			t.Errorf("%s = %v, want %s", name, got[name], want)
 		}
 	}
-	if len(got) != 20 || len(made.Lost) > 0 || len(made.Errors) > 0 {
-		t.Errorf("%d options, lost %q, faults %v", len(got), made.Lost, made.Errors)
+	if len(got) != 20 || len(imported.Lost) > 0 || len(imported.Errors) > 0 {
+		t.Errorf("%d options, lost %q, errors %v", len(got), imported.Lost, imported.Errors)
 	}
-	if want := "Set by etcd.yaml:16 --cert-file"; !strings.Contains(made.Text, want) {
-		t.Errorf("no %q in\n%s", want, made.Text)
+	if want := "Set by etcd.yaml:16 --cert-file"; !strings.Contains(imported.Text, want) {
+		t.Errorf("no %q in\n%s", want, imported.Text)
 	}
 }
 
-func TestImportRefusesAPodThatMeansSomethingElseOutside(t *testing.T) {
+func TestImportRejectsPodSettingsThatDifferOnHost(t *testing.T) {
 	for _, c := range []struct{ old, new, want string }{
 		{"    - etcd\n", "    - /bin/sh\n", "no container has etcd as its command"},
 		{"--name=one", "--name=$(NODE)", `etcd.yaml:26: Kubernetes substitutes a variable in "--name=$(NODE)"`},

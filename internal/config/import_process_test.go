@@ -8,14 +8,14 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestImportOfAProcessMakesPathsAbsolute(t *testing.T) {
+func TestImportProcessMakesPathsAbsolute(t *testing.T) {
 	p := EtcdProcess{
 		Source: "etcd", Dir: "/srv", Environ: []string{"HOME=/root", "ETCD_NAME=one"},
 		Args: []string{"--trusted-ca-file", "tls/ca.pem", "--enable-v2", "--logger=capnslog", "--discovery=https://example.com/token"},
 	}
 	imported := testkit.Value(ImportProcess(p, files{}.read))(t)
 	if got, want := fmt.Sprint(optionsOf(t, imported)), "map[data-dir:/srv/one.etcd name:one trusted-ca-file:/srv/tls/ca.pem]"; got != want || len(imported.Errors) > 0 {
-		t.Errorf("got %s with the faults %v, want %s", got, imported.Errors, want)
+		t.Errorf("got %s with the errors %v, want %s", got, imported.Errors, want)
 	}
 
 	p.Args = []string{"--config-file=etcd.yml"}
@@ -27,6 +27,6 @@ func TestImportOfAProcessMakesPathsAbsolute(t *testing.T) {
 	p.Args = []string{"--max-txn-ops=many"}
 	imported = testkit.Value(ImportProcess(p, files{}.read))(t)
 	if len(imported.Errors) != 1 || !strings.Contains(imported.Errors.Error(), "etcd's flag --max-txn-ops") {
-		t.Errorf("an invalid value gave the faults %v", imported.Errors)
+		t.Errorf("an invalid value gave the errors %v", imported.Errors)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestImportOfAnEnvironmentFile(t *testing.T) {
+func TestImportReadsEnvironmentFile(t *testing.T) {
 	f := files{"/etc/default/etcd": `
 # ETCD_NAME=no
 ETCD_NAME=zeta
@@ -28,19 +28,19 @@ ETCD_NAME="alpha"
 ETCD_HEARTBEAT_INTERVAL=100
 ETCD_MAX_WALS=
 `}
-	made := testkit.Value(ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
+	imported := testkit.Value(ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
 	want := `map[data-dir:/data heartbeat-interval:100 listen-peer-urls:[http://127.0.0.1:1] log-format:json ` +
 		`log-outputs:[stderr /var/log/etcd] log-rotation-config-json:{"maxsize": 7} name:alpha]`
-	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Errors) > 0 {
-		t.Errorf("%s\nwant %s\n%v", got, want, made.Errors)
+	if got := fmt.Sprint(optionsOf(t, imported)); got != want || len(imported.Errors) > 0 {
+		t.Errorf("%s\nwant %s\n%v", got, want, imported.Errors)
 	}
-	if len(made.Lost) != 1 || !strings.Contains(made.Lost[0], "/etc/default/etcd:14 (ETCD_WHAT)") {
-		t.Error(made.Lost)
+	if len(imported.Lost) != 1 || !strings.Contains(imported.Lost[0], "/etc/default/etcd:14 (ETCD_WHAT)") {
+		t.Error(imported.Lost)
 	}
 }
 
 // The import does not guess ambiguous values, and fails if the input has no settings.
-func TestImportRefusesWhatItCannotRead(t *testing.T) {
+func TestImportRejectsAmbiguousOrEmptyEnvironment(t *testing.T) {
 	for _, c := range []struct{ text, want string }{
 		{"ETCD_NAME=a\nETCD_DATA_DIR=\"/d\" # data\n", "f:2: ETCD_DATA_DIR: systemd treats the trailing comment"},
 		{"ETCD_NAME=$(hostname)\n", "f:1: ETCD_NAME: a shell expands $"},
@@ -60,18 +60,18 @@ func TestImportRefusesWhatItCannotRead(t *testing.T) {
 	}
 }
 
-func TestImportReadsTheFileThatEtcdReads(t *testing.T) {
+func TestImportFollowsConfigFileVariable(t *testing.T) {
 	f := files{"f": "ETCD_NAME=a\nETCD_CONFIG_FILE=/etcd.yml\n", "/etcd.yml": "name: b\ndata-dir: /d\n"}
-	made := testkit.Value(ImportFile("f", f.read))(t)
-	if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:b]" || len(made.Errors) > 0 {
-		t.Errorf("%s, %v", got, made.Errors)
+	imported := testkit.Value(ImportFile("f", f.read))(t)
+	if got := fmt.Sprint(optionsOf(t, imported)); got != "map[data-dir:/d name:b]" || len(imported.Errors) > 0 {
+		t.Errorf("%s, %v", got, imported.Errors)
 	}
-	if len(made.Lost) != 1 || !strings.Contains(made.Lost[0], "etcd reads /etcd.yml instead") {
-		t.Error(made.Lost)
+	if len(imported.Lost) != 1 || !strings.Contains(imported.Lost[0], "etcd reads /etcd.yml instead") {
+		t.Error(imported.Lost)
 	}
 }
 
-func TestImportOfAUnit(t *testing.T) {
+func TestImportReadsSystemdUnit(t *testing.T) {
 	f := files{
 		"/u/etcd.service": `[Unit]
 Description=etcd
@@ -86,10 +86,10 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 `,
 		"/etc/default/etcd": "ETCD_NAME=\"n1\"\nDAEMON_ARGS=\"--snapshot-count=5 --pre-vote=false\"\nWALS=4\nexport ETCD_MAX_SNAPSHOTS=1\n",
 	}
-	made := testkit.Value(ImportFile("/u/etcd.service", f.read))(t)
+	imported := testkit.Value(ImportFile("/u/etcd.service", f.read))(t)
 	want := "map[data-dir:/var/lib/etcd/100% enable-pprof:true log-outputs:[stderr] max-txn-ops:9 max-wals:4 name:n1 pre-vote:false snapshot-count:5]"
-	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Errors) > 0 || len(made.Lost) > 0 {
-		t.Errorf("%s\nwant %s\n%v %v", got, want, made.Errors, made.Lost)
+	if got := fmt.Sprint(optionsOf(t, imported)); got != want || len(imported.Errors) > 0 || len(imported.Lost) > 0 {
+		t.Errorf("%s\nwant %s\n%v %v", got, want, imported.Errors, imported.Lost)
 	}
 	for _, c := range []struct{ text, want string }{
 		{"EnvironmentFile=/none\nExecStart=/bin/etcd", "u:2 (EnvironmentFile): open /none: file does not exist"},
@@ -108,37 +108,37 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 	}
 }
 
-func TestImportMakesAProxyOfAnOldOne(t *testing.T) {
+func TestImportTranslatesV2Proxy(t *testing.T) {
 	old := "proxy: %s\nproxy-refresh-interval: 2000\nproxy-read-timeout: 7\ndata-dir: /d\ninitial-cluster: a=http://h:1\n"
-	made, got := imported(t, fmt.Sprintf(old, "on"))
+	imported, got := importYAML(t, fmt.Sprintf(old, "on"))
 	want := "map[data-dir:/d initial-cluster:a=http://h:1 proxy:on proxy-refresh-interval:2s]"
-	if fmt.Sprint(got) != want || len(made.Errors) > 0 || len(made.Lost) != 1 {
-		t.Errorf("%v\nwant %s\n%v %v", got, want, made.Errors, made.Lost)
+	if fmt.Sprint(got) != want || len(imported.Errors) > 0 || len(imported.Lost) != 1 {
+		t.Errorf("%v\nwant %s\n%v %v", got, want, imported.Errors, imported.Lost)
 	}
-	made, got = imported(t, fmt.Sprintf(old, "off"))
-	if fmt.Sprint(got) != "map[data-dir:/d initial-cluster:a=http://h:1]" || len(made.Lost) > 0 {
-		t.Errorf("%v, %v", got, made.Lost)
+	imported, got = importYAML(t, fmt.Sprintf(old, "off"))
+	if fmt.Sprint(got) != "map[data-dir:/d initial-cluster:a=http://h:1]" || len(imported.Lost) > 0 {
+		t.Errorf("%v, %v", got, imported.Lost)
 	}
-	if made, _ = imported(t, fmt.Sprintf(old, "maybe")); len(made.Errors) == 0 {
+	if imported, _ = importYAML(t, fmt.Sprintf(old, "maybe")); len(imported.Errors) == 0 {
 		t.Error("etcd did not start with it")
 	}
 }
 
 // If a setting affected etcd's startup but cannot be imported, kvd must not start.
-func TestWhatIsNotTakenOverAndCountsIsRefused(t *testing.T) {
+func TestUnconvertedSettingPreventsStart(t *testing.T) {
 	for _, text := range []string{
 		"discovery: https://discovery.example/x\n", "name: {a: b}\n", "max-wals: many\n", "socket-options: 3\n",
 		"discovery-config: {client: {secure: {server-name: x}}}\n",
 	} {
-		made, got := imported(t, text)
-		if len(made.Lost) != 1 || len(made.Errors) != 1 || got["not-taken-over"] == nil || !strings.Contains(made.Errors[0].Error(), "not-taken-over") {
-			t.Errorf("%q: %v, %v", text, made.Lost, made.Errors)
+		imported, got := importYAML(t, text)
+		if len(imported.Lost) != 1 || len(imported.Errors) != 1 || got["not-taken-over"] == nil || !strings.Contains(imported.Errors[0].Error(), "not-taken-over") {
+			t.Errorf("%q: %v, %v", text, imported.Lost, imported.Errors)
 		}
 	}
 }
 
-func TestImportOfMergedMappings(t *testing.T) {
-	made, got := imported(t, `
+func TestImportResolvesMergedMappings(t *testing.T) {
+	imported, got := importYAML(t, `
 x-tls: &tls {cert-file: /c, key-file: /k}
 more: &more
   <<: *tls
@@ -155,34 +155,34 @@ peer-transport-security:
 `)
 	want := "map[cert-file:/mine data-dir:/d key-file:/k name:a peer-cert-allowed-cn:[/ca] peer-cert-file:/c peer-key-file:/other " +
 		"peer-trusted-ca-file:/ca trusted-ca-file:/ca]"
-	if fmt.Sprint(got) != want || len(made.Errors) > 0 {
-		t.Errorf("%v\nwant %s\n%v", got, want, made.Errors)
+	if fmt.Sprint(got) != want || len(imported.Errors) > 0 {
+		t.Errorf("%v\nwant %s\n%v", got, want, imported.Errors)
 	}
 }
 
-func TestAFileWithoutAdvertisedURLsHasEtcdsDefault(t *testing.T) {
-	made, got := imported(t, "name: a\ndata-dir: /d\nlisten-client-urls: http://10.0.0.1:2379\n")
-	if fmt.Sprint(got["advertise-client-urls"]) != "[http://localhost:2379]" || len(made.Errors) > 0 {
-		t.Errorf("%v, %v", got, made.Errors)
+func TestImportAddsDefaultAdvertisedURLs(t *testing.T) {
+	imported, got := importYAML(t, "name: a\ndata-dir: /d\nlisten-client-urls: http://10.0.0.1:2379\n")
+	if fmt.Sprint(got["advertise-client-urls"]) != "[http://localhost:2379]" || len(imported.Errors) > 0 {
+		t.Errorf("%v, %v", got, imported.Errors)
 	}
 }
 
 // etcd ignores an option at the top level of the file if it belongs to a group.
-func TestImportPassesOverWhatEtcdPassesOver(t *testing.T) {
-	made, got := imported(t, "name: a\ndata-dir: /d\ncert-file: /c\nraft-read-timeout: 9000000000\nnama: b\ndiscovery:\n")
-	if fmt.Sprint(got) != "map[data-dir:/d name:a]" || len(made.Lost) != 3 || len(made.Errors) > 0 {
-		t.Errorf("%v, %q, %v", got, made.Lost, made.Errors)
+func TestImportIgnoresKeysThatEtcdIgnores(t *testing.T) {
+	imported, got := importYAML(t, "name: a\ndata-dir: /d\ncert-file: /c\nraft-read-timeout: 9000000000\nnama: b\ndiscovery:\n")
+	if fmt.Sprint(got) != "map[data-dir:/d name:a]" || len(imported.Lost) != 3 || len(imported.Errors) > 0 {
+		t.Errorf("%v, %q, %v", got, imported.Lost, imported.Errors)
 	}
 }
 
-func TestAUnitThatUsesAShellOnlyToStartEtcdIsImported(t *testing.T) {
+func TestImportReadsUnitWithSimpleShellWrapper(t *testing.T) {
 	for _, command := range []string{
 		`/bin/bash -c "GOMAXPROCS=$(nproc) /usr/bin/etcd"` + "\nEnvironment=ETCD_NAME=n1",
 		`/bin/sh -c "exec etcd --name=\"${NODE}\""` + "\nEnvironment=NODE=n1",
 	} {
-		made := testkit.Value(ImportFile("u", files{"u": "[Service]\nEnvironment=ETCD_DATA_DIR=/d\nExecStart=" + command + "\n"}.read))(t)
-		if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:n1]" || len(made.Errors) > 0 || len(made.Lost) > 0 {
-			t.Errorf("%s: %s %v %v", command, got, made.Errors, made.Lost)
+		imported := testkit.Value(ImportFile("u", files{"u": "[Service]\nEnvironment=ETCD_DATA_DIR=/d\nExecStart=" + command + "\n"}.read))(t)
+		if got := fmt.Sprint(optionsOf(t, imported)); got != "map[data-dir:/d name:n1]" || len(imported.Errors) > 0 || len(imported.Lost) > 0 {
+			t.Errorf("%s: %s %v %v", command, got, imported.Errors, imported.Lost)
 		}
 	}
 }

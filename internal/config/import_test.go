@@ -41,24 +41,24 @@ nama: typo
 max-txn-ops: many
 `
 
-func imported(t *testing.T, text string) (*Imported, map[string]any) {
+func importYAML(t *testing.T, text string) (*Imported, map[string]any) {
 	t.Helper()
-	made := testkit.Value(importText("etcd.yml", []byte(text)))(t)
-	return made, optionsOf(t, made)
+	imported := testkit.Value(importText("etcd.yml", []byte(text)))(t)
+	return imported, optionsOf(t, imported)
 }
 
 // optionsOf returns the options in an imported file.
-func optionsOf(t *testing.T, made *Imported) map[string]any {
+func optionsOf(t *testing.T, imported *Imported) map[string]any {
 	t.Helper()
 	values := map[string]any{}
-	if _, err := toml.Decode(made.Text, &values); err != nil {
-		t.Fatalf("%v\n%s", err, made.Text)
+	if _, err := toml.Decode(imported.Text, &values); err != nil {
+		t.Fatalf("%v\n%s", err, imported.Text)
 	}
 	return values
 }
 
-func TestImportTakesOverWhatEtcdReads(t *testing.T) {
-	made, got := imported(t, etcdFile)
+func TestImportConvertsEtcdFile(t *testing.T) {
+	imported, got := importYAML(t, etcdFile)
 	want := map[string]any{
 		"name": "n1", "data-dir": "/var/lib/etcd", "quota-backend-bytes": int64(4 << 30),
 		"heartbeat-interval": int64(200), "election-timeout": int64(2000), "grpc-keepalive-min-time": "7s",
@@ -79,7 +79,7 @@ func TestImportTakesOverWhatEtcdReads(t *testing.T) {
 	if len(got) > 0 {
 		t.Errorf("and %v", got)
 	}
-	lost := strings.Join(made.Lost, "\n")
+	lost := strings.Join(imported.Lost, "\n")
 	for _, word := range []string{
 		"etcd.yml:18 (peer-transport-security.strange): kvd has no such option",
 		"(enable-v2): etcd 3.7 no longer has this option",
@@ -87,35 +87,35 @@ func TestImportTakesOverWhatEtcdReads(t *testing.T) {
 		`(max-txn-ops): etcd would not start with it: invalid value "many"`,
 	} {
 		if !strings.Contains(lost, word) {
-			t.Errorf("not said: %s\n%s", word, lost)
+			t.Errorf("%s is missing from\n%s", word, lost)
 		}
 	}
 	for _, word := range []string{"backend-batch-limit has no effect", "Set by etcd.yml:12 (client-transport-security.cert-file)."} {
-		if !strings.Contains(made.Text, word) {
-			t.Errorf("not in the file: %s\n%s", word, made.Text)
+		if !strings.Contains(imported.Text, word) {
+			t.Errorf("not in the file: %s\n%s", word, imported.Text)
 		}
 	}
-	if !made.Secret {
+	if !imported.Secret {
 		t.Error("the password is no secret")
 	}
 }
 
-func TestImportReadsTheBooleansOfOldYAML(t *testing.T) {
-	made, got := imported(t, "name: on\nenable-pprof: yes\npre-vote: off\npeer-transport-security: {client-cert-auth: On}\n"+
+func TestImportReadsYAML11Booleans(t *testing.T) {
+	imported, got := importYAML(t, "name: on\nenable-pprof: yes\npre-vote: off\npeer-transport-security: {client-cert-auth: On}\n"+
 		"experimental-initial-corrupt-check: No\nsocket-options: {reuse-port: \"yes\"}\n")
 	delete(got, unconvertedKey)
 	want := "map[data-dir:on.etcd enable-pprof:true feature-gates:InitialCorruptCheck=false name:on peer-client-cert-auth:true pre-vote:false]"
-	if fmt.Sprint(got) != want || len(made.Lost) != 1 { // etcd would reject the quoted value.
-		t.Errorf("%v\nwant %s\nlost %q", got, want, made.Lost)
+	if fmt.Sprint(got) != want || len(imported.Lost) != 1 { // etcd would reject the quoted value.
+		t.Errorf("%v\nwant %s\nlost %q", got, want, imported.Lost)
 	}
 }
 
 func TestImportReadsIntegersWithAnExponent(t *testing.T) {
-	made, got := imported(t, "name: a\nquota-backend-bytes: 8.589934592e+09\nsnapshot-count: 1E4\nwarning-apply-duration: 1e+09\nmax-txn-ops: 0x1e\nmax-wals: 1.5\n")
+	imported, got := importYAML(t, "name: a\nquota-backend-bytes: 8.589934592e+09\nsnapshot-count: 1E4\nwarning-apply-duration: 1e+09\nmax-txn-ops: 0x1e\nmax-wals: 1.5\n")
 	delete(got, unconvertedKey)
 	want := "map[data-dir:a.etcd max-txn-ops:30 name:a quota-backend-bytes:8589934592 snapshot-count:10000 warning-apply-duration:1s]"
-	if fmt.Sprint(got) != want || len(made.Lost) != 1 {
-		t.Errorf("%v\nwant %s\nlost %q", got, want, made.Lost)
+	if fmt.Sprint(got) != want || len(imported.Lost) != 1 {
+		t.Errorf("%v\nwant %s\nlost %q", got, want, imported.Lost)
 	}
 }
 
@@ -127,23 +127,23 @@ func TestImportedFilePassesTheCheck(t *testing.T) {
 			environ = append(environ, "ETCD_"+variableSuffix(o.name)+"="+o.defaultText)
 		}
 	}
-	made, err := ImportEnvironment(environ, nil)
-	if err != nil || len(made.Errors) > 0 || len(made.Lost) > 0 {
-		t.Fatalf("%v, faults %v, lost %v", err, made.Errors, made.Lost)
+	imported, err := ImportEnvironment(environ, nil)
+	if err != nil || len(imported.Errors) > 0 || len(imported.Lost) > 0 {
+		t.Fatalf("%v, errors %v, lost %v", err, imported.Errors, imported.Lost)
 	}
-	if got := optionsOf(t, made); len(got) < len(environ) {
+	if got := optionsOf(t, imported); len(got) < len(environ) {
 		t.Errorf("%d options of %d", len(got), len(environ))
 	}
 }
 
-func TestImportSaysWhatKvdCannotDo(t *testing.T) {
-	made, _ := imported(t, "name: a\nlisten-client-urls: http://etcd.example:2379\n")
-	if len(made.Errors) == 0 || !strings.Contains(made.Text, "expected IP in URL") {
-		t.Errorf("no fault: %v\n%s", made.Errors, made.Text)
+func TestImportReportsInvalidResult(t *testing.T) {
+	imported, _ := importYAML(t, "name: a\nlisten-client-urls: http://etcd.example:2379\n")
+	if len(imported.Errors) == 0 || !strings.Contains(imported.Text, "expected IP in URL") {
+		t.Errorf("no error: %v\n%s", imported.Errors, imported.Text)
 	}
 }
 
-func TestWhatIsNoFileOfEtcdsIsRefused(t *testing.T) {
+func TestImportRejectsNonEtcdFile(t *testing.T) {
 	for _, text := range []string{"", "# nothing", "- a\n- b", "a: [", "text", "\x01", "services: {etcd: {image: etcd}}"} {
 		if _, err := importText("x", []byte(text)); err == nil || !strings.Contains(err.Error(), "not a configuration file of etcd") {
 			t.Errorf("%q: %v", text, err)
@@ -157,13 +157,13 @@ func FuzzImport(f *testing.F) {
 	f.Add([]byte("name: \"a\\nb = 1\"\n\"x\\ny\": 3\npeer-transport-security: 4\n"))
 	f.Add([]byte("a: &a [*a]\n"))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		made, err := importText("etcd.yml", data)
+		imported, err := importText("etcd.yml", data)
 		if err != nil {
 			return
 		}
 		values := map[string]any{}
-		if _, err := toml.Decode(made.Text, &values); err != nil {
-			t.Errorf("%v\n%s", err, made.Text)
+		if _, err := toml.Decode(imported.Text, &values); err != nil {
+			t.Errorf("%v\n%s", err, imported.Text)
 		}
 	})
 }

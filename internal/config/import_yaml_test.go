@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestPastedYAMLIsExplained(t *testing.T) {
+func TestImportExplainsPasteErrors(t *testing.T) {
 	for text, want := range map[string]string{
 		"name:\u00a0a\n": "line 1: the line contains a no-break space",
 		"name: a\ndata-dir:\u00a0/d\nmax-wals: 5\n": "line 2: the line contains a no-break space",

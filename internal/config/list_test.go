@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestSeedsAreTheMembersByName(t *testing.T) {
+func TestSeedsAreSortedByName(t *testing.T) {
 	initial := testkit.Value(ParseInitialCluster("b=http://127.0.0.1:4,a=http://127.0.0.1:2,b=http://127.0.0.1:3"))(t)
 	want := []bootstrap.Seed{
 		{Name: "a", PeerURLs: []string{"http://127.0.0.1:2"}},

@@ -23,7 +23,7 @@ func memberDir(t *testing.T) string {
 	return dir
 }
 
-func TestAsEtcdSourcesCombineByEtcdsRules(t *testing.T) {
+func TestAsEtcdSourcesCombineByEtcdRules(t *testing.T) {
 	for _, c := range []struct{ args, environ, name, dataDir, warning string }{
 		{"", "", "default", "default.etcd", ""},
 		{"--name=a", "STATE_DIRECTORY=/none/state", "a", "a.etcd", ""},
@@ -115,7 +115,7 @@ func TestUnreadEtcdVariablesPreventAContradictingBootstrap(t *testing.T) {
 	}
 }
 
-func TestAsEtcdTheDefaultFileAppliesOnlyWithoutEtcdsVariables(t *testing.T) {
+func TestAsEtcdDefaultFileAppliesOnlyWithoutEtcdVariables(t *testing.T) {
 	host := files{DefaultFile: `name = "from-toml"`}
 	for environ, want := range map[string]string{"": "from-toml", "ETCD_MAX_WALS=3": "default"} {
 		if got := testkit.Value(LoadAsEtcd(nil, strings.Fields(environ), host.read))(t).Member.Name; got != want {

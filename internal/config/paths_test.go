@@ -15,7 +15,7 @@ func loadAtHome(args ...string) (*Config, error) {
 	return Load(args, []string{"HOME=/home/ann"}, func(string) ([]byte, error) { return nil, fs.ErrNotExist })
 }
 
-func TestEveryPathThatNoShellHasExpandedIsRefused(t *testing.T) {
+func TestUnexpandedPathsAreRejected(t *testing.T) {
 	t.Chdir(t.TempDir())
 	namesAPath := regexp.MustCompile(`-(file|dir|socket|outputs|cert|cacert|key)$`)
 	flags := []string{"--auth-token=jwt,sign-method=RS256,pub-key=", "--log-outputs=stderr,"}

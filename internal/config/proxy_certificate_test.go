@@ -14,7 +14,7 @@ import (
 )
 
 // The service would not start with such a certificate.
-func TestCheckFindsAProxyThatLendsTheRightsOfAUser(t *testing.T) {
+func TestCheckRejectsProxyCertificateWithCommonName(t *testing.T) {
 	certificate := func(name string) string {
 		public, key, err := ed25519.GenerateKey(rand.Reader)
 		testkit.Must(t, err)

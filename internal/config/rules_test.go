@@ -181,9 +181,9 @@ var broken = []struct {
 
 func TestEachViolatedRuleIsOneError(t *testing.T) {
 	for _, c := range broken {
-		errs := faultsOf(t, sources{args: strings.Split(c.args, " ")})
+		errs := errorsOf(t, sources{args: strings.Split(c.args, " ")})
 		if len(errs) != 1 {
-			t.Errorf("%s: %d faults\n%v", c.args, len(errs), errs)
+			t.Errorf("%s: %d errors\n%v", c.args, len(errs), errs)
 			continue
 		}
 		if errs[0].Source != c.source || !strings.Contains(errs[0].Error(), c.text) {
@@ -192,7 +192,7 @@ func TestEachViolatedRuleIsOneError(t *testing.T) {
 	}
 }
 
-func TestFaultsNameTheVariable(t *testing.T) {
+func TestErrorsNameTheVariable(t *testing.T) {
 	for variable, text := range map[string]string{
 		"KVD_MAX_WALS=abc":            `environment KVD_MAX_WALS: max-wals: invalid value "abc" for KVD_MAX_WALS: parse error; want number of files`,
 		`KVD_CLIENT_CERT_AUTH="true"`: `environment KVD_CLIENT_CERT_AUTH: client-cert-auth: invalid value "\"true\"" for KVD_CLIENT_CERT_AUTH: parse error; the quotes are part of the value`,
@@ -202,7 +202,7 @@ func TestFaultsNameTheVariable(t *testing.T) {
 		`KVD_CONFIG_FILE='/absent'`:   `environment KVD_CONFIG_FILE: config-file: cannot read '/absent': open '/absent': file does not exist; the quotes are part of the value`,
 		"KVD_CONFIG_FILE=/absent":     "environment KVD_CONFIG_FILE: config-file: cannot read /absent",
 	} {
-		errs := faultsOf(t, sources{env: []string{variable}})
+		errs := errorsOf(t, sources{env: []string{variable}})
 		if len(errs) != 1 || !strings.HasPrefix(errs[0].Error(), text) {
 			t.Errorf("%s:\n got %v\nwant %s", variable, errs, text)
 		}
@@ -219,9 +219,9 @@ func TestSecretsAreNotShown(t *testing.T) {
 }
 
 // A parser's error message quotes the invalid text, which would put the password into the journal.
-func TestAPasswordWithoutQuotesIsNotShown(t *testing.T) {
+func TestUnquotedPasswordIsNotShown(t *testing.T) {
 	for _, line := range []string{"discovery-password = hunter2", "\"discovery_password\" = 12.34.5", "name = \"a\"\ndiscovery-user = a:hunter"} {
-		errs := faultsOf(t, sources{file: line})
+		errs := errorsOf(t, sources{file: line})
 		text := errs.Error()
 		if strings.Contains(text, "hunter") || strings.Contains(text, "12.34") || !strings.Contains(text, "strings need quotes") {
 			t.Errorf("%s: %s", line, text)
@@ -229,8 +229,8 @@ func TestAPasswordWithoutQuotesIsNotShown(t *testing.T) {
 	}
 }
 
-func TestAllFaultsAreReportedAtOnce(t *testing.T) {
-	errs := faultsOf(t, sources{
+func TestAllErrorsAreReportedAtOnce(t *testing.T) {
+	errs := errorsOf(t, sources{
 		file: "max-wals = \"many\"\nheartbeat-interval = 300\nlisten-client-url = \"http://localhost:1\"\npre-vote = 1\n",
 		env:  []string{"KVD_MAX_TXN_OPS=x", "KVD_MAX_TXN_OP=1"},
 		args: []string{"--nonsense", "--metrics", "basic", "--auto-compaction-mode=x", "--tls-min-version", "TLS1.0"},

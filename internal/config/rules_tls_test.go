@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestPeersAreAskedForCertificatesUnlessNoneCanBeVerified(t *testing.T) {
+func TestPeerCertificateAuthIsDisabledOnlyIfUnverifiable(t *testing.T) {
 	for _, c := range []struct {
 		more    []string
 		asked   bool
@@ -22,7 +22,7 @@ func TestPeersAreAskedForCertificatesUnlessNoneCanBeVerified(t *testing.T) {
 		loaded := testkit.Value(Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist }))(t)
 		said := strings.Join(loaded.Warnings, "\n")
 		if loaded.PeerTLS.ClientCertAuth != c.asked || !strings.Contains(said, c.warning) || c.warning == "" && strings.Contains(said, "peer-auto-tls") {
-			t.Errorf("%q: asked %v, and it says %q", c.more, loaded.PeerTLS.ClientCertAuth, said)
+			t.Errorf("%q: ClientCertAuth is %v, with the warnings %q", c.more, loaded.PeerTLS.ClientCertAuth, said)
 		}
 	}
 }

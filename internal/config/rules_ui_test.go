@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestThePageIsNoEasierToReachThanTheClientPorts(t *testing.T) {
+func TestWebUIIsAsProtectedAsClientPorts(t *testing.T) {
 	const secure = " --auto-tls --listen-client-urls https://127.0.0.1:2379 --advertise-client-urls https://127.0.0.1:2379"
 	for args, want := range map[string]string{
 		"http://127.0.0.1:2382":                       "",

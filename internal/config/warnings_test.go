@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestASizeThatLacksItsUnitIsWarnedOf(t *testing.T) {
+func TestSizeWithoutUnitCausesWarning(t *testing.T) {
 	for flag, want := range map[string]string{
 		"--quota-backend-bytes=8":    `quota-backend-bytes is 8 bytes`,
 		"--quota-backend-bytes=8192": `quota-backend-bytes is 8192 bytes`,

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestASHA1RequestIsRejectedInFIPSOnlyMode(t *testing.T) {
+func TestSHA1RequestIsRejectedInFIPSOnlyMode(t *testing.T) {
 	testkit.InFIPSOnlyMode(t, func() {
 		var der []byte
 		fips140.WithoutEnforcement(func() {

@@ -91,14 +91,14 @@ func emptyFleet(t *testing.T, now time.Time) *testFleet {
 	}
 }
 
-func (v *testFleet) add(m member.Member, files Files) {
-	v.all = append(v.all, m)
-	v.hosts[m.PeerURLs[0]] = &Host{Files: files, Reload: func(context.Context) error { return v.serve(m.PeerURLs[0]) }, now: func() time.Time { return v.now }}
-	v.hosts[m.PeerURLs[0]].Uses = func() ([]listen.CertificateUse, time.Duration) {
-		if v.uses == nil {
+func (f *testFleet) add(m member.Member, files Files) {
+	f.all = append(f.all, m)
+	f.hosts[m.PeerURLs[0]] = &Host{Files: files, Reload: func(context.Context) error { return f.serve(m.PeerURLs[0]) }, now: func() time.Time { return f.now }}
+	f.hosts[m.PeerURLs[0]].Uses = func() ([]listen.CertificateUse, time.Duration) {
+		if f.uses == nil {
 			return nil, maxClientGrace
 		}
-		return v.uses(m.PeerURLs[0])
+		return f.uses(m.PeerURLs[0])
 	}
 }
 
@@ -110,7 +110,7 @@ func newFleet(t *testing.T, more ...string) *testFleet {
 	for i, name := range append([]string{"one", "two", "three"}, more...) {
 		v.add(member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{urlOf(name)}}, inMemory(t))
 	}
-	testkit.Must(t, Create(v.holder().Files, v.now))
+	testkit.Must(t, Create(v.firstHost().Files, v.now))
 	a := v.open()
 	for _, m := range v.all {
 		key, text, err := NewKey()
@@ -124,70 +124,70 @@ func newFleet(t *testing.T, more ...string) *testFleet {
 	return v
 }
 
-func (v *testFleet) serve(url string) error {
-	if v.stuck[url] > 0 {
-		v.stuck[url]--
+func (f *testFleet) serve(url string) error {
+	if f.stuck[url] > 0 {
+		f.stuck[url]--
 		return nil
 	}
-	cert, err := parseCertificate(v.certificates(url).Peer)
-	v.served[url] = cert
+	cert, err := parseCertificate(f.certificates(url).Peer)
+	f.served[url] = cert
 	return err
 }
 
-func (v *testFleet) servedCertificate(_ context.Context, urls []string) (*x509.Certificate, error) {
-	return v.served[urls[0]], nil
+func (f *testFleet) servedCertificate(_ context.Context, urls []string) (*x509.Certificate, error) {
+	return f.served[urls[0]], nil
 }
 
-func (v *testFleet) holder() *Host { return v.hosts[v.all[0].PeerURLs[0]] }
+func (f *testFleet) firstHost() *Host { return f.hosts[f.all[0].PeerURLs[0]] }
 
 // open reads the CA from disk, as after a kill -9.
-func (v *testFleet) open() *CA {
-	v.t.Helper()
-	a := testkit.Value(Open(v.holder().Files))(v.t)
-	a.now = func() time.Time { return v.now }
+func (f *testFleet) open() *CA {
+	f.t.Helper()
+	a := testkit.Value(Open(f.firstHost().Files))(f.t)
+	a.now = func() time.Time { return f.now }
 	return a
 }
 
-func (v *testFleet) Members(context.Context) ([]member.Member, error) { return v.all, nil }
+func (f *testFleet) Members(context.Context) ([]member.Member, error) { return f.all, nil }
 
-func (v *testFleet) Had(id member.ID) bool {
-	return slices.Contains(v.removed, id) || slices.ContainsFunc(v.all, func(m member.Member) bool { return m.ID == id })
+func (f *testFleet) EverMember(id member.ID) bool {
+	return slices.Contains(f.removed, id) || slices.ContainsFunc(f.all, func(m member.Member) bool { return m.ID == id })
 }
 
 // Certificates implements Remote.
-func (v *testFleet) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
+func (f *testFleet) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
 	if body == nil {
-		return v.call(urls[0], v.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodGet, certificatesPath, nil))
+		return f.call(urls[0], f.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodGet, certificatesPath, nil))
 	}
-	v.checkEveryFile(urls[0], body)
-	defer v.check("a delivery")
-	return v.call(urls[0], v.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodPut, certificatesPath, bytes.NewReader(body)))
+	f.checkEveryFile(urls[0], body)
+	defer f.check("a delivery")
+	return f.call(urls[0], f.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodPut, certificatesPath, bytes.NewReader(body)))
 }
 
 // PostCA implements Remote.
-func (v *testFleet) PostCA(_ context.Context, urls []string, page string, body []byte) ([]byte, error) {
-	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+page, bytes.NewReader(body))
+func (f *testFleet) PostCA(_ context.Context, urls []string, endpoint string, body []byte) ([]byte, error) {
+	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+endpoint, bytes.NewReader(body))
 	r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
-	if page == usageEndpoint && urls[0] != v.older {
-		v.surveying.Lock()
-		defer v.surveying.Unlock()
-		return v.call(urls[0], v.hosts[urls[0]].Routes, r)
+	if endpoint == usageEndpoint && urls[0] != f.older {
+		f.surveying.Lock()
+		defer f.surveying.Unlock()
+		return f.call(urls[0], f.hosts[urls[0]].Routes, r)
 	}
-	if page == usageEndpoint || v.rings[urls[0]] == nil {
+	if endpoint == usageEndpoint || f.rings[urls[0]] == nil {
 		return nil, errors.ErrUnsupported
 	}
-	return v.call(urls[0], v.rings[urls[0]].Routes, r)
+	return f.call(urls[0], f.rings[urls[0]].Routes, r)
 }
 
 // call serves a request, unless it or its response is lost.
-func (v *testFleet) call(url string, routes func(*http.ServeMux), r *http.Request) ([]byte, error) {
-	if v.broken(url, false) {
+func (f *testFleet) call(url string, routes func(*http.ServeMux), r *http.Request) ([]byte, error) {
+	if f.broken(url, false) {
 		return nil, errors.New("the request is lost")
 	}
 	mux, response := http.NewServeMux(), httptest.NewRecorder()
 	routes(mux)
 	mux.ServeHTTP(response, r)
-	if v.broken(url, true) {
+	if f.broken(url, true) {
 		return nil, errors.New("the response is lost")
 	}
 	if response.Code >= http.StatusBadRequest {
@@ -197,86 +197,86 @@ func (v *testFleet) call(url string, routes func(*http.ServeMux), r *http.Reques
 }
 
 // renewal returns the Renewal that runs on the first host.
-func (v *testFleet) renewal(a *CA) *Renewal {
+func (f *testFleet) renewal(a *CA) *Renewal {
 	return &Renewal{
-		Fleet: Fleet{Members: v.Members, EverMember: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, ServedCertificate: v.servedCertificate, Sources: func(context.Context, []string) []string { return nil }},
+		Fleet: Fleet{Members: f.Members, EverMember: f.EverMember, Self: f.all[0].ID, Host: f.firstHost(), Remote: f, ServedCertificate: f.servedCertificate, Sources: func(context.Context, []string) []string { return nil }},
 		CA:    a, Logger: slog.New(slog.DiscardHandler),
 	}
 }
 
-func (v *testFleet) pass(a *CA) error {
-	return v.renewal(a).pass(v.t.Context())
+func (f *testFleet) pass(a *CA) error {
+	return f.renewal(a).pass(f.t.Context())
 }
 
 // passes runs n renewal passes, one second apart.
-func (v *testFleet) passes(a *CA, n int) {
-	v.t.Helper()
+func (f *testFleet) passes(a *CA, n int) {
+	f.t.Helper()
 	for range n {
-		v.now = v.now.Add(time.Second)
-		testkit.Must(v.t, v.pass(a))
+		f.now = f.now.Add(time.Second)
+		testkit.Must(f.t, f.pass(a))
 	}
 }
 
 // signClient issues a certificate for a user.
-func (v *testFleet) signClient(a *CA, user string, validity time.Duration) *ClientCertificate {
-	v.t.Helper()
-	return testkit.Value(a.SignClient(newKey(v.t).Public(), user, validity))(v.t)
+func (f *testFleet) signClient(a *CA, user string, validity time.Duration) *ClientCertificate {
+	f.t.Helper()
+	return testkit.Value(a.SignClient(newKey(f.t).Public(), user, validity))(f.t)
 }
 
 // certificates returns what a member has on its disk.
-func (v *testFleet) certificates(url string) *Certificates {
-	v.t.Helper()
-	c := testkit.Value(v.hosts[url].Read())(v.t)
+func (f *testFleet) certificates(url string) *Certificates {
+	f.t.Helper()
+	c := testkit.Value(f.hosts[url].Read())(f.t)
 	return c
 }
 
 // verify is verifyChain at the fleet's time. Checks repeat most of their verifications, so results are cached.
-func (v *testFleet) verify(chain, roots []byte) error {
-	key := [3]string{string(chain), string(roots), v.now.String()}
-	if _, known := v.verified[key]; !known {
-		v.verified[key] = verifyChain(chain, roots, v.now)
+func (f *testFleet) verify(chain, roots []byte) error {
+	key := [3]string{string(chain), string(roots), f.now.String()}
+	if _, known := f.verified[key]; !known {
+		f.verified[key] = verifyChain(chain, roots, f.now)
 	}
-	return v.verified[key]
+	return f.verified[key]
 }
 
 // check checks that all members accept each other, based on their files.
-func (v *testFleet) check(when string) {
-	v.t.Helper()
-	for from := range v.hosts {
-		v.checkWith(when, from, v.certificates(from))
+func (f *testFleet) check(when string) {
+	f.t.Helper()
+	for from := range f.hosts {
+		f.checkWith(when, from, f.certificates(from))
 	}
 }
 
-func (v *testFleet) checkWith(when, url string, c *Certificates) {
-	v.t.Helper()
-	for to := range v.hosts {
-		other := v.certificates(to)
+func (f *testFleet) checkWith(when, url string, c *Certificates) {
+	f.t.Helper()
+	for to := range f.hosts {
+		other := f.certificates(to)
 		if to == url {
 			other = c
 		}
-		if err := errors.Join(v.verify(c.Peer, other.Members), v.verify(other.Peer, c.Members), v.verify(c.Client, other.Clients)); err != nil {
-			v.t.Errorf("after %s: %s and %s: %v", when, url, to, err)
+		if err := errors.Join(f.verify(c.Peer, other.Members), f.verify(other.Peer, c.Members), f.verify(c.Client, other.Clients)); err != nil {
+			f.t.Errorf("after %s: %s and %s: %v", when, url, to, err)
 		}
 	}
 }
 
 // checkEveryFile runs the same check as if the member were killed after each file of a delivery.
-func (v *testFleet) checkEveryFile(url string, body []byte) {
-	v.t.Helper()
+func (f *testFleet) checkEveryFile(url string, body []byte) {
+	f.t.Helper()
 	var d signedMessage
 	fresh := &Certificates{}
-	testkit.Must(v.t, json.Unmarshal(body, &d))
-	testkit.Must(v.t, json.Unmarshal(d.Content, fresh))
-	mixed := v.certificates(url)
+	testkit.Must(f.t, json.Unmarshal(body, &d))
+	testkit.Must(f.t, json.Unmarshal(d.Content, fresh))
+	mixed := f.certificates(url)
 	for i, place := range mixed.files() {
 		*place.data = *fresh.files()[i].data
-		v.checkWith(place.name+" alone", url, mixed)
+		f.checkWith(place.name+" alone", url, mixed)
 	}
 }
 
 // notAfter returns when a member's certificate expires.
-func (v *testFleet) notAfter(url string) time.Time {
-	v.t.Helper()
-	cert := certIn(v.t, v.certificates(url).Peer)
+func (f *testFleet) notAfter(url string) time.Time {
+	f.t.Helper()
+	cert := certIn(f.t, f.certificates(url).Peer)
 	return cert.NotAfter
 }

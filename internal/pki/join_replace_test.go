@@ -9,18 +9,18 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestOnlyADeadNamesakeIsReplaced(t *testing.T) {
-	i := newJoinFixture(t)
-	i.cluster.all = append(i.cluster.all,
+func TestJoinReplacesOnlyDeadMemberWithSameName(t *testing.T) {
+	f := newJoinFixture(t)
+	f.cluster.all = append(f.cluster.all,
 		member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://127.0.0.1:2"}},
 		member.Member{ID: 3, Name: "three", PeerURLs: []string{"https://127.0.0.1:3"}})
-	token, _ := i.invite(t, time.Hour, 1)
+	token, _ := f.createToken(t, time.Hour, 1)
 	g := newJoinClient(t, token, "three")
 	preview := func(replaces member.ID, obstacle string, down ...member.ID) {
 		t.Helper()
-		i.cluster.mu.Lock()
-		i.cluster.down = down
-		i.cluster.mu.Unlock()
+		f.cluster.mu.Lock()
+		f.cluster.down = down
+		f.cluster.mu.Unlock()
 		var p *Preview
 		testkit.Eventually(t, "a preview", func() bool {
 			p, _ = g.Preview(t.Context()) // A stall makes the request time out.
@@ -34,7 +34,7 @@ func TestOnlyADeadNamesakeIsReplaced(t *testing.T) {
 		t.Helper()
 		g.Replaces = replaces
 		response, err := join(t, g)
-		if known := i.cluster.Known(); known.Removed(2) || known.Removed(3) != wantRemoved || (err == nil && response.Certificates != nil) != wantRemoved {
+		if known := f.cluster.Known(); known.Removed(2) || known.Removed(3) != wantRemoved || (err == nil && response.Certificates != nil) != wantRemoved {
 			t.Errorf("replacing %v: %+v, %v; the cluster is %v", replaces, response, err, known)
 		}
 	}

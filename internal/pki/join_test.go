@@ -39,87 +39,87 @@ type fakeMembership struct {
 	removed []member.ID
 }
 
-func (r fakeMembership) Members() []member.Member  { return r.all }
-func (r fakeMembership) Removed(id member.ID) bool { return slices.Contains(r.removed, id) }
+func (m fakeMembership) Members() []member.Member  { return m.all }
+func (m fakeMembership) Removed(id member.ID) bool { return slices.Contains(m.removed, id) }
 
-func (p *fakeCluster) Known() Membership {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return fakeMembership{slices.Clone(p.all), slices.Clone(p.removed)}
+func (c *fakeCluster) Known() Membership {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return fakeMembership{slices.Clone(c.all), slices.Clone(c.removed)}
 }
 
-func (p *fakeCluster) ID() member.ClusterID { return 0xc1 }
+func (c *fakeCluster) ID() member.ClusterID { return 0xc1 }
 
-func (p *fakeCluster) Settings() map[string]string { return map[string]string{"shared": "yes"} }
+func (c *fakeCluster) Settings() map[string]string { return map[string]string{"shared": "yes"} }
 
-func (p *fakeCluster) Members(context.Context) ([]member.Member, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.leaderless {
+func (c *fakeCluster) Members(context.Context) ([]member.Member, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.leaderless {
 		return nil, errors.New("no leader")
 	}
-	return append([]member.Member(nil), p.all...), nil
+	return append([]member.Member(nil), c.all...), nil
 }
 
-func (p *fakeCluster) View() survey.Cluster {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	c := survey.Cluster{Self: 1, Members: survey.MembersOf(p.all), Removed: p.removed, Corrupt: p.corrupt}
-	for i, m := range p.all {
-		c.Members[i].Presence = survey.Up
-		if slices.Contains(p.down, m.ID) {
-			c.Members[i].Presence = survey.Down
+func (c *fakeCluster) View() survey.Cluster {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	view := survey.Cluster{Self: 1, Members: survey.MembersOf(c.all), Removed: c.removed, Corrupt: c.corrupt}
+	for i, m := range c.all {
+		view.Members[i].Presence = survey.Up
+		if slices.Contains(c.down, m.ID) {
+			view.Members[i].Presence = survey.Down
 		}
 	}
-	return c
+	return view
 }
 
-func (p *fakeCluster) Confirm(ctx context.Context) survey.Cluster {
-	c := p.View()
-	_, err := p.Members(ctx)
-	c.Confirmed = err == nil
-	return c
+func (c *fakeCluster) Confirm(ctx context.Context) survey.Cluster {
+	view := c.View()
+	_, err := c.Members(ctx)
+	view.Confirmed = err == nil
+	return view
 }
 
-func (p *fakeCluster) LearnerLimit(context.Context, member.ID) (int, string) { return 1, "" }
+func (c *fakeCluster) LearnerLimit(context.Context, member.ID) (int, string) { return 1, "" }
 
-func (p *fakeCluster) Propose(context.Context, *state.Request) error { return nil }
+func (c *fakeCluster) Propose(context.Context, *state.Request) error { return nil }
 
-func (p *fakeCluster) Change(_ context.Context, c member.Change) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if c.Type == raftpb.ConfChangeRemoveNode {
-		p.all, p.removed = slices.DeleteFunc(p.all, func(m member.Member) bool { return m.ID == c.ID }), append(p.removed, c.ID)
+func (c *fakeCluster) Change(_ context.Context, change member.Change) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if change.Type == raftpb.ConfChangeRemoveNode {
+		c.all, c.removed = slices.DeleteFunc(c.all, func(m member.Member) bool { return m.ID == change.ID }), append(c.removed, change.ID)
 		return nil
 	}
-	c.Member.ID = member.ID(len(p.all) + len(p.removed) + 1)
-	p.all = append(p.all, c.Member)
+	change.Member.ID = member.ID(len(c.all) + len(c.removed) + 1)
+	c.all = append(c.all, change.Member)
 	return nil
 }
 
-// begin starts the last member, and promotes it if fit is true.
-func (p *fakeCluster) begin(name string, fit bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	last := &p.all[len(p.all)-1]
-	last.Name, last.Learner = name, !fit
+// startLast starts the last member, and promotes it if promote is true.
+func (c *fakeCluster) startLast(name string, promote bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	last := &c.all[len(c.all)-1]
+	last.Name, last.Learner = name, !promote
 }
 
 // remove removes the last member.
-func (p *fakeCluster) remove() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.all, p.removed = p.all[:len(p.all)-1], append(p.removed, p.all[len(p.all)-1].ID)
+func (c *fakeCluster) remove() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.all, c.removed = c.all[:len(c.all)-1], append(c.removed, c.all[len(c.all)-1].ID)
 }
 
 // joinFixture is a host with a JoinServer.
 type joinFixture struct {
-	files     Files
-	tokens    *TokenStore
-	cluster   *fakeCluster
-	authority *CA
-	server    *JoinServer
-	address   string
+	files   Files
+	tokens  *TokenStore
+	cluster *fakeCluster
+	ca      *CA
+	server  *JoinServer
+	address string
 }
 
 // listener returns a TLS listener with a member certificate that the CA has signed.
@@ -140,18 +140,18 @@ func newJoinFixture(t *testing.T) *joinFixture {
 }
 
 // newJoinFixtureWith returns a fixture whose CA is created by the given function.
-func newJoinFixtureWith(t *testing.T, authority func(Files) error) *joinFixture {
+func newJoinFixtureWith(t *testing.T, createCA func(Files) error) *joinFixture {
 	t.Helper()
-	i := &joinFixture{files: inMemory(t), cluster: &fakeCluster{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
-	testkit.Must(t, authority(i.files))
+	f := &joinFixture{files: inMemory(t), cluster: &fakeCluster{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
+	testkit.Must(t, createCA(f.files))
 	log := slog.New(slog.DiscardHandler)
-	ring := testkit.Value(OpenKeyring(i.files, log))(t)
-	i.authority, i.tokens = ring.CA(), NewTokenStore(i.files)
-	i.server = NewJoinServer(ring, i.tokens, i.cluster, log)
-	l := listener(t, i.authority, Protocol)
-	i.address = l.Addr().String()
-	serve(t, i.server, l)
-	return i
+	ring := testkit.Value(OpenKeyring(f.files, log))(t)
+	f.ca, f.tokens = ring.CA(), NewTokenStore(f.files)
+	f.server = NewJoinServer(ring, f.tokens, f.cluster, log)
+	l := listener(t, f.ca, Protocol)
+	f.address = l.Addr().String()
+	serve(t, f.server, l)
+	return f
 }
 
 // serve runs a server until the test ends.
@@ -167,19 +167,19 @@ func serve(t *testing.T, server *JoinServer, l net.Listener) {
 	})
 }
 
-func (i *joinFixture) invite(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
+func (f *joinFixture) createToken(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
 	t.Helper()
-	token, made, err := i.tokens.Create([]string{i.address}, life, uses, time.Now())
+	token, made, err := f.tokens.Create([]string{f.address}, life, uses, time.Now())
 	testkit.Must(t, err)
 	return token, made
 }
 
 // expire makes a join token expire.
-func (i *joinFixture) expire(t *testing.T, made *TokenRecord) {
+func (f *joinFixture) expire(t *testing.T, made *TokenRecord) {
 	t.Helper()
-	now := testkit.Value(i.tokens.read(made.ID()))(t)
+	now := testkit.Value(f.tokens.read(made.ID()))(t)
 	now.Expires = time.Now().Add(-time.Second)
-	testkit.Must(t, i.tokens.write(now))
+	testkit.Must(t, f.tokens.write(now))
 }
 
 // newJoinClient returns a joining host that members can connect to.
@@ -187,7 +187,7 @@ func newJoinClient(t *testing.T, token Token, name string) *JoinClient {
 	t.Helper()
 	key := newKey(t)
 	g := &JoinClient{Token: token, Key: key, Name: name}
-	g.PeerURL = "https://" + identified(t, g)
+	g.PeerURL = "https://" + serveIdentity(t, g)
 	return g
 }
 
@@ -204,13 +204,13 @@ func join(t *testing.T, g *JoinClient) (a *JoinResponse, err error) {
 	return a, err
 }
 
-// identified serves a host's identity until the test ends, and returns the address.
-func identified(t *testing.T, g *JoinClient) string {
+// serveIdentity serves a host's identity until the test ends, and returns the address.
+func serveIdentity(t *testing.T, g *JoinClient) string {
 	t.Helper()
-	return identifiedAt(t, g, "127.0.0.1")
+	return serveIdentityAt(t, g, "127.0.0.1")
 }
 
-func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
+func serveIdentityAt(t *testing.T, g *JoinClient, ip string) string {
 	t.Helper()
 	l := testkit.Value(net.Listen("tcp", ip+":0"))(t)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -226,9 +226,9 @@ func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
 	return l.Addr().String()
 }
 
-func TestRepeatingAJoinRequestLeadsToAVote(t *testing.T) {
-	i := newJoinFixture(t)
-	token, made := i.invite(t, time.Hour, 1)
+func TestJoinIsIdempotentUntilMemberIsVoter(t *testing.T) {
+	f := newJoinFixture(t)
+	token, made := f.createToken(t, time.Hour, 1)
 	g := newJoinClient(t, token, "two")
 	asks := func(want string, votes bool) {
 		t.Helper()
@@ -244,32 +244,32 @@ func TestRepeatingAJoinRequestLeadsToAVote(t *testing.T) {
 	for range 3 { // Repeated requests add only one member.
 		asks("the member has not started", false)
 	}
-	i.expire(t, made)
-	i.cluster.begin("two", false)
+	f.expire(t, made)
+	f.cluster.startLast("two", false)
 	asks("the member is a learner until it has received all data", false)
-	i.cluster.begin("two", true)
+	f.cluster.startLast("two", true)
 	asks("", true) // even after the token has expired
-	i.cluster.remove()
+	f.cluster.remove()
 	_, err := join(t, g)
 	wantError(t, err, "has been removed from the cluster")
 }
 
-func TestHostsThatJoinWaitForEachOther(t *testing.T) {
-	i := newJoinFixture(t)
-	token, _ := i.invite(t, time.Hour, 2)
+func TestJoiningHostsWaitForEachOther(t *testing.T) {
+	f := newJoinFixture(t)
+	token, _ := f.createToken(t, time.Hour, 2)
 	first, second := newJoinClient(t, token, "two"), newJoinClient(t, token, "three")
 	testkit.Value(join(t, first))(t)
 	if a, err := join(t, second); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "another host is currently joining at "+first.PeerURL) {
 		t.Errorf("answered %+v, %v", a, err)
 	}
-	i.cluster.begin("two", true)
+	f.cluster.startLast("two", true)
 	if a, err := join(t, second); err != nil || a.Certificates == nil || a.Member != 3 {
 		t.Errorf("answered %+v, %v", a, err)
 	}
 }
 
-func TestARefusedJoinNamesTheReason(t *testing.T) {
-	i := newJoinFixture(t)
+func TestRejectedJoinReportsReason(t *testing.T) {
+	f := newJoinFixture(t)
 	refuses := func(g *JoinClient, want string) {
 		t.Helper()
 		_, err := join(t, g)
@@ -277,18 +277,18 @@ func TestARefusedJoinNamesTheReason(t *testing.T) {
 		if !errors.As(err, &refused) || !strings.Contains(refused.Reason, want) || refused.Known {
 			t.Errorf("want %q, got %v", want, err)
 		}
-		if all, err := i.cluster.Members(t.Context()); err != nil || len(all) != 1 {
+		if all, err := f.cluster.Members(t.Context()); err != nil || len(all) != 1 {
 			t.Fatalf("%s: the cluster is %v, %v", want, all, err)
 		}
 	}
-	late, _ := i.invite(t, -time.Second, 1)
+	late, _ := f.createToken(t, -time.Second, 1)
 	refuses(newJoinClient(t, late, "two"), "the token expired at")
-	revoked, made := i.invite(t, time.Hour, 1)
-	testkit.Must(t, i.tokens.Revoke(made.ID()))
+	revoked, made := f.createToken(t, time.Hour, 1)
+	testkit.Must(t, f.tokens.Revoke(made.ID()))
 	refuses(newJoinClient(t, revoked, "two"), "unknown token: it was revoked")
-	none, _ := i.invite(t, time.Hour, 0)
+	none, _ := f.createToken(t, time.Hour, 0)
 	refuses(newJoinClient(t, none, "two"), "the token is used up: 0 of 0 hosts")
-	token, made := i.invite(t, time.Hour, 1)
+	token, made := f.createToken(t, time.Hour, 1)
 	refuses(newJoinClient(t, token, "one"), "a member named one already exists")
 	refuses(newJoinClient(t, token, "a=b"), "invalid member name")
 	taken := newJoinClient(t, token, "two")
@@ -307,24 +307,24 @@ func TestARefusedJoinNamesTheReason(t *testing.T) {
 	old.Member = 7
 	refuses(old, "the host has the data of member 7")
 	// The extra half hour keeps the reported hours the same however long the request takes.
-	i.authority.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
+	f.ca.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
 	refuses(newJoinClient(t, token, "two"), "the clocks of the two hosts are 5h")
-	left := testkit.Value(i.tokens.List(time.Now()))(t)
-	if at := slices.IndexFunc(left, func(i *TokenRecord) bool { return i.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Hosts) > 0 {
-		t.Errorf("the invitations are %+v", left)
+	left := testkit.Value(f.tokens.List(time.Now()))(t)
+	if at := slices.IndexFunc(left, func(f *TokenRecord) bool { return f.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Hosts) > 0 {
+		t.Errorf("the join tokens are %+v", left)
 	}
 }
 
 // The token's address leads to other servers: one with a different CA, and one with a different
 // protocol.
-func TestAnUnverifiedServerReceivesNothing(t *testing.T) {
-	i := newJoinFixture(t)
-	token, _ := i.invite(t, time.Hour, 1)
+func TestUnverifiedServerReceivesNothing(t *testing.T) {
+	f := newJoinFixture(t)
+	token, _ := f.createToken(t, time.Hour, 1)
 	other := inMemory(t)
 	testkit.Must(t, Create(other, time.Now()))
 	strange := testkit.Value(Open(other))(t)
 	for what, l := range map[string]net.Listener{
-		"another authority": listener(t, strange, Protocol), "another protocol": listener(t, i.authority, "http/1.1"),
+		"another CA": listener(t, strange, Protocol), "another protocol": listener(t, f.ca, "http/1.1"),
 	} {
 		heard := make(chan []byte, 1)
 		go func() {
@@ -339,18 +339,18 @@ func TestAnUnverifiedServerReceivesNothing(t *testing.T) {
 		}()
 		token.Addresses = []string{l.Addr().String()}
 		if _, err := newJoinClient(t, token, "two").Join(t.Context()); err == nil {
-			t.Errorf("%s: it is believed", what)
+			t.Errorf("%s: verification succeeded", what)
 		}
 		if all := <-heard; len(all) > 0 {
-			t.Errorf("%s: it has heard %q", what, all)
+			t.Errorf("%s: the server received %q", what, all)
 		}
 	}
 }
 
-func TestClientsAreNoMembers(t *testing.T) {
-	i := newJoinFixture(t)
+func TestMemberAndClientCAsAreSeparate(t *testing.T) {
+	f := newJoinFixture(t)
 	key := newKey(t)
-	certs := testkit.Value(i.authority.SignMember(key.Public(), Identity{Name: "two"}))(t)
+	certs := testkit.Value(f.ca.SignMember(key.Public(), Identity{Name: "two"}))(t)
 	for _, c := range []struct {
 		cert, roots []byte
 		good        bool
@@ -364,7 +364,7 @@ func TestClientsAreNoMembers(t *testing.T) {
 	}
 }
 
-func TestTokensAreReadAsTheyWereWritten(t *testing.T) {
+func TestTokenEncodingRoundTrips(t *testing.T) {
 	token := Token{Secret: newSecret(), Addresses: []string{"10.0.0.1:2380", "[::1]:2380"}}
 	got := testkit.Value(ParseToken(" " + token.String() + "\n"))(t)
 	if got.String() != token.String() {

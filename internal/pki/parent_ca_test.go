@@ -17,18 +17,18 @@ import (
 	"kvd/internal/testkit"
 )
 
-// corporation is a parent CA.
-type corporation struct{ *testkit.CA }
+// testParentCA is a parent CA.
+type testParentCA struct{ *testkit.CA }
 
-// newCorporation returns a root CA with a path length constraint, or without one if depth is -1.
-func newCorporation(t *testing.T, depth int) corporation {
-	return corporation{testkit.NewCA(t, testkit.CommonName("Example Corp"), testkit.Valid(-time.Hour, caValidity), func(c *x509.Certificate) {
+// newTestParentCA returns a root CA with a path length constraint, or without one if depth is -1.
+func newTestParentCA(t *testing.T, depth int) testParentCA {
+	return testParentCA{testkit.NewCA(t, testkit.CommonName("Example Corp"), testkit.Valid(-time.Hour, caValidity), func(c *x509.Certificate) {
 		c.MaxPathLen, c.MaxPathLenZero = depth, depth == 0
 	})}
 }
 
-// signs signs the CA's signing request, after edit has changed the template.
-func (c corporation) signs(t *testing.T, a *CA, edit func(*x509.Certificate)) []byte {
+// sign signs the CA's signing request, after edit has changed the template.
+func (c testParentCA) sign(t *testing.T, a *CA, edit func(*x509.Certificate)) []byte {
 	t.Helper()
 	asked := testkit.Value(a.ParentCA())(t)
 	block, _ := pem.Decode(asked.Request)
@@ -65,7 +65,7 @@ func verifyLikeOpenSSL(shown []byte, trusted ...*x509.Certificate) error {
 			at, list = slices.IndexFunc(given, issued(cert)), given
 		}
 		if at < 0 {
-			return fmt.Errorf("who has signed %q is not known", cert.Subject)
+			return fmt.Errorf("the issuer of %q is unknown", cert.Subject)
 		}
 		if cert = list[at]; cert.MaxPathLen >= 0 && cert.MaxPathLen < below {
 			return fmt.Errorf("%q is followed by %d others", cert.Subject, below)
@@ -80,83 +80,83 @@ func verifyLikeOpenSSL(shown []byte, trusted ...*x509.Certificate) error {
 func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
 	t.Parallel()
 	for _, depth := range []int{1, -1} {
-		v, c := newFleet(t), newCorporation(t, depth)
-		testkit.Must(t, v.pass(v.open()))
-		before := v.open().current().clients[0].cert
+		f, c := newFleet(t), newTestParentCA(t, depth)
+		testkit.Must(t, f.pass(f.open()))
+		before := f.open().current().clients[0].cert
 		check := func(when string) {
 			t.Helper()
-			for url := range v.hosts {
-				shown := v.certificates(url)
+			for url := range f.hosts {
+				shown := f.certificates(url)
 				if err := verifyLikeOpenSSL(shown.Client, c.X509); err != nil {
-					t.Errorf("depth %d, %s: %s is not believed by who trusts the company: %v", depth, when, url, err)
+					t.Errorf("depth %d, %s: a client that trusts the parent CA rejects %s: %v", depth, when, url, err)
 				}
 				if err := verifyLikeOpenSSL(shown.Client, before); err != nil && depth != 1 {
-					t.Errorf("depth %d, %s: %s is not believed by who trusts the authority before: %v", depth, when, url, err)
+					t.Errorf("depth %d, %s: a client that trusts the old CA rejects %s: %v", depth, when, url, err)
 				}
-				if v.verify(shown.Client, shown.Members) == nil || bytes.Contains(shown.Clients, c.CertPEM) {
-					t.Errorf("%s: the company is trusted by members", when)
+				if f.verify(shown.Client, shown.Members) == nil || bytes.Contains(shown.Clients, c.CertPEM) {
+					t.Errorf("%s: the members trust the parent CA", when)
 				}
 			}
 		}
-		testkit.Must(t, v.open().Certify(c.signs(t, v.open(), asIs)))
-		testkit.Must(t, v.pass(v.open()))
+		testkit.Must(t, f.open().Certify(c.sign(t, f.open(), asIs)))
+		testkit.Must(t, f.pass(f.open()))
 		check("signed")
-		v.signClient(v.open(), "app", DefaultValidity) // This keeps the previous CA in use.
+		f.signClient(f.open(), "app", DefaultValidity) // This keeps the previous CA in use.
 
-		testkit.Must(t, v.open().Rotate())
-		a := v.open()
+		testkit.Must(t, f.open().Rotate())
+		a := f.open()
 		for range 3 {
-			testkit.Must(t, v.pass(a))
+			testkit.Must(t, f.pass(a))
 			check("waiting")
 		}
 		if r, err := a.rotation(noClients); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "kvctl cluster certify") {
-			t.Errorf("it does not wait for the company: %+v, %v", r, err)
+			t.Errorf("the rotation does not wait for the parent CA: %+v, %v", r, err)
 		}
-		testkit.Must(t, a.Certify(c.signs(t, a, asIs)))
+		testkit.Must(t, a.Certify(c.sign(t, a, asIs)))
 		for range 5 {
-			v.now = v.now.Add(time.Second)
-			testkit.Must(t, v.pass(v.open()))
+			f.now = f.now.Add(time.Second)
+			testkit.Must(t, f.pass(f.open()))
 			check("exchanging")
 		}
-		a = v.open()
+		a = f.open()
 		testkit.Must(t, a.ForceStep())
-		testkit.Must(t, v.pass(v.open()))
-		for url := range v.hosts {
-			if err := verifyLikeOpenSSL(v.certificates(url).Client, c.X509); err != nil {
-				t.Errorf("depth %d: after the exchange: %v", depth, err)
+		testkit.Must(t, f.pass(f.open()))
+		for url := range f.hosts {
+			if err := verifyLikeOpenSSL(f.certificates(url).Client, c.X509); err != nil {
+				t.Errorf("depth %d: after the rotation: %v", depth, err)
 			}
 		}
-		if r, err := v.open().rotation(noClients); err != nil || r.Step != Idle {
-			t.Errorf("it is at %+v, %v", r, err)
+		if r, err := f.open().rotation(noClients); err != nil || r.Step != Idle {
+			t.Errorf("the rotation is at %+v, %v", r, err)
 		}
 	}
 }
 
-func TestTheParentChainIsChecked(t *testing.T) {
-	v, c := newFleet(t), newCorporation(t, 1)
+func TestCertifyValidatesParentChain(t *testing.T) {
+	v, c := newFleet(t), newTestParentCA(t, 1)
 	a := v.open()
-	good := c.signs(t, a, asIs)
+	good := c.sign(t, a, asIs)
 	other := newFleet(t).open()
 	first, _, _ := strings.Cut(string(good), "-----END CERTIFICATE-----\n")
 	for want, text := range map[string][]byte{
-		"does not match the key of the cluster's CA":   c.signs(t, other, asIs),
-		"is not allowed to sign other certificates":    c.signs(t, a, func(f *x509.Certificate) { f.ExtraExtensions = nil }),
-		"must keep the request's subject":              c.signs(t, a, func(f *x509.Certificate) { f.RawSubject = nil; f.Subject.CommonName = "kvd" }),
-		"a different subjectKeyIdentifier":             c.signs(t, a, otherKeyID),
+		"does not match the key of the cluster's CA":   c.sign(t, other, asIs),
+		"is not allowed to sign other certificates":    c.sign(t, a, func(f *x509.Certificate) { f.ExtraExtensions = nil }),
+		"must keep the request's subject":              c.sign(t, a, func(f *x509.Certificate) { f.RawSubject = nil; f.Subject.CommonName = "kvd" }),
+		"a different subjectKeyIdentifier":             c.sign(t, a, otherKeyID),
 		`the certificate of "CN=Example Corp" is miss`: []byte(first + "-----END CERTIFICATE-----\n"),
-		"certificate has expired":                      c.signs(t, a, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) }),
-		"too many intermediates":                       newCorporation(t, 0).signs(t, a, asIs),
-		`"db1" is not permitted`:                       c.signs(t, a, func(f *x509.Certificate) { f.PermittedDNSDomains = []string{"example.com"} }),
+		"certificate has expired":                      c.sign(t, a, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) }),
+		"too many intermediates":                       newTestParentCA(t, 0).sign(t, a, asIs),
+		`"db1" is not permitted`:                       c.sign(t, a, func(f *x509.Certificate) { f.PermittedDNSDomains = []string{"example.com"} }),
 		"no PEM-encoded certificate":                   []byte("hello"),
 	} {
 		wantError(t, a.Certify(text, "db1"), want)
 	}
 	if now, err := a.ParentCA(); err != nil || now.Signed != nil {
-		t.Errorf("it keeps what it has refused: %s, %v", now.Signed, err)
+		t.Errorf("a rejected chain was stored: %s, %v", now.Signed, err)
 	}
 	testkit.Must(t, a.Certify(good))
 	if now, err := v.open().ParentCA(); err != nil || !bytes.Equal(now.Signed, good) {
-		t.Errorf("it keeps %s, %v", now.Signed, err)
+		t.Errorf("the stored chain is %s, %v", now.Signed, err)
 	}
 }
 
@@ -165,20 +165,20 @@ func otherKeyID(f *x509.Certificate) {
 	f.IsCA, f.BasicConstraintsValid, f.KeyUsage, f.ExtraExtensions, f.SubjectKeyId = true, true, x509.KeyUsageCertSign, nil, []byte("another")
 }
 
-func TestAParentCAMayNameTheKeyByItsSHA1(t *testing.T) {
+func TestParentCAMayUseSHA1KeyID(t *testing.T) {
 	a := newFleet(t).open()
 	point := testkit.Value(a.current().clients[0].key.Public().(*ecdsa.PublicKey).Bytes())(t)
 	sum := sha1.Sum(point)
-	testkit.Must(t, a.Certify(newCorporation(t, 1).signs(t, a, func(f *x509.Certificate) {
+	testkit.Must(t, a.Certify(newTestParentCA(t, 1).sign(t, a, func(f *x509.Certificate) {
 		f.ExtraExtensions, f.SubjectKeyId = nil, sum[:]
 		f.IsCA, f.BasicConstraintsValid, f.KeyUsage = true, true, x509.KeyUsageCertSign
 	})))
 }
 
-func TestAParentCAMayPermitItsOwnNamesAlone(t *testing.T) {
-	v, c := newFleet(t), newCorporation(t, 1)
+func TestParentCAMayHaveNameConstraints(t *testing.T) {
+	v, c := newFleet(t), newTestParentCA(t, 1)
 	a := v.open()
-	testkit.Must(t, a.Certify(c.signs(t, a, func(f *x509.Certificate) {
+	testkit.Must(t, a.Certify(c.sign(t, a, func(f *x509.Certificate) {
 		f.PermittedDNSDomains = []string{"one", "two", "three"}
 		f.PermittedIPRanges = []*net.IPNet{{IP: net.IP{10, 0, 0, 0}, Mask: net.CIDRMask(8, 32)}}
 	}), "one", "two", "three"))

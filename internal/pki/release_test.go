@@ -38,9 +38,9 @@ func releasedCertificate(t *testing.T, name string) *x509.Certificate {
 	return cert
 }
 
-// upgraded runs a test on a copy of that directory, once with plain keys and once with sealed keys.
+// withReleasedCA runs a test on a copy of that directory, once with plain keys and once with sealed keys.
 // The clock is fixed at one minute after the directory was written.
-func upgraded(t *testing.T, test func(*testing.T, *testFleet)) {
+func withReleasedCA(t *testing.T, test func(*testing.T, *testFleet)) {
 	t.Helper()
 	for name, secret := range map[string][]byte{"plain": nil, "sealed": []byte(releasedSecret)} {
 		t.Run(name, func(t *testing.T) {
@@ -49,10 +49,10 @@ func upgraded(t *testing.T, test func(*testing.T, *testFleet)) {
 			if files.Secret = secret; secret != nil {
 				testkit.Must(t, files.Root.Rename("keys.sealed", KeysFile))
 			}
-			v := emptyFleet(t, releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew+time.Minute))
-			v.add(member.Member{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}, files)
-			testkit.Must(t, v.serve(releasedURL))
-			test(t, v)
+			f := emptyFleet(t, releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew+time.Minute))
+			f.add(member.Member{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}, files)
+			testkit.Must(t, f.serve(releasedURL))
+			test(t, f)
 		})
 	}
 }
@@ -66,23 +66,23 @@ func checkRenewed(t *testing.T, h *Host, now time.Time) {
 		testkit.Must(t, verifyChain(shown, releasedFile(t, trusted), now))
 		pair := testkit.Value(tls.X509KeyPair(shown, releasedFile(t, "tls/member.key")))(t)
 		if cert := pair.Leaf; MemberOf(cert) != releasedMember || nameIn(cert) != "one" || !cert.NotAfter.After(releasedCertificate(t, "tls/peer.crt").NotAfter) {
-			t.Errorf("below %s it has a certificate of %v until %v", trusted, cert.Subject, cert.NotAfter)
+			t.Errorf("below %s the host has a certificate of %v until %v", trusted, cert.Subject, cert.NotAfter)
 		}
 	}
 }
 
-func TestAnAuthorityOfVersion140KnowsItsClientCertificates(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *testFleet) {
+func TestCAOfVersion140KeepsItsClientCertificates(t *testing.T) {
+	withReleasedCA(t, func(t *testing.T, f *testFleet) {
 		t.Helper()
 		app, gone := releasedCertificate(t, "app.crt"), releasedCertificate(t, "gone.crt")
 		checkRefused := func(wantApp bool) {
 			t.Helper()
-			if list, err := v.holder().Revoked(); err != nil || !list.Has(gone) || list.Has(app) != wantApp {
-				t.Errorf("the member refuses %v: %v", list, err)
+			if list, err := f.firstHost().Revoked(); err != nil || !list.Has(gone) || list.Has(app) != wantApp {
+				t.Errorf("the member's revocation list is %v: %v", list, err)
 			}
 		}
 		checkRefused(false)
-		a := v.open()
+		a := f.open()
 		list := testkit.Value(a.clientEntries())(t)
 		want := []Entry{
 			{Of: "user app", NotAfter: app.NotAfter, Serial: app.SerialNumber.Text(16)},
@@ -91,81 +91,81 @@ func TestAnAuthorityOfVersion140KnowsItsClientCertificates(t *testing.T) {
 		if !slices.EqualFunc(list, want, func(e, w Entry) bool {
 			return e.Of == w.Of && e.Serial == w.Serial && e.Note == w.Note && e.NotAfter.Unix() == w.NotAfter.Unix()
 		}) {
-			t.Errorf("it lists %+v, want %+v", list, want)
+			t.Errorf("the list is %+v, want %+v", list, want)
 		}
 		testkit.Value(a.Revoke("app"))(t)
-		testkit.Must(t, v.pass(a))
+		testkit.Must(t, f.pass(a))
 		checkRefused(true)
 	})
 }
 
-func TestAnAuthorityOfVersion140KnowsItsToken(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *testFleet) {
+func TestCAOfVersion140KeepsItsJoinToken(t *testing.T) {
+	withReleasedCA(t, func(t *testing.T, f *testFleet) {
 		t.Helper()
 		token := testkit.Value(ParseToken(strings.TrimSpace(string(releasedFile(t, "token")))))(t)
-		if !token.MatchesCA(v.open().current().members.pem()) {
-			t.Error("the token is of another authority")
+		if !token.MatchesCA(f.open().current().members.pem()) {
+			t.Error("the token pins another CA")
 		}
-		i := testkit.Value(NewTokenStore(v.holder().Files).find(token.Secret))(t)
-		testkit.Must(t, i.checkUsable(v.now, fakeMembership{}))
-		wantRejection(t, i.checkUsable(v.now.Add(time.Hour), fakeMembership{}), "the token expired")
+		i := testkit.Value(NewTokenStore(f.firstHost().Files).find(token.Secret))(t)
+		testkit.Must(t, i.checkUsable(f.now, fakeMembership{}))
+		wantRejection(t, i.checkUsable(f.now.Add(time.Hour), fakeMembership{}), "the token expired")
 		if i.Uses != 2 {
-			t.Errorf("it is for %d hosts", i.Uses)
+			t.Errorf("the token is for %d hosts", i.Uses)
 		}
 	})
 }
 
-func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *testFleet) {
+func TestCAOfVersion140SignsAndRenews(t *testing.T) {
+	withReleasedCA(t, func(t *testing.T, f *testFleet) {
 		t.Helper()
-		v.open() // This may rewrite the keys.
-		a := v.open()
+		f.open() // This may rewrite the keys.
+		a := f.open()
 		if k := a.current(); k.validity != DefaultValidity || k.signerPolicy != "" {
 			t.Errorf("certificates live for %v, and the signers are %q", k.validity, k.signerPolicy)
 		}
-		made := v.signClient(a, "new", time.Hour)
-		testkit.Must(t, v.verify(made.Certificate, releasedFile(t, "tls/clients.crt")))
-		v.now = v.now.Add(DefaultValidity * 3 / 4)
-		testkit.Must(t, v.pass(a))
-		checkRenewed(t, v.holder(), v.now)
-		if list, err := v.holder().Revoked(); err != nil || !list.Has(releasedCertificate(t, "gone.crt")) {
-			t.Errorf("the member refuses %v: %v", list, err)
+		made := f.signClient(a, "new", time.Hour)
+		testkit.Must(t, f.verify(made.Certificate, releasedFile(t, "tls/clients.crt")))
+		f.now = f.now.Add(DefaultValidity * 3 / 4)
+		testkit.Must(t, f.pass(a))
+		checkRenewed(t, f.firstHost(), f.now)
+		if list, err := f.firstHost().Revoked(); err != nil || !list.Has(releasedCertificate(t, "gone.crt")) {
+			t.Errorf("the member's revocation list is %v: %v", list, err)
 		}
-		text := testkit.Value(v.holder().Files.Read(KeysFile))(t)
-		if plain := bytes.Contains(text, []byte("PRIVATE KEY")); plain != (v.holder().Files.Secret == nil) {
+		text := testkit.Value(f.firstHost().Files.Read(KeysFile))(t)
+		if plain := bytes.Contains(text, []byte("PRIVATE KEY")); plain != (f.firstHost().Files.Secret == nil) {
 			t.Errorf("the keys are plain: %t", plain)
 		}
 	})
 }
 
-func TestAnAuthorityOfVersion140ReissuesExpiredCertificates(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *testFleet) {
+func TestCAOfVersion140ReissuesExpiredCertificates(t *testing.T) {
+	withReleasedCA(t, func(t *testing.T, f *testFleet) {
 		t.Helper()
-		v.now = v.now.Add(8 * DefaultValidity)
-		if v.verify(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt")) == nil {
-			t.Fatal("the certificate has not ended")
+		f.now = f.now.Add(8 * DefaultValidity)
+		if f.verify(f.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt")) == nil {
+			t.Fatal("the certificate has not expired")
 		}
 		log := slog.New(slog.DiscardHandler)
-		ring := testkit.Value(OpenKeyring(v.holder().Files, log))(t)
+		ring := testkit.Value(OpenKeyring(f.firstHost().Files, log))(t)
 		a := ring.CA()
-		a.now = func() time.Time { return v.now }
+		a.now = func() time.Time { return f.now }
 
 		// A host without the CA keys asks a signer.
 		host := &Host{Files: inMemory(t), Reload: func(context.Context) error { return nil }, now: a.now}
 		testkit.Must(t, os.CopyFS(filepath.Join(host.Files.Root.Name(), TLSDirectory), os.DirFS(filepath.Join(released, TLSDirectory))))
 		empty := testkit.Value(OpenKeyring(host.Files, log))(t)
 		l := listener(t, a, Protocol)
-		cluster := &fakeCluster{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
-		serve(t, NewJoinServer(ring, NewTokenStore(v.holder().Files), cluster, log), l)
+		cluster := &fakeCluster{all: append(slices.Clone(f.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
+		serve(t, NewJoinServer(ring, NewTokenStore(f.firstHost().Files), cluster, log), l)
 		r := &Recovery{
 			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
 			URLs: []string{releasedURL}, Locator: fixedLocator{}, Logger: log,
 		}
 		testkit.Must(t, r.step(t.Context()))
-		checkRenewed(t, host, v.now)
+		checkRenewed(t, host, f.now)
 
 		// A signer reissues its own certificates.
-		testkit.Must(t, v.holder().ReissueExpired(a))
-		checkRenewed(t, v.holder(), v.now)
+		testkit.Must(t, f.firstHost().ReissueExpired(a))
+		checkRenewed(t, f.firstHost(), f.now)
 	})
 }

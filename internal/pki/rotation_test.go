@@ -15,88 +15,88 @@ import (
 )
 
 // rotate rotates the CAs. The signer is restarted after each pass.
-func (v *testFleet) rotate() (passes int) {
-	v.t.Helper()
-	testkit.Must(v.t, v.open().Rotate())
+func (f *testFleet) rotate() (passes int) {
+	f.t.Helper()
+	testkit.Must(f.t, f.open().Rotate())
 	for passes = 1; passes < 50; passes++ {
-		a := v.open()
-		v.now = v.now.Add(time.Second)
-		testkit.Must(v.t, v.pass(a))
-		v.check(fmt.Sprintf("pass %d", passes))
+		a := f.open()
+		f.now = f.now.Add(time.Second)
+		testkit.Must(f.t, f.pass(a))
+		f.check(fmt.Sprintf("pass %d", passes))
 		if r, err := a.rotation(noClients); err != nil || !r.MembersTrustOld && (r.Step == Idle || len(r.Users) > 0) {
-			testkit.Must(v.t, err)
+			testkit.Must(f.t, err)
 			return passes
 		}
 	}
-	v.t.Fatal("it does not end")
+	f.t.Fatal("the rotation does not complete")
 	return 0
 }
 
-func TestARotationKeepsMutualTrust(t *testing.T) {
-	v := newFleet(t)
-	testkit.Must(t, v.pass(v.open()))
-	before := v.certificates(v.all[2].PeerURLs[0])
-	v.rotate()
-	v.rotate() // A second rotation works too.
-	for url := range v.hosts {
-		if c := v.certificates(url); v.verify(before.Peer, c.Members) == nil || v.verify(before.Client, c.Clients) == nil {
-			t.Errorf("%s still believes the authority before", url)
+func TestRotationKeepsMutualTrust(t *testing.T) {
+	f := newFleet(t)
+	testkit.Must(t, f.pass(f.open()))
+	before := f.certificates(f.all[2].PeerURLs[0])
+	f.rotate()
+	f.rotate() // A second rotation works too.
+	for url := range f.hosts {
+		if c := f.certificates(url); f.verify(before.Peer, c.Members) == nil || f.verify(before.Client, c.Clients) == nil {
+			t.Errorf("%s still trusts the old CA", url)
 		}
 	}
 }
 
-// TestARotationGoesOnAfterEachCut disconnects the signer from a member at each of its requests in
+// TestRotationResumesAfterEachInterruption disconnects the signer from a member at each of its requests in
 // turn, both before and after the member handles it, and kills the signer at that point.
-func TestARotationGoesOnAfterEachCut(t *testing.T) {
+func TestRotationResumesAfterEachInterruption(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	for cut := range 40 {
-		v := newFleet(t)
-		testkit.Must(t, v.pass(v.open()))
+		f := newFleet(t)
+		testkit.Must(t, f.pass(f.open()))
 		asked := 0
-		v.broken = func(string, bool) bool {
+		f.broken = func(string, bool) bool {
 			asked++
 			return asked == cut+1
 		}
-		v.rotate()
+		f.rotate()
 		if asked <= cut {
 			return // All requests have been covered.
 		}
 	}
-	t.Error("an exchange takes more questions than were cut")
+	t.Error("a rotation sends more requests than the test has interrupted")
 }
 
-func TestARotationWaitsUntilMembersPresentNewCertificates(t *testing.T) {
-	v := newFleet(t)
-	testkit.Must(t, v.pass(v.open()))
-	late := v.all[2].PeerURLs[0]
-	a := v.open()
+func TestRotationWaitsUntilMembersPresentNewCertificates(t *testing.T) {
+	f := newFleet(t)
+	testkit.Must(t, f.pass(f.open()))
+	late := f.all[2].PeerURLs[0]
+	a := f.open()
 	testkit.Must(t, a.Rotate())
 	for a.current().step == TrustNew {
-		testkit.Must(t, v.pass(a))
+		testkit.Must(t, f.pass(a))
 	}
 	const times = 3
-	v.stuck[late] = times
+	f.stuck[late] = times
 	for range times {
-		v.now = v.now.Add(time.Second)
-		testkit.Must(t, v.pass(a))
-		for _, m := range v.all {
-			if v.verify(encodeCerts(v.served[late]), v.certificates(m.PeerURLs[0]).Members) != nil {
-				t.Fatalf("%s does not believe what %s shows", m.Name, late)
+		f.now = f.now.Add(time.Second)
+		testkit.Must(t, f.pass(a))
+		for _, m := range f.all {
+			if f.verify(encodeCerts(f.served[late]), f.certificates(m.PeerURLs[0]).Members) != nil {
+				t.Fatalf("%s rejects the certificate that %s presents", m.Name, late)
 			}
 		}
 	}
-	v.passes(a, 3)
+	f.passes(a, 3)
 	if r, err := a.rotation(noClients); err != nil || r.MembersTrustOld {
-		t.Errorf("it is at %+v, %v", r, err)
+		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 }
 
 // Certificates that a member failed to load do not count as its own, and are delivered again.
-func TestAMemberReportsOnlyWhatItHasLoaded(t *testing.T) {
-	v := newFleet(t)
-	a, m := v.open(), v.all[2]
-	host, serves := v.hosts[m.PeerURLs[0]], 0
+func TestMemberReportsOnlyLoadedCertificates(t *testing.T) {
+	f := newFleet(t)
+	a, m := f.open(), f.all[2]
+	host, serves := f.hosts[m.PeerURLs[0]], 0
 	host.Reload = func(context.Context) error {
 		if serves++; serves < 3 {
 			return errors.New("busy")
@@ -105,7 +105,7 @@ func TestAMemberReportsOnlyWhatItHasLoaded(t *testing.T) {
 	}
 	for try, want := range []string{"busy", "busy", "", ""} {
 		got := ""
-		if err := v.renewal(a).checkMember(t.Context(), m); err != nil {
+		if err := f.renewal(a).checkMember(t.Context(), m); err != nil {
 			got = strings.TrimSpace(err.Error())
 		}
 		if got != want {
@@ -113,89 +113,89 @@ func TestAMemberReportsOnlyWhatItHasLoaded(t *testing.T) {
 		}
 	}
 	if serves != 3 {
-		t.Errorf("they were taken into service %d times", serves)
+		t.Errorf("the certificates were loaded %d times", serves)
 	}
 }
 
-func TestARotationWaitsForAnUnreachableMember(t *testing.T) {
-	v := newFleet(t)
-	testkit.Must(t, v.pass(v.open()))
-	away := v.all[2].PeerURLs[0]
-	v.broken = func(url string, _ bool) bool { return url == away }
-	a := v.open()
+func TestRotationWaitsForUnreachableMember(t *testing.T) {
+	f := newFleet(t)
+	testkit.Must(t, f.pass(f.open()))
+	away := f.all[2].PeerURLs[0]
+	f.broken = func(url string, _ bool) bool { return url == away }
+	a := f.open()
 	testkit.Must(t, a.Rotate())
 	for range 5 {
-		testkit.Must(t, v.pass(a))
+		testkit.Must(t, f.pass(a))
 	}
 	if r, err := a.rotation(noClients); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "member three") {
-		t.Errorf("it is at %+v, %v", r, err)
+		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
 	testkit.Must(t, a.ForceStep())
 	for range 5 {
-		testkit.Must(t, v.pass(a))
-		v.check("a member was away")
+		testkit.Must(t, f.pass(a))
+		f.check("a member was away")
 	}
 	if r, err := a.rotation(noClients); err != nil || r.Step != SignNew || !r.MembersTrustOld {
-		t.Errorf("it is at %+v, %v", r, err)
+		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
-	v.broken = func(string, bool) bool { return false }
-	v.rotate()
+	f.broken = func(string, bool) bool { return false }
+	f.rotate()
 }
 
-func TestClientsAreNotCutOffByARotation(t *testing.T) {
-	v := newFleet(t)
-	a := v.open()
-	app := v.signClient(a, "app", DefaultValidity)
-	v.rotate()
-	url := v.all[1].PeerURLs[0]
+func TestRotationDoesNotCutOffClients(t *testing.T) {
+	f := newFleet(t)
+	a := f.open()
+	app := f.signClient(a, "app", DefaultValidity)
+	f.rotate()
+	url := f.all[1].PeerURLs[0]
 	works := func(program *ClientCertificate) error {
-		c := v.certificates(url)
-		return errors.Join(v.verify(program.Certificate, c.Clients), v.verify(c.Client, program.Clients))
+		c := f.certificates(url)
+		return errors.Join(f.verify(program.Certificate, c.Clients), f.verify(c.Client, program.Clients))
 	}
 	if err := works(app); err != nil {
-		t.Errorf("a program is cut off: %v", err)
+		t.Errorf("a client is cut off: %v", err)
 	}
-	a = v.open()
+	a = f.open()
 	if r, err := a.rotation(noClients); err != nil || len(r.Users) != 1 || r.Users[0] != "app" {
-		t.Errorf("it is at %+v, %v", r, err)
+		t.Errorf("the rotation is at %+v, %v", r, err)
 	}
-	v.now = v.now.Add(time.Second)
-	fresh := v.signClient(a, "app", DefaultValidity)
+	f.now = f.now.Add(time.Second)
+	fresh := f.signClient(a, "app", DefaultValidity)
 	for range 3 {
-		testkit.Must(t, v.pass(a))
+		testkit.Must(t, f.pass(a))
 	}
-	if r, err := a.rotation(noClients); err != nil || len(r.Users) > 0 || !r.Until.Equal(v.now.Add(time.Hour)) || works(app) != nil {
-		t.Errorf("the program has no time to take its new certificate into service: %+v, %v, %v", r, err, works(app))
+	if r, err := a.rotation(noClients); err != nil || len(r.Users) > 0 || !r.Until.Equal(f.now.Add(time.Hour)) || works(app) != nil {
+		t.Errorf("the client has no time to load its new certificate: %+v, %v, %v", r, err, works(app))
 	}
-	v.now = v.now.Add(time.Hour)
+	f.now = f.now.Add(time.Hour)
 	for range 3 {
-		testkit.Must(t, v.pass(a))
+		testkit.Must(t, f.pass(a))
 	}
 	if r, err := a.rotation(noClients); err != nil || r.Step != Idle {
-		t.Errorf("it does not end when the program has a new certificate: %+v, %v", r, err)
+		t.Errorf("the rotation does not complete once the client has a new certificate: %+v, %v", r, err)
 	}
 	if err := works(fresh); err != nil {
 		t.Error(err)
 	}
 	if works(app) == nil {
-		t.Error("the certificate before is still of use")
+		t.Error("the old certificate is still accepted")
 	}
 }
 
-// reissued returns a fleet in which the user app has had a certificate from the new CA for longer
+// newReissuedFleet returns a fleet in which the user app has had a certificate from the new CA for longer
 // than the grace period. old is the previous certificate.
-func reissued(t *testing.T) (v *testFleet, a *CA, old *ClientCertificate) {
-	v = newFleet(t)
-	old = v.signClient(v.open(), "app", DefaultValidity)
-	v.rotate()
-	a = v.open()
-	v.now = v.now.Add(time.Second)
-	v.signClient(a, "app", DefaultValidity)
-	v.now = v.now.Add(2 * maxClientGrace)
-	return v, a, old
+func newReissuedFleet(t *testing.T) (f *testFleet, a *CA, old *ClientCertificate) {
+	f = newFleet(t)
+	old = f.signClient(f.open(), "app", DefaultValidity)
+	f.rotate()
+	a = f.open()
+	f.now = f.now.Add(time.Second)
+	f.signClient(a, "app", DefaultValidity)
+	f.now = f.now.Add(2 * maxClientGrace)
+	return f, a, old
 }
 
-func TestARotationWaitsWhileAClientMayUseTheOldCA(t *testing.T) {
+func TestRotationWaitsWhileClientMayUseOldCA(t *testing.T) {
 	for _, c := range []struct {
 		name           string
 		idle, observed time.Duration
@@ -207,20 +207,20 @@ func TestARotationWaitsWhileAClientMayUseTheOldCA(t *testing.T) {
 		{name: "the member does not report", idle: maxClientGrace, observed: maxClientGrace, older: true},
 		{name: "gone", idle: maxClientGrace, observed: maxClientGrace, ends: true},
 	} {
-		v, a, old := reissued(t)
-		third, cert := v.all[2].PeerURLs[0], certIn(t, old.Certificate)
+		f, a, old := newReissuedFleet(t)
+		third, cert := f.all[2].PeerURLs[0], certIn(t, old.Certificate)
 		if c.older {
-			v.older = third
+			f.older = third
 		}
-		v.uses = func(url string) ([]listen.CertificateUse, time.Duration) {
+		f.uses = func(url string) ([]listen.CertificateUse, time.Duration) {
 			if url != third {
 				return nil, maxClientGrace
 			}
 			return []listen.CertificateUse{{Cert: cert, Client: "10.0.0.9", Idle: c.idle}}, c.observed
 		}
-		v.passes(a, 3)
-		fleet := v.renewal(a).Fleet
-		r := testkit.Value(fleet.Rotation(t.Context(), a, v.all))(t)
+		f.passes(a, 3)
+		fleet := f.renewal(a).Fleet
+		r := testkit.Value(fleet.Rotation(t.Context(), a, f.all))(t)
 		named := len(r.Clients) == 1 && r.Clients[0].User == "app" && r.Clients[0].Address == "10.0.0.9"
 		if (r.Step == Idle) != c.ends || named != (c.idle < maxClientGrace) || (len(r.Unknown) == 1) != c.older {
 			t.Errorf("%s: %+v", c.name, r)
@@ -232,21 +232,21 @@ func TestARotationWaitsWhileAClientMayUseTheOldCA(t *testing.T) {
 	}
 }
 
-func TestAnOldTrustBundleOutlivesARotationUnlessItIsForced(t *testing.T) {
+func TestOldTrustBundleWorksAfterRotationUnlessForced(t *testing.T) {
 	for _, forced := range []bool{false, true} {
-		v, a, old := reissued(t)
+		f, a, old := newReissuedFleet(t)
 		if forced {
 			testkit.Must(t, a.ForceStep())
 		}
-		v.passes(a, 3)
-		c := v.certificates(v.all[1].PeerURLs[0])
-		if err := v.verify(c.Client, old.Clients); (err != nil) != forced {
+		f.passes(a, 3)
+		c := f.certificates(f.all[1].PeerURLs[0])
+		if err := f.verify(c.Client, old.Clients); (err != nil) != forced {
 			t.Errorf("forced %v: a client with the old ca.crt: %v", forced, err)
 		}
-		if v.verify(old.Certificate, c.Clients) == nil {
+		if f.verify(old.Certificate, c.Clients) == nil {
 			t.Errorf("forced %v: the old certificate is still accepted", forced)
 		}
-		v.now = v.now.Add(caValidity - MaxExpiryWarningPeriod)
+		f.now = f.now.Add(caValidity - MaxExpiryWarningPeriod)
 		testkit.Must(t, a.advance(a.current(), "", noClients, slog.New(slog.DiscardHandler)))
 		if a.current().clients[0].crossSigned != nil {
 			t.Error("the cross-signed certificate is kept although it expires soon")
@@ -254,13 +254,13 @@ func TestAnOldTrustBundleOutlivesARotationUnlessItIsForced(t *testing.T) {
 	}
 }
 
-func TestAFullReportKeepsTheUsesOfTheOldCA(t *testing.T) {
-	v, a, old := reissued(t)
-	fresh := certIn(t, v.signClient(a, "busy", time.Hour).Certificate)
+func TestTruncatedUsageReportKeepsUsesOfOldCA(t *testing.T) {
+	f, a, old := newReissuedFleet(t)
+	fresh := certIn(t, f.signClient(a, "busy", time.Hour).Certificate)
 	uses := slices.Repeat([]listen.CertificateUse{{Cert: fresh}}, 2*maxReportedUses)
 	uses = append(uses, listen.CertificateUse{Cert: certIn(t, old.Certificate), Idle: time.Minute})
-	v.uses = func(string) ([]listen.CertificateUse, time.Duration) { return uses, time.Hour }
-	if u := v.holder().report(fresh.AuthorityKeyId); len(u.Uses) != maxReportedUses || u.Uses[0].User != "app" || u.Observed != time.Hour {
+	f.uses = func(string) ([]listen.CertificateUse, time.Duration) { return uses, time.Hour }
+	if u := f.firstHost().report(fresh.AuthorityKeyId); len(u.Uses) != maxReportedUses || u.Uses[0].User != "app" || u.Observed != time.Hour {
 		t.Errorf("%d uses in %v, beginning with %+v", len(u.Uses), u.Observed, u.Uses[0])
 	}
 }

@@ -315,6 +315,6 @@ func TestUnderJournal(t *testing.T) {
 	}
 	t.Setenv("JOURNAL_STREAM", fmt.Sprintf("%d:%d", stat.Dev, stat.Ino+1))
 	if UnderJournal() {
-		t.Error("another stream was taken for ours")
+		t.Error("another stream was mistaken for the journal")
 	}
 }

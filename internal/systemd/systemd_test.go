@@ -165,7 +165,7 @@ func TestInheritSocketsByName(t *testing.T) {
 	}
 }
 
-func TestInheritRefusesUnknownName(t *testing.T) {
+func TestInheritRejectsUnknownName(t *testing.T) {
 	out, err := runInheritChild(t, "client:kvd.socket:metrics")
 	if err == nil {
 		t.Fatal("accepted")
@@ -196,7 +196,7 @@ func TestCredentialPath(t *testing.T) {
 	}
 }
 
-func TestADirectoryIsSelectedByName(t *testing.T) {
+func TestDirectoryIsSelectedByName(t *testing.T) {
 	for _, c := range []struct{ states, runtimes, state, runtime string }{
 		{"/s/a:/s/b", "", "/s/a", ""},
 		{"/s/backups:/s/kvd:/s/kvd-rejoin", "/run/aws:/run/kvd", "/s/kvd", "/run/kvd"},

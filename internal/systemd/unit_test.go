@@ -33,7 +33,7 @@ func TestSplitWords(t *testing.T) {
 	}
 	for _, text := range []string{`a\`, `\q`} {
 		if _, err := SplitWords(text); err == nil {
-			t.Errorf("%s is taken", text)
+			t.Errorf("%s is accepted", text)
 		}
 	}
 }

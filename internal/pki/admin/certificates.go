@@ -179,9 +179,9 @@ func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
 	// Use the local membership, because a cluster that is waiting for its second member has no
 	// quorum.
 	all := s.Cluster.Known().Members()
-	at := slices.IndexFunc(all, func(m member.Member) bool { return m.Name == body.Name && isAt(m, body.Host) })
+	at := slices.IndexFunc(all, func(m member.Member) bool { return m.Name == body.Name && hasPeerHost(m, body.Host) })
 	if at < 0 { // A member has no name until it has started.
-		at = slices.IndexFunc(all, func(m member.Member) bool { return !m.Started() && isAt(m, body.Host) })
+		at = slices.IndexFunc(all, func(m member.Member) bool { return !m.Started() && hasPeerHost(m, body.Host) })
 	}
 	if at < 0 {
 		return nil, fmt.Errorf("the cluster has no member %s at %s; "+
@@ -200,8 +200,8 @@ func (s *Server) signMember(r *http.Request, ca *pki.CA) (any, error) {
 	return signed, nil
 }
 
-// isAt reports whether one of a member's peer URLs has the given host.
-func isAt(m member.Member, host string) bool {
+// hasPeerHost reports whether one of a member's peer URLs has the given host.
+func hasPeerHost(m member.Member, host string) bool {
 	return slices.ContainsFunc(m.PeerURLs, func(text string) bool {
 		u, err := url.Parse(text)
 		return err == nil && u.Hostname() == host

@@ -22,8 +22,8 @@ func newFiles(t *testing.T) pki.Files {
 	return pki.Files{Dir: datadir.Dir{Root: root}}
 }
 
-// watched opens the CA of a data directory, and returns the monitor's warnings and metrics.
-func watched(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (warnings, metrics string) {
+// runMonitor opens the CA of a data directory, and returns the monitor's warnings and metrics.
+func runMonitor(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (warnings, metrics string) {
 	t.Helper()
 	var log strings.Builder
 	logger := slog.New(slog.NewTextHandler(&log, nil))
@@ -45,7 +45,7 @@ func watched(t *testing.T, files pki.Files, now time.Time, uses ...pki.Use) (war
 	return log.String(), metrics
 }
 
-func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
+func TestMonitorWarnsAboutExpiringClientCertificates(t *testing.T) {
 	files := newFiles(t)
 	testkit.Must(t, pki.Create(files, time.Now()))
 	a := testkit.Value(pki.Open(files))(t)
@@ -54,39 +54,39 @@ func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
 	made := testkit.Value(a.SignClient(key.Public(), "app", 365*24*time.Hour))(t)
 	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_client_certificates_in_use 0\nkvd_authority_signer 1\n", made.NotAfter.Unix())
 	for left, warned := range map[time.Duration]bool{pki.MaxExpiryWarningPeriod + time.Hour: false, pki.MaxExpiryWarningPeriod - time.Hour: true} {
-		warnings, metrics := watched(t, files, made.NotAfter.Add(-left))
+		warnings, metrics := runMonitor(t, files, made.NotAfter.Add(-left))
 		if strings.Contains(warnings, "kvctl client-certificate app") != warned || metrics != want {
-			t.Errorf("%v before the end: %s\n%s", left, warnings, metrics)
+			t.Errorf("%v before expiry: %s\n%s", left, warnings, metrics)
 		}
 	}
 }
 
-func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
+func TestMemberServesWithoutUnsealingTheKeys(t *testing.T) {
 	files := newFiles(t)
 	files.Secret = []byte("32 bytes that would be random...")
 	testkit.Must(t, pki.Create(files, time.Now()))
-	if warnings, metrics := watched(t, files, time.Now()); !strings.Contains(warnings, "cannot unseal the CA keys") || metrics != "kvd_authority_client_certificates_in_use 0\nkvd_authority_signer 0\n" {
+	if warnings, metrics := runMonitor(t, files, time.Now()); !strings.Contains(warnings, "cannot unseal the CA keys") || metrics != "kvd_authority_client_certificates_in_use 0\nkvd_authority_signer 0\n" {
 		t.Errorf("%s\n%s", warnings, metrics)
 	}
 }
 
-func TestKeysWithoutASharingPolicyAreWarnedOf(t *testing.T) {
+func TestMonitorWarnsAboutMissingSignerPolicy(t *testing.T) {
 	files := newFiles(t)
 	testkit.Must(t, pki.Create(files, time.Now()))
 	text := testkit.Value(files.Read(pki.KeysFile))(t)
 	testkit.Must(t, files.Write(pki.KeysFile, []byte(strings.Replace(string(text), `"signers": "several",`, "", 1))))
-	if warnings, _ := watched(t, files, time.Now()); !strings.Contains(warnings, "kvctl cluster authority --signers=several") {
-		t.Errorf("it warns of %s", warnings)
+	if warnings, _ := runMonitor(t, files, time.Now()); !strings.Contains(warnings, "kvctl cluster authority --signers=several") {
+		t.Errorf("the warnings are %s", warnings)
 	}
 }
 
-func TestAnyMemberNamesAFewClientsWhoseCertificatesExpire(t *testing.T) {
+func TestNonSignerReportsLimitedNumberOfExpiringClients(t *testing.T) {
 	now := time.Now()
 	var uses []pki.Use
 	for i := range 100 { // Each address has two certificates.
 		uses = append(uses, pki.Use{User: "app", Address: fmt.Sprint("10.0.0.", i/2), NotBefore: now.Add(-1000 * time.Hour), NotAfter: now.Add(time.Duration(i) * time.Hour)})
 	}
-	warnings, metrics := watched(t, newFiles(t), now, uses...)
+	warnings, metrics := runMonitor(t, newFiles(t), now, uses...)
 	testkit.Contains(t, metrics, fmt.Sprintf("in_use_expiry_timestamp_seconds 10.0.0.0 app %d\n", now.Unix()))
 	testkit.Contains(t, warnings, "user=app remote-addr=10.0.0.0")
 	if strings.Count(metrics, "in_use_expiry") != maxClientsNamed || strings.Count(warnings, "\n") != maxClientsNamed {

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAKeyIsWrittenThroughALinkAndStaysPrivate(t *testing.T) {
+func TestKeyIsWrittenThroughSymlinkAndStaysPrivate(t *testing.T) {
 	dir := OutputDir(t.TempDir())
 	testkit.Must(t, os.Symlink("kept", dir.Path("ann.key")))
 	testkit.Must(t, dir.write("ann.key", []byte("key")))
@@ -17,7 +17,7 @@ func TestAKeyIsWrittenThroughALinkAndStaysPrivate(t *testing.T) {
 	}
 }
 
-func TestRenewalKeepsTheFilesReadableAndReplacesAnEmptiedKey(t *testing.T) {
+func TestRenewalKeepsFileModesAndReplacesEmptyKey(t *testing.T) {
 	dir := OutputDir(t.TempDir())
 	c := Client{Call: func(string, string, any, any) error { return nil }}
 	files := testkit.Value(c.IssueClient(dir, "ann", time.Hour))(t)

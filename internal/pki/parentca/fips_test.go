@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestASHA1RootIsRecognizedInFIPSOnlyMode(t *testing.T) {
+func TestSHA1RootIsRecognizedInFIPSOnlyMode(t *testing.T) {
 	testkit.InFIPSOnlyMode(t, func() {
 		var root *testkit.CA
 		fips140.WithoutEnforcement(func() {

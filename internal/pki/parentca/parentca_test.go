@@ -49,7 +49,7 @@ func file(t *testing.T, text string) string {
 	return path
 }
 
-func TestFilesAreReadAsPeopleSaveThem(t *testing.T) {
+func TestReadAcceptsCommonFileEncodings(t *testing.T) {
 	root := issue(t, "Root", nil)
 	below := issue(t, "Issuing", root)
 	pkcs8 := testkit.Value(x509.MarshalPKCS8PrivateKey(below.Key))(t)
@@ -67,7 +67,7 @@ func TestFilesAreReadAsPeopleSaveThem(t *testing.T) {
 	}
 }
 
-func TestAnAuthorityThatCannotSignIsRefused(t *testing.T) {
+func TestReadRejectsCAThatCannotSign(t *testing.T) {
 	root := issue(t, "Root", nil)
 	narrow := issue(t, "Narrow", root, func(f *x509.Certificate) { f.MaxPathLenZero = true })
 	old := issue(t, "Old", root, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) })
@@ -102,7 +102,7 @@ func TestAnAuthorityThatCannotSignIsRefused(t *testing.T) {
 	}
 }
 
-func TestARenewedAuthorityStandsForTheOneBefore(t *testing.T) {
+func TestRenewedCACertificateSupersedesTheOldOne(t *testing.T) {
 	old := issue(t, "Root", nil, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) })
 	template := *old.X509
 	template.NotAfter = time.Now().Add(time.Hour)
@@ -117,43 +117,43 @@ func TestARenewedAuthorityStandsForTheOneBefore(t *testing.T) {
 	}
 }
 
-// holder is the member that holds a cluster's CA key.
-type holder struct {
+// fakeSigner is the member that holds a cluster's CA key.
+type fakeSigner struct {
 	t      *testing.T
 	key    crypto.Signer
 	signed []byte
 	said   bytes.Buffer
 }
 
-func newHolder(t *testing.T) *holder {
+func newFakeSigner(t *testing.T) *fakeSigner {
 	t.Helper()
-	return &holder{t: t, key: issue(t, "kvd clients", nil).Key}
+	return &fakeSigner{t: t, key: issue(t, "kvd clients", nil).Key}
 }
 
-func (h *holder) serve(method string, question, answer any) error {
+func (s *fakeSigner) serve(method string, request, response any) error {
 	if method == http.MethodPut {
-		h.signed = question.(state).Signed
+		s.signed = request.(state).Signed
 		return nil
 	}
-	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: "kvd clients"}}, h.key)
-	*answer.(*state) = state{Request: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}), Signed: h.signed}
+	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: "kvd clients"}}, s.key)
+	*response.(*state) = state{Request: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: der}), Signed: s.signed}
 	return err
 }
 
-func (h *holder) member() Member {
-	return Member{Call: h.serve, Printf: func(format string, args ...any) error {
-		fmt.Fprintf(&h.said, format+"\n", args...)
+func (s *fakeSigner) member() Member {
+	return Member{Call: s.serve, Printf: func(format string, args ...any) error {
+		fmt.Fprintf(&s.said, format+"\n", args...)
 		return nil
 	}}
 }
 
-// leads checks that the signed chain leads from the holder's key to the given root.
-func (h *holder) leads(to *issuer) error {
-	certs, err := ReadCertificates(file(h.t, string(h.signed)+"\n"))
+// checkChainTo checks that the signed chain leads from the signer's key to the given root.
+func (s *fakeSigner) checkChainTo(to *issuer) error {
+	certs, err := ReadCertificates(file(s.t, string(s.signed)+"\n"))
 	if err != nil {
 		return err
 	}
-	if !sameKey(certs[0].PublicKey, h.key.Public()) || !certs[len(certs)-1].Equal(to.X509) {
+	if !sameKey(certs[0].PublicKey, s.key.Public()) || !certs[len(certs)-1].Equal(to.X509) {
 		return errors.New("it leads elsewhere")
 	}
 	for i, cert := range certs[1:] {
@@ -164,12 +164,12 @@ func (h *holder) leads(to *issuer) error {
 	return nil
 }
 
-func TestTheKeySignsAtOnce(t *testing.T) {
+func TestCertifySignsImmediatelyWithKey(t *testing.T) {
 	root := issue(t, "Root", nil)
-	below, h := issue(t, "Issuing", root), newHolder(t)
+	below, h := issue(t, "Issuing", root), newFakeSigner(t)
 	a := testkit.Value(Read(file(t, root.text()+below.text()), file(t, below.keyText(t)), time.Now()))(t)
 	testkit.Must(t, a.Certify(h.member(), true))
-	testkit.Must(t, h.leads(root))
+	testkit.Must(t, h.checkChainTo(root))
 	before := h.signed
 	testkit.Must(t, a.Certify(h.member(), true))
 	if !bytes.Equal(before, h.signed) {
@@ -177,8 +177,8 @@ func TestTheKeySignsAtOnce(t *testing.T) {
 	}
 }
 
-func TestARequestIsSignedElsewhere(t *testing.T) {
-	root, h := issue(t, "Root", nil), newHolder(t)
+func TestCertifySupportsOfflineSigning(t *testing.T) {
+	root, h := issue(t, "Root", nil), newFakeSigner(t)
 	path := file(t, root.text())
 	signed := filepath.Join(filepath.Dir(path), signedFile)
 	run := func(want string) {
@@ -199,5 +199,5 @@ func TestARequestIsSignedElsewhere(t *testing.T) {
 	made := testkit.Value((&CA{certs: []*x509.Certificate{root.X509}, key: root.Key}).sign(request, time.Now()))(t)
 	testkit.Must(t, os.WriteFile(signed, made.Raw, 0o600)) // in DER
 	run(`Clients that trust "Root" now accept the members`)
-	testkit.Must(t, h.leads(root))
+	testkit.Must(t, h.checkChainTo(root))
 }

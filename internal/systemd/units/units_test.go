@@ -92,7 +92,7 @@ listen-ui-urls = "http://localhost:2383"`}, "kvd.socket", "|10.0.0.1:2379|2381|[
 	}
 }
 
-func TestAnInvalidFileDoesNotAffectOtherServices(t *testing.T) {
+func TestInvalidFileDoesNotAffectOtherServices(t *testing.T) {
 	root := newRoot(t, map[string]string{"/etc/kvd/a.toml": "name = ", "/etc/kvd/kvd copy.toml": "", mainFile: realAddress})
 	if err := generate(root, root+generatorDir, "/usr/bin/kvd"); err == nil || !strings.Contains(err.Error(), "/etc/kvd/a.toml") {
 		t.Errorf("got %v", err)
@@ -102,7 +102,7 @@ func TestAnInvalidFileDoesNotAffectOtherServices(t *testing.T) {
 	}
 }
 
-func TestMismatchesNameBothAddressesAndTheFix(t *testing.T) {
+func TestSocketMismatchReportsBothAddressesAndRemedy(t *testing.T) {
 	const moved = "[Socket]\nListenStream=\nListenStream=10.0.0.2:2379\n"
 	for name, c := range map[string]struct {
 		files map[string]string
@@ -130,7 +130,7 @@ func TestMismatchesNameBothAddressesAndTheFix(t *testing.T) {
 	}
 }
 
-func TestTheCheckHasTheEnvironmentOfTheUnitAndNotItsLifecycle(t *testing.T) {
+func TestCheckUnitCopiesEnvironmentButNotLifecycle(t *testing.T) {
 	definition := testkit.Read(t, "../../../systemd/kvd@.service") + "\n# drop-in\n[Service]\nEnvironment=A=%n B=%d/%%i\nExecStartPre=/bin/false\nMemoryMax=1G\n" +
 		"LogsDirectory=gone\nLogsDirectory=\nLogsDirectory=b a:link\n"
 	text := testkit.Value(Service{instance: "east"}.checkUnit(definition, "system.slice", "/run/out"))(t)
@@ -163,7 +163,7 @@ func serviceDropIn(t *testing.T, unit string, files map[string]string) string {
 	return string(text)
 }
 
-func TestOnlyAServiceWithSocketUnitsGetsHooks(t *testing.T) {
+func TestOnlyServiceWithSocketUnitsGetsHooks(t *testing.T) {
 	const hook = "ExecStopPost=-/usr/bin/kvd systemd after-stop %n\n"
 	for name, c := range map[string]struct{ file, text, service string }{
 		"no sockets":       {"app.service", "[Unit]\nWants=kvd.service\nAfter=kvd.socket\n", ""},
@@ -186,7 +186,7 @@ func TestOnlyAServiceWithSocketUnitsGetsHooks(t *testing.T) {
 	}
 }
 
-func TestACopyOfAnOlderUnitGetsTheGroupAndLosesTheRootHook(t *testing.T) {
+func TestCopyOfOlderUnitGetsGroupAndLosesRootHook(t *testing.T) {
 	text := serviceDropIn(t, "kvd@east.service", map[string]string{
 		adminDir + "/kvd@.service": "[Service]\nExecStopPost=-+/usr/bin/kvd systemd after-stop %n\nExecStopPost=/bin/own\n",
 	})
@@ -206,7 +206,7 @@ func TestSocketsNeedTheMountsOfTheirService(t *testing.T) {
 	}
 }
 
-func TestASocketMustBeAsRestrictedAsItsService(t *testing.T) {
+func TestSocketMustBeAsRestrictedAsItsService(t *testing.T) {
 	parse := func(text string) Properties {
 		p := Properties{}
 		for setting := range strings.SplitSeq(text, ";") {
@@ -239,7 +239,7 @@ func TestASocketMustBeAsRestrictedAsItsService(t *testing.T) {
 	}
 }
 
-func TestACallerIsIdentifiedByProcessAndUser(t *testing.T) {
+func TestCallerIsIdentifiedByProcessAndUser(t *testing.T) {
 	service := Properties{"MainPID": {"7"}, "ControlPID": {"0"}, "UID": {"100"}}
 	for peer, want := range map[unix.Ucred]bool{{Pid: 7, Uid: 100}: true, {Pid: 7, Uid: 101}: false, {Pid: 8, Uid: 100}: false, {Uid: 100}: false} {
 		if belongsTo(&peer, service) != want {
@@ -248,7 +248,7 @@ func TestACallerIsIdentifiedByProcessAndUser(t *testing.T) {
 	}
 }
 
-func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
+func TestUnbindableAddressesAreReported(t *testing.T) {
 	listeners := []listener{
 		{&net.TCPAddr{IP: net.IPv6unspecified, Port: 1}, 1, 0},
 		{&net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 2}, 2, 0},
@@ -271,7 +271,7 @@ func TestAddressesThatCannotBeServedAreReported(t *testing.T) {
 	}
 }
 
-func TestOnlyTheListenersOfTheServiceAreItsOwn(t *testing.T) {
+func TestOwnListenersExcludeOtherProcesses(t *testing.T) {
 	socket := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer socket.Close()
 	listeners := testkit.Value(readListeners())(t)
@@ -302,7 +302,7 @@ func TestOnlyTheListenersOfTheServiceAreItsOwn(t *testing.T) {
 	}
 }
 
-func TestADropInOverridesTheServiceUser(t *testing.T) {
+func TestDropInOverridesServiceUser(t *testing.T) {
 	files := map[string]string{}
 	expect := func(want string) {
 		t.Helper()
