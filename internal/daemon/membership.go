@@ -57,7 +57,7 @@ func (m *memberRole) join(ctx context.Context) error {
 		// A new member must have an entry from a leader on its disk before it publishes itself.
 		// Otherwise, after a crash, the others would know it as started while its log is empty, and
 		// it would be mistaken for a restored member in a running cluster.
-		if m.opened.Founding {
+		if m.opened.Bootstrapping {
 			if err := m.replica.Barrier(ctx); err != nil {
 				return err
 			}
@@ -122,7 +122,7 @@ func (m *memberRole) checkStart(ctx context.Context) error {
 	}
 	m.divergence = &maintenance.HistoryWatch{
 		ID: m.opened.ID, Cluster: m.opened.Cluster, Member: m.replica, History: m.history, Others: m.others(),
-		Joined: m.api.CaughtUp, IsCopy: m.maintenance.IsUnverifiedCopy, Bootstrapping: m.opened.Founding,
+		Joined: m.api.CaughtUp, IsCopy: m.maintenance.IsUnverifiedCopy, Bootstrapping: m.opened.Bootstrapping,
 		Logger: m.logger.With("local-member-id", m.opened.ID.String()),
 	}
 	if m.opened.New {

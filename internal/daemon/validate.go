@@ -61,7 +61,7 @@ func validate(c *config.Config, asService bool) config.Errors {
 			v.report("data-dir", o.Paths().Writable())
 		}
 		v.report("initial-cluster", o.Precheck())
-		if warning := o.FoundedAlone(); warning != "" {
+		if warning := o.IgnoredInitialClusterWarning(); warning != "" {
 			c.Warnings = append(c.Warnings, warning)
 		}
 		// The member would start, but could not reach its cluster.

@@ -102,7 +102,7 @@ func (p *Pilot) poll(ctx context.Context) {
 		p.slowUntil = time.Now().Add(p.timers.Recovery)
 		p.mu.Unlock()
 	}
-	p.tendVacancy(ctx)
+	p.maintainVacancy(ctx)
 	o, isCurrent := p.observe(ctx)
 	if !isCurrent { // This member is losing leadership, and observes again at the next poll.
 		return
@@ -123,8 +123,8 @@ func (p *Pilot) poll(ctx context.Context) {
 	p.report(ctx, notice.LeaderPriority, d, p.transfer(ctx, &o, d.Transfer))
 }
 
-// tendVacancy reports a replacement that takes long, and deletes the record of one that has ended.
-func (p *Pilot) tendVacancy(ctx context.Context) {
+// maintainVacancy reports a replacement that takes long, and deletes the record of one that has ended.
+func (p *Pilot) maintainVacancy(ctx context.Context) {
 	c := p.Surveyor.View()
 	self, _ := c.Members.Find(c.Self)
 	switch v := c.Vacancy(); {

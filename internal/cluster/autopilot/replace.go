@@ -20,7 +20,7 @@ type replacer struct {
 
 	term          uint64 // of the last observation; the streaks begin anew in each term
 	silent, ready streaks
-	deserted      time.Time   // since when no host has been receiving data for the open vacancy; zero otherwise
+	idleSince     time.Time   // since when no host has been receiving data for the open vacancy; zero otherwise
 	spares        []member.ID // of the last observation
 	replacedAt    time.Time   // when a spare was last seen to become a voter
 }
@@ -33,7 +33,7 @@ func (r *replacer) decide(o observation) decision {
 	}
 	r.spares = spares.IDs()
 	if o.Term != r.term || o.Leader != o.Self {
-		r.term, r.silent, r.ready, r.deserted = o.Term, nil, nil, time.Time{}
+		r.term, r.silent, r.ready, r.idleSince = o.Term, nil, nil, time.Time{}
 	}
 	vacancy, down := o.Vacancy(), voters.Where(survey.Member.IsDown)
 	if o.Leader != o.Self {
@@ -69,9 +69,9 @@ func (r *replacer) track(o *observation, vacancy survey.Vacancy) {
 	isProgressing := o.Members.Where(vacancy.MayAwait).Any(isBusy)
 	switch {
 	case vacancy.Phase != survey.Open, isProgressing, !isWitnessed:
-		r.deserted = time.Time{}
-	case r.deserted.IsZero():
-		r.deserted = o.Now
+		r.idleSince = time.Time{}
+	case r.idleSince.IsZero():
+		r.idleSince = o.Now
 	}
 }
 
@@ -138,9 +138,9 @@ func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 		learners := o.Members.Where(v.MayAwait)
 		isRecent := func(m survey.Member) bool { return m.IsDown() && !r.silent.lasted(m.ID, o.Now, r.Timers.DeadAfter) }
 		switch {
-		case r.deserted.IsZero():
+		case r.idleSince.IsZero():
 			return decision{}
-		case o.Now.Sub(r.deserted) < r.Timers.DeadAfter, learners.Any(isRecent):
+		case o.Now.Sub(r.idleSince) < r.Timers.DeadAfter, learners.Any(isRecent):
 			return holdf(notice.Waiting, "%s; a spare takes its place after %s", what, r.Timers.DeadAfter)
 		}
 		// If the host's learner stayed, it could return and promote itself beside the spare.

@@ -54,7 +54,7 @@ func (h *Host) writeProgress(p progress) error {
 	if _, err := os.Lstat(filepath.Join(h.Member.DataDir, bootstrap.AutoRejoinFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return within(h.Member.DataDir, func(dir datadir.Dir) error {
+	return withDir(h.Member.DataDir, func(dir datadir.Dir) error {
 		return errors.Join(dir.Remove(bootstrap.AutoRejoinFile), dir.Sync("."))
 	})
 }
@@ -165,7 +165,7 @@ func certificatesIn(dir datadir.Dir) *pki.Host { return &pki.Host{Files: pki.Fil
 
 // key returns the host's private key, and creates one if it is missing or unreadable.
 func (h *Host) key() (key crypto.Signer, err error) {
-	err = within(h.Member.DataDir, func(dir datadir.Dir) (err error) {
+	err = withDir(h.Member.DataDir, func(dir datadir.Dir) (err error) {
 		key, err = certificatesIn(dir).Key()
 		if err == nil {
 			return nil
@@ -201,11 +201,11 @@ func writeJSON(path, name string, value any) error {
 	if err != nil {
 		return err
 	}
-	return within(path, func(dir datadir.Dir) error { return dir.Write(name, append(text, '\n')) })
+	return withDir(path, func(dir datadir.Dir) error { return dir.Write(name, append(text, '\n')) })
 }
 
-// within opens the directory at path, creating it if necessary, and passes it to the callback.
-func within(path string, do func(datadir.Dir) error) error {
+// withDir opens the directory at path, creating it if necessary, and passes it to the callback.
+func withDir(path string, do func(datadir.Dir) error) error {
 	if _, err := datadir.MkdirAll(path); err != nil {
 		return datadir.Explain(err)
 	}

@@ -41,12 +41,12 @@ type Helper struct {
 
 	steps sync.Mutex // serializes steps, because Raft drops concurrent membership changes
 
-	mu       sync.Mutex
-	waiting  decision  // why another member was last told to wait
-	asked    time.Time // when that was
-	asker    string    // the name of that member
-	namesake member.ID // the member that was connected under that name then, or 0
-	patience patience
+	mu           sync.Mutex
+	waiting      decision  // why another member was last told to wait
+	asked        time.Time // when that was
+	asker        string    // the name of that member
+	namesake     member.ID // the member that was connected under that name then, or 0
+	blockedDelay blockedDelay
 }
 
 // ServeHTTP serves peer.RejoinPath. Like every request on the peer port, it is trusted: its sender
@@ -147,13 +147,13 @@ func (h *Helper) observe(ctx context.Context, asking Self) Peer {
 	leaving, _ := asking.at(p)
 	p.MaxLearners, p.LimitNote = h.Cluster.LearnerLimit(ctx, leaving.ID)
 	if urls := asking.registeredURLs(p); !asking.Running && len(urls) > 0 {
-		p.Elsewhere = !h.finds(ctx, asking, urls)
+		p.Elsewhere = !h.isAtURLs(ctx, asking, urls)
 	}
 	return p
 }
 
-// finds reports whether the asking process is the one at a member's peer URLs.
-func (h *Helper) finds(ctx context.Context, asking Self, urls []string) bool {
+// isAtURLs reports whether the asking process is the one at a member's peer URLs.
+func (h *Helper) isAtURLs(ctx context.Context, asking Self, urls []string) bool {
 	if asking.BuiltinCA { // The host has no certificate to listen with. The signer has checked its source address.
 		return member.ShareURL(asking.Advertised, urls)
 	}
@@ -194,7 +194,7 @@ func (h *Helper) perform(ctx context.Context, d decision, name string) error {
 func (h *Helper) remember(name string, d decision, p Peer) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	d = h.patience.temper(d, time.Now())
+	d = h.blockedDelay.apply(d, time.Now())
 	switch {
 	case d.Reason != "":
 		d.Reason = fmt.Sprintf("%s has no usable data, and reports: %s", name, d.Reason)

@@ -16,30 +16,30 @@ import (
 
 const (
 	monitorInterval = time.Second
-	// waitingFor is how long another member counts as waiting to rejoin after its last request.
-	waitingFor = 2 * (observeTimeout + maxPause)
+	// waitingTimeout is how long another member counts as waiting to rejoin after its last request.
+	waitingTimeout = 2 * (observeTimeout + maxPause)
 	// blockedAfter is how long a member must be blocked before it is reported as such.
 	blockedAfter = 20 * time.Second
 )
 
-// patience delays the report that a member without data is blocked, because a lost request or a
+// blockedDelay delays the report that a member without data is blocked, because a lost request or a
 // restarting member can briefly cause an actionBlocked decision.
-type patience struct {
+type blockedDelay struct {
 	first, last time.Time // the current series of actionBlocked decisions; zero if there is none
 }
 
-// temper returns the decision to report. It turns actionBlocked into actionWait until the member has been
+// apply returns the decision to report. It turns actionBlocked into actionWait until the member has been
 // blocked for blockedAfter.
-func (p *patience) temper(d decision, now time.Time) decision {
+func (b *blockedDelay) apply(d decision, now time.Time) decision {
 	if d.Action != actionBlocked {
-		*p = patience{}
+		*b = blockedDelay{}
 		return d
 	}
-	if now.Sub(p.last) > waitingFor {
-		p.first = now
+	if now.Sub(b.last) > waitingTimeout {
+		b.first = now
 	}
-	p.last = now
-	if now.Sub(p.first) < blockedAfter {
+	b.last = now
+	if now.Sub(b.first) < blockedAfter {
 		d.Action = actionWait
 	}
 	return d
@@ -51,10 +51,10 @@ var ErrAlarm = errors.New("this member has a CORRUPT alarm, and the other member
 // monitor is the state of Helper.Run.
 type monitor struct {
 	*Helper
-	current record // what should be stored
-	stored  record
-	since   time.Time // see record.Since
-	tidied  bool      // the progress file has been removed
+	current         record // what should be stored
+	stored          record
+	since           time.Time // see record.Since
+	progressRemoved bool      // the progress file has been removed
 }
 
 // Run updates this member's record, which is stored outside the data directory. It also reports why
@@ -70,7 +70,7 @@ func (h *Helper) Run(ctx context.Context) error {
 		state := peerOf(h.Cluster.View())
 		d := m.store(state)
 		if slices.Contains(state.Corrupt, h.ID) || slices.Contains(state.Corrupt, 0) {
-			d = m.judgeAlarm(ctx, state)
+			d = m.decideOnAlarm(ctx, state)
 		}
 		if d.Action == actionRecord {
 			return ErrAlarm
@@ -88,8 +88,8 @@ func (m *monitor) store(state Peer) (d decision) {
 	if _, listed := state.report().Member(m.ID); !listed {
 		return d
 	}
-	if !m.tidied && m.Ready() {
-		m.tidied = m.writeProgress(progress{}) == nil
+	if !m.progressRemoved && m.Ready() {
+		m.progressRemoved = m.writeProgress(progress{}) == nil
 	}
 	next := m.newRecord(state.Cluster, m.ID, state.Members)
 	next.Since = m.since
@@ -118,10 +118,10 @@ func (m *monitor) store(state Peer) (d decision) {
 	return d
 }
 
-// judgeAlarm decides how to handle this member's CORRUPT alarm. The action is actionRecord if the member
+// decideOnAlarm decides how to handle this member's CORRUPT alarm. The action is actionRecord if the member
 // can be replaced now. Otherwise the member keeps running, because the cluster may need its vote to
 // clear the alarm.
-func (m *monitor) judgeAlarm(ctx context.Context, state Peer) decision {
+func (m *monitor) decideOnAlarm(ctx context.Context, state Peer) decision {
 	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true, BuiltinCA: m.BuiltinCA}
 	peers := client{m.Peers, m.current.Credential, m.Logger}.observe(ctx, m.current.Peers, request{Self: self}, Peer.canAct)
 	d := decide(observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
@@ -137,9 +137,9 @@ func (m *monitor) judgeAlarm(ctx context.Context, state Peer) decision {
 func (m *monitor) report(d decision, state Peer) {
 	m.mu.Lock()
 	if id := state.connectedAs(m.asker); id != 0 && id != m.namesake { // It has rejoined.
-		m.waiting, m.patience = decision{}, patience{}
+		m.waiting, m.blockedDelay = decision{}, blockedDelay{}
 	}
-	if d.Reason == "" && time.Since(m.asked) < waitingFor {
+	if d.Reason == "" && time.Since(m.asked) < waitingTimeout {
 		d = m.waiting
 	}
 	m.mu.Unlock()

@@ -10,7 +10,7 @@ import (
 
 func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
 	t.Parallel()
-	var p patience
+	var p blockedDelay
 	now := time.Now()
 	for i, step := range []struct {
 		after         time.Duration
@@ -19,12 +19,12 @@ func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
 		{0, actionBlocked, actionWait},
 		{blockedAfter / 2, actionBlocked, actionWait},
 		{blockedAfter / 2, actionBlocked, actionBlocked},
-		{waitingFor + 1, actionBlocked, actionWait},
+		{waitingTimeout + 1, actionBlocked, actionWait},
 		{blockedAfter / 2, actionRecord, actionRecord},
 		{blockedAfter / 2, actionBlocked, actionWait},
 	} {
 		now = now.Add(step.after)
-		if got := p.temper(decision{Action: step.decided}, now).Action; got != step.want {
+		if got := p.apply(decision{Action: step.decided}, now).Action; got != step.want {
 			t.Errorf("step %d: got %s, want %s", i, got, step.want)
 		}
 	}

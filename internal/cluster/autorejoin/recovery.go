@@ -79,18 +79,18 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	}
 	switch {
 	case h.BuiltinCA && r.client.credential == nil:
-		return nil, r.giveUp("there is no credential in " + h.Dir + "; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+		return nil, r.reportBlocked("there is no credential in " + h.Dir + "; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
 	case len(r.seeds) > 0:
 		return r, nil
 	case r.damage != "":
-		return nil, r.giveUp("no other member is known that could supply the data")
+		return nil, r.reportBlocked("no other member is known that could supply the data")
 	case r.state == Lost, r.state == Empty && r.self.Initial && !h.BuiltinCA && len(h.Member.Discovery.Endpoints) == 0:
 		return r, nil
 	}
 	return nil, nil // "kvd cluster create" has prepared this start, or discovery finds the others.
 }
 
-func (r *Recovery) giveUp(why string) error {
+func (r *Recovery) reportBlocked(why string) error {
 	r.Notices.Post(notice.AutoRejoin, notice.Blocked, why)
 	return fmt.Errorf("%s, and auto-rejoin cannot replace the member: %s", r.problem(), why)
 }
@@ -123,7 +123,7 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, corrupt := errors.AsType[*store.CorruptError](errors.Join(old.Faults...))
+	_, corrupt := errors.AsType[*store.CorruptError](errors.Join(old.Errors...))
 	r.self = Self{
 		Name: r.Member.Name, PeerURLs: slices.Concat(r.Member.Advertised, known.PeerURLs), Initial: !r.Member.Existing,
 		Damaged: r.damage != "" || len(old.Members) > 0 || corrupt, Cluster: known.Cluster, BuiltinCA: r.BuiltinCA, Instance: r.instance,
@@ -150,13 +150,13 @@ func (r *Recovery) inspect(ctx context.Context) error {
 			r.self.PeerURLs = append(r.self.PeerURLs, s.PeerURLs...)
 		}
 	}
-	r.learn(slices.Concat(seeds, known.Peers))
-	r.learn(r.newRecord(0, old.ID, old.Members).Peers)
+	r.addSeeds(slices.Concat(seeds, known.Peers))
+	r.addSeeds(r.newRecord(0, old.ID, old.Members).Peers)
 	return nil
 }
 
-// learn adds members to those that are asked.
-func (r *Recovery) learn(seeds []bootstrap.Seed) {
+// addSeeds adds members to those that are asked.
+func (r *Recovery) addSeeds(seeds []bootstrap.Seed) {
 	for _, s := range seeds {
 		known := slices.ContainsFunc(r.seeds, func(other bootstrap.Seed) bool { return member.ShareURL(other.PeerURLs, s.PeerURLs) })
 		if !known && !member.ShareURL(r.self.PeerURLs, s.PeerURLs) {
@@ -197,13 +197,13 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 	if r.self.Damaged {
 		r.Logger.Error("auto-rejoin: " + r.problem())
 	}
-	var patient patience
+	var delay blockedDelay
 	for pause, began := minPause, time.Now(); ; {
 		if r.repaired() {
 			r.Notices.Clear(notice.AutoRejoin)
 			return false, nil
 		}
-		if r.isAlone() && r.self.isNew() && time.Since(began) < listenTime {
+		if r.knowsNoPeers() && r.self.isNew() && time.Since(began) < listenTime {
 			if err := clock.Sleep(ctx, minPause); err != nil {
 				return false, err
 			}
@@ -213,7 +213,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		if ctx.Err() != nil || err != nil {
 			return false, errors.Join(ctx.Err(), err)
 		}
-		d = patient.temper(d, time.Now())
+		d = delay.apply(d, time.Now())
 		switch d.Action {
 		case actionBootstrap, actionStart:
 			r.Notices.Clear(notice.AutoRejoin)
@@ -250,14 +250,14 @@ func (r *Recovery) beforeStart(ctx context.Context) error {
 	return bootstrap.ForgetRejoin(r.Member.DataDir)
 }
 
-// isAlone reports whether this host knows of no other member. If the host's cluster has grown, the
-// other members still dial its peer URL. isAlone therefore first adds the last such caller to an
+// knowsNoPeers reports whether this host knows of no other member. If the host's cluster has grown, the
+// other members still dial its peer URL. knowsNoPeers therefore first adds the last such caller to an
 // empty list of seeds.
-func (r *Recovery) isAlone() bool {
+func (r *Recovery) knowsNoPeers() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.seeds) == 0 && r.caller != nil {
-		r.learn([]bootstrap.Seed{{Name: r.caller[0], PeerURLs: r.caller}})
+		r.addSeeds([]bootstrap.Seed{{Name: r.caller[0], PeerURLs: r.caller}})
 	}
 	return len(r.seeds) == 0
 }
@@ -351,7 +351,7 @@ func (r *Recovery) observe(ctx context.Context, q request) []Peer {
 			clear(r.wasEmpty) // The peers that were empty may get their data back from p.
 		}
 		if p.Confirmed && listed {
-			r.learn(r.newRecord(0, m.ID, p.Members).Peers)
+			r.addSeeds(r.newRecord(0, m.ID, p.Members).Peers)
 		}
 		if p.State == Empty {
 			r.wasEmpty[p.Name] = true
@@ -396,7 +396,7 @@ func (r *Recovery) install(certificates *pki.Certificates, next record) error {
 	if certificates == nil {
 		return errors.New("the signer sent none")
 	}
-	err := within(r.Member.DataDir, func(dir datadir.Dir) error {
+	err := withDir(r.Member.DataDir, func(dir datadir.Dir) error {
 		if r.shares {
 			if err := dir.Write(sharedFile, nil); err != nil {
 				return err

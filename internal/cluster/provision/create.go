@@ -48,11 +48,11 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 	case hasData && keys != nil && s.hasMoved():
 		return c.run, append(problems, s.planMove()...)
 	case hasData && (keys == nil || migrated):
-		alone, err := c.isSingleMember(ctx)
+		isSingle, err := c.isSingleMember(ctx)
 		if err != nil {
 			return nil, []error{err}
 		}
-		if !alone || migrated || o.NewCA || s.configured() && o.external == nil {
+		if !isSingle || migrated || o.NewCA || s.configured() && o.external == nil {
 			if changed := s.checkRoleUnchanged(); changed != nil {
 				return nil, changed
 			}

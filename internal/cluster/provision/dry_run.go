@@ -103,7 +103,7 @@ func (j *join) remainingSteps(ctx context.Context) (remaining steps) {
 		return remaining
 	}
 	_, self, _ := j.member.members(ctx, clientv3.WithSerializable()) // On error, self is nil.
-	remaining.add(self == nil || self.IsLearner || j.outsider, "wait until the member votes in the token's cluster")
+	remaining.add(self == nil || self.IsLearner || j.unlisted, "wait until the member votes in the token's cluster")
 	return remaining
 }
 

@@ -43,9 +43,9 @@ type join struct {
 	replacement *replacement
 	// spare is true if a new member is not to be promoted.
 	spare bool
-	// outsider is true if the token's cluster does not list the local member. Comparing CAs cannot
+	// unlisted is true if the token's cluster does not list the local member. Comparing CAs cannot
 	// detect that, because a restored cluster keeps the CA of the old one.
-	outsider bool
+	unlisted bool
 	// mustServe is true if the token's cluster has quorum without the local member, whose data may turn
 	// out to be unusable. The join then succeeds only once that member has served a request.
 	mustServe bool
@@ -70,8 +70,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	if preview != nil {
 		j.spare = o.Spare || s.config.Healing.Spare && !j.hasVoteToReclaim(ctx, preview)
 		j.listed = preview.Members
-		j.outsider = isOutsider(preview)
-		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
+		j.unlisted = isUnlisted(preview)
+		r := &replacement{Preview: preview, reason: j.whyUnusable(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
 		if err := j.checkOldCluster(ctx, r); err != nil {
 			return nil, []error{err}
@@ -87,7 +87,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{errHealthy}
 	case o.mode == modeRejoin:
 		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
-	case !j.outsider && j.isClone():
+	case !j.unlisted && j.isClone():
 		return nil, []error{errClone}
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
@@ -108,7 +108,7 @@ func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []erro
 		return nil, append(j.planNew(), j.errOccupied("the certificates of another cluster", "them"))
 	case !hasData:
 		return j.run, j.planNew()
-	case (otherCA || j.outsider) && len(s.knownMembers(ctx)) == 1:
+	case (otherCA || j.unlisted) && len(s.knownMembers(ctx)) == 1:
 		return j.run, j.planReplace(ctx)
 	case s.checkRoleUnchanged() != nil:
 		return nil, s.checkRoleUnchanged()
@@ -302,19 +302,19 @@ func (j *join) isCompleteDespite(ctx context.Context, err error) bool {
 
 // isVoter reports whether this host is already a voting member of the token's cluster.
 func (j *join) isVoter(ctx context.Context) bool {
-	if j.outsider || !j.request.matchesTrustedCA() || !j.isServing() {
+	if j.unlisted || !j.request.matchesTrustedCA() || !j.isServing() {
 		return false
 	}
 	// The preview may have gone unanswered during planning, and the local member may vote in another cluster.
 	preview, err := j.request.preview(ctx, true)
-	if err != nil && !isRejection(err) || preview != nil && isOutsider(preview) {
+	if err != nil && !isRejection(err) || preview != nil && isUnlisted(preview) {
 		return false
 	}
 	_, self, _ := j.member.members(ctx) // On error, self is nil.
 	return self != nil && !self.IsLearner
 }
 
-func isOutsider(p *pki.Preview) bool {
+func isUnlisted(p *pki.Preview) bool {
 	return p.MemberState == pki.MemberUnknown || p.MemberState == pki.MemberRemoved
 }
 
@@ -365,7 +365,7 @@ func (j *join) stopWaitingService(ctx context.Context) error {
 	if j.options.NoStart || j.data.member != 0 || !slices.Contains([]string{"activating", "active"}, j.service.state(ctx)) {
 		return nil
 	}
-	return j.service.halt(ctx)
+	return j.service.stopWithSockets(ctx)
 }
 
 // store writes the certificates and, for a member without data, the rejoin file that directs its
@@ -404,7 +404,7 @@ func (j *join) report(ctx context.Context) (err error) {
 	if err == nil {
 		state, err = j.member.clusterState(ctx)
 	}
-	if err == nil && j.isApart(memberlist.Convert(state.members), member.ID(state.self)) {
+	if err == nil && j.isSeparateCluster(memberlist.Convert(state.members), member.ID(state.self)) {
 		return fmt.Errorf("the member on this host runs in another cluster than the token's; to give up its data, run %q, and then this command again", j.options.resetCommand())
 	}
 	if j.wasSetUp {

@@ -24,8 +24,8 @@ import (
 	"kvd/internal/storage/wal"
 )
 
-// exitedUnfit is the reason for replacing a member that the service has given up on.
-const exitedUnfit = "the member found its data corrupt or diverged"
+// exitedUnusable is the reason for replacing a member that the service has given up on.
+const exitedUnusable = "the member found its data corrupt or diverged"
 
 // errClone rejects a join with data that the member would reject.
 var errClone = errors.New("this host's data was found to be a copy of another host's, so its member cannot join; " +
@@ -61,10 +61,10 @@ func (j *join) isClone() bool {
 	return err == nil && json.Unmarshal(text, &record) == nil && record.Member == j.data.member
 }
 
-// whyUnfit returns the reason why this host cannot join with its data. It returns "" if there is no
+// whyUnusable returns the reason why this host cannot join with its data. It returns "" if there is no
 // data, if the data is usable, or if it may belong to another cluster that is still in use. sameCA
 // reports whether the host trusts the token's CA.
-func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string {
+func (j *join) whyUnusable(ctx context.Context, p *pki.Preview, sameCA bool) string {
 	switch {
 	case j.data.damage != nil && (sameCA || p.Replaces != 0):
 		return "its WAL is unreadable"
@@ -74,7 +74,7 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 		return ""
 	case p.MemberState == pki.MemberCorrupt:
 		return "it has a CORRUPT alarm"
-	case p.MemberState == pki.MemberActive && j.wasRecoveredApart(ctx, p):
+	case p.MemberState == pki.MemberActive && j.wasRecoveredSeparately(ctx, p):
 		return "it was recovered as a separate cluster, whose writes are not copied"
 	case p.MemberState == pki.MemberActive:
 		return j.whyDamaged(ctx)
@@ -86,16 +86,16 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 	return "it belongs to the cluster from before a recovery or restore"
 }
 
-// wasRecoveredApart reports whether the local member, which the token's cluster still lists, has
+// wasRecoveredSeparately reports whether the local member, which the token's cluster still lists, has
 // removed the other members of that cluster.
-func (j *join) wasRecoveredApart(ctx context.Context, p *pki.Preview) bool {
+func (j *join) wasRecoveredSeparately(ctx context.Context, p *pki.Preview) bool {
 	known := j.knownMembers(ctx)
-	return len(p.Cluster) > 2 && (len(known) == 1 || j.isApart(known, j.data.member))
+	return len(p.Cluster) > 2 && (len(known) == 1 || j.isSeparateCluster(known, j.data.member))
 }
 
-// isApart reports whether the member list of the local member, self, has no other member in common with
+// isSeparateCluster reports whether the member list of the local member, self, has no other member in common with
 // the member list of the token's cluster. IDs are never reused, so both lists cannot belong to one cluster.
-func (j *join) isApart(known []member.Member, self member.ID) bool {
+func (j *join) isSeparateCluster(known []member.Member, self member.ID) bool {
 	others := survey.MembersOf(j.listed).Without(self).IDs()
 	isShared := func(m member.Member) bool { return slices.Contains(others, m.ID) }
 	return len(known) > 0 && len(others) > 0 && !slices.ContainsFunc(known, isShared)
@@ -119,8 +119,8 @@ func (j *join) whyDamaged(ctx context.Context) string {
 		return ""
 	case j.options.mode == modeRejoin:
 		return "the member is to be replaced"
-	case j.hasGivenUp(ctx):
-		return exitedUnfit
+	case j.needsReplacement(ctx):
+		return exitedUnusable
 	}
 	report, err := offline.CheckMember(ctx, j.data.layout, offline.Options{Timeout: startAttempt})
 	if err != nil {
@@ -232,7 +232,7 @@ func (j *join) clearData(ctx context.Context) error {
 		return nil
 	}
 	if !j.options.NoStart {
-		if err := j.service.halt(ctx); err != nil {
+		if err := j.service.stopWithSockets(ctx); err != nil {
 			return err
 		}
 	}
@@ -242,20 +242,20 @@ func (j *join) clearData(ctx context.Context) error {
 	return j.data.writeTLS(pki.KeyFile, j.replacement.key)
 }
 
-// orReplace wraps comeBack, an action that joins with the local data. If the member then exits
+// orReplace wraps resume, an action that joins with the local data. If the member then exits
 // because it must be replaced, the returned action replaces it. Some damage, such as a disk that
 // was rolled back, shows only once the member has valid certificates and hears from the leader.
-func (j *join) orReplace(comeBack action) action {
+func (j *join) orReplace(resume action) action {
 	return func(ctx context.Context) error {
-		err := comeBack(ctx)
-		if err == nil || !j.hasGivenUp(ctx) {
+		err := resume(ctx)
+		if err == nil || !j.needsReplacement(ctx) {
 			return err
 		}
-		j.Printf("The member did not stay up: %s.", exitedUnfit)
-		r := &replacement{reason: exitedUnfit}
+		j.Printf("The member did not stay up: %s.", exitedUnusable)
+		r := &replacement{reason: exitedUnusable}
 		r.Preview, err = j.request.preview(ctx, true)
 		if r.Preview == nil {
-			return withRepeatHint(errors.Join(errors.New(exitedUnfit), err))
+			return withRepeatHint(errors.Join(errors.New(exitedUnusable), err))
 		}
 		r.key, err = j.data.read(pki.TLSDirectory, pki.KeyFile)
 		if err != nil {
@@ -269,21 +269,21 @@ func (j *join) orReplace(comeBack action) action {
 	}
 }
 
-// hasGivenUp reports whether the member has found that it must be replaced. It has then exited, or, with
+// needsReplacement reports whether the member has found that it must be replaced. It has then exited, or, with
 // auto-rejoin, waits for its replacement.
-func (j *join) hasGivenUp(ctx context.Context) bool {
+func (j *join) needsReplacement(ctx context.Context) bool {
 	if j.config.Healing.AutoRejoin && autorejoin.HasRejectedData(j.data.path) {
 		return true
 	}
-	return !j.options.NoStart && j.service.hasGivenUp(ctx)
+	return !j.options.NoStart && j.service.needsReplacement(ctx)
 }
 
 // awaitServing waits until the member serves a linearizable read. It fails when the member has given up.
 func (j *join) awaitServing(ctx context.Context) error {
-	for !j.hasGivenUp(ctx) {
+	for !j.needsReplacement(ctx) {
 		if _, _, err := j.member.members(ctx); err == nil || clock.Sleep(ctx, joinPollInterval) != nil {
 			return err
 		}
 	}
-	return errors.New(exitedUnfit)
+	return errors.New(exitedUnusable)
 }

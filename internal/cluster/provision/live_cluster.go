@@ -13,9 +13,9 @@ import (
 
 // This file keeps a rejoin, a join and a restore from harming a cluster that is in use.
 
-// surveyorOf returns a partial setup, which can only query other members. It uses the certificates
+// partialSetup returns a partial setup, which can only query other members. It uses the certificates
 // that c configures.
-func surveyorOf(c *config.Config) setup {
+func partialSetup(c *config.Config) setup {
 	return setup{config: &configFile{Config: c, path: c.File}}
 }
 
@@ -32,36 +32,36 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 }
 
 func (l localState) checkMayLeave(others survey.Members, next []member.Member) error {
-	isFellow := func(m survey.Member) bool {
+	isPeer := func(m survey.Member) bool {
 		_, listsThisMember := m.Report.Member(l.id)
 		return m.IsUp() && m.Report.Cluster == l.cluster && listsThisMember
 	}
 	hasMovedOn := func(m survey.Member) bool {
 		_, isInNext := member.Report{Members: next}.At(m.PeerURLs)
-		return !isFellow(m) && isInNext
+		return !isPeer(m) && isInNext
 	}
 	// Count the local member even if it is stopped, because starting it would bring the quorum
 	// back. The exception is a cluster that has been recovered elsewhere, whose old quorum must not
 	// return.
-	self, fellows := l.id, others.Where(isFellow)
+	self, peers := l.id, others.Where(isPeer)
 	if others.Any(hasMovedOn) && !l.running {
 		self = 0
 	}
-	if !fellows.Any(func(m survey.Member) bool { return m.HasQuorum || fellows.AreQuorumOf(m.Report, self) }) {
+	if !peers.Any(func(m survey.Member) bool { return m.HasQuorum || peers.AreQuorumOf(m.Report, self) }) {
 		return nil
 	}
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
 		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), and then run this command again",
-		l.cluster, fellows, l.id)
+		l.cluster, peers, l.id)
 }
 
 // CheckRestore returns an error if a running cluster has a member on this host, so that the restored
 // member would form a second cluster beside it. c is the configuration that uses the data directory
 // into which r restores.
 func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o offline.Options) error {
-	s := surveyorOf(c)
+	s := partialSetup(c)
 	here := remoteMembers([]member.Member{{PeerURLs: s.ownPeerURLs()}, {PeerURLs: r.Member.Advertised}})
 	if len(here) == 0 {
 		return nil
@@ -81,13 +81,13 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 }
 
 // clusterWith describes a working cluster that has a member for which isHere is true, and returns "" if
-// there is none. The argument former holds the members in the snapshot being restored, and alone is
+// there is none. The argument former holds the members in the snapshot being restored, and isSingle is
 // true if the restore creates a single-member cluster.
-func clusterWith(others survey.Members, isHere func(member.Member) bool, former []member.Member, alone bool) string {
+func clusterWith(others survey.Members, isHere func(member.Member) bool, former []member.Member, isSingle bool) string {
 	// In a restore of several members, those that were restored first already list this one and
 	// wait for it. That is not a conflict. It can be recognized because this member has not
 	// published client URLs yet.
-	conflicts := func(m member.Member) bool { return isHere(m) && (alone || len(m.ClientURLs) > 0) }
+	conflicts := func(m member.Member) bool { return isHere(m) && (isSingle || len(m.ClientURLs) > 0) }
 	for _, m := range others.Live() {
 		if slices.ContainsFunc(m.Report.Members, conflicts) {
 			return fmt.Sprintf("%s has quorum in cluster %s, which has a member at this host's peer URL", m, m.Report.Cluster)
@@ -99,7 +99,7 @@ func clusterWith(others survey.Members, isHere func(member.Member) bool, former 
 	mayRun := func(m member.Member) bool {
 		return unknown.Any(func(other survey.Member) bool { return member.ShareURL(other.PeerURLs, m.PeerURLs) })
 	}
-	if alone && slices.ContainsFunc(former, isHere) && member.FormQuorum(former, mayRun) {
+	if isSingle && slices.ContainsFunc(former, isHere) && member.FormQuorum(former, mayRun) {
 		return fmt.Sprintf("this host was a member of a cluster whose majority still accepts connections (%s)", unknown)
 	}
 	return ""

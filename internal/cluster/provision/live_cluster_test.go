@@ -37,8 +37,8 @@ func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 	}
 	down := survey.Member{Member: m[2], Presence: survey.Down}
 	for name, c := range map[string]struct {
-		others           survey.Members
-		running, refused bool
+		others            survey.Members
+		running, rejected bool
 	}{
 		"one of two voters":                 {survey.Members{up(1, 1, m[:2], true)}, true, true},
 		"one of two voters, stopped":        {survey.Members{up(1, 1, m[:2], false)}, false, true},
@@ -50,7 +50,7 @@ func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 		"a member whose peers have stopped": {survey.Members{down}, true, false},
 	} {
 		err := localState{id: 1, cluster: 1, running: c.running}.checkMayLeave(c.others, m[2:])
-		if (err != nil) != c.refused {
+		if (err != nil) != c.rejected {
 			t.Errorf("%s: got %v", name, err)
 		}
 	}
@@ -62,8 +62,8 @@ func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 	restored[0].ClientURLs = nil
 	isHere := func(m member.Member) bool { return m.ID == 1 }
 	for name, c := range map[string]struct {
-		running        []member.Member
-		alone, refused bool
+		running         []member.Member
+		alone, rejected bool
 	}{
 		"the old cluster runs":          {old, false, true},
 		"restored peers wait":           {restored, false, false},
@@ -71,7 +71,7 @@ func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 		"the cluster is somewhere else": {old[1:], true, false},
 	} {
 		others := survey.Members{{Member: old[1], Presence: survey.Up, Report: member.Report{Members: c.running}, HasQuorum: true}}
-		if found := clusterWith(others, isHere, old, c.alone); (found != "") != c.refused {
+		if found := clusterWith(others, isHere, old, c.alone); (found != "") != c.rejected {
 			t.Errorf("%s: found %q", name, found)
 		}
 	}
@@ -91,7 +91,7 @@ func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
 
 func TestAJoinWarnsOfAMissingBackup(t *testing.T) {
 	var said fakeConsole
-	j := &join{setup: surveyorOf(&config.Config{})}
+	j := &join{setup: partialSetup(&config.Config{})}
 	j.Console = &said
 	j.warnOfMissingBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
 	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)

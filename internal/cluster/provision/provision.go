@@ -294,14 +294,14 @@ func (s setup) start(ctx context.Context, limit time.Duration) error {
 	if err := s.service.enable(ctx); err != nil {
 		return err
 	}
-	verb := "start"
+	operation := "start"
 	if s.needsRestart() {
-		verb = "restart"
+		operation = "restart"
 		if err := s.awaitRestartLock(ctx); err != nil {
 			return err
 		}
 	}
-	if err := s.service.await(ctx, limit, verb); err != nil {
+	if err := s.service.await(ctx, limit, operation); err != nil {
 		return err
 	}
 	return s.data.FindOwner() // If root owned the data directory, systemd has now given it to the service's user.

@@ -95,8 +95,8 @@ func (r *recovery) joinAdvice() string {
 	return `run "kvd member rejoin" here`
 }
 
-// isAlone reports whether the local member is already the only member of its cluster.
-func (r *recovery) isAlone() bool {
+// isSoleMember reports whether the local member is already the only member of its cluster.
+func (r *recovery) isSoleMember() bool {
 	return len(r.local.members) == 1 && r.local.members[0].ID == r.local.id
 }
 
@@ -104,7 +104,7 @@ func (r *recovery) isAlone() bool {
 // has the best data that is left.
 func (r *recovery) checkSurvivor(ctx context.Context) error {
 	l := r.local
-	if r.isAlone() && l.damage == nil {
+	if r.isSoleMember() && l.damage == nil {
 		return nil
 	}
 	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers()))
@@ -147,19 +147,19 @@ func (r *recovery) errNoData() error {
 
 func (r *recovery) run(ctx context.Context) error {
 	defer r.claim.release()
-	if r.isAlone() {
+	if r.isSoleMember() {
 		r.Printf("This host already has the only member of cluster %s.", r.local.cluster)
 	} else {
 		r.showPlan(ctx)
 	}
 	r.showChanges()
 	r.showNewCA()
-	if !r.isAlone() || r.config.hasChanges() || r.lacksCAKeys() {
+	if !r.isSoleMember() || r.config.hasChanges() || r.lacksCAKeys() {
 		if err := r.Confirm(); err != nil {
 			return err
 		}
 	}
-	if !r.isAlone() || r.config.hasChanges() {
+	if !r.isSoleMember() || r.config.hasChanges() {
 		if err := r.prepareStart(ctx); err != nil {
 			return err
 		}
@@ -195,11 +195,11 @@ func (r *recovery) prepareStart(ctx context.Context) error {
 		return withRepeatHint(err)
 	}
 	r.claimPort(ctx)
-	if err := r.checkUnrivaled(ctx); err != nil {
+	if err := r.checkNoConcurrentRecovery(ctx); err != nil {
 		return err
 	}
 	err := r.commitSettings()
-	if err == nil && !r.isAlone() {
+	if err == nil && !r.isSoleMember() {
 		err = r.data.layout.Paths().RequestForce()
 	}
 	if err != nil {
@@ -217,7 +217,7 @@ func (r *recovery) stopMember(ctx context.Context) error {
 		return nil
 	}
 	r.Printf("Stopping the service.")
-	if err := r.service.halt(ctx); err != nil {
+	if err := r.service.stopWithSockets(ctx); err != nil {
 		return err
 	}
 	r.local.running = false

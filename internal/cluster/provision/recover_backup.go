@@ -57,7 +57,7 @@ func newBackupMove(targets []string, now time.Time) backupMove {
 	for _, old := range targets {
 		stem, query := splitTarget(old)
 		separator := "-"
-		if !hasRoomBeside(stem) {
+		if !canHaveSibling(stem) {
 			separator = "/"
 		}
 		m.to = append(m.to, stem+separator+"restored-"+now.UTC().Format("20060102T150405Z")+query)
@@ -102,8 +102,8 @@ func mayHoldBackup(ctx context.Context, url string) bool {
 	return !errors.Is(err, backup.ErrNoBackup)
 }
 
-// hasRoomBeside reports whether a target can get a sibling on the same storage.
-func hasRoomBeside(text string) bool {
+// canHaveSibling reports whether a target can get a sibling on the same storage.
+func canHaveSibling(text string) bool {
 	if dir := directoryOf(text); dir != "" {
 		denied := unix.Access(filepath.Dir(dir), unix.W_OK)
 		return !datadir.IsMountPoint(dir) && (denied == nil || errors.Is(denied, fs.ErrNotExist))
@@ -235,14 +235,14 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 	o := &Options{ConfigFile: c.File, NoStart: r.service == nil}
 	s := setup{options: o, config: &configFile{Config: c, path: c.File}, service: newService(o)}
 	for _, other := range s.surveyOthers(ctx, localState{}, members) {
-		if other.Standing == nil {
+		if other.Status == nil {
 			continue
 		}
-		if err := checkAdoptable(ctx, c.Backup.Targets, other.Standing.Backup, other.Report.Cluster); err != nil {
+		if err := checkAdoptable(ctx, c.Backup.Targets, other.Status.Backup, other.Report.Cluster); err != nil {
 			r.Printf("Warning: this host does not adopt the backup target of %s: %v.", other, err)
 			continue
 		}
-		moved, err := s.followBackup(ctx, r, other.Standing.Backup)
+		moved, err := s.followBackup(ctx, r, other.Status.Backup)
 		if err != nil {
 			r.Printf("Warning: the backup target cannot be changed: %v", err)
 		}

@@ -106,9 +106,9 @@ func (r *recovery) claimPort(ctx context.Context) {
 	r.claim.hold(ctx, c.Listen.Peer)
 }
 
-// checkUnrivaled asks the other hosts again, after claimPort and before the first change to the data.
+// checkNoConcurrentRecovery asks the other hosts again, after claimPort and before the first change to the data.
 // It returns an error if one of them is being recovered, or has got quorum since the plan was made.
-func (r *recovery) checkUnrivaled(ctx context.Context) error {
+func (r *recovery) checkNoConcurrentRecovery(ctx context.Context) error {
 	if len(r.others) == 0 {
 		return nil
 	}

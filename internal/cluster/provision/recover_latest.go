@@ -26,7 +26,7 @@ type Fetched struct {
 type RunningRevision func(ctx context.Context, cluster string) (int64, error)
 
 func (r *restoration) runningRevision(ctx context.Context, cluster string) (int64, error) {
-	if !r.retire || r.local.cluster.String() != cluster {
+	if !r.removesOthers || r.local.cluster.String() != cluster {
 		return 0, nil
 	}
 	return r.member.revision(ctx)
@@ -35,7 +35,7 @@ func (r *restoration) runningRevision(ctx context.Context, cluster string) (int6
 // checkNothingNewer returns an error if the backup's cluster has lost quorum, and there is newer data
 // than the backup: on this host, on a running member, or in the backup of a later restore.
 func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) error {
-	if r.retire || backup.LatestRevision == 0 {
+	if r.removesOthers || backup.LatestRevision == 0 {
 		return nil
 	}
 	if r.source.Replace == 0 { // With --replace, the plan only warns.

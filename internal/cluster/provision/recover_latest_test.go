@@ -21,7 +21,7 @@ func TestTheRevisionOfAnEtcdMemberComesWithItsHash(t *testing.T) {
 	}))
 	defer etcd.Close()
 	survivor := survey.Member{Member: member.Member{PeerURLs: []string{etcd.URL}}, Report: member.Report{Cluster: 42}}
-	if got := surveyorOf(&config.Config{}).revisionOf(t.Context(), survivor); got != 31 {
+	if got := partialSetup(&config.Config{}).revisionOf(t.Context(), survivor); got != 31 {
 		t.Errorf("the revision is %d, want 31", got)
 	}
 }

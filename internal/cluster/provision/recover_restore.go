@@ -60,10 +60,10 @@ const removalTimeout = time.Minute
 // restoration runs "kvd cluster recover --from".
 type restoration struct {
 	*recovery
-	source Source
-	fresh  bool // the host has no cluster settings or has lost its certificates, so it gets a new CA
-	retire bool // the local member's cluster has quorum, and its other members must be removed
-	backup backupMove
+	source        Source
+	fresh         bool // the host has no cluster settings or has lost its certificates, so it gets a new CA
+	removesOthers bool // the local member's cluster has quorum, and its other members must be removed
+	backup        backupMove
 }
 
 // PlanRestore plans "kvd cluster recover --from". Apply reads and verifies the source before it asks
@@ -92,7 +92,7 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 		if newer := r.newerBackup(ctx); newer != "" {
 			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s", target.DisplayURL(newer), r.restoreCommand(newer))
 		}
-		if !r.isAlone() || r.local.damage != nil {
+		if !r.isSoleMember() || r.local.damage != nil {
 			return nil, errors.New("nothing was changed: " + text)
 		}
 		r.Printf("Note: %s.", text)
@@ -135,19 +135,19 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 		s = withQuorum[0]
 	}
 	live := s.IsUp()
-	r.retire = l.running && (live && s.Report.Cluster == l.cluster || r.others.AreQuorumOf(l.report(), l.id))
+	r.removesOthers = l.running && (live && s.Report.Cluster == l.cluster || r.others.AreQuorumOf(l.report(), l.id))
 	_, listed := s.Report.Member(l.id)
 	switch {
 	case live && listed && !l.running && s.Report.Cluster == l.cluster && l.damage == nil:
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
 			s, s.Report.Cluster, r.service.unit)
-	case live && (!r.retire || s.Report.Cluster != l.cluster):
+	case live && (!r.removesOthers || s.Report.Cluster != l.cluster):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
 			s, s.Report.Cluster, r.joinAdvice())
 	// l.cluster is 0 if an interrupted run has moved the data aside.
 	case named != 0 && named != l.cluster && l.cluster != 0:
 		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
-	case r.retire && named == 0:
+	case r.removesOthers && named == 0:
 		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
 			`to put back only some keys, use "kvd restore --into"`, l.cluster)
 	}
@@ -183,8 +183,8 @@ func (r *restoration) run(ctx context.Context) error {
 		r.claimPort(ctx)
 		// A host that has removed all other members needs no check, because no second host can have
 		// done the same.
-		if !r.retire {
-			if err := r.checkUnrivaled(ctx); err != nil {
+		if !r.removesOthers {
+			if err := r.checkNoConcurrentRecovery(ctx); err != nil {
 				return err
 			}
 		}
@@ -244,7 +244,7 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 		r.showOthers()
 	}
 	r.Printf("This command will:")
-	if r.retire {
+	if r.removesOthers {
 		r.Printf("  - shut down the running cluster %s, by removing its other members", r.local.cluster)
 	}
 	if r.data.has("member") {
@@ -268,13 +268,13 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 
 // stopOldCluster stops the local member, and the other members if the user has asked for that.
 func (r *restoration) stopOldCluster(ctx context.Context) error {
-	if r.retire && r.options.NoStart { // stopMember would fail, but only after the others are removed.
+	if r.removesOthers && r.options.NoStart { // stopMember would fail, but only after the others are removed.
 		return errors.New("the member is running; with --no-start, stop it first, and stop kvd on the other hosts too")
 	}
 	if err := r.backup.prepare(ctx, r.setup); err != nil {
 		return err
 	}
-	if r.retire {
+	if r.removesOthers {
 		if err := r.removeOthers(ctx); err != nil {
 			return fmt.Errorf("%w; stop kvd on the other hosts instead", err)
 		}

@@ -47,7 +47,7 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		return l, err
 	default:
 		old.Release()
-		l.members, l.damage = old.Members, errors.Join(old.Faults...)
+		l.members, l.damage = old.Members, errors.Join(old.Errors...)
 	}
 	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
 	if id, err := wal.IdentityOf(paths.Log); err == nil {
@@ -158,7 +158,7 @@ func (r *recovery) checkAllKnown(ctx context.Context, others survey.Members) err
 
 // etcdAdvice completes the advice to run "kvd cluster recover" on a host, if it may run etcd.
 func etcdAdvice(m survey.Member) string {
-	if m.Standing != nil {
+	if m.Status != nil {
 		return ""
 	}
 	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
@@ -170,10 +170,10 @@ func (r *recovery) showOthers() {
 		switch {
 		case !m.IsUp():
 			r.Printf("  %s: does not respond", m)
-		case m.Standing == nil:
+		case m.Status == nil:
 			r.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
 		default:
-			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.Standing.Log)
+			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.Status.Log)
 		}
 	}
 }

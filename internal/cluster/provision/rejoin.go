@@ -39,8 +39,8 @@ type cluster interface {
 
 // memberService stops and starts the member on this host.
 type memberService interface {
-	halt(ctx context.Context) error
-	launch(ctx context.Context) error
+	stopWithSockets(ctx context.Context) error
+	enableAndStart(ctx context.Context) error
 }
 
 // rejoin runs "kvd member rejoin". Each step checks what is already in place, so an interrupted run
@@ -177,7 +177,7 @@ func (r *rejoin) stop(ctx context.Context) error {
 	if r.service == nil {
 		return nil
 	}
-	if err := r.service.halt(ctx); err != nil {
+	if err := r.service.stopWithSockets(ctx); err != nil {
 		return err
 	}
 	r.old.Release()
@@ -194,7 +194,7 @@ func (r *rejoin) stop(ctx context.Context) error {
 func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
 	r.old.Release()
 	r.Printf("Starting the service.")
-	if err := r.service.launch(ctx); err != nil {
+	if err := r.service.enableAndStart(ctx); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)

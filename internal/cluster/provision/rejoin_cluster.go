@@ -104,56 +104,56 @@ func dialCluster(ctx context.Context, c apiclient.Credentials, endpoints []strin
 	return &clusterClient{client: client}, nil
 }
 
-func (d *clusterClient) close() { d.client.Close() }
+func (cc *clusterClient) close() { cc.client.Close() }
 
-func (d *clusterClient) members(ctx context.Context) (member.ClusterID, []member.Member, error) {
-	return memberlist.Fetch(ctx, d.client)
+func (cc *clusterClient) members(ctx context.Context) (member.ClusterID, []member.Member, error) {
+	return memberlist.Fetch(ctx, cc.client)
 }
 
-func (d *clusterClient) afterAddition() []member.Member { return d.added }
+func (cc *clusterClient) afterAddition() []member.Member { return cc.added }
 
-func (d *clusterClient) listens(ctx context.Context, urls []string) bool {
+func (cc *clusterClient) listens(ctx context.Context, urls []string) bool {
 	return survey.Accepts(ctx, urls...)
 }
 
 // Change implements replace.Changer. It also changes peer URLs.
-func (d *clusterClient) Change(ctx context.Context, c member.Change) (err error) {
+func (cc *clusterClient) Change(ctx context.Context, c member.Change) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
 	switch c.Type {
 	case raftpb.ConfChangeRemoveNode:
-		_, err = d.client.MemberRemove(ctx, uint64(c.ID))
+		_, err = cc.client.MemberRemove(ctx, uint64(c.ID))
 		if errors.Is(err, rpctypes.ErrMemberNotFound) {
 			return member.ErrNotFound
 		}
 		return err
 	case raftpb.ConfChangeUpdateNode:
-		_, err = d.client.MemberUpdate(ctx, uint64(c.ID), c.Member.PeerURLs)
+		_, err = cc.client.MemberUpdate(ctx, uint64(c.ID), c.Member.PeerURLs)
 		return err
 	default:
 	}
-	add := d.client.MemberAdd
+	add := cc.client.MemberAdd
 	if c.Member.Learner {
-		add = d.client.MemberAddAsLearner
+		add = cc.client.MemberAddAsLearner
 	}
 	response, err := add(ctx, c.Member.PeerURLs)
 	if err == nil {
-		d.added = memberlist.Convert(response.Members)
+		cc.added = memberlist.Convert(response.Members)
 	}
 	return err
 }
 
 // Propose implements replace.Changer.
-func (d *clusterClient) Propose(ctx context.Context, r *state.Request) (err error) {
+func (cc *clusterClient) Propose(ctx context.Context, r *state.Request) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
 	switch {
 	case r.LeaseGrant != nil:
-		_, err = clientv3.RetryLeaseClient(d.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: r.LeaseGrant.ID, TTL: r.LeaseGrant.TTL})
+		_, err = clientv3.RetryLeaseClient(cc.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: r.LeaseGrant.ID, TTL: r.LeaseGrant.TTL})
 	case r.LeaseRevoke != nil:
-		_, err = d.client.Revoke(ctx, clientv3.LeaseID(r.LeaseRevoke.ID))
+		_, err = cc.client.Revoke(ctx, clientv3.LeaseID(r.LeaseRevoke.ID))
 	default:
-		_, err = d.client.AlarmDisarm(ctx, &clientv3.AlarmMember{MemberID: r.Alarm.MemberID, Alarm: r.Alarm.Alarm})
+		_, err = cc.client.AlarmDisarm(ctx, &clientv3.AlarmMember{MemberID: r.Alarm.MemberID, Alarm: r.Alarm.Alarm})
 	}
 	if errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return lease.ErrNotFound
@@ -161,14 +161,14 @@ func (d *clusterClient) Propose(ctx context.Context, r *state.Request) (err erro
 	return rpctypes.Error(err)
 }
 
-func (d *clusterClient) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
-	id, all, err := d.members(ctx)
+func (cc *clusterClient) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := cc.members(ctx)
 	if err != nil {
 		return survey.Cluster{}, fmt.Errorf("get the member list: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout+apiclient.DialTimeout)
 	defer cancel()
-	surveyor := remote.Surveyor{Cluster: id, API: d.client, Peers: d.peers}
+	surveyor := remote.Surveyor{Cluster: id, API: cc.client, Peers: cc.peers}
 	c, err := surveyor.Confirm(ctx, all)
 	if err != nil {
 		return c, fmt.Errorf("get the alarms: %w", err)

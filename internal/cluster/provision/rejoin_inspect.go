@@ -50,7 +50,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	r.mayLeave = func(ctx context.Context, next []member.Member) error {
-		return surveyorOf(c).checkMayLeave(ctx, localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}, next)
+		return partialSetup(c).checkMayLeave(ctx, localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}, next)
 	}
 	peers, err := daemon.NewPeerClient(c)
 	// An error is not fatal, because the peer certificate may be readable only by the service.
@@ -110,7 +110,7 @@ func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Clie
 	if err != nil {
 		return err
 	}
-	for _, fault := range r.old.Faults {
+	for _, fault := range r.old.Errors {
 		r.Printf("cannot %v", fault)
 	}
 	r.self = identity{ID: r.old.ID, Cluster: r.old.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}

@@ -28,56 +28,56 @@ import (
 
 // fakeCluster is a cluster that applies the requested changes.
 type fakeCluster struct {
-	id        member.ClusterID
-	all       []member.Member
-	alarmed   []member.ID
-	down      []member.ID // the members that do not respond
-	listening []string    // the peer URLs that accept connections
-	next      member.ID   // the ID of the next added member
-	spare     member.ID
-	legacy    member.ID // the member that runs without autopilot
-	moody     int       // number of rejections before the cluster is healthy
-	promoting int       // number of member lists that still show the first member as a learner
-	fail      string    // the request that fails once: it takes effect, but its response is lost
-	record    survey.Record
-	done      []string
+	id         member.ClusterID
+	all        []member.Member
+	alarmed    []member.ID
+	down       []member.ID // the members that do not respond
+	listening  []string    // the peer URLs that accept connections
+	next       member.ID   // the ID of the next added member
+	spare      member.ID
+	legacy     member.ID // the member that runs without autopilot
+	rejections int       // number of rejections before the cluster is healthy
+	promoting  int       // number of member lists that still show the first member as a learner
+	fail       string    // the request that fails once: it takes effect, but its response is lost
+	record     survey.Record
+	done       []string
 }
 
 var errLost = errors.New("the connection is lost")
 
-func (t *fakeCluster) lose(call string) error {
-	if t.fail == call {
-		t.fail = ""
+func (f *fakeCluster) lose(call string) error {
+	if f.fail == call {
+		f.fail = ""
 		return errLost
 	}
 	return nil
 }
 
-func (t *fakeCluster) members(context.Context) (member.ClusterID, []member.Member, error) {
-	all := slices.Clone(t.all)
-	if t.promoting > 0 {
-		t.promoting--
+func (f *fakeCluster) members(context.Context) (member.ClusterID, []member.Member, error) {
+	all := slices.Clone(f.all)
+	if f.promoting > 0 {
+		f.promoting--
 		all[0].Learner = true
 	}
-	return t.id, all, nil
+	return f.id, all, nil
 }
 
-func (t *fakeCluster) remove(id member.ID) error {
-	if t.moody > 0 {
-		t.moody--
+func (f *fakeCluster) remove(id member.ID) error {
+	if f.rejections > 0 {
+		f.rejections--
 		return rpctypes.ErrUnhealthy
 	}
-	at := slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == id })
+	at := slices.IndexFunc(f.all, func(m member.Member) bool { return m.ID == id })
 	if at < 0 {
 		return member.ErrNotFound
 	}
-	t.all = slices.Delete(t.all, at, at+1)
-	t.done = append(t.done, "remove "+id.String())
-	return t.lose("remove")
+	f.all = slices.Delete(f.all, at, at+1)
+	f.done = append(f.done, "remove "+id.String())
+	return f.lose("remove")
 }
 
-func (t *fakeCluster) add(urls []string, learner bool) error {
-	for _, m := range t.all {
+func (f *fakeCluster) add(urls []string, learner bool) error {
+	for _, m := range f.all {
 		if member.SameURLs(m.PeerURLs, urls) {
 			return rpctypes.ErrPeerURLExist
 		}
@@ -85,74 +85,74 @@ func (t *fakeCluster) add(urls []string, learner bool) error {
 			return rpctypes.ErrTooManyLearners
 		}
 	}
-	t.all = append(t.all, member.Member{ID: t.next, PeerURLs: urls, Learner: learner})
+	f.all = append(f.all, member.Member{ID: f.next, PeerURLs: urls, Learner: learner})
 	kind := "voter"
 	if learner {
 		kind = "learner"
 	}
-	t.done = append(t.done, "add "+kind+" "+t.next.String())
-	return t.lose("add")
+	f.done = append(f.done, "add "+kind+" "+f.next.String())
+	return f.lose("add")
 }
 
-func (t *fakeCluster) afterAddition() []member.Member { return slices.Clone(t.all) }
+func (f *fakeCluster) afterAddition() []member.Member { return slices.Clone(f.all) }
 
-func (t *fakeCluster) Change(_ context.Context, c member.Change) error {
+func (f *fakeCluster) Change(_ context.Context, c member.Change) error {
 	switch c.Type {
 	case raftpb.ConfChangeRemoveNode:
-		return t.remove(c.ID)
+		return f.remove(c.ID)
 	case raftpb.ConfChangeUpdateNode:
-		t.all[slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == c.ID })].PeerURLs = c.Member.PeerURLs
-		t.done = append(t.done, "update "+c.Member.PeerURLs[0])
+		f.all[slices.IndexFunc(f.all, func(m member.Member) bool { return m.ID == c.ID })].PeerURLs = c.Member.PeerURLs
+		f.done = append(f.done, "update "+c.Member.PeerURLs[0])
 		return nil
 	default:
-		return t.add(c.Member.PeerURLs, c.Member.Learner)
+		return f.add(c.Member.PeerURLs, c.Member.Learner)
 	}
 }
 
-func (t *fakeCluster) Propose(_ context.Context, r *state.Request) error {
+func (f *fakeCluster) Propose(_ context.Context, r *state.Request) error {
 	if r.Alarm == nil {
-		t.record = survey.Record(r.GetLeaseGrant().GetTTL())
+		f.record = survey.Record(r.GetLeaseGrant().GetTTL())
 		return nil
 	}
 	id := member.ID(r.Alarm.MemberID)
-	t.alarmed = slices.DeleteFunc(t.alarmed, func(alarmed member.ID) bool { return alarmed == id })
-	t.done = append(t.done, "disarm "+id.String())
+	f.alarmed = slices.DeleteFunc(f.alarmed, func(alarmed member.ID) bool { return alarmed == id })
+	f.done = append(f.done, "disarm "+id.String())
 	return nil
 }
 
-func (t *fakeCluster) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
-	id, all, err := t.members(ctx)
-	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true, Corrupt: slices.Clone(t.alarmed), Alarms: len(t.alarmed), Record: t.record}
+func (f *fakeCluster) survey(ctx context.Context, isLocal func(member.Member) bool) (survey.Cluster, error) {
+	id, all, err := f.members(ctx)
+	c := survey.Cluster{ID: id, Members: survey.MembersOf(all), Confirmed: true, Corrupt: slices.Clone(f.alarmed), Alarms: len(f.alarmed), Record: f.record}
 	for i := range c.Members {
 		m := &c.Members[i]
 		m.Presence = survey.Up
-		if slices.Contains(t.down, m.ID) || isLocal(m.Member) {
+		if slices.Contains(f.down, m.ID) || isLocal(m.Member) {
 			m.Presence = survey.Down
 		}
 		if m.Started() {
 			m.ClientURLs = []string{"http://" + m.Name}
 		}
-		if m.ID != t.legacy {
-			m.Role = &rolling.Role{Autopilot: true, Spare: m.ID == t.spare, Priority: survey.DefaultPriority}
+		if m.ID != f.legacy {
+			m.Role = &rolling.Role{Autopilot: true, Spare: m.ID == f.spare, Priority: survey.DefaultPriority}
 		}
 	}
 	return c, err
 }
 
-func (t *fakeCluster) listens(_ context.Context, urls []string) bool {
-	return slices.Contains(t.listening, urls[0])
+func (f *fakeCluster) listens(_ context.Context, urls []string) bool {
+	return slices.Contains(f.listening, urls[0])
 }
 
-// halt and launch make the fake the member's service, too, so that done shows the order of all steps.
-func (t *fakeCluster) halt(context.Context) error {
-	t.done = append(t.done, "stop")
+// stopWithSockets and enableAndStart make the fake the member's service, too, so that done shows the order of all steps.
+func (f *fakeCluster) stopWithSockets(context.Context) error {
+	f.done = append(f.done, "stop")
 	return nil
 }
 
-func (t *fakeCluster) launch(context.Context) error {
-	added := &t.all[len(t.all)-1]
+func (f *fakeCluster) enableAndStart(context.Context) error {
+	added := &f.all[len(f.all)-1]
 	added.Name, added.Learner = "n3", false
-	t.done = append(t.done, "start")
+	f.done = append(f.done, "start")
 	return nil
 }
 
@@ -163,17 +163,17 @@ type rejoinFixture struct {
 	id          member.ID
 	fakeCluster *fakeCluster
 	rejoin      RejoinOptions
-	answer      bool // the reply to the confirmation prompt
-	said        fakeConsole
+	reply       bool // the reply to the confirmation prompt
+	output      fakeConsole
 	adjust      func(*rejoin) // changes the command before it runs; may be nil
 }
 
-const badURL = "http://10.0.0.3:2380"
+const ownURL = "http://10.0.0.3:2380"
 
 func newRejoinFixture(t *testing.T) *rejoinFixture {
 	s := &rejoinFixture{t: t, rejoin: RejoinOptions{Yes: true}}
 	s.options = bootstrap.Options{
-		DataDir: t.TempDir(), Name: "n3", Token: "token", Cluster: []bootstrap.Seed{{Name: "n3", PeerURLs: []string{badURL}}}, Advertised: []string{badURL},
+		DataDir: t.TempDir(), Name: "n3", Token: "token", Cluster: []bootstrap.Seed{{Name: "n3", PeerURLs: []string{ownURL}}}, Advertised: []string{ownURL},
 		Store: store.Options{InitialMmapBytes: 1 << 20}, Log: wal.Options{SegmentBytes: 64 << 10},
 	}
 	m := testkit.Value(bootstrap.Open(t.Context(), s.options))(t)
@@ -181,31 +181,31 @@ func newRejoinFixture(t *testing.T) *rejoinFixture {
 	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, down: []member.ID{m.ID}, all: []member.Member{
 		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
 		{ID: 2, Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
-		{ID: m.ID, Name: "n3", PeerURLs: []string{badURL}},
+		{ID: m.ID, Name: "n3", PeerURLs: []string{ownURL}},
 	}}
 	testkit.Must(t, m.Close())
 	return s
 }
 
-func (s *rejoinFixture) run() error {
-	s.t.Helper()
-	old := testkit.Value(bootstrap.Inspect(s.options))(s.t)
+func (f *rejoinFixture) run() error {
+	f.t.Helper()
+	old := testkit.Value(bootstrap.Inspect(f.options))(f.t)
 	defer old.Release()
-	who := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{badURL}}
+	self := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{ownURL}}
 	r := &rejoin{
-		self: who, options: s.rejoin, cluster: s.fakeCluster, old: old, maxLearners: 1, dataDir: s.options.DataDir, Printer: &s.said,
-		confirmed: func() (bool, error) { return s.answer, nil }, now: time.Now,
+		self: self, options: f.rejoin, cluster: f.fakeCluster, old: old, maxLearners: 1, dataDir: f.options.DataDir, Printer: &f.output,
+		confirmed: func() (bool, error) { return f.reply, nil }, now: time.Now,
 	}
-	if s.adjust != nil {
-		s.adjust(r)
+	if f.adjust != nil {
+		f.adjust(r)
 	}
 	defer func() { r.old.Release() }()
-	return r.run(s.t.Context())
+	return r.run(f.t.Context())
 }
 
 // left returns the names in the data directory.
-func (s *rejoinFixture) left() (names []string) {
-	entries := testkit.Value(os.ReadDir(s.options.DataDir))(s.t)
+func (f *rejoinFixture) left() (names []string) {
+	entries := testkit.Value(os.ReadDir(f.options.DataDir))(f.t)
 	for _, e := range entries {
 		name, _, _ := strings.Cut(e.Name(), "-2")
 		names = append(names, name)
@@ -213,20 +213,20 @@ func (s *rejoinFixture) left() (names []string) {
 	return names
 }
 
-var wantNote = bootstrap.Rejoin{Member: 0xabc, Name: "n3", Promote: true, Cluster: []bootstrap.Seed{
+var wantRejoinFile = bootstrap.Rejoin{Member: 0xabc, Name: "n3", Promote: true, Cluster: []bootstrap.Seed{
 	{Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
 	{Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
-	{Name: "n3", PeerURLs: []string{badURL}},
+	{Name: "n3", PeerURLs: []string{ownURL}},
 }}
 
-func (s *rejoinFixture) wantRejoined(done ...string) {
-	s.t.Helper()
-	if !slices.Equal(s.fakeCluster.done, done) {
-		s.t.Errorf("the cluster was told %q, want %q", s.fakeCluster.done, done)
+func (f *rejoinFixture) wantRejoined(done ...string) {
+	f.t.Helper()
+	if !slices.Equal(f.fakeCluster.done, done) {
+		f.t.Errorf("the cluster was told %q, want %q", f.fakeCluster.done, done)
 	}
-	note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(s.t)
-	if note == nil || !reflect.DeepEqual(*note, wantNote) {
-		s.t.Errorf("left is %+v, want %+v", note, wantNote)
+	note := testkit.Value(bootstrap.ReadRejoin(f.options.DataDir))(f.t)
+	if note == nil || !reflect.DeepEqual(*note, wantRejoinFile) {
+		f.t.Errorf("left is %+v, want %+v", note, wantRejoinFile)
 	}
 }
 
@@ -238,7 +238,7 @@ func TestABadMemberIsReplaced(t *testing.T) {
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
 		t.Errorf("left are %v", got)
 	}
-	testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
+	testkit.Contains(t, s.output.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
 }
 
 func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
@@ -274,10 +274,10 @@ func TestNothingIsDoneWithoutAYes(t *testing.T) {
 		if len(s.fakeCluster.done) != 0 || !slices.Equal(s.left(), []string{"member"}) {
 			t.Errorf("done is %v, left are %v", s.fakeCluster.done, s.left())
 		}
-		testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "move "+filepath.Join(s.options.DataDir, "member")+" aside")
+		testkit.Contains(t, s.output.String(), "remove member "+s.id.String(), "move "+filepath.Join(s.options.DataDir, "member")+" aside")
 	}
 	s := newRejoinFixture(t)
-	s.rejoin.Yes, s.answer = false, true
+	s.rejoin.Yes, s.reply = false, true
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
@@ -301,13 +301,13 @@ func TestTheLearnerThatHasRejoinedBeforeIsWaitedFor(t *testing.T) {
 
 func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
 	s := newRejoinFixture(t)
-	s.fakeCluster.moody = 1
+	s.fakeCluster.rejections = 1
 	s.rejoin.RetryFor = 10 * time.Second
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
-	testkit.Contains(t, s.said.String(), "Waiting for up to 10s: the cluster does not accept membership changes yet (remove member "+s.id.String()+": etcdserver: unhealthy cluster)")
+	testkit.Contains(t, s.output.String(), "Waiting for up to 10s: the cluster does not accept membership changes yet (remove member "+s.id.String()+": etcdserver: unhealthy cluster)")
 	s = newRejoinFixture(t)
-	s.fakeCluster.moody = 1
+	s.fakeCluster.rejections = 1
 	s.rejoin.RetryFor = -1
 	if err := s.run(); err == nil || !strings.Contains(err.Error(), "check that the other members are running") {
 		t.Errorf("got %v", err)
@@ -349,7 +349,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2] }, "specify other endpoints with --endpoints"},
 		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
 		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
-		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is running"},
+		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + ownURL + ", is running"},
 		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
 		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
 		{"a member that the quorum needs", func(s *rejoinFixture) {
@@ -374,7 +374,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		}
 	}
 	s := newRejoinFixture(t)
-	r := &rejoin{cluster: s.fakeCluster, old: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, Printer: &s.said}
+	r := &rejoin{cluster: s.fakeCluster, old: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, Printer: &s.output}
 	if err := r.run(t.Context()); err == nil || !strings.Contains(err.Error(), "nothing was changed") || len(s.fakeCluster.done) > 0 {
 		t.Errorf("data that cannot be moved: %v, done is %v", err, s.fakeCluster.done)
 	}
@@ -413,7 +413,7 @@ func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
 	c := &config.Config{}
 	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
 	c.PeerTLS.CertFile = filepath.Join(s.options.DataDir, "tls", "peer.crt")
-	err := Rejoin(t.Context(), c, RejoinOptions{Yes: true, Endpoints: []string{"https://127.0.0.1:1"}}, &s.said, nil)
+	err := Rejoin(t.Context(), c, RejoinOptions{Yes: true, Endpoints: []string{"https://127.0.0.1:1"}}, &s.output, nil)
 	if err == nil || !strings.Contains(err.Error(), "'kvctl cluster invite'") || !strings.Contains(err.Error(), "'kvd cluster join TOKEN'") {
 		t.Error(err)
 	}
@@ -433,13 +433,13 @@ func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
 }
 
 func TestAHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
-	who := identity{PeerURLs: []string{"http://10.0.1.2:2380"}, Addresses: []string{"10.0.1.2", "10.0.9.2"}}
+	self := identity{PeerURLs: []string{"http://10.0.1.2:2380"}, Addresses: []string{"10.0.1.2", "10.0.9.2"}}
 	for known, want := range map[string]string{
 		"http://10.0.0.2:2380": "http://10.0.1.2:2380", // The host has moved.
 		"http://10.0.9.2:2380": "http://10.0.9.2:2380", // "member update" has chosen its other address
 		"http://kvd2:2380":     "http://kvd2:2380",
 	} {
-		if got := who.reachedAt([]string{known}); !slices.Equal(got, []string{want}) {
+		if got := self.reachedAt([]string{known}); !slices.Equal(got, []string{want}) {
 			t.Errorf("known at %s, it is added at %s", known, got)
 		}
 	}
@@ -455,10 +455,10 @@ func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 }
 
 // runAsService makes the member a running one, whose service the command controls.
-func (s *rejoinFixture) runAsService() {
-	s.fakeCluster.down = nil
-	s.adjust = func(r *rejoin) {
-		r.service, r.running, r.serving, r.self.Addresses = s.fakeCluster, true, true, []string{"10.0.0.3"}
+func (f *rejoinFixture) runAsService() {
+	f.fakeCluster.down = nil
+	f.adjust = func(r *rejoin) {
+		r.service, r.running, r.serving, r.self.Addresses = f.fakeCluster, true, true, []string{"10.0.0.3"}
 	}
 }
 
@@ -468,7 +468,7 @@ func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
 	s.fakeCluster.alarmed = []member.ID{s.id}
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "stop", "add learner abc", "start")
-	testkit.Contains(t, s.said.String(), "has rejoined the cluster as member abc")
+	testkit.Contains(t, s.output.String(), "has rejoined the cluster as member abc")
 }
 
 func TestAVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
@@ -497,7 +497,7 @@ func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
 		t.Errorf("left are %v", got)
 	}
-	testkit.Contains(t, s.said.String(), "leave the cluster", "this host's backup target is file:///old")
+	testkit.Contains(t, s.output.String(), "leave the cluster", "this host's backup target is file:///old")
 }
 
 // Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
@@ -531,7 +531,7 @@ func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
 	}
 	s.fakeCluster.listening = []string{"http://10.0.0.1:2380"}
 	testkit.Must(t, s.run())
-	if want := []string{"update http://10.0.0.1:2380", "add learner abc"}; !slices.Equal(s.fakeCluster.done, want) || s.fakeCluster.all[1].PeerURLs[0] != badURL {
+	if want := []string{"update http://10.0.0.1:2380", "add learner abc"}; !slices.Equal(s.fakeCluster.done, want) || s.fakeCluster.all[1].PeerURLs[0] != ownURL {
 		t.Errorf("done is %q, the members are %v", s.fakeCluster.done, s.fakeCluster.all)
 	}
 }
@@ -590,7 +590,7 @@ func TestAVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
 	s.fakeCluster.all = s.fakeCluster.all[:2]
 	s.adjust = func(r *rejoin) { r.spare, r.old.Members = true, before }
 	testkit.Must(t, s.run())
-	testkit.Contains(t, s.said.String(), "as a learner that is not promoted")
+	testkit.Contains(t, s.output.String(), "as a learner that is not promoted")
 }
 
 func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {

@@ -80,10 +80,10 @@ func (s service) user(ctx context.Context) (uid, gid int, ok bool) {
 
 // await runs "systemctl start" or "systemctl restart", which returns when the member is ready. It
 // returns errStarting if that takes longer than limit.
-func (s service) await(ctx context.Context, limit time.Duration, verb string) error {
+func (s service) await(ctx context.Context, limit time.Duration, operation string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	err := systemctl(ctx, verb, s.unit)
+	err := systemctl(ctx, operation, s.unit)
 	switch {
 	case err == nil:
 		return nil
@@ -97,8 +97,8 @@ func (s service) enable(ctx context.Context) error { return systemctl(ctx, "enab
 
 func (s service) stop(ctx context.Context) error { return systemctl(ctx, "stop", s.unit) }
 
-// halt stops the service and its socket units, and lets it start again even if it has been failing.
-func (s service) halt(ctx context.Context) error {
+// stopWithSockets stops the service and its socket units, and lets it start again even if it has been failing.
+func (s service) stopWithSockets(ctx context.Context) error {
 	if packaged, err := units.ParseService(s.unit); err == nil {
 		if err := packaged.StopSockets(ctx); err != nil {
 			return err
@@ -111,8 +111,8 @@ func (s service) halt(ctx context.Context) error {
 	return nil
 }
 
-// launch enables and starts the service, and waits until the member is ready.
-func (s service) launch(ctx context.Context) error {
+// enableAndStart enables and starts the service, and waits until the member is ready.
+func (s service) enableAndStart(ctx context.Context) error {
 	if err := s.enable(ctx); err != nil {
 		return err
 	}
@@ -131,8 +131,8 @@ func (s service) isDisabled(ctx context.Context) bool {
 	return p.Get("UnitFileState") == "disabled"
 }
 
-// hasGivenUp reports whether the member has exited because it must be replaced.
-func (s service) hasGivenUp(ctx context.Context) bool {
+// needsReplacement reports whether the member has exited because it must be replaced.
+func (s service) needsReplacement(ctx context.Context) bool {
 	p, err := units.Show(ctx, s.unit, "ActiveState", "ExecMainStatus")
 	return err == nil && p.Get("ActiveState") == "failed" && p.Get("ExecMainStatus") == strconv.Itoa(daemon.ExitReplace)
 }

@@ -93,17 +93,17 @@ func (m *Member) probe(ctx context.Context, client *peer.Client) {
 func (m *Member) describe(ctx context.Context, client *peer.Client, url string) {
 	// A member that does not tell its ID is the one that its own list has at this URL.
 	responder, found := m.Report.At([]string{url})
-	if standing, err := client.MemberStatus(ctx, url); err == nil {
-		m.Standing = &standing
-		if standing.Member != 0 {
-			responder, found = m.Report.Member(standing.Member)
+	if status, err := client.MemberStatus(ctx, url); err == nil {
+		m.Status = &status
+		if status.Member != 0 {
+			responder, found = m.Report.Member(status.Member)
 		}
 	}
 	if found {
 		responder.PeerURLs = m.PeerURLs
 		m.Member = responder
 	}
-	if m.Standing == nil || m.Standing.HasLeader { // Without a leader, the request would only time out.
+	if m.Status == nil || m.Status.HasLeader { // Without a leader, the request would only time out.
 		m.HasQuorum = hasQuorum(ctx, client, url)
 	}
 }
@@ -191,8 +191,8 @@ func (all Members) Newest(cluster member.ClusterID, own peer.LogEnd) (newest Mem
 		// An older version reports only its last applied entry. That entry is committed, so a log that
 		// does not reach it is worse, whatever its term.
 		end := peer.LogEnd{Term: own.Term, Index: m.Report.History.Applied.Index}
-		if m.Standing != nil {
-			end = m.Standing.Log
+		if m.Status != nil {
+			end = m.Status.Log
 		}
 		if end.Compare(own) > 0 {
 			newest, found, own = m, true, end

@@ -84,7 +84,7 @@ type Member struct {
 
 	// The following fields are set by Probe.
 	Report    member.Report      // its own cluster ID and member list
-	Standing  *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
+	Status    *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
 	HasQuorum bool               // it has completed a linearizable read
 }
 

@@ -31,10 +31,10 @@ const requestTimeout = 5 * time.Second
 // errOtherData means that the running server does not use the member's data on this host.
 var errOtherData = errors.New("serves other data")
 
-// cluster reaches the local member through its client port, and all members through their peer
+// clusterClient reaches the local member through its client port, and all members through their peer
 // ports. Other members' client ports may be unreachable from this host, but their peer ports must
 // be reachable for the cluster to work.
-type cluster struct {
+type clusterClient struct {
 	config      *config.Config // of the local member
 	credentials apiclient.Credentials
 	id          member.ClusterID
@@ -45,7 +45,7 @@ type cluster struct {
 }
 
 // openCluster reads the identity of the member that c configures. It does not connect yet.
-func openCluster(c *config.Config, credentials apiclient.Credentials) (*cluster, error) {
+func openCluster(c *config.Config, credentials apiclient.Credentials) (*clusterClient, error) {
 	identity, err := wal.IdentityOf(pathsOf(c).Log)
 	if err != nil {
 		return nil, fmt.Errorf("read the member's data in %s: %w", c.Member.DataDir, err)
@@ -54,30 +54,30 @@ func openCluster(c *config.Config, credentials apiclient.Credentials) (*cluster,
 	if err != nil {
 		return nil, err
 	}
-	return &cluster{config: c, credentials: credentials, id: member.ClusterID(identity.Cluster), self: member.ID(identity.Member), peers: peers}, nil
+	return &clusterClient{config: c, credentials: credentials, id: member.ClusterID(identity.Cluster), self: member.ID(identity.Member), peers: peers}, nil
 }
 
-func (k *cluster) close() {
-	k.peers.Close()
-	if k.client != nil {
-		k.client.Close()
+func (cc *clusterClient) close() {
+	cc.peers.Close()
+	if cc.client != nil {
+		cc.client.Close()
 	}
 }
 
 // refresh fetches the member list from the local member, and returns that member's versions. It
 // needs no quorum.
-func (k *cluster) refresh(ctx context.Context) (own peer.Versions, err error) {
-	urls := slices.Concat(config.URLStrings(k.config.Advertise.Peer), dialable(k.config.Listen.Peer))
+func (cc *clusterClient) refresh(ctx context.Context) (own peer.Versions, err error) {
+	urls := slices.Concat(config.URLStrings(cc.config.Advertise.Peer), dialable(cc.config.Listen.Peer))
 	err = firstSuccess(ctx, urls, func(ctx context.Context, url string) error {
-		report, err := k.peers.Report(ctx, url)
+		report, err := cc.peers.Report(ctx, url)
 		if err != nil {
 			return err
 		}
-		if report.Cluster != k.id {
-			return fmt.Errorf("%s %w: it belongs to cluster %s, but the data in %s belongs to cluster %s", url, errOtherData, report.Cluster, k.config.Member.DataDir, k.id)
+		if report.Cluster != cc.id {
+			return fmt.Errorf("%s %w: it belongs to cluster %s, but the data in %s belongs to cluster %s", url, errOtherData, report.Cluster, cc.config.Member.DataDir, cc.id)
 		}
-		k.members = report.Members
-		own, err = k.peers.Versions(ctx, url)
+		cc.members = report.Members
+		own, err = cc.peers.Versions(ctx, url)
 		return err
 	})
 	if err != nil {
@@ -87,36 +87,36 @@ func (k *cluster) refresh(ctx context.Context) (own peer.Versions, err error) {
 }
 
 // versions returns the versions of the members that respond.
-func (k *cluster) versions(ctx context.Context) (all []peer.Versions) {
-	for _, m := range k.members {
-		if v, err := k.versionsOf(ctx, m); err == nil {
+func (cc *clusterClient) versions(ctx context.Context) (all []peer.Versions) {
+	for _, m := range cc.members {
+		if v, err := cc.versionsOf(ctx, m); err == nil {
 			all = append(all, v)
 		}
 	}
 	return all
 }
 
-func (k *cluster) versionsOf(ctx context.Context, m member.Member) (v peer.Versions, err error) {
+func (cc *clusterClient) versionsOf(ctx context.Context, m member.Member) (v peer.Versions, err error) {
 	err = firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) (err error) {
-		v, err = k.peers.Versions(ctx, url)
+		v, err = cc.peers.Versions(ctx, url)
 		return err
 	})
 	return v, err
 }
 
 // position returns the local member's index in the member list, or -1 if it is not listed.
-func (k *cluster) position() int {
-	return slices.IndexFunc(k.members, func(m member.Member) bool { return m.ID == k.self })
+func (cc *clusterClient) position() int {
+	return slices.IndexFunc(cc.members, func(m member.Member) bool { return m.ID == cc.self })
 }
 
 // connect connects to the local member's client port, and checks that the client has the root role.
 // refresh must have succeeded.
-func (k *cluster) connect(ctx context.Context) error {
-	if at := k.position(); at >= 0 && k.members[at].Learner {
+func (cc *clusterClient) connect(ctx context.Context) error {
+	if at := cc.position(); at >= 0 && cc.members[at].Learner {
 		return errors.New(`this member is a learner, which serves no administrative requests; promote it first with "member promote"`)
 	}
-	credentials := remote.Credentials(k.credentials, k.config, remote.LocalMember)
-	urls := slices.Concat(dialable(k.config.Listen.Client), config.URLStrings(k.config.Advertise.Client))
+	credentials := remote.Credentials(cc.credentials, cc.config, remote.LocalMember)
+	urls := slices.Concat(dialable(cc.config.Listen.Client), config.URLStrings(cc.config.Advertise.Client))
 	err := firstSuccess(ctx, urls, func(request context.Context, url string) error {
 		spec := &clientv3.ConfigSpec{
 			Endpoints: []string{url}, DialTimeout: requestTimeout,
@@ -130,14 +130,14 @@ func (k *cluster) connect(ctx context.Context) error {
 			return err
 		}
 		users, err := client.UserList(request)
-		if err == nil && users.Header != nil && member.ID(users.Header.MemberId) != k.self {
-			err = fmt.Errorf("%s leads to member %x, but the data in %s belongs to member %s", url, users.Header.MemberId, k.config.Member.DataDir, k.self)
+		if err == nil && users.Header != nil && member.ID(users.Header.MemberId) != cc.self {
+			err = fmt.Errorf("%s leads to member %x, but the data in %s belongs to member %s", url, users.Header.MemberId, cc.config.Member.DataDir, cc.self)
 		}
 		if err != nil {
 			client.Close()
 			return err
 		}
-		k.client = client
+		cc.client = client
 		return nil
 	})
 	switch {
@@ -145,18 +145,18 @@ func (k *cluster) connect(ctx context.Context) error {
 		return nil
 	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied), errors.Is(err, rpctypes.ErrUserNotFound), errors.Is(err, rpctypes.ErrAuthFailed):
 		return fmt.Errorf("authentication is enabled, and the command needs the root role; give --user, or root's certificate with --cert and --key (%w)", err)
-	case credentials.Cert == "" && (k.config.ClientTLS.ClientCertAuth || k.config.ClientTLS.TrustedCAFile != ""):
+	case credentials.Cert == "" && (cc.config.ClientTLS.ClientCertAuth || cc.config.ClientTLS.TrustedCAFile != ""):
 		return fmt.Errorf("the client port requires a certificate, and the member's own lacks the clientAuth key usage; give --cert and --key (%w)", err)
 	}
 	return fmt.Errorf("this member does not serve requests on its client port; check that it has quorum and, with TLS, give --cacert, --cert and --key (%w)", err)
 }
 
 // saveSnapshot saves a snapshot of the local member.
-func (k *cluster) saveSnapshot(ctx context.Context, c Console, path string) error {
+func (cc *clusterClient) saveSnapshot(ctx context.Context, c Console, path string) error {
 	_, err := snapshotfile.Save(ctx, snapshotfile.Options{
 		Logger: zap.NewNop(), ExpectedSize: func() int64 { return 0 },
 		StartProgress: func(int64) snapshotfile.Progress { return &downloadProgress{console: c, printed: time.Now()} },
-	}, k.client, path)
+	}, cc.client, path)
 	return err
 }
 

@@ -19,18 +19,18 @@ func Finish(ctx context.Context, o Options, console Console) error {
 		if err := r.adoptEdits(); err != nil {
 			return unchanged(err)
 		}
-		return c.withCluster(ctx, r, func(k *cluster) error { return c.raiseVersion(ctx, k) })
+		return c.withCluster(ctx, r, func(cc *clusterClient) error { return c.raiseVersion(ctx, cc) })
 	})
 }
 
-func (c command) raiseVersion(ctx context.Context, k *cluster) error {
-	if err := k.connect(ctx); err != nil {
+func (c command) raiseVersion(ctx context.Context, cc *clusterClient) error {
+	if err := cc.connect(ctx); err != nil {
 		return unchanged(err)
 	}
 	raise := func(dryRun bool) (etcdversion.Change, error) {
 		ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 		defer cancel()
-		return apiclient.RaiseVersion(ctx, k.client, dryRun)
+		return apiclient.RaiseVersion(ctx, cc.client, dryRun)
 	}
 	change, err := raise(true)
 	if err != nil {

@@ -18,19 +18,19 @@ var errDiverged = errors.New("the members' data differs")
 
 // checkHealth returns an error for each reason not to stop the local member now. It requires all
 // members to be healthy, not only a quorum, because a takeover is never urgent.
-func (k *cluster) checkHealth(ctx context.Context) error {
-	if _, err := k.refresh(ctx); err != nil {
+func (cc *clusterClient) checkHealth(ctx context.Context) error {
+	if _, err := cc.refresh(ctx); err != nil {
 		return err
 	}
 	var problems []error
-	for _, m := range k.members {
-		if err := k.checkServes(ctx, m); err != nil {
-			problems = append(problems, fmt.Errorf("member %s is not healthy; start it, or remove it from the cluster (%w)", nameOf(m), err))
+	for _, m := range cc.members {
+		if err := cc.checkServes(ctx, m); err != nil {
+			problems = append(problems, fmt.Errorf("member %s is not healthy; start it, or remove it from the cluster (%w)", labelOf(m), err))
 		}
 	}
 	request, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	c, err := k.surveyor().Confirm(request, k.members)
+	c, err := cc.surveyor().Confirm(request, cc.members)
 	if err != nil {
 		problems = append(problems, fmt.Errorf("the cluster does not commit requests: %w", err))
 	}
@@ -43,15 +43,15 @@ func (k *cluster) checkHealth(ctx context.Context) error {
 	return errors.Join(problems...)
 }
 
-func (k *cluster) surveyor() remote.Surveyor {
-	return remote.Surveyor{Cluster: k.id, API: k.client, Peers: k.peers}
+func (cc *clusterClient) surveyor() remote.Surveyor {
+	return remote.Surveyor{Cluster: cc.id, API: cc.client, Peers: cc.peers}
 }
 
 // checkServes returns an error unless a member completes a linearizable read.
-func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
+func (cc *clusterClient) checkServes(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(len(m.PeerURLs))*requestTimeout)
 	defer cancel()
-	asked := k.surveyor().Ask(ctx, m)
+	asked := cc.surveyor().Ask(ctx, m)
 	if asked.IsUp() && !asked.Ready {
 		return errors.New("it " + asked.State.Unavailable)
 	}
@@ -59,31 +59,31 @@ func (k *cluster) checkServes(ctx context.Context, m member.Member) error {
 }
 
 // ownHash returns the local member's hash at its current revision.
-func (k *cluster) ownHash(ctx context.Context) (member.Hash, error) {
-	at := k.position()
+func (cc *clusterClient) ownHash(ctx context.Context) (member.Hash, error) {
+	at := cc.position()
 	if at < 0 {
-		return member.Hash{}, fmt.Errorf("member %s has been removed from the cluster", k.self)
+		return member.Hash{}, fmt.Errorf("member %s has been removed from the cluster", cc.self)
 	}
-	return k.peers.HashKV(ctx, k.members[at].PeerURLs, k.id, 0)
+	return cc.peers.HashKV(ctx, cc.members[at].PeerURLs, cc.id, 0)
 }
 
 // compareData compares the local member's data with each other member's. The error wraps errDiverged
 // if any differs. If a compaction or a lagging member prevents a comparison, compareData retries
 // it.
-func (k *cluster) compareData(ctx context.Context) error {
+func (cc *clusterClient) compareData(ctx context.Context) error {
 	var own member.Hash
 	var problems []error
-	for _, m := range k.members {
-		if m.ID == k.self {
+	for _, m := range cc.members {
+		if m.ID == cc.self {
 			continue
 		}
 		var diverged error
 		err := retryFor(ctx, 2*requestTimeout, func() (err error) {
 			if own.At == 0 {
-				own, err = k.ownHash(ctx)
+				own, err = cc.ownHash(ctx)
 			}
 			if err == nil {
-				err = k.compareWith(ctx, m, own)
+				err = cc.compareWith(ctx, m, own)
 			}
 			if errors.Is(err, errDiverged) {
 				diverged = err
@@ -95,18 +95,18 @@ func (k *cluster) compareData(ctx context.Context) error {
 			return err
 		})
 		if err := cmp.Or(diverged, err); err != nil {
-			problems = append(problems, fmt.Errorf("compare the data with member %s: %w", nameOf(m), err))
+			problems = append(problems, fmt.Errorf("compare the data with member %s: %w", labelOf(m), err))
 		}
 	}
 	return errors.Join(problems...)
 }
 
 // compareWith compares a member's data with a hash.
-func (k *cluster) compareWith(ctx context.Context, m member.Member, want member.Hash) error {
-	if err := k.checkServes(ctx, m); err != nil { // Afterward, the member has applied want.At.
+func (cc *clusterClient) compareWith(ctx context.Context, m member.Member, want member.Hash) error {
+	if err := cc.checkServes(ctx, m); err != nil { // Afterward, the member has applied want.At.
 		return err
 	}
-	got, err := k.peers.HashKV(ctx, m.PeerURLs, k.id, want.Request())
+	got, err := cc.peers.HashKV(ctx, m.PeerURLs, cc.id, want.Request())
 	switch {
 	case errors.Is(err, mvcc.ErrCompacted):
 		return errCompacted
@@ -123,4 +123,4 @@ func (k *cluster) compareWith(ctx context.Context, m member.Member, want member.
 // errCompacted means that two hashes cover different revisions.
 var errCompacted = errors.New("the members were compacted at different revisions")
 
-func nameOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }
+func labelOf(m member.Member) string { return cmp.Or(m.Name, m.ID.String()) }

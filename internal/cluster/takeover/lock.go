@@ -23,21 +23,21 @@ const (
 )
 
 // lockState returns whether the restart lock is held, and whether a takeover of this member holds it.
-func (k *cluster) lockState(ctx context.Context) (held, own bool, err error) {
+func (cc *clusterClient) lockState(ctx context.Context) (held, own bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	lock, err := k.client.TimeToLive(ctx, clientv3.LeaseID(survey.RestartLockLease))
+	lock, err := cc.client.TimeToLive(ctx, clientv3.LeaseID(survey.RestartLockLease))
 	if err != nil || lock.GrantedTTL == 0 {
 		return false, false, err
 	}
-	return true, lock.GrantedTTL == restart.ExternalLockTTL(k.position()), nil
+	return true, lock.GrantedTTL == restart.ExternalLockTTL(cc.position()), nil
 }
 
 // whenUnlocked runs the callback as soon as no other member holds the restart lock. If the callback
 // fails and another member has taken the lock meanwhile, whenUnlocked waits and runs it again.
-func (k *cluster) whenUnlocked(ctx context.Context, c Console, try func() error) error {
+func (cc *clusterClient) whenUnlocked(ctx context.Context, c Console, try func() error) error {
 	heldByOther := func() bool {
-		held, own, _ := k.lockState(ctx) // If the cluster does not respond, the try callback reports that.
+		held, own, _ := cc.lockState(ctx) // If the cluster does not respond, the try callback reports that.
 		return held && !own
 	}
 	announced := false
@@ -62,63 +62,63 @@ func (k *cluster) whenUnlocked(ctx context.Context, c Console, try func() error)
 // checkHealthBetweenRestarts checks the health and the data of all members. If another member holds
 // the restart lock, it waits instead of reporting that member as down. All hosts can therefore run
 // the command at once.
-func (k *cluster) checkHealthBetweenRestarts(ctx context.Context, c Console) error {
-	return k.whenUnlocked(ctx, c, func() error {
+func (cc *clusterClient) checkHealthBetweenRestarts(ctx context.Context, c Console) error {
+	return cc.whenUnlocked(ctx, c, func() error {
 		// A member that has just been switched needs a moment to connect to the others.
-		if err := retryFor(ctx, requestTimeout, func() error { return k.checkHealth(ctx) }); err != nil {
+		if err := retryFor(ctx, requestTimeout, func() error { return cc.checkHealth(ctx) }); err != nil {
 			return err
 		}
-		return k.compareData(ctx)
+		return cc.compareData(ctx)
 	})
 }
 
 // prepareStop takes the restart lock, checks the cluster again, and moves leadership away. For a
 // cluster of one member, it returns the hash that the new server's data must have.
-func (k *cluster) prepareStop(ctx context.Context, c Console) (*member.Hash, error) {
-	if err := k.whenUnlocked(ctx, c, func() error { return k.takeLock(ctx) }); err != nil {
+func (cc *clusterClient) prepareStop(ctx context.Context, c Console) (*member.Hash, error) {
+	if err := cc.whenUnlocked(ctx, c, func() error { return cc.takeLock(ctx) }); err != nil {
 		return nil, fmt.Errorf("take the restart lock: %w", err)
 	}
-	if err := retryFor(ctx, requestTimeout, func() error { return k.checkHealth(ctx) }); err != nil {
+	if err := retryFor(ctx, requestTimeout, func() error { return cc.checkHealth(ctx) }); err != nil {
 		return nil, err
 	}
-	if len(k.members) == 1 {
-		hash, err := k.ownHash(ctx)
+	if len(cc.members) == 1 {
+		hash, err := cc.ownHash(ctx)
 		return &hash, err
 	}
-	return nil, retryFor(ctx, requestTimeout, func() error { return k.moveLeadership(ctx, c) })
+	return nil, retryFor(ctx, requestTimeout, func() error { return cc.moveLeadership(ctx, c) })
 }
 
 // takeLock takes the restart lock, or renews it if an interrupted command has left it behind.
-func (k *cluster) takeLock(ctx context.Context) error {
-	_, own, err := k.lockState(ctx)
+func (cc *clusterClient) takeLock(ctx context.Context) error {
+	_, own, err := cc.lockState(ctx)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	if own {
-		_, err = k.client.KeepAliveOnce(ctx, clientv3.LeaseID(survey.RestartLockLease))
+		_, err = cc.client.KeepAliveOnce(ctx, clientv3.LeaseID(survey.RestartLockLease))
 		return err
 	}
-	_, err = clientv3.RetryLeaseClient(k.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(survey.RestartLockLease), TTL: restart.ExternalLockTTL(k.position())})
+	_, err = clientv3.RetryLeaseClient(cc.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(survey.RestartLockLease), TTL: restart.ExternalLockTTL(cc.position())})
 	return rpctypes.Error(err)
 }
 
 // releaseLock releases the restart lock if this member holds it, through whichever server now runs.
 func (c command) releaseLock(ctx context.Context, r *record) {
 	ctx = context.WithoutCancel(ctx)
-	err := c.withCluster(ctx, r, func(k *cluster) error {
-		if err := k.connect(ctx); err != nil {
+	err := c.withCluster(ctx, r, func(cc *clusterClient) error {
+		if err := cc.connect(ctx); err != nil {
 			return err
 		}
 		return retryFor(ctx, requestTimeout, func() error {
-			_, own, err := k.lockState(ctx)
+			_, own, err := cc.lockState(ctx)
 			if !own {
 				return err
 			}
 			request, cancel := context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
-			_, err = k.client.Revoke(request, clientv3.LeaseID(survey.RestartLockLease))
+			_, err = cc.client.Revoke(request, clientv3.LeaseID(survey.RestartLockLease))
 			return err
 		})
 	})
@@ -128,20 +128,20 @@ func (c command) releaseLock(ctx context.Context, r *record) {
 }
 
 // moveLeadership makes another voter the leader if the local member leads.
-func (k *cluster) moveLeadership(ctx context.Context, c Console) error {
+func (cc *clusterClient) moveLeadership(ctx context.Context, c Console) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	status, err := k.client.Status(ctx, k.client.Endpoints()[0])
-	if err != nil || status.Leader != uint64(k.self) {
+	status, err := cc.client.Status(ctx, cc.client.Endpoints()[0])
+	if err != nil || status.Leader != uint64(cc.self) {
 		return err
 	}
-	for _, m := range k.members {
-		if m.ID == k.self || m.Learner {
+	for _, m := range cc.members {
+		if m.ID == cc.self || m.Learner {
 			continue
 		}
-		c.Printf("Moving leadership to member %s.", nameOf(m))
-		if _, err := k.client.MoveLeader(ctx, uint64(m.ID)); err != nil {
-			return fmt.Errorf("move leadership to member %s: %w", nameOf(m), err)
+		c.Printf("Moving leadership to member %s.", labelOf(m))
+		if _, err := cc.client.MoveLeader(ctx, uint64(m.ID)); err != nil {
+			return fmt.Errorf("move leadership to member %s: %w", labelOf(m), err)
 		}
 		break
 	}

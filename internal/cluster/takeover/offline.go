@@ -43,15 +43,15 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 			return fmt.Errorf("save a snapshot: %w\netcd is stopped; run the command again, or \"kvd takeover --rollback\"", err)
 		}
 	}
-	k, err := openCluster(settings, c.Credentials)
+	cc, err := openCluster(settings, c.Credentials)
 	if err != nil {
 		return err
 	}
-	defer k.close()
+	defer cc.close()
 	if err := r.prepare(ctx, kvd); err != nil {
 		return err
 	}
-	remaining, silent := k.findOlderEtcd(ctx, r.Members)
+	remaining, silent := cc.findOlderEtcd(ctx, r.Members)
 	if len(remaining) > 0 {
 		c.Printf("This member is stopped and ready for kvd, but etcd is still running on %s.", remaining.Labels())
 		c.Printf(`Run "kvd takeover --offline" there, and then here again. "kvd takeover --rollback" starts etcd again.`)
@@ -78,9 +78,9 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 // findOlderEtcd returns the members that run an etcd older than kvd's version, and those whose hosts do
 // not respond. A refused connection means that the host is up and its member is stopped, so such a
 // member is in neither list.
-func (k *cluster) findOlderEtcd(ctx context.Context, members []member.Member) (running, silent survey.Members) {
+func (cc *clusterClient) findOlderEtcd(ctx context.Context, members []member.Member) (running, silent survey.Members) {
 	for _, m := range survey.MembersOf(members) {
-		switch v, err := k.versionsOf(ctx, m.Member); {
+		switch v, err := cc.versionsOf(ctx, m.Member); {
 		case errors.Is(err, syscall.ECONNREFUSED):
 		case err != nil:
 			silent = append(silent, m)
@@ -140,10 +140,10 @@ func logEnd(c *config.Config) peer.LogEnd {
 // checkUnusedByKvd returns an error unless etcd 3.4 can continue on the member's data. That is so as long as
 // kvd has had no quorum: it has added no entry to this member's WAL, and the other members that respond
 // neither have quorum under kvd nor have been restored from a snapshot.
-func (k *cluster) checkUnusedByKvd(ctx context.Context, r *record) error {
-	isUnchanged := !r.KvdStarted || r.EtcdLogEnd.Index > 0 && r.EtcdLogEnd == logEnd(k.config)
-	hosts := survey.Probe(ctx, k.peers, r.Members)
-	if isUnchanged && len(hosts.Where(runsKvd).Live()) == 0 && len(k.etcdOfOtherCluster(hosts)) == 0 {
+func (cc *clusterClient) checkUnusedByKvd(ctx context.Context, r *record) error {
+	isUnchanged := !r.KvdStarted || r.EtcdLogEnd.Index > 0 && r.EtcdLogEnd == logEnd(cc.config)
+	hosts := survey.Probe(ctx, cc.peers, r.Members)
+	if isUnchanged && len(hosts.Where(runsKvd).Live()) == 0 && len(cc.etcdOfOtherCluster(hosts)) == 0 {
 		return nil
 	}
 	return fmt.Errorf("etcd %s cannot start on the data of a cluster that kvd has served. Stop your applications, run \"kvctl snapshot save FILE\" once, "+
@@ -151,11 +151,11 @@ func (k *cluster) checkUnusedByKvd(ctx context.Context, r *record) error {
 		"If no member runs, use a copy of one host's %s, which lacks the writes since the takeover", r.EtcdVersion, snapshotPath)
 }
 
-func runsKvd(m survey.Member) bool { return m.Standing != nil }
+func runsKvd(m survey.Member) bool { return m.Status != nil }
 
 // etcdOfOtherCluster returns the members that run etcd with another cluster ID than the local member's.
-func (k *cluster) etcdOfOtherCluster(hosts survey.Members) survey.Members {
-	return hosts.Where(func(m survey.Member) bool { return m.IsUp() && !runsKvd(m) && m.Report.Cluster != k.id })
+func (cc *clusterClient) etcdOfOtherCluster(hosts survey.Members) survey.Members {
+	return hosts.Where(func(m survey.Member) bool { return m.IsUp() && !runsKvd(m) && m.Report.Cluster != cc.id })
 }
 
 // restoreEtcd returns a member to etcd 3.4, which cannot read kvd's WAL, by restoring a snapshot with
@@ -228,12 +228,12 @@ func (c command) restoreSnapshot(ctx context.Context, r *record, settings *confi
 func (c command) checkSameSnapshot(ctx context.Context, settings *config.Config, dir string, members []member.Member) error {
 	restored := *settings
 	restored.Member.DataDir = dir
-	k, err := openCluster(&restored, c.Credentials)
+	cc, err := openCluster(&restored, c.Credentials)
 	if err != nil {
 		return err
 	}
-	defer k.close()
-	if others := k.etcdOfOtherCluster(survey.Probe(ctx, k.peers, members)); len(others) > 0 {
+	defer cc.close()
+	if others := cc.etcdOfOtherCluster(survey.Probe(ctx, cc.peers, members)); len(others) > 0 {
 		return fmt.Errorf("etcd runs on %s, but was not restored from %s; use the same file on every host. "+
 			"To restore a host that already runs etcd, first run \"kvd takeover --offline\" there", others.Labels(), c.Snapshot)
 	}
@@ -245,7 +245,7 @@ func runEtcdctlRestore(ctx context.Context, snapshot, dir, name string, members 
 	var seeds, own []string
 	for _, m := range members {
 		for _, url := range m.PeerURLs {
-			seeds = append(seeds, nameOf(m)+"="+url)
+			seeds = append(seeds, labelOf(m)+"="+url)
 		}
 		if m.Name == name {
 			own = m.PeerURLs

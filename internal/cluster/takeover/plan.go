@@ -28,7 +28,7 @@ type plan struct {
 	config  *config.Config   // etcd's settings, with its data directory
 	service service
 	record  *record
-	cluster *cluster
+	cluster *clusterClient
 	// versions are those of the members that have responded.
 	versions []peer.Versions
 	notes    []string

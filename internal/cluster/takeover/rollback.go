@@ -83,23 +83,23 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	if r.DataDir != r.EtcdDataDir && vfs.Exists(filepath.Join(r.DataDir, memberDir)) && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
 		problems = append(problems, fmt.Errorf("another member has been created in %s since the takeover; move it elsewhere", r.EtcdDataDir))
 	}
-	k, err := openCluster(settings, c.Credentials)
+	cc, err := openCluster(settings, c.Credentials)
 	if err != nil {
 		return unchanged(errors.Join(append(problems, err)...))
 	}
-	defer k.close()
-	k.members = r.Members
+	defer cc.close()
+	cc.members = r.Members
 	live := isRunning(ctx, kvdUnit) && !r.isFromEtcd34()
-	check := k.checkStoppedMember
+	check := cc.checkStoppedMember
 	if live {
-		check = func(ctx context.Context, r *record) error { return c.checkRunningMember(ctx, r, k) }
+		check = func(ctx context.Context, r *record) error { return c.checkRunningMember(ctx, r, cc) }
 	}
 	if err := errors.Join(append(problems, check(ctx, r))...); err != nil {
 		return unchanged(err)
 	}
 	c.Printf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.", r.Unit, r.EtcdVersion, r.EtcdDataDir)
 	c.Printf("etcd uses its old settings. kvd's configuration is kept in %s.", lastConfigPath)
-	if len(k.members) == 1 && member.ReleaseLine(r.EtcdVersion) == member.ReleaseLine(member.EtcdVersion) {
+	if len(cc.members) == 1 && member.ReleaseLine(r.EtcdVersion) == member.ReleaseLine(member.EtcdVersion) {
 		c.Printf("Leases of more than five minutes can expire early unless etcd runs with --feature-gates=LeaseCheckpoint=true.")
 	}
 	if proceed, err := c.approved(); !proceed {
@@ -116,7 +116,7 @@ func (c command) rollback(ctx context.Context, r *record) error {
 		return c.startEtcdWithoutQuorum(ctx, r)
 	}
 	defer c.releaseLock(ctx, r)
-	before, err := k.prepareStop(ctx, c)
+	before, err := cc.prepareStop(ctx, c)
 	if err != nil {
 		return unchanged(err)
 	}
@@ -125,16 +125,16 @@ func (c command) rollback(ctx context.Context, r *record) error {
 
 // checkRunningMember checks that etcd supports the cluster version, and that the cluster can do without
 // the member.
-func (c command) checkRunningMember(ctx context.Context, r *record, k *cluster) error {
-	own, err := k.refresh(ctx)
+func (c command) checkRunningMember(ctx context.Context, r *record, cc *clusterClient) error {
+	own, err := cc.refresh(ctx)
 	if err == nil {
-		if err := k.checkClusterVersion(ctx, r, member.ReleaseLine(own.Cluster)); err != nil {
+		if err := cc.checkClusterVersion(ctx, r, member.ReleaseLine(own.Cluster)); err != nil {
 			return err
 		}
-		err = k.connect(ctx)
+		err = cc.connect(ctx)
 	}
 	if err == nil {
-		err = k.checkHealthBetweenRestarts(ctx, c)
+		err = cc.checkHealthBetweenRestarts(ctx, c)
 	}
 	if err != nil {
 		return errors.Join(err, errors.New(`to roll back regardless of the cluster's health, run "systemctl stop kvd" first`))
@@ -144,26 +144,26 @@ func (c command) checkRunningMember(ctx context.Context, r *record, k *cluster) 
 
 // checkStoppedMember checks that etcd can start on the member's data. It does not rely on any response,
 // because all members may be down.
-func (k *cluster) checkStoppedMember(ctx context.Context, r *record) error {
+func (cc *clusterClient) checkStoppedMember(ctx context.Context, r *record) error {
 	if r.isFromEtcd34() {
-		return k.checkUnusedByKvd(ctx, r)
+		return cc.checkUnusedByKvd(ctx, r)
 	}
 	var stored member.Version
 	if r.KvdStarted {
 		var err error
-		stored, err = pathsOf(k.config).ClusterVersion()
+		stored, err = pathsOf(cc.config).ClusterVersion()
 		if err != nil {
 			return fmt.Errorf("read the cluster version from the member's data: %w", err)
 		}
 	}
-	return k.checkClusterVersion(ctx, r, stored.Line())
+	return cc.checkClusterVersion(ctx, r, stored.Line())
 }
 
 // checkClusterVersion returns an error if etcd does not support the local member's cluster version, or one
 // that another member reports.
-func (k *cluster) checkClusterVersion(ctx context.Context, r *record, own member.Version) error {
+func (cc *clusterClient) checkClusterVersion(ctx context.Context, r *record, own member.Version) error {
 	lines := []member.Version{own}
-	for _, v := range k.versions(ctx) {
+	for _, v := range cc.versions(ctx) {
 		lines = append(lines, member.ReleaseLine(v.Cluster))
 	}
 	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(member.ReleaseLine(r.EtcdVersion)) > 0 {

@@ -63,7 +63,7 @@ func (c command) replace(ctx context.Context, r *record, target server, before *
 	err := c.switchTo(ctx, r, target, c.Timeout)
 	if err == nil {
 		c.Printf("Verifying the data.")
-		err = c.withCluster(ctx, r, func(k *cluster) error { return k.verify(ctx, c, before) })
+		err = c.withCluster(ctx, r, func(cc *clusterClient) error { return cc.verify(ctx, c, before) })
 	}
 	if err == nil {
 		return c.conclude(ctx, r, target)
@@ -247,7 +247,7 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 			r.EtcdFailed = r.EtcdFailed || s == etcd
 			return errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s", unit, journalSince(ctx, unit, began)), r.save())
 		case active == "active" || s == etcd: // etcd may have started on the wrong data, so check it as early as possible.
-			err = c.withCluster(ctx, r, func(k *cluster) error { return k.checkReady(ctx) })
+			err = c.withCluster(ctx, r, func(cc *clusterClient) error { return cc.checkReady(ctx) })
 			if err == nil && active == "active" {
 				return nil
 			}
@@ -272,54 +272,54 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 }
 
 // withCluster calls f with the cluster of the running member.
-func (c command) withCluster(ctx context.Context, r *record, f func(*cluster) error) error {
+func (c command) withCluster(ctx context.Context, r *record, f func(*clusterClient) error) error {
 	settings, err := r.config()
 	if err != nil {
 		return err
 	}
-	k, err := openCluster(settings, c.Credentials)
+	cc, err := openCluster(settings, c.Credentials)
 	if err != nil {
 		return err
 	}
-	defer k.close()
-	if _, err := k.refresh(ctx); err != nil {
+	defer cc.close()
+	if _, err := cc.refresh(ctx); err != nil {
 		return err
 	}
-	return f(k)
+	return f(cc)
 }
 
 // checkReady returns an error unless the local member serves linearizable reads. etcd 3.4 offers no
 // such check on its peer port. It counts as ready once it reports a cluster version, which it does
 // only after it has reached quorum.
-func (k *cluster) checkReady(ctx context.Context) error {
+func (cc *clusterClient) checkReady(ctx context.Context) error {
 	// If the WAL is not locked, the server is using other data. Comparing IDs would not be enough,
 	// because a new single-member cluster with the same URLs has the same IDs.
-	if release, err := wal.Lock(pathsOf(k.config).Log); err == nil {
-		return errors.Join(fmt.Errorf("it %w, and does not use %s; check how its unit starts it", errOtherData, k.config.Member.DataDir), release())
+	if release, err := wal.Lock(pathsOf(cc.config).Log); err == nil {
+		return errors.Join(fmt.Errorf("it %w, and does not use %s; check how its unit starts it", errOtherData, cc.config.Member.DataDir), release())
 	}
-	at := k.position()
+	at := cc.position()
 	if at < 0 {
-		return fmt.Errorf("member %s is not in the member list", k.self)
+		return fmt.Errorf("member %s is not in the member list", cc.self)
 	}
-	v, err := k.versionsOf(ctx, k.members[at])
+	v, err := cc.versionsOf(ctx, cc.members[at])
 	if err == nil && member.ReleaseLine(v.Server).Compare(peer.OldestVersion) < 0 && member.ReleaseLine(v.Cluster).Known() {
 		return nil
 	}
-	return k.checkServes(ctx, k.members[at])
+	return cc.checkServes(ctx, cc.members[at])
 }
 
 // verify compares the local member's data with the other members' data. If it is given a hash from
 // before the switch, it compares with that hash too. If another member does not respond, verify
 // only warns. An error would stop this member to switch it back, which would cost the cluster its
 // quorum.
-func (k *cluster) verify(ctx context.Context, c Console, before *member.Hash) error {
+func (cc *clusterClient) verify(ctx context.Context, c Console, before *member.Hash) error {
 	if before != nil {
-		if err := k.compareWith(ctx, k.members[k.position()], *before); err != nil && !errors.Is(err, errCompacted) {
+		if err := cc.compareWith(ctx, cc.members[cc.position()], *before); err != nil && !errors.Is(err, errCompacted) {
 			return fmt.Errorf("compare the data with that from before the switch: %w", err)
 		}
 	}
-	err := k.compareData(ctx)
-	if err != nil && !errors.Is(err, errDiverged) && k.checkReady(ctx) == nil {
+	err := cc.compareData(ctx)
+	if err != nil && !errors.Is(err, errDiverged) && cc.checkReady(ctx) == nil {
 		c.Printf("Warning: the data was not compared with all members; run \"kvctl doctor\" when they are up: %v", err)
 		return nil
 	}

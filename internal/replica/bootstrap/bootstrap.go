@@ -113,10 +113,10 @@ type Member struct {
 	ID      member.ID
 	Cluster member.ClusterID
 	New     bool // this is the member's first start
-	// Founding is true if the WAL has only the bootstrap entries, which add the initial members. No
+	// Bootstrapping is true if the WAL has only the bootstrap entries, which add the initial members. No
 	// leader has replicated to this member yet.
-	Founding bool
-	// Restored is true if the member is Founding and its database was restored from a snapshot or a backup.
+	Bootstrapping bool
+	// Restored is true if the member is Bootstrapping and its database was restored from a snapshot or a backup.
 	Restored bool
 	Origin   member.Position // the cluster's initial state, if known
 	// Remotes lists the members of a cluster that this member has just joined, including itself.
@@ -157,13 +157,13 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if kind == datadir.Proxy {
 		return nil, fmt.Errorf("%s contains the state of a proxy: %w; give the member its own directory", o.DataDir, ErrNotAMember)
 	}
-	old, err := hasLog(o.Paths().Log)
+	old, err := hasWAL(o.Paths().Log)
 	if err != nil {
 		return nil, err
 	}
-	var as *identity
+	var ident *identity
 	if !old {
-		if as, err = (candidate{&o}).identify(ctx); err != nil {
+		if ident, err = (candidate{&o}).identify(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -185,14 +185,14 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 		return nil, err
 	}
 	// Another process may have created the WAL before we took the lock.
-	if old, err = hasLog(o.Paths().Log); err != nil {
+	if old, err = hasWAL(o.Paths().Log); err != nil {
 		return nil, err
 	}
 	if old {
 		err = m.reopen(ctx, &o)
 	} else {
 		o.Progress("creating the WAL and the database")
-		err = m.create(ctx, &o, as)
+		err = m.create(ctx, &o, ident)
 	}
 	if err == nil {
 		err = o.recordForced()

@@ -28,7 +28,7 @@ func appendEmpty(t testing.TB, l *wal.Log) {
 }
 
 func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
-	o := alone(filepath.Join(t.TempDir(), "not", "there", "yet"))
+	o := singleMember(filepath.Join(t.TempDir(), "not", "there", "yet"))
 	m, err := Open(t.Context(), o)
 	testkit.Must(t, err)
 	if !m.New {
@@ -59,7 +59,7 @@ func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
 // The test recreates the state that a first start leaves if it crashes, for each step of the start.
 func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 	want := func() *Member {
-		m := testkit.Value(Open(t.Context(), alone(t.TempDir())))(t)
+		m := testkit.Value(Open(t.Context(), singleMember(t.TempDir())))(t)
 		testkit.Must(t, m.Close())
 		return m
 	}()
@@ -114,13 +114,13 @@ func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 		{"half of the first entries", func(t *testing.T, o Options) {
 			o.Name = strings.Repeat("n", 1000) // The entries span more than one sector.
 			o.Cluster = []Seed{{o.Name, []string{peerURL}}}
-			live(t, o, 0, 0)
+			runMember(t, o, 0, 0)
 			tear(t, o)
 		}},
-		{"everything", func(t *testing.T, o Options) { live(t, o, 0, 0) }},
+		{"everything", func(t *testing.T, o Options) { runMember(t, o, 0, 0) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			o := alone(filepath.Join(t.TempDir(), "data"))
+			o := singleMember(filepath.Join(t.TempDir(), "data"))
 			c.make(t, o)
 			m, err := Open(t.Context(), o)
 			testkit.Must(t, err)
@@ -153,7 +153,7 @@ func tear(t *testing.T, o Options) {
 }
 
 func TestAnotherConfigurationDoesNotFinishAFirstStart(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))
 	l := testkit.Value(wal.Create(o.Paths().Log, wal.Identity{Member: 1, Cluster: 2}, o.Log))(t)
 	testkit.Must(t, l.Close())
@@ -165,7 +165,7 @@ func TestAnotherConfigurationDoesNotFinishAFirstStart(t *testing.T) {
 }
 
 func TestARestoredDirectoryIsServed(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.Name = "m1"
 	unpack(t, o.DataDir)
 	m := testkit.Value(Open(t.Context(), o))(t)
@@ -193,26 +193,26 @@ func TestARestoredDirectoryIsServed(t *testing.T) {
 }
 
 func TestTheLogMayHaveAPlaceOfItsOwn(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.WALDir = filepath.Join(t.TempDir(), "fast", "disk", "wal")
-	live(t, o, 3, 2)
-	if !wal.Exists(o.WALDir) || wal.Exists(o.Paths().usualLog()) {
+	runMember(t, o, 3, 2)
+	if !wal.Exists(o.WALDir) || wal.Exists(o.Paths().defaultWAL()) {
 		t.Error("the log is not where it should be")
 	}
 	m := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, m.Close())
 	o.WALDir = ""
-	refused(t, o, ErrInconsistent, o.Paths().Database, "no WAL in "+o.Paths().usualLog())
+	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "no WAL in "+o.Paths().defaultWAL())
 }
 
 // The WAL must be on the disk that the operator's symlink points to.
 func TestALogLiesWhereALinkLeads(t *testing.T) {
-	o, disk := alone(t.TempDir()), filepath.Join(t.TempDir(), "disk")
+	o, disk := singleMember(t.TempDir()), filepath.Join(t.TempDir(), "disk")
 	testkit.Must(t, os.Mkdir(disk, 0o700))
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
 	testkit.Must(t, os.Symlink(disk, o.WALDir))
 	for range 2 {
-		live(t, o, 1, 0)
+		runMember(t, o, 1, 0)
 	}
 	if !wal.Exists(disk) {
 		t.Error("the log is not there")
@@ -220,15 +220,15 @@ func TestALogLiesWhereALinkLeads(t *testing.T) {
 }
 
 func TestALogThatIsElsewhereIsNotMadeAgain(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 0) // Nothing is applied to the database yet.
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 0) // Nothing is applied to the database yet.
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
-	refused(t, o, ErrInconsistent, "wal-dir", o.Paths().usualLog())
+	expectRejection(t, o, ErrInconsistent, "wal-dir", o.Paths().defaultWAL())
 }
 
 func TestAMissingDatabaseIsMadeOfAWholeLog(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 2)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 2)
 	testkit.Must(t, os.Remove(o.Paths().Database))
 	out := &testkit.Log{}
 	o.Logger = out.Logger()
@@ -246,7 +246,7 @@ func TestAMissingDatabaseIsMadeOfAWholeLog(t *testing.T) {
 }
 
 func TestUnusualDataDirectoriesCauseWarnings(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	testkit.Must(t, os.Chmod(o.DataDir, 0o755))
 	testkit.Must(t, os.WriteFile(filepath.Join(o.DataDir, "notes"), nil, 0o600))
 	out := &testkit.Log{}
@@ -261,9 +261,9 @@ func TestUnusualDataDirectoriesCauseWarnings(t *testing.T) {
 }
 
 func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	m := testkit.Value(Open(t.Context(), o))(t)
-	self := "process " + pid() + " ("
+	self := "process " + processID() + " ("
 	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), self) {
 		t.Errorf("%v\nis not datadir.ErrHeld by %q", err, self)
 	}
@@ -279,21 +279,21 @@ func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 }
 
 func TestALogInUseIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
 	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
-	other := alone(t.TempDir())
+	other := singleMember(t.TempDir())
 	other.WALDir = o.WALDir
 	if _, err := Open(t.Context(), other); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), o.WALDir) {
 		t.Errorf("%v", err)
 	}
 }
 
-// full is a file system without free space.
-type full struct{ vfs.OS }
+// fullDisk is a file system without free space.
+type fullDisk struct{ vfs.OS }
 
-func (f full) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
+func (f fullDisk) Open(name string, flag int, perm os.FileMode) (vfs.File, error) {
 	file, err := f.OS.Open(name, flag, perm)
 	return noSpace{file, name}, err
 }
@@ -308,13 +308,13 @@ func (f noSpace) Allocate(int64) error {
 }
 
 func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
-	o := alone(t.TempDir())
-	o.Log.Files = full{}
+	o := singleMember(t.TempDir())
+	o.Log.Files = fullDisk{}
 	_, err := Open(t.Context(), o)
 	if !errors.Is(err, syscall.ENOSPC) || !strings.Contains(err.Error(), o.Paths().Log) || !strings.Contains(err.Error(), "the disk is full") {
 		t.Errorf("%v", err)
 	}
-	m := testkit.Value(Open(t.Context(), alone(o.DataDir)))(t)
+	m := testkit.Value(Open(t.Context(), singleMember(o.DataDir)))(t)
 	if !m.New {
 		t.Error("not a first start")
 	}
@@ -322,19 +322,19 @@ func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
 }
 
 func TestOpenEndsWithItsContext(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	ctx, cancel := context.WithCancel(t.Context())
 	o.Progress = func(string) { cancel() }
 	if _, err := Open(ctx, o); !errors.Is(err, context.Canceled) {
 		t.Errorf("%v", err)
 	}
-	m := testkit.Value(Open(t.Context(), alone(o.DataDir)))(t)
+	m := testkit.Value(Open(t.Context(), singleMember(o.DataDir)))(t)
 	testkit.Must(t, m.Close())
 }
 
 func TestADirectoryMayHaveAnyName(t *testing.T) {
 	for _, name := range []string{"a[b", "[ab]", `a\b*?`, "a b\n", "-"} {
-		o := alone(filepath.Join(t.TempDir(), name))
+		o := singleMember(filepath.Join(t.TempDir(), name))
 		testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))
 		half := filepath.Join(o.Paths().Snap, "tmp.db") // left by a first start that crashed
 		testkit.Must(t, os.WriteFile(half, []byte("half a database"), 0o600))
@@ -344,6 +344,6 @@ func TestADirectoryMayHaveAnyName(t *testing.T) {
 			continue
 		}
 		testkit.Must(t, m.Close())
-		live(t, o, 3, 2)
+		runMember(t, o, 3, 2)
 	}
 }

@@ -18,17 +18,17 @@ import (
 
 // create initializes a new member. It creates the database first and the WAL last, each with an
 // atomic rename, so that an interrupted first start can simply be repeated.
-func (m *Member) create(ctx context.Context, o *Options, as *identity) (err error) {
+func (m *Member) create(ctx context.Context, o *Options, ident *identity) (err error) {
 	m.New = true
-	if as == nil { // the WAL disappeared before we took the lock
-		if as, err = (candidate{o}).identify(ctx); err != nil {
+	if ident == nil { // the WAL disappeared before we took the lock
+		if ident, err = (candidate{o}).identify(ctx); err != nil {
 			return err
 		}
 	}
-	if err := o.Paths().checkLogNotLost(); err != nil {
+	if err := o.Paths().checkWALNotLost(); err != nil {
 		return err
 	}
-	if err := m.makeStore(o); err != nil {
+	if err := m.createStore(o); err != nil {
 		return err
 	}
 	at, err := m.consistentIndex()
@@ -42,26 +42,26 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	m.ID, m.Cluster, m.Remotes = as.self, as.cluster, as.remotes
+	m.ID, m.Cluster, m.Remotes = ident.self, ident.cluster, ident.remotes
 	_ = os.Remove(filepath.Join(o.Paths().Log, logOriginFile)) // left by a deleted WAL; Create reports it if it remains
 	m.Log, err = wal.Create(o.Paths().Log, wal.Identity{Member: uint64(m.ID), Cluster: uint64(m.Cluster)}, o.Log)
 	if err != nil {
 		return fmt.Errorf("create the WAL: %w", err)
 	}
-	if err := m.begin(as, 0); err != nil {
+	if err := m.writeBootstrapEntries(ident, 0); err != nil {
 		return err
 	}
-	if as.origin.Known() {
-		if err := o.Paths().writeOrigin(m.Log.Identity(), as.origin); err != nil {
+	if ident.origin.Known() {
+		if err := o.Paths().writeOrigin(m.Log.Identity(), ident.origin); err != nil {
 			return fmt.Errorf("record the cluster's origin: %w", err)
 		}
 	}
 	return m.recordOrigin(o)
 }
 
-// makeStore creates the database, unless an earlier start did, and opens it. The file gets its
+// createStore creates the database, unless an earlier start did, and opens it. The file gets its
 // final name only when it is complete.
-func (m *Member) makeStore(o *Options) error {
+func (m *Member) createStore(o *Options) error {
 	if _, err := os.Stat(o.Paths().Database); errors.Is(err, os.ErrNotExist) {
 		temp := filepath.Join(o.Paths().Snap, tempPrefix+".db")
 		made, err := store.Open(temp, o.Store)
@@ -75,14 +75,14 @@ func (m *Member) makeStore(o *Options) error {
 	return m.openStore(o)
 }
 
-// begin writes the bootstrap entries, which are identical on all initial members: one entry at term
+// writeBootstrapEntries writes the bootstrap entries, which are identical on all initial members: one entry at term
 // 1 that adds each member, in ID order. A joining member writes none, because it receives them from
 // the leader. vote is the member voted for in that term, or 0.
-func (m *Member) begin(as *identity, vote uint64) error {
-	if len(as.changes) == 0 {
+func (m *Member) writeBootstrapEntries(ident *identity, vote uint64) error {
+	if len(ident.changes) == 0 {
 		return nil
 	}
-	if err := m.appendCommitted(as.changes, 0, member.BootstrapTerm, vote); err != nil {
+	if err := m.appendCommitted(ident.changes, 0, member.BootstrapTerm, vote); err != nil {
 		return fmt.Errorf("write the bootstrap entries: %w", err)
 	}
 	return nil

@@ -42,14 +42,14 @@ type Source struct {
 // directory unchanged.
 func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ member.ClusterID, err error) {
 	defer func() { err = datadir.Explain(err) }()
-	as, err := o.restoreIdentity(ctx)
+	ident, err := o.restoreIdentity(ctx)
 	if err != nil {
 		return 0, 0, err
 	}
-	b := &build{paths: o.Paths(), wal: o.Log, as: as}
-	err = b.begin()
+	b := &stagedRestore{paths: o.Paths(), wal: o.Log, as: ident}
+	err = b.createStages()
 	if err == nil {
-		err = b.make(ctx, from)
+		err = b.buildFiles(ctx, from)
 	}
 	if err == nil && from.Staged != nil {
 		err = from.Staged(filepath.Base(b.paths.Member) + datadir.StageSuffix)
@@ -57,10 +57,10 @@ func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ mem
 	if err == nil {
 		err = b.moveIntoPlace()
 	}
-	if err := b.end(err); err != nil {
+	if err := b.release(err); err != nil {
 		return 0, 0, fmt.Errorf("restore: %w", err)
 	}
-	return as.self, as.cluster, nil
+	return ident.self, ident.cluster, nil
 }
 
 // MayCreate returns the error with which CreateFrom would reject the options. It lets a caller fail
@@ -80,12 +80,12 @@ func MayCreate(ctx context.Context, o Options) error {
 // running, so they would not make the same choice.
 func CheckIDsUnused(ctx context.Context, o Options) error {
 	o.complete()
-	as, err := candidate{&o}.initialIdentity(o.Cluster, o.Token)
+	ident, err := candidate{&o}.initialIdentity(o.Cluster, o.Token)
 	if err != nil {
 		return err
 	}
 	return o.peerQuery().queryAll(ctx, o.Cluster, func(url string, r member.Report) error {
-		if self, _ := r.Member(as.self); r.Cluster != as.cluster || !self.HasRun() {
+		if self, _ := r.Member(ident.self); r.Cluster != ident.cluster || !self.HasRun() {
 			return nil
 		}
 		return fmt.Errorf("nothing has been changed: %s still runs cluster %s, which has the IDs that this restore would assign and would undo it; "+
@@ -109,7 +109,7 @@ func (p Paths) SetAsideWithPeers(id member.ID) bool {
 // restoreIdentity fills in and validates the options, and returns the identity of the member to restore.
 func (o *Options) restoreIdentity(ctx context.Context) (*identity, error) {
 	o.complete()
-	as, err := candidate{o}.checkInitialCluster(ctx, o.Cluster)
+	ident, err := candidate{o}.checkInitialCluster(ctx, o.Cluster)
 	if err != nil {
 		return nil, err
 	}
@@ -119,90 +119,90 @@ func (o *Options) restoreIdentity(ctx context.Context) (*identity, error) {
 	if err := o.resolvePaths(); err != nil {
 		return nil, err
 	}
-	return as, o.Paths().checkEmpty(o.KeepOtherFiles)
+	return ident, o.Paths().checkEmpty(o.KeepOtherFiles)
 }
 
-// build is a restore in progress.
-type build struct {
+// stagedRestore is a restore in progress.
+type stagedRestore struct {
 	paths  Paths // the final paths
 	wal    wal.Options
 	as     *identity
 	member *datadir.Stage // becomes the member directory
 	log    *datadir.Stage // becomes the WAL directory; nil if the WAL is in the member directory
-	// logInside is true if the WAL is staged inside an existing WAL directory, which is kept.
-	logInside bool
+	// walInside is true if the WAL is staged inside an existing WAL directory, which is kept.
+	walInside bool
 }
 
-// begin creates the staging directories and locks them against concurrent restores.
-func (b *build) begin() error {
-	owner, err := datadir.OwnerOf(b.paths.Data)
+// createStages creates the staging directories and locks them against concurrent restores.
+func (s *stagedRestore) createStages() error {
+	owner, err := datadir.OwnerOf(s.paths.Data)
 	if err != nil {
 		return err
 	}
-	b.member, err = datadir.NewStage(b.paths.Member+datadir.StageSuffix, owner)
-	if err != nil || !b.paths.logApart() {
+	s.member, err = datadir.NewStage(s.paths.Member+datadir.StageSuffix, owner)
+	if err != nil || !s.paths.hasSeparateWAL() {
 		return err
 	}
-	b.logInside = b.paths.logStays()
-	b.log, err = datadir.NewStage(b.paths.logStage(), owner)
+	s.walInside = s.paths.walDirExists()
+	s.log, err = datadir.NewStage(s.paths.walStage(), owner)
 	return err
 }
 
-// make builds the database and then the WAL.
-func (b *build) make(ctx context.Context, from Source) error {
-	snap := b.member.Path("snap")
+// buildFiles builds the database and then the WAL.
+func (s *stagedRestore) buildFiles(ctx context.Context, from Source) error {
+	snap := s.member.Path("snap")
 	if err := os.Mkdir(snap, datadir.Mode); err != nil {
-		return b.member.Explain(err)
+		return s.member.Explain(err)
 	}
 	rows := cmp.Or(from.Rows, &store.Batch{})
-	book, err := member.Load(emptyStore{})
+	membership, err := member.Load(emptyStore{})
 	if err != nil {
 		return err
 	}
-	for _, cc := range b.as.changes {
+	for _, cc := range s.as.changes {
 		c, err := member.ParseChange(cc)
 		if err != nil {
 			return err
 		}
-		book.Apply(c, rows)
+		membership.Apply(c, rows)
 	}
 	for _, id := range from.Former {
-		book.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
+		membership.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
 	}
-	last := uint64(len(b.as.changes))
+	last := uint64(len(s.as.changes))
 	err = from.Database.CopyInto(ctx, filepath.Join(snap, "db"), store.CopyOptions{
 		SkipRows: []store.Bucket{store.Members, store.MembersRemoved},
 		Rows:     rows, ConsistentIndex: store.ConsistentIndex{Index: last, Term: 1}, Visit: from.Visit,
 	})
 	if err != nil {
-		return b.member.Explain(err)
+		return s.member.Explain(err)
 	}
-	if b.log == nil {
-		return b.member.Explain(b.makeLog(b.member.Path("wal"), snap, last, book))
+	if s.log == nil {
+		return s.member.Explain(s.buildWAL(s.member.Path("wal"), snap, last, membership))
 	}
-	err = b.makeLog(b.log.Path("wal"), snap, last, book)
+	err = s.buildWAL(s.log.Path("wal"), snap, last, membership)
 	if err == nil {
-		err = b.log.Flatten("wal")
+		err = s.log.Flatten("wal")
 	}
-	return b.member.Explain(b.log.Explain(err))
+	return s.member.Explain(s.log.Explain(err))
 }
 
-// makeLog writes a WAL that contains the bootstrap entries, and a snapshot record showing that the
+// buildWAL writes a WAL that contains the bootstrap entries, and a snapshot record showing that the
 // database has applied them.
-func (b *build) makeLog(dir, snap string, last uint64, book *member.Members) (err error) {
-	log, err := wal.Create(dir, wal.Identity{Member: uint64(b.as.self), Cluster: uint64(b.as.cluster)}, b.wal)
+func (s *stagedRestore) buildWAL(dir, snap string, last uint64, membership *member.Members) (err error) {
+	log, err := wal.Create(dir, wal.Identity{Member: uint64(s.as.self), Cluster: uint64(s.as.cluster)}, s.wal)
 	if err != nil {
 		return fmt.Errorf("create the WAL: %w", err)
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
 	m := &Member{Log: log}
 	// Record a vote for this term, as etcd's restore does.
-	if err := m.begin(b.as, b.as.changes[0].GetNodeId()); err != nil {
+	if err := m.writeBootstrapEntries(s.as, s.as.changes[0].GetNodeId()); err != nil {
 		return err
 	}
-	conf := &raftpb.ConfState{Voters: book.ConfState().GetVoters()} // etcd's restore also writes only the voters
+	conf := &raftpb.ConfState{Voters: membership.ConfState().GetVoters()} // etcd's restore also writes only the voters
 	err = wal.WriteSnap(snap, &raftpb.Snapshot{
-		Data:     book.Tree(),
+		Data:     membership.Tree(),
 		Metadata: &raftpb.SnapshotMetadata{Index: new(last), Term: new(uint64(1)), ConfState: conf},
 	})
 	if err != nil {
@@ -213,38 +213,38 @@ func (b *build) makeLog(dir, snap string, last uint64, book *member.Members) (er
 
 // moveIntoPlace renames the staging directories. The WAL goes last, because its presence is what
 // marks the member as initialized.
-func (b *build) moveIntoPlace() error {
-	name := filepath.Base(b.paths.Member)
-	err := b.member.Chown()
-	if err == nil && b.log != nil {
-		err = b.log.Chown()
+func (s *stagedRestore) moveIntoPlace() error {
+	name := filepath.Base(s.paths.Member)
+	err := s.member.Chown()
+	if err == nil && s.log != nil {
+		err = s.log.Chown()
 	}
 	if err != nil {
 		return err
 	}
-	if err := b.member.Rename(name); err != nil || b.log == nil {
+	if err := s.member.Rename(name); err != nil || s.log == nil {
 		return err
 	}
-	if b.logInside {
-		err = b.log.MoveUp()
+	if s.walInside {
+		err = s.log.MoveUp()
 	} else {
-		err = b.log.Rename(filepath.Base(b.paths.Log))
+		err = s.log.Rename(filepath.Base(s.paths.Log))
 	}
 	if err != nil {
-		return errors.Join(err, b.member.Rename(name+datadir.StageSuffix))
+		return errors.Join(err, s.member.Rename(name+datadir.StageSuffix))
 	}
 	return nil
 }
 
-// end releases the staging directories, and removes them if the restore failed.
-func (b *build) end(failed error) error {
-	for _, s := range []*datadir.Stage{b.log, b.member} { // b.log may be inside a directory created for b.member
+// release releases the staging directories, and removes them if the restore failed.
+func (s *stagedRestore) release(failed error) error {
+	for _, stage := range []*datadir.Stage{s.log, s.member} { // s.log may be inside a directory created for s.member.
 		switch {
-		case s == nil:
+		case stage == nil:
 		case failed != nil:
-			failed = errors.Join(failed, s.Remove())
+			failed = errors.Join(failed, stage.Remove())
 		default:
-			s.Close()
+			stage.Close()
 		}
 	}
 	return failed

@@ -48,8 +48,8 @@ type FullError struct {
 
 func (*FullError) Error() string { return "discovery: cluster is full" }
 
-// fullOf returns a FullError that lists the members that registered before the cluster was full.
-func fullOf(size int, found []entry) *FullError {
+// newFullError returns a FullError that lists the members that registered before the cluster was full.
+func newFullError(size int, found []entry) *FullError {
 	seeds, _ := seedsOf(found[:min(size, len(found))]) // the cluster is full even if parsing fails
 	return &FullError{peerURLsOf(seeds)}
 }
@@ -112,32 +112,32 @@ func (c candidate) discover(ctx context.Context) (*identity, error) {
 		return fmt.Errorf("failed to join discovery cluster (%w)", err)
 	}
 	log := c.o.Logger.With("discovery-token", c.o.Discovery.Token, "discovery-endpoints", strings.Join(c.o.Discovery.Endpoints, ","))
-	m := newRegistration(c.o.Discovery.Token, id, self, log, c.o.Progress)
-	client, err := c.o.Discovery.connect(ctx, m)
+	r := newRegistration(c.o.Discovery.Token, id, self, log, c.o.Progress)
+	client, err := c.o.Discovery.connect(ctx, r)
 	if err != nil {
 		return nil, failed(err)
 	}
 	defer client.close()
-	m.registry = client
-	seeds, err := m.join(ctx)
+	r.registry = client
+	seeds, err := r.join(ctx)
 	if err != nil {
 		log.Error("discovery failed to join cluster", "error", err)
 		return nil, failed(err)
 	}
 	log.Info("discovery joined cluster successfully", "cluster", pairs(seeds...))
-	if err := distinct("discovery cluster", seeds); err != nil {
+	if err := checkDistinct("discovery cluster", seeds); err != nil {
 		return nil, err
 	}
-	as, err := c.initialIdentity(seeds, c.o.Discovery.Token)
+	ident, err := c.initialIdentity(seeds, c.o.Discovery.Token)
 	if err != nil {
 		return nil, err
 	}
-	return as, c.o.peerQuery().checkNeverRan(ctx, seeds, as) // a registration outlives the member's data
+	return ident, c.o.peerQuery().checkNeverRan(ctx, seeds, ident) // a registration outlives the member's data
 }
 
 // registration is one member's registration at the discovery service.
 type registration struct {
-	home     string // the token's key prefix
+	prefix   string // the token's key prefix
 	key      string // this member's key
 	self     Seed
 	registry registry
@@ -147,12 +147,12 @@ type registration struct {
 
 func newRegistration(token string, id member.ID, self Seed, log *slog.Logger, progress func(string)) *registration {
 	home := path.Join(registryRoot, token)
-	return &registration{home: home, key: path.Join(home, "members", id.String()), self: self, log: log, progress: progress}
+	return &registration{prefix: home, key: path.Join(home, "members", id.String()), self: self, log: log, progress: progress}
 }
 
 // connect connects to the discovery service. It retries a failed login unless the credentials are
 // rejected.
-func (d Discovery) connect(ctx context.Context, m *registration) (client *discoveryClient, err error) {
+func (d Discovery) connect(ctx context.Context, r *registration) (client *discoveryClient, err error) {
 	secure, err := d.secure()
 	if err != nil {
 		return nil, err
@@ -160,51 +160,51 @@ func (d Discovery) connect(ctx context.Context, m *registration) (client *discov
 	if d.User == "" {
 		return d.dial(ctx, secure)
 	}
-	err = m.retry(ctx, "log in", func() (err error) {
+	err = r.retry(ctx, "log in", func() (err error) {
 		client, err = d.dial(ctx, secure)
 		return err
 	}, rpctypes.ErrAuthFailed)
 	return client, err
 }
 
-func (m *registration) members() string { return path.Join(m.home, "members") }
+func (r *registration) membersPrefix() string { return path.Join(r.prefix, "members") }
 
 // join registers this member, waits until enough members have registered, and returns the initial
 // members.
-func (m *registration) join(ctx context.Context) ([]Seed, error) {
-	if !strings.HasPrefix(m.home, registryRoot+"/") {
+func (r *registration) join(ctx context.Context) ([]Seed, error) {
+	if !strings.HasPrefix(r.prefix, registryRoot+"/") {
 		return nil, errBadToken
 	}
-	if name := m.self.Name; name == "" || strings.ContainsAny(name, ",=") || strings.TrimSpace(name) != name {
+	if name := r.self.Name; name == "" || strings.ContainsAny(name, ",=") || strings.TrimSpace(name) != name {
 		return nil, errBadName // the other members could not parse the entry
 	}
 	registered := false // whether this process created the entry
 	for {
-		size, found, revision, err := m.readRegistry(ctx)
+		size, found, revision, err := r.readRegistry(ctx)
 		if err != nil {
 			return nil, err
 		}
-		at := slices.IndexFunc(found, func(e entry) bool { return e.key == m.key })
+		at := slices.IndexFunc(found, func(e entry) bool { return e.key == r.key })
 		if at >= size || at < 0 && len(found) >= size {
 			if registered && at >= 0 {
-				m.unregister(ctx)
+				r.unregister(ctx)
 			}
-			return nil, fullOf(size, found)
+			return nil, newFullError(size, found)
 		}
-		if at < 0 || !registered && found[at].value != pairs(m.self) {
-			if err := m.register(ctx); err != nil {
+		if at < 0 || !registered && found[at].value != pairs(r.self) {
+			if err := r.register(ctx); err != nil {
 				return nil, err
 			}
 			registered = registered || at < 0
 			continue
 		}
 		if len(found) >= size {
-			m.log.Info("found all needed peers from discovery service", "clusterSize", size, "found-peers", len(found))
+			r.log.Info("found all needed peers from discovery service", "clusterSize", size, "found-peers", len(found))
 			return seedsOf(found[:size])
 		}
-		m.log.Info("waiting for peers from discovery service", "clusterSize", size, "found-peers", len(found))
-		m.progress(fmt.Sprintf("waiting for %d of %d members in discovery", size-len(found), size))
-		if err := m.await(ctx, revision); err != nil {
+		r.log.Info("waiting for peers from discovery service", "clusterSize", size, "found-peers", len(found))
+		r.progress(fmt.Sprintf("waiting for %d of %d members in discovery", size-len(found), size))
+		if err := r.await(ctx, revision); err != nil {
 			return nil, err
 		}
 	}
@@ -212,10 +212,10 @@ func (m *registration) join(ctx context.Context) ([]Seed, error) {
 
 // await waits up to rereadInterval for a change after revision. The caller reads the registry
 // again, no matter how the watch has ended.
-func (m *registration) await(ctx context.Context, revision int64) error {
+func (r *registration) await(ctx context.Context, revision int64) error {
 	limited, cancel := context.WithTimeout(ctx, rereadInterval)
 	defer cancel()
-	if err := m.registry.changed(limited, m.members(), revision); err == nil {
+	if err := r.registry.changed(limited, r.membersPrefix(), revision); err == nil {
 		return nil
 	}
 	_ = clock.Sleep(limited, resolvePause) // avoid a busy loop if the watch keeps failing
@@ -224,17 +224,17 @@ func (m *registration) await(ctx context.Context, revision int64) error {
 
 // readRegistry returns the cluster size and the registered members in order of registration. It
 // retries transient errors.
-func (m *registration) readRegistry(ctx context.Context) (size int, found []entry, revision int64, err error) {
-	err = m.retry(ctx, "cluster status check", func() (err error) {
-		size, found, revision, err = m.readRegistryOnce(ctx)
+func (r *registration) readRegistry(ctx context.Context) (size int, found []entry, revision int64, err error) {
+	err = r.retry(ctx, "cluster status check", func() (err error) {
+		size, found, revision, err = r.readRegistryOnce(ctx)
 		return err
 	}, errSizeMissing, errSizeBad)
 	return size, found, revision, err
 }
 
-func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []entry, revision int64, err error) {
-	sizeKey := path.Join(m.home, "_config/size")
-	text, ok, err := m.registry.value(ctx, sizeKey)
+func (r *registration) readRegistryOnce(ctx context.Context) (size int, found []entry, revision int64, err error) {
+	sizeKey := path.Join(r.prefix, "_config/size")
+	text, ok, err := r.registry.value(ctx, sizeKey)
 	switch {
 	case err != nil:
 		return 0, nil, 0, err
@@ -244,17 +244,17 @@ func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []
 	if size, err = strconv.Atoi(text); err != nil || size <= 0 {
 		return 0, nil, 0, fmt.Errorf("%w: %s is %q", errSizeBad, sizeKey, text)
 	}
-	rows, revision, err := m.registry.list(ctx, m.members())
+	rows, revision, err := r.registry.list(ctx, r.membersPrefix())
 	if err != nil {
 		return 0, nil, 0, err
 	}
 	for _, e := range rows {
 		e.key, e.value = strings.TrimSpace(e.key), strings.TrimSpace(e.value)
 		if !strings.Contains(e.value, "=") {
-			m.log.Warn("invalid peer info returned from discovery service", "memberKey", e.key, "memberInfo", e.value)
+			r.log.Warn("invalid peer info returned from discovery service", "memberKey", e.key, "memberInfo", e.value)
 			continue
 		}
-		m.log.Info("found peer from discovery service", "memberKey", e.key, "memberInfo", e.value)
+		r.log.Info("found peer from discovery service", "memberKey", e.key, "memberInfo", e.value)
 		found = append(found, e)
 	}
 	slices.SortStableFunc(found, func(a, b entry) int { return cmp.Compare(a.created, b.created) })
@@ -262,31 +262,31 @@ func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []
 }
 
 // register writes this member's entry. A member that was already registered keeps its position.
-func (m *registration) register(ctx context.Context) error {
-	if err := m.retry(ctx, "register member itself", func() error { return m.registry.put(ctx, m.key, pairs(m.self)) }); err != nil {
+func (r *registration) register(ctx context.Context) error {
+	if err := r.retry(ctx, "register member itself", func() error { return r.registry.put(ctx, r.key, pairs(r.self)) }); err != nil {
 		return err
 	}
-	m.log.Info("register member itself successfully", "memberKey", m.key, "memberInfo", pairs(m.self))
+	r.log.Info("register member itself successfully", "memberKey", r.key, "memberInfo", pairs(r.self))
 	return nil
 }
 
 // unregister removes the entry of a member that registered too late. A failure is harmless.
-func (m *registration) unregister(ctx context.Context) {
-	if err := m.registry.remove(ctx, m.key); err != nil {
-		m.log.Warn("failed to unregister this member from the full cluster", "memberKey", m.key, "error", err)
+func (r *registration) unregister(ctx context.Context) {
+	if err := r.registry.remove(ctx, r.key); err != nil {
+		r.log.Warn("failed to unregister this member from the full cluster", "memberKey", r.key, "error", err)
 	}
 }
 
 // retry repeats a step until it succeeds, it fails with one of the final errors, or ctx is
 // canceled.
-func (m *registration) retry(ctx context.Context, step string, try func() error, final ...error) error {
+func (r *registration) retry(ctx context.Context, step string, try func() error, final ...error) error {
 	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		err := try()
 		if err == nil || slices.ContainsFunc(final, func(f error) bool { return errors.Is(err, f) }) {
 			return err
 		}
-		m.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", err)
-		m.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, err))
+		r.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", err)
+		r.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, err))
 		if clock.Sleep(ctx, backoff) != nil {
 			return fmt.Errorf("%s: %w (%w)", step, err, ctx.Err())
 		}
@@ -302,8 +302,8 @@ func seedsOf(rows []entry) ([]Seed, error) {
 			if pair == "" {
 				continue
 			}
-			name, place, _ := strings.Cut(pair, "=")
-			if _, err := ParseURL(place); err != nil {
+			name, peerURL, _ := strings.Cut(pair, "=")
+			if _, err := ParseURL(peerURL); err != nil {
 				return nil, fmt.Errorf("%w: %s: %w", errBadURL, e.value, err)
 			}
 			if other, taken := names[name]; taken && other != e.key {
@@ -311,7 +311,7 @@ func seedsOf(rows []entry) ([]Seed, error) {
 					errDuplicateName, name, other, e.key)
 			}
 			names[name] = e.key
-			seeds = append(seeds, Seed{name, []string{place}})
+			seeds = append(seeds, Seed{name, []string{peerURL}})
 		}
 	}
 	return merge(seeds), nil

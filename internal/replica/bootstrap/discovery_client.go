@@ -87,25 +87,25 @@ func (c *discoveryClient) close() { c.client.Close() }
 func (c *discoveryClient) value(ctx context.Context, key string) (string, bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	answer, err := c.client.Get(ctx, key)
-	if err != nil || len(answer.Kvs) == 0 {
+	response, err := c.client.Get(ctx, key)
+	if err != nil || len(response.Kvs) == 0 {
 		return "", false, err
 	}
-	return string(answer.Kvs[0].Value), true, nil
+	return string(response.Kvs[0].Value), true, nil
 }
 
 func (c *discoveryClient) list(ctx context.Context, prefix string) ([]entry, int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	answer, err := c.client.Get(ctx, prefix, clientv3.WithPrefix())
+	response, err := c.client.Get(ctx, prefix, clientv3.WithPrefix())
 	if err != nil {
 		return nil, 0, err
 	}
-	rows := make([]entry, 0, len(answer.Kvs))
-	for _, kv := range answer.Kvs {
+	rows := make([]entry, 0, len(response.Kvs))
+	for _, kv := range response.Kvs {
 		rows = append(rows, entry{string(kv.Key), string(kv.Value), kv.CreateRevision})
 	}
-	return rows, answer.Header.GetRevision(), nil
+	return rows, response.Header.GetRevision(), nil
 }
 
 func (c *discoveryClient) put(ctx context.Context, key, value string) error {
@@ -125,11 +125,11 @@ func (c *discoveryClient) remove(ctx context.Context, key string) error {
 func (c *discoveryClient) changed(ctx context.Context, prefix string, after int64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // cancels the watch
-	for answer := range c.client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(after+1)) {
-		if err := answer.Err(); err != nil {
+	for response := range c.client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(after+1)) {
+		if err := response.Err(); err != nil {
 			return err
 		}
-		if len(answer.Events) > 0 {
+		if len(response.Events) > 0 {
 			return nil
 		}
 	}

@@ -155,12 +155,12 @@ const (
 
 // participant records the progress and result of one member's discovery.
 type participant struct {
-	mu    sync.Mutex
-	said  []string
-	log   bytes.Buffer
-	seeds []Seed
-	err   error
-	done  chan struct{}
+	mu       sync.Mutex
+	progress []string
+	log      bytes.Buffer
+	seeds    []Seed
+	err      error
+	done     chan struct{}
 }
 
 func (v *participant) result() string {
@@ -175,16 +175,16 @@ func (v *participant) waitsFor() string {
 	synctest.Wait()
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return strings.Join(v.said, "; ")
+	return strings.Join(v.progress, "; ")
 }
 
-// meet starts discovery for a member.
-func meet(ctx context.Context, e registry, token, name string, urls ...string) *participant {
+// startDiscovery starts discovery for a member.
+func startDiscovery(ctx context.Context, e registry, token, name string, urls ...string) *participant {
 	v := &participant{done: make(chan struct{})}
 	say := func(text string) {
 		v.mu.Lock()
 		defer v.mu.Unlock()
-		v.said = append(v.said, text)
+		v.progress = append(v.progress, text)
 	}
 	m := newRegistration(token, member.NewID(urls, token), Seed{name, urls}, slog.New(slog.NewTextHandler(&v.log, nil)), say)
 	m.registry = e
@@ -195,12 +195,12 @@ func meet(ctx context.Context, e registry, token, name string, urls ...string) *
 	return v
 }
 
-func meet1(t *testing.T, e registry) *participant {
-	return meet(t.Context(), e, "T", "n1", "http://127.0.0.1:31501")
+func startFirst(t *testing.T, e registry) *participant {
+	return startDiscovery(t.Context(), e, "T", "n1", "http://127.0.0.1:31501")
 }
 
-func meet2(t *testing.T, e registry) *participant {
-	return meet(t.Context(), e, "T", "n2", "http://127.0.0.1:31502")
+func startSecond(t *testing.T, e registry) *participant {
+	return startDiscovery(t.Context(), e, "T", "n2", "http://127.0.0.1:31502")
 }
 
 const both = "n1=http://127.0.0.1:31501,n2=http://127.0.0.1:31502"
@@ -208,11 +208,11 @@ const both = "n1=http://127.0.0.1:31501,n2=http://127.0.0.1:31502"
 func TestMembersDiscoverEachOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("2")
-		v1 := meet1(t, e)
+		v1 := startFirst(t, e)
 		if got := v1.waitsFor(); got != "waiting for 1 of 2 members in discovery" {
 			t.Errorf("it says %q", got)
 		}
-		v2 := meet2(t, e)
+		v2 := startSecond(t, e)
 		if a, b := v1.result(), v2.result(); a != both || b != both {
 			t.Errorf("%s and %s", a, b)
 		}
@@ -287,7 +287,7 @@ func TestTheRegistryIsFollowed(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				e := newEtcd(c.size)
-				v := meet1(t, e)
+				v := startFirst(t, e)
 				v.waitsFor()
 				c.play(t, e, v)
 				if got := v.result(); !strings.HasPrefix(got, c.want) {
@@ -313,7 +313,7 @@ func TestInvalidDiscoveryIsRejected(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			e := newEtcd(c.size)
-			if got := meet1(t, e).result(); !strings.HasPrefix(got, "error: "+c.want) {
+			if got := startFirst(t, e).result(); !strings.HasPrefix(got, "error: "+c.want) {
 				t.Errorf("size %q: %s", c.size, got)
 			}
 			if got := e.members(); got != "" {
@@ -324,7 +324,7 @@ func TestInvalidDiscoveryIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("1")
 		e.set("/_etcd/registry/T/members/3", "n3=http://127.0.0.1:3")
-		if got := meet1(t, e).result(); got != "error: discovery: cluster is full" {
+		if got := startFirst(t, e).result(); got != "error: discovery: cluster is full" {
 			t.Error(got)
 		}
 		if got := e.members(); got != "3 n3=http://127.0.0.1:3" {
@@ -332,7 +332,7 @@ func TestInvalidDiscoveryIsRejected(t *testing.T) {
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
-		if got := meet(t.Context(), newEtcd("1"), "../../x", "n1", "http://a:1").result(); !strings.HasPrefix(got, "error: discovery: the token") {
+		if got := startDiscovery(t.Context(), newEtcd("1"), "../../x", "n1", "http://a:1").result(); !strings.HasPrefix(got, "error: discovery: the token") {
 			t.Error(got)
 		}
 	})
@@ -341,7 +341,7 @@ func TestInvalidDiscoveryIsRejected(t *testing.T) {
 			e := newEtcd("2")
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			if got := meet(ctx, e, "T", name, "http://a:1").result(); !strings.HasPrefix(got, "error: discovery: the name") || e.members() != "" {
+			if got := startDiscovery(ctx, e, "T", name, "http://a:1").result(); !strings.HasPrefix(got, "error: discovery: the name") || e.members() != "" {
 				t.Errorf("name %q: %s, and the registry has %s", name, got, e.members())
 			}
 		})
@@ -364,7 +364,7 @@ func TestAMemberThatComesTooLateTakesItsRowBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("1")
 		r := &race{e, func() { e.set("/_etcd/registry/T/members/3", "n3=http://127.0.0.1:3") }}
-		if got := meet1(t, r).result(); got != "error: discovery: cluster is full" {
+		if got := startFirst(t, r).result(); got != "error: discovery: cluster is full" {
 			t.Error(got)
 		}
 		if got := e.members(); got != "3 n3=http://127.0.0.1:3" {
@@ -381,7 +381,7 @@ func TestAMemberThatWasRegisteredKeepsItsPlace(t *testing.T) {
 		for _, id := range []string{"3", "4"} {
 			e.set("/_etcd/registry/T/members/"+id, "n"+id+"=http://127.0.0.1:"+id)
 		}
-		if got := meet1(t, e).result(); got != "n1=http://127.0.0.1:31501,n3=http://127.0.0.1:3" {
+		if got := startFirst(t, e).result(); got != "n1=http://127.0.0.1:31501,n3=http://127.0.0.1:3" {
 			t.Error(got)
 		}
 	})
@@ -393,15 +393,15 @@ func TestDiscoveryRetries(t *testing.T) {
 		e.set("/_etcd/registry/T/members/63e0d1f4845b64b", "n2=http://127.0.0.1:31502")
 		e.down = 3
 		began := time.Now()
-		v := meet1(t, e)
+		v := startFirst(t, e)
 		if got := v.result(); got != both {
 			t.Error(got)
 		}
 		if took := time.Since(began); took != (2+4+8)*time.Second {
 			t.Errorf("it took %v", took)
 		}
-		if !strings.Contains(v.log.String(), "retry connecting to discovery service") || !strings.Contains(strings.Join(v.said, " "), "cluster status check (connection refused)") {
-			t.Errorf("%s\n%q", &v.log, v.said)
+		if !strings.Contains(v.log.String(), "retry connecting to discovery service") || !strings.Contains(strings.Join(v.progress, " "), "cluster status check (connection refused)") {
+			t.Errorf("%s\n%q", &v.log, v.progress)
 		}
 	})
 	t.Run("until it is told to stop", func(t *testing.T) {
@@ -410,7 +410,7 @@ func TestDiscoveryRetries(t *testing.T) {
 			e.down = 1 << 30
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 			defer cancel()
-			v := meet(ctx, e, "T", "n1", "http://127.0.0.1:31501")
+			v := startDiscovery(ctx, e, "T", "n1", "http://127.0.0.1:31501")
 			v.result()
 			if !errors.Is(v.err, context.DeadlineExceeded) || !errors.Is(v.err, errRefused) {
 				t.Error(v.err)
@@ -429,7 +429,7 @@ func TestAWatchThatFailsIsNoBusyLoop(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				e := newEtcd("2")
 				spoil(e)
-				v := meet1(t, e)
+				v := startFirst(t, e)
 				time.Sleep(time.Minute)
 				synctest.Wait()
 				e.mu.Lock()
@@ -454,7 +454,7 @@ func TestDiscoveryThatCannotBeginWritesNothing(t *testing.T) {
 		{Endpoints: []string{"127.0.0.1:1"}, Token: "T", CertFile: "/absent/a.crt", KeyFile: "/absent/a.key"},
 		{Endpoints: []string{"127.0.0.1:1"}, Token: ".."},
 	} {
-		o := alone(filepath.Join(t.TempDir(), "data"))
+		o := singleMember(filepath.Join(t.TempDir(), "data"))
 		o.Discovery, o.Cluster = d, nil
 		_, err := Open(t.Context(), o)
 		if err == nil || !strings.Contains(err.Error(), "failed to join discovery cluster (") {
@@ -470,7 +470,7 @@ func TestDiscoveryThatCannotBeginWritesNothing(t *testing.T) {
 }
 
 func TestDiscoveryEndsWithItsContext(t *testing.T) {
-	o := alone(filepath.Join(t.TempDir(), "data"))
+	o := singleMember(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
 	for _, user := range []string{"", "root:secret"} {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -495,7 +495,7 @@ func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
 		"/_etcd/registry/T/members/" + self.String(): "n1=" + peerURL,
 		"/_etcd/registry/T/members/2":                "n2=" + other,
 	}})
-	o := alone(filepath.Join(t.TempDir(), "data"))
+	o := singleMember(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
 	o.Discovery = Discovery{Endpoints: []string{registry.Addr}, Token: "T", DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
 	o.Peers = &fakePeers{members: map[string][]member.Member{other: {{ID: self, Name: "n1", ClientURLs: []string{"http://127.0.0.1:1"}}}}}

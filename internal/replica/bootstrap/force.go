@@ -46,7 +46,7 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 	if err != nil {
 		return err
 	}
-	changes := m.changesToBeAlone(votes)
+	changes := m.changesToSingleMember(votes)
 	log := o.Logger.With("cluster-id", m.Cluster.String(), "local-member-id", m.ID.String(), "wal-commit-index", hard.GetCommit())
 	if len(changes) == 0 && commit == last {
 		log.Info("forcing restart member", "commit-index", hard.GetCommit())
@@ -79,7 +79,7 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 	if err := m.appendCommitted(changes, last, term, hard.GetVote()); err != nil {
 		return fmt.Errorf("force a new cluster: %w", err)
 	}
-	m.cutOff(members, votes)
+	m.hideOthers(members, votes)
 	log.Info("forcing restart member", "commit-index", last+uint64(len(changes)), "number-of-kept-uncommitted-entries", last-commit)
 	return nil
 }
@@ -144,9 +144,9 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 	return votes, tail, err
 }
 
-// cutOff records the other members, so that PeerView can hide them. It covers the members in the
+// hideOthers records the other members, so that PeerView can hide them. It covers the members in the
 // database and the members that the WAL adds. It also removes them from the stored argument.
-func (m *Member) cutOff(stored *member.Members, votes map[member.ID]bool) {
+func (m *Member) hideOthers(stored *member.Members, votes map[member.ID]bool) {
 	m.forcedOut = slices.Collect(maps.Keys(votes))
 	for _, other := range slices.Clone(stored.Members()) {
 		if other.ID != m.ID {
@@ -242,9 +242,9 @@ func voters(votes map[member.ID]bool) (n int) {
 	return n
 }
 
-// changesToBeAlone returns the changes that make this member the only one. Its own addition or
+// changesToSingleMember returns the changes that make this member the only one. Its own addition or
 // promotion comes first, because the cluster must always have a voter.
-func (m *Member) changesToBeAlone(votes map[member.ID]bool) []*raftpb.ConfChange {
+func (m *Member) changesToSingleMember(votes map[member.ID]bool) []*raftpb.ConfChange {
 	var changes []*raftpb.ConfChange
 	switch voting, known := votes[m.ID]; {
 	case !known:

@@ -44,12 +44,12 @@ func oneOfThree(t *testing.T) (Options, member.Report) {
 	t.Helper()
 	o := initialMember(t.TempDir(), "m1")
 	m := testkit.Value(Open(t.Context(), o))(t)
-	book, rows := testkit.Value(member.Load(emptyStore{}))(t), &store.Batch{}
+	membership, rows := testkit.Value(member.Load(emptyStore{}))(t), &store.Batch{}
 	for _, c := range changes(t, m) {
-		book.Apply(c, rows)
+		membership.Apply(c, rows)
 	}
 	testkit.Must(t, errors.Join(m.Store.Commit(store.ConsistentIndex{Index: 3, Term: 1}, rows), m.Close()))
-	return o, member.Report{Cluster: m.Cluster, Members: book.Members()}
+	return o, member.Report{Cluster: m.Cluster, Members: membership.Members()}
 }
 
 func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
@@ -70,7 +70,7 @@ func TestForceNewClusterAsksTheOthersFirst(t *testing.T) {
 			c.prepare(&o, &peers)
 			o.ForceNew, o.Peers = true, peers
 			if !c.forced {
-				refused(t, o, ErrCluster, "the cluster is alive", "has quorum")
+				expectRejection(t, o, ErrCluster, "the cluster is alive", "has quorum")
 				return
 			}
 			m := testkit.Value(Open(t.Context(), o))(t)

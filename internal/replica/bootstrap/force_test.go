@@ -96,7 +96,7 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 		{"a snapshot of the log", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(ours), uint64(third)}, Learners: []uint64{0x55}}), "-55 -" + m3, 1, 5},
 		{"this member is not there", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(third), uint64(second)}}), "+" + self + " -" + m3 + " -" + m2, 1, 6},
 		{"this member does not vote", func(t *testing.T, o Options) { change(t, o, learn(ours), 4) }, all + " +" + self + " ^" + self + " -" + m3 + " -" + m2, 3, 7},
-		{"its removal as the last voter, which is refused", func(t *testing.T, o Options) {
+		{"its removal as the last voter, which is rejected", func(t *testing.T, o Options) {
 			change(t, o, remove(third), 4)
 			change(t, o, remove(second), 5)
 			change(t, o, remove(ours), 6)
@@ -104,7 +104,7 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := initialMember(t.TempDir(), "m1")
-			live(t, o, 0, 0)
+			runMember(t, o, 0, 0)
 			c.make(t, o)
 			o.ForceNew = true
 			var before string
@@ -137,8 +137,8 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 // In a single-member cluster, an entry is committed as soon as it is written, even if the hard
 // state does not record that.
 func TestAMemberAloneKeepsItsLog(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 0, 0)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 0, 0)
 	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
 	testkit.Must(t, errors.Join(l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64), Commit: new(uint64(1))},
 		[]*raftpb.Entry{{Index: new(uint64(2)), Term: new(uint64(2)), Type: raftpb.EntryNormal.Enum()}}, true), l.Close()))
@@ -151,32 +151,32 @@ func TestAMemberAloneKeepsItsLog(t *testing.T) {
 }
 
 func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 2, 2)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 2, 2)
 	m := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, m.Close())
 	put(t, o, store.MembersRemoved, m.ID.String(), "removed")
 	o.ForceNew = true
-	refused(t, o, nil, "member "+m.ID.String()+" was removed from its cluster", "force-new-cluster", "restore its database")
+	expectRejection(t, o, nil, "member "+m.ID.String()+" was removed from its cluster", "force-new-cluster", "restore its database")
 
 	o = initialMember(t.TempDir(), "m1")
-	live(t, o, 0, 0)
+	runMember(t, o, 0, 0)
 	id := testkit.Value(wal.IdentityOf(o.Paths().Log))(t)
 	// The member was killed before it applied the removal.
 	change(t, o, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: member.ID(id.Member)}, 4)
 	o.ForceNew = true
-	refused(t, o, nil, "was removed from its cluster")
+	expectRejection(t, o, nil, "was removed from its cluster")
 }
 
 // If force-new-cluster stays set, it must not remove members that were added later.
 func TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff(t *testing.T) {
 	added := member.Change{Type: raftpb.ConfChangeAddNode, ID: 0x44, Member: member.Member{PeerURLs: []string{"http://127.0.0.1:7"}}}
 	for name, forceFirst := range map[string]bool{"a first start": true, "a later one": false} {
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		o.ForceNew = forceFirst
-		live(t, o, 0, 0)
+		runMember(t, o, 0, 0)
 		o.ForceNew = true
-		live(t, o, 0, 0)
+		runMember(t, o, 0, 0)
 		change(t, o, added, 2)
 		for _, step := range []struct {
 			force bool
@@ -217,7 +217,7 @@ func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
 
 // etcd behaves the same way.
 func TestForceNewClusterOfAnEmptyDirectoryIsAFirstStart(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.ForceNew = true
 	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()

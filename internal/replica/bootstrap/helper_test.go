@@ -20,8 +20,8 @@ import (
 
 const peerURL = "http://127.0.0.1:2380"
 
-// alone returns the options of a single-member cluster.
-func alone(dir string) Options {
+// singleMember returns the options of a single-member cluster.
+func singleMember(dir string) Options {
 	return Options{
 		DataDir: dir, Name: "n1", Token: "token",
 		Cluster: []Seed{{"n1", []string{peerURL}}}, Advertised: []string{peerURL},
@@ -30,9 +30,9 @@ func alone(dir string) Options {
 	}
 }
 
-// live opens a member, appends n entries to its WAL, sets its consistent index to stored, and
+// runMember opens a member, appends n entries to its WAL, sets its consistent index to stored, and
 // closes it.
-func live(t testing.TB, o Options, n int, stored uint64) {
+func runMember(t testing.TB, o Options, n int, stored uint64) {
 	t.Helper()
 	m := testkit.Value(Open(t.Context(), o))(t)
 	for range n {
@@ -102,9 +102,9 @@ func differences(before, after map[string]string) (names []string) {
 	return names
 }
 
-// refused checks that opening a member fails with an error that contains all parts, and that its
+// expectRejection checks that opening a member fails with an error that contains all parts, and that its
 // data directory is unchanged.
-func refused(t *testing.T, o Options, kind error, parts ...string) {
+func expectRejection(t *testing.T, o Options, kind error, parts ...string) {
 	t.Helper()
 	before := contents(t, o.DataDir)
 	m, err := Open(t.Context(), o)
@@ -121,7 +121,7 @@ func refused(t *testing.T, o Options, kind error, parts ...string) {
 		}
 	}
 	if d := differences(before, contents(t, o.DataDir)); len(d) > 0 {
-		t.Errorf("the refusal changed %q", d)
+		t.Errorf("the rejected start changed %q", d)
 	}
 }
 

@@ -51,11 +51,11 @@ func (c candidate) find(ctx context.Context) (*identity, error) {
 // newCluster returns this member's identity in a new cluster of the seeds. It fails if the member
 // has already run in that cluster and lost its data.
 func (c candidate) newCluster(ctx context.Context, seeds []Seed) (*identity, error) {
-	as, err := c.checkInitialCluster(ctx, seeds)
+	ident, err := c.checkInitialCluster(ctx, seeds)
 	if err != nil {
 		return nil, err
 	}
-	return as, c.o.peerQuery().checkNeverRan(ctx, seeds, as)
+	return ident, c.o.peerQuery().checkNeverRan(ctx, seeds, ident)
 }
 
 // checkInitialCluster validates the initial cluster and returns this member's identity in it.
@@ -64,7 +64,7 @@ func (c candidate) checkInitialCluster(ctx context.Context, seeds []Seed) (*iden
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(c.checkAdvertised(ctx, own.PeerURLs), distinct("initial cluster", seeds)); err != nil {
+	if err := errors.Join(c.checkAdvertised(ctx, own.PeerURLs), checkDistinct("initial cluster", seeds)); err != nil {
 		return nil, err
 	}
 	return c.initialIdentity(seeds, c.o.Token)
@@ -88,12 +88,12 @@ func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, resolveLimit)
 	defer cancel()
-	problem := c.o.resolver().differ(ctx, c.o.Advertised, listed)
+	problem := c.o.resolver().checkSameAddresses(ctx, c.o.Advertised, listed)
 	if problem == nil {
 		return nil
 	}
 	// a later start may succeed once the name is registered
-	if trouble := (*net.DNSError)(nil); errors.As(problem, &trouble) {
+	if dnsErr := (*net.DNSError)(nil); errors.As(problem, &dnsErr) {
 		return fmt.Errorf("cannot determine yet whether initial-cluster lists this member at %s: %w", strings.Join(c.o.Advertised, ","), problem)
 	}
 	if missing := without(listed, c.o.Advertised); len(missing) > 0 {
@@ -112,7 +112,7 @@ func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
 func (c candidate) initialIdentity(seeds []Seed, token string) (*identity, error) {
 	members := make([]member.Member, 0, len(seeds))
 	ids := make([]member.ID, 0, len(seeds))
-	as := &identity{}
+	ident := &identity{}
 	for _, s := range seeds {
 		id := member.NewID(s.PeerURLs, token)
 		if id == 0 {
@@ -122,21 +122,21 @@ func (c candidate) initialIdentity(seeds []Seed, token string) (*identity, error
 			return nil, fmt.Errorf("%w: member exists with identical ID %s: %s", ErrCluster, id, pairs(s))
 		}
 		if s.Name == c.o.Name {
-			as.self = id
+			ident.self = id
 		}
 		members = append(members, member.Member{ID: id, PeerURLs: sorted(s.PeerURLs), Name: s.Name})
 		ids = append(ids, id)
 	}
-	as.cluster = member.ClusterIDOf(ids)
+	ident.cluster = member.ClusterIDOf(ids)
 	slices.SortFunc(members, func(a, b member.Member) int { return cmp.Compare(a.ID, b.ID) })
 	for _, m := range members {
-		as.changes = append(as.changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m}.Entry(0))
+		ident.changes = append(ident.changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m}.Entry(0))
 	}
-	return as, nil
+	return ident, nil
 }
 
-// distinct checks that every member has a peer URL and that no two members share one.
-func distinct(what string, seeds []Seed) error {
+// checkDistinct checks that every member has a peer URL and that no two members share one.
+func checkDistinct(what string, seeds []Seed) error {
 	seen := map[string]string{}
 	for _, s := range seeds {
 		if len(s.PeerURLs) == 0 {

@@ -84,12 +84,12 @@ func (n *fakePeers) DowngradeEnabled(ctx context.Context, url string) (bool, err
 	return on, nil
 }
 
-const trio = "m1=http://127.0.0.1:31191,m2=http://127.0.0.1:31192,m3=http://127.0.0.1:31193"
+const threeMembers = "m1=http://127.0.0.1:31191,m2=http://127.0.0.1:31192,m3=http://127.0.0.1:31193"
 
 // initialMember returns the options of one of a cluster's three initial members.
 func initialMember(dir, name string) Options {
-	o := alone(dir)
-	o.Name, o.Token, o.Cluster = name, "tok1", seed(trio)
+	o := singleMember(dir)
+	o.Name, o.Token, o.Cluster = name, "tok1", seed(threeMembers)
 	for _, s := range o.Cluster {
 		if s.Name == name {
 			o.Advertised = s.PeerURLs
@@ -161,9 +161,9 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 func TestAMemberIsNotBegunTwice(t *testing.T) {
 	self := member.NewID([]string{"http://127.0.0.1:31191"}, "tok1")
 	for _, c := range []struct {
-		name    string
-		member  member.Member
-		refused bool
+		name     string
+		member   member.Member
+		rejected bool
 	}{
 		{"it has run", member.Member{ID: self, Name: "m1", ClientURLs: []string{"http://127.0.0.1:1"}}, true},
 		{"it has not run yet", member.Member{ID: self, Name: "m1"}, false},
@@ -180,10 +180,10 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 				o.complete()
 				began := time.Now()
 				_, err := (candidate{&o}).find(t.Context())
-				if c.refused != errors.Is(err, ErrCluster) || c.refused && !strings.Contains(err.Error(), "member 6f6027b3564e89d8 has already been bootstrapped") {
+				if c.rejected != errors.Is(err, ErrCluster) || c.rejected && !strings.Contains(err.Error(), "member 6f6027b3564e89d8 has already been bootstrapped") {
 					t.Error(err)
 				}
-				if c.refused {
+				if c.rejected {
 					testkit.Contains(t, err.Error(), "kvd member rejoin")
 				}
 				if took := time.Since(began); took > probeTimeout {
@@ -195,7 +195,7 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 					t.Errorf("it asked itself: %s", question)
 				}
 			}
-			if !c.refused {
+			if !c.rejected {
 				return
 			}
 			if _, err := Open(t.Context(), o); !errors.Is(err, ErrCluster) {
@@ -209,7 +209,7 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 }
 
 func TestSeedsWithoutAnIDOfTheirOwnAreRefused(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	// etcd hashes the URLs without a separator.
 	o.Cluster = []Seed{{"n1", []string{peerURL}}, {"n2", []string{"http://a:1", "http://b:1"}}, {"n3", []string{"http://a:1http://b:1"}}}
 	o.complete()
@@ -221,11 +221,11 @@ func TestSeedsWithoutAnIDOfTheirOwnAreRefused(t *testing.T) {
 func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
 	for version, ok := range map[string]bool{"3.6.0": true, "3.7.0": true, "3.8.0": false, "4.0.0": false} {
 		t.Run(version, func(t *testing.T) {
-			o := alone(t.TempDir())
-			live(t, o, 2, 2)
+			o := singleMember(t.TempDir())
+			runMember(t, o, 2, 2)
 			put(t, o, "cluster", "clusterVersion", version)
 			if !ok {
-				refused(t, o, ErrVersion, "the cluster version is "+version, "start the version that ran here before")
+				expectRejection(t, o, ErrVersion, "the cluster version is "+version, "start the version that ran here before")
 				return
 			}
 			m := testkit.Value(Open(t.Context(), o))(t)
@@ -235,14 +235,14 @@ func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
 }
 
 func TestMoreLearnersThanAllowedAreRefused(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.Machine.MaxLearners = -1 // no learners
-	live(t, o, 2, 0)           // The bootstrap entry is not applied yet.
+	runMember(t, o, 2, 0)      // The bootstrap entry is not applied yet.
 	put(t, o, "members", "1234", `{"id":4660,"peerURLs":["http://127.0.0.1:9"],"isLearner":true}`)
-	refused(t, o, member.ErrTooManyLearners, "there are 1", "max-learners is 0")
+	expectRejection(t, o, member.ErrTooManyLearners, "there are 1", "max-learners is 0")
 	o.Machine.MaxLearners = 0 // the default, 1
 	m := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, m.Close())
 	put(t, o, "members", "1235", `{"id":4661,"peerURLs":["http://127.0.0.1:8"],"isLearner":true}`)
-	refused(t, o, member.ErrTooManyLearners, "there are 2", "max-learners is 1")
+	expectRejection(t, o, member.ErrTooManyLearners, "there are 2", "max-learners is 1")
 }

@@ -62,7 +62,7 @@ func TestASavedIndexServesOneStartOfTheSameDatabase(t *testing.T) {
 		}},
 	} {
 		var log testkit.Log
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		o.SaveIndexFrom, o.Logger = 1, log.Logger()
 		if stopWithKeys(t, o, c.lost); c.meanwhile != nil {
 			c.meanwhile(o)
@@ -84,7 +84,7 @@ func TestASavedIndexServesOneStartOfTheSameDatabase(t *testing.T) {
 
 func TestAnIndexThatCannotBeSavedDoesNotFailTheStop(t *testing.T) {
 	var log testkit.Log
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.SaveIndexFrom, o.Logger = 1, log.Logger()
 	m := testkit.Value(Open(t.Context(), o))(t)
 	m.Machine.Apply(state.Entry{Index: 1, Term: 1, Request: &state.Request{Put: &pb.PutRequest{Key: []byte("key")}}})

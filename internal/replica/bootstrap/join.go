@@ -21,7 +21,7 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := distinct("initial cluster", seeds); err != nil {
+	if err := checkDistinct("initial cluster", seeds); err != nil {
 		return nil, err
 	}
 	if len(c.o.peerQuery().otherURLs(seeds)) == 0 {
@@ -80,7 +80,7 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 			if _, taken := ids[s.Name]; taken {
 				continue
 			}
-			if last = c.o.resolver().differ(ctx, m.PeerURLs, s.PeerURLs); last == nil {
+			if last = c.o.resolver().checkSameAddresses(ctx, m.PeerURLs, s.PeerURLs); last == nil {
 				ids[s.Name], found = m.ID, true
 				break
 			}

@@ -103,19 +103,19 @@ func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 		testkit.Must(t, m.Close())
 		return o
 	}
-	t.Run("the others answer", func(t *testing.T) {
+	t.Run("the others respond", func(t *testing.T) {
 		if m := again(t, made(t)); len(m.Remotes) != 3 {
 			t.Errorf("remotes %v", m.Remotes)
 		}
 	})
-	t.Run("nobody answers", func(t *testing.T) {
+	t.Run("no member responds", func(t *testing.T) {
 		o := made(t)
 		o.Peers = nil
 		if m := again(t, o); len(m.Remotes) > 0 {
 			t.Errorf("remotes %v", m.Remotes)
 		}
 	})
-	t.Run("another cluster answers", func(t *testing.T) {
+	t.Run("another cluster responds", func(t *testing.T) {
 		o := made(t)
 		n := running()
 		n.cluster++
@@ -135,9 +135,9 @@ func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 	t.Run("the options say that it begins a cluster", func(t *testing.T) {
 		o := made(t)
 		o.Existing = false
-		refused(t, o, ErrCluster, "http://127.0.0.1:31191 is in cluster abc", "initial-cluster-state=existing")
+		expectRejection(t, o, ErrCluster, "http://127.0.0.1:31191 is in cluster abc", "initial-cluster-state=existing")
 		o.Peers = nil
-		refused(t, o, ErrInconsistent, "member 33 of cluster abc", "initial-cluster-state=existing")
+		expectRejection(t, o, ErrInconsistent, "member 33 of cluster abc", "initial-cluster-state=existing")
 	})
 }
 
@@ -282,6 +282,6 @@ func TestTheFirstAnswerCounts(t *testing.T) {
 func TestAJoinWithoutOtherMembersIsExplained(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	o.Cluster = []Seed{{"m3", []string{at3}}}
-	refused(t, o, nil, "initial-cluster has only this member (m3="+at3+")", "the other members and their peer URLs",
+	expectRejection(t, o, nil, "initial-cluster has only this member (m3="+at3+")", "the other members and their peer URLs",
 		"data is missing", "kvd cluster join")
 }

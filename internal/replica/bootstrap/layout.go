@@ -18,7 +18,7 @@ import (
 // is created with the WAL. If it already exists, its parent need not be writable: it may be a mount
 // point in a directory owned by root.
 func (p Paths) makeDirs(log *slog.Logger) error {
-	p.warnOfModesAndStrangeFiles(log)
+	p.warnOfModesAndUnknownFiles(log)
 	dirs := []string{p.Data, p.Member, p.Snap, p.Own}
 	if _, err := os.Stat(p.Log); errors.Is(err, os.ErrNotExist) {
 		dirs = append(dirs, filepath.Dir(p.Log))
@@ -37,8 +37,8 @@ func (p Paths) makeDirs(log *slog.Logger) error {
 	return nil
 }
 
-// warnOfModesAndStrangeFiles warns about unexpected permissions and files in existing directories.
-func (p Paths) warnOfModesAndStrangeFiles(log *slog.Logger) {
+// warnOfModesAndUnknownFiles warns about unexpected permissions and files in existing directories.
+func (p Paths) warnOfModesAndUnknownFiles(log *slog.Logger) {
 	for _, dir := range []string{p.Data, p.Member} {
 		info, err := os.Stat(dir)
 		if err == nil && info.Mode().Perm() != datadir.Mode {
@@ -59,9 +59,9 @@ func (p Paths) warnOfModesAndStrangeFiles(log *slog.Logger) {
 	}
 }
 
-// hasLog reports whether dir contains a WAL. An unreadable directory is an error, because it might
+// hasWAL reports whether dir contains a WAL. An unreadable directory is an error, because it might
 // contain one.
-func hasLog(dir string) (bool, error) {
+func hasWAL(dir string) (bool, error) {
 	if _, err := os.ReadDir(dir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return false, fmt.Errorf("look for the WAL: %w", err)
 	}

@@ -22,15 +22,15 @@ const (
 
 // nameResolver resolves host names with retries.
 type nameResolver struct {
-	from     Resolver
+	resolver Resolver
 	log      *slog.Logger
 	progress func(string)
 }
 
 func (o *Options) resolver() nameResolver { return nameResolver{o.Resolver, o.Logger, o.Progress} }
 
-// differ resolves the host names in two lists of URLs and returns an error if the results differ.
-func (r nameResolver) differ(ctx context.Context, advertised, listed []string) error {
+// checkSameAddresses resolves the host names in two lists of URLs and returns an error if the results differ.
+func (r nameResolver) checkSameAddresses(ctx context.Context, advertised, listed []string) error {
 	if len(advertised) != len(listed) {
 		return fmt.Errorf("len(%q) != len(%q)", advertised, listed)
 	}
@@ -85,7 +85,7 @@ type Resolver interface {
 func (r nameResolver) lookUp(ctx context.Context, host string) (netip.Addr, error) {
 	r.progress("resolving " + host)
 	for {
-		all, err := localhost.Lookup(ctx, r.from, host)
+		all, err := localhost.Lookup(ctx, r.resolver, host)
 		if err == nil && len(all) > 0 {
 			return all[0].Unmap(), nil
 		}

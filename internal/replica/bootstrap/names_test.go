@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-func pid() string { return strconv.Itoa(os.Getpid()) }
+func processID() string { return strconv.Itoa(os.Getpid()) }
 
 func TestTheClusterMustKnowThisMember(t *testing.T) {
 	names := map[string]string{"n1.example": "10.0.0.1", "also.example": "10.0.0.1", "n2.example": "10.0.0.2"}
@@ -74,7 +74,7 @@ func TestTheClusterMustKnowThisMember(t *testing.T) {
 			if c.want == "" || c.name == "unknown name" { // That case takes half a minute outside a synctest bubble.
 				return
 			}
-			o := alone(dir)
+			o := singleMember(dir)
 			o.Cluster, o.Advertised, o.Resolver = c.cluster, strings.Split(c.advertised, ","), find
 			if _, err := Open(t.Context(), o); !errors.Is(err, ErrCluster) {
 				t.Errorf("%v", err)
@@ -86,17 +86,17 @@ func TestTheClusterMustKnowThisMember(t *testing.T) {
 	}
 }
 
-// late is a resolver that fails with a temporary error.
-type late struct{ hosts }
+// failingResolver is a resolver that fails with a temporary error.
+type failingResolver struct{ hosts }
 
-func (late) LookupNetIP(ctx context.Context, _, host string) ([]netip.Addr, error) {
+func (failingResolver) LookupNetIP(ctx context.Context, _, host string) ([]netip.Addr, error) {
 	return nil, &net.DNSError{Err: "server misbehaving", Name: host, IsTemporary: true}
 }
 
 // A service manager does not retry a start that fails with a configuration error.
 func TestANameServiceThatIsLateIsNoFaultOfTheConfiguration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := Options{DataDir: "none", Name: "n1", Cluster: seed("n1=http://10.0.0.1:1"), Advertised: []string{"http://n1.example:1"}, Resolver: late{}}
+		o := Options{DataDir: "none", Name: "n1", Cluster: seed("n1=http://10.0.0.1:1"), Advertised: []string{"http://n1.example:1"}, Resolver: failingResolver{}}
 		o.complete()
 		_, err := (candidate{&o}).find(t.Context())
 		if err == nil || errors.Is(err, ErrCluster) || !strings.Contains(err.Error(), "lookup n1.example: server misbehaving") {

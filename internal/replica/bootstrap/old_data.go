@@ -25,11 +25,11 @@ const restoreSnapshot = "start the etcd version that wrote this data, run 'etcdc
 // migration prepares the data that etcd 3.5 or older may have left. See "Data of etcd 3.5 and
 // older" in DESIGN.md.
 type migration struct {
-	self     member.ID
-	cluster  member.ClusterID
-	founding bool // see Member.Founding
-	wal      *wal.Log
-	store    *store.File
+	self          member.ID
+	cluster       member.ClusterID
+	bootstrapping bool // see Member.Bootstrapping
+	wal           *wal.Log
+	store         *store.File
 }
 
 // run rejects data and peers that kvd does not support, and then repairs the membership rows.
@@ -98,7 +98,7 @@ func (m migration) checkSupported(ctx context.Context, o *Options, log *loggedMe
 		return fmt.Errorf("%w: %s contains the data of etcd %d.%d, which can only be migrated with a snapshot; %s",
 			ErrVersion, o.DataDir, version.Major, version.Minor, restoreSnapshot)
 	}
-	if o.ForceNew || m.founding || version.Compare(peer.OldestVersion) >= 0 {
+	if o.ForceNew || m.bootstrapping || version.Compare(peer.OldestVersion) >= 0 {
 		return nil
 	}
 	return m.checkPeerVersions(ctx, o, log.latest.Members())

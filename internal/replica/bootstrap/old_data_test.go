@@ -33,7 +33,7 @@ type oldMember struct {
 
 func newOldMember(t *testing.T, version string, maxLearners int) *oldMember {
 	t.Helper()
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.Machine.MaxLearners = maxLearners
 	m := &oldMember{testkit.Value(Open(t.Context(), o))(t), t, o}
 	m.applyAll()
@@ -237,20 +237,20 @@ func TestMissingSnapFileIsRefusedOnlyIfTheVotersDiffer(t *testing.T) {
 	testkit.Must(t, os.Remove(testkit.Value(filepath.Glob(filepath.Join(o.Paths().Snap, "*.snap")))(t)[0]))
 	membershipOf(t, o)
 	markAsLearner(t, o, 2, at2)
-	refused(t, o, ErrInconsistent, "cannot be verified", "kvd snapshot restore")
+	expectRejection(t, o, ErrInconsistent, "cannot be verified", "kvd snapshot restore")
 }
 
 func TestV2KeysAreRefusedUnlessKvdHasRunSince(t *testing.T) {
 	m := newOldMember(t, "3.5.0", 1)
 	m.publishAsKvd()
 	m.putV2("/1/app/version", "1")
-	refused(t, m.stop(), state.ErrV2, "/app/version")
+	expectRejection(t, m.stop(), state.ErrV2, "/app/version")
 
 	m = newOldMember(t, "3.5.0", 1)
 	m.putV2("/1/app/version", "1")
 	m.publishAsKvd()
 	m.publishAsEtcd()
-	refused(t, m.stop(), state.ErrV2, "/app/version")
+	expectRejection(t, m.stop(), state.ErrV2, "/app/version")
 
 	m = newOldMember(t, "3.5.0", 1)
 	m.putV2("/1/app/version", "1")
@@ -261,7 +261,7 @@ func TestV2KeysAreRefusedUnlessKvdHasRunSince(t *testing.T) {
 func TestDataOfEtcd33IsRefusedUnlessKvdHasRun(t *testing.T) {
 	m := newOldMember(t, "3.3.0", 1)
 	m.publishAsEtcd()
-	refused(t, m.stop(), ErrVersion, "etcd 3.3", "etcdctl snapshot save", "kvd snapshot restore")
+	expectRejection(t, m.stop(), ErrVersion, "etcd 3.3", "etcdctl snapshot save", "kvd snapshot restore")
 
 	for _, run := range []func(*oldMember){(*oldMember).publishAsKvd, (*oldMember).snapshot} {
 		m := newOldMember(t, "3.3.0", 1)
@@ -296,7 +296,7 @@ func TestOldPeersAreRefused(t *testing.T) {
 				if c.want == "" {
 					membershipOf(t, o)
 				} else {
-					refused(t, o, ErrOldPeer, c.want)
+					expectRejection(t, o, ErrOldPeer, c.want)
 				}
 			}
 		})

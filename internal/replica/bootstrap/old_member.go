@@ -33,7 +33,7 @@ type OldMember struct {
 	ID      member.ID        // 0 if unreadable
 	Cluster member.ClusterID // valid if ID is
 	Members []member.Member  // the last membership in the database
-	Faults  []error          // errors from reading the fields above
+	Errors  []error          // errors from reading the fields above
 	Paths   []string         // its directories; empty if none remain
 	log     string           // path of the WAL, which may not exist
 	member  string           // path of the member directory, which may not exist
@@ -55,41 +55,41 @@ func Inspect(o Options) (_ *OldMember, err error) {
 	if kind == datadir.Proxy {
 		return nil, fmt.Errorf("%s contains the state of a proxy: %w", o.DataDir, ErrNotAMember)
 	}
-	r := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
+	m := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
 	defer func() {
 		if err != nil {
-			r.Release()
+			m.Release()
 		}
 	}()
-	for _, path := range []string{r.log, r.member} { // the WAL identifies the member, so it is moved first
+	for _, path := range []string{m.log, m.member} { // the WAL identifies the member, so it is moved first
 		_, err := os.Stat(path)
 		switch {
-		case errors.Is(err, os.ErrNotExist) || path == o.Paths().usualLog() && !datadir.IsMountPoint(path):
+		case errors.Is(err, os.ErrNotExist) || path == o.Paths().defaultWAL() && !datadir.IsMountPoint(path):
 		case err != nil:
 			return nil, fmt.Errorf("look for the member: %w", err)
-		case r.isEmpty(path):
+		case m.isEmpty(path):
 		default:
-			r.Paths = append(r.Paths, path)
+			m.Paths = append(m.Paths, path)
 		}
 	}
-	if err := r.lockShared(filepath.Join(o.Paths().Own, "lock"), o.Paths().Database); err != nil {
+	if err := m.lockShared(filepath.Join(o.Paths().Own, "lock"), o.Paths().Database); err != nil {
 		return nil, err
 	}
 	if id, err := wal.IdentityOf(o.Paths().Log); err == nil {
-		r.ID, r.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
-	} else if len(r.Paths) > 0 {
-		r.Faults = append(r.Faults, fmt.Errorf("read the member ID from the WAL: %w", err))
+		m.ID, m.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+	} else if len(m.Paths) > 0 {
+		m.Errors = append(m.Errors, fmt.Errorf("read the member ID from the WAL: %w", err))
 	}
-	r.Members, err = lastMembers(o.Paths().Database)
+	m.Members, err = lastMembers(o.Paths().Database)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		r.Faults = append(r.Faults, fmt.Errorf("read the membership: %w", err))
+		m.Errors = append(m.Errors, fmt.Errorf("read the membership: %w", err))
 	}
-	return r, nil
+	return m, nil
 }
 
 // lockShared takes the locks that a running member holds: kvd's lock file and the database lock,
 // which etcd also uses. It creates no files.
-func (r *OldMember) lockShared(paths ...string) error {
+func (m *OldMember) lockShared(paths ...string) error {
 	for _, path := range paths {
 		file, err := os.Open(path)
 		if errors.Is(err, os.ErrNotExist) {
@@ -98,7 +98,7 @@ func (r *OldMember) lockShared(paths ...string) error {
 		if err != nil {
 			return fmt.Errorf("lock the data directory: %w", err)
 		}
-		r.locks = append(r.locks, file)
+		m.locks = append(m.locks, file)
 		// Use a shared lock so that the database can still be opened for reading.
 		if err := unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB); err != nil {
 			if !errors.Is(err, unix.EWOULDBLOCK) {
@@ -120,26 +120,26 @@ func lastMembers(path string) (members []member.Member, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	book, err := readMembers(file)
+	membership, err := readMembers(file)
 	if err != nil {
 		return nil, err
 	}
-	return slices.Clone(book.View().Members()), nil
+	return slices.Clone(membership.View().Members()), nil
 }
 
 // Release unlocks the directories.
-func (r *OldMember) Release() {
-	for _, file := range r.locks {
+func (m *OldMember) Release() {
+	for _, file := range m.locks {
 		file.Close() // it was only read
 	}
-	r.locks = nil
+	m.locks = nil
 }
 
 // Aside returns the path to which SetAside moves a directory. Some directories, such as mount
 // points, must stay in place to keep the new member on the same disk. Their contents move to a
 // subdirectory instead.
-func (r *OldMember) Aside(path, suffix string) string {
-	if r.stays(path) {
+func (m *OldMember) Aside(path, suffix string) string {
+	if m.stays(path) {
 		return filepath.Join(path, filepath.Base(path)+suffix)
 	}
 	return path + suffix
@@ -147,13 +147,13 @@ func (r *OldMember) Aside(path, suffix string) string {
 
 // AsideDate returns the timestamp for the names of data that is moved aside. It is the first
 // second, starting at now, that no earlier run has used.
-func (r *OldMember) AsideDate(now time.Time, dataDir string) string {
+func (m *OldMember) AsideDate(now time.Time, dataDir string) string {
 	for ; ; now = now.Add(time.Second) {
 		date := now.UTC().Format("20060102T150405Z")
 		// If this fails, the rename reports the cause.
 		used, _ := vfs.Glob(filepath.Join(dataDir, AsidePrefix+date+"*"))
-		if len(used) == 0 && !slices.ContainsFunc(r.Paths, func(path string) bool {
-			_, err := os.Lstat(r.Aside(path, AsideMark+date))
+		if len(used) == 0 && !slices.ContainsFunc(m.Paths, func(path string) bool {
+			_, err := os.Lstat(m.Aside(path, AsideMark+date))
 			return err == nil
 		}) {
 			return date
@@ -163,9 +163,9 @@ func (r *OldMember) AsideDate(now time.Time, dataDir string) string {
 
 // MaySetAside returns the error with which SetAside would fail. Call it before removing the member
 // from its cluster.
-func (r *OldMember) MaySetAside() error {
-	for _, path := range r.Paths {
-		if err := datadir.CheckWritable(filepath.Dir(r.Aside(path, ""))); err != nil {
+func (m *OldMember) MaySetAside() error {
+	for _, path := range m.Paths {
+		if err := datadir.CheckWritable(filepath.Dir(m.Aside(path, ""))); err != nil {
 			return datadir.Explain(err)
 		}
 	}
@@ -173,13 +173,13 @@ func (r *OldMember) MaySetAside() error {
 }
 
 // SetAside renames each directory by appending suffix. It is safe to retry after a failure.
-func (r *OldMember) SetAside(suffix string) (aside []string, err error) {
-	for _, path := range r.Paths {
-		to := r.Aside(path, suffix)
+func (m *OldMember) SetAside(suffix string) (aside []string, err error) {
+	for _, path := range m.Paths {
+		to := m.Aside(path, suffix)
 		switch {
-		case r.stays(path):
+		case m.stays(path):
 			err = moveInto(path, to)
-		case path == r.log:
+		case path == m.log:
 			err = datadir.MoveAndRecreate(path, to)
 		default:
 			err = datadir.Move(path, to)
@@ -195,7 +195,7 @@ func (r *OldMember) SetAside(suffix string) (aside []string, err error) {
 // moveInto moves the contents of a member directory into a new subdirectory. The WAL moves first,
 // so that the member can no longer start, and kvd's lock moves last.
 func moveInto(dir, to string) error {
-	parts, err := partsIn(dir)
+	parts, err := movableEntries(dir)
 	if err != nil {
 		return err
 	}
@@ -203,9 +203,9 @@ func moveInto(dir, to string) error {
 	return datadir.MoveInto(dir, filepath.Base(to), parts)
 }
 
-// partsIn returns the sorted names in a member directory, except for entries that were already set
+// movableEntries returns the sorted names in a member directory, except for entries that were already set
 // aside or that cannot be moved.
-func partsIn(dir string) (names []string, err error) {
+func movableEntries(dir string) (names []string, err error) {
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {
 		if name := e.Name(); name != "lost+found" && !strings.Contains(name, AsideMark) && !datadir.IsMountPoint(filepath.Join(dir, name)) {
@@ -217,18 +217,18 @@ func partsIn(dir string) (names []string, err error) {
 
 // stays reports whether a directory must stay in place, because it cannot be renamed or because its
 // replacement would be on a different disk.
-func (r *OldMember) stays(dir string) bool {
-	if dir != r.member {
+func (m *OldMember) stays(dir string) bool {
+	if dir != m.member {
 		return datadir.IsMountPoint(dir)
 	}
 	info, err := os.Lstat(dir)
-	return err == nil && info.Mode()&fs.ModeSymlink != 0 || datadir.IsMountPoint(dir) || filepath.Dir(r.log) == dir && datadir.IsMountPoint(r.log)
+	return err == nil && info.Mode()&fs.ModeSymlink != 0 || datadir.IsMountPoint(dir) || filepath.Dir(m.log) == dir && datadir.IsMountPoint(m.log)
 }
 
 // isEmpty reports whether an existing directory has nothing to set aside.
-func (r *OldMember) isEmpty(dir string) bool {
-	parts, err := partsIn(dir)
-	return err == nil && len(parts) == 0 && (dir == r.log || r.stays(dir))
+func (m *OldMember) isEmpty(dir string) bool {
+	parts, err := movableEntries(dir)
+	return err == nil && len(parts) == 0 && (dir == m.log || m.stays(dir))
 }
 
 // LogEnd returns the last entry of the WAL, which may be in use. With an error, it returns the last entry

@@ -29,12 +29,12 @@ type Origins struct{ Origin, LogOrigin member.Position }
 // Matching entry indexes are not enough, because every cluster with the same number of initial
 // members begins with the same indexes.
 type Pairing struct {
-	Database     member.Position // the last applied entry
-	DatabaseTerm uint64          // its term according to the database; 0 if not recorded
-	LogTerm      uint64          // its term according to the WAL
-	LogStart     uint64          // the WAL starts after this index
-	LastTerm     uint64          // term of the last WAL entry
-	Founded      member.Position // the origin, if the WAL starts at the first entry
+	Database        member.Position // the last applied entry
+	DatabaseTerm    uint64          // its term according to the database; 0 if not recorded
+	LogTerm         uint64          // its term according to the WAL
+	LogStart        uint64          // the WAL starts after this index
+	LastTerm        uint64          // term of the last WAL entry
+	BootstrapOrigin member.Position // the origin, if the WAL starts at the first entry
 	Origins
 }
 
@@ -59,10 +59,10 @@ func readPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing
 		LogStart: log.Start().Index, Origins: recorded,
 	}
 	for p.LogStart == 0 {
-		if term, err := log.Term(p.Founded.Index + 1); err != nil || term != member.BootstrapTerm {
+		if term, err := log.Term(p.BootstrapOrigin.Index + 1); err != nil || term != member.BootstrapTerm {
 			break
 		}
-		p.Founded = member.Position{Index: p.Founded.Index + 1, Revision: 1}
+		p.BootstrapOrigin = member.Position{Index: p.BootstrapOrigin.Index + 1, Revision: 1}
 	}
 	last, err := log.LastIndex()
 	if err != nil {
@@ -76,12 +76,12 @@ func readPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing
 	return p, err
 }
 
-// founding reports whether the WAL has only the bootstrap entries.
-func (p Pairing) founding() bool { return p.LastTerm == member.BootstrapTerm }
+// bootstrapping reports whether the WAL has only the bootstrap entries.
+func (p Pairing) bootstrapping() bool { return p.LastTerm == member.BootstrapTerm }
 
 // restored reports whether the member is as a restore leaves it: the database includes the bootstrap
 // entries, and no entry follows them.
-func (p Pairing) restored() bool { return p.founding() && p.LogStart > 0 }
+func (p Pairing) restored() bool { return p.bootstrapping() && p.LogStart > 0 }
 
 // settledOrigin returns the cluster's origin. It derives the origin from the WAL and the database
 // as long as that is still possible, and otherwise uses the recorded value.
@@ -89,12 +89,12 @@ func (p Pairing) settledOrigin() member.Position {
 	switch {
 	case p.restored():
 		return p.Database
-	case p.LogStart > 0 || !p.founding() && p.Origin.Known():
+	case p.LogStart > 0 || !p.bootstrapping() && p.Origin.Known():
 		return cmp.Or(p.Origin, p.LogOrigin)
-	case p.Founded.Contradicts(p.Database): // the database was copied in manually
+	case p.BootstrapOrigin.Contradicts(p.Database): // the database was copied in manually
 		return member.Position{}
 	}
-	return p.Founded
+	return p.BootstrapOrigin
 }
 
 // Mismatch returns an error if there is evidence that the database and the WAL belong to different
@@ -119,65 +119,65 @@ func (p Pairing) Mismatch() error {
 
 // Remedy returns advice for a WAL and a database that do not belong together.
 func (p Paths) Remedy() string {
-	if p.twoLogs() {
+	if p.hasSecondWAL() {
 		return fmt.Sprintf("there is another WAL in %s, where a restore without --wal-dir puts it: move the files out of %s, and replace them with those in %s",
-			p.usualLog(), p.Log, p.usualLog())
+			p.defaultWAL(), p.Log, p.defaultWAL())
 	}
 	return "put back a matching database and WAL; or replace this member (kvd member rejoin); or move both away and restore again, with --wal-dir if wal-dir is set"
 }
 
-// twoLogs reports whether the data directory contains a WAL even though wal-dir points elsewhere.
-func (p Paths) twoLogs() bool {
-	usual, err := filepath.EvalSymlinks(p.usualLog())
-	return err == nil && p.Log != p.usualLog() && p.Log != usual && wal.Exists(usual)
+// hasSecondWAL reports whether the data directory contains a WAL even though wal-dir points elsewhere.
+func (p Paths) hasSecondWAL() bool {
+	usual, err := filepath.EvalSymlinks(p.defaultWAL())
+	return err == nil && p.Log != p.defaultWAL() && p.Log != usual && wal.Exists(usual)
 }
 
 func (p Paths) divergedError(why error) error {
 	return fmt.Errorf("%w: the database %s and the WAL in %s have diverged: %w; %s", ErrInconsistent, p.Database, p.Log, why, p.Remedy())
 }
 
-// originRow is the JSON format of an origin file. It is valid only with a WAL that has the same
+// originJSON is the JSON format of an origin file. It is valid only with a WAL that has the same
 // IDs.
-type originRow struct {
+type originJSON struct {
 	Member  string `json:"member"`
 	Cluster string `json:"cluster"`
 	member.Position
 }
 
-func newOriginRow(of wal.Identity, at member.Position) originRow {
-	return originRow{member.ID(of.Member).String(), member.ClusterID(of.Cluster).String(), at}
+func newOriginJSON(of wal.Identity, at member.Position) originJSON {
+	return originJSON{member.ID(of.Member).String(), member.ClusterID(of.Cluster).String(), at}
 }
 
-// logApart reports whether the WAL is in a separate directory.
-func (p Paths) logApart() bool { return p.Log != p.usualLog() }
+// hasSeparateWAL reports whether the WAL is in a separate directory.
+func (p Paths) hasSeparateWAL() bool { return p.Log != p.defaultWAL() }
 
 // Origins returns the recorded origins for the member with the given WAL identity. If a file is
 // missing or corrupt, its origin is unknown.
 func (p Paths) Origins(of wal.Identity) Origins {
 	read := func(path string) member.Position {
-		var row originRow
+		var row originJSON
 		text, err := os.ReadFile(path)
-		if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginRow(of, row.Position) {
+		if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginJSON(of, row.Position) {
 			return member.Position{}
 		}
 		return row.Position
 	}
 	recorded := Origins{Origin: read(filepath.Join(p.Own, originFile))}
-	if p.logApart() { // the file is kept current only in a separate WAL directory
+	if p.hasSeparateWAL() { // the file is kept current only in a separate WAL directory
 		recorded.LogOrigin = read(filepath.Join(p.Log, logOriginFile))
 	}
 	return recorded
 }
 
 func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
-	text, err := json.Marshal(newOriginRow(of, at))
+	text, err := json.Marshal(newOriginJSON(of, at))
 	if err != nil {
 		return err
 	}
 	write := func(dir, name string) error {
 		return atomicfile.Write(filepath.Join(dir, name), append(text, '\n'), atomicfile.Options{})
 	}
-	if err := write(p.Own, originFile); err != nil || !p.logApart() {
+	if err := write(p.Own, originFile); err != nil || !p.hasSeparateWAL() {
 		return err
 	}
 	return write(p.Log, logOriginFile)
@@ -211,8 +211,8 @@ func (m *Member) recordOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Founding, m.Restored, m.Origin = p.founding(), p.restored(), p.settledOrigin()
-	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().logApart()) {
+	m.Bootstrapping, m.Restored, m.Origin = p.bootstrapping(), p.restored(), p.settledOrigin()
+	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().hasSeparateWAL()) {
 		return nil
 	}
 	err = o.Paths().writeOrigin(m.Log.Identity(), m.Origin)

@@ -38,7 +38,7 @@ func (o *Options) Paths() Paths {
 	case o.log != "":
 		p.Log = o.log
 	case o.WALDir == "":
-		p.Log = p.usualLog()
+		p.Log = p.defaultWAL()
 	default:
 		p.Log = filepath.Clean(o.WALDir)
 		if real, err := filepath.EvalSymlinks(o.WALDir); err == nil {
@@ -80,19 +80,19 @@ func (o *Options) resolvePaths() error {
 	return err
 }
 
-// usualLog returns the WAL directory that is used if wal-dir is not set.
-func (p Paths) usualLog() string { return filepath.Join(p.Member, "wal") }
+// defaultWAL returns the WAL directory that is used if wal-dir is not set.
+func (p Paths) defaultWAL() string { return filepath.Join(p.Member, "wal") }
 
-// logStays reports whether a restore must put the WAL into an existing directory. That directory is
+// walDirExists reports whether a restore must put the WAL into an existing directory. That directory is
 // not replaced, because it may be a mount point or have a parent owned by root.
-func (p Paths) logStays() bool {
+func (p Paths) walDirExists() bool {
 	info, err := os.Stat(p.Log)
 	return err == nil && info.IsDir()
 }
 
-// logStage returns the staging directory for restoring a WAL into a separate directory.
-func (p Paths) logStage() string {
-	if p.logStays() {
+// walStage returns the staging directory for restoring a WAL into a separate directory.
+func (p Paths) walStage() string {
+	if p.walDirExists() {
 		return filepath.Join(p.Log, "wal"+datadir.StageSuffix)
 	}
 	return p.Log + datadir.StageSuffix
@@ -104,17 +104,17 @@ func (p Paths) ReceivedSnapshot(index uint64) string {
 	return filepath.Join(p.Snap, fmt.Sprintf("%016x%s", index, receivedSuffix))
 }
 
-// checkLogNotLost returns an error if the directory shows signs of an existing member whose WAL is
+// checkWALNotLost returns an error if the directory shows signs of an existing member whose WAL is
 // missing.
-func (p Paths) checkLogNotLost() error {
-	if p.Log != p.usualLog() {
-		elsewhere, err := hasLog(p.usualLog())
+func (p Paths) checkWALNotLost() error {
+	if p.Log != p.defaultWAL() {
+		elsewhere, err := hasWAL(p.defaultWAL())
 		if err != nil {
 			return err
 		}
 		if elsewhere {
 			return fmt.Errorf("%w: there is no WAL in %s (wal-dir), but there is one in %s; unset wal-dir, or move the WAL there",
-				ErrInconsistent, p.Log, p.usualLog())
+				ErrInconsistent, p.Log, p.defaultWAL())
 		}
 	}
 	for _, pattern := range []string{"*.snap", "*" + receivedSuffix} {
@@ -125,17 +125,17 @@ func (p Paths) checkLogNotLost() error {
 		if len(snaps) == 0 {
 			continue
 		}
-		built, err := hasLog(p.logStage())
+		built, err := hasWAL(p.walStage())
 		if err != nil {
 			return err
 		}
-		if built && p.logStays() {
+		if built && p.walDirExists() {
 			return fmt.Errorf("%w: a restore was interrupted before its last step; complete it by moving the files of %s to %s",
-				ErrInconsistent, p.logStage(), p.Log)
+				ErrInconsistent, p.walStage(), p.Log)
 		}
 		if built {
 			return fmt.Errorf("%w: a restore was interrupted before its last step; complete it by renaming %s to %s",
-				ErrInconsistent, p.logStage(), p.Log)
+				ErrInconsistent, p.walStage(), p.Log)
 		}
 		return fmt.Errorf("%w: %s is a member's Raft snapshot, but there is no WAL in %s; put the WAL back, or "+replaceOrRestore,
 			ErrInconsistent, snaps[len(snaps)-1], p.Log)
@@ -162,11 +162,11 @@ func (p Paths) checkEmpty(keepOthers bool) error {
 				p.Data, ErrOccupied, name)
 		}
 	}
-	if p.Log == p.usualLog() {
+	if p.Log == p.defaultWAL() {
 		return nil
 	}
-	names, err := partsIn(p.Log)
-	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.logStage() || name == logOriginFile })
+	names, err := movableEntries(p.Log)
+	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.walStage() || name == logOriginFile })
 	switch {
 	case err == nil && len(names) > 0:
 		return fmt.Errorf("wal-dir %q exists and is %w; choose a new directory, or move the contents elsewhere first (nothing has been changed)", p.Log, ErrOccupied)

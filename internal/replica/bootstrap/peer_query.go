@@ -74,40 +74,40 @@ func (q peerQuery) otherURLs(seeds []Seed) []string {
 // cluster, or should have been restored from a snapshot. If it bootstrapped anyway, it could vote
 // twice in a term, stay isolated, or serve an empty database. Unreachable members are ignored,
 // because that is normal in a new cluster.
-func (q peerQuery) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
+func (q peerQuery) checkNeverRan(ctx context.Context, seeds []Seed, ident *identity) error {
 	if len(q.otherURLs(seeds)) == 0 {
 		return nil
 	}
 	q.progress("asking the other members whether this one is new")
 	return q.queryAll(ctx, seeds, func(url string, r member.Report) error {
-		if err := checkNew(url, r, as.self, q.advertised); err != nil {
+		if err := checkNew(url, r, ident.self, q.advertised); err != nil {
 			return err
 		}
-		if err := q.checkNotLeftBehind(url, r, as); err != nil {
+		if err := q.checkNotLeftBehind(url, r, ident); err != nil {
 			return err
 		}
-		if r.Cluster == as.cluster {
+		if r.Cluster == ident.cluster {
 			if err := q.checkPeerVersion(ctx, url); err != nil {
 				return err
 			}
 		}
-		return q.checkOtherCluster(url, r, as.cluster, as.self)
+		return q.checkOtherCluster(url, r, ident.cluster, ident.self)
 	})
 }
 
 // checkNotLeftBehind returns an error if the cluster that this member would bootstrap has continued
 // without it. Two members that were left behind could form a quorum, and would serve an empty
 // database beside the real one.
-func (q peerQuery) checkNotLeftBehind(url string, r member.Report, as *identity) error {
-	_, listed := r.Member(as.self)
-	_, there := r.At(q.advertised)
+func (q peerQuery) checkNotLeftBehind(url string, r member.Report, ident *identity) error {
+	_, listed := r.Member(ident.self)
+	_, hasOwnURL := r.At(q.advertised)
 	var found string
 	switch {
 	case listed || !slices.ContainsFunc(r.Members, member.Member.HasRun):
 		return nil
-	case r.Cluster == as.cluster:
+	case r.Cluster == ident.cluster:
 		found = "has removed this member"
-	case !there && r.History.Restored() && r.HasToken(q.token):
+	case !hasOwnURL && r.History.Restored() && r.HasToken(q.token):
 		found = "was restored without this member"
 	default:
 		return nil

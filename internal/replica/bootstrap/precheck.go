@@ -11,7 +11,7 @@ import (
 // Precheck runs those checks of a first start that do not need to contact other hosts. It skips
 // them if the member already has a WAL.
 func (o *Options) Precheck() error {
-	if started, err := hasLog(o.Paths().Log); err != nil || started {
+	if started, err := hasWAL(o.Paths().Log); err != nil || started {
 		return err
 	}
 	if prepared, err := ReadRejoin(o.DataDir); err != nil || prepared != nil {
@@ -25,7 +25,7 @@ func (o *Options) Precheck() error {
 	if err != nil {
 		return err
 	}
-	if err := distinct("initial cluster", o.Cluster); err != nil || o.Existing {
+	if err := checkDistinct("initial cluster", o.Cluster); err != nil || o.Existing {
 		return err
 	}
 	if !hasHostNames(own.PeerURLs) && !hasHostNames(o.Advertised) { // otherwise the check needs DNS

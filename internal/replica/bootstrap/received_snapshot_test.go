@@ -20,8 +20,8 @@ const sentAt = 40 // the index of the leader's snapshot
 // behind creates a lagging member with five entries, three of which are applied to the database.
 func behind(t *testing.T) Options {
 	t.Helper()
-	o := alone(t.TempDir())
-	live(t, o, 4, 3)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 4, 3)
 	put(t, o, store.Meta, state.StorageVersion, "3.7.0")
 	return o
 }
@@ -30,8 +30,8 @@ func behind(t *testing.T) Options {
 // stores it.
 func send(t *testing.T, o Options, name string, at uint64) {
 	t.Helper()
-	from := alone(t.TempDir())
-	live(t, from, 0, 0)
+	from := singleMember(t.TempDir())
+	runMember(t, from, 0, 0)
 	f := testkit.Value(store.Open(from.Paths().Database, from.Store))(t)
 	b := &store.Batch{}
 	b.Put(store.Members, []byte("1234"), []byte(`{"id":4660,"peerURLs":["http://127.0.0.1:9"],"name":"sent"}`))
@@ -142,26 +142,26 @@ func TestASnapshotThatCannotBeRecoveredIsRefused(t *testing.T) {
 	t.Run("it is not there", func(t *testing.T) {
 		o := behind(t)
 		reset(t, o)
-		refused(t, o, ErrInconsistent, "starts after entry 40", "ends at 3", receivedName(sentAt)+" is missing", remedy)
+		expectRejection(t, o, ErrInconsistent, "starts after entry 40", "ends at 3", receivedName(sentAt)+" is missing", remedy)
 	})
 	t.Run("it is cut short", func(t *testing.T) {
 		o := behind(t)
 		send(t, o, receivedName(sentAt), sentAt)
 		testkit.Must(t, os.Truncate(o.Paths().ReceivedSnapshot(sentAt), int64(os.Getpagesize())))
 		reset(t, o)
-		refused(t, o, nil, receivedName(sentAt), "is truncated", remedy)
+		expectRejection(t, o, nil, receivedName(sentAt), "is truncated", remedy)
 	})
 	t.Run("it is of another entry", func(t *testing.T) {
 		o := behind(t)
 		send(t, o, receivedName(sentAt), sentAt-1)
 		reset(t, o)
-		refused(t, o, ErrInconsistent, receivedName(sentAt), "ends at entry 39", remedy)
+		expectRejection(t, o, ErrInconsistent, receivedName(sentAt), "ends at entry 39", remedy)
 	})
 	t.Run("the log is gone", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 0, 0)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 0, 0)
 		send(t, o, receivedName(sentAt), sentAt)
 		testkit.Must(t, os.RemoveAll(o.Paths().Log))
-		refused(t, o, ErrInconsistent, receivedName(sentAt), "put the WAL back")
+		expectRejection(t, o, ErrInconsistent, receivedName(sentAt), "put the WAL back")
 	})
 }

@@ -15,49 +15,49 @@ import (
 
 // The indexes of a WAL and a database from different clusters may match by coincidence.
 func TestADatabaseOfAnotherClusterIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 5, 3)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 5, 3)
 	putMember(t, o, `{"id":7,"peerURLs":["http://a:2380"],"name":"n7","clientURLs":["http://a:2379"]}`)
-	refused(t, o, ErrInconsistent, "belongs to a cluster without this member")
+	expectRejection(t, o, ErrInconsistent, "belongs to a cluster without this member")
 }
 
 func TestAMissingDatabaseBehindASnapshotIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 2)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 2)
 	mark(t, o, 2)
 	testkit.Must(t, os.Remove(o.Paths().Database))
-	refused(t, o, ErrInconsistent, o.Paths().Database, "missing", "starts after entry 2", "restore")
+	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "missing", "starts after entry 2", "restore")
 }
 
 func TestADatabaseOlderThanTheLogIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 1)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 1)
 	old := testkit.Value(os.ReadFile(o.Paths().Database))(t)
-	live(t, o, 0, 3)
+	runMember(t, o, 0, 3)
 	mark(t, o, 3)
 	testkit.Must(t, os.WriteFile(o.Paths().Database, old, 0o600))
-	refused(t, o, ErrInconsistent, o.Paths().Database, "ends at 1", "starts after entry 3", "put back the newer database")
+	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "ends at 1", "starts after entry 3", "put back the newer database")
 }
 
 func TestADatabaseNewerThanTheLogIsRefused(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 0, 7)
-	refused(t, o, ErrInconsistent, o.Paths().Database, "up to 7", "ends at 1", "acknowledged entries are missing")
+	o := singleMember(t.TempDir())
+	runMember(t, o, 0, 7)
+	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "up to 7", "ends at 1", "acknowledged entries are missing")
 }
 
 func TestAMissingLogIsNotMadeAgain(t *testing.T) {
 	t.Run("the database knows", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 3, 2)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 3, 2)
 		testkit.Must(t, os.RemoveAll(o.Paths().Log))
-		refused(t, o, ErrInconsistent, o.Paths().Database, "up to 2", "put the WAL back")
+		expectRejection(t, o, ErrInconsistent, o.Paths().Database, "up to 2", "put the WAL back")
 	})
 	t.Run("a snapshot knows", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 0, 0)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 0, 0)
 		testkit.Must(t, os.RemoveAll(o.Paths().Log))
 		testkit.Must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "0000000000000002-0000000000000003.snap"), nil, 0o600))
-		refused(t, o, ErrInconsistent, "0000000000000003.snap", "put the WAL back")
+		expectRejection(t, o, ErrInconsistent, "0000000000000003.snap", "put the WAL back")
 	})
 }
 
@@ -69,25 +69,25 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 		testkit.Must(t, errors.Join(err, f.Close()))
 	}
 	t.Run("database", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 3, 2)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 3, 2)
 		spoil(t, o.Paths().Database, 0, strings.Repeat("x", 3*os.Getpagesize()))
 		var corrupt *store.CorruptError
 		_, err := Open(t.Context(), o)
 		if !errors.As(err, &corrupt) {
 			t.Fatal(err)
 		}
-		refused(t, o, nil, o.Paths().Database, "corrupt", "if the other members are healthy, fetch the data from them (kvd member rejoin); restore the cluster from a snapshot (kvd snapshot restore) only if")
+		expectRejection(t, o, nil, o.Paths().Database, "corrupt", "if the other members are healthy, fetch the data from them (kvd member rejoin); restore the cluster from a snapshot (kvd snapshot restore) only if")
 	})
 	t.Run("database cut short", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 3, 2)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 3, 2)
 		testkit.Must(t, os.Truncate(o.Paths().Database, int64(os.Getpagesize())))
-		refused(t, o, nil, o.Paths().Database, "corrupt", "is truncated")
+		expectRejection(t, o, nil, o.Paths().Database, "corrupt", "is truncated")
 	})
 	t.Run("log", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 5, 2)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 5, 2)
 		segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
 		testkit.Must(t, err)
 		spoil(t, segments[0], 150, "xxxx")
@@ -96,14 +96,14 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 		if !errors.As(err, &corrupt) {
 			t.Fatal(err)
 		}
-		refused(t, o, nil, segments[0], "corrupt", "at offset", "restore")
+		expectRejection(t, o, nil, segments[0], "corrupt", "at offset", "restore")
 	})
 	t.Run("no segment is whole", func(t *testing.T) {
-		o := alone(t.TempDir())
-		live(t, o, 5, 2)
+		o := singleMember(t.TempDir())
+		runMember(t, o, 5, 2)
 		segments := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Log, "*.wal")))(t)
 		testkit.Must(t, os.Truncate(segments[0], 0))
-		refused(t, o, nil, segments[0], "corrupt")
+		expectRejection(t, o, nil, segments[0], "corrupt")
 	})
 }
 
@@ -113,13 +113,13 @@ func TestStorageVersionsThatAreKnown(t *testing.T) {
 		"3.4.0": false, "3.8.0": false, "4.0.0": false, "new": false,
 	} {
 		t.Run(version, func(t *testing.T) {
-			o := alone(t.TempDir())
-			live(t, o, 2, 2)
+			o := singleMember(t.TempDir())
+			runMember(t, o, 2, 2)
 			if version != "" {
 				put(t, o, store.Meta, "storageVersion", version)
 			}
 			if !ok {
-				refused(t, o, ErrVersion, o.Paths().Database, `version "`+version+`" is not supported`, "start the version that wrote it")
+				expectRejection(t, o, ErrVersion, o.Paths().Database, `version "`+version+`" is not supported`, "start the version that wrote it")
 				return
 			}
 			m := testkit.Value(Open(t.Context(), o))(t)
@@ -142,13 +142,13 @@ func TestWhatIsNoMemberIsRefused(t *testing.T) {
 		{"file", func(dir string) error { return os.WriteFile(filepath.Join(dir, "member"), nil, 0o600) }, nil, "not a directory"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			o := alone(t.TempDir())
+			o := singleMember(t.TempDir())
 			testkit.Must(t, c.make(o.DataDir))
-			refused(t, o, c.kind, o.DataDir, c.part)
+			expectRejection(t, o, c.kind, o.DataDir, c.part)
 		})
 	}
 	t.Run("the data directory is a file", func(t *testing.T) {
-		o := alone(filepath.Join(t.TempDir(), "data"))
+		o := singleMember(filepath.Join(t.TempDir(), "data"))
 		testkit.Must(t, os.WriteFile(o.DataDir, nil, 0o600))
 		_, err := Open(t.Context(), o)
 		if !errors.Is(err, syscall.ENOTDIR) || !strings.Contains(err.Error(), o.DataDir) {

@@ -32,8 +32,8 @@ type Rejoin struct {
 
 func (r *Rejoin) command() string { return cmp.Or(r.Command, "kvd member rejoin") }
 
-// rejoinRow is the JSON format of a Rejoin.
-type rejoinRow struct {
+// rejoinJSON is the JSON format of a Rejoin.
+type rejoinJSON struct {
 	Note    string `json:"note"`
 	Member  string `json:"member"` // hex
 	Name    string `json:"name"`
@@ -55,15 +55,15 @@ func (c candidate) identify(ctx context.Context) (*identity, error) {
 	}
 	c.o.Logger.Info(fmt.Sprintf("rejoining the cluster, as prepared by '%s'", r.command()), "local-member-id", r.Member.String())
 	c.o.Name, c.o.Cluster, c.o.Existing, c.o.SRV, c.o.Discovery = r.Name, r.Cluster, true, SRV{}, Discovery{}
-	as, err := c.find(ctx)
-	if err == nil && as.self != r.Member {
-		err = fmt.Errorf("%w: the cluster has member %s at these peer URLs, but the rejoin was prepared for member %s", ErrCluster, as.self, r.Member)
+	ident, err := c.find(ctx)
+	if err == nil && ident.self != r.Member {
+		err = fmt.Errorf("%w: the cluster has member %s at these peer URLs, but the rejoin was prepared for member %s", ErrCluster, ident.self, r.Member)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("rejoin the cluster (%s): %w; if its members have changed since, run '%s' again",
 			filepath.Join(c.o.DataDir, RejoinFile), err, r.command())
 	}
-	return as, nil
+	return ident, nil
 }
 
 // seedsIn returns the reported members as seeds, using the given seed for the rejoining member. It
@@ -92,7 +92,7 @@ func ReadRejoin(dataDir string) (*Rejoin, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the rejoin file: %w", err)
 	}
-	var row rejoinRow
+	var row rejoinJSON
 	if err := json.Unmarshal(text, &row); err != nil {
 		return nil, fmt.Errorf("%s cannot be read; run 'kvd member rejoin' again, or remove it: %w", path, err)
 	}
@@ -105,7 +105,7 @@ func ReadRejoin(dataDir string) (*Rejoin, error) {
 
 // Write stores r for the next start, atomically and durably.
 func (r *Rejoin) Write(dataDir string) error {
-	row := rejoinRow{Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name, Cluster: r.Cluster, Promote: r.Promote, Command: r.Command}
+	row := rejoinJSON{Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name, Cluster: r.Cluster, Promote: r.Promote, Command: r.Command}
 	text, err := json.MarshalIndent(row, "", "  ")
 	if err != nil {
 		return err

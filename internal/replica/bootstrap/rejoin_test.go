@@ -43,8 +43,8 @@ func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
 }
 
 func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 0)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 0)
 	row := `{"id":7,"peerURLs":["http://a:2380"],"name":"n7","clientURLs":["http://a:2379"]}`
 	m := testkit.Value(Open(t.Context(), o))(t)
 	id, cluster := m.ID, m.Cluster
@@ -55,7 +55,7 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	putMember(t, o, row)
 	before := contents(t, o.DataDir)
 	r := testkit.Value(Inspect(o))(t)
-	if r.ID != id || r.Cluster != cluster || len(r.Members) != 1 || r.Members[0].Name != "n7" || len(r.Faults) != 0 {
+	if r.ID != id || r.Cluster != cluster || len(r.Members) != 1 || r.Members[0].Name != "n7" || len(r.Errors) != 0 {
 		t.Errorf("got %+v", r)
 	}
 	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) {
@@ -65,12 +65,12 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	if d := differences(before, contents(t, o.DataDir)); len(d) > 0 {
 		t.Errorf("%v are changed", d)
 	}
-	live(t, o, 0, 0)
+	runMember(t, o, 0, 0)
 }
 
 func TestInspectToleratesDamage(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 0)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 0)
 	testkit.Must(t, os.WriteFile(o.Paths().Database, []byte("garbage"), 0o600))
 	segments := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Log, "*.wal")))(t)
 	for _, s := range segments {
@@ -78,20 +78,20 @@ func TestInspectToleratesDamage(t *testing.T) {
 	}
 	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
-	if r.ID != 0 || len(r.Members) != 0 || len(r.Faults) != 2 || len(r.Paths) != 1 {
+	if r.ID != 0 || len(r.Members) != 0 || len(r.Errors) != 2 || len(r.Paths) != 1 {
 		t.Errorf("got %+v", r)
 	}
 }
 
 func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
 	for _, apart := range []bool{false, true} {
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		want := []string{filepath.Join(o.DataDir, "member.bad")}
 		if apart {
 			o.WALDir = filepath.Join(t.TempDir(), "log")
 			want = append([]string{o.WALDir + ".bad"}, want...)
 		}
-		live(t, o, 3, 0)
+		runMember(t, o, 3, 0)
 		before := contents(t, filepath.Join(o.DataDir, "member"))
 		if apart { // An earlier attempt was interrupted halfway.
 			testkit.Must(t, os.Rename(o.WALDir, o.WALDir+".bad"))
@@ -111,7 +111,7 @@ func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
 				t.Errorf("%s is changed", name)
 			}
 		}
-		if r, err = Inspect(o); err != nil || r.ID != 0 || len(r.Paths) != 0 || len(r.Faults) != 0 {
+		if r, err = Inspect(o); err != nil || r.ID != 0 || len(r.Paths) != 0 || len(r.Errors) != 0 {
 			t.Errorf("afterwards there is %+v, %v", r, err)
 		}
 		if aside, err := r.SetAside(".again"); err != nil || len(aside) != 0 {
@@ -123,7 +123,7 @@ func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
 // If a symlink points to another disk, the new member's data must also be on that disk.
 func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 	for _, apart := range []bool{false, true} {
-		o, disk := alone(t.TempDir()), t.TempDir()
+		o, disk := singleMember(t.TempDir()), t.TempDir()
 		link, lies, want := filepath.Join(o.DataDir, "member"), filepath.Join(disk, "data"), filepath.Join(o.DataDir, "member", "member.bad-1")
 		if apart {
 			link = filepath.Join(t.TempDir(), "log")
@@ -131,7 +131,7 @@ func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 		}
 		testkit.Must(t, os.Mkdir(lies, 0o700))
 		testkit.Must(t, os.Symlink(lies, link))
-		live(t, o, 3, 0)
+		runMember(t, o, 3, 0)
 		r, err := Inspect(o)
 		testkit.Must(t, err)
 		testkit.Must(t, r.MaySetAside())
@@ -141,10 +141,10 @@ func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 		if aside[0] != want {
 			t.Errorf("aside are %v, want %s", aside, want)
 		}
-		if r, err = Inspect(o); err != nil || r.ID != 0 || len(r.Paths) != 0 || len(r.Faults) != 0 {
+		if r, err = Inspect(o); err != nil || r.ID != 0 || len(r.Paths) != 0 || len(r.Errors) != 0 {
 			t.Errorf("afterwards there is %+v, %v", r, err)
 		}
-		live(t, o, 0, 0)
+		runMember(t, o, 0, 0)
 		if to, err := os.Readlink(link); err != nil || to != lies {
 			t.Errorf("the link leads to %s, %v", to, err)
 		}
@@ -171,14 +171,14 @@ func TestAMountPointStays(t *testing.T) {
 			t.Errorf("%s would become %s", name, got)
 		}
 	}
-	if parts, err := partsIn("/"); err != nil || slices.Contains(parts, "proc") {
+	if parts, err := movableEntries("/"); err != nil || slices.Contains(parts, "proc") {
 		t.Errorf("a mount point would be moved: %v, %v", parts, err)
 	}
 }
 
 func TestSettingAsideOverwritesNothing(t *testing.T) {
-	o := alone(t.TempDir())
-	live(t, o, 3, 0)
+	o := singleMember(t.TempDir())
+	runMember(t, o, 3, 0)
 	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "member.bad"), 0o700))
 	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
@@ -191,7 +191,7 @@ func TestSettingAsideOverwritesNothing(t *testing.T) {
 }
 
 func TestAProxyIsNoMember(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "proxy"), 0o700))
 	if _, err := Inspect(o); !errors.Is(err, ErrNotAMember) {
 		t.Errorf("got %v", err)
@@ -219,9 +219,9 @@ func (q *fixedPeers) Versions(context.Context, string) (peer.Versions, error) {
 func (q *fixedPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, nil }
 
 func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
-	o := alone(t.TempDir()) // These options would bootstrap a cluster.
+	o := singleMember(t.TempDir()) // These options would bootstrap a cluster.
 	o.Machine.MaxLearners = 1
-	live(t, o, 3, 0)
+	runMember(t, o, 3, 0)
 	r, err := Inspect(o)
 	testkit.Must(t, err)
 	note := Rejoin{Member: 5, Name: "n1", Promote: true, Cluster: []Seed{{"n1", []string{peerURL}}, {"n2", []string{"http://127.0.0.1:2390"}}}}
@@ -229,13 +229,13 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 	_, err = r.SetAside(".bad-1")
 	testkit.Must(t, err)
 	r.Release()
-	there := []member.Member{{ID: 5, PeerURLs: []string{peerURL}, Learner: true}, {ID: 6, Name: "n2", PeerURLs: []string{"http://127.0.0.1:2390"}}}
+	listed := []member.Member{{ID: 5, PeerURLs: []string{peerURL}, Learner: true}, {ID: 6, Name: "n2", PeerURLs: []string{"http://127.0.0.1:2390"}}}
 	for _, c := range []struct {
 		members []member.Member
 		want    string
 	}{
-		{there[1:], "run 'kvd member rejoin' again"},
-		{[]member.Member{{ID: 8, PeerURLs: []string{peerURL}}, there[1]}, "the cluster has member 8 at these peer URLs, but the rejoin was prepared for member 5"},
+		{listed[1:], "run 'kvd member rejoin' again"},
+		{[]member.Member{{ID: 8, PeerURLs: []string{peerURL}}, listed[1]}, "the cluster has member 8 at these peer URLs, but the rejoin was prepared for member 5"},
 	} {
 		o.Peers = &fixedPeers{c.members}
 		if _, err := Open(t.Context(), o); err == nil || !strings.Contains(err.Error(), c.want) {
@@ -243,7 +243,7 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 		}
 	}
 	// Another host has joined since the file was written.
-	o.Peers = &fixedPeers{append(there, member.Member{ID: 7, Name: "n3", PeerURLs: []string{"http://127.0.0.1:2400"}})}
+	o.Peers = &fixedPeers{append(listed, member.Member{ID: 7, Name: "n3", PeerURLs: []string{"http://127.0.0.1:2400"}})}
 	for range 2 { // The WAL stays empty until the leader makes contact, so the prepared rejoin still applies.
 		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.ID != 5 || m.Cluster != 77 || len(m.Remotes) != 3 {

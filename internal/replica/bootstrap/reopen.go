@@ -40,20 +40,20 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 		return err
 	}
 	if m.Store == nil {
-		if err := m.remakeStore(o); err != nil {
+		if err := m.rebuildStore(o); err != nil {
 			return err
 		}
 	}
 	if err := m.checkLogMatchesStore(ctx, o); err != nil {
 		return err
 	}
-	if anew, err := m.checkWrongCluster(ctx, o); anew || err != nil {
+	if reinitialized, err := m.checkWrongCluster(ctx, o); reinitialized || err != nil {
 		return err
 	}
 	if err := errors.Join(m.removeReceivedSnapshots(o), m.recordOrigin(o)); err != nil {
 		return err
 	}
-	old := migration{self: m.ID, cluster: m.Cluster, founding: m.Founding, wal: m.Log, store: m.Store}
+	old := migration{self: m.ID, cluster: m.Cluster, bootstrapping: m.Bootstrapping, wal: m.Log, store: m.Store}
 	if err := old.run(ctx, o); err != nil {
 		return err
 	}
@@ -63,15 +63,15 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 	return m.defragment(ctx, o)
 }
 
-// remakeStore creates an empty database, to be rebuilt by replaying a WAL that starts at the first
+// rebuildStore creates an empty database, to be rebuilt by replaying a WAL that starts at the first
 // entry.
-func (m *Member) remakeStore(o *Options) error {
+func (m *Member) rebuildStore(o *Options) error {
 	if start := m.Log.Start().Index; start > 0 {
 		return fmt.Errorf("%w: the database %s is missing and cannot be rebuilt, because the WAL in %s starts after entry %d; put the database back, or "+replaceOrRestore,
 			ErrInconsistent, o.Paths().Database, o.Paths().Log, start)
 	}
 	o.Logger.Warn("the database is missing; rebuilding it from the WAL, which is complete", "path", o.Paths().Database)
-	return m.makeStore(o)
+	return m.createStore(o)
 }
 
 func (m *Member) openLog(o *Options) (err error) {
@@ -135,7 +135,7 @@ func (m *Member) checkLogMatchesStore(ctx context.Context, o *Options) error {
 	}
 	start := m.Log.Start()
 	switch {
-	case at.Index < start.Index && at.Term == member.BootstrapTerm && o.Paths().twoLogs():
+	case at.Index < start.Index && at.Term == member.BootstrapTerm && o.Paths().hasSecondWAL():
 		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, but the WAL starts after entry %d", start.Index))
 	case at.Index < start.Index:
 		return fmt.Errorf("%w: the WAL in %s starts after entry %d, the database %s ends at %d, and the leader's snapshot %s is missing, so the entries in between are lost; put back the newer database or the snapshot, or remove this member from its cluster and add it again with an empty directory",
@@ -168,7 +168,7 @@ func (m *Member) checkSameCluster(o *Options, applied uint64) error {
 	if err != nil {
 		return err
 	}
-	if _, there := votes[m.ID]; there {
+	if _, isListed := votes[m.ID]; isListed {
 		return fmt.Errorf("%w: the database %s belongs to a cluster without this member, whose WAL is in %s; %s",
 			ErrInconsistent, o.Paths().Database, o.Paths().Log, o.Paths().Remedy())
 	}
@@ -182,12 +182,12 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 	if err != nil {
 		return err
 	}
-	left, err := ReadRejoin(o.DataDir)
+	rejoin, err := ReadRejoin(o.DataDir)
 	if err != nil {
 		return err
 	}
-	if left != nil && left.Member == m.ID { // the member was created from the rejoin file
-		o.Name, o.Cluster, o.Existing = left.Name, left.Cluster, true
+	if rejoin != nil && rejoin.Member == m.ID { // the member was created from the rejoin file
+		o.Name, o.Cluster, o.Existing = rejoin.Name, rejoin.Cluster, true
 	}
 	if o.Existing || hard.GetTerm() > 0 { // an initial member would have written its bootstrap entries before any term
 		if o.ForceNew {
@@ -195,16 +195,16 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 		}
 		return m.awaitContact(ctx, o)
 	}
-	as, err := candidate{o}.identify(ctx)
+	ident, err := candidate{o}.identify(ctx)
 	if err != nil {
 		return err
 	}
-	if as.self != m.ID || as.cluster != m.Cluster {
+	if ident.self != m.ID || ident.cluster != m.Cluster {
 		return fmt.Errorf("%w: the first start of member %s of cluster %s was interrupted, and the options now make it member %s of cluster %s; to join the original cluster, set initial-cluster-state=existing, or remove %s to start over",
-			ErrInconsistent, m.ID, m.Cluster, as.self, as.cluster, o.Paths().Member)
+			ErrInconsistent, m.ID, m.Cluster, ident.self, ident.cluster, o.Paths().Member)
 	}
 	m.New = true
-	return m.begin(as, 0)
+	return m.writeBootstrapEntries(ident, 0)
 }
 
 // awaitContact prepares a joined member to be contacted by its cluster. It fetches the member list

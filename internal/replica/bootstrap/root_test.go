@@ -43,7 +43,7 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
-	o := alone(testkit.MkdirAs(t, runner, top, "data"))
+	o := singleMember(testkit.MkdirAs(t, runner, top, "data"))
 	precious := testkit.MkdirAs(t, 0, top, "precious")
 	o.WALDir = testkit.SymlinkAs(t, runner, precious, o.DataDir, "log")
 	if _, err := Inspect(o); err == nil || !strings.Contains(err.Error(), o.WALDir+" is a link to "+precious) {

@@ -105,15 +105,15 @@ func (f srvFinder) lookUpService(ctx context.Context, s srv.Service, number int)
 		if lookErr != nil {
 			return nil, &unresolvedError{"_" + s.Name + "._tcp." + f.domain.Domain, host, lookErr}
 		}
-		place := s.URL(r)
-		u, mine := own[at]
+		peerURL := s.URL(r)
+		u, isOwn := own[at]
 		switch {
-		case mine && u.Scheme != s.Scheme:
-			err = fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s", place, s.Name, &u)
-		case mine:
-			seeds = append(seeds, Seed{f.name, []string{place}})
+		case isOwn && u.Scheme != s.Scheme:
+			err = fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s", peerURL, s.Name, &u)
+		case isOwn:
+			seeds = append(seeds, Seed{f.name, []string{peerURL}})
 		default:
-			seeds = append(seeds, Seed{f.numbered(number), []string{place}})
+			seeds = append(seeds, Seed{f.numbered(number), []string{peerURL}})
 			number++
 		}
 	}
@@ -157,9 +157,9 @@ func (f srvFinder) ownAddresses(ctx context.Context) (map[netip.AddrPort]url.URL
 func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) ([]*net.SRV, error) {
 	f.progress("asking DNS for _" + s.Name + "._tcp." + f.domain.Domain)
 	for {
-		records, err := s.Lookup(ctx, f.from, f.domain.Domain)
-		var trouble *net.DNSError
-		if err == nil || len(records) > 0 || !errors.As(err, &trouble) || trouble.IsNotFound {
+		records, err := s.Lookup(ctx, f.resolver, f.domain.Domain)
+		var dnsErr *net.DNSError
+		if err == nil || len(records) > 0 || !errors.As(err, &dnsErr) || dnsErr.IsNotFound {
 			return records, err
 		}
 		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain, "retry-interval", resolvePause, "error", err)

@@ -156,7 +156,7 @@ func TestSeedsFromDNS(t *testing.T) {
 			dir := filepath.Join(t.TempDir(), "data")
 			synctest.Test(t, func(t *testing.T) {
 				out := &testkit.Log{}
-				o := alone(dir)
+				o := singleMember(dir)
 				o.Cluster, o.SRV, o.Advertised, o.Logger = nil, c.srv, []string{c.advertised}, out.Logger()
 				o.Resolver = &zone{hosts: names, records: c.records, trouble: c.trouble}
 				o.complete()
@@ -209,7 +209,7 @@ func serveDNS(t *testing.T, records ...string) *dns {
 		}
 	}
 	d := &dns{hosts: filepath.Join(t.TempDir(), "hosts")}
-	self, err := user.Current() // By default, dnsmasq switches to a user who cannot read the file.
+	self, err := user.Current() // By default, dnsmasq switches to a user that cannot read the file.
 	testkit.Must(t, err)
 	testkit.Must(t, os.WriteFile(d.hosts, nil, 0o644))
 	for try := 0; ; try++ {
@@ -227,7 +227,7 @@ func serveDNS(t *testing.T, records ...string) *dns {
 		ended := make(chan struct{})
 		go func() { d.process.Wait(); close(ended) }()
 		t.Cleanup(func() { d.process.Process.Kill(); <-ended })
-		err := d.answers(t, ended)
+		err := d.awaitResponse(t, ended)
 		if err == nil {
 			return d
 		}
@@ -238,8 +238,8 @@ func serveDNS(t *testing.T, records ...string) *dns {
 	}
 }
 
-// answers waits until the server responds.
-func (d *dns) answers(t *testing.T, ended <-chan struct{}) error {
+// awaitResponse waits until the server responds.
+func (d *dns) awaitResponse(t *testing.T, ended <-chan struct{}) error {
 	t.Helper()
 	limit := time.After(time.Minute)
 	look := time.NewTicker(10 * time.Millisecond)
@@ -254,7 +254,7 @@ func (d *dns) answers(t *testing.T, ended <-chan struct{}) error {
 		case <-ended:
 			return errors.New("it has ended")
 		case <-limit:
-			t.Fatalf("dnsmasq does not answer: %v", err)
+			t.Fatalf("dnsmasq does not respond: %v", err)
 		case <-look.C:
 		}
 	}
@@ -268,7 +268,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 		"--srv-host=_etcd-server-ssl-x._tcp.ex.test,n1.ex.test,31191")
 	var clusters []member.ClusterID
 	for name, advertised := range map[string]string{"a": "http://127.0.0.1:31191", "b": "http://n2.ex.test:31192", "c": "http://n1.ex.test:31193"} {
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		o.Name, o.Cluster, o.SRV, o.Resolver, o.Advertised = name, nil, SRV{Domain: "ex.test"}, d.resolver, []string{advertised}
 		m := testkit.Value(Open(t.Context(), o))(t)
 		clusters = append(clusters, m.Cluster)
@@ -281,7 +281,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 		t.Errorf("clusters %v", clusters)
 	}
 	t.Run("by another name over TLS", func(t *testing.T) {
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		o.Cluster, o.SRV, o.Resolver, o.Advertised = nil, SRV{"ex.test", "x"}, d.resolver, []string{"https://n1.ex.test:31191"}
 		m := testkit.Value(Open(t.Context(), o))(t)
 		defer m.Close()
@@ -290,7 +290,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 		}
 	})
 	t.Run("a domain without", func(t *testing.T) {
-		o := alone(t.TempDir())
+		o := singleMember(t.TempDir())
 		o.Cluster, o.SRV, o.Resolver = nil, SRV{Domain: "none.test"}, d.resolver
 		if _, err := Open(t.Context(), o); err == nil || !strings.Contains(err.Error(), "no such host") {
 			t.Error(err)
@@ -303,7 +303,7 @@ func TestAnAddressThatComesLateIsWaitedFor(t *testing.T) {
 	d := serveDNS(t,
 		"--srv-host=_etcd-server._tcp.ex.test,n1.ex.test,31191", "--srv-host=_etcd-server._tcp.ex.test,late.ex.test,31192",
 		"--host-record=n1.ex.test,127.0.0.1")
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.Cluster, o.SRV, o.Resolver, o.Advertised = nil, SRV{Domain: "ex.test"}, d.resolver, []string{"http://n1.ex.test:31191"}
 	o.Progress = func(text string) {
 		if text == "resolving late.ex.test" {
@@ -320,7 +320,7 @@ func TestAnAddressThatComesLateIsWaitedFor(t *testing.T) {
 
 // Discovery names the other members with numbers, and this member's own name may also be a number.
 func TestAMemberNamedLikeANumberIsStillOneOfItsOwn(t *testing.T) {
-	o := alone(t.TempDir())
+	o := singleMember(t.TempDir())
 	o.Name, o.SRV, o.Advertised = "1", SRV{Domain: "ex"}, []string{"http://n1.ex:2380"}
 	o.Resolver = &zone{
 		hosts:   hosts{"n1.ex": "10.0.0.1", "n2.ex": "10.0.0.2", "n3.ex": "10.0.0.3"},

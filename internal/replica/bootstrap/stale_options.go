@@ -24,11 +24,11 @@ func (m *Member) warnOfStaleOptions(o *Options) {
 	if !known {
 		return
 	}
-	alone := len(all.Members()) == 1
-	if alone && len(all.RemovedIDs()) == 0 && len(o.Cluster) > 1 {
+	isSingle := len(all.Members()) == 1
+	if isSingle && len(all.RemovedIDs()) == 0 && len(o.Cluster) > 1 {
 		o.Logger.Warn(o.singleMemberWarning())
 	}
-	if !o.hasMoved(self) || alone && !o.ForceNew { // a single member has no peers that must reach it
+	if !o.hasMoved(self) || isSingle && !o.ForceNew { // a single member has no peers that must reach it
 		return
 	}
 	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s; if the option has changed and only the new address works, the member publishes it",
@@ -51,20 +51,20 @@ func (o *Options) singleMemberWarning() string {
 		len(o.Cluster), o.Paths().Member)
 }
 
-// FoundedAlone returns a warning if initial-cluster lists several members but the data belongs to a
+// IgnoredInitialClusterWarning returns a warning if initial-cluster lists several members but the data belongs to a
 // cluster that has only ever had one. Otherwise it returns "". It only reads the WAL, so it is safe
 // to call while the member runs.
-func (o *Options) FoundedAlone() string {
+func (o *Options) IgnoredInitialClusterWarning() string {
 	id, err := wal.IdentityOf(o.Paths().Log)
 	if err != nil || len(o.Cluster) < 2 || member.ClusterIDOf([]member.ID{member.ID(id.Member)}) != member.ClusterID(id.Cluster) {
 		return ""
 	}
-	errNotAlone := errors.New("it has had another member")
+	errHadOthers := errors.New("it has had another member")
 	err = wal.Dump(o.Paths().Log, func(r wal.Record) error {
 		conf, change := r.Snapshot.ConfState, &raftpb.ConfChange{}
 		changes := r.Entry.GetType() == raftpb.EntryConfChange && proto.Unmarshal(r.Entry.GetData(), change) == nil
 		if len(conf.GetVoters())+len(conf.GetLearners()) > 1 || changes && change.GetNodeId() != id.Member {
-			return errNotAlone
+			return errHadOthers
 		}
 		return nil
 	})

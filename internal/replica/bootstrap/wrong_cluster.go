@@ -20,10 +20,10 @@ import (
 // otherClusterError means that this member is bootstrapping, or has bootstrapped, a cluster while
 // another cluster already lists its peer URL. The two clusters would never merge.
 type otherClusterError struct {
-	at       string // peer URL of the reporting member
-	cluster  member.ClusterID
-	self     member.Member // this member's record in that cluster
-	founding bool          // the IDs match, so the initial members' options disagree
+	at      string // peer URL of the reporting member
+	cluster member.ClusterID
+	self    member.Member // this member's record in that cluster
+	sameIDs bool          // the IDs match, so the initial members' options disagree
 }
 
 // notStarted reports whether this member was added to that cluster but has never run in it. Initial
@@ -39,7 +39,7 @@ func (e *otherClusterError) Error() string {
 	text := fmt.Sprintf("%s is in cluster %s, which already exists and has this member's peer URL registered for its member %s; set initial-cluster-state=existing to join it",
 		e.at, e.cluster, e.self.ID)
 	switch {
-	case e.founding:
+	case e.sameIDs:
 		text += ", or, if it is being bootstrapped now, give all its members the same initial-cluster and initial-cluster-token"
 	case !e.notStarted():
 		text += ". To replace that cluster instead, bootstrap a new one on all hosts, with another initial-cluster-token"
@@ -51,9 +51,9 @@ func (e *otherClusterError) Error() string {
 // own. It makes an exception if the member has run there and now has a different token, which is
 // how a cluster is replaced in place.
 func (q peerQuery) checkOtherCluster(at string, r member.Report, own member.ClusterID, self member.ID) error {
-	m, there := r.At(q.advertised)
+	m, isListed := r.At(q.advertised)
 	switch {
-	case r.Cluster == own || !there:
+	case r.Cluster == own || !isListed:
 		return nil
 	case m.HasRun() && !r.HasToken(q.token):
 		q.log.Warn("a member of the initial cluster is in a cluster with another initial-cluster-token, in which this host has run; "+
@@ -80,14 +80,14 @@ func (q peerQuery) queryAll(ctx context.Context, seeds []Seed, check func(url st
 		})
 	}
 	asking.Wait()
-	return cmp.Or(q.firstBlockingFault(seeds, urls, found), ctx.Err())
+	return cmp.Or(q.firstBlockingError(seeds, urls, found), ctx.Err())
 }
 
-// firstBlockingFault returns the first of the given errors that must block the start. Members that
+// firstBlockingError returns the first of the given errors that must block the start. Members that
 // belong to another cluster do not block the start as long as the remaining members form a quorum,
 // so one forgotten host cannot prevent bootstrapping. The start is always blocked if the other
 // cluster has added this member and is waiting for it.
-func (q peerQuery) firstBlockingFault(seeds []Seed, urls []string, found []error) error {
+func (q peerQuery) firstBlockingError(seeds []Seed, urls []string, found []error) error {
 	elsewhere := map[string]bool{} // keyed by URL
 	var first error
 	for i, err := range found {
@@ -118,7 +118,7 @@ func (q peerQuery) firstBlockingFault(seeds []Seed, urls []string, found []error
 // never seen a leader. If they belong to another cluster that lists this member, the bootstrap was
 // a mistake and the start fails. Once the operator sets initial-cluster-state=existing,
 // checkWrongCluster instead reinitializes the member to join that cluster, and returns true.
-func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (anew bool, err error) {
+func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (reinitialized bool, err error) {
 	if o.ForceNew || len(o.Cluster) < 2 && o.SRV.Domain == "" {
 		return false, nil
 	}
@@ -142,16 +142,16 @@ func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (anew bool, 
 	if _, other := errors.AsType[*otherClusterError](err); !other || !o.Existing {
 		return false, err
 	}
-	as, err := candidate{o}.identify(ctx)
+	ident, err := candidate{o}.identify(ctx)
 	if err != nil {
 		return false, err
 	}
 	o.Logger.Warn("this member bootstrapped its own cluster, which never elected a leader; reinitializing it to join the existing cluster",
-		"cluster-id", m.Cluster.String(), "existing-cluster-id", as.cluster.String())
+		"cluster-id", m.Cluster.String(), "existing-cluster-id", ident.cluster.String())
 	if err := m.remove(o); err != nil {
 		return false, fmt.Errorf("reinitialize the member: %w", err)
 	}
-	return true, m.create(ctx, o, as)
+	return true, m.create(ctx, o, ident)
 }
 
 // everHadLeader reports whether the member may hold more than the bootstrap entries. A leader's

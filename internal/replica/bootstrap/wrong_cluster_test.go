@@ -12,8 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// another returns a cluster that m2 and m3 are running, and to which m1 has been added.
-func another() *fakePeers {
+// otherCluster returns a cluster that m2 and m3 are running, and to which m1 has been added.
+func otherCluster() *fakePeers {
 	members := []member.Member{
 		{ID: 7, PeerURLs: []string{"http://127.0.0.1:31191"}},
 		{ID: 8, Name: "m2", PeerURLs: []string{"http://127.0.0.1:31192"}, ClientURLs: []string{"http://127.0.0.1:1"}},
@@ -28,19 +28,19 @@ func another() *fakePeers {
 
 func TestNoClusterIsBegunWhereOneRunsThatKnowsTheMember(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
-	o.Peers = another()
-	refused(t, o, ErrCluster, "http://127.0.0.1:31193 is in cluster 2a", "set initial-cluster-state=existing to join it")
+	o.Peers = otherCluster()
+	expectRejection(t, o, ErrCluster, "http://127.0.0.1:31193 is in cluster 2a", "set initial-cluster-state=existing to join it")
 
-	stranger := another()
-	stranger.members["http://127.0.0.1:31193"] = stranger.members["http://127.0.0.1:31193"][1:]
-	o.Peers = stranger
+	unrelated := otherCluster()
+	unrelated.members["http://127.0.0.1:31193"] = unrelated.members["http://127.0.0.1:31193"][1:]
+	o.Peers = unrelated
 	m := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, m.Close())
 }
 
 // One host still runs the previous cluster.
 func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
-	old := another()
+	old := otherCluster()
 	members := old.members["http://127.0.0.1:31193"]
 	members[0].Name, members[0].ClientURLs = "m1", []string{"http://127.0.0.1:3"}
 	o := initialMember(t.TempDir(), "m1")
@@ -58,7 +58,7 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	old.members["http://127.0.0.1:31192"] = members
 	o = initialMember(t.TempDir(), "m1")
 	o.Peers = old
-	refused(t, o, ErrElsewhere, "is in cluster 2a", "bootstrap a new one on all hosts")
+	expectRejection(t, o, ErrElsewhere, "is in cluster 2a", "bootstrap a new one on all hosts")
 	if _, err := Open(t.Context(), o); errors.Is(err, ErrCluster) {
 		t.Error(err)
 	}
@@ -71,7 +71,7 @@ func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
 	members[0].ID = member.NewID(members[0].PeerURLs, "old") // The other members were added later.
 	o := initialMember(t.TempDir(), "m3")
 	o.Peers, o.Token = old, "old"
-	refused(t, o, ErrElsewhere, "with another initial-cluster-token")
+	expectRejection(t, o, ErrElsewhere, "with another initial-cluster-token")
 
 	out := &testkit.Log{}
 	o.Token, o.Logger = "new", out.Logger()
@@ -85,32 +85,32 @@ func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
 
 	members[2].ClientURLs = nil // The member has never run in that cluster, so its token is probably a typo.
 	o.DataDir = t.TempDir()
-	refused(t, o, ErrElsewhere)
+	expectRejection(t, o, ErrElsewhere)
 }
 
 func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
-	restored := another()
+	restored := otherCluster()
 	restored.members[at3][0].Name = "m1"
 	restored.history.Origin = member.Position{Index: 3, Revision: 1_000_000_004}
 	o := initialMember(t.TempDir(), "m1")
 	o.Peers = restored
-	refused(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
+	expectRejection(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
 }
 
 func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	first := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, first.Close())
-	survivor := another()
+	survivor := otherCluster()
 	survivor.members[at3] = survivor.members[at3][2:]
 	o.DataDir, o.Peers = t.TempDir(), survivor
 
 	survivor.cluster = first.Cluster
-	refused(t, o, ErrCluster, at3+" and has removed this member", "kvd member rejoin")
+	expectRejection(t, o, ErrCluster, at3+" and has removed this member", "kvd member rejoin")
 
 	survivor.cluster, survivor.token = 42, member.TokenDigest(o.Token)
 	survivor.history.Origin = member.Position{Index: 1, Revision: 1_000_000_004}
-	refused(t, o, ErrCluster, at3+" and was restored without this member", "kvd member rejoin")
+	expectRejection(t, o, ErrCluster, at3+" and was restored without this member", "kvd member rejoin")
 
 	o.Token = "another"
 	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
@@ -149,8 +149,8 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 			m, err := Open(t.Context(), o)
 			testkit.Must(t, err)
 			testkit.Must(t, m.Close())
-			o.Peers = another()
-			refused(t, o, ErrCluster, "set initial-cluster-state=existing to join it")
+			o.Peers = otherCluster()
+			expectRejection(t, o, ErrCluster, "set initial-cluster-state=existing to join it")
 			testkit.Must(t, cut(o))
 			o.Existing = true
 			for range 2 {
@@ -199,7 +199,7 @@ func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 	cluster := m.Cluster
 	testkit.Must(t, m.Log.Append(nil, []*raftpb.Entry{{Term: new(uint64(2)), Index: new(uint64(4))}}, true))
 	testkit.Must(t, m.Close())
-	o.Peers, o.Existing = another(), true
+	o.Peers, o.Existing = otherCluster(), true
 	m, err = Open(t.Context(), o)
 	testkit.Must(t, err)
 	defer m.Close()
