@@ -318,7 +318,7 @@ func TestSpareReplacesARejoiningVoterThatCannotBePromoted(t *testing.T) {
 	m.wantVoters(t, a, b, d)
 }
 
-func TestASpareWithTheNameOfTheLostHostTakesItsPlace(t *testing.T) {
+func TestSpareWithTheNameOfTheLostHostTakesItsPlace(t *testing.T) {
 	m := newModel()
 	m.remove(d)
 	m.beginRejoin(c)
@@ -327,7 +327,7 @@ func TestASpareWithTheNameOfTheLostHostTakesItsPlace(t *testing.T) {
 	m.wantVoters(t, a, b, e)
 }
 
-func TestAVacancyThatCannotBeFilledDoesNotLeaveOtherVotersUnprotected(t *testing.T) {
+func TestVacancyThatCannotBeFilledDoesNotLeaveOtherVotersUnprotected(t *testing.T) {
 	const fourth, fifth = e + 1, e + 2
 	m := newModel()
 	m.add(fourth, false)

@@ -89,7 +89,7 @@ func TestReplacementUsesANewIDAndKeepsTheRole(t *testing.T) {
 	}
 }
 
-func TestConditionsThatPreventARemoval(t *testing.T) {
+func TestObstaclesPreventRemoval(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*Self, *Peer)
 		action action
@@ -137,7 +137,7 @@ func TestOnlyTheMembersHostContinuesAReplacement(t *testing.T) {
 	expect(t, o, actionBlocked, "a runs etcd")
 }
 
-func TestAPeerThatCanActIsPreferred(t *testing.T) {
+func TestPeerThatCanActIsPreferred(t *testing.T) {
 	o := wiped()
 	o.Peers[1] = o.Peers[0]
 	o.Peers[0].Obstacle = "runs etcd"
@@ -146,7 +146,7 @@ func TestAPeerThatCanActIsPreferred(t *testing.T) {
 	}
 }
 
-func TestAMemberIsReplacedAtMostOncePerInterval(t *testing.T) {
+func TestMemberIsReplacedAtMostOncePerInterval(t *testing.T) {
 	o := wiped()
 	id := advance(t, &o, actionJoin).Intent.New
 	o.Peers[0].Members[2], o.Self.Intent = learner(id, "c"), nil
@@ -158,7 +158,7 @@ func TestAMemberIsReplacedAtMostOncePerInterval(t *testing.T) {
 	}
 }
 
-func TestASpentIDIsNotChosenAgain(t *testing.T) {
+func TestRemovedIDIsNotChosenAgain(t *testing.T) {
 	o := wiped()
 	o.Interval = 0
 	seen := map[member.ID]bool{}
@@ -171,7 +171,7 @@ func TestASpentIDIsNotChosenAgain(t *testing.T) {
 	}
 }
 
-func TestARemovedMemberStaysOut(t *testing.T) {
+func TestRemovedMemberStaysOut(t *testing.T) {
 	for name, change := range map[string]func(*observation, *Peer){
 		"without an intent": func(o *observation, _ *Peer) { o.Self.Intent = nil },
 		"with damaged data": func(o *observation, p *Peer) {
@@ -194,7 +194,7 @@ func TestARemovedMemberStaysOut(t *testing.T) {
 	}
 }
 
-func TestAnotherRejoiningVoterDoesNotTakeThePlace(t *testing.T) {
+func TestConcurrentRejoinDoesNotCountAsReplacement(t *testing.T) {
 	o := wiped()
 	advance(t, &o, actionAdd)
 	p := &o.Peers[0]
@@ -241,7 +241,7 @@ func TestBootstrapNeedsEveryMember(t *testing.T) {
 	}
 }
 
-func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
+func TestMemberThatAnOperatorAddedStarts(t *testing.T) {
 	o := wiped()
 	o.Self.Initial, o.Self.Cluster = false, 8
 	o.Peers[0].Members[2] = member.Member{ID: 3, PeerURLs: urlsOf("c")}
@@ -256,7 +256,7 @@ func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
 	expect(t, o, actionWait, "not confirmed a quorum")
 }
 
-func TestAVoterLeavesItsPlaceToASpareThatIsBeingPromoted(t *testing.T) {
+func TestVoterYieldsToSpareBeingPromoted(t *testing.T) {
 	o := wiped()
 	p := &o.Peers[0]
 	p.Members, p.MaxLearners = append(p.Members, learner(4, "d")), 2

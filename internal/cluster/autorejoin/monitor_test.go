@@ -8,7 +8,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
+func TestBlockedStateIsReportedAfterDelay(t *testing.T) {
 	t.Parallel()
 	var p blockedDelay
 	now := time.Now()
@@ -30,7 +30,7 @@ func TestBlockedIsReportedOnlyOnceItHasLasted(t *testing.T) {
 	}
 }
 
-func TestAHelperReportsOnlyAMemberThatStillWaits(t *testing.T) {
+func TestHelperReportsOnlyAMemberThatStillWaits(t *testing.T) {
 	t.Parallel()
 	cluster := &memoryCluster{state: wiped().Peers[0]}
 	m := &monitor{Helper: &Helper{Host: &Host{}, Cluster: cluster}}

@@ -124,7 +124,7 @@ func (c *memoryCluster) stepInNewProcess(t *testing.T, h *Host) action {
 	return testkit.Value(c.prepare(t, h).step(t.Context()))(t).Action
 }
 
-func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
+func TestReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ damaged, lossy bool }{"wiped": {}, "damaged": {true, false}, "responses lost": {true, true}} {
 		t.Run(name, func(t *testing.T) {
@@ -149,7 +149,7 @@ func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
 	}
 }
 
-func TestAWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
+func TestWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	cluster.state.Connected = []member.ID{1}
@@ -161,7 +161,7 @@ func TestAWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
 	}
 }
 
-func TestAWaitingMemberNoticesThatAnOperatorHasReplacedIt(t *testing.T) {
+func TestWaitingMemberNoticesThatAnOperatorHasReplacedIt(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	cluster.state.remove(3)
@@ -180,7 +180,7 @@ func TestAWaitingMemberNoticesThatAnOperatorHasReplacedIt(t *testing.T) {
 	}
 }
 
-func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
+func TestFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	h.Member.Cluster = h.Member.Cluster[1:]
@@ -193,7 +193,7 @@ func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
 	}
 }
 
-func TestAFirstMemberWithoutARecordLearnsItsClusterFromARaftRequest(t *testing.T) {
+func TestFirstMemberWithoutARecordLearnsItsClusterFromARaftRequest(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	h.Member.Cluster = h.Member.Cluster[1:]
@@ -209,7 +209,7 @@ func TestAFirstMemberWithoutARecordLearnsItsClusterFromARaftRequest(t *testing.T
 	}
 }
 
-func TestASingleMemberWithARecordDoesNotBootstrapAgain(t *testing.T) {
+func TestSingleMemberWithARecordDoesNotBootstrapAgain(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	h.Member.Cluster = h.Member.Cluster[1:]
@@ -221,7 +221,7 @@ func TestASingleMemberWithARecordDoesNotBootstrapAgain(t *testing.T) {
 	}
 }
 
-func TestACopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
+func TestCopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	clone := cluster.prepare(t, h)
@@ -235,7 +235,7 @@ func TestACopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
 	})
 }
 
-func TestWithTheBuiltInCAAHostMustAdvertiseItsMembersURL(t *testing.T) {
+func TestHostMustAdvertiseMemberURLWithBuiltinCA(t *testing.T) {
 	t.Parallel()
 	helper := &Helper{Host: &Host{}, Cluster: &memoryCluster{state: wiped().Peers[0]}}
 	for name, want := range map[string]bool{"c": false, "copy": true} {

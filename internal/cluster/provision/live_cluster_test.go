@@ -30,7 +30,7 @@ func numberedMembers(n int) (all []member.Member) {
 	return all
 }
 
-func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
+func TestMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 	m := numberedMembers(3)
 	up := func(i int, cluster member.ClusterID, list []member.Member, quorum bool) survey.Member {
 		return survey.Member{Member: m[i], Presence: survey.Up, Report: member.Report{Cluster: cluster, Members: list}, HasQuorum: quorum}
@@ -56,7 +56,7 @@ func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
 	}
 }
 
-func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
+func TestRestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 	old := numberedMembers(3)
 	restored := slices.Clone(old)
 	restored[0].ClientURLs = nil
@@ -77,7 +77,7 @@ func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
 	}
 }
 
-func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
+func TestClaimIsVisibleUntilItIsReleased(t *testing.T) {
 	urls := []string{"http://127.0.0.1:" + testkit.FreePort(t)}
 	var c claim
 	c.hold(t.Context(), testkit.Value(config.ParseURLs(urls[0]))(t))
@@ -89,7 +89,7 @@ func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
 	}
 }
 
-func TestAJoinWarnsOfAMissingBackup(t *testing.T) {
+func TestJoinWarnsOfAMissingBackup(t *testing.T) {
 	var said fakeConsole
 	j := &join{setup: partialSetup(&config.Config{})}
 	j.Console = &said
@@ -97,7 +97,7 @@ func TestAJoinWarnsOfAMissingBackup(t *testing.T) {
 	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)
 }
 
-func TestASourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
+func TestSourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
 	const current = "s3://b/kvd-restored-20270102T030405Z"
 	for source, want := range map[string]string{"s3://b/kvd/": current, "s3://b/kvd-restored-20260102T030405Z": current, current: "", "s3://b/a": ""} {
 		if got := newerTarget(source, []string{current}); got != want {
@@ -124,7 +124,7 @@ func (m *racingMember) MemberUpdate(context.Context, *pb.MemberUpdateRequest) (*
 	return &pb.MemberUpdateResponse{}, nil
 }
 
-func TestAPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
+func TestPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
 	server := &racingMember{}
 	socket := filepath.Join(t.TempDir(), "s")
 	fakeetcd.New(server).Listen(t, "unix", socket)
@@ -134,7 +134,7 @@ func TestAPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
 	}
 }
 
-func TestAMemberDoesNotMoveToAnotherInterfaceUnlessToldTo(t *testing.T) {
+func TestMemberChangesInterfaceOnlyOnRequest(t *testing.T) {
 	o := Options{formerInterface: "kvd-absent0", route: func([]string) string { return "192.0.2.1" }}
 	if err := o.findAddress(nil, false); err == nil || !strings.Contains(err.Error(), "kvd-absent0 has no other") {
 		t.Errorf("chose %q with the error %v, want the interface to be named", o.Address, err)

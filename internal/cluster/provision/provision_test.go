@@ -32,7 +32,7 @@ func (c *fakeConsole) Interactive() bool                 { return true }
 func (c *fakeConsole) Prompt(string) (string, bool)      { return strings.TrimSpace(c.input), c.input != "" }
 func (c *fakeConsole) Confirm() error                    { return nil }
 
-func TestAnAddressIsChosenByItsNumber(t *testing.T) {
+func TestAddressIsChosenByItsNumber(t *testing.T) {
 	found := []string{"10.0.0.1", "192.168.0.1"}
 	for answer, want := range map[string]string{"2\n": "192.168.0.1", " 10.0.0.1": "10.0.0.1", "3\n": "", "0\n": "", "": "", "yes\n": ""} {
 		out := fakeConsole{input: answer}
@@ -43,7 +43,7 @@ func TestAnAddressIsChosenByItsNumber(t *testing.T) {
 	}
 }
 
-func TestTheDefaultRouteIsTheOneWithTheLowestMetric(t *testing.T) {
+func TestDefaultRouteIsTheOneWithTheLowestMetric(t *testing.T) {
 	const v4 = `Iface	Destination	Gateway	Flags	RefCnt	Use	Metric	Mask	MTU	Window	IRTT
 docker0	000011AC	00000000	0001	0	0	0	0000FFFF	0	0	0
 tun0	00000000	0100080A	0003	0	0	0	00000080	0	0	0
@@ -83,7 +83,7 @@ func TestEveryURLWithTheOldAddressIsMoved(t *testing.T) {
 	}
 }
 
-func TestTheHostWithTheClosedPortIsNamed(t *testing.T) {
+func TestLinkWarningNamesHostWithClosedPort(t *testing.T) {
 	at := func(id uint64, name string) *doctor.Member {
 		return &doctor.Member{Member: &pb.Member{ID: id, Name: name, PeerURLs: []string{fmt.Sprintf("https://10.0.0.%d:2380", id)}}}
 	}
@@ -111,7 +111,7 @@ func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
 }
 
 // If systemd names the service's user, root owns nothing in an unused data directory at any time.
-func TestAnUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
+func TestUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
 	nobody, err := user.Lookup("nobody")
 	if err != nil || os.Geteuid() != 0 {
 		t.Skip("requires root and the user nobody")
@@ -136,7 +136,7 @@ func TestAnUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
 
 // When the service starts, systemd gives it the unit's state directory and everything in it. The
 // service could not read a join token that root owned, so no host could join with that token.
-func TestTokensBelongToTheServiceWhereRootHasMadeTheDataDirectory(t *testing.T) {
+func TestServiceOwnsTokensInDataDirectoryCreatedByRoot(t *testing.T) {
 	testkit.RequireRoot(t)
 	const user = 12345
 	dir := t.TempDir()

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestTheRevisionOfAnEtcdMemberComesWithItsHash(t *testing.T) {
+func TestRevisionOfEtcdMemberIsReadFromHashResponse(t *testing.T) {
 	etcd := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/members/hashkv" {
 			http.NotFound(w, r)

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-func TestARestoredClusterGetsNewBackupTargetsAndJoiningHostsFollow(t *testing.T) {
+func TestRestoredClusterGetsNewBackupTargetsAndJoiningHostsFollow(t *testing.T) {
 	dir := "file://" + t.TempDir() + "/kvd"
 	original := []string{dir, "s3://bucket/kvd/?region=r", "s3://bucket"}
 	first := newBackupMove(original, time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)).to

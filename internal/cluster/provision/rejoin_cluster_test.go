@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit/fakeetcd"
 )
 
-func TestAClusterIsReachedByTheSocketOfItsMember(t *testing.T) {
+func TestDialClusterAcceptsUnixSocket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	fakeetcd.New(&fakeetcd.Member{Members: []*pb.Member{{ID: 1, Name: "a"}}}).Listen(t, "unix", path)
 	c := testkit.Value(dialCluster(t.Context(), apiclient.Credentials{}, []string{"unix://" + path}, &config.Config{}))(t)

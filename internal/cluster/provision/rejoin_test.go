@@ -230,7 +230,7 @@ func (f *rejoinFixture) wantRejoined(done ...string) {
 	}
 }
 
-func TestABadMemberIsReplaced(t *testing.T) {
+func TestRejoinReplacesDamagedMember(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.alarmed = []member.ID{s.id}
 	testkit.Must(t, s.run())
@@ -241,7 +241,7 @@ func TestABadMemberIsReplaced(t *testing.T) {
 	testkit.Contains(t, s.output.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
 }
 
-func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
+func TestRejoinCanBeRepeatedAfterEveryStep(t *testing.T) {
 	for _, fail := range []string{"remove", "add"} {
 		s := newRejoinFixture(t)
 		s.fakeCluster.fail = fail
@@ -264,7 +264,7 @@ func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
-func TestNothingIsDoneWithoutAYes(t *testing.T) {
+func TestRejoinChangesNothingWithoutConfirmation(t *testing.T) {
 	for _, dry := range []bool{false, true} {
 		s := newRejoinFixture(t)
 		s.rejoin.Yes, s.rejoin.DryRun = false, dry
@@ -282,7 +282,7 @@ func TestNothingIsDoneWithoutAYes(t *testing.T) {
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
-func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
+func TestRejoinDeletesOldDataOnlyOnRequest(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.rejoin.Delete = true
 	testkit.Must(t, s.run())
@@ -291,7 +291,7 @@ func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
 	}
 }
 
-func TestTheLearnerThatHasRejoinedBeforeIsWaitedFor(t *testing.T) {
+func TestRejoinWaitsForPromotionOfEarlierLearner(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.promoting = 1
 	s.rejoin.RetryFor = time.Minute
@@ -299,7 +299,7 @@ func TestTheLearnerThatHasRejoinedBeforeIsWaitedFor(t *testing.T) {
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
-func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
+func TestRejoinRetriesWhileClusterIsUnhealthy(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.rejections = 1
 	s.rejoin.RetryFor = 10 * time.Second
@@ -314,7 +314,7 @@ func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
 	}
 }
 
-func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
+func TestRejoinDerivesNewRoleFromOldRole(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		learner bool
@@ -336,7 +336,7 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 	}
 }
 
-func TestItRefusesWhatWouldHurt(t *testing.T) {
+func TestRejoinRejectsUnsafeChanges(t *testing.T) {
 	spareBesideOlderMember := func(s *rejoinFixture) {
 		s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
 		s.adjust = func(r *rejoin) { r.autopilot = true }
@@ -380,21 +380,21 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 	}
 }
 
-func TestAMemberWithoutALogIsFoundByItsPlace(t *testing.T) {
+func TestRejoinFindsMemberWithoutWALByPeerURL(t *testing.T) {
 	s := newRejoinFixture(t)
 	testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member", "wal")))
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
-func TestAMemberWhoseDirectoryIsGoneIsReplaced(t *testing.T) {
+func TestRejoinReplacesMemberWithoutDataDirectory(t *testing.T) {
 	s := newRejoinFixture(t)
 	testkit.Must(t, os.RemoveAll(s.options.DataDir))
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
-func TestMembersOfOneNameAreToldApart(t *testing.T) {
+func TestRejoinDistinguishesMembersWithSameName(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.all[0].Name, s.fakeCluster.all[1].Name = "n3", ""
 	testkit.Must(t, s.run())
@@ -408,7 +408,7 @@ func TestMembersOfOneNameAreToldApart(t *testing.T) {
 	}
 }
 
-func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
+func TestRejoinWithBuiltinCANeedsJoinToken(t *testing.T) {
 	s := newRejoinFixture(t)
 	c := &config.Config{}
 	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
@@ -422,7 +422,7 @@ func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
 	}
 }
 
-func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
+func TestRejoinReportsUnreadableSystemdCredential(t *testing.T) {
 	c := &config.Config{}
 	c.ClientTLS.TrustedCAFile, c.ClientTLS.CertFile, c.ClientTLS.KeyFile = "/ca", "credential:crt", "credential:key"
 	c.ClientTLS.ClientCertAuth = true
@@ -432,7 +432,7 @@ func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
 	}
 }
 
-func TestAHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
+func TestHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
 	self := identity{PeerURLs: []string{"http://10.0.1.2:2380"}, Addresses: []string{"10.0.1.2", "10.0.9.2"}}
 	for known, want := range map[string]string{
 		"http://10.0.0.2:2380": "http://10.0.1.2:2380", // The host has moved.
@@ -462,7 +462,7 @@ func (f *rejoinFixture) runAsService() {
 	}
 }
 
-func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
+func TestCorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.runAsService()
 	s.fakeCluster.alarmed = []member.ID{s.id}
@@ -471,7 +471,7 @@ func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
 	testkit.Contains(t, s.output.String(), "has rejoined the cluster as member abc")
 }
 
-func TestAVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
+func TestVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
 	for name, change := range map[string]func(*fakeCluster){
 		"beside one member":   func(c *fakeCluster) { c.all = c.all[:1] },
 		"beside a dead voter": func(c *fakeCluster) { c.all, c.down = c.all[:2], []member.ID{2} },
@@ -487,7 +487,7 @@ func TestAVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
 	}
 }
 
-func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
+func TestDataFromBeforeARestoreIsSetAside(t *testing.T) {
 	s := newRejoinFixture(t)
 	before := slices.Clone(s.fakeCluster.all)
 	s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2]
@@ -501,7 +501,7 @@ func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
 }
 
 // Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
-func TestARejoinLeavesALiveClusterAlone(t *testing.T) {
+func TestRejoinDoesNotLeaveWorkingCluster(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.id, s.fakeCluster.all = 7, s.fakeCluster.all[:1]
 	s.adjust = func(r *rejoin) {
@@ -513,11 +513,11 @@ func TestARejoinLeavesALiveClusterAlone(t *testing.T) {
 	}
 }
 
-func TestARejoinNamesTheLoginThatItNeeds(t *testing.T) {
+func TestRejoinExplainsRequiredLogin(t *testing.T) {
 	testkit.Contains(t, withAdvice(rpctypes.ErrUserNotFound).Error(), "--user root")
 }
 
-func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
+func TestSplitBrainAtLocalhostIsJoined(t *testing.T) {
 	s := newRejoinFixture(t)
 	localhost := []string{"http://localhost:2380"}
 	s.fakeCluster.all = []member.Member{{ID: s.id, Name: "n1", PeerURLs: localhost}}
@@ -536,7 +536,7 @@ func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
 	}
 }
 
-func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
+func TestHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.all[2].ID, s.fakeCluster.down = 0x77, []member.ID{0x77}
 	testkit.Must(t, s.run())
@@ -544,7 +544,7 @@ func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
 }
 
 // Autopilot has replaced the member, whose data still lists it as a voter.
-func TestAReplacedVoterRejoinsAsASpare(t *testing.T) {
+func TestReplacedVoterRejoinsAsASpare(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.all[2] = member.Member{ID: 4, Name: "n4", PeerURLs: []string{"http://10.0.0.4:2380"}}
 	s.adjust = func(r *rejoin) { r.spare = true }
@@ -554,7 +554,7 @@ func TestAReplacedVoterRejoinsAsASpare(t *testing.T) {
 	}
 }
 
-func TestARejoinRecordsTheVacancyOfAVoter(t *testing.T) {
+func TestRejoinRecordsTheVacancyOfAVoter(t *testing.T) {
 	for _, alarmed := range []bool{false, true} {
 		s := newRejoinFixture(t)
 		if alarmed {
@@ -567,7 +567,7 @@ func TestARejoinRecordsTheVacancyOfAVoter(t *testing.T) {
 	}
 }
 
-func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
+func TestOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
 	for _, wasSpare := range []bool{false, true} {
 		for voters := 1; voters <= 2; voters++ {
 			s := newRejoinFixture(t)
@@ -584,7 +584,7 @@ func TestTheOrderOfRejoinsAfterARecoveryDoesNotChangeTheRoles(t *testing.T) {
 	}
 }
 
-func TestAVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
+func TestVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
 	s := newRejoinFixture(t)
 	before := slices.Clone(s.fakeCluster.all)
 	s.fakeCluster.all = s.fakeCluster.all[:2]
@@ -593,7 +593,7 @@ func TestAVoterThatAnOperatorHasRemovedCanReturnAsASpare(t *testing.T) {
 	testkit.Contains(t, s.output.String(), "as a learner that is not promoted")
 }
 
-func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
+func TestInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		promoted bool // the spare has become a voter

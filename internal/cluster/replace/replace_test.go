@@ -90,7 +90,7 @@ func (m *model) run(t *testing.T, r Request) error {
 	return Execute(t.Context(), m, steps, nil)
 }
 
-func TestARejoinResumesAfterEveryStep(t *testing.T) {
+func TestRejoinResumesAfterEveryStep(t *testing.T) {
 	for failAt := range 4 {
 		m := newModel(3)
 		m.stop(3)
@@ -111,7 +111,7 @@ func TestARejoinResumesAfterEveryStep(t *testing.T) {
 	}
 }
 
-func TestTheVacancyOfACorruptVoterIsRecordedOnceItsAlarmIsCleared(t *testing.T) {
+func TestVacancyOfACorruptVoterIsRecordedOnceItsAlarmIsCleared(t *testing.T) {
 	m := newModel(3)
 	m.Corrupt, m.Alarms = []member.ID{3}, 1
 	r := rejoin(3)
@@ -147,7 +147,7 @@ func TestObstaclesPreventEveryStep(t *testing.T) {
 	}
 }
 
-func TestAReplacementDelaysAnotherOnlyForItsTurn(t *testing.T) {
+func TestReplacementDelaysAnotherOnlyForItsTurn(t *testing.T) {
 	for _, automatic := range []bool{false, true} {
 		m := newModel(5)
 		m.stop(4, 5)
@@ -177,7 +177,7 @@ func TestAnotherReplacementDoesNotDelayTheRepairOfACorruptMember(t *testing.T) {
 	}
 }
 
-func TestASpareMayRejoinWhileAVacancyWaitsForIt(t *testing.T) {
+func TestSpareMayRejoinWhileAVacancyWaitsForIt(t *testing.T) {
 	m := newModel(3)
 	m.at(3).Learner, m.Record = true, survey.SpareRecord([]member.ID{1, 2})
 	m.stop(3)

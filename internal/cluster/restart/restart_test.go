@@ -285,7 +285,7 @@ func TestMembersThatAreAskedAtOnceRestartOneAtATime(t *testing.T) {
 	}
 }
 
-func TestQuorumIsKeptEvenIfTheLockExcludesNobody(t *testing.T) {
+func TestQuorumIsKeptWithoutWorkingLock(t *testing.T) {
 	for seed := range uint64(50) {
 		withCluster(t, 3, func(t *testing.T, c *cluster) {
 			c.with(func() { c.noLock, c.random = true, rand.New(rand.NewPCG(seed, 1)) })
@@ -317,7 +317,7 @@ func TestNoMemberRestartsWhileTheDiskOfOneOfThreeHangs(t *testing.T) {
 	})
 }
 
-func TestAMemberWhoseWALHasHungForLongMayStop(t *testing.T) {
+func TestMemberWhoseWALHasHungForLongMayStop(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		for _, hung := range []time.Duration{quorumLost - time.Second, quorumLost} {
 			c.with(func() { c.nodes[2].walHung = hung })
@@ -336,7 +336,7 @@ func TestFiveMembersRestartWhileOneIsDown(t *testing.T) {
 	})
 }
 
-func TestAReleaseThatDoesNotStartNeverCostsQuorum(t *testing.T) {
+func TestReleaseThatDoesNotStartNeverCostsQuorum(t *testing.T) {
 	for voters, lost := range map[int]int{3: 1, 5: 2} {
 		withCluster(t, voters, func(t *testing.T, c *cluster) {
 			for _, n := range c.nodes {
@@ -368,7 +368,7 @@ func TestNoMemberRestartsWhileQuorumIsLost(t *testing.T) {
 	})
 }
 
-func TestARestartThatSystemdRejectsDoesNotBlockTheOthers(t *testing.T) {
+func TestRestartThatSystemdRejectsDoesNotBlockTheOthers(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.with(func() { c.nodes[0].restartErr = errors.New("refused") })
 		c.scheduleAll()
@@ -378,7 +378,7 @@ func TestARestartThatSystemdRejectsDoesNotBlockTheOthers(t *testing.T) {
 	})
 }
 
-func TestAMemberThatConnectsTheOthersDoesNotRestart(t *testing.T) {
+func TestMemberThatConnectsTheOthersDoesNotRestart(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.with(func() { c.cut[[2]member.ID{2, 3}] = true })
 		testkit.Must(t, c.nodes[0].current().Schedule())
@@ -387,7 +387,7 @@ func TestAMemberThatConnectsTheOthersDoesNotRestart(t *testing.T) {
 	})
 }
 
-func TestAMemberThatHasJustStartedDoesNotCount(t *testing.T) {
+func TestMemberThatHasJustStartedDoesNotCount(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.nodes[1].powerOff()
 		c.nodes[1].start()
@@ -403,7 +403,7 @@ func TestMembersWithoutACoordinatorCountTowardQuorum(t *testing.T) {
 	})
 }
 
-func TestAnAlarmPostponesARestart(t *testing.T) {
+func TestAlarmPostponesARestart(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		testkit.Must(t, c.commit(&state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}))
 		c.scheduleAll()
@@ -412,7 +412,7 @@ func TestAnAlarmPostponesARestart(t *testing.T) {
 	})
 }
 
-func TestAFailedCheckPostponesOnlyThatMembersRestart(t *testing.T) {
+func TestFailedCheckPostponesOnlyThatMembersRestart(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		first := c.nodes[0]
 		c.with(func() { first.checkErr = errors.New("secret: unknown option") })
@@ -430,7 +430,7 @@ func TestAFailedCheckPostponesOnlyThatMembersRestart(t *testing.T) {
 	})
 }
 
-func TestAMemberDoesNotWaitForQuorumWhenWaitingCannotHelp(t *testing.T) {
+func TestMemberDoesNotWaitForQuorumWhenWaitingCannotHelp(t *testing.T) {
 	for note, c := range map[string]struct {
 		voters int
 		member func(*cluster) *node
@@ -467,7 +467,7 @@ func TestOnlyOneOfTwoVotersMayStop(t *testing.T) {
 	})
 }
 
-func TestTwoVotersWaitForWhatMayHideAReplacement(t *testing.T) {
+func TestTwoVotersWaitForJoiningLearnerOrAlarm(t *testing.T) {
 	learner := member.Member{ID: 3, PeerURLs: []string{"http://n3"}, Learner: true}
 	for want, entry := range map[string]state.Entry{
 		"the learner at http://n3 to join": {Change: member.Change{Type: raftpb.ConfChangeAddLearnerNode, ID: 3, Member: learner}.Entry(0)},
@@ -507,7 +507,7 @@ func TestNoVoterStopsUntilAVacancyIsFilled(t *testing.T) {
 	})
 }
 
-func TestAPromotedLearnerKeepsItsPermissionToStopToItself(t *testing.T) {
+func TestPromotedLearnersPermissionToStopBlocksOtherVoters(t *testing.T) {
 	withCluster(t, 2, func(t *testing.T, c *cluster) {
 		learner := c.add(raftpb.ConfChangeAddLearnerNode)
 		if p := learner.current().MayStop(t.Context(), false); !p.Granted {
@@ -546,7 +546,7 @@ func TestOnlyOneMemberMayStop(t *testing.T) {
 	})
 }
 
-func TestAPendingRestartDoesNotSpendThePermissionToStop(t *testing.T) {
+func TestPendingRestartDoesNotUsePermissionToStop(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.nodes[0].current().MayStop(t.Context(), false)
 		c.scheduleAll()
@@ -554,7 +554,7 @@ func TestAPendingRestartDoesNotSpendThePermissionToStop(t *testing.T) {
 	})
 }
 
-func TestARequestAppliesToOneProcess(t *testing.T) {
+func TestRequestAppliesToOneProcess(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		via := c.nodes[0].current()
 		request := rolling.Request{Process: via.Members(t.Context())[1].Process}

@@ -24,7 +24,7 @@ func voters(ids ...member.ID) (all Members) {
 	return all
 }
 
-func TestTheMembershipDeterminesThePhaseOfARecord(t *testing.T) {
+func TestMembershipDeterminesThePhaseOfARecord(t *testing.T) {
 	for _, forSpare := range []bool{false, true} {
 		for _, tieBreaker := range []bool{false, true} {
 			before := voters(1, 2, 3)
@@ -55,7 +55,7 @@ func TestRecordsAreValidTTLsThatOlderVersionsReadCorrectly(t *testing.T) {
 	}
 }
 
-func TestALearnerThatAnOlderVersionAddedForAVoterIsAVacancy(t *testing.T) {
+func TestLearnerThatAnOlderVersionAddedForAVoterIsAVacancy(t *testing.T) {
 	urls := []string{"http://n3:2380"}
 	for _, wasVoter := range []bool{false, true} {
 		learner := member.Member{ID: Origin{time.Unix(1_800_000_000, 0), wasVoter}.ID(urls), PeerURLs: urls, Learner: true}
@@ -79,7 +79,7 @@ func TestLearnersDoNotCountTowardQuorum(t *testing.T) {
 	}
 }
 
-func TestTheNewestLogHasTheHighestTermAndThenTheHighestIndex(t *testing.T) {
+func TestNewestLogHasTheHighestTermAndThenTheHighestIndex(t *testing.T) {
 	at := func(name string, cluster member.ClusterID, term, index uint64) Member {
 		return Member{
 			Member: member.Member{Name: name}, Presence: Up, Report: member.Report{Cluster: cluster},
@@ -133,7 +133,7 @@ func TestHostsIdentifiesMembersByTheirResponses(t *testing.T) {
 	}
 }
 
-func TestAnOpenPortWithoutAResponseIsUnknown(t *testing.T) {
+func TestOpenPortWithoutAResponseIsUnknown(t *testing.T) {
 	server := httptest.NewServer(http.NotFoundHandler())
 	defer server.Close()
 	client := peer.NewClient(peer.ClientOptions{})

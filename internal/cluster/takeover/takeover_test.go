@@ -65,7 +65,7 @@ func TestOnlyAnEtcdMemberInASystemServiceIsTakenOver(t *testing.T) {
 	}
 }
 
-func TestTheMethodMustSuitTheOldestMember(t *testing.T) {
+func TestMigrationMethodDependsOnOldestMember(t *testing.T) {
 	for _, c := range []struct {
 		own, cluster, other string
 		offline             bool
@@ -150,7 +150,7 @@ func TestEveryProblemIsListed(t *testing.T) {
 	}
 }
 
-func TestAProcessMustHaveTheDatabaseAndTheWALOpen(t *testing.T) {
+func TestProcessMustHaveTheDatabaseAndTheWALOpen(t *testing.T) {
 	used, copied := newStoppedMember(t), newStoppedMember(t)
 	p := process{procDir: t.TempDir()}
 	testkit.Must(t, os.Mkdir(filepath.Join(p.procDir, "fd"), 0o755))
@@ -181,7 +181,7 @@ func appendEntry(t *testing.T, log *wal.Log, index uint64) {
 	testkit.Must(t, log.Append(&raftpb.HardState{Term: &term, Commit: &index}, []*raftpb.Entry{entry}, true))
 }
 
-func TestTheCopyOfAWALInUseMatchesAnOlderDatabase(t *testing.T) {
+func TestCopyOfAWALInUseMatchesAnOlderDatabase(t *testing.T) {
 	dir, log := newMember(t)
 	for index := uint64(1); index <= 6; index++ {
 		appendEntry(t, log, index)
@@ -208,7 +208,7 @@ func TestTheCopyOfAWALInUseMatchesAnOlderDatabase(t *testing.T) {
 	expect(3, 2, 5)
 }
 
-func TestThePlanNamesTheRequestsThatNowNeedALogin(t *testing.T) {
+func TestPlanNamesTheRequestsThatNowNeedALogin(t *testing.T) {
 	for version, want := range map[string]bool{
 		"3.4.23": true, "3.4.42": false, "3.5.27": true, "3.5.28": false, "3.6.8": true, "3.6.9": false, "3.7.5": false,
 	} {

@@ -27,7 +27,7 @@ func appendEmpty(t testing.TB, l *wal.Log) {
 		[]*raftpb.Entry{{Index: &index, Term: &term, Type: raftpb.EntryNormal.Enum()}}, true))
 }
 
-func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
+func TestOpenInitializesEmptyDirectory(t *testing.T) {
 	o := singleMember(filepath.Join(t.TempDir(), "not", "there", "yet"))
 	m, err := Open(t.Context(), o)
 	testkit.Must(t, err)
@@ -57,7 +57,7 @@ func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
 }
 
 // The test recreates the state that a first start leaves if it crashes, for each step of the start.
-func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
+func TestInterruptedFirstStartIsRepeated(t *testing.T) {
 	want := func() *Member {
 		m := testkit.Value(Open(t.Context(), singleMember(t.TempDir())))(t)
 		testkit.Must(t, m.Close())
@@ -152,7 +152,7 @@ func tear(t *testing.T, o Options) {
 	testkit.Must(t, os.WriteFile(segments[0], b, 0o600))
 }
 
-func TestAnotherConfigurationDoesNotFinishAFirstStart(t *testing.T) {
+func TestInterruptedFirstStartRejectsChangedConfiguration(t *testing.T) {
 	o := singleMember(t.TempDir())
 	testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))
 	l := testkit.Value(wal.Create(o.Paths().Log, wal.Identity{Member: 1, Cluster: 2}, o.Log))(t)
@@ -164,7 +164,7 @@ func TestAnotherConfigurationDoesNotFinishAFirstStart(t *testing.T) {
 	}
 }
 
-func TestARestoredDirectoryIsServed(t *testing.T) {
+func TestOpenAcceptsRestoredDirectory(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.Name = "m1"
 	unpack(t, o.DataDir)
@@ -192,7 +192,7 @@ func TestARestoredDirectoryIsServed(t *testing.T) {
 	}
 }
 
-func TestTheLogMayHaveAPlaceOfItsOwn(t *testing.T) {
+func TestWALMayBeInSeparateDirectory(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.WALDir = filepath.Join(t.TempDir(), "fast", "disk", "wal")
 	runMember(t, o, 3, 2)
@@ -206,7 +206,7 @@ func TestTheLogMayHaveAPlaceOfItsOwn(t *testing.T) {
 }
 
 // The WAL must be on the disk that the operator's symlink points to.
-func TestALogLiesWhereALinkLeads(t *testing.T) {
+func TestWALDirectoryMayBeSymlink(t *testing.T) {
 	o, disk := singleMember(t.TempDir()), filepath.Join(t.TempDir(), "disk")
 	testkit.Must(t, os.Mkdir(disk, 0o700))
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
@@ -219,14 +219,14 @@ func TestALogLiesWhereALinkLeads(t *testing.T) {
 	}
 }
 
-func TestALogThatIsElsewhereIsNotMadeAgain(t *testing.T) {
+func TestWALDirIsRejectedIfDataDirectoryHasWAL(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 0) // Nothing is applied to the database yet.
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
 	expectRejection(t, o, ErrInconsistent, "wal-dir", o.Paths().defaultWAL())
 }
 
-func TestAMissingDatabaseIsMadeOfAWholeLog(t *testing.T) {
+func TestMissingDatabaseIsRebuiltFromCompleteWAL(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 2)
 	testkit.Must(t, os.Remove(o.Paths().Database))
@@ -260,7 +260,7 @@ func TestUnusualDataDirectoriesCauseWarnings(t *testing.T) {
 	}
 }
 
-func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
+func TestLockErrorNamesHolderOfDirectory(t *testing.T) {
 	o := singleMember(t.TempDir())
 	m := testkit.Value(Open(t.Context(), o))(t)
 	self := "process " + processID() + " ("
@@ -278,7 +278,7 @@ func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 	}
 }
 
-func TestALogInUseIsRefused(t *testing.T) {
+func TestWALInUseIsRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
 	m := testkit.Value(Open(t.Context(), o))(t)
@@ -307,7 +307,7 @@ func (f noSpace) Allocate(int64) error {
 	return &os.PathError{Op: "fallocate", Path: f.name, Err: syscall.ENOSPC}
 }
 
-func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
+func TestFirstStartReportsFullDiskAndCanBeRepeated(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.Log.Files = fullDisk{}
 	_, err := Open(t.Context(), o)
@@ -321,7 +321,7 @@ func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
 	testkit.Must(t, m.Close())
 }
 
-func TestOpenEndsWithItsContext(t *testing.T) {
+func TestOpenReturnsOnCancellation(t *testing.T) {
 	o := singleMember(t.TempDir())
 	ctx, cancel := context.WithCancel(t.Context())
 	o.Progress = func(string) { cancel() }
@@ -332,7 +332,7 @@ func TestOpenEndsWithItsContext(t *testing.T) {
 	testkit.Must(t, m.Close())
 }
 
-func TestADirectoryMayHaveAnyName(t *testing.T) {
+func TestDataDirectoryMayHaveAnyName(t *testing.T) {
 	for _, name := range []string{"a[b", "[ab]", `a\b*?`, "a b\n", "-"} {
 		o := singleMember(filepath.Join(t.TempDir(), name))
 		testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))

@@ -40,7 +40,7 @@ func fragmented(t *testing.T) Options {
 	return o
 }
 
-func TestStartDefragmentsWhatIsWorthIt(t *testing.T) {
+func TestStartDefragmentsAboveThreshold(t *testing.T) {
 	o := fragmented(t)
 	for _, c := range []struct {
 		threshold int64
@@ -74,7 +74,7 @@ func TestStartDefragmentsWhatIsWorthIt(t *testing.T) {
 	}
 }
 
-func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
+func TestDefragmentationAtStartCanBeCanceled(t *testing.T) {
 	o := fragmented(t)
 	o.DefragmentFrom = 1 << 20
 	ctx, cancel := context.WithCancel(t.Context())
@@ -93,7 +93,7 @@ func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
 	}
 }
 
-func TestAStartWithoutRoomToDefragmentGoesOn(t *testing.T) {
+func TestStartSkipsDefragmentationWithoutFreeSpace(t *testing.T) {
 	o := fragmented(t)
 	m := testkit.Value(Open(t.Context(), o))(t)
 	defer func() {

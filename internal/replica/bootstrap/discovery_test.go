@@ -230,8 +230,8 @@ func TestMembersDiscoverEachOther(t *testing.T) {
 	})
 }
 
-// TestTheRegistryIsFollowed changes the registry in various ways while a member waits.
-func TestTheRegistryIsFollowed(t *testing.T) {
+// TestDiscoveryFollowsRegistryChanges changes the registry in various ways while a member waits.
+func TestDiscoveryFollowsRegistryChanges(t *testing.T) {
 	const key1, key2, key3 = "/_etcd/registry/T/members/2c8d6697a23f06f5", "/_etcd/registry/T/members/63e0d1f4845b64b", "/_etcd/registry/T/members/3"
 	for _, c := range []struct {
 		name string
@@ -360,7 +360,7 @@ func (r *race) put(ctx context.Context, key, value string) error {
 	return r.etcd.put(ctx, key, value)
 }
 
-func TestAMemberThatComesTooLateTakesItsRowBack(t *testing.T) {
+func TestLateMemberUnregistersFromFullCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("1")
 		r := &race{e, func() { e.set("/_etcd/registry/T/members/3", "n3=http://127.0.0.1:3") }}
@@ -374,7 +374,7 @@ func TestAMemberThatComesTooLateTakesItsRowBack(t *testing.T) {
 }
 
 // The member keeps its place even if its name has changed.
-func TestAMemberThatWasRegisteredKeepsItsPlace(t *testing.T) {
+func TestRegisteredMemberKeepsItsPosition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("2")
 		e.set("/_etcd/registry/T/members/2c8d6697a23f06f5", "old=http://127.0.0.1:31501")
@@ -423,7 +423,7 @@ func TestDiscoveryRetries(t *testing.T) {
 }
 
 // The test also checks that a silent watch does not hide new members.
-func TestAWatchThatFailsIsNoBusyLoop(t *testing.T) {
+func TestFailingWatchCausesNoBusyLoop(t *testing.T) {
 	for name, spoil := range map[string]func(*etcd){"deaf": func(e *etcd) { e.deaf = true }, "mute": func(e *etcd) { e.mute = true }} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -448,7 +448,7 @@ func TestAWatchThatFailsIsNoBusyLoop(t *testing.T) {
 	}
 }
 
-func TestDiscoveryThatCannotBeginWritesNothing(t *testing.T) {
+func TestDiscoveryThatCannotStartWritesNothing(t *testing.T) {
 	for _, d := range []Discovery{
 		{Endpoints: []string{"127.0.0.1:1"}, Token: "T", CAFile: "/absent/ca.crt"},
 		{Endpoints: []string{"127.0.0.1:1"}, Token: "T", CertFile: "/absent/a.crt", KeyFile: "/absent/a.key"},
@@ -469,7 +469,7 @@ func TestDiscoveryThatCannotBeginWritesNothing(t *testing.T) {
 	}
 }
 
-func TestDiscoveryEndsWithItsContext(t *testing.T) {
+func TestDiscoveryReturnsOnCancellation(t *testing.T) {
 	o := singleMember(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
 	for _, user := range []string{"", "root:secret"} {
@@ -487,7 +487,7 @@ func TestDiscoveryEndsWithItsContext(t *testing.T) {
 }
 
 // A record outlives its member's data, so a wiped member would find its old place in the registry.
-func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
+func TestDiscoveredMemberIsNotBootstrappedTwice(t *testing.T) {
 	const other = "http://127.0.0.1:31192"
 	self := member.NewID([]string{peerURL}, "T")
 	registry := fakeetcd.Start(t, &fakeetcd.Member{Keys: fakeetcd.Keys{

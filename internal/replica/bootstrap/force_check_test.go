@@ -114,7 +114,7 @@ func TestForceNewClusterKeepsUncommittedEntries(t *testing.T) {
 	}
 }
 
-func TestARequestToForceAppliesOnceUnlessQuorumIsBack(t *testing.T) {
+func TestForceRequestAppliesOnceUnlessQuorumIsBack(t *testing.T) {
 	for _, quorum := range []bool{false, true} {
 		o, report := oneOfThree(t)
 		o.Peers = runningPeers{report: report, urls: o.peerQuery().otherURLs(o.Cluster), quorum: quorum}
@@ -128,7 +128,7 @@ func TestARequestToForceAppliesOnceUnlessQuorumIsBack(t *testing.T) {
 	}
 }
 
-func TestARestoreRejectsTheIDsOfARunningCluster(t *testing.T) {
+func TestRestoreRejectsTheIDsOfARunningCluster(t *testing.T) {
 	o, report := oneOfThree(t)
 	o.Peers = runningPeers{report: report, urls: o.peerQuery().otherURLs(o.Cluster)}
 	testkit.Must(t, CheckIDsUnused(t.Context(), o)) // The others were restored first, and wait for this member.

@@ -43,7 +43,7 @@ func texts(all []member.Change) string {
 	return strings.Join(out, " ")
 }
 
-func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
+func TestForceNewClusterRemovesOtherMembers(t *testing.T) {
 	const (
 		self = "6f6027b3564e89d8"
 		m3   = "7689fd9fc688eed3"
@@ -136,7 +136,7 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 
 // In a single-member cluster, an entry is committed as soon as it is written, even if the hard
 // state does not record that.
-func TestAMemberAloneKeepsItsLog(t *testing.T) {
+func TestForceNewClusterKeepsLogOfSingleMember(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 0, 0)
 	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
@@ -150,7 +150,7 @@ func TestAMemberAloneKeepsItsLog(t *testing.T) {
 	}
 }
 
-func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
+func TestForceNewClusterRejectsRemovedMember(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 2, 2)
 	m := testkit.Value(Open(t.Context(), o))(t)
@@ -169,7 +169,7 @@ func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
 }
 
 // If force-new-cluster stays set, it must not remove members that were added later.
-func TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff(t *testing.T) {
+func TestForceNewClusterLeftInConfigurationRemovesNoMember(t *testing.T) {
 	added := member.Change{Type: raftpb.ConfChangeAddNode, ID: 0x44, Member: member.Member{PeerURLs: []string{"http://127.0.0.1:7"}}}
 	for name, forceFirst := range map[string]bool{"a first start": true, "a later one": false} {
 		o := singleMember(t.TempDir())
@@ -197,7 +197,7 @@ func TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff(t *testing.T) {
 }
 
 // etcd creates a cluster without members in this case.
-func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
+func TestForceNewClusterHandlesJoinerThatWasNeverContacted(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	m, err := Open(t.Context(), o)
 	testkit.Must(t, err)

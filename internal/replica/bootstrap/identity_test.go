@@ -125,7 +125,7 @@ func entries(t *testing.T, m *Member) []*raftpb.Entry {
 }
 
 // The expected IDs are those that etcd 3.7.5 assigned to these members.
-func TestFoundersBeginWithTheSameLog(t *testing.T) {
+func TestInitialMembersWriteSameBootstrapEntries(t *testing.T) {
 	ids := map[string]string{"m1": "6f6027b3564e89d8", "m2": "c3729c1717902760", "m3": "7689fd9fc688eed3"}
 	var first string
 	for name, id := range ids {
@@ -158,7 +158,7 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 	}
 }
 
-func TestAMemberIsNotBegunTwice(t *testing.T) {
+func TestMemberIsNotBootstrappedTwice(t *testing.T) {
 	self := member.NewID([]string{"http://127.0.0.1:31191"}, "tok1")
 	for _, c := range []struct {
 		name     string
@@ -208,7 +208,7 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 	}
 }
 
-func TestSeedsWithoutAnIDOfTheirOwnAreRefused(t *testing.T) {
+func TestSeedsWithIdenticalIDsAreRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	// etcd hashes the URLs without a separator.
 	o.Cluster = []Seed{{"n1", []string{peerURL}}, {"n2", []string{"http://a:1", "http://b:1"}}, {"n3", []string{"http://a:1http://b:1"}}}
@@ -218,7 +218,7 @@ func TestSeedsWithoutAnIDOfTheirOwnAreRefused(t *testing.T) {
 	}
 }
 
-func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
+func TestNewerClusterVersionIsRejected(t *testing.T) {
 	for version, ok := range map[string]bool{"3.6.0": true, "3.7.0": true, "3.8.0": false, "4.0.0": false} {
 		t.Run(version, func(t *testing.T) {
 			o := singleMember(t.TempDir())
@@ -234,7 +234,7 @@ func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
 	}
 }
 
-func TestMoreLearnersThanAllowedAreRefused(t *testing.T) {
+func TestTooManyLearnersAreRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.Machine.MaxLearners = -1 // no learners
 	runMember(t, o, 2, 0)      // The bootstrap entry is not applied yet.

@@ -35,7 +35,7 @@ func stopWithKeys(t *testing.T, o Options, lost bool) {
 	testkit.Must(t, m.CloseAndSaveIndex(m.Machine.View().Keys))
 }
 
-func TestASavedIndexServesOneStartOfTheSameDatabase(t *testing.T) {
+func TestSavedIndexIsUsedOnceForUnchangedDatabase(t *testing.T) {
 	rewrite := func(path string, change func([]byte) []byte) {
 		testkit.Must(t, os.WriteFile(path+".new", change(testkit.Value(os.ReadFile(path))(t)), 0o600))
 		testkit.Must(t, os.Rename(path+".new", path))
@@ -82,7 +82,7 @@ func TestASavedIndexServesOneStartOfTheSameDatabase(t *testing.T) {
 	}
 }
 
-func TestAnIndexThatCannotBeSavedDoesNotFailTheStop(t *testing.T) {
+func TestFailureToSaveIndexDoesNotFailShutdown(t *testing.T) {
 	var log testkit.Log
 	o := singleMember(t.TempDir())
 	o.SaveIndexFrom, o.Logger = 1, log.Logger()

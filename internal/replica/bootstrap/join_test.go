@@ -48,7 +48,7 @@ func joiner(dir string, n *fakePeers) Options {
 
 // No entry or snapshot contains the cluster's origin, but the member needs it as leader to reject
 // members with diverged data.
-func TestAJoinerKeepsWhatItsClusterBeganWith(t *testing.T) {
+func TestJoinerStoresClusterOrigin(t *testing.T) {
 	restored := running()
 	restored.history.Origin = member.Position{Index: 2, Revision: 17}
 	dir := t.TempDir()
@@ -61,7 +61,7 @@ func TestAJoinerKeepsWhatItsClusterBeganWith(t *testing.T) {
 	}
 }
 
-func TestAJoinerBeginsWithNothing(t *testing.T) {
+func TestJoinerStartsWithEmptyWAL(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	var said []string
 	o.Progress = func(text string) { said = append(said, text) }
@@ -87,7 +87,7 @@ func TestAJoinerBeginsWithNothing(t *testing.T) {
 }
 
 // The joining member's WAL exists but is still empty.
-func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
+func TestJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 	again := func(t *testing.T, o Options) *Member {
 		t.Helper()
 		m := testkit.Value(Open(t.Context(), o))(t)
@@ -142,7 +142,7 @@ func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 }
 
 // The first start is interrupted before the WAL exists.
-func TestAFirstStartOfAJoinerThatDiedIsAFirstStartAgain(t *testing.T) {
+func TestInterruptedFirstStartOfJoinerIsRepeated(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	ctx, cancel := context.WithCancel(t.Context())
 	o.Progress = func(text string) {
@@ -264,7 +264,7 @@ func TestJoinChecksMembersAndVersions(t *testing.T) {
 	}
 }
 
-func TestTheFirstAnswerCounts(t *testing.T) {
+func TestJoinUsesFirstResponse(t *testing.T) {
 	n := running()
 	o := joiner(t.TempDir(), n)
 	o.complete()
@@ -279,7 +279,7 @@ func TestTheFirstAnswerCounts(t *testing.T) {
 	}
 }
 
-func TestAJoinWithoutOtherMembersIsExplained(t *testing.T) {
+func TestJoinWithoutOtherMembersIsExplained(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	o.Cluster = []Seed{{"m3", []string{at3}}}
 	expectRejection(t, o, nil, "initial-cluster has only this member (m3="+at3+")", "the other members and their peer URLs",

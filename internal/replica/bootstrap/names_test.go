@@ -16,7 +16,7 @@ import (
 
 func processID() string { return strconv.Itoa(os.Getpid()) }
 
-func TestTheClusterMustKnowThisMember(t *testing.T) {
+func TestInitialClusterMustListAdvertisedURLs(t *testing.T) {
 	names := map[string]string{"n1.example": "10.0.0.1", "also.example": "10.0.0.1", "n2.example": "10.0.0.2"}
 	find := hosts(names)
 	for _, c := range []struct {
@@ -94,7 +94,7 @@ func (failingResolver) LookupNetIP(ctx context.Context, _, host string) ([]netip
 }
 
 // A service manager does not retry a start that fails with a configuration error.
-func TestANameServiceThatIsLateIsNoFaultOfTheConfiguration(t *testing.T) {
+func TestDNSFailureIsNotConfigurationError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := Options{DataDir: "none", Name: "n1", Cluster: seed("n1=http://10.0.0.1:1"), Advertised: []string{"http://n1.example:1"}, Resolver: failingResolver{}}
 		o.complete()
@@ -141,7 +141,7 @@ func (unregistered) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr
 	return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
 }
 
-func TestANameThatIsRegisteredLateIsNoFaultOfTheConfiguration(t *testing.T) {
+func TestUnregisteredHostNameIsNotConfigurationError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := Options{DataDir: "none", Name: "n1", Cluster: seed("n1=http://n1.example:1"), Advertised: []string{"http://10.0.0.1:1"}, Resolver: unregistered{}}
 		o.complete()

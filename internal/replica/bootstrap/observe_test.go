@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestURLsFromDNS(t *testing.T) {
+func TestURLsAreReadFromSRVRecords(t *testing.T) {
 	z := &zone{records: []string{
 		"_etcd-server._tcp.ex n1.ex. 2380", "_etcd-server-ssl._tcp.ex n2.ex. 2380",
 		"_etcd-client._tcp.ex n1.ex. 2379", "_etcd-client._tcp.ex n1.ex. 2379", "_etcd-client-ssl-x._tcp.ex n2.ex. 2379",

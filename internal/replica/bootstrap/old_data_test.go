@@ -228,7 +228,7 @@ func TestMembershipOfClusterVersion36IsNotComparedWithTheWAL(t *testing.T) {
 	}
 }
 
-func TestMissingSnapFileIsRefusedOnlyIfTheVotersDiffer(t *testing.T) {
+func TestMissingSnapFileIsRejectedOnlyIfTheVotersDiffer(t *testing.T) {
 	m := newOldMember(t, "3.5.0", 1)
 	m.addLearner(2, at2)
 	m.promote(2)
@@ -240,7 +240,7 @@ func TestMissingSnapFileIsRefusedOnlyIfTheVotersDiffer(t *testing.T) {
 	expectRejection(t, o, ErrInconsistent, "cannot be verified", "kvd snapshot restore")
 }
 
-func TestV2KeysAreRefusedUnlessKvdHasRunSince(t *testing.T) {
+func TestV2KeysAreRejectedUnlessKvdHasRunSince(t *testing.T) {
 	m := newOldMember(t, "3.5.0", 1)
 	m.publishAsKvd()
 	m.putV2("/1/app/version", "1")
@@ -258,7 +258,7 @@ func TestV2KeysAreRefusedUnlessKvdHasRunSince(t *testing.T) {
 	membershipOf(t, m.stop())
 }
 
-func TestDataOfEtcd33IsRefusedUnlessKvdHasRun(t *testing.T) {
+func TestDataOfEtcd33IsRejectedUnlessKvdHasRun(t *testing.T) {
 	m := newOldMember(t, "3.3.0", 1)
 	m.publishAsEtcd()
 	expectRejection(t, m.stop(), ErrVersion, "etcd 3.3", "etcdctl snapshot save", "kvd snapshot restore")
@@ -270,7 +270,7 @@ func TestDataOfEtcd33IsRefusedUnlessKvdHasRun(t *testing.T) {
 	}
 }
 
-func TestOldPeersAreRefused(t *testing.T) {
+func TestOldPeersAreRejected(t *testing.T) {
 	for name, c := range map[string]struct {
 		servers map[string]string // the others do not respond
 		want    string            // in the error; empty if the member starts
@@ -303,7 +303,7 @@ func TestOldPeersAreRefused(t *testing.T) {
 	}
 }
 
-func TestTheTermThatEtcd34OmitsIsTakenFromTheWAL(t *testing.T) {
+func TestTermThatEtcd34OmitsIsTakenFromTheWAL(t *testing.T) {
 	m := newOldMember(t, "3.4.0", 1)
 	m.applyAll()
 	index, want := m.Machine.Applied()
@@ -348,7 +348,7 @@ func TestDataThatEtcd34RestoredFromKvdIsAccepted(t *testing.T) {
 	}
 }
 
-func TestTheClusterVersionIncludesEntriesThatAreNotApplied(t *testing.T) {
+func TestClusterVersionIncludesEntriesThatAreNotApplied(t *testing.T) {
 	m := newOldMember(t, "3.5.0", 1)
 	o := m.stop()
 	if got := testkit.Value(o.Paths().ClusterVersion())(t); got.String() != "3.5.0" {

@@ -7,7 +7,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestAPairingMismatchesOnlyOnEvidence(t *testing.T) {
+func TestPairingMismatchesOnlyOnEvidence(t *testing.T) {
 	empty := member.Position{Index: 3, Revision: 1}
 	restored := member.Position{Index: 3, Revision: 1000}
 	for name, c := range map[string]struct {

@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestPrecheckFindsWhatAFirstStartRefuses(t *testing.T) {
+func TestPrecheckFindsErrorsOfFirstStart(t *testing.T) {
 	dir := t.TempDir()
 	for _, c := range []struct {
 		cluster    []Seed
@@ -47,7 +47,7 @@ func TestPrecheckAcceptsAPreparedRejoin(t *testing.T) {
 	testkit.Must(t, o.Precheck())
 }
 
-func TestADirectoryThatCannotBeMadeIsFoundBeforeAStart(t *testing.T) {
+func TestDirectoryThatCannotBeCreatedIsDetectedBeforeStart(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "file")
 	testkit.Must(t, os.WriteFile(file, nil, 0o600))

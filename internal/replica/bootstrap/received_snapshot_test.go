@@ -54,7 +54,7 @@ func receivedName(index uint64) string {
 
 // The test recreates the state that a crash leaves at each step of installing a snapshot from the
 // leader.
-func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
+func TestSnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		crash   func(t *testing.T, o Options)
@@ -121,7 +121,7 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 }
 
 // The joining member's WAL contains only the snapshot record.
-func TestAJoinerRecoversItsFirstSnapshot(t *testing.T) {
+func TestJoinerRecoversItsFirstSnapshot(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	m, err := Open(t.Context(), o)
 	testkit.Must(t, err)
@@ -137,7 +137,7 @@ func TestAJoinerRecoversItsFirstSnapshot(t *testing.T) {
 	}
 }
 
-func TestASnapshotThatCannotBeRecoveredIsRefused(t *testing.T) {
+func TestSnapshotThatCannotBeRecoveredIsRejected(t *testing.T) {
 	const remedy = "remove this member from its cluster and add it again with an empty directory"
 	t.Run("it is not there", func(t *testing.T) {
 		o := behind(t)

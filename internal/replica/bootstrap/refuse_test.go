@@ -14,14 +14,14 @@ import (
 )
 
 // The indexes of a WAL and a database from different clusters may match by coincidence.
-func TestADatabaseOfAnotherClusterIsRefused(t *testing.T) {
+func TestDatabaseOfAnotherClusterIsRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 5, 3)
 	putMember(t, o, `{"id":7,"peerURLs":["http://a:2380"],"name":"n7","clientURLs":["http://a:2379"]}`)
 	expectRejection(t, o, ErrInconsistent, "belongs to a cluster without this member")
 }
 
-func TestAMissingDatabaseBehindASnapshotIsRefused(t *testing.T) {
+func TestMissingDatabaseBehindASnapshotIsRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 2)
 	mark(t, o, 2)
@@ -29,7 +29,7 @@ func TestAMissingDatabaseBehindASnapshotIsRefused(t *testing.T) {
 	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "missing", "starts after entry 2", "restore")
 }
 
-func TestADatabaseOlderThanTheLogIsRefused(t *testing.T) {
+func TestDatabaseOlderThanWALIsRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 1)
 	old := testkit.Value(os.ReadFile(o.Paths().Database))(t)
@@ -39,13 +39,13 @@ func TestADatabaseOlderThanTheLogIsRefused(t *testing.T) {
 	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "ends at 1", "starts after entry 3", "put back the newer database")
 }
 
-func TestADatabaseNewerThanTheLogIsRefused(t *testing.T) {
+func TestDatabaseNewerThanWALIsRejected(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 0, 7)
 	expectRejection(t, o, ErrInconsistent, o.Paths().Database, "up to 7", "ends at 1", "acknowledged entries are missing")
 }
 
-func TestAMissingLogIsNotMadeAgain(t *testing.T) {
+func TestMissingWALIsNotRecreated(t *testing.T) {
 	t.Run("the database knows", func(t *testing.T) {
 		o := singleMember(t.TempDir())
 		runMember(t, o, 3, 2)
@@ -61,7 +61,7 @@ func TestAMissingLogIsNotMadeAgain(t *testing.T) {
 	})
 }
 
-func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
+func TestCorruptFilesAreRejectedUnchanged(t *testing.T) {
 	spoil := func(t *testing.T, path string, at int64, with string) {
 		f, err := os.OpenFile(path, os.O_RDWR, 0)
 		testkit.Must(t, err)
@@ -107,7 +107,7 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 	})
 }
 
-func TestStorageVersionsThatAreKnown(t *testing.T) {
+func TestOnlySupportedStorageVersionsAreAccepted(t *testing.T) {
 	for version, ok := range map[string]bool{
 		"": true, "3.5.0": true, "3.6.0": true, "3.7.0": true,
 		"3.4.0": false, "3.8.0": false, "4.0.0": false, "new": false,
@@ -128,7 +128,7 @@ func TestStorageVersionsThatAreKnown(t *testing.T) {
 	}
 }
 
-func TestWhatIsNoMemberIsRefused(t *testing.T) {
+func TestDirectoryWithoutMemberIsRejected(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		make func(dir string) error

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
+func TestRejoinFileRoundTrips(t *testing.T) {
 	dir := t.TempDir()
 	if r, err := ReadRejoin(dir); r != nil || err != nil {
 		t.Errorf("nothing was left, and %+v is read: %v", r, err)
@@ -42,7 +42,7 @@ func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
 	}
 }
 
-func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
+func TestInspectReadsMemberWithoutChangingIt(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 0)
 	row := `{"id":7,"peerURLs":["http://a:2380"],"name":"n7","clientURLs":["http://a:2379"]}`
@@ -83,7 +83,7 @@ func TestInspectToleratesDamage(t *testing.T) {
 	}
 }
 
-func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
+func TestSetAsideMovesAllDirectoriesAndCanBeRepeated(t *testing.T) {
 	for _, apart := range []bool{false, true} {
 		o := singleMember(t.TempDir())
 		want := []string{filepath.Join(o.DataDir, "member.bad")}
@@ -121,7 +121,7 @@ func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
 }
 
 // If a symlink points to another disk, the new member's data must also be on that disk.
-func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
+func TestSetAsideKeepsNewMemberOnSameDisk(t *testing.T) {
 	for _, apart := range []bool{false, true} {
 		o, disk := singleMember(t.TempDir()), t.TempDir()
 		link, lies, want := filepath.Join(o.DataDir, "member"), filepath.Join(disk, "data"), filepath.Join(o.DataDir, "member", "member.bad-1")
@@ -157,14 +157,14 @@ func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 	}
 }
 
-func TestWhatCannotBeSetAsideIsKnownBefore(t *testing.T) {
+func TestMaySetAsidePredictsFailure(t *testing.T) {
 	r := &OldMember{Paths: []string{filepath.Join(t.TempDir(), "gone", "member")}}
 	if err := r.MaySetAside(); err == nil || !strings.Contains(err.Error(), "is not writable") {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestAMountPointStays(t *testing.T) {
+func TestSetAsideKeepsMountPoint(t *testing.T) {
 	const mount = "/proc" // Every host has this mount point.
 	for name, r := range map[string]*OldMember{"the log": {log: mount}, "the member": {member: mount}} {
 		if got := r.Aside(mount, ".bad-1"); got != "/proc/proc.bad-1" {
@@ -176,7 +176,7 @@ func TestAMountPointStays(t *testing.T) {
 	}
 }
 
-func TestSettingAsideOverwritesNothing(t *testing.T) {
+func TestSetAsideOverwritesNothing(t *testing.T) {
 	o := singleMember(t.TempDir())
 	runMember(t, o, 3, 0)
 	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "member.bad"), 0o700))
@@ -190,7 +190,7 @@ func TestSettingAsideOverwritesNothing(t *testing.T) {
 	}
 }
 
-func TestAProxyIsNoMember(t *testing.T) {
+func TestInspectRejectsProxyDirectory(t *testing.T) {
 	o := singleMember(t.TempDir())
 	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "proxy"), 0o700))
 	if _, err := Inspect(o); !errors.Is(err, ErrNotAMember) {
@@ -218,7 +218,7 @@ func (q *fixedPeers) Versions(context.Context, string) (peer.Versions, error) {
 
 func (q *fixedPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, nil }
 
-func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
+func TestStartJoinsClusterInRejoinFile(t *testing.T) {
 	o := singleMember(t.TempDir()) // These options would bootstrap a cluster.
 	o.Machine.MaxLearners = 1
 	runMember(t, o, 3, 0)

@@ -23,7 +23,7 @@ func belongs(t testing.TB, path string, user int) {
 	}
 }
 
-func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
+func TestRejoinWritesToNoFileBehindALink(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
 	data, victim := testkit.MkdirAs(t, runner, top, "data"), filepath.Join(top, "victim")
@@ -40,7 +40,7 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 	}
 }
 
-func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
+func TestRejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
 	o := singleMember(testkit.MkdirAs(t, runner, top, "data"))
@@ -67,7 +67,7 @@ func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	belongs(t, log, runner) // That user could not have created the directory.
 }
 
-func TestAScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {
+func TestScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	defer testkit.Value(datadir.NewScratch(dir))(t).Close()
 	testkit.Must(t, (&Options{DataDir: dir}).Paths().checkEmpty(false))

@@ -54,7 +54,7 @@ func (z *zone) LookupSRV(_ context.Context, service, proto, name string) (string
 	return full, all, nil
 }
 
-func TestSeedsFromDNS(t *testing.T) {
+func TestSeedsAreReadFromSRVRecords(t *testing.T) {
 	names := hosts{"n1.ex": "10.0.0.1", "n2.ex": "10.0.0.2", "n3.ex": "10.0.0.3", "other.ex": "10.0.0.1"}
 	plain := []string{"_etcd-server._tcp.ex n2.ex. 2380", "_etcd-server._tcp.ex n1.ex. 2380", "_etcd-server._tcp.ex n3.ex. 2380"}
 	secure := []string{"_etcd-server-ssl._tcp.ex n2.ex. 2380", "_etcd-server-ssl._tcp.ex n1.ex. 2380"}
@@ -260,7 +260,7 @@ func (d *dns) awaitResponse(t *testing.T, ended <-chan struct{}) error {
 	}
 }
 
-func TestARealNameServiceTellsTheMembers(t *testing.T) {
+func TestSRVDiscoveryWorksWithRealDNSServer(t *testing.T) {
 	d := serveDNS(t,
 		"--srv-host=_etcd-server._tcp.ex.test,n1.ex.test,31191,10,5", "--srv-host=_etcd-server._tcp.ex.test,n2.ex.test,31192,20,5",
 		"--srv-host=_etcd-server._tcp.ex.test,n3.ex.test,31193", "--host-record=n1.ex.test,127.0.0.1",
@@ -299,7 +299,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 }
 
 // Headless services publish a host's SRV records before its address.
-func TestAnAddressThatComesLateIsWaitedFor(t *testing.T) {
+func TestSRVDiscoveryWaitsForLateAddress(t *testing.T) {
 	d := serveDNS(t,
 		"--srv-host=_etcd-server._tcp.ex.test,n1.ex.test,31191", "--srv-host=_etcd-server._tcp.ex.test,late.ex.test,31192",
 		"--host-record=n1.ex.test,127.0.0.1")
@@ -319,7 +319,7 @@ func TestAnAddressThatComesLateIsWaitedFor(t *testing.T) {
 }
 
 // Discovery names the other members with numbers, and this member's own name may also be a number.
-func TestAMemberNamedLikeANumberIsStillOneOfItsOwn(t *testing.T) {
+func TestNumericMemberNameDoesNotCollideWithPlaceholders(t *testing.T) {
 	o := singleMember(t.TempDir())
 	o.Name, o.SRV, o.Advertised = "1", SRV{Domain: "ex"}, []string{"http://n1.ex:2380"}
 	o.Resolver = &zone{

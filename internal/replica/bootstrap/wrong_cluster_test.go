@@ -26,7 +26,7 @@ func otherCluster() *fakePeers {
 	}
 }
 
-func TestNoClusterIsBegunWhereOneRunsThatKnowsTheMember(t *testing.T) {
+func TestBootstrapIsRejectedIfRunningClusterListsMember(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	o.Peers = otherCluster()
 	expectRejection(t, o, ErrCluster, "http://127.0.0.1:31193 is in cluster 2a", "set initial-cluster-state=existing to join it")
@@ -39,7 +39,7 @@ func TestNoClusterIsBegunWhereOneRunsThatKnowsTheMember(t *testing.T) {
 }
 
 // One host still runs the previous cluster.
-func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
+func TestOneHostInAnotherClusterDoesNotBlockBootstrap(t *testing.T) {
 	old := otherCluster()
 	members := old.members["http://127.0.0.1:31193"]
 	members[0].Name, members[0].ClientURLs = "m1", []string{"http://127.0.0.1:3"}
@@ -64,7 +64,7 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	}
 }
 
-func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
+func TestNewTokenBootstrapsReplacementOfRunningCluster(t *testing.T) {
 	old := running()
 	members := old.members[at1]
 	members[2].Name, members[2].ClientURLs = "m3", []string{"http://127.0.0.1:3"}
@@ -88,7 +88,7 @@ func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
 	expectRejection(t, o, ErrElsewhere)
 }
 
-func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
+func TestEmptyInitialMemberIsRejectedIfPeerWasRestored(t *testing.T) {
 	restored := otherCluster()
 	restored.members[at3][0].Name = "m1"
 	restored.history.Origin = member.Position{Index: 3, Revision: 1_000_000_004}
@@ -97,7 +97,7 @@ func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
 	expectRejection(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
 }
 
-func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *testing.T) {
+func TestEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	first := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, first.Close())
@@ -116,7 +116,7 @@ func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *te
 	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
 }
 
-func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
+func TestRestartedInitialMembersKeepTheirCluster(t *testing.T) {
 	for _, existing := range []bool{false, true} { // Many operators set this after the first start.
 		o := initialMember(t.TempDir(), "m1")
 		o.Peers = &fakePeers{}
@@ -138,7 +138,7 @@ func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
 }
 
 // At the first start, no peer responded and initial-cluster-state was wrong.
-func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
+func TestMistakenBootstrapIsAbandoned(t *testing.T) {
 	for name, cut := range map[string]func(o Options) error{
 		"at once":                        func(Options) error { return nil },
 		"after a try that was cut short": func(o Options) error { return os.Remove(o.Paths().Database) },
@@ -165,7 +165,7 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 	}
 }
 
-func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
+func TestMistakenBootstrapIsAbandonedWithSRVDiscovery(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	o.Cluster, o.SRV, o.Advertised = nil, SRV{Domain: "ex"}, []string{"http://n1.ex:2380"}
 	o.Resolver = &zone{
@@ -191,7 +191,7 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 	}
 }
 
-func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
+func TestClusterThatHadLeaderIsNeverAbandoned(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
@@ -208,7 +208,7 @@ func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 	}
 }
 
-func TestFoundersThatDisagreeAreRefused(t *testing.T) {
+func TestInitialMembersThatDisagreeAreRejected(t *testing.T) {
 	o := initialMember(t.TempDir(), "m1")
 	o.complete()
 	self := member.NewID(o.Advertised, o.Token)

@@ -75,14 +75,14 @@ func (s *script) expect(t *testing.T, err error, asked string, parts ...string) 
 	}
 }
 
-func TestTheLeaderRestartsLast(t *testing.T) {
+func TestLeaderRestartsLast(t *testing.T) {
 	withScript(t, func(t *testing.T, s *script) {
 		s.expect(t, s.run(t.Context(), false), "bca")
 		testkit.Contains(t, strings.Join(s.lines, "\n"), "[1/3] b: restarting", "[3/3] a: serving again after")
 	})
 }
 
-func TestTheOrderFollowsALeaderChange(t *testing.T) {
+func TestOrderFollowsALeaderChange(t *testing.T) {
 	withScript(t, func(t *testing.T, s *script) {
 		err := Restart(t.Context(), s, Options{Timeout: time.Minute, Progress: func(string) { s.members[0].Leader, s.members[2].Leader = false, true }})
 		s.expect(t, err, "bac")
@@ -98,14 +98,14 @@ func TestNothingIsRestartedUnlessAllMembersCanBe(t *testing.T) {
 	})
 }
 
-func TestAMemberThatDoesNotComeBackEndsTheRestart(t *testing.T) {
+func TestRestartStopsAtMemberThatDoesNotReturn(t *testing.T) {
 	withScript(t, func(t *testing.T, s *script) {
 		s.broken = true
 		s.expect(t, s.run(t.Context(), false), "b", "b: timed out after 1m0s", "0 of 3 members")
 	})
 }
 
-func TestAFailedCheckEndsTheRestartUnlessItIsSkipped(t *testing.T) {
+func TestRestartStopsAtFailedCheckUnlessSkipped(t *testing.T) {
 	withScript(t, func(t *testing.T, s *script) {
 		s.members[1].Wait = Wait{Reason: ForCheck, Output: "unknown option"}
 		s.expect(t, s.run(t.Context(), false), "b", "unknown option")
@@ -113,7 +113,7 @@ func TestAFailedCheckEndsTheRestartUnlessItIsSkipped(t *testing.T) {
 	})
 }
 
-func TestAnInterruptCancelsOnlyItsOwnRequest(t *testing.T) {
+func TestInterruptCancelsOnlyItsOwnRequest(t *testing.T) {
 	for _, byUpgrade := range []bool{false, true} {
 		withScript(t, func(t *testing.T, s *script) {
 			s.members[1].Wait, s.members[1].Pending = Wait{Reason: ForLock, Detail: "the restart lock"}, byUpgrade
