@@ -49,7 +49,7 @@ func TestOrdinaryClientIsServedBesideNoisyNeighbors(t *testing.T) {
 	})
 }
 
-// TestEtcdBesideNoisyNeighbors gives the other column of the table in docs/reference/performance.md.
+// TestEtcdBesideNoisyNeighbors gives the other column of the table in test/bench/README.md.
 func TestEtcdBesideNoisyNeighbors(t *testing.T) {
 	if !*full {
 		testkit.SkipExpected(t, "make neighbours FULL=1 runs it")
