@@ -92,7 +92,7 @@ func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
 	return map[string]*tls.Config{
 		"shows nothing":                      a.ClientConfig(),
 		"shows a certificate":                a.ClientConfig(a.Issue("visitor")),
-		"of another authority":               a.ClientConfig(stranger.Issue("visitor")),
+		"of another CA":                      a.ClientConfig(stranger.Issue("visitor")),
 		"that has expired":                   a.ClientConfig(a.Issue("visitor", testkit.Valid(-time.Hour, -time.Minute))),
 		"that is not valid yet":              a.ClientConfig(a.Issue("visitor", testkit.Valid(time.Hour, 3*time.Hour))),
 		"for servers":                        a.ClientConfig(a.Issue("visitor", testkit.Usage(x509.ExtKeyUsageServerAuth))),
@@ -103,7 +103,7 @@ func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
 		"with a wrong host name":             a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "bad.example", "localhost"))),
 		"with a wildcard":                    a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "*.example", "localhost"))),
 		"with the right common name":         a.ClientConfig(a.Issue("good")),
-		"trusts another authority":           stranger.ClientConfig(a.Issue("visitor")),
+		"trusts another CA":                  stranger.ClientConfig(a.Issue("visitor")),
 		"speaks TLS 1.1":                     version(tls.VersionTLS11),
 		"speaks TLS 1.2":                     version(tls.VersionTLS12),
 		"speaks TLS 1.3":                     version(tls.VersionTLS13),
@@ -305,7 +305,7 @@ func TestKvdAndEtcdPeersConnectOverTLS(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("server")
 	for name, flags := range map[string][]string{
-		"of an authority": {
+		"of one CA": {
 			"--peer-cert-file=" + a.File("server.crt"), "--peer-key-file=" + a.File("server.key"),
 			"--peer-trusted-ca-file=" + a.File("ca.crt"), "--peer-client-cert-auth", "--peer-cert-allowed-cn=server",
 		},

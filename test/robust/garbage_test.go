@@ -47,7 +47,7 @@ func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	}
 	l.waitWrites(0, 1, 2)
 	sent := crowd()
-	testkit.Retry(c.t, "strangers are forgotten", func(context.Context) error {
+	testkit.Retry(c.t, "the garbage connections are released", func(context.Context) error {
 		for i, now := range c.footprints() {
 			if now.files > before[i].files+20 { // clients and peers come and go
 				return fmt.Errorf("member %d has %d files open, had %d", i, now.files, before[i].files)

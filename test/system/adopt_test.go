@@ -21,7 +21,7 @@ allow-insecure-listen = true
 // docs/guides/tls.md describes. Each command restarts the member on its host while a client writes.
 func adoptBuiltInCA(one, two, three *host) {
 	all := hostGroup{one, two, three}
-	all.step("a cluster that was set up by hand gets an authority while it serves", func() {
+	all.step("a manually configured cluster adopts the built-in CA while it serves", func() {
 		p := fixtures(one.t)
 		for i, h := range all {
 			h.run("apt-get install -y " + p.deb)

@@ -67,7 +67,7 @@ func threeCommands(one, two, three *host) {
 		two.expect("systemctl is-active kvd@second || true", "inactive")
 		two.expect("kvctl get greeting", "hello")
 	})
-	all.step("a credential of systemd seals the authority's keys", func() {
+	all.step("a systemd credential seals the CA keys", func() {
 		for _, h := range all {
 			secrets[h] = h.sealKeys()
 			h.waitFor("kvctl get greeting", "hello")
@@ -78,7 +78,7 @@ func threeCommands(one, two, three *host) {
 			h.expectNot("cat /var/lib/kvd/authority/keys", "PRIVATE KEY")
 		}
 	})
-	all.step("a company's authority signs the cluster's", func() { one.certify("10.78.0.2") })
+	all.step("an external CA signs the cluster's CA", func() { one.certify("10.78.0.2") })
 	all.step("the cluster comes back after all hosts were without power", func() {
 		for _, h := range all {
 			h.powerOff()

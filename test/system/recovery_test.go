@@ -85,7 +85,7 @@ func lossesWithBuiltInCA(s *site) {
 		s.checkServing()
 		one.waitFor("kvctl doctor", "can sign and renew certificates")
 	})
-	s.hosts.step("the majority is gone", func() {
+	s.hosts.step("quorum is lost", func() {
 		two.loseDisk()
 		three.loseDisk()
 		s.follow("Quorum loss")
@@ -128,7 +128,7 @@ func lossesWithManualSetup(s *site) {
 		s.rejoin(one, two)
 		s.checkServing()
 	})
-	s.hosts.step("the majority is gone", func() {
+	s.hosts.step("quorum is lost", func() {
 		two.loseDisk()
 		three.loseDisk()
 		s.follow("Quorum loss")
