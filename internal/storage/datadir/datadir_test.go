@@ -13,7 +13,7 @@ import (
 // runner is the user that a member runs as in these tests.
 const runner = 12345
 
-func TestRootFollowsNoLinkToWhatIsNotItsMakers(t *testing.T) {
+func TestRootFollowsNoLinkToAnotherUsersDirectory(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
 	his, precious := testkit.MkdirAs(t, runner, top, "his"), testkit.MkdirAs(t, 0, top, "precious")
@@ -52,7 +52,7 @@ func TestRootFollowsNoLinkToWhatIsNotItsMakers(t *testing.T) {
 	}
 }
 
-func TestTheLockIsNoLink(t *testing.T) {
+func TestAcquireDoesNotFollowSymlink(t *testing.T) {
 	dir := t.TempDir()
 	victim := filepath.Join(t.TempDir(), "made")
 	testkit.Must(t, os.Symlink(victim, filepath.Join(dir, "lock")))
@@ -64,7 +64,7 @@ func TestTheLockIsNoLink(t *testing.T) {
 	}
 }
 
-func TestWhatRootWritesBelongsToTheOwner(t *testing.T) {
+func TestFilesWrittenByRootBelongToDirectoryOwner(t *testing.T) {
 	testkit.RequireRoot(t)
 	top := t.TempDir()
 	path := testkit.MkdirAs(t, runner, top, "data")
@@ -82,7 +82,7 @@ func TestWhatRootWritesBelongsToTheOwner(t *testing.T) {
 	}
 }
 
-func TestADanglingLinkIsNotAnEmptyDirectory(t *testing.T) {
+func TestDanglingLinkIsNotAnEmptyDirectory(t *testing.T) {
 	root := t.TempDir()
 	testkit.Must(t, errors.Join(os.Symlink("gone", root+"/member"), os.Symlink("gone", root+"/dangling"), os.Symlink(t.TempDir(), root+"/intact")))
 	for dir, dangles := range map[string]bool{"": true, "dangling": true, "dangling/data": true, "intact": false, "intact/data": false, "new/data": false} {

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestARelativePathMustNotMissItsVolume(t *testing.T) {
+func TestRelativePathThatMissesItsVolumeIsRejected(t *testing.T) {
 	work, root := t.TempDir(), t.TempDir()
 	for _, dir := range []string{root + "/default.etcd", root + "/used/member", work + "/used/member"} {
 		testkit.Must(t, os.MkdirAll(dir, Mode))
@@ -33,7 +33,7 @@ func TestARelativePathMustNotMissItsVolume(t *testing.T) {
 	}
 }
 
-func TestTheImageDoesNotBootstrapBesideTheDataOfAnotherImage(t *testing.T) {
+func TestImageDoesNotBootstrapBesideDataOfAnotherImage(t *testing.T) {
 	for _, dir := range []string{"/bitnami/etcd/data", "/opt/bitnami/etcd/data", "/default.etcd"} {
 		root, empty, used := t.TempDir(), t.TempDir(), t.TempDir()
 		testkit.Must(t, os.MkdirAll(root+dir, Mode))

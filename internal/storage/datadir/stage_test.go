@@ -8,7 +8,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAScratchIsWhereTheDataWillBeAndLeavesNothing(t *testing.T) {
+func TestScratchIsInsideDataDirectoryAndLeavesNothing(t *testing.T) {
 	top := t.TempDir()
 	dir := filepath.Join(top, "a", "data")
 	use := func() {

@@ -48,8 +48,8 @@ func TestEncodingMatchesProto(t *testing.T) {
 	}
 }
 
-// TestParseRefusesUnknownType has the type at different positions of the entry.
-func TestParseRefusesUnknownType(t *testing.T) {
+// TestParseRejectsUnknownType has the type at different positions of the entry.
+func TestParseRejectsUnknownType(t *testing.T) {
 	for _, b := range [][]byte{{0x08, 0x03}, {0x48, 0x05, 0x08, 0x03}, {0x08, 0x03, 0x48, 0x05}} {
 		if e, err := new(Slot).Parse(b); !errors.Is(err, ErrMalformed) {
 			t.Errorf("% x: %v, %v", b, e, err)

@@ -74,13 +74,13 @@ func TestEachPartOfADatabaseIsChecked(t *testing.T) {
 			testkit.Must(t, err)
 			wantFinding(t, r, c.weight, c.word)
 			if r.Intact() != (c.weight != SeverityError) {
-				t.Errorf("sound: %t, %+v", r.Intact(), r.Findings)
+				t.Errorf("intact: %t, %+v", r.Intact(), r.Findings)
 			}
 		})
 	}
 }
 
-func TestLogAndDatabaseMustMeet(t *testing.T) {
+func TestCheckDetectsGapBetweenWALAndDatabase(t *testing.T) {
 	dir := newUsedMember(t)
 	db, log := filepath.Join(dir, "member/snap/db"), filepath.Join(dir, "member/wal")
 	good := testkit.Value(os.ReadFile(db))(t)
@@ -89,7 +89,7 @@ func TestLogAndDatabaseMustMeet(t *testing.T) {
 		r := testkit.Value(CheckMember(t.Context(), options(dir), Options{}))(t)
 		wantFinding(t, r, w, word)
 		if w == SeverityError && r.Intact() {
-			t.Errorf("%q is sound", word)
+			t.Errorf("%q is intact", word)
 		}
 	}
 	put := func(a store.CopyOptions) {

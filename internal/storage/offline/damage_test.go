@@ -88,7 +88,7 @@ func write(t testing.TB, dir string, files map[string][]byte) {
 	}
 }
 
-func TestAMemberThatHasLivedIsSound(t *testing.T) {
+func TestUsedMemberIsIntactAndUnchangedByCheck(t *testing.T) {
 	dir := newUsedMember(t)
 	before := filesOf(t, dir)
 	r := testkit.Value(CheckMember(t.Context(), options(dir), Options{}))(t)
@@ -121,7 +121,7 @@ func damageFreelist(t *testing.T, path string) {
 	testkit.Must(t, os.WriteFile(path, data, 0o600))
 }
 
-func TestADamagedFreelistIsReportedAndBlocksNothing(t *testing.T) {
+func TestDamagedFreelistIsReportedAndBlocksNothing(t *testing.T) {
 	member := options(newUsedMember(t))
 	database := member.Paths().Database
 	damageFreelist(t, database)
@@ -222,7 +222,7 @@ func TestDamageIsDiagnosed(t *testing.T) {
 		t.Run(fmt.Sprintf("%d %s %s", round, filepath.Base(name), kind.name), func(t *testing.T) {
 			sound := examine(t, dir, name)
 			if certain && filepath.Base(name) == "db" && sound && len(bytes.TrimRight(whole[name][len(damaged):], "\x00")) > 0 && len(damaged) < int(highWater(t, whole[name])) {
-				t.Error("the check finds it sound")
+				t.Error("the check finds it intact")
 			}
 			if !sound {
 				found++
@@ -326,10 +326,10 @@ func FuzzDatabase(f *testing.F) {
 			return
 		}
 		if _, err := StatusOf(path, Options{}); err != nil {
-			t.Errorf("sound, and: %v", err)
+			t.Errorf("intact, and: %v", err)
 		}
 		if _, err := HashKVOf(path, 0, Options{}); err != nil {
-			t.Errorf("sound, and: %v", err)
+			t.Errorf("intact, and: %v", err)
 		}
 	})
 }

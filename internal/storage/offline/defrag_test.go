@@ -10,7 +10,7 @@ import (
 )
 
 // Root runs the defragmentation, but the member runs as another user.
-func TestADefragmentedDatabaseBelongsToWhomItBelonged(t *testing.T) {
+func TestDefragKeepsDatabaseOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
 	}

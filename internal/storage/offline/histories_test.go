@@ -61,11 +61,11 @@ func mismatched(t *testing.T, o bootstrap.Options, parts ...string) {
 	}
 	report := testkit.Value(CheckMember(t.Context(), o, Options{}))(t)
 	if report.Intact() {
-		t.Error("the check calls it sound")
+		t.Error("the check calls it intact")
 	}
 }
 
-func TestARestoredDatabaseIsRefusedBesideAnOldLog(t *testing.T) {
+func TestRestoredDatabaseIsRejectedWithOldWAL(t *testing.T) {
 	for name, begin := range map[string]func(*testing.T, bootstrap.Options){
 		"belongs to a cluster that was bootstrapped empty": func(*testing.T, bootstrap.Options) {},
 		"of an earlier restore":                            func(t *testing.T, o bootstrap.Options) { restore(t, o, 10) },
@@ -87,7 +87,7 @@ func TestARestoredDatabaseIsRefusedBesideAnOldLog(t *testing.T) {
 	}
 }
 
-func TestARestoredMemberThatHasRunIsRefusedBesideAnOldLog(t *testing.T) {
+func TestRestoredMemberThatHasRunIsRejectedWithOldWAL(t *testing.T) {
 	service := options(filepath.Join(t.TempDir(), "data"))
 	service.WALDir = filepath.Join(t.TempDir(), "disk")
 	lead(t, service, true)
@@ -97,7 +97,7 @@ func TestARestoredMemberThatHasRunIsRefusedBesideAnOldLog(t *testing.T) {
 	mismatched(t, service, "the WAL belongs to a cluster that was bootstrapped empty")
 }
 
-func TestADatabaseOfAnotherHistoryIsRefused(t *testing.T) {
+func TestDatabaseWithDivergedHistoryIsRejected(t *testing.T) {
 	here, there := options(filepath.Join(t.TempDir(), "data")), options(filepath.Join(t.TempDir(), "data"))
 	restore(t, there, 10)
 	lead(t, there, true)
@@ -106,7 +106,7 @@ func TestADatabaseOfAnotherHistoryIsRefused(t *testing.T) {
 	mismatched(t, here, "began with revision 1 at entry 1", "revision 65 at entry 2")
 }
 
-func TestARestoredMemberGoesOnAfterACrashBeforeItsFirstFlush(t *testing.T) {
+func TestRestoredMemberRestartsAfterCrashBeforeFirstFlush(t *testing.T) {
 	o := options(filepath.Join(t.TempDir(), "data"))
 	restore(t, o, 10)
 	o.WALDir = filepath.Join(t.TempDir(), "disk") // The WAL is copied there, so there are two.
@@ -119,7 +119,7 @@ func TestARestoredMemberGoesOnAfterACrashBeforeItsFirstFlush(t *testing.T) {
 }
 
 // The directory may be a mount point, which cannot be replaced.
-func TestTheLogIsRestoredOntoADiskOfItsOwn(t *testing.T) {
+func TestRestoreUsesExistingWALDirectoryInPlace(t *testing.T) {
 	o := options(filepath.Join(t.TempDir(), "data"))
 	o.WALDir = filepath.Join(t.TempDir(), "disk")
 	// The last is left over from a restore that crashed.
@@ -136,7 +136,7 @@ func TestTheLogIsRestoredOntoADiskOfItsOwn(t *testing.T) {
 }
 
 // An operator undoes a restore by moving the old data directory back, but forgets wal-dir.
-func TestAnOldDataDirectoryIsRefusedBesideTheLogOfARestore(t *testing.T) {
+func TestOldDataDirectoryIsRejectedWithRestoredWAL(t *testing.T) {
 	service := options(filepath.Join(t.TempDir(), "data"))
 	service.WALDir = filepath.Join(t.TempDir(), "disk")
 	aside := filepath.Join(t.TempDir(), "aside")

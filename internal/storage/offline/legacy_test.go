@@ -20,21 +20,21 @@ func beganAs35(t *testing.T) bootstrap.Options {
 	return options(dir)
 }
 
-func TestAMemberThatBeganAs35IsSound(t *testing.T) {
+func TestMemberCreatedByEtcd35IsIntact(t *testing.T) {
 	r := testkit.Value(CheckMember(t.Context(), beganAs35(t), Options{}))(t)
 	if !r.Intact() || r.Last != 6 {
 		t.Errorf("%+v", r)
 	}
 }
 
-func TestAMemberThatBeganAs35GoesBackTo36(t *testing.T) {
+func TestMemberCreatedByEtcd35MigratesBackTo36(t *testing.T) {
 	m := Migration{Member: beganAs35(t), Target: member.Version{Major: 3, Minor: 6}}
 	if done, err := m.Run(Options{}); err != nil || done.From.Minor != 7 {
 		t.Errorf("%+v, %v", done, err)
 	}
 }
 
-func TestRequestsOfTheV2APIAreShownAsWhatTheyAre(t *testing.T) {
+func TestDumpShowsV2Requests(t *testing.T) {
 	at := beganAs35(t)
 	d := Dump{Dir: at.Paths().Log, Types: []string{"v2"}}
 	var got []string

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/state/member"
 )
 
-func TestALogNeedsTheVersionOfItsNewestField(t *testing.T) {
+func TestWALRequiresVersionOfItsNewestField(t *testing.T) {
 	for _, c := range []struct {
 		request *pb.InternalRaftRequest
 		want    string
@@ -24,7 +24,7 @@ func TestALogNeedsTheVersionOfItsNewestField(t *testing.T) {
 	}
 }
 
-func TestALayoutIsTakenBackAndForth(t *testing.T) {
+func TestMigrationLowersAndRaisesStorageVersion(t *testing.T) {
 	dir := newUsedMember(t)
 	m := Migration{Member: options(dir), Target: member.Version{Major: 3, Minor: 5}}
 	if done, err := m.Run(Options{}); err != nil || done.From.Minor != 7 {

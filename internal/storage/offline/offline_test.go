@@ -11,7 +11,7 @@ import (
 )
 
 // An unlimited wait for a member to stop can be canceled.
-func TestAWaitWithoutEndEndsWithItsContext(t *testing.T) {
+func TestUnlimitedLockWaitCanBeCanceled(t *testing.T) {
 	dir := newUsedMember(t)
 	m := testkit.Value(bootstrap.Open(t.Context(), options(dir)))(t)
 	defer m.Close()
@@ -34,7 +34,7 @@ func TestAWaitWithoutEndEndsWithItsContext(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		case <-time.After(time.Minute):
-			t.Errorf("%s goes on waiting", name)
+			t.Errorf("%s keeps waiting", name)
 		}
 		cancel()
 	}

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestRestoreClearsWhatOneThatDiedHasLeft(t *testing.T) {
+func TestRestoreRemovesLeftoversOfCrashedRestore(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	left := filepath.Join(dir, "member.restoring", "snap")
 	testkit.Must(t, os.MkdirAll(left, 0o700))
@@ -39,7 +39,7 @@ func TestRestoreClearsWhatOneThatDiedHasLeft(t *testing.T) {
 }
 
 // Members of the old cluster that are still running must not mistake the new cluster for their own.
-func TestARestoredClusterIsNotTheOldOne(t *testing.T) {
+func TestRestoredClusterGetsNewID(t *testing.T) {
 	seeds := []bootstrap.Seed{{Name: "n1", PeerURLs: []string{"http://127.0.0.1:1"}}, {Name: "n2", PeerURLs: []string{"http://127.0.0.1:2"}}}
 	restore := func(file string, as bootstrap.Seed) (Outcome, string) {
 		t.Helper()
@@ -59,14 +59,14 @@ func TestARestoredClusterIsNotTheOldOne(t *testing.T) {
 
 // The restore checks the destination before it reads a possibly large snapshot. Certificates and CA
 // keys in the data directory are kept.
-func TestARestoreLooksAtItsPlaceFirst(t *testing.T) {
+func TestRestoreChecksDestinationFirst(t *testing.T) {
 	dir := t.TempDir()
 	r := Restore{Snapshot: "none", Member: options(dir)}
 	for _, name := range []string{"tls", "authority"} {
 		testkit.Must(t, os.Mkdir(filepath.Join(dir, name), 0o700))
 	}
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("with room for a member: %v", err)
+		t.Errorf("with no member there: %v", err)
 	}
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, bootstrap.ErrOccupied) {
@@ -74,7 +74,7 @@ func TestARestoreLooksAtItsPlaceFirst(t *testing.T) {
 	}
 }
 
-func TestRestoreKeepsAnotherOneOut(t *testing.T) {
+func TestConcurrentRestoreIsRejected(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	building := filepath.Join(dir, "member.restoring")
 	testkit.Must(t, os.MkdirAll(building, 0o700))
@@ -88,7 +88,7 @@ func TestRestoreKeepsAnotherOneOut(t *testing.T) {
 }
 
 // A restore that is interrupted at any row changes nothing.
-func TestRestoreThatIsCutShortLeavesNothing(t *testing.T) {
+func TestInterruptedRestoreLeavesNothing(t *testing.T) {
 	parent := t.TempDir()
 	dir := filepath.Join(parent, "data")
 	ctx, cancel := context.WithCancel(t.Context())
@@ -140,7 +140,7 @@ func TestRestoredFilesBelongToTheOwnerOfTheDirectory(t *testing.T) {
 	}))
 }
 
-func TestADatabaseOfALaterVersionIsNotRestored(t *testing.T) {
+func TestDatabaseOfLaterVersionIsNotRestored(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "other.db")
 	from := testkit.Value(store.Open(sample(t, "etcd-3.7.3.db"), store.Options{InitialMmapBytes: 1 << 20}))(t)
 	later := &store.Batch{}
@@ -153,12 +153,12 @@ func TestADatabaseOfALaterVersionIsNotRestored(t *testing.T) {
 	}
 	report := testkit.Value(CheckFile(t.Context(), path, Options{}))(t)
 	if report.Intact() {
-		t.Errorf("a layout of version 9.9 is sound: %+v", report)
+		t.Errorf("a layout of version 9.9 is intact: %+v", report)
 	}
 }
 
 // A failure in the last step also changes nothing. Here the WAL cannot be moved into place.
-func TestRestoreWhoseLogFindsNoPlaceLeavesNothing(t *testing.T) {
+func TestRestoreLeavesNothingIfWALCannotBeMoved(t *testing.T) {
 	parent := t.TempDir()
 	dir := filepath.Join(parent, "data")
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
@@ -173,7 +173,7 @@ func TestRestoreWhoseLogFindsNoPlaceLeavesNothing(t *testing.T) {
 }
 
 // The restore has a separate wal-dir, and is interrupted between its last two steps.
-func TestARestoreThatWasCutShortSaysHowToTakeIt(t *testing.T) {
+func TestPartlyInstalledRestoreReportsRemedy(t *testing.T) {
 	r := Restore{Snapshot: snapshot(t), Member: options(filepath.Join(t.TempDir(), "data"))}
 	r.Member.WALDir = filepath.Join(t.TempDir(), "log")
 	_, err := r.Run(t.Context(), Options{})
@@ -189,7 +189,7 @@ func TestARestoreThatWasCutShortSaysHowToTakeIt(t *testing.T) {
 	testkit.Must(t, m.Close())
 }
 
-func TestDirectoriesMadeForARestoreBelongToTheOwnerOfWhatTheyAreIn(t *testing.T) {
+func TestDirectoriesCreatedByRestoreBelongToParentsOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
 	}
@@ -213,7 +213,7 @@ func TestDirectoriesMadeForARestoreBelongToTheOwnerOfWhatTheyAreIn(t *testing.T)
 
 // The service user has put a symlink where root is going to build the member, or in place of the
 // directory that root names for the WAL.
-func TestARestoreTouchesNothingBehindALinkOfTheService(t *testing.T) {
+func TestRestoreFollowsNoSymlinkOfServiceUser(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root has something to lose")
 	}

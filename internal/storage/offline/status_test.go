@@ -40,14 +40,14 @@ func snapshot(t testing.TB) string {
 	return path
 }
 
-func TestStatusIsWhatEtcdutlSays(t *testing.T) {
+func TestStatusMatchesEtcdutl(t *testing.T) {
 	s := testkit.Value(StatusOf(sample(t, "etcd-3.7.3.snapshot"), Options{}))(t)
 	if want := (Status{Hash: 2807196478, Revision: 55, TotalKey: 10, TotalSize: 28672, Version: "3.7.0", RowBytes: 2664}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 }
 
-func TestSnapshotWhoseDigestIsWrongIsRefused(t *testing.T) {
+func TestSnapshotWithWrongDigestIsRejected(t *testing.T) {
 	path := snapshot(t)
 	b := testkit.Value(os.ReadFile(path))(t)
 	if _, err := StatusOf(path, Options{}); err != nil {
@@ -60,7 +60,7 @@ func TestSnapshotWhoseDigestIsWrongIsRefused(t *testing.T) {
 	}
 }
 
-func TestTheRemedyForATruncatedSnapshotIsAnotherCopy(t *testing.T) {
+func TestRemedyForTruncatedSnapshotIsAnotherCopy(t *testing.T) {
 	path := snapshot(t)
 	testkit.Must(t, os.Truncate(path, 16384))
 	_, status := StatusOf(path, Options{})
@@ -72,7 +72,7 @@ func TestTheRemedyForATruncatedSnapshotIsAnotherCopy(t *testing.T) {
 	}
 }
 
-func TestFileThatIsOpenElsewhereIsRefused(t *testing.T) {
+func TestFileLockedByAnotherProcessIsRejected(t *testing.T) {
 	path := sample(t, "etcd-3.7.3.db")
 	file, err := os.Open(path)
 	testkit.Must(t, err)
@@ -84,7 +84,7 @@ func TestFileThatIsOpenElsewhereIsRefused(t *testing.T) {
 	}
 }
 
-func TestWhatIsNoDatabaseIsNamed(t *testing.T) {
+func TestNonDatabaseFilesAreDiagnosed(t *testing.T) {
 	dir := t.TempDir()
 	empty := filepath.Join(dir, "empty")
 	testkit.Must(t, os.WriteFile(empty, nil, 0o600))

@@ -33,7 +33,7 @@ var kinds = map[string]func(*testing.T) committer{
 	"Mem": func(*testing.T) committer { return memstore.New() },
 }
 
-func TestConversation(t *testing.T) {
+func TestStoreGoldenScript(t *testing.T) {
 	for name, next := range kinds {
 		t.Run(name, func(t *testing.T) {
 			s := next(t)
@@ -169,7 +169,7 @@ func TestSequenceIsWrittenInItsPlaceInTheBatch(t *testing.T) {
 	}
 }
 
-func TestClosedStoreAnswersErrClosed(t *testing.T) {
+func TestClosedStoreReturnsErrClosed(t *testing.T) {
 	for name, next := range kinds {
 		t.Run(name, func(t *testing.T) {
 			s := next(t)

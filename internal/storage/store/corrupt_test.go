@@ -41,7 +41,7 @@ func pagesOf(t *testing.T, data []byte, flags uint16) (offsets []int) {
 	return offsets
 }
 
-func TestDamageIsNamedAndRefused(t *testing.T) {
+func TestOpenRejectsAndDescribesCorruption(t *testing.T) {
 	testkit.Slow(t)
 	for name, c := range map[string]struct {
 		damage func(t *testing.T, data []byte) []byte
@@ -178,12 +178,12 @@ func TestRandomDamageNeverCrashes(t *testing.T) {
 		}
 	}
 	if refused == 0 || refused == 300 {
-		t.Errorf("%d of 300 were refused", refused)
+		t.Errorf("%d of 300 were rejected", refused)
 	}
 }
 
-// TestOpenRefusesRowInPlaceOfBucket flips the bit that marks a bucket.
-func TestOpenRefusesRowInPlaceOfBucket(t *testing.T) {
+// TestOpenRejectsRowInPlaceOfBucket flips the bit that marks a bucket.
+func TestOpenRejectsRowInPlaceOfBucket(t *testing.T) {
 	data := validFile(t)
 	w, err := newFileChecker(t.Context(), data)
 	testkit.Must(t, err)
@@ -211,7 +211,7 @@ func readAll(path string) (err error) {
 	return f.Commit(ConsistentIndex{Index: 1 << 30}, &b)
 }
 
-func TestDamageUnderAnOpenFileIsCaught(t *testing.T) {
+func TestCorruptionOfOpenFileIsCaught(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	f := open(t, path)
 	fill(t, f, 0, 5000)
@@ -250,7 +250,7 @@ func TestDamageUnderAnOpenFileIsCaught(t *testing.T) {
 	}
 }
 
-func TestCatchLetsOtherPanicsPass(t *testing.T) {
+func TestCatchPropagatesOtherPanics(t *testing.T) {
 	defer func() {
 		if p := recover(); fmt.Sprint(p) != "mine" {
 			t.Errorf("%v", p)

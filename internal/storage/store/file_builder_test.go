@@ -167,7 +167,7 @@ func sortedNames(buckets map[string][]testRow) []string {
 
 // Rows out of order mean that the original is damaged, so a copy of it must not look
 // valid.
-func TestFileBuilderRefusesRowsOutOfOrder(t *testing.T) {
+func TestFileBuilderRejectsRowsOutOfOrder(t *testing.T) {
 	file := testkit.Value(os.Create(filepath.Join(t.TempDir(), "db")))(t)
 	defer file.Close()
 	tr := bucketBuilder{file: newFileBuilder(file, 1<<20, func() error { return nil })}

@@ -44,7 +44,7 @@ func count(t testing.TB, r Reader) (n int) {
 	return n
 }
 
-func TestRowsAndStampSurviveReopen(t *testing.T) {
+func TestRowsAndConsistentIndexSurviveReopen(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	f := open(t, path)
 	fill(t, f, 1, 5000)
@@ -214,7 +214,7 @@ func mustHash(t *testing.T, f *File) uint32 {
 	return hash
 }
 
-func TestHashIgnoresRowsOfTheMember(t *testing.T) {
+func TestHashIgnoresMemberSpecificRows(t *testing.T) {
 	f := open(t, filepath.Join(t.TempDir(), "db"))
 	fill(t, f, 1, 10)
 	hash := func() (uint32, uint32) {

@@ -162,7 +162,7 @@ func TestDamagedFreelistIsRebuilt(t *testing.T) {
 	}
 }
 
-func TestDamagedDataIsNotTakenForADamagedFreelist(t *testing.T) {
+func TestCorruptDataIsNotMistakenForDamagedFreelist(t *testing.T) {
 	for reason, damage := range map[string]func(image, list []byte){
 		// The branch refers to the outdated version of a leaf, which is valid in itself.
 		"is listed as free, but is in use": func(image, list []byte) {

@@ -181,7 +181,7 @@ func TestReplaceByMissingFileChangesNothing(t *testing.T) {
 	onlyFile(t, path)
 }
 
-func TestReplaceEndsDefragmentation(t *testing.T) {
+func TestReplaceAbortsDefragmentation(t *testing.T) {
 	f, path := newFileWithHoles(t)
 	w := startDefragment(t, f)
 	other := filepath.Join(t.TempDir(), "other")
@@ -230,7 +230,7 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 		var pieces, last int64
 		f.options.OnCopyProgress = func(done, _ int64) {
 			if done-last > syncBytes+each {
-				t.Errorf("a piece of %d bytes", done-last)
+				t.Errorf("a chunk of %d bytes", done-last)
 			}
 			pieces, last = pieces+1, done
 			time.Sleep(takes) // Simulated time does not advance otherwise.
@@ -239,10 +239,10 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 		began := time.Now()
 		testkit.Must(t, w.CopyRound(t.Context()))
 		if least := int64(rows * each / syncBytes); pieces <= least {
-			t.Errorf("%d pieces, of at least %d", pieces, least)
+			t.Errorf("%d chunks, of at least %d", pieces, least)
 		}
 		if took, want := time.Since(began), (1+pauseFactor)*takes*time.Duration(pieces); took != want {
-			t.Errorf("%d pieces took %v, want %v", pieces, took, want)
+			t.Errorf("%d chunks took %v, want %v", pieces, took, want)
 		}
 
 		testkit.Must(t, w.Close())
@@ -250,12 +250,12 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 		pieces, last, began = 0, 0, time.Now()
 		testkit.Must(t, startDefragment(t, f).CopyRound(t.Context()))
 		if took, want := time.Since(began), takes*time.Duration(pieces); took != want || pieces < 2 {
-			t.Errorf("long after the last commit, %d pieces took %v, want %v", pieces, took, want)
+			t.Errorf("long after the last commit, %d chunks took %v, want %v", pieces, took, want)
 		}
 	})
 }
 
-func TestAnotherProgramCanReadAReplacedFileToItsEnd(t *testing.T) {
+func TestOtherProcessCanReadReplacedFileCompletely(t *testing.T) {
 	for name, replace := range map[string]func(*File) error{
 		"defragmentation": func(f *File) error { return f.Defragment(t.Context()) },
 		"snapshot": func(f *File) error {
@@ -286,7 +286,7 @@ func TestOldFileWithHardLinkIsKept(t *testing.T) {
 	}
 }
 
-func TestCopyRoundEndsWithItsContext(t *testing.T) {
+func TestCopyRoundStopsWhenCanceled(t *testing.T) {
 	f, path := newFileWithHoles(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	f.options.OnCopyProgress = func(int64, int64) { cancel() }

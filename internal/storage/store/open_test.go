@@ -22,7 +22,7 @@ func TestOpenWithoutFadvise(t *testing.T) {
 // The test makes Open's write and sync fail. Open must then fail, because the next commit must not
 // build on data that is not on disk. After a failed sync, the kernel writes the meta page only if
 // it is written again.
-func TestOpenMakesDurableWhatItFinds(t *testing.T) {
+func TestOpenSyncsNewestCommit(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	testkit.Must(t, open(t, path).Close())
 	for _, call := range []uintptr{unix.SYS_PWRITE64, unix.SYS_FSYNC} {

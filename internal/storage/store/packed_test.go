@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAPackedCopyHasTheRowsAndNothingElse(t *testing.T) {
+func TestPackedCopyContainsOnlyRows(t *testing.T) {
 	check := func(err error) {
 		t.Helper()
 		testkit.Must(t, err)
@@ -40,7 +40,7 @@ func TestAPackedCopyHasTheRowsAndNothingElse(t *testing.T) {
 		}
 	}
 	if n != int64(file.Len()) || n != packed.Size() || n > image.Size()/2 {
-		t.Errorf("%d bytes said and %d written, of an image of %d that is mostly free", n, file.Len(), image.Size())
+		t.Errorf("%d bytes announced and %d written, of an image of %d that is mostly free", n, file.Len(), image.Size())
 	}
 	path := filepath.Join(t.TempDir(), "db")
 	check(os.WriteFile(path, file.Bytes(), 0o600))

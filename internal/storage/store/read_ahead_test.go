@@ -36,7 +36,7 @@ func wantFewWaits(t *testing.T, read func(*File)) {
 	}
 }
 
-func TestAScanOfAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
+func TestScanOfUncachedFileReadsAhead(t *testing.T) {
 	wantFewWaits(t, func(f *File) {
 		r := testkit.Value(f.Read())(t)
 		defer r.Close()
@@ -46,6 +46,6 @@ func TestAScanOfAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
 	})
 }
 
-func TestDefragmentingAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
+func TestDefragmentOfUncachedFileReadsAhead(t *testing.T) {
 	wantFewWaits(t, func(f *File) { testkit.Must(t, f.Defragment(t.Context())) })
 }

@@ -40,6 +40,6 @@ func TestFailedAllocateFreesSpace(t *testing.T) {
 		t.Errorf("the file has %d bytes, %v; want 4", size, err)
 	}
 	if err := os.WriteFile(filepath.Join(disk, "neighbour"), make([]byte, 1<<20), 0o600); err != nil {
-		t.Errorf("beside it there is no room: %v", err)
+		t.Errorf("beside it there is no space: %v", err)
 	}
 }

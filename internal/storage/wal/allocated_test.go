@@ -31,7 +31,7 @@ func (f meteredFile) ReadAt(p []byte, at int64) (int, error) {
 	return n, err
 }
 
-func TestSpaceThatWasOnlyAllocatedIsNotRead(t *testing.T) {
+func TestOpenSkipsUnwrittenPreallocatedSpace(t *testing.T) {
 	files := &meter{FS: memfs.NewMem()}
 	o := Options{Files: files, SegmentBytes: 8 << 20}
 	l, err := Create("log", Identity{Member: 1, Cluster: 2}, o)

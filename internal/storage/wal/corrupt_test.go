@@ -167,13 +167,13 @@ func TestOpenWithFlippedBitKeepsEntries(t *testing.T) {
 		}
 	}
 	if flips := int(at[len(at)-1]) * 2; refused < flips*9/10 {
-		t.Errorf("refused %d of %d", refused, flips)
+		t.Errorf("rejected %d of %d", refused, flips)
 	}
 }
 
-// TestOpenRefusesBitRotInZeros damages entries that contain only zeros, which look like lost
+// TestOpenRejectsBitRotInZeros damages entries that contain only zeros, which look like lost
 // sectors. Open must not mistake the damage for a torn write, because later entries follow.
-func TestOpenRefusesBitRotInZeros(t *testing.T) {
+func TestOpenRejectsBitRotInZeros(t *testing.T) {
 	m, o := inMemory(1 << 16)
 	l := testkit.Value(Create("/wal", testID, o))(t)
 	for i := uint64(1); i <= 4; i++ {
@@ -204,10 +204,10 @@ func TestOpenRefusesBitRotInZeros(t *testing.T) {
 	}
 }
 
-// TestOpenRefusesLostLengthWord clears a length word at the start of a sector. A single flipped bit
+// TestOpenRejectsLostLengthWord clears a length word at the start of a sector. A single flipped bit
 // can do that if the record's size is a power of two. The rest of the sector is intact, so this is
 // not a torn write.
-func TestOpenRefusesLostLengthWord(t *testing.T) {
+func TestOpenRejectsLostLengthWord(t *testing.T) {
 	m, o := inMemory(1 << 14)
 	l := testkit.Value(Create("/wal", testID, o))(t)
 	index := uint64(1)

@@ -435,7 +435,7 @@ func TestAppendAfterDiskWasFull(t *testing.T) {
 	testkit.Must(t, l.Close())
 }
 
-func TestFailedLogRefusesWrites(t *testing.T) {
+func TestFailedLogRejectsWrites(t *testing.T) {
 	m, o := inMemory(1 << 16)
 	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
 	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
@@ -459,10 +459,10 @@ func TestFailedLogRefusesWrites(t *testing.T) {
 	}
 	m.Fault = nil
 	if err := l.Append(nil, makeEntries(1, 4, 4), true); !errors.Is(err, syscall.EIO) {
-		t.Errorf("it came back to life: %v", err)
+		t.Errorf("a later write succeeded: %v", err)
 	}
 	if last, _ := l.LastIndex(); last != 3 {
-		t.Errorf("memory has entry %d, which was refused", last)
+		t.Errorf("memory has entry %d, which was rejected", last)
 	}
 	testkit.Must(t, l.Close())
 	if err := l.Append(nil, makeEntries(1, 4, 4), true); !errors.Is(err, ErrClosed) {
@@ -471,10 +471,10 @@ func TestFailedLogRefusesWrites(t *testing.T) {
 	testkit.Must(t, l.Close())
 }
 
-// TestWhatOpenHasFoundSurvivesPowerFailure kills the process after each file system operation,
+// TestStateRecoveredByOpenSurvivesPowerFailure kills the process after each file system operation,
 // opens the log again, and then cuts the power. Raft relies on every entry and vote that Open has
 // found, and does not write them again.
-func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
+func TestStateRecoveredByOpenSurvivesPowerFailure(t *testing.T) {
 	calls := randomCalls(rand.New(rand.NewPCG(1, 3)), 40)
 	m, o := newDisk(t)
 	begin := m.Ops()
@@ -509,10 +509,10 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 	}
 }
 
-// TestOpenDoesNotFindWhatCouldNotBeSynced covers a process that restarts after a failed sync. The
+// TestOpenIgnoresDataOfFailedSync covers a process that restarts after a failed sync. The
 // page cache may still hold the data that could not be written, but the kernel will not write it
 // again.
-func TestOpenDoesNotFindWhatCouldNotBeSynced(t *testing.T) {
+func TestOpenIgnoresDataOfFailedSync(t *testing.T) {
 	m, o := inMemory(1 << 16)
 	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
 	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))

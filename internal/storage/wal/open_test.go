@@ -277,7 +277,7 @@ func TestMarkSnapshotOlderThanResetIsIgnored(t *testing.T) {
 	testkit.Must(t, l.Close())
 }
 
-func TestOpenRefusesLockedLog(t *testing.T) {
+func TestOpenRejectsLockedLog(t *testing.T) {
 	for name, c := range map[string]struct {
 		o   Options
 		dir string
@@ -300,7 +300,7 @@ func TestOpenRefusesLockedLog(t *testing.T) {
 	}
 }
 
-func TestCreateRefusesOtherFiles(t *testing.T) {
+func TestCreateRejectsDirectoryWithOtherFiles(t *testing.T) {
 	m, o := inMemory(4096)
 	testkit.Must(t, m.Mkdir("/wal", 0o700))
 	writeFile(t, m, "/wal/precious", []byte("x"))
@@ -381,7 +381,7 @@ func TestAppendDelaysCommitIndex(t *testing.T) {
 	testkit.Must(t, l.Close())
 }
 
-func TestInvalidCallsAreRefused(t *testing.T) {
+func TestInvalidCallsAreRejected(t *testing.T) {
 	_, o := inMemory(1 << 14)
 	l := testkit.Value(Create("/wal", testID, o))(t)
 	defer l.Close()
@@ -410,7 +410,7 @@ func TestInvalidCallsAreRefused(t *testing.T) {
 		}
 	}
 	if err := l.Append(nil, makeEntries(1, 6, 6), true); err != nil {
-		t.Errorf("the log suffered: %v", err)
+		t.Errorf("the log was damaged: %v", err)
 	}
 }
 

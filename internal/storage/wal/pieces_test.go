@@ -57,7 +57,7 @@ func largeBatch(t *testing.T) (*Log, Options, *chunkFS, []*raftpb.Entry) {
 	return l, o, files, batch
 }
 
-func TestLargeBatchIsWrittenInPiecesAndSyncedOnce(t *testing.T) {
+func TestLargeBatchIsWrittenInChunksAndSyncedOnce(t *testing.T) {
 	for name, state := range map[string]*raftpb.HardState{"a piece is last": nil, "a hard state is last": hardState(1, 1, 1)} {
 		t.Run(name, func(t *testing.T) {
 			l, o, files, batch := largeBatch(t)
@@ -77,7 +77,7 @@ func TestLargeBatchIsWrittenInPiecesAndSyncedOnce(t *testing.T) {
 	}
 }
 
-func TestFailedPieceTakesItsBatchAlong(t *testing.T) {
+func TestFailedChunkDiscardsWholeBatch(t *testing.T) {
 	l, o, files, batch := largeBatch(t)
 	files.failing = 3
 	if l.Append(nil, batch, true) == nil {
@@ -87,6 +87,6 @@ func TestFailedPieceTakesItsBatchAlong(t *testing.T) {
 	l = testkit.Value(Open("/wal", o))(t)
 	defer l.Close()
 	if got := allEntries(t, l); !sameEntries(got, makeEntries(1, 1, 1)) {
-		t.Errorf("the log has %s; want the first entry alone", describe(got))
+		t.Errorf("the log has %s; want only the first entry", describe(got))
 	}
 }

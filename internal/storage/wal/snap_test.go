@@ -23,7 +23,7 @@ func TestCheckSnapFindsDamage(t *testing.T) {
 		for bit := byte(1); bit != 0; bit <<= 1 {
 			testkit.Value(file.WriteAt([]byte{b ^ bit}, int64(i)))(t)
 			if CheckSnap(path) == nil {
-				t.Errorf("byte %d is %02x: sound", i, b^bit)
+				t.Errorf("byte %d is %02x: reported as intact", i, b^bit)
 			}
 		}
 		testkit.Value(file.WriteAt([]byte{b}, int64(i)))(t)
@@ -32,12 +32,12 @@ func TestCheckSnapFindsDamage(t *testing.T) {
 	for size := len(whole) - 1; size >= 0; size-- {
 		testkit.Must(t, file.Truncate(int64(size)))
 		if CheckSnap(path) == nil {
-			t.Errorf("cut to %d bytes of %d: sound", size, len(whole))
+			t.Errorf("cut to %d bytes of %d: reported as intact", size, len(whole))
 		}
 	}
 }
 
-func TestDumpRefusesEmptySegment(t *testing.T) {
+func TestDumpRejectsEmptySegment(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, "0000000000000000-0000000000000000.wal"), make([]byte, 4096), 0o600))
 	if err := Dump(dir, func(Record) error { return nil }); err == nil {

@@ -42,7 +42,7 @@ func isRow(t testing.TB, got []*raftpb.Entry, want ...[]*raftpb.Entry) {
 	}
 }
 
-func TestTailHandsOutWhatIsAppliedAndNoMore(t *testing.T) {
+func TestTailReturnsOnlyAppliedEntries(t *testing.T) {
 	_, o := inMemory(4 << 10)
 	log := testkit.Value(Create("/wal", testID, o))(t)
 	defer log.Close()
@@ -58,7 +58,7 @@ func TestTailHandsOutWhatIsAppliedAndNoMore(t *testing.T) {
 	isRow(t, drain(t, from, 400, 1, 1<<20), makeEntries(1, 150, 400))
 }
 
-func TestTailLeavesOutEntriesThatWereReplaced(t *testing.T) {
+func TestTailOmitsReplacedEntries(t *testing.T) {
 	_, o := inMemory(1 << 20)
 	log := testkit.Value(Create("/wal", testID, o))(t)
 	defer log.Close()
@@ -72,7 +72,7 @@ func TestTailLeavesOutEntriesThatWereReplaced(t *testing.T) {
 	}
 }
 
-func TestTailSaysThatEntriesAreMissing(t *testing.T) {
+func TestTailReportsMissingEntries(t *testing.T) {
 	missing := func(t *testing.T, log *Log, from, index, term uint64) {
 		t.Helper()
 		tail := log.Tail(from)
@@ -117,7 +117,7 @@ func TestTailSaysThatEntriesAreMissing(t *testing.T) {
 	})
 }
 
-func TestTailFollowsALogThatIsWrittenTo(t *testing.T) {
+func TestTailFollowsConcurrentWrites(t *testing.T) {
 	log := testkit.Value(Create(t.TempDir()+"/wal", testID, Options{SegmentBytes: 32 << 10, NoSync: true}))(t)
 	defer log.Close()
 	const last = 5000
@@ -164,7 +164,7 @@ func TestTailFollowsALogThatIsWrittenTo(t *testing.T) {
 }
 
 // Reserved segments are kept only up to the size limit.
-func TestPurgeKeepsWhatIsReserved(t *testing.T) {
+func TestPurgeKeepsReservedSegments(t *testing.T) {
 	m, o := newSegmentedLog(t)
 	l := testkit.Value(Open("/wal", o))(t).waitForPreallocation()
 	defer l.Close()

@@ -10,10 +10,10 @@ import (
 	"kvd/internal/testkit/memfs"
 )
 
-// TestZerosAhead checks that few batches reach space that has never been written, because those
+// TestZerosAheadKeepMostBatchesOutOfUnwrittenSpace checks that few batches reach space that has never been written, because those
 // make the file system write its journal. It also checks that a log with zeros ahead can be opened
 // and continued.
-func TestZerosAhead(t *testing.T) {
+func TestZerosAheadKeepMostBatchesOutOfUnwrittenSpace(t *testing.T) {
 	m, o := inMemory(4 * zeroBytes)
 	l := testkit.Value(Create("/wal", testID, o))(t)
 	const batches = 600
