@@ -14,16 +14,16 @@ import (
 
 // directCallers lists the files that may call Rename or CreateTemp directly, with the reason for each.
 var directCallers = map[string]string{
-	"atomicfile/atomicfile.go":   "it is the one way",
-	"vfs/os.go":                  "wal needs a file system that its tests can crash",
-	"datadir/datadir.go":         "it moves directories",
-	"datadir/move.go":            "it moves directories",
-	"datadir/stage.go":           "it moves directories",
-	"store/replace.go":           "it swaps a database that is open, between the rename and the sync",
-	"store/online_defragment.go": "it swaps a database that is open, between the rename and the sync",
-	"replica/install.go":         "a received snapshot is verified before it is known whether it gets a name",
-	"keyspace/file.go":           "its spool file is unlinked at once, and replaces nothing",
-	"target/directory.go":        "an object of a backup must never replace another one",
+	"atomicfile/atomicfile.go": "it is the one way",
+	"vfs/os.go":                "wal needs a file system that its tests can crash",
+	"datadir/datadir.go":       "it moves directories",
+	"datadir/move.go":          "it moves directories",
+	"datadir/stage.go":         "it moves directories",
+	"store/replace.go":         "it swaps a database that is open, between the rename and the sync",
+	"store/defragment.go":      "it swaps a database that is open, between the rename and the sync",
+	"replica/install.go":       "a received snapshot is verified before it is known whether it gets a name",
+	"keyspace/file.go":         "its spool file is unlinked at once, and replaces nothing",
+	"target/directory.go":      "an object of a backup must never replace another one",
 }
 
 func TestOtherPackagesReplaceFilesThroughThisOne(t *testing.T) {

@@ -3,6 +3,7 @@ package store
 import (
 	"encoding/binary"
 	"hash/fnv"
+	"math"
 )
 
 // Constants of the bbolt file format. All numbers are in the machine's native byte order.
@@ -42,4 +43,17 @@ func metaChecksum(m []byte) uint64 {
 	sum := fnv.New64a()
 	sum.Write(m[:56])
 	return sum.Sum64()
+}
+
+// ImageHeadBytes is the number of leading bytes of an image that ImageSize needs.
+const ImageHeadBytes = headerBytes + metaBytes
+
+// ImageSize returns the total size of a database image, as written by Copy.WriteTo or etcd, from
+// its first bytes. It returns false if head does not contain a valid meta page.
+func ImageSize(head []byte) (int64, bool) {
+	meta, ok := parseMeta(head, 0)
+	if !ok || meta.highWater > math.MaxInt64/2/uint64(meta.pageSize) {
+		return 0, false
+	}
+	return int64(meta.highWater) * int64(meta.pageSize), true
 }

@@ -2,12 +2,14 @@ package store
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"sync/atomic"
 	"unsafe"
 
 	bolt "go.etcd.io/bbolt"
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/base/prefetch"
 )
@@ -225,3 +227,59 @@ func (w abortableWriter) ReadFrom(r io.Reader) (int64, error) {
 
 // Close releases the image; a second Close does nothing.
 func (c *Copy) Close() error { return c.reader.Close() }
+
+const (
+	// readAheadBytes is the size of one read-ahead request. By default, the kernel reads no more
+	// than this per call.
+	readAheadBytes = 128 << 10
+	// Rows count as contiguous if they span at most readAheadSpread times their total size.
+	readAheadSpread = 4
+)
+
+// readAhead asks the kernel to read the next part of the file if the given rows are contiguous, as
+// appended rows are. bbolt advises the kernel to read single pages, so a long scan of an uncached
+// file would otherwise wait for the disk at every page.
+func (r *fileReader) readAhead(rows []row) {
+	data := r.handle.db.Info().Data
+	size := 0
+	offsetOf := func(entry row) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(entry.key))) - data) }
+	for _, entry := range rows {
+		size += len(entry.key) + len(entry.value)
+	}
+	first := offsetOf(rows[0])
+	last := offsetOf(rows[len(rows)-1])
+	next := (last/readAheadBytes + 1) * readAheadBytes
+	contiguous := first >= 0 && last >= first && last-first <= readAheadSpread*size
+	if !contiguous || next == r.readAheadOffset || int64(next) >= r.tx.Size() {
+		return
+	}
+	r.readAheadOffset = next
+	length := min(readAheadBytes, r.tx.Size()-int64(next))
+	unix.Syscall(unix.SYS_MADVISE, data+uintptr(next), uintptr(length), unix.MADV_WILLNEED) //nolint:errcheck // only speed depends on it
+}
+
+// DropCache removes the file's pages from the resident memory of the process. Open makes all of
+// them resident when it validates the file. The kernel may keep them in its page cache. DropCache
+// does nothing if Options.Mlock is set.
+func (f *File) DropCache() error {
+	if f.options.Mlock {
+		return nil
+	}
+	r, err := f.newReader() // bbolt does not remap the file while a reader is open
+	if err != nil {
+		return err
+	}
+	return errors.Join(r.dropCache(), r.Close())
+}
+
+func (r *fileReader) dropCache() error {
+	if r.file.options.Mlock {
+		return nil
+	}
+	info := r.handle.db.Info()
+	_, _, errno := unix.Syscall(unix.SYS_MADVISE, info.Data, uintptr(r.tx.Size()), unix.MADV_DONTNEED)
+	if errno != 0 {
+		return fmt.Errorf("drop cached pages of %s: %w", r.file.path, errno)
+	}
+	return nil
+}
