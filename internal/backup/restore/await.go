@@ -38,23 +38,28 @@ func LatestRevision(h *backup.History) (revision int64) {
 // AwaitRevision lists a backup until it has reached the revision, and returns that listing. If it
 // has to wait, it calls the waiting callback once. It returns a BehindError if the timeout passes
 // first.
-func AwaitRevision(ctx context.Context, list func() (*backup.History, error), revision int64, timeout time.Duration, waiting func(*BehindError)) (*backup.History, error) {
-	for end, first := time.Now().Add(timeout), true; ; first = false {
+func AwaitRevision(
+	ctx context.Context, list func() (*backup.History, error), revision int64, timeout time.Duration, waiting func(*BehindError),
+) (reached *backup.History, err error) {
+	end := time.Now().Add(timeout)
+	first := true
+	err = clock.Backoff{Delay: awaitInterval}.Retry(ctx, func(time.Duration) (bool, error) {
 		h, err := list()
 		if err != nil {
-			return nil, err
+			return false, err
 		}
 		behind := &BehindError{Backup: LatestRevision(h), Cluster: revision}
 		switch {
 		case behind.Backup >= revision:
-			return h, nil
+			reached = h
+			return false, nil
 		case time.Now().After(end):
-			return nil, behind
+			return false, behind
 		case first:
 			waiting(behind)
+			first = false
 		}
-		if err := clock.Sleep(ctx, awaitInterval); err != nil {
-			return nil, err
-		}
-	}
+		return true, behind
+	})
+	return reached, err
 }

@@ -141,21 +141,23 @@ func lockCacheDir(ctx context.Context, query *CacheQuery) (*os.File, error) {
 		return nil, fmt.Errorf("%w: %w", ErrNoCache, err)
 	}
 	const pause, tellAfter = 10 * time.Millisecond, 300
-	for tries := 1; ; tries++ {
+	tries := 0
+	err = clock.Backoff{Delay: pause}.Retry(ctx, func(time.Duration) (bool, error) {
 		err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 		if err == nil {
-			return dir, nil
+			return false, nil
 		}
-		if !errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, errors.Join(ErrNoCache, err, dir.Close())
-		}
-		if tries == tellAfter && query.Terminal {
+		tries++
+		held := errors.Is(err, syscall.EWOULDBLOCK)
+		if held && tries == tellAfter && query.Terminal {
 			fmt.Fprintln(query.Stderr, "Waiting for your other \"kvctl get --backup\" command to finish.")
 		}
-		if clock.Sleep(ctx, pause) != nil {
-			return nil, errors.Join(ctx.Err(), dir.Close())
-		}
+		return held, errors.Join(ErrNoCache, err)
+	})
+	if err != nil {
+		return nil, errors.Join(err, dir.Close())
 	}
+	return dir, nil
 }
 
 // openCacheDir opens the user's private cache directory, creating it if necessary.

@@ -1,4 +1,4 @@
-// Package clock provides sleeps and tickers that stop when a context is done.
+// Package clock provides sleeps, tickers and retries that stop when a context is done.
 package clock
 
 import (
@@ -41,6 +41,29 @@ func NowAndEvery(ctx context.Context, interval time.Duration) iter.Seq[time.Time
 	return func(yield func(time.Time) bool) {
 		if yield(time.Now()) {
 			Every(ctx, interval)(yield)
+		}
+	}
+}
+
+// Backoff is a schedule for retries.
+type Backoff struct {
+	Delay    time.Duration // before the first retry
+	MaxDelay time.Duration // the delay doubles up to this value; 0 keeps it constant
+	Limit    time.Duration // an attempt that ends later than this after the start is the last; 0 means no limit
+}
+
+// Retry calls try until it asks for no retry or the limit has passed, and returns its last error.
+// try receives the delay that would precede the next attempt. The first attempt is made even if ctx
+// is done. If ctx is done during a delay, Retry returns ctx.Err().
+func (b Backoff) Retry(ctx context.Context, try func(delay time.Duration) (retry bool, err error)) error {
+	began := time.Now()
+	for delay := b.Delay; ; delay = max(b.Delay, min(2*delay, b.MaxDelay)) {
+		retry, err := try(delay)
+		if !retry || b.Limit > 0 && time.Since(began) > b.Limit {
+			return err
+		}
+		if err := Sleep(ctx, delay); err != nil {
+			return err
 		}
 	}
 }

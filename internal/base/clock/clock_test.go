@@ -50,3 +50,37 @@ func TestTicksStopOnCancellationOrBreak(t *testing.T) {
 		})
 	}
 }
+
+func TestRetryFollowsItsSchedule(t *testing.T) {
+	errFailed := errors.New("failed")
+	for name, c := range map[string]struct {
+		backoff  Backoff
+		attempts int // after which no retry is requested
+		want     []float64
+		wantErr  error
+	}{
+		"constant": {Backoff{Delay: time.Second}, 3, []float64{0, 1, 2}, errFailed},
+		"doubling": {Backoff{Delay: time.Second, MaxDelay: 3 * time.Second}, 5, []float64{0, 1, 3, 6, 9}, errFailed},
+		"limit":    {Backoff{Delay: 2 * time.Second, Limit: 3 * time.Second}, 99, []float64{0, 2, 4}, errFailed},
+		"canceled": {Backoff{Delay: 4 * time.Second}, 99, []float64{0, 4, 8}, context.DeadlineExceeded},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+			defer cancel()
+			began := time.Now()
+			var seconds []float64
+			var announced time.Duration
+			err := c.backoff.Retry(ctx, func(delay time.Duration) (bool, error) {
+				if time.Since(began) != announced {
+					t.Errorf("%s: an attempt at %v was announced for %v", name, time.Since(began), announced)
+				}
+				announced += delay
+				seconds = append(seconds, time.Since(began).Seconds())
+				return len(seconds) < c.attempts, errFailed
+			})
+			if !slices.Equal(seconds, c.want) || !errors.Is(err, c.wantErr) {
+				t.Errorf("%s: attempts at %v end with %v, want %v and %v", name, seconds, err, c.want, c.wantErr)
+			}
+		})
+	}
+}

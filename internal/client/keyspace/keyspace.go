@@ -24,7 +24,7 @@ import (
 )
 
 // A request that fails for a transient reason is repeated after a delay, which doubles from
-// firstRetryDelay until it exceeds maxRetryDelay. The delays add up to about 25 seconds.
+// firstRetryDelay until it reaches maxRetryDelay. The delays add up to about 25 seconds.
 const firstRetryDelay, maxRetryDelay = 50 * time.Millisecond, 15 * time.Second
 
 // maxTimeouts is how many times a request is retried after a timeout if there are several
@@ -50,23 +50,20 @@ func (c Cluster) report(step string, done, total int64) {
 // call sends a request that is safe to repeat, and repeats it after transient failures. Canceling
 // ctx stops the retries. It also cancels the attempt in flight, unless the request function
 // detaches from the context that it is given.
-func call[R any](ctx context.Context, c Cluster, request func(context.Context) (R, error)) (R, error) {
+func call[R any](ctx context.Context, c Cluster, request func(context.Context) (R, error)) (response R, err error) {
 	timeouts := 0
-	for delay := firstRetryDelay; ; delay *= 2 {
-		limited, cancel := context.WithTimeout(ctx, c.Timeout)
-		response, err := request(limited)
-		cancel()
-		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && timeouts < maxTimeouts && len(c.Client.Endpoints()) > 1 {
-			timeouts++
-			continue
+	err = clock.Backoff{Delay: firstRetryDelay, MaxDelay: maxRetryDelay}.Retry(ctx, func(delay time.Duration) (bool, error) {
+		for ; ; timeouts++ {
+			limited, cancel := context.WithTimeout(ctx, c.Timeout)
+			response, err = request(limited)
+			cancel()
+			timedOut := errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil
+			if !timedOut || timeouts == maxTimeouts || len(c.Client.Endpoints()) <= 1 {
+				return isTransient(err) && delay < maxRetryDelay, err
+			}
 		}
-		if !isTransient(err) || delay > maxRetryDelay {
-			return response, err
-		}
-		if err := clock.Sleep(ctx, delay); err != nil {
-			return response, err
-		}
-	}
+	})
+	return response, err
 }
 
 func isTransient(err error) bool {

@@ -151,15 +151,13 @@ func (cc *clusterClient) moveLeadership(ctx context.Context, c Console) error {
 // retryFor runs the callback until it succeeds or the time limit has passed. It makes at least two
 // attempts before it gives up.
 func retryFor(ctx context.Context, limit time.Duration, try func() error) error {
-	if try() == nil {
-		return nil
-	}
-	for deadline := time.Now().Add(limit); ; {
-		if err := clock.Sleep(ctx, lockInterval); err != nil {
-			return err
+	var deadline time.Time // starts after the first attempt
+	return clock.Backoff{Delay: lockInterval}.Retry(ctx, func(time.Duration) (bool, error) {
+		err := try()
+		if deadline.IsZero() {
+			deadline = time.Now().Add(limit)
+			return err != nil, err
 		}
-		if err := try(); err == nil || time.Now().After(deadline) {
-			return err
-		}
-	}
+		return err != nil && !time.Now().After(deadline), err
+	})
 }

@@ -133,16 +133,10 @@ func lockMember(ctx context.Context, at bootstrap.Options, wait time.Duration) (
 // retryWhileLocked retries the try callback for as long as it fails with the given lock error. It gives up
 // when the wait has elapsed or ctx is canceled. A wait of 0 means no limit.
 func retryWhileLocked(ctx context.Context, wait time.Duration, held error, try func() error) error {
-	until := time.Now().Add(wait)
-	for {
+	return clock.Backoff{Delay: lockRetryInterval, Limit: wait}.Retry(ctx, func(time.Duration) (bool, error) {
 		err := try()
-		if !errors.Is(err, held) || wait > 0 && time.Now().After(until) {
-			return err
-		}
-		if err := clock.Sleep(ctx, lockRetryInterval); err != nil {
-			return err
-		}
-	}
+		return errors.Is(err, held), err
+	})
 }
 
 // lockRetryInterval is the time between attempts to acquire a lock.

@@ -148,16 +148,12 @@ func (a *applier) commit(ctx context.Context, puts []put) error {
 // send sends the transaction that writes the keys. Other clients with the same role may use up the
 // write rate limit, so that even a single-key transaction is rejected. In that case, send retries
 // for up to retryFor.
-func (a *applier) send(ctx context.Context, puts []put) (*pb.TxnResponse, error) {
-	for end := time.Now().Add(retryFor); ; {
-		response, err := callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
-		if len(puts) > 1 || !isExhausted(err, string(usage.Writes)) || time.Now().After(end) {
-			return response, err
-		}
-		if err := clock.Sleep(ctx, retryPause); err != nil {
-			return nil, err
-		}
-	}
+func (a *applier) send(ctx context.Context, puts []put) (response *pb.TxnResponse, err error) {
+	err = clock.Backoff{Delay: retryPause, Limit: retryFor}.Retry(ctx, func(time.Duration) (bool, error) {
+		response, err = callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
+		return len(puts) == 1 && isExhausted(err, string(usage.Writes)), err
+	})
+	return response, err
 }
 
 // isExhausted reports whether err is a ResourceExhausted status whose message contains text.

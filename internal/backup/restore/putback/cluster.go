@@ -54,21 +54,19 @@ func (c Cluster) Reader(ctx context.Context) apiclient.RangeFunc {
 }
 
 // callWithRetry sends a request and retries transient failures. The request must be safe to repeat.
-func callWithRetry[Request, Answer any](ctx context.Context, method func(context.Context, Request, ...grpc.CallOption) (Answer, error), r Request) (Answer, error) {
-	for end := time.Now().Add(retryFor); ; {
+func callWithRetry[Request, Response any](
+	ctx context.Context, method func(context.Context, Request, ...grpc.CallOption) (Response, error), r Request,
+) (response Response, err error) {
+	err = clock.Backoff{Delay: retryPause, Limit: retryFor}.Retry(ctx, func(time.Duration) (bool, error) {
 		limited, cancel := context.WithTimeout(ctx, callTimeout)
-		response, err := method(limited, r, grpc.MaxCallRecvMsgSize(maxResponseBytes))
-		cancel()
+		defer cancel()
+		response, err = method(limited, r, grpc.MaxCallRecvMsgSize(maxResponseBytes))
 		if err != nil && ctx.Err() != nil {
-			return response, ctx.Err()
+			return false, ctx.Err()
 		}
-		if !isTransient(err) || time.Now().After(end) {
-			return response, err
-		}
-		if clock.Sleep(ctx, retryPause) != nil {
-			return response, ctx.Err()
-		}
-	}
+		return isTransient(err), err
+	})
+	return response, err
 }
 
 // isTransient reports whether a retry may succeed after err.
