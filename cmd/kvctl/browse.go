@@ -21,11 +21,11 @@ import (
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/browse"
-	"kvd/internal/client/keyspace"
+	"kvd/internal/client/keys"
 )
 
-// keyWork is the work of a command that uses package keyspace. A signal cancels ctx.
-type keyWork func(ctx context.Context, c keyspace.Cluster) error
+// keyWork is the work of a command that uses package keys. A signal cancels ctx.
+type keyWork func(ctx context.Context, c keys.Cluster) error
 
 // withKeys connects to the cluster and runs do. See prepare for views.
 func (p *program) withKeys(cmd *cobra.Command, do keyWork, views ...view) error {
@@ -56,7 +56,7 @@ func (s *session) withKeys(do keyWork) error {
 	ctx, stop := hangUpContext()
 	defer stop()
 	context.AfterFunc(ctx, stop) // A second signal ends the process, even if its output is blocked.
-	c := keyspace.Cluster{Client: client, Timeout: s.Timeout}
+	c := keys.Cluster{Client: client, Timeout: s.Timeout}
 	if s.terminal {
 		s.progress = progress.Steps(s.errs)
 		c.Progress = s.progress
@@ -91,7 +91,7 @@ func (e withoutStatusCode) Error() string {
 func (e withoutStatusCode) Unwrap() error { return e.error }
 
 // readable returns the parts of a prefix that the user may read, and warns if that is not all of it.
-func (p *program) readable(ctx context.Context, c keyspace.Cluster, prefix string) ([]browse.Interval, error) {
+func (p *program) readable(ctx context.Context, c keys.Cluster, prefix string) ([]browse.Interval, error) {
 	parts, err := browse.Readable(ctx, c, prefix)
 	if err == nil && !browse.Covers(parts, browse.Prefix(prefix)) {
 		p.warnf("%s", limitedWarning)
@@ -104,7 +104,7 @@ const limitedWarning = "Warning: showing only the keys that your roles can read\
 // scanKeys is like withKeys, but if the scan is denied, it suggests a narrower prefix as usage shows it.
 // kvctl cannot look up the roles of a user with a certificate or token, and so cannot narrow the scan.
 func (p *program) scanKeys(cmd *cobra.Command, usage string, do keyWork, views ...view) error {
-	return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+	return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 		err := do(ctx, c)
 		if errors.Is(err, rpctypes.ErrPermissionDenied) {
 			return &cli.Error{Code: cli.ExitError, Err: err, Hint: `give a prefix under which your roles can read every key, as in "` + usage + `"`}
@@ -149,7 +149,7 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
 	return keyCommand(p, cmd, 0, func(args []string) error {
 		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
-		return p.scanKeys(cmd, "kvctl ls PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, string(q.Prefix))
 			if err != nil {
 				return err
@@ -196,7 +196,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			return cli.Fail(cli.ExitBadArgs, err)
 		}
 		found := false
-		err := p.scanKeys(cmd, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keyspace.Cluster) error {
+		err := p.scanKeys(cmd, "kvctl find --prefix PREFIX PATTERN", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, *prefix)
 			if err != nil {
 				return err
@@ -229,12 +229,12 @@ revision of the compaction, at which it can still be read.`,
 	}
 	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
 	return keyCommand(p, cmd, 1, func(args []string) error {
-		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 			var previous *mvccpb.KeyValue
 			history, err := c.History(ctx, args[0], func(e *mvccpb.Event, readable int64) error {
 				a := versionView(e, readable)
 				if *diff {
-					a.text += keyspace.DiffValues(previous.GetValue(), e.Kv.Value)
+					a.text += keys.DiffValues(previous.GetValue(), e.Kv.Value)
 				}
 				previous = e.Kv
 				return p.print(a)
@@ -293,7 +293,7 @@ that key.`,
 		GroupID: groupLocks,
 	}
 	return keyCommand(p, cmd, 0, func(args []string) error {
-		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			list, err := browse.Locks(ctx, c, optionalPrefix(args), 0)
 			if err != nil {
 				return err

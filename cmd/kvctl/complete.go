@@ -14,7 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/base/terminal"
-	"kvd/internal/client/apiclient"
+	"kvd/internal/client/keys"
 )
 
 const (
@@ -57,9 +57,9 @@ type noInput struct{}
 
 func (noInput) Read([]byte) (int, error) { return 0, io.ErrUnexpectedEOF }
 
-// keys completes a key up to the next slash.
-func keys(ctx context.Context, c *clientv3.Client, typed string) ([]string, cobra.ShellCompDirective) {
-	found, partial := apiclient.CompleteKey(ctx, c, typed, maxCompletions, isCompletable)
+// keyNames completes a key up to the next slash.
+func keyNames(ctx context.Context, c *clientv3.Client, typed string) ([]string, cobra.ShellCompDirective) {
+	found, partial := keys.Complete(ctx, c, typed, maxCompletions, isCompletable)
 	if partial {
 		return found, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
 	}
@@ -142,15 +142,15 @@ func words(all ...string) completer {
 // command, all other commands are skipped.
 func addCompletions(p *program, root *cobra.Command, only string) {
 	for path, completers := range map[string][]completer{
-		"get": {keys, keys}, "put": {keys}, "del": {keys, keys}, "watch": {keys, keys},
-		"ls": {keys}, "history": {keys}, "edit": {keys}, "export": {keys}, "diff": {keys, keys}, "locks": {keys},
+		"get": {keyNames, keyNames}, "put": {keyNames}, "del": {keyNames, keyNames}, "watch": {keyNames, keyNames},
+		"ls": {keyNames}, "history": {keyNames}, "edit": {keyNames}, "export": {keyNames}, "diff": {keyNames, keyNames}, "locks": {keyNames},
 		"lease revoke": {leases}, "lease timetolive": {leases}, "lease keep-alive": {leases},
 		"member remove": {members}, "member promote": {members}, "member update": {members}, "move-leader": {members},
 		"user get": {users}, "user delete": {users}, "user passwd": {users},
 		"user grant-role": {users, roles}, "user revoke-role": {users, roles},
 		"role get": {roles}, "role delete": {roles}, "role limit": {roles},
-		"role grant-permission":  {roles, words("read", "write", "readwrite"), keys, keys},
-		"role revoke-permission": {roles, keys, keys},
+		"role grant-permission":  {roles, words("read", "write", "readwrite"), keyNames, keyNames},
+		"role revoke-permission": {roles, keyNames, keyNames},
 	} {
 		words := strings.Fields(path)
 		if only != "" && words[0] != only {

@@ -15,7 +15,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/client/connector"
 	"kvd/internal/cluster/restart/rolling"
 )
 
@@ -132,7 +131,7 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 }
 
 // checkHealth connects to one endpoint and calls apiclient.CheckHealth.
-func checkHealth(s *connector.Connector, endpoint string) apiclient.Health {
+func checkHealth(s *apiclient.Connector, endpoint string) apiclient.Health {
 	c, err := s.Dial(s.Logger.Named("client"), endpoint)
 	if err != nil {
 		return apiclient.Health{Endpoint: endpoint, Error: err.Error(), Err: err}

@@ -9,7 +9,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/client/connector"
+	"kvd/internal/client/apiclient"
 )
 
 // The hint for a plain timeout uses the client library's last warning, or else names the flag that
@@ -32,6 +32,6 @@ func TestATimeoutIsExplained(t *testing.T) {
 // sessionForHints returns a session that has not connected or logged a warning yet.
 func sessionForHints(p *program, endpoints ...string) *session {
 	s := newSession(p)
-	s.Spec, s.LastWarning = &clientv3.ConfigSpec{Endpoints: endpoints}, &connector.LastWarning{}
+	s.Spec, s.LastWarning = &clientv3.ConfigSpec{Endpoints: endpoints}, &apiclient.LastWarning{}
 	return s
 }

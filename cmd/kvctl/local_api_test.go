@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"kvd/internal/client/apiclient"
-	"kvd/internal/client/connector"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -50,7 +49,7 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	f.ends = []string{member.URL}
 
 	dir := t.TempDir()
-	files := connector.HostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
+	files := apiclient.HostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
 
 	socket := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/kvd/cluster/files" {

@@ -11,14 +11,14 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"kvd/internal/client/connector"
+	"kvd/internal/client/apiclient"
 )
 
 // newLogger returns the logger for the client library. For scripts and with --debug, it writes JSON
 // lines to standard error, as etcdctl does. Otherwise it discards them. In both cases it records
 // the last warning for use in hints.
-func newLogger(p *program) (*zap.Logger, *connector.LastWarning) {
-	last := &connector.LastWarning{Core: zapcore.NewNopCore()}
+func newLogger(p *program) (*zap.Logger, *apiclient.LastWarning) {
+	last := &apiclient.LastWarning{Core: zapcore.NewNopCore()}
 	if p.terminal && !p.globals.debug {
 		return zap.New(last), last
 	}

@@ -19,7 +19,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/client/apiclient"
-	"kvd/internal/client/connector"
 )
 
 // session combines a program with the connector for one cluster, and adds exit codes and hints to
@@ -27,16 +26,16 @@ import (
 // arguments.
 type session struct {
 	*program
-	connector.Connector
+	apiclient.Connector
 }
 
 // newSession returns a session whose connection settings the caller must fill in.
 func newSession(p *program) *session {
-	return &session{p, connector.Connector{
+	return &session{p, apiclient.Connector{
 		Transport:    apiclient.Transport{Local: p.member},
 		Timeout:      p.globals.commandTimeout,
 		ConfigFailed: func(err error) error { return cli.Fail(cli.ExitBadArgs, err) },
-		ConnectFailed: func(from *connector.Connector, err error, timeout time.Duration) error {
+		ConnectFailed: func(from *apiclient.Connector, err error, timeout time.Duration) error {
 			hint := (&session{p, *from}).hintForTimeout(err, "dial-timeout", timeout)
 			return &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}
 		},
@@ -222,7 +221,7 @@ func findEndpoints(p *program) ([]string, error) {
 	g := &p.globals
 	var found []string
 	if g.srvDomain != "" {
-		discovered, ignored, err := connector.Discover(g.srvDomain, g.srvName, g.insecureDiscovery)
+		discovered, ignored, err := apiclient.Discover(g.srvDomain, g.srvName, g.insecureDiscovery)
 		if err != nil {
 			return nil, err
 		}

@@ -8,7 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/client/keyspace"
+	"kvd/internal/client/keys"
 	"kvd/internal/testkit/fakeetcd"
 )
 
@@ -40,7 +40,7 @@ func TestOnlyCommandsForTheClusterGetTheConnectionFlags(t *testing.T) {
 		`kvctl endpoint hashkv on each member's host, or "kvctl doctor" on b`: "",
 		`kvctl cluster invite, then kvd cluster join TOKEN on the host`:       `kvctl --endpoints=a:1 --cacert=ca cluster invite, then kvd cluster join TOKEN on the host`,
 		`kvctl compaction 7; then kvctl defrag --endpoints=b:1`:               `kvctl --endpoints=a:1 --cacert=ca compaction 7; then kvctl --cacert=ca defrag --endpoints=b:1`,
-		unsavedHint("-k\xff", &keyspace.UnsavedError{File: "/f", Lease: 10}): `see the changes with "kvctl --endpoints=a:1 --cacert=ca history --diff -- $'-k\xff'", ` +
+		unsavedHint("-k\xff", &keys.UnsavedError{File: "/f", Lease: 10}): `see the changes with "kvctl --endpoints=a:1 --cacert=ca history --diff -- $'-k\xff'", ` +
 			`save with "kvctl --endpoints=a:1 --cacert=ca put --file /f --lease a -- $'-k\xff'", and then delete the file`,
 	} {
 		if want == "" {

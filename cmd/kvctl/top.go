@@ -17,7 +17,7 @@ import (
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
-	"kvd/internal/client/keystats"
+	"kvd/internal/client/keys"
 )
 
 const topPageBytes = 32 << 20 // maximum size of a page of keys; a larger page is retried with fewer keys
@@ -100,7 +100,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	defer closeClient(c)
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	a := topView{&keystats.Stats{Options: keystats.Options{Prefix: o.prefix, Separator: o.separator, Depth: o.depth, Count: o.count}}}
+	a := topView{&keys.Stats{StatsOptions: keys.StatsOptions{Prefix: o.prefix, Separator: o.separator, Depth: o.depth, Count: o.count}}}
 	if o.duration > 0 {
 		bar := s.bar("watching", int64(o.duration), progress.Time())
 		err = a.SampleWrites(ctx, c, o.duration, s.Timeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
@@ -128,7 +128,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 // scanKeys counts all keys and their sizes.
 func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions, a *topView) error {
 	a.BeginScan()
-	read := keystats.RangeReader(ctx, c, s.Timeout)
+	read := keys.RangeReader(ctx, c, s.Timeout)
 	bar := &progress.Bar{}
 	defer func() { bar.Clear() }()
 	for page, err := range apiclient.Pages(read, o.prefix) {
@@ -147,7 +147,7 @@ func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions
 }
 
 // topView is the view of "top".
-type topView struct{ *keystats.Stats }
+type topView struct{ *keys.Stats }
 
 // name formats a prefix for display.
 func (a topView) name(prefix string) string {
@@ -186,12 +186,12 @@ func (a topView) simple(out *outputBuffer) {
 
 func (a topView) json(bool) any {
 	whole := struct {
-		Seconds float64             `json:"watched_seconds"`
-		Writes  []keystats.Counter  `json:"busiest_prefixes"`
-		Keys    int64               `json:"keys"`
-		Bytes   int64               `json:"bytes"`
-		Sizes   []keystats.Counter  `json:"largest_prefixes"`
-		Largest []keystats.LargeKey `json:"largest_keys"`
+		Seconds float64         `json:"watched_seconds"`
+		Writes  []keys.Counter  `json:"busiest_prefixes"`
+		Keys    int64           `json:"keys"`
+		Bytes   int64           `json:"bytes"`
+		Sizes   []keys.Counter  `json:"largest_prefixes"`
+		Largest []keys.LargeKey `json:"largest_keys"`
 	}{a.Watched.Seconds(), nil, a.Keys, a.Bytes, nil, a.Largest}
 	if a.Writes != nil {
 		whole.Writes = a.Writes.Top(a.Count)

@@ -19,7 +19,6 @@ import (
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
-	"kvd/internal/client/connector"
 )
 
 // endpointUsage holds the usage report of one endpoint, or the error that prevented it.
@@ -73,7 +72,7 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 }
 
 // sampleUsage connects to one endpoint and calls apiclient.SampleUsage.
-func sampleUsage(ctx context.Context, s *connector.Connector, endpoint string, period time.Duration) (*usage.Report, error) {
+func sampleUsage(ctx context.Context, s *apiclient.Connector, endpoint string, period time.Duration) (*usage.Report, error) {
 	c, err := s.Dial(s.Logger, endpoint)
 	if err != nil {
 		return nil, err

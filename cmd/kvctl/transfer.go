@@ -17,7 +17,7 @@ import (
 	"kvd/internal/base/terminal"
 	"kvd/internal/base/terminal/progress"
 	"kvd/internal/client/browse"
-	"kvd/internal/client/keyspace"
+	"kvd/internal/client/keys"
 )
 
 // exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.
@@ -33,12 +33,12 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 	}
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
 	return keyCommand(p, cmd, 1, func(args []string) error {
-		return p.scanKeys(cmd, "kvctl export PREFIX", func(ctx context.Context, c keyspace.Cluster) error {
+		return p.scanKeys(cmd, "kvctl export PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
 			}
-			keys, err := c.Export(ctx, p.out, args[0], max(*revision, 0))
-			if err == nil && keys == 0 {
+			exported, err := c.Export(ctx, p.out, args[0], max(*revision, 0))
+			if err == nil && exported == 0 {
 				p.warnf("Warning: no key has the prefix %q, so the export is empty\n", args[0])
 			}
 			if _, ok := errors.AsType[*os.PathError](err); ok {
@@ -53,7 +53,7 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 }
 
 // load reads an export from a file, or from standard input if name is "-".
-func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, error) {
+func (p *program) load(name string, rename keys.Rename) (*keys.File, error) {
 	from := p.in
 	if name == "-" {
 		p.promptIfInteractive("Type the entries, then press Ctrl-D on an empty line.")
@@ -70,7 +70,7 @@ func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, err
 			from = io.TeeReader(file, bar)
 		}
 	}
-	f, err := keyspace.Load(from, rename)
+	f, err := keys.Load(from, rename)
 	if err != nil {
 		return nil, cli.Failf(cli.ExitInvalidInput, "%s: %w", inputName(name), err)
 	}
@@ -103,8 +103,8 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
   kvctl import .env --dest-prefix app/ --dry-run
   kvctl export app/ | kvctl import - --prefix app/ --dest-prefix staging/app/`,
 	}
-	var o keyspace.ImportOptions
-	var rename keyspace.Rename
+	var o keys.ImportOptions
+	var rename keys.Rename
 	fs := cmd.Flags()
 	fs.BoolVar(&o.Overwrite, "overwrite", false, "replace values that differ")
 	fs.BoolVar(&o.DryRun, "dry-run", false, "list the keys that would be created (+) or overwritten (~), without changing any")
@@ -125,7 +125,7 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 		}
 		defer f.Close()
 		if f.Keys == 0 {
-			return cli.Fail(cli.ExitInvalidInput, keyspace.NoKeysError(inputName(args[0])))
+			return cli.Fail(cli.ExitInvalidInput, keys.NoKeysError(inputName(args[0])))
 		}
 		if f.UnknownTTLs > 0 {
 			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n", prose.Plural(int(f.UnknownTTLs), "key"))
@@ -136,11 +136,11 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 		if f.DroppedFlags > 0 {
 			p.warnf("Warning: ignoring the Consul flags of %s\n", prose.Plural(int(f.DroppedFlags), "key"))
 		}
-		return s.withKeys(func(ctx context.Context, c keyspace.Cluster) error { return runImport(ctx, p, c, f, o) })
+		return s.withKeys(func(ctx context.Context, c keys.Cluster) error { return runImport(ctx, p, c, f, o) })
 	})
 }
 
-func runImport(ctx context.Context, p *program, c keyspace.Cluster, f *keyspace.File, o keyspace.ImportOptions) error {
+func runImport(ctx context.Context, p *program, c keys.Cluster, f *keys.File, o keys.ImportOptions) error {
 	r, err := c.Import(ctx, f, o)
 	p.clearProgress()
 	text := fmt.Sprintf("%d created, %d overwritten, %d unchanged", r.Created, r.Overwritten, r.Unchanged)
@@ -168,14 +168,14 @@ func runImport(ctx context.Context, p *program, c keyspace.Cluster, f *keyspace.
 }
 
 // differenceLine returns a key with the mark for its kind of change.
-func differenceLine(d keyspace.Difference) string {
-	marks := map[string]string{keyspace.Removed: "- ", keyspace.Added: "+ ", keyspace.Changed: "~ "}
+func differenceLine(d keys.Difference) string {
+	marks := map[string]string{keys.Removed: "- ", keys.Added: "+ ", keys.Changed: "~ "}
 	return marks[d.Change] + browse.Escape(string(d.Key)) + "\n"
 }
 
 // diffOptions holds the flags of "diff".
 type diffOptions struct {
-	sides       [2]keyspace.Side
+	sides       [2]keys.Side
 	values      bool
 	endpoints   []string
 	destination mirrorOptions
@@ -209,11 +209,11 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 	o.destination.bindCredentials(fs)
 	differs := false
 	keyCommand(p, cmd, 2, func(args []string) error {
-		return runDiff(p, cmd, args, &o, func(d keyspace.Difference) error {
+		return runDiff(p, cmd, args, &o, func(d keys.Difference) error {
 			differs = true
 			text := differenceLine(d)
 			if o.values {
-				text += keyspace.DiffValues([]byte(d.Old), []byte(d.New))
+				text += keys.DiffValues([]byte(d.Old), []byte(d.New))
 			}
 			return p.print(lineView{text, d})
 		})
@@ -229,7 +229,7 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 	return cmd
 }
 
-func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keyspace.Difference) error) error {
+func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keys.Difference) error) error {
 	p.inputIsData = slices.ContainsFunc(args, func(arg string) bool { return arg == "file:-" || strings.HasPrefix(arg, "file:-:") })
 	s, err := p.prepareForData(cmd, lineView{})
 	if err != nil {
@@ -255,7 +255,7 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 			return fmt.Errorf("%s is a file, so it has no revision or endpoints to select", name)
 		}
 		name, side.Prefix, side.Exact = cutFilePrefix(name)
-		side.File, err = p.load(name, keyspace.Rename{})
+		side.File, err = p.load(name, keys.Rename{})
 		if err != nil {
 			return err
 		}
@@ -265,21 +265,21 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 		}
 	}
 	a, b := o.sides[0], o.sides[1]
-	return s.withKeys(func(ctx context.Context, c keyspace.Cluster) error {
+	return s.withKeys(func(ctx context.Context, c keys.Cluster) error {
 		a.Cluster, b.Cluster = c, c
 		if a.File == nil {
 			b.Cluster.Progress = nil
 		}
 		if len(o.endpoints) == 0 {
-			return keyspace.Diff(ctx, a, b, visit)
+			return keys.Diff(ctx, a, b, visit)
 		}
 		user, err := p.login(o.destination.user, o.destination.password, "Destination Password: ")
 		if err != nil {
 			return err
 		}
-		return newDestination(s, o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keyspace.Cluster) error {
+		return newDestination(s, o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keys.Cluster) error {
 			a.Cluster.Progress, b.Cluster = nil, other
-			return keyspace.Diff(ctx, a, b, visit)
+			return keys.Diff(ctx, a, b, visit)
 		})
 	})
 }
@@ -302,10 +302,10 @@ in a file. If the value had no final newline, kvctl removes the one that editors
 If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 	}
 	return keyCommand(p, cmd, 1, func(args []string) error {
-		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 			// The runtime directory is in memory, and only its user can read it.
 			saved, err := c.Edit(ctx, args[0], cmp.Or(p.getenv("TMPDIR"), p.getenv("XDG_RUNTIME_DIR")), p.runEditor)
-			if unsaved, ok := errors.AsType[*keyspace.UnsavedError](err); ok {
+			if unsaved, ok := errors.AsType[*keys.UnsavedError](err); ok {
 				return &cli.Error{Code: cli.ExitError, Err: err, Hint: unsavedHint(args[0], unsaved)}
 			}
 			if err != nil {
@@ -323,7 +323,7 @@ If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 }
 
 // unsavedHint returns the commands that show the conflicting change, and that save the edit anyway.
-func unsavedHint(key string, unsaved *keyspace.UnsavedError) string {
+func unsavedHint(key string, unsaved *keys.UnsavedError) string {
 	put := []string{"kvctl", "put", "--file", unsaved.File}
 	if unsaved.Lease != 0 {
 		put = append(put, "--lease", fmt.Sprintf("%x", unsaved.Lease))

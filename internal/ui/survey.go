@@ -13,12 +13,12 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/api"
+	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 	"kvd/internal/transport/localhost"
 )
@@ -149,7 +149,7 @@ type routes struct {
 }
 
 func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
-	config := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
+	config := clientv3.Config{Endpoints: endpoints}
 	dial := localhost.DialTarget
 	if slices.Equal(endpoints, []string{r.self}) {
 		config.Endpoints = []string{"http://localhost"}
@@ -159,7 +159,7 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 		config.Token = r.token
 	}
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dial), grpc.WithChainUnaryInterceptor(markAsPoll)}
-	return clientv3.New(config)
+	return apiclient.Connect(config)
 }
 
 // markAsPoll keeps the members from auditing every repetition of a status request.

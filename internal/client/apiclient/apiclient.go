@@ -1,7 +1,10 @@
-// Package apiclient holds the client code that kvd's tools share. [Connect] returns an etcd client,
-// and a [Transport] sends HTTP requests over TCP, TLS or a member's local socket. The other functions
-// log in, set up users and roles, renew leases, read key ranges page by page, and look up members,
-// their health and their usage.
+// Package apiclient connects kvd's tools to a cluster.
+//
+// [Connect] creates every etcd client. [Credentials] configures one from the flags of kvd's
+// subcommands. A [Connector] does so for kvctl: it also discovers endpoints, logs in, presents this
+// host's certificates to other members, and records why a connection failed. A [Transport] sends
+// HTTP requests over TCP, TLS or a member's local socket. The other functions set up users and
+// roles, renew leases, and look up members, their health and their usage.
 //
 // kvctl links this package, so it must not import the server's packages.
 package apiclient

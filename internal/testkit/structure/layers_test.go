@@ -32,9 +32,9 @@ var layers = []layer{
 		backup/target < backup < backup/restore < backup/ship
 		pki/parentca < pki/adminclient < pki < pki/admin
 		proxy/keyrange < proxy/leasing < proxy proxy/tcpproxy`},
-	{"startup and clients", `client/apiclient < client/apiclient/memberlist client/browse doctor replica/bootstrap`},
+	{"startup and clients", `doctor < client/apiclient < client/apiclient/memberlist client/browse < client/keys replica/bootstrap`},
 	{"tools", `backup/restore/putback base/manual cluster/autorejoin config/etcdconfig < config doctor/support storage/offline ui
-		client/connector client/keyspace client/keystats client/loadtest client/mirror client/snapshotfile
+		client/loadtest client/mirror client/snapshotfile
 		client/subprocess client/txnsyntax`},
 	{"assembly", `backup/external cluster/survey/remote daemon/record < daemon systemd/units`},
 	{"provisioning", `cluster/provision cluster/takeover`},

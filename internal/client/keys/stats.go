@@ -1,6 +1,4 @@
-// Package keystats finds the most frequently written prefixes and the largest prefixes and keys of a
-// cluster, in bounded memory. It implements "kvctl top".
-package keystats
+package keys
 
 import (
 	"cmp"
@@ -22,17 +20,18 @@ const maxPrefixes = 4096
 // errWatchEnded has etcdctl's text.
 var errWatchEnded = errors.New("watch is canceled by the server")
 
-// Options selects the keys and says how they are grouped into prefixes.
-type Options struct {
+// StatsOptions selects the keys and says how they are grouped into prefixes.
+type StatsOptions struct {
 	Prefix    string // only keys with this prefix are counted
 	Separator string // separates the components of a key
 	Depth     int    // number of components in a group's prefix, after Prefix
 	Count     int    // number of largest keys to keep
 }
 
-// Stats holds the results of SampleWrites and AddKey.
+// Stats holds the results of SampleWrites and AddKey: the most frequently written prefixes, and the
+// largest prefixes and keys. It implements "kvctl top" in bounded memory.
 type Stats struct {
-	Options
+	StatsOptions
 	Watched time.Duration
 	Writes  *Counters  // nil if writes were not sampled
 	Sizes   *Counters  // nil until BeginScan is called
@@ -49,7 +48,7 @@ type LargeKey struct {
 }
 
 // prefixOf returns the prefix under which key is counted.
-func (o *Options) prefixOf(key string) string {
+func (o *StatsOptions) prefixOf(key string) string {
 	at := len(o.Prefix)
 	if strings.HasPrefix(key[at:], o.Separator) {
 		at += len(o.Separator) // a leading separator does not end a component

@@ -1,4 +1,4 @@
-package connector
+package apiclient
 
 import (
 	"context"
@@ -11,7 +11,6 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 )
 
@@ -56,7 +55,7 @@ func (c *Connector) DoctorClient() *doctor.Client {
 // accepts the login, and a client for a learner reuses that endpoint's token. Every other endpoint
 // gets its own login, because it may belong to a different cluster.
 func (c *Connector) surveyDialer(connectorFor func(endpoint string) *Connector) func(...string) (*clientv3.Client, error) {
-	firstLogin := sync.OnceValues(func() (apiclient.Login, error) { return apiclient.LoginAtAny(c.Spec.Endpoints, c.LoginAt) })
+	firstLogin := sync.OnceValues(func() (Login, error) { return LoginAtAny(c.Spec.Endpoints, c.LoginAt) })
 	return func(endpoints ...string) (*clientv3.Client, error) {
 		as, log := c, c.Logger.Named("etcd-client")
 		if len(endpoints) == 1 && !slices.Contains(c.Spec.Endpoints, endpoints[0]) {

@@ -1,4 +1,4 @@
-package keystats
+package keys
 
 import (
 	"cmp"

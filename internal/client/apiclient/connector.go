@@ -1,8 +1,4 @@
-// Package connector creates kvctl's clients for a cluster. It discovers endpoints, logs in, presents
-// this host's certificates to other members, and records why a connection failed.
-//
-// kvctl links this package, so it must not import the server's packages.
-package connector
+package apiclient
 
 import (
 	"context"
@@ -15,15 +11,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
-
-	"kvd/internal/client/apiclient"
 )
 
 // Connector holds the connection settings for one cluster and creates clients from them.
 //
 // Methods such as PerEndpoint return copies with their own Spec. All copies share the LastWarning.
 type Connector struct {
-	apiclient.Transport
+	Transport
 	Timeout     time.Duration // the command timeout, which limits each short request
 	LastWarning *LastWarning  // the client library's most recent warning
 
@@ -55,7 +49,7 @@ func (c *Connector) Dial(log *zap.Logger, endpoints ...string) (*clientv3.Client
 	if dialer := c.GRPCDialer(endpoints); dialer != nil {
 		cfg.DialOptions = append(cfg.DialOptions, dialer)
 	}
-	client, err := apiclient.Connect(*cfg)
+	client, err := Connect(*cfg)
 	if err != nil {
 		// connecting includes the login, which --dial-timeout limits
 		return nil, c.ConnectFailed(c, err, spec.DialTimeout)

@@ -1,4 +1,4 @@
-package keystats
+package keys
 
 import (
 	"fmt"
@@ -55,18 +55,18 @@ func TestLargePrefixesAreNeverLost(t *testing.T) {
 
 func TestKeysAreCountedUnderTheirPrefix(t *testing.T) {
 	for _, c := range []struct {
-		o         Options
+		o         StatsOptions
 		key, want string
 	}{
-		{Options{Separator: "/", Depth: 2}, "/registry/pods/default/web", "/registry/pods/"},
-		{Options{Separator: "/", Depth: 1}, "/registry/pods/default/web", "/registry/"},
-		{Options{Separator: "/", Depth: 2}, "config/a", "config/"},
-		{Options{Separator: "/", Depth: 2}, "single", ""},
-		{Options{Separator: "/", Depth: 2}, "", ""},
-		{Options{Separator: "/", Depth: 1, Prefix: "/registry/"}, "/registry/pods/default/web", "/registry/pods/"},
-		{Options{Separator: "/", Depth: 1, Prefix: "/registry"}, "/registry/pods/default/web", "/registry/pods/"},
-		{Options{Separator: "::", Depth: 1}, "a::b::c", "a::"},
-		{Options{Separator: "/", Depth: 9}, "a/b/c", "a/b/"},
+		{StatsOptions{Separator: "/", Depth: 2}, "/registry/pods/default/web", "/registry/pods/"},
+		{StatsOptions{Separator: "/", Depth: 1}, "/registry/pods/default/web", "/registry/"},
+		{StatsOptions{Separator: "/", Depth: 2}, "config/a", "config/"},
+		{StatsOptions{Separator: "/", Depth: 2}, "single", ""},
+		{StatsOptions{Separator: "/", Depth: 2}, "", ""},
+		{StatsOptions{Separator: "/", Depth: 1, Prefix: "/registry/"}, "/registry/pods/default/web", "/registry/pods/"},
+		{StatsOptions{Separator: "/", Depth: 1, Prefix: "/registry"}, "/registry/pods/default/web", "/registry/pods/"},
+		{StatsOptions{Separator: "::", Depth: 1}, "a::b::c", "a::"},
+		{StatsOptions{Separator: "/", Depth: 9}, "a/b/c", "a/b/"},
 	} {
 		if got := c.o.prefixOf(c.key); got != c.want {
 			t.Errorf("%+v: %q is counted under %q, not %q", c.o, c.key, got, c.want)
@@ -75,7 +75,7 @@ func TestKeysAreCountedUnderTheirPrefix(t *testing.T) {
 }
 
 func TestOnlyTheLargestKeysAreKept(t *testing.T) {
-	a := &Stats{Options: Options{Separator: "/", Depth: 1, Count: 3}, Sizes: newCounters(10, byBytes)}
+	a := &Stats{StatsOptions: StatsOptions{Separator: "/", Depth: 1, Count: 3}, Sizes: newCounters(10, byBytes)}
 	for _, size := range []int{5, 1, 9, 3, 7} {
 		a.AddKey(&mvccpb.KeyValue{Key: []byte{'a'}, Value: make([]byte, size-1)})
 	}

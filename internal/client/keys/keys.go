@@ -1,10 +1,13 @@
-// Package keyspace implements kvctl's everyday work with keys: scans, history, export, import,
-// comparison and editing. It uses only etcd's API, so it works with etcd 3.4 and later and through
-// proxies. Its memory use does not grow with the number of keys, only with the number of leases.
-// The exceptions are a dry run, which holds the names of the keys, and flat JSON and .env files.
+// Package keys implements the tools' work with many keys: scans, history, export, import,
+// comparison, editing and statistics. All of it rests on [Pages] to read keys, [Pairs] to compare
+// them and [Batcher] to write them, and so does "kvd restore --into".
+//
+// The package uses only etcd's API, so it works with etcd 3.4 and later and through proxies. Its
+// memory use does not grow with the number of keys, only with the number of leases. The exceptions
+// are a dry run, which holds the names of the keys, and flat JSON and .env files.
 //
 // docs/reference/export-format.md specifies the export format.
-package keyspace
+package keys
 
 import (
 	"context"

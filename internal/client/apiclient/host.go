@@ -1,4 +1,4 @@
-package connector
+package apiclient
 
 import (
 	"cmp"
@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync"
 
-	"kvd/internal/client/apiclient"
 	"kvd/internal/doctor"
 )
 
@@ -27,7 +26,7 @@ func (c *Connector) hostFiles() (files HostFiles) {
 	}
 	ctx, cancel := c.Context()
 	defer cancel()
-	status, body, err := apiclient.AskLocal(ctx, c.Socket(), http.MethodGet, "/files", nil)
+	status, body, err := AskLocal(ctx, c.Socket(), http.MethodGet, "/files", nil)
 	if err != nil || status != http.StatusOK || json.Unmarshal(body, &files) != nil {
 		return HostFiles{}
 	}

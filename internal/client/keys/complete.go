@@ -1,4 +1,4 @@
-package apiclient
+package keys
 
 import (
 	"cmp"
@@ -8,14 +8,14 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// CompleteKey returns completions for a partly typed key. Each extends to the next slash or to the
+// Complete returns completions for a partly typed key. Each extends to the next slash or to the
 // end of a key. The result has at most limit completions, and only those for which the accept
 // function returns true. The second result reports whether any completion ends at a slash. If a
-// request fails, CompleteKey returns what it has found so far.
+// request fails, Complete returns what it has found so far.
 //
 // Each request fetches only the first key after the previous completion, so the cost does not
 // depend on the size of the database.
-func CompleteKey(ctx context.Context, c *clientv3.Client, typed string, limit int, accept func(string) bool) (found []string, partial bool) {
+func Complete(ctx context.Context, c *clientv3.Client, typed string, limit int, accept func(string) bool) (found []string, partial bool) {
 	from, end := cmp.Or(typed, "\x00"), clientv3.GetPrefixRangeEnd(typed) // stored keys are never empty
 	for len(found) < limit && from != "" {
 		resp, err := c.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(1), clientv3.WithKeysOnly(), clientv3.WithSerializable())
