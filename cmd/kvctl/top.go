@@ -15,7 +15,6 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/table"
 	"kvd/internal/base/terminal/progress"
-	"kvd/internal/client/apiclient"
 	"kvd/internal/client/browse"
 	"kvd/internal/client/keys"
 )
@@ -131,7 +130,7 @@ func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions
 	read := keys.RangeReader(ctx, c, s.Timeout)
 	bar := &progress.Bar{}
 	defer func() { bar.Clear() }()
-	for page, err := range apiclient.Pages(read, o.prefix) {
+	for page, err := range keys.CurrentPages(read, o.prefix) {
 		if err != nil {
 			return err
 		}

@@ -47,74 +47,69 @@ func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 		a.Prefix += b.Prefix
 		b.Prefix = a.Prefix
 	}
-	nextA, stopA := iter.Pull2(a.entries(ctx))
-	defer stopA()
-	nextB, stopB := iter.Pull2(b.entries(ctx))
-	defer stopB()
-	x, errA, moreA := nextA()
-	y, errB, moreB := nextB()
-	if err := cmp.Or(a.checkSelection(moreA), b.checkSelection(moreB)); err != nil {
-		return err
-	}
-	if !moreA && !moreB {
-		return fmt.Errorf("nothing to compare: neither %q nor %q is the prefix of any key (to name a file, write file:PATH)", a.Prefix, b.Prefix)
-	}
-	for {
-		switch {
-		case errA != nil:
-			return fmt.Errorf("read the first side: %w", errA)
-		case errB != nil:
-			return fmt.Errorf("read the second side: %w", errB)
-		case !moreA && !moreB || ctx.Err() != nil:
-			return ctx.Err()
+	empty := true
+	for pair, err := range Pairs(a.relativeKeys(ctx, "first"), b.relativeKeys(ctx, "second")) {
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return err
 		}
+		empty = false
 		var d Difference
 		switch {
-		case !moreB || moreA && x.key[len(a.Prefix):] < y.key[len(b.Prefix):]:
-			d = Difference{Key: browse.Key(x.key), Change: Removed, Old: x.value}
-			x, errA, moreA = nextA()
-		case !moreA || x.key[len(a.Prefix):] > y.key[len(b.Prefix):]:
-			d = Difference{Key: browse.Key(y.key), Change: Added, New: y.value}
-			y, errB, moreB = nextB()
+		case pair.New == nil:
+			d = Difference{Key: browse.Key(a.Prefix + string(pair.Old.Key)), Change: Removed}
+		case pair.Old == nil:
+			d = Difference{Key: browse.Key(b.Prefix + string(pair.New.Key)), Change: Added}
+		case pair.Changed():
+			d = Difference{Key: browse.Key(b.Prefix + string(pair.New.Key)), Change: Changed}
 		default:
-			d = Difference{Key: browse.Key(y.key), Change: Changed, Old: x.value, New: y.value}
-			x, errA, moreA = nextA()
-			y, errB, moreB = nextB()
-		}
-		if d.Change == Changed && d.Old == d.New {
 			continue
 		}
+		d.Old, d.New = string(pair.Old.GetValue()), string(pair.New.GetValue())
 		if err := visit(d); err != nil {
 			return err
 		}
 	}
-}
-
-// checkSelection returns an error if a file has keys, but the prefix has selected none.
-func (s Side) checkSelection(selected bool) error {
-	if selected || s.File == nil || s.File.Keys == 0 {
-		return nil
+	if empty {
+		return fmt.Errorf("nothing to compare: neither %q nor %q is the prefix of any key (to name a file, write file:PATH)",
+			a.Prefix, b.Prefix)
 	}
-	return fmt.Errorf("no key in the file has the prefix %q; its first key is %q, and file:PATH:PREFIX gives the file its own prefix", s.Prefix, s.File.span.From)
+	return ctx.Err()
 }
 
-func (s Side) entries(ctx context.Context) iter.Seq2[entry, error] {
-	return func(yield func(entry, error) bool) {
-		if s.File != nil {
-			for e, err := range s.File.entries() {
-				if (err != nil || strings.HasPrefix(e.key, s.Prefix)) && !yield(e, err) {
-					return
-				}
-			}
-			return
-		}
-		_, err := s.Cluster.Scan(ctx, browse.Query{Interval: browse.Prefix(s.Prefix), Revision: s.Revision}, func(kv *mvccpb.KeyValue) bool {
-			return yield(entry{key: string(kv.Key), value: string(kv.Value)}, nil)
+// relativeKeys yields the keys of a side without their prefix. It is an error if a file has keys, but
+// the prefix selects none. ordinal names the side in errors.
+func (s Side) relativeKeys(ctx context.Context, ordinal string) iter.Seq2[*mvccpb.KeyValue, error] {
+	return func(yield func(*mvccpb.KeyValue, error) bool) {
+		selected := false
+		err := s.scan(ctx, func(kv *mvccpb.KeyValue) bool {
+			selected = true
+			return yield(&mvccpb.KeyValue{Key: kv.Key[len(s.Prefix):], Value: kv.Value}, nil)
 		})
-		if err != nil {
-			yield(entry{}, err)
+		switch {
+		case err != nil:
+			yield(nil, fmt.Errorf("read the %s side: %w", ordinal, err))
+		case !selected && s.File != nil && s.File.Keys > 0:
+			yield(nil, fmt.Errorf("no key in the file has the prefix %q; its first key is %q, "+
+				"and file:PATH:PREFIX gives the file its own prefix", s.Prefix, s.File.span.From))
 		}
 	}
+}
+
+// scan visits the keys of a side in order, until visit returns false.
+func (s Side) scan(ctx context.Context, visit func(*mvccpb.KeyValue) bool) error {
+	if s.File == nil {
+		_, err := s.Cluster.Scan(ctx, browse.Query{Interval: browse.Prefix(s.Prefix), Revision: s.Revision}, visit)
+		return err
+	}
+	for e, err := range s.File.entries() {
+		if err != nil {
+			return err
+		}
+		if strings.HasPrefix(e.key, s.Prefix) && !visit(&mvccpb.KeyValue{Key: []byte(e.key), Value: []byte(e.value)}) {
+			break
+		}
+	}
+	return nil
 }
 
 // DiffValues returns the hunks of a unified diff of two values, with control characters escaped.

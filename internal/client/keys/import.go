@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -57,8 +56,8 @@ func (r *ImportResult) add(other ImportResult) {
 type importer struct {
 	cluster Cluster
 	options ImportOptions
-	vacant  bool         // the cluster had no key between the first and the last key of the file
-	maxKeys atomic.Int64 // per request; halved whenever the server rejects a request as too large
+	vacant  bool // the cluster had no key between the first and the last key of the file
+	batcher *Batcher[entry]
 
 	mu       sync.Mutex
 	result   ImportResult
@@ -77,7 +76,7 @@ type importer struct {
 // Canceling ctx lets the transactions in flight finish, so that the result is exact.
 func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportResult, error) {
 	im := &importer{cluster: c, options: o, leases: map[int64]clientv3.LeaseID{}}
-	im.maxKeys.Store(batchKeys)
+	im.batcher = NewBatcher(batchKeys, batchBytes, entry.size)
 	im.vacant = f.Keys > batchKeys && c.isVacant(ctx, f.span)
 	if err := im.run(ctx, f, "checking", im.check); err != nil {
 		return ImportResult{}, err
@@ -162,31 +161,28 @@ func (im *importer) run(ctx context.Context, f *File, step string, do func(conte
 
 // divide splits a batch into parts that the server accepts, and calls the callback for each part.
 func (im *importer) divide(ctx context.Context, batch []entry, do func(context.Context, []entry) error) error {
-	limit := int64(batchKeys)
-	for len(batch) > 0 && ctx.Err() == nil {
-		n := min(int64(len(batch)), limit, im.maxKeys.Load())
-		err := do(ctx, batch[:n])
-		switch {
-		case err == nil:
-			batch = batch[n:]
-		case n > 1 && (errors.Is(err, rpctypes.ErrTooManyOps) || errors.Is(err, errSlowDown)):
-			im.maxKeys.Store(n / 2)
-		case n > 1 && (needsFewerKeys(err) || errors.Is(err, rpctypes.ErrLeaseNotFound) || errors.Is(err, rpctypes.ErrPermissionDenied)):
-			limit = n / 2 // The cause lies in particular keys, so other batches are not affected.
-		case errors.Is(err, rpctypes.ErrLeaseNotFound):
-			im.count(ImportResult{Expired: 1})
-			batch = batch[1:]
-		case needsFewerKeys(err) || errors.Is(err, rpctypes.ErrPermissionDenied):
-			return entryError(batch[0], err)
-		default:
+	return im.batcher.Send(batch, func(part []entry) error {
+		if err := ctx.Err(); err != nil {
 			return err
 		}
-	}
-	return nil
+		err := do(ctx, part)
+		expired := errors.Is(err, rpctypes.ErrLeaseNotFound)
+		denied := errors.Is(err, rpctypes.ErrPermissionDenied)
+		switch {
+		case len(part) > 1 && (expired || denied):
+			return ErrSplit
+		case expired:
+			im.count(ImportResult{Expired: 1})
+			return nil
+		case len(part) == 1 && (needsFewerKeys(err) || denied):
+			return entryError(part[0], err)
+		}
+		return err
+	})
 }
 
 func entryError(e entry, err error) error {
-	if isTooLarge(err) {
+	if IsTooLarge(err) {
 		return fmt.Errorf("%s: the key %q has %d bytes with its value: %w", e.at, e.key, e.size(), rpctypes.ErrRequestTooLarge)
 	}
 	return fmt.Errorf("%s: the key %q: %w", e.at, e.key, err)
@@ -207,6 +203,9 @@ func (im *importer) lookUp(ctx context.Context, batch []entry) ([]*mvccpb.KeyVal
 	response, err := call(ctx, im.cluster, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return im.cluster.Client.Txn(ctx).Then(gets...).Commit()
 	})
+	if IsTooLarge(err) && len(batch) > 1 {
+		return nil, ErrSplit // The size of the current values says nothing about other batches.
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -274,7 +273,7 @@ func (im *importer) probe(ctx context.Context, e entry) error {
 	_, err := call(ctx, im.cluster, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return im.cluster.Client.Txn(ctx).Else(clientv3.OpPut(e.key, strings.Repeat(" ", max(0, len(e.value)-txnOverhead)))).Commit()
 	})
-	if isTooLarge(err) || errors.Is(err, rpctypes.ErrPermissionDenied) {
+	if IsTooLarge(err) || errors.Is(err, rpctypes.ErrPermissionDenied) {
 		return entryError(e, err)
 	}
 	return err
@@ -327,10 +326,7 @@ func (im *importer) write(ctx context.Context, batch []entry, absent bool) (err 
 	}
 }
 
-var (
-	errSlowDown    = errors.New("the batch exceeds a rate limit")
-	errNeedsLookUp = errors.New("the key must be read before it is written without a condition")
-)
+var errNeedsLookUp = errors.New("the key must be read before it is written without a condition")
 
 // commit runs the puts if the conditions hold, and reports whether they did. If fresh is true, the
 // caller has just verified the conditions. In that case, a single entry that is too large for a
@@ -349,9 +345,9 @@ func (im *importer) commit(ctx context.Context, conditions []clientv3.Cmp, puts 
 			return response.Succeeded, nil
 		case isRateLimit(err) && len(puts) > 1:
 			return false, errSlowDown
-		case isTooLarge(err) && len(puts) == 1 && !fresh:
+		case IsTooLarge(err) && len(puts) == 1 && !fresh:
 			return false, errNeedsLookUp
-		case isTooLarge(err) && len(puts) == 1:
+		case IsTooLarge(err) && len(puts) == 1:
 			_, err = im.cluster.Client.Do(ctx, puts[0])
 		}
 		// etcd applies a transaction that crosses the quota, and then reports that it has no space.

@@ -81,15 +81,15 @@ func isRateLimit(err error) bool {
 	return err != nil && strings.Contains(status.Convert(err).Message(), "per-second")
 }
 
-// isTooLarge reports whether a request or its response exceeds a size limit of the server or of gRPC.
-func isTooLarge(err error) bool {
+// IsTooLarge reports whether a request or its response exceeds a size limit of the server or of gRPC.
+func IsTooLarge(err error) bool {
 	return errors.Is(err, rpctypes.ErrRequestTooLarge) ||
 		status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
 }
 
 // needsFewerKeys reports whether a request for several keys might succeed with fewer.
 func needsFewerKeys(err error) bool {
-	return isTooLarge(err) || errors.Is(err, rpctypes.ErrTooManyOps) || status.Code(err) == codes.ResourceExhausted
+	return IsTooLarge(err) || errors.Is(err, rpctypes.ErrTooManyOps) || status.Code(err) == codes.ResourceExhausted
 }
 
 // Grants implements browse.Source. The API does not tell a client its own name, so the grants of a

@@ -1,10 +1,13 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -28,58 +31,49 @@ func (e compactedError) Error() string {
 
 func (compactedError) Unwrap() []error { return []error{browse.ErrCompacted, rpctypes.ErrCompacted} }
 
-// Scan implements browse.Source.
+// RangeFunc serves a range request from a cluster or from a backup.
+type RangeFunc = func(*pb.RangeRequest) (*pb.RangeResponse, error)
+
+// Pages reads the keys of a query in key order, one page at a time. If the query has no revision,
+// it stays at the revision of the first page. That page's Count is the number of all keys.
 //
 // etcd counts all keys in the range of a request, regardless of its limit. Requesting the rest of the
-// interval for every page would therefore take quadratic time. Scan instead divides the interval into
+// interval for every page would therefore take quadratic time. Pages instead divides the interval into
 // consecutive windows, and splits a window whenever a response shows that it has many pages left.
-func (c Cluster) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.KeyValue) bool) (int64, error) {
-	ends := []string{q.To} // the ends of the remaining windows, nearest last
-	limit := int64(firstPageKeys)
-	var done, total int64
-	for len(ends) > 0 {
-		q.To = ends[len(ends)-1]
-		page, err := c.readPage(ctx, q, &limit)
-		if err != nil {
-			return 0, err
-		}
-		if q.Revision == 0 {
-			q.Revision = page.Header.GetRevision()
-		}
-		for _, kv := range page.Kvs {
-			if !visit(kv) {
-				return q.Revision, nil
+func Pages(read RangeFunc, query browse.Query) iter.Seq2[*pb.RangeResponse, error] {
+	return func(yield func(*pb.RangeResponse, error) bool) {
+		q := query
+		ends := []string{q.To} // the ends of the remaining windows, nearest last
+		limit := int64(firstPageKeys)
+		for len(ends) > 0 {
+			q.To = ends[len(ends)-1]
+			page, err := readPage(read, q, &limit)
+			if !yield(page, err) || err != nil {
+				return
+			}
+			if q.Revision == 0 {
+				q.Revision = page.Header.GetRevision()
+			}
+			if !page.More || len(page.Kvs) == 0 {
+				q.From = q.To
+				ends = ends[:len(ends)-1]
+				continue
+			}
+			first, last := string(page.Kvs[0].Key), string(page.Kvs[len(page.Kvs)-1].Key)
+			q.From = browse.After(last)
+			if page.Count > windowKeys {
+				ends = append(ends, split(first, last, q.To)...)
 			}
 		}
-		done += int64(len(page.Kvs))
-		total = max(total, page.Count)
-		c.report("reading", done, total)
-		if !page.More || len(page.Kvs) == 0 {
-			q.From = q.To
-			ends = ends[:len(ends)-1]
-			continue
-		}
-		first, last := string(page.Kvs[0].Key), string(page.Kvs[len(page.Kvs)-1].Key)
-		q.From = browse.After(last)
-		if page.Count > windowKeys {
-			ends = append(ends, split(first, last, q.To)...)
-		}
 	}
-	return q.Revision, nil
 }
 
 // readPage reads up to limit keys, and adjusts limit to the size of the values.
-func (c Cluster) readPage(ctx context.Context, q browse.Query, limit *int64) (*clientv3.GetResponse, error) {
+func readPage(read RangeFunc, q browse.Query, limit *int64) (*pb.RangeResponse, error) {
 	key, end := q.Range()
 	for {
-		options := []clientv3.OpOption{clientv3.WithRange(string(end)), clientv3.WithRev(q.Revision), clientv3.WithLimit(*limit)}
-		if q.KeysOnly {
-			options = append(options, clientv3.WithKeysOnly())
-		}
-		page, err := c.get(ctx, string(key), options...)
+		page, err := read(&pb.RangeRequest{Key: key, RangeEnd: end, Revision: q.Revision, Limit: *limit, KeysOnly: q.KeysOnly})
 		switch {
-		case errors.Is(err, rpctypes.ErrCompacted):
-			return nil, compactedError{q.Revision}
 		case needsFewerKeys(err) && *limit > 1:
 			*limit = max(1, *limit/4)
 			continue
@@ -95,6 +89,51 @@ func (c Cluster) readPage(ctx context.Context, q browse.Query, limit *int64) (*c
 		}
 		return page, nil
 	}
+}
+
+// CurrentPages is like Pages for the current keys with a prefix, but survives a compaction of its
+// revision: it then continues at the latest revision.
+func CurrentPages(read RangeFunc, prefix string) iter.Seq2[*pb.RangeResponse, error] {
+	return func(yield func(*pb.RangeResponse, error) bool) {
+		var resumedAt int64
+		readOrResume := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+			r.Revision = max(r.Revision, resumedAt)
+			page, err := read(r)
+			if errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) && r.Revision > 0 {
+				r.Revision = 0
+				page, err = read(r)
+				resumedAt = page.GetHeader().GetRevision()
+			}
+			return page, err
+		}
+		Pages(readOrResume, browse.Query{Interval: browse.Prefix(prefix)})(yield)
+	}
+}
+
+// Current yields the keys of CurrentPages one by one.
+func Current(read RangeFunc, prefix string) iter.Seq2[*mvccpb.KeyValue, error] {
+	return func(yield func(*mvccpb.KeyValue, error) bool) {
+		for page, err := range CurrentPages(read, prefix) {
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for _, kv := range page.Kvs {
+				if !yield(kv, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// pageOptions converts a request from Pages for etcd's client.
+func pageOptions(r *pb.RangeRequest) []clientv3.OpOption {
+	options := []clientv3.OpOption{clientv3.WithRange(string(r.RangeEnd)), clientv3.WithRev(r.Revision), clientv3.WithLimit(r.Limit)}
+	if r.KeysOnly {
+		options = append(options, clientv3.WithKeysOnly())
+	}
+	return options
 }
 
 // split divides the rest of a window, from the last key of a page to the window's end, and returns
@@ -118,6 +157,34 @@ func split(first, last, end string) (ends []string) {
 		}
 	}
 	return ends
+}
+
+// Scan implements browse.Source.
+func (c Cluster) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.KeyValue) bool) (int64, error) {
+	read := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+		page, err := c.get(ctx, string(r.Key), pageOptions(r)...)
+		if errors.Is(err, rpctypes.ErrCompacted) {
+			return nil, compactedError{r.Revision}
+		}
+		return (*pb.RangeResponse)(page), err
+	}
+	revision := q.Revision
+	var done, total int64
+	for page, err := range Pages(read, q) {
+		if err != nil {
+			return 0, err
+		}
+		revision = cmp.Or(revision, page.Header.GetRevision())
+		for _, kv := range page.Kvs {
+			if !visit(kv) {
+				return revision, nil
+			}
+		}
+		done += int64(len(page.Kvs))
+		total = max(total, page.Count)
+		c.report("reading", done, total)
+	}
+	return revision, nil
 }
 
 // Sizes implements browse.Source. The API does not report sizes, so Sizes reads the values.

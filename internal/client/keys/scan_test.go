@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -158,5 +159,35 @@ func TestSearchResumesAtOneRevision(t *testing.T) {
 	}
 	if !slices.Equal(got, []browse.Key{"a.1", "cA.1", "da.1"}) {
 		t.Errorf("found %q", got)
+	}
+}
+
+// The work is the keys that etcd counts, and the requests. Plain paging would make the former grow
+// with the square of the number of keys.
+func TestScanWorkGrowsInProportionToTheKeys(t *testing.T) {
+	for name, scan := range map[string]func(*countingKV) (found int){
+		"export": func(s *countingKV) int { return testkit.Value(s.cluster().Export(t.Context(), io.Discard, "", 1))(t) },
+		"top and restore": func(s *countingKV) (found int) {
+			for _, err := range Current(RangeReader(t.Context(), s.cluster().Client, time.Minute), "") {
+				testkit.Must(t, err)
+				found++
+			}
+			return found
+		},
+	} {
+		var small, large countingKV
+		for s, n := range map[*countingKV]int{&small: 100_000, &large: 400_000} {
+			for i := range n {
+				s.keys = append(s.keys, fmt.Sprintf("/app/objects/key-%09d", i))
+			}
+			if found := scan(s); found != n {
+				t.Fatalf("%s: found %d of %d keys", name, found, n)
+			}
+		}
+		work := fmt.Sprintf("%s: %d and %d keys counted, %d and %d requests", name, small.counted, large.counted, small.requests, large.requests)
+		t.Log(work)
+		if large.counted > 5*small.counted || large.requests > 5*small.requests {
+			t.Errorf("four times the keys take over five times the work: %s", work)
+		}
 	}
 }

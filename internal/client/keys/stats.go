@@ -107,12 +107,12 @@ func (s *Stats) SampleWrites(ctx context.Context, c *clientv3.Client, duration, 
 
 // RangeReader returns a function that reads one page of keys within timeout. It uses serializable
 // reads until a lagging member responds, and linearizable reads from then on.
-func RangeReader(ctx context.Context, c *clientv3.Client, timeout time.Duration) func(*pb.RangeRequest) (*pb.RangeResponse, error) {
+func RangeReader(ctx context.Context, c *clientv3.Client, timeout time.Duration) RangeFunc {
 	serializable := true // lets any member respond without contacting the leader
 	return func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		opts := []clientv3.OpOption{clientv3.WithRange(string(r.RangeEnd)), clientv3.WithRev(r.Revision), clientv3.WithLimit(r.Limit)}
+		opts := pageOptions(r)
 		if serializable {
 			resp, err := c.Get(ctx, string(r.Key), append(opts, clientv3.WithSerializable())...)
 			// ErrFutureRev means that a lagging member responded

@@ -3,6 +3,7 @@ package putback
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -16,11 +17,11 @@ import (
 	"kvd/internal/api/usage"
 	"kvd/internal/backup/restore"
 	"kvd/internal/base/clock"
+	"kvd/internal/client/keys"
 )
 
-// txnKeys and txnBytes limit the size of a transaction. They are within the defaults of max-txn-ops
-// and max-request-bytes, with room for restore.Mark. If the cluster rejects a transaction as too large, the applier lowers its
-// limits.
+// txnKeys and txnBytes are the initial limits on the size of a transaction. They are within the
+// defaults of max-txn-ops and max-request-bytes, with room for restore.Mark.
 const txnKeys, txnBytes = 127, 512 << 10
 
 // Result is the outcome of applying a plan. Each attempted key is in exactly one group.
@@ -42,12 +43,12 @@ func (r *Result) Tried() int {
 // After an error, the result describes the work done so far. The transaction that was in flight may
 // also have taken effect.
 func (p *Plan) Apply(ctx context.Context, progress func(what string, done, total int64)) (Result, error) {
-	a := &applier{Plan: p, maxKeys: txnKeys, maxBytes: txnBytes}
+	a := &applier{Plan: p, batcher: keys.NewBatcher(txnKeys, txnBytes, write.requestBytes)}
 	for rest := p.writes; len(rest) > 0; {
-		n := a.batch(rest)
+		n := a.batcher.Fit(rest)
 		puts, err := a.prepare(ctx, rest[:n])
 		if err == nil {
-			err = a.commit(ctx, puts)
+			err = a.putAll(ctx, puts)
 		}
 		if err != nil {
 			return a.result, err
@@ -63,32 +64,13 @@ func (p *Plan) Apply(ctx context.Context, progress func(what string, done, total
 // applier is the state of one call to Apply.
 type applier struct {
 	*Plan
-	maxKeys, maxBytes int // per transaction; lowered when the cluster rejects one
-	result            Result
-}
-
-// put is a write together with its value.
-type put struct {
-	write
-	kv *mvccpb.KeyValue
-}
-
-// batch returns how many writes go into the next transaction, which is at least one.
-func (a *applier) batch(writes []write) int {
-	size := 0
-	for i, w := range writes {
-		size += w.size + len(w.key)
-		// size counts each key twice, because the comparison repeats it
-		if i == a.maxKeys || i > 0 && size > a.maxBytes {
-			return i
-		}
-	}
-	return len(writes)
+	batcher *keys.Batcher[write]
+	result  Result
 }
 
 // prepare reads the values of the writes and grants their leases. Leases are granted as late as
 // possible, because their TTL starts to run immediately.
-func (a *applier) prepare(ctx context.Context, writes []write) (puts []put, err error) {
+func (a *applier) prepare(ctx context.Context, writes []write) (puts []write, err error) {
 	for _, w := range writes {
 		response, err := a.source.Range(&pb.RangeRequest{Key: w.key})
 		if err != nil {
@@ -102,39 +84,43 @@ func (a *applier) prepare(ctx context.Context, writes []write) (puts []put, err 
 			}
 			a.leases[kv.GetLease()] = lease{usable: true}
 		}
-		puts = append(puts, put{w, kv})
+		w.kv = kv
+		puts = append(puts, w)
 	}
 	return puts, nil
 }
 
-// commit writes keys in one transaction. If some of the keys make it fail, commit retries each half
-// recursively until it has isolated them.
-func (a *applier) commit(ctx context.Context, puts []put) error {
+// putAll writes prepared keys, in as many transactions as the cluster requires.
+func (a *applier) putAll(ctx context.Context, puts []write) error {
+	var first []byte // of the latest transaction
+	err := a.batcher.Send(puts, func(part []write) error {
+		first = part[0].key
+		return a.commit(ctx, part)
+	})
+	if err != nil {
+		return fmt.Errorf("put %q back: %w", first, err)
+	}
+	return nil
+}
+
+// commit writes keys in one transaction, and records the outcome. If some of several keys make the
+// transaction fail, it has the batcher isolate them.
+func (a *applier) commit(ctx context.Context, puts []write) error {
 	response, err := a.send(ctx, puts)
-	leaseEnded, tooLarge := is(err, rpctypes.ErrLeaseNotFound), is(err, rpctypes.ErrRequestTooLarge) || isExhausted(err, "larger than max")
-	// A limit that rejects this transaction may still admit one with fewer keys.
-	tooMany := is(err, rpctypes.ErrTooManyOps) || !tooLarge && isExhausted(err, "") && !is(err, rpctypes.ErrNoSpace) && !isTransient(err)
+	err = rpctypes.Error(err)
+	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
 	first := puts[0]
 	switch {
-	case err != nil && !tooLarge && !leaseEnded && (!tooMany || len(puts) == 1):
-		return fmt.Errorf("put %q back: %w", first.key, rpctypes.Error(err))
-	case response.GetSucceeded():
+	case err == nil && response.GetSucceeded():
 		for _, p := range puts {
 			a.result.Restored.add(p.key)
 		}
-	case len(puts) > 1:
-		if tooMany {
-			a.maxKeys = min(a.maxKeys, len(puts)/2)
-		}
-		if tooLarge {
-			a.maxBytes = min(a.maxBytes, sizeOf(puts)/2)
-		}
-		if err := a.commit(ctx, puts[:len(puts)/2]); err != nil {
-			return err
-		}
-		return a.commit(ctx, puts[len(puts)/2:])
-	case tooLarge:
+	case len(puts) == 1 && keys.IsTooLarge(err):
 		a.result.TooLarge.add(first.key)
+	case err != nil && !leaseEnded:
+		return err
+	case len(puts) > 1:
+		return keys.ErrSplit
 	case leaseEnded:
 		a.result.LeaseEnded.add(first.key)
 	case hasValue(response, first.kv): // written by an earlier attempt whose response was lost
@@ -148,7 +134,7 @@ func (a *applier) commit(ctx context.Context, puts []put) error {
 // send sends the transaction that writes the keys. Other clients with the same role may use up the
 // write rate limit, so that even a single-key transaction is rejected. In that case, send retries
 // for up to retryFor.
-func (a *applier) send(ctx context.Context, puts []put) (response *pb.TxnResponse, err error) {
+func (a *applier) send(ctx context.Context, puts []write) (response *pb.TxnResponse, err error) {
 	err = clock.Backoff{Delay: retryPause, Limit: retryFor}.Retry(ctx, func(time.Duration) (bool, error) {
 		response, err = callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
 		return len(puts) == 1 && isExhausted(err, string(usage.Writes)), err
@@ -161,16 +147,9 @@ func isExhausted(err error, text string) bool {
 	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), text)
 }
 
-func sizeOf(puts []put) (size int) {
-	for _, p := range puts {
-		size += p.size
-	}
-	return size
-}
-
 // txnOf returns a transaction that writes the keys if they are unmodified since the comparison. For
 // a single key, the failure branch reads the key's current value.
-func txnOf(puts []put) *pb.TxnRequest {
+func txnOf(puts []write) *pb.TxnRequest {
 	txn := &pb.TxnRequest{Compare: []*pb.Compare{restore.Mark(puts[0].key)}}
 	for _, p := range puts {
 		txn.Compare = append(txn.Compare, &pb.Compare{

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/client/apiclient"
 	"kvd/internal/transport/rpc"
 )
 
@@ -47,8 +46,8 @@ var ErrNamespace = errors.New("the endpoint does not show the keys under the nam
 // key count at that revision with the source's. This works only if the cluster still has the
 // revision.
 func (c Cluster) CheckNames(ctx context.Context, source Source, revision int64, prefix string) error {
-	r := apiclient.PrefixRange(prefix)
-	r.CountOnly, r.Revision = true, revision
+	r := countRequest(prefix)
+	r.Revision = revision
 	then, err := source.Range(r)
 	if err != nil {
 		return err

@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/base/clock"
-	"kvd/internal/client/apiclient"
+	"kvd/internal/client/browse"
+	"kvd/internal/client/keys"
 )
 
 const (
@@ -42,14 +43,18 @@ func NewCluster(conn grpc.ClientConnInterface) Cluster {
 func (c Cluster) Probe(ctx context.Context, prefix string) (*pb.ResponseHeader, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	r := apiclient.PrefixRange(prefix)
-	r.CountOnly = true
-	response, err := c.KV.Range(ctx, r)
+	response, err := c.KV.Range(ctx, countRequest(prefix))
 	return response.GetHeader(), rpctypes.Error(err)
 }
 
+// countRequest returns a request for the number of keys with a prefix.
+func countRequest(prefix string) *pb.RangeRequest {
+	key, end := browse.Prefix(prefix).Range()
+	return &pb.RangeRequest{Key: key, RangeEnd: end, CountOnly: true}
+}
+
 // Reader returns a function that reads the cluster's keys with retries, until ctx is canceled.
-func (c Cluster) Reader(ctx context.Context) apiclient.RangeFunc {
+func (c Cluster) Reader(ctx context.Context) keys.RangeFunc {
 	return func(r *pb.RangeRequest) (*pb.RangeResponse, error) { return callWithRetry(ctx, c.KV.Range, r) }
 }
 

@@ -13,6 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/client/keys"
 )
 
 // Source provides the keys at a past point in time. They must not change.
@@ -71,8 +73,12 @@ type Plan struct {
 type write struct {
 	key      []byte
 	size     int
-	revision int64 // the key's mod revision in the cluster; 0 if it does not exist
+	revision int64            // the key's mod revision in the cluster; 0 if it does not exist
+	kv       *mvccpb.KeyValue // nil in the plan; set in the copies that prepare returns
 }
+
+// requestBytes counts the key twice, because the comparison repeats it.
+func (w write) requestBytes() int { return w.size + len(w.key) }
 
 // lease is the status in the cluster of a lease from the source.
 type lease struct {
@@ -83,20 +89,20 @@ type lease struct {
 // Compare compares the source with the cluster and returns a plan. It writes nothing.
 func Compare(ctx context.Context, source Source, cluster Cluster, o Options) (*Plan, error) {
 	p := &Plan{source: source, cluster: cluster, leases: map[int64]lease{0: {usable: true}}}
-	for pair, err := range Pairs(source.Range, cluster.Reader(ctx), o.Prefix) {
+	for pair, err := range keys.Pairs(keys.Current(source.Range, o.Prefix), keys.Current(cluster.Reader(ctx), o.Prefix)) {
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("compare the keys: %w", rpctypes.Error(err))
-		case pair.Then == nil:
-			p.Added.add(pair.Now.GetKey())
-		case pair.Now == nil:
-			err = p.addWrite(ctx, &p.Missing, pair.Then, 0, o)
+		case pair.Old == nil:
+			p.Added.add(pair.New.GetKey())
+		case pair.New == nil:
+			err = p.addWrite(ctx, &p.Missing, pair.Old, 0, o)
 		case !pair.Changed():
-			p.Unchanged.add(pair.Then.GetKey())
+			p.Unchanged.add(pair.Old.GetKey())
 		case o.Overwrite:
-			err = p.addWrite(ctx, &p.Changed, pair.Then, pair.Now.GetModRevision(), o)
+			err = p.addWrite(ctx, &p.Changed, pair.Old, pair.New.GetModRevision(), o)
 		default:
-			p.Changed.add(pair.Then.GetKey())
+			p.Changed.add(pair.Old.GetKey())
 		}
 		if err != nil {
 			return nil, err
@@ -125,7 +131,7 @@ func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, 
 		p.LeaseEnded.add(kv.GetKey())
 		return nil
 	}
-	w := write{kv.GetKey(), len(kv.GetKey()) + len(kv.GetValue()), over}
+	w := write{key: kv.GetKey(), size: len(kv.GetKey()) + len(kv.GetValue()), revision: over}
 	group.add(w.key)
 	p.writes, p.Writes, p.Bytes = append(p.writes, w), p.Writes+1, p.Bytes+int64(w.size)
 	return nil

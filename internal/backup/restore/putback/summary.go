@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/internal/client/apiclient"
+	"kvd/internal/client/keys"
 )
 
 // Summary describes the keys at a point in time, grouped by prefix, and how a running cluster
@@ -19,8 +19,8 @@ type Summary struct {
 
 // Count fills in the summary from the keys that have the prefix. The functions then and now read
 // the past and the current state. The caller sets Compared first, and calls Count once.
-func (a *Summary) Count(then, now apiclient.RangeFunc, prefix string) error {
-	for pair, err := range Pairs(then, now, prefix) {
+func (a *Summary) Count(then, now keys.RangeFunc, prefix string) error {
+	for pair, err := range keys.Pairs(keys.Current(then, prefix), keys.Current(now, prefix)) {
 		if err != nil {
 			return err
 		}
@@ -76,18 +76,18 @@ func (a *Summary) prefix(kv *mvccpb.KeyValue) *PrefixSummary {
 }
 
 // add adds a key to the summary of its prefix.
-func (a *Summary) add(pair Pair) {
-	if pair.Then == nil {
-		a.prefix(pair.Now).Added++
+func (a *Summary) add(pair keys.Pair) {
+	if pair.Old == nil {
+		a.prefix(pair.New).Added++
 		return
 	}
-	s := a.prefix(pair.Then)
+	s := a.prefix(pair.Old)
 	s.Keys++
-	s.Size += int64(len(pair.Then.GetKey()) + len(pair.Then.GetValue()))
+	s.Size += int64(len(pair.Old.GetKey()) + len(pair.Old.GetValue()))
 	switch {
 	case pair.Changed():
 		s.Changed++
-	case pair.Now == nil && a.Compared:
+	case pair.New == nil && a.Compared:
 		s.Gone++
 	}
 }

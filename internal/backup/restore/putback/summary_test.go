@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/client/keys"
 )
 
 func TestAPreviewCountsWhatDiffers(t *testing.T) {
@@ -14,14 +16,14 @@ func TestAPreviewCountsWhatDiffers(t *testing.T) {
 		return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value)}
 	}
 	a := &Summary{Compared: true}
-	for _, pair := range []Pair{
-		{Then: kv("/registry/pods/a", "same"), Now: kv("/registry/pods/a", "same")},
-		{Then: kv("/registry/pods/b", "old"), Now: kv("/registry/pods/b", "new")},
-		{Now: kv("/registry/pods/c", "3")},
-		{Then: kv("/registry/secrets/a", "1")},
-		{Then: kv("/registry/secrets/b", "2")},
-		{Now: kv("app/x/y/z", "2")},
-		{Now: kv("zebra", "1")},
+	for _, pair := range []keys.Pair{
+		{Old: kv("/registry/pods/a", "same"), New: kv("/registry/pods/a", "same")},
+		{Old: kv("/registry/pods/b", "old"), New: kv("/registry/pods/b", "new")},
+		{New: kv("/registry/pods/c", "3")},
+		{Old: kv("/registry/secrets/a", "1")},
+		{Old: kv("/registry/secrets/b", "2")},
+		{New: kv("app/x/y/z", "2")},
+		{New: kv("zebra", "1")},
 	} {
 		a.add(pair)
 	}

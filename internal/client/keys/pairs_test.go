@@ -1,4 +1,4 @@
-package putback
+package keys
 
 import (
 	"fmt"
@@ -35,7 +35,7 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 		return all.Range(r)
 	}
 	n := 0
-	for _, err := range Keys(read, "") {
+	for _, err := range Current(read, "") {
 		testkit.Must(t, err)
 		n++
 	}
@@ -43,7 +43,7 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 		t.Errorf("%d keys of %d, %d refusals", n, len(all), refused)
 	}
 	broken := 0
-	for kv, err := range Keys(unavailable, "") {
+	for kv, err := range Current(unavailable, "") {
 		if kv != nil || err == nil {
 			t.Errorf("%v, %v", kv, err)
 		}
@@ -61,9 +61,9 @@ func TestPairsMatchKeysAcrossPages(t *testing.T) {
 	}
 	then["7"], then["50-gone"], now["!"], now["60-added"], now["zebra"] = "old", "1", "2", "3", "4"
 	var got []string
-	for pair, err := range Pairs(then.Range, now.Range, "") {
-		if err != nil || pair.Then == nil || pair.Now == nil || pair.Changed() {
-			got = append(got, fmt.Sprintf("%s>%s %v", pair.Then.GetKey(), pair.Now.GetKey(), err))
+	for pair, err := range Pairs(Current(then.Range, ""), Current(now.Range, "")) {
+		if err != nil || pair.Old == nil || pair.New == nil || pair.Changed() {
+			got = append(got, fmt.Sprintf("%s>%s %v", pair.Old.GetKey(), pair.New.GetKey(), err))
 		}
 	}
 	if want := []string{">! <nil>", "50-gone> <nil>", ">60-added <nil>", "7>7 <nil>", ">zebra <nil>"}; !slices.Equal(got, want) {
@@ -86,8 +86,8 @@ func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
 		return all.Range(r)
 	}
 	var failed error
-	for pair, err := range Pairs(all.Range, now, "") {
-		if failed = err; err == nil && (pair.Then == nil || pair.Now == nil) {
+	for pair, err := range Pairs(Current(all.Range, ""), Current(now, "")) {
+		if failed = err; err == nil && (pair.Old == nil || pair.New == nil) {
 			t.Errorf("%v", pair)
 		}
 	}
