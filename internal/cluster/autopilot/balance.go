@@ -32,7 +32,8 @@ type attempt struct {
 // decide returns the next step. It assumes that the caller attempts every transfer.
 func (b *balancer) decide(o observation) decision {
 	if o.Term != b.term {
-		b.term, b.ready = o.Term, nil
+		b.term = o.Term
+		b.ready = nil
 	}
 	leader := o.leader()
 	// A member that the leader reaches, but its successor does not, would serve nothing afterward.

@@ -88,7 +88,8 @@ func (p *Pilot) Run(ctx context.Context) error {
 	var due time.Time
 	for range clock.Every(ctx, tick) {
 		if now := p.Replica.Status().Leader; now != leader || !time.Now().Before(due) {
-			leader, due = now, time.Now().Add(interval-tick)
+			leader = now
+			due = time.Now().Add(interval - tick)
 			p.poll(ctx)
 		}
 	}
@@ -172,7 +173,8 @@ func (p *Pilot) observe(ctx context.Context) (observation, bool) {
 // needsResponses reports whether the roles or the states of the members could lead to a decision.
 func (p *Pilot) needsResponses(c survey.Cluster) bool {
 	leader, _ := c.Members.Find(c.Leader)
-	isLeading, isPreferred := c.Leader == c.Self, p.options.Priority > survey.DefaultPriority
+	isLeading := c.Leader == c.Self
+	isPreferred := p.options.Priority > survey.DefaultPriority
 	if c.Leader == 0 || !isLeading && !isPreferred && !p.options.Autopilot {
 		return false
 	}
@@ -191,7 +193,8 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 			p.report(ctx, notice.Autopilot, holdf(notice.Waiting, "a voter is missing, but the spare %s is not promoted: %v", spare.Name, err), nil)
 			return
 		}
-		p.verified, p.verifiedAt = spare.ID, time.Now()
+		p.verified = spare.ID
+		p.verifiedAt = time.Now()
 		return
 	}
 	err := replace.Execute(ctx, replace.Fenced(p.Replica, o.Cluster), d.Steps, func(s replace.Step) {
@@ -237,7 +240,8 @@ func (p *Pilot) report(ctx context.Context, mechanism notice.Mechanism, d decisi
 func (p *Pilot) Pin(leader member.ID) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.pinned, p.pinnedUntil = leader, time.Now().Add(p.timers.Pin)
+	p.pinned = leader
+	p.pinnedUntil = time.Now().Add(p.timers.Pin)
 }
 
 // AnnouncePin calls Pin on all connected members, if any of them could have a reason to undo the

@@ -27,15 +27,20 @@ type replacer struct {
 
 // decide returns the next steps.
 func (r *replacer) decide(o observation) decision {
-	voters, spares := o.Members.Voters(), o.Members.Where(survey.Member.IsSpare)
+	voters := o.Members.Voters()
+	spares := o.Members.Where(survey.Member.IsSpare)
 	if voters.Any(func(m survey.Member) bool { return slices.Contains(r.spares, m.ID) }) {
 		r.replacedAt = o.Now
 	}
 	r.spares = spares.IDs()
 	if o.Term != r.term || o.Leader != o.Self {
-		r.term, r.silent, r.ready, r.idleSince = o.Term, nil, nil, time.Time{}
+		r.term = o.Term
+		r.silent = nil
+		r.ready = nil
+		r.idleSince = time.Time{}
 	}
-	vacancy, down := o.Vacancy(), voters.Where(survey.Member.IsDown)
+	vacancy := o.Vacancy()
+	down := voters.Where(survey.Member.IsDown)
 	if o.Leader != o.Self {
 		isOwed := vacancy.Phase == survey.Open && vacancy.ForSpare
 		if len(spares) == 0 || len(down) == 0 && !isOwed {
@@ -83,7 +88,8 @@ func passiveLeader(o *observation) decision {
 	if !leader.IsUp() || runsAutopilot(leader) {
 		return decision{}
 	}
-	cause, volunteer := "has autopilot disabled", "ID"
+	cause := "has autopilot disabled"
+	volunteer := "ID"
 	if leader.IsLegacy() {
 		cause = "runs etcd or an older kvd"
 	}
@@ -98,7 +104,8 @@ func (r *replacer) begin(o *observation, dead survey.Member) decision {
 	hold := func(state notice.State, format string, args ...any) decision {
 		return holdf(state, "%s is down; %s", dead.Label(), fmt.Sprintf(format, args...))
 	}
-	voters, spares := o.Members.Voters(), sparesFor(o, dead.IsTieBreaker())
+	voters := o.Members.Voters()
+	spares := sparesFor(o, dead.IsTieBreaker())
 	opaque := voters.Where(func(m survey.Member) bool { return m.Ready && !m.ReportsConnections() })
 	isDead := r.silent.lasted(dead.ID, o.Now, r.Timers.DeadAfter)
 	switch {

@@ -215,7 +215,8 @@ func (o observation) replace(p Peer, id member.ID) decision {
 
 // resume continues a replacement whose old member is no longer in the cluster.
 func (o observation) resume(p Peer) decision {
-	i, voters := o.Self.Intent, member.Voters(p.Members)
+	i := o.Self.Intent
+	voters := member.Voters(p.Members)
 	_, taken := p.report().At(i.PeerURLs)
 	newcomer := slices.ContainsFunc(voters, func(m member.Member) bool {
 		origin, _ := survey.OriginOf(m)

@@ -76,7 +76,8 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 	if !owns(q.Self.Intent) || !host.CheckTicket(signed, q.Ticket) {
 		q.Self.Intent = nil
 	}
-	q.Self.Name, q.Self.BuiltinCA = host.Name, true
+	q.Self.Name = host.Name
+	q.Self.BuiltinCA = true
 	if c := h.Cluster.View(); q.Self.Intent == nil && slices.Contains(c.Removed, host.Member) {
 		// A removal is final, so it needs no barrier. The host learns nothing else.
 		return json.Marshal(response{Peer: Peer{State: Running, Cluster: c.ID, Confirmed: true}})
@@ -140,7 +141,8 @@ func (h *Helper) observe(ctx context.Context, asking Self) Peer {
 		c = h.Cluster.Confirm(ctx)
 	}
 	p := peerOf(c)
-	p.Name, p.Elections = h.Member.Name, h.Cluster.HasHadElection()
+	p.Name = h.Member.Name
+	p.Elections = h.Cluster.HasHadElection()
 	if !p.Confirmed {
 		return p
 	}
@@ -198,7 +200,10 @@ func (h *Helper) remember(name string, d decision, p Peer) {
 	switch {
 	case d.Reason != "":
 		d.Reason = fmt.Sprintf("%s has no usable data, and reports: %s", name, d.Reason)
-		h.waiting, h.asked, h.asker, h.namesake = d, time.Now(), name, p.connectedAs(name)
+		h.waiting = d
+		h.asked = time.Now()
+		h.asker = name
+		h.namesake = p.connectedAs(name)
 	case d.Action != actionRecord && d.Action != actionAdd: // After those, the member may wait for the same reason again.
 		h.waiting = decision{}
 	}

@@ -137,7 +137,8 @@ func (m *monitor) decideOnAlarm(ctx context.Context, state Peer) decision {
 func (m *monitor) report(d decision, state Peer) {
 	m.mu.Lock()
 	if id := state.connectedAs(m.asker); id != 0 && id != m.namesake { // It has rejoined.
-		m.waiting, m.blockedDelay = decision{}, blockedDelay{}
+		m.waiting = decision{}
+		m.blockedDelay = blockedDelay{}
 	}
 	if d.Reason == "" && time.Since(m.asked) < waitingTimeout {
 		d = m.waiting

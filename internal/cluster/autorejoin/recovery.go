@@ -73,7 +73,8 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 		return nil, err
 	}
 	// If this process is stopped, the next one judges the data again. It may have been repaired.
-	r.progress.Damage, r.progress.Rejected = "", r.damage != ""
+	r.progress.Damage = ""
+	r.progress.Rejected = r.damage != ""
 	if err := h.writeProgress(r.progress); err != nil {
 		return nil, err
 	}
@@ -130,14 +131,16 @@ func (r *Recovery) inspect(ctx context.Context) error {
 		TieBreaker: r.TieBreaker,
 	}
 	if old.ID != 0 {
-		r.self.Member, r.self.Cluster = old.ID, old.Cluster
+		r.self.Member = old.ID
+		r.self.Cluster = old.Cluster
 	}
 	if i := r.progress.Intent; i != nil && old.ID != 0 && old.ID != i.Old {
 		r.progress = progress{} // That replacement has finished.
 	}
 	r.self.Intent = r.progress.Intent
 	r.state = r.self.state()
-	r.client.logger, r.shares = r.Logger, known.Shares
+	r.client.logger = r.Logger
+	r.shares = known.Shares
 	if r.BuiltinCA {
 		r.client.credential, _ = r.credential(known.Credential) // The certificates may be lost with the data.
 	}
@@ -300,7 +303,8 @@ func (r *Recovery) step(ctx context.Context) (decision, error) {
 	}
 	switch d = a.Decision; d.Action {
 	case actionRecord:
-		r.progress, r.self.Intent = progress{Intent: d.Intent, Ticket: a.Ticket, Rejected: r.progress.Rejected}, d.Intent
+		r.progress = progress{Intent: d.Intent, Ticket: a.Ticket, Rejected: r.progress.Rejected}
+		r.self.Intent = d.Intent
 		r.mu.Lock()
 		r.state = Damaged
 		r.mu.Unlock()

@@ -87,7 +87,8 @@ func (f *configFile) store(changed fileTexts) error {
 // storeOwn writes the commands' own file, or removes it if text has no content. The version guard
 // exists at least as long as the file does.
 func (f *configFile) storeOwn(text []byte) error {
-	path, guard := f.ownPath(), f.versionGuard()
+	path := f.ownPath()
+	guard := f.versionGuard()
 	if len(bytes.TrimSpace(text)) == 0 {
 		return errors.Join(removeWithEmptyDir(path), removeWithEmptyDir(guard))
 	}

@@ -24,7 +24,9 @@ type creation struct{ setup }
 // createAction checks that this host can become the first member of a cluster, or can create a CA
 // for the cluster that it already belongs to. It returns the action that does so.
 func createAction(ctx context.Context, s setup) (action, []error) {
-	o, c, hasData := s.options, creation{s}, s.data.member != 0
+	o := s.options
+	c := creation{s}
+	hasData := s.data.member != 0
 	keys, err := s.data.read(pki.KeysFile)
 	migrated := false
 	if keys != nil && err == nil {
@@ -108,7 +110,8 @@ func (c creation) run(ctx context.Context) error {
 		c.showDryRun(remaining)
 		return nil
 	}
-	first, hasData := !c.configured(), c.data.member != 0
+	first := !c.configured()
+	hasData := c.data.member != 0
 	if first && !hasData {
 		c.offerCompaction()
 	}

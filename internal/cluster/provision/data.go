@@ -39,7 +39,8 @@ type dataDirectory struct {
 
 // open inspects the directory without changing it. The caller must call close even if open fails.
 func (d *dataDirectory) open(at bootstrap.Options) error {
-	d.path, d.layout = at.DataDir, at
+	d.path = at.DataDir
+	d.layout = at
 	var err error
 	d.Dir, err = datadir.Open(d.path)
 	if errors.Is(err, fs.ErrNotExist) {

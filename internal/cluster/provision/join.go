@@ -92,14 +92,18 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
 	if preview != nil && preview.Replaces != 0 && preview.Replaces == s.data.member && preview.Obstacle == "" && !o.NoStart {
-		run, j.mustServe = j.orReplace(run), true
+		run = j.orReplace(run)
+		j.mustServe = true
 	}
 	return run, problems
 }
 
 // planOrdinary plans a join that replaces no member. trusted holds the CAs that the host trusts.
 func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []error) {
-	s, o, token, hasData := j.setup, j.options, j.request.token, j.data.member != 0
+	s := j.setup
+	o := j.options
+	token := j.request.token
+	hasData := j.data.member != 0
 	// A malformed token has no addresses. It is reported separately, and must not count as a CA
 	// mismatch.
 	otherCA := token.Addresses != nil && !token.MatchesCA(trusted) && o.external == nil
@@ -150,7 +154,8 @@ func (j *join) planReplace(ctx context.Context) []error {
 	if err != nil {
 		return []error{err}
 	}
-	j.config.Config, j.data.member = j.reset.after, 0
+	j.config.Config = j.reset.after
+	j.data.member = 0
 	return j.planNew()
 }
 

@@ -20,7 +20,8 @@ const backupOption = "backup"
 // cluster is restored. The old targets belong to the old cluster. A host that has no target does
 // not adopt the cluster's, because its service may lack the access that a target needs.
 func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) error {
-	own, theirs := j.config.Backup.Targets, response.Settings[backupOption]
+	own := j.config.Backup.Targets
+	theirs := response.Settings[backupOption]
 	if j.data.member != 0 || len(own) == 0 || theirs == "" || member.SameURLs(own, strings.Split(theirs, ",")) {
 		return nil
 	}
@@ -49,7 +50,8 @@ func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) erro
 // The argument cluster is the ID of that member's cluster, or 0 if it is unknown.
 func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.ClusterID) error {
 	for _, url := range theirs {
-		owner, name := ownerOfTarget(ctx, url), target.DisplayURL(url)
+		owner := ownerOfTarget(ctx, url)
+		name := target.DisplayURL(url)
 		switch newer := newerTarget(name, own); {
 		case owner != "" && cluster != 0 && owner != cluster.String():
 			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", name, owner, cluster)
@@ -77,7 +79,8 @@ func ownerOfTarget(ctx context.Context, url string) string {
 // reverse. It is not safe to adopt the cluster's targets: without the cluster's backup-key-file,
 // the host would upload plaintext.
 func (j *join) warnOfMissingBackup(shared map[string]string) {
-	own, theirs := j.config.Backup.Targets, shared[backupOption]
+	own := j.config.Backup.Targets
+	theirs := shared[backupOption]
 	if theirs == "" && len(own) > 0 && j.replacement != nil {
 		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
 			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location\n"+

@@ -194,7 +194,9 @@ func (j *join) planReplacement(r *replacement) []error {
 	case r.reason != "" && j.options.NoStart && j.member.isRunning():
 		return []error{fmt.Errorf("this host's data must be moved aside, because %s; stop the member and run this command again", r.reason)}
 	}
-	j.replacement, j.request.replaces, j.data.member = r, r.Replaces, 0
+	j.replacement = r
+	j.request.replaces = r.Replaces
+	j.data.member = 0
 	if !j.configured() || j.hasMoved() {
 		return j.planNew()
 	}

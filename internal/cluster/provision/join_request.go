@@ -52,7 +52,8 @@ func (r *joinRequest) open() (err error) {
 		}
 	}
 	if r.external != nil {
-		r.client.Key, r.client.VerifyServer = r.external.key, r.external.verifyMember
+		r.client.Key = r.external.key
+		r.client.VerifyServer = r.external.verifyMember
 		return nil
 	}
 	r.newKey = !r.data.hasKey()

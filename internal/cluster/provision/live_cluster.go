@@ -43,7 +43,8 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 	// Count the local member even if it is stopped, because starting it would bring the quorum
 	// back. The exception is a cluster that has been recovered elsewhere, whose old quorum must not
 	// return.
-	self, peers := l.id, others.Where(isPeer)
+	self := l.id
+	peers := others.Where(isPeer)
 	if others.Any(hasMovedOn) && !l.running {
 		self = 0
 	}

@@ -155,7 +155,8 @@ func (m *migration) install(signed *pki.Certificates) error {
 		}
 		return m.config.commit(replacedComment)
 	}
-	name, text := pki.PlaintextFile, []byte("The peer port also accepts plaintext until all members use TLS.\n")
+	name := pki.PlaintextFile
+	text := []byte("The peer port also accepts plaintext until all members use TLS.\n")
 	if !m.plaintext {
 		name, text = pki.PreviousCertFile, nil
 		for _, file := range []string{m.config.PeerTLS.CertFile, m.config.PeerTLS.KeyFile} {
@@ -285,9 +286,11 @@ func (m *migration) create(ctx context.Context) error {
 			addresses = append(addresses, u.Host)
 		}
 	}
-	hosts, where := len(all)-1, "the host of each other member, one at a time,"
+	hosts := len(all) - 1
+	where := "the host of each other member, one at a time,"
 	if hosts == 0 {
-		hosts, where = 2, "each of the next two hosts"
+		hosts = 2
+		where = "each of the next two hosts"
 	}
 	token, validity, err := m.offerToken(addresses, hosts)
 	if err != nil {

@@ -102,7 +102,8 @@ func inspect(o *Options, c Console) (setup, error) {
 func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (action, []error)) (*Plan, error) {
 	s, err := inspect(o, c)
 	if o.mode != 0 && errors.Is(err, errUnreadableWAL) && !errors.Is(err, fs.ErrPermission) {
-		s.data.damage, err = err, nil
+		s.data.damage = err
+		err = nil
 	}
 	if s.config.Config != nil {
 		o.defaultsFromConfig(s.config.Config)
@@ -194,10 +195,18 @@ func (s setup) isServing() bool {
 // URLs.
 func (s setup) memberSettings(alsoListen ...string) []config.Setting {
 	o, file := s.options, s.data.tlsPath
-	client, peer, key, clients, members := file(pki.ClientFile), file(pki.PeerFile), file(pki.KeyFile), file(pki.ClientsCAFile), file(pki.MembersCAFile)
+	client := file(pki.ClientFile)
+	peer := file(pki.PeerFile)
+	key := file(pki.KeyFile)
+	clients := file(pki.ClientsCAFile)
+	members := file(pki.MembersCAFile)
 	var more []config.Setting
 	if e := o.external; e != nil {
-		client, peer, key, clients, members = e.certFile, e.certFile, e.keyFile, e.caFile, e.caFile
+		client = e.certFile
+		peer = e.certFile
+		key = e.keyFile
+		clients = e.caFile
+		members = e.caFile
 		more = []config.Setting{{Name: "peer-cert-allowed-hostname", Value: e.hostname}}
 	}
 	listen := strings.Join(append([]string{o.clientURL()}, alsoListen...), ",")
@@ -230,14 +239,16 @@ func (s setup) planSettings(settings []config.Setting) []error {
 
 // hasMoved reports whether the host's address has changed since it was provisioned.
 func (s setup) hasMoved() bool {
-	was, is := net.ParseIP(configuredAddress(s.config.Config)), net.ParseIP(s.options.Address)
+	was := net.ParseIP(configuredAddress(s.config.Config))
+	is := net.ParseIP(s.options.Address)
 	return s.configured() && was != nil && is != nil && !was.Equal(is)
 }
 
 // planMove plans to replace the host's old address with the new one, and to set its role.
 func (s setup) planMove() []error {
 	c := s.config
-	c.stale, c.oldAddress = true, configuredAddress(c.Config)
+	c.stale = true
+	c.oldAddress = configuredAddress(c.Config)
 	problems := c.plan(append(moveSettings(c.Config, c.oldAddress, s.options.Address), s.options.roleSettings()...), config.Overwrite)
 	return append(problems, s.options.external.check(s.options.Address, s.data.Owner)...)
 }

@@ -76,7 +76,8 @@ func (r *restoration) planBackup(now time.Time) backupMove {
 	m := newBackupMove([]string{source.Target}, now)
 	m.adopted = true
 	if r.config.Backup.KeyFile == "" {
-		m.keyFile, m.unencrypted = source.KeyFile, source.KeyFile == ""
+		m.keyFile = source.KeyFile
+		m.unencrypted = source.KeyFile == ""
 	}
 	return m
 }

@@ -45,13 +45,17 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 				r.source.Name, target.DisplayURL(newer), r.restoreCommand(newer), backup.LatestRevision)
 		}
 	}
-	host, advice, newest := "this host", "", r.localRevision(ctx, backup.Cluster)
+	host := "this host"
+	advice := ""
+	newest := r.localRevision(ctx, backup.Cluster)
 	for _, s := range r.others {
 		if !s.IsUp() || s.Report.Cluster.String() != backup.Cluster {
 			continue
 		}
 		if revision := r.revisionOf(ctx, s); revision > newest {
-			host, advice, newest = s.String(), etcdAdvice(s), revision
+			host = s.String()
+			advice = etcdAdvice(s)
+			newest = revision
 		}
 	}
 	if newest <= backup.LatestRevision {

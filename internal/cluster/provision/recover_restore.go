@@ -318,9 +318,13 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 		return err
 	}
 	c := r.config
-	as, urls := r.data.layout, config.URLStrings(c.Advertise.Peer)
-	as.Name, as.Advertised, as.Cluster = c.Member.Name, urls, []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
-	as.Token, as.KeepOtherFiles = "kvd-"+rand.Text(), true
+	as := r.data.layout
+	urls := config.URLStrings(c.Advertise.Peer)
+	as.Name = c.Member.Name
+	as.Advertised = urls
+	as.Cluster = []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
+	as.Token = "kvd-" + rand.Text()
+	as.KeepOtherFiles = true
 	staged := func(dir string) error {
 		if err := r.data.Write(filepath.Join(dir, restoredFile), []byte(r.source.record())); err != nil {
 			return err

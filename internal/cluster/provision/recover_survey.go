@@ -47,7 +47,8 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 		return l, err
 	default:
 		old.Release()
-		l.members, l.damage = old.Members, errors.Join(old.Errors...)
+		l.members = old.Members
+		l.damage = errors.Join(old.Errors...)
 	}
 	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
 	if id, err := wal.IdentityOf(paths.Log); err == nil {

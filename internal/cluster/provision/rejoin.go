@@ -111,7 +111,8 @@ func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
 		return isOwn && r.service != nil && r.self.isLocal(ctx, m.PeerURLs)
 	})
 	if c.Record != r.record {
-		r.record, r.recordSince = c.Record, r.now()
+		r.record = c.Record
+		r.recordSince = r.now()
 	}
 	c.RecordAge = r.now().Sub(r.recordSince)
 	return c, err
@@ -266,7 +267,8 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	began := r.now()
 	for first := true; ; first = false {
 		err := try()
-		limit, awaitsAnotherHost := r.options.RetryFor, hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
+		limit := r.options.RetryFor
+		awaitsAnotherHost := hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
 		if r.service != nil && awaitsAnotherHost {
 			limit = startTimeout // Another host that rejoins may need as long to catch up.
 		}

@@ -84,7 +84,8 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 		return withAdvice(err)
 	}
 	defer others.close()
-	others.peers, r.cluster = peers, others
+	others.peers = peers
+	r.cluster = others
 	return r.run(ctx)
 }
 
@@ -97,9 +98,13 @@ func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Clie
 		r.service = s
 		// A member that fails at every start holds the lock only briefly.
 		for until := time.Now().Add(startAttempt); errors.Is(err, datadir.ErrHeld); r.old, err = bootstrap.Inspect(layout) {
-			state, late := s.state(ctx), time.Now().After(until)
+			state := s.state(ctx)
+			late := time.Now().After(until)
 			if state == "active" || state == "activating" && late {
-				r.old, r.running, r.serving, err = inspectRunning(ctx, c, layout, peers), true, state == "active", nil
+				r.old = inspectRunning(ctx, c, layout, peers)
+				r.running = true
+				r.serving = state == "active"
+				err = nil
 				break
 			}
 			if late || clock.Sleep(ctx, startAttempt/50) != nil {
@@ -164,7 +169,8 @@ func inspectRunning(ctx context.Context, c *config.Config, layout bootstrap.Opti
 		old.Paths = append(old.Paths, layout.WALDir)
 	}
 	if id, err := wal.IdentityOf(layout.Paths().Log); err == nil {
-		old.ID, old.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+		old.ID = member.ID(id.Member)
+		old.Cluster = member.ClusterID(id.Cluster)
 	}
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()

@@ -32,12 +32,14 @@ type rejoinPlan struct {
 // plan finds the member in the survey and decides which changes are needed.
 func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err error) {
 	all := c.Members.Membership()
-	p.self, p.foreign = r.self, r.isForeign(c.ID, all)
+	p.self = r.self
+	p.foreign = r.isForeign(c.ID, all)
 	if p.foreign {
 		if err := r.checkSuccessor(c.ID, all); err != nil {
 			return p, err
 		}
-		p.self.ID, p.self.Recorded = 0, nil
+		p.self.ID = 0
+		p.self.Recorded = nil
 	}
 	if err := p.findSelf(all); err != nil {
 		return p, err
@@ -81,7 +83,8 @@ func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
 	others := c.Members.Without(request.Old)
 	if r.autopilot {
 		spares, note := others.ExemptSpares()
-		request.MaxLearners, request.LimitNote = r.maxLearners+spares, note
+		request.MaxLearners = r.maxLearners + spares
+		request.LimitNote = note
 	}
 	if p.added != nil {
 		request.New = *p.added

@@ -130,10 +130,12 @@ func (r *reset) planRemoval() error {
 	if err != nil {
 		return err
 	}
-	r.removed, r.rest = map[string][]string{}, fileTexts{}
+	r.removed = map[string][]string{}
+	r.rest = fileTexts{}
 	for path, text := range texts {
 		if rest, lines := withoutClusterLines(text); len(lines) > 0 {
-			r.removed[path], r.rest[path] = lines, rest
+			r.removed[path] = lines
+			r.rest[path] = rest
 		}
 	}
 	r.after, err = r.config.parse(r.rest)

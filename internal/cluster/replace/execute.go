@@ -141,7 +141,8 @@ func (f *fenced) Propose(ctx context.Context, r *state.Request) error {
 // died, and the leader may run a server that does not know it. The leader deletes a closed record sooner,
 // but not at once, because the record of a member that runs until its removal looks closed for an instant.
 func IsObsolete(c survey.Cluster) bool {
-	phase, limit := c.Vacancy().Phase, Turn
+	phase := c.Vacancy().Phase
+	limit := Turn
 	if phase == survey.Closed && c.Leader == c.Self {
 		limit = time.Second
 	}

@@ -162,7 +162,9 @@ func (c *Coordinator) Members(ctx context.Context) (states []rolling.Member) {
 	s := c.Surveyor.Ask(ctx, c.Surveyor.View())
 	for _, m := range s.Members {
 		state := stateOf(m)
-		state.ID, state.Name, state.Leader = uint64(m.ID), m.Label(), m.ID == s.Leader
+		state.ID = uint64(m.ID)
+		state.Name = m.Label()
+		state.Leader = m.ID == s.Leader
 		states = append(states, state)
 	}
 	return states
@@ -180,7 +182,9 @@ func (c *Coordinator) State(ctx context.Context) rolling.Member {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s.Pending, s.Wait, s.Note = c.pending, c.wait, c.note
+	s.Pending = c.pending
+	s.Wait = c.wait
+	s.Note = c.note
 	return s
 }
 

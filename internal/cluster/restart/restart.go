@@ -126,7 +126,8 @@ func (c *Coordinator) Handle(r rolling.Request) error {
 	} else if !c.pending {
 		c.Logger.Info("a restart was requested; it begins when this member can stop safely")
 	}
-	c.pending, c.skipCheck = !r.Cancel, r.SkipCheck
+	c.pending = !r.Cancel
+	c.skipCheck = r.SkipCheck
 	c.setWaitLocked(rolling.Wait{})
 	return nil
 }
@@ -150,7 +151,8 @@ func (c *Coordinator) MayStop(ctx context.Context, skipCheck bool) rolling.Permi
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.intent {
-		c.stopUntil, p.Seconds = began.Add(lockTTL), int64(lockTTL/time.Second)
+		c.stopUntil = began.Add(lockTTL)
+		p.Seconds = int64(lockTTL / time.Second)
 		c.Logger.Info("this member may be stopped; it holds the restart lock", "for", lockTTL)
 	}
 	c.intent = false
@@ -199,8 +201,10 @@ func (c *Coordinator) poll(ctx context.Context) {
 	if c.Surveyor.Replica.Status().Leader != 0 {
 		c.lastLeader = time.Now()
 	}
-	due, permitted := c.pending && !c.leavingLocked(), time.Now().Before(c.stopUntil)
-	next, failed := attempt{skipCheck: c.skipCheck, needsQuorum: true}, c.wait.Output != ""
+	due := c.pending && !c.leavingLocked()
+	permitted := time.Now().Before(c.stopUntil)
+	next := attempt{skipCheck: c.skipCheck, needsQuorum: true}
+	failed := c.wait.Output != ""
 	c.mu.Unlock()
 	switch {
 	case !due, failed && time.Now().Before(c.nextCheck):
@@ -247,7 +251,8 @@ func (c *Coordinator) conclude(note string, wait rolling.Wait) bool {
 	if wait.Reason != "" {
 		return false
 	}
-	c.restartUntil, c.note = time.Now().Add(restartTimeout), note
+	c.restartUntil = time.Now().Add(restartTimeout)
+	c.note = note
 	if note == "" {
 		c.Logger.Info("restarting: this member holds the restart lock, and the others have quorum without it")
 	} else {

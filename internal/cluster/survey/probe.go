@@ -71,7 +71,8 @@ func Probe(ctx context.Context, client *peer.Client, members []member.Member) Me
 }
 
 func (m *Member) probe(ctx context.Context, client *peer.Client) {
-	m.Presence, m.Err = Down, ErrDown
+	m.Presence = Down
+	m.Err = ErrDown
 	for _, url := range m.PeerURLs {
 		if !strings.HasPrefix(url, "unix") && !Accepts(ctx, url) {
 			continue
@@ -79,12 +80,15 @@ func (m *Member) probe(ctx context.Context, client *peer.Client) {
 		report, err := client.Report(ctx, url)
 		switch {
 		case err == nil:
-			m.Presence, m.Err, m.Report = Up, nil, report
+			m.Presence = Up
+			m.Err = nil
+			m.Report = report
 			m.describe(ctx, client, url)
 			return
 		case errors.Is(err, syscall.ENOENT), errors.Is(err, syscall.ECONNREFUSED), client.AwaitsRejoin(ctx, url):
 		default:
-			m.Presence, m.Err = Unknown, err
+			m.Presence = Unknown
+			m.Err = err
 		}
 	}
 }
@@ -195,7 +199,9 @@ func (all Members) Newest(cluster member.ClusterID, own peer.LogEnd) (newest Mem
 			end = m.Status.Log
 		}
 		if end.Compare(own) > 0 {
-			newest, found, own = m, true, end
+			newest = m
+			found = true
+			own = end
 		}
 	}
 	return newest, found

@@ -103,7 +103,8 @@ func (m *Member) SetState(response rolling.Member, err error) {
 	m.Presence = Up
 	m.State = response
 	m.Ready = response.Unavailable == ""
-	m.Role, m.RoleKnown = response.Role, true
+	m.Role = response.Role
+	m.RoleKnown = true
 }
 
 // Label returns the member's name, or its ID if it has not published a name.

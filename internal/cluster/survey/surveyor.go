@@ -66,7 +66,8 @@ type knownRole struct {
 // View returns the local member's view, without any request. A connected member counts as Up, and
 // any other as Down.
 func (s *Surveyor) View() Cluster {
-	v, status := s.Replica.View(), s.Replica.Status()
+	v := s.Replica.View()
+	status := s.Replica.Status()
 	c := Cluster{
 		ID: s.Cluster, Self: s.Self, Leader: member.ID(status.Leader), Term: status.Term,
 		Members: MembersOf(v.Members.Members()), Removed: v.Members.RemovedIDs(),
@@ -78,7 +79,8 @@ func (s *Surveyor) View() Cluster {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if c.Record != s.record {
-		s.record, s.recordSince = c.Record, time.Now()
+		s.record = c.Record
+		s.recordSince = time.Now()
 	}
 	if c.Record != 0 {
 		c.RecordAge = time.Since(s.recordSince)
@@ -86,7 +88,8 @@ func (s *Surveyor) View() Cluster {
 	for i := range c.Members {
 		m := &c.Members[i]
 		known, found := s.roles[m.ID]
-		m.Role, m.RoleKnown = known.role, found
+		m.Role = known.role
+		m.RoleKnown = found
 		m.Presence = Up
 		if m.ID != s.Self {
 			m.ConnectedSince = s.Peers.ActiveSince(m.ID)
@@ -101,7 +104,9 @@ func (s *Surveyor) View() Cluster {
 // readConditions sets the alarms and the restart lock.
 func (c *Cluster) readConditions(v *state.View) {
 	_, c.RestartLock = v.Leases.Lease(RestartLockLease)
-	c.Alarms, c.FirstAlarm, c.Corrupt = 0, pb.AlarmType_NONE, nil
+	c.Alarms = 0
+	c.FirstAlarm = pb.AlarmType_NONE
+	c.Corrupt = nil
 	for _, alarm := range v.Alarms {
 		c.AddAlarm(alarm.Member, alarm.Type)
 	}

@@ -187,9 +187,12 @@ func (p *plan) resolveLinks() error {
 
 // planService decides where the data goes and what kvd's service may access.
 func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error) {
-	r, s, paths := p.record, &p.service, pathsOf(p.config)
+	r := p.record
+	s := &p.service
+	paths := pathsOf(p.config)
 	r.EtcdDataDir = filepath.Clean(paths.Data)
-	r.DataDir, s.writable = r.EtcdDataDir, dataDirs(paths)
+	r.DataDir = r.EtcdDataDir
+	s.writable = dataDirs(paths)
 	var problems []error
 	if r.EtcdDataDir != kvdDataDir && canMove(p.config, kvdDataDir) {
 		r.DataDir = kvdDataDir
@@ -222,7 +225,8 @@ func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error
 			s.after = append(s.after, unit)
 		}
 	}
-	s.allowed, s.denied = strings.Fields(p.unit.Get("IPAddressAllow")), strings.Fields(p.unit.Get("IPAddressDeny"))
+	s.allowed = strings.Fields(p.unit.Get("IPAddressAllow"))
+	s.denied = strings.Fields(p.unit.Get("IPAddressDeny"))
 	listen := p.config.Listen
 	s.bindsLowPort = slices.ContainsFunc(slices.Concat(listen.Client, listen.ClientHTTP, listen.Peer, listen.Metrics), hasLowPort)
 	s.account, err = p.etcd.account()

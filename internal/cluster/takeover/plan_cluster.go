@@ -17,7 +17,8 @@ func (p *plan) inspectCluster(ctx context.Context, c command) error {
 	if err != nil {
 		return err
 	}
-	p.record.EtcdVersion, p.record.Members = own.Server, p.cluster.members
+	p.record.EtcdVersion = own.Server
+	p.record.Members = p.cluster.members
 	versions := p.cluster.versions(ctx)
 	p.versions = append(versions, own)
 	if c.Offline && p.record.isFromEtcd34() {
@@ -66,7 +67,9 @@ func servesAnonymousRequests(version string) bool {
 // The first argument holds the local member's versions, and the second those of every member that
 // responds.
 func checkVersions(own peer.Versions, all []peer.Versions, offline bool) error {
-	kvdLine, local, oldest := member.ReleaseLine(member.EtcdVersion), member.ReleaseLine(own.Server), member.ReleaseLine(own.Cluster)
+	kvdLine := member.ReleaseLine(member.EtcdVersion)
+	local := member.ReleaseLine(own.Server)
+	oldest := member.ReleaseLine(own.Cluster)
 	for _, v := range append(all, own) {
 		if line := member.ReleaseLine(v.Server); !oldest.Known() || line.Compare(oldest) < 0 {
 			oldest = line

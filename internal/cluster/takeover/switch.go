@@ -71,7 +71,8 @@ func (c command) replace(ctx context.Context, r *record, target server, before *
 	if ctx.Err() != nil {
 		err = errors.New("the command was interrupted")
 	}
-	ctx, previous := context.WithoutCancel(ctx), target.other()
+	ctx = context.WithoutCancel(ctx)
+	previous := target.other()
 	c.Printf("The switch to %s has failed, so %s is put back.", target, previous)
 	failed := c.switchTo(ctx, r, previous, c.Timeout)
 	if failed == nil {
@@ -158,9 +159,12 @@ func (r *record) prepare(ctx context.Context, target server) error {
 	if err != nil {
 		return err
 	}
-	from, to, files := r.EtcdDataDir, r.DataDir, r.install
+	from := r.EtcdDataDir
+	to := r.DataDir
+	files := r.install
 	if target == etcd {
-		from, to, files = to, from, r.uninstall
+		from, to = to, from
+		files = r.uninstall
 	}
 	if err := moveData(from, to, c.Member.WALDir); err != nil {
 		return err
@@ -223,7 +227,8 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 		return err
 	}
 	c.Printf("Starting %s.", s)
-	unit, began := r.unitOf(s), time.Now()
+	unit := r.unitOf(s)
+	began := time.Now()
 	units.Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it fails if the unit is not loaded
 	if _, err := units.Systemctl(ctx, "start", "--no-block", unit); err != nil {
 		return err

@@ -122,7 +122,8 @@ func trimWAL(dir string, applied uint64) error {
 		}
 		return nil
 	})
-	file, end := filepath.Join(dir, last.File), last.Offset
+	file := filepath.Join(dir, last.File)
+	end := last.Offset
 	if torn, ok := errors.AsType[*wal.CorruptError](err); ok && torn.Offset > 0 && torn.File == segments[len(segments)-1] {
 		file, end = torn.File, torn.Offset
 	} else if !errors.Is(err, errNewer) {

@@ -42,7 +42,9 @@ func (m *Member) create(ctx context.Context, o *Options, ident *identity) (err e
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	m.ID, m.Cluster, m.Remotes = ident.self, ident.cluster, ident.remotes
+	m.ID = ident.self
+	m.Cluster = ident.cluster
+	m.Remotes = ident.remotes
 	_ = os.Remove(filepath.Join(o.Paths().Log, logOriginFile)) // left by a deleted WAL; Create reports it if it remains
 	m.Log, err = wal.Create(o.Paths().Log, wal.Identity{Member: uint64(m.ID), Cluster: uint64(m.Cluster)}, o.Log)
 	if err != nil {

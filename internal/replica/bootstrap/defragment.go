@@ -14,7 +14,8 @@ func (m *Member) defragment(ctx context.Context, o *Options) error {
 		return nil
 	}
 	const mib = 1 << 20
-	size, used := m.Store.Size(), m.Store.InUse()
+	size := m.Store.Size()
+	used := m.Store.InUse()
 	log := o.Logger.With("current-db-size-bytes", size, "current-db-size-in-use-bytes", used)
 	if size-used < o.DefragmentFrom {
 		log.Info("skipping defragmentation", "bootstrap-defrag-threshold-bytes", o.DefragmentFrom)

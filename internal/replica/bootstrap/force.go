@@ -176,7 +176,8 @@ func (m *Member) startConfState(o *Options) (*raftpb.ConfState, error) {
 // start of the WAL. votes maps each member to whether it is a voter, and removed holds the members
 // that the WAL's entries removed.
 func configuration(log *wal.Log, start *raftpb.ConfState, commit uint64) (votes, removed map[member.ID]bool, err error) {
-	votes, removed = map[member.ID]bool{}, map[member.ID]bool{}
+	votes = map[member.ID]bool{}
+	removed = map[member.ID]bool{}
 	for _, id := range start.GetVoters() {
 		votes[member.ID(id)] = true
 	}

@@ -133,13 +133,15 @@ func parseIndex(data, stateAtStart []byte, file *store.File) (runs [][]byte, err
 		return nil, err
 	}
 	defer reader.Close()
-	rest, trailer := data[head:len(data)-indexTrailerBytes], data[len(data)-indexTrailerBytes:]
+	rest := data[head : len(data)-indexTrailerBytes]
+	trailer := data[len(data)-indexTrailerBytes:]
 	if binary.BigEndian.Uint64(trailer) != reader.ConsistentIndex().Index || store.KeySum(binary.BigEndian.Uint64(trailer[8:])) != file.OpenedKeys() {
 		return nil, errors.New("the database has other rows, as after a stop within a compaction")
 	}
 	for len(rest) > 0 {
 		end := 4 + int(binary.BigEndian.Uint32(rest))
-		runs, rest = append(runs, rest[4:end]), rest[end:]
+		runs = append(runs, rest[4:end])
+		rest = rest[end:]
 	}
 	return runs, nil
 }

@@ -81,7 +81,8 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 				continue
 			}
 			if last = c.o.resolver().checkSameAddresses(ctx, m.PeerURLs, s.PeerURLs); last == nil {
-				ids[s.Name], found = m.ID, true
+				ids[s.Name] = m.ID
+				found = true
 				break
 			}
 		}
@@ -106,7 +107,8 @@ func (q peerQuery) checkVersions(ctx context.Context, seeds []Seed) error {
 	for i, seed := range others {
 		asking.Go(func() { versions[i], _ = askInTurn(ctx, q, "version", seed.PeerURLs, q.timeout, q.peers.Versions) })
 	}
-	oldest, newest := oldestCluster, state.ClusterVersion
+	oldest := oldestCluster
+	newest := state.ClusterVersion
 	if downgrading, _ := askInTurn(ctx, q, "downgrade status", peerURLsOf(others), q.timeout, q.peers.DowngradeEnabled); downgrading {
 		newest.Minor++
 		oldest = newest

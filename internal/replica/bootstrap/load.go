@@ -16,7 +16,8 @@ import (
 // from before it was opened.
 func (m *Member) loadMachine(ctx context.Context, o *Options, stateAtStart []byte) (err error) {
 	o.Progress("reading the key index")
-	m.machine, m.log = o.Machine, o.Logger
+	m.machine = o.Machine
+	m.log = o.Logger
 	m.machine.Keys.Workers = mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel}
 	m.Machine, err = m.load(ctx, m.Store.Read, m.takeSavedIndex(stateAtStart))
 	if err != nil {
@@ -37,7 +38,8 @@ func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*
 
 // load is like Load, but uses the runs of a saved index if saved is not nil.
 func (m *Member) load(ctx context.Context, open func() (store.Reader, error), saved [][]byte) (_ *state.Machine, err error) {
-	began, workers := time.Now(), m.machine.Keys.Workers
+	began := time.Now()
+	workers := m.machine.Keys.Workers
 	var index *mvcc.LoadedIndex
 	if saved != nil {
 		index = mvcc.LoadSavedIndex(m.machine.Keys, saved, workers)

@@ -38,7 +38,8 @@ func (m migration) run(ctx context.Context, o *Options) error {
 	var at store.ConsistentIndex
 	var hasStorageVersion bool
 	err := view(m.store, func(r store.Reader) (err error) {
-		at, hasStorageVersion = r.ConsistentIndex(), r.Value(store.Meta, []byte(state.StorageVersion)) != nil
+		at = r.ConsistentIndex()
+		hasStorageVersion = r.Value(store.Meta, []byte(state.StorageVersion)) != nil
 		stored, err = member.Load(r)
 		return err
 	})
@@ -90,7 +91,8 @@ func (m migration) checkSupported(ctx context.Context, o *Options, log *loggedMe
 	if log.migratedAt > 0 {
 		return nil
 	}
-	version, start := log.latest.ClusterVersion(), m.wal.Start()
+	version := log.latest.ClusterVersion()
+	start := m.wal.Start()
 	// A snapshot record that lists the members rules out old data, because only kvd and etcd 3.5
 	// and later write that list. Cluster version 3.0 is no sign of old data, because every cluster
 	// can begin at that version.
@@ -191,7 +193,8 @@ type loggedMembership struct {
 func (m migration) replayMembership(o *Options, stored member.View, applied uint64) (log loggedMembership, err error) {
 	tree, err := m.startTree(o)
 	if err != nil {
-		tree, log.snapshotErr = member.EmptyTree(), err
+		tree = member.EmptyTree()
+		log.snapshotErr = err
 	}
 	if tree.V2Key != "" {
 		log.v2Index = m.wal.Start().Index
@@ -287,10 +290,12 @@ func (log *loggedMembership) replayCommand(members *member.Members, self member.
 	r, legacy, err := state.Decode(e.GetData())
 	switch {
 	case errors.Is(err, state.ErrV2):
-		log.v2Index, log.v2Err = e.GetIndex(), fmt.Errorf("entry %d of the WAL: %w", e.GetIndex(), err)
+		log.v2Index = e.GetIndex()
+		log.v2Err = fmt.Errorf("entry %d of the WAL: %w", e.GetIndex(), err)
 	case err != nil:
 	case r.ClusterMemberAttrSet != nil:
-		id, attributes := member.ID(r.ClusterMemberAttrSet.GetMember_ID()), r.ClusterMemberAttrSet.GetMemberAttributes()
+		id := member.ID(r.ClusterMemberAttrSet.GetMember_ID())
+		attributes := r.ClusterMemberAttrSet.GetMemberAttributes()
 		_ = members.SetAttributes(id, attributes.GetName(), attributes.GetClientUrls(), &store.Batch{}) // The member may have been removed.
 		if id == self && legacy == nil {
 			log.migratedAt = e.GetIndex()

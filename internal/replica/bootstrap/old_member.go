@@ -76,7 +76,8 @@ func Inspect(o Options) (_ *OldMember, err error) {
 		return nil, err
 	}
 	if id, err := wal.IdentityOf(o.Paths().Log); err == nil {
-		m.ID, m.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+		m.ID = member.ID(id.Member)
+		m.Cluster = member.ClusterID(id.Cluster)
 	} else if len(m.Paths) > 0 {
 		m.Errors = append(m.Errors, fmt.Errorf("read the member ID from the WAL: %w", err))
 	}

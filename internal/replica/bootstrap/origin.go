@@ -211,7 +211,9 @@ func (m *Member) recordOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Bootstrapping, m.Restored, m.Origin = p.bootstrapping(), p.restored(), p.settledOrigin()
+	m.Bootstrapping = p.bootstrapping()
+	m.Restored = p.restored()
+	m.Origin = p.settledOrigin()
 	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().hasSeparateWAL()) {
 		return nil
 	}

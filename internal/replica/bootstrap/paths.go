@@ -74,7 +74,8 @@ func (o *Options) resolvePaths() error {
 	}
 	real, err := datadir.RealPath(o.WALDir)
 	if errors.Is(err, os.ErrNotExist) {
-		real, err = filepath.Clean(o.WALDir), nil
+		real = filepath.Clean(o.WALDir)
+		err = nil
 	}
 	o.log = real
 	return err

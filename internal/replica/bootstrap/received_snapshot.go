@@ -55,7 +55,8 @@ func (m *Member) recoverReceivedSnapshot(o *Options) error {
 // checkReceivedSnapshot reads the whole snapshot to verify it before it replaces the database.
 func checkReceivedSnapshot(o *Options, snapshot string, index uint64) error {
 	plain := o.Store
-	plain.ReadOnly, plain.Mlock = true, false
+	plain.ReadOnly = true
+	plain.Mlock = false
 	file, err := store.Open(snapshot, plain)
 	if err != nil {
 		return fmt.Errorf("open the snapshot that the leader sent: %w; if it cannot be put back, remove this member from its cluster and add it again with an empty directory", err)

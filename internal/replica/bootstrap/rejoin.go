@@ -54,7 +54,11 @@ func (c candidate) identify(ctx context.Context) (*identity, error) {
 		return c.find(ctx)
 	}
 	c.o.Logger.Info(fmt.Sprintf("rejoining the cluster, as prepared by '%s'", r.command()), "local-member-id", r.Member.String())
-	c.o.Name, c.o.Cluster, c.o.Existing, c.o.SRV, c.o.Discovery = r.Name, r.Cluster, true, SRV{}, Discovery{}
+	c.o.Name = r.Name
+	c.o.Cluster = r.Cluster
+	c.o.Existing = true
+	c.o.SRV = SRV{}
+	c.o.Discovery = Discovery{}
 	ident, err := c.find(ctx)
 	if err == nil && ident.self != r.Member {
 		err = fmt.Errorf("%w: the cluster has member %s at these peer URLs, but the rejoin was prepared for member %s", ErrCluster, ident.self, r.Member)

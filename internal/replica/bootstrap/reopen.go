@@ -84,7 +84,8 @@ func (m *Member) openLog(o *Options) (err error) {
 		return err
 	}
 	id := m.Log.Identity()
-	m.ID, m.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+	m.ID = member.ID(id.Member)
+	m.Cluster = member.ClusterID(id.Cluster)
 	return nil
 }
 
@@ -187,7 +188,9 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 		return err
 	}
 	if rejoin != nil && rejoin.Member == m.ID { // the member was created from the rejoin file
-		o.Name, o.Cluster, o.Existing = rejoin.Name, rejoin.Cluster, true
+		o.Name = rejoin.Name
+		o.Cluster = rejoin.Cluster
+		o.Existing = true
 	}
 	if o.Existing || hard.GetTerm() > 0 { // an initial member would have written its bootstrap entries before any term
 		if o.ForceNew {

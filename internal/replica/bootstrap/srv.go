@@ -100,7 +100,8 @@ func (f srvFinder) lookUpService(ctx context.Context, s srv.Service, number int)
 	}
 	var seeds []Seed
 	for _, r := range records {
-		host, port := srv.Host(r), strconv.Itoa(int(r.Port))
+		host := srv.Host(r)
+		port := strconv.Itoa(int(r.Port))
 		at, lookErr := f.addressOf(ctx, host, port)
 		if lookErr != nil {
 			return nil, &unresolvedError{"_" + s.Name + "._tcp." + f.domain.Domain, host, lookErr}

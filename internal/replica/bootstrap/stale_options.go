@@ -61,7 +61,8 @@ func (o *Options) IgnoredInitialClusterWarning() string {
 	}
 	errHadOthers := errors.New("it has had another member")
 	err = wal.Dump(o.Paths().Log, func(r wal.Record) error {
-		conf, change := r.Snapshot.ConfState, &raftpb.ConfChange{}
+		conf := r.Snapshot.ConfState
+		change := &raftpb.ConfChange{}
 		changes := r.Entry.GetType() == raftpb.EntryConfChange && proto.Unmarshal(r.Entry.GetData(), change) == nil
 		if len(conf.GetVoters())+len(conf.GetLearners()) > 1 || changes && change.GetNodeId() != id.Member {
 			return errHadOthers

@@ -179,7 +179,8 @@ func (m *Member) remove(o *Options) error {
 	if err := errors.Join(m.Log.Close(), m.Store.Close()); err != nil {
 		return err
 	}
-	m.Log, m.Store = nil, nil
+	m.Log = nil
+	m.Store = nil
 	if err := errors.Join(os.Remove(o.Paths().Database), atomicfile.SyncDir(o.Paths().Snap)); err != nil {
 		return err
 	}

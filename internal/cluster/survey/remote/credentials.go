@@ -26,7 +26,8 @@ func Credentials(given apiclient.Credentials, c *config.Config, target Target) a
 	given.CACert = cmp.Or(given.CACert, trustedFile(c, target))
 	if given.Cert == "" && given.Key == "" {
 		pair := clientCertificate(c)
-		given.Cert, given.Key = pair.cert, pair.key
+		given.Cert = pair.cert
+		given.Key = pair.key
 	}
 	return given
 }
