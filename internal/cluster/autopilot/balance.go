@@ -107,6 +107,7 @@ func (b *balancer) transfer(o *observation, leader, to survey.Member) decision {
 	b.attempts[to.ID] = attempt{o.Now, backoff}
 	return decision{
 		Transfer: to.ID, State: notice.Acted,
-		Text: fmt.Sprintf("transferred leadership from %s (priority %d) to %s (priority %d)", leader.Label(), leader.Priority(), to.Label(), to.Priority()),
+		Text: fmt.Sprintf("transferred leadership from %s (priority %d) to %s (priority %d)",
+			leader.Label(), leader.Priority(), to.Label(), to.Priority()),
 	}
 }

@@ -190,7 +190,8 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 	spare := d.Steps[slices.IndexFunc(d.Steps, func(s replace.Step) bool { return s.Kind == replace.Promote })].Member
 	if p.verified != spare.ID || time.Since(p.verifiedAt) > verifiedFor {
 		if err := p.VerifyCopy(ctx, spare.ID); err != nil {
-			p.report(ctx, notice.Autopilot, holdf(notice.Waiting, "a voter is missing, but the spare %s is not promoted: %v", spare.Name, err), nil)
+			p.report(ctx, notice.Autopilot, holdf(notice.Waiting, "a voter is missing, but the spare %s is not promoted: %v",
+				spare.Name, err), nil)
 			return
 		}
 		p.verified = spare.ID
@@ -201,7 +202,8 @@ func (p *Pilot) replace(ctx context.Context, o *observation, d decision) {
 		if s.Kind == replace.Remove {
 			dead, _ := o.Members.Find(s.Member.ID)
 			p.Notices.Post(notice.Autopilot, notice.Acted,
-				fmt.Sprintf("removed %s, which was down for %s, to replace it with the spare %s", dead.Label(), p.timers.DeadAfter, spare.Name))
+				fmt.Sprintf("removed %s, which was down for %s, to replace it with the spare %s",
+					dead.Label(), p.timers.DeadAfter, spare.Name))
 		}
 	})
 	p.report(ctx, notice.Autopilot, d, err)

@@ -89,10 +89,13 @@ func decide(o observation) decision {
 		return o.noHelper()
 	}
 	if o.Self.state() == Lost && !slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State == Running }) {
-		return waitf("this host has been a member of cluster %s, so it does not bootstrap a new one (%s); mount its data volume, start the other members, "+
-			"or run 'kvd cluster recover'; to start an empty cluster instead, delete %s in auto-rejoin-dir on every host and restart", o.Self.Cluster, o.describePeers(), recordFile)
+		return waitf("this host has been a member of cluster %s, so it does not bootstrap a new one (%s); "+
+			"mount its data volume, start the other members, "+
+			"or run 'kvd cluster recover'; to start an empty cluster instead, "+
+			"delete %s in auto-rejoin-dir on every host and restart", o.Self.Cluster, o.describePeers(), recordFile)
 	}
-	return waitf("the other members have not confirmed a quorum without this one (%s); if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
+	return waitf("the other members have not confirmed a quorum without this one (%s); "+
+		"if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
 }
 
 // needsHelper reports whether a step changes the membership, or needs a check of Peer.Elsewhere. The
@@ -106,12 +109,14 @@ func (o observation) needsHelper(d decision) bool {
 
 // elsewhere returns the decision for Peer.Elsewhere.
 func (o observation) elsewhere(p Peer) decision {
-	return blockedf("this host was not found at the member's peer URL %s, so it may be a copy or have a new address; if it should replace that member, %s",
+	return blockedf("this host was not found at the member's peer URL %s, so it may be a copy or have a new address; "+
+		"if it should replace that member, %s",
 		strings.Join(o.Self.registeredURLs(p), ","), o.Self.remedy())
 }
 
 func (o observation) noHelper() decision {
-	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or %s", o.obstacles(), o.Self.remedy())
+	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or %s",
+		o.obstacles(), o.Self.remedy())
 }
 
 // onceAllRespond returns the action if no peer is silent.
@@ -156,12 +161,14 @@ func (o observation) decideWith(p Peer) decision {
 	origin, automatic := survey.OriginOf(here)
 	if listed && !here.Started() && !automatic && !s.Damaged {
 		if s.Initial { // A start would fail, unless "kvd member rejoin" first writes its rejoin file.
-			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s", here.ID, s.remedy())
+			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s",
+				here.ID, s.remedy())
 		}
 		return decision{Action: actionStart}
 	}
 	if known := s.cluster(); known != 0 && known != p.Cluster {
-		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; to join that cluster, replace this member manually", p.Name, p.Cluster, known)
+		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; "+
+			"to join that cluster, replace this member manually", p.Name, p.Cluster, known)
 	}
 	if listed && !here.Started() && automatic && here.Learner && here.ID != s.Member {
 		if p.Elsewhere {
@@ -174,7 +181,8 @@ func (o observation) decideWith(p Peer) decision {
 	}
 	switch {
 	case listed && s.Member == 0 && here.Name != s.Name:
-		return blockedf("the member at this host's peer URL is named %q, not %q; check name and initial-advertise-peer-urls", here.Name, s.Name)
+		return blockedf("the member at this host's peer URL is named %q, not %q; check name and initial-advertise-peer-urls",
+			here.Name, s.Name)
 	case p.Elsewhere && (listed || s.Intent != nil):
 		return o.elsewhere(p)
 	case listed:

@@ -114,7 +114,8 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 	switch {
 	case d.Intent == nil:
 	case !permitted(d.Intent):
-		d = blockedf("this host's credential belongs to another member; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+		d = blockedf("this host's credential belongs to another member; " +
+			"run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
 	case q.Act && d.Action != actionRecord:
 		if err := h.perform(ctx, d, q.Self.Name); err != nil {
 			d = waitf("%s has failed to %v; retrying", p.Name, err)
@@ -183,9 +184,11 @@ func (h *Helper) perform(ctx context.Context, d decision, name string) error {
 	return replace.Execute(ctx, h.Cluster, d.Steps, func(s replace.Step) {
 		switch s.Kind {
 		case replace.Remove:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable data and is rejoining", i.Old, name))
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable "+
+				"data and is rejoining", i.Old, name))
 		case replace.Add:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was replaced with member %s", name, i.Old, i.New))
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was "+
+				"replaced with member %s", name, i.Old, i.New))
 		default:
 		}
 	})

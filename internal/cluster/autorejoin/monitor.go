@@ -111,9 +111,12 @@ func (m *monitor) store(state Peer) (d decision) {
 	case err == nil:
 		m.stored = next
 	case m.BuiltinCA:
-		return blockedf("this member could not rejoin after losing its data, because its credential cannot be stored in %s; make that directory writable, or set auto-rejoin-dir", m.Dir)
+		return blockedf("this member could not rejoin after losing its data, "+
+			"because its credential cannot be stored in %s; make that directory writable, or set auto-rejoin-dir", m.Dir)
 	case changed:
-		m.Logger.Warn("auto-rejoin: failed to store the member list; after losing its data, this member will ask only the members in initial-cluster", "auto-rejoin-dir", m.Dir, "error", err)
+		m.Logger.Warn("auto-rejoin: failed to store the member list; "+
+			"after losing its data, this member will ask only the members in initial-cluster",
+			"auto-rejoin-dir", m.Dir, "error", err)
 	}
 	return d
 }

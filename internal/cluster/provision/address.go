@@ -38,13 +38,15 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 	case o.Address != "":
 		o.chosenByRoute = len(found) > 1
 	case len(found) == 0:
-		err = errors.New("this host has no address that other hosts can reach; bring up its network, or use --address=127.0.0.1 to try a cluster on this host only")
+		err = errors.New("this host has no address that other hosts can reach; " +
+			"bring up its network, or use --address=127.0.0.1 to try a cluster on this host only")
 	case len(found) == 1:
 		o.Address = found[0]
 	case mayAsk && c.Interactive():
 		o.Address, err = chooseAddress(c, found)
 	default:
-		err = fmt.Errorf("--address is required: this host has several addresses (%s), and no route selects one of them", strings.Join(found, ", "))
+		err = fmt.Errorf("--address is required: this host has several addresses (%s), and no route selects one of them",
+			strings.Join(found, ", "))
 	}
 	return err
 }

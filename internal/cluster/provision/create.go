@@ -36,7 +36,8 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 		return nil, []error{err}
 	}
 	if keys != nil && !migrated && o.NewCA {
-		return nil, []error{errors.New(`--new-authority: the cluster's CA is not lost, because this host holds its keys; to replace the CA, run "kvctl cluster rotate"`)}
+		return nil, []error{errors.New(`--new-authority: the cluster's CA is not lost, because this host holds its ` +
+			`keys; to replace the CA, run "kvctl cluster rotate"`)}
 	}
 	problems := o.checkAddress()
 	if hasData && keys != nil {
@@ -65,7 +66,8 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 			alsoListen = []string{o.plaintextURL()}
 		}
 	case !hasData && s.config.Given(existingState.Name) && s.config.Cluster.State == existingState.Value:
-		problems = append(problems, fmt.Errorf("%s: %s is %q, so this host has been a cluster member, but %s contains no data; restore the data, or remove that setting to bootstrap a new cluster",
+		problems = append(problems, fmt.Errorf("%s: %s is %q, so this host has been a cluster member, "+
+			"but %s contains no data; restore the data, or remove that setting to bootstrap a new cluster",
 			s.config.Origin(existingState.Name), existingState.Name, existingState.Value, s.data.path))
 	}
 	return c.run, append(problems, s.planSettings(append(s.memberSettings(alsoListen...), c.bootstrapSettings()...))...)
@@ -75,10 +77,13 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 // error if the member is not running.
 func (c creation) isSingleMember(ctx context.Context) (bool, error) {
 	if c.hasLostCertificates() {
-		return false, errors.New(`this member has lost its certificates; run "kvd cluster join TOKEN" here, with a token from "kvctl cluster invite" on a host that holds the CA keys`)
+		return false, errors.New(`this member has lost its certificates; ` +
+			`run "kvd cluster join TOKEN" here, with a token from "kvctl cluster invite" on a host that holds the CA keys`)
 	}
 	if !c.member.isRunning() {
-		return false, fmt.Errorf("%s contains the data of a member that is not running; to keep the data, start the member (systemctl start kvd) and run this command again; otherwise move the data aside (%s)",
+		return false, fmt.Errorf("%s contains the data of a member that is not running; "+
+			"to keep the data, start the member (systemctl start kvd) and run this command again; "+
+			"otherwise move the data aside (%s)",
 			c.data.path, c.options.resetCommand())
 	}
 	all, err := c.member.knownMembers(ctx)
@@ -210,7 +215,8 @@ func (c creation) enableAuth(ctx context.Context) error {
 	}
 	if c.hasPlaintextURL(c.config.Config) {
 		c.Printf("Local clients can still connect to %s without authentication. Once they have certificates\n"+
-			"(kvctl client-certificate), enable authentication: kvctl user add root --no-password; kvctl user grant-role root root; kvctl auth enable", c.options.plaintextURL())
+			"(kvctl client-certificate), enable authentication: kvctl user add root --no-password; "+
+			"kvctl user grant-role root root; kvctl auth enable", c.options.plaintextURL())
 		return nil
 	}
 	return c.member.enableAuth(ctx)
@@ -250,11 +256,13 @@ func (c creation) printToken(ctx context.Context) error {
 		return err
 	}
 	if !c.config.Given(RetentionOption) {
-		c.Printf("Old revisions are kept, and use space, until they are compacted. To enable\nauto-compaction, add this line to %s on each host:\n\n  %s = %q\n",
+		c.Printf("Old revisions are kept, and use space, until they are compacted. To enable\n"+
+			"auto-compaction, add this line to %s on each host:\n\n  %s = %q\n",
 			c.config.path, RetentionOption, offeredRetention)
 	}
 	if c.options.external == nil {
-		c.Printf("The CA keys are in %s. Keep a copy until a third\nmember has joined. \"kvctl cluster authority\" shows which members hold the keys.\n",
+		c.Printf("The CA keys are in %s. Keep a copy until a third\n"+
+			"member has joined. \"kvctl cluster authority\" shows which members hold the keys.\n",
 			filepath.Join(c.data.path, pki.Directory))
 	}
 	state, err := c.member.clusterState(ctx)

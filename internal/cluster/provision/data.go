@@ -160,7 +160,8 @@ func (d *dataDirectory) key() (key crypto.Signer, err error) {
 	}
 	if text != nil {
 		if key, err = pki.ParseKey(text); err != nil {
-			err = fmt.Errorf("read this host's private key %s: %w; restore it from a copy, or delete it if the host has never been a member", d.tlsPath(pki.KeyFile), err)
+			err = fmt.Errorf("read this host's private key %s: %w; restore it from a copy, "+
+				"or delete it if the host has never been a member", d.tlsPath(pki.KeyFile), err)
 		}
 		return key, err
 	}

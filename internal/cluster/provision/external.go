@@ -80,7 +80,8 @@ func (c *externalCertificate) check(address string, owner *datadir.Owner) (probl
 		return nil
 	}
 	if err := c.chain[0].VerifyHostname(address); err != nil {
-		problems = append(problems, fmt.Errorf("--cert: %s must be valid for this host's address, because other members connect to it: %w", c.certFile, err))
+		problems = append(problems, fmt.Errorf("--cert: %s must be valid for this host's address, "+
+			"because other members connect to it: %w", c.certFile, err))
 	}
 	if err := c.verifyMember(c.chain); err != nil {
 		problems = append(problems, fmt.Errorf("--cert: %s: %w", c.certFile, err))
@@ -89,7 +90,8 @@ func (c *externalCertificate) check(address string, owner *datadir.Owner) (probl
 		// If owner is nil, the service runs as the current user, for whom ExternalFiles.read has
 		// already read the file.
 		if owner != nil && !readable(path, *owner) {
-			problems = append(problems, fmt.Errorf("the service (user %d) cannot read %s, so it could neither load nor reload it; make the file readable by the service's group", owner.UID, path))
+			problems = append(problems, fmt.Errorf("the service (user %d) cannot read %s, so it could neither load nor "+
+				"reload it; make the file readable by the service's group", owner.UID, path))
 		}
 	}
 	return problems

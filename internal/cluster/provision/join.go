@@ -86,7 +86,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	case o.mode == modeRejoin && s.member.isRunning():
 		return nil, []error{errHealthy}
 	case o.mode == modeRejoin:
-		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
+		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; ` +
+			`run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
 	case !j.unlisted && j.isClone():
 		return nil, []error{errClone}
 	}
@@ -126,13 +127,16 @@ func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []erro
 	case s.member.isRunning():
 		return planMigrationJoin(s, j.request)
 	case trusted != nil && !otherCA: // A migration was interrupted.
-		return nil, []error{fmt.Errorf("the member in %s is partway through migrating to the cluster's certificates and is not running; start it and run this command again", s.data.path)}
+		return nil, []error{fmt.Errorf("the member in %s is partway through migrating to the cluster's certificates and "+
+			"is not running; start it and run this command again", s.data.path)}
 	}
-	return nil, []error{j.errOccupied("the data of a member of another cluster, or of a member of this cluster that must be started first", "it")}
+	return nil, []error{j.errOccupied("the data of a member of another cluster, or of a member of this cluster that "+
+		"must be started first", "it")}
 }
 
 func (j *join) errOccupied(what, pronoun string) error {
-	return fmt.Errorf("%s contains %s; run %q to move %s aside, or choose another data-dir", j.data.path, what, j.options.resetCommand(), pronoun)
+	return fmt.Errorf("%s contains %s; run %q to move %s aside, or choose another data-dir",
+		j.data.path, what, j.options.resetCommand(), pronoun)
 }
 
 // planNew plans the join of a host that has no cluster settings or no data.
@@ -269,7 +273,8 @@ func (j *join) prepare(ctx context.Context) error {
 	if j.data.member != 0 && j.options.external == nil && j.member.isRunning() && !j.data.hasKey() {
 		// The running member would still present the lost key when the cluster connects back.
 		if j.options.NoStart {
-			return fmt.Errorf("%s is missing, but the running member still uses that key; stop the member and run this command again", j.data.tlsPath(pki.KeyFile))
+			return fmt.Errorf("%s is missing, but the running member still uses that key; "+
+				"stop the member and run this command again", j.data.tlsPath(pki.KeyFile))
 		}
 		if err := j.awaitRestartLock(ctx); err != nil {
 			return err
@@ -410,7 +415,8 @@ func (j *join) report(ctx context.Context) (err error) {
 		state, err = j.member.clusterState(ctx)
 	}
 	if err == nil && j.isSeparateCluster(memberlist.Convert(state.members), member.ID(state.self)) {
-		return fmt.Errorf("the member on this host runs in another cluster than the token's; to give up its data, run %q, and then this command again", j.options.resetCommand())
+		return fmt.Errorf("the member on this host runs in another cluster than the token's; "+
+			"to give up its data, run %q, and then this command again", j.options.resetCommand())
 	}
 	if j.wasSetUp {
 		j.Printf(alreadySetUp)

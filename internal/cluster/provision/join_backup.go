@@ -26,7 +26,8 @@ func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) erro
 		return nil
 	}
 	if err := checkAdoptable(ctx, own, strings.Split(theirs, ","), response.ClusterID); err != nil {
-		j.Printf("Warning: this host keeps its backup target, and does not adopt the target of the member that accepted its join request: %v.", err)
+		j.Printf("Warning: this host keeps its backup target, and does not adopt the target of the member that accepted "+
+			"its join request: %v.", err)
 		return nil
 	}
 	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)
@@ -56,7 +57,8 @@ func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.Cl
 		case owner != "" && cluster != 0 && owner != cluster.String():
 			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", name, owner, cluster)
 		case owner == "" && newer != "":
-			return fmt.Errorf("%s is older than %s, and this command cannot read which cluster it belongs to; set backup to the same value on all hosts", name, newer)
+			return fmt.Errorf("%s is older than %s, and this command cannot read which cluster it belongs to; "+
+				"set backup to the same value on all hosts", name, newer)
 		}
 	}
 	return nil
@@ -82,7 +84,8 @@ func (j *join) warnOfMissingBackup(shared map[string]string) {
 	own := j.config.Backup.Targets
 	theirs := shared[backupOption]
 	if theirs == "" && len(own) > 0 && j.replacement != nil {
-		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
+		j.Printf("\nWarning: this host has a backup target, but the member that accepted its join request does not. "+
+			"BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
 			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location\n"+
 			"if %s has the backup of the old cluster.", target.DisplayURL(own[0]))
 	}
@@ -91,7 +94,8 @@ func (j *join) warnOfMissingBackup(shared map[string]string) {
 	}
 	j.Printf("\nWarning: the cluster has a continuous backup, but this host does not. BACKUPS STOP WHILE THIS MEMBER LEADS.\n"+
 		"Add this line to %s:\n\n  backup = [\"%s\"]\n\n"+
-		"Copy backup-key-file, the credentials and the unit's ReadWritePaths= from another host, if it has them.\nThen run \"systemctl restart %s\".",
+		"Copy backup-key-file, the credentials and the unit's ReadWritePaths= from another host, if it has them.\n"+
+		"Then run \"systemctl restart %s\".",
 		j.config.path, strings.ReplaceAll(theirs, ",", `", "`), j.service.unit)
 }
 

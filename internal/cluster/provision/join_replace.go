@@ -220,7 +220,8 @@ func (j *join) showReplacement() {
 		if !j.options.NoStart {
 			j.Printf("  - stop the service %s and its socket units", j.service.unit)
 		}
-		j.Printf("  - move the member's data and certificates aside to %s…, because %s", filepath.Join(j.data.path, bootstrap.AsidePrefix), r.reason)
+		j.Printf("  - move the member's data and certificates aside to %s…, because %s",
+			filepath.Join(j.data.path, bootstrap.AsidePrefix), r.reason)
 	}
 	if r.Replaces != 0 {
 		j.Printf("  - remove the old member %s (%s at %s) from the cluster", r.Replaces, j.options.Name, strings.Join(r.ReplacesAt, ", "))

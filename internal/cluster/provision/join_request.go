@@ -166,5 +166,6 @@ func explainUnreachable(err error) error {
 		return err
 	}
 	host, port, _ := net.SplitHostPort(failed.Addr.String())
-	return fmt.Errorf("this host cannot reach the cluster: %w\ncheck that kvd is running on %s, and open port %s there:\n%s", err, host, port, firewallCommands(port))
+	return fmt.Errorf("this host cannot reach the cluster: %w\ncheck that kvd is running on %s, and open port %s there:\n%s",
+		err, host, port, firewallCommands(port))
 }

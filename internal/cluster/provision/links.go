@@ -56,7 +56,9 @@ func (j *join) warnOfClosedPorts(ctx context.Context, cluster []pki.Peer) {
 			continue
 		}
 		if from := sourceAddress([]string{u.Host}); from != "" && !j.data.certifies(from) {
-			j.Printf("Warning: this host connects to %s from %s, which is not in its certificate,\nso its connections will be rejected. Undo the join and join again with --address=%[2]s, or change the route.", peer.Name, from)
+			j.Printf("Warning: this host connects to %s from %s, which is not in its certificate,\n"+
+				"so its connections will be rejected. Undo the join and join again with --address=%[2]s, or change the route.",
+				peer.Name, from)
 		}
 	}
 }
@@ -65,7 +67,8 @@ func (j *join) warnOfClosedPorts(ctx context.Context, cluster []pki.Peer) {
 func brokenLink(from string, to pki.Peer) string {
 	text := fmt.Sprintf("Warning: %s cannot reach %s at %s.", from, to.Name, strings.Join(to.PeerURLs, ","))
 	if u, err := url.Parse(to.PeerURLs[0]); err == nil {
-		text += fmt.Sprintf("\nCheck that kvd is running on %s, and open port %s there:\n%s", u.Hostname(), u.Port(), firewallCommands(u.Port()))
+		text += fmt.Sprintf("\nCheck that kvd is running on %s, and open port %s there:\n%s",
+			u.Hostname(), u.Port(), firewallCommands(u.Port()))
 	}
 	return text
 }
@@ -112,7 +115,8 @@ func explainPair(pair [2]*doctor.Member, s *clusterState) string {
 	}
 	switch {
 	case here.GetID() != s.self:
-		return fmt.Sprintf("Warning: %s and %s are not connected. On each of the two hosts, open the peer port to the other.", here.Label(), there.Label())
+		return fmt.Sprintf("Warning: %s and %s are not connected. On each of the two hosts, open the peer port to the other.",
+			here.Label(), there.Label())
 	case s.isUnreachable(there.GetName()):
 		return ""
 	}

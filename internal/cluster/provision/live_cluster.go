@@ -51,10 +51,12 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 	if !peers.Any(func(m survey.Member) bool { return m.HasQuorum || peers.AreQuorumOf(m.Report, self) }) {
 		return nil
 	}
-	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, and which has quorum with this member\n"+
+	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, "+
+		"and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
-		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), and then run this command again",
+		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), "+
+		"and then run this command again",
 		l.cluster, peers, l.id)
 }
 

@@ -100,19 +100,22 @@ func (m *migration) conflicts() (problems []error) {
 		"peer-client-cert-file": peers.ClientCertFile != "",
 	} {
 		if given {
-			problems = append(problems, fmt.Errorf("%s: %s is incompatible with certificates from the built-in CA; remove it on all hosts, and restart the members one at a time",
+			problems = append(problems, fmt.Errorf("%s: %s is incompatible with certificates from the built-in CA; "+
+				"remove it on all hosts, and restart the members one at a time",
 				m.config.Origin(option), option))
 		}
 	}
 	switch {
 	case m.plaintext || m.managed:
 	case peers.CertFile == "" || peers.TrustedCAFile == "":
-		problems = append(problems, errors.New("members use TLS but do not verify each other's certificates against a CA (peer-trusted-ca-file), so they cannot migrate to the built-in CA; "+
+		problems = append(problems, errors.New("members use TLS but do not verify each other's certificates against a "+
+			"CA (peer-trusted-ca-file), so they cannot migrate to the built-in CA; "+
 			"configure verified peer certificates first (docs/guides/tls.md)"))
 	default:
 		for _, file := range []string{peers.CertFile, peers.KeyFile, peers.TrustedCAFile} {
 			if _, err := os.ReadFile(file); err != nil {
-				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, which stay in use during the migration: %w; "+
+				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, which stay in use "+
+					"during the migration: %w; "+
 					"only the service can read a systemd credential, so configure the file's path instead and restart the member", err))
 			}
 		}
@@ -185,7 +188,8 @@ func (m *migration) checkRestart(ctx context.Context, path string) error {
 	all, err := m.member.knownMembers(ctx)
 	for _, other := range all {
 		if !survey.Accepts(ctx, other.PeerURLs...) {
-			err = errors.Join(err, fmt.Errorf("member %s at %s is unreachable, and the local member must be restarted; start or remove the unreachable member first", other.Name, strings.Join(other.PeerURLs, ",")))
+			err = errors.Join(err, fmt.Errorf("member %s at %s is unreachable, and the local member must be restarted; "+
+				"start or remove the unreachable member first", other.Name, strings.Join(other.PeerURLs, ",")))
 		}
 	}
 	return err
@@ -216,7 +220,8 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 		return false, err
 	}
 	if !m.member.hasEndpoint(ctx, path) {
-		return false, errors.New("the member restarted but did not load the new certificates; does the unit read " + m.options.ConfigFile + "?")
+		return false, errors.New("the member restarted but did not load the new certificates; " +
+			"does the unit read " + m.options.ConfigFile + "?")
 	}
 	return true, nil
 }
@@ -229,19 +234,24 @@ func planMigration(ctx context.Context, s setup, hasKeys bool) (action, []error)
 		return nil, problems
 	}
 	if m.managed && !hasKeys && !m.options.NewCA {
-		problems = append(problems, errors.New(`this host does not hold the cluster's CA keys ("kvctl cluster authority" shows which members do); if all copies are lost, --new-authority creates a new CA on this host`))
+		problems = append(problems, errors.New(`this host does not hold the cluster's CA keys `+
+			`("kvctl cluster authority" shows which members do); `+
+			`if all copies are lost, --new-authority creates a new CA on this host`))
 	}
 	if !m.managed && m.options.NewCA {
 		problems = append(problems, errors.New("--new-authority replaces a lost built-in CA, but this cluster does not use one"))
 	}
 	if m.options.Retention != "" {
-		problems = append(problems, fmt.Errorf("--%s applies only to a new cluster; for an existing cluster, set the option in each member's configuration", RetentionOption))
+		problems = append(problems, fmt.Errorf("--%s applies only to a new cluster; for an existing cluster, "+
+			"set the option in each member's configuration", RetentionOption))
 	}
 	if m.options.parentCA != nil {
-		problems = append(problems, errors.New("--ca-cert: migrate all members to the built-in CA first, then sign it with the parent CA (kvctl cluster certify)"))
+		problems = append(problems, errors.New("--ca-cert: migrate all members to the built-in CA first, "+
+			"then sign it with the parent CA (kvctl cluster certify)"))
 	}
 	if m.options.external != nil {
-		problems = append(problems, errors.New("--cert applies only to a new cluster; for an existing cluster, set the external certificates in each member's configuration (docs/guides/tls.md)"))
+		problems = append(problems, errors.New("--cert applies only to a new cluster; "+
+			"for an existing cluster, set the external certificates in each member's configuration (docs/guides/tls.md)"))
 	}
 	all, err := m.member.knownMembers(ctx)
 	if err != nil {
@@ -297,7 +307,8 @@ func (m *migration) create(ctx context.Context) error {
 		return err
 	}
 	m.reportIfSetUp(remaining)
-	m.Printf("This host now holds the cluster's CA. Clients are not affected.\n\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
+	m.Printf("This host now holds the cluster's CA. Clients are not affected.\n"+
+		"\"kvctl cluster certificates\" on this host shows which members have migrated.\n"+
 		"Run this on %s within %s:\n\n  kvd cluster join %s\n", where, validity, token)
 	return nil
 }
@@ -349,7 +360,8 @@ func (m *migration) reissue(ctx context.Context) error {
 	if err := m.start(ctx, quorumTimeout); err != nil && !errors.Is(err, errStarting) {
 		return err
 	}
-	m.Printf(`This member has new certificates. If other members have lost theirs too, run "kvctl cluster invite" here and "kvd cluster join TOKEN" there.`)
+	m.Printf(`This member has new certificates. If other members have lost theirs too, ` +
+		`run "kvctl cluster invite" here and "kvd cluster join TOKEN" there.`)
 	return nil
 }
 
@@ -424,7 +436,8 @@ func rejectEtcdMembers(ctx context.Context, all []*pb.Member) (problems []error)
 			}
 			response.Body.Close()
 			if response.StatusCode == http.StatusNotFound {
-				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the built-in CA; replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
+				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the "+
+					"built-in CA; replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
 				break
 			}
 		}

@@ -68,7 +68,8 @@ const (
 func (o *Options) readCertificates() (err error) {
 	switch {
 	case o.External.Given() && o.CAKey != "":
-		err = errors.New("--ca-key and --cert cannot be combined: with --ca-key the cluster issues certificates, and with --cert each host provides its own")
+		err = errors.New("--ca-key and --cert cannot be combined: with --ca-key the cluster issues certificates, " +
+			"and with --cert each host provides its own")
 	case o.External.Given():
 		o.external, err = o.External.read(o.CACert)
 	case o.CACert != "":

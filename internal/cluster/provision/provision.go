@@ -288,9 +288,11 @@ func (s setup) askForStart() {
 	s.Printf(startManually)
 	switch {
 	case s.member.socket == "":
-		s.Printf("This command connects to the member through its local socket, which is disabled. Set local-socket to a path in %s, and restart the member if it is running.", s.config.path)
+		s.Printf("This command connects to the member through its local socket, which is disabled. "+
+			"Set local-socket to a path in %s, and restart the member if it is running.", s.config.path)
 	case !s.config.Given("local-socket"):
-		s.Printf("This command connects to the member at %s, which exists only if systemd starts the member. Without systemd, set local-socket to a path in %s, and restart the member if it is running.",
+		s.Printf("This command connects to the member at %s, which exists only if systemd starts the member. "+
+			"Without systemd, set local-socket to a path in %s, and restart the member if it is running.",
 			s.member.socket, s.config.path)
 	}
 }

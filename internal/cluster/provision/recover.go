@@ -90,7 +90,8 @@ func (r *recovery) joinAdvice() string {
 		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here`
 	}
 	if r.local.id == 0 && len(r.configuredMembers()) == 0 { // A new host does not know the kind of cluster.
-		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here (with static configuration, set up kvd.toml and run "kvd member rejoin")`
+		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here ` +
+			`(with static configuration, set up kvd.toml and run "kvd member rejoin")`
 	}
 	return `run "kvd member rejoin" here`
 }
@@ -111,10 +112,12 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if live := r.others.Live(); len(live) > 0 {
 		s := live[0]
 		if _, listed := s.Report.Member(l.id); listed && s.Report.Cluster == l.cluster && l.damage == nil {
-			return fmt.Errorf(`nothing was changed: the cluster is alive, because %s has quorum; if this member is down, start it (systemctl start %s), and if it does not start, %s`,
+			return fmt.Errorf(`nothing was changed: the cluster is alive, because %s has quorum; `+
+				`if this member is down, start it (systemctl start %s), and if it does not start, %s`,
 				s, r.service.unit, r.joinAdvice())
 		}
-		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s", s, s.Report.Cluster, r.joinAdvice())
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s",
+			s, s.Report.Cluster, r.joinAdvice())
 	}
 	if err := r.checkAllKnown(ctx, r.others); err != nil {
 		return err
@@ -123,11 +126,13 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 		return r.errNoData()
 	}
 	if r.others.AreQuorumOf(l.report(), l.id) {
-		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
+		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; `+
+			`start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
 	if s, found := r.others.Newest(l.cluster, l.log); found {
-		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks (its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, etcdAdvice(s))
+		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks `+
+			`(its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, etcdAdvice(s))
 	}
 	return nil
 }
@@ -142,7 +147,8 @@ func (r *recovery) errNoData() error {
 	if s, found := r.others.Newest(r.local.cluster, peer.LogEnd{}); found {
 		where = "the host of the best survivor, " + s.String()
 	}
-	return fmt.Errorf(`nothing was changed: %s; run "kvd cluster recover" on %s, or restore a backup with "kvd cluster recover --from BACKUP"`, why, where)
+	return fmt.Errorf(`nothing was changed: %s; run "kvd cluster recover" on %s, `+
+		`or restore a backup with "kvd cluster recover --from BACKUP"`, why, where)
 }
 
 func (r *recovery) run(ctx context.Context) error {
@@ -185,7 +191,10 @@ func (r *recovery) lacksCAKeys() bool { return r.configured() && !r.data.has(pki
 
 func (r *recovery) showNewCA() {
 	if r.lacksCAKeys() {
-		r.Printf("This host does not hold the CA keys, so a new CA will be created. Every client will need the new ca.crt;\nsee \"Lost CA keys\" in the disaster recovery guide. If a surviving host has the directory authority, run this command there instead.")
+		r.Printf("This host does not hold the CA keys, so a new CA will be created. " +
+			"Every client will need the new ca.crt;\n" +
+			"see \"Lost CA keys\" in the disaster recovery guide. " +
+			"If a surviving host has the directory authority, run this command there instead.")
 	}
 }
 
@@ -278,7 +287,8 @@ func (r *recovery) awaitExit(ctx context.Context, removed survey.Members) {
 			return
 		}
 		if time.Now().After(deadline) || clock.Sleep(ctx, joinPollInterval) != nil {
-			r.Printf("Warning: these removed members are still running: %s.\nStop or rejoin them before any failed host starts again, or they may form a second cluster.", removed)
+			r.Printf("Warning: these removed members are still running: %s.\n"+
+				"Stop or rejoin them before any failed host starts again, or they may form a second cluster.", removed)
 			return
 		}
 	}

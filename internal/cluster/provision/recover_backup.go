@@ -283,7 +283,8 @@ func (r *recovery) warnOfNewerBackup(ctx context.Context) {
 		// A backup holds only committed entries, but the local log may end with uncommitted ones of an
 		// earlier term. It can therefore be longer than the backup, and still lack entries.
 		case end.Compare(r.local.log) > 0:
-			r.Printf("Warning: the backup in %s has entries that this member lacks, up to %s (revision %d at %s).\nTo keep them, cancel and run %s.",
+			r.Printf("Warning: the backup in %s has entries that this member lacks, up to %s (revision %d at %s).\n"+
+				"To keep them, cancel and run %s.",
 				name, end, last.Revision, last.Time.Format(time.RFC3339), r.restoreCommand(url))
 		}
 	}

@@ -115,7 +115,8 @@ func (r *recovery) checkNoConcurrentRecovery(ctx context.Context) error {
 	look := func() error {
 		now := r.probe(ctx, r.others.Membership())
 		if live := now.Live(); len(live) > 0 {
-			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s", live[0], live[0].Report.Cluster, r.joinAdvice())
+			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s",
+				live[0], live[0].Report.Cluster, r.joinAdvice())
 		}
 		return r.checkAllKnown(ctx, now)
 	}

@@ -62,7 +62,8 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 		return nil
 	}
 	return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has the cluster's data up to revision %d; `+
-		`to keep that data, run "kvd cluster recover" there without --from%s; to use the backup as it is, add --revision %[1]d`, backup.LatestRevision, host, newest, advice)
+		`to keep that data, run "kvd cluster recover" there without --from%s; `+
+		`to use the backup as it is, add --revision %[1]d`, backup.LatestRevision, host, newest, advice)
 }
 
 // newerBackup detects that the source has been restored before. It returns the target to which this

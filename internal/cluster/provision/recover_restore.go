@@ -88,9 +88,11 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	}
 	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile)) // It is missing unless this command restored the member.
 	if string(done) == r.source.record() && r.local.id != 0 {
-		text := fmt.Sprintf("this command has already restored %s as cluster %s; to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
+		text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
+			"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
 		if newer := r.newerBackup(ctx); newer != "" {
-			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s", target.DisplayURL(newer), r.restoreCommand(newer))
+			text += fmt.Sprintf("; that loses the writes since then, which are in %s; to keep them, run %s",
+				target.DisplayURL(newer), r.restoreCommand(newer))
 		}
 		if !r.isSoleMember() || r.local.damage != nil {
 			return nil, errors.New("nothing was changed: " + text)
@@ -100,7 +102,8 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	}
 	dir := r.data.layout.Paths().Member
 	if info, err := os.Lstat(dir); err == nil && (!info.IsDir() || datadir.IsMountPoint(dir)) {
-		return nil, fmt.Errorf("nothing was changed: %s is a link or a mount point, which a restore cannot replace; set data-dir to a directory on that disk", dir)
+		return nil, fmt.Errorf("nothing was changed: %s is a link or a mount point, which a restore cannot replace; "+
+			"set data-dir to a directory on that disk", dir)
 	}
 	return r.run, r.checkOldCluster(ctx, nil)
 }
@@ -139,16 +142,19 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	_, listed := s.Report.Member(l.id)
 	switch {
 	case live && listed && !l.running && s.Report.Cluster == l.cluster && l.damage == nil:
-		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; "+
+			"start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
 			s, s.Report.Cluster, r.service.unit)
 	case live && (!r.removesOthers || s.Report.Cluster != l.cluster):
-		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; "+
+			"to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
 			s, s.Report.Cluster, r.joinAdvice())
 	// l.cluster is 0 if an interrupted run has moved the data aside.
 	case named != 0 && named != l.cluster && l.cluster != 0:
 		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
 	case r.removesOthers && named == 0:
-		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
+		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; "+
+			"to shut it down and discard its newer writes, add --replace=%[1]s; "+
 			`to put back only some keys, use "kvd restore --into"`, l.cluster)
 	}
 	return r.checkAllKnown(ctx, r.others)
@@ -162,7 +168,8 @@ func (r *restoration) run(ctx context.Context) error {
 	err := restore.WithScratchDir(r.data.path, func(scratch string) error {
 		fetched, contents, err := r.verify(ctx, scratch)
 		if err != nil {
-			return restore.ExplainMemberSpace(fmt.Errorf("nothing was changed, because %s cannot be restored: %w", r.source.Name, err), r.data.path)
+			return restore.ExplainMemberSpace(fmt.Errorf("nothing was changed, because %s cannot be restored: %w",
+				r.source.Name, err), r.data.path)
 		}
 		// Check again, because the source may name other hosts, and reading it may have taken a
 		// long time.
@@ -232,7 +239,8 @@ func (r *restoration) checkSpace(source offline.Status) error {
 	needed[cmp.Or(r.config.Member.WALDir, r.data.path)] += wal.DefaultSegmentBytes
 	for dir, bytes := range needed {
 		if free, err := datadir.FreeBytes(dir); err == nil && free < bytes {
-			return fmt.Errorf("the new member needs %s in %s, but only %s are free; free some space and run the command again", prose.Bytes(bytes), dir, prose.Bytes(free))
+			return fmt.Errorf("the new member needs %s in %s, but only %s are free; free some space and run the command again",
+				prose.Bytes(bytes), dir, prose.Bytes(free))
 		}
 	}
 	return nil
@@ -257,7 +265,8 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	r.backup.show(r)
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
 	if newer := r.newerBackup(ctx); newer != "" {
-		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run %s.",
+		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\n"+
+			"To keep the writes since that restore, cancel and run %s.",
 			r.source.Name, target.DisplayURL(newer), r.restoreCommand(newer))
 	}
 	r.showChanges()

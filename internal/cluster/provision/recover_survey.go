@@ -141,7 +141,8 @@ func (s setup) probe(ctx context.Context, members []member.Member) survey.Member
 func (r *recovery) checkAllKnown(ctx context.Context, others survey.Members) error {
 	for _, m := range others.Where(survey.Member.IsUnknown) {
 		if errors.Is(m.Err, peer.ErrRemoved) {
-			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", m, r.joinAdvice())
+			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; "+
+				"to return to that cluster, %s", m, r.joinAdvice())
 		}
 		switch greetingAt(ctx, m.PeerURLs...) {
 		case "":

@@ -160,7 +160,8 @@ func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	}
 	followed := r.followBackup != nil && r.followBackup(ctx, all)
 	if p.foreign && len(r.backup) > 0 && !followed {
-		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. If 'kvctl doctor' reports that the members differ, "+
+		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. "+
+			"If 'kvctl doctor' reports that the members differ, "+
 			"copy the backup option from the restored host, and restart this member.", strings.Join(r.backup, ","))
 	}
 	if r.service != nil {
@@ -255,7 +256,8 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 	})
 	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.MembersOf(all).IDs(), id) })
 	if err == nil && len(corrupt) > 0 {
-		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
+		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. "+
+			"After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
 	}
 	return all, err
 }
@@ -334,13 +336,16 @@ func needsLogin(err error) bool {
 func withAdvice(err error) error {
 	switch {
 	case isOverLearnerLimit(err):
-		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, add this member with --voter", err)
+		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, "+
+			"add this member with --voter", err)
 	case errors.Is(err, rpctypes.ErrUnhealthy), errors.Is(err, rpctypes.ErrMemberNotEnoughStarted):
 		return fmt.Errorf("%w; the change could cause quorum loss; check that the other members are running, and try again", err)
 	case needsLogin(err):
-		return fmt.Errorf("%w; log in as root with --user root:PASSWORD, or with --user root and the password in %s", err, apiclient.PasswordVariable)
+		return fmt.Errorf("%w; log in as root with --user root:PASSWORD, or with --user root and the password in %s",
+			err, apiclient.PasswordVariable)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTimeout):
-		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; if quorum is permanently lost, run 'kvd cluster recover' on a surviving host", err)
+		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; "+
+			"if quorum is permanently lost, run 'kvd cluster recover' on a surviving host", err)
 	}
 	return err
 }

@@ -72,7 +72,8 @@ func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []st
 			first = r
 		}
 		if r.id != first.id || !shareMember(r.all, first.all) {
-			return nil, fmt.Errorf("nothing was changed: %s and %s belong to different clusters; name the one to join with --endpoints", serving[0], endpoints[i])
+			return nil, fmt.Errorf("nothing was changed: %s and %s belong to different clusters; "+
+				"name the one to join with --endpoints", serving[0], endpoints[i])
 		}
 		serving = append(serving, endpoints[i])
 	}

@@ -65,7 +65,8 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 		return rejoinWithCA(ctx, c, r, r.old.Members)
 	}
 	if r.service != nil && lostAddress(c) {
-		return fmt.Errorf("nothing was changed: %s configures member %s at %s, which is not an address of this host; change the name and the URLs in it",
+		return fmt.Errorf("nothing was changed: %s configures member %s at %s, which is not an address of this host; "+
+			"change the name and the URLs in it",
 			c.File, c.Member.Name, configuredAddress(c))
 	}
 	endpoints := o.Endpoints
@@ -197,7 +198,8 @@ func findEndpoints(ctx context.Context, c *config.Config, known []member.Member,
 	if urls := otherEndpoints(reported, self); len(urls) > 0 {
 		return urls, nil
 	}
-	return nil, fmt.Errorf("cannot find the other members in the data directory or through their peer URLs (%w); specify their client URLs with --endpoints",
+	return nil, fmt.Errorf("cannot find the other members in the data directory or through their peer URLs (%w); "+
+		"specify their client URLs with --endpoints",
 		cmp.Or(err, errors.New("no other member has started")))
 }
 

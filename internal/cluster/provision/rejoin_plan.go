@@ -16,7 +16,8 @@ import (
 )
 
 // errHealthy rejects the replacement of a running member that shows no damage.
-var errHealthy = errors.New("nothing was changed: the member on this host is running and has no CORRUPT alarm; to replace its data anyway, stop it first")
+var errHealthy = errors.New("nothing was changed: the member on this host is running and has no CORRUPT alarm; " +
+	"to replace its data anyway, stop it first")
 
 // rejoinPlan lists the changes that remain to be made.
 type rejoinPlan struct {
@@ -131,7 +132,8 @@ func (r *rejoin) isForeign(id member.ClusterID, all []member.Member) bool {
 // the user must also name the other cluster with --endpoints. Finding it through initial-cluster is
 // not enough, because this may be the host that was just restored.
 func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error {
-	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s", r.self.Cluster, id, survey.MembersOf(all))
+	found := fmt.Sprintf("nothing was changed: the data on this host belongs to cluster %s, but cluster %s runs on %s",
+		r.self.Cluster, id, survey.MembersOf(all))
 	known := slices.Concat(r.old.Members, r.initial)
 	related := slices.ContainsFunc(all, func(m member.Member) bool {
 		return slices.ContainsFunc(known, func(k member.Member) bool {
@@ -140,7 +142,8 @@ func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error 
 	})
 	switch {
 	case !related:
-		return fmt.Errorf("%s, which this host does not know; specify other endpoints with --endpoints, or, to join that cluster, add its members to initial-cluster", found)
+		return fmt.Errorf("%s, which this host does not know; specify other endpoints with --endpoints, or, "+
+			"to join that cluster, add its members to initial-cluster", found)
 	case len(r.options.Endpoints) == 0 && len(r.old.Members) == 1:
 		return fmt.Errorf("%s; to give up this host's data and join that cluster, name one of its client URLs with --endpoints", found)
 	}

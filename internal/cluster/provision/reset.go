@@ -112,7 +112,8 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 		return nil, errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
 	case len(r.others) > 0:
 		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
-			"if that cluster has lost its quorum, stop kvd here instead and run this command again", strings.Join(r.others, ", "), s.data.member)
+			"if that cluster has lost its quorum, stop kvd here instead and run this command again",
+			strings.Join(r.others, ", "), s.data.member)
 	case s.options.NoStart:
 		return nil, errors.New("the local member is running; stop it before its data is moved aside")
 	}
@@ -161,10 +162,12 @@ func (r *reset) show() {
 		r.Printf("  - remove these lines from %s:\n      %s", path, strings.Join(r.removed[path], "\n      "))
 	}
 	if r.original != "" {
-		r.Printf("Another host serves at this member's peer URL, %s, so this host appears to be its copy. Do not remove that member.", r.original)
+		r.Printf("Another host serves at this member's peer URL, %s, so this host appears to be its copy. "+
+			"Do not remove that member.", r.original)
 	}
 	if len(r.others) > 0 {
-		r.Printf("Warning: this member may still be in the member list of %s. Unless you have already done so, run\n\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.data.member)
+		r.Printf("Warning: this member may still be in the member list of %s. Unless you have already done so, run\n"+
+			"\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.data.member)
 	}
 }
 

@@ -72,7 +72,8 @@ func (s *clusterState) next(signs bool) string {
 	case len(s.unreachable) > 0 || s.partitioned:
 		return "Next: kvctl doctor"
 	case s.voters%2 == 0:
-		return "Next: run the same command on one more host, so that the cluster tolerates one more failure.\nIf this token is used up, \"kvctl cluster invite\" creates a new one."
+		return "Next: run the same command on one more host, so that the cluster tolerates one more failure.\n" +
+			"If this token is used up, \"kvctl cluster invite\" creates a new one."
 	case signs:
 		return "Next, issue a client certificate. On a host that holds the CA keys, such as the first:\n\n  kvctl client-certificate NAME\n"
 	}

@@ -157,15 +157,18 @@ func (p *planner) checkQuorum() *Obstacle {
 	switch {
 	case !p.Confirmed:
 		absent := p.Members.Voters().Where(func(m survey.Member) bool { return !isOther(m) })
-		return waitf(NoQuorum, `the cluster has no quorum without %s; start the members that are down, or run "kvd cluster recover" on a surviving host`, absent)
+		return waitf(NoQuorum, `the cluster has no quorum without %s; `+
+			`start the members that are down, or run "kvd cluster recover" on a surviving host`, absent)
 	case p.removes && len(others.Voters()) == 0:
 		return blockedf(Unsafe, `%s is the only voter of its cluster, so no other member can supply the data; `+
 			`restore it from a snapshot or backup with "kvd cluster recover --from"`, p.old)
 	case p.removes && p.Stop == Stopped && !p.old.IsDown():
-		return waitf(StillRunning, "member %s, %s, is running or is still connected; if it runs on another host, check this host's name and peer URL", p.Old, p.old)
+		return waitf(StillRunning, "member %s, %s, is running or is still connected; "+
+			"if it runs on another host, check this host's name and peer URL", p.Old, p.old)
 	case !p.removes:
 	case p.Stop == AfterRemoval && !others.FormQuorum(isOther), needsWitnesses && !p.Members.FormQuorum(isOther):
-		return waitf(NoQuorum, "too few of the other voters (%s) respond to keep quorum without %s; start them", others.Voters().Labels(), p.old.Label())
+		return waitf(NoQuorum, "too few of the other voters (%s) respond to keep quorum without %s; start them",
+			others.Voters().Labels(), p.old.Label())
 	case p.removesVoter() && p.Spare != 0 && !p.Members.FormQuorum(survey.Member.IsReady):
 		return waitf(NoQuorum, "waiting for a quorum of healthy voters before replacing it")
 	}
@@ -185,11 +188,13 @@ func (p *planner) checkData() *Obstacle {
 	case p.Spare != 0 && p.Alarms > 0:
 		return blockedf(Unsafe, `an alarm prevents its replacement; see "kvctl alarm list"`)
 	case p.Automatic && isForOthers:
-		return blockedf(Unsafe, "the cluster has a CORRUPT alarm that is not this member's, so the others' data cannot be trusted; run 'kvctl doctor'")
+		return blockedf(Unsafe, "the cluster has a CORRUPT alarm that is not this member's, "+
+			"so the others' data cannot be trusted; run 'kvctl doctor'")
 	case isIntact(p.old) && !slices.Contains(p.Corrupt, 0) && !others.Voters().Any(isIntact):
 		return blockedf(Unsafe, "the CORRUPT alarm is for %s, not for this member; run this command there", others.Voters())
 	case p.Spare != 0 && p.removesVoter() && !others.Any(mayHaveKeys):
-		return blockedf(Unsafe, `no running member holds the CA keys, so it may hold the only copy; start it, or see "Lost CA keys" in the disaster recovery guide`)
+		return blockedf(Unsafe, `no running member holds the CA keys, so it may hold the only copy; `+
+			`start it, or see "Lost CA keys" in the disaster recovery guide`)
 	}
 	return nil
 }

@@ -107,14 +107,16 @@ func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt)
 	case !s.Confirmed:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
 	case c.IsDisputed():
-		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, because this member would not start again (see "kvctl doctor")`}
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, because this member ` +
+			`would not start again (see "kvctl doctor")`}
 	case s.Alarms > 0:
 		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", s.FirstAlarm)}
 	case vacancy.Phase == survey.Open && !self.Learner:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: vacancy.String()}
 	// The learner may replace a voter whose removal has left no record, as that by an older command.
 	case len(s.Members.Voters()) == 2 && len(joining) > 0 && !self.Learner:
-		detail := fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`, strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
+		detail := fmt.Sprintf(`the learner at %s to join (if it will not, run "kvctl member remove %s")`,
+			strings.Join(joining[0].PeerURLs, ","), joining[0].ID)
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: detail}
 	case locked.Reason != "", c.exemption(s, a) != "":
 		return locked

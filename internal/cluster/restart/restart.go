@@ -84,7 +84,8 @@ type Coordinator struct {
 func New(d Dependencies) *Coordinator {
 	c := &Coordinator{
 		Dependencies: d, process: rand.Text(), deciding: make(chan struct{}, 1), lastLeader: time.Now(),
-		gauge: metric.In(d.Registry).Gauges("kvd_restart_pending", "1 while a requested restart is pending, labeled by what it is waiting for.", "reason", "detail"),
+		gauge: metric.In(d.Registry).Gauges("kvd_restart_pending", "1 while a requested restart is pending, labeled by "+
+			"what it is waiting for.", "reason", "detail"),
 	}
 	c.gauge.WithLabelValues("", "")
 	return c
@@ -226,7 +227,10 @@ func (c *Coordinator) restart(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.restartUntil = time.Time{}
-	c.setWaitLocked(rolling.Wait{Reason: rolling.ForSystemd, Detail: "systemd to accept the restart (see the journal)", Output: err.Error()})
+	c.setWaitLocked(rolling.Wait{
+		Reason: rolling.ForSystemd, Detail: "systemd to accept the restart (see the journal)",
+		Output: err.Error(),
+	})
 }
 
 // check runs the configuration check.

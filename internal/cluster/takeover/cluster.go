@@ -74,7 +74,8 @@ func (cc *clusterClient) refresh(ctx context.Context) (own peer.Versions, err er
 			return err
 		}
 		if report.Cluster != cc.id {
-			return fmt.Errorf("%s %w: it belongs to cluster %s, but the data in %s belongs to cluster %s", url, errOtherData, report.Cluster, cc.config.Member.DataDir, cc.id)
+			return fmt.Errorf("%s %w: it belongs to cluster %s, but the data in %s belongs to cluster %s",
+				url, errOtherData, report.Cluster, cc.config.Member.DataDir, cc.id)
 		}
 		cc.members = report.Members
 		own, err = cc.peers.Versions(ctx, url)
@@ -131,7 +132,8 @@ func (cc *clusterClient) connect(ctx context.Context) error {
 		}
 		users, err := client.UserList(request)
 		if err == nil && users.Header != nil && member.ID(users.Header.MemberId) != cc.self {
-			err = fmt.Errorf("%s leads to member %x, but the data in %s belongs to member %s", url, users.Header.MemberId, cc.config.Member.DataDir, cc.self)
+			err = fmt.Errorf("%s leads to member %x, but the data in %s belongs to member %s",
+				url, users.Header.MemberId, cc.config.Member.DataDir, cc.self)
 		}
 		if err != nil {
 			client.Close()
@@ -144,11 +146,14 @@ func (cc *clusterClient) connect(ctx context.Context) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied), errors.Is(err, rpctypes.ErrUserNotFound), errors.Is(err, rpctypes.ErrAuthFailed):
-		return fmt.Errorf("authentication is enabled, and the command needs the root role; give --user, or root's certificate with --cert and --key (%w)", err)
+		return fmt.Errorf("authentication is enabled, and the command needs the root role; "+
+			"give --user, or root's certificate with --cert and --key (%w)", err)
 	case credentials.Cert == "" && (cc.config.ClientTLS.ClientCertAuth || cc.config.ClientTLS.TrustedCAFile != ""):
-		return fmt.Errorf("the client port requires a certificate, and the member's own lacks the clientAuth key usage; give --cert and --key (%w)", err)
+		return fmt.Errorf("the client port requires a certificate, and the member's own lacks the clientAuth key usage; "+
+			"give --cert and --key (%w)", err)
 	}
-	return fmt.Errorf("this member does not serve requests on its client port; check that it has quorum and, with TLS, give --cacert, --cert and --key (%w)", err)
+	return fmt.Errorf("this member does not serve requests on its client port; "+
+		"check that it has quorum and, with TLS, give --cacert, --cert and --key (%w)", err)
 }
 
 // saveSnapshot saves a snapshot of the local member.

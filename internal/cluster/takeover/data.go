@@ -156,7 +156,8 @@ func checkSnapshotSpace(p bootstrap.Paths) error {
 		return err
 	}
 	if needed := database.Size() + int64(len(segments))*wal.DefaultSegmentBytes + reserve; free < needed {
-		return fmt.Errorf("a copy of the data needs %s in %s, but only %s is free; free some space, or make that directory a link to another disk",
+		return fmt.Errorf("a copy of the data needs %s in %s, but only %s is free; "+
+			"free some space, or make that directory a link to another disk",
 			prose.Bytes(needed), stateDir, prose.Bytes(free))
 	}
 	return nil

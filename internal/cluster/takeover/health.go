@@ -25,7 +25,8 @@ func (cc *clusterClient) checkHealth(ctx context.Context) error {
 	var problems []error
 	for _, m := range cc.members {
 		if err := cc.checkServes(ctx, m); err != nil {
-			problems = append(problems, fmt.Errorf("member %s is not healthy; start it, or remove it from the cluster (%w)", labelOf(m), err))
+			problems = append(problems, fmt.Errorf("member %s is not healthy; start it, or remove it from the cluster (%w)",
+				labelOf(m), err))
 		}
 	}
 	request, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -115,7 +116,8 @@ func (cc *clusterClient) compareWith(ctx context.Context, m member.Member, want 
 	case !got.Comparable(want):
 		return errCompacted
 	case got.Hash != want.Hash:
-		return fmt.Errorf("%w at revision %d (hashes %d and %d); see \"Diverged member\" in the disaster recovery guide", errDiverged, want.At, want.Hash, got.Hash)
+		return fmt.Errorf("%w at revision %d (hashes %d and %d); see \"Diverged member\" in the disaster recovery guide",
+			errDiverged, want.At, want.Hash, got.Hash)
 	}
 	return nil
 }

@@ -58,7 +58,8 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 		return nil
 	}
 	if len(silent) > 0 && !r.KvdStarted {
-		c.Printf(`Warning: %s cannot be reached, and may start etcd again. Such a member cannot rejoin until "kvd takeover --offline" has run there.`, silent.Labels())
+		c.Printf(`Warning: %s cannot be reached, and may start etcd again. `+
+			`Such a member cannot rejoin until "kvd takeover --offline" has run there.`, silent.Labels())
 		if c.Confirm() != nil {
 			return errors.New(`canceled; this member stays stopped; run the command again, or "kvd takeover --rollback"`)
 		}
@@ -71,7 +72,8 @@ func (c command) continueOffline(ctx context.Context, r *record) error {
 	if err := c.conclude(ctx, r, kvd); err != nil {
 		return err
 	}
-	c.Printf(`Run "kvd takeover --offline" again on each host that does not run kvd yet. Then "kvctl doctor", with root's credentials, compares the members' data.`)
+	c.Printf(`Run "kvd takeover --offline" again on each host that does not run kvd yet. ` +
+		`Then "kvctl doctor", with root's credentials, compares the members' data.`)
 	return nil
 }
 
@@ -146,7 +148,8 @@ func (cc *clusterClient) checkUnusedByKvd(ctx context.Context, r *record) error 
 	if isUnchanged && len(hosts.Where(runsKvd).Live()) == 0 && len(cc.etcdOfOtherCluster(hosts)) == 0 {
 		return nil
 	}
-	return fmt.Errorf("etcd %s cannot start on the data of a cluster that kvd has served. Stop your applications, run \"kvctl snapshot save FILE\" once, "+
+	return fmt.Errorf("etcd %s cannot start on the data of a cluster that kvd has served. "+
+		"Stop your applications, run \"kvctl snapshot save FILE\" once, "+
 		"copy that file to each host, and run \"kvd takeover --rollback --snapshot-file=FILE\" on each. "+
 		"If no member runs, use a copy of one host's %s, which lacks the writes since the takeover", r.EtcdVersion, snapshotPath)
 }
@@ -168,7 +171,8 @@ func (c command) restoreEtcd(ctx context.Context, r *record, settings *config.Co
 		problems = append(problems, fmt.Errorf("the restore needs etcdctl %s; install it", r.EtcdVersion))
 	}
 	if settings.Member.WALDir != "" || !canMove(settings, settings.Member.DataDir) {
-		problems = append(problems, errors.New("the member's files are spread over several directories or disks; restore the snapshot manually with \"etcdctl snapshot restore\""))
+		problems = append(problems, errors.New("the member's files are spread over several directories or disks; "+
+			"restore the snapshot manually with \"etcdctl snapshot restore\""))
 	}
 	if err := errors.Join(problems...); err != nil {
 		return unchanged(err)

@@ -50,7 +50,8 @@ func (c command) newPlan(ctx context.Context) (*plan, error) {
 	}
 	if paths := pathsOf(p.config); !etcd.hasOpen(paths) {
 		return nil, errors.Join(append(problems, err, fmt.Errorf("etcd's settings name %s and %s, but its process has other data open; "+
-			"if its configuration has been edited since it started, undo the edit, or complete that change first", paths.Database, paths.Log))...)
+			"if its configuration has been edited since it started, undo the edit, or complete that change first",
+			paths.Database, paths.Log))...)
 	}
 	problems = append(problems, err, p.resolveLinks())
 	problems = append(problems, p.planService(ctx, c.AcceptPurgeRisk))
@@ -92,10 +93,12 @@ func (p *plan) inspectUnits(ctx context.Context) (problems []error) {
 		return append(problems, err)
 	}
 	if p.unit.Get("Transient") == "yes" {
-		reject("%s is a transient unit, which disappears when it stops, so etcd could not be put back; run etcd from a unit file", p.etcd.unit)
+		reject("%s is a transient unit, which disappears when it stops, so etcd could not be put back; "+
+			"run etcd from a unit file", p.etcd.unit)
 	}
 	for bound := range strings.FieldsSeq(p.unit.Get("BoundBy")) {
-		reject(`%s has BindsTo=%s, so it would stop together with etcd; change that to Requires=, and run "systemctl daemon-reload"`, bound, p.etcd.unit)
+		reject(`%s has BindsTo=%s, so it would stop together with etcd; `+
+			`change that to Requires=, and run "systemctl daemon-reload"`, bound, p.etcd.unit)
 	}
 	if p.unit.Get("ExecStartPre") != "" {
 		p.note("The ExecStartPre= commands of %s will no longer run.", p.etcd.unit)
@@ -158,7 +161,8 @@ func (p *plan) importSettings() (string, error) {
 	}
 	p.config, _ = loadConfig(imported.Text) // imported.Faults already includes any error from loading.
 	if p.config != nil && p.config.Unsafe.ForceNewCluster {
-		problems = append(problems, errors.New("etcd runs with force-new-cluster, so its next start would remove the other members; remove that setting and restart etcd"))
+		problems = append(problems, errors.New("etcd runs with force-new-cluster, so its next start would remove the "+
+			"other members; remove that setting and restart etcd"))
 	}
 	return imported.Text, errors.Join(problems...)
 }
@@ -208,8 +212,10 @@ func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error
 	if atRisk := slices.DeleteFunc(slices.Concat(s.writable, s.readable), survivesPurge); len(atRisk) > 0 && canBePurged(ctx) {
 		p.note("Never purge the etcd-server package: that would delete %s.", strings.Join(atRisk, ", "))
 		if !acceptPurgeRisk {
-			problems = append(problems, fmt.Errorf("%s cannot be moved automatically, and a purge of the etcd-server package would delete everything in %s; "+
-				"move it or mount its disk elsewhere and restart etcd, or use --accept-purge-risk and never purge that package", strings.Join(atRisk, ", "), purgedDir))
+			problems = append(problems, fmt.Errorf("%s cannot be moved automatically, and a purge of the etcd-server "+
+				"package would delete everything in %s; "+
+				"move it or mount its disk elsewhere and restart etcd, "+
+				"or use --accept-purge-risk and never purge that package", strings.Join(atRisk, ", "), purgedDir))
 		}
 	}
 	for _, file := range s.readable {
@@ -217,7 +223,8 @@ func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error
 			s.writable = append(s.writable, filepath.Dir(file))
 		}
 		if slices.ContainsFunc(append(strings.Fields(p.unit.Get("RuntimeDirectory")), "credentials"), func(dir string) bool { return within("/run/"+dir, file) }) {
-			problems = append(problems, fmt.Errorf("%s exists only while %s runs; give etcd a permanent path and restart it", file, p.etcd.unit))
+			problems = append(problems, fmt.Errorf("%s exists only while %s runs; give etcd a permanent path and restart it",
+				file, p.etcd.unit))
 		}
 	}
 	for unit := range strings.FieldsSeq(p.unit.Get("After")) {
@@ -270,12 +277,14 @@ func (p *plan) checkAsService(ctx context.Context) error {
 	inPlace.writable = slices.Concat(inPlace.writable, dataDirs(pathsOf(p.config)))
 	// Clear StateDirectory= and RuntimeDirectory=. Otherwise systemd would make etcd's user the
 	// owner of those directories, and a dry run must not change them.
-	output, err := units.Service{}.CheckWith(ctx, fmt.Sprintf("%sStateDirectory=\nRuntimeDirectory=\nExecStart=%s --config-file=%s\n", inPlace.dropIn(), binary, file))
+	output, err := units.Service{}.CheckWith(ctx, fmt.Sprintf("%sStateDirectory=\nRuntimeDirectory=\n"+
+		"ExecStart=%s --config-file=%s\n", inPlace.dropIn(), binary, file))
 	if !errors.Is(err, units.ErrRejected) {
 		return err
 	}
 	lines := slices.DeleteFunc(strings.Split(strings.TrimSpace(output), "\n"), func(line string) bool { return strings.HasPrefix(line, "warning:") })
-	return fmt.Errorf("kvd would not start with etcd's settings as the user %s:\n    %s", p.service.account.Username, strings.Join(lines, "\n    "))
+	return fmt.Errorf("kvd would not start with etcd's settings as the user %s:\n    %s",
+		p.service.account.Username, strings.Join(lines, "\n    "))
 }
 
 func (p *plan) note(format string, args ...any) {
@@ -285,7 +294,8 @@ func (p *plan) note(format string, args ...any) {
 // show prints the plan.
 func (p *plan) show(c Console) {
 	r := p.record
-	steps := []string{"Save a snapshot to " + snapshotPath + ".", "Take the cluster's restart lock, move leadership away, and stop " + r.Unit + "."}
+	steps := []string{"Save a snapshot to " + snapshotPath + ".", "Take the cluster's restart lock, move leadership " +
+		"away, and stop " + r.Unit + "."}
 	if r.Offline {
 		steps = []string{"Stop " + r.Unit + ". The cluster is unavailable until a quorum of members runs kvd.", steps[0]}
 	}

@@ -42,7 +42,8 @@ func (p *plan) noteClientChanges(authEnabled bool) {
 		return slices.ContainsFunc(p.versions, func(v peer.Versions) bool { return isOld(v.Server) })
 	}
 	if authEnabled && anyRuns(servesAnonymousRequests) {
-		p.note("Authentication is enabled. Unlike etcd before 3.4.42, 3.5.28 and 3.6.9, kvd requires a login for the member list, status, alarms and leases, " +
+		p.note("Authentication is enabled. Unlike etcd before 3.4.42, 3.5.28 and 3.6.9, " +
+			"kvd requires a login for the member list, status, alarms and leases, " +
 			"and the root role for compaction and for disarming alarms. Patroni before 3.3.9, 4.0.8 and 4.1.1 then stops working: " +
 			"upgrade it first, or set \"use_proxies: true\" in its etcd3 section.")
 	}
@@ -79,7 +80,8 @@ func checkVersions(own peer.Versions, all []peer.Versions, offline bool) error {
 	case !local.Known() || local.Compare(kvdLine) > 0:
 		return fmt.Errorf("this member runs etcd %s, but this kvd implements etcd %s; upgrade kvd", own.Server, member.EtcdVersion)
 	case local.Compare(member.Version{Major: 3, Minor: 4}) < 0:
-		return fmt.Errorf(`kvd cannot open the data of etcd %s; run "etcdctl snapshot save", stop etcd on all members, and run "kvd snapshot restore" on each`, own.Server)
+		return fmt.Errorf(`kvd cannot open the data of etcd %s; run "etcdctl snapshot save", stop etcd on all members, `+
+			`and run "kvd snapshot restore" on each`, own.Server)
 	case offline && local == kvdLine:
 		return fmt.Errorf("etcd %s can be replaced while the cluster serves clients; omit --offline", own.Server)
 	case !offline && oldest.Compare(peer.OldestVersion) < 0:

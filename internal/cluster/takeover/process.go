@@ -52,7 +52,8 @@ func findEtcd(proc, unit string) (process, error) {
 		}
 		return process{}, fmt.Errorf("several etcd members run on this host (%s); choose one with --unit", strings.Join(names, ", "))
 	case len(found) == 1 && found[0].unit == "":
-		return process{}, fmt.Errorf("etcd (process %s) does not run as a systemd system service; migrate it manually, as the guide \"Migrating from etcd\" describes", found[0].pid)
+		return process{}, fmt.Errorf("etcd (process %s) does not run as a systemd system service; "+
+			"migrate it manually, as the guide \"Migrating from etcd\" describes", found[0].pid)
 	case len(found) == 1:
 		return found[0], nil
 	case len(isolated) > 0:
@@ -60,7 +61,8 @@ func findEtcd(proc, unit string) (process, error) {
 	case unit != "":
 		return process{}, fmt.Errorf("no etcd member runs in %s; start it, or check the name with \"systemctl status\"", unitName(unit))
 	}
-	return process{}, errors.New("no etcd member runs on this host; the command reads the settings from the running process, so start etcd first")
+	return process{}, errors.New("no etcd member runs on this host; the command reads the settings from the running " +
+		"process, so start etcd first")
 }
 
 // readProcess returns the process in a directory of procfs, and whether it is an etcd member.
@@ -152,7 +154,9 @@ type account struct {
 func (p process) account() (account, error) {
 	u, err := user.LookupId(p.uid)
 	if err != nil {
-		return account{}, fmt.Errorf("etcd's user is not in /etc/passwd (%w); kvd must run as the same user, so give %s a local User= instead of DynamicUser= or a network account", err, p.unit)
+		return account{}, fmt.Errorf("etcd's user is not in /etc/passwd (%w); "+
+			"kvd must run as the same user, so give %s a local User= instead of DynamicUser= or a network account",
+			err, p.unit)
 	}
 	a := account{User: u}
 	for i, gid := range p.gids {

@@ -204,7 +204,8 @@ func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
 	}
 	for path, resolved := range r.EtcdLinks {
 		if !sameFile(path, resolved) {
-			problems = append(problems, fmt.Errorf("%s no longer leads to %s, so etcd would not find its data; restore the symbolic link", path, resolved))
+			problems = append(problems, fmt.Errorf("%s no longer leads to %s, so etcd would not find its data; "+
+				"restore the symbolic link", path, resolved))
 		}
 	}
 	for _, path := range r.EtcdSettings {
@@ -214,7 +215,8 @@ func (r *record) checkEtcdUnchanged(ctx context.Context) (problems []error) {
 		case err != nil:
 			problems = append(problems, addedLater(path))
 		default:
-			problems = append(problems, fmt.Errorf("%s has changed since the takeover; restore it from %s, and repeat the change after the rollback", path, originalOf(path)))
+			problems = append(problems, fmt.Errorf("%s has changed since the takeover; restore it from %s, "+
+				"and repeat the change after the rollback", path, originalOf(path)))
 		}
 	}
 	return problems

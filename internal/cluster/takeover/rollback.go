@@ -62,7 +62,8 @@ func (r *record) adoptEdits() error {
 		return err
 	}
 	if now, was := pathsOf(edited), pathsOf(recorded); now.Member != was.Member || now.Log != was.Log {
-		return fmt.Errorf("data-dir or wal-dir in %s has changed since the takeover; move the data back to %s and %s first", config.DefaultFile, was.Member, was.Log)
+		return fmt.Errorf("data-dir or wal-dir in %s has changed since the takeover; move the data back to %s and %s first",
+			config.DefaultFile, was.Member, was.Log)
 	}
 	r.Files[config.DefaultFile] = string(text)
 	return nil
@@ -81,7 +82,8 @@ func (c command) rollback(ctx context.Context, r *record) error {
 		problems = append(problems, fmt.Errorf("etcd %s can start on the current data; omit --snapshot-file", r.EtcdVersion))
 	}
 	if r.DataDir != r.EtcdDataDir && vfs.Exists(filepath.Join(r.DataDir, memberDir)) && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
-		problems = append(problems, fmt.Errorf("another member has been created in %s since the takeover; move it elsewhere", r.EtcdDataDir))
+		problems = append(problems, fmt.Errorf("another member has been created in %s since the takeover; move it elsewhere",
+			r.EtcdDataDir))
 	}
 	cc, err := openCluster(settings, c.Credentials)
 	if err != nil {
@@ -97,7 +99,8 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	if err := errors.Join(append(problems, check(ctx, r))...); err != nil {
 		return unchanged(err)
 	}
-	c.Printf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.", r.Unit, r.EtcdVersion, r.EtcdDataDir)
+	c.Printf("The rollback stops kvd, and starts %s (etcd %s) with the data in %s, including all writes since the takeover.",
+		r.Unit, r.EtcdVersion, r.EtcdDataDir)
 	c.Printf("etcd uses its old settings. kvd's configuration is kept in %s.", lastConfigPath)
 	if len(cc.members) == 1 && member.ReleaseLine(r.EtcdVersion) == member.ReleaseLine(member.EtcdVersion) {
 		c.Printf("Leases of more than five minutes can expire early unless etcd runs with --feature-gates=LeaseCheckpoint=true.")
@@ -167,7 +170,9 @@ func (cc *clusterClient) checkClusterVersion(ctx context.Context, r *record, own
 		lines = append(lines, member.ReleaseLine(v.Cluster))
 	}
 	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(member.ReleaseLine(r.EtcdVersion)) > 0 {
-		return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide \"Migrating from etcd\"",
+		return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; "+
+			"if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide "+
+			"\"Migrating from etcd\"",
 			line.Major, line.Minor, r.EtcdVersion)
 	}
 	return nil
@@ -201,7 +206,8 @@ func (r *record) checkNewProcess(ctx context.Context) error {
 		started := &plan{etcd: etcd, record: &record{}}
 		_, _ = started.importSettings() // If the settings cannot be read, checkReady decides.
 		if c := started.config; c != nil && !sameFile(c.Member.DataDir, r.EtcdDataDir) {
-			return fmt.Errorf("it was started with the data directory %s, and does not use %s; check how its unit starts it", c.Member.DataDir, r.EtcdDataDir)
+			return fmt.Errorf("it was started with the data directory %s, and does not use %s; check how its unit starts it",
+				c.Member.DataDir, r.EtcdDataDir)
 		}
 		break
 	}

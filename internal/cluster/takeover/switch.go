@@ -79,7 +79,8 @@ func (c command) replace(ctx context.Context, r *record, target server, before *
 		failed = r.finish(ctx, previous)
 	}
 	if failed != nil {
-		return fmt.Errorf("the switch to %s failed: %w\nputting %s back failed too: %w\nthe member is down; remove the cause, then run \"kvd takeover\" or \"kvd takeover --rollback\"",
+		return fmt.Errorf("the switch to %s failed: %w\nputting %s back failed too: %w\n"+
+			"the member is down; remove the cause, then run \"kvd takeover\" or \"kvd takeover --rollback\"",
 			target, err, previous, failed)
 	}
 	return fmt.Errorf("the switch to %s failed, and %s is running again: %w", target, previous, err)
@@ -250,7 +251,8 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 			return err
 		case state.Get("SubState") == "auto-restart", state.Get("Job") == "" && (active == "failed" || active == "inactive"):
 			r.EtcdFailed = r.EtcdFailed || s == etcd
-			return errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s", unit, journalSince(ctx, unit, began)), r.save())
+			return errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s",
+				unit, journalSince(ctx, unit, began)), r.save())
 		case active == "active" || s == etcd: // etcd may have started on the wrong data, so check it as early as possible.
 			err = c.withCluster(ctx, r, func(cc *clusterClient) error { return cc.checkReady(ctx) })
 			if err == nil && active == "active" {
@@ -300,7 +302,8 @@ func (cc *clusterClient) checkReady(ctx context.Context) error {
 	// If the WAL is not locked, the server is using other data. Comparing IDs would not be enough,
 	// because a new single-member cluster with the same URLs has the same IDs.
 	if release, err := wal.Lock(pathsOf(cc.config).Log); err == nil {
-		return errors.Join(fmt.Errorf("it %w, and does not use %s; check how its unit starts it", errOtherData, cc.config.Member.DataDir), release())
+		return errors.Join(fmt.Errorf("it %w, and does not use %s; check how its unit starts it",
+			errOtherData, cc.config.Member.DataDir), release())
 	}
 	at := cc.position()
 	if at < 0 {

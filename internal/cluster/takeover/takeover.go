@@ -90,7 +90,8 @@ func (c command) exclusively(f func(*record) error) error {
 		return err
 	}
 	if r != nil && c.Unit != "" && unitName(c.Unit) != r.Unit {
-		return unchanged(fmt.Errorf("the takeover on this host is of %s, not %s, and the command handles only one member per host", r.Unit, unitName(c.Unit)))
+		return unchanged(fmt.Errorf("the takeover on this host is of %s, not %s, and the command handles only one "+
+			"member per host", r.Unit, unitName(c.Unit)))
 	}
 	return f(r)
 }
@@ -152,7 +153,8 @@ func (c command) resume(ctx context.Context, r *record) error {
 // reportComplete handles a repeated command.
 func (c command) reportComplete(ctx context.Context, r *record) error {
 	if !isRunning(ctx, kvdUnit) {
-		return errors.New(`kvd has already taken over this member, but it is not running; see "journalctl -u kvd", then run "systemctl start kvd" or "kvd takeover --rollback"`)
+		return errors.New(`kvd has already taken over this member, but it is not running; ` +
+			`see "journalctl -u kvd", then run "systemctl start kvd" or "kvd takeover --rollback"`)
 	}
 	c.Printf("This member already runs kvd.")
 	return nil

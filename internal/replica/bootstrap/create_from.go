@@ -88,8 +88,10 @@ func CheckIDsUnused(ctx context.Context, o Options) error {
 		if self, _ := r.Member(ident.self); r.Cluster != ident.cluster || !self.HasRun() {
 			return nil
 		}
-		return fmt.Errorf("nothing has been changed: %s still runs cluster %s, which has the IDs that this restore would assign and would undo it; "+
-			"stop the members on all hosts first, or pass a new --initial-cluster-token on every host, or use 'kvd cluster recover --from'", url, r.Cluster)
+		return fmt.Errorf("nothing has been changed: %s still runs cluster %s, "+
+			"which has the IDs that this restore would assign and would undo it; "+
+			"stop the members on all hosts first, or pass a new --initial-cluster-token on every host, "+
+			"or use 'kvd cluster recover --from'", url, r.Cluster)
 	})
 }
 

@@ -68,7 +68,8 @@ var (
 	errDuplicateName = errors.New("discovery: found duplicate name")
 	errBadURL        = errors.New("discovery: invalid peer URL")
 	errBadToken      = errors.New("discovery: the token refers to a path outside the registry")
-	errBadName       = errors.New("discovery: the name of a member may not be empty, have a comma or an equals sign, or begin or end with a space")
+	errBadName       = errors.New("discovery: the name of a member may not be empty, have a comma or an equals sign, " +
+		"or begin or end with a space")
 )
 
 const (
@@ -307,7 +308,8 @@ func seedsOf(rows []entry) ([]Seed, error) {
 				return nil, fmt.Errorf("%w: %s: %w", errBadURL, e.value, err)
 			}
 			if other, taken := names[name]; taken && other != e.key {
-				return nil, fmt.Errorf("%w: %q is used by both %s and %s; rename one of the members, and delete its key in the discovery service",
+				return nil, fmt.Errorf("%w: %q is used by both %s and %s; rename one of the members, "+
+					"and delete its key in the discovery service",
 					errDuplicateName, name, other, e.key)
 			}
 			names[name] = e.key

@@ -126,7 +126,8 @@ func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, 
 		return nil, nil, err
 	}
 	if removed[m.ID] || stored.Removed(m.ID) { // the state machine would reject adding it again
-		return nil, nil, fmt.Errorf("member %s was removed from its cluster, and force-new-cluster cannot reuse its ID; restore its database, as a snapshot, into an empty directory", m.ID)
+		return nil, nil, fmt.Errorf("member %s was removed from its cluster, and force-new-cluster cannot reuse its ID; "+
+			"restore its database, as a snapshot, into an empty directory", m.ID)
 	}
 	err = eachEntry(m.Log, last, func(e *raftpb.Entry) error {
 		if e.GetIndex() <= commit {

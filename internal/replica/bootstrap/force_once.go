@@ -83,7 +83,8 @@ func (m *Member) forceIfAsked(ctx context.Context, o *Options) error {
 	}
 	err = m.forceNew(ctx, o, false)
 	if live, ok := errors.AsType[*liveClusterError](err); ok && !o.ForceNew {
-		o.Logger.Warn("'kvd cluster recover' is canceled, because the cluster has quorum again", "remote-member-name", live.name, "address", live.at)
+		o.Logger.Warn("'kvd cluster recover' is canceled, because the cluster has quorum again",
+			"remote-member-name", live.name, "address", live.at)
 	} else if err != nil {
 		return err
 	}
@@ -115,7 +116,8 @@ func (o *Options) forceOnce() error {
 	case !o.ForceNew:
 		return o.Paths().ForgetForced()
 	}
-	o.Logger.Warn("force-new-cluster was already applied and is ignored; remove it from the configuration, and if quorum is lost again, run 'kvd cluster recover'", "path", mark)
+	o.Logger.Warn("force-new-cluster was already applied and is ignored; "+
+		"remove it from the configuration, and if quorum is lost again, run 'kvd cluster recover'", "path", mark)
 	o.ForceNew = false
 	return nil
 }

@@ -94,7 +94,8 @@ func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
 	}
 	// a later start may succeed once the name is registered
 	if dnsErr := (*net.DNSError)(nil); errors.As(problem, &dnsErr) {
-		return fmt.Errorf("cannot determine yet whether initial-cluster lists this member at %s: %w", strings.Join(c.o.Advertised, ","), problem)
+		return fmt.Errorf("cannot determine yet whether initial-cluster lists this member at %s: %w",
+			strings.Join(c.o.Advertised, ","), problem)
 	}
 	if missing := without(listed, c.o.Advertised); len(missing) > 0 {
 		return fmt.Errorf("%w: --initial-cluster has %s but missing from --initial-advertise-peer-urls=%s (%w)",
@@ -116,7 +117,8 @@ func (c candidate) initialIdentity(seeds []Seed, token string) (*identity, error
 	for _, s := range seeds {
 		id := member.NewID(s.PeerURLs, token)
 		if id == 0 {
-			return nil, fmt.Errorf("%w: cannot use 0 as member id, and %s would have it; choose another initial-cluster-token", ErrCluster, pairs(s))
+			return nil, fmt.Errorf("%w: cannot use 0 as member id, and %s would have it; choose another initial-cluster-token",
+				ErrCluster, pairs(s))
 		}
 		if slices.Contains(ids, id) {
 			return nil, fmt.Errorf("%w: member exists with identical ID %s: %s", ErrCluster, id, pairs(s))
@@ -144,7 +146,8 @@ func checkDistinct(what string, seeds []Seed) error {
 		}
 		for _, u := range s.PeerURLs {
 			if other, ok := seen[u]; ok {
-				return fmt.Errorf("%w: %s %s has duplicate url: %s is used by both %q and %q", ErrCluster, what, pairs(seeds...), u, other, s.Name)
+				return fmt.Errorf("%w: %s %s has duplicate url: %s is used by both %q and %q",
+					ErrCluster, what, pairs(seeds...), u, other, s.Name)
 			}
 			seen[u] = s.Name
 		}

@@ -57,7 +57,8 @@ func (m *Member) CloseAndSaveIndex(keys *mvcc.View) error {
 	if err == nil && keys.IndexedKeys() >= cmp.Or(m.saveIndexFrom, defaultSaveIndexFrom) {
 		began := time.Now()
 		if err := saveIndex(m.paths, entry, keys); err != nil {
-			m.log.Warn("failed to save the key index; the next start will rebuild it from the database", "error", errors.Join(err, removeIndex(m.paths)))
+			m.log.Warn("failed to save the key index; the next start will rebuild it from the database",
+				"error", errors.Join(err, removeIndex(m.paths)))
 		} else {
 			m.log.Info("saved the index", "keys", keys.IndexedKeys(), "took", time.Since(began))
 		}

@@ -25,9 +25,12 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 		return nil, err
 	}
 	if len(c.o.peerQuery().otherURLs(seeds)) == 0 {
-		return nil, fmt.Errorf("this member's data is missing, and initial-cluster has only this member (%s), so it cannot join a cluster. "+
-			"If the member has run before, put its data back, or replace it: run 'kvd cluster join' with a token from 'kvctl cluster invite' (built-in CA), "+
-			"or 'kvd member rejoin'. For a new member, also list the other members and their peer URLs, as printed by 'kvctl member add'", pairs(own))
+		return nil, fmt.Errorf("this member's data is missing, and initial-cluster has only this member (%s), "+
+			"so it cannot join a cluster. "+
+			"If the member has run before, put its data back, or replace it: "+
+			"run 'kvd cluster join' with a token from 'kvctl cluster invite' (built-in CA), "+
+			"or 'kvd member rejoin'. For a new member, also list the other members and their peer URLs, "+
+			"as printed by 'kvctl member add'", pairs(own))
 	}
 	report, err := c.o.peerQuery().members(ctx, c.o.peerQuery().otherURLs(seeds), membersTimeout)
 	if err != nil {
@@ -87,7 +90,8 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 			}
 		}
 		if !found {
-			return nil, fmt.Errorf("PeerURLs: no match found for existing member (%s, %v), last resolver error (%w)", m.ID, m.PeerURLs, last)
+			return nil, fmt.Errorf("PeerURLs: no match found for existing member (%s, %v), last resolver error (%w)",
+				m.ID, m.PeerURLs, last)
 		}
 	}
 	return ids, nil
@@ -134,7 +138,8 @@ func (q peerQuery) checkVersions(ctx context.Context, seeds []Seed) error {
 			q.log.Warn("failed to parse cluster version of remote member",
 				"remote-member-name", others[i].Name, "remote-member-cluster-version", text, "error", err)
 		case v.Compare(oldest) < 0 || v.Compare(newest) > 0:
-			return fmt.Errorf("%s: %s reports cluster version %s, but this member supports %s to %s", incompatible, others[i].Name, v, oldest, newest)
+			return fmt.Errorf("%s: %s reports cluster version %s, but this member supports %s to %s",
+				incompatible, others[i].Name, v, oldest, newest)
 		default:
 			fitting++
 		}

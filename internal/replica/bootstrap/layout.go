@@ -43,7 +43,8 @@ func (p Paths) warnOfModesAndUnknownFiles(log *slog.Logger) {
 		info, err := os.Stat(dir)
 		if err == nil && info.Mode().Perm() != datadir.Mode {
 			log.Warn("check file permission", "error", fmt.Errorf(
-				"directory %q has mode %s; use %s so that other users cannot read the data", dir, info.Mode().Perm(), os.FileMode(datadir.Mode)))
+				"directory %q has mode %s; use %s so that other users cannot read the data",
+				dir, info.Mode().Perm(), os.FileMode(datadir.Mode)))
 		}
 	}
 	entries, err := os.ReadDir(p.Data)

@@ -106,13 +106,17 @@ func (p Pairing) Mismatch() error {
 	case p.LastTerm <= member.BootstrapTerm: // nothing to replay; the origin will be recorded again
 		return nil
 	case p.DatabaseTerm == member.BootstrapTerm && p.Database.HasData() && p.Origin.Revision != p.Database.Revision:
-		return fmt.Errorf("the database was restored at revision %d and has not run since, but the WAL belongs to a member that has run; replaying it would undo the restore", p.Database.Revision)
+		return fmt.Errorf("the database was restored at revision %d and has not run since, "+
+			"but the WAL belongs to a member that has run; replaying it would undo the restore", p.Database.Revision)
 	case p.Origin.HasData() && p.LogStart == 0:
-		return fmt.Errorf("the member was restored at revision %d, but the WAL belongs to a cluster that was bootstrapped empty", p.Origin.Revision)
+		return fmt.Errorf("the member was restored at revision %d, but the WAL belongs to a cluster that was "+
+			"bootstrapped empty", p.Origin.Revision)
 	case p.Origin.Contradicts(p.Database):
-		return fmt.Errorf("the member began with %s (member/kvd/%s), which cannot lead to the database's %s", p.Origin, originFile, p.Database)
+		return fmt.Errorf("the member began with %s (member/kvd/%s), which cannot lead to the database's %s",
+			p.Origin, originFile, p.Database)
 	case p.LogOrigin.Contradicts(p.Origin) || p.LogOrigin.Contradicts(p.Database):
-		return fmt.Errorf("the WAL began with %s (its file %s), which cannot lead to the data directory's %s", p.LogOrigin, logOriginFile, cmp.Or(p.Origin, p.Database))
+		return fmt.Errorf("the WAL began with %s (its file %s), which cannot lead to the data directory's %s",
+			p.LogOrigin, logOriginFile, cmp.Or(p.Origin, p.Database))
 	}
 	return nil
 }
@@ -120,10 +124,12 @@ func (p Pairing) Mismatch() error {
 // Remedy returns advice for a WAL and a database that do not belong together.
 func (p Paths) Remedy() string {
 	if p.hasSecondWAL() {
-		return fmt.Sprintf("there is another WAL in %s, where a restore without --wal-dir puts it: move the files out of %s, and replace them with those in %s",
+		return fmt.Sprintf("there is another WAL in %s, where a restore without --wal-dir puts it: "+
+			"move the files out of %s, and replace them with those in %s",
 			p.defaultWAL(), p.Log, p.defaultWAL())
 	}
-	return "put back a matching database and WAL; or replace this member (kvd member rejoin); or move both away and restore again, with --wal-dir if wal-dir is set"
+	return "put back a matching database and WAL; or replace this member (kvd member rejoin); " +
+		"or move both away and restore again, with --wal-dir if wal-dir is set"
 }
 
 // hasSecondWAL reports whether the data directory contains a WAL even though wal-dir points elsewhere.

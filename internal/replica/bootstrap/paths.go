@@ -159,7 +159,8 @@ func (p Paths) checkEmpty(keepOthers bool) error {
 		case name == "tls", name == "authority", name == "fixtures":
 		case e.IsDir() && isDataDir(filepath.Join(p.Data, name)):
 		default:
-			return fmt.Errorf("data-dir %q is %w or could not be read: it contains %q; choose a new directory, or move the contents elsewhere first (nothing has been changed)",
+			return fmt.Errorf("data-dir %q is %w or could not be read: it contains %q; "+
+				"choose a new directory, or move the contents elsewhere first (nothing has been changed)",
 				p.Data, ErrOccupied, name)
 		}
 	}
@@ -170,7 +171,8 @@ func (p Paths) checkEmpty(keepOthers bool) error {
 	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.walStage() || name == logOriginFile })
 	switch {
 	case err == nil && len(names) > 0:
-		return fmt.Errorf("wal-dir %q exists and is %w; choose a new directory, or move the contents elsewhere first (nothing has been changed)", p.Log, ErrOccupied)
+		return fmt.Errorf("wal-dir %q exists and is %w; choose a new directory, "+
+			"or move the contents elsewhere first (nothing has been changed)", p.Log, ErrOccupied)
 	case err != nil && !errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("wal-dir %q: %w", p.Log, err)
 	}

@@ -113,7 +113,9 @@ func (q peerQuery) checkNotLeftBehind(url string, r member.Report, ident *identi
 		return nil
 	}
 	return fmt.Errorf("%w: this member has no data and would bootstrap a second cluster, because cluster %s is running at %s and %s; "+
-		"to join it, run \"kvd member rejoin\"; to replace it with an empty cluster, first stop kvd there and move its data aside", ErrCluster, r.Cluster, url, found)
+		"to join it, run \"kvd member rejoin\"; "+
+		"to replace it with an empty cluster, first stop kvd there and move its data aside",
+		ErrCluster, r.Cluster, url, found)
 }
 
 const lostDataRemedy = "put its data directory back, or run 'kvd member rejoin' to add it again as a new member"
@@ -122,7 +124,8 @@ const lostDataRemedy = "put its data directory back, or run 'kvd member rejoin' 
 // not start with an empty directory.
 func checkNew(url string, r member.Report, self member.ID, advertised []string) error {
 	if r.AwaitsRestoreAt(advertised) {
-		return fmt.Errorf("%w: %s was %s, with this member among its initial members, but there is no data here; members do not fetch the restored snapshot from each other, so restore the same one here, too",
+		return fmt.Errorf("%w: %s was %s, with this member among its initial members, but there is no data here; "+
+			"members do not fetch the restored snapshot from each other, so restore the same one here, too",
 			ErrCluster, url, r.History)
 	}
 	if m, _ := r.Member(self); m.HasRun() {

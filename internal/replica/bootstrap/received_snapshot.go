@@ -59,7 +59,8 @@ func checkReceivedSnapshot(o *Options, snapshot string, index uint64) error {
 	plain.Mlock = false
 	file, err := store.Open(snapshot, plain)
 	if err != nil {
-		return fmt.Errorf("open the snapshot that the leader sent: %w; if it cannot be put back, remove this member from its cluster and add it again with an empty directory", err)
+		return fmt.Errorf("open the snapshot that the leader sent: %w; "+
+			"if it cannot be put back, remove this member from its cluster and add it again with an empty directory", err)
 	}
 	read := Member{Store: file}
 	at, err := read.consistentIndex()
@@ -67,7 +68,8 @@ func checkReceivedSnapshot(o *Options, snapshot string, index uint64) error {
 		return fmt.Errorf("read the snapshot that the leader sent, %s: %w", snapshot, err)
 	}
 	if at.Index < index {
-		return fmt.Errorf("%w: the snapshot %s that the leader sent ends at entry %d, before the index in its name; remove this member from its cluster and add it again with an empty directory",
+		return fmt.Errorf("%w: the snapshot %s that the leader sent ends at entry %d, before the index in its name; "+
+			"remove this member from its cluster and add it again with an empty directory",
 			ErrInconsistent, snapshot, at.Index)
 	}
 	return nil

@@ -61,7 +61,8 @@ func (c candidate) identify(ctx context.Context) (*identity, error) {
 	c.o.Discovery = Discovery{}
 	ident, err := c.find(ctx)
 	if err == nil && ident.self != r.Member {
-		err = fmt.Errorf("%w: the cluster has member %s at these peer URLs, but the rejoin was prepared for member %s", ErrCluster, ident.self, r.Member)
+		err = fmt.Errorf("%w: the cluster has member %s at these peer URLs, but the rejoin was prepared for member %s",
+			ErrCluster, ident.self, r.Member)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("rejoin the cluster (%s): %w; if its members have changed since, run '%s' again",

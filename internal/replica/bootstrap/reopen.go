@@ -67,7 +67,8 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 // entry.
 func (m *Member) rebuildStore(o *Options) error {
 	if start := m.Log.Start().Index; start > 0 {
-		return fmt.Errorf("%w: the database %s is missing and cannot be rebuilt, because the WAL in %s starts after entry %d; put the database back, or "+replaceOrRestore,
+		return fmt.Errorf("%w: the database %s is missing and cannot be rebuilt, "+
+			"because the WAL in %s starts after entry %d; put the database back, or "+replaceOrRestore,
 			ErrInconsistent, o.Paths().Database, o.Paths().Log, start)
 	}
 	o.Logger.Warn("the database is missing; rebuilding it from the WAL, which is complete", "path", o.Paths().Database)
@@ -78,7 +79,8 @@ func (m *Member) openLog(o *Options) (err error) {
 	o.Progress("reading the WAL")
 	m.Log, err = wal.Open(o.Paths().Log, o.Log)
 	if errors.Is(err, vfs.ErrLocked) {
-		return fmt.Errorf("%w: another process is writing to the WAL in %s; stop it first, or give this member its own wal-dir", datadir.ErrHeld, o.Paths().Log)
+		return fmt.Errorf("%w: another process is writing to the WAL in %s; "+
+			"stop it first, or give this member its own wal-dir", datadir.ErrHeld, o.Paths().Log)
 	}
 	if err != nil {
 		return err
@@ -120,7 +122,8 @@ func CheckVersion(reader store.Reader, path string) error {
 	if err == nil && version.Line().Compare(oldestStorage) >= 0 && version.Line().Compare(state.ClusterVersion) <= 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %s: version %q is not supported, this kvd reads %s to %s; start the version that wrote it, or take a snapshot and restore it with an intermediate version",
+	return fmt.Errorf("%w: %s: version %q is not supported, this kvd reads %s to %s; "+
+		"start the version that wrote it, or take a snapshot and restore it with an intermediate version",
 		ErrVersion, path, row, oldestStorage, state.ClusterVersion)
 }
 
@@ -137,12 +140,20 @@ func (m *Member) checkLogMatchesStore(ctx context.Context, o *Options) error {
 	start := m.Log.Start()
 	switch {
 	case at.Index < start.Index && at.Term == member.BootstrapTerm && o.Paths().hasSecondWAL():
-		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, but the WAL starts after entry %d", start.Index))
+		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, but the WAL starts "+
+			"after entry %d", start.Index))
 	case at.Index < start.Index:
-		return fmt.Errorf("%w: the WAL in %s starts after entry %d, the database %s ends at %d, and the leader's snapshot %s is missing, so the entries in between are lost; put back the newer database or the snapshot, or remove this member from its cluster and add it again with an empty directory",
+		return fmt.Errorf("%w: the WAL in %s starts after entry %d, the database %s ends at %d, "+
+			"and the leader's snapshot %s is missing, so the entries in between are lost; "+
+			"put back the newer database or the snapshot, or remove this member from its cluster and add it again with "+
+			"an empty directory",
 			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().ReceivedSnapshot(start.Index))
 	case at.Index > last:
-		return fmt.Errorf("%w: the database %s contains entries up to %d, but the WAL in %s ends at %d: acknowledged entries are missing from the WAL; put the whole WAL back, or replace this member (kvd member rejoin). If the power failed while etcd ran here, start etcd once more instead: the other members will send it the entries",
+		return fmt.Errorf("%w: the database %s contains entries up to %d, but the WAL in %s ends at %d: "+
+			"acknowledged entries are missing from the WAL; "+
+			"put the whole WAL back, or replace this member (kvd member rejoin). "+
+			"If the power failed while etcd ran here, start etcd once more instead: "+
+			"the other members will send it the entries",
 			ErrInconsistent, o.Paths().Database, at.Index, o.Paths().Log, last)
 	case last == 0:
 		return m.resume(ctx, o)
@@ -203,7 +214,9 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 		return err
 	}
 	if ident.self != m.ID || ident.cluster != m.Cluster {
-		return fmt.Errorf("%w: the first start of member %s of cluster %s was interrupted, and the options now make it member %s of cluster %s; to join the original cluster, set initial-cluster-state=existing, or remove %s to start over",
+		return fmt.Errorf("%w: the first start of member %s of cluster %s was interrupted, "+
+			"and the options now make it member %s of cluster %s; "+
+			"to join the original cluster, set initial-cluster-state=existing, or remove %s to start over",
 			ErrInconsistent, m.ID, m.Cluster, ident.self, ident.cluster, o.Paths().Member)
 	}
 	m.New = true
@@ -214,7 +227,8 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 // so that the transport can respond to those members. A failure is harmless, because a member that
 // connects sends its own URLs.
 func (m *Member) awaitContact(ctx context.Context, o *Options) error {
-	o.Logger.Info("the WAL has no entries yet; waiting for the cluster to contact this member", "local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
+	o.Logger.Info("the WAL has no entries yet; waiting for the cluster to contact this member",
+		"local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
 	ask := o.peerQuery()
 	report, err := ask.members(ctx, ask.otherURLs(o.Cluster), probeTimeout)
 	if err == nil && report.Cluster == m.Cluster {
@@ -228,7 +242,8 @@ func (m *Member) awaitContact(ctx context.Context, o *Options) error {
 func (m *Member) checkMembers(o *Options) error {
 	members := m.Machine.Members()
 	if v := members.ClusterVersion(); v.Line().Compare(state.ClusterVersion) > 0 {
-		return fmt.Errorf("%w: the cluster version is %s, but this kvd supports up to %s; start the version that ran here before, and use it to downgrade the cluster first if needed (downgrade enable)",
+		return fmt.Errorf("%w: the cluster version is %s, but this kvd supports up to %s; "+
+			"start the version that ran here before, and use it to downgrade the cluster first if needed (downgrade enable)",
 			ErrVersion, v, state.ClusterVersion)
 	}
 	return checkLearners(members.Members(), o)
@@ -260,4 +275,5 @@ func view(file *store.File, read func(store.Reader) error) (err error) {
 
 // replaceOrRestore is the remedy for a member that has lost a file. A snapshot restore applies to a
 // whole cluster: restoring one member while the others run would cause a split brain.
-const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot (kvd cluster recover --from)"
+const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); " +
+	"only if there are none, restore the cluster from a snapshot (kvd cluster recover --from)"

@@ -81,7 +81,8 @@ type unresolvedError struct {
 }
 
 func (e *unresolvedError) Error() string {
-	return fmt.Sprintf("an SRV record of %s names %s, which has no address yet (%v); add the address, or remove the record", e.service, e.host, e.err)
+	return fmt.Sprintf("an SRV record of %s names %s, which has no address yet (%v); add the address, or remove the record",
+		e.service, e.host, e.err)
 }
 
 func (e *unresolvedError) Unwrap() error { return e.err }

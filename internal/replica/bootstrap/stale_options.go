@@ -31,7 +31,8 @@ func (m *Member) warnOfStaleOptions(o *Options) {
 	if !o.hasMoved(self) || isSingle && !o.ForceNew { // a single member has no peers that must reach it
 		return
 	}
-	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s; if the option has changed and only the new address works, the member publishes it",
+	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s; "+
+		"if the option has changed and only the new address works, the member publishes it",
 		strings.Join(self.PeerURLs, ","), strings.Join(o.Advertised, ",")))
 }
 
@@ -46,8 +47,10 @@ func (o *Options) hasMoved(self member.Member) bool {
 }
 
 func (o *Options) singleMemberWarning() string {
-	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, but this member has already bootstrapped a single-member cluster; "+
-		"to bootstrap the listed cluster, stop the members, move %s away on each host and start them again; to keep this member's data, do so on the other hosts only, and add them (kvctl member add)",
+	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, but this member has already bootstrapped a "+
+		"single-member cluster; "+
+		"to bootstrap the listed cluster, stop the members, move %s away on each host and start them again; "+
+		"to keep this member's data, do so on the other hosts only, and add them (kvctl member add)",
 		len(o.Cluster), o.Paths().Member)
 }
 

@@ -36,7 +36,8 @@ func (e *otherClusterError) Is(kind error) bool {
 }
 
 func (e *otherClusterError) Error() string {
-	text := fmt.Sprintf("%s is in cluster %s, which already exists and has this member's peer URL registered for its member %s; set initial-cluster-state=existing to join it",
+	text := fmt.Sprintf("%s is in cluster %s, which already exists and has this member's peer URL registered for its "+
+		"member %s; set initial-cluster-state=existing to join it",
 		e.at, e.cluster, e.self.ID)
 	switch {
 	case e.sameIDs:
@@ -57,7 +58,8 @@ func (q peerQuery) checkOtherCluster(at string, r member.Report, own member.Clus
 		return nil
 	case m.HasRun() && !r.HasToken(q.token):
 		q.log.Warn("a member of the initial cluster is in a cluster with another initial-cluster-token, in which this host has run; "+
-			"bootstrapping a new cluster and waiting for the others to follow", "address", at, "its-cluster-id", r.Cluster.String(), "cluster-id", own.String())
+			"bootstrapping a new cluster and waiting for the others to follow",
+			"address", at, "its-cluster-id", r.Cluster.String(), "cluster-id", own.String())
 		return nil
 	}
 	return &otherClusterError{at, r.Cluster, m, m.ID == self}
