@@ -175,13 +175,16 @@ func (p *Pilot) needsResponses(c survey.Cluster) bool {
 	leader, _ := c.Members.Find(c.Leader)
 	isLeading := c.Leader == c.Self
 	isPreferred := p.options.Priority > survey.DefaultPriority
-	if c.Leader == 0 || !isLeading && !isPreferred && !p.options.Autopilot {
+	mayAct := isLeading || isPreferred || p.options.Autopilot
+	if c.Leader == 0 || !mayAct {
 		return false
 	}
 	voters := c.Members.Voters()
 	isOutranked := isLeading && voters.Any(func(m survey.Member) bool { return m.Priority() > p.options.Priority })
 	lacksVoter := voters.Any(survey.Member.IsDown) || c.Vacancy().Phase == survey.Open
-	return c.Members.Any(p.Surveyor.HasOutdatedRole) || isOutranked || isPreferred && leader.IsLegacy() || p.options.Autopilot && lacksVoter
+	mayTransfer := isOutranked || isPreferred && leader.IsLegacy()
+	mayReplace := p.options.Autopilot && lacksVoter
+	return c.Members.Any(p.Surveyor.HasOutdatedRole) || mayTransfer || mayReplace
 }
 
 // replace carries out a decision of the replacer. It verifies the spare's data first. That can take

@@ -173,8 +173,10 @@ func (r *replacer) fill(o *observation, v survey.Vacancy) decision {
 }
 
 func promotion(steps replace.Steps, spare survey.Member) decision {
-	return decision{Steps: steps, State: notice.Acted, Text: "promoted the spare " + spare.Label() + " in place of a " +
-		"dead voter; if no spare is left, add one"}
+	return decision{
+		Steps: steps, State: notice.Acted,
+		Text: "promoted the spare " + spare.Label() + " in place of a dead voter; if no spare is left, add one",
+	}
 }
 
 // sparesFor returns the spares that may replace a voter. A tie-breaker is the only vote at its site, and
@@ -200,8 +202,8 @@ func spareRemedy(o *observation, tieBreaker bool) string {
 	case tieBreaker:
 		return "only a spare with leader-priority = 0 replaces a tie-breaker; add one at the tie-breaker's site"
 	case len(undersized) > 0:
-		return "the memory limit or a quota of " + undersized.Labels() + " is too small for the data; raise it, or " +
-			"remove that learner and add a spare"
+		return "the memory limit or a quota of " + undersized.Labels() + " is too small for the data; " +
+			"raise it, or remove that learner and add a spare"
 	}
 	return `add one ("kvd cluster join --spare", or a learner with spare = true)`
 }

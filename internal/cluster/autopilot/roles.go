@@ -46,8 +46,8 @@ func (p *Pilot) storeRoles(members survey.Members) {
 		err = atomicfile.Write(p.RolesFile, text, atomicfile.Options{})
 	}
 	if err != nil {
-		p.Logger.Warn("failed to store the "+
-			"members' roles; after a restart, this member does not replace a voter that is already down", "error", err)
+		p.Logger.Warn("failed to store the members' roles; after a restart, "+
+			"this member does not replace a voter that is already down", "error", err)
 	}
 }
 

@@ -186,7 +186,9 @@ func (s Self) mayHaveRunWith(p Peer) bool {
 		return p.State == Damaged || p.State == Lost
 	}
 	m, listed := s.at(p)
-	return !listed || !m.Started() || m.HasRun() || p.Elections && !p.WasEmpty
+	isUnusedInitialMember := listed && m.Started() && !m.HasRun()
+	mayHaveVoted := p.Elections && !p.WasEmpty
+	return !isUnusedInitialMember || mayHaveVoted
 }
 
 // isAddedVoterOf reports whether p lists this host as a voter that was added and has not run.

@@ -159,7 +159,8 @@ func (o observation) decideWith(p Peer) decision {
 	s := o.Self
 	here, listed := s.at(p)
 	origin, automatic := survey.OriginOf(here)
-	if listed && !here.Started() && !automatic && !s.Damaged {
+	isAdded := listed && !here.Started()
+	if isAdded && !automatic && !s.Damaged {
 		if s.Initial { // A start would fail, unless "kvd member rejoin" first writes its rejoin file.
 			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s",
 				here.ID, s.remedy())
@@ -170,11 +171,12 @@ func (o observation) decideWith(p Peer) decision {
 		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; "+
 			"to join that cluster, replace this member manually", p.Name, p.Cluster, known)
 	}
-	if listed && !here.Started() && automatic && here.Learner && here.ID != s.Member {
+	if isAdded && automatic && here.Learner && here.ID != s.Member {
 		if p.Elsewhere {
 			return o.elsewhere(p)
 		}
-		return decision{Action: actionJoin, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: origin.Voter}}
+		intent := &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: origin.Voter}
+		return decision{Action: actionJoin, Intent: intent}
 	}
 	if s.Member != 0 {
 		here, listed = p.report().Member(s.Member)
@@ -206,7 +208,8 @@ func (o observation) replace(p Peer, id member.ID) decision {
 	old, _ := c.Members.Find(id)
 	voters := c.Members.Voters().IDs()
 	action, i := actionRemove, o.Self.Intent
-	if i == nil || i.Old != old.ID || !slices.Equal(i.Voters, voters) || o.Now.Sub(i.recorded()).Abs() >= intentFresh {
+	isCurrent := i != nil && i.Old == old.ID && slices.Equal(i.Voters, voters)
+	if !isCurrent || o.Now.Sub(i.recorded()).Abs() >= intentFresh {
 		action = actionRecord
 		i = &Intent{Cluster: p.Cluster, Old: old.ID, PeerURLs: old.PeerURLs, Promote: c.WantsVote(old), Voters: voters}
 		for at := o.Now; i.New == 0 || i.New == old.ID || slices.Contains(p.Removed, i.New); at = at.Add(time.Second) {

@@ -58,7 +58,8 @@ func (h *Helper) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	q.Self.BuiltinCA = false
-	json.NewEncoder(w).Encode(h.serve(r.Context(), q, func(*Intent) bool { return true })) //nolint:errcheck // the requesting member has disconnected
+	reply := h.serve(r.Context(), q, func(*Intent) bool { return true })
+	json.NewEncoder(w).Encode(reply) //nolint:errcheck // the requesting member has disconnected
 }
 
 // ServeCredential implements pki.RejoinHandler. The host is not trusted. It can replace only the
@@ -83,7 +84,8 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 		return json.Marshal(response{Peer: Peer{State: Running, Cluster: c.ID, Confirmed: true}})
 	}
 	a := h.serve(ctx, q, func(i *Intent) bool {
-		return owns(i) || q.Self.Intent != nil && i.Old == 0 && i.New == q.Self.Intent.New
+		continuesSigned := q.Self.Intent != nil && i.Old == 0 && i.New == q.Self.Intent.New
+		return owns(i) || continuesSigned
 	})
 	switch a.Decision.Action {
 	case actionRecord:
@@ -184,11 +186,11 @@ func (h *Helper) perform(ctx context.Context, d decision, name string) error {
 	return replace.Execute(ctx, h.Cluster, d.Steps, func(s replace.Step) {
 		switch s.Kind {
 		case replace.Remove:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable "+
-				"data and is rejoining", i.Old, name))
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), "+
+				"which has no usable data and is rejoining", i.Old, name))
 		case replace.Add:
-			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was "+
-				"replaced with member %s", name, i.Old, i.New))
+			h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, "+
+				"so its member %s was replaced with member %s", name, i.Old, i.New))
 		default:
 		}
 	})

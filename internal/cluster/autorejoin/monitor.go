@@ -125,7 +125,10 @@ func (m *monitor) store(state Peer) (d decision) {
 // can be replaced now. Otherwise the member keeps running, because the cluster may need its vote to
 // clear the alarm.
 func (m *monitor) decideOnAlarm(ctx context.Context, state Peer) decision {
-	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true, BuiltinCA: m.BuiltinCA}
+	self := Self{
+		Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Member: m.ID, Cluster: state.Cluster,
+		Damaged: true, Running: true, BuiltinCA: m.BuiltinCA,
+	}
 	peers := client{m.Peers, m.current.Credential, m.Logger}.observe(ctx, m.current.Peers, request{Self: self}, Peer.canAct)
 	d := decide(observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
 	if d.Action == actionRecord && !slices.Contains(peers[d.Via].Corrupt, m.ID) {

@@ -61,7 +61,10 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Recovery{Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log), wasEmpty: map[string]bool{}, instance: rand.Text()}
+	r := &Recovery{
+		Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log),
+		wasEmpty: map[string]bool{}, instance: rand.Text(),
+	}
 	if r.damage == "" && (r.hadWAL || r.preparedByCommand()) {
 		if p.Rejected {
 			p.Rejected = false
@@ -80,8 +83,8 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	}
 	switch {
 	case h.BuiltinCA && r.client.credential == nil:
-		return nil, r.reportBlocked("there is no credential in " + h.Dir + "; run 'kvd cluster join TOKEN' with a token " +
-			"from 'kvctl cluster invite'")
+		return nil, r.reportBlocked("there is no credential in " + h.Dir + "; " +
+			"run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
 	case len(r.seeds) > 0:
 		return r, nil
 	case r.damage != "":
@@ -187,10 +190,10 @@ func (r *Recovery) ServeHTTP(w http.ResponseWriter, in *http.Request) {
 			r.wasEmpty[s.Name] = true
 		}
 	}
-	state := r.state
+	reply := response{Peer: Peer{State: r.state}, Instance: r.instance}
 	r.mu.Unlock()
-	w.Header().Set("Connection", "close")                                               // The next request may be for the member's own server.
-	json.NewEncoder(w).Encode(response{Peer: Peer{State: state}, Instance: r.instance}) //nolint:errcheck // the requesting member has disconnected
+	w.Header().Set("Connection", "close") // The next request may be for the member's own server.
+	json.NewEncoder(w).Encode(reply)      //nolint:errcheck // the requesting member has disconnected
 }
 
 // Run returns when the member can start, and reports whether it starts as a replacement. It keeps
@@ -225,7 +228,8 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		case actionJoin:
 			return true, nil
 		case actionRecord, actionRemove, actionAdd:
-			r.Logger.Info("auto-rejoin: completed a step", "step", d.Action, "old-member-id", d.Intent.Old.String(), "new-member-id", d.Intent.New.String())
+			r.Logger.Info("auto-rejoin: completed a step", "step", d.Action,
+				"old-member-id", d.Intent.Old.String(), "new-member-id", d.Intent.New.String())
 			pause = minPause
 		case actionWait, actionBlocked:
 			text := "this member has no usable data; " + d.Reason
@@ -274,7 +278,8 @@ func (r *Recovery) repaired() bool {
 		return r.preparedByCommand()
 	}
 	id, err := wal.IdentityOf(log)
-	return !r.hadWAL || err == nil && (member.ID(id.Member) != r.self.Member || member.ClusterID(id.Cluster) != r.self.Cluster)
+	isAnotherMember := member.ID(id.Member) != r.self.Member || member.ClusterID(id.Cluster) != r.self.Cluster
+	return !r.hadWAL || err == nil && isAnotherMember
 }
 
 // step observes the peers, and performs the next step of a replacement if there is one.
@@ -346,7 +351,9 @@ func (r *Recovery) prepareRequest(q *request) error {
 func (r *Recovery) observe(ctx context.Context, q request) []Peer {
 	peers := r.client.observe(ctx, r.seeds, q, func(p Peer) bool {
 		m, listed := r.self.at(p)
-		return p.canAct() && !p.Elsewhere && (listed && m.HasRun() || r.self.Intent != nil && p.Cluster == r.self.Intent.Cluster)
+		knowsMember := listed && m.HasRun()
+		knowsIntent := r.self.Intent != nil && p.Cluster == r.self.Intent.Cluster
+		return p.canAct() && !p.Elsewhere && (knowsMember || knowsIntent)
 	})
 	r.mu.Lock()
 	defer r.mu.Unlock()

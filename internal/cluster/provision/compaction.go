@@ -22,7 +22,8 @@ func checkRetention(value string) error {
 	if value == "" {
 		return nil
 	}
-	if _, err := config.LoadForTools([]string{"--config-file=" + os.DevNull, "--" + RetentionOption + "=" + value}, nil, os.ReadFile); err != nil {
+	args := []string{"--config-file=" + os.DevNull, "--" + RetentionOption + "=" + value}
+	if _, err := config.LoadForTools(args, nil, os.ReadFile); err != nil {
 		return fmt.Errorf("--%s: %q is not a valid retention period; use a duration such as 1h or 30m", RetentionOption, value)
 	}
 	return nil

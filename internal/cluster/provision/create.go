@@ -26,7 +26,7 @@ type creation struct{ setup }
 func createAction(ctx context.Context, s setup) (action, []error) {
 	o := s.options
 	c := creation{s}
-	hasData := s.data.member != 0
+	hasData := s.hasData()
 	keys, err := s.data.read(pki.KeysFile)
 	migrated := false
 	if keys != nil && err == nil {
@@ -36,8 +36,8 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 		return nil, []error{err}
 	}
 	if keys != nil && !migrated && o.NewCA {
-		return nil, []error{errors.New(`--new-authority: the cluster's CA is not lost, because this host holds its ` +
-			`keys; to replace the CA, run "kvctl cluster rotate"`)}
+		return nil, []error{errors.New(`--new-authority: the cluster's CA is not lost, ` +
+			`because this host holds its keys; to replace the CA, run "kvctl cluster rotate"`)}
 	}
 	problems := o.checkAddress()
 	if hasData && keys != nil {
@@ -55,7 +55,9 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 		if err != nil {
 			return nil, []error{err}
 		}
-		if !isSingle || migrated || o.NewCA || s.configured() && o.external == nil {
+		hadBuiltinCA := s.configured() && s.usesBuiltinCA()
+		needsMigration := !isSingle || migrated || o.NewCA || hadBuiltinCA
+		if needsMigration {
 			if changed := s.checkRoleUnchanged(); changed != nil {
 				return nil, changed
 			}
@@ -100,10 +102,11 @@ func (c creation) bootstrapSettings() (settings []config.Setting) {
 		settings = append(settings, config.Setting{Name: RetentionOption, Value: c.options.Retention})
 	}
 	// A unique token gives every cluster its own ID.
-	if !c.config.Given("initial-cluster-token") && (c.data.member == 0 || !c.configured()) {
+	isNew := !c.hasData() || !c.configured()
+	if isNew && !c.config.Given("initial-cluster-token") {
 		settings = append(settings, config.Setting{Name: "initial-cluster-token", Value: "kvd-" + rand.Text()})
 	}
-	if c.data.member != 0 {
+	if c.hasData() {
 		settings = append(settings, existingState)
 	}
 	return settings
@@ -116,20 +119,21 @@ func (c creation) run(ctx context.Context) error {
 		return nil
 	}
 	first := !c.configured()
-	hasData := c.data.member != 0
-	if first && !hasData {
+	createsMember := first && !c.hasData()
+	convertsMember := first && c.hasData()
+	if createsMember {
 		c.offerCompaction()
 	}
 	c.showChanges()
-	if first && hasData {
+	if convertsMember {
 		c.Printf("The running member will be restarted. It keeps its data.")
 	}
-	if c.config.hasChanges() && (c.options.Ask || first && hasData) {
+	if c.config.hasChanges() && (c.options.Ask || convertsMember) {
 		if err := c.Confirm(); err != nil {
 			return err
 		}
 	}
-	if first && !hasData {
+	if createsMember {
 		c.Printf("To undo this, run %q.", c.options.resetCommand())
 	}
 	if err := c.install(ctx, first); err != nil {
@@ -159,7 +163,8 @@ func (c creation) install(ctx context.Context, first bool) error {
 			return err
 		}
 	}
-	if c.options.Retention != "" && !c.config.Given(RetentionOption) && !first && c.member.isRunning() {
+	addsRetention := c.options.Retention != "" && !c.config.Given(RetentionOption)
+	if addsRetention && !first && c.member.isRunning() {
 		c.Printf("Auto-compaction takes effect, and is passed to joining hosts, after the member's next restart.")
 	}
 	if err := c.config.commit(createdComment); err != nil {
@@ -170,7 +175,7 @@ func (c creation) install(ctx context.Context, first bool) error {
 
 // createCA creates the cluster's CA and this member's certificates.
 func (c creation) createCA() error {
-	if c.options.external != nil {
+	if !c.usesBuiltinCA() {
 		return pki.CreateExternal(c.data.Files, c.options.external.certFile)
 	}
 	if err := pki.Create(c.data.Files, time.Now()); err != nil {
@@ -260,7 +265,7 @@ func (c creation) printToken(ctx context.Context) error {
 			"auto-compaction, add this line to %s on each host:\n\n  %s = %q\n",
 			c.config.path, RetentionOption, offeredRetention)
 	}
-	if c.options.external == nil {
+	if c.usesBuiltinCA() {
 		c.Printf("The CA keys are in %s. Keep a copy until a third\n"+
 			"member has joined. \"kvctl cluster authority\" shows which members hold the keys.\n",
 			filepath.Join(c.data.path, pki.Directory))

@@ -47,7 +47,7 @@ func (s setup) reportIfSetUp(remaining steps) {
 
 // hasCertificates reports whether the host has valid certificates for its address.
 func (s setup) hasCertificates() bool {
-	if s.options.external != nil {
+	if !s.usesBuiltinCA() {
 		return true
 	}
 	if !s.data.hasKey() {
@@ -94,10 +94,10 @@ func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
 }
 
 func (j *join) remainingSteps(ctx context.Context) (remaining steps) {
-	isNew := j.data.member == 0
-	hasCertificates := j.hasCertificates() && (j.options.external != nil || j.request.matchesTrustedCA())
+	isNew := !j.hasData()
+	hasCertificates := j.hasCertificates() && (!j.usesBuiltinCA() || j.request.matchesTrustedCA())
 	remaining.add(isNew, "add this host to the cluster, and adopt the settings that the cluster shares")
-	remaining.add(!hasCertificates || isNew && j.options.external == nil, "obtain certificates from the cluster")
+	remaining.add(!hasCertificates || isNew && j.usesBuiltinCA(), "obtain certificates from the cluster")
 	remaining = append(remaining, j.startSteps(ctx)...)
 	if len(remaining) > 0 || j.config.Healing.Spare && j.member.learnerStatus(ctx).spare {
 		return remaining

@@ -90,8 +90,8 @@ func (c *externalCertificate) check(address string, owner *datadir.Owner) (probl
 		// If owner is nil, the service runs as the current user, for whom ExternalFiles.read has
 		// already read the file.
 		if owner != nil && !readable(path, *owner) {
-			problems = append(problems, fmt.Errorf("the service (user %d) cannot read %s, so it could neither load nor "+
-				"reload it; make the file readable by the service's group", owner.UID, path))
+			problems = append(problems, fmt.Errorf("the service (user %d) cannot read %s, "+
+				"so it could neither load nor reload it; make the file readable by the service's group", owner.UID, path))
 		}
 	}
 	return problems
@@ -106,7 +106,8 @@ func (c *externalCertificate) verifyMember(chain []*x509.Certificate) error {
 	}
 	// Members act as both TLS servers and TLS clients.
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
-		if _, err := chain[0].Verify(x509.VerifyOptions{Roots: c.roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}}); err != nil {
+		options := x509.VerifyOptions{Roots: c.roots, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{usage}}
+		if _, err := chain[0].Verify(options); err != nil {
 			return err
 		}
 	}

@@ -59,24 +59,28 @@ type join struct {
 // action that makes it one.
 func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error) {
 	o := s.options
-	j := &join{setup: s, request: &joinRequest{Console: s.Console, data: s.data, token: token, name: o.Name, peerURL: o.peerURL(), external: o.external}}
+	request := &joinRequest{Console: s.Console, data: s.data, token: token, name: o.Name, peerURL: o.peerURL(), external: o.external}
+	j := &join{setup: s, request: request, spare: o.Spare}
 	trusted, err := s.data.read(pki.TLSDirectory, pki.MembersCAFile)
 	if err != nil {
 		return nil, []error{err}
 	}
 	preview, err := j.preview(ctx)
 	sameCA := token.MatchesCA(trusted)
-	j.spare = o.Spare
 	if preview != nil {
-		j.spare = o.Spare || s.config.Healing.Spare && !j.hasVoteToReclaim(ctx, preview)
+		if !j.spare && s.config.Healing.Spare {
+			j.spare = !j.hasVoteToReclaim(ctx, preview)
+		}
 		j.listed = preview.Members
 		j.unlisted = isUnlisted(preview)
 		r := &replacement{Preview: preview, reason: j.whyUnusable(ctx, preview, sameCA)}
-		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
+		hasForeignCA := trusted != nil && !sameCA && s.usesBuiltinCA()
+		isEmpty := !s.hasData() && s.data.damage == nil && !hasForeignCA
+		hasPredecessor := r.Replaces != 0 || o.mode == modeRejoin
 		if err := j.checkOldCluster(ctx, r); err != nil {
 			return nil, []error{err}
 		}
-		if r.reason != "" || empty && (r.Replaces != 0 || o.mode == modeRejoin) {
+		if r.reason != "" || isEmpty && hasPredecessor {
 			return j.run, j.planReplacement(r)
 		}
 	}
@@ -92,7 +96,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{errClone}
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
-	if preview != nil && preview.Replaces != 0 && preview.Replaces == s.data.member && preview.Obstacle == "" && !o.NoStart {
+	isReplaceable := preview != nil && s.hasData() && preview.Replaces == s.data.member && preview.Obstacle == ""
+	if isReplaceable && !o.NoStart {
 		run = j.orReplace(run)
 		j.mustServe = true
 	}
@@ -104,7 +109,7 @@ func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []erro
 	s := j.setup
 	o := j.options
 	token := j.request.token
-	hasData := j.data.member != 0
+	hasData := j.hasData()
 	// A malformed token has no addresses. It is reported separately, and must not count as a CA
 	// mismatch.
 	otherCA := token.Addresses != nil && !token.MatchesCA(trusted) && o.external == nil
@@ -130,8 +135,8 @@ func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []erro
 		return nil, []error{fmt.Errorf("the member in %s is partway through migrating to the cluster's certificates and "+
 			"is not running; start it and run this command again", s.data.path)}
 	}
-	return nil, []error{j.errOccupied("the data of a member of another cluster, or of a member of this cluster that "+
-		"must be started first", "it")}
+	return nil, []error{j.errOccupied("the data of a member of another cluster, "+
+		"or of a member of this cluster that must be started first", "it")}
 }
 
 func (j *join) errOccupied(what, pronoun string) error {
@@ -144,7 +149,8 @@ func (j *join) planNew() []error {
 	if j.hasMoved() {
 		return append(j.options.checkAddress(), j.planMove()...)
 	}
-	return append(j.options.checkAddress(), j.planSettings(append(append(j.memberSettings(), existingState), j.options.roleSettings()...))...)
+	settings := slices.Concat(j.memberSettings(), []config.Setting{existingState}, j.options.roleSettings())
+	return append(j.options.checkAddress(), j.planSettings(settings)...)
 }
 
 // planReplace plans the join of a host that has its own single-member cluster. Only an interactive
@@ -172,7 +178,8 @@ func (j *join) planReturn(otherCA bool) (action, []error) {
 	}
 	missing, differing := j.config.Diff(append(j.memberSettings(), existingState), config.Reject)
 	migrated := len(missing)+len(differing) > 0
-	if (otherCA || migrated) && j.options.external == nil && j.member.isRunning() && j.data.hasKey() {
+	needsMigration := (otherCA || migrated) && j.usesBuiltinCA()
+	if needsMigration && j.member.isRunning() && j.data.hasKey() {
 		return planMigrationJoin(j.setup, j.request)
 	}
 	j.request.peerURL = withTLS(j.config.Advertise.Peer)[0]
@@ -211,9 +218,15 @@ func (j *join) run(ctx context.Context) error {
 		j.askForStart()
 		return nil
 	}
-	j.request.client.IsServing = j.data.member != 0 // The next host of a migration may now restart.
+	return j.awaitRole(ctx, response)
+}
+
+// awaitRole waits until the started member is a voter or a spare, and reports the result. last is the cluster's
+// latest response.
+func (j *join) awaitRole(ctx context.Context, last *pki.JoinResponse) error {
+	j.request.client.IsServing = j.hasData() // The next host of a migration may now restart.
 	var learner learnerStatus
-	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool {
+	response, err := j.request.poll(ctx, last, func(r *pki.JoinResponse) bool {
 		if r.IsVoter {
 			return true
 		}
@@ -241,7 +254,8 @@ func (j *join) confirmPlan(ctx context.Context) error {
 	if j.replacement != nil {
 		return j.confirmReplacement()
 	}
-	if j.reset == nil && (!j.options.Ask || !j.config.hasChanges()) {
+	asksForChanges := j.options.Ask && j.config.hasChanges()
+	if j.reset == nil && !asksForChanges {
 		return nil
 	}
 	if err := j.request.check(ctx, j.reset == nil); err != nil {
@@ -270,7 +284,8 @@ func (j *join) prepare(ctx context.Context) error {
 			return err
 		}
 	}
-	if j.data.member != 0 && j.options.external == nil && j.member.isRunning() && !j.data.hasKey() {
+	hasLostKey := j.hasData() && j.usesBuiltinCA() && !j.data.hasKey()
+	if hasLostKey && j.member.isRunning() {
 		// The running member would still present the lost key when the cluster connects back.
 		if j.options.NoStart {
 			return fmt.Errorf("%s is missing, but the running member still uses that key; "+
@@ -291,7 +306,9 @@ func (j *join) prepare(ctx context.Context) error {
 // address meanwhile. If the cluster may already know the host, sendFirst first tries without
 // listening, to avoid taking the port from a member that is starting.
 func (j *join) sendFirst(ctx context.Context) (*pki.JoinResponse, error) {
-	if j.data.has(bootstrap.RejoinFile) || j.data.member != 0 && !j.config.moved() && j.request.client.Certificate != nil {
+	wasAdded := j.data.has(bootstrap.RejoinFile)
+	isReturning := j.hasData() && !j.config.moved() && j.request.client.Certificate != nil
+	if wasAdded || isReturning {
 		if response, err := j.request.send(ctx); !isRejection(err) || j.isServing() {
 			return response, err
 		}
@@ -317,7 +334,9 @@ func (j *join) isVoter(ctx context.Context) bool {
 	}
 	// The preview may have gone unanswered during planning, and the local member may vote in another cluster.
 	preview, err := j.request.preview(ctx, true)
-	if err != nil && !isRejection(err) || preview != nil && isUnlisted(preview) {
+	isUnanswered := err != nil && !isRejection(err)
+	isElsewhere := preview != nil && isUnlisted(preview)
+	if isUnanswered || isElsewhere {
 		return false
 	}
 	_, self, _ := j.member.members(ctx) // On error, self is nil.
@@ -351,7 +370,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	} else if inherited != nil {
 		j.Printf("The cluster shares these settings, so they are also added: %q", inherited)
 	}
-	if j.data.member == 0 && !j.configured() {
+	if !j.hasData() && !j.configured() {
 		j.Printf("To undo this, run \"kvctl member remove %s\" and then %q.", response.Member, j.options.resetCommand())
 	}
 	if err := j.config.commit(joinedComment); err != nil {
@@ -372,7 +391,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 // stopWaitingService stops a service that runs without data, as it does while auto-rejoin waits. That
 // process would otherwise become the new member with the settings that it has read at its start.
 func (j *join) stopWaitingService(ctx context.Context) error {
-	if j.options.NoStart || j.data.member != 0 || !slices.Contains([]string{"activating", "active"}, j.service.state(ctx)) {
+	if j.options.NoStart || j.hasData() || !slices.Contains([]string{"activating", "active"}, j.service.state(ctx)) {
 		return nil
 	}
 	return j.service.stopWithSockets(ctx)
@@ -382,13 +401,13 @@ func (j *join) stopWaitingService(ctx context.Context) error {
 // first start.
 func (j *join) store(response *pki.JoinResponse) (err error) {
 	switch {
-	case j.options.external != nil:
-	case j.data.member != 0:
+	case !j.usesBuiltinCA():
+	case j.hasData():
 		err = j.data.host().Refresh(response.Certificates, time.Now())
 	default:
 		err = j.data.host().Write(response.Certificates)
 	}
-	if err != nil || j.data.member != 0 {
+	if err != nil || j.hasData() {
 		return err
 	}
 	// The membership may change before this member starts. The member list therefore goes into the
@@ -429,6 +448,6 @@ func (j *join) report(ctx context.Context) (err error) {
 		return nil
 	}
 	state.checkLinks(ctx, j.Console, j.config.Config)
-	j.Printf("%s\n%s", state, state.next(j.options.external == nil))
+	j.Printf("%s\n%s", state, state.next(j.usesBuiltinCA()))
 	return nil
 }

@@ -22,12 +22,12 @@ const backupOption = "backup"
 func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) error {
 	own := j.config.Backup.Targets
 	theirs := response.Settings[backupOption]
-	if j.data.member != 0 || len(own) == 0 || theirs == "" || member.SameURLs(own, strings.Split(theirs, ",")) {
+	if j.hasData() || len(own) == 0 || theirs == "" || member.SameURLs(own, strings.Split(theirs, ",")) {
 		return nil
 	}
 	if err := checkAdoptable(ctx, own, strings.Split(theirs, ","), response.ClusterID); err != nil {
-		j.Printf("Warning: this host keeps its backup target, and does not adopt the target of the member that accepted "+
-			"its join request: %v.", err)
+		j.Printf("Warning: this host keeps its backup target, "+
+			"and does not adopt the target of the member that accepted its join request: %v.", err)
 		return nil
 	}
 	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)

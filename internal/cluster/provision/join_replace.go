@@ -46,12 +46,12 @@ func (j *join) preview(ctx context.Context) (*pki.Preview, error) {
 	if j.request.token.Addresses == nil || j.options.Address == "" {
 		return nil, nil
 	}
-	return j.request.preview(ctx, j.data.member == 0 && j.data.damage == nil && !j.lacksWAL())
+	return j.request.preview(ctx, !j.hasData() && j.data.damage == nil && !j.lacksWAL())
 }
 
 // lacksWAL reports whether a member that has run before has its database, but no WAL.
 func (j *join) lacksWAL() bool {
-	return j.data.member == 0 && j.data.has("member", "snap", "db") && !j.data.has(bootstrap.RejoinFile)
+	return !j.hasData() && j.data.has("member", "snap", "db") && !j.data.has(bootstrap.RejoinFile)
 }
 
 // isClone reports whether the local member has stored the verdict that its data is a copy.
@@ -70,7 +70,7 @@ func (j *join) whyUnusable(ctx context.Context, p *pki.Preview, sameCA bool) str
 		return "its WAL is unreadable"
 	case j.lacksWAL() && sameCA:
 		return "its WAL is missing"
-	case j.data.member == 0:
+	case !j.hasData():
 		return ""
 	case p.MemberState == pki.MemberCorrupt:
 		return "it has a CORRUPT alarm"
@@ -142,7 +142,8 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 	if slices.ContainsFunc(known, j.createdToken) {
 		return true
 	}
-	if !sameCA && (p.MemberState != pki.MemberRemoved || len(known) == 1) {
+	wasRemoved := p.MemberState == pki.MemberRemoved && len(known) != 1
+	if isRelated := sameCA || wasRemoved; !isRelated {
 		return false
 	}
 	if j.member.isRunning() {
@@ -161,7 +162,9 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 // checkOldCluster returns an error if r would take the local member out of another cluster that is
 // still in use.
 func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
-	if r.reason == "" || j.data.member == 0 || r.MemberState == pki.MemberActive || r.MemberState == pki.MemberCorrupt {
+	discardsData := r.reason != "" && j.hasData()
+	isListed := r.MemberState == pki.MemberActive || r.MemberState == pki.MemberCorrupt
+	if !discardsData || isListed {
 		return nil
 	}
 	id, err := wal.IdentityOf(j.data.layout.Paths().Log)
@@ -172,7 +175,11 @@ func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
 	for _, p := range r.Cluster {
 		next = append(next, member.Member{PeerURLs: p.PeerURLs})
 	}
-	return j.checkMayLeave(ctx, localState{id: j.data.member, cluster: member.ClusterID(id.Cluster), members: j.knownMembers(ctx), running: j.member.isRunning()}, next)
+	local := localState{
+		id: j.data.member, cluster: member.ClusterID(id.Cluster),
+		members: j.knownMembers(ctx), running: j.member.isRunning(),
+	}
+	return j.checkMayLeave(ctx, local, next)
 }
 
 // createdToken reports whether m is another member whose address is in the token.

@@ -47,7 +47,7 @@ func (j *join) warnOfClosedPorts(ctx context.Context, cluster []pki.Peer) {
 	for _, peer := range unreachable(ctx, others) {
 		j.Printf("%s", brokenLink("this host", peer))
 	}
-	if j.options.external != nil || j.config.PeerTLS.SkipSANCheck {
+	if !j.usesBuiltinCA() || j.config.PeerTLS.SkipSANCheck {
 		return
 	}
 	for _, peer := range others {

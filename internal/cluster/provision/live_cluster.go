@@ -25,7 +25,8 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	self, listed := l.report().Member(l.id)
 	// The data of a stopped member at another address is a copy, or has moved. Its cluster does not
 	// depend on this host.
-	if !listed || !l.running && !member.SameURLs(self.PeerURLs, s.ownPeerURLs()) {
+	isDetached := !l.running && !member.SameURLs(self.PeerURLs, s.ownPeerURLs())
+	if !listed || isDetached {
 		return nil
 	}
 	return l.checkMayLeave(s.surveyOthers(ctx, l, l.members), next)
@@ -48,7 +49,8 @@ func (l localState) checkMayLeave(others survey.Members, next []member.Member) e
 	if others.Any(hasMovedOn) && !l.running {
 		self = 0
 	}
-	if !peers.Any(func(m survey.Member) bool { return m.HasQuorum || peers.AreQuorumOf(m.Report, self) }) {
+	hasQuorum := func(m survey.Member) bool { return m.HasQuorum || peers.AreQuorumOf(m.Report, self) }
+	if !peers.Any(hasQuorum) {
 		return nil
 	}
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, "+
@@ -73,7 +75,8 @@ func CheckRestore(ctx context.Context, c *config.Config, r *offline.Restore, o o
 		return slices.ContainsFunc(here, func(h member.Member) bool { return member.SameURLs(h.PeerURLs, m.PeerURLs) })
 	}
 	source, _ := offline.ContentsOf(ctx, r.Snapshot, o) // The restore reports an unreadable source.
-	others := s.surveyOthers(ctx, localState{}, slices.DeleteFunc(slices.Concat(s.configuredMembers(), remoteMembers(source.Members)), isHere))
+	known := slices.Concat(s.configuredMembers(), remoteMembers(source.Members))
+	others := s.surveyOthers(ctx, localState{}, slices.DeleteFunc(known, isHere))
 	found := clusterWith(others, isHere, source.Members, len(r.Member.Cluster) == 1)
 	if found == "" {
 		return ctx.Err()
@@ -90,7 +93,7 @@ func clusterWith(others survey.Members, isHere func(member.Member) bool, former 
 	// In a restore of several members, those that were restored first already list this one and
 	// wait for it. That is not a conflict. It can be recognized because this member has not
 	// published client URLs yet.
-	conflicts := func(m member.Member) bool { return isHere(m) && (isSingle || len(m.ClientURLs) > 0) }
+	conflicts := func(m member.Member) bool { return isHere(m) && (isSingle || m.HasRun()) }
 	for _, m := range others.Live() {
 		if slices.ContainsFunc(m.Report.Members, conflicts) {
 			return fmt.Sprintf("%s has quorum in cluster %s, which has a member at this host's peer URL", m, m.Report.Cluster)

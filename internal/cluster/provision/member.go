@@ -137,13 +137,14 @@ func (m localMember) authEnabled(ctx context.Context) (enabled bool, err error) 
 // authenticates it by its Unix user.
 func (m localMember) enableAuth(ctx context.Context) error {
 	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		if _, err := c.UserAddWithOptions(ctx, "root", "", &clientv3.UserAddOptions{NoPassword: true}); err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
+		_, err := c.UserAddWithOptions(ctx, "root", "", &clientv3.UserAddOptions{NoPassword: true})
+		if err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
 			return err
 		}
 		if _, err := c.UserGrantRole(ctx, "root", "root"); err != nil {
 			return err
 		}
-		_, err := c.AuthEnable(ctx)
+		_, err = c.AuthEnable(ctx)
 		return err
 	})
 }

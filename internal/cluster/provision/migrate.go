@@ -114,8 +114,8 @@ func (m *migration) conflicts() (problems []error) {
 	default:
 		for _, file := range []string{peers.CertFile, peers.KeyFile, peers.TrustedCAFile} {
 			if _, err := os.ReadFile(file); err != nil {
-				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, which stay in use "+
-					"during the migration: %w; "+
+				problems = append(problems, fmt.Errorf("cannot read the current peer TLS files, "+
+					"which stay in use during the migration: %w; "+
 					"only the service can read a systemd credential, so configure the file's path instead and restart the member", err))
 			}
 		}
@@ -216,7 +216,9 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 	if m.expired {
 		limit = quorumTimeout
 	}
-	if err := m.service.await(ctx, limit, "restart"); err != nil && (!m.expired || !errors.Is(err, errStarting)) {
+	err = m.service.await(ctx, limit, "restart")
+	awaitsQuorum := m.expired && errors.Is(err, errStarting)
+	if err != nil && !awaitsQuorum {
 		return false, err
 	}
 	if !m.member.hasEndpoint(ctx, path) {
@@ -249,7 +251,7 @@ func planMigration(ctx context.Context, s setup, hasKeys bool) (action, []error)
 		problems = append(problems, errors.New("--ca-cert: migrate all members to the built-in CA first, "+
 			"then sign it with the parent CA (kvctl cluster certify)"))
 	}
-	if m.options.external != nil {
+	if !m.usesBuiltinCA() {
 		problems = append(problems, errors.New("--cert applies only to a new cluster; "+
 			"for an existing cluster, set the external certificates in each member's configuration (docs/guides/tls.md)"))
 	}
@@ -380,7 +382,8 @@ func (m *migration) join(ctx context.Context, request *joinRequest) error {
 	if err := m.checkRestart(ctx, filesEndpoint); err != nil {
 		return err
 	}
-	if m.config.hasChanges() && !m.options.Yes || m.options.DryRun {
+	willPrompt := m.config.hasChanges() && !m.options.Yes
+	if willPrompt || m.options.DryRun {
 		if err := request.check(ctx, true); err != nil {
 			return err
 		}
@@ -436,8 +439,8 @@ func rejectEtcdMembers(ctx context.Context, all []*pb.Member) (problems []error)
 			}
 			response.Body.Close()
 			if response.StatusCode == http.StatusNotFound {
-				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the "+
-					"built-in CA; replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
+				problems = append(problems, fmt.Errorf("member %s runs etcd, which cannot obtain certificates from the built-in CA; "+
+					"replace it with kvd first (docs/guides/migrating-from-etcd.md)", m.Name))
 				break
 			}
 		}

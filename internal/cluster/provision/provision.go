@@ -183,8 +183,14 @@ func (s setup) configured() bool {
 // hasLostCertificates reports whether the member cannot start, because its certificates from the
 // built-in CA are missing.
 func (s setup) hasLostCertificates() bool {
-	return s.options.external == nil && s.configured() && !s.data.has(pki.TLSDirectory, pki.PeerFile) && !s.member.isRunning()
+	return s.usesBuiltinCA() && s.configured() && !s.data.has(pki.TLSDirectory, pki.PeerFile) && !s.member.isRunning()
 }
+
+// hasData reports whether the data directory holds a member that can be identified.
+func (s setup) hasData() bool { return s.data.member != 0 }
+
+// usesBuiltinCA reports whether the cluster issues this host's certificates.
+func (s setup) usesBuiltinCA() bool { return s.options.external == nil }
 
 // isServing reports whether the member is running and listens on the planned peer address.
 func (s setup) isServing() bool {
@@ -194,7 +200,8 @@ func (s setup) isServing() bool {
 // memberSettings returns the settings that every member needs. alsoListen lists additional client
 // URLs.
 func (s setup) memberSettings(alsoListen ...string) []config.Setting {
-	o, file := s.options, s.data.tlsPath
+	o := s.options
+	file := s.data.tlsPath
 	client := file(pki.ClientFile)
 	peer := file(pki.PeerFile)
 	key := file(pki.KeyFile)

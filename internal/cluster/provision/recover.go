@@ -90,8 +90,8 @@ func (r *recovery) joinAdvice() string {
 		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here`
 	}
 	if r.local.id == 0 && len(r.configuredMembers()) == 0 { // A new host does not know the kind of cluster.
-		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here ` +
-			`(with static configuration, set up kvd.toml and run "kvd member rejoin")`
+		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here (with static configuration, ` +
+			`set up kvd.toml and run "kvd member rejoin")`
 	}
 	return `run "kvd member rejoin" here`
 }
@@ -111,7 +111,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers()))
 	if live := r.others.Live(); len(live) > 0 {
 		s := live[0]
-		if _, listed := s.Report.Member(l.id); listed && s.Report.Cluster == l.cluster && l.damage == nil {
+		if l.isIntactMemberOf(s.Report) {
 			return fmt.Errorf(`nothing was changed: the cluster is alive, because %s has quorum; `+
 				`if this member is down, start it (systemctl start %s), and if it does not start, %s`,
 				s, r.service.unit, r.joinAdvice())
@@ -122,7 +122,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if err := r.checkAllKnown(ctx, r.others); err != nil {
 		return err
 	}
-	if _, listed := l.report().Member(l.id); !listed || l.damage != nil {
+	if !l.isIntactMemberOf(l.report()) {
 		return r.errNoData()
 	}
 	if r.others.AreQuorumOf(l.report(), l.id) {
@@ -160,12 +160,13 @@ func (r *recovery) run(ctx context.Context) error {
 	}
 	r.showChanges()
 	r.showNewCA()
-	if !r.isSoleMember() || r.config.hasChanges() || r.lacksCAKeys() {
+	needsRestart := !r.isSoleMember() || r.config.hasChanges()
+	if needsRestart || r.lacksCAKeys() {
 		if err := r.Confirm(); err != nil {
 			return err
 		}
 	}
-	if !r.isSoleMember() || r.config.hasChanges() {
+	if needsRestart {
 		if err := r.prepareStart(ctx); err != nil {
 			return err
 		}
@@ -319,7 +320,7 @@ func (r *recovery) serve(ctx context.Context) error {
 	}
 	r.data.member = all[0].ID
 	own := config.URLStrings(r.config.Advertise.Peer)
-	if !member.SameURLs(all[0].PeerURLs, own) && (r.config.moved() || r.usesTokens() || !slices.ContainsFunc(all[0].PeerURLs, mayReachHost)) {
+	if r.isOutdated(all[0].PeerURLs, own) {
 		if err := r.member.updatePeerURL(ctx, own[0]); err != nil {
 			return fmt.Errorf("update this member's peer URL to %s: %w", own[0], err)
 		}
@@ -328,6 +329,15 @@ func (r *recovery) serve(ctx context.Context) error {
 		r.Printf("Could not check or clear the alarms of the former members (%v); see \"kvctl alarm list\".", err)
 	}
 	return nil
+}
+
+// isOutdated reports whether the member's registered peer URLs must be replaced with the configured ones.
+// With static configuration, they may differ on purpose, as after "member update".
+func (r *recovery) isOutdated(registered, configured []string) bool {
+	if member.SameURLs(registered, configured) {
+		return false
+	}
+	return r.config.moved() || r.usesTokens() || !slices.ContainsFunc(registered, mayReachHost)
 }
 
 // mayReachHost reports whether other hosts may be able to reach this host at a URL.

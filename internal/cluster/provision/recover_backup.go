@@ -70,7 +70,9 @@ func newBackupMove(targets []string, now time.Time) backupMove {
 func (r *restoration) planBackup(now time.Time) backupMove {
 	source := r.source
 	dir := directoryOf(source.Target)
-	if !r.fresh || r.config.Given(backupOption) || source.Target == "" || dir != "" && unix.Access(dir, unix.W_OK) != nil {
+	lacksTarget := r.fresh && !r.config.Given(backupOption)
+	isReadOnly := dir != "" && unix.Access(dir, unix.W_OK) != nil
+	if !lacksTarget || source.Target == "" || isReadOnly {
 		return newBackupMove(r.config.Backup.Targets, now)
 	}
 	m := newBackupMove([]string{source.Target}, now)

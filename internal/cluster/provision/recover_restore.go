@@ -86,7 +86,8 @@ func (r *restoration) plan(ctx context.Context) (action, error) {
 	if err := r.planSettings(); err != nil {
 		return nil, err
 	}
-	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile)) // It is missing unless this command restored the member.
+	// The file is missing unless this command restored the member.
+	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile))
 	if string(done) == r.source.record() && r.local.id != 0 {
 		text := fmt.Sprintf("this command has already restored %s as cluster %s; "+
 			"to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
@@ -138,14 +139,15 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 		s = withQuorum[0]
 	}
 	live := s.IsUp()
-	r.removesOthers = l.running && (live && s.Report.Cluster == l.cluster || r.others.AreQuorumOf(l.report(), l.id))
-	_, listed := s.Report.Member(l.id)
+	isOwnClusterLive := live && s.Report.Cluster == l.cluster
+	r.removesOthers = l.running && (isOwnClusterLive || r.others.AreQuorumOf(l.report(), l.id))
+	mayShutDown := isOwnClusterLive && r.removesOthers
 	switch {
-	case live && listed && !l.running && s.Report.Cluster == l.cluster && l.damage == nil:
+	case live && !l.running && l.isIntactMemberOf(s.Report):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; "+
 			"start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
 			s, s.Report.Cluster, r.service.unit)
-	case live && (!r.removesOthers || s.Report.Cluster != l.cluster):
+	case live && !mayShutDown:
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; "+
 			"to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
 			s, s.Report.Cluster, r.joinAdvice())
@@ -340,7 +342,8 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 		}
 		return r.backup.commit(ctx, r.setup)
 	}
-	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former, Staged: staged}).Run(ctx, r.source.Files)
+	job := &offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former, Staged: staged}
+	made, err := job.Run(ctx, r.source.Files)
 	if err != nil {
 		return err
 	}

@@ -32,6 +32,12 @@ func (l localState) report() member.Report {
 	return member.Report{Cluster: l.cluster, Members: l.members}
 }
 
+// isIntactMemberOf reports whether the reported cluster lists the local member, and its data is usable.
+func (l localState) isIntactMemberOf(r member.Report) bool {
+	_, listed := r.Member(l.id)
+	return listed && r.Cluster == l.cluster && l.damage == nil
+}
+
 // readLocalState inspects the local member, whether or not it is running.
 func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 	paths := s.data.layout.Paths()

@@ -203,7 +203,9 @@ func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
 	defer cancel()
 	for {
 		_, all, err := r.cluster.members(ctx)
-		if slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id && m.Started() && !(promote && m.Learner) }) {
+		self, _ := member.Report{Members: all}.Member(id)
+		awaitsPromotion := promote && self.Learner
+		if self.Started() && !awaitsPromotion {
 			if promote {
 				r.local.awaitPromotion(ctx)
 			}
@@ -254,7 +256,8 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 		}
 		return replace.Execute(ctx, r.cluster, steps[addition:], report)
 	})
-	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(survey.MembersOf(all).IDs(), id) })
+	listed := survey.MembersOf(all).IDs()
+	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(listed, id) })
 	if err == nil && len(corrupt) > 0 {
 		r.Printf("The cluster still has a CORRUPT alarm (member %v; 0 means the whole cluster) and rejects requests. "+
 			"After replacing all corrupt members, run 'kvctl alarm disarm'.", corrupt)
@@ -327,7 +330,8 @@ func (r *rejoin) setDataAside() error {
 
 // needsLogin reports whether the cluster has rejected a request because it did not come from root.
 func needsLogin(err error) bool {
-	return err != nil && slices.ContainsFunc([]error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound}, func(denial error) bool {
+	denials := []error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound}
+	return err != nil && slices.ContainsFunc(denials, func(denial error) bool {
 		return errors.Is(err, denial) || strings.Contains(err.Error(), rpctypes.ErrorDesc(denial)) // etcd sends some only as text.
 	})
 }

@@ -30,7 +30,10 @@ func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []memb
 			"run 'kvctl cluster invite' on another host, and then 'kvd cluster join TOKEN' on this host", err)
 	}
 	r.old.Release()
-	o := &Options{ConfigFile: c.File, NoStart: r.service == nil, Wait: startTimeout, Given: func(string) bool { return false }, mode: modeRejoin}
+	o := &Options{
+		ConfigFile: c.File, NoStart: r.service == nil, Wait: startTimeout, mode: modeRejoin,
+		Given: func(string) bool { return false },
+	}
 	plan, err := PlanJoin(ctx, o, token, rejoinConsole{r})
 	if err != nil {
 		return err

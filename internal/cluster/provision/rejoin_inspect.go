@@ -50,7 +50,8 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	r.mayLeave = func(ctx context.Context, next []member.Member) error {
-		return partialSetup(c).checkMayLeave(ctx, localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}, next)
+		local := localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}
+		return partialSetup(c).checkMayLeave(ctx, local, next)
 	}
 	peers, err := daemon.NewPeerClient(c)
 	// An error is not fatal, because the peer certificate may be readable only by the service.
@@ -146,7 +147,8 @@ func serviceOf(ctx context.Context, c *config.Config) string {
 	// A command that runs inside the unit cannot stop the unit, because it would wait for its own
 	// exit.
 	invocation := os.Getenv("INVOCATION_ID")
-	if err != nil || p.Get("LoadState") != "loaded" || invocation != "" && invocation == p.Get("InvocationID") {
+	isInsideUnit := invocation != "" && invocation == p.Get("InvocationID")
+	if err != nil || p.Get("LoadState") != "loaded" || isInsideUnit {
 		return ""
 	}
 	return packaged.Name()
@@ -159,8 +161,12 @@ func describesMember(c *config.Config) bool {
 		return false
 	}
 	file, err := config.LoadForTools([]string{"--config-file=" + c.File}, nil, os.ReadFile)
-	return err == nil && file.Member.DataDir == c.Member.DataDir && file.Member.WALDir == c.Member.WALDir && file.Member.Name == c.Member.Name &&
-		member.SameURLs(config.URLStrings(file.Advertise.Peer), config.URLStrings(c.Advertise.Peer))
+	if err != nil {
+		return false
+	}
+	hasSameData := file.Member.DataDir == c.Member.DataDir && file.Member.WALDir == c.Member.WALDir
+	hasSameURLs := member.SameURLs(config.URLStrings(file.Advertise.Peer), config.URLStrings(c.Advertise.Peer))
+	return hasSameData && hasSameURLs && file.Member.Name == c.Member.Name
 }
 
 // inspectRunning describes a running member, whose database is locked. peers may be nil.
@@ -176,7 +182,8 @@ func inspectRunning(ctx context.Context, c *config.Config, layout bootstrap.Opti
 	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
 	defer cancel()
 	if peers != nil {
-		if report, err := peers.Report(ctx, daemon.AtCurrentAddress(c).Advertise.Peer[0].String()); err == nil && report.Cluster == old.Cluster {
+		own := daemon.AtCurrentAddress(c).Advertise.Peer[0].String()
+		if report, err := peers.Report(ctx, own); err == nil && report.Cluster == old.Cluster {
 			old.Members = report.Members
 			return old
 		}
@@ -223,7 +230,8 @@ func (id *identity) isAt(m *member.Member) bool {
 // member list (known), because the configuration may predate a "member update". It returns the
 // configured URLs if the member list has none, or if the host has moved to the configured address.
 func (id identity) reachedAt(known []string) []string {
-	if len(known) == 0 || slices.ContainsFunc(id.PeerURLs, id.hasAddress) && !slices.ContainsFunc(known, id.mayHaveAddress) {
+	hasMoved := slices.ContainsFunc(id.PeerURLs, id.hasAddress) && !slices.ContainsFunc(known, id.mayHaveAddress)
+	if len(known) == 0 || hasMoved {
 		return id.PeerURLs
 	}
 	return known

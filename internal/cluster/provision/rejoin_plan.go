@@ -55,8 +55,10 @@ func (r *rejoin) plan(ctx context.Context, c survey.Cluster) (p rejoinPlan, err 
 	p.promote = p.request.New.Learner && r.wantsVote(c, p)
 	_, obstacle := replace.Plan(c, p.request)
 	isAlarmed := slices.Contains(c.Corrupt, p.self.ID) || slices.Contains(c.Corrupt, 0)
+	isHealthy := p.request.Stop == replace.AfterRemoval && r.serving && !isAlarmed
+	isUnsafe := obstacle != nil && obstacle.Cause == replace.Unsafe
 	switch {
-	case p.request.Stop == replace.AfterRemoval && r.serving && !isAlarmed && (obstacle == nil || obstacle.Cause != replace.Unsafe):
+	case isHealthy && !isUnsafe:
 		return p, errHealthy
 	case obstacle != nil:
 		return p, fmt.Errorf("nothing was changed: %w", obstacle)
@@ -72,12 +74,13 @@ func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
 	if p.old != nil {
 		old, _ := c.Members.Find(p.old.ID)
 		request.Old = old.ID
-		if r.running && old.ID == p.self.ID && !old.IsUp() { // If it has responded, it runs on another host.
+		ownsData := old.ID == p.self.ID
+		if r.running && ownsData && !old.IsUp() { // If it has responded, it runs on another host.
 			request.Stop = replace.AfterRemoval
 		}
 		// Reuse the old member's URLs, unless it was found by its name alone. Its URLs are then those
 		// of a former address of this host.
-		if len(old.PeerURLs) > 0 && (old.ID == p.self.ID || p.self.isAt(p.old)) {
+		if len(old.PeerURLs) > 0 && (ownsData || p.self.isAt(p.old)) {
 			known = old.PeerURLs
 		}
 	}
@@ -92,7 +95,8 @@ func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
 		return request
 	}
 	// A new voter counts toward quorum before it has started.
-	mayAddVoter := r.options.Voter && r.wantsVote(c, p) && append(others, survey.Member{}).FormQuorum(survey.Member.IsUp)
+	keepsQuorum := append(others, survey.Member{}).FormQuorum(survey.Member.IsUp)
+	mayAddVoter := r.options.Voter && r.wantsVote(c, p) && keepsQuorum
 	request.New = member.Member{PeerURLs: p.self.reachedAt(known), Learner: !mayAddVoter}
 	return request
 }
@@ -101,18 +105,21 @@ func (r *rejoin) newRequest(c survey.Cluster, p rejoinPlan) replace.Request {
 // member is gone, the cluster's record, an earlier run or the local data tells its role.
 func (r *rejoin) wantsVote(c survey.Cluster, p rejoinPlan) bool {
 	earlier, _ := bootstrap.ReadRejoin(r.dataDir) // nil on error
-	stored, _ := member.Report{Members: r.old.Members}.Member(r.self.ID)
+	wasToVote := earlier != nil && earlier.Promote
+	addedEarlier := func(m *member.Member) bool { return earlier != nil && m != nil && m.ID == earlier.Member }
 	switch {
 	case p.old != nil:
 		old, _ := c.Members.Find(p.old.ID)
-		return c.WantsVote(old) || earlier != nil && earlier.Member == old.ID && earlier.Promote
-	case r.options.Voter, c.Vacancy().Awaits(r.self.Name):
+		return c.WantsVote(old) || wasToVote && addedEarlier(p.old)
+	case r.options.Voter, c.Vacancy().Awaits(r.self.Name), wasToVote:
 		return true
-	case earlier != nil && (earlier.Promote || p.added != nil && p.added.ID == earlier.Member):
-		return earlier.Promote
+	case addedEarlier(p.added):
+		return false
 	}
+	stored, _ := member.Report{Members: r.old.Members}.Member(r.self.ID)
+	wasOrdinaryVoter := !stored.Learner && !r.spare
 	// A spare that was promoted to voter still has spare = true in its configuration.
-	return !stored.Learner && !r.spare || lostVoteInRecovery(r.old.Members, r.self.ID, c.Members.Membership())
+	return wasOrdinaryVoter || lostVoteInRecovery(r.old.Members, r.self.ID, c.Members.Membership())
 }
 
 // isForeign reports whether the local data belongs to another cluster than the given one. Hosts that
@@ -137,7 +144,9 @@ func (r *rejoin) checkSuccessor(id member.ClusterID, all []member.Member) error 
 	known := slices.Concat(r.old.Members, r.initial)
 	related := slices.ContainsFunc(all, func(m member.Member) bool {
 		return slices.ContainsFunc(known, func(k member.Member) bool {
-			return m.Started() && k.Name == m.Name || member.SameURLs(k.PeerURLs, m.PeerURLs) && !isLoopback(m.PeerURLs)
+			hasSameName := m.Started() && k.Name == m.Name
+			hasSameAddress := member.SameURLs(k.PeerURLs, m.PeerURLs) && !isLoopback(m.PeerURLs)
+			return hasSameName || hasSameAddress
 		})
 	})
 	switch {

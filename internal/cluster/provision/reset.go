@@ -87,7 +87,7 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	if err := r.planRemoval(); err != nil {
 		return nil, err
 	}
-	if s.data.member == 0 && !s.data.has("member") {
+	if !s.hasData() && !s.data.has("member") {
 		return r, nil
 	}
 	r.content = "the member's data"
@@ -108,7 +108,7 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	switch {
 	case !s.member.isRunning():
 		return r, nil
-	case len(all) == 0 || s.data.member == 0:
+	case len(all) == 0 || !s.hasData():
 		return nil, errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
 	case len(r.others) > 0:
 		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+

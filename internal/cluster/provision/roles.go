@@ -78,8 +78,11 @@ func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.
 // or restore has since left fewer voters. Those keep at most one of the stored members.
 func lostVoteInRecovery(stored []member.Member, self member.ID, current []member.Member) bool {
 	_, wasVoter := survey.MembersOf(stored).Voters().Find(self)
-	kept := survey.MembersOf(current).Where(func(m survey.Member) bool { return slices.Contains(survey.MembersOf(stored).IDs(), m.ID) })
-	return wasVoter && len(kept) <= 1 && len(member.Voters(current)) < len(member.Voters(stored))
+	storedIDs := survey.MembersOf(stored).IDs()
+	kept := survey.MembersOf(current).Where(func(m survey.Member) bool { return slices.Contains(storedIDs, m.ID) })
+	wasRecovered := len(kept) <= 1
+	hasFewerVoters := len(member.Voters(current)) < len(member.Voters(stored))
+	return wasVoter && wasRecovered && hasFewerVoters
 }
 
 // learnerStatus is what a learner reports about its promotion.

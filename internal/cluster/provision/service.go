@@ -141,7 +141,8 @@ func (s service) needsReplacement(ctx context.Context) bool {
 // units stay disabled, because a connection to them would bootstrap a new cluster.
 func (s service) disable(ctx context.Context) error {
 	if packaged, err := units.ParseService(s.unit); err == nil {
-		systemctl(ctx, append([]string{"disable", "--now"}, packaged.Sockets()...)...) //nolint:errcheck // a custom unit may have no socket units
+		args := append([]string{"disable", "--now"}, packaged.Sockets()...)
+		systemctl(ctx, args...) //nolint:errcheck // a custom unit may have no socket units
 	}
 	return systemctl(ctx, "disable", "--now", s.unit)
 }

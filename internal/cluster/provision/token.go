@@ -48,7 +48,7 @@ func separatesTokens(r rune) bool {
 // A repeated command prints the same token while no host has used it.
 func (s setup) offerToken(addresses []string, hosts int) (token pki.Token, validity string, err error) {
 	var key []byte
-	if s.options.external != nil {
+	if !s.usesBuiltinCA() {
 		key, err = os.ReadFile(s.options.external.keyFile)
 	} else {
 		key, err = s.data.read(pki.TLSDirectory, pki.KeyFile)

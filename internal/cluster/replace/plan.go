@@ -249,7 +249,8 @@ func (p *planner) record() survey.Record {
 
 func (p *planner) steps() (steps Steps) {
 	var recording Steps
-	isRecorded := p.Cluster.Record == p.record() || p.old.Learner && p.Cluster.Record != 0 && p.vacancy.Phase == survey.Open
+	continuesVacancy := p.old.Learner && p.Cluster.Record != 0 && p.vacancy.Phase == survey.Open
+	isRecorded := p.Cluster.Record == p.record() || continuesVacancy
 	if p.removes && p.WantsVote(p.old) && !isRecorded {
 		if p.Cluster.Record != 0 {
 			recording = append(recording, Step{Kind: Clear})

@@ -39,9 +39,11 @@ type attempt struct {
 func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait rolling.Wait) {
 	s := c.Surveyor.Confirm(ctx)
 	note = c.exemption(s, a)
-	// Without quorum or with an alarm, no lock can be taken. The only voter has nobody to take turns with.
+	// Without quorum or with an alarm, no lock can be taken. The only voter needs none.
 	self, _ := s.Members.Find(s.Self)
-	isLockless := note != "" && (!s.Confirmed || self.Learner && s.Alarms > 0 || len(s.Members.Voters()) == 1)
+	cannotLock := !s.Confirmed || self.Learner && s.Alarms > 0
+	isOnlyVoter := len(s.Members.Voters()) == 1
+	isLockless := note != "" && (cannotLock || isOnlyVoter)
 	if !isLockless {
 		wait = c.obstacle(ctx, s, a)
 	}
@@ -107,8 +109,8 @@ func (c *Coordinator) obstacle(ctx context.Context, s survey.Cluster, a attempt)
 	case !s.Confirmed:
 		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
 	case c.IsDisputed():
-		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, because this member ` +
-			`would not start again (see "kvctl doctor")`}
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: `the split brain to be resolved, ` +
+			`because this member would not start again (see "kvctl doctor")`}
 	case s.Alarms > 0:
 		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", s.FirstAlarm)}
 	case vacancy.Phase == survey.Open && !self.Learner:

@@ -84,8 +84,8 @@ type Coordinator struct {
 func New(d Dependencies) *Coordinator {
 	c := &Coordinator{
 		Dependencies: d, process: rand.Text(), deciding: make(chan struct{}, 1), lastLeader: time.Now(),
-		gauge: metric.In(d.Registry).Gauges("kvd_restart_pending", "1 while a requested restart is pending, labeled by "+
-			"what it is waiting for.", "reason", "detail"),
+		gauge: metric.In(d.Registry).Gauges("kvd_restart_pending", "1 while a requested restart is pending, "+
+			"labeled by what it is waiting for.", "reason", "detail"),
 	}
 	c.gauge.WithLabelValues("", "")
 	return c

@@ -202,7 +202,8 @@ func (all Members) FormQuorum(counts func(Member) bool) bool {
 // the limit is exceeded. If there are spares but they are not exempt, the note says why.
 func (all Members) ExemptSpares() (n int, note string) {
 	n = len(all.Where(Member.IsSpare))
-	lacking := all.Where(func(m Member) bool { return m.HasRun() && (m.Role == nil || !m.Role.Autopilot && !m.Role.Spare) })
+	acceptsSpares := func(m Member) bool { return m.Role != nil && (m.Role.Autopilot || m.Role.Spare) }
+	lacking := all.Where(func(m Member) bool { return m.HasRun() && !acceptsSpares(m) })
 	if n == 0 || len(lacking) == 0 {
 		return n, ""
 	}

@@ -103,7 +103,11 @@ func (c Cluster) Vacancy() Vacancy {
 	}
 	v := Vacancy{ForSpare: true}
 	if fields := c.Record - fieldBase; fields >= 0 {
-		v = Vacancy{TieBreaker: fields&tieBreakerBit != 0, ForSpare: fields&spareBit != 0, host: uint32(fields >> votersBits % (1 << hostBits))}
+		v = Vacancy{
+			TieBreaker: fields&tieBreakerBit != 0,
+			ForSpare:   fields&spareBit != 0,
+			host:       uint32(fields >> votersBits % (1 << hostBits)),
+		}
 	}
 	voters := c.Members.Voters()
 	isLeaving := func(m Member) bool { return !m.IsUp() && v.record(voters.Without(m.ID)) == c.Record }
@@ -138,7 +142,9 @@ func (v Vacancy) Awaits(name string) bool {
 // MayAwait reports whether m may be the learner of the host that is to fill the vacancy. A learner has no
 // name until it has received the data, so any learner without a name may be that one.
 func (v Vacancy) MayAwait(m Member) bool {
-	return m.Learner && !m.IsSpare() && v.Phase == Open && !v.ForSpare && (!m.Started() || v.Awaits(m.Name))
+	awaitsHost := v.Phase == Open && !v.ForSpare
+	isJoining := m.Learner && !m.IsSpare()
+	return awaitsHost && isJoining && (!m.Started() || v.Awaits(m.Name))
 }
 
 // String completes the phrase "waiting for …", with the remedy for a replacement that cannot finish.

@@ -54,7 +54,10 @@ func openCluster(c *config.Config, credentials apiclient.Credentials) (*clusterC
 	if err != nil {
 		return nil, err
 	}
-	return &clusterClient{config: c, credentials: credentials, id: member.ClusterID(identity.Cluster), self: member.ID(identity.Member), peers: peers}, nil
+	return &clusterClient{
+		config: c, credentials: credentials, peers: peers,
+		id: member.ClusterID(identity.Cluster), self: member.ID(identity.Member),
+	}, nil
 }
 
 func (cc *clusterClient) close() {
@@ -145,7 +148,8 @@ func (cc *clusterClient) connect(ctx context.Context) error {
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied), errors.Is(err, rpctypes.ErrUserNotFound), errors.Is(err, rpctypes.ErrAuthFailed):
+	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied),
+		errors.Is(err, rpctypes.ErrUserNotFound), errors.Is(err, rpctypes.ErrAuthFailed):
 		return fmt.Errorf("authentication is enabled, and the command needs the root role; "+
 			"give --user, or root's certificate with --cert and --key (%w)", err)
 	case credentials.Cert == "" && (cc.config.ClientTLS.ClientCertAuth || cc.config.ClientTLS.TrustedCAFile != ""):

@@ -44,7 +44,9 @@ func survivesPurge(path string) bool {
 // mount or a path in its configuration. Data on a dedicated disk therefore stays there.
 func canMove(c *config.Config, dir string) bool {
 	p := pathsOf(c)
-	if c.Member.WALDir != "" && within(p.Member, filepath.Clean(c.Member.WALDir)) || slices.ContainsFunc(c.Files(), func(file string) bool { return within(p.Member, file) }) {
+	isInside := func(path string) bool { return within(p.Member, path) }
+	holdsWALDir := c.Member.WALDir != "" && isInside(filepath.Clean(c.Member.WALDir))
+	if holdsWALDir || slices.ContainsFunc(c.Files(), isInside) {
 		return false
 	}
 	if !vfs.Exists(dir) {
@@ -60,7 +62,9 @@ func canMove(c *config.Config, dir string) bool {
 		if errors.Is(err, unix.ENOENT) { // the WAL is in wal-dir
 			continue
 		}
-		if err != nil || at.Mode&unix.S_IFMT != unix.S_IFDIR || at.Mnt_id != target.Mnt_id || at.Dev_major != target.Dev_major || at.Dev_minor != target.Dev_minor {
+		isDir := at.Mode&unix.S_IFMT == unix.S_IFDIR
+		isSameMount := at.Mnt_id == target.Mnt_id && at.Dev_major == target.Dev_major && at.Dev_minor == target.Dev_minor
+		if err != nil || !isDir || !isSameMount {
 			return false
 		}
 	}
@@ -122,7 +126,8 @@ func moveData(from, to, walDir string) error {
 		if _, err := datadir.MkdirAll(to); err != nil {
 			return err
 		}
-		for _, name := range []string{"fixtures", memberDir} { // The member directory moves last, so its absence shows that the move is done.
+		// The member directory moves last, so its absence shows that the move is done.
+		for _, name := range []string{"fixtures", memberDir} {
 			if err := datadir.MoveBetween(from, to, name); err != nil {
 				return fmt.Errorf("move %s to %s: %w", filepath.Join(from, name), to, err)
 			}

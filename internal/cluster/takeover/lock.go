@@ -100,7 +100,8 @@ func (cc *clusterClient) takeLock(ctx context.Context) error {
 		_, err = cc.client.KeepAliveOnce(ctx, clientv3.LeaseID(survey.RestartLockLease))
 		return err
 	}
-	_, err = clientv3.RetryLeaseClient(cc.client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(survey.RestartLockLease), TTL: restart.ExternalLockTTL(cc.position())})
+	grant := &pb.LeaseGrantRequest{ID: int64(survey.RestartLockLease), TTL: restart.ExternalLockTTL(cc.position())}
+	_, err = clientv3.RetryLeaseClient(cc.client).LeaseGrant(ctx, grant)
 	return rpctypes.Error(err)
 }
 

@@ -268,7 +268,8 @@ func runEtcdctlRestore(ctx context.Context, snapshot, dir, name string, members 
 		return err
 	}
 	restore := exec.CommandContext(ctx, "etcdctl", "snapshot", "restore", snapshot, "--data-dir="+dir, "--name="+name,
-		"--initial-cluster="+strings.Join(seeds, ","), "--initial-advertise-peer-urls="+strings.Join(own, ","), fmt.Sprintf("--initial-cluster-token=%x", token.Sum(nil)))
+		"--initial-cluster="+strings.Join(seeds, ","), "--initial-advertise-peer-urls="+strings.Join(own, ","),
+		fmt.Sprintf("--initial-cluster-token=%x", token.Sum(nil)))
 	restore.Env = []string{"ETCDCTL_API=3"}
 	if out, err := restore.CombinedOutput(); err != nil {
 		return fmt.Errorf("etcdctl snapshot restore: %w\n%s", err, strings.TrimSpace(string(out)))

@@ -87,8 +87,8 @@ func (p *plan) inspectUnits(ctx context.Context) (problems []error) {
 	case isRunning(ctx, kvdUnit):
 		reject(`%s is already running; if it is not needed, run "systemctl disable --now kvd"`, kvdUnit)
 	}
-	p.unit, err = units.Show(ctx, p.etcd.unit, "FragmentPath", "Transient", "BoundBy", "After", "EnvironmentFiles", "ExecStartPre", "RuntimeDirectory",
-		"DropInPaths", "ExecStart", "IPAddressAllow", "IPAddressDeny")
+	p.unit, err = units.Show(ctx, p.etcd.unit, "FragmentPath", "Transient", "BoundBy", "After", "EnvironmentFiles",
+		"ExecStartPre", "RuntimeDirectory", "DropInPaths", "ExecStart", "IPAddressAllow", "IPAddressDeny")
 	if err != nil {
 		return append(problems, err)
 	}
@@ -106,7 +106,11 @@ func (p *plan) inspectUnits(ctx context.Context) (problems []error) {
 	p.record.EtcdNeeds = []string{p.etcd.binary, p.unit.Get("FragmentPath")}
 	// A unit file at either of the first two paths would override etcd's. Record those paths even
 	// if no file exists there, so that a rollback detects one that was added later.
-	unitFiles := []string{filepath.Join(unitDir, p.etcd.unit), filepath.Join("/run/systemd/system", p.etcd.unit), p.unit.Get("FragmentPath")}
+	unitFiles := []string{
+		filepath.Join(unitDir, p.etcd.unit),
+		filepath.Join("/run/systemd/system", p.etcd.unit),
+		p.unit.Get("FragmentPath"),
+	}
 	for _, path := range append(unitFiles, strings.Fields(p.unit.Get("DropInPaths"))...) {
 		if !slices.Contains(p.record.EtcdSettings, path) && path != fallbackUnitPath(p.etcd.unit) {
 			p.record.EtcdSettings = append(p.record.EtcdSettings, path)
@@ -137,11 +141,11 @@ func scriptsIn(command string) (scripts []string) {
 // importSettings converts etcd's settings to the text of a kvd.toml. It sets p.config unless kvd
 // cannot load that text.
 func (p *plan) importSettings() (string, error) {
-	imported, err := config.ImportProcess(config.EtcdProcess{Source: "the process of " + p.etcd.unit, Args: p.etcd.args, Environ: p.etcd.environ, Dir: p.etcd.dir},
-		func(name string) ([]byte, error) {
-			p.record.EtcdSettings = append(p.record.EtcdSettings, name)
-			return os.ReadFile(name)
-		})
+	source := config.EtcdProcess{Source: "the process of " + p.etcd.unit, Args: p.etcd.args, Environ: p.etcd.environ, Dir: p.etcd.dir}
+	imported, err := config.ImportProcess(source, func(name string) ([]byte, error) {
+		p.record.EtcdSettings = append(p.record.EtcdSettings, name)
+		return os.ReadFile(name)
+	})
 	if err != nil {
 		return "", fmt.Errorf("read etcd's settings: %w", err)
 	}
@@ -161,8 +165,8 @@ func (p *plan) importSettings() (string, error) {
 	}
 	p.config, _ = loadConfig(imported.Text) // imported.Faults already includes any error from loading.
 	if p.config != nil && p.config.Unsafe.ForceNewCluster {
-		problems = append(problems, errors.New("etcd runs with force-new-cluster, so its next start would remove the "+
-			"other members; remove that setting and restart etcd"))
+		problems = append(problems, errors.New("etcd runs with force-new-cluster, "+
+			"so its next start would remove the other members; remove that setting and restart etcd"))
 	}
 	return imported.Text, errors.Join(problems...)
 }
@@ -212,17 +216,18 @@ func (p *plan) planService(ctx context.Context, acceptPurgeRisk bool) (err error
 	if atRisk := slices.DeleteFunc(slices.Concat(s.writable, s.readable), survivesPurge); len(atRisk) > 0 && canBePurged(ctx) {
 		p.note("Never purge the etcd-server package: that would delete %s.", strings.Join(atRisk, ", "))
 		if !acceptPurgeRisk {
-			problems = append(problems, fmt.Errorf("%s cannot be moved automatically, and a purge of the etcd-server "+
-				"package would delete everything in %s; "+
+			problems = append(problems, fmt.Errorf("%s cannot be moved automatically, "+
+				"and a purge of the etcd-server package would delete everything in %s; "+
 				"move it or mount its disk elsewhere and restart etcd, "+
 				"or use --accept-purge-risk and never purge that package", strings.Join(atRisk, ", "), purgedDir))
 		}
 	}
+	runtimeDirs := append(strings.Fields(p.unit.Get("RuntimeDirectory")), "credentials")
 	for _, file := range s.readable {
 		if slices.Contains(p.config.Log.Outputs, file) {
 			s.writable = append(s.writable, filepath.Dir(file))
 		}
-		if slices.ContainsFunc(append(strings.Fields(p.unit.Get("RuntimeDirectory")), "credentials"), func(dir string) bool { return within("/run/"+dir, file) }) {
+		if slices.ContainsFunc(runtimeDirs, func(dir string) bool { return within("/run/"+dir, file) }) {
 			problems = append(problems, fmt.Errorf("%s exists only while %s runs; give etcd a permanent path and restart it",
 				file, p.etcd.unit))
 		}
@@ -282,7 +287,8 @@ func (p *plan) checkAsService(ctx context.Context) error {
 	if !errors.Is(err, units.ErrRejected) {
 		return err
 	}
-	lines := slices.DeleteFunc(strings.Split(strings.TrimSpace(output), "\n"), func(line string) bool { return strings.HasPrefix(line, "warning:") })
+	isWarning := func(line string) bool { return strings.HasPrefix(line, "warning:") }
+	lines := slices.DeleteFunc(strings.Split(strings.TrimSpace(output), "\n"), isWarning)
 	return fmt.Errorf("kvd would not start with etcd's settings as the user %s:\n    %s",
 		p.service.account.Username, strings.Join(lines, "\n    "))
 }
@@ -294,8 +300,10 @@ func (p *plan) note(format string, args ...any) {
 // show prints the plan.
 func (p *plan) show(c Console) {
 	r := p.record
-	steps := []string{"Save a snapshot to " + snapshotPath + ".", "Take the cluster's restart lock, move leadership " +
-		"away, and stop " + r.Unit + "."}
+	steps := []string{
+		"Save a snapshot to " + snapshotPath + ".",
+		"Take the cluster's restart lock, move leadership away, and stop " + r.Unit + ".",
+	}
 	if r.Offline {
 		steps = []string{"Stop " + r.Unit + ". The cluster is unavailable until a quorum of members runs kvd.", steps[0]}
 	}

@@ -61,8 +61,8 @@ func findEtcd(proc, unit string) (process, error) {
 	case unit != "":
 		return process{}, fmt.Errorf("no etcd member runs in %s; start it, or check the name with \"systemctl status\"", unitName(unit))
 	}
-	return process{}, errors.New("no etcd member runs on this host; the command reads the settings from the running " +
-		"process, so start etcd first")
+	return process{}, errors.New("no etcd member runs on this host; " +
+		"the command reads the settings from the running process, so start etcd first")
 }
 
 // readProcess returns the process in a directory of procfs, and whether it is an etcd member.
@@ -70,7 +70,8 @@ func readProcess(dir string) (process, bool) {
 	binary, err := os.Readlink(filepath.Join(dir, "exe"))
 	binary = strings.TrimSuffix(binary, " (deleted)") // after a package upgrade
 	args := readList(dir, "cmdline", "\x00")
-	if err != nil || len(args) == 0 || !isEtcd(binary) && !isEtcd(args[0]) || filepath.Base(binary) == "kvd" {
+	isNamedEtcd := len(args) > 0 && (isEtcd(binary) || isEtcd(args[0]))
+	if err != nil || !isNamedEtcd || filepath.Base(binary) == "kvd" {
 		return process{}, false
 	}
 	if len(args) > 1 && !strings.HasPrefix(args[1], "-") { // a gateway, a gRPC proxy or a wrapper script
@@ -82,7 +83,8 @@ func readProcess(dir string) (process, bool) {
 		return process{}, false // The process has exited.
 	}
 	self := filepath.Join(filepath.Dir(dir), "self")
-	p.isolated = !sameFile(filepath.Join(dir, "root"), filepath.Join(self, "root")) || !sameFile(filepath.Join(dir, "ns/net"), filepath.Join(self, "ns/net"))
+	shares := func(name string) bool { return sameFile(filepath.Join(dir, name), filepath.Join(self, name)) }
+	p.isolated = !shares("root") || !shares("ns/net")
 	p.unit = serviceOf(readList(dir, "cgroup", "\n"))
 	for _, line := range readList(dir, "status", "\n") {
 		switch f := strings.Fields(line); {
@@ -134,8 +136,13 @@ func sameFile(a, b string) bool {
 func serviceOf(cgroups []string) string {
 	for _, line := range cgroups {
 		f := strings.SplitN(line, ":", 3)
-		if len(f) == 3 && (f[1] == "" || f[1] == "name=systemd") && strings.HasSuffix(f[2], ".service") && !strings.Contains(f[2], "/user.slice/") {
-			return path.Base(f[2])
+		if len(f) != 3 {
+			continue
+		}
+		controller, group := f[1], f[2]
+		isSystemd := controller == "" || controller == "name=systemd"
+		if isSystemd && strings.HasSuffix(group, ".service") && !strings.Contains(group, "/user.slice/") {
+			return path.Base(group)
 		}
 	}
 	return ""

@@ -81,7 +81,8 @@ func (c command) rollback(ctx context.Context, r *record) error {
 	if c.Snapshot != "" {
 		problems = append(problems, fmt.Errorf("etcd %s can start on the current data; omit --snapshot-file", r.EtcdVersion))
 	}
-	if r.DataDir != r.EtcdDataDir && vfs.Exists(filepath.Join(r.DataDir, memberDir)) && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
+	hasMoved := r.DataDir != r.EtcdDataDir && vfs.Exists(filepath.Join(r.DataDir, memberDir))
+	if hasMoved && wal.Exists(filepath.Join(r.EtcdDataDir, memberDir, "wal")) {
 		problems = append(problems, fmt.Errorf("another member has been created in %s since the takeover; move it elsewhere",
 			r.EtcdDataDir))
 	}
@@ -171,8 +172,8 @@ func (cc *clusterClient) checkClusterVersion(ctx context.Context, r *record, own
 	}
 	if line := slices.MaxFunc(lines, member.Version.Compare); line.Compare(member.ReleaseLine(r.EtcdVersion)) > 0 {
 		return fmt.Errorf("the cluster version has been raised to %d.%d, so etcd %s cannot start on the data; "+
-			"if a downgrade is in progress, wait for it, or see \"Migrate back to etcd\" in the guide "+
-			"\"Migrating from etcd\"",
+			"if a downgrade is in progress, wait for it, "+
+			"or see \"Migrate back to etcd\" in the guide \"Migrating from etcd\"",
 			line.Major, line.Minor, r.EtcdVersion)
 	}
 	return nil

@@ -193,7 +193,8 @@ func (r *record) enable(ctx context.Context, target server) error {
 		return err
 	}
 	if target == etcd {
-		if _, err := units.Systemctl(ctx, append([]string{"disable", "--no-reload", kvdUnit}, units.Service{}.Sockets()...)...); err != nil {
+		args := append([]string{"disable", "--no-reload", kvdUnit}, units.Service{}.Sockets()...)
+		if _, err := units.Systemctl(ctx, args...); err != nil {
 			return err
 		}
 	}
@@ -337,12 +338,14 @@ func (cc *clusterClient) verify(ctx context.Context, c Console, before *member.H
 // isRunning reports whether a unit has a process that is not being stopped.
 func isRunning(ctx context.Context, unit string) bool {
 	state, err := units.Show(ctx, unit, "ActiveState", "MainPID")
-	return err == nil && state.Get("MainPID") != "0" && slices.Contains([]string{"active", "activating", "reloading"}, state.Get("ActiveState"))
+	isActive := slices.Contains([]string{"active", "activating", "reloading"}, state.Get("ActiveState"))
+	return err == nil && isActive && state.Get("MainPID") != "0"
 }
 
 // journalSince returns the last lines that a unit has logged since a time, indented.
 func journalSince(ctx context.Context, unit string, since time.Time) string {
-	out, err := exec.CommandContext(ctx, "journalctl", "--quiet", "--output=cat", "--lines=8", "--unit="+unit, "--since=@"+strconv.FormatInt(since.Unix(), 10)).Output()
+	out, err := exec.CommandContext(ctx, "journalctl", "--quiet", "--output=cat", "--lines=8",
+		"--unit="+unit, "--since=@"+strconv.FormatInt(since.Unix(), 10)).Output()
 	if err != nil {
 		return "    (" + err.Error() + ")"
 	}

@@ -90,8 +90,8 @@ func (c command) exclusively(f func(*record) error) error {
 		return err
 	}
 	if r != nil && c.Unit != "" && unitName(c.Unit) != r.Unit {
-		return unchanged(fmt.Errorf("the takeover on this host is of %s, not %s, and the command handles only one "+
-			"member per host", r.Unit, unitName(c.Unit)))
+		return unchanged(fmt.Errorf("the takeover on this host is of %s, not %s, "+
+			"and the command handles only one member per host", r.Unit, unitName(c.Unit)))
 	}
 	return f(r)
 }

@@ -89,7 +89,8 @@ func (s service) dropIn() string {
 	set("IPAddressAllow", s.allowed...)
 	set("IPAddressDeny", s.denied...)
 	set("ReadWritePaths", quoted(s.writable)...)
-	if slices.ContainsFunc(slices.Concat(s.readable, s.writable), func(path string) bool { return within("/home", path) || within("/root", path) }) {
+	isInHome := func(path string) bool { return within("/home", path) || within("/root", path) }
+	if slices.ContainsFunc(slices.Concat(s.readable, s.writable), isInHome) {
 		set("ProtectHome", "read-only")
 	}
 	return b.String()

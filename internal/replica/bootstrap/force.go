@@ -116,7 +116,9 @@ func (p Paths) recordRecovery(log *wal.Log, stored *member.Members, former []mem
 // uncommitted removal of this member would leave no member, so it is disregarded. In that case, the
 // caller must overwrite the end of the WAL with the entries in tail, in which an empty entry
 // replaces the removal.
-func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, last uint64) (votes map[member.ID]bool, tail []*raftpb.Entry, err error) {
+func (m *Member) finalConfiguration(
+	o *Options, stored *member.Members, commit, last uint64,
+) (votes map[member.ID]bool, tail []*raftpb.Entry, err error) {
 	start, err := m.startConfState(o)
 	if err != nil {
 		return nil, nil, err

@@ -120,7 +120,8 @@ func (m *Member) takeSavedIndex(stateAtStart []byte) [][]byte {
 
 func parseIndex(data, stateAtStart []byte, file *store.File) (runs [][]byte, err error) {
 	head := len(indexMagic) + len(stateAtStart)
-	if len(data) < head+indexTrailerBytes || crc32.ChecksumIEEE(data[:len(data)-crc32.Size]) != binary.BigEndian.Uint32(data[len(data)-crc32.Size:]) {
+	crcAt := len(data) - crc32.Size
+	if len(data) < head+indexTrailerBytes || crc32.ChecksumIEEE(data[:crcAt]) != binary.BigEndian.Uint32(data[crcAt:]) {
 		return nil, errors.New("it is incomplete or damaged")
 	}
 	if !bytes.HasPrefix(data, []byte(indexMagic)) {
@@ -136,7 +137,9 @@ func parseIndex(data, stateAtStart []byte, file *store.File) (runs [][]byte, err
 	defer reader.Close()
 	rest := data[head : len(data)-indexTrailerBytes]
 	trailer := data[len(data)-indexTrailerBytes:]
-	if binary.BigEndian.Uint64(trailer) != reader.ConsistentIndex().Index || store.KeySum(binary.BigEndian.Uint64(trailer[8:])) != file.OpenedKeys() {
+	entry := binary.BigEndian.Uint64(trailer)
+	sum := store.KeySum(binary.BigEndian.Uint64(trailer[8:]))
+	if entry != reader.ConsistentIndex().Index || sum != file.OpenedKeys() {
 		return nil, errors.New("the database has other rows, as after a stop within a compaction")
 	}
 	for len(rest) > 0 {

@@ -51,11 +51,10 @@ func (p Paths) warnOfModesAndUnknownFiles(log *slog.Logger) {
 	if err != nil {
 		return // the caller creates the directory or reports the error
 	}
+	known := []string{"member", "proxy", "fixtures", "lost+found", "authority", "tls", RejoinFile, AutoRejoinFile}
 	for _, e := range entries {
-		switch name := e.Name(); {
-		case slices.Contains([]string{"member", "proxy", "fixtures", "lost+found", "authority", "tls", RejoinFile, AutoRejoinFile}, name), strings.HasPrefix(name, AsidePrefix):
-		default:
-			log.Warn("found invalid file under data directory", "filename", e.Name(), "data-dir", p.Data)
+		if name := e.Name(); !slices.Contains(known, name) && !strings.HasPrefix(name, AsidePrefix) {
+			log.Warn("found invalid file under data directory", "filename", name, "data-dir", p.Data)
 		}
 	}
 }

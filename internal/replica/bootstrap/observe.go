@@ -15,7 +15,8 @@ import (
 // Observe waits until all members have registered with the discovery service and returns their peer
 // URLs. It does not register the caller.
 func (d Discovery) Observe(ctx context.Context, log *slog.Logger, progress func(string)) ([]string, error) {
-	r := newRegistration(d.Token, 0, Seed{}, log.With("discovery-token", d.Token, "discovery-endpoints", strings.Join(d.Endpoints, ",")), progress)
+	log = log.With("discovery-token", d.Token, "discovery-endpoints", strings.Join(d.Endpoints, ","))
+	r := newRegistration(d.Token, 0, Seed{}, log, progress)
 	client, err := d.connect(ctx, r)
 	if err != nil {
 		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)

@@ -223,7 +223,9 @@ func (m *OldMember) stays(dir string) bool {
 		return datadir.IsMountPoint(dir)
 	}
 	info, err := os.Lstat(dir)
-	return err == nil && info.Mode()&fs.ModeSymlink != 0 || datadir.IsMountPoint(dir) || filepath.Dir(m.log) == dir && datadir.IsMountPoint(m.log)
+	isLink := err == nil && info.Mode()&fs.ModeSymlink != 0
+	holdsMountedWAL := filepath.Dir(m.log) == dir && datadir.IsMountPoint(m.log)
+	return isLink || datadir.IsMountPoint(dir) || holdsMountedWAL
 }
 
 // isEmpty reports whether an existing directory has nothing to set aside.

@@ -109,8 +109,8 @@ func (p Pairing) Mismatch() error {
 		return fmt.Errorf("the database was restored at revision %d and has not run since, "+
 			"but the WAL belongs to a member that has run; replaying it would undo the restore", p.Database.Revision)
 	case p.Origin.HasData() && p.LogStart == 0:
-		return fmt.Errorf("the member was restored at revision %d, but the WAL belongs to a cluster that was "+
-			"bootstrapped empty", p.Origin.Revision)
+		return fmt.Errorf("the member was restored at revision %d, "+
+			"but the WAL belongs to a cluster that was bootstrapped empty", p.Origin.Revision)
 	case p.Origin.Contradicts(p.Database):
 		return fmt.Errorf("the member began with %s (member/kvd/%s), which cannot lead to the database's %s",
 			p.Origin, originFile, p.Database)

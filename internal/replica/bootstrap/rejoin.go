@@ -110,7 +110,10 @@ func ReadRejoin(dataDir string) (*Rejoin, error) {
 
 // Write stores r for the next start, atomically and durably.
 func (r *Rejoin) Write(dataDir string) error {
-	row := rejoinJSON{Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name, Cluster: r.Cluster, Promote: r.Promote, Command: r.Command}
+	row := rejoinJSON{
+		Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name,
+		Cluster: r.Cluster, Promote: r.Promote, Command: r.Command,
+	}
 	text, err := json.MarshalIndent(row, "", "  ")
 	if err != nil {
 		return err

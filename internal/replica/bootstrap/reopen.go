@@ -140,13 +140,13 @@ func (m *Member) checkLogMatchesStore(ctx context.Context, o *Options) error {
 	start := m.Log.Start()
 	switch {
 	case at.Index < start.Index && at.Term == member.BootstrapTerm && o.Paths().hasSecondWAL():
-		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, but the WAL starts "+
-			"after entry %d", start.Index))
+		return o.Paths().divergedError(fmt.Errorf("the database was restored and has not run since, "+
+			"but the WAL starts after entry %d", start.Index))
 	case at.Index < start.Index:
 		return fmt.Errorf("%w: the WAL in %s starts after entry %d, the database %s ends at %d, "+
 			"and the leader's snapshot %s is missing, so the entries in between are lost; "+
-			"put back the newer database or the snapshot, or remove this member from its cluster and add it again with "+
-			"an empty directory",
+			"put back the newer database or the snapshot, "+
+			"or remove this member from its cluster and add it again with an empty directory",
 			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().ReceivedSnapshot(start.Index))
 	case at.Index > last:
 		return fmt.Errorf("%w: the database %s contains entries up to %d, but the WAL in %s ends at %d: "+

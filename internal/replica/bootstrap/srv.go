@@ -164,7 +164,8 @@ func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) ([]*net.SRV
 		if err == nil || len(records) > 0 || !errors.As(err, &dnsErr) || dnsErr.IsNotFound {
 			return records, err
 		}
-		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain, "retry-interval", resolvePause, "error", err)
+		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain,
+			"retry-interval", resolvePause, "error", err)
 		if clock.Sleep(ctx, resolvePause) != nil {
 			return nil, err
 		}

@@ -47,8 +47,8 @@ func (o *Options) hasMoved(self member.Member) bool {
 }
 
 func (o *Options) singleMemberWarning() string {
-	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, but this member has already bootstrapped a "+
-		"single-member cluster; "+
+	return fmt.Sprintf("initial-cluster is ignored: it lists %d members, "+
+		"but this member has already bootstrapped a single-member cluster; "+
 		"to bootstrap the listed cluster, stop the members, move %s away on each host and start them again; "+
 		"to keep this member's data, do so on the other hosts only, and add them (kvctl member add)",
 		len(o.Cluster), o.Paths().Member)

@@ -36,8 +36,8 @@ func (e *otherClusterError) Is(kind error) bool {
 }
 
 func (e *otherClusterError) Error() string {
-	text := fmt.Sprintf("%s is in cluster %s, which already exists and has this member's peer URL registered for its "+
-		"member %s; set initial-cluster-state=existing to join it",
+	text := fmt.Sprintf("%s is in cluster %s, which already exists and has this member's peer URL registered for its member %s; "+
+		"set initial-cluster-state=existing to join it",
 		e.at, e.cluster, e.self.ID)
 	switch {
 	case e.sameIDs:

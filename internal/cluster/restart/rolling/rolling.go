@@ -117,8 +117,8 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 		case now.Wait.Reason == ForCheck, now.Wait.Reason == ForSystemd:
 			return nil, fmt.Errorf("the restart would fail, so it was left running:\n%s", now.Wait.Output)
 		case now.Wait.Reason == ForAlarm:
-			s.report("waiting for " + now.Wait.Detail + `; if only a restart can clear it, run "systemctl restart kvd" ` +
-				`on one host at a time`)
+			s.report("waiting for " + now.Wait.Detail + `; if only a restart can clear it, ` +
+				`run "systemctl restart kvd" on one host at a time`)
 		case now.Wait.Reason != "":
 			s.report("waiting for " + now.Wait.Detail)
 		case now.Note != "":
