@@ -27,32 +27,32 @@ type testNetwork struct {
 	mu    sync.Mutex
 	lines map[uint64]*Replica
 
-	tap    func(*raftpb.Message) bool // sees every message, and returns false to drop it
-	damage func(*bytes.Buffer)        // corrupts snapshots in transit
-	alone  map[uint64]bool            // partitioned from the others
+	tap      func(*raftpb.Message) bool // sees every message, and returns false to drop it
+	damage   func(*bytes.Buffer)        // corrupts snapshots in transit
+	isolated map[uint64]bool            // partitioned from the others
 }
 
 // isolate partitions a member from the others, or reconnects it.
-func (s *testNetwork) isolate(id uint64, cut bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.alone == nil {
-		s.alone = map[uint64]bool{}
+func (n *testNetwork) isolate(id uint64, cut bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.isolated == nil {
+		n.isolated = map[uint64]bool{}
 	}
-	s.alone[id] = cut
+	n.isolated[id] = cut
 }
 
-func (s *testNetwork) send(ms []*raftpb.Message) {
+func (n *testNetwork) send(ms []*raftpb.Message) {
 	for _, m := range ms {
-		s.mu.Lock()
-		to := s.lines[m.GetTo()]
-		if s.alone[m.GetTo()] != s.alone[m.GetFrom()] {
+		n.mu.Lock()
+		to := n.lines[m.GetTo()]
+		if n.isolated[m.GetTo()] != n.isolated[m.GetFrom()] {
 			to = nil
 		}
-		if s.tap != nil && !s.tap(m) {
+		if n.tap != nil && !n.tap(m) {
 			to = nil
 		}
-		s.mu.Unlock()
+		n.mu.Unlock()
 		if to != nil {
 			to.Deliver(proto.Clone(m).(*raftpb.Message))
 		}
@@ -61,17 +61,17 @@ func (s *testNetwork) send(ms []*raftpb.Message) {
 
 // sendSnapshot returns a function that transfers a snapshot synchronously, so the flusher waits for
 // it.
-func (s *testNetwork) sendSnapshot(from uint64) func(*raftpb.Message, *store.Copy) {
+func (n *testNetwork) sendSnapshot(from uint64) func(*raftpb.Message, *store.Copy) {
 	return func(m *raftpb.Message, image *store.Copy) {
 		defer image.Close()
-		s.mu.Lock()
-		to, sender := s.lines[m.GetTo()], s.lines[from]
-		s.mu.Unlock()
+		n.mu.Lock()
+		to, sender := n.lines[m.GetTo()], n.lines[from]
+		n.mu.Unlock()
 		var b bytes.Buffer
 		_, err := image.WriteTo(&b)
 		if err == nil && to != nil {
-			if s.damage != nil {
-				s.damage(&b)
+			if n.damage != nil {
+				n.damage(&b)
 			}
 			err = to.Receive(context.Background(), proto.CloneOf(m), &b)
 		}
@@ -81,10 +81,10 @@ func (s *testNetwork) sendSnapshot(from uint64) func(*raftpb.Message, *store.Cop
 	}
 }
 
-func (s *testNetwork) connect(id uint64, r *Replica) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.lines[id] = r
+func (n *testNetwork) connect(id uint64, r *Replica) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.lines[id] = r
 }
 
 // startCluster starts members 1 to n, after tune has changed their homes. Use it in a synctest

@@ -25,10 +25,10 @@ func defaultTimeouts(h *testMember) {
 }
 
 // drop makes the network lose the messages that match.
-func (s *testNetwork) drop(matches func(*raftpb.Message) bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.tap = func(m *raftpb.Message) bool { return !matches(m) }
+func (n *testNetwork) drop(matches func(*raftpb.Message) bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.tap = func(m *raftpb.Message) bool { return !matches(m) }
 }
 
 // writeDuring puts a key ten times per second for the given time, without waiting for responses.

@@ -58,29 +58,29 @@ type leadershipTransfer struct {
 	waiting []waitingCall[struct{}]
 }
 
-func (h *leadershipTransfer) join(to uint64, w waitingCall[struct{}]) {
-	if h.to != to {
-		h.fail(ErrTimeoutTransfer) // raft abandons a transfer when it gets a new target
+func (t *leadershipTransfer) join(to uint64, w waitingCall[struct{}]) {
+	if t.to != to {
+		t.fail(ErrTimeoutTransfer) // raft abandons a transfer when it gets a new target
 	}
-	h.to = to
-	h.waiting = append(h.waiting, w)
+	t.to = to
+	t.waiting = append(t.waiting, w)
 }
 
 // leaderChanged completes the waiting calls if the target has become the leader.
-func (h *leadershipTransfer) leaderChanged(leader uint64) {
-	if leader != 0 && leader == h.to {
-		h.fail(nil)
+func (t *leadershipTransfer) leaderChanged(leader uint64) {
+	if leader != 0 && leader == t.to {
+		t.fail(nil)
 	}
 }
 
-func (h *leadershipTransfer) tick(now time.Time) {
-	h.waiting = dropOverdue(h.waiting, now, ErrTimeoutTransfer)
+func (t *leadershipTransfer) tick(now time.Time) {
+	t.waiting = dropOverdue(t.waiting, now, ErrTimeoutTransfer)
 }
 
 // fail completes the waiting calls with err. A nil error means success.
-func (h *leadershipTransfer) fail(err error) {
-	replyToAll(h.waiting, err)
-	h.waiting = nil
+func (t *leadershipTransfer) fail(err error) {
+	replyToAll(t.waiting, err)
+	t.waiting = nil
 }
 
 // RequestLeadership asks the leader to transfer leadership to this member, and returns when this

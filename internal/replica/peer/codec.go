@@ -92,11 +92,11 @@ const (
 // streamPosition is the position of the last message on an append stream. Both ends track it.
 type streamPosition struct{ term, index uint64 }
 
-func (l *streamPosition) update(m *raftpb.Message) {
-	l.term = m.GetTerm()
-	l.index = m.GetIndex()
+func (p *streamPosition) update(m *raftpb.Message) {
+	p.term = m.GetTerm()
+	p.index = m.GetIndex()
 	if n := len(m.Entries); n > 0 {
-		l.index = m.Entries[n-1].GetIndex()
+		p.index = m.Entries[n-1].GetIndex()
 	}
 }
 

@@ -211,9 +211,9 @@ func (m *testMember) member() member.Member {
 func (m *testMember) active(id member.ID) bool { return !m.ActiveSince(id).IsZero() }
 
 // metric returns the value of the counter or gauge that has the given label value.
-func (sample *testMember) metric(name, label string) float64 {
-	sample.t.Helper()
-	families := testkit.Value(sample.registry.Gather())(sample.t)
+func (m *testMember) metric(name, label string) float64 {
+	m.t.Helper()
+	families := testkit.Value(m.registry.Gather())(m.t)
 	for _, f := range families {
 		if f.GetName() != name {
 			continue
