@@ -158,9 +158,6 @@ func (k *Keyspace) Swept() int64 { return k.swept }
 // loaded.
 func (k *Keyspace) Removed() int64 { return k.removed }
 
-// Batch returns the batch that receives the rows of changes.
-func (k *Keyspace) Batch() *store.Batch { return k.batch }
-
 // SetBatch makes b the batch that receives the rows of later changes.
 func (k *Keyspace) SetBatch(b *store.Batch) { k.batch = b }
 

@@ -24,6 +24,7 @@ type keyspace struct {
 	t       testing.TB
 	keys    *mvcc.Keyspace
 	mem     *memstore.Store
+	batch   *store.Batch // receives the rows that are not flushed yet
 	index   uint64
 	shown   atomic.Pointer[mvcc.View]
 	hub     *Hub
@@ -32,13 +33,14 @@ type keyspace struct {
 
 func newKeyspace(t testing.TB, o Options) *keyspace {
 	t.Helper()
-	k := &keyspace{t: t, mem: memstore.New()}
+	k := &keyspace{t: t, mem: memstore.New(), batch: &store.Batch{}}
 	r, err := k.mem.Read()
 	testkit.Must(t, err)
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
 	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.mem.Read, r, func(mvcc.Key, int64) {})
 	testkit.Must(t, err)
+	k.keys.SetBatch(k.batch)
 	k.shown.Store(k.keys.View())
 	k.hub = New(o, k.shown.Load, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
 	return k
@@ -83,8 +85,9 @@ func (k *keyspace) remove(key string) int64 {
 
 // flush stores all events, so that history is read from the store.
 func (k *keyspace) flush() {
-	batch := k.keys.Batch()
-	k.keys.SetBatch(&store.Batch{})
+	batch := k.batch
+	k.batch = &store.Batch{}
+	k.keys.SetBatch(k.batch)
 	k.index++
 	testkit.Must(k.t, k.mem.Commit(store.ConsistentIndex{Index: k.index, Term: 1}, batch))
 	k.keys.MarkStored(k.keys.Revision())
