@@ -4,17 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
-	"path/filepath"
-	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
+	"kvd/internal/backup/external"
 	"kvd/internal/backup/restore"
-	"kvd/internal/replica/bootstrap"
-	"kvd/internal/storage/offline"
+	"kvd/internal/daemon"
 )
 
 func newBackupCommand(t *tool) *cobra.Command {
@@ -36,148 +36,182 @@ func openBackup(ctx context.Context, target, keyFile string) (*backup.History, e
 	return backup.Open(ctx, target, keys)
 }
 
-func newRestoreCommand(t *tool) *cobra.Command {
-	f := &restoreFlags{}
-	point := &pointInTimeFlags{}
-	live := &liveFlags{}
+// verifyFlags are the flags of "kvd backup verify".
+type verifyFlags struct {
+	keyFile  string
+	dir      string
+	throttle bool // set when a member runs the command on its own host
+}
+
+func newBackupVerifyCommand(t *tool) *cobra.Command {
+	f := &verifyFlags{}
 	cmd := &cobra.Command{
-		Use:   "restore <target> --data-dir {output dir} [options]",
-		Short: "Restores a continuous backup to a point in time, as a new member or into a running cluster",
-		Long: `Creates the data directory for a member of a new cluster, with the data that the
-backed-up cluster had at a point in time. By default it restores the newest state.
-Use --at for an earlier time, --revision for the state just after a revision, or
---before for the state just before a key was deleted or changed. The target is the
-URL in the backed-up cluster's "backup" option.
+		Use:   "verify <target>",
+		Short: "Verifies a continuous backup by restoring it into a scratch directory",
+		Long: `Verifies a continuous backup. Once a day, the cluster uploads a hash of its
+keys. This command restores the backup up to the newest hash and compares the
+restored keys with that hash. It also reads all later segments. The command
+needs no running cluster and changes nothing at the target. If data is missing,
+damaged or different, it reports the problem and exits with code 1.
 
-With --into, the command creates no member. It puts the keys that match --prefix back
-into a running kvd or etcd cluster, after showing the planned writes and asking for
-confirmation. Existing keys are kept unless you specify --overwrite. It never deletes
-a key or overwrites a concurrent write, and restored keys keep their leases. It is
-safe to run again. With --into, <target> can also be a snapshot file.
-
-With --preview, the command summarizes by prefix what would be restored, and writes
-nothing. Add --endpoints to compare the backup with a running cluster.
-
-To restore a cluster of several members, run the command once for each member,
-with the same --initial-cluster. The first run prints its point in time; pass
-that value to the other runs with --at. Then start all members. Like
-"kvd snapshot restore", the command increases the revision, because clients may
-have seen later revisions.
-
-If a backup object is lost or damaged, the command names it and suggests an earlier
-point in time. The database is built in a scratch directory first, so the restore
-temporarily needs twice the size of the database.`,
-		Example: `  kvd restore s3://backups/kvd --preview
-  kvd restore s3://backups/kvd --preview --endpoints https://10.0.0.1:2379
-  kvd restore s3://backups/kvd --at 2026-12-18T14:03:00Z --data-dir /var/lib/kvd
-  kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --data-dir /var/lib/kvd
-  kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --prefix /registry/secrets/ --into https://10.0.0.1:2379
-  kvd restore file:///mnt/backup --revision 81234 --data-dir test --bump-revision=0`,
-		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, point, live, args) }),
+The leader runs the same verification every night, and reports the result in its
+metrics, in its logs and in "kvctl status".`,
+		Example: `  kvd backup verify s3://backups/kvd
+  kvd backup verify file:///mnt/backup --backup-key-file backup.key --dir /var/tmp`,
+		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupVerify(t, f, args) }),
 	}
-	t.addFileFlags(cmd)
-	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
-	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
-		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
-	point.add(flags)
-	live.add(flags)
+	flags.StringVar(&f.keyFile, "backup-key-file", "", "Key file of an encrypted backup")
+	flags.StringVar(&f.dir, "dir", "",
+		"Parent of the scratch directory, which needs space for the database (default: $TMPDIR, or /var/tmp)")
+	flags.BoolVar(&f.throttle, "gently", false, "Use at most a quarter of one CPU, for running on a member's host")
+	_ = cmd.MarkFlagDirname("dir") // fails only for an unknown flag
 	return cmd
 }
 
-func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTimeFlags, live *liveFlags, args []string) error {
+func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if len(args) != 1 {
-		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, the URL of the backup")
+		return cli.Failf(cli.ExitBadArgs, "verify requires exactly one argument, the URL of the backup")
 	}
-	from := args[0]
-	if _, is := snapshotFile(from); is && len(live.into) == 0 {
-		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; "+
-			"use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
-	}
-	if err := errors.Join(t.checkFormat(), live.check(cmd.Flags())); err != nil {
+	if err := t.checkFormat(); err != nil {
 		return err
 	}
 	o, err := t.fileOptions()
 	if err != nil {
 		return err
 	}
+	stopGuard := daemon.GuardChild(t.errs)
+	defer stopGuard()
+	progress := o.Progress
+	if f.throttle {
+		progress = restore.Throttle(progress)
+	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	switch {
-	case len(live.into) > 0:
-		return restoreKeys(ctx, t, from, point, live, o)
-	case live.preview:
-		return explainCancel(runPreview(ctx, t, from, point, live, o))
+	keys, err := backup.ReadKeys(f.keyFile)
+	if err != nil {
+		return err
 	}
-	return explainCancel(restoreMember(ctx, t, from, f, point, o))
-}
-
-// snapshotFile returns the path that from refers to, and reports whether it is a regular file.
-func snapshotFile(from string) (path string, is bool) {
-	path = strings.TrimPrefix(from, "file://")
-	info, err := os.Stat(path)
-	return path, err == nil && info.Mode().IsRegular()
-}
-
-// explainCancel replaces a cancellation error with one that tells the user that nothing has
-// changed.
-func explainCancel(err error) error {
+	history, err := backup.Open(ctx, args[0], keys)
+	if err != nil {
+		return withChildExitCode(err)
+	}
+	dir, err := restore.MakeTempDir(f.dir, "kvd-verify-*")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir) //nolint:errcheck // a leftover directory is harmless and clearly named
+	verified, err := restore.Verify(ctx, history, dir, progress)
 	if errors.Is(err, context.Canceled) {
-		return errors.New("canceled; nothing has been changed")
+		return errors.New("canceled; no problem had been found so far")
+	}
+	if err != nil {
+		return withChildExitCode(err)
+	}
+	output := verifyOutput{
+		Cluster:  history.Cluster,
+		At:       verified.At.String(),
+		Time:     verified.Time,
+		Revision: verified.KeysHash.Revision,
+		Hash:     verified.Hash,
+	}
+	when := output.Time.Format(time.RFC3339Nano)
+	return t.printRow(output,
+		[]field{
+			{"Cluster", output.Cluster},
+			{"Moment", output.At},
+			{"Time", when},
+			{"Revision", output.Revision},
+			{"Hash", output.Hash},
+		},
+		[]string{"cluster", "moment", "time", "revision", "hash"},
+		[]string{output.Cluster, output.At, when, fmt.Sprint(output.Revision), fmt.Sprint(output.Hash)})
+}
+
+// verifyOutput is the output of "kvd backup verify".
+type verifyOutput struct {
+	Cluster  string    `json:"cluster"`
+	At       string    `json:"moment"`
+	Time     time.Time `json:"time"`
+	Revision int64     `json:"revision"`
+	Hash     uint32    `json:"hash"`
+}
+
+// verifyBackupArgs returns the arguments of the child process that verifies a member's backup.
+func verifyBackupArgs(target, keyFile string) []string {
+	return []string{"backup", "verify", target, "--gently", "--backup-key-file=" + keyFile}
+}
+
+// withChildExitCode gives err a private exit code if this process is a member's child and the backup is
+// broken. For users and scripts, every failed verification has exit code 1.
+func withChildExitCode(err error) error {
+	if daemon.IsChild() && restore.IsBroken(err) {
+		return cli.Fail(daemon.ExitBackupBroken, err)
 	}
 	return err
 }
 
-// restoreMember creates a member's data directory from a continuous backup.
-func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, point *pointInTimeFlags, o offline.Options) error {
-	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has its own digests
-	done, err := f.describeMember(&r)
-	if err != nil {
-		return err
-	}
-	defer done()
-	// check first, because building the database may take minutes
-	if err := bootstrap.MayCreate(ctx, r.Member); err != nil {
-		return err
-	}
-	var history *backup.History
-	var rebuilt restore.Rebuilt
-	var outcome offline.Outcome
-	err = restore.WithScratchDir(r.Member.DataDir, func(scratch string) (err error) {
-		if history, err = point.list(ctx, from); err != nil {
-			return err
-		}
-		r.Snapshot = filepath.Join(scratch, "db")
-		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
-			return err
-		}
-		outcome, err = restoreChecked(ctx, &r, o)
-		return err
-	})
-	if err != nil {
-		return restore.ExplainMemberSpace(err, r.Member.DataDir)
-	}
-	r.Snapshot = from
-	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
-	if outcome.Cluster.String() != history.Cluster {
-		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. "+
-			"This target still belongs to the old cluster.\n", backup.SiblingURL(from))
-	}
-	return nil
+// backupRun holds the flags of "kvd backup run".
+type backupRun struct {
+	endpoints []string
+	connection
+	keyFile string
+	options external.Options
 }
 
-// rebuild writes the database that the flags select to path. The caller copies it into the new
-// member.
-func (f *pointInTimeFlags) rebuild(
-	ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress,
-) (rebuilt restore.Rebuilt, err error) {
-	defer restore.TuneGC()()
-	defer reportSkipped(t.errs, h)
-	reader := restore.NewReader(h, filepath.Dir(path))
-	reader.Progress = progress
-	goal, _, err := f.find(ctx, t, h, reader)
-	if err = errors.Join(err, reader.Close()); err != nil {
-		return rebuilt, err
+func newBackupRunCommand(t *tool) *cobra.Command {
+	r := &backupRun{}
+	cmd := &cobra.Command{
+		Use:   "run <target> --endpoints {client URLs}",
+		Short: "Continuously backs up an etcd cluster through its client API",
+		Long: `Backs up a cluster whose members cannot back themselves up, such as an etcd cluster,
+and runs until it is stopped. The command saves a snapshot, then watches all keys and
+uploads the changes every 5 seconds. "kvd restore" reads the result like any other
+continuous backup. You do not need this command if a kvd member can become the
+leader, because a kvd leader uploads the backup itself. In that case, set the
+"backup" option on the members.
+
+Keys, revisions and leases are backed up as they change. Compactions, users and roles
+are checked once a minute. If users or roles have changed, the command takes a new
+snapshot, at most every 5 minutes. With authentication enabled, it needs a user that
+can read all keys and save snapshots (the root role). Run one instance per cluster, as
+a service.`,
+		Example: `  kvd backup run s3://backups/etcd --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \
+    --cacert ca.crt --cert client.crt --key client.key`,
+		Run: t.run(func(_ *cobra.Command, args []string) error {
+			if len(args) != 1 || len(r.endpoints) == 0 {
+				return cli.Failf(cli.ExitBadArgs, "backup run requires the URL of the backup and --endpoints")
+			}
+			r.options.Target = args[0]
+			r.options.Logger = slog.New(slog.NewTextHandler(t.errs, nil))
+			return r.run()
+		}),
 	}
-	return restore.Rebuild(ctx, h, goal, path, progress)
+	flags := cmd.Flags()
+	flags.StringSliceVar(&r.endpoints, "endpoints", nil, "Client URLs of the cluster")
+	r.connection.add(flags)
+	flags.StringVar(&r.keyFile, "backup-key-file", "", "Key file for encrypting the backup")
+	flags.IntVar(&r.options.Retention.All, "backup-keep-all", 2,
+		"Days for which every point in time can be restored, counted back from the newest backup; 0 keeps everything")
+	flags.IntVar(&r.options.Retention.Daily, "backup-keep-daily", 30,
+		"Days for which one snapshot per day is kept, counted back from the newest backup")
+	flags.DurationVar(&r.options.Interval, "interval", 5*time.Second, "Time between two backup segments")
+	return cmd
+}
+
+func (r *backupRun) run() error {
+	keys, err := backup.ReadKeys(r.keyFile)
+	if err != nil {
+		return err
+	}
+	r.options.Keys = keys
+	ctx, stop := cli.InterruptContext()
+	defer stop()
+	// the client must outlive the signal, to process the last events
+	connected, err := r.Dial(context.Background(), r.endpoints)
+	if err != nil {
+		return err
+	}
+	defer connected.Close()
+	return external.Run(ctx, connected, r.options)
 }

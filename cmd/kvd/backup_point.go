@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -285,4 +286,20 @@ func (f *pointInTimeFlags) read(
 		}
 		return do(opened)
 	})
+}
+
+// rebuild writes the database that the flags select to path. The caller copies it into the new
+// member.
+func (f *pointInTimeFlags) rebuild(
+	ctx context.Context, t *tool, h *backup.History, path string, progress restore.Progress,
+) (rebuilt restore.Rebuilt, err error) {
+	defer restore.TuneGC()()
+	defer reportSkipped(t.errs, h)
+	reader := restore.NewReader(h, filepath.Dir(path))
+	reader.Progress = progress
+	goal, _, err := f.find(ctx, t, h, reader)
+	if err = errors.Join(err, reader.Close()); err != nil {
+		return rebuilt, err
+	}
+	return restore.Rebuild(ctx, h, goal, path, progress)
 }

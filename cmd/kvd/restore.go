@@ -1,221 +1,250 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/cluster/provision"
-	"kvd/internal/config"
+	"kvd/internal/backup"
+	"kvd/internal/backup/restore"
+	"kvd/internal/backup/restore/putback"
 	"kvd/internal/daemon"
 	"kvd/internal/replica/bootstrap"
-	"kvd/internal/replica/peer"
 	"kvd/internal/storage/offline"
 )
 
-// defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster
-// has written since its last snapshot.
-const defaultBump = 1_000_000_000
-
-// restoreFlags are the flags that describe the restored member. They have the same names as in
-// etcdutl.
-type restoreFlags struct {
-	name, cluster, token, peerURLs string
-	dataDir, walDir                string
-	unverified, compacted          bool
-	bump, mmap                     uint64
-	given                          func(flag string) bool
-	// asEtcdutl makes --initial-cluster mandatory for any name other than the default, as in
-	// etcdutl.
-	asEtcdutl bool
-}
-
-func newSnapshotRestoreCommand(t *tool) *cobra.Command {
-	f := &restoreFlags{asEtcdutl: true}
+func newRestoreCommand(t *tool) *cobra.Command {
+	f := &restoreFlags{}
+	point := &pointInTimeFlags{}
+	live := &liveFlags{}
 	cmd := &cobra.Command{
-		Use:   "restore <filename> --data-dir {output dir} [options]",
-		Short: "Creates a member of a new cluster from a snapshot",
-		Long: `Creates the data directory for a member of a new cluster from a kvd or etcd snapshot.
-To restore a cluster of several members, run the command once for each member, with
-the same file and the same --initial-cluster. Then start all members. To return a
-member to its existing cluster, use "kvd member rejoin" instead. If the old
-cluster ever had several members, restored members get new IDs, even with the same
---initial-cluster-token.
+		Use:   "restore <target> --data-dir {output dir} [options]",
+		Short: "Restores a continuous backup to a point in time, as a new member or into a running cluster",
+		Long: `Creates the data directory for a member of a new cluster, with the data that the
+backed-up cluster had at a point in time. By default it restores the newest state.
+Use --at for an earlier time, --revision for the state just after a revision, or
+--before for the state just before a key was deleted or changed. The target is the
+URL in the backed-up cluster's "backup" option.
 
-Clients may have seen revisions later than the snapshot's. The command therefore
-increases the revision by one billion and marks all earlier revisions as compacted.
-Watchers then receive a compaction error and list their keys again, so that they do
-not mistake cached data for current data. If no existing client will reconnect, use
---bump-revision=0 to keep the revision.
+With --into, the command creates no member. It puts the keys that match --prefix back
+into a running kvd or etcd cluster, after showing the planned writes and asking for
+confirmation. Existing keys are kept unless you specify --overwrite. It never deletes
+a key or overwrites a concurrent write, and restored keys keep their leases. It is
+safe to run again. With --into, <target> can also be a snapshot file.
 
-The snapshot is verified before anything is written, and the new files are renamed
-into place only when they are completely on disk. The data directory must be empty
-or not exist; move an existing "member" directory out of it first.
-If you run the command as root, the files get the owner of the data directory.`,
-		Example: `  kvd snapshot restore backup.db --data-dir /var/lib/kvd --name n1 \
-    --initial-cluster n1=https://10.0.0.1:2380 --initial-advertise-peer-urls https://10.0.0.1:2380
-  kvd snapshot restore backup.db --data-dir test --bump-revision=0`,
-		Run: t.run(func(cmd *cobra.Command, args []string) error { return runSnapshotRestore(t, cmd, f, args) }),
+With --preview, the command summarizes by prefix what would be restored, and writes
+nothing. Add --endpoints to compare the backup with a running cluster.
+
+To restore a cluster of several members, run the command once for each member,
+with the same --initial-cluster. The first run prints its point in time; pass
+that value to the other runs with --at. Then start all members. Like
+"kvd snapshot restore", the command increases the revision, because clients may
+have seen later revisions.
+
+If a backup object is lost or damaged, the command names it and suggests an earlier
+point in time. The database is built in a scratch directory first, so the restore
+temporarily needs twice the size of the database.`,
+		Example: `  kvd restore s3://backups/kvd --preview
+  kvd restore s3://backups/kvd --preview --endpoints https://10.0.0.1:2379
+  kvd restore s3://backups/kvd --at 2026-12-18T14:03:00Z --data-dir /var/lib/kvd
+  kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --data-dir /var/lib/kvd
+  kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --prefix /registry/secrets/ --into https://10.0.0.1:2379
+  kvd restore file:///mnt/backup --revision 81234 --data-dir test --bump-revision=0`,
+		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, point, live, args) }),
 	}
+	t.addFileFlags(cmd)
 	f.addMemberFlags(cmd)
 	flags := cmd.Flags()
-	flags.BoolVar(&f.unverified, "skip-hash-check", false,
-		"Do not verify the snapshot's checksum; required for a database file that was copied from a data directory")
-	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0,
-		"Ignored: a restore uses the same amount of memory for any database size")
 	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
 		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
-	flags.BoolVar(&f.compacted, "mark-compacted", true,
-		"Treat all revisions before the bumped revision as compacted; requires --bump-revision > 0")
+	point.add(flags)
+	live.add(flags)
 	return cmd
 }
 
-// addMemberFlags adds the flags that specify the new member's identity and directories.
-func (f *restoreFlags) addMemberFlags(cmd *cobra.Command) {
-	flags := cmd.Flags()
-	f.given = flags.Changed
-	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
-	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (default: wal-dir from the configuration that "+
-		"uses this data directory, or inside --data-dir)")
-	flags.StringVar(&f.cluster, "initial-cluster", "default=http://localhost:2380",
-		"Names and peer URLs of all members of the restored cluster")
-	flags.StringVar(&f.token, "initial-cluster-token", "etcd-cluster",
-		"Token that distinguishes the restored cluster from others with the same members")
-	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", "http://localhost:2380",
-		"List of this member's peer URLs to advertise to the rest of the cluster")
-	flags.StringVar(&f.name, "name", "default", "Human-readable name for this member")
-	_ = cmd.MarkFlagDirname("data-dir") // these calls fail only for an unknown flag
-	_ = cmd.MarkFlagDirname("wal-dir")
-}
-
-func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []string) error {
+func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, point *pointInTimeFlags, live *liveFlags, args []string) error {
 	if len(args) != 1 {
-		return cli.Failf(cli.ExitBadArgs, "snapshot restore requires exactly one argument")
+		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, the URL of the backup")
 	}
-	bumped := cmd.Flags().Changed("bump-revision")
-	marked := cmd.Flags().Changed("mark-compacted")
-	switch {
-	case marked && !f.compacted && bumped && f.bump > 0, marked && f.compacted && bumped && f.bump == 0:
-		return cli.Failf(cli.ExitBadArgs, "--mark-compacted required if --bump-revision > 0, "+
-			"and has no meaning without; to restore without either use --bump-revision=0")
-	case marked && !f.compacted:
-		f.bump = 0
+	from := args[0]
+	if _, is := snapshotFile(from); is && len(live.into) == 0 {
+		return cli.Failf(cli.ExitBadArgs, "%s is a file, but a continuous backup is a directory or a bucket; "+
+			"use \"kvd snapshot restore\" to create a member from a snapshot, or --into to put its keys back", from)
 	}
-	r := offline.Restore{Snapshot: args[0], Bump: f.bump, Unverified: f.unverified}
-	done, err := f.describeMember(&r)
-	if err != nil {
+	if err := errors.Join(t.checkFormat(), live.check(cmd.Flags())); err != nil {
 		return err
 	}
-	defer done()
 	o, err := t.fileOptions()
 	if err != nil {
 		return err
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	outcome, err := restoreChecked(ctx, &r, o)
-	if err != nil {
-		return explainCancel(err)
+	switch {
+	case len(live.into) > 0:
+		return restoreKeys(ctx, t, from, point, live, o)
+	case live.preview:
+		return explainCancel(runPreview(ctx, t, from, point, live, o))
 	}
-	reportRestored(t, &r, outcome, "file")
+	return explainCancel(restoreMember(ctx, t, from, f, point, o))
+}
+
+// snapshotFile returns the path that from refers to, and reports whether it is a regular file.
+func snapshotFile(from string) (path string, is bool) {
+	path = strings.TrimPrefix(from, "file://")
+	info, err := os.Stat(path)
+	return path, err == nil && info.Mode().IsRegular()
+}
+
+// explainCancel replaces a cancellation error with one that tells the user that nothing has
+// changed.
+func explainCancel(err error) error {
+	if errors.Is(err, context.Canceled) {
+		return errors.New("canceled; nothing has been changed")
+	}
+	return err
+}
+
+// restoreMember creates a member's data directory from a continuous backup.
+func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, point *pointInTimeFlags, o offline.Options) error {
+	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has its own digests
+	done, err := f.describeMember(&r)
+	if err != nil {
+		return err
+	}
+	defer done()
+	// check first, because building the database may take minutes
+	if err := bootstrap.MayCreate(ctx, r.Member); err != nil {
+		return err
+	}
+	var history *backup.History
+	var rebuilt restore.Rebuilt
+	var outcome offline.Outcome
+	err = restore.WithScratchDir(r.Member.DataDir, func(scratch string) (err error) {
+		if history, err = point.list(ctx, from); err != nil {
+			return err
+		}
+		r.Snapshot = filepath.Join(scratch, "db")
+		if rebuilt, err = point.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
+			return err
+		}
+		outcome, err = restoreChecked(ctx, &r, o)
+		return err
+	})
+	if err != nil {
+		return restore.ExplainMemberSpace(err, r.Member.DataDir)
+	}
+	r.Snapshot = from
+	reportRestored(t, &r, outcome, "point in time (--at "+rebuilt.At.String()+")")
+	if outcome.Cluster.String() != history.Cluster {
+		fmt.Fprintf(t.errs, "To back up the new cluster, set backup on its members to another location, such as %s. "+
+			"This target still belongs to the old cluster.\n", backup.SiblingURL(from))
+	}
 	return nil
 }
 
-// restoreChecked performs a restore. If the target is the data directory of this host's configured member,
-// it first asks that member's cluster.
-func restoreChecked(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
-	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), os.ReadFile); c != nil {
-		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
-			return offline.Outcome{}, err
-		}
-	}
-	return r.Run(ctx, o)
-}
-
-// describeMember fills in the new member from the flags. The caller must call done after the restore.
-func (f *restoreFlags) describeMember(r *offline.Restore) (done func(), err error) {
-	if err := f.memberOptions(&r.Member); err != nil {
-		return nil, err
-	}
-	// Without the service's TLS settings, only members that use plaintext can be asked.
-	client := peer.NewClient(peer.ClientOptions{})
-	if c := config.OfDataDir(f.dataDir, os.Environ(), os.ReadFile); c != nil {
-		if configured, err := daemon.NewPeerClient(c); err == nil {
-			client = configured
-		}
-	}
-	r.Member.Peers = client
-	r.AnyToken = !f.given("initial-cluster-token")
-	return client.Close, nil
-}
-
-// memberOptions fills in o from the flags.
-func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
-	if !f.given("initial-cluster") && !f.asEtcdutl { // default to a single-member cluster, as the server does
-		f.cluster = f.name + "=" + strings.ReplaceAll(f.peerURLs, ",", ","+f.name+"=")
-	}
-	peers, err := config.ParseURLs(f.peerURLs)
+// runPreview summarizes the keys in a backup at a point in time, and how a running cluster differs
+// from them.
+func runPreview(ctx context.Context, t *tool, from string, point *pointInTimeFlags, live *liveFlags, o offline.Options) error {
+	stopGuard := daemon.GuardChild(t.errs)
+	defer stopGuard()
+	history, err := point.list(ctx, from)
 	if err != nil {
-		return fmt.Errorf("--initial-advertise-peer-urls=%s: %w", f.peerURLs, err)
+		return err
 	}
-	initial, err := config.ParseInitialCluster(f.cluster)
-	if err != nil {
-		return fmt.Errorf("--initial-cluster=%s: %w", f.cluster, err)
-	}
-	if f.dataDir == "" {
-		f.dataDir = f.name + ".etcd"
-	}
-	if !f.given("wal-dir") {
-		f.walDir = config.WALDirOf(f.dataDir, os.Environ(), os.ReadFile)
-	}
-	*o = bootstrap.Options{
-		DataDir: f.dataDir, WALDir: f.walDir, Name: f.name, Token: f.token,
-		Cluster: initial.Seeds(), Advertised: config.URLStrings(peers),
-	}
-	return nil
+	return point.read(ctx, t, history, o.Progress, func(past *pastDatabase) error {
+		result := &previewResult{
+			Cluster: history.Cluster, At: past.At.String(), Revision: past.Revision, Candidates: past.candidates,
+			Summary: putback.Summary{Compared: len(live.endpoints) > 0},
+		}
+		result.Oldest, result.Newest = history.Range()
+		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
+		if result.Compared {
+			running, err := live.Dial(ctx, live.endpoints)
+			if err != nil {
+				return err
+			}
+			defer running.Close()
+			cluster := putback.NewCluster(running.ActiveConnection())
+			if _, err := cluster.Probe(ctx, live.Prefix); err != nil {
+				return fmt.Errorf("compare with the cluster at %s: %w",
+					strings.Join(live.endpoints, ", "), cmp.Or(ctx.Err(), err))
+			}
+			now = cluster.Reader(ctx)
+		}
+		if err := result.Count(past.Range, now, live.Prefix); err != nil {
+			return fmt.Errorf("read the keys: %w", err)
+		}
+		return result.print(t)
+	})
 }
 
-// reportRestored describes the restored member. same names what the other members must be restored
-// from. It writes to standard error, because etcdutl prints nothing on standard output and scripts
-// may rely on that.
-func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same string) {
-	fmt.Fprintf(t.errs, "Restored %s into %s: member %s (%s) of the new cluster %s, at revision %d.\n",
-		r.Snapshot, r.Member.DataDir, outcome.ID, r.Member.Name, outcome.Cluster, outcome.Revision)
-	if outcome.Revision != outcome.From {
-		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as "+
-			"compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
+// previewResult is the output of --preview.
+type previewResult struct {
+	Cluster  string    `json:"cluster"`
+	Oldest   time.Time `json:"oldest"`
+	Newest   time.Time `json:"newest"`
+	At       string    `json:"moment"`
+	Revision int64     `json:"revision"`
+	putback.Summary
+
+	Candidates []candidate `json:"candidates,omitempty"` // the points in time that match --before
+}
+
+// maxPrefixes limits the rows of the human-readable table.
+const maxPrefixes = 30
+
+func (r *previewResult) print(t *tool) error {
+	header, rows := r.rows(t.format != "fields")
+	return t.printReport(r, []field{
+		{"cluster", r.Cluster},
+		{"oldest moment", r.Oldest.Format(time.RFC3339)},
+		{"newest moment", r.Newest.Format(time.RFC3339)},
+		{"previewed", r.At},
+		{"revision", r.Revision},
+	}, header, rows)
+}
+
+// rows returns the table of prefixes. If short is set, it formats sizes with units, and keeps only
+// the maxPrefixes prefixes with the most changes or, among those, the most data.
+func (r *previewResult) rows(short bool) (header []string, rows [][]string) {
+	header = []string{"prefix", "keys", "size"}
+	if r.Compared {
+		header = append(header, "added since", "changed since", "gone since")
 	}
-	if r.Member.WALDir != "" {
-		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)
-	}
-	if outcome.FreelistDamage != nil {
-		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. "+
-			"That affects no data, but check the disk.\n", outcome.FreelistDamage)
-	}
-	if outcome.Alarms > 0 {
-		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, "+
-			"run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", outcome.Alarms)
-	}
-	var others []string
-	for _, s := range r.Member.Cluster {
-		if s.Name != r.Member.Name {
-			others = append(others, s.Name)
+	add := func(s *putback.PrefixSummary, name string) {
+		row := []string{name, fmt.Sprint(s.Keys), fmt.Sprint(s.Size)}
+		if short {
+			row[2] = humanize.Bytes(uint64(s.Size))
 		}
+		if r.Compared {
+			row = append(row, fmt.Sprint(s.Added), fmt.Sprint(s.Changed), fmt.Sprint(s.Gone))
+		}
+		rows = append(rows, row)
 	}
-	if len(others) > 0 {
-		slices.Sort(others)
-		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. "+
-			"They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
+	shown := r.Prefixes
+	if short && len(shown) > maxPrefixes {
+		differences := func(s *putback.PrefixSummary) int64 { return s.Added + s.Changed + s.Gone }
+		shown = slices.Clone(shown)
+		slices.SortStableFunc(shown, func(a, b *putback.PrefixSummary) int {
+			return cmp.Or(cmp.Compare(differences(b), differences(a)), cmp.Compare(b.Size, a.Size))
+		})
+		shown = shown[:maxPrefixes]
 	}
-	if outcome.Token != r.Member.Token && !outcome.Random {
-		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then "+
-			"overwrite the restored data, so the new members have different IDs. "+
-			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n",
-			r.Member.Token, outcome.Token)
+	for _, s := range shown {
+		add(s, cmp.Or(s.Prefix, "(no prefix)"))
 	}
+	add(&r.Total, "all")
+	return header, rows
 }

@@ -1,12 +1,21 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"os"
+	"slices"
+	"strings"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/cluster/provision"
+	"kvd/internal/config"
+	"kvd/internal/daemon"
+	"kvd/internal/replica/bootstrap"
+	"kvd/internal/replica/peer"
 	"kvd/internal/storage/offline"
 )
 
@@ -65,4 +74,206 @@ func runSnapshotStatus(t *tool, args []string) error {
 			fmt.Sprintf("%x", s.Hash), fmt.Sprint(s.Revision), fmt.Sprint(s.TotalKey),
 			humanize.Bytes(uint64(s.TotalSize)), s.Version,
 		})
+}
+
+// defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster
+// has written since its last snapshot.
+const defaultBump = 1_000_000_000
+
+// restoreFlags are the flags that describe the restored member. They have the same names as in
+// etcdutl.
+type restoreFlags struct {
+	name, cluster, token, peerURLs string
+	dataDir, walDir                string
+	unverified, compacted          bool
+	bump, mmap                     uint64
+	given                          func(flag string) bool
+	// asEtcdutl makes --initial-cluster mandatory for any name other than the default, as in
+	// etcdutl.
+	asEtcdutl bool
+}
+
+func newSnapshotRestoreCommand(t *tool) *cobra.Command {
+	f := &restoreFlags{asEtcdutl: true}
+	cmd := &cobra.Command{
+		Use:   "restore <filename> --data-dir {output dir} [options]",
+		Short: "Creates a member of a new cluster from a snapshot",
+		Long: `Creates the data directory for a member of a new cluster from a kvd or etcd snapshot.
+To restore a cluster of several members, run the command once for each member, with
+the same file and the same --initial-cluster. Then start all members. To return a
+member to its existing cluster, use "kvd member rejoin" instead. If the old
+cluster ever had several members, restored members get new IDs, even with the same
+--initial-cluster-token.
+
+Clients may have seen revisions later than the snapshot's. The command therefore
+increases the revision by one billion and marks all earlier revisions as compacted.
+Watchers then receive a compaction error and list their keys again, so that they do
+not mistake cached data for current data. If no existing client will reconnect, use
+--bump-revision=0 to keep the revision.
+
+The snapshot is verified before anything is written, and the new files are renamed
+into place only when they are completely on disk. The data directory must be empty
+or not exist; move an existing "member" directory out of it first.
+If you run the command as root, the files get the owner of the data directory.`,
+		Example: `  kvd snapshot restore backup.db --data-dir /var/lib/kvd --name n1 \
+    --initial-cluster n1=https://10.0.0.1:2380 --initial-advertise-peer-urls https://10.0.0.1:2380
+  kvd snapshot restore backup.db --data-dir test --bump-revision=0`,
+		Run: t.run(func(cmd *cobra.Command, args []string) error { return runSnapshotRestore(t, cmd, f, args) }),
+	}
+	f.addMemberFlags(cmd)
+	flags := cmd.Flags()
+	flags.BoolVar(&f.unverified, "skip-hash-check", false,
+		"Do not verify the snapshot's checksum; required for a database file that was copied from a data directory")
+	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0,
+		"Ignored: a restore uses the same amount of memory for any database size")
+	flags.Uint64Var(&f.bump, "bump-revision", defaultBump,
+		"Amount to add to the latest revision; 0 keeps the revision and marks nothing as compacted")
+	flags.BoolVar(&f.compacted, "mark-compacted", true,
+		"Treat all revisions before the bumped revision as compacted; requires --bump-revision > 0")
+	return cmd
+}
+
+// addMemberFlags adds the flags that specify the new member's identity and directories.
+func (f *restoreFlags) addMemberFlags(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	f.given = flags.Changed
+	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
+	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (default: wal-dir from the configuration that "+
+		"uses this data directory, or inside --data-dir)")
+	flags.StringVar(&f.cluster, "initial-cluster", "default=http://localhost:2380",
+		"Names and peer URLs of all members of the restored cluster")
+	flags.StringVar(&f.token, "initial-cluster-token", "etcd-cluster",
+		"Token that distinguishes the restored cluster from others with the same members")
+	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", "http://localhost:2380",
+		"List of this member's peer URLs to advertise to the rest of the cluster")
+	flags.StringVar(&f.name, "name", "default", "Human-readable name for this member")
+	_ = cmd.MarkFlagDirname("data-dir") // these calls fail only for an unknown flag
+	_ = cmd.MarkFlagDirname("wal-dir")
+}
+
+func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []string) error {
+	if len(args) != 1 {
+		return cli.Failf(cli.ExitBadArgs, "snapshot restore requires exactly one argument")
+	}
+	bumped := cmd.Flags().Changed("bump-revision")
+	marked := cmd.Flags().Changed("mark-compacted")
+	switch {
+	case marked && !f.compacted && bumped && f.bump > 0, marked && f.compacted && bumped && f.bump == 0:
+		return cli.Failf(cli.ExitBadArgs, "--mark-compacted required if --bump-revision > 0, "+
+			"and has no meaning without; to restore without either use --bump-revision=0")
+	case marked && !f.compacted:
+		f.bump = 0
+	}
+	r := offline.Restore{Snapshot: args[0], Bump: f.bump, Unverified: f.unverified}
+	done, err := f.describeMember(&r)
+	if err != nil {
+		return err
+	}
+	defer done()
+	o, err := t.fileOptions()
+	if err != nil {
+		return err
+	}
+	ctx, stop := cli.InterruptContext()
+	defer stop()
+	outcome, err := restoreChecked(ctx, &r, o)
+	if err != nil {
+		return explainCancel(err)
+	}
+	reportRestored(t, &r, outcome, "file")
+	return nil
+}
+
+// restoreChecked performs a restore. If the target is the data directory of this host's configured member,
+// it first asks that member's cluster.
+func restoreChecked(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
+	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), os.ReadFile); c != nil {
+		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
+			return offline.Outcome{}, err
+		}
+	}
+	return r.Run(ctx, o)
+}
+
+// describeMember fills in the new member from the flags. The caller must call done after the restore.
+func (f *restoreFlags) describeMember(r *offline.Restore) (done func(), err error) {
+	if err := f.memberOptions(&r.Member); err != nil {
+		return nil, err
+	}
+	// Without the service's TLS settings, only members that use plaintext can be asked.
+	client := peer.NewClient(peer.ClientOptions{})
+	if c := config.OfDataDir(f.dataDir, os.Environ(), os.ReadFile); c != nil {
+		if configured, err := daemon.NewPeerClient(c); err == nil {
+			client = configured
+		}
+	}
+	r.Member.Peers = client
+	r.AnyToken = !f.given("initial-cluster-token")
+	return client.Close, nil
+}
+
+// memberOptions fills in o from the flags.
+func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
+	if !f.given("initial-cluster") && !f.asEtcdutl { // default to a single-member cluster, as the server does
+		f.cluster = f.name + "=" + strings.ReplaceAll(f.peerURLs, ",", ","+f.name+"=")
+	}
+	peers, err := config.ParseURLs(f.peerURLs)
+	if err != nil {
+		return fmt.Errorf("--initial-advertise-peer-urls=%s: %w", f.peerURLs, err)
+	}
+	initial, err := config.ParseInitialCluster(f.cluster)
+	if err != nil {
+		return fmt.Errorf("--initial-cluster=%s: %w", f.cluster, err)
+	}
+	if f.dataDir == "" {
+		f.dataDir = f.name + ".etcd"
+	}
+	if !f.given("wal-dir") {
+		f.walDir = config.WALDirOf(f.dataDir, os.Environ(), os.ReadFile)
+	}
+	*o = bootstrap.Options{
+		DataDir: f.dataDir, WALDir: f.walDir, Name: f.name, Token: f.token,
+		Cluster: initial.Seeds(), Advertised: config.URLStrings(peers),
+	}
+	return nil
+}
+
+// reportRestored describes the restored member. same names what the other members must be restored
+// from. It writes to standard error, because etcdutl prints nothing on standard output and scripts
+// may rely on that.
+func reportRestored(t *tool, r *offline.Restore, outcome offline.Outcome, same string) {
+	fmt.Fprintf(t.errs, "Restored %s into %s: member %s (%s) of the new cluster %s, at revision %d.\n",
+		r.Snapshot, r.Member.DataDir, outcome.ID, r.Member.Name, outcome.Cluster, outcome.Revision)
+	if outcome.Revision != outcome.From {
+		fmt.Fprintf(t.errs, "The snapshot is at revision %d. Clients see revision %d, and all earlier revisions as "+
+			"compacted (--bump-revision=0 keeps the revision).\n", outcome.From, outcome.Revision)
+	}
+	if r.Member.WALDir != "" {
+		fmt.Fprintf(t.errs, "Its WAL is in %s (wal-dir).\n", r.Member.WALDir)
+	}
+	if outcome.FreelistDamage != nil {
+		fmt.Fprintf(t.errs, "The snapshot's freelist is damaged (%v), and was rebuilt. "+
+			"That affects no data, but check the disk.\n", outcome.FreelistDamage)
+	}
+	if outcome.Alarms > 0 {
+		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) from the old cluster. After the new cluster starts, "+
+			"run 'kvctl alarm list' and 'kvctl alarm disarm'.\n", outcome.Alarms)
+	}
+	var others []string
+	for _, s := range r.Member.Cluster {
+		if s.Name != r.Member.Name {
+			others = append(others, s.Name)
+		}
+	}
+	if len(others) > 0 {
+		slices.Sort(others)
+		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. "+
+			"They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
+	}
+	if outcome.Token != r.Member.Token && !outcome.Random {
+		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then "+
+			"overwrite the restored data, so the new members have different IDs. "+
+			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n",
+			r.Member.Token, outcome.Token)
+	}
 }

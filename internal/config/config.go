@@ -266,6 +266,17 @@ type Backup struct {
 	KeepLog   int64    // bytes of WAL retained for an unreachable target
 }
 
+// Healing holds the options for self-healing.
+type Healing struct {
+	AutoRejoin     bool
+	RejoinDir      string
+	RejoinInterval time.Duration
+	Autopilot      bool
+	DeadAfter      time.Duration
+	Spare          bool
+	LeaderPriority uint
+}
+
 // Log holds the logging options.
 type Log struct {
 	Logger       string

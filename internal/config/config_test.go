@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/replica/bootstrap"
 	"kvd/internal/testkit"
 )
 
@@ -563,5 +564,16 @@ func TestKubeadmFlagsAreAccepted(t *testing.T) {
 		--trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt --watch-progress-notify-interval=5s`)})
 	if len(c.Listen.Client) != 2 || c.ClientTLS.TrustedCAFile == "" || !c.PeerTLS.ClientCertAuth {
 		t.Errorf("%+v %+v", c.Listen, c.ClientTLS)
+	}
+}
+
+func TestSeedsAreSortedByName(t *testing.T) {
+	initial := testkit.Value(ParseInitialCluster("b=http://127.0.0.1:4,a=http://127.0.0.1:2,b=http://127.0.0.1:3"))(t)
+	want := []bootstrap.Seed{
+		{Name: "a", PeerURLs: []string{"http://127.0.0.1:2"}},
+		{Name: "b", PeerURLs: []string{"http://127.0.0.1:3", "http://127.0.0.1:4"}},
+	}
+	if got := initial.Seeds(); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

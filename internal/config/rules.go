@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/internal/api/credential"
+	"kvd/internal/backup"
 )
 
 // Limits on option values, enforced by kvd or etcd.
@@ -190,5 +191,80 @@ func checkFeatures(c *Config, reject rejectFunc) {
 func checkNotNegative[T int | time.Duration](value T, reject rejectFunc, option string) {
 	if value < 0 {
 		reject(fmt.Sprintf("%v is out of range", value), "want 0 or more", option)
+	}
+}
+
+const (
+	maxInflight       = 1_000_000
+	minDefragInterval = 100 * time.Millisecond // minimum auto-defrag-interval
+	minStallTimeout   = time.Second
+	maxBackupDays     = 36500
+)
+
+// checkSpace validates the options for auditing, defragmentation, load limits and backups.
+func checkSpace(c *Config, reject rejectFunc) {
+	if !slices.Contains([]string{"none", "writes", "all"}, c.Log.Audit) {
+		reject(fmt.Sprintf("%q is unknown", c.Log.Audit), "use none, writes or all", "audit-log")
+	}
+	if p := c.Store.DefragFreePercent; p > 100 {
+		reject(fmt.Sprintf("%d is not a valid percentage", p), "use 0 to 100", "auto-defrag-free-percent")
+	}
+	if d := c.Store.DefragInterval; d < minDefragInterval {
+		suggestion := fmt.Sprintf("use %v or more; auto-defrag-free-percent = 0 disables automatic defragmentation",
+			minDefragInterval)
+		reject(fmt.Sprintf("%v is too short", d), suggestion, "auto-defrag-interval")
+	}
+	if n := c.Limits.Inflight; n < 1 || n > maxInflight {
+		reject(fmt.Sprintf("%d is not between 1 and %d", n, maxInflight), "the default is 16384", "max-inflight-requests")
+	}
+	for _, target := range c.Backup.Targets {
+		if err := backup.CheckTarget(target); err != nil {
+			reject(err.Error(), "", "backup")
+			break
+		}
+	}
+	if n := max(c.Backup.KeepAll, c.Backup.KeepDaily); n > maxBackupDays {
+		reject(fmt.Sprintf("%d days exceeds the maximum of %d", n, maxBackupDays),
+			"backup-keep-all = 0 keeps everything", "backup-keep-all", "backup-keep-daily")
+	}
+	if d := c.Watch.StallTimeout; d != 0 && d < minStallTimeout {
+		reject(fmt.Sprintf("%v is too short", d),
+			fmt.Sprintf("use %v or more, or 0 to disable the timeout", minStallTimeout), "watch-stall-timeout")
+	}
+}
+
+const minTTL = time.Second
+
+// checkProxy validates the proxy options.
+func checkProxy(c *Config, reject rejectFunc) {
+	p := c.Proxy
+	if p.Refresh <= 0 {
+		reject("the refresh interval must be positive", "use 30s, for example", "proxy-refresh-interval")
+	}
+	if p.LeasingPrefix != "" {
+		if p.Mode == "readonly" {
+			reject("a read-only proxy cannot write the keys that record ownership",
+				"remove the prefix option", "proxy-leasing-prefix", "proxy")
+		}
+		checkTTL(p.LeasingTTL, reject, "proxy-leasing-ttl", "proxy-leasing-prefix")
+	}
+	if p.ResolverPrefix == "" {
+		return
+	}
+	checkTTL(p.ResolverTTL, reject, "proxy-resolver-ttl", "proxy-resolver-prefix")
+	switch options := []string{"proxy-resolver-prefix", "advertise-client-urls"}; {
+	case strings.HasSuffix(p.ResolverPrefix, "/"):
+		reject("the prefix must not end with a slash", "remove the trailing slash", options...)
+	case p.Mode != "off" && !c.Given("advertise-client-urls"):
+		reject("a proxy registers its --advertise-client-urls, which is not set",
+			"set it to the URL at which clients reach this proxy", options...)
+	case p.Mode == "readonly":
+		reject("a read-only proxy cannot write its registration", "remove the prefix option", options...)
+	}
+}
+
+func checkTTL(ttl time.Duration, reject rejectFunc, options ...string) {
+	if ttl < minTTL || ttl%time.Second != 0 {
+		reject(fmt.Sprintf("%s is not a valid lease TTL", ttl), "use a whole number of seconds, at least 1s", options...)
 	}
 }

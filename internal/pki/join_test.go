@@ -3,9 +3,12 @@ package pki
 import (
 	"context"
 	"crypto"
+	"crypto/fips140"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -376,4 +379,18 @@ func TestTokenEncodingRoundTrips(t *testing.T) {
 			t.Errorf("%q is a token", word[:at])
 		}
 	}
+}
+
+func TestSHA1RequestIsRejectedInFIPSOnlyMode(t *testing.T) {
+	testkit.InFIPSOnlyMode(t, func() {
+		var der []byte
+		fips140.WithoutEnforcement(func() {
+			der = testkit.Value(x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{SignatureAlgorithm: x509.ECDSAWithSHA1}, newKey(t)))(t)
+		})
+		request := testkit.Value(x509.ParseCertificateRequest(der))(t)
+		testkit.Contains(t, fmt.Sprint(CheckRequestSignature(request)), "SHA-1", "fips140=only")
+		if _, err := (&joinRequest{Request: der}).parse(nil); err == nil {
+			t.Error("the join request was accepted")
+		}
+	})
 }

@@ -3,6 +3,7 @@ package parentca
 import (
 	"bytes"
 	"crypto"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -200,4 +201,16 @@ func TestCertifySupportsOfflineSigning(t *testing.T) {
 	testkit.Must(t, os.WriteFile(signed, made.Raw, 0o600)) // in DER
 	run(`Clients that trust "Root" now accept the members`)
 	testkit.Must(t, h.checkChainTo(root))
+}
+
+func TestSHA1RootIsRecognizedInFIPSOnlyMode(t *testing.T) {
+	testkit.InFIPSOnlyMode(t, func() {
+		var root *testkit.CA
+		fips140.WithoutEnforcement(func() {
+			root = testkit.NewCA(t, func(c *x509.Certificate) { c.SignatureAlgorithm = x509.ECDSAWithSHA1 })
+		})
+		if !selfSigned(root.X509) {
+			t.Error("the root is not recognized as self-signed")
+		}
+	})
 }

@@ -1,10 +1,11 @@
-package config
+package etcdconfig_test
 
 import (
 	"fmt"
 	"strings"
 	"testing"
 
+	"kvd/internal/config"
 	"kvd/internal/testkit"
 )
 
@@ -68,7 +69,7 @@ status: {}
 `
 
 func TestImportReadsPodManifest(t *testing.T) {
-	imported := testkit.Value(ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read))(t)
+	imported := testkit.Value(config.ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read))(t)
 	got := optionsOf(t, imported)
 	for name, want := range map[string]string{
 		"name": "one", "data-dir": "/var/lib/etcd", "client-cert-auth": "true", "listen-client-urls": "[https://127.0.0.1:2379 https://10.0.0.1:2379]",
@@ -99,7 +100,7 @@ func TestImportRejectsPodSettingsThatDifferOnHost(t *testing.T) {
 		if text == manifest {
 			t.Fatalf("%q is not in the manifest", c.old)
 		}
-		if _, err := ImportFile("etcd.yaml", files{"etcd.yaml": text}.read); err == nil || !strings.Contains(err.Error(), c.want) {
+		if _, err := config.ImportFile("etcd.yaml", files{"etcd.yaml": text}.read); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v\nwant %s", c.new, err, c.want)
 		}
 	}

@@ -1,12 +1,49 @@
-package config
+package etcdconfig_test
 
 import (
 	"fmt"
+	"io/fs"
 	"strings"
 	"testing"
 
+	"github.com/BurntSushi/toml"
+
+	"kvd/internal/config"
 	"kvd/internal/testkit"
 )
+
+// The tests go through package config, which supplies the Schema.
+
+// files is a fake file system.
+type files map[string]string
+
+func (f files) read(name string) ([]byte, error) {
+	data, ok := f[name]
+	if !ok {
+		return nil, &fs.PathError{Op: "open", Path: name, Err: fs.ErrNotExist}
+	}
+	return []byte(data), nil
+}
+
+func importYAML(t *testing.T, text string) (*config.Imported, map[string]any) {
+	t.Helper()
+	imported := testkit.Value(importText("etcd.yml", []byte(text)))(t)
+	return imported, optionsOf(t, imported)
+}
+
+// optionsOf returns the options in an imported file.
+func optionsOf(t *testing.T, imported *config.Imported) map[string]any {
+	t.Helper()
+	values := map[string]any{}
+	if _, err := toml.Decode(imported.Text, &values); err != nil {
+		t.Fatalf("%v\n%s", err, imported.Text)
+	}
+	return values
+}
+
+func importText(name string, text []byte) (*config.Imported, error) {
+	return config.ImportFile(name, files{name: string(text)}.read)
+}
 
 func TestImportReadsEnvironmentFile(t *testing.T) {
 	f := files{"/etc/default/etcd": `
@@ -28,7 +65,7 @@ ETCD_NAME="alpha"
 ETCD_HEARTBEAT_INTERVAL=100
 ETCD_MAX_WALS=
 `}
-	imported := testkit.Value(ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
+	imported := testkit.Value(config.ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
 	want := `map[data-dir:/data heartbeat-interval:100 listen-peer-urls:[http://127.0.0.1:1] log-format:json ` +
 		`log-outputs:[stderr /var/log/etcd] log-rotation-config-json:{"maxsize": 7} name:alpha]`
 	if got := fmt.Sprint(optionsOf(t, imported)); got != want || len(imported.Errors) > 0 {
@@ -50,19 +87,19 @@ func TestImportRejectsAmbiguousOrEmptyEnvironment(t *testing.T) {
 		{"ETCD_NAME=\xe4\n", "f: line 1 is not valid UTF-8 text"},
 		{"ETCD_CONFIG_FILE=/none\n", "read the etcd configuration file named by f:1 (ETCD_CONFIG_FILE): open /none: file does not exist"},
 	} {
-		_, err := ImportEnvironmentFile("f", files{"f": c.text}.read)
+		_, err := config.ImportEnvironmentFile("f", files{"f": c.text}.read)
 		if err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%q: %v\nwant %s", c.text, err, c.want)
 		}
 	}
-	if _, err := ImportEnvironment([]string{"HOME=/"}, nil); err == nil || !strings.Contains(err.Error(), "no ETCD_ variable") {
+	if _, err := config.ImportEnvironment([]string{"HOME=/"}, nil); err == nil || !strings.Contains(err.Error(), "no ETCD_ variable") {
 		t.Error(err)
 	}
 }
 
 func TestImportFollowsConfigFileVariable(t *testing.T) {
 	f := files{"f": "ETCD_NAME=a\nETCD_CONFIG_FILE=/etcd.yml\n", "/etcd.yml": "name: b\ndata-dir: /d\n"}
-	imported := testkit.Value(ImportFile("f", f.read))(t)
+	imported := testkit.Value(config.ImportFile("f", f.read))(t)
 	if got := fmt.Sprint(optionsOf(t, imported)); got != "map[data-dir:/d name:b]" || len(imported.Errors) > 0 {
 		t.Errorf("%s, %v", got, imported.Errors)
 	}
@@ -86,7 +123,7 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 `,
 		"/etc/default/etcd": "ETCD_NAME=\"n1\"\nDAEMON_ARGS=\"--snapshot-count=5 --pre-vote=false\"\nWALS=4\nexport ETCD_MAX_SNAPSHOTS=1\n",
 	}
-	imported := testkit.Value(ImportFile("/u/etcd.service", f.read))(t)
+	imported := testkit.Value(config.ImportFile("/u/etcd.service", f.read))(t)
 	want := "map[data-dir:/var/lib/etcd/100% enable-pprof:true log-outputs:[stderr] max-txn-ops:9 max-wals:4 name:n1 pre-vote:false snapshot-count:5]"
 	if got := fmt.Sprint(optionsOf(t, imported)); got != want || len(imported.Errors) > 0 || len(imported.Lost) > 0 {
 		t.Errorf("%s\nwant %s\n%v %v", got, want, imported.Errors, imported.Lost)
@@ -101,7 +138,7 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 		{"ExecStart=/bin/etcd --name=%q", "cannot expand the specifier %q"},
 		{"ExecStart=/bin/etcd \"--name=a", "a quote is not closed"},
 	} {
-		_, err := ImportFile("u", files{"u": "[Service]\n" + c.text + "\n"}.read)
+		_, err := config.ImportFile("u", files{"u": "[Service]\n" + c.text + "\n"}.read)
 		if err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v\nwant %s", c.text, err, c.want)
 		}
@@ -180,9 +217,21 @@ func TestImportReadsUnitWithSimpleShellWrapper(t *testing.T) {
 		`/bin/bash -c "GOMAXPROCS=$(nproc) /usr/bin/etcd"` + "\nEnvironment=ETCD_NAME=n1",
 		`/bin/sh -c "exec etcd --name=\"${NODE}\""` + "\nEnvironment=NODE=n1",
 	} {
-		imported := testkit.Value(ImportFile("u", files{"u": "[Service]\nEnvironment=ETCD_DATA_DIR=/d\nExecStart=" + command + "\n"}.read))(t)
+		imported := testkit.Value(config.ImportFile("u", files{"u": "[Service]\nEnvironment=ETCD_DATA_DIR=/d\nExecStart=" + command + "\n"}.read))(t)
 		if got := fmt.Sprint(optionsOf(t, imported)); got != "map[data-dir:/d name:n1]" || len(imported.Errors) > 0 || len(imported.Lost) > 0 {
 			t.Errorf("%s: %s %v %v", command, got, imported.Errors, imported.Lost)
+		}
+	}
+}
+
+func TestImportExplainsPasteErrors(t *testing.T) {
+	for text, want := range map[string]string{
+		"name:\u00a0a\n": "line 1: the line contains a no-break space",
+		"name: a\ndata-dir:\u00a0/d\nmax-wals: 5\n": "line 2: the line contains a no-break space",
+		"# “mine”\n```yaml\nname: a\n```\n":         "line 2: this line is a Markdown code fence",
+	} {
+		if _, err := importText("etcd.yml", []byte(text)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: %v", text, err)
 		}
 	}
 }
