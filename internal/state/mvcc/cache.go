@@ -9,6 +9,9 @@ import (
 // recordOverhead is the cost of a cached value in addition to its length.
 const recordOverhead = 24
 
+// installedEntryBytes is the size of a copiedRecord and its keyEntry, with a key of typical length.
+const installedEntryBytes = 192
+
 // unreadShare limits values that have never been read to 1/unreadShare of the budget, so that a
 // write-only workload does not fill the cache.
 const unreadShare = 4
@@ -39,13 +42,20 @@ type restoredRecord struct {
 
 func newCache(budget int64) *cache { return &cache{budget: budget} }
 
-func cost(size int) int64 { return int64(size) + recordOverhead }
+// cost returns the memory that caching the value of r takes. For a packed key, that includes the
+// entry that the reader installs, which IndexBytes does not count.
+func cost(r *record) int64 {
+	if r.kind == copied {
+		return int64(r.kvSize) + recordOverhead + installedEntryBytes
+	}
+	return int64(r.kvSize) + recordOverhead
+}
 
 // add adds a record whose row has just reached the disk.
 func (c *cache) add(r *record) {
-	if kv := r.kv(); kv != nil {
-		c.used.Add(cost(len(kv)))
-		c.unreadCost += cost(len(kv))
+	if r.kv() != nil {
+		c.used.Add(cost(r))
+		c.unreadCost += cost(r)
 		c.unread.push(r)
 	}
 }
@@ -54,14 +64,14 @@ func (c *cache) add(r *record) {
 // nil if the cache does not admit it. The copy has its own allocation. A slice of a shared buffer
 // would keep the whole buffer alive, which is more memory than the cache counts.
 func (c *cache) restore(r *record, value []byte) []byte {
-	if len(value) == 0 || !c.admits(len(value)) {
+	if len(value) == 0 || !c.admits(r) {
 		return nil
 	}
 	kv := slices.Clip(bytes.Clone(value))
 	if !r.restoreKV(kv) {
 		return kv
 	}
-	c.used.Add(cost(len(kv)))
+	c.used.Add(cost(r))
 	if r.kind == copied {
 		r.install()
 	}
@@ -74,18 +84,18 @@ func (c *cache) restore(r *record, value []byte) []byte {
 	}
 }
 
-// admits reports whether a loaded value may be cached. The cache may exceed its budget by one
+// admits reports whether the loaded value of r may be cached. The cache may exceed its budget by one
 // eighth until the next evict.
-func (c *cache) admits(size int) bool {
-	used := c.used.Load() + cost(size)
+func (c *cache) admits(r *record) bool {
+	used := c.used.Load() + cost(r)
 	return used <= c.budget || used <= c.budget+c.budget/8 && c.offered.Add(1)%admitOneIn == 0
 }
 
 // remove drops the value of a record that a compaction or a newer value has made obsolete. counted
 // indicates whether the record had been added to the cache.
 func (c *cache) remove(r *record, counted bool) {
-	if size := r.dropKV(); size > 0 && counted {
-		c.used.Add(-cost(int(size)))
+	if r.dropKV() > 0 && counted {
+		c.used.Add(-cost(r))
 		c.empty++
 	}
 }
@@ -106,7 +116,7 @@ func withValue(q *fifo[*record]) (kept fifo[*record], sum int64) {
 	for i := range q.len() {
 		if r := q.at(i); r.kvData.Load() != nil {
 			kept.push(r)
-			sum += cost(int(r.kvSize))
+			sum += cost(r)
 		}
 	}
 	return kept, sum
@@ -123,7 +133,7 @@ func (c *cache) evict() (restored int) {
 	for c.unreadCost > c.budget/unreadShare {
 		r, _ := c.unread.front()
 		c.unread.pop()
-		c.unreadCost -= cost(int(r.kvSize))
+		c.unreadCost -= cost(r)
 		c.keepIfAccessed(r)
 	}
 	for c.used.Load() > c.budget {
@@ -145,8 +155,8 @@ func (c *cache) keepIfAccessed(r *record) {
 		return
 	}
 	r.kept = false
-	if size := r.dropKV(); size > 0 {
-		c.used.Add(-cost(int(size)))
+	if r.dropKV() > 0 {
+		c.used.Add(-cost(r))
 	}
 }
 

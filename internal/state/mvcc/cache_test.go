@@ -49,7 +49,7 @@ func TestOverwrittenValuesLeaveTheCache(t *testing.T) {
 	k := newKeyspace(Options{}, nil)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	overwrite(k, 20_000)
-	if most := int64(defaultRecentRevisions+10) * cost(1100); k.cache.used.Load() > most {
+	if most := int64(defaultRecentRevisions+10) * cost(&record{kvSize: 1100}); k.cache.used.Load() > most {
 		t.Errorf("ten keys of 1 kB take %d bytes, want %d at the most", k.cache.used.Load(), most)
 	}
 	if n := k.cache.unread.len() + k.cache.read.len(); n > 3*chunkItems {
@@ -94,7 +94,7 @@ func TestHistoryTakesLittleMemory(t *testing.T) {
 
 func TestCachePrefersValuesThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
-	k := newKeyspace(Options{CacheBytes: keys * cost(size+100)}, nil)
+	k := newKeyspace(Options{CacheBytes: keys * cost(&record{kvSize: size + 100})}, nil)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	put := func(name string, read bool) (in int) {
 		for i := range keys {
@@ -128,7 +128,7 @@ func TestCachePrefersValuesThatWereRead(t *testing.T) {
 func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
 	disk := memstore.New()
-	k := newKeyspace(Options{CacheBytes: keys * cost(size+100), RecentRevisions: 1}, disk.Read)
+	k := newKeyspace(Options{CacheBytes: keys * cost(&record{kvSize: size + 100}), RecentRevisions: 1}, disk.Read)
 	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	inMemory := func() (n int) {
 		for i := range keys {
@@ -165,7 +165,7 @@ func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 
 func TestScanEvictsFewFrequentlyReadValues(t *testing.T) {
 	const room, size = 1000, 100
-	c := newCache(room * cost(size))
+	c := newCache(room * cost(&record{kvSize: size}))
 	read := func(records []record) (hits int) {
 		for i := range records {
 			r := &records[i]

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -83,6 +84,24 @@ func TestRecentRevisionsStayWithinTheirMemoryBudget(t *testing.T) {
 	if taken := heapAfterWrites(budget) - heapAfterWrites(1); taken < budget/2 || taken > budget*5/4 {
 		t.Errorf("the recent revisions take %d bytes, and their budget is %d", taken, budget)
 	}
+}
+
+func TestCachedValuesOfPackedKeysStayWithinTheCacheBudget(t *testing.T) {
+	const keys, budget = 30_000, 1 << 20
+	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: budget})
+	k.write(func(w *WriteTxn) {
+		for i := range keys {
+			w.Put(fmt.Appendf(nil, "k/%08d", i), []byte("small"), 0)
+		}
+	})
+	k.flush()
+	k.load()
+	before := int64(heapBytes())
+	testkit.Value(k.View().Range(Query{Span: AllKeys()}))(t)
+	if taken := int64(heapBytes()) - before; taken < budget/2 || taken > budget*5/4 {
+		t.Errorf("the cache takes %d bytes, and its budget is %d", taken, budget)
+	}
+	runtime.KeepAlive(k)
 }
 
 func TestIndexBytesReturnToZeroForEveryKeyRepresentation(t *testing.T) {
