@@ -53,7 +53,7 @@ func TestNoCommandIgnoresAnArgument(t *testing.T) {
 	})
 }
 
-func TestEveryFlagThatNamesAFileIsKnownAsOne(t *testing.T) {
+func TestEveryFileFlagIsRecognizedAsAPath(t *testing.T) {
 	describesAPath := regexp.MustCompile(`(?i)^(with --\S+ )?(file|directory|path|configuration|certificates?|key) `)
 	leaves(t, func(cmd *cobra.Command, path []string) {
 		cmd.InheritedFlags() // merges the inherited flags into Flags
@@ -65,7 +65,7 @@ func TestEveryFlagThatNamesAFileIsKnownAsOne(t *testing.T) {
 	})
 }
 
-func TestKvdKnowsTheCommandsOfKvctl(t *testing.T) {
+func TestKvdRedirectsEveryKvctlCommand(t *testing.T) {
 	leaves(t, func(cmd *cobra.Command, path []string) {
 		both := cmd.Hidden || slices.Contains([]string{"defrag", "version", "completion"}, path[0])
 		if hint := cli.Redirect("kvd", path, false); both != (hint == "") {

@@ -34,7 +34,7 @@ func backup(t *testing.T, dir, endpoint string) (said string, err error) {
 }
 
 // A backup matters most just before an operator deletes keys to free space.
-func TestABackupIsTakenWhenTheQuotaIsFull(t *testing.T) {
+func TestBackupScriptWorksAtAFullQuota(t *testing.T) {
 	full, corrupt := newFakes(t)
 	full.full = true
 	dir := t.TempDir()
@@ -55,7 +55,7 @@ func TestABackupIsTakenWhenTheQuotaIsFull(t *testing.T) {
 	}
 }
 
-func TestABackupWithoutAUserDoesNotBlameTheMember(t *testing.T) {
+func TestBackupScriptReportsAMissingUserRatherThanAnOutage(t *testing.T) {
 	said, err := backup(t, t.TempDir(), serveDenials(t))
 	if err == nil || !strings.Contains(said, `=root" to system-users`) || strings.Contains(said, "does not respond") {
 		t.Errorf("%v\n%s", err, said)

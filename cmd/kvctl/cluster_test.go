@@ -44,7 +44,7 @@ func atMember(t *testing.T, status int, text string, args ...string) (code int, 
 	return code, out.String(), asked
 }
 
-func TestInvitationsAreAskedForAtTheLocalSocket(t *testing.T) {
+func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 	const made = `"id":"0123456789ab","ends":"2026-01-02T03:04:05Z","uses":2`
 	for _, c := range []struct {
 		args        []string
@@ -75,7 +75,7 @@ func TestInvitationsAreAskedForAtTheLocalSocket(t *testing.T) {
 	}
 }
 
-func TestCertificatesAreRevokedAndShown(t *testing.T) {
+func TestCertificatesAreRevokedAndListed(t *testing.T) {
 	const listed = `[{"of":"user app","for":"calling the cluster","ends":"2126-01-02T03:04:05Z","note":"revoked","serial":"0123abcd"}]`
 	for _, c := range []struct {
 		args        []string

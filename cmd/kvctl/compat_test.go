@@ -27,10 +27,10 @@ import (
 // share the machine.
 const serversAnswerIn = 5 * time.Minute
 
-// TestEqualsEtcdctl runs the same command lines with each combination of etcdctl or kvctl and etcd
+// TestKvctlMatchesEtcdctlAgainstBothServers runs the same command lines with each combination of etcdctl or kvctl and etcd
 // or kvd, and compares the output and exit codes. Each combination has its own single-member
 // cluster. The members have the same IDs, because they advertise the same peer address.
-func TestEqualsEtcdctl(t *testing.T) {
+func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	etcd, etcdctl := os.Getenv("KVD_TEST_ETCD"), os.Getenv("KVD_TEST_ETCDCTL")

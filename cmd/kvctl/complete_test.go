@@ -25,7 +25,7 @@ func completion(t *testing.T, endpoint string, words ...string) (found []string,
 	return found, lines[last]
 }
 
-func TestCompletionAsksTheCluster(t *testing.T) {
+func TestCompletionQueriesTheCluster(t *testing.T) {
 	t.Parallel()
 	a, _ := newFakes(t)
 	a.Keys = keysOf("-flag", "a b", "config/a", "config/b", "config/sub/x", "config/sub/y", "d", "\xff/x", "\xff\xff/y")
@@ -67,7 +67,7 @@ func TestCompletionAsksTheCluster(t *testing.T) {
 	}
 }
 
-func TestMembersMayBeNamed(t *testing.T) {
+func TestMemberCommandsAcceptNames(t *testing.T) {
 	a, _ := newFakes(t)
 	if r := runHere(t, talk{}, []string{"member", "remove", "n1", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "a11ce removed from") {
 		t.Errorf("exit %d: %s%s", r.code, r.out, r.errs)
@@ -88,7 +88,7 @@ func TestMembersMayBeNamed(t *testing.T) {
 	}
 }
 
-func TestCompletionShowsNamesAsText(t *testing.T) {
+func TestCompletionEmitsNoControlCharacters(t *testing.T) {
 	// Every name but the first would control the terminal or the shell's completion.
 	names := []string{"plain", "title\x1b]0;x\a", "two\nlines", "tab\tbed", "c1\u009b2J"}
 	odd := &fakeetcd.Member{Keys: keysOf(names...), Users: names, Roles: names}

@@ -69,7 +69,7 @@ func serveDenials(t *testing.T) string {
 	}).Addr
 }
 
-func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
+func TestEveryCommandExplainsAConnectionFailure(t *testing.T) {
 	t.Parallel()
 	for name, address := range map[string]string{"nothing-runs": nettest.ClosedPort(t), "wrong-port": serveHTTP1(t), "no-rights": serveDenials(t)} {
 		t.Run(name, func(t *testing.T) {
@@ -87,7 +87,7 @@ func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
 	}
 }
 
-func TestWorkWithoutATimeLimitFailsAtAnUnreachableEndpoint(t *testing.T) {
+func TestRequestsWithoutATimeoutFailAtAnUnreachableEndpoint(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for address, hint := range map[string]string{nettest.ClosedPort(t): "Hint: nothing is listening at", serveHTTP1(t): "Hint: the server at"} {
 		for _, line := range []string{"defrag", "snapshot save s.db"} {
@@ -128,7 +128,7 @@ func silent(t *testing.T) (address string, asked <-chan struct{}) {
 	}).Addr, calls
 }
 
-func TestInterruptedWorkHasOneStatus(t *testing.T) {
+func TestInterruptedCommandsShareOneExitCode(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, line := range []string{"top", "top --time=0", "status", "doctor", "snapshot save s.db"} {
 		address, asked := silent(t)
@@ -141,7 +141,7 @@ func TestInterruptedWorkHasOneStatus(t *testing.T) {
 	}
 }
 
-func TestTopEndsWhenAMemberDoesNotAnswer(t *testing.T) {
+func TestTopTimesOutAtAnUnresponsiveMember(t *testing.T) {
 	address, _ := silent(t)
 	if r := runHere(t, talk{}, []string{"top", "--endpoints", address, "--command-timeout=100ms"}); r.code != cli.ExitError || !strings.Contains(r.errs, "deadline exceeded") {
 		t.Errorf("%+v", r)
@@ -170,7 +170,7 @@ func (l *stallingLease) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 	return s.Send(&pb.LeaseKeepAliveResponse{ID: 7})
 }
 
-func TestKeepAliveTellsATimeoutFromAnExpiredLease(t *testing.T) {
+func TestKeepAliveDistinguishesATimeoutFromExpiry(t *testing.T) {
 	t.Parallel()
 	lease := &stallingLease{}
 	// The library gives up one second after the dial timeout.

@@ -49,7 +49,7 @@ type result struct {
 	code      int
 }
 
-func TestOutputAndRequestsEqualEtcdctls(t *testing.T) {
+func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if *update && etcdctl == "" {
@@ -68,7 +68,7 @@ func TestOutputAndRequestsEqualEtcdctls(t *testing.T) {
 	}
 }
 
-func TestOwnBehaviour(t *testing.T) {
+func TestKvctlSpecificBehaviorMatchesGoldenFiles(t *testing.T) {
 	t.Parallel()
 	for _, golden := range goldens(t, "testdata/kvctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {

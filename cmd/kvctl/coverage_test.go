@@ -12,7 +12,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// notCompared lists the commands, or prefixes of commands, that TestEqualsEtcdctl omits.
+// notCompared lists the commands, or prefixes of commands, that TestKvctlMatchesEtcdctlAgainstBothServers omits.
 var notCompared = map[string]string{
 	"status": "kvctl's own", "doctor": "kvctl's own", "ui": "kvctl's own", "top": "kvctl's own", "support": "kvctl's own",
 	"ls": "kvctl's own", "find": "kvctl's own", "history": "kvctl's own", "edit": "kvctl's own", "locks": "kvctl's own",

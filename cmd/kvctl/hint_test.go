@@ -14,7 +14,7 @@ import (
 
 // The hint for a plain timeout uses the client library's last warning, or else names the flag that
 // set the timeout.
-func TestATimeoutIsExplained(t *testing.T) {
+func TestTimeoutHintNamesTheCause(t *testing.T) {
 	for _, c := range []struct{ cause, want string }{
 		{"dial tcp: address 10.0.0.1: missing port in address", "use host:port"},
 		{"dial tcp: lookup tcp/2379/: unknown port", "use host:port"},

@@ -24,9 +24,9 @@ import (
 
 //go:generate go test -run ^TestTheReferenceIsCurrent$ -update .
 
-// TestCommandsAreFoundByTheirNames compares the tree that is built for a single command with the
+// TestSingleCommandTreeMatchesTheFullTree compares the tree that is built for a single command with the
 // full tree.
-func TestCommandsAreFoundByTheirNames(t *testing.T) {
+func TestSingleCommandTreeMatchesTheFullTree(t *testing.T) {
 	all := newRootCommand(&program{}, "")
 	for _, c := range allCommands() {
 		one := newRootCommand(&program{}, c.name)
@@ -88,9 +88,9 @@ func TestKvctlDoesNotLinkTheServer(t *testing.T) {
 	}
 }
 
-// TestEveryCommandAndFlagOfEtcdctlIsHere walks etcdctl's help from command to
+// TestEveryEtcdctlCommandAndFlagExists walks etcdctl's help from command to
 // command, and compares flags, their types and defaults with those of ours.
-func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
+func TestEveryEtcdctlCommandAndFlagExists(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
@@ -154,7 +154,7 @@ type fullDisk struct{}
 
 func (fullDisk) Write([]byte) (int, error) { return 0, errors.New("no space left on device") }
 
-func TestOutputThatCannotBeWrittenIsAFailure(t *testing.T) {
+func TestOutputErrorFailsTheCommand(t *testing.T) {
 	a, _ := newFakes(t)
 	for _, args := range [][]string{{"get", "a"}, {"version"}, {"endpoint", "status"}, {"watch", "a"}, {"completion", "bash"}} {
 		var errs bytes.Buffer
@@ -165,7 +165,7 @@ func TestOutputThatCannotBeWrittenIsAFailure(t *testing.T) {
 	}
 }
 
-func TestSnapshotIsWholePrivateAndAlone(t *testing.T) {
+func TestSnapshotIsCompletePrivateAndLeavesNoTempFile(t *testing.T) {
 	a, b := newFakes(t)
 	dir := t.TempDir()
 	path := filepath.Join(dir, "s.db")
@@ -196,7 +196,7 @@ func TestSnapshotIsWholePrivateAndAlone(t *testing.T) {
 
 // Two downloads into one file would corrupt it, and the hash that each computes while receiving
 // would not detect that.
-func TestTwoSnapshotsDoNotShareAFile(t *testing.T) {
+func TestConcurrentSnapshotsDoNotShareAFile(t *testing.T) {
 	slow, _ := newFakes(t)
 	quick, _ := newFakes(t)
 	slow.pause = make(chan struct{})
@@ -227,7 +227,7 @@ func TestSnapshotOfAnUnreachableEndpointFails(t *testing.T) {
 }
 
 // A member continues to defragment after the client has stopped waiting.
-func TestDefragLeavesTheOthersAloneWhileOneIsBusy(t *testing.T) {
+func TestDefragSkipsTheOtherMembersWhileOneIsBusy(t *testing.T) {
 	t.Parallel()
 	var fault string
 	for _, limit := range slices.Concat([]string{"500ms"}, patience) {
@@ -275,7 +275,7 @@ func TestWatchAndMirrorNameUnreachableEndpoints(t *testing.T) {
 }
 
 // Every abbreviation that etcdctl accepts also works in kvctl, despite kvctl's additional commands.
-func TestWhatIsShortForEtcdctlIsShortHere(t *testing.T) {
+func TestEtcdctlAbbreviationsAreAccepted(t *testing.T) {
 	for short, command := range map[string]string{
 		"g": "get", "p": "put", "s": "snapshot", "t": "txn", "do": "downgrade", "a": "", "w": "watch", "st": "status", "mo": "move-leader",
 		"le": "lease", "lo": "lock", "loc": "lock", "h": "help", "o": "options", "v": "version", "r": "role", "u": "user", "el": "elect", "en": "endpoint",
@@ -288,7 +288,7 @@ func TestWhatIsShortForEtcdctlIsShortHere(t *testing.T) {
 }
 
 // Every error from the cluster that a user can fix comes with a hint.
-func TestErrorsOfUsersAndRolesHaveHints(t *testing.T) {
+func TestAuthErrorsHaveHints(t *testing.T) {
 	s := sessionForHints(&program{})
 	for err, word := range map[error]string{
 		rpctypes.ErrRootUserNotExist: "user add root", rpctypes.ErrUserNotFound: "user list", rpctypes.ErrRoleNotFound: "role list",

@@ -22,7 +22,7 @@ func standIn(t *testing.T, script string) string {
 
 // Scripts for etcdctl 3.4 and 3.5 use it to restore snapshots, and pass connection flags that a
 // restore does not need.
-func TestWhatOlderEtcdctlsDidWithFilesIsDoneByKvd(t *testing.T) {
+func TestLegacyFileCommandsAreDelegatedToKvd(t *testing.T) {
 	t.Setenv("PATH", standIn(t, `printf '%s|' "$@"; exit 3`))
 	for line, want := range map[string]string{
 		"--endpoints=https://10.0.0.1:2379 --cert c --key k snapshot restore s.db --name n1 --data-dir=d --skip-hash-check": "snapshot|restore|--data-dir=d|--name=n1|--skip-hash-check=true|--|s.db|",
@@ -41,7 +41,7 @@ func TestWhatOlderEtcdctlsDidWithFilesIsDoneByKvd(t *testing.T) {
 
 // A restore takes as much space as the database, so its partial output must be removed when it is
 // interrupted.
-func TestAnInterruptLetsKvdCleanUp(t *testing.T) {
+func TestInterruptLetsKvdCleanUp(t *testing.T) {
 	// The script has no children that a signal could miss, and its CPU limit ends it in any case.
 	dir := standIn(t, `ulimit -t 20; trap 'echo tidied; exit 1' TERM; echo begun >&2; while :; do :; done`)
 	self := testkit.Value(os.Executable())(t)

@@ -21,7 +21,7 @@ import (
 
 // In a cluster with the built-in CA, operators have no client certificate at hand. Access to the
 // local socket must be enough to query the other members, too.
-func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
+func TestLocalSocketProvidesTheCertificateForOtherMembers(t *testing.T) {
 	f := &fake{name: "A"}
 	calls := fakeetcd.New(f)
 

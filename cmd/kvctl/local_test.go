@@ -45,7 +45,7 @@ func TestEndpointAndTLSFlagsTurnOffTheLocalSocket(t *testing.T) {
 	}
 }
 
-func TestADeniedLocalSocketHasAHint(t *testing.T) {
+func TestDeniedLocalSocketHasAHint(t *testing.T) {
 	dir, endpoint := t.TempDir(), nettest.ClosedPort(t)
 	nettest.Greeter(t, "unix", filepath.Join(dir, apiclient.SocketName), "socket")
 	testkit.Must(t, os.Chmod(filepath.Join(dir, apiclient.SocketName), 0))
@@ -68,7 +68,7 @@ func TestADeniedLocalSocketHasAHint(t *testing.T) {
 	}
 }
 
-func TestASystemUserWithoutANameGetsAHintAtSystemUsers(t *testing.T) {
+func TestUnmappedUnixUserGetsAHintAboutSystemUsers(t *testing.T) {
 	dir := t.TempDir()
 	endpoint, _ := nettest.Greeter(t, "tcp", "127.0.0.1:0", "port")
 	s := sessionForHints(&program{member: apiclient.LocalMember{Endpoint: endpoint, Dir: dir}})

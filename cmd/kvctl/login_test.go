@@ -24,7 +24,7 @@ func (p *loginMember) Authenticate(context.Context, *pb.AuthenticateRequest) (*p
 }
 
 // A login fails at a learner and at an unreachable endpoint.
-func TestAFailedLoginAtOneEndpointHidesNoOther(t *testing.T) {
+func TestFailedLoginAtOneEndpointDoesNotSkipTheOthers(t *testing.T) {
 	learner, well := &loginMember{fake: fake{name: "B"}, refuses: rpctypes.ErrGRPCNotSupportedForLearner}, &loginMember{fake: fake{name: "A"}}
 	at, wellAt := fakeetcd.Start(t, learner).Addr, fakeetcd.Start(t, well).Addr
 	for command, want := range map[string]string{

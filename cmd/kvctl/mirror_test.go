@@ -33,7 +33,7 @@ func (d *loginRecorder) Authenticate(_ context.Context, r *pb.AuthenticateReques
 }
 
 // A script supplies both passwords on standard input, in the order in which etcdctl asks for them.
-func TestAMirrorAsksForTheDestinationsPasswordFirst(t *testing.T) {
+func TestMirrorReadsTheDestinationPasswordFirst(t *testing.T) {
 	door := &loginRecorder{came: make(chan string, 9)}
 	at := fakeetcd.Start(t, door).Addr
 	r := runWith(nil, "one\ntwo\n", []string{"make-mirror", "--endpoints", at, "--user=here", "--dest-user=there", at})
@@ -46,7 +46,7 @@ func TestAMirrorAsksForTheDestinationsPasswordFirst(t *testing.T) {
 }
 
 // A newer --rev would skip the compacted changes without any error.
-func TestAMirrorBehindACompactionIsToldToCopyAgain(t *testing.T) {
+func TestMirrorAdvisesAFullCopyAfterACompaction(t *testing.T) {
 	source, destination := newFakes(t)
 	r := runWith(nil, "", []string{"make-mirror", "--endpoints", source.addr, "--rev=3", destination.addr})
 	if r.code != 1 || !strings.Contains(r.errs, "without --rev") || strings.Contains(r.errs, "To resume") {
@@ -54,7 +54,7 @@ func TestAMirrorBehindACompactionIsToldToCopyAgain(t *testing.T) {
 	}
 }
 
-func TestAMirrorsReportHasALineOfItsOwn(t *testing.T) {
+func TestMirrorReportErasesTheProgressBar(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var screen strings.Builder
 		p := &program{out: &screen, errs: &screen, terminal: true}
@@ -69,7 +69,7 @@ func TestAMirrorsReportHasALineOfItsOwn(t *testing.T) {
 
 // When systemd stops a service, it treats termination by SIGTERM as success, and a nonzero exit
 // code as failure.
-func TestAMirrorIsStoppedAsAService(t *testing.T) {
+func TestMirrorTerminatesBySIGTERM(t *testing.T) {
 	a, _ := newFakes(t)
 	to, asked := silent(t)
 	cmd, _, _ := startKvctl(t, "make-mirror", "--endpoints", a.addr, to)

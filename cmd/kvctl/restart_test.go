@@ -7,7 +7,7 @@ import (
 	"kvd/cmd/internal/cli"
 )
 
-func TestRestartCommandsAnswerByTheirExitStatus(t *testing.T) {
+func TestRestartCommandsReportTheResultInTheExitCode(t *testing.T) {
 	for _, c := range []struct {
 		command        string
 		status         int

@@ -7,7 +7,7 @@ import (
 	"kvd/internal/testkit/fakeetcd"
 )
 
-func TestLimitsOfARoleAreSetReplacedAndLifted(t *testing.T) {
+func TestRoleLimitsAreSetReplacedAndRemoved(t *testing.T) {
 	endpoint := fakeetcd.Start(t, &fakeetcd.Member{}).Addr
 	const role = "Role app\nKV Read:\nKV Write:\n"
 	for _, step := range []struct{ line, out, errs string }{

@@ -20,7 +20,7 @@ func whole(b []byte) bool {
 	return body > 0 && sha256.Sum256(b[:body]) == [sha256.Size]byte(b[body:])
 }
 
-func TestASnapshotGoesIntoAPipeInsteadOfReplacingIt(t *testing.T) {
+func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
 	a, _ := newFakes(t)
 	dir := t.TempDir()
 	path := filepath.Join(dir, "pipe")
@@ -55,7 +55,7 @@ func TestASnapshotGoesIntoAPipeInsteadOfReplacingIt(t *testing.T) {
 	}
 }
 
-func TestADirectoryIsRefusedBeforeTheSnapshotComes(t *testing.T) {
+func TestSnapshotRejectsADirectoryBeforeDownloading(t *testing.T) {
 	a, _ := newFakes(t)
 	r := runHere(t, talk{}, []string{"snapshot", "save", t.TempDir(), "--endpoints", a.addr})
 	if r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "specify a file in it") || len(a.takeCalls()) > 0 {
@@ -63,7 +63,7 @@ func TestADirectoryIsRefusedBeforeTheSnapshotComes(t *testing.T) {
 	}
 }
 
-func TestAPartFileThatIsALinkIsNotFollowed(t *testing.T) {
+func TestSnapshotDoesNotFollowASymlinkedPartFile(t *testing.T) {
 	a, _ := newFakes(t)
 	dir := t.TempDir()
 	path, victim := filepath.Join(dir, "s.db"), filepath.Join(dir, "victim")
@@ -80,7 +80,7 @@ func TestAPartFileThatIsALinkIsNotFollowed(t *testing.T) {
 	}
 }
 
-func TestOutputGoesThroughALinkInsteadOfReplacingIt(t *testing.T) {
+func TestOutputFollowsASymlinkInsteadOfReplacingIt(t *testing.T) {
 	a, _ := newFakes(t)
 	for _, command := range []string{"snapshot save", "support --config-file=none.toml -o"} {
 		t.Chdir(t.TempDir())

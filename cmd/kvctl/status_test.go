@@ -59,7 +59,7 @@ func TestStatusKeepsItsColumnsForScripts(t *testing.T) {
 }
 
 // A negative quota-backend-bytes disables the quota.
-func TestAMemberWithoutAQuotaIsShownSo(t *testing.T) {
+func TestStatusShowsADisabledQuotaAsNone(t *testing.T) {
 	header, rows := threeHosts().table()
 	if got := rows[0][slices.Index(header, "QUOTA")]; got != "none" {
 		t.Errorf("the quota is shown as %s", got)
@@ -82,7 +82,7 @@ func TestConsequencesAreFoldedIntoOneLine(t *testing.T) {
 	}
 }
 
-func TestAQuotaThatEtcd35DoesNotReportIsShownAsUnknown(t *testing.T) {
+func TestStatusShowsAnUnreportedQuotaAsUnknown(t *testing.T) {
 	v := threeHosts()
 	v.Members[0].Status.DbSizeQuota = 0
 	header, rows := v.table()

@@ -19,7 +19,7 @@ func (*denyingMember) Range(context.Context, *pb.RangeRequest) (*pb.RangeRespons
 	return nil, rpctypes.ErrGRPCPermissionDenied
 }
 
-func TestADeniedScanSuggestsAPrefixAtTheSameCluster(t *testing.T) {
+func TestDeniedScanSuggestsAPrefixAtTheSameCluster(t *testing.T) {
 	at := fakeetcd.Start(t, &denyingMember{}).Addr
 	for line, want := range map[string]string{"ls": "ls PREFIX", "locks": "locks PREFIX", "find a": "find --prefix PREFIX PATTERN"} {
 		r := runWith([]string{"TERMINAL=1"}, "", append(strings.Fields(line), "--endpoints", at))
@@ -52,7 +52,7 @@ func TestOnlyCommandsForTheClusterGetTheConnectionFlags(t *testing.T) {
 	}
 }
 
-func TestAPrefixFlagIsExplainedWhereThePrefixIsAnArgument(t *testing.T) {
+func TestPrefixFlagHasAHintWhereThePrefixIsAnArgument(t *testing.T) {
 	for _, name := range []string{"ls", "export", "locks"} {
 		if r := runWith([]string{"TERMINAL=1"}, "", []string{name, "--prefix", "a/"}); !strings.Contains(r.errs, "kvctl "+name+" PREFIX") {
 			t.Errorf("%+v", r)

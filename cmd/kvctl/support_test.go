@@ -79,7 +79,7 @@ esac`,
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 }
 
-func TestSupportCollectsAllButSecrets(t *testing.T) {
+func TestSupportCollectsEverythingExceptSecrets(t *testing.T) {
 	f := newFakeWithPages(t)
 	newHost(t)
 	var found map[string]string
@@ -156,7 +156,7 @@ func missingParts(found map[string]string, addr string) (missing string) {
 	return missing
 }
 
-func TestSupportSaysWhoShouldAsk(t *testing.T) {
+func TestSupportReportsMissingAuthentication(t *testing.T) {
 	f := newFakeWithPages(t)
 	f.refuses = rpctypes.ErrGRPCUserEmpty
 	newHost(t)
@@ -213,7 +213,7 @@ func TestAnInterruptedSupportLeavesNothing(t *testing.T) {
 	}
 }
 
-func TestSupportIsRefusedBeforeItCollects(t *testing.T) {
+func TestSupportRejectsBadArgumentsBeforeCollecting(t *testing.T) {
 	for args, want := range map[string]string{
 		"support --outputs x":                  "unknown flag: --outputs; did you mean --output?",
 		"support --endpoint=127.0.0.1:1":       "unknown flag: --endpoint; did you mean --endpoints?",

@@ -45,7 +45,7 @@ func startTokenMembers(t *testing.T, a, b *tokenMember) {
 	b.ends = a.ends
 }
 
-func TestASurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
+func TestSurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
 	t.Parallel()
 	// The healthy member responds only while a login is waiting at the other member, so the test
 	// cannot pass by a lucky choice.
@@ -76,7 +76,7 @@ func TestASurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
 	t.Errorf("%+v", r)
 }
 
-func TestALoginWithoutAQuorumIsExplained(t *testing.T) {
+func TestLoginFailureWithoutQuorumIsExplained(t *testing.T) {
 	t.Parallel()
 	a, b := &tokenMember{}, &tokenMember{}
 	a.refuses, b.refuses = rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCTimeout
@@ -89,7 +89,7 @@ func TestALoginWithoutAQuorumIsExplained(t *testing.T) {
 	}
 }
 
-func TestALearnerIsShownAsOneWithUser(t *testing.T) {
+func TestStatusShowsALearnerThatRejectsTheLogin(t *testing.T) {
 	t.Parallel()
 	for _, authOff := range []bool{false, true} {
 		voter, learner := &tokenMember{authOff: authOff}, &tokenMember{authOff: authOff}
@@ -105,7 +105,7 @@ func TestALearnerIsShownAsOneWithUser(t *testing.T) {
 	}
 }
 
-func TestAnUnknownMemberNameIsReported(t *testing.T) {
+func TestUnknownMemberNameIsReported(t *testing.T) {
 	a, _ := newFakes(t)
 	r := runWith(nil, "", []string{"member", "remove", "m2", "--endpoints", a.addr})
 	const want = `Error: bad member ID arg (strconv.ParseUint: parsing "m2": invalid syntax), expecting ID in Hex; no member has the name "m2"`

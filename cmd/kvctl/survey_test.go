@@ -20,7 +20,7 @@ import (
 
 // A member that accepts connections but never responds must not hide the other members, or block
 // later requests to them, such as the request for the leader's backup status.
-func TestOneThatHangsDoesNotHideTheOthers(t *testing.T) {
+func TestHungMemberDoesNotHideTheOthers(t *testing.T) {
 	t.Parallel()
 	a := newFakeWithPages(t)
 	mute := listenOnLoopback(t) // accepts connections but never responds
@@ -44,7 +44,7 @@ func (*unlisted) MemberList(ctx context.Context, _ *pb.MemberListRequest) (*pb.M
 	return nil, ctx.Err()
 }
 
-func TestAMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
+func TestMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
 	t.Parallel()
 	server := fakeetcd.Start(t, &unlisted{})
 	args := []string{"status", "--endpoints", server.Addr, "--command-timeout=200ms"}
@@ -58,7 +58,7 @@ func TestAMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
 }
 
 // Members that had not responded yet would be reported as down.
-func TestAnInterruptedSurveyPrintsNothing(t *testing.T) {
+func TestInterruptedSurveyPrintsNothing(t *testing.T) {
 	self := testkit.Value(os.Executable())(t)
 	for _, command := range []string{"status", "doctor"} {
 		a, _ := newFakes(t)
@@ -82,7 +82,7 @@ func TestAnInterruptedSurveyPrintsNothing(t *testing.T) {
 }
 
 // A user who can name a member must not be able to control other users' terminals.
-func TestNamesOfOthersAreHarmless(t *testing.T) {
+func TestControlCharactersInMemberNamesAreEscaped(t *testing.T) {
 	m := &doctor.Member{Member: &pb.Member{Name: "n\x1b[31m\x9b\u009bred\a\nü\"x\""}, Err: errors.New("down")}
 	_, rows := clusterView{&doctor.Cluster{Members: []*doctor.Member{m}}}.table()
 	if got, want := rows[0][0], `n\x1b[31m\x9b\u009bred\x07\x0aü"x"`; got != want {

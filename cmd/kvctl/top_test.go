@@ -12,7 +12,7 @@ import (
 
 // Requests rotate among the endpoints, and one may not have a revision that another has already
 // returned.
-func TestTopReadsOnAtAMemberThatIsBehind(t *testing.T) {
+func TestTopContinuesAtALaggingMember(t *testing.T) {
 	a, _ := newFakes(t)
 	a.late, a.Keys = true, fakeetcd.Keys{}
 	for i := range 501 { // several pages
@@ -46,7 +46,7 @@ func TestTopShowsTheKeysOfAMemberThatCreatesNoWatch(t *testing.T) {
 	t.Errorf("%+v", r)
 }
 
-func TestKeysAreShownWhole(t *testing.T) {
+func TestTopEscapesOnlyUnprintableBytes(t *testing.T) {
 	for key, want := range map[string]string{"a/b": "a/b", "山\u3000田": "山\u3000田", "a\x1b\xff": `a\x1b\xff`} {
 		if got := (topView{}).name(key); got != want {
 			t.Errorf("%q is shown as %s, not %s", key, got, want)

@@ -28,7 +28,7 @@ func startCounting(t *testing.T, member string) string {
 	}).Addr
 }
 
-func TestTopSumsWhatUsersUseOverTheMembers(t *testing.T) {
+func TestTopSumsUsageAcrossMembers(t *testing.T) {
 	etcd := fakeetcd.Start(t, nil).Addr
 	endpoints := strings.Join([]string{startCounting(t, "1"), startCounting(t, "2"), startCounting(t, "2"), etcd}, ",")
 	r := runWith(nil, "", []string{"top", "--users", "--time=1ms", "--endpoints", endpoints})

@@ -14,7 +14,7 @@ import (
 )
 
 // The first watch's command waits for output from the second watch's command.
-func TestTheCommandOfAWatchDoesNotHoldUpTheOthers(t *testing.T) {
+func TestWatchCommandDoesNotBlockOtherWatches(t *testing.T) {
 	a, _ := newFakes(t)
 	pipe := filepath.Join(t.TempDir(), "pipe")
 	testkit.Must(t, unix.Mkfifo(pipe, 0o600))

@@ -16,7 +16,7 @@ func testKey(n byte) *Key { return NewKey(bytes.Repeat([]byte{n}, KeyBytes)) }
 
 // The test ignores the outer digest, because an attacker who can write to a target can recompute
 // it.
-func TestChunksCannotBeChanged(t *testing.T) {
+func TestModifiedChunksAreRejected(t *testing.T) {
 	key := testKey(1)
 	const whole = chunkBytes + 16
 	for _, size := range []int{0, 1, chunkBytes - 1, chunkBytes, chunkBytes + 1, 3 * chunkBytes} {
@@ -57,7 +57,7 @@ func TestChunksCannotBeChanged(t *testing.T) {
 	}
 }
 
-func TestAFileOfKeysIsReadOrSaysWhatItShouldHold(t *testing.T) {
+func TestKeyFileIsParsedOrExplainsItsFormat(t *testing.T) {
 	const one, two = "0101010101010101010101010101010101010101010101010101010101010101", "0202020202020202020202020202020202020202020202020202020202020202"
 	for text, want := range map[string]struct {
 		keys  int

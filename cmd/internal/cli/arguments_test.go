@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func TestTheSynopsisNamesTheParameters(t *testing.T) {
+func TestParametersAreParsedFromTheSynopsis(t *testing.T) {
 	for _, c := range []struct{ use, want string }{
 		{"defrag", `[] false`},
 		{"status [options]", `[] false`},
@@ -28,7 +28,7 @@ func TestTheSynopsisNamesTheParameters(t *testing.T) {
 	}
 }
 
-func TestAShellReadsAQuotedLineAsItsWords(t *testing.T) {
+func TestQuotedWordsSurviveTheShell(t *testing.T) {
 	words := []string{"plain", "--flag=a,b:1", "", "two words", "it's", `"\`, "$HOME", "~/x", "*", "a;b", "#"}
 	out, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\n' `+Quote(words...)).Output()
 	if want := strings.Join(words, "\n") + "\n"; err != nil || string(out) != want {

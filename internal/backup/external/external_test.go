@@ -87,7 +87,7 @@ func (c *watchedCluster) backedUp(t *testing.T, test func(ended <-chan error)) {
 
 // After 5 minutes the next snapshot is due, and fails. A retry is scheduled for a minute later, but
 // the watch closes first. The backup then starts a new generation, which has its own snapshot.
-func TestASnapshotThatFailedIsNotOwedByTheNextGeneration(t *testing.T) {
+func TestNewGenerationCancelsAPendingSnapshotRetry(t *testing.T) {
 	c := &watchedCluster{fails: 2, lasts: 320 * time.Second}
 	c.backedUp(t, func(<-chan error) {
 		time.Sleep(10 * time.Minute)
@@ -97,7 +97,7 @@ func TestASnapshotThatFailedIsNotOwedByTheNextGeneration(t *testing.T) {
 	})
 }
 
-func TestABackupGoesOnAfterALongOutage(t *testing.T) {
+func TestBackupResumesAfterALongOutage(t *testing.T) {
 	c := &watchedCluster{lasts: time.Minute}
 	c.backedUp(t, func(ended <-chan error) {
 		time.Sleep(30 * time.Second)
@@ -118,7 +118,7 @@ func TestABackupGoesOnAfterALongOutage(t *testing.T) {
 
 // A cluster that was restored at the same endpoints has a different ID, and must not be mistaken
 // for the previous cluster.
-func TestABackupEndsWhenAnotherClusterAnswers(t *testing.T) {
+func TestBackupStopsWhenTheClusterIDChanges(t *testing.T) {
 	c := &watchedCluster{lasts: time.Minute}
 	c.backedUp(t, func(ended <-chan error) {
 		time.Sleep(30 * time.Second)

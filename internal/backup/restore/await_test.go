@@ -7,7 +7,7 @@ import (
 	"kvd/internal/backup"
 )
 
-func TestABackupEndsWithItsNewestRestorableGeneration(t *testing.T) {
+func TestLatestRevisionComesFromTheNewestRestorableGeneration(t *testing.T) {
 	endingAt := func(revision int64) backup.Generation {
 		return backup.Generation{Snapshots: []backup.Object{{Revision: revision}}}
 	}

@@ -25,7 +25,7 @@ func atOnce(keys, second int) []step {
 	return one
 }
 
-func TestAMassDeletionIsDistinguishedFromOrdinaryOnes(t *testing.T) {
+func TestMassDeletionIsDistinguishedFromOrdinaryDeletions(t *testing.T) {
 	for name, c := range map[string]struct {
 		steps [][]step
 		want  string // second and keys of each candidate, the newest first

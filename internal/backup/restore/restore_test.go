@@ -9,7 +9,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAFullDiskIsExplainedForARestore(t *testing.T) {
+func TestFullDiskErrorHasARemedyForRestores(t *testing.T) {
 	err := ExplainMemberSpace(fmt.Errorf("%w; nothing that was acknowledged is lost", syscall.ENOSPC), "data")
 	if testkit.Contains(t, err.Error(), "not enough space in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
 		t.Error(err)

@@ -38,7 +38,7 @@ func writeBoth(d time.Duration, one *backedUpNode, value string, other *backedUp
 	synctest.Wait()
 }
 
-func TestAClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
+func TestClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		ahead     time.Duration // how long the original cluster writes before the copy starts
@@ -95,7 +95,7 @@ func TestAClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 	}
 }
 
-func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
+func TestInactiveGenerationIsNotASecondWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, h := t.TempDir(), newRealisticDataDir(t)
 		h.start(t).stop()
@@ -113,7 +113,7 @@ func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
 }
 
 // The previous leader's segment may arrive after the next leader has listed the target.
-func TestALatePartOfTheSameHistoryIsNoSecondWriter(t *testing.T) {
+func TestLateSegmentOfThePreviousLeaderIsNotASecondWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
 		last := n.backUp(dir, nil, Options{})
@@ -149,7 +149,7 @@ func (p precededTarget) Create(ctx context.Context, name string, content io.Read
 	return cmp.Or(p.Target.Create(ctx, name, bytes.NewReader(other), int64(len(other))), target.ErrExists)
 }
 
-func TestASegmentThatThePreviousLeaderUploadedFirstIsNoLoss(t *testing.T) {
+func TestSegmentUploadedByThePreviousLeaderIsNotALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), func(at target.Target) target.Target { return precededTarget{at, t} }, Options{})
 		w.write("value", 2*time.Minute)
@@ -161,7 +161,7 @@ func TestASegmentThatThePreviousLeaderUploadedFirstIsNoLoss(t *testing.T) {
 	})
 }
 
-func TestRecordersTellAnotherRunFromTheirOwn(t *testing.T) {
+func TestRecorderDistinguishesAnotherProcessFromItsOwn(t *testing.T) {
 	for run, want := range map[string]int{"one": 0, "other": 2} {
 		synctest.Test(t, func(t *testing.T) {
 			dir, log := t.TempDir(), &testkit.Log{}

@@ -60,7 +60,7 @@ func (g *snapshotGate) Create(ctx context.Context, name string, content io.Reade
 	return g.Target.Create(ctx, name, content, size)
 }
 
-func TestALossIsReportedAndRepaired(t *testing.T) {
+func TestLostObjectsAreReportedAndRepaired(t *testing.T) {
 	t.Parallel()
 	for _, loss := range losses {
 		t.Run(loss.name, func(t *testing.T) {
@@ -93,7 +93,7 @@ func TestALossIsReportedAndRepaired(t *testing.T) {
 	}
 }
 
-func TestTheLossOfTheLastPartIsRepaired(t *testing.T) {
+func TestLossOfTheLastSegmentIsRepaired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{HeartbeatInterval: time.Hour})
@@ -106,7 +106,7 @@ func TestTheLossOfTheLastPartIsRepaired(t *testing.T) {
 	})
 }
 
-func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
+func TestNextLeaderDetectsLostObjects(t *testing.T) {
 	for _, loss := range []int{1, 3, 4} {
 		t.Run(losses[loss].name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -130,7 +130,7 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 	}
 }
 
-func TestTheNextLeaderDetectsLostGenerations(t *testing.T) {
+func TestNextLeaderDetectsLostGenerations(t *testing.T) {
 	for name, test := range map[string]struct {
 		goesOn time.Duration // how long the previous leader keeps sending after the loss
 		kind   faultKind
@@ -155,7 +155,7 @@ func TestTheNextLeaderDetectsLostGenerations(t *testing.T) {
 	}
 }
 
-func TestAFirstSnapshotThatNeverArrivedIsNoLoss(t *testing.T) {
+func TestUnfinishedFirstSnapshotIsNotALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n, g := t.TempDir(), newRealisticDataDir(t).start(t), &snapshotGate{}
 		g.shut.Store(true)
@@ -197,7 +197,7 @@ func (m *countingTarget) Open(ctx context.Context, name string) (io.ReadCloser, 
 	return m.Target.Open(ctx, name)
 }
 
-func TestAnAuditListsOnlyWhatFollowsTheSnapshot(t *testing.T) {
+func TestAuditListsOnlyObjectsAfterTheSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, m := t.TempDir(), &countingTarget{}
 		w := newRealisticDataDir(t).start(t).backUp(dir, m.before, Options{SnapshotInterval: 10 * time.Minute})
@@ -224,7 +224,7 @@ func TestSnapshotsMergesAndPruningRaiseNoFault(t *testing.T) {
 	})
 }
 
-func TestAnIdleClusterSendsASnapshotEachDay(t *testing.T) {
+func TestIdleClusterUploadsADailySnapshot(t *testing.T) {
 	s := newSession(testShipper(nil, "").destination, 1, nil, nil)
 	s.options.complete()
 	s.shipper.snapshot = backup.Object{Last: 7, Size: 1000, Time: hour(0)}
@@ -233,7 +233,7 @@ func TestAnIdleClusterSendsASnapshotEachDay(t *testing.T) {
 	}
 }
 
-func TestATargetThatAnotherClusterHasTakenIsLeft(t *testing.T) {
+func TestSenderStopsWhenAnotherClusterClaimsTheTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{})
@@ -274,7 +274,7 @@ func record(t *testing.T, d time.Duration, all ...*Recorder) (anew bool) {
 	return anew
 }
 
-func TestARecorderBeginsAnewWhenPartsAreLost(t *testing.T) {
+func TestRecorderRequestsANewGenerationAfterALoss(t *testing.T) {
 	for _, loss := range losses {
 		t.Run(loss.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

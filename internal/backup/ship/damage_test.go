@@ -39,7 +39,7 @@ func backedUp(t *testing.T, keys ...*backup.Key) (*dataDir, string) {
 
 func path(dir string, p backup.Object) string { return filepath.Join(dir, p.Name()) }
 
-func TestALostPartIsNamedAndAnEarlierPointOffered(t *testing.T) {
+func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Segments
 	testkit.Must(t, os.Remove(path(dir, logs[3])))
@@ -61,7 +61,7 @@ func TestALostPartIsNamedAndAnEarlierPointOffered(t *testing.T) {
 	}
 }
 
-func TestADamagedPartIsNamedAndRefused(t *testing.T) {
+func TestDamagedObjectIsRejectedByName(t *testing.T) {
 	t.Run("plain", func(t *testing.T) { testDamage(t) })
 	t.Run("encrypted", func(t *testing.T) { testDamage(t, testKey(7)) })
 }
@@ -104,7 +104,7 @@ func testDamage(t *testing.T, keys ...*backup.Key) {
 	}
 }
 
-func TestPartsThatOverlapDoNoHarm(t *testing.T) {
+func TestOverlappingSegmentsRestoreTheSameState(t *testing.T) {
 	_, dir := backedUp(t)
 	there := history(t, dir)
 	before, _ := rebuild(t, there, backup.PointInTime{})

@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
+func TestKeyErrorNamesTheRequiredKey(t *testing.T) {
 	right, wrong := testKey(1), testKey(2)
 	_, sealed := backedUp(t, right)
 	_, plain := backedUp(t)
@@ -33,7 +33,7 @@ func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
 }
 
 // The test also checks that it finds the values in an unencrypted backup.
-func TestNothingOfAnEncryptedBackupCanBeRead(t *testing.T) {
+func TestEncryptedObjectContainsNoPlaintext(t *testing.T) {
 	key := testKey(1)
 	for _, keys := range []backup.Keys{nil, {key}} {
 		secret := bytes.Repeat([]byte("0123456789abcdefghijklm"), 3)[:60]

@@ -47,9 +47,9 @@ func hashAt(t *testing.T, dir string, goal backup.PointInTime) (backup.KeysHash,
 	return hashOf(t, view.Keys), nil
 }
 
-// TestNoDamageIsASilentGap damages a backup's objects in random ways. A restore of any revision
+// TestRandomDamageNeverCausesSilentDataLoss damages a backup's objects in random ways. A restore of any revision
 // must either produce the cluster's data or report the damage.
-func TestNoDamageIsASilentGap(t *testing.T) {
+func TestRandomDamageNeverCausesSilentDataLoss(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
@@ -188,9 +188,9 @@ func (c *faultyTarget) Create(ctx context.Context, name string, content io.Reade
 	return errInjected
 }
 
-// TestNoStepOfASenderLosesAnything fails each of a sender's requests in turn, in each failure mode.
+// TestFailureOfAnyRequestLosesNoRevision fails each of a sender's requests in turn, in each failure mode.
 // The next sender resumes, and in the end the backup must contain every revision.
-func TestNoStepOfASenderLosesAnything(t *testing.T) {
+func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		w := &hashingNode{newDataDir(t).start(t), map[int64]backup.KeysHash{}}
@@ -231,7 +231,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 }
 
 // Two clusters claim a target at the same time.
-func TestOfTwoClustersThatBeginAtOnceOneIsRefused(t *testing.T) {
+func TestOnlyOneOfTwoConcurrentClaimsSucceeds(t *testing.T) {
 	for range 20 {
 		at := dirTarget(t, t.TempDir())
 		refused := make(chan error, 2)

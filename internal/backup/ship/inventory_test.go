@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
+func TestInventoryDistinguishesGapsFromExpiredObjects(t *testing.T) {
 	dir, all := t.TempDir(), []backup.Generation{hourlyGeneration(1, 0, 24*4, 0, 24, 48, 80)}
 	to := dirTarget(t, dir)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]

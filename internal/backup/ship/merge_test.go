@@ -14,7 +14,7 @@ import (
 )
 
 // A merged segment contains every point in time of the small segments, so they can be removed.
-func TestSmallPartsBecomeOne(t *testing.T) {
+func TestSmallSegmentsAreMerged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		o := fastOptions()
@@ -56,7 +56,7 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 
 // A restore works around any one damaged object. A merged segment is equivalent to its small
 // segments, and a snapshot is equivalent to the previous snapshot plus the log since then.
-func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
+func TestRedundantObjectsReplaceADamagedOne(t *testing.T) {
 	t.Parallel()
 	whole := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
@@ -123,7 +123,7 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 	}
 }
 
-func TestOnlyWhatAnotherPartHasIsRedundant(t *testing.T) {
+func TestOnlyFullyCoveredSegmentsAreRedundant(t *testing.T) {
 	p := func(first, last uint64, at int) backup.Object {
 		return backup.Object{Generation: "000001-00000000", Kind: backup.KindSegment, First: first, Last: last, Time: minute(at)}
 	}

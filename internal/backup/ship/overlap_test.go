@@ -18,7 +18,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
+func TestOverlappingGenerationsRequireAChoice(t *testing.T) {
 	const original, copied, later = "000001-00000000", "000002-00000000", "000003-00000000"
 	p := newPlanner(t)
 	p.snapshot(original, 10, 5, minute(0))
@@ -64,7 +64,7 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 	asked(backup.PointInTime{}, later, copied, original)
 }
 
-func TestADeposedLeaderMayUploadForAMoment(t *testing.T) {
+func TestLateUploadOfADeposedLeaderIsNotAnOverlap(t *testing.T) {
 	const deposed, successor = "000001-00000000", "000002-00000000"
 	p := newPlanner(t)
 	p.snapshot(deposed, 10, 5, minute(0))
@@ -76,7 +76,7 @@ func TestADeposedLeaderMayUploadForAMoment(t *testing.T) {
 }
 
 // A host is recovered while the other members are idle, and stops before they start a new generation.
-func TestARestoreAsksWhichUseOfARevisionIsMeant(t *testing.T) {
+func TestReusedRevisionRequiresAChoice(t *testing.T) {
 	const original, recovered, later = "000001-00000000", "000002-00000000", "000003-00000000"
 	p := newPlanner(t)
 	p.snapshot(original, 10, 5, minute(0))

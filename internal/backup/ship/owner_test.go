@@ -17,7 +17,7 @@ import (
 
 // The test simulates an NFS export with root_squash by using a root thread that lacks the
 // capabilities to bypass file permissions.
-func TestRootReadsAnExportAsItsOwner(t *testing.T) {
+func TestRootReadsARootSquashedDirectoryAsItsOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can read as another user")
 	}

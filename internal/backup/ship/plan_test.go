@@ -65,7 +65,7 @@ func (p planner) plan(goal backup.PointInTime) (*restore.Plan, error) {
 	return restore.NewPlan(p.t.Context(), testkit.Value(backup.List(p.t.Context(), p.at, nil))(p.t), goal)
 }
 
-func TestAPointInTimeIsFoundWhateverTheClocksDid(t *testing.T) {
+func TestPlanFindsPointsInTimeDespiteClockJumps(t *testing.T) {
 	const one, two = "000001-00000000", "000002-00000000"
 	p := newPlanner(t)
 	p.snapshot(one, 10, 5, minute(0))
@@ -123,7 +123,7 @@ func TestAPointInTimeIsFoundWhateverTheClocksDid(t *testing.T) {
 }
 
 // A time before that of the first snapshot is found if the clock was later set back to it.
-func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
+func TestPlanFindsATimeToWhichTheClockWasSetBack(t *testing.T) {
 	const one = "000001-00000000"
 	p := newPlanner(t)
 	p.log(one, 5, backup.Timestamp{Time: minute(28), Index: 9, Revision: 4}) // No snapshot precedes this segment.
@@ -142,7 +142,7 @@ func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 }
 
 // The leader crashed before it sent the timestamps of its last seconds.
-func TestATimeBetweenDistantTimestampsIsRefused(t *testing.T) {
+func TestPlanRejectsATimeBetweenDistantTimestamps(t *testing.T) {
 	const one = "000001-00000000"
 	second := func(n int) time.Time { return minute(1).Add(time.Duration(n) * time.Second) }
 	for name, c := range map[string]struct {

@@ -31,7 +31,7 @@ func writeDailySnapshots(t *testing.T, at target.Target, days int) {
 }
 
 // An attacker who can add files does not have the key, and so cannot create an authentic header.
-func TestAddedFilesRemoveNothing(t *testing.T) {
+func TestForgedObjectsMakeNothingExpire(t *testing.T) {
 	t.Parallel()
 	g := hourlyGeneration(1, 0, 24*5, days(0, 5, 1)...)
 	each := func(count int, part func(i int) backup.Object) (all []backup.Object) {
@@ -73,7 +73,7 @@ func TestAddedFilesRemoveNothing(t *testing.T) {
 	}
 }
 
-func TestPartsOfAnEarlierKeyGetOld(t *testing.T) {
+func TestObjectsEncryptedWithAnOldKeyExpire(t *testing.T) {
 	all := []backup.Generation{hourlyGeneration(2, 24*3, 24*10, days(3, 10, 0)...), hourlyGeneration(1, 0, 24*3, days(0, 3, 0)...)}
 	asked := 0
 	left := without(all, Retention{All: 2, Daily: 5}.expired(all, func(p backup.Object) bool {
@@ -85,7 +85,7 @@ func TestPartsOfAnEarlierKeyGetOld(t *testing.T) {
 	}
 }
 
-func TestSnapshotsOfAnIdleClusterGetOld(t *testing.T) {
+func TestSnapshotsOfAnIdleClusterExpire(t *testing.T) {
 	g := backup.Generation{Name: backup.GenerationName(1, 0)}
 	for day := range 50 {
 		g.Snapshots = append(g.Snapshots, backup.Object{Generation: g.Name, Kind: backup.KindSnapshot, First: 7, Last: 7, Time: hour(24*day + 12)})

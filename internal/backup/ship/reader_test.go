@@ -20,7 +20,7 @@ import (
 )
 
 // The reader moves backward and forward in time, and across compactions.
-func TestAReaderAnswersForEveryPointInTimeWithOneDatabase(t *testing.T) {
+func TestReaderServesEveryPointInTimeFromOneDatabase(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		dir, n := t.TempDir(), newDataDir(t).start(t)
@@ -84,7 +84,7 @@ func TestAReaderAnswersForEveryPointInTimeWithOneDatabase(t *testing.T) {
 	})
 }
 
-func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
+func TestReaderReplaysSegmentsIfTheyAreSmallerThanANewerSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		stop := n.send(dir, fastOptions())
@@ -111,7 +111,7 @@ func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
 	})
 }
 
-func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {
+func TestInsufficientSpaceIsDetectedBeforeTheDownload(t *testing.T) {
 	p := newPlanner(t)
 	p.add(backup.Object{Generation: "000001-00000000", Kind: backup.KindSnapshot, First: 10, Last: 10, Time: minute(0)}, backup.Header{StateOptions: &backup.StateOptions{}, Bytes: 1 << 60})
 	plan, err := p.plan(backup.PointInTime{})

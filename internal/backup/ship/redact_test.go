@@ -41,7 +41,7 @@ func contentOf(t *testing.T, h *backup.History) (all []byte) {
 	return all
 }
 
-func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
+func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
 		n.put("key", "a value that is found")

@@ -17,7 +17,7 @@ import (
 // testdata/1.4.0 holds the backup and the WAL (without trailing zeros) of a single-member cluster
 // that ran that version. The member set "key" to "first" and then, as root, to "second". The last
 // entry is a login that includes its token.
-func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
+func TestBackupFromVersion140IsRestoredAndResumed(t *testing.T) {
 	for name, keys := range map[string]backup.Keys{"plain": nil, "encrypted": {testKey(1)}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

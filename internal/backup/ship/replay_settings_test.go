@@ -14,7 +14,7 @@ import (
 )
 
 // The snapshot records a max-learners of 0, and the log has a legacy entry that the cluster accepted with a higher one.
-func TestRestoreCrossesARaiseOfMaxLearners(t *testing.T) {
+func TestRestoreReplaysAcrossAnIncreaseOfMaxLearners(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n, o := t.TempDir(), newDataDir(t).start(t), fastOptions()
 		o.MaxLearners, o.SnapshotBytes = -1, 1<<30

@@ -85,7 +85,7 @@ func restorable(generations []backup.Generation) (snapshots, logs []time.Time) {
 	return snapshots, logs
 }
 
-func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
+func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
 	rule := Retention{All: 2, Daily: 30}
 	// 50 days with two snapshots each; the newest hour is 12:00 of day 49.
 	all := []backup.Generation{hourlyGeneration(1, 0, 24*49+13, append(days(0, 50, 5), days(0, 49, 17)...)...)}
@@ -118,7 +118,7 @@ func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
 
 // Pruning may be interrupted at any point. Everything that remains must be restorable, including
 // everything that the retention policy keeps.
-func TestARemovalMayEndAnywhere(t *testing.T) {
+func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
 	random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
@@ -167,7 +167,7 @@ func lacks(have, want []time.Time) (n int) {
 	return n
 }
 
-func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
+func TestClockJumpDoesNotExpireRecentObjects(t *testing.T) {
 	g := hourlyGeneration(1, 0, 48, 0, 24)
 	for _, years := range []int{10, -10} {
 		jumped := g
@@ -183,7 +183,7 @@ func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
 
 // A target that has accepted segments but no snapshot for months still keeps the last restorable
 // generation.
-func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
+func TestUnrestorableGenerationMakesNothingExpire(t *testing.T) {
 	old := hourlyGeneration(1, 0, 30, 0)
 	newest := hourlyGeneration(2, 40, 24*100)
 	if gone := (Retention{All: 2, Daily: 30}).expired([]backup.Generation{newest, old}, anyPart); len(gone) > 0 {
@@ -191,8 +191,8 @@ func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
 	}
 }
 
-// TestOldPartsLeaveATarget runs the pruning that a sender does once an hour.
-func TestOldPartsLeaveATarget(t *testing.T) {
+// TestPruningRemovesExpiredObjects runs the pruning that a sender does once an hour.
+func TestPruningRemovesExpiredObjects(t *testing.T) {
 	p := newPlanner(t)
 	at := backup.Archive{Target: p.at, Cluster: cluster.String(), Keys: nil}
 	for _, g := range []backup.Generation{hourlyGeneration(1, 0, 24*6, 2, 30, 60, 90, 120), hourlyGeneration(2, 24*6, 24*9, 24*6, 24*7)} {
@@ -214,7 +214,7 @@ func TestOldPartsLeaveATarget(t *testing.T) {
 	}
 }
 
-func TestARemovedPointInTimeIsRefused(t *testing.T) {
+func TestExpiredPointInTimeIsRejected(t *testing.T) {
 	p := newPlanner(t)
 	const name = "000001-00000000"
 	p.snapshot(name, 10, 5, minute(0))
@@ -242,7 +242,7 @@ func TestARemovedPointInTimeIsRefused(t *testing.T) {
 }
 
 // The sender prunes expired objects while it continues to send.
-func TestASenderRemovesWhatIsOld(t *testing.T) {
+func TestSenderPrunesExpiredObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		at := dirTarget(t, dir)

@@ -26,7 +26,7 @@ func search(t *testing.T, dir, scratch string, c restore.Change) (restore.Match,
 	return found.All[found.Chosen], nil
 }
 
-func TestThePointBeforeAChangeIsFound(t *testing.T) {
+func TestSearchFindsThePointBeforeAChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		n := newDataDir(t).start(t)

@@ -20,7 +20,7 @@ import (
 
 // After a rollback to an old disk image, new entries have the same indexes, and here the same
 // terms, as entries in the backup.
-func TestAClusterThatWasRolledBackBeginsAGeneration(t *testing.T) {
+func TestRollbackStartsANewGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
 		h.start(t).stop()
@@ -56,7 +56,7 @@ func TestAClusterThatWasRolledBackBeginsAGeneration(t *testing.T) {
 	})
 }
 
-func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
+func TestPurgedWALStartsANewGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
 		h.segmentBytes, h.keepSegments = 4<<10, 1
@@ -79,7 +79,7 @@ func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
 
 // A sender stopped after it had sent a snapshot but before it had sent the log up to that snapshot.
 // The key of the earlier segments was then removed from the key file.
-func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
+func TestSegmentsWithALostKeyDoNotStallTheSender(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		before, now := testKey(1), testKey(2)
 		n, dir, o := newDataDir(t).start(t), t.TempDir(), fastOptions()
@@ -104,7 +104,7 @@ func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
 	})
 }
 
-func TestAnotherClustersTargetIsRefused(t *testing.T) {
+func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 	dir := t.TempDir()
 	at := dirTarget(t, dir)
 	s := testShipper(at, "")
@@ -117,7 +117,7 @@ func TestAnotherClustersTargetIsRefused(t *testing.T) {
 }
 
 // Members that use the default addresses all have the same cluster ID.
-func TestATargetOfAnotherHostIsRefused(t *testing.T) {
+func TestTargetOfAnotherHostIsRejected(t *testing.T) {
 	at := dirTarget(t, t.TempDir())
 	s := testShipper(at, "")
 	testkit.Must(t, s.claimFor(t.Context(), "one"))
@@ -134,7 +134,7 @@ func TestATargetOfAnotherHostIsRefused(t *testing.T) {
 	}
 }
 
-func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
+func TestHeartbeatsKeepAnIdleBackupCurrent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		n := newDataDir(t).start(t)
@@ -155,7 +155,7 @@ func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 }
 
 // No point in time is missing after an outage, although the WAL would otherwise have been purged.
-func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
+func TestSenderCatchesUpAfterATargetOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
 		h.segmentBytes, h.keepSegments = 4<<10, 1
@@ -189,7 +189,7 @@ func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 	})
 }
 
-func TestTimestampsAreThinnedAndTheLastStays(t *testing.T) {
+func TestDownsamplingKeepsTheLastTimestamp(t *testing.T) {
 	var all []backup.Timestamp
 	for i := range 1000 {
 		all = append(all, backup.Timestamp{Index: uint64(i)})
@@ -204,7 +204,7 @@ func TestTimestampsAreThinnedAndTheLastStays(t *testing.T) {
 
 // A stale backup is logged as an error, and again an hour later. Apart from that, only the first
 // failure is logged.
-func TestAStaleBackupIsAnError(t *testing.T) {
+func TestStaleBackupIsLoggedAsAnError(t *testing.T) {
 	var log testkit.Log
 	s := &stream{destination: destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	for i := range 90 { // one failure per minute
@@ -230,7 +230,7 @@ func TestEachCauseOfAFailureIsLoggedOnce(t *testing.T) {
 }
 
 // A target that stays unavailable is logged only once.
-func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
+func TestBackoffIsNotLoggedAsRecovery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testkit.Log
 		dir := filepath.Join(t.TempDir(), "absent")

@@ -62,7 +62,7 @@ func (l *slowTarget) List(ctx context.Context, folder string) ([]target.Object, 
 	return l.Target.List(ctx, folder)
 }
 
-func TestASlowConnectionCatchesUp(t *testing.T) {
+func TestSenderCatchesUpOverASlowConnection(t *testing.T) {
 	for name, breaks := range map[string]time.Duration{"that holds": 0, "that breaks after 20 s": 20 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -92,7 +92,7 @@ func TestASlowConnectionCatchesUp(t *testing.T) {
 	}
 }
 
-func TestAListingMayTakeLong(t *testing.T) {
+func TestSenderToleratesASlowListing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
 		w := n.backUp(dir, nil, Options{})
@@ -164,7 +164,7 @@ func TestUnrecordedTimesAreMarkedUnknown(t *testing.T) {
 	})
 }
 
-func TestThinnedTimestampsAreMarkedUnknown(t *testing.T) {
+func TestDownsampledTimestampsAreMarkedUnknown(t *testing.T) {
 	var all []backup.Timestamp
 	for i := range 20 {
 		all = append(all, backup.Timestamp{Time: hour(0).Add(time.Duration(i) * time.Second), Index: uint64(i)})
@@ -177,7 +177,7 @@ func TestThinnedTimestampsAreMarkedUnknown(t *testing.T) {
 	}
 }
 
-func TestPartsNameTheEntryBeforeThem(t *testing.T) {
+func TestSegmentsRecordTheDigestOfThePreviousEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
 		w.write("value", 2*time.Minute)
@@ -214,7 +214,7 @@ func (archivedTarget) RemoveIncomplete(context.Context, time.Time, func(string) 
 	return target.ErrDenied
 }
 
-func TestAnArchivedIdentityAndAMissingRightStopNothing(t *testing.T) {
+func TestSenderToleratesAnArchivedIdentityAndAMissingPermission(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
 		w := n.backUp(dir, nil, Options{})
@@ -240,7 +240,7 @@ func TestAnArchivedIdentityAndAMissingRightStopNothing(t *testing.T) {
 	})
 }
 
-func TestOnlyTheBackupsNamesAreItsOwn(t *testing.T) {
+func TestIsOwnNameAcceptsOnlyBackupObjects(t *testing.T) {
 	p := backup.Object{Generation: backup.GenerationName(1, 2), Kind: backup.KindSnapshot, Time: hour(0)}
 	for name, own := range map[string]bool{p.Name(): true, backup.IdentityName: true, "films/long.mp4": false, "other/" + p.Name(): false, p.Generation + "/notes": false} {
 		if backup.IsOwnName(name) != own {

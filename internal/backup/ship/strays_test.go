@@ -19,7 +19,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
+func TestStrayFilesDoNotAffectARestore(t *testing.T) {
 	t.Parallel()
 	_, whole := backedUp(t)
 	g := history(t, whole).Generations[0]
@@ -57,7 +57,7 @@ func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
 	}
 }
 
-func TestADamagedLastPartIsNoStray(t *testing.T) {
+func TestDamagedLastSegmentIsNotAStray(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Segments
 	testkit.Must(t, os.WriteFile(path(dir, logs[len(logs)-1]), nil, 0o600))
@@ -74,7 +74,7 @@ type openHook struct {
 
 func (m openHook) Open(_ context.Context, name string) (io.ReadCloser, error) { return m.open(name) }
 
-func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
+func TestRestoreContinuesWhileMergedSegmentsAreRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		whole, n := t.TempDir(), newDataDir(t).start(t)
 		o := fastOptions()
@@ -111,7 +111,7 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 	})
 }
 
-func TestABrokenConnectionIsNoDamage(t *testing.T) {
+func TestBrokenConnectionIsNotReportedAsDamage(t *testing.T) {
 	t.Parallel()
 	for _, keys := range []backup.Keys{nil, {backup.NewKey(make([]byte, backup.KeyBytes))}} {
 		_, dir := backedUp(t, keys...)
@@ -141,7 +141,7 @@ func TestABrokenConnectionIsNoDamage(t *testing.T) {
 	}
 }
 
-func TestARestoreNeedsNoArchivedName(t *testing.T) {
+func TestRestoreWorksWithAnArchivedIdentity(t *testing.T) {
 	_, dir := backedUp(t)
 	before := history(t, dir)
 	archive := func(archived func(name string) bool) (*backup.History, error) {

@@ -80,7 +80,7 @@ func verifyAt(t *testing.T, at target.Target, scratch string) error {
 	return err
 }
 
-func TestNoFailedRequestMakesABackupBroken(t *testing.T) {
+func TestFailedRequestDoesNotMarkTheBackupBroken(t *testing.T) {
 	dir := verifiedBackup(t)
 	for _, inBody := range []bool{false, true} {
 		failures := 0
@@ -103,7 +103,7 @@ func TestNoFailedRequestMakesABackupBroken(t *testing.T) {
 	}
 }
 
-func TestOnlyTheContentMakesABackupBroken(t *testing.T) {
+func TestOnlyContentErrorsMarkTheBackupBroken(t *testing.T) {
 	dir := verifiedBackup(t)
 	if err := verifyAt(t, dirTarget(t, dir), filepath.Join(t.TempDir(), "missing")); err == nil || restore.IsBroken(err) {
 		t.Errorf("without a scratch directory: %v, want an error that is not damage", err)

@@ -34,7 +34,7 @@ func verifyIn(t *testing.T) func(context.Context, string) error {
 	}
 }
 
-func TestTheLeaderVerifiesTheBackup(t *testing.T) {
+func TestLeaderVerifiesTheBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		for i := range 20 {
@@ -54,7 +54,7 @@ func TestTheLeaderVerifiesTheBackup(t *testing.T) {
 }
 
 // Every object is intact, but the restored keys differ from the cluster's.
-func TestABackupThatDiffersFromTheClusterFailsVerification(t *testing.T) {
+func TestHashMismatchFailsVerification(t *testing.T) {
 	_, dir := backedUp(t)
 	h := history(t, dir)
 	if _, err := restore.Verify(t.Context(), h, t.TempDir(), nil); !errors.Is(err, backup.ErrNoHash) {
@@ -71,7 +71,7 @@ func TestABackupThatDiffersFromTheClusterFailsVerification(t *testing.T) {
 }
 
 // Pruning stops while verification fails, and resumes after the next successful verification.
-func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
+func TestBrokenBackupIsNotPruned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		at := dirTarget(t, dir)
@@ -104,7 +104,7 @@ func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 
 // The snapshot that follows a failed verification repairs the backup. The sender also marks the
 // target as this cluster's again.
-func TestADamagedBackupRepairsItself(t *testing.T) {
+func TestSnapshotRepairsADamagedBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		n.put("key", "value")
@@ -148,7 +148,7 @@ func (f *fullTarget) Create(ctx context.Context, name string, content io.Reader,
 }
 
 // If a skipped verification counted as a failure, it would trigger another snapshot and an alert.
-func TestASkippedVerificationIsNoFailure(t *testing.T) {
+func TestSkippedVerificationIsNotAFailure(t *testing.T) {
 	for name, hostFull := range map[string]bool{"the target is full": false, "the host is full": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -176,7 +176,7 @@ func TestASkippedVerificationIsNoFailure(t *testing.T) {
 }
 
 // Only the first of several failed verifications triggers a snapshot.
-func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
+func TestRepeatedVerificationFailuresTriggerOneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		o := fastOptions()
@@ -194,7 +194,7 @@ func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
 }
 
 // The next leader reads the backup's state from the target, and does not verify it again.
-func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
+func TestNextLeaderReadsTheBackupStateFromTheTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		o := fastOptions()
@@ -227,7 +227,7 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 }
 
 // After a day of postponements, the verifier logs an error.
-func TestAPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
+func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var logs testkit.Log
 		v := &verifier{destination: testShipper(nil, "").destination}
@@ -263,7 +263,7 @@ func TestAPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 	})
 }
 
-func TestAVerificationThatTimesOutIsNotDamage(t *testing.T) {
+func TestVerificationTimeoutIsNotDamage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := fastOptions()
 		o.Interval, o.TimestampInterval, o.AuditInterval = time.Minute, time.Minute, time.Hour

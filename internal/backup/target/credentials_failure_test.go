@@ -34,7 +34,7 @@ func neverResponding(_ http.ResponseWriter, r *http.Request, _ http.HandlerFunc)
 	<-r.Context().Done()
 }
 
-func TestATransientFailureOfASourceIsRetried(t *testing.T) {
+func TestTransientCredentialFailureIsRetried(t *testing.T) {
 	for name, failure := range map[string]rule{
 		"503":     refusing(http.StatusServiceUnavailable, "Down", always),
 		"429":     refusing(http.StatusTooManyRequests, "Slow", always),
@@ -49,7 +49,7 @@ func TestATransientFailureOfASourceIsRetried(t *testing.T) {
 	}
 }
 
-func TestADenialByASourceIsNotRetried(t *testing.T) {
+func TestDeniedCredentialRequestIsNotRetried(t *testing.T) {
 	withEachRole(t, func(t *testing.T, s *store, at *bucket, _ string) {
 		s.follow(refusing(http.StatusForbidden, "AccessDenied", always))
 		_, err := at.List(t.Context(), "")
@@ -135,7 +135,7 @@ func (slowEnd) Read([]byte) (int, error) {
 	return 0, io.EOF
 }
 
-func TestTheMetadataServiceHasTheTimeoutAndAttemptsOfItsVariables(t *testing.T) {
+func TestMetadataServiceVariablesSetTimeoutAndAttempts(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		const url = "s3://backups/p?region=test&endpoint=http://store.test&credentials=" + instanceRole
 		offerAll(t)

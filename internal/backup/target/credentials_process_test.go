@@ -110,7 +110,7 @@ func TestStoredCredentialsHaveAFixedOrder(t *testing.T) {
 	}
 }
 
-func TestAFailedCredentialProcessIsRetried(t *testing.T) {
+func TestFailedCredentialProcessIsRetried(t *testing.T) {
 	p := storedProvider(t)
 	useProcess(t, writeScript(t, "keys", `[ -e "$0.ran" ] || { : >"$0.ran"; exit 1; }`+"\n"+printKeys))
 	accessKey(t, p)
@@ -134,7 +134,7 @@ func TestErrorsOfACredentialProcessNameTheCauseAndNoSecret(t *testing.T) {
 	}
 }
 
-func TestAHangingCredentialProcessTimesOut(t *testing.T) {
+func TestHangingCredentialProcessTimesOut(t *testing.T) {
 	p := storedProvider(t)
 	p.processTimeout = 50 * time.Millisecond
 	useProcess(t, writeScript(t, "keys", "exec sleep 600"))
@@ -169,7 +169,7 @@ func TestCancellationKillsACredentialProcessAndItsChildren(t *testing.T) {
 	})
 }
 
-func TestAHangingCredentialsFileTimesOut(t *testing.T) {
+func TestHangingCredentialsFileTimesOut(t *testing.T) {
 	p := storedProvider(t)
 	fifo := filepath.Join(t.TempDir(), "credentials")
 	testkit.Must(t, syscall.Mkfifo(fifo, 0o600))

@@ -98,7 +98,7 @@ func TestShortLivedCredentialsComeFromTheNamedSourceAndAreRenewed(t *testing.T) 
 	}
 }
 
-func TestNoSourceOfCredentialsIsAskedWithoutItsName(t *testing.T) {
+func TestUnnamedCredentialSourcesAreNotQueried(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		offerAll(t)
 		t.Setenv("AWS_ACCESS_KEY_ID", "")
@@ -110,7 +110,7 @@ func TestNoSourceOfCredentialsIsAskedWithoutItsName(t *testing.T) {
 	})
 }
 
-func TestNoSourceOfCredentialsStandsInForAnother(t *testing.T) {
+func TestCredentialSourceHasNoFallback(t *testing.T) {
 	for source, variable := range map[string]string{webIdentity: "AWS_WEB_IDENTITY_TOKEN_FILE", containerRole: "AWS_CONTAINER_CREDENTIALS_FULL_URI"} {
 		withStore(t, func(t *testing.T, s *store) {
 			offerAll(t)
@@ -123,7 +123,7 @@ func TestNoSourceOfCredentialsStandsInForAnother(t *testing.T) {
 	}
 }
 
-func TestAMissingFileOfCredentialsIsWaitedFor(t *testing.T) {
+func TestCredentialsFileIsReadOnceItAppears(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		file := filepath.Join(t.TempDir(), "credentials")
 		t.Setenv("AWS_ACCESS_KEY_ID", "")

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestEveryFileSystemTakesABackup simulates the known limitations of several file systems in turn.
-func TestEveryFileSystemTakesABackup(t *testing.T) {
+// TestDirectoryWorksAroundFileSystemLimitations simulates the known limitations of several file systems in turn.
+func TestDirectoryWorksAroundFileSystemLimitations(t *testing.T) {
 	for name, rule := range map[string]func(*directory){
 		"a local one": func(*directory) {},
 		"VirtualBox's folders have no links and sync no directory": func(d *directory) {
@@ -33,7 +33,7 @@ func TestEveryFileSystemTakesABackup(t *testing.T) {
 }
 
 // Each attempt to send a snapshot uses a new name, so leftovers would fill the file system.
-func TestAnObjectThatFailedIsNotLeft(t *testing.T) {
+func TestFailedCreateLeavesNoFile(t *testing.T) {
 	d := newDirectory(t.TempDir())
 	d.sync = func(*os.File) error { return unix.EIO }
 	if err := d.Create(t.Context(), "a", strings.NewReader("x"), 1); !errors.Is(err, unix.EIO) {

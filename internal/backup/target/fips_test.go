@@ -11,7 +11,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestABucketWorksInFIPSOnlyMode(t *testing.T) {
+func TestBucketWorksInFIPSOnlyMode(t *testing.T) {
 	testkit.InFIPSOnlyMode(t, func() {
 		withStore(t, func(t *testing.T, s *store) {
 			s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {

@@ -51,8 +51,8 @@ func losing(_ http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 	panic(http.ErrAbortHandler)
 }
 
-// TestEveryStoreTakesABackup simulates the known quirks of several object stores in turn.
-func TestEveryStoreTakesABackup(t *testing.T) {
+// TestBucketWorksAroundObjectStoreQuirks simulates the known quirks of several object stores in turn.
+func TestBucketWorksAroundObjectStoreQuirks(t *testing.T) {
 	large := noise(smallPiece + 1000)
 	for name, c := range map[string]struct {
 		rule  rule
@@ -116,7 +116,7 @@ func keepsTheContract(t *testing.T, at Target) {
 	}
 }
 
-func TestAStoreWithoutConditionsIsGivenOneOnce(t *testing.T) {
+func TestUnsupportedConditionalWriteIsTriedOnlyOnce(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.follow(refusing(http.StatusNotImplemented, "NotImplemented", conditional))
 		at := s.bucket()
@@ -130,7 +130,7 @@ func TestAStoreWithoutConditionsIsGivenOneOnce(t *testing.T) {
 }
 
 // The S3 library would retry the request with only the remainder of the stream.
-func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
+func TestRetriedUploadToGoogleIsComplete(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucketAt("s3://backups/p?region=test&endpoint=https://storage.googleapis.com")
 		for _, size := range []int{1000, smallPiece} {
@@ -144,7 +144,7 @@ func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
 	})
 }
 
-func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
+func TestUploadSucceedsIfOnlyTheResponseIsLost(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, large := s.bucket(), noise(smallPiece+1)
 		s.follow(times(1, http.MethodPut, losing))
@@ -163,7 +163,7 @@ func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
 	})
 }
 
-func TestAFailedUploadLeavesNothing(t *testing.T) {
+func TestFailedUploadLeavesNothing(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, broken := s.bucket(), errors.New("broken")
 		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(smallPiece+1)), failing{broken}), -1); !errors.Is(err, broken) {
@@ -182,7 +182,7 @@ func TestAFailedUploadLeavesNothing(t *testing.T) {
 	})
 }
 
-func TestUploadsOfOthersGoOn(t *testing.T) {
+func TestRemoveIncompleteKeepsOtherUploads(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		old := time.Now().Add(-time.Hour)
 		s.uploads = map[string]*upload{
@@ -205,7 +205,7 @@ func TestUploadsOfOthersGoOn(t *testing.T) {
 	})
 }
 
-func TestARefusalIsClassified(t *testing.T) {
+func TestErrorResponsesAreClassified(t *testing.T) {
 	for _, c := range []struct {
 		status int
 		code   string
@@ -231,7 +231,7 @@ func TestARefusalIsClassified(t *testing.T) {
 	}
 }
 
-func TestTheHostOfAWSIsTheOneThatIsMeant(t *testing.T) {
+func TestAWSHostFollowsTheRegionAndEndpoint(t *testing.T) {
 	for _, c := range []struct{ region, query, want string }{
 		{"eu-west-1", "region=eu-west-1", "backups.s3.dualstack.eu-west-1.amazonaws.com/"},
 		{"us-east-1", "", "backups.s3.dualstack.us-east-1.amazonaws.com/"},
@@ -268,7 +268,7 @@ func TestListAfterFetchesOnlyLaterNames(t *testing.T) {
 }
 
 // A canceled listing must fail, because the missing objects would look like a gap in the backup.
-func TestAListingThatIsEndedIsNoShortOne(t *testing.T) {
+func TestCanceledListingFails(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = nil
 		ctx, cancel := context.WithCancel(t.Context())
@@ -279,7 +279,7 @@ func TestAListingThatIsEndedIsNoShortOne(t *testing.T) {
 	})
 }
 
-func TestAServerWithoutTheAPIIsNamed(t *testing.T) {
+func TestErrorNamesAServerWithoutTheS3API(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.follow(func(w http.ResponseWriter, r *http.Request, _ http.HandlerFunc) { http.NotFound(w, r) })
 		if err := s.bucket().Create(t.Context(), "a", stream(nil), 0); !strings.Contains(fmt.Sprint(err), "http://store.test returned 404") {

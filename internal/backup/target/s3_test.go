@@ -16,7 +16,7 @@ import (
 )
 
 // The certificate is trusted only if the CA bundle is configured.
-func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
+func TestCABundleMakesAPrivateCertificateTrusted(t *testing.T) {
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `<ListBucketResult><Name>backups</Name><Contents><Key>p/a</Key><Size>3</Size></Contents></ListBucketResult>`)
 	}))
@@ -51,7 +51,7 @@ func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
 }
 
 // The credentials that a member started with are eventually revoked.
-func TestNewCredentialsAreTakenFromTheirFile(t *testing.T) {
+func TestRotatedCredentialsAreReloaded(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.Contains(r.Header.Get("Authorization"), "Credential=new/") {
 			w.WriteHeader(http.StatusForbidden)

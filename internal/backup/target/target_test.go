@@ -14,7 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAWrongURLIsRefusedWithWhatWouldBeRight(t *testing.T) {
+func TestInvalidURLErrorShowsTheCorrectForm(t *testing.T) {
 	for url, want := range map[string]string{
 		"":                     "has no scheme; want file:///DIRECTORY",
 		"/mnt/backup":          "has no scheme; want file:///DIRECTORY",
@@ -53,7 +53,7 @@ func TestAWrongURLIsRefusedWithWhatWouldBeRight(t *testing.T) {
 	}
 }
 
-func TestThePlaceBesideATargetIsAnother(t *testing.T) {
+func TestSiblingURLIncrementsTheSuffix(t *testing.T) {
 	for url, want := range map[string]string{
 		"file:///mnt/backup/kvd":          "file:///mnt/backup/kvd-2",
 		"file:///mnt/backup/kvd-2/":       "file:///mnt/backup/kvd-3",
@@ -82,7 +82,7 @@ func names(t testing.TB, at Target, folder string) (all []string) {
 	return all
 }
 
-func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
+func TestDirectoryStoresObjectsWithoutOverwriting(t *testing.T) {
 	ctx, dir := context.Background(), t.TempDir()
 	at := testkit.Value(Parse("file://" + dir))(t)
 	testkit.Must(t, at.Create(ctx, "a", strings.NewReader("one"), 3))
@@ -120,7 +120,7 @@ func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
 }
 
 // Files that are still being written must not be removed.
-func TestWhatADeadWriterHasLeftIsRemoved(t *testing.T) {
+func TestAbandonedTempFilesAreRemoved(t *testing.T) {
 	ctx, dir := context.Background(), t.TempDir()
 	at := testkit.Value(Parse("file://" + dir))(t)
 	testkit.Must(t, at.Create(ctx, "f/a", strings.NewReader("x"), 1))
@@ -147,7 +147,7 @@ type failing struct{ err error }
 func (f failing) Read([]byte) (int, error) { return 0, f.err }
 
 // If the directory were created, the backup would fill the disk that holds the mount point.
-func TestADirectoryThatIsNotMountedIsNotMade(t *testing.T) {
+func TestMissingRootDirectoryIsNotCreated(t *testing.T) {
 	at, err := Parse("file://" + t.TempDir() + "/not-mounted")
 	testkit.Must(t, err)
 	err = at.Create(context.Background(), "f/a", strings.NewReader("x"), 1)

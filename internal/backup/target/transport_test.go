@@ -28,7 +28,7 @@ func silent(_ http.ResponseWriter, r *http.Request, _ http.HandlerFunc) {
 	<-r.Context().Done()
 }
 
-func TestADownloadGoesOnWhereItBrokeOff(t *testing.T) {
+func TestDownloadResumesAtTheInterruptedOffset(t *testing.T) {
 	for _, stall := range []bool{false, true} {
 		withStore(t, func(t *testing.T, s *store) {
 			s.objects["p/a"] = noise(1000)
@@ -41,7 +41,7 @@ func TestADownloadGoesOnWhereItBrokeOff(t *testing.T) {
 	}
 }
 
-func TestADownloadOutlastsWhatIsShort(t *testing.T) {
+func TestDownloadSurvivesTransientFailures(t *testing.T) {
 	for name, rules := range map[string][]rule{
 		"an outage":               {times(1, http.MethodGet, cutting(500, false)), afterTheFirst(times(5, http.MethodGet, refusing(http.StatusBadGateway, "Down", always)))},
 		"an answer that is lost":  {times(1, http.MethodGet, silent)},
@@ -68,7 +68,7 @@ func afterTheFirst(limited rule) rule {
 	}
 }
 
-func TestAConnectionThatStaysBrokenIsNoDamage(t *testing.T) {
+func TestPersistentConnectionFailureIsNotDamage(t *testing.T) {
 	for name, rest := range map[string]rule{"breaks": cutting(0, false), "stalls": cutting(0, true), "is silent": silent, "hangs up": losing} {
 		t.Run(name, func(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
@@ -87,7 +87,7 @@ func TestAConnectionThatStaysBrokenIsNoDamage(t *testing.T) {
 	}
 }
 
-func TestTheRestOfAnotherContentIsNotTaken(t *testing.T) {
+func TestDownloadFailsIfTheObjectIsReplaced(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(1000)
 		s.follow(cutting(500, false))
@@ -99,7 +99,7 @@ func TestTheRestOfAnotherContentIsNotTaken(t *testing.T) {
 	})
 }
 
-func TestAReaderMayTakeItsTime(t *testing.T) {
+func TestSlowReaderDoesNotCountAsAStall(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(100_000)
 		from, err := s.bucket().Open(t.Context(), "a")
@@ -113,7 +113,7 @@ func TestAReaderMayTakeItsTime(t *testing.T) {
 	})
 }
 
-func TestAWaitEndsWithItsContext(t *testing.T) {
+func TestStalledDownloadStopsWithItsContext(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(1000)
 		s.follow(cutting(500, true))
@@ -127,7 +127,7 @@ func TestAWaitEndsWithItsContext(t *testing.T) {
 }
 
 // The test also checks that an interrupted page is requested again.
-func TestAListingHasNoTimeLimit(t *testing.T) {
+func TestListingHasNoTimeLimit(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		var want []string
 		for i := range 100 {
@@ -146,7 +146,7 @@ func TestAListingHasNoTimeLimit(t *testing.T) {
 	})
 }
 
-func TestAnUploadTakesAsLongAsItMoves(t *testing.T) {
+func TestUploadContinuesWhileItMakesProgress(t *testing.T) {
 	content := noise(4 << 20)
 	for name, wait := range map[string]func(r *http.Request){
 		"a line of 10 kB/s": func(r *http.Request) {
@@ -179,7 +179,7 @@ func TestAnUploadTakesAsLongAsItMoves(t *testing.T) {
 	}
 }
 
-func TestAnUploadThatStallsIsMadeAgainAndAtLastGivenUp(t *testing.T) {
+func TestStalledUploadIsRetriedAndEventuallyFails(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucket()
 		s.follow(times(1, http.MethodPut, silent))

@@ -15,7 +15,7 @@ import (
 	"kvd/internal/testkit/nettest"
 )
 
-func TestTheSocketStandsForTheDefaultEndpointOfItsMember(t *testing.T) {
+func TestLocalSocketReplacesTheDefaultEndpointOfItsMember(t *testing.T) {
 	dir := t.TempDir()
 	endpoint, _ := nettest.Greeter(t, "tcp", "127.0.0.1:0", "port")
 	s := Transport{Local: LocalMember{Endpoint: endpoint, Dir: dir}, UseLocal: true}
@@ -48,7 +48,7 @@ func TestTheSocketStandsForTheDefaultEndpointOfItsMember(t *testing.T) {
 	}
 }
 
-func TestTheDefaultEndpointIsFoundOnAHostWithoutIPv4(t *testing.T) {
+func TestDefaultEndpointWorksWithoutIPv4(t *testing.T) {
 	var l net.Listener
 	var dialled error
 	dir := t.TempDir()

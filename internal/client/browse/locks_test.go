@@ -6,7 +6,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-func TestContendersAreToldFromOtherKeys(t *testing.T) {
+func TestContendersAreDistinguishedFromOtherKeys(t *testing.T) {
 	for _, c := range []struct {
 		key, value string
 		lease      int64

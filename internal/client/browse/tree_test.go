@@ -24,7 +24,7 @@ func walkOver(keys []string, visited *int) func(Interval, func(string, int) bool
 	}
 }
 
-func TestAFilterExaminesALimitedNumberOfKeysPerPage(t *testing.T) {
+func TestFilterExaminesALimitedNumberOfKeysPerPage(t *testing.T) {
 	keys := []string{"/a/Match/1", "/a/Match/2", "/a/other/match"}
 	for i := range 50 {
 		keys = append(keys, fmt.Sprintf("/a/x%02d", i))

@@ -14,7 +14,7 @@ import (
 
 var update = flag.Bool("update", false, "write the goldens anew")
 
-func TestAValueIsShownInTheFormatThatSuitsIt(t *testing.T) {
+func TestRenderSelectsTheBestFormat(t *testing.T) {
 	const document = `{"z":12345678901234567890,"a":["<b>","true",null,{}]}`
 	deep := strings.Repeat("[", 5000) + strings.Repeat("]", 5000)
 	for _, c := range []struct {
@@ -56,7 +56,7 @@ func objects(t testing.TB) map[string][]byte {
 	return all
 }
 
-func TestObjectsOfKubernetesAreDecoded(t *testing.T) {
+func TestKubernetesObjectsAreDecoded(t *testing.T) {
 	for file, value := range objects(t) {
 		got, golden := Render(value, "").Text, strings.TrimSuffix(file, ".pb")+".yaml"
 		if *update {
@@ -74,7 +74,7 @@ func TestObjectsOfKubernetesAreDecoded(t *testing.T) {
 	}
 }
 
-func TestEveryMessageThatTheTableNamesIsInIt(t *testing.T) {
+func TestKubernetesTableDefinesEveryReferencedMessage(t *testing.T) {
 	d := objectDecoder{messages: map[string]map[wire.Number]field{}}
 	plain := []string{"string", "int", "bool", "bytes", "time", "quantity", "intOrString", "json", "Numbers"}
 	for line := range strings.Lines(kubernetesFields) {

@@ -2,7 +2,7 @@ package keys
 
 import "testing"
 
-func TestTheNewlineThatAnEditorAddsIsNotSaved(t *testing.T) {
+func TestNewlineAddedByTheEditorIsNotSaved(t *testing.T) {
 	for _, c := range []struct{ old, edited, want string }{
 		{"a", "b\n", "b"},
 		{"a\n", "b\n", "b\n"},

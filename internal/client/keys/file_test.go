@@ -84,21 +84,21 @@ func TestHandwrittenFormatsReadTheSameHoweverTheyWereSaved(t *testing.T) {
 	}
 }
 
-func TestAnEntryMayHaveAFieldNamedHeader(t *testing.T) {
+func TestEntryMayHaveAFieldNamedHeader(t *testing.T) {
 	got, err := contents(`{"key": "a", "value": "1", "header": {}}`, Rename{})
 	if err != nil || !slices.Equal(got, []string{"a=1"}) {
 		t.Errorf("%q, %v", got, err)
 	}
 }
 
-func TestAFlatObjectMayUseTheFieldNamesOfOtherFormats(t *testing.T) {
+func TestFlatObjectMayUseTheFieldNamesOfOtherFormats(t *testing.T) {
 	got, err := contents(`{"header": "h", "kvs": "k", "count": 2, "format": "json", "value": true}`, Rename{})
 	if err != nil || !slices.Equal(got, []string{"count=2", "format=json", "header=h", "kvs=k", "value=true"}) {
 		t.Errorf("%q, %v", got, err)
 	}
 }
 
-func TestAnUnknownFormatIsRejectedWithTheAcceptedOnes(t *testing.T) {
+func TestUnknownFormatIsRejectedWithTheAcceptedOnes(t *testing.T) {
 	for _, text := range []string{
 		"host: db\n", "[db]\nhost=h\n", "6b6579 76616c7565\n", "key,value\na,1\n", "//A=1\n", "flask==3.0\n", `[1, 2]`, `[["a", "1"]]`, `{'a': '1'}`,
 		`{"action":"get","node":{"dir":true}}`, `[{"name":"a","value":"1"}]`, `{"name":"a"}` + "\n" + `{"name":"a"}`,
@@ -109,7 +109,7 @@ func TestAnUnknownFormatIsRejectedWithTheAcceptedOnes(t *testing.T) {
 	}
 }
 
-func TestADoubtfulFileIsReadWithAWarning(t *testing.T) {
+func TestDoubtfulFileIsReadWithAWarning(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"key":"YS8x","value":"dg=="}` + "\n" + `{"key":"YS8y","value":"/w=="}`: "the keys look like base64",
 		`[{"key":"a/1","value":"ZGI="},{"key":"a/2","value":""}]`:                "the values look like base64",
@@ -128,7 +128,7 @@ func TestADoubtfulFileIsReadWithAWarning(t *testing.T) {
 	}
 }
 
-func TestATruncatedFileIsRejected(t *testing.T) {
+func TestTruncatedFileIsRejected(t *testing.T) {
 	for _, text := range []string{exportFile, consulFile, etcdctlFile, `{"a": 12, "b": "c"}` + "\n"} {
 		for n := range len(text) - 1 {
 			if got, err := contents(text[:n], Rename{}); err == nil {
@@ -138,7 +138,7 @@ func TestATruncatedFileIsRejected(t *testing.T) {
 	}
 }
 
-func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
+func TestErrorNamesTheLineAndTheCause(t *testing.T) {
 	many := strings.Repeat(entryLines, 500)
 	for _, c := range []struct{ text, want string }{
 		{"\n", "the file is empty"},
@@ -195,7 +195,7 @@ func TestRenameSelectsAndReplacesAPrefix(t *testing.T) {
 	}
 }
 
-func TestAFileLargerThanMemoryIsSortedAndLeavesNothingBehind(t *testing.T) {
+func TestFileLargerThanMemoryIsSortedAndLeavesNothingBehind(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("TMPDIR", dir)
 	var text strings.Builder

@@ -18,7 +18,7 @@ func unavailable(*pb.RangeRequest) (*pb.RangeResponse, error) {
 	return nil, status.Error(codes.Unavailable, "gone")
 }
 
-func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
+func TestCurrentSurvivesOversizedPagesAndCompactions(t *testing.T) {
 	all := fakeetcd.Keys{}
 	for i := range 900 {
 		all[fmt.Sprint(i)] = "x"

@@ -70,7 +70,7 @@ func (s *countingKV) checkScan(t *testing.T) {
 	}
 }
 
-func TestAScanDoesNotMakeEtcdCountEveryKeyForEveryPage(t *testing.T) {
+func TestScanDoesNotMakeEtcdCountEveryKeyForEveryPage(t *testing.T) {
 	const n = 200_000 // Plain paging would count each key about 100 times.
 	r := rand.New(rand.NewPCG(1, 2))
 	for name, key := range map[string]func(int) string{
@@ -94,7 +94,7 @@ func TestAScanDoesNotMakeEtcdCountEveryKeyForEveryPage(t *testing.T) {
 	}
 }
 
-func TestAScanShrinksPagesAndStaysAtItsRevision(t *testing.T) {
+func TestScanShrinksPagesAndStaysAtItsRevision(t *testing.T) {
 	s := &countingKV{keys: strings.Split("abcdefghijklmnopqrstuvwxyz", "")}
 	revisions := map[int64]bool{}
 	s.reject = func(r *pb.RangeRequest) error {
@@ -112,7 +112,7 @@ func TestAScanShrinksPagesAndStaysAtItsRevision(t *testing.T) {
 	}
 }
 
-func TestAnExportThatMeetsACompactionCannotBeImported(t *testing.T) {
+func TestExportInterruptedByACompactionCannotBeImported(t *testing.T) {
 	s := &countingKV{}
 	for i := range 20_000 {
 		s.keys = append(s.keys, fmt.Sprintf("%05d", i))

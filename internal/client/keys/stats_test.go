@@ -10,7 +10,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestCountersAreExactWhileTheyAreFew(t *testing.T) {
+func TestCountersAreExactBelowCapacity(t *testing.T) {
 	s := newCounters(3, byBytes)
 	for i, p := range []string{"a", "b", "c", "a", "b", "a"} {
 		s.add(p, 1, int64(i))

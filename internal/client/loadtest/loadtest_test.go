@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestPacedHandsOutAsManyAsTheTimeHas(t *testing.T) {
+func TestPacedDeliversOnlyTheTokensThatFitTheDuration(t *testing.T) {
 	for took, want := range map[time.Duration]int{0: 299, 20 * time.Millisecond: 15} { // a fast cluster and a slow one
 		synctest.Test(t, func(t *testing.T) {
 			given, last, begun := 0, time.Duration(0), time.Now()
@@ -28,7 +28,7 @@ func TestPacedHandsOutAsManyAsTheTimeHas(t *testing.T) {
 	}
 }
 
-func TestTheVerdictOfCheckPerfIsEtcdctls(t *testing.T) {
+func TestVerdictMatchesEtcdctl(t *testing.T) {
 	for _, c := range []struct {
 		result *Result
 		want   string

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestTrailingHashIsFoundHoweverThePiecesFall(t *testing.T) {
+func TestTrailingHashIsIndependentOfWriteSizes(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 200 {
@@ -66,7 +66,7 @@ type noProgress struct{ io.Writer }
 
 func (noProgress) Clear() {}
 
-func TestASnapshotThatReplacesAPublicFileIsNotPublic(t *testing.T) {
+func TestSnapshotIsPrivateEvenIfItReplacesAPublicFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "snapshot.db")
 	testkit.Must(t, os.WriteFile(path, nil, 0o600))
 	testkit.Must(t, os.Chmod(path, 0o644))

@@ -7,7 +7,7 @@ import (
 )
 
 // A nested lock passes its own key to the command, not the outer lock's.
-func TestACommandFindsTheInnermostLock(t *testing.T) {
+func TestNestedLockOverridesTheOuterVariables(t *testing.T) {
 	environ := lockEnviron([]string{"KVD_LOCK_KEY=outer/1", "KVD_LOCK_REV=2", "HOME=/"}, "inner/3", 4)
 	got := (&exec.Cmd{Env: environ}).Environ() // as the command sees it
 	slices.Sort(got)

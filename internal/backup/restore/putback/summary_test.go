@@ -11,7 +11,7 @@ import (
 	"kvd/internal/client/keys"
 )
 
-func TestAPreviewCountsWhatDiffers(t *testing.T) {
+func TestSummaryCountsDifferencesByPrefix(t *testing.T) {
 	kv := func(key, value string) *mvccpb.KeyValue {
 		return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value)}
 	}
