@@ -19,6 +19,7 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // writeBoth makes each of two members write 20 times during d. The first member does not write if
@@ -29,7 +30,7 @@ func writeBoth(d time.Duration, one *backedUpNode, value string, other *backedUp
 		writing.Go(func() {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(d / 20) {
 				if value != "" {
-					w.put("key", value)
+					w.Put("key", value)
 				}
 			}
 		})
@@ -57,7 +58,7 @@ func TestClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 				first := n.backUp(dir, nil, Options{})
 				first.write("real", 10*time.Second)
 				advance(10 * time.Second)
-				n.flush()
+				n.Persist()
 				image := h.image(t)
 				first.write("real", test.ahead)
 				advance(10 * time.Second)
@@ -78,14 +79,14 @@ func TestClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 					}
 				}
 				var overlap *backup.OverlapError
-				if _, err := restore.NewPlan(t.Context(), history(t, dir), backup.PointInTime{}); !errors.As(err, &overlap) {
+				if _, err := restore.NewPlan(t.Context(), backuptest.History(t, dir), backup.PointInTime{}); !errors.As(err, &overlap) {
 					t.Fatalf("a restore does not ask: %v", err)
 				}
 
 				second.stop()
 				first.write("real again", 10*time.Second)
 				advance(7 * time.Minute)
-				there := history(t, dir)
+				there := backuptest.History(t, dir)
 				newest, _ := there.Generations[0].Newest()
 				if got := restored(t, there, backup.PointInTime{Generation: newest.Generation, Index: newest.Last}); first.activeFaults() != "" || !strings.HasPrefix(got, "real again") {
 					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.activeFaults(), got)
@@ -98,7 +99,7 @@ func TestClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 func TestInactiveGenerationIsNotASecondWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, h := t.TempDir(), newRealisticDataDir(t)
-		h.start(t).stop()
+		h.start(t).Stop()
 		image := h.image(t)
 		w := h.start(t).backUp(dir, nil, Options{})
 		w.write("lost", 30*time.Second)
@@ -122,7 +123,7 @@ func TestLateSegmentOfThePreviousLeaderIsNotASecondWriter(t *testing.T) {
 		last.write("value", 8*time.Second)
 		last.stop()
 		next.write("value", 2*time.Minute)
-		if next.logs.Count("level=INFO") != next.logs.Count("level=") || len(history(t, dir).Generations) != 1 {
+		if next.logs.Count("level=INFO") != next.logs.Count("level=") || len(backuptest.History(t, dir).Generations) != 1 {
 			t.Error("want one generation, and nothing to worry about")
 		}
 	})

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/backup/target"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // losses lists ways in which a backup can lose objects.
@@ -30,18 +31,18 @@ var losses = []struct {
 	{"all is removed", wiped, func(t *testing.T, dir string, _ backup.Generation) { removeAll(t, dir, "*") }},
 	{"the snapshot is removed", snapshotMissing, func(t *testing.T, dir string, _ backup.Generation) { removeAll(t, dir, "*/snapshot-*") }},
 	{"the snapshot is cut short", snapshotMissing, func(t *testing.T, dir string, g backup.Generation) {
-		testkit.Must(t, os.Truncate(path(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
+		testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
 	}},
 	{"a part of the log is removed", logGap, func(t *testing.T, dir string, g backup.Generation) {
-		testkit.Must(t, os.Remove(path(dir, g.Segments[3])))
+		testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, g.Segments[3])))
 	}},
 	{"a part of the log is emptied", logGap, func(t *testing.T, dir string, g backup.Generation) {
-		testkit.Must(t, os.Truncate(path(dir, g.Segments[3]), 0))
+		testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, g.Segments[3]), 0))
 	}},
 	{"a file takes the place of a part", logGap, func(t *testing.T, dir string, g backup.Generation) {
 		other := g.Segments[3]
 		other.Time = other.Time.Add(time.Millisecond)
-		testkit.Must(t, os.Rename(path(dir, g.Segments[3]), path(dir, other)))
+		testkit.Must(t, os.Rename(backuptest.ObjectPath(dir, g.Segments[3]), backuptest.ObjectPath(dir, other)))
 	}},
 }
 
@@ -66,14 +67,14 @@ func TestLostObjectsAreReportedAndRepaired(t *testing.T) {
 		t.Run(loss.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dir, g := t.TempDir(), &snapshotGate{}
-				w := newRealisticDataDir(t).start(t).backUp(dir, g.before, Options{Verify: verifyIn(t)})
+				w := newRealisticDataDir(t).start(t).backUp(dir, g.before, Options{Verify: backuptest.VerifyInProcess(t)})
 				w.write("before", 70*time.Second)
 				if w.activeFaults() != "" || gaugeOf(t, w.metrics.verified) == 0 {
 					t.Fatalf("before the loss: fault %q, verified at %f", w.activeFaults(), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(true)
 				lost := unixSeconds(time.Now())
-				loss.do(t, dir, history(t, dir).Generations[0])
+				loss.do(t, dir, backuptest.History(t, dir).Generations[0])
 				w.write("after", 62*time.Second)
 				if w.activeFaults() != string(loss.kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
 					t.Errorf("a minute after the loss at %f: fault %q, current until %f, verified at %f", lost, w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
@@ -99,8 +100,8 @@ func TestLossOfTheLastSegmentIsRepaired(t *testing.T) {
 		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{HeartbeatInterval: time.Hour})
 		w.write("before", 20*time.Second)
 		advance(10 * time.Second)
-		end, _ := history(t, dir).Generations[0].Newest()
-		testkit.Must(t, os.Remove(path(dir, end)))
+		end, _ := backuptest.History(t, dir).Generations[0].Newest()
+		testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, end)))
 		advance(time.Minute)
 		w.checkCurrent(t)
 	})
@@ -111,13 +112,13 @@ func TestNextLeaderDetectsLostObjects(t *testing.T) {
 		t.Run(losses[loss].name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dir, n, g := t.TempDir(), newRealisticDataDir(t).start(t), &snapshotGate{}
-				w := n.backUp(dir, nil, Options{Verify: verifyIn(t)})
+				w := n.backUp(dir, nil, Options{Verify: backuptest.VerifyInProcess(t)})
 				w.write("before", 40*time.Second)
 				w.stop()
-				losses[loss].do(t, dir, history(t, dir).Generations[0])
+				losses[loss].do(t, dir, backuptest.History(t, dir).Generations[0])
 				g.shut.Store(true)
 				lost := unixSeconds(time.Now().Add(-10 * time.Second))
-				w = n.backUp(dir, g.before, Options{Verify: verifyIn(t)})
+				w = n.backUp(dir, g.before, Options{Verify: backuptest.VerifyInProcess(t)})
 				w.write("after", 10*time.Second)
 				if w.activeFaults() != string(losses[loss].kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
 					t.Errorf("fault %q, current until %f, verified at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
@@ -205,7 +206,7 @@ func TestAuditListsOnlyObjectsAfterTheSnapshot(t *testing.T) {
 		listings, names, reads := m.listings.Load(), m.names.Load(), m.reads.Load()
 		w.write("value", time.Minute)
 		listings, names, reads = m.listings.Load()-listings, m.names.Load()-names, m.reads.Load()-reads
-		if all := int64(len(history(t, dir).Generations[0].Segments)); listings != 2 || names > all/3 || reads != 0 {
+		if all := int64(len(backuptest.History(t, dir).Generations[0].Segments)); listings != 2 || names > all/3 || reads != 0 {
 			t.Errorf("a minute took %d listings with %d names of %d, and %d reads", listings, names, all, reads)
 		}
 	})
@@ -254,7 +255,7 @@ func newTestRecorder(t *testing.T, dir, run string, log *testkit.Log) *Recorder 
 	database := filepath.Join(t.TempDir(), "db")
 	file := testkit.Value(store.Open(database, store.Options{NoSync: true}))(t)
 	testkit.Must(t, file.Close())
-	r, err := NewRecorder(t.Context(), "file://"+dir, cluster.String(), Options{Run: run}, slog.New(slog.NewTextHandler(log, nil)))
+	r, err := NewRecorder(t.Context(), "file://"+dir, backuptest.ClusterID.String(), Options{Run: run}, slog.New(slog.NewTextHandler(log, nil)))
 	testkit.Must(t, err)
 	t.Cleanup(func() { testkit.Must(t, r.Close()) })
 	testkit.Value(r.Begin(t.Context(), database))(t)
@@ -283,7 +284,7 @@ func TestRecorderRequestsANewGenerationAfterALoss(t *testing.T) {
 				if record(t, 70*time.Second, r) {
 					t.Fatalf("it begins anew without a loss:\n%s", log)
 				}
-				loss.do(t, dir, history(t, dir).Generations[0])
+				loss.do(t, dir, backuptest.History(t, dir).Generations[0])
 				if !record(t, 65*time.Second, r) || log.Count("kind="+string(loss.kind)) != 1 {
 					t.Errorf("it goes on:\n%s", log)
 				}

@@ -12,6 +12,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // change makes a random change.
@@ -20,25 +21,25 @@ func change(n *node, random *rand.Rand) {
 	view := n.View()
 	switch random.IntN(12) {
 	case 0:
-		n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte("key-2")}})
+		n.Do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte("key-2")}})
 	case 1:
-		n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{TTL: 1000, ID: 1 + random.Int64N(1<<40)}})
+		n.Do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{TTL: 1000, ID: 1 + random.Int64N(1<<40)}})
 	case 2:
 		for _, l := range view.Leases.All() {
-			n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(l.ID)}})
+			n.Do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(l.ID)}})
 			break
 		}
 	case 3:
 		if rev := view.Keys.Revision() - random.Int64N(20); rev > view.Keys.Compacted() && rev > 1 {
-			n.do(&state.Request{Compaction: &pb.CompactionRequest{Revision: rev}})
+			n.Do(&state.Request{Compaction: &pb.CompactionRequest{Revision: rev}})
 		}
 	case 4:
 		put := func(value string) *pb.RequestOp {
 			return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}}
 		}
-		n.do(&state.Request{Txn: &pb.TxnRequest{Success: []*pb.RequestOp{put("by a transaction")}}})
+		n.Do(&state.Request{Txn: &pb.TxnRequest{Success: []*pb.RequestOp{put("by a transaction")}}})
 	default:
-		n.put(key, fmt.Sprintf("%d", random.Uint64()))
+		n.Put(key, fmt.Sprintf("%d", random.Uint64()))
 	}
 }
 
@@ -65,15 +66,15 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 				before := n.View().Keys.Revision()
 				change(n, random)
 				if view := n.View(); view.Keys.Revision() > before {
-					n.flush() // The hash covers only flushed data.
-					answers[view.Keys.Revision()] = hashOf(t, view.Keys)
+					n.Persist() // The hash covers only flushed data.
+					answers[view.Keys.Revision()] = backuptest.HashOf(t, view.Keys)
 					leases[view.Keys.Revision()] = view.Leases.Len()
 				}
 			}
 			stop()
-			n.stop()
+			n.Stop()
 		}
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		if len(there.Generations) != 1 {
 			t.Errorf("%d generations: the second start did not go on with the first", len(there.Generations))
 		}
@@ -87,23 +88,23 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 			if rev <= first {
 				continue
 			}
-			_, view := rebuild(t, there, backup.PointInTime{Revision: rev})
-			if got := hashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
+			_, view := backuptest.Rebuild(t, there, backup.PointInTime{Revision: rev})
+			if got := backuptest.HashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
 				t.Fatalf("revision %d: %+v with %d leases, the member had %+v and %d", rev, got, view.Leases.Len(), want, leases[rev])
 			}
 			if tried++; tried == 40 {
 				break
 			}
 		}
-		made, view := rebuild(t, there, backup.PointInTime{})
+		made, view := backuptest.Rebuild(t, there, backup.PointInTime{})
 		var newest int64
 		for rev := range answers {
 			newest = max(newest, rev)
 		}
-		if got := hashOf(t, view.Keys); made.Revision != newest || got.Hash != answers[newest].Hash && got.Compacted == answers[newest].Compacted {
+		if got := backuptest.HashOf(t, view.Keys); made.Revision != newest || got.Hash != answers[newest].Hash && got.Compacted == answers[newest].Compacted {
 			t.Errorf("the newest point in time is of revision %d, want %d", made.Revision, newest)
 		}
-		again, _ := rebuild(t, there, made.At)
+		again, _ := backuptest.Rebuild(t, there, made.At)
 		if again.At != made.At {
 			t.Errorf("the point in time %v gives %v", made.At, again.At)
 		}

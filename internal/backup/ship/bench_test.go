@@ -16,6 +16,7 @@ import (
 	"kvd/internal/backup/target"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // BenchmarkSend measures the sender's work for each 1 kB entry that resembles a Kubernetes object:
@@ -39,7 +40,7 @@ func BenchmarkSend(b *testing.B) {
 	b.ResetTimer()
 	before := cpuTime(b)
 	for s.sent < uint64(b.N) {
-		s.timestamps = []backup.Timestamp{{Time: minute(1), Index: uint64(b.N), Revision: 1}}
+		s.timestamps = []backup.Timestamp{{Time: backuptest.Minute(1), Index: uint64(b.N), Revision: 1}}
 		all, err := s.tail.Next(uint64(b.N), 1, 5<<20) // five seconds at 1,000 writes per second
 		testkit.Must(b, err)
 		s.pending = testkit.Value(s.encode(all))(b)

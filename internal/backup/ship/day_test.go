@@ -18,6 +18,7 @@ import (
 	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // TestKubernetesLoadTakesLittleSpace runs a member and its sender, in simulated time, under the load of a
@@ -33,7 +34,7 @@ func TestKubernetesLoadTakesLittleSpace(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		dir, h := t.TempDir(), newRealisticDataDir(t)
-		h.segmentBytes, h.keepSegments = 64<<20, 5
+		h.SegmentBytes, h.KeepSegments = 64<<20, 5
 		k := newKubernetes(h.start(t))
 		stop := k.backUp(dir, nil, Options{Retention: Retention{All: 2, Daily: 30}}).stop
 		k.written = 0 // The initial data is in the first snapshot.
@@ -53,11 +54,11 @@ func TestKubernetesLoadTakesLittleSpace(t *testing.T) {
 		}))
 		share := func(bytes int64) float64 { return 100 * float64(bytes) / float64(k.written) }
 		t.Logf("%.1f MB were written in %d changes, of %.0f bytes each; the log of them takes %.1f %% of that, %d snapshots %.1f %%",
-			float64(k.written)/1e6, k.changes, float64(k.written)/float64(k.changes), share(there[backup.KindSegment]), len(history(t, dir).Generations[0].Snapshots), share(there[backup.KindSnapshot]))
+			float64(k.written)/1e6, k.changes, float64(k.written)/float64(k.changes), share(there[backup.KindSegment]), len(backuptest.History(t, dir).Generations[0].Snapshots), share(there[backup.KindSnapshot]))
 		if share(there[backup.KindSegment]) > 8 {
 			t.Error("the log takes more than 8 %")
 		}
-		if made, _ := rebuild(t, history(t, dir), backup.PointInTime{}); made.Revision != k.View().Keys.Revision() {
+		if made, _ := backuptest.Rebuild(t, backuptest.History(t, dir), backup.PointInTime{}); made.Revision != k.View().Keys.Revision() {
 			t.Errorf("the backup has revision %d, the member %d", made.Revision, k.View().Keys.Revision())
 		}
 		if hours >= 24 && share(there[backup.KindSegment]+there[backup.KindSnapshot]) > 15 {
@@ -128,9 +129,9 @@ func (k *kubernetes) second() {
 // minute grants a lease for the next events, and compacts revisions that are older than 5 minutes.
 func (k *kubernetes) minute() {
 	k.lease++
-	k.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: k.lease, TTL: 3660}})
+	k.Do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: k.lease, TTL: 3660}})
 	if k.revision = append(k.revision, k.View().Keys.Revision()); k.now%300 == 0 && len(k.revision) > 5 {
-		k.do(&state.Request{Compaction: &pb.CompactionRequest{Revision: k.revision[len(k.revision)-6]}})
+		k.Do(&state.Request{Compaction: &pb.CompactionRequest{Revision: k.revision[len(k.revision)-6]}})
 	}
 }
 
@@ -138,15 +139,15 @@ func (k *kubernetes) minute() {
 // nil object deletes the key.
 func (k *kubernetes) change(key string, object []byte, lease int64) {
 	revision := int64(0)
-	reply := testkit.Value(k.View().Range(&pb.RangeRequest{Key: []byte(key)}))(k.t)
+	reply := testkit.Value(k.View().Range(&pb.RangeRequest{Key: []byte(key)}))(k.T)
 	if len(reply.KVs) > 0 {
-		revision = modRevision(k.t, reply.KVs[0])
+		revision = modRevision(k.T, reply.KVs[0])
 	}
 	do := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: object, Lease: lease}}}
 	if object == nil {
 		do = &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}}}
 	}
-	k.do(&state.Request{Txn: &pb.TxnRequest{
+	k.Do(&state.Request{Txn: &pb.TxnRequest{
 		Compare: []*pb.Compare{{Target: pb.Compare_MOD, Key: []byte(key), TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}},
 		Success: []*pb.RequestOp{do},
 		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}},

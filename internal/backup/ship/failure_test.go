@@ -19,6 +19,7 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // hashingNode writes to a member and records the hash of its keys at each revision.
@@ -28,23 +29,23 @@ type hashingNode struct {
 }
 
 func (w *hashingNode) write(times int) {
-	w.t.Helper()
+	w.T.Helper()
 	for range times {
-		w.put(fmt.Sprintf("key-%d", len(w.answers)%7), fmt.Sprint(len(w.answers)))
-		w.flush() // The hash covers only flushed data.
+		w.Put(fmt.Sprintf("key-%d", len(w.answers)%7), fmt.Sprint(len(w.answers)))
+		w.Persist() // The hash covers only flushed data.
 		keys := w.View().Keys
-		w.answers[keys.Revision()] = hashOf(w.t, keys)
+		w.answers[keys.Revision()] = backuptest.HashOf(w.T, keys)
 	}
 }
 
 // hashAt restores a point in time, and returns the hash of its keys.
 func hashAt(t *testing.T, dir string, goal backup.PointInTime) (backup.KeysHash, error) {
 	t.Helper()
-	_, view, err := tryRebuild(t, history(t, dir), goal)
+	_, view, err := backuptest.TryRebuild(t, backuptest.History(t, dir), goal)
 	if err != nil {
 		return backup.KeysHash{}, err
 	}
-	return hashOf(t, view.Keys), nil
+	return backuptest.HashOf(t, view.Keys), nil
 }
 
 // TestRandomDamageNeverCausesSilentDataLoss damages a backup's objects in random ways. A restore of any revision
@@ -61,13 +62,13 @@ func TestRandomDamageNeverCausesSilentDataLoss(t *testing.T) {
 		first := w.View().Keys.Revision()
 		for range 5 {
 			w.write(20)
-			w.awaitSent(whole)
+			w.AwaitSent(whole)
 		}
 		stop()
 		last := w.View().Keys.Revision()
 		refused, right := 0, 0
 		for range 60 {
-			dir := copyDir(t, whole)
+			dir := backuptest.CopyDir(t, whole)
 			var done []string
 			for range 1 + random.IntN(2) {
 				done = append(done, damage(t, random, dir))
@@ -199,21 +200,21 @@ func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 			for step := 1; step <= 9; step++ {
 				c := &faultyTarget{what: what, left: step}
 				stop := w.backUp(dir, func(at target.Target) target.Target { c.Target = at; return c }, fastOptions()).stop
-				eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
+				backuptest.Eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
 					w.write(1)
 					c.mu.Lock()
 					defer c.mu.Unlock()
 					return c.met
 				})
 				stop()
-				if first == 0 && snapshots(dir) > 0 {
-					first = history(t, dir).Generations[0].Snapshots[0].Revision
+				if first == 0 && backuptest.CountSnapshots(dir) > 0 {
+					first = backuptest.History(t, dir).Generations[0].Snapshots[0].Revision
 				}
 			}
 		}
 		w.write(1)
 		w.sendRest(dir, fastOptions())
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
 		var all []int64
 		for revision := range w.answers {
@@ -233,7 +234,7 @@ func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 // Two clusters claim a target at the same time.
 func TestOnlyOneOfTwoConcurrentClaimsSucceeds(t *testing.T) {
 	for range 20 {
-		at := dirTarget(t, t.TempDir())
+		at := backuptest.DirTarget(t, t.TempDir())
 		refused := make(chan error, 2)
 		for _, cluster := range []string{"one", "other"} {
 			s := testShipper(at, "")

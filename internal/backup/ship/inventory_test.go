@@ -9,22 +9,23 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 func TestInventoryDistinguishesGapsFromExpiredObjects(t *testing.T) {
 	dir, all := t.TempDir(), []backup.Generation{hourlyGeneration(1, 0, 24*4, 0, 24, 48, 80)}
-	to := dirTarget(t, dir)
+	to := backuptest.DirTarget(t, dir)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
 	g.Segments = slices.DeleteFunc(g.Segments, func(p backup.Object) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
 	verification := backup.Object{Generation: g.Name, Kind: backup.KindVerification, First: 830, Last: 830, Time: hour(82)}
-	writeEmptyParts(t, backup.Archive{Target: to, Cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Segments, []backup.Object{verification})...)
+	writeEmptyParts(t, backup.Archive{Target: to, Cluster: backuptest.ClusterID.String()}, slices.Concat(g.Snapshots, g.Segments, []backup.Object{verification})...)
 	for _, added := range []backup.Object{ // These objects would close the last gap.
 		{Generation: g.Name, Kind: backup.KindSnapshot, First: 970, Last: 970, Time: hour(200)},
 		{Generation: g.Name, Kind: backup.KindSegment, First: 911, Last: 2000, Time: hour(200)},
 	} {
-		testkit.Must(t, os.WriteFile(path(dir, added), make([]byte, 1000), 0o600))
+		testkit.Must(t, os.WriteFile(backuptest.ObjectPath(dir, added), make([]byte, 1000), 0o600))
 	}
-	inventory := testkit.Value(history(t, dir).Inventory(t.Context()))(t)
+	inventory := testkit.Value(backuptest.History(t, dir).Inventory(t.Context()))(t)
 	var got strings.Builder
 	for _, s := range inventory[0].Spans {
 		fmt.Fprintf(&got, "%v-%v", s.From.Sub(hour(0)).Hours(), s.To.Sub(hour(0)).Hours())

@@ -10,6 +10,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // writeEmptyParts writes objects that have a valid header and no content.
@@ -26,7 +27,7 @@ func writeEmptyParts(t *testing.T, at backup.Archive, parts ...backup.Object) {
 func writeDailySnapshots(t *testing.T, at target.Target, days int) {
 	for day := range days {
 		index := uint64(day + 1)
-		writeEmptyParts(t, backup.Archive{Target: at, Cluster: cluster.String()}, backup.Object{Generation: backup.GenerationName(1, 0), Kind: backup.KindSnapshot, First: index, Last: index, Revision: 1, Time: hour(24 * day)})
+		writeEmptyParts(t, backup.Archive{Target: at, Cluster: backuptest.ClusterID.String()}, backup.Object{Generation: backup.GenerationName(1, 0), Kind: backup.KindSnapshot, First: index, Last: index, Revision: 1, Time: hour(24 * day)})
 	}
 }
 
@@ -54,18 +55,18 @@ func TestForgedObjectsMakeNothingExpire(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir, rule := t.TempDir(), Retention{All: 2, Daily: 30}
-			to := dirTarget(t, dir)
-			at := backup.Archive{Target: to, Cluster: cluster.String(), Keys: backup.Keys{testKey(1)}}
+			to := backuptest.DirTarget(t, dir)
+			at := backup.Archive{Target: to, Cluster: backuptest.ClusterID.String(), Keys: backup.Keys{backuptest.NewKey(1)}}
 			writeEmptyParts(t, at, slices.Concat(g.Snapshots, g.Segments)...)
 			writeEmptyParts(t, backup.Archive{Target: to, Cluster: at.Cluster}, added...)
-			testkit.Must(t, os.Truncate(path(dir, added[0]), 0))
+			testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, added[0]), 0))
 			if len(added) == 1 {
-				testkit.Must(t, os.WriteFile(path(dir, added[0]), make([]byte, 1000), 0o600))
+				testkit.Must(t, os.WriteFile(backuptest.ObjectPath(dir, added[0]), make([]byte, 1000), 0o600))
 			}
 			testkit.Value(removeExpired(t.Context(), at, rule))(t)
 			kept := without([]backup.Generation{g}, rule.expired([]backup.Generation{g}, anyPart))[0]
 			for _, p := range slices.Concat(kept.Snapshots, kept.Segments) {
-				if _, err := os.Stat(path(dir, p)); err != nil {
+				if _, err := os.Stat(backuptest.ObjectPath(dir, p)); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/state"
 	"kvd/internal/state/auth"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // login logs in as root with a new token key, and returns the key and the token.
@@ -23,8 +24,8 @@ func (n *node) login(number byte) (secrets [][]byte) {
 	copy(key.Secret[:], bytes.Repeat([]byte{'k', 'e', 'y', '0' + number}, 8))
 	r := &pb.InternalAuthenticateRequest{Name: "root", SimpleToken: "theTokenNumber" + string('0'+number)}
 	state.SetTokenKey(r, key)
-	n.do(&state.Request{Authenticate: r})
-	n.flush()
+	n.Do(&state.Request{Authenticate: r})
+	n.Persist()
 	return [][]byte{key.Secret[:], []byte(r.SimpleToken)}
 }
 
@@ -44,16 +45,16 @@ func contentOf(t *testing.T, h *backup.History) (all []byte) {
 func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
-		n.put("key", "a value that is found")
-		n.do(&state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", HashedPassword: "aGFzaA=="}})
-		n.do(&state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}})
-		n.do(&state.Request{AuthEnable: &pb.AuthEnableRequest{}})
+		n.Put("key", "a value that is found")
+		n.Do(&state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", HashedPassword: "aGFzaA=="}})
+		n.Do(&state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}})
+		n.Do(&state.Request{AuthEnable: &pb.AuthEnableRequest{}})
 		var secrets [][]byte
 		for number := range byte(3) { // The first key remains only in a free bbolt page.
 			secrets = append(secrets, n.login(number)...)
 			advance(time.Second)
 		}
-		o := Options{MergeFrom: 2, MergeInterval: 8 * time.Second, Verify: verifyIn(t)}
+		o := Options{MergeFrom: 2, MergeInterval: 8 * time.Second, Verify: backuptest.VerifyInProcess(t)}
 		w := n.backUp(dir, nil, o)
 		for number := range byte(4) {
 			advance(5 * time.Second)
@@ -63,7 +64,7 @@ func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 		n.backUp(dir, nil, o) // The last entry is a login, which the sender resends because the cluster is idle.
 		advance(10 * time.Second)
 
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Verifications) == 0 || len(redundantSegments(&g, anyPart)) == 0 {
 			t.Fatalf("want one generation that is verified and has merged parts: %+v", there.Generations)
 		}
@@ -76,7 +77,7 @@ func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 				t.Errorf("the backup has %s", secret)
 			}
 		}
-		_, view := rebuild(t, there, backup.PointInTime{})
+		_, view := backuptest.Rebuild(t, there, backup.PointInTime{})
 		if view.Applied != n.View().Applied || !view.Users.Enabled() || len(view.Users.TokenKeys()) != 0 || len(n.View().Users.TokenKeys()) != 2 {
 			t.Errorf("restored: entry %d of %d, users on: %v, %d keys", view.Applied, n.View().Applied, view.Users.Enabled(), len(view.Users.TokenKeys()))
 		}

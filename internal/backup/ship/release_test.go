@@ -12,22 +12,23 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // testdata/1.4.0 holds the backup and the WAL (without trailing zeros) of a single-member cluster
 // that ran that version. The member set "key" to "first" and then, as root, to "second". The last
 // entry is a login that includes its token.
 func TestBackupFromVersion140IsRestoredAndResumed(t *testing.T) {
-	for name, keys := range map[string]backup.Keys{"plain": nil, "encrypted": {testKey(1)}} {
+	for name, keys := range map[string]backup.Keys{"plain": nil, "encrypted": {backuptest.NewKey(1)}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				h := &dataDir{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
-				testkit.Must(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("../testdata", "1.4.0", name))))
-				testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
-				dir := filepath.Join(h.dir, "backup")
+				h := &dataDir{backuptest.DataDir{Dir: t.TempDir(), SegmentBytes: 64 << 10, KeepSegments: -1}}
+				testkit.Must(t, os.CopyFS(h.Dir, os.DirFS(filepath.Join("../testdata", "1.4.0", name))))
+				testkit.Must(t, os.Mkdir(filepath.Join(h.Dir, "snap"), 0o700))
+				dir := filepath.Join(h.Dir, "backup")
 				check := func(values ...string) {
 					t.Helper()
-					there := history(t, dir, keys...)
+					there := backuptest.History(t, dir, keys...)
 					for i, want := range values {
 						if got := restored(t, there, backup.PointInTime{Revision: int64(2 + i)}); got != want {
 							t.Errorf("revision %d has %q, want %q", 2+i, got, want)
@@ -41,7 +42,7 @@ func TestBackupFromVersion140IsRestoredAndResumed(t *testing.T) {
 
 				n, o := h.start(t), fastOptions()
 				o.Keys, o.SnapshotInterval = keys, 1<<62 // The restore must start from the old snapshot.
-				n.do(&state.Request{
+				n.Do(&state.Request{
 					Header: &pb.RequestHeader{Username: "root", AuthRevision: n.View().Users.Revision()},
 					Put:    &pb.PutRequest{Key: []byte("key"), Value: []byte("third")},
 				})

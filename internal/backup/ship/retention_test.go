@@ -14,6 +14,7 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // hour returns the time n hours after a fixed start.
@@ -193,14 +194,14 @@ func TestUnrestorableGenerationMakesNothingExpire(t *testing.T) {
 
 // TestPruningRemovesExpiredObjects runs the pruning that a sender does once an hour.
 func TestPruningRemovesExpiredObjects(t *testing.T) {
-	p := newPlanner(t)
-	at := backup.Archive{Target: p.at, Cluster: cluster.String(), Keys: nil}
+	p := backuptest.NewBuilder(t)
+	at := backup.Archive{Target: p.Target, Cluster: backuptest.ClusterID.String(), Keys: nil}
 	for _, g := range []backup.Generation{hourlyGeneration(1, 0, 24*6, 2, 30, 60, 90, 120), hourlyGeneration(2, 24*6, 24*9, 24*6, 24*7)} {
 		writeEmptyParts(t, at, slices.Concat(g.Snapshots, g.Segments)...)
 	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
 	testkit.Must(t, err)
-	h := testkit.Value(backup.List(context.Background(), p.at, nil))(t)
+	h := testkit.Value(backup.List(context.Background(), p.Target, nil))(t)
 	var left []string
 	for _, g := range h.Generations {
 		left = append(left, fmt.Sprintf("%d: %d snapshots, %d logs", g.Number, len(g.Snapshots), len(g.Segments)))
@@ -215,17 +216,17 @@ func TestPruningRemovesExpiredObjects(t *testing.T) {
 }
 
 func TestExpiredPointInTimeIsRejected(t *testing.T) {
-	p := newPlanner(t)
+	p := backuptest.NewBuilder(t)
 	const name = "000001-00000000"
-	p.snapshot(name, 10, 5, minute(0))
-	p.snapshot(name, 50, 40, minute(20))
-	p.snapshot(name, 90, 80, minute(40))
-	p.log(name, 91, backup.Timestamp{Time: minute(41), Index: 95, Revision: 85})
+	p.AddSnapshot(name, 10, 5, backuptest.Minute(0))
+	p.AddSnapshot(name, 50, 40, backuptest.Minute(20))
+	p.AddSnapshot(name, 90, 80, backuptest.Minute(40))
+	p.AddSegment(name, 91, backup.Timestamp{Time: backuptest.Minute(41), Index: 95, Revision: 85})
 	for _, test := range []struct {
 		at    time.Time
 		index uint64 // 0 if the restore is rejected
-	}{{minute(0), 10}, {minute(1), 0}, {minute(19), 0}, {minute(20), 50}, {minute(30), 0}, {minute(40), 90}, {minute(41), 95}} {
-		got, err := p.plan(backup.PointInTime{Time: test.at})
+	}{{backuptest.Minute(0), 10}, {backuptest.Minute(1), 0}, {backuptest.Minute(19), 0}, {backuptest.Minute(20), 50}, {backuptest.Minute(30), 0}, {backuptest.Minute(40), 90}, {backuptest.Minute(41), 95}} {
+		got, err := p.Plan(backup.PointInTime{Time: test.at})
 		var gap *backup.GapError
 		switch {
 		case test.index == 0 && !errors.As(err, &gap), test.index != 0 && err != nil:
@@ -235,7 +236,7 @@ func TestExpiredPointInTimeIsRejected(t *testing.T) {
 		}
 	}
 	for _, goal := range []backup.PointInTime{{Generation: name, Index: 30}, {Revision: 20}, {Revision: 60}} {
-		if got, err := p.plan(goal); !errors.As(err, new(*backup.GapError)) {
+		if got, err := p.Plan(goal); !errors.As(err, new(*backup.GapError)) {
 			t.Errorf("%v: %+v, %v", goal, got, err)
 		}
 	}
@@ -245,18 +246,18 @@ func TestExpiredPointInTimeIsRejected(t *testing.T) {
 func TestSenderPrunesExpiredObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		at := dirTarget(t, dir)
+		at := backuptest.DirTarget(t, dir)
 		testkit.Must(t, testShipper(at, "").claim(t.Context()))
 		writeDailySnapshots(t, at, 6)
 		o := fastOptions()
 		o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
 		n := newDataDir(t).start(t)
 		n.send(dir, o)
-		eventually(t, "three old snapshots are left", func() bool {
-			h := history(t, dir)
+		backuptest.Eventually(t, "three old snapshots are left", func() bool {
+			h := backuptest.History(t, dir)
 			return len(h.Generations) == 2 && len(h.Generations[0].Snapshots) > 0 && len(h.Generations[1].Snapshots) == 3
 		})
-		n.put("key", "value")
-		n.awaitSent(dir)
+		n.Put("key", "value")
+		n.AwaitSent(dir)
 	})
 }

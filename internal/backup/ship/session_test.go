@@ -16,6 +16,7 @@ import (
 	"kvd/internal/backup/target"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // After a rollback to an old disk image, new entries have the same indexes, and here the same
@@ -23,30 +24,30 @@ import (
 func TestRollbackStartsANewGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
-		h.start(t).stop()
+		h.start(t).Stop()
 		image := h.image(t)
 
 		n := h.start(t)
 		stop := n.send(dir, fastOptions())
 		for range 50 {
-			n.put("key", "of the first life")
+			n.Put("key", "of the first life")
 		}
 		old := n.View().Keys.Revision()
 		stop()
-		n.stop()
+		n.Stop()
 
 		n = image.start(t)
 		for range 60 {
-			n.put("key", "of the second life")
+			n.Put("key", "of the second life")
 		}
 		stop = n.send(dir, fastOptions())
-		eventually(t, "the next generation has a snapshot", func() bool {
-			all := history(t, dir).Generations
+		backuptest.Eventually(t, "the next generation has a snapshot", func() bool {
+			all := backuptest.History(t, dir).Generations
 			return len(all) == 2 && len(all[0].Snapshots) > 0
 		})
-		n.put("last", "one")
+		n.Put("last", "one")
 		stop()
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		if got := restored(t, there, backup.PointInTime{}); got != "of the second life" {
 			t.Errorf("the newest point in time is %s", got)
 		}
@@ -59,18 +60,18 @@ func TestRollbackStartsANewGeneration(t *testing.T) {
 func TestPurgedWALStartsANewGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
-		h.segmentBytes, h.keepSegments = 4<<10, 1
+		h.SegmentBytes, h.KeepSegments = 4<<10, 1
 		n := h.start(t)
 		stop := n.send(dir, fastOptions())
 		stop()
 		for range 500 {
-			n.put("key", "while the target was away")
+			n.Put("key", "while the target was away")
 		}
-		n.flush()
-		testkit.Must(t, n.log.Purge(1))
+		n.Persist()
+		testkit.Must(t, n.WAL.Purge(1))
 		stop = n.send(dir, fastOptions())
-		eventually(t, "the next generation has a snapshot", func() bool {
-			all := history(t, dir).Generations
+		backuptest.Eventually(t, "the next generation has a snapshot", func() bool {
+			all := backuptest.History(t, dir).Generations
 			return len(all) == 2 && len(all[0].Snapshots) > 0
 		})
 		stop()
@@ -81,32 +82,32 @@ func TestPurgedWALStartsANewGeneration(t *testing.T) {
 // The key of the earlier segments was then removed from the key file.
 func TestSegmentsWithALostKeyDoNotStallTheSender(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		before, now := testKey(1), testKey(2)
+		before, now := backuptest.NewKey(1), backuptest.NewKey(2)
 		n, dir, o := newDataDir(t).start(t), t.TempDir(), fastOptions()
 		o.Keys = backup.Keys{before}
 		stop := n.send(dir, o)
-		n.put("key", "value")
+		n.Put("key", "value")
 		stop()
-		first := history(t, dir, before).Generations[0]
+		first := backuptest.History(t, dir, before).Generations[0]
 		o.Keys = backup.Keys{now, before}
 		stop = n.send(dir, o)
-		eventually(t, "there is another snapshot", func() bool {
-			n.put("key", strings.Repeat("value", 100))
-			return snapshots(dir) > len(first.Snapshots)
+		backuptest.Eventually(t, "there is another snapshot", func() bool {
+			n.Put("key", strings.Repeat("value", 100))
+			return backuptest.CountSnapshots(dir) > len(first.Snapshots)
 		})
 		stop()
-		for _, p := range history(t, dir, before, now).Generations[0].Segments[len(first.Segments):] {
+		for _, p := range backuptest.History(t, dir, before, now).Generations[0].Segments[len(first.Segments):] {
 			testkit.Must(t, os.Remove(filepath.Join(dir, p.Name())))
 		}
 		o.Keys = backup.Keys{now}
-		n.put("key", "last")
+		n.Put("key", "last")
 		n.sendRest(dir, o)
 	})
 }
 
 func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 	dir := t.TempDir()
-	at := dirTarget(t, dir)
+	at := backuptest.DirTarget(t, dir)
 	s := testShipper(at, "")
 	testkit.Must(t, s.claim(context.Background()))
 	testkit.Must(t, s.claim(context.Background()))
@@ -118,7 +119,7 @@ func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 
 // Members that use the default addresses all have the same cluster ID.
 func TestTargetOfAnotherHostIsRejected(t *testing.T) {
-	at := dirTarget(t, t.TempDir())
+	at := backuptest.DirTarget(t, t.TempDir())
 	s := testShipper(at, "")
 	testkit.Must(t, s.claimFor(t.Context(), "one"))
 	testkit.Must(t, s.claimFor(t.Context(), "one"))
@@ -138,18 +139,18 @@ func TestHeartbeatsKeepAnIdleBackupCurrent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		n := newDataDir(t).start(t)
-		n.put("key", "value")
+		n.Put("key", "value")
 		o := fastOptions()
 		o.HeartbeatInterval = time.Millisecond
 		n.send(dir, o)
 		asked := time.Now()
-		eventually(t, "the backup reaches further", func() bool {
-			_, to := history(t, dir).Range()
+		backuptest.Eventually(t, "the backup reaches further", func() bool {
+			_, to := backuptest.History(t, dir).Range()
 			return to.After(asked)
 		})
-		made, view := rebuild(t, history(t, dir), backup.PointInTime{Time: asked})
-		if valueOf(t, view, "key") != "value" || made.Revision != 2 {
-			t.Errorf("%+v, key is %q", made, valueOf(t, view, "key"))
+		made, view := backuptest.Rebuild(t, backuptest.History(t, dir), backup.PointInTime{Time: asked})
+		if backuptest.ValueOf(t, view, "key") != "value" || made.Revision != 2 {
+			t.Errorf("%+v, key is %q", made, backuptest.ValueOf(t, view, "key"))
 		}
 	})
 }
@@ -158,10 +159,10 @@ func TestHeartbeatsKeepAnIdleBackupCurrent(t *testing.T) {
 func TestSenderCatchesUpAfterATargetOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newDataDir(t), t.TempDir()
-		h.segmentBytes, h.keepSegments = 4<<10, 1
+		h.SegmentBytes, h.KeepSegments = 4<<10, 1
 		n := h.start(t)
 		var sender atomic.Pointer[Sender]
-		n.log.Reserve(1<<30, func() uint64 {
+		n.WAL.Reserve(1<<30, func() uint64 {
 			if s := sender.Load(); s != nil {
 				return s.Delivered()
 			}
@@ -172,18 +173,18 @@ func TestSenderCatchesUpAfterATargetOutage(t *testing.T) {
 		testkit.Must(t, os.Rename(dir, dir+"-away"))
 		before := n.View().Keys.Revision()
 		for range 500 {
-			n.put("key", "while the target was away")
+			n.Put("key", "while the target was away")
 		}
-		n.flush()
-		testkit.Must(t, n.log.Purge(1))
+		n.Persist()
+		testkit.Must(t, n.WAL.Purge(1))
 		testkit.Must(t, os.Rename(dir+"-away", dir))
-		n.awaitSent(dir)
+		n.AwaitSent(dir)
 		w.stop()
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		if len(there.Generations) != 1 {
 			t.Errorf("%d generations: there is a gap", len(there.Generations))
 		}
-		if made, _ := rebuild(t, there, backup.PointInTime{Revision: before + 250}); made.Revision != before+250 {
+		if made, _ := backuptest.Rebuild(t, there, backup.PointInTime{Revision: before + 250}); made.Revision != before+250 {
 			t.Errorf("revision %d, want %d", made.Revision, before+250)
 		}
 	})
@@ -209,7 +210,7 @@ func TestStaleBackupIsLoggedAsAnError(t *testing.T) {
 	s := &stream{destination: destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	for i := range 90 { // one failure per minute
 		s.failures++
-		s.logFailure(minute(i), errors.New("the disk is full"))
+		s.logFailure(backuptest.Minute(i), errors.New("the disk is full"))
 	}
 	if warned, old := log.Count("level=WARN"), log.Count("level=ERROR"); warned != 1 || old != 2 {
 		t.Errorf("%d warnings and %d errors:\n%s", warned, old, &log)
@@ -222,7 +223,7 @@ func TestEachCauseOfAFailureIsLoggedOnce(t *testing.T) {
 	taken := foreignTargetError{errors.New("the lasting cause")}
 	for _, err := range []error{target.ErrNotFound, taken, target.ErrNotFound, taken} {
 		s.failures++
-		s.logFailure(minute(0), err)
+		s.logFailure(backuptest.Minute(0), err)
 	}
 	if log.Count("level=WARN") != 2 || log.Count("the lasting cause") == 0 {
 		t.Error(&log)
@@ -236,7 +237,7 @@ func TestBackoffIsNotLoggedAsRecovery(t *testing.T) {
 		dir := filepath.Join(t.TempDir(), "absent")
 		n := newDataDir(t).start(t)
 		sender, err := New([]string{"file://" + dir}, fastOptions(), Dependencies{
-			Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+			Replica: n.Replica, Log: n.WAL, Cluster: backuptest.ClusterID, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		})
 		testkit.Must(t, err)
 		s := sender.streams[0]

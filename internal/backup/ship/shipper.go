@@ -178,7 +178,7 @@ func (s *shipper) sendNext(ctx context.Context) (size int, err error) {
 	return size, s.sendPending(ctx)
 }
 
-// segmentBytes returns the limit on the size of the next segment's entries.
+// SegmentBytes returns the limit on the size of the next segment's entries.
 func (s *shipper) segmentBytes() int { return s.options.SegmentBytes >> s.halvings }
 
 // heartbeat uploads the last entry again with a new timestamp if nothing has been uploaded for

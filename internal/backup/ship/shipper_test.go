@@ -15,6 +15,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // slowTarget simulates a slow or unreliable connection to a target.
@@ -73,13 +74,13 @@ func TestSenderCatchesUpOverASlowConnection(t *testing.T) {
 				for i := range 200 {
 					value := make([]byte, 10_000)
 					rand.Read(value)
-					w.put(fmt.Sprint("large ", i), string(value))
+					w.Put(fmt.Sprint("large ", i), string(value))
 				}
-				w.put("key", "behind them")
+				w.Put("key", "behind them")
 				advance(10 * time.Minute)
 				w.checkCurrent(t)
 				slow := 0
-				for _, p := range history(t, w.dir).Generations[0].Segments {
+				for _, p := range backuptest.History(t, w.dir).Generations[0].Segments {
 					if p.Size > 500_000 {
 						slow++
 					}
@@ -104,7 +105,7 @@ func TestSenderToleratesASlowListing(t *testing.T) {
 		w.write("meanwhile", 70*time.Second)
 		advance(10 * time.Second)
 		w.checkCurrent(t)
-		checkRestoredAt(t, history(t, dir), asked, want)
+		checkRestoredAt(t, backuptest.History(t, dir), asked, want)
 	})
 }
 
@@ -134,7 +135,7 @@ func TestTimestampsAreRecordedWhileNothingIsSent(t *testing.T) {
 		w.write("meanwhile", 20*time.Second)
 		l.down.Store(false)
 		advance(2 * time.Minute)
-		checkRestoredAt(t, history(t, dir), asked, want)
+		checkRestoredAt(t, backuptest.History(t, dir), asked, want)
 	})
 }
 
@@ -144,10 +145,10 @@ func TestUnrecordedTimesAreMarkedUnknown(t *testing.T) {
 		w := n.backUp(dir, nil, Options{})
 		w.write("before", 10*time.Second)
 		w.stop()
-		known, _ := history(t, dir).Generations[0].Newest()
+		known, _ := backuptest.History(t, dir).Generations[0].Newest()
 		w.write("unnoted", 10*time.Second)
 		n.backUp(dir, nil, Options{}).write("after", 20*time.Second)
-		there := history(t, dir)
+		there := backuptest.History(t, dir)
 		var unknown []backup.Timestamp
 		for _, p := range there.Generations[0].Segments {
 			h, _, err := there.Archive.Authentic(t.Context(), p)
@@ -181,7 +182,7 @@ func TestSegmentsRecordTheDigestOfThePreviousEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
 		w.write("value", 2*time.Minute)
-		there := history(t, w.dir)
+		there := backuptest.History(t, w.dir)
 		digests, compared := map[uint64]string{}, 0
 		for _, p := range there.Generations[0].Segments {
 			h, _, err := there.Archive.Authentic(t.Context(), p)
@@ -228,23 +229,14 @@ func TestSenderToleratesAnArchivedIdentityAndAMissingPermission(t *testing.T) {
 			t.Error("want a snapshot, and one warning about uploads")
 		}
 
-		at := dirTarget(t, dir)
+		at := backuptest.DirTarget(t, dir)
 		testkit.Must(t, os.Remove(dir+"/"+backup.IdentityName))
 		for _, at := range []target.Target{archivedTarget{at}, at} {
 			other := testShipper(at, "")
 			other.archive.Cluster = "another"
-			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+cluster.String()) {
+			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+backuptest.ClusterID.String()) {
 				t.Errorf("%v, want a refusal by the parts", err)
 			}
 		}
 	})
-}
-
-func TestIsOwnNameAcceptsOnlyBackupObjects(t *testing.T) {
-	p := backup.Object{Generation: backup.GenerationName(1, 2), Kind: backup.KindSnapshot, Time: hour(0)}
-	for name, own := range map[string]bool{p.Name(): true, backup.IdentityName: true, "films/long.mp4": false, "other/" + p.Name(): false, p.Generation + "/notes": false} {
-		if backup.IsOwnName(name) != own {
-			t.Errorf("%s is its own: %v", name, !own)
-		}
-	}
 }

@@ -18,14 +18,15 @@ import (
 	"kvd/internal/backup/target"
 	"kvd/internal/replica"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
 
 // newRealisticDataDir returns a data directory whose member uses production timing, for tests that
 // run in simulated time.
 func newRealisticDataDir(t *testing.T) *dataDir {
 	h := newDataDir(t)
-	h.segmentBytes, h.writeTime = 1<<20, 0
-	h.tune = func(o *replica.Options) {
+	h.SegmentBytes, h.WriteTime = 1<<20, 0
+	h.Tune = func(o *replica.Options) {
 		o.Heartbeat, o.Election, o.FlushInterval, o.SnapshotCount = time.Second, 10*time.Second, 0, 0
 	}
 	return h
@@ -34,7 +35,7 @@ func newRealisticDataDir(t *testing.T) *dataDir {
 // image returns a copy of a data directory. The member must be stopped.
 func (h *dataDir) image(t *testing.T) *dataDir {
 	image := *h
-	image.dir = copyDir(t, h.dir)
+	image.Dir = backuptest.CopyDir(t, h.Dir)
 	return &image
 }
 
@@ -53,7 +54,7 @@ type backedUpNode struct {
 func (n *node) backUp(dir string, by func(target.Target) target.Target, o Options) *backedUpNode {
 	w := &backedUpNode{node: n, dir: dir}
 	o.MinLeaseTTL = 1
-	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.t)
+	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.WAL, Cluster: backuptest.ClusterID, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.T)
 	if w.sender, w.metrics = s, s.streams[0].metrics; by != nil {
 		s.streams[0].archive.Target = by(s.streams[0].archive.Target)
 	}
@@ -61,9 +62,9 @@ func (n *node) backUp(dir string, by func(target.Target) target.Target, o Option
 	var running sync.WaitGroup
 	running.Go(func() { s.Run(ctx) })
 	w.stop = func() { cancel(); running.Wait() }
-	n.t.Cleanup(func() {
-		if w.stop(); n.t.Failed() {
-			n.t.Logf("the log:\n%s", &w.logs)
+	n.T.Cleanup(func() {
+		if w.stop(); n.T.Failed() {
+			n.T.Logf("the log:\n%s", &w.logs)
 		}
 	})
 	advance(o.TimestampInterval) // the first tick, if the options set one
@@ -74,7 +75,7 @@ func (n *node) backUp(dir string, by func(target.Target) target.Target, o Option
 func (w *backedUpNode) write(value string, d time.Duration) {
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
 		w.written++
-		w.put("key", fmt.Sprint(value, " ", w.written))
+		w.Put("key", fmt.Sprint(value, " ", w.written))
 	}
 	synctest.Wait()
 }
@@ -95,7 +96,7 @@ func gaugeOf(t testing.TB, g prometheus.Gauge) float64 {
 // activeFaults returns the faults that the metrics report as unresolved.
 func (w *backedUpNode) activeFaults() (kinds string) {
 	for kind, g := range w.metrics.fault {
-		if gaugeOf(w.t, g) == 1 {
+		if gaugeOf(w.T, g) == 1 {
 			kinds += string(kind)
 		}
 	}
@@ -105,14 +106,14 @@ func (w *backedUpNode) activeFaults() (kinds string) {
 // restored returns the value of "key" in a restore of the given point in time.
 func restored(t *testing.T, h *backup.History, goal backup.PointInTime) string {
 	t.Helper()
-	_, view := rebuild(t, h, goal)
-	return valueOf(t, view, "key")
+	_, view := backuptest.Rebuild(t, h, goal)
+	return backuptest.ValueOf(t, view, "key")
 }
 
 // checkCurrent checks that a restore has the member's current value.
 func (w *backedUpNode) checkCurrent(t *testing.T) {
 	t.Helper()
-	if got, want := restored(t, history(t, w.dir), backup.PointInTime{}), valueOf(t, w.View(), "key"); got != want {
+	if got, want := restored(t, backuptest.History(t, w.dir), backup.PointInTime{}), backuptest.ValueOf(t, w.View(), "key"); got != want {
 		t.Errorf("a restore has %q, the member %q", got, want)
 	}
 }

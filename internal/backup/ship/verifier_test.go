@@ -20,61 +20,33 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
 )
-
-// verifyIn returns a function that verifies a backup in this process.
-func verifyIn(t *testing.T) func(context.Context, string) error {
-	return func(ctx context.Context, url string) error {
-		h, err := backup.Open(ctx, url, nil)
-		if err != nil {
-			return err
-		}
-		_, err = restore.Verify(ctx, h, t.TempDir(), nil)
-		return err
-	}
-}
 
 func TestLeaderVerifiesTheBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		for i := range 20 {
-			n.put("key", strings.Repeat("x", i))
+			n.Put("key", strings.Repeat("x", i))
 		}
 		o := fastOptions()
-		o.Verify = verifyIn(t)
+		o.Verify = backuptest.VerifyInProcess(t)
 		stop := n.send(dir, o)
-		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
-		n.put("key", "later")
+		backuptest.Eventually(t, "the backup is verified", func() bool { return len(backuptest.History(t, dir).Generations[0].Verifications) == 1 })
+		n.Put("key", "later")
 		stop()
-		made := testkit.Value(restore.Verify(t.Context(), history(t, dir), t.TempDir(), nil))(t)
+		made := testkit.Value(restore.Verify(t.Context(), backuptest.History(t, dir), t.TempDir(), nil))(t)
 		if made.KeysHash.Revision != 21 || made.Rest == 0 {
 			t.Errorf("%+v, want revision 21 and a part behind it", made)
 		}
 	})
 }
 
-// Every object is intact, but the restored keys differ from the cluster's.
-func TestHashMismatchFailsVerification(t *testing.T) {
-	_, dir := backedUp(t)
-	h := history(t, dir)
-	if _, err := restore.Verify(t.Context(), h, t.TempDir(), nil); !errors.Is(err, backup.ErrNoHash) {
-		t.Errorf("%v without a hash", err)
-	}
-	at := dirTarget(t, dir)
-	p := h.Generations[0].Segments[3]
-	p.Kind, p.First = backup.KindHash, p.Last
-	testkit.Must(t, testShipper(at, "").sendHash(t.Context(), p, 1, backup.KeysHash{Revision: p.Revision, Hash: 1}))
-	var wrong *restore.HashError
-	if _, err := restore.Verify(t.Context(), history(t, dir), t.TempDir(), nil); !errors.As(err, &wrong) || wrong.Had.Hash != 1 || wrong.Got.Hash == 1 {
-		t.Errorf("%v, want another hash", err)
-	}
-}
-
 // Pruning stops while verification fails, and resumes after the next successful verification.
 func TestBrokenBackupIsNotPruned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		at := dirTarget(t, dir)
+		at := backuptest.DirTarget(t, dir)
 		testkit.Must(t, testShipper(at, "").claim(t.Context()))
 		writeDailySnapshots(t, at, 6)
 		var tried atomic.Int64
@@ -90,15 +62,15 @@ func TestBrokenBackupIsNotPruned(t *testing.T) {
 		}
 		newDataDir(t).start(t).send(dir, o)
 		old := func() int {
-			all := history(t, dir).Generations
+			all := backuptest.History(t, dir).Generations
 			return len(all[len(all)-1].Snapshots)
 		}
-		eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
+		backuptest.Eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
 		if left := old(); left != 6 {
 			t.Errorf("%d old snapshots are left, want all 6", left)
 		}
 		whole.Store(true)
-		eventually(t, "the old snapshots go", func() bool { return old() == 3 })
+		backuptest.Eventually(t, "the old snapshots go", func() bool { return old() == 3 })
 	})
 }
 
@@ -107,13 +79,13 @@ func TestBrokenBackupIsNotPruned(t *testing.T) {
 func TestSnapshotRepairsADamagedBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
-		n.put("key", "value")
+		n.Put("key", "value")
 		o := fastOptions()
 		o.SnapshotBytes = 1 << 30 // Nothing else triggers a snapshot.
-		tried, verify := 0, verifyIn(t)
+		tried, verify := 0, backuptest.VerifyInProcess(t)
 		o.Verify = func(ctx context.Context, url string) error {
 			if tried++; tried == 1 {
-				testkit.Must(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
+				testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, backuptest.History(t, dir).Generations[0].Snapshots[0]), 700))
 				testkit.Must(t, os.Remove(filepath.Join(dir, backup.IdentityName)))
 			}
 			err := verify(ctx, url)
@@ -123,8 +95,8 @@ func TestSnapshotRepairsADamagedBackup(t *testing.T) {
 			return err
 		}
 		n.send(dir, o)
-		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
-		if made := snapshots(dir); made != 2 {
+		backuptest.Eventually(t, "the backup is verified", func() bool { return len(backuptest.History(t, dir).Generations[0].Verifications) == 1 })
+		if made := backuptest.CountSnapshots(dir); made != 2 {
 			t.Errorf("%d snapshots, want 2", made)
 		}
 		if _, err := os.Stat(filepath.Join(dir, backup.IdentityName)); err != nil {
@@ -165,9 +137,9 @@ func TestSkippedVerificationIsNotAFailure(t *testing.T) {
 					return fmt.Errorf("%w: no room", ErrVerifySkipped)
 				}
 				stop := newDataDir(t).start(t).backUp(dir, wrap, o).stop
-				eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
+				backuptest.Eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
 				stop()
-				if made := snapshots(dir); made != 1 {
+				if made := backuptest.CountSnapshots(dir); made != 1 {
 					t.Errorf("%d snapshots, want 1", made)
 				}
 			})
@@ -184,10 +156,10 @@ func TestRepeatedVerificationFailuresTriggerOneSnapshot(t *testing.T) {
 		var tried atomic.Int64
 		o.Verify = func(context.Context, string) error { tried.Add(1); return errors.New("broken") }
 		n.send(dir, o)
-		eventually(t, "another snapshot was sent", func() bool { return snapshots(dir) >= 2 })
+		backuptest.Eventually(t, "another snapshot was sent", func() bool { return backuptest.CountSnapshots(dir) >= 2 })
 		before := tried.Load()
-		eventually(t, "it was tried six times more", func() bool { return tried.Load() >= before+6 })
-		if made := snapshots(dir); made != 2 {
+		backuptest.Eventually(t, "it was tried six times more", func() bool { return tried.Load() >= before+6 })
+		if made := backuptest.CountSnapshots(dir); made != 2 {
 			t.Errorf("%d snapshots, want 2", made)
 		}
 	})
@@ -198,11 +170,11 @@ func TestNextLeaderReadsTheBackupStateFromTheTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newDataDir(t).start(t)
 		o := fastOptions()
-		o.Verify = verifyIn(t)
+		o.Verify = backuptest.VerifyInProcess(t)
 		stop := n.send(dir, o)
-		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
+		backuptest.Eventually(t, "the backup is verified", func() bool { return len(backuptest.History(t, dir).Generations[0].Verifications) == 1 })
 		stop()
-		verification := history(t, dir).Generations[0].Verifications[0]
+		verification := backuptest.History(t, dir).Generations[0].Verifications[0]
 
 		o.Verify = func(context.Context, string) error { t.Error("it is verified again"); return nil }
 		o.Interval = time.Hour // Send nothing that would set the same metrics.
@@ -216,7 +188,7 @@ func TestNextLeaderReadsTheBackupStateFromTheTarget(t *testing.T) {
 			}
 			return -1
 		}
-		eventually(t, "the leader sends", func() bool { return value("kvd_backup_sending") == 1 })
+		backuptest.Eventually(t, "the leader sends", func() bool { return value("kvd_backup_sending") == 1 })
 		if got := value("kvd_backup_proven_timestamp_seconds"); got != unixSeconds(verification.Time) {
 			t.Errorf("verified at %f, want %f", got, unixSeconds(verification.Time))
 		}

@@ -1,4 +1,4 @@
-package ship
+package restore_test
 
 import (
 	"errors"
@@ -17,35 +17,37 @@ import (
 	"kvd/internal/state"
 	"kvd/internal/state/mvcc"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
 // The reader moves backward and forward in time, and across compactions.
 func TestReaderServesEveryPointInTimeFromOneDatabase(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
-		dir, n := t.TempDir(), newDataDir(t).start(t)
-		o := fastOptions()
+		dir, n := t.TempDir(), backuptest.NewDataDir(t).Start(t)
+		o := shiptest.FastOptions()
 		o.SnapshotBytes = 1 << 30
-		stop := n.send(dir, o)
+		stop := shiptest.Send(n, dir, o)
 		all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 		type truth struct {
 			keys      *pb.RangeResponse
 			compacted int64
 		}
 		had := map[backup.PointInTime]truth{}
-		generation := history(t, dir).Generations[0].Name
-		n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
+		generation := backuptest.History(t, dir).Generations[0].Name
+		n.Do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
 		for i := range 120 {
 			key := fmt.Sprint("key-", random.IntN(6))
 			switch {
 			case i%25 == 24:
-				n.do(&state.Request{Compaction: &pb.CompactionRequest{Revision: n.View().Keys.Revision()}})
+				n.Do(&state.Request{Compaction: &pb.CompactionRequest{Revision: n.View().Keys.Revision()}})
 			case i == 60:
-				n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
+				n.Do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
 			case i%4 == 3:
-				n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}})
+				n.Do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}})
 			default:
-				n.put(key, fmt.Sprint(i))
+				n.Put(key, fmt.Sprint(i))
 			}
 			view := n.View()
 			keys := rangeOf(t, view, all)
@@ -53,7 +55,7 @@ func TestReaderServesEveryPointInTimeFromOneDatabase(t *testing.T) {
 		}
 		stop()
 		scratch, fetched := t.TempDir(), 0
-		r := restore.NewReader(history(t, dir), scratch)
+		r := restore.NewReader(backuptest.History(t, dir), scratch)
 		defer r.Close()
 		fetching := watchFetches(r)
 		for goal, want := range had { // in any order
@@ -86,15 +88,15 @@ func TestReaderServesEveryPointInTimeFromOneDatabase(t *testing.T) {
 
 func TestReaderReplaysSegmentsIfTheyAreSmallerThanANewerSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newDataDir(t).start(t)
-		stop := n.send(dir, fastOptions())
-		eventually(t, "there are snapshots", func() bool {
-			n.put("key", fmt.Sprint(n.View().Keys.Revision()+1))
-			return snapshots(dir) > 2
+		dir, n := t.TempDir(), backuptest.NewDataDir(t).Start(t)
+		stop := shiptest.Send(n, dir, shiptest.FastOptions())
+		backuptest.Eventually(t, "there are snapshots", func() bool {
+			n.Put("key", fmt.Sprint(n.View().Keys.Revision()+1))
+			return backuptest.CountSnapshots(dir) > 2
 		})
 		stop()
 		for size, reused := range map[int64]bool{1 << 30: true, 0: false} {
-			there := history(t, dir)
+			there := backuptest.History(t, dir)
 			r := restore.NewReader(there, t.TempDir())
 			defer r.Close()
 			g := &there.Generations[0]
@@ -112,9 +114,9 @@ func TestReaderReplaysSegmentsIfTheyAreSmallerThanANewerSnapshot(t *testing.T) {
 }
 
 func TestInsufficientSpaceIsDetectedBeforeTheDownload(t *testing.T) {
-	p := newPlanner(t)
-	p.add(backup.Object{Generation: "000001-00000000", Kind: backup.KindSnapshot, First: 10, Last: 10, Time: minute(0)}, backup.Header{StateOptions: &backup.StateOptions{}, Bytes: 1 << 60})
-	plan, err := p.plan(backup.PointInTime{})
+	p := backuptest.NewBuilder(t)
+	p.AddObject(backup.Object{Generation: "000001-00000000", Kind: backup.KindSnapshot, First: 10, Last: 10, Time: backuptest.Minute(0)}, backup.Header{StateOptions: &backup.StateOptions{}, Bytes: 1 << 60})
+	plan, err := p.Plan(backup.PointInTime{})
 	testkit.Must(t, err)
 	dir := t.TempDir()
 	_, err = plan.Rebuild(t.Context(), dir+"/db", nil)
@@ -143,7 +145,7 @@ func watchFetches(r *restore.Reader) func() bool {
 func rangeOf(t *testing.T, view *state.View, r *pb.RangeRequest) *pb.RangeResponse {
 	reply := testkit.Value(view.Range(r))(t)
 	response := &pb.RangeResponse{
-		Header: &pb.ResponseHeader{ClusterId: uint64(cluster), Revision: view.Keys.Revision(), RaftTerm: view.Term},
+		Header: &pb.ResponseHeader{ClusterId: uint64(backuptest.ClusterID), Revision: view.Keys.Revision(), RaftTerm: view.Term},
 		More:   reply.More, Count: reply.Count,
 	}
 	for _, encoded := range reply.KVs {

@@ -1,4 +1,4 @@
-package ship
+package restore_test
 
 import (
 	"errors"
@@ -13,11 +13,13 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
 // search returns the match that a search selects.
 func search(t *testing.T, dir, scratch string, c restore.Change) (restore.Match, error) {
-	r := restore.NewReader(history(t, dir), scratch)
+	r := restore.NewReader(backuptest.History(t, dir), scratch)
 	defer r.Close()
 	found, err := r.Before(t.Context(), c, backup.PointInTime{})
 	if err != nil {
@@ -29,34 +31,34 @@ func search(t *testing.T, dir, scratch string, c restore.Change) (restore.Match,
 func TestSearchFindsThePointBeforeAChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		n := newDataDir(t).start(t)
-		o := fastOptions()
+		n := backuptest.NewDataDir(t).Start(t)
+		o := shiptest.FastOptions()
 		o.SnapshotBytes = 2000 // Take several snapshots, so that the change follows one of the early ones.
-		stop := n.send(dir, o)
+		stop := shiptest.Send(n, dir, o)
 		remove := func(key, end string) int64 {
 			before := n.View().Keys.Revision()
-			n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}})
+			n.Do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}})
 			return before
 		}
 		fill := func(least int) {
-			eventually(t, "there are more snapshots", func() bool {
-				n.put("filler", "x")
-				return snapshots(dir) >= least
+			backuptest.Eventually(t, "there are more snapshots", func() bool {
+				n.Put("filler", "x")
+				return backuptest.CountSnapshots(dir) >= least
 			})
 		}
 		for _, key := range []string{"app/a", "app/b", "app/c", "once", "twice"} {
-			n.put(key, "first")
+			n.Put(key, "first")
 		}
 		all := remove("app/a", "")
 		fill(2)
 		some := remove("app/b", "app/d")
 		once := n.View().Keys.Revision()
-		n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
-		n.do(&state.Request{Put: &pb.PutRequest{Key: []byte("once"), Value: []byte("leased"), Lease: 7}})
+		n.Do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
+		n.Do(&state.Request{Put: &pb.PutRequest{Key: []byte("once"), Value: []byte("leased"), Lease: 7}})
 		once++
-		n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
+		n.Do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
 		remove("twice", "")
-		n.put("twice", "again")
+		n.Put("twice", "again")
 		fill(3)
 		second := remove("twice", "")
 		fill(4)
@@ -79,7 +81,7 @@ func TestSearchFindsThePointBeforeAChange(t *testing.T) {
 				t.Errorf("%s: %+v, %v, want %d changes", text, found, err, want.changes)
 				continue
 			}
-			made, _ := rebuild(t, history(t, dir), found.Before)
+			made, _ := backuptest.Rebuild(t, backuptest.History(t, dir), found.Before)
 			if made.Revision != want.revision {
 				t.Errorf("%s: revision %d, want %d", text, made.Revision, want.revision)
 			}

@@ -1,4 +1,4 @@
-package ship
+package backup_test
 
 import (
 	"bytes"
@@ -8,12 +8,14 @@ import (
 
 	"kvd/internal/backup"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
 func TestKeyErrorNamesTheRequiredKey(t *testing.T) {
-	right, wrong := testKey(1), testKey(2)
-	_, sealed := backedUp(t, right)
-	_, plain := backedUp(t)
+	right, wrong := backuptest.NewKey(1), backuptest.NewKey(2)
+	sealed := shiptest.Backup(t, right)
+	plain := shiptest.Backup(t)
 	for _, test := range []struct {
 		dir  string
 		keys []*backup.Key
@@ -24,7 +26,7 @@ func TestKeyErrorNamesTheRequiredKey(t *testing.T) {
 		{sealed, []*backup.Key{wrong, right}, ""},
 		{plain, []*backup.Key{right}, "omit the key file"},
 	} {
-		err := restoreError(t, test.dir, backup.PointInTime{}, test.keys...)
+		err := backuptest.RestoreError(t, test.dir, backup.PointInTime{}, test.keys...)
 		var key *backup.KeyError
 		if test.want == "" && err != nil || test.want != "" && (!errors.As(err, &key) || !strings.Contains(err.Error(), test.want)) {
 			t.Errorf("%v, want ... %s", err, test.want)
@@ -34,7 +36,7 @@ func TestKeyErrorNamesTheRequiredKey(t *testing.T) {
 
 // The test also checks that it finds the values in an unencrypted backup.
 func TestEncryptedObjectContainsNoPlaintext(t *testing.T) {
-	key := testKey(1)
+	key := backuptest.NewKey(1)
 	for _, keys := range []backup.Keys{nil, {key}} {
 		secret := bytes.Repeat([]byte("0123456789abcdefghijklm"), 3)[:60]
 		var b bytes.Buffer
@@ -44,6 +46,15 @@ func TestEncryptedObjectContainsNoPlaintext(t *testing.T) {
 		testkit.Must(t, errors.Join(err, w.Close()))
 		if found := bytes.Contains(b.Bytes(), secret[:20]); found != (len(keys) == 0) {
 			t.Errorf("with %d keys the value is readable: %v", len(keys), found)
+		}
+	}
+}
+
+func TestIsOwnNameAcceptsOnlyBackupObjects(t *testing.T) {
+	p := backup.Object{Generation: backup.GenerationName(1, 2), Kind: backup.KindSnapshot, Time: backuptest.Minute(0)}
+	for name, own := range map[string]bool{p.Name(): true, backup.IdentityName: true, "films/long.mp4": false, "other/" + p.Name(): false, p.Generation + "/notes": false} {
+		if backup.IsOwnName(name) != own {
+			t.Errorf("%s is its own: %v", name, !own)
 		}
 	}
 }

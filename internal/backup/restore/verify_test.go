@@ -1,4 +1,4 @@
-package ship
+package restore_test
 
 import (
 	"context"
@@ -17,6 +17,8 @@ import (
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
 // failNthTarget fails one request with an error of unknown type, as a credential source can.
@@ -60,13 +62,13 @@ func (f *failNthTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 func verifiedBackup(t *testing.T) string {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
-		n := newDataDir(t).start(t)
-		n.put("key", "value")
-		o := fastOptions()
-		o.SnapshotBytes, o.Verify = 1<<30, verifyIn(t)
-		stop := n.send(dir, o)
-		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
-		n.put("key", "later")
+		n := backuptest.NewDataDir(t).Start(t)
+		n.Put("key", "value")
+		o := shiptest.FastOptions()
+		o.SnapshotBytes, o.Verify = 1<<30, backuptest.VerifyInProcess(t)
+		stop := shiptest.Send(n, dir, o)
+		backuptest.Eventually(t, "the backup is verified", func() bool { return len(backuptest.History(t, dir).Generations[0].Verifications) == 1 })
+		n.Put("key", "later")
 		stop()
 	})
 	return dir
@@ -85,7 +87,7 @@ func TestFailedRequestDoesNotMarkTheBackupBroken(t *testing.T) {
 	for _, inBody := range []bool{false, true} {
 		failures := 0
 		for n := 1; ; n++ {
-			at := &failNthTarget{Target: dirTarget(t, dir), left: n, inBody: inBody}
+			at := &failNthTarget{Target: backuptest.DirTarget(t, dir), left: n, inBody: inBody}
 			err := verifyAt(t, at, t.TempDir())
 			if restore.IsBroken(err) {
 				t.Errorf("request %d fails (in the body: %t), and the backup counts as broken: %v", n, inBody, err)
@@ -105,11 +107,11 @@ func TestFailedRequestDoesNotMarkTheBackupBroken(t *testing.T) {
 
 func TestOnlyContentErrorsMarkTheBackupBroken(t *testing.T) {
 	dir := verifiedBackup(t)
-	if err := verifyAt(t, dirTarget(t, dir), filepath.Join(t.TempDir(), "missing")); err == nil || restore.IsBroken(err) {
+	if err := verifyAt(t, backuptest.DirTarget(t, dir), filepath.Join(t.TempDir(), "missing")); err == nil || restore.IsBroken(err) {
 		t.Errorf("without a scratch directory: %v, want an error that is not damage", err)
 	}
-	testkit.Must(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
-	damage := verifyAt(t, dirTarget(t, dir), t.TempDir())
+	testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, backuptest.History(t, dir).Generations[0].Snapshots[0]), 700))
+	damage := verifyAt(t, backuptest.DirTarget(t, dir), t.TempDir())
 	for _, err := range []error{
 		damage, errors.Join(damage, syscall.EIO), &restore.HashError{}, &backup.GapError{}, &backup.KeyError{}, backup.ErrNoBackup, restore.ErrNoPointInTime,
 		backup.AsAccessError(target.ErrNotFound), errors.New("entry 7 is of term 1, and the one before it of term 2"),
@@ -125,5 +127,22 @@ func TestOnlyContentErrorsMarkTheBackupBroken(t *testing.T) {
 		if restore.IsBroken(err) {
 			t.Errorf("broken: %v", err)
 		}
+	}
+}
+
+// Every object is intact, but the restored keys differ from the cluster's.
+func TestHashMismatchFailsVerification(t *testing.T) {
+	dir := shiptest.Backup(t)
+	h := backuptest.History(t, dir)
+	if _, err := restore.Verify(t.Context(), h, t.TempDir(), nil); !errors.Is(err, backup.ErrNoHash) {
+		t.Errorf("%v without a hash", err)
+	}
+	at := backuptest.DirTarget(t, dir)
+	p := h.Generations[0].Segments[3]
+	p.Kind, p.First = backup.KindHash, p.Last
+	backuptest.Builder{T: t, Target: at}.AddObject(p, backup.Header{Term: 1, Hash: &backup.KeysHash{Revision: p.Revision, Hash: 1}})
+	var wrong *restore.HashError
+	if _, err := restore.Verify(t.Context(), backuptest.History(t, dir), t.TempDir(), nil); !errors.As(err, &wrong) || wrong.Had.Hash != 1 || wrong.Got.Hash == 1 {
+		t.Errorf("%v, want another hash", err)
 	}
 }

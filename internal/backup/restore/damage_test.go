@@ -1,4 +1,4 @@
-package ship
+package restore_test
 
 import (
 	"context"
@@ -7,44 +7,21 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
-// backedUp returns a member's data directory and a directory that holds its backup, which has
-// several objects.
-func backedUp(t *testing.T, keys ...*backup.Key) (*dataDir, string) {
-	t.Helper()
-	h, dir := newDataDir(t), t.TempDir()
-	synctest.Test(t, func(t *testing.T) {
-		n := h.start(t)
-		o := fastOptions()
-		o.Keys = keys
-		o.SnapshotBytes = 1 << 30 // one snapshot and many segments
-		stop := n.send(dir, o)
-		for i := range 200 {
-			n.put("key", strings.Repeat("x", i))
-		}
-		stop()
-	})
-	if logs := history(t, dir, keys...).Generations[0].Segments; len(logs) < 6 {
-		t.Fatalf("%d log parts: too few", len(logs))
-	}
-	return h, dir
-}
-
-func path(dir string, p backup.Object) string { return filepath.Join(dir, p.Name()) }
-
 func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
-	_, dir := backedUp(t)
-	logs := history(t, dir).Generations[0].Segments
-	testkit.Must(t, os.Remove(path(dir, logs[3])))
+	dir := shiptest.Backup(t)
+	logs := backuptest.History(t, dir).Generations[0].Segments
+	testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, logs[3])))
 	var gap *backup.GapError
-	if err := restoreError(t, dir, backup.PointInTime{}); !errors.As(err, &gap) {
+	if err := backuptest.RestoreError(t, dir, backup.PointInTime{}); !errors.As(err, &gap) {
 		t.Fatalf("%v, want a gap", err)
 	}
 	if gap.First != logs[3].First || gap.Last != logs[3].Last {
@@ -55,7 +32,7 @@ func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
 		t.Fatalf("%v offers nothing", gap)
 	}
 	goal := testkit.Value(backup.ParsePointInTime(offer))(t)
-	made, _ := rebuild(t, history(t, dir), goal)
+	made, _ := backuptest.Rebuild(t, backuptest.History(t, dir), goal)
 	if made.At.Index != logs[2].Last {
 		t.Errorf("the offer is entry %d, want %d", made.At.Index, logs[2].Last)
 	}
@@ -63,15 +40,15 @@ func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
 
 func TestDamagedObjectIsRejectedByName(t *testing.T) {
 	t.Run("plain", func(t *testing.T) { testDamage(t) })
-	t.Run("encrypted", func(t *testing.T) { testDamage(t, testKey(7)) })
+	t.Run("encrypted", func(t *testing.T) { testDamage(t, backuptest.NewKey(7)) })
 }
 
 func testDamage(t *testing.T, keys ...*backup.Key) {
-	_, whole := backedUp(t, keys...)
-	g := history(t, whole, keys...).Generations[0]
+	whole := shiptest.Backup(t, keys...)
+	g := backuptest.History(t, whole, keys...).Generations[0]
 	for name, victim := range map[string]backup.Object{"snapshot": g.Snapshots[0], "log": g.Segments[2]} {
-		content := testkit.Value(os.ReadFile(path(whole, victim)))(t)
-		other := testkit.Value(os.ReadFile(path(whole, g.Segments[4])))(t)
+		content := testkit.Value(os.ReadFile(backuptest.ObjectPath(whole, victim)))(t)
+		other := testkit.Value(os.ReadFile(backuptest.ObjectPath(whole, g.Segments[4])))(t)
 		flipped := func(at int) []byte {
 			b := append([]byte(nil), content...)
 			b[at] ^= 4
@@ -83,31 +60,31 @@ func testDamage(t *testing.T, keys ...*backup.Key) {
 			"another part": other, "longer": append(append([]byte(nil), content...), 'x'),
 		} {
 			t.Run(name+" "+what, func(t *testing.T) {
-				testkit.Must(t, os.WriteFile(path(whole, victim), damaged, 0o600))
-				err := restoreError(t, whole, backup.PointInTime{}, keys...)
+				testkit.Must(t, os.WriteFile(backuptest.ObjectPath(whole, victim), damaged, 0o600))
+				err := backuptest.RestoreError(t, whole, backup.PointInTime{}, keys...)
 				var damage *backup.DamagedError
 				if !errors.As(err, &damage) || damage.Object.Name() != victim.Name() {
 					t.Errorf("%v, want the damage of %v", err, victim)
 				}
 			})
 		}
-		testkit.Must(t, os.WriteFile(path(whole, victim), content, 0o600))
+		testkit.Must(t, os.WriteFile(backuptest.ObjectPath(whole, victim), content, 0o600))
 	}
-	testkit.Must(t, restoreError(t, whole, backup.PointInTime{}, keys...))
+	testkit.Must(t, backuptest.RestoreError(t, whole, backup.PointInTime{}, keys...))
 
 	// The bucket has expired its oldest object.
-	before := history(t, whole, keys...)
+	before := backuptest.History(t, whole, keys...)
 	testkit.Must(t, os.Remove(filepath.Join(whole, backup.IdentityName)))
-	testkit.Must(t, restoreError(t, whole, backup.PointInTime{}, keys...))
-	if after := history(t, whole, keys...); after.Cluster != before.Cluster {
+	testkit.Must(t, backuptest.RestoreError(t, whole, backup.PointInTime{}, keys...))
+	if after := backuptest.History(t, whole, keys...); after.Cluster != before.Cluster {
 		t.Errorf("the backup belongs to cluster %q, want %q", after.Cluster, before.Cluster)
 	}
 }
 
 func TestOverlappingSegmentsRestoreTheSameState(t *testing.T) {
-	_, dir := backedUp(t)
-	there := history(t, dir)
-	before, _ := rebuild(t, there, backup.PointInTime{})
+	dir := shiptest.Backup(t)
+	there := backuptest.History(t, dir)
+	before, _ := backuptest.Rebuild(t, there, backup.PointInTime{})
 	// Another sender has split the log at different indexes.
 	g := there.Generations[0]
 	reader := testkit.Value(backup.NewSegmentReader(there.Archive))(t)
@@ -119,12 +96,12 @@ func TestOverlappingSegmentsRestoreTheSameState(t *testing.T) {
 		all = append(all, some...)
 	}
 	all = all[1 : len(all)-1]
-	s := testShipper(there.Archive, g.Name)
-	s.timestamps = []backup.Timestamp{{Time: g.Segments[4].Time, Index: g.Segments[4].Last, Revision: g.Segments[4].Revision}}
-	s.pending = testkit.Value(s.encode(encoded(all)))(t)
-	testkit.Must(t, s.sendPending(context.Background()))
-	testkit.Must(t, os.Remove(path(dir, g.Segments[3])))
-	if after, _ := rebuild(t, history(t, dir), backup.PointInTime{}); after != before {
+	overlapping := backup.Object{
+		Generation: g.Name, Kind: backup.KindSegment, First: all[0].GetIndex(), Last: all[len(all)-1].GetIndex(), Time: g.Segments[4].Time,
+	}
+	backuptest.Builder{T: t, Target: there.Archive}.AddObject(overlapping, backup.Header{}, all...)
+	testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, g.Segments[3])))
+	if after, _ := backuptest.Rebuild(t, backuptest.History(t, dir), backup.PointInTime{}); after != before {
 		t.Errorf("%+v, want %+v", after, before)
 	}
 }

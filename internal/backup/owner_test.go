@@ -1,4 +1,4 @@
-package ship
+package backup_test
 
 import (
 	"errors"
@@ -13,6 +13,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/backuptest/shiptest"
 )
 
 // The test simulates an NFS export with root_squash by using a root thread that lacks the
@@ -21,7 +22,7 @@ func TestRootReadsARootSquashedDirectoryAsItsOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can read as another user")
 	}
-	_, dir := backedUp(t)
+	dir := shiptest.Backup(t)
 	testkit.Must(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
 		return errors.Join(err, os.Chown(path, 12345, 12345))
 	}))
