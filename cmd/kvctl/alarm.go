@@ -44,8 +44,8 @@ type alarmView struct{ *pb.AlarmResponse }
 
 // simple prints the protobuf text format with a single space between fields. The protobuf library
 // is not used, because it deliberately varies its spacing between builds.
-func (a alarmView) simple(out *outputBuffer) {
-	for _, m := range a.GetAlarms() {
+func (v alarmView) simple(out *outputBuffer) {
+	for _, m := range v.GetAlarms() {
 		var words []string
 		if m.GetMemberID() != 0 {
 			words = append(words, fmt.Sprintf("memberID:%d", m.GetMemberID()))
@@ -57,13 +57,13 @@ func (a alarmView) simple(out *outputBuffer) {
 	}
 }
 
-func (a alarmView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	for _, m := range a.GetAlarms() {
+func (v alarmView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	for _, m := range v.GetAlarms() {
 		out.id("MemberID", m.GetMemberID())
 		out.line(`"AlarmType" :`, m.GetAlarm())
 		out.line()
 	}
 }
 
-func (a alarmView) message() proto.Message { return a.AlarmResponse }
+func (v alarmView) message() proto.Message { return v.AlarmResponse }

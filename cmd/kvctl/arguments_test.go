@@ -42,12 +42,12 @@ func TestNoCommandIgnoresAnArgument(t *testing.T) {
 		if _, variadic := cli.Parameters(cmd); variadic && cmd.Name() == "lock" || cmd.Hidden {
 			return // The remaining arguments are a command to run, or are all passed to kvd.
 		}
-		r := runHere(t, talk{}, append(withArguments(cmd, path), "extra", "--endpoints", a.addr))
-		refused := r.code == cli.ExitBadArgs || cmd.Args != nil && r.code == cli.ExitError
+		r := runInProcess(t, exchange{}, append(withArguments(cmd, path), "extra", "--endpoints", a.addr))
+		rejected := r.code == cli.ExitBadArgs || cmd.Args != nil && r.code == cli.ExitError
 		if cmd.Name() == "diff" || cmd.Name() == "find" {
-			refused = r.code == exitTrouble
+			rejected = r.code == exitSearchFailed
 		}
-		if asked := a.takeCalls(); !refused || len(asked) > 0 || r.out != "" {
+		if asked := a.takeCalls(); !rejected || len(asked) > 0 || r.out != "" {
 			t.Errorf("%s with an argument too many asks %q: %+v", path, asked, r)
 		}
 	})

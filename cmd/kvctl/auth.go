@@ -80,6 +80,6 @@ type emptyView struct {
 	text string
 }
 
-func (a emptyView) simple(out *outputBuffer) { out.line(a.text) }
-func (a emptyView) fields(out *outputBuffer) { out.header(a.resp.GetHeader()) }
-func (a emptyView) message() proto.Message   { return a.resp }
+func (v emptyView) simple(out *outputBuffer) { out.line(v.text) }
+func (v emptyView) fields(out *outputBuffer) { out.header(v.resp.GetHeader()) }
+func (v emptyView) message() proto.Message   { return v.resp }

@@ -33,7 +33,7 @@ copies. In that case, back up <data-dir>/authority.`,
 			if cmd.Flags().Changed("certificate-life") {
 				wanted.Validity = life.String()
 			}
-			now, err := caClient(s).UpdatePolicy(wanted)
+			now, err := s.caClient().UpdatePolicy(wanted)
 			if err != nil {
 				return err
 			}

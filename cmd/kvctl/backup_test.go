@@ -16,7 +16,7 @@ const closedEndpoint = "127.0.0.1:1"
 
 // backup runs the script of kvd-backup.service, with the real kvctl and a fake kvd that accepts
 // every snapshot as intact.
-func backup(t *testing.T, dir, endpoint string) (said string, err error) {
+func backup(t *testing.T, dir, endpoint string) (output string, err error) {
 	t.Helper()
 	bin := t.TempDir()
 	self := testkit.Value(os.Executable())(t)
@@ -38,17 +38,17 @@ func TestBackupScriptWorksAtAFullQuota(t *testing.T) {
 	full, corrupt := newFakes(t)
 	full.full = true
 	dir := t.TempDir()
-	if said, err := backup(t, dir, full.addr); err != nil || !strings.Contains(said, "is verified") {
-		t.Errorf("%v\n%s", err, said)
+	if output, err := backup(t, dir, full.addr); err != nil || !strings.Contains(output, "is verified") {
+		t.Errorf("%v\n%s", err, output)
 	}
 	for endpoint, reason := range map[string]string{corrupt.addr: "has a CORRUPT alarm", closedEndpoint: "does not respond"} {
-		if said, err := backup(t, dir, endpoint); err == nil || !strings.Contains(said, reason) {
-			t.Errorf("%v, without %q:\n%s", err, reason, said)
+		if output, err := backup(t, dir, endpoint); err == nil || !strings.Contains(output, reason) {
+			t.Errorf("%v, without %q:\n%s", err, reason, output)
 		}
 	}
 	full.size = 1 << 60 // more than any disk has
-	if said, err := backup(t, dir, full.addr); err == nil || !strings.Contains(said, "would fill the disk") {
-		t.Errorf("a snapshot that has no room:\n%s", said)
+	if output, err := backup(t, dir, full.addr); err == nil || !strings.Contains(output, "would fill the disk") {
+		t.Errorf("a snapshot that has no room:\n%s", output)
 	}
 	if files, _ := filepath.Glob(filepath.Join(dir, "*")); len(files) != 1 {
 		t.Errorf("there are %q", files)
@@ -56,8 +56,8 @@ func TestBackupScriptWorksAtAFullQuota(t *testing.T) {
 }
 
 func TestBackupScriptReportsAMissingUserRatherThanAnOutage(t *testing.T) {
-	said, err := backup(t, t.TempDir(), serveDenials(t))
-	if err == nil || !strings.Contains(said, `=root" to system-users`) || strings.Contains(said, "does not respond") {
-		t.Errorf("%v\n%s", err, said)
+	output, err := backup(t, t.TempDir(), serveDenials(t))
+	if err == nil || !strings.Contains(output, `=root" to system-users`) || strings.Contains(output, "does not respond") {
+		t.Errorf("%v\n%s", err, output)
 	}
 }

@@ -117,7 +117,7 @@ func (p *program) scanKeys(cmd *cobra.Command, usage string, do keyWork, views .
 func optionalPrefix(args []string) string { return strings.Join(args[:min(len(args), 1)], "") }
 
 // keyCommand completes a command that needs at least minArgs arguments.
-func keyCommand(p *program, cmd *cobra.Command, minArgs int, run func(args []string) error) *cobra.Command {
+func (p *program) keyCommand(cmd *cobra.Command, minArgs int, run func(args []string) error) *cobra.Command {
 	cmd.GroupID = cmp.Or(cmd.GroupID, groupKV)
 	cmd.Run = p.run(func(_ *program, _ *cobra.Command, args []string) error {
 		if len(args) < minArgs {
@@ -134,8 +134,8 @@ type lineView struct {
 	object any
 }
 
-func (a lineView) simple(out *outputBuffer) { out.WriteString(a.text) }
-func (a lineView) json(bool) any            { return a.object }
+func (v lineView) simple(out *outputBuffer) { out.WriteString(v.text) }
+func (v lineView) json(bool) any            { return v.object }
 
 func newLsCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
@@ -147,7 +147,7 @@ the key names. To compute them, kvctl reads all values below the prefix.`,
 	}
 	tree := cmd.Flags().Bool("tree", false, "list all levels as an indented tree")
 	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
-	return keyCommand(p, cmd, 0, func(args []string) error {
+	return p.keyCommand(cmd, 0, func(args []string) error {
 		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
 		return p.scanKeys(cmd, "kvctl ls PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			parts, err := p.readable(ctx, c, string(q.Prefix))
@@ -190,7 +190,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 	fs.BoolVar(&q.Regexp, "regexp", false, "treat the pattern as a regular expression in RE2 syntax")
 	fs.BoolVarP(&q.IgnoreCase, "ignore-case", "i", false, "ignore the case of letters")
 	fs.Int64Var(&q.Revision, "rev", 0, "revision to read at (0 for the current revision)")
-	return keyCommand(p, cmd, 1, func(args []string) error {
+	return p.keyCommand(cmd, 1, func(args []string) error {
 		q.Pattern = args[0]
 		if _, err := q.Compile(); err != nil {
 			return cli.Fail(cli.ExitBadArgs, err)
@@ -207,7 +207,7 @@ All keys are read at one revision. Like grep, find exits with 1 if nothing match
 			})
 		}, lineView{})
 		if err != nil || found {
-			return withExitCode(exitTrouble, err)
+			return withExitCode(exitSearchFailed, err)
 		}
 		if !q.Regexp && strings.ContainsAny(q.Pattern, "*^$[") {
 			p.printHint("the pattern is a plain substring; for wildcards, use --regexp")
@@ -228,7 +228,7 @@ revision of the compaction, at which it can still be read.`,
   kvctl get app/color --rev 2 --raw >old && kvctl put app/color --file old`,
 	}
 	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
-	return keyCommand(p, cmd, 1, func(args []string) error {
+	return p.keyCommand(cmd, 1, func(args []string) error {
 		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 			var previous *mvccpb.KeyValue
 			history, err := c.History(ctx, args[0], func(e *mvccpb.Event, readable int64) error {
@@ -292,7 +292,7 @@ for all older keys below NAME/. If such a key is unrelated, the lock is shown as
 that key.`,
 		GroupID: groupLocks,
 	}
-	return keyCommand(p, cmd, 0, func(args []string) error {
+	return p.keyCommand(cmd, 0, func(args []string) error {
 		return p.scanKeys(cmd, "kvctl locks PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			list, err := browse.Locks(ctx, c, optionalPrefix(args), 0)
 			if err != nil {
@@ -308,14 +308,14 @@ that key.`,
 
 type locksView struct{ browse.LockList }
 
-func (a locksView) simple(out *outputBuffer) {
-	if header, rows := a.table(); len(rows) > 0 {
+func (v locksView) simple(out *outputBuffer) {
+	if header, rows := v.table(); len(rows) > 0 {
 		out.WriteString(table.AlignColumns(append([][]string{header}, rows...)))
 	}
 }
 
-func (a locksView) table() (header []string, rows [][]string) {
-	for _, lock := range a.Locks {
+func (v locksView) table() (header []string, rows [][]string) {
+	for _, lock := range v.Locks {
 		for i, c := range append([]browse.Contender{*cmp.Or(lock.Holder, lock.Blocker)}, lock.Waiters...) {
 			state, left := "holder", "unknown"
 			if i > 0 {

@@ -14,7 +14,7 @@ import (
 )
 
 // caClient returns a client for the CA's admin API on the local member.
-func caClient(s *session) adminclient.Client { return adminclient.Client{Call: s.callLocalAPI} }
+func (s *session) caClient() adminclient.Client { return adminclient.Client{Call: s.callLocalAPI} }
 
 // withFileExitCode gives an adminclient.FileError the exit code for I/O errors. It returns other errors unchanged.
 func withFileExitCode(err error) error {
@@ -70,7 +70,7 @@ renewed automatically, so export them again before they expire.`,
 }
 
 func listCertificates(s *session) error {
-	all, err := caClient(s).List()
+	all, err := s.caClient().List()
 	if err != nil {
 		return err
 	}
@@ -113,12 +113,12 @@ func (o *exportOptions) run(s *session) error {
 			return err
 		}
 	}
-	files, err := caClient(s).IssueClient(out, o.user, defaultClientValidity)
+	files, err := s.caClient().IssueClient(out, o.user, defaultClientValidity)
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	defer adviseRestart(s, files)
-	endpoints, err := clientURLs(s)
+	defer s.adviseRestart(files)
+	endpoints, err := s.clientURLs()
 	if err != nil {
 		return err
 	}
@@ -127,7 +127,7 @@ func (o *exportOptions) run(s *session) error {
 
 // exportMember writes the files for an etcd member and prints the flags that use them.
 func (o *exportOptions) exportMember(s *session, out adminclient.OutputDir) error {
-	if err := caClient(s).IssueMember(out, o.name, o.host); err != nil {
+	if err := s.caClient().IssueMember(out, o.name, o.host); err != nil {
 		return withFileExitCode(err)
 	}
 	return s.printLine("etcd, as member %s:\n\n%s", o.name, flagLines(

@@ -31,7 +31,7 @@ it. Run the command again after the request has been signed.`,
 			if err != nil {
 				return cli.Fail(cli.ExitBadArgs, err)
 			}
-			return caClient(s).Certify(by, s.printLine)
+			return s.caClient().Certify(by, s.printLine)
 		}),
 	}
 	cmd.Flags().StringVar(&certFile, "ca-cert", "", "file containing the certificate chain of the parent CA, up to its root")

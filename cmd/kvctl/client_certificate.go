@@ -87,7 +87,7 @@ func (o *clientCertificateOptions) check(args []string) error {
 }
 
 func (o *clientCertificateOptions) run(s *session, user string) error {
-	if err := caClient(s).CheckSigner(); err != nil {
+	if err := s.caClient().CheckSigner(); err != nil {
 		return err // fail before creating a user that cannot get a certificate
 	}
 	out, err := adminclient.MakeOutputDir(o.dir)
@@ -100,18 +100,18 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if o.sealed {
 		return o.seal(s, out, user)
 	}
-	files, err := caClient(s).IssueClient(out, user, o.life)
+	files, err := s.caClient().IssueClient(out, user, o.life)
 	if err != nil {
 		return withFileExitCode(err)
 	}
 	if err := s.printLine("Certificate for %s, valid until %s:\n\n  %s\n  %s\n  %s\n", user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.Key, files.CA); err != nil {
 		return err
 	}
-	adviseRestart(s, files)
+	s.adviseRestart(files)
 	if o.purpose == "" {
 		return nil
 	}
-	endpoints, err := clientURLs(s)
+	endpoints, err := s.clientURLs()
 	if err != nil {
 		return err
 	}
@@ -136,21 +136,21 @@ func (o *clientCertificateOptions) ensureUser(ctx context.Context, c *clientv3.C
 // seal issues the certificate and writes the key as a credential that only systemd on this host can
 // decrypt.
 func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, user string) error {
-	files, err := caClient(s).IssueSealedClient(out, user, o.life)
+	files, err := s.caClient().IssueSealedClient(out, user, o.life)
 	if errors.Is(err, adminclient.ErrEncrypt) {
 		return &cli.Error{Code: cli.ExitError, Err: err, Hint: "this requires root and systemd 250 or later; omit --systemd to write an unencrypted key file"}
 	}
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	defer adviseRestart(s, files)
+	defer s.adviseRestart(files)
 	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.CA, files.Key)
 }
 
 // adviseRestart says what a renewal leaves to the operator.
-func adviseRestart(s *session, files *adminclient.ClientFiles) {
+func (s *session) adviseRestart(files *adminclient.ClientFiles) {
 	if files.Renewed {
 		s.warnf("Restart the applications that use these files. To see which certificates are in use, run: kvctl cluster certificates\n")
 	}

@@ -75,7 +75,7 @@ func manageJoinTokens[A any](p *program, cmd *cobra.Command, args []string, want
 	if err != nil {
 		return err
 	}
-	response, err := send(caClient(s))
+	response, err := send(s.caClient())
 	if err != nil {
 		return err
 	}

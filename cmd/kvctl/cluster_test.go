@@ -20,7 +20,7 @@ import (
 
 // atMember runs a command on a host whose member responds on its local socket with the given status
 // and text. It also returns the request that the member received.
-func atMember(t *testing.T, status int, text string, args ...string) (code int, said, asked string) {
+func atMember(t *testing.T, status int, text string, args ...string) (code int, output, asked string) {
 	t.Helper()
 	dir := t.TempDir()
 	if status != 0 {
@@ -68,9 +68,9 @@ func TestJoinTokenCommandsUseTheLocalSocket(t *testing.T) {
 		{[]string{"uninvite", ""}, 404, "", cli.ExitBadArgs, "takes 1 arguments", ""},
 		{[]string{"uninvite", "a?b"}, 400, "invalid join token ID", cli.ExitError, "invalid join token ID", "DELETE /kvd/cluster/invitations/a?b "},
 	} {
-		code, said, asked := atMember(t, c.status, c.text, append([]string{"cluster"}, c.args...)...)
-		if code != c.code || !strings.Contains(said, c.said) || !strings.HasPrefix(asked, c.asked) {
-			t.Errorf("%q: %d %s, asked %s", c.args, code, said, asked)
+		code, output, asked := atMember(t, c.status, c.text, append([]string{"cluster"}, c.args...)...)
+		if code != c.code || !strings.Contains(output, c.said) || !strings.HasPrefix(asked, c.asked) {
+			t.Errorf("%q: %d %s, asked %s", c.args, code, output, asked)
 		}
 	}
 }
@@ -91,18 +91,18 @@ func TestCertificatesAreRevokedAndListed(t *testing.T) {
 		{[]string{"certify"}, 200, cli.ExitBadArgs, "--ca-cert is required", ""},
 		{[]string{"certify", "--ca-cert=/nowhere", "--ca-key=/nowhere"}, 200, cli.ExitBadArgs, "--ca-key: open /nowhere", ""},
 	} {
-		code, said, asked := atMember(t, c.status, listed, append([]string{"cluster"}, c.args...)...)
-		if code != c.code || !strings.Contains(said, c.said) || !strings.HasPrefix(asked, c.asked) {
-			t.Errorf("%q: %d %s, asked %s", c.args, code, said, asked)
+		code, output, asked := atMember(t, c.status, listed, append([]string{"cluster"}, c.args...)...)
+		if code != c.code || !strings.Contains(output, c.said) || !strings.HasPrefix(asked, c.asked) {
+			t.Errorf("%q: %d %s, asked %s", c.args, code, output, asked)
 		}
 	}
 }
 
 func TestNoUserIsCreatedWithoutACertificate(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "pki")
-	code, said, asked := atMember(t, 404, "", "client-certificate", "app", "--dir="+dir)
-	if code != cli.ExitError || !strings.Contains(said, "this host does not hold the CA keys") || !strings.HasPrefix(asked, "GET /kvd/cluster/authority ") {
-		t.Errorf("%d %s, asked last %s", code, said, asked)
+	code, output, asked := atMember(t, 404, "", "client-certificate", "app", "--dir="+dir)
+	if code != cli.ExitError || !strings.Contains(output, "this host does not hold the CA keys") || !strings.HasPrefix(asked, "GET /kvd/cluster/authority ") {
+		t.Errorf("%d %s, asked last %s", code, output, asked)
 	}
 	if _, err := os.Stat(dir); err == nil {
 		t.Errorf("%s is left", dir)

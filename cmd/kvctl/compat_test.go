@@ -23,9 +23,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// serversAnswerIn is the time limit for a start or a command. It is long because forty servers
+// serverTimeout is the time limit for a start or a command. It is long because forty servers
 // share the machine.
-const serversAnswerIn = 5 * time.Minute
+const serverTimeout = 5 * time.Minute
 
 // TestKvctlMatchesEtcdctlAgainstBothServers runs the same command lines with each combination of etcdctl or kvctl and etcd
 // or kvd, and compares the output and exit codes. Each combination has its own single-member
@@ -73,7 +73,7 @@ func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 							differ = compareTwins(t, all, line, s)
 						}
 					}
-					for _, longer := range patience {
+					for _, longer := range retryTimeouts {
 						if len(differ) > 0 && hurry.MatchString(line) {
 							differ = compareTwins(t, all, hurry.ReplaceAllString(line, longer), s)
 						}
@@ -169,7 +169,7 @@ func (m *member) other(ctx context.Context) (string, error) {
 // run runs the program with line. It returns the output, with the parts that vary between runs
 // masked, and the files that the program created.
 func (w *twin) run(t *testing.T, m *member, line string, s step) (result, []string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), serversAnswerIn)
+	ctx, cancel := context.WithTimeout(t.Context(), serverTimeout)
 	defer cancel()
 	var other string
 	if strings.Contains(line, "{other}") {
@@ -288,7 +288,7 @@ func (w *twin) start(ctx context.Context, dir string, environ, words []string, s
 
 // awaitOutput waits until out contains text, which may span several lines.
 func awaitOutput(out *testkit.Log, text string) error {
-	return testkit.RetryFor(serversAnswerIn, func(context.Context) error {
+	return testkit.RetryFor(serverTimeout, func(context.Context) error {
 		if !strings.Contains(out.String(), text) {
 			return fmt.Errorf("no %q in the output:\n%s", text, out)
 		}
@@ -323,7 +323,7 @@ func startServer(t *testing.T, binary string, flags ...string) *member {
 	})
 	m.client = testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{m.addr}, Logger: zap.NewNop()}))(t)
 	t.Cleanup(func() { m.client.Close() })
-	testkit.Must(t, testkit.RetryFor(serversAnswerIn, func(ctx context.Context) error {
+	testkit.Must(t, testkit.RetryFor(serverTimeout, func(ctx context.Context) error {
 		status, err := m.client.Status(ctx, m.addr)
 		if err == nil && (status.StorageVersion == "" || !strings.HasPrefix(status.Version, status.StorageVersion[:3])) {
 			return errors.New("the server's first own entries are not in its log yet")

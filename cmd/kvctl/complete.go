@@ -28,7 +28,7 @@ type completer func(ctx context.Context, c *clientv3.Client, typed string) ([]st
 
 // completeFromCluster makes cmd complete its arguments by querying the cluster. completers has one
 // entry per argument position, which may be nil. Any error results in no completions.
-func completeFromCluster(p *program, cmd *cobra.Command, completers ...completer) *cobra.Command {
+func (p *program) completeFromCluster(cmd *cobra.Command, completers ...completer) *cobra.Command {
 	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
 		const none = cobra.ShellCompDirectiveNoFileComp
 		if len(args) >= len(completers) || completers[len(args)] == nil {
@@ -140,7 +140,7 @@ func words(all ...string) completer {
 
 // addCompletions registers the argument completers. If the parameter "only" names a top-level
 // command, all other commands are skipped.
-func addCompletions(p *program, root *cobra.Command, only string) {
+func (p *program) addCompletions(root *cobra.Command, only string) {
 	for path, completers := range map[string][]completer{
 		"get": {keyNames, keyNames}, "put": {keyNames}, "del": {keyNames, keyNames}, "watch": {keyNames, keyNames},
 		"ls": {keyNames}, "history": {keyNames}, "edit": {keyNames}, "export": {keyNames}, "diff": {keyNames, keyNames}, "locks": {keyNames},
@@ -160,6 +160,6 @@ func addCompletions(p *program, root *cobra.Command, only string) {
 		if err != nil || len(rest) > 0 {
 			panic(fmt.Sprintf("kvctl: no command %q to complete (%v)", path, err))
 		}
-		completeFromCluster(p, cmd, completers...)
+		p.completeFromCluster(cmd, completers...)
 	}
 }

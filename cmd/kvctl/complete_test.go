@@ -15,7 +15,7 @@ import (
 func completion(t *testing.T, endpoint string, words ...string) (found []string, directive string) {
 	t.Helper()
 	args := append([]string{"__complete"}, words...)
-	r := runHere(t, talk{env: []string{"KVCTL_ENDPOINTS=" + endpoint}}, args)
+	r := runInProcess(t, exchange{env: []string{"KVCTL_ENDPOINTS=" + endpoint}}, args)
 	lines := strings.Split(strings.TrimRight(r.out, "\n"), "\n")
 	last := len(lines) - 1
 	for _, l := range lines[:last] {
@@ -69,14 +69,14 @@ func TestCompletionQueriesTheCluster(t *testing.T) {
 
 func TestMemberCommandsAcceptNames(t *testing.T) {
 	a, _ := newFakes(t)
-	if r := runHere(t, talk{}, []string{"member", "remove", "n1", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "a11ce removed from") {
+	if r := runInProcess(t, exchange{}, []string{"member", "remove", "n1", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "a11ce removed from") {
 		t.Errorf("exit %d: %s%s", r.code, r.out, r.errs)
 	}
 	if asked := a.takeCalls(); !slices.ContainsFunc(asked, func(s string) bool { return strings.Contains(s, "MemberRemove") && strings.Contains(s, "659918") }) {
 		t.Errorf("asked: %q", asked)
 	}
 	for _, word := range []string{"nobody", ""} {
-		r := runHere(t, talk{}, []string{"member", "remove", word, "--endpoints", a.addr})
+		r := runInProcess(t, exchange{}, []string{"member", "remove", word, "--endpoints", a.addr})
 		if r.code != cli.ExitBadArgs || !strings.Contains(r.errs, "expecting ID in Hex") {
 			t.Errorf("%q: exit %d: %s%s", word, r.code, r.out, r.errs)
 		}
@@ -107,7 +107,7 @@ func TestCompletionEmitsNoControlCharacters(t *testing.T) {
 		got := ":4\n"
 		// Retry, because completion gives up if the cluster does not respond within a second.
 		for i := 0; i < 30 && got == ":4\n"; i++ {
-			got = runHere(t, talk{env: []string{"KVCTL_ENDPOINTS=" + endpoint}}, strings.Split("__complete "+c.command+" ", " ")).out
+			got = runInProcess(t, exchange{env: []string{"KVCTL_ENDPOINTS=" + endpoint}}, strings.Split("__complete "+c.command+" ", " ")).out
 		}
 		if got != c.want+":4\n" {
 			t.Errorf("%s completes to %q", c.command, got)

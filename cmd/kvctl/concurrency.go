@@ -22,7 +22,7 @@ const defaultTTL = 60
 //
 // The lease is granted explicitly so that the command timeout applies. The concurrency package
 // would wait forever for an unreachable cluster.
-func withLease(p *program, cmd *cobra.Command, ttl int, views []view, do func(context.Context, *session, *concurrency.Session) error) error {
+func (p *program) withLease(cmd *cobra.Command, ttl int, views []view, do func(context.Context, *session, *concurrency.Session) error) error {
 	s, c, err := p.open(cmd, views...)
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 	if len(args) == 1 { // the key is printed only if there is no command
 		views = append(views, getView{})
 	}
-	return withLease(p, cmd, ttl, views, func(ctx context.Context, s *session, held *concurrency.Session) error {
+	return p.withLease(cmd, ttl, views, func(ctx context.Context, s *session, held *concurrency.Session) error {
 		c := held.Client()
 		m := concurrency.NewMutex(held, args[0])
 		if err := m.Lock(ctx); err != nil {
@@ -89,7 +89,7 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 			err := runUnderLock(s, held, m, args[1:])
 			return errors.Join(err, s.callWith(c, unlock))
 		}
-		if err := printHeldKey(ctx, s, c, m.Key(), "lock lost on init"); err != nil {
+		if err := s.printHeldKey(ctx, c, m.Key(), "lock lost on init"); err != nil {
 			return err
 		}
 		select {
@@ -103,7 +103,7 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 
 // printHeldKey prints the key of a lock or election and its value. If the key no longer exists, it
 // returns an error with the text lost.
-func printHeldKey(ctx context.Context, s *session, c *clientv3.Client, key, lost string) error {
+func (s *session) printHeldKey(ctx context.Context, c *clientv3.Client, key, lost string) error {
 	resp, err := c.Get(ctx, key)
 	if err != nil {
 		return s.clusterError(cli.ExitError, err)
@@ -160,7 +160,7 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 	case len(args) == 2 && listen:
 		return cli.Failf(cli.ExitBadArgs, "proposal given but -l is set")
 	}
-	return withLease(p, cmd, defaultTTL, []view{getView{}}, func(ctx context.Context, s *session, held *concurrency.Session) error {
+	return p.withLease(cmd, defaultTTL, []view{getView{}}, func(ctx context.Context, s *session, held *concurrency.Session) error {
 		c := held.Client()
 		e := concurrency.NewElection(held, args[0])
 		if listen {
@@ -169,7 +169,7 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 		if err := e.Campaign(ctx, args[1]); err != nil {
 			return s.clusterError(cli.ExitError, err)
 		}
-		if err := printHeldKey(ctx, s, c, e.Key(), "elect: leadership lost on init"); err != nil {
+		if err := s.printHeldKey(ctx, c, e.Key(), "elect: leadership lost on init"); err != nil {
 			return err
 		}
 		select {

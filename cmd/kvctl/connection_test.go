@@ -74,9 +74,9 @@ func TestEveryCommandExplainsAConnectionFailure(t *testing.T) {
 	for name, address := range map[string]string{"nothing-runs": nettest.ClosedPort(t), "wrong-port": serveHTTP1(t), "no-rights": serveDenials(t)} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			checkGolden(t, goldens(t, "testdata/unreachable/"+name+".golden")[0], *update, func(t *testing.T, k talk, args []string) result {
+			checkGolden(t, goldens(t, "testdata/unreachable/"+name+".golden")[0], *update, func(t *testing.T, k exchange, args []string) result {
 				k.env = []string{"TERMINAL=1"}
-				r := runHere(t, k, slices.Concat([]string{"--endpoints", address}, args[2:]))
+				r := runInProcess(t, k, slices.Concat([]string{"--endpoints", address}, args[2:]))
 				r.errs = strings.ReplaceAll(r.errs, address, "HOST:PORT")
 				if !strings.Contains(r.errs, "Hint: ") {
 					t.Errorf("%s has no hint: %s", k.source, r.errs)
@@ -143,7 +143,7 @@ func TestInterruptedCommandsShareOneExitCode(t *testing.T) {
 
 func TestTopTimesOutAtAnUnresponsiveMember(t *testing.T) {
 	address, _ := silent(t)
-	if r := runHere(t, talk{}, []string{"top", "--endpoints", address, "--command-timeout=100ms"}); r.code != cli.ExitError || !strings.Contains(r.errs, "deadline exceeded") {
+	if r := runInProcess(t, exchange{}, []string{"top", "--endpoints", address, "--command-timeout=100ms"}); r.code != cli.ExitError || !strings.Contains(r.errs, "deadline exceeded") {
 		t.Errorf("%+v", r)
 	}
 }
@@ -174,7 +174,7 @@ func TestKeepAliveDistinguishesATimeoutFromExpiry(t *testing.T) {
 	t.Parallel()
 	lease := &stallingLease{}
 	// The library gives up one second after the dial timeout.
-	r := runHere(t, talk{}, []string{"lease", "keep-alive", "7", "--endpoints", fakeetcd.Start(t, lease).Addr, "--dial-timeout=1ms"})
+	r := runInProcess(t, exchange{}, []string{"lease", "keep-alive", "7", "--endpoints", fakeetcd.Start(t, lease).Addr, "--dial-timeout=1ms"})
 	if r.code != cli.ExitBadConnection || r.out != "lease 0000000000000007 expired or revoked.\n" || lease.streams.Load() < 4 {
 		t.Errorf("after %d streams: %+v", lease.streams.Load(), r)
 	}

@@ -25,7 +25,7 @@ import (
 
 var update = flag.Bool("update", false, "write the goldens anew; those of etcdctl by running the one that KVD_TEST_ETCDCTL names")
 
-// talk is one case of a golden file. The files in testdata/etcdctl record the output and the
+// exchange is one case of a golden file. The files in testdata/etcdctl record the output and the
 // requests of a real etcdctl that ran against the fake members of fake_test.go. Those in
 // testdata/kvctl cover the cases in which kvctl intentionally differs. A case has this format:
 //
@@ -36,7 +36,7 @@ var update = flag.Bool("update", false, "write the goldens anew; those of etcdct
 //	| {…}                  standard output (quoted when it is not text)
 //	! Error: …             standard error
 //	= 1                    exit code, when it is not 0
-type talk struct {
+type exchange struct {
 	comment, env []string
 	source       string   // the command line as it was written
 	words        []string // source, split into words
@@ -59,11 +59,11 @@ func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 		t.Run(filepath.Base(golden), func(t *testing.T) {
 			t.Parallel()
 			if etcdctl != "" {
-				checkGolden(t, golden, *update, func(t *testing.T, k talk, args []string) result {
+				checkGolden(t, golden, *update, func(t *testing.T, k exchange, args []string) result {
 					return runProcess(t, k, args, etcdctl)
 				})
 			}
-			checkGolden(t, golden, false, runHere)
+			checkGolden(t, golden, false, runInProcess)
 		})
 	}
 }
@@ -73,7 +73,7 @@ func TestKvctlSpecificBehaviorMatchesGoldenFiles(t *testing.T) {
 	for _, golden := range goldens(t, "testdata/kvctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {
 			t.Parallel()
-			checkGolden(t, golden, *update, runHere)
+			checkGolden(t, golden, *update, runInProcess)
 		})
 	}
 }
@@ -89,15 +89,15 @@ func goldens(t *testing.T, pattern string) []string {
 
 // checkGolden runs the cases of a golden file with run. It compares the results with the file, or
 // rewrites the file if write is true.
-func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, talk, []string) result) {
+func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, exchange, []string) result) {
 	t.Helper()
 	want := testkit.Value(os.ReadFile(file))(t)
 	a, b := newFakes(t)
 	dir := t.TempDir() + "/" // for commands that write files
 	var got strings.Builder
-	for _, k := range parseTalks(string(want)) {
+	for _, k := range parseExchanges(string(want)) {
 		text := k.hold(t, a, b, dir, "", run)
-		for _, longer := range patience {
+		for _, longer := range retryTimeouts {
 			if text != k.text && slices.ContainsFunc(k.words, hurry.MatchString) {
 				text = k.hold(t, a, b, dir, longer, run)
 			}
@@ -118,8 +118,8 @@ func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, tal
 // machine a responsive member may need longer too, so such a case is retried with the timeouts in
 // patience.
 var (
-	hurry    = regexp.MustCompile(`\b[1-9][05]0ms$`)
-	patience = []string{"1s", "10s"}
+	hurry         = regexp.MustCompile(`\b[1-9][05]0ms$`)
+	retryTimeouts = []string{"1s", "10s"}
 )
 
 var (
@@ -129,7 +129,7 @@ var (
 
 // hold runs one case against the members a and b, and returns the result in the format of a golden
 // file.
-func (k talk) hold(t *testing.T, a, b *fake, dir, longer string, run func(*testing.T, talk, []string) result) string {
+func (k exchange) hold(t *testing.T, a, b *fake, dir, longer string, run func(*testing.T, exchange, []string) result) string {
 	t.Helper()
 	var args []string
 	for _, word := range k.words {
@@ -168,8 +168,8 @@ func difference(want, got string) string {
 	return fmt.Sprintf("%d lines wanted, %d got", len(w), len(g))
 }
 
-func parseTalks(text string) (talks []talk) {
-	var next talk
+func parseExchanges(text string) (talks []exchange) {
+	var next exchange
 	begun := 0 // offset of the current case
 	at := 0
 	for line := range strings.Lines(text) {
@@ -188,7 +188,7 @@ func parseTalks(text string) (talks []talk) {
 			}
 			next.source, next.words = rest, words
 			talks = append(talks, next)
-			next = talk{}
+			next = exchange{}
 		case "<":
 			talks[len(talks)-1].input = append(talks[len(talks)-1].input, rest)
 		case "": // the end of a case
@@ -199,14 +199,14 @@ func parseTalks(text string) (talks []talk) {
 	return talks
 }
 
-func (k talk) stdin() string {
+func (k exchange) stdin() string {
 	if len(k.input) == 0 {
 		return ""
 	}
 	return strings.Join(k.input, "\n") + "\n"
 }
 
-func (k talk) format(asked []string, r result, places *strings.Replacer) string {
+func (k exchange) format(asked []string, r result, places *strings.Replacer) string {
 	var s strings.Builder
 	put := func(mark string, lines ...string) {
 		for _, l := range lines {
@@ -292,31 +292,31 @@ func plainErrors(text string) string {
 	return out.String()
 }
 
-// runHere runs kvctl in this process.
-func runHere(_ *testing.T, k talk, args []string) result {
+// runInProcess runs kvctl in this process.
+func runInProcess(_ *testing.T, k exchange, args []string) result {
 	return runWith(k.env, k.stdin(), args)
 }
 
 func runWith(environ []string, stdin string, args []string) result {
 	var out, errs bytes.Buffer
 	p := &program{
-		in: strings.NewReader(stdin), out: &out, errs: &errs, environ: unhurried(environ, args),
+		in: strings.NewReader(stdin), out: &out, errs: &errs, environ: withLongTimeouts(environ, args),
 		terminal: slices.Contains(environ, "TERMINAL=1"), grpcLog: func(grpclog.LoggerV2) {},
 	}
 	code := p.execute(args)
 	return result{out.String(), errs.String(), code}
 }
 
-// unhurried raises a command's default timeouts, because the machine may be busy. It does not
+// withLongTimeouts raises a command's default timeouts, because the machine may be busy. It does not
 // override a timeout that is set, and does nothing if the command prints the sources of its
 // settings.
-func unhurried(environ, args []string) []string {
-	said := strings.Join(slices.Concat(environ, args), " ")
-	if strings.Contains(said, "--debug") || strings.Contains(said, "_DEBUG=") {
+func withLongTimeouts(environ, args []string) []string {
+	output := strings.Join(slices.Concat(environ, args), " ")
+	if strings.Contains(output, "--debug") || strings.Contains(output, "_DEBUG=") {
 		return environ
 	}
 	for flag, variable := range map[string]string{"--command-timeout": "KVCTL_COMMAND_TIMEOUT", "--dial-timeout": "KVCTL_DIAL_TIMEOUT"} {
-		if !strings.Contains(said, flag) && !strings.Contains(said, variable) {
+		if !strings.Contains(output, flag) && !strings.Contains(output, variable) {
 			environ = append(slices.Clone(environ), variable+"=1m")
 		}
 	}
@@ -331,9 +331,9 @@ func quickStart() []string { return []string{"GOMAXPROCS=1", "GOGC=off"} }
 
 // runProcess runs another program with the same arguments, and with etcdctl's names for the
 // environment variables.
-func runProcess(t *testing.T, k talk, args []string, path string) result {
+func runProcess(t *testing.T, k exchange, args []string, path string) result {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), serversAnswerIn)
+	ctx, cancel := context.WithTimeout(t.Context(), serverTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, path, args...)
 	for _, e := range k.env {

@@ -44,7 +44,7 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	endpoints, err := targetEndpoints(s, cmd)
+	endpoints, err := s.targetEndpoints(cmd)
 	if err == nil {
 		err = s.CheckFiles()
 	}

@@ -97,19 +97,19 @@ func runDel(p *program, cmd *cobra.Command, args []string, o *delOptions) error 
 
 type delView struct{ *pb.DeleteRangeResponse }
 
-func (a delView) simple(out *outputBuffer) {
-	out.line(a.GetDeleted())
-	for _, kv := range a.GetPrevKvs() {
+func (v delView) simple(out *outputBuffer) {
+	out.line(v.GetDeleted())
+	for _, kv := range v.GetPrevKvs() {
 		out.pair(kv)
 	}
 }
 
-func (a delView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	out.line(`"Deleted" :`, a.GetDeleted())
-	for _, kv := range a.GetPrevKvs() {
+func (v delView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	out.line(`"Deleted" :`, v.GetDeleted())
+	for _, kv := range v.GetPrevKvs() {
 		out.pairFields("Prev", kv)
 	}
 }
 
-func (a delView) message() proto.Message { return a.DeleteRangeResponse }
+func (v delView) message() proto.Message { return v.DeleteRangeResponse }

@@ -21,11 +21,11 @@ func TestDeletingAllKeysIsDelayed(t *testing.T) {
 			{"", delOptions{}, 0},
 			{"a", delOptions{prefix: true}, 0},
 		} {
-			var said strings.Builder
+			var output strings.Builder
 			begun := time.Now()
-			c.how.delayDeleteAll(c.key, &said)
-			if took := time.Since(begun); took != c.waits || strings.Contains(said.String(), "ALL keys") != (c.waits > 0) {
-				t.Errorf("%q, %+v: %v, %q", c.key, c.how, took, &said)
+			c.how.delayDeleteAll(c.key, &output)
+			if took := time.Since(begun); took != c.waits || strings.Contains(output.String(), "ALL keys") != (c.waits > 0) {
+				t.Errorf("%q, %+v: %v, %q", c.key, c.how, took, &output)
 			}
 		}
 	})

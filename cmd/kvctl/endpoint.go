@@ -52,14 +52,14 @@ these fields:
 
 // targetEndpoints returns the endpoints to query. These are the configured endpoints or, with
 // --cluster, the client URLs of all members.
-func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
+func (s *session) targetEndpoints(cmd *cobra.Command) ([]string, error) {
 	if len(s.Spec.Endpoints) == 0 { // the command would otherwise succeed without querying anything
 		return nil, s.clusterError(cli.ExitBadConnection, clientv3.ErrNoAvailableEndpoints)
 	}
 	if cluster, _ := cmd.Flags().GetBool("cluster"); !cluster { // every caller declares the flag
 		return s.Spec.Endpoints, nil
 	}
-	members, err := listMembers(s, "failed to fetch endpoints from etcd cluster member list: ")
+	members, err := s.listMembers("failed to fetch endpoints from etcd cluster member list: ")
 	var endpoints []string
 	for _, m := range members {
 		endpoints = append(endpoints, m.GetClientURLs()...)
@@ -71,14 +71,14 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 }
 
 // clientURLs returns the URLs to give to clients. It needs the local socket, and works without quorum.
-func clientURLs(s *session) ([]string, error) {
-	members, err := listMembers(s, "", clientv3.WithSerializable())
+func (s *session) clientURLs() ([]string, error) {
+	members, err := s.listMembers("", clientv3.WithSerializable())
 	states, _ := rolling.Client{Call: s.callCoordinator}.Members(context.Background()) // Without the roles, no member is left out.
 	return apiclient.ClientURLs(members, states), err
 }
 
 // listMembers returns all members. If the request fails, prefix is prepended to the error.
-func listMembers(s *session, prefix string, opts ...clientv3.OpOption) (members []*pb.Member, err error) {
+func (s *session) listMembers(prefix string, opts ...clientv3.OpOption) (members []*pb.Member, err error) {
 	err = s.call(func(ctx context.Context, c *clientv3.Client) error {
 		list, err := c.MemberList(ctx, opts...)
 		if err != nil {
@@ -95,7 +95,7 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	endpoints, err := targetEndpoints(s, cmd)
+	endpoints, err := s.targetEndpoints(cmd)
 	if err == nil {
 		err = s.CheckFiles()
 	}
@@ -175,7 +175,7 @@ func printFromEndpoints[A interface {
 	if s, err = p.prepare(cmd, results); err != nil {
 		return nil, nil, err
 	}
-	endpoints, err := targetEndpoints(s, cmd)
+	endpoints, err := s.targetEndpoints(cmd)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -208,16 +208,16 @@ func printFromEndpoints[A interface {
 
 type healthView []apiclient.Health
 
-func (a healthView) simple(out *outputBuffer) {
-	for _, h := range a {
+func (v healthView) simple(out *outputBuffer) {
+	for _, h := range v {
 		if h.Error == "" {
 			out.linef("%s is healthy: successfully committed proposal: took = %v", h.Endpoint, h.Took)
 		}
 	}
 }
 
-func (a healthView) fields(out *outputBuffer) {
-	for _, h := range a {
+func (v healthView) fields(out *outputBuffer) {
+	for _, h := range v {
 		out.linef(`"Endpoint" : %q`, h.Endpoint)
 		out.line(`"Health" :`, h.Healthy)
 		out.line(`"Took" :`, h.Took)
@@ -226,8 +226,8 @@ func (a healthView) fields(out *outputBuffer) {
 	}
 }
 
-func (a healthView) table() (header []string, rows [][]string) {
-	for _, h := range a {
+func (v healthView) table() (header []string, rows [][]string) {
+	for _, h := range v {
 		rows = append(rows, []string{h.Endpoint, strconv.FormatBool(h.Healthy), h.Took, h.Error})
 	}
 	return []string{"endpoint", "health", "took", "error"}, rows
@@ -246,10 +246,10 @@ var statusColumns = []string{
 	"downgrade target version", "downgrade enabled",
 }
 
-func (a statusView) simple(out *outputBuffer) { out.rows(a.table()) }
+func (v statusView) simple(out *outputBuffer) { out.rows(v.table()) }
 
-func (a statusView) table() (header []string, rows [][]string) {
-	for _, e := range a {
+func (v statusView) table() (header []string, rows [][]string) {
+	for _, e := range v {
 		s := e.Status
 		free := int64(0)
 		if s.GetDbSize() > 0 {
@@ -277,8 +277,8 @@ func (a statusView) table() (header []string, rows [][]string) {
 	return statusColumns, rows
 }
 
-func (a statusView) fields(out *outputBuffer) {
-	for _, e := range a {
+func (v statusView) fields(out *outputBuffer) {
+	for _, e := range v {
 		s := e.Status
 		out.header(s.GetHeader())
 		out.linef(`"Version" : %q`, s.GetVersion())
@@ -305,17 +305,17 @@ type endpointHash struct {
 
 type hashView []endpointHash
 
-func (a hashView) simple(out *outputBuffer) { out.rows(a.table()) }
+func (v hashView) simple(out *outputBuffer) { out.rows(v.table()) }
 
-func (a hashView) table() (header []string, rows [][]string) {
-	for _, e := range a {
+func (v hashView) table() (header []string, rows [][]string) {
+	for _, e := range v {
 		rows = append(rows, []string{e.Endpoint, fmt.Sprint(e.HashKV.GetHash()), fmt.Sprint(e.HashKV.GetHashRevision())})
 	}
 	return []string{"endpoint", "hash", "hash_revision"}, rows
 }
 
-func (a hashView) fields(out *outputBuffer) {
-	for _, e := range a {
+func (v hashView) fields(out *outputBuffer) {
+	for _, e := range v {
 		out.header(e.HashKV.GetHeader())
 		out.linef(`"Endpoint" : %q`, e.Endpoint)
 		out.line(`"Hash" :`, e.HashKV.GetHash())

@@ -22,7 +22,7 @@ func (f *fake) members() []*pb.Member {
 
 // These are the errors with which a change is rejected, by its first peer URL or by its member.
 var (
-	refusals = map[string]error{
+	rejections = map[string]error{
 		"nonsense":          rpctypes.ErrGRPCMemberBadURLs,
 		"http://taken:1":    rpctypes.ErrGRPCPeerURLExist,
 		"http://again:1":    rpctypes.ErrGRPCMemberExist,
@@ -33,7 +33,7 @@ var (
 		"http://noleader:1":  rpctypes.ErrGRPCNoLeader,
 		"http://nobody:1":    rpctypes.ErrGRPCUserEmpty,
 	}
-	refusedIDs = map[uint64]error{
+	rejectedIDs = map[uint64]error{
 		1: rpctypes.ErrGRPCMemberNotFound,
 		2: rpctypes.ErrGRPCUnhealthy,
 		3: rpctypes.ErrGRPCMemberNotLearner,
@@ -50,7 +50,7 @@ func (f *fake) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.Membe
 
 func (f *fake) MemberAdd(_ context.Context, r *pb.MemberAddRequest) (*pb.MemberAddResponse, error) {
 	f.record("MemberAdd", r)
-	if err := refusals[r.PeerURLs[0]]; err != nil {
+	if err := rejections[r.PeerURLs[0]]; err != nil {
 		return nil, err
 	}
 	m := &pb.Member{ID: 0xdeadbeefcafef00d, PeerURLs: r.PeerURLs, IsLearner: r.IsLearner}
@@ -62,7 +62,7 @@ func (f *fake) MemberAdd(_ context.Context, r *pb.MemberAddRequest) (*pb.MemberA
 
 func (f *fake) MemberRemove(_ context.Context, r *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
 	f.record("MemberRemove", r)
-	if err := refusedIDs[r.ID]; err != nil {
+	if err := rejectedIDs[r.ID]; err != nil {
 		return nil, err
 	}
 	rest := slices.DeleteFunc(f.members(), func(m *pb.Member) bool { return m.ID == r.ID })
@@ -71,10 +71,10 @@ func (f *fake) MemberRemove(_ context.Context, r *pb.MemberRemoveRequest) (*pb.M
 
 func (f *fake) MemberUpdate(_ context.Context, r *pb.MemberUpdateRequest) (*pb.MemberUpdateResponse, error) {
 	f.record("MemberUpdate", r)
-	if err := refusals[r.PeerURLs[0]]; err != nil {
+	if err := rejections[r.PeerURLs[0]]; err != nil {
 		return nil, err
 	}
-	if err := refusedIDs[r.ID]; err != nil {
+	if err := rejectedIDs[r.ID]; err != nil {
 		return nil, err
 	}
 	members := f.members()
@@ -88,7 +88,7 @@ func (f *fake) MemberUpdate(_ context.Context, r *pb.MemberUpdateRequest) (*pb.M
 
 func (f *fake) MemberPromote(_ context.Context, r *pb.MemberPromoteRequest) (*pb.MemberPromoteResponse, error) {
 	f.record("MemberPromote", r)
-	if err := refusedIDs[r.ID]; err != nil {
+	if err := rejectedIDs[r.ID]; err != nil {
 		return nil, err
 	}
 	members := f.members()

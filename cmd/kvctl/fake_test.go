@@ -32,7 +32,7 @@ type fake struct {
 	size int64    // database size; 0 means 25 MB
 	late bool     // It lags, and knows the others' revisions only after it has asked the leader.
 
-	refuses error // if not nil, the error for alarm requests
+	rejects error // if not nil, the error for alarm requests
 
 	pause chan struct{} // If not nil, a snapshot or defragmentation sends on it halfway through, and then waits on it.
 
@@ -186,24 +186,24 @@ func (f *fake) Txn(_ context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error)
 		}
 	}
 	for _, op := range ops {
-		answer := &pb.ResponseOp{}
+		response := &pb.ResponseOp{}
 		switch {
 		case op.GetRequestRange() != nil:
 			got, err := f.rangeAnswer(op.GetRequestRange())
 			if err != nil {
 				return nil, err
 			}
-			answer.Response = &pb.ResponseOp_ResponseRange{ResponseRange: got}
+			response.Response = &pb.ResponseOp_ResponseRange{ResponseRange: got}
 		case op.GetRequestPut() != nil:
 			put, err := f.putAnswer(op.GetRequestPut())
 			if err != nil {
 				return nil, err
 			}
-			answer.Response = &pb.ResponseOp_ResponsePut{ResponsePut: put}
+			response.Response = &pb.ResponseOp_ResponsePut{ResponsePut: put}
 		case op.GetRequestDeleteRange() != nil:
-			answer.Response = &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: f.deleteAnswer(op.GetRequestDeleteRange())}
+			response.Response = &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: f.deleteAnswer(op.GetRequestDeleteRange())}
 		}
-		resp.Responses = append(resp.Responses, answer)
+		resp.Responses = append(resp.Responses, response)
 	}
 	return resp, nil
 }
@@ -244,15 +244,15 @@ func (f *fake) Watch(s pb.Watch_WatchServer) error {
 		if c.PrevKv {
 			put.PrevKv, del.PrevKv = pair("bin"), pair(string(c.Key))
 		}
-		answers := []*pb.WatchResponse{
+		responses := []*pb.WatchResponse{
 			{Header: f.header(9), Created: true},
 			{Header: f.header(9), Events: []*mvccpb.Event{put, del}},
 		}
 		if c.ProgressNotify {
-			answers = append(answers, &pb.WatchResponse{Header: f.header(14)})
+			responses = append(responses, &pb.WatchResponse{Header: f.header(14)})
 		}
-		answers = append(answers, &pb.WatchResponse{Header: f.header(15), Canceled: true, CompactRevision: 6})
-		for _, a := range answers {
+		responses = append(responses, &pb.WatchResponse{Header: f.header(15), Canceled: true, CompactRevision: 6})
+		for _, a := range responses {
 			a.WatchId = id
 			if err := s.Send(a); err != nil {
 				return err
@@ -345,8 +345,8 @@ func (f *fake) HashKV(_ context.Context, r *pb.HashKVRequest) (*pb.HashKVRespons
 
 func (f *fake) Alarm(_ context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	f.record("Alarm", r)
-	if f.refuses != nil {
-		return nil, f.refuses
+	if f.rejects != nil {
+		return nil, f.rejects
 	}
 	resp := &pb.AlarmResponse{Header: f.header(9)}
 	if f.full {

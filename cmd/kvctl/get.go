@@ -275,22 +275,22 @@ type getView struct {
 	valueOnly bool
 }
 
-func (a getView) simple(out *outputBuffer) {
-	for _, kv := range a.GetKvs() {
-		if !a.valueOnly {
+func (v getView) simple(out *outputBuffer) {
+	for _, kv := range v.GetKvs() {
+		if !v.valueOnly {
 			out.line(out.text(kv.GetKey()))
 		}
 		out.line(out.text(kv.GetValue()))
 	}
 }
 
-func (a getView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	for _, kv := range a.GetKvs() {
+func (v getView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	for _, kv := range v.GetKvs() {
 		out.pairFields("", kv)
 	}
-	out.line(`"More" :`, a.GetMore())
-	out.line(`"Count" :`, a.GetCount())
+	out.line(`"More" :`, v.GetMore())
+	out.line(`"Count" :`, v.GetCount())
 }
 
-func (a getView) message() proto.Message { return a.RangeResponse }
+func (v getView) message() proto.Message { return v.RangeResponse }

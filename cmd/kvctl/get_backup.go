@@ -78,7 +78,7 @@ func (k backupKV) Range(ctx context.Context, r *pb.RangeRequest, _ ...grpc.CallO
 		args = append(args, "--backup-cache="+o.cache.String())
 	}
 	args = append(args, "--", o.target)
-	if err := runKvd(ctx, k.program, bytes.NewReader(request), &response, args...); err != nil {
+	if err := k.program.runKvd(ctx, bytes.NewReader(request), &response, args...); err != nil {
 		return nil, err
 	}
 	resp := &pb.RangeResponse{}

@@ -14,7 +14,7 @@ import (
 func TestHelpOfEveryCommandIsWrapped(t *testing.T) {
 	copied := regexp.MustCompile(`^( *\$ | +#| .*\bkvctl )`) // synopses and examples
 	check := func(args ...string) {
-		for line := range strings.SplitSeq(runHere(t, talk{}, args).out, "\n") {
+		for line := range strings.SplitSeq(runInProcess(t, exchange{}, args).out, "\n") {
 			if utf8.RuneCountInString(line) > cli.HelpWidth && !copied.MatchString(line) {
 				t.Errorf("%q: too long: %s", args, line)
 			}

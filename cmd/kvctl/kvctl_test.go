@@ -109,7 +109,7 @@ func TestEveryEtcdctlCommandAndFlagExists(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%q: %v", args, err)
 		}
-		return string(text), runHere(t, talk{}, args).out
+		return string(text), runInProcess(t, exchange{}, args).out
 	}
 	subcommands := func(text string) (names []string) {
 		listed := false
@@ -170,7 +170,7 @@ func TestSnapshotIsCompletePrivateAndLeavesNoTempFile(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "s.db")
 	testkit.Must(t, os.WriteFile(path+".part", []byte("left by an earlier run"), 0o644))
-	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
+	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
 		t.Fatal(r)
 	}
 	good := testkit.Value(os.ReadFile(path))(t)
@@ -183,7 +183,7 @@ func TestSnapshotIsCompletePrivateAndLeavesNoTempFile(t *testing.T) {
 	}
 
 	// A failed download leaves the previous file unchanged.
-	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", b.addr}); r.code != cli.ExitInterrupted {
+	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", b.addr}); r.code != cli.ExitInterrupted {
 		t.Errorf("a damaged download ends with code %d: %s", r.code, r.errs)
 	}
 	if now, err := os.ReadFile(path); err != nil || !bytes.Equal(now, good) {
@@ -202,9 +202,11 @@ func TestConcurrentSnapshotsDoNotShareAFile(t *testing.T) {
 	slow.pause = make(chan struct{})
 	path := filepath.Join(t.TempDir(), "s.db")
 	first := make(chan result, 1)
-	go func() { first <- runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", slow.addr}) }()
+	go func() {
+		first <- runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", slow.addr})
+	}()
 	<-slow.pause
-	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", quick.addr}); r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "another") {
+	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", quick.addr}); r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "another") {
 		t.Errorf("a second one at the same time: %+v", r)
 	}
 	slow.pause <- struct{}{}
@@ -219,7 +221,7 @@ func TestSnapshotOfAnUnreachableEndpointFails(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s.db")
 	ended := make(chan result, 1)
 	go func() {
-		ended <- runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", closedEndpoint, "--dial-timeout=2s", "--command-timeout=5s"})
+		ended <- runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", closedEndpoint, "--dial-timeout=2s", "--command-timeout=5s"})
 	}()
 	if r := testkit.Receive(t, "the end of the command", ended); r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "connection refused") {
 		t.Errorf("%+v", r)
@@ -230,30 +232,30 @@ func TestSnapshotOfAnUnreachableEndpointFails(t *testing.T) {
 func TestDefragSkipsTheOtherMembersWhileOneIsBusy(t *testing.T) {
 	t.Parallel()
 	var fault string
-	for _, limit := range slices.Concat([]string{"500ms"}, patience) {
-		if fault = defragBesideABusyOne(t, limit); fault == "" {
+	for _, limit := range slices.Concat([]string{"500ms"}, retryTimeouts) {
+		if fault = defragWithBusyMember(t, limit); fault == "" {
 			return
 		}
 	}
 	t.Error(fault)
 }
 
-// defragBesideABusyOne defragments two members twice. The first time, the first member takes longer
+// defragWithBusyMember defragments two members twice. The first time, the first member takes longer
 // than the command waits. The second time, it is unreachable. The result describes any wrong
 // request, or is empty.
-func defragBesideABusyOne(t *testing.T, limit string) (fault string) {
+func defragWithBusyMember(t *testing.T, limit string) (fault string) {
 	t.Helper()
 	a, _ := newFakes(t)
 	b, _ := newFakes(t)
 	a.pause = make(chan struct{})
-	r := runHere(t, talk{}, []string{"defrag", "--endpoints", a.addr + "," + b.addr, "--command-timeout=" + limit})
+	r := runInProcess(t, exchange{}, []string{"defrag", "--endpoints", a.addr + "," + b.addr, "--command-timeout=" + limit})
 	if first, second := a.takeCalls(), b.takeCalls(); r.code != cli.ExitError || len(first) == 0 || len(second) > 0 {
 		return fmt.Sprintf("the first one is busy and was asked %q, and the second was asked %q: %+v", first, second, r)
 	}
 	<-a.pause
 	a.pause <- struct{}{}
 
-	r = runHere(t, talk{}, []string{"defrag", "--endpoints", closedEndpoint + "," + b.addr, "--command-timeout=" + limit})
+	r = runInProcess(t, exchange{}, []string{"defrag", "--endpoints", closedEndpoint + "," + b.addr, "--command-timeout=" + limit})
 	if asked := b.takeCalls(); r.code != cli.ExitError || len(asked) != 1 {
 		return fmt.Sprintf("the first one is not there, and the second was asked %q: %+v", asked, r)
 	}
@@ -280,7 +282,7 @@ func TestEtcdctlAbbreviationsAreAccepted(t *testing.T) {
 		"g": "get", "p": "put", "s": "snapshot", "t": "txn", "do": "downgrade", "a": "", "w": "watch", "st": "status", "mo": "move-leader",
 		"le": "lease", "lo": "lock", "loc": "lock", "h": "help", "o": "options", "v": "version", "r": "role", "u": "user", "el": "elect", "en": "endpoint",
 	} {
-		r := runHere(t, talk{}, []string{short, "--help"})
+		r := runInProcess(t, exchange{}, []string{short, "--help"})
 		if found := strings.Contains(r.out, "\n  kvctl "+command); command != "" && !found || command == "" && r.code == 0 {
 			t.Errorf("%q is not short for %q: %s%s", short, command, r.out, r.errs)
 		}

@@ -16,7 +16,7 @@ import (
 )
 
 // runKvd runs the kvd binary, which implements all operations on files.
-func runKvd(ctx context.Context, p *program, in io.Reader, out io.Writer, args ...string) error {
+func (p *program) runKvd(ctx context.Context, in io.Reader, out io.Writer, args ...string) error {
 	kvd, err := subprocess.FindKvd()
 	if err != nil {
 		return cli.Failf(cli.ExitError, "this command requires the kvd binary, which is not in kvctl's directory or in PATH: %w", err)
@@ -63,5 +63,5 @@ func runFileCommand(p *program, cmd *cobra.Command, args []string) error {
 	})
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	return runKvd(ctx, p, p.in, p.out, slices.Concat(words, []string{"--"}, args)...)
+	return p.runKvd(ctx, p.in, p.out, slices.Concat(words, []string{"--"}, args)...)
 }

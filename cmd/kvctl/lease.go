@@ -161,40 +161,40 @@ func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 
 type grantView struct{ *clientv3.LeaseGrantResponse }
 
-func (a grantView) simple(out *outputBuffer) {
-	out.linef("lease %016x granted with TTL(%ds)", a.ID, a.TTL)
+func (v grantView) simple(out *outputBuffer) {
+	out.linef("lease %016x granted with TTL(%ds)", v.ID, v.TTL)
 }
 
-func (a grantView) fields(out *outputBuffer) {
-	out.header(a.ResponseHeader)
-	out.lease("ID", int64(a.ID))
-	out.line(`"TTL" :`, a.TTL)
+func (v grantView) fields(out *outputBuffer) {
+	out.header(v.ResponseHeader)
+	out.lease("ID", int64(v.ID))
+	out.line(`"TTL" :`, v.TTL)
 }
 
-func (a grantView) json(bool) any { return a.LeaseGrantResponse }
+func (v grantView) json(bool) any { return v.LeaseGrantResponse }
 
-func (a grantView) message() proto.Message {
-	return &pb.LeaseGrantResponse{Header: a.ResponseHeader, ID: int64(a.ID), TTL: a.TTL, Error: a.Error}
+func (v grantView) message() proto.Message {
+	return &pb.LeaseGrantResponse{Header: v.ResponseHeader, ID: int64(v.ID), TTL: v.TTL, Error: v.Error}
 }
 
 type keepAliveView struct {
 	*clientv3.LeaseKeepAliveResponse
 }
 
-func (a keepAliveView) simple(out *outputBuffer) {
-	out.linef("lease %016x keepalived with TTL(%d)", a.ID, a.TTL)
+func (v keepAliveView) simple(out *outputBuffer) {
+	out.linef("lease %016x keepalived with TTL(%d)", v.ID, v.TTL)
 }
 
-func (a keepAliveView) fields(out *outputBuffer) {
-	out.header(a.ResponseHeader)
-	out.lease("ID", int64(a.ID))
-	out.line(`"TTL" :`, a.TTL)
+func (v keepAliveView) fields(out *outputBuffer) {
+	out.header(v.ResponseHeader)
+	out.lease("ID", int64(v.ID))
+	out.line(`"TTL" :`, v.TTL)
 }
 
-func (a keepAliveView) json(bool) any { return a.LeaseKeepAliveResponse }
+func (v keepAliveView) json(bool) any { return v.LeaseKeepAliveResponse }
 
-func (a keepAliveView) message() proto.Message {
-	return &pb.LeaseKeepAliveResponse{Header: a.ResponseHeader, ID: int64(a.ID), TTL: a.TTL}
+func (v keepAliveView) message() proto.Message {
+	return &pb.LeaseKeepAliveResponse{Header: v.ResponseHeader, ID: int64(v.ID), TTL: v.TTL}
 }
 
 type timeToLiveView struct {
@@ -202,56 +202,56 @@ type timeToLiveView struct {
 	keys bool
 }
 
-func (a timeToLiveView) simple(out *outputBuffer) {
+func (v timeToLiveView) simple(out *outputBuffer) {
 	switch {
-	case a.GrantedTTL == 0 && a.TTL == -1:
-		out.linef("lease %016x already expired", a.ID)
-	case a.keys:
-		out.linef("lease %016x granted with TTL(%ds), remaining(%ds), attached keys(%s)", a.ID, a.GrantedTTL, a.TTL, a.Keys)
+	case v.GrantedTTL == 0 && v.TTL == -1:
+		out.linef("lease %016x already expired", v.ID)
+	case v.keys:
+		out.linef("lease %016x granted with TTL(%ds), remaining(%ds), attached keys(%s)", v.ID, v.GrantedTTL, v.TTL, v.Keys)
 	default:
-		out.linef("lease %016x granted with TTL(%ds), remaining(%ds)", a.ID, a.GrantedTTL, a.TTL)
+		out.linef("lease %016x granted with TTL(%ds), remaining(%ds)", v.ID, v.GrantedTTL, v.TTL)
 	}
 }
 
-func (a timeToLiveView) fields(out *outputBuffer) {
-	out.header(a.ResponseHeader)
-	out.lease("ID", int64(a.ID))
-	out.line(`"TTL" :`, a.TTL)
-	out.line(`"GrantedTTL" :`, a.GrantedTTL)
-	for _, key := range a.Keys {
+func (v timeToLiveView) fields(out *outputBuffer) {
+	out.header(v.ResponseHeader)
+	out.lease("ID", int64(v.ID))
+	out.line(`"TTL" :`, v.TTL)
+	out.line(`"GrantedTTL" :`, v.GrantedTTL)
+	for _, key := range v.Keys {
 		out.linef(`"Key" : %q`, key)
 	}
 }
 
-func (a timeToLiveView) json(bool) any { return a.LeaseTimeToLiveResponse }
+func (v timeToLiveView) json(bool) any { return v.LeaseTimeToLiveResponse }
 
-func (a timeToLiveView) message() proto.Message {
+func (v timeToLiveView) message() proto.Message {
 	return &pb.LeaseTimeToLiveResponse{
-		Header: a.ResponseHeader, ID: int64(a.ID), TTL: a.TTL, GrantedTTL: a.GrantedTTL, Keys: a.Keys,
+		Header: v.ResponseHeader, ID: int64(v.ID), TTL: v.TTL, GrantedTTL: v.GrantedTTL, Keys: v.Keys,
 	}
 }
 
 type leasesView struct{ *clientv3.LeaseLeasesResponse }
 
-func (a leasesView) simple(out *outputBuffer) {
-	out.linef("found %d leases", len(a.Leases))
-	for _, l := range a.Leases {
+func (v leasesView) simple(out *outputBuffer) {
+	out.linef("found %d leases", len(v.Leases))
+	for _, l := range v.Leases {
 		out.linef("%016x", l.ID)
 	}
 }
 
-func (a leasesView) fields(out *outputBuffer) {
-	out.header(a.ResponseHeader)
-	for _, l := range a.Leases {
+func (v leasesView) fields(out *outputBuffer) {
+	out.header(v.ResponseHeader)
+	for _, l := range v.Leases {
 		out.lease("ID", int64(l.ID))
 	}
 }
 
-func (a leasesView) json(bool) any { return a.LeaseLeasesResponse }
+func (v leasesView) json(bool) any { return v.LeaseLeasesResponse }
 
-func (a leasesView) message() proto.Message {
-	m := &pb.LeaseLeasesResponse{Header: a.ResponseHeader}
-	for _, l := range a.Leases {
+func (v leasesView) message() proto.Message {
+	m := &pb.LeaseLeasesResponse{Header: v.ResponseHeader}
+	for _, l := range v.Leases {
 		m.Leases = append(m.Leases, &pb.LeaseStatus{ID: int64(l.ID)})
 	}
 	return m

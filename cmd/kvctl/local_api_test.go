@@ -34,12 +34,12 @@ func TestLocalSocketProvidesTheCertificateForOtherMembers(t *testing.T) {
 	})
 	member := httptest.NewUnstartedServer(pages)
 	member.EnableHTTP2 = true
-	var refused atomic.Int32
+	var rejected atomic.Int32
 	ca := testkit.NewCA(t)
 	cert := ca.Issue("member")
 	member.TLS = &tls.Config{Certificates: []tls.Certificate{cert.TLS}, ClientAuth: tls.RequestClientCert, VerifyConnection: func(c tls.ConnectionState) error {
 		if len(c.PeerCertificates) == 0 {
-			refused.Add(1)
+			rejected.Add(1)
 			return errors.New("no certificate")
 		}
 		return nil
@@ -92,7 +92,7 @@ func TestLocalSocketProvidesTheCertificateForOtherMembers(t *testing.T) {
 			t.Errorf("support through %s is incomplete:\n%s", e, files["CONTENTS"])
 		}
 	}
-	if n := refused.Load(); n > 0 {
+	if n := rejected.Load(); n > 0 {
 		t.Errorf("the member refused and logged %d connections without a certificate", n)
 	}
 }

@@ -17,7 +17,7 @@ import (
 // newLogger returns the logger for the client library. For scripts and with --debug, it writes JSON
 // lines to standard error, as etcdctl does. Otherwise it discards them. In both cases it records
 // the last warning for use in hints.
-func newLogger(p *program) (*zap.Logger, *apiclient.LastWarning) {
+func (p *program) newLogger() (*zap.Logger, *apiclient.LastWarning) {
 	last := &apiclient.LastWarning{Core: zapcore.NewNopCore()}
 	if p.terminal && !p.globals.debug {
 		return zap.New(last), last
@@ -35,7 +35,7 @@ var secretName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompil
 
 // warnUnknownVariables warns about environment variables that match no flag. On a terminal it
 // ignores ETCDCTL_ variables, because many shell profiles set ETCDCTL_API=3.
-func warnUnknownVariables(p *program, log *zap.Logger, unknown []string) {
+func (p *program) warnUnknownVariables(log *zap.Logger, unknown []string) {
 	for _, e := range unknown {
 		// An unknown variable can still hold a secret: its name may be misspelled, or may refer to
 		// a flag that has no variable, such as --dest-password.

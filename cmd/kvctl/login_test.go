@@ -15,17 +15,17 @@ import (
 // loginMember is a member that requires a login.
 type loginMember struct {
 	fake
-	refuses error // if not nil, the error of every login
+	rejects error // if not nil, the error of every login
 }
 
 func (p *loginMember) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	p.record("Authenticate", nil)
-	return &pb.AuthenticateResponse{Token: "t"}, p.refuses
+	return &pb.AuthenticateResponse{Token: "t"}, p.rejects
 }
 
 // A login fails at a learner and at an unreachable endpoint.
 func TestFailedLoginAtOneEndpointDoesNotSkipTheOthers(t *testing.T) {
-	learner, well := &loginMember{fake: fake{name: "B"}, refuses: rpctypes.ErrGRPCNotSupportedForLearner}, &loginMember{fake: fake{name: "A"}}
+	learner, well := &loginMember{fake: fake{name: "B"}, rejects: rpctypes.ErrGRPCNotSupportedForLearner}, &loginMember{fake: fake{name: "A"}}
 	at, wellAt := fakeetcd.Start(t, learner).Addr, fakeetcd.Start(t, well).Addr
 	for command, want := range map[string]string{
 		"endpoint status": wellAt + ", a11ce, ", "endpoint hashkv": wellAt + ", 3456789012", "defrag": "Finished defragmenting etcd member[" + wellAt + "]",
@@ -35,7 +35,7 @@ func TestFailedLoginAtOneEndpointDoesNotSkipTheOthers(t *testing.T) {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}
-	well.refuses = rpctypes.ErrGRPCAuthFailed // This error would be the same at every endpoint.
+	well.rejects = rpctypes.ErrGRPCAuthFailed // This error would be the same at every endpoint.
 	learner.takeCalls()
 	if r := runWith(nil, "", []string{"endpoint", "status", "--user=root:pw", "--endpoints=" + wellAt + "," + at}); r.code != 2 || len(learner.takeCalls()) > 0 {
 		t.Errorf("with a wrong password: %+v", r)
@@ -43,7 +43,7 @@ func TestFailedLoginAtOneEndpointDoesNotSkipTheOthers(t *testing.T) {
 }
 
 func TestDataOnStandardInputIsNeverTakenForAPassword(t *testing.T) {
-	member := &loginMember{refuses: rpctypes.ErrGRPCAuthNotEnabled}
+	member := &loginMember{rejects: rpctypes.ErrGRPCAuthNotEnabled}
 	at := fakeetcd.Start(t, member).Addr
 	isRequest := func(call string) bool { return !strings.Contains(call, "Authenticate") }
 	for _, line := range []string{"import -", "diff file:- a", "txn", "watch -i"} {

@@ -47,10 +47,10 @@ var memberColumns = []string{"ID", "Status", "Name", "Peer Addrs", "Client Addrs
 
 type membersView struct{ *pb.MemberListResponse }
 
-func (a membersView) simple(out *outputBuffer) { out.rows(a.table()) }
+func (v membersView) simple(out *outputBuffer) { out.rows(v.table()) }
 
-func (a membersView) table() (header []string, rows [][]string) {
-	for _, m := range a.GetMembers() {
+func (v membersView) table() (header []string, rows [][]string) {
+	for _, m := range v.GetMembers() {
 		status := "started"
 		if m.GetName() == "" {
 			status = "unstarted"
@@ -67,9 +67,9 @@ func (a membersView) table() (header []string, rows [][]string) {
 	return memberColumns, rows
 }
 
-func (a membersView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	for _, m := range a.GetMembers() {
+func (v membersView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	for _, m := range v.GetMembers() {
 		out.id("ID", m.GetID())
 		out.linef(`"Name" : %q`, m.GetName())
 		for _, u := range m.GetPeerURLs() {
@@ -83,13 +83,13 @@ func (a membersView) fields(out *outputBuffer) {
 	}
 }
 
-func (a membersView) message() proto.Message { return a.MemberListResponse }
+func (v membersView) message() proto.Message { return v.MemberListResponse }
 
-func (a membersView) json(hex bool) any {
+func (v membersView) json(hex bool) any {
 	if !hex {
-		return a.MemberListResponse
+		return v.MemberListResponse
 	}
-	return hexMemberList{newHexHeader(a.GetHeader()), newHexMembers(a.GetMembers())}
+	return hexMemberList{newHexHeader(v.GetHeader()), newHexMembers(v.GetMembers())}
 }
 
 // With --hex, these types encode member and cluster IDs as hexadecimal strings. Most JSON parsers

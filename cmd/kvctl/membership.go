@@ -211,48 +211,48 @@ type memberAdded struct {
 }
 
 // simple prints the environment variables that scripts pass to the new member.
-func (a memberAdded) simple(out *outputBuffer) {
+func (v memberAdded) simple(out *outputBuffer) {
 	as := ""
-	if a.GetMember().GetIsLearner() {
+	if v.GetMember().GetIsLearner() {
 		as = " as learner"
 	}
-	out.linef("Member %16x added%s to cluster %16x", a.GetMember().GetID(), as, a.GetHeader().GetClusterId())
+	out.linef("Member %16x added%s to cluster %16x", v.GetMember().GetID(), as, v.GetHeader().GetClusterId())
 	var initial []string
-	for _, m := range a.GetMembers() {
+	for _, m := range v.GetMembers() {
 		name := m.GetName()
-		if m.GetID() == a.GetMember().GetID() {
-			name = a.name
+		if m.GetID() == v.GetMember().GetID() {
+			name = v.name
 		}
 		for _, u := range m.GetPeerURLs() {
 			initial = append(initial, name+"="+u)
 		}
 	}
 	out.line()
-	out.linef("ETCD_NAME=%q", a.name)
+	out.linef("ETCD_NAME=%q", v.name)
 	out.linef("ETCD_INITIAL_CLUSTER=%q", strings.Join(initial, ","))
-	out.linef("ETCD_INITIAL_ADVERTISE_PEER_URLS=%q", a.peerURLs)
+	out.linef("ETCD_INITIAL_ADVERTISE_PEER_URLS=%q", v.peerURLs)
 	out.linef("ETCD_INITIAL_CLUSTER_STATE=%q", "existing")
 }
 
-func (a memberAdded) hint() string {
+func (v memberAdded) hint() string {
 	h := "start the new member with these settings before you make any other change (for kvd, replace the prefix ETCD_ with KVD_)"
-	if a.GetMember().GetIsLearner() {
-		h += fmt.Sprintf("; after it has caught up, promote it with \"kvctl member promote %x\"", a.GetMember().GetID())
+	if v.GetMember().GetIsLearner() {
+		h += fmt.Sprintf("; after it has caught up, promote it with \"kvctl member promote %x\"", v.GetMember().GetID())
 	}
 	return h
 }
 
-func (a memberAdded) message() proto.Message { return a.MemberAddResponse }
+func (v memberAdded) message() proto.Message { return v.MemberAddResponse }
 
-func (a memberAdded) json(hex bool) any {
+func (v memberAdded) json(hex bool) any {
 	if !hex {
-		return a.MemberAddResponse
+		return v.MemberAddResponse
 	}
 	return struct {
 		Header  *hexHeader   `json:"header"`
 		Member  *hexMember   `json:"member"`
 		Members []*hexMember `json:"members"`
-	}{newHexHeader(a.GetHeader()), newHexMember(a.GetMember()), newHexMembers(a.GetMembers())}
+	}{newHexHeader(v.GetHeader()), newHexMember(v.GetMember()), newHexMembers(v.GetMembers())}
 }
 
 // memberChanged is the view of "member update", "member remove" and "member promote". As in
@@ -267,15 +267,15 @@ type memberChanged struct {
 	what string // for example, "removed from"
 }
 
-func (a memberChanged) simple(out *outputBuffer) {
-	out.linef("Member %16x %s cluster %16x", a.id, a.what, a.resp.GetHeader().GetClusterId())
+func (v memberChanged) simple(out *outputBuffer) {
+	out.linef("Member %16x %s cluster %16x", v.id, v.what, v.resp.GetHeader().GetClusterId())
 }
 
-func (a memberChanged) message() proto.Message { return a.resp }
+func (v memberChanged) message() proto.Message { return v.resp }
 
-func (a memberChanged) json(hex bool) any {
+func (v memberChanged) json(hex bool) any {
 	if !hex {
-		return a.resp
+		return v.resp
 	}
-	return hexMemberList{newHexHeader(a.resp.GetHeader()), newHexMembers(a.resp.GetMembers())}
+	return hexMemberList{newHexHeader(v.resp.GetHeader()), newHexMembers(v.resp.GetMembers())}
 }

@@ -77,7 +77,7 @@ func (o *mirrorOptions) bindCredentials(fs *pflag.FlagSet) {
 }
 
 // newDestination returns a session for the destination cluster.
-func newDestination(s *session, endpoints []string, user *clientv3.AuthConfig, o *mirrorOptions) *session {
+func (s *session) newDestination(endpoints []string, user *clientv3.AuthConfig, o *mirrorOptions) *session {
 	spec := s.Spec.Clone()
 	spec.Endpoints = endpoints
 	spec.Secure = &clientv3.SecureConfig{Cert: o.cert, Key: o.key, Cacert: o.cacert, InsecureTransport: o.insecureTransport}
@@ -110,7 +110,7 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	if err != nil {
 		return err
 	}
-	destination := newDestination(s, strings.Split(args[0], ","), user, o)
+	destination := s.newDestination(strings.Split(args[0], ","), user, o)
 	m := o.newMirror(s)
 	m.Destination, err = destination.Connect()
 	if err != nil {

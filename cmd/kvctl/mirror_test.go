@@ -21,11 +21,11 @@ import (
 // whom it reports that authentication is disabled.
 type loginRecorder struct {
 	fakeetcd.Unimplemented
-	came chan string
+	logins chan string
 }
 
 func (d *loginRecorder) Authenticate(_ context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
-	d.came <- r.Name + ":" + r.Password
+	d.logins <- r.Name + ":" + r.Password
 	if r.Name == "there" {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled
 	}
@@ -34,13 +34,13 @@ func (d *loginRecorder) Authenticate(_ context.Context, r *pb.AuthenticateReques
 
 // A script supplies both passwords on standard input, in the order in which etcdctl asks for them.
 func TestMirrorReadsTheDestinationPasswordFirst(t *testing.T) {
-	door := &loginRecorder{came: make(chan string, 9)}
-	at := fakeetcd.Start(t, door).Addr
+	recorder := &loginRecorder{logins: make(chan string, 9)}
+	at := fakeetcd.Start(t, recorder).Addr
 	r := runWith(nil, "one\ntwo\n", []string{"make-mirror", "--endpoints", at, "--user=here", "--dest-user=there", at})
-	if r.out != "Destination Password: \nPassword: \n" || len(door.came) != 2 {
-		t.Fatalf("%d came: %+v", len(door.came), r)
+	if r.out != "Destination Password: \nPassword: \n" || len(recorder.logins) != 2 {
+		t.Fatalf("%d logins: %+v", len(recorder.logins), r)
 	}
-	if first, second := <-door.came, <-door.came; first != "there:one" || second != "here:two" {
+	if first, second := <-recorder.logins, <-recorder.logins; first != "there:one" || second != "here:two" {
 		t.Errorf("the destination was told %q, the source %q", first, second)
 	}
 }

@@ -22,11 +22,11 @@ import (
 type view interface{ simple(out *outputBuffer) }
 
 type (
-	fielder interface{ fields(out *outputBuffer) }
-	tabler  interface {
+	fieldsView interface{ fields(out *outputBuffer) }
+	tableView  interface {
 		table() (header []string, rows [][]string)
 	}
-	messager interface{ message() proto.Message }
+	messageView interface{ message() proto.Message }
 )
 
 // jsonOf returns the value to encode for the JSON format. In order of preference, this is the
@@ -35,7 +35,7 @@ func jsonOf(a view, hex bool) any {
 	switch a := a.(type) {
 	case interface{ json(hex bool) any }:
 		return a.json(hex)
-	case messager:
+	case messageView:
 		return a.message()
 	}
 	return a
@@ -48,19 +48,19 @@ type textView struct {
 	text string
 }
 
-func (a textView) simple(out *outputBuffer) { out.line(a.text) }
-func (a textView) message() proto.Message   { return a.resp }
+func (v textView) simple(out *outputBuffer) { out.line(v.text) }
+func (v textView) message() proto.Message   { return v.resp }
 
 // supports returns an error if the view does not support the output format.
 func supports(format string, a view) error {
 	ok := true
 	switch format {
 	case "fields":
-		_, ok = a.(fielder)
+		_, ok = a.(fieldsView)
 	case "table":
-		_, ok = a.(tabler)
+		_, ok = a.(tableView)
 	case "protobuf":
-		_, ok = a.(messager)
+		_, ok = a.(messageView)
 	}
 	if !ok {
 		return cli.Failf(cli.ExitBadFeature, "%s not supported as output format", format)
@@ -78,7 +78,7 @@ func (p *program) print(a view) error {
 	case "simple":
 		a.simple(out)
 	case "fields":
-		a.(fielder).fields(out)
+		a.(fieldsView).fields(out)
 	case "json":
 		text, err := json.Marshal(jsonOf(a, out.hex))
 		if err != nil {
@@ -86,13 +86,13 @@ func (p *program) print(a view) error {
 		}
 		out.line(string(text))
 	case "protobuf":
-		bin, err := proto.Marshal(a.(messager).message())
+		bin, err := proto.Marshal(a.(messageView).message())
 		if err != nil {
 			return cli.Fail(cli.ExitError, err)
 		}
 		out.Write(bin)
 	case "table":
-		header, rows := a.(tabler).table()
+		header, rows := a.(tableView).table()
 		if err := table.Write(out, header, rows); err != nil {
 			return cli.Fail(cli.ExitError, err)
 		}

@@ -55,7 +55,7 @@ func (p *program) execute(args []string) int {
 	}
 	if !cli.Execute(root, args, cli.Streams{In: p.in, Out: p.out, Errs: p.errs, Terminal: p.terminal}) {
 		if cmd.Name() == "diff" || cmd.Name() == "find" {
-			return exitTrouble
+			return exitSearchFailed
 		}
 		return cli.ExitError
 	}
@@ -217,7 +217,7 @@ is read from KVCTL_COMMAND_TIMEOUT or, if that is not set, from ETCDCTL_COMMAND_
 			root.AddCommand(c.command(p))
 		}
 	}
-	addCompletions(p, root, only)
+	p.addCompletions(root, only)
 	root.CompletionOptions.DisableDefaultCmd = true // replaced by newCompletionCommand
 	root.SetHelpCommandGroupID(groupUtility)
 

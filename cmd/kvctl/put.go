@@ -149,18 +149,18 @@ func (o *putOptions) readFile(p *program, cmd *cobra.Command) ([]byte, error) {
 
 type putView struct{ *pb.PutResponse }
 
-func (a putView) simple(out *outputBuffer) {
+func (v putView) simple(out *outputBuffer) {
 	out.line("OK")
-	if a.GetPrevKv() != nil {
-		out.pair(a.GetPrevKv())
+	if v.GetPrevKv() != nil {
+		out.pair(v.GetPrevKv())
 	}
 }
 
-func (a putView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	if a.GetPrevKv() != nil {
-		out.pairFields("Prev", a.GetPrevKv())
+func (v putView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	if v.GetPrevKv() != nil {
+		out.pairFields("Prev", v.GetPrevKv())
 	}
 }
 
-func (a putView) message() proto.Message { return a.PutResponse }
+func (v putView) message() proto.Message { return v.PutResponse }

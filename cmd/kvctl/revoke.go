@@ -29,7 +29,7 @@ certificate, because "kvctl client-certificate" reuses an existing key.`,
 			if err != nil {
 				return err
 			}
-			revoked, err := caClient(s).Revoke(args[0])
+			revoked, err := s.caClient().Revoke(args[0])
 			if err != nil {
 				return err
 			}

@@ -190,9 +190,9 @@ type roleView struct {
 	used []usage.LimitUsage // usage at the member that responded; may be empty
 }
 
-func (a roleView) simple(out *outputBuffer) {
-	out.line("Role", a.name)
-	everything := a.name == apiclient.RootName && a.GetPerm() == nil
+func (v roleView) simple(out *outputBuffer) {
+	out.line("Role", v.name)
+	everything := v.name == apiclient.RootName && v.GetPerm() == nil
 	for _, way := range []struct {
 		title string
 		kind  authpb.Permission_Type
@@ -201,23 +201,23 @@ func (a roleView) simple(out *outputBuffer) {
 		if everything {
 			out.line("\t[, <open ended>")
 		}
-		for _, perm := range a.GetPerm() {
+		for _, perm := range v.GetPerm() {
 			if kind := perm.GetPermType(); kind == way.kind || kind == authpb.READWRITE {
 				out.permission(string(perm.GetKey()), string(perm.GetRangeEnd()))
 			}
 		}
 	}
-	for i, l := range usage.LimitsIn(a.GetPerm()) {
+	for i, l := range usage.LimitsIn(v.GetPerm()) {
 		if i == 0 {
 			out.line("Limits:")
 		}
-		if at := slices.IndexFunc(a.used, func(u usage.LimitUsage) bool { return u.Limit == l }); at >= 0 {
-			out.linef("\t%v\t(%s)", l, describeUsage(a.used[at]))
+		if at := slices.IndexFunc(v.used, func(u usage.LimitUsage) bool { return u.Limit == l }); at >= 0 {
+			out.linef("\t%v\t(%s)", l, describeUsage(v.used[at]))
 		} else {
 			out.linef("\t%v", l)
 		}
 	}
-	for _, u := range a.used {
+	for _, u := range v.used {
 		if u.Kind == usage.History {
 			out.line("History since the last compaction, in bytes:")
 			out.linef("\tat most %d\t(%s)", u.Value, describeUsage(u))
@@ -241,40 +241,40 @@ func (out *outputBuffer) permission(key, end string) {
 	}
 }
 
-func (a roleView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	for _, perm := range a.GetPerm() {
+func (v roleView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	for _, perm := range v.GetPerm() {
 		out.line(`"PermType" : `, perm.GetPermType()) // two spaces, as in etcdctl
 		out.linef(`"Key" : %q`, perm.GetKey())
 		out.linef(`"RangeEnd" : %q`, perm.GetRangeEnd())
 	}
 }
 
-func (a roleView) json(bool) any {
+func (v roleView) json(bool) any {
 	return struct {
 		*pb.AuthRoleGetResponse
 		Limits []usage.Limit      `json:"limits,omitempty"`
 		Usage  []usage.LimitUsage `json:"usage,omitempty"`
-	}{a.AuthRoleGetResponse, usage.LimitsIn(a.GetPerm()), a.used}
+	}{v.AuthRoleGetResponse, usage.LimitsIn(v.GetPerm()), v.used}
 }
 
-func (a roleView) message() proto.Message { return a.AuthRoleGetResponse }
+func (v roleView) message() proto.Message { return v.AuthRoleGetResponse }
 
 type rolesView struct{ *pb.AuthRoleListResponse }
 
-func (a rolesView) simple(out *outputBuffer) {
-	for _, role := range a.GetRoles() {
+func (v rolesView) simple(out *outputBuffer) {
+	for _, role := range v.GetRoles() {
 		out.line(role)
 	}
 }
 
-func (a rolesView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
+func (v rolesView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
 	out.WriteString(`"Roles" :`)
-	for _, role := range a.GetRoles() {
+	for _, role := range v.GetRoles() {
 		fmt.Fprintf(out, " %q", role)
 	}
 	out.line()
 }
 
-func (a rolesView) message() proto.Message { return a.AuthRoleListResponse }
+func (v rolesView) message() proto.Message { return v.AuthRoleListResponse }

@@ -40,7 +40,7 @@ rotation does not wait: clients with old files and members that are down lose ac
 }
 
 func rotate(ctx context.Context, s *session, now bool) error {
-	outcome, r, err := caClient(s).Rotate(ctx, now, func(reason string) { s.warnf("Waiting: %s\n", reason) })
+	outcome, r, err := s.caClient().Rotate(ctx, now, func(reason string) { s.warnf("Waiting: %s\n", reason) })
 	switch {
 	case errors.Is(err, adminclient.ErrInterrupted):
 		return cli.Failf(cli.ExitInterrupted, "interrupted; the rotation continues in the background, and running this command again shows its progress")

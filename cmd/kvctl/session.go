@@ -74,9 +74,9 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 		return nil, err
 	}
 	s := newSession(p)
-	s.Logger, s.LastWarning = newLogger(p)
-	warnUnknownVariables(p, s.Logger, unknown)
-	logGRPC(p, inherited)
+	s.Logger, s.LastWarning = p.newLogger()
+	p.warnUnknownVariables(s.Logger, unknown)
+	p.logGRPC(inherited)
 
 	s.UseLocal = p.member.Dir != "" && wantsLocalMember(inherited)
 
@@ -88,7 +88,7 @@ func (p *program) prepare(cmd *cobra.Command, views ...view) (*session, error) {
 			return nil, err
 		}
 	}
-	s.Spec, err = connectionSpec(p)
+	s.Spec, err = p.connectionSpec()
 	if err != nil {
 		return nil, err
 	}
@@ -166,9 +166,9 @@ func (g *globals) check(fs *pflag.FlagSet) error {
 }
 
 // connectionSpec builds the endpoints, TLS settings and credentials from the global flags.
-func connectionSpec(p *program) (*clientv3.ConfigSpec, error) {
+func (p *program) connectionSpec() (*clientv3.ConfigSpec, error) {
 	g := &p.globals
-	endpoints, err := findEndpoints(p)
+	endpoints, err := p.findEndpoints()
 	if err != nil {
 		return nil, cli.Fail(cli.ExitError, err)
 	}
@@ -217,7 +217,7 @@ func (p *program) login(user, password, prompt string) (*clientv3.AuthConfig, er
 
 // findEndpoints returns the endpoints found by DNS discovery or, if there are none, those of
 // --endpoints.
-func findEndpoints(p *program) ([]string, error) {
+func (p *program) findEndpoints() ([]string, error) {
 	g := &p.globals
 	var found []string
 	if g.srvDomain != "" {
@@ -242,7 +242,7 @@ func findEndpoints(p *program) ([]string, error) {
 
 // logGRPC configures gRPC's logger. By default it logs only errors. With --debug it logs
 // everything, and logGRPC prints the global flags in the form of environment variables.
-func logGRPC(p *program, fs *pflag.FlagSet) {
+func (p *program) logGRPC(fs *pflag.FlagSet) {
 	if !p.globals.debug {
 		p.grpcLog(grpclog.NewLoggerV2(io.Discard, io.Discard, p.errs))
 		return

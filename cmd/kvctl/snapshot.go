@@ -57,7 +57,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	path, err := outputPath(p, args[0])
+	path, err := p.outputPath(args[0])
 	if err != nil {
 		return err
 	}
@@ -126,7 +126,7 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 
 // outputPath returns the output file for an argument, where "-" means standard output. It returns
 // an error if binary data would be written to a terminal.
-func outputPath(p *program, name string) (path string, err error) {
+func (p *program) outputPath(name string) (path string, err error) {
 	if name == "-" {
 		name = "/dev/stdout"
 	}

@@ -37,18 +37,18 @@ func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
 		b, _ := io.ReadAll(pipe) // The hash detects a short read.
 		read <- b
 	}()
-	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "saved at "+path) {
+	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "saved at "+path) {
 		t.Fatalf("%+v", r)
 	}
 	if !whole(<-read) {
-		t.Error("what came through the pipe is no snapshot")
+		t.Error("the pipe did not deliver a snapshot")
 	}
 	if info, err := os.Lstat(path); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
 		t.Errorf("the pipe is %v now (%v)", info.Mode(), err)
 	}
 	// An output that receives the snapshot must contain nothing else.
 	for _, name := range []string{"/dev/stdout", "-"} {
-		r := runHere(t, talk{}, []string{"snapshot", "save", name, "--endpoints", a.addr})
+		r := runInProcess(t, exchange{}, []string{"snapshot", "save", name, "--endpoints", a.addr})
 		if r.code != 0 || !whole([]byte(r.out)) || !strings.Contains(r.errs, "saved at /dev/stdout") {
 			t.Errorf("%s: exit %d, %d bytes: %s", name, r.code, len(r.out), r.errs)
 		}
@@ -57,7 +57,7 @@ func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
 
 func TestSnapshotRejectsADirectoryBeforeDownloading(t *testing.T) {
 	a, _ := newFakes(t)
-	r := runHere(t, talk{}, []string{"snapshot", "save", t.TempDir(), "--endpoints", a.addr})
+	r := runInProcess(t, exchange{}, []string{"snapshot", "save", t.TempDir(), "--endpoints", a.addr})
 	if r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "specify a file in it") || len(a.takeCalls()) > 0 {
 		t.Errorf("%+v", r)
 	}
@@ -69,7 +69,7 @@ func TestSnapshotDoesNotFollowASymlinkedPartFile(t *testing.T) {
 	path, victim := filepath.Join(dir, "s.db"), filepath.Join(dir, "victim")
 	testkit.Must(t, os.WriteFile(victim, []byte("precious"), 0o600))
 	testkit.Must(t, os.Symlink(victim, path+".part"))
-	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
+	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
 		t.Fatalf("%+v", r)
 	}
 	if b, err := os.ReadFile(victim); err != nil || string(b) != "precious" {
@@ -85,7 +85,7 @@ func TestOutputFollowsASymlinkInsteadOfReplacingIt(t *testing.T) {
 	for _, command := range []string{"snapshot save", "support --config-file=none.toml -o"} {
 		t.Chdir(t.TempDir())
 		testkit.Must(t, os.Symlink("kept", "link"))
-		if r := runHere(t, talk{}, append(strings.Fields(command), "link", "--endpoints", a.addr)); r.code != 0 {
+		if r := runInProcess(t, exchange{}, append(strings.Fields(command), "link", "--endpoints", a.addr)); r.code != 0 {
 			t.Fatalf("%s: %+v", command, r)
 		}
 		to, _ := os.Readlink("link")

@@ -89,7 +89,7 @@ func TestMoveLeaderRejectsATargetThatCannotWrite(t *testing.T) {
 	address := fakeetcd.Start(t, leader).Addr
 	// The check of the target has a short timeout, so a busy machine may need several attempts.
 	testkit.Eventually(t, "move-leader fails without requesting the transfer", func() bool {
-		r := runHere(t, talk{}, []string{"move-leader", "n2", "--endpoints", address})
+		r := runInProcess(t, exchange{}, []string{"move-leader", "n2", "--endpoints", address})
 		requested := strings.Contains(fmt.Sprint(leader.takeCalls()), "MoveLeader")
 		return r.code == cli.ExitError && strings.Contains(r.errs, "n2 cannot write (wal-hung)") && !requested
 	})

@@ -18,21 +18,21 @@ import (
 // clusterView is the view of "status".
 type clusterView struct{ *doctor.Cluster }
 
-func (a clusterView) simple(out *outputBuffer) {
-	out.wrapped(fmt.Sprintf("cluster %x  ", a.ID), a.Health())
-	facts := []string{"revision " + strconv.FormatInt(a.Revision(), 10)}
-	if l := a.Leader(); l != nil {
+func (v clusterView) simple(out *outputBuffer) {
+	out.wrapped(fmt.Sprintf("cluster %x  ", v.ID), v.Health())
+	facts := []string{"revision " + strconv.FormatInt(v.Revision(), 10)}
+	if l := v.Leader(); l != nil {
 		facts = append(facts, fmt.Sprintf("term %d", l.Status.GetRaftTerm()), "leader "+escaped(l.Label()))
 	}
 	switch {
-	case a.Auth.GetEnabled():
+	case v.Auth.GetEnabled():
 		facts = append(facts, "authentication on")
-	case a.Auth != nil:
+	case v.Auth != nil:
 		facts = append(facts, "authentication off")
 	}
-	out.line(strings.Join(append(facts, a.At.Format(time.TimeOnly)), "  "))
-	out.wrapped("alarms: ", strings.Join(a.alarmWords(), ", "))
-	for _, m := range a.Members {
+	out.line(strings.Join(append(facts, v.At.Format(time.TimeOnly)), "  "))
+	out.wrapped("alarms: ", strings.Join(v.alarmWords(), ", "))
+	for _, m := range v.Members {
 		for _, s := range m.Symptoms() {
 			out.wrapped("impaired: ", m.Label()+": "+s.Text)
 		}
@@ -40,45 +40,45 @@ func (a clusterView) simple(out *outputBuffer) {
 			out.wrapped("self-healing: ", m.Label()+": "+n.String())
 		}
 	}
-	for _, b := range a.Backups() {
-		_, state := b.Describe(a.At)
+	for _, b := range v.Backups() {
+		_, state := b.Describe(v.At)
 		out.wrapped("backup: ", state)
 	}
-	for _, o := range a.Outsiders {
+	for _, o := range v.Outsiders {
 		out.wrapped("not a member: ", o.Endpoint+" "+o.Why)
 	}
-	if signers := a.Signers(); len(signers) > 0 {
+	if signers := v.Signers(); len(signers) > 0 {
 		out.wrapped("can sign certificates: ", doctor.Names(signers))
-	} else if a.HasAuthority() {
+	} else if v.HasAuthority() {
 		out.line("can sign certificates: NONE of the reachable members")
 	}
-	for _, m := range a.Members {
+	for _, m := range v.Members {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
 			out.line("downgrade to", d.GetTargetVersion(), "is in progress")
 			break
 		}
 	}
 	if out.width > 0 {
-		a.forTerminal(out)
+		v.forTerminal(out)
 		return
 	}
 	// Scripts select these columns by position, so the program names go on a separate line.
-	out.wrapped("programs: ", a.Programs())
+	out.wrapped("programs: ", v.Programs())
 	out.line()
-	out.WriteString(table.AlignColumns(without(a.cells(), "PROGRAM")))
+	out.WriteString(table.AlignColumns(without(v.cells(), "PROGRAM")))
 }
 
 // forTerminal prints the member table with as many columns as fit, followed by the error of each
 // member that is down.
-func (a clusterView) forTerminal(out *outputBuffer) {
-	cells := a.cells()
-	for i, m := range a.Members {
+func (v clusterView) forTerminal(out *outputBuffer) {
+	cells := v.cells()
+	for i, m := range v.Members {
 		row := cells[i+1]
 		row[slices.Index(cells[0], "VERSION")] = row[slices.Index(cells[0], "PROGRAM")]
 		row[slices.Index(cells[0], "ENDPOINT")] = escaped(m.Endpoint)
 	}
 	cells = without(cells, "PROGRAM")
-	if !slices.ContainsFunc(a.Members, func(m *doctor.Member) bool { return !m.CertificateEnd().IsZero() }) {
+	if !slices.ContainsFunc(v.Members, func(m *doctor.Member) bool { return !m.CertificateEnd().IsZero() }) {
 		cells = without(cells, "CERTIFICATE")
 	}
 	for _, column := range []string{"DATABASE", "ID", "QUOTA", "IN USE", "LAG", "CERTIFICATE"} {
@@ -88,7 +88,7 @@ func (a clusterView) forTerminal(out *outputBuffer) {
 	}
 	out.line()
 	out.WriteString(table.AlignColumns(cells))
-	for _, m := range a.Members {
+	for _, m := range v.Members {
 		if !m.Up() {
 			out.wrapped(m.Role()+": ", m.Label()+": "+doctor.Reason(m.Err))
 		}
@@ -116,13 +116,13 @@ func widest(text string) (columns int) {
 
 // alarmWords describes each alarm and the member that raised it. The texts also appear in the JSON
 // output.
-func (a clusterView) alarmWords() []string {
-	if a.AlarmsErr != nil {
-		return []string{"unknown (" + doctor.Reason(a.AlarmsErr) + ")"}
+func (v clusterView) alarmWords() []string {
+	if v.AlarmsErr != nil {
+		return []string{"unknown (" + doctor.Reason(v.AlarmsErr) + ")"}
 	}
 	var words []string
-	for _, alarm := range a.Alarms {
-		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), a.NameOf(alarm.GetMemberID())))
+	for _, alarm := range v.Alarms {
+		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), v.NameOf(alarm.GetMemberID())))
 	}
 	if len(words) == 0 {
 		return []string{"none"}
@@ -131,21 +131,21 @@ func (a clusterView) alarmWords() []string {
 	return words
 }
 
-func (a clusterView) table() (header []string, rows [][]string) {
-	cells := a.cells()
+func (v clusterView) table() (header []string, rows [][]string) {
+	cells := v.cells()
 	return cells[0], cells[1:]
 }
 
 // cells returns a header row followed by one row per member.
-func (a clusterView) cells() [][]string {
+func (v clusterView) cells() [][]string {
 	cells := [][]string{{"MEMBER", "ID", "ROLE", "VERSION", "LAG", "DATABASE", "IN USE", "QUOTA", "CERTIFICATE", "ENDPOINT", "PROGRAM"}}
-	for _, m := range a.Members {
+	for _, m := range v.Members {
 		row := []string{m.Label(), fmt.Sprintf("%x", m.GetID()), m.Role()}
-		certificate := doctor.Remaining(m.CertificateEnd(), a.At)
+		certificate := doctor.Remaining(m.CertificateEnd(), v.At)
 		if m.Up() {
 			s := m.Status
 			lag := "?"
-			if n, known := a.Lag(m); known {
+			if n, known := v.Lag(m); known {
 				lag = strconv.FormatUint(n, 10)
 			}
 			quota := "?" // etcd 3.5 does not report it
@@ -168,7 +168,7 @@ func (a clusterView) cells() [][]string {
 }
 
 // json defines the JSON output. Its field names follow the style of the etcd API.
-func (a clusterView) json(bool) any {
+func (v clusterView) json(bool) any {
 	type symptom struct {
 		Kind string `json:"kind"`
 		Text string `json:"text"`
@@ -202,8 +202,8 @@ func (a clusterView) json(bool) any {
 		Members   []member          `json:"members"`
 		Outsiders []doctor.Outsider `json:"outsiders,omitempty"`
 		Tolerated int               `json:"failures_tolerated"`
-	}{fmt.Sprintf("%x", a.ID), a.Health(), a.Revision(), a.alarmWords(), a.Backups(), nil, a.Outsiders, a.FailuresTolerated()}
-	for _, m := range a.Members {
+	}{fmt.Sprintf("%x", v.ID), v.Health(), v.Revision(), v.alarmWords(), v.Backups(), nil, v.Outsiders, v.FailuresTolerated()}
+	for _, m := range v.Members {
 		s := m.Status
 		one := member{
 			Name: m.GetName(), ID: fmt.Sprintf("%x", m.GetID()), Role: m.Role(), Endpoint: m.Endpoint,
@@ -215,7 +215,7 @@ func (a clusterView) json(bool) any {
 		for _, s := range m.Symptoms() {
 			one.Symptoms = append(one.Symptoms, symptom{string(s.Kind), s.Text})
 		}
-		if n, known := a.Lag(m); known {
+		if n, known := v.Lag(m); known {
 			one.Lag = &n
 		}
 		if m.Err != nil {

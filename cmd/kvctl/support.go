@@ -152,7 +152,7 @@ func hangUpContext() (context.Context, context.CancelFunc) {
 // unwritable path fails immediately. If name is empty or a directory, the file is called
 // defaultName.
 func openSupportOutput(s *session, name, defaultName string) (*atomicfile.File, error) {
-	path, err := outputPath(s.program, name)
+	path, err := s.program.outputPath(name)
 	if err != nil {
 		return nil, err
 	}

@@ -110,7 +110,7 @@ func TestSupportCollectsEverythingExceptSecrets(t *testing.T) {
 func supportOf(t *testing.T, endpoints string) map[string]string {
 	t.Helper()
 	dir := t.TempDir()
-	r := runHere(t, talk{env: []string{"KVCTL_AUTH_JWT_TOKEN=" + secretWord}},
+	r := runInProcess(t, exchange{env: []string{"KVCTL_AUTH_JWT_TOKEN=" + secretWord}},
 		[]string{"support", "-o", dir, "--config-file", "kvd.toml", "--endpoints", endpoints, "--command-timeout", "1m"})
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	if r.code != 0 || err != nil || len(files) != 1 || !strings.Contains(r.out, "Saved "+files[0]) {
@@ -158,9 +158,9 @@ func missingParts(found map[string]string, addr string) (missing string) {
 
 func TestSupportReportsMissingAuthentication(t *testing.T) {
 	f := newFakeWithPages(t)
-	f.refuses = rpctypes.ErrGRPCUserEmpty
+	f.rejects = rpctypes.ErrGRPCUserEmpty
 	newHost(t)
-	r := runHere(t, talk{env: []string{"TERMINAL=1"}}, []string{"support", "-o", t.TempDir(), "--endpoints", f.addr, "--command-timeout", "1m"})
+	r := runInProcess(t, exchange{env: []string{"TERMINAL=1"}}, []string{"support", "-o", t.TempDir(), "--endpoints", f.addr, "--command-timeout", "1m"})
 	if r.code != 0 || !strings.Contains(r.out, "could not be collected") || !strings.Contains(r.errs, "Hint: the cluster requires authentication; use --user") {
 		t.Errorf("%+v", r)
 	}
@@ -170,7 +170,7 @@ func TestSupportWritesIntoAPipe(t *testing.T) {
 	a, _ := newFakes(t)
 	newHost(t)
 	t.Chdir(t.TempDir())
-	r := runHere(t, talk{}, []string{"support", "-o", "-", "--endpoints", a.addr, "--command-timeout", "1m"})
+	r := runInProcess(t, exchange{}, []string{"support", "-o", "-", "--endpoints", a.addr, "--command-timeout", "1m"})
 	if r.code != 0 || !strings.Contains(r.errs, "Saved ") {
 		t.Fatalf("exit %d: %s", r.code, r.errs)
 	}
@@ -221,7 +221,7 @@ func TestSupportRejectsBadArgumentsBeforeCollecting(t *testing.T) {
 		"support all":                          "support command does not accept any arguments",
 		"support -o /no/such/directory/report": "no such file or directory",
 	} {
-		if r := runHere(t, talk{}, strings.Fields(args)); r.code == 0 || !strings.Contains(r.errs, want) {
+		if r := runInProcess(t, exchange{}, strings.Fields(args)); r.code == 0 || !strings.Contains(r.errs, want) {
 			t.Errorf("%s: exit %d: %s", args, r.code, r.errs)
 		}
 	}

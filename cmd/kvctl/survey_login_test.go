@@ -67,7 +67,7 @@ func TestSurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
 	startTokenMembers(t, healthy, hung)
 	endpoints := hung.addr + "," + healthy.addr
 	var r result
-	for _, limit := range patience {
+	for _, limit := range retryTimeouts {
 		r = runWith(nil, "", []string{"status", "--user=root:pw", "--dial-timeout", limit, "--endpoints", endpoints})
 		if r.code == 0 && strings.Contains(r.out, "leader") {
 			return
@@ -79,7 +79,7 @@ func TestSurveyStartsFromTheEndpointThatAcceptsTheLogin(t *testing.T) {
 func TestLoginFailureWithoutQuorumIsExplained(t *testing.T) {
 	t.Parallel()
 	a, b := &tokenMember{}, &tokenMember{}
-	a.refuses, b.refuses = rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCTimeout
+	a.rejects, b.rejects = rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCTimeout
 	startTokenMembers(t, a, b)
 	for command, endpoints := range map[string]string{"status": a.addr, "doctor": a.addr + "," + b.addr} {
 		r := runWith(nil, "", []string{command, "--user=root:pw", "--endpoints", endpoints})
@@ -93,9 +93,9 @@ func TestStatusShowsALearnerThatRejectsTheLogin(t *testing.T) {
 	t.Parallel()
 	for _, authOff := range []bool{false, true} {
 		voter, learner := &tokenMember{authOff: authOff}, &tokenMember{authOff: authOff}
-		learner.refuses = rpctypes.ErrGRPCNotSupportedForLearner
+		learner.rejects = rpctypes.ErrGRPCNotSupportedForLearner
 		if authOff {
-			voter.refuses = rpctypes.ErrGRPCAuthNotEnabled
+			voter.rejects = rpctypes.ErrGRPCAuthNotEnabled
 		}
 		startTokenMembers(t, voter, learner)
 		r := runWith(nil, "", []string{"status", "--user=root:pw", "--endpoints", voter.addr})

@@ -27,8 +27,8 @@ func TestHungMemberDoesNotHideTheOthers(t *testing.T) {
 	a.ends = []string{"http://" + a.addr, "http://" + mute.Addr().String()}
 	var r result
 	// The responsive member may need longer. The silent one always uses the whole limit.
-	for _, limit := range patience {
-		r = runHere(t, talk{}, []string{"status", "--endpoints", a.addr, "--command-timeout", limit})
+	for _, limit := range retryTimeouts {
+		r = runInProcess(t, exchange{}, []string{"status", "--endpoints", a.addr, "--command-timeout", limit})
 		if r.code == 0 && strings.Contains(r.out, "n1 ") && strings.Contains(r.out, "no response") && strings.Contains(r.out, "up to date, file:///b") {
 			return
 		}
@@ -48,11 +48,11 @@ func TestMemberThatHasNotJoinedIsReportedAsUp(t *testing.T) {
 	t.Parallel()
 	server := fakeetcd.Start(t, &unlisted{})
 	args := []string{"status", "--endpoints", server.Addr, "--command-timeout=200ms"}
-	if r := runHere(t, talk{}, args); r.code != cli.ExitError || strings.Contains(r.errs, "joined") {
+	if r := runInProcess(t, exchange{}, args); r.code != cli.ExitError || strings.Contains(r.errs, "joined") {
 		t.Errorf("for a member that serves clients: %+v", r)
 	}
 	server.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
-	if r := runHere(t, talk{}, args); r.code != cli.ExitError || !strings.Contains(r.errs, "is up, but has not joined its cluster") {
+	if r := runInProcess(t, exchange{}, args); r.code != cli.ExitError || !strings.Contains(r.errs, "is up, but has not joined its cluster") {
 		t.Errorf("%+v", r)
 	}
 }

@@ -149,41 +149,41 @@ func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions
 type topView struct{ *keys.Stats }
 
 // name formats a prefix for display.
-func (a topView) name(prefix string) string {
+func (v topView) name(prefix string) string {
 	if prefix == "" {
 		return "(no prefix)"
 	}
 	return browse.Escape(prefix)
 }
 
-func (a topView) simple(out *outputBuffer) {
-	if a.Writes != nil {
-		seconds := a.Watched.Seconds()
-		out.linef("Busiest prefixes, watched for %s: %.1f writes/s", a.Watched.Round(100*time.Millisecond), float64(a.Writes.Sum.Count)/seconds)
+func (v topView) simple(out *outputBuffer) {
+	if v.Writes != nil {
+		seconds := v.Watched.Seconds()
+		out.linef("Busiest prefixes, watched for %s: %.1f writes/s", v.Watched.Round(100*time.Millisecond), float64(v.Writes.Sum.Count)/seconds)
 		rows := [][]string{{"PREFIX", "WRITES/S", "BYTES/S"}}
-		for _, c := range a.Writes.Top(a.Count) {
-			rows = append(rows, []string{a.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
+		for _, c := range v.Writes.Top(v.Count) {
+			rows = append(rows, []string{v.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
 		}
 		out.line(table.AlignColumns(rows))
 	}
-	if a.Sizes == nil {
+	if v.Sizes == nil {
 		return
 	}
-	out.linef("Largest prefixes (%s keys, %s in total):", humanize.Comma(a.Keys), progress.Bytes().Text(a.Bytes))
+	out.linef("Largest prefixes (%s keys, %s in total):", humanize.Comma(v.Keys), progress.Bytes().Text(v.Bytes))
 	rows := [][]string{{"PREFIX", "KEYS", "BYTES"}}
-	for _, c := range a.Sizes.Top(a.Count) {
-		rows = append(rows, []string{a.name(c.Prefix), humanize.Comma(c.Count), progress.Bytes().Text(c.Bytes)})
+	for _, c := range v.Sizes.Top(v.Count) {
+		rows = append(rows, []string{v.name(c.Prefix), humanize.Comma(c.Count), progress.Bytes().Text(c.Bytes)})
 	}
 	out.line(table.AlignColumns(rows))
 	out.line("Largest keys:")
 	rows = [][]string{{"KEY", "BYTES", "VERSIONS"}}
-	for _, l := range a.Largest {
+	for _, l := range v.Largest {
 		rows = append(rows, []string{browse.Escape(l.Key), progress.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
 	}
 	out.WriteString(table.AlignColumns(rows))
 }
 
-func (a topView) json(bool) any {
+func (v topView) json(bool) any {
 	whole := struct {
 		Seconds float64         `json:"watched_seconds"`
 		Writes  []keys.Counter  `json:"busiest_prefixes"`
@@ -191,12 +191,12 @@ func (a topView) json(bool) any {
 		Bytes   int64           `json:"bytes"`
 		Sizes   []keys.Counter  `json:"largest_prefixes"`
 		Largest []keys.LargeKey `json:"largest_keys"`
-	}{a.Watched.Seconds(), nil, a.Keys, a.Bytes, nil, a.Largest}
-	if a.Writes != nil {
-		whole.Writes = a.Writes.Top(a.Count)
+	}{v.Watched.Seconds(), nil, v.Keys, v.Bytes, nil, v.Largest}
+	if v.Writes != nil {
+		whole.Writes = v.Writes.Top(v.Count)
 	}
-	if a.Sizes != nil {
-		whole.Sizes = a.Sizes.Top(a.Count)
+	if v.Sizes != nil {
+		whole.Sizes = v.Sizes.Top(v.Count)
 	}
 	return whole
 }

@@ -18,7 +18,7 @@ func TestTopContinuesAtALaggingMember(t *testing.T) {
 	for i := range 501 { // several pages
 		a.Keys[fmt.Sprintf("%04d", i)] = ""
 	}
-	if r := runHere(t, talk{}, []string{"top", "--time=0", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "(501 keys") {
+	if r := runInProcess(t, exchange{}, []string{"top", "--time=0", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "(501 keys") {
 		t.Errorf("%+v", r)
 	}
 }
@@ -37,8 +37,8 @@ func TestTopShowsTheKeysOfAMemberThatCreatesNoWatch(t *testing.T) {
 	m.Keys = fakeetcd.Keys{"a": "", "b": ""}
 	address := fakeetcd.Start(t, m).Addr
 	var r result
-	for _, limit := range patience {
-		r = runHere(t, talk{}, []string{"top", "--endpoints", address, "--command-timeout", limit})
+	for _, limit := range retryTimeouts {
+		r = runInProcess(t, exchange{}, []string{"top", "--endpoints", address, "--command-timeout", limit})
 		if r.code == 0 && strings.Contains(r.out, "(2 keys") && strings.Contains(r.errs, "writes are not shown") {
 			return
 		}

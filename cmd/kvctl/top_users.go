@@ -34,7 +34,7 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 	if err != nil {
 		return err
 	}
-	endpoints, err := targetEndpoints(s.silenceLog(), cmd)
+	endpoints, err := s.silenceLog().targetEndpoints(cmd)
 	if err != nil {
 		return err
 	}
@@ -88,8 +88,8 @@ type usageView struct {
 }
 
 // reports returns one report per member, even if several endpoints lead to the same member.
-func (a usageView) reports() (all []usage.Report) {
-	for _, e := range a.endpoints {
+func (v usageView) reports() (all []usage.Report) {
+	for _, e := range v.endpoints {
 		if e.Report != nil && !slices.ContainsFunc(all, func(r usage.Report) bool { return r.Member == e.Member }) {
 			all = append(all, *e.Report)
 		}
@@ -97,10 +97,10 @@ func (a usageView) reports() (all []usage.Report) {
 	return all
 }
 
-func (a usageView) table() (header []string, rows [][]string) {
+func (v usageView) table() (header []string, rows [][]string) {
 	header = []string{"CALLER", "CALLS", "IN", "OUT", "BUSY", "CONNECTIONS", "WATCHES", "LEASES", "MEMORY"}
-	reports, seconds := a.reports(), 1.0
-	if a.duration > 0 {
+	reports, seconds := v.reports(), 1.0
+	if v.duration > 0 {
 		copy(header[1:], []string{"CALLS/S", "IN/S", "OUT/S", "BUSY/S"})
 		seconds = 0
 		for _, r := range reports {
@@ -108,7 +108,7 @@ func (a usageView) table() (header []string, rows [][]string) {
 		}
 	}
 	callers := usage.Sum(reports)
-	for _, c := range callers[:min(len(callers), a.count)] {
+	for _, c := range callers[:min(len(callers), v.count)] {
 		name := "user " + browse.Escape(c.User)
 		if c.User == "" {
 			name = "host " + browse.Escape(c.Host)
@@ -123,15 +123,15 @@ func (a usageView) table() (header []string, rows [][]string) {
 	return header, rows
 }
 
-func (a usageView) simple(out *outputBuffer) {
+func (v usageView) simple(out *outputBuffer) {
 	when := "since startup"
-	if a.duration > 0 {
-		when = fmt.Sprint("watched for ", time.Duration(a.reports()[0].Seconds*float64(time.Second)).Round(100*time.Millisecond))
+	if v.duration > 0 {
+		when = fmt.Sprint("watched for ", time.Duration(v.reports()[0].Seconds*float64(time.Second)).Round(100*time.Millisecond))
 	}
-	out.linef("Busiest callers of %s, %s:", prose.Plural(len(a.reports()), "member"), when)
-	header, rows := a.table()
+	out.linef("Busiest callers of %s, %s:", prose.Plural(len(v.reports()), "member"), when)
+	header, rows := v.table()
 	out.WriteString(table.AlignColumns(append([][]string{header}, rows...)))
-	limits := usage.SumLimits(a.reports())
+	limits := usage.SumLimits(v.reports())
 	if len(limits) == 0 {
 		return
 	}
@@ -146,10 +146,10 @@ func (a usageView) simple(out *outputBuffer) {
 	out.WriteString(table.AlignColumns(rows))
 }
 
-func (a usageView) json(bool) any {
+func (v usageView) json(bool) any {
 	return struct {
 		Callers   []usage.Caller     `json:"callers"`
 		Endpoints []endpointUsage    `json:"endpoints"`
 		Limits    []usage.LimitUsage `json:"limits,omitempty"`
-	}{usage.Sum(a.reports()), a.endpoints, usage.SumLimits(a.reports())}
+	}{usage.Sum(v.reports()), v.endpoints, usage.SumLimits(v.reports())}
 }

@@ -20,8 +20,8 @@ import (
 	"kvd/internal/client/keys"
 )
 
-// exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.
-const exitTrouble = 2
+// exitSearchFailed is the exit code of diff and find for any failure, because 1 is one of their results.
+const exitSearchFailed = 2
 
 func newExportCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
@@ -32,7 +32,7 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 		Example: "  kvctl export app/ > app.jsonl",
 	}
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
-	return keyCommand(p, cmd, 1, func(args []string) error {
+	return p.keyCommand(cmd, 1, func(args []string) error {
 		return p.scanKeys(cmd, "kvctl export PREFIX", func(ctx context.Context, c keys.Cluster) error {
 			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
@@ -110,7 +110,7 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 	fs.BoolVar(&o.DryRun, "dry-run", false, "list the keys that would be created (+) or overwritten (~), without changing any")
 	fs.StringVar(&rename.From, "prefix", "", "import only the keys with this prefix")
 	fs.StringVar(&rename.To, "dest-prefix", "", "replace --prefix with this prefix, which may be empty (default: the value of --prefix)")
-	return keyCommand(p, cmd, 1, func(args []string) error {
+	return p.keyCommand(cmd, 1, func(args []string) error {
 		if !fs.Changed("dest-prefix") {
 			rename.To = rename.From
 		}
@@ -208,7 +208,7 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 	fs.StringSliceVar(&o.endpoints, "dest-endpoints", nil, "endpoints of a second cluster (the destination) from which to read <b>")
 	o.destination.bindCredentials(fs)
 	differs := false
-	keyCommand(p, cmd, 2, func(args []string) error {
+	p.keyCommand(cmd, 2, func(args []string) error {
 		return runDiff(p, cmd, args, &o, func(d keys.Difference) error {
 			differs = true
 			text := differenceLine(d)
@@ -221,7 +221,7 @@ an error if both sides are empty, or if the prefix selects none of a file's keys
 	run := cmd.Run
 	cmd.Run = func(cmd *cobra.Command, args []string) {
 		run(cmd, args)
-		p.outcome = withExitCode(exitTrouble, p.outcome)
+		p.outcome = withExitCode(exitSearchFailed, p.outcome)
 		if p.outcome == nil && differs {
 			p.outcome = &cli.Error{Code: cli.ExitError}
 		}
@@ -277,7 +277,7 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 		if err != nil {
 			return err
 		}
-		return newDestination(s, o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keys.Cluster) error {
+		return s.newDestination(o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keys.Cluster) error {
 			a.Cluster.Progress, b.Cluster = nil, other
 			return keys.Diff(ctx, a, b, visit)
 		})
@@ -301,7 +301,7 @@ another client has changed the key in the meantime, kvctl writes nothing and kee
 in a file. If the value had no final newline, kvctl removes the one that editors add.
 If the value was JSON and no longer is, kvctl saves it and prints a warning.`,
 	}
-	return keyCommand(p, cmd, 1, func(args []string) error {
+	return p.keyCommand(cmd, 1, func(args []string) error {
 		return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 			// The runtime directory is in memory, and only its user can read it.
 			saved, err := c.Edit(ctx, args[0], cmp.Or(p.getenv("TMPDIR"), p.getenv("XDG_RUNTIME_DIR")), p.runEditor)

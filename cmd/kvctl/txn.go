@@ -146,8 +146,8 @@ func (in *txnInput) confirm() error {
 		return nil
 	}
 	in.warnf("The transaction is:\n%s\nSend it? [y/N] ", strings.Join(in.accepted, "\n"))
-	answer, _ := in.lines.ReadString('\n') // a read error counts as "no"
-	if !cli.IsYes(answer) {
+	reply, _ := in.lines.ReadString('\n') // a read error counts as "no"
+	if !cli.IsYes(reply) {
 		return cli.Failf(cli.ExitInvalidInput, "the transaction was not sent")
 	}
 	return nil
@@ -218,9 +218,9 @@ type txnView struct{ *pb.TxnResponse }
 
 // parts returns a view for each response in the branch that ran. The entry for a nested transaction
 // is nil, because the command line cannot request one.
-func (a txnView) parts() []view {
-	parts := make([]view, len(a.GetResponses()))
-	for i, r := range a.GetResponses() {
+func (v txnView) parts() []view {
+	parts := make([]view, len(v.GetResponses()))
+	for i, r := range v.GetResponses() {
 		switch r := r.GetResponse().(type) {
 		case *pb.ResponseOp_ResponseRange:
 			parts[i] = getView{RangeResponse: r.ResponseRange}
@@ -233,39 +233,39 @@ func (a txnView) parts() []view {
 	return parts
 }
 
-func (a txnView) simple(out *outputBuffer) {
-	if a.GetSucceeded() {
+func (v txnView) simple(out *outputBuffer) {
+	if v.GetSucceeded() {
 		out.line("SUCCESS")
 	} else {
 		out.line("FAILURE")
 	}
-	for i, part := range a.parts() {
+	for i, part := range v.parts() {
 		out.line()
 		if part == nil {
-			out.linef("unexpected response %+v", a.GetResponses()[i])
+			out.linef("unexpected response %+v", v.GetResponses()[i])
 			continue
 		}
 		part.simple(out)
 	}
 }
 
-func (a txnView) fields(out *outputBuffer) {
-	out.header(a.GetHeader())
-	out.line(`"Succeeded" :`, a.GetSucceeded())
-	for i, part := range a.parts() {
+func (v txnView) fields(out *outputBuffer) {
+	out.header(v.GetHeader())
+	out.line(`"Succeeded" :`, v.GetSucceeded())
+	for i, part := range v.parts() {
 		if part == nil {
-			out.linef(`"Unknown" : %q`, fmt.Sprintf("%+v", a.GetResponses()[i].GetResponse()))
+			out.linef(`"Unknown" : %q`, fmt.Sprintf("%+v", v.GetResponses()[i].GetResponse()))
 			continue
 		}
-		part.(fielder).fields(out)
+		part.(fieldsView).fields(out)
 	}
 }
 
-func (a txnView) message() proto.Message { return a.TxnResponse }
+func (v txnView) message() proto.Message { return v.TxnResponse }
 
 // json defines its own types, because the generated ones would be encoded with Go field names
 // instead of the API's names.
-func (a txnView) json(bool) any {
+func (v txnView) json(bool) any {
 	type named struct {
 		Range  any `json:"response_range,omitempty"`
 		Put    any `json:"response_put,omitempty"`
@@ -278,8 +278,8 @@ func (a txnView) json(bool) any {
 		Header    *pb.ResponseHeader `json:"header,omitempty"`
 		Succeeded bool               `json:"succeeded,omitempty"`
 		Responses []response         `json:"responses,omitempty"`
-	}{Header: a.GetHeader(), Succeeded: a.GetSucceeded()}
-	for _, part := range a.parts() {
+	}{Header: v.GetHeader(), Succeeded: v.GetSucceeded()}
+	for _, part := range v.parts() {
 		var r response
 		switch part := part.(type) {
 		case getView:

@@ -101,7 +101,7 @@ func runUserAdd(p *program, cmd *cobra.Command, user string, o *userAddOptions) 
 		name, given, found := strings.Cut(user, ":")
 		switch {
 		case !found:
-			password, err = readNewPassword(p, user, o.interactive)
+			password, err = p.readNewPassword(user, o.interactive)
 		case name == "":
 			err = errors.New("empty user name is not allowed")
 		case given == "":
@@ -121,7 +121,7 @@ func runUserAdd(p *program, cmd *cobra.Command, user string, o *userAddOptions) 
 
 // readNewPassword prompts for a password twice. If interactive is false, it reads one word from
 // standard input instead.
-func readNewPassword(p *program, user string, interactive bool) (password string, err error) {
+func (p *program) readNewPassword(user string, interactive bool) (password string, err error) {
 	if !interactive {
 		if _, err := fmt.Fscanf(p.in, "%s", &password); err != nil || password == "" {
 			return "", fmt.Errorf("%w: no password on standard input", errEmptyPassword)
@@ -146,7 +146,7 @@ func readNewPassword(p *program, user string, interactive bool) (password string
 }
 
 func runUserPassword(p *program, cmd *cobra.Command, user string, interactive bool) error {
-	password, err := readNewPassword(p, user, interactive)
+	password, err := p.readNewPassword(user, interactive)
 	if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
@@ -244,10 +244,10 @@ func runUserGet(p *program, cmd *cobra.Command, user string, detail bool) error 
 
 type usersView struct{ *pb.AuthUserListResponse }
 
-func (a usersView) simple(out *outputBuffer) {
-	for _, user := range a.GetUsers() {
+func (v usersView) simple(out *outputBuffer) {
+	for _, user := range v.GetUsers() {
 		out.line(user)
 	}
 }
 
-func (a usersView) message() proto.Message { return a.AuthUserListResponse }
+func (v usersView) message() proto.Message { return v.AuthUserListResponse }

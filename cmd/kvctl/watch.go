@@ -151,17 +151,17 @@ func runWatch(p *program, cmd *cobra.Command, args []string, o *watchOptions) er
 	defer closeClient(c)
 	s.reportWaiting(c)
 	for resp := range c.Watch(clientv3.WithRequireLeader(context.Background()), r.key, r.opts...) {
-		if err := printWatchResponse(s, resp); err != nil {
+		if err := s.printWatchResponse(resp); err != nil {
 			return err
 		}
-		if err := runWatchCommand(s, resp, r.command); err != nil {
+		if err := s.runWatchCommand(resp, r.command); err != nil {
 			return err
 		}
 	}
 	return cli.Fail(cli.ExitInterrupted, errWatchEnded)
 }
 
-func printWatchResponse(s *session, resp clientv3.WatchResponse) error {
+func (s *session) printWatchResponse(resp clientv3.WatchResponse) error {
 	if resp.Canceled {
 		s.warnf("watch was canceled (%v)\n", resp.Err())
 		hint := s.hint(resp.Err())
@@ -179,7 +179,7 @@ func printWatchResponse(s *session, resp clientv3.WatchResponse) error {
 }
 
 // runWatchCommand runs the command for each event of a response.
-func runWatchCommand(s *session, resp clientv3.WatchResponse, command []string) error {
+func (s *session) runWatchCommand(resp clientv3.WatchResponse, command []string) error {
 	if len(command) == 0 {
 		return nil
 	}
@@ -192,8 +192,8 @@ func runWatchCommand(s *session, resp clientv3.WatchResponse, command []string) 
 
 type watchView struct{ *clientv3.WatchResponse }
 
-func (a watchView) simple(out *outputBuffer) {
-	for _, e := range a.Events {
+func (v watchView) simple(out *outputBuffer) {
+	for _, e := range v.Events {
 		out.line(e.GetType())
 		if e.GetPrevKv() != nil {
 			out.pair(e.GetPrevKv())
@@ -202,9 +202,9 @@ func (a watchView) simple(out *outputBuffer) {
 	}
 }
 
-func (a watchView) fields(out *outputBuffer) {
-	out.header(a.Header)
-	for _, e := range a.Events {
+func (v watchView) fields(out *outputBuffer) {
+	out.header(v.Header)
+	for _, e := range v.Events {
 		out.line(`"Type" :`, e.GetType())
 		if e.GetPrevKv() != nil {
 			out.pairFields("Prev", e.GetPrevKv())
@@ -213,14 +213,14 @@ func (a watchView) fields(out *outputBuffer) {
 	}
 }
 
-func (a watchView) json(bool) any { return a.WatchResponse }
+func (v watchView) json(bool) any { return v.WatchResponse }
 
-func (a watchView) message() proto.Message {
+func (v watchView) message() proto.Message {
 	return &pb.WatchResponse{
-		Header:          a.Header,
-		Events:          a.Events,
-		CompactRevision: a.CompactRevision,
-		Canceled:        a.Canceled,
-		Created:         a.Created,
+		Header:          v.Header,
+		Events:          v.Events,
+		CompactRevision: v.CompactRevision,
+		Canceled:        v.Canceled,
+		Created:         v.Created,
 	}
 }

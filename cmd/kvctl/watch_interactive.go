@@ -66,7 +66,7 @@ func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error
 				return err
 			}
 		case e := <-watches.events:
-			if err := printWatchResponse(s, e.resp); err != nil {
+			if err := s.printWatchResponse(e.resp); err != nil {
 				return err
 			}
 			close(e.printed)
@@ -109,7 +109,7 @@ func (w interactiveWatches) follow(ctx context.Context, s *session, watch client
 		case <-ctx.Done():
 			return
 		}
-		if err := runWatchCommand(s, resp, command); err != nil {
+		if err := s.runWatchCommand(resp, command); err != nil {
 			w.fail(ctx, err)
 			return
 		}

@@ -22,7 +22,7 @@ func TestWatchCommandDoesNotBlockOtherWatches(t *testing.T) {
 	var out, errs testkit.Log
 	p := &program{
 		in: in, out: &out, errs: &errs, grpcLog: func(grpclog.LoggerV2) {},
-		environ: unhurried([]string{"PATH=" + os.Getenv("PATH"), "PIPE=" + pipe, "KVCTL_ENDPOINTS=" + a.addr}, nil),
+		environ: withLongTimeouts([]string{"PATH=" + os.Getenv("PATH"), "PIPE=" + pipe, "KVCTL_ENDPOINTS=" + a.addr}, nil),
 	}
 	ended := make(chan int, 1)
 	go func() { ended <- p.execute([]string{"watch", "-i"}) }()

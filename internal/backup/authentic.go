@@ -13,11 +13,11 @@ import (
 //
 // An object that is missing, archived or encrypted with an unknown key is not authentic. An error
 // means that the target failed.
-func (a *Archive) Authentic(ctx context.Context, p Object) (h Header, ok bool, err error) {
-	if p.Size < MinObjectBytes {
+func (a *Archive) Authentic(ctx context.Context, obj Object) (h Header, ok bool, err error) {
+	if obj.Size < MinObjectBytes {
 		return h, false, nil
 	}
-	if h, err = a.ReadHeader(ctx, p); unreadable(err) || errors.Is(err, target.ErrNotFound) {
+	if h, err = a.ReadHeader(ctx, obj); unreadable(err) || errors.Is(err, target.ErrNotFound) {
 		return h, false, nil
 	}
 	return h, err == nil, err
@@ -25,13 +25,13 @@ func (a *Archive) Authentic(ctx context.Context, p Object) (h Header, ok bool, e
 
 // NewestAuthentic returns the last authentic object in the list, and its header. It examines at
 // most the last maxHeaderReads objects, and returns false if none of them is authentic.
-func (a *Archive) NewestAuthentic(ctx context.Context, objects []Object) (p Object, h Header, ok bool, err error) {
+func (a *Archive) NewestAuthentic(ctx context.Context, objects []Object) (obj Object, h Header, ok bool, err error) {
 	for i := len(objects) - 1; i >= max(len(objects)-maxHeaderReads, 0); i-- {
 		if h, ok, err = a.Authentic(ctx, objects[i]); ok || err != nil {
 			return objects[i], h, ok, err
 		}
 	}
-	return p, h, false, nil
+	return obj, h, false, nil
 }
 
 const (

@@ -117,10 +117,10 @@ func (e *KeyError) Error() string {
 
 // KeyFor returns the key that decrypts an object. It returns nil if the object is unencrypted and the
 // ring is empty.
-func (k Keys) KeyFor(p Object, s *EncryptionHeader) (*Key, error) {
+func (k Keys) KeyFor(obj Object, s *EncryptionHeader) (*Key, error) {
 	if s == nil {
 		if len(k) > 0 {
-			return nil, &KeyError{Object: p, Have: k}
+			return nil, &KeyError{Object: obj, Have: k}
 		}
 		return nil, nil //nolint:nilnil // documented result
 	}
@@ -129,7 +129,7 @@ func (k Keys) KeyFor(p Object, s *EncryptionHeader) (*Key, error) {
 			return one, nil
 		}
 	}
-	return nil, &KeyError{Object: p, Want: s.Key, Have: k}
+	return nil, &KeyError{Object: obj, Want: s.Key, Have: k}
 }
 
 // derive returns a subkey for the named use.
@@ -215,28 +215,28 @@ func newEncrypter(to io.Writer, key *Key, s *EncryptionHeader, tag []byte) *encr
 	return &encrypter{chunks: newChunks(key, s, tag), to: to, plain: make([]byte, 0, chunkBytes)}
 }
 
-func (s *encrypter) Write(b []byte) (n int, err error) {
+func (e *encrypter) Write(b []byte) (n int, err error) {
 	for len(b) > 0 {
-		if len(s.plain) == chunkBytes { // more data follows, so this chunk is not the last
-			if err := s.flush(false); err != nil {
+		if len(e.plain) == chunkBytes { // more data follows, so this chunk is not the last
+			if err := e.flush(false); err != nil {
 				return n, err
 			}
 		}
-		some := min(len(b), chunkBytes-len(s.plain))
-		s.plain = append(s.plain, b[:some]...)
+		some := min(len(b), chunkBytes-len(e.plain))
+		e.plain = append(e.plain, b[:some]...)
 		b, n = b[some:], n+some
 	}
 	return n, nil
 }
 
-func (s *encrypter) flush(last bool) error {
-	s.ciphertext = s.aead.Seal(s.ciphertext[:0], s.nonce(last), s.plain, s.tag)
-	s.plain = s.plain[:0]
-	_, err := s.to.Write(s.ciphertext)
+func (e *encrypter) flush(last bool) error {
+	e.ciphertext = e.aead.Seal(e.ciphertext[:0], e.nonce(last), e.plain, e.tag)
+	e.plain = e.plain[:0]
+	_, err := e.to.Write(e.ciphertext)
 	return err
 }
 
-func (s *encrypter) close() error { return s.flush(true) }
+func (e *encrypter) close() error { return e.flush(true) }
 
 type decrypter struct {
 	chunks
@@ -252,27 +252,27 @@ func newDecrypter(from io.Reader, key *Key, s *EncryptionHeader, tag []byte) *de
 	return &decrypter{chunks: c, in: bufio.NewReaderSize(from, size+1), ciphertext: make([]byte, size)}
 }
 
-func (u *decrypter) Read(b []byte) (int, error) {
-	for len(u.plain) == 0 {
-		if u.ended {
+func (d *decrypter) Read(b []byte) (int, error) {
+	for len(d.plain) == 0 {
+		if d.ended {
 			return 0, io.EOF
 		}
-		n, err := io.ReadFull(u.in, u.ciphertext)
+		n, err := io.ReadFull(d.in, d.ciphertext)
 		if err == nil {
-			_, err = u.in.Peek(1)
+			_, err = d.in.Peek(1)
 		}
 		// Report a read error, such as a digest mismatch, in preference to the decryption failure
 		// that it would cause.
-		u.ended = errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
-		if err != nil && !u.ended {
+		d.ended = errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		if err != nil && !d.ended {
 			return 0, err
 		}
-		u.plain, err = u.aead.Open(u.ciphertext[:0], u.nonce(u.ended), u.ciphertext[:n], u.tag)
+		d.plain, err = d.aead.Open(d.ciphertext[:0], d.nonce(d.ended), d.ciphertext[:n], d.tag)
 		if err != nil {
 			return 0, errDecrypt
 		}
 	}
-	n := copy(b, u.plain)
-	u.plain = u.plain[n:]
+	n := copy(b, d.plain)
+	d.plain = d.plain[n:]
 	return n, nil
 }

@@ -25,23 +25,23 @@ func (h *History) NewestHash(ctx context.Context) (Object, KeysHash, error) {
 			return Object{}, KeysHash{}, err
 		}
 		end, _ := g.Newest()
-		for _, p := range slices.Backward(g.Hashes) {
+		for _, obj := range slices.Backward(g.Hashes) {
 			if len(g.Snapshots) == 0 {
 				break
 			}
-			if p.Last < g.Snapshots[0].Last {
-				return p, KeysHash{}, ErrNoHash
+			if obj.Last < g.Snapshots[0].Last {
+				return obj, KeysHash{}, ErrNoHash
 			}
-			hdr, err := h.Archive.ReadHeader(ctx, p)
+			header, err := h.Archive.ReadHeader(ctx, obj)
 			switch damage := DamageOf(err); {
-			case damage != nil && p.Last > end.Last:
+			case damage != nil && obj.Last > end.Last:
 				h.Strays = append(h.Strays, damage)
 			case err != nil:
-				return p, KeysHash{}, err
-			case hdr.Hash == nil:
-				return p, KeysHash{}, &DamagedError{p, "its header lacks the hash"}
+				return obj, KeysHash{}, err
+			case header.Hash == nil:
+				return obj, KeysHash{}, &DamagedError{obj, "its header lacks the hash"}
 			default:
-				return p, *hdr.Hash, nil
+				return obj, *header.Hash, nil
 			}
 		}
 	}

@@ -133,13 +133,13 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 func (h *History) identify(ctx context.Context) error {
 	var archived error
 	for _, g := range h.Generations {
-		for _, p := range slices.Backward(slices.Concat(g.Segments, g.Snapshots)) {
-			hdr, err := h.Archive.ReadHeader(ctx, p)
+		for _, obj := range slices.Backward(slices.Concat(g.Segments, g.Snapshots)) {
+			header, err := h.Archive.ReadHeader(ctx, obj)
 			switch {
 			case errors.Is(err, target.ErrArchived):
 				archived = cmp.Or(archived, err)
 			case DamageOf(err) == nil && !errors.Is(err, target.ErrNotFound):
-				h.Archive.Cluster = hdr.Cluster
+				h.Archive.Cluster = header.Cluster
 				return err
 			}
 		}
@@ -183,17 +183,17 @@ func (g *Generation) List(ctx context.Context, at target.Target) error {
 		return fmt.Errorf("list %s: %w", g.Name, err)
 	}
 	for _, o := range names {
-		p, ok := parseObjectName(g.Name, o.Name, o.Size)
+		obj, ok := parseObjectName(g.Name, o.Name, o.Size)
 		switch {
 		case !ok: // not a backup object
-		case p.Kind == KindSnapshot:
-			g.Snapshots = append(g.Snapshots, p)
-		case p.Kind == KindHash:
-			g.Hashes = append(g.Hashes, p)
-		case p.Kind == KindVerification:
-			g.Verifications = append(g.Verifications, p)
+		case obj.Kind == KindSnapshot:
+			g.Snapshots = append(g.Snapshots, obj)
+		case obj.Kind == KindHash:
+			g.Hashes = append(g.Hashes, obj)
+		case obj.Kind == KindVerification:
+			g.Verifications = append(g.Verifications, obj)
 		default:
-			g.Segments = append(g.Segments, p)
+			g.Segments = append(g.Segments, obj)
 		}
 	}
 	for _, all := range [][]Object{g.Snapshots, g.Hashes, g.Verifications} {
@@ -210,9 +210,9 @@ func (g *Generation) List(ctx context.Context, at target.Target) error {
 // Newest returns the snapshot or segment with the highest last index, breaking ties by time. It
 // returns false if there is none.
 func (g *Generation) Newest() (newest Object, ok bool) {
-	for _, p := range slices.Concat(g.Snapshots, g.Segments) {
-		if !ok || !p.Before(newest) {
-			newest, ok = p, true
+	for _, obj := range slices.Concat(g.Snapshots, g.Segments) {
+		if !ok || !obj.Before(newest) {
+			newest, ok = obj, true
 		}
 	}
 	return newest, ok
@@ -225,12 +225,12 @@ func (g *Generation) NewestFirst() []Object {
 	return all
 }
 
-// LastOf returns the last element of logs. If logs is empty, it returns its first argument.
-func LastOf(from Object, logs []Object) Object {
-	if len(logs) == 0 {
+// LastOf returns the last of the segments. If there are none, it returns its first argument.
+func LastOf(from Object, segments []Object) Object {
+	if len(segments) == 0 {
 		return from
 	}
-	return logs[len(logs)-1]
+	return segments[len(segments)-1]
 }
 
 // GapError reports that entries are missing from a backup.
@@ -256,34 +256,34 @@ func (e *GapError) Error() string {
 
 // Chain returns the segments that lead from the end of an object to index, or to revision if that
 // is not 0. It returns a GapError if entries are missing on the way.
-func (g *Generation) Chain(from Object, index uint64, revision int64) (logs []Object, err error) {
+func (g *Generation) Chain(from Object, index uint64, revision int64) (segments []Object, err error) {
 	before := from
-	for _, p := range g.Segments {
+	for _, obj := range g.Segments {
 		switch {
 		case before.Last >= index, revision != 0 && before.Revision >= revision:
-			return logs, nil
-		case p.Last <= before.Last:
+			return segments, nil
+		case obj.Last <= before.Last:
 			continue // adds no new entries
-		case p.First > before.Last+1:
-			return nil, newGap(before, p)
+		case obj.First > before.Last+1:
+			return nil, newGap(before, obj)
 		}
-		logs = append(logs, p)
-		before = p
+		segments = append(segments, obj)
+		before = obj
 	}
 	if before.Last < index || revision != 0 && before.Revision < revision {
 		if next, ok := g.objectAfter(before.Last); ok { // a later snapshot, without the segments that lead to it
 			return nil, newGap(before, next)
 		}
 	}
-	return logs, nil
+	return segments, nil
 }
 
 // objectAfter returns the object that contains the entry after index or, if that entry is missing,
 // the next object. It returns false if nothing follows index.
 func (g *Generation) objectAfter(index uint64) (next Object, ok bool) {
-	for _, p := range slices.Concat(g.Segments, g.Snapshots) {
-		if p.Last > index && (!ok || p.First < next.First) {
-			next, ok = p, true
+	for _, obj := range slices.Concat(g.Segments, g.Snapshots) {
+		if obj.Last > index && (!ok || obj.First < next.First) {
+			next, ok = obj, true
 		}
 	}
 	return next, ok
@@ -297,12 +297,12 @@ func (g *Generation) gapAfter(index uint64, at time.Time) error {
 		return nil
 	}
 	var before Object
-	for _, p := range slices.Concat(g.Snapshots, g.Segments) {
-		if p.Last != index {
+	for _, obj := range slices.Concat(g.Snapshots, g.Segments) {
+		if obj.Last != index {
 			continue
 		}
-		before = p
-		if p.Time.Equal(at) {
+		before = obj
+		if obj.Time.Equal(at) {
 			return nil
 		}
 	}

@@ -44,24 +44,24 @@ func (h *History) Inventory(ctx context.Context) (all []GenerationInventory, err
 }
 
 func (h *History) inventoryOf(ctx context.Context, g Generation) (held GenerationInventory, err error) {
-	for _, p := range slices.Concat(g.Snapshots, g.Segments, g.Hashes, g.Verifications) {
+	for _, obj := range slices.Concat(g.Snapshots, g.Segments, g.Hashes, g.Verifications) {
 		held.Objects++
-		held.Bytes += p.Size
+		held.Bytes += obj.Size
 	}
 	listed := len(g.Snapshots) + len(g.Segments)
-	unreadable := func(p Object) bool {
+	unreadable := func(obj Object) bool {
 		ok := false
 		if err == nil {
-			_, ok, err = h.Archive.Authentic(ctx, p)
+			_, ok, err = h.Archive.Authentic(ctx, obj)
 		}
 		return !ok
 	}
 	g.Snapshots = slices.DeleteFunc(slices.Clone(g.Snapshots), unreadable)
-	g.Segments = slices.DeleteFunc(slices.Clone(g.Segments), func(p Object) bool { return p.Size < MinObjectBytes })
+	g.Segments = slices.DeleteFunc(slices.Clone(g.Segments), func(obj Object) bool { return obj.Size < MinObjectBytes })
 	runs := g.runs()
 	for i := 0; i < len(runs) && err == nil; {
 		if end := runs[i].end; end.Kind == KindSegment && unreadable(end) {
-			g.Segments = slices.DeleteFunc(g.Segments, func(p Object) bool { return p == end })
+			g.Segments = slices.DeleteFunc(g.Segments, func(obj Object) bool { return obj == end })
 			runs = g.runs()
 			continue
 		}
@@ -92,7 +92,7 @@ func (r contiguousRun) has(index uint64) bool { return r.from.Last <= index && i
 
 // runs returns the generation's maximal contiguous runs, judging by object names only.
 func (g *Generation) runs() (all []contiguousRun) {
-	logs := g.Segments
+	segments := g.Segments
 	for _, s := range g.Snapshots {
 		if len(all) == 0 || s.Last > all[len(all)-1].end.Last {
 			all = append(all, contiguousRun{s, s})
@@ -101,9 +101,9 @@ func (g *Generation) runs() (all []contiguousRun) {
 		if end.Before(s) {
 			*end = s
 		}
-		for ; len(logs) > 0 && logs[0].First <= end.Last+1; logs = logs[1:] {
-			if end.Before(logs[0]) {
-				*end = logs[0]
+		for ; len(segments) > 0 && segments[0].First <= end.Last+1; segments = segments[1:] {
+			if end.Before(segments[0]) {
+				*end = segments[0]
 			}
 		}
 	}

@@ -35,20 +35,20 @@ type Object struct {
 const timeFormat = "20060102T150405.000Z"
 
 // Name returns the object's name, relative to the target.
-func (p Object) Name() string {
-	return fmt.Sprintf("%s/%s-%020d-%020d-r%d-%s", p.Generation, p.Kind, p.First, p.Last, p.Revision, p.Time.UTC().Format(timeFormat))
+func (o Object) Name() string {
+	return fmt.Sprintf("%s/%s-%020d-%020d-r%d-%s", o.Generation, o.Kind, o.First, o.Last, o.Revision, o.Time.UTC().Format(timeFormat))
 }
 
 // String returns the object's name.
-func (p Object) String() string { return p.Name() }
+func (o Object) String() string { return o.Name() }
 
 // compare orders objects by their last index, then by time.
-func (p Object) compare(other Object) int {
-	return cmp.Or(cmp.Compare(p.Last, other.Last), p.Time.Compare(other.Time))
+func (o Object) compare(other Object) int {
+	return cmp.Or(cmp.Compare(o.Last, other.Last), o.Time.Compare(other.Time))
 }
 
-// Before reports whether p ends before other, by last index and then by time.
-func (p Object) Before(other Object) bool { return p.compare(other) < 0 }
+// Before reports whether o ends before other, by last index and then by time.
+func (o Object) Before(other Object) bool { return o.compare(other) < 0 }
 
 var objectNamePattern = regexp.MustCompile(`^(snapshot|log|hash|proof)-([0-9]{20})-([0-9]{20})-r([0-9]+)-([0-9]{8}T[0-9]{6}\.[0-9]{3}Z)$`)
 
@@ -62,9 +62,9 @@ func parseObjectName(generation, name string, size int64) (Object, bool) {
 	last, err2 := strconv.ParseUint(f[3], 10, 64)
 	rev, err3 := strconv.ParseInt(f[4], 10, 64)
 	at, err4 := time.Parse(timeFormat, f[5])
-	p := Object{Generation: generation, Kind: Kind(f[1]), First: first, Last: last, Revision: rev, Time: at, Size: size}
+	obj := Object{Generation: generation, Kind: Kind(f[1]), First: first, Last: last, Revision: rev, Time: at, Size: size}
 	valid := err1 == nil && err2 == nil && err3 == nil && err4 == nil && first <= last
-	return p, valid
+	return obj, valid
 }
 
 // GenerationName returns a generation's name. The random suffix distinguishes two writers that

@@ -46,13 +46,13 @@ type Header struct {
 }
 
 // TimeOf returns the earliest time at which the entry at index is known to have been applied.
-func (h *Header) TimeOf(p Object, index uint64) time.Time {
+func (h *Header) TimeOf(obj Object, index uint64) time.Time {
 	for _, m := range h.Timestamps {
 		if m.Index >= index {
 			return m.Time
 		}
 	}
-	return p.Time
+	return obj.Time
 }
 
 // Timestamp records the last applied entry at a given time, by the writer's clock.

@@ -36,12 +36,12 @@ type ObjectReader struct {
 }
 
 // OpenObject opens an object, verifies its header and checks that the header matches the name.
-func (a *Archive) OpenObject(ctx context.Context, p Object) (*ObjectReader, error) {
-	from, err := a.Open(ctx, p.Name())
+func (a *Archive) OpenObject(ctx context.Context, obj Object) (*ObjectReader, error) {
+	from, err := a.Open(ctx, obj.Name())
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", p, err)
+		return nil, fmt.Errorf("read %s: %w", obj, err)
 	}
-	r := &ObjectReader{object: p, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: p.Size}, 64<<10), sum: sha256.New()}
+	r := &ObjectReader{object: obj, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: obj.Size}, 64<<10), sum: sha256.New()}
 	if err := r.parseHeader(a); err != nil {
 		return nil, errors.Join(err, from.Close())
 	}

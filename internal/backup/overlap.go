@@ -15,11 +15,11 @@ import (
 	"kvd/internal/storage/entries"
 )
 
-// handover is how long two generations may legitimately overlap. A deposed leader learns late that
+// maxHandover is how long two generations may legitimately overlap. A deposed leader learns late that
 // it has lost leadership, and clocks differ. This tolerance does not apply if the older generation
 // has a revision beyond the newer one's first snapshot, because a deposed leader never has such a
 // revision.
-const handover = 5 * time.Second
+const maxHandover = 5 * time.Second
 
 // Span is the range that a generation covers, from its first snapshot to its newest object.
 type Span struct {
@@ -120,7 +120,7 @@ func overlapOf(older, newer *Generation) (Overlap, bool) {
 	// If two leaders started the same generation number, the one without segments lost the race.
 	rival := older.Number == newer.Number && len(newer.Segments) == 0
 	first := newer.Snapshots[0]
-	tolerance := handover
+	tolerance := maxHandover
 	if end.Revision > first.Revision {
 		tolerance = 0
 	}
@@ -230,12 +230,12 @@ func (e *ForkError) Error() string {
 
 // CheckContinuity checks that a segment continues the log of the previous segment. last is the
 // final entry of that previous segment.
-func (h *History) CheckContinuity(before Object, last *raftpb.Entry, object Object, hdr *Header) error {
-	if last == nil || hdr.Previous == "" || object.First != last.GetIndex()+1 {
+func (h *History) CheckContinuity(before Object, last *raftpb.Entry, object Object, header *Header) error {
+	if last == nil || header.Previous == "" || object.First != last.GetIndex()+1 {
 		return nil
 	}
-	key, err := h.Archive.Keys.KeyFor(object, hdr.Encryption)
-	if err == nil && EntryDigest(key, entries.Append(nil, last)) != hdr.Previous {
+	key, err := h.Archive.Keys.KeyFor(object, header.Encryption)
+	if err == nil && EntryDigest(key, entries.Append(nil, last)) != header.Previous {
 		return &ForkError{last.GetIndex(), before, object}
 	}
 	return err
@@ -250,10 +250,10 @@ func (h *History) CheckFork(ctx context.Context, before, object Object, log Deco
 		stamped[m.Index] = m.Time
 	}
 	compared := map[uint64]bool{}
-	logs := h.Generation(object.Generation).Segments
-	from := sort.Search(len(logs), func(i int) bool { return logs[i].First >= object.First })
-	to := sort.Search(len(logs), func(i int) bool { return logs[i].First > object.Last })
-	others := logs[from:to:to]
+	segments := h.Generation(object.Generation).Segments
+	from := sort.Search(len(segments), func(i int) bool { return segments[i].First >= object.First })
+	to := sort.Search(len(segments), func(i int) bool { return segments[i].First > object.Last })
+	others := segments[from:to:to]
 	if before.Kind == KindSegment {
 		others = append(others, before)
 	}
@@ -277,11 +277,11 @@ func (h *History) CheckFork(ctx context.Context, before, object Object, log Deco
 
 // endsWith reports whether e may be the last entry of a segment. It returns true if the segment is
 // unreadable, because that is no evidence of a fork.
-func (h *History) endsWith(ctx context.Context, p Object, e *raftpb.Entry) (bool, error) {
+func (h *History) endsWith(ctx context.Context, obj Object, e *raftpb.Entry) (bool, error) {
 	if isLogin(e) { // the header's digest covers the login entry before redaction
 		return true, nil
 	}
-	r, err := h.Archive.OpenObject(ctx, p)
+	r, err := h.Archive.OpenObject(ctx, obj)
 	if unreadable(err) || errors.Is(err, target.ErrNotFound) {
 		return true, nil
 	}

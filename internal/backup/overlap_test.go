@@ -140,8 +140,8 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 		first, last uint64
 		previous    string
 	}{
-		"a shorter part":          {victim.First, victim.First, ""},
-		"a longer part":           {victim.First, victim.Last + 1, ""},
+		"a shorter segment":       {victim.First, victim.First, ""},
+		"a longer segment":        {victim.First, victim.Last + 1, ""},
 		"one that follows others": {victim.Last + 1, g.Segments[len(g.Segments)-1].Last + 1, backup.EntryDigest(nil, entries.Append(nil, other(victim.Last)))},
 	} {
 		dir := backuptest.CopyDir(t, whole)

@@ -39,7 +39,7 @@ func TestRootReadsARootSquashedDirectoryAsItsOwner(t *testing.T) {
 			return
 		}
 		if _, err := os.ReadFile(filepath.Join(dir, backup.IdentityName)); !errors.Is(err, os.ErrPermission) {
-			done <- errors.Join(errors.New("root is not refused"), err)
+			done <- errors.Join(errors.New("root is not rejected"), err)
 			return
 		}
 		h, err := backup.Open(t.Context(), "file://"+dir, nil)

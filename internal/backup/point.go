@@ -32,14 +32,14 @@ func ParsePointInTime(text string) (PointInTime, error) {
 }
 
 // String returns a form that ParsePointInTime accepts if there is one, and a description otherwise.
-func (g PointInTime) String() string {
+func (p PointInTime) String() string {
 	switch {
-	case g.Index != 0:
-		return g.Generation + "/" + strconv.FormatUint(g.Index, 10)
-	case g.Revision != 0:
-		return fmt.Sprintf("revision %d", g.Revision)
-	case !g.Time.IsZero():
-		return g.Time.Format(time.RFC3339Nano)
+	case p.Index != 0:
+		return p.Generation + "/" + strconv.FormatUint(p.Index, 10)
+	case p.Revision != 0:
+		return fmt.Sprintf("revision %d", p.Revision)
+	case !p.Time.IsZero():
+		return p.Time.Format(time.RFC3339Nano)
 	}
 	return "the newest point in time"
 }

@@ -42,25 +42,25 @@ type DecodedSegment struct {
 func (r *SegmentReader) Prefetch(ctx context.Context, object Object) chan DecodedSegment {
 	done := make(chan DecodedSegment, 1)
 	go func() {
-		hdr, entries, err := r.Read(ctx, object)
-		done <- DecodedSegment{hdr, entries, err}
+		header, entries, err := r.Read(ctx, object)
+		done <- DecodedSegment{header, entries, err}
 	}()
 	return done
 }
 
 // Read returns the header and the entries of a segment.
-func (r *SegmentReader) Read(ctx context.Context, p Object) (h Header, all []*raftpb.Entry, err error) {
-	object, err := r.from.OpenObject(ctx, p)
+func (r *SegmentReader) Read(ctx context.Context, obj Object) (h Header, all []*raftpb.Entry, err error) {
+	object, err := r.from.OpenObject(ctx, obj)
 	if err != nil {
 		return Header{}, nil, err
 	}
 	defer func() { err = errors.Join(err, object.Close()) }()
 	body := &bytes.Buffer{}
-	body.Grow(int(min(p.Size, maxPrealloc)) + bytes.MinRead)
+	body.Grow(int(min(obj.Size, maxPrealloc)) + bytes.MinRead)
 	if _, err := body.ReadFrom(object); err != nil {
 		return Header{}, nil, err
 	}
-	all, err = r.decode(p, body.Bytes())
+	all, err = r.decode(obj, body.Bytes())
 	return object.Header, all, err
 }
 
@@ -69,30 +69,30 @@ const maxPrealloc = 16 << 20
 
 // decode returns the entries in a segment's body, and checks that their indexes match the segment's
 // name. The entries share one buffer.
-func (r *SegmentReader) decode(p Object, body []byte) ([]*raftpb.Entry, error) {
+func (r *SegmentReader) decode(obj Object, body []byte) ([]*raftpb.Entry, error) {
 	rest, broken := r.decoder.DecodeAll(body, make([]byte, 0, r.bufferSize))
 	r.bufferSize = max(r.bufferSize, min(len(rest)+len(rest)/8, maxPrealloc))
 	var slots []entries.Slot
-	all := make([]*raftpb.Entry, 0, min(p.Last-p.First+1, maxPrealloc/64))
-	for index := p.First; len(rest) > 0; index++ {
+	all := make([]*raftpb.Entry, 0, min(obj.Last-obj.First+1, maxPrealloc/64))
+	for index := obj.First; len(rest) > 0; index++ {
 		size, n := binary.Uvarint(rest)
 		if n <= 0 || size > uint64(len(rest)-n) {
-			return nil, &DamagedError{p, fmt.Sprintf("entry %d cannot be read: %v", index, cmp.Or(broken, errShort))}
+			return nil, &DamagedError{obj, fmt.Sprintf("entry %d cannot be read: %v", index, cmp.Or(broken, errShort))}
 		}
 		if len(slots) == 0 {
 			slots = make([]entries.Slot, 256)
 		}
 		e, err := slots[0].Parse(rest[n : n+int(size)])
 		if err != nil {
-			return nil, &DamagedError{p, fmt.Sprintf("entry %d: %v", index, err)}
+			return nil, &DamagedError{obj, fmt.Sprintf("entry %d: %v", index, err)}
 		}
 		if e.GetIndex() != index {
-			return nil, &DamagedError{p, fmt.Sprintf("found entry %d where entry %d was expected", e.GetIndex(), index)}
+			return nil, &DamagedError{obj, fmt.Sprintf("found entry %d where entry %d was expected", e.GetIndex(), index)}
 		}
 		all, slots, rest = append(all, e), slots[1:], rest[n+int(size):]
 	}
-	if next := p.First + uint64(len(all)); broken != nil || next != p.Last+1 {
-		return nil, &DamagedError{p, fmt.Sprintf("entry %d cannot be read: %v", next, cmp.Or(broken, errShort))}
+	if next := obj.First + uint64(len(all)); broken != nil || next != obj.Last+1 {
+		return nil, &DamagedError{obj, fmt.Sprintf("entry %d cannot be read: %v", next, cmp.Or(broken, errShort))}
 	}
 	return all, nil
 }

@@ -14,8 +14,8 @@ import (
 const maxStrays = 1000
 
 // ReadHeader returns an object's verified header.
-func (a *Archive) ReadHeader(ctx context.Context, p Object) (Header, error) {
-	r, err := a.OpenObject(ctx, p)
+func (a *Archive) ReadHeader(ctx context.Context, obj Object) (Header, error) {
+	r, err := a.OpenObject(ctx, obj)
 	if err != nil {
 		return Header{}, err
 	}
@@ -46,14 +46,14 @@ func (h *History) DropStrays(ctx context.Context, g *Generation) error {
 	}
 	var bad []*DamagedError
 	var end uint64 // last index of the newest authentic object, or 0
-	for _, p := range g.NewestFirst() {
-		_, err := h.Archive.ReadHeader(ctx, p)
+	for _, obj := range g.NewestFirst() {
+		_, err := h.Archive.ReadHeader(ctx, obj)
 		damage := DamageOf(err)
 		if damage == nil {
 			if err != nil && !unreadable(err) { // an unreadable object is reported when a restore needs it
 				return err
 			}
-			end = p.Last
+			end = obj.Last
 			break
 		}
 		if bad = append(bad, damage); len(bad) > maxStrays {
@@ -61,12 +61,12 @@ func (h *History) DropStrays(ctx context.Context, g *Generation) error {
 		}
 	}
 	for _, damage := range slices.Backward(bad) {
-		p := damage.Object
-		if continues := p.Kind == KindSegment && (p.First == end || p.First == end+1); end > 0 && (p.Last <= end || continues) {
-			end = max(end, p.Last)
+		obj := damage.Object
+		if continues := obj.Kind == KindSegment && (obj.First == end || obj.First == end+1); end > 0 && (obj.Last <= end || continues) {
+			end = max(end, obj.Last)
 			continue
 		}
-		g.Remove(p)
+		g.Remove(obj)
 		h.Strays = append(h.Strays, damage)
 	}
 	g.straysDropped = true
@@ -76,8 +76,8 @@ func (h *History) DropStrays(ctx context.Context, g *Generation) error {
 // Remove drops an object from the listing. It copies the slices, so copies of the Generation are
 // not affected.
 func (g *Generation) Remove(object Object) {
-	same := func(p Object) bool {
-		return p.Kind == object.Kind && p.Last == object.Last && p.Name() == object.Name()
+	same := func(obj Object) bool {
+		return obj.Kind == object.Kind && obj.Last == object.Last && obj.Name() == object.Name()
 	}
 	g.Segments = slices.DeleteFunc(slices.Clone(g.Segments), same)
 	g.Snapshots = slices.DeleteFunc(slices.Clone(g.Snapshots), same)
@@ -98,17 +98,17 @@ func (h *History) Relist(ctx context.Context, g *Generation) (changed bool, err 
 	return changed, nil
 }
 
-// RelistIfRemoved handles an error from reading object p. If p has been removed since the listing,
+// RelistIfRemoved handles an error from reading an object. If the object has been removed since the listing,
 // it refreshes the listing and returns nil. Otherwise it returns cause.
-func (h *History) RelistIfRemoved(ctx context.Context, p Object, cause error) error {
+func (h *History) RelistIfRemoved(ctx context.Context, obj Object, cause error) error {
 	if !errors.Is(cause, target.ErrNotFound) {
 		return cause
 	}
-	g := h.Generation(p.Generation)
+	g := h.Generation(obj.Generation)
 	if _, err := h.Relist(ctx, g); err != nil {
 		return err
 	}
-	if slices.Contains(g.Segments, p) || slices.Contains(g.Snapshots, p) {
+	if slices.Contains(g.Segments, obj) || slices.Contains(g.Snapshots, obj) {
 		return cause
 	}
 	return nil
@@ -127,8 +127,8 @@ func (h *History) SkipDamaged(damage *DamagedError, from Object, index uint64, r
 	g := h.Generation(damage.Object.Generation)
 	rest := *g
 	rest.Remove(damage.Object)
-	logs, err := rest.Chain(from, index, revision)
-	end := LastOf(from, logs)
+	segments, err := rest.Chain(from, index, revision)
+	end := LastOf(from, segments)
 	if gap, ok := errors.AsType[*GapError](err); ok {
 		end = gap.Before
 	}

@@ -37,11 +37,11 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 	// The next segment may have started before the requested time. So may a later segment, if the
 	// clock was set back.
 	var before time.Time
-	for _, p := range g.Segments {
-		if p.Last > max(found.Index, first) && (before.IsZero() || p.Time.Before(before)) {
-			hdr, err := h.Archive.ReadHeader(ctx, p)
+	for _, obj := range g.Segments {
+		if obj.Last > max(found.Index, first) && (before.IsZero() || obj.Time.Before(before)) {
+			header, err := h.Archive.ReadHeader(ctx, obj)
 			if damage := DamageOf(err); damage != nil {
-				if h.SkipDamaged(damage, Object{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
+				if h.SkipDamaged(damage, Object{Generation: g.Name, Last: obj.First - 1}, obj.Last, 0) != nil {
 					return found, in, err
 				}
 				continue // the following segments have the same timestamps
@@ -49,14 +49,14 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 			if err != nil {
 				return found, in, err
 			}
-			for _, m := range hdr.Timestamps {
+			for _, m := range header.Timestamps {
 				if !m.Time.After(at) && m.Index >= found.Index {
-					found, in = m, hdr
+					found, in = m, header
 				}
 			}
 		}
-		if p.Last > max(found.Index, first) {
-			before = p.Time
+		if obj.Last > max(found.Index, first) {
+			before = obj.Time
 		}
 	}
 	if found.Index < first {
@@ -69,9 +69,9 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 // than the given time. It returns the object's end and header. It skips objects whose header is
 // damaged.
 func (h *History) lastObjectUntil(ctx context.Context, g *Generation, at time.Time) (Timestamp, Header, error) {
-	for _, p := range slices.DeleteFunc(g.NewestFirst(), func(p Object) bool { return p.Time.After(at) }) {
-		if hdr, err := h.Archive.ReadHeader(ctx, p); DamageOf(err) == nil {
-			return Timestamp{Time: p.Time, Index: p.Last, Revision: p.Revision}, hdr, err
+	for _, obj := range slices.DeleteFunc(g.NewestFirst(), func(obj Object) bool { return obj.Time.After(at) }) {
+		if header, err := h.Archive.ReadHeader(ctx, obj); DamageOf(err) == nil {
+			return Timestamp{Time: obj.Time, Index: obj.Last, Revision: obj.Revision}, header, err
 		}
 	}
 	return Timestamp{}, Header{}, nil
@@ -84,7 +84,7 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 	if !ok || at.Sub(before.Time) <= precision {
 		return nil
 	}
-	hdr, err := h.Archive.ReadHeader(ctx, object)
+	header, err := h.Archive.ReadHeader(ctx, object)
 	if DamageOf(err) != nil {
 		return nil // timestampAt has found other segments with the same timestamps
 	}
@@ -92,11 +92,11 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 		return err
 	}
 	after := Timestamp{Time: object.Time, Index: object.Last, Revision: object.Revision}
-	if i := slices.IndexFunc(hdr.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
-		after = hdr.Timestamps[i]
+	if i := slices.IndexFunc(header.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
+		after = header.Timestamps[i]
 	}
 	unknownFrom := after.Since
-	if unknownFrom.IsZero() && hdr.Previous == "" && hdr.Term != term { // kvd 1.4.0 loses timestamps at a leader change
+	if unknownFrom.IsZero() && header.Previous == "" && header.Term != term { // kvd 1.4.0 loses timestamps at a leader change
 		unknownFrom = before.Time
 	}
 	if !unknownFrom.IsZero() && at.Sub(unknownFrom) > precision && after.Revision != before.Revision {
@@ -108,12 +108,12 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 // EntryAt returns the index of the last entry applied at a given time, or 0 if that time precedes
 // the first snapshot.
 func (h *History) EntryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
-	before, hdr, err := h.timestampAt(ctx, g, at)
+	before, header, err := h.timestampAt(ctx, g, at)
 	if err != nil || before.Index == 0 {
 		return 0, err
 	}
 	if gap := g.gapAfter(before.Index, at); gap != nil {
 		return 0, gap
 	}
-	return before.Index, h.checkKnown(ctx, g, at, before, hdr.Term)
+	return before.Index, h.checkKnown(ctx, g, at, before, header.Term)
 }

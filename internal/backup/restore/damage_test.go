@@ -18,14 +18,14 @@ import (
 
 func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
 	dir := shiptest.Backup(t)
-	logs := backuptest.History(t, dir).Generations[0].Segments
-	testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, logs[3])))
+	segments := backuptest.History(t, dir).Generations[0].Segments
+	testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, segments[3])))
 	var gap *backup.GapError
 	if err := backuptest.RestoreError(t, dir, backup.PointInTime{}); !errors.As(err, &gap) {
 		t.Fatalf("%v, want a gap", err)
 	}
-	if gap.First != logs[3].First || gap.Last != logs[3].Last {
-		t.Errorf("%v, want entries %d to %d", gap, logs[3].First, logs[3].Last)
+	if gap.First != segments[3].First || gap.Last != segments[3].Last {
+		t.Errorf("%v, want entries %d to %d", gap, segments[3].First, segments[3].Last)
 	}
 	_, offer, found := strings.Cut(gap.Error(), "--at ")
 	if !found {
@@ -33,8 +33,8 @@ func TestMissingSegmentErrorSuggestsAnEarlierPointInTime(t *testing.T) {
 	}
 	goal := testkit.Value(backup.ParsePointInTime(offer))(t)
 	made, _ := backuptest.Rebuild(t, backuptest.History(t, dir), goal)
-	if made.At.Index != logs[2].Last {
-		t.Errorf("the offer is entry %d, want %d", made.At.Index, logs[2].Last)
+	if made.At.Index != segments[2].Last {
+		t.Errorf("the offer is entry %d, want %d", made.At.Index, segments[2].Last)
 	}
 }
 
@@ -56,8 +56,8 @@ func testDamage(t *testing.T, keys ...*backup.Key) {
 		}
 		for what, damaged := range map[string][]byte{
 			"empty": {}, "cut short": content[:len(content)/2], "cut at the digest": content[:len(content)-32], "cut by a byte": content[:len(content)-1],
-			"flipped in the head": flipped(len("kvd backup 1\n") + 20), "flipped in the content": flipped(len(content) - 60), "flipped in the digest": flipped(len(content) - 1),
-			"another part": other, "longer": append(append([]byte(nil), content...), 'x'),
+			"flipped in the header": flipped(len("kvd backup 1\n") + 20), "flipped in the content": flipped(len(content) - 60), "flipped in the digest": flipped(len(content) - 1),
+			"another object": other, "longer": append(append([]byte(nil), content...), 'x'),
 		} {
 			t.Run(name+" "+what, func(t *testing.T) {
 				testkit.Must(t, os.WriteFile(backuptest.ObjectPath(whole, victim), damaged, 0o600))

@@ -78,9 +78,9 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 }
 
 // add extends the match with later changes.
-func (f *Match) add(later Match) {
-	f.Last, f.lastRevision = later.Last, later.lastRevision
-	f.Changes += later.Changes
+func (m *Match) add(later Match) {
+	m.Last, m.lastRevision = later.Last, later.lastRevision
+	m.Changes += later.Changes
 }
 
 // gapBetween returns the time between two steps. The result is positive even if the clock was set

@@ -42,7 +42,7 @@ func NewPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*
 		if goal.Generation != "" && goal.Index == 0 && g.Name != goal.Generation {
 			continue
 		}
-		p, err := planListed(ctx, h, g, goal)
+		p, err := planWithRelist(ctx, h, g, goal)
 		switch {
 		case errors.Is(err, ErrNoPointInTime) && len(all) > 0:
 			return nil, fmt.Errorf("%w; the backup resumes at %s", err, all[len(all)-1].From.Format(time.RFC3339Nano))
@@ -66,9 +66,9 @@ func NewPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*
 		oldest.From.Format(time.RFC3339Nano), oldest.FromRevision, newest.To.Format(time.RFC3339Nano), newest.ToRevision)
 }
 
-// planListed calls planIn, and retries with a fresh listing if an object is missing. A listing
+// planWithRelist calls planIn, and retries with a fresh listing if an object is missing. A listing
 // taken before or during a merge may be out of date.
-func planListed(ctx context.Context, h *backup.History, g *backup.Generation, goal backup.PointInTime) (*Plan, error) {
+func planWithRelist(ctx context.Context, h *backup.History, g *backup.Generation, goal backup.PointInTime) (*Plan, error) {
 	for listings := 1; ; listings++ {
 		p, err := planIn(ctx, h, g, goal)
 		if _, gap := errors.AsType[*backup.GapError](err); !gap && !errors.Is(err, target.ErrNotFound) || listings == maxListings {

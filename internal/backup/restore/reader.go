@@ -55,8 +55,8 @@ func (r *Reader) At(ctx context.Context, goal backup.PointInTime) (*Database, er
 	if err != nil {
 		return nil, err
 	}
-	if held, logs, ok := r.logTo(p); ok {
-		p.Segments = logs
+	if held, segments, ok := r.segmentsTo(p); ok {
+		p.Segments = segments
 		err = r.catchUp(ctx, p, held)
 	} else {
 		err = r.rebuild(ctx, p, nil)
@@ -69,23 +69,23 @@ func (r *Reader) At(ctx context.Context, goal backup.PointInTime) (*Database, er
 	return &Database{At: backup.PointInTime{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
 }
 
-// logTo returns the position of the reader's database and the segments that lead from there to the
+// segmentsTo returns the position of the reader's database and the segments that lead from there to the
 // end of the plan. It returns false if the database cannot be used, or if starting over from the
 // plan's snapshot would download less.
-func (r *Reader) logTo(p *Plan) (held backup.Object, logs []backup.Object, ok bool) {
+func (r *Reader) segmentsTo(p *Plan) (held backup.Object, segments []backup.Object, ok bool) {
 	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
 		return held, nil, false
 	}
 	held = backup.Object{Generation: r.snapshot.Generation, Revision: r.replay.machine.Revision()}
 	held.Last, _ = r.replay.machine.Applied()
-	logs, err := r.history.Generation(held.Generation).Chain(held, p.Index, p.Revision)
+	segments, err := r.history.Generation(held.Generation).Chain(held, p.Index, p.Revision)
 	size := func(objects []backup.Object) (sum int64) {
 		for _, object := range objects {
 			sum += object.Size
 		}
 		return sum
 	}
-	return held, logs, err == nil && size(logs) <= p.Snapshot.Size+size(p.Segments)
+	return held, segments, err == nil && size(segments) <= p.Snapshot.Size+size(p.Segments)
 }
 
 // catchUp applies the plan's segments to the existing database. held is that database's position in
@@ -130,30 +130,30 @@ type stateHistory struct {
 }
 
 // record must be called before the state machine applies each entry.
-func (p *stateHistory) record(m *state.Machine, next state.Entry) {
-	p.revisions = append(p.revisions, m.Revision())
+func (h *stateHistory) record(m *state.Machine, next state.Entry) {
+	h.revisions = append(h.revisions, m.Revision())
 	if next.Request.GetCompaction() != nil {
-		p.views = append(p.views, m.View())
+		h.views = append(h.views, m.View())
 	}
 	if revoke := next.Request.GetLeaseRevoke(); revoke != nil {
 		if ttl, ok := leaseTTL(m.View(), revoke.GetID()); ok {
-			p.leaseTTLs[revoke.GetID()] = ttl
+			h.leaseTTLs[revoke.GetID()] = ttl
 		}
 	}
 }
 
 // find returns the index and revision at which a plan ends, and a view with all the key history
 // that existed at that point. The state machine must have reached the plan's end.
-func (p *stateHistory) find(m *state.Machine, plan *Plan) (index uint64, revision int64, view *state.View) {
+func (h *stateHistory) find(m *state.Machine, plan *Plan) (index uint64, revision int64, view *state.View) {
 	index, revision = plan.Index, m.Revision()
 	if plan.Revision != 0 {
-		at, _ := slices.BinarySearch(p.revisions, plan.Revision)
-		index = p.first + uint64(at)
+		at, _ := slices.BinarySearch(h.revisions, plan.Revision)
+		index = h.first + uint64(at)
 	}
-	if at := index - p.first; at < uint64(len(p.revisions)) {
-		revision = p.revisions[at]
+	if at := index - h.first; at < uint64(len(h.revisions)) {
+		revision = h.revisions[at]
 	}
-	for _, view := range p.views {
+	for _, view := range h.views {
 		if view.Applied >= index {
 			return index, revision, view
 		}

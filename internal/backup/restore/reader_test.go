@@ -121,10 +121,10 @@ func TestInsufficientSpaceIsDetectedBeforeTheDownload(t *testing.T) {
 	dir := t.TempDir()
 	_, err = plan.Rebuild(t.Context(), dir+"/db", nil)
 	if short, is := errors.AsType[*restore.NoSpaceError](err); !is || short.Needed != 1<<60 {
-		t.Errorf("%v, want too little room", err)
+		t.Errorf("%v, want a NoSpaceError", err)
 	}
 	if short, is := errors.AsType[*restore.NoSpaceError](plan.CheckSpace(t.Context(), dir, 2)); !is || short.Needed != 1<<61 {
-		t.Errorf("%v, want too little room for two", short)
+		t.Errorf("%v, want a NoSpaceError for two", short)
 	}
 	if left, _ := os.ReadDir(dir); len(left) > 0 {
 		t.Errorf("it has written %v", left)

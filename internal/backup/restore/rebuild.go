@@ -26,10 +26,10 @@ type Rebuilt struct {
 
 // Rebuild restores the plan's database to path, which must not exist. After an error, the caller
 // must remove the file.
-func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (made Rebuilt, err error) {
+func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (rebuilt Rebuilt, err error) {
 	r, err := p.load(ctx, path, progress)
 	if err != nil {
-		return made, err
+		return rebuilt, err
 	}
 	defer func() { err = errors.Join(err, r.close()) }()
 	return p.advance(ctx, r, p.Snapshot, progress, nil)
@@ -56,19 +56,19 @@ func (p *Plan) load(ctx context.Context, path string, progress Progress) (*repla
 
 // advance applies the plan's segments to a database and commits the result. The parameter from is
 // the last object that the database already includes.
-func (p *Plan) advance(ctx context.Context, r *replay, from backup.Object, progress Progress, observe observer) (made Rebuilt, err error) {
+func (p *Plan) advance(ctx context.Context, r *replay, from backup.Object, progress Progress, observe observer) (rebuilt Rebuilt, err error) {
 	if err := p.applySegments(ctx, r, from, progress, observe); err != nil {
-		return made, err
+		return rebuilt, err
 	}
 	if err := errors.Join(r.beginCommit(), r.endCommit()); err != nil {
-		return made, err
+		return rebuilt, err
 	}
 	index, _ := r.machine.Applied()
-	made = Rebuilt{backup.PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision()}
-	if p.Revision > made.Revision || p.Revision == 0 && p.Index != index {
-		return made, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoPointInTime, made.At, made.Revision)
+	rebuilt = Rebuilt{backup.PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision()}
+	if p.Revision > rebuilt.Revision || p.Revision == 0 && p.Index != index {
+		return rebuilt, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoPointInTime, rebuilt.At, rebuilt.Revision)
 	}
-	return made, nil
+	return rebuilt, nil
 }
 
 // applySegments applies the plan's segments. If a segment is damaged or has been removed, it
@@ -95,10 +95,10 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 		if next == nil {
 			next = reader.Prefetch(ctx, object)
 		}
-		log := <-next
+		segment := <-next
 		next = nil
-		if log.Err != nil {
-			if err := p.replaceSegment(ctx, log.Err, before, i); err != nil {
+		if segment.Err != nil {
+			if err := p.replaceSegment(ctx, segment.Err, before, i); err != nil {
 				return err
 			}
 			i--
@@ -107,16 +107,16 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 		if i+1 < len(p.Segments) {
 			next = reader.Prefetch(ctx, p.Segments[i+1])
 		}
-		if err := cmp.Or(ctx.Err(), p.history.CheckContinuity(before, last, object, &log.Header), p.history.CheckFork(ctx, before, object, log)); err != nil {
+		if err := cmp.Or(ctx.Err(), p.history.CheckContinuity(before, last, object, &segment.Header), p.history.CheckFork(ctx, before, object, segment)); err != nil {
 			return err
 		}
 		if observe != nil {
-			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, log.Header.TimeOf(object, index), events) }
+			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, segment.Header.TimeOf(object, index), events) }
 		}
-		if err := r.apply(log.Entries, p.Index, p.Revision); err != nil {
+		if err := r.apply(segment.Entries, p.Index, p.Revision); err != nil {
 			return fmt.Errorf("%s: %w", object, err)
 		}
-		before, last = object, log.Entries[len(log.Entries)-1]
+		before, last = object, segment.Entries[len(segment.Entries)-1]
 	}
 	progress.report("applying the log", int64(len(p.Segments)), int64(len(p.Segments)))
 	return nil

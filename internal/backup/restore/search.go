@@ -118,8 +118,8 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 
 // settled reports whether a search under a prefix can stop, because looking further back is
 // unlikely to change the chosen match. begun and end bound the period searched so far.
-func (f Candidates) settled(begun, end time.Time) bool {
-	chosen := f.All[f.Chosen]
+func (c Candidates) settled(begun, end time.Time) bool {
+	chosen := c.All[c.Chosen]
 	if chosen.Mass {
 		return chosen.First.Sub(begun) > burstPause
 	}

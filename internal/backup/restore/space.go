@@ -30,11 +30,11 @@ func checkSpace(dir string, needed int64) error {
 // copies of the plan's snapshot. Rebuild itself checks for one copy. Snapshots written by kvd 1.4.0
 // do not record their size, and always pass.
 func (p *Plan) CheckSpace(ctx context.Context, dir string, copies int64) error {
-	hdr, ok, err := p.history.Archive.Authentic(ctx, p.Snapshot)
+	header, ok, err := p.history.Archive.Authentic(ctx, p.Snapshot)
 	if !ok {
 		return err
 	}
-	return checkSpace(dir, copies*hdr.Bytes)
+	return checkSpace(dir, copies*header.Bytes)
 }
 
 // MakeTempDir creates a temporary directory for a database. The first argument is the parent

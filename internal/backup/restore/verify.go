@@ -36,12 +36,12 @@ type Verified struct {
 //
 // Verify builds the database in dir, which the caller must clean up.
 func Verify(ctx context.Context, h *backup.History, dir string, progress Progress) (v Verified, err error) {
-	sent, had, err := h.NewestHash(ctx)
+	hashObject, want, err := h.NewestHash(ctx)
 	if err != nil {
 		return v, err
 	}
-	v.Time = sent.Time
-	plan, err := NewPlan(ctx, h, backup.PointInTime{Generation: sent.Generation, Index: sent.Last})
+	v.Time = hashObject.Time
+	plan, err := NewPlan(ctx, h, backup.PointInTime{Generation: hashObject.Generation, Index: hashObject.Last})
 	if err != nil {
 		return v, err
 	}
@@ -54,10 +54,10 @@ func Verify(ctx context.Context, h *backup.History, dir string, progress Progres
 	if err != nil {
 		return v, fmt.Errorf("hash the restored database: %w", err)
 	}
-	if v.KeysHash != had {
-		return v, &HashError{v.At, v.KeysHash, had}
+	if v.KeysHash != want {
+		return v, &HashError{v.At, v.KeysHash, want}
 	}
-	v.Rest, err = readRest(ctx, h, sent)
+	v.Rest, err = readRest(ctx, h, hashObject)
 	if err != nil {
 		return v, err
 	}

@@ -86,9 +86,9 @@ func TestClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 				second.stop()
 				first.write("real again", 10*time.Second)
 				advance(7 * time.Minute)
-				there := backuptest.History(t, dir)
-				newest, _ := there.Generations[0].Newest()
-				if got := restored(t, there, backup.PointInTime{Generation: newest.Generation, Index: newest.Last}); first.activeFaults() != "" || !strings.HasPrefix(got, "real again") {
+				history := backuptest.History(t, dir)
+				newest, _ := history.Generations[0].Newest()
+				if got := restored(t, history, backup.PointInTime{Generation: newest.Generation, Index: newest.Last}); first.activeFaults() != "" || !strings.HasPrefix(got, "real again") {
 					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.activeFaults(), got)
 				}
 			})

@@ -45,10 +45,10 @@ type ledger struct {
 	segments []backup.Object
 }
 
-func (l *ledger) add(p backup.Object) {
+func (l *ledger) add(obj backup.Object) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.segments = append(l.segments, p)
+	l.segments = append(l.segments, obj)
 }
 
 func (l *ledger) drain() (segments []backup.Object) {
@@ -59,15 +59,15 @@ func (l *ledger) drain() (segments []backup.Object) {
 }
 
 // startAudits schedules the audits of a generation that already has the given segments.
-func (s *session) startAudits(logs []backup.Object) {
+func (s *session) startAudits(segments []backup.Object) {
 	a := &auditor{destination: s.destination, generation: s.shipper.generation, ledger: &s.shipper.ledger, begun: time.Now(), floor: s.shipper.sent, sizes: map[string]int64{}}
 	if s.shipper.hasSnapshot() {
 		a.floor = s.shipper.snapshot.Last
 	}
-	a.advance(logs)
-	for _, p := range logs {
-		if p.Last >= a.floor {
-			a.sizes[p.Name()] = p.Size
+	a.advance(segments)
+	for _, obj := range segments {
+		if obj.Last >= a.floor {
+			a.sizes[obj.Name()] = obj.Size
 		}
 	}
 	s.audits.auditor, s.audits.next = a, time.Now().Add(s.options.AuditInterval)
@@ -210,11 +210,11 @@ func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) err
 }
 
 // advance sets the index at which the next listing starts.
-func (a *auditor) advance(logs []backup.Object) {
+func (a *auditor) advance(segments []backup.Object) {
 	a.first = a.floor
-	for _, p := range logs {
-		if p.Last >= a.floor {
-			a.first = min(a.first, p.First)
+	for _, obj := range segments {
+		if obj.Last >= a.floor {
+			a.first = min(a.first, obj.First)
 		}
 	}
 }
@@ -230,56 +230,56 @@ func (a *auditor) listOwn(ctx context.Context, first uint64) (*backup.Generation
 		a.sending = sending
 		return nil, err
 	}
-	for _, p := range slices.Concat(a.sending, sending) {
-		a.sizes[p.Name()] = p.Size
+	for _, obj := range slices.Concat(a.sending, sending) {
+		a.sizes[obj.Name()] = obj.Size
 	}
 	a.sending = sending
 	sizes := make(map[string]int64, len(g.Segments))
-	for _, p := range g.Segments {
-		if p.Last < a.floor {
+	for _, obj := range g.Segments {
+		if obj.Last < a.floor {
 			continue
 		}
-		size := a.sizes[p.Name()]
+		size := a.sizes[obj.Name()]
 		if size == unknownSize {
-			if size, err = a.examine(ctx, p); err != nil {
+			if size, err = a.examine(ctx, obj); err != nil {
 				return nil, err
 			}
 		}
-		sizes[p.Name()] = size
+		sizes[obj.Name()] = size
 	}
 	a.sizes = sizes
-	g.Segments = slices.DeleteFunc(g.Segments, func(p backup.Object) bool { return p.Last >= a.floor && sizes[p.Name()] != p.Size })
+	g.Segments = slices.DeleteFunc(g.Segments, func(obj backup.Object) bool { return obj.Last >= a.floor && sizes[obj.Name()] != obj.Size })
 	return g, nil
 }
 
 // examine checks a segment that this session did not upload. It returns the segment's size, or -1
 // if the segment is not authentic. It sets a.fork if the segment's last entry differs from this
 // member's log.
-func (a *auditor) examine(ctx context.Context, p backup.Object) (size int64, err error) {
-	h, ok, err := a.archive.Authentic(ctx, p)
+func (a *auditor) examine(ctx context.Context, obj backup.Object) (size int64, err error) {
+	h, ok, err := a.archive.Authentic(ctx, obj)
 	if err != nil || !ok {
 		return -1, err
 	}
 	if a.member.Replica == nil || a.fork != "" {
-		return p.Size, nil
+		return obj.Size, nil
 	}
 	if err := a.member.barrier(ctx); err != nil {
 		return -1, err
 	}
 	err = errDiverged
-	if view := a.member.Replica.View(); p.Last <= view.Applied {
+	if view := a.member.Replica.View(); obj.Last <= view.Applied {
 		var tail *wal.Tail
-		if tail, _, err = a.tailAfter(p, h, view); err == nil {
+		if tail, _, err = a.tailAfter(obj, h, view); err == nil {
 			err = tail.Close()
 		}
 	}
 	switch {
 	case errors.Is(err, errDiverged):
-		a.fork = fmt.Sprintf("%s contains entries that this cluster did not write", p)
+		a.fork = fmt.Sprintf("%s contains entries that this cluster did not write", obj)
 	case err != nil && !errors.Is(err, wal.ErrMissing):
 		return -1, err
 	}
-	return p.Size, nil
+	return obj.Size, nil
 }
 
 // listingFrom is a target whose listings skip the segments that begin before a given index.

@@ -30,16 +30,16 @@ var losses = []struct {
 }{
 	{"all is removed", wiped, func(t *testing.T, dir string, _ backup.Generation) { removeAll(t, dir, "*") }},
 	{"the snapshot is removed", snapshotMissing, func(t *testing.T, dir string, _ backup.Generation) { removeAll(t, dir, "*/snapshot-*") }},
-	{"the snapshot is cut short", snapshotMissing, func(t *testing.T, dir string, g backup.Generation) {
+	{"the snapshot is truncated", snapshotMissing, func(t *testing.T, dir string, g backup.Generation) {
 		testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
 	}},
-	{"a part of the log is removed", logGap, func(t *testing.T, dir string, g backup.Generation) {
+	{"a segment is removed", logGap, func(t *testing.T, dir string, g backup.Generation) {
 		testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, g.Segments[3])))
 	}},
-	{"a part of the log is emptied", logGap, func(t *testing.T, dir string, g backup.Generation) {
+	{"a segment is emptied", logGap, func(t *testing.T, dir string, g backup.Generation) {
 		testkit.Must(t, os.Truncate(backuptest.ObjectPath(dir, g.Segments[3]), 0))
 	}},
-	{"a file takes the place of a part", logGap, func(t *testing.T, dir string, g backup.Generation) {
+	{"a file takes the place of an object", logGap, func(t *testing.T, dir string, g backup.Generation) {
 		other := g.Segments[3]
 		other.Time = other.Time.Add(time.Millisecond)
 		testkit.Must(t, os.Rename(backuptest.ObjectPath(dir, g.Segments[3]), backuptest.ObjectPath(dir, other)))
@@ -177,25 +177,25 @@ type countingTarget struct {
 	listings, names, reads atomic.Int64
 }
 
-func (m *countingTarget) before(at target.Target) target.Target { m.Target = at; return m }
+func (c *countingTarget) before(at target.Target) target.Target { c.Target = at; return c }
 
-func (m *countingTarget) count(all []target.Object, err error) ([]target.Object, error) {
-	m.listings.Add(1)
-	m.names.Add(int64(len(all)))
+func (c *countingTarget) count(all []target.Object, err error) ([]target.Object, error) {
+	c.listings.Add(1)
+	c.names.Add(int64(len(all)))
 	return all, err
 }
 
-func (m *countingTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
-	return m.count(m.Target.List(ctx, folder))
+func (c *countingTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
+	return c.count(c.Target.List(ctx, folder))
 }
 
-func (m *countingTarget) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
-	return m.count(m.Target.ListAfter(ctx, folder, after))
+func (c *countingTarget) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
+	return c.count(c.Target.ListAfter(ctx, folder, after))
 }
 
-func (m *countingTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	m.reads.Add(1)
-	return m.Target.Open(ctx, name)
+func (c *countingTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	c.reads.Add(1)
+	return c.Target.Open(ctx, name)
 }
 
 func TestAuditListsOnlyObjectsAfterTheSnapshot(t *testing.T) {

@@ -51,7 +51,7 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		h, dir := newDataDir(t), t.TempDir()
-		answers := map[int64]backup.KeysHash{}
+		hashes := map[int64]backup.KeysHash{}
 		leases := map[int64]int{}
 		first := int64(0)
 		for range 3 {
@@ -67,28 +67,28 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 				change(n, random)
 				if view := n.View(); view.Keys.Revision() > before {
 					n.Persist() // The hash covers only flushed data.
-					answers[view.Keys.Revision()] = backuptest.HashOf(t, view.Keys)
+					hashes[view.Keys.Revision()] = backuptest.HashOf(t, view.Keys)
 					leases[view.Keys.Revision()] = view.Leases.Len()
 				}
 			}
 			stop()
 			n.Stop()
 		}
-		there := backuptest.History(t, dir)
-		if len(there.Generations) != 1 {
-			t.Errorf("%d generations: the second start did not go on with the first", len(there.Generations))
+		history := backuptest.History(t, dir)
+		if len(history.Generations) != 1 {
+			t.Errorf("%d generations: the second start did not go on with the first", len(history.Generations))
 		}
-		g := there.Generations[0]
-		t.Logf("%d snapshots, %d log parts, %d revisions", len(g.Snapshots), len(g.Segments), len(answers))
+		g := history.Generations[0]
+		t.Logf("%d snapshots, %d segments, %d revisions", len(g.Snapshots), len(g.Segments), len(hashes))
 		if len(g.Snapshots) < 2 || len(g.Segments) < 10 {
-			t.Errorf("%d snapshots and %d log parts: too few to show anything", len(g.Snapshots), len(g.Segments))
+			t.Errorf("%d snapshots and %d segments: too few to show anything", len(g.Snapshots), len(g.Segments))
 		}
 		tried := 0
-		for rev, want := range answers { // in random order
+		for rev, want := range hashes { // in random order
 			if rev <= first {
 				continue
 			}
-			_, view := backuptest.Rebuild(t, there, backup.PointInTime{Revision: rev})
+			_, view := backuptest.Rebuild(t, history, backup.PointInTime{Revision: rev})
 			if got := backuptest.HashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
 				t.Fatalf("revision %d: %+v with %d leases, the member had %+v and %d", rev, got, view.Leases.Len(), want, leases[rev])
 			}
@@ -96,15 +96,15 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 				break
 			}
 		}
-		made, view := backuptest.Rebuild(t, there, backup.PointInTime{})
+		made, view := backuptest.Rebuild(t, history, backup.PointInTime{})
 		var newest int64
-		for rev := range answers {
+		for rev := range hashes {
 			newest = max(newest, rev)
 		}
-		if got := backuptest.HashOf(t, view.Keys); made.Revision != newest || got.Hash != answers[newest].Hash && got.Compacted == answers[newest].Compacted {
+		if got := backuptest.HashOf(t, view.Keys); made.Revision != newest || got.Hash != hashes[newest].Hash && got.Compacted == hashes[newest].Compacted {
 			t.Errorf("the newest point in time is of revision %d, want %d", made.Revision, newest)
 		}
-		again, _ := backuptest.Rebuild(t, there, made.At)
+		again, _ := backuptest.Rebuild(t, history, made.At)
 		if again.At != made.At {
 			t.Errorf("the point in time %v gives %v", made.At, again.At)
 		}

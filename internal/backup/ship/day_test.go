@@ -43,25 +43,25 @@ func TestKubernetesLoadTakesLittleSpace(t *testing.T) {
 		}
 		time.Sleep(2 * time.Hour) // Let the sender prune the segments that were merged.
 		stop()
-		there := map[backup.Kind]int64{}
+		history := map[backup.Kind]int64{}
 		testkit.Must(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() {
 				info := testkit.Value(d.Info())(t)
 				what, _, _ := strings.Cut(d.Name(), "-")
-				there[backup.Kind(what)] += info.Size()
+				history[backup.Kind(what)] += info.Size()
 			}
 			return err
 		}))
 		share := func(bytes int64) float64 { return 100 * float64(bytes) / float64(k.written) }
 		t.Logf("%.1f MB were written in %d changes, of %.0f bytes each; the log of them takes %.1f %% of that, %d snapshots %.1f %%",
-			float64(k.written)/1e6, k.changes, float64(k.written)/float64(k.changes), share(there[backup.KindSegment]), len(backuptest.History(t, dir).Generations[0].Snapshots), share(there[backup.KindSnapshot]))
-		if share(there[backup.KindSegment]) > 8 {
+			float64(k.written)/1e6, k.changes, float64(k.written)/float64(k.changes), share(history[backup.KindSegment]), len(backuptest.History(t, dir).Generations[0].Snapshots), share(history[backup.KindSnapshot]))
+		if share(history[backup.KindSegment]) > 8 {
 			t.Error("the log takes more than 8 %")
 		}
 		if made, _ := backuptest.Rebuild(t, backuptest.History(t, dir), backup.PointInTime{}); made.Revision != k.View().Keys.Revision() {
 			t.Errorf("the backup has revision %d, the member %d", made.Revision, k.View().Keys.Revision())
 		}
-		if hours >= 24 && share(there[backup.KindSegment]+there[backup.KindSnapshot]) > 15 {
+		if hours >= 24 && share(history[backup.KindSegment]+history[backup.KindSnapshot]) > 15 {
 			t.Error("all takes more than 15 %")
 		}
 	})
@@ -199,9 +199,9 @@ func (k *kubernetes) hex(bytes int) string {
 	return hex.EncodeToString(b)
 }
 
-// moment returns an encoded time within the current second. If exact is true, it includes
+// timestamp returns an encoded time within the current second. If exact is true, it includes
 // nanoseconds.
-func (k *kubernetes) moment(exact bool) []byte {
+func (k *kubernetes) timestamp(exact bool) []byte {
 	if exact {
 		return message(1_800_000_000+k.now, k.random.IntN(1_000_000)*1000)
 	}
@@ -210,13 +210,13 @@ func (k *kubernetes) moment(exact bool) []byte {
 
 func (k *kubernetes) leaseOf(space, name, manager string) {
 	fields := `{"f:metadata":{"f:ownerReferences":{".":{},"k:{\"uid\":\"` + k.uid(name) + `\"}":{}}},"f:spec":{"f:holderIdentity":{},"f:leaseDurationSeconds":{},"f:renewTime":{}}}`
-	k.change("/registry/leases/"+space+"/"+name, k.object("coordination.k8s.io/v1", "Lease", space, name, name, manager, fields, message(name, 40, "", k.moment(true))), 0)
+	k.change("/registry/leases/"+space+"/"+name, k.object("coordination.k8s.io/v1", "Lease", space, name, name, manager, fields, message(name, 40, "", k.timestamp(true))), 0)
 }
 
 func (k *kubernetes) nodeStatus(i int) {
 	name, status := fmt.Sprintf("node-%d", i), []any{"8", "32Gi", "110", fmt.Sprintf("10.0.%d.%d", i/250, i%250)}
 	for _, c := range []string{"MemoryPressure", "DiskPressure", "PIDPressure", "Ready"} {
-		status = append(status, message(c, "False", k.moment(false), message(1_790_000_000+i), "KubeletHas"+c, "kubelet has the condition "+c))
+		status = append(status, message(c, "False", k.timestamp(false), message(1_790_000_000+i), "KubeletHas"+c, "kubelet has the condition "+c))
 	}
 	for image := range 50 { // Most images are on all nodes.
 		which := (image + i/10) % 70
@@ -240,10 +240,10 @@ func (k *kubernetes) pod(i, step int) {
 	}
 	status := []any{"Running"}
 	for c := range step {
-		status = append(status, message([]string{"PodScheduled", "Initialized", "PodReadyToStartContainers", "ContainersReady", "Ready"}[c%5], "True", k.moment(false)))
+		status = append(status, message([]string{"PodScheduled", "Initialized", "PodReadyToStartContainers", "ContainersReady", "Ready"}[c%5], "True", k.timestamp(false)))
 	}
 	if step > 2 {
-		status = append(status, fmt.Sprintf("10.1.%d.%d", i/250, i%250), message("containerd://"+k.uid(name+" container")+k.uid(name+" image"), k.moment(false)))
+		status = append(status, fmt.Sprintf("10.1.%d.%d", i/250, i%250), message("containerd://"+k.uid(name+" container")+k.uid(name+" image"), k.timestamp(false)))
 	}
 	k.change("/registry/pods/default/"+name, k.object("v1", "Pod", "default", name, owner, "kubelet", fields, message(spec...), message(status...)), 0)
 }
@@ -262,7 +262,7 @@ func (k *kubernetes) event(pod, step int) {
 	what := []string{"Scheduled", "Pulling", "Pulled", "Created", "Started", "Killing"}[step%6]
 	k.change("/registry/events/default/"+name, k.object("v1", "Event", "default", name, k.podName(pod), "kubelet", `{"f:count":{},"f:firstTimestamp":{},"f:involvedObject":{},"f:lastTimestamp":{},"f:message":{},"f:reason":{},"f:source":{},"f:type":{}}`,
 		message("Pod", "default", k.podName(pod), k.uid("default/"+k.podName(pod)), "v1", "spec.containers{main}"), what,
-		fmt.Sprintf("%s container main of service-%d in %d.%03ds", what, pod%200, k.random.IntN(9), k.random.IntN(1000)), message("kubelet", fmt.Sprintf("node-%d", pod%100)), k.moment(false), k.moment(false), 1, "Normal"), k.lease)
+		fmt.Sprintf("%s container main of service-%d in %d.%03ds", what, pod%200, k.random.IntN(9), k.random.IntN(1000)), message("kubelet", fmt.Sprintf("node-%d", pod%100)), k.timestamp(false), k.timestamp(false), 1, "Normal"), k.lease)
 }
 
 func modRevision(t testing.TB, kv []byte) int64 {

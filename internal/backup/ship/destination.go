@@ -42,8 +42,8 @@ func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger
 }
 
 // newHeader returns a header with the fields that all kinds of object share.
-func (d *destination) newHeader(p backup.Object, term uint64) backup.Header {
-	return backup.Header{Cluster: d.archive.Cluster, Name: p.Name(), Term: term, Run: d.options.Run}
+func (d *destination) newHeader(obj backup.Object, term uint64) backup.Header {
+	return backup.Header{Cluster: d.archive.Cluster, Name: obj.Name(), Term: term, Run: d.options.Run}
 }
 
 // create uploads an object whose content is in memory.

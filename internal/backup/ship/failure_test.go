@@ -25,16 +25,16 @@ import (
 // hashingNode writes to a member and records the hash of its keys at each revision.
 type hashingNode struct {
 	*node
-	answers map[int64]backup.KeysHash
+	hashes map[int64]backup.KeysHash
 }
 
 func (w *hashingNode) write(times int) {
 	w.T.Helper()
 	for range times {
-		w.Put(fmt.Sprintf("key-%d", len(w.answers)%7), fmt.Sprint(len(w.answers)))
+		w.Put(fmt.Sprintf("key-%d", len(w.hashes)%7), fmt.Sprint(len(w.hashes)))
 		w.Persist() // The hash covers only flushed data.
 		keys := w.View().Keys
-		w.answers[keys.Revision()] = backuptest.HashOf(w.T, keys)
+		w.hashes[keys.Revision()] = backuptest.HashOf(w.T, keys)
 	}
 }
 
@@ -66,7 +66,7 @@ func TestRandomDamageNeverCausesSilentDataLoss(t *testing.T) {
 		}
 		stop()
 		last := w.View().Keys.Revision()
-		refused, right := 0, 0
+		rejected, right := 0, 0
 		for range 60 {
 			dir := backuptest.CopyDir(t, whole)
 			var done []string
@@ -78,16 +78,16 @@ func TestRandomDamageNeverCausesSilentDataLoss(t *testing.T) {
 			var damage *backup.DamagedError
 			var gap *backup.GapError
 			switch {
-			case err == nil && got == w.answers[revision]:
+			case err == nil && got == w.hashes[revision]:
 				right++
 			case errors.As(err, &damage), errors.As(err, &gap), errors.Is(err, restore.ErrNoPointInTime), errors.Is(err, backup.ErrNoBackup):
-				refused++
+				rejected++
 			default:
-				t.Errorf("revision %d after %q: %+v, %v; the member had %+v", revision, done, got, err, w.answers[revision])
+				t.Errorf("revision %d after %q: %+v, %v; the member had %+v", revision, done, got, err, w.hashes[revision])
 			}
 		}
-		t.Logf("%d refused, %d right", refused, right)
-		if refused == 0 || right == 0 {
+		t.Logf("%d rejected, %d right", rejected, right)
+		if rejected == 0 || right == 0 {
 			t.Error("all ended alike, which shows nothing")
 		}
 	})
@@ -124,8 +124,8 @@ func damage(t *testing.T, random *rand.Rand, dir string) string {
 type failureMode string
 
 const (
-	failRefused      failureMode = "it is refused"
-	failLostResponse failureMode = "it is done, and the answer lost"
+	failRejected     failureMode = "it is rejected"
+	failLostResponse failureMode = "it is done, and the response lost"
 	failPartial      failureMode = "half of it arrives"
 	failCrash        failureMode = "the sender ends, and nothing after it arrives"
 )
@@ -143,39 +143,39 @@ type faultyTarget struct {
 }
 
 // next returns how the next request fails, or "" if it succeeds.
-func (c *faultyTarget) next() failureMode {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.left--
-	if c.left == 0 {
-		c.met = true
+func (f *faultyTarget) next() failureMode {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.left--
+	if f.left == 0 {
+		f.met = true
 	}
-	if c.left == 0 || c.left < 0 && c.what == failCrash {
-		return c.what
+	if f.left == 0 || f.left < 0 && f.what == failCrash {
+		return f.what
 	}
 	return ""
 }
 
-func (c *faultyTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
-	if c.next() != "" {
+func (f *faultyTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
+	if f.next() != "" {
 		return nil, errInjected
 	}
-	return c.Target.List(ctx, folder)
+	return f.Target.List(ctx, folder)
 }
 
-func (c *faultyTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	if c.next() != "" {
+func (f *faultyTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	if f.next() != "" {
 		return nil, errInjected
 	}
-	return c.Target.Open(ctx, name)
+	return f.Target.Open(ctx, name)
 }
 
-func (c *faultyTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
-	switch c.next() {
+func (f *faultyTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+	switch f.next() {
 	case "":
-		return c.Target.Create(ctx, name, content, size)
+		return f.Target.Create(ctx, name, content, size)
 	case failLostResponse:
-		if err := c.Target.Create(ctx, name, content, size); err != nil {
+		if err := f.Target.Create(ctx, name, content, size); err != nil {
 			return err
 		}
 	case failPartial:
@@ -184,7 +184,7 @@ func (c *faultyTarget) Create(ctx context.Context, name string, content io.Reade
 			return err
 		}
 		some := io.MultiReader(bytes.NewReader(all[:len(all)/2]), iotest.ErrReader(errInjected))
-		return c.Target.Create(ctx, name, some, size)
+		return f.Target.Create(ctx, name, some, size)
 	}
 	return errInjected
 }
@@ -196,7 +196,7 @@ func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 		dir := t.TempDir()
 		w := &hashingNode{newDataDir(t).start(t), map[int64]backup.KeysHash{}}
 		first := int64(0)
-		for _, what := range []failureMode{failRefused, failLostResponse, failPartial, failCrash} {
+		for _, what := range []failureMode{failRejected, failLostResponse, failPartial, failCrash} {
 			for step := 1; step <= 9; step++ {
 				c := &faultyTarget{what: what, left: step}
 				stop := w.backUp(dir, func(at target.Target) target.Target { c.Target = at; return c }, fastOptions()).stop
@@ -214,18 +214,18 @@ func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 		}
 		w.write(1)
 		w.sendRest(dir, fastOptions())
-		there := backuptest.History(t, dir)
-		t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
+		history := backuptest.History(t, dir)
+		t.Logf("%d generations, %d revisions", len(history.Generations), len(w.hashes))
 		var all []int64
-		for revision := range w.answers {
+		for revision := range w.hashes {
 			if revision > first {
 				all = append(all, revision)
 			}
 		}
 		slices.Sort(all)
 		for i := 0; i < len(all); i += 1 + len(all)/40 {
-			if got, err := hashAt(t, dir, backup.PointInTime{Revision: all[i]}); err != nil || got != w.answers[all[i]] {
-				t.Errorf("revision %d: %+v, %v; the member had %+v", all[i], got, err, w.answers[all[i]])
+			if got, err := hashAt(t, dir, backup.PointInTime{Revision: all[i]}); err != nil || got != w.hashes[all[i]] {
+				t.Errorf("revision %d: %+v, %v; the member had %+v", all[i], got, err, w.hashes[all[i]])
 			}
 		}
 	})
@@ -235,14 +235,14 @@ func TestFailureOfAnyRequestLosesNoRevision(t *testing.T) {
 func TestOnlyOneOfTwoConcurrentClaimsSucceeds(t *testing.T) {
 	for range 20 {
 		at := backuptest.DirTarget(t, t.TempDir())
-		refused := make(chan error, 2)
+		rejected := make(chan error, 2)
 		for _, cluster := range []string{"one", "other"} {
 			s := testShipper(at, "")
 			s.archive.Cluster = cluster
-			go func() { refused <- s.claim(context.Background()) }()
+			go func() { rejected <- s.claim(context.Background()) }()
 		}
-		if first, second := <-refused, <-refused; (first == nil) == (second == nil) {
-			t.Fatalf("%v and %v, want one refusal", first, second)
+		if first, second := <-rejected, <-rejected; (first == nil) == (second == nil) {
+			t.Fatalf("%v and %v, want one rejection", first, second)
 		}
 	}
 }

@@ -43,16 +43,16 @@ func (f *faults) any() bool { return f.loss != nil || f.secondWriter }
 // findLoss returns the fault that prevents a restore from snapshot up to index, or nil if there is
 // none.
 func findLoss(g *backup.Generation, snapshot backup.Object, index uint64) *fault {
-	named := func(p backup.Object) bool { return p.Name() == snapshot.Name() }
+	named := func(obj backup.Object) bool { return obj.Name() == snapshot.Name() }
 	if at := slices.IndexFunc(g.Snapshots, named); at < 0 || g.Snapshots[at].Size != snapshot.Size {
 		rest := backup.Generation{Snapshots: slices.DeleteFunc(slices.Clone(g.Snapshots), named), Segments: g.Segments}
 		return &fault{snapshotMissing, fmt.Sprintf("%s is missing or does not have the %d bytes that were uploaded", snapshot, snapshot.Size), rest.RestorableUntil()}
 	}
-	logs, err := g.Chain(snapshot, index, 0)
+	segments, err := g.Chain(snapshot, index, 0)
 	if gap, ok := errors.AsType[*backup.GapError](err); ok {
 		return &fault{logGap, fmt.Sprintf("entries %d to %d are missing after %s", gap.First, gap.Last, gap.Before), gap.Before.Time}
 	}
-	if end := backup.LastOf(snapshot, logs); end.Last < index {
+	if end := backup.LastOf(snapshot, segments); end.Last < index {
 		return &fault{logGap, fmt.Sprintf("entries %d to %d are missing after %s", end.Last+1, index, end), end.Time}
 	}
 	return nil

@@ -17,9 +17,9 @@ func newDataDir(t testing.TB) *dataDir { return &dataDir{*backuptest.NewDataDir(
 
 type node struct{ *backuptest.Node }
 
-func (h *dataDir) start(t testing.TB) *node {
+func (d *dataDir) start(t testing.TB) *node {
 	t.Helper()
-	return &node{h.Start(t)}
+	return &node{d.Start(t)}
 }
 
 // fastOptions returns options with which segments and snapshots are sent frequently.

@@ -15,10 +15,10 @@ import (
 func TestInventoryDistinguishesGapsFromExpiredObjects(t *testing.T) {
 	dir, all := t.TempDir(), []backup.Generation{hourlyGeneration(1, 0, 24*4, 0, 24, 48, 80)}
 	to := backuptest.DirTarget(t, dir)
-	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
+	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyObject))[0]
 	g.Segments = slices.DeleteFunc(g.Segments, func(p backup.Object) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
 	verification := backup.Object{Generation: g.Name, Kind: backup.KindVerification, First: 830, Last: 830, Time: hour(82)}
-	writeEmptyParts(t, backup.Archive{Target: to, Cluster: backuptest.ClusterID.String()}, slices.Concat(g.Snapshots, g.Segments, []backup.Object{verification})...)
+	writeEmptyObjects(t, backup.Archive{Target: to, Cluster: backuptest.ClusterID.String()}, slices.Concat(g.Snapshots, g.Segments, []backup.Object{verification})...)
 	for _, added := range []backup.Object{ // These objects would close the last gap.
 		{Generation: g.Name, Kind: backup.KindSnapshot, First: 970, Last: 970, Time: hour(200)},
 		{Generation: g.Name, Kind: backup.KindSegment, First: 911, Last: 2000, Time: hour(200)},

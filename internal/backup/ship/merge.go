@@ -65,24 +65,24 @@ func (s *shipper) sendMerged(ctx context.Context, run entryRun) (err error) {
 	if len(all) == 0 || all[0].Index != first || all[len(all)-1].Index != last {
 		return fmt.Errorf("%w: entries %d to %d", wal.ErrMissing, first, last)
 	}
-	made, err := s.encodeRun(run, all, s.newEncoder())
+	segment, err := s.encodeRun(run, all, s.newEncoder())
 	if err != nil {
 		return err
 	}
-	return s.deliver(ctx, made)
+	return s.deliver(ctx, segment)
 }
 
 // redundantSegments returns, in log order, the segments whose entries and timestamps are all contained in
 // another authentic segment.
 func redundantSegments(g *backup.Generation, authentic func(backup.Object) bool) (redundant []backup.Object) {
-	var widest backup.Object // reaches furthest among the segments that start no later than p
-	for _, p := range g.Segments {
-		covered := p.Last <= widest.Last && !p.Time.After(widest.Time)
+	var widest backup.Object // reaches furthest among the segments that start no later than obj
+	for _, obj := range g.Segments {
+		covered := obj.Last <= widest.Last && !obj.Time.After(widest.Time)
 		switch {
 		case covered && authentic(widest):
-			redundant = append(redundant, p)
-		case covered, p.Last >= widest.Last:
-			widest = p
+			redundant = append(redundant, obj)
+		case covered, obj.Last >= widest.Last:
+			widest = obj
 		}
 	}
 	return redundant

@@ -25,8 +25,10 @@ func TestSmallSegmentsAreMerged(t *testing.T) {
 		o.MergeFrom, o.MergeInterval = 5, 200*time.Millisecond
 		stop := n.send(dir, o)
 		written := 0
-		redundant := func() []backup.Object { return redundantSegments(&backuptest.History(t, dir).Generations[0], anyPart) }
-		backuptest.Eventually(t, "parts were merged twice", func() bool {
+		redundant := func() []backup.Object {
+			return redundantSegments(&backuptest.History(t, dir).Generations[0], anyObject)
+		}
+		backuptest.Eventually(t, "objects were merged twice", func() bool {
 			written++
 			n.Put("key", fmt.Sprint(written))
 			return len(redundant()) >= 10
@@ -43,7 +45,7 @@ func TestSmallSegmentsAreMerged(t *testing.T) {
 			testkit.Must(t, os.Remove(backuptest.ObjectPath(dir, p)))
 		}
 		if left := len(backuptest.History(t, dir).Generations[0].Segments); len(small) < 10 || left != len(before.Segments)-len(small) {
-			t.Errorf("%d of %d parts are left without the %d that became others", left, len(before.Segments), len(small))
+			t.Errorf("%d of %d objects are left without the %d that became others", left, len(before.Segments), len(small))
 		}
 		for at, value := range want {
 			if got := restored(t, backuptest.History(t, dir), backup.PointInTime{Time: at}); got != value {
@@ -67,10 +69,10 @@ func TestRedundantObjectsReplaceADamagedOne(t *testing.T) {
 		o.SegmentBytes, o.MergeFrom, o.MergeInterval = 1<<20, 5, 100*time.Millisecond
 		stop := n.send(whole, o)
 		written := 0
-		backuptest.Eventually(t, "there are two snapshots, and merged parts behind the first", func() bool {
+		backuptest.Eventually(t, "there are two snapshots, and merged segments behind the first", func() bool {
 			written++
 			n.Put("key", fmt.Sprint(written))
-			return backuptest.CountSnapshots(whole) > 1 && len(redundantSegments(&backuptest.History(t, whole).Generations[0], anyPart)) >= 10
+			return backuptest.CountSnapshots(whole) > 1 && len(redundantSegments(&backuptest.History(t, whole).Generations[0], anyObject)) >= 10
 		})
 		stop()
 	})
@@ -79,11 +81,11 @@ func TestRedundantObjectsReplaceADamagedOne(t *testing.T) {
 	g, hash := backuptest.History(t, whole).Generations[0], backuptest.HashOf(t, view.Keys)
 	said := backup.Object{Generation: g.Name, Kind: backup.KindHash, First: made.At.Index, Last: made.At.Index, Revision: made.Revision}
 	testkit.Must(t, testShipper(at, "").sendHash(t.Context(), said, view.Term, hash))
-	small := redundantSegments(&g, anyPart)[2]
-	victims := map[string]backup.Object{"a small part": small, "the newest snapshot": g.Snapshots[len(g.Snapshots)-1]}
+	small := redundantSegments(&g, anyObject)[2]
+	victims := map[string]backup.Object{"a small segment": small, "the newest snapshot": g.Snapshots[len(g.Snapshots)-1]}
 	for _, p := range g.Segments {
 		if p.First <= small.First && p.Last > small.Last {
-			victims["the merged part"] = p
+			victims["the merged segment"] = p
 		}
 	}
 	for what, victim := range victims {
@@ -96,23 +98,23 @@ func TestRedundantObjectsReplaceADamagedOne(t *testing.T) {
 				named := 0
 				for _, goal := range []backup.PointInTime{{}, {Revision: small.Revision}, {Time: small.Time}, {Time: small.Time.Add(-time.Millisecond)}, {Revision: victim.Revision}} {
 					want, _ := backuptest.Rebuild(t, backuptest.History(t, whole), goal)
-					there := backuptest.History(t, dir)
-					got, view := backuptest.Rebuild(t, there, goal)
+					history := backuptest.History(t, dir)
+					got, view := backuptest.Rebuild(t, history, goal)
 					if !goal.Time.IsZero() && want.At.Index == victim.Last && victim.Kind == backup.KindSnapshot && got.At.Index < victim.Last {
 						want = got // Only the snapshot recorded that time, and its name alone is not trusted.
 					}
 					if got.At != want.At || got.Revision != want.Revision || backuptest.ValueOf(t, view, "key") != fmt.Sprint(got.Revision-1) {
 						t.Errorf("%s: %+v, key is %s; want %+v", goal, got, backuptest.ValueOf(t, view, "key"), want)
 					}
-					named += len(there.Damaged)
-					for _, damage := range there.Damaged {
+					named += len(history.Damaged)
+					for _, damage := range history.Damaged {
 						if damage.Object.Name() != victim.Name() {
 							t.Errorf("%s: %v was said to be damaged, and %v is", goal, damage, victim)
 						}
 					}
 				}
-				if named == 0 && what != "a small part" { // Small segments are rarely read.
-					t.Error("no restore named the damaged part")
+				if named == 0 && what != "a small segment" { // Small segments are rarely read.
+					t.Error("no restore named the damaged object")
 				}
 				if what != "the newest snapshot" {
 					return
@@ -135,7 +137,7 @@ func TestOnlyFullyCoveredSegmentsAreRedundant(t *testing.T) {
 		p(41, 50, 14), p(45, 60, 15), p(50, 60, 16), // from two senders
 	}}
 	want := fmt.Sprint([]backup.Object{g.Segments[1], g.Segments[2], g.Segments[3], g.Segments[5], g.Segments[6]})
-	if got := fmt.Sprint(redundantSegments(&g, anyPart)); got != want {
+	if got := fmt.Sprint(redundantSegments(&g, anyObject)); got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
 }
@@ -146,22 +148,22 @@ func TestRestoreContinuesWhileMergedSegmentsAreRemoved(t *testing.T) {
 		o := fastOptions()
 		o.SegmentBytes, o.MergeFrom, o.MergeInterval, o.SnapshotBytes = 1<<20, 5, 100*time.Millisecond, 1<<30
 		stop := n.send(whole, o)
-		backuptest.Eventually(t, "there are merged parts", func() bool {
+		backuptest.Eventually(t, "there are merged segments", func() bool {
 			n.Put("key", fmt.Sprint(n.View().Applied))
-			return backuptest.CountSnapshots(whole) > 0 && len(redundantSegments(&backuptest.History(t, whole).Generations[0], anyPart)) >= 10
+			return backuptest.CountSnapshots(whole) > 0 && len(redundantSegments(&backuptest.History(t, whole).Generations[0], anyObject)) >= 10
 		})
 		stop()
 		g := backuptest.History(t, whole).Generations[0]
-		small := redundantSegments(&g, anyPart)
+		small := redundantSegments(&g, anyObject)
 		for _, goal := range []backup.PointInTime{{}, {Time: small[2].Time}} {
 			want, _ := backuptest.Rebuild(t, backuptest.History(t, whole), goal)
 			for removedAt := range 6 { // number of reads before the removal
 				dir := backuptest.CopyDir(t, whole)
-				there := backuptest.History(t, dir)
-				there.Generations[0].Segments = append(small[:len(small):len(small)], g.Segments[len(g.Segments)-1:]...) // listed before the merges
-				at, reads := there.Archive.Target, make(chan int, 1)
+				history := backuptest.History(t, dir)
+				history.Generations[0].Segments = append(small[:len(small):len(small)], g.Segments[len(g.Segments)-1:]...) // listed before the merges
+				at, reads := history.Archive.Target, make(chan int, 1)
 				reads <- 0
-				there.Archive.Target = backuptest.OpenHook{Target: at, OnOpen: func(name string) (io.ReadCloser, error) {
+				history.Archive.Target = backuptest.OpenHook{Target: at, OnOpen: func(name string) (io.ReadCloser, error) {
 					n := <-reads
 					defer func() { reads <- n + 1 }()
 					for i := 0; n == removedAt && i < len(small); i++ {
@@ -169,8 +171,8 @@ func TestRestoreContinuesWhileMergedSegmentsAreRemoved(t *testing.T) {
 					}
 					return at.Open(t.Context(), name)
 				}}
-				if got, _ := backuptest.Rebuild(t, there, goal); got != want || len(there.Damaged) > 0 {
-					t.Errorf("%v, removed at read %d: %+v, %v; want %+v", goal, removedAt, got, there.Damaged, want)
+				if got, _ := backuptest.Rebuild(t, history, goal); got != want || len(history.Damaged) > 0 {
+					t.Errorf("%v, removed at read %d: %+v, %v; want %+v", goal, removedAt, got, history.Damaged, want)
 				}
 			}
 		}

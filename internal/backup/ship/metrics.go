@@ -38,14 +38,14 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 // targetMetrics holds the series of one target.
 type targetMetrics struct {
 	sending, last, verified, broken prometheus.Gauge
-	failures, logs, snapshot        prometheus.Counter
+	failures, segments, snapshot    prometheus.Counter
 	fault, lastFault                map[faultKind]prometheus.Gauge
 }
 
 func (m *metrics) of(name string) targetMetrics {
 	t := targetMetrics{
 		sending: m.sending.WithLabelValues(name), last: m.last.WithLabelValues(name), verified: m.verified.WithLabelValues(name), broken: m.broken.WithLabelValues(name), failures: m.failures.WithLabelValues(name),
-		logs: m.bytes.WithLabelValues(name, string(backup.KindSegment)), snapshot: m.bytes.WithLabelValues(name, string(backup.KindSnapshot)),
+		segments: m.bytes.WithLabelValues(name, string(backup.KindSegment)), snapshot: m.bytes.WithLabelValues(name, string(backup.KindSnapshot)),
 		fault: map[faultKind]prometheus.Gauge{}, lastFault: map[faultKind]prometheus.Gauge{},
 	}
 	for _, k := range []faultKind{wiped, snapshotMissing, logGap, secondWriter} {

@@ -78,18 +78,18 @@ func removeExpired(ctx context.Context, at backup.Archive, rule Retention) (remo
 		return 0, err
 	}
 	verdicts := map[backup.Object]bool{}
-	old := rule.expired(generations, func(p backup.Object) bool {
-		if _, asked := verdicts[p]; !asked && err == nil {
-			_, verdicts[p], err = at.Authentic(ctx, p)
+	old := rule.expired(generations, func(obj backup.Object) bool {
+		if _, asked := verdicts[obj]; !asked && err == nil {
+			_, verdicts[obj], err = at.Authentic(ctx, obj)
 		}
-		return verdicts[p]
+		return verdicts[obj]
 	})
 	if err != nil {
 		return 0, err
 	}
-	for _, p := range old[:min(len(old), maxRemoved)] {
-		if err := at.Remove(ctx, p.Name()); err != nil {
-			return removed, fmt.Errorf("remove %s: %w", p, err)
+	for _, obj := range old[:min(len(old), maxRemoved)] {
+		if err := at.Remove(ctx, obj.Name()); err != nil {
+			return removed, fmt.Errorf("remove %s: %w", obj, err)
 		}
 		removed++
 	}

@@ -76,20 +76,20 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 	}
 	defer func() { err = errors.Join(err, image.Close()) }()
 	r.generation = nextGeneration(all)
-	p, h, err := r.describeSnapshot(r.generation, image, settings)
+	obj, h, err := r.describeSnapshot(r.generation, image, settings)
 	if err != nil {
 		return 0, err
 	}
-	p.Size, err = r.sendSnapshot(ctx, p, h, image)
+	obj.Size, err = r.sendSnapshot(ctx, obj, h, image)
 	if err != nil {
-		return 0, fmt.Errorf("send %s: %w", p, err)
+		return 0, fmt.Errorf("send %s: %w", obj, err)
 	}
-	r.snapshot, r.lastRevision, r.session.term = p, p.Revision, h.Term
-	r.outbox = outboxAfter(p, encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &h.Term}))
+	r.snapshot, r.lastRevision, r.session.term = obj, obj.Revision, h.Term
+	r.outbox = outboxAfter(obj, encodeEntry(&raftpb.Entry{Index: &obj.Last, Term: &h.Term}))
 	r.lastTime = time.Now()
 	r.session.startAudits(nil)
-	r.log.Info("uploaded a backup snapshot", "target", r.name, "generation", r.generation, "revision", p.Revision)
-	return p.Revision, r.initFrom(view)
+	r.log.Info("uploaded a backup snapshot", "target", r.name, "generation", r.generation, "revision", obj.Revision)
+	return obj.Revision, r.initFrom(view)
 }
 
 // loadView returns the state in a database.

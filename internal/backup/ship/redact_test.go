@@ -32,11 +32,11 @@ func (n *node) login(number byte) (secrets [][]byte) {
 // contentOf returns the uncompressed contents of all snapshots and segments.
 func contentOf(t *testing.T, h *backup.History) (all []byte) {
 	for _, p := range slices.Concat(h.Generations[0].Snapshots, h.Generations[0].Segments) {
-		part := testkit.Value(h.Archive.OpenObject(t.Context(), p))(t)
-		body := testkit.Value(zstd.NewReader(part, zstd.WithDecoderConcurrency(1)))(t)
+		object := testkit.Value(h.Archive.OpenObject(t.Context(), p))(t)
+		body := testkit.Value(zstd.NewReader(object, zstd.WithDecoderConcurrency(1)))(t)
 		content := testkit.Value(io.ReadAll(body))(t)
 		body.Close()
-		testkit.Must(t, part.Close())
+		testkit.Must(t, object.Close())
 		all = append(all, content...)
 	}
 	return all
@@ -64,11 +64,11 @@ func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 		n.backUp(dir, nil, o) // The last entry is a login, which the sender resends because the cluster is idle.
 		advance(10 * time.Second)
 
-		there := backuptest.History(t, dir)
-		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Verifications) == 0 || len(redundantSegments(&g, anyPart)) == 0 {
-			t.Fatalf("want one generation that is verified and has merged parts: %+v", there.Generations)
+		history := backuptest.History(t, dir)
+		if g := history.Generations[0]; len(history.Generations) != 1 || len(g.Verifications) == 0 || len(redundantSegments(&g, anyObject)) == 0 {
+			t.Fatalf("want one generation that is verified and has merged segments: %+v", history.Generations)
 		}
-		content := contentOf(t, there)
+		content := contentOf(t, history)
 		if !bytes.Contains(content, []byte("a value that is found")) {
 			t.Error("the search finds nothing at all")
 		}
@@ -77,7 +77,7 @@ func TestBackupContainsNoTokensOrSigningKeys(t *testing.T) {
 				t.Errorf("the backup has %s", secret)
 			}
 		}
-		_, view := backuptest.Rebuild(t, there, backup.PointInTime{})
+		_, view := backuptest.Rebuild(t, history, backup.PointInTime{})
 		if view.Applied != n.View().Applied || !view.Users.Enabled() || len(view.Users.TokenKeys()) != 0 || len(n.View().Users.TokenKeys()) != 2 {
 			t.Errorf("restored: entry %d of %d, users on: %v, %d keys", view.Applied, n.View().Applied, view.Users.Enabled(), len(view.Users.TokenKeys()))
 		}

@@ -28,14 +28,14 @@ func TestBackupFromVersion140IsRestoredAndResumed(t *testing.T) {
 				dir := filepath.Join(h.Dir, "backup")
 				check := func(values ...string) {
 					t.Helper()
-					there := backuptest.History(t, dir, keys...)
+					history := backuptest.History(t, dir, keys...)
 					for i, want := range values {
-						if got := restored(t, there, backup.PointInTime{Revision: int64(2 + i)}); got != want {
+						if got := restored(t, history, backup.PointInTime{Revision: int64(2 + i)}); got != want {
 							t.Errorf("revision %d has %q, want %q", 2+i, got, want)
 						}
 					}
-					if _, err := restore.Verify(t.Context(), there, t.TempDir(), nil); err != nil || len(there.Generations) != 1 {
-						t.Errorf("%v, %d generations", err, len(there.Generations))
+					if _, err := restore.Verify(t.Context(), history, t.TempDir(), nil); err != nil || len(history.Generations) != 1 {
+						t.Errorf("%v, %d generations", err, len(history.Generations))
 					}
 				}
 				check("first", "second")

@@ -56,9 +56,9 @@ func logEnd(g *backup.Generation) (end backup.Object) {
 	if len(g.Snapshots) > 0 {
 		end = g.Snapshots[0]
 	}
-	for _, p := range g.Segments {
-		if p.Last > end.Last {
-			end = p
+	for _, obj := range g.Segments {
+		if obj.Last > end.Last {
+			end = obj
 		}
 	}
 	return end
@@ -66,8 +66,8 @@ func logEnd(g *backup.Generation) (end backup.Object) {
 
 // tryContinueAfter reads an object's header and calls continueAfter. If the log cannot continue
 // after the object, it returns the reason and changes nothing.
-func (s *shipper) tryContinueAfter(ctx context.Context, p backup.Object, view *state.View) (reason string, err error) {
-	h, err := s.archive.ReadHeader(ctx, p)
+func (s *shipper) tryContinueAfter(ctx context.Context, obj backup.Object, view *state.View) (reason string, err error) {
+	h, err := s.archive.ReadHeader(ctx, obj)
 	switch {
 	case backup.DamageOf(err) != nil, errors.Is(err, target.ErrArchived):
 		return err.Error(), nil
@@ -76,12 +76,12 @@ func (s *shipper) tryContinueAfter(ctx context.Context, p backup.Object, view *s
 	case err != nil:
 		return "", err
 	}
-	if view.Applied < p.Last {
-		return fmt.Sprintf("the cluster was rolled back to before entry %d, which is in the backup", p.Last), nil
+	if view.Applied < obj.Last {
+		return fmt.Sprintf("the cluster was rolled back to before entry %d, which is in the backup", obj.Last), nil
 	}
-	switch err := s.continueAfter(p, h, view); {
+	switch err := s.continueAfter(obj, h, view); {
 	case errors.Is(err, errDiverged):
-		return fmt.Sprintf("entry %d in the backup differs from the cluster's", p.Last), nil
+		return fmt.Sprintf("entry %d in the backup differs from the cluster's", obj.Last), nil
 	case errors.Is(err, wal.ErrMissing):
 		return "the entries after the end of the backup are no longer in the WAL", nil
 	default:
@@ -94,14 +94,14 @@ var errDiverged = errors.New("the entry differs from this member's log")
 
 // tailAfter returns a WAL reader positioned after an object, and the object's last entry. The view
 // must include that entry.
-func (d *destination) tailAfter(p backup.Object, h backup.Header, view *state.View) (*wal.Tail, wal.Encoded, error) {
-	key, _ := d.archive.Keys.KeyFor(p, h.Encryption) // cannot fail for a header that was read from the target
-	tail := d.member.Log.Tail(p.Last)
+func (d *destination) tailAfter(obj backup.Object, h backup.Header, view *state.View) (*wal.Tail, wal.Encoded, error) {
+	key, _ := d.archive.Keys.KeyFor(obj, h.Encryption) // cannot fail for a header that was read from the target
+	tail := d.member.Log.Tail(obj.Last)
 	first, err := tail.Next(view.Applied, view.Term, 1)
 	switch {
 	case err != nil:
-	case len(first) != 1 || first[0].Index != p.Last:
-		err = fmt.Errorf("%w: entry %d", wal.ErrMissing, p.Last)
+	case len(first) != 1 || first[0].Index != obj.Last:
+		err = fmt.Errorf("%w: entry %d", wal.ErrMissing, obj.Last)
 	case first[0].Term != h.Term || h.Digest != "" && backup.DigestOf(key, first[0].Bytes) != h.Digest:
 		err = errDiverged
 	default:
@@ -125,7 +125,7 @@ func (s *session) loadGeneration(ctx context.Context, g *backup.Generation, newe
 	if err != nil {
 		return err
 	}
-	g.Segments = slices.DeleteFunc(g.Segments, func(p backup.Object) bool { return p.Size < backup.MinObjectBytes })
+	g.Segments = slices.DeleteFunc(g.Segments, func(obj backup.Object) bool { return obj.Size < backup.MinObjectBytes })
 	var verifiedAt time.Time
 	if verified && g.Restores(verification.Last) {
 		verifiedAt = verification.Time
@@ -134,15 +134,15 @@ func (s *session) loadGeneration(ctx context.Context, g *backup.Generation, newe
 	s.metrics.last.Set(0)
 	if ok {
 		s.shipper.snapshot = snapshot
-		for _, p := range g.Segments {
-			if p.Last > snapshot.Last {
-				s.shipper.logBytes += p.Size
+		for _, obj := range g.Segments {
+			if obj.Last > snapshot.Last {
+				s.shipper.logBytes += obj.Size
 			}
 		}
 		s.metrics.last.Set(unixSeconds(newest.Time))
 		s.raiseLoss(findLoss(g, snapshot, newest.Last))
 	}
-	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(p backup.Object) bool { return p.Last >= end.Snapshot }) {
+	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(obj backup.Object) bool { return obj.Last >= end.Snapshot }) {
 		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is missing from generation %s", end.Snapshot, g.Name), g.RestorableUntil()})
 	}
 	s.startAudits(g.Segments)

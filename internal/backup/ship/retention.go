@@ -27,47 +27,47 @@ func (r Retention) expired(generations []backup.Generation, authentic func(backu
 	if r.All <= 0 {
 		return nil
 	}
-	var logs, snapshots []backup.Object
+	var segments, snapshots []backup.Object
 	days := calendar{authentic: authentic, counted: map[time.Time]bool{}, tried: map[time.Time]int{}}
 	daily := map[time.Time]bool{} // days for which a snapshot is kept
 	for i := range generations {
 		g := &generations[i]
 		if len(g.Snapshots) == 0 {
 			if i > 0 { // a superseded generation never gets a snapshot, so its segments are useless
-				logs = append(logs, g.Segments...)
+				segments = append(segments, g.Segments...)
 			}
 			continue
 		}
 		ages := days.agesOf(g)
 		base := r.base(g, ages, authentic)
-		logs = append(logs, r.expiredSegments(g, ages, base.Last, authentic)...)
-		for _, p := range slices.Backward(g.Snapshots) {
-			if p.Before(base) && (ages[p.Name()] > r.Daily || daily[dayOf(p)]) {
-				snapshots = append(snapshots, p)
+		segments = append(segments, r.expiredSegments(g, ages, base.Last, authentic)...)
+		for _, obj := range slices.Backward(g.Snapshots) {
+			if obj.Before(base) && (ages[obj.Name()] > r.Daily || daily[dayOf(obj)]) {
+				snapshots = append(snapshots, obj)
 				continue
 			}
-			daily[dayOf(p)] = daily[dayOf(p)] || authentic(p)
+			daily[dayOf(obj)] = daily[dayOf(obj)] || authentic(obj)
 		}
 	}
 	slices.Reverse(snapshots)
-	return append(logs, snapshots...)
+	return append(segments, snapshots...)
 }
 
 // expiredSegments returns a generation's removable segments, hashes and verifications. base is the
 // index from which the log is kept in full.
 func (r Retention) expiredSegments(g *backup.Generation, ages map[string]int, base uint64, authentic func(backup.Object) bool) []backup.Object {
 	old, merged := redundantSegments(g, authentic), map[string]bool{}
-	for _, p := range old {
-		merged[p.Name()] = true
+	for _, obj := range old {
+		merged[obj.Name()] = true
 	}
-	for _, p := range slices.Backward(g.Segments) {
-		if p.Last <= base && (p.Last < g.Snapshots[0].Last || ages[p.Name()] > r.All) && !merged[p.Name()] {
-			old = append(old, p)
+	for _, obj := range slices.Backward(g.Segments) {
+		if obj.Last <= base && (obj.Last < g.Snapshots[0].Last || ages[obj.Name()] > r.All) && !merged[obj.Name()] {
+			old = append(old, obj)
 		}
 	}
-	for _, p := range slices.Concat(g.Hashes, g.Verifications) {
-		if p.Last < base {
-			old = append(old, p)
+	for _, obj := range slices.Concat(g.Hashes, g.Verifications) {
+		if obj.Last < base {
+			old = append(old, obj)
 		}
 	}
 	return old
@@ -77,9 +77,9 @@ func (r Retention) expiredSegments(g *backup.Generation, ages map[string]int, ba
 // it returns a placeholder beyond all entries.
 func (r Retention) base(g *backup.Generation, ages map[string]int, authentic func(backup.Object) bool) backup.Object {
 	first := uint64(math.MaxUint64)
-	for _, p := range slices.Concat(g.Snapshots, g.Segments) {
-		if age, counts := ages[p.Name()]; counts && age <= r.All {
-			first = min(first, p.First)
+	for _, obj := range slices.Concat(g.Snapshots, g.Segments) {
+		if age, counts := ages[obj.Name()]; counts && age <= r.All {
+			first = min(first, obj.First)
 		}
 	}
 	if first == math.MaxUint64 {
@@ -96,7 +96,7 @@ func (r Retention) base(g *backup.Generation, ages map[string]int, authentic fun
 }
 
 // dayOf returns the UTC day on which the object was written.
-func dayOf(p backup.Object) time.Time { return p.Time.UTC().Truncate(24 * time.Hour) }
+func dayOf(obj backup.Object) time.Time { return obj.Time.UTC().Truncate(24 * time.Hour) }
 
 // maxChecksPerDay limits the headers that are read to find an authentic object for a day.
 const maxChecksPerDay = 8
@@ -116,18 +116,18 @@ func (c calendar) agesOf(g *backup.Generation) map[string]int {
 	all := g.NewestFirst()
 	first := slices.IndexFunc(g.Snapshots, c.authentic)
 	ages := make(map[string]int, len(all))
-	for _, p := range all {
-		if p.Last < g.Snapshots[0].Last {
+	for _, obj := range all {
+		if obj.Last < g.Snapshots[0].Last {
 			break
 		}
-		if day := dayOf(p); first >= 0 && p.Last >= g.Snapshots[first].Last && !c.counted[day] && c.tried[day] < maxChecksPerDay {
-			if c.authentic(p) {
+		if day := dayOf(obj); first >= 0 && obj.Last >= g.Snapshots[first].Last && !c.counted[day] && c.tried[day] < maxChecksPerDay {
+			if c.authentic(obj) {
 				c.counted[day] = true
 			} else {
 				c.tried[day]++
 			}
 		}
-		ages[p.Name()] = len(c.counted) - 1
+		ages[obj.Name()] = len(c.counted) - 1
 	}
 	return ages
 }

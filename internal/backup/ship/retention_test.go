@@ -60,7 +60,7 @@ func without(generations []backup.Generation, gone []backup.Object) (left []back
 
 // restorable returns the times that can be restored from a snapshot, and those that can be restored
 // by replaying segments.
-func restorable(generations []backup.Generation) (snapshots, logs []time.Time) {
+func restorable(generations []backup.Generation) (snapshots, segments []time.Time) {
 	for i := range generations {
 		g := &generations[i]
 		for _, s := range g.Snapshots {
@@ -77,13 +77,13 @@ func restorable(generations []backup.Generation) (snapshots, logs []time.Time) {
 				}
 			}
 			if parts, err := g.Chain(from, p.Last, 0); err == nil && len(parts) > 0 && parts[len(parts)-1] == p {
-				logs = append(logs, p.Time)
+				segments = append(segments, p.Time)
 			}
 		}
 	}
 	slices.SortFunc(snapshots, time.Time.Compare)
-	slices.SortFunc(logs, time.Time.Compare)
-	return snapshots, logs
+	slices.SortFunc(segments, time.Time.Compare)
+	return snapshots, segments
 }
 
 func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
@@ -91,13 +91,13 @@ func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
 	// 50 days with two snapshots each; the newest hour is 12:00 of day 49.
 	all := []backup.Generation{hourlyGeneration(1, 0, 24*49+13, append(days(0, 50, 5), days(0, 49, 17)...)...)}
 	slices.SortFunc(all[0].Snapshots, func(a, b backup.Object) int { return cmp.Compare(a.Last, b.Last) })
-	left := without(all, rule.expired(all, anyPart))
-	snapshots, logs := restorable(left)
-	if want := hour(24 * 46).Add(17 * time.Hour); !logs[0].Equal(want) {
-		t.Errorf("the log is kept from %v on, want %v: the snapshot that leads to the two days", logs[0], want)
+	left := without(all, rule.expired(all, anyObject))
+	snapshots, segments := restorable(left)
+	if want := hour(24 * 46).Add(17 * time.Hour); !segments[0].Equal(want) {
+		t.Errorf("the log is kept from %v on, want %v: the snapshot that leads to the two days", segments[0], want)
 	}
-	if len(logs) != 24*49+13-(24*46+17) {
-		t.Errorf("%d hours of the log", len(logs))
+	if len(segments) != 24*49+13-(24*46+17) {
+		t.Errorf("%d hours of the log", len(segments))
 	}
 	if first, want := snapshots[0], hour(24*19+17); !first.Equal(want) {
 		t.Errorf("the oldest snapshot is of %v, want %v", first, want)
@@ -109,11 +109,11 @@ func TestRetentionKeepsFullDaysAndDailySnapshots(t *testing.T) {
 	if len(perDay) != 31 || perDay[hour(24*30)] != 1 || perDay[hour(24*47)] != 2 {
 		t.Errorf("snapshots of %d days: %v", len(perDay), perDay)
 	}
-	if again := rule.expired(left, anyPart); len(again) != 0 {
-		t.Errorf("%d parts are removed the next time", len(again))
+	if again := rule.expired(left, anyObject); len(again) != 0 {
+		t.Errorf("%d objects are removed the next time", len(again))
 	}
-	if nothing := (Retention{}).expired(all, anyPart); nothing != nil {
-		t.Errorf("%d parts are removed without a rule", len(nothing))
+	if nothing := (Retention{}).expired(all, anyObject); nothing != nil {
+		t.Errorf("%d objects are removed without a rule", len(nothing))
 	}
 }
 
@@ -138,7 +138,7 @@ func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 			at = to + random.IntN(100)
 		}
 		rule := Retention{All: 1 + random.IntN(2), Daily: random.IntN(6)}
-		gone := rule.expired(all, anyPart)
+		gone := rule.expired(all, anyObject)
 		keptSnapshots, keptLogs := restorable(without(all, gone))
 		before, _ := restorable(all)
 		if len(before) > 0 && len(keptSnapshots) == 0 {
@@ -146,11 +146,11 @@ func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 		}
 		for range 6 {
 			cut := random.IntN(len(gone) + 1)
-			snapshots, logs := restorable(without(all, gone[:cut]))
-			if missing := lacks(snapshots, keptSnapshots) + lacks(logs, keptLogs); missing > 0 {
+			snapshots, segments := restorable(without(all, gone[:cut]))
+			if missing := lacks(snapshots, keptSnapshots) + lacks(segments, keptLogs); missing > 0 {
 				t.Fatalf("%d points in time that are to be kept cannot be restored after %d of %d steps", missing, cut, len(gone))
 			}
-			for _, p := range rule.expired(without(all, gone[:cut]), anyPart) {
+			for _, p := range rule.expired(without(all, gone[:cut]), anyObject) {
 				if !slices.Contains(gone[cut:], p) {
 					t.Fatalf("after %d of %d steps %v is removed, too", cut, len(gone), p)
 				}
@@ -176,8 +176,8 @@ func TestClockJumpDoesNotExpireRecentObjects(t *testing.T) {
 		for i := 40; i < 48; i++ {
 			jumped.Segments[i].Time = jumped.Segments[i].Time.AddDate(years, 0, 0)
 		}
-		if gone := (Retention{All: 2, Daily: 30}).expired([]backup.Generation{jumped}, anyPart); len(gone) > 0 {
-			t.Errorf("a clock that jumps by %d years removes %d parts", years, len(gone))
+		if gone := (Retention{All: 2, Daily: 30}).expired([]backup.Generation{jumped}, anyObject); len(gone) > 0 {
+			t.Errorf("a clock that jumps by %d years removes %d objects", years, len(gone))
 		}
 	}
 }
@@ -187,8 +187,8 @@ func TestClockJumpDoesNotExpireRecentObjects(t *testing.T) {
 func TestUnrestorableGenerationMakesNothingExpire(t *testing.T) {
 	old := hourlyGeneration(1, 0, 30, 0)
 	newest := hourlyGeneration(2, 40, 24*100)
-	if gone := (Retention{All: 2, Daily: 30}).expired([]backup.Generation{newest, old}, anyPart); len(gone) > 0 {
-		t.Errorf("%d parts are removed, such as %v", len(gone), gone[0])
+	if gone := (Retention{All: 2, Daily: 30}).expired([]backup.Generation{newest, old}, anyObject); len(gone) > 0 {
+		t.Errorf("%d objects are removed, such as %v", len(gone), gone[0])
 	}
 }
 
@@ -197,7 +197,7 @@ func TestPruningRemovesExpiredObjects(t *testing.T) {
 	p := backuptest.NewBuilder(t)
 	at := backup.Archive{Target: p.Target, Cluster: backuptest.ClusterID.String(), Keys: nil}
 	for _, g := range []backup.Generation{hourlyGeneration(1, 0, 24*6, 2, 30, 60, 90, 120), hourlyGeneration(2, 24*6, 24*9, 24*6, 24*7)} {
-		writeEmptyParts(t, at, slices.Concat(g.Snapshots, g.Segments)...)
+		writeEmptyObjects(t, at, slices.Concat(g.Snapshots, g.Segments)...)
 	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
 	testkit.Must(t, err)

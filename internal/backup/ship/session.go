@@ -115,14 +115,14 @@ func (s *session) startSnapshot(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("open a snapshot: %w", err)
 	}
-	p, h, err := s.describeSnapshot(s.shipper.generation, image, backup.StateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
+	obj, h, err := s.describeSnapshot(s.shipper.generation, image, backup.StateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
 	if err == nil && s.shipper.tail == nil {
-		err = s.shipper.continueAfter(p, h, s.member.Replica.View())
+		err = s.shipper.continueAfter(obj, h, s.member.Replica.View())
 	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("begin a snapshot: %w", err), image.Close())
 	}
-	s.uploader.upload(ctx, p, h, image)
+	s.uploader.upload(ctx, obj, h, image)
 	return nil
 }
 

@@ -47,11 +47,11 @@ func TestRollbackStartsANewGeneration(t *testing.T) {
 		})
 		n.Put("last", "one")
 		stop()
-		there := backuptest.History(t, dir)
-		if got := restored(t, there, backup.PointInTime{}); got != "of the second life" {
+		history := backuptest.History(t, dir)
+		if got := restored(t, history, backup.PointInTime{}); got != "of the second life" {
 			t.Errorf("the newest point in time is %s", got)
 		}
-		if got := restored(t, there, backup.PointInTime{Revision: old}); got != "of the first life" {
+		if got := restored(t, history, backup.PointInTime{Revision: old}); got != "of the first life" {
 			t.Errorf("revision %d is %s", old, got)
 		}
 	})
@@ -113,7 +113,7 @@ func TestTargetOfAnotherClusterIsRejected(t *testing.T) {
 	testkit.Must(t, s.claim(context.Background()))
 	s.archive.Cluster = "another"
 	if err := s.claim(context.Background()); err == nil || !strings.Contains(err.Error(), "needs its own prefix") {
-		t.Errorf("%v, want a refusal", err)
+		t.Errorf("%v, want a rejection", err)
 	}
 }
 
@@ -125,7 +125,7 @@ func TestTargetOfAnotherHostIsRejected(t *testing.T) {
 	testkit.Must(t, s.claimFor(t.Context(), "one"))
 	testkit.Must(t, s.claimFor(t.Context(), "")) // The cluster has gained other members.
 	if err := s.claimFor(t.Context(), "other"); err == nil || !strings.Contains(err.Error(), "another machine's cluster") {
-		t.Errorf("%v, want a refusal", err)
+		t.Errorf("%v, want a rejection", err)
 	}
 	for url, alone := range map[string]bool{"http://localhost:2380": true, "http://127.0.0.1:2380": true, "http://[::1]:2380": true, "https://10.0.0.1:2380": false} {
 		one := []member.Member{{PeerURLs: []string{url}}}
@@ -180,11 +180,11 @@ func TestSenderCatchesUpAfterATargetOutage(t *testing.T) {
 		testkit.Must(t, os.Rename(dir+"-away", dir))
 		n.AwaitSent(dir)
 		w.stop()
-		there := backuptest.History(t, dir)
-		if len(there.Generations) != 1 {
-			t.Errorf("%d generations: there is a gap", len(there.Generations))
+		history := backuptest.History(t, dir)
+		if len(history.Generations) != 1 {
+			t.Errorf("%d generations: there is a gap", len(history.Generations))
 		}
-		if made, _ := backuptest.Rebuild(t, there, backup.PointInTime{Revision: before + 250}); made.Revision != before+250 {
+		if made, _ := backuptest.Rebuild(t, history, backup.PointInTime{Revision: before + 250}); made.Revision != before+250 {
 			t.Errorf("revision %d, want %d", made.Revision, before+250)
 		}
 	})

@@ -51,16 +51,16 @@ func (s *shipper) hasSnapshot() bool { return s.snapshot.Size > 0 }
 
 // continueAfter positions the shipper after an object. The WAL must contain the object's last
 // entry.
-func (s *shipper) continueAfter(p backup.Object, h backup.Header, view *state.View) error {
-	tail, last, err := s.tailAfter(p, h, view)
+func (s *shipper) continueAfter(obj backup.Object, h backup.Header, view *state.View) error {
+	tail, last, err := s.tailAfter(obj, h, view)
 	if err != nil {
 		return err
 	}
 	if s.tail != nil {
 		err = s.tail.Close()
 	}
-	s.tail, s.outbox = tail, outboxAfter(p, last)
-	s.delivered.Store(p.Last)
+	s.tail, s.outbox = tail, outboxAfter(obj, last)
+	s.delivered.Store(obj.Last)
 	return err
 }
 
@@ -87,11 +87,11 @@ type outbox struct {
 	halvings   int                // how often Options.SegmentBytes is halved for a slow connection
 }
 
-// outboxAfter returns an outbox that continues after object p. The second argument is p's final
+// outboxAfter returns an outbox that continues after an object. The second argument is its final
 // entry.
-func outboxAfter(p backup.Object, last wal.Encoded) outbox {
+func outboxAfter(obj backup.Object, last wal.Encoded) outbox {
 	last.Bytes = bytes.Clone(last.Bytes)
-	return outbox{sent: p.Last, last: last, revision: p.Revision, reached: p.Time}
+	return outbox{sent: obj.Last, last: last, revision: obj.Revision, reached: obj.Time}
 }
 
 // entryRun describes consecutive entries and the header of the segment that holds them.
@@ -178,7 +178,7 @@ func (s *shipper) sendNext(ctx context.Context) (size int, err error) {
 	return size, s.sendPending(ctx)
 }
 
-// SegmentBytes returns the limit on the size of the next segment's entries.
+// segmentBytes returns the limit on the size of the next segment's entries.
 func (s *shipper) segmentBytes() int { return s.options.SegmentBytes >> s.halvings }
 
 // heartbeat uploads the last entry again with a new timestamp if nothing has been uploaded for
@@ -252,55 +252,55 @@ func sizeOf(all []wal.Encoded) (bytes int) {
 // sendPending uploads the pending segment, if any, and adapts the segment size to the result. After
 // a failure the segment stays pending, unless it is now too large and must be split.
 func (s *shipper) sendPending(ctx context.Context) error {
-	made, begun := s.pending, time.Now()
-	if made == nil {
+	segment, begun := s.pending, time.Now()
+	if segment == nil {
 		return nil
 	}
-	err := s.deliver(ctx, made)
+	err := s.deliver(ctx, segment)
 	if err != nil || time.Since(begun) > slowSegment {
 		s.halvings = min(s.halvings+1, maxHalvings)
 	} else {
 		s.halvings = max(s.halvings-1, 0)
 	}
-	p := made.object
+	obj := segment.object
 	if err != nil {
-		if made.bytes > s.segmentBytes() && p.First < p.Last {
+		if segment.bytes > s.segmentBytes() && obj.First < obj.Last {
 			s.pending = nil
 		}
 		return err
 	}
-	for len(s.unsent) > 0 && s.unsent[0].Index <= p.Last {
+	for len(s.unsent) > 0 && s.unsent[0].Index <= obj.Last {
 		s.unsent = s.unsent[1:]
 	}
-	s.timestamps = append([]backup.Timestamp(nil), s.timestamps[countUpTo(s.timestamps, p.Last):]...)
-	s.sent, s.last, s.revision, s.reached, s.lastTime, s.pending = p.Last, made.last, p.Revision, p.Time, time.Now(), nil
-	s.logBytes += p.Size
-	s.merges.add(made.entryRun)
-	s.delivered.Store(p.Last)
+	s.timestamps = append([]backup.Timestamp(nil), s.timestamps[countUpTo(s.timestamps, obj.Last):]...)
+	s.sent, s.last, s.revision, s.reached, s.lastTime, s.pending = obj.Last, segment.last, obj.Revision, obj.Time, time.Now(), nil
+	s.logBytes += obj.Size
+	s.merges.add(segment.entryRun)
+	s.delivered.Store(obj.Last)
 	return nil
 }
 
 // deliver uploads a segment. It is idempotent, because a segment's name determines its entries.
-func (s *shipper) deliver(ctx context.Context, made *encodedSegment) error {
-	p := made.object
-	s.ledger.add(p)
-	if err := s.create(ctx, p.Name(), made.body); errors.Is(err, target.ErrExists) {
+func (s *shipper) deliver(ctx context.Context, segment *encodedSegment) error {
+	obj := segment.object
+	s.ledger.add(obj)
+	if err := s.create(ctx, obj.Name(), segment.body); errors.Is(err, target.ErrExists) {
 		// The previous leader may have uploaded the same entries with other timestamps, and so with another size.
-		existing := p
+		existing := obj
 		existing.Size = unknownSize
 		if s.isIntact(ctx, existing) {
 			s.ledger.add(existing)
 		}
 	} else if err != nil {
-		return fmt.Errorf("send %s: %w", p, err)
+		return fmt.Errorf("send %s: %w", obj, err)
 	}
-	s.metrics.logs.Add(float64(p.Size))
+	s.metrics.segments.Add(float64(obj.Size))
 	return nil
 }
 
 // isIntact reports whether an object can be read to its end, where its digest is verified.
-func (s *shipper) isIntact(ctx context.Context, p backup.Object) bool {
-	r, err := s.archive.OpenObject(ctx, p)
+func (s *shipper) isIntact(ctx context.Context, obj backup.Object) bool {
+	r, err := s.archive.OpenObject(ctx, obj)
 	if err != nil {
 		return false
 	}

@@ -27,11 +27,11 @@ type slowTarget struct {
 	down    atomic.Bool
 }
 
-func (l *slowTarget) before(at target.Target) target.Target { l.Target = at; return l }
+func (s *slowTarget) before(at target.Target) target.Target { s.Target = at; return s }
 
-func (l *slowTarget) wait(ctx context.Context, d time.Duration) (err error) {
-	if l.down.Load() || l.breaks > 0 && d > l.breaks {
-		d, err = l.breaks, target.ErrUnavailable
+func (s *slowTarget) wait(ctx context.Context, d time.Duration) (err error) {
+	if s.down.Load() || s.breaks > 0 && d > s.breaks {
+		d, err = s.breaks, target.ErrUnavailable
 	}
 	select {
 	case <-time.After(d):
@@ -41,26 +41,26 @@ func (l *slowTarget) wait(ctx context.Context, d time.Duration) (err error) {
 	}
 }
 
-func (l *slowTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+func (s *slowTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	takes := time.Duration(0)
-	if l.rate > 0 {
-		takes = time.Duration(max(size, 0)) * time.Second / time.Duration(l.rate)
+	if s.rate > 0 {
+		takes = time.Duration(max(size, 0)) * time.Second / time.Duration(s.rate)
 	}
-	if err := l.wait(ctx, takes); err != nil {
+	if err := s.wait(ctx, takes); err != nil {
 		return err
 	}
-	return l.Target.Create(ctx, name, content, size)
+	return s.Target.Create(ctx, name, content, size)
 }
 
-func (l *slowTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
-	takes := l.listing
+func (s *slowTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
+	takes := s.listing
 	if folder == "" {
 		takes = 0
 	}
-	if err := l.wait(ctx, takes); err != nil {
+	if err := s.wait(ctx, takes); err != nil {
 		return nil, err
 	}
-	return l.Target.List(ctx, folder)
+	return s.Target.List(ctx, folder)
 }
 
 func TestSenderCatchesUpOverASlowConnection(t *testing.T) {
@@ -86,7 +86,7 @@ func TestSenderCatchesUpOverASlowConnection(t *testing.T) {
 					}
 				}
 				if slow > 1 {
-					t.Errorf("%d parts have taken 50 s or more", slow)
+					t.Errorf("%d objects have taken 50 s or more", slow)
 				}
 			})
 		})
@@ -148,10 +148,10 @@ func TestUnrecordedTimesAreMarkedUnknown(t *testing.T) {
 		known, _ := backuptest.History(t, dir).Generations[0].Newest()
 		w.write("unnoted", 10*time.Second)
 		n.backUp(dir, nil, Options{}).write("after", 20*time.Second)
-		there := backuptest.History(t, dir)
+		history := backuptest.History(t, dir)
 		var unknown []backup.Timestamp
-		for _, p := range there.Generations[0].Segments {
-			h, _, err := there.Archive.Authentic(t.Context(), p)
+		for _, p := range history.Generations[0].Segments {
+			h, _, err := history.Archive.Authentic(t.Context(), p)
 			testkit.Must(t, err)
 			for _, m := range h.Timestamps {
 				if !m.Since.IsZero() {
@@ -182,10 +182,10 @@ func TestSegmentsRecordTheDigestOfThePreviousEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
 		w.write("value", 2*time.Minute)
-		there := backuptest.History(t, w.dir)
+		history := backuptest.History(t, w.dir)
 		digests, compared := map[uint64]string{}, 0
-		for _, p := range there.Generations[0].Segments {
-			h, _, err := there.Archive.Authentic(t.Context(), p)
+		for _, p := range history.Generations[0].Segments {
+			h, _, err := history.Archive.Authentic(t.Context(), p)
 			testkit.Must(t, err)
 			if before, known := digests[p.First-1]; known {
 				if compared++; h.Previous != before {
@@ -194,8 +194,8 @@ func TestSegmentsRecordTheDigestOfThePreviousEntry(t *testing.T) {
 			}
 			digests[p.Last] = h.Digest
 		}
-		if merged := redundantSegments(&there.Generations[0], anyPart); compared < 20 || len(merged) < 16 {
-			t.Errorf("%d parts compared, %d merged: too few to show anything", compared, len(merged))
+		if merged := redundantSegments(&history.Generations[0], anyObject); compared < 20 || len(merged) < 16 {
+			t.Errorf("%d objects compared, %d merged: too few to show anything", compared, len(merged))
 		}
 	})
 }
@@ -204,11 +204,11 @@ func TestSegmentsRecordTheDigestOfThePreviousEntry(t *testing.T) {
 // unfinished uploads.
 type archivedTarget struct{ target.Target }
 
-func (f archivedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+func (a archivedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	if name == backup.IdentityName {
 		return nil, target.ErrArchived
 	}
-	return f.Target.Open(ctx, name)
+	return a.Target.Open(ctx, name)
 }
 
 func (archivedTarget) RemoveIncomplete(context.Context, time.Time, func(string) bool) error {
@@ -235,7 +235,7 @@ func TestSenderToleratesAnArchivedIdentityAndAMissingPermission(t *testing.T) {
 			other := testShipper(at, "")
 			other.archive.Cluster = "another"
 			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+backuptest.ClusterID.String()) {
-				t.Errorf("%v, want a refusal by the parts", err)
+				t.Errorf("%v, want a rejection by the objects", err)
 			}
 		}
 	})

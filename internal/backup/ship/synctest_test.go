@@ -33,9 +33,9 @@ func newRealisticDataDir(t *testing.T) *dataDir {
 }
 
 // image returns a copy of a data directory. The member must be stopped.
-func (h *dataDir) image(t *testing.T) *dataDir {
-	image := *h
-	image.Dir = backuptest.CopyDir(t, h.Dir)
+func (d *dataDir) image(t *testing.T) *dataDir {
+	image := *d
+	image.Dir = backuptest.CopyDir(t, d.Dir)
 	return &image
 }
 
@@ -127,5 +127,5 @@ func removeAll(t *testing.T, dir, pattern string) {
 	}
 }
 
-// anyPart accepts every object as authentic.
-func anyPart(backup.Object) bool { return true }
+// anyObject accepts every object as authentic.
+func anyObject(backup.Object) bool { return true }

@@ -44,39 +44,39 @@ type uploadResult struct {
 }
 
 // upload starts to upload a database image, and closes the image when it is done.
-func (u *uploader) upload(ctx context.Context, p backup.Object, h backup.Header, image *store.Copy) {
+func (u *uploader) upload(ctx context.Context, obj backup.Object, h backup.Header, image *store.Copy) {
 	limit := (10*time.Minute + time.Duration(image.Size()/slowestUpload)*time.Second) << u.timeouts
 	u.start(ctx, func(ctx context.Context) uploadResult {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
 		err := u.claim(ctx) // claim again, because a lifecycle rule may have removed the identity
 		if err == nil {
-			p.Size, err = u.sendSnapshot(ctx, p, h, image)
+			obj.Size, err = u.sendSnapshot(ctx, obj, h, image)
 		}
 		if err = errors.Join(err, image.Close()); err != nil {
-			return uploadResult{err: fmt.Errorf("send %s: %w", p, err), timedOut: ctx.Err() != nil}
+			return uploadResult{err: fmt.Errorf("send %s: %w", obj, err), timedOut: ctx.Err() != nil}
 		}
-		return uploadResult{object: p}
+		return uploadResult{object: obj}
 	})
 }
 
 // describeSnapshot returns the object and the header for a database image.
-func (d *destination) describeSnapshot(generation string, image *store.Copy, settings backup.StateOptions) (p backup.Object, h backup.Header, err error) {
+func (d *destination) describeSnapshot(generation string, image *store.Copy, settings backup.StateOptions) (obj backup.Object, h backup.Header, err error) {
 	defer store.Catch(&err)
 	at := image.ConsistentIndex()
-	p = backup.Object{
+	obj = backup.Object{
 		Generation: generation, Kind: backup.KindSnapshot, First: at.Index, Last: at.Index,
 		Revision: mvcc.LastRevision(image), Time: truncateTime(time.Now()),
 	}
-	h = d.newHeader(p, at.Term)
+	h = d.newHeader(obj, at.Term)
 	h.StateOptions = &settings
-	return p, h, nil
+	return obj, h, nil
 }
 
 // sendSnapshot uploads a snapshot and returns its stored size. It repacks the rows without the
 // token signing keys. Copying the file would leak the current keys, and earlier keys in its free
 // pages.
-func (d *destination) sendSnapshot(ctx context.Context, p backup.Object, h backup.Header, image *store.Copy) (int64, error) {
+func (d *destination) sendSnapshot(ctx context.Context, obj backup.Object, h backup.Header, image *store.Copy) (int64, error) {
 	rate := d.options.SnapshotRate
 	packed, err := image.Pack(auth.IsTokenKeyRow, &rateLimitedWriter{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
 	if err != nil {
@@ -91,7 +91,7 @@ func (d *destination) sendSnapshot(ctx context.Context, p backup.Object, h backu
 		written <- err
 	}()
 	size := &backup.CountingReader{Context: ctx, From: out, Report: func(int64) {}}
-	err = d.archive.Create(ctx, p.Name(), size, -1)
+	err = d.archive.Create(ctx, obj.Name(), size, -1)
 	out.CloseWithError(errors.Join(err, io.ErrClosedPipe))
 	return size.N, cmp.Or(err, <-written)
 }
@@ -118,15 +118,15 @@ type rateLimitedWriter struct {
 	n     int64
 }
 
-func (p *rateLimitedWriter) Write(b []byte) (int, error) {
-	n, err := p.to.Write(b)
-	p.n += int64(n)
+func (w *rateLimitedWriter) Write(b []byte) (int, error) {
+	n, err := w.to.Write(b)
+	w.n += int64(n)
 	if err != nil {
 		return n, err
 	}
-	ahead := time.Duration(float64(p.n)/float64(p.rate)*float64(time.Second)) - time.Since(p.begun)
+	ahead := time.Duration(float64(w.n)/float64(w.rate)*float64(time.Second)) - time.Since(w.begun)
 	if ahead < 10*time.Millisecond {
-		return n, p.ctx.Err()
+		return n, w.ctx.Err()
 	}
-	return n, clock.Sleep(p.ctx, ahead)
+	return n, clock.Sleep(w.ctx, ahead)
 }

@@ -145,15 +145,15 @@ func (d *destination) verify(ctx context.Context, generation string, delivered *
 			return verifyResult{err: err}
 		}
 	}
-	p := backup.Object{Generation: generation, Kind: backup.KindHash, First: view.Applied, Last: view.Applied, Revision: hash.Revision, Time: truncateTime(time.Now())}
-	if err := d.sendHash(ctx, p, view.Term, hash); err != nil {
+	obj := backup.Object{Generation: generation, Kind: backup.KindHash, First: view.Applied, Last: view.Applied, Revision: hash.Revision, Time: truncateTime(time.Now())}
+	if err := d.sendHash(ctx, obj, view.Term, hash); err != nil {
 		return verifyResult{err: err}
 	}
 	if err := d.options.Verify(ctx, d.url); err != nil {
 		return verifyResult{err: err, broken: !errors.Is(err, ErrVerifySkipped) && ctx.Err() == nil}
 	}
-	p.Kind = backup.KindVerification
-	return verifyResult{at: p.Time, err: d.sendHash(ctx, p, view.Term, hash)}
+	obj.Kind = backup.KindVerification
+	return verifyResult{at: obj.Time, err: d.sendHash(ctx, obj, view.Term, hash)}
 }
 
 // hashNow returns the current view and the hash of its keys.
@@ -172,15 +172,15 @@ func (d *destination) hashNow(ctx context.Context) (*state.View, backup.KeysHash
 }
 
 // sendHash uploads an object that has the hash in its header and no content.
-func (d *destination) sendHash(ctx context.Context, p backup.Object, term uint64, hash backup.KeysHash) error {
-	h := d.newHeader(p, term)
+func (d *destination) sendHash(ctx context.Context, obj backup.Object, term uint64, hash backup.KeysHash) error {
+	h := d.newHeader(obj, term)
 	h.Hash = &hash
 	body, err := backup.EncodeSegment(h, d.archive.Keys.First(), nil, d.newEncoder())
 	if err == nil {
-		err = d.create(ctx, p.Name(), body)
+		err = d.create(ctx, obj.Name(), body)
 	}
 	if err != nil {
-		return fmt.Errorf("send %s: %w", p, err)
+		return fmt.Errorf("send %s: %w", obj, err)
 	}
 	return nil
 }

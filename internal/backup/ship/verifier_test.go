@@ -37,7 +37,7 @@ func TestLeaderVerifiesTheBackup(t *testing.T) {
 		stop()
 		made := testkit.Value(restore.Verify(t.Context(), backuptest.History(t, dir), t.TempDir(), nil))(t)
 		if made.KeysHash.Revision != 21 || made.Rest == 0 {
-			t.Errorf("%+v, want revision 21 and a part behind it", made)
+			t.Errorf("%+v, want revision 21 and an object behind it", made)
 		}
 	})
 }
@@ -201,9 +201,9 @@ func TestNextLeaderReadsTheBackupStateFromTheTarget(t *testing.T) {
 // After a day of postponements, the verifier logs an error.
 func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var logs testkit.Log
+		var segments testkit.Log
 		v := &verifier{destination: testShipper(nil, "").destination}
-		v.log = logs.Logger()
+		v.log = segments.Logger()
 		v.options.complete()
 		attempt := func(err error) (pause time.Duration) {
 			v.start(t.Context(), func(context.Context) verifyResult { return verifyResult{at: time.Now(), err: err} })
@@ -220,17 +220,17 @@ func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 				t.Errorf("retried after %v, want %v", pause, seconds*time.Second)
 			}
 		}
-		if logs.Count("overdue") > 0 {
-			t.Errorf("overdue within hours:\n%s", &logs)
+		if segments.Count("overdue") > 0 {
+			t.Errorf("overdue within hours:\n%s", &segments)
 		}
 		time.Sleep(maxPostponement)
 		attempt(ErrVerifySkipped)
-		if logs.Count("ERROR", "overdue", "backup-verify = false") != 1 {
-			t.Errorf("no error after a day:\n%s", &logs)
+		if segments.Count("ERROR", "overdue", "backup-verify = false") != 1 {
+			t.Errorf("no error after a day:\n%s", &segments)
 		}
 		attempt(nil)
-		if pause := attempt(ErrVerifySkipped); pause != firstVerifyRetry || logs.Count("overdue") != 1 {
-			t.Errorf("a success does not reset the backoff: %v\n%s", pause, &logs)
+		if pause := attempt(ErrVerifySkipped); pause != firstVerifyRetry || segments.Count("overdue") != 1 {
+			t.Errorf("a success does not reset the backoff: %v\n%s", pause, &segments)
 		}
 	})
 }
@@ -245,8 +245,8 @@ func TestVerificationTimeoutIsNotDamage(t *testing.T) {
 		}
 		w := newDataDir(t).start(t).backUp(t.TempDir(), nil, o)
 		time.Sleep(verifyTimeout + time.Hour)
-		if logs := w.logs.String(); !strings.Contains(logs, "cannot be verified now") || strings.Contains(logs, "NOT VERIFIED") {
-			t.Error(logs)
+		if segments := w.logs.String(); !strings.Contains(segments, "cannot be verified now") || strings.Contains(segments, "NOT VERIFIED") {
+			t.Error(segments)
 		}
 	})
 }

@@ -36,8 +36,8 @@ func neverResponding(_ http.ResponseWriter, r *http.Request, _ http.HandlerFunc)
 
 func TestTransientCredentialFailureIsRetried(t *testing.T) {
 	for name, failure := range map[string]rule{
-		"503":     refusing(http.StatusServiceUnavailable, "Down", always),
-		"429":     refusing(http.StatusTooManyRequests, "Slow", always),
+		"503":     rejecting(http.StatusServiceUnavailable, "Down", always),
+		"429":     rejecting(http.StatusTooManyRequests, "Slow", always),
 		"timeout": neverResponding,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -51,7 +51,7 @@ func TestTransientCredentialFailureIsRetried(t *testing.T) {
 
 func TestDeniedCredentialRequestIsNotRetried(t *testing.T) {
 	withEachRole(t, func(t *testing.T, s *store, at *bucket, _ string) {
-		s.follow(refusing(http.StatusForbidden, "AccessDenied", always))
+		s.follow(rejecting(http.StatusForbidden, "AccessDenied", always))
 		_, err := at.List(t.Context(), "")
 		if asked := s.asked(); err == nil || errors.Is(err, ErrUnavailable) || len(asked) != 1 {
 			t.Errorf("%v after %q", err, asked)

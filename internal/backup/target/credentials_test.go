@@ -44,7 +44,7 @@ func issuer(s *store) rule {
 		case known && path == "/latest/meta-data/iam/security-credentials/role", path == "/pod" && r.Header.Get("Authorization") == "token":
 			issue(w, asJSON)
 		default:
-			refuse(w, r, http.StatusForbidden, "AccessDenied")
+			reject(w, r, http.StatusForbidden, "AccessDenied")
 		}
 	}
 }
@@ -73,7 +73,7 @@ func TestShortLivedCredentialsComeFromTheNamedSourceAndAreRenewed(t *testing.T) 
 				offerAll(t)
 				issuing := issuer(s)
 				at := s.bucketAt("s3://backups/p?region=test&" + query)
-				down := refusing(http.StatusInternalServerError, "Down", func(r *http.Request) bool { return !r.URL.Query().Has("list-type") })
+				down := rejecting(http.StatusInternalServerError, "Down", func(r *http.Request) bool { return !r.URL.Query().Has("list-type") })
 				for _, step := range []struct {
 					after       time.Duration
 					rule        rule

@@ -58,20 +58,20 @@ func TestBucketWorksAroundObjectStoreQuirks(t *testing.T) {
 		rule  rule
 		query string
 	}{
-		"Object Lock demands a checksum": {rule: refusing(http.StatusBadRequest, "InvalidRequest", func(r *http.Request) bool {
+		"Object Lock demands a checksum": {rule: rejecting(http.StatusBadRequest, "InvalidRequest", func(r *http.Request) bool {
 			return r.Method == http.MethodPut && r.Header.Get("Content-Md5") == ""
 		})},
-		"B2 refuses conditions": {rule: refusing(http.StatusNotImplemented, "NotImplemented", conditional)},
-		"AWS has no condition for the begin of an upload": {rule: refusing(http.StatusBadRequest, "InvalidArgument", func(r *http.Request) bool {
+		"B2 refuses conditions": {rule: rejecting(http.StatusNotImplemented, "NotImplemented", conditional)},
+		"AWS has no condition for the begin of an upload": {rule: rejecting(http.StatusBadRequest, "InvalidArgument", func(r *http.Request) bool {
 			return r.Method == http.MethodPost && conditional(r)
 		})},
-		"Swift knows no signed chunks": {rule: refusing(http.StatusBadRequest, "StoredAsContent", func(r *http.Request) bool {
+		"Swift knows no signed chunks": {rule: rejecting(http.StatusBadRequest, "StoredAsContent", func(r *http.Request) bool {
 			return strings.HasPrefix(r.Header.Get("X-Amz-Content-Sha256"), "STREAMING-")
 		})},
-		"Tigris knows buckets by host name": {query: "&addressing=virtual", rule: refusing(http.StatusNotFound, "NoSuchBucket", func(r *http.Request) bool {
+		"Tigris knows buckets by host name": {query: "&addressing=virtual", rule: rejecting(http.StatusNotFound, "NoSuchBucket", func(r *http.Request) bool {
 			return r.Host != "backups.store.test"
 		})},
-		"a directory bucket lists from the begin": {rule: refusing(http.StatusNotImplemented, "NotImplemented", func(r *http.Request) bool {
+		"a directory bucket lists from the begin": {rule: rejecting(http.StatusNotImplemented, "NotImplemented", func(r *http.Request) bool {
 			return r.URL.Query().Has("start-after")
 		})},
 	} {
@@ -118,7 +118,7 @@ func keepsTheContract(t *testing.T, at Target) {
 
 func TestUnsupportedConditionalWriteIsTriedOnlyOnce(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
-		s.follow(refusing(http.StatusNotImplemented, "NotImplemented", conditional))
+		s.follow(rejecting(http.StatusNotImplemented, "NotImplemented", conditional))
 		at := s.bucket()
 		testkit.Must(t, at.Create(t.Context(), "a", strings.NewReader("x"), 1))
 		s.asked()
@@ -134,12 +134,12 @@ func TestRetriedUploadToGoogleIsComplete(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucketAt("s3://backups/p?region=test&endpoint=https://storage.googleapis.com")
 		for _, size := range []int{1000, smallPiece} {
-			s.follow(times(1, http.MethodPut, refusing(http.StatusServiceUnavailable, "SlowDown", always)))
+			s.follow(times(1, http.MethodPut, rejecting(http.StatusServiceUnavailable, "SlowDown", always)))
 			name, content := fmt.Sprint(size), noise(size)
 			testkit.Must(t, at.Create(t.Context(), name, stream(content), -1))
 			has(t, at, name, content)
 		}
-		s.follow(refusing(http.StatusNotFound, "NoSuchKey", always))
+		s.follow(rejecting(http.StatusNotFound, "NoSuchKey", always))
 		testkit.Must(t, at.Remove(t.Context(), "none"))
 	})
 }
@@ -197,7 +197,7 @@ func TestRemoveIncompleteKeepsOtherUploads(t *testing.T) {
 			}
 		})
 		for method, right := range map[string]string{http.MethodGet: "s3:ListBucketMultipartUploads", http.MethodDelete: "s3:AbortMultipartUpload"} {
-			s.follow(times(1, method, refusing(http.StatusForbidden, "AccessDenied", always)))
+			s.follow(times(1, method, rejecting(http.StatusForbidden, "AccessDenied", always)))
 			if err := s.bucket().RemoveIncomplete(t.Context(), time.Now().Add(time.Minute), ours); !errors.Is(err, ErrDenied) || !strings.Contains(err.Error(), right) {
 				t.Errorf("%v, want %s", err, right)
 			}
@@ -220,7 +220,7 @@ func TestErrorResponsesAreClassified(t *testing.T) {
 		{http.StatusMovedPermanently, "PermanentRedirect", nil, "region="},
 	} {
 		withStore(t, func(t *testing.T, s *store) {
-			s.follow(refusing(c.status, c.code, always))
+			s.follow(rejecting(c.status, c.code, always))
 			_, err := s.bucket().Open(t.Context(), "a")
 			for _, kind := range []error{ErrArchived, ErrDenied, ErrNotFound, ErrUnavailable} {
 				if errors.Is(err, kind) != errors.Is(c.want, kind) || !strings.Contains(fmt.Sprint(err), c.says) {

@@ -46,7 +46,7 @@ func TestCABundleMakesAPrivateCertificateTrusted(t *testing.T) {
 	t.Setenv("AWS_CA_BUNDLE", "")
 	at = testkit.Value(Parse(url))(t)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "certificate") {
-		t.Errorf("%v, want a certificate that nobody knows", err)
+		t.Errorf("%v, want an untrusted certificate", err)
 	}
 }
 

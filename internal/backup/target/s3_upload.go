@@ -98,7 +98,7 @@ func (b *bucket) put(ctx context.Context, name string, p uploadPart) error {
 		conditional.SetMatchETagExcept("*")
 		err := send(conditional)
 		if errorResponse(err).StatusCode == http.StatusPreconditionFailed {
-			if there, err := b.stat(ctx, name); err == nil && there.ETag == hex.EncodeToString(p.md5[:]) {
+			if existing, err := b.stat(ctx, name); err == nil && existing.ETag == hex.EncodeToString(p.md5[:]) {
 				return nil // an earlier attempt succeeded, but its response was lost
 			}
 			return fmt.Errorf("%s%s: %w", b.prefix, name, ErrExists)
@@ -144,7 +144,7 @@ func (b *bucket) putMultipart(ctx context.Context, name string, first uploadPart
 	}
 	_, err = b.client.CompleteMultipartUpload(ctx, b.name, key, id, sent, minio.PutObjectOptions{})
 	if err != nil {
-		if there, err := b.stat(ctx, name); err == nil && there.Size == size {
+		if existing, err := b.stat(ctx, name); err == nil && existing.Size == size {
 			return nil // the upload completed, but the response was lost
 		}
 	}

@@ -135,7 +135,7 @@ func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	next := s.serve
 	if !s.signed(r) { // Check immediately, because the signer uses the current time.
 		next = func(w http.ResponseWriter, r *http.Request) {
-			refuse(w, r, http.StatusForbidden, "SignatureDoesNotMatch")
+			reject(w, r, http.StatusForbidden, "SignatureDoesNotMatch")
 		}
 	}
 	s.change(func() {
@@ -148,7 +148,7 @@ func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	next(w, r)
 }
 
-func refuse(w http.ResponseWriter, r *http.Request, status int, code string) {
+func reject(w http.ResponseWriter, r *http.Request, status int, code string) {
 	io.Copy(io.Discard, r.Body) // A pipe has no buffer.
 	w.WriteHeader(status)
 	fmt.Fprintf(w, "<Error><Code>%s</Code><Message>%[1]s</Message></Error>", code)
@@ -175,7 +175,7 @@ func (s *store) serve(w http.ResponseWriter, r *http.Request) {
 	}
 	sum := md5.Sum(body)
 	if given := r.Header.Get("Content-Md5"); given != "" && given != base64.StdEncoding.EncodeToString(sum[:]) {
-		refuse(w, r, http.StatusBadRequest, "BadDigest")
+		reject(w, r, http.StatusBadRequest, "BadDigest")
 		return
 	}
 	key, query := strings.TrimPrefix(r.URL.Path, "/"), r.URL.Query()
@@ -186,13 +186,13 @@ func (s *store) serve(w http.ResponseWriter, r *http.Request) {
 		s.serveObject(w, r, key)
 		return
 	}
-	var answer bytes.Buffer // It is sent without holding the lock, because the client may never read it.
+	var response bytes.Buffer // It is sent without holding the lock, because the client may never read it.
 	status := http.StatusOK
-	s.change(func() { status = s.execute(&answer, r, key, body) })
+	s.change(func() { status = s.execute(&response, r, key, body) })
 	w.Header().Set("ETag", fmt.Sprintf(`"%x"`, sum))
-	w.Header().Set("Content-Length", strconv.Itoa(answer.Len()))
+	w.Header().Set("Content-Length", strconv.Itoa(response.Len()))
 	w.WriteHeader(status)
-	w.Write(answer.Bytes())
+	w.Write(response.Bytes())
 }
 
 func (s *store) serveObject(w http.ResponseWriter, r *http.Request, key string) {
@@ -201,9 +201,9 @@ func (s *store) serveObject(w http.ResponseWriter, r *http.Request, key string) 
 	s.change(func() { content, found = s.objects[key] })
 	switch {
 	case !found:
-		refuse(w, r, http.StatusNotFound, "NoSuchKey")
+		reject(w, r, http.StatusNotFound, "NoSuchKey")
 	case len(content) == 0 && r.Header.Get("Range") != "":
-		refuse(w, r, http.StatusRequestedRangeNotSatisfiable, "InvalidRange")
+		reject(w, r, http.StatusRequestedRangeNotSatisfiable, "InvalidRange")
 	default:
 		w.Header().Set("ETag", fmt.Sprintf(`"%x"`, md5.Sum(content)))
 		http.ServeContent(w, r, "", time.Now(), bytes.NewReader(content))
@@ -295,11 +295,11 @@ func (s *store) list(w io.Writer, query url.Values) {
 	fmt.Fprint(w, "</ListBucketResult>")
 }
 
-// refusing returns a rule that fails the selected requests with an error.
-func refusing(status int, code string, which func(*http.Request) bool) rule {
+// rejecting returns a rule that fails the selected requests with an error.
+func rejecting(status int, code string, which func(*http.Request) bool) rule {
 	return func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 		if which(r) {
-			refuse(w, r, status, code)
+			reject(w, r, status, code)
 			return
 		}
 		next(w, r)

@@ -43,7 +43,7 @@ func TestDownloadResumesAtTheInterruptedOffset(t *testing.T) {
 
 func TestDownloadSurvivesTransientFailures(t *testing.T) {
 	for name, rules := range map[string][]rule{
-		"an outage":               {times(1, http.MethodGet, cutting(500, false)), afterTheFirst(times(5, http.MethodGet, refusing(http.StatusBadGateway, "Down", always)))},
+		"an outage":               {times(1, http.MethodGet, cutting(500, false)), afterTheFirst(times(5, http.MethodGet, rejecting(http.StatusBadGateway, "Down", always)))},
 		"an answer that is lost":  {times(1, http.MethodGet, silent)},
 		"a server without ranges": {times(1, http.MethodGet, cutting(500, false)), rangeless},
 	} {

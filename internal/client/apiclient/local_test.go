@@ -19,7 +19,7 @@ func TestLocalSocketReplacesTheDefaultEndpointOfItsMember(t *testing.T) {
 	dir := t.TempDir()
 	endpoint, _ := nettest.Greeter(t, "tcp", "127.0.0.1:0", "port")
 	s := Transport{Local: LocalMember{Endpoint: endpoint, Dir: dir}, UseLocal: true}
-	answers := func(when, want string) {
+	expect := func(when, want string) {
 		t.Helper()
 		conn, err := s.DialContext(t.Context(), "tcp", endpoint)
 		if err != nil {
@@ -27,30 +27,30 @@ func TestLocalSocketReplacesTheDefaultEndpointOfItsMember(t *testing.T) {
 		}
 		defer conn.Close()
 		if word, err := io.ReadAll(conn); err != nil || string(word) != want {
-			t.Errorf("%s it is %q that answers, want %q, %v", when, word, want, err)
+			t.Errorf("%s: %q responds, want %q: %v", when, word, want, err)
 		}
 	}
-	answers("without a socket", "port")
+	expect("without a socket", "port")
 	_, endSocket := nettest.Greeter(t, "unix", filepath.Join(dir, SocketName), "socket")
-	answers("while somebody else has the port", "port")
+	expect("while another server has the port", "port")
 	_, endSame := nettest.Greeter(t, "unix", filepath.Join(dir, endpoint), "same")
-	answers("where the member has the port", "same")
+	expect("while the member has the port", "same")
 	s.UseLocal = false
-	answers("for who means the port", "port")
+	expect("without UseLocal", "port")
 	s.UseLocal = true
 	endSame()
 	endpoint = nettest.ClosedPort(t)
 	s.Local.Endpoint = endpoint
-	answers("where nobody has the port", "socket")
+	expect("while the port is closed", "socket")
 	endSocket()
 	if conn, err := s.DialContext(t.Context(), "tcp", endpoint); !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Errorf("where nobody is, %v answers, %v", conn, err)
+		t.Errorf("without a listener, the dial returns %v, %v", conn, err)
 	}
 }
 
 func TestDefaultEndpointWorksWithoutIPv4(t *testing.T) {
 	var l net.Listener
-	var dialled error
+	var dialErr error
 	dir := t.TempDir()
 	if err := nettest.OnOwnThread(func() (err error) {
 		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
@@ -66,14 +66,14 @@ func TestDefaultEndpointWorksWithoutIPv4(t *testing.T) {
 		endpoint := fmt.Sprint("127.0.0.1:", l.Addr().(*net.TCPAddr).Port)
 		s := Transport{Local: LocalMember{Endpoint: endpoint, Dir: dir}, UseLocal: true}
 		var conn net.Conn
-		if conn, dialled = s.DialContext(t.Context(), "tcp", endpoint); dialled == nil {
+		if conn, dialErr = s.DialContext(t.Context(), "tcp", endpoint); dialErr == nil {
 			conn.Close()
 		}
 		return nil
 	}); err != nil {
 		t.Skip("no network namespace with IPv6 alone can be made here:", err)
 	}
-	if dialled != nil {
-		t.Error(dialled)
+	if dialErr != nil {
+		t.Error(dialErr)
 	}
 }

@@ -40,35 +40,35 @@ func newCounters(capacity int, weight func(*Counter) int64) *Counters {
 	return &Counters{max: capacity, weight: weight, byPrefix: map[string]*heapEntry{}}
 }
 
-func (s *Counters) add(prefix string, count, bytes int64) {
-	s.Sum.Count += count
-	s.Sum.Bytes += bytes
-	c := s.byPrefix[prefix]
+func (c *Counters) add(prefix string, count, bytes int64) {
+	c.Sum.Count += count
+	c.Sum.Bytes += bytes
+	e := c.byPrefix[prefix]
 	switch {
-	case c != nil:
-	case len(s.byPrefix) < s.max:
-		c = &heapEntry{Counter: Counter{Prefix: prefix}, weight: s.weight}
-		heap.Push(&s.heap, c)
-		s.byPrefix[prefix] = c
+	case e != nil:
+	case len(c.byPrefix) < c.max:
+		e = &heapEntry{Counter: Counter{Prefix: prefix}, weight: c.weight}
+		heap.Push(&c.heap, e)
+		c.byPrefix[prefix] = e
 	default:
-		c = s.heap[0]
-		delete(s.byPrefix, c.Prefix)
-		c.Prefix = prefix
-		s.byPrefix[prefix] = c
+		e = c.heap[0]
+		delete(c.byPrefix, e.Prefix)
+		e.Prefix = prefix
+		c.byPrefix[prefix] = e
 	}
-	c.Count += count
-	c.Bytes += bytes
-	heap.Fix(&s.heap, c.at)
+	e.Count += count
+	e.Bytes += bytes
+	heap.Fix(&c.heap, e.at)
 }
 
 // Top returns the n heaviest counters in descending order.
-func (s *Counters) Top(n int) []Counter {
-	all := make([]Counter, 0, len(s.byPrefix))
-	for _, c := range s.byPrefix {
-		all = append(all, c.Counter)
+func (c *Counters) Top(n int) []Counter {
+	all := make([]Counter, 0, len(c.byPrefix))
+	for _, e := range c.byPrefix {
+		all = append(all, e.Counter)
 	}
 	slices.SortFunc(all, func(a, b Counter) int {
-		return cmp.Or(cmp.Compare(s.weight(&b), s.weight(&a)), cmp.Compare(a.Prefix, b.Prefix))
+		return cmp.Or(cmp.Compare(c.weight(&b), c.weight(&a)), cmp.Compare(a.Prefix, b.Prefix))
 	})
 	return all[:min(n, len(all))]
 }

@@ -23,13 +23,13 @@ func TestCurrentSurvivesOversizedPagesAndCompactions(t *testing.T) {
 	for i := range 900 {
 		all[fmt.Sprint(i)] = "x"
 	}
-	refused := 0
+	rejected := 0
 	read := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		switch {
 		case r.Limit > 100:
 			return nil, status.Error(codes.ResourceExhausted, "too large")
-		case r.Revision > 0 && refused < 3:
-			refused++
+		case r.Revision > 0 && rejected < 3:
+			rejected++
 			return nil, rpctypes.ErrGRPCCompacted
 		}
 		return all.Range(r)
@@ -39,8 +39,8 @@ func TestCurrentSurvivesOversizedPagesAndCompactions(t *testing.T) {
 		testkit.Must(t, err)
 		n++
 	}
-	if n != len(all) || refused != 3 {
-		t.Errorf("%d keys of %d, %d refusals", n, len(all), refused)
+	if n != len(all) || rejected != 3 {
+		t.Errorf("%d keys of %d, %d rejections", n, len(all), rejected)
 	}
 	broken := 0
 	for kv, err := range Current(unavailable, "") {

@@ -184,20 +184,20 @@ type exportLine struct {
 type strictString string
 
 // UnmarshalJSON implements json.Unmarshaler.
-func (t *strictString) UnmarshalJSON(raw []byte) error {
+func (s *strictString) UnmarshalJSON(raw []byte) error {
 	if bytes.IndexAny(raw, "-0123456789tf") == 0 {
-		*t = strictString(raw)
+		*s = strictString(raw)
 		return nil
 	}
 	if raw[0] == '"' && bytes.IndexByte(raw, '\\') < 0 {
-		*t = strictString(raw[1 : len(raw)-1])
+		*s = strictString(raw[1 : len(raw)-1])
 		return nil
 	}
-	if err := json.Unmarshal(raw, (*string)(t)); err != nil {
+	if err := json.Unmarshal(raw, (*string)(s)); err != nil {
 		return err
 	}
 	const replacement = "\ufffd"
-	if n := strings.Count(string(*t), replacement); n > 0 && n > bytes.Count(raw, []byte(replacement))+bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`)) {
+	if n := strings.Count(string(*s), replacement); n > 0 && n > bytes.Count(raw, []byte(replacement))+bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`)) {
 		return errors.New(`a string has an unpaired surrogate (\ud800 to \udfff); use "key_base64" or "value_base64" for data that is not text`)
 	}
 	return nil

@@ -127,7 +127,7 @@ func (r *Result) deviation() float64 {
 // passed. wanted is the target rate in writes per second.
 func (r *Result) Verdict(wanted int) (lines []string, ok bool) {
 	ok = true
-	judge := func(good bool, pass, bad string, args ...any) {
+	check := func(good bool, pass, bad string, args ...any) {
 		text := pass
 		if !good {
 			text, ok = bad, false
@@ -137,9 +137,9 @@ func (r *Result) Verdict(wanted int) (lines []string, ok bool) {
 	if len(r.errors) > 0 {
 		lines, ok = r.ErrorLines(), false
 	}
-	judge(r.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(r.rate())+1)
-	judge(r.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", r.slowest())
-	judge(r.deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", r.deviation())
+	check(r.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(r.rate())+1)
+	check(r.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", r.slowest())
+	check(r.deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", r.deviation())
 	return lines, ok
 }
 

@@ -19,16 +19,16 @@ type Summary struct {
 
 // Count fills in the summary from the keys that have the prefix. The functions then and now read
 // the past and the current state. The caller sets Compared first, and calls Count once.
-func (a *Summary) Count(then, now keys.RangeFunc, prefix string) error {
+func (s *Summary) Count(then, now keys.RangeFunc, prefix string) error {
 	for pair, err := range keys.Pairs(keys.Current(then, prefix), keys.Current(now, prefix)) {
 		if err != nil {
 			return err
 		}
-		a.add(pair)
+		s.add(pair)
 	}
-	for _, s := range a.Prefixes {
-		a.Total.Keys, a.Total.Size = a.Total.Keys+s.Keys, a.Total.Size+s.Size
-		a.Total.Added, a.Total.Changed, a.Total.Gone = a.Total.Added+s.Added, a.Total.Changed+s.Changed, a.Total.Gone+s.Gone
+	for _, p := range s.Prefixes {
+		s.Total.Keys, s.Total.Size = s.Total.Keys+p.Keys, s.Total.Size+p.Size
+		s.Total.Added, s.Total.Changed, s.Total.Gone = s.Total.Added+p.Added, s.Total.Changed+p.Changed, s.Total.Gone+p.Gone
 	}
 	return nil
 }
@@ -63,31 +63,31 @@ func prefixOf(key string) string {
 
 // prefix returns the summary that a key belongs to, creating it if necessary. Keys arrive in order,
 // so it is almost always the last one.
-func (a *Summary) prefix(kv *mvccpb.KeyValue) *PrefixSummary {
+func (s *Summary) prefix(kv *mvccpb.KeyValue) *PrefixSummary {
 	name := prefixOf(string(kv.GetKey()))
-	if n := len(a.Prefixes); n > 0 && a.Prefixes[n-1].Prefix == name {
-		return a.Prefixes[n-1]
+	if n := len(s.Prefixes); n > 0 && s.Prefixes[n-1].Prefix == name {
+		return s.Prefixes[n-1]
 	}
-	at, found := slices.BinarySearchFunc(a.Prefixes, name, func(s *PrefixSummary, name string) int { return strings.Compare(s.Prefix, name) })
+	at, found := slices.BinarySearchFunc(s.Prefixes, name, func(p *PrefixSummary, name string) int { return strings.Compare(p.Prefix, name) })
 	if !found {
-		a.Prefixes = slices.Insert(a.Prefixes, at, &PrefixSummary{Prefix: name})
+		s.Prefixes = slices.Insert(s.Prefixes, at, &PrefixSummary{Prefix: name})
 	}
-	return a.Prefixes[at]
+	return s.Prefixes[at]
 }
 
 // add adds a key to the summary of its prefix.
-func (a *Summary) add(pair keys.Pair) {
+func (s *Summary) add(pair keys.Pair) {
 	if pair.Old == nil {
-		a.prefix(pair.New).Added++
+		s.prefix(pair.New).Added++
 		return
 	}
-	s := a.prefix(pair.Old)
-	s.Keys++
-	s.Size += int64(len(pair.Old.GetKey()) + len(pair.Old.GetValue()))
+	p := s.prefix(pair.Old)
+	p.Keys++
+	p.Size += int64(len(pair.Old.GetKey()) + len(pair.Old.GetValue()))
 	switch {
 	case pair.Changed():
-		s.Changed++
-	case pair.New == nil && a.Compared:
-		s.Gone++
+		p.Changed++
+	case pair.New == nil && s.Compared:
+		p.Gone++
 	}
 }
