@@ -70,7 +70,8 @@ func (s *session) withKeys(do keyWork) error {
 		return ctx.Err()
 	}
 	// The client reports only the timeout, and logs why it could not connect.
-	if _, cause, found := strings.Cut(s.LastWarning.String(), "latest balancer error: "); found && errors.Is(err, context.DeadlineExceeded) {
+	_, cause, found := strings.Cut(s.LastWarning.String(), "latest balancer error: ")
+	if found && errors.Is(err, context.DeadlineExceeded) {
 		err = fmt.Errorf("%w: %s", err, cause)
 	}
 	e := *cli.AsError(err)
@@ -258,7 +259,8 @@ revision of the compaction, at which it can still be read.`,
 
 func versionView(e *mvccpb.Event, readable int64) lineView {
 	kv := e.Kv
-	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(browse.SizeOf(kv))), preview(kv.Value))
+	change := "changed"
+	detail := fmt.Sprintf(" %9s  %s", prose.Bytes(int64(browse.SizeOf(kv))), preview(kv.Value))
 	if e.Type == mvccpb.Event_DELETE {
 		change, detail = "deleted", ""
 	} else if kv.Version == 1 {

@@ -104,7 +104,9 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	if err := s.printLine("Certificate for %s, valid until %s:\n\n  %s\n  %s\n  %s\n", user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.Key, files.CA); err != nil {
+	expiry := files.NotAfter.Local().Format(time.DateTime)
+	err = s.printLine("Certificate for %s, valid until %s:\n\n  %s\n  %s\n  %s\n", user, expiry, files.Cert, files.Key, files.CA)
+	if err != nil {
 		return err
 	}
 	s.adviseRestart(files)

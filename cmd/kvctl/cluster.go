@@ -34,16 +34,22 @@ can create join tokens. Signing and revoking require a member that holds the CA 
 	}
 	invite.Flags().DurationVar(&ttl, "ttl", time.Hour, "time until the token expires")
 	invite.Flags().IntVar(&uses, "uses", 1, "number of hosts that can join with the token")
-	group.AddCommand(
-		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), newClusterRestartCommand(p),
-		newRaiseVersionCommand(p), invite,
-		&cobra.Command{Use: "invitations", Short: "Lists unexpired join tokens, without their secrets", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+	list := &cobra.Command{
+		Use: "invitations", Short: "Lists unexpired join tokens, without their secrets",
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			return manageJoinTokens(p, cmd, args, 0, adminclient.Client.JoinTokens, showJoinTokens)
-		})},
-		&cobra.Command{Use: "uninvite ID", Short: "Revokes a join token", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+		}),
+	}
+	uninvite := &cobra.Command{
+		Use: "uninvite ID", Short: "Revokes a join token",
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			revoke := func(c adminclient.Client) (adminclient.JoinToken, error) { return c.RevokeJoinToken(args[0]) }
 			return manageJoinTokens(p, cmd, args, 1, revoke, showRevoked)
-		})},
+		}),
+	}
+	group.AddCommand(
+		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p),
+		newClusterRestartCommand(p), newRaiseVersionCommand(p), invite, list, uninvite,
 	)
 	return group
 }
@@ -54,7 +60,9 @@ func showToken(p *program, i adminclient.JoinToken) error {
 
 func showJoinTokens(p *program, all []adminclient.JoinToken) error {
 	for _, i := range all {
-		if err := p.printLine("%s, until %s, %d of %d used %s", i.ID, i.Expires.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
+		expiry := i.Ends.Local().Format(time.DateTime)
+		err := p.printLine("%s, until %s, %d of %d used %s", i.ID, expiry, len(i.Joiners), i.Uses, strings.Join(i.Joiners, " "))
+		if err != nil {
 			return err
 		}
 	}

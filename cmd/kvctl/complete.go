@@ -34,7 +34,9 @@ func (p *program) completeFromCluster(cmd *cobra.Command, completers ...complete
 		if len(args) >= len(completers) || completers[len(args)] == nil {
 			return nil, none
 		}
-		p.in, p.out, p.errs = noInput{}, io.Discard, io.Discard // completion must not prompt or print
+		p.in = noInput{}
+		p.out = io.Discard
+		p.errs = io.Discard // completion must not prompt or print
 		s, err := p.prepare(cmd)
 		if err != nil {
 			return nil, none
@@ -92,7 +94,8 @@ func members(ctx context.Context, c *clientv3.Client, _ string) (found []string,
 		return nil, directive
 	}
 	for _, m := range list.Members {
-		id, urls := strconv.FormatUint(m.GetID(), 16), strings.Join(m.GetPeerURLs(), ",")
+		id := strconv.FormatUint(m.GetID(), 16)
+		urls := strings.Join(m.GetPeerURLs(), ",")
 		if _, err := strconv.ParseUint(m.GetName(), 16, 64); err != nil && isCompletable(m.GetName()) {
 			found = append(found, described(m.GetName(), id+" "+urls))
 		}

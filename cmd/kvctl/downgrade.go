@@ -27,7 +27,8 @@ func newDowngradeCommand(p *program) *cobra.Command {
 }
 
 func runDowngrade(p *program, cmd *cobra.Command, args []string) error {
-	action, version := clientv3.DowngradeCancel, ""
+	action := clientv3.DowngradeCancel
+	version := ""
 	switch {
 	case cmd.Name() == "cancel":
 	case len(args) < 1:
@@ -37,9 +38,11 @@ func runDowngrade(p *program, cmd *cobra.Command, args []string) error {
 	case args[0] == "":
 		return cli.Failf(cli.ExitBadArgs, "target version not provided")
 	case cmd.Name() == "enable":
-		action, version = clientv3.DowngradeEnable, args[0]
+		action = clientv3.DowngradeEnable
+		version = args[0]
 	default:
-		action, version = clientv3.DowngradeValidate, args[0]
+		action = clientv3.DowngradeValidate
+		version = args[0]
 	}
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (textView, error) {
 		resp, err := c.Downgrade(ctx, action, version)

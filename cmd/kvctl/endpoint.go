@@ -116,7 +116,8 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 		if h.Err == nil {
 			continue
 		}
-		failure, unhealthy = h.Err, append(unhealthy, h.Endpoint)
+		failure = h.Err
+		unhealthy = append(unhealthy, h.Endpoint)
 		if p.globals.format == "simple" {
 			p.warnf("%s is unhealthy: failed to commit proposal: %v\n", h.Endpoint, h.Error)
 		}
@@ -143,10 +144,11 @@ func checkHealth(s *apiclient.Connector, endpoint string) apiclient.Health {
 }
 
 func runEndpointStatus(p *program, cmd *cobra.Command, _ []string) error {
-	s, failure, err := printFromEndpoints[statusView](p, cmd, "status", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointStatus, error) {
+	fetch := func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointStatus, error) {
 		resp, err := c.Status(ctx, endpoint)
 		return endpointStatus{endpoint, (*pb.StatusResponse)(resp)}, err
-	})
+	}
+	s, failure, err := printFromEndpoints[statusView](p, cmd, "status", fetch)
 	if err != nil || failure == nil {
 		return err
 	}
@@ -154,10 +156,11 @@ func runEndpointStatus(p *program, cmd *cobra.Command, _ []string) error {
 }
 
 func runEndpointHash(p *program, cmd *cobra.Command, rev int64) error {
-	s, failure, err := printFromEndpoints[hashView](p, cmd, "hash", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointHash, error) {
+	fetch := func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointHash, error) {
 		resp, err := c.HashKV(ctx, endpoint, rev)
 		return endpointHash{endpoint, (*pb.HashKVResponse)(resp)}, err
-	})
+	}
+	s, failure, err := printFromEndpoints[hashView](p, cmd, "hash", fetch)
 	if err != nil || failure == nil {
 		return err
 	}
@@ -170,7 +173,9 @@ func runEndpointHash(p *program, cmd *cobra.Command, rev int64) error {
 func printFromEndpoints[A interface {
 	~[]E
 	view
-}, E any](p *program, cmd *cobra.Command, what string, fetch func(context.Context, *clientv3.Client, string) (E, error)) (s *session, failure, err error) {
+}, E any](
+	p *program, cmd *cobra.Command, what string, fetch func(context.Context, *clientv3.Client, string) (E, error),
+) (s *session, failure, err error) {
 	var results A
 	if s, err = p.prepare(cmd, results); err != nil {
 		return nil, nil, err
@@ -198,7 +203,8 @@ func printFromEndpoints[A interface {
 		}
 		if err != nil {
 			s.warnf("Failed to get the %s of endpoint %s (%v)\n", what, endpoint, err)
-			failure, failed = err, append(failed, endpoint)
+			failure = err
+			failed = append(failed, endpoint)
 			continue
 		}
 		results = append(results, one)

@@ -140,7 +140,8 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 	if wrong == "prefix" && strings.Contains(cmd.Use, "prefix") {
 		return fmt.Errorf("%w; give the prefix without a flag: %s PREFIX", err, cmd.CommandPath())
 	}
-	nearest, minDistance := "", max(2, len(wrong)/3)+1
+	nearest := ""
+	minDistance := max(2, len(wrong)/3) + 1
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if d := prose.Distance(wrong, f.Name); d < minDistance {
 			nearest, minDistance = f.Name, d

@@ -84,7 +84,9 @@ func (s *session) newDestination(endpoints []string, user *clientv3.AuthConfig, 
 	spec.Auth = user
 	s.connection = connectionWords{} // From here on, a hint may concern either cluster.
 	destination := newSession(s.program)
-	destination.Spec, destination.Logger, destination.LastWarning = spec, s.Logger, s.LastWarning
+	destination.Spec = spec
+	destination.Logger = s.Logger
+	destination.LastWarning = s.LastWarning
 	return destination
 }
 

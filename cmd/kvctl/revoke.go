@@ -34,7 +34,8 @@ certificate, because "kvctl client-certificate" reuses an existing key.`,
 				return err
 			}
 			for _, e := range revoked {
-				if err := s.printLine("Revoked: %s, until %s, serial %s", e.Of, e.NotAfter.Local().Format(time.DateTime), e.Serial); err != nil {
+				expiry := e.NotAfter.Local().Format(time.DateTime)
+				if err := s.printLine("Revoked: %s, until %s, serial %s", e.Of, expiry, e.Serial); err != nil {
 					return err
 				}
 			}

@@ -102,6 +102,7 @@ func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 	} else {
 		clusterView{v}.simple(out)
 	}
-	_, err = io.WriteString(s.out, clearScreen+terminal.FitToScreen(terminal.EscapeControls(out.String(), allowedControls), terminal.Width(s.out), terminal.Height(s.out)))
+	text := terminal.EscapeControls(out.String(), allowedControls)
+	_, err = io.WriteString(s.out, clearScreen+terminal.FitToScreen(text, terminal.Width(s.out), terminal.Height(s.out)))
 	return withExitCode(cli.ExitIO, err)
 }

@@ -155,7 +155,9 @@ func (v clusterView) cells() [][]string {
 			case limit > 0:
 				quota = humanize.Bytes(uint64(limit))
 			}
-			row = append(row, s.GetVersion(), lag, humanize.Bytes(uint64(s.GetDbSize())), humanize.Bytes(uint64(s.GetDbSizeInUse())), quota, certificate, m.Endpoint, m.Program())
+			size := humanize.Bytes(uint64(s.GetDbSize()))
+			inUse := humanize.Bytes(uint64(s.GetDbSizeInUse()))
+			row = append(row, s.GetVersion(), lag, size, inUse, quota, certificate, m.Endpoint, m.Program())
 		} else {
 			row = append(row, "-", "-", "-", "-", "-", certificate, strings.TrimSpace(m.Endpoint+"  "+doctor.Reason(m.Err)), "-")
 		}

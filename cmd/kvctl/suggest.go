@@ -55,7 +55,9 @@ func (w connectionWords) addTo(message string) string {
 	var out strings.Builder
 	done := 0
 	for _, at := range regexp.MustCompile(`(?:^|["'\s])(kvctl) ([a-z-]+)`).FindAllStringSubmatchIndex(message, -1) {
-		start, end, name := at[2], at[3], message[at[4]:at[5]]
+		start := at[2]
+		end := at[3]
+		name := message[at[4]:at[5]]
 		isLocal := strings.HasSuffix(message[:start], "sudo ") || slices.Contains([]string{"options", "ui", "client-certificate"}, name)
 		isSubject := message[:start] == "Error: " // as in "kvctl defrag takes no arguments"
 		// The flags would send "kvctl defrag on each member's host" to the same member every time.

@@ -35,6 +35,7 @@ func (s *session) explainLogin(ctx context.Context, failed *cli.Error) error {
 	if !s.AnyReachable(ctx) {
 		return failed
 	}
-	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write; "+
-		"to avoid the login, run \"sudo kvctl status\" on a member's host without --user and --endpoints, which uses the local socket", failed.Err)}
+	err := fmt.Errorf("%w: logging in needs a quorum and an endpoint that can write; to avoid the login, "+
+		"run \"sudo kvctl status\" on a member's host without --user and --endpoints, which uses the local socket", failed.Err)
+	return &cli.Error{Code: failed.Code, Hint: failed.Hint, Err: err}
 }

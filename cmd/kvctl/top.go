@@ -102,7 +102,8 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	a := topView{&keys.Stats{StatsOptions: keys.StatsOptions{Prefix: o.prefix, Separator: o.separator, Depth: o.depth, Count: o.count}}}
 	if o.duration > 0 {
 		bar := s.bar("watching", int64(o.duration), progress.Time())
-		err = a.SampleWrites(ctx, c, o.duration, s.Timeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
+		show := func(elapsed time.Duration) { bar.Set(int64(elapsed)) }
+		err = a.SampleWrites(ctx, c, o.duration, s.Timeout, progress.RedrawInterval, show)
 		bar.Clear()
 	}
 	// A restarted member without quorum serves reads, but creates no watch.
@@ -162,7 +163,8 @@ func (v topView) simple(out *outputBuffer) {
 		out.linef("Busiest prefixes, watched for %s: %.1f writes/s", v.Watched.Round(100*time.Millisecond), float64(v.Writes.Sum.Count)/seconds)
 		rows := [][]string{{"PREFIX", "WRITES/S", "BYTES/S"}}
 		for _, c := range v.Writes.Top(v.Count) {
-			rows = append(rows, []string{v.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
+			writes := fmt.Sprintf("%.1f", float64(c.Count)/seconds)
+			rows = append(rows, []string{v.name(c.Prefix), writes, progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
 		}
 		out.line(table.AlignColumns(rows))
 	}

@@ -99,7 +99,8 @@ func (v usageView) reports() (all []usage.Report) {
 
 func (v usageView) table() (header []string, rows [][]string) {
 	header = []string{"CALLER", "CALLS", "IN", "OUT", "BUSY", "CONNECTIONS", "WATCHES", "LEASES", "MEMORY"}
-	reports, seconds := v.reports(), 1.0
+	reports := v.reports()
+	seconds := 1.0
 	if v.duration > 0 {
 		copy(header[1:], []string{"CALLS/S", "IN/S", "OUT/S", "BUSY/S"})
 		seconds = 0

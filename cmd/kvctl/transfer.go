@@ -235,7 +235,8 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 	if err != nil {
 		return err
 	}
-	if len(o.endpoints) == 0 && slices.ContainsFunc([]string{"dest-endpoints", "dest-user", "dest-password", "dest-cacert", "dest-cert", "dest-key"}, cmd.Flags().Changed) {
+	destinationFlags := []string{"dest-endpoints", "dest-user", "dest-password", "dest-cacert", "dest-cert", "dest-key"}
+	if len(o.endpoints) == 0 && slices.ContainsFunc(destinationFlags, cmd.Flags().Changed) {
 		return errors.New("--dest-endpoints is empty or missing, so there is no destination to compare with; check for an unset shell variable")
 	}
 	for i, arg := range args {
@@ -278,7 +279,8 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 			return err
 		}
 		return s.newDestination(o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keys.Cluster) error {
-			a.Cluster.Progress, b.Cluster = nil, other
+			a.Cluster.Progress = nil
+			b.Cluster = other
 			return keys.Diff(ctx, a, b, visit)
 		})
 	})

@@ -128,7 +128,8 @@ func readSection[T any](in *txnInput, parse func(line string) (T, error)) (items
 		item, err := parse(line)
 		switch {
 		case err == nil:
-			items, in.accepted = append(items, item), append(in.accepted, line)
+			items = append(items, item)
+			in.accepted = append(in.accepted, line)
 		case in.isInteractive():
 			in.report(err)
 			in.warnf("That line was ignored; type it again.\n")

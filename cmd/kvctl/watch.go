@@ -49,7 +49,8 @@ type watchRequest struct {
 // over ETCDCTL_ variables.
 func watchedRange(p *program) (span []string, err error) {
 	for _, prefix := range envPrefixes {
-		key, end := p.getenv(prefix+"WATCH_KEY"), p.getenv(prefix+"WATCH_RANGE_END")
+		key := p.getenv(prefix + "WATCH_KEY")
+		end := p.getenv(prefix + "WATCH_RANGE_END")
 		switch {
 		case key == "" && end != "":
 			return nil, cli.Failf(cli.ExitBadArgs, "%sWATCH_KEY is empty but got %sWATCH_RANGE_END=%q", prefix, prefix, end)
@@ -68,7 +69,8 @@ func (o *watchOptions) request(args []string, dash int, fromEnv []string) (watch
 	var r watchRequest
 	span := args
 	if dash >= 0 {
-		span, r.command = args[:dash], args[dash:]
+		span = args[:dash]
+		r.command = args[dash:]
 		if len(r.command) == 0 {
 			return r, errWatchNoCommand
 		}

@@ -70,7 +70,8 @@ func (h *History) inventoryOf(ctx context.Context, g Generation) (held Generatio
 	if err != nil {
 		return held, err
 	}
-	held.Snapshots, held.Unreadable = len(g.Snapshots), listed-len(g.Snapshots)-len(g.Segments)
+	held.Snapshots = len(g.Snapshots)
+	held.Unreadable = listed - len(g.Snapshots) - len(g.Segments)
 	verification, _, verified, err := h.Archive.NewestAuthentic(ctx, g.Verifications)
 	for i, r := range runs {
 		s := RestorableSpan{Span: Span{g.Name, r.from.Time, r.end.Time, r.from.Revision, r.end.Revision}, Gap: g.lostAfter(r.end)}

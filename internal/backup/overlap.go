@@ -171,7 +171,8 @@ func (h *History) checkReuse(ctx context.Context, revision int64) error {
 		case !superseded:
 			return nil
 		case preferred == nil:
-			preferred, e.Spans = g, []Span{span}
+			preferred = g
+			e.Spans = []Span{span}
 		case span.ToRevision > e.Spans[0].FromRevision: // Otherwise the newer generation may simply continue this one.
 			same, err := h.sameRecorder(ctx, g, preferred)
 			if err != nil {
@@ -260,7 +261,9 @@ func (h *History) CheckFork(ctx context.Context, before, object Object, log Deco
 	for _, other := range others {
 		// Skip the small segments that were merged into this one. Each of them ends at one of this
 		// segment's timestamps. Reading them all would defeat the purpose of merging.
-		if other.Last < object.First || other.Last > object.Last || compared[other.Last] || other == object || other.Time.Equal(stamped[other.Last]) {
+		merged := other.Time.Equal(stamped[other.Last])
+		outside := other.Last < object.First || other.Last > object.Last
+		if merged || outside || compared[other.Last] || other == object {
 			continue
 		}
 		compared[other.Last] = true

@@ -89,7 +89,9 @@ func (r *SegmentReader) decode(obj Object, body []byte) ([]*raftpb.Entry, error)
 		if e.GetIndex() != index {
 			return nil, &DamagedError{obj, fmt.Sprintf("found entry %d where entry %d was expected", e.GetIndex(), index)}
 		}
-		all, slots, rest = append(all, e), slots[1:], rest[n+int(size):]
+		all = append(all, e)
+		slots = slots[1:]
+		rest = rest[n+int(size):]
 	}
 	if next := obj.First + uint64(len(all)); broken != nil || next != obj.Last+1 {
 		return nil, &DamagedError{obj, fmt.Sprintf("entry %d cannot be read: %v", next, cmp.Or(broken, errShort))}

@@ -113,7 +113,13 @@ func WrapAfter(prefix, text string) string {
 func unbreakableWords(text string) (words []string) {
 	for word := range strings.FieldsSeq(text) {
 		last := len(words) - 1
-		if last >= 0 && (word[0] == '-' || strings.HasPrefix(words[last], "(default") && !strings.HasPrefix(words[last], "(default:") && !strings.Contains(words[last], ")")) {
+		previous := ""
+		if last >= 0 {
+			previous = words[last]
+		}
+		inDefault := strings.HasPrefix(previous, "(default") && !strings.HasPrefix(previous, "(default:") &&
+			!strings.Contains(previous, ")")
+		if last >= 0 && (word[0] == '-' || inDefault) {
 			words[last] += " " + word
 		} else {
 			words = append(words, word)

@@ -110,11 +110,14 @@ func flagHint(cmd *cobra.Command, args []string) string {
 	for i := 0; i < len(args); i++ {
 		switch arg, f := args[i], lookupFlag(cmd, args[i]); {
 		case arg == "--":
-			after, i = append(after, args[i+1:]...), len(args)
+			after = append(after, args[i+1:]...)
+			i = len(args)
 		case f == nil && len(arg) > 2 && arg[0] == '-' && lookupFlag(cmd, "-"+arg) != nil:
-			return "that flag needs two dashes: " + cmd.Root().Name() + " " + Quote(slices.Concat(args[:i], []string{"-" + arg}, args[i+1:])...)
+			corrected := slices.Concat(args[:i], []string{"-" + arg}, args[i+1:])
+			return "that flag needs two dashes: " + cmd.Root().Name() + " " + Quote(corrected...)
 		case f != nil && takesValue(f, arg) && i+1 < len(args):
-			before, i = append(before, arg, args[i+1]), i+1
+			before = append(before, arg, args[i+1])
+			i = i + 1
 		case f == nil && (len(after) > 0 || looksLikeValue(arg)):
 			after = append(after, arg)
 		default:
@@ -124,7 +127,8 @@ func flagHint(cmd *cobra.Command, args []string) string {
 	if names, _ := Parameters(cmd); len(names) == 0 || len(after) == 0 || !looksLikeValue(after[0]) {
 		return ""
 	}
-	return "an argument that begins with a dash must come after --: " + cmd.Root().Name() + " " + Quote(slices.Concat(before, []string{"--"}, after)...)
+	corrected := slices.Concat(before, []string{"--"}, after)
+	return "an argument that begins with a dash must come after --: " + cmd.Root().Name() + " " + Quote(corrected...)
 }
 
 // looksLikeValue reports whether word begins with a dash but cannot be a flag, such as -5 or the

@@ -31,7 +31,8 @@ func OwnCommands(program string) []string {
 // Redirect returns a hint if args name a command of the other binary, and "" otherwise. Arguments
 // may contain secrets, so the hint repeats them only on a terminal.
 func Redirect(program string, args []string, terminal bool) string {
-	other, where := "kvd", ", on the member's host"
+	other := "kvd"
+	where := ", on the member's host"
 	if program == "kvd" {
 		other, where = "kvctl", ""
 	}

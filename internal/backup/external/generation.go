@@ -88,7 +88,8 @@ func (g *generation) replicate(ctx context.Context) (err error) {
 			return g.recorder.Flush(last, lastHeard)
 		case response, ok := <-events:
 			if err := response.Err(); err != nil || !ok {
-				return errors.Join(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())), g.recorder.Flush(context.WithoutCancel(ctx), lastHeard))
+				err = fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err()))
+				return errors.Join(err, g.recorder.Flush(context.WithoutCancel(ctx), lastHeard))
 			}
 			if !g.sameCluster(response.Header) {
 				return errOtherCluster
@@ -178,7 +179,8 @@ func (g *generation) addEvents(ctx context.Context, events []*clientv3.Event) er
 		revision := events[0].GetKv().GetModRevision()
 		var group []*mvccpb.Event
 		for len(events) > 0 && events[0].GetKv().GetModRevision() == revision {
-			group, events = append(group, events[0]), events[1:]
+			group = append(group, events[0])
+			events = events[1:]
 		}
 		if err := g.recorder.Add(revision, group, ttl); err != nil {
 			return err

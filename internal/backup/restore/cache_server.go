@@ -121,7 +121,8 @@ func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
 	interrupted := ctx.Err() != nil
 	last := cacheReply{Done: true, Answer: response}
 	if err != nil {
-		last.Error, last.Code = err.Error(), c.ExitCode(err)
+		last.Error = err.Error()
+		last.Code = c.ExitCode(err)
 	}
 	if !interrupted {
 		replies.send(last)

@@ -70,16 +70,22 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 	last := len(c.steps) - 1
 	switch {
 	case next.Changes == 0:
-	case c.wanted.Prefix && last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
+	case c.wanted.Prefix && last >= 0 && sharesStep(c.steps[last], next):
 		c.steps[last].add(next.Match)
 	default:
 		c.steps = append(c.steps, next)
 	}
 }
 
+// sharesStep reports whether later changes belong to an earlier step.
+func sharesStep(earlier, later step) bool {
+	return !earlier.atomic && !later.atomic && later.Last.Unix() == earlier.Last.Unix()
+}
+
 // add extends the match with later changes.
 func (m *Match) add(later Match) {
-	m.Last, m.lastRevision = later.Last, later.lastRevision
+	m.Last = later.Last
+	m.lastRevision = later.lastRevision
 	m.Changes += later.Changes
 }
 
@@ -105,16 +111,22 @@ func candidatesOf(steps []step, searched time.Duration) Candidates {
 	var all []Match
 	lastMass, lastOrdinary := -1, -1
 	for i := 0; i < len(steps); i++ {
-		next, last := steps[i].Match, &lastOrdinary
+		next := steps[i].Match
+		last := &lastOrdinary
 		if len(bursts) > 0 && bursts[0].from == i {
-			next, last, lastOrdinary = sumOf(steps[i:bursts[0].to]), &lastMass, -1
-			next.Mass, i, bursts = true, bursts[0].to-1, bursts[1:]
+			next = sumOf(steps[i:bursts[0].to])
+			last = &lastMass
+			lastOrdinary = -1
+			next.Mass = true
+			i = bursts[0].to - 1
+			bursts = bursts[1:]
 		}
 		if *last >= 0 && gapBetween(all[*last], next) <= groupGap {
 			all[*last].add(next)
 			continue
 		}
-		*last, all = len(all), append(all, next)
+		*last = len(all)
+		all = append(all, next)
 	}
 	slices.Reverse(all)
 	return Candidates{All: all, Chosen: max(0, slices.IndexFunc(all, func(f Match) bool { return f.Mass }))}
@@ -149,7 +161,9 @@ func massDeletions(steps []step, searched time.Duration) (all []burst) {
 			}
 		}
 		if b := burstOf(steps, done, from, last+1); b.keys >= massKeys && b.keys > deletedAround(steps, b) {
-			all, largest, done = append(all, b), max(largest, b.keys), b.to
+			all = append(all, b)
+			largest = max(largest, b.keys)
+			done = b.to
 		}
 		from = last
 	}

@@ -61,7 +61,8 @@ func NewPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*
 	case len(all) == 0:
 		return nil, fmt.Errorf("%w: no snapshot has been uploaded completely", backup.ErrNoBackup)
 	}
-	oldest, newest := all[len(all)-1], all[0]
+	oldest := all[len(all)-1]
+	newest := all[0]
 	return nil, fmt.Errorf("%w: it covers %s, revision %d, to %s, revision %d", ErrNoPointInTime,
 		oldest.From.Format(time.RFC3339Nano), oldest.FromRevision, newest.To.Format(time.RFC3339Nano), newest.ToRevision)
 }
@@ -127,7 +128,8 @@ func (p *Plan) snapshotOf(g *backup.Generation) (newest backup.Object, ok bool) 
 	for _, s := range g.Snapshots {
 		// A snapshot at exactly the requested revision is a last resort, because it may include
 		// entries after the one that created the revision.
-		if p.Revision == 0 && s.Last <= p.Index || s.Revision < p.Revision || !ok && p.Revision != 0 && s.Revision == p.Revision {
+		lastResort := !ok && p.Revision != 0 && s.Revision == p.Revision
+		if p.Revision == 0 && s.Last <= p.Index || s.Revision < p.Revision || lastResort {
 			newest, ok = s, true
 		}
 	}

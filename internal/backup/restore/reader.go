@@ -111,7 +111,8 @@ func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err er
 		err = errors.Join(err, left)
 	}
 	if err == nil {
-		r.snapshot, r.replay.past = p.Snapshot, &stateHistory{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
+		r.snapshot = p.Snapshot
+		r.replay.past = &stateHistory{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
 		_, err = p.advance(ctx, r.replay, p.Snapshot, r.Progress, observe)
 	}
 	if err != nil {

@@ -49,7 +49,8 @@ func (p *Plan) load(ctx context.Context, path string, progress Progress) (*repla
 		return nil, fmt.Errorf("%s: %w", p.Snapshot, err)
 	}
 	if begun, _ := r.machine.Applied(); begun != p.Snapshot.Last {
-		return nil, errors.Join(&backup.DamagedError{Object: p.Snapshot, Reason: fmt.Sprintf("it contains the database as of entry %d", begun)}, r.close())
+		damage := &backup.DamagedError{Object: p.Snapshot, Reason: fmt.Sprintf("it contains the database as of entry %d", begun)}
+		return nil, errors.Join(damage, r.close())
 	}
 	return r, nil
 }
@@ -107,7 +108,10 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 		if i+1 < len(p.Segments) {
 			next = reader.Prefetch(ctx, p.Segments[i+1])
 		}
-		if err := cmp.Or(ctx.Err(), p.history.CheckContinuity(before, last, object, &segment.Header), p.history.CheckFork(ctx, before, object, segment)); err != nil {
+		err := cmp.Or(ctx.Err(),
+			p.history.CheckContinuity(before, last, object, &log.Header),
+			p.history.CheckFork(ctx, before, object, log))
+		if err != nil {
 			return err
 		}
 		if observe != nil {
@@ -116,7 +120,8 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 		if err := r.apply(segment.Entries, p.Index, p.Revision); err != nil {
 			return fmt.Errorf("%s: %w", object, err)
 		}
-		before, last = object, segment.Entries[len(segment.Entries)-1]
+		before = object
+		last = segment.Entries[len(segment.Entries)-1]
 	}
 	progress.report("applying the log", int64(len(p.Segments)), int64(len(p.Segments)))
 	return nil
@@ -157,7 +162,8 @@ func (p *Plan) fetch(ctx context.Context, path string, progress Progress) (_ bac
 		return backup.StateOptions{}, err
 	}
 	defer func() { err = errors.Join(err, to.Close()) }()
-	from := &backup.CountingReader{Context: ctx, From: object, Report: func(n int64) { progress.report("fetching the snapshot", n, p.Snapshot.Size) }}
+	report := func(n int64) { progress.report("fetching the snapshot", n, p.Snapshot.Size) }
+	from := &backup.CountingReader{Context: ctx, From: object, Report: report}
 	body, err := zstd.NewReader(from, zstd.WithDecoderLowmem(true))
 	if err != nil {
 		return backup.StateOptions{}, err

@@ -105,8 +105,12 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 		if out.Fatal != nil && !errors.Is(out.Fatal, state.ErrUnknownMember) {
 			return out.Fatal
 		}
-		if want := int64(in.Request.GetHeader().GetID()); r.recorded && in.Request != nil && (out.Err != nil || want != 0 && want != r.machine.Revision()) {
-			return errors.Join(fmt.Errorf("entry %d, recorded from watch events, produces revision %d instead of %d", in.Index, r.machine.Revision(), want), out.Err)
+		want := int64(in.Request.GetHeader().GetID()) // in a recorded entry, the revision that it creates
+		wrongRevision := want != 0 && want != r.machine.Revision()
+		if r.recorded && in.Request != nil && (out.Err != nil || wrongRevision) {
+			err := fmt.Errorf("entry %d, recorded from watch events, produces revision %d instead of %d",
+				in.Index, r.machine.Revision(), want)
+			return errors.Join(err, out.Err)
 		}
 		if r.observe != nil && len(out.Events) > 0 && !isMarked(in.Request.GetTxn()) {
 			r.observe(in.Index, out.Events)
@@ -160,7 +164,9 @@ func (r *replay) beginCommit() error {
 	rows := r.batches
 	index, term := r.machine.Applied()
 	c := &commit{r.machine.Revision(), make(chan error, 1)}
-	r.batches, r.bytes, r.writing = nil, 0, c
+	r.batches = nil
+	r.bytes = 0
+	r.writing = c
 	go func() {
 		c.done <- func() (err error) {
 			defer store.Catch(&err)

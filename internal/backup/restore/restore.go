@@ -109,7 +109,8 @@ func isNoSpace(err error) bool {
 // quarter of a 240 MiB ballast, which counts as live heap but is never written and so uses no
 // physical memory.
 func TuneGC() (end func()) {
-	percent, reserved := debug.SetGCPercent(25), []byte(nil)
+	percent := debug.SetGCPercent(25)
+	reserved := []byte(nil)
 	if os.Getenv("GOMEMLIMIT") == "" { // the ballast would count toward the limit
 		reserved = make([]byte, 240<<20)
 	}

@@ -25,7 +25,8 @@ func ParseChange(text string) (c Change, err error) {
 	c.Key = strings.TrimSpace(key)
 	for _, star := range []string{"*", "…"} {
 		if begin, found := strings.CutSuffix(c.Key, star); found {
-			c.Key, c.Prefix = begin, true
+			c.Key = begin
+			c.Prefix = true
 		}
 	}
 	c.Prefix = c.Prefix || strings.HasSuffix(c.Key, "/")
@@ -37,7 +38,8 @@ func ParseChange(text string) (c Change, err error) {
 }
 
 func (c Change) String() string {
-	what, key := "change of ", fmt.Sprintf("%q", c.Key)
+	what := "change of "
+	key := fmt.Sprintf("%q", c.Key)
 	if c.Deleted {
 		what = "deletion of "
 	}

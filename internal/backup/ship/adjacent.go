@@ -93,9 +93,12 @@ func (a *auditor) checkGeneration(ctx context.Context, own, g *backup.Generation
 	if err != nil {
 		return err
 	}
-	n.listed, n.end, n.quiet = true, last, 0
+	n.listed = true
+	n.end = last
+	n.quiet = 0
 	if active {
-		n.secondWriter, result.secondWriter = true, fmt.Sprintf("another writer uploaded %s", last)
+		n.secondWriter = true
+		result.secondWriter = fmt.Sprintf("another writer uploaded %s", last)
 	}
 	return nil
 }

@@ -70,7 +70,8 @@ func (s *session) startAudits(segments []backup.Object) {
 			a.sizes[obj.Name()] = obj.Size
 		}
 	}
-	s.audits.auditor, s.audits.next = a, time.Now().Add(s.options.AuditInterval)
+	s.audits.auditor = a
+	s.audits.next = time.Now().Add(s.options.AuditInterval)
 }
 
 // maintainAudits handles the result of the last audit and starts the next one if it is due. If the
@@ -84,7 +85,8 @@ func (s *session) maintainAudits(ctx context.Context) (restartReason string) {
 	}
 	if now := time.Now(); !a.running() && !now.Before(a.next) {
 		a.next = now.Add(s.options.AuditInterval)
-		result, sent := auditResult{snapshot: s.shipper.snapshot}, s.shipper.sent
+		result := auditResult{snapshot: s.shipper.snapshot}
+		sent := s.shipper.sent
 		a.start(ctx, func(ctx context.Context) auditResult {
 			result.err = a.auditor.run(ctx, sent, &result)
 			return result
@@ -95,7 +97,8 @@ func (s *session) maintainAudits(ctx context.Context) (restartReason string) {
 
 // applyAudit raises and clears faults according to the result of an audit.
 func (s *session) applyAudit(result auditResult) (restartReason string) {
-	generation, wasFailing := s.shipper.generation, s.audits.failing
+	generation := s.shipper.generation
+	wasFailing := s.audits.failing
 	s.audits.failing = result.err != nil
 	if result.err != nil {
 		s.metrics.failures.Inc()
@@ -199,7 +202,8 @@ func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) err
 		}
 	}
 	a.advance(g.Segments)
-	result.secondWriter, result.forked = a.fork, a.fork != ""
+	result.secondWriter = a.fork
+	result.forked = a.fork != ""
 	if err := a.checkAdjacent(ctx, g, result); err != nil {
 		return err
 	}

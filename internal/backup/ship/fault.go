@@ -46,7 +46,8 @@ func findLoss(g *backup.Generation, snapshot backup.Object, index uint64) *fault
 	named := func(obj backup.Object) bool { return obj.Name() == snapshot.Name() }
 	if at := slices.IndexFunc(g.Snapshots, named); at < 0 || g.Snapshots[at].Size != snapshot.Size {
 		rest := backup.Generation{Snapshots: slices.DeleteFunc(slices.Clone(g.Snapshots), named), Segments: g.Segments}
-		return &fault{snapshotMissing, fmt.Sprintf("%s is missing or does not have the %d bytes that were uploaded", snapshot, snapshot.Size), rest.RestorableUntil()}
+		description := fmt.Sprintf("%s is missing or does not have the %d bytes that were uploaded", snapshot, snapshot.Size)
+		return &fault{snapshotMissing, description, rest.RestorableUntil()}
 	}
 	segments, err := g.Chain(snapshot, index, 0)
 	if gap, ok := errors.AsType[*backup.GapError](err); ok {
@@ -84,7 +85,8 @@ func (f *faults) raiseSecondWriter(generation, evidence string) {
 			"Until then, nothing is verified or removed, and a restore asks which generation to use", systemd.Message(systemd.MessageBackupError),
 			slog.String("kind", string(secondWriter)), slog.String("generation", generation), slog.String("error", evidence))
 	}
-	f.secondWriter, f.quiet = true, 0
+	f.secondWriter = true
+	f.quiet = 0
 	f.metrics.fault[secondWriter].Set(1)
 	f.metrics.lastFault[secondWriter].SetToCurrentTime()
 }

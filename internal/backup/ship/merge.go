@@ -23,10 +23,13 @@ type merger struct {
 // add records an uploaded segment.
 func (m *merger) add(run entryRun) {
 	if m.count == 0 {
-		m.run, m.since = entryRun{object: run.object, previous: run.previous}, time.Now()
+		m.run = entryRun{object: run.object, previous: run.previous}
+		m.since = time.Now()
 	}
 	run.object.First = min(run.object.First, m.run.object.First)
-	m.run.object, m.run.term, m.run.snapshot = run.object, run.term, run.snapshot
+	m.run.object = run.object
+	m.run.term = run.term
+	m.run.snapshot = run.snapshot
 	m.run.bytes += run.bytes
 	m.run.timestamps = append(m.run.timestamps, run.timestamps...)
 	m.count++
@@ -41,7 +44,8 @@ func (s *shipper) merge(ctx context.Context) {
 		return
 	}
 	run, number := m.run, m.count
-	m.run, m.count = entryRun{}, 0
+	m.run = entryRun{}
+	m.count = 0
 	m.poll()
 	if number < s.options.MergeFrom || run.object.First == run.object.Last || s.halvings > 0 || m.running() {
 		return
@@ -55,7 +59,8 @@ func (s *shipper) merge(ctx context.Context) {
 }
 
 func (s *shipper) sendMerged(ctx context.Context, run entryRun) (err error) {
-	first, last := run.object.First, run.object.Last
+	first := run.object.First
+	last := run.object.Last
 	tail := s.member.Log.Tail(first)
 	defer func() { err = errors.Join(err, tail.Close()) }()
 	all, err := tail.Next(last, run.term, math.MaxInt)

@@ -19,7 +19,8 @@ type metrics struct {
 // newMetrics registers the metrics. If verification is disabled, it omits the verification metrics,
 // which would otherwise make verification look overdue.
 func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
-	f, verification := metric.In(registry), metric.In(nil)
+	f := metric.In(registry)
+	verification := metric.In(nil)
 	if verifies {
 		verification = f
 	}
@@ -44,12 +45,19 @@ type targetMetrics struct {
 
 func (m *metrics) of(name string) targetMetrics {
 	t := targetMetrics{
-		sending: m.sending.WithLabelValues(name), last: m.last.WithLabelValues(name), verified: m.verified.WithLabelValues(name), broken: m.broken.WithLabelValues(name), failures: m.failures.WithLabelValues(name),
-		segments: m.bytes.WithLabelValues(name, string(backup.KindSegment)), snapshot: m.bytes.WithLabelValues(name, string(backup.KindSnapshot)),
-		fault: map[faultKind]prometheus.Gauge{}, lastFault: map[faultKind]prometheus.Gauge{},
+		sending:   m.sending.WithLabelValues(name),
+		last:      m.last.WithLabelValues(name),
+		verified:  m.verified.WithLabelValues(name),
+		broken:    m.broken.WithLabelValues(name),
+		failures:  m.failures.WithLabelValues(name),
+		logs:      m.bytes.WithLabelValues(name, string(backup.KindSegment)),
+		snapshot:  m.bytes.WithLabelValues(name, string(backup.KindSnapshot)),
+		fault:     map[faultKind]prometheus.Gauge{},
+		lastFault: map[faultKind]prometheus.Gauge{},
 	}
 	for _, k := range []faultKind{wiped, snapshotMissing, logGap, secondWriter} {
-		t.fault[k], t.lastFault[k] = m.fault.WithLabelValues(name, string(k)), m.lastFault.WithLabelValues(name, string(k))
+		t.fault[k] = m.fault.WithLabelValues(name, string(k))
+		t.lastFault[k] = m.lastFault.WithLabelValues(name, string(k))
 	}
 	return t
 }

@@ -84,7 +84,9 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 	if err != nil {
 		return 0, fmt.Errorf("send %s: %w", obj, err)
 	}
-	r.snapshot, r.lastRevision, r.session.term = obj, obj.Revision, h.Term
+	r.snapshot = obj
+	r.lastRevision = obj.Revision
+	r.session.term = h.Term
 	r.outbox = outboxAfter(obj, encodeEntry(&raftpb.Entry{Index: &obj.Last, Term: &h.Term}))
 	r.lastTime = time.Now()
 	r.session.startAudits(nil)
@@ -112,8 +114,10 @@ func loadView(file *store.File, settings backup.StateOptions) (_ *state.View, er
 // initFrom takes the recorder's initial state from the snapshot. It also adds entries that disarm
 // the snapshot's alarms. Otherwise a replay would reject writes that the cluster accepted.
 func (r *Recorder) initFrom(view *state.View) error {
-	r.header, r.leases = nil, map[int64]bool{}
-	r.compacted, r.users = view.Keys.Compacted(), users{view.Users.Enabled(), view.Users.Revision()}
+	r.header = nil
+	r.leases = map[int64]bool{}
+	r.compacted = view.Keys.Compacted()
+	r.users = users{view.Users.Enabled(), view.Users.Revision()}
 	if view.Users.Enabled() {
 		r.header = &pb.RequestHeader{Username: "root", AuthRevision: view.Users.Revision()}
 	}
@@ -135,14 +139,16 @@ func (r *Recorder) initFrom(view *state.View) error {
 func (r *Recorder) append(revision int64, request *state.Request) error {
 	header := &pb.RequestHeader{ID: uint64(revision)}
 	if r.header != nil {
-		header.Username, header.AuthRevision = r.header.Username, r.header.AuthRevision
+		header.Username = r.header.Username
+		header.AuthRevision = r.header.AuthRevision
 	}
 	request.Header = header
 	data, err := state.Encode(request, nil)
 	if err != nil {
 		return err
 	}
-	index, term := r.newest()+1, r.session.term
+	index := r.newest() + 1
+	term := r.session.term
 	r.unsent = append(r.unsent, encodeEntry(&raftpb.Entry{Index: &index, Term: &term, Data: data}))
 	return nil
 }
@@ -218,7 +224,8 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 			return err
 		}
 	}
-	r.unsent, r.merges = nil, merger{} // a Recorder has no WAL from which to merge segments
+	r.unsent = nil
+	r.merges = merger{} // a Recorder has no WAL from which to merge segments
 	return r.heartbeat(ctx, at, r.lastRevision)
 }
 

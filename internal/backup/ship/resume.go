@@ -143,7 +143,8 @@ func (s *session) loadGeneration(ctx context.Context, g *backup.Generation, newe
 		s.raiseLoss(findLoss(g, snapshot, newest.Last))
 	}
 	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(obj backup.Object) bool { return obj.Last >= end.Snapshot }) {
-		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is missing from generation %s", end.Snapshot, g.Name), g.RestorableUntil()})
+		description := fmt.Sprintf("the snapshot of entry %d is missing from generation %s", end.Snapshot, g.Name)
+		s.raiseLoss(&fault{snapshotMissing, description, g.RestorableUntil()})
 	}
 	s.startAudits(g.Segments)
 	return nil

@@ -170,7 +170,9 @@ func (s *stream) tick(ctx context.Context, final bool) {
 // logFailure logs one warning per cause, and an error when the backup becomes stale.
 func (s *stream) logFailure(now time.Time, err error) {
 	if s.failures == 1 {
-		s.failingSince, s.nextStale, s.logged = now, now.Add(staleAfter), nil
+		s.failingSince = now
+		s.nextStale = now.Add(staleAfter)
+		s.logged = nil
 	}
 	switch cause := causeOf(err); {
 	case !slices.Contains(s.logged, cause):
@@ -188,7 +190,11 @@ func (s *stream) logFailure(now time.Time, err error) {
 // causeOf classifies a failure by its remedy, and returns nil for an unknown cause. Comparing error
 // messages would not work, because they contain object names.
 func causeOf(err error) error {
-	for _, cause := range []error{errForeignTarget, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound, os.ErrNotExist, os.ErrPermission, syscall.ENOSPC} {
+	causes := []error{
+		errForeignTarget, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound,
+		os.ErrNotExist, os.ErrPermission, syscall.ENOSPC,
+	}
+	for _, cause := range causes {
 		if errors.Is(err, cause) {
 			return cause
 		}
@@ -199,7 +205,8 @@ func causeOf(err error) error {
 // work starts or ends the session as leadership changes, and uploads what is due. While paused, it
 // uploads no segments.
 func (s *stream) work(ctx context.Context, final, paused bool) error {
-	seen, view := time.Now(), s.timeline.record()
+	seen := time.Now()
+	view := s.timeline.record()
 	// another leader may have uploaded between the two terms
 	if !s.member.isLeader(view) || s.session != nil && s.session.term != view.Term {
 		s.endSession()
@@ -310,7 +317,9 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 	if err != nil {
 		return errors.Join(err, next.close())
 	}
-	s.session, s.restartReason, s.due = next, "", time.Now().Add(s.options.Interval)
+	s.session = next
+	s.restartReason = ""
+	s.due = time.Now().Add(s.options.Interval)
 	s.hadSession = true
 	s.metrics.sending.Set(1)
 	return nil

@@ -83,7 +83,9 @@ func (s *session) maintainSnapshots(ctx context.Context) bool {
 		if u.wanted { // check immediately whether the snapshot has repaired the backup
 			s.audits.next, s.verifier.next = time.Time{}, time.Time{}
 		}
-		s.shipper.snapshot, s.shipper.logBytes, u.wanted = result.object, 0, false
+		s.shipper.snapshot = result.object
+		s.shipper.logBytes = 0
+		u.wanted = false
 		s.metrics.snapshot.Add(float64(result.object.Size))
 		s.log.Info("uploaded a backup snapshot", "bytes", result.object.Size)
 	case !ended && !u.running() && now.After(u.next) && s.snapshotDue(now):
@@ -115,7 +117,8 @@ func (s *session) startSnapshot(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("open a snapshot: %w", err)
 	}
-	obj, h, err := s.describeSnapshot(s.shipper.generation, image, backup.StateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
+	settings := backup.StateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners}
+	obj, h, err := s.describeSnapshot(s.shipper.generation, image, settings)
 	if err == nil && s.shipper.tail == nil {
 		err = s.shipper.continueAfter(obj, h, s.member.Replica.View())
 	}

@@ -59,7 +59,8 @@ func (s *shipper) continueAfter(obj backup.Object, h backup.Header, view *state.
 	if s.tail != nil {
 		err = s.tail.Close()
 	}
-	s.tail, s.outbox = tail, outboxAfter(obj, last)
+	s.tail = tail
+	s.outbox = outboxAfter(obj, last)
 	s.delivered.Store(obj.Last)
 	return err
 }
@@ -228,11 +229,15 @@ func (d *destination) newEncoder(more ...zstd.EOption) *zstd.Encoder {
 
 // encodeRun builds the segment for a run from the run's entries.
 func (d *destination) encodeRun(run entryRun, all []wal.Encoded, encoder *zstd.Encoder) (*encodedSegment, error) {
-	last, key := all[len(all)-1], d.archive.Keys.First()
+	last := all[len(all)-1]
+	key := d.archive.Keys.First()
 	last.Bytes = bytes.Clone(last.Bytes)
-	run.term, run.bytes = last.Term, sizeOf(all)
+	run.term = last.Term
+	run.bytes = sizeOf(all)
 	h := d.newHeader(run.object, last.Term)
-	h.Digest, h.Previous, h.Snapshot = backup.DigestOf(key, last.Bytes), run.previous, run.snapshot
+	h.Digest = backup.DigestOf(key, last.Bytes)
+	h.Previous = run.previous
+	h.Snapshot = run.snapshot
 	h.Timestamps = downsample(run.timestamps, maxSegmentTimestamps)
 	body, err := backup.EncodeSegment(h, key, all, encoder)
 	if err != nil {
@@ -273,7 +278,12 @@ func (s *shipper) sendPending(ctx context.Context) error {
 		s.unsent = s.unsent[1:]
 	}
 	s.timestamps = append([]backup.Timestamp(nil), s.timestamps[countUpTo(s.timestamps, obj.Last):]...)
-	s.sent, s.last, s.revision, s.reached, s.lastTime, s.pending = obj.Last, segment.last, obj.Revision, obj.Time, time.Now(), nil
+	s.sent = obj.Last
+	s.last = segment.last
+	s.revision = obj.Revision
+	s.reached = obj.Time
+	s.lastTime = time.Now()
+	s.pending = nil
 	s.logBytes += obj.Size
 	s.merges.add(segment.entryRun)
 	s.delivered.Store(obj.Last)

@@ -20,7 +20,8 @@ func (t *task[T]) start(ctx context.Context, work func(context.Context) T) {
 	}
 	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	done := make(chan T, 1)
-	t.stop, t.done = stop, done
+	t.stop = stop
+	t.done = done
 	go func() {
 		defer stop()
 		done <- work(ctx)

@@ -63,7 +63,9 @@ func (t *timeline) run(ctx context.Context) {
 func (t *timeline) record() *state.View {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now, led, view := time.Now(), t.replica.Status().Leader != 0, t.replica.View()
+	now := time.Now()
+	led := t.replica.Status().Leader != 0
+	view := t.replica.View()
 	if n := len(t.timestamps); n == 0 || view.Applied > t.timestamps[n-1].Index {
 		if n == maxTimeline {
 			t.timestamps = slices.Concat(downsample(t.timestamps[:n/2], n/4), t.timestamps[n/2:])

@@ -95,7 +95,9 @@ func (v *verifier) collect() (wantSnapshot bool) {
 		v.postpone(now, result.err)
 		return false
 	}
-	v.next, v.postponedSince, v.retryPause = now.Add(v.options.VerifyRetry), time.Time{}, 0
+	v.next = now.Add(v.options.VerifyRetry)
+	v.postponedSince = time.Time{}
+	v.retryPause = 0
 	if result.err == nil {
 		v.broken = false
 		v.setVerified(result.at)

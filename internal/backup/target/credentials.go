@@ -89,7 +89,8 @@ func newProvider(name, sts string, trusting http.RoundTripper, network *http.Tra
 		client := credentialsClient(direct)
 		seconds, badTimeout := positiveVariable("AWS_METADATA_SERVICE_TIMEOUT", int(credentialsTimeout/time.Second))
 		attempts, badAttempts := positiveVariable("AWS_METADATA_SERVICE_NUM_ATTEMPTS", maxAttempts)
-		client.Timeout, p.attempts = time.Duration(seconds)*time.Second, attempts
+		client.Timeout = time.Duration(seconds) * time.Second
+		p.attempts = attempts
 		p.fetch = roleService{client, p.readFile}.instanceRole
 		if err := errors.Join(badTimeout, badAttempts); err != nil {
 			p.fetch = func(context.Context) (credentials.Value, error) { return credentials.Value{}, err }
@@ -119,7 +120,8 @@ func positiveVariable(name string, otherwise int) (int, error) {
 // Concurrent callers share one result. A transient failure is reported as ErrUnavailable.
 func (p *provider) refresh(ctx context.Context) error {
 	p.mu.Lock()
-	seen, usable := p.renewals, p.fresh && (p.renewAt.IsZero() || time.Now().Before(p.renewAt))
+	seen := p.renewals
+	usable := p.fresh && (p.renewAt.IsZero() || time.Now().Before(p.renewAt))
 	p.mu.Unlock()
 	if usable {
 		return nil
@@ -131,7 +133,8 @@ func (p *provider) refresh(ctx context.Context) error {
 		return ctx.Err()
 	}
 	p.mu.Lock()
-	renewed, err := p.renewals != seen, p.err
+	renewed := p.renewals != seen
+	err := p.err
 	p.mu.Unlock()
 	if renewed {
 		return err
@@ -176,7 +179,8 @@ func (p *provider) record(keys credentials.Value, err error) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.renewals++
-	p.err, p.renewAt = nil, time.Time{}
+	p.err = nil
+	p.renewAt = time.Time{}
 	if err == nil {
 		p.keys = keys
 	} else if !time.Now().Before(p.keys.Expiration) {

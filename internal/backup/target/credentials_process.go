@@ -33,7 +33,8 @@ func runCredentialProcess(ctx context.Context, command string, timeout time.Dura
 	defer cancel()
 	var output limitedBuffer
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Stdout, cmd.WaitDelay = &output, outputDelay
+	cmd.Stdout = &output
+	cmd.WaitDelay = outputDelay
 	if !hasTerminal() { // a separate process group could not prompt on the terminal
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }

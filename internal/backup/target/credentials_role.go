@@ -94,7 +94,8 @@ func stsError(err error, token string) error {
 	if !ok {
 		return requestError(err)
 	}
-	code, message := response.STSError.Code, response.STSError.Message
+	code := response.STSError.Code
+	message := response.STSError.Message
 	if token != "" {
 		message = strings.ReplaceAll(message, token, "xxxxx")
 	}

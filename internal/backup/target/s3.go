@@ -128,6 +128,7 @@ func (b *bucket) explainObject(ctx context.Context, name string, err error) erro
 // the cause.
 func (b *bucket) explain(ctx context.Context, err error) error {
 	response := errorResponse(err)
+	denials := []string{"AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}
 	switch {
 	case err == nil:
 		return nil
@@ -138,7 +139,7 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	case response.Code == "NoSuchKey": // minio-go reports any 404 this way, even for a PUT
 		return fmt.Errorf("%s returned 404 for the bucket %s; set endpoint to the address of an S3-compatible server, "+
 			"and add addressing=virtual if the server identifies buckets by host name", b.client.EndpointURL(), b.name)
-	case slices.Contains([]string{"AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}, response.Code):
+	case slices.Contains(denials, response.Code):
 		b.keys.invalidate() // the next request reloads the credentials, which may have been rotated
 		return fmt.Errorf("%w for the bucket %s: %w", ErrDenied, b.name, err)
 	case slices.Contains([]string{"AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion"}, response.Code):

@@ -86,7 +86,8 @@ func (d *download) receive(b []byte) (int, error) {
 		return n, io.EOF
 	}
 	d.disconnect()
-	return n, d.backOff(began, unavailable(fmt.Errorf("the download of %s%s was interrupted after %d bytes: %w", d.bucket.prefix, d.name, d.offset, err)))
+	err = fmt.Errorf("the download of %s%s was interrupted after %d bytes: %w", d.bucket.prefix, d.name, d.offset, err)
+	return n, d.backOff(began, unavailable(err))
 }
 
 // connect opens a response that starts at d.offset, retrying transient failures.
@@ -161,7 +162,8 @@ func (d *download) accept(info minio.ObjectInfo, contentRange string) error {
 		}
 	}
 	if !d.sized && size >= d.offset {
-		d.end, d.sized = size, true
+		d.end = size
+		d.sized = true
 	}
 	if _, err := io.CopyN(io.Discard, d.body, d.offset-first); err != nil {
 		return unavailable(err)

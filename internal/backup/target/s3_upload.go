@@ -163,7 +163,8 @@ func (b *bucket) uploadParts(ctx context.Context, key, id string, p uploadPart, 
 		if err != nil {
 			return nil, 0, b.explain(ctx, err)
 		}
-		sent, size = append(sent, minio.CompletePart{PartNumber: part.PartNumber, ETag: part.ETag}), size+part.Size
+		sent = append(sent, minio.CompletePart{PartNumber: part.PartNumber, ETag: part.ETag})
+		size = size + part.Size
 		if p.last {
 			break
 		}
@@ -209,14 +210,16 @@ func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours fu
 			if name, below := strings.CutPrefix(u.Key, b.prefix); !below || !ours(name) || !u.Initiated.Before(before) {
 				continue
 			}
-			if err := b.client.AbortMultipartUpload(ctx, b.name, u.Key, u.UploadID); err != nil && errorResponse(err).Code != "NoSuchUpload" {
+			err := b.client.AbortMultipartUpload(ctx, b.name, u.Key, u.UploadID)
+			if err != nil && errorResponse(err).Code != "NoSuchUpload" {
 				return b.explainPermission(ctx, err, "s3:AbortMultipartUpload")
 			}
 		}
 		if !page.IsTruncated || page.NextKeyMarker == key && page.NextUploadIDMarker == id {
 			return nil
 		}
-		key, id = page.NextKeyMarker, page.NextUploadIDMarker
+		key = page.NextKeyMarker
+		id = page.NextUploadIDMarker
 	}
 }
 

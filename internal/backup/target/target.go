@@ -191,7 +191,8 @@ var numbered = regexp.MustCompile(`-[0-9]{1,4}$`)
 // existing numeric suffix.
 func SiblingURL(text string) string {
 	name, query, _ := strings.Cut(text, "?")
-	name, number := strings.TrimRight(name, "/"), 2
+	name = strings.TrimRight(name, "/")
+	number := 2
 	if query != "" {
 		query = "?" + query
 	}

@@ -78,7 +78,8 @@ func EnsureKubernetesRole(ctx context.Context, c *clientv3.Client) error {
 		return err
 	}
 	for _, keys := range [][2]string{{kubernetesPrefix, clientv3.GetPrefixRangeEnd(kubernetesPrefix)}, {"compact_rev_key", ""}} {
-		if _, err := c.RoleGrantPermission(ctx, KubernetesRole, keys[0], keys[1], clientv3.PermissionType(clientv3.PermReadWrite)); err != nil {
+		_, err := c.RoleGrantPermission(ctx, KubernetesRole, keys[0], keys[1], clientv3.PermissionType(clientv3.PermReadWrite))
+		if err != nil {
 			return err
 		}
 	}

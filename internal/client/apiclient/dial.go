@@ -33,7 +33,8 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 		Cacert: c.CACert, Cert: c.Cert, Key: c.Key,
 		InsecureTransport: true, // A Unix socket does not use TLS; https:// endpoints always do.
 	}}
-	for _, file := range []struct{ flag, path string }{{"--cacert", spec.Secure.Cacert}, {"--cert", spec.Secure.Cert}, {"--key", spec.Secure.Key}} {
+	files := []struct{ flag, path string }{{"--cacert", c.CACert}, {"--cert", c.Cert}, {"--key", c.Key}}
+	for _, file := range files {
 		if strings.HasPrefix(file.path, CredentialPrefix) {
 			return nil, fmt.Errorf("connect to %s: only the service can read %s; specify a file with %s", strings.Join(endpoints, ", "), file.path, file.flag)
 		}

@@ -27,13 +27,15 @@ func CheckHealth(ctx context.Context, c *clientv3.Client, endpoint string) Healt
 	_, err := c.Get(ctx, "health")
 	h.Took = time.Since(start).String()
 	if err != nil && !errors.Is(err, rpctypes.ErrPermissionDenied) {
-		h.Error, h.Err = err.Error(), err
+		h.Error = err.Error()
+		h.Err = err
 		return h
 	}
 	alarms, err := c.AlarmList(ctx)
 	switch {
 	case err != nil:
-		h.Error, h.Err = "Unable to fetch the alarm list", err
+		h.Error = "Unable to fetch the alarm list"
+		h.Err = err
 	case len(alarms.Alarms) > 0:
 		h.Error = "Active Alarm(s): "
 		for _, a := range alarms.Alarms {
@@ -41,9 +43,11 @@ func CheckHealth(ctx context.Context, c *clientv3.Client, endpoint string) Healt
 			h.Err = errors.New("an alarm")
 			switch kind := a.GetAlarm(); kind {
 			case pb.AlarmType_NOSPACE:
-				word, h.Err = kind.String(), rpctypes.ErrNoSpace
+				word = kind.String()
+				h.Err = rpctypes.ErrNoSpace
 			case pb.AlarmType_CORRUPT:
-				word, h.Err = kind.String(), rpctypes.ErrCorrupt
+				word = kind.String()
+				h.Err = rpctypes.ErrCorrupt
 			}
 			h.Error += word + " "
 		}

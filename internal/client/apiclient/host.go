@@ -41,7 +41,9 @@ func (c *Connector) withCertificate(certificate, key, caFile string) *Connector 
 	}
 	other := *c
 	other.Spec = c.Spec.Clone()
-	other.Spec.Secure.Cert, other.Spec.Secure.Key, other.Spec.Secure.Cacert = certificate, key, caFile
+	other.Spec.Secure.Cert = certificate
+	other.Spec.Secure.Key = key
+	other.Spec.Secure.Cacert = caFile
 	return &other
 }
 

@@ -67,7 +67,10 @@ func ClientURLs(members []*pb.Member, states []rolling.Member) (urls []string) {
 	var omitted []string
 	for _, m := range members {
 		if slices.ContainsFunc(states, func(state rolling.Member) bool {
-			return state.ID == m.GetID() && state.Role != nil && (state.Role.Priority == 0 || state.Role.Spare && m.GetIsLearner())
+			if state.ID != m.GetID() || state.Role == nil {
+				return false
+			}
+			return state.Role.Priority == 0 || state.Role.Spare && m.GetIsLearner()
 		}) {
 			omitted = append(omitted, m.GetClientURLs()...)
 		} else {

@@ -17,7 +17,8 @@ import (
 // DoctorClient returns the client through which package doctor reaches the members. It uses the
 // credentials from the command line or, where those are missing, this host's certificates.
 func (c *Connector) DoctorClient() *doctor.Client {
-	connectorFor, asPeer := c.PerEndpoint(), sync.OnceValue(c.asPeer)
+	connectorFor := c.PerEndpoint()
+	asPeer := sync.OnceValue(c.asPeer)
 	named := c.Spec.Auth != nil || c.Spec.Secure.Cert != ""
 	return &doctor.Client{
 		Endpoints: c.Spec.Endpoints,
@@ -57,9 +58,11 @@ func (c *Connector) DoctorClient() *doctor.Client {
 func (c *Connector) surveyDialer(connectorFor func(endpoint string) *Connector) func(...string) (*clientv3.Client, error) {
 	firstLogin := sync.OnceValues(func() (Login, error) { return LoginAtAny(c.Spec.Endpoints, c.LoginAt) })
 	return func(endpoints ...string) (*clientv3.Client, error) {
-		as, log := c, c.Logger.Named("etcd-client")
+		as := c
+		log := c.Logger.Named("etcd-client")
 		if len(endpoints) == 1 && !slices.Contains(c.Spec.Endpoints, endpoints[0]) {
-			as, log = connectorFor(endpoints[0]), c.Logger.Named("client")
+			as = connectorFor(endpoints[0])
+			log = c.Logger.Named("client")
 		}
 		if c.LogsIn() && len(endpoints) > 1 {
 			login, err := firstLogin()

@@ -33,7 +33,8 @@ func parseKubernetes(value []byte) (*yaml.Node, error) {
 		return nil, errNoDocument
 	}
 	typeMeta := wire.Find(envelope, 1).Bytes
-	version, kind := string(wire.Find(typeMeta, 1).Bytes), string(wire.Find(typeMeta, 2).Bytes)
+	version := string(wire.Find(typeMeta, 1).Bytes)
+	kind := string(wire.Find(typeMeta, 2).Bytes)
 	if kind == "" || !IsText([]byte(version+kind)) {
 		return nil, errNoDocument
 	}
@@ -42,7 +43,8 @@ func parseKubernetes(value []byte) (*yaml.Node, error) {
 	if len(d.fieldsOf(message)) == 0 {
 		message = "Object"
 	}
-	object := &yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{stringNode("apiVersion"), stringNode(version), stringNode("kind"), stringNode(kind)}}
+	typeFields := []*yaml.Node{stringNode("apiVersion"), stringNode(version), stringNode("kind"), stringNode(kind)}
+	object := &yaml.Node{Kind: yaml.MappingNode, Content: typeFields}
 	return object, d.fill(object, message, wire.Find(envelope, 2).Bytes, 0)
 }
 
@@ -76,7 +78,8 @@ func (d *objectDecoder) fieldsOf(message string) map[wire.Number]field {
 		f.kind, f.list = strings.CutPrefix(f.kind, "[]")
 		f.kind, f.keyed = strings.CutPrefix(f.kind, "{}")
 		kind, optional := strings.CutPrefix(f.kind, "*")
-		f.kind, f.sparse = cmp.Or(kind, "string"), !optional && !f.list && !f.keyed
+		f.kind = cmp.Or(kind, "string")
+		f.sparse = !optional && !f.list && !f.keyed
 		n, _ := strconv.Atoi(number)
 		fields[wire.Number(n)] = f
 	}
@@ -104,7 +107,8 @@ func (d *objectDecoder) fill(mapping *yaml.Node, message string, encoded []byte,
 		var nodes []*yaml.Node
 		entry := w.Field
 		if f.keyed {
-			nodes, entry = append(nodes, textNode(wire.Find(w.Bytes, 1).Bytes)), wire.Find(w.Bytes, 2)
+			nodes = append(nodes, textNode(wire.Find(w.Bytes, 1).Bytes))
+			entry = wire.Find(w.Bytes, 2)
 		}
 		node, err := d.value(f.kind, entry, depth+1)
 		if err != nil {

@@ -54,7 +54,8 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 		return list, err
 	}
 	list.Limited = !Covers(parts, Prefix(prefix))
-	finder, examined := lockFinder{locks: list.Locks}, 0
+	finder := lockFinder{locks: list.Locks}
+	examined := 0
 	// The scan includes values, because etcd 3.7 omits the lease from a response with only keys.
 	_, err = ScanParts(ctx, source, parts, Query{}, func(kv *mvccpb.KeyValue) bool {
 		examined++
@@ -146,7 +147,9 @@ func (f *lockFinder) leaveFoldersOutside(key string) {
 		slices.SortStableFunc(queue, func(a, b Contender) int { return cmp.Compare(a.Created, b.Created) })
 		lock := Lock{Name: Key(strings.TrimSuffix(folder.prefix, "/")), Holder: &queue[0], Waiters: queue[1:]}
 		if folder.oldest.CreateRevision < queue[0].Created {
-			lock.Holder, lock.Blocker, lock.Waiters = nil, new(contenderOf(folder.oldest)), queue
+			lock.Holder = nil
+			lock.Blocker = new(contenderOf(folder.oldest))
+			lock.Waiters = queue
 		}
 		f.locks = append(f.locks, lock)
 	}

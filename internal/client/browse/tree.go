@@ -69,7 +69,8 @@ type listing struct {
 func newListing(q ListRequest, toCount int) *listing {
 	l := &listing{prefix: string(q.Prefix), separator: string(q.Separator), from: string(q.From), toCount: toCount}
 	l.filter = strings.ToLower(string(q.Filter))
-	l.Path, l.Entries = []Entry{}, []Entry{}
+	l.Path = []Entry{}
+	l.Entries = []Entry{}
 	for l.separator != "" && len(l.Path) < pageEntries {
 		folder, ok := l.folderOf(l.prefix, l.above)
 		if !ok {
@@ -128,7 +129,8 @@ func (l *listing) add(key string, bytes int) bool {
 		return true
 	}
 	if !matches || len(l.Entries) == pageEntries || l.bytes > pageBytes {
-		l.Next, l.done = Key(key), true
+		l.Next = Key(key)
+		l.done = true
 		return false
 	}
 	l.Entries = append(l.Entries, Entry{Key: Key(name), Name: Key(shown), Folder: folder, Keys: 1, Bytes: bytes})
@@ -138,7 +140,8 @@ func (l *listing) add(key string, bytes int) bool {
 
 func (l *listing) count(folder *Entry, bytes int) bool {
 	if l.toCount < 0 && folder.Keys >= minFolderCount {
-		folder.More, l.from = true, Prefix(string(folder.Key)).To
+		folder.More = true
+		l.from = Prefix(string(folder.Key)).To
 		l.done = l.from == ""
 		return false
 	}

@@ -48,7 +48,8 @@ func Render(value []byte, wanted Format) (r Rendering) {
 	if err == nil {
 		r.Formats = []Format{JSON, YAML}
 	} else if document, err = parseKubernetes(value); err == nil {
-		r.Formats, r.Note = []Format{YAML, JSON}, "A Kubernetes object, decoded from protobuf."
+		r.Formats = []Format{YAML, JSON}
+		r.Note = "A Kubernetes object, decoded from protobuf."
 	} else if bytes.HasPrefix(value, []byte("k8s:enc:")) {
 		r.Note = "Encrypted by the Kubernetes API server. Only the API server has the encryption key."
 	}
@@ -72,7 +73,8 @@ func Render(value []byte, wanted Format) (r Rendering) {
 	case Hex:
 		text = []byte(hex.Dump(value[:min(len(value), shownBytes/4)])) // the dump has over four characters per byte
 	}
-	r.Text, r.Cut = EscapeLines(string(text[:min(len(text), shownBytes)])), len(text) > shownBytes
+	r.Text = EscapeLines(string(text[:min(len(text), shownBytes)]))
+	r.Cut = len(text) > shownBytes
 	return r
 }
 

@@ -47,7 +47,8 @@ func WalkTree(ctx context.Context, source Source, parts []Interval, q ListReques
 			name, folder := l.folderOf(key, from)
 			e := Entry{Key: Key(name), Name: Key(cmp.Or(name[above:], name)), Folder: folder}
 			if !folder {
-				e.Keys, e.Bytes = 1, bytes
+				e.Keys = 1
+				e.Bytes = bytes
 				return visit(len(path), e)
 			}
 			if err := visit(len(path), e); err != nil {

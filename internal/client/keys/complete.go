@@ -16,7 +16,8 @@ import (
 // Each request fetches only the first key after the previous completion, so the cost does not
 // depend on the size of the database.
 func Complete(ctx context.Context, c *clientv3.Client, typed string, limit int, accept func(string) bool) (found []string, partial bool) {
-	from, end := cmp.Or(typed, "\x00"), clientv3.GetPrefixRangeEnd(typed) // stored keys are never empty
+	from := cmp.Or(typed, "\x00")
+	end := clientv3.GetPrefixRangeEnd(typed) // stored keys are never empty
 	for len(found) < limit && from != "" {
 		resp, err := c.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(1), clientv3.WithKeysOnly(), clientv3.WithSerializable())
 		if err != nil || len(resp.Kvs) == 0 {

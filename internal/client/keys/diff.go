@@ -115,7 +115,8 @@ func (s Side) scan(ctx context.Context, visit func(*mvccpb.KeyValue) bool) error
 // DiffValues returns the hunks of a unified diff of two values, with control characters escaped.
 // Documents are compared as YAML and binary data as a hex dump.
 func DiffValues(before, after []byte) string {
-	a, b := comparableText(before, true), comparableText(after, true)
+	a := comparableText(before, true)
+	b := comparableText(after, true)
 	if bytes.Equal(a, b) { // The values differ at most in their formatting.
 		a, b = comparableText(before, false), comparableText(after, false)
 	}

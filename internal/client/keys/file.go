@@ -126,7 +126,8 @@ func (f *File) fill(from io.Reader, rename Rename) (err error) {
 		if err != nil {
 			return err
 		}
-		f.span.From, last = cmp.Or(f.span.From, e.key), e.key
+		f.span.From = cmp.Or(f.span.From, e.key)
+		last = e.key
 		f.Keys++
 	}
 	f.span.To = browse.After(last)

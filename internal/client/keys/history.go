@@ -36,7 +36,8 @@ func (c Cluster) History(ctx context.Context, key string, visit func(e *mvccpb.E
 	}
 	r := replay{cluster: c, key: key, visit: visit, until: now.Header.GetRevision()}
 	if len(now.Kvs) > 0 {
-		r.until, r.exists = now.Kvs[0].ModRevision, true
+		r.until = now.Kvs[0].ModRevision
+		r.exists = true
 	}
 	for {
 		compacted, err := r.watch(ctx)

@@ -147,7 +147,8 @@ func (im *importer) run(ctx context.Context, f *File, step string, do func(conte
 		if len(batch) == batchKeys || len(batch) > 0 && size+e.size() > batchBytes {
 			batches <- batch
 			im.cluster.report(step, done, f.Keys)
-			batch, size = make([]entry, 0, len(batch)), 0
+			batch = make([]entry, 0, len(batch))
+			size = 0
 		}
 		batch = append(batch, e)
 		size += e.size()
@@ -271,7 +272,8 @@ func (im *importer) check(ctx context.Context, batch []entry) (err error) {
 // size limit. It sends a transaction with a put of that size in the Else branch, which never runs.
 func (im *importer) probe(ctx context.Context, e entry) error {
 	_, err := call(ctx, im.cluster, func(ctx context.Context) (*clientv3.TxnResponse, error) {
-		return im.cluster.Client.Txn(ctx).Else(clientv3.OpPut(e.key, strings.Repeat(" ", max(0, len(e.value)-txnOverhead)))).Commit()
+		filler := strings.Repeat(" ", max(0, len(e.value)-txnOverhead))
+		return im.cluster.Client.Txn(ctx).Else(clientv3.OpPut(e.key, filler)).Commit()
 	})
 	if IsTooLarge(err) || errors.Is(err, rpctypes.ErrPermissionDenied) {
 		return entryError(e, err)
@@ -294,7 +296,8 @@ func (im *importer) write(ctx context.Context, batch []entry, absent bool) (err 
 		puts := make([]clientv3.Op, 0, len(batch))
 		wholeRange := absent && im.vacant && len(batch) > 1 // One comparison then covers all keys.
 		if wholeRange {
-			unmodified = append(unmodified, clientv3.Compare(clientv3.ModRevision(batch[0].key), "=", 0).WithRange(browse.After(batch[len(batch)-1].key)))
+			end := browse.After(batch[len(batch)-1].key)
+			unmodified = append(unmodified, clientv3.Compare(clientv3.ModRevision(batch[0].key), "=", 0).WithRange(end))
 		}
 		for i, e := range batch {
 			if !result.classify(e, current[i]) {
@@ -350,8 +353,9 @@ func (im *importer) commit(ctx context.Context, conditions []clientv3.Cmp, puts 
 		case IsTooLarge(err) && len(puts) == 1:
 			_, err = im.cluster.Client.Do(ctx, puts[0])
 		}
+		lostResponse := errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err)
 		// etcd applies a transaction that crosses the quota, and then reports that it has no space.
-		uncertain = uncertain || errors.Is(err, rpctypes.ErrNoSpace) || errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err)
+		uncertain = uncertain || lostResponse || errors.Is(err, rpctypes.ErrNoSpace)
 		return err == nil, err
 	})
 	if err != nil && uncertain {

@@ -73,7 +73,8 @@ func isTransient(err error) bool {
 	if known, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return known.Code() == codes.Unavailable || errors.Is(err, rpctypes.ErrTooManyRequests)
 	}
-	return err != nil && (status.Code(err) == codes.Unavailable || isRateLimit(err) || strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error()))
+	overloaded := err != nil && strings.HasSuffix(err.Error(), rpctypes.ErrTooManyRequests.Error())
+	return overloaded || status.Code(err) == codes.Unavailable || isRateLimit(err)
 }
 
 // isRateLimit reports whether kvd rejected a request because of a role's limit on a rate.

@@ -197,7 +197,12 @@ func (s *strictString) UnmarshalJSON(raw []byte) error {
 		return err
 	}
 	const replacement = "\ufffd"
-	if n := strings.Count(string(*s), replacement); n > 0 && n > bytes.Count(raw, []byte(replacement))+bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`)) {
+	decoded := strings.Count(string(*s), replacement)
+	if decoded == 0 {
+		return nil
+	}
+	written := bytes.Count(raw, []byte(replacement)) + bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`))
+	if decoded > written {
 		return errors.New(`a string has an unpaired surrogate (\ud800 to \udfff); use "key_base64" or "value_base64" for data that is not text`)
 	}
 	return nil

@@ -59,7 +59,8 @@ func Pages(read RangeFunc, query browse.Query) iter.Seq2[*pb.RangeResponse, erro
 				ends = ends[:len(ends)-1]
 				continue
 			}
-			first, last := string(page.Kvs[0].Key), string(page.Kvs[len(page.Kvs)-1].Key)
+			first := string(page.Kvs[0].Key)
+			last := string(page.Kvs[len(page.Kvs)-1].Key)
 			q.From = browse.After(last)
 			if page.Count > windowKeys {
 				ends = append(ends, split(first, last, q.To)...)

@@ -80,7 +80,8 @@ func (s *Stats) SampleWrites(ctx context.Context, c *clientv3.Client, duration, 
 	var start time.Time
 	defer func() {
 		if !start.IsZero() {
-			s.Watched, s.Writes = time.Since(start), writes
+			s.Watched = time.Since(start)
+			s.Writes = writes
 		}
 	}()
 	for {
@@ -90,7 +91,8 @@ func (s *Stats) SampleWrites(ctx context.Context, c *clientv3.Client, duration, 
 				return cmp.Or(context.Cause(ctx), resp.Err(), errWatchEnded)
 			}
 			if resp.Created && limit.Stop() {
-				start, over = time.Now(), time.After(duration)
+				start = time.Now()
+				over = time.After(duration)
 			}
 			for _, e := range resp.Events {
 				writes.add(s.prefixOf(string(e.GetKv().GetKey())), 1, int64(len(e.GetKv().GetKey())+len(e.GetKv().GetValue())))

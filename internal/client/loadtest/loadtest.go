@@ -135,7 +135,8 @@ func (r *Result) Verdict(wanted int) (lines []string, ok bool) {
 		lines = append(lines, fmt.Sprintf(text, args...))
 	}
 	if len(r.errors) > 0 {
-		lines, ok = r.ErrorLines(), false
+		lines = r.ErrorLines()
+		ok = false
 	}
 	check(r.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(r.rate())+1)
 	check(r.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", r.slowest())
@@ -160,7 +161,8 @@ func Paced(ctx context.Context, perSecond int, duration time.Duration, buffer in
 	tokens := make(chan struct{}, buffer)
 	go func() { // exits after duration or when ctx is canceled
 		defer close(tokens)
-		start, end := time.Now(), time.After(duration)
+		start := time.Now()
+		end := time.After(duration)
 		tick := time.NewTicker(max(time.Second/time.Duration(perSecond), time.Millisecond))
 		defer tick.Stop()
 		given := 0

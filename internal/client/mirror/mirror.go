@@ -103,7 +103,8 @@ func (m *Mirror) copy(ctx context.Context, sync etcdmirror.Syncer) error {
 				}
 				ops, bytes = nil, 0
 			}
-			ops, bytes = append(ops, clientv3.OpPut(m.destinationKey(kv.GetKey()), string(kv.GetValue()))), bytes+size
+			ops = append(ops, clientv3.OpPut(m.destinationKey(kv.GetKey()), string(kv.GetValue())))
+			bytes = bytes + size
 		}
 		if err := m.commit(ctx, ops, progress); err != nil {
 			return err

@@ -17,7 +17,8 @@ type LockHolder struct{ cmd *exec.Cmd }
 func (r Runner) StartUnderLock(command []string, key string, rev int64) (LockHolder, error) {
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Env = lockEnviron(r.Environ, key, rev)
-	cmd.Stdout, cmd.Stderr = r.Out, r.Errs
+	cmd.Stdout = r.Out
+	cmd.Stderr = r.Errs
 	return LockHolder{cmd}, cmd.Start()
 }
 

@@ -36,7 +36,8 @@ func (r Runner) RunForEvents(command []string, resp clientv3.WatchResponse) erro
 				fmt.Sprintf("%sVALUE=%q", prefix, e.GetKv().GetValue()),
 			)
 		}
-		cmd.Stdout, cmd.Stderr = r.Out, r.Errs
+		cmd.Stdout = r.Out
+		cmd.Stderr = r.Errs
 		if err := cmd.Run(); err != nil {
 			return err
 		}
@@ -47,7 +48,10 @@ func (r Runner) RunForEvents(command []string, resp clientv3.WatchResponse) erro
 // RunEditor runs an editor on a file. It uses the shell, because editor may contain arguments.
 func (r Runner) RunEditor(editor, file string) error {
 	cmd := exec.Command("/bin/sh", "-c", editor+` "$@"`, "sh", file)
-	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = r.Environ, r.In, r.Out, r.Errs
+	cmd.Env = r.Environ
+	cmd.Stdin = r.In
+	cmd.Stdout = r.Out
+	cmd.Stderr = r.Errs
 	// The terminal sends these signals to the editor too. kvctl ignores them, because it must
 	// outlive the editor to delete the file.
 	ignored := make(chan os.Signal, 1)
@@ -76,6 +80,9 @@ func FindKvd() (string, error) {
 func (r Runner) RunKvd(ctx context.Context, path string, args ...string) error {
 	cmd := exec.CommandContext(ctx, path, args...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = r.Environ, r.In, r.Out, r.Errs
+	cmd.Env = r.Environ
+	cmd.Stdin = r.In
+	cmd.Stdout = r.Out
+	cmd.Stderr = r.Errs
 	return cmd.Run()
 }

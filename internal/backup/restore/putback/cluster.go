@@ -77,7 +77,8 @@ func callWithRetry[Request, Response any](
 // isTransient reports whether a retry may succeed after err.
 func isTransient(err error) bool {
 	code := status.Code(err)
-	return code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) || is(err, rpctypes.ErrTooManyRequests)
+	timedOut := code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded)
+	return timedOut || code == codes.Unavailable || is(err, rpctypes.ErrTooManyRequests)
 }
 
 // is reports whether err is the given etcd API error.
