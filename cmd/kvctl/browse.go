@@ -47,7 +47,8 @@ func (p *program) prepareForData(cmd *cobra.Command, views ...view) (*session, e
 
 func (s *session) withKeys(do keyWork) error {
 	s.Spec.MaxCallRecvMsgSize = cmp.Or(s.Spec.MaxCallRecvMsgSize, max(topPageBytes, s.Spec.MaxCallSendMsgSize))
-	s.Spec.MaxCallSendMsgSize = cmp.Or(s.Spec.MaxCallSendMsgSize, s.Spec.MaxCallRecvMsgSize) // The default is too low for a server with a raised limit.
+	// The default is too low for a server with a raised limit.
+	s.Spec.MaxCallSendMsgSize = cmp.Or(s.Spec.MaxCallSendMsgSize, s.Spec.MaxCallRecvMsgSize)
 	client, err := s.silenceLog().Connect()
 	if err != nil {
 		return err
@@ -108,7 +109,10 @@ func (p *program) scanKeys(cmd *cobra.Command, usage string, do keyWork, views .
 	return p.withKeys(cmd, func(ctx context.Context, c keys.Cluster) error {
 		err := do(ctx, c)
 		if errors.Is(err, rpctypes.ErrPermissionDenied) {
-			return &cli.Error{Code: cli.ExitError, Err: err, Hint: `give a prefix under which your roles can read every key, as in "` + usage + `"`}
+			return &cli.Error{
+				Code: cli.ExitError, Err: err,
+				Hint: `give a prefix under which your roles can read every key, as in "` + usage + `"`,
+			}
 		}
 		return err
 	}, views...)

@@ -122,7 +122,8 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return err
 	}
-	return s.printLine("etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s", o.user, etcdctlFlags(files, endpoints), kubernetesFlags(files, endpoints))
+	return s.printLine("etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s",
+		o.user, etcdctlFlags(files, endpoints), kubernetesFlags(files, endpoints))
 }
 
 // exportMember writes the files for an etcd member and prints the flags that use them.

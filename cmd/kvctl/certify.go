@@ -35,6 +35,7 @@ it. Run the command again after the request has been signed.`,
 		}),
 	}
 	cmd.Flags().StringVar(&certFile, "ca-cert", "", "file containing the certificate chain of the parent CA, up to its root")
-	cmd.Flags().StringVar(&keyFile, "ca-key", "", "file containing the private key of the parent CA (omit it to sign the request elsewhere)")
+	cmd.Flags().StringVar(&keyFile, "ca-key", "",
+		"file containing the private key of the parent CA (omit it to sign the request elsewhere)")
 	return cmd
 }

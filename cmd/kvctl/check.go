@@ -166,7 +166,11 @@ func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load loadtest.W
 		return err
 	}
 	if !passed {
-		return &cli.Error{Code: cli.ExitError, Hint: "the usual cause is a slow disk; check the wal_fsync and backend_commit durations in /metrics, then the network between members, then other load on the hosts"}
+		return &cli.Error{
+			Code: cli.ExitError,
+			Hint: "the usual cause is a slow disk; check the wal_fsync and backend_commit durations in /metrics, " +
+				"then the network between members, then other load on the hosts",
+		}
 	}
 	return nil
 }

@@ -61,7 +61,8 @@ Patroni must then also log in with a password. Set one with "kvctl user passwd N
 	cmd.Flags().StringVar(&o.role, "role", "", "role to grant to the user")
 	cmd.Flags().DurationVar(&o.life, "ttl", defaultClientValidity, "lifetime of the certificate")
 	cmd.Flags().StringVar(&o.purpose, "for", "", "also print the flags for this client: etcdctl or kubernetes")
-	cmd.Flags().BoolVar(&o.sealed, "systemd", false, "write the key as an encrypted systemd credential that only units on this host can read")
+	cmd.Flags().BoolVar(&o.sealed, "systemd", false,
+		"write the key as an encrypted systemd credential that only units on this host can read")
 	_ = cmd.RegisterFlagCompletionFunc("for", cli.OneOf("etcdctl", kubernetes)) // the flag is declared above
 	return cmd
 }
@@ -140,13 +141,17 @@ func (o *clientCertificateOptions) ensureUser(ctx context.Context, c *clientv3.C
 func (o *clientCertificateOptions) seal(s *session, out adminclient.OutputDir, user string) error {
 	files, err := s.caClient().IssueSealedClient(out, user, o.life)
 	if errors.Is(err, adminclient.ErrEncrypt) {
-		return &cli.Error{Code: cli.ExitError, Err: err, Hint: "this requires root and systemd 250 or later; omit --systemd to write an unencrypted key file"}
+		return &cli.Error{
+			Code: cli.ExitError, Err: err,
+			Hint: "this requires root and systemd 250 or later; omit --systemd to write an unencrypted key file",
+		}
 	}
 	if err != nil {
 		return withFileExitCode(err)
 	}
 	defer s.adviseRestart(files)
-	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
+	return s.printLine("Certificate for %s, valid until %s.\nAdd these lines to the application's unit. "+
+		"The files appear in $CREDENTIALS_DIRECTORY.\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, files.NotAfter.Local().Format(time.DateTime), files.Cert, files.CA, files.Key)
 }

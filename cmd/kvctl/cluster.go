@@ -75,7 +75,10 @@ func showRevoked(p *program, i adminclient.JoinToken) error {
 
 // manageJoinTokens sends a request about join tokens to the local member and prints the response
 // with show. The command must have exactly wanted arguments.
-func manageJoinTokens[A any](p *program, cmd *cobra.Command, args []string, wanted int, send func(adminclient.Client) (A, error), show func(*program, A) error) error {
+func manageJoinTokens[A any](
+	p *program, cmd *cobra.Command, args []string, wanted int, send func(adminclient.Client) (A, error),
+	show func(*program, A) error,
+) error {
 	if len(args) != wanted || slices.Contains(args, "") {
 		return cli.Failf(cli.ExitBadArgs, "%s takes %d arguments", cmd.CommandPath(), wanted)
 	}

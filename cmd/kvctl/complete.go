@@ -146,7 +146,8 @@ func words(all ...string) completer {
 func (p *program) addCompletions(root *cobra.Command, only string) {
 	for path, completers := range map[string][]completer{
 		"get": {keyNames, keyNames}, "put": {keyNames}, "del": {keyNames, keyNames}, "watch": {keyNames, keyNames},
-		"ls": {keyNames}, "history": {keyNames}, "edit": {keyNames}, "export": {keyNames}, "diff": {keyNames, keyNames}, "locks": {keyNames},
+		"ls": {keyNames}, "history": {keyNames}, "edit": {keyNames}, "export": {keyNames},
+		"diff": {keyNames, keyNames}, "locks": {keyNames},
 		"lease revoke": {leases}, "lease timetolive": {leases}, "lease keep-alive": {leases},
 		"member remove": {members}, "member promote": {members}, "member update": {members}, "move-leader": {members},
 		"user get": {users}, "user delete": {users}, "user passwd": {users},

@@ -22,7 +22,9 @@ const defaultTTL = 60
 //
 // The lease is granted explicitly so that the command timeout applies. The concurrency package
 // would wait forever for an unreachable cluster.
-func (p *program) withLease(cmd *cobra.Command, ttl int, views []view, do func(context.Context, *session, *concurrency.Session) error) error {
+func (p *program) withLease(
+	cmd *cobra.Command, ttl int, views []view, do func(context.Context, *session, *concurrency.Session) error,
+) error {
 	s, c, err := p.open(cmd, views...)
 	if err != nil {
 		return err
@@ -121,7 +123,8 @@ func runUnderLock(s *session, held *concurrency.Session, m *concurrency.Mutex, c
 		return cli.Fail(cli.ExitError, err)
 	}
 	return commandFailure(child.Wait(held.Done(), func() {
-		fmt.Fprintln(s.errs, "Warning: the lock was lost while the command is still running: its lease ended, and another client may now hold the lock")
+		fmt.Fprintln(s.errs, "Warning: the lock was lost while the command is still running: "+
+			"its lease ended, and another client may now hold the lock")
 	}))
 }
 

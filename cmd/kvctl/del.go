@@ -47,7 +47,8 @@ func (o *delOptions) request(args []string, errs io.Writer) (key string, opts []
 	case len(args) == 2:
 		opts = append(opts, clientv3.WithRange(args[1]))
 		if !o.ranged {
-			fmt.Fprintf(errs, "Warning: Keys between %q and %q will be deleted. Please interrupt the command within next 2 seconds to cancel. "+
+			fmt.Fprintf(errs, "Warning: Keys between %q and %q will be deleted. "+
+				"Please interrupt the command within next 2 seconds to cancel. "+
 				"You can provide `--range` flag to avoid the delay.\n", args[0], args[1])
 			time.Sleep(rangeDelay)
 		}
@@ -64,7 +65,8 @@ func (o *delOptions) request(args []string, errs io.Writer) (key string, opts []
 // unset shell variable.
 func (o *delOptions) delayDeleteAll(key string, errs io.Writer) {
 	if key == "" && (o.prefix || o.fromKey) && !o.ranged {
-		fmt.Fprintln(errs, "Warning: ALL keys will be deleted. Interrupt the command within 2 seconds to cancel. Use --range to skip this delay.")
+		fmt.Fprintln(errs, "Warning: ALL keys will be deleted. Interrupt the command within 2 seconds to cancel. "+
+			"Use --range to skip this delay.")
 		time.Sleep(rangeDelay)
 	}
 }

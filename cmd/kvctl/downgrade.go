@@ -19,8 +19,14 @@ func newDowngradeCommand(p *program) *cobra.Command {
 		GroupID: groupCluster,
 	}
 	group.AddCommand(
-		&cobra.Command{Use: "validate <version>", Short: "Checks whether the cluster can be downgraded to a version", Run: p.run(runDowngrade)},
-		&cobra.Command{Use: "enable <version>", Short: "Starts a downgrade, so that members write data the older version can read", Run: p.run(runDowngrade)},
+		&cobra.Command{
+			Use: "validate <version>", Short: "Checks whether the cluster can be downgraded to a version",
+			Run: p.run(runDowngrade),
+		},
+		&cobra.Command{
+			Use: "enable <version>", Short: "Starts a downgrade, so that members write data the older version can read",
+			Run: p.run(runDowngrade),
+		},
 		&cobra.Command{Use: "cancel", Short: "Cancels a downgrade in progress", Run: p.run(runDowngrade)},
 	)
 	return group

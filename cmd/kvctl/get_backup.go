@@ -25,11 +25,13 @@ const defaultBackupCache = 5 * time.Minute
 
 func (o *backupOptions) bind(cmd *cobra.Command) {
 	fs := cmd.Flags()
-	fs.StringVar(&o.target, "backup", "", "read from this continuous backup instead of a cluster, such as s3://BUCKET/PREFIX; requires the kvd binary")
+	fs.StringVar(&o.target, "backup", "",
+		"read from this continuous backup instead of a cluster, such as s3://BUCKET/PREFIX; requires the kvd binary")
 	fs.StringVar(&o.at, "at", "", "with --backup: revision or point in time to read, such as 2026-12-18T14:03:00Z (default: the latest)")
 	fs.StringVar(&o.keyFile, "backup-key-file", "", "with --backup: key file for an encrypted backup")
 	fs.StringVar(&o.generation, "generation", "", "with --backup: generation to read, if two clusters have written to the backup")
-	fs.DurationVar(&o.cache, "backup-cache", defaultBackupCache, "with --backup: how long to keep the restored data, in a background process, to speed up later reads; 0 discards it")
+	fs.DurationVar(&o.cache, "backup-cache", defaultBackupCache,
+		"with --backup: how long to keep the restored data, in a background process, to speed up later reads; 0 discards it")
 }
 
 func (o *backupOptions) wanted() bool { return *o != backupOptions{cache: defaultBackupCache} }
@@ -37,7 +39,8 @@ func (o *backupOptions) wanted() bool { return *o != backupOptions{cache: defaul
 // runGetFromBackup reads keys from a backup and prints them.
 func runGetFromBackup(p *program, cmd *cobra.Command, o *getOptions, key string, opts []clientv3.OpOption) error {
 	if o.backup.target == "" {
-		return cli.Failf(cli.ExitBadArgs, "--at, --generation, --backup-cache and --backup-key-file require --backup; to read an earlier revision from the cluster, use --rev")
+		return cli.Failf(cli.ExitBadArgs, "--at, --generation, --backup-cache and --backup-key-file require --backup; "+
+			"to read an earlier revision from the cluster, use --rev")
 	}
 	if _, err := p.prepare(cmd, getView{}); err != nil {
 		return err

@@ -96,7 +96,8 @@ func fromEnvironment(fs *pflag.FlagSet, environ []string) (unknown []string, err
 			known[name] = true
 			value, present := env[name]
 			if given && present && err == nil {
-				err = cli.Failf(cli.ExitError, "conflicting environment variable %s is shadowed by the command-line flag --%s (unset the variable or drop the flag)", name, f.Name)
+				err = cli.Failf(cli.ExitError, "conflicting environment variable %s is shadowed by the command-line flag "+
+					"--%s (unset the variable or drop the flag)", name, f.Name)
 			}
 			if !f.Changed && value != "" && err == nil {
 				if bad := fs.Set(f.Name, value); bad != nil {

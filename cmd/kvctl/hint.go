@@ -26,17 +26,30 @@ var errorHints = []struct {
 	hint string
 }{
 	{rpctypes.ErrNoSpace, "the database has reached its quota; run \"kvctl doctor\" for the commands that free space"},
-	{rpctypes.ErrCorrupt, "the members' data is inconsistent; before changing anything, run \"kvctl doctor\" for the steps that find the incorrect member"},
+	{
+		rpctypes.ErrCorrupt,
+		"the members' data is inconsistent; before changing anything, " +
+			"run \"kvctl doctor\" for the steps that find the incorrect member",
+	},
 	{rpctypes.ErrCompacted, "that revision has been compacted; use a newer one (\"kvctl get <key> -w fields\" shows the current revision)"},
 	{rpctypes.ErrFutureRev, "that revision does not exist yet; \"kvctl get <key> -w fields\" shows the current revision"},
-	{rpctypes.ErrLeaseNotFound, "the lease has expired or was revoked, or the ID is not in hexadecimal; \"kvctl lease list\" shows the active leases"},
+	{
+		rpctypes.ErrLeaseNotFound,
+		"the lease has expired or was revoked, or the ID is not in hexadecimal; \"kvctl lease list\" shows the active leases",
+	},
 	{rpctypes.ErrRequestTooLarge, "the request exceeds the server's max-request-bytes setting"},
 	{rpctypes.ErrTooManyOps, "the transaction exceeds the server's max-txn-ops setting"},
-	{rpctypes.ErrNoLeader, "the member has no leader, and an election requires a quorum; check the members with \"kvctl endpoint status --cluster\""},
+	{
+		rpctypes.ErrNoLeader,
+		"the member has no leader, and an election requires a quorum; check the members with \"kvctl endpoint status --cluster\"",
+	},
 	{rpctypes.ErrUserEmpty, "the cluster requires authentication; use --user or a client certificate"},
 	{rpctypes.ErrPermissionDenied, "the user's roles do not permit this request; a user with the root role can grant the permission"},
 	{rpctypes.ErrAuthFailed, "check the user name and password given with --user"},
-	{rpctypes.ErrInvalidAuthToken, "the token has expired or belongs to another cluster; log in with --user, or pass a new token to --auth-jwt-token"},
+	{
+		rpctypes.ErrInvalidAuthToken,
+		"the token has expired or belongs to another cluster; log in with --user, or pass a new token to --auth-jwt-token",
+	},
 	{rpctypes.ErrAuthNotEnabled, "authentication is disabled (\"kvctl auth status\"); omit --user, or run \"kvctl auth enable\""},
 	{rpctypes.ErrRootUserNotExist, "create the user first: kvctl user add root"},
 	{rpctypes.ErrUserNotFound, "\"kvctl user list\" shows the users"},
@@ -44,30 +57,61 @@ var errorHints = []struct {
 	{rpctypes.ErrRoleNotFound, "\"kvctl role list\" shows the roles; \"kvctl role add\" creates one"},
 	{rpctypes.ErrRoleAlreadyExist, "to change the existing role, use \"kvctl role grant-permission\""},
 	{rpctypes.ErrRoleNotGranted, "\"kvctl user get\" shows a user's roles"},
-	{rpctypes.ErrPermissionNotGranted, "specify exactly the key or range that was granted; \"kvctl role get\" shows the role's permissions"},
-	{rpctypes.ErrInvalidAuthMgmt, "the user root and its root role are required while authentication is enabled; run \"kvctl auth disable\" first"},
+	{
+		rpctypes.ErrPermissionNotGranted,
+		"specify exactly the key or range that was granted; \"kvctl role get\" shows the role's permissions",
+	},
+	{
+		rpctypes.ErrInvalidAuthMgmt,
+		"the user root and its root role are required while authentication is enabled; run \"kvctl auth disable\" first",
+	},
 	{rpctypes.ErrNotLeader, "only the leader can serve this request; list all members in --endpoints"},
-	{rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner), "the endpoint is a learner, which does not serve this request; use a voting member in --endpoints (\"kvctl member list\")"},
+	{
+		rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner),
+		"the endpoint is a learner, which does not serve this request; " +
+			"use a voting member in --endpoints (\"kvctl member list\")",
+	},
 	{rpctypes.ErrTimeout, unknownOutcome},
 	{rpctypes.ErrTimeoutDueToLeaderFail, unknownOutcome},
 	{rpctypes.ErrTimeoutDueToConnectionLost, unknownOutcome},
 
-	{rpctypes.ErrUnhealthy, "this change is unsafe because too few members have been connected for the last five seconds; find the failed member with \"kvctl endpoint health --cluster\" and start it, or wait"},
-	{rpctypes.ErrMemberNotEnoughStarted, "a member was added but never started; start or remove it first (\"kvctl member list\" shows it as unstarted)"},
-	{rpctypes.ErrTooManyLearners, "the cluster has reached its max-learners setting; promote or remove a learner first (\"kvctl member list\")"},
-	{rpctypes.ErrMemberLearnerNotReady, "the learner is down, has not caught up, or has too little memory or too small a quota; \"kvctl doctor\" shows which"},
+	{
+		rpctypes.ErrUnhealthy,
+		"this change is unsafe because too few members have been connected for the last five seconds; " +
+			"find the failed member with \"kvctl endpoint health --cluster\" and start it, or wait",
+	},
+	{
+		rpctypes.ErrMemberNotEnoughStarted,
+		"a member was added but never started; start or remove it first (\"kvctl member list\" shows it as unstarted)",
+	},
+	{
+		rpctypes.ErrTooManyLearners,
+		"the cluster has reached its max-learners setting; promote or remove a learner first (\"kvctl member list\")",
+	},
+	{
+		rpctypes.ErrMemberLearnerNotReady,
+		"the learner is down, has not caught up, or has too little memory or too small a quota; \"kvctl doctor\" shows which",
+	},
 	{rpctypes.ErrMemberNotLearner, "the member is already a voting member"},
 	{rpctypes.ErrMemberNotFound, "\"kvctl member list\" shows the current members; a removed member must be added again as a new member"},
 	{rpctypes.ErrPeerURLExist, "another member uses that peer URL (\"kvctl member list\"); to replace that member, remove it first"},
 	{rpctypes.ErrMemberBadURLs, "a peer URL must have the form http://host:port or https://host:port, without a path"},
 	{rpctypes.ErrBadLeaderTransferee, "only a voting member can become the leader (\"kvctl member list\")"},
 	{rpctypes.ErrWrongDowngradeVersionFormat, "specify the version in the form 3.6.0"},
-	{rpctypes.ErrInvalidDowngradeTargetVersion, "you can downgrade by only one minor version, for example from 3.7 to 3.6.0; a cluster that kvd holds at the target version needs no downgrade"},
+	{
+		rpctypes.ErrInvalidDowngradeTargetVersion,
+		"you can downgrade by only one minor version, for example from 3.7 to 3.6.0; " +
+			"a cluster that kvd holds at the target version needs no downgrade",
+	},
 	{clientv3.ErrNoAvailableEndpoints, "--endpoints is empty; check for an unset shell variable"},
-	{rpctypes.ErrDowngradeInProcess, "the downgrade lasts until all members run the older version; to stop it, run \"kvctl downgrade cancel\""},
+	{
+		rpctypes.ErrDowngradeInProcess,
+		"the downgrade lasts until all members run the older version; to stop it, run \"kvctl downgrade cancel\"",
+	},
 }
 
-const unknownOutcome = "the request may still have been applied, so check before you retry; \"kvctl endpoint health --cluster\" shows whether the cluster has quorum"
+const unknownOutcome = "the request may still have been applied, so check before you retry; " +
+	"\"kvctl endpoint health --cluster\" shows whether the cluster has quorum"
 
 // hint returns advice for the user about err, or "" if there is none. A timeout error does not
 // carry its cause, so hint also examines the last warning that the client library logged.
@@ -112,10 +156,12 @@ func (s *session) hintForTimeout(err error, flag string, limit time.Duration) st
 	case strings.Contains(cause, "missing port in address"), strings.Contains(cause, "unknown port"):
 		return fmt.Sprintf("invalid endpoint in %s; use host:port, http://host:port or https://host:port (the default port is 2379)", where)
 	case strings.Contains(cause, apiclient.ErrSocketDenied.Error()):
-		return fmt.Sprintf("only root and the kvd group can open the local socket (%s); run this command with sudo, or use --endpoints and a certificate from \"kvctl client-certificate\"",
+		return fmt.Sprintf("only root and the kvd group can open the local socket (%s); "+
+			"run this command with sudo, or use --endpoints and a certificate from \"kvctl client-certificate\"",
 			filepath.Join(s.member.Dir, apiclient.SocketName))
 	case strings.Contains(cause, "connection refused"):
-		return fmt.Sprintf("nothing is listening at %s; check that kvd is running there (systemctl status kvd) and that --endpoints is correct", where)
+		return fmt.Sprintf("nothing is listening at %s; "+
+			"check that kvd is running there (systemctl status kvd) and that --endpoints is correct", where)
 	case strings.Contains(cause, "no such host"):
 		return fmt.Sprintf("cannot resolve a host name in %s; check --endpoints", where)
 	case strings.Contains(cause, "certificate"):
@@ -123,7 +169,8 @@ func (s *session) hintForTimeout(err error, flag string, limit time.Duration) st
 	case strings.Contains(cause, "handshake"):
 		return "the TLS handshake failed; if the server uses TLS, use --cacert and an https:// endpoint, otherwise use http://"
 	case strings.Contains(cause, "error reading server preface"):
-		return fmt.Sprintf("the server at %s does not accept plaintext gRPC; try https:// with --cacert, and use the client port (2379), not the peer port (2380)", where)
+		return fmt.Sprintf("the server at %s does not accept plaintext gRPC; "+
+			"try https:// with --cacert, and use the client port (2379), not the peer port (2380)", where)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Sprintf("no response from %s within %v; run \"kvctl doctor\" to find the cause, or increase --%s", where, limit, flag)
 	}

@@ -35,8 +35,14 @@ func (p *program) runKvd(ctx context.Context, in io.Reader, out io.Writer, args 
 // They exist for older scripts and are hidden, because they only run the kvd commands of the same
 // name.
 func newSnapshotFileCommands(p *program) []*cobra.Command {
-	restore := &cobra.Command{Use: "restore <filename> [options]", Short: `Runs "kvd snapshot restore"`, Hidden: true, Run: p.run(runFileCommand)}
-	for _, name := range []string{"data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"} {
+	restore := &cobra.Command{
+		Use: "restore <filename> [options]", Short: `Runs "kvd snapshot restore"`, Hidden: true,
+		Run: p.run(runFileCommand),
+	}
+	for _, name := range []string{
+		"data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token",
+		"initial-advertise-peer-urls",
+	} {
 		restore.Flags().String(name, "", "passed to kvd")
 	}
 	restore.Flags().Bool("skip-hash-check", false, "passed to kvd")

@@ -32,7 +32,8 @@ func (s *session) callLocalAPI(method, path string, req, response any) error {
 	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(adminclient.NotSignerPrefix)): // the body lists the signers
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	case status == http.StatusNotFound && path == "/certificates":
-		return cli.Fail(cli.ExitError, errors.New("this cluster does not use the built-in CA, because it was not created with \"kvd cluster create\""))
+		return cli.Fail(cli.ExitError, errors.New("this cluster does not use the built-in CA, "+
+			"because it was not created with \"kvd cluster create\""))
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
 		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
 	case status != http.StatusOK:

@@ -44,7 +44,8 @@ func (p *program) warnUnknownVariables(log *zap.Logger, unknown []string) {
 		}
 		log.Warn("unrecognized environment variable", zap.String("environment-variable", e))
 		if p.terminal && strings.HasPrefix(e, envPrefixes[0]) {
-			fmt.Fprintf(p.errs, "Warning: unrecognized environment variable %s; only the flags listed by \"kvctl options\" have variables\n", e)
+			fmt.Fprintf(p.errs, "Warning: unrecognized environment variable %s; "+
+				"only the flags listed by \"kvctl options\" have variables\n", e)
 		}
 	}
 }

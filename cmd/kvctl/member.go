@@ -28,7 +28,8 @@ these fields:
 		Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error { return runMemberList(p, cmd, consistency) }),
 	}
 	list.Flags().StringVar(&consistency, "consistency", "l", "read consistency: l (linearizable) or s (serializable)")
-	group.AddCommand(list, newMemberAddCommand(p), newMemberUpdateCommand(p), newMemberRemoveCommand(p), newMemberPromoteCommand(p), newMayStopCommand(p))
+	group.AddCommand(list, newMemberAddCommand(p), newMemberUpdateCommand(p), newMemberRemoveCommand(p),
+		newMemberPromoteCommand(p), newMayStopCommand(p))
 	return group
 }
 

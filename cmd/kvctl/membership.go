@@ -171,7 +171,10 @@ func warnOfLastSigner(s *session, id uint64) {
 
 // runMemberChange resolves the only argument as a member ID or name, calls change and prints the
 // result.
-func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(context.Context, *clientv3.Client, uint64) (memberChanged, error)) error {
+func runMemberChange(
+	p *program, cmd *cobra.Command, args []string,
+	change func(context.Context, *clientv3.Client, uint64) (memberChanged, error),
+) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "member ID is not provided")
 	}

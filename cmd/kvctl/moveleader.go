@@ -66,7 +66,8 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	}
 	hint := "the cluster has no leader; run \"kvctl doctor\" to find the cause"
 	if leader != 0 {
-		hint = fmt.Sprintf("only the current leader, %x, can transfer leadership; run this command on its host, or add its endpoint to --endpoints (\"kvctl member list\")", leader)
+		hint = fmt.Sprintf("only the current leader, %x, can transfer leadership; "+
+			"run this command on its host, or add its endpoint to --endpoints (\"kvctl member list\")", leader)
 	}
 	return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("no leader endpoint given at %v", s.Spec.Endpoints), Hint: hint}
 }

@@ -47,7 +47,8 @@ func (o *putOptions) request(args []string, in io.Reader) (key, value string, op
 		return "", "", nil, cli.Failf(cli.ExitBadArgs, "put command needs only 1 argument when 'ignore-value' is set")
 	case len(args) > 2: // The error omits the arguments, because errors get logged and a value may be secret.
 		return "", "", nil, &cli.Error{
-			Code: cli.ExitBadArgs, Err: fmt.Errorf("put takes a key and a value, but got %d arguments; quote a value that contains spaces", len(args)),
+			Code: cli.ExitBadArgs,
+			Err:  fmt.Errorf("put takes a key and a value, but got %d arguments; quote a value that contains spaces", len(args)),
 			Hint: "to pass the value as one argument, write " + cli.Quote(strings.Join(args[1:], " ")),
 		}
 	case o.ignoreValue:
@@ -142,7 +143,8 @@ func (o *putOptions) readFile(p *program, cmd *cobra.Command) ([]byte, error) {
 	limit := cmp.Or(p.globals.maxRequestBytes, defaultLimit)
 	value, err := io.ReadAll(io.LimitReader(in, int64(limit)+1))
 	if len(value) > limit {
-		return nil, fmt.Errorf("the file exceeds the request size limit of %d bytes; store less, or raise --max-request-bytes here and max-request-bytes on the members", limit)
+		return nil, fmt.Errorf("the file exceeds the request size limit of %d bytes; "+
+			"store less, or raise --max-request-bytes here and max-request-bytes on the members", limit)
 	}
 	return value, err
 }

@@ -46,7 +46,8 @@ func runRaiseVersion(p *program, s *session, yes bool) error {
 	if from == to {
 		return p.printLine("The cluster version is already %s.", to)
 	}
-	p.warnf("Raising the cluster version from %s to %s ends the easy rollback: etcd %[1]s will no longer start on the members' data.\n", from, to)
+	p.warnf("Raising the cluster version from %s to %s ends the easy rollback: "+
+		"etcd %[1]s will no longer start on the members' data.\n", from, to)
 	if !yes {
 		p.warnf("Raise it? [y/N] ")
 		reply, _ := bufio.NewReader(p.in).ReadString('\n') // a read error counts as "no"

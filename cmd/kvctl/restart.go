@@ -105,9 +105,11 @@ func askToStop(p *program, c rolling.Client, wait time.Duration, skipCheck bool)
 			p.warnf("Warning: %s\n", permission.Note)
 			return p.printLine("%s may be stopped.", permission.Name)
 		case permission.Granted:
-			return p.printLine("%s may be stopped, and holds the restart lock for %s.", permission.Name, time.Duration(permission.Seconds)*time.Second)
+			return p.printLine("%s may be stopped, and holds the restart lock for %s.",
+				permission.Name, time.Duration(permission.Seconds)*time.Second)
 		case permission.Wait.Reason == rolling.ForCheck:
-			return cli.Failf(cli.ExitError, "%s might not start again; fix this, or pass --skip-check:\n%s", permission.Name, permission.Wait.Output)
+			return cli.Failf(cli.ExitError, "%s might not start again; fix this, or pass --skip-check:\n%s",
+				permission.Name, permission.Wait.Output)
 		case time.Now().After(deadline):
 			return cli.Failf(cli.ExitError, "%s must not be stopped now: it is waiting for %s", permission.Name, permission.Wait.Detail)
 		case permission.Wait != last:
@@ -124,7 +126,8 @@ func askToStop(p *program, c rolling.Client, wait time.Duration, skipCheck bool)
 func (s *session) coordinator() (rolling.Client, error) {
 	if _, given := s.GivenSocket(); !given && !s.UseLocal {
 		return rolling.Client{}, cli.Failf(cli.ExitBadArgs, "this command requires the member's local socket; "+
-			"run it on the member's host without --endpoints or TLS flags, or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)")
+			"run it on the member's host without --endpoints or TLS flags, "+
+			"or specify the socket of an instance (--endpoints=unix:///run/kvd-NAME/kvd.sock)")
 	}
 	s.Timeout = max(s.Timeout, coordinatorTimeout)
 	return rolling.Client{Call: s.callCoordinator}, nil
@@ -134,7 +137,8 @@ func (s *session) coordinator() (rolling.Client, error) {
 func (s *session) callCoordinator(method, path string, request, response any) error {
 	err := s.callLocalAPI(method, path, request, response)
 	if errors.Is(err, errNoLocalEndpoint) {
-		return cli.Failf(cli.ExitBadConnection, "the local member runs a kvd version before 1.8, which does not coordinate restarts; restart it once with systemctl")
+		return cli.Failf(cli.ExitBadConnection,
+			"the local member runs a kvd version before 1.8, which does not coordinate restarts; restart it once with systemctl")
 	}
 	return err
 }

@@ -43,7 +43,8 @@ func rotate(ctx context.Context, s *session, now bool) error {
 	outcome, r, err := s.caClient().Rotate(ctx, now, func(reason string) { s.warnf("Waiting: %s\n", reason) })
 	switch {
 	case errors.Is(err, adminclient.ErrInterrupted):
-		return cli.Failf(cli.ExitInterrupted, "interrupted; the rotation continues in the background, and running this command again shows its progress")
+		return cli.Failf(cli.ExitInterrupted,
+			"interrupted; the rotation continues in the background, and running this command again shows its progress")
 	case err != nil:
 		return err
 	case outcome == adminclient.AwaitsExternalClients:
@@ -74,7 +75,8 @@ func describeWait(r adminclient.Rotation) string {
 		text += "\n\nStart or upgrade those members, or restart all applications and then run this command with --now."
 	}
 	if !r.Until.IsZero() {
-		text += "\n\nThe rotation ends at " + r.Until.Local().Format(time.DateTime) + ", unless a client presents an old certificate again. Use --now to end it immediately."
+		text += "\n\nThe rotation ends at " + r.Until.Local().Format(time.DateTime) +
+			", unless a client presents an old certificate again. Use --now to end it immediately."
 	}
 	return text + "\n\nTo follow the progress, run: kvctl cluster certificates"
 }

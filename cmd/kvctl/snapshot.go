@@ -66,7 +66,8 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	}
 	if len(s.Spec.Endpoints) != 1 {
 		return &cli.Error{
-			Code: cli.ExitInterrupted, Err: fmt.Errorf("snapshot must be requested to one selected node, not multiple %v", s.Spec.Endpoints),
+			Code: cli.ExitInterrupted,
+			Err:  fmt.Errorf("snapshot must be requested to one selected node, not multiple %v", s.Spec.Endpoints),
 			Hint: "specify one member with --endpoints; all voting members have the same data",
 		}
 	}

@@ -54,7 +54,8 @@ anything that could not be collected. The bundle is at most 20 MB.`,
 		Run:     p.runInSession(o.run),
 	}
 	fs := cmd.Flags()
-	fs.StringVarP(&o.output, "output", "o", "", "file or directory to write to, or - for standard output (default: kvd-support-TIME.tar.gz)")
+	fs.StringVarP(&o.output, "output", "o", "",
+		"file or directory to write to, or - for standard output (default: kvd-support-TIME.tar.gz)")
 	fs.StringSliceVar(&o.configs, "config-file", nil, "configuration file of a member on this host (default: /etc/kvd/*.toml)")
 	cmd.SetFlagErrorFunc(suggestFlag)
 	return cmd

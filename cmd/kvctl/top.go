@@ -160,7 +160,8 @@ func (v topView) name(prefix string) string {
 func (v topView) simple(out *outputBuffer) {
 	if v.Writes != nil {
 		seconds := v.Watched.Seconds()
-		out.linef("Busiest prefixes, watched for %s: %.1f writes/s", v.Watched.Round(100*time.Millisecond), float64(v.Writes.Sum.Count)/seconds)
+		out.linef("Busiest prefixes, watched for %s: %.1f writes/s",
+			v.Watched.Round(100*time.Millisecond), float64(v.Writes.Sum.Count)/seconds)
 		rows := [][]string{{"PREFIX", "WRITES/S", "BYTES/S"}}
 		for _, c := range v.Writes.Top(v.Count) {
 			writes := fmt.Sprintf("%.1f", float64(c.Count)/seconds)

@@ -117,7 +117,8 @@ func (v usageView) table() (header []string, rows [][]string) {
 		bytes := func(n int64) string { return progress.Bytes().Text(int64(float64(n) / seconds)) }
 		busy := time.Duration(c.BusySeconds / seconds * float64(time.Second))
 		rows = append(rows, []string{
-			name, humanize.CommafWithDigits(float64(c.Calls)/seconds, 1), bytes(c.ReceivedBytes), bytes(c.SentBytes), busy.Round(100 * time.Microsecond).String(),
+			name, humanize.CommafWithDigits(float64(c.Calls)/seconds, 1), bytes(c.ReceivedBytes), bytes(c.SentBytes),
+			busy.Round(100 * time.Microsecond).String(),
 			humanize.Comma(c.Connections), humanize.Comma(c.Watches), humanize.Comma(c.Leases), progress.Bytes().Text(c.MemoryBytes),
 		})
 	}
@@ -141,7 +142,8 @@ func (v usageView) simple(out *outputBuffer) {
 	rows = [][]string{{"ROLE", "LIMIT", "IN USE", "SHARE", "BY USER", "REJECTED"}}
 	for _, u := range limits {
 		rows = append(rows, []string{
-			browse.Escape(u.Role), u.String(), humanize.Comma(u.Used), percentUsed(u), cmp.Or(browse.Escape(u.User), "-"), humanize.Comma(u.Rejected),
+			browse.Escape(u.Role), u.String(), humanize.Comma(u.Used), percentUsed(u), cmp.Or(browse.Escape(u.User), "-"),
+			humanize.Comma(u.Rejected),
 		})
 	}
 	out.WriteString(table.AlignColumns(rows))

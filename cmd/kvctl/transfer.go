@@ -45,7 +45,10 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 				return cli.Fail(cli.ExitIO, err)
 			}
 			if errors.Is(err, browse.ErrCompacted) && *revision == 0 {
-				return &cli.Error{Code: cli.ExitError, Err: err, Hint: "the export is incomplete; repeat it, export smaller prefixes, or retain more history"}
+				return &cli.Error{
+					Code: cli.ExitError, Err: err,
+					Hint: "the export is incomplete; repeat it, export smaller prefixes, or retain more history",
+				}
 			}
 			return err
 		}, lineView{})
@@ -128,7 +131,8 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 			return cli.Fail(cli.ExitInvalidInput, keys.NoKeysError(inputName(args[0])))
 		}
 		if f.UnknownTTLs > 0 {
-			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n", prose.Plural(int(f.UnknownTTLs), "key"))
+			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n",
+				prose.Plural(int(f.UnknownTTLs), "key"))
 		}
 		if f.KeysOnly {
 			p.warnf("Warning: the file has no values; was it written with --keys-only?\n")
@@ -158,7 +162,8 @@ func runImport(ctx context.Context, p *program, c keys.Cluster, f *keys.File, o 
 	case err != nil && r.Created+r.Overwritten+r.Unknown == 0:
 		p.warnf("%sNo keys were written.\n", &list)
 	case err != nil:
-		p.warnf("The import of %s is incomplete: %s. Once the error below is resolved, run it again to continue.\n", prose.Plural(int(f.Keys), "key"), text)
+		p.warnf("The import of %s is incomplete: %s. Once the error below is resolved, run it again to continue.\n",
+			prose.Plural(int(f.Keys), "key"), text)
 	case o.DryRun:
 		return p.print(lineView{list.String() + "Dry run: " + text + "\n", r})
 	default:
@@ -237,7 +242,8 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 	}
 	destinationFlags := []string{"dest-endpoints", "dest-user", "dest-password", "dest-cacert", "dest-cert", "dest-key"}
 	if len(o.endpoints) == 0 && slices.ContainsFunc(destinationFlags, cmd.Flags().Changed) {
-		return errors.New("--dest-endpoints is empty or missing, so there is no destination to compare with; check for an unset shell variable")
+		return errors.New("--dest-endpoints is empty or missing, so there is no destination to compare with; " +
+			"check for an unset shell variable")
 	}
 	for i, arg := range args {
 		side := &o.sides[i]
@@ -334,7 +340,8 @@ func unsavedHint(key string, unsaved *keys.UnsavedError) string {
 	if strings.HasPrefix(key, "-") {
 		last = []string{"--", key}
 	}
-	return fmt.Sprintf(`see the changes with "kvctl history --diff %s", save with "%s %[1]s", and then delete the file`, cli.Quote(last...), cli.Quote(put...))
+	return fmt.Sprintf(`see the changes with "kvctl history --diff %s", save with "%s %[1]s", and then delete the file`,
+		cli.Quote(last...), cli.Quote(put...))
 }
 
 // runEditor opens a file in the user's editor.

@@ -210,7 +210,10 @@ func parseRequest(p *program, line string) (op clientv3.Op, err error) {
 func parseCompare(line string) (clientv3.Cmp, error) {
 	cmp, err := txnsyntax.ParseCompare(line)
 	if _, ok := errors.AsType[txnsyntax.QuotingError](err); ok {
-		return cmp, &cli.Error{Code: cli.ExitInvalidInput, Err: err, Hint: `enclose the key and the value in double quotes, even if the value is a number: mod("key") > "0"`}
+		return cmp, &cli.Error{
+			Code: cli.ExitInvalidInput, Err: err,
+			Hint: `enclose the key and the value in double quotes, even if the value is a number: mod("key") > "0"`,
+		}
 	}
 	return cmp, withExitCode(cli.ExitInvalidInput, err)
 }

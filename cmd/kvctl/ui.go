@@ -47,7 +47,8 @@ func runUI(p *program, cmd *cobra.Command, args []string) error {
 	}
 	if _, socket := s.GivenSocket(); explicit && !socket {
 		return &cli.Error{
-			Code: cli.ExitBadArgs, Err: errors.New("web UI links are available only through a member's local socket, and --endpoints does not specify one"),
+			Code: cli.ExitBadArgs,
+			Err:  errors.New("web UI links are available only through a member's local socket, and --endpoints does not specify one"),
 			Hint: "run \"sudo kvctl ui\" on the member's host",
 		}
 	}
@@ -67,7 +68,10 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	req := map[string]string{}
 	if user := s.Spec.Auth; user != nil {
 		if user.Token != "" {
-			return link, &cli.Error{Code: cli.ExitBadArgs, Err: errors.New("a web UI link cannot be created with --auth-jwt-token"), Hint: "kvctl ui --user NAME"}
+			return link, &cli.Error{
+				Code: cli.ExitBadArgs, Err: errors.New("a web UI link cannot be created with --auth-jwt-token"),
+				Hint: "kvctl ui --user NAME",
+			}
 		}
 		req["user"], req["password"] = user.Username, user.Password
 	}
@@ -76,7 +80,10 @@ func (s *session) requestLink(example string) (link uiLink, err error) {
 	status, body, err := apiclient.AskLocal(ctx, s.Socket(), http.MethodPost, "/ui", req)
 	switch {
 	case errors.Is(err, fs.ErrPermission):
-		return link, &cli.Error{Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.Socket()), Hint: "sudo kvctl ui"}
+		return link, &cli.Error{
+			Code: cli.ExitBadConnection, Err: fmt.Errorf("permission denied for the local socket %s", s.Socket()),
+			Hint: "sudo kvctl ui",
+		}
 	case err != nil:
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.Socket()),
@@ -107,6 +114,7 @@ func (l uiLink) simple(out *outputBuffer) {
 	}
 	out.linef("Web UI of %s%s. The link works once and expires at %s:\n\n  %s", l.Member, as, l.Ends.Local().Format("15:04 MST"), l.URL)
 	if u, err := url.Parse(l.URL); err == nil {
-		out.linef("\nTo use a browser on another computer, first run this on that computer:\n\n  ssh -N -L %s:%s THIS-HOST", u.Port(), u.Host)
+		out.linef("\nTo use a browser on another computer, first run this on that computer:\n\n  ssh -N -L %s:%s THIS-HOST",
+			u.Port(), u.Host)
 	}
 }

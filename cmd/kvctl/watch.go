@@ -85,7 +85,8 @@ func (o *watchOptions) request(args []string, dash int, fromEnv []string) (watch
 		return r, errWatchArgs
 	}
 	if len(span) > 2 {
-		return r, fmt.Errorf("watch takes a key and an optional range end; unexpected argument %q (to run a command, put -- before it)", span[2])
+		return r, fmt.Errorf("watch takes a key and an optional range end; "+
+			"unexpected argument %q (to run a command, put -- before it)", span[2])
 	}
 	r.key = span[0]
 	r.opts = append(r.opts, clientv3.WithRev(o.rev))
@@ -168,7 +169,8 @@ func (s *session) printWatchResponse(resp clientv3.WatchResponse) error {
 		s.warnf("watch was canceled (%v)\n", resp.Err())
 		hint := s.hint(resp.Err())
 		if resp.CompactRevision > 0 {
-			hint = fmt.Sprintf("the history before revision %d has been compacted; use --rev=%[1]d to start from the oldest available revision", resp.CompactRevision)
+			hint = fmt.Sprintf("the history before revision %d has been compacted; "+
+				"use --rev=%[1]d to start from the oldest available revision", resp.CompactRevision)
 		}
 		s.printHint(hint)
 	}

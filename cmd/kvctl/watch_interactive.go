@@ -120,7 +120,9 @@ const watchHelp = `Type "watch [options] <key> [range_end] [-- command]", "progr
 
 // runTypedWatchLine runs a line that the user typed at a terminal. An error is printed and does not
 // stop the running watches. It returns false if the user asked to exit.
-func runTypedWatchLine(ctx context.Context, s *session, c *clientv3.Client, line string, fromEnv []string, watches interactiveWatches) bool {
+func runTypedWatchLine(
+	ctx context.Context, s *session, c *clientv3.Client, line string, fromEnv []string, watches interactiveWatches,
+) bool {
 	switch verb, _, _ := strings.Cut(strings.TrimSpace(line), " "); verb {
 	case "":
 	case "exit", "quit":

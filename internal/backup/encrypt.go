@@ -41,7 +41,8 @@ func ReadKeys(path string) (all Keys, err error) {
 		return nil, nil
 	}
 	if fips140.Enforced() { // newChunks would panic
-		return nil, errors.New("backup encryption is not available with GODEBUG=fips140=only, which does not allow AES-GCM with counter nonces; " +
+		return nil, errors.New("backup encryption is not available with GODEBUG=fips140=only, " +
+			"which does not allow AES-GCM with counter nonces; " +
 			"use GODEBUG=fips140=on, or remove backup-key-file and encrypt the storage instead")
 	}
 	text, err := os.ReadFile(path)
@@ -59,7 +60,8 @@ func ReadKeys(path string) (all Keys, err error) {
 		}
 		secret, err := hex.DecodeString(line)
 		if err != nil || len(secret) != KeyBytes {
-			return nil, fmt.Errorf("%s has a line that is not a backup key; want 64 hexadecimal digits, as printed by \"openssl rand -hex 32\"", path)
+			return nil, fmt.Errorf("%s has a line that is not a backup key; "+
+				"want 64 hexadecimal digits, as printed by \"openssl rand -hex 32\"", path)
 		}
 		all = append(all, NewKey(secret))
 	}
@@ -104,7 +106,8 @@ type KeyError struct {
 func (e *KeyError) Error() string {
 	switch {
 	case e.Want == "":
-		return fmt.Sprintf("%s is not encrypted, so anyone with write access to the target could have created it; to use it anyway, omit the key file", e.Object)
+		return fmt.Sprintf("%s is not encrypted, so anyone with write access to the target could have created it; "+
+			"to use it anyway, omit the key file", e.Object)
 	case len(e.Have) == 0:
 		return fmt.Sprintf("%s is encrypted; specify the key file that contains key %s (backup-key-file)", e.Object, e.Want)
 	}

@@ -14,7 +14,8 @@ type KeysHash struct {
 }
 
 // ErrNoHash indicates that a backup cannot be verified yet.
-var ErrNoHash = errors.New("the cluster has not uploaded a hash to compare the backup with; the leader uploads one within minutes of the first snapshot, and then once a day")
+var ErrNoHash = errors.New("the cluster has not uploaded a hash to compare the backup with; " +
+	"the leader uploads one within minutes of the first snapshot, and then once a day")
 
 // NewestHash returns the newest hash that the cluster has uploaded. It returns ErrNoHash if there
 // is no hash, or if the newest one is older than every snapshot of its generation.

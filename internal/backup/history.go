@@ -250,7 +250,8 @@ func newGap(before, after Object) *GapError {
 }
 
 func (e *GapError) Error() string {
-	return fmt.Sprintf("entries %d to %d are missing from the backup, between %s and %s: they expired or were lost; the newest point in time before the gap is --at %s",
+	return fmt.Sprintf("entries %d to %d are missing from the backup, between %s and %s: they expired or were lost; "+
+		"the newest point in time before the gap is --at %s",
 		e.First, e.Last, e.Before, e.After, PointInTime{Generation: e.Generation, Index: e.Before.Last})
 }
 

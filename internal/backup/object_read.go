@@ -41,7 +41,10 @@ func (a *Archive) OpenObject(ctx context.Context, obj Object) (*ObjectReader, er
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", obj, err)
 	}
-	r := &ObjectReader{object: obj, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: obj.Size}, 64<<10), sum: sha256.New()}
+	r := &ObjectReader{
+		object: obj, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: obj.Size}, 64<<10),
+		sum: sha256.New(),
+	}
 	if err := r.parseHeader(a); err != nil {
 		return nil, errors.Join(err, from.Close())
 	}

@@ -149,8 +149,10 @@ func (e *OverlapError) Error() string {
 		return fmt.Sprintf("revision %d was used more than once, because the cluster was recovered or rolled back:\n%s"+
 			"choose one with --generation NAME; --preview shows what each holds", e.Reused, &list)
 	}
-	return fmt.Sprintf("two clusters have written to this backup at the same time, such as the real cluster and a copy of its disk, and their data differs:\n%s"+
-		"choose one with --generation NAME; the journal of the real cluster's leader names its generation, and --preview shows what each holds. "+
+	return fmt.Sprintf("two clusters have written to this backup at the same time, "+
+		"such as the real cluster and a copy of its disk, and their data differs:\n%s"+
+		"choose one with --generation NAME; the journal of the real cluster's leader names its generation, "+
+		"and --preview shows what each holds. "+
 		"To resolve the conflict permanently, remove the folders of the copy's generations", &list)
 }
 
@@ -225,7 +227,8 @@ type ForkError struct {
 
 func (e *ForkError) Error() string {
 	before := PointInTime{Generation: e.One.Generation, Index: min(e.One.First, e.Other.First) - 1}
-	return fmt.Sprintf("two clusters have written to this backup at the same time: %s and %s have different entries at index %d; the newest point in time before both is --at %s",
+	return fmt.Sprintf("two clusters have written to this backup at the same time: "+
+		"%s and %s have different entries at index %d; the newest point in time before both is --at %s",
 		e.One, e.Other, e.Index, before)
 }
 

@@ -26,7 +26,8 @@ func ParsePointInTime(text string) (PointInTime, error) {
 	}
 	at, err := time.Parse(time.RFC3339Nano, text)
 	if err != nil || at.IsZero() {
-		return PointInTime{}, fmt.Errorf("%q is not a valid time; use a form such as 2026-12-18T14:03:00Z or 2026-12-18T15:03:00+01:00", text)
+		return PointInTime{}, fmt.Errorf("%q is not a valid time; "+
+			"use a form such as 2026-12-18T14:03:00Z or 2026-12-18T15:03:00+01:00", text)
 	}
 	return PointInTime{Time: at}, nil
 }

@@ -133,7 +133,8 @@ func (h *History) SkipDamaged(damage *DamagedError, from Object, index uint64, r
 		end = gap.Before
 	}
 	if reached := end.Last >= index || revision != 0 && end.Revision >= revision; err != nil || !reached {
-		return fmt.Errorf("%w; no other object has the same entries, and the newest point in time before it is --at %s", damage, PointInTime{Generation: rest.Name, Index: end.Last})
+		return fmt.Errorf("%w; no other object has the same entries, and the newest point in time before it is --at %s",
+			damage, PointInTime{Generation: rest.Name, Index: end.Last})
 	}
 	*g = rest
 	h.Damaged = append(h.Damaged, damage)

@@ -20,9 +20,11 @@ type UnknownTimeError struct {
 
 func (e *UnknownTimeError) Error() string {
 	shown := func(m Timestamp) string {
-		return fmt.Sprintf("--at %s (revision %d, as of %s)", PointInTime{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
+		return fmt.Sprintf("--at %s (revision %d, as of %s)",
+			PointInTime{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
 	}
-	return fmt.Sprintf("the backup has every change around %s but not the time of each, which can happen after a leader change; that time lies between %s and %s; use one of these, or a --revision in between",
+	return fmt.Sprintf("the backup has every change around %s but not the time of each, "+
+		"which can happen after a leader change; that time lies between %s and %s; use one of these, or a --revision in between",
 		e.At.Format(time.RFC3339Nano), shown(e.Before), shown(e.After))
 }
 

@@ -99,7 +99,10 @@ func QueryCache(ctx context.Context, query CacheQuery) ([]byte, error) {
 	if !reusable {
 		query.Keep = 0
 	}
-	q := cacheRequest{Setting: fingerprint, At: query.At, Before: query.Before, Generation: query.Generation, Revision: query.Revision, Request: query.Request, Keep: query.Keep}
+	q := cacheRequest{
+		Setting: fingerprint, At: query.At, Before: query.Before, Generation: query.Generation, Revision: query.Revision,
+		Request: query.Request, Keep: query.Keep,
+	}
 	socket := filepath.Join(dir.Name(), "backup.sock")
 	response, err := q.send(ctx, socket, &query)
 	if !errors.Is(err, ErrNoCache) || query.Keep == 0 {

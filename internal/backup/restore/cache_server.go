@@ -115,7 +115,8 @@ func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
 	held := c.reader.HasDatabase()
 	response, err := c.serveRange(ctx, &q, replies)
 	if c.KeyFile != "" && !held && c.reader.HasDatabase() {
-		fmt.Fprintf(replies, "A decrypted copy of the database is kept in an unlinked file in %s until it has been unused for %v. Use --backup-cache=0 to discard it.\n",
+		fmt.Fprintf(replies, "A decrypted copy of the database is kept in an unlinked file in %s until it has been unused "+
+			"for %v. Use --backup-cache=0 to discard it.\n",
 			filepath.Dir(c.scratch), q.Keep)
 	}
 	interrupted := ctx.Err() != nil

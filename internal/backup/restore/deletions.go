@@ -49,7 +49,10 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 	var next step
 	count := func(m *Match, e *mvcc.Event) {
 		if m.Changes == 0 {
-			*m = Match{Before: backup.PointInTime{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
+			*m = Match{
+				Before: backup.PointInTime{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main,
+				First: at, Last: at, Key: e.Key(),
+			}
 		}
 		m.Changes++
 		m.lastRevision = e.Revision().Main

@@ -13,7 +13,10 @@ const markVersion = -0x6b7664
 // that they can be recognized in the log. A search skips such transactions. Otherwise, a command
 // that undoes the latest change would undo its own work when it is repeated.
 func Mark(key []byte) *pb.Compare {
-	return &pb.Compare{Key: key, Target: pb.Compare_VERSION, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Version{Version: markVersion}}
+	return &pb.Compare{
+		Key: key, Target: pb.Compare_VERSION, Result: pb.Compare_GREATER,
+		TargetUnion: &pb.Compare_Version{Version: markVersion},
+	}
 }
 
 func isMarked(txn *pb.TxnRequest) bool {

@@ -57,7 +57,8 @@ func NewPlan(ctx context.Context, h *backup.History, goal backup.PointInTime) (*
 	}
 	switch {
 	case len(all) == 0 && goal.Generation != "":
-		return nil, fmt.Errorf("%w: it has no generation %s with a snapshot; \"kvd backup list\" shows the available generations", ErrNoPointInTime, goal.Generation)
+		return nil, fmt.Errorf("%w: it has no generation %s with a snapshot; \"kvd backup list\" shows the available generations",
+			ErrNoPointInTime, goal.Generation)
 	case len(all) == 0:
 		return nil, fmt.Errorf("%w: no snapshot has been uploaded completely", backup.ErrNoBackup)
 	}
@@ -104,7 +105,8 @@ func planIn(ctx context.Context, h *backup.History, g *backup.Generation, goal b
 		p.Revision = goal.Revision
 	case !goal.Time.IsZero():
 		if goal.Time.After(end.Time) {
-			return nil, fmt.Errorf("%w: the newest point in time before %s is --at %s", ErrNoPointInTime, goal, end.Time.Format(time.RFC3339Nano))
+			return nil, fmt.Errorf("%w: the newest point in time before %s is --at %s",
+				ErrNoPointInTime, goal, end.Time.Format(time.RFC3339Nano))
 		}
 		p.Index, err = h.EntryAt(ctx, g, goal.Time)
 		if err != nil || p.Index == 0 {

@@ -66,7 +66,10 @@ func (r *Reader) At(ctx context.Context, goal backup.PointInTime) (*Database, er
 	}
 	index, revision, view := r.replay.past.find(r.replay.machine, p)
 	cluster, _ := strconv.ParseUint(r.history.Cluster, 16, 64) // 0 means unknown
-	return &Database{At: backup.PointInTime{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
+	return &Database{
+		At: backup.PointInTime{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster,
+		view: view, past: r.replay.past,
+	}, nil
 }
 
 // segmentsTo returns the position of the reader's database and the segments that lead from there to the

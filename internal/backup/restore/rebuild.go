@@ -57,7 +57,9 @@ func (p *Plan) load(ctx context.Context, path string, progress Progress) (*repla
 
 // advance applies the plan's segments to a database and commits the result. The parameter from is
 // the last object that the database already includes.
-func (p *Plan) advance(ctx context.Context, r *replay, from backup.Object, progress Progress, observe observer) (rebuilt Rebuilt, err error) {
+func (p *Plan) advance(
+	ctx context.Context, r *replay, from backup.Object, progress Progress, observe observer,
+) (rebuilt Rebuilt, err error) {
 	if err := p.applySegments(ctx, r, from, progress, observe); err != nil {
 		return rebuilt, err
 	}

@@ -89,7 +89,8 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 			continue
 		}
 		if e.GetTerm() < term {
-			return fmt.Errorf("entry %d has term %d, but the previous entry has term %d: they belong to different logs", e.GetIndex(), e.GetTerm(), term)
+			return fmt.Errorf("entry %d has term %d, but the previous entry has term %d: they belong to different logs",
+				e.GetIndex(), e.GetTerm(), term)
 		}
 		in, err := decodeEntry(e)
 		if err != nil {

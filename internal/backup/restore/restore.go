@@ -85,7 +85,8 @@ func ExplainMemberSpace(err error, dataDir string) error {
 	if short, ok := errors.AsType[*NoSpaceError](err); ok {
 		reason = short.Error()
 	}
-	return fmt.Errorf("not enough space in %s: %s. A restore needs twice the size of the database: free some space, or choose another data directory; nothing has been changed", dataDir, reason)
+	return fmt.Errorf("not enough space in %s: %s. A restore needs twice the size of the database: "+
+		"free some space, or choose another data directory; nothing has been changed", dataDir, reason)
 }
 
 // ExplainTempSpace adds a remedy to a disk-full error in the temporary directory dir. It returns other

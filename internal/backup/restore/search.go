@@ -32,7 +32,8 @@ func ParseChange(text string) (c Change, err error) {
 	c.Prefix = c.Prefix || strings.HasSuffix(c.Key, "/")
 	c.Deleted = what == "deleted"
 	if what != "deleted" && what != "changed" || c.Key == "" {
-		return c, fmt.Errorf("%q is not a valid change; use 'deleted KEY' or 'changed KEY', where a KEY that ends in / or * is a prefix", text)
+		return c, fmt.Errorf("%q is not a valid change; "+
+			"use 'deleted KEY' or 'changed KEY', where a KEY that ends in / or * is a prefix", text)
 	}
 	return c, nil
 }
@@ -113,7 +114,8 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 		case err != nil:
 			return found, fmt.Errorf("since %s there has been no %s; %w", begun.Format(time.RFC3339Nano), c, err)
 		default:
-			return found, fmt.Errorf("%w: since %s there has been no %s; a KEY is a prefix only if it ends in / or *, and --at searches back from an earlier point in time", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
+			return found, fmt.Errorf("%w: since %s there has been no %s; a KEY is a prefix only if it ends in / or *, "+
+				"and --at searches back from an earlier point in time", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
 		}
 	}
 }

@@ -18,7 +18,8 @@ type HashError struct {
 }
 
 func (e *HashError) Error() string {
-	return fmt.Sprintf("the backup differs from the cluster: with --at %s its keys have the hash %d (revision %d, compacted at %d), but the cluster reported %d (revision %d, compacted at %d)",
+	return fmt.Sprintf("the backup differs from the cluster: with --at %s its keys have the hash %d (revision %d, compacted at %d), "+
+		"but the cluster reported %d (revision %d, compacted at %d)",
 		e.At, e.Got.Hash, e.Got.Revision, e.Got.Compacted, e.Had.Hash, e.Had.Revision, e.Had.Compacted)
 }
 

@@ -65,7 +65,9 @@ func (a *auditor) checkAdjacent(ctx context.Context, own *backup.Generation, res
 // between two audits, there is a second writer, whatever the clocks say. The first check has no
 // earlier audit to compare with. It reports a second writer only if the generation overlaps with
 // the session's own and has grown since the session began.
-func (a *auditor) checkGeneration(ctx context.Context, own, g *backup.Generation, newer bool, n *adjacentGeneration, result *auditResult) error {
+func (a *auditor) checkGeneration(
+	ctx context.Context, own, g *backup.Generation, newer bool, n *adjacentGeneration, result *auditResult,
+) error {
 	if err := g.List(ctx, listingFrom{a.archive, n.end.First}); err != nil {
 		return err
 	}

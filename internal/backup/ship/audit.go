@@ -60,7 +60,10 @@ func (l *ledger) drain() (segments []backup.Object) {
 
 // startAudits schedules the audits of a generation that already has the given segments.
 func (s *session) startAudits(segments []backup.Object) {
-	a := &auditor{destination: s.destination, generation: s.shipper.generation, ledger: &s.shipper.ledger, begun: time.Now(), floor: s.shipper.sent, sizes: map[string]int64{}}
+	a := &auditor{
+		destination: s.destination, generation: s.shipper.generation, ledger: &s.shipper.ledger, begun: time.Now(),
+		floor: s.shipper.sent, sizes: map[string]int64{},
+	}
 	if s.shipper.hasSnapshot() {
 		a.floor = s.shipper.snapshot.Last
 	}

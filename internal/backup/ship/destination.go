@@ -38,7 +38,10 @@ func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger
 		return destination{}, err
 	}
 	name := target.DisplayURL(url)
-	return destination{options: o, archive: backup.Archive{Target: at, Cluster: cluster, Keys: o.Keys}, url: url, name: name, metrics: m.of(name), log: log}, nil
+	return destination{
+		options: o, archive: backup.Archive{Target: at, Cluster: cluster, Keys: o.Keys}, url: url, name: name,
+		metrics: m.of(name), log: log,
+	}, nil
 }
 
 // newHeader returns a header with the fields that all kinds of object share.
@@ -75,10 +78,15 @@ func (d *destination) claimFor(ctx context.Context, hostID string) error {
 	case err != nil:
 		return err
 	case id.Cluster != d.archive.Cluster:
-		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s; every cluster needs its own prefix, even one that was restored from this backup: set backup to another location, such as %s, and restart the members one at a time",
+		return foreignTargetError{fmt.Errorf("%s holds the backups of cluster %s, but this is cluster %s; "+
+			"every cluster needs its own prefix, even one that was restored from this backup: "+
+			"set backup to another location, such as %s, and restart the members one at a time",
 			d.name, id.Cluster, d.archive.Cluster, target.SiblingURL(d.url))}
 	case hostID != "" && id.HostID != "" && id.HostID != hostID:
-		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster, which has the same ID as this one (%s) because each has a single member on localhost; every cluster needs its own prefix, even if a new machine has taken over the disk: set backup to another location, such as %s, and restart the member",
+		return foreignTargetError{fmt.Errorf("%s holds the backups of another machine's cluster, "+
+			"which has the same ID as this one (%s) because each has a single member on localhost; "+
+			"every cluster needs its own prefix, even if a new machine has taken over the disk: "+
+			"set backup to another location, such as %s, and restart the member",
 			d.name, id.Cluster, target.SiblingURL(d.url))}
 	}
 	return nil

@@ -63,8 +63,10 @@ func (f *faults) raiseLoss(loss *fault) {
 	if f.loss == nil {
 		f.loss = loss
 		f.metrics.fault[loss.kind].Set(1)
-		f.log.Error("the backup has LOST OBJECTS; uploading a new snapshot now. Find out what removed them, such as a bucket lifecycle rule; "+
-			"'kvd backup list' shows which points in time can still be restored", systemd.Message(systemd.MessageBackupError), slog.String("kind", string(loss.kind)), slog.String("error", loss.description))
+		f.log.Error("the backup has LOST OBJECTS; uploading a new snapshot now. "+
+			"Find out what removed them, such as a bucket lifecycle rule; "+
+			"'kvd backup list' shows which points in time can still be restored", systemd.Message(systemd.MessageBackupError),
+			slog.String("kind", string(loss.kind)), slog.String("error", loss.description))
 	}
 	f.metrics.lastFault[f.loss.kind].SetToCurrentTime()
 	f.metrics.last.Set(unixSeconds(loss.restorableUntil))
@@ -81,8 +83,10 @@ func (f *faults) clearLoss(snapshot backup.Object) {
 
 func (f *faults) raiseSecondWriter(generation, evidence string) {
 	if !f.secondWriter {
-		f.log.Error("a SECOND WRITER is uploading to this backup: either a copy of this cluster, or the cluster that this one was copied from. Stop the copy, or set its backup to another location. "+
-			"Until then, nothing is verified or removed, and a restore asks which generation to use", systemd.Message(systemd.MessageBackupError),
+		f.log.Error("a SECOND WRITER is uploading to this backup: either a copy of this cluster, "+
+			"or the cluster that this one was copied from. Stop the copy, or set its backup to another location. "+
+			"Until then, nothing is verified or removed, and a restore asks which generation to use",
+			systemd.Message(systemd.MessageBackupError),
 			slog.String("kind", string(secondWriter)), slog.String("generation", generation), slog.String("error", evidence))
 	}
 	f.secondWriter = true

@@ -25,14 +25,24 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 		verification = f
 	}
 	return &metrics{
-		sending:   f.Gauges("kvd_backup_sending", "1 if this member uploads the cluster's backup to the target, otherwise 0. The leader uploads the backup.", "target"),
-		last:      f.Gauges("kvd_backup_last_timestamp_seconds", "Last time at which the target could restore everything that this member had applied.", "target"),
-		verified:  verification.Gauges("kvd_backup_proven_timestamp_seconds", "Newest point in time that was verified by restoring it from the target and comparing its hash with the cluster's; 0 if this member knows of none.", "target"),
-		broken:    verification.Gauges("kvd_backup_broken", "1 if this member uploads the backup and the last verification failed, otherwise 0.", "target"),
-		fault:     f.Gauges("kvd_backup_fault", "1 if this member uploads the backup and has found an unresolved fault at the target, otherwise 0. The kind is wiped, snapshot-missing, gap or second-writer.", "target", "kind"),
-		lastFault: f.Gauges("kvd_backup_last_fault_timestamp_seconds", "Last time this member saw a fault of this kind at the target, resolved or not; 0 if it has seen none.", "target", "kind"),
-		bytes:     f.Counters("kvd_backup_sent_bytes_total", "Bytes that this member has uploaded to the target, by kind: log or snapshot.", "target", "kind"),
-		failures:  f.Counters("kvd_backup_failures_total", "Failed backup operations, such as uploads. They are retried.", "target"),
+		sending: f.Gauges("kvd_backup_sending",
+			"1 if this member uploads the cluster's backup to the target, otherwise 0. The leader uploads the backup.", "target"),
+		last: f.Gauges("kvd_backup_last_timestamp_seconds",
+			"Last time at which the target could restore everything that this member had applied.", "target"),
+		verified: verification.Gauges("kvd_backup_proven_timestamp_seconds",
+			"Newest point in time that was verified by restoring it from the target and comparing its hash with the "+
+				"cluster's; 0 if this member knows of none.", "target"),
+		broken: verification.Gauges("kvd_backup_broken",
+			"1 if this member uploads the backup and the last verification failed, otherwise 0.", "target"),
+		fault: f.Gauges("kvd_backup_fault",
+			"1 if this member uploads the backup and has found an unresolved fault at the target, otherwise 0. "+
+				"The kind is wiped, snapshot-missing, gap or second-writer.", "target", "kind"),
+		lastFault: f.Gauges("kvd_backup_last_fault_timestamp_seconds",
+			"Last time this member saw a fault of this kind at the target, resolved or not; 0 if it has seen none.",
+			"target", "kind"),
+		bytes: f.Counters("kvd_backup_sent_bytes_total",
+			"Bytes that this member has uploaded to the target, by kind: log or snapshot.", "target", "kind"),
+		failures: f.Counters("kvd_backup_failures_total", "Failed backup operations, such as uploads. They are retried.", "target"),
 	}
 }
 

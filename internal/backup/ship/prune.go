@@ -55,14 +55,16 @@ func (p *pruner) collect() {
 	switch {
 	case result.err != nil:
 		p.metrics.failures.Inc()
-		p.log.Warn("cannot remove expired backup objects, so the backup keeps growing; grant permission to delete them, or set backup-keep-all=0 if something else removes them",
+		p.log.Warn("cannot remove expired backup objects, so the backup keeps growing; "+
+			"grant permission to delete them, or set backup-keep-all=0 if something else removes them",
 			"error", result.err, "removed", result.removed)
 	case result.removed > 0:
 		p.log.Info("removed expired backup objects", "parts", result.removed)
 	}
 	denied := errors.Is(result.leftovers, target.ErrDenied)
 	if result.leftovers != nil && (!denied || !p.denied) {
-		p.log.Warn("cannot remove incomplete uploads, which may take up space at the target; the backup itself is not affected", "error", result.leftovers)
+		p.log.Warn("cannot remove incomplete uploads, which may take up space at the target; the backup itself is not affected",
+			"error", result.leftovers)
 	}
 	p.denied = denied
 }

@@ -55,7 +55,9 @@ func (r Retention) expired(generations []backup.Generation, authentic func(backu
 
 // expiredSegments returns a generation's removable segments, hashes and verifications. base is the
 // index from which the log is kept in full.
-func (r Retention) expiredSegments(g *backup.Generation, ages map[string]int, base uint64, authentic func(backup.Object) bool) []backup.Object {
+func (r Retention) expiredSegments(
+	g *backup.Generation, ages map[string]int, base uint64, authentic func(backup.Object) bool,
+) []backup.Object {
 	old := redundantSegments(g, authentic)
 	merged := map[string]bool{}
 	for _, obj := range old {

@@ -78,7 +78,10 @@ func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 			return nil, fmt.Errorf("backup: %w", err)
 		}
 		to.member = d
-		s.streams = append(s.streams, &stream{destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval), faults: faults{metrics: to.metrics, log: to.log}})
+		s.streams = append(s.streams, &stream{
+			destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval),
+			faults: faults{metrics: to.metrics, log: to.log},
+		})
 	}
 	return s, nil
 }
@@ -180,7 +183,8 @@ func (s *stream) logFailure(now time.Time, err error) {
 		s.log.Warn("the backup is stalled; the missing entries will be uploaded when the target accepts them again", "error", err)
 	case now.After(s.nextStale):
 		s.nextStale = now.Add(staleRepeat)
-		s.log.Error("the backup is STALE: writes since the last upload will be lost if the cluster is lost. Fix the reported error, or set backup to another target and restart the members one at a time",
+		s.log.Error("the backup is STALE: writes since the last upload will be lost if the cluster is lost. "+
+			"Fix the reported error, or set backup to another target and restart the members one at a time",
 			systemd.Message(systemd.MessageBackupOld), slog.Time("since", s.failingSince), slog.Any("error", err))
 	default:
 		s.log.Debug("the backup is stalled", "error", err, "failures", s.failures)
@@ -233,7 +237,8 @@ func (s *stream) work(ctx context.Context, final, paused bool) error {
 	}
 	err := s.send(ctx, view, seen, final)
 	if errors.Is(err, wal.ErrMissing) {
-		s.log.Warn("the target was unavailable for longer than the WAL is retained; starting a new backup generation with a snapshot, so points in time during the outage cannot be restored; "+
+		s.log.Warn("the target was unavailable for longer than the WAL is retained; "+
+			"starting a new backup generation with a snapshot, so points in time during the outage cannot be restored; "+
 			"increase backup-keep-log to retain more of the WAL", "error", err)
 		s.endSession()
 		return nil

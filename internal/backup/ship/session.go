@@ -29,7 +29,8 @@ type session struct {
 func newSession(d destination, term uint64, f *faults, delivered *atomic.Uint64) *session {
 	return &session{
 		destination: d, term: term, faults: f,
-		shipper: newShipper(d, delivered), uploader: uploader{destination: d}, verifier: verifier{destination: d}, pruner: pruner{destination: d},
+		shipper: newShipper(d, delivered), uploader: uploader{destination: d}, verifier: verifier{destination: d},
+		pruner: pruner{destination: d},
 	}
 }
 
@@ -43,7 +44,8 @@ func (s *session) open(ctx context.Context, all []backup.Generation, restartReas
 			}
 		}
 		if restartReason == "" {
-			s.log.Info("this member is uploading the backup and has resumed the newest generation", "generation", s.shipper.generation, "behind", s.shipper.sent)
+			s.log.Info("this member is uploading the backup and has resumed the newest generation",
+				"generation", s.shipper.generation, "behind", s.shipper.sent)
 			return nil
 		}
 		s.log.Warn("starting a new backup generation with a snapshot", "reason", restartReason)
@@ -54,7 +56,8 @@ func (s *session) open(ctx context.Context, all []backup.Generation, restartReas
 	}
 	s.startAudits(nil)
 	s.metrics.verified.Set(0)
-	s.log.Info("this member is uploading the backup and has started a new generation", "generation", s.shipper.generation, "behind", s.shipper.sent)
+	s.log.Info("this member is uploading the backup and has started a new generation",
+		"generation", s.shipper.generation, "behind", s.shipper.sent)
 	return nil
 }
 

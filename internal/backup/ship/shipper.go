@@ -201,7 +201,10 @@ func (s *shipper) encode(all []wal.Encoded) (*encodedSegment, error) {
 	first, last := all[0], all[len(all)-1]
 	within := countUpTo(s.timestamps, last.Index)
 	run := entryRun{
-		object:     backup.Object{Generation: s.generation, Kind: backup.KindSegment, First: first.Index, Last: last.Index, Revision: s.revision},
+		object: backup.Object{
+			Generation: s.generation, Kind: backup.KindSegment, First: first.Index, Last: last.Index,
+			Revision: s.revision,
+		},
 		timestamps: s.timestamps[:within:within], snapshot: s.snapshot.Last,
 	}
 	// A segment that is split for size may end between two timestamps. It then takes its time from

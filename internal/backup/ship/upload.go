@@ -61,7 +61,9 @@ func (u *uploader) upload(ctx context.Context, obj backup.Object, h backup.Heade
 }
 
 // describeSnapshot returns the object and the header for a database image.
-func (d *destination) describeSnapshot(generation string, image *store.Copy, settings backup.StateOptions) (obj backup.Object, h backup.Header, err error) {
+func (d *destination) describeSnapshot(
+	generation string, image *store.Copy, settings backup.StateOptions,
+) (obj backup.Object, h backup.Header, err error) {
 	defer store.Catch(&err)
 	at := image.ConsistentIndex()
 	obj = backup.Object{

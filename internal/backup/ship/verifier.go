@@ -102,13 +102,16 @@ func (v *verifier) collect() (wantSnapshot bool) {
 		v.broken = false
 		v.setVerified(result.at)
 		v.metrics.broken.Set(0)
-		v.log.Info("the backup was verified: a test restore has the same keys as the cluster", systemd.Message(systemd.MessageBackupVerified), slog.Time("moment", result.at))
+		v.log.Info("the backup was verified: a test restore has the same keys as the cluster",
+			systemd.Message(systemd.MessageBackupVerified), slog.Time("moment", result.at))
 		return false
 	}
 	v.broken = true
 	v.metrics.broken.Set(1)
-	v.log.Error("the backup is NOT VERIFIED: a test restore failed or differs from the cluster; expired objects are kept until a verification succeeds. "+
-		"Run 'kvd backup verify' on another host; if that also fails, start a new backup under another prefix and keep this one", systemd.Message(systemd.MessageBackupBroken), slog.Any("error", result.err))
+	v.log.Error("the backup is NOT VERIFIED: a test restore failed or differs from the cluster; "+
+		"expired objects are kept until a verification succeeds. "+
+		"Run 'kvd backup verify' on another host; if that also fails, start a new backup under another prefix and keep this one",
+		systemd.Message(systemd.MessageBackupBroken), slog.Any("error", result.err))
 	if now.Before(v.nextRepair) {
 		return false
 	}
@@ -147,7 +150,10 @@ func (d *destination) verify(ctx context.Context, generation string, delivered *
 			return verifyResult{err: err}
 		}
 	}
-	obj := backup.Object{Generation: generation, Kind: backup.KindHash, First: view.Applied, Last: view.Applied, Revision: hash.Revision, Time: truncateTime(time.Now())}
+	obj := backup.Object{
+		Generation: generation, Kind: backup.KindHash, First: view.Applied, Last: view.Applied, Revision: hash.Revision,
+		Time: truncateTime(time.Now()),
+	}
 	if err := d.sendHash(ctx, obj, view.Term, hash); err != nil {
 		return verifyResult{err: err}
 	}

@@ -80,7 +80,10 @@ type provider struct {
 func newProvider(name, sts string, trusting http.RoundTripper, network *http.Transport) *provider {
 	direct := network.Clone()
 	direct.Proxy = nil // a proxy would respond with the role of its own host
-	p := &provider{name: name, processTimeout: processTimeout, attempts: maxAttempts, fetching: make(chan struct{}, 1), reading: make(chan struct{}, 1)}
+	p := &provider{
+		name: name, processTimeout: processTimeout, attempts: maxAttempts, fetching: make(chan struct{}, 1),
+		reading: make(chan struct{}, 1),
+	}
 	p.library = credentials.New(p)
 	switch name {
 	case webIdentity:
@@ -169,7 +172,8 @@ func checkKeys(keys credentials.Value) error {
 	case keys.AccessKeyID == "" || keys.SecretAccessKey == "":
 		return errors.New("the response has no keys")
 	case fips140.Enforced() && len(keys.SecretAccessKey) < minFIPSSecretBytes: // the signer would panic
-		return fmt.Errorf("the bucket's secret access key is too short for GODEBUG=fips140=only; want at least %d characters", minFIPSSecretBytes)
+		return fmt.Errorf("the bucket's secret access key is too short for GODEBUG=fips140=only; want at least %d characters",
+			minFIPSSecretBytes)
 	}
 	return nil
 }

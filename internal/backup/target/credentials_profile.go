@@ -39,7 +39,8 @@ func (p *provider) storedKeys(ctx context.Context) (credentials.Value, error) {
 		}
 		tried = append(tried, err.Error())
 	}
-	return credentials.Value{}, fmt.Errorf("there are no credentials for the bucket (profile %s: %s): set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
+	return credentials.Value{}, fmt.Errorf("there are no credentials for the bucket (profile %s: %s): "+
+		"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
 		"or set AWS_SHARED_CREDENTIALS_FILE to a file that contains them, such as a systemd credential; "+
 		"or add credentials=%s, %s or %s to the URL", profile, strings.Join(tried, "; "), webIdentity, instanceRole, containerRole)
 }

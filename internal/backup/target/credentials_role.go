@@ -67,7 +67,8 @@ func (s roleService) webIdentity(sts string) func(context.Context) (credentials.
 	return func(ctx context.Context) (credentials.Value, error) {
 		file := os.Getenv("AWS_WEB_IDENTITY_TOKEN_FILE")
 		if file == "" {
-			return credentials.Value{}, errors.New("set AWS_WEB_IDENTITY_TOKEN_FILE to the file with the token, and AWS_ROLE_ARN to the role")
+			return credentials.Value{}, errors.New("set AWS_WEB_IDENTITY_TOKEN_FILE to the file with the token, " +
+				"and AWS_ROLE_ARN to the role")
 		}
 		text, err := s.readFile(ctx, file)
 		if err != nil {
@@ -129,7 +130,8 @@ func (s roleService) containerRole(ctx context.Context) (credentials.Value, erro
 		address = credentials.DefaultECSRoleEndpoint + "/" + strings.TrimPrefix(path, "/")
 	}
 	if address == "" {
-		return credentials.Value{}, errors.New("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set; give the task or the pod a role")
+		return credentials.Value{}, errors.New("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor " +
+			"AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set; give the task or the pod a role")
 	}
 	token := os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN")
 	if file := os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"); file != "" {

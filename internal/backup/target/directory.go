@@ -160,7 +160,8 @@ func (d directory) explain(err error) error {
 	case errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("%w; create the directory, or mount its file system", err)
 	case errors.Is(err, unix.EROFS):
-		return fmt.Errorf("%w; a service can write only where its unit allows: run \"systemctl edit kvd\" and add under [Service]: ReadWritePaths=%s", err, d.root)
+		return fmt.Errorf("%w; a service can write only where its unit allows: "+
+			"run \"systemctl edit kvd\" and add under [Service]: ReadWritePaths=%s", err, d.root)
 	}
 	return err
 }

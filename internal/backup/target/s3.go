@@ -48,7 +48,9 @@ func newBucket(u *url.URL, network *http.Transport) (*bucket, error) {
 	if hostIsReplaced(endpoint) {
 		transport = awsTransport{next: transport, keys: b.keys.library, bucket: b.name, endpoint: endpoint, configured: named != ""}
 	}
-	lookup := map[string]minio.BucketLookupType{"": minio.BucketLookupAuto, "path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
+	lookup := map[string]minio.BucketLookupType{
+		"": minio.BucketLookupAuto, "path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS,
+	}
 	b.client, err = minio.NewCore(endpoint.Host, &minio.Options{
 		Creds: b.keys.library, Secure: endpoint.Scheme == "https", Transport: transport,
 		Region: region, BucketLookup: lookup[query.Get("addressing")],
@@ -118,7 +120,8 @@ func (b *bucket) explainObject(ctx context.Context, name string, err error) erro
 	case response.Code == "NoSuchKey":
 		return fmt.Errorf("%s%s: %w", b.prefix, name, ErrNotFound)
 	case response.Code == "InvalidObjectState":
-		return fmt.Errorf("%s%s: %w; restore it from the archive (\"aws s3api restore-object --bucket %s --key %[1]s%[2]s --restore-request Days=7\"), "+
+		return fmt.Errorf("%s%s: %w; restore it from the archive "+
+			"(\"aws s3api restore-object --bucket %s --key %[1]s%[2]s --restore-request Days=7\"), "+
 			"and exclude the backup from the bucket's archiving lifecycle rules", b.prefix, name, ErrArchived, b.name)
 	}
 	return b.explain(ctx, err)

@@ -158,7 +158,8 @@ func (d *download) accept(info minio.ObjectInfo, contentRange string) error {
 	first, size := int64(0), info.Size
 	if contentRange != "" {
 		if _, err := fmt.Sscanf(contentRange, "bytes %d-%d/%d", &first, new(int64), &size); err != nil || first < 0 || first > d.offset {
-			return unavailable(fmt.Errorf("requested %s%s from byte %d, but the server sent %q", d.bucket.prefix, d.name, d.offset, contentRange))
+			return unavailable(fmt.Errorf("requested %s%s from byte %d, but the server sent %q",
+				d.bucket.prefix, d.name, d.offset, contentRange))
 		}
 	}
 	if !d.sized && size >= d.offset {

@@ -152,7 +152,9 @@ func (b *bucket) putMultipart(ctx context.Context, name string, first uploadPart
 }
 
 // uploadParts uploads all parts of an object, starting with p. It reuses the buffer of p.
-func (b *bucket) uploadParts(ctx context.Context, key, id string, p uploadPart, rest io.Reader) (sent []minio.CompletePart, size int64, err error) {
+func (b *bucket) uploadParts(
+	ctx context.Context, key, id string, p uploadPart, rest io.Reader,
+) (sent []minio.CompletePart, size int64, err error) {
 	for buffer := p.data; len(p.data) > 0; {
 		if err := b.keys.refresh(ctx); err != nil {
 			return nil, 0, err

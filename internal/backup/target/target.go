@@ -148,7 +148,8 @@ func checkBucket(u *url.URL, shown string) error {
 	}
 	for name, values := range query {
 		if !slices.Contains([]string{"endpoint", "region", "addressing", "credentials"}, name) || len(values) != 1 {
-			return fmt.Errorf("%q has the unknown or repeated parameter %q; only endpoint, region, addressing and credentials are allowed, each once", shown, name)
+			return fmt.Errorf("%q has the unknown or repeated parameter %q; "+
+				"only endpoint, region, addressing and credentials are allowed, each once", shown, name)
 		}
 	}
 	if !slices.Contains([]string{"", "path", "virtual"}, query.Get("addressing")) {
@@ -156,7 +157,8 @@ func checkBucket(u *url.URL, shown string) error {
 	}
 	if !slices.Contains([]string{"", webIdentity, instanceRole, containerRole}, query.Get("credentials")) {
 		// Omit the parameter's value from the message, because it may contain credentials.
-		return fmt.Errorf("%q: want credentials=%s, %s or %s, or omit the parameter to use AWS_ACCESS_KEY_ID or AWS_SHARED_CREDENTIALS_FILE",
+		return fmt.Errorf("%q: want credentials=%s, %s or %s, "+
+			"or omit the parameter to use AWS_ACCESS_KEY_ID or AWS_SHARED_CREDENTIALS_FILE",
 			DisplayURL(shown), webIdentity, instanceRole, containerRole)
 	}
 	if endpoint := query.Get("endpoint"); endpoint != "" {
@@ -168,7 +170,8 @@ func checkBucket(u *url.URL, shown string) error {
 }
 
 func errCredentialsInURL(shown string) error {
-	return fmt.Errorf("%q contains credentials, which would appear in logs; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead, or put them in the file named by AWS_SHARED_CREDENTIALS_FILE", shown)
+	return fmt.Errorf("%q contains credentials, which would appear in logs; set AWS_ACCESS_KEY_ID and "+
+		"AWS_SECRET_ACCESS_KEY instead, or put them in the file named by AWS_SHARED_CREDENTIALS_FILE", shown)
 }
 
 func parseEndpoint(text string) (*url.URL, error) {

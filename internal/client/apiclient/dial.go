@@ -36,7 +36,8 @@ func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Cl
 	files := []struct{ flag, path string }{{"--cacert", c.CACert}, {"--cert", c.Cert}, {"--key", c.Key}}
 	for _, file := range files {
 		if strings.HasPrefix(file.path, CredentialPrefix) {
-			return nil, fmt.Errorf("connect to %s: only the service can read %s; specify a file with %s", strings.Join(endpoints, ", "), file.path, file.flag)
+			return nil, fmt.Errorf("connect to %s: only the service can read %s; specify a file with %s",
+				strings.Join(endpoints, ", "), file.path, file.flag)
 		}
 	}
 	if c.User != "" {

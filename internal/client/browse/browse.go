@@ -134,7 +134,9 @@ func Readable(ctx context.Context, source Source, prefix string) ([]Interval, er
 
 // ScanParts scans the keys of the parts that are at or after q.From, all at one revision, and
 // returns that revision. It ignores q.To.
-func ScanParts(ctx context.Context, source Source, parts []Interval, q Query, visit func(*mvccpb.KeyValue) bool) (revision int64, err error) {
+func ScanParts(
+	ctx context.Context, source Source, parts []Interval, q Query, visit func(*mvccpb.KeyValue) bool,
+) (revision int64, err error) {
 	more := true
 	for _, part := range (Interval{From: q.From}).Within(parts) {
 		q.Interval = part

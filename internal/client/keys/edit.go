@@ -68,7 +68,8 @@ func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file str
 	case bytes.Equal(value, kv.GetValue()):
 		return nil, failure
 	case len(value) == 0:
-		return nil, errors.Join(failure, errors.New(`the file is empty, so the key was not changed; use "kvctl put" to store an empty value`))
+		return nil, errors.Join(failure, errors.New(`the file is empty, so the key was not changed; `+
+			`use "kvctl put" to store an empty value`))
 	case failure == nil:
 		// An interrupt that was meant for the editor must not cancel the write.
 		failure = c.swap(context.WithoutCancel(ctx), key, kv, value)

@@ -84,10 +84,12 @@ func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportRe
 	plan := im.result
 	slices.SortFunc(plan.Keys, func(a, b Difference) int { return cmp.Compare(a.Key, b.Key) })
 	if plan.Overwritten > 0 && f.KeysOnly {
-		return ImportResult{}, fmt.Errorf("the file has no values, as from etcdctl with --keys-only, so it would erase the value of %q; export the keys again with their values", im.conflict.key)
+		return ImportResult{}, fmt.Errorf("the file has no values, as from etcdctl with --keys-only, "+
+			"so it would erase the value of %q; export the keys again with their values", im.conflict.key)
 	}
 	if plan.Overwritten > 0 && !o.Overwrite {
-		return ImportResult{Keys: plan.Keys}, fmt.Errorf("%w (%s in total)", conflictError(im.conflict), prose.Plural(int(plan.Overwritten), "such key"))
+		err := fmt.Errorf("%w (%s in total)", conflictError(im.conflict), prose.Plural(int(plan.Overwritten), "such key"))
+		return ImportResult{Keys: plan.Keys}, err
 	}
 	if plan.Created+plan.Overwritten == 0 {
 		return plan, nil

@@ -23,7 +23,8 @@ func (p *parser) flatObject() error {
 			return err
 		}
 		if bytes.IndexAny(raw, "{[n") == 0 {
-			return formatError(fmt.Errorf("the value of %q is null or nested, but a flat object has only strings, numbers and Booleans", key))
+			return formatError(fmt.Errorf("the value of %q is null or nested, but a flat object has only strings, "+
+				"numbers and Booleans", key))
 		}
 		if strings.Contains(key, "\ufffd") { // The decoder has replaced an unpaired surrogate.
 			return fmt.Errorf(`the key %q is not valid text; use an array with "key_base64"`, key)
@@ -100,7 +101,8 @@ func (p *parser) etcdctlResponse() error {
 		var value json.RawMessage
 		err = p.decoder.Decode(&value)
 		if name == "more" && string(value) == "true" {
-			return errors.New(`the response is incomplete ("more":true); run etcdctl without --limit, or remove that field to import only these keys`)
+			return errors.New(`the response is incomplete ("more":true); ` +
+				`run etcdctl without --limit, or remove that field to import only these keys`)
 		}
 		return err
 	})

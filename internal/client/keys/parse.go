@@ -203,7 +203,8 @@ func (s *strictString) UnmarshalJSON(raw []byte) error {
 	}
 	written := bytes.Count(raw, []byte(replacement)) + bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`))
 	if decoded > written {
-		return errors.New(`a string has an unpaired surrogate (\ud800 to \udfff); use "key_base64" or "value_base64" for data that is not text`)
+		return errors.New(`a string has an unpaired surrogate (\ud800 to \udfff); ` +
+			`use "key_base64" or "value_base64" for data that is not text`)
 	}
 	return nil
 }
@@ -211,7 +212,8 @@ func (s *strictString) UnmarshalJSON(raw []byte) error {
 // export reads entries, which may be enclosed in headers and trailers. It is given the fields of the
 // first object.
 func (p *parser) export(first map[string]json.RawMessage) error {
-	const unfinished = "the export has no trailer, so it is truncated or did not finish; export it again, or, if you filtered it, delete its first line"
+	const unfinished = "the export has no trailer, so it is truncated or did not finish; " +
+		"export it again, or, if you filtered it, delete its first line"
 	var keys, headers int64
 	open := false // a header has no trailer yet
 	for {
@@ -230,7 +232,8 @@ func (p *parser) export(first map[string]json.RawMessage) error {
 			return err
 		case line.Format != "" && line.Key == nil:
 			if line.Format != formatName || line.Version != formatVersion {
-				return fmt.Errorf("the file has version %d of the format %q, but this kvctl reads version %d of %q", line.Version, line.Format, formatVersion, formatName)
+				return fmt.Errorf("the file has version %d of the format %q, but this kvctl reads version %d of %q",
+					line.Version, line.Format, formatVersion, formatName)
 			}
 			p.source.Prefix = ""
 			if headers == 0 {
@@ -240,7 +243,8 @@ func (p *parser) export(first map[string]json.RawMessage) error {
 			p.keys.refuted, p.values.refuted = true, true
 			headers++
 		case line.End && line.Keys != keys:
-			return fmt.Errorf("the export had %d keys, but the file has %d; if you edited it, delete its first and last lines", line.Keys, keys)
+			return fmt.Errorf("the export had %d keys, but the file has %d; if you edited it, delete its first and last lines",
+				line.Keys, keys)
 		case line.End:
 			open = false
 		default:
@@ -256,13 +260,15 @@ func (p *parser) exportEntry(line *exportLine) error {
 	lease, isText := line.Lease.(string)
 	switch {
 	case line.ModRevision != nil || line.Flags != nil:
-		return errors.New(`this entry comes from etcdctl or Consul and is in base64; import their whole output, or keep its outer structure when you filter it, as with jq '.kvs |= map(select(…))'`)
+		return errors.New(`this entry comes from etcdctl or Consul and is in base64; ` +
+			`import their whole output, or keep its outer structure when you filter it, as with jq '.kvs |= map(select(…))'`)
 	case line.Lease != nil && !isText:
 		return errors.New(`the field "lease" must be a string`)
 	case (line.Key == nil) == (line.KeyBase64 == nil):
 		return formatError(errors.New(`an entry needs either "key" or "key_base64"`))
 	case (line.Value == nil) == (line.ValueBase64 == nil):
-		return formatError(errors.New(`an entry needs either "value" or "value_base64" (convert a flat object that has a field "key" with jq to_entries)`))
+		return formatError(errors.New(`an entry needs either "value" or "value_base64" ` +
+			`(convert a flat object that has a field "key" with jq to_entries)`))
 	case lease != "" && line.TTL == nil, line.TTL != nil && *line.TTL < 0:
 		return errors.New(`an entry with a lease needs a "ttl" of 0 or more seconds`)
 	}

@@ -65,7 +65,9 @@ func (o *StatsOptions) prefixOf(key string) string {
 
 // SampleWrites counts writes for the given duration. The watch must be established within timeout.
 // The progress callback receives the elapsed time once per interval.
-func (s *Stats) SampleWrites(ctx context.Context, c *clientv3.Client, duration, timeout, interval time.Duration, progress func(time.Duration)) error {
+func (s *Stats) SampleWrites(
+	ctx context.Context, c *clientv3.Client, duration, timeout, interval time.Duration, progress func(time.Duration),
+) error {
 	writes := newCounters(maxPrefixes, byCount)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

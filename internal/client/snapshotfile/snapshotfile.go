@@ -170,7 +170,8 @@ func (t *trailingHash) check(size int64) error {
 		return fmt.Errorf("sha256 checksum not found [bytes: %d]", size)
 	}
 	if got := t.hash.Sum(nil); !bytes.Equal(got, t.last) {
-		return fmt.Errorf("sha256 checksum mismatch: the server sent %x, but the received data has %x; nothing was saved, retry the download", t.last, got)
+		return fmt.Errorf("sha256 checksum mismatch: the server sent %x, but the received data has %x; "+
+			"nothing was saved, retry the download", t.last, got)
 	}
 	return nil
 }

@@ -30,14 +30,18 @@ func (p *Plan) CheckQuota(ctx context.Context) error {
 	if s.GetDbSizeQuota() <= 0 || needed <= free {
 		return nil
 	}
-	return fmt.Errorf("the keys need about %s, but only %s of the quota of %s is free, and a full database stops all writers; nothing has been changed. "+
-		"Deleted and overwritten keys take space until the history is compacted: run \"kvctl compaction --physical %d\" and try again; if that frees too little, raise quota-backend-bytes",
-		humanize.Bytes(uint64(needed)), humanize.Bytes(uint64(free)), humanize.Bytes(uint64(s.GetDbSizeQuota())), s.GetHeader().GetRevision())
+	return fmt.Errorf("the keys need about %s, but only %s of the quota of %s is free, "+
+		"and a full database stops all writers; nothing has been changed. "+
+		"Deleted and overwritten keys take space until the history is compacted: "+
+		"run \"kvctl compaction --physical %d\" and try again; if that frees too little, raise quota-backend-bytes",
+		humanize.Bytes(uint64(needed)), humanize.Bytes(uint64(free)), humanize.Bytes(uint64(s.GetDbSizeQuota())),
+		s.GetHeader().GetRevision())
 }
 
 // ErrNamespace means that the endpoint shows keys under different names than the cluster stores, as
 // a proxy with a namespace does.
-var ErrNamespace = errors.New("the endpoint does not show the keys under the names that they have in the backup, as with a proxy that has a namespace")
+var ErrNamespace = errors.New("the endpoint does not show the keys under the names that they have in the backup, " +
+	"as with a proxy that has a namespace")
 
 // CheckNames returns ErrNamespace if the keys would be written under other names than those in the
 // source. The source must be a state of the same cluster, at the given revision.

@@ -71,7 +71,8 @@ func (s *Summary) prefix(kv *mvccpb.KeyValue) *PrefixSummary {
 	if n := len(s.Prefixes); n > 0 && s.Prefixes[n-1].Prefix == name {
 		return s.Prefixes[n-1]
 	}
-	at, found := slices.BinarySearchFunc(s.Prefixes, name, func(p *PrefixSummary, name string) int { return strings.Compare(p.Prefix, name) })
+	at, found := slices.BinarySearchFunc(s.Prefixes, name,
+		func(p *PrefixSummary, name string) int { return strings.Compare(p.Prefix, name) })
 	if !found {
 		s.Prefixes = slices.Insert(s.Prefixes, at, &PrefixSummary{Prefix: name})
 	}
