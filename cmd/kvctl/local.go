@@ -1,9 +1,19 @@
 package main
 
 import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
 	"slices"
+	"strings"
 
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/client/apiclient"
+	"kvd/internal/pki/adminclient"
 )
 
 const defaultEndpoint = "127.0.0.1:2379"
@@ -14,4 +24,33 @@ func wantsLocalMember(flags *pflag.FlagSet) bool {
 	return !slices.ContainsFunc([]string{
 		"endpoints", "discovery-srv", "cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport",
 	}, func(name string) bool { return flags.Lookup(name).Changed })
+}
+
+// errNoLocalEndpoint means that the member does not serve a path. Most paths need the built-in CA.
+var errNoLocalEndpoint = errors.New("this host does not hold the CA keys; run the command on the host where \"kvd cluster create\" ran " +
+	"(a manually configured cluster has no built-in CA)")
+
+// callLocalAPI sends a JSON request to the admin API on the local member's socket and decodes the
+// response.
+func (s *session) callLocalAPI(method, path string, req, response any) error {
+	ctx, cancel := s.Context()
+	defer cancel()
+	status, body, err := apiclient.AskLocal(ctx, s.Socket(), method, path, req)
+	switch {
+	case err != nil:
+		return &cli.Error{
+			Code: cli.ExitBadConnection, Err: fmt.Errorf("contact the local member: %w", err),
+			Hint: "run this command as root on the host of a running member",
+		}
+	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(adminclient.NotSignerPrefix)): // the body lists the signers
+		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
+	case status == http.StatusNotFound && path == "/certificates":
+		return cli.Fail(cli.ExitError, errors.New("this cluster does not use the built-in CA, "+
+			"because it was not created with \"kvd cluster create\""))
+	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
+		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
+	case status != http.StatusOK:
+		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
+	}
+	return json.Unmarshal(body, response)
 }

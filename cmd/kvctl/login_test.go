@@ -8,6 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -59,5 +61,32 @@ func TestWithoutATerminalThePasswordMayPrecedeTheData(t *testing.T) {
 	r := runWith(nil, "secret\n\nput a b\n\n\n", []string{"txn", "--user=alice", "--endpoints=" + fakeetcd.Start(t, member).Addr})
 	if calls := strings.Join(member.takeCalls(), "\n"); r.code != 0 || !strings.Contains(calls, "Txn") {
 		t.Errorf("%+v, with the calls %s", r, calls)
+	}
+}
+
+// passwordChanges is a member that accepts every password change, and responds to logins with an
+// error, or with a token if the error is nil.
+type passwordChanges struct {
+	fakeetcd.Unimplemented
+	login error
+}
+
+func (*passwordChanges) UserChangePassword(context.Context, *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
+	return &pb.AuthUserChangePasswordResponse{}, nil
+}
+
+func (m *passwordChanges) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	return &pb.AuthenticateResponse{Token: "token"}, m.login
+}
+
+func TestPasswdWarnsOnlyIfTheUserCannotHaveAPassword(t *testing.T) {
+	t.Parallel()
+	noPassword := status.Error(codes.Unknown, "auth: authentication failed, password was given for no password user")
+	for login, warns := range map[error]bool{noPassword: true, nil: false, rpctypes.ErrGRPCAuthNotEnabled: false} {
+		address := fakeetcd.Start(t, &passwordChanges{login: login}).Addr
+		r := runWith(nil, "secret\n", []string{"user", "passwd", "ann", "--interactive=false", "--endpoints", address})
+		if r.code != 0 || r.out != "Password updated\n" || (r.errs != "") != warns || warns && !strings.Contains(r.errs, "created with --no-password") {
+			t.Errorf("login error %v: %+v", login, r)
+		}
 	}
 }

@@ -1,7 +1,9 @@
 package backup
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -43,4 +45,117 @@ func (p PointInTime) String() string {
 		return p.Time.Format(time.RFC3339Nano)
 	}
 	return "the newest point in time"
+}
+
+// precision is the guaranteed accuracy of a restore by time.
+const precision = time.Second
+
+// UnknownTimeError reports that the requested time lies between two timestamps, and that keys
+// changed between them at unknown times.
+type UnknownTimeError struct {
+	Generation    string
+	At            time.Time
+	Before, After Timestamp
+}
+
+func (e *UnknownTimeError) Error() string {
+	shown := func(m Timestamp) string {
+		return fmt.Sprintf("--at %s (revision %d, as of %s)",
+			PointInTime{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
+	}
+	return fmt.Sprintf("the backup has every change around %s but not the time of each, "+
+		"which can happen after a leader change; that time lies between %s and %s; use one of these, or a --revision in between",
+		e.At.Format(time.RFC3339Nano), shown(e.Before), shown(e.After))
+}
+
+// timestampAt returns the last timestamp, in log order, that is not after the given time. It also
+// returns the header that contains the timestamp. The timestamp's index is 0 if there is no such
+// timestamp from the first snapshot onward.
+func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) (found Timestamp, in Header, err error) {
+	first := g.Snapshots[0].Last
+	if found, in, err = h.lastObjectUntil(ctx, g, at); err != nil {
+		return found, in, err
+	}
+	// The next segment may have started before the requested time. So may a later segment, if the
+	// clock was set back.
+	var before time.Time
+	for _, obj := range g.Segments {
+		if obj.Last > max(found.Index, first) && (before.IsZero() || obj.Time.Before(before)) {
+			header, err := h.Archive.ReadHeader(ctx, obj)
+			if damage := DamageOf(err); damage != nil {
+				if h.SkipDamaged(damage, Object{Generation: g.Name, Last: obj.First - 1}, obj.Last, 0) != nil {
+					return found, in, err
+				}
+				continue // the following segments have the same timestamps
+			}
+			if err != nil {
+				return found, in, err
+			}
+			for _, m := range header.Timestamps {
+				if !m.Time.After(at) && m.Index >= found.Index {
+					found, in = m, header
+				}
+			}
+		}
+		if obj.Last > max(found.Index, first) {
+			before = obj.Time
+		}
+	}
+	if found.Index < first {
+		return Timestamp{}, Header{}, nil
+	}
+	return found, in, nil
+}
+
+// lastObjectUntil finds the object that reaches furthest in the log among those that end no later
+// than the given time. It returns the object's end and header. It skips objects whose header is
+// damaged.
+func (h *History) lastObjectUntil(ctx context.Context, g *Generation, at time.Time) (Timestamp, Header, error) {
+	for _, obj := range slices.DeleteFunc(g.NewestFirst(), func(obj Object) bool { return obj.Time.After(at) }) {
+		if header, err := h.Archive.ReadHeader(ctx, obj); DamageOf(err) == nil {
+			return Timestamp{Time: obj.Time, Index: obj.Last, Revision: obj.Revision}, header, err
+		}
+	}
+	return Timestamp{}, Header{}, nil
+}
+
+// checkKnown returns an UnknownTimeError unless the keys are known to be unchanged between a
+// timestamp and the given later time. term comes from the header that contains the timestamp.
+func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, before Timestamp, term uint64) error {
+	object, ok := g.objectAfter(before.Index)
+	if !ok || at.Sub(before.Time) <= precision {
+		return nil
+	}
+	header, err := h.Archive.ReadHeader(ctx, object)
+	if DamageOf(err) != nil {
+		return nil // timestampAt has found other segments with the same timestamps
+	}
+	if err != nil {
+		return err
+	}
+	after := Timestamp{Time: object.Time, Index: object.Last, Revision: object.Revision}
+	if i := slices.IndexFunc(header.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
+		after = header.Timestamps[i]
+	}
+	unknownFrom := after.Since
+	if unknownFrom.IsZero() && header.Previous == "" && header.Term != term { // kvd 1.4.0 loses timestamps at a leader change
+		unknownFrom = before.Time
+	}
+	if !unknownFrom.IsZero() && at.Sub(unknownFrom) > precision && after.Revision != before.Revision {
+		return &UnknownTimeError{g.Name, at, before, after}
+	}
+	return nil
+}
+
+// EntryAt returns the index of the last entry applied at a given time, or 0 if that time precedes
+// the first snapshot.
+func (h *History) EntryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
+	before, header, err := h.timestampAt(ctx, g, at)
+	if err != nil || before.Index == 0 {
+		return 0, err
+	}
+	if gap := g.gapAfter(before.Index, at); gap != nil {
+		return 0, gap
+	}
+	return before.Index, h.checkKnown(ctx, g, at, before, header.Term)
 }

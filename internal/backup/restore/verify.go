@@ -4,10 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
 	"time"
 
 	"kvd/internal/backup"
+	"kvd/internal/backup/target"
 	"kvd/internal/storage/store"
 )
 
@@ -115,4 +123,75 @@ func hashOfFile(path string) (hash backup.KeysHash, err error) {
 	defer func() { err = errors.Join(err, r.close()) }()
 	hash.Hash, hash.Compacted, hash.Revision, err = r.machine.View().Keys.HashKV(0)
 	return hash, err
+}
+
+// IsBroken reports whether an error of Open or Verify shows that the backup cannot be restored.
+// It is false if the error says nothing about the backup: the target could not be read, this host ran out of
+// a resource, or the verification was canceled.
+//
+// An error of no known kind counts as broken. Such an error arises while replaying objects that
+// were read successfully, so a restore would fail in the same way.
+func IsBroken(err error) bool {
+	switch {
+	case err == nil:
+		return false
+	case hasType[*backup.DamagedError](err), hasType[*HashError](err), hasType[*backup.GapError](err):
+		return true // even if it is joined with another error
+	case errors.Is(err, target.ErrNotFound), errors.Is(err, target.ErrArchived):
+		return true // the target responded that an object is not available
+	case hasType[*backup.AccessError](err), errors.Is(err, target.ErrUnavailable), errors.Is(err, backup.ErrNoHash):
+		return false
+	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		return false
+	}
+	return !isHostError(err)
+}
+
+// isHostError reports whether this host's disk or kernel caused an error.
+func isHostError(err error) bool {
+	if hasType[*NoSpaceError](err) || hasType[syscall.Errno](err) {
+		return true
+	}
+	// When bbolt cannot grow or map its file, it keeps only the text of the cause.
+	causes := []syscall.Errno{syscall.ENOSPC, syscall.EDQUOT, syscall.EFBIG, syscall.ENOMEM, syscall.EIO, syscall.EROFS}
+	return slices.ContainsFunc(causes, func(cause syscall.Errno) bool {
+		return strings.Contains(err.Error(), ": "+cause.Error())
+	})
+}
+
+func hasType[E error](err error) bool { return errors.As(err, new(E)) }
+
+// Throttle keeps this process from slowing down a member on the same host. It limits the process to
+// one CPU and lowers its priority. A service may not be allowed to change its priority, so the
+// returned Progress also sleeps for three times the CPU time used since its last call.
+func Throttle(progress Progress) Progress {
+	runtime.GOMAXPROCS(1)
+	debug.SetGCPercent(50)
+	threads, _ := os.ReadDir("/proc/self/task") // priorities are per thread, and new threads inherit them
+	for _, one := range threads {
+		if id, err := strconv.Atoi(one.Name()); err == nil {
+			_ = syscall.Setpriority(syscall.PRIO_PROCESS, id, 19)
+		}
+	}
+	// make the OOM killer choose this process before the member
+	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0)
+	since := processorTime()
+	return func(what string, done, total int64) {
+		if progress != nil {
+			progress(what, done, total)
+		}
+		if worked := processorTime() - since; worked > 5*time.Millisecond {
+			since += worked // CPU time used during this sleep counts toward the next sleep
+			time.Sleep(3 * min(worked, time.Second))
+		}
+	}
+}
+
+// processorTime returns the CPU time that all threads of this process have used.
+func processorTime() time.Duration {
+	var u syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+		panic(err) // fails only for invalid arguments
+	}
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

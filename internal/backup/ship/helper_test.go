@@ -1,12 +1,24 @@
 package ship
 
 import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
 
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
+	"kvd/internal/replica"
+	"kvd/internal/testkit"
 	"kvd/internal/testkit/backuptest"
 )
 
@@ -53,3 +65,112 @@ func testShipper(at target.Target, generation string) *shipper {
 	s.generation = generation
 	return s
 }
+
+// newRealisticDataDir returns a data directory whose member uses production timing, for tests that
+// run in simulated time.
+func newRealisticDataDir(t *testing.T) *dataDir {
+	h := newDataDir(t)
+	h.SegmentBytes, h.WriteTime = 1<<20, 0
+	h.Tune = func(o *replica.Options) {
+		o.Heartbeat, o.Election, o.FlushInterval, o.SnapshotCount = time.Second, 10*time.Second, 0, 0
+	}
+	return h
+}
+
+// image returns a copy of a data directory. The member must be stopped.
+func (d *dataDir) image(t *testing.T) *dataDir {
+	image := *d
+	image.Dir = backuptest.CopyDir(t, d.Dir)
+	return &image
+}
+
+// backedUpNode is a member and its sender.
+type backedUpNode struct {
+	*node
+	logs    testkit.Log
+	sender  *Sender
+	dir     string
+	metrics targetMetrics
+	stop    func() // stops the sender
+	written int
+}
+
+// backUp starts backing up the member to a directory. If by is not nil, it wraps the target.
+func (n *node) backUp(dir string, by func(target.Target) target.Target, o Options) *backedUpNode {
+	w := &backedUpNode{node: n, dir: dir}
+	o.MinLeaseTTL = 1
+	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.WAL, Cluster: backuptest.ClusterID, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.T)
+	if w.sender, w.metrics = s, s.streams[0].metrics; by != nil {
+		s.streams[0].archive.Target = by(s.streams[0].archive.Target)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { s.Run(ctx) })
+	w.stop = func() { cancel(); running.Wait() }
+	n.T.Cleanup(func() {
+		if w.stop(); n.T.Failed() {
+			n.T.Logf("the log:\n%s", &w.logs)
+		}
+	})
+	advance(o.TimestampInterval) // the first tick, if the options set one
+	return w
+}
+
+// write puts a key once per second during d.
+func (w *backedUpNode) write(value string, d time.Duration) {
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
+		w.written++
+		w.Put("key", fmt.Sprint(value, " ", w.written))
+	}
+	synctest.Wait()
+}
+
+// advance advances simulated time and waits until all goroutines are blocked.
+func advance(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+func gaugeOf(t testing.TB, g prometheus.Gauge) float64 {
+	t.Helper()
+	var m dto.Metric
+	testkit.Must(t, g.Write(&m))
+	return m.GetGauge().GetValue()
+}
+
+// activeFaults returns the faults that the metrics report as unresolved.
+func (w *backedUpNode) activeFaults() (kinds string) {
+	for kind, g := range w.metrics.fault {
+		if gaugeOf(w.T, g) == 1 {
+			kinds += string(kind)
+		}
+	}
+	return kinds
+}
+
+// restored returns the value of "key" in a restore of the given point in time.
+func restored(t *testing.T, h *backup.History, goal backup.PointInTime) string {
+	t.Helper()
+	_, view := backuptest.Rebuild(t, h, goal)
+	return backuptest.ValueOf(t, view, "key")
+}
+
+// checkCurrent checks that a restore has the member's current value.
+func (w *backedUpNode) checkCurrent(t *testing.T) {
+	t.Helper()
+	if got, want := restored(t, backuptest.History(t, w.dir), backup.PointInTime{}), backuptest.ValueOf(t, w.View(), "key"); got != want {
+		t.Errorf("a restore has %q, the member %q", got, want)
+	}
+}
+
+// removeAll removes the files in dir that match a pattern.
+func removeAll(t *testing.T, dir, pattern string) {
+	t.Helper()
+	all := testkit.Value(filepath.Glob(filepath.Join(dir, pattern)))(t)
+	for _, one := range all {
+		testkit.Must(t, os.RemoveAll(one))
+	}
+}
+
+// anyObject accepts every object as authentic.
+func anyObject(backup.Object) bool { return true }

@@ -11,6 +11,11 @@ package apiclient
 
 import (
 	"cmp"
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -28,4 +33,52 @@ func Connect(config clientv3.Config) (*clientv3.Client, error) {
 		config.DialOptions = append([]grpc.DialOption{grpc.WithContextDialer(dial)}, config.DialOptions...)
 	}
 	return clientv3.New(config)
+}
+
+const (
+	// DialTimeout is how long a tool waits for a connection.
+	DialTimeout = 5 * time.Second
+	// RequestTimeout is how long a tool waits for the response to one request.
+	RequestTimeout = 15 * time.Second
+
+	// PasswordVariable is the environment variable that holds the password if --user has none.
+	// It is not an option of the daemon.
+	PasswordVariable = "KVD_PASSWORD"
+	// CredentialPrefix marks a path as a systemd credential, which only the service can read.
+	CredentialPrefix = "credential:"
+)
+
+// Credentials holds the values of the flags --cacert, --cert, --key and --user.
+type Credentials struct{ CACert, Cert, Key, User string }
+
+// Dial connects to a cluster with the credentials.
+func (c Credentials) Dial(ctx context.Context, endpoints []string) (*clientv3.Client, error) {
+	spec := &clientv3.ConfigSpec{Endpoints: endpoints, DialTimeout: DialTimeout, Secure: &clientv3.SecureConfig{
+		Cacert: c.CACert, Cert: c.Cert, Key: c.Key,
+		InsecureTransport: true, // A Unix socket does not use TLS; https:// endpoints always do.
+	}}
+	files := []struct{ flag, path string }{{"--cacert", c.CACert}, {"--cert", c.Cert}, {"--key", c.Key}}
+	for _, file := range files {
+		if strings.HasPrefix(file.path, CredentialPrefix) {
+			return nil, fmt.Errorf("connect to %s: only the service can read %s; specify a file with %s",
+				strings.Join(endpoints, ", "), file.path, file.flag)
+		}
+	}
+	if c.User != "" {
+		name, secret, given := strings.Cut(c.User, ":")
+		if !given {
+			secret = os.Getenv(PasswordVariable)
+		}
+		spec.Auth = &clientv3.AuthConfig{Username: name, Password: secret}
+	}
+	cfg, err := clientv3.NewClientConfig(spec, zap.NewNop())
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
+	}
+	cfg.Context = ctx
+	client, err := Connect(*cfg)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
+	}
+	return client, nil
 }

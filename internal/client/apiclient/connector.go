@@ -3,11 +3,15 @@ package apiclient
 import (
 	"context"
 	"errors"
+	"strings"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/client/pkg/v3/srv"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
@@ -114,4 +118,71 @@ func (c *Connector) ConnectionError(client *clientv3.Client) error {
 	err = errors.New(status.Convert(err).Message())
 	c.LastWarning.Record(err)
 	return err
+}
+
+// Discover returns the client endpoints in a domain's SRV records. name is the optional suffix of
+// the service name. Unless insecure is set, endpoints without TLS are left out and returned as the
+// second result.
+func Discover(domain, name string, insecure bool) (found, ignored []string, err error) {
+	records, err := srv.GetClient("etcd-client", domain, name)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, e := range records.Endpoints {
+		if strings.Contains(e, "://.:") { // the target "." means that the service is not available (RFC 2782)
+			continue
+		}
+		if !insecure && strings.HasPrefix(e, "http://") {
+			ignored = append(ignored, e)
+			continue
+		}
+		found = append(found, e)
+	}
+	return found, ignored, nil
+}
+
+// LastWarning is a zapcore.Core that records the error of the most recent warning and writes
+// nothing.
+type LastWarning struct {
+	zapcore.Core
+	mu   sync.Mutex
+	text string
+}
+
+// Enabled implements zapcore.Core.
+func (l *LastWarning) Enabled(level zapcore.Level) bool { return level >= zapcore.WarnLevel }
+
+// With implements zapcore.Core.
+func (l *LastWarning) With([]zapcore.Field) zapcore.Core { return l }
+
+// Check implements zapcore.Core.
+func (l *LastWarning) Check(e zapcore.Entry, checked *zapcore.CheckedEntry) *zapcore.CheckedEntry {
+	if l.Enabled(e.Level) {
+		return checked.AddCore(e, l)
+	}
+	return checked
+}
+
+// Write implements zapcore.Core.
+func (l *LastWarning) Write(_ zapcore.Entry, fields []zapcore.Field) error {
+	for _, f := range fields {
+		if err, ok := f.Interface.(error); ok && f.Type == zapcore.ErrorType {
+			l.Record(err)
+		}
+	}
+	return nil
+}
+
+// Record stores err as the most recent warning.
+func (l *LastWarning) Record(err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.text = err.Error()
+}
+
+// String returns the text of the most recent warning's error, or "" if there is none.
+func (l *LastWarning) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text
 }

@@ -2,13 +2,21 @@ package apiclient
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"slices"
 	"strconv"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"kvd/internal/base/etcdversion"
 	"kvd/internal/cluster/restart/rolling"
 )
 
@@ -81,4 +89,68 @@ func ClientURLs(members []*pb.Member, states []rolling.Member) (urls []string) {
 		return omitted
 	}
 	return urls
+}
+
+// Health is the result of a health check. Its JSON form and its texts are those of etcdctl.
+type Health struct {
+	Endpoint string `json:"endpoint"`
+	Healthy  bool   `json:"health"`
+	Took     string `json:"took"`
+	Error    string `json:"error,omitempty"`
+	Err      error  `json:"-"` // the cause behind Error; nil if the endpoint is healthy
+}
+
+// CheckHealth checks the endpoint that c is connected to with a linearizable read, and then looks for
+// alarms. A successful read proves that the cluster has a leader, and so does a permission error.
+func CheckHealth(ctx context.Context, c *clientv3.Client, endpoint string) Health {
+	h := Health{Endpoint: endpoint}
+	start := time.Now()
+	_, err := c.Get(ctx, "health")
+	h.Took = time.Since(start).String()
+	if err != nil && !errors.Is(err, rpctypes.ErrPermissionDenied) {
+		h.Error = err.Error()
+		h.Err = err
+		return h
+	}
+	alarms, err := c.AlarmList(ctx)
+	switch {
+	case err != nil:
+		h.Error = "Unable to fetch the alarm list"
+		h.Err = err
+	case len(alarms.Alarms) > 0:
+		h.Error = "Active Alarm(s): "
+		for _, a := range alarms.Alarms {
+			word := "UNKNOWN"
+			h.Err = errors.New("an alarm")
+			switch kind := a.GetAlarm(); kind {
+			case pb.AlarmType_NOSPACE:
+				word = kind.String()
+				h.Err = rpctypes.ErrNoSpace
+			case pb.AlarmType_CORRUPT:
+				word = kind.String()
+				h.Err = rpctypes.ErrCorrupt
+			}
+			h.Error += word + " "
+		}
+	default:
+		h.Healthy = true
+	}
+	return h
+}
+
+// RaiseVersion raises a cluster version that kvd has held back to allow a rollback to etcd. A dry
+// run only checks that this is possible.
+func RaiseVersion(ctx context.Context, c *clientv3.Client, dryRun bool) (change etcdversion.Change, err error) {
+	var reply wrapperspb.BytesValue
+	err = c.ActiveConnection().Invoke(ctx, etcdversion.RaiseMethod, wrapperspb.Bool(dryRun), &reply, grpc.WaitForReady(true))
+	switch status.Code(err) {
+	case codes.OK:
+		return change, json.Unmarshal(reply.Value, &change)
+	case codes.Unimplemented:
+		return change, errors.New("the server runs etcd, or kvd 1.8 or older, " +
+			"and cannot raise the cluster version on request; replace it first")
+	case codes.FailedPrecondition:
+		return change, errors.New(status.Convert(err).Message())
+	}
+	return change, clientv3.ContextError(ctx, err)
 }

@@ -1,0 +1,214 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/pki/adminclient"
+	"kvd/internal/pki/parentca"
+)
+
+func newAuthorityCommand(p *program) *cobra.Command {
+	var wanted adminclient.Policy
+	var life time.Duration
+	cmd := &cobra.Command{
+		Use:   "authority",
+		Short: "Shows or changes the signers and certificate lifetime of the built-in CA",
+		Long: `Shows or changes the settings of the built-in CA. A signer is a member that holds the
+CA keys and can issue certificates.
+
+With --signers=several, a three-member cluster has two signers and a five-member cluster
+has three. This is the default for a new cluster. If a signer is removed or is down for a
+day, another member receives the keys.
+
+With --signers=one, only this member keeps the keys, and the other members delete their
+copies. In that case, back up <data-dir>/authority.`,
+		Example: `  kvctl cluster authority
+  kvctl cluster authority --signers=one
+  kvctl cluster authority --certificate-life=8760h`,
+		Run: p.runInSession(func(s *session, cmd *cobra.Command) error {
+			if cmd.Flags().Changed("certificate-life") {
+				wanted.Validity = life.String()
+			}
+			now, err := s.caClient().UpdatePolicy(wanted)
+			if err != nil {
+				return err
+			}
+			return s.printLine("%s", describePolicy(now))
+		}),
+	}
+	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "number of members that hold the CA keys: one or several")
+	cmd.Flags().DurationVar(&life, "certificate-life", 0, "new lifetime of member certificates (initially 2160h, which is 90 days)")
+	_ = cmd.RegisterFlagCompletionFunc("signers", cli.OneOf("one", "several")) // the flag is declared above
+	return cmd
+}
+
+func describePolicy(a adminclient.Policy) string {
+	signers := cmp.Or(a.Signers, "one (not configured; with --signers=several the CA survives the loss of a host)")
+	lines := []string{"Signers: " + signers, "Member certificate lifetime: " + a.Validity}
+	if a.SignerNames != nil {
+		lines = append(lines, "Available signers: "+strings.Join(a.SignerNames, ", "))
+	}
+	return strings.Join(lines, "\n")
+}
+
+func newCertifyCommand(p *program) *cobra.Command {
+	var certFile, keyFile string
+	cmd := &cobra.Command{
+		Use:   "certify",
+		Short: "Signs the cluster's CA certificate with a parent CA",
+		Long: `Signs the cluster's CA certificate with a parent CA, such as your organization's. Clients
+that trust the parent CA then trust the members. Members still trust only the cluster's
+own CAs, so other certificates issued by the parent CA grant no access.
+
+The key given with --ca-key is read once and is not stored. Without --ca-key, the command
+writes a certificate signing request next to the --ca-cert file and explains how to sign
+it. Run the command again after the request has been signed.`,
+		Example: `  kvctl cluster certify --ca-cert=parent-ca.crt --ca-key=parent-ca.key
+  kvctl cluster certify --ca-cert=parent-ca.crt`,
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
+			if certFile == "" {
+				return cli.Failf(cli.ExitBadArgs, "--ca-cert is required; specify the parent CA's certificate chain")
+			}
+			by, err := parentca.Read(certFile, keyFile, time.Now())
+			if err != nil {
+				return cli.Fail(cli.ExitBadArgs, err)
+			}
+			return s.caClient().Certify(by, s.printLine)
+		}),
+	}
+	cmd.Flags().StringVar(&certFile, "ca-cert", "", "file containing the certificate chain of the parent CA, up to its root")
+	cmd.Flags().StringVar(&keyFile, "ca-key", "",
+		"file containing the private key of the parent CA (omit it to sign the request elsewhere)")
+	return cmd
+}
+
+func newRevokeCommand(p *program) *cobra.Command {
+	return &cobra.Command{
+		Use:   "revoke USER|SERIAL",
+		Short: "Revokes client certificates",
+		Long: `Revokes all client certificates of a user, or the certificate with the given serial number.
+The first 8 digits of the serial number are enough. "kvctl cluster certificates" lists the
+users and serial numbers.
+
+All members reject a revoked certificate and close the connections that use it. A member
+that is down applies the revocation when it comes back. The user is not deleted.
+
+If the private key may be compromised, delete the key file before you issue a new
+certificate, because "kvctl client-certificate" reuses an existing key.`,
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if len(args) != 1 || args[0] == "" {
+				return cli.Failf(cli.ExitBadArgs, "revoke takes one user name or serial number, but got %d arguments", len(args))
+			}
+			s, err := p.prepare(cmd)
+			if err != nil {
+				return err
+			}
+			revoked, err := s.caClient().Revoke(args[0])
+			if err != nil {
+				return err
+			}
+			for _, e := range revoked {
+				expiry := e.NotAfter.Local().Format(time.DateTime)
+				if err := s.printLine("Revoked: %s, until %s, serial %s", e.Of, expiry, e.Serial); err != nil {
+					return err
+				}
+			}
+			return nil
+		}),
+	}
+}
+
+func newRotateCommand(p *program) *cobra.Command {
+	var now bool
+	cmd := &cobra.Command{
+		Use:   "rotate",
+		Short: "Rotates the built-in CA without downtime",
+		Long: `Replaces the built-in CA without downtime. All members first trust the new CA, then get
+certificates from it, and finally stop trusting the old CA. Rotate the CA if an untrusted
+party may have read the disk of a member that holds the CA keys.
+
+You can interrupt the command and run it again at any time. The members continue the
+rotation automatically.
+
+Members accept client certificates from the old CA until you have reissued those
+certificates with "kvctl client-certificate", and no client has presented an old one for
+an hour. Restart the applications to make them load the new files. With --now, the
+rotation does not wait: clients with old files and members that are down lose access.`,
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
+			ctx, cancel := cli.InterruptContext()
+			defer cancel()
+			return rotate(ctx, s, now)
+		}),
+	}
+	cmd.Flags().BoolVar(&now, "now", false, "do not wait for members that are down or for clients with old certificates")
+	return cmd
+}
+
+func rotate(ctx context.Context, s *session, now bool) error {
+	outcome, r, err := s.caClient().Rotate(ctx, now, func(reason string) { s.warnf("Waiting: %s\n", reason) })
+	switch {
+	case errors.Is(err, adminclient.ErrInterrupted):
+		return cli.Failf(cli.ExitInterrupted,
+			"interrupted; the rotation continues in the background, and running this command again shows its progress")
+	case err != nil:
+		return err
+	case outcome == adminclient.AwaitsExternalClients:
+		return s.printLine("Members now trust only the new CA for each other. Client certificates issued by %s are still accepted.\n"+
+			"Reissue them all (kvctl client-certificate), and run this command with --now once the clients use the new ones.%s",
+			strings.Join(r.ExternalCAs, ", "), describeOldClients(r.Clients))
+	case outcome == adminclient.AwaitsClients:
+		return s.printLine("%s", describeWait(r))
+	}
+	return s.printLine("The CA rotation is complete. The old CA is no longer trusted.")
+}
+
+// describeWait says what the operator must do before a rotation can stop trusting the old CA.
+func describeWait(r adminclient.Rotation) string {
+	text := "Members now trust only the new CA for each other. The old CA is still trusted for client certificates."
+	if len(r.Users) > 0 {
+		text += "\n\nReissue them, with the --dir that each application uses:\n"
+		for _, user := range r.Users {
+			text += "\n  kvctl client-certificate " + escaped(user)
+		}
+	}
+	text += describeOldClients(r.Clients)
+	if len(r.Unknown) > 0 {
+		text += "\n\nThe rotation cannot end automatically while the clients of a member are unknown:\n"
+		for _, reason := range r.Unknown {
+			text += "\n  " + escaped(reason)
+		}
+		text += "\n\nStart or upgrade those members, or restart all applications and then run this command with --now."
+	}
+	if !r.Until.IsZero() {
+		text += "\n\nThe rotation ends at " + r.Until.Local().Format(time.DateTime) +
+			", unless a client presents an old certificate again. Use --now to end it immediately."
+	}
+	return text + "\n\nTo follow the progress, run: kvctl cluster certificates"
+}
+
+// describeOldClients lists the clients that use the old CA, as a paragraph to append.
+func describeOldClients(clients []adminclient.Use) string {
+	const maxListed = 50
+	if len(clients) == 0 {
+		return ""
+	}
+	text := "\n\nThese clients use an old certificate. Give them the new files, including ca.crt, and restart them:\n"
+	for _, c := range clients[:min(len(clients), maxListed)] {
+		text += "\n  user " + escaped(c.User) + " at " + escaped(c.Address)
+		if c.Idle > 0 {
+			text += fmt.Sprintf(" (last connected %v ago)", c.Idle.Round(time.Second))
+		}
+	}
+	if len(clients) > maxListed {
+		text += fmt.Sprintf("\n  and %d more", len(clients)-maxListed)
+	}
+	return text
+}
