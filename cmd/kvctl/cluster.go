@@ -64,7 +64,7 @@ func showToken(p *program, i adminclient.JoinToken) error {
 
 func showJoinTokens(p *program, all []adminclient.JoinToken) error {
 	for _, i := range all {
-		expiry := i.Ends.Local().Format(time.DateTime)
+		expiry := i.Expires.Local().Format(time.DateTime)
 		err := p.printLine("%s, until %s, %d of %d used %s", i.ID, expiry, len(i.Joiners), i.Uses, strings.Join(i.Joiners, " "))
 		if err != nil {
 			return err

@@ -111,8 +111,8 @@ func (p *Plan) applySegments(ctx context.Context, r *replay, before backup.Objec
 			next = reader.Prefetch(ctx, p.Segments[i+1])
 		}
 		err := cmp.Or(ctx.Err(),
-			p.history.CheckContinuity(before, last, object, &log.Header),
-			p.history.CheckFork(ctx, before, object, log))
+			p.history.CheckContinuity(before, last, object, &segment.Header),
+			p.history.CheckFork(ctx, before, object, segment))
 		if err != nil {
 			return err
 		}

@@ -60,7 +60,7 @@ func (m *metrics) of(name string) targetMetrics {
 		verified:  m.verified.WithLabelValues(name),
 		broken:    m.broken.WithLabelValues(name),
 		failures:  m.failures.WithLabelValues(name),
-		logs:      m.bytes.WithLabelValues(name, string(backup.KindSegment)),
+		segments:  m.bytes.WithLabelValues(name, string(backup.KindSegment)),
 		snapshot:  m.bytes.WithLabelValues(name, string(backup.KindSnapshot)),
 		fault:     map[faultKind]prometheus.Gauge{},
 		lastFault: map[faultKind]prometheus.Gauge{},
