@@ -52,7 +52,8 @@ func addBackupSample(all []Backup, s sample) []Backup {
 	case "last_timestamp_seconds":
 		b.Last = timeOf(s.value)
 	case "proven_timestamp_seconds":
-		b.Verified, b.verifies = timeOf(s.value), true
+		b.Verified = timeOf(s.value)
+		b.verifies = true
 	case "broken":
 		b.Broken = s.value != 0
 	case "failures_total":
@@ -63,7 +64,8 @@ func addBackupSample(all []Backup, s sample) []Backup {
 		}
 	case "last_fault_timestamp_seconds":
 		if found := timeOf(s.value); found.After(b.lastFound) {
-			b.lastFault, b.lastFound = s.labels["kind"], found
+			b.lastFault = s.labels["kind"]
+			b.lastFound = found
 		}
 	}
 	return all

@@ -111,10 +111,12 @@ func (e *examination) checkCertificates(r *report) {
 			return
 		}
 		seen++
-		soon, verySoon := expiresSoon, expiresVerySoon
+		soon := expiresSoon
+		verySoon := expiresVerySoon
 		if renewed { // renewal starts when a third of the lifetime is left
 			life := v.NotAfter.Sub(v.NotBefore)
-			soon, verySoon = min(soon, life/4), min(verySoon, life/12)
+			soon = min(soon, life/4)
+			verySoon = min(verySoon, life/12)
 		}
 		switch left := v.NotAfter.Sub(e.At); {
 		case left <= 0:
@@ -127,9 +129,11 @@ func (e *examination) checkCertificates(r *report) {
 			r.add(Warning, fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy)
 		}
 	}
-	renew, replace := "write a new certificate and key to the same files; kvd reloads them automatically", "request a new certificate from your CA"
+	renew := "write a new certificate and key to the same files; kvd reloads them automatically"
+	replace := "request a new certificate from your CA"
 	if e.HasAuthority() {
-		renew, replace = "kvd renews the certificate automatically once the member can reach a signer. Otherwise, "+joinAgain, "run `kvctl client-certificate USER` on a member's host"
+		renew = "kvd renews the certificate automatically once the member can reach a signer. Otherwise, " + joinAgain
+		replace = "run `kvctl client-certificate USER` on a member's host"
 	}
 	for _, m := range e.Members {
 		before := len(r.findings)

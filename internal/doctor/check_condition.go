@@ -19,17 +19,23 @@ func (e *examination) checkDisks(r *report) {
 			var remedy string
 			switch s.Kind {
 			case symptom.WALHung, symptom.DatabaseHung:
-				severity, remedy = Problem, inspectDisk+". Also check whether the file system is frozen or the volume is detached. The member recovers when the write completes"
+				severity = Problem
+				remedy = inspectDisk + ". Also check whether the file system is frozen or the volume is detached. The member recovers when the write completes"
 			case symptom.WALOutlier:
-				severity, remedy = Problem, inspectDisk+". The member still counts toward quorum, but its own clients wait for this disk"
+				severity = Problem
+				remedy = inspectDisk + ". The member still counts toward quorum, but its own clients wait for this disk"
 			case symptom.DiskSpaceLow:
-				severity, remedy = Problem, "enlarge the volume or delete other files from it (`df -h`). "+exitsWhenFull
+				severity = Problem
+				remedy = "enlarge the volume or delete other files from it (`df -h`). " + exitsWhenFull
 			case symptom.InodesLow:
-				severity, remedy = Problem, "enlarge the volume or delete other files from it (`df -i`). "+exitsWhenFull
+				severity = Problem
+				remedy = "enlarge the volume or delete other files from it (`df -i`). " + exitsWhenFull
 			case symptom.WALSlow, symptom.DatabaseSlow:
-				severity, remedy = Warning, inspectDisk+". Use faster disks, or put wal-dir on a dedicated disk"
+				severity = Warning
+				remedy = inspectDisk + ". Use faster disks, or put wal-dir on a dedicated disk"
 			case symptom.ResignedHungDisk, symptom.ResignedSlowDisk:
-				severity, remedy = Warning, inspectDisk+". This finding clears five minutes after the event"
+				severity = Warning
+				remedy = inspectDisk + ". This finding clears five minutes after the event"
 			default:
 				continue
 			}
@@ -58,11 +64,13 @@ func (e *examination) checkReplication(r *report) {
 			case symptom.ApplyStalled, notApplying:
 				remedy = "if the member is applying a very large deletion or transaction, wait for it to finish. Otherwise, " + inspectDisk + "; `journalctl -u kvd` has details"
 			case symptom.ResignedApplyStalled:
-				severity, remedy = Warning, "run `journalctl -u kvd` on the member's host to see which operation was slow. This finding clears five minutes after the event"
+				severity = Warning
+				remedy = "run `journalctl -u kvd` on the member's host to see which operation was slow. This finding clears five minutes after the event"
 			case symptom.CommitStalled:
 				remedy = inspectPath
 			case symptom.ResignedCommitStalled:
-				severity, remedy = Warning, inspectPath+". This finding clears five minutes after the event"
+				severity = Warning
+				remedy = inspectPath + ". This finding clears five minutes after the event"
 			case symptom.NotReceiving:
 				remedy = "check `journalctl -u kvd` on its host: the member may be receiving a snapshot, or lack the disk space for one. Otherwise, " + inspectPath
 				if !m.isKvd() { // etcd does not report a hung disk, which has the same effect.

@@ -80,7 +80,8 @@ func (e *examination) checkIndex(r *report, m *Member) {
 	if m.metrics == nil || m.metrics.indexQuota == 0 {
 		return
 	}
-	used, quota := m.metrics.indexBytes, m.metrics.indexQuota
+	used := m.metrics.indexBytes
+	quota := m.metrics.indexQuota
 	if used/quota > quotaWarning {
 		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota", m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
 			"the cluster rejects all writes when a voter reaches this quota. Raise the member's memory limit or quota-index-bytes, "+

@@ -101,7 +101,8 @@ func (e *examination) checkMembers(r *report) {
 
 // reportObscured reports a member that does not answer but may be running.
 func (e *examination) reportObscured(r *report, m *Member) {
-	found, remedy := fmt.Sprintf("%s at %s cannot be queried from here: %s", m.Label(), m.Endpoint, Reason(m.Err)), e.accessRemedy()
+	found := fmt.Sprintf("%s at %s cannot be queried from here: %s", m.Label(), m.Endpoint, Reason(m.Err))
+	remedy := e.accessRemedy()
 	if e.quorumUnknown() { // The fault is more likely at this host; checkQuorum reports it.
 		r.add(Warning, found, remedy).about(m)
 		return
@@ -303,7 +304,9 @@ func (e *examination) checkHeldVersion(r *report) {
 }
 
 func (e *examination) checkVersions(r *report) {
-	apis, kvds, programs := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	apis := map[string]bool{}
+	kvds := map[string]bool{}
+	programs := map[string]bool{}
 	for _, m := range e.up() {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
 			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is in progress", "replace the binary on one member at a time, or cancel the downgrade with `kvctl downgrade cancel`")

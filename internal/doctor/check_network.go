@@ -134,7 +134,8 @@ func needsDNS(text string) bool {
 const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (" + testMTU + ")"
 
 func (c connections) checkNetwork(r *report) {
-	up, pairs := c.up(), c.Disconnected()
+	up := c.up()
+	pairs := c.Disconnected()
 	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
 		var urls []string
 		for _, m := range up {

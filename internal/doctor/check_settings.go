@@ -69,7 +69,8 @@ func (e *examination) checkMemberLists(r *report) {
 }
 
 func (e *examination) checkSettings(r *report) {
-	settings, names := map[uint64]map[string]string{}, map[string]string{}
+	settings := map[uint64]map[string]string{}
+	names := map[string]string{}
 	for _, m := range e.up() {
 		settings[m.GetID()] = m.settings()
 		maps.Copy(names, settings[m.GetID()])

@@ -123,7 +123,8 @@ func (m *Member) Used() int64 {
 // CertificateEnd returns the earliest expiry time of the member's certificates, or zero if it
 // serves none.
 func (m *Member) CertificateEnd() time.Time {
-	end, peer := m.ClientCertificate.NotAfter, m.PeerCertificate.NotAfter
+	end := m.ClientCertificate.NotAfter
+	peer := m.PeerCertificate.NotAfter
 	if !peer.IsZero() && (end.IsZero() || peer.Before(end)) {
 		return peer
 	}
@@ -269,7 +270,9 @@ func (v *Cluster) Health() string {
 	all, up := v.voters()
 	ahead, behind, diverged := v.diverged()
 	disconnected := v.Disconnected()
-	spare, blocked, impairment := v.spareVoters(), v.blockedVoters(), v.impairment()
+	spare := v.spareVoters()
+	blocked := v.blockedVoters()
+	impairment := v.impairment()
 	leader := v.Leader()
 	switch {
 	case len(v.Outsiders) > 0:

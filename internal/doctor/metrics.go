@@ -122,7 +122,8 @@ func readMetrics(page io.Reader) (*metrics, error) {
 				m.writeBlocker = kind
 			}
 		case "kvd_authority_signer":
-			m.hasAuthority, m.signs = true, s.value > 0
+			m.hasAuthority = true
+			m.signs = s.value > 0
 		case "kvd_authority_client_certificate_expiry_timestamp_seconds":
 			m.clientUser, m.clientEnd = s.labels["user"], timeOf(s.value)
 		case "kvd_authority_client_certificates_in_use":
@@ -149,7 +150,8 @@ func parseSample(line string) (s sample, ok bool) {
 	if end <= 0 || line[0] == '#' {
 		return s, false
 	}
-	s.name, line = line[:end], line[end:]
+	s.name = line[:end]
+	line = line[end:]
 	if line[0] == '{' {
 		s.labels = map[string]string{}
 		for line = line[1:]; !strings.HasPrefix(line, "}"); line = strings.TrimPrefix(line, ",") {

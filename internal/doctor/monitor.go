@@ -92,7 +92,9 @@ func (m *Monitor) watch(ctx context.Context, probe prober) error {
 		}
 		misses++
 		if n := m.received.Load(); responds || n > received {
-			responded, misses, received = time.Now(), 0, n
+			responded = time.Now()
+			misses = 0
+			received = n
 		}
 		silence := time.Since(responded)
 		// One miss is not enough, because this process may have been suspended during the probe.
@@ -105,7 +107,8 @@ func (m *Monitor) watch(ctx context.Context, probe prober) error {
 		}
 		if time.Since(notified) >= noticeInterval || kind != "" && kind != notifiedKind {
 			m.Notify(time.Since(began).Round(time.Second), why)
-			notified, notifiedKind = time.Now(), kind
+			notified = time.Now()
+			notifiedKind = kind
 		}
 	}
 	return nil

@@ -62,7 +62,8 @@ func (v *Cluster) obscuredVoters() []*Member {
 // leader. A host with a wrong MTU, or one that is cut off from the leader, sees this while the
 // others are healthy.
 func (v *Cluster) quorumUnknown() bool {
-	spare, obscured := v.spareVoters(), v.obscuredVoters()
+	spare := v.spareVoters()
+	obscured := v.obscuredVoters()
 	leaderIsObscured := v.Leader() == nil && slices.ContainsFunc(obscured, func(m *Member) bool { return m.GetID() == reportedLeader(v.Members) })
 	return !v.obscured && spare+len(obscured) >= 0 && (spare < 0 || leaderIsObscured)
 }

@@ -48,11 +48,13 @@ func (v *Cluster) queryLog(ctx context.Context, timeout time.Duration, source *c
 	var queries sync.WaitGroup
 	queries.Go(func() {
 		resp, err := hedged(ctx, source, leader, (*clientv3.Client).AlarmList)
-		v.Alarms, v.AlarmsErr = (*pb.AlarmResponse)(resp).GetAlarms(), err
+		v.Alarms = (*pb.AlarmResponse)(resp).GetAlarms()
+		v.AlarmsErr = err
 	})
 	queries.Go(func() {
 		resp, err := hedged(ctx, source, leader, (*clientv3.Client).AuthStatus)
-		v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
+		v.Auth = (*pb.AuthStatusResponse)(resp)
+		v.AuthErr = err
 	})
 	queries.Wait()
 }
@@ -72,7 +74,8 @@ func (v *Cluster) queryPassively(ctx context.Context, timeout time.Duration, sou
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	resp, err := source.AuthStatus(ctx)
-	v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
+	v.Auth = (*pb.AuthStatusResponse)(resp)
+	v.AuthErr = err
 }
 
 // hedged sends a request to first, and after hedgeDelay also to second, unless second is nil. It
@@ -88,7 +91,8 @@ func hedged[C, T any](ctx context.Context, first, second *C, request func(*C, co
 			return
 		}
 		if response, err := request(second, ctx); err == nil {
-			hedgeResponse, hedgeSucceeded = response, true
+			hedgeResponse = response
+			hedgeSucceeded = true
 			cancel()
 		}
 	})

@@ -143,7 +143,8 @@ func (v *Cluster) probe(ctx context.Context, c *Client, source *clientv3.Client,
 	for _, m := range v.up() {
 		// Behind a load balancer, another member may have responded.
 		if p := latest[m.GetID()]; p.status.GetHeader().GetMemberId() == m.GetID() {
-			m.Status, m.stall = p.status, p.stall
+			m.Status = p.status
+			m.stall = p.stall
 		}
 	}
 }
@@ -284,10 +285,15 @@ func (m *Member) choose(results []endpointResult) {
 		switch {
 		case a.err != nil:
 			if m.Status == nil && own {
-				m.Endpoint, m.Err = a.endpoint, a.err
+				m.Endpoint = a.endpoint
+				m.Err = a.err
 			}
 		case a.status.GetHeader().GetMemberId() == m.GetID() && (m.Status == nil || own):
-			m.Endpoint, m.Status, m.Err, m.position, m.metrics = a.endpoint, a.status, nil, a.position, a.metrics
+			m.Endpoint = a.endpoint
+			m.Status = a.status
+			m.Err = nil
+			m.position = a.position
+			m.metrics = a.metrics
 			m.known = a.members
 		case m.Status == nil && own:
 			m.Endpoint, m.Err = a.endpoint, errors.New("a different member responds at this address")

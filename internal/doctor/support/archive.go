@@ -73,7 +73,8 @@ func (a *Archive) redact(p part) part {
 	if p.limit > 0 && len(p.text) > p.limit {
 		// Truncate at a line boundary, because the scrubber might not recognize a partial secret.
 		whole := a.scrub.text(string(p.text[:bytes.LastIndexByte(p.text[:p.limit], '\n')+1]))
-		p.text, p.truncated = fmt.Appendf(nil, "%s[truncated: the limit for this file is %s]\n", whole, humanize.Bytes(uint64(p.limit))), true
+		p.text = fmt.Appendf(nil, "%s[truncated: the limit for this file is %s]\n", whole, humanize.Bytes(uint64(p.limit)))
+		p.truncated = true
 		return p
 	}
 	if len(p.text) > 0 {
@@ -92,7 +93,8 @@ func (a *Archive) WriteTo(to io.Writer) (size int64, err error) {
 	for i := range a.parts {
 		p := &a.parts[i]
 		if taken := len(p.text) + partOverhead; p.err == nil && taken > free {
-			p.text, p.err = nil, errArchiveFull
+			p.text = nil
+			p.err = errArchiveFull
 		} else if p.err == nil {
 			free -= taken
 		}

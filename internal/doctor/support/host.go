@@ -50,7 +50,9 @@ func hostParts(ctx context.Context, o *Options, redact func(...part) []part) (pa
 	units.text, units.err = unitFacts(ctx)
 	journal := part{name: "host/journal.txt", description: "journal of kvd's units, oldest entries first"}
 	value, err := withTimeout(ctx, 2*hostTimeout, func() (journalText, error) { return readJournal(ctx) })
-	journal.text, journal.truncated, journal.err = value.text, value.truncated, err
+	journal.text = value.text
+	journal.truncated = value.truncated
+	journal.err = err
 	return append(parts, redact(units, journal)...)
 }
 

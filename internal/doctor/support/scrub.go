@@ -157,7 +157,8 @@ func redactLogMessage(text string) string {
 	var out strings.Builder
 	rest := 0
 	for _, at := range attributes().FindAllStringSubmatchIndex(text, -1) {
-		name, value := text[at[2]:at[3]], text[at[4]:at[5]]
+		name := text[at[2]:at[3]]
+		value := text[at[4]:at[5]]
 		if strings.HasPrefix(value, `"`) {
 			if plain, err := strconv.Unquote(value); err != nil {
 				value = removed

@@ -70,7 +70,8 @@ type List []Symptom
 
 // Merge returns the symptoms of several lists, in the order of Kinds.
 func Merge(lists ...List) List {
-	all, order := slices.Concat(lists...), Kinds()
+	all := slices.Concat(lists...)
+	order := Kinds()
 	slices.SortStableFunc(all, func(a, b Symptom) int { return slices.Index(order, a.Kind) - slices.Index(order, b.Kind) })
 	return all
 }
