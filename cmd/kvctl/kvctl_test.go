@@ -66,7 +66,7 @@ var clientPackages = strings.Fields(`
 	api/usage base/atomicfile base/clock base/etcdversion base/manual base/prose base/table base/terminal
 	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse
 	client/keys client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax
-	cluster/quorum cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient
+	cluster/kvhash cluster/quorum cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient
 	pki/parentca transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.

@@ -2,7 +2,6 @@ package doctor
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -124,13 +123,7 @@ func (e *examination) checkData(r *report) {
 			replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
 		return
 	}
-	// A hash covers the revisions since the last compaction, so only hashes of the same range are comparable.
-	type revisions struct{ compacted, last int64 }
-	type rangeHash struct {
-		revisions
-		hash uint32
-	}
-	names := map[rangeHash][]string{} // of the members that have each hash
+	var groups hashGroups
 	compared := 0
 	for _, m := range e.Members {
 		h, ok := e.hashes[m.GetID()]
@@ -138,30 +131,18 @@ func (e *examination) checkData(r *report) {
 		case !ok, IsLearnerRejection(h.err): // learners do not serve HashKV
 		case h.err != nil:
 			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).dueTo(causeAt(e.Cluster, m))
-		case e.emptyKeyspace && h.GetCompactRevision() > 0 && !m.isKvd():
+		case !m.isKvd() && h.value().IsUnreliableOnEtcd(e.emptyKeyspace):
 			r.add(Note, m.Label()+"'s data was not compared: the keyspace is empty, so etcd's hash depends on the progress of its compaction",
 				"run the check again when at least one key exists")
 		default:
 			compared++
-			key := rangeHash{revisions{max(h.GetCompactRevision(), 0), h.GetHashRevision()}, h.GetHash()}
-			names[key] = append(names[key], m.Label())
+			groups.add(h.value(), m.Label())
 		}
 	}
-	for hash := range names {
-		var groups []string
-		for other := range names {
-			if other.revisions == hash.revisions {
-				groups = append(groups, strings.Join(names[other], "+"))
-			}
-		}
-		if len(groups) > 1 {
-			slices.Sort(groups)
-			r.add(Problem, "the members' data differs: "+strings.Join(groups, " versus "), replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
-			return
-		}
-	}
-	switch {
-	case compared > 1 && len(names) == 1:
+	switch conflict := groups.conflict(); {
+	case conflict != nil:
+		r.add(Problem, "the members' data differs: "+strings.Join(conflict, " versus "), replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
+	case compared > 1 && len(groups) == 1:
 		r.add(Fine, fmt.Sprintf("%d members have identical data", compared), "")
 	case compared > 1:
 		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one", "run the check again after the next write")

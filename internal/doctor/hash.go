@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -20,13 +21,15 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/cluster/kvhash"
 )
 
 // memberHash is the hash of a member's data up to a revision.
 type memberHash struct {
 	*pb.HashKVResponse
-	err     error
-	blocked *pb.StatusResponse // set if the member reported during hashing that it cannot write
+	requested int64 // the revision in the request
+	err       error
+	blocked   *pb.StatusResponse // set if the member reported during hashing that it cannot write
 }
 
 // hashMembers requests every member's hash at the latest revision that all members have. It skips
@@ -39,15 +42,16 @@ func hashMembers(ctx context.Context, c *Client, v *Cluster) map[uint64]memberHa
 	}
 	ctx, cancel := context.WithTimeout(ctx, 6*c.Timeout) // hashing a large database is slow
 	defer cancel()
-	return queryMembers(v, func(m *Member) memberHash { return c.hash(ctx, m, v, oldest).at(oldest) })
+	return queryMembers(v, func(m *Member) memberHash {
+		h := c.hash(ctx, m, v, oldest)
+		h.requested = oldest
+		return h
+	})
 }
 
-// at fills in the revision that was requested, because etcd 3.5 omits it from its response.
-func (h memberHash) at(revision int64) memberHash {
-	if h.HashKVResponse != nil && h.HashRevision == 0 {
-		h.HashRevision = revision
-	}
-	return h
+// value returns the hash in the form in which it is compared.
+func (h memberHash) value() kvhash.Hash {
+	return kvhash.FromResponse(h.HashKVResponse, h.GetHeader().GetRevision(), h.requested)
 }
 
 func (c *Client) hash(ctx context.Context, m *Member, v *Cluster, revision int64) memberHash {
@@ -97,6 +101,42 @@ func hashUnlessBlocked(ctx context.Context, status func(context.Context) (*pb.St
 	return h
 }
 
+// hashGroups groups members by their data.
+type hashGroups []hashGroup
+
+// hashGroup lists the members that have the same hash for the same revisions.
+type hashGroup struct {
+	hash  kvhash.Hash
+	names []string
+}
+
+func (g *hashGroups) add(hash kvhash.Hash, name string) {
+	for i, group := range *g {
+		if group.hash.Comparable(hash) && group.hash.Hash == hash.Hash {
+			(*g)[i].names = append(group.names, name)
+			return
+		}
+	}
+	*g = append(*g, hashGroup{hash, []string{name}})
+}
+
+// conflict returns the sorted names of groups that have different hashes for the same revisions, or nil.
+func (g *hashGroups) conflict() []string {
+	for _, group := range *g {
+		var sides []string
+		for _, other := range *g {
+			if other.hash.Comparable(group.hash) {
+				sides = append(sides, strings.Join(other.names, "+"))
+			}
+		}
+		if len(sides) > 1 {
+			slices.Sort(sides)
+			return sides
+		}
+	}
+	return nil
+}
+
 // hashesDiffer reports whether members have returned more than one hash.
 func hashesDiffer(hashes map[uint64]memberHash) bool {
 	distinct := map[uint32]bool{}
@@ -120,7 +160,7 @@ func keyspaceIsEmpty(ctx context.Context, c *Client, v *Cluster, hashes map[uint
 		ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 		defer cancel()
 		resp, err := client.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithCountOnly(), clientv3.WithSerializable(),
-			clientv3.WithRev(hashes[m.GetID()].GetHashRevision()))
+			clientv3.WithRev(hashes[m.GetID()].value().At))
 		return err == nil && resp.Count == 0
 	})
 	return !slices.Contains(slices.Collect(maps.Values(empty)), false)

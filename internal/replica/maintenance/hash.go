@@ -66,11 +66,9 @@ var errMayBeCompacting = errors.New("no key exists, so the member's hash may inc
 // excludeCompacting sets an error on each result whose mismatch may only mean that the member is
 // still compacting. The argument "own" is this member's hash of v.
 //
-// While the keyspace is empty, etcd hashes every row that its compaction has not removed yet, and
-// nothing shows when the compaction has finished. kvd returns the final hash immediately. A member
-// that reports a history is known to run kvd.
+// Only etcd is affected; see IsUnreliableOnEtcd. A member that reports a history is known to run kvd.
 func excludeCompacting(ctx context.Context, others Others, v *state.View, own member.Hash, results []hashResult) []hashResult {
-	if v.Keys.LiveKeys() > 0 || own.Compacted <= 0 {
+	if !own.IsUnreliableOnEtcd(v.Keys.LiveKeys() == 0) {
 		return results
 	}
 	return inParallel(results, func(a hashResult) hashResult {

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/base/clock"
+	"kvd/internal/cluster/kvhash"
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
@@ -261,10 +262,9 @@ func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.Clust
 		if err := json.Unmarshal(response.body, &h); err != nil {
 			return member.Hash{}, fmt.Errorf("hash of %s at revision %d: %w", url, rev, err)
 		}
-		newest := h.GetHeader().GetRevision()
-		at := cmp.Or(h.HashRevision, rev, newest) // etcd 3.5 does not report the revision that it hashed.
-		unverified := response.header.Get(headerUnverified) != ""
-		return member.Hash{Hash: h.Hash, Revision: newest, Compacted: h.CompactRevision, At: at, Unverified: unverified}, nil
+		hash := kvhash.FromResponse(&h, h.GetHeader().GetRevision(), rev)
+		hash.Unverified = response.header.Get(headerUnverified) != ""
+		return hash, nil
 	})
 }
 

@@ -1,6 +1,10 @@
 package member
 
-import "slices"
+import (
+	"slices"
+
+	"kvd/internal/cluster/kvhash"
+)
 
 // Report is another member's description of its cluster.
 type Report struct {
@@ -62,28 +66,4 @@ func (r Report) HasToken(token string) bool {
 }
 
 // Hash is a member's hash of its keyspace.
-type Hash struct {
-	Hash      uint32
-	Revision  int64 // the member's newest revision when it responded
-	Compacted int64 // the hash excludes history up to this revision; -1 if none
-	At        int64 // the revision that was hashed
-	// Unverified is true if the member has installed a snapshot, and has not confirmed its data with
-	// other members since. etcd, and kvd up to 1.11, do not report it.
-	Unverified bool
-}
-
-// Comparable reports whether two hashes cover the same revisions. Other hashes differ even if the
-// data is the same.
-func (h Hash) Comparable(other Hash) bool {
-	return h.At == other.At && max(h.Compacted, 0) == max(other.Compacted, 0)
-}
-
-// Request returns the revision to request from another member for a hash that is comparable with h.
-// For the revision of a compaction, a member would return the hash from before that compaction, so
-// Request then returns 0, which stands for the newest revision.
-func (h Hash) Request() int64 {
-	if h.At == h.Compacted {
-		return 0
-	}
-	return h.At
-}
+type Hash = kvhash.Hash
