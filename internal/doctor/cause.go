@@ -68,13 +68,13 @@ func causesFirst(all []Finding) []Finding {
 
 // ownCause returns the member-specific cause of a member's failure or slowness, or the zero cause
 // if there is none.
-func ownCause(v *Cluster, m *Member) cause {
+func (v *Cluster) ownCause(m *Member) cause {
 	switch symptoms := m.Symptoms(); {
 	case !m.Up():
 		return cause{"members", m.GetID()}
 	case symptoms.Has(symptom.WALHung, symptom.DatabaseHung):
 		return cause{"disks", m.GetID()}
-	case missingConnections(v, m) > 0:
+	case v.missingConnections(m) > 0:
 		return cause{check: "network"}
 	case !m.CanWrite():
 		return cause{"replication", m.GetID()}
@@ -85,28 +85,28 @@ func ownCause(v *Cluster, m *Member) cause {
 }
 
 // missingConnections counts the members that are up but not connected to m.
-func missingConnections(v *Cluster, m *Member) int {
+func (v *Cluster) missingConnections(m *Member) int {
 	return len(slices.DeleteFunc(v.Disconnected(), func(pair [2]*Member) bool { return pair[0] != m && pair[1] != m }))
 }
 
 // causeOfDisconnection explains why two members are disconnected. The returned cause matches only
 // if the network check has reported one of the two as partitioned from all other members.
-func causeOfDisconnection(v *Cluster, pair [2]*Member) cause {
+func (v *Cluster) causeOfDisconnection(pair [2]*Member) cause {
 	m := pair[0]
-	if missingConnections(v, pair[1]) > missingConnections(v, m) {
+	if v.missingConnections(pair[1]) > v.missingConnections(m) {
 		m = pair[1]
 	}
 	return cause{"network", m.GetID()}
 }
 
 // causeAt returns the cause of a failed or slow request to a member.
-func causeAt(v *Cluster, m *Member) cause { return cmp.Or(ownCause(v, m), causeOfOutage(v)) }
+func (v *Cluster) causeAt(m *Member) cause { return cmp.Or(v.ownCause(m), v.causeOfOutage()) }
 
 // causeOfLostVoter returns the cause for the first voter that does not count toward quorum.
-func causeOfLostVoter(v *Cluster) cause {
+func (v *Cluster) causeOfLostVoter() cause {
 	for _, m := range v.Members {
 		if !m.GetIsLearner() && !m.CanWrite() {
-			return ownCause(v, m)
+			return v.ownCause(m)
 		}
 	}
 	return cause{}
@@ -114,14 +114,14 @@ func causeOfLostVoter(v *Cluster) cause {
 
 // causeOfOutage returns the cause of a cluster-wide outage, or the zero cause if the cluster is
 // available.
-func causeOfOutage(v *Cluster) cause {
+func (v *Cluster) causeOfOutage() cause {
 	switch leader := v.Leader(); {
 	case v.spareVoters() < 0, v.quorumUnknown():
 		return cause{check: "quorum"}
 	case leader == nil:
 		return cause{check: "leader"}
 	case !leader.CanWrite():
-		return ownCause(v, leader)
+		return v.ownCause(leader)
 	case v.logUnresponsive():
 		return cause{check: "writes"}
 	}
@@ -129,28 +129,28 @@ func causeOfOutage(v *Cluster) cause {
 }
 
 // causeOfNoLeader returns the cause that prevents the members from electing a leader.
-func causeOfNoLeader(v *Cluster) cause {
+func (v *Cluster) causeOfNoLeader() cause {
 	if v.spareVoters() >= 0 && len(v.Disconnected()) > 0 {
 		return cause{check: "network"}
 	}
-	return causeOfLostVoter(v)
+	return v.causeOfLostVoter()
 }
 
 // causeOfFailedWrite returns the cause of a timeout of a request through the Raft log. If the
 // cluster has a leader and a quorum, the request may have gone to a member that cannot write.
-func causeOfFailedWrite(v *Cluster) cause {
-	if c := causeOfOutage(v); c.check != "writes" {
+func (v *Cluster) causeOfFailedWrite() cause {
+	if c := v.causeOfOutage(); c.check != "writes" {
 		return c
 	}
 	if blocked := v.blockedVoters(); len(blocked) > 0 {
-		return ownCause(v, blocked[0])
+		return v.ownCause(blocked[0])
 	}
 	return cause{check: "network"}
 }
 
 // causeOfStall returns the cause of a replication symptom on a member.
-func causeOfStall(v *Cluster, m *Member, kind symptom.Kind) cause {
-	own := ownCause(v, m)
+func (v *Cluster) causeOfStall(m *Member, kind symptom.Kind) cause {
+	own := v.ownCause(m)
 	if own.check == "network" || m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung) {
 		return own
 	}
@@ -161,7 +161,7 @@ func causeOfStall(v *Cluster, m *Member, kind symptom.Kind) cause {
 			return !other.GetIsLearner() && (!other.Up() || other.Symptoms().Has(symptom.WALHung))
 		})
 		if voters, _ := v.voters(); voters-len(lost) < quorum.Size(voters) && len(lost) > 0 {
-			return ownCause(v, lost[0])
+			return v.ownCause(lost[0])
 		}
 	}
 	return cause{"replication", m.GetID()}
@@ -169,18 +169,18 @@ func causeOfStall(v *Cluster, m *Member, kind symptom.Kind) cause {
 
 // causeOfError returns the cause of an error from a request that the survey sent through the Raft
 // log.
-func causeOfError(v *Cluster, err error) cause {
+func (v *Cluster) causeOfError(err error) cause {
 	if IsTimeout(err) {
 		return cause{check: "writes"}
 	}
 	if IsPermission(err) {
 		return cause{}
 	}
-	return causeOfOutage(v)
+	return v.causeOfOutage()
 }
 
 // alarmCause returns the cause that matches the first active alarm of the given type.
-func alarmCause(v *Cluster, kind pb.AlarmType) cause {
+func (v *Cluster) alarmCause(kind pb.AlarmType) cause {
 	for _, a := range v.Alarms {
 		if a.GetAlarm() == kind {
 			return cause{"alarms", a.GetMemberID()}

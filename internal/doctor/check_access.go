@@ -23,7 +23,7 @@ func (e *examination) checkAccess(r *report) {
 	switch {
 	case status.Code(e.AuthErr) == codes.Unimplemented: // the server is too old for AuthStatus
 	case e.Auth == nil:
-		r.add(Note, "could not get the authentication status: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr)).dueTo(causeOfError(e.Cluster, e.AuthErr))
+		r.add(Note, "could not get the authentication status: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr)).dueTo(e.causeOfError(e.AuthErr))
 	case !e.Auth.GetEnabled() && clear:
 		r.add(Warning, "authentication is disabled and clients connect without TLS, so anyone who can reach the port can read and modify all data", "require TLS client certificates (client-cert-auth), or enable authentication with `kvctl user add root` and `kvctl auth enable`")
 	case e.Auth.GetEnabled() && clear:

@@ -83,7 +83,7 @@ func (e *examination) checkReplication(r *report) {
 			if m.GetIsLearner() && (s.Kind == symptom.NotReceiving || s.Kind == notApplying) {
 				severity = Warning
 			}
-			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(causeOfStall(e.Cluster, m, s.Kind))
+			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(e.causeOfStall(m, s.Kind))
 		}
 	}
 }
@@ -92,7 +92,7 @@ func (e *examination) checkWrites(r *report) {
 	switch {
 	case e.logUnresponsive():
 		r.add(Problem, "a request through the Raft log got no response, so writes fail: "+Reason(e.AlarmsErr),
-			"check the members' disks. On the leader, "+inspectPath).dueTo(causeOfFailedWrite(e.Cluster))
+			"check the members' disks. On the leader, "+inspectPath).dueTo(e.causeOfFailedWrite())
 	case e.AlarmsErr == nil && !e.passive:
 		r.add(Fine, "a request through the Raft log succeeds", "")
 	}

@@ -21,7 +21,7 @@ const (
 
 func (e *examination) checkAlarms(r *report) {
 	if e.AlarmsErr != nil {
-		r.add(Warning, "could not list the alarms: "+Reason(e.AlarmsErr), e.adviceForError(e.AlarmsErr)).dueTo(causeOfError(e.Cluster, e.AlarmsErr))
+		r.add(Warning, "could not list the alarms: "+Reason(e.AlarmsErr), e.adviceForError(e.AlarmsErr)).dueTo(e.causeOfError(e.AlarmsErr))
 		return
 	}
 	for _, a := range e.Alarms {
@@ -39,7 +39,7 @@ func (e *examination) checkAlarms(r *report) {
 		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy)
 		f.member = a.GetMemberID()
 		if a.GetAlarm() == pb.AlarmType_NOSPACE { // all members hold the same data
-			f.dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
+			f.dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
 	r.otherwise("none")
@@ -56,7 +56,7 @@ func (e *examination) checkSpace(r *report) {
 		unused := float64(s.GetDbSize()-s.GetDbSizeInUse()) / float64(s.GetDbSize())
 		if unused > fragmentationWarning && s.GetDbSize() >= minDefragSize {
 			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space", unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
-				"run `kvctl defrag --endpoints="+m.Endpoint+"` to reclaim the space. etcd members serve no requests while they defragment; defragment the leader last").dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
+				"run `kvctl defrag --endpoints="+m.Endpoint+"` to reclaim the space. etcd members serve no requests while they defragment; defragment the leader last").dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 		if s.GetDbSizeQuota() <= 0 {
 			continue
@@ -67,7 +67,7 @@ func (e *examination) checkSpace(r *report) {
 		if full > quotaWarning && !m.undersized() {
 			r.add(quotaSeverity(full), fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
 				"the cluster rejects all writes when a voter reaches its quota. Find large prefixes (`kvctl top`), delete unneeded keys and compact (kvctl compaction), or raise quota-backend-bytes. etcd members must also be defragmented (kvctl defrag)").
-				dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
+				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
 	r.otherwise(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
@@ -85,7 +85,7 @@ func (e *examination) checkIndex(r *report, m *Member) {
 		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota", m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
 			"the cluster rejects all writes when a voter reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
 				"or delete at most a fifth of the keys at a time and compact (kvctl compaction)").
-			dueTo(alarmCause(e.Cluster, pb.AlarmType_NOSPACE))
+			dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 	}
 }
 
@@ -120,7 +120,7 @@ func (e *examination) checkData(r *report) {
 	if a, b, found := e.diverged(); found {
 		r.add(Problem, fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
 			a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
-			replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
+			replace).dueTo(e.alarmCause(pb.AlarmType_CORRUPT))
 		return
 	}
 	var groups hashGroups
@@ -130,7 +130,7 @@ func (e *examination) checkData(r *report) {
 		switch {
 		case !ok, IsLearnerRejection(h.err): // learners do not serve HashKV
 		case h.err != nil:
-			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).dueTo(causeAt(e.Cluster, m))
+			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).dueTo(e.causeAt(m))
 		case !m.isKvd() && h.value().IsUnreliableOnEtcd(e.emptyKeyspace):
 			r.add(Note, m.Label()+"'s data was not compared: the keyspace is empty, so etcd's hash depends on the progress of its compaction",
 				"run the check again when at least one key exists")
@@ -141,7 +141,7 @@ func (e *examination) checkData(r *report) {
 	}
 	switch conflict := groups.conflict(); {
 	case conflict != nil:
-		r.add(Problem, "the members' data differs: "+strings.Join(conflict, " versus "), replace).dueTo(alarmCause(e.Cluster, pb.AlarmType_CORRUPT))
+		r.add(Problem, "the members' data differs: "+strings.Join(conflict, " versus "), replace).dueTo(e.alarmCause(pb.AlarmType_CORRUPT))
 	case compared > 1 && len(groups) == 1:
 		r.add(Fine, fmt.Sprintf("%d members have identical data", compared), "")
 	case compared > 1:

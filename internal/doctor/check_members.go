@@ -127,7 +127,7 @@ func (e *examination) checkStatusErrors(r *report) {
 			_, isSymptom := symptom.ParseStatusError(text)
 			_, isNotice := notice.ParseStatusError(text)
 			if !isSymptom && !isNotice && text != notice.SpareStatus && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
-				r.add(Warning, m.Label()+" reports: "+text, "see the member's journal (`journalctl -u kvd`)").dueTo(causeAt(e.Cluster, m))
+				r.add(Warning, m.Label()+" reports: "+text, "see the member's journal (`journalctl -u kvd`)").dueTo(e.causeAt(m))
 			}
 		}
 	}
@@ -178,7 +178,7 @@ func (e *examination) checkQuorum(r *report) {
 		return
 	case e.losingQuorum():
 		r.add(Problem, "writes still succeed, but quorum depends on a member that will soon stop accepting them",
-			"start the members that are down, and repair those that cannot write").dueTo(causeOfLostVoter(e.Cluster))
+			"start the members that are down, and repair those that cannot write").dueTo(e.causeOfLostVoter())
 		return
 	case spare < 0:
 		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum.Size(voters)), "repair the members that cannot write")
@@ -187,9 +187,9 @@ func (e *examination) checkQuorum(r *report) {
 			f.Found += partitionCaveat(e.Members)
 			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"
 		}
-		f.dueTo(causeOfLostVoter(e.Cluster))
+		f.dueTo(e.causeOfLostVoter())
 		return
-	case connections{e.Cluster}.partitioned() && len(e.obscuredVoters()) == 0:
+	case e.partitioned() && len(e.obscuredVoters()) == 0:
 		r.add(Problem, e.capacity()+", but none is connected to a quorum", remedyReconnect).dueTo(cause{check: "network"})
 		return
 	case voters == 1:
@@ -206,8 +206,8 @@ func (e *examination) checkQuorum(r *report) {
 	if len(e.obscuredVoters()) > 0 {
 		r.add(Note, e.capacity()+"; "+e.tolerance(), "run the check on the host of each member that did not respond")
 	} else if spare == 0 && e.writers() < voters {
-		r.add(Problem, "one more failure loses quorum", "before any other work, recover the members that are down or cannot write").dueTo(causeOfLostVoter(e.Cluster))
-	} else if (connections{e.Cluster}).incomplete() {
+		r.add(Problem, "one more failure loses quorum", "before any other work, recover the members that are down or cannot write").dueTo(e.causeOfLostVoter())
+	} else if e.writersDisconnected() {
 		r.add(Warning, e.capacity()+", but not all can reach each other; "+e.tolerance(), remedyReconnect).dueTo(cause{check: "network"})
 	}
 	if e.Leader() != nil { // Otherwise, nothing shows that the voters form a quorum.
@@ -228,7 +228,7 @@ func (e *examination) checkLeader(r *report) {
 	}
 	if leader == nil {
 		r.add(Problem, "the cluster has no leader"+partitionCaveat(e.Members), "a quorum of voters must be up and able to reach each other's peer URLs. If elections keep failing, check the network and the disks").
-			dueTo(causeOfNoLeader(e.Cluster))
+			dueTo(e.causeOfNoLeader())
 		return
 	}
 	for _, m := range e.Members {
@@ -237,7 +237,7 @@ func (e *examination) checkLeader(r *report) {
 			if m.Status.GetLeader() != 0 {
 				found = fmt.Sprintf("%s reports %s as the leader, but the leader is %s", m.Label(), e.NameOf(m.Status.GetLeader()), leader.Label())
 			}
-			r.add(Warning, found, "run the check again. If the finding persists, the member cannot reach the other members' peer URLs").dueTo(ownCause(e.Cluster, m))
+			r.add(Warning, found, "run the check again. If the finding persists, the member cannot reach the other members' peer URLs").dueTo(e.ownCause(m))
 		}
 	}
 	r.otherwise(leader.Label() + " is the leader, and all members agree")
@@ -253,7 +253,7 @@ func (e *examination) checkLag(r *report) {
 		worst = max(worst, n)
 		if n > lagWarning {
 			r.add(Warning, fmt.Sprintf("%s is %s log entries behind the leader", m.Label(), humanize.Comma(int64(n))),
-				"the member has a slow disk or network, or is catching up after downtime. If the lag does not shrink (`kvctl status --watch`), check its disk first").dueTo(ownCause(e.Cluster, m))
+				"the member has a slow disk or network, or is catching up after downtime. If the lag does not shrink (`kvctl status --watch`), check its disk first").dueTo(e.ownCause(m))
 		}
 	}
 	if e.Leader() != nil {
@@ -360,10 +360,10 @@ func (e *examination) checkLatency(r *report) {
 		case !ok:
 		case read.err != nil:
 			r.add(Problem, fmt.Sprintf("%s cannot serve linearizable reads: %s", m.Label(), Reason(read.err)), "linearizable reads require a leader that is connected to a quorum; "+e.adviceForError(read.err)).
-				dueTo(causeAt(e.Cluster, m))
+				dueTo(e.causeAt(m))
 		case read.took > slowRead:
 			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)), "check the load on the member's host, and check the network between the members for delay and packet loss").
-				dueTo(ownCause(e.Cluster, m))
+				dueTo(e.ownCause(m))
 		default:
 			worst = max(worst, read.took)
 		}

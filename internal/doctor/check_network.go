@@ -20,39 +20,36 @@ const (
 	remedyReconnect = "restore the connections between the members, and restart no member until then"
 )
 
-// connections is the view of a cluster as members and the connections between them.
-type connections struct{ *Cluster }
-
 // connectedWriters returns the size of a group of voters that can write and are all connected to each
 // other. It leaves out the worst-connected voter until the rest are, so the result is a lower bound.
-func (c connections) connectedWriters() int {
+func (c *Cluster) connectedWriters() int {
 	group := &Cluster{Members: c.filter((*Member).isWriter)}
 	for len(group.Disconnected()) > 0 {
-		worst := slices.MaxFunc(group.Members, func(a, b *Member) int { return missingConnections(group, a) - missingConnections(group, b) })
+		worst := slices.MaxFunc(group.Members, func(a, b *Member) int { return group.missingConnections(a) - group.missingConnections(b) })
 		group.Members = group.filter(func(m *Member) bool { return m != worst })
 	}
 	return len(group.Members)
 }
 
-// incomplete reports whether two voters that can write are not connected.
-func (c connections) incomplete() bool { return c.connectedWriters() < c.writers() }
+// writersDisconnected reports whether two voters that can write are not connected.
+func (c *Cluster) writersDisconnected() bool { return c.connectedWriters() < c.writers() }
 
 // partitioned reports whether no voter is connected to enough others to lead them.
-func (c connections) partitioned() bool {
+func (c *Cluster) partitioned() bool {
 	all, _ := c.voters()
 	group := &Cluster{Members: c.filter((*Member).isWriter)}
-	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-missingConnections(group, m) >= quorum.Size(all) })
+	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-group.missingConnections(m) >= quorum.Size(all) })
 }
 
 // checkDNS reports the members that cannot resolve the names of other members. It relies on their
 // symptoms, because this host may use another name server.
-func (c connections) checkDNS(r *report) {
+func (c *Cluster) checkDNS(r *report) {
 	affected := c.filter((*Member).cannotResolve)
 	if len(affected) == 0 || c.onlyDownMembersUnresolved() {
 		return
 	}
 	severity := Warning
-	if c.Leader() == nil || slices.ContainsFunc(affected, func(m *Member) bool { return missingConnections(c.Cluster, m) > 0 }) {
+	if c.Leader() == nil || slices.ContainsFunc(affected, func(m *Member) bool { return c.missingConnections(m) > 0 }) {
 		severity = Problem
 	}
 	r.add(severity, describeLookups(affected), "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
@@ -61,7 +58,7 @@ func (c connections) checkDNS(r *report) {
 
 // checkNamesOfDownMembers reports the failed lookups that checkDNS leaves out. They are more likely a
 // consequence than a cause, because Kubernetes, for example, removes the name of a pod that is down.
-func (c connections) checkNamesOfDownMembers(r *report) {
+func (c *Cluster) checkNamesOfDownMembers(r *report) {
 	if c.onlyDownMembersUnresolved() {
 		r.add(Warning, describeLookups(c.filter((*Member).cannotResolve)),
 			"these names belong to members that are down, and may resolve only while they run. If the members are running, "+
@@ -70,7 +67,7 @@ func (c connections) checkNamesOfDownMembers(r *report) {
 }
 
 // onlyDownMembersUnresolved reports whether lookups fail, but only for members that are down.
-func (c connections) onlyDownMembersUnresolved() bool {
+func (c *Cluster) onlyDownMembersUnresolved() bool {
 	var words []string
 	for _, m := range c.Members {
 		words = append(words, strings.Fields(strings.ReplaceAll(m.failedLookups(), ",", " "))...)
@@ -133,7 +130,7 @@ func needsDNS(text string) bool {
 // large packets, so a wrong MTU blocks it.
 const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (" + testMTU + ")"
 
-func (c connections) checkNetwork(r *report) {
+func (c *Cluster) checkNetwork(r *report) {
 	up := c.up()
 	pairs := c.Disconnected()
 	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
@@ -147,7 +144,7 @@ func (c connections) checkNetwork(r *report) {
 		return
 	}
 	for _, m := range up {
-		if len(up) > 2 && missingConnections(c.Cluster, m) == len(up)-1 {
+		if len(up) > 2 && c.missingConnections(m) == len(up)-1 {
 			r.add(Problem, m.Label()+" is partitioned from all other members",
 				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s", strings.Join(m.GetPeerURLs(), ","), inspectDials(up...))).
 				about(m).dueTo(cmp.Or(causeOfFailedDials(m), cause{"certificates", m.GetID()}))
@@ -156,7 +153,7 @@ func (c connections) checkNetwork(r *report) {
 	for _, p := range pairs {
 		r.add(Problem, fmt.Sprintf("%s and %s cannot reach each other", p[0].Label(), p[1].Label()),
 			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectDials(p[:]...))).
-			dueTo(cmp.Or(causeOfFailedDials(p[:]...), causeOfDisconnection(c.Cluster, p)))
+			dueTo(cmp.Or(causeOfFailedDials(p[:]...), c.causeOfDisconnection(p)))
 	}
 	if reporting := c.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {
 		r.otherwise(fmt.Sprintf("%d members can reach each other", len(reporting)))

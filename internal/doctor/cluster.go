@@ -324,7 +324,7 @@ func (v *Cluster) tolerance() string {
 		return fmt.Sprintf("the other members are connected to %s, which cannot be queried from here, so the fault tolerance is unknown", Names(obscured))
 	case spare > 0:
 		return "the cluster tolerates " + english.Plural(spare, "failure", "")
-	case connections{v}.incomplete():
+	case v.writersDisconnected():
 		return "one more failure can lose quorum"
 	case v.writers() == all:
 		return "any failure loses quorum"

@@ -65,7 +65,7 @@ func (v *Cluster) losingQuorum() bool {
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
 func (v *Cluster) FailuresTolerated() int {
 	all, _ := v.voters()
-	return max(connections{v}.connectedWriters()-quorum.Size(all), 0)
+	return max(v.connectedWriters()-quorum.Size(all), 0)
 }
 
 // capacity describes how many voters count toward quorum.

@@ -84,11 +84,11 @@ func TestQuorumIsNotFineWhileVotersCannotReachEachOther(t *testing.T) {
 func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
 	e := well(3)
 	delete(e.Members[1].metrics.peers, 3)
-	if found := findingsOf(connections{e.Cluster}.checkNetwork); strings.Contains(found[0].Remedy, "DNS") {
+	if found := findingsOf(e.checkNetwork); strings.Contains(found[0].Remedy, "DNS") {
 		t.Errorf("for IP addresses, the remedy is %q", found[0].Remedy)
 	}
 	e.Members[2].PeerURLs = []string{"https://m3.example:2380"}
-	testkit.Contains(t, findingsOf(connections{e.Cluster}.checkNetwork)[0].Remedy, "DNS")
+	testkit.Contains(t, findingsOf(e.checkNetwork)[0].Remedy, "DNS")
 
 	e.down(2, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "m3.example", Err: "i/o timeout"}})
 	for _, obscured := range []bool{false, true} {
@@ -350,7 +350,7 @@ func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 			}
 			return hung.Members[2].Status, nil
 		}, func(ctx context.Context) memberHash { return memberHash{err: clock.Sleep(ctx, time.Hour)} })
-		e.Cluster = withBlocked(e.Cluster, e.hashes)
+		e.Cluster = e.withBlocked(e.hashes)
 		if got := outline(e.diagnose()); got != "problem disks+2" || time.Since(began) != 10*time.Second {
 			t.Errorf("%q after %s", got, time.Since(began))
 		}

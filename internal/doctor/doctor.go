@@ -128,7 +128,7 @@ func Examine(ctx context.Context, c *Client, v *Cluster, o Options) []Finding {
 	if o.Hashes {
 		e.hashes = hashMembers(ctx, c, working)
 		e.emptyKeyspace = hashesDiffer(e.hashes) && keyspaceIsEmpty(ctx, c, working, e.hashes)
-		e.Cluster = withBlocked(v, e.hashes)
+		e.Cluster = v.withBlocked(e.hashes)
 	}
 	if o.CertificateFile != "" {
 		e.own, e.ownErr = ReadValidity(o.CertificateFile)
@@ -146,10 +146,10 @@ func (e *examination) diagnose() (all []Finding) {
 		{"certificates", e.checkCertificates},
 		{"disks", e.checkDisks},
 		{"cpu", e.checkCPU},
-		{"dns", connections{e.Cluster}.checkDNS},
+		{"dns", e.checkDNS},
 		{"members", e.checkMembers},
-		{"network", connections{e.Cluster}.checkNetwork},
-		{"dns", connections{e.Cluster}.checkNamesOfDownMembers},
+		{"network", e.checkNetwork},
+		{"dns", e.checkNamesOfDownMembers},
 		{"replication", e.checkReplication},
 		{"quorum", e.checkQuorum},
 		{"leader", e.checkLeader},

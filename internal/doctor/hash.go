@@ -168,7 +168,7 @@ func keyspaceIsEmpty(ctx context.Context, c *Client, v *Cluster, hashes map[uint
 
 // withBlocked returns a copy of v that includes the symptoms of members that were found to be
 // blocked during hashing.
-func withBlocked(v *Cluster, hashes map[uint64]memberHash) *Cluster {
+func (v *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
 	updated := *v
 	updated.Members = nil
 	for _, m := range v.Members {

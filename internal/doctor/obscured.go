@@ -108,8 +108,8 @@ func (v *Cluster) accessRemedy() string {
 	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && unresolvedHost(m.Err) != "" }) {
 		return remedyResolve
 	}
-	needsTLS := func(m *Member) bool { return m.obscured && usesTLS(m) && !isNetworkError(m.Err) }
-	if slices.ContainsFunc(v.Members, needsTLS) && !slices.ContainsFunc(v.up(), usesTLS) {
+	needsTLS := func(m *Member) bool { return m.obscured && m.usesTLS() && !isNetworkError(m.Err) }
+	if slices.ContainsFunc(v.Members, needsTLS) && !slices.ContainsFunc(v.up(), (*Member).usesTLS) {
 		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, and " + network
 	}
 	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
@@ -118,7 +118,7 @@ func (v *Cluster) accessRemedy() string {
 	return network
 }
 
-func usesTLS(m *Member) bool { return strings.HasPrefix(m.Endpoint, "https://") }
+func (m *Member) usesTLS() bool { return strings.HasPrefix(m.Endpoint, "https://") }
 
 // isNetworkError reports whether a request failed before a TLS handshake could begin.
 func isNetworkError(err error) bool {
