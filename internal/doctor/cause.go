@@ -39,7 +39,8 @@ func causesFirst(all []Finding) []Finding {
 	groupOf := make([]int, len(all))
 	for i, f := range all {
 		at := slices.IndexFunc(all[:i], func(g Finding) bool {
-			return g.Check == f.cause.check && g.Severity.rank() >= Warning.rank() && (f.cause.member == 0 || g.member == f.cause.member)
+			isAboutMember := f.cause.member == 0 || g.member == f.cause.member
+			return g.Check == f.cause.check && g.Severity.rank() >= Warning.rank() && isAboutMember
 		})
 		if at < 0 {
 			groupOf[i] = len(groups)

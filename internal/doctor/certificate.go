@@ -75,8 +75,8 @@ func (c *Client) servedValidity(ctx context.Context, address string, peer bool) 
 	}, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "2379")))
 	if err == nil {
 		conn.Close()
-	} // If the server rejects our certificate, it has already sent its own.
-	return v
+	}
+	return v // If the server rejects our certificate, it has already sent its own.
 }
 
 // isTLSAlert reports whether the remote side rejected the TLS handshake.

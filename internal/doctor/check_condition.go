@@ -51,7 +51,7 @@ func (e *examination) checkCPU(r *report) {
 	if len(starved) == 0 {
 		return
 	}
-	s, _ := starved[0].Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.CPUStarved })
+	s, _ := starved[0].symptom(symptom.CPUStarved)
 	r.add(Warning, Names(starved)+": "+s.Text,
 		"on each affected host, check the load and the steal time (`top`), and the service's CPU quota (`systemctl show kvd -p CPUQuotaPerSecUSec`)")
 }

@@ -126,7 +126,8 @@ func (e *examination) checkStatusErrors(r *report) {
 		for _, text := range m.Status.GetErrors() {
 			_, isSymptom := symptom.ParseStatusError(text)
 			_, isNotice := notice.ParseStatusError(text)
-			if !isSymptom && !isNotice && text != notice.SpareStatus && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
+			isAlarm := strings.Contains(text, "alarm") || strings.Contains(text, "memberID")
+			if !isSymptom && !isNotice && !isAlarm && text != notice.SpareStatus {
 				r.add(Warning, m.Label()+" reports: "+text, "see the member's journal (`journalctl -u kvd`)").dueTo(e.causeAt(m))
 			}
 		}
@@ -217,7 +218,7 @@ func (e *examination) checkQuorum(r *report) {
 
 func (e *examination) checkLeader(r *report) {
 	for _, m := range e.Members {
-		if s, found := m.Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.FrequentElections }); found {
+		if s, found := m.symptom(symptom.FrequentElections); found {
 			r.add(Warning, m.Label()+": "+s.Text, "unless you are restarting members or moving the leader, see \"Frequent leader elections\" in docs/guides/performance-tuning.md")
 			break // All members see the same elections.
 		}

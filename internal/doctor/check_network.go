@@ -38,7 +38,8 @@ func (c *Cluster) writersDisconnected() bool { return c.connectedWriters() < c.w
 func (c *Cluster) partitioned() bool {
 	all, _ := c.voters()
 	group := &Cluster{Members: c.filter((*Member).isWriter)}
-	return !slices.ContainsFunc(group.Members, func(m *Member) bool { return len(group.Members)-group.missingConnections(m) >= quorum.Size(all) })
+	reachesQuorum := func(m *Member) bool { return len(group.Members)-group.missingConnections(m) >= quorum.Size(all) }
+	return !slices.ContainsFunc(group.Members, reachesQuorum)
 }
 
 // checkDNS reports the members that cannot resolve the names of other members. It relies on their
@@ -49,7 +50,8 @@ func (c *Cluster) checkDNS(r *report) {
 		return
 	}
 	severity := Warning
-	if c.Leader() == nil || slices.ContainsFunc(affected, func(m *Member) bool { return c.missingConnections(m) > 0 }) {
+	isDisconnected := func(m *Member) bool { return c.missingConnections(m) > 0 }
+	if c.Leader() == nil || slices.ContainsFunc(affected, isDisconnected) {
 		severity = Problem
 	}
 	r.add(severity, describeLookups(affected), "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
@@ -91,7 +93,7 @@ func describeLookups(affected []*Member) string {
 
 // failedLookups returns the text in which the member lists the names that it cannot resolve, or "".
 func (m *Member) failedLookups() string {
-	s, _ := m.Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.PeerUnresolved })
+	s, _ := m.symptom(symptom.PeerUnresolved)
 	return s.Text
 }
 

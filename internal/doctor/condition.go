@@ -31,6 +31,11 @@ func (m *Member) Symptoms() (all symptom.List) {
 	return all
 }
 
+// symptom returns the member's symptom of the given kind.
+func (m *Member) symptom(kind symptom.Kind) (symptom.Symptom, bool) {
+	return m.Symptoms().Find(func(k symptom.Kind) bool { return k == kind })
+}
+
 // writeBlocker returns the symptom that keeps a member from writing.
 func (m *Member) writeBlocker() (symptom.Symptom, bool) {
 	return m.Symptoms().Find(func(k symptom.Kind) bool { return k.BlocksWrites() || k == notApplying })
@@ -99,7 +104,7 @@ func (v *Cluster) impairment() string {
 		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow,
 	} {
 		for _, m := range v.Members {
-			if s, found := m.Symptoms().Find(func(k symptom.Kind) bool { return k == kind }); found && !m.GetIsLearner() {
+			if s, found := m.symptom(kind); found && !m.GetIsLearner() {
 				return m.Label() + ": " + s.Text
 			}
 		}

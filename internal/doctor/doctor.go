@@ -241,7 +241,8 @@ func timeRead(ctx context.Context, c *Client, m *Member, authEnabled bool) readT
 // IsPermission reports whether err is an authorization error, so that the request might succeed as
 // another user. This includes an unknown user, because a member's certificate does not name a user.
 func IsPermission(err error) bool {
-	return errors.Is(err, rpctypes.ErrPermissionDenied) || errors.Is(err, rpctypes.ErrUserEmpty) || errors.Is(err, rpctypes.ErrUserNotFound)
+	return errors.Is(err, rpctypes.ErrPermissionDenied) || errors.Is(err, rpctypes.ErrUserEmpty) ||
+		errors.Is(err, rpctypes.ErrUserNotFound)
 }
 
 // IsLearnerRejection reports whether a request was rejected because the member is a learner.
@@ -255,7 +256,10 @@ func Reason(err error) string {
 	if host := unresolvedHost(err); host != "" && !strings.Contains(text, "no such host") {
 		return "the DNS lookup of " + host + " failed"
 	}
-	for _, known := range []string{"connection refused", "no such host", "no route to host", "i/o timeout", "certificate signed by unknown authority", "certificate has expired"} {
+	for _, known := range []string{
+		"connection refused", "no such host", "no route to host", "i/o timeout",
+		"certificate signed by unknown authority", "certificate has expired",
+	} {
 		if strings.Contains(text, known) {
 			return known
 		}

@@ -60,21 +60,22 @@ func (c *Client) hash(ctx context.Context, m *Member, v *Cluster, revision int64
 		return memberHash{err: err}
 	}
 	defer client.Close()
-	return hashUnlessBlocked(ctx, func(ctx context.Context) (*pb.StatusResponse, error) { return requestStatus(ctx, client) },
-		func(ctx context.Context) memberHash {
-			// Do not send a request that must fail, because it would count toward the member's error rate.
-			h := memberHash{err: rpctypes.ErrUserEmpty}
-			if !v.Auth.GetEnabled() || c.Anonymous == nil || !c.Anonymous(m.Endpoint) {
-				resp, err := pb.NewMaintenanceClient(client.ActiveConnection()).HashKV(ctx, &pb.HashKVRequest{Revision: revision}, grpc.WaitForReady(true))
-				h = memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
+	status := func(ctx context.Context) (*pb.StatusResponse, error) { return requestStatus(ctx, client) }
+	return hashUnlessBlocked(ctx, status, func(ctx context.Context) memberHash {
+		// Do not send a request that must fail, because it would count toward the member's error rate.
+		h := memberHash{err: rpctypes.ErrUserEmpty}
+		if !v.Auth.GetEnabled() || c.Anonymous == nil || !c.Anonymous(m.Endpoint) {
+			maintenance := pb.NewMaintenanceClient(client.ActiveConnection())
+			resp, err := maintenance.HashKV(ctx, &pb.HashKVRequest{Revision: revision}, grpc.WaitForReady(true))
+			h = memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
+		}
+		if urls := m.GetPeerURLs(); IsPermission(h.err) && c.AskPeer != nil && len(urls) > 0 {
+			if asked := c.hashAsPeer(ctx, urls[0], v.ID, revision); asked.err == nil {
+				return asked
 			}
-			if urls := m.GetPeerURLs(); IsPermission(h.err) && c.AskPeer != nil && len(urls) > 0 {
-				if asked := c.hashAsPeer(ctx, urls[0], v.ID, revision); asked.err == nil {
-					return asked
-				}
-			}
-			return h
-		})
+		}
+		return h
+	})
 }
 
 // hashUnlessBlocked calls hash, and cancels it if the member reports that it cannot write. A member

@@ -125,7 +125,8 @@ func readMetrics(page io.Reader) (*metrics, error) {
 			m.hasAuthority = true
 			m.signs = s.value > 0
 		case "kvd_authority_client_certificate_expiry_timestamp_seconds":
-			m.clientUser, m.clientEnd = s.labels["user"], timeOf(s.value)
+			m.clientUser = s.labels["user"]
+			m.clientEnd = timeOf(s.value)
 		case "kvd_authority_client_certificates_in_use":
 			m.reportsUses = true
 		case "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds":

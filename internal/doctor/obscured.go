@@ -20,11 +20,14 @@ import (
 // not a quorum or do not include the leader.
 func (v *Cluster) noteObscured() {
 	all, up := v.voters()
-	v.obscured = (up < quorum.Size(all) || v.Leader() == nil) && !v.passive && v.AlarmsErr == nil && reportedLeader(v.Members) != 0 && up < all
+	leader := reportedLeader(v.Members)
+	looksUnavailable := up < all && (up < quorum.Size(all) || v.Leader() == nil)
+	writeSucceeded := !v.passive && v.AlarmsErr == nil
+	v.obscured = looksUnavailable && writeSucceeded && leader != 0
 	for _, m := range v.Members {
 		m.obscured = m.GetName() != "" && v.onlyPeersReach(m)
 	}
-	leaderIsDown := slices.ContainsFunc(v.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == reportedLeader(v.Members) })
+	leaderIsDown := slices.ContainsFunc(v.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == leader })
 	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) < quorum.Size(all)) {
 		// The request succeeded, so more members are running than the reported peer connections
 		// show. Any member that does not answer may therefore be running.
@@ -64,7 +67,8 @@ func (v *Cluster) obscuredVoters() []*Member {
 func (v *Cluster) quorumUnknown() bool {
 	spare := v.spareVoters()
 	obscured := v.obscuredVoters()
-	leaderIsObscured := v.Leader() == nil && slices.ContainsFunc(obscured, func(m *Member) bool { return m.GetID() == reportedLeader(v.Members) })
+	isLeader := func(m *Member) bool { return m.GetID() == reportedLeader(v.Members) }
+	leaderIsObscured := v.Leader() == nil && slices.ContainsFunc(obscured, isLeader)
 	return !v.obscured && spare+len(obscured) >= 0 && (spare < 0 || leaderIsObscured)
 }
 
@@ -91,9 +95,10 @@ func (v *Cluster) describeObscured() string {
 // returns "" if all missing voters refused the connection, which shows that their hosts are
 // reachable.
 func partitionCaveat(members []*Member) string {
-	if slices.ContainsFunc(members, func(m *Member) bool {
+	mayBeRunning := func(m *Member) bool {
 		return !m.Up() && !m.GetIsLearner() && m.GetName() != "" && Reason(m.Err) != "connection refused"
-	}) {
+	}
+	if slices.ContainsFunc(members, mayBeRunning) {
 		return "; if the other hosts are running, check there whether only this host is partitioned"
 	}
 	return ""

@@ -90,7 +90,9 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 			continue
 		}
 		defer a.client.Close()
-		if id := a.status.GetHeader().GetMemberId(); slices.ContainsFunc(v.up(), func(m *Member) bool { return m.GetID() == id && m.Endpoint == a.endpoint }) {
+		id := a.status.GetHeader().GetMemberId()
+		respondedHere := func(m *Member) bool { return m.GetID() == id && m.Endpoint == a.endpoint }
+		if slices.ContainsFunc(v.up(), respondedHere) {
 			clients[id] = a.client
 		}
 	}
@@ -240,7 +242,8 @@ func (v *Cluster) assign(results []endpointResult, given []string, lister uint64
 			if slices.Contains(given, a.endpoint) {
 				v.Outsiders = append(v.Outsiders, Outsider{a.endpoint, why})
 			}
-			a.status, a.err = nil, errors.New("the server at this address "+why)
+			a.status = nil
+			a.err = errors.New("the server at this address " + why)
 		}
 		inside = append(inside, a)
 	}
@@ -255,12 +258,13 @@ func (v *Cluster) excludes(a endpointResult, before []endpointResult, lister uin
 		return ""
 	}
 	id := a.status.GetHeader().GetMemberId()
+	omitsLister := a.members != nil && !slices.ContainsFunc(a.members, func(m *pb.Member) bool { return m.GetID() == lister })
 	switch cluster := a.status.GetHeader().GetClusterId(); {
 	case cluster != v.ID:
 		return fmt.Sprintf("belongs to another cluster, %x", cluster)
 	case !slices.ContainsFunc(v.Members, func(m *Member) bool { return m.GetID() == id }):
 		return fmt.Sprintf("is member %x of another cluster with the same ID, or was removed", id)
-	case leads(a.status) && a.members != nil && !slices.ContainsFunc(a.members, func(m *pb.Member) bool { return m.GetID() == lister }):
+	case leads(a.status) && omitsLister:
 		return "is the leader of another cluster with the same ID, in which " + v.NameOf(lister) + " is not a member"
 	}
 	// Clusters that were bootstrapped separately with the default settings have identical IDs.
@@ -296,7 +300,8 @@ func (m *Member) choose(results []endpointResult) {
 			m.metrics = a.metrics
 			m.known = a.members
 		case m.Status == nil && own:
-			m.Endpoint, m.Err = a.endpoint, errors.New("a different member responds at this address")
+			m.Endpoint = a.endpoint
+			m.Err = errors.New("a different member responds at this address")
 		}
 	}
 	if m.Status == nil && m.Err == nil {

@@ -142,9 +142,11 @@ Names and addresses are not redacted.
 		size := humanize.Comma(int64(len(p.text)))
 		switch {
 		case errors.Is(p.err, errNotAvailable):
-			size, what = "-", fmt.Sprintf("%s (%v)", what, p.err)
+			size = "-"
+			what = fmt.Sprintf("%s (%v)", what, p.err)
 		case p.err != nil:
-			size, what = "-", what+": MISSING: "+strings.Join(strings.Fields(doctor.Reason(p.err)), " ")
+			size = "-"
+			what += ": MISSING: " + strings.Join(strings.Fields(doctor.Reason(p.err)), " ")
 		case p.truncated:
 			what += " (truncated)"
 		}

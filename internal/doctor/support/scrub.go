@@ -28,7 +28,8 @@ var (
 	addressUsers = pattern(`(^|[\s"',=\[(])[\w.%~-]+:[^\s"/:]+@`)
 	// namedSecrets matches a name that suggests a secret, followed by = or : and an optionally
 	// quoted value.
-	namedSecrets = pattern(`(?i)((?:passw|passphrase|secret|token|credential|authorization|private.?key)[\w.-]*(?:\\?["'])?\s*[:=]\s*)(\\?"(?:[^"\\]|\\.)*(?:"|\z)|'[^']*(?:'|\z)|[^\s"]+)`)
+	namedSecrets = pattern(`(?i)((?:passw|passphrase|secret|token|credential|authorization|private.?key)[\w.-]*(?:\\?["'])?\s*[:=]\s*)` +
+		`(\\?"(?:[^"\\]|\\.)*(?:"|\z)|'[^']*(?:'|\z)|[^\s"]+)`)
 )
 
 // scrubber redacts secrets from text.
