@@ -108,7 +108,7 @@ func (s *session) monitor(ctx context.Context, endpoint string, do func(context.
 		return err
 	}
 	defer closeClient(probes)
-	m := &doctor.Monitor{OnlyFaults: s.terminal, Notify: func(elapsed time.Duration, why string) {
+	m := &doctor.Monitor{OnlyProblems: s.terminal, Notify: func(elapsed time.Duration, why string) {
 		if s.terminal {
 			fmt.Fprint(s.errs, progress.EraseLine) // of the progress bar
 		}

@@ -111,7 +111,7 @@ func (d diagnosis) simple(out *outputBuffer) {
 		}
 	}
 	out.linef("\n%s, %s, %d checks passed",
-		prose.Plural(d.count(doctor.Problem), "problem"), prose.Plural(d.count(doctor.Warning), "warning"), d.count(doctor.Fine))
+		prose.Plural(d.count(doctor.Problem), "problem"), prose.Plural(d.count(doctor.Warning), "warning"), d.count(doctor.OK))
 }
 
 // leadingConsequences summarizes the consequences at the start of d. It returns "" if there are

@@ -150,7 +150,7 @@ func warnOfLastSigner(s *session, id uint64) {
 	client.Timeout = signerTimeout(client.Timeout)
 	ctx, cancel := s.Context()
 	defer cancel()
-	if !client.SignsCertificates(ctx) {
+	if !client.HasBuiltinCA(ctx) {
 		return
 	}
 	v, err := doctor.Survey(ctx, client)

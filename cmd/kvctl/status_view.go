@@ -49,7 +49,7 @@ func (v clusterView) simple(out *outputBuffer) {
 	}
 	if signers := v.Signers(); len(signers) > 0 {
 		out.wrapped("can sign certificates: ", doctor.Names(signers))
-	} else if v.HasAuthority() {
+	} else if v.HasBuiltinCA() {
 		out.line("can sign certificates: NONE of the reachable members")
 	}
 	for _, m := range v.Members {
@@ -63,7 +63,7 @@ func (v clusterView) simple(out *outputBuffer) {
 		return
 	}
 	// Scripts select these columns by position, so the program names go on a separate line.
-	out.wrapped("programs: ", v.Programs())
+	out.wrapped("programs: ", v.Products())
 	out.line()
 	out.WriteString(table.AlignColumns(without(v.cells(), "PROGRAM")))
 }
@@ -78,7 +78,7 @@ func (v clusterView) forTerminal(out *outputBuffer) {
 		row[slices.Index(cells[0], "ENDPOINT")] = escaped(m.Endpoint)
 	}
 	cells = without(cells, "PROGRAM")
-	if !slices.ContainsFunc(v.Members, func(m *doctor.Member) bool { return !m.CertificateEnd().IsZero() }) {
+	if !slices.ContainsFunc(v.Members, func(m *doctor.Member) bool { return !m.CertificateExpiry().IsZero() }) {
 		cells = without(cells, "CERTIFICATE")
 	}
 	for _, column := range []string{"DATABASE", "ID", "QUOTA", "IN USE", "LAG", "CERTIFICATE"} {
@@ -141,7 +141,7 @@ func (v clusterView) cells() [][]string {
 	cells := [][]string{{"MEMBER", "ID", "ROLE", "VERSION", "LAG", "DATABASE", "IN USE", "QUOTA", "CERTIFICATE", "ENDPOINT", "PROGRAM"}}
 	for _, m := range v.Members {
 		row := []string{m.Label(), fmt.Sprintf("%x", m.GetID()), m.Role()}
-		certificate := doctor.Remaining(m.CertificateEnd(), v.At)
+		certificate := doctor.Remaining(m.CertificateExpiry(), v.At)
 		if m.Up() {
 			s := m.Status
 			lag := "?"
@@ -157,7 +157,7 @@ func (v clusterView) cells() [][]string {
 			}
 			size := humanize.Bytes(uint64(s.GetDbSize()))
 			inUse := humanize.Bytes(uint64(s.GetDbSizeInUse()))
-			row = append(row, s.GetVersion(), lag, size, inUse, quota, certificate, m.Endpoint, m.Program())
+			row = append(row, s.GetVersion(), lag, size, inUse, quota, certificate, m.Endpoint, m.Product())
 		} else {
 			row = append(row, "-", "-", "-", "-", "-", certificate, strings.TrimSpace(m.Endpoint+"  "+doctor.Reason(m.Err)), "-")
 		}
@@ -209,9 +209,9 @@ func (v clusterView) json(bool) any {
 		s := m.Status
 		one := member{
 			Name: m.GetName(), ID: fmt.Sprintf("%x", m.GetID()), Role: m.Role(), Endpoint: m.Endpoint,
-			Version: s.GetVersion(), Program: m.Program(), RaftTerm: s.GetRaftTerm(),
+			Version: s.GetVersion(), Program: m.Product(), RaftTerm: s.GetRaftTerm(),
 			DBSize: s.GetDbSize(), DBSizeInUse: s.GetDbSizeInUse(), DBSizeQuota: s.GetDbSizeQuota(),
-			CertEnds: m.ClientCertificate.NotAfter, PeerEnds: m.PeerCertificate.NotAfter, Signs: m.Signs(), CanWrite: m.CanWrite(),
+			CertEnds: m.ClientCertificate.NotAfter, PeerEnds: m.PeerCertificate.NotAfter, Signs: m.IsSigner(), CanWrite: m.CanWrite(),
 			Notices: m.Notices(),
 		}
 		for _, s := range m.Symptoms() {

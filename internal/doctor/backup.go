@@ -10,12 +10,12 @@ import (
 )
 
 const (
-	// oldBackup is the age at which a backup counts as stalled. The leader uploads every five
+	// maxBackupAge is the age at which a backup counts as stalled. The leader uploads every five
 	// seconds.
-	oldBackup = time.Minute
-	// staleVerification is the age at which a verification counts as overdue. The leader verifies
+	maxBackupAge = time.Minute
+	// maxVerificationAge is the age at which a verification counts as overdue. The leader verifies
 	// the backup every night.
-	staleVerification = 48 * time.Hour
+	maxVerificationAge = 48 * time.Hour
 	// recentFault is how long doctor keeps reporting a fault that the leader has repaired.
 	recentFault = 24 * time.Hour
 )
@@ -99,20 +99,20 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 			severity = Problem
 		}
 		return severity, "NO BACKUP yet, this leader has not uploaded a restorable backup to " + b.Target
-	case now.Sub(b.Last) > oldBackup:
+	case now.Sub(b.Last) > maxBackupAge:
 		return Problem, fmt.Sprintf("STALLED, last upload to %s was %s; see the leader's journal", b.Target, ago(b.Last))
 	case b.Broken:
 		return Problem, fmt.Sprintf("VERIFICATION FAILED, a test restore of %s did not reproduce the cluster's data; see the leader's journal", b.Target)
 	case !b.verifies:
-		return Fine, "up to date, " + b.Target
+		return OK, "up to date, " + b.Target
 	case b.Verified.IsZero() && b.failures: // a verification that cannot run counts as a failure
 		return Warning, fmt.Sprintf("NOT VERIFIED yet, %s; see the leader's journal for the failure", b.Target)
 	case b.Verified.IsZero():
-		return Fine, "up to date, not verified yet, " + b.Target
-	case now.Sub(b.Verified) > staleVerification:
+		return OK, "up to date, not verified yet, " + b.Target
+	case now.Sub(b.Verified) > maxVerificationAge:
 		return Warning, fmt.Sprintf("NOT VERIFIED recently, last verified %s, %s; see the leader's journal", ago(b.Verified), b.Target)
 	}
-	return Fine, fmt.Sprintf("up to date, last verified %s, %s", ago(b.Verified), b.Target)
+	return OK, fmt.Sprintf("up to date, last verified %s, %s", ago(b.Verified), b.Target)
 }
 
 func (e *examination) checkBackup(r *report) {
@@ -138,13 +138,13 @@ func (e *examination) checkBackup(r *report) {
 		case severity == Warning && !b.Last.IsZero(): // up to date, but not verified
 			r.add(severity, text, "expired backups are not removed until a verification succeeds. On the host of "+leader.Label()+
 				", `journalctl -u kvd -p warning` shows the cause. Fix it, or set backup-verify = false and run `kvd backup verify TARGET` on another host")
-		case severity != Fine:
+		case severity != OK:
 			r.add(severity, text, "on the host of "+leader.Label()+", `journalctl -u kvd -p warning` shows the cause; "+listed)
 		case e.At.Sub(found) < recentFault:
 			r.add(Warning, fmt.Sprintf("%s %s (detected %s); the leader has repaired the backup, and it is up to date", b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
 				"find out what modifies or deletes objects at the target, such as a bucket lifecycle rule; "+listed)
 		default:
-			r.add(Fine, text, "")
+			r.add(OK, text, "")
 		}
 	}
 }

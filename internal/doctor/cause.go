@@ -27,7 +27,7 @@ func (f *Finding) about(m *Member) *Finding {
 // dueTo records the cause of a finding. It has no effect if no earlier finding matches the cause.
 func (f *Finding) dueTo(c cause) { f.cause = c }
 
-func (s Severity) rank() int { return slices.Index([]Severity{Fine, Note, Warning, Problem}, s) }
+func (s Severity) rank() int { return slices.Index([]Severity{OK, Note, Warning, Problem}, s) }
 
 // causesFirst sorts findings by severity and puts each root cause before its consequences. It sets
 // CausedBy on the consequences. CausedBy stays empty if a consequence is more severe than its
@@ -69,13 +69,13 @@ func causesFirst(all []Finding) []Finding {
 
 // ownCause returns the member-specific cause of a member's failure or slowness, or the zero cause
 // if there is none.
-func (v *Cluster) ownCause(m *Member) cause {
+func (c *Cluster) ownCause(m *Member) cause {
 	switch symptoms := m.Symptoms(); {
 	case !m.Up():
 		return cause{"members", m.GetID()}
 	case symptoms.Has(symptom.WALHung, symptom.DatabaseHung):
 		return cause{"disks", m.GetID()}
-	case v.missingConnections(m) > 0:
+	case c.missingConnections(m) > 0:
 		return cause{check: "network"}
 	case !m.CanWrite():
 		return cause{"replication", m.GetID()}
@@ -86,28 +86,28 @@ func (v *Cluster) ownCause(m *Member) cause {
 }
 
 // missingConnections counts the members that are up but not connected to m.
-func (v *Cluster) missingConnections(m *Member) int {
-	return len(slices.DeleteFunc(v.Disconnected(), func(pair [2]*Member) bool { return pair[0] != m && pair[1] != m }))
+func (c *Cluster) missingConnections(m *Member) int {
+	return len(slices.DeleteFunc(c.Disconnected(), func(pair [2]*Member) bool { return pair[0] != m && pair[1] != m }))
 }
 
 // causeOfDisconnection explains why two members are disconnected. The returned cause matches only
 // if the network check has reported one of the two as partitioned from all other members.
-func (v *Cluster) causeOfDisconnection(pair [2]*Member) cause {
+func (c *Cluster) causeOfDisconnection(pair [2]*Member) cause {
 	m := pair[0]
-	if v.missingConnections(pair[1]) > v.missingConnections(m) {
+	if c.missingConnections(pair[1]) > c.missingConnections(m) {
 		m = pair[1]
 	}
 	return cause{"network", m.GetID()}
 }
 
 // causeAt returns the cause of a failed or slow request to a member.
-func (v *Cluster) causeAt(m *Member) cause { return cmp.Or(v.ownCause(m), v.causeOfOutage()) }
+func (c *Cluster) causeAt(m *Member) cause { return cmp.Or(c.ownCause(m), c.causeOfOutage()) }
 
 // causeOfLostVoter returns the cause for the first voter that does not count toward quorum.
-func (v *Cluster) causeOfLostVoter() cause {
-	for _, m := range v.Members {
+func (c *Cluster) causeOfLostVoter() cause {
+	for _, m := range c.Members {
 		if !m.GetIsLearner() && !m.CanWrite() {
-			return v.ownCause(m)
+			return c.ownCause(m)
 		}
 	}
 	return cause{}
@@ -115,54 +115,54 @@ func (v *Cluster) causeOfLostVoter() cause {
 
 // causeOfOutage returns the cause of a cluster-wide outage, or the zero cause if the cluster is
 // available.
-func (v *Cluster) causeOfOutage() cause {
-	switch leader := v.Leader(); {
-	case v.spareVoters() < 0, v.quorumUnknown():
+func (c *Cluster) causeOfOutage() cause {
+	switch leader := c.Leader(); {
+	case c.quorumMargin() < 0, c.quorumUnknown():
 		return cause{check: "quorum"}
 	case leader == nil:
 		return cause{check: "leader"}
 	case !leader.CanWrite():
-		return v.ownCause(leader)
-	case v.logUnresponsive():
+		return c.ownCause(leader)
+	case c.logUnresponsive():
 		return cause{check: "writes"}
 	}
 	return cause{}
 }
 
 // causeOfNoLeader returns the cause that prevents the members from electing a leader.
-func (v *Cluster) causeOfNoLeader() cause {
-	if v.spareVoters() >= 0 && len(v.Disconnected()) > 0 {
+func (c *Cluster) causeOfNoLeader() cause {
+	if c.quorumMargin() >= 0 && len(c.Disconnected()) > 0 {
 		return cause{check: "network"}
 	}
-	return v.causeOfLostVoter()
+	return c.causeOfLostVoter()
 }
 
 // causeOfFailedWrite returns the cause of a timeout of a request through the Raft log. If the
 // cluster has a leader and a quorum, the request may have gone to a member that cannot write.
-func (v *Cluster) causeOfFailedWrite() cause {
-	if c := v.causeOfOutage(); c.check != "writes" {
-		return c
+func (c *Cluster) causeOfFailedWrite() cause {
+	if outage := c.causeOfOutage(); outage.check != "writes" {
+		return outage
 	}
-	if blocked := v.blockedVoters(); len(blocked) > 0 {
-		return v.ownCause(blocked[0])
+	if blocked := c.blockedVoters(); len(blocked) > 0 {
+		return c.ownCause(blocked[0])
 	}
 	return cause{check: "network"}
 }
 
 // causeOfStall returns the cause of a replication symptom on a member.
-func (v *Cluster) causeOfStall(m *Member, kind symptom.Kind) cause {
-	own := v.ownCause(m)
+func (c *Cluster) causeOfStall(m *Member, kind symptom.Kind) cause {
+	own := c.ownCause(m)
 	if own.check == "network" || m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung) {
 		return own
 	}
 	if kind == symptom.CommitStalled || kind == symptom.ResignedCommitStalled {
 		// Followers that are down or hung explain a stalled commit only if the remaining voters are
 		// not a quorum.
-		lost := v.filter(func(other *Member) bool {
+		lost := c.filter(func(other *Member) bool {
 			return !other.GetIsLearner() && (!other.Up() || other.Symptoms().Has(symptom.WALHung))
 		})
-		if voters, _ := v.voters(); voters-len(lost) < quorum.Size(voters) && len(lost) > 0 {
-			return v.ownCause(lost[0])
+		if voters, _ := c.voters(); voters-len(lost) < quorum.Size(voters) && len(lost) > 0 {
+			return c.ownCause(lost[0])
 		}
 	}
 	return cause{"replication", m.GetID()}
@@ -170,19 +170,19 @@ func (v *Cluster) causeOfStall(m *Member, kind symptom.Kind) cause {
 
 // causeOfError returns the cause of an error from a request that the survey sent through the Raft
 // log.
-func (v *Cluster) causeOfError(err error) cause {
+func (c *Cluster) causeOfError(err error) cause {
 	if IsTimeout(err) {
 		return cause{check: "writes"}
 	}
 	if IsPermission(err) {
 		return cause{}
 	}
-	return v.causeOfOutage()
+	return c.causeOfOutage()
 }
 
 // alarmCause returns the cause that matches the first active alarm of the given type.
-func (v *Cluster) alarmCause(kind pb.AlarmType) cause {
-	for _, a := range v.Alarms {
+func (c *Cluster) alarmCause(kind pb.AlarmType) cause {
+	for _, a := range c.Alarms {
 		if a.GetAlarm() == kind {
 			return cause{"alarms", a.GetMemberID()}
 		}

@@ -106,7 +106,7 @@ func (v Validity) expiredAt(now time.Time) bool {
 
 func (e *examination) checkCertificates(r *report) {
 	seen := 0
-	check := func(whose, remedy string, v Validity, renewed bool) {
+	check := func(subject, remedy string, v Validity, renewed bool) {
 		if v.NotAfter.IsZero() {
 			return
 		}
@@ -120,25 +120,25 @@ func (e *examination) checkCertificates(r *report) {
 		}
 		switch left := v.NotAfter.Sub(e.At); {
 		case left <= 0:
-			r.add(Problem, fmt.Sprintf("%s has expired (%s)", whose, v.NotAfter.Format(time.DateOnly)), remedy)
+			r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), remedy)
 		case v.NotBefore.After(e.At.Add(clockTolerance)):
-			r.add(Problem, fmt.Sprintf("%s is not valid before %s", whose, v.NotBefore.Format(time.RFC3339)), "check this host's clock. If it is correct: "+remedy)
+			r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)), "check this host's clock. If it is correct: "+remedy)
 		case left < verySoon:
-			r.add(Problem, fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy)
+			r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
 		case left < soon:
-			r.add(Warning, fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy)
+			r.add(Warning, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
 		}
 	}
 	renew := "write a new certificate and key to the same files; kvd reloads them automatically"
 	replace := "request a new certificate from your CA"
-	if e.HasAuthority() {
+	if e.HasBuiltinCA() {
 		renew = "kvd renews the certificate automatically once the member can reach a signer. Otherwise, " + joinAgain
 		replace = "run `kvctl client-certificate USER` on a member's host"
 	}
 	for _, m := range e.Members {
 		before := len(r.findings)
-		check(m.Label()+"'s server certificate", renew, m.ClientCertificate, e.HasAuthority())
-		check(m.Label()+"'s peer certificate", renew, m.PeerCertificate, e.HasAuthority())
+		check(m.Label()+"'s server certificate", renew, m.ClientCertificate, e.HasBuiltinCA())
+		check(m.Label()+"'s peer certificate", renew, m.PeerCertificate, e.HasBuiltinCA())
 		// An expired certificate makes the member unreachable, so let later findings about the
 		// member refer to these findings as their cause.
 		if m.ClientCertificate.expiredAt(e.At) || m.PeerCertificate.expiredAt(e.At) {
@@ -151,7 +151,7 @@ func (e *examination) checkCertificates(r *report) {
 	for _, m := range e.Signers() {
 		if user := m.metrics.clientUser; !reported[user] {
 			reported[user] = true
-			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application", Validity{NotAfter: m.metrics.clientEnd}, false)
+			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application", Validity{NotAfter: m.metrics.clientExpiry}, false)
 		}
 	}
 	uses, unknown := certificateUses(e.Members)
@@ -164,9 +164,9 @@ func (e *examination) checkCertificates(r *report) {
 		r.add(Warning, e.ownErr.Error(), "check the file given with --cert")
 	}
 	if seen > 0 {
-		r.otherwise(english.Plural(seen, "certificate", "") + " checked, none expires soon")
+		r.passIfEmpty(english.Plural(seen, "certificate", "") + " checked, none expires soon")
 	}
-	if e.HasAuthority() && len(unknown) > 0 {
+	if e.HasBuiltinCA() && len(unknown) > 0 {
 		r.add(Note, "could not check the certificates that clients present to "+Names(unknown), "start or upgrade those members")
 	}
 }
@@ -191,13 +191,13 @@ func certificateUses(members []*Member) (uses []certificateUse, unknown []*Membe
 // built-in CA.
 const joinAgain = "run `kvctl cluster invite`, then `kvd cluster join TOKEN` on the member's host; the member keeps its data"
 
-func (e *examination) checkAuthority(r *report) {
-	if !e.HasAuthority() {
+func (e *examination) checkCA(r *report) {
+	if !e.HasBuiltinCA() {
 		return
 	}
 	const replace = "copy a backup of the \"authority\" directory into a member's data directory and restart that member. If you have no backup, run `kvd cluster create --new-authority`"
 	unknown := e.filter(func(m *Member) bool {
-		return m.GetName() != "" && (m.metrics == nil || m.isKvd() && !m.metrics.hasAuthority)
+		return m.GetName() != "" && (m.metrics == nil || m.isKvd() && !m.metrics.hasBuiltinCA)
 	})
 	switch signers := e.Signers(); {
 	case len(signers) == 0 && len(unknown) == 0:
@@ -207,6 +207,6 @@ func (e *examination) checkAuthority(r *report) {
 	case len(signers) == 1 && len(unknown) == 0:
 		r.add(Note, "only "+Names(signers)+" can sign and renew certificates", "back up the \"authority\" directory in that member's data directory, or give the CA keys to several members with `kvctl cluster authority --signers=several`")
 	default:
-		r.add(Fine, Names(signers)+" can sign and renew certificates", "")
+		r.add(OK, Names(signers)+" can sign and renew certificates", "")
 	}
 }

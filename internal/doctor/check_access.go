@@ -15,24 +15,24 @@ import (
 // This file checks the members' network exposure and advertised addresses.
 
 func (e *examination) checkAccess(r *report) {
-	var clear, clearPeers bool // a non-loopback URL does not use TLS
+	var plaintextClients, plaintextPeers bool // a non-loopback URL does not use TLS
 	for _, m := range e.Members {
-		clear = clear || slices.ContainsFunc(m.GetClientURLs(), isExposed)
-		clearPeers = clearPeers || slices.ContainsFunc(m.GetPeerURLs(), isExposed)
+		plaintextClients = plaintextClients || slices.ContainsFunc(m.GetClientURLs(), isExposed)
+		plaintextPeers = plaintextPeers || slices.ContainsFunc(m.GetPeerURLs(), isExposed)
 	}
 	switch {
 	case status.Code(e.AuthErr) == codes.Unimplemented: // the server is too old for AuthStatus
 	case e.Auth == nil:
 		r.add(Note, "could not get the authentication status: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr)).dueTo(e.causeOfError(e.AuthErr))
-	case !e.Auth.GetEnabled() && clear:
+	case !e.Auth.GetEnabled() && plaintextClients:
 		r.add(Warning, "authentication is disabled and clients connect without TLS, so anyone who can reach the port can read and modify all data", "require TLS client certificates (client-cert-auth), or enable authentication with `kvctl user add root` and `kvctl auth enable`")
-	case e.Auth.GetEnabled() && clear:
+	case e.Auth.GetEnabled() && plaintextClients:
 		r.add(Warning, "clients connect without TLS, so passwords and data cross the network unencrypted", "set cert-file and key-file, and use https:// in listen-client-urls and advertise-client-urls")
 	}
-	if clearPeers && len(e.Members) > 1 {
+	if plaintextPeers && len(e.Members) > 1 {
 		r.add(Warning, "members connect to each other without TLS, so anyone who can reach a peer port can impersonate a member", "set peer-cert-file, peer-key-file, peer-trusted-ca-file and peer-client-cert-auth")
 	}
-	r.otherwise("no URL is exposed to the network without TLS")
+	r.passIfEmpty("no URL is exposed to the network without TLS")
 }
 
 func isExposed(address string) bool {
@@ -42,7 +42,7 @@ func isExposed(address string) bool {
 
 func (e *examination) checkAddresses(r *report) {
 	owner := map[string]string{}
-	complain := func(m *Member, u, what string) {
+	warn := func(m *Member, u, what string) {
 		r.add(Warning, fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what), "set advertise-client-urls to an address that other hosts can reach; for a peer URL, use kvctl member update --peer-urls")
 	}
 	for _, m := range e.Members {
@@ -51,16 +51,16 @@ func (e *examination) checkAddresses(r *report) {
 			ip := net.ParseIP(host)
 			switch {
 			case ip != nil && ip.IsUnspecified():
-				complain(m, u, "which is a wildcard address that clients cannot connect to")
+				warn(m, u, "which is a wildcard address that clients cannot connect to")
 			case localhost.IsLoopback(host) && e.onSeveralHosts():
-				complain(m, u, "which is a loopback address that other hosts cannot reach")
+				warn(m, u, "which is a loopback address that other hosts cannot reach")
 			case owner[u] != "" && owner[u] != m.Label():
-				complain(m, u, "which "+owner[u]+" also advertises")
+				warn(m, u, "which "+owner[u]+" also advertises")
 			}
 			owner[u] = m.Label()
 		}
 	}
-	r.otherwise("every member advertises its own addresses")
+	r.passIfEmpty("every member advertises its own addresses")
 }
 
 // onSeveralHosts reports whether the members run on more than one host.

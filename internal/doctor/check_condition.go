@@ -42,7 +42,7 @@ func (e *examination) checkDisks(r *report) {
 			r.add(severity, m.Label()+": "+s.Text, remedy).about(m).dueTo(cause{"disks", m.GetID()})
 		}
 	}
-	r.otherwise("no member reports a hung, slow or nearly full disk")
+	r.passIfEmpty("no member reports a hung, slow or nearly full disk")
 }
 
 // checkCPU reports all starved members in one finding, because the symptom's text is always the same.
@@ -94,6 +94,6 @@ func (e *examination) checkWrites(r *report) {
 		r.add(Problem, "a request through the Raft log got no response, so writes fail: "+Reason(e.AlarmsErr),
 			"check the members' disks. On the leader, "+inspectPath).dueTo(e.causeOfFailedWrite())
 	case e.AlarmsErr == nil && !e.passive:
-		r.add(Fine, "a request through the Raft log succeeds", "")
+		r.add(OK, "a request through the Raft log succeeds", "")
 	}
 }

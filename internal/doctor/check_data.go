@@ -42,7 +42,7 @@ func (e *examination) checkAlarms(r *report) {
 			f.dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
-	r.otherwise("none")
+	r.passIfEmpty("none")
 }
 
 func (e *examination) checkSpace(r *report) {
@@ -70,7 +70,7 @@ func (e *examination) checkSpace(r *report) {
 				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
-	r.otherwise(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
+	r.passIfEmpty(fmt.Sprintf("the largest database uses %.0f%% of its quota", fullest*100))
 }
 
 // checkIndex reports an index that is near its quota. Each member derives that quota from its own
@@ -109,7 +109,7 @@ func (e *examination) checkCompaction(r *report) {
 			r.add(Warning, fmt.Sprintf("%s revisions of history have not been compacted", humanize.Comma(past)),
 				"set auto-compaction-mode and auto-compaction-retention, or run `kvctl compaction <revision>` regularly (the Kubernetes API server compacts automatically)")
 		} else {
-			r.add(Fine, fmt.Sprintf("revisions %d to %d are retained", max(compacted, 1), now), "")
+			r.add(OK, fmt.Sprintf("revisions %d to %d are retained", max(compacted, 1), now), "")
 		}
 		return
 	}
@@ -143,7 +143,7 @@ func (e *examination) checkData(r *report) {
 	case conflict != nil:
 		r.add(Problem, "the members' data differs: "+strings.Join(conflict, " versus "), replace).dueTo(e.alarmCause(pb.AlarmType_CORRUPT))
 	case compared > 1 && len(groups) == 1:
-		r.add(Fine, fmt.Sprintf("%d members have identical data", compared), "")
+		r.add(OK, fmt.Sprintf("%d members have identical data", compared), "")
 	case compared > 1:
 		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one", "run the check again after the next write")
 	}

@@ -12,10 +12,10 @@ import (
 )
 
 func TestALearnerWithoutAHashIsNoFinding(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	e.Members[2].IsLearner = true
 	e.hashes[3] = memberHash{err: rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner)}
-	if found := findingsOf(e.checkData); len(found) != 1 || found[0].Severity != Fine {
+	if found := findingsOf(e.checkData); len(found) != 1 || found[0].Severity != OK {
 		t.Error(found)
 	}
 }
@@ -31,7 +31,7 @@ func TestHashesOfAnEmptyKeyspace(t *testing.T) {
 		"kvd's hash is final":        {kvd: 3, compacted: 100, problem: true},
 		"nothing has been compacted": {kvd: 2, compacted: -1, problem: true},
 	} {
-		e := well(3)
+		e := healthyExamination(3)
 		e.emptyKeyspace, e.hashes[3].Hash = true, 8
 		for _, m := range e.Members[:c.kvd] {
 			m.metrics.kvdVersion = "1.8.0"
@@ -57,7 +57,7 @@ func TestALearnerThatMayBeCorruptIsNotToBePromoted(t *testing.T) {
 		"alarmed": {alarms: []*pb.AlarmMember{{MemberID: 3, Alarm: pb.AlarmType_CORRUPT}}},
 		"blocked": {errors: []string{blocked.StatusError()}},
 	} {
-		e := well(3)
+		e := healthyExamination(3)
 		e.Alarms, e.Members[2].IsLearner, e.Members[2].Status.Errors = c.alarms, true, c.errors
 		if remedy := findingsOf(e.checkMembers)[0].Remedy; strings.Contains(remedy, "member promote") != c.promote {
 			t.Errorf("%s: the remedy is %q", name, remedy)
@@ -67,7 +67,7 @@ func TestALearnerThatMayBeCorruptIsNotToBePromoted(t *testing.T) {
 
 func TestReplacingOneOfTwoVotersTakesARecovery(t *testing.T) {
 	for size, want := range map[int]bool{2: true, 3: false} {
-		e := well(size)
+		e := healthyExamination(size)
 		e.Alarms, e.hashes[2].Hash = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}, 8
 		for _, f := range []Finding{findingsOf(e.checkAlarms)[0], findingsOf(e.checkData)[0]} {
 			if strings.Contains(f.Remedy, "kvd cluster recover") != want {

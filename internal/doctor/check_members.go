@@ -38,13 +38,13 @@ func (e *examination) checkEndpoints(r *report) {
 
 // canChange reports whether the cluster can commit a change, such as a membership change.
 func (e *examination) canChange() bool {
-	return e.spareVoters() >= 0 && e.Leader() != nil
+	return e.quorumMargin() >= 0 && e.Leader() != nil
 }
 
 // replacement returns the steps that replace a member's lost or corrupt data with a copy from the
 // other members.
 func (e *examination) replacement() string {
-	if e.HasAuthority() {
+	if e.HasBuiltinCA() {
 		return "run `kvctl cluster invite`, then `kvd cluster join TOKEN` on the member's host"
 	}
 	return "run `kvd member rejoin` on the member's host"
@@ -73,7 +73,7 @@ func (e *examination) checkMembers(r *report) {
 	for _, m := range e.Members {
 		switch {
 		case m.IsSpare():
-			r.add(Fine, m.Label()+" is a spare", "")
+			r.add(OK, m.Label()+" is a spare", "")
 		case m.Up():
 			if m.GetIsLearner() && !m.undersized() { // checkStatusErrors reports an undersized learner
 				remedy := fmt.Sprintf("when it has caught up, run `kvctl member promote %x`", m.GetID())
@@ -95,11 +95,11 @@ func (e *examination) checkMembers(r *report) {
 		}
 	}
 	if len(e.up()) == len(e.Members) {
-		r.add(Fine, fmt.Sprintf("%d of %[1]d members responded", len(e.Members)), "")
+		r.add(OK, fmt.Sprintf("%d of %[1]d members responded", len(e.Members)), "")
 	}
 }
 
-// reportObscured reports a member that does not answer but may be running.
+// reportObscured reports a member that does not respond but may be running.
 func (e *examination) reportObscured(r *report, m *Member) {
 	found := fmt.Sprintf("%s at %s cannot be queried from here: %s", m.Label(), m.Endpoint, Reason(m.Err))
 	remedy := e.accessRemedy()
@@ -136,7 +136,7 @@ func (e *examination) checkStatusErrors(r *report) {
 
 func (e *examination) remedyForUnstarted(m *Member) string {
 	start := "start the member with the environment variables that \"member add\" printed"
-	if e.HasAuthority() {
+	if e.HasBuiltinCA() {
 		start = "run kvd cluster join again on the member's host"
 	}
 	if !e.canChange() && !e.obscured {
@@ -152,13 +152,13 @@ func (e *examination) remedyForDown(m *Member) string {
 	}
 	if isCertificateError(m.Err) {
 		remedy = "on the member's host, check the clock (`timedatectl`), and run `journalctl -u kvd` to see which certificate is rejected."
-		if e.HasAuthority() {
+		if e.HasBuiltinCA() {
 			remedy += " If `kvd cluster recover` has created a new CA on that host, it serves a separate cluster: see \"Split brain\" in docs/guides/disaster-recovery.md."
 		}
 	} else if errors.Is(m.Err, context.DeadlineExceeded) {
 		remedy += " Packet loss has the same effect, and a wrong MTU also blocks TLS handshakes (" + testMTU + ")."
 	}
-	if e.HasAuthority() {
+	if e.HasBuiltinCA() {
 		remedy += " If the member's certificate is rejected or its address has changed, " + joinAgain + "."
 	}
 	if e.canChange() {
@@ -169,10 +169,10 @@ func (e *examination) remedyForDown(m *Member) string {
 
 func (e *examination) checkQuorum(r *report) {
 	voters, up := e.voters()
-	spare := e.spareVoters()
+	margin := e.quorumMargin()
 	switch {
 	case e.obscured:
-		r.add(Fine, "the cluster has quorum: a request through the Raft log succeeded", "")
+		r.add(OK, "the cluster has quorum: a request through the Raft log succeeded", "")
 		return
 	case e.quorumUnknown():
 		r.add(Problem, e.describeUnknownQuorum(), "run `kvctl doctor` on another member's host before you change anything")
@@ -181,7 +181,7 @@ func (e *examination) checkQuorum(r *report) {
 		r.add(Problem, "writes still succeed, but quorum depends on a member that will soon stop accepting them",
 			"start the members that are down, and repair those that cannot write").dueTo(e.causeOfLostVoter())
 		return
-	case spare < 0:
+	case margin < 0:
 		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum.Size(voters)), "repair the members that cannot write")
 		if up < quorum.Size(voters) {
 			f.essential = true
@@ -195,7 +195,7 @@ func (e *examination) checkQuorum(r *report) {
 		return
 	case voters == 1:
 		remedy := "add two members with `kvctl member add`"
-		if e.HasAuthority() {
+		if e.HasBuiltinCA() {
 			remedy = "add two members: run `kvctl cluster invite --uses=2`, then `kvd cluster join TOKEN` on each new host"
 		}
 		r.add(Warning, "the cluster has only one voter, which is a single point of failure", remedy)
@@ -206,13 +206,13 @@ func (e *examination) checkQuorum(r *report) {
 	}
 	if len(e.obscuredVoters()) > 0 {
 		r.add(Note, e.capacity()+"; "+e.tolerance(), "run the check on the host of each member that did not respond")
-	} else if spare == 0 && e.writers() < voters {
+	} else if margin == 0 && e.writers() < voters {
 		r.add(Problem, "one more failure loses quorum", "before any other work, recover the members that are down or cannot write").dueTo(e.causeOfLostVoter())
 	} else if e.writersDisconnected() {
 		r.add(Warning, e.capacity()+", but not all can reach each other; "+e.tolerance(), remedyReconnect).dueTo(cause{check: "network"})
 	}
 	if e.Leader() != nil { // Otherwise, nothing shows that the voters form a quorum.
-		r.otherwise(e.capacity() + "; " + e.tolerance())
+		r.passIfEmpty(e.capacity() + "; " + e.tolerance())
 	}
 }
 
@@ -241,7 +241,7 @@ func (e *examination) checkLeader(r *report) {
 			r.add(Warning, found, "run the check again. If the finding persists, the member cannot reach the other members' peer URLs").dueTo(e.ownCause(m))
 		}
 	}
-	r.otherwise(leader.Label() + " is the leader, and all members agree")
+	r.passIfEmpty(leader.Label() + " is the leader, and all members agree")
 }
 
 func (e *examination) checkLag(r *report) {
@@ -258,14 +258,14 @@ func (e *examination) checkLag(r *report) {
 		}
 	}
 	if e.Leader() != nil {
-		r.otherwise(fmt.Sprintf("no member is more than %d log entries behind", worst))
+		r.passIfEmpty(fmt.Sprintf("no member is more than %d log entries behind", worst))
 	}
 }
 
 // adviceForError returns the remedy for a failed request.
 func (e *examination) adviceForError(err error) string {
 	switch {
-	case IsPermission(err) && e.named:
+	case IsPermission(err) && e.hasCredentials:
 		return "run the command as a user with the root role"
 	case IsPermission(err):
 		return remedyLogIn
@@ -307,15 +307,15 @@ func (e *examination) checkHeldVersion(r *report) {
 func (e *examination) checkVersions(r *report) {
 	apis := map[string]bool{}
 	kvds := map[string]bool{}
-	programs := map[string]bool{}
+	products := map[string]bool{}
 	for _, m := range e.up() {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
 			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is in progress", "replace the binary on one member at a time, or cancel the downgrade with `kvctl downgrade cancel`")
 			return
 		}
-		programs[m.Program()] = true
+		products[m.Product()] = true
 		if m.isKvd() {
-			kvds[m.Program()] = true
+			kvds[m.Product()] = true
 		}
 		// Compare only major.minor. kvd reports a specific patch release of etcd as its version,
 		// but is compatible with every patch release of that minor version.
@@ -323,15 +323,15 @@ func (e *examination) checkVersions(r *report) {
 		apis[api[:max(strings.LastIndexByte(api, '.'), 0)]] = true
 	}
 	switch {
-	case len(programs) == 0:
-	case len(programs) == 1:
-		r.add(Fine, "all members run "+e.Programs(), "")
-	case len(programs) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.metrics == nil }):
-		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Programs()+")", "check that their /metrics endpoints respond")
-	case len(programs) == 2 && len(kvds) == 1 && len(apis) == 1:
-		r.add(Note, "members run a mix of etcd and kvd ("+e.Programs()+")", "etcd and kvd members can run together; to finish the migration, replace one member at a time")
+	case len(products) == 0:
+	case len(products) == 1:
+		r.add(OK, "all members run "+e.Products(), "")
+	case len(products) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.metrics == nil }):
+		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Products()+")", "check that their /metrics endpoints respond")
+	case len(products) == 2 && len(kvds) == 1 && len(apis) == 1:
+		r.add(Note, "members run a mix of etcd and kvd ("+e.Products()+")", "etcd and kvd members can run together; to finish the migration, replace one member at a time")
 	default:
-		r.add(Warning, "members run different versions ("+e.Programs()+")", "finish the upgrade; until then, the cluster supports only the features of its oldest member")
+		r.add(Warning, "members run different versions ("+e.Products()+")", "finish the upgrade; until then, the cluster supports only the features of its oldest member")
 	}
 }
 
@@ -370,7 +370,7 @@ func (e *examination) checkLatency(r *report) {
 		}
 	}
 	if worst > 0 {
-		r.otherwise(fmt.Sprintf("linearizable reads take at most %s", worst.Round(10*time.Microsecond)))
+		r.passIfEmpty(fmt.Sprintf("linearizable reads take at most %s", worst.Round(10*time.Microsecond)))
 	}
 }
 
@@ -387,6 +387,6 @@ func (e *examination) checkClocks(r *report) {
 		}
 	}
 	if len(reporting) > 0 {
-		r.otherwise(fmt.Sprintf("all clocks are within %s of this host's clock", clockTolerance))
+		r.passIfEmpty(fmt.Sprintf("all clocks are within %s of this host's clock", clockTolerance))
 	}
 }

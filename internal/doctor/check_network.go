@@ -158,6 +158,6 @@ func (c *Cluster) checkNetwork(r *report) {
 			dueTo(cmp.Or(causeOfFailedDials(p[:]...), c.causeOfDisconnection(p)))
 	}
 	if reporting := c.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {
-		r.otherwise(fmt.Sprintf("%d members can reach each other", len(reporting)))
+		r.passIfEmpty(fmt.Sprintf("%d members can reach each other", len(reporting)))
 	}
 }

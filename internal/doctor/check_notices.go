@@ -33,7 +33,7 @@ func (e *examination) checkNotices(r *report) {
 			case notice.Waiting:
 				r.add(Warning, found, "the member continues automatically once the condition is met")
 			case notice.Acted:
-				r.add(Fine, found, "")
+				r.add(OK, found, "")
 			}
 		}
 	}

@@ -81,13 +81,13 @@ func (e *examination) checkSettings(r *report) {
 				"set the same "+name+" on all members, and restart the changed members one at a time")
 		}
 	}
-	silent := slices.IndexFunc(e.up(), func(m *Member) bool { return m.metrics != nil && len(m.metrics.settings) == 0 })
+	unreported := slices.IndexFunc(e.up(), func(m *Member) bool { return m.metrics != nil && len(m.metrics.settings) == 0 })
 	custom := slices.ContainsFunc(e.up(), func(m *Member) bool {
 		n := settings[m.GetID()]["max-learners"]
 		return n != "" && n != "1"
 	})
-	if silent >= 0 && custom {
-		r.add(Note, "max-learners is not the default, and "+e.up()[silent].Label()+" does not report its value",
+	if unreported >= 0 && custom {
+		r.add(Note, "max-learners is not the default, and "+e.up()[unreported].Label()+" does not report its value",
 			"make sure that member has the same value; etcd, and kvd up to 1.8, exit when a new learner exceeds their own limit")
 	}
 }

@@ -38,7 +38,7 @@ func TestDifferencesBetweenMembersAreReported(t *testing.T) {
 			Problem, "the member lists differ: [1=a, 2=b (learner)] on m1; [1=a, 2=b] on m2, m3",
 		},
 	} {
-		e, r := well(3), &report{}
+		e, r := healthyExamination(3), &report{}
 		c.change(e)
 		e.checkMemberLists(r)
 		e.checkSettings(r)

@@ -48,13 +48,13 @@ type Member struct {
 	ClientCertificate Validity // of the certificate served to clients
 	PeerCertificate   Validity // of the certificate served to peers
 
-	// obscured means that the member does not answer this client, but may be up: either another member
+	// obscured means that the member does not respond to this client, but may be up: either another member
 	// is connected to it, or the whole cluster is obscured.
-	obscured bool
-	position position
-	stall    symptom.Symptom // observed by the survey; zero if none
-	metrics  *metrics        // nil if unavailable
-	known    []*pb.Member    // the member list as this member has applied it; nil if unavailable
+	obscured   bool
+	position   position
+	stall      symptom.Symptom // observed by the survey; zero if none
+	metrics    *metrics        // nil if unavailable
+	memberList []*pb.Member    // the member list as this member has applied it; nil if unavailable
 }
 
 // position records that a member was at a revision at some Raft index in [from, to]. Status does
@@ -78,7 +78,7 @@ func (m *Member) Role() string {
 		return "unknown"
 	case !m.Up():
 		return "down"
-	case leads(m.Status):
+	case reportsLeading(m.Status):
 		return "leader"
 	case m.IsSpare():
 		return "spare"
@@ -90,13 +90,13 @@ func (m *Member) Role() string {
 	return "follower"
 }
 
-func leads(s *pb.StatusResponse) bool {
+func reportsLeading(s *pb.StatusResponse) bool {
 	return s.GetLeader() != 0 && s.GetLeader() == s.GetHeader().GetMemberId()
 }
 
-// Program returns the member's product and version, such as "kvd 1.4.0" or "etcd 3.7.5". If the
+// Product returns the member's product and version, such as "kvd 1.4.0" or "etcd 3.7.5". If the
 // member's metrics are unavailable, it returns only the API version.
-func (m *Member) Program() string {
+func (m *Member) Product() string {
 	switch {
 	case m.isKvd():
 		return "kvd " + m.metrics.kvdVersion
@@ -108,8 +108,8 @@ func (m *Member) Program() string {
 
 func (m *Member) isKvd() bool { return m.metrics != nil && m.metrics.kvdVersion != "" }
 
-// Signs reports whether the member can sign the cluster's certificates.
-func (m *Member) Signs() bool { return m.metrics != nil && m.metrics.signs }
+// IsSigner reports whether the member can sign the cluster's certificates.
+func (m *Member) IsSigner() bool { return m.metrics != nil && m.metrics.isSigner }
 
 // Used returns the number of bytes that count against the member's quota. On kvd, free pages do not
 // count.
@@ -120,9 +120,9 @@ func (m *Member) Used() int64 {
 	return m.Status.GetDbSize()
 }
 
-// CertificateEnd returns the earliest expiry time of the member's certificates, or zero if it
+// CertificateExpiry returns the earliest expiry time of the member's certificates, or zero if it
 // serves none.
-func (m *Member) CertificateEnd() time.Time {
+func (m *Member) CertificateExpiry() time.Time {
 	end := m.ClientCertificate.NotAfter
 	peer := m.PeerCertificate.NotAfter
 	if !peer.IsZero() && (end.IsZero() || peer.Before(end)) {
@@ -131,24 +131,24 @@ func (m *Member) CertificateEnd() time.Time {
 	return end
 }
 
-func (v *Cluster) up() []*Member { return v.filter((*Member).Up) }
+func (c *Cluster) up() []*Member { return c.filter((*Member).Up) }
 
 // Signers returns the members that are up and can sign the cluster's certificates.
-func (v *Cluster) Signers() []*Member { return v.filter((*Member).Signs) }
+func (c *Cluster) Signers() []*Member { return c.filter((*Member).IsSigner) }
 
-func (v *Cluster) filter(are func(*Member) bool) []*Member {
-	return slices.DeleteFunc(slices.Clone(v.Members), func(m *Member) bool { return !are(m) })
+func (c *Cluster) filter(keep func(*Member) bool) []*Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), func(m *Member) bool { return !keep(m) })
 }
 
-// HasAuthority reports whether the cluster uses the built-in CA.
-func (v *Cluster) HasAuthority() bool {
-	return slices.ContainsFunc(v.Members, func(m *Member) bool { return m.metrics != nil && m.metrics.hasAuthority })
+// HasBuiltinCA reports whether the cluster uses the built-in CA.
+func (c *Cluster) HasBuiltinCA() bool {
+	return slices.ContainsFunc(c.Members, func(m *Member) bool { return m.metrics != nil && m.metrics.hasBuiltinCA })
 }
 
 // Leader returns the leader of the latest term, or nil.
-func (v *Cluster) Leader() (found *Member) {
-	for _, m := range v.Members {
-		if leads(m.Status) && (found == nil || m.Status.GetRaftTerm() > found.Status.GetRaftTerm()) {
+func (c *Cluster) Leader() (found *Member) {
+	for _, m := range c.Members {
+		if reportsLeading(m.Status) && (found == nil || m.Status.GetRaftTerm() > found.Status.GetRaftTerm()) {
 			found = m
 		}
 	}
@@ -156,8 +156,8 @@ func (v *Cluster) Leader() (found *Member) {
 }
 
 // voters returns the number of voters, and how many of them are up.
-func (v *Cluster) voters() (all, up int) {
-	for _, m := range v.Members {
+func (c *Cluster) voters() (all, up int) {
+	for _, m := range c.Members {
 		if !m.GetIsLearner() {
 			all++
 			if m.Up() {
@@ -169,8 +169,8 @@ func (v *Cluster) voters() (all, up int) {
 }
 
 // Lag returns how many log entries m is behind the leader.
-func (v *Cluster) Lag(m *Member) (entries uint64, known bool) {
-	leader := v.Leader()
+func (c *Cluster) Lag(m *Member) (entries uint64, known bool) {
+	leader := c.Leader()
 	if leader == nil || !m.Up() {
 		return 0, false
 	}
@@ -179,16 +179,16 @@ func (v *Cluster) Lag(m *Member) (entries uint64, known bool) {
 }
 
 // Revision returns the newest revision of any member.
-func (v *Cluster) Revision() (newest int64) {
-	for _, m := range v.Members {
+func (c *Cluster) Revision() (newest int64) {
+	for _, m := range c.Members {
 		newest = max(newest, m.Status.GetHeader().GetRevision())
 	}
 	return newest
 }
 
 // Backups returns the continuous backups that the leader uploads.
-func (v *Cluster) Backups() []Backup {
-	if leader := v.Leader(); leader != nil && leader.metrics != nil {
+func (c *Cluster) Backups() []Backup {
+	if leader := c.Leader(); leader != nil && leader.metrics != nil {
 		return leader.metrics.backups
 	}
 	return nil
@@ -196,8 +196,8 @@ func (v *Cluster) Backups() []Backup {
 
 // lastFault returns the most recent fault that any member detected at a target while it was the
 // leader.
-func (v *Cluster) lastFault(target string) (kind string, found time.Time) {
-	for _, m := range v.filter(func(m *Member) bool { return m.metrics != nil }) {
+func (c *Cluster) lastFault(target string) (kind string, found time.Time) {
+	for _, m := range c.filter(func(m *Member) bool { return m.metrics != nil }) {
 		for _, b := range m.metrics.backups {
 			if b.Target == target && b.lastFound.After(found) {
 				kind, found = b.lastFault, b.lastFound
@@ -210,11 +210,11 @@ func (v *Cluster) lastFault(target string) (kind string, found time.Time) {
 // Disconnected returns the pairs of members where both are up and at least one reports no
 // connection to the other. It omits a pair if one member is too stalled to have learned of the
 // other, because the network is not at fault then.
-func (v *Cluster) Disconnected() (pairs [][2]*Member) {
+func (c *Cluster) Disconnected() (pairs [][2]*Member) {
 	misses := func(m, other *Member) bool {
 		return m.metrics != nil && m.metrics.serverID == m.GetID() && !m.metrics.peers[other.GetID()]
 	}
-	up := v.up()
+	up := c.up()
 	for i, a := range up {
 		for _, b := range up[i+1:] {
 			if (misses(a, b) || misses(b, a)) && !a.missedJoinOf(b) && !b.missedJoinOf(a) {
@@ -228,15 +228,15 @@ func (v *Cluster) Disconnected() (pairs [][2]*Member) {
 // missedJoinOf reports whether a hung disk or a stalled applier has kept m from applying the entry
 // that added other to the cluster.
 func (m *Member) missedJoinOf(other *Member) bool {
-	return m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled) && m.known != nil &&
-		!slices.ContainsFunc(m.known, func(k *pb.Member) bool { return k.GetID() == other.GetID() })
+	return m.Symptoms().Has(symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled) && m.memberList != nil &&
+		!slices.ContainsFunc(m.memberList, func(k *pb.Member) bool { return k.GetID() == other.GetID() })
 }
 
 // diverged returns two members whose revisions cannot result from the same Raft log, given that
 // each entry creates at most one revision. It ignores a member that has applied nothing, because a
 // restored cluster starts at a higher revision than an empty member has.
-func (v *Cluster) diverged() (ahead, behind *Member, found bool) {
-	up := v.up()
+func (c *Cluster) diverged() (ahead, behind *Member, found bool) {
+	up := c.up()
 	for _, a := range up {
 		for _, b := range up {
 			entries := a.position.to - min(a.position.to, b.position.from)
@@ -248,17 +248,17 @@ func (v *Cluster) diverged() (ahead, behind *Member, found bool) {
 	return nil, nil, false
 }
 
-// Programs describes the versions that the members run: "kvd 1.4.0" if all run the same one, and
+// Products describes the versions that the members run: "kvd 1.4.0" if all run the same one, and
 // otherwise a list such as "etcd 3.7.5: c; kvd 1.4.0: a b".
-func (v *Cluster) Programs() string {
-	by := map[string][]string{}
-	for _, m := range v.up() {
-		by[m.Program()] = append(by[m.Program()], m.Label())
+func (c *Cluster) Products() string {
+	namesByProduct := map[string][]string{}
+	for _, m := range c.up() {
+		namesByProduct[m.Product()] = append(namesByProduct[m.Product()], m.Label())
 	}
-	words := slices.Sorted(maps.Keys(by))
-	for i, program := range words {
+	words := slices.Sorted(maps.Keys(namesByProduct))
+	for i, product := range words {
 		if len(words) > 1 {
-			words[i] += ": " + strings.Join(by[program], " ")
+			words[i] += ": " + strings.Join(namesByProduct[product], " ")
 		}
 	}
 	return strings.Join(words, "; ")
@@ -266,75 +266,75 @@ func (v *Cluster) Programs() string {
 
 // Health returns a one-line verdict on the cluster. It begins with "healthy", or with the kind of
 // failure in capitals. Scripts match the first word, so that word must not change.
-func (v *Cluster) Health() string {
-	all, up := v.voters()
-	ahead, behind, diverged := v.diverged()
-	disconnected := v.Disconnected()
-	spare := v.spareVoters()
-	blocked := v.blockedVoters()
-	impairment := v.impairment()
-	leader := v.Leader()
+func (c *Cluster) Health() string {
+	all, up := c.voters()
+	ahead, behind, diverged := c.diverged()
+	disconnected := c.Disconnected()
+	margin := c.quorumMargin()
+	blocked := c.blockedVoters()
+	impairment := c.impairment()
+	leader := c.Leader()
 	switch {
-	case len(v.Outsiders) > 0:
-		return fmt.Sprintf("SEVERAL CLUSTERS: %s %s", v.Outsiders[0].Endpoint, v.Outsiders[0].Why)
-	case slices.ContainsFunc(v.Members, (*Member).reportsSplitBrain):
+	case len(c.Outsiders) > 0:
+		return fmt.Sprintf("SEVERAL CLUSTERS: %s %s", c.Outsiders[0].Endpoint, c.Outsiders[0].Why)
+	case slices.ContainsFunc(c.Members, (*Member).reportsSplitBrain):
 		return "SEVERAL CLUSTERS: a recovered host and its former cluster both accept writes (split brain)"
-	case v.obscured:
-		return "UNKNOWN: " + v.describeObscured() + "; " + v.accessRemedy()
-	case v.quorumUnknown():
-		return "UNKNOWN: " + v.describeUnknownQuorum() + "; run this command on another member's host"
+	case c.obscured:
+		return "UNKNOWN: " + c.describeObscured() + "; " + c.accessRemedy()
+	case c.quorumUnknown():
+		return "UNKNOWN: " + c.describeUnknownQuorum() + "; run this command on another member's host"
 	case up < quorum.Size(all):
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d%s", v.votersUp(), quorum.Size(all), partitionCaveat(v.Members))
-	case v.losingQuorum():
+		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d%s", c.votersUp(), quorum.Size(all), partitionCaveat(c.Members))
+	case c.losingQuorum():
 		return "DEGRADED: writes still succeed, but the cluster is about to lose quorum; " + impairment
-	case spare < 0:
-		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d; %s", v.capacity(), quorum.Size(all), impairment)
+	case margin < 0:
+		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d; %s", c.capacity(), quorum.Size(all), impairment)
 	case leader == nil:
-		return "NO LEADER: " + v.votersUp() + partitionCaveat(v.Members)
+		return "NO LEADER: " + c.votersUp() + partitionCaveat(c.Members)
 	case leader.Symptoms().Has(symptom.CommitStalled):
 		return "WRITES FAIL: " + impairment
-	case v.logUnresponsive() && len(blocked) == 0:
+	case c.logUnresponsive() && len(blocked) == 0:
 		return "WRITES FAIL: a request through the Raft log got no response"
-	case len(v.Alarms) > 0:
-		return "WRITES REFUSED by an alarm: " + v.votersUp()
+	case len(c.Alarms) > 0:
+		return "WRITES REFUSED by an alarm: " + c.votersUp()
 	case diverged:
 		return fmt.Sprintf("DATA DIFFERS between %s and %s", ahead.Label(), behind.Label())
 	case up == all && len(disconnected) > 0:
 		text := fmt.Sprintf("DEGRADED: %s and %s cannot reach each other", disconnected[0][0].Label(), disconnected[0][1].Label())
 		if len(blocked) > 0 {
-			text += fmt.Sprintf("; %s; %s", v.capacity(), v.tolerance())
+			text += fmt.Sprintf("; %s; %s", c.capacity(), c.tolerance())
 		}
 		return text
 	case impairment != "":
-		return fmt.Sprintf("DEGRADED: %s; %s; %s", v.capacity(), v.tolerance(), impairment)
+		return fmt.Sprintf("DEGRADED: %s; %s; %s", c.capacity(), c.tolerance(), impairment)
 	case up < all:
-		return fmt.Sprintf("DEGRADED: %s; %s", v.capacity(), v.tolerance())
+		return fmt.Sprintf("DEGRADED: %s; %s", c.capacity(), c.tolerance())
 	}
-	return fmt.Sprintf("healthy: %s; %s", v.votersUp(), v.tolerance())
+	return fmt.Sprintf("healthy: %s; %s", c.votersUp(), c.tolerance())
 }
 
 // Healthy reports whether the verdict of Health is "healthy".
-func (v *Cluster) Healthy() bool { return strings.HasPrefix(v.Health(), "healthy") }
+func (c *Cluster) Healthy() bool { return strings.HasPrefix(c.Health(), "healthy") }
 
 // tolerance describes how many more voters can fail before the cluster loses quorum.
-func (v *Cluster) tolerance() string {
-	all, _ := v.voters()
-	switch spare, obscured := v.FailuresTolerated(), v.obscuredVoters(); {
+func (c *Cluster) tolerance() string {
+	all, _ := c.voters()
+	switch margin, obscured := c.FailuresTolerated(), c.obscuredVoters(); {
 	case len(obscured) > 0:
 		return fmt.Sprintf("the other members are connected to %s, which cannot be queried from here, so the fault tolerance is unknown", Names(obscured))
-	case spare > 0:
-		return "the cluster tolerates " + english.Plural(spare, "failure", "")
-	case v.writersDisconnected():
+	case margin > 0:
+		return "the cluster tolerates " + english.Plural(margin, "failure", "")
+	case c.writersDisconnected():
 		return "one more failure can lose quorum"
-	case v.writers() == all:
+	case c.writers() == all:
 		return "any failure loses quorum"
 	}
 	return "one more failure loses quorum"
 }
 
 // NameOf returns the name of a member, or the ID if there is no such member.
-func (v *Cluster) NameOf(id uint64) string {
-	for _, m := range v.Members {
+func (c *Cluster) NameOf(id uint64) string {
+	for _, m := range c.Members {
 		if m.GetID() == id {
 			return m.Label()
 		}

@@ -48,62 +48,62 @@ func (m *Member) CanWrite() bool {
 }
 
 // writers returns how many voters can write.
-func (v *Cluster) writers() int {
-	return len(v.filter((*Member).isWriter))
+func (c *Cluster) writers() int {
+	return len(c.filter((*Member).isWriter))
 }
 
 func (m *Member) isWriter() bool { return !m.GetIsLearner() && m.CanWrite() }
 
-// spareVoters returns how many voters can write beyond a quorum. It is negative without a quorum.
-func (v *Cluster) spareVoters() int {
-	all, _ := v.voters()
-	return v.writers() - quorum.Size(all)
+// quorumMargin returns how many voters can write beyond a quorum. It is negative without a quorum.
+func (c *Cluster) quorumMargin() int {
+	all, _ := c.voters()
+	return c.writers() - quorum.Size(all)
 }
 
 // losingQuorum reports whether too few voters can write, but a request through the Raft log still
 // succeeds. A member whose database hangs keeps acknowledging entries until its backlog is full.
-func (v *Cluster) losingQuorum() bool {
-	all, up := v.voters()
-	return v.spareVoters() < 0 && up >= quorum.Size(all) && v.Leader() != nil && v.AlarmsErr == nil
+func (c *Cluster) losingQuorum() bool {
+	all, up := c.voters()
+	return c.quorumMargin() < 0 && up >= quorum.Size(all) && c.Leader() != nil && c.AlarmsErr == nil
 }
 
 // FailuresTolerated returns how many more voters may fail, whichever they are, before writes can stop.
-func (v *Cluster) FailuresTolerated() int {
-	all, _ := v.voters()
-	return max(v.connectedWriters()-quorum.Size(all), 0)
+func (c *Cluster) FailuresTolerated() int {
+	all, _ := c.voters()
+	return max(c.connectedWriters()-quorum.Size(all), 0)
 }
 
 // capacity describes how many voters count toward quorum.
-func (v *Cluster) capacity() string {
-	all, up := v.voters()
-	if v.writers() < up {
-		return fmt.Sprintf("%d of %s can write", v.writers(), english.Plural(all, "voter", ""))
+func (c *Cluster) capacity() string {
+	all, up := c.voters()
+	if c.writers() < up {
+		return fmt.Sprintf("%d of %s can write", c.writers(), english.Plural(all, "voter", ""))
 	}
-	return v.votersUp()
+	return c.votersUp()
 }
 
 // votersUp describes how many voters responded.
-func (v *Cluster) votersUp() string {
-	all, up := v.voters()
-	if len(v.obscuredVoters()) > 0 {
+func (c *Cluster) votersUp() string {
+	all, up := c.voters()
+	if len(c.obscuredVoters()) > 0 {
 		return fmt.Sprintf("%d of %s responded", up, english.Plural(all, "voter", ""))
 	}
 	return fmt.Sprintf("%d of %s %s up", up, english.Plural(all, "voter", ""), english.PluralWord(up, "is", "are"))
 }
 
 // blockedVoters returns the voters that respond but cannot write.
-func (v *Cluster) blockedVoters() []*Member {
-	return v.filter(func(m *Member) bool { return !m.GetIsLearner() && m.Up() && !m.CanWrite() })
+func (c *Cluster) blockedVoters() []*Member {
+	return c.filter(func(m *Member) bool { return !m.GetIsLearner() && m.Up() && !m.CanWrite() })
 }
 
 // impairment describes the voter with the most severe symptom that degrades the cluster. It returns
 // "" if there is none.
-func (v *Cluster) impairment() string {
+func (c *Cluster) impairment() string {
 	for _, kind := range []symptom.Kind{
 		symptom.WALHung, symptom.DatabaseHung, symptom.ApplyStalled, symptom.CommitStalled,
 		symptom.NotReceiving, notApplying, symptom.WALOutlier, symptom.DiskSpaceLow, symptom.InodesLow,
 	} {
-		for _, m := range v.Members {
+		for _, m := range c.Members {
 			if s, found := m.symptom(kind); found && !m.GetIsLearner() {
 				return m.Label() + ": " + s.Text
 			}
@@ -113,7 +113,7 @@ func (v *Cluster) impairment() string {
 }
 
 // logUnresponsive reports whether the survey's request through the Raft log got no response.
-func (v *Cluster) logUnresponsive() bool { return IsTimeout(v.AlarmsErr) }
+func (c *Cluster) logUnresponsive() bool { return IsTimeout(c.AlarmsErr) }
 
 // IsTimeout reports whether a request has timed out, at the client or at the member.
 func IsTimeout(err error) bool {

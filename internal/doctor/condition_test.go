@@ -63,18 +63,18 @@ func TestQuorumIsNotFineWhileVotersCannotReachEachOther(t *testing.T) {
 		"one member of five": {5, [][2]uint64{{5, 1}, {5, 2}, {5, 3}, {5, 4}}, "not all can reach each other; the cluster tolerates 1 failure", 1},
 		"all links":          {3, [][2]uint64{{1, 2}, {1, 3}, {2, 3}}, "none is connected to a quorum", 0},
 	} {
-		e := well(c.size)
+		e := healthyExamination(c.size)
 		for _, pair := range c.apart {
 			delete(e.Members[pair[0]-1].metrics.peers, pair[1])
 		}
-		if found := findingsOf(e.checkQuorum); len(found) != 1 || found[0].Severity == Fine || !strings.HasSuffix(found[0].Found, c.want) {
+		if found := findingsOf(e.checkQuorum); len(found) != 1 || found[0].Severity == OK || !strings.HasSuffix(found[0].Found, c.want) {
 			t.Errorf("%s: the findings are %v", name, found)
 		}
 		if got := e.FailuresTolerated(); got != c.tolerated {
 			t.Errorf("%s: %d failures are tolerated, want %d", name, got, c.tolerated)
 		}
 	}
-	e := well(3)
+	e := healthyExamination(3)
 	e.loseLeader(0, 1, 2) // before the members notice that their connections are silent
 	if found := findingsOf(e.checkQuorum); len(found) > 0 {
 		t.Errorf("without a leader, the findings are %v", found)
@@ -82,7 +82,7 @@ func TestQuorumIsNotFineWhileVotersCannotReachEachOther(t *testing.T) {
 }
 
 func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	delete(e.Members[1].metrics.peers, 3)
 	if found := findingsOf(e.checkNetwork); strings.Contains(found[0].Remedy, "DNS") {
 		t.Errorf("for IP addresses, the remedy is %q", found[0].Remedy)
@@ -102,7 +102,7 @@ func TestDNSIsNamedWhenNoMemberReportsIt(t *testing.T) {
 // Kubernetes removes the name of a pod that is down.
 func TestMembersThatAreDownComeBeforeTheirUnresolvedNames(t *testing.T) {
 	for unresolved, first := range map[string]string{"m2.test, m3.test": "members", "m1.test, m2.test": "dns"} {
-		e := well(3)
+		e := healthyExamination(3)
 		for _, m := range e.Members {
 			m.PeerURLs = []string{"https://" + m.Name + ".test:2380"}
 		}
@@ -124,7 +124,7 @@ func TestMembersThatAreDownComeBeforeTheirUnresolvedNames(t *testing.T) {
 func outline(findings []Finding) string {
 	var lines []string
 	for i, f := range findings {
-		if f.Severity == Fine || f.CausedBy != "" {
+		if f.Severity == OK || f.CausedBy != "" {
 			continue
 		}
 		line := fmt.Sprint(f.Severity, " ", f.Check)
@@ -261,7 +261,7 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 		}, "WRITES REFUSED by an alarm: 3 of 3 voters are up", 1, "problem alarms+5"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := well(c.size)
+			e := healthyExamination(c.size)
 			c.fault(e)
 			if got := e.Health(); got != c.health || e.FailuresTolerated() != c.tolerated {
 				t.Errorf("%q with %d failures tolerated, want %q with %d", got, e.FailuresTolerated(), c.health, c.tolerated)
@@ -293,7 +293,7 @@ func TestOnlyAMemberThatStaysBehindIsStalled(t *testing.T) {
 		"there is no leader":    {before: at(10, 10), after: at(10, 10), leaderless: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			e, began := well(3), time.Now()
+			e, began := healthyExamination(3), time.Now()
 			if c.leaderless {
 				e.loseLeader(0, 1)
 			}
@@ -342,7 +342,7 @@ func TestARequestThatHangsIsAlsoSentToTheLeader(t *testing.T) {
 
 func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e, hung, began := well(3), well(3), time.Now()
+		e, hung, began := healthyExamination(3), healthyExamination(3), time.Now()
 		hung.report(2, symptom.DatabaseHung)
 		e.hashes[3] = hashUnlessBlocked(t.Context(), func(context.Context) (*pb.StatusResponse, error) {
 			if time.Since(began) < 10*time.Second {
@@ -358,13 +358,13 @@ func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 }
 
 func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	for _, i := range []int{0, 2} {
 		e.down(i, context.DeadlineExceeded)
 		e.Members[i].Endpoint = "https://m:2379"
 	}
 	e.Members[1].Endpoint = "http://127.0.0.1:2379"
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum") || !strings.Contains(got, "--cacert, --cert and --key") {
 		t.Error(got)
 	}
@@ -374,7 +374,7 @@ func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
 		}
 	}
 	e.timeOutLog()
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: requests fail here, but the cluster may have quorum") || !strings.Contains(got, "(m1, m3)") {
 		t.Error(got)
 	}
@@ -382,22 +382,22 @@ func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
 		t.Error(text)
 	}
 	clear(e.Members[1].metrics.peers)
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "NO QUORUM") || !strings.Contains(got, "whether only this host is partitioned") {
 		t.Error(got)
 	}
 	e.AlarmsErr = nil // The request has succeeded, so the missing connections are out of date.
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum") || strings.Contains(got, "down") {
 		t.Error(got)
 	}
 }
 
 func TestAMissingLoginIsNotBlamedOnTheNetwork(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	e.down(0, rpctypes.ErrUserEmpty)
 	e.down(2, rpctypes.ErrUserEmpty)
-	e.noteObscured()
+	e.markObscured()
 	for _, text := range []string{e.Health(), fmt.Sprint(e.diagnose())} {
 		if !strings.Contains(text, "pass --user root") || strings.Contains(text, "firewall") {
 			t.Error(text)
@@ -406,10 +406,10 @@ func TestAMissingLoginIsNotBlamedOnTheNetwork(t *testing.T) {
 }
 
 func TestAFollowerThatOnlyItsPeersReachIsNotDown(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	follower := e.Members[2]
 	e.down(2, errors.New("dial tcp: i/o timeout"))
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "DEGRADED: 2 of 3 voters responded; the other members are connected to m3") || follower.Role() != "unknown" {
 		t.Error(got, follower.Role())
 	}
@@ -420,18 +420,18 @@ func TestAFollowerThatOnlyItsPeersReachIsNotDown(t *testing.T) {
 	for _, m := range e.up() {
 		m.metrics.peers[follower.GetID()] = false
 	}
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); got != "DEGRADED: 2 of 3 voters are up; one more failure loses quorum" || follower.Role() != "down" {
 		t.Error(got, follower.Role())
 	}
 }
 
 func TestAMemberWithoutConnectionsIsDownEvenIfTheLeaderCannotBeQueried(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	e.down(0, context.DeadlineExceeded)
 	e.down(2, errors.New("connection refused"))
 	e.Members[1].metrics.peers[3] = false
-	e.noteObscured()
+	e.markObscured()
 	if leader, follower := e.Members[0].Role(), e.Members[2].Role(); leader != "unknown" || follower != "down" {
 		t.Errorf("the leader is %s and the follower %s", leader, follower)
 	}
@@ -441,9 +441,9 @@ func TestAMemberWithoutConnectionsIsDownEvenIfTheLeaderCannotBeQueried(t *testin
 }
 
 func TestALeaderThatDoesNotAnswerThisClientIsStillALeader(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	e.down(0, context.DeadlineExceeded)
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum, but only 2 of 3 voters can be queried from here, and the leader m1 is not among them; check that the client URLs") {
 		t.Error(got)
 	}
@@ -454,12 +454,12 @@ func TestALeaderThatDoesNotAnswerThisClientIsStillALeader(t *testing.T) {
 	}
 	e.timeOutLog() // This host is cut off from the leader, which another member still follows.
 	e.Members[2].Status.Leader = 0
-	e.noteObscured()
+	e.markObscured()
 	if got, text := e.Health(), fmt.Sprint(e.diagnose()); !strings.HasPrefix(got, "UNKNOWN: requests fail here") || strings.Contains(text, "cluster has no leader") {
 		t.Error(got, text)
 	}
 	e.Members[1].Status.Leader = 0
-	e.noteObscured()
+	e.markObscured()
 	if got := e.Health(); !strings.HasPrefix(got, "NO LEADER") {
 		t.Error(got)
 	}

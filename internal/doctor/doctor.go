@@ -24,9 +24,9 @@ import (
 // Client defines how to connect and authenticate to the members. Its functions are called
 // concurrently.
 type Client struct {
-	Endpoints []string      // initial endpoints, used to discover the other members
-	Timeout   time.Duration // for one round of requests
-	Named     bool          // the client has credentials
+	Endpoints      []string      // initial endpoints, used to discover the other members
+	Timeout        time.Duration // for one round of requests
+	HasCredentials bool          // the client has credentials
 	// Passive keeps a survey from adding an entry to the Raft log while enough voters can write. Such
 	// a survey can be repeated indefinitely, but misses faults that only a write reveals.
 	Passive bool
@@ -37,15 +37,15 @@ type Client struct {
 	Get func(ctx context.Context, endpoint, path string) (*http.Response, error)
 	// Reach, if set, tries to connect to an endpoint and returns the error. A client from Dial
 	// would retry until its deadline and hide the cause.
-	Reach func(ctx context.Context, endpoint string) error
+	CheckReachable func(ctx context.Context, endpoint string) error
 	// TLS, if set, returns the client certificate to present at a client or peer URL. Without one,
 	// the member would log a rejected handshake.
 	TLS func(url string, peer bool) *tls.Config
 	// Anonymous, if set, reports whether requests to an endpoint identify no user. A host's
 	// certificate is not a user's.
 	Anonymous func(endpoint string) bool
-	// AskPeer, if set, sends a request to a peer port with a member's credentials.
-	AskPeer func(url string, r *http.Request) (*http.Response, error)
+	// SendToPeer, if set, sends a request to a peer port with a member's credentials.
+	SendToPeer func(url string, r *http.Request) (*http.Response, error)
 }
 
 // Severity is how serious a finding is.
@@ -53,13 +53,13 @@ type Severity string
 
 // The severities, in increasing order.
 const (
-	Fine    Severity = "ok"
+	OK      Severity = "ok"
 	Note    Severity = "note"
 	Warning Severity = "warning"
 	Problem Severity = "problem"
 )
 
-// Finding is one result of a check. Every finding whose severity is not Fine has a remedy.
+// Finding is one result of a check. Every finding whose severity is not OK has a remedy.
 type Finding struct {
 	Severity Severity `json:"severity"`
 	Check    string   `json:"check"`
@@ -89,10 +89,10 @@ func (r *report) add(s Severity, found, remedy string) *Finding {
 	return &r.findings[len(r.findings)-1]
 }
 
-// otherwise adds a passing finding if the check has reported nothing else.
-func (r *report) otherwise(found string) {
+// passIfEmpty adds a passing finding if the check has reported nothing else.
+func (r *report) passIfEmpty(found string) {
 	if len(r.findings) == 0 {
-		r.add(Fine, found, "")
+		r.add(OK, found, "")
 	}
 }
 
@@ -105,30 +105,30 @@ type Options struct {
 // examination holds all input to the checks. The findings are a pure function of it.
 type examination struct {
 	*Cluster
-	named  bool
-	reads  map[uint64]readTime
-	hashes map[uint64]memberHash
-	lists  map[uint64]string // see memberLists
-	own    Validity          // of the client's own certificate
-	ownErr error
+	hasCredentials bool
+	reads          map[uint64]readTime
+	hashes         map[uint64]memberHash
+	lists          map[uint64]string // see memberLists
+	own            Validity          // of the client's own certificate
+	ownErr         error
 
 	emptyKeyspace bool // the hashes differ, and no key exists at their revision
 }
 
 // Examine collects the additional data that the checks need from a surveyed cluster, and runs the
 // checks.
-func Examine(ctx context.Context, c *Client, v *Cluster, o Options) []Finding {
-	e := examination{Cluster: v, named: c.Named}
+func Examine(ctx context.Context, c *Client, cluster *Cluster, o Options) []Finding {
+	e := examination{Cluster: cluster, hasCredentials: c.HasCredentials}
 	// Skip members that cannot write, because these requests would time out on them.
-	working := &Cluster{ID: v.ID, Auth: v.Auth, Members: v.filter((*Member).CanWrite)}
-	if !v.logUnresponsive() {
-		e.reads = queryMembers(working, func(m *Member) readTime { return timeRead(ctx, c, m, v.Auth.GetEnabled()) })
+	working := &Cluster{ID: cluster.ID, Auth: cluster.Auth, Members: cluster.filter((*Member).CanWrite)}
+	if !cluster.logUnresponsive() {
+		e.reads = queryMembers(working, func(m *Member) readTime { return timeRead(ctx, c, m, cluster.Auth.GetEnabled()) })
 	}
 	e.lists = e.memberLists(ctx, c)
 	if o.Hashes {
 		e.hashes = hashMembers(ctx, c, working)
 		e.emptyKeyspace = hashesDiffer(e.hashes) && keyspaceIsEmpty(ctx, c, working, e.hashes)
-		e.Cluster = v.withBlocked(e.hashes)
+		e.Cluster = cluster.withBlocked(e.hashes)
 	}
 	if o.CertificateFile != "" {
 		e.own, e.ownErr = ReadValidity(o.CertificateFile)
@@ -170,7 +170,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"backup", e.checkBackup},
 		{"latency", e.checkLatency},
 		{"clocks", e.checkClocks},
-		{"authority", e.checkAuthority},
+		{"authority", e.checkCA},
 		{"access", e.checkAccess},
 		{"addresses", e.checkAddresses},
 	} {
@@ -183,16 +183,16 @@ func (e *examination) diagnose() (all []Finding) {
 
 // queryMembers calls query concurrently for every member that is up, and returns the results by
 // member ID.
-func queryMembers[T any](v *Cluster, query func(*Member) T) map[uint64]T {
+func queryMembers[T any](cluster *Cluster, query func(*Member) T) map[uint64]T {
 	var mu sync.Mutex
 	var queries sync.WaitGroup
 	all := map[uint64]T{}
-	for _, m := range v.up() {
+	for _, m := range cluster.up() {
 		queries.Go(func() {
-			answer := query(m)
+			result := query(m)
 			mu.Lock()
 			defer mu.Unlock()
-			all[m.GetID()] = answer
+			all[m.GetID()] = result
 		})
 	}
 	queries.Wait()
@@ -219,7 +219,7 @@ func timeRead(ctx context.Context, c *Client, m *Member, authEnabled bool) readT
 	defer cancel()
 	var took []time.Duration
 	for i := range 4 {
-		begun := time.Now()
+		began := time.Now()
 		// MemberList is linearizable too. Unlike Get, it needs no permission, so it leaves no denial
 		// in the metrics and the audit log.
 		if c.Passive || authEnabled {
@@ -231,7 +231,7 @@ func timeRead(ctx context.Context, c *Client, m *Member, authEnabled bool) readT
 			return readTime{err: err}
 		}
 		if i > 0 { // an extra first read sets up the connection
-			took = append(took, time.Since(begun))
+			took = append(took, time.Since(began))
 		}
 	}
 	slices.Sort(took)

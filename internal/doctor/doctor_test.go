@@ -22,8 +22,8 @@ const day = 24 * time.Hour
 
 var examined = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
-// well returns a healthy cluster of the given size.
-func well(size int) *examination {
+// healthyExamination returns a healthy cluster of the given size.
+func healthyExamination(size int) *examination {
 	e := &examination{
 		Cluster: &Cluster{ID: 0xc, At: examined, Auth: &pb.AuthStatusResponse{Enabled: true}},
 		reads:   map[uint64]readTime{}, hashes: map[uint64]memberHash{},
@@ -55,11 +55,11 @@ func well(size int) *examination {
 	return e
 }
 
-// authority turns the cluster into a kvd cluster with the built-in CA, whose signers are the
+// builtinCA turns the cluster into a kvd cluster with the built-in CA, whose signers are the
 // members with the given IDs.
-func (e *examination) authority(signers ...uint64) *examination {
+func (e *examination) builtinCA(signers ...uint64) *examination {
 	for _, m := range e.Members {
-		m.metrics.kvdVersion, m.metrics.hasAuthority, m.metrics.signs = "1.5.0", true, slices.Contains(signers, m.GetID())
+		m.metrics.kvdVersion, m.metrics.hasBuiltinCA, m.metrics.isSigner = "1.5.0", true, slices.Contains(signers, m.GetID())
 		m.metrics.reportsUses = true
 	}
 	return e
@@ -74,9 +74,9 @@ func (e *examination) down(i int, err error) {
 
 func TestTheDoctorFindsNothingWhereNothingIsWrong(t *testing.T) {
 	for _, size := range []int{3, 5} {
-		d := well(size).diagnose()
+		d := healthyExamination(size).diagnose()
 		for _, f := range d {
-			if f.Severity != Fine {
+			if f.Severity != OK {
 				t.Errorf("%d members: %v", size, f)
 			}
 		}
@@ -87,7 +87,7 @@ func TestTheDoctorFindsNothingWhereNothingIsWrong(t *testing.T) {
 }
 
 func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
-	e := well(1)
+	e := healthyExamination(1)
 	e.Members[0].Status.Errors = []string{notice.Notice{Mechanism: notice.SplitBrain, State: notice.Blocked, Text: "stop kvd"}.StatusError()}
 	if got := e.Health(); !strings.HasPrefix(got, "SEVERAL CLUSTERS") {
 		t.Errorf("the verdict is %q", got)
@@ -98,7 +98,7 @@ func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
 }
 
 func TestAClusterThatRefusesWritesIsNotHealthy(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	if got := e.Health(); !strings.HasPrefix(got, "healthy: ") {
 		t.Error(got)
 	}
@@ -154,7 +154,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 			e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_CORRUPT}}
 		}, Problem, "alarms", "CORRUPT alarm on m2", "endpoint hashkv"},
 		{"alarms not told", 3, func(e *examination) { e.AlarmsErr = rpctypes.ErrUserEmpty }, Warning, "alarms", "could not list the alarms", "--user root"},
-		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.named = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "could not list the alarms", "root role"},
+		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.hasCredentials = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "could not list the alarms", "root role"},
 		{"an index near its quota", 3, func(e *examination) {
 			read := testkit.Value(readMetrics(strings.NewReader("kvd_index_bytes 1.7e+06\nkvd_index_quota_bytes 2e+06\n")))(t)
 			e.Members[1].metrics.indexBytes, e.Members[1].metrics.indexQuota = read.indexBytes, read.indexQuota
@@ -194,11 +194,11 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 			e.Members[0].position, e.Members[1].position = position{500, 900, 900}, position{501, 900, 900}
 		}, Problem, "data", "m2 is at revision 501", "member rejoin"},
 		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.5: m2 m3; kvd 1.4.0: m1", "run together"},
-		{"an upgrade of kvd", 3, func(e *examination) { e.authority(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
+		{"an upgrade of kvd", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
 		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
 		{"a clock behind", 3, func(e *examination) { e.down(1, errors.New("Get x: remote error: tls: expired certificate")) }, Problem, "members", "rejected this client's TLS handshake: expired certificate", "clock"},
 		{"a certificate from tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotBefore = examined.Add(day) }, Problem, "certificates", "not valid before 2026-01-03", "clock"},
-		{"no backup", 3, func(e *examination) { e.authority(1, 2).Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "set backup"},
+		{"no backup", 3, func(e *examination) { e.builtinCA(1, 2).Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "set backup"},
 		{"no backup of etcd", 3, func(e *examination) { e.Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
 		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = Backup{Target: "x", failures: true} }, Problem, "backup", "NO BACKUP", "journalctl"},
 		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "STALLED", "kvd backup list"},
@@ -210,34 +210,34 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"a gap that an earlier leader has mended", 3, func(e *examination) {
 			e.Members[1].metrics.backups[0] = Backup{Target: "file:///b", lastFault: "gap", lastFound: examined.Add(-time.Hour)}
 		}, Warning, "backup", "is missing a backup segment (detected 1 hour ago)", "bucket lifecycle rule"},
-		{"nobody signs", 3, func(e *examination) { e.authority() }, Problem, "authority", "certificates cannot be renewed", "--new-authority"},
-		{"the signer is down", 3, func(e *examination) { e.authority(3).down(2, errors.New("x")) }, Warning, "authority", "could not check m3", "start"},
-		{"one signs", 3, func(e *examination) { e.authority(2) }, Note, "authority", "only m2", "back up"},
+		{"nobody signs", 3, func(e *examination) { e.builtinCA() }, Problem, "authority", "certificates cannot be renewed", "--new-authority"},
+		{"the signer is down", 3, func(e *examination) { e.builtinCA(3).down(2, errors.New("x")) }, Warning, "authority", "could not check m3", "start"},
+		{"one signs", 3, func(e *examination) { e.builtinCA(2) }, Note, "authority", "only m2", "back up"},
 		{"a program's certificate", 3, func(e *examination) {
-			m := e.authority(1, 2).Members[1].metrics
-			m.clientUser, m.clientEnd = "app", examined.Add(20*day)
+			m := e.builtinCA(1, 2).Members[1].metrics
+			m.clientUser, m.clientExpiry = "app", examined.Add(20*day)
 		}, Warning, "certificates", "of user app expires in 20 days", "kvctl client-certificate"},
 		{"a replaced certificate in use", 3, func(e *examination) {
-			e.authority(1, 2).Members[2].metrics.uses = []certificateUse{{"app", "10.0.0.9", examined.Add(3 * day)}}
+			e.builtinCA(1, 2).Members[2].metrics.uses = []certificateUse{{"app", "10.0.0.9", examined.Add(3 * day)}}
 		}, Problem, "certificates", "user app presents from 10.0.0.9 expires in 3 days", "restart the application"},
 		{"an older member's clients", 3, func(e *examination) {
-			e.authority(1, 2).Members[2].metrics.reportsUses = false
+			e.builtinCA(1, 2).Members[2].metrics.reportsUses = false
 		}, Note, "certificates", "that clients present to m3", "upgrade"},
-		{"alone with an authority", 1, func(e *examination) { e.authority(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
-		{"expired with an authority", 3, func(e *examination) { e.authority(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
-		{"down with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
-		{"unstarted with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
+		{"alone with an authority", 1, func(e *examination) { e.builtinCA(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
+		{"expired with an authority", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
+		{"down with an authority", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
+		{"unstarted with an authority", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
 		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvd cluster recover"},
 	} {
-		e := well(c.size)
+		e := healthyExamination(c.size)
 		c.make(e)
 		var seen bool
 		for _, f := range e.diagnose() {
 			seen = seen || f.Severity == c.severity && f.Check == c.check && strings.Contains(f.Found, c.found) && strings.Contains(f.PlainRemedy(), c.remedy)
-			if f.Severity != Fine && f.Remedy == "" {
+			if f.Severity != OK && f.Remedy == "" {
 				t.Errorf("%s: no remedy for: %s", c.fault, f.Found)
 			}
-			if e.HasAuthority() && byHand.MatchString(f.Remedy) || !e.canChange() && needsMajority.MatchString(f.Remedy) {
+			if e.HasBuiltinCA() && byHand.MatchString(f.Remedy) || !e.canChange() && needsMajority.MatchString(f.Remedy) {
 				t.Errorf("%s: this would be refused: %s", c.fault, f.Remedy)
 			}
 		}
@@ -248,7 +248,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 }
 
 func TestNoCheckFailsWithoutAnswers(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	for i := range e.Members {
 		e.down(i, errors.New("connection refused"))
 		e.Members[i].Member = &pb.Member{ID: uint64(i)}
@@ -260,20 +260,20 @@ func TestNoCheckFailsWithoutAnswers(t *testing.T) {
 }
 
 func TestFreePagesOfKvdDoNotCountAgainstItsQuota(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	s := e.Members[0].Status
 	s.DbSize, s.DbSizeInUse = 2<<30-1, 3<<29
 	if found := findingsOf(e.checkSpace); found[0].Severity != Problem {
 		t.Errorf("etcd's: %v", found)
 	}
 	e.Members[0].metrics.kvdVersion = "1.4.0"
-	if found := findingsOf(e.checkSpace); len(found) != 1 || found[0].Severity != Fine {
+	if found := findingsOf(e.checkSpace); len(found) != 1 || found[0].Severity != OK {
 		t.Errorf("kvd's: %v", found)
 	}
 }
 
 func TestMembersThatLagUnderWritesHaveNotDiverged(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	// The 20 entries after 899 can account for 20 revisions.
 	e.Members[1].position = position{revision: 520, from: 905, to: 919}
 	e.Members[2].position = position{revision: 100, from: 499, to: 499}
@@ -287,7 +287,7 @@ func TestMembersThatLagUnderWritesHaveNotDiverged(t *testing.T) {
 }
 
 func TestAnEmptyMemberOfARestoredClusterHasNotDiverged(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	restored := position{revision: 1_000_000_087, from: 110, to: 110}
 	e.Members[0].position, e.Members[1].position = restored, restored
 	e.Members[2].position = position{revision: 1}
@@ -297,15 +297,15 @@ func TestAnEmptyMemberOfARestoredClusterHasNotDiverged(t *testing.T) {
 }
 
 func TestShortLivedCertificatesThatAreRenewedAreNoProblem(t *testing.T) {
-	e := well(3).authority(1, 2)
+	e := healthyExamination(3).builtinCA(1, 2)
 	e.Members[0].PeerCertificate = Validity{examined.Add(-2 * day), examined.Add(day)}
-	if found := findingsOf(e.checkCertificates); len(found) != 1 || found[0].Severity != Fine {
+	if found := findingsOf(e.checkCertificates); len(found) != 1 || found[0].Severity != OK {
 		t.Error(found)
 	}
 }
 
 func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
 	remedy := findingsOf(e.checkAlarms)[0].Remedy
 	if got, want := regexp.MustCompile("`.*?`").FindAllString(remedy, -1), []string{"`kvctl compaction 500`", "`kvctl defrag`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
@@ -333,7 +333,7 @@ func TestOldEtcdBesideNewerMembersIsAWarningWithAuthentication(t *testing.T) {
 		{"fixed versions", [3]string{"3.7.5", "3.6.11", "3.6.11"}, &pb.AuthStatusResponse{Enabled: true}, nil, false},
 		{"all members are old", [3]string{"3.5.16", "3.5.16", "3.5.16"}, &pb.AuthStatusResponse{Enabled: true}, nil, false},
 	} {
-		e := well(3)
+		e := healthyExamination(3)
 		e.Auth, e.AuthErr = c.auth, c.authErr
 		for i, version := range c.versions {
 			e.Members[i].Status.Version = version
@@ -356,7 +356,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 		kvd     int // how many members run kvd, starting with the first
 		want    bool
 	}{{"3.5", 3, true}, {"3.6", 3, true}, {"3.5", 2, false}, {"3.7", 3, false}} {
-		e := well(3)
+		e := healthyExamination(3)
 		for i, m := range e.Members {
 			read, err := readMetrics(strings.NewReader(`etcd_cluster_version{cluster_version="` + c.version + `"} 1`))
 			if err != nil {
@@ -377,7 +377,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 }
 
 func TestAMemberWithoutMetricsIsNotTakenForEtcd(t *testing.T) {
-	e := well(3)
+	e := healthyExamination(3)
 	for _, m := range e.Members {
 		m.metrics.kvdVersion = "1.11.0"
 	}
@@ -392,7 +392,7 @@ func TestAMemberWithoutMetricsIsNotTakenForEtcd(t *testing.T) {
 }
 
 func TestAMemberThatHasNeverJoinedIsNotAskedForItsHash(t *testing.T) {
-	e := well(2)
+	e := healthyExamination(2)
 	e.Members[1].ClientURLs = nil
 	c := &Client{Timeout: time.Minute, Dial: func(...string) (*clientv3.Client, error) { return nil, errors.New("refused") }}
 	if hashes := hashMembers(t.Context(), c, e.Cluster); len(hashes) != 1 || hashes[1].err == nil {

@@ -34,16 +34,16 @@ type memberHash struct {
 
 // hashMembers requests every member's hash at the latest revision that all members have. It skips
 // a member that has not published its client URLs, which holds the request until it has joined.
-func hashMembers(ctx context.Context, c *Client, v *Cluster) map[uint64]memberHash {
-	v = &Cluster{ID: v.ID, Auth: v.Auth, Members: v.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
-	oldest := v.Revision()
-	for _, m := range v.up() {
+func hashMembers(ctx context.Context, c *Client, cluster *Cluster) map[uint64]memberHash {
+	cluster = &Cluster{ID: cluster.ID, Auth: cluster.Auth, Members: cluster.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
+	oldest := cluster.Revision()
+	for _, m := range cluster.up() {
 		oldest = min(oldest, m.Status.GetHeader().GetRevision())
 	}
 	ctx, cancel := context.WithTimeout(ctx, 6*c.Timeout) // hashing a large database is slow
 	defer cancel()
-	return queryMembers(v, func(m *Member) memberHash {
-		h := c.hash(ctx, m, v, oldest)
+	return queryMembers(cluster, func(m *Member) memberHash {
+		h := c.hash(ctx, m, cluster, oldest)
 		h.requested = oldest
 		return h
 	})
@@ -54,7 +54,7 @@ func (h memberHash) value() kvhash.Hash {
 	return kvhash.FromResponse(h.HashKVResponse, h.GetHeader().GetRevision(), h.requested)
 }
 
-func (c *Client) hash(ctx context.Context, m *Member, v *Cluster, revision int64) memberHash {
+func (c *Client) hash(ctx context.Context, m *Member, cluster *Cluster, revision int64) memberHash {
 	client, err := c.Dial(m.Endpoint)
 	if err != nil {
 		return memberHash{err: err}
@@ -64,14 +64,14 @@ func (c *Client) hash(ctx context.Context, m *Member, v *Cluster, revision int64
 	return hashUnlessBlocked(ctx, status, func(ctx context.Context) memberHash {
 		// Do not send a request that must fail, because it would count toward the member's error rate.
 		h := memberHash{err: rpctypes.ErrUserEmpty}
-		if !v.Auth.GetEnabled() || c.Anonymous == nil || !c.Anonymous(m.Endpoint) {
+		if !cluster.Auth.GetEnabled() || c.Anonymous == nil || !c.Anonymous(m.Endpoint) {
 			maintenance := pb.NewMaintenanceClient(client.ActiveConnection())
 			resp, err := maintenance.HashKV(ctx, &pb.HashKVRequest{Revision: revision}, grpc.WaitForReady(true))
 			h = memberHash{HashKVResponse: resp, err: clientv3.ContextError(ctx, err)}
 		}
-		if urls := m.GetPeerURLs(); IsPermission(h.err) && c.AskPeer != nil && len(urls) > 0 {
-			if asked := c.hashAsPeer(ctx, urls[0], v.ID, revision); asked.err == nil {
-				return asked
+		if urls := m.GetPeerURLs(); IsPermission(h.err) && c.SendToPeer != nil && len(urls) > 0 {
+			if fromPeer := c.hashAsPeer(ctx, urls[0], cluster.ID, revision); fromPeer.err == nil {
+				return fromPeer
 			}
 		}
 		return h
@@ -150,8 +150,8 @@ func hashesDiffer(hashes map[uint64]memberHash) bool {
 }
 
 // keyspaceIsEmpty reports whether every member that has returned a hash confirms that it has no key at that revision.
-func keyspaceIsEmpty(ctx context.Context, c *Client, v *Cluster, hashes map[uint64]memberHash) bool {
-	hashed := &Cluster{Members: v.filter(func(m *Member) bool { return hashes[m.GetID()].err == nil })}
+func keyspaceIsEmpty(ctx context.Context, c *Client, cluster *Cluster, hashes map[uint64]memberHash) bool {
+	hashed := &Cluster{Members: cluster.filter(func(m *Member) bool { return hashes[m.GetID()].err == nil })}
 	empty := queryMembers(hashed, func(m *Member) bool {
 		client, err := c.Dial(m.Endpoint)
 		if err != nil {
@@ -167,12 +167,12 @@ func keyspaceIsEmpty(ctx context.Context, c *Client, v *Cluster, hashes map[uint
 	return !slices.Contains(slices.Collect(maps.Values(empty)), false)
 }
 
-// withBlocked returns a copy of v that includes the symptoms of members that were found to be
+// withBlocked returns a copy of c that includes the symptoms of members that were found to be
 // blocked during hashing.
-func (v *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
-	updated := *v
+func (c *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
+	updated := *c
 	updated.Members = nil
-	for _, m := range v.Members {
+	for _, m := range c.Members {
 		copied := *m
 		if s := hashes[m.GetID()].blocked; s != nil { // keep the leader and indexes from the time of the survey
 			copied.Status = proto.CloneOf(m.Status)
@@ -187,17 +187,17 @@ func (v *Cluster) withBlocked(hashes map[uint64]memberHash) *Cluster {
 // authentication enabled, the client API requires the root role for HashKV, but the peer port
 // accepts this host's certificate.
 func (c *Client) hashAsPeer(ctx context.Context, url string, cluster uint64, revision int64) (h memberHash) {
-	question, err := json.Marshal(&pb.HashKVRequest{Revision: revision})
+	body, err := json.Marshal(&pb.HashKVRequest{Revision: revision})
 	if err != nil {
 		return memberHash{err: err}
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/members/hashkv", bytes.NewReader(question))
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/members/hashkv", bytes.NewReader(body))
 	if err != nil {
 		return memberHash{err: err}
 	}
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("X-Etcd-Cluster-Id", fmt.Sprintf("%x", cluster))
-	resp, err := c.AskPeer(url, req)
+	resp, err := c.SendToPeer(url, req)
 	if err != nil {
 		return memberHash{err: err}
 	}

@@ -33,11 +33,11 @@ type metrics struct {
 
 	writeBlocker symptom.Kind // a symptom that blocks writes; empty if none
 
-	hasAuthority, signs bool
-	clientUser          string    // the user of the issued client certificate that expires first
-	clientEnd           time.Time // when that certificate expires
-	reportsUses         bool      // the member reports the client certificates in use
-	uses                []certificateUse
+	hasBuiltinCA, isSigner bool
+	clientUser             string    // the user of the issued client certificate that expires first
+	clientExpiry           time.Time // when that certificate expires
+	reportsUses            bool      // the member reports the client certificates in use
+	uses                   []certificateUse
 
 	// clockAhead is a lower bound on how far the member's clock is ahead of the local clock. It is
 	// negative if the member's clock is behind.
@@ -51,13 +51,13 @@ type certificateUse struct {
 }
 
 func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error) {
-	asked := time.Now()
+	sent := time.Now()
 	resp, err := c.Get(ctx, endpoint, "/metrics")
 	if err != nil {
 		return nil, err
 	}
 	defer resp.Body.Close()
-	answered := time.Now()
+	received := time.Now()
 	if resp.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("get metrics from %s: %s", endpoint, resp.Status)
 	}
@@ -66,20 +66,20 @@ func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error)
 		return nil, err
 	}
 	if date, err := http.ParseTime(resp.Header.Get("Date")); err == nil { // the header has a resolution of one second
-		m.clockAhead = max(date.Sub(answered), 0) + min(date.Add(time.Second).Sub(asked), 0)
+		m.clockAhead = max(date.Sub(received), 0) + min(date.Add(time.Second).Sub(sent), 0)
 	}
 	return m, nil
 }
 
-// SignsCertificates reports whether the first responding endpoint belongs to a cluster with the
+// HasBuiltinCA reports whether the first responding endpoint belongs to a cluster with the
 // built-in CA. It needs only one request, whereas Survey waits for members that are down.
-func (c *Client) SignsCertificates(ctx context.Context) bool {
+func (c *Client) HasBuiltinCA(ctx context.Context) bool {
 	for _, endpoint := range c.Endpoints {
 		limited, cancel := context.WithTimeout(ctx, c.Timeout)
 		m, err := c.metrics(limited, endpoint)
 		cancel()
 		if err == nil {
-			return m.hasAuthority
+			return m.hasBuiltinCA
 		}
 	}
 	return false
@@ -122,11 +122,11 @@ func readMetrics(page io.Reader) (*metrics, error) {
 				m.writeBlocker = kind
 			}
 		case "kvd_authority_signer":
-			m.hasAuthority = true
-			m.signs = s.value > 0
+			m.hasBuiltinCA = true
+			m.isSigner = s.value > 0
 		case "kvd_authority_client_certificate_expiry_timestamp_seconds":
 			m.clientUser = s.labels["user"]
-			m.clientEnd = timeOf(s.value)
+			m.clientExpiry = timeOf(s.value)
 		case "kvd_authority_client_certificates_in_use":
 			m.reportsUses = true
 		case "kvd_authority_client_certificate_in_use_expiry_timestamp_seconds":

@@ -38,8 +38,8 @@ const (
 type Monitor struct {
 	// Notify receives the time since the request began, and a clause that says why it is not done.
 	Notify func(elapsed time.Duration, why string)
-	// OnlyFaults omits the periodic notices about a member that works normally.
-	OnlyFaults bool
+	// OnlyProblems omits the periodic notices about a member that works normally.
+	OnlyProblems bool
 
 	received atomic.Int64
 }
@@ -102,7 +102,7 @@ func (m *Monitor) watch(ctx context.Context, probe prober) error {
 			return fmt.Errorf("the member has not responded for %s", silence.Round(time.Second))
 		}
 		kind, why := describeWait(s, silence, received)
-		if kind == "" && m.OnlyFaults {
+		if kind == "" && m.OnlyProblems {
 			continue
 		}
 		if time.Since(notified) >= noticeInterval || kind != "" && kind != notifiedKind {

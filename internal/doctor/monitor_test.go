@@ -35,7 +35,7 @@ func TestMonitorExplainsTheWaitAndCancelsOnlyAtASilentMember(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var events []string
-			m := &Monitor{OnlyFaults: c.onlyFaults, Notify: func(elapsed time.Duration, why string) { events = append(events, fmt.Sprint(elapsed, " ", why)) }}
+			m := &Monitor{OnlyProblems: c.onlyFaults, Notify: func(elapsed time.Duration, why string) { events = append(events, fmt.Sprint(elapsed, " ", why)) }}
 			ctx, began := t.Context(), time.Now()
 			if c.deadline {
 				limited, cancel := context.WithTimeout(ctx, time.Hour)

@@ -15,23 +15,23 @@ import (
 // This file distinguishes members that are down from "obscured" members, which may be running
 // although this client cannot query them.
 
-// noteObscured marks the members that do not answer but may be running. The whole cluster is
-// obscured if a request through the Raft log has succeeded, although the members that answer are
+// markObscured marks the members that do not respond but may be running. The whole cluster is
+// obscured if a request through the Raft log has succeeded, although the members that respond are
 // not a quorum or do not include the leader.
-func (v *Cluster) noteObscured() {
-	all, up := v.voters()
-	leader := reportedLeader(v.Members)
-	looksUnavailable := up < all && (up < quorum.Size(all) || v.Leader() == nil)
-	writeSucceeded := !v.passive && v.AlarmsErr == nil
-	v.obscured = looksUnavailable && writeSucceeded && leader != 0
-	for _, m := range v.Members {
-		m.obscured = m.GetName() != "" && v.onlyPeersReach(m)
+func (c *Cluster) markObscured() {
+	all, up := c.voters()
+	leader := reportedLeader(c.Members)
+	looksUnavailable := up < all && (up < quorum.Size(all) || c.Leader() == nil)
+	writeSucceeded := !c.passive && c.AlarmsErr == nil
+	c.obscured = looksUnavailable && writeSucceeded && leader != 0
+	for _, m := range c.Members {
+		m.obscured = m.GetName() != "" && c.onlyPeersReach(m)
 	}
-	leaderIsDown := slices.ContainsFunc(v.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == leader })
-	if v.obscured && (leaderIsDown || up+len(v.obscuredVoters()) < quorum.Size(all)) {
+	leaderIsDown := slices.ContainsFunc(c.Members, func(m *Member) bool { return !m.Up() && !m.obscured && m.GetID() == leader })
+	if c.obscured && (leaderIsDown || up+len(c.obscuredVoters()) < quorum.Size(all)) {
 		// The request succeeded, so more members are running than the reported peer connections
-		// show. Any member that does not answer may therefore be running.
-		for _, m := range v.Members {
+		// show. Any member that does not respond may therefore be running.
+		for _, m := range c.Members {
 			m.obscured = m.GetName() != "" && !m.Up()
 		}
 	}
@@ -47,44 +47,44 @@ func reportedLeader(members []*Member) uint64 {
 	return 0
 }
 
-// onlyPeersReach reports whether a member does not answer this client, although another member is
+// onlyPeersReach reports whether a member does not respond to this client, although another member is
 // connected to it.
-func (v *Cluster) onlyPeersReach(m *Member) bool {
-	return !m.Up() && !errors.Is(m.Err, errCannotWrite) && slices.ContainsFunc(v.up(), func(other *Member) bool {
+func (c *Cluster) onlyPeersReach(m *Member) bool {
+	return !m.Up() && !errors.Is(m.Err, errCannotWrite) && slices.ContainsFunc(c.up(), func(other *Member) bool {
 		return other.metrics != nil && other.metrics.peers[m.GetID()]
 	})
 }
 
-// obscuredVoters returns the voters that do not answer but may be running.
-func (v *Cluster) obscuredVoters() []*Member {
-	return v.filter(func(m *Member) bool { return m.obscured && !m.GetIsLearner() })
+// obscuredVoters returns the voters that do not respond but may be running.
+func (c *Cluster) obscuredVoters() []*Member {
+	return c.filter(func(m *Member) bool { return m.obscured && !m.GetIsLearner() })
 }
 
 // quorumUnknown reports whether the survey cannot tell if the cluster has quorum. That is the case
 // if no request has proved a quorum, and the answer depends on obscured voters or on an obscured
 // leader. A host with a wrong MTU, or one that is cut off from the leader, sees this while the
 // others are healthy.
-func (v *Cluster) quorumUnknown() bool {
-	spare := v.spareVoters()
-	obscured := v.obscuredVoters()
-	isLeader := func(m *Member) bool { return m.GetID() == reportedLeader(v.Members) }
-	leaderIsObscured := v.Leader() == nil && slices.ContainsFunc(obscured, isLeader)
-	return !v.obscured && spare+len(obscured) >= 0 && (spare < 0 || leaderIsObscured)
+func (c *Cluster) quorumUnknown() bool {
+	margin := c.quorumMargin()
+	obscured := c.obscuredVoters()
+	isLeader := func(m *Member) bool { return m.GetID() == reportedLeader(c.Members) }
+	leaderIsObscured := c.Leader() == nil && slices.ContainsFunc(obscured, isLeader)
+	return !c.obscured && margin+len(obscured) >= 0 && (margin < 0 || leaderIsObscured)
 }
 
 // describeUnknownQuorum explains why quorumUnknown is true.
-func (v *Cluster) describeUnknownQuorum() string {
-	return "requests fail here, but the cluster may have quorum: some members are connected but cannot be queried from here (" + Names(v.obscuredVoters()) + ")"
+func (c *Cluster) describeUnknownQuorum() string {
+	return "requests fail here, but the cluster may have quorum: some members are connected but cannot be queried from here (" + Names(c.obscuredVoters()) + ")"
 }
 
 // describeObscured says which voters of an obscured cluster cannot be queried.
-func (v *Cluster) describeObscured() string {
-	all, up := v.voters()
+func (c *Cluster) describeObscured() string {
+	all, up := c.voters()
 	text := fmt.Sprintf("the cluster has quorum, but only %d of %d voters can be queried from here", up, all)
-	if v.Leader() == nil {
-		text += ", and the leader " + v.NameOf(reportedLeader(v.Members)) + " is not among them"
+	if c.Leader() == nil {
+		text += ", and the leader " + c.NameOf(reportedLeader(c.Members)) + " is not among them"
 	}
-	if down := v.filter(func(m *Member) bool { return !m.GetIsLearner() && !m.Up() && !m.obscured }); len(down) > 0 {
+	if down := c.filter(func(m *Member) bool { return !m.GetIsLearner() && !m.Up() && !m.obscured }); len(down) > 0 {
 		text += fmt.Sprintf("; %s %s down", Names(down), english.PluralWord(len(down), "is", "are"))
 	}
 	return text
@@ -105,19 +105,19 @@ func partitionCaveat(members []*Member) string {
 }
 
 // accessRemedy tells the user how to reach the obscured members.
-func (v *Cluster) accessRemedy() string {
+func (c *Cluster) accessRemedy() string {
 	const network = "check that the client URLs are reachable from this host (firewall, listen-client-urls)"
-	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && IsPermission(m.Err) }) {
+	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && IsPermission(m.Err) }) {
 		return remedyLogIn
 	}
-	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && unresolvedHost(m.Err) != "" }) {
+	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && unresolvedHost(m.Err) != "" }) {
 		return remedyResolve
 	}
 	needsTLS := func(m *Member) bool { return m.obscured && m.usesTLS() && !isNetworkError(m.Err) }
-	if slices.ContainsFunc(v.Members, needsTLS) && !slices.ContainsFunc(v.up(), (*Member).usesTLS) {
+	if slices.ContainsFunc(c.Members, needsTLS) && !slices.ContainsFunc(c.up(), (*Member).usesTLS) {
 		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, and " + network
 	}
-	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
+	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
 		return network + "; a frozen process, packet loss or a wrong MTU has the same effect"
 	}
 	return network

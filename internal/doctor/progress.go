@@ -35,47 +35,47 @@ const (
 // queryLog requests the alarm list, which goes through the Raft log, and the authentication status.
 // source is connected to the client's own endpoints, and clients has a connection to each member
 // that is up.
-func (v *Cluster) queryLog(ctx context.Context, timeout time.Duration, source *clientv3.Client, clients map[uint64]*clientv3.Client) {
-	if v.spareVoters() < 0 {
+func (c *Cluster) queryLog(ctx context.Context, timeout time.Duration, source *clientv3.Client, clients map[uint64]*clientv3.Client) {
+	if c.quorumMargin() < 0 {
 		timeout = min(timeout, noQuorumTimeout)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var leader *clientv3.Client
-	if m := v.Leader(); m != nil {
+	if m := c.Leader(); m != nil {
 		leader = clients[m.GetID()]
 	}
 	var queries sync.WaitGroup
 	queries.Go(func() {
 		resp, err := hedged(ctx, source, leader, (*clientv3.Client).AlarmList)
-		v.Alarms = (*pb.AlarmResponse)(resp).GetAlarms()
-		v.AlarmsErr = err
+		c.Alarms = (*pb.AlarmResponse)(resp).GetAlarms()
+		c.AlarmsErr = err
 	})
 	queries.Go(func() {
 		resp, err := hedged(ctx, source, leader, (*clientv3.Client).AuthStatus)
-		v.Auth = (*pb.AuthStatusResponse)(resp)
-		v.AuthErr = err
+		c.Auth = (*pb.AuthStatusResponse)(resp)
+		c.AuthErr = err
 	})
 	queries.Wait()
 }
 
 // queryPassively is like queryLog, but takes the alarms from the status of the leader, or of any
 // member if there is no leader.
-func (v *Cluster) queryPassively(ctx context.Context, timeout time.Duration, source *clientv3.Client) {
-	v.passive = true
-	if up := v.up(); len(up) > 0 {
-		for _, text := range cmp.Or(v.Leader(), up[0]).Status.GetErrors() {
+func (c *Cluster) queryPassively(ctx context.Context, timeout time.Duration, source *clientv3.Client) {
+	c.passive = true
+	if up := c.up(); len(up) > 0 {
+		for _, text := range cmp.Or(c.Leader(), up[0]).Status.GetErrors() {
 			alarm := &pb.AlarmMember{}
 			if prototext.Unmarshal([]byte(text), alarm) == nil && alarm.Alarm != pb.AlarmType_NONE {
-				v.Alarms = append(v.Alarms, alarm)
+				c.Alarms = append(c.Alarms, alarm)
 			}
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	resp, err := source.AuthStatus(ctx)
-	v.Auth = (*pb.AuthStatusResponse)(resp)
-	v.AuthErr = err
+	c.Auth = (*pb.AuthStatusResponse)(resp)
+	c.AuthErr = err
 }
 
 // hedged sends a request to first, and after hedgeDelay also to second, unless second is nil. It
@@ -114,16 +114,16 @@ type progress struct {
 // watchProgress requests the status of every member that is up. It then polls each lagging member
 // until the member applies an entry, reports a symptom that explains the lag, or stallTimeout
 // passes. status returns nil if a member does not respond, which does not count as a stall.
-func (v *Cluster) watchProgress(ctx context.Context, status func(*Member) *pb.StatusResponse) map[uint64]progress {
-	first := queryMembers(v, status)
+func (c *Cluster) watchProgress(ctx context.Context, status func(*Member) *pb.StatusResponse) map[uint64]progress {
+	first := queryMembers(c, status)
 	began := time.Now()
 	var target uint64
-	if statuses := slices.Collect(maps.Values(first)); slices.ContainsFunc(statuses, leads) { // only a leader sends entries
+	if statuses := slices.Collect(maps.Values(first)); slices.ContainsFunc(statuses, reportsLeading) { // only a leader sends entries
 		for _, s := range statuses {
 			target = max(target, s.GetRaftAppliedIndex())
 		}
 	}
-	return queryMembers(v, func(m *Member) progress {
+	return queryMembers(c, func(m *Member) progress {
 		latest := first[m.GetID()]
 		applied := latest.GetRaftAppliedIndex()
 		for latest != nil && applied < target && latest.GetRaftAppliedIndex() == applied && !explainsLag(latest) {

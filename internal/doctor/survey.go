@@ -40,18 +40,18 @@ const healthTimeout = 2 * time.Second
 // endpoint. It fails only if no endpoint returns the list. If the endpoints belong to several
 // clusters, the result describes the cluster of the first endpoint that responds.
 func Survey(ctx context.Context, c *Client) (*Cluster, error) {
-	v, results, err := survey(ctx, c, c.Endpoints)
-	if err != nil || len(v.Outsiders) == 0 {
-		return v, err
+	cluster, results, err := survey(ctx, c, c.Endpoints)
+	if err != nil || len(cluster.Outsiders) == 0 {
+		return cluster, err
 	}
 	// The first survey used a random endpoint. Repeat it with the first one that responded.
-	for _, a := range results {
-		if a.members != nil && slices.Contains(c.Endpoints, a.endpoint) {
-			v, _, err = survey(ctx, c, []string{a.endpoint})
+	for _, r := range results {
+		if r.members != nil && slices.Contains(c.Endpoints, r.endpoint) {
+			cluster, _, err = survey(ctx, c, []string{r.endpoint})
 			break
 		}
 	}
-	return v, err
+	return cluster, err
 }
 
 // survey surveys the cluster. It reads the member list, the alarms and the authentication status
@@ -62,44 +62,44 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 		return nil, nil, err
 	}
 	defer client.Close()
-	listing, cancel := context.WithTimeout(ctx, c.Timeout)
+	listCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	list, err := client.MemberList(listing, clientv3.WithSerializable()) // works without a leader
+	list, err := client.MemberList(listCtx, clientv3.WithSerializable()) // works without a leader
 	if errors.Is(err, context.DeadlineExceeded) && isNotServing(ctx, client) {
 		return nil, nil, errNotJoined
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	v := &Cluster{ID: list.Header.GetClusterId()}
+	cluster := &Cluster{ID: list.Header.GetClusterId()}
 	endpoints := slices.Concat(sources, c.Endpoints)
 	for _, m := range list.Members {
-		v.Members = append(v.Members, &Member{Member: m})
+		cluster.Members = append(cluster.Members, &Member{Member: m})
 		endpoints = append(endpoints, m.GetClientURLs()...)
 	}
-	slices.SortFunc(v.Members, func(a, b *Member) int {
-		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
+	slices.SortFunc(cluster.Members, func(r, b *Member) int {
+		return cmp.Or(cmp.Compare(r.GetName(), b.GetName()), cmp.Compare(r.GetID(), b.GetID()))
 	})
-	asked, cancel := context.WithTimeout(ctx, c.Timeout)
+	queryCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	results := queryEndpoints(asked, c, endpoints)
-	v.assign(results, c.Endpoints, list.Header.GetMemberId())
+	results := queryEndpoints(queryCtx, c, endpoints)
+	cluster.assign(results, c.Endpoints, list.Header.GetMemberId())
 	clients := map[uint64]*clientv3.Client{}
-	for _, a := range results {
-		if a.client == nil {
+	for _, r := range results {
+		if r.client == nil {
 			continue
 		}
-		defer a.client.Close()
-		id := a.status.GetHeader().GetMemberId()
-		respondedHere := func(m *Member) bool { return m.GetID() == id && m.Endpoint == a.endpoint }
-		if slices.ContainsFunc(v.up(), respondedHere) {
-			clients[id] = a.client
+		defer r.client.Close()
+		id := r.status.GetHeader().GetMemberId()
+		respondedHere := func(m *Member) bool { return m.GetID() == id && m.Endpoint == r.endpoint }
+		if slices.ContainsFunc(cluster.up(), respondedHere) {
+			clients[id] = r.client
 		}
 	}
-	v.probe(ctx, c, client, clients)
-	v.noteObscured()
-	v.At = time.Now()
-	return v, results, nil
+	cluster.probe(ctx, c, client, clients)
+	cluster.markObscured()
+	cluster.At = time.Now()
+	return cluster, results, nil
 }
 
 // isNotServing reports whether the health service responds with NOT_SERVING. It is the only service
@@ -113,36 +113,36 @@ func isNotServing(ctx context.Context, client *clientv3.Client) bool {
 
 // probe collects what the first responses do not show: whether each member applies new log entries,
 // whether missing connections persist, and the members' certificates.
-func (v *Cluster) probe(ctx context.Context, c *Client, source *clientv3.Client, clients map[uint64]*clientv3.Client) {
+func (c *Cluster) probe(ctx context.Context, client *Client, source *clientv3.Client, clients map[uint64]*clientv3.Client) {
 	var queries sync.WaitGroup
 	var latest map[uint64]progress
 	queries.Go(func() {
-		if c.Passive && v.spareVoters() >= 0 && v.Leader() != nil {
-			v.queryPassively(ctx, c.Timeout, source)
+		if client.Passive && c.quorumMargin() >= 0 && c.Leader() != nil {
+			c.queryPassively(ctx, client.Timeout, source)
 		} else {
-			v.queryLog(ctx, c.Timeout, source, clients)
+			c.queryLog(ctx, client.Timeout, source, clients)
 		}
-		latest = v.watchProgress(ctx, func(m *Member) *pb.StatusResponse {
-			ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+		latest = c.watchProgress(ctx, func(m *Member) *pb.StatusResponse {
+			ctx, cancel := context.WithTimeout(ctx, client.Timeout)
 			defer cancel()
 			s, _ := requestStatus(ctx, clients[m.GetID()]) // on an error, the earlier status is kept
 			return s
 		})
 	})
-	probeCtx, cancel := context.WithTimeout(ctx, c.Timeout)
+	probeCtx, cancel := context.WithTimeout(ctx, client.Timeout)
 	defer cancel()
-	for _, m := range v.Members {
+	for _, m := range c.Members {
 		if errors.Is(m.Err, context.DeadlineExceeded) {
 			continue // these requests would time out, too
 		}
-		queries.Go(func() { m.ClientCertificate = c.servedValidity(probeCtx, m.Endpoint, false) })
+		queries.Go(func() { m.ClientCertificate = client.servedValidity(probeCtx, m.Endpoint, false) })
 		if urls := m.GetPeerURLs(); len(urls) > 0 {
-			queries.Go(func() { m.PeerCertificate = c.servedValidity(probeCtx, urls[0], true) })
+			queries.Go(func() { m.PeerCertificate = client.servedValidity(probeCtx, urls[0], true) })
 		}
 	}
-	v.awaitConnections(probeCtx, c)
+	c.awaitConnections(probeCtx, client)
 	queries.Wait()
-	for _, m := range v.up() {
+	for _, m := range c.up() {
 		// Behind a load balancer, another member may have responded.
 		if p := latest[m.GetID()]; p.status.GetHeader().GetMemberId() == m.GetID() {
 			m.Status = p.status
@@ -178,50 +178,50 @@ func queryEndpoints(ctx context.Context, c *Client, endpoints []string) (results
 	return results
 }
 
-func (a *endpointResult) query(ctx context.Context, c *Client) {
-	if c.Reach != nil {
-		a.err = c.Reach(ctx, a.endpoint)
-		if a.err != nil {
+func (r *endpointResult) query(ctx context.Context, c *Client) {
+	if c.CheckReachable != nil {
+		r.err = c.CheckReachable(ctx, r.endpoint)
+		if r.err != nil {
 			return
 		}
 	}
 	var queries sync.WaitGroup
 	var metricsErr error
-	queries.Go(func() { a.metrics, metricsErr = c.metrics(ctx, a.endpoint) })
-	a.err = a.queryStatus(ctx, c)
+	queries.Go(func() { r.metrics, metricsErr = c.metrics(ctx, r.endpoint) })
+	r.err = r.queryStatus(ctx, c)
 	queries.Wait()
-	if errors.Is(a.err, context.DeadlineExceeded) && isTLSAlert(metricsErr) {
-		a.err = metricsErr // gRPC hides the TLS error
+	if errors.Is(r.err, context.DeadlineExceeded) && isTLSAlert(metricsErr) {
+		r.err = metricsErr // gRPC hides the TLS error
 	}
 	// Logging in goes through the Raft log, so it fails on a member that cannot write. Report that
 	// as the cause.
-	if a.err != nil && a.metrics != nil && a.metrics.writeBlocker != "" {
-		a.err = fmt.Errorf("%w (%s)", errCannotWrite, a.metrics.writeBlocker)
+	if r.err != nil && r.metrics != nil && r.metrics.writeBlocker != "" {
+		r.err = fmt.Errorf("%w (%s)", errCannotWrite, r.metrics.writeBlocker)
 	}
 }
 
-func (a *endpointResult) queryStatus(ctx context.Context, c *Client) error {
-	client, err := c.Dial(a.endpoint)
+func (r *endpointResult) queryStatus(ctx context.Context, c *Client) error {
+	client, err := c.Dial(r.endpoint)
 	if err != nil {
 		return err
 	}
-	a.client = client
-	var three [3]*pb.StatusResponse
-	for i := range three {
-		three[i], err = requestStatus(ctx, client, grpc.WaitForReady(true))
+	r.client = client
+	var samples [3]*pb.StatusResponse
+	for i := range samples {
+		samples[i], err = requestStatus(ctx, client, grpc.WaitForReady(true))
 		if err != nil {
 			return clientv3.ContextError(ctx, err)
 		}
 	}
-	a.status = three[2]
-	a.position = position{
-		revision: three[1].GetHeader().GetRevision(),
-		from:     three[0].GetRaftAppliedIndex(),
-		to:       max(three[2].GetRaftIndex(), three[2].GetRaftAppliedIndex()),
+	r.status = samples[2]
+	r.position = position{
+		revision: samples[1].GetHeader().GetRevision(),
+		from:     samples[0].GetRaftAppliedIndex(),
+		to:       max(samples[2].GetRaftIndex(), samples[2].GetRaftAppliedIndex()),
 	}
-	if !a.status.GetIsLearner() {
+	if !r.status.GetIsLearner() {
 		if list, err := client.MemberList(ctx, clientv3.WithSerializable()); err == nil {
-			a.members = list.Members
+			r.members = list.Members
 		}
 	}
 	return nil
@@ -235,72 +235,72 @@ func requestStatus(ctx context.Context, client *clientv3.Client, options ...grpc
 
 // assign matches the results to the members, and records configured endpoints that belong to
 // another cluster. lister is the member that returned the member list.
-func (v *Cluster) assign(results []endpointResult, given []string, lister uint64) {
+func (c *Cluster) assign(results []endpointResult, given []string, lister uint64) {
 	var inside []endpointResult
-	for _, a := range results {
-		if why := v.excludes(a, inside, lister); why != "" {
-			if slices.Contains(given, a.endpoint) {
-				v.Outsiders = append(v.Outsiders, Outsider{a.endpoint, why})
+	for _, r := range results {
+		if why := c.outsiderReason(r, inside, lister); why != "" {
+			if slices.Contains(given, r.endpoint) {
+				c.Outsiders = append(c.Outsiders, Outsider{r.endpoint, why})
 			}
-			a.status = nil
-			a.err = errors.New("the server at this address " + why)
+			r.status = nil
+			r.err = errors.New("the server at this address " + why)
 		}
-		inside = append(inside, a)
+		inside = append(inside, r)
 	}
-	for _, m := range v.Members {
+	for _, m := range c.Members {
 		m.choose(inside)
 	}
 }
 
-// excludes returns the reason why a result is not from a member of v, or "" if it is from one.
-func (v *Cluster) excludes(a endpointResult, before []endpointResult, lister uint64) string {
-	if a.status == nil {
+// outsiderReason returns the reason why a result is not from a member of c, or "" if it is from one.
+func (c *Cluster) outsiderReason(r endpointResult, before []endpointResult, lister uint64) string {
+	if r.status == nil {
 		return ""
 	}
-	id := a.status.GetHeader().GetMemberId()
-	omitsLister := a.members != nil && !slices.ContainsFunc(a.members, func(m *pb.Member) bool { return m.GetID() == lister })
-	switch cluster := a.status.GetHeader().GetClusterId(); {
-	case cluster != v.ID:
+	id := r.status.GetHeader().GetMemberId()
+	omitsLister := r.members != nil && !slices.ContainsFunc(r.members, func(m *pb.Member) bool { return m.GetID() == lister })
+	switch cluster := r.status.GetHeader().GetClusterId(); {
+	case cluster != c.ID:
 		return fmt.Sprintf("belongs to another cluster, %x", cluster)
-	case !slices.ContainsFunc(v.Members, func(m *Member) bool { return m.GetID() == id }):
+	case !slices.ContainsFunc(c.Members, func(m *Member) bool { return m.GetID() == id }):
 		return fmt.Sprintf("is member %x of another cluster with the same ID, or was removed", id)
-	case leads(a.status) && omitsLister:
-		return "is the leader of another cluster with the same ID, in which " + v.NameOf(lister) + " is not a member"
+	case reportsLeading(r.status) && omitsLister:
+		return "is the leader of another cluster with the same ID, in which " + c.NameOf(lister) + " is not a member"
 	}
 	// Clusters that were bootstrapped separately with the default settings have identical IDs.
-	for _, b := range before {
-		if b.status.GetHeader().GetMemberId() == id && otherProcesses(id, a.metrics, b.metrics) {
-			return "is another cluster, or a copy, with the same IDs as " + b.endpoint
+	for _, earlier := range before {
+		if earlier.status.GetHeader().GetMemberId() == id && areDifferentProcesses(id, r.metrics, earlier.metrics) {
+			return "is another cluster, or a copy, with the same IDs as " + earlier.endpoint
 		}
 	}
 	return ""
 }
 
-// otherProcesses reports whether a and b come from two different processes that both claim to be
+// areDifferentProcesses reports whether a and b come from two different processes that both claim to be
 // member id. Metrics from a proxy do not count.
-func otherProcesses(id uint64, a, b *metrics) bool {
+func areDifferentProcesses(id uint64, a, b *metrics) bool {
 	return a != nil && b != nil && a.serverID == id && b.serverID == id && a.started != b.started
 }
 
 // choose picks the result that belongs to m, and prefers one from an address that m advertises.
 func (m *Member) choose(results []endpointResult) {
-	for _, a := range results {
-		own := slices.Contains(m.GetClientURLs(), a.endpoint)
+	for _, r := range results {
+		own := slices.Contains(m.GetClientURLs(), r.endpoint)
 		switch {
-		case a.err != nil:
+		case r.err != nil:
 			if m.Status == nil && own {
-				m.Endpoint = a.endpoint
-				m.Err = a.err
+				m.Endpoint = r.endpoint
+				m.Err = r.err
 			}
-		case a.status.GetHeader().GetMemberId() == m.GetID() && (m.Status == nil || own):
-			m.Endpoint = a.endpoint
-			m.Status = a.status
+		case r.status.GetHeader().GetMemberId() == m.GetID() && (m.Status == nil || own):
+			m.Endpoint = r.endpoint
+			m.Status = r.status
 			m.Err = nil
-			m.position = a.position
-			m.metrics = a.metrics
-			m.known = a.members
+			m.position = r.position
+			m.metrics = r.metrics
+			m.memberList = r.members
 		case m.Status == nil && own:
-			m.Endpoint = a.endpoint
+			m.Endpoint = r.endpoint
 			m.Err = errors.New("a different member responds at this address")
 		}
 	}
@@ -311,22 +311,22 @@ func (m *Member) choose(results []endpointResult) {
 
 // awaitConnections polls the members' metrics until the members are connected to exactly those members
 // that responded, or connectTimeout has passed.
-func (v *Cluster) awaitConnections(ctx context.Context, c *Client) {
+func (c *Cluster) awaitConnections(ctx context.Context, client *Client) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	// Members notice a failed peer only after a few seconds, so their connections to a member that
-	// does not answer may be stale. A certificate error, however, proves that the member is
+	// does not respond may be stale. A certificate error, however, proves that the member is
 	// running.
-	mayHaveJustFailed := func(m *Member) bool { return v.onlyPeersReach(m) && !isCertificateError(m.Err) }
-	for len(v.Disconnected()) > 0 || slices.ContainsFunc(v.Members, mayHaveJustFailed) {
+	mayHaveJustFailed := func(m *Member) bool { return c.onlyPeersReach(m) && !isCertificateError(m.Err) }
+	for len(c.Disconnected()) > 0 || slices.ContainsFunc(c.Members, mayHaveJustFailed) {
 		if clock.Sleep(ctx, connectPoll) != nil {
 			return
 		}
-		fresh := queryMembers(v, func(m *Member) *metrics {
-			read, _ := c.metrics(ctx, m.Endpoint) // on an error, the earlier metrics are kept
+		fresh := queryMembers(c, func(m *Member) *metrics {
+			read, _ := client.metrics(ctx, m.Endpoint) // on an error, the earlier metrics are kept
 			return read
 		})
-		for _, m := range v.Members {
+		for _, m := range c.Members {
 			m.metrics = cmp.Or(fresh[m.GetID()], m.metrics)
 		}
 	}

@@ -70,7 +70,7 @@ func (s *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 		Role:        m.Role(),
 		Up:          m.Up(),
 		Endpoint:    browse.Escape(m.Endpoint),
-		Certificate: m.CertificateEnd(),
+		Certificate: m.CertificateExpiry(),
 		Waits:       waitsOf(c, m),
 	}
 	if !m.Up() {
@@ -90,7 +90,7 @@ func (s *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	}
 	resp.Fault = browse.EscapeLines(strings.Join(symptoms, "; "))
 	resp.CanWrite = m.CanWrite()
-	resp.Program = browse.Escape(m.Program())
+	resp.Program = browse.Escape(m.Product())
 	resp.Used = m.Used()
 	resp.Quota = m.Status.GetDbSizeQuota()
 	if lag, known := c.Lag(m); known {

@@ -114,13 +114,13 @@ func (s survey) rejectsToken(err error) bool {
 func (s *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (_ *doctor.Client, done func()) {
 	r := &routes{tls: s.d.TLS, token: token, inProcess: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
-		Timeout: surveyTimeout, Named: v.Name() != "", Passive: true,
+		Timeout: surveyTimeout, HasCredentials: v.Name() != "", Passive: true,
 		Anonymous: func(endpoint string) bool { return token == "" && endpoint != r.self },
-		Dial:      r.dial, Reach: r.reach, Get: r.get,
+		Dial:      r.dial, CheckReachable: r.reach, Get: r.get,
 		TLS: func(_ string, peer bool) *tls.Config { return r.tls(peer) },
 	}
 	if v.Admin() { // administrators may request any member's hash
-		c.AskPeer = func(_ string, request *http.Request) (*http.Response, error) { return r.send(request, true) }
+		c.SendToPeer = func(_ string, request *http.Request) (*http.Response, error) { return r.send(request, true) }
 	}
 	members := s.d.View().Members
 	self, _ := members.Member(s.d.ID)

@@ -23,12 +23,12 @@ func (c *Connector) DoctorClient() *doctor.Client {
 	asPeer := sync.OnceValue(c.asPeer)
 	named := c.Spec.Auth != nil || c.Spec.Secure.Cert != ""
 	return &doctor.Client{
-		Endpoints: c.Spec.Endpoints,
-		Timeout:   c.Timeout,
-		Named:     named,
-		Anonymous: func(endpoint string) bool { return !named && !strings.HasPrefix(endpoint, "unix") },
-		Dial:      c.surveyDialer(connectorFor),
-		Reach: func(ctx context.Context, endpoint string) error {
+		Endpoints:      c.Spec.Endpoints,
+		Timeout:        c.Timeout,
+		HasCredentials: named,
+		Anonymous:      func(endpoint string) bool { return !named && !strings.HasPrefix(endpoint, "unix") },
+		Dial:           c.surveyDialer(connectorFor),
+		CheckReachable: func(ctx context.Context, endpoint string) error {
 			return connectorFor(endpoint).CheckReachable(ctx, endpoint)
 		},
 		Get: func(ctx context.Context, endpoint, path string) (*http.Response, error) {
@@ -42,7 +42,7 @@ func (c *Connector) DoctorClient() *doctor.Client {
 			config, _ := as.TLSConfig(url) // Dial reports unreadable TLS files
 			return config
 		},
-		AskPeer: func(url string, r *http.Request) (*http.Response, error) {
+		SendToPeer: func(url string, r *http.Request) (*http.Response, error) {
 			if asPeer() == c {
 				return nil, errors.New("cannot read this host's certificate")
 			}

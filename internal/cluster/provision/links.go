@@ -146,7 +146,7 @@ func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, erro
 			}
 			return apiclient.Connect(client)
 		},
-		Reach: func(_ context.Context, endpoint string) error {
+		CheckReachable: func(_ context.Context, endpoint string) error {
 			if endpoint != local && !survey.Accepts(ctx, endpoint) {
 				return errors.New("its client port is unreachable from this host")
 			}

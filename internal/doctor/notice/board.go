@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// ActedFor is how long a notice of an action stays on the Board.
-const ActedFor = time.Hour
+// ActionLifetime is how long a notice of an action stays on the Board.
+const ActionLifetime = time.Hour
 
 // Board holds the current notices of one member. For each mechanism, it keeps the latest action and
 // at most one reason for not acting. It is safe for concurrent use. A nil Board discards notices.
@@ -73,7 +73,7 @@ func (b *Board) Current() (all []Notice) {
 			if n := b.pending[m]; n.State == state {
 				all = append(all, n)
 			}
-			if a := b.actions[m]; a.State == state && time.Since(a.at) < ActedFor {
+			if a := b.actions[m]; a.State == state && time.Since(a.at) < ActionLifetime {
 				all = append(all, a.Notice)
 			}
 		}

@@ -22,7 +22,7 @@ func TestARepeatedReasonIsAnnouncedOnceAndAnActionExpires(t *testing.T) {
 			t.Errorf("got %v, want %v", got, want)
 		}
 		b.Clear(LeaderPriority)
-		time.Sleep(ActedFor)
+		time.Sleep(ActionLifetime)
 		if got := b.Current(); len(got) > 0 {
 			t.Errorf("got %v, want no notice", got)
 		}

@@ -102,12 +102,12 @@ func systemFacts() []byte {
 // the data and WAL directories that those files specify.
 func settingsParts(ctx context.Context, o *Options) (parts []part, dirs []string) {
 	release := part{name: "host/kvd-version.txt", description: "version of the kvd binary on this host", limit: maxHostBytes}
-	program, err := o.FindKvd()
+	binary, err := o.FindKvd()
 	if err != nil {
 		release.err = fmt.Errorf("%w: kvd is not installed", errNotAvailable)
 		return []part{release}, nil
 	}
-	release.text, release.err = commandOutput(ctx, program, "version")
+	release.text, release.err = commandOutput(ctx, binary, "version")
 	parts = append(parts, release)
 	files := o.ConfigFiles
 	if len(files) == 0 {
@@ -115,7 +115,7 @@ func settingsParts(ctx context.Context, o *Options) (parts []part, dirs []string
 	}
 	for _, file := range files {
 		p := part{name: "host/settings-" + endpointName(file) + ".txt", description: "settings of " + file + " that are not the default", limit: maxHostBytes}
-		explained, err := commandOutput(ctx, program, "config", "explain", "--json", "--config-file="+file)
+		explained, err := commandOutput(ctx, binary, "config", "explain", "--json", "--config-file="+file)
 		var found []string
 		p.text, found, p.err = changedSettings(explained)
 		if p.err != nil {
@@ -166,18 +166,18 @@ func changedSettings(explained []byte) (text []byte, dirs []string, err error) {
 
 // commandOutput runs a command with hostTimeout and returns its standard output. If the command
 // fails, the error includes the start of its standard error.
-func commandOutput(ctx context.Context, program string, args ...string) ([]byte, error) {
+func commandOutput(ctx context.Context, command string, args ...string) ([]byte, error) {
 	return withTimeout(ctx, 2*hostTimeout, func() ([]byte, error) {
 		ctx, cancel := context.WithTimeout(ctx, hostTimeout)
 		defer cancel()
-		cmd := exec.CommandContext(ctx, program, args...)
+		cmd := exec.CommandContext(ctx, command, args...)
 		cmd.WaitDelay = time.Second
 		var errs bytes.Buffer
 		cmd.Stderr = &errs
 		text, err := cmd.Output()
 		if err != nil {
 			message := bytes.TrimSpace(errs.Bytes())
-			return text, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, message[:min(len(message), 1000)])
+			return text, fmt.Errorf("%s: %w: %s", filepath.Base(command), err, message[:min(len(message), 1000)])
 		}
 		return text, nil
 	})

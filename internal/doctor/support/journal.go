@@ -23,7 +23,7 @@ type journalText struct {
 }
 
 // readJournal returns the most recent journal entries of kvd's units, in chronological order.
-func readJournal(ctx context.Context) (a journalText, err error) {
+func readJournal(ctx context.Context) (journal journalText, err error) {
 	ctx, cancel := context.WithTimeout(ctx, hostTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "journalctl", "--unit=kvd*", "--reverse", "--quiet", "--no-pager", "--all",
@@ -36,23 +36,23 @@ func readJournal(ctx context.Context) (a journalText, err error) {
 		err = cmd.Start()
 	}
 	if err != nil {
-		return a, withoutSystemd(err)
+		return journal, withoutSystemd(err)
 	}
 	lines, readErr := journalLines(out, maxJournalBytes)
 	cancel() // stop journalctl, which may have many older entries left
 	err = cmd.Wait()
 	switch {
 	case errors.Is(readErr, errJournalTruncated):
-		a.truncated = true
+		journal.truncated = true
 		lines = append(lines, fmt.Sprintf("[older entries omitted: %v]\n", readErr))
 	case readErr != nil:
 		lines = append(lines, fmt.Sprintf("[older entries could not be read: %v]\n", readErr))
 	case len(lines) == 0:
-		return a, withoutSystemd(errors.Join(errors.New("the journal has no entries that this user may read"), err, errors.New(errs.String())))
+		return journal, withoutSystemd(errors.Join(errors.New("the journal has no entries that this user may read"), err, errors.New(errs.String())))
 	}
 	slices.Reverse(lines)
-	a.text = []byte(strings.Join(lines, ""))
-	return a, nil
+	journal.text = []byte(strings.Join(lines, ""))
+	return journal, nil
 }
 
 var errJournalTruncated = errors.New("the limit for the journal is 6 MiB")

@@ -107,11 +107,11 @@ func redactCommandLine(words []string) []string {
 // These patterns parse the attributes that follow the message in a log line. Each attribute has the
 // form name=value, and the value may be quoted.
 var (
-	attributes = pattern(`([A-Za-z][\w.-]*)=("(?:[^"\\]|\\.)*"?|\S*)`)
-	keyed      = pattern(`(?i)key|span|prefix|range|path|user|value|raw|info`)
-	numberLike = pattern(`^[-+]?[0-9][0-9a-zA-Zµ.:%+-]{0,40}$|^(?:true|false)$`)
-	quotations = pattern(`"(?:[^"\\]|\\.)*(?:"|\z)`)
-	addresses  = pattern(`^"(?:https?|unixs?)://`)
+	attributes   = pattern(`([A-Za-z][\w.-]*)=("(?:[^"\\]|\\.)*"?|\S*)`)
+	keyLikeNames = pattern(`(?i)key|span|prefix|range|path|user|value|raw|info`)
+	numberLike   = pattern(`^[-+]?[0-9][0-9a-zA-Zµ.:%+-]{0,40}$|^(?:true|false)$`)
+	quotations   = pattern(`"(?:[^"\\]|\\.)*(?:"|\z)`)
+	addresses    = pattern(`^"(?:https?|unixs?)://`)
 )
 
 // plainAttributes lists the log attributes whose values are text and are never stored keys. Any
@@ -133,7 +133,7 @@ func redactAttribute(name, value string) string {
 	switch {
 	case slices.Contains(plainAttributes, name), strings.HasSuffix(name, "-id"):
 		return redactQuoted(value)
-	case !keyed().MatchString(name) && numberLike().MatchString(value):
+	case !keyLikeNames().MatchString(name) && numberLike().MatchString(value):
 		return value
 	}
 	return removed
