@@ -111,23 +111,7 @@ func (e *examination) checkCertificates(r *report) {
 			return
 		}
 		seen++
-		soon := expiresSoon
-		verySoon := expiresVerySoon
-		if renewed { // renewal starts when a third of the lifetime is left
-			life := v.NotAfter.Sub(v.NotBefore)
-			soon = min(soon, life/4)
-			verySoon = min(verySoon, life/12)
-		}
-		switch left := v.NotAfter.Sub(e.At); {
-		case left <= 0:
-			r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), remedy)
-		case v.NotBefore.After(e.At.Add(clockTolerance)):
-			r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)), "check this host's clock. If it is correct: "+remedy)
-		case left < verySoon:
-			r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
-		case left < soon:
-			r.add(Warning, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
-		}
+		e.checkValidity(r, subject, remedy, v, renewed)
 	}
 	renew := "write a new certificate and key to the same files; kvd reloads them automatically"
 	replace := "request a new certificate from your CA"
@@ -168,6 +152,28 @@ func (e *examination) checkCertificates(r *report) {
 	}
 	if e.HasBuiltinCA() && len(unknown) > 0 {
 		r.add(Note, "could not check the certificates that clients present to "+Names(unknown), "start or upgrade those members")
+	}
+}
+
+// checkValidity reports a certificate that is not valid or expires soon. A certificate that is renewed
+// automatically may be short-lived, so its thresholds depend on its lifetime.
+func (e *examination) checkValidity(r *report, subject, remedy string, v Validity, renewed bool) {
+	soon := expiresSoon
+	verySoon := expiresVerySoon
+	if renewed { // renewal starts when a third of the lifetime is left
+		life := v.NotAfter.Sub(v.NotBefore)
+		soon = min(soon, life/4)
+		verySoon = min(verySoon, life/12)
+	}
+	switch left := v.NotAfter.Sub(e.At); {
+	case left <= 0:
+		r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), remedy)
+	case v.NotBefore.After(e.At.Add(clockTolerance)):
+		r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)), "check this host's clock. If it is correct: "+remedy)
+	case left < verySoon:
+		r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
+	case left < soon:
+		r.add(Warning, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
 	}
 }
 
