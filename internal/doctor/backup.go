@@ -102,7 +102,9 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 	case now.Sub(b.Last) > maxBackupAge:
 		return Problem, fmt.Sprintf("STALLED, last upload to %s was %s; see the leader's journal", b.Target, ago(b.Last))
 	case b.Broken:
-		return Problem, fmt.Sprintf("VERIFICATION FAILED, a test restore of %s did not reproduce the cluster's data; see the leader's journal", b.Target)
+		return Problem, fmt.Sprintf(
+			"VERIFICATION FAILED, a test restore of %s did not reproduce the cluster's data; see the leader's journal",
+			b.Target)
 	case !b.verifies:
 		return OK, "up to date, " + b.Target
 	case b.Verified.IsZero() && b.failures: // a verification that cannot run counts as a failure
@@ -123,7 +125,8 @@ func (e *examination) checkBackup(r *report) {
 	if len(e.Backups()) == 0 {
 		remedy := "set backup in kvd.toml on every member, unless you back up with snapshots or \"kvd backup run\""
 		if !leader.isKvd() {
-			remedy = "the leader runs etcd, which has no continuous backup; run \"kvd backup run\" next to the cluster, unless you back up with snapshots"
+			remedy = "the leader runs etcd, which has no continuous backup; " +
+				"run \"kvd backup run\" next to the cluster, unless you back up with snapshots"
 		}
 		r.add(Note, "the leader has no continuous backup configured", remedy)
 		return
@@ -137,11 +140,13 @@ func (e *examination) checkBackup(r *report) {
 			r.add(severity, text, "stop the copy, or give it its own backup target; "+listed+", and which cluster wrote it")
 		case severity == Warning && !b.Last.IsZero(): // up to date, but not verified
 			r.add(severity, text, "expired backups are not removed until a verification succeeds. On the host of "+leader.Label()+
-				", `journalctl -u kvd -p warning` shows the cause. Fix it, or set backup-verify = false and run `kvd backup verify TARGET` on another host")
+				", `journalctl -u kvd -p warning` shows the cause. "+
+				"Fix it, or set backup-verify = false and run `kvd backup verify TARGET` on another host")
 		case severity != OK:
 			r.add(severity, text, "on the host of "+leader.Label()+", `journalctl -u kvd -p warning` shows the cause; "+listed)
 		case e.At.Sub(found) < recentFault:
-			r.add(Warning, fmt.Sprintf("%s %s (detected %s); the leader has repaired the backup, and it is up to date", b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
+			r.add(Warning, fmt.Sprintf("%s %s (detected %s); the leader has repaired the backup, and it is up to date",
+				b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
 				"find out what modifies or deletes objects at the target, such as a bucket lifecycle rule; "+listed)
 		default:
 			r.add(OK, text, "")

@@ -135,13 +135,15 @@ func (e *examination) checkCertificates(r *report) {
 	for _, m := range e.Signers() {
 		if user := m.metrics.clientUser; !reported[user] {
 			reported[user] = true
-			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application", Validity{NotAfter: m.metrics.clientExpiry}, false)
+			check("a client certificate of user "+user, replace+", and deploy the new certificate to the application",
+				Validity{NotAfter: m.metrics.clientExpiry}, false)
 		}
 	}
 	uses, unknown := certificateUses(e.Members)
 	for _, u := range uses {
 		check(fmt.Sprintf("the certificate that user %s presents from %s", u.user, u.address),
-			"restart the application, so that it loads its renewed certificate. If it has none, first "+replace, Validity{NotAfter: u.notAfter}, false)
+			"restart the application, so that it loads its renewed certificate. If it has none, first "+replace,
+			Validity{NotAfter: u.notAfter}, false)
 	}
 	check("the certificate given with --cert", replace, e.own, false)
 	if e.ownErr != nil {
@@ -169,7 +171,8 @@ func (e *examination) checkValidity(r *report, subject, remedy string, v Validit
 	case left <= 0:
 		r.add(Problem, fmt.Sprintf("%s has expired (%s)", subject, v.NotAfter.Format(time.DateOnly)), remedy)
 	case v.NotBefore.After(e.At.Add(clockTolerance)):
-		r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)), "check this host's clock. If it is correct: "+remedy)
+		r.add(Problem, fmt.Sprintf("%s is not valid before %s", subject, v.NotBefore.Format(time.RFC3339)),
+			"check this host's clock. If it is correct: "+remedy)
 	case left < verySoon:
 		r.add(Problem, fmt.Sprintf("%s expires in %s", subject, Remaining(v.NotAfter, e.At)), remedy)
 	case left < soon:
@@ -201,7 +204,8 @@ func (e *examination) checkCA(r *report) {
 	if !e.HasBuiltinCA() {
 		return
 	}
-	const replace = "copy a backup of the \"authority\" directory into a member's data directory and restart that member. If you have no backup, run `kvd cluster create --new-authority`"
+	const replace = "copy a backup of the \"authority\" directory into a member's data directory and restart that member. " +
+		"If you have no backup, run `kvd cluster create --new-authority`"
 	unknown := e.filter(func(m *Member) bool {
 		return m.GetName() != "" && (m.metrics == nil || m.isKvd() && !m.metrics.hasBuiltinCA)
 	})
@@ -209,9 +213,12 @@ func (e *examination) checkCA(r *report) {
 	case len(signers) == 0 && len(unknown) == 0:
 		r.add(Problem, "no member has the CA keys, so certificates cannot be renewed and new hosts cannot join", replace)
 	case len(signers) == 0:
-		r.add(Warning, "no member is known to have the CA keys, which are needed to renew certificates; could not check "+Names(unknown), "start or upgrade those members. If the keys are lost, "+replace)
+		r.add(Warning, "no member is known to have the CA keys, which are needed to renew certificates; could not check "+Names(unknown),
+			"start or upgrade those members. If the keys are lost, "+replace)
 	case len(signers) == 1 && len(unknown) == 0:
-		r.add(Note, "only "+Names(signers)+" can sign and renew certificates", "back up the \"authority\" directory in that member's data directory, or give the CA keys to several members with `kvctl cluster authority --signers=several`")
+		r.add(Note, "only "+Names(signers)+" can sign and renew certificates",
+			"back up the \"authority\" directory in that member's data directory, "+
+				"or give the CA keys to several members with `kvctl cluster authority --signers=several`")
 	default:
 		r.add(OK, Names(signers)+" can sign and renew certificates", "")
 	}

@@ -23,14 +23,20 @@ func (e *examination) checkAccess(r *report) {
 	switch {
 	case status.Code(e.AuthErr) == codes.Unimplemented: // the server is too old for AuthStatus
 	case e.Auth == nil:
-		r.add(Note, "could not get the authentication status: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr)).dueTo(e.causeOfError(e.AuthErr))
+		r.add(Note, "could not get the authentication status: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr)).
+			dueTo(e.causeOfError(e.AuthErr))
 	case !e.Auth.GetEnabled() && plaintextClients:
-		r.add(Warning, "authentication is disabled and clients connect without TLS, so anyone who can reach the port can read and modify all data", "require TLS client certificates (client-cert-auth), or enable authentication with `kvctl user add root` and `kvctl auth enable`")
+		r.add(Warning, "authentication is disabled and clients connect without TLS, "+
+			"so anyone who can reach the port can read and modify all data",
+			"require TLS client certificates (client-cert-auth), or enable authentication with `kvctl user add root` "+
+				"and `kvctl auth enable`")
 	case e.Auth.GetEnabled() && plaintextClients:
-		r.add(Warning, "clients connect without TLS, so passwords and data cross the network unencrypted", "set cert-file and key-file, and use https:// in listen-client-urls and advertise-client-urls")
+		r.add(Warning, "clients connect without TLS, so passwords and data cross the network unencrypted",
+			"set cert-file and key-file, and use https:// in listen-client-urls and advertise-client-urls")
 	}
 	if plaintextPeers && len(e.Members) > 1 {
-		r.add(Warning, "members connect to each other without TLS, so anyone who can reach a peer port can impersonate a member", "set peer-cert-file, peer-key-file, peer-trusted-ca-file and peer-client-cert-auth")
+		r.add(Warning, "members connect to each other without TLS, so anyone who can reach a peer port can impersonate a member",
+			"set peer-cert-file, peer-key-file, peer-trusted-ca-file and peer-client-cert-auth")
 	}
 	r.passIfEmpty("no URL is exposed to the network without TLS")
 }
@@ -43,7 +49,8 @@ func isExposed(address string) bool {
 func (e *examination) checkAddresses(r *report) {
 	owner := map[string]string{}
 	warn := func(m *Member, u, what string) {
-		r.add(Warning, fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what), "set advertise-client-urls to an address that other hosts can reach; for a peer URL, use kvctl member update --peer-urls")
+		r.add(Warning, fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what),
+			"set advertise-client-urls to an address that other hosts can reach; for a peer URL, use kvctl member update --peer-urls")
 	}
 	for _, m := range e.Members {
 		for _, u := range slices.Concat(m.GetClientURLs(), m.GetPeerURLs()) {

@@ -20,7 +20,8 @@ func (e *examination) checkDisks(r *report) {
 			switch s.Kind {
 			case symptom.WALHung, symptom.DatabaseHung:
 				severity = Problem
-				remedy = inspectDisk + ". Also check whether the file system is frozen or the volume is detached. The member recovers when the write completes"
+				remedy = inspectDisk + ". Also check whether the file system is frozen or the volume is detached. " +
+					"The member recovers when the write completes"
 			case symptom.WALOutlier:
 				severity = Problem
 				remedy = inspectDisk + ". The member still counts toward quorum, but its own clients wait for this disk"
@@ -53,7 +54,8 @@ func (e *examination) checkCPU(r *report) {
 	}
 	s, _ := starved[0].symptom(symptom.CPUStarved)
 	r.add(Warning, Names(starved)+": "+s.Text,
-		"on each affected host, check the load and the steal time (`top`), and the service's CPU quota (`systemctl show kvd -p CPUQuotaPerSecUSec`)")
+		"on each affected host, check the load and the steal time (`top`), "+
+			"and the service's CPU quota (`systemctl show kvd -p CPUQuotaPerSecUSec`)")
 }
 
 func (e *examination) checkReplication(r *report) {
@@ -62,17 +64,20 @@ func (e *examination) checkReplication(r *report) {
 			severity, remedy := Problem, ""
 			switch s.Kind {
 			case symptom.ApplyStalled, notApplying:
-				remedy = "if the member is applying a very large deletion or transaction, wait for it to finish. Otherwise, " + inspectDisk + "; `journalctl -u kvd` has details"
+				remedy = "if the member is applying a very large deletion or transaction, " +
+					"wait for it to finish. Otherwise, " + inspectDisk + "; `journalctl -u kvd` has details"
 			case symptom.ResignedApplyStalled:
 				severity = Warning
-				remedy = "run `journalctl -u kvd` on the member's host to see which operation was slow. This finding clears five minutes after the event"
+				remedy = "run `journalctl -u kvd` on the member's host to see which operation was slow. " +
+					"This finding clears five minutes after the event"
 			case symptom.CommitStalled:
 				remedy = inspectPath
 			case symptom.ResignedCommitStalled:
 				severity = Warning
 				remedy = inspectPath + ". This finding clears five minutes after the event"
 			case symptom.NotReceiving:
-				remedy = "check `journalctl -u kvd` on its host: the member may be receiving a snapshot, or lack the disk space for one. Otherwise, " + inspectPath
+				remedy = "check `journalctl -u kvd` on its host: the member may be receiving a snapshot, " +
+					"or lack the disk space for one. Otherwise, " + inspectPath
 				if !m.isKvd() { // etcd does not report a hung disk, which has the same effect.
 					remedy += ". Also, " + inspectDisk
 				}

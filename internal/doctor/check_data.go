@@ -28,13 +28,18 @@ func (e *examination) checkAlarms(r *report) {
 		remedy := "this version does not know the alarm type; clear the alarm with `kvctl alarm disarm`"
 		switch a.GetAlarm() {
 		case pb.AlarmType_NOSPACE:
-			remedy = fmt.Sprintf("the cluster rejects writes until you free space. Run `kvctl compaction %d`, or raise quota-backend-bytes. If the alarm does not clear automatically, as with etcd members, run `kvctl defrag` on each member's host, then `kvctl alarm disarm`. If the member's index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
+			remedy = fmt.Sprintf("the cluster rejects writes until you free space. "+
+				"Run `kvctl compaction %d`, or raise quota-backend-bytes. If the alarm does not clear automatically, "+
+				"as with etcd members, run `kvctl defrag` on each member's host, then `kvctl alarm disarm`. "+
+				"If the member's index is full, delete keys, add memory or raise quota-index-bytes", e.Revision())
 		case pb.AlarmType_CORRUPT:
 			replace := e.replacement()
 			if a.GetMemberID() == 0 {
 				replace = e.replacementOfVoter()
 			}
-			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, with the same --rev, to find the member whose hash differs. To replace that member, " + replace + ". Then run `kvctl alarm disarm`"
+			remedy = "the members' data is inconsistent. Run `kvctl endpoint hashkv` on each member's host, " +
+				"with the same --rev, to find the member whose hash differs. To replace that member, " + replace +
+				". Then run `kvctl alarm disarm`"
 		}
 		f := r.add(Problem, fmt.Sprintf("%s alarm on %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy)
 		f.member = a.GetMemberID()
@@ -55,8 +60,11 @@ func (e *examination) checkSpace(r *report) {
 		e.checkIndex(r, m)
 		unused := float64(s.GetDbSize()-s.GetDbSizeInUse()) / float64(s.GetDbSize())
 		if unused > fragmentationWarning && s.GetDbSize() >= minDefragSize {
-			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space", unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
-				"run `kvctl defrag --endpoints="+m.Endpoint+"` to reclaim the space. etcd members serve no requests while they defragment; defragment the leader last").dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
+			r.add(Warning, fmt.Sprintf("%.0f%% of %s's database file (%s) is unused space",
+				unused*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
+				"run `kvctl defrag --endpoints="+m.Endpoint+
+					"` to reclaim the space. etcd members serve no requests while they defragment; defragment the leader last").
+				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 		if s.GetDbSizeQuota() <= 0 {
 			continue
@@ -65,8 +73,11 @@ func (e *examination) checkSpace(r *report) {
 		full := float64(taken) / float64(s.GetDbSizeQuota())
 		fullest = max(fullest, full)
 		if full > quotaWarning && !m.undersized() {
-			r.add(quotaSeverity(full), fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
-				"the cluster rejects all writes when a voter reaches its quota. Find large prefixes (`kvctl top`), delete unneeded keys and compact (kvctl compaction), or raise quota-backend-bytes. etcd members must also be defragmented (kvctl defrag)").
+			r.add(quotaSeverity(full), fmt.Sprintf("%s's database uses %s of its %s quota", m.Label(),
+				humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
+				"the cluster rejects all writes when a voter reaches its quota. Find large prefixes (`kvctl top`), "+
+					"delete unneeded keys and compact (kvctl compaction), or raise quota-backend-bytes. "+
+					"etcd members must also be defragmented (kvctl defrag)").
 				dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
 		}
 	}
@@ -82,7 +93,8 @@ func (e *examination) checkIndex(r *report, m *Member) {
 	used := m.metrics.indexBytes
 	quota := m.metrics.indexQuota
 	if used/quota > quotaWarning {
-		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota", m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
+		r.add(quotaSeverity(used/quota), fmt.Sprintf("%s's index uses %s of its %s memory quota",
+			m.Label(), humanize.Bytes(uint64(used)), humanize.Bytes(uint64(quota))),
 			"the cluster rejects all writes when a voter reaches this quota. Raise the member's memory limit or quota-index-bytes, "+
 				"or delete at most a fifth of the keys at a time and compact (kvctl compaction)").
 			dueTo(e.alarmCause(pb.AlarmType_NOSPACE))
@@ -107,7 +119,8 @@ func (e *examination) checkCompaction(r *report) {
 		compacted := max(h.GetCompactRevision(), 0)
 		if past := now - compacted; past > historyWarning {
 			r.add(Warning, fmt.Sprintf("%s revisions of history have not been compacted", humanize.Comma(past)),
-				"set auto-compaction-mode and auto-compaction-retention, or run `kvctl compaction <revision>` regularly (the Kubernetes API server compacts automatically)")
+				"set auto-compaction-mode and auto-compaction-retention, "+
+					"or run `kvctl compaction <revision>` regularly (the Kubernetes API server compacts automatically)")
 		} else {
 			r.add(OK, fmt.Sprintf("revisions %d to %d are retained", max(compacted, 1), now), "")
 		}
@@ -116,10 +129,13 @@ func (e *examination) checkCompaction(r *report) {
 }
 
 func (e *examination) checkData(r *report) {
-	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, or one of them has just received it from another. If no such group exists, stop all writes. To replace each incorrect member, " + e.replacementOfVoter()
+	replace := "treat the data that most voters share as correct, unless it lacks data that you restored, " +
+		"or one of them has just received it from another. If no such group exists, stop all writes. " +
+		"To replace each incorrect member, " + e.replacementOfVoter()
 	if a, b, found := e.diverged(); found {
-		r.add(Problem, fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
-			a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
+		r.add(Problem,
+			fmt.Sprintf("the members' data differs: at Raft index %d, %s is at revision %d, but at index %d, %s is at revision %d",
+				a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
 			replace).dueTo(e.alarmCause(pb.AlarmType_CORRUPT))
 		return
 	}
@@ -130,9 +146,11 @@ func (e *examination) checkData(r *report) {
 		switch {
 		case !ok, IsLearnerRejection(h.err): // learners do not serve HashKV
 		case h.err != nil:
-			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).dueTo(e.causeAt(m))
+			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)).
+				dueTo(e.causeAt(m))
 		case !m.isKvd() && h.value().IsUnreliableOnEtcd(e.emptyKeyspace):
-			r.add(Note, m.Label()+"'s data was not compared: the keyspace is empty, so etcd's hash depends on the progress of its compaction",
+			r.add(Note, m.Label()+"'s data was not compared: the keyspace is empty, "+
+				"so etcd's hash depends on the progress of its compaction",
 				"run the check again when at least one key exists")
 		default:
 			compared++
@@ -145,6 +163,7 @@ func (e *examination) checkData(r *report) {
 	case compared > 1 && len(groups) == 1:
 		r.add(OK, fmt.Sprintf("%d members have identical data", compared), "")
 	case compared > 1:
-		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one", "run the check again after the next write")
+		r.add(Note, "the data could not be compared because a compaction is in progress, or no write has followed the last one",
+			"run the check again after the next write")
 	}
 }

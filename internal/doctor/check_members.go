@@ -32,7 +32,10 @@ const (
 func (e *examination) checkEndpoints(r *report) {
 	for _, o := range e.Outsiders {
 		r.add(Problem, o.Endpoint+" "+o.Why,
-			"clients that use these endpoints can write to one cluster and read from another. If the endpoints should form one cluster, choose which cluster's data to keep. Then join every other host to it, as described under \"Split brain\" in the disaster recovery guide. The remaining findings describe the first endpoint's cluster")
+			"clients that use these endpoints can write to one cluster and read from another. "+
+				"If the endpoints should form one cluster, choose which cluster's data to keep. "+
+				"Then join every other host to it, as described under \"Split brain\" in the disaster recovery guide. "+
+				"The remaining findings describe the first endpoint's cluster")
 	}
 }
 
@@ -88,9 +91,12 @@ func (e *examination) checkMembers(r *report) {
 		case m.obscured:
 			e.reportObscured(r, m)
 		case m.GetName() == "":
-			r.add(Warning, fmt.Sprintf("member %x (%s) was added but has never started", m.GetID(), strings.Join(m.GetPeerURLs(), ",")), e.remedyForUnstarted(m)).about(m)
+			r.add(Warning, fmt.Sprintf("member %x (%s) was added but has never started", m.GetID(), strings.Join(m.GetPeerURLs(), ",")),
+				e.remedyForUnstarted(m)).about(m)
 		default:
-			r.add(Problem, fmt.Sprintf("%s at %s is unreachable: %s", m.Label(), cmp.Or(m.Endpoint, strings.Join(m.GetPeerURLs(), ",")), Reason(m.Err)), e.remedyForDown(m)).
+			r.add(Problem, fmt.Sprintf("%s at %s is unreachable: %s", m.Label(),
+				cmp.Or(m.Endpoint, strings.Join(m.GetPeerURLs(), ",")), Reason(m.Err)),
+				e.remedyForDown(m)).
 				about(m).dueTo(cause{"certificates", m.GetID()})
 		}
 	}
@@ -140,20 +146,23 @@ func (e *examination) remedyForUnstarted(m *Member) string {
 		start = "run kvd cluster join again on the member's host"
 	}
 	if !e.canChange() && !e.obscured {
-		return start + ". The member cannot be removed without quorum. If it will never start, run 'kvd cluster recover' on the host of a member that has the data"
+		return start + ". The member cannot be removed without quorum. " +
+			"If it will never start, run 'kvd cluster recover' on the host of a member that has the data"
 	}
 	return fmt.Sprintf("%s, or remove it with `kvctl member remove %x`", start, m.GetID())
 }
 
 func (e *examination) remedyForDown(m *Member) string {
-	remedy := "on the member's host, run `systemctl status kvd` and `journalctl -u kvd`. If kvd is running, check that the address is a client URL and is reachable from this host."
+	remedy := "on the member's host, run `systemctl status kvd` and `journalctl -u kvd`. " +
+		"If kvd is running, check that the address is a client URL and is reachable from this host."
 	if unresolvedHost(m.Err) != "" {
 		return remedyResolve + ". If the name resolves only while the member runs, start the member"
 	}
 	if isCertificateError(m.Err) {
 		remedy = "on the member's host, check the clock (`timedatectl`), and run `journalctl -u kvd` to see which certificate is rejected."
 		if e.HasBuiltinCA() {
-			remedy += " If `kvd cluster recover` has created a new CA on that host, it serves a separate cluster: see \"Split brain\" in docs/guides/disaster-recovery.md."
+			remedy += " If `kvd cluster recover` has created a new CA on that host, it serves a separate cluster: " +
+				"see \"Split brain\" in docs/guides/disaster-recovery.md."
 		}
 	} else if errors.Is(m.Err, context.DeadlineExceeded) {
 		remedy += " Packet loss has the same effect, and a wrong MTU also blocks TLS handshakes (" + testMTU + ")."
@@ -182,11 +191,13 @@ func (e *examination) checkQuorum(r *report) {
 			"start the members that are down, and repair those that cannot write").dueTo(e.causeOfLostVoter())
 		return
 	case margin < 0:
-		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum.Size(voters)), "repair the members that cannot write")
+		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum.Size(voters)),
+			"repair the members that cannot write")
 		if up < quorum.Size(voters) {
 			f.essential = true
 			f.Found += partitionCaveat(e.Members)
-			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"
+			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. " +
+				"Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"
 		}
 		f.dueTo(e.causeOfLostVoter())
 		return
@@ -200,14 +211,18 @@ func (e *examination) checkQuorum(r *report) {
 		}
 		r.add(Warning, "the cluster has only one voter, which is a single point of failure", remedy)
 	case voters%2 == 0:
-		r.add(Warning, fmt.Sprintf("%d voters tolerate no more failures than %d", voters, voters-1), "add or remove a member so that the number of voters is odd")
+		r.add(Warning, fmt.Sprintf("%d voters tolerate no more failures than %d", voters, voters-1),
+			"add or remove a member so that the number of voters is odd")
 	case voters > maxVoters:
-		r.add(Warning, fmt.Sprintf("%d voters slow down every write", voters), "five voters tolerate two failures, and more are rarely needed")
+		r.add(Warning, fmt.Sprintf("%d voters slow down every write", voters),
+			"five voters tolerate two failures, and more are rarely needed")
 	}
 	if len(e.obscuredVoters()) > 0 {
 		r.add(Note, e.capacity()+"; "+e.tolerance(), "run the check on the host of each member that did not respond")
 	} else if margin == 0 && e.writers() < voters {
-		r.add(Problem, "one more failure loses quorum", "before any other work, recover the members that are down or cannot write").dueTo(e.causeOfLostVoter())
+		r.add(Problem, "one more failure loses quorum",
+			"before any other work, recover the members that are down or cannot write").
+			dueTo(e.causeOfLostVoter())
 	} else if e.writersDisconnected() {
 		r.add(Warning, e.capacity()+", but not all can reach each other; "+e.tolerance(), remedyReconnect).dueTo(cause{check: "network"})
 	}
@@ -219,7 +234,9 @@ func (e *examination) checkQuorum(r *report) {
 func (e *examination) checkLeader(r *report) {
 	for _, m := range e.Members {
 		if s, found := m.symptom(symptom.FrequentElections); found {
-			r.add(Warning, m.Label()+": "+s.Text, "unless you are restarting members or moving the leader, see \"Frequent leader elections\" in docs/guides/performance-tuning.md")
+			r.add(Warning, m.Label()+": "+s.Text,
+				"unless you are restarting members or moving the leader, "+
+					"see \"Frequent leader elections\" in docs/guides/performance-tuning.md")
 			break // All members see the same elections.
 		}
 	}
@@ -228,7 +245,9 @@ func (e *examination) checkLeader(r *report) {
 		return
 	}
 	if leader == nil {
-		r.add(Problem, "the cluster has no leader"+partitionCaveat(e.Members), "a quorum of voters must be up and able to reach each other's peer URLs. If elections keep failing, check the network and the disks").
+		r.add(Problem, "the cluster has no leader"+partitionCaveat(e.Members),
+			"a quorum of voters must be up and able to reach each other's peer URLs. "+
+				"If elections keep failing, check the network and the disks").
 			dueTo(e.causeOfNoLeader())
 		return
 	}
@@ -236,9 +255,12 @@ func (e *examination) checkLeader(r *report) {
 		if m.Up() && m.Status.GetLeader() != leader.Status.GetHeader().GetMemberId() {
 			found := m.Label() + " has no leader"
 			if m.Status.GetLeader() != 0 {
-				found = fmt.Sprintf("%s reports %s as the leader, but the leader is %s", m.Label(), e.NameOf(m.Status.GetLeader()), leader.Label())
+				found = fmt.Sprintf("%s reports %s as the leader, but the leader is %s",
+					m.Label(), e.NameOf(m.Status.GetLeader()), leader.Label())
 			}
-			r.add(Warning, found, "run the check again. If the finding persists, the member cannot reach the other members' peer URLs").dueTo(e.ownCause(m))
+			r.add(Warning, found,
+				"run the check again. If the finding persists, the member cannot reach the other members' peer URLs").
+				dueTo(e.ownCause(m))
 		}
 	}
 	r.passIfEmpty(leader.Label() + " is the leader, and all members agree")
@@ -254,7 +276,9 @@ func (e *examination) checkLag(r *report) {
 		worst = max(worst, n)
 		if n > lagWarning {
 			r.add(Warning, fmt.Sprintf("%s is %s log entries behind the leader", m.Label(), humanize.Comma(int64(n))),
-				"the member has a slow disk or network, or is catching up after downtime. If the lag does not shrink (`kvctl status --watch`), check its disk first").dueTo(e.ownCause(m))
+				"the member has a slow disk or network, or is catching up after downtime. "+
+					"If the lag does not shrink (`kvctl status --watch`), check its disk first").
+				dueTo(e.ownCause(m))
 		}
 	}
 	if e.Leader() != nil {
@@ -284,8 +308,11 @@ func (e *examination) checkTxnPermissions(r *report) {
 		return
 	}
 	for _, m := range old {
-		r.add(Warning, fmt.Sprintf("authentication is enabled, and %s runs etcd %s, which applies transactions that newer members reject for lack of permission, so the members' data can diverge", m.Label(), m.Status.GetVersion()),
-			"upgrade the member to etcd 3.5.30, 3.6.11 or later, or replace it with kvd; then run `kvctl doctor` as a user with the root role, which compares the data")
+		r.add(Warning, fmt.Sprintf("authentication is enabled, and %s runs etcd %s, "+
+			"which applies transactions that newer members reject for lack of permission, so the members' data can diverge",
+			m.Label(), m.Status.GetVersion()),
+			"upgrade the member to etcd 3.5.30, 3.6.11 or later, or replace it with kvd; "+
+				"then run `kvctl doctor` as a user with the root role, which compares the data")
 	}
 }
 
@@ -310,7 +337,8 @@ func (e *examination) checkVersions(r *report) {
 	products := map[string]bool{}
 	for _, m := range e.up() {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
-			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is in progress", "replace the binary on one member at a time, or cancel the downgrade with `kvctl downgrade cancel`")
+			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is in progress",
+				"replace the binary on one member at a time, or cancel the downgrade with `kvctl downgrade cancel`")
 			return
 		}
 		products[m.Product()] = true
@@ -327,11 +355,14 @@ func (e *examination) checkVersions(r *report) {
 	case len(products) == 1:
 		r.add(OK, "all members run "+e.Products(), "")
 	case len(products) == 2 && len(apis) == 1 && slices.ContainsFunc(e.up(), func(m *Member) bool { return m.metrics == nil }):
-		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Products()+")", "check that their /metrics endpoints respond")
+		r.add(Note, "not all members reported whether they run etcd or kvd ("+e.Products()+")",
+			"check that their /metrics endpoints respond")
 	case len(products) == 2 && len(kvds) == 1 && len(apis) == 1:
-		r.add(Note, "members run a mix of etcd and kvd ("+e.Products()+")", "etcd and kvd members can run together; to finish the migration, replace one member at a time")
+		r.add(Note, "members run a mix of etcd and kvd ("+e.Products()+")",
+			"etcd and kvd members can run together; to finish the migration, replace one member at a time")
 	default:
-		r.add(Warning, "members run different versions ("+e.Products()+")", "finish the upgrade; until then, the cluster supports only the features of its oldest member")
+		r.add(Warning, "members run different versions ("+e.Products()+")",
+			"finish the upgrade; until then, the cluster supports only the features of its oldest member")
 	}
 }
 
@@ -346,7 +377,9 @@ func (e *examination) checkRestarts(r *report) {
 		case rolling.ForLock, rolling.ForStop:
 			r.add(Note, found, "no action is needed; members restart one at a time")
 		case rolling.ForCheck, rolling.ForSystemd:
-			r.add(Warning, found, "on the member's host, fix the errors that `journalctl -u kvd` and `kvd config check --unit` report; the member then restarts automatically")
+			r.add(Warning, found,
+				"on the member's host, fix the errors that `journalctl -u kvd` and `kvd config check --unit` report; "+
+					"the member then restarts automatically")
 		default:
 			r.add(Warning, found, "resolve the findings about members and alarms; the member then restarts automatically")
 		}
@@ -360,10 +393,12 @@ func (e *examination) checkLatency(r *report) {
 		switch {
 		case !ok:
 		case read.err != nil:
-			r.add(Problem, fmt.Sprintf("%s cannot serve linearizable reads: %s", m.Label(), Reason(read.err)), "linearizable reads require a leader that is connected to a quorum; "+e.adviceForError(read.err)).
+			r.add(Problem, fmt.Sprintf("%s cannot serve linearizable reads: %s", m.Label(), Reason(read.err)),
+				"linearizable reads require a leader that is connected to a quorum; "+e.adviceForError(read.err)).
 				dueTo(e.causeAt(m))
 		case read.took > slowRead:
-			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)), "check the load on the member's host, and check the network between the members for delay and packet loss").
+			r.add(Warning, fmt.Sprintf("a linearizable read on %s takes %s", m.Label(), read.took.Round(time.Millisecond)),
+				"check the load on the member's host, and check the network between the members for delay and packet loss").
 				dueTo(e.ownCause(m))
 		default:
 			worst = max(worst, read.took)
@@ -383,7 +418,8 @@ func (e *examination) checkClocks(r *report) {
 				direction = "behind"
 			}
 			r.add(Warning, fmt.Sprintf("the clock of %s is %s %s this host's clock", m.Label(), off.Abs().Round(time.Second), direction),
-				"run `timedatectl set-ntp true` on the host whose clock is wrong; certificate validation and backup timestamps depend on the clock")
+				"run `timedatectl set-ntp true` on the host whose clock is wrong; "+
+					"certificate validation and backup timestamps depend on the clock")
 		}
 	}
 	if len(reporting) > 0 {

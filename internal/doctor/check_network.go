@@ -54,8 +54,9 @@ func (c *Cluster) checkDNS(r *report) {
 	if c.Leader() == nil || slices.ContainsFunc(affected, isDisconnected) {
 		severity = Problem
 	}
-	r.add(severity, describeLookups(affected), "on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
-		"Open connections keep working, so do not restart a running member until the names resolve")
+	r.add(severity, describeLookups(affected),
+		"on each affected host, check the name server and the records (`getent hosts NAME`), or add the names to /etc/hosts. "+
+			"Open connections keep working, so do not restart a running member until the names resolve")
 }
 
 // checkNamesOfDownMembers reports the failed lookups that checkDNS leaves out. They are more likely a
@@ -130,7 +131,8 @@ func needsDNS(text string) bool {
 
 // inspectHandshake names the causes of a failed connection to an open port. A TLS handshake has
 // large packets, so a wrong MTU blocks it.
-const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, and check for a wrong MTU (" + testMTU + ")"
+const inspectHandshake = "If connections are allowed, check `journalctl -u kvd` for rejected certificates, " +
+	"and check for a wrong MTU (" + testMTU + ")"
 
 func (c *Cluster) checkNetwork(r *report) {
 	up := c.up()
@@ -141,20 +143,23 @@ func (c *Cluster) checkNetwork(r *report) {
 			urls = append(urls, m.GetPeerURLs()...)
 		}
 		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
-			"open those ports between the hosts. "+inspectDials(up...)+". If the hosts' addresses have changed, see \"Change addresses\" in docs/guides/cluster-membership.md").
+			"open those ports between the hosts. "+inspectDials(up...)+
+				". If the hosts' addresses have changed, see \"Change addresses\" in docs/guides/cluster-membership.md").
 			dueTo(causeOfFailedDials(up...))
 		return
 	}
 	for _, m := range up {
 		if len(up) > 2 && c.missingConnections(m) == len(up)-1 {
 			r.add(Problem, m.Label()+" is partitioned from all other members",
-				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s", strings.Join(m.GetPeerURLs(), ","), inspectDials(up...))).
+				fmt.Sprintf("allow connections to %s, and from that host to the other members' peer URLs. %s",
+					strings.Join(m.GetPeerURLs(), ","), inspectDials(up...))).
 				about(m).dueTo(cmp.Or(causeOfFailedDials(m), cause{"certificates", m.GetID()}))
 		}
 	}
 	for _, p := range pairs {
 		r.add(Problem, fmt.Sprintf("%s and %s cannot reach each other", p[0].Label(), p[1].Label()),
-			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectDials(p[:]...))).
+			fmt.Sprintf("allow connections to %s and %s between the two hosts, in both directions. %s",
+				strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ","), inspectDials(p[:]...))).
 			dueTo(cmp.Or(causeOfFailedDials(p[:]...), c.causeOfDisconnection(p)))
 	}
 	if reporting := c.filter(func(m *Member) bool { return m.metrics != nil }); len(reporting) > 1 {

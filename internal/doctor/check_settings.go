@@ -63,8 +63,11 @@ func formatMemberList(members []*pb.Member) string {
 func (e *examination) checkMemberLists(r *report) {
 	if groups := e.groupBy(func(m *Member) string { return e.lists[m.GetID()] }); len(groups) > 1 {
 		r.add(Problem, "the member lists differ: "+strings.Join(groups, "; "),
-			"do not start or promote a member that is missing from a list, because the members that do not list it would exit. Remove it through a member that lists it "+
-				"(`kvctl member remove ID --endpoints URL`), and set the same max-learners on all members. If the lists still differ, replace each member in the minority: "+e.replacement())
+			"do not start or promote a member that is missing from a list, "+
+				"because the members that do not list it would exit. "+
+				"Remove it through a member that lists it (`kvctl member remove ID --endpoints URL`), "+
+				"and set the same max-learners on all members. "+
+				"If the lists still differ, replace each member in the minority: "+e.replacement())
 	}
 }
 

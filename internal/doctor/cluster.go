@@ -321,7 +321,9 @@ func (c *Cluster) tolerance() string {
 	all, _ := c.voters()
 	switch margin, obscured := c.FailuresTolerated(), c.obscuredVoters(); {
 	case len(obscured) > 0:
-		return fmt.Sprintf("the other members are connected to %s, which cannot be queried from here, so the fault tolerance is unknown", Names(obscured))
+		return fmt.Sprintf(
+			"the other members are connected to %s, which cannot be queried from here, so the fault tolerance is unknown",
+			Names(obscured))
 	case margin > 0:
 		return "the cluster tolerates " + english.Plural(margin, "failure", "")
 	case c.writersDisconnected():

@@ -35,7 +35,11 @@ type memberHash struct {
 // hashMembers requests every member's hash at the latest revision that all members have. It skips
 // a member that has not published its client URLs, which holds the request until it has joined.
 func hashMembers(ctx context.Context, c *Client, cluster *Cluster) map[uint64]memberHash {
-	cluster = &Cluster{ID: cluster.ID, Auth: cluster.Auth, Members: cluster.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 })}
+	cluster = &Cluster{
+		ID:      cluster.ID,
+		Auth:    cluster.Auth,
+		Members: cluster.filter(func(m *Member) bool { return len(m.GetClientURLs()) > 0 }),
+	}
 	oldest := cluster.Revision()
 	for _, m := range cluster.up() {
 		oldest = min(oldest, m.Status.GetHeader().GetRevision())
@@ -80,7 +84,9 @@ func (c *Client) hash(ctx context.Context, m *Member, cluster *Cluster, revision
 
 // hashUnlessBlocked calls hash, and cancels it if the member reports that it cannot write. A member
 // flushes its database before it hashes, and that write may be the first to reveal a hung disk.
-func hashUnlessBlocked(ctx context.Context, status func(context.Context) (*pb.StatusResponse, error), hash func(context.Context) memberHash) memberHash {
+func hashUnlessBlocked(
+	ctx context.Context, status func(context.Context) (*pb.StatusResponse, error), hash func(context.Context) memberHash,
+) memberHash {
 	ctx, cancel := context.WithCancel(ctx)
 	var blocked *pb.StatusResponse
 	var watcher sync.WaitGroup

@@ -74,7 +74,8 @@ func (c *Cluster) quorumUnknown() bool {
 
 // describeUnknownQuorum explains why quorumUnknown is true.
 func (c *Cluster) describeUnknownQuorum() string {
-	return "requests fail here, but the cluster may have quorum: some members are connected but cannot be queried from here (" + Names(c.obscuredVoters()) + ")"
+	return "requests fail here, but the cluster may have quorum: " +
+		"some members are connected but cannot be queried from here (" + Names(c.obscuredVoters()) + ")"
 }
 
 // describeObscured says which voters of an obscured cluster cannot be queried.
@@ -115,7 +116,8 @@ func (c *Cluster) accessRemedy() string {
 	}
 	needsTLS := func(m *Member) bool { return m.obscured && m.usesTLS() && !isNetworkError(m.Err) }
 	if slices.ContainsFunc(c.Members, needsTLS) && !slices.ContainsFunc(c.up(), (*Member).usesTLS) {
-		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, and " + network
+		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, " +
+			"and " + network
 	}
 	if slices.ContainsFunc(c.Members, func(m *Member) bool { return m.obscured && errors.Is(m.Err, context.DeadlineExceeded) }) {
 		return network + "; a frozen process, packet loss or a wrong MTU has the same effect"

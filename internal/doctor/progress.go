@@ -148,7 +148,14 @@ func explainsLag(s *pb.StatusResponse) bool {
 // stallOf returns the symptom of a member whose applied index is not advancing toward target.
 func stallOf(s *pb.StatusResponse, target uint64) symptom.Symptom {
 	if s.GetRaftIndex() > s.GetRaftAppliedIndex() {
-		return symptom.Symptom{Kind: notApplying, Text: fmt.Sprintf("it has committed entries but has not applied any for %s", stallTimeout)}
+		return symptom.Symptom{
+			Kind: notApplying,
+			Text: fmt.Sprintf("it has committed entries but has not applied any for %s", stallTimeout),
+		}
 	}
-	return symptom.Symptom{Kind: symptom.NotReceiving, Text: fmt.Sprintf("it does not receive log entries: it stays at index %d while others have applied %d", s.GetRaftAppliedIndex(), target)}
+	return symptom.Symptom{
+		Kind: symptom.NotReceiving,
+		Text: fmt.Sprintf("it does not receive log entries: it stays at index %d while others have applied %d",
+			s.GetRaftAppliedIndex(), target),
+	}
 }

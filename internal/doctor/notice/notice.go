@@ -63,7 +63,8 @@ const SpareStatus = "kvd role: spare"
 // Undersized is sent like SpareStatus, by a learner that cannot be promoted because its database or its
 // index has reached its quota.
 const Undersized = "this learner has too little memory or too small a quota for the cluster's data, and stays a learner; " +
-	"give it the memory limit, quota-backend-bytes and quota-index-bytes of the other members and restart it, or remove it with \"kvctl member remove\""
+	"give it the memory limit, quota-backend-bytes and quota-index-bytes of the other members and restart it, " +
+	"or remove it with \"kvctl member remove\""
 
 const statusPrefix = "kvd notice: "
 

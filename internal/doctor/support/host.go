@@ -40,7 +40,12 @@ func withoutSystemd(err error) error {
 
 // hostParts collects information about this host and the kvd installed on it.
 func hostParts(ctx context.Context, o *Options, redact func(...part) []part) (parts []part) {
-	parts = redact(part{name: "host/system.txt", description: "operating system, memory and load", text: systemFacts(), limit: maxHostBytes})
+	parts = redact(part{
+		name:        "host/system.txt",
+		description: "operating system, memory and load",
+		text:        systemFacts(),
+		limit:       maxHostBytes,
+	})
 	settings, dirs := settingsParts(ctx, o)
 	parts = append(parts, redact(settings...)...)
 	files := part{name: "host/files.txt", description: "file systems and member files", limit: maxHostBytes}
@@ -89,7 +94,8 @@ func systemFacts() []byte {
 	for _, file := range []string{
 		"/etc/os-release", "/proc/version", "/proc/uptime", "/proc/loadavg", "/proc/meminfo",
 		"/proc/pressure/cpu", "/proc/pressure/io", "/proc/pressure/memory", "/proc/diskstats",
-		"/proc/sys/net/core/somaxconn", "/proc/sys/vm/swappiness", "/proc/sys/vm/overcommit_memory", "/sys/kernel/mm/transparent_hugepage/enabled",
+		"/proc/sys/net/core/somaxconn", "/proc/sys/vm/swappiness", "/proc/sys/vm/overcommit_memory",
+		"/sys/kernel/mm/transparent_hugepage/enabled",
 	} {
 		if b, err := os.ReadFile(file); err == nil { // some kernels lack some of these files
 			fmt.Fprintf(&text, "\n%s:\n%s\n", file, bytes.TrimSpace(b))
@@ -114,7 +120,11 @@ func settingsParts(ctx context.Context, o *Options) (parts []part, dirs []string
 		files, _ = filepath.Glob(configFiles) // fails only for a malformed pattern
 	}
 	for _, file := range files {
-		p := part{name: "host/settings-" + endpointName(file) + ".txt", description: "settings of " + file + " that are not the default", limit: maxHostBytes}
+		p := part{
+			name:        "host/settings-" + endpointName(file) + ".txt",
+			description: "settings of " + file + " that are not the default",
+			limit:       maxHostBytes,
+		}
 		explained, err := commandOutput(ctx, binary, "config", "explain", "--json", "--config-file="+file)
 		var found []string
 		p.text, found, p.err = changedSettings(explained)
@@ -234,7 +244,8 @@ func listFiles(text *bytes.Buffer, dir string) {
 			return filepath.SkipAll
 		}
 		if info, err := entry.Info(); err == nil { // skip files that were just deleted
-			fmt.Fprintf(text, "  %v  %15s  %s  %s\n", info.Mode(), humanize.Comma(info.Size()), info.ModTime().UTC().Format(time.DateTime), path)
+			fmt.Fprintf(text, "  %v  %15s  %s  %s\n", info.Mode(), humanize.Comma(info.Size()),
+				info.ModTime().UTC().Format(time.DateTime), path)
 		}
 		return nil
 	})

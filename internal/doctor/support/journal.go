@@ -48,7 +48,8 @@ func readJournal(ctx context.Context) (journal journalText, err error) {
 	case readErr != nil:
 		lines = append(lines, fmt.Sprintf("[older entries could not be read: %v]\n", readErr))
 	case len(lines) == 0:
-		return journal, withoutSystemd(errors.Join(errors.New("the journal has no entries that this user may read"), err, errors.New(errs.String())))
+		return journal, withoutSystemd(errors.Join(errors.New("the journal has no entries that this user may read"),
+			err, errors.New(errs.String())))
 	}
 	slices.Reverse(lines)
 	journal.text = []byte(strings.Join(lines, ""))
@@ -102,5 +103,6 @@ func (r *journalRecord) line() string {
 	if !ok {
 		text = "[no message]"
 	}
-	return fmt.Sprintf("%s %s[%s] <%s> %s\n", time.UnixMicro(micros).UTC().Format("2006-01-02T15:04:05.000000Z"), r.Program, r.PID, r.Priority, redactLogMessage(text))
+	return fmt.Sprintf("%s %s[%s] <%s> %s\n", time.UnixMicro(micros).UTC().Format("2006-01-02T15:04:05.000000Z"),
+		r.Program, r.PID, r.Priority, redactLogMessage(text))
 }

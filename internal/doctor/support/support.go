@@ -150,7 +150,10 @@ func endpointParts(ctx context.Context, o *Options, endpoint string) []part {
 		{"health.txt", "/health", maxResponseBytes, get("/health")},
 		{"readyz.txt", "/readyz", maxResponseBytes, get("/readyz?verbose")},
 		{"livez.txt", "/livez", maxResponseBytes, get("/livez?verbose")},
-		{"variables.json", "command line and /debug/vars", maxResponseBytes, func() ([]byte, error) { return readVariables(ctx, e, endpoint) }},
+		{
+			"variables.json", "command line and /debug/vars", maxResponseBytes,
+			func() ([]byte, error) { return readVariables(ctx, e, endpoint) },
+		},
 		{"metrics.txt", "/metrics", maxMetricsBytes, get("/metrics")},
 		{"goroutines.txt", "goroutine dump (requires enable-pprof)", maxMetricsBytes, get("/debug/pprof/goroutine?debug=1")},
 	}
