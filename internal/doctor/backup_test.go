@@ -13,7 +13,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
+func TestBackupDescriptionReflectsItsAge(t *testing.T) {
 	now := time.Unix(1_800_000_000, 0)
 	registry := prometheus.NewRegistry()
 	last := prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "kvd_backup_last_timestamp_seconds", Help: "{target=\"x\"} 1"}, []string{"target"})

@@ -13,7 +13,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
+func TestValidityIsReadFromUntrustedCertificates(t *testing.T) {
 	c := new(Client)
 	for name, policy := range map[string]tls.ClientAuthType{"open": tls.NoClientCert, "for those with a certificate": tls.RequireAnyClientCert} {
 		server := httptest.NewUnstartedServer(nil)
@@ -42,7 +42,7 @@ func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
 	}
 }
 
-func TestHowLongACertificateLasts(t *testing.T) {
+func TestRemainingFormatsTheTimeUntilExpiry(t *testing.T) {
 	for left, want := range map[time.Duration]string{
 		0: "EXPIRED", -time.Hour: "EXPIRED", 59 * time.Minute: "59 minutes", time.Hour: "1 hour", 47*time.Hour + time.Minute: "47 hours", 48 * time.Hour: "2 days", 400 * 24 * time.Hour: "400 days",
 	} {

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/doctor/notice"
 )
 
-func TestALearnerWithoutAHashIsNoFinding(t *testing.T) {
+func TestLearnerWithoutAHashIsNotReported(t *testing.T) {
 	e := healthyExamination(3)
 	e.Members[2].IsLearner = true
 	e.hashes[3] = memberHash{err: rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner)}
@@ -20,7 +20,7 @@ func TestALearnerWithoutAHashIsNoFinding(t *testing.T) {
 	}
 }
 
-func TestHashesOfAnEmptyKeyspace(t *testing.T) {
+func TestEtcdsHashOfACompactedEmptyKeyspaceIsNotCompared(t *testing.T) {
 	for name, c := range map[string]struct {
 		kvd       int // how many members run kvd, starting with the first
 		compacted int64
@@ -46,7 +46,7 @@ func TestHashesOfAnEmptyKeyspace(t *testing.T) {
 	}
 }
 
-func TestALearnerThatMayBeCorruptIsNotToBePromoted(t *testing.T) {
+func TestPromotionIsNotAdvisedForAPossiblyCorruptLearner(t *testing.T) {
 	blocked := notice.Notice{Mechanism: notice.Promotion, State: notice.Blocked, Text: "the data differs"}
 	for name, c := range map[string]struct {
 		alarms  []*pb.AlarmMember
@@ -65,7 +65,7 @@ func TestALearnerThatMayBeCorruptIsNotToBePromoted(t *testing.T) {
 	}
 }
 
-func TestReplacingOneOfTwoVotersTakesARecovery(t *testing.T) {
+func TestReplacingOneOfTwoVotersRequiresARecovery(t *testing.T) {
 	for size, want := range map[int]bool{2: true, 3: false} {
 		e := healthyExamination(size)
 		e.Alarms, e.hashes[2].Hash = []*pb.AlarmMember{{Alarm: pb.AlarmType_CORRUPT}}, 8

@@ -52,7 +52,7 @@ func (e *examination) timeOutLog() {
 	e.AlarmsErr, e.Auth, e.AuthErr = context.DeadlineExceeded, nil, context.DeadlineExceeded
 }
 
-func TestQuorumIsNotFineWhileVotersCannotReachEachOther(t *testing.T) {
+func TestQuorumCheckReportsDisconnectedVoters(t *testing.T) {
 	for name, c := range map[string]struct {
 		size      int
 		apart     [][2]uint64
@@ -357,7 +357,7 @@ func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 	})
 }
 
-func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
+func TestMembersUnreachableFromTheClientAreNotAQuorumLoss(t *testing.T) {
 	e := healthyExamination(3)
 	for _, i := range []int{0, 2} {
 		e.down(i, context.DeadlineExceeded)
@@ -440,7 +440,7 @@ func TestAMemberWithoutConnectionsIsDownEvenIfTheLeaderCannotBeQueried(t *testin
 	}
 }
 
-func TestALeaderThatDoesNotAnswerThisClientIsStillALeader(t *testing.T) {
+func TestLeaderUnreachableFromTheClientIsNotReportedAsMissing(t *testing.T) {
 	e := healthyExamination(3)
 	e.down(0, context.DeadlineExceeded)
 	e.markObscured()

@@ -72,7 +72,7 @@ func (e *examination) down(i int, err error) {
 	delete(e.hashes, m.GetID())
 }
 
-func TestTheDoctorFindsNothingWhereNothingIsWrong(t *testing.T) {
+func TestHealthyClusterHasOnlyPassingFindings(t *testing.T) {
 	for _, size := range []int{3, 5} {
 		d := healthyExamination(size).diagnose()
 		for _, f := range d {
@@ -97,7 +97,7 @@ func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
 	}
 }
 
-func TestAClusterThatRefusesWritesIsNotHealthy(t *testing.T) {
+func TestAClusterThatRejectsWritesIsNotHealthy(t *testing.T) {
 	e := healthyExamination(3)
 	if got := e.Health(); !strings.HasPrefix(got, "healthy: ") {
 		t.Error(got)
@@ -108,7 +108,7 @@ func TestAClusterThatRefusesWritesIsNotHealthy(t *testing.T) {
 	}
 }
 
-func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
+func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 	byHand := regexp.MustCompile(`member rejoin|member add|same files`)
 	needsMajority := regexp.MustCompile(`(kvd|kvctl) member `)
 	for _, c := range []struct {
@@ -247,7 +247,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 	}
 }
 
-func TestNoCheckFailsWithoutAnswers(t *testing.T) {
+func TestChecksTolerateMissingResponses(t *testing.T) {
 	e := healthyExamination(3)
 	for i := range e.Members {
 		e.down(i, errors.New("connection refused"))
@@ -296,7 +296,7 @@ func TestAnEmptyMemberOfARestoredClusterHasNotDiverged(t *testing.T) {
 	}
 }
 
-func TestShortLivedCertificatesThatAreRenewedAreNoProblem(t *testing.T) {
+func TestRenewedShortLivedCertificatesAreNotReported(t *testing.T) {
 	e := healthyExamination(3).builtinCA(1, 2)
 	e.Members[0].PeerCertificate = Validity{examined.Add(-2 * day), examined.Add(day)}
 	if found := findingsOf(e.checkCertificates); len(found) != 1 || found[0].Severity != OK {
@@ -376,7 +376,7 @@ func TestAHeldClusterVersionIsNoted(t *testing.T) {
 	}
 }
 
-func TestAMemberWithoutMetricsIsNotTakenForEtcd(t *testing.T) {
+func TestAMemberWithoutMetricsIsNotMistakenForEtcd(t *testing.T) {
 	e := healthyExamination(3)
 	for _, m := range e.Members {
 		m.metrics.kvdVersion = "1.11.0"

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-func TestAClockIsOffByWhatTheAnswersDelayCannotExplain(t *testing.T) {
+func TestClockOffsetExcludesTheResponseLatency(t *testing.T) {
 	for off, want := range map[time.Duration]time.Duration{0: 0, time.Hour: time.Hour - 10*time.Second, -time.Hour: -time.Hour + 11*time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			c := Client{Get: func(context.Context, string, string) (*http.Response, error) {
@@ -26,7 +26,7 @@ func TestAClockIsOffByWhatTheAnswersDelayCannotExplain(t *testing.T) {
 	}
 }
 
-func TestLinesThatAreNoSamplesArePassedOver(t *testing.T) {
+func TestMalformedMetricLinesAreSkipped(t *testing.T) {
 	for _, line := range []string{"", "# HELP a b", "a", "a{", `a{b="c`, `a{b=c} 1`, `a{b="c"}`, `a{b="c"} x`, " 1", "<html>"} {
 		if s, ok := parseSample(line); ok {
 			t.Errorf("%q is read as %+v", line, s)

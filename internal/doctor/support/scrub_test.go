@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestNoPartOfASecretIsLeft(t *testing.T) {
+func TestSecretsAreRedactedCompletely(t *testing.T) {
 	s := newScrubber()
 	for _, text := range []string{
 		"http://u:it's,hunter2;x@10.0.0.9:1/x",
@@ -23,7 +23,7 @@ func TestNoPartOfASecretIsLeft(t *testing.T) {
 	}
 }
 
-func TestACommandLineIsShownWithoutSecrets(t *testing.T) {
+func TestCommandLineSecretsAreRedacted(t *testing.T) {
 	for line, want := range map[string]string{
 		"etcd --discovery-password -hunter2 --name a":                     "etcd --discovery-password [removed] --name a",
 		"etcd --discovery-password --hunter2":                             "etcd --discovery-password [removed]",
@@ -35,7 +35,7 @@ func TestACommandLineIsShownWithoutSecrets(t *testing.T) {
 	}
 }
 
-func TestSecretsAreTakenOutOfTexts(t *testing.T) {
+func TestSecretsAreRedactedFromText(t *testing.T) {
 	s := newScrubber("hunter22")
 	for text, want := range map[string]string{
 		"a http://u:p@h:1/x, https://u@h b":           "a http://[removed]@h:1/x, https://[removed]@h b",

@@ -15,7 +15,7 @@ import (
 
 const secretWord = "S3CRETword"
 
-func TestSupportTellsWhyAConfigurationIsRefused(t *testing.T) {
+func TestBundleReportsWhyAConfigurationIsRejected(t *testing.T) {
 	text, dirs, err := changedSettings([]byte(`{"valid": false, "faults": [{"key": "max-txn-ops", "problem": "many is no number"}]}`))
 	if err != nil || len(dirs) > 0 || !strings.Contains(string(text), "kvd rejects") || !strings.Contains(string(text), "many is no number") {
 		t.Errorf("%s, %q, %v", text, dirs, err)
@@ -47,7 +47,7 @@ func TestASupportArchiveIsNeverLargerThan20MB(t *testing.T) {
 	}
 }
 
-func TestAPartIsCutAtALineAndSaysSo(t *testing.T) {
+func TestPartIsTruncatedAtALineWithANote(t *testing.T) {
 	a := &Archive{scrub: newScrubber()}
 	p := a.redact(part{text: []byte("one\nhttp://u:" + secretWord + "@host\n"), limit: 24})
 	if want := "one\n[truncated: the limit for this file is 24 B]\n"; string(p.text) != want || !p.truncated {
@@ -56,7 +56,7 @@ func TestAPartIsCutAtALineAndSaysSo(t *testing.T) {
 }
 
 // kvd's error messages quote the invalid value, which may be a secret.
-func TestAWrongConfigurationIsReportedWithoutSecrets(t *testing.T) {
+func TestInvalidConfigurationIsReportedWithoutSecrets(t *testing.T) {
 	text, _, err := changedSettings([]byte(`{"valid": false, "faults": [
 		{"source": "a.toml:1:22", "key": "discovery-password", "problem": "expected value but found \"hunter\" instead", "suggestion": "strings need quotes"},
 		{"source": "a.toml:2:1", "problem": "found \"hunter\" instead"},
@@ -68,7 +68,7 @@ func TestAWrongConfigurationIsReportedWithoutSecrets(t *testing.T) {
 
 // The operation hangs like one on a network file system whose server is gone, which cannot be
 // interrupted.
-func TestSupportDoesNotWaitForWhatHangs(t *testing.T) {
+func TestHungOperationTimesOut(t *testing.T) {
 	hang := func() (int, error) { select {} }
 	if _, err := withTimeout(t.Context(), 10*time.Millisecond, hang); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("after the limit: %v", err)
