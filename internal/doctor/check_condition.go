@@ -92,13 +92,3 @@ func (e *examination) checkReplication(r *report) {
 		}
 	}
 }
-
-func (e *examination) checkWrites(r *report) {
-	switch {
-	case e.logUnresponsive():
-		r.add(Problem, "a request through the Raft log got no response, so writes fail: "+Reason(e.AlarmsErr),
-			"check the members' disks. On the leader, "+inspectPath).dueTo(e.causeOfFailedWrite())
-	case e.AlarmsErr == nil && !e.passive:
-		r.add(OK, "a request through the Raft log succeeds", "")
-	}
-}
