@@ -210,9 +210,9 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"a gap that an earlier leader has mended", 3, func(e *examination) {
 			e.Members[1].metrics.backups[0] = Backup{Target: "file:///b", lastFault: "gap", lastFound: examined.Add(-time.Hour)}
 		}, Warning, "backup", "is missing a backup segment (detected 1 hour ago)", "bucket lifecycle rule"},
-		{"nobody signs", 3, func(e *examination) { e.builtinCA() }, Problem, "authority", "certificates cannot be renewed", "--new-authority"},
+		{"no signer", 3, func(e *examination) { e.builtinCA() }, Problem, "authority", "certificates cannot be renewed", "--new-authority"},
 		{"the signer is down", 3, func(e *examination) { e.builtinCA(3).down(2, errors.New("x")) }, Warning, "authority", "could not check m3", "start"},
-		{"one signs", 3, func(e *examination) { e.builtinCA(2) }, Note, "authority", "only m2", "back up"},
+		{"one signer", 3, func(e *examination) { e.builtinCA(2) }, Note, "authority", "only m2", "back up"},
 		{"a program's certificate", 3, func(e *examination) {
 			m := e.builtinCA(1, 2).Members[1].metrics
 			m.clientUser, m.clientExpiry = "app", examined.Add(20*day)
@@ -223,10 +223,10 @@ func TestEachProblemIsFoundWithItsRemedy(t *testing.T) {
 		{"an older member's clients", 3, func(e *examination) {
 			e.builtinCA(1, 2).Members[2].metrics.reportsUses = false
 		}, Note, "certificates", "that clients present to m3", "upgrade"},
-		{"alone with an authority", 1, func(e *examination) { e.builtinCA(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
-		{"expired with an authority", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
-		{"down with an authority", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
-		{"unstarted with an authority", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
+		{"a single member with the built-in CA", 1, func(e *examination) { e.builtinCA(1) }, Warning, "quorum", "only one voter", "kvctl cluster invite"},
+		{"expired with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
+		{"down with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
+		{"unstarted with the built-in CA", 3, func(e *examination) { e.builtinCA(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
 		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvd cluster recover"},
 	} {
 		e := healthyExamination(c.size)
