@@ -189,7 +189,8 @@ func (s setup) hasLostCertificates() bool {
 // hasData reports whether the data directory holds a member that can be identified.
 func (s setup) hasData() bool { return s.data.member != 0 }
 
-// usesBuiltinCA reports whether the cluster issues this host's certificates.
+// usesBuiltinCA reports whether the command sets up certificates from the built-in CA, and not those that
+// --cert names.
 func (s setup) usesBuiltinCA() bool { return s.options.external == nil }
 
 // isServing reports whether the member is running and listens on the planned peer address.

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -24,6 +25,7 @@ import (
 	"kvd/internal/storage/store"
 	"kvd/internal/storage/wal"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // fakeCluster is a cluster that applies the requested changes.
@@ -628,5 +630,15 @@ func TestInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
 				t.Errorf("%s, interrupted at %q: promote is %v", c.name, fail, note.Promote)
 			}
 		}
+	}
+}
+
+func TestDialClusterAcceptsUnixSocket(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "s")
+	fakeetcd.New(&fakeetcd.Member{Members: []*pb.Member{{ID: 1, Name: "a"}}}).Listen(t, "unix", path)
+	c := testkit.Value(dialCluster(t.Context(), apiclient.Credentials{}, []string{"unix://" + path}, &config.Config{}))(t)
+	defer c.close()
+	if cluster, members, err := c.members(t.Context()); err != nil || cluster != fakeetcd.ClusterID || len(members) != 1 {
+		t.Errorf("cluster %v, members %v: %v", cluster, members, err)
 	}
 }

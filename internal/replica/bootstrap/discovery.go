@@ -338,3 +338,41 @@ func ParseURL(text string) (*url.URL, error) {
 	}
 	return u, nil
 }
+
+// Observe waits until all members have registered with the discovery service and returns their peer
+// URLs. It does not register the caller.
+func (d Discovery) Observe(ctx context.Context, log *slog.Logger, progress func(string)) ([]string, error) {
+	log = log.With("discovery-token", d.Token, "discovery-endpoints", strings.Join(d.Endpoints, ","))
+	r := newRegistration(d.Token, 0, Seed{}, log, progress)
+	client, err := d.connect(ctx, r)
+	if err != nil {
+		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)
+	}
+	defer client.close()
+	r.registry = client
+	seeds, err := r.observe(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)
+	}
+	return peerURLsOf(seeds), nil
+}
+
+// observe waits until enough members have registered and returns the initial members.
+func (r *registration) observe(ctx context.Context) ([]Seed, error) {
+	if !strings.HasPrefix(r.prefix, registryRoot+"/") {
+		return nil, errBadToken
+	}
+	for {
+		size, found, revision, err := r.readRegistry(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if len(found) >= size {
+			return seedsOf(found[:size])
+		}
+		r.progress(fmt.Sprintf("waiting for %d of %d members in discovery", size-len(found), size))
+		if err := r.await(ctx, revision); err != nil {
+			return nil, err
+		}
+	}
+}

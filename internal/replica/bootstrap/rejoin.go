@@ -18,6 +18,10 @@ import (
 // directory, so that it survives when member/ is replaced.
 const RejoinFile = "kvd-rejoin.json"
 
+// AutoRejoinFile is the name of the file in which package autorejoin keeps its progress. It is next
+// to RejoinFile.
+const AutoRejoinFile = "kvd-auto-rejoin.json"
+
 // Rejoin instructs the next start to join a cluster to which this member has already been added. It
 // overrides the bootstrap options, and stays on disk until the member is a voter.
 type Rejoin struct {

@@ -186,3 +186,52 @@ func merge(seeds []Seed) []Seed {
 	slices.SortFunc(all, func(a, b Seed) int { return strings.Compare(a.Name, b.Name) })
 	return all
 }
+
+// PeerURLs returns the peer URLs in the domain's SRV records. A nil r selects the system resolver.
+func (s SRV) PeerURLs(ctx context.Context, r Resolver) ([]string, error) {
+	return s.urls(ctx, r, srv.Peers)
+}
+
+// ClientURLs returns the client URLs in the domain's SRV records. A nil r selects the system
+// resolver.
+func (s SRV) ClientURLs(ctx context.Context, r Resolver) ([]string, error) {
+	return s.urls(ctx, r, srv.Clients)
+}
+
+// urls returns the URLs in the SRV records for a kind of port, or an error if there are none.
+func (s SRV) urls(ctx context.Context, r Resolver, port string) ([]string, error) {
+	if r == nil {
+		r = net.DefaultResolver
+	}
+	var urls []string
+	var problems []error
+	for _, service := range srv.Services(port, s.Suffix) {
+		records, err := service.Lookup(ctx, r, s.Domain)
+		if err != nil {
+			problems = append(problems, err)
+		}
+		for _, record := range records {
+			if u := service.URL(record); !slices.Contains(urls, u) {
+				urls = append(urls, u)
+			}
+		}
+	}
+	if len(urls) == 0 {
+		return nil, fmt.Errorf("no SRV record of %s lists a member: %w", s.Domain, errors.Join(problems...))
+	}
+	return urls, nil
+}
+
+// Seeds returns the initial cluster, from the options or from DNS. The result is empty if the
+// discovery service is used.
+func (o *Options) Seeds(ctx context.Context) ([]Seed, error) {
+	complete := *o
+	complete.complete()
+	switch {
+	case len(o.Discovery.Endpoints) > 0:
+		return nil, nil
+	case o.SRV.Domain != "":
+		return complete.srvFinder().seeds(ctx)
+	}
+	return o.Cluster, nil
+}

@@ -1,6 +1,3 @@
-// Package rolling restarts the members of a cluster one at a time, as a client of their restart
-// coordinators (package restart). It also defines the messages that coordinators exchange with
-// clients and with each other.
 package rolling
 
 // Reason is the condition that a member is waiting for before it may stop. The values are used as
