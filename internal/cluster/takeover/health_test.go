@@ -1,0 +1,116 @@
+package takeover
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/client/apiclient"
+	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/cluster/survey"
+	"kvd/internal/config"
+	"kvd/internal/replica/peer"
+	"kvd/internal/state/member"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
+)
+
+// fakeMember is the only member of cluster 7. It has the ID 1.
+type fakeMember struct {
+	fakeetcd.Unimplemented
+	state  rolling.Member
+	alarms []*pb.AlarmMember
+	record survey.Record
+	hash   *pb.HashKVResponse
+}
+
+func newFakeMember() *fakeMember { return &fakeMember{state: rolling.Member{ID: 1, Process: "p"}} }
+
+func (m *fakeMember) Alarm(context.Context, *pb.AlarmRequest) (*pb.AlarmResponse, error) {
+	return &pb.AlarmResponse{Alarms: m.alarms}, nil
+}
+
+func (m *fakeMember) LeaseTimeToLive(context.Context, *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
+	return &pb.LeaseTimeToLiveResponse{GrantedTTL: int64(m.record)}, nil
+}
+
+// ServeHTTP serves the peer port.
+func (m *fakeMember) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("X-Etcd-Cluster-ID", "7")
+	json.NewEncoder(w).Encode(map[string]any{
+		"/members":        []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"http://" + r.Host}}},
+		"/members/hashkv": m.hash,
+		"/kvd/restart":    m.state,
+	}[r.URL.Path])
+}
+
+// start serves both ports, and returns a client that is connected to them.
+func (m *fakeMember) start(t *testing.T) *clusterClient {
+	t.Helper()
+	server := httptest.NewServer(m)
+	t.Cleanup(server.Close)
+	cc := &clusterClient{config: &config.Config{}, id: 7, self: 1, peers: peer.NewClient(peer.ClientOptions{})}
+	t.Cleanup(cc.close)
+	cc.config.Advertise.Peer = testkit.Value(config.ParseURLs(server.URL))(t)
+	cc.client = testkit.Value(apiclient.Credentials{}.Dial(t.Context(), []string{fakeetcd.Start(t, m).URL()}))(t)
+	testkit.Value(cc.refresh(t.Context()))(t)
+	return cc
+}
+
+func TestHealthCheckReportsEachReasonNotToStop(t *testing.T) {
+	testkit.Must(t, newFakeMember().start(t).checkHealth(t.Context()))
+	for want, change := range map[string]func(*fakeMember){
+		"(it is starting)":                 func(m *fakeMember) { m.state.Unavailable = "is starting" },
+		"member 2 responds at its address": func(m *fakeMember) { m.state.ID = 2 },
+		"the alarm NOSPACE is active":      func(m *fakeMember) { m.alarms = []*pb.AlarmMember{{Alarm: pb.AlarmType_NOSPACE}} },
+		"is waiting for a spare":           func(m *fakeMember) { m.record = survey.SpareRecord([]member.ID{1}) },
+	} {
+		m := newFakeMember()
+		change(m)
+		err := m.start(t).checkHealth(t.Context())
+		if err == nil {
+			t.Fatalf("the check passed; want %q", want)
+		}
+		testkit.Contains(t, err.Error(), want)
+	}
+}
+
+func TestOnlyComparableHashesShowDivergence(t *testing.T) {
+	own := member.Hash{Hash: 100, At: 9, Compacted: 3}
+	for want, theirs := range map[error]*pb.HashKVResponse{
+		nil:          {Hash: 100, CompactRevision: 3},
+		errDiverged:  {Hash: 101, CompactRevision: 3},
+		errCompacted: {Hash: 101, CompactRevision: 5},
+	} {
+		m := newFakeMember()
+		m.hash = theirs
+		cc := m.start(t)
+		if err := cc.compareWith(t.Context(), cc.members[0], own); !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
+		}
+	}
+}
+
+func TestFirstSuccessPrefersTheErrorOfAServer(t *testing.T) {
+	results := map[string]error{"denied": rpctypes.ErrPermissionDenied, "closed": errors.New("connection refused")}
+	var tried []string
+	request := func(_ context.Context, url string) error {
+		tried = append(tried, url)
+		return results[url]
+	}
+	err := firstSuccess(t.Context(), []string{"denied", "closed", "denied"}, request)
+	if !errors.Is(err, rpctypes.ErrPermissionDenied) || !slices.Equal(tried, []string{"denied", "closed"}) {
+		t.Errorf("got %v after trying %v", err, tried)
+	}
+	testkit.Must(t, firstSuccess(t.Context(), []string{"denied", "healthy", "closed"}, request))
+	if firstSuccess(t.Context(), nil, request) == nil {
+		t.Error("an empty list of URLs counts as a success")
+	}
+}
