@@ -61,13 +61,13 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 }
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
-// storage, consensus or API layers.
+// storage engine, consensus or API layers; storage/vfs only wraps the operating system's files.
 var clientPackages = strings.Fields(`
-	api/usage base/atomicfile base/clock base/etcdversion base/manual base/prose base/table base/terminal
-	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse
-	client/keys client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax
-	cluster/kvhash cluster/quorum cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient
-	pki/parentca transport/httpproxy transport/localhost`)
+	api/usage base/atomicfile base/clock base/etcdversion base/manual base/prose base/roff base/table base/terminal
+	base/terminal/progress base/textfile base/userpath base/wire client/apiclient client/browse client/keys
+	client/loadtest client/mirror client/snapshotfile client/subprocess client/txnsyntax cluster/kvhash cluster/quorum
+	cluster/restart/rolling doctor doctor/notice doctor/support doctor/symptom pki/adminclient pki/parentca storage/vfs
+	transport/httpproxy transport/localhost`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {
