@@ -117,6 +117,7 @@ func TestBulkDeletionsMatchPlainDeletions(t *testing.T) {
 		plain := newSessionWith(t, mvcc.Options{BulkKeys: -1})
 		bulk := newSessionWith(t, mvcc.Options{
 			BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000), PackAbove: 1,
+			RecentBytes: rng.IntN(2), // the default, or no revision stays in memory
 		})
 		same := func(what string, describe func(*session) []string) {
 			t.Helper()

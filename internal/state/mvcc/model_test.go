@@ -197,6 +197,7 @@ func (p *modelTest) load() {
 	defer reader.Close()
 	o := mvcc.Options{
 		CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20), BulkKeys: p.rand.IntN(4), PackAbove: p.rand.IntN(3),
+		RecentBytes: p.rand.IntN(3) * 300, // one revision can exceed it, so that none stays in memory
 	}
 	if p.rand.IntN(2) == 0 {
 		o.CacheBytes = 60 // a key whose value is in memory is not packed
