@@ -74,9 +74,11 @@ func (s *settings) largeRevision() int {
 	return int(s.limit.Budget(threshold.LargeRevisionBytes, 3*memlimit.WatchDivisor))
 }
 
-// backupSegmentBytes returns the size limit of a backup segment.
+// backupSegmentBytes returns the size limit of a backup segment. Each target has its own buffers, so
+// the targets divide the budget.
 func (s *settings) backupSegmentBytes() int {
-	return int(s.limit.Budget(8<<20, memlimit.SegmentDivisor))
+	targets := int64(max(len(s.config.Backup.Targets), 1))
+	return int(s.limit.Budget(8<<20, memlimit.SegmentDivisor*targets))
 }
 
 // maxWatchers returns the limit on watchers, or 0 if there is none. The default is the number that

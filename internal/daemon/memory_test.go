@@ -26,6 +26,20 @@ func system(t *testing.T, files map[string]string) (root string) {
 	return root
 }
 
+func TestBackupTargetsShareOneBudget(t *testing.T) {
+	segmentBytes := func(heap int64, targets int) int {
+		s := &settings{config: &config.Config{}, limit: memlimit.Limit{Heap: heap}}
+		s.config.Backup.Targets = make([]string, targets)
+		return s.backupSegmentBytes()
+	}
+	if one, three := segmentBytes(96*mib, 1), segmentBytes(96*mib, 3); three != one/3 {
+		t.Errorf("segments have %d bytes with one target, and %d with three", one, three)
+	}
+	if got := segmentBytes(0, 3); got != 8*mib {
+		t.Errorf("without a limit, segments have %d bytes", got)
+	}
+}
+
 func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 	l := memlimit.FindLimit(system(t, map[string]string{"sys/fs/cgroup/memory.max": "536870912"}), math.MaxInt64)
 	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
