@@ -5,6 +5,7 @@ import (
 	"go/token"
 	"strings"
 	"testing"
+	"unicode/utf8"
 )
 
 // Size limits. Lines that hold only a comment do not count.
@@ -12,6 +13,7 @@ const (
 	maxFields        = 26 // of a struct that has methods
 	maxFunctionLines = 60 // not counting composite literals, because a table is read row by row
 	maxFileLines     = 400
+	maxColumns       = 140 // with tabs of four columns
 )
 
 // plainLists are structs without logic, which may have any number of fields.
@@ -40,6 +42,28 @@ func TestCodeStaysWithinSizeLimits(t *testing.T) {
 		for name := range s.methods {
 			if fields := s.fields[name]; fields > maxFields && plainLists[dir+"."+name] == "" {
 				t.Errorf("%s.%s has %d fields; the limit is %d", dir, name, fields, maxFields)
+			}
+		}
+	}
+}
+
+func TestLinesStayWithinTheWidthLimit(t *testing.T) {
+	for _, source := range parseSources(t) {
+		inRawString := map[int]bool{} // Wrapping such a line would change the string.
+		for node := range ast.Preorder(source.File) {
+			literal, ok := node.(*ast.BasicLit)
+			if !ok || !strings.HasPrefix(literal.Value, "`") {
+				continue
+			}
+			first := source.positions.Position(literal.Pos()).Line
+			for line := first + 1; line <= source.positions.Position(literal.End()).Line; line++ {
+				inRawString[line] = true
+			}
+		}
+		for i, line := range strings.Split(string(source.text), "\n") {
+			columns := utf8.RuneCountInString(line) + 3*strings.Count(line, "\t")
+			if columns > maxColumns && !inRawString[i+1] {
+				t.Errorf("%s:%d has %d columns; the limit is %d", source.path, i+1, columns, maxColumns)
 			}
 		}
 	}
