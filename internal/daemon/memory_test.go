@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/backup/target"
 	"kvd/internal/config"
 	"kvd/internal/daemon/memlimit"
 	"kvd/internal/testkit"
@@ -49,7 +50,7 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 		sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
 			p.memberResponseLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
 			int64(replica.QueueBytes+replica.CatchupBytes+replica.SendingBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
-			int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12)
+			int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12+max(p.backupSegmentBytes()*2, target.MinPartBytes))
 		if t.Logf("%d MiB with an index of %d", sum/mib, index/mib); sum > l.Bytes-32*mib {
 			t.Errorf("%d MiB leave too little for the runtime and the program", sum/mib)
 		}

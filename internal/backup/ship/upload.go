@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"kvd/internal/backup"
+	"kvd/internal/backup/target"
 	"kvd/internal/base/clock"
 	"kvd/internal/state/auth"
 	"kvd/internal/state/mvcc"
@@ -93,7 +94,8 @@ func (d *destination) sendSnapshot(ctx context.Context, obj backup.Object, h bac
 		written <- err
 	}()
 	size := &backup.CountingReader{Context: ctx, From: out, Report: func(int64) {}}
-	err = d.archive.Create(ctx, obj.Name(), size, -1)
+	content := target.Stream{Reader: size, MaxSize: packed.Size(), BufferBytes: 2 * int64(d.options.SegmentBytes)}
+	err = d.archive.Create(ctx, obj.Name(), content, -1)
 	out.CloseWithError(errors.Join(err, io.ErrClosedPipe))
 	return size.N, cmp.Or(err, <-written)
 }

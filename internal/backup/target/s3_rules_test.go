@@ -144,6 +144,37 @@ func TestRetriedUploadToGoogleIsComplete(t *testing.T) {
 	})
 }
 
+// bufferRecorder is empty content that records the size of the buffer into which it is read.
+type bufferRecorder struct{ size int }
+
+func (r *bufferRecorder) Read(buffer []byte) (int, error) {
+	r.size = len(buffer)
+	return 0, io.EOF
+}
+
+func TestUploadBufferIsAsSmallAsS3Allows(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		at := s.bucket()
+		at.partBytes = partBytes
+		for name, c := range map[string]struct {
+			stream Stream
+			want   int
+		}{
+			"tiny":      {Stream{MaxSize: 1 << 30, BufferBytes: 1 << 20}, MinPartBytes},
+			"requested": {Stream{MaxSize: 1 << 30, BufferBytes: 6 << 20}, 6 << 20},
+			"huge":      {Stream{MaxSize: maxParts * 7 << 20, BufferBytes: 1 << 20}, 7 << 20},
+			"unlimited": {Stream{MaxSize: 1 << 30, BufferBytes: 1 << 30}, partBytes},
+		} {
+			content := &bufferRecorder{}
+			c.stream.Reader = content
+			testkit.Must(t, at.Create(t.Context(), name, c.stream, -1))
+			if content.size != c.want {
+				t.Errorf("%s: the buffer has %d bytes, want %d", name, content.size, c.want)
+			}
+		}
+	})
+}
+
 func TestUploadSucceedsIfOnlyTheResponseIsLost(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, large := s.bucket(), noise(smallPiece+1)

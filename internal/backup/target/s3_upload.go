@@ -20,14 +20,25 @@ import (
 
 const (
 	// partBytes is the size of one part of a multipart upload, and so the most that an upload holds
-	// in memory. S3 accepts up to 10,000 parts.
+	// in memory. A Stream can ask for less.
 	partBytes = 16 << 20
+	// MinPartBytes is the smallest part that S3 accepts.
+	MinPartBytes = 5 << 20
+	// maxParts is S3's limit of 10,000 parts, less a margin for content that grows when it is compressed.
+	maxParts = 9000
 	// abortTimeout limits the request that aborts a failed upload. If it expires, RemoveIncomplete
 	// cleans up later.
 	abortTimeout = 2 * time.Second
 
 	contentType = "application/octet-stream"
 )
+
+// A Stream is content of unknown size for Create, with the facts that a target needs to save memory.
+type Stream struct {
+	io.Reader
+	MaxSize     int64 // an estimate from above
+	BufferBytes int64 // memory that the upload should not exceed, unless the target needs more
+}
 
 // uploadPart is the body of one request. It is held in memory so that the request can be retried.
 type uploadPart struct {
@@ -66,6 +77,9 @@ func (p uploadPart) digests() (md5Base64, sha256Hex string) {
 // unused. That check is not atomic, so the later of two concurrent writers wins.
 func (b *bucket) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	capacity := b.partBytes
+	if s, ok := content.(Stream); ok {
+		capacity = min(capacity, max(s.BufferBytes, MinPartBytes, s.MaxSize/maxParts))
+	}
 	if size >= 0 {
 		capacity = min(capacity, size+1) // the extra byte detects the end of the content
 	}
