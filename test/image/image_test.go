@@ -69,7 +69,7 @@ func TestDefaultCommandServesAsAnyUser(t *testing.T) {
 	// Docker gives a new volume the owner and mode of the directory that it covers.
 	data := volume(t, 0, testkit.Value(os.Stat(filepath.Join(img.rootFS, "var/lib/etcd")))(t).Mode())
 	c := pod{
-		image: img, network: oracle.NewNetwork(t).Add("host"), user: anyUser,
+		image: img, network: oracle.NewNetwork(t).Add("host").Name, user: anyUser,
 		env:    []string{"GODEBUG=fips140=on"}, // Go then verifies the checksum of its cryptographic module
 		mounts: []mount{bind(data, "/var/lib/etcd", "rw")},
 	}.start(t)
@@ -88,7 +88,7 @@ func TestDefaultCommandServesAsAnyUser(t *testing.T) {
 func TestTheDataOfBitnamisImageIsNotHidden(t *testing.T) {
 	t.Parallel()
 	p := pod{
-		image: kvdImage(t), network: oracle.NewNetwork(t).Add("host"), user: anyUser,
+		image: kvdImage(t), network: oracle.NewNetwork(t).Add("host").Name, user: anyUser,
 		mounts: []mount{bind(volume(t, anyUser, 0o700), "/bitnami/etcd", "rw"), bind(volume(t, anyUser, 0o700), "/var/lib/etcd", "rw")},
 	}
 	configured := p

@@ -82,7 +82,7 @@ func TestKubeadmPodMovesToTheImageAndBack(t *testing.T) {
 		t.Run(c.manifest, func(t *testing.T) {
 			manifest := readManifest(t, c.manifest)
 			theirs := etcdImage(t, c.etcd(t))
-			server := pod{network: oracle.NewNetwork(t).Join("node1", "eth0", nodeAddress), user: c.user, command: manifest.Command}
+			server := pod{network: oracle.NewNetwork(t).Join("node1", "eth0", nodeAddress).Name, user: c.user, command: manifest.Command}
 			volumes := map[string]string{dataDir: volume(t, c.user, 0o700), pkiDir: newPKI(t, c.user)}
 			for _, m := range manifest.VolumeMounts {
 				server.mounts = append(server.mounts, bind(volumes[m.MountPath], m.MountPath, "rw"))

@@ -44,7 +44,7 @@ func (s *statefulSet) addPod() {
 	defer hosts.Close()
 	testkit.Value(fmt.Fprintln(hosts, address, podHost(i)))(s.t)
 	s.pods = append(s.pods, pod{
-		image: s.image, network: s.network.Join(name, "eth0", address), user: anyUser,
+		image: s.image, network: s.network.Join(name, "eth0", address).Name, user: anyUser,
 		command: []string{
 			"/usr/local/bin/etcd", "--name=" + name,
 			"--listen-peer-urls=http://0.0.0.0:2380", "--listen-client-urls=http://0.0.0.0:2379",

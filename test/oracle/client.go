@@ -72,7 +72,16 @@ func (m *Member) Dial(more ...grpc.DialOption) *grpc.ClientConn {
 // retries nothing at another. It ends with the test.
 func (m *Member) Client() *clientv3.Client {
 	m.t.Helper()
-	return NewClient(m.t, clientv3.Config{Endpoints: []string{m.ClientURL}})
+	return m.client(m.t)
+}
+
+func (m *Member) client(t testing.TB) *clientv3.Client {
+	t.Helper()
+	return NewClient(t, clientv3.Config{
+		Endpoints:   []string{m.ClientURL},
+		TLS:         m.TLS,
+		DialOptions: []grpc.DialOption{grpc.WithContextDialer(m.Connect)},
+	})
 }
 
 // NewClient returns a client of etcd's library that logs nothing and ends with the test.

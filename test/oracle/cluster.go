@@ -70,7 +70,7 @@ func LaunchCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 	var initial []string
 	for i := range options {
 		m := &options[i]
-		*m = Options{Name: fmt.Sprintf("m%d", i+1), Token: o.Token, Args: slices.Clone(o.Args)}
+		*m = Options{Name: memberName(i), Token: o.Token, Args: slices.Clone(o.Args)}
 		for _, url := range []*string{&m.ClientURL, &m.PeerURL} {
 			*url = "http://" + testkit.FreeAddress(t)
 		}
@@ -90,7 +90,7 @@ func LaunchCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 // retries nothing at another member, as it knows no other.
 func (c *Cluster) Client(t testing.TB, i int) *clientv3.Client {
 	t.Helper()
-	return NewClient(t, clientv3.Config{Endpoints: []string{c.Members[i].ClientURL}})
+	return c.Members[i].client(t)
 }
 
 // conn is the client of our own questions to a member.
@@ -249,7 +249,7 @@ func (c *Cluster) Published(m *Member) {
 func (c *Cluster) named(o Options) Options {
 	c.t.Helper()
 	if o.Name == "" {
-		o.Name = fmt.Sprintf("m%d", len(c.Members)+1)
+		o.Name = memberName(len(c.Members))
 	}
 	if o.PeerURL == "" {
 		o.PeerURL = "http://" + testkit.FreeAddress(c.t)
@@ -283,3 +283,5 @@ func initialCluster(members []*pb.Member, o Options) (string, error) {
 	}
 	return strings.Join(parts, ","), nil
 }
+
+func memberName(i int) string { return fmt.Sprintf("m%d", i+1) }

@@ -98,7 +98,9 @@ func (h *Host) MustKvctl(args ...string) string {
 func (h *Host) Launch() {
 	h.t.Helper()
 	h.Member = Launch(h.t, Kvd(h.t), Options{
-		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, ClientURL: "http://localhost", Under: h.Under,
+		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, Under: h.Under,
+		// Requests go through the local socket. Port 0 makes a client fail that ignores Connect.
+		ClientURL: "http://localhost:0",
 		Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", h.Socket())
 		},

@@ -44,3 +44,12 @@ func TestEtcdClusterFailsOverAndGrows(t *testing.T) {
 		m.Stop()
 	}
 }
+
+func TestClientOfAHostUsesItsLocalSocket(t *testing.T) {
+	h := NewHost(t, "one")
+	h.CreateCluster()
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	defer cancel()
+	testkit.Value(h.Client().Put(ctx, "greeting", "hello"))(t)
+	testkit.Contains(t, h.MustKvctl("get", "greeting"), "hello")
+}

@@ -78,13 +78,13 @@ func freeURL(t *testing.T) string { return "http://" + testkit.FreeAddress(t) }
 
 func TestRenumberedHostsServeWithTheirNewConfiguration(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 3)
+	n := oracle.NewNetworkOf(t, 3)
 	c := newCluster(t, clusterConfig{size: 3, net: n})
 	c.kill(0, 1, 2)
-	for i, s := range n.spaces { // The old addresses stay in the subnet, so connections to them time out.
-		s.address = fmt.Sprintf("10.77.0.%d", 11+i)
-		oracle.SetAddress(t, s.name, "eth0", s.address)
-		n.place(i, &c.members[i].options)
+	for i, s := range n.Hosts { // The old addresses stay in the subnet, so connections to them time out.
+		s.Address = fmt.Sprintf("10.77.0.%d", 11+i)
+		oracle.SetAddress(t, s.Name, "eth0", s.Address)
+		s.Place(&c.members[i].options)
 	}
 	began := time.Now()
 	c.restartAt(c.members[0].options.PeerURL, c.members[1].options.PeerURL, c.members[2].options.PeerURL)
@@ -245,11 +245,11 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 }
 
 // formClusterOn forms a cluster with the built-in CA on the first hosts of a network.
-func formClusterOn(t *testing.T, n *network, names ...string) (hosts []*managed) {
+func formClusterOn(t *testing.T, n *oracle.Network, names ...string) (hosts []*managed) {
 	t.Helper()
 	for i, name := range names {
 		h := &managed{Host: oracle.NewHost(t, name), t: t}
-		h.Under, h.IP, h.PeerPort = n.spaces[i].enter(), n.spaces[i].address, "2380"
+		h.Under, h.IP, h.PeerPort = n.Hosts[i].Enter(), n.Hosts[i].Address, "2380"
 		hosts = append(hosts, h)
 	}
 	formCluster(t, hosts...)
@@ -294,8 +294,8 @@ func (h *managed) awaitFile(name, want string) {
 
 func TestAMemberWaitsForItsLateNetwork(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 1)
-	space := n.spaces[0].name
+	n := oracle.NewNetworkOf(t, 1)
+	space := n.Hosts[0].Name
 	oracle.IP(t, space, "address", "add", "192.168.77.1/24", "dev", "eth0")
 	oracle.IP(t, space, "route", "add", "default", "dev", "eth0")
 	h := formClusterOn(t, n, "one")[0]
@@ -311,13 +311,13 @@ func TestAMemberWaitsForItsLateNetwork(t *testing.T) {
 // kvd 1.11 leaves no record of the host's addresses.
 func TestAnUpgradedMemberKeepsTheAddressThatItHasFollowed(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 1)
+	n := oracle.NewNetworkOf(t, 1)
 	hosts := formClusterOn(t, n, "one")
 	h := hosts[0]
 	h.awaitFile("member/kvd/peer-urls.json", h.IP)
 	h.Kill()
 	h.IP = "10.77.0.11"
-	oracle.SetAddress(t, n.spaces[0].name, "eth0", h.IP)
+	oracle.SetAddress(t, n.Hosts[0].Name, "eth0", h.IP)
 	h.Launch()
 	h.awaitFile("member/kvd/peer-urls.json", h.IP)
 	h.Kill()
@@ -333,7 +333,7 @@ func TestMembersReturnToTheirConfiguredAddresses(t *testing.T) {
 	for name, resolve := range map[string]bool{"after they have published the others": true, "with certificates for the others": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			n := newNetwork(t, 3)
+			n := oracle.NewNetworkOf(t, 3)
 			hosts := formClusterOn(t, n, "one", "two", "three")
 			names := ""
 			for i, h := range hosts {
@@ -342,7 +342,7 @@ func TestMembersReturnToTheirConfiguredAddresses(t *testing.T) {
 			for i, h := range hosts {
 				h.Kill()
 				h.IP = fmt.Sprintf("192.168.77.%d", i+1)
-				oracle.SetAddress(t, n.spaces[i].name, "eth0", h.IP)
+				oracle.SetAddress(t, n.Hosts[i].Name, "eth0", h.IP)
 				if resolve {
 					names += h.IP + " " + h.Name + "\n"
 				}
@@ -356,8 +356,8 @@ func TestMembersReturnToTheirConfiguredAddresses(t *testing.T) {
 				h.Kill()
 			}
 			for i, h := range hosts {
-				h.IP = n.spaces[i].address
-				oracle.IP(t, n.spaces[i].name, "address", "add", h.IP+"/24", "dev", "eth0")
+				h.IP = n.Hosts[i].Address
+				oracle.IP(t, n.Hosts[i].Name, "address", "add", h.IP+"/24", "dev", "eth0")
 				h.Launch()
 			}
 			awaitPublished(t, hosts)
@@ -367,13 +367,13 @@ func TestMembersReturnToTheirConfiguredAddresses(t *testing.T) {
 
 func TestACloneGetsNoCertificateAfterARestart(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 3)
+	n := oracle.NewNetworkOf(t, 3)
 	hosts := formClusterOn(t, n, "one", "two")
 	original := hosts[1]
 	original.awaitFile("member/kvd/peer-urls.json", original.IP)
 	original.Kill()
 	clone := &managed{Host: oracle.NewHost(t, "two"), t: t}
-	clone.Under = n.spaces[2].enter()
+	clone.Under = n.Hosts[2].Enter()
 	testkit.Output(t, "cp", "-aT", original.DataFile(""), clone.DataFile(""))
 	text := strings.ReplaceAll(testkit.Read(t, original.ConfigFile)+testkit.Read(t, original.ClusterFile()), filepath.Dir(original.ConfigFile), filepath.Dir(clone.ConfigFile))
 	testkit.Must(t, os.WriteFile(clone.ConfigFile, []byte(text), 0o600))
@@ -407,14 +407,14 @@ func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			n := newNetwork(t, 3)
+			n := oracle.NewNetworkOf(t, 3)
 			hosts := formClusterOn(t, n, "one", "two", "three")
 			hosts[0].MustKvctl("put", "greeting", "hello")
 			names := ""
 			for i, h := range hosts {
 				h.Kill()
 				h.IP = fmt.Sprintf("10.77.0.%d", c.last[i])
-				oracle.SetAddress(t, n.spaces[i].name, "eth0", h.IP)
+				oracle.SetAddress(t, n.Hosts[i].Name, "eth0", h.IP)
 				if c.listed != "" {
 					text := fmt.Sprintf("initial-cluster = %q\n%s", c.listed, testkit.Read(t, h.ConfigFile))
 					testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(text), 0o600))

@@ -113,7 +113,7 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 		return &managed{Host: h, t: t}
 	}
 	putAndAwaitBackup := func(h *managed, target string) {
-		client := h.localClient()
+		client := h.Client()
 		var put *clientv3.PutResponse
 		testkit.Retry(t, "a write", func(ctx context.Context) (err error) {
 			put, err = client.Put(ctx, "greeting", "hello")
@@ -124,7 +124,7 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 	hosts := formCluster(t, newHost("one"), newHost("two"), newHost("three"))
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	moveLeader(hosts, one)
-	client := one.localClient()
+	client := one.Client()
 	testkit.Value(client.Get(t.Context(), "greeting"))(t)
 	two.Kill()
 	three.Kill()

@@ -52,7 +52,7 @@ type cluster struct {
 type clusterConfig struct {
 	size   int
 	server oracle.Binary                  // zero: the server under test
-	net    *network                       // nil: all on loopback
+	net    *oracle.Network                // nil: all on loopback
 	args   []string                       // more flags
 	place  func(i int, o *oracle.Options) // changes a member's options; nil: it does not
 	admin  []grpc.DialOption              // for the test's own connections, but not for those of a load
@@ -113,10 +113,7 @@ func (c *cluster) memberOptions(i int) oracle.Options {
 		c.place(i, &o)
 	}
 	if c.net != nil {
-		if c.net.wire != nil {
-			c.net.wire.seed(uint64(c.seed))
-		}
-		c.net.place(i, &o)
+		c.net.Hosts[i].Place(&o)
 	} else {
 		o.ClientURL, o.PeerURL = "http://"+testkit.FreeAddress(c.t), "http://"+testkit.FreeAddress(c.t)
 	}

@@ -22,16 +22,16 @@ import (
 // a hosts file, and there is no name server. setResolvable adds or removes all names.
 func newNamedCluster(t *testing.T) (c *cluster, setResolvable func(bool)) {
 	t.Helper()
-	c = &cluster{t: t, bin: oracle.UnderTest(t), clusterConfig: clusterConfig{net: newNetwork(t, 3), args: []string{"--peer-auto-tls"}}}
+	c = &cluster{t: t, bin: oracle.UnderTest(t), clusterConfig: clusterConfig{net: oracle.NewNetworkOf(t, 3), args: []string{"--peer-auto-tls"}}}
 	hosts, resolver := filepath.Join(t.TempDir(), "hosts"), filepath.Join(t.TempDir(), "resolv.conf")
 	testkit.Must(t, os.WriteFile(resolver, []byte("nameserver 127.0.0.1\n"), 0o600))
 	const mount = `mount --bind "$0" /etc/hosts && mount --bind "$1" /etc/resolv.conf && shift && exec "$@"`
 	names := ""
-	for i, s := range c.net.spaces {
+	for i, s := range c.net.Hosts {
 		o := c.memberOptions(i)
-		names += fmt.Sprintf("%s %s.kv.test\n", s.address, o.Name)
+		names += fmt.Sprintf("%s %s.kv.test\n", s.Address, o.Name)
 		o.PeerURL = "https://" + o.Name + ".kv.test:2380"
-		o.Args = append(o.Args, "--listen-peer-urls=https://"+s.address+":2380")
+		o.Args = append(o.Args, "--listen-peer-urls=https://"+s.Address+":2380")
 		o.Under = append(o.Under, "unshare", "--mount", "sh", "-c", mount, hosts, resolver)
 		c.members = append(c.members, &node{options: o})
 	}
@@ -96,7 +96,7 @@ func TestQuorumOutlastsInterruptionsWhileDNSIsDown(t *testing.T) {
 	}
 
 	activePeer := regexp.MustCompile(`etcd_network_active_peers\{.*\} 1`)
-	c.net.split([]int{0}, []int{1}, []int{2})
+	c.net.Split([]int{0}, []int{1}, []int{2})
 	for _, m := range c.members {
 		testkit.Retry(t, m.Name+" has found its streams silent", func(ctx context.Context) error {
 			_, metrics, err := m.Get(ctx, "/metrics")
@@ -106,7 +106,7 @@ func TestQuorumOutlastsInterruptionsWhileDNSIsDown(t *testing.T) {
 			return err
 		})
 	}
-	c.net.heal()
+	c.net.Heal()
 	c.awaitWritesEverywhere()
 
 	setResolvable(true)

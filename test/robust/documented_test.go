@@ -342,7 +342,7 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 		{"authentication with a plaintext port", "OK", "FailedPrecondition", func(t *testing.T, bin oracle.Binary) string {
 			socket := filepath.Join(t.TempDir(), "s")
 			m := oracle.Start(t, bin, oracle.Options{
-				ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380", Under: newNetwork(t, 1).spaces[0].enter(),
+				ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380", Under: oracle.NewNetworkOf(t, 1).Hosts[0].Enter(),
 				Args: []string{"--listen-client-urls=http://0.0.0.0:2379,unix://" + socket, "--bcrypt-cost=4"},
 				Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 					return new(net.Dialer).DialContext(ctx, "unix", socket)

@@ -20,13 +20,13 @@ import (
 // The member listens on all addresses of its own network namespace. The test connects through a Unix socket.
 func TestAuthenticationRejectsExposedPlaintextPorts(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 1)
+	n := oracle.NewNetworkOf(t, 1)
 	socket := filepath.Join(t.TempDir(), "s")
 	const plain, loopback = "http://0.0.0.0:2379", "http://127.0.0.1:2379"
 	begin := func(data, listen string, more ...string) *oracle.Member {
 		return oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 			DataDir: data, ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380",
-			Under: []string{"ip", "netns", "exec", n.spaces[0].name},
+			Under: []string{"ip", "netns", "exec", n.Hosts[0].Name},
 			Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 				return new(net.Dialer).DialContext(ctx, "unix", socket)
 			},

@@ -53,7 +53,7 @@ func (c *cluster) awaitKvctl(at int, args, text string) (output string) {
 	m := c.members[at]
 	command := append([]string{oracle.Kvctl(c.t).Path, "--endpoints=" + m.ClientURL}, strings.Fields(args)...)
 	if c.net != nil {
-		command = append(c.net.spaces[at].enter(), command...)
+		command = append(c.net.Hosts[at].Enter(), command...)
 	}
 	testkit.Retry(c.t, fmt.Sprintf("kvctl %s prints %q", args, text), func(context.Context) error {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 20*time.Second) // a hash that hangs takes 30 s
@@ -199,11 +199,11 @@ func TestAStartingMemberDoesNotWaitForAPeerWhoseDatabaseHangs(t *testing.T) {
 
 func TestAFollowerThatReceivesOnlySmallPacketsIsReported(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3), args: electionFlag(longElection)})
+	c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3), args: electionFlag(longElection)})
 	leader := c.leader()
 	victim, third := c.others(leader)[0], c.others(leader)[1]
 	connected := time.Now()
-	c.net.nft(c.net.spaces[victim], "add rule inet cut in iifname eth0 meta length > 1400 drop\n")
+	c.net.Nft(victim, oracle.InputChain("mtu")+"add rule inet mtu in iifname eth0 meta length > 1400 drop\n")
 	c.awaitKvctl(leader, "put large "+strings.Repeat("x", 3000), "OK")
 	name := c.members[victim].Name
 	c.awaitKvctl(leader, "status", "2 of 3 voters can write; one more failure loses quorum")

@@ -13,14 +13,14 @@ import (
 // certificate. Loopback cannot show this, because all certificates name 127.0.0.1.
 func TestHostJoinsWithItsSecondaryAddress(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 3)
+	n := oracle.NewNetworkOf(t, 3)
 	hosts := []*managed{newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three")}
 	for i, h := range hosts {
-		h.Under, h.IP = n.spaces[i].enter(), n.spaces[i].address
+		h.Under, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
 	}
 	two := hosts[1]
 	two.IP = "10.77.0.102"
-	oracle.IP(t, n.spaces[1].name, "address", "add", two.IP+"/24", "dev", "eth0")
+	oracle.IP(t, n.Hosts[1].Name, "address", "add", two.IP+"/24", "dev", "eth0")
 	formCluster(t, hosts...)
 	if said := hosts[0].MustKvctl("member", "list"); !strings.Contains(said, "two, https://"+two.IP+":") || strings.Contains(said, "true") {
 		t.Errorf("the members are\n%s", said)

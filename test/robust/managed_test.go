@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"testing"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -42,12 +40,6 @@ func (h *managed) disturb(end func()) {
 // mayFail reports whether a call may have failed that began when disturbances were so many.
 func (h *managed) mayFail(before int64) bool {
 	return before%2 == 1 || h.disturbances.Load() != before
-}
-
-// localClient returns a client of the member's local socket.
-func (h *managed) localClient() *clientv3.Client {
-	h.t.Helper()
-	return oracle.NewClient(h.t, clientv3.Config{Endpoints: []string{"unix://" + h.Socket()}})
 }
 
 var token = regexp.MustCompile(`kvd1-\S+`)

@@ -33,23 +33,29 @@ const (
 type matrixCluster struct {
 	*cluster
 	disks []*syncFilter
+	wire  *wire // nil unless the cell impairs packets
 }
 
 func newMatrixCluster(t *testing.T, server oracle.Binary, f matrixFault) *matrixCluster {
 	t.Helper()
-	var w *wire // The kernel's bridge costs less CPU.
-	if len(f.packetFaults()) > 0 {
-		w = newWire()
-	}
 	size := cmp.Or(f.size, 3)
 	c := &matrixCluster{}
+	var network *oracle.Network
+	if len(f.packetFaults()) > 0 {
+		network, c.wire = newWiredNetwork(t, size)
+	} else { // The kernel's bridge costs less CPU.
+		network = oracle.NewNetworkOf(t, size)
+	}
 	c.cluster = newCluster(t, clusterConfig{
-		size: size, server: server, net: makeNetwork(t, size, w), args: f.args,
+		size: size, server: server, net: network, args: f.args,
 		place: func(i int, o *oracle.Options) {
 			c.disks = append(c.disks, newSyncFilter(t))
 			o.Spawn = c.disks[i].spawn
 		},
 	})
+	if c.wire != nil {
+		c.wire.seed(uint64(c.seed))
+	}
 	return c
 }
 

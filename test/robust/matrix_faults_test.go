@@ -3,6 +3,8 @@ package robust
 import (
 	"slices"
 	"time"
+
+	"kvd/test/oracle"
 )
 
 // A matrixFault is a row of the matrix: what happens to a cluster, and what is expected of kvd
@@ -146,8 +148,8 @@ func scenarios() []matrixFault {
 		hungWAL      = walSyncs(time.Hour)
 		hungDatabase = databaseSyncs(time.Hour)
 		wrongMTU     = packetFault{impairment: impairment{lose: 1}, in: true, above: 1400}
-		slowDownlink = bandwidthFault{(*network).downlink, "2mbit"} // A snapshot takes at least 14 s.
-		slowUplink   = bandwidthFault{(*network).uplink, "20mbit"}
+		slowDownlink = bandwidthFault{(*oracle.Network).Downlink, "2mbit"} // A snapshot takes at least 14 s.
+		slowUplink   = bandwidthFault{(*oracle.Network).Uplink, "20mbit"}
 		shortLog     = []string{"--snapshot-count=1000", "--snapshot-catchup-entries=1000"}
 	)
 	return []matrixFault{

@@ -111,7 +111,7 @@ func (h *healthMonitor) waitDoctorFinds(ctx context.Context, member int) (detail
 }
 
 func (h *healthMonitor) doctor(ctx context.Context, member int, timeout time.Duration) (findings []doctorFinding, err error) {
-	args := append(h.net.spaces[member].enter(), h.kvctl, "doctor",
+	args := append(h.net.Hosts[member].Enter(), h.kvctl, "doctor",
 		"--write-out=json", "--command-timeout="+timeout.String(), "--endpoints="+h.members[member].ClientURL)
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(oracle.Environment(), oracle.Quick()...)

@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // An injector applies a fault to unmodified servers while they run.
@@ -68,13 +69,13 @@ type packetFault struct {
 func (f packetFault) begin(c *matrixCluster, targets []int) func() {
 	targeted := map[[4]byte]bool{}
 	for _, i := range targets {
-		targeted[[4]byte(net.ParseIP(c.net.spaces[i].address).To4())] = true
+		targeted[[4]byte(net.ParseIP(c.net.Hosts[i].Address).To4())] = true
 	}
 	f.only = func(packet []byte) bool {
 		from, to := [4]byte(packet[12:16]), [4]byte(packet[16:20])
 		return len(packet) > f.above && (f.out && targeted[from] || f.in && targeted[to])
 	}
-	w := c.net.wire
+	w := c.wire
 	w.set(f.impairment)
 	return func() {
 		w.set(impairment{})
@@ -214,33 +215,32 @@ func writeLargeValues(c *matrixCluster, targets []int) (lift func()) {
 
 // isolateMembers drops all packets between each target and the other members.
 func isolateMembers(c *matrixCluster, targets []int) (lift func()) {
+	var pairs [][2]int
 	for _, i := range targets {
 		for _, other := range c.others(i) {
-			c.net.cuts[[2]int{i, other}], c.net.cuts[[2]int{other, i}] = true, true
+			pairs = append(pairs, [2]int{i, other}, [2]int{other, i})
 		}
 	}
-	c.net.apply()
-	return c.net.heal
+	c.net.Cut(pairs...)
+	return c.net.Heal
 }
 
 // blockNewConnections drops the attempts to connect to the targets' peer ports, and leaves the
 // established connections alone. A DNS outage or an expired certificate has the same effect.
 func blockNewConnections(c *matrixCluster, targets []int) (lift func()) {
 	for _, i := range targets {
-		c.net.nft(c.net.spaces[i], "add table inet syn\n"+
-			"add chain inet syn in { type filter hook input priority 0; }\n"+
-			"add rule inet syn in tcp dport 2380 tcp flags & (syn | ack) == syn drop\n")
+		c.net.Nft(i, oracle.InputChain("syn")+"add rule inet syn in tcp dport 2380 tcp flags & (syn | ack) == syn drop\n")
 	}
 	return func() {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 200*time.Millisecond)
 		defer cancel()
-		from, to := c.net.spaces[c.others(targets[0])[0]], c.net.spaces[targets[0]]
-		if conn, err := from.connect(ctx, to.address+":2380"); err == nil {
+		from, to := c.net.Hosts[c.others(targets[0])[0]], c.net.Hosts[targets[0]]
+		if conn, err := from.Connect(ctx, to.Address+":2380"); err == nil {
 			conn.Close()
 			c.t.Error("the peer port accepted a new connection")
 		}
 		for _, i := range targets {
-			c.net.nft(c.net.spaces[i], "delete table inet syn\n")
+			c.net.Nft(i, "delete table inet syn\n")
 		}
 	}
 }
@@ -248,20 +248,20 @@ func blockNewConnections(c *matrixCluster, targets []int) (lift func()) {
 // A bandwidthFault limits one direction of the targets' links, with a short queue. Clients are not
 // affected.
 type bandwidthFault struct {
-	link func(*network, int) device
+	link func(*oracle.Network, int) oracle.Device
 	rate string // in the notation of tc
 }
 
 func (f bandwidthFault) begin(c *matrixCluster, targets []int) func() {
 	for _, i := range targets {
-		c.net.tc(f.link(c.net, i), "replace", "root", "tbf", "rate", f.rate, "burst", "32kb", "latency", "20ms")
+		c.net.Qdisc(f.link(c.net, i), "replace", "root", "tbf", "rate", f.rate, "burst", "32kb", "latency", "20ms")
 	}
 	return func() {
 		throttled := false
 		for _, i := range targets {
-			statistics := c.net.tc(f.link(c.net, i), "show")
+			statistics := c.net.Qdisc(f.link(c.net, i), "show")
 			throttled = throttled || !strings.Contains(statistics, "overlimits 0 ")
-			c.net.tc(f.link(c.net, i), "del", "root")
+			c.net.Qdisc(f.link(c.net, i), "del", "root")
 		}
 		if !throttled {
 			c.t.Error("no link reached its limit")

@@ -76,9 +76,9 @@ func runMixedFaults(t *testing.T, old oracle.OlderEtcd, kvds int) {
 				if victim == etcdMember {
 					l.isolatedEtcd.Store(etcdID)
 				}
-				c.net.split([]int{victim}, c.others(victim))
+				c.net.Split([]int{victim}, c.others(victim))
 				l.waitWrites(c.others(victim)...)
-				c.net.heal()
+				c.net.Heal()
 				l.waitWrites(0, 1, 2)
 				l.isolatedEtcd.Store(0)
 			}
@@ -141,13 +141,13 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 // with a snapshot restore.
 func newUsedCluster(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster {
 	t.Helper()
-	ca, net := testkit.NewCA(t), newNetwork(t, 3)
+	ca, net := testkit.NewCA(t), oracle.NewNetworkOf(t, 3)
 	c := newCluster(t, clusterConfig{
 		size: 1, net: net, server: old.Binary(t),
 		args:  []string{"--bcrypt-cost=4", "--snapshot-count=20", "--strict-reconfig-check=false"},
 		admin: []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(ca.ClientConfig(ca.Issue("root"))))},
 		place: func(i int, o *oracle.Options) {
-			cert := ca.Issue(o.Name, testkit.Hosts(net.spaces[i].address, "127.0.0.1"))
+			cert := ca.Issue(o.Name, testkit.Hosts(net.Hosts[i].Address, "127.0.0.1"))
 			for _, port := range []string{"--", "--peer-"} {
 				o.Args = append(o.Args, port+"cert-file="+cert.CertFile, port+"key-file="+cert.KeyFile, port+"trusted-ca-file="+ca.CertFile, port+"client-cert-auth")
 			}

@@ -52,8 +52,10 @@ func TestHeavyPacketLossLosesNoWrite(t *testing.T) {
 // newRoughCluster is a cluster on a wire.
 func newRoughCluster(t *testing.T, members int) (*cluster, *wire) {
 	t.Helper()
-	w := newWire()
-	return newCluster(t, clusterConfig{size: members, net: makeNetwork(t, members, w)}), w
+	network, w := newWiredNetwork(t, members)
+	c := newCluster(t, clusterConfig{size: members, net: network})
+	w.seed(uint64(c.seed))
+	return c, w
 }
 
 // String says what was done to the packets.

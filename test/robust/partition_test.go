@@ -8,19 +8,20 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // The leader and one more are cut off from three others.
 func TestMinorityNeitherWritesNorReadsLinearizably(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5)})
+	c := newCluster(t, clusterConfig{size: 5, net: oracle.NewNetworkOf(t, 5)})
 	l := c.load()
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2, 3, 4)
 		leader := c.leader()
 		few := []int{leader, (leader + 1) % 5}
 		many := c.others(few...)
-		c.net.split(few, many)
+		c.net.Split(few, many)
 		l.waitWrites(many...)
 		var asked sync.WaitGroup
 		for _, i := range few {
@@ -32,7 +33,7 @@ func TestMinorityNeitherWritesNorReadsLinearizably(t *testing.T) {
 		}
 		asked.Wait()
 		l.waitWrites(many...)
-		c.net.heal()
+		c.net.Heal()
 	}
 	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
@@ -59,12 +60,12 @@ func (c *cluster) checkNoQuorum(i int) {
 // keeps one leader.
 func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5), args: electionFlag(longElection)})
+	c := newCluster(t, clusterConfig{size: 5, net: oracle.NewNetworkOf(t, 5), args: electionFlag(longElection)})
 	l := c.load()
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2, 3, 4)
 		p := c.Perm(5)
-		c.net.split(p[:2], p[3:])
+		c.net.Split(p[:2], p[3:])
 		l.waitWrites(p[2])
 		before := testkit.Value(c.status(t.Context(), p[2]))(t)
 		l.runFor(2 * longElection)
@@ -73,7 +74,7 @@ func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 			t.Errorf("the sides depose each other's leaders: term %d, then %d", before.RaftTerm, after.RaftTerm)
 		}
 		l.waitWrites(p[2])
-		c.net.heal()
+		c.net.Heal()
 	}
 	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
@@ -88,17 +89,17 @@ func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3)})
+			c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3)})
 			l := c.load()
 			for range rounds(t) {
 				l.waitWrites(0, 1, 2)
 				leader := c.leader()
 				rest := c.others(leader)
 				for _, other := range rest {
-					c.net.cut(turn(leader, other))
+					c.net.Cut(turn(leader, other))
 				}
 				l.waitWrites(rest...)
-				c.net.heal()
+				c.net.Heal()
 			}
 			l.waitWrites(0, 1, 2)
 			l.finish()
@@ -109,17 +110,17 @@ func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
 // A follower of which one other does not hear: the rest must not suffer.
 func TestPartitionBetweenFollowersHasLittleEffect(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3), args: electionFlag(longElection)})
+	c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3), args: electionFlag(longElection)})
 	l := c.load()
 	l.waitWrites(0, 1, 2)
 	rest := c.others(c.leader())
 	before := c.term()
-	c.net.split(rest[:1], rest[1:])
+	c.net.Split(rest[:1], rest[1:])
 	l.runFor(2 * longElection)
 	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != before {
 		t.Errorf("term %d, before the cut %d", after, before)
 	}
-	c.net.heal()
+	c.net.Heal()
 	l.finish()
 }

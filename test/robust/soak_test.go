@@ -23,10 +23,11 @@ func TestSoak(t *testing.T) {
 	if err != nil {
 		t.Fatalf("KVD_ROBUST_SOAK: %v", err)
 	}
-	w := newWire()
+	network, w := newWiredNetwork(t, 5)
 	c := newCluster(t, clusterConfig{
-		size: 5, net: makeNetwork(t, 5, w), args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"},
+		size: 5, net: network, args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"},
 	})
+	w.seed(uint64(c.seed))
 	for end := time.Now().Add(limit); time.Now().Before(end) && !t.Failed(); {
 		l := c.load()
 		met := map[string]int{}
@@ -96,31 +97,31 @@ var soakFaults = []struct {
 	{"partition", func(c *cluster, l *load, _ *wire) {
 		p := c.Perm(5)
 		at := 1 + c.IntN(3)
-		c.net.split(p[:at], p[at:])
+		c.net.Split(p[:at], p[at:])
 		l.runFor(c.randomDuration(4 * election))
-		c.net.heal()
+		c.net.Heal()
 	}},
 	{"partition that turns", func(c *cluster, l *load, _ *wire) {
 		for range 4 {
 			p := c.Perm(5)
-			c.net.split(p[:2], p[2:])
+			c.net.Split(p[:2], p[2:])
 			l.runFor(c.randomDuration(2 * election))
-			c.net.heal()
+			c.net.Heal()
 		}
 	}},
 	{"bridge", func(c *cluster, l *load, _ *wire) {
 		p := c.Perm(5)
-		c.net.split(p[:2], p[3:])
+		c.net.Split(p[:2], p[3:])
 		l.runFor(c.randomDuration(4 * election))
-		c.net.heal()
+		c.net.Heal()
 	}},
 	{"one-way cuts", func(c *cluster, l *load, _ *wire) {
 		for range 1 + c.IntN(6) {
 			p := c.Perm(5)
-			c.net.cut([2]int{p[0], p[1]})
+			c.net.Cut([2]int{p[0], p[1]})
 		}
 		l.runFor(c.randomDuration(3 * election))
-		c.net.heal()
+		c.net.Heal()
 	}},
 	{"packet loss and delay", func(c *cluster, l *load, w *wire) {
 		w.set(impairment{

@@ -297,11 +297,11 @@ func TestAutopilotFinishesTheReplacementOfAnotherVersion(t *testing.T) {
 
 func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 	t.Parallel()
-	n := newNetwork(t, 4) // A member on loopback does not record its address.
+	n := oracle.NewNetworkOf(t, 4) // A member on loopback does not record its address.
 	var hosts []*managed
 	for i, name := range []string{"one", "lost", "two", "three"} {
 		h := oracle.NewHost(t, name)
-		h.Under, h.IP = n.spaces[i].enter(), n.spaces[i].address
+		h.Under, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
 		hosts = append(hosts, &managed{Host: h, t: t})
 	}
 	one, lost := hosts[0], hosts[1]
@@ -339,7 +339,7 @@ func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 			}
 			h.Binary = kvdAt(t, version)
 			h.Restart()
-			key, client := h.Name+"/"+version, h.localClient()
+			key, client := h.Name+"/"+version, h.Client()
 			testkit.Retry(t, "a write", func(ctx context.Context) error { return errOf(client.Put(ctx, key, "")) })
 			written = append(written, key)
 		}

@@ -3,6 +3,7 @@ package robust
 import (
 	"container/heap"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -10,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"kvd/test/oracle"
 
 	"golang.org/x/sys/unix"
 )
@@ -48,7 +51,19 @@ type end struct {
 // inFlight bounds what is on its way to a member; more is lost, as in a switch.
 const inFlight = 2000
 
-func newWire() *wire { return &wire{random: rand.New(rand.NewPCG(0, 0)), ends: map[[4]byte]*end{}} }
+// newWiredNetwork is like oracle.NewNetworkOf, but a wire joins the hosts instead of the bridge.
+func newWiredNetwork(t testing.TB, members int) (*oracle.Network, *wire) {
+	t.Helper()
+	n := oracle.NewNetwork(t)
+	w := &wire{random: rand.New(rand.NewPCG(0, 0)), ends: map[[4]byte]*end{}}
+	for i := range members {
+		host := n.Add(fmt.Sprint("m", i+1))
+		host.Address = oracle.MemberAddress(i)
+		w.join(t, host)
+		oracle.SetAddress(t, host.Name, "eth0", host.Address)
+	}
+	return n, w
+}
 
 // seed seeds the wire's random choices. Which packets they affect depends on the kernel's timing.
 func (w *wire) seed(seed uint64) {
@@ -65,37 +80,34 @@ func (w *wire) set(now impairment) {
 }
 
 // join makes the device eth0 in a namespace.
-func (w *wire) join(t testing.TB, s *space) {
+func (w *wire) join(t testing.TB, s *oracle.Namespace) {
 	t.Helper()
 	var file *os.File
-	made := make(chan error)
-	go func() {
-		made <- s.within(func() error {
-			fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
-			if err != nil {
-				return &os.PathError{Op: "open", Path: "/dev/net/tun", Err: err}
-			}
-			request, err := unix.NewIfreq("eth0")
-			if err != nil {
-				return err
-			}
-			request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
-			if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
-				unix.Close(fd)
-				return os.NewSyscallError("TUNSETIFF", err)
-			}
-			file = os.NewFile(uintptr(fd), "tun of "+s.name)
-			return nil
-		})
-	}()
-	if err := <-made; errors.Is(err, os.ErrNotExist) {
+	err := s.Within(func() error {
+		fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
+		if err != nil {
+			return &os.PathError{Op: "open", Path: "/dev/net/tun", Err: err}
+		}
+		request, err := unix.NewIfreq("eth0")
+		if err != nil {
+			return err
+		}
+		request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
+		if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
+			unix.Close(fd)
+			return os.NewSyscallError("TUNSETIFF", err)
+		}
+		file = os.NewFile(uintptr(fd), "tun of "+s.Name)
+		return nil
+	})
+	if errors.Is(err, os.ErrNotExist) {
 		t.Skipf("no TUN device: %v", err)
 	} else if err != nil {
 		t.Fatal(err)
 	}
 	e := &end{file: file, wake: make(chan struct{}, 1)}
 	var address [4]byte
-	copy(address[:], net.ParseIP(s.address).To4())
+	copy(address[:], net.ParseIP(s.Address).To4())
 	w.mu.Lock()
 	w.ends[address] = e
 	w.mu.Unlock()

@@ -115,7 +115,7 @@ func newAdministeredHost(t *testing.T, initial hostModel) *administeredHost {
 		},
 	}
 	// systemd implements the address filter with BPF.
-	h.host = newHostIn(t, "kvd1", local, "--capability=CAP_BPF,CAP_NET_ADMIN", "--system-call-filter=bpf",
+	h.host = newHostIn(t, "kvd1", local.Name, "--capability=CAP_BPF,CAP_NET_ADMIN", "--system-call-filter=bpf",
 		"--bind-ro="+oracle.Etcd(t).Path+":/usr/local/bin/etcd")
 	h.write("/etc/ssl/member/ca.crt", string(ca.CertPEM))
 	h.write("/etc/ssl/member/member.crt", string(member.CertPEM))
@@ -334,7 +334,7 @@ func (h *administeredHost) saysWhyItIsDown() bool {
 
 // caller sends requests to the JSON API from a network namespace, each on a new connection.
 type caller struct {
-	namespace string
+	namespace *oracle.Namespace
 	url       string
 	tls       *tls.Config
 }
@@ -364,7 +364,7 @@ func (c caller) post(path string, fields map[string][]byte) ([]byte, error) {
 		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 			defer cancel()
-			return dialFrom(ctx, c.namespace, address)
+			return c.namespace.Connect(ctx, address)
 		},
 	}}
 	response, err := client.Post(c.url+path, "application/json", bytes.NewReader(request))

@@ -73,7 +73,7 @@ func TestThePlaybookOfTheManualIsIdempotent(t *testing.T) {
 	for i := range hosts {
 		name, address := fmt.Sprintf("kvd%d", i+1), fmt.Sprintf("10.78.0.%d", i+1)
 		// The hosts borrow this machine's Python.
-		hosts[i] = newHostIn(t, name, net.Join(name, "host0", address), "--bind-ro=/usr:/opt/usr")
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", address).Name, "--bind-ro=/usr:/opt/usr")
 		hosts[i].run("dpkg -i " + p.deb)
 	}
 	one, three := hosts[0], hosts[2]

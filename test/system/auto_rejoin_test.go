@@ -15,7 +15,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 	net, hosts := oracle.NewNetwork(t), make(hostGroup, 3)
 	for i := range hosts {
 		name := fmt.Sprintf("kvd%d", i+1)
-		hosts[i] = newHostIn(t, name, net.Join(name, "host0", fmt.Sprintf("10.78.0.%d", i+1)), "--bind="+t.TempDir()+":/mnt/disk")
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", fmt.Sprintf("10.78.0.%d", i+1)).Name, "--bind="+t.TempDir()+":/mnt/disk")
 	}
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	next := joinCommand.FindString(one.installAndRun("kvd cluster create --auto-rejoin"))
@@ -74,7 +74,7 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 		one.waitFor("kvctl member list | grep -v "+old, "kvd2, https://10.78.0.12:2380")
 	})
 	hosts.step("a running copy of a host is reset without harm to the original", func() {
-		copied := newHostIn(two.t, "copy", net.Join("copy", "host0", "10.78.0.4"))
+		copied := newHostIn(two.t, "copy", net.Join("copy", "host0", "10.78.0.4").Name)
 		copied.installAndRun("systemctl stop kvd")
 		three.run("systemctl stop kvd")
 		files := testkit.Value(three.command(two.t.Context(), "tar -C / -c etc/kvd var/lib/kvd").Output())(two.t)

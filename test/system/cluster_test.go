@@ -52,7 +52,7 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 	hosts := make(hostGroup, 3)
 	for i := range hosts {
 		name, address := fmt.Sprintf("kvd%d", i+1), fmt.Sprintf("10.78.0.%d", i+1)
-		hosts[i] = newHostIn(t, name, net.Join(name, "host0", address))
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", address).Name)
 	}
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	one.run("mkdir -p /etc/kvd && " + makeKeys)

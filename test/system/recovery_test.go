@@ -218,7 +218,7 @@ func newSite(t *testing.T, book *runbook, kind clusterKind, sockets bool) *site 
 	testkit.Must(t, os.Chmod(shared, 0o755))
 	for i := range 3 {
 		name := fmt.Sprint("host", i+1)
-		h := newHostIn(t, name, s.net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
+		h := newHostIn(t, name, s.net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)).Name, "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
 		h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
 		h.run("dpkg -i " + p.deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
 			printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
@@ -323,7 +323,7 @@ func (s *site) splitBrains() {
 		next := joinCommand.FindString(s.split(three))
 		var four *host
 		if s.kind == builtinCA { // The recovered host is then no longer a single member.
-			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4"))
+			four = newHostIn(three.t, "host4", s.net.Join("host4", "host0", "10.0.0.4").Name)
 			four.installAndRun(next)
 		}
 		two.run("systemctl restart --no-block kvd")

@@ -22,7 +22,7 @@ import (
 // etcdCluster is three hosts that run etcd and have kvd installed, and a client that writes to them.
 type etcdCluster struct {
 	hostGroup
-	clientNamespace string
+	clientNamespace *oracle.Namespace
 	load            *load
 }
 
@@ -33,7 +33,7 @@ func newEtcdCluster(t *testing.T, d debian, options ...string) *etcdCluster {
 	c := &etcdCluster{clientNamespace: network.Join("client", "host0", hostAddress(3))}
 	for i := range 3 {
 		name := fmt.Sprint("kvd", i+1)
-		c.hostGroup = append(c.hostGroup, d.newHostIn(t, name, network.Join(name, "host0", hostAddress(i)), options...))
+		c.hostGroup = append(c.hostGroup, d.newHostIn(t, name, network.Join(name, "host0", hostAddress(i)).Name, options...))
 	}
 	c.runConcurrently("apt-get install -y " + p.deb)
 	return c

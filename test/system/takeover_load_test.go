@@ -2,11 +2,7 @@ package system
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
-	"os"
-	"runtime"
 	"strconv"
 	"sync"
 	"testing"
@@ -14,7 +10,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
@@ -48,12 +43,10 @@ type acknowledgedWrite struct {
 
 // startLoad connects from a network namespace to each endpoint of config, and returns after the
 // first acknowledged write.
-func startLoad(t *testing.T, namespace string, config clientv3.Config) *load {
+func startLoad(t *testing.T, namespace *oracle.Namespace, config clientv3.Config) *load {
 	t.Helper()
 	config.DialOptions = []grpc.DialOption{
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			return dialFrom(ctx, namespace, address)
-		}),
+		grpc.WithContextDialer(namespace.Connect),
 		// With gRPC's default backoff, the client would notice a restarted member seconds late.
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1, MaxDelay: 100 * time.Millisecond},
@@ -71,27 +64,6 @@ func startLoad(t *testing.T, namespace string, config clientv3.Config) *load {
 	t.Cleanup(running.Wait)
 	l.waitForWrite(t)
 	return l
-}
-
-// dialFrom opens a TCP connection from a network namespace to a numeric address.
-func dialFrom(ctx context.Context, namespace, address string) (net.Conn, error) {
-	target, err := os.Open(oracle.NamespacePath(namespace))
-	if err != nil {
-		return nil, err
-	}
-	defer target.Close()
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	home, err := os.Open("/proc/thread-self/ns/net")
-	if err != nil {
-		return nil, err
-	}
-	defer home.Close()
-	if err := unix.Setns(int(target.Fd()), unix.CLONE_NEWNET); err != nil {
-		return nil, err
-	}
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
-	return conn, errors.Join(err, unix.Setns(int(home.Fd()), unix.CLONE_NEWNET))
 }
 
 func (l *load) run(ctx context.Context) {

@@ -25,7 +25,7 @@ func TestTheTutorialsPassInOrderAfterTheQuickStart(t *testing.T) {
 	tools := debian12.download(t, "make", "sudo", "etcd-client")
 	languages := debian12.download(t, "python3", "jq")
 	source := testkit.Value(filepath.Abs("../.."))(t)
-	r := reader{host: newHostIn(t, "client", net.Join("client", "host0", "10.0.0.4"),
+	r := reader{host: newHostIn(t, "client", net.Join("client", "host0", "10.0.0.4").Name,
 		"--bind-ro="+source+":/source", "--bind-ro="+tools+":/tools", "--bind-ro="+languages+":/languages")}
 	all := hostGroup{r.host}
 	r.run(`rm /usr/bin/openssl && dpkg -i /tools/*.deb && dpkg-deb -x ` + p.deb + ` /opt/kvd && useradd -m reader &&
@@ -50,7 +50,7 @@ func TestTheTutorialsPassInOrderAfterTheQuickStart(t *testing.T) {
 	cluster := map[string]*host{}
 	for i := 1; i <= 3; i++ {
 		name := fmt.Sprint("host", i)
-		h := newHostIn(t, name, net.Join(name, "host0", fmt.Sprint("10.0.0.", i)))
+		h := newHostIn(t, name, net.Join(name, "host0", fmt.Sprint("10.0.0.", i)).Name)
 		h.run("rm /usr/bin/openssl && dpkg -i " + p.deb)
 		cluster[name], all = h, append(all, h)
 	}

@@ -22,7 +22,7 @@ func mixedHosts(t *testing.T) hostGroup {
 	var hosts hostGroup
 	for i, d := range debians {
 		name := fmt.Sprint("kvd", i+1)
-		hosts = append(hosts, d.newHostIn(t, name, net.Join(name, "host0", hostAddress(i))))
+		hosts = append(hosts, d.newHostIn(t, name, net.Join(name, "host0", hostAddress(i)).Name))
 	}
 	return hosts
 }
