@@ -1,25 +1,23 @@
 package oracle
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"kvd/internal/testkit"
 )
 
-// SettleWithin bounds the waits of a Cluster for what takes elections and
-// heartbeats: a leader, a change of the membership that is allowed by now.
+// SettleWithin bounds the waits for an election, a membership change or the end of a process.
 const SettleWithin = testkit.Timeout
 
 // ClusterOptions say how a cluster is started. A zero field takes the default
@@ -27,20 +25,27 @@ const SettleWithin = testkit.Timeout
 type ClusterOptions struct {
 	Size   int                     // 3, or the number of binaries
 	Token  string                  // kvd-test
-	Args   []string                // more flags for each member
-	Member func(i int, o *Options) // changes the options of member i, before anything runs
+	Args   []string                // more flags for each member, also for later ones
+	Net    *Network                // member i runs on host i; loopback
+	Admin  []grpc.DialOption       // more options for Cluster.Dial, such as an administrator's credentials
+	Member func(i int, o *Options) // changes the options of member i in NewMember
 }
 
-// A Cluster is several servers that know each other. The methods are for one
-// goroutine, the members' own for any.
+// A Cluster is several servers that know each other, each a process. Methods identify a member by
+// its index in Members.
+//
+// Only the test's goroutine may change the cluster. Other goroutines may call Dial, Status, Up and
+// Endpoints meanwhile.
 type Cluster struct {
-	Members []*Member // m1, m2, … in the order they came; those removed too
-	Token   string
-	Args    []string // for members that come later, too
+	Members []*Member // m1, m2, … in the order in which they were added; removed ones stay
+	Args    []string  // as in ClusterOptions
+	Net     *Network  // as in ClusterOptions
 
-	t     testing.TB
-	mu    sync.Mutex
-	conns map[*Member]*clientv3.Client // one each, for our own questions
+	t         testing.TB
+	token     string
+	admin     []grpc.DialOption
+	configure func(i int, o *Options)
+	mu        sync.Mutex // guards Members against Append and Replace
 }
 
 // StartCluster runs a new cluster, of one binary for all members or of one
@@ -58,118 +63,143 @@ func StartCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 	return c
 }
 
-// LaunchCluster is StartCluster that waits for nothing.
+// LaunchCluster is like StartCluster, but does not wait.
 func LaunchCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 	t.Helper()
 	size := max(o.Size, len(binaries))
 	if o.Size == 0 && len(binaries) == 1 {
 		size = 3
 	}
-	c := &Cluster{Token: o.Token, Args: o.Args, t: t, conns: map[*Member]*clientv3.Client{}}
-	options := make([]Options, size)
-	var initial []string
-	for i := range options {
-		m := &options[i]
-		*m = Options{Name: memberName(i), Token: o.Token, Args: slices.Clone(o.Args)}
-		for _, url := range []*string{&m.ClientURL, &m.PeerURL} {
-			*url = "http://" + testkit.FreeAddress(t)
-		}
-		if o.Member != nil {
-			o.Member(i, m)
-		}
-		initial = append(initial, m.Name+"="+m.PeerURL)
+	c := NewCluster(t, o)
+	for i := range size {
+		c.Append(c.NewMember(i, binaries[min(i, len(binaries)-1)]))
 	}
-	for i, m := range options {
-		m.Cluster = strings.Join(initial, ",")
-		c.Members = append(c.Members, Launch(t, binaries[min(i, len(binaries)-1)], m))
+	for i, m := range c.Members {
+		m.Cluster = c.InitialCluster()
+		c.Launch(i)
 	}
 	return c
 }
 
-// Client returns a client of one member that ends with t. The client library
-// retries nothing at another member, as it knows no other.
-func (c *Cluster) Client(t testing.TB, i int) *clientv3.Client {
-	t.Helper()
-	return c.Members[i].client(t)
+// NewCluster returns a cluster without members, for a test that calls NewMember, Append and Launch itself.
+func NewCluster(t testing.TB, o ClusterOptions) *Cluster {
+	return &Cluster{Args: o.Args, Net: o.Net, t: t, token: o.Token, admin: o.Admin, configure: o.Member}
 }
 
-// conn is the client of our own questions to a member.
-func (c *Cluster) conn(m *Member) *clientv3.Client {
+// NewMember chooses the name, addresses and data directory of member i. It starts nothing.
+func (c *Cluster) NewMember(i int, bin Binary) *Member {
+	c.t.Helper()
+	o := Options{Name: memberName(i), DataDir: filepath.Join(c.t.TempDir(), "data"), Token: c.token, Args: slices.Clone(c.Args)}
+	if c.Net != nil {
+		c.Net.Hosts[i].Place(&o)
+	} else {
+		o.ClientURL = "http://" + testkit.FreeAddress(c.t)
+		o.PeerURL = "http://" + testkit.FreeAddress(c.t)
+	}
+	if c.configure != nil {
+		c.configure(i, &o)
+	}
+	return &Member{Options: o, Binary: bin, t: c.t}
+}
+
+func memberName(i int) string { return fmt.Sprintf("m%d", i+1) }
+
+// Append adds m to Members, and returns its index. It does not tell the servers.
+func (c *Cluster) Append(m *Member) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.conns[m] == nil {
-		c.conns[m] = NewClient(c.t, clientv3.Config{Endpoints: []string{m.ClientURL}})
-	}
-	return c.conns[m]
+	c.Members = append(c.Members, m)
+	return len(c.Members) - 1
 }
 
-// Leader waits for a leader that runs and returns it.
-func (c *Cluster) Leader() *Member {
+// Replace makes m member i. It does not tell the servers.
+func (c *Cluster) Replace(i int, m *Member) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.Members[i] = m
+}
+
+// copyMembers returns Members for any goroutine.
+func (c *Cluster) copyMembers() []*Member {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.Members)
+}
+
+// InitialCluster returns the value of --initial-cluster that lists the members.
+func (c *Cluster) InitialCluster() string {
+	var entries []string
+	for _, i := range c.Others() {
+		entries = append(entries, c.Members[i].Name+"="+c.Members[i].PeerURL)
+	}
+	return strings.Join(entries, ",")
+}
+
+// Others returns the members except the given ones.
+func (c *Cluster) Others(but ...int) (rest []int) {
+	for i, m := range c.copyMembers() {
+		if !m.Retired() && !slices.Contains(but, i) {
+			rest = append(rest, i)
+		}
+	}
+	return rest
+}
+
+// Up returns the members that should be serving; see Member.Up.
+func (c *Cluster) Up() (up []int) {
+	for i, m := range c.copyMembers() {
+		if m.Up() && !m.Retired() {
+			up = append(up, i)
+		}
+	}
+	return up
+}
+
+// An Endpoint is a member as a client sees it at one time.
+type Endpoint struct {
+	*Member
+	Index int
+	Life  int // changes whenever the test starts the member
+}
+
+// Endpoints returns the members that have been started, whether or not they still run.
+func (c *Cluster) Endpoints() (all []Endpoint) {
+	for i, m := range c.copyMembers() {
+		if p := m.current(); p.cmd != nil && !m.Retired() {
+			all = append(all, Endpoint{m, i, p.life})
+		}
+	}
+	return all
+}
+
+// Launch starts member i with its current options and binary, and does not wait for it. Unlike
+// Member.Relaunch, it begins a new log.
+func (c *Cluster) Launch(i int) {
 	c.t.Helper()
-	var leader *Member
-	testkit.Retry(c.t, "a leader", func(ctx context.Context) error {
-		var err error
-		leader, err = c.leader(ctx)
-		return err
-	})
-	return leader
+	testkit.Must(c.t, c.Members[i].launch())
 }
 
-// MoveLeader makes member i the leader, if it is not.
-func (c *Cluster) MoveLeader(i int) {
+// Kill sends SIGKILL to all the given members at once, and waits until they have ended.
+func (c *Cluster) Kill(which ...int) {
+	var killing sync.WaitGroup
+	for _, i := range which {
+		killing.Go(c.Members[i].Kill)
+	}
+	killing.Wait()
+}
+
+// Pause stops the process of member i, which does not count as up until Resume.
+func (c *Cluster) Pause(i int) {
 	c.t.Helper()
-	testkit.Retry(c.t, c.Members[i].Name+" leads", func(ctx context.Context) error {
-		status, err := c.conn(c.Members[i]).Status(ctx, c.Members[i].ClientURL)
-		if err != nil || status.Leader == status.Header.GetMemberId() {
-			return err
-		}
-		leader, err := c.leader(ctx)
-		if err == nil {
-			_, err = c.conn(leader).MoveLeader(ctx, status.Header.GetMemberId())
-		}
-		return cmp.Or(err, errors.New("another member leads"))
-	})
+	testkit.Must(c.t, c.Members[i].Pause())
+	c.Members[i].setPaused(true)
 }
 
-var errNoLeader = errors.New("no member leads")
-
-// leader asks all members at once; of two that say they lead, it is the one
-// of the later term.
-func (c *Cluster) leader(ctx context.Context) (*Member, error) {
-	answers := c.Statuses(ctx)
-	var leader *Member
-	var term uint64
-	for i, s := range answers {
-		if s.GetLeader() != 0 && s.GetLeader() == s.GetHeader().GetMemberId() && s.GetRaftTerm() > term {
-			leader, term = c.Members[i], s.GetRaftTerm()
-		}
-	}
-	if leader == nil {
-		return nil, errNoLeader
-	}
-	return leader, nil
-}
-
-// Statuses returns what each member answers to Status; nil for one that
-// does not answer within two seconds.
-func (c *Cluster) Statuses(ctx context.Context) []*pb.StatusResponse {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
-	defer cancel()
-	answers := make([]*pb.StatusResponse, len(c.Members))
-	var asked sync.WaitGroup
-	for i, m := range c.Members {
-		if !m.Running() {
-			continue
-		}
-		client := c.conn(m)
-		asked.Go(func() {
-			if s, err := client.Status(ctx, m.ClientURL); err == nil {
-				answers[i] = (*pb.StatusResponse)(s)
-			}
-		})
-	}
-	asked.Wait()
-	return answers
+// Resume ends a Pause.
+func (c *Cluster) Resume(i int) {
+	c.t.Helper()
+	testkit.Must(c.t, c.Members[i].Resume())
+	c.Members[i].setPaused(false)
 }
 
 // AddMember adds a member through the leader, as soon as the cluster allows
@@ -178,25 +208,20 @@ func (c *Cluster) Statuses(ctx context.Context) []*pb.StatusResponse {
 func (c *Cluster) AddMember(bin Binary, o Options) *Member {
 	c.t.Helper()
 	o = c.named(o)
+	request := &pb.MemberAddRequest{PeerURLs: []string{o.PeerURL}, IsLearner: o.Learner}
 	testkit.Retry(c.t, "the addition of "+o.Name, func(ctx context.Context) error {
-		leader, err := c.leader(ctx)
-		if err != nil {
+		return c.atLeader(ctx, func(conn *grpc.ClientConn) error {
+			_, err := pb.NewClusterClient(conn).MemberAdd(ctx, request)
+			if errors.Is(rpctypes.Error(err), rpctypes.ErrPeerURLExist) {
+				return nil // An earlier attempt has succeeded.
+			}
 			return err
-		}
-		add := c.conn(leader).MemberAdd
-		if o.Learner {
-			add = c.conn(leader).MemberAddAsLearner
-		}
-		_, err = add(ctx, []string{o.PeerURL})
-		if errors.Is(err, rpctypes.ErrPeerURLExist) {
-			return nil // an earlier try of ours came through
-		}
-		return err
+		})
 	})
 	return c.join(bin, o)
 }
 
-// Join starts a member that somebody has added with the peer URL of o, and
+// Join starts a member that the test has added with the peer URL of o, and
 // returns when it is ready.
 func (c *Cluster) Join(bin Binary, o Options) *Member {
 	c.t.Helper()
@@ -206,19 +231,14 @@ func (c *Cluster) Join(bin Binary, o Options) *Member {
 func (c *Cluster) join(bin Binary, o Options) *Member {
 	c.t.Helper()
 	testkit.Retry(c.t, "the member list", func(ctx context.Context) error {
-		leader, err := c.leader(ctx)
-		if err != nil {
-			return err
+		list, err := c.memberList(ctx)
+		if err == nil {
+			o.Cluster, err = initialCluster(list, o)
 		}
-		list, err := c.conn(leader).MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		o.Cluster, err = initialCluster(list.Members, o)
 		return err
 	})
 	m := Start(c.t, bin, o)
-	c.Members = append(c.Members, m)
+	c.Append(m)
 	c.Published(m)
 	return m
 }
@@ -228,21 +248,21 @@ func (c *Cluster) join(bin Binary, o Options) *Member {
 func (c *Cluster) Published(m *Member) {
 	c.t.Helper()
 	testkit.Retry(c.t, "the name of "+m.Name, func(ctx context.Context) error {
-		leader, err := c.leader(ctx)
-		if err != nil {
-			return err
+		list, err := c.memberList(ctx)
+		if err == nil && !slices.ContainsFunc(list, func(known *pb.Member) bool { return known.GetName() == m.Name }) {
+			err = fmt.Errorf("%d members are known, and none by that name", len(list))
 		}
-		list, err := c.conn(leader).MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		for _, known := range list.Members {
-			if known.GetName() == m.Name {
-				return nil
-			}
-		}
-		return fmt.Errorf("%d members are known, and none by that name", len(list.Members))
+		return err
 	})
+}
+
+func (c *Cluster) memberList(ctx context.Context) (members []*pb.Member, err error) {
+	err = c.atLeader(ctx, func(conn *grpc.ClientConn) error {
+		list, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+		members = list.GetMembers()
+		return err
+	})
+	return members, err
 }
 
 // named completes what must be known before the member starts.
@@ -255,7 +275,7 @@ func (c *Cluster) named(o Options) Options {
 		o.PeerURL = "http://" + testkit.FreeAddress(c.t)
 	}
 	if o.Token == "" {
-		o.Token = c.Token
+		o.Token = c.token
 	}
 	o.Existing = true
 	o.Args = append(slices.Clone(c.Args), o.Args...)
@@ -283,5 +303,3 @@ func initialCluster(members []*pb.Member, o Options) (string, error) {
 	}
 	return strings.Join(parts, ","), nil
 }
-
-func memberName(i int) string { return fmt.Sprintf("m%d", i+1) }

@@ -15,8 +15,10 @@ import (
 )
 
 // Log returns what the member has written so far.
-func (m *Member) Log() string {
-	b, err := os.ReadFile(m.log)
+func (m *Member) Log() string { return readLog(m.log) }
+
+func readLog(path string) string {
+	b, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err.Error()
 	}
@@ -33,9 +35,9 @@ func (m *Member) WaitLog(text string) {
 	testkit.Eventually(m.t, fmt.Sprintf("%s logs %q", m.Name, text), func() bool { return strings.Contains(m.Log(), text) })
 }
 
-// tail returns the last lines of the log.
-func (m *Member) tail(lines int) string {
-	all := bytes.Split(bytes.TrimSpace([]byte(m.Log())), []byte("\n"))
+// tail returns the last lines of a log.
+func tail(log string, lines int) string {
+	all := bytes.Split(bytes.TrimSpace([]byte(log)), []byte("\n"))
 	if len(all) > lines {
 		all = all[len(all)-lines:]
 	}

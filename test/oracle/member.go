@@ -28,7 +28,8 @@ type Member struct {
 
 	mu sync.Mutex // guards what a restart exchanges
 	process
-	logSeen int // the length of the log at the last panic
+	retired bool // see SetRetired
+	logSeen int  // the length of the log at the last panic
 }
 
 // Launch starts a server without waiting for it. It is killed with the test;
@@ -41,30 +42,40 @@ func Launch(t testing.TB, bin Binary, o Options) *Member {
 
 func launch(t testing.TB, bin Binary, o Options) (*Member, error) {
 	t.Helper()
-	if err := o.complete(t); err != nil {
-		return nil, err
+	m := &Member{Options: o, Binary: bin, t: t}
+	return m, m.launch()
+}
+
+// launch completes the options, and starts a process with a new log.
+func (m *Member) launch() (err error) {
+	t := m.t
+	t.Helper()
+	if err := m.complete(t); err != nil {
+		return err
 	}
-	proxy, err := between(t, bin, &o)
-	if err != nil {
-		return nil, err
+	if m.Front, err = between(t, m.Binary, &m.Options); err != nil {
+		return err
 	}
-	m := &Member{Options: o, Binary: bin, t: t, Front: proxy}
-	transport := &http.Transport{TLSClientConfig: o.TLS.Clone(), DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-		return o.Connect(ctx, address)
-	}}
-	t.Cleanup(transport.CloseIdleConnections)
-	m.http = &http.Client{Transport: transport}
-	m.log = filepath.Join(t.TempDir(), bin.Name+".log")
+	if m.http == nil {
+		dial := func(ctx context.Context, _, address string) (net.Conn, error) { return m.Connect(ctx, address) }
+		m.http = &http.Client{Transport: &http.Transport{TLSClientConfig: m.TLS.Clone(), DialContext: dial}}
+		t.Cleanup(m.http.CloseIdleConnections)
+	}
+	m.http.CloseIdleConnections() // They lead to the previous process.
+	program := m.Binary.Name
+	log := filepath.Join(t.TempDir(), program+".log")
+	m.log = log
+	m.logSeen = 0
 	if err := m.start(); err != nil {
-		return nil, err
+		return err
 	}
 	t.Cleanup(func() {
 		m.Kill()
 		if t.Failed() {
-			t.Logf("%s %s wrote:\n%s", bin.Name, o.Name, m.tail(80))
+			t.Logf("%s %s wrote:\n%s", program, m.Name, tail(readLog(log), 80))
 		}
 	})
-	return m, nil
+	return nil
 }
 
 // Relaunch starts the member again, once its process has ended, with its
@@ -75,6 +86,21 @@ func (m *Member) Relaunch() {
 		m.t.Fatalf("%s %s is to start again while it runs", m.Binary.Name, m.Name)
 	}
 	testkit.Must(m.t, m.start())
+}
+
+// SetRetired records whether the member has left its cluster, or serves no clients for another reason.
+// A Cluster omits a retired member wherever it lists members.
+func (m *Member) SetRetired(retired bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.retired = retired
+}
+
+// Retired returns what SetRetired has recorded.
+func (m *Member) Retired() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.retired
 }
 
 // Restart is Relaunch that waits until the member is ready.

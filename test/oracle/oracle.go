@@ -1,6 +1,6 @@
 // Package oracle builds the programs that the tests compare — etcd 3.7.5 with
 // its tools as the judge, kvd and kvctl as the judged — and runs either server
-// as a process of its own on loopback.
+// as a process of its own, on loopback or in a Network.
 //
 // It knows nothing of what the servers should answer: that is for the tests.
 // Only tests may use it.

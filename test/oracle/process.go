@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -22,7 +23,11 @@ type process struct {
 	cmd      *exec.Cmd
 	ended    chan struct{} // closed when the process has ended
 	stopping bool          // the test has sent a signal that ends it
+	paused   bool          // by Cluster.Pause
+	life     int           // unique among all runs
 }
+
+var lives atomic.Int64 // numbers the runs
 
 // start runs the server's program with its options as they are now.
 func (m *Member) start() error {
@@ -35,7 +40,7 @@ func (m *Member) start() error {
 	if err != nil {
 		return err
 	}
-	p := process{cmd: cmd, ended: make(chan struct{})}
+	p := process{cmd: cmd, ended: make(chan struct{}), life: int(lives.Add(1))}
 	m.mu.Lock()
 	m.process = p
 	m.mu.Unlock()
@@ -188,6 +193,19 @@ func (m *Member) Running() bool {
 	default:
 		return true
 	}
+}
+
+// Up reports whether the member should be serving: it was started, and the test has neither ended it
+// nor called Cluster.Pause. Unlike Running, it stays true after a crash, so that checks include the member.
+func (m *Member) Up() bool {
+	p := m.current()
+	return p.cmd != nil && !p.stopping && !p.paused
+}
+
+func (m *Member) setPaused(paused bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.paused = paused
 }
 
 // An Exit is how a process ended.

@@ -25,7 +25,7 @@ const (
 
 // memberList returns the membership that member i knows.
 func (c *cluster) memberList(ctx context.Context, i int) ([]*pb.Member, error) {
-	conn := c.dial(i)
+	conn := c.Dial(i)
 	defer conn.Close()
 	list, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{})
 	return list.GetMembers(), err
@@ -36,11 +36,11 @@ func (c *cluster) awaitRegistered() {
 	c.t.Helper()
 	testkit.Retry(c.t, "the members publish their URLs", func(ctx context.Context) error {
 		list, err := c.memberList(ctx, 0)
-		for _, s := range c.members {
+		for _, s := range c.Members {
 			if !slices.ContainsFunc(list, func(m *pb.Member) bool {
-				return m.Name == s.options.Name && m.IsLearner == s.options.Learner && slices.Equal(m.PeerURLs, []string{s.options.PeerURL})
+				return m.Name == s.Name && m.IsLearner == s.Learner && slices.Equal(m.PeerURLs, []string{s.PeerURL})
 			}) {
-				return fmt.Errorf("%s is not at %s in %v (%w)", s.options.Name, s.options.PeerURL, list, err)
+				return fmt.Errorf("%s is not at %s in %v (%w)", s.Name, s.PeerURL, list, err)
 			}
 		}
 		return nil
@@ -50,23 +50,23 @@ func (c *cluster) awaitRegistered() {
 // restartAt stops all members, and starts them with the given peer URLs in their configuration.
 func (c *cluster) restartAt(urls ...string) {
 	c.t.Helper()
-	c.kill(c.running()...)
-	for i, s := range c.members {
-		s.options.PeerURL = urls[i]
+	c.Kill(c.Up()...)
+	for i, s := range c.Members {
+		s.PeerURL = urls[i]
 	}
-	for i, s := range c.members {
-		s.options.Cluster = c.names()
-		c.launch(i)
+	for i, s := range c.Members {
+		s.Cluster = c.InitialCluster()
+		c.Launch(i)
 	}
 }
 
 // awaitSettled waits until the members have recorded the URLs that they started with.
-func (c *cluster) awaitSettled() {
-	c.t.Helper()
-	for _, s := range c.members {
-		testkit.Retry(c.t, "the member records its URL", func(context.Context) error {
-			text, err := os.ReadFile(filepath.Join(s.options.DataDir, "member", "kvd", "peer-urls.json"))
-			if err == nil && !strings.Contains(string(text), s.options.PeerURL) {
+func awaitSettled(t *testing.T, members ...*oracle.Member) {
+	t.Helper()
+	for _, s := range members {
+		testkit.Retry(t, "the member records its URL", func(context.Context) error {
+			text, err := os.ReadFile(filepath.Join(s.DataDir, "member", "kvd", "peer-urls.json"))
+			if err == nil && !strings.Contains(string(text), s.PeerURL) {
 				err = fmt.Errorf("it has recorded %s", text)
 			}
 			return err
@@ -79,68 +79,68 @@ func freeURL(t *testing.T) string { return "http://" + testkit.FreeAddress(t) }
 func TestRenumberedHostsServeWithTheirNewConfiguration(t *testing.T) {
 	t.Parallel()
 	n := oracle.NewNetworkOf(t, 3)
-	c := newCluster(t, clusterConfig{size: 3, net: n})
-	c.kill(0, 1, 2)
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: n})
+	c.Kill(0, 1, 2)
 	for i, s := range n.Hosts { // The old addresses stay in the subnet, so connections to them time out.
 		s.Address = fmt.Sprintf("10.77.0.%d", 11+i)
 		oracle.SetAddress(t, s.Name, "eth0", s.Address)
-		s.Place(&c.members[i].options)
+		s.Place(&c.Members[i].Options)
 	}
 	began := time.Now()
-	c.restartAt(c.members[0].options.PeerURL, c.members[1].options.PeerURL, c.members[2].options.PeerURL)
-	for i := range c.members {
-		c.waitServing(i)
+	c.restartAt(c.Members[0].PeerURL, c.Members[1].PeerURL, c.Members[2].PeerURL)
+	for i := range c.Members {
+		c.WaitServing(i)
 	}
 	t.Logf("all members serve after %v", time.Since(began))
 	c.awaitRegistered()
 	t.Logf("all members have published after %v", time.Since(began))
-	c.checkHashes()
+	c.CheckHashes()
 }
 
 func TestAVoterAndALearnerSwapAddresses(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 1})
-	learner := &node{options: c.memberOptions(1)}
-	c.members = append(c.members, learner)
-	learner.options.Existing, learner.options.Learner, learner.options.Cluster = true, true, c.names()
-	testkit.Value(c.members[0].Client().MemberAddAsLearner(t.Context(), []string{learner.options.PeerURL}))(t)
-	c.launch(1)
+	c := newCluster(t, oracle.ClusterOptions{Size: 1})
+	learner := c.NewMember(1, c.bin)
+	c.Append(learner)
+	learner.Existing, learner.Learner, learner.Cluster = true, true, c.InitialCluster()
+	testkit.Value(c.Members[0].Client().MemberAddAsLearner(t.Context(), []string{learner.PeerURL}))(t)
+	c.Launch(1)
 	c.awaitRegistered()
-	c.awaitSettled()
-	c.restartAt(learner.options.PeerURL, c.members[0].options.PeerURL)
+	awaitSettled(t, c.Members...)
+	c.restartAt(learner.PeerURL, c.Members[0].PeerURL)
 	c.awaitRegistered()
 }
 
 func TestASingleMemberPublishesItsNewAddress(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 1})
-	c.awaitSettled()
+	c := newCluster(t, oracle.ClusterOptions{Size: 1})
+	awaitSettled(t, c.Members...)
 	c.restartAt(freeURL(t))
 	c.awaitRegistered()
-	c.members[0].WaitLog(publishedNotice)
+	c.Members[0].WaitLog(publishedNotice)
 }
 
 func TestAMemberThatMovesAmongEtcdMembersAsksForAnUpdate(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 2, server: oracle.Etcd(t)})
-	c.kill(1)
-	moved := c.members[1]
-	moved.bin = oracle.Kvd(t)
-	c.launch(1)
+	c := newClusterOf(t, oracle.Etcd(t), oracle.ClusterOptions{Size: 2})
+	c.Kill(1)
+	moved := c.Members[1]
+	moved.Binary = oracle.Kvd(t)
+	c.Launch(1)
 	moved.WaitReady()
-	(&cluster{t: t, members: c.members[1:]}).awaitSettled()
-	c.kill(1)
-	moved.options.PeerURL = freeURL(t)
-	moved.options.Cluster = c.names()
-	c.launch(1)
+	awaitSettled(t, moved)
+	c.Kill(1)
+	moved.PeerURL = freeURL(t)
+	moved.Cluster = c.InitialCluster()
+	c.Launch(1)
 	moved.WaitLog("kvctl member update")
 	if log := moved.Log(); strings.Contains(log, publishedNotice) {
 		t.Errorf("the member has published a URL at which no other has reached it:\n%s", log)
 	}
 	testkit.Retry(t, "the update", func(ctx context.Context) error {
-		status, err := c.status(ctx, 1)
+		status, err := c.Status(ctx, 1)
 		if err == nil {
-			_, err = c.members[0].Client().MemberUpdate(ctx, status.Header.MemberId, []string{moved.options.PeerURL})
+			_, err = c.Members[0].Client().MemberUpdate(ctx, status.Header.MemberId, []string{moved.PeerURL})
 		}
 		return err
 	})
@@ -151,23 +151,23 @@ func TestAMemberThatMovesAmongEtcdMembersAsksForAnUpdate(t *testing.T) {
 // publication shows that member 1 has had the time to make the same decision.
 func TestAMemberDoesNotUndoAnUpdate(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
-	c.awaitSettled()
+	c := newCluster(t, oracle.ClusterOptions{Size: 3})
+	awaitSettled(t, c.Members...)
 	planned := []string{freeURL(t)}
 	testkit.Retry(t, "the update", func(ctx context.Context) error {
-		status, err := c.status(ctx, 1)
+		status, err := c.Status(ctx, 1)
 		if err == nil {
-			_, err = c.members[1].Client().MemberUpdate(ctx, status.Header.MemberId, planned)
+			_, err = c.Members[1].Client().MemberUpdate(ctx, status.Header.MemberId, planned)
 		}
 		return err
 	})
-	c.restartAt(c.members[0].options.PeerURL, c.members[1].options.PeerURL, freeURL(t))
-	c.members[2].WaitLog(publishedNotice)
-	c.waitServing(1)
-	if log := c.members[1].Log(); strings.Contains(log, "address-change") {
+	c.restartAt(c.Members[0].PeerURL, c.Members[1].PeerURL, freeURL(t))
+	c.Members[2].WaitLog(publishedNotice)
+	c.WaitServing(1)
+	if log := c.Members[1].Log(); strings.Contains(log, "address-change") {
 		t.Errorf("the updated member has acted:\n%s", log)
 	}
-	c.restartAt(c.members[0].options.PeerURL, planned[0], c.members[2].options.PeerURL)
+	c.restartAt(c.Members[0].PeerURL, planned[0], c.Members[2].PeerURL)
 	c.awaitRegistered()
 }
 
@@ -176,31 +176,31 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 	for name, advertises := range map[string]bool{"with its own address": true, "with the address of the original": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := newCluster(t, clusterConfig{size: 2})
-			c.awaitSettled()
-			original := c.members[1]
-			o := original.options
+			c := newCluster(t, oracle.ClusterOptions{Size: 2})
+			awaitSettled(t, c.Members...)
+			original := c.Members[1]
+			o := original.Options
 			o.DataDir, o.ClientURL, o.PeerURL = filepath.Join(t.TempDir(), "data"), freeURL(t), freeURL(t)
 			if !advertises {
-				o.Args = append(slices.Clone(o.Args), "--initial-advertise-peer-urls="+original.options.PeerURL)
+				o.Args = append(slices.Clone(o.Args), "--initial-advertise-peer-urls="+original.PeerURL)
 			}
-			c.kill(1)
-			testkit.Output(t, "cp", "-a", original.options.DataDir, o.DataDir)
-			c.launch(1)
-			c.waitServing(1)
+			c.Kill(1)
+			testkit.Output(t, "cp", "-a", original.DataDir, o.DataDir)
+			c.Launch(1)
+			c.WaitServing(1)
 
 			clone := oracle.Launch(t, c.bin, o)
 			clone.WaitLog(cloneNotice)
-			c.members[0].WaitLog("member m2 runs twice")
+			c.Members[0].WaitLog("member m2 runs twice")
 			if clone.Metric(t, blockedMetric) != 1 {
 				t.Error("the clone does not report that it is blocked")
 			}
-			c.waitServing(1)
+			c.WaitServing(1)
 
 			// With the clone's vote, the first member would have a quorum.
-			c.kill(1)
+			c.Kill(1)
 			testkit.Retry(t, "the first member has no leader", func(ctx context.Context) error {
-				status, err := c.status(ctx, 0)
+				status, err := c.Status(ctx, 0)
 				if err == nil && status.Leader != 0 {
 					err = fmt.Errorf("its leader is %x", status.Leader)
 				}
@@ -212,26 +212,26 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 
 			// After a power failure, the clone and the first member boot before the original.
 			clone.Kill()
-			c.kill(0)
-			c.launch(0)
+			c.Kill(0)
+			c.Launch(0)
 			clone = oracle.Launch(t, c.bin, o)
 			clone.WaitLog(cloneNotice)
 			if clone.Ready(3*election) == nil {
 				t.Error("the clone has taken the place of its original after a restart")
 			}
-			c.launch(1)
-			c.waitServing(0)
+			c.Launch(1)
+			c.WaitServing(0)
 			c.awaitRegistered()
 			if log := original.Log(); strings.Contains(log, cloneNotice) {
 				t.Errorf("the original takes itself for the copy:\n%s", log)
 			}
 
 			// The original is lost, and the operator overrules the verdict in one of the documented ways.
-			c.kill(0, 1)
+			c.Kill(0, 1)
 			clone.Kill()
 			if advertises {
 				testkit.Must(t, os.Remove(filepath.Join(o.DataDir, "member", "kvd", "clone.json")))
-				c.launch(0)
+				c.Launch(0)
 			} else {
 				o.Args = append(o.Args, "--force-new-cluster")
 			}

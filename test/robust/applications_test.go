@@ -87,7 +87,7 @@ func (p *applications) connect(host *managed, c *connection) *connection {
 		security = credentials.NewTLS(files)
 	}
 	conn, err := grpc.NewClient("passthrough:///127.0.0.1:"+host.ClientPort, grpc.WithTransportCredentials(security),
-		grpc.WithDisableRetry(), fastReconnect, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+		grpc.WithDisableRetry(), oracle.FastReconnect(), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 	if err != nil {
 		panic(err) // it does not connect yet
 	}

@@ -15,7 +15,7 @@ import (
 func (c *cluster) putMany(through, entries int) {
 	c.t.Helper()
 	const callers = 64
-	conn := c.dial(through)
+	conn := c.Dial(through)
 	var all sync.WaitGroup
 	for i := range callers {
 		all.Go(func() {
@@ -43,7 +43,7 @@ func (c *cluster) putMany(through, entries int) {
 // revisions.
 func (c *cluster) compact(l *load, through int) {
 	c.t.Helper()
-	conn := c.dial(through)
+	conn := c.Dial(through)
 	r := testkit.Value(pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")}))(c.t)
 	testkit.Retry(c.t, "watchers are told", func(context.Context) error {
 		if told := l.observers[0].told.Load(); told < r.Header.Revision {

@@ -28,7 +28,7 @@ const (
 // one has been promoted.
 //
 // A fresh host takes the number and the client URL of the host that it succeeds, as it would behind
-// a load balancer. The spare is marked as gone, because a learner serves no clients.
+// a load balancer. The spare is marked as retired, because a learner serves no clients.
 type fleet struct {
 	*cluster
 	deadAfter time.Duration
@@ -45,34 +45,35 @@ type fleet struct {
 // newFleet starts a fleet. If oldKvd is not empty, the voters begin on that binary.
 func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
 	t.Helper()
-	f := &fleet{cluster: newCluster(t, clusterConfig{server: oracle.Kvd(t)}), deadAfter: deadAfter}
+	f := &fleet{cluster: newClusterOf(t, oracle.Kvd(t), oracle.ClusterOptions{}), deadAfter: deadAfter}
 	for i := range fleetSize {
 		f.volumes[i] = newVolume(t)
 		f.disks[i] = newDurableSyncFilter(t)
 	}
 	for i := range fleetVoters {
-		f.members = append(f.members, f.newHost(i))
+		f.Append(f.newHost(i))
 		if oldKvd != "" {
-			f.members[i].bin = oracle.Binary{Name: "kvd", Path: oldKvd}
+			f.Members[i].Binary = oracle.Binary{Name: "kvd", Path: oldKvd}
 		}
 	}
-	for i, host := range f.members {
-		host.options.Cluster = f.initialCluster()
+	for i, host := range f.Members {
+		host.Cluster = f.initialCluster()
 		f.boot(i)
-		f.conns[i] = host.Dial(fastReconnect)
+		f.conns[i] = host.Dial(oracle.FastReconnect())
 	}
-	f.members = append(f.members, f.newHost(fleetVoters))
+	f.Append(f.newHost(fleetVoters))
 	f.addSpare(fleetVoters)
-	f.conns[fleetVoters] = f.members[fleetVoters].Dial(fastReconnect)
+	f.conns[fleetVoters] = f.Members[fleetVoters].Dial(oracle.FastReconnect())
 	f.awaitHealed()
 	return f
 }
 
 // newHost returns a host that has never run.
-func (f *fleet) newHost(i int) *node {
-	host := &node{options: f.memberOptions(f.supplied), bin: f.bin}
-	host.options.Spawn = f.disks[i].spawn
-	host.options.DataDir = filepath.Join(f.volumes[i].dir, "data")
+func (f *fleet) newHost(i int) *oracle.Member {
+	host := f.NewMember(f.supplied, f.bin)
+	host.Spawn = f.disks[i].spawn
+	host.DataDir = filepath.Join(f.volumes[i].dir, "data")
+	host.Args = append(host.Args, "--snapshot-count=500", "--snapshot-catchup-entries=200", "--local-socket="+socketOf(host.Options))
 	f.eraseData(i)
 	f.supplied++
 	return host
@@ -90,8 +91,8 @@ func socketOf(o oracle.Options) string { return filepath.Join(filepath.Dir(o.Dat
 // initialCluster lists all hosts at their configured peer URLs.
 func (f *fleet) initialCluster() string {
 	var all []string
-	for _, host := range f.members {
-		all = append(all, host.options.Name+"="+host.options.PeerURL)
+	for _, host := range f.Members {
+		all = append(all, host.Name+"="+host.PeerURL)
 	}
 	return strings.Join(all, ",")
 }
@@ -99,39 +100,32 @@ func (f *fleet) initialCluster() string {
 // boot starts the process of a host with its current configuration. All its processes share a log.
 func (f *fleet) boot(i int) {
 	f.t.Helper()
-	host := f.members[i]
-	o := host.options
-	o.Args = append(slices.Clone(o.Args), "--snapshot-count=500", "--snapshot-catchup-entries=200", "--local-socket="+socketOf(o))
-	if host.bin == f.bin {
+	host := f.Members[i]
+	// An older version may not know these flags, so a host gets them when it first runs this one.
+	if host.Binary == f.bin && !slices.Contains(host.Args, "--autopilot") {
 		priority := [fleetSize]int{0: 2, 1: 1, tieBreaker: 0, 3: 1}[i]
-		o.Args = append(o.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
+		host.Args = append(host.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
 			fmt.Sprintf("--leader-priority=%d", priority))
 	}
-	f.t.Logf("%s %s boots", time.Now().Format("15:04:05.000"), o.Name)
-	process := host.Member
-	if process == nil {
-		process = oracle.Launch(f.t, host.bin, o)
+	f.t.Logf("%s %s boots", time.Now().Format("15:04:05.000"), host.Name)
+	if host.LogFile() == "" { // It has never run.
+		f.Launch(i)
 	} else {
-		process.Binary, process.Args, process.PeerURL, process.Cluster = host.bin, o.Args, o.PeerURL, o.Cluster
-		process.Relaunch()
+		host.Relaunch()
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	host.Member, host.up = process, true
-	host.life++
 }
 
 // anyHost returns a random host that has power.
 func (f *fleet) anyHost() int {
 	for {
-		if i := f.IntN(fleetSize); f.members[i].up {
+		if i := f.IntN(fleetSize); f.Members[i].Up() {
 			return i
 		}
 	}
 }
 
 func (f *fleet) anyVoter() int {
-	voters := f.running()
+	voters := f.Up()
 	return voters[f.IntN(len(voters))]
 }
 
@@ -140,21 +134,21 @@ const tieBreaker = 2
 
 // anyReplaceableVoter returns a voter other than the tie-breaker, which an ordinary spare does not replace.
 func (f *fleet) anyReplaceableVoter() int {
-	voters := slices.DeleteFunc(f.running(), func(i int) bool { return i == tieBreaker })
+	voters := slices.DeleteFunc(f.Up(), func(i int) bool { return i == tieBreaker })
 	return voters[f.IntN(len(voters))]
 }
 
 // nextVoter returns the voters that have power in turn. It leaves the seeded sequence alone, because
 // the number of calls depends on timing.
 func (f *fleet) nextVoter() int {
-	voters := f.running()
+	voters := f.Up()
 	f.turn++
 	return voters[f.turn%len(voters)]
 }
 
 // oldHost returns a host that runs the older version, or -1.
 func (f *fleet) oldHost() int {
-	return slices.IndexFunc(f.members, func(host *node) bool { return host.bin != f.bin })
+	return slices.IndexFunc(f.Members, func(host *oracle.Member) bool { return host.Binary != f.bin })
 }
 
 // await is testkit.Retry under the supervisor.
@@ -170,8 +164,8 @@ func (f *fleet) await(what string, try func(context.Context) error) {
 // hide a crash, so any status that kvd does not choose fails the test.
 func (f *fleet) supervise() {
 	f.t.Helper()
-	for i, host := range f.members {
-		if !host.up || host.Running() {
+	for i, host := range f.Members {
+		if !host.Up() || host.Running() {
 			continue
 		}
 		switch exit := host.WaitExit(); exit.ExitCode() {
@@ -204,10 +198,10 @@ func (f *fleet) awaitHealed() {
 			if err := f.checkMembers(ctx, list.Members, replaced); err != nil || replaced >= 0 {
 				return err
 			}
-			for _, i := range f.running() {
+			for _, i := range f.Up() {
 				// Each client may have had one response on its way.
 				if f.traffic != nil && f.acknowledged(i) <= before[i]+fleetClients {
-					return fmt.Errorf("%s acknowledges no writes", f.members[i].Name)
+					return fmt.Errorf("%s acknowledges no writes", f.Members[i].Name)
 				}
 			}
 			return nil
@@ -233,12 +227,12 @@ func (f *fleet) replacedHost(list []*pb.Member) int {
 	if len(list) != fleetVoters || slices.ContainsFunc(list, (*pb.Member).GetIsLearner) {
 		return -1
 	}
-	return slices.IndexFunc(f.members, func(host *node) bool {
-		if host.gone || slices.ContainsFunc(list, func(m *pb.Member) bool { return m.Name == host.Name }) {
+	return slices.IndexFunc(f.Members, func(host *oracle.Member) bool {
+		if host.Retired() || slices.ContainsFunc(list, func(m *pb.Member) bool { return m.Name == host.Name }) {
 			return false
 		}
 		log := host.Log()
-		return !host.up || strings.Contains(log, "so it stays out") || !host.Running() && strings.Contains(log, "removed from the cluster")
+		return !host.Up() || strings.Contains(log, "so it stays out") || !host.Running() && strings.Contains(log, "removed from the cluster")
 	})
 }
 
@@ -250,15 +244,15 @@ func (f *fleet) checkMembers(ctx context.Context, list []*pb.Member, replaced in
 		return fmt.Errorf("the cluster has %d voters: %v", len(voters), list)
 	}
 	spare := replaced
-	for i, host := range f.members {
+	for i, host := range f.Members {
 		if i == replaced {
 			continue
 		}
 		at := slices.IndexFunc(list, func(m *pb.Member) bool {
-			return m.Name == host.Name && slices.Equal(m.PeerURLs, []string{host.options.PeerURL})
+			return m.Name == host.Name && slices.Equal(m.PeerURLs, []string{host.PeerURL})
 		})
 		if at < 0 {
-			return fmt.Errorf("%s at %s is not among %v", host.Name, host.options.PeerURL, list)
+			return fmt.Errorf("%s at %s is not among %v", host.Name, host.PeerURL, list)
 		}
 		status, err := pb.NewMaintenanceClient(f.conns[i]).Status(ctx, &pb.StatusRequest{})
 		switch {
@@ -266,47 +260,41 @@ func (f *fleet) checkMembers(ctx context.Context, list []*pb.Member, replaced in
 			return fmt.Errorf("%s: %w", host.Name, err)
 		case status.Header.MemberId != list[at].ID || status.IsLearner != list[at].IsLearner || status.Leader == 0:
 			return fmt.Errorf("%s is listed as %v, but reports %v", host.Name, list[at], status)
-		case status.IsLearner && !host.gone:
+		case status.IsLearner && !host.Retired():
 			return fmt.Errorf("%s has lost its vote", host.Name)
 		case status.IsLearner:
 			spare = i
 		}
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for i, host := range f.members {
-		host.gone = i == spare
+	for i, host := range f.Members {
+		host.SetRetired(i == spare)
 	}
 	return nil
 }
 
 // discard exchanges a host that autopilot has replaced for a fresh one.
 func (f *fleet) discard(i int) {
-	f.kill(i)
-	old, fresh := f.members[i], f.newHost(i)
+	f.Kill(i)
+	old, fresh := f.Members[i], f.newHost(i)
 	f.t.Logf("%s the spare has replaced %s", time.Now().Format("15:04:05.000"), old.Name)
-	fresh.options.ClientURL, fresh.life = old.options.ClientURL, old.life
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.members[i] = fresh
+	fresh.ClientURL = old.ClientURL
+	f.Replace(i, fresh)
 }
 
 // addSpare adds a fresh host as the guide to self-healing describes for static configuration.
 func (f *fleet) addSpare(i int) {
 	f.t.Helper()
-	host := f.members[i]
-	f.mu.Lock()
-	host.gone = true
-	f.mu.Unlock()
+	host := f.Members[i]
+	host.SetRetired(true)
 	f.await("a spare is added", func(ctx context.Context) error {
-		return errOf(add(ctx, pb.NewClusterClient(f.conns[f.nextVoter()]), host.options.PeerURL, true))
+		return errOf(add(ctx, pb.NewClusterClient(f.conns[f.nextVoter()]), host.PeerURL, true))
 	})
-	for _, voter := range f.running() { // The spare may fetch the member list from any of them.
+	for _, voter := range f.Up() { // The spare may fetch the member list from any of them.
 		f.await("the voters know the spare", func(ctx context.Context) error {
 			return errOf(pb.NewClusterClient(f.conns[voter]).MemberList(ctx, &pb.MemberListRequest{Linearizable: true}))
 		})
 	}
-	host.options.Cluster, host.options.Existing = f.initialCluster(), true
-	host.options.Args = append(host.options.Args, "--spare")
+	host.Cluster, host.Existing = f.initialCluster(), true
+	host.Args = append(host.Args, "--spare")
 	f.boot(i)
 }

@@ -29,7 +29,7 @@ func churnEvents() []churnEvent {
 	return []churnEvent{
 		{"upgrade", 8, true, (*fleet).upgrade},
 		{"wiped disk", 10, false, func(f *fleet) { f.wipe(f.anyHost(), 0) }},
-		{"dead host", 6, false, func(f *fleet) { f.kill(f.anyReplaceableVoter()) }},
+		{"dead host", 6, false, func(f *fleet) { f.Kill(f.anyReplaceableVoter()) }},
 		{"slow disk", 20, true, (*fleet).slowDisk},
 		{"new address", 15, false, func(f *fleet) { f.renumber(f.anyHost()) }},
 		{"reboot", 30, true, func(f *fleet) { f.reboot(f.anyHost()) }},
@@ -97,7 +97,7 @@ func (f *fleet) draw(events []churnEvent) churnEvent {
 
 // reboot cuts the power of hosts, and starts them one after another.
 func (f *fleet) reboot(hosts ...int) {
-	f.kill(hosts...)
+	f.Kill(hosts...)
 	for _, i := range hosts {
 		f.volumes[i].cutPower()
 	}
@@ -109,7 +109,7 @@ func (f *fleet) reboot(hosts ...int) {
 
 // wipe starts a host with an empty data volume after it has been down for the given time.
 func (f *fleet) wipe(i int, down time.Duration) {
-	f.kill(i)
+	f.Kill(i)
 	f.eraseData(i)
 	f.traffic.runFor(down)
 	f.boot(i)
@@ -118,10 +118,10 @@ func (f *fleet) wipe(i int, down time.Duration) {
 // renumber reboots hosts with new peer URLs. The other hosts keep their outdated configuration.
 func (f *fleet) renumber(hosts ...int) {
 	for _, i := range hosts {
-		f.members[i].options.PeerURL = freeURL(f.t)
+		f.Members[i].PeerURL = freeURL(f.t)
 	}
 	for _, i := range hosts {
-		f.members[i].options.Cluster = f.initialCluster()
+		f.Members[i].Cluster = f.initialCluster()
 	}
 	f.reboot(hosts...)
 }
@@ -141,19 +141,19 @@ func (f *fleet) upgrade() {
 	if i < 0 {
 		i = f.anyVoter()
 	}
-	host := f.members[i]
+	host := f.Members[i]
 	f.await(host.Name+" may stop", func(context.Context) error {
 		if !host.Running() { // Autopilot has replaced it during a stall.
 			return nil
 		}
-		out, err := oracle.Kvctl(f.t).Run(f.t, "member", "may-stop", "--wait=10s", "--endpoints=unix://"+socketOf(host.options))
+		out, err := oracle.Kvctl(f.t).Run(f.t, "member", "may-stop", "--wait=10s", "--endpoints=unix://"+socketOf(host.Options))
 		if err != nil && !strings.Contains(out, "does not coordinate restarts") { // kvd 1.7 is simply stopped.
 			return fmt.Errorf("%w: %s", err, out)
 		}
 		host.Stop()
 		return nil
 	})
-	host.bin = f.bin
+	host.Binary = f.bin
 	f.boot(i)
 	f.await("the restart lock is released", func(ctx context.Context) error {
 		lock, err := pb.NewLeaseClient(f.conns[f.nextVoter()]).LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: int64(survey.RestartLockLease)})

@@ -7,9 +7,10 @@ import (
 	"strings"
 	"time"
 
+	"kvd/test/oracle"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 )
 
 const (
@@ -17,12 +18,6 @@ const (
 	pauseOf  = 25 * time.Millisecond   // of a client between two calls, on average
 	callsEnd = 1500 * time.Millisecond // a call that has no answer by then is given up
 )
-
-// fastReconnect makes a connection try again soon after a member was gone.
-var fastReconnect = grpc.WithConnectParams(grpc.ConnectParams{
-	Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: 300 * time.Millisecond},
-	MinConnectTimeout: 5 * time.Second, // of a member that is there, on a busy machine
-})
 
 // A client sends one call after the other, most of them through one member: if
 // that one does not answer, others wait for it seldom.
@@ -41,11 +36,11 @@ type client struct {
 // are not used for the next.
 type connections map[int]*grpc.ClientConn
 
-func (c connections) to(d endpoint) *grpc.ClientConn {
-	if c[d.number] == nil {
-		c[d.number] = d.Dial(fastReconnect)
+func (c connections) to(d oracle.Endpoint) *grpc.ClientConn {
+	if c[d.Index] == nil {
+		c[d.Index] = d.Dial(oracle.FastReconnect())
 	}
-	return c[d.number]
+	return c[d.Index]
 }
 
 func (c connections) close() {
@@ -59,7 +54,7 @@ func (c connections) close() {
 func (c *client) run() {
 	defer c.conns.close()
 	for !c.load.stopped() {
-		endpoints := c.load.endpoints()
+		endpoints := c.load.Endpoints()
 		d := endpoints[c.number%len(endpoints)]
 		if c.IntN(8) == 0 {
 			d = endpoints[c.IntN(len(endpoints))]
@@ -75,8 +70,8 @@ func (c *client) run() {
 }
 
 // pass sends a call to an endpoint and keeps it if it counts.
-func (c *client) pass(one *call, d endpoint) {
-	one.Client, one.Member, one.Life = c.number, d.number, d.life
+func (c *client) pass(one *call, d oracle.Endpoint) {
+	one.Client, one.Member, one.Life = c.number, d.Index, d.Life
 	if c.do(one, c.conns.to(d)) {
 		c.calls = append(c.calls, one)
 	}

@@ -25,15 +25,15 @@ func TestClocksMayDifferBetweenMembersAndRestarts(t *testing.T) {
 	}
 	const day = 24 * time.Hour
 	offsets := []time.Duration{0, 3 * day, 500 * day}
-	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) { o.Under = ahead(offsets[i]) }})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) { o.Under = ahead(offsets[i]) }})
 	l := c.load()
 	for turn := range 2 {
 		l.waitWrites(0, 1, 2)
-		i := c.leader()
-		c.kill(i)
-		l.waitWrites(c.others(i)...)
-		c.members[i].options.Under = ahead(offsets[(i+turn+1)%len(offsets)])
-		c.launch(i)
+		i := c.AgreedLeader()
+		c.Kill(i)
+		l.waitWrites(c.Others(i)...)
+		c.Members[i].Under = ahead(offsets[(i+turn+1)%len(offsets)])
+		c.Launch(i)
 	}
 	l.waitWrites(0, 1, 2)
 	l.runFor((leaseTTL + 1) * time.Second)

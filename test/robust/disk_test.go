@@ -77,11 +77,11 @@ func TestANearlyFullDiskIsReportedWhileTheMemberServes(t *testing.T) {
 	t.Parallel()
 	data, resizeData := smallDisk(t, "200m,nr_inodes=0") // without inode counts
 	wal, resizeWAL := smallDisk(t, "1g,nr_inodes=200")
-	c := newCluster(t, clusterConfig{size: 1, place: func(_ int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 1, Member: func(_ int, o *oracle.Options) {
 		o.DataDir = filepath.Join(data, "data")
 		o.Args = append(o.Args, "--wal-dir="+filepath.Join(wal, "wal"))
 	}})
-	m := c.members[0].Member
+	m := c.Members[0]
 	wantReported := func(kind, text string) {
 		t.Helper()
 		awaitPage(t, m, "/metrics", http.StatusOK, `kvd_symptom{kind="`+kind+`"} 1`)
@@ -89,7 +89,7 @@ func TestANearlyFullDiskIsReportedWhileTheMemberServes(t *testing.T) {
 		c.awaitKvctl(0, "doctor", "problem  disks        m1: "+text)
 		awaitPage(t, m, "/readyz", http.StatusOK, "ok")
 		awaitPage(t, m, "/health", http.StatusOK, `"true"`)
-		if s := testkit.Value(c.status(t.Context(), 0))(t); len(s.Errors) > 0 {
+		if s := testkit.Value(c.Status(t.Context(), 0))(t); len(s.Errors) > 0 {
 			t.Errorf("other clients see the errors %q", s.Errors)
 		}
 	}

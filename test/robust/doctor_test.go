@@ -15,11 +15,11 @@ import (
 // All three answer, and have a leader.
 func TestDoctorReportsTwoDisconnectedMembers(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3)})
-	leader := c.leader()
-	pair := c.others(leader)
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3)})
+	leader := c.AgreedLeader()
+	pair := c.Others(leader)
 	says := func(command, want string) {
-		args := append(c.net.Hosts[leader].Enter(), oracle.Kvctl(t).Path, command, "--endpoints="+c.members[leader].ClientURL)
+		args := append(c.Net.Hosts[leader].Enter(), oracle.Kvctl(t).Path, command, "--endpoints="+c.Members[leader].ClientURL)
 		testkit.Retry(c.t, command+" says "+want, func(context.Context) error {
 			cmd := exec.Command(args[0], args[1:]...)
 			cmd.Env = oracle.Environment()
@@ -30,8 +30,8 @@ func TestDoctorReportsTwoDisconnectedMembers(t *testing.T) {
 		})
 	}
 	says("doctor", "3 members can reach each other")
-	c.net.Cut([2]int{pair[0], pair[1]}, [2]int{pair[1], pair[0]})
-	apart := fmt.Sprintf("%s and %s cannot reach each other", c.members[pair[0]].Name, c.members[pair[1]].Name)
+	c.Net.Cut([2]int{pair[0], pair[1]}, [2]int{pair[1], pair[0]})
+	apart := fmt.Sprintf("%s and %s cannot reach each other", c.Members[pair[0]].Name, c.Members[pair[1]].Name)
 	says("status", "DEGRADED: "+apart)
 	says("doctor", "problem  network      "+apart)
 }

@@ -83,7 +83,7 @@ func bootstraps(t *testing.T, bin oracle.Binary, o oracle.Options) bool {
 
 func (c *cluster) memberID(i int) (id uint64) {
 	testkit.Retry(c.t, "the member's ID", func(ctx context.Context) error {
-		s, err := c.status(ctx, i)
+		s, err := c.Status(ctx, i)
 		id = s.GetHeader().GetMemberId()
 		return err
 	})
@@ -93,21 +93,11 @@ func (c *cluster) memberID(i int) (id uint64) {
 // slowSyncs starts a cluster in which the syncs of the first member can be delayed.
 func slowSyncs(t *testing.T, bin oracle.Binary, size int, args ...string) (*cluster, *syncFilter) {
 	filter := newSyncFilter(t)
-	return newCluster(t, clusterConfig{size: size, server: bin, args: args, place: func(i int, o *oracle.Options) {
+	return newClusterOf(t, bin, oracle.ClusterOptions{Size: size, Args: args, Member: func(i int, o *oracle.Options) {
 		if i == 0 {
 			o.Spawn = filter.spawn
 		}
 	}}), filter
-}
-
-// lead makes member i the leader.
-func (c *cluster) lead(i int) {
-	testkit.Retry(c.t, "the transfer", func(ctx context.Context) error {
-		conn := c.dial(c.leader())
-		defer conn.Close()
-		_, err := pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: c.memberID(i)})
-		return err
-	})
 }
 
 func TestDiskFaultsDifferAsDocumented(t *testing.T) {
@@ -116,13 +106,13 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 	checkDocumented(t, []documented{
 		{"health with a hung WAL", "SERVING 200 200", "NOT_SERVING 503 503", func(t *testing.T, bin oracle.Binary) (got string) {
 			c, filter := slowSyncs(t, bin, 1)
-			conn := c.dial(0)
+			conn := c.Dial(0)
 			filter.slow(".wal", time.Hour)
 			go pb.NewKVClient(conn).Put(t.Context(), write)
 			onlyAt("kvd", bin, 4*election, func(context.Context) bool {
 				health := testkit.Value(healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{}))(t)
-				ready, _, _ := c.members[0].Get(t.Context(), "/readyz?exclude=linearizable_read")
-				healthy, _, _ := c.members[0].Get(t.Context(), "/health?serializable=true")
+				ready, _, _ := c.Members[0].Get(t.Context(), "/readyz?exclude=linearizable_read")
+				healthy, _, _ := c.Members[0].Get(t.Context(), "/health?serializable=true")
 				got = fmt.Sprint(health.Status, " ", ready, " ", healthy)
 				return health.Status != healthpb.HealthCheckResponse_SERVING && ready != http.StatusOK && healthy != http.StatusOK
 			})
@@ -134,12 +124,12 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 			filter.slow(".wal", 500*time.Millisecond)
 			return fmt.Sprint("resigns: ", onlyAt("kvd", bin, 10*time.Second, func(context.Context) bool {
 				c.putKeys(0, "k", 1)
-				return c.leader() != 0
+				return c.AgreedLeader() != 0
 			}))
 		}},
 		{"a write during defragmentation", "completes: false", "completes: true", func(t *testing.T, bin oracle.Binary) string {
 			c, filter := slowSyncs(t, bin, 1)
-			conn := c.dial(0)
+			conn := c.Dial(0)
 			filter.slow("db.tmp", time.Hour)
 			go pb.NewMaintenanceClient(conn).Defragment(t.Context(), &pb.DefragmentRequest{})
 			testkit.Eventually(t, "the copy hangs", func() bool {
@@ -175,9 +165,9 @@ func TestDiskFaultsDifferAsDocumented(t *testing.T) {
 
 // corruptValue restarts a member with a value that differs from the other members' value.
 func (c *cluster) corruptValue(i int, args ...string) {
-	t, m := c.t, c.members[i]
+	t, m := c.t, c.Members[i]
 	c.putKeys(i, "intact", 1)
-	c.checkHashes()
+	c.CheckHashes()
 	m.Stop()
 	db := testkit.Value(bolt.Open(filepath.Join(m.DataDir, "member/snap/db"), 0o600, nil))(t)
 	testkit.Must(t, db.Update(func(tx *bolt.Tx) error {
@@ -186,30 +176,30 @@ func (c *cluster) corruptValue(i int, args ...string) {
 		return keys.Put(bytes.Clone(revision), bytes.Replace(record, []byte("intact"), []byte("broken"), 1))
 	}))
 	testkit.Must(t, db.Close())
-	m.options.Args = slices.Concat(m.options.Args, args, []string{"--feature-gates=InitialCorruptCheck=false"})
-	c.launch(i)
-	c.waitServing(i)
+	m.Args = slices.Concat(m.Args, args, []string{"--feature-gates=InitialCorruptCheck=false"})
+	c.Launch(i)
+	c.WaitServing(i)
 }
 
 func TestCorruptionDiffersAsDocumented(t *testing.T) {
 	t.Parallel()
 	checkDocumented(t, []documented{
 		{"a member starts beside a corrupt one", "starts: false", "starts: true", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3})
 			c.corruptValue(0)
-			c.members[1].options.Args = append(c.members[1].options.Args, "--feature-gates=InitialCorruptCheck=true")
+			c.Members[1].Args = append(c.Members[1].Args, "--feature-gates=InitialCorruptCheck=true")
 			// On a busy machine, a member may respond too late to be compared.
 			return fmt.Sprint("starts: ", onlyAt("kvd", bin, time.Second, func(context.Context) bool {
-				c.kill(1)
-				c.launch(1)
-				return startupOutcome(c.members[1].Member) == "starts" && strings.Contains(c.members[1].Log(), "found different hash values")
+				c.Kill(1)
+				c.Launch(1)
+				return startupOutcome(c.Members[1]) == "starts" && strings.Contains(c.Members[1].Log(), "found different hash values")
 			}))
 		}},
 		{"the leader is corrupt", "names the leader: false", "names the leader: true", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3})
 			c.corruptValue(0, "--corrupt-check-time=1s")
 			var alarms []*pb.AlarmMember
-			conn := c.dial(1)
+			conn := c.Dial(1)
 			testkit.Eventually(t, "an alarm", func() bool {
 				c.lead(0)
 				r, _ := pb.NewMaintenanceClient(conn).Alarm(t.Context(), &pb.AlarmRequest{})
@@ -220,28 +210,28 @@ func TestCorruptionDiffersAsDocumented(t *testing.T) {
 		}},
 		{"a follower has lost acknowledged entries", "status 2", "status 65", func(t *testing.T, bin oracle.Binary) string {
 			// An election would make the leader forget the acknowledgments.
-			c := newCluster(t, clusterConfig{size: 3, server: bin, args: electionFlag(longElection)})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3, Args: electionFlag(longElection)})
 			c.lead(0)
 			disk := c.saveDisk(2)
 			c.putKeys(2, "lost", 10)
-			c.kill(2)
-			replaceTree(t, c.members[2].options.DataDir, disk)
-			c.launch(2)
-			return fmt.Sprint("status ", c.members[2].WaitExit().ExitCode())
+			c.Kill(2)
+			replaceTree(t, c.Members[2].DataDir, disk)
+			c.Launch(2)
+			return fmt.Sprint("status ", c.Members[2].WaitExit().ExitCode())
 		}},
 		{"the other members were rolled back", "explains: false", "explains: true", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3})
 			disks := []string{c.saveDisk(0), c.saveDisk(1)}
 			c.putKeys(2, "forgotten", 10)
-			c.checkHashes()
-			c.kill(0, 1, 2)
+			c.CheckHashes()
+			c.Kill(0, 1, 2)
 			for i, disk := range disks {
-				replaceTree(t, c.members[i].options.DataDir, disk)
-				c.launch(i)
+				replaceTree(t, c.Members[i].DataDir, disk)
+				c.Launch(i)
 			}
 			c.putKeys(0, "new", 30)
-			c.launch(2)
-			m := c.members[2] // etcd keeps running or panics, depending on the logs.
+			c.Launch(2)
+			m := c.Members[2] // etcd keeps running or panics, depending on the logs.
 			exits := onlyAt("kvd", bin, 3*election, func(context.Context) bool { return !m.Running() })
 			return fmt.Sprint("explains: ", exits && m.WaitExit().ExitCode() == 65)
 		}},
@@ -253,17 +243,17 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 	checkDocumented(t, []documented{
 		{"a leader's followers are silent", "renews: true", "renews: false", func(t *testing.T, bin oracle.Binary) string {
 			// etcd's leader steps down after one to two election timeouts, so it may need several attempts.
-			c := newCluster(t, clusterConfig{size: 3, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3})
 			return fmt.Sprint("renews: ", onlyAt("etcd", bin, 5*election, func(ctx context.Context) bool {
-				leader := c.leader()
-				leases := pb.NewLeaseClient(c.dial(leader))
+				leader := c.AgreedLeader()
+				leases := pb.NewLeaseClient(c.Dial(leader))
 				lease, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 60})
 				if err != nil {
 					return false
 				}
-				for _, i := range c.others(leader) {
-					c.pause(i)
-					defer c.resume(i)
+				for _, i := range c.Others(leader) {
+					c.Pause(i)
+					defer c.Resume(i)
 				}
 				time.Sleep(election + heartbeat)
 				ctx, cancel := context.WithTimeout(ctx, election/2)
@@ -277,16 +267,16 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 			}))
 		}},
 		{"a keep-alive is forwarded to a paused leader", "Unavailable", "OK", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3})
 			var got codes.Code
 			for range 5 { // On a busy machine, the election may come first, or be slow.
-				leader := c.leader()
-				leases := pb.NewLeaseClient(c.dial(c.others(leader)[0]))
+				leader := c.AgreedLeader()
+				leases := pb.NewLeaseClient(c.Dial(c.Others(leader)[0]))
 				stream := testkit.Value(leases.LeaseKeepAlive(t.Context()))(t)
-				c.pause(leader)
+				c.Pause(leader)
 				testkit.Must(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
 				_, err := stream.Recv()
-				c.resume(leader)
+				c.Resume(leader)
 				got = status.Code(err)
 				if (err == nil) == (bin.Name == "kvd") {
 					break
@@ -295,26 +285,26 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 			return got.String()
 		}},
 		{"force-new-cluster while the others have quorum", "starts", "status 78", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin, args: electionFlag(longElection)})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3, Args: electionFlag(longElection)})
 			c.lead(0)
-			c.kill(2)
-			c.members[2].options.Args = append(c.members[2].options.Args, "--force-new-cluster")
-			c.launch(2)
-			return startupOutcome(c.members[2].Member)
+			c.Kill(2)
+			c.Members[2].Args = append(c.Members[2].Args, "--force-new-cluster")
+			c.Launch(2)
+			return startupOutcome(c.Members[2])
 		}},
 		{"a removed member starts empty", "bootstraps: true", "bootstraps: false", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 3, server: bin, args: []string{"--strict-reconfig-check=false"}})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 3, Args: []string{"--strict-reconfig-check=false"}})
 			id := c.memberID(2)
-			c.kill(2)
+			c.Kill(2)
 			testkit.Retry(t, "the removal", func(ctx context.Context) error {
-				_, err := pb.NewClusterClient(c.dial(0)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
+				_, err := pb.NewClusterClient(c.Dial(0)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
 				if status.Code(err) == codes.NotFound {
 					return nil // An earlier attempt succeeded.
 				}
 				return err
 			})
-			c.waitServing(1)
-			return fmt.Sprint("bootstraps: ", bootstraps(t, bin, c.members[2].options))
+			c.WaitServing(1)
+			return fmt.Sprint("bootstraps: ", bootstraps(t, bin, c.Members[2].Options))
 		}},
 		{"an added member starts as a new cluster", "bootstraps: true", "bootstraps: false", func(t *testing.T, bin oracle.Binary) string {
 			first := oracle.Start(t, bin, oracle.Options{})
@@ -324,14 +314,14 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 			return fmt.Sprint("bootstraps: ", bootstraps(t, bin, o))
 		}},
 		{"a clone starts", "takes part: true", "takes part: false", func(t *testing.T, bin oracle.Binary) string {
-			c := newCluster(t, clusterConfig{size: 2, server: bin})
+			c := newClusterOf(t, bin, oracle.ClusterOptions{Size: 2})
 			c.lead(0)
-			o := c.members[1].options
-			c.kill(1)
+			o := c.Members[1].Options
+			c.Kill(1)
 			o.DataDir, o.ClientURL, o.PeerURL = filepath.Join(t.TempDir(), "data"), freeURL(t), freeURL(t)
-			replaceTree(t, o.DataDir, c.members[1].options.DataDir)
-			c.launch(1)
-			c.waitServing(1)
+			replaceTree(t, o.DataDir, c.Members[1].DataDir)
+			c.Launch(1)
+			c.WaitServing(1)
 			clone := oracle.Launch(t, bin, o)
 			follows := func() bool { // The leader's first heartbeat may make an etcd clone panic.
 				return strings.Contains(clone.Log(), "elected leader") || strings.Contains(clone.Log(), "panic: tocommit")

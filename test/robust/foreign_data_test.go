@@ -37,7 +37,7 @@ type swap struct {
 // "kvd member rejoin".
 func TestForeignDataDirectoryCausesNoDivergence(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
 	l := c.load()
 	host := c.IntN(3)
 	var all []swap
@@ -47,16 +47,16 @@ func TestForeignDataDirectoryCausesNoDivergence(t *testing.T) {
 		for _, at := range c.Perm(len(all)) {
 			own, got := l.swap(host, all[at])
 			if got != caughtUp {
-				replaceTree(t, c.members[host].options.DataDir, own)
-				c.launch(host)
+				replaceTree(t, c.Members[host].DataDir, own)
+				c.Launch(host)
 			}
 		}
 	}
 	l.swap(host, all[0])
-	o := c.members[host].options
+	o := c.Members[host].Options
 	c.bin.MustRun(t, "member", "rejoin", "--yes", "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", o.Cluster,
 		"--listen-peer-urls", o.PeerURL, "--initial-advertise-peer-urls", o.PeerURL)
-	c.launch(host)
+	c.Launch(host)
 	l.waitWrites(0, 1, 2)
 	l.finish()
 }
@@ -64,11 +64,11 @@ func TestForeignDataDirectoryCausesNoDivergence(t *testing.T) {
 // swaps prepares the files for a member that runs. The first is always refused.
 func (c *cluster) swaps(host int) []swap {
 	c.t.Helper()
-	o := c.members[host].options
+	o := c.Members[host].Options
 	old, empty := filepath.Join(c.t.TempDir(), "old"), c.t.TempDir()
-	c.pause(host)
+	c.Pause(host)
 	replaceTree(c.t, old, o.DataDir)
-	c.resume(host)
+	c.Resume(host)
 
 	restore := func(snapshot string, flags ...string) string {
 		dir := filepath.Join(c.t.TempDir(), "restored")
@@ -77,7 +77,7 @@ func (c *cluster) swaps(host int) []swap {
 	}
 	asHost := []string{
 		"--skip-hash-check", "--name", o.Name, "--initial-advertise-peer-urls", o.PeerURL,
-		"--initial-cluster", o.Cluster, "--initial-cluster-token", c.members[host].Token,
+		"--initial-cluster", o.Cluster, "--initial-cluster-token", c.Members[host].Token,
 	}
 	snapshot := c.snapshot(host)
 	restored := restore(snapshot, asHost...)
@@ -101,15 +101,15 @@ func (c *cluster) swaps(host int) []swap {
 // has caught up, it has ended.
 func (l *load) swap(host int, e swap) (own string, got outcome) {
 	l.t.Helper()
-	s := l.members[host]
+	s := l.Members[host]
 	l.waitWrites(0, 1, 2)
-	l.kill(host)
-	l.waitWrites(l.others(host)...) // both have all that it has acknowledged: raft survives no more forgetting than that
+	l.Kill(host)
+	l.waitWrites(l.Others(host)...) // both have all that it has acknowledged: raft survives no more forgetting than that
 	own = filepath.Join(l.t.TempDir(), "own")
-	replaceTree(l.t, own, s.options.DataDir)
-	replaceTree(l.t, filepath.Join(s.options.DataDir, e.part), filepath.Join(e.from, e.part))
+	replaceTree(l.t, own, s.DataDir)
+	replaceTree(l.t, filepath.Join(s.DataDir, e.part), filepath.Join(e.from, e.part))
 	m := l.launchFor(host, e)
-	keys := pb.NewKVClient(m.Dial(fastReconnect))
+	keys := pb.NewKVClient(m.Dial(oracle.FastReconnect()))
 	testkit.Retry(l.t, e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
 		select {
 		case <-m.Ended():
@@ -132,9 +132,9 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 		if said := log[strings.LastIndex(log, " ERROR ")+1:]; !strings.Contains(said, "rejoin") && !strings.Contains(said, "add it again") {
 			l.t.Errorf("%s is refused without a way out:\n%s", e.name, said)
 		}
-		l.kill(host)
+		l.Kill(host)
 	case keptOut:
-		l.waitWrites(l.others(host)...)
+		l.waitWrites(l.Others(host)...)
 		m.Kill()
 	}
 	return own, got
@@ -145,10 +145,10 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 func (l *load) launchFor(host int, e swap) *oracle.Member {
 	l.t.Helper()
 	if e.want != keptOut && e.want != refused {
-		l.launch(host)
-		return l.members[host].Member
+		l.Launch(host)
+		return l.Members[host]
 	}
-	o := l.members[host].options
+	o := l.Members[host].Options
 	o.ClientURL = "http://" + testkit.FreeAddress(l.t)
 	return oracle.Launch(l.t, l.bin, o)
 }
@@ -156,7 +156,7 @@ func (l *load) launchFor(host int, e swap) *oracle.Member {
 // snapshot saves a member's snapshot, and returns the file.
 func (c *cluster) snapshot(i int) string {
 	c.t.Helper()
-	stream, err := pb.NewMaintenanceClient(c.dial(i)).Snapshot(c.t.Context(), &pb.SnapshotRequest{})
+	stream, err := pb.NewMaintenanceClient(c.Dial(i)).Snapshot(c.t.Context(), &pb.SnapshotRequest{})
 	var data []byte
 	for err == nil {
 		var part *pb.SnapshotResponse

@@ -23,6 +23,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 const (
@@ -34,12 +35,12 @@ const (
 // member's name. The cluster must be unaffected and must leak nothing.
 func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: electionFlag(longElection)})
 	l := c.load()
 	l.waitWrites(0, 1, 2)
 	term := c.term()
 	before := c.footprints()
-	status := testkit.Value(c.status(t.Context(), 1))(t)
+	status := testkit.Value(c.Status(t.Context(), 1))(t)
 	crowd := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
 	for range 4 * rounds(t) {
 		l.runFor(time.Second)
@@ -68,8 +69,8 @@ type footprint struct{ bytes, files int64 }
 
 func (c *cluster) footprints() (all []footprint) {
 	c.t.Helper()
-	for _, i := range c.running() {
-		proc := filepath.Join("/proc", strconv.Itoa(c.members[i].Pid()))
+	for _, i := range c.Up() {
+		proc := filepath.Join("/proc", strconv.Itoa(c.Members[i].Pid()))
 		files := testkit.Value(os.ReadDir(filepath.Join(proc, "fd")))(c.t)
 		statm := testkit.Value(os.ReadFile(filepath.Join(proc, "statm")))(c.t)
 		resident := testkit.Value(strconv.ParseInt(strings.Fields(string(statm))[1], 10, 64))(c.t)
@@ -130,8 +131,8 @@ func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *ga
 	}
 	for i := range garbageConnections {
 		subOp := acts[i%len(acts)]
-		for _, s := range c.members {
-			address := strings.TrimPrefix(s.options.PeerURL, "http://")
+		for _, s := range c.Members {
+			address := strings.TrimPrefix(s.PeerURL, "http://")
 			all.Go(func() {
 				for ctx.Err() == nil {
 					sendGarbage(ctx, address, subOp.once, subOp.then, sum)
@@ -193,7 +194,7 @@ func sleep(ctx context.Context, pause time.Duration) {
 // members must keep serving and be able to remove it.
 func TestClusterSurvivesAMemberThatRespondsWithGarbage(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: electionFlag(longElection)})
 	l := c.load()
 	l.waitWrites(0, 1, 2)
 	term := c.term()
@@ -209,7 +210,7 @@ func TestClusterSurvivesAMemberThatRespondsWithGarbage(t *testing.T) {
 		listener.Close()
 		<-served
 	})
-	members := pb.NewClusterClient(c.dial(c.leader()))
+	members := pb.NewClusterClient(c.Dial(c.AgreedLeader()))
 	var id uint64
 	testkit.Retry(c.t, "the garbage server is added", func(ctx context.Context) (err error) {
 		id, err = add(ctx, members, "http://"+listener.Addr().String(), true)

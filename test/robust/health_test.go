@@ -50,10 +50,10 @@ func awaitPage(t *testing.T, m *oracle.Member, path string, status int, text str
 // awaitKvctl runs kvctl on the host of a member until its output contains a text, and returns that output.
 func (c *cluster) awaitKvctl(at int, args, text string) (output string) {
 	c.t.Helper()
-	m := c.members[at]
+	m := c.Members[at]
 	command := append([]string{oracle.Kvctl(c.t).Path, "--endpoints=" + m.ClientURL}, strings.Fields(args)...)
-	if c.net != nil {
-		command = append(c.net.Hosts[at].Enter(), command...)
+	if c.Net != nil {
+		command = append(c.Net.Hosts[at].Enter(), command...)
 	}
 	testkit.Retry(c.t, fmt.Sprintf("kvctl %s prints %q", args, text), func(context.Context) error {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 20*time.Second) // a hash that hangs takes 30 s
@@ -106,11 +106,11 @@ func TestASingleMemberWithAHungDiskReportsItEverywhere(t *testing.T) {
 	const watchdog = 3 * time.Second
 	dir, _ := loopDisk(t)
 	systemd := listenForNotifications(t)
-	c := newCluster(t, clusterConfig{size: 1, place: func(_ int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 1, Member: func(_ int, o *oracle.Options) {
 		o.DataDir = filepath.Join(dir, "data")
 		o.Env = []string{"NOTIFY_SOCKET=" + systemd.path, fmt.Sprint("WATCHDOG_USEC=", watchdog.Microseconds())}
 	}})
-	m := c.members[0].Member
+	m := c.Members[0]
 	fed := func() bool { return time.Since(time.Unix(0, systemd.fed.Load())) < watchdog }
 	testkit.Eventually(t, "the watchdog is fed", fed)
 
@@ -134,22 +134,22 @@ func TestASingleMemberWithAHungDiskReportsItEverywhere(t *testing.T) {
 func TestNothingCountsOnAMemberWithAHungDisk(t *testing.T) {
 	t.Parallel()
 	dir, _ := loopDisk(t)
-	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 		if i == 0 {
 			o.DataDir = filepath.Join(dir, "data")
 		}
 	}})
-	c.setLeader(1, true)
+	c.lead(1)
 	// A restart of the third member leaves the first as the leader's longest connection.
-	c.kill(2)
-	c.launch(2)
-	c.waitServing(2)
+	c.Kill(2)
+	c.Launch(2)
+	c.WaitServing(2)
 	connected := time.Now()
 
 	thaw := freezeFileSystem(t, dir)
 	c.awaitKvctl(0, "status", "DEGRADED: 2 of 3 voters can write; one more failure loses quorum; m1: a write to the WAL has been hanging")
-	awaitPage(t, c.members[0].Member, "/readyz", http.StatusServiceUnavailable, "[-]disk_hung failed")
-	awaitPage(t, c.members[1].Member, "/readyz", http.StatusOK, "ok")
+	awaitPage(t, c.Members[0], "/readyz", http.StatusServiceUnavailable, "[-]disk_hung failed")
+	awaitPage(t, c.Members[1], "/readyz", http.StatusOK, "ok")
 	var findings []struct {
 		Check    string
 		CausedBy string `json:"caused_by"`
@@ -163,57 +163,57 @@ func TestNothingCountsOnAMemberWithAHungDisk(t *testing.T) {
 	testkit.Eventually(t, "all members have been connected for a while", func() bool { return time.Since(connected) > 6*time.Second })
 	ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
 	defer cancel()
-	third := testkit.Value(c.status(ctx, 2))(t).Header.MemberId
-	_, err := pb.NewClusterClient(c.dial(1)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: third})
+	third := testkit.Value(c.Status(ctx, 2))(t).Header.MemberId
+	_, err := pb.NewClusterClient(c.Dial(1)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: third})
 	if err == nil || err.Error() != rpctypes.ErrGRPCUnhealthy.Error() {
 		t.Fatalf("removing one of the two members that can write: %v", err)
 	}
 
-	c.setLeader(1, true)
-	testkit.Must(t, c.members[1].Signal(syscall.SIGTERM))
-	c.members[1].WaitExit()
-	testkit.Contains(t, lineWith(c.members[1].Log(), "transferred leadership"), fmt.Sprintf("%x", third))
+	c.lead(1)
+	testkit.Must(t, c.Members[1].Signal(syscall.SIGTERM))
+	c.Members[1].WaitExit()
+	testkit.Contains(t, lineWith(c.Members[1].Log(), "transferred leadership"), fmt.Sprintf("%x", third))
 	thaw()
 }
 
 func TestAStartingMemberDoesNotWaitForAPeerWhoseDatabaseHangs(t *testing.T) {
 	t.Parallel()
 	dir, _ := loopDisk(t)
-	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 		if i == 0 {
 			o.DataDir = filepath.Join(dir, "data")
 			o.Args = append(slices.Clone(o.Args), "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
 		}
 	}})
-	c.setLeader(1, true)
+	c.lead(1)
 	thaw := freezeFileSystem(t, dir)
 	c.putMany(1, 1)
-	c.kill(2)
+	c.Kill(2)
 	c.awaitKvctl(1, "status", "DEGRADED: writes still succeed, but the cluster is about to lose quorum; m1: a write to the database has been hanging")
 
-	c.launch(2)
-	c.waitServing(2)
-	testkit.Contains(t, lineWith(c.members[2].Log(), "cannot fetch hash"), "the member's disk is not responding")
+	c.Launch(2)
+	c.WaitServing(2)
+	testkit.Contains(t, lineWith(c.Members[2].Log(), "cannot fetch hash"), "the member's disk is not responding")
 	thaw()
 }
 
 func TestAFollowerThatReceivesOnlySmallPacketsIsReported(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3), args: electionFlag(longElection)})
-	leader := c.leader()
-	victim, third := c.others(leader)[0], c.others(leader)[1]
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3), Args: electionFlag(longElection)})
+	leader := c.AgreedLeader()
+	victim, third := c.Others(leader)[0], c.Others(leader)[1]
 	connected := time.Now()
-	c.net.Nft(victim, oracle.InputChain("mtu")+"add rule inet mtu in iifname eth0 meta length > 1400 drop\n")
+	c.Net.Nft(victim, oracle.InputChain("mtu")+"add rule inet mtu in iifname eth0 meta length > 1400 drop\n")
 	c.awaitKvctl(leader, "put large "+strings.Repeat("x", 3000), "OK")
-	name := c.members[victim].Name
+	name := c.Members[victim].Name
 	c.awaitKvctl(leader, "status", "2 of 3 voters can write; one more failure loses quorum")
 	testkit.Contains(t, c.awaitKvctl(leader, "doctor", "\n1 problem, "), name+": it does not receive log entries", "MTU")
 
 	testkit.Eventually(t, "all members have been connected for a while", func() bool { return time.Since(connected) > 6*time.Second })
 	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
 	defer cancel()
-	id := testkit.Value(c.status(ctx, third))(t).Header.MemberId
-	_, err := pb.NewClusterClient(c.dial(leader)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
+	id := testkit.Value(c.Status(ctx, third))(t).Header.MemberId
+	_, err := pb.NewClusterClient(c.Dial(leader)).MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})
 	if err == nil || err.Error() != rpctypes.ErrGRPCUnhealthy.Error() {
 		t.Fatalf("removing one of the two members that receive entries: %v", err)
 	}

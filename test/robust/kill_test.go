@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // rounds is how often a test of a cluster repeats its fault.
@@ -17,13 +18,13 @@ func rounds(t *testing.T) int { return testkit.Number(t, "KVD_ROBUST_ROUNDS", 1)
 
 func TestClusterSurvivesKillingAllMembers(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=300"}})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--snapshot-count=300"}})
 	l := c.load()
 	for range 1 + rounds(t) {
 		l.waitWrites(0, 1, 2)
-		c.kill(0, 1, 2)
+		c.Kill(0, 1, 2)
 		for _, i := range c.Perm(3) {
-			c.launch(i)
+			c.Launch(i)
 		}
 	}
 	l.waitWrites(0, 1, 2)
@@ -34,21 +35,18 @@ func TestClusterSurvivesKillingAllMembers(t *testing.T) {
 // joins as a learner and is then promoted.
 func (c *cluster) grow(through pb.ClusterClient, learner bool) (id uint64) {
 	c.t.Helper()
-	fresh := &node{options: c.memberOptions(len(c.members))}
+	fresh := c.NewMember(len(c.Members), c.bin)
 	testkit.Retry(c.t, "a member is added", func(ctx context.Context) (err error) {
-		id, err = add(ctx, through, fresh.options.PeerURL, learner)
+		id, err = add(ctx, through, fresh.PeerURL, learner)
 		return err
 	})
-	for _, i := range c.running() {
-		c.waitServing(i) // The new member may fetch the member list from any of the others.
+	for _, i := range c.Up() {
+		c.WaitServing(i) // The new member may fetch the member list from any of the others.
 	}
-	i := len(c.members)
-	c.mu.Lock()
-	c.members = append(c.members, fresh)
-	c.mu.Unlock()
-	fresh.options.Cluster = c.names()
-	fresh.options.Existing = true
-	c.launch(i)
+	i := c.Append(fresh)
+	fresh.Cluster = c.InitialCluster()
+	fresh.Existing = true
+	c.Launch(i)
 	if learner {
 		testkit.Retry(c.t, "the learner is promoted", func(ctx context.Context) error {
 			return ignoring(rpctypes.ErrMemberNotLearner, errOf(through.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})))

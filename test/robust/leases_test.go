@@ -100,6 +100,6 @@ func (n *leaseHolder) renew(one *heldLease) bool {
 }
 
 func (n *leaseHolder) any() *grpc.ClientConn {
-	endpoints := n.load.endpoints()
+	endpoints := n.load.Endpoints()
 	return n.conns.to(endpoints[n.IntN(len(endpoints))])
 }

@@ -54,7 +54,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 	l.listening, l.hurry = context.WithCancel(context.Background())
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
-	r, err := pb.NewKVClient(c.dial(c.running()[0])).Range(ctx, &pb.RangeRequest{Key: []byte(keySpace), RangeEnd: []byte("k0")},
+	r, err := pb.NewKVClient(c.Dial(c.Up()[0])).Range(ctx, &pb.RangeRequest{Key: []byte(keySpace), RangeEnd: []byte("k0")},
 		grpc.WaitForReady(true)) // on a busy machine the first connection may take its time
 	testkit.Must(c.t, err)
 	for _, kv := range r.Kvs {
@@ -71,7 +71,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 		l.leaseHolders = append(l.leaseHolders, &leaseHolder{Rand: random(), load: l, conns: connections{}})
 	}
 	l.observers = append(l.observers, newObserver(l, random(), anyone, from))
-	for i := range c.members {
+	for i := range c.Members {
 		l.observers = append(l.observers, newObserver(l, random(), i, from))
 	}
 	for _, o := range l.observers {
@@ -157,12 +157,12 @@ func (l *load) finish() {
 func (l *load) drain() int64 {
 	l.t.Helper()
 	l.end()
-	which := l.running()
+	which := l.Up()
 	for _, i := range which {
-		l.waitServing(i)
+		l.WaitServing(i)
 	}
 	l.waitLeasesExpire(which[0])
-	revision := l.checkHashes()
+	revision := l.CheckHashes()
 	l.last.Store(revision)
 	l.hurry()
 	done := make(chan struct{})
@@ -191,7 +191,7 @@ func (l *load) streams() context.Context {
 // waitLeasesExpire waits until nothing of the leases is left.
 func (l *load) waitLeasesExpire(member int) {
 	l.t.Helper()
-	conn := l.dial(member)
+	conn := l.Dial(member)
 	defer conn.Close()
 	testkit.Retry(l.t, "leases lapse", func(ctx context.Context) error {
 		r, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{

@@ -46,9 +46,9 @@ func newMatrixCluster(t *testing.T, server oracle.Binary, f matrixFault) *matrix
 	} else { // The kernel's bridge costs less CPU.
 		network = oracle.NewNetworkOf(t, size)
 	}
-	c.cluster = newCluster(t, clusterConfig{
-		size: size, server: server, net: network, args: f.args,
-		place: func(i int, o *oracle.Options) {
+	c.cluster = newClusterOf(t, server, oracle.ClusterOptions{
+		Size: size, Net: network, Args: f.args,
+		Member: func(i int, o *oracle.Options) {
 			c.disks = append(c.disks, newSyncFilter(t))
 			o.Spawn = c.disks[i].spawn
 		},
@@ -87,7 +87,7 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 	}
 	c := newMatrixCluster(t, server(t), cell.fault)
 	r := &cellRun{load: c.loadOf(3, 300*time.Millisecond)}
-	for i := range c.members {
+	for i := range c.Members {
 		r.callers.Go(func() { r.writeSteadily(i) })
 	}
 	r.waitPuts()
@@ -97,7 +97,7 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 	renewed := r.grant(renewedKey, renewedTTL)
 	r.callers.Go(func() { r.renewSteadily(renewed) })
 	r.grant(abandonedKey, abandonedTTL)
-	wonBefore, wonByTargetsBefore := r.electionsWon(r.others()), r.electionsWon(r.affected)
+	wonBefore, wonByTargetsBefore := r.electionsWon(r.Others()), r.electionsWon(r.affected)
 	if wonBefore == 0 {
 		t.Fatal("no member has logged its election")
 	}
@@ -118,7 +118,7 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 
 	r.waitPuts()
 	result.leaseSurvives = r.exists(renewedKey)
-	result.leaderChanges = r.electionsWon(r.others()) - wonBefore
+	result.leaderChanges = r.electionsWon(r.Others()) - wonBefore
 	result.violations = r.violations(r.drain())
 	result.expiry = r.expiry(begin, end)
 	r.summarizePuts(result, begin, end)
@@ -129,11 +129,11 @@ func measureCell(t *testing.T, cell matrixCell) *cellResult {
 
 // assignRoles ranks the members, and finds those that the fault affects.
 func (r *cellRun) assignRoles(f matrixFault) {
-	leader := r.leader()
-	followers := r.others(leader)
+	leader := r.AgreedLeader()
+	followers := r.Others(leader)
 	ids := map[int]uint64{}
 	for _, i := range followers {
-		ids[i] = testkit.Value(r.status(r.t.Context(), i))(r.t).Header.MemberId
+		ids[i] = testkit.Value(r.Status(r.t.Context(), i))(r.t).Header.MemberId
 	}
 	slices.SortFunc(followers, func(a, b int) int { return cmp.Compare(ids[a], ids[b]) })
 	r.ranked = append([]int{leader}, followers...)
@@ -173,7 +173,7 @@ func (r *cellRun) takeSteps(c *matrixCluster, steps []faultStep) (lifts []func()
 // electionsWon reads the members' logs, which unlike their metrics survive a restart.
 func (r *cellRun) electionsWon(members []int) (won int) {
 	for _, i := range members {
-		won += strings.Count(r.members[i].Log(), "became leader at term")
+		won += strings.Count(r.Members[i].Log(), "became leader at term")
 	}
 	return won
 }
@@ -200,7 +200,7 @@ func (r *cellRun) every(interval, timeout time.Duration, do func(ctx context.Con
 }
 
 func (r *cellRun) writeSteadily(member int) {
-	kv := pb.NewKVClient(r.dial(member))
+	kv := pb.NewKVClient(r.Dial(member))
 	r.every(putInterval, putTimeout, func(ctx context.Context, n int) {
 		request := &pb.PutRequest{Key: fmt.Appendf(nil, "steady/%d", member)}
 		if n%5 == 0 {
@@ -216,7 +216,7 @@ func (r *cellRun) writeSteadily(member int) {
 
 // renewSteadily ignores the responses: what counts is whether the lease's key survives.
 func (r *cellRun) renewSteadily(id int64) {
-	leases := pb.NewLeaseClient(r.dial(r.witness))
+	leases := pb.NewLeaseClient(r.Dial(r.witness))
 	r.every(time.Second, putTimeout, func(ctx context.Context, _ int) {
 		if stream, err := leases.LeaseKeepAlive(ctx); err == nil && stream.Send(&pb.LeaseKeepAliveRequest{ID: id}) == nil {
 			stream.Recv()
@@ -226,7 +226,7 @@ func (r *cellRun) renewSteadily(id int64) {
 
 // grant returns the ID of a new lease that has a key.
 func (r *cellRun) grant(key string, ttl time.Duration) (id int64) {
-	conn := r.dial(r.witness)
+	conn := r.Dial(r.witness)
 	defer conn.Close()
 	testkit.Retry(r.t, "a lease is granted", func(ctx context.Context) error {
 		lease, err := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(ttl.Seconds())})
@@ -240,7 +240,7 @@ func (r *cellRun) grant(key string, ttl time.Duration) (id int64) {
 }
 
 func (r *cellRun) exists(key string) (found bool) {
-	kv := pb.NewKVClient(r.dial(r.witness))
+	kv := pb.NewKVClient(r.Dial(r.witness))
 	testkit.Retry(r.t, key+" is read", func(ctx context.Context) error {
 		response, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte(key)})
 		found = response.GetCount() > 0
@@ -253,7 +253,7 @@ func (r *cellRun) exists(key string) (found bool) {
 func (r *cellRun) waitPuts() {
 	r.t.Helper()
 	since := r.now()
-	for i := range r.members {
+	for i := range r.Members {
 		testkit.Eventually(r.t, fmt.Sprintf("member %d accepts writes", i), func() bool {
 			return r.acceptedWrites([]int{i}, since, forever)
 		})
@@ -312,7 +312,7 @@ func (r *cellRun) expiry(begin, end time.Duration) time.Duration {
 // summarizePuts evaluates the puts that were sent, and succeeded or failed, during the fault.
 func (r *cellRun) summarizePuts(result *cellResult, begin, end time.Duration) {
 	var latencies []time.Duration
-	lastSuccess := slices.Repeat([]time.Duration{begin}, len(r.members))
+	lastSuccess := slices.Repeat([]time.Duration{begin}, len(r.Members))
 	var sent, succeeded int // at the affected members
 	for _, p := range r.puts {
 		if p.start < begin || p.end > end {

@@ -38,8 +38,8 @@ type clientErrors struct{ failedRequests, canceledWatches, lostLeases int }
 func startBalancedClient(c *cluster) *balancedClient {
 	members := map[string]*oracle.Member{}
 	config := clientv3.Config{DialTimeout: requestTimeout}
-	for _, m := range c.members {
-		members[m.Address()] = m.Member
+	for _, m := range c.Members {
+		members[m.Address()] = m
 		config.Endpoints = append(config.Endpoints, m.ClientURL)
 	}
 	connect := func(ctx context.Context, address string) (net.Conn, error) {

@@ -66,7 +66,7 @@ func (h *healthMonitor) watch(doctorAt int) (after time.Duration, by string) {
 		}
 	}
 	var monitors sync.WaitGroup
-	for i := range h.members {
+	for i := range h.Members {
 		for _, path := range []string{"/readyz", "/health"} {
 			monitors.Go(func() { report(path, h.waitProbeFails(ctx, i, path)) })
 		}
@@ -83,7 +83,7 @@ func (h *healthMonitor) watch(doctorAt int) (after time.Duration, by string) {
 func (h *healthMonitor) waitProbeFails(ctx context.Context, member int, path string) (detail string) {
 	for failures := 0; failures < 2 && waited(ctx, probeInterval); {
 		probe, cancel := context.WithTimeout(ctx, probeTimeout)
-		status, body, err := h.members[member].Get(probe, path)
+		status, body, err := h.Members[member].Get(probe, path)
 		cancel()
 		failures++
 		if status == http.StatusOK {
@@ -111,8 +111,8 @@ func (h *healthMonitor) waitDoctorFinds(ctx context.Context, member int) (detail
 }
 
 func (h *healthMonitor) doctor(ctx context.Context, member int, timeout time.Duration) (findings []doctorFinding, err error) {
-	args := append(h.net.Hosts[member].Enter(), h.kvctl, "doctor",
-		"--write-out=json", "--command-timeout="+timeout.String(), "--endpoints="+h.members[member].ClientURL)
+	args := append(h.Net.Hosts[member].Enter(), h.kvctl, "doctor",
+		"--write-out=json", "--command-timeout="+timeout.String(), "--endpoints="+h.Members[member].ClientURL)
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Env = append(oracle.Environment(), oracle.Quick()...)
 	out, exit := cmd.Output() // The exit code is 1 if there is a problem.

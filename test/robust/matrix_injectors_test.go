@@ -53,7 +53,7 @@ func (f syncFault) begin(c *matrixCluster, targets []int) func() {
 		testkit.Eventually(c.t, "the delayed syncs show in "+f.metric, func() bool {
 			return slices.ContainsFunc(targets, func(i int) bool {
 				least := min(f.delay*time.Duration(delayed[i]), faultDuration) / 2
-				return delayed[i] > 0 && c.members[i].Metric(c.t, f.metric) >= least.Seconds()
+				return delayed[i] > 0 && c.Members[i].Metric(c.t, f.metric) >= least.Seconds()
 			})
 		})
 	}
@@ -69,7 +69,7 @@ type packetFault struct {
 func (f packetFault) begin(c *matrixCluster, targets []int) func() {
 	targeted := map[[4]byte]bool{}
 	for _, i := range targets {
-		targeted[[4]byte(net.ParseIP(c.net.Hosts[i].Address).To4())] = true
+		targeted[[4]byte(net.ParseIP(c.Net.Hosts[i].Address).To4())] = true
 	}
 	f.only = func(packet []byte) bool {
 		from, to := [4]byte(packet[12:16]), [4]byte(packet[16:20])
@@ -109,7 +109,7 @@ func (f cpuFault) begin(c *matrixCluster, targets []int) func() {
 
 // throttle returns for how long the kernel confirmed the member to be stopped.
 func (f cpuFault) throttle(c *matrixCluster, i int, lifted <-chan struct{}) (stopped time.Duration) {
-	for m := c.members[i]; m.Pause() == nil; {
+	for m := c.Members[i]; m.Pause() == nil; {
 		time.Sleep(f.stop)
 		stopped += f.stop
 		m.Resume() // If the process has ended, so does the loop.
@@ -137,19 +137,15 @@ func (f injectorFunc) begin(c *matrixCluster, targets []int) func() { return f(c
 
 // killMembers kills the targets. Lifting the fault starts those that are still down.
 func killMembers(c *matrixCluster, targets []int) (lift func()) {
-	c.kill(targets...)
+	c.Kill(targets...)
 	return func() { startMembers(c, targets) }
 }
 
 // startMembers starts the targets that are down. Each member appends to its earlier log.
 func startMembers(c *matrixCluster, targets []int) {
 	for _, i := range targets {
-		if m := c.members[i]; !m.up {
+		if m := c.Members[i]; !m.Up() {
 			m.Relaunch()
-			c.mu.Lock()
-			m.up = true
-			m.life++
-			c.mu.Unlock()
 		}
 	}
 }
@@ -157,22 +153,22 @@ func startMembers(c *matrixCluster, targets []int) {
 // restartMembers stops the targets gracefully, and starts them again.
 func restartMembers(c *matrixCluster, targets []int) {
 	for _, i := range targets {
-		c.members[i].Stop()
+		c.Members[i].Stop()
 	}
-	c.kill(targets...)
+	c.Kill(targets...)
 	startMembers(c, targets)
 }
 
 // fallBehind is killMembers, after which the targets miss so many writes that they need a snapshot
 // of at least 3.5 MB. The cluster must run with shortLog.
 func fallBehind(c *matrixCluster, targets []int) (lift func()) {
-	c.kill(targets...)
-	c.putMany(c.leader(), 3500)
+	c.Kill(targets...)
+	c.putMany(c.AgreedLeader(), 3500)
 	return func() {
 		startMembers(c, targets)
 		for _, i := range targets {
 			testkit.Eventually(c.t, "the member receives a snapshot", func() bool {
-				return strings.Contains(c.members[i].Log(), "received and saved")
+				return strings.Contains(c.Members[i].Log(), "received and saved")
 			})
 		}
 	}
@@ -181,7 +177,7 @@ func fallBehind(c *matrixCluster, targets []int) (lift func()) {
 // fillWriteBuffer writes, through its target, more than the 64 MiB that kvd applies while a database
 // write is pending.
 func fillWriteBuffer(c *matrixCluster, targets []int) {
-	kv := pb.NewKVClient(c.dial(targets[0]))
+	kv := pb.NewKVClient(c.Dial(targets[0]))
 	for n := range 70 {
 		request := &pb.PutRequest{Key: fmt.Appendf(nil, "large/%d", n), Value: make([]byte, 1<<20)}
 		testkit.Retry(c.t, "a large value is written", func(ctx context.Context) error { return errOf(kv.Put(ctx, request)) })
@@ -191,7 +187,7 @@ func fillWriteBuffer(c *matrixCluster, targets []int) {
 // writeLargeValues has four clients write incompressible values of 900 kB as fast as its target
 // accepts them.
 func writeLargeValues(c *matrixCluster, targets []int) (lift func()) {
-	kv := pb.NewKVClient(c.dial(targets[0]))
+	kv := pb.NewKVClient(c.Dial(targets[0]))
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var writers sync.WaitGroup
 	var written atomic.Int64
@@ -217,30 +213,30 @@ func writeLargeValues(c *matrixCluster, targets []int) (lift func()) {
 func isolateMembers(c *matrixCluster, targets []int) (lift func()) {
 	var pairs [][2]int
 	for _, i := range targets {
-		for _, other := range c.others(i) {
+		for _, other := range c.Others(i) {
 			pairs = append(pairs, [2]int{i, other}, [2]int{other, i})
 		}
 	}
-	c.net.Cut(pairs...)
-	return c.net.Heal
+	c.Net.Cut(pairs...)
+	return c.Net.Heal
 }
 
 // blockNewConnections drops the attempts to connect to the targets' peer ports, and leaves the
 // established connections alone. A DNS outage or an expired certificate has the same effect.
 func blockNewConnections(c *matrixCluster, targets []int) (lift func()) {
 	for _, i := range targets {
-		c.net.Nft(i, oracle.InputChain("syn")+"add rule inet syn in tcp dport 2380 tcp flags & (syn | ack) == syn drop\n")
+		c.Net.Nft(i, oracle.InputChain("syn")+"add rule inet syn in tcp dport 2380 tcp flags & (syn | ack) == syn drop\n")
 	}
 	return func() {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 200*time.Millisecond)
 		defer cancel()
-		from, to := c.net.Hosts[c.others(targets[0])[0]], c.net.Hosts[targets[0]]
+		from, to := c.Net.Hosts[c.Others(targets[0])[0]], c.Net.Hosts[targets[0]]
 		if conn, err := from.Connect(ctx, to.Address+":2380"); err == nil {
 			conn.Close()
 			c.t.Error("the peer port accepted a new connection")
 		}
 		for _, i := range targets {
-			c.net.Nft(i, "delete table inet syn\n")
+			c.Net.Nft(i, "delete table inet syn\n")
 		}
 	}
 }
@@ -254,14 +250,14 @@ type bandwidthFault struct {
 
 func (f bandwidthFault) begin(c *matrixCluster, targets []int) func() {
 	for _, i := range targets {
-		c.net.Qdisc(f.link(c.net, i), "replace", "root", "tbf", "rate", f.rate, "burst", "32kb", "latency", "20ms")
+		c.Net.Qdisc(f.link(c.Net, i), "replace", "root", "tbf", "rate", f.rate, "burst", "32kb", "latency", "20ms")
 	}
 	return func() {
 		throttled := false
 		for _, i := range targets {
-			statistics := c.net.Qdisc(f.link(c.net, i), "show")
+			statistics := c.Net.Qdisc(f.link(c.Net, i), "show")
 			throttled = throttled || !strings.Contains(statistics, "overlimits 0 ")
-			c.net.Qdisc(f.link(c.net, i), "del", "root")
+			c.Net.Qdisc(f.link(c.Net, i), "del", "root")
 		}
 		if !throttled {
 			c.t.Error("no link reached its limit")

@@ -49,16 +49,16 @@ func runMixedFaults(t *testing.T, old oracle.OlderEtcd, kvds int) {
 	restored := old.Line == "3.5" && kvds == 2
 	c := newUsedCluster(t, old, restored)
 	l := c.loadOf(6, 60*time.Millisecond)
-	for i := len(c.members) - kvds; i < len(c.members); i++ {
-		c.kill(i)
-		c.members[i].bin = oracle.Kvd(t)
-		c.members[i].options.Args = append(c.members[i].options.Args, "--snapshot-catchup-entries=5")
-		c.launch(i)
+	for i := len(c.Members) - kvds; i < len(c.Members); i++ {
+		c.Kill(i)
+		c.Members[i].Binary = oracle.Kvd(t)
+		c.Members[i].Args = append(c.Members[i].Args, "--snapshot-catchup-entries=5")
+		c.Launch(i)
 		l.waitWrites(0, 1, 2)
 	}
 	var etcdID uint64
 	testkit.Retry(t, "the etcd member reports its ID", func(ctx context.Context) error {
-		status, err := c.status(ctx, etcdMember)
+		status, err := c.Status(ctx, etcdMember)
 		etcdID = status.GetHeader().GetMemberId()
 		return err
 	})
@@ -66,30 +66,30 @@ func runMixedFaults(t *testing.T, old oracle.OlderEtcd, kvds int) {
 		for _, pair := range [][2]int{{etcdMember, kvdMember}, {kvdMember, etcdMember}} {
 			leader, follower := pair[0], pair[1]
 			for _, victim := range pair {
-				c.moveLeader(leader)
-				c.kill(victim)
-				l.waitWrites(c.others(victim)...)
-				c.launch(victim)
+				c.MoveLeader(leader)
+				c.Kill(victim)
+				l.waitWrites(c.Others(victim)...)
+				c.Launch(victim)
 				l.waitWrites(0, 1, 2)
 
-				c.moveLeader(leader)
+				c.MoveLeader(leader)
 				if victim == etcdMember {
 					l.isolatedEtcd.Store(etcdID)
 				}
-				c.net.Split([]int{victim}, c.others(victim))
-				l.waitWrites(c.others(victim)...)
-				c.net.Heal()
+				c.Net.Split([]int{victim}, c.Others(victim))
+				l.waitWrites(c.Others(victim)...)
+				c.Net.Heal()
 				l.waitWrites(0, 1, 2)
 				l.isolatedEtcd.Store(0)
 			}
 			c.catchUpBySnapshot(l, leader, follower)
-			c.moveLeader(leader)
+			c.MoveLeader(leader)
 			c.checkPast()
 		}
 	}
 	l.finish()
-	for _, m := range c.members {
-		wantClusterVersion(t, m.Member, old.Line)
+	for _, m := range c.Members {
+		wantClusterVersion(t, m, old.Line)
 	}
 }
 
@@ -100,36 +100,36 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 	for _, old := range oracle.OlderEtcds() {
 		t.Run(old.Name, func(t *testing.T) {
 			c := newUsedCluster(t, old, false)
-			c.kill(kvdMember)
+			c.Kill(kvdMember)
 			put := func(i int) {
-				conn := c.dial(i)
+				conn := c.Dial(i)
 				defer conn.Close()
 				testkit.Retry(t, "a key is put", func(ctx context.Context) error {
 					return errOf(pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k")}))
 				})
 			}
-			sender := c.members[etcdMember]
+			sender := c.Members[etcdMember]
 			goal := strings.Count(sender.Log(), "saved snapshot") + 3
 			testkit.Eventually(t, "etcd saves snapshots", func() bool {
 				put(etcdMember)
 				return strings.Count(sender.Log(), "saved snapshot") >= goal
 			})
 			put(etcdMember) // Saving a snapshot has synced the commit index.
-			conn := c.dial(etcdMember)
+			conn := c.Dial(etcdMember)
 			defer conn.Close()
 			testkit.Retry(t, "etcd commits its database in order to hash it", func(ctx context.Context) error {
 				return errOf(pb.NewMaintenanceClient(conn).Hash(ctx, &pb.HashRequest{}))
 			})
-			c.kill(c.others(kvdMember)...)
+			c.Kill(c.Others(kvdMember)...)
 
-			c.members[kvdMember].bin = oracle.Kvd(t)
-			c.launch(etcdMember)
-			c.launch(kvdMember)
-			c.members[kvdMember].WaitLog("applied snapshot")
-			t.Logf("the database was ahead: %t", strings.Contains(c.members[kvdMember].Log(), "ahead of its snapshot message"))
+			c.Members[kvdMember].Binary = oracle.Kvd(t)
+			c.Launch(etcdMember)
+			c.Launch(kvdMember)
+			c.Members[kvdMember].WaitLog("applied snapshot")
+			t.Logf("the database was ahead: %t", strings.Contains(c.Members[kvdMember].Log(), "ahead of its snapshot message"))
 			put(kvdMember)
-			c.kill(kvdMember)
-			c.launch(kvdMember)
+			c.Kill(kvdMember)
+			c.Launch(kvdMember)
 			put(kvdMember)
 		})
 	}
@@ -142,35 +142,37 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 func newUsedCluster(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster {
 	t.Helper()
 	ca, net := testkit.NewCA(t), oracle.NewNetworkOf(t, 3)
-	c := newCluster(t, clusterConfig{
-		size: 1, net: net, server: old.Binary(t),
-		args:  []string{"--bcrypt-cost=4", "--snapshot-count=20", "--strict-reconfig-check=false"},
-		admin: []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(ca.ClientConfig(ca.Issue("root"))))},
-		place: func(i int, o *oracle.Options) {
+	c := newClusterOf(t, old.Binary(t), oracle.ClusterOptions{
+		Size: 1, Net: net,
+		Args:  []string{"--bcrypt-cost=4", "--snapshot-count=20", "--strict-reconfig-check=false"},
+		Admin: []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(ca.ClientConfig(ca.Issue("root"))))},
+		Member: func(i int, o *oracle.Options) {
 			cert := ca.Issue(o.Name, testkit.Hosts(net.Hosts[i].Address, "127.0.0.1"))
 			for _, port := range []string{"--", "--peer-"} {
 				o.Args = append(o.Args, port+"cert-file="+cert.CertFile, port+"key-file="+cert.KeyFile, port+"trusted-ca-file="+ca.CertFile, port+"client-cert-auth")
 			}
 			o.TLS = ca.ClientConfig(ca.Issue("app"))
+			o.ClientURL = strings.Replace(o.ClientURL, "http", "https", 1)
+			o.PeerURL = strings.Replace(o.PeerURL, "http", "https", 1)
 		},
 	})
-	wantClusterVersion(t, c.members[0].Member, old.Line)
+	wantClusterVersion(t, c.Members[0], old.Line)
 	if restored {
 		c.restoreSoleMember()
 	}
-	conn := c.dial(0)
+	conn := c.Dial(0)
 	members, users := pb.NewClusterClient(conn), pb.NewAuthClient(conn)
 	c.grow(members, true)
 	id := c.grow(members, true)
 
-	moved := &c.members[kvdMember].options
+	moved := c.Members[kvdMember]
 	moved.PeerURL = strings.Replace(moved.PeerURL, ":2380", ":2381", 1)
 	testkit.Retry(t, "a peer URL is changed", func(ctx context.Context) error {
 		return errOf(members.MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: id, PeerURLs: []string{moved.PeerURL}}))
 	})
-	c.waitServing(kvdMember)
-	c.kill(kvdMember)
-	c.launch(kvdMember)
+	c.WaitServing(kvdMember)
+	c.Kill(kvdMember)
+	c.Launch(kvdMember)
 
 	testkit.Retry(t, "users and a long lease are created", func(ctx context.Context) error {
 		var errs []error
@@ -195,8 +197,8 @@ func newUsedCluster(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster 
 	testkit.Retry(t, "a password is changed", func(ctx context.Context) error {
 		return errOf(users.UserChangePassword(ctx, &pb.AuthUserChangePasswordRequest{Name: "app", Password: "second password"}))
 	})
-	for i := range c.members {
-		c.waitServing(i)
+	for i := range c.Members {
+		c.WaitServing(i)
 	}
 	return c
 }
@@ -205,25 +207,25 @@ func newUsedCluster(t *testing.T, old oracle.OlderEtcd, restored bool) *cluster 
 // database, with new IDs.
 func (c *cluster) restoreSoleMember() {
 	c.t.Helper()
-	m := c.members[0]
+	m := c.Members[0]
 	m.Stop()
-	database := filepath.Join(m.options.DataDir, "member", "snap", "db")
-	m.options.DataDir = filepath.Join(c.t.TempDir(), "restored")
-	oracle.Etcdutl(c.t).MustRun(c.t, "snapshot", "restore", database, "--skip-hash-check", "--data-dir="+m.options.DataDir, "--name="+m.Name,
-		"--initial-cluster="+c.names(), "--initial-advertise-peer-urls="+m.PeerURL, "--initial-cluster-token=restored")
-	c.launch(0)
-	c.waitServing(0)
+	database := filepath.Join(m.DataDir, "member", "snap", "db")
+	m.DataDir = filepath.Join(c.t.TempDir(), "restored")
+	oracle.Etcdutl(c.t).MustRun(c.t, "snapshot", "restore", database, "--skip-hash-check", "--data-dir="+m.DataDir, "--name="+m.Name,
+		"--initial-cluster="+c.InitialCluster(), "--initial-advertise-peer-urls="+m.PeerURL, "--initial-cluster-token=restored")
+	c.Launch(0)
+	c.WaitServing(0)
 }
 
 // checkPast checks that every member reflects the changes of newUsedCluster.
 func (c *cluster) checkPast() {
 	c.t.Helper()
 	var want []string
-	for _, m := range c.members {
+	for _, m := range c.Members {
 		want = append(want, fmt.Sprint(m.Name, []string{m.PeerURL}, []string{m.ClientURL}, false))
 	}
-	for i, m := range c.members {
-		conn := c.dial(i)
+	for i, m := range c.Members {
+		conn := c.Dial(i)
 		testkit.Retry(c.t, m.Name+" lists three voters with their URLs", func(ctx context.Context) error {
 			list, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 			if got := describeMembers(list.GetMembers()); err == nil && !slices.Equal(got, want) {
@@ -270,41 +272,23 @@ func renewLongLease(ctx context.Context, leases pb.LeaseClient) error {
 	return err
 }
 
-// moveLeader makes member i the leader.
-func (c *cluster) moveLeader(i int) {
-	c.t.Helper()
-	testkit.Retry(c.t, fmt.Sprintf("member %d leads", i), func(ctx context.Context) error {
-		status, err := c.status(ctx, i)
-		if err != nil || status.Leader == status.Header.MemberId {
-			return err
-		}
-		errs := []error{errors.New("another member leads")}
-		for _, other := range c.others(i) { // Only the leader accepts the request.
-			conn := c.dial(other)
-			errs = append(errs, errOf(pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: status.Header.MemberId})))
-			conn.Close()
-		}
-		return errors.Join(errs...)
-	})
-}
-
 // catchUpBySnapshot lets one member fall behind, and makes another one send it a snapshot.
 func (c *cluster) catchUpBySnapshot(l *load, sender, receiver int) {
 	c.t.Helper()
-	c.kill(receiver)
-	c.waitServing(sender)
-	saved := func() int { return strings.Count(c.members[sender].Log(), "saved snapshot") }
+	c.Kill(receiver)
+	c.WaitServing(sender)
+	saved := func() int { return strings.Count(c.Members[sender].Log(), "saved snapshot") }
 	goal := saved() + 3
 	testkit.Eventually(c.t, "the sender saves snapshots", func() bool { return saved() >= goal })
 	c.compact(l, sender)
 
 	// etcd 3.5 keeps 5,000 entries from before its last snapshot, but not across a restart. Without
 	// the third member, only the sender can become the leader.
-	third := c.others(sender, receiver)[0]
-	c.kill(sender, third)
-	c.launch(sender)
-	c.launch(receiver)
-	c.members[receiver].WaitLog("applied snapshot")
-	c.launch(third)
+	third := c.Others(sender, receiver)[0]
+	c.Kill(sender, third)
+	c.Launch(sender)
+	c.Launch(receiver)
+	c.Members[receiver].WaitLog("applied snapshot")
+	c.Launch(third)
 	l.waitWrites(0, 1, 2)
 }

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/test/oracle"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
@@ -49,14 +51,14 @@ func newObserver(l *load, random *rand.Rand, home int, from int64) *observer {
 // run watches until the load has stopped and every revision has been received, or until the time limit.
 func (o *observer) run() {
 	for len(o.faults) == 0 && !o.load.watched(o.next-1) {
-		endpoints := o.load.endpoints()
+		endpoints := o.load.Endpoints()
 		d := endpoints[o.IntN(len(endpoints))]
 		for _, one := range endpoints {
-			if one.number == o.home {
+			if one.Index == o.home {
 				d = one
 			}
 		}
-		conn := d.Dial(fastReconnect)
+		conn := d.Dial(oracle.FastReconnect())
 		o.watch(conn)
 		conn.Close()
 		o.load.sleep(20 * time.Millisecond)

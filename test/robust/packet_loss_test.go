@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"kvd/test/oracle"
 )
 
 // Packets between members are lost, late, out of order and twice.
@@ -53,7 +55,7 @@ func TestHeavyPacketLossLosesNoWrite(t *testing.T) {
 func newRoughCluster(t *testing.T, members int) (*cluster, *wire) {
 	t.Helper()
 	network, w := newWiredNetwork(t, members)
-	c := newCluster(t, clusterConfig{size: members, net: network})
+	c := newCluster(t, oracle.ClusterOptions{Size: members, Net: network})
 	w.seed(uint64(c.seed))
 	return c, w
 }

@@ -14,26 +14,26 @@ import (
 // The leader and one more are cut off from three others.
 func TestMinorityNeitherWritesNorReadsLinearizably(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5, net: oracle.NewNetworkOf(t, 5)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 5, Net: oracle.NewNetworkOf(t, 5)})
 	l := c.load()
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2, 3, 4)
-		leader := c.leader()
+		leader := c.AgreedLeader()
 		few := []int{leader, (leader + 1) % 5}
-		many := c.others(few...)
-		c.net.Split(few, many)
+		many := c.Others(few...)
+		c.Net.Split(few, many)
 		l.waitWrites(many...)
 		var asked sync.WaitGroup
 		for _, i := range few {
 			asked.Go(func() { c.checkNoQuorum(i) })
 			get := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-			if err := errOf(pb.NewKVClient(c.dial(i)).Range(t.Context(), get)); err != nil {
+			if err := errOf(pb.NewKVClient(c.Dial(i)).Range(t.Context(), get)); err != nil {
 				t.Errorf("serializable read of member %d in the minority: %v", i, err)
 			}
 		}
 		asked.Wait()
 		l.waitWrites(many...)
-		c.net.Heal()
+		c.Net.Heal()
 	}
 	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
@@ -43,7 +43,7 @@ func TestMinorityNeitherWritesNorReadsLinearizably(t *testing.T) {
 // one.
 func (c *cluster) checkNoQuorum(i int) {
 	c.t.Helper()
-	kv := pb.NewKVClient(c.dial(i))
+	kv := pb.NewKVClient(c.Dial(i))
 	ctx, cancel := context.WithTimeout(context.Background(), 2*election)
 	defer cancel()
 	if r, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")}); err == nil {
@@ -60,21 +60,21 @@ func (c *cluster) checkNoQuorum(i int) {
 // keeps one leader.
 func TestBridgedPartitionKeepsOneLeader(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 5, net: oracle.NewNetworkOf(t, 5), args: electionFlag(longElection)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 5, Net: oracle.NewNetworkOf(t, 5), Args: electionFlag(longElection)})
 	l := c.load()
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2, 3, 4)
 		p := c.Perm(5)
-		c.net.Split(p[:2], p[3:])
+		c.Net.Split(p[:2], p[3:])
 		l.waitWrites(p[2])
-		before := testkit.Value(c.status(t.Context(), p[2]))(t)
+		before := testkit.Value(c.Status(t.Context(), p[2]))(t)
 		l.runFor(2 * longElection)
-		after := testkit.Value(c.status(t.Context(), p[2]))(t)
+		after := testkit.Value(c.Status(t.Context(), p[2]))(t)
 		if before.Leader != 0 && before.RaftTerm != after.RaftTerm {
 			t.Errorf("the sides depose each other's leaders: term %d, then %d", before.RaftTerm, after.RaftTerm)
 		}
 		l.waitWrites(p[2])
-		c.net.Heal()
+		c.Net.Heal()
 	}
 	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
@@ -89,17 +89,17 @@ func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3)})
+			c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3)})
 			l := c.load()
 			for range rounds(t) {
 				l.waitWrites(0, 1, 2)
-				leader := c.leader()
-				rest := c.others(leader)
+				leader := c.AgreedLeader()
+				rest := c.Others(leader)
 				for _, other := range rest {
-					c.net.Cut(turn(leader, other))
+					c.Net.Cut(turn(leader, other))
 				}
 				l.waitWrites(rest...)
-				c.net.Heal()
+				c.Net.Heal()
 			}
 			l.waitWrites(0, 1, 2)
 			l.finish()
@@ -110,17 +110,17 @@ func TestClusterSurvivesAOneWayPartitionOfTheLeader(t *testing.T) {
 // A follower of which one other does not hear: the rest must not suffer.
 func TestPartitionBetweenFollowersHasLittleEffect(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, net: oracle.NewNetworkOf(t, 3), args: electionFlag(longElection)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Net: oracle.NewNetworkOf(t, 3), Args: electionFlag(longElection)})
 	l := c.load()
 	l.waitWrites(0, 1, 2)
-	rest := c.others(c.leader())
+	rest := c.Others(c.AgreedLeader())
 	before := c.term()
-	c.net.Split(rest[:1], rest[1:])
+	c.Net.Split(rest[:1], rest[1:])
 	l.runFor(2 * longElection)
 	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != before {
 		t.Errorf("term %d, before the cut %d", after, before)
 	}
-	c.net.Heal()
+	c.Net.Heal()
 	l.finish()
 }

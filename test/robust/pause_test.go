@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // A leader that was paused for longer than an election does not know of the new leader when it resumes. It
@@ -17,37 +18,37 @@ import (
 // them.)
 func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3})
 	l := c.load()
 	const ttl = 8 // seconds: so long may a busy machine keep from a renewal
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2)
-		old := c.leader()
-		rest := c.others(old)
+		old := c.AgreedLeader()
+		rest := c.Others(old)
 		key := []byte("pause/key")
 		lease := int64(c.Uint32()) | 1
-		conn := c.dial(old)
+		conn := c.Dial(old)
 		testkit.Must(t, errOf(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: ttl})))
 		testkit.Must(t, errOf(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: key, Value: []byte("old"), Lease: lease})))
 		end := c.keepAlive(lease, rest)
-		c.pause(old)
-		c.leader(rest...)
+		c.Pause(old)
+		c.AgreedLeader(rest...)
 		testkit.Retry(c.t, "the new leader takes a write", func(ctx context.Context) error {
-			return errOf(pb.NewKVClient(c.dial(rest[0])).Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease}))
+			return errOf(pb.NewKVClient(c.Dial(rest[0])).Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease}))
 		})
 		reads := c.queueReads(old, key)
 		l.waitWrites(rest...)
 		l.runFor((ttl + 1) * time.Second) // the old leader would have ended the lease by now
-		c.resume(old)
+		c.Resume(old)
 		reads()
 		l.waitWrites(0, 1, 2)
 		l.runFor(leaseTTL * time.Second)
 		end()
-		r := testkit.Value(pb.NewKVClient(c.dial(rest[0])).Range(t.Context(), &pb.RangeRequest{Key: key}))(t)
+		r := testkit.Value(pb.NewKVClient(c.Dial(rest[0])).Range(t.Context(), &pb.RangeRequest{Key: key}))(t)
 		if len(r.Kvs) != 1 {
 			t.Error("a lease that was renewed all the time has ended")
 		}
-		if err := errOf(pb.NewLeaseClient(c.dial(rest[0])).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})); err != nil {
+		if err := errOf(pb.NewLeaseClient(c.Dial(rest[0])).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})); err != nil {
 			t.Error(err)
 		}
 	}
@@ -59,7 +60,7 @@ func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 func (c *cluster) queueReads(member int, key []byte) (answers func()) {
 	var all sync.WaitGroup
 	for range 20 {
-		conn := c.members[member].Dial()
+		conn := c.Members[member].Dial()
 		all.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 			defer cancel()
@@ -80,7 +81,7 @@ func (c *cluster) keepAlive(lease int64, through []int) (end func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var both sync.WaitGroup
 	for _, i := range through {
-		client := pb.NewLeaseClient(c.dial(i))
+		client := pb.NewLeaseClient(c.Dial(i))
 		both.Go(func() {
 			for ctx.Err() == nil {
 				if err := renewOnce(ctx, client, lease); err != nil && ctx.Err() == nil {
@@ -116,14 +117,14 @@ func renewOnce(ctx context.Context, client pb.LeaseClient, lease int64) error {
 // A paused follower resumes as a follower, and does not depose the leader.
 func TestPausedFollowerCausesNoElection(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: electionFlag(longElection)})
 	l := c.load()
 	l.waitWrites(0, 1, 2)
 	i := c.follower()
 	before := c.term()
-	c.pause(i)
+	c.Pause(i)
 	l.runFor(2 * longElection)
-	c.resume(i)
+	c.Resume(i)
 	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != before {
 		t.Errorf("term %d, before it was stopped %d", after, before)
@@ -134,6 +135,6 @@ func TestPausedFollowerCausesNoElection(t *testing.T) {
 // term is the one that the members agree on.
 func (c *cluster) term() uint64 {
 	c.t.Helper()
-	s := testkit.Value(c.status(context.Background(), c.leader()))(c.t)
+	s := testkit.Value(c.Status(context.Background(), c.AgreedLeader()))(c.t)
 	return s.RaftTerm
 }

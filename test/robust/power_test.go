@@ -95,25 +95,25 @@ func TestPowerCutDropsOnlyUnsyncedWrites(t *testing.T) {
 func TestClusterSurvivesPowerCuts(t *testing.T) {
 	t.Parallel()
 	volumes := []*volume{newVolume(t), newVolume(t), newVolume(t)}
-	c := newCluster(t, clusterConfig{
-		size: len(volumes), args: []string{"--snapshot-count=30", "--snapshot-catchup-entries=16"},
-		place: func(i int, o *oracle.Options) { o.DataDir = filepath.Join(volumes[i].dir, "data") },
+	c := newCluster(t, oracle.ClusterOptions{
+		Size: len(volumes), Args: []string{"--snapshot-count=30", "--snapshot-catchup-entries=16"},
+		Member: func(i int, o *oracle.Options) { o.DataDir = filepath.Join(volumes[i].dir, "data") },
 	})
 	l := c.load()
 	reboot := func(hosts ...int) {
-		c.kill(hosts...)
+		c.Kill(hosts...)
 		for _, i := range hosts {
 			volumes[i].cutPower()
 		}
 		for _, i := range hosts {
-			c.launch(i)
+			c.Launch(i)
 		}
 		l.waitWrites(0, 1, 2)
 	}
 	l.waitWrites(0, 1, 2)
 	for range rounds(t) {
 		reboot(c.Perm(3)...)
-		reboot(c.leader())
+		reboot(c.AgreedLeader())
 		reboot(c.Perm(3)...)
 	}
 	l.finish()

@@ -16,26 +16,26 @@ import (
 func TestLeadershipFollowsPrioritiesAndKeepsLeases(t *testing.T) {
 	t.Parallel()
 	const first, second, tieBreaker = 0, 1, 2
-	c := newCluster(t, clusterConfig{size: 3, args: []string{"--dead-after=40s"}, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--dead-after=40s"}, Member: func(i int, o *oracle.Options) {
 		o.Args = append(o.Args, fmt.Sprintf("--leader-priority=%d", tieBreaker-i))
 	}})
 	awaitLeader := func(i int) {
 		t.Helper()
-		testkit.Eventually(t, fmt.Sprintf("member %d is the leader", i), func() bool { return c.leader() == i })
+		testkit.Eventually(t, fmt.Sprintf("member %d is the leader", i), func() bool { return c.AgreedLeader() == i })
 	}
-	leases, lease := pb.NewLeaseClient(c.dial(tieBreaker)), &pb.LeaseGrantResponse{}
+	leases, lease := pb.NewLeaseClient(c.Dial(tieBreaker)), &pb.LeaseGrantResponse{}
 	awaitLeader(first)
 
 	// The main hosts fail in turn. Only the tie-breaker has the lease, so it must win the election.
-	c.kill(second)
+	c.Kill(second)
 	testkit.Retry(t, "a lease is granted", func(ctx context.Context) (err error) {
 		lease, err = leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 3600})
 		return err
 	})
-	c.kill(first)
-	c.launch(second)
+	c.Kill(first)
+	c.Launch(second)
 	awaitLeader(second)
-	c.launch(first)
+	c.Launch(first)
 	awaitLeader(first)
 	testkit.Retry(t, "the lease is alive", func(ctx context.Context) error {
 		ttl, err := leases.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease.ID})
@@ -46,14 +46,14 @@ func TestLeadershipFollowsPrioritiesAndKeepsLeases(t *testing.T) {
 	})
 
 	testkit.Retry(t, "move-leader overrides the priorities", func(ctx context.Context) error {
-		status, err := c.status(ctx, tieBreaker)
+		status, err := c.Status(ctx, tieBreaker)
 		if err != nil {
 			return err
 		}
-		conn := c.dial(c.leader())
+		conn := c.Dial(c.AgreedLeader())
 		defer conn.Close()
 		_, err = pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
-		if strings.Contains(c.members[tieBreaker].Log(), "m3 remains the leader for 40s after move-leader") {
+		if strings.Contains(c.Members[tieBreaker].Log(), "m3 remains the leader for 40s after move-leader") {
 			return nil
 		}
 		return fmt.Errorf("no notice yet; move-leader returned: %w", err)
@@ -82,27 +82,27 @@ func TestPreferredMemberObtainsLeadershipFromEtcd(t *testing.T) {
 func TestAStoppingLeaderChoosesItsSuccessorByPriority(t *testing.T) {
 	t.Parallel()
 	const leader, oldest, preferred = 0, 1, 2
-	c := newCluster(t, clusterConfig{size: 3, args: []string{"--dead-after=2s"}, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Args: []string{"--dead-after=2s"}, Member: func(i int, o *oracle.Options) {
 		o.Args = append(o.Args, fmt.Sprintf("--leader-priority=%d", []int{leader: 3, oldest: 1, preferred: 2}[i]))
 	}})
 	var id uint64
 	testkit.Retry(t, "the preferred member reports its ID", func(ctx context.Context) error {
-		status, err := c.status(ctx, preferred)
+		status, err := c.Status(ctx, preferred)
 		id = status.GetHeader().GetMemberId()
 		return err
 	})
 	transfer := regexp.MustCompile(fmt.Sprintf(`transferred leadership\W+to\W+%x\b`, id))
 	// A stall can make the preferred member unavailable at the decisive moment.
 	testkit.Eventually(t, "the leader hands over to the preferred member", func() bool {
-		testkit.Eventually(t, "the first member is the leader", func() bool { return c.leader() == leader })
-		c.kill(preferred)
-		c.launch(preferred)
-		c.waitServing(preferred)
-		c.members[leader].Stop()
-		if transfer.MatchString(c.members[leader].Log()) {
+		testkit.Eventually(t, "the first member is the leader", func() bool { return c.AgreedLeader() == leader })
+		c.Kill(preferred)
+		c.Launch(preferred)
+		c.WaitServing(preferred)
+		c.Members[leader].Stop()
+		if transfer.MatchString(c.Members[leader].Log()) {
 			return true
 		}
-		c.launch(leader)
+		c.Launch(leader)
 		return false
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // A member that forgot the removal would wait forever for the removed member's vote.
@@ -16,25 +17,25 @@ func TestLastMemberServesAfterACrashRightAfterARemoval(t *testing.T) {
 	for _, role := range []string{"leader", "follower"} {
 		t.Run("the "+role+" is removed", func(t *testing.T) {
 			t.Parallel()
-			c := newCluster(t, clusterConfig{size: 2})
-			removed := c.leader()
+			c := newCluster(t, oracle.ClusterOptions{Size: 2})
+			removed := c.AgreedLeader()
 			if role == "follower" {
 				removed = 1 - removed
 			}
 			last := 1 - removed
-			id := testkit.Value(c.status(t.Context(), removed))(t).Header.MemberId
-			members := pb.NewClusterClient(c.dial(last))
+			id := testkit.Value(c.Status(t.Context(), removed))(t).Header.MemberId
+			members := pb.NewClusterClient(c.Dial(last))
 			testkit.Retry(t, "the member is removed", func(ctx context.Context) error {
 				return ignoring(rpctypes.ErrMemberNotFound, errOf(members.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})))
 			})
-			c.kill(last, removed)
+			c.Kill(last, removed)
 
-			c.launch(last)
-			kv := pb.NewKVClient(c.dial(last))
+			c.Launch(last)
+			kv := pb.NewKVClient(c.Dial(last))
 			testkit.Retry(t, "the last member accepts a write", func(ctx context.Context) error {
 				return errOf(kv.Put(ctx, &pb.PutRequest{Key: []byte("k")}))
 			})
-			list := testkit.Value(pb.NewClusterClient(c.dial(last)).MemberList(t.Context(), &pb.MemberListRequest{}))(t)
+			list := testkit.Value(pb.NewClusterClient(c.Dial(last)).MemberList(t.Context(), &pb.MemberListRequest{}))(t)
 			if len(list.Members) != 1 || list.Members[0].ID == id {
 				t.Errorf("the members are %v after %x was removed", list.Members, id)
 			}

@@ -25,27 +25,27 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 		t.Run("under "+name, func(t *testing.T) {
 			t.Parallel()
 			bin := others(t) // It may have to be built, which must not happen while a member waits.
-			c := newCluster(t, clusterConfig{size: 3})
+			c := newCluster(t, oracle.ClusterOptions{Size: 3})
 			var disks []string
 			// After an election between the disks, the older members would use the newest one's term again.
 			// An etcd leader can then panic, because that member acknowledges entries beyond its log.
 			testkit.Eventually(t, "all disks are from one term", func() bool {
 				term := c.term()
 				disks = nil
-				for i := range c.members {
+				for i := range c.Members {
 					c.putKeys(i, fmt.Sprint("before", i), 10)
 					disks = append(disks, c.saveDisk(i))
 				}
 				return c.term() == term
 			})
-			c.kill(0, 1, 2)
+			c.Kill(0, 1, 2)
 			for i, disk := range disks {
-				replaceTree(t, c.members[i].options.DataDir, disk)
+				replaceTree(t, c.Members[i].DataDir, disk)
 			}
 			c.launchAsFollower(2)
 			for i := range 2 {
-				c.members[i].bin = bin
-				c.launch(i)
+				c.Members[i].Binary = bin
+				c.Launch(i)
 			}
 			c.wantExitWithoutServing(2)
 			c.putKeys(0, "after", 1)
@@ -57,14 +57,14 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 // revision at which the host that was forgotten could compare hashes.
 func TestForgottenHostExitsAfterACompaction(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3})
 	c.putKeys(2, "first", 3) // It stays below the revisions of the compactions, whose hashes are kept.
-	c.kill(0, 1, 2)
+	c.Kill(0, 1, 2)
 	for i := range 2 {
-		testkit.Must(t, os.RemoveAll(c.members[i].options.DataDir))
-		c.launch(i)
+		testkit.Must(t, os.RemoveAll(c.Members[i].DataDir))
+		c.Launch(i)
 	}
-	conn := c.dial(0)
+	conn := c.Dial(0)
 	defer conn.Close()
 	for range 5 { // Entries that leave the revision unchanged keep the diverged data plausible.
 		revision := c.putKeys(0, "second", 4)
@@ -84,25 +84,25 @@ func TestForgottenHostExitsAfterACompaction(t *testing.T) {
 // have lost.
 func TestFollowersThatWereRolledBackFurtherThanTheLeaderCatchUp(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, clusterConfig{size: 3})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3})
 	disks := []string{c.saveDisk(0), c.saveDisk(1), c.saveDisk(2)}
 	c.putKeys(0, "late", 10)
-	for i := range c.members {
-		c.waitServing(i)
+	for i := range c.Members {
+		c.WaitServing(i)
 	}
-	leader := c.leader()
-	c.pause(leader)
-	followers := c.others(leader)
-	c.kill(followers...)
+	leader := c.AgreedLeader()
+	c.Pause(leader)
+	followers := c.Others(leader)
+	c.Kill(followers...)
 	for _, i := range followers {
-		replaceTree(t, c.members[i].options.DataDir, disks[i])
+		replaceTree(t, c.Members[i].DataDir, disks[i])
 	}
 	c.launchAsFollower(followers...)
-	c.resume(leader)
-	for i := range c.members {
-		c.waitServing(i)
+	c.Resume(leader)
+	for i := range c.Members {
+		c.WaitServing(i)
 	}
-	if revision := c.checkHashes(); revision < 11 {
+	if revision := c.CheckHashes(); revision < 11 {
 		t.Errorf("the cluster is at revision %d after 10 writes", revision)
 	}
 }
@@ -110,7 +110,7 @@ func TestFollowersThatWereRolledBackFurtherThanTheLeaderCatchUp(t *testing.T) {
 // putKeys writes n keys through member i, and returns the last revision.
 func (c *cluster) putKeys(i int, prefix string, n int) (revision int64) {
 	c.t.Helper()
-	conn := c.dial(i)
+	conn := c.Dial(i)
 	defer conn.Close()
 	for key := range n {
 		testkit.Retry(c.t, "a put", func(ctx context.Context) error {
@@ -126,9 +126,9 @@ func (c *cluster) putKeys(i int, prefix string, n int) (revision int64) {
 func (c *cluster) saveDisk(i int) string {
 	c.t.Helper()
 	disk := filepath.Join(c.t.TempDir(), "disk")
-	c.pause(i)
-	replaceTree(c.t, disk, c.members[i].options.DataDir)
-	c.resume(i)
+	c.Pause(i)
+	replaceTree(c.t, disk, c.Members[i].DataDir)
+	c.Resume(i)
 	return disk
 }
 
@@ -137,12 +137,12 @@ func (c *cluster) saveDisk(i int) string {
 func (c *cluster) launchAsFollower(which ...int) {
 	c.t.Helper()
 	for _, i := range which {
-		c.members[i].options.Args = slices.Concat(c.members[i].options.Args, electionFlag(30*time.Second), []string{"--initial-election-tick-advance=false"})
-		c.launch(i)
+		c.Members[i].Args = slices.Concat(c.Members[i].Args, electionFlag(30*time.Second), []string{"--initial-election-tick-advance=false"})
+		c.Launch(i)
 	}
 	for _, i := range which {
 		testkit.Retry(c.t, "the member is live", func(ctx context.Context) error {
-			if _, _, err := c.members[i].Get(ctx, "/livez"); err != nil && c.members[i].Running() {
+			if _, _, err := c.Members[i].Get(ctx, "/livez"); err != nil && c.Members[i].Running() {
 				return err
 			}
 			return nil
@@ -153,7 +153,7 @@ func (c *cluster) launchAsFollower(which ...int) {
 // wantExitWithoutServing sends requests to a diverged member until it exits. None may succeed.
 func (c *cluster) wantExitWithoutServing(i int) {
 	c.t.Helper()
-	m, conn := c.members[i], c.dial(i)
+	m, conn := c.Members[i], c.Dial(i)
 	defer conn.Close()
 	keys := pb.NewKVClient(conn)
 	requests := map[string]func(context.Context) bool{
@@ -180,5 +180,5 @@ func (c *cluster) wantExitWithoutServing(i int) {
 		return nil
 	})
 	m.WantFailure(c.t, 65, "this member's data has diverged from the cluster's", "kvd member rejoin")
-	c.kill(i)
+	c.Kill(i)
 }

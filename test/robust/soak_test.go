@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -24,8 +25,8 @@ func TestSoak(t *testing.T) {
 		t.Fatalf("KVD_ROBUST_SOAK: %v", err)
 	}
 	network, w := newWiredNetwork(t, 5)
-	c := newCluster(t, clusterConfig{
-		size: 5, net: network, args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"},
+	c := newCluster(t, oracle.ClusterOptions{
+		Size: 5, Net: network, Args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"},
 	})
 	w.seed(uint64(c.seed))
 	for end := time.Now().Add(limit); time.Now().Before(end) && !t.Failed(); {
@@ -37,12 +38,12 @@ func TestSoak(t *testing.T) {
 			t.Logf("%s %s", l.now().Round(time.Millisecond), fault.name)
 			fault.inject(c, l, w)
 			if c.IntN(2) == 0 { // else the next meets a cluster that is not yet well
-				l.waitWrites(c.running()...)
+				l.waitWrites(c.Up()...)
 			}
 		}
 		l.waitWrites(0, 1, 2, 3, 4)
 		if c.IntN(2) == 0 {
-			c.compact(l, c.leader())
+			c.compact(l, c.AgreedLeader())
 		}
 		l.finish()
 		t.Logf("met %v", met)
@@ -57,71 +58,71 @@ var soakFaults = []struct {
 }{
 	{"kill of one", func(c *cluster, l *load, _ *wire) {
 		i := c.IntN(5)
-		c.kill(i)
+		c.Kill(i)
 		l.runFor(c.randomDuration(2 * election))
-		c.launch(i)
+		c.Launch(i)
 	}},
 	{"kill of the leader", func(c *cluster, l *load, _ *wire) {
-		i := c.leader()
-		c.kill(i)
+		i := c.AgreedLeader()
+		c.Kill(i)
 		l.runFor(c.randomDuration(2 * election))
-		c.launch(i)
+		c.Launch(i)
 	}},
 	{"kill of two", func(c *cluster, l *load, _ *wire) {
 		p := c.Perm(5)[:2]
-		c.kill(p...)
+		c.Kill(p...)
 		l.runFor(c.randomDuration(3 * election))
-		c.launch(p[0])
+		c.Launch(p[0])
 		l.runFor(c.randomDuration(election))
-		c.launch(p[1])
+		c.Launch(p[1])
 	}},
 	{"kill of all", func(c *cluster, l *load, _ *wire) {
-		c.kill(0, 1, 2, 3, 4)
+		c.Kill(0, 1, 2, 3, 4)
 		for _, i := range c.Perm(5) {
-			c.launch(i)
+			c.Launch(i)
 			l.runFor(c.randomDuration(election / 2))
 		}
 	}},
 	{"stop of the leader", func(c *cluster, l *load, _ *wire) {
-		i := c.leader()
-		c.pause(i)
+		i := c.AgreedLeader()
+		c.Pause(i)
 		l.runFor(c.randomDuration(5 * election))
-		c.resume(i)
+		c.Resume(i)
 	}},
 	{"stop of one", func(c *cluster, l *load, _ *wire) {
 		i := c.IntN(5)
-		c.pause(i)
+		c.Pause(i)
 		l.runFor(c.randomDuration(2 * election))
-		c.resume(i)
+		c.Resume(i)
 	}},
 	{"partition", func(c *cluster, l *load, _ *wire) {
 		p := c.Perm(5)
 		at := 1 + c.IntN(3)
-		c.net.Split(p[:at], p[at:])
+		c.Net.Split(p[:at], p[at:])
 		l.runFor(c.randomDuration(4 * election))
-		c.net.Heal()
+		c.Net.Heal()
 	}},
 	{"partition that turns", func(c *cluster, l *load, _ *wire) {
 		for range 4 {
 			p := c.Perm(5)
-			c.net.Split(p[:2], p[2:])
+			c.Net.Split(p[:2], p[2:])
 			l.runFor(c.randomDuration(2 * election))
-			c.net.Heal()
+			c.Net.Heal()
 		}
 	}},
 	{"bridge", func(c *cluster, l *load, _ *wire) {
 		p := c.Perm(5)
-		c.net.Split(p[:2], p[3:])
+		c.Net.Split(p[:2], p[3:])
 		l.runFor(c.randomDuration(4 * election))
-		c.net.Heal()
+		c.Net.Heal()
 	}},
 	{"one-way cuts", func(c *cluster, l *load, _ *wire) {
 		for range 1 + c.IntN(6) {
 			p := c.Perm(5)
-			c.net.Cut([2]int{p[0], p[1]})
+			c.Net.Cut([2]int{p[0], p[1]})
 		}
 		l.runFor(c.randomDuration(3 * election))
-		c.net.Heal()
+		c.Net.Heal()
 	}},
 	{"packet loss and delay", func(c *cluster, l *load, w *wire) {
 		w.set(impairment{
@@ -132,11 +133,11 @@ var soakFaults = []struct {
 		w.set(impairment{})
 	}},
 	{"move of the leader", func(c *cluster, l *load, _ *wire) {
-		c.setLeader(c.IntN(5), true)
+		c.lead(c.IntN(5))
 		l.runFor(c.randomDuration(election))
 	}},
 	{"defragmentation", func(c *cluster, l *load, _ *wire) {
-		conn := c.dial(c.IntN(5))
+		conn := c.Dial(c.IntN(5))
 		defer conn.Close()
 		if err := errOf(pb.NewMaintenanceClient(conn).Defragment(c.t.Context(), &pb.DefragmentRequest{})); err != nil {
 			c.t.Logf("defragment: %v", err) // it may be killed still, or cut off
@@ -144,15 +145,15 @@ var soakFaults = []struct {
 	}},
 	{"a member left behind", func(c *cluster, l *load, _ *wire) {
 		i := c.follower()
-		c.kill(i)
-		c.putMany(c.leader(), 1500)
-		c.compact(l, c.leader())
-		c.launch(i)
+		c.Kill(i)
+		c.putMany(c.AgreedLeader(), 1500)
+		c.compact(l, c.AgreedLeader())
+		c.Launch(i)
 		l.runFor(c.randomDuration(election))
 	}},
 	{"compaction", func(c *cluster, l *load, _ *wire) {
-		l.waitWrites(c.leader())
-		c.compact(l, c.leader())
+		l.waitWrites(c.AgreedLeader())
+		c.compact(l, c.AgreedLeader())
 	}},
 }
 

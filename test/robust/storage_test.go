@@ -1,7 +1,6 @@
 package robust
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -13,36 +12,9 @@ import (
 	"syscall"
 	"testing"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
-
-// setLeader makes a member the leader, or another one if it is not to be.
-func (c *cluster) setLeader(i int, yes bool) {
-	c.t.Helper()
-	testkit.Retry(c.t, fmt.Sprintf("member %d leads: %t", i, yes), func(ctx context.Context) error {
-		leader := c.leader()
-		if (leader == i) == yes {
-			return nil
-		}
-		to := i
-		if !yes {
-			to = c.others(i)[0]
-		}
-		s, err := c.status(ctx, to)
-		if err != nil {
-			return err
-		}
-		conn := c.dial(leader)
-		defer conn.Close()
-		if err := errOf(pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: s.Header.MemberId})); err != nil {
-			return err
-		}
-		return errors.New("the leader was asked to go")
-	})
-}
 
 // A disk is a file system of a member's own that can be broken.
 type disk struct {
@@ -65,19 +37,23 @@ func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 				testkit.NightlyIf(t, leads == (name == "it is full"))
 				t.Parallel()
 				d := make(t)
-				c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
+				c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 					if i == 0 {
 						o.DataDir = filepath.Join(d.dir, "data")
 					}
 				}})
 				l := c.load()
 				l.waitWrites(0, 1, 2)
-				c.setLeader(0, leads)
+				if leads {
+					c.lead(0)
+				} else {
+					c.lead(1)
+				}
 				d.smash()
 				c.waitFailure(0, d.says)
 				l.waitWrites(1, 2)
 				d.repair()
-				c.launch(0)
+				c.Launch(0)
 				l.waitWrites(0, 1, 2)
 				l.finish()
 			})
@@ -88,9 +64,9 @@ func TestClusterSurvivesTheDiskFailureOfOneMember(t *testing.T) {
 // waitFailure waits until a member exits, which it must do with a failure status and an explanation.
 func (c *cluster) waitFailure(i int, says []string) {
 	c.t.Helper()
-	m := c.members[i].Member
+	m := c.Members[i]
 	m.WantFailure(c.t, oracle.AnyStatus)
-	c.kill(i)
+	c.Kill(i)
 	c.t.Logf("member %d: %.1000s", i, lastLines(m.Log(), 2))
 	if !slices.ContainsFunc(says, func(word string) bool { return strings.Contains(m.Log(), word) }) {
 		c.t.Errorf("the log of member %d says none of %q", i, says)
@@ -141,7 +117,7 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	t.Parallel()
 	testkit.Need(t, "util-linux", "fsfreeze")
 	dir, _ := loopDisk(t)
-	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
 		if i == 0 {
 			o.DataDir = filepath.Join(dir, "data")
 		}
@@ -149,12 +125,12 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	l := c.load()
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2)
-		c.setLeader(0, true)
+		c.lead(0)
 		testkit.Output(t, "fsfreeze", "-f", dir)
 		thaw := sync.OnceFunc(func() { testkit.Output(t, "fsfreeze", "-u", dir) })
 		t.Cleanup(thaw) // a process that waits for it cannot even be killed
 		l.waitWrites(1, 2)
-		c.leader(1, 2)
+		c.AgreedLeader(1, 2)
 		l.runFor(2 * election)
 		thaw()
 	}
