@@ -81,9 +81,10 @@ cluster: build ## run three members on loopback, with their data in run/; FIRST 
 .PHONY: test
 test: oracle unit compat ## run the unit tests and the compatibility tests; NIGHTLY=1 adds all seeds and variants, also to other targets
 
+# The longest packages mostly wait, and each holds one of the -p slots meanwhile.
 .PHONY: unit
 unit: ## run the unit tests with assertions enabled
-	$(ORACLE_ENV) $(TEST) -tags invariants $(if $(NIGHTLY),-timeout 30m) ./...
+	$(ORACLE_ENV) $(TEST) -p 7 -tags invariants $(if $(NIGHTLY),-timeout 30m) ./...
 
 .PHONY: oracle
 oracle: $(ORACLE) ## build the reference etcd, etcdctl and etcdutl that the tests compare kvd with

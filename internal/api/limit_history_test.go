@@ -85,6 +85,7 @@ func TestOnlyTheBranchThatRanCountsAsHistory(t *testing.T) {
 }
 
 func TestALedgerIsSmallAndFollowsCompactions(t *testing.T) {
+	testkit.Slow(t)
 	const writes = 1_000_000
 	var l writeLedger
 	for revision := range int64(writes) {

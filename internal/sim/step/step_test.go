@@ -120,6 +120,9 @@ func TestInjectedBugsAreFound(t *testing.T) {
 		"reads that do not ask":             {staleReads, "not linearizable"},
 		"leases ended by who leads no more": {staleDeadlines, "early"},
 	} {
+		if c.bug != lyingDisks && !testkit.IsNightly() {
+			continue
+		}
 		found := false
 		for s := uint64(1000); s < 1200 && !found; s++ {
 			_, fault := simulate(t, s, c.bug, false)

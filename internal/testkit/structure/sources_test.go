@@ -9,6 +9,8 @@ import (
 	"path"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // A source is a parsed Go file of the product.
@@ -22,6 +24,7 @@ type source struct {
 // parseSources parses the Go files below cmd/ and internal/, except tests.
 func parseSources(t *testing.T) (all []source) {
 	t.Helper()
+	testkit.Slow(t)
 	repository, positions := os.DirFS("../../.."), token.NewFileSet()
 	for _, root := range []string{"cmd", "internal"} {
 		err := fs.WalkDir(repository, root, func(name string, _ fs.DirEntry, err error) error {
