@@ -158,15 +158,16 @@ func (c *Cluster) Up() (up []int) {
 // An Endpoint is a member as a client sees it at one time.
 type Endpoint struct {
 	*Member
-	Index int
-	Life  int // changes whenever the test starts the member
+	Index   int
+	Life    int    // changes whenever the test starts the member
+	Program string // the Name of the binary that runs in this life
 }
 
 // Endpoints returns the members that have been started, whether or not they still run.
 func (c *Cluster) Endpoints() (all []Endpoint) {
 	for i, m := range c.copyMembers() {
 		if p := m.current(); p.cmd != nil && !m.Retired() {
-			all = append(all, Endpoint{m, i, p.life})
+			all = append(all, Endpoint{m, i, p.life, p.program})
 		}
 	}
 	return all

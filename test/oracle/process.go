@@ -25,6 +25,7 @@ type process struct {
 	stopping bool          // the test has sent a signal that ends it
 	paused   bool          // by Cluster.Pause
 	life     int           // unique among all runs
+	program  string        // the Name of its binary
 }
 
 var lives atomic.Int64 // numbers the runs
@@ -40,7 +41,7 @@ func (m *Member) start() error {
 	if err != nil {
 		return err
 	}
-	p := process{cmd: cmd, ended: make(chan struct{}), life: int(lives.Add(1))}
+	p := process{cmd: cmd, ended: make(chan struct{}), life: int(lives.Add(1)), program: m.Binary.Name}
 	m.mu.Lock()
 	m.process = p
 	m.mu.Unlock()

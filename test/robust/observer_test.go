@@ -37,6 +37,10 @@ type observer struct {
 	missed  int64        // how many revisions were compacted before they were received
 	faults  []string
 	streams int
+
+	// staleProgress is set while the stream goes to etcd 3.5.16. If that version lags behind the start
+	// of a watch, it reports its own revision as progress. Later versions of 3.5 send nothing.
+	staleProgress bool
 }
 
 const anyone = -1
@@ -59,8 +63,12 @@ func (o *observer) run() {
 			}
 		}
 		conn := d.Dial(oracle.FastReconnect())
+		o.staleProgress = d.Program == "etcd-3.5"
 		o.watch(conn)
 		conn.Close()
+		if len(o.faults) > 0 { // The test may now time out before it judges the history.
+			o.load.t.Logf("a watch on member %d (%s) has failed: %s", d.Index, d.Program, o.faults[0])
+		}
 		o.load.sleep(20 * time.Millisecond)
 	}
 }
@@ -114,7 +122,7 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 		if !r.Created && r.Header.Revision >= o.next { // a promise that no event up to there will follow
 			o.fail("progress to %d before %d was told", r.Header.Revision, o.next)
 		}
-		if !r.Created && r.Header.Revision < o.next-1 { // a client would resume there, and repeat events
+		if !r.Created && !o.staleProgress && r.Header.Revision < o.next-1 { // a client would resume there, and repeat events
 			o.fail("progress to %d after %d was told", r.Header.Revision, o.next-1)
 		}
 		return true
