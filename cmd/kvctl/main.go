@@ -10,12 +10,11 @@ import (
 	"os"
 	"path/filepath"
 
-	"kvd"
-
 	"github.com/spf13/cobra"
 	etcd "go.etcd.io/etcd/api/v3/version"
 	"google.golang.org/grpc/grpclog"
 
+	"kvd"
 	"kvd/cmd/internal/cli"
 	"kvd/internal/base/terminal"
 	"kvd/internal/client/apiclient"

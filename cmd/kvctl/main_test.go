@@ -4,9 +4,9 @@ import (
 	"os"
 	"testing"
 
-	"kvd/internal/testkit"
-
 	"github.com/spf13/cobra"
+
+	"kvd/internal/testkit"
 )
 
 // asKvctl makes the test binary act as kvctl, so that tests can run kvctl as a process without

@@ -5,11 +5,11 @@ import (
 	"math"
 	"testing"
 
-	"kvd/internal/testkit"
-
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func TestFieldsAreEncodedAsByProtowire(t *testing.T) {
