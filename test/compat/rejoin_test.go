@@ -108,7 +108,6 @@ func waitForVoters(t *testing.T, c *clientv3.Client) {
 }
 
 func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
-	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)
@@ -119,7 +118,6 @@ func TestMemberWithDivergedDataFailsToStartAndRejoins(t *testing.T) {
 }
 
 func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
-	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		old := filepath.Join(t.TempDir(), "old")
@@ -149,7 +147,6 @@ func TestMemberWithAnOldCopyOfItsDataExitsAndRejoins(t *testing.T) {
 }
 
 func TestCorruptMemberStopsTheClusterUntilItRejoins(t *testing.T) {
-	t.Parallel()
 	withFaultyMember(t, func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		corruptValue(t, bad)
