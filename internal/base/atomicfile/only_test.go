@@ -22,7 +22,7 @@ var directCallers = map[string]string{
 	"store/replace.go":         "it swaps a database that is open, between the rename and the sync",
 	"store/defragment.go":      "it swaps a database that is open, between the rename and the sync",
 	"replica/install.go":       "a received snapshot is verified before it is known whether it gets a name",
-	"keyspace/file.go":         "its spool file is unlinked at once, and replaces nothing",
+	"keys/file.go":             "its spool file is unlinked at once, and replaces nothing",
 	"target/directory.go":      "an object of a backup must never replace another one",
 }
 
