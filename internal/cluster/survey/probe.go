@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/http"
 	"net/url"
 	"slices"
 	"strings"
@@ -13,6 +14,8 @@ import (
 
 	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/transport/httpproxy"
+	"kvd/internal/transport/localhost"
 )
 
 // dialTimeout is how long a host may take to accept a connection before it counts as down.
@@ -74,19 +77,24 @@ func (m *Member) probe(ctx context.Context, client *peer.Client) {
 	m.Presence = Down
 	m.Err = ErrDown
 	for _, url := range m.PeerURLs {
-		if !strings.HasPrefix(url, "unix") && !Accepts(ctx, url) {
+		mayBeOpen := strings.HasPrefix(url, "unix") || Accepts(ctx, url)
+		viaProxy := isProxied(url) // A proxy may forward a request although it opens no tunnel.
+		if !mayBeOpen && !viaProxy {
 			continue
 		}
 		report, err := client.Report(ctx, url)
-		switch {
-		case err == nil:
+		if err == nil {
 			m.Presence = Up
 			m.Err = nil
 			m.Report = report
 			m.describe(ctx, client, url)
 			return
-		case errors.Is(err, syscall.ENOENT), errors.Is(err, syscall.ECONNREFUSED), client.AwaitsRejoin(ctx, url):
-		default:
+		}
+		isClosed := errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.ECONNREFUSED)
+		if viaProxy { // Any other error may be the proxy's own.
+			isClosed = !mayBeOpen && !errors.Is(err, peer.ErrRemoved)
+		}
+		if !isClosed && !client.AwaitsRejoin(ctx, url) {
 			m.Presence = Unknown
 			m.Err = err
 		}
@@ -149,20 +157,36 @@ func WithQuorum(ctx context.Context, client Client, cluster member.ClusterID, me
 	return all.Where(func(m Member) bool { return m.HasQuorum })
 }
 
-// Accepts reports whether a TCP connection to any of the URLs succeeds.
+// Accepts reports whether a TCP connection to any of the URLs succeeds, either directly or through the
+// proxy in HTTPS_PROXY. It tries both, because a command may have another environment than the members.
 func Accepts(ctx context.Context, urls ...string) bool {
 	return slices.ContainsFunc(urls, func(text string) bool {
 		u, err := url.Parse(text)
 		if err != nil {
 			return false
 		}
-		conn, err := (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", u.Host)
+		conn, err := localhost.Dial(ctx, &net.Dialer{Timeout: dialTimeout}, "tcp", u.Host)
+		if err != nil && isProxied("https://"+u.Host) {
+			limited, cancel := context.WithTimeout(ctx, dialTimeout)
+			defer cancel()
+			conn, err = httpproxy.Dial(limited, "tcp", u.Host)
+		}
 		if err != nil {
 			return false
 		}
 		conn.Close()
 		return true
 	})
+}
+
+// isProxied reports whether the environment selects a proxy for HTTP requests to a URL.
+func isProxied(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil {
+		return false
+	}
+	via, err := http.ProxyFromEnvironment(&http.Request{URL: u})
+	return err == nil && via != nil
 }
 
 // The following methods interpret the results of Probe.
