@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/cluster/survey/remote"
@@ -50,13 +49,13 @@ func (cc *clusterClient) surveyor() remote.Surveyor {
 
 // checkServes returns an error unless a member completes a linearizable read.
 func (cc *clusterClient) checkServes(ctx context.Context, m member.Member) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Duration(len(m.PeerURLs))*requestTimeout)
-	defer cancel()
-	asked := cc.surveyor().Ask(ctx, m)
-	if asked.IsUp() && !asked.Ready {
-		return errors.New("it " + asked.State.Unavailable)
-	}
-	return asked.Err
+	return firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error {
+		asked := cc.surveyor().Ask(ctx, member.Member{ID: m.ID, PeerURLs: []string{url}})
+		if asked.IsUp() && !asked.Ready {
+			return errors.New("it " + asked.State.Unavailable)
+		}
+		return asked.Err
+	})
 }
 
 // ownHash returns the local member's hash at its current revision.

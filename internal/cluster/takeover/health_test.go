@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -80,6 +81,18 @@ func TestHealthCheckReportsEachReasonNotToStop(t *testing.T) {
 		}
 		testkit.Contains(t, err.Error(), want)
 	}
+}
+
+func TestUnresponsivePeerURLLeavesTimeForTheNext(t *testing.T) {
+	t.Parallel()
+	cc := newFakeMember().start(t)
+	cc.peers.Close()
+	cc.peers = peer.NewClient(peer.ClientOptions{Election: time.Minute}) // Its own timeout exceeds requestTimeout.
+	frozen := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	defer frozen.Close()
+	m := cc.members[0]
+	m.PeerURLs = append([]string{frozen.URL}, m.PeerURLs...)
+	testkit.Must(t, cc.checkServes(t.Context(), m))
 }
 
 func TestOnlyComparableHashesShowDivergence(t *testing.T) {

@@ -25,7 +25,7 @@ const (
 func Credentials(given apiclient.Credentials, c *config.Config, target Target) apiclient.Credentials {
 	given.CACert = cmp.Or(given.CACert, trustedFile(c, target))
 	if given.Cert == "" && given.Key == "" {
-		pair := clientCertificate(c)
+		pair := clientCertificate(c, target)
 		given.Cert = pair.cert
 		given.Key = pair.key
 	}
@@ -50,7 +50,7 @@ type keyPair struct{ cert, key string }
 // clientCertificate returns the first of the member's certificates that a client can present. Failing that,
 // it returns one that cannot be read, so that dialing reports the cause. A key that is a systemd credential
 // is never readable, so it is reported only if client-cert-auth is on.
-func clientCertificate(c *config.Config) keyPair {
+func clientCertificate(c *config.Config, target Target) keyPair {
 	own, peers := c.ClientTLS, c.PeerTLS
 	candidates := []keyPair{{own.CertFile, own.KeyFile}}
 	if own.TrustedCAFile != "" || own.ClientCertAuth { // The client port requires a certificate.
@@ -58,6 +58,9 @@ func clientCertificate(c *config.Config) keyPair {
 			keyPair{own.ClientCertFile, own.ClientKeyFile},
 			keyPair{peers.ClientCertFile, peers.ClientKeyFile},
 			keyPair{peers.CertFile, peers.KeyFile})
+		if target == LocalMember { // etcd has client-cert-file for a cert-file that its own client port does not accept.
+			candidates[0], candidates[1] = candidates[1], candidates[0]
+		}
 	}
 	var unreadable keyPair
 	for _, pair := range candidates {

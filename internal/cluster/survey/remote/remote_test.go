@@ -161,6 +161,20 @@ func TestCredentialsDefaultToACertificateThatAClientCanPresent(t *testing.T) {
 	}
 }
 
+func TestCredentialsPreferClientCertFileOnlyForTheLocalMember(t *testing.T) {
+	server := testkit.NewCA(t).Issue("server", testkit.Usage(x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth))
+	client := testkit.NewCA(t).Issue("root", testkit.Usage(x509.ExtKeyUsageClientAuth))
+	c := &config.Config{ClientTLS: config.Certificates{
+		CertFile: server.CertFile, KeyFile: server.KeyFile,
+		ClientCertFile: client.CertFile, ClientKeyFile: client.KeyFile, ClientCertAuth: true,
+	}}
+	for target, want := range map[Target]string{LocalMember: client.CertFile, OtherMembers: server.CertFile} {
+		if got := Credentials(apiclient.Credentials{}, c, target).Cert; got != want {
+			t.Errorf("target %d gets %q, want %q", target, got, want)
+		}
+	}
+}
+
 func TestCredentialsTrustTheLocalCertificateOrTheCAOfTheOthers(t *testing.T) {
 	c := &config.Config{ClientTLS: config.Certificates{CertFile: "own.crt", TrustedCAFile: "ca.crt"}}
 	for target, want := range map[Target]string{LocalMember: "own.crt", OtherMembers: "ca.crt"} {
