@@ -55,7 +55,8 @@ func TestBatcherWritesInOrderWithFewRejections(t *testing.T) {
 }
 
 func TestBatcherStopsAtAnErrorThatSplittingCannotAvoid(t *testing.T) {
-	for failure, want := range map[error]int{rpctypes.ErrNoSpace: 1, rpctypes.ErrRequestTooLarge: 3} {
+	conflict := conflictError(entry{key: "requests-per-second"}) // The key resembles the name of a rate limit.
+	for failure, want := range map[error]int{rpctypes.ErrNoSpace: 1, rpctypes.ErrRequestTooLarge: 3, conflict: 1} {
 		requests := 0
 		err := NewBatcher(4, 1000, func(int) int { return 1 }).Send(make([]int, 8), func([]int) error {
 			requests++

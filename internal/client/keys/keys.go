@@ -79,7 +79,7 @@ func isTransient(err error) bool {
 
 // isRateLimit reports whether kvd rejected a request because of a role's limit on a rate.
 func isRateLimit(err error) bool {
-	return err != nil && strings.Contains(status.Convert(err).Message(), "per-second")
+	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "per-second")
 }
 
 // IsTooLarge reports whether a request or its response exceeds a size limit of the server or of gRPC.
