@@ -263,7 +263,7 @@ func (r *spaceCheckReader) Read(p []byte) (int, error) {
 		r.unchecked = 0
 	}
 	n, err := r.Reader.Read(p)
-	r.left = r.left - int64(n)
-	r.unchecked = r.unchecked + n
+	r.left -= int64(n)
+	r.unchecked += n
 	return n, err
 }

@@ -117,7 +117,7 @@ func flagHint(cmd *cobra.Command, args []string) string {
 			return "that flag needs two dashes: " + cmd.Root().Name() + " " + Quote(corrected...)
 		case f != nil && takesValue(f, arg) && i+1 < len(args):
 			before = append(before, arg, args[i+1])
-			i = i + 1
+			i++
 		case f == nil && (len(after) > 0 || looksLikeValue(arg)):
 			after = append(after, arg)
 		default:

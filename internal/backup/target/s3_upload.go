@@ -180,7 +180,7 @@ func (b *bucket) uploadParts(
 			return nil, 0, b.explain(ctx, err)
 		}
 		sent = append(sent, minio.CompletePart{PartNumber: part.PartNumber, ETag: part.ETag})
-		size = size + part.Size
+		size += part.Size
 		if p.last {
 			break
 		}

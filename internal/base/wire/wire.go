@@ -92,7 +92,7 @@ func (r *Reader) Next() bool {
 		return false
 	}
 	r.start = r.end
-	r.end = r.end + tag + size
+	r.end += tag + size
 	return true
 }
 

@@ -104,7 +104,7 @@ func (m *Mirror) copy(ctx context.Context, sync etcdmirror.Syncer) error {
 				ops, bytes = nil, 0
 			}
 			ops = append(ops, clientv3.OpPut(m.destinationKey(kv.GetKey()), string(kv.GetValue())))
-			bytes = bytes + size
+			bytes += size
 		}
 		if err := m.commit(ctx, ops, progress); err != nil {
 			return err

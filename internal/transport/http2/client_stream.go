@@ -107,7 +107,7 @@ func (s *ClientStream) consumeLocked(n int) {
 	s.consumed += int64(n)
 	if s.consumed >= int64(c.o.StreamWindow/4) && !s.closed {
 		c.out.buf = appendWindowUpdate(c.out.buf, s.id, uint32(s.consumed))
-		s.recvWindow = s.recvWindow + s.consumed
+		s.recvWindow += s.consumed
 		s.consumed = 0
 		c.out.wake()
 	}

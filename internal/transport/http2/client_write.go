@@ -86,7 +86,7 @@ func (b *requestBuffer) appendWaiting() {
 		for n > 0 {
 			took := min(n, len(s.queue[0]))
 			b.buf = append(b.buf, s.queue[0][:took]...)
-			n = n - took
+			n -= took
 			s.queue[0] = s.queue[0][took:]
 			if len(s.queue[0]) == 0 {
 				s.queue[0] = nil

@@ -68,7 +68,7 @@ func (p *responseParser) next(data []byte) (message mem.BufferSlice, complete bo
 	}
 	if p.headLen < messageHeaderLen {
 		n := copy(p.head[p.headLen:], data)
-		p.headLen = p.headLen + n
+		p.headLen += n
 		data = data[n:]
 		if p.headLen < messageHeaderLen {
 			return nil, false, nil, nil
@@ -104,7 +104,7 @@ func (p *responseParser) fill(data []byte) (rest []byte) {
 	}
 	n := min(len(data), cap(p.part)-len(p.part))
 	p.part = append(p.part, data[:n]...)
-	p.missing = p.missing - n
+	p.missing -= n
 	switch len(p.part) {
 	case chunkBytes:
 		p.parts = append(p.parts, mem.NewBuffer(new(p.part), p.chunks))

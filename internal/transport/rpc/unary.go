@@ -126,7 +126,7 @@ func (u *unaryBody) add(part []byte, last bool, limit int) (complete bool) {
 func (u *unaryBody) append(part []byte, limit int) (complete bool, err error) {
 	if u.headLen < messageHeaderLen {
 		n := copy(u.head[u.headLen:], part)
-		u.headLen = u.headLen + uint8(n)
+		u.headLen += uint8(n)
 		part = part[n:]
 		if u.headLen < messageHeaderLen {
 			return false, nil

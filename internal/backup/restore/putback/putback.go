@@ -134,7 +134,7 @@ func (p *Plan) addWrite(ctx context.Context, group *Group, kv *mvccpb.KeyValue, 
 	w := write{key: kv.GetKey(), size: len(kv.GetKey()) + len(kv.GetValue()), revision: over}
 	group.add(w.key)
 	p.writes = append(p.writes, w)
-	p.Writes = p.Writes + 1
-	p.Bytes = p.Bytes + int64(w.size)
+	p.Writes++
+	p.Bytes += int64(w.size)
 	return nil
 }

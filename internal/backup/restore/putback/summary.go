@@ -27,11 +27,11 @@ func (s *Summary) Count(then, now keys.RangeFunc, prefix string) error {
 		s.add(pair)
 	}
 	for _, p := range s.Prefixes {
-		s.Total.Keys = s.Total.Keys + p.Keys
-		s.Total.Size = s.Total.Size + p.Size
-		s.Total.Added = s.Total.Added + p.Added
-		s.Total.Changed = s.Total.Changed + p.Changed
-		s.Total.Gone = s.Total.Gone + p.Gone
+		s.Total.Keys += p.Keys
+		s.Total.Size += p.Size
+		s.Total.Added += p.Added
+		s.Total.Changed += p.Changed
+		s.Total.Gone += p.Gone
 	}
 	return nil
 }
