@@ -220,7 +220,7 @@ rejoin-time: build oracle ## measure how long a wiped member with 100 MB of data
 
 .PHONY: restore-time
 restore-time: build ## measure how long deleted keys take to return from a backup of 1 GiB
-	cd test && $(BUILT) KVD_RESTORE_MIB=1024 $(GOTEST) -vet=off -count=1 -timeout 30m -v -run '^TestHowFastKeysAreBack$$' ./robust
+	cd test && $(BUILT) KVD_RESTORE_MIB=1024 $(GOTEST) -vet=off -count=1 -timeout 30m -v -run '^TestTimeToRestoreKeys$$' ./robust
 
 .PHONY: fault-matrix
 fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
@@ -242,8 +242,8 @@ sim-test: ## test the cluster simulator itself
 sim-step: ## run SEEDS (200) clusters in the step simulator, starting at SEED (0)
 	@seeds=$(or $(SEEDS),200); from=$(or $(SEED),0); half=$$(( (seeds + 1) / 2 )); \
 	$(GO) test -c -ldflags '-s -w' -o $(BIN)/sim-step.test ./internal/sim/step || exit 1; status=0; cd internal/sim/step; \
-	../../../$(BIN)/sim-step.test -test.run EveryRun -test.v -sim.seeds $$half -sim.seed $$from & first=$$!; \
-	[ $$seeds -eq $$half ] || ../../../$(BIN)/sim-step.test -test.run EveryRun -test.v -sim.seeds $$((seeds - half)) -sim.seed $$((from + half)) || status=1; \
+	../../../$(BIN)/sim-step.test -test.run RandomRunsKeepInvariants -test.v -sim.seeds $$half -sim.seed $$from & first=$$!; \
+	[ $$seeds -eq $$half ] || ../../../$(BIN)/sim-step.test -test.run RandomRunsKeepInvariants -test.v -sim.seeds $$((seeds - half)) -sim.seed $$((from + half)) || status=1; \
 	wait $$first || status=1; exit $$status
 
 .PHONY: fuzz
@@ -372,7 +372,7 @@ system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## prepare and cache the Deb
 
 .PHONY: system-tree
 system-tree:
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system -hosts
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GOTEST) -count=1 -timeout 1h -run '^TestRootFileSystemsAreBuilt$$' ./system -hosts
 
 .PHONY: test-packages
 test-packages: $(if $(PACKAGED),,package) ## test the contents and maintainer scripts of the packages; needs root

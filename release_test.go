@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestReleaseIsThatOfTheSourcesUnlessTheBuildSaysOtherwise(t *testing.T) {
+func TestReleaseDefaultsToTheVersionFile(t *testing.T) {
 	file, err := os.ReadFile("VERSION")
 	if err != nil {
 		t.Fatal(err)

@@ -206,9 +206,9 @@ func (w *twin) run(t *testing.T, m *member, line string, s step) (result, []stri
 		if s.unordered {
 			text = strings.Join(slices.Sorted(strings.Lines(text)), "")
 		}
-		return steady(text)
+		return maskDurations(text)
 	}
-	return result{hide(ran.out), hide(ourNames.Replace(plainErrors(ran.errs))), ran.code}, files, nil
+	return result{hide(ran.out), hide(etcdctlToKvctl.Replace(plainErrors(ran.errs))), ran.code}, files, nil
 }
 
 // environ returns the program's environment.

@@ -220,8 +220,8 @@ func (k exchange) format(asked []string, r result, places *strings.Replacer) str
 	for _, a := range asked {
 		put(">", places.Replace(a))
 	}
-	put("|", outputLines(places.Replace(steady(r.out)))...)
-	put("!", outputLines(places.Replace(steady(plainErrors(r.errs))))...)
+	put("|", outputLines(places.Replace(maskDurations(r.out)))...)
+	put("!", outputLines(places.Replace(maskDurations(plainErrors(r.errs))))...)
 	if r.code != 0 {
 		put("=", strconv.Itoa(r.code))
 	}
@@ -249,10 +249,10 @@ var (
 	unready = regexp.MustCompile(`desc = (latest balancer error: connection error: desc = "transport: Error while dialing: [^"]*"|context deadline exceeded while waiting for connections to become ready)`)
 )
 
-// steady masks the output that varies between runs: durations, and the width of a table column that
+// maskDurations masks the output that varies between runs: durations, and the width of a table column that
 // shows them.
-func steady(text string) string {
-	text = barOfWork.ReplaceAllString(text, "")
+func maskDurations(text string) string {
+	text = progressBarPattern.ReplaceAllString(text, "")
 	text = tookField.ReplaceAllString(text, "${1}TIME")
 	if strings.Contains(text, "TOOK") {
 		text = tookCell.ReplaceAllString(text, "│ TIME │")
@@ -264,8 +264,8 @@ func steady(text string) string {
 	return text
 }
 
-// barOfWork matches a progress bar that was drawn and erased again.
-var barOfWork = regexp.MustCompile(`(?:\r\x1b\[K[^\r]*)+\r\x1b\[K`)
+// progressBarPattern matches a progress bar that was drawn and erased again.
+var progressBarPattern = regexp.MustCompile(`(?:\r\x1b\[K[^\r]*)+\r\x1b\[K`)
 
 // plainErrors reduces the client library's JSON log lines to their messages, and removes the usage
 // text that follows a usage error, because kvctl words it differently.
@@ -323,8 +323,8 @@ func withLongTimeouts(environ, args []string) []string {
 	return environ
 }
 
-// ourNames replaces etcdctl's names with kvctl's.
-var ourNames = strings.NewReplacer(`"etcdctl`, `"kvctl`, "'etcdctl ", "'kvctl ", "ETCDCTL_", "KVCTL_")
+// etcdctlToKvctl replaces etcdctl's names with kvctl's.
+var etcdctlToKvctl = strings.NewReplacer(`"etcdctl`, `"kvctl`, "'etcdctl ", "'kvctl ", "ETCDCTL_", "KVCTL_")
 
 // quickStart returns an environment in which a short Go program runs in two thirds of the time.
 func quickStart() []string { return []string{"GOMAXPROCS=1", "GOGC=off"} }
@@ -348,5 +348,5 @@ func runProcess(t *testing.T, k exchange, args []string, path string) result {
 	if err != nil && !errors.As(err, &exit) {
 		t.Fatalf("%s %q: %v", path, args, err)
 	}
-	return result{out.String(), ourNames.Replace(errs.String()), cmd.ProcessState.ExitCode()}
+	return result{out.String(), etcdctlToKvctl.Replace(errs.String()), cmd.ProcessState.ExitCode()}
 }

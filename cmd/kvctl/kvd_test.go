@@ -12,8 +12,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// standIn writes a script that stands in for kvd, and returns its directory.
-func standIn(t *testing.T, script string) string {
+// writeFakeKvd writes a script that stands in for kvd, and returns its directory.
+func writeFakeKvd(t *testing.T, script string) string {
 	t.Helper()
 	dir := t.TempDir()
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvd"), []byte("#!/bin/sh\n"+script+"\n"), 0o755))
@@ -23,7 +23,7 @@ func standIn(t *testing.T, script string) string {
 // Scripts for etcdctl 3.4 and 3.5 use it to restore snapshots, and pass connection flags that a
 // restore does not need.
 func TestLegacyFileCommandsAreDelegatedToKvd(t *testing.T) {
-	t.Setenv("PATH", standIn(t, `printf '%s|' "$@"; exit 3`))
+	t.Setenv("PATH", writeFakeKvd(t, `printf '%s|' "$@"; exit 3`))
 	for line, want := range map[string]string{
 		"--endpoints=https://10.0.0.1:2379 --cert c --key k snapshot restore s.db --name n1 --data-dir=d --skip-hash-check": "snapshot|restore|--data-dir=d|--name=n1|--skip-hash-check=true|--|s.db|",
 		"snapshot status s.db -w table": "snapshot|status|--write-out=table|--|s.db|",
@@ -43,7 +43,7 @@ func TestLegacyFileCommandsAreDelegatedToKvd(t *testing.T) {
 // interrupted.
 func TestInterruptLetsKvdCleanUp(t *testing.T) {
 	// The script has no children that a signal could miss, and its CPU limit ends it in any case.
-	dir := standIn(t, `ulimit -t 20; trap 'echo tidied; exit 1' TERM; echo begun >&2; while :; do :; done`)
+	dir := writeFakeKvd(t, `ulimit -t 20; trap 'echo tidied; exit 1' TERM; echo begun >&2; while :; do :; done`)
 	self := testkit.Value(os.Executable())(t)
 	cmd := exec.CommandContext(t.Context(), self, "snapshot", "status", "s.db")
 	cmd.Env = []string{asKvctl + "=1", "PATH=" + dir + ":" + os.Getenv("PATH")}

@@ -49,7 +49,7 @@ func (p *program) execute(args []string) int {
 		args = append([]string{"help"}, args[1:]...)
 	}
 	cmd, _, err := root.Find(args)
-	if typed, meant := meantCommand(err); meant != "" {
+	if typed, meant := intendedCommand(err); meant != "" {
 		p.warnf("Error: unknown command %q for \"kvctl\"; did you mean \"kvctl %s\"?\nRun 'kvctl --help' for usage.\n", typed, meant)
 		return cli.ExitError
 	}
@@ -62,9 +62,9 @@ func (p *program) execute(args []string) int {
 	return p.report(p.outcome)
 }
 
-// meantCommand returns kvctl's name for a command if err rejects the name that other tools use.
+// intendedCommand returns kvctl's name for a command if err rejects the name that other tools use.
 // cobra would suggest commands that are merely spelled alike.
-func meantCommand(err error) (typed, meant string) {
+func intendedCommand(err error) (typed, meant string) {
 	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "set": "put", "health": "endpoint health"} {
 		if err != nil && strings.HasPrefix(err.Error(), fmt.Sprintf("unknown command %q", typed)) {
 			return typed, meant

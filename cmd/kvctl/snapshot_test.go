@@ -14,8 +14,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// whole reports whether b is a complete snapshot, based on its trailing hash.
-func whole(b []byte) bool {
+// isCompleteSnapshot reports whether b is a complete snapshot, based on its trailing hash.
+func isCompleteSnapshot(b []byte) bool {
 	body := len(b) - sha256.Size
 	return body > 0 && sha256.Sum256(b[:body]) == [sha256.Size]byte(b[body:])
 }
@@ -40,7 +40,7 @@ func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
 	if r := runInProcess(t, exchange{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "saved at "+path) {
 		t.Fatalf("%+v", r)
 	}
-	if !whole(<-read) {
+	if !isCompleteSnapshot(<-read) {
 		t.Error("the pipe did not deliver a snapshot")
 	}
 	if info, err := os.Lstat(path); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
@@ -49,7 +49,7 @@ func TestSnapshotIsWrittenIntoAPipe(t *testing.T) {
 	// An output that receives the snapshot must contain nothing else.
 	for _, name := range []string{"/dev/stdout", "-"} {
 		r := runInProcess(t, exchange{}, []string{"snapshot", "save", name, "--endpoints", a.addr})
-		if r.code != 0 || !whole([]byte(r.out)) || !strings.Contains(r.errs, "saved at /dev/stdout") {
+		if r.code != 0 || !isCompleteSnapshot([]byte(r.out)) || !strings.Contains(r.errs, "saved at /dev/stdout") {
 			t.Errorf("%s: exit %d, %d bytes: %s", name, r.code, len(r.out), r.errs)
 		}
 	}

@@ -76,9 +76,9 @@ func (l location) newError(key, problem, suggestion string) Error {
 	}
 }
 
-// ofGRPCProxy returns the kvd option that corresponds to a flag of etcd's grpc-proxy, or "" if
+// optionForGRPCProxyFlag returns the kvd option that corresponds to a flag of etcd's grpc-proxy, or "" if
 // there is none.
-func ofGRPCProxy(name string) string {
+func optionForGRPCProxyFlag(name string) string {
 	return map[string]string{
 		"endpoints":                          "proxy-endpoints",
 		"listen-addr":                        "listen-client-urls",
@@ -99,7 +99,7 @@ func ofGRPCProxy(name string) string {
 // suggest returns a hint for an unknown option name, or "".
 func suggest(name string, known []string) string {
 	plain, old := strings.CutPrefix(name, "experimental-")
-	if ours := ofGRPCProxy(name); ours != "" {
+	if ours := optionForGRPCProxyFlag(name); ours != "" {
 		return "this is a flag of etcd's grpc-proxy; use " + ours
 	}
 	switch {

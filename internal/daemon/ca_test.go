@@ -25,7 +25,7 @@ import (
 // signers waits until two members hold the CA keys, and returns those two and the third member.
 func (c securedCluster) signers(t *testing.T) (first, second, without *securedMember) {
 	t.Helper()
-	testkit.Within(t, firstLife, "a second host has the keys", func() bool {
+	testkit.Within(t, firstValidity, "a second host has the keys", func() bool {
 		_, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/policy", "")
 		var policy struct{ Holders []string }
 		return json.Unmarshal([]byte(said), &policy) == nil && len(policy.Holders) == 2
@@ -48,7 +48,7 @@ func (m *securedMember) expire(t *testing.T, holder *securedMember) {
 	key := testkit.Value(pki.ParseKey([]byte(read(t, filepath.Join(m.dir, pki.TLSDirectory, pki.KeyFile)))))(t)
 	past := &securedMember{files: newFiles(t)}
 	testkit.Must(t, past.files.Write(pki.KeysFile, []byte(read(t, filepath.Join(holder.dir, pki.KeysFile)))))
-	past.setLife(t, laterLife, time.Nanosecond)
+	past.setLife(t, laterValidity, time.Nanosecond)
 	a := testkit.Value(pki.Open(past.files))(t)
 	made := testkit.Value(a.SignMember(key.Public(), pki.Identity{ID: m.firstID(), Name: m.name}))(t)
 	testkit.Must(t, (&pki.Host{Files: m.files}).Write(made))
@@ -82,8 +82,8 @@ func TestClusterRecoversAfterAllCertificatesHaveExpired(t *testing.T) {
 	holder.ready(t)
 	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.clientConfig(t, "app"), Logger: zap.NewNop()}))(t)
 	defer client.Close()
-	testkit.Within(t, firstLife, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
-	testkit.Within(t, firstLife, "the cluster knows the new address", func() bool {
+	testkit.Within(t, firstValidity, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
+	testkit.Within(t, firstValidity, "the cluster knows the new address", func() bool {
 		list, err := client.MemberList(t.Context())
 		return err == nil && strings.Contains((*pb.MemberListResponse)(list).String(), moved.peer)
 	})
@@ -97,7 +97,7 @@ func TestEveryMemberCreatesJoinTokens(t *testing.T) {
 	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {
 		t.Helper()
 		// On a busy machine, the other members may lag.
-		testkit.Within(t, firstLife, m.name+" answers "+method+" "+path, func() bool {
+		testkit.Within(t, firstValidity, m.name+" answers "+method+" "+path, func() bool {
 			var got int
 			got, said = m.administer(t, method, "/kvd/cluster/"+path, question)
 			return got == status && !slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) })

@@ -90,11 +90,11 @@ func (m *securedMember) signFor(t *testing.T, a *pki.CA) {
 }
 
 const (
-	// firstLife is the lifetime of the first certificates, and laterLife applies to renewed ones. The
+	// firstValidity is the lifetime of the first certificates, and laterValidity applies to renewed ones. The
 	// first certificates are renewed a few seconds after they are issued and minutes before they
 	// expire, so a busy machine does not affect the tests.
-	firstLife = 190 * time.Second
-	laterLife = 540 * time.Second
+	firstValidity = 190 * time.Second
+	laterValidity = 540 * time.Second
 )
 
 // setLife sets the lifetime of new certificates.
@@ -121,12 +121,12 @@ func startSecured(t *testing.T, size int) securedCluster {
 		c, all = append(c, m), append(all, name+"=https://"+m.peer)
 	}
 	testkit.Must(t, pki.Create(c[0].files, time.Now()))
-	c[0].setLife(t, pki.DefaultValidity, firstLife)
+	c[0].setLife(t, pki.DefaultValidity, firstValidity)
 	a := testkit.Value(pki.Open(c[0].files))(t)
 	for _, m := range c {
 		m.signFor(t, a)
 	}
-	c[0].setLife(t, firstLife, laterLife)
+	c[0].setLife(t, firstValidity, laterValidity)
 	for _, m := range c {
 		m.instance = run(t, Inputs{Config: configured(t, append(m.flags(), "--initial-cluster="+strings.Join(all, ","))...)})
 	}
@@ -205,7 +205,7 @@ func (tr *traffic) run(ctx context.Context, config *tls.Config, m *securedMember
 }
 
 func writeAndRead(c *clientv3.Client, key, value string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), firstLife)
+	ctx, cancel := context.WithTimeout(context.Background(), firstValidity)
 	defer cancel()
 	if _, err := c.Put(ctx, key, value); err != nil {
 		return err
@@ -251,10 +251,10 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 	c := startSecured(t, 3)
 	c.appointOperator(t)
 	l := c.traffic(t)
-	first := time.Now().Add(firstLife)
+	first := time.Now().Add(firstValidity)
 	for _, m := range c {
 		for _, address := range []string{m.peer, m.client} {
-			testkit.Within(t, firstLife, m.name+" shows a later certificate", func() bool { return presented(t, address)[0].NotAfter.After(first) })
+			testkit.Within(t, firstValidity, m.name+" shows a later certificate", func() bool { return presented(t, address)[0].NotAfter.After(first) })
 		}
 	}
 	l.expectProgress()
@@ -269,7 +269,7 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 	}
 	stolen := append(c[1].holdAsMember(t, c[2]), hold(t, c[2].client, c.clientConfig(t, "app")))
 	post(`{"begin":true}`)
-	testkit.Within(t, firstLife, "members trust only the new CA", func() bool {
+	testkit.Within(t, firstValidity, "members trust only the new CA", func() bool {
 		r := post(`{}`)
 		return r.Step == pki.SignNew && !r.MembersTrustOld && slices.Equal(r.Users, []string{"app"})
 	})
@@ -279,7 +279,7 @@ func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 		t.Errorf("it is at %+v", r)
 	}
 	stolen.expectClosed(t)
-	testkit.Within(t, firstLife, "the new CA signs", func() bool {
+	testkit.Within(t, firstValidity, "the new CA signs", func() bool {
 		return presented(t, c[2].client)[0].CheckSignatureFrom(before[1]) != nil
 	})
 }
@@ -434,7 +434,7 @@ func (c securedCluster) appointOperator(t *testing.T) {
 	testkit.Value(client.RoleAdd(t.Context(), "root"))(t)
 	testkit.Value(client.UserGrantRole(t.Context(), "operator", "root"))(t)
 	for _, m := range c {
-		testkit.Within(t, firstLife, m.name+" knows the operator", func() bool {
+		testkit.Within(t, firstValidity, m.name+" knows the operator", func() bool {
 			_, said := m.administer(t, http.MethodPut, "/kvd/cluster/policy", "")
 			return !strings.Contains(said, "system-users")
 		})
@@ -492,7 +492,7 @@ func TestRemovedMembersCertificateIsRejected(t *testing.T) {
 	id := uint64(pki.MemberOf(presented(t, lost.client)[0]))
 	stolen := lost.holdAsMember(t, two)
 	testkit.Must(t, lost.stop(t)) // The member never learns of its removal.
-	testkit.Within(t, firstLife, "the cluster is well for long enough to lose a member", func() bool {
+	testkit.Within(t, firstValidity, "the cluster is well for long enough to lose a member", func() bool {
 		_, err := client.MemberRemove(t.Context(), id)
 		return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
 	})
@@ -500,8 +500,8 @@ func TestRemovedMembersCertificateIsRejected(t *testing.T) {
 		peers, clients := lost.tryPorts(t, m)
 		return peers == http.StatusGone && clients != nil
 	}
-	testkit.Within(t, firstLife, "one refuses it", func() bool { return refuses(one) })
-	testkit.Within(t, firstLife, "two refuses it", func() bool { return refuses(two) })
+	testkit.Within(t, firstValidity, "one refuses it", func() bool { return refuses(one) })
+	testkit.Within(t, firstValidity, "two refuses it", func() bool { return refuses(two) })
 	stolen.expectClosed(t)
 	lost.instance = run(t, Inputs{Config: configured(t, lost.flags()...)})
 	var removed *RemovedError
@@ -577,7 +577,7 @@ func TestClientWithARenewedCertificateSurvivesExpiryOfTheOldOne(t *testing.T) {
 	conn := testkit.Value(grpc.NewClient(c[0].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0])))))(t)
 	defer conn.Close()
 	from := map[string]bool{}
-	testkit.Within(t, firstLife, "the program calls by another connection", func() bool {
+	testkit.Within(t, firstValidity, "the program calls by another connection", func() bool {
 		var by peer.Peer
 		testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}, grpc.Peer(&by)))(t)
 		from[by.LocalAddr.String()] = true

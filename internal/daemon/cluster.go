@@ -100,7 +100,7 @@ func (c *cluster) unwritableVoters(ctx context.Context) []member.ID {
 	ctx, cancel := context.WithTimeout(ctx, membershipStateTimeout)
 	defer cancel()
 	return c.surveyor.Ask(ctx, c.surveyor.View()).Members.Voters().Without(c.self).Where(func(m survey.Member) bool {
-		return m.State.CannotWrite || m.State.Unavailable == rolling.NotCaughtUp || errors.Is(m.Err, context.DeadlineExceeded)
+		return m.RestartState.CannotWrite || m.RestartState.Unavailable == rolling.NotCaughtUp || errors.Is(m.Err, context.DeadlineExceeded)
 	}).IDs()
 }
 

@@ -270,12 +270,12 @@ func (f *Fleet) checkOwner(c *Certificates, m member.Member) error {
 		return err
 	}
 	if id := MemberOf(cert); id != 0 && id != m.ID && f.EverMember(id) {
-		return errNotMadeFor(m)
+		return notIssuedToError(m)
 	}
 	return nil
 }
 
-func errNotMadeFor(m member.Member) error {
+func notIssuedToError(m member.Member) error {
 	return fmt.Errorf("member %s presents a certificate that this CA did not issue to it; %s", m.Name, remedyJoin)
 }
 
@@ -337,7 +337,7 @@ func (a *CA) reissue(c *Certificates, m member.Member) (*Certificates, error) {
 		return nil, err
 	}
 	if a.current().members.issuerOf(was) == nil {
-		return nil, errNotMadeFor(m)
+		return nil, notIssuedToError(m)
 	}
 	identity := Identity{
 		ID:        m.ID,

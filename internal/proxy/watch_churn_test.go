@@ -54,7 +54,7 @@ func TestWatchChurnDeliversEachEventOnceInOrder(t *testing.T) {
 			for range 40 {
 				visitors.Go(func() {
 					for time.Now().Before(end) && !t.Failed() {
-						visit(t, conn, h, members > 1)
+						watchBriefly(t, conn, h, members > 1)
 					}
 				})
 			}
@@ -65,9 +65,9 @@ func TestWatchChurnDeliversEachEventOnceInOrder(t *testing.T) {
 	}
 }
 
-// visit watches a key until it has seen some events. If its member fails, the watch resumes from a
+// watchBriefly watches a key until it has seen some events. If its member fails, the watch resumes from a
 // past revision, which may have been compacted.
-func visit(t *testing.T, conn *grpc.ClientConn, h *history, lost bool) {
+func watchBriefly(t *testing.T, conn *grpc.ClientConn, h *history, lost bool) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	s, err := pb.NewWatchClient(conn).Watch(ctx)
@@ -135,7 +135,7 @@ func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	for range 20 {
 		clients.Go(func() {
 			for time.Now().Before(end) && !t.Failed() {
-				converse(t, conn, h, end)
+				exerciseStream(t, conn, h, end)
 			}
 		})
 	}
@@ -157,8 +157,8 @@ type observedWatch struct {
 	canceled bool // The cancellation is not confirmed yet.
 }
 
-// converse runs one stream, and fails if it receives nothing for a long time.
-func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
+// exerciseStream runs one stream, and fails if it receives nothing for a long time.
+func exerciseStream(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	const patience = time.Minute

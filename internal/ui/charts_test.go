@@ -9,7 +9,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 )
 
-func TestTheRingKeepsTheLastHour(t *testing.T) {
+func TestChartsKeepTheLastHour(t *testing.T) {
 	var c charts
 	var s Sample
 	now := time.Unix(0, 0)

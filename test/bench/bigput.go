@@ -24,7 +24,7 @@ func bigPuts(ctx context.Context, st *stage) (metrics, error) {
 
 // bigPutOp puts the caller's own key.
 func bigPutOp(c caller) op {
-	u := unary{conn: c.conn, method: methodPut, sample: 1, least: 4}
+	u := unary{conn: c.conn, method: methodPut, sample: 1, minBytes: 4}
 	value := bytes.Repeat(noise, bigBytes/len(noise)+1)[:bigBytes]
 	u.in.bytes = appendPut(nil, fmt.Appendf(nil, "/registry/secrets/bench/big-%d", c.id), value)
 	var last int64
@@ -34,7 +34,7 @@ func bigPutOp(c caller) op {
 			if err := proto.Unmarshal(body, &r); err != nil {
 				return err
 			}
-			return later(&last, r.Header.GetRevision())
+			return checkRevisionGrows(&last, r.Header.GetRevision())
 		})
 	}
 }

@@ -207,24 +207,24 @@ func dialAll(ps []*process, n int) (conns []*grpc.ClientConn, closeAll func(), e
 
 // clusterRounds plays the works of a cluster on one subject after the other,
 // again and again.
-func (c *contest) clusterRounds(ctx context.Context) error {
-	chosen := chosenOf(clusterWorkloads(), func(w clusterWorkload) bool { return c.options.wants(w.name) })
+func (b *benchmark) clusterRounds(ctx context.Context) error {
+	chosen := selectWorkloads(clusterWorkloads(), func(w clusterWorkload) bool { return b.options.wants(w.name) })
 	if len(chosen) == 0 {
 		return nil
 	}
-	return c.eachRound(ctx, "cluster", func(round int, subs []*subject) error { return c.playClusters(ctx, round, subs, chosen) })
+	return b.eachRound(ctx, "cluster", func(round int, subs []*subject) error { return b.runClusters(ctx, round, subs, chosen) })
 }
 
-// playClusters runs the works on fresh clusters with fresh data.
-func (c *contest) playClusters(ctx context.Context, round int, subs []*subject, chosen []clusterWorkload) (err error) {
+// runClusters runs the works on fresh clusters with fresh data.
+func (b *benchmark) runClusters(ctx context.Context, round int, subs []*subject, chosen []clusterWorkload) (err error) {
 	stages := make([]clusterStage, len(subs))
 	for i, sub := range subs {
-		dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+		dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
 		if err != nil {
 			return err
 		}
 		defer func() { _ = os.RemoveAll(dir) }()
-		members, err := startCluster(ctx, sub, dir, c.options.profile != "")
+		members, err := startCluster(ctx, sub, dir, b.options.profile != "")
 		defer members.kill()
 		if err == nil {
 			err = fill(ctx, members.members[0].addr, small)
@@ -232,12 +232,12 @@ func (c *contest) playClusters(ctx context.Context, round int, subs []*subject, 
 		if err != nil {
 			return fmt.Errorf("%s: %w", sub.Name, err)
 		}
-		stages[i] = clusterStage{cluster: members, dir: dir, options: c.options}
+		stages[i] = clusterStage{cluster: members, dir: dir, options: b.options}
 	}
 	for _, w := range chosen {
-		err := c.takeTurns(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
+		err := b.interleave(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
 			stages[i].stage = st
-			return stages[i].play(ctx, w)
+			return stages[i].runWorkload(ctx, w)
 		})
 		if err != nil {
 			return err
@@ -249,8 +249,8 @@ func (c *contest) playClusters(ctx context.Context, round int, subs []*subject, 
 	return err
 }
 
-// play runs one work, the leader being where it is now.
-func (cs *clusterStage) play(ctx context.Context, w clusterWorkload) (metrics, error) {
+// runWorkload runs one work, the leader being where it is now.
+func (cs *clusterStage) runWorkload(ctx context.Context, w clusterWorkload) (metrics, error) {
 	lead, followers, err := cs.cluster.leader(ctx)
 	if err != nil {
 		return nil, err

@@ -161,8 +161,8 @@ func learnerSpace(mib int) space {
 
 // Puts while a learner catches up.
 const (
-	meanwhileCallers = 16
-	meanwhilePerS    = 320 // together: what leaves the machine air
+	backgroundCallers = 16
+	backgroundPerS    = 320 // together: what leaves the machine air
 )
 
 // catchUp fills the cluster and lets a new learner join it.
@@ -189,7 +189,7 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 	if err := addLearner(ctx, cs.process, p); err != nil {
 		return nil, err
 	}
-	conns, closeAll, err := dialAll(cs.servers(), meanwhileCallers)
+	conns, closeAll, err := dialAll(cs.servers(), backgroundCallers)
 	if err != nil {
 		return nil, err
 	}
@@ -203,7 +203,7 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 	}
 	defer p.kill()
 	var wall time.Duration
-	latencies, err := meanwhile(ctx, conns, cs.seed, putOp, func(ctx context.Context) (err error) {
+	latencies, err := withBackgroundLoad(ctx, conns, cs.seed, putOp, func(ctx context.Context) (err error) {
 		wall, err = p.serves(ctx, keys)
 		return err
 	})
@@ -249,7 +249,7 @@ func addLearner(ctx context.Context, lead, p *process) error {
 // serves waits until a learner has the last key of the space, checks that it
 // has all, and returns the time since its start until the first.
 func (p *process) serves(ctx context.Context, keys space) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, longTimeout)
 	defer cancel()
 	conn, err := dial(p.addr)
 	if err != nil {
@@ -294,16 +294,16 @@ func (p *process) complete(ctx context.Context, conn *grpc.ClientConn, keys spac
 	return nil
 }
 
-// meanwhile calls at a steady pace over the connections until f returns, and
+// withBackgroundLoad calls at a steady pace over the connections until f returns, and
 // returns the sorted latencies. Each counts from when the put was due: a put
 // that waits for the one before it is late too.
-func meanwhile(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(c caller) op, f func(ctx context.Context) error) ([]int64, error) {
+func withBackgroundLoad(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(c caller) op, f func(ctx context.Context) error) ([]int64, error) {
 	running, stop := context.WithCancel(ctx)
 	var (
 		callers sync.WaitGroup
 		each    = make([][]int64, len(conns))
 		faults  = make([]error, len(conns))
-		every   = time.Second * time.Duration(len(conns)) / meanwhilePerS
+		every   = time.Second * time.Duration(len(conns)) / backgroundPerS
 		start   = time.Now()
 	)
 	for i, conn := range conns {

@@ -14,8 +14,8 @@ import (
 
 const defragName = "defrag"
 
-// longest is how long a compaction or a copy of the largest store may take.
-const longest = 20 * time.Minute
+// longTimeout is how long a compaction or a copy of the largest store may take.
+const longTimeout = 20 * time.Minute
 
 // Names of metrics of a defragmentation.
 const (
@@ -40,11 +40,11 @@ func defragSpace(mib int) space {
 }
 
 // defrags measures each subject in turn, on a store of its own.
-func (c *contest) defrags(ctx context.Context) error {
-	for round := 1; round <= c.options.rounds; round++ {
-		for _, sub := range c.results.Subjects {
-			m, err := c.defrag(ctx, round, sub)
-			if err := c.record(ctx, measurement{defragName, sub.Name, round, m, ""}, err); err != nil {
+func (b *benchmark) defrags(ctx context.Context) error {
+	for round := 1; round <= b.options.rounds; round++ {
+		for _, sub := range b.results.Subjects {
+			m, err := b.defrag(ctx, round, sub)
+			if err := b.record(ctx, measurement{defragName, sub.Name, round, m, ""}, err); err != nil {
 				return err
 			}
 		}
@@ -53,13 +53,13 @@ func (c *contest) defrags(ctx context.Context) error {
 }
 
 // defrag fills a new server and puts at a steady rate, before and then during a defragmentation.
-func (c *contest) defrag(ctx context.Context, round int, sub *subject) (metrics, error) {
-	dir, err := os.MkdirTemp(c.dir, "defrag-"+sub.Name+"-")
+func (b *benchmark) defrag(ctx context.Context, round int, sub *subject) (metrics, error) {
+	dir, err := os.MkdirTemp(b.dir, "defrag-"+sub.Name+"-")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.start(dir, c.options.profile != "")
+	p, err := sub.start(dir, b.options.profile != "")
 	if err != nil {
 		return nil, err
 	}
@@ -67,19 +67,19 @@ func (c *contest) defrag(ctx context.Context, round int, sub *subject) (metrics,
 	if _, err := p.ready(ctx, small.key(0)); err != nil {
 		return nil, err
 	}
-	keys := defragSpace(c.options.defragMB)
+	keys := defragSpace(b.options.defragMB)
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
 	}
-	keys.n /= c.options.pastOf // of which a past remains, for the compaction
+	keys.n /= b.options.pastOf // of which a past remains, for the compaction
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
 	}
-	if err := pause(ctx, c.options.settle); err != nil {
+	if err := pause(ctx, b.options.settle); err != nil {
 		return nil, err
 	}
-	idle := max(c.options.duration, idlePerMiB*time.Duration(c.options.defragMB))
-	m, err := p.defragment(ctx, idle, uint64(round), c.profiler(round))
+	idle := max(b.options.duration, idlePerMiB*time.Duration(b.options.defragMB))
+	m, err := p.defragment(ctx, idle, uint64(round), b.profiler(round))
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +90,7 @@ func (c *contest) defrag(ctx context.Context, round int, sub *subject) (metrics,
 // defragment compares puts on an idle server with those during a compaction, and
 // those during one defragmentation.
 func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint64, profile profiler) (metrics, error) {
-	conns, closeAll, err := dialAll([]*process{p}, meanwhileCallers)
+	conns, closeAll, err := dialAll([]*process{p}, backgroundCallers)
 	if err != nil {
 		return nil, err
 	}
@@ -100,12 +100,12 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 		return nil, err
 	}
 	defer plain.Close()
-	alone, err := meanwhile(ctx, conns, seed, putDespiteTimeouts, func(ctx context.Context) error { return pause(ctx, idle) })
+	alone, err := withBackgroundLoad(ctx, conns, seed, putDespiteTimeouts, func(ctx context.Context) error { return pause(ctx, idle) })
 	if err != nil {
 		return nil, fmt.Errorf("idle: %w", err)
 	}
 	var compacted time.Duration
-	compacting, err := meanwhile(ctx, conns, seed+2, putDespiteTimeouts, func(ctx context.Context) (err error) {
+	compacting, err := withBackgroundLoad(ctx, conns, seed+2, putDespiteTimeouts, func(ctx context.Context) (err error) {
 		compacted, err = compactOnce(ctx, plain)
 		return err
 	})
@@ -119,7 +119,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	profiled := profile.begin(p, defragName, idle)
 	defer profiled()
 	var wall time.Duration
-	busy, err := meanwhile(ctx, conns, seed+1, putDespiteTimeouts, func(ctx context.Context) (err error) {
+	busy, err := withBackgroundLoad(ctx, conns, seed+1, putDespiteTimeouts, func(ctx context.Context) (err error) {
 		wall, err = defragmentOnce(ctx, plain)
 		return err
 	})
@@ -146,7 +146,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 
 // compactOnce compacts to the present, and returns when what is past is removed.
 func compactOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, longTimeout)
 	defer cancel()
 	keys := pb.NewKVClient(conn)
 	now, err := keys.Range(ctx, &pb.RangeRequest{Key: []byte{0}})
@@ -159,7 +159,7 @@ func compactOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, err
 }
 
 func defragmentOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, longTimeout)
 	defer cancel()
 	at := time.Now()
 	_, err := pb.NewMaintenanceClient(conn).Defragment(ctx, &pb.DefragmentRequest{})

@@ -105,5 +105,5 @@ func (b *httpConn) check(body []byte) error {
 	if err := json.Unmarshal(body, &answer); err != nil {
 		return fmt.Errorf("put through the gateway: %w: %s", err, body)
 	}
-	return later(&b.last, answer.Header.Revision)
+	return checkRevisionGrows(&b.last, answer.Header.Revision)
 }

@@ -28,15 +28,15 @@ func isolatedWorkloads() []isolatedWorkload {
 }
 
 // isolatedRounds runs each isolated workload on one subject after the other.
-func (c *contest) isolatedRounds(ctx context.Context) error {
-	for _, w := range chosenOf(isolatedWorkloads(), func(w isolatedWorkload) bool { return c.options.wants(w.name) }) {
-		for round := 1; round <= c.options.rounds; round++ {
-			for _, sub := range c.results.Subjects {
+func (b *benchmark) isolatedRounds(ctx context.Context) error {
+	for _, w := range selectWorkloads(isolatedWorkloads(), func(w isolatedWorkload) bool { return b.options.wants(w.name) }) {
+		for round := 1; round <= b.options.rounds; round++ {
+			for _, sub := range b.results.Subjects {
 				if w.profiled && sub.Name == etcdName {
 					continue
 				}
-				m, err := c.playIsolated(ctx, round, sub, w)
-				if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+				m, err := b.runIsolated(ctx, round, sub, w)
+				if err := b.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
 					return err
 				}
 			}
@@ -45,8 +45,8 @@ func (c *contest) isolatedRounds(ctx context.Context) error {
 	return nil
 }
 
-func (c *contest) playIsolated(ctx context.Context, round int, sub *subject, w isolatedWorkload) (metrics, error) {
-	cs, remove, err := c.newClusterStage(round, sub, w.members)
+func (b *benchmark) runIsolated(ctx context.Context, round int, sub *subject, w isolatedWorkload) (metrics, error) {
+	cs, remove, err := b.newClusterStage(round, sub, w.members)
 	if err != nil {
 		return nil, err
 	}
@@ -63,22 +63,22 @@ func (c *contest) playIsolated(ctx context.Context, round int, sub *subject, w i
 	if err := cs.cluster.ready(ctx); err != nil {
 		return nil, err
 	}
-	m, err := cs.play(ctx, w.clusterWorkload)
+	m, err := cs.runWorkload(ctx, w.clusterWorkload)
 	return m, errors.Join(err, cs.cluster.alive())
 }
 
 // newClusterStage returns a stage with a cluster that is not launched yet. remove kills
 // the members and deletes their data.
-func (c *contest) newClusterStage(round int, sub *subject, members int) (cs *clusterStage, remove func(), err error) {
+func (b *benchmark) newClusterStage(round int, sub *subject, members int) (cs *clusterStage, remove func(), err error) {
 	addrs, err := freeAddrs(2 * members)
 	if err != nil {
 		return nil, nil, err
 	}
-	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+	dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
 	if err != nil {
 		return nil, nil, err
 	}
-	cs = &clusterStage{stage: c.stage(round), cluster: newCluster(sub, dir, addrs, c.options.profile != ""), dir: dir, options: c.options}
+	cs = &clusterStage{stage: b.stage(round), cluster: newCluster(sub, dir, addrs, b.options.profile != ""), dir: dir, options: b.options}
 	return cs, func() {
 		cs.cluster.kill()
 		_ = os.RemoveAll(dir)

@@ -123,7 +123,7 @@ func checkPreviousValues(body []byte) error {
 // awaitEvents waits until every watch has exactly one event for each write. No write may be
 // in flight.
 func (a *apiServers) awaitEvents(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, drainPatience)
+	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
 	defer cancel()
 	for _, w := range a.watches {
 		want := a.acknowledged[w.resource].Load()

@@ -13,18 +13,18 @@ import (
 	"kvd/test/oracle"
 )
 
-// playSmall runs f as an isolated workload on kvd.
-func playSmall(t *testing.T, w isolatedWorkload, f func(ctx context.Context, cs *clusterStage) (metrics, error)) (metrics, error) {
+// runSmall runs f as an isolated workload on kvd.
+func runSmall(t *testing.T, w isolatedWorkload, f func(ctx context.Context, cs *clusterStage) (metrics, error)) (metrics, error) {
 	t.Helper()
 	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t)
-	c := contest{options: options{duration: 200 * time.Millisecond}, dir: t.TempDir(), log: io.Discard}
+	b := benchmark{options: options{duration: 200 * time.Millisecond}, dir: t.TempDir(), log: io.Discard}
 	w.run = f
-	return c.playIsolated(t.Context(), 1, kvd, w)
+	return b.runIsolated(t.Context(), 1, kvd, w)
 }
 
 func TestKubernetesTrafficIsCheckedAndCompacted(t *testing.T) {
 	k := kubernetes{nodes: 50, pods: 400, pageSize: 150, pageEvery: 5 * time.Millisecond, writers: 3}
-	_, err := playSmall(t, isolatedWorkload{members: clusterSize, tls: true}, func(ctx context.Context, cs *clusterStage) (metrics, error) {
+	_, err := runSmall(t, isolatedWorkload{members: clusterSize, tls: true}, func(ctx context.Context, cs *clusterStage) (metrics, error) {
 		kv := oracle.NewClient(t, clientv3.Config{Endpoints: []string{cs.process.addr}})
 		return nil, k.serve(ctx, cs.servers(), func(ctx context.Context, a *apiServers) error {
 			m, _, err := a.trial(ctx, &cs.stage, 1000, time.Minute)

@@ -96,7 +96,7 @@ func (a *apiServers) createObjects(ctx context.Context) error {
 			return err
 		}
 	}
-	_, err := drive(ctx, ops, longest, int64(a.nodes+a.pods))
+	_, err := drive(ctx, ops, longTimeout, int64(a.nodes+a.pods))
 	for r := range resources {
 		a.acknowledged[r].Store(0)
 	}

@@ -53,13 +53,13 @@ func workloads() []workload {
 
 // unary calls one method again and again with one request's memory.
 type unary struct {
-	conn   *grpc.ClientConn
-	method string
-	in     request
-	out    reply
-	sample int // decode one answer in so many
-	least  int // no answer may be shorter
-	calls  int
+	conn     *grpc.ClientConn
+	method   string
+	in       request
+	out      reply
+	sample   int // decode one answer in so many
+	minBytes int // no answer may be shorter
+	calls    int
 }
 
 // call sends u.in; check looks at the answer if this one is a sample.
@@ -69,8 +69,8 @@ func (u *unary) call(ctx context.Context, check func(body []byte) error) error {
 	if err := u.conn.Invoke(ctx, u.method, &u.in, &u.out); err != nil {
 		return err
 	}
-	if u.out.n < u.least {
-		return fmt.Errorf("%s: an answer of %d bytes, expected at least %d", u.method, u.out.n, u.least)
+	if u.out.n < u.minBytes {
+		return fmt.Errorf("%s: an answer of %d bytes, expected at least %d", u.method, u.out.n, u.minBytes)
 	}
 	if !u.out.keep {
 		return nil
@@ -94,7 +94,7 @@ func putOp(c caller) op                    { return small.put(c) }
 func (s space) get(c caller, serializable bool) op {
 	rng := c.numbers()
 	key := s.key(0)
-	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, least: s.bytes}
+	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, minBytes: s.bytes}
 	u.in.bytes = appendRange(nil, key, nil, 0, serializable)
 	inRequest := u.in.bytes[2 : 2+len(key)] // behind its tag and length
 	return func(ctx context.Context) error {
@@ -126,7 +126,7 @@ func checkGet(body []byte, s space, number int) error {
 // put puts a random key.
 func (s space) put(c caller) op {
 	rng := c.numbers()
-	u := unary{conn: c.conn, method: methodPut, sample: sampleSmall, least: 4}
+	u := unary{conn: c.conn, method: methodPut, sample: sampleSmall, minBytes: 4}
 	var last int64
 	return func(ctx context.Context) error {
 		number := s.pick(rng)
@@ -136,13 +136,13 @@ func (s space) put(c caller) op {
 			if err := proto.Unmarshal(body, &r); err != nil {
 				return err
 			}
-			return later(&last, r.Header.GetRevision())
+			return checkRevisionGrows(&last, r.Header.GetRevision())
 		})
 	}
 }
 
-// later checks that a caller's writes get growing revisions.
-func later(last *int64, revision int64) error {
+// checkRevisionGrows checks that a caller's writes get growing revisions.
+func checkRevisionGrows(last *int64, revision int64) error {
 	if revision <= *last {
 		return fmt.Errorf("revision %d after %d", revision, *last)
 	}
@@ -154,8 +154,8 @@ func later(last *int64, revision int64) error {
 // put it if it is still the same. One operation is both calls.
 func (s space) update(c caller) op {
 	rng := c.numbers()
-	read := unary{conn: c.conn, method: methodRange, sample: 1, least: s.bytes}
-	write := unary{conn: c.conn, method: methodTxn, sample: sampleSmall, least: 4}
+	read := unary{conn: c.conn, method: methodRange, sample: 1, minBytes: s.bytes}
+	write := unary{conn: c.conn, method: methodTxn, sample: sampleSmall, minBytes: 4}
 	var last int64
 	return func(ctx context.Context) error {
 		number := s.pick(rng)
@@ -216,12 +216,12 @@ func checkUpdate(body []byte, last *int64) error {
 	if r.Responses[0].GetResponsePut() == nil {
 		return errors.New("no put in the winning branch")
 	}
-	return later(last, r.Header.GetRevision())
+	return checkRevisionGrows(last, r.Header.GetRevision())
 }
 
 // rangeOp reads the whole large space in one answer.
 func rangeOp(c caller) op {
-	u := unary{conn: c.conn, method: methodRange, sample: sampleLarge, least: large.n * large.bytes}
+	u := unary{conn: c.conn, method: methodRange, sample: sampleLarge, minBytes: large.n * large.bytes}
 	u.in.bytes = appendRange(nil, []byte(large.prefix), large.end(), 0, false)
 	return func(ctx context.Context) error {
 		return u.call(ctx, func(body []byte) error {
@@ -304,7 +304,7 @@ func checkLarge(r *pb.RangeResponse) error {
 
 // leaseOp grants a lease that outlives the run.
 func leaseOp(c caller) op {
-	u := unary{conn: c.conn, method: methodLeaseGrant, sample: sampleSmall, least: 8}
+	u := unary{conn: c.conn, method: methodLeaseGrant, sample: sampleSmall, minBytes: 8}
 	u.in.bytes = appendLeaseGrant(nil, leaseSeconds)
 	var last int64
 	return func(ctx context.Context) error {

@@ -59,7 +59,7 @@ func (g goal) reached(ratio float64) string {
 // lines are the table: the figures, and for each work also the memory after it.
 func lines() []line {
 	var all []line
-	figures := slices.Concat(figures(), crowdLines(),
+	figures := slices.Concat(figures(), populationLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),
 		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
 	for i, l := range figures {

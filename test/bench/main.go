@@ -82,8 +82,8 @@ func (o *options) show(r *results) error {
 	return os.WriteFile(o.markdown, []byte(text), 0o644)
 }
 
-// contest is one run of the program.
-type contest struct {
+// benchmark is one run of the program.
+type benchmark struct {
 	options options
 	dir     string // of all data, removed at the end
 	results *results
@@ -107,11 +107,11 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 			return nil, err
 		}
 	}
-	c := contest{options: o, dir: dir, log: log, results: &results{Began: time.Now(), Options: o.String()}}
+	c := benchmark{options: o, dir: dir, log: log, results: &results{Began: time.Now(), Options: o.String()}}
 	if c.results.Machine, err = describe(dir); err != nil {
 		return nil, err
 	}
-	if err := c.gather(); err != nil {
+	if err := c.findSubjects(); err != nil {
 		return nil, err
 	}
 	err = c.rounds(ctx)
@@ -137,7 +137,7 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 		err = c.restarts(ctx)
 	}
 	if err == nil {
-		err = c.crowds(ctx)
+		err = c.populations(ctx)
 	}
 	if err == nil && o.wants(transferName) {
 		err = c.transfers(ctx)
@@ -149,43 +149,43 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	return c.results, err
 }
 
-// gather finds the subjects and the peers.
-func (c *contest) gather() error {
-	for _, b := range []struct{ name, path string }{{etcdName, c.options.etcd}, {baseName, c.options.base}, {kvdName, c.options.kvd}} {
-		if b.path == "" {
+// findSubjects finds the subjects and the peers.
+func (b *benchmark) findSubjects() error {
+	for _, binary := range []struct{ name, path string }{{etcdName, b.options.etcd}, {baseName, b.options.base}, {kvdName, b.options.kvd}} {
+		if binary.path == "" {
 			continue
 		}
-		sub, err := newSubject(b.name, b.path)
+		sub, err := newSubject(binary.name, binary.path)
 		if err != nil {
 			return err
 		}
-		c.results.Subjects = append(c.results.Subjects, sub)
+		b.results.Subjects = append(b.results.Subjects, sub)
 	}
-	for _, b := range []struct {
+	for _, binary := range []struct {
 		name, path string
 		args       func(p *process, profiling bool) []string
-	}{{zookeeperName, c.options.zookeeper, zookeeperArgs}, {natsName, c.options.nats, natsArgs}} {
-		if b.path == "" {
+	}{{zookeeperName, b.options.zookeeper, zookeeperArgs}, {natsName, b.options.nats, natsArgs}} {
+		if binary.path == "" {
 			continue
 		}
-		peer, err := newSubject(b.name, b.path)
+		peer, err := newSubject(binary.name, binary.path)
 		if err != nil {
 			return err
 		}
-		peer.args = b.args
-		c.results.Peers = append(c.results.Peers, peer)
+		peer.args = binary.args
+		b.results.Peers = append(b.results.Peers, peer)
 	}
 	return nil
 }
 
 // record keeps a measurement, or the fault in its place. Only the end of the
 // contest's context ends the contest.
-func (c *contest) record(ctx context.Context, m measurement, err error) error {
+func (b *benchmark) record(ctx context.Context, m measurement, err error) error {
 	if err != nil {
 		m.Metrics, m.Fault = nil, err.Error()
 	}
-	c.results.Measurements = append(c.results.Measurements, m)
-	fmt.Fprintf(c.log, "round %d  %-6s %-10s %s\n", m.Round, m.Subject, m.Workload, m.summary())
+	b.results.Measurements = append(b.results.Measurements, m)
+	fmt.Fprintf(b.log, "round %d  %-6s %-10s %s\n", m.Round, m.Subject, m.Workload, m.summary())
 	return ctx.Err()
 }
 
@@ -205,8 +205,8 @@ func (m *measurement) summary() string {
 	if written, ok := m.Metrics[writtenPerPut]; ok {
 		return figure(writtenPerPut, written) + " written per put"
 	}
-	if _, ok := m.Metrics[comeTail]; ok {
-		return m.crowdSummary()
+	if _, ok := m.Metrics[arriveTail]; ok {
+		return m.populationSummary()
 	}
 	if _, ok := m.Metrics[keyCount]; ok {
 		return m.sizeSummary()
@@ -233,30 +233,30 @@ func (m *measurement) summary() string {
 }
 
 // rounds plays the workloads on one subject after the other, again and again.
-func (c *contest) rounds(ctx context.Context) error {
-	chosen := chosenOf(workloads(), func(w workload) bool { return c.options.wants(w.name) })
+func (b *benchmark) rounds(ctx context.Context) error {
+	chosen := selectWorkloads(workloads(), func(w workload) bool { return b.options.wants(w.name) })
 	if len(chosen) == 0 {
 		return nil
 	}
-	return c.eachRound(ctx, "round", func(round int, subs []*subject) error { return c.play(ctx, round, subs, chosen) })
+	return b.eachRound(ctx, "round", func(round int, subs []*subject) error { return b.runRound(ctx, round, subs, chosen) })
 }
 
-// play runs the workloads on fresh servers with fresh data.
-func (c *contest) play(ctx context.Context, round int, subs []*subject, chosen []workload) (err error) {
-	dir, err := os.MkdirTemp(c.dir, "round-")
+// runRound runs the workloads on fresh servers with fresh data.
+func (b *benchmark) runRound(ctx context.Context, round int, subs []*subject, chosen []workload) (err error) {
+	dir, err := os.MkdirTemp(b.dir, "round-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	servers := make([]*process, len(subs))
 	for i, sub := range subs {
-		if servers[i], err = sub.startFilled(ctx, dir, c.options.profile != ""); err != nil {
+		if servers[i], err = sub.startFilled(ctx, dir, b.options.profile != ""); err != nil {
 			return fmt.Errorf("%s: %w", sub.Name, err)
 		}
 		defer servers[i].kill()
 	}
 	for _, w := range chosen {
-		err := c.takeTurns(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
+		err := b.interleave(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
 			st.process = servers[i]
 			return w.run(ctx, &st)
 		})
@@ -272,24 +272,24 @@ func (c *contest) play(ctx context.Context, round int, subs []*subject, chosen [
 	return nil
 }
 
-// chosenOf are the works that are wanted, in order.
-func chosenOf[W any](works []W, wanted func(W) bool) []W {
+// selectWorkloads are the works that are wanted, in order.
+func selectWorkloads[W any](works []W, wanted func(W) bool) []W {
 	return slices.DeleteFunc(works, func(w W) bool { return !wanted(w) })
 }
 
 // stage is where a work of a round plays, but for the process.
-func (c *contest) stage(round int) stage {
+func (b *benchmark) stage(round int) stage {
 	return stage{
-		duration: c.options.duration,
-		warm:     c.options.duration / 5,
+		duration: b.options.duration,
+		warm:     b.options.duration / 5,
 		limit:    2_000_000,
 		seed:     uint64(round),
-		profile:  c.profiler(round),
+		profile:  b.profiler(round),
 	}
 }
 
-func (c *contest) profiler(round int) profiler {
-	return profiler{dir: c.options.profile, round: round, log: c.log}
+func (b *benchmark) profiler(round int) profiler {
+	return profiler{dir: b.options.profile, round: round, log: b.log}
 }
 
 // startFilled executes a server in a new directory below parent, and gives it the keys of small and large.
@@ -316,32 +316,32 @@ func (s *subject) startFilled(ctx context.Context, parent string, profiling bool
 }
 
 // restarts fills every subject once, then starts them again in turn.
-func (c *contest) restarts(ctx context.Context) error {
-	var trials []*trial
-	for _, sub := range c.results.Subjects {
-		t := &trial{
+func (b *benchmark) restarts(ctx context.Context) error {
+	var trials []*restartTrial
+	for _, sub := range b.results.Subjects {
+		t := &restartTrial{
 			subject: sub,
-			dir:     filepath.Join(c.dir, "restart-"+sub.Name),
-			keys:    space{prefix: "/registry/pods/restart/pod-", n: c.options.fillKeys, bytes: 256},
-			settle:  c.options.settle,
-			profile: c.profiler(0),
+			dir:     filepath.Join(b.dir, "restart-"+sub.Name),
+			keys:    space{prefix: "/registry/pods/restart/pod-", n: b.options.fillKeys, bytes: 256},
+			settle:  b.options.settle,
+			profile: b.profiler(0),
 		}
 		if err := os.Mkdir(t.dir, 0o700); err != nil {
 			return err
 		}
 		m, err := t.first(ctx)
-		if err := c.record(ctx, measurement{"fill", sub.Name, 1, m, ""}, err); err != nil {
+		if err := b.record(ctx, measurement{"fill", sub.Name, 1, m, ""}, err); err != nil {
 			return err
 		}
 		if err == nil {
 			trials = append(trials, t)
 		}
 	}
-	for round := 1; round <= c.options.rounds; round++ {
+	for round := 1; round <= b.options.rounds; round++ {
 		for _, t := range trials {
 			t.profile.round = round
 			m, err := t.again(ctx)
-			if err := c.record(ctx, measurement{"restart", t.subject.Name, round, m, ""}, err); err != nil {
+			if err := b.record(ctx, measurement{"restart", t.subject.Name, round, m, ""}, err); err != nil {
 				return err
 			}
 		}

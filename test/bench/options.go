@@ -204,7 +204,7 @@ func workloadNames() []string {
 	for _, w := range workloads() {
 		names = append(names, w.name)
 	}
-	for _, w := range smallStoreWorks() {
+	for _, w := range smallStoreWorkloads() {
 		names = append(names, w.name)
 	}
 	for _, w := range clusterWorkloads() {
@@ -216,7 +216,7 @@ func workloadNames() []string {
 	for _, w := range proxyWorkloads() {
 		names = append(names, w.name)
 	}
-	for _, w := range crowdWorks() {
+	for _, w := range populationWorkloads() {
 		names = append(names, w.name)
 	}
 	names = append(names, peerWorkloadNames()...)

@@ -55,7 +55,7 @@ func pages(ctx context.Context, st *stage) (metrics, error) {
 // page reads a page of the space, from a random number of starts on.
 func (s space) page(c caller, starts space) op {
 	rng := c.numbers()
-	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, least: pageKeys * s.bytes}
+	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, minBytes: pageKeys * s.bytes}
 	end := s.key(s.n)
 	return func(ctx context.Context) error {
 		first := min(starts.pick(rng), s.n-pageKeys)

@@ -55,15 +55,15 @@ func systemOf(sub *subject) system {
 var peerKeys = space{prefix: "/key-", n: 10_000, bytes: 256}
 
 // peerRounds runs the peer workloads on all subjects and peers, if there is a peer.
-func (c *contest) peerRounds(ctx context.Context) error {
-	if len(c.results.Peers) == 0 {
+func (b *benchmark) peerRounds(ctx context.Context) error {
+	if len(b.results.Peers) == 0 {
 		return nil
 	}
-	for round := 1; round <= c.options.rounds; round++ {
-		for _, name := range chosenOf(peerWorkloadNames(), c.options.wants) {
-			for _, sub := range slices.Concat(c.results.Subjects, c.results.Peers) {
-				m, err := c.playPeer(ctx, round, sub, name)
-				if err := c.record(ctx, measurement{name, sub.Name, round, m, ""}, err); err != nil {
+	for round := 1; round <= b.options.rounds; round++ {
+		for _, name := range selectWorkloads(peerWorkloadNames(), b.options.wants) {
+			for _, sub := range slices.Concat(b.results.Subjects, b.results.Peers) {
+				m, err := b.runPeer(ctx, round, sub, name)
+				if err := b.record(ctx, measurement{name, sub.Name, round, m, ""}, err); err != nil {
 					return err
 				}
 			}
@@ -72,13 +72,13 @@ func (c *contest) peerRounds(ctx context.Context) error {
 	return nil
 }
 
-// playPeer runs one workload on a new cluster.
-func (c *contest) playPeer(ctx context.Context, round int, sub *subject, name string) (metrics, error) {
+// runPeer runs one workload on a new cluster.
+func (b *benchmark) runPeer(ctx context.Context, round int, sub *subject, name string) (metrics, error) {
 	members := 1
 	if name == peerPut3 {
 		members = clusterSize
 	}
-	cs, remove, err := c.newClusterStage(round, sub, members)
+	cs, remove, err := b.newClusterStage(round, sub, members)
 	if err != nil {
 		return nil, err
 	}
@@ -144,7 +144,7 @@ func createPeerKeys(ctx context.Context, clients []kvClient) error {
 			return clients[i%len(clients)].create(ctx, string(peerKeys.key(n)), peerKeys.value(n))
 		}
 	}
-	if _, err := drive(ctx, ops, longest, int64(peerKeys.n)); err != nil {
+	if _, err := drive(ctx, ops, longTimeout, int64(peerKeys.n)); err != nil {
 		return fmt.Errorf("create the keys: %w", err)
 	}
 	return nil

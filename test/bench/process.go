@@ -173,7 +173,7 @@ func (p *process) ready(ctx context.Context, key []byte) (time.Duration, error) 
 // stop asks the process to end and waits; past the patience it is killed and
 // that is an error.
 func (p *process) stop() (time.Duration, error) {
-	const patience = time.Minute
+	const timeout = time.Minute
 	at := time.Now()
 	select {
 	case <-p.ended:
@@ -186,9 +186,9 @@ func (p *process) stop() (time.Duration, error) {
 	select {
 	case <-p.ended:
 		return time.Since(at), nil
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		p.kill()
-		return patience, fmt.Errorf("%s did not stop within %v and was killed", p.subject.Name, patience)
+		return timeout, fmt.Errorf("%s did not stop within %v and was killed", p.subject.Name, timeout)
 	}
 }
 

@@ -111,20 +111,20 @@ var oneKey = space{prefix: "/registry/leases/bench/lease-", n: 1, bytes: 256}
 // watchThrough measures what it costs the proxy to deliver an event of one key to
 // one of many watchers. The writers put at the member.
 func watchThrough(ctx context.Context, ps *proxyStage) (metrics, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*ps.duration+drainPatience)
+	ctx, cancel := context.WithTimeout(ctx, 2*ps.duration+drainTimeout)
 	defer cancel()
 	before, err := watchesAt(ctx, ps.metrics)
 	if err != nil {
 		return nil, err
 	}
-	who := crowd{proxyWatchers, proxyConns, oneKey, appendWatch(nil, oneKey.key(0), nil)}
-	a, err := openAudience(ctx, []*process{ps.process}, who)
+	spec := watcherSpec{proxyWatchers, proxyConns, oneKey, appendWatch(nil, oneKey.key(0), nil)}
+	a, err := openWatcherGroup(ctx, []*process{ps.process}, spec)
 	if err != nil {
 		return nil, err
 	}
 	defer a.close()
 	puts := max(1, int64(proxyPuts*ps.duration.Seconds()))
-	m, err := ps.audience(ctx, a, "proxywatch", ps.member, puts, proxyPuts)
+	m, err := ps.measureDelivery(ctx, a, "proxywatch", ps.member, puts, proxyPuts)
 	if err != nil {
 		return nil, err
 	}
@@ -179,13 +179,13 @@ func proxyArgs(name, member string) func(p *process, profiling bool) []string {
 
 // proxyRounds plays the works of a proxy: every subject's proxy in turn, all in
 // front of one member, of the first subject.
-func (c *contest) proxyRounds(ctx context.Context) error {
-	chosen := chosenOf(proxyWorkloads(), func(w proxyWorkload) bool { return c.options.wants(w.name) })
-	subjects := c.results.Subjects
+func (b *benchmark) proxyRounds(ctx context.Context) error {
+	chosen := selectWorkloads(proxyWorkloads(), func(w proxyWorkload) bool { return b.options.wants(w.name) })
+	subjects := b.results.Subjects
 	if len(chosen) == 0 || len(subjects) == 0 {
 		return nil
 	}
-	dir, err := os.MkdirTemp(c.dir, "behind-")
+	dir, err := os.MkdirTemp(b.dir, "behind-")
 	if err != nil {
 		return err
 	}
@@ -194,11 +194,11 @@ func (c *contest) proxyRounds(ctx context.Context) error {
 		return err
 	}
 	defer member.kill()
-	for round := 1; round <= c.options.rounds; round++ {
+	for round := 1; round <= b.options.rounds; round++ {
 		for _, sub := range subjects {
-			if err := c.playProxy(ctx, round, sub, member, chosen); err != nil {
+			if err := b.runProxy(ctx, round, sub, member, chosen); err != nil {
 				err = fmt.Errorf("round %d through %s's proxy: %w", round, sub.Name, err)
-				if err := c.record(ctx, measurement{Workload: "proxy", Subject: sub.Name, Round: round}, err); err != nil {
+				if err := b.record(ctx, measurement{Workload: "proxy", Subject: sub.Name, Round: round}, err); err != nil {
 					return err
 				}
 			}
@@ -208,15 +208,15 @@ func (c *contest) proxyRounds(ctx context.Context) error {
 	return err
 }
 
-// playProxy runs the works through a fresh proxy.
-func (c *contest) playProxy(ctx context.Context, round int, sub *subject, member *process, chosen []proxyWorkload) (err error) {
-	dir, err := os.MkdirTemp(c.dir, sub.Name+"-proxy-")
+// runProxy runs the works through a fresh proxy.
+func (b *benchmark) runProxy(ctx context.Context, round int, sub *subject, member *process, chosen []proxyWorkload) (err error) {
+	dir, err := os.MkdirTemp(b.dir, sub.Name+"-proxy-")
 	if err != nil {
 		return err
 	}
 	proxied := *sub
 	proxied.args = proxyArgs(sub.Name, member.addr)
-	p, err := proxied.start(dir, c.options.profile != "")
+	p, err := proxied.start(dir, b.options.profile != "")
 	if err != nil {
 		return err
 	}
@@ -227,11 +227,11 @@ func (c *contest) playProxy(ctx context.Context, round int, sub *subject, member
 	if _, err := p.ready(ctx, small.key(0)); err != nil {
 		return err
 	}
-	ps := &proxyStage{member: member.addr, metrics: "http://" + member.addr + "/metrics", stage: c.stage(round)}
+	ps := &proxyStage{member: member.addr, metrics: "http://" + member.addr + "/metrics", stage: b.stage(round)}
 	ps.process = p
 	for _, w := range chosen {
 		m, err := w.run(ctx, ps)
-		if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+		if err := b.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
 			return err
 		}
 	}

@@ -125,15 +125,15 @@ func (r *results) table() [][]string {
 			continue
 		}
 		ratio := median(kvd) / median(etcd)
-		judged := ratio
+		compared := ratio
 		if l.goal.own {
-			judged = median(kvd)
+			compared = median(kvd)
 		}
 		row := []string{
 			work, l.figure,
 			figure(l.metric, median(etcd)), figure(l.metric, median(kvd)),
 			figure("", ratio), byRound(kvd, etcd),
-			l.goal.of(l.metric), l.goal.reached(judged),
+			l.goal.of(l.metric), l.goal.reached(compared),
 		}
 		if hasBase {
 			row = append(row, figure(l.metric, median(base)), figure("", median(kvd)/median(base)), byRound(kvd, base))

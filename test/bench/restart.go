@@ -37,7 +37,7 @@ func fillFrom(ctx context.Context, addr string, s space, from, perTxn int) error
 	var next atomic.Int64
 	ops := make([]op, fillers)
 	for i := range ops {
-		u := unary{conn: conns[i%len(conns)], method: methodTxn, sample: 64, least: 4}
+		u := unary{conn: conns[i%len(conns)], method: methodTxn, sample: 64, minBytes: 4}
 		ops[i] = func(ctx context.Context) error {
 			first := from + int(next.Add(1)-1)*perTxn
 			u.in.bytes = appendPuts(u.in.bytes[:0], s, first, min(first+perTxn, s.n))
@@ -73,7 +73,7 @@ func putSome(ctx context.Context, addr string, s space, count int) error {
 	var next atomic.Int64
 	ops := make([]op, 64)
 	for i := range ops {
-		u := unary{conn: conns[i%len(conns)], method: methodPut, sample: sampleSmall, least: 4}
+		u := unary{conn: conns[i%len(conns)], method: methodPut, sample: sampleSmall, minBytes: 4}
 		ops[i] = func(ctx context.Context) error {
 			number := int(next.Add(1)-1) % s.n
 			u.in.bytes = appendPut(u.in.bytes[:0], s.key(number), s.value(number))
@@ -84,8 +84,8 @@ func putSome(ctx context.Context, addr string, s space, count int) error {
 	return err
 }
 
-// trial is the restart of one subject with many keys.
-type trial struct {
+// restartTrial is the restart of one subject with many keys.
+type restartTrial struct {
 	subject *subject
 	dir     string
 	keys    space
@@ -94,7 +94,7 @@ type trial struct {
 }
 
 // first fills a new data directory and stops the server again.
-func (t *trial) first(ctx context.Context) (metrics, error) {
+func (t *restartTrial) first(ctx context.Context) (metrics, error) {
 	return t.run(ctx, func(p *process) (metrics, error) {
 		at := time.Now()
 		if err := fill(ctx, p.addr, t.keys); err != nil {
@@ -114,19 +114,19 @@ func (t *trial) first(ctx context.Context) (metrics, error) {
 }
 
 // again starts the server on the filled directory and stops it.
-func (t *trial) again(ctx context.Context) (metrics, error) {
+func (t *restartTrial) again(ctx context.Context) (metrics, error) {
 	return t.run(ctx, func(p *process) (metrics, error) {
 		u, err := usageOf(p.pid())
 		if err != nil {
 			return nil, err
 		}
-		return metrics{"start_cpu_s": u.CPU.Seconds()}, p.holds(ctx, t.keys)
+		return metrics{"start_cpu_s": u.CPU.Seconds()}, p.checkKeys(ctx, t.keys)
 	})
 }
 
 // run starts the server, lets f use it, and reads its memory when it has
 // settled.
-func (t *trial) run(ctx context.Context, f func(p *process) (metrics, error)) (metrics, error) {
+func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, error)) (metrics, error) {
 	p, err := t.subject.start(t.dir, t.profile.on())
 	if err != nil {
 		return nil, err
@@ -164,8 +164,8 @@ func (t *trial) run(ctx context.Context, f func(p *process) (metrics, error)) (m
 	return m, nil
 }
 
-// holds reads after a restart what was there before it.
-func (p *process) holds(ctx context.Context, keys space) error {
+// checkKeys reads after a restart what was there before it.
+func (p *process) checkKeys(ctx context.Context, keys space) error {
 	conn, err := dial(p.addr)
 	if err != nil {
 		return err

@@ -71,7 +71,7 @@ func (r *results) sizesTable(subject string) [][]string {
 	cells := [][]string{append(head, "growth", "goal", "reached?")}
 	for _, l := range sizeLines() {
 		values := r.bySize(subject, l)
-		controls := r.bySize(subject, sizeLine{step: l.step, metric: ofControl + l.metric})
+		controls := r.bySize(subject, sizeLine{step: l.step, metric: controlPrefix + l.metric})
 		row, growth := []string{l.figure}, math.NaN()
 		for i, size := range sizes {
 			v, ok := values[size]
@@ -87,14 +87,14 @@ func (r *results) sizesTable(subject string) [][]string {
 				growth = ratio
 			}
 		}
-		goal, reached := l.judge(values, growth)
+		goal, reached := l.evaluate(values, growth)
 		cells = append(cells, append(row, figure("", growth), goal, reached))
 	}
 	return cells
 }
 
-// judge writes the line's goals, and whether each is reached.
-func (l sizeLine) judge(values map[int]float64, growth float64) (goals, reached string) {
+// evaluate writes the line's goals, and whether each is reached.
+func (l sizeLine) evaluate(values map[int]float64, growth float64) (goals, reached string) {
 	if l.flat {
 		return "growth " + atMost(maxGrowth).String(), atMost(maxGrowth).reached(growth)
 	}
@@ -127,7 +127,7 @@ func (m *measurement) sizeSummary() string {
 			continue
 		}
 		parts = append(parts, l.figure+" "+figure(l.metric, m.Metrics[l.metric]))
-		if control, ok := m.Metrics[ofControl+l.metric]; ok {
+		if control, ok := m.Metrics[controlPrefix+l.metric]; ok {
 			parts = append(parts, "the control "+figure(l.metric, control))
 		}
 	}

@@ -31,21 +31,21 @@ const (
 	fileSize  = "database_mb"
 )
 
-// growing is one store that grows from size to size.
-type growing struct {
+// growingStore is one store that grows from size to size.
+type growingStore struct {
 	stage
 	keys   space // that it holds
 	settle time.Duration
 	log    io.Writer
 	cached time.Time // when the database was last read
 	// control keeps the first size, and gets the same works by turns: a machine's speed wanders by more than a fifth.
-	control *growing
+	control *growingStore
 }
 
 // step is one thing that is measured at each size.
 type step struct {
 	name string
-	run  func(g *growing, ctx context.Context) (metrics, error)
+	run  func(g *growingStore, ctx context.Context) (metrics, error)
 }
 
 // steps follow each other on one server, after the fill.
@@ -59,22 +59,22 @@ func steps() []step {
 		reads("page", workingSet/pageKeys, 4, page),
 		writes("update", workingSet, space.update),
 		writes("put", 0, space.put),
-		{"compact", (*growing).compactBoth},
-		{defragName, (*growing).defragment},
-		{"restart", (*growing).restart},
-		{"crash", (*growing).crash},
-		{"learner", (*growing).copyToLearner},
+		{"compact", (*growingStore).compactBoth},
+		{defragName, (*growingStore).defragment},
+		{"restart", (*growingStore).restart},
+		{"crash", (*growingStore).crash},
+		{"learner", (*growingStore).copyToLearner},
 	}
 }
 
 // sizes measures all sizes on one subject after the other.
-func (c *contest) sizes(ctx context.Context) error {
-	if err := haveDisk(c.dir, c.options.sizes[0]+c.options.sizes[len(c.options.sizes)-1]); err != nil {
+func (b *benchmark) sizes(ctx context.Context) error {
+	if err := checkDiskSpace(b.dir, b.options.sizes[0]+b.options.sizes[len(b.options.sizes)-1]); err != nil {
 		return err
 	}
-	for _, sub := range c.largeSubjects() {
-		if err := c.grow(ctx, sub); err != nil {
-			if err := c.record(ctx, measurement{Workload: sizesName, Subject: sub.Name, Round: 1}, err); err != nil {
+	for _, sub := range b.largeSubjects() {
+		if err := b.grow(ctx, sub); err != nil {
+			if err := b.record(ctx, measurement{Workload: sizesName, Subject: sub.Name, Round: 1}, err); err != nil {
 				return err
 			}
 		}
@@ -83,12 +83,12 @@ func (c *contest) sizes(ctx context.Context) error {
 }
 
 // largeSubjects are those that play the works which take minutes.
-func (c *contest) largeSubjects() []*subject {
-	return chosenOf(slices.Clone(c.results.Subjects), func(s *subject) bool { return c.options.wantsLarge(s.Name) })
+func (b *benchmark) largeSubjects() []*subject {
+	return selectWorkloads(slices.Clone(b.results.Subjects), func(s *subject) bool { return b.options.wantsLarge(s.Name) })
 }
 
-// haveDisk refuses at once what would fill the disk after minutes.
-func haveDisk(dir string, keys int) error {
+// checkDiskSpace refuses at once what would fill the disk after minutes.
+func checkDiskSpace(dir string, keys int) error {
 	var fs unix.Statfs_t
 	if err := unix.Statfs(dir, &fs); err != nil {
 		return err
@@ -100,19 +100,19 @@ func haveDisk(dir string, keys int) error {
 }
 
 // grow fills a new store up to each size, and plays the steps there. A step that fails ends it.
-func (c *contest) grow(ctx context.Context, sub *subject) error {
-	dir, err := os.MkdirTemp(c.dir, "sizes-"+sub.Name+"-")
+func (b *benchmark) grow(ctx context.Context, sub *subject) error {
+	dir, err := os.MkdirTemp(b.dir, "sizes-"+sub.Name+"-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	var stores [2]*growing
+	var stores [2]*growingStore
 	for i := range stores {
 		own, err := os.MkdirTemp(dir, "")
 		if err != nil {
 			return err
 		}
-		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(own, c.options.profile != "")
+		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(own, b.options.profile != "")
 		if err != nil {
 			return err
 		}
@@ -120,22 +120,22 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 		if _, err := p.ready(ctx, small.key(0)); err != nil {
 			return err
 		}
-		stores[i] = &growing{stage: c.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: c.options.settle, log: c.log}
+		stores[i] = &growingStore{stage: b.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: b.options.settle, log: b.log}
 		stores[i].process = p
 	}
 	g := stores[0]
 	g.control, stores[1].profile = stores[1], profiler{}
-	if _, err := g.control.fillTo(ctx, c.options.sizes[0]); err != nil {
+	if _, err := g.control.fillTo(ctx, b.options.sizes[0]); err != nil {
 		return fmt.Errorf("fill the control: %w", err)
 	}
-	return c.playSizes(ctx, sub, g)
+	return b.runSizes(ctx, sub, g)
 }
 
-func (c *contest) playSizes(ctx context.Context, sub *subject, g *growing) error {
-	for _, size := range c.options.sizes {
-		fill := step{"fill", func(g *growing, ctx context.Context) (metrics, error) { return g.fillTo(ctx, size) }}
+func (b *benchmark) runSizes(ctx context.Context, sub *subject, g *growingStore) error {
+	for _, size := range b.options.sizes {
+		fill := step{"fill", func(g *growingStore, ctx context.Context) (metrics, error) { return g.fillTo(ctx, size) }}
 		for _, s := range append([]step{fill}, steps()...) {
-			if s.name == defragName && float64(size) > c.options.defragTo*1e6 {
+			if s.name == defragName && float64(size) > b.options.defragTo*1e6 {
 				continue
 			}
 			if s.name != fill.name {
@@ -148,7 +148,7 @@ func (c *contest) playSizes(ctx context.Context, sub *subject, g *growing) error
 				return fmt.Errorf("%s at %d keys: %w", s.name, size, err)
 			}
 			m[keyCount] = float64(size)
-			if err := c.record(ctx, measurement{sizesName + "/" + s.name, sub.Name, 1, m, ""}, nil); err != nil {
+			if err := b.record(ctx, measurement{sizesName + "/" + s.name, sub.Name, 1, m, ""}, nil); err != nil {
 				return err
 			}
 		}
@@ -158,7 +158,7 @@ func (c *contest) playSizes(ctx context.Context, sub *subject, g *growing) error
 
 // cacheDatabase makes the server read its database, as each compaction does, unless it has just done so. The
 // kernel may evict pages that were unused for a minute, and a step would then measure the disk.
-func (g *growing) cacheDatabase(ctx context.Context) error {
+func (g *growingStore) cacheDatabase(ctx context.Context) error {
 	if time.Since(g.cached) < 15*time.Second {
 		return nil
 	}
@@ -173,7 +173,7 @@ func (g *growing) cacheDatabase(ctx context.Context) error {
 }
 
 // fillTo adds keys until there are so many, and reads the memory when it has settled.
-func (g *growing) fillTo(ctx context.Context, size int) (metrics, error) {
+func (g *growingStore) fillTo(ctx context.Context, size int) (metrics, error) {
 	const part = 2_000_000 // keys between two lines of progress
 	m, err := g.timed(sizesName+"-fill", func() error {
 		for g.keys.n < size {
@@ -194,7 +194,7 @@ func (g *growing) fillTo(ctx context.Context, size int) (metrics, error) {
 }
 
 // timed measures one long operation.
-func (g *growing) timed(name string, f func() error) (metrics, error) {
+func (g *growingStore) timed(name string, f func() error) (metrics, error) {
 	m, err := g.window(name, func() (tally, error) {
 		at := time.Now()
 		err := f()
@@ -207,7 +207,7 @@ func (g *growing) timed(name string, f func() error) (metrics, error) {
 }
 
 // settled adds the memory to m, after a while without work.
-func (g *growing) settled(ctx context.Context, m metrics) error {
+func (g *growingStore) settled(ctx context.Context, m metrics) error {
 	if err := pause(ctx, g.settle); err != nil {
 		return err
 	}
@@ -217,7 +217,7 @@ func (g *growing) settled(ctx context.Context, m metrics) error {
 	return err
 }
 
-func (g *growing) defragment(ctx context.Context) (metrics, error) {
+func (g *growingStore) defragment(ctx context.Context) (metrics, error) {
 	conn, err := dialPlain(g.process.addr)
 	if err != nil {
 		return nil, err
@@ -237,7 +237,7 @@ func (g *growing) defragment(ctx context.Context) (metrics, error) {
 }
 
 // restart stops the server gracefully and starts it again.
-func (g *growing) restart(ctx context.Context) (metrics, error) {
+func (g *growingStore) restart(ctx context.Context) (metrics, error) {
 	stop, err := g.process.stop()
 	if err != nil {
 		return nil, err
@@ -251,7 +251,7 @@ func (g *growing) restart(ctx context.Context) (metrics, error) {
 }
 
 // crash kills the server right after many puts, and starts it again.
-func (g *growing) crash(ctx context.Context) (metrics, error) {
+func (g *growingStore) crash(ctx context.Context) (metrics, error) {
 	if err := putSome(ctx, g.process.addr, g.keys, tailPuts); err != nil {
 		return nil, err
 	}
@@ -259,7 +259,7 @@ func (g *growing) crash(ctx context.Context) (metrics, error) {
 	return g.startAgain(ctx)
 }
 
-func (g *growing) startAgain(ctx context.Context) (metrics, error) {
+func (g *growingStore) startAgain(ctx context.Context) (metrics, error) {
 	p := g.process
 	if err := p.launch(g.profile.on()); err != nil {
 		return nil, err
@@ -268,7 +268,7 @@ func (g *growing) startAgain(ctx context.Context) (metrics, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := p.holds(ctx, g.keys); err != nil {
+	if err := p.checkKeys(ctx, g.keys); err != nil {
 		return nil, err
 	}
 	g.cached = time.Now() // a start reads all of it, and leaves none of it in the memory of the process
@@ -276,7 +276,7 @@ func (g *growing) startAgain(ctx context.Context) (metrics, error) {
 }
 
 // copyToLearner lets a new member fetch the store, and removes it again.
-func (g *growing) copyToLearner(ctx context.Context) (metrics, error) {
+func (g *growingStore) copyToLearner(ctx context.Context) (metrics, error) {
 	addrs, err := freeAddrs(2)
 	if err != nil {
 		return nil, err

@@ -16,10 +16,10 @@ func TestEveryLineOfSizesIsMeasuredAtEachSize(t *testing.T) {
 	o := testkit.Value(parseOptions([]string{"-kvd", oracle.Kvd(t).Path, "-sizes", "0.001,0.002", "-duration", "100ms", "-settle", "0s"}, io.Discard))(t)
 	o.duration /= 10
 	kvd := testkit.Value(newSubject(kvdName, o.kvd))(t).with("--unsafe-no-fsync", "--compaction-batch-limit=100000")
-	c := contest{options: o, dir: t.TempDir(), log: io.Discard, results: &results{Subjects: []*subject{kvd}}}
-	testkit.Must(t, c.sizes(t.Context()))
-	table := c.results.sizesTable(kvdName)
-	if faults := c.results.faults(); len(faults) > 0 || len(table) != 1+len(sizeLines()) {
+	b := benchmark{options: o, dir: t.TempDir(), log: io.Discard, results: &results{Subjects: []*subject{kvd}}}
+	testkit.Must(t, b.sizes(t.Context()))
+	table := b.results.sizesTable(kvdName)
+	if faults := b.results.faults(); len(faults) > 0 || len(table) != 1+len(sizeLines()) {
 		t.Fatalf("%d lines, faults: %q", len(table), faults)
 	}
 	for i, row := range table[1:] {
@@ -35,7 +35,7 @@ func TestSizeGoalsUseTheLargestGrowthOrAFixedSize(t *testing.T) {
 		r.Measurements = append(r.Measurements,
 			measurement{Workload: "sizes/fill", Subject: kvdName, Metrics: metrics{keyCount: size}},
 			measurement{Workload: "sizes/put", Subject: kvdName, Metrics: metrics{keyCount: size, cpuPerOp: v}},
-			measurement{Workload: "sizes/get", Subject: kvdName, Metrics: metrics{keyCount: size, cpuPerOp: v, ofControl + cpuPerOp: v / 1.1}},
+			measurement{Workload: "sizes/get", Subject: kvdName, Metrics: metrics{keyCount: size, cpuPerOp: v, controlPrefix + cpuPerOp: v / 1.1}},
 			measurement{Workload: "sizes/restart", Subject: kvdName, Metrics: metrics{keyCount: size, wallTime: v}})
 	}
 	var rows []string
@@ -55,7 +55,7 @@ func TestSizeGoalsUseTheLargestGrowthOrAFixedSize(t *testing.T) {
 }
 
 func TestSizesLargerThanTheDiskAreRejectedEarly(t *testing.T) {
-	if err := haveDisk(t.TempDir(), 1<<50); err == nil || !strings.Contains(err.Error(), "GB are free") {
+	if err := checkDiskSpace(t.TempDir(), 1<<50); err == nil || !strings.Contains(err.Error(), "GB are free") {
 		t.Errorf("got %v", err)
 	}
 }

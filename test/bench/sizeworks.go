@@ -12,14 +12,14 @@ const (
 	// number is fixed, so that each size's compaction has as much to remove.
 	writesPerS = 40_000
 	sizeTurns  = 10
-	// ofControl begins the name of a metric that is the control's.
-	ofControl = "control_"
+	// controlPrefix begins the name of a metric that is the control's.
+	controlPrefix = "control_"
 )
 
 // reads returns a step that reads among so many keys, or all. It warms up for twice as long as it
 // measures, so that the keys in use have been read before.
 func reads(name string, among, callers int, build func(space, caller) op) step {
-	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
+	return step{name, func(g *growingStore, ctx context.Context) (metrics, error) {
 		st := g.stage
 		st.warm = 2 * st.duration
 		return g.load(ctx, &st, name, among, callers, build)
@@ -28,7 +28,7 @@ func reads(name string, among, callers int, build func(space, caller) op) step {
 
 // writes returns a step that writes a fixed number of times among so many keys, or all.
 func writes(name string, among int, build func(space, caller) op) step {
-	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
+	return step{name, func(g *growingStore, ctx context.Context) (metrics, error) {
 		st := g.stage
 		st.warm, st.duration, st.limit = 0, time.Hour, int64(writesPerS*st.duration.Seconds())
 		st.profile = profiler{} // a profile takes as long as the stage may
@@ -38,9 +38,9 @@ func writes(name string, among int, build func(space, caller) op) step {
 
 // load lets callers work at the store and at its control by turns. The CPU of each counts in the other's turns, too:
 // a garbage collection may last longer than a turn.
-func (g *growing) load(ctx context.Context, st *stage, name string, among, callers int, build func(space, caller) op) (metrics, error) {
+func (g *growingStore) load(ctx context.Context, st *stage, name string, among, callers int, build func(space, caller) op) (metrics, error) {
 	var ops [2][]op
-	for i, store := range []*growing{g, g.control} {
+	for i, store := range []*growingStore{g, g.control} {
 		conns, closeAll, err := dialMany(store.process.addr, min(callers, 8))
 		if err != nil {
 			return nil, err
@@ -71,23 +71,23 @@ func (g *growing) load(ctx context.Context, st *stage, name string, among, calle
 		})
 		return done[1], err
 	})
-	return metrics{cpuPerOp: own[cpuPerOp], ofControl + cpuPerOp: control[cpuPerOp]}, err
+	return metrics{cpuPerOp: own[cpuPerOp], controlPrefix + cpuPerOp: control[cpuPerOp]}, err
 }
 
 // compactBoth removes what the writes have left behind, in the control and then in the store.
-func (g *growing) compactBoth(ctx context.Context) (metrics, error) {
+func (g *growingStore) compactBoth(ctx context.Context) (metrics, error) {
 	control, err := g.control.compact(ctx)
 	if err != nil {
 		return nil, err
 	}
 	m, err := g.compact(ctx)
 	if err == nil {
-		m[ofControl+cpuTime] = control[cpuTime]
+		m[controlPrefix+cpuTime] = control[cpuTime]
 	}
 	return m, err
 }
 
-func (g *growing) compact(ctx context.Context) (metrics, error) {
+func (g *growingStore) compact(ctx context.Context) (metrics, error) {
 	conn, err := dialPlain(g.process.addr)
 	if err != nil {
 		return nil, err

@@ -9,9 +9,9 @@ import (
 // smallKeys are the keys of a small store.
 var smallKeys = space{prefix: "/registry/pods/bench/pod-", n: 10_000, bytes: 256}
 
-// smallStoreWorks ask what memory a small store takes under load. Each has a new, empty server, and
+// smallStoreWorkloads ask what memory a small store takes under load. Each has a new, empty server, and
 // all servers get the same number of puts: each is a revision that stays.
-func smallStoreWorks() []workload {
+func smallStoreWorkloads() []workload {
 	return []workload{
 		{"smallstore", "A small store: puts to 10,000 keys as fast as they are answered", smallStore{"smallstore", 25_000, 0}.run},
 		{"smallstorecalm", "A small store: 4,000 puts a second to 10,000 keys", smallStore{"smallstorecalm", 12_000, 4000}.run},
@@ -47,12 +47,12 @@ func (s smallStore) run(ctx context.Context, st *stage) (metrics, error) {
 }
 
 // smallStores plays the works of a small store on one subject after the other.
-func (c *contest) smallStores(ctx context.Context) error {
-	for _, w := range chosenOf(smallStoreWorks(), func(w workload) bool { return c.options.wants(w.name) }) {
-		for round := 1; round <= c.options.rounds; round++ {
-			for _, sub := range c.results.Subjects {
-				m, err := c.playOnEmpty(ctx, round, sub, w)
-				if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+func (b *benchmark) smallStores(ctx context.Context) error {
+	for _, w := range selectWorkloads(smallStoreWorkloads(), func(w workload) bool { return b.options.wants(w.name) }) {
+		for round := 1; round <= b.options.rounds; round++ {
+			for _, sub := range b.results.Subjects {
+				m, err := b.runOnEmpty(ctx, round, sub, w)
+				if err := b.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
 					return err
 				}
 			}
@@ -61,15 +61,15 @@ func (c *contest) smallStores(ctx context.Context) error {
 	return nil
 }
 
-// playOnEmpty runs a workload on a new server without data.
-func (c *contest) playOnEmpty(ctx context.Context, round int, sub *subject, w workload) (metrics, error) {
-	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+// runOnEmpty runs a workload on a new server without data.
+func (b *benchmark) runOnEmpty(ctx context.Context, round int, sub *subject, w workload) (metrics, error) {
+	dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	st := c.stage(round)
-	if st.process, err = sub.start(dir, c.options.profile != ""); err != nil {
+	st := b.stage(round)
+	if st.process, err = sub.start(dir, b.options.profile != ""); err != nil {
 		return nil, err
 	}
 	defer st.process.kill()

@@ -17,11 +17,11 @@ import (
 const transferName = "transfer"
 
 // transfers measures kvctl's export and import with each subject, if -kvctl is given.
-func (c *contest) transfers(ctx context.Context) error {
-	for round := 1; round <= c.options.rounds && c.options.kvctl != ""; round++ {
-		for _, sub := range c.results.Subjects {
-			m, err := c.transfer(ctx, sub)
-			if err := c.record(ctx, measurement{transferName, sub.Name, round, m, ""}, err); err != nil {
+func (b *benchmark) transfers(ctx context.Context) error {
+	for round := 1; round <= b.options.rounds && b.options.kvctl != ""; round++ {
+		for _, sub := range b.results.Subjects {
+			m, err := b.transfer(ctx, sub)
+			if err := b.record(ctx, measurement{transferName, sub.Name, round, m, ""}, err); err != nil {
 				return err
 			}
 		}
@@ -31,8 +31,8 @@ func (c *contest) transfers(ctx context.Context) error {
 
 // transfer exports the keys of one server, imports them into an empty one, and compares the result
 // with the file.
-func (c *contest) transfer(ctx context.Context, sub *subject) (metrics, error) {
-	dir, err := os.MkdirTemp(c.dir, "transfer-")
+func (b *benchmark) transfer(ctx context.Context, sub *subject) (metrics, error) {
+	dir, err := os.MkdirTemp(b.dir, "transfer-")
 	if err != nil {
 		return nil, err
 	}
@@ -42,26 +42,26 @@ func (c *contest) transfer(ctx context.Context, sub *subject) (metrics, error) {
 		return nil, err
 	}
 	defer file.Close()
-	keys := space{prefix: "/registry/pods/transfer/pod-", n: c.options.transferKeys, bytes: 256}
+	keys := space{prefix: "/registry/pods/transfer/pod-", n: b.options.transferKeys, bytes: 256}
 	m := metrics{"transferred": float64(keys.n)}
 	err = withEmptyServer(ctx, sub, dir, func(p *process) error {
 		if err := fill(ctx, p.addr, keys); err != nil {
 			return err
 		}
-		return c.timeKvctl(ctx, p, m, file, "export", keys.prefix)
+		return b.timeKvctl(ctx, p, m, file, "export", keys.prefix)
 	})
 	if err != nil {
 		return nil, err
 	}
 	return m, withEmptyServer(ctx, sub, dir, func(p *process) error {
 		var out bytes.Buffer
-		if err := c.timeKvctl(ctx, p, m, &out, "import", file.Name()); err != nil {
+		if err := b.timeKvctl(ctx, p, m, &out, "import", file.Name()); err != nil {
 			return err
 		}
 		if !bytes.HasPrefix(out.Bytes(), fmt.Appendf(nil, "%d created", keys.n)) {
 			return fmt.Errorf("import of %d keys: %s", keys.n, &out)
 		}
-		return c.timeKvctl(ctx, p, m, io.Discard, "diff", "file:"+file.Name(), keys.prefix)
+		return b.timeKvctl(ctx, p, m, io.Discard, "diff", "file:"+file.Name(), keys.prefix)
 	})
 }
 
@@ -84,10 +84,10 @@ func withEmptyServer(ctx context.Context, sub *subject, parent string, do func(*
 
 // timeKvctl runs a command of kvctl, and records its wall time, CPU time and peak memory. It polls
 // VmHWM, because the peak that wait4 reports includes this process's memory from before the exec.
-func (c *contest) timeKvctl(ctx context.Context, p *process, m metrics, out io.Writer, args ...string) error {
+func (b *benchmark) timeKvctl(ctx context.Context, p *process, m metrics, out io.Writer, args ...string) error {
 	var errs bytes.Buffer
-	cmd := exec.CommandContext(ctx, c.options.kvctl, append(args, "--endpoints="+p.addr, "--command-timeout=1m")...)
-	cmd.Env = append(oracle.Environment(), "TMPDIR="+c.dir)
+	cmd := exec.CommandContext(ctx, b.options.kvctl, append(args, "--endpoints="+p.addr, "--command-timeout=1m")...)
+	cmd.Env = append(oracle.Environment(), "TMPDIR="+b.dir)
 	cmd.Stdout, cmd.Stderr = out, &errs
 	start := time.Now()
 	if err := cmd.Start(); err != nil {

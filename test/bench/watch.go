@@ -19,14 +19,14 @@ import (
 )
 
 const (
-	watchers      = 100
-	watchConns    = 4
-	watchWriters  = 8
-	pacedPerS     = 500  // puts a second, all writers together
-	calmPerS      = 300  // the same for calmName
-	floodPerS     = 1000 // puts in all for each second of the stage's duration
-	sampleEvents  = 64   // one answer in so many is decoded by each watcher
-	drainPatience = 2 * time.Minute
+	watchers     = 100
+	watchConns   = 4
+	watchWriters = 8
+	pacedPerS    = 500  // puts a second, all writers together
+	calmPerS     = 300  // the same for calmName
+	floodPerS    = 1000 // puts in all for each second of the stage's duration
+	sampleEvents = 64   // one answer in so many is decoded by each watcher
+	drainTimeout = 2 * time.Minute
 )
 
 // watched is the prefix under which nothing is put but for the watchers.
@@ -65,18 +65,18 @@ func watchFlood(ctx context.Context, st *stage) (metrics, error) {
 // watcher has received every event. One operation is one event delivered to
 // one watcher; the puts are part of the cost and nothing is subtracted.
 func watch(ctx context.Context, st *stage, name string, puts, perSecond int64) (metrics, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*st.duration+drainPatience)
+	ctx, cancel := context.WithTimeout(ctx, 2*st.duration+drainTimeout)
 	defer cancel()
-	a, err := openAudience(ctx, st.servers(), everyEvent)
+	a, err := openWatcherGroup(ctx, st.servers(), everyEvent)
 	if err != nil {
 		return nil, err
 	}
 	defer a.close()
-	return st.audience(ctx, a, name, st.process.addr, puts, perSecond)
+	return st.measureDelivery(ctx, a, name, st.process.addr, puts, perSecond)
 }
 
-// audience measures the cost of delivering puts at a server to the audience.
-func (st *stage) audience(ctx context.Context, a *audience, name, at string, puts, perSecond int64) (metrics, error) {
+// measureDelivery measures the cost of delivering puts at a server to the audience.
+func (st *stage) measureDelivery(ctx context.Context, a *watcherGroup, name, at string, puts, perSecond int64) (metrics, error) {
 	writers, closeAll, err := dialMany(at, 2)
 	if err != nil {
 		return nil, err
@@ -84,14 +84,14 @@ func (st *stage) audience(ctx context.Context, a *audience, name, at string, put
 	defer closeAll()
 
 	warm := max(1, int64(float64(puts)*st.warm.Seconds()/st.duration.Seconds()))
-	if _, err := a.play(ctx, writers, warm, perSecond); err != nil {
+	if _, err := a.deliver(ctx, writers, warm, perSecond); err != nil {
 		return nil, fmt.Errorf("while warming up: %w", err)
 	}
 	a.forgetLatencies()
 	var putRate float64
 	m, err := st.window(name, func() (t tally, err error) {
 		at := time.Now()
-		written, err := a.play(ctx, writers, puts, perSecond)
+		written, err := a.deliver(ctx, writers, puts, perSecond)
 		if err != nil {
 			return tally{}, err
 		}
@@ -105,18 +105,18 @@ func (st *stage) audience(ctx context.Context, a *audience, name, at string, put
 	return m, nil
 }
 
-// crowd describes the watchers and the keys that they watch.
-type crowd struct {
+// watcherSpec describes the watchers and the keys that they watch.
+type watcherSpec struct {
 	watchers, conns int
 	keys            space  // that the writers put
 	request         []byte // that creates a watch
 }
 
-var everyEvent = crowd{watchers, watchConns, watched, appendWatch(nil, []byte(watched.prefix), watched.end())}
+var everyEvent = watcherSpec{watchers, watchConns, watched, appendWatch(nil, []byte(watched.prefix), watched.end())}
 
-// audience is the watchers and what they have heard.
-type audience struct {
-	crowd
+// watcherGroup is the watchers and what they have heard.
+type watcherGroup struct {
+	watcherSpec
 	close    func()
 	members  []*watcher
 	due      int64 // events that all watchers together should have had by now
@@ -127,7 +127,7 @@ type audience struct {
 
 // watcher receives one watch stream.
 type watcher struct {
-	audience *audience
+	audience *watcherGroup
 	stream   grpc.ClientStream
 	out      reply
 	answers  int          // and at first a number of its own, so that not all check at once
@@ -138,22 +138,22 @@ type watcher struct {
 	latencies []int64 // of sampled events, from before the put to the decoded event
 }
 
-// openAudience creates all watchers, on connections to the servers in turn, and waits until
+// openWatcherGroup creates all watchers, on connections to the servers in turn, and waits until
 // each is confirmed.
-func openAudience(ctx context.Context, servers []*process, who crowd) (*audience, error) {
+func openWatcherGroup(ctx context.Context, servers []*process, spec watcherSpec) (*watcherGroup, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	conns, closeConns, err := dialAll(servers, who.conns)
+	conns, closeConns, err := dialAll(servers, spec.conns)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	a := &audience{crowd: who, failed: make(chan error, 1)}
+	a := &watcherGroup{watcherSpec: spec, failed: make(chan error, 1)}
 	a.close = func() {
 		cancel()
 		a.receives.Wait()
 		closeConns()
 	}
-	for i := range who.watchers {
+	for i := range spec.watchers {
 		w, err := a.open(ctx, conns[i%len(conns)])
 		if err != nil {
 			a.close()
@@ -173,7 +173,7 @@ func openAudience(ctx context.Context, servers []*process, who crowd) (*audience
 	return a, nil
 }
 
-func (a *audience) open(ctx context.Context, conn *grpc.ClientConn) (*watcher, error) {
+func (a *watcherGroup) open(ctx context.Context, conn *grpc.ClientConn) (*watcher, error) {
 	stream, err := openWatch(ctx, conn, a.request)
 	if err != nil {
 		return nil, err
@@ -261,10 +261,10 @@ func (w *watcher) checkEvents() error {
 	return nil
 }
 
-// play lets the writers put so many times, at a pace if perSecond is not
+// deliver lets the writers put so many times, at a pace if perSecond is not
 // zero, and waits until all watchers have all of it. It returns how long the
 // writers took.
-func (a *audience) play(ctx context.Context, conns []*grpc.ClientConn, puts, perSecond int64) (time.Duration, error) {
+func (a *watcherGroup) deliver(ctx context.Context, conns []*grpc.ClientConn, puts, perSecond int64) (time.Duration, error) {
 	start := time.Now()
 	var next atomic.Int64 // number of the put to be made
 	ops := make([]op, watchWriters)
@@ -298,8 +298,8 @@ func (a *audience) play(ctx context.Context, conns []*grpc.ClientConn, puts, per
 
 // put puts a value that says when it was put, each put at its own time
 // since start if there is a pace.
-func (a *audience) put(conn *grpc.ClientConn, next *atomic.Int64, start time.Time, perSecond int64) op {
-	u := unary{conn: conn, method: methodPut, sample: math.MaxInt, least: 4}
+func (a *watcherGroup) put(conn *grpc.ClientConn, next *atomic.Int64, start time.Time, perSecond int64) op {
+	u := unary{conn: conn, method: methodPut, sample: math.MaxInt, minBytes: 4}
 	value := slices.Clone(a.keys.value(0))
 	return func(ctx context.Context) error {
 		n := next.Add(1) - 1
@@ -312,7 +312,7 @@ func (a *audience) put(conn *grpc.ClientConn, next *atomic.Int64, start time.Tim
 	}
 }
 
-func (a *audience) forgetLatencies() {
+func (a *watcherGroup) forgetLatencies() {
 	for _, w := range a.members {
 		w.mu.Lock()
 		w.latencies = nil
@@ -320,7 +320,7 @@ func (a *audience) forgetLatencies() {
 	}
 }
 
-func (a *audience) latencies() []int64 {
+func (a *watcherGroup) latencies() []int64 {
 	var all []int64
 	for _, w := range a.members {
 		w.mu.Lock()

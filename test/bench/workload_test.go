@@ -54,7 +54,7 @@ func TestWorkloads(t *testing.T) {
 		cs := &clusterStage{stage: *st}
 		cs.others = []*process{member}
 		cs.process = &process{subject: kvd, addr: testkit.FreeAddress(t), cmd: member.cmd} // a leader that does not listen
-		for _, w := range chosenOf(clusterWorkloads(), func(w clusterWorkload) bool { return w.name == "get3" || w.name == "put3" }) {
+		for _, w := range selectWorkloads(clusterWorkloads(), func(w clusterWorkload) bool { return w.name == "get3" || w.name == "put3" }) {
 			if m, err := w.run(ctx, cs); (err == nil) != (w.name == "get3") {
 				t.Errorf("%s without the leader: %v, %v", w.name, m, err)
 			}
@@ -76,7 +76,7 @@ func TestWorkloads(t *testing.T) {
 	} {
 		t.Run(fault.name+" is found", func(t *testing.T) {
 			testkit.Value(kv.Do(ctx, fault.op))(t)
-			for _, w := range chosenOf(workloads(), func(w workload) bool { return w.name == "range" || w.name == "stream" }) {
+			for _, w := range selectWorkloads(workloads(), func(w workload) bool { return w.name == "range" || w.name == "stream" }) {
 				if m, err := w.run(ctx, st); err == nil {
 					t.Errorf("%s was measured: %v", w.name, m)
 				}

@@ -191,7 +191,7 @@ func TestInvalidTokenOptionsAreRejectedAsInEtcd(t *testing.T) {
 		for _, binary := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 			m := oracle.Launch(t, binary, oracle.Options{Args: []string{"--auth-token=" + option}})
 			exit := m.WaitExit()
-			if exit.InOrder() || !strings.Contains(m.Log(), "auth") {
+			if exit.Graceful() || !strings.Contains(m.Log(), "auth") {
 				t.Errorf("%s with --auth-token=%s ends with %v:\n%s", binary.Name, option, exit, m.Log())
 			}
 		}

@@ -18,7 +18,7 @@ import (
 // testContext is a context that outlives no test, but a thousand calls on a busy machine.
 func testContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 5*oracle.SettleWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*oracle.SettleTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }

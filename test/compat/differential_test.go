@@ -33,10 +33,10 @@ var variants = []struct {
 func TestEveryAnswerMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := oracle.Etcd(t), oracle.UnderTest(t)
+	reference, underTest := oracle.Etcd(t), oracle.UnderTest(t)
 	if text := os.Getenv("KVD_COMPAT_SEED"); text != "" {
 		seed := testkit.Value(strconv.ParseUint(text, 10, 64))(t)
-		runSequence(t, judge, judged, seed, min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
+		runSequence(t, reference, underTest, seed, min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		return
 	}
 	total := testkit.Number(t, "KVD_COMPAT_OPS", testkit.Repetitions(6, 21)*opsOfASequence)
@@ -46,16 +46,16 @@ func TestEveryAnswerMatchesEtcd(t *testing.T) {
 		total -= n
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
 			t.Parallel()
-			runSequence(t, judge, judged, seed, n)
+			runSequence(t, reference, underTest, seed, n)
 		})
 	}
 }
 
 // runSequence sends the n operations that follow from a seed.
-func runSequence(t *testing.T, judge, judged oracle.Binary, seed uint64, n int) {
+func runSequence(t *testing.T, reference, underTest oracle.Binary, seed uint64, n int) {
 	t.Helper()
 	variant := variants[seed%uint64(len(variants))]
-	s := newSession(t, judge, judged, variant.flags)
+	s := newSession(t, reference, underTest, variant.flags)
 	g := &generator{Rand: rand.New(rand.NewPCG(seed, 0)), model: s.model, limits: variant.limits}
 	restartAt := g.IntN(2 * n) // one sequence in two is interrupted
 	began := time.Now()
@@ -78,7 +78,7 @@ func runSequence(t *testing.T, judge, judged oracle.Binary, seed uint64, n int) 
 			t.Errorf("seed %d (%s), operation %d: %v\nafter\n%sreplay with KVD_COMPAT_SEED=%d",
 				seed, variant.name, len(ops)-1, d, script(ops, testkit.Number(t, "KVD_COMPAT_SCRIPT", 12)), seed)
 			if os.Getenv("KVD_COMPAT_SHRINK") == "1" {
-				ops = shrink(t, judge, judged, variant.flags, ops)
+				ops = shrink(t, reference, underTest, variant.flags, ops)
 				t.Fatalf("%d operations are enough:\n%s", len(ops), script(ops, len(ops)))
 			}
 			if differences++; differences >= testkit.Number(t, "KVD_COMPAT_DIFFERENCES", 1) {

@@ -92,7 +92,7 @@ func TestDiscoveryRegistrationMatchesEtcd(t *testing.T) {
 				rows[i] = r.registered(t, 1)[0]
 				m.WaitLog("waiting for peers from discovery service")
 				testkit.Must(t, m.Signal(syscall.SIGTERM))
-				if _, err := m.Wait(oracle.ReadyWithin); err != nil {
+				if _, err := m.Wait(oracle.ReadyTimeout); err != nil {
 					t.Errorf("%s waits and cannot be stopped: %v", bin.Name, err)
 				}
 				r.clear(t)

@@ -35,7 +35,7 @@ func TestAMemberWithoutQuorumDiffersAsDocumented(t *testing.T) {
 	const noLeader = "Unavailable etcdserver: no leader"
 	checkDocumented(t, start, []documented[*served]{
 		{"a membership change", "at the deadline", "earlier: DeadlineExceeded", func(t *testing.T, s *served) string {
-			ctx, cancel := context.WithTimeout(t.Context(), requestTimeout+patience(s.Binary))
+			ctx, cancel := context.WithTimeout(t.Context(), requestTimeout+responseWait(s.Binary))
 			defer cancel()
 			_, err := pb.NewClusterClient(s.conn).MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: s.self.member, PeerURLs: []string{s.PeerURL}})
 			if deadline, _ := ctx.Deadline(); time.Until(deadline) < 100*time.Millisecond {
@@ -148,7 +148,7 @@ func (s *served) survives(ops ...op) string {
 	if s.try(put("alive", "v")) == "OK" {
 		return "serves"
 	}
-	return fmt.Sprint("exits in order: ", s.WaitExit().InOrder())
+	return fmt.Sprint("exits in order: ", s.WaitExit().Graceful())
 }
 
 func TestRequestsThatCrashEtcdDoNotCrashKvd(t *testing.T) {

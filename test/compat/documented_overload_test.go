@@ -96,7 +96,7 @@ func TestOverloadDiffersAsDocumented(t *testing.T) {
 			})
 		}},
 		{"a full port", "new: no response; idle: no response", "new: OK; idle: too_many_connections", func(t *testing.T, bin oracle.Binary) string {
-			m := oracle.Start(t, bin, oracle.Options{Under: []string{"prlimit", "--nofile=256"}})
+			m := oracle.Start(t, bin, oracle.Options{Wrapper: []string{"prlimit", "--nofile=256"}})
 			idle := http2Conn(t, m.Address())
 			testkit.Value(idle.ReadFrame())(t)
 			// etcd allows 106 connections, and kvd 86. If kvd had to evict many at once, it would close

@@ -26,7 +26,7 @@ func launched(t *testing.T, bin oracle.Binary, o oracle.Options) string {
 	t.Helper()
 	m := oracle.Launch(t, bin, o)
 	defer m.Kill()
-	if m.Ready(oracle.ReadyWithin) == nil {
+	if m.Ready(oracle.ReadyTimeout) == nil {
 		return "starts"
 	}
 	return fmt.Sprint("status ", m.WaitExit().ExitCode())

@@ -75,9 +75,9 @@ func checkEach(t *testing.T, cases []documented[oracle.Binary]) {
 
 func isEtcd(bin oracle.Binary) bool { return bin.Name == "etcd" }
 
-// patience is how long to wait for something that only kvd does. A busy machine can neither make
+// responseWait is how long to wait for something that only kvd does. A busy machine can neither make
 // etcd do it nor keep kvd from doing it.
-func patience(bin oracle.Binary) time.Duration {
+func responseWait(bin oracle.Binary) time.Duration {
 	if isEtcd(bin) {
 		return 300 * time.Millisecond
 	}
@@ -89,7 +89,7 @@ func soon(bin oracle.Binary, results <-chan string) string {
 	select {
 	case result := <-results:
 		return result
-	case <-time.After(patience(bin)):
+	case <-time.After(responseWait(bin)):
 		return "no response"
 	}
 }
@@ -420,7 +420,7 @@ func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 			return s.try(txn(nil, nil))
 		}},
 		{"a token that names a future log index", "DeadlineExceeded", "Unauthenticated", func(t *testing.T, s *served) string {
-			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", "unknown.1000000"), patience(s.Binary))
+			ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "token", "unknown.1000000"), responseWait(s.Binary))
 			defer cancel()
 			got := outcome(pb.NewKVClient(s.conn).Range(ctx, everything()))
 			if deadline, _ := ctx.Deadline(); !time.Now().Before(deadline) {
@@ -478,7 +478,7 @@ func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 
 // happensSoon reports whether a condition becomes true within the server's patience.
 func happensSoon(bin oracle.Binary, holds func() bool) bool {
-	return testkit.RetryFor(patience(bin), func(context.Context) error {
+	return testkit.RetryFor(responseWait(bin), func(context.Context) error {
 		if !holds() {
 			return io.ErrNoProgress
 		}
@@ -593,15 +593,15 @@ func TestQuotaDiffersAsDocumented(t *testing.T) {
 			return fmt.Sprint("writable: ", happensSoon(s.Binary, func() bool { return s.try(put("k", "v")) == "OK" }))
 		}},
 		{"the alarm of a removed member", "disarmed: false, other: true", "disarmed: true, other: true", func(t *testing.T, s *served) string {
-			const stranger = 7
+			const outsider = 7
 			removed := s.addLearner(t)
 			s.must(t, cluster("MemberRemove", &pb.MemberRemoveRequest{ID: removed}),
-				setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, stranger), setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, removed))
+				setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, outsider), setAlarm(pb.AlarmRequest_ACTIVATE, pb.AlarmType_NOSPACE, removed))
 			raised := func(id uint64) bool {
 				alarms := testkit.Value(s.client.AlarmList(t.Context()))(t).Alarms
 				return slices.ContainsFunc(alarms, func(a *pb.AlarmMember) bool { return a.MemberID == id })
 			}
-			return fmt.Sprint("disarmed: ", happensSoon(s.Binary, func() bool { return !raised(removed) }), ", other: ", raised(stranger))
+			return fmt.Sprint("disarmed: ", happensSoon(s.Binary, func() bool { return !raised(removed) }), ", other: ", raised(outsider))
 		}},
 	})
 }

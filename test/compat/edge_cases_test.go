@@ -204,8 +204,8 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 func TestQuotaIsEnforcedAsInEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := pair(t, "--quota-backend-bytes=4000000")
-	for _, m := range []*oracle.Member{judge, judged} {
+	reference, underTest := pair(t, "--quota-backend-bytes=4000000")
+	for _, m := range []*oracle.Member{reference, underTest} {
 		ctx, conn := context.Background(), m.Dial()
 		keys, maintenance := pb.NewKVClient(conn), pb.NewMaintenanceClient(conn)
 		var err error
@@ -255,8 +255,8 @@ func TestQuotaIsEnforcedAsInEtcd(t *testing.T) {
 
 func TestPeriodicCompactionHappens(t *testing.T) {
 	t.Parallel()
-	judge, judged := pair(t, "--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")
-	for _, m := range []*oracle.Member{judge, judged} {
+	reference, underTest := pair(t, "--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")
+	for _, m := range []*oracle.Member{reference, underTest} {
 		keys := pb.NewKVClient(m.Dial())
 		testkit.Eventually(t, m.Binary.Name+" compacts revision 2", func() bool {
 			testkit.Value(keys.Put(t.Context(), &pb.PutRequest{Key: []byte("a")}))(t)

@@ -37,7 +37,7 @@ func dataDirChosenBy(t *testing.T, server oracle.Binary, args, environ string) s
 	}
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, "etcd.conf"), []byte(file), 0o600))
 	cmd.Dir = dir
-	cmd.Env = slices.Concat(oracle.Environment(), oracle.Quick(), strings.Fields(environ))
+	cmd.Env = slices.Concat(oracle.Environment(), oracle.LowCPUEnv(), strings.Fields(environ))
 	testkit.Must(t, cmd.Start())
 	running, exited := context.WithCancel(context.Background())
 	go func() {

@@ -163,14 +163,14 @@ func debiansEtcdctl() (oracle.Binary, error) {
 // others against etcd, which are to write the same.
 func compareSessions(t *testing.T, client oracle.Binary, steps []step, others ...oracle.Binary) {
 	t.Helper()
-	judge := &terminal{t: t, client: client, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})}
-	judged := []*terminal{{t: t, client: client, member: oracle.Start(t, oracle.UnderTest(t), oracle.Options{})}}
+	reference := &terminal{t: t, client: client, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})}
+	underTest := []*terminal{{t: t, client: client, member: oracle.Start(t, oracle.UnderTest(t), oracle.Options{})}}
 	for _, other := range others {
-		judged = append(judged, &terminal{t: t, client: other, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})})
+		underTest = append(underTest, &terminal{t: t, client: other, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})})
 	}
 	for _, s := range steps {
-		want := judge.play(s)
-		for _, one := range judged {
+		want := reference.play(s)
+		for _, one := range underTest {
 			if one.client.Name == "kvctl" && (s.args == "version" || s.args == "nonsense") {
 				continue // its words are its own
 			}
@@ -213,7 +213,7 @@ func (p *terminal) play(s step) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*answerWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, p.client.Path, args...)
-	cmd.Env = append(append(oracle.Patience(args), oracle.Quick()...), "PATH="+os.Getenv("PATH"), "HOME="+p.t.TempDir(), "ETCDCTL_API=3")
+	cmd.Env = append(append(oracle.TimeoutEnv(args), oracle.LowCPUEnv()...), "PATH="+os.Getenv("PATH"), "HOME="+p.t.TempDir(), "ETCDCTL_API=3")
 	cmd.Stdin = strings.NewReader(s.stdin)
 	var out []byte
 	var err error

@@ -70,7 +70,7 @@ func TestForceNewClusterWorksOnEtcdData(t *testing.T) {
 			etcd = oracle.Start(t, oracle.Etcd(t), kvd.Options) // the option may stay
 			compareStates(t, before, stateOf(t, etcd))
 			testkit.Must(t, etcd.Signal(syscall.SIGKILL))
-			<-etcd.Ended()
+			<-etcd.Exited()
 			again := kvd.Options
 			again.Args = survivor.Args
 			compareStates(t, before, stateOf(t, oracle.Start(t, oracle.UnderTest(t), again)))

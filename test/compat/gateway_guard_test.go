@@ -35,10 +35,10 @@ func TestTheGatewayObeysItsFlags(t *testing.T) {
 		{"--max-request-bytes=100", []gatewayRequest{put, {path: "/v3/kv/put", body: `{"key":"` + strings.Repeat("Zm9v", 50) + `"}`}}},
 		{"--max-txn-ops=1", []gatewayRequest{{path: "/v3/kv/txn", body: `{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}`}}},
 	} {
-		judge, judged := pair(t, c.flag)
-		desks := [2]gatewayClient{newGatewayClient(t, judge), newGatewayClient(t, judged)}
+		reference, underTest := pair(t, c.flag)
+		gateways := [2]gatewayClient{newGatewayClient(t, reference), newGatewayClient(t, underTest)}
 		for _, l := range c.gatewayRequests {
-			if a, b := desks[0].send(l), desks[1].send(l); a != b {
+			if a, b := gateways[0].send(l), gateways[1].send(l); a != b {
 				t.Errorf("%s: POST %s %s %q\n--- etcd\n%s\n--- kvd\n%s", c.flag, l.path, clip(l.body, 100), l.header, a, b)
 			}
 		}
@@ -50,9 +50,9 @@ func TestTheGatewayObeysItsFlags(t *testing.T) {
 func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := pair(t, "--host-whitelist=good.example,127.0.0.1")
+	reference, underTest := pair(t, "--host-whitelist=good.example,127.0.0.1")
 	for host, want := range map[string]int{"good.example": 200, "good.example:2379": 200, "bad.example": 421, "127.0.0.1": 200, "127.0.0.2": 421} {
-		for _, m := range []*oracle.Member{judge, judged} {
+		for _, m := range []*oracle.Member{reference, underTest} {
 			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, m.ClientURL+"/v3/kv/put", strings.NewReader(`{"key":"Zm9v"}`))
 			testkit.Must(t, err)
 			req.Host = host
@@ -70,21 +70,21 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 func TestGatewayAuthenticatesTokens(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := pair(t, "--bcrypt-cost=4")
-	var told [2][]string
-	for i, m := range []*oracle.Member{judge, judged} {
-		told[i] = withTokens(t, m)
+	reference, underTest := pair(t, "--bcrypt-cost=4")
+	var responses [2][]string
+	for i, m := range []*oracle.Member{reference, underTest} {
+		responses[i] = withTokens(t, m)
 	}
-	if !slices.Equal(told[0], told[1]) {
-		for i := range told[0] {
-			if a, b := told[0][i], told[1][i]; a != b {
+	if !slices.Equal(responses[0], responses[1]) {
+		for i := range responses[0] {
+			if a, b := responses[0][i], responses[1][i]; a != b {
 				t.Errorf("--- etcd\n%s\n--- kvd\n%s", a, b)
 			}
 		}
 	}
 }
 
-func withTokens(t *testing.T, m *oracle.Member) (told []string) {
+func withTokens(t *testing.T, m *oracle.Member) (responses []string) {
 	t.Helper()
 	d := newGatewayClient(t, m)
 	for _, l := range []gatewayRequest{
@@ -98,7 +98,7 @@ func withTokens(t *testing.T, m *oracle.Member) (told []string) {
 		{path: "/v3/auth/enable"},
 		{path: "/v3/auth/authenticate", body: `{"name":"u","password":"wrong"}`},
 	} {
-		told = append(told, l.path+" "+d.send(l))
+		responses = append(responses, l.path+" "+d.send(l))
 	}
 	users := map[string]string{"nobody": "", "a stranger": "no.token", "u": tokenFor(t, m, "u"), "root": tokenFor(t, m, "root")}
 	for _, name := range []string{"nobody", "a stranger", "u", "root"} {
@@ -117,13 +117,13 @@ func withTokens(t *testing.T, m *oracle.Member) (told []string) {
 			{path: "/v3/maintenance/hashkv"},
 		} {
 			l.header = header
-			told = append(told, name+" "+l.path+" "+d.send(l))
+			responses = append(responses, name+" "+l.path+" "+d.send(l))
 		}
 	}
 	for _, protocol := range []string{"Bearer, " + users["u"], "Bearer, no.token", ""} {
-		told = append(told, overSocketAs(t, d, m, protocol))
+		responses = append(responses, overSocketAs(t, d, m, protocol))
 	}
-	return told
+	return responses
 }
 
 func tokenFor(t *testing.T, m *oracle.Member, name string) string {
@@ -169,7 +169,7 @@ func TestGatewayDoesNotAuthenticateByCertificate(t *testing.T) {
 		"--trusted-ca-file=" + a.File("ca.crt"), "--client-cert-auth", "--bcrypt-cost=4",
 	}
 	root := a.ClientConfig(a.Issue("root"))
-	var told [2][]string
+	var responses [2][]string
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m, address := startSecure(t, bin, flags...)
 		auth := pb.NewAuthClient(m.Dial())
@@ -181,7 +181,7 @@ func TestGatewayDoesNotAuthenticateByCertificate(t *testing.T) {
 				if path == "/version" {
 					method = http.MethodGet
 				}
-				told[i] = append(told[i], path+" "+answerOf(t, client, method, "https://"+address+path))
+				responses[i] = append(responses[i], path+" "+answerOf(t, client, method, "https://"+address+path))
 			}
 		}
 		ask()
@@ -203,12 +203,12 @@ func TestGatewayDoesNotAuthenticateByCertificate(t *testing.T) {
 		}
 		ask()
 	}
-	for i := range told[0] {
-		if told[0][i] != told[1][i] {
-			t.Errorf("etcd: %s\nkvd:  %s", told[0][i], told[1][i])
+	for i := range responses[0] {
+		if responses[0][i] != responses[1][i] {
+			t.Errorf("etcd: %s\nkvd:  %s", responses[0][i], responses[1][i])
 		}
 	}
-	if last := told[1][3]; !strings.Contains(last, "400") {
+	if last := responses[1][3]; !strings.Contains(last, "400") {
 		t.Errorf("root's certificate is taken: %s", last)
 	}
 }

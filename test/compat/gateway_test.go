@@ -194,10 +194,10 @@ func gatewayRequests() []gatewayRequest {
 // answers as JSON.
 func TestEveryGatewayPathMatchesEtcd(t *testing.T) {
 	t.Parallel()
-	judge, judged := pair(t)
-	desks := [2]gatewayClient{newGatewayClient(t, judge), newGatewayClient(t, judged)}
+	reference, underTest := pair(t)
+	gateways := [2]gatewayClient{newGatewayClient(t, reference), newGatewayClient(t, underTest)}
 	for _, l := range gatewayRequests() {
-		a, b := desks[0].send(l), desks[1].send(l)
+		a, b := gateways[0].send(l), gateways[1].send(l)
 		if a != b {
 			t.Errorf("POST %s %s %q\n--- etcd\n%s\n--- kvd\n%s", l.path, clip(l.body, 300), l.header, clip(a, 3000), clip(b, 3000))
 		}
@@ -205,7 +205,7 @@ func TestEveryGatewayPathMatchesEtcd(t *testing.T) {
 	for _, method := range []string{"GET", "PUT", "DELETE", "HEAD", "OPTIONS", "PATCH"} {
 		for _, path := range []string{"/v3/kv/range", "/v3/watch", "/v3/nosuch", "/v3/"} {
 			p := page{method: method, path: path}
-			if a, b := canonicalPage(fetch(t, judge.ClientURL, p)), canonicalPage(fetch(t, judged.ClientURL, p)); a != b {
+			if a, b := canonicalPage(fetch(t, reference.ClientURL, p)), canonicalPage(fetch(t, underTest.ClientURL, p)); a != b {
 				t.Errorf("%s %s\n--- etcd\n%s\n--- kvd\n%s", method, path, a, b)
 			}
 		}
@@ -412,24 +412,24 @@ func snapshotShape(body string) string {
 func TestAWebsocketMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := pair(t)
-	var told [2][]string
-	for i, m := range []*oracle.Member{judge, judged} {
-		told[i] = overSocket(t, m)
+	reference, underTest := pair(t)
+	var responses [2][]string
+	for i, m := range []*oracle.Member{reference, underTest} {
+		responses[i] = overSocket(t, m)
 	}
-	if !slices.Equal(told[0], told[1]) {
-		t.Errorf("--- etcd\n%s\n--- kvd\n%s", strings.Join(told[0], "\n"), strings.Join(told[1], "\n"))
+	if !slices.Equal(responses[0], responses[1]) {
+		t.Errorf("--- etcd\n%s\n--- kvd\n%s", strings.Join(responses[0], "\n"), strings.Join(responses[1], "\n"))
 	}
 }
 
-func overSocket(t *testing.T, m *oracle.Member) (told []string) {
+func overSocket(t *testing.T, m *oracle.Member) (responses []string) {
 	t.Helper()
 	d := newGatewayClient(t, m)
 	open := func(path string, header http.Header) *websocket.Conn {
 		conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(m.ClientURL, "http")+path, header)
 		testkit.Must(t, err)
 		r.Body.Close()
-		told = append(told, fmt.Sprint(r.Status, r.Header["Sec-Websocket-Protocol"]))
+		responses = append(responses, fmt.Sprint(r.Status, r.Header["Sec-Websocket-Protocol"]))
 		testkit.Must(t, conn.SetReadDeadline(time.Now().Add(answerWithin)))
 		return conn
 	}
@@ -439,7 +439,7 @@ func overSocket(t *testing.T, m *oracle.Member) (told []string) {
 	hear := func(conn *websocket.Conn) {
 		kind, frame, err := conn.ReadMessage()
 		testkit.Must(t, err)
-		told = append(told, fmt.Sprint(kind, canonical(local.ReplaceAllString(d.names.Replace(string(frame)), `"$1":"N"`))))
+		responses = append(responses, fmt.Sprint(kind, canonical(local.ReplaceAllString(d.names.Replace(string(frame)), `"$1":"N"`))))
 	}
 	watch := open("/v3/watch", nil)
 	defer watch.Close()
@@ -451,11 +451,11 @@ func overSocket(t *testing.T, m *oracle.Member) (told []string) {
 	hear(keep)
 	say(keep, `{"ID":6}`)
 	hear(keep)
-	told = append(told, d.send(gatewayRequest{path: "/v3/kv/put", body: `{"key":"d3M=","value":"Mg=="}`}))
+	responses = append(responses, d.send(gatewayRequest{path: "/v3/kv/put", body: `{"key":"d3M=","value":"Mg=="}`}))
 	hear(watch)
 	say(watch, `{"progress_request":{}}`)
 	hear(watch)
 	say(watch, `{"cancel_request":{"watch_id":"0"}}`)
 	hear(watch)
-	return told
+	return responses
 }

@@ -72,29 +72,29 @@ var healthPages = pages[:18]
 
 func TestHTTPEndpointsMatchEtcd(t *testing.T) {
 	t.Parallel()
-	judge, judged := pair(t)
-	comparePages(t, "", judge, judged, pages)
+	reference, underTest := pair(t)
+	comparePages(t, "", reference, underTest, pages)
 	for _, kind := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
 		for _, action := range []pb.AlarmRequest_AlarmAction{pb.AlarmRequest_ACTIVATE, pb.AlarmRequest_DEACTIVATE} {
-			for _, m := range []*oracle.Member{judge, judged} {
+			for _, m := range []*oracle.Member{reference, underTest} {
 				req := &pb.AlarmRequest{Action: action, Alarm: kind, MemberID: 77}
 				testkit.Value(pb.NewMaintenanceClient(m.Dial()).Alarm(context.Background(), req))(t)
 			}
-			comparePages(t, fmt.Sprintf("after %s %s: ", action, kind), judge, judged, healthPages)
+			comparePages(t, fmt.Sprintf("after %s %s: ", action, kind), reference, underTest, healthPages)
 		}
 	}
 }
 
 // pair starts one server of each kind with the same flags.
-func pair(t *testing.T, flags ...string) (judge, judged *oracle.Member) {
+func pair(t *testing.T, flags ...string) (reference, underTest *oracle.Member) {
 	t.Helper()
 	return pairOf(t, oracle.Etcd(t), oracle.UnderTest(t), flags)
 }
 
-func comparePages(t *testing.T, when string, judge, judged *oracle.Member, pages []page) {
+func comparePages(t *testing.T, when string, reference, underTest *oracle.Member, pages []page) {
 	t.Helper()
 	for _, p := range pages {
-		a, b := fetch(t, judge.ClientURL, p), fetch(t, judged.ClientURL, p)
+		a, b := fetch(t, reference.ClientURL, p), fetch(t, underTest.ClientURL, p)
 		if strings.HasPrefix(p.path, "/version") && p.method == http.MethodGet {
 			b = withoutKvdFields(a, b)
 		}
@@ -187,8 +187,8 @@ func TestProfilesAreServedOnlyWhenEnabled(t *testing.T) {
 // type, so that dashboards and alerts work.
 func TestMetricsHaveEtcdsNames(t *testing.T) {
 	t.Parallel()
-	judge, judged := pair(t)
-	want, got := series(t, judge), series(t, judged)
+	reference, underTest := pair(t)
+	want, got := series(t, reference), series(t, underTest)
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		family, _, typed := strings.Cut(name, " ")
 		switch {
@@ -251,22 +251,22 @@ func series(t *testing.T, m *oracle.Member) map[string]bool {
 func TestHealthServiceMatchesEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	t.Parallel()
-	judge, judged := pair(t)
+	reference, underTest := pair(t)
 	for _, service := range []string{"", "etcdserverpb.KV", "nosuch"} {
-		var told [2]answer
-		for i, m := range []*oracle.Member{judge, judged} {
+		var responses [2]answer
+		for i, m := range []*oracle.Member{reference, underTest} {
 			resp, err := grpc_health_v1.NewHealthClient(m.Dial()).Check(context.Background(),
 				&grpc_health_v1.HealthCheckRequest{Service: service})
-			if told[i] = (answer{msg: resp}); err != nil {
-				told[i] = failed(err)
+			if responses[i] = (answer{msg: resp}); err != nil {
+				responses[i] = failed(err)
 			}
 		}
-		if !same(told[0], told[1]) {
-			t.Errorf("health of %q: etcd %s, kvd %s", service, told[0], told[1])
+		if !same(responses[0], responses[1]) {
+			t.Errorf("health of %q: etcd %s, kvd %s", service, responses[0], responses[1])
 		}
 	}
 	reflection := "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-	a, b := newSide(t, judge).raw(reflection, nil), newSide(t, judged).raw(reflection, nil)
+	a, b := newSide(t, reference).raw(reflection, nil), newSide(t, underTest).raw(reflection, nil)
 	if !same(a, b) {
 		t.Errorf("reflection: etcd %s, kvd %s", a, b)
 	}

@@ -16,8 +16,8 @@ func TestIdleGoClientsStartNoReconnectStorm(t *testing.T) {
 	const clients, evictions = 200, `kvd_connections_evicted_total{option="listen-client-urls"}`
 	metrics := "http://" + testkit.Value(testkit.ReserveAddress())(t)
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{
-		Under: []string{"prlimit", "--nofile=380"}, // enough for 184 clients
-		Args:  []string{"--listen-metrics-urls=" + metrics},
+		Wrapper: []string{"prlimit", "--nofile=380"}, // enough for 184 clients
+		Args:    []string{"--listen-metrics-urls=" + metrics},
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()

@@ -164,15 +164,15 @@ func TestKubernetesDirectoryIsServedAsRecorded(t *testing.T) {
 func TestKubernetesHistoryIsWatchedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	want := readRecorded(t)
-	var told [2][]event
+	var responses [2][]event
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m := oracle.Start(t, bin, kubernetesOptions(t))
-		told[i] = watched(t, m, want.compacted+1, want.revision)
+		responses[i] = watched(t, m, want.compacted+1, want.revision)
 	}
-	if d := compareEvents("history of the directory", told[0], told[1]); d != nil {
+	if d := compareEvents("history of the directory", responses[0], responses[1]); d != nil {
 		t.Error(d)
 	}
-	if len(told[0]) == 0 {
+	if len(responses[0]) == 0 {
 		t.Error("the oracle delivers nothing")
 	}
 }
@@ -310,7 +310,7 @@ func write(t *testing.T, m *oracle.Member) {
 	must := func(do func() error, done codes.Code) {
 		t.Helper()
 		err := do()
-		for late := time.Now().Add(oracle.SettleWithin); status.Code(err) == codes.Unavailable && time.Now().Before(late); {
+		for late := time.Now().Add(oracle.SettleTimeout); status.Code(err) == codes.Unavailable && time.Now().Before(late); {
 			time.Sleep(50 * time.Millisecond)
 			if err = do(); status.Code(err) == done {
 				return

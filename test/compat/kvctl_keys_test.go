@@ -38,7 +38,7 @@ func newKeysShell(t *testing.T, server oracle.Binary, o oracle.Options) keysShel
 func (s keysShell) command(script string) *exec.Cmd {
 	cmd := exec.CommandContext(s.t.Context(), "sh", "-c", script)
 	cmd.Dir = s.dir
-	cmd.Env = append(oracle.Environment(), oracle.Patience(nil)...)
+	cmd.Env = append(oracle.Environment(), oracle.TimeoutEnv(nil)...)
 	cmd.Env = append(cmd.Env, oracle.OneProcessor, "KVCTL="+oracle.Kvctl(s.t).Path, "KVCTL_ENDPOINTS="+s.member.ClientURL, "TMPDIR="+s.dir, "VISUAL=")
 	cmd.Args[2] = `kvctl() { "$KVCTL" "$@"; }; ` + script
 	return cmd
@@ -114,7 +114,7 @@ func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
 		"etcd-3.4": func(t testing.TB) oracle.Binary { return oracle.DebianEtcd(t, "3.4") },
 		"proxy": func(t testing.TB) oracle.Binary {
 			bin := oracle.Kvd(t)
-			bin.Through = bin.Path
+			bin.ProxyPath = bin.Path
 			return bin
 		},
 	} {
@@ -223,7 +223,7 @@ func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	s.want(`echo '[{"key":"t/1","value":"","ttl":1000},{"key":"t/2","value":"","ttl":9000}]' | kvctl import -; kvctl lease list`, 0, `found 2 leases`)
 }
 
-func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
+func TestInterruptedImportReportsWhatItWroteAndCanBeRepeated(t *testing.T) {
 	t.Parallel()
 	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
 	const keys = 3000

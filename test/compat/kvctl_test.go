@@ -150,7 +150,7 @@ func startMirror(t *testing.T, client oracle.Binary, from, to, flags string) (en
 	ctx, cancel := context.WithCancel(t.Context())
 	args := append([]string{"make-mirror", to, "--endpoints", from}, strings.Fields(flags)...)
 	cmd := exec.CommandContext(ctx, client.Path, append(args, patient...)...)
-	cmd.Env = append(oracle.Environment(), oracle.Quick()...)
+	cmd.Env = append(oracle.Environment(), oracle.LowCPUEnv()...)
 	testkit.Must(t, cmd.Start())
 	end = sync.OnceFunc(func() {
 		cancel()

@@ -29,10 +29,10 @@ type secured struct {
 // etcdctl, with either server.
 func TestKvctlTLSFlagsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
-	a, stranger := testkit.NewCA(t), testkit.NewCA(t)
+	a, outsider := testkit.NewCA(t), testkit.NewCA(t)
 	a.Issue("server")
 	a.Issue("client")
-	stranger.Issue("client")
+	outsider.Issue("client")
 	var all []*secured
 	for _, server := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		for _, client := range []secured{{client: oracle.Etcdctl(t), prefix: "ETCDCTL_"}, {client: oracle.Kvctl(t), prefix: "KVCTL_"}, {client: oracle.Kvctl(t), prefix: "ETCDCTL_"}} {
@@ -40,7 +40,7 @@ func TestKvctlTLSFlagsMatchEtcdctl(t *testing.T) {
 				"--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
 			client.server, client.self = m, newSide(t, m).self
 			client.places = strings.NewReplacer("$SERVER", address, "$CA", a.File("ca.crt"), "$CERT", a.File("client.crt"), "$KEY", a.File("client.key"),
-				"$OTHERCA", stranger.File("ca.crt"), "$OTHERCERT", stranger.File("client.crt"), "$OTHERKEY", stranger.File("client.key"))
+				"$OTHERCA", outsider.File("ca.crt"), "$OTHERCERT", outsider.File("client.crt"), "$OTHERKEY", outsider.File("client.key"))
 			all = append(all, &client)
 		}
 	}
@@ -93,7 +93,7 @@ func (s *secured) run(t *testing.T, line string) toolResult {
 		words = append(words, patient...)
 	}
 	cmd := exec.CommandContext(ctx, s.client.Path, words...)
-	cmd.Env = append(oracle.Quick(), "PATH="+os.Getenv("PATH"))
+	cmd.Env = append(oracle.LowCPUEnv(), "PATH="+os.Getenv("PATH"))
 	for _, v := range strings.Fields(s.places.Replace(variables)) {
 		cmd.Env = append(cmd.Env, s.prefix+v)
 	}

@@ -24,12 +24,12 @@ func TestLocksAndElectionsRequirePermissions(t *testing.T) {
 	u.prepareLocks()
 	for _, who := range []string{anonymous, "holder", "root"} {
 		for _, name := range []string{"mine", "other"} {
-			var told [2][]string
+			var responses [2][]string
 			for i, s := range u.sides {
-				told[i] = acquireAs(t, s, u.bearer(i, who), name)
+				responses[i] = acquireAs(t, s, u.bearer(i, who), name)
 			}
-			for line := range told[0] {
-				if a, b := told[0][line], told[1][line]; a != b {
+			for line := range responses[0] {
+				if a, b := responses[0][line], responses[1][line]; a != b {
 					t.Errorf("%q: etcd %s; kvd %s", who, a, b)
 				}
 			}
@@ -49,14 +49,14 @@ func (u *users) prepareLocks() {
 	u.logIn("holder", "holder")
 }
 
-func acquireAs(t *testing.T, s *side, md metadata.MD, name string) (told []string) {
+func acquireAs(t *testing.T, s *side, md metadata.MD, name string) (responses []string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(metadata.NewOutgoingContext(t.Context(), md), answerWithin)
 	defer cancel()
 	conn := s.member.Dial()
 	locks, elections := v3lockpb.NewLockClient(conn), v3electionpb.NewElectionClient(conn)
 	say := func(what string, err error) {
-		told = append(told, fmt.Sprintf("%s %s: %s %q", what, name, status.Code(err), status.Convert(err).Message()))
+		responses = append(responses, fmt.Sprintf("%s %s: %s %q", what, name, status.Code(err), status.Convert(err).Message()))
 	}
 	lock, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte(name), Lease: 0xa1})
 	say("lock", err)
@@ -78,7 +78,7 @@ func acquireAs(t *testing.T, s *side, md metadata.MD, name string) (told []strin
 	say("leader", err)
 	_, err = elections.Resign(ctx, &v3electionpb.ResignRequest{Leader: leader})
 	say("resign", err)
-	return told
+	return responses
 }
 
 // etcd leaves the key behind, because it deletes the key without the user's identity.

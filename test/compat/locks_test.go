@@ -24,14 +24,14 @@ import (
 // lockSession records a sequence of requests to the Election and Lock services of one server, with the
 // responses normalized where servers may differ.
 type lockSession struct {
-	t        *testing.T
-	ctx      context.Context
-	kv       pb.KVClient
-	lease    pb.LeaseClient
-	lock     v3lockpb.LockClient
-	election v3electionpb.ElectionClient
-	told     []string
-	judge    bool
+	t           *testing.T
+	ctx         context.Context
+	kv          pb.KVClient
+	lease       pb.LeaseClient
+	lock        v3lockpb.LockClient
+	election    v3electionpb.ElectionClient
+	transcript  []string
+	isReference bool
 }
 
 // TestElectionAndLockMatchEtcd sends the same sequence of requests to both servers.
@@ -39,40 +39,40 @@ func TestElectionAndLockMatchEtcd(t *testing.T) {
 	oracle.AlsoViaProxy(t)
 	oracle.AlsoViaLeasingProxy(t)
 	t.Parallel()
-	judge, judged := pair(t)
-	var told [2][]string
-	for i, m := range []*oracle.Member{judge, judged} {
+	reference, underTest := pair(t)
+	var responses [2][]string
+	for i, m := range []*oracle.Member{reference, underTest} {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*answerWithin)
 		defer cancel()
 		conn := m.Dial()
 		c := &lockSession{
 			t: t, ctx: ctx, kv: pb.NewKVClient(conn), lease: pb.NewLeaseClient(conn),
 			lock: v3lockpb.NewLockClient(conn), election: v3electionpb.NewElectionClient(conn),
-			judge: m == judge,
+			isReference: m == reference,
 		}
 		c.locks()
 		c.elections()
 		c.edgeCases()
-		told[i] = c.told
+		responses[i] = c.transcript
 	}
-	if len(told[0]) < 40 {
-		t.Errorf("the conversation has only %d lines", len(told[0]))
+	if len(responses[0]) < 40 {
+		t.Errorf("the conversation has only %d lines", len(responses[0]))
 	}
-	for i := range max(len(told[0]), len(told[1])) {
+	for i := range max(len(responses[0]), len(responses[1])) {
 		line := func(of []string) string {
 			if i < len(of) {
 				return of[i]
 			}
 			return "nothing"
 		}
-		if a, b := line(told[0]), line(told[1]); a != b {
-			t.Fatalf("line %d\n  etcd: %s\n  kvd:  %s\nafter\n  %s", i, a, b, strings.Join(told[0][max(0, i-5):i], "\n  "))
+		if a, b := line(responses[0]), line(responses[1]); a != b {
+			t.Fatalf("line %d\n  etcd: %s\n  kvd:  %s\nafter\n  %s", i, a, b, strings.Join(responses[0][max(0, i-5):i], "\n  "))
 		}
 	}
 }
 
 func (c *lockSession) record(format string, args ...any) {
-	c.told = append(c.told, fmt.Sprintf(format, args...))
+	c.transcript = append(c.transcript, fmt.Sprintf(format, args...))
 }
 
 // answer writes down what an RPC came to.
@@ -94,7 +94,7 @@ func (c *lockSession) grant(id int64) {
 // repeated follows a claim that its caller has made before. kvd has written the key
 // again, so that no other member takes it away; etcd's is written here.
 func (c *lockSession) repeated(key string) {
-	if !c.judge {
+	if !c.isReference {
 		return
 	}
 	testkit.Value(c.kv.Put(c.ctx, &pb.PutRequest{Key: []byte(key), IgnoreValue: true, IgnoreLease: true}))(c.t)
@@ -329,7 +329,7 @@ func TestLockIsExclusiveAcrossMembers(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Size: 3, Args: []string{"--election-timeout=5000"}, // an election would end a call without an answer
 	})
-	ctx, cancel := context.WithTimeout(t.Context(), 5*oracle.SettleWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*oracle.SettleTimeout)
 	defer cancel()
 	const rounds = 5
 	type turn struct{ member, round int }

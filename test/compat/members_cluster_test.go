@@ -142,7 +142,7 @@ func (s *membership) start(name, added, peer, client string, learner bool) {
 	})
 	s.cluster.Members = append(s.cluster.Members, m)
 	m.WaitReady()
-	s.cluster.Published(m)
+	s.cluster.WaitPublished(m)
 	if m.Name != name {
 		s.t.Fatalf("the settings are of %s, not of %s", m.Name, name)
 	}
@@ -223,9 +223,9 @@ func (s *membership) run(command string) string {
 	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, s.client.Path, args...)
-	cmd.Env = append(oracle.Quick(), "PATH="+os.Getenv("PATH"), "HOME="+s.t.TempDir())
+	cmd.Env = append(oracle.LowCPUEnv(), "PATH="+os.Getenv("PATH"), "HOME="+s.t.TempDir())
 	if !slices.Contains(args, "--cluster") { // a member that is down answers late enough
-		cmd.Env = append(cmd.Env, oracle.Patience(args)...)
+		cmd.Env = append(cmd.Env, oracle.TimeoutEnv(args)...)
 	}
 	var out, errs bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errs

@@ -74,13 +74,13 @@ func compareMemberships(t *testing.T, size int, session func(*membership)) {
 		})
 	}
 	held.Wait()
-	judge := sessions[0].said
+	reference := sessions[0].said
 	for _, s := range sessions[1:] {
-		for i, one := range judge {
+		for i, one := range reference {
 			switch {
 			case i >= len(s.said):
 				if !t.Failed() {
-					t.Errorf("%s with %s: %d commands, not %d", s.client.Name, s.server.Name, len(s.said), len(judge))
+					t.Errorf("%s with %s: %d commands, not %d", s.client.Name, s.server.Name, len(s.said), len(reference))
 				}
 			case s.said[i] != one:
 				t.Errorf("%s\n--- %s with etcd\n%s--- %s with %s\n%s", one.command, etcdctl.Name, one.output, s.client.Name, s.server.Name, s.said[i].output)

@@ -116,7 +116,7 @@ const headerTimeout = 500 * time.Millisecond
 // settleCancel equalizes the revisions in the responses that cancel a watch, if a proxy had to wait for its
 // member.
 func (s *session) settleCancel(req *pb.WatchRequest, a, b *pb.WatchResponse) {
-	waited := s.target.member.Front != nil && time.Since(s.pace.began) >= headerTimeout
+	waited := s.target.member.FrontProxy != nil && time.Since(s.pace.began) >= headerTimeout
 	if req.GetCancelRequest() != nil && waited && a.Canceled && b.Canceled && b.Header.Revision < a.Header.Revision {
 		b.Header.Revision = a.Header.Revision
 	}

@@ -102,9 +102,9 @@ func TestEtcdFilesAreCheckedDumpedAndDefragmented(t *testing.T) {
 	before := rowsOf(t, filepath.Join(ours, "member/snap/db"))
 	oracle.Kvd(t).MustRun(t, "defrag", "--data-dir", ours)
 	oracle.Etcdutl(t).MustRun(t, "defrag", "--data-dir", theirs)
-	after, judge := rowsOf(t, filepath.Join(ours, "member/snap/db")), rowsOf(t, filepath.Join(theirs, "member/snap/db"))
-	if len(after) != len(before) || len(after) != len(judge) {
-		t.Errorf("%d rows, before %d, etcdutl %d", len(after), len(before), len(judge))
+	after, reference := rowsOf(t, filepath.Join(ours, "member/snap/db")), rowsOf(t, filepath.Join(theirs, "member/snap/db"))
+	if len(after) != len(before) || len(after) != len(reference) {
+		t.Errorf("%d rows, before %d, etcdutl %d", len(after), len(before), len(reference))
 	}
 	for name, row := range before {
 		if after[name] != row {

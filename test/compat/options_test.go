@@ -65,11 +65,11 @@ func TestDatabaseIsDefragmentedAtStart(t *testing.T) {
 func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 	t.Parallel()
 	for _, on := range []bool{true, false} {
-		judge, judged := pair(t, fmt.Sprintf("--feature-gates=StopGRPCServiceOnDefrag=%t", on))
-		for _, m := range []*oracle.Member{judge, judged} {
+		reference, underTest := pair(t, fmt.Sprintf("--feature-gates=StopGRPCServiceOnDefrag=%t", on))
+		for _, m := range []*oracle.Member{reference, underTest} {
 			churn(t, m)
 			conn := m.Dial()
-			ctx, cancel := context.WithTimeout(context.Background(), 2*oracle.SettleWithin)
+			ctx, cancel := context.WithTimeout(context.Background(), 2*oracle.SettleTimeout)
 			defer cancel()
 			health := testkit.Value(healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{}))(t)
 			heard := make(chan healthpb.HealthCheckResponse_ServingStatus, 100)
@@ -125,8 +125,8 @@ func TestHealthDuringDefragmentationFollowsFeatureGate(t *testing.T) {
 func TestDatabaseIsLockedInMemory(t *testing.T) {
 	t.Parallel()
 	for _, on := range []bool{true, false} {
-		judge, judged := pair(t, fmt.Sprintf("--memory-mlock=%t", on))
-		for _, m := range []*oracle.Member{judge, judged} {
+		reference, underTest := pair(t, fmt.Sprintf("--memory-mlock=%t", on))
+		for _, m := range []*oracle.Member{reference, underTest} {
 			status := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid())))(t)
 			var locked int
 			if _, after, ok := bytes.Cut(status, []byte("VmLck:")); ok {
@@ -161,8 +161,8 @@ func TestFullLogFileIsRotated(t *testing.T) {
 
 func TestAllFeatureGatesCanBeEnabled(t *testing.T) {
 	t.Parallel()
-	judge, judged := pair(t, "--feature-gates=AllAlpha=true,AllBeta=true")
-	for _, m := range []*oracle.Member{judge, judged} {
+	reference, underTest := pair(t, "--feature-gates=AllAlpha=true,AllBeta=true")
+	for _, m := range []*oracle.Member{reference, underTest} {
 		leases, keys := pb.NewLeaseClient(m.Dial()), pb.NewKVClient(m.Dial())
 		granted := testkit.Value(leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 3600}))(t)
 		if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("a"), Lease: granted.ID}); err != nil {

@@ -142,14 +142,14 @@ func TestProxyCoalescesJSONWatches(t *testing.T) {
 		defer answer.Body.Close()
 		answers = append(answers, json.NewDecoder(answer.Body))
 	}
-	type told struct {
+	type responses struct {
 		Result struct {
 			Created bool
 			Events  []struct{ Kv struct{ Value string } }
 		}
 	}
 	for _, d := range answers {
-		var one told
+		var one responses
 		if err := d.Decode(&one); err != nil || !one.Result.Created {
 			t.Fatalf("%+v, %v", one, err)
 		}
@@ -159,7 +159,7 @@ func TestProxyCoalescesJSONWatches(t *testing.T) {
 	})
 	mustPut(t, client, "k", "v")
 	for _, d := range answers {
-		var one told
+		var one responses
 		if err := d.Decode(&one); err != nil || len(one.Result.Events) != 1 || one.Result.Events[0].Kv.Value != b64("v") {
 			t.Errorf("%+v, %v", one, err)
 		}

@@ -97,7 +97,7 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 		want = append(want, strings.TrimPrefix(url, "http://"))
 	}
 	slices.Sort(want)
-	told := func() (addresses []string) {
+	responses := func() (addresses []string) {
 		t.Helper()
 		list := testkit.Value(connect(t, proxies[0].ClientURL).MemberList(testContext(t)))(t)
 		host := testkit.Value(os.Hostname())(t)
@@ -110,7 +110,7 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 		slices.Sort(addresses)
 		return addresses
 	}
-	testkit.Eventually(t, "both proxies are listed", func() bool { return slices.Equal(told(), want) })
+	testkit.Eventually(t, "both proxies are listed", func() bool { return slices.Equal(responses(), want) })
 	manager := testkit.Value(endpoints.NewManager(direct, "proxies"))(t)
 	found, err := manager.List(testContext(t))
 	if err != nil || len(found) != 2 || found["proxies/"+want[0]].Addr != want[0] {
@@ -129,7 +129,7 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 	}
 	// A proxy that ends goes at once, one that is killed with its lease.
 	proxies[1].Stop()
-	if got, want := told(), []string{proxies[0].Address()}; !slices.Equal(got, want) {
+	if got, want := responses(), []string{proxies[0].Address()}; !slices.Equal(got, want) {
 		t.Errorf("after one has exited, %q are listed", got)
 	}
 	list, err := pb.NewClusterClient(m.Dial()).MemberList(testContext(t), &pb.MemberListRequest{})

@@ -22,10 +22,10 @@ func TestAProxyFindsTheMembersByDNS(t *testing.T) {
 		t.Run(service, func(t *testing.T) {
 			t.Parallel()
 			u := testkit.Value(url.Parse(at))(t)
-			under := oracle.ServeNames(t, "--srv-host=_"+service+"._tcp.ex.test,n1.ex.test,"+u.Port(), "--host-record=n1.ex.test,127.0.0.1")
+			under := oracle.ServeDNS(t, "--srv-host=_"+service+"._tcp.ex.test,n1.ex.test,"+u.Port(), "--host-record=n1.ex.test,127.0.0.1")
 			p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 				Name: "proxy", Proxy: "on", Args: []string{"--discovery-srv=ex.test", "--proxy-refresh-interval=200ms"},
-				Under: under,
+				Wrapper: under,
 			})
 			testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
 			wantServed(t, p, "k", "v")

@@ -34,7 +34,7 @@ func proxyBefore(t *testing.T, m *oracle.Member, o oracle.Options) *oracle.Membe
 // wantServed asks for a key through a server.
 func wantServed(t *testing.T, m *oracle.Member, key, want string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleTimeout)
 	defer cancel()
 	r, err := pb.NewKVClient(m.Dial()).Range(ctx, &pb.RangeRequest{Key: []byte(key)})
 	if err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != want {

@@ -136,9 +136,9 @@ func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("before "+bin.Name, func(t *testing.T) {
 			t.Parallel()
-			judged := bin
-			judged.Through = oracle.Kvd(t).Path
-			runSequence(t, oracle.Etcd(t), judged, first+uint64(i), min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
+			underTest := bin
+			underTest.ProxyPath = oracle.Kvd(t).Path
+			runSequence(t, oracle.Etcd(t), underTest, first+uint64(i), min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		})
 	}
 }

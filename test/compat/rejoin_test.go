@@ -181,7 +181,7 @@ func TestCorruptMemberStopsTheClusterUntilItRejoins(t *testing.T) {
 func TestMemberRejoinsAClusterWithUsers(t *testing.T) {
 	t.Parallel()
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--bcrypt-cost=4"}})
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleTimeout)
 	defer cancel()
 	good := c.Client(t, 0)
 	testkit.Value(good.UserAdd(ctx, "root", "pw"))(t)

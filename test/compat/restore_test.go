@@ -35,7 +35,7 @@ func runTool(t *testing.T, bin oracle.Binary, args ...string) (s toolResult) {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, bin.Path, args...)
 	var out, errs bytes.Buffer
-	cmd.Stdout, cmd.Stderr, cmd.Dir, cmd.Env = &out, &errs, t.TempDir(), append(oracle.Environment(), oracle.Quick()...)
+	cmd.Stdout, cmd.Stderr, cmd.Dir, cmd.Env = &out, &errs, t.TempDir(), append(oracle.Environment(), oracle.LowCPUEnv()...)
 	var exit *exec.ExitError
 	if err := cmd.Run(); err != nil && !errors.As(err, &exit) {
 		t.Fatal(err)

@@ -36,10 +36,10 @@ func (d *difference) Error() string {
 }
 
 // newSession starts both servers afresh with the same extra flags.
-func newSession(t testing.TB, judge, judged oracle.Binary, flags []string) *session {
+func newSession(t testing.TB, reference, underTest oracle.Binary, flags []string) *session {
 	t.Helper()
 	s := &session{t: t, model: newModel()}
-	m, n := pairOf(t, judge, judged, flags)
+	m, n := pairOf(t, reference, underTest, flags)
 	s.oracle, s.target = newSide(t, m), newSide(t, n)
 	if d := s.watchAll(2); d != nil {
 		t.Fatal(d)
@@ -49,13 +49,13 @@ func newSession(t testing.TB, judge, judged oracle.Binary, flags []string) *sess
 
 // pairOf starts one server of each binary, with the same flags. The reference server ignores kvd's
 // environment variables.
-func pairOf(t testing.TB, judge, judged oracle.Binary, flags []string) (m, n *oracle.Member) {
+func pairOf(t testing.TB, reference, underTest oracle.Binary, flags []string) (m, n *oracle.Member) {
 	t.Helper()
 	environment := append(slices.Clone(asEtcd), oracle.OneProcessor) // they are asked one thing after the other
 	var fault [2]error
 	var both sync.WaitGroup
-	both.Go(func() { m, fault[0] = oracle.TryStart(t, judge, oracle.Options{Args: flags, Env: environment}) })
-	both.Go(func() { n, fault[1] = oracle.TryStart(t, judged, oracle.Options{Args: flags, Env: environment}) })
+	both.Go(func() { m, fault[0] = oracle.TryStart(t, reference, oracle.Options{Args: flags, Env: environment}) })
+	both.Go(func() { n, fault[1] = oracle.TryStart(t, underTest, oracle.Options{Args: flags, Env: environment}) })
 	both.Wait()
 	testkit.Must(t, errors.Join(fault[:]...))
 	return m, n

@@ -13,13 +13,13 @@ const shrinkWithin = 5 * time.Minute
 
 // shrink leaves out of a sequence what is not needed for its last operation to
 // make a difference: pieces of half its length, then of a quarter, and so on.
-func shrink(t testing.TB, judge, judged oracle.Binary, flags []string, ops []op) []op {
+func shrink(t testing.TB, reference, underTest oracle.Binary, flags []string, ops []op) []op {
 	t.Helper()
 	end := time.Now().Add(shrinkWithin)
 	for piece := len(ops) / 2; piece > 0; piece /= 2 {
 		for from := 0; from+piece < len(ops) && time.Now().Before(end); {
 			shorter := slices.Delete(slices.Clone(ops), from, from+piece)
-			if differs(t, judge, judged, flags, shorter) {
+			if differs(t, reference, underTest, flags, shorter) {
 				ops = shorter
 			} else {
 				from += piece
@@ -30,9 +30,9 @@ func shrink(t testing.TB, judge, judged oracle.Binary, flags []string, ops []op)
 }
 
 // differs reports whether the last operation, and no earlier one, gets different responses.
-func differs(t testing.TB, judge, judged oracle.Binary, flags []string, ops []op) bool {
+func differs(t testing.TB, reference, underTest oracle.Binary, flags []string, ops []op) bool {
 	t.Helper()
-	s := newSession(t, judge, judged, flags)
+	s := newSession(t, reference, underTest, flags)
 	defer func() {
 		for _, one := range s.sides() {
 			one.member.Kill()

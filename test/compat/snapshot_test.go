@@ -96,7 +96,7 @@ func TestDirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
 func TestRestoreWithABumpedRevisionMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	file, before := saved(t)
-	var told [2]state
+	var responses [2]state
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		o := restored(t, file, "--bump-revision", "1000000", "--mark-compacted")
 		m := oracle.Start(t, bin, o)
@@ -106,11 +106,11 @@ func TestRestoreWithABumpedRevisionMatchesEtcd(t *testing.T) {
 		if _, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte("a"), Revision: before.keys.Header.Revision}); err == nil {
 			t.Errorf("%s: a revision marked as compacted can be read", bin.Name)
 		}
-		told[i] = stateOf(t, m)
+		responses[i] = stateOf(t, m)
 		write(t, m)
 	}
-	told[1].identity = told[0].identity // their peer URLs differ
-	compareStates(t, told[0], told[1])
+	responses[1].identity = responses[0].identity // their peer URLs differ
+	compareStates(t, responses[0], responses[1])
 }
 
 func revisionOf(t *testing.T, m *oracle.Member) int64 {

@@ -95,10 +95,10 @@ func TestAlarmsRejectTheSameRequestsAsEtcd(t *testing.T) {
 // before the member.
 func TestCorruptAlarmSurvivesARestart(t *testing.T) {
 	t.Parallel()
-	judged := oracle.UnderTest(t)
-	through := judged
-	through.Through = oracle.Kvd(t).Path
-	for name, bin := range map[string]oracle.Binary{"direct": judged, "through a proxy": through} {
+	underTest := oracle.UnderTest(t)
+	through := underTest
+	through.ProxyPath = oracle.Kvd(t).Path
+	for name, bin := range map[string]oracle.Binary{"direct": underTest, "through a proxy": through} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newSession(t, oracle.Etcd(t), bin, nil)

@@ -50,8 +50,8 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 			case <-time.After(answerWithin):
 				t.Errorf("through %s's: nothing is heard", bin.Name)
 			}
-			stranger := a.ClientConfig() // the member requires a certificate
-			if got := getOverTLS(t, "tcp", gateway, stranger); got != "refused" {
+			outsider := a.ClientConfig() // the member requires a certificate
+			if got := getOverTLS(t, "tcp", gateway, outsider); got != "refused" {
 				t.Errorf("through %s's, without a certificate: %s", bin.Name, got)
 			}
 		}

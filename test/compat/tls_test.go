@@ -73,7 +73,7 @@ func callOver(t *testing.T, address string, how credentials.TransportCredentials
 // clientConfigs are clients of every kind; those that show something that is not in
 // order, too.
 func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
-	stranger := testkit.NewCA(t)
+	outsider := testkit.NewCA(t)
 	version := func(of uint16) *tls.Config {
 		c := a.ClientConfig(a.Issue("visitor"))
 		c.MinVersion, c.MaxVersion = of, of
@@ -92,7 +92,7 @@ func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
 	return map[string]*tls.Config{
 		"shows nothing":                      a.ClientConfig(),
 		"shows a certificate":                a.ClientConfig(a.Issue("visitor")),
-		"of another CA":                      a.ClientConfig(stranger.Issue("visitor")),
+		"of another CA":                      a.ClientConfig(outsider.Issue("visitor")),
 		"that has expired":                   a.ClientConfig(a.Issue("visitor", testkit.Valid(-time.Hour, -time.Minute))),
 		"that is not valid yet":              a.ClientConfig(a.Issue("visitor", testkit.Valid(time.Hour, 3*time.Hour))),
 		"for servers":                        a.ClientConfig(a.Issue("visitor", testkit.Usage(x509.ExtKeyUsageServerAuth))),
@@ -103,7 +103,7 @@ func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
 		"with a wrong host name":             a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "bad.example", "localhost"))),
 		"with a wildcard":                    a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "*.example", "localhost"))),
 		"with the right common name":         a.ClientConfig(a.Issue("good")),
-		"trusts another CA":                  stranger.ClientConfig(a.Issue("visitor")),
+		"trusts another CA":                  outsider.ClientConfig(a.Issue("visitor")),
 		"speaks TLS 1.1":                     version(tls.VersionTLS11),
 		"speaks TLS 1.2":                     version(tls.VersionTLS12),
 		"speaks TLS 1.3":                     version(tls.VersionTLS13),
@@ -143,18 +143,18 @@ func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 			for _, flag := range more {
 				flags = append(flags, strings.NewReplacer("CA", a.File("ca.crt"), "CRL", a.File("revoked.crl")).Replace(flag))
 			}
-			_, judge := startSecure(t, oracle.Etcd(t), flags...)
-			_, judged := startSecure(t, oracle.UnderTest(t), flags...)
+			_, reference := startSecure(t, oracle.Etcd(t), flags...)
+			_, underTest := startSecure(t, oracle.UnderTest(t), flags...)
 			in := 0
 			for clientKind, config := range who {
-				want, got := getOverTLS(t, "tcp", judge, config), getOverTLS(t, "tcp", judged, config)
+				want, got := getOverTLS(t, "tcp", reference, config), getOverTLS(t, "tcp", underTest, config)
 				if want != got {
 					t.Errorf("%s, by HTTP/1: etcd %q, kvd %q", clientKind, want, got)
 				}
 				if want != "refused" {
 					in++
 				}
-				want, got = callOver(t, judge, credentials.NewTLS(config)), callOver(t, judged, credentials.NewTLS(config))
+				want, got = callOver(t, reference, credentials.NewTLS(config)), callOver(t, underTest, credentials.NewTLS(config))
 				if want != got {
 					t.Errorf("%s, by gRPC: etcd %q, kvd %q", clientKind, want, got)
 				}
@@ -162,11 +162,11 @@ func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 			if in == 0 || in == len(who) {
 				t.Errorf("%d of %d were let in", in, len(who))
 			}
-			if want, got := callOver(t, judge, insecure.NewCredentials()), callOver(t, judged, insecure.NewCredentials()); want != got {
+			if want, got := callOver(t, reference, insecure.NewCredentials()), callOver(t, underTest, insecure.NewCredentials()); want != got {
 				t.Errorf("plain gRPC: etcd %q, kvd %q", want, got)
 			}
 			// etcd closes the connection, kvd says why first.
-			if want, got := plainOver(t, judge), plainOver(t, judged); want != "" || !strings.HasPrefix(got, "HTTP/1.0 400") {
+			if want, got := plainOver(t, reference), plainOver(t, underTest); want != "" || !strings.HasPrefix(got, "HTTP/1.0 400") {
 				t.Errorf("plain HTTP: etcd %q, kvd %q", want, got)
 			}
 		})
@@ -329,7 +329,7 @@ func TestKvdAndEtcdPeersConnectOverUnixSockets(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Member: func(i int, o *oracle.Options) {
 			o.PeerURL = fmt.Sprintf("unix://localhost:%d", i+1)
-			o.Under = []string{"/bin/sh", "-c", `cd ` + dir + ` && exec "$0" "$@"`}
+			o.Wrapper = []string{"/bin/sh", "-c", `cd ` + dir + ` && exec "$0" "$@"`}
 		},
 	})
 	writeThroughAll(t, c)

@@ -68,7 +68,7 @@ func (s *session) watch(o op) *difference {
 // That watch may have delivered every write to them since. The proxy then lets the new watch join it without
 // missing anything, whereas a member rejects it.
 func (s *session) spareWatch(r *pb.WatchCreateRequest) {
-	if s.target.member.Front == nil || r.StartRevision <= 0 || r.StartRevision >= s.model.compacted {
+	if s.target.member.FrontProxy == nil || r.StartRevision <= 0 || r.StartRevision >= s.model.compacted {
 		return
 	}
 	for _, known := range s.model.streams {

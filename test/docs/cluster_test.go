@@ -97,7 +97,7 @@ func TestMakeClusterServesAndSurvivesAMemberFailure(t *testing.T) {
 	}
 }
 
-func TestMakeClusterSaysWhichPortIsInUse(t *testing.T) {
+func TestMakeClusterReportsThePortInUse(t *testing.T) {
 	first := firstPort(t)
 	taken := testkit.Value(net.Listen("tcp", fmt.Sprint("127.0.0.1:", first)))(t)
 	defer taken.Close()

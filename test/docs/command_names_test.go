@@ -72,7 +72,7 @@ func parse(program string, args []string) call {
 	return c
 }
 
-func TestCommandsThatDocumentsNameExist(t *testing.T) {
+func TestDocumentedCommandsExist(t *testing.T) {
 	t.Parallel()
 	root := filepath.Join("..", "..")
 	documents := manual(t)

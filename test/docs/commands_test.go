@@ -149,7 +149,7 @@ func newClone(t *testing.T) string {
 func environment(dir, member string) []string {
 	env := []string{"PATH=" + filepath.Join(dir, "bin") + ":" + os.Getenv("PATH"), "ETCDCTL_ENDPOINTS=" + member, "no_proxy=127.0.0.1,localhost"}
 	env = append(env, "KVD_CONFIG_FILE=/the/example/needs/a/config-file/flag")
-	env = append(env, oracle.Patience(nil)...)
+	env = append(env, oracle.TimeoutEnv(nil)...)
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "ETCD") && !strings.HasPrefix(v, "KVD_") && !strings.HasPrefix(v, "KVCTL_") && !strings.HasPrefix(v, "PATH=") {
 			env = append(env, v)

@@ -67,7 +67,7 @@ func TestAMakeInstallThatFailsLeavesNoFileHalfWritten(t *testing.T) {
 }
 
 // The host is a mount namespace in which /etc, /var and /opt keep their changes to themselves.
-func TestTheStepsThatMakeInstallPrintsWork(t *testing.T) {
+func TestStepsPrintedByMakeInstallWork(t *testing.T) {
 	testkit.Need(t, "util-linux, systemd", "unshare", "systemd-sysusers", "systemd-tmpfiles", "systemctl")
 	const script = `
 mount -t tmpfs tmpfs "$1" || exit 77

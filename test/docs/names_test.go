@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// TestTargetsThatDocumentsNameExist looks in the Makefile for each target that code in a document calls.
-func TestTargetsThatDocumentsNameExist(t *testing.T) {
+// TestDocumentedMakeTargetsExist looks in the Makefile for each target that code in a document calls.
+func TestDocumentedMakeTargetsExist(t *testing.T) {
 	makefile := strings.Join(lines(t, "../../Makefile"), "\n")
 	target := regexp.MustCompile(`^make ([a-z][a-z0-9-]*)`)
 	found := 0
@@ -29,8 +29,8 @@ func TestTargetsThatDocumentsNameExist(t *testing.T) {
 	}
 }
 
-// TestFilesThatDesignsNameExist looks beside each DESIGN.md for the Go files that it names.
-func TestFilesThatDesignsNameExist(t *testing.T) {
+// TestFilesInDesignDocumentsExist looks beside each DESIGN.md for the Go files that it names.
+func TestFilesInDesignDocumentsExist(t *testing.T) {
 	file := regexp.MustCompile("`([a-z0-9_/]+\\.go)`")
 	found := 0
 	for _, path := range documents(t) {

@@ -181,7 +181,7 @@ func (p pod) spec() map[string]any {
 		"root":       map[string]any{"path": p.image.rootFS, "readonly": true},
 		"process": map[string]any{
 			"args":            command,
-			"env":             slices.Concat(p.image.Config.Env, p.env, oracle.Patience(nil)),
+			"env":             slices.Concat(p.image.Config.Env, p.env, oracle.TimeoutEnv(nil)),
 			"cwd":             p.image.Config.WorkingDir,
 			"user":            map[string]int{"uid": p.user, "gid": p.user},
 			"capabilities":    map[string]any{},

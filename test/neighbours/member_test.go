@@ -78,7 +78,7 @@ func startConfined(t *testing.T, server oracle.Binary, data string) *oracle.Memb
 	return oracle.Start(t, server, oracle.Options{
 		DataDir: dir,
 		Args:    []string{"--cors=https://allowed.test:443"},
-		Under:   append(memoryLimit(t), "taskset", "-c", twoProcessors(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
+		Wrapper: append(memoryLimit(t), "taskset", "-c", twoProcessors(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
 	})
 }
 

@@ -58,7 +58,7 @@ func TestEtcdBesideNoisyNeighbors(t *testing.T) {
 }
 
 // eachNeighbourhood measures a new member with each neighbor, and one with all of them.
-func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T, result)) {
+func eachNeighbourhood(t *testing.T, server oracle.Binary, check func(*testing.T, result)) {
 	memoryLimit(t) // skips
 	data, length := prepare(t, server), time.Second
 	if *full {
@@ -72,7 +72,7 @@ func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T
 			}
 			r := measure(t, m, neighbours, length)
 			t.Logf("%s: %v", does, r)
-			judge(t, r)
+			check(t, r)
 		})
 	}
 	var everybody []int
@@ -160,7 +160,7 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 		}
 		select {
 		case <-tick.C:
-		case <-m.Ended():
+		case <-m.Exited():
 			r.killed = true
 		}
 	}

@@ -19,15 +19,15 @@ type Binary struct {
 	Name string // etcd, kvd, …
 	Path string
 
-	// Through is a kvd whose proxy stands between clients and the server that
+	// ProxyPath is a kvd whose proxy stands between clients and the server that
 	// this is; none, or kvd's own where KVD_TEST_PROXY is set and the server is
 	// not etcd. The proxy listens at the ClientURL and is given the flags of the
 	// server, too.
-	Through string
+	ProxyPath string
 }
 
 // Etcd is the server that judges.
-func Etcd(t testing.TB) Binary { return tool(t, "etcd", "go.etcd.io/etcd/server/v3") }
+func Etcd(t testing.TB) Binary { return etcdCommand(t, "etcd", "go.etcd.io/etcd/server/v3") }
 
 // Etcd35Latest is etcd 3.5, at the release that tools/etcd35/go.mod names.
 func Etcd35Latest(t testing.TB) Binary { return olderEtcd(t, "etcd35_latest", "etcd35") }
@@ -63,13 +63,13 @@ func olderEtcd(t testing.TB, name, moduleName string) Binary {
 }
 
 // Etcdctl is etcd's own client.
-func Etcdctl(t testing.TB) Binary { return tool(t, "etcdctl", "go.etcd.io/etcd/etcdctl/v3") }
+func Etcdctl(t testing.TB) Binary { return etcdCommand(t, "etcdctl", "go.etcd.io/etcd/etcdctl/v3") }
 
 // Etcdutl is etcd's tool for data directories and snapshots.
-func Etcdutl(t testing.TB) Binary { return tool(t, "etcdutl", "go.etcd.io/etcd/etcdutl/v3") }
+func Etcdutl(t testing.TB) Binary { return etcdCommand(t, "etcdutl", "go.etcd.io/etcd/etcdutl/v3") }
 
 // Kvd is the server that is judged, built from the module above this one.
-func Kvd(t testing.TB) Binary { return ours(t, "kvd") }
+func Kvd(t testing.TB) Binary { return kvdCommand(t, "kvd") }
 
 // KvdRelease returns an earlier release of kvd, which the Makefile builds from its commit.
 func KvdRelease(t testing.TB, version string) Binary {
@@ -101,7 +101,7 @@ func UnderTest(t testing.TB) Binary {
 }
 
 // Kvctl is kvd's client, built from the module above this one.
-func Kvctl(t testing.TB) Binary { return ours(t, "kvctl") }
+func Kvctl(t testing.TB) Binary { return kvdCommand(t, "kvctl") }
 
 // s3Server is built by its version, apart from this module: it needs much that nothing else
 // here does, and would raise versions that kvd's programs share.
@@ -154,9 +154,9 @@ var built = struct {
 	err  map[string]error // a build that failed is not tried again
 }{path: map[string]string{}, err: map[string]error{}}
 
-// tool returns a program of etcd's, built from the module proxy once for all
+// etcdCommand returns a program of etcd's, built from the module proxy once for all
 // test processes. KVD_TEST_<NAME> names one that is built already.
-func tool(t testing.TB, name, pkg string) Binary {
+func etcdCommand(t testing.TB, name, pkg string) Binary {
 	t.Helper()
 	return buildOnce(t, name, name+"-"+Version, testkit.Value(root())(t), pkg)
 }
@@ -180,8 +180,8 @@ func buildOnce(t testing.TB, name, file, module, pkg string) Binary {
 // override returns the path that the environment gives for a program, or "".
 func override(name string) string { return os.Getenv("KVD_TEST_" + strings.ToUpper(name)) }
 
-// ours returns a program of kvd's, built anew in each test process.
-func ours(t testing.TB, name string) Binary {
+// kvdCommand returns a program of kvd's, built anew in each test process.
+func kvdCommand(t testing.TB, name string) Binary {
 	t.Helper()
 	return build(t, name, func(dir, _ string) (string, error) {
 		path := filepath.Join(dir, ".cache", name) // not in bin, which clones may share
@@ -190,7 +190,7 @@ func ours(t testing.TB, name string) Binary {
 }
 
 // build finds or makes a program under the lock that all test processes share.
-func build(t testing.TB, name string, make func(dir, cache string) (string, error)) Binary {
+func build(t testing.TB, name string, create func(dir, cache string) (string, error)) Binary {
 	t.Helper()
 	if path := override(name); path != "" {
 		return Binary{Name: name, Path: path}
@@ -207,7 +207,7 @@ func build(t testing.TB, name string, make func(dir, cache string) (string, erro
 	cache := filepath.Join(dir, ".cache", "bin")
 	unlock := testkit.Value(Lock(cache))(t)
 	defer unlock()
-	path, err := make(dir, cache)
+	path, err := create(dir, cache)
 	if err != nil {
 		built.err[name] = err
 		t.Fatalf("build %s: %v", name, err)

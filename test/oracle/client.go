@@ -33,7 +33,7 @@ func (m *Member) Get(ctx context.Context, path string) (status int, body string,
 }
 
 func (m *Member) get(ctx context.Context, url string) (status int, body string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, SettleWithin)
+	ctx, cancel := context.WithTimeout(ctx, SettleTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {

@@ -17,8 +17,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// SettleWithin bounds the waits for an election, a membership change or the end of a process.
-const SettleWithin = testkit.Timeout
+// SettleTimeout bounds the waits for an election, a membership change or the end of a process.
+const SettleTimeout = testkit.Timeout
 
 // ClusterOptions say how a cluster is started. A zero field takes the default
 // named beside it.
@@ -58,7 +58,7 @@ func StartCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 		m.WaitReady()
 	}
 	for _, m := range c.Members {
-		c.Published(m)
+		c.WaitPublished(m)
 	}
 	return c
 }
@@ -136,9 +136,9 @@ func (c *Cluster) InitialCluster() string {
 }
 
 // Others returns the members except the given ones.
-func (c *Cluster) Others(but ...int) (rest []int) {
+func (c *Cluster) Others(except ...int) (rest []int) {
 	for i, m := range c.copyMembers() {
-		if !m.Retired() && !slices.Contains(but, i) {
+		if !m.Retired() && !slices.Contains(except, i) {
 			rest = append(rest, i)
 		}
 	}
@@ -158,16 +158,16 @@ func (c *Cluster) Up() (up []int) {
 // An Endpoint is a member as a client sees it at one time.
 type Endpoint struct {
 	*Member
-	Index   int
-	Life    int    // changes whenever the test starts the member
-	Program string // the Name of the binary that runs in this life
+	Index       int
+	Incarnation int    // changes whenever the test starts the member
+	BinaryName  string // the Name of the binary that runs in this life
 }
 
 // Endpoints returns the members that have been started, whether or not they still run.
 func (c *Cluster) Endpoints() (all []Endpoint) {
 	for i, m := range c.copyMembers() {
 		if p := m.current(); p.cmd != nil && !m.Retired() {
-			all = append(all, Endpoint{m, i, p.life, p.program})
+			all = append(all, Endpoint{m, i, p.incarnation, p.binaryName})
 		}
 	}
 	return all
@@ -208,7 +208,7 @@ func (c *Cluster) Resume(i int) {
 // learner.
 func (c *Cluster) AddMember(bin Binary, o Options) *Member {
 	c.t.Helper()
-	o = c.named(o)
+	o = c.withJoinDefaults(o)
 	request := &pb.MemberAddRequest{PeerURLs: []string{o.PeerURL}, IsLearner: o.Learner}
 	testkit.Retry(c.t, "the addition of "+o.Name, func(ctx context.Context) error {
 		return c.atLeader(ctx, func(conn *grpc.ClientConn) error {
@@ -226,7 +226,7 @@ func (c *Cluster) AddMember(bin Binary, o Options) *Member {
 // returns when it is ready.
 func (c *Cluster) Join(bin Binary, o Options) *Member {
 	c.t.Helper()
-	return c.join(bin, c.named(o))
+	return c.join(bin, c.withJoinDefaults(o))
 }
 
 func (c *Cluster) join(bin Binary, o Options) *Member {
@@ -240,13 +240,13 @@ func (c *Cluster) join(bin Binary, o Options) *Member {
 	})
 	m := Start(c.t, bin, o)
 	c.Append(m)
-	c.Published(m)
+	c.WaitPublished(m)
 	return m
 }
 
-// Published waits until the cluster knows the member by its name. A member of
+// WaitPublished waits until the cluster knows the member by its name. A member of
 // kvd serves clients before that.
-func (c *Cluster) Published(m *Member) {
+func (c *Cluster) WaitPublished(m *Member) {
 	c.t.Helper()
 	testkit.Retry(c.t, "the name of "+m.Name, func(ctx context.Context) error {
 		list, err := c.memberList(ctx)
@@ -266,8 +266,8 @@ func (c *Cluster) memberList(ctx context.Context) (members []*pb.Member, err err
 	return members, err
 }
 
-// named completes what must be known before the member starts.
-func (c *Cluster) named(o Options) Options {
+// withJoinDefaults completes what must be known before the member starts.
+func (c *Cluster) withJoinDefaults(o Options) Options {
 	c.t.Helper()
 	if o.Name == "" {
 		o.Name = memberName(len(c.Members))

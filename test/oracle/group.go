@@ -13,14 +13,14 @@ import (
 // A killed member's child dies a moment later, and until then uses files that the test removes.
 // The process must have led a group of its own.
 func awaitChildren(leader int) {
-	for syscall.Kill(-leader, 0) == nil && groupRuns(leader) {
+	for syscall.Kill(-leader, 0) == nil && isGroupRunning(leader) {
 		time.Sleep(time.Millisecond)
 	}
 }
 
-// groupRuns tells whether a process of the group runs. A process that has ended belongs to the
+// isGroupRunning tells whether a process of the group runs. A process that has ended belongs to the
 // group until its parent asks for it, which not every PID 1 does.
-func groupRuns(group int) bool {
+func isGroupRunning(group int) bool {
 	stats, err := filepath.Glob("/proc/[0-9]*/stat")
 	if err != nil {
 		return false

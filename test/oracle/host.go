@@ -22,7 +22,7 @@ type Host struct {
 	IP                   string // by which the others know it; 127.0.0.1
 	PeerPort, ClientPort string
 	ConfigFile           string
-	Under                []string // as in Options; for "kvd cluster", too
+	Wrapper              []string // as in Options; for "kvd cluster", too
 
 	t   testing.TB
 	dir string
@@ -71,11 +71,11 @@ func (h *Host) KvdCluster(args ...string) string {
 // TryKvdCluster is KvdCluster for a command that may fail.
 func (h *Host) TryKvdCluster(args ...string) (string, error) {
 	h.t.Helper()
-	command := slices.Concat(h.Under, []string{Kvd(h.t).Path, "cluster"}, args, []string{
+	command := slices.Concat(h.Wrapper, []string{Kvd(h.t).Path, "cluster"}, args, []string{
 		"--config-file=" + h.ConfigFile, "--name=" + h.Name, "--address=" + h.IP,
 		"--peer-port=" + h.PeerPort, "--client-port=" + h.ClientPort, "--no-start", "--yes",
 	})
-	return Binary{Name: "kvd", Path: command[0]}.run(h.t, append(Environment(), Patience(args)...), command[1:])
+	return Binary{Name: "kvd", Path: command[0]}.run(h.t, append(Environment(), TimeoutEnv(args)...), command[1:])
 }
 
 // Kvctl runs kvctl as an administrator of the host.
@@ -98,7 +98,7 @@ func (h *Host) MustKvctl(args ...string) string {
 func (h *Host) Launch() {
 	h.t.Helper()
 	h.Member = Launch(h.t, Kvd(h.t), Options{
-		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, Under: h.Under,
+		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, Wrapper: h.Wrapper,
 		// Requests go through the local socket. Port 0 makes a client fail that ignores Connect.
 		ClientURL: "http://localhost:0",
 		Connect: func(ctx context.Context, _ string) (net.Conn, error) {

@@ -19,8 +19,8 @@ import (
 // time may end or restart it; the rest may be used by any.
 type Member struct {
 	Options
-	Binary Binary
-	Front  *Member // the proxy that clients pass, which lives as long as the process; nil: none
+	Binary     Binary
+	FrontProxy *Member // the proxy that clients pass, which lives as long as the process; nil: none
 
 	t    testing.TB
 	log  string // the file that holds what its processes wrote
@@ -50,10 +50,10 @@ func launch(t testing.TB, bin Binary, o Options) (*Member, error) {
 func (m *Member) launch() (err error) {
 	t := m.t
 	t.Helper()
-	if err := m.complete(t); err != nil {
+	if err := m.setDefaults(t); err != nil {
 		return err
 	}
-	if m.Front, err = between(t, m.Binary, &m.Options); err != nil {
+	if m.FrontProxy, err = startFrontProxy(t, m.Binary, &m.Options); err != nil {
 		return err
 	}
 	if m.http == nil {
@@ -62,8 +62,8 @@ func (m *Member) launch() (err error) {
 		t.Cleanup(m.http.CloseIdleConnections)
 	}
 	m.http.CloseIdleConnections() // They lead to the previous process.
-	program := m.Binary.Name
-	log := filepath.Join(t.TempDir(), program+".log")
+	name := m.Binary.Name
+	log := filepath.Join(t.TempDir(), name+".log")
 	m.log = log
 	m.logSeen = 0
 	if err := m.start(); err != nil {
@@ -72,7 +72,7 @@ func (m *Member) launch() (err error) {
 	t.Cleanup(func() {
 		m.Kill()
 		if t.Failed() {
-			t.Logf("%s %s wrote:\n%s", program, m.Name, tail(readLog(log), 80))
+			t.Logf("%s %s wrote:\n%s", name, m.Name, tail(readLog(log), 80))
 		}
 	})
 	return nil
@@ -113,7 +113,7 @@ func (m *Member) Restart() {
 // WaitReady is Ready that fails the test.
 func (m *Member) WaitReady() {
 	m.t.Helper()
-	if err := m.Ready(ReadyWithin); err != nil {
+	if err := m.Ready(ReadyTimeout); err != nil {
 		m.t.Fatalf("%s: %v", m.Name, err)
 	}
 }
@@ -127,7 +127,7 @@ func (m *Member) Ready(within time.Duration) error {
 	for pause := 10 * time.Millisecond; ; pause = min(pause*5/4, 100*time.Millisecond) { // an election may take seconds
 		err := m.ready(ctx)
 		select {
-		case <-p.ended: // if there is an answer, another server is at the port
+		case <-p.exited: // if there is an answer, another server is at the port
 			return fmt.Errorf("%s ended before it was ready: %s", m.Binary.Name, m.current().cmd.ProcessState)
 		default:
 		}
@@ -135,7 +135,7 @@ func (m *Member) Ready(within time.Duration) error {
 			return nil
 		}
 		select {
-		case <-p.ended: // as above
+		case <-p.exited: // as above
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready after %s: %w", m.Binary.Name, within, err)
 		case <-time.After(pause):
@@ -147,18 +147,18 @@ func (m *Member) Ready(within time.Duration) error {
 // until then answers of a fresh server change by themselves. A server that was
 // restarted under a CORRUPT alarm answers calls, though its page says no.
 func (m *Member) ready(ctx context.Context) error {
-	page := "/readyz?exclude=data_corruption"
+	path := "/readyz?exclude=data_corruption"
 	if m.Learner {
-		page = "/livez"
+		path = "/livez"
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // then it is asked anew
 	defer cancel()
-	status, body, err := m.Get(ctx, page)
+	status, body, err := m.Get(ctx, path)
 	if err != nil {
 		return err
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("%s: %d %s", page, status, body)
+		return fmt.Errorf("%s: %d %s", path, status, body)
 	}
 	if m.Proxy != "" {
 		return nil

@@ -104,7 +104,7 @@ type Namespace struct {
 func (ns *Namespace) Place(o *Options) {
 	o.ClientURL = "http://" + ns.Address + ":2379"
 	o.PeerURL = "http://" + ns.Address + ":2380"
-	o.Under = ns.Enter()
+	o.Wrapper = ns.Enter()
 	o.Connect = ns.Connect
 }
 
@@ -184,8 +184,8 @@ func Orphans(prefix string) []string {
 	})
 }
 
-// ServeNames runs dnsmasq with the given options, and returns the Options.Under that makes a server use it. It needs root.
-func ServeNames(t testing.TB, records ...string) (under []string) {
+// ServeDNS runs dnsmasq with the given options, and returns the Options.Under that makes a server use it. It needs root.
+func ServeDNS(t testing.TB, records ...string) (under []string) {
 	t.Helper()
 	program, err := exec.LookPath("dnsmasq")
 	if err != nil {

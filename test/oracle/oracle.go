@@ -23,8 +23,8 @@ import (
 // Version of etcd that is the judge.
 const Version = member.EtcdVersion
 
-// ReadyWithin bounds the wait of Start for a server to become ready.
-const ReadyWithin = testkit.Timeout
+// ReadyTimeout bounds the wait of Start for a server to become ready.
+const ReadyTimeout = testkit.Timeout
 
 // Options say how a server is started. A zero field takes the default named
 // beside it.
@@ -40,9 +40,9 @@ type Options struct {
 	Args      []string // more flags, after the ones above
 	Env       []string // more variables, NAME=value
 
-	// Under is a command that runs the server given to it as arguments, in
+	// Wrapper is a command that runs the server given to it as arguments, in
 	// another network namespace for one; none. It must become the server's process.
-	Under []string
+	Wrapper []string
 
 	// Spawn starts the server's process, for example from a thread whose seccomp
 	// filter it is to inherit; (*exec.Cmd).Start.
@@ -67,8 +67,8 @@ type Options struct {
 // names a configuration file, for instance.
 const ByFile = "by the file"
 
-// complete fills in what the caller left to us.
-func (o *Options) complete(t testing.TB) error {
+// setDefaults fills in what the caller left to us.
+func (o *Options) setDefaults(t testing.TB) error {
 	t.Helper()
 	if o.Name == "" {
 		o.Name = "m1"
@@ -144,15 +144,15 @@ func Start(t testing.TB, bin Binary, o Options) *Member {
 // more, at other addresses if they were left to us, when one was taken.
 func TryStart(t testing.TB, bin Binary, o Options) (*Member, error) {
 	t.Helper()
-	for again := true; ; again = false {
+	for mayRetry := true; ; mayRetry = false {
 		m, err := launch(t, bin, o)
 		if err != nil {
 			return nil, err
 		}
-		if err = m.Ready(ReadyWithin); err == nil {
+		if err = m.Ready(ReadyTimeout); err == nil {
 			return m, nil
 		}
-		if !again || !strings.Contains(m.Log(), syscall.EADDRINUSE.Error()) {
+		if !mayRetry || !strings.Contains(m.Log(), syscall.EADDRINUSE.Error()) {
 			return nil, err
 		}
 		m.Kill()

@@ -20,20 +20,20 @@ import (
 
 // process is one run of a server. It continues across the restarts in supervise.
 type process struct {
-	cmd      *exec.Cmd
-	ended    chan struct{} // closed when the process has ended
-	stopping bool          // the test has sent a signal that ends it
-	paused   bool          // by Cluster.Pause
-	life     int           // unique among all runs
-	program  string        // the Name of its binary
+	cmd         *exec.Cmd
+	exited      chan struct{} // closed when the process has ended
+	stopping    bool          // the test has sent a signal that ends it
+	paused      bool          // by Cluster.Pause
+	incarnation int           // unique among all runs
+	binaryName  string        // the Name of its binary
 }
 
-var lives atomic.Int64 // numbers the runs
+var incarnations atomic.Int64 // numbers the runs
 
 // start runs the server's program with its options as they are now.
 func (m *Member) start() error {
-	if m.Front != nil && !m.Front.Running() {
-		if err := m.Front.start(); err != nil {
+	if m.FrontProxy != nil && !m.FrontProxy.Running() {
+		if err := m.FrontProxy.start(); err != nil {
 			return err
 		}
 	}
@@ -41,7 +41,7 @@ func (m *Member) start() error {
 	if err != nil {
 		return err
 	}
-	p := process{cmd: cmd, ended: make(chan struct{}), life: int(lives.Add(1)), program: m.Binary.Name}
+	p := process{cmd: cmd, exited: make(chan struct{}), incarnation: int(incarnations.Add(1)), binaryName: m.Binary.Name}
 	m.mu.Lock()
 	m.process = p
 	m.mu.Unlock()
@@ -55,7 +55,7 @@ func (m *Member) spawn() (*exec.Cmd, error) {
 		return nil, err
 	}
 	defer out.Close()
-	command := slices.Concat(m.Under, []string{m.Binary.Path}, m.flags())
+	command := slices.Concat(m.Wrapper, []string{m.Binary.Path}, m.flags())
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.Dir = filepath.Dir(m.log) // nothing may land in the tree
@@ -77,10 +77,10 @@ func (m *Member) supervise(p process) {
 		cmd.Wait() //nolint:errcheck // the exit status is in ProcessState
 		awaitChildren(cmd.Process.Pid)
 	}
-	if m.Front != nil {
-		m.Front.Kill() // clients are to lose what they would lose without it
+	if m.FrontProxy != nil {
+		m.FrontProxy.Kill() // clients are to lose what they would lose without it
 	}
-	close(p.ended)
+	close(p.exited)
 }
 
 // etcdSnapshotBug is the panic of an etcd that receives a snapshot before it has applied the previous
@@ -168,7 +168,7 @@ func (m *Member) Resume() error { return m.Signal(syscall.SIGCONT) }
 // Kill ends the process at once, as kill -9 does, and waits until it is gone.
 func (m *Member) Kill() {
 	m.Signal(syscall.SIGKILL) //nolint:errcheck // it may have ended
-	<-m.Ended()
+	<-m.Exited()
 }
 
 // Stop ends the process with SIGTERM and fails the test unless it ends in
@@ -178,18 +178,18 @@ func (m *Member) Stop() {
 	if err := m.Signal(syscall.SIGTERM); err != nil {
 		m.t.Fatalf("stop %s: %v", m.Binary.Name, err)
 	}
-	if exit := m.WaitExit(); !exit.InOrder() {
+	if exit := m.WaitExit(); !exit.Graceful() {
 		m.t.Fatalf("stop %s: ended with %s", m.Binary.Name, exit)
 	}
 }
 
-// Ended is closed when the process has ended.
-func (m *Member) Ended() <-chan struct{} { return m.current().ended }
+// Exited is closed when the process has ended.
+func (m *Member) Exited() <-chan struct{} { return m.current().exited }
 
 // Running reports whether the process is there, paused or not.
 func (m *Member) Running() bool {
 	select {
-	case <-m.Ended():
+	case <-m.Exited():
 		return false
 	default:
 		return true
@@ -212,8 +212,8 @@ func (m *Member) setPaused(paused bool) {
 // An Exit is how a process ended.
 type Exit struct{ *os.ProcessState }
 
-// InOrder tells whether the process ended by its own decision, without fault.
-func (e Exit) InOrder() bool {
+// Graceful tells whether the process ended by its own decision, without fault.
+func (e Exit) Graceful() bool {
 	status, ok := e.Sys().(syscall.WaitStatus)
 	return e.Success() || ok && status.Signaled() && status.Signal() == syscall.SIGTERM
 }
@@ -222,7 +222,7 @@ func (e Exit) InOrder() bool {
 // the time given.
 func (m *Member) Wait(within time.Duration) (Exit, error) {
 	select {
-	case <-m.Ended():
+	case <-m.Exited():
 		return Exit{m.current().cmd.ProcessState}, nil
 	case <-time.After(within):
 		return Exit{}, fmt.Errorf("%s has not ended after %s", m.Binary.Name, within)
@@ -232,7 +232,7 @@ func (m *Member) Wait(within time.Duration) (Exit, error) {
 // WaitExit is Wait that fails the test.
 func (m *Member) WaitExit() Exit {
 	m.t.Helper()
-	return testkit.Value(m.Wait(SettleWithin))(m.t)
+	return testkit.Value(m.Wait(SettleTimeout))(m.t)
 }
 
 // AnyStatus is for WantFailure, where etcd and kvd may end differently.
@@ -242,9 +242,9 @@ const AnyStatus = -1
 // and the log each of the texts.
 func (m *Member) WantFailure(t testing.TB, status int, texts ...string) {
 	t.Helper()
-	exit, log := testkit.Value(m.Wait(SettleWithin))(t), m.Log()
-	lacking := slices.DeleteFunc(slices.Clone(texts), func(text string) bool { return strings.Contains(log, text) })
-	if exit.InOrder() || status != AnyStatus && exit.ExitCode() != status || len(lacking) > 0 {
-		t.Errorf("%s %s ended with %s; want a failure with status %d, and in its log %q", m.Binary.Name, m.Name, exit, status, lacking)
+	exit, log := testkit.Value(m.Wait(SettleTimeout))(t), m.Log()
+	missing := slices.DeleteFunc(slices.Clone(texts), func(text string) bool { return strings.Contains(log, text) })
+	if exit.Graceful() || status != AnyStatus && exit.ExitCode() != status || len(missing) > 0 {
+		t.Errorf("%s %s ended with %s; want a failure with status %d, and in its log %q", m.Binary.Name, m.Name, exit, status, missing)
 	}
 }

@@ -69,7 +69,7 @@ func TestApplicationsSurviveRenewalAndRotation(t *testing.T) {
 	}
 	s.wantService("the grace period")
 	s.restart(s.named(`user (\w+) at 127.0.0.1\n`, signer.MustKvctl("cluster", "rotate")))
-	testkit.Within(t, patience, "the rotation ends", func() bool { return !s.rotating() })
+	testkit.Within(t, waitTimeout, "the rotation ends", func() bool { return !s.rotating() })
 	s.wantService("the rotation")
 	s.restartMembers()
 	s.wantService("the rolling restart after the rotation")
@@ -201,7 +201,7 @@ func (s *site) restart(users []string) {
 			s.patroni.eventually("it leads", s.patroni.leads)
 		case "coredns":
 			s.start(user, filepath.Join(s.dir, "bin", "coredns"), "-conf", "../Corefile")
-			testkit.Within(s.t, patience, "CoreDNS starts", func() bool { return s.resolve("probe") == nil })
+			testkit.Within(s.t, waitTimeout, "CoreDNS starts", func() bool { return s.resolve("probe") == nil })
 		case "node":
 			s.start(user, append([]string{"node", "../application.js"}, s.endpoints()...)...)
 		}
@@ -262,7 +262,7 @@ func (s *site) wantService(after string) {
 	if err := s.resolve(name); err != nil {
 		t.Fatalf("after %s: CoreDNS: %v", after, err)
 	}
-	testkit.Within(t, patience, "Node.js responds after "+after, func() bool {
+	testkit.Within(t, waitTimeout, "Node.js responds after "+after, func() bool {
 		signer.MustKvctl("put", "/node/ping", name)
 		return strings.Contains(signer.MustKvctl("get", "/node/pong"), name)
 	})

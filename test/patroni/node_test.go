@@ -23,8 +23,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// patience is how long a test waits for what must happen: the host may be busy.
-const patience = 3 * time.Minute
+// waitTimeout is how long a test waits for what must happen: the host may be busy.
+const waitTimeout = 3 * time.Minute
 
 // programs holds the paths of Patroni and PostgreSQL and the user that runs them, because PostgreSQL does not
 // run as root.
@@ -209,7 +209,7 @@ func (n *node) leads() bool {
 // query runs a statement and returns what it yields.
 func (n *node) query(statement string) (string, error) {
 	host, port, _ := strings.Cut(n.sql, ":")
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, filepath.Join(n.programs.postgres, "psql"), "-XAtq", "-v", "ON_ERROR_STOP=1",
 		"-h", host, "-p", port, "-U", "postgres", "-c", statement)
@@ -227,5 +227,5 @@ func (n *node) do(statement string) {
 
 func (n *node) eventually(what string, holds func() bool) {
 	n.t.Helper()
-	testkit.Within(n.t, patience, n.name+": "+what, holds)
+	testkit.Within(n.t, waitTimeout, n.name+": "+what, holds)
 }

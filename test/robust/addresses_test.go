@@ -249,7 +249,7 @@ func formClusterOn(t *testing.T, n *oracle.Network, names ...string) (hosts []*m
 	t.Helper()
 	for i, name := range names {
 		h := &managed{Host: oracle.NewHost(t, name), t: t}
-		h.Under, h.IP, h.PeerPort = n.Hosts[i].Enter(), n.Hosts[i].Address, "2380"
+		h.Wrapper, h.IP, h.PeerPort = n.Hosts[i].Enter(), n.Hosts[i].Address, "2380"
 		hosts = append(hosts, h)
 	}
 	formCluster(t, hosts...)
@@ -263,7 +263,7 @@ func launchWithNames(t *testing.T, hosts []*managed, names string) {
 	hostsFile := filepath.Join(t.TempDir(), "hosts")
 	testkit.Must(t, os.WriteFile(hostsFile, []byte(names), 0o600))
 	for _, h := range hosts {
-		h.Under = append(h.Under, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hostsFile)
+		h.Wrapper = append(h.Wrapper, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hostsFile)
 		h.Launch()
 	}
 }
@@ -373,7 +373,7 @@ func TestACloneGetsNoCertificateAfterARestart(t *testing.T) {
 	original.awaitFile("member/kvd/peer-urls.json", original.IP)
 	original.Kill()
 	clone := &managed{Host: oracle.NewHost(t, "two"), t: t}
-	clone.Under = n.Hosts[2].Enter()
+	clone.Wrapper = n.Hosts[2].Enter()
 	testkit.Output(t, "cp", "-aT", original.DataFile(""), clone.DataFile(""))
 	text := strings.ReplaceAll(testkit.Read(t, original.ConfigFile)+testkit.Read(t, original.ClusterFile()), filepath.Dir(original.ConfigFile), filepath.Dir(clone.ConfigFile))
 	testkit.Must(t, os.WriteFile(clone.ConfigFile, []byte(text), 0o600))

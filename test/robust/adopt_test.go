@@ -222,10 +222,10 @@ func TestClusterWithManualCertificatesAdoptsTheCAWhileServing(t *testing.T) {
 	adopt(t, hosts)
 	p.waitWrites()
 	p.finish()
-	stranger := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: files.Certificates}, DisableKeepAlives: true}}
+	outsider := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: files.Certificates}, DisableKeepAlives: true}}
 	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) error { // each member forgets it when it has heard of the last step
 		for _, h := range hosts {
-			if answer, err := stranger.Get("https://127.0.0.1:" + h.PeerPort + "/members"); err == nil {
+			if answer, err := outsider.Get("https://127.0.0.1:" + h.PeerPort + "/members"); err == nil {
 				answer.Body.Close()
 				return fmt.Errorf("%s takes the certificate from before for a member's: %s", h.Name, answer.Status)
 			}

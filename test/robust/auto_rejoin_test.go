@@ -117,7 +117,7 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	one.WaitLog("so it stays out")
 }
 
-func TestAutoRejoinTellsAnUnmountedDiskFromAWipedOne(t *testing.T) {
+func TestAutoRejoinDistinguishesAnUnmountedDiskFromAWipedOne(t *testing.T) {
 	t.Parallel()
 	disk, _ := smallDisk(t, "400m")
 	mountPoint := t.TempDir()

@@ -109,7 +109,7 @@ func TestRecoverNamesANewerBackupWithTheCommandThatRestoresIt(t *testing.T) {
 	const slowElection = "election-timeout = 20000"
 	newHost := func(name string) *managed {
 		h := oracle.NewHost(t, name, slowElection, fmt.Sprintf("backup = [%q]", target), fmt.Sprintf("backup-key-file = %q", keyFile))
-		h.Under = append([]string{"env"}, s3.variables...)
+		h.Wrapper = append([]string{"env"}, s3.variables...)
 		return &managed{Host: h, t: t}
 	}
 	putAndAwaitBackup := func(h *managed, target string) {

@@ -46,8 +46,8 @@ func (c *cluster) compact(l *load, through int) {
 	conn := c.Dial(through)
 	r := testkit.Value(pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")}))(c.t)
 	testkit.Retry(c.t, "watchers are told", func(context.Context) error {
-		if told := l.observers[0].told.Load(); told < r.Header.Revision {
-			return fmt.Errorf("up to %d of %d", told, r.Header.Revision)
+		if received := l.observers[0].received.Load(); received < r.Header.Revision {
+			return fmt.Errorf("up to %d of %d", received, r.Header.Revision)
 		}
 		return nil
 	})

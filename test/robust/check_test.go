@@ -26,18 +26,18 @@ func (l *lane) check(m *oracle.Member, when string) {
 	if err != nil {
 		l.t.Fatalf("%s: %v", when, err)
 	}
-	keyState, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
+	leaseList, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
 	if err != nil {
 		l.t.Fatalf("%s: %v", when, err)
 	}
 	leases := map[int64]bool{}
-	for _, one := range keyState.Leases {
+	for _, one := range leaseList.Leases {
 		leases[one.ID] = true
 	}
 	revision := l.revision
 	for _, w := range l.writers {
 		doubts := 0
-		if w.doubt != nil {
+		if w.indeterminate != nil {
 			doubts = 1
 		}
 		changes, fault := w.settle(all.Kvs, leases)
@@ -70,23 +70,23 @@ func (w *writer) settle(kvs []*mvccpb.KeyValue, leases map[int64]bool) (changes 
 			got[string(kv.Key)] = kv
 		}
 	}
-	doubt := w.doubt
-	w.doubt = nil
+	indeterminate := w.indeterminate
+	w.indeterminate = nil
 	before := differ(w.keys, got)
-	if doubt != nil {
-		then, events := doubt.after(w.keys, 0)
+	if indeterminate != nil {
+		then, events := indeterminate.after(w.keys, 0)
 		done := before != "" || len(events) == 0
 		if after := differ(then, got); done && after != "" {
-			return 0, fmt.Sprintf("neither as before %+v (%s) nor as after it (%s)", *doubt, before, after)
+			return 0, fmt.Sprintf("neither as before %+v (%s) nor as after it (%s)", *indeterminate, before, after)
 		}
 		if done {
 			w.keys = then
 			changes = min(len(events), 1)
 		}
 		// A grant, or the end of a lease without keys, leaves only the lease to see.
-		seen := doubt.grant != 0 && leases[doubt.grant] || doubt.revoke != 0 && !leases[doubt.revoke]
+		seen := indeterminate.grant != 0 && leases[indeterminate.grant] || indeterminate.revoke != 0 && !leases[indeterminate.revoke]
 		if seen || done && changes > 0 {
-			w.leases = doubt.leasesAfter(w.leases)
+			w.leases = indeterminate.leasesAfter(w.leases)
 		}
 	} else if before != "" {
 		fault = before
@@ -149,21 +149,21 @@ func (l *lane) catchUp(ctx context.Context, m *oracle.Member, when string, revis
 		if !ok {
 			l.t.Errorf("%s: revision %d was skipped by the watch", when, at)
 		}
-		if was, ok := l.told[at]; ok && !slices.Equal(was, events) {
+		if was, ok := l.watched[at]; ok && !slices.Equal(was, events) {
 			l.t.Errorf("%s: revision %d is %q, and was %q before", when, at, events, was)
 		}
-		l.told[at] = events
+		l.watched[at] = events
 	}
 	for at, events := range l.live {
-		if !slices.Equal(l.told[at], events) {
-			l.t.Errorf("%s: revision %d is %q, and was %q before the kill", when, at, l.told[at], events)
+		if !slices.Equal(l.watched[at], events) {
+			l.t.Errorf("%s: revision %d is %q, and was %q before the kill", when, at, l.watched[at], events)
 		}
 	}
 	l.live = nil
 	for _, w := range l.writers {
 		for at, events := range w.acked {
-			if !slices.Equal(l.told[at], events) {
-				l.t.Errorf("%s: revision %d is %q, acknowledged was %q", when, at, l.told[at], events)
+			if !slices.Equal(l.watched[at], events) {
+				l.t.Errorf("%s: revision %d is %q, acknowledged was %q", when, at, l.watched[at], events)
 			}
 		}
 		clear(w.acked)

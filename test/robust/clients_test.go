@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	clients  = 8
-	pauseOf  = 25 * time.Millisecond   // of a client between two calls, on average
-	callsEnd = 1500 * time.Millisecond // a call that has no answer by then is given up
+	clients       = 8
+	clientPause   = 25 * time.Millisecond   // of a client between two calls, on average
+	clientTimeout = 1500 * time.Millisecond // a call that has no answer by then is given up
 )
 
 // A client sends one call after the other, most of them through one member: if
@@ -27,7 +27,7 @@ type client struct {
 	number int
 	pause  time.Duration // between two calls, on average
 	count  int
-	mods   [groups][inGroup]int64 // as last heard
+	mods   [groups][keysPerGroup]int64 // as last heard
 	conns  connections
 	calls  []*call
 }
@@ -60,18 +60,18 @@ func (c *client) run() {
 			d = endpoints[c.IntN(len(endpoints))]
 		}
 		one := c.choose()
-		c.pass(one, d)
-		if one.answered() && !one.reads() && c.IntN(2) == 0 {
-			look := &call{Group: one.Group, Succeeded: true, Then: []subOp{{Do: "get", Key: whole}}}
-			c.pass(look, endpoints[c.IntN(len(endpoints))])
+		c.sendAndRecord(one, d)
+		if one.hasResponse() && !one.isReadOnly() && c.IntN(2) == 0 {
+			look := &call{Group: one.Group, Succeeded: true, Then: []subOp{{Do: "get", Key: wholeGroup}}}
+			c.sendAndRecord(look, endpoints[c.IntN(len(endpoints))])
 		}
 		c.load.sleep(time.Duration(c.Int64N(int64(2 * c.pause))))
 	}
 }
 
-// pass sends a call to an endpoint and keeps it if it counts.
-func (c *client) pass(one *call, d oracle.Endpoint) {
-	one.Client, one.Member, one.Life = c.number, d.Index, d.Life
+// sendAndRecord sends a call to an endpoint and keeps it if it counts.
+func (c *client) sendAndRecord(one *call, d oracle.Endpoint) {
+	one.Client, one.Member, one.Incarnation = c.number, d.Index, d.Incarnation
 	if c.do(one, c.conns.to(d)) {
 		c.calls = append(c.calls, one)
 	}
@@ -80,7 +80,7 @@ func (c *client) pass(one *call, d oracle.Endpoint) {
 // choose makes the next call. Every value is written by one call only.
 func (c *client) choose() *call {
 	one := &call{Group: c.IntN(groups), Succeeded: true}
-	a, b := c.IntN(inGroup), c.IntN(inGroup-1)
+	a, b := c.IntN(keysPerGroup), c.IntN(keysPerGroup-1)
 	if b >= a {
 		b++
 	}
@@ -92,14 +92,14 @@ func (c *client) choose() *call {
 	case n < 11:
 		one.Then = []subOp{{Do: "get", Key: a}}
 	case n < 13:
-		one.Then = []subOp{{Do: "get", Key: whole}}
+		one.Then = []subOp{{Do: "get", Key: wholeGroup}}
 	case n < 15:
-		one.Then, one.Serializable = []subOp{{Do: "get", Key: whole}}, true
+		one.Then, one.Serializable = []subOp{{Do: "get", Key: wholeGroup}}, true
 	case n < 18: // compare and swap, and learn from a failure
 		one.If = &guard{Key: a, Mod: c.mods[one.Group][a]}
-		one.Then, one.Else = []subOp{c.put(a), c.put(b)}, []subOp{{Do: "get", Key: whole}}
+		one.Then, one.Else = []subOp{c.put(a), c.put(b)}, []subOp{{Do: "get", Key: wholeGroup}}
 	default:
-		one.Then = []subOp{{Do: "get", Key: whole}, c.put(a), {Do: "delete", Key: b}, {Do: "get", Key: whole}}
+		one.Then = []subOp{{Do: "get", Key: wholeGroup}, c.put(a), {Do: "delete", Key: b}, {Do: "get", Key: wholeGroup}}
 	}
 	return one
 }
@@ -112,17 +112,17 @@ func (c *client) put(key int) subOp {
 // do sends a call. It returns false if that cannot have had any effect nor
 // shown anything.
 func (c *client) do(one *call, conn *grpc.ClientConn) (counts bool) {
-	ctx, cancel := context.WithTimeout(context.Background(), callsEnd)
+	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
 	one.Start = c.load.now()
 	err := one.send(ctx, conn)
 	one.End = c.load.now()
 	if err != nil {
 		one.Fault, one.End = err.Error(), forever
-		return !one.reads() && !strings.Contains(one.Fault, "Error while dialing")
+		return !one.isReadOnly() && !strings.Contains(one.Fault, "Error while dialing")
 	}
 	c.learn(one)
-	if !one.reads() {
+	if !one.isReadOnly() {
 		c.load.acknowledged(one.Member)
 	}
 	return true
@@ -131,7 +131,7 @@ func (c *client) do(one *call, conn *grpc.ClientConn) (counts bool) {
 // learn remembers when keys were changed.
 func (c *client) learn(one *call) {
 	mods := &c.mods[one.Group]
-	for _, a := range one.taken() {
+	for _, a := range one.takenBranch() {
 		if a.Do == "put" {
 			mods[a.Key] = one.Revision
 		}
@@ -167,7 +167,7 @@ func (c *call) send(ctx context.Context, conn *grpc.ClientConn) error {
 		return err
 	default:
 		r, err := kv.Range(ctx, op.GetRequestRange())
-		c.Revision, c.Got = r.GetHeader().GetRevision(), [][inGroup]keyState{keyStates(r.GetKvs())}
+		c.Revision, c.Got = r.GetHeader().GetRevision(), [][keysPerGroup]keyState{keyStates(r.GetKvs())}
 		return err
 	}
 }

@@ -25,14 +25,14 @@ func TestClocksMayDifferBetweenMembersAndRestarts(t *testing.T) {
 	}
 	const day = 24 * time.Hour
 	offsets := []time.Duration{0, 3 * day, 500 * day}
-	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) { o.Under = ahead(offsets[i]) }})
+	c := newCluster(t, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) { o.Wrapper = ahead(offsets[i]) }})
 	l := c.load()
 	for turn := range 2 {
 		l.waitWrites(0, 1, 2)
 		i := c.AgreedLeader()
 		c.Kill(i)
 		l.waitWrites(c.Others(i)...)
-		c.Members[i].Under = ahead(offsets[(i+turn+1)%len(offsets)])
+		c.Members[i].Wrapper = ahead(offsets[(i+turn+1)%len(offsets)])
 		c.Launch(i)
 	}
 	l.waitWrites(0, 1, 2)

@@ -65,7 +65,7 @@ type lane struct {
 	t         *testing.T
 	options   oracle.Options
 	writers   []*writer
-	told      map[int64][]string // what the watch said of each revision, over all starts
+	watched   map[int64][]string // what the watch said of each revision, over all starts
 	live      map[int64][]string // what a watch said before the last kill
 	revision  int64              // as of the last check
 	compacted int64              // asked for at most
@@ -74,7 +74,7 @@ type lane struct {
 
 // crash runs a lane whose data directory is below dir.
 func crash(t *testing.T, random *rand.Rand, rounds int, dir string, afterKill func()) {
-	l := &lane{Rand: random, t: t, told: map[int64][]string{}, revision: 1}
+	l := &lane{Rand: random, t: t, watched: map[int64][]string{}, revision: 1}
 	l.options = oracle.Options{
 		DataDir: filepath.Join(dir, "data"), Args: append([]string{"--snapshot-count=500"}, slowElections...),
 		ClientURL: "http://" + testkit.FreeAddress(t), PeerURL: "http://" + testkit.FreeAddress(t),
@@ -111,7 +111,7 @@ func crash(t *testing.T, random *rand.Rand, rounds int, dir string, afterKill fu
 		t.Errorf("etcd: hash %d compacted %d, kvd said %d and %d", got.Hash, got.CompactRevision, hash.Hash, hash.CompactRevision)
 	}
 	t.Logf("%d kills: %d writes acknowledged, %d in doubt of which %d were done, %d revisions watched",
-		rounds, l.sum.acked, l.sum.doubts, l.sum.done, len(l.told))
+		rounds, l.sum.acked, l.sum.doubts, l.sum.done, len(l.watched))
 }
 
 func hashOf(t *testing.T, m *oracle.Member) *pb.HashKVResponse {
@@ -167,7 +167,7 @@ func (w *writer) write(conn *grpc.ClientConn) error {
 		revision, err := s.send(ctx, conn)
 		cancel()
 		if status.Code(err) == codes.Unavailable {
-			w.doubt = &s
+			w.indeterminate = &s
 			return nil
 		}
 		if err != nil {
@@ -184,18 +184,18 @@ func (w *writer) write(conn *grpc.ClientConn) error {
 
 // follow watches from a revision until the server is gone, and returns the events of each revision.
 func follow(m *oracle.Member, from int64) map[int64][]string {
-	told := map[int64][]string{}
+	byRevision := map[int64][]string{}
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(context.Background())
 	if err != nil {
-		return told
+		return byRevision
 	}
 	for err = stream.Send(watchFrom(from)); err == nil; {
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); err == nil {
-			recordEvents(told, r)
+			recordEvents(byRevision, r)
 		}
 	}
-	return told
+	return byRevision
 }
 
 func watchFrom(revision int64) *pb.WatchRequest {
@@ -206,7 +206,7 @@ func watchFrom(revision int64) *pb.WatchRequest {
 
 // recordEvents files the events of a message by their revision. A revision that comes
 // in two messages is marked, and so differs from any other account of it.
-func recordEvents(told map[int64][]string, r *pb.WatchResponse) {
+func recordEvents(byRevision map[int64][]string, r *pb.WatchResponse) {
 	fresh := map[int64][]string{}
 	for _, e := range r.Events {
 		text := fmt.Sprintf("put %s %s", e.Kv.Key, e.Kv.Value)
@@ -216,9 +216,9 @@ func recordEvents(told map[int64][]string, r *pb.WatchResponse) {
 		fresh[e.Kv.ModRevision] = append(fresh[e.Kv.ModRevision], text)
 	}
 	for revision, events := range fresh {
-		if was, twice := told[revision]; twice {
+		if was, twice := byRevision[revision]; twice {
 			events = append(append(was, "and again"), events...)
 		}
-		told[revision] = events
+		byRevision[revision] = events
 	}
 }

@@ -32,7 +32,7 @@ func newNamedCluster(t *testing.T) (c *cluster, setResolvable func(bool)) {
 		names += fmt.Sprintf("%s %s.kv.test\n", s.Address, m.Name)
 		m.PeerURL = "https://" + m.Name + ".kv.test:2380"
 		m.Args = append(m.Args, "--listen-peer-urls=https://"+s.Address+":2380")
-		m.Under = append(m.Under, "unshare", "--mount", "sh", "-c", mount, hosts, resolver)
+		m.Wrapper = append(m.Wrapper, "unshare", "--mount", "sh", "-c", mount, hosts, resolver)
 		c.Append(m)
 	}
 	setResolvable = func(resolvable bool) {

@@ -62,7 +62,7 @@ func onlyAt(name string, bin oracle.Binary, limit time.Duration, holds func(cont
 
 // startupOutcome describes whether a starting member becomes ready.
 func startupOutcome(m *oracle.Member) string {
-	if m.Ready(oracle.ReadyWithin) == nil {
+	if m.Ready(oracle.ReadyTimeout) == nil {
 		return "starts"
 	}
 	return fmt.Sprint("status ", m.WaitExit().ExitCode())
@@ -332,7 +332,7 @@ func TestClustersDifferAsDocumented(t *testing.T) {
 		{"authentication with a plaintext port", "OK", "FailedPrecondition", func(t *testing.T, bin oracle.Binary) string {
 			socket := filepath.Join(t.TempDir(), "s")
 			m := oracle.Start(t, bin, oracle.Options{
-				ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380", Under: oracle.NewNetworkOf(t, 1).Hosts[0].Enter(),
+				ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380", Wrapper: oracle.NewNetworkOf(t, 1).Hosts[0].Enter(),
 				Args: []string{"--listen-client-urls=http://0.0.0.0:2379,unix://" + socket, "--bcrypt-cost=4"},
 				Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 					return new(net.Dialer).DialContext(ctx, "unix", socket)
@@ -365,7 +365,7 @@ func endpointsUsed(t *testing.T, bin oracle.Binary, first, second string) string
 	}
 	address := testkit.FreeAddress(t)
 	gateway := oracle.Launch(t, bin, oracle.Options{
-		Proxy: oracle.ByFile, Under: oracle.ServeNames(t, records...),
+		Proxy: oracle.ByFile, Wrapper: oracle.ServeDNS(t, records...),
 		Args: []string{"gateway", "start", "--listen-addr=" + address, "--discovery-srv=ex.test", "--insecure-discovery"},
 	})
 	gateway.WaitLog("ready to proxy client requests")
@@ -390,7 +390,7 @@ func TestSRVRecordsDifferAsDocumented(t *testing.T) {
 			const service = "--srv-host=_etcd-server._tcp.ex.test,"
 			m := oracle.Launch(t, bin, oracle.Options{
 				PeerURL: "http://127.0.0.1:" + port, Args: []string{"--initial-cluster=", "--discovery-srv=ex.test", "--initial-advertise-peer-urls=http://n.ex.test:" + port},
-				Under: oracle.ServeNames(t, "--host-record=n.ex.test,127.0.0.1", service+"n.ex.test,"+port, service+"missing.ex.test,"+port),
+				Wrapper: oracle.ServeDNS(t, "--host-record=n.ex.test,127.0.0.1", service+"n.ex.test,"+port, service+"missing.ex.test,"+port),
 			})
 			if onlyAt("etcd", bin, 3*election, func(context.Context) bool { return m.Ready(election) == nil }) {
 				return "omits it"

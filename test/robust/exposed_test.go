@@ -26,7 +26,7 @@ func TestAuthenticationRejectsExposedPlaintextPorts(t *testing.T) {
 	begin := func(data, listen string, more ...string) *oracle.Member {
 		return oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 			DataDir: data, ClientURL: "http://127.0.0.1:2379", PeerURL: "http://127.0.0.1:2380",
-			Under: []string{"ip", "netns", "exec", n.Hosts[0].Name},
+			Wrapper: []string{"ip", "netns", "exec", n.Hosts[0].Name},
 			Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 				return new(net.Dialer).DialContext(ctx, "unix", socket)
 			},

@@ -112,7 +112,7 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 	keys := pb.NewKVClient(m.Dial(oracle.FastReconnect()))
 	testkit.Retry(l.t, e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
 		select {
-		case <-m.Ended():
+		case <-m.Exited():
 			got = refused
 		default:
 			if got = keptOut; e.want != keptOut || !strings.Contains(m.Log(), "members have different clusters or diverged data") {

@@ -41,13 +41,13 @@ func TestClusterSurvivesGarbageOnPeerPorts(t *testing.T) {
 	term := c.term()
 	before := c.footprints()
 	status := testkit.Value(c.Status(t.Context(), 1))(t)
-	crowd := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
+	background := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
 	for range 4 * rounds(t) {
 		l.runFor(time.Second)
 		c.bounded(before, garbageConnections)
 	}
 	l.waitWrites(0, 1, 2)
-	sent := crowd()
+	sent := background()
 	testkit.Retry(c.t, "the garbage connections are released", func(context.Context) error {
 		for i, now := range c.footprints() {
 			if now.files > before[i].files+20 { // clients and peers come and go

@@ -14,9 +14,9 @@ import (
 // Clients work on groups of a few keys. A request touches only one group, so that each group's history can be
 // checked separately.
 const (
-	groups   = 6
-	inGroup  = 3
-	keySpace = "k/" // all groups are below it
+	groups       = 6
+	keysPerGroup = 3
+	keySpace     = "k/" // all groups are below it
 )
 
 // forever is the end of a call that was never answered.
@@ -29,7 +29,7 @@ type subOp struct {
 	Value string `json:",omitempty"`
 }
 
-const whole = -1
+const wholeGroup = -1
 
 // A guard is what must hold for the first of a transaction's branches: the key
 // was last changed at that revision, 0 if it is not there.
@@ -46,26 +46,26 @@ type keyState struct {
 
 // A call is one request of a client and what it was answered.
 type call struct {
-	Client, Member, Life int
-	Start, End           time.Duration // since the load began
-	Group                int
-	Serializable         bool   `json:",omitempty"`
-	If                   *guard `json:",omitempty"`
-	Then                 []subOp
-	Else                 []subOp `json:",omitempty"`
+	Client, Member, Incarnation int
+	Start, End                  time.Duration // since the load began
+	Group                       int
+	Serializable                bool   `json:",omitempty"`
+	If                          *guard `json:",omitempty"`
+	Then                        []subOp
+	Else                        []subOp `json:",omitempty"`
 
-	Fault     string              `json:",omitempty"` // why there is no answer
-	Revision  int64               // of the answer's header, or of what the watch said of it
-	Succeeded bool                // the first branch was taken
-	Got       [][inGroup]keyState `json:",omitempty"` // of each get
-	Deleted   []int64             `json:",omitempty"` // of each delete
+	Fault     string                   `json:",omitempty"` // why there is no answer
+	Revision  int64                    // of the answer's header, or of what the watch said of it
+	Succeeded bool                     // the first branch was taken
+	Got       [][keysPerGroup]keyState `json:",omitempty"` // of each get
+	Deleted   []int64                  `json:",omitempty"` // of each delete
 }
 
-// answered reports whether the client knows the outcome.
-func (c *call) answered() bool { return c.Fault == "" }
+// hasResponse reports whether the client knows the outcome.
+func (c *call) hasResponse() bool { return c.Fault == "" }
 
-// reads reports whether the request is read-only.
-func (c *call) reads() bool {
+// isReadOnly reports whether the request is read-only.
+func (c *call) isReadOnly() bool {
 	for _, branch := range [][]subOp{c.Then, c.Else} {
 		for _, a := range branch {
 			if a.Do != "get" {
@@ -76,8 +76,8 @@ func (c *call) reads() bool {
 	return true
 }
 
-// taken is the branch that was done.
-func (c *call) taken() []subOp {
+// takenBranch is the branch that was done.
+func (c *call) takenBranch() []subOp {
 	if c.Succeeded {
 		return c.Then
 	}
@@ -88,14 +88,14 @@ func keyOf(group, i int) string { return fmt.Sprintf("%s%d/%d", keySpace, group,
 
 // span is what an act asks for.
 func (a subOp) span(group int) (key, end []byte) {
-	if a.Key == whole {
+	if a.Key == wholeGroup {
 		return fmt.Appendf(nil, "%s%d/", keySpace, group), fmt.Appendf(nil, "%s%d0", keySpace, group)
 	}
 	return []byte(keyOf(group, a.Key)), nil
 }
 
-// placeOf is the group and number of a key, if it is one of the groups'.
-func placeOf(key []byte) (group, i int, ok bool) {
+// parseKey is the group and number of a key, if it is one of the groups'.
+func parseKey(key []byte) (group, i int, ok bool) {
 	if !strings.HasPrefix(string(key), keySpace) {
 		return 0, 0, false
 	}
@@ -145,9 +145,9 @@ func (c *call) recordTxn(r *pb.TxnResponse) {
 }
 
 // keyStates is a range's answer as the model sees it.
-func keyStates(kvs []*mvccpb.KeyValue) (all [inGroup]keyState) {
+func keyStates(kvs []*mvccpb.KeyValue) (all [keysPerGroup]keyState) {
 	for _, kv := range kvs {
-		if _, i, ok := placeOf(kv.Key); ok && i < inGroup {
+		if _, i, ok := parseKey(kv.Key); ok && i < keysPerGroup {
 			all[i] = keyState{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
 		}
 	}

@@ -16,7 +16,7 @@ func TestHostJoinsWithItsSecondaryAddress(t *testing.T) {
 	n := oracle.NewNetworkOf(t, 3)
 	hosts := []*managed{newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three")}
 	for i, h := range hosts {
-		h.Under, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
+		h.Wrapper, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
 	}
 	two := hosts[1]
 	two.IP = "10.77.0.102"

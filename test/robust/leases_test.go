@@ -29,9 +29,9 @@ type heldLease struct {
 // member, and lets it lapse.
 type leaseHolder struct {
 	*rand.Rand
-	load      *load
-	conns     connections
-	tenancies []*heldLease
+	load   *load
+	conns  connections
+	leases []*heldLease
 }
 
 func (n *leaseHolder) run() {
@@ -43,7 +43,7 @@ func (n *leaseHolder) run() {
 			n.load.sleep(100 * time.Millisecond)
 			continue
 		}
-		n.tenancies = append(n.tenancies, one)
+		n.leases = append(n.leases, one)
 		for range n.IntN(6) {
 			n.load.sleep(200*time.Millisecond + time.Duration(n.Int64N(int64(800*time.Millisecond))))
 			if n.load.stopped() || !n.renew(one) {
@@ -56,7 +56,7 @@ func (n *leaseHolder) run() {
 // grant takes the lease and attaches its key. It may be there without the key
 // if that fails, and lapses.
 func (n *leaseHolder) grant(one *heldLease) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), callsEnd)
+	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
 	start := n.load.now()
 	r, err := pb.NewLeaseClient(n.any()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: one.ID, TTL: leaseTTL})
@@ -71,7 +71,7 @@ func (n *leaseHolder) grant(one *heldLease) bool {
 // renew keeps the lease alive, on a stream of its own, and returns whether it
 // is still there as far as is known.
 func (n *leaseHolder) renew(one *heldLease) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), callsEnd)
+	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
 	start := n.load.now()
 	stream, err := pb.NewLeaseClient(n.any()).LeaseKeepAlive(ctx)

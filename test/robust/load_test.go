@@ -28,11 +28,11 @@ type load struct {
 	last  atomic.Int64 // observers stop at this revision; 0 if it is not known yet
 	acked [16]atomic.Int64
 
-	listening context.Context
-	hurry     context.CancelFunc
+	streamsCtx    context.Context
+	cancelStreams context.CancelFunc
 
-	before  [groups][inGroup]keyState // what is there at the beginning
-	mayMiss int64                     // revisions that an observer may not see for compactions
+	before  [groups][keysPerGroup]keyState // what is there at the beginning
+	mayMiss int64                          // revisions that an observer may not see for compactions
 
 	clients      []*client
 	leaseHolders []*leaseHolder
@@ -44,21 +44,21 @@ type load struct {
 // load begins to use the cluster. It must be ended.
 func (c *cluster) load() *load {
 	c.t.Helper()
-	return c.loadOf(clients, pauseOf)
+	return c.loadOf(clients, clientPause)
 }
 
 // loadOf is load with a given number of clients and average pause between their calls.
 func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 	c.t.Helper()
 	l := &load{cluster: c, begin: time.Now(), stop: make(chan struct{})}
-	l.listening, l.hurry = context.WithCancel(context.Background())
+	l.streamsCtx, l.cancelStreams = context.WithCancel(context.Background())
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
 	r, err := pb.NewKVClient(c.Dial(c.Up()[0])).Range(ctx, &pb.RangeRequest{Key: []byte(keySpace), RangeEnd: []byte("k0")},
 		grpc.WaitForReady(true)) // on a busy machine the first connection may take its time
 	testkit.Must(c.t, err)
 	for _, kv := range r.Kvs {
-		if group, i, ok := placeOf(kv.Key); ok {
+		if group, i, ok := parseKey(kv.Key); ok {
 			l.before[group][i] = keyState{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
 		}
 	}
@@ -70,7 +70,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 	for range leaseHolders {
 		l.leaseHolders = append(l.leaseHolders, &leaseHolder{Rand: random(), load: l, conns: connections{}})
 	}
-	l.observers = append(l.observers, newObserver(l, random(), anyone, from))
+	l.observers = append(l.observers, newObserver(l, random(), anyMember, from))
 	for i := range c.Members {
 		l.observers = append(l.observers, newObserver(l, random(), i, from))
 	}
@@ -86,7 +86,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 	c.t.Cleanup(func() { // a test that gave up
 		l.end()
 		l.last.CompareAndSwap(0, 1)
-		l.hurry()
+		l.cancelStreams()
 		l.watchers.Wait()
 	})
 	return l
@@ -149,7 +149,7 @@ func (l *load) end() {
 // seen.
 func (l *load) finish() {
 	l.t.Helper()
-	l.judge(l.drain())
+	l.checkHistory(l.drain())
 }
 
 // drain ends the load, checks that the members agree on their hash, waits for the
@@ -164,7 +164,7 @@ func (l *load) drain() int64 {
 	l.waitLeasesExpire(which[0])
 	revision := l.CheckHashes()
 	l.last.Store(revision)
-	l.hurry()
+	l.cancelStreams()
 	done := make(chan struct{})
 	go func() {
 		l.watchers.Wait()
@@ -185,7 +185,7 @@ func (l *load) streams() context.Context {
 	if l.last.Load() > 0 {
 		return context.Background()
 	}
-	return l.listening
+	return l.streamsCtx
 }
 
 // waitLeasesExpire waits until nothing of the leases is left.

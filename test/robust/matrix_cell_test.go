@@ -287,7 +287,7 @@ func (r *cellRun) watchesCatchUp() bool {
 	r.mu.Unlock()
 	return testkit.RetryFor(gapLimit, func(context.Context) error {
 		for _, o := range r.observers {
-			if slices.Contains(r.healthy, o.home) && o.told.Load() < revision {
+			if slices.Contains(r.healthy, o.home) && o.received.Load() < revision {
 				return fmt.Errorf("the watch at member %d is behind", o.home)
 			}
 		}
@@ -300,7 +300,7 @@ func (r *cellRun) watchesCatchUp() bool {
 func (r *cellRun) expiry(begin, end time.Duration) time.Duration {
 	first := forever
 	for _, o := range r.observers {
-		for revision, at := range o.heard {
+		for revision, at := range o.leaseDeletedAt {
 			if slices.Contains(r.healthy, o.home) && o.changes[revision][0].Key == abandonedKey && at <= end {
 				first = min(first, at-begin)
 			}

@@ -114,7 +114,7 @@ func (h *healthMonitor) doctor(ctx context.Context, member int, timeout time.Dur
 	args := append(h.Net.Hosts[member].Enter(), h.kvctl, "doctor",
 		"--write-out=json", "--command-timeout="+timeout.String(), "--endpoints="+h.Members[member].ClientURL)
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = append(oracle.Environment(), oracle.Quick()...)
+	cmd.Env = append(oracle.Environment(), oracle.LowCPUEnv()...)
 	out, exit := cmd.Output() // The exit code is 1 if there is a problem.
 	if err := json.Unmarshal(out, &findings); err != nil {
 		return nil, fmt.Errorf("doctor printed %q: %w", out, errors.Join(exit, err))

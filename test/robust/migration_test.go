@@ -32,7 +32,7 @@ func launchOldCluster(t *testing.T, bin oracle.Binary, size int, args ...string)
 	args = append(args, "--bcrypt-cost=4", "--heartbeat-interval=50", "--election-timeout=500", "--strict-reconfig-check=false")
 	c := oracle.LaunchCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Size: size, Args: args})
 	for _, m := range c.Members {
-		c.Published(m)
+		c.WaitPublished(m)
 		wantClusterVersion(t, m, strings.TrimPrefix(bin.Name, "etcd-"))
 	}
 	return c
@@ -98,7 +98,7 @@ func launchAdded(t *testing.T, c *oracle.Cluster, bin oracle.Binary, learner boo
 func growByPromotion(t *testing.T, c *oracle.Cluster, bin oracle.Binary) uint64 {
 	t.Helper()
 	id, client := launchAdded(t, c, bin, true), c.Client(t, 0)
-	c.Published(c.Members[len(c.Members)-1])
+	c.WaitPublished(c.Members[len(c.Members)-1])
 	testkit.Retry(t, "the learner is promoted", func(ctx context.Context) error {
 		_, err := client.MemberPromote(ctx, id)
 		return ignoring(rpctypes.ErrMemberNotLearner, err)

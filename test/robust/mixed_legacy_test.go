@@ -131,7 +131,7 @@ func TestMigrationFromEtcd34AllAtOnce(t *testing.T) {
 	}})
 	writeSampleData(t, c.Client(t, 0))
 	for _, m := range c.Members {
-		c.Published(m)
+		c.WaitPublished(m)
 	}
 	var before []string
 	for i := range c.Members {
@@ -161,8 +161,8 @@ func TestMigrationRejectsV2WritesInTheWAL(t *testing.T) {
 	seen := len(m.Log())
 	m.Binary, m.Args = oracle.Kvd(t), nil
 	m.Relaunch()
-	exit, err := m.Wait(oracle.ReadyWithin)
-	if said := m.Log()[seen:]; err != nil || exit.InOrder() || !strings.Contains(said, "v2 API") {
+	exit, err := m.Wait(oracle.ReadyTimeout)
+	if said := m.Log()[seen:]; err != nil || exit.Graceful() || !strings.Contains(said, "v2 API") {
 		t.Errorf("%v, %v:\n%s", exit, err, said)
 	}
 }

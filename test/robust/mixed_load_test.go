@@ -28,15 +28,15 @@ const (
 // acknowledged write and others that are changed, deleted and compacted, and
 // watches.
 type mixedLoad struct {
-	t       *testing.T
-	c       *oracle.Cluster
-	ctx     context.Context
-	end     context.CancelFunc
-	done    sync.WaitGroup
-	watched sync.WaitGroup
-	acked   atomic.Int64
-	told    atomic.Int64 // the watcher has received everything up to this revision
-	last    atomic.Int64 // and ends when that is this revision
+	t        *testing.T
+	c        *oracle.Cluster
+	ctx      context.Context
+	end      context.CancelFunc
+	done     sync.WaitGroup
+	watched  sync.WaitGroup
+	acked    atomic.Int64
+	received atomic.Int64 // the watcher has received everything up to this revision
+	last     atomic.Int64 // and ends when that is this revision
 
 	mu      sync.Mutex
 	places  map[string]*clientv3.Client // by client URL
@@ -112,7 +112,7 @@ func (l *mixedLoad) write(number int) {
 				_, err = client.Put(ctx, shared+"x", value, clientv3.WithLease(lease.ID))
 			}
 		case 3:
-			if rev = min(l.acked.Load()-150, l.told.Load()); rev > 50 && random.IntN(10) == 0 {
+			if rev = min(l.acked.Load()-150, l.received.Load()); rev > 50 && random.IntN(10) == 0 {
 				_, err = client.Compact(ctx, rev)
 				if errors.Is(err, rpctypes.ErrCompacted) {
 					err = nil
@@ -161,7 +161,7 @@ func (l *mixedLoad) watch() {
 			}
 			if n := len(answer.Events); n > 0 {
 				next = answer.Events[n-1].Kv.ModRevision + 1
-				l.told.Store(next - 1)
+				l.received.Store(next - 1)
 			}
 			if last := l.last.Load(); last > 0 && next > last {
 				break
@@ -209,14 +209,14 @@ func (l *mixedLoad) finish() {
 	defer cancel()
 	mark := testkit.Value(l.c.Client(l.t, runningMembers(l.c)[0]).Put(ctx, "own/last", ""))(l.t)
 	l.last.Store(mark.Header.Revision)
-	told := make(chan struct{})
-	go func() { l.watched.Wait(); close(told) }()
+	drained := make(chan struct{})
+	go func() { l.watched.Wait(); close(drained) }()
 	select {
-	case <-told:
+	case <-drained:
 	case <-time.After(testkit.Timeout):
 		l.t.Error("the watcher has not received every write")
 		l.last.Store(1)
-		<-told
+		<-drained
 	}
 	for _, f := range l.faults {
 		l.t.Error(f)

@@ -27,28 +27,28 @@ type change struct {
 // streams. Its fields are read after it has stopped.
 type observer struct {
 	*rand.Rand
-	load    *load
-	home    int // the member it always asks; any: another each time
-	from    int64
-	changes map[int64][]change // of each revision
-	heard   map[int64]time.Duration
-	next    int64        // revisions before it were received or compacted
-	told    atomic.Int64 // next - 1, for others to read
-	missed  int64        // how many revisions were compacted before they were received
-	faults  []string
-	streams int
+	load           *load
+	home           int // the member it always asks; any: another each time
+	from           int64
+	changes        map[int64][]change // of each revision
+	leaseDeletedAt map[int64]time.Duration
+	next           int64        // revisions before it were received or compacted
+	received       atomic.Int64 // next - 1, for others to read
+	missed         int64        // how many revisions were compacted before they were received
+	faults         []string
+	streams        int
 
 	// staleProgress is set while the stream goes to etcd 3.5.16. If that version lags behind the start
 	// of a watch, it reports its own revision as progress. Later versions of 3.5 send nothing.
 	staleProgress bool
 }
 
-const anyone = -1
+const anyMember = -1
 
 func newObserver(l *load, random *rand.Rand, home int, from int64) *observer {
 	return &observer{
 		Rand: random, load: l, home: home, from: from, next: from,
-		changes: map[int64][]change{}, heard: map[int64]time.Duration{},
+		changes: map[int64][]change{}, leaseDeletedAt: map[int64]time.Duration{},
 	}
 }
 
@@ -63,11 +63,11 @@ func (o *observer) run() {
 			}
 		}
 		conn := d.Dial(oracle.FastReconnect())
-		o.staleProgress = d.Program == "etcd-3.5"
+		o.staleProgress = d.BinaryName == "etcd-3.5"
 		o.watch(conn)
 		conn.Close()
 		if len(o.faults) > 0 { // The test may now time out before it judges the history.
-			o.load.t.Logf("a watch on member %d (%s) has failed: %s", d.Index, d.Program, o.faults[0])
+			o.load.t.Logf("a watch on member %d (%s) has failed: %s", d.Index, d.BinaryName, o.faults[0])
 		}
 		o.load.sleep(20 * time.Millisecond)
 	}
@@ -141,13 +141,13 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 			Key: string(e.Kv.Key), Value: brief(e.Kv.Value), Delete: e.Type == mvccpb.DELETE,
 		})
 		if e.Type == mvccpb.DELETE && strings.HasPrefix(string(e.Kv.Key), leaseSpace) {
-			o.heard[revision] = at
+			o.leaseDeletedAt[revision] = at
 		}
 	}
 	for revision, changes := range fresh {
 		o.changes[revision] = changes
 	}
-	o.told.Store(o.next - 1)
+	o.received.Store(o.next - 1)
 	return true
 }
 

@@ -62,7 +62,7 @@ func stopDuringResponse(t *testing.T) (took time.Duration, cutOff error) {
 	}
 	stream := testkit.Value(keys.RangeStream(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}))(t)
 	first := testkit.Value(stream.Recv())(t)
-	told := time.Now() // before it is: the member counts from a little later
+	signaled := time.Now() // before the signal, so the member starts counting a little later
 	testkit.Must(t, m.Signal(syscall.SIGTERM))
 	waitRefusing(t, m)
 	got := len(first.RangeResponse.Kvs)
@@ -72,17 +72,17 @@ func stopDuringResponse(t *testing.T) (took time.Duration, cutOff error) {
 			break
 		}
 		if err != nil {
-			return time.Since(told), fmt.Errorf("%d of %d keys have come: %w", got, n, err)
+			return time.Since(signaled), fmt.Errorf("%d of %d keys have come: %w", got, n, err)
 		}
 		got += len(part.RangeResponse.Kvs)
 	}
 	if got != n {
 		t.Errorf("%d keys of %d", got, n)
 	}
-	if exit, err := m.Wait(callTimeout); err != nil || !exit.InOrder() {
+	if exit, err := m.Wait(callTimeout); err != nil || !exit.Graceful() {
 		t.Errorf("ended with %s, %v", exit, err)
 	}
-	return time.Since(told), nil
+	return time.Since(signaled), nil
 }
 
 // waitRefusing waits until a server that is stopping takes no new connection.

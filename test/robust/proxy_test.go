@@ -31,9 +31,9 @@ func TestWatchersThroughAProxyGetEachEventOnce(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	conns := []*grpc.ClientConn{p.Dial(), p.Dial(), p.Dial(), p.Dial()}
-	var crowd []*watching
+	var background []*watching
 	for i := range proxyStreams {
-		crowd = append(crowd, watchMany(t, ctx, conns[i%len(conns)], proxyWatchers/proxyStreams))
+		background = append(background, watchMany(t, ctx, conns[i%len(conns)], proxyWatchers/proxyStreams))
 	}
 	testkit.Eventually(t, "all watchers of one key have one watch at a member", func() bool { return p.Metric(t, "kvd_proxy_member_watches") == 1 })
 
@@ -74,7 +74,7 @@ func TestWatchersThroughAProxyGetEachEventOnce(t *testing.T) {
 	last := lastWrite(t, p)
 	want := history(t, c.Members[0], last)
 	t.Logf("%d revisions of the key", len(want))
-	for i, w := range crowd {
+	for i, w := range background {
 		w.until(last)
 		for id, seen := range w.seen {
 			if !slices.Equal(seen, want) {
@@ -142,7 +142,7 @@ func (w *watching) receive() {
 // until waits until all watches have seen a revision.
 func (w *watching) until(revision int64) {
 	w.t.Helper()
-	timeout := time.After(oracle.SettleWithin)
+	timeout := time.After(oracle.SettleTimeout)
 	for {
 		w.mu.Lock()
 		behind, ended := 0, w.ended
@@ -170,7 +170,7 @@ func (w *watching) until(revision int64) {
 func lastWrite(t *testing.T, p *oracle.Member) int64 {
 	t.Helper()
 	kv := pb.NewKVClient(p.Dial())
-	for end := time.Now().Add(oracle.SettleWithin); ; {
+	for end := time.Now().Add(oracle.SettleTimeout); ; {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		r, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("last")})
 		cancel()
@@ -186,7 +186,7 @@ func lastWrite(t *testing.T, p *oracle.Member) int64 {
 // history returns all revisions of the key up to last, read directly from a member.
 func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleTimeout)
 	defer cancel()
 	s := testkit.Value(pb.NewWatchClient(m.Dial()).Watch(ctx))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}

@@ -82,10 +82,10 @@ func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	}
 }
 
-// TestHowFastKeysAreBack measures, with a backup of KVD_RESTORE_MIB of values that cannot be compressed, how
+// TestTimeToRestoreKeys measures, with a backup of KVD_RESTORE_MIB of values that cannot be compressed, how
 // long 3,000 deleted keys take to be back, and a first and a second "kvctl get --backup". It wants a
 // quiet machine.
-func TestHowFastKeysAreBack(t *testing.T) {
+func TestTimeToRestoreKeys(t *testing.T) {
 	const valueBytes, deleted = 10 << 10, 3000
 	keys := testkit.Number(t, "KVD_RESTORE_MIB", 0) << 20 / valueBytes
 	if keys < deleted {

@@ -124,7 +124,7 @@ func (c *cluster) removeSecond(l *load, guest int) {
 	})
 	const useless = 78 // to start it again: it was removed before the cluster had accepted it
 	exit, err := s.Wait(recoveryTimeout)
-	if err != nil || !exit.InOrder() && exit.ExitCode() != useless {
+	if err != nil || !exit.Graceful() && exit.ExitCode() != useless {
 		c.t.Errorf("the removed member ended with %s, %v", exit, err)
 	}
 	l.waitWrites(0)

@@ -35,9 +35,9 @@ type put struct {
 	lease      int64
 }
 
-// keysOfAWriter is the number of keys per writer. No other client writes them, so the writer's steps are
+// keysPerWriter is the number of keys per writer. No other client writes them, so the writer's steps are
 // their history.
-const keysOfAWriter = 8
+const keysPerWriter = 8
 
 // choose makes a writer's next step. Every value is written once only.
 func (w *writer) choose() step {
@@ -56,7 +56,7 @@ func (w *writer) choose() step {
 		return step{revoke: w.leases[w.IntN(len(w.leases))]}
 	default: // all of a part of the keys, or none
 		var s step
-		for i := range keysOfAWriter {
+		for i := range keysPerWriter {
 			key := fmt.Sprintf("%s/%d", w.prefix, i)
 			switch w.IntN(4) {
 			case 0, 1:
@@ -69,7 +69,7 @@ func (w *writer) choose() step {
 	}
 }
 
-func (w *writer) key() string { return fmt.Sprintf("%s/%d", w.prefix, w.IntN(keysOfAWriter)) }
+func (w *writer) key() string { return fmt.Sprintf("%s/%d", w.prefix, w.IntN(keysPerWriter)) }
 
 // id is one that no other lease has.
 func (w *writer) id() int64 { return w.Int64()>>1 | 1 }
@@ -156,10 +156,10 @@ func (s step) leasesAfter(leases []int64) []int64 {
 // A writer sends one step at a time. It knows the state of its keys only from the responses.
 type writer struct {
 	*rand.Rand
-	prefix string
-	count  int
-	keys   map[string]record
-	leases []int64
-	acked  map[int64][]string // the events of each revision that was acknowledged
-	doubt  *step              // sent, and the server was gone before it answered
+	prefix        string
+	count         int
+	keys          map[string]record
+	leases        []int64
+	acked         map[int64][]string // the events of each revision that was acknowledged
+	indeterminate *step              // sent, and the server was gone before it answered
 }

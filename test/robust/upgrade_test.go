@@ -301,7 +301,7 @@ func TestThePreviousReleaseStartsWithTheFilesOfThisVersion(t *testing.T) {
 	var hosts []*managed
 	for i, name := range []string{"one", "lost", "two", "three"} {
 		h := oracle.NewHost(t, name)
-		h.Under, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
+		h.Wrapper, h.IP = n.Hosts[i].Enter(), n.Hosts[i].Address
 		hosts = append(hosts, &managed{Host: h, t: t})
 	}
 	one, lost := hosts[0], hosts[1]

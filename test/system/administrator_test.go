@@ -19,11 +19,11 @@ import (
 	"kvd/test/oracle"
 )
 
-// TestNoAdministratorMakesAHostServeTheWrongData applies a seeded sequence of actions to a host with a
+// TestRandomAdminActionsNeverServeWrongData applies a seeded sequence of actions to a host with a
 // single member. After each action, the host serves exactly the acknowledged writes, only over TLS, and
 // only to clients with a certificate and an allowed address. If the actions have damaged the host, it may
 // instead be down and say why. Every sequence ends by undoing the damage.
-func TestNoAdministratorMakesAHostServeTheWrongData(t *testing.T) {
+func TestRandomAdminActionsNeverServeWrongData(t *testing.T) {
 	t.Parallel()
 	needHosts(t)
 	seeds := ciSeeds
@@ -37,12 +37,12 @@ func TestNoAdministratorMakesAHostServeTheWrongData(t *testing.T) {
 			initial, plan := newPlan(seed)
 			t.Logf("KVD_TEST_SEED=%d: %s", seed, describePlan(initial, plan))
 			h := newAdministeredHost(t, initial)
-			h.judge()
+			h.checkOutcome()
 			for i, a := range plan {
 				h.step(fmt.Sprint(i+1, " ", a.name), func() {
 					a.do(h)
 					a.effect(&h.model)
-					h.judge()
+					h.checkOutcome()
 				})
 			}
 		})
@@ -211,7 +211,7 @@ func (h *administeredHost) upgrade() {
 	before := h.property("kvd", "InvocationID")
 	h.installPackage()
 	if !h.model.etcdOwns && h.model.mustServe() {
-		testkit.Within(h.t, patience, "the member restarts", func() bool { return h.property("kvd", "InvocationID") != before })
+		testkit.Within(h.t, waitTimeout, "the member restarts", func() bool { return h.property("kvd", "InvocationID") != before })
 	}
 }
 
@@ -270,12 +270,12 @@ func (h *administeredHost) rebootAndStart() {
 	}
 }
 
-// judge waits until the host serves, or is down for a reason that the model permits. It fails as soon
+// checkOutcome waits until the host serves, or is down for a reason that the model permits. It fails as soon
 // as the host serves the wrong data or the wrong client.
-func (h *administeredHost) judge() {
+func (h *administeredHost) checkOutcome() {
 	h.t.Helper()
 	var err error
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
+	for deadline := time.Now().Add(waitTimeout); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
 		err = h.readAndWrite()
 		for name, c := range h.intruders {
 			if keys, err := c.keys(); err == nil {
@@ -285,7 +285,7 @@ func (h *administeredHost) judge() {
 		if err == nil {
 			return
 		}
-		if !h.model.mustServe() && h.saysWhyItIsDown() {
+		if !h.model.mustServe() && h.explainsOutage() {
 			h.t.Log("the host is down, and says why")
 			return
 		}
@@ -315,9 +315,9 @@ func (h *administeredHost) readAndWrite() error {
 	return nil
 }
 
-// saysWhyItIsDown reports whether kvd is not installed, or its last start has failed with a message
+// explainsOutage reports whether kvd is not installed, or its last start has failed with a message
 // that names one of the damages.
-func (h *administeredHost) saysWhyItIsDown() bool {
+func (h *administeredHost) explainsOutage() bool {
 	m := h.model
 	if m.release == noRelease {
 		return true

@@ -38,7 +38,7 @@ func playbookOfManual(t *testing.T, hosts hostGroup) func(args ...string) string
 	dir := t.TempDir()
 	inventory := "[kvd]\n"
 	for _, h := range hosts {
-		inventory += fmt.Sprintf("%s ansible_host=%d ansible_python_interpreter=/opt/usr/bin/python3\n", h.name, h.leader)
+		inventory += fmt.Sprintf("%s ansible_host=%d ansible_python_interpreter=/opt/usr/bin/python3\n", h.name, h.initPID)
 	}
 	for name, text := range map[string]string{
 		"kvd.yml":     codeBelow(t, "bootstrap.md", heading, "yaml"),
@@ -66,7 +66,7 @@ func playbookOfManual(t *testing.T, hosts hostGroup) func(args ...string) string
 	}
 }
 
-func TestThePlaybookOfTheManualIsIdempotent(t *testing.T) {
+func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 	t.Parallel()
 	p, net := fixtures(t), oracle.NewNetwork(t)
 	hosts := make(hostGroup, 3)

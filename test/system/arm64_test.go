@@ -30,7 +30,7 @@ func TestTheARM64BinariesServe(t *testing.T) {
 		var log testkit.Log
 		member.Stderr = &log
 		testkit.Must(t, member.Start())
-		err := testkit.RetryFor(patience, func(context.Context) error {
+		err := testkit.RetryFor(waitTimeout, func(context.Context) error {
 			out, err := emulate(t.Context(), "kvctl", append(strings.Fields(step.command), "--endpoints="+client)...).CombinedOutput()
 			if err != nil || !strings.Contains(string(out), step.want) {
 				return fmt.Errorf("kvctl %s: %s (%w)", step.command, out, err)

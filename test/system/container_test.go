@@ -22,27 +22,27 @@ import (
 )
 
 const (
-	groupNames = "kvd-system-" // of control groups; then the process that made it
+	cgroupPrefix = "kvd-system-" // of control groups; then the process that made it
 
-	bootLimit    = 4 * time.Minute
-	commandLimit = 4 * time.Minute
-	patience     = 2 * time.Minute // for what must happen by itself
+	bootTimeout    = 4 * time.Minute
+	commandTimeout = 4 * time.Minute
+	waitTimeout    = 2 * time.Minute // for what must happen by itself
 )
 
 // A host is a Debian of its own that is booted in a container. It ends with the
 // test, and with this process if that is killed.
 type host struct {
-	t     *testing.T
-	os    debian
-	name  string   // host name, too
-	dir   string   // what it has changed of the tree
-	space string   // network namespace; empty: one of its own, with loopback alone
-	more  []string // options of systemd-nspawn
+	t          *testing.T
+	os         debian
+	name       string   // host name, too
+	dir        string   // what it has changed of the tree
+	namespace  string   // network namespace; empty: one of its own, with loopback alone
+	nspawnArgs []string // options of systemd-nspawn
 
-	group  string // control group; all processes of the host are in it
-	cmd    *exec.Cmd
-	ended  chan struct{}
-	leader int // process ID of its systemd
+	group   string // control group; all processes of the host are in it
+	cmd     *exec.Cmd
+	ended   chan struct{}
+	initPID int // process ID of its systemd
 }
 
 var booted atomic.Int64 // numbers the control groups
@@ -74,7 +74,7 @@ func newHostIn(t *testing.T, name, space string, more ...string) *host {
 // newHostIn boots a host of this release in a network namespace.
 func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *host {
 	t.Helper()
-	h := &host{t: t, os: d, name: name, space: space, more: more, dir: filepath.Join(t.TempDir(), name)}
+	h := &host{t: t, os: d, name: name, namespace: space, nspawnArgs: more, dir: filepath.Join(t.TempDir(), name)}
 	for _, dir := range []string{"upper", "work", "root"} {
 		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, dir), 0o755))
 	}
@@ -140,7 +140,7 @@ func (h *host) powerOn() {
 	h.t.Helper()
 	root, packages := hostTree(h.t, h.os), fixtures(h.t)
 	groups := testkit.Value(controlGroups())(h.t)
-	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", groupNames, os.Getpid(), booted.Add(1)))
+	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", cgroupPrefix, os.Getpid(), booted.Add(1)))
 	testkit.Must(h.t, os.Mkdir(h.group, 0o755))
 	group := testkit.Value(os.Open(h.group))(h.t)
 	defer group.Close()
@@ -148,12 +148,12 @@ func (h *host) powerOn() {
 		"--mount", "--propagation=private", "sh", "-c", start, "sh", root, h.dir,
 		"--machine=" + h.name, "--hostname=" + h.name, "--bind-ro=" + packages.dir + ":/packages",
 	}
-	if h.space == "" {
+	if h.namespace == "" {
 		args = append(args, "--private-network")
 	} else {
-		args = append(args, "--network-namespace-path="+oracle.NamespacePath(h.space))
+		args = append(args, "--network-namespace-path="+oracle.NamespacePath(h.namespace))
 	}
-	h.cmd = exec.Command("unshare", append(args, h.more...)...)
+	h.cmd = exec.Command("unshare", append(args, h.nspawnArgs...)...)
 	console := testkit.Value(os.Create(h.console()))(h.t)
 	defer console.Close()
 	h.cmd.Stdout, h.cmd.Stderr = console, console
@@ -172,11 +172,11 @@ func (h *host) console() string { return filepath.Join(h.dir, "console") }
 // awaitBoot waits for the host's systemd, and for what that starts.
 func (h *host) awaitBoot() {
 	h.t.Helper()
-	limit := time.After(bootLimit)
+	limit := time.After(bootTimeout)
 	var out string
 	for {
-		h.leader = child(h.cmd.Process.Pid)
-		if h.leader != 0 {
+		h.initPID = child(h.cmd.Process.Pid)
+		if h.initPID != 0 {
 			switch out, _ = h.try("systemctl is-system-running --wait"); out {
 			case "running":
 				return
@@ -198,8 +198,8 @@ func (h *host) awaitBoot() {
 // waitForSystemd waits until commands can be run on a host that is booting.
 func (h *host) waitForSystemd() {
 	h.t.Helper()
-	testkit.Within(h.t, bootLimit, "systemd responds", func() bool {
-		if h.leader = child(h.cmd.Process.Pid); h.leader == 0 {
+	testkit.Within(h.t, bootTimeout, "systemd responds", func() bool {
+		if h.initPID = child(h.cmd.Process.Pid); h.initPID == 0 {
 			return false
 		}
 		out, _ := h.try("systemctl is-active sockets.target")
@@ -229,7 +229,7 @@ func (h *host) powerOff() {
 	if err := removeGroup(h.group); err != nil {
 		h.t.Error(err)
 	}
-	h.group, h.leader = "", 0
+	h.group, h.initPID = "", 0
 }
 
 // controlGroups is where control groups of the second version are mounted.
@@ -251,7 +251,7 @@ func removeGroup(path string) error {
 	if err := os.WriteFile(filepath.Join(path, "cgroup.kill"), []byte("1"), 0); err != nil {
 		return err
 	}
-	return testkit.RetryFor(patience, func(context.Context) error { return removeTree(path) })
+	return testkit.RetryFor(waitTimeout, func(context.Context) error { return removeTree(path) })
 }
 
 // removeTree removes the directories of a control group, the innermost first;
@@ -273,7 +273,7 @@ func removeTree(path string) error {
 
 // command prepares a shell's work on the host, as its root.
 func (h *host) command(ctx context.Context, script string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "nsenter", "--all", fmt.Sprintf("--target=%d", h.leader), "--",
+	cmd := exec.CommandContext(ctx, "nsenter", "--all", fmt.Sprintf("--target=%d", h.initPID), "--",
 		"env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LC_ALL=C.UTF-8", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_COLORS=0",
 		"sh", "-c", "cd /root; exec 2>&1; "+script)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
@@ -285,20 +285,20 @@ func (h *host) command(ctx context.Context, script string) *exec.Cmd {
 // try runs a script and returns what it says and its status.
 func (h *host) try(script string) (string, int) {
 	h.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), commandLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
 	out, err := h.command(ctx, script).Output()
-	said := strings.TrimSpace(string(out))
+	output := strings.TrimSpace(string(out))
 	var ended *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
-		h.t.Fatalf("%s: %s: not ended after %s; it said\n%s", h.name, script, commandLimit, said)
+		h.t.Fatalf("%s: %s: not ended after %s; it said\n%s", h.name, script, commandTimeout, output)
 	case errors.As(err, &ended):
-		return said, ended.ExitCode()
+		return output, ended.ExitCode()
 	case err != nil:
 		h.t.Fatalf("%s: %s: %v", h.name, script, err)
 	}
-	return said, 0
+	return output, 0
 }
 
 // run runs a script that must succeed.
@@ -314,7 +314,7 @@ func (h *host) run(script string) string {
 // write writes a file of the host.
 func (h *host) write(path, content string) {
 	h.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), commandLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
 	cmd := h.command(ctx, "mkdir -p $(dirname "+path+") && cat > "+path)
 	cmd.Stdin = strings.NewReader(content)
@@ -361,7 +361,7 @@ func (h *host) expectNot(script string, parts ...string) {
 func (h *host) waitFor(script string, parts ...string) string {
 	h.t.Helper()
 	var took time.Duration
-	for deadline := time.Now().Add(patience); ; time.Sleep(max(100*time.Millisecond, min(3*took, time.Second))) {
+	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(max(100*time.Millisecond, min(3*took, time.Second))) {
 		asked := time.Now()
 		out, _ := h.try(script)
 		took = time.Since(asked)
@@ -375,7 +375,7 @@ func (h *host) waitFor(script string, parts ...string) string {
 			return out
 		}
 		if time.Now().After(deadline) {
-			h.t.Fatalf("%s: %s: after %s still nothing of %q in\n%s", h.name, script, patience, missing, out)
+			h.t.Fatalf("%s: %s: after %s still nothing of %q in\n%s", h.name, script, waitTimeout, missing, out)
 		}
 	}
 }
@@ -388,7 +388,7 @@ func (h *host) property(unit, name string) string {
 
 // logState logs what a person would look at.
 func (h *host) logState() {
-	if h.leader == 0 {
+	if h.initPID == 0 {
 		return
 	}
 	out, _ := h.try("systemctl --no-pager --full status 'kvd*'; journalctl --no-pager -o short-precise -p info -n 150")

@@ -21,8 +21,8 @@ const (
 	included = "systemd,systemd-sysv,dbus,libpam-systemd,iproute2,curl,openssl,rpm"
 	hosts    = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n" +
 		"10.78.0.1 kvd1\n10.78.0.2 kvd2\n10.78.0.3 kvd3\n10.78.0.4 client\n"
-	// needless are files of apt: it would read all that Debian has at each of its calls.
-	needless = "var/cache/apt/archives/*.deb var/cache/apt/*.bin var/lib/apt/lists/*_*"
+	// aptCaches are files of apt: it would read all that Debian has at each of its calls.
+	aptCaches = "var/cache/apt/archives/*.deb var/cache/apt/*.bin var/lib/apt/lists/*_*"
 )
 
 // debian is a release of Debian that hosts boot.
@@ -52,14 +52,14 @@ func makeTree(suite, included string) (string, error) {
 			return "", fmt.Errorf("%w (Debian: debootstrap, systemd-container, util-linux, iproute2)", err)
 		}
 	}
-	if err := sweep(); err != nil {
+	if err := removeOrphanedGroups(); err != nil {
 		return "", fmt.Errorf("remove what is left of an earlier run: %w", err)
 	}
 	cache, err := filepath.Abs("../.cache/system")
 	if err != nil {
 		return "", err
 	}
-	recipe := sha256.Sum256([]byte(suite + included + hosts + needless))
+	recipe := sha256.Sum256([]byte(suite + included + hosts + aptCaches))
 	path := filepath.Join(cache, fmt.Sprintf("%s-%x", suite, recipe[:6]))
 	unlock, err := oracle.Lock(cache)
 	if err != nil {
@@ -93,7 +93,7 @@ func configureTree(root string) error {
 	if err := os.WriteFile(filepath.Join(root, "etc/machine-id"), nil, 0o444); err != nil {
 		return err
 	}
-	for _, pattern := range strings.Fields(needless) {
+	for _, pattern := range strings.Fields(aptCaches) {
 		found, err := filepath.Glob(filepath.Join(root, pattern))
 		if err != nil {
 			return err
@@ -191,9 +191,9 @@ func runAll(m *testing.M) int {
 	return m.Run()
 }
 
-// TestHostsShareATree makes the trees. That takes a while where they are not in the cache, so "make
+// TestRootFileSystemsAreBuilt makes the trees. That takes a while where they are not in the cache, so "make
 // system-needs" runs this test beforehand.
-func TestHostsShareATree(t *testing.T) {
+func TestRootFileSystemsAreBuilt(t *testing.T) {
 	for _, d := range debians {
 		if _, err := os.Stat(filepath.Join(hostTree(t, d), "lib/systemd/systemd")); err != nil {
 			t.Error(err)
@@ -223,14 +223,14 @@ func fixtures(t testing.TB) packages {
 	return testkit.Value(built())(t)
 }
 
-// sweep removes what test processes left that are no more. Their containers
+// removeOrphanedGroups removes what test processes left that are no more. Their containers
 // have ended with them.
-func sweep() error {
+func removeOrphanedGroups() error {
 	groups, err := controlGroups()
 	if err != nil {
 		return err
 	}
-	for _, path := range oracle.Orphans(filepath.Join(groups, groupNames)) {
+	for _, path := range oracle.Orphans(filepath.Join(groups, cgroupPrefix)) {
 		err = errors.Join(err, removeGroup(path))
 	}
 	return err

@@ -20,7 +20,7 @@ func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	book := readRunbook(t)
 	ran := 0
 	t.Cleanup(func() {
-		if untyped := book.untyped(); ran == 4 && !t.Failed() && len(untyped) > 0 {
+		if untyped := book.untested(); ran == 4 && !t.Failed() && len(untyped) > 0 {
 			t.Errorf("no test types the commands %q", untyped)
 		}
 	})
@@ -348,11 +348,11 @@ func (s *site) splitBrains() {
 // It returns the output of the recovery.
 func (s *site) split(recovered *host) string {
 	others := slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return h == recovered })
-	oracle.IP(recovered.t, recovered.space, "link", "set", "host0", "down")
+	oracle.IP(recovered.t, recovered.namespace, "link", "set", "host0", "down")
 	others[0].waitFor("kvctl put original side --command-timeout=2s", "OK")
 	recovered.waitFor("kvctl status --command-timeout=2s", "NO QUORUM")
 	output := recovered.run("kvd cluster recover --yes")
-	oracle.IP(recovered.t, recovered.space, "link", "set", "host0", "up")
+	oracle.IP(recovered.t, recovered.namespace, "link", "set", "host0", "up")
 	for _, h := range s.hosts {
 		h.waitFor("kvctl status --command-timeout=2s", "SEVERAL CLUSTERS")
 	}
@@ -407,7 +407,7 @@ func (h *host) address() string {
 
 // changeAddress gives the host another address, from outside: the host has no right to.
 func (h *host) changeAddress(address string) {
-	oracle.SetAddress(h.t, h.space, "host0", address)
+	oracle.SetAddress(h.t, h.namespace, "host0", address)
 }
 
 // moveLeader lets a member lead.

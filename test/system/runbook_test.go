@@ -17,14 +17,14 @@ import (
 type runbook struct {
 	blocks map[string][]string // "section" or "section/subsection": the lines of each block
 
-	mu    sync.Mutex
-	typed map[string]bool // by "heading: line"
+	mu     sync.Mutex
+	tested map[string]bool // by "heading: line"
 }
 
 func readRunbook(t *testing.T) *runbook {
 	t.Helper()
 	text := testkit.Value(os.ReadFile("../../docs/guides/disaster-recovery.md"))(t)
-	r := &runbook{blocks: map[string][]string{}, typed: map[string]bool{}}
+	r := &runbook{blocks: map[string][]string{}, tested: map[string]bool{}}
 	var section, where string
 	fenced := false
 	for line := range strings.SplitSeq(string(text), "\n") {
@@ -42,11 +42,11 @@ func readRunbook(t *testing.T) *runbook {
 	return r
 }
 
-// untyped returns the commands that no test has run, each with its heading.
-func (r *runbook) untyped() (commands []string) {
+// untested returns the commands that no test has run, each with its heading.
+func (r *runbook) untested() (commands []string) {
 	for where, block := range r.blocks {
 		for _, line := range block {
-			if !r.typed[where+": "+line] {
+			if !r.tested[where+": "+line] {
 				commands = append(commands, where+": "+line)
 			}
 		}
@@ -114,7 +114,7 @@ func (s *site) commands(where string) []string {
 	defer s.book.mu.Unlock()
 	for _, line := range s.book.blocks[where] {
 		if s.kind.commands([]string{line}) != nil {
-			s.book.typed[where+": "+line] = true
+			s.book.tested[where+": "+line] = true
 		}
 	}
 	return lines
@@ -221,7 +221,7 @@ func (h *host) tryOnTerminal(command string) (output string, status int) {
 // cluster rejects because the previous one was too recent.
 func (h *host) runOnTerminal(command string) string {
 	h.t.Helper()
-	for deadline := time.Now().Add(patience); ; time.Sleep(500 * time.Millisecond) {
+	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(500 * time.Millisecond) {
 		out, status := h.tryOnTerminal(command)
 		if status == 0 {
 			return out

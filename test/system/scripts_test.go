@@ -16,8 +16,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// scriptLimit is what one script of a test may take, on a machine that is busy.
-const scriptLimit = 10 * time.Minute
+// scriptTimeout is what one script of a test may take, on a machine that is busy.
+const scriptTimeout = 10 * time.Minute
 
 // packageDir is where "make package" has put the packages, for a test that boots no host.
 func packageDir(t *testing.T) string {
@@ -120,7 +120,7 @@ func runScript(t *testing.T, script string) string {
 	scratch := t.TempDir()
 	file := filepath.Join(t.TempDir(), "script")
 	testkit.Must(t, os.WriteFile(file, []byte(library+script), 0o755))
-	ctx, cancel := context.WithTimeout(t.Context(), scriptLimit)
+	ctx, cancel := context.WithTimeout(t.Context(), scriptTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", setup)
 	cmd.Env = append(os.Environ(), "SCRATCH="+scratch, "SCRIPT="+file, "DEB="+deb, "RPM="+rpm)

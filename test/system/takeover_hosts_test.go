@@ -54,7 +54,7 @@ func (g hostGroup) writeEach(path, content string) {
 func (g hostGroup) runConcurrently(script string) {
 	t := g[0].t
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), commandLimit)
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
 	outputs, errs := make([][]byte, len(g)), make([]error, len(g))
 	var running sync.WaitGroup
@@ -176,7 +176,7 @@ func (h *host) expectTakeoverFailure(flags string, parts ...string) {
 // killTakeover starts a takeover and sends it SIGKILL as soon as it prints text.
 func (h *host) killTakeover(text string) {
 	h.t.Helper()
-	ctx, kill := context.WithTimeout(h.t.Context(), commandLimit)
+	ctx, kill := context.WithTimeout(h.t.Context(), commandTimeout)
 	defer kill()
 	cmd := h.command(ctx, "kvd takeover --yes")
 	lines := bufio.NewScanner(testkit.Value(cmd.StdoutPipe())(h.t))

@@ -92,7 +92,7 @@ func (l *load) acknowledged() []acknowledgedWrite {
 func (l *load) waitForWrite(t *testing.T) int {
 	t.Helper()
 	next := len(l.acknowledged())
-	testkit.Within(t, patience, "a write is acknowledged", func() bool { return len(l.acknowledged()) > next })
+	testkit.Within(t, waitTimeout, "a write is acknowledged", func() bool { return len(l.acknowledged()) > next })
 	return next
 }
 

@@ -61,7 +61,7 @@ func TestAClusterWithSocketsSurvivesAReboot(t *testing.T) {
 	hosts[1].run("systemctl disable kvd") // a connection has to start this one
 	for _, h := range hosts {
 		h.powerOff()
-		oracle.IP(t, h.space, "address", "flush", "dev", "host0")
+		oracle.IP(t, h.namespace, "address", "flush", "dev", "host0")
 		h.powerOn()
 	}
 	for i, h := range hosts {
@@ -175,7 +175,7 @@ func (g hostGroup) checkBrokenRelease() {
 	before := g.processes()
 	g.upgrade("/root/broken.deb")
 	var failed int
-	testkit.Within(g[0].t, patience, "one member restarts", func() bool {
+	testkit.Within(g[0].t, waitTimeout, "one member restarts", func() bool {
 		failed = slices.IndexFunc(g, func(h *host) bool { return !slices.Contains(before, h.property("kvd", "InvocationID")) })
 		return failed >= 0
 	})

@@ -121,7 +121,7 @@ func TestMemberWithoutQuorumQueriesPeersAsTheUIUser(t *testing.T) {
 				},
 			})
 			m.Member = c.Members[0]
-			c.Published(c.Members[1])
+			c.WaitPublished(c.Members[1])
 			m.kvctl("put /one 1")
 			m.enableUsers()
 			m.kvctl("get /one --user=alice:alicesecret") // from the first login on there is a key for simple tokens
@@ -153,7 +153,7 @@ func TestEtcdMembersAndLearnersAreLabeled(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t)}, oracle.ClusterOptions{Size: 1})
 	m := newMember(t)
 	m.Member = c.AddMember(oracle.Kvd(t), oracle.Options{Learner: true, Args: m.args()})
-	c.Published(m.Member)
+	c.WaitPublished(m.Member)
 	b := newTab(t)
 	b.open(m.link())
 	b.sees("#members", "m1 leader Version etcd "+oracle.Version, "m2 learner Version kvd ", "Waiting for promotion")
@@ -213,8 +213,8 @@ func TestPreviewShowsWhatARestoreWouldChange(t *testing.T) {
 	}
 }
 
-// TestPicture makes the picture for the README.
-func TestPicture(t *testing.T) {
+// TestScreenshotForREADME takes the screenshot for the README.
+func TestScreenshotForREADME(t *testing.T) {
 	if os.Getenv("KVD_TEST_PICTURES") == "" {
 		testkit.SkipExpected(t, "it runs if KVD_TEST_PICTURES names a directory")
 	}

@@ -54,7 +54,7 @@ func startThree(t *testing.T, change func(*member, *oracle.Options)) (*oracle.Cl
 	}})
 	for i, m := range members {
 		m.Member = c.Members[i]
-		c.Published(m.Member)
+		c.WaitPublished(m.Member)
 	}
 	return c, members
 }

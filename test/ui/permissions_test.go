@@ -107,15 +107,15 @@ func TestLoopbackPortAcceptsOnlySingleUseLinks(t *testing.T) {
 	t.Parallel()
 	m := start(t)
 	url := m.link()
-	stranger, link := m.follow(url)
+	outsider, link := m.follow(url)
 	for _, view := range views {
-		stranger.gets(view, `{}`, 401, "This address requires a sign-in link") // though authentication is off
+		outsider.gets(view, `{}`, 401, "This address requires a sign-in link") // though authentication is off
 	}
-	stranger.signedIn(link).gets("visitor", `{}`, 200, `"admin":true`)
+	outsider.signedIn(link).gets("visitor", `{}`, 200, `"admin":true`)
 	m.enableUsers()
-	stranger.gets("sign-in", `{"user":"root","password":"rootsecret"}`, 401, "kvctl ui")
-	stranger.session = m.caller().signedIn(`{"user":"root","password":"rootsecret"}`).session
-	stranger.gets("visitor", `{}`, 401, "kvctl ui")
+	outsider.gets("sign-in", `{"user":"root","password":"rootsecret"}`, 401, "kvctl ui")
+	outsider.session = m.caller().signedIn(`{"user":"root","password":"rootsecret"}`).session
+	outsider.gets("visitor", `{}`, 401, "kvctl ui")
 	alice, link := m.follow(m.link("--user=alice:alicesecret"))
 	alice.signedIn(link).gets("visitor", `{}`, 200, `"user":"alice","admin":false`)
 
@@ -124,7 +124,7 @@ func TestLoopbackPortAcceptsOnlySingleUseLinks(t *testing.T) {
 	b.sees("#health", "This link has been used or has expired", "kvctl ui")
 }
 
-func TestKvctlSaysWhyThereIsNoLink(t *testing.T) {
+func TestKvctlExplainsAMissingLink(t *testing.T) {
 	t.Parallel()
 	m := start(t, "--system-users=*=unknown")
 	if printed := m.kvctl("ui"); !strings.HasPrefix(printed, "Web UI of m1. The link works once and expires at ") || !strings.Contains(printed, "ssh -N -L") {

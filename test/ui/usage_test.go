@@ -2,7 +2,7 @@ package ui
 
 import "testing"
 
-func TestAnAdministratorSeesWhoUsesTheMember(t *testing.T) {
+func TestAdministratorSeesUsageByCaller(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)
 	m := start(t)

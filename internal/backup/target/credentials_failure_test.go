@@ -119,7 +119,7 @@ func TestSTSThrottlingIsRetriedAndTheTokenIsNotQuoted(t *testing.T) {
 func TestCredentialsAreRenewedDuringAnUpload(t *testing.T) {
 	withEachRole(t, func(t *testing.T, s *store, at *bucket, _ string) {
 		s.follow(issuer(s))
-		content := io.MultiReader(strings.NewReader(strings.Repeat("x", smallPiece)), slowEnd{}, strings.NewReader("x"))
+		content := io.MultiReader(strings.NewReader(strings.Repeat("x", testPartBytes)), slowEnd{}, strings.NewReader("x"))
 		testkit.Must(t, at.Create(t.Context(), "a", content, -1))
 		if s.keys != "temporary2" {
 			t.Errorf("the upload ended with the key %s", s.keys)

@@ -27,7 +27,7 @@ func TestDirectoryWorksAroundFileSystemLimitations(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			d := newDirectory(t.TempDir())
 			rule(&d)
-			keepsTheContract(t, d)
+			checkTargetContract(t, d)
 		})
 	}
 }

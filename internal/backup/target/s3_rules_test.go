@@ -45,15 +45,15 @@ func has(t *testing.T, at Target, name string, want []byte) {
 
 func conditional(r *http.Request) bool { return r.Header.Get("If-None-Match") != "" }
 
-// losing is a rule that executes a request but loses the response.
-func losing(_ http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+// dropResponse is a rule that executes a request but loses the response.
+func dropResponse(_ http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 	next(httptest.NewRecorder(), r)
 	panic(http.ErrAbortHandler)
 }
 
 // TestBucketWorksAroundObjectStoreQuirks simulates the known quirks of several object stores in turn.
 func TestBucketWorksAroundObjectStoreQuirks(t *testing.T) {
-	large := noise(smallPiece + 1000)
+	large := noise(testPartBytes + 1000)
 	for name, c := range map[string]struct {
 		rule  rule
 		query string
@@ -81,14 +81,14 @@ func TestBucketWorksAroundObjectStoreQuirks(t *testing.T) {
 				at := s.bucketAt("s3://backups/p?region=test&endpoint=http://store.test" + c.query)
 				testkit.Must(t, at.Create(t.Context(), "g/snapshot", stream(large), -1))
 				has(t, at, "g/snapshot", large)
-				keepsTheContract(t, at)
+				checkTargetContract(t, at)
 			})
 		})
 	}
 }
 
-// keepsTheContract checks the behavior that every Target must have, using the folder "f".
-func keepsTheContract(t *testing.T, at Target) {
+// checkTargetContract checks the behavior that every Target must have, using the folder "f".
+func checkTargetContract(t *testing.T, at Target) {
 	t.Helper()
 	ctx := t.Context()
 	for _, name := range []string{"f/a", "f/b", "f/c", "f/d", "f/e"} {
@@ -133,7 +133,7 @@ func TestUnsupportedConditionalWriteIsTriedOnlyOnce(t *testing.T) {
 func TestRetriedUploadToGoogleIsComplete(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucketAt("s3://backups/p?region=test&endpoint=https://storage.googleapis.com")
-		for _, size := range []int{1000, smallPiece} {
+		for _, size := range []int{1000, testPartBytes} {
 			s.follow(times(1, http.MethodPut, rejecting(http.StatusServiceUnavailable, "SlowDown", always)))
 			name, content := fmt.Sprint(size), noise(size)
 			testkit.Must(t, at.Create(t.Context(), name, stream(content), -1))
@@ -177,12 +177,12 @@ func TestUploadBufferIsAsSmallAsS3Allows(t *testing.T) {
 
 func TestUploadSucceedsIfOnlyTheResponseIsLost(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
-		at, large := s.bucket(), noise(smallPiece+1)
-		s.follow(times(1, http.MethodPut, losing))
+		at, large := s.bucket(), noise(testPartBytes+1)
+		s.follow(times(1, http.MethodPut, dropResponse))
 		testkit.Must(t, at.Create(t.Context(), "small", stream(large[:9]), -1))
 		s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 			if r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
-				losing(w, r, next)
+				dropResponse(w, r, next)
 			}
 			next(w, r)
 		})
@@ -197,7 +197,7 @@ func TestUploadSucceedsIfOnlyTheResponseIsLost(t *testing.T) {
 func TestFailedUploadLeavesNothing(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, broken := s.bucket(), errors.New("broken")
-		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(smallPiece+1)), failing{broken}), -1); !errors.Is(err, broken) {
+		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(testPartBytes+1)), failing{broken}), -1); !errors.Is(err, broken) {
 			t.Errorf("%v, want the reader's error", err)
 		}
 		for _, size := range []int64{2, 4} {

@@ -91,7 +91,7 @@ func TestBucketWorksInFIPSOnlyMode(t *testing.T) {
 			testkit.Contains(t, fmt.Sprint(at.Remove(t.Context(), "a")), "too short for GODEBUG=fips140=only")
 			s.secret = strings.Repeat("s", minFIPSSecretBytes)
 			t.Setenv("AWS_SECRET_ACCESS_KEY", s.secret)
-			for name, content := range map[string]string{"single": "x", "multipart": strings.Repeat("x", 2*smallPiece+1)} {
+			for name, content := range map[string]string{"single": "x", "multipart": strings.Repeat("x", 2*testPartBytes+1)} {
 				testkit.Must(t, at.Create(t.Context(), name, strings.NewReader(content), -1))
 				object := testkit.Value(at.Open(t.Context(), name))(t)
 				if got := testkit.Value(io.ReadAll(object))(t); string(got) != content {

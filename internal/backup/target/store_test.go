@@ -53,8 +53,8 @@ type upload struct {
 type rule func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc)
 
 const (
-	pageNames  = 3        // names per page of a listing
-	smallPiece = 64 << 10 // part size of a multipart upload
+	namesPerPage  = 3        // names per page of a listing
+	testPartBytes = 64 << 10 // part size of a multipart upload
 )
 
 // withStore runs a test with a fake store, and with its credentials in the environment.
@@ -112,7 +112,7 @@ func (s *store) bucketAt(text string) *bucket {
 	s.t.Helper()
 	u := testkit.Value(parseURL(text))(s.t)
 	b := testkit.Value(newBucket(u, &http.Transport{DialContext: s.dial, DialTLSContext: s.dial, DisableCompression: true}))(s.t)
-	b.partBytes = smallPiece
+	b.partBytes = testPartBytes
 	return b
 }
 
@@ -281,9 +281,9 @@ func (s *store) list(w io.Writer, query url.Values) {
 		}
 	}
 	fmt.Fprint(w, "<ListBucketResult>")
-	if names = slices.Compact(names); len(names) > pageNames {
-		names = names[:pageNames]
-		fmt.Fprintf(w, "<IsTruncated>true</IsTruncated><NextContinuationToken>%s</NextContinuationToken>", names[pageNames-1])
+	if names = slices.Compact(names); len(names) > namesPerPage {
+		names = names[:namesPerPage]
+		fmt.Fprintf(w, "<IsTruncated>true</IsTruncated><NextContinuationToken>%s</NextContinuationToken>", names[namesPerPage-1])
 	}
 	for _, name := range names {
 		if strings.HasSuffix(name, "/") {
@@ -326,11 +326,11 @@ func times(n int, method string, limited rule) rule {
 	}
 }
 
-// cutting returns a rule that interrupts a response after the given number of bytes. The connection
+// interruptAfter returns a rule that interrupts a response after the given number of bytes. The connection
 // then breaks, or stalls until the client disconnects.
-func cutting(after int, stall bool) rule {
+func interruptAfter(after int, stall bool) rule {
 	return func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
-		cut := &cutAnswer{ResponseWriter: w, left: after}
+		cut := &interruptedResponse{ResponseWriter: w, left: after}
 		if next(cut, r); cut.left >= 0 {
 			return
 		}
@@ -342,12 +342,12 @@ func cutting(after int, stall bool) rule {
 	}
 }
 
-type cutAnswer struct {
+type interruptedResponse struct {
 	http.ResponseWriter
 	left int
 }
 
-func (c *cutAnswer) Write(b []byte) (int, error) {
+func (c *interruptedResponse) Write(b []byte) (int, error) {
 	c.ResponseWriter.Write(b[:max(0, min(len(b), c.left))])
 	c.left -= len(b)
 	return len(b), nil

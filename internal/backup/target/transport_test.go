@@ -14,8 +14,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// rangeless is a rule that ignores the Range header and always returns all of noise(1000).
-func rangeless(w http.ResponseWriter, _ *http.Request, _ http.HandlerFunc) {
+// ignoreRange is a rule that ignores the Range header and always returns all of noise(1000).
+func ignoreRange(w http.ResponseWriter, _ *http.Request, _ http.HandlerFunc) {
 	w.Header().Set("Content-Length", "1000")
 	w.Header().Set("ETag", `"same"`)
 	w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
@@ -32,7 +32,7 @@ func TestDownloadResumesAtTheInterruptedOffset(t *testing.T) {
 	for _, stall := range []bool{false, true} {
 		withStore(t, func(t *testing.T, s *store) {
 			s.objects["p/a"] = noise(1000)
-			s.follow(cutting(150, stall)) // more interruptions than the limit on consecutive failures
+			s.follow(interruptAfter(150, stall)) // more interruptions than the limit on consecutive failures
 			has(t, s.bucket(), "a", noise(1000))
 			if asked := s.asked(); len(asked) != 7 || asked[6] != "GET store.test/backups/p/a bytes=900-999" {
 				t.Errorf("%q", asked)
@@ -43,9 +43,9 @@ func TestDownloadResumesAtTheInterruptedOffset(t *testing.T) {
 
 func TestDownloadSurvivesTransientFailures(t *testing.T) {
 	for name, rules := range map[string][]rule{
-		"an outage":               {times(1, http.MethodGet, cutting(500, false)), afterTheFirst(times(5, http.MethodGet, rejecting(http.StatusBadGateway, "Down", always)))},
+		"an outage":               {times(1, http.MethodGet, interruptAfter(500, false)), onRangeRequests(times(5, http.MethodGet, rejecting(http.StatusBadGateway, "Down", always)))},
 		"an answer that is lost":  {times(1, http.MethodGet, silent)},
-		"a server without ranges": {times(1, http.MethodGet, cutting(500, false)), rangeless},
+		"a server without ranges": {times(1, http.MethodGet, interruptAfter(500, false)), ignoreRange},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
@@ -57,8 +57,8 @@ func TestDownloadSurvivesTransientFailures(t *testing.T) {
 	}
 }
 
-// afterTheFirst limits a rule to the requests for the rest of an object.
-func afterTheFirst(limited rule) rule {
+// onRangeRequests limits a rule to the requests for the rest of an object.
+func onRangeRequests(limited rule) rule {
 	return func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 		if r.Header.Get("Range") == "" {
 			next(w, r)
@@ -69,11 +69,11 @@ func afterTheFirst(limited rule) rule {
 }
 
 func TestPersistentConnectionFailureIsNotDamage(t *testing.T) {
-	for name, rest := range map[string]rule{"breaks": cutting(0, false), "stalls": cutting(0, true), "is silent": silent, "hangs up": losing} {
+	for name, rest := range map[string]rule{"breaks": interruptAfter(0, false), "stalls": interruptAfter(0, true), "is silent": silent, "hangs up": dropResponse} {
 		t.Run(name, func(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
 				s.objects["p/a"] = noise(1000)
-				s.follow(afterTheFirst(rest), cutting(500, false))
+				s.follow(onRangeRequests(rest), interruptAfter(500, false))
 				began := time.Now()
 				got, err := readAll(s.bucket().Open(t.Context(), "a"))
 				if !errors.Is(err, ErrUnavailable) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, io.EOF) || len(got) != 500 {
@@ -90,7 +90,7 @@ func TestPersistentConnectionFailureIsNotDamage(t *testing.T) {
 func TestDownloadFailsIfTheObjectIsReplaced(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(1000)
-		s.follow(cutting(500, false))
+		s.follow(interruptAfter(500, false))
 		from, err := s.bucket().Open(t.Context(), "a")
 		s.change(func() { s.objects["p/a"] = make([]byte, 1000) })
 		if got, err := readAll(from, err); err == nil || len(got) != 500 {
@@ -116,7 +116,7 @@ func TestSlowReaderDoesNotCountAsAStall(t *testing.T) {
 func TestStalledDownloadStopsWithItsContext(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(1000)
-		s.follow(cutting(500, true))
+		s.follow(interruptAfter(500, true))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		began := time.Now()
@@ -134,7 +134,7 @@ func TestListingHasNoTimeLimit(t *testing.T) {
 			want = append(want, fmt.Sprintf("%03d", i))
 			s.objects["p/"+want[i]] = nil
 		}
-		s.follow(times(1, http.MethodGet, cutting(50, false)), times(2, http.MethodGet, cutting(60, true)),
+		s.follow(times(1, http.MethodGet, interruptAfter(50, false)), times(2, http.MethodGet, interruptAfter(60, true)),
 			func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 				time.Sleep(responseTimeout - time.Second)
 				next(w, r)

@@ -69,7 +69,7 @@ func (m *model) setUp(id member.ID, up bool) {
 	}
 	running := m.Members.Where(survey.Member.IsUp).IDs()
 	for _, other := range m.Members {
-		m.at(other.ID).State = rolling.Member{}
+		m.at(other.ID).RestartState = rolling.Member{}
 		if other.IsUp() {
 			m.connect(other.ID, running...)
 		}
@@ -78,9 +78,9 @@ func (m *model) setUp(id member.ID, up bool) {
 
 // connect sets the connections that a member reports.
 func (m *model) connect(id member.ID, to ...member.ID) {
-	m.at(id).State = rolling.Member{Process: "process"}
+	m.at(id).RestartState = rolling.Member{Process: "process"}
 	for _, other := range to {
-		m.at(id).State.Connected = append(m.at(id).State.Connected, uint64(other))
+		m.at(id).RestartState.Connected = append(m.at(id).RestartState.Connected, uint64(other))
 	}
 }
 
@@ -193,7 +193,7 @@ func TestObstaclesPreventRemoval(t *testing.T) {
 		"b reaches c":          {func(m *model) { m.at(c).Presence = survey.Unknown }, actionNone, ""},
 		"b does not respond":   {func(m *model) { m.at(b).Presence = survey.Unknown }, actionWait, "for b to confirm"},
 		"b cannot write":       {func(m *model) { m.at(b).Ready = false }, actionWait, "quorum"},
-		"b runs etcd":          {func(m *model) { m.at(b).State = rolling.Member{} }, actionBlocked, "b cannot confirm"},
+		"b runs etcd":          {func(m *model) { m.at(b).RestartState = rolling.Member{} }, actionBlocked, "b cannot confirm"},
 		"restart lock":         {func(m *model) { m.RestartLock = true }, actionWait, "restart lock"},
 		"alarm":                {func(m *model) { m.Alarms = 1 }, actionBlocked, "alarm"},
 		"tie-breaker":          {func(m *model) { m.at(c).Role.Priority = 0 }, actionBlocked, "only a spare with leader-priority = 0"},

@@ -83,7 +83,7 @@ func (p *Pilot) CheckLearner(ctx context.Context, id member.ID) error {
 	case !m.IsUp():
 		return errors.Join(errors.New("it does not respond"), m.Err)
 	case !m.Ready:
-		return errors.New("it " + m.State.Unavailable)
+		return errors.New("it " + m.RestartState.Unavailable)
 	case m.Role != nil && m.Role.Undersized:
 		return errors.New("its memory limit or quotas are too small for the data")
 	}

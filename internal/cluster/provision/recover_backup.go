@@ -238,14 +238,14 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 	o := &Options{ConfigFile: c.File, NoStart: r.service == nil}
 	s := setup{options: o, config: &configFile{Config: c, path: c.File}, service: newService(o)}
 	for _, other := range s.surveyOthers(ctx, localState{}, members) {
-		if other.Status == nil {
+		if other.PeerStatus == nil {
 			continue
 		}
-		if err := checkAdoptable(ctx, c.Backup.Targets, other.Status.Backup, other.Report.Cluster); err != nil {
+		if err := checkAdoptable(ctx, c.Backup.Targets, other.PeerStatus.Backup, other.Report.Cluster); err != nil {
 			r.Printf("Warning: this host does not adopt the backup target of %s: %v.", other, err)
 			continue
 		}
-		moved, err := s.followBackup(ctx, r, other.Status.Backup)
+		moved, err := s.followBackup(ctx, r, other.PeerStatus.Backup)
 		if err != nil {
 			r.Printf("Warning: the backup target cannot be changed: %v", err)
 		}

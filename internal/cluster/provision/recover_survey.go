@@ -166,7 +166,7 @@ func (r *recovery) checkAllKnown(ctx context.Context, others survey.Members) err
 
 // etcdAdvice completes the advice to run "kvd cluster recover" on a host, if it may run etcd.
 func etcdAdvice(m survey.Member) string {
-	if m.Status != nil {
+	if m.PeerStatus != nil {
 		return ""
 	}
 	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
@@ -178,10 +178,10 @@ func (r *recovery) showOthers() {
 		switch {
 		case !m.IsUp():
 			r.Printf("  %s: does not respond", m)
-		case m.Status == nil:
+		case m.PeerStatus == nil:
 			r.Printf("  %s: runs etcd or an older kvd in cluster %s, and does not report the end of its log", m, m.Report.Cluster)
 		default:
-			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.Status.Log)
+			r.Printf("  %s: runs in cluster %s, and its log ends at %s", m, m.Report.Cluster, m.PeerStatus.Log)
 		}
 	}
 }

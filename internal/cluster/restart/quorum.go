@@ -158,7 +158,7 @@ func stateOf(m survey.Member) rolling.Member {
 	if !m.IsUp() {
 		return rolling.Member{Unavailable: "does not respond"}
 	}
-	return m.State
+	return m.RestartState
 }
 
 // Members returns the state of every member.

@@ -106,7 +106,7 @@ func (m *Member) describe(ctx context.Context, client *peer.Client, url string) 
 	// A member that does not tell its ID is the one that its own list has at this URL.
 	responder, found := m.Report.At([]string{url})
 	if status, err := client.MemberStatus(ctx, url); err == nil {
-		m.Status = &status
+		m.PeerStatus = &status
 		if status.Member != 0 {
 			responder, found = m.Report.Member(status.Member)
 		}
@@ -115,7 +115,7 @@ func (m *Member) describe(ctx context.Context, client *peer.Client, url string) 
 		responder.PeerURLs = m.PeerURLs
 		m.Member = responder
 	}
-	if m.Status == nil || m.Status.HasLeader { // Without a leader, the request would only time out.
+	if m.PeerStatus == nil || m.PeerStatus.HasLeader { // Without a leader, the request would only time out.
 		m.HasQuorum = hasQuorum(ctx, client, url)
 	}
 }
@@ -219,8 +219,8 @@ func (all Members) Newest(cluster member.ClusterID, own peer.LogEnd) (newest Mem
 		// An older version reports only its last applied entry. That entry is committed, so a log that
 		// does not reach it is worse, whatever its term.
 		end := peer.LogEnd{Term: own.Term, Index: m.Report.History.Applied.Index}
-		if m.Status != nil {
-			end = m.Status.Log
+		if m.PeerStatus != nil {
+			end = m.PeerStatus.Log
 		}
 		if end.Compare(own) > 0 {
 			newest = m

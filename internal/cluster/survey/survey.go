@@ -77,15 +77,15 @@ type Member struct {
 	ConnectedSince time.Time // when it connected to the observer; zero if it is not connected
 	// Role is what it last reported, even if it is down now. It is nil if RoleKnown is false, and for
 	// etcd and kvd up to 1.9.
-	Role      *rolling.Role
-	RoleKnown bool
-	State     rolling.Member // its response to Surveyor.Ask; zero for etcd
-	Ready     bool           // it has completed a linearizable read, can write, and is not about to stop
+	Role         *rolling.Role
+	RoleKnown    bool
+	RestartState rolling.Member // its response to Surveyor.Ask; zero for etcd
+	Ready        bool           // it has completed a linearizable read, can write, and is not about to stop
 
 	// The following fields are set by Probe.
-	Report    member.Report      // its own cluster ID and member list
-	Status    *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
-	HasQuorum bool               // it has completed a linearizable read
+	Report     member.Report      // its own cluster ID and member list
+	PeerStatus *peer.MemberStatus // the end of its log; nil for etcd and kvd up to 1.9
+	HasQuorum  bool               // it has completed a linearizable read
 }
 
 // SetState records the result of a request for the member's state. The member becomes Unknown if the request
@@ -101,7 +101,7 @@ func (m *Member) SetState(response rolling.Member, err error) {
 		return
 	}
 	m.Presence = Up
-	m.State = response
+	m.RestartState = response
 	m.Ready = response.Unavailable == ""
 	m.Role = response.Role
 	m.RoleKnown = true
@@ -144,13 +144,13 @@ func (m Member) Priority() uint {
 
 // ReportsConnections reports whether the member has told the observer to whom it is connected. etcd
 // and kvd up to 1.7 do not.
-func (m Member) ReportsConnections() bool { return m.State.Process != "" }
+func (m Member) ReportsConnections() bool { return m.RestartState.Process != "" }
 
 // Linked reports whether two members are connected to each other, according to those of them that
 // report their connections. If neither does, they are assumed to be connected.
 func Linked(a, b Member) bool {
 	denies := func(a, b Member) bool {
-		return a.ReportsConnections() && !slices.Contains(a.State.Connected, uint64(b.ID))
+		return a.ReportsConnections() && !slices.Contains(a.RestartState.Connected, uint64(b.ID))
 	}
 	return a.ID == b.ID || !denies(a, b) && !denies(b, a)
 }

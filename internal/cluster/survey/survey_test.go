@@ -83,11 +83,11 @@ func TestNewestLogHasTheHighestTermAndThenTheHighestIndex(t *testing.T) {
 	at := func(name string, cluster member.ClusterID, term, index uint64) Member {
 		return Member{
 			Member: member.Member{Name: name}, Presence: Up, Report: member.Report{Cluster: cluster},
-			Status: &peer.MemberStatus{Log: peer.LogEnd{Term: term, Index: index}},
+			PeerStatus: &peer.MemberStatus{Log: peer.LogEnd{Term: term, Index: index}},
 		}
 	}
 	old := at("old", 1, 0, 0)
-	old.Status, old.Report.History.Applied.Index = nil, 101
+	old.PeerStatus, old.Report.History.Applied.Index = nil, 101
 	for _, c := range []struct {
 		others Members
 		want   string // empty for this member, whose log ends at entry 100 of term 5

@@ -137,7 +137,7 @@ func (s *Surveyor) Ask(ctx context.Context, c Cluster) Cluster {
 	requests.Wait()
 	for i := range c.Members {
 		m := &c.Members[i]
-		reaches := func(other Member) bool { return slices.Contains(other.State.Connected, uint64(m.ID)) }
+		reaches := func(other Member) bool { return slices.Contains(other.RestartState.Connected, uint64(m.ID)) }
 		if m.IsDown() && c.Members.Any(reaches) {
 			m.Presence = Unknown
 		}

@@ -52,7 +52,7 @@ func (cc *clusterClient) checkServes(ctx context.Context, m member.Member) error
 	return firstSuccess(ctx, m.PeerURLs, func(ctx context.Context, url string) error {
 		asked := cc.surveyor().Ask(ctx, member.Member{ID: m.ID, PeerURLs: []string{url}})
 		if asked.IsUp() && !asked.Ready {
-			return errors.New("it " + asked.State.Unavailable)
+			return errors.New("it " + asked.RestartState.Unavailable)
 		}
 		return asked.Err
 	})

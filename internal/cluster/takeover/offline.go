@@ -154,7 +154,7 @@ func (cc *clusterClient) checkUnusedByKvd(ctx context.Context, r *record) error 
 		"If no member runs, use a copy of one host's %s, which lacks the writes since the takeover", r.EtcdVersion, snapshotPath)
 }
 
-func runsKvd(m survey.Member) bool { return m.Status != nil }
+func runsKvd(m survey.Member) bool { return m.PeerStatus != nil }
 
 // etcdOfOtherCluster returns the members that run etcd with another cluster ID than the local member's.
 func (cc *clusterClient) etcdOfOtherCluster(hosts survey.Members) survey.Members {

@@ -14,8 +14,8 @@ import (
 // runner is the user that a member runs as in these tests.
 const runner = 12345
 
-// belongs checks that a file's owner and group are both user.
-func belongs(t testing.TB, path string, user int) {
+// wantOwner checks that a file's owner and group are both user.
+func wantOwner(t testing.TB, path string, user int) {
 	t.Helper()
 	info := testkit.Value(os.Lstat(path))(t)
 	if at := atomicfile.OwnerOf(info); at.UID != user || at.GID != user {
@@ -33,8 +33,8 @@ func TestRejoinWritesToNoFileBehindALink(t *testing.T) {
 	if text, err := os.ReadFile(victim); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
 	}
-	belongs(t, victim, 0)
-	belongs(t, filepath.Join(data, RejoinFile), runner)
+	wantOwner(t, victim, 0)
+	wantOwner(t, filepath.Join(data, RejoinFile), runner)
 	if r, err := ReadRejoin(data); err != nil || r.Name != "n1" {
 		t.Errorf("read %+v, %v", r, err)
 	}
@@ -64,7 +64,7 @@ func TestRejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	if left, _ := os.ReadDir(disk); len(left) != 1 {
 		t.Errorf("left: %v", left)
 	}
-	belongs(t, log, runner) // That user could not have created the directory.
+	wantOwner(t, log, runner) // That user could not have created the directory.
 }
 
 func TestScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {

@@ -312,7 +312,7 @@ func (f *fakeMember) Flush(ctx context.Context) error   { return ctx.Err() }
 
 // The methods of cluster below implement Others.
 
-var errNoAnswer = errors.New("connection refused")
+var errUnreachable = errors.New("connection refused")
 
 func (c *cluster) find(id member.ID) *fakeMember { return c.members[id-1] }
 
@@ -325,7 +325,7 @@ func (c *cluster) Version(ctx context.Context, m member.Member) (string, error) 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if f.version == "" {
-		return "", errNoAnswer
+		return "", errUnreachable
 	}
 	return f.version, nil
 }
@@ -337,7 +337,7 @@ func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (membe
 		return member.Hash{}, ctx.Err()
 	}
 	if f.silent {
-		return member.Hash{}, errNoAnswer
+		return member.Hash{}, errUnreachable
 	}
 	h, err := OwnHash(ctx, f.View, f.Flush, rev)
 	h.Unverified = f.copied
@@ -364,7 +364,7 @@ func (c *cluster) Barrier(_ context.Context, m member.Member) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if f := c.find(m.ID); f.asleep || f.hang {
-		return errNoAnswer
+		return errUnreachable
 	}
 	return nil
 }
@@ -407,8 +407,8 @@ func wantAlarms(t *testing.T, c *cluster, want ...member.ID) {
 	}
 }
 
-// soon is longer than a leader takes to notice a change.
-const soon = 2 * pollInterval
+// reactionTime is longer than a leader takes to notice a change.
+const reactionTime = 2 * pollInterval
 
 // countingPeers counts the hash requests to members.
 type countingPeers struct {

@@ -48,7 +48,7 @@ func TestCompareHashesFollowsQuorumOfVoters(t *testing.T) {
 		for i, s := range c.others {
 			a := hashResult{member: member.Member{ID: member.ID(i + 2)}, hash: member.Hash{Hash: s.hash, Compacted: s.compacted}}
 			if s.err {
-				a.err = errNoAnswer
+				a.err = errUnreachable
 			}
 			answers = append(answers, a)
 		}
@@ -384,7 +384,7 @@ func TestEveryMemberIsNotifiedWhenCorruptAlarmsChange(t *testing.T) {
 			t.Error("the gauge does not show it")
 		}
 		c.disarm()
-		time.Sleep(soon)
+		time.Sleep(reactionTime)
 		if got := <-told; len(got) != 0 {
 			t.Errorf("then %v", got)
 		}

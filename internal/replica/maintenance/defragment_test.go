@@ -24,7 +24,7 @@ func TestMembersDefragmentOneAtATimeAndLeaderLast(t *testing.T) {
 			c.elect(member.ID(seed + 1))
 			f.set(Space{Used: 3000, Free: 1000, Size: 4000}, 1, 2, 3, 4, 5) // no defragmentation needed
 			for _, id := range ids(1, 2, 3, 4, 5) {
-				defer run(t, c.newManager(id, tidy, f.of(id)))()
+				defer run(t, c.newManager(id, defragOptions, f.of(id)))()
 				time.Sleep(7 * time.Second) // The members start at different times.
 			}
 			time.Sleep(5 * time.Minute)
@@ -54,7 +54,7 @@ func TestSingleMemberDefragmentsWithoutLock(t *testing.T) {
 		c, f := newCluster(t, 1), newFakeFiles(t)
 		f.set(Space{Used: 1000, Free: 1000, Size: 2000}, 1)
 		before := c.index
-		u := c.newManager(1, tidy, f.of(1))
+		u := c.newManager(1, defragOptions, f.of(1))
 		defer run(t, u)()
 		time.Sleep(3 * time.Minute)
 		if got := f.defragmented(); !slices.Equal(got, ids(1)) {
@@ -81,7 +81,7 @@ func TestDefragmentationNeedsEnoughFreePagesAndDiskSpace(t *testing.T) {
 		f.full = errors.New("5 bytes are free, 1000 are needed")
 		h := &testkit.Log{}
 		for _, id := range ids(1, 2, 3) {
-			defer run(t, c.newManager(id, tidy, f.of(id), func(p *Dependencies) { p.Logger = h.Logger() }))()
+			defer run(t, c.newManager(id, defragOptions, f.of(id), func(p *Dependencies) { p.Logger = h.Logger() }))()
 		}
 		time.Sleep(10 * time.Minute)
 		if got := f.defragmented(); len(got) != 0 {
@@ -99,7 +99,7 @@ func TestDefragmentationTimesOutAndReleasesLock(t *testing.T) {
 		c.setVersion("3.7.0")
 		f.takes = 2 * maxDefragTime
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
-		u := c.newManager(2, tidy, f.of(2))
+		u := c.newManager(2, defragOptions, f.of(2))
 		defer run(t, u)()
 		time.Sleep(2 * time.Minute)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held {
@@ -121,7 +121,7 @@ func TestOrphanedDefragLockExpiresAfterAMinute(t *testing.T) {
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		c.find(2).deaf = 1
-		defer run(t, c.newManager(2, tidy, f.of(2)))()
+		defer run(t, c.newManager(2, defragOptions, f.of(2)))()
 		time.Sleep(61 * time.Second) // until its first check
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held || len(f.defragmented()) > 0 {
 			t.Fatalf("the lock is held: %v; %v defragmented", held, f.defragmented())
@@ -140,7 +140,7 @@ func TestLongDefragmentationKeepsItsLock(t *testing.T) {
 		f.takes = 10 * lockTTL
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 1, 2, 3)
 		for _, id := range ids(1, 2, 3) {
-			defer run(t, c.newManager(id, tidy, f.of(id)))()
+			defer run(t, c.newManager(id, defragOptions, f.of(id)))()
 		}
 		time.Sleep(45 * time.Minute)
 		if got := f.defragmented(); len(got) != 3 { // files checks that no two ran concurrently.
@@ -156,7 +156,7 @@ func TestDefragmentationStopsIfLockCannotBeRenewed(t *testing.T) {
 		f.takes = 10 * lockTTL
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		h := &testkit.Log{}
-		u := c.newManager(2, tidy, f.of(2), func(p *Dependencies) {
+		u := c.newManager(2, defragOptions, f.of(2), func(p *Dependencies) {
 			p.Logger = h.Logger()
 			p.Renew = func(ctx context.Context, _ lease.ID) error { <-ctx.Done(); return ctx.Err() }
 		})
@@ -175,7 +175,7 @@ func TestMemberThatLostDefragLockDoesNotReleaseIt(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
-		defer run(t, c.newManager(2, tidy, f.of(2), func(p *Dependencies) {
+		defer run(t, c.newManager(2, defragOptions, f.of(2), func(p *Dependencies) {
 			p.Renew = func(ctx context.Context, _ lease.ID) error { <-ctx.Done(); return ctx.Err() }
 			p.Defragment = func(ctx context.Context) error { <-ctx.Done(); time.Sleep(30 * time.Second); return ctx.Err() }
 		}))()
@@ -197,7 +197,7 @@ func TestDefragLockWithLongerTTLIsRespected(t *testing.T) {
 		c, f := newCluster(t, 3), newFakeFiles(t)
 		c.setVersion("3.7.0")
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
-		defer run(t, c.newManager(2, tidy, f.of(2)))()
+		defer run(t, c.newManager(2, defragOptions, f.of(2)))()
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
 		time.Sleep(25 * time.Minute)
 		if got := f.defragmented(); len(got) > 0 {
@@ -225,7 +225,7 @@ func TestCompactionsPostponeADefragmentationForABoundedTime(t *testing.T) {
 		c, f := newFilledCluster(t, 3), newFakeFiles(t)
 		c.compact(3)
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 1)
-		defer run(t, c.newManager(1, tidy, f.of(1), func(p *Dependencies) { p.Member = alwaysCompacting{c.find(1)} }))()
+		defer run(t, c.newManager(1, defragOptions, f.of(1), func(p *Dependencies) { p.Member = alwaysCompacting{c.find(1)} }))()
 		time.Sleep(compactionChecks*time.Minute + time.Second)
 		if len(f.defragmented()) > 0 {
 			t.Error("the defragmentation has not waited for the compaction")

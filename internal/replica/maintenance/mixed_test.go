@@ -73,7 +73,7 @@ func TestLeaseCheckpointsAreClearedInMixedCluster(t *testing.T) {
 			defer run(t, c.newManager(1, Options{}, func(d *Dependencies) { d.Programs = third.program }))()
 			for _, n := range []int{1, clearsPerEntry + 1} { // The second round stands for checkpoints that were in flight.
 				c.checkpoint(n)
-				time.Sleep(mixedInterval + soon)
+				time.Sleep(mixedInterval + reactionTime)
 				if left := c.checkpoints(); tc.cleared && left != 0 || !tc.cleared && left != n {
 					t.Errorf("%s: %d of %d checkpoints are left", tc.name, left, n)
 				}
@@ -94,7 +94,7 @@ func TestDowngradeClearsCheckpointsBeforeTheVersionFalls(t *testing.T) {
 		c.checkpoint(1)
 		c.downgrade("3.6.0")
 		defer run(t, c.newManager(1, Options{}))()
-		time.Sleep(soon)
+		time.Sleep(reactionTime)
 		if c.version() != "3.6.0" || c.checkpoints() != 0 {
 			t.Errorf("version %s with %d checkpoints", c.version(), c.checkpoints())
 		}

@@ -196,7 +196,7 @@ func TestLeaderDisarmsAlarmOfRemovedMember(t *testing.T) {
 	})
 }
 
-var tidy = Options{DefragFreePercent: 50, DefragFreeBytes: 1000}
+var defragOptions = Options{DefragFreePercent: 50, DefragFreeBytes: 1000}
 
 // Member 2 receives no requests, and has the smallest quota.
 func TestFullIndexRaisesNoSpaceUntilKeysAreCompacted(t *testing.T) {

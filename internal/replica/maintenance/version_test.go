@@ -87,7 +87,7 @@ func TestLeaderSetsClusterVersionOnElection(t *testing.T) {
 			t.Errorf("without a leader it is %s", got)
 		}
 		c.elect(1)
-		time.Sleep(soon)
+		time.Sleep(reactionTime)
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("it is %s", got)
 		}
@@ -154,7 +154,7 @@ func TestVersionOfLateStartingMemberIsDetectedSoon(t *testing.T) {
 		c.mu.Lock()
 		c.members[2].version = "3.7.1"
 		c.mu.Unlock()
-		time.Sleep(retryInterval + soon)
+		time.Sleep(retryInterval + reactionTime)
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("then it is %s", got)
 		}
@@ -253,7 +253,7 @@ func TestLearnerRetriesPromotionUntilItIsVoter(t *testing.T) {
 			if c.asks {
 				p.Promote = func(context.Context) error {
 					if asked++; asked < 3 {
-						return errNoAnswer
+						return errUnreachable
 					}
 					self.Learner = false
 					change(raftpb.ConfChangeAddNode, true)

@@ -58,7 +58,7 @@ func (f *fakeHandlers) handlers() Handlers {
 	}
 }
 
-func answering(t *testing.T, f *fakeHandlers) *testMember {
+func newMemberWithHandlers(t *testing.T, f *fakeHandlers) *testMember {
 	return newMember(t, 0xb, func(_ *Options, p *receivers) { p.Handlers = f.handlers() })
 }
 
@@ -71,7 +71,7 @@ func TestHandlerResponsesMatchEtcd(t *testing.T) {
 		`{"id":9,"peerURLs":["http://127.0.0.1:3"],"isLearner":true}]` + "\n"
 	const id, plain, jsonType = "c1", "text/plain; charset=utf-8", "application/json"
 	d := &fakeHandlers{}
-	b := answering(t, d)
+	b := newMemberWithHandlers(t, d)
 	other := http.Header{}
 	other.Set(headerCluster, "ff")
 	for name, c := range map[string]struct {
@@ -148,7 +148,7 @@ func TestClientDecodesHandlerResponses(t *testing.T) {
 		members:  []member.Member{{ID: 5, PeerURLs: []string{"http://127.0.0.1:1"}, Name: "m"}},
 		versions: Versions{Server: "3.7.5"}, hash: member.Hash{Hash: 7, Revision: 9, Compacted: -1, Unverified: true}, ttl: 3, downgrade: true,
 	}
-	b := answering(t, d)
+	b := newMemberWithHandlers(t, d)
 	c := NewClient(ClientOptions{})
 	defer c.Close()
 	ctx := t.Context()
@@ -183,7 +183,7 @@ func TestClientDecodesHandlerResponses(t *testing.T) {
 
 func TestClientDistinguishesErrors(t *testing.T) {
 	d := &fakeHandlers{}
-	b := answering(t, d)
+	b := newMemberWithHandlers(t, d)
 	c, ctx, urls := b.Client(), t.Context(), []string{b.url, "http://127.0.0.1:1"}
 	query := map[string]func() error{
 		"hash":         func() error { _, err := c.HashKV(ctx, urls, testCluster, 0); return err },

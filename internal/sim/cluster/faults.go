@@ -11,8 +11,8 @@ import (
 	"kvd/internal/sim/plan"
 )
 
-// repairPatience is how long a step that destroys data waits until the cluster can survive it.
-const repairPatience = deadAfter + 10*time.Second
+// repairTimeout is how long a step that destroys data waits until the cluster can survive it.
+const repairTimeout = deadAfter + 10*time.Second
 
 // A fault is an action of the environment.
 type fault struct{ *action }
@@ -161,7 +161,7 @@ func (f fault) canLose() bool {
 // awaitCanLose gives the cluster some time to repair an earlier loss.
 func (f fault) awaitCanLose() bool {
 	isGone := func(h *host) bool { return h.lost || h.unmounted }
-	return await(repairPatience, f.canLose) && !slices.ContainsFunc(f.targets, isGone)
+	return await(repairTimeout, f.canLose) && !slices.ContainsFunc(f.targets, isGone)
 }
 
 func (f fault) wipeDisk() {

@@ -285,7 +285,7 @@ func (o *operator) perform(a *action) {
 		o.execute(h, a.Slip, simple[a.Action])
 	default:
 		if a.Action == plan.ReplaceMember {
-			await(repairPatience, fault{a}.canLose)
+			await(repairTimeout, fault{a}.canLose)
 		}
 		o.turn.Lock()
 		defer o.turn.Unlock()

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	clients = 4
-	keys    = 4
-	patient = 400 // steps that a client waits for a response
+	clients            = 4
+	keys               = 4
+	clientTimeoutSteps = 400 // steps that a client waits for a response
 )
 
 // op is one operation of a client, and its result.

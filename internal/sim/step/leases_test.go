@@ -17,8 +17,8 @@ const (
 	maxTTL   = 4                     // seconds: 400 steps
 	// A new leader extends leases by this much, because the old leader may take that long to
 	// notice.
-	handover   = 25 * time.Second
-	expireMost = 10
+	handover    = 25 * time.Second
+	maxExpiries = 10
 )
 
 // clock returns the time by which leases expire. It is the same on all members.
@@ -114,7 +114,7 @@ func (n *node) expire() {
 	if (!n.inOffice || n.doubts != 0) && n.w.bug != staleDeadlines {
 		return
 	}
-	for _, id := range n.deadlines.Expired(n.w.clock(), expireMost) {
+	for _, id := range n.deadlines.Expired(n.w.clock(), maxExpiries) {
 		n.w.tracef("member %d finds lease %d at its end, request %d", n.id, id, n.w.request+1)
 		n.w.promises.expired[n.w.request+1] = n.id
 		if n.w.propose(n, nil, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}}) {

@@ -43,7 +43,7 @@ func simulate(t *testing.T, seed uint64, b bug, traced bool) (w *world, fault st
 	return w, fault
 }
 
-func TestEveryRunHolds(t *testing.T) {
+func TestRandomRunsKeepInvariants(t *testing.T) {
 	testkit.Slow(t)
 	answered, snapshots := 0, 0
 	did := map[string]int{}
@@ -78,9 +78,9 @@ func TestEveryRunHolds(t *testing.T) {
 	if snapshots == 0 {
 		t.Error("no member ever needed a snapshot")
 	}
-	wanted := happenings
+	wanted := requiredEvents
 	if *seeds >= 800 {
-		wanted = slices.Concat(happenings, rareHappenings)
+		wanted = slices.Concat(requiredEvents, rareEvents)
 	}
 	for _, kind := range wanted {
 		if did[kind] == 0 {
@@ -100,14 +100,14 @@ func TestSameSeedMakesTheSameRun(t *testing.T) {
 	}
 }
 
-// happenings lists the events that must occur with any choice of probabilities.
-var happenings = []string{
+// requiredEvents lists the events that must occur with any choice of probabilities.
+var requiredEvents = []string{
 	"crash", "pause", "cut", "transfer", "member added or promoted", "learner added", "member removed", "compaction",
 	"lease granted", "lease renewed", "lease ended",
 }
 
-// rareHappenings lists the events that few runs have.
-var rareHappenings = []string{"read on a single member"}
+// rareEvents lists the events that few runs have.
+var rareEvents = []string{"read on a single member"}
 
 // A simulator that finds nothing may be unable to, so it must find these injected bugs.
 func TestInjectedBugsAreFound(t *testing.T) {

@@ -260,7 +260,7 @@ func (w *world) turn() {
 func (w *world) client() {
 	c := w.random.IntN(clients)
 	if o := w.clients[c]; o != nil && !o.over {
-		if w.now-o.begin > patient {
+		if w.now-o.begin > clientTimeoutSteps {
 			o.abandon(w)
 		}
 		return

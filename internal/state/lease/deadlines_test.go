@@ -43,8 +43,8 @@ func manyLeases(t testing.TB, n int, ttl func(i int) int64) View {
 	return b.View()
 }
 
-// ends returns the time from now until each lease expires, in ascending order.
-func ends(d *Deadlines, v View, now time.Time) []time.Duration {
+// expiryTimes returns the time from now until each lease expires, in ascending order.
+func expiryTimes(d *Deadlines, v View, now time.Time) []time.Duration {
 	var all []time.Duration
 	for _, l := range v.All() {
 		at, _ := d.Deadline(l.ID)
@@ -54,8 +54,8 @@ func ends(d *Deadlines, v View, now time.Time) []time.Duration {
 	return all
 }
 
-// mostPerSecond returns the largest number of expiries within one second.
-func mostPerSecond(ends []time.Duration) (most int) {
+// peakPerSecond returns the largest number of expiries within one second.
+func peakPerSecond(ends []time.Duration) (most int) {
 	from := 0
 	for i := range ends {
 		for ends[i]-ends[from] >= time.Second {
@@ -81,8 +81,8 @@ func TestPromoteSpreadsManySimultaneousExpiries(t *testing.T) {
 			var d Deadlines
 			now := newClock().zero
 			d.Promote(v, now, time.Second)
-			all := ends(&d, v, now)
-			if most := mostPerSecond(all); most > spreadThreshold {
+			all := expiryTimes(&d, v, now)
+			if most := peakPerSecond(all); most > spreadThreshold {
 				t.Errorf("%d expire within a second", most)
 			}
 			for _, l := range v.All() {
@@ -102,7 +102,7 @@ func TestPromoteDoesNotSpreadFewLeases(t *testing.T) {
 	var d Deadlines
 	now := newClock().zero
 	d.Promote(v, now, time.Second)
-	if all := ends(&d, v, now); all[0] != 61*time.Second || all[len(all)-1] != all[0] {
+	if all := expiryTimes(&d, v, now); all[0] != 61*time.Second || all[len(all)-1] != all[0] {
 		t.Errorf("from %v to %v", all[0], all[len(all)-1])
 	}
 }
@@ -115,7 +115,7 @@ func TestExpirySpreadingMatchesEtcd(t *testing.T) {
 	var d Deadlines
 	now := newClock().zero
 	d.Promote(v, now, 0)
-	for i, at := range ends(&d, v, now) {
+	for i, at := range expiryTimes(&d, v, now) {
 		want := seconds(60 + int64(i)/1000*100)
 		if n := i%1000 + 1; n > 750 {
 			want += time.Duration(float64(time.Second) * float64(n) / 750)

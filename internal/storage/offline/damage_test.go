@@ -220,7 +220,7 @@ func TestDamageIsDiagnosed(t *testing.T) {
 		write(t, dir, whole)
 		write(t, dir, map[string][]byte{name: damaged})
 		t.Run(fmt.Sprintf("%d %s %s", round, filepath.Base(name), kind.name), func(t *testing.T) {
-			sound := examine(t, dir, name)
+			sound := runAllOperations(t, dir, name)
 			if certain && filepath.Base(name) == "db" && sound && len(bytes.TrimRight(whole[name][len(damaged):], "\x00")) > 0 && len(damaged) < int(highWater(t, whole[name])) {
 				t.Error("the check finds it intact")
 			}
@@ -244,15 +244,15 @@ func highWater(t testing.TB, content []byte) int64 {
 	return s.TotalSize
 }
 
-// examine runs every operation on a damaged member.
-func examine(t *testing.T, dir, name string) (sound bool) {
+// runAllOperations runs every operation on a damaged member.
+func runAllOperations(t *testing.T, dir, name string) (intact bool) {
 	before := filesOf(t, dir)
 	db := filepath.Join(dir, "member/snap/db")
 	report, err := CheckMember(t.Context(), options(dir), Options{})
 	if err != nil {
 		t.Logf("check: %v", err)
 	} else {
-		sound = report.Intact()
+		intact = report.Intact()
 		for _, f := range report.Findings {
 			if f.Problem == "" || f.Where == "" || f.Severity == SeverityError && f.Remedy == "" {
 				t.Errorf("a finding that says nothing: %+v", f)
@@ -272,7 +272,7 @@ func examine(t *testing.T, dir, name string) (sound bool) {
 	again := filepath.Join(t.TempDir(), "again")
 	r := Restore{Snapshot: db, Member: options(again), Unverified: true}
 	if _, err := r.Run(t.Context(), Options{}); err == nil {
-		starts(t, again)
+		wantStarts(t, again)
 	} else if _, err := os.Stat(again); err == nil {
 		t.Error("a restore that failed leaves something behind")
 	}
@@ -286,13 +286,13 @@ func examine(t *testing.T, dir, name string) (sound bool) {
 			t.Error("a defragmentation that failed has changed the database")
 		}
 	}
-	if sound {
-		starts(t, dir)
+	if intact {
+		wantStarts(t, dir)
 	}
-	return sound
+	return intact
 }
 
-func starts(t *testing.T, dir string) {
+func wantStarts(t *testing.T, dir string) {
 	t.Helper()
 	m, err := bootstrap.Open(t.Context(), options(dir))
 	if err != nil {

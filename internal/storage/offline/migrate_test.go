@@ -34,5 +34,5 @@ func TestMigrationLowersAndRaisesStorageVersion(t *testing.T) {
 	if done, err := m.Run(Options{}); err != nil || done.From.Minor != 5 {
 		t.Fatalf("%+v, %v", done, err)
 	}
-	starts(t, dir)
+	wantStarts(t, dir)
 }

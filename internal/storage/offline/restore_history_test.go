@@ -20,9 +20,9 @@ func restore(t *testing.T, o bootstrap.Options, bump uint64) {
 	testkit.Value(r.Run(t.Context(), Options{}))(t)
 }
 
-// lead appends a new leader's first entry to a member's WAL. If flushed is true, it also applies
+// appendLeaderEntry appends a new leader's first entry to a member's WAL. If flushed is true, it also applies
 // the entry to the database.
-func lead(t *testing.T, o bootstrap.Options, flushed bool) {
+func appendLeaderEntry(t *testing.T, o bootstrap.Options, flushed bool) {
 	t.Helper()
 	m := testkit.Value(bootstrap.Open(t.Context(), o))(t)
 	last := testkit.Value(m.Log.LastIndex())(t)
@@ -34,7 +34,7 @@ func lead(t *testing.T, o bootstrap.Options, flushed bool) {
 	testkit.Must(t, m.Close())
 }
 
-func opens(t *testing.T, o bootstrap.Options) {
+func wantOpens(t *testing.T, o bootstrap.Options) {
 	t.Helper()
 	m := testkit.Value(bootstrap.Open(t.Context(), o))(t)
 	testkit.Must(t, m.Close())
@@ -44,8 +44,8 @@ func opens(t *testing.T, o bootstrap.Options) {
 	}
 }
 
-// mismatched checks that both a start and a check reject the member.
-func mismatched(t *testing.T, o bootstrap.Options, parts ...string) {
+// wantMismatch checks that both a start and a check reject the member.
+func wantMismatch(t *testing.T, o bootstrap.Options, parts ...string) {
 	t.Helper()
 	for range 2 { // A rejected start leaves nothing that lets the next start succeed.
 		m, err := bootstrap.Open(t.Context(), o)
@@ -74,15 +74,15 @@ func TestRestoredDatabaseIsRejectedWithOldWAL(t *testing.T) {
 			service := options(filepath.Join(t.TempDir(), "data"))
 			service.WALDir = filepath.Join(t.TempDir(), "disk")
 			begin(t, service)
-			lead(t, service, true)
+			appendLeaderEntry(t, service, true)
 			testkit.Must(t, os.RemoveAll(service.DataDir))
 			restore(t, options(service.DataDir), 10)
 			below := filepath.Join(service.DataDir, "member", "wal")
-			mismatched(t, service, "have diverged", "it would undo the restore", "there is another WAL in "+below)
+			wantMismatch(t, service, "have diverged", "it would undo the restore", "there is another WAL in "+below)
 
 			// as the error advises
 			testkit.Must(t, errors.Join(os.RemoveAll(service.WALDir), os.Rename(below, service.WALDir)))
-			opens(t, service)
+			wantOpens(t, service)
 		})
 	}
 }
@@ -90,20 +90,20 @@ func TestRestoredDatabaseIsRejectedWithOldWAL(t *testing.T) {
 func TestRestoredMemberThatHasRunIsRejectedWithOldWAL(t *testing.T) {
 	service := options(filepath.Join(t.TempDir(), "data"))
 	service.WALDir = filepath.Join(t.TempDir(), "disk")
-	lead(t, service, true)
+	appendLeaderEntry(t, service, true)
 	testkit.Must(t, os.RemoveAll(service.DataDir))
 	restore(t, options(service.DataDir), 10)
-	lead(t, options(service.DataDir), true) // a manual trial run without wal-dir
-	mismatched(t, service, "the WAL belongs to a cluster that was bootstrapped empty")
+	appendLeaderEntry(t, options(service.DataDir), true) // a manual trial run without wal-dir
+	wantMismatch(t, service, "the WAL belongs to a cluster that was bootstrapped empty")
 }
 
 func TestDatabaseWithDivergedHistoryIsRejected(t *testing.T) {
 	here, there := options(filepath.Join(t.TempDir(), "data")), options(filepath.Join(t.TempDir(), "data"))
 	restore(t, there, 10)
-	lead(t, there, true)
-	lead(t, here, true)
+	appendLeaderEntry(t, there, true)
+	appendLeaderEntry(t, here, true)
 	testkit.Must(t, os.Rename(there.Paths().Database, here.Paths().Database))
-	mismatched(t, here, "began with revision 1 at entry 1", "revision 65 at entry 2")
+	wantMismatch(t, here, "began with revision 1 at entry 1", "revision 65 at entry 2")
 }
 
 func TestRestoredMemberRestartsAfterCrashBeforeFirstFlush(t *testing.T) {
@@ -111,11 +111,11 @@ func TestRestoredMemberRestartsAfterCrashBeforeFirstFlush(t *testing.T) {
 	restore(t, o, 10)
 	o.WALDir = filepath.Join(t.TempDir(), "disk") // The WAL is copied there, so there are two.
 	testkit.Must(t, os.CopyFS(o.WALDir, os.DirFS(filepath.Join(o.DataDir, "member", "wal"))))
-	lead(t, o, false)
-	opens(t, o)
-	lead(t, o, true)
+	appendLeaderEntry(t, o, false)
+	wantOpens(t, o)
+	appendLeaderEntry(t, o, true)
 	testkit.Must(t, os.RemoveAll(o.Paths().Own)) // as in the data of etcd and of earlier versions
-	opens(t, o)
+	wantOpens(t, o)
 }
 
 // The directory may be a mount point, which cannot be replaced.
@@ -132,7 +132,7 @@ func TestRestoreUsesExistingWALDirectoryInPlace(t *testing.T) {
 	if left, _ := os.ReadDir(o.WALDir); !os.SameFile(before, after) || len(left) != 3 {
 		t.Errorf("the directory was replaced, or holds %v", left)
 	}
-	opens(t, o)
+	wantOpens(t, o)
 }
 
 // An operator undoes a restore by moving the old data directory back, but forgets wal-dir.
@@ -141,15 +141,15 @@ func TestOldDataDirectoryIsRejectedWithRestoredWAL(t *testing.T) {
 	service.WALDir = filepath.Join(t.TempDir(), "disk")
 	aside := filepath.Join(t.TempDir(), "aside")
 	restore(t, service, 10)
-	lead(t, service, true)
+	appendLeaderEntry(t, service, true)
 	testkit.Must(t, os.Rename(service.DataDir, aside))
 	segments := testkit.Value(filepath.Glob(filepath.Join(service.WALDir, "*.wal")))(t)
 	for _, segment := range segments { // Other files stay in place.
 		testkit.Must(t, os.Remove(segment))
 	}
 	restore(t, service, 1000)
-	lead(t, service, true)
-	opens(t, service)
+	appendLeaderEntry(t, service, true)
+	wantOpens(t, service)
 	testkit.Must(t, errors.Join(os.RemoveAll(service.DataDir), os.Rename(aside, service.DataDir)))
-	mismatched(t, service, "the WAL began with revision 1055 at entry 1")
+	wantMismatch(t, service, "the WAL began with revision 1055 at entry 1")
 }

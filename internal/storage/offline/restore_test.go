@@ -32,7 +32,7 @@ func TestRestoreRemovesLeftoversOfCrashedRestore(t *testing.T) {
 	if result.From != 55 || result.Revision != 55 || result.Alarms != 1 {
 		t.Errorf("%+v", result)
 	}
-	starts(t, dir)
+	wantStarts(t, dir)
 	if entries, _ := os.ReadDir(dir); len(entries) != 1+len(beside) {
 		t.Errorf("left: %v", entries)
 	}

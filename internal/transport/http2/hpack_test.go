@@ -33,15 +33,15 @@ type decoders struct {
 	want  []hpack.HeaderField
 }
 
-const mostString = 100
+const maxStringBytes = 100
 
 func newDecoders() *decoders {
-	d := &decoders{table: fieldTable{limit: maxTableSize, maxString: mostString}}
+	d := &decoders{table: fieldTable{limit: maxTableSize, maxString: maxStringBytes}}
 	d.other = hpack.NewDecoder(maxTableSize, func(f hpack.HeaderField) {
 		f.Sensitive = false
 		d.want = append(d.want, f)
 	})
-	d.other.SetMaxStringLength(mostString)
+	d.other.SetMaxStringLength(maxStringBytes)
 	return d
 }
 

@@ -24,8 +24,8 @@ import (
 // attacks below last just long enough to be detected. A vulnerable server would use gigabytes of
 // memory or minutes of CPU time.
 const (
-	mostCPU    = 20 * time.Second // 2 s were measured with the race detector.
-	mostMemory = 500 << 20        // 250 MiB were measured with the race detector.
+	maxCPU    = 20 * time.Second // 2 s were measured with the race detector.
+	maxMemory = 500 << 20        // 250 MiB were measured with the race detector.
 )
 
 // weakness is a published attack on HTTP/2 servers.
@@ -211,7 +211,7 @@ func TestPublishedAttacksAreContained(t *testing.T) {
 			}
 			cpu, memory := v.cpu(t)-before, v.memory(t, "VmHWM")
 			t.Logf("%v of CPU time, %d MiB", cpu, memory>>20)
-			if cpu > mostCPU || memory > mostMemory {
+			if cpu > maxCPU || memory > maxMemory {
 				t.Errorf("it costs the server %v of CPU time, and it takes %d MiB", cpu, memory>>20)
 			}
 		})

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// endingLeases have one key each and are not renewed. They expire evenly over a period.
-type endingLeases struct {
+// expiringLeases have one key each and are not renewed. They expire evenly over a period.
+type expiringLeases struct {
 	server      *process
 	keys        space
 	after, span time.Duration // the span begins so long after the first grant
@@ -21,20 +21,20 @@ type endingLeases struct {
 	last time.Time // the latest end
 }
 
-func leasesEnding(after, span time.Duration) func(*process, space) population {
+func newExpiringLeases(after, span time.Duration) func(*process, space) population {
 	return func(p *process, keys space) population {
-		return &endingLeases{server: p, keys: keys, after: after, span: span}
+		return &expiringLeases{server: p, keys: keys, after: after, span: span}
 	}
 }
 
-func (l *endingLeases) come(ctx context.Context) error {
+func (l *expiringLeases) arrive(ctx context.Context) error {
 	conns, closeAll, err := dialMany(l.server.addr, 8)
 	if err != nil {
 		return err
 	}
 	defer closeAll()
 	l.first = time.Now().Add(l.after)
-	return inTurn(ctx, l.keys.n, 64, func(ctx context.Context, i int) error {
+	return inParallel(ctx, l.keys.n, 64, func(ctx context.Context, i int) error {
 		const minTTL = 5 // the put must not find its lease gone
 		conn, id := conns[i%len(conns)], int64(i+1)
 		end := l.first.Add(l.span / time.Duration(l.keys.n) * time.Duration(i))
@@ -47,7 +47,7 @@ func (l *endingLeases) come(ctx context.Context) error {
 	})
 }
 
-func (l *endingLeases) endsAt(end time.Time) {
+func (l *expiringLeases) endsAt(end time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if end.After(l.last) {
@@ -55,11 +55,11 @@ func (l *endingLeases) endsAt(end time.Time) {
 	}
 }
 
-func (l *endingLeases) stay(ctx context.Context, _ time.Duration) error {
+func (l *expiringLeases) stay(ctx context.Context, _ time.Duration) error {
 	return pause(ctx, time.Until(l.first))
 }
 
-func (l *endingLeases) leave(ctx context.Context) (time.Duration, error) {
+func (l *expiringLeases) leave(ctx context.Context) (time.Duration, error) {
 	conn, err := dial(l.server.addr)
 	if err != nil {
 		return 0, err
@@ -68,7 +68,7 @@ func (l *endingLeases) leave(ctx context.Context) (time.Duration, error) {
 	if err := pause(ctx, time.Until(l.last)); err != nil {
 		return 0, err
 	}
-	err = until(ctx, func() (bool, error) {
+	err = pollUntil(ctx, func() (bool, error) {
 		out := reply{keep: true}
 		if err := conn.Invoke(ctx, methodRange, &request{appendCount(nil, []byte(l.keys.prefix), l.keys.end())}, &out); err != nil {
 			return false, fmt.Errorf("count the keys of leases: %w", err)
@@ -80,4 +80,4 @@ func (l *endingLeases) leave(ctx context.Context) (time.Duration, error) {
 	return time.Since(l.last), err
 }
 
-func (*endingLeases) close() {}
+func (*expiringLeases) close() {}

@@ -14,15 +14,15 @@ import (
 )
 
 const (
-	decidesIn = 3 * time.Minute // of porcupine, for a group
-	shown     = 10              // faults of one kind
+	porcupineTimeout   = 3 * time.Minute // of porcupine, for a group
+	maxViolationsShown = 10              // faults of one kind
 )
 
-// An account is all that the users of a cluster saw of it from one revision
+// A loadHistory is all that the users of a cluster saw of it from one revision
 // on: what is judged.
-type account struct {
+type loadHistory struct {
 	From, Last int64 // the first revision after the beginning, and the last
-	Begin      [groups][inGroup]keyState
+	Begin      [groups][keysPerGroup]keyState
 	Calls      []*call
 	Changes    map[int64][]change // as received by the watcher of all members
 	Leases     []*heldLease       `json:",omitempty"`
@@ -33,7 +33,7 @@ type account struct {
 // last and that.
 type state struct {
 	Revision int64
-	Keys     [inGroup]keyState
+	Keys     [keysPerGroup]keyState
 }
 
 // step is what a call makes of a state, and how its answer does not follow
@@ -44,7 +44,7 @@ func (s state) step(c *call) (then state, fault string) {
 	}
 	then = s
 	changes, gets, deletes := false, 0, 0
-	for _, a := range c.taken() {
+	for _, a := range c.takenBranch() {
 		switch a.Do {
 		case "put":
 			was := then.Keys[a.Key]
@@ -58,13 +58,13 @@ func (s state) step(c *call) (then state, fault string) {
 			if then.Keys[a.Key].Version > 0 {
 				then.Keys[a.Key], gone, changes = keyState{}, 1, true
 			}
-			if deletes < len(c.Deleted) && c.Deleted[deletes] != gone && c.answered() {
+			if deletes < len(c.Deleted) && c.Deleted[deletes] != gone && c.hasResponse() {
 				return s, fmt.Sprintf("deleted %d, not %d", gone, c.Deleted[deletes])
 			}
 			deletes++
 		default:
-			if c.answered() {
-				if fault := then.shows(a.Key, c.Got[gets]); fault != "" {
+			if c.hasResponse() {
+				if fault := then.checkGet(a.Key, c.Got[gets]); fault != "" {
 					return s, fault
 				}
 			}
@@ -78,10 +78,10 @@ func (s state) step(c *call) (then state, fault string) {
 	return then, ""
 }
 
-// shows returns how a get's answer differs from the state.
-func (s state) shows(key int, got [inGroup]keyState) string {
+// checkGet returns how a get's answer differs from the state.
+func (s state) checkGet(key int, got [keysPerGroup]keyState) string {
 	for i := range s.Keys {
-		if (key == whole || key == i) && s.Keys[i] != got[i] {
+		if (key == wholeGroup || key == i) && s.Keys[i] != got[i] {
 			return fmt.Sprintf("key %d was %+v, got %+v", i, s.Keys[i], got[i])
 		}
 	}
@@ -118,7 +118,7 @@ func (c *call) String() string {
 	if c.If != nil {
 		fmt.Fprintf(&text, " if %d@%d: %t", c.If.Key, c.If.Mod, c.Succeeded)
 	}
-	for _, a := range c.taken() {
+	for _, a := range c.takenBranch() {
 		fmt.Fprintf(&text, " %s %d %s", a.Do, a.Key, a.Value)
 	}
 	for _, got := range c.Got {
@@ -129,7 +129,7 @@ func (c *call) String() string {
 		text.WriteString(" ]")
 	}
 	fmt.Fprintf(&text, " at %d, %s to ", c.Revision, c.Start)
-	if c.answered() {
+	if c.hasResponse() {
 		fmt.Fprint(&text, c.End)
 	} else {
 		text.WriteString("?")
@@ -137,37 +137,37 @@ func (c *call) String() string {
 	return text.String()
 }
 
-// faults is all that is wrong with an account. It settles what was in doubt
+// violations is all that is wrong with an account. It settles what was in doubt
 // first: afterwards Calls are those that were done.
-func (a *account) faults() (faults []string) {
-	faults = append(faults, a.contiguous()...)
-	faults = append(faults, a.settle()...)
-	faults = append(faults, a.explained()...)
-	faults = append(faults, a.inTime()...)
-	faults = append(faults, a.replayed()...)
-	return append(faults, a.kept()...)
+func (h *loadHistory) violations() (faults []string) {
+	faults = append(faults, h.checkContiguous()...)
+	faults = append(faults, h.resolveIndeterminate()...)
+	faults = append(faults, h.checkWrites()...)
+	faults = append(faults, h.checkRealTimeOrder()...)
+	faults = append(faults, h.checkResponses()...)
+	return append(faults, h.checkLeases()...)
 }
 
-// contiguous checks that the watch has delivered every revision.
-func (a *account) contiguous() (faults []string) {
-	for at := a.From; at <= a.Last; at++ {
-		if len(a.Changes[at]) == 0 {
+// checkContiguous checks that the watch has delivered every revision.
+func (h *loadHistory) checkContiguous() (faults []string) {
+	for at := h.From; at <= h.Last; at++ {
+		if len(h.Changes[at]) == 0 {
 			faults = append(faults, fmt.Sprintf("revision %d was not told", at))
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }
 
-// settle finds out by the watch which of the calls without an answer were done,
+// resolveIndeterminate finds out by the watch which of the calls without an answer were done,
 // and drops the others. A value has one author, so a revision with puts has
 // one call that may have made it; one that only deletes may be any of the
 // deletes of that key that began before it, and which of them does not matter.
-func (a *account) settle() (faults []string) {
+func (h *loadHistory) resolveIndeterminate() (faults []string) {
 	made := map[string]int64{}    // value to revision
 	orphans := map[int64]change{} // revisions of a single delete that was not acknowledged
-	for at, changes := range a.Changes {
+	for at, changes := range h.Changes {
 		for _, one := range changes {
-			if _, _, ours := placeOf([]byte(one.Key)); !ours {
+			if _, _, ours := parseKey([]byte(one.Key)); !ours {
 				continue
 			}
 			if one.Delete {
@@ -184,22 +184,22 @@ func (a *account) settle() (faults []string) {
 		}
 	}
 	var known, deletes []*call
-	for _, c := range a.Calls {
+	for _, c := range h.Calls {
 		switch {
-		case c.answered():
-			if len(c.changes(a.Changes[c.Revision])) > 0 {
+		case c.hasResponse():
+			if len(c.changes(h.Changes[c.Revision])) > 0 {
 				delete(orphans, c.Revision)
 			}
 			known = append(known, c)
 		case len(c.Then) == 1 && c.Then[0].Do == "delete":
 			deletes = append(deletes, c)
 		default:
-			if c.found(made) {
+			if c.resolveFromValues(made) {
 				known = append(known, c)
 			}
 		}
 	}
-	after := floors(known, deletes)
+	after := minRevisions(known, deletes)
 	revisions := make([]int64, 0, len(orphans))
 	for at := range orphans {
 		revisions = append(revisions, at)
@@ -214,15 +214,15 @@ func (a *account) settle() (faults []string) {
 			}
 		}
 	}
-	a.Calls = known
+	h.Calls = known
 	return faults
 }
 
-// found sets the revision and the branch of a call whose values are there.
-func (c *call) found(made map[string]int64) bool {
+// resolveFromValues sets the revision and the branch of a call whose values are there.
+func (c *call) resolveFromValues(made map[string]int64) bool {
 	for _, branch := range []bool{true, false} {
 		c.Succeeded = branch
-		for _, one := range c.taken() {
+		for _, one := range c.takenBranch() {
 			if at, ok := made[one.Value]; one.Do == "put" && ok {
 				c.Revision = at
 				return true
@@ -232,9 +232,9 @@ func (c *call) found(made map[string]int64) bool {
 	return false
 }
 
-// floors returns, for each call, the highest revision that any client had received before the call began.
-func floors(told, calls []*call) []int64 {
-	ended := slices.Clone(told)
+// minRevisions returns, for each call, the highest revision that any client had received before the call began.
+func minRevisions(completed, calls []*call) []int64 {
+	ended := slices.Clone(completed)
 	slices.SortFunc(ended, func(a, b *call) int { return cmp.Compare(a.End, b.End) })
 	order := make([]int, len(calls))
 	for i := range order {
@@ -252,12 +252,12 @@ func floors(told, calls []*call) []int64 {
 	return result
 }
 
-// explained checks that every acknowledged write is a revision of its own with
+// checkWrites checks that every acknowledged write is a revision of its own with
 // just its changes, and that no other revision is there.
-func (a *account) explained() (faults []string) {
+func (h *loadHistory) checkWrites() (faults []string) {
 	authors := map[int64]*call{}
-	for _, c := range a.Calls {
-		changes := c.changes(a.Changes[c.Revision])
+	for _, c := range h.Calls {
+		changes := c.changes(h.Changes[c.Revision])
 		if len(changes) == 0 {
 			continue
 		}
@@ -265,30 +265,30 @@ func (a *account) explained() (faults []string) {
 			faults = append(faults, fmt.Sprintf("one revision for two: %s; %s", c, other))
 		}
 		authors[c.Revision] = c
-		if !slices.Equal(changes, a.Changes[c.Revision]) {
-			faults = append(faults, fmt.Sprintf("lost or another: %s; the watch said %v", c, a.Changes[c.Revision]))
+		if !slices.Equal(changes, h.Changes[c.Revision]) {
+			faults = append(faults, fmt.Sprintf("lost or another: %s; the watch said %v", c, h.Changes[c.Revision]))
 		}
 	}
-	for at, changes := range a.Changes {
-		_, _, ours := placeOf([]byte(changes[0].Key))
+	for at, changes := range h.Changes {
+		_, _, ours := parseKey([]byte(changes[0].Key))
 		if ours && authors[at] == nil {
 			faults = append(faults, fmt.Sprintf("nobody asked for revision %d, %v", at, changes))
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }
 
 // changes is what a call did, in order. Whether a delete of a transaction
 // found its key its answer says, or without one the watch.
-func (c *call) changes(told []change) (changes []change) {
+func (c *call) changes(watched []change) (changes []change) {
 	deletes := 0
-	for _, a := range c.taken() {
+	for _, a := range c.takenBranch() {
 		if a.Do == "get" {
 			continue
 		}
 		one := change{Key: keyOf(c.Group, a.Key), Value: a.Value, Delete: a.Do == "delete"}
 		if one.Delete {
-			found := slices.Contains(told, one)
+			found := slices.Contains(watched, one)
 			if deletes < len(c.Deleted) {
 				found = c.Deleted[deletes] > 0
 			}
@@ -302,41 +302,41 @@ func (c *call) changes(told []change) (changes []change) {
 	return changes
 }
 
-// inTime checks that revisions follow real time: a linearizable call is not older than what any client had
+// checkRealTimeOrder checks that revisions follow real time: a linearizable call is not older than what any client had
 // received when it began, and a member's revision does not decrease.
-func (a *account) inTime() (faults []string) {
-	lives := map[[2]int][]*call{}
+func (h *loadHistory) checkRealTimeOrder() (faults []string) {
+	byIncarnation := map[[2]int][]*call{}
 	var strict []*call
-	for _, c := range a.Calls {
+	for _, c := range h.Calls {
 		if !c.Serializable {
 			strict = append(strict, c)
 		}
-		if c.answered() {
-			lives[[2]int{c.Member, c.Life}] = append(lives[[2]int{c.Member, c.Life}], c)
+		if c.hasResponse() {
+			byIncarnation[[2]int{c.Member, c.Incarnation}] = append(byIncarnation[[2]int{c.Member, c.Incarnation}], c)
 		}
 	}
-	for i, floor := range floors(strict, strict) {
-		if c := strict[i]; c.Revision < floor || c.Revision == floor && len(c.changes(a.Changes[c.Revision])) > 0 {
+	for i, floor := range minRevisions(strict, strict) {
+		if c := strict[i]; c.Revision < floor || c.Revision == floor && len(c.changes(h.Changes[c.Revision])) > 0 {
 			faults = append(faults, fmt.Sprintf("stale: revision %d was told before %s", floor, c))
 		}
 	}
-	for _, calls := range lives {
-		for i, floor := range floors(calls, calls) {
+	for _, calls := range byIncarnation {
+		for i, floor := range minRevisions(calls, calls) {
 			if c := calls[i]; c.Revision < floor {
 				faults = append(faults, fmt.Sprintf("the member went back: it was at %d before %s", floor, c))
 			}
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }
 
-// replayed checks every answer, linearizable or not, against the state at its
+// checkResponses checks every answer, linearizable or not, against the state at its
 // revision as it follows from the changes.
-func (a *account) replayed() (faults []string) {
-	states := a.states()
-	for _, c := range a.Calls {
+func (h *loadHistory) checkResponses() (faults []string) {
+	states := h.states()
+	for _, c := range h.Calls {
 		at := c.Revision
-		if len(c.changes(a.Changes[at])) > 0 {
+		if len(c.changes(h.Changes[at])) > 0 {
 			at--
 		}
 		past := states[c.Group]
@@ -349,17 +349,17 @@ func (a *account) replayed() (faults []string) {
 			faults = append(faults, fmt.Sprintf("%s: %s", c, fault))
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }
 
 // states is each group after each of its changes.
-func (a *account) states() (states [groups][]state) {
+func (h *loadHistory) states() (states [groups][]state) {
 	for i := range states {
-		states[i] = []state{{a.From - 1, a.Begin[i]}}
+		states[i] = []state{{h.From - 1, h.Begin[i]}}
 	}
-	for at := a.From; at <= a.Last; at++ {
-		for _, one := range a.Changes[at] {
-			group, i, ours := placeOf([]byte(one.Key))
+	for at := h.From; at <= h.Last; at++ {
+		for _, one := range h.Changes[at] {
+			group, i, ours := parseKey([]byte(one.Key))
 			if !ours {
 				continue
 			}
@@ -379,32 +379,32 @@ func (a *account) states() (states [groups][]state) {
 	return states
 }
 
-// kept checks that no lease ended before its time.
-func (a *account) kept() (faults []string) {
-	for _, one := range a.Leases {
+// checkLeases checks that no lease ended before its time.
+func (h *loadHistory) checkLeases() (faults []string) {
+	for _, one := range h.Leases {
 		if one.Lost != "" {
 			faults = append(faults, fmt.Sprintf("lease %d lived at least to %s, but was %s", one.ID, one.Until, one.Lost))
 		}
-		if at, ok := a.Lapsed[one.Key]; ok && at < one.Until {
+		if at, ok := h.Lapsed[one.Key]; ok && at < one.Until {
 			faults = append(faults, fmt.Sprintf("lease %d lived at least to %s, but its key was gone at %s", one.ID, one.Until, at))
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }
 
-// firstFew leaves the first ones and says how many there were.
-func firstFew(faults []string) []string {
-	if len(faults) > shown {
-		return append(faults[:shown:shown], fmt.Sprintf("and %d more", len(faults)-shown))
+// truncateViolations leaves the first ones and says how many there were.
+func truncateViolations(faults []string) []string {
+	if len(faults) > maxViolationsShown {
+		return append(faults[:maxViolationsShown:maxViolationsShown], fmt.Sprintf("and %d more", len(faults)-maxViolationsShown))
 	}
 	return faults
 }
 
-// linearizable asks porcupine about each group. What it finds wrong it draws
+// checkLinearizable asks porcupine about each group. What it finds wrong it draws
 // into files named after the path given.
-func (a *account) linearizable(path string) (faults []string) {
+func (h *loadHistory) checkLinearizable(path string) (faults []string) {
 	var histories [groups][]porcupine.Operation
-	for _, c := range a.Calls {
+	for _, c := range h.Calls {
 		if !c.Serializable {
 			histories[c.Group] = append(histories[c.Group], porcupine.Operation{
 				ClientId: c.Client, Input: c, Call: int64(c.Start), Return: int64(c.End),
@@ -412,8 +412,8 @@ func (a *account) linearizable(path string) (faults []string) {
 		}
 	}
 	for group, history := range histories {
-		m := model(state{a.From - 1, a.Begin[group]})
-		result, info := porcupine.CheckOperationsVerbose(m, history, decidesIn)
+		m := model(state{h.From - 1, h.Begin[group]})
+		result, info := porcupine.CheckOperationsVerbose(m, history, porcupineTimeout)
 		if result == porcupine.Ok {
 			continue
 		}
@@ -426,8 +426,8 @@ func (a *account) linearizable(path string) (faults []string) {
 	return faults
 }
 
-// judge fails the test for each violation in what the load saw.
-func (l *load) judge(last int64) {
+// checkHistory fails the test for each violation in what the load saw.
+func (l *load) checkHistory(last int64) {
 	l.t.Helper()
 	for _, violation := range l.violations(last) {
 		l.t.Error(violation)
@@ -439,17 +439,17 @@ func (l *load) judge(last int64) {
 func (l *load) violations(last int64) []string {
 	l.t.Helper()
 	reference := l.observers[0]
-	a := &account{From: reference.from, Last: last, Begin: l.before, Changes: reference.changes, Lapsed: map[string]time.Duration{}}
+	a := &loadHistory{From: reference.from, Last: last, Begin: l.before, Changes: reference.changes, Lapsed: map[string]time.Duration{}}
 	for _, c := range l.clients {
 		a.Calls = append(a.Calls, c.calls...)
 	}
 	for _, one := range l.leaseHolders {
-		a.Leases = append(a.Leases, one.tenancies...)
+		a.Leases = append(a.Leases, one.leases...)
 	}
 	var faults []string
 	for i, o := range l.observers {
 		faults = append(faults, o.compare(reference, i, last)...)
-		for at, heard := range o.heard {
+		for at, heard := range o.leaseDeletedAt {
 			for _, one := range o.changes[at] {
 				if was, ok := a.Lapsed[one.Key]; !ok || heard < was {
 					a.Lapsed[one.Key] = heard
@@ -458,9 +458,9 @@ func (l *load) violations(last int64) []string {
 		}
 	}
 	asked := len(a.Calls)
-	path := l.saveAccount(a) // as it was seen: settling changes it
-	faults = append(faults, a.faults()...)
-	faults = append(faults, a.linearizable(path)...)
+	path := l.saveHistory(a) // as it was seen: settling changes it
+	faults = append(faults, a.violations()...)
+	faults = append(faults, a.checkLinearizable(path)...)
 	if len(faults) > 0 || l.t.Failed() {
 		l.t.Logf("the history is in %s.json", path)
 	} else {
@@ -480,9 +480,9 @@ func (l *load) watchSummary() string {
 	return fmt.Sprintf("%d watches of %d observers", streams, len(l.observers))
 }
 
-// saveAccount writes an account below the module's cache and returns where, without
+// saveHistory writes an account below the module's cache and returns where, without
 // the ending.
-func (l *load) saveAccount(a *account) string {
+func (l *load) saveHistory(a *loadHistory) string {
 	name := strings.ReplaceAll(fmt.Sprintf("%s-%d", l.t.Name(), l.seed), "/", "-")
 	path := filepath.Join("..", ".cache", "robust", name)
 	text, err := json.Marshal(a)
@@ -514,5 +514,5 @@ func (o *observer) compare(reference *observer, number int, last int64) (faults 
 			faults = append(faults, fmt.Sprintf("observer %d: revision %d is %v, and was %v elsewhere", number, at, changes, reference.changes[at]))
 		}
 	}
-	return firstFew(faults)
+	return truncateViolations(faults)
 }

@@ -14,26 +14,26 @@ import (
 
 // keyWatches are a watch for each key, on a hundred streams and ten connections.
 type keyWatches struct {
-	server    *process
-	keys      space
-	hangUp    func()
-	receivers sync.WaitGroup
-	events    atomic.Int64
-	failure   atomic.Pointer[error]
+	server     *process
+	keys       space
+	disconnect func()
+	receivers  sync.WaitGroup
+	events     atomic.Int64
+	failure    atomic.Pointer[error]
 }
 
 func newKeyWatches(p *process, keys space) population {
-	return &keyWatches{server: p, keys: keys, hangUp: func() {}}
+	return &keyWatches{server: p, keys: keys, disconnect: func() {}}
 }
 
-func (w *keyWatches) come(ctx context.Context) error {
+func (w *keyWatches) arrive(ctx context.Context) error {
 	const streams = 100
 	conns, closeAll, err := dialMany(w.server.addr, 10)
 	if err != nil {
 		return err
 	}
-	w.hangUp = closeAll
-	return inTurn(ctx, streams, len(conns), func(_ context.Context, i int) error { // the streams outlive this context
+	w.disconnect = closeAll
+	return inParallel(ctx, streams, len(conns), func(_ context.Context, i int) error { // the streams outlive this context
 		stream, err := conns[i%len(conns)].NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, methodWatch)
 		if err != nil {
 			return err
@@ -106,7 +106,7 @@ func (w *keyWatches) stay(ctx context.Context, d time.Duration) error {
 	if n, err := w.watching(ctx); err != nil || n != w.keys.n {
 		return errors.Join(fmt.Errorf("the server has %d watches of %d", n, w.keys.n), err)
 	}
-	return until(ctx, func() (bool, error) {
+	return pollUntil(ctx, func() (bool, error) {
 		if err := w.failure.Load(); err != nil {
 			return false, *err
 		}
@@ -122,7 +122,7 @@ func (w *keyWatches) watching(ctx context.Context) (int, error) {
 func (w *keyWatches) leave(ctx context.Context) (time.Duration, error) {
 	w.close()
 	left := time.Now()
-	err := until(ctx, func() (bool, error) {
+	err := pollUntil(ctx, func() (bool, error) {
 		n, err := w.watching(ctx)
 		return n == 0, err
 	})
@@ -130,6 +130,6 @@ func (w *keyWatches) leave(ctx context.Context) (time.Duration, error) {
 }
 
 func (w *keyWatches) close() {
-	w.hangUp()
+	w.disconnect()
 	w.receivers.Wait()
 }

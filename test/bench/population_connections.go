@@ -27,11 +27,11 @@ func newConnections(p *process, keys space) population {
 	return &connections{server: p, keys: keys, all: make([]*bareConn, keys.n)}
 }
 
-func (c *connections) come(ctx context.Context) (err error) {
+func (c *connections) arrive(ctx context.Context) (err error) {
 	if c.files, err = c.openFiles(); err != nil {
 		return err
 	}
-	return inTurn(ctx, len(c.all), 64, func(ctx context.Context, i int) (err error) {
+	return inParallel(ctx, len(c.all), 64, func(ctx context.Context, i int) (err error) {
 		if c.all[i], err = dialBare(ctx, c.server.addr); err != nil {
 			return err
 		}
@@ -41,7 +41,7 @@ func (c *connections) come(ctx context.Context) (err error) {
 
 func (c *connections) stay(ctx context.Context, d time.Duration) error {
 	began := time.Now()
-	return inTurn(ctx, len(c.all), 8, func(_ context.Context, i int) error {
+	return inParallel(ctx, len(c.all), 8, func(_ context.Context, i int) error {
 		time.Sleep(time.Until(began.Add(d / time.Duration(len(c.all)) * time.Duration(i))))
 		return c.all[i].get(c.keys, i)
 	})
@@ -50,8 +50,8 @@ func (c *connections) stay(ctx context.Context, d time.Duration) error {
 func (c *connections) leave(ctx context.Context) (time.Duration, error) {
 	c.close()
 	left := time.Now()
-	err := until(ctx, func() (bool, error) {
-		const others = 2 * meanwhileCallers // files that it may have opened for something else
+	err := pollUntil(ctx, func() (bool, error) {
+		const others = 2 * backgroundCallers // files that it may have opened for something else
 		n, err := c.openFiles()
 		return n <= c.files+others, err
 	})

@@ -10,13 +10,13 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// validAccount is an account of two clients that saw nothing wrong, one of whose
+// validHistory is an account of two clients that saw nothing wrong, one of whose
 // calls has no answer.
-func validAccount() *account {
+func validHistory() *loadHistory {
 	at := func(n int) time.Duration { return time.Duration(n) * time.Millisecond }
 	kv := func(value string, create, mod, version int64) keyState { return keyState{value, create, mod, version} }
-	get := []subOp{{Do: "get", Key: whole}}
-	a := &account{
+	get := []subOp{{Do: "get", Key: wholeGroup}}
+	a := &loadHistory{
 		From: 2, Last: 6,
 		Changes: map[int64][]change{
 			2: {{Key: "k/0/0", Value: "a"}},
@@ -27,18 +27,18 @@ func validAccount() *account {
 		},
 		Calls: []*call{
 			{Client: 0, Start: at(0), End: at(1), Then: []subOp{{Do: "put", Key: 0, Value: "a"}}, Succeeded: true, Revision: 2},
-			{Client: 0, Start: at(2), End: at(3), Then: get, Succeeded: true, Revision: 2, Got: [][inGroup]keyState{{kv("a", 2, 2, 1)}}},
+			{Client: 0, Start: at(2), End: at(3), Then: get, Succeeded: true, Revision: 2, Got: [][keysPerGroup]keyState{{kv("a", 2, 2, 1)}}},
 			{
 				Client: 0, Start: at(4), End: at(5), If: &guard{Key: 0, Mod: 2}, Succeeded: true, Revision: 3,
 				Then: []subOp{{Do: "put", Key: 0, Value: "b"}, {Do: "put", Key: 1, Value: "c"}}, Else: get,
 			},
-			{Client: 1, Start: at(6), End: at(7), Then: get, Succeeded: true, Revision: 3, Got: [][inGroup]keyState{{kv("b", 2, 3, 2), kv("c", 3, 3, 1)}}},
+			{Client: 1, Start: at(6), End: at(7), Then: get, Succeeded: true, Revision: 3, Got: [][keysPerGroup]keyState{{kv("b", 2, 3, 2), kv("c", 3, 3, 1)}}},
 			{Client: 1, Start: at(8), End: forever, Then: []subOp{{Do: "delete", Key: 1}}, Succeeded: true, Fault: "timed out"},
 			{Client: 0, Start: at(8), End: forever, Then: []subOp{{Do: "put", Key: 2, Value: "d"}}, Succeeded: true, Fault: "timed out"},
-			{Client: 0, Start: at(9), End: at(11), Then: get, Succeeded: true, Revision: 4, Got: [][inGroup]keyState{{kv("b", 2, 3, 2)}}},
+			{Client: 0, Start: at(9), End: at(11), Then: get, Succeeded: true, Revision: 4, Got: [][keysPerGroup]keyState{{kv("b", 2, 3, 2)}}},
 			{
 				Client: 1, Start: at(10), End: at(11), Then: get, Succeeded: true, Serializable: true, Member: 1, Revision: 2,
-				Got: [][inGroup]keyState{{kv("a", 2, 2, 1)}},
+				Got: [][keysPerGroup]keyState{{kv("a", 2, 2, 1)}},
 			},
 		},
 		Leases: []*heldLease{{ID: 7, Key: "lease/7", Until: at(20)}},
@@ -48,8 +48,8 @@ func validAccount() *account {
 }
 
 func TestCheckerAcceptsAValidHistory(t *testing.T) {
-	a := validAccount()
-	faults := append(a.faults(), a.linearizable(filepath.Join(t.TempDir(), "x"))...)
+	a := validHistory()
+	faults := append(a.violations(), a.checkLinearizable(filepath.Join(t.TempDir(), "x"))...)
 	if len(faults) > 0 {
 		t.Errorf("%q", faults)
 	}
@@ -61,45 +61,45 @@ func TestCheckerAcceptsAValidHistory(t *testing.T) {
 // Every check must be able to fail.
 func TestCheckerFindsInjectedViolations(t *testing.T) {
 	for name, test := range map[string]struct {
-		plant func(a *account)
+		plant func(a *loadHistory)
 		says  string // by our own checks
 		alone bool   // and porcupine refuses the history without them
 	}{
-		"a stale read": {func(a *account) {
+		"a stale read": {func(a *loadHistory) {
 			a.Calls[3].Revision, a.Calls[3].Got = 2, a.Calls[1].Got
 		}, "stale: revision 3", true},
-		"a stale read that claims to be new": {func(a *account) { a.Calls[3].Got = a.Calls[1].Got }, "key 0 was", true},
-		"a lost write": {func(a *account) {
+		"a stale read that claims to be new": {func(a *loadHistory) { a.Calls[3].Got = a.Calls[1].Got }, "key 0 was", true},
+		"a lost write": {func(a *loadHistory) {
 			a.Changes[2] = []change{{Key: "k/0/0", Value: "other"}}
 		}, "lost or another", false},
-		"a lost write that reads do not show either": {func(a *account) {
+		"a lost write that reads do not show either": {func(a *loadHistory) {
 			a.Calls[2].If = nil
 			a.Calls[3].Got[0][0] = keyState{"a", 2, 2, 1}
 			a.Calls[6].Got[0][0] = keyState{"a", 2, 2, 1}
 		}, "key 0 was", true},
-		"half a transaction": {func(a *account) { a.Changes[3] = a.Changes[3][:1] }, "lost or another", false},
-		"a write done twice": {func(a *account) { a.Changes[5] = a.Changes[2] }, "put twice", false},
-		"a write that nobody asked for": {func(a *account) {
+		"half a transaction": {func(a *loadHistory) { a.Changes[3] = a.Changes[3][:1] }, "lost or another", false},
+		"a write done twice": {func(a *loadHistory) { a.Changes[5] = a.Changes[2] }, "put twice", false},
+		"a write that nobody asked for": {func(a *loadHistory) {
 			a.Changes[5] = []change{{Key: "k/1/0", Value: "x"}}
 		}, "nobody asked", false},
-		"a delete before it was asked for": {func(a *account) { a.Calls[4].Start = 12 * time.Millisecond }, "nobody asked", false},
-		"two for one revision":             {func(a *account) { a.Calls[2].Revision = 2 }, "one revision for two", true},
-		"a guard that was wrong":           {func(a *account) { a.Calls[2].If.Mod = 1 }, "compared", true},
-		"a revision not told":              {func(a *account) { delete(a.Changes, 5) }, "revision 5 was not told", false},
-		"a member that goes back": {func(a *account) {
+		"a delete before it was asked for": {func(a *loadHistory) { a.Calls[4].Start = 12 * time.Millisecond }, "nobody asked", false},
+		"two for one revision":             {func(a *loadHistory) { a.Calls[2].Revision = 2 }, "one revision for two", true},
+		"a guard that was wrong":           {func(a *loadHistory) { a.Calls[2].If.Mod = 1 }, "compared", true},
+		"a revision not told":              {func(a *loadHistory) { delete(a.Changes, 5) }, "revision 5 was not told", false},
+		"a member that goes back": {func(a *loadHistory) {
 			a.Calls[6].Member, a.Calls[6].End = 1, 9500*time.Microsecond
 		}, "went back", false},
-		"a serializable read of what never was": {func(a *account) { a.Calls[7].Got[0][1].Value = "z" }, "key 1 was", false},
-		"a lease that ended early":              {func(a *account) { a.Lapsed["lease/7"] = 19 * time.Millisecond }, "its key was gone", false},
-		"a lease said to be gone":               {func(a *account) { a.Leases[0].Lost = "said to be gone" }, "lived at least", false},
+		"a serializable read of what never was": {func(a *loadHistory) { a.Calls[7].Got[0][1].Value = "z" }, "key 1 was", false},
+		"a lease that ended early":              {func(a *loadHistory) { a.Lapsed["lease/7"] = 19 * time.Millisecond }, "its key was gone", false},
+		"a lease said to be gone":               {func(a *loadHistory) { a.Leases[0].Lost = "said to be gone" }, "lived at least", false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a := validAccount()
+			a := validHistory()
 			test.plant(a)
-			if faults := strings.Join(a.faults(), "\n"); !strings.Contains(faults, test.says) {
+			if faults := strings.Join(a.violations(), "\n"); !strings.Contains(faults, test.says) {
 				t.Errorf("not found: %q; found: %q", test.says, faults)
 			}
-			faults := a.linearizable(filepath.Join(t.TempDir(), "x"))
+			faults := a.checkLinearizable(filepath.Join(t.TempDir(), "x"))
 			if test.alone && len(faults) == 0 {
 				t.Error("porcupine accepts it")
 			}
@@ -120,8 +120,8 @@ func TestObserverFindsViolations(t *testing.T) {
 		return &pb.WatchResponse{WatchId: -1, Header: &pb.ResponseHeader{Revision: to}}
 	}
 	for name, test := range map[string]struct {
-		told []*pb.WatchResponse
-		says string // nothing: all is well
+		responses []*pb.WatchResponse
+		says      string // nothing: all is well
 	}{
 		"each once":              {[]*pb.WatchResponse{events(2), events(3, 3, 4), progress(4), events(5)}, ""},
 		"one is left out":        {[]*pb.WatchResponse{events(2), events(4)}, "4 was told where 3 was due"},
@@ -134,8 +134,8 @@ func TestObserverFindsViolations(t *testing.T) {
 		"refused without reason": {[]*pb.WatchResponse{events(2), {CompactRevision: 3}}, "refused with compaction 3"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := newObserver(&load{begin: time.Now()}, nil, anyone, 2)
-			for _, r := range test.told {
+			o := newObserver(&load{begin: time.Now()}, nil, anyMember, 2)
+			for _, r := range test.responses {
 				o.record(r)
 			}
 			if said := strings.Join(o.faults, "; "); test.says == "" && said != "" || !strings.Contains(said, test.says) {

@@ -13,19 +13,19 @@ import (
 
 // Names of metrics of crowds.
 const (
-	comeTail   = "come_p99_us" // of an ordinary put, while the crowd comes
+	arriveTail = "come_p99_us" // of an ordinary put, while the crowd comes
 	stayTail   = "stay_p99_us"
 	leaveTail  = "leave_p99_us"
-	comeCPU    = "come_cpu_us" // for one of the crowd
+	arriveCPU  = "come_cpu_us" // for one of the crowd
 	leaveCPU   = "leave_cpu_us"
 	eachMemory = "each_bytes"
-	comeWall   = "come_s"
+	arriveWall = "come_s"
 	leaveLag   = "lag_s" // from when the last one left until the server had forgotten all
 )
 
 // population is a large number of clients, watches or leases that arrive at a server, stay and leave.
 type population interface {
-	come(ctx context.Context) error
+	arrive(ctx context.Context) error
 	stay(ctx context.Context, d time.Duration) error
 	// leave returns when the server has forgotten them, and how long after the last one left that was.
 	leave(ctx context.Context) (lag time.Duration, err error)
@@ -33,35 +33,35 @@ type population interface {
 	close()
 }
 
-// crowdWork is one crowd.
-type crowdWork struct {
+// populationWorkload is one crowd.
+type populationWorkload struct {
 	name, title string
 	n           int
 	filled      bool // each has a key before it comes
-	gather      func(p *process, keys space) population
+	create      func(p *process, keys space) population
 }
 
-func crowdWorks() []crowdWork {
-	return []crowdWork{
+func populationWorkloads() []populationWorkload {
+	return []populationWorkload{
 		{"manywatches", "A watch for each of a million keys", 1_000_000, true, newKeyWatches},
-		{"manyleases", "100,000 leases with a key each, which end in one minute", 100_000, false, leasesEnding(20*time.Second, time.Minute)},
+		{"manyleases", "100,000 leases with a key each, which end in one minute", 100_000, false, newExpiringLeases(20*time.Second, time.Minute)},
 		{"manyconns", "10,000 connections", 10_000, true, newConnections},
 	}
 }
 
-// crowdLines are the lines of all crowds in the table.
-func crowdLines() []line {
+// populationLines are the lines of all crowds in the table.
+func populationLines() []line {
 	const maxTail = 50_000 // µs
 	var all []line
-	for _, w := range crowdWorks() {
+	for _, w := range populationWorkloads() {
 		all = append(all, []line{
-			{w.title, "p99 of a put while they come", w.name, comeTail, ownAtMost(maxTail)},
+			{w.title, "p99 of a put while they come", w.name, arriveTail, ownAtMost(maxTail)},
 			{"", "while they stay", w.name, stayTail, ownAtMost(maxTail)},
 			{"", "while they leave", w.name, leaveTail, ownAtMost(maxTail)},
-			{"", "CPU for one that comes", w.name, comeCPU, goal{}},
+			{"", "CPU for one that comes", w.name, arriveCPU, goal{}},
 			{"", "CPU for one that leaves", w.name, leaveCPU, goal{}},
 			{"", "memory for one", w.name, eachMemory, goal{}},
-			{"", "until all have come", w.name, comeWall, goal{}},
+			{"", "until all have come", w.name, arriveWall, goal{}},
 			{"", "from the last one's end until all are gone", w.name, leaveLag, goal{}},
 			{"", "VmRSS with them", w.name, residentAfter, goal{}},
 		}...)
@@ -69,12 +69,12 @@ func crowdLines() []line {
 	return all
 }
 
-// crowds plays each crowd once, on a server of its own.
-func (c *contest) crowds(ctx context.Context) error {
-	for _, w := range chosenOf(crowdWorks(), func(w crowdWork) bool { return c.options.wants(w.name) }) {
-		for _, sub := range c.largeSubjects() {
-			m, err := c.crowd(ctx, sub, w)
-			if err := c.record(ctx, measurement{w.name, sub.Name, 1, m, ""}, err); err != nil {
+// populations plays each crowd once, on a server of its own.
+func (b *benchmark) populations(ctx context.Context) error {
+	for _, w := range selectWorkloads(populationWorkloads(), func(w populationWorkload) bool { return b.options.wants(w.name) }) {
+		for _, sub := range b.largeSubjects() {
+			m, err := b.runPopulation(ctx, sub, w)
+			if err := b.record(ctx, measurement{w.name, sub.Name, 1, m, ""}, err); err != nil {
 				return err
 			}
 		}
@@ -82,15 +82,15 @@ func (c *contest) crowds(ctx context.Context) error {
 	return nil
 }
 
-func (c *contest) crowd(ctx context.Context, sub *subject, w crowdWork) (metrics, error) {
-	ctx, cancel := context.WithTimeout(ctx, longest)
+func (b *benchmark) runPopulation(ctx context.Context, sub *subject, w populationWorkload) (metrics, error) {
+	ctx, cancel := context.WithTimeout(ctx, longTimeout)
 	defer cancel()
-	dir, err := os.MkdirTemp(c.dir, w.name+"-")
+	dir, err := os.MkdirTemp(b.dir, w.name+"-")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.start(dir, c.options.profile != "")
+	p, err := sub.start(dir, b.options.profile != "")
 	if err != nil {
 		return nil, err
 	}
@@ -106,12 +106,12 @@ func (c *contest) crowd(ctx context.Context, sub *subject, w crowdWork) (metrics
 			return nil, err
 		}
 	}
-	if err := pause(ctx, c.options.settle); err != nil {
+	if err := pause(ctx, b.options.settle); err != nil {
 		return nil, err
 	}
-	who := w.gather(p, keys)
-	defer who.close()
-	return p.measurePopulation(ctx, who, w.n, ordinary, c.options.duration)
+	group := w.create(p, keys)
+	defer group.close()
+	return p.measurePopulation(ctx, group, w.n, ordinary, b.options.duration)
 }
 
 // phase is what was measured while a crowd did one thing.
@@ -123,30 +123,30 @@ type phase struct {
 
 // measurePopulation measures a population of n, with ordinary puts in the background. The cost of the puts is
 // subtracted.
-func (p *process) measurePopulation(ctx context.Context, who population, n int, ordinary space, d time.Duration) (metrics, error) {
-	conns, closeAll, err := dialMany(p.addr, meanwhileCallers)
+func (p *process) measurePopulation(ctx context.Context, group population, n int, ordinary space, d time.Duration) (metrics, error) {
+	conns, closeAll, err := dialMany(p.addr, backgroundCallers)
 	if err != nil {
 		return nil, err
 	}
 	defer closeAll()
 	var lag time.Duration
-	var alone, come, stay, leave phase
+	var baseline, arrive, stay, leave phase
 	for i, each := range []struct {
 		name string
 		into *phase
 		do   func() error
 	}{
-		{"are not there yet", &alone, func() error { return pause(ctx, d) }},
-		{"come", &come, func() error { return who.come(ctx) }},
-		{"stay", &stay, func() error { return who.stay(ctx, d) }},
-		{"leave", &leave, func() (err error) { lag, err = who.leave(ctx); return err }},
+		{"are not there yet", &baseline, func() error { return pause(ctx, d) }},
+		{"come", &arrive, func() error { return group.arrive(ctx) }},
+		{"stay", &stay, func() error { return group.stay(ctx, d) }},
+		{"leave", &leave, func() (err error) { lag, err = group.leave(ctx); return err }},
 	} {
 		before, err := usageOf(p.pid())
 		if err != nil {
 			return nil, err
 		}
 		var began time.Time
-		latencies, err := meanwhileAtLeastOne(ctx, conns, uint64(i), ordinary.put, func() error {
+		latencies, err := withAtLeastOnePut(ctx, conns, uint64(i), ordinary.put, func() error {
 			began = time.Now()
 			return each.do()
 		})
@@ -163,22 +163,22 @@ func (p *process) measurePopulation(ctx context.Context, who population, n int, 
 		}
 	}
 	cost := func(of phase) float64 {
-		return (micros(of.cpu) - micros(alone.cpu)*of.wall.Seconds()/alone.wall.Seconds()) / float64(n)
+		return (micros(of.cpu) - micros(baseline.cpu)*of.wall.Seconds()/baseline.wall.Seconds()) / float64(n)
 	}
 	m := metrics{
-		idleTail: alone.tail, comeTail: come.tail, stayTail: stay.tail, leaveTail: leave.tail,
-		comeCPU: cost(come), leaveCPU: cost(leave), comeWall: come.wall.Seconds(), leaveLag: lag.Seconds(),
-		eachMemory: float64(stay.memory.Anon-alone.memory.Anon) / float64(n),
+		idleTail: baseline.tail, arriveTail: arrive.tail, stayTail: stay.tail, leaveTail: leave.tail,
+		arriveCPU: cost(arrive), leaveCPU: cost(leave), arriveWall: arrive.wall.Seconds(), leaveLag: lag.Seconds(),
+		eachMemory: float64(stay.memory.Anon-baseline.memory.Anon) / float64(n),
 	}
 	m.addMemory(stay.memory)
 	return m, nil
 }
 
-// meanwhileAtLeastOne is meanwhile for an f that may end before a put has begun.
-func meanwhileAtLeastOne(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(caller) op, f func() error) ([]int64, error) {
+// withAtLeastOnePut is meanwhile for an f that may end before a put has begun.
+func withAtLeastOnePut(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(caller) op, f func() error) ([]int64, error) {
 	begun, begin := context.WithCancel(ctx)
 	defer begin()
-	return meanwhile(ctx, conns, seed, func(c caller) op {
+	return withBackgroundLoad(ctx, conns, seed, func(c caller) op {
 		put := build(c)
 		return func(ctx context.Context) error { begin(); return put(ctx) }
 	}, func(context.Context) error {
@@ -187,8 +187,8 @@ func meanwhileAtLeastOne(ctx context.Context, conns []*grpc.ClientConn, seed uin
 	})
 }
 
-// until asks again and again, until done says so.
-func until(ctx context.Context, done func() (bool, error)) error {
+// pollUntil asks again and again, until done says so.
+func pollUntil(ctx context.Context, done func() (bool, error)) error {
 	for {
 		if ok, err := done(); ok || err != nil {
 			return err
@@ -199,15 +199,15 @@ func until(ctx context.Context, done func() (bool, error)) error {
 	}
 }
 
-// inTurn calls f for the numbers below n, from so many goroutines.
-func inTurn(ctx context.Context, n, callers int, f func(ctx context.Context, number int) error) error {
+// inParallel calls f for the numbers below n, from so many goroutines.
+func inParallel(ctx context.Context, n, callers int, f func(ctx context.Context, number int) error) error {
 	var next atomic.Int64
 	one := op(func(ctx context.Context) error { return f(ctx, int(next.Add(1)-1)) })
-	_, err := drive(ctx, slices.Repeat([]op{one}, callers), longest, int64(n))
+	_, err := drive(ctx, slices.Repeat([]op{one}, callers), longTimeout, int64(n))
 	return err
 }
 
-func (m *measurement) crowdSummary() string {
+func (m *measurement) populationSummary() string {
 	at := func(metric string) string { return figure(metric, m.Metrics[metric]) }
-	return fmt.Sprintf("puts p99 %s alone, %s, %s and %s while they come, stay and leave", at(idleTail), at(comeTail), at(stayTail), at(leaveTail))
+	return fmt.Sprintf("puts p99 %s alone, %s, %s and %s while they come, stay and leave", at(idleTail), at(arriveTail), at(stayTail), at(leaveTail))
 }
