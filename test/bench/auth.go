@@ -20,8 +20,7 @@ const loginCallers = 64
 // with authentication off.
 const cpuOfOff = "cpu_of_off"
 
-// dialPlain connects with gRPC's own codec: these calls are few, or dear to the
-// server.
+// dialPlain connects with gRPC's own codec, for requests that are rare or expensive for the server.
 func dialPlain(addr string) (*grpc.ClientConn, error) {
 	return grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
@@ -100,10 +99,9 @@ const (
 	authCallers = 64
 )
 
-// authPut is puts with authentication off and on by turns, from authCallers. With a
-// pace they come so many a second: the more come at once, the less each costs, and
-// with authentication the generator has more to do. Without one, which is 0, they
-// come as fast as they are answered.
+// authPut measures puts from authCallers, with authentication alternately off and on. A pace fixes their rate per
+// second, because batching makes each put cheaper at a higher rate, and authentication slows the generator down.
+// With the pace 0, puts are sent as fast as the server responds.
 type authPut struct {
 	name      string
 	perSecond int

@@ -113,12 +113,12 @@ func (c *cluster) kill() {
 	}
 }
 
-// alive returns an error for the first member that has ended by itself.
+// alive returns an error for the first member that has exited unexpectedly.
 func (c *cluster) alive() error {
 	for _, p := range c.members {
 		select {
 		case <-p.ended:
-			return fmt.Errorf("%s %s ended by itself; its log ends:\n%s", p.subject.Name, p.name, p.logTail())
+			return fmt.Errorf("%s %s exited unexpectedly; its log ends:\n%s", p.subject.Name, p.name, p.logTail())
 		default:
 		}
 	}
@@ -169,7 +169,7 @@ func splitAt(ps []*process, i int) (*process, []*process) {
 	return ps[i], append(append([]*process{}, ps[:i]...), ps[i+1:]...)
 }
 
-// status asks one member how it is.
+// status returns the status of one member.
 func status(ctx context.Context, p *process) (*pb.StatusResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -205,8 +205,7 @@ func dialAll(ps []*process, n int) (conns []*grpc.ClientConn, closeAll func(), e
 	return conns, closeAll, nil
 }
 
-// clusterRounds plays the works of a cluster on one subject after the other,
-// again and again.
+// clusterRounds runs the cluster workloads on each subject in turn, in every round.
 func (b *benchmark) clusterRounds(ctx context.Context) error {
 	chosen := selectWorkloads(clusterWorkloads(), func(w clusterWorkload) bool { return b.options.wants(w.name) })
 	if len(chosen) == 0 {
@@ -215,7 +214,7 @@ func (b *benchmark) clusterRounds(ctx context.Context) error {
 	return b.eachRound(ctx, "cluster", func(round int, subs []*subject) error { return b.runClusters(ctx, round, subs, chosen) })
 }
 
-// runClusters runs the works on fresh clusters with fresh data.
+// runClusters runs the workloads on new clusters with new data.
 func (b *benchmark) runClusters(ctx context.Context, round int, subs []*subject, chosen []clusterWorkload) (err error) {
 	stages := make([]clusterStage, len(subs))
 	for i, sub := range subs {
@@ -249,7 +248,7 @@ func (b *benchmark) runClusters(ctx context.Context, round int, subs []*subject,
 	return err
 }
 
-// runWorkload runs one work, the leader being where it is now.
+// runWorkload runs one workload against the current leader.
 func (cs *clusterStage) runWorkload(ctx context.Context, w clusterWorkload) (metrics, error) {
 	lead, followers, err := cs.cluster.leader(ctx)
 	if err != nil {

@@ -20,8 +20,8 @@ const (
 	caughtUp    = "catch_up_s" // from the learner's start until it serves the last key
 )
 
-// clusterStage is where a work of a cluster plays. In its stage the process
-// is the leader, the others are the followers.
+// clusterStage is the setting of a cluster workload. The process of its stage is the leader, and the others are the
+// followers.
 type clusterStage struct {
 	stage
 	cluster *cluster
@@ -35,8 +35,8 @@ type clusterWorkload struct {
 	run  func(ctx context.Context, cs *clusterStage) (metrics, error)
 }
 
-// clusterWorkloads are the works, in the order in which they are played on
-// one cluster. The learner comes last, since it leaves much data.
+// clusterWorkloads returns the workloads in the order in which they run on one cluster. The learner comes last,
+// because it leaves much data.
 func clusterWorkloads() []clusterWorkload {
 	linear := func(c caller) op { return getOp(c, false) }
 	return []clusterWorkload{
@@ -52,7 +52,7 @@ func clusterWorkloads() []clusterWorkload {
 // servers are all members, the leader first.
 func (cs *clusterStage) servers() []*process { return cs.stage.servers() }
 
-// spread returns a work whose callers share connections to some members.
+// spread returns a workload whose callers share connections to some members.
 func spread(name string, count, conns int, to func(cs *clusterStage) []*process, build func(c caller) op) clusterWorkload {
 	return clusterWorkload{name, func(ctx context.Context, cs *clusterStage) (metrics, error) {
 		all, closeAll, err := dialAll(to(cs), conns)
@@ -83,7 +83,7 @@ func failOvers(ctx context.Context, cs *clusterStage) (metrics, error) {
 		if err := cs.cluster.ready(ctx); err != nil {
 			return nil, err
 		}
-		// What the start has left to do shall not fall into the next gap.
+		// The remaining work of the restart must not affect the next measurement.
 		if err := pause(ctx, time.Second); err != nil {
 			return nil, err
 		}
@@ -119,10 +119,9 @@ func killOne(ctx context.Context, lead *process, followers []*process) (time.Dur
 	return gap.Sub(at), err
 }
 
-// firstOf begins a try on each of n targets, again at every interval, whether
-// or not those before have ended: one that hangs shall not hide that
-// another would succeed. It returns when the first succeeded. It gives up
-// after a minute.
+// firstOf starts an attempt on each of n targets at every interval, without waiting for earlier attempts, so that
+// one that hangs cannot hide another's success. It returns the time of the first success, and gives up after a
+// minute.
 func firstOf(ctx context.Context, every time.Duration, n int, try func(ctx context.Context, i int) error) (time.Time, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	var tries sync.WaitGroup
@@ -162,7 +161,7 @@ func learnerSpace(mib int) space {
 // Puts while a learner catches up.
 const (
 	backgroundCallers = 16
-	backgroundPerS    = 320 // together: what leaves the machine air
+	backgroundPerS    = 320 // in total; low enough not to saturate the machine
 )
 
 // catchUp fills the cluster and lets a new learner join it.
@@ -223,8 +222,8 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 	}, nil
 }
 
-// addLearner announces the process; refusals are tried again for a while,
-// since members that have just met refuse changes.
+// addLearner adds the process as a learner. It retries for a while, because members that have just connected reject
+// membership changes.
 func addLearner(ctx context.Context, lead, p *process) error {
 	conn, err := dial(lead.addr)
 	if err != nil {

@@ -26,9 +26,8 @@ const (
 	defragWall    = "defrag_s"
 )
 
-// idlePerMiB makes the time in which the idle store is looked at about as long as
-// its defragmentation takes. What comes seldom, as a collection of garbage every
-// half minute, belongs to both or to neither.
+// idlePerMiB makes the measurement of the idle store about as long as its defragmentation, so that rare events such
+// as a GC cycle affect both or neither.
 const idlePerMiB = 45 * time.Millisecond
 
 // defragSpace is the store that is defragmented. All of it is copied, whether
@@ -71,7 +70,7 @@ func (b *benchmark) defrag(ctx context.Context, round int, sub *subject) (metric
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
 	}
-	keys.n /= b.options.pastOf // of which a past remains, for the compaction
+	keys.n /= b.options.pastOf // These keys get old revisions for the compaction to remove.
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
 	}
@@ -144,7 +143,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	}, nil
 }
 
-// compactOnce compacts to the present, and returns when what is past is removed.
+// compactOnce compacts to the current revision, and returns when the old revisions have been removed.
 func compactOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, longTimeout)
 	defer cancel()

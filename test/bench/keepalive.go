@@ -10,10 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Keep-alives come at a fixed pace. etcd's client looks twice a second which of
-// its leases are due, and sends for all of them at once; so do clients here. Beside
-// that, the same number is sent evenly, where what the server's network costs
-// hides all else.
+// Keep-alives are sent at a fixed rate. Twice a second, etcd's client renews all leases that are due at once, and
+// one workload does the same. The other sends the same number evenly, so that the server's network cost dominates.
 const (
 	keepPerSecond = 10_000
 	keepClients   = 10

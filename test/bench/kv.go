@@ -23,8 +23,8 @@ const (
 
 const leaseSeconds = 36_000 // no lease ends during a run
 
-// workloads are the rows, in the order in which they are played on one
-// server. Leases and large values come last, for they stay.
+// workloads returns the workloads in the order in which they run on one server. Leases and large values come last,
+// because they remain in the store.
 func workloads() []workload {
 	return []workload{
 		callers("get", "Range one key, linearizable, 64 callers", 64, 8, func(c caller) op { return getOp(c, false) }),
@@ -86,7 +86,7 @@ func (c caller) numbers() *rand.Rand {
 	return rand.New(rand.NewPCG(c.seed, uint64(c.id)))
 }
 
-// getOp and putOp are the operations of most works.
+// getOp and putOp are the operations of most workloads.
 func getOp(c caller, serializable bool) op { return small.get(c, serializable) }
 func putOp(c caller) op                    { return small.put(c) }
 

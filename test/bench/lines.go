@@ -14,11 +14,11 @@ type line struct {
 	goal         goal
 }
 
-// goal is the ratio kvd / etcd to reach; the zero goal asks for nothing.
+// goal is the target for the ratio of kvd to etcd. The zero value is no target.
 type goal struct {
 	ratio float64
-	more  bool // the ratio is to be at least so much, else at most
-	own   bool // it is kvd's figure that is to be so much, whatever etcd's is
+	more  bool // the ratio is a minimum rather than a maximum
+	own   bool // the target applies to kvd's absolute figure
 }
 
 func atMost(ratio float64) goal  { return goal{ratio: ratio} }
@@ -56,7 +56,7 @@ func (g goal) reached(ratio float64) string {
 	}
 }
 
-// lines are the table: the figures, and for each work also the memory after it.
+// lines returns the lines of the table: the figures, and the memory after each workload.
 func lines() []line {
 	var all []line
 	figures := slices.Concat(figures(), populationLines(),
@@ -73,7 +73,7 @@ func lines() []line {
 	return all
 }
 
-// figures are the goals, and beside them what explains them.
+// figures returns the figures that have goals, each with those that explain it.
 func figures() []line {
 	none := goal{}
 	return []line{

@@ -9,21 +9,20 @@ import (
 	"time"
 )
 
-// op does one operation for one caller. An error ends the whole workload: a
-// server that answers wrongly has no speed.
+// op performs one operation for one caller. An error fails the whole workload, because the speed of a server that
+// responds incorrectly is meaningless.
 type op func(ctx context.Context) error
 
-// tally is what a window of load amounted to.
+// tally is the result of a period of load.
 type tally struct {
 	ops       int64
 	wall      time.Duration
 	latencies []int64 // nanoseconds, sorted
 }
 
-// drive lets every op be called again and again by a caller of its own, until
-// the duration has passed or the limit of operations is reached; a caller that
-// gets a processor only after the duration still calls once. Every operation
-// begun is finished and counted before it returns.
+// drive calls each op repeatedly in its own goroutine, until the duration has passed or the limit of operations is
+// reached. A goroutine that starts after the duration still calls once. drive returns after every operation that
+// began has finished and been counted.
 func drive(ctx context.Context, ops []op, duration time.Duration, limit int64) (tally, error) {
 	ctx, cancel := context.WithTimeout(ctx, duration+time.Minute) // a server that hangs
 	defer cancel()

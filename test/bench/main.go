@@ -1,8 +1,6 @@
-// Command bench runs kvd and etcd in turn on one machine, under the same load
-// from one generator, and prints how they compare: throughput, latency,
-// the server's CPU time per operation and its memory. It is no stress test:
-// it checks only samples of the answers, so that a server that answers
-// garbage is not called fast. README.md beside it says how to use it.
+// Command bench runs kvd and etcd in turn on one machine under the same load, and compares their throughput,
+// latency, CPU time per operation and memory. It is not a stress test: it checks only a sample of the responses, so
+// that a server that returns garbage does not count as fast. README.md explains how to use it.
 package main
 
 import (
@@ -90,8 +88,7 @@ type benchmark struct {
 	log     io.Writer
 }
 
-// measure runs everything that was asked for. What was found until an error
-// is returned with it.
+// measure runs all selected workloads. After an error, it also returns the results so far.
 func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	base := o.dir
 	if base == "" {
@@ -178,8 +175,7 @@ func (b *benchmark) findSubjects() error {
 	return nil
 }
 
-// record keeps a measurement, or the fault in its place. Only the end of the
-// contest's context ends the contest.
+// record stores a measurement, or the error in its place. It returns an error only if the context is done.
 func (b *benchmark) record(ctx context.Context, m measurement, err error) error {
 	if err != nil {
 		m.Metrics, m.Fault = nil, err.Error()
@@ -232,7 +228,7 @@ func (m *measurement) summary() string {
 		figure("_per_s", m.Metrics[opsPerSecond]), figure("_us", own))
 }
 
-// rounds plays the workloads on one subject after the other, again and again.
+// rounds runs the workloads on each subject in turn, in every round.
 func (b *benchmark) rounds(ctx context.Context) error {
 	chosen := selectWorkloads(workloads(), func(w workload) bool { return b.options.wants(w.name) })
 	if len(chosen) == 0 {
@@ -272,12 +268,12 @@ func (b *benchmark) runRound(ctx context.Context, round int, subs []*subject, ch
 	return nil
 }
 
-// selectWorkloads are the works that are wanted, in order.
+// selectWorkloads returns the selected workloads, in order.
 func selectWorkloads[W any](works []W, wanted func(W) bool) []W {
 	return slices.DeleteFunc(works, func(w W) bool { return !wanted(w) })
 }
 
-// stage is where a work of a round plays, but for the process.
+// stage returns the stage for a round, without a process.
 func (b *benchmark) stage(round int) stage {
 	return stage{
 		duration: b.options.duration,

@@ -34,7 +34,7 @@ type options struct {
 	pastOf          int
 	sizes           []int   // numbers of keys, ascending
 	defragTo        float64 // millions of keys
-	largeOf         string  // names of the subjects for sizes and crowds
+	largeOf         string  // names of the subjects for sizes and the population workloads
 	quick           bool
 	dir             string
 	out             string
@@ -69,7 +69,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	o.sizes = []int{1_000_000, 10_000_000, 30_000_000}
 	f.Func("sizes", "`millions` of keys for the work sizes, ascending, with commas (default 1,10,30)", o.setSizes)
 	f.Float64Var(&o.defragTo, "defrag-up-to", 100, "`millions` of keys beyond which the work sizes leaves out the defragmentation, its longest step")
-	f.StringVar(&o.largeOf, "large-of", kvdName, "`names` of the servers that play sizes and crowds, with commas: etcd, base, kvd")
+	f.StringVar(&o.largeOf, "large-of", kvdName, "`names` of the servers that run sizes and the population workloads, separated by commas: etcd, base, kvd")
 	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, where no option says otherwise")
 	f.StringVar(&o.dir, "dir", "", "where to make the `directory` for the data, and later remove it (default /var/tmp)")
 	f.StringVar(&o.out, "out", "results.json", "`file` for the raw results")

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 )
 
-// connections each read a key when they come, and once more while they stay. They speak HTTP/2
-// themselves: so many of gRPC's clients would keep the generator busier than the server.
+// connections each read a key when they arrive, and once more while they stay. They use HTTP/2 directly, because
+// that many gRPC clients would keep the generator busier than the server.
 type connections struct {
 	server *process
 	keys   space
@@ -117,7 +117,7 @@ func (c *bareConn) get(s space, number int) error {
 	return checkGet(answer[prefixBytes:], s, number)
 }
 
-// exchange sends what waits, and returns the data up to the end of a stream.
+// exchange sends the buffered frames, and returns the data up to the end of a stream.
 func (c *bareConn) exchange() (data []byte, err error) {
 	for {
 		if _, err := c.out.WriteTo(c.Conn); err != nil {

@@ -97,7 +97,7 @@ func (w *keyWatches) receive(stream grpc.ClientStream, confirmations int) error 
 	return nil
 }
 
-// stay hears the events of the ordinary puts.
+// stay receives the events of the ordinary puts.
 func (w *keyWatches) stay(ctx context.Context, d time.Duration) error {
 	before := w.events.Load()
 	if err := pause(ctx, d); err != nil {

@@ -11,12 +11,12 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Names of metrics of crowds.
+// Names of the metrics of the population workloads.
 const (
-	arriveTail = "come_p99_us" // of an ordinary put, while the crowd comes
+	arriveTail = "come_p99_us" // of an ordinary put, while the population arrives
 	stayTail   = "stay_p99_us"
 	leaveTail  = "leave_p99_us"
-	arriveCPU  = "come_cpu_us" // for one of the crowd
+	arriveCPU  = "come_cpu_us" // per item
 	leaveCPU   = "leave_cpu_us"
 	eachMemory = "each_bytes"
 	arriveWall = "come_s"
@@ -27,17 +27,17 @@ const (
 type population interface {
 	arrive(ctx context.Context) error
 	stay(ctx context.Context, d time.Duration) error
-	// leave returns when the server has forgotten them, and how long after the last one left that was.
+	// leave returns when the server has released all items. The lag is the time since the last one left.
 	leave(ctx context.Context) (lag time.Duration, err error)
-	// close frees what is left, whatever has failed.
+	// close releases any remaining resources, also after a failure.
 	close()
 }
 
-// populationWorkload is one crowd.
+// populationWorkload is a workload that measures one population.
 type populationWorkload struct {
 	name, title string
 	n           int
-	filled      bool // each has a key before it comes
+	filled      bool // each item has a key before it arrives
 	create      func(p *process, keys space) population
 }
 
@@ -49,7 +49,7 @@ func populationWorkloads() []populationWorkload {
 	}
 }
 
-// populationLines are the lines of all crowds in the table.
+// populationLines returns the table's lines for all population workloads.
 func populationLines() []line {
 	const maxTail = 50_000 // µs
 	var all []line
@@ -69,7 +69,7 @@ func populationLines() []line {
 	return all
 }
 
-// populations plays each crowd once, on a server of its own.
+// populations runs each population workload once, on a new server.
 func (b *benchmark) populations(ctx context.Context) error {
 	for _, w := range selectWorkloads(populationWorkloads(), func(w populationWorkload) bool { return b.options.wants(w.name) }) {
 		for _, sub := range b.largeSubjects() {
@@ -114,7 +114,7 @@ func (b *benchmark) runPopulation(ctx context.Context, sub *subject, w populatio
 	return p.measurePopulation(ctx, group, w.n, ordinary, b.options.duration)
 }
 
-// phase is what was measured while a crowd did one thing.
+// phase is the measurement of a population's arrival, stay or departure.
 type phase struct {
 	wall, cpu time.Duration
 	tail      float64 // µs
@@ -174,7 +174,7 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 	return m, nil
 }
 
-// withAtLeastOnePut is meanwhile for an f that may end before a put has begun.
+// withAtLeastOnePut is like withBackgroundLoad for an f that may return before a put has begun.
 func withAtLeastOnePut(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(caller) op, f func() error) ([]int64, error) {
 	begun, begin := context.WithCancel(ctx)
 	defer begin()
@@ -187,7 +187,7 @@ func withAtLeastOnePut(ctx context.Context, conns []*grpc.ClientConn, seed uint6
 	})
 }
 
-// pollUntil asks again and again, until done says so.
+// pollUntil calls done repeatedly until it returns true or an error.
 func pollUntil(ctx context.Context, done func() (bool, error)) error {
 	for {
 		if ok, err := done(); ok || err != nil {
@@ -199,7 +199,7 @@ func pollUntil(ctx context.Context, done func() (bool, error)) error {
 	}
 }
 
-// inParallel calls f for the numbers below n, from so many goroutines.
+// inParallel calls f for each number below n, from the given number of goroutines.
 func inParallel(ctx context.Context, n, callers int, f func(ctx context.Context, number int) error) error {
 	var next atomic.Int64
 	one := op(func(ctx context.Context) error { return f(ctx, int(next.Add(1)-1)) })

@@ -170,14 +170,13 @@ func (p *process) ready(ctx context.Context, key []byte) (time.Duration, error) 
 	}
 }
 
-// stop asks the process to end and waits; past the patience it is killed and
-// that is an error.
+// stop sends SIGTERM and waits for the process to exit. After a minute, it kills the process and returns an error.
 func (p *process) stop() (time.Duration, error) {
 	const timeout = time.Minute
 	at := time.Now()
 	select {
 	case <-p.ended:
-		return 0, fmt.Errorf("%s ended by itself; its log ends:\n%s", p.subject.Name, p.logTail())
+		return 0, fmt.Errorf("%s exited unexpectedly; its log ends:\n%s", p.subject.Name, p.logTail())
 	default:
 	}
 	if err := p.cmd.Process.Signal(syscall.SIGTERM); err != nil && !errors.Is(err, os.ErrProcessDone) {

@@ -46,7 +46,7 @@ func proxyWorkloads() []proxyWorkload {
 	}
 }
 
-// through returns a work whose callers share connections to the proxy.
+// through returns a workload whose callers share connections to the proxy.
 func through(name string, count, conns int, build func(c caller) op) proxyWorkload {
 	return proxyWorkload{name, func(ctx context.Context, ps *proxyStage) (metrics, error) {
 		cs, closeAll, err := dialMany(ps.process.addr, conns)
@@ -58,8 +58,8 @@ func through(name string, count, conns int, build func(c caller) op) proxyWorklo
 	}}
 }
 
-// added lets one caller read by turns from the member and through the proxy: what
-// else the machine does then befalls both alike.
+// added reads alternately from the member and through the proxy, so that other load on the machine affects both
+// equally.
 func added(ctx context.Context, ps *proxyStage) (metrics, error) {
 	var reads [2]op
 	for i, addr := range []string{ps.member, ps.process.addr} {
@@ -177,8 +177,8 @@ func proxyArgs(name, member string) func(p *process, profiling bool) []string {
 	}
 }
 
-// proxyRounds plays the works of a proxy: every subject's proxy in turn, all in
-// front of one member, of the first subject.
+// proxyRounds runs the proxy workloads through each subject's proxy in turn. All proxies use one member, which runs
+// the first subject.
 func (b *benchmark) proxyRounds(ctx context.Context) error {
 	chosen := selectWorkloads(proxyWorkloads(), func(w proxyWorkload) bool { return b.options.wants(w.name) })
 	subjects := b.results.Subjects
@@ -208,7 +208,7 @@ func (b *benchmark) proxyRounds(ctx context.Context) error {
 	return err
 }
 
-// runProxy runs the works through a fresh proxy.
+// runProxy runs the workloads through a new proxy.
 func (b *benchmark) runProxy(ctx context.Context, round int, sub *subject, member *process, chosen []proxyWorkload) (err error) {
 	dir, err := os.MkdirTemp(b.dir, sub.Name+"-proxy-")
 	if err != nil {

@@ -78,7 +78,7 @@ func (r *results) hasBase() bool {
 	return slices.ContainsFunc(r.Measurements, func(m measurement) bool { return m.Subject == baseName })
 }
 
-// part is what has a place of its own in a document, and is replaced only by a run that has measured it.
+// part is a section of a document. A run replaces it only if it has measured it.
 type part struct {
 	name   string
 	tables [][][]string // each with its header
@@ -139,7 +139,7 @@ func (r *results) table() [][]string {
 			row = append(row, figure(l.metric, median(base)), figure("", median(kvd)/median(base)), byRound(kvd, base))
 		}
 		cells = append(cells, row)
-		work = "" // a work's name stands on its first line only
+		work = "" // only a workload's first line shows its name
 	}
 	return cells
 }

@@ -15,9 +15,8 @@ import (
 const (
 	putsPerTxn = 100
 	fillers    = 4
-	// After the fill come so many single puts: the log then ends as on an
-	// ordinary day, and not in ten thousand transactions of 30 kB each, which
-	// no client writes and which a start would have to read again.
+	// tailPuts single puts follow the fill, so that the WAL ends as it does in normal use. Otherwise a start would
+	// replay ten thousand transactions of 30 kB each, which no client writes.
 	tailPuts = 20_000
 )
 
@@ -164,7 +163,7 @@ func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, err
 	return m, nil
 }
 
-// checkKeys reads after a restart what was there before it.
+// checkKeys checks that the keys have survived a restart.
 func (p *process) checkKeys(ctx context.Context, keys space) error {
 	conn, err := dial(p.addr)
 	if err != nil {

@@ -6,7 +6,8 @@ import (
 	"slices"
 )
 
-// eachRound calls play for one subject after the other, again and again; with turns, for all of them together.
+// eachRound calls runRound for each subject in turn, in every round. With -turns, it calls it for all subjects
+// together.
 func (b *benchmark) eachRound(ctx context.Context, name string, runRound func(round int, subs []*subject) error) error {
 	together := 1
 	if b.options.turns > 1 {
@@ -25,7 +26,7 @@ func (b *benchmark) eachRound(ctx context.Context, name string, runRound func(ro
 	return nil
 }
 
-// interleave records a work of each subject by turns. Each turn counts as a round.
+// interleave runs a workload on the subjects alternately and records the results. Each turn counts as a round.
 func (b *benchmark) interleave(ctx context.Context, round int, subs []*subject, work string, run func(sub int, st stage) (metrics, error)) error {
 	for turn := range b.options.turns * len(subs) {
 		i, n := turn%len(subs), (round-1)*b.options.turns+turn/len(subs)+1

@@ -38,7 +38,8 @@ type growingStore struct {
 	settle time.Duration
 	log    io.Writer
 	cached time.Time // when the database was last read
-	// control keeps the first size, and gets the same works by turns: a machine's speed wanders by more than a fifth.
+	// control keeps the first size and runs the same workloads alternately, because a machine's speed varies by
+	// more than a fifth.
 	control *growingStore
 }
 
@@ -82,12 +83,12 @@ func (b *benchmark) sizes(ctx context.Context) error {
 	return nil
 }
 
-// largeSubjects are those that play the works which take minutes.
+// largeSubjects returns the subjects that run the workloads that take minutes.
 func (b *benchmark) largeSubjects() []*subject {
 	return selectWorkloads(slices.Clone(b.results.Subjects), func(s *subject) bool { return b.options.wantsLarge(s.Name) })
 }
 
-// checkDiskSpace refuses at once what would fill the disk after minutes.
+// checkDiskSpace fails early if the run would fill the disk.
 func checkDiskSpace(dir string, keys int) error {
 	var fs unix.Statfs_t
 	if err := unix.Statfs(dir, &fs); err != nil {
@@ -99,7 +100,7 @@ func checkDiskSpace(dir string, keys int) error {
 	return nil
 }
 
-// grow fills a new store up to each size, and plays the steps there. A step that fails ends it.
+// grow fills a new store up to each size, and runs the steps there. It stops at the first failure.
 func (b *benchmark) grow(ctx context.Context, sub *subject) error {
 	dir, err := os.MkdirTemp(b.dir, "sizes-"+sub.Name+"-")
 	if err != nil {

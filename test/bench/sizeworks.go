@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// The steps of sizes whose cost is not to grow. Each is played by the store and by its control.
+// These are the steps of sizes whose cost must not grow. Each runs on the store and on its control.
 
 const (
 	// writesPerS is how many writes are measured for each second of -duration. Their

@@ -9,8 +9,8 @@ import (
 // smallKeys are the keys of a small store.
 var smallKeys = space{prefix: "/registry/pods/bench/pod-", n: 10_000, bytes: 256}
 
-// smallStoreWorkloads ask what memory a small store takes under load. Each has a new, empty server, and
-// all servers get the same number of puts: each is a revision that stays.
+// smallStoreWorkloads measure the memory of a small store under load. Each uses a new, empty server. All servers
+// get the same number of puts, because each put leaves a revision.
 func smallStoreWorkloads() []workload {
 	return []workload{
 		{"smallstore", "A small store: puts to 10,000 keys as fast as they are answered", smallStore{"smallstore", 25_000, 0}.run},
@@ -46,7 +46,7 @@ func (s smallStore) run(ctx context.Context, st *stage) (metrics, error) {
 	return m, err
 }
 
-// smallStores plays the works of a small store on one subject after the other.
+// smallStores runs the small-store workloads on each subject in turn.
 func (b *benchmark) smallStores(ctx context.Context) error {
 	for _, w := range selectWorkloads(smallStoreWorkloads(), func(w workload) bool { return b.options.wants(w.name) }) {
 		for round := 1; round <= b.options.rounds; round++ {

@@ -32,7 +32,7 @@ const (
 	fileAfter     = "rss_file_mb"
 )
 
-// stage is where a workload plays: a ready server and how long to load it.
+// stage is the setting of a workload: a ready server and the duration of the load.
 type stage struct {
 	process  *process   // where callers connect, unless the workload says otherwise
 	others   []*process // the rest of its cluster
@@ -43,7 +43,7 @@ type stage struct {
 	profile  profiler
 }
 
-// workload is one row of the table.
+// workload is a named load whose figures appear in the table.
 type workload struct {
 	name  string // for -only and the results
 	title string
@@ -98,7 +98,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	return m, nil
 }
 
-// servers are all whose CPU time counts.
+// servers returns all processes whose CPU time counts.
 func (st *stage) servers() []*process { return append([]*process{st.process}, st.others...) }
 
 // usageOfAll adds up what the processes have consumed.

@@ -38,7 +38,7 @@ func watchPaced(ctx context.Context, st *stage) (metrics, error) {
 	return watch(ctx, st, "watch", puts, pacedPerS)
 }
 
-// calmName is the work that measures how fast events come when there is little to do.
+// calmName is the workload that measures the latency of events under light load.
 const calmName = "watchcalm"
 
 func watchCalm(ctx context.Context, st *stage) (metrics, error) {
@@ -75,7 +75,7 @@ func watch(ctx context.Context, st *stage, name string, puts, perSecond int64) (
 	return st.measureDelivery(ctx, a, name, st.process.addr, puts, perSecond)
 }
 
-// measureDelivery measures the cost of delivering puts at a server to the audience.
+// measureDelivery measures the cost of delivering the puts at a server to a group of watchers.
 func (st *stage) measureDelivery(ctx context.Context, a *watcherGroup, name, at string, puts, perSecond int64) (metrics, error) {
 	writers, closeAll, err := dialMany(at, 2)
 	if err != nil {
@@ -114,7 +114,7 @@ type watcherSpec struct {
 
 var everyEvent = watcherSpec{watchers, watchConns, watched, appendWatch(nil, []byte(watched.prefix), watched.end())}
 
-// watcherGroup is the watchers and what they have heard.
+// watcherGroup is a set of watchers and the events that they have received.
 type watcherGroup struct {
 	watcherSpec
 	close    func()

@@ -84,7 +84,7 @@ func responseWait(bin oracle.Binary) time.Duration {
 	return testkit.Timeout
 }
 
-// soon returns the next result, or "no response" if there is none within the server's patience.
+// soon returns the next result, or "no response" if there is none within responseWait.
 func soon(bin oracle.Binary, results <-chan string) string {
 	select {
 	case result := <-results:
@@ -476,7 +476,7 @@ func TestAuthenticationDiffersAsDocumented(t *testing.T) {
 	})
 }
 
-// happensSoon reports whether a condition becomes true within the server's patience.
+// happensSoon reports whether a condition becomes true within responseWait.
 func happensSoon(bin oracle.Binary, holds func() bool) bool {
 	return testkit.RetryFor(responseWait(bin), func(context.Context) error {
 		if !holds() {

@@ -17,7 +17,7 @@ import (
 )
 
 // What generated sequences do not reach: the passing of time, big answers,
-// full files, and requests that the judge does not survive.
+// full files, and requests that etcd does not survive.
 
 // sessionOf is a session that no generator drives.
 func sessionOf(t *testing.T, flags ...string) *session {

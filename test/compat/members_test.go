@@ -16,7 +16,7 @@ import (
 )
 
 // One session changes the membership of a cluster in every way that etcdctl
-// has. It is held by etcdctl with etcd, the judge, and by etcdctl and kvctl
+// has. It is held by etcdctl with etcd, the reference, and by etcdctl and kvctl
 // with kvd; identities, addresses and positions in the log taken out, the
 // outputs are the same.
 func TestMembershipCommandsMatchEtcd(t *testing.T) {

@@ -20,7 +20,7 @@ import (
 	"kvd/test/oracle"
 )
 
-var full = flag.Bool("full", false, "run longer, judge the latency, and measure etcd too; for a quiet machine")
+var full = flag.Bool("full", false, "run longer, check the latency, and measure etcd too; for a quiet machine")
 
 const (
 	callTimeout = 10 * time.Second

@@ -19,14 +19,13 @@ type Binary struct {
 	Name string // etcd, kvd, …
 	Path string
 
-	// ProxyPath is a kvd whose proxy stands between clients and the server that
-	// this is; none, or kvd's own where KVD_TEST_PROXY is set and the server is
-	// not etcd. The proxy listens at the ClientURL and is given the flags of the
-	// server, too.
+	// ProxyPath is the kvd binary that runs as a proxy in front of this server. If it is empty, there is no proxy,
+	// unless KVD_TEST_PROXY is set and the server is not etcd. The proxy listens at the ClientURL and also gets the
+	// server's flags.
 	ProxyPath string
 }
 
-// Etcd is the server that judges.
+// Etcd returns the reference server.
 func Etcd(t testing.TB) Binary { return etcdCommand(t, "etcd", "go.etcd.io/etcd/server/v3") }
 
 // Etcd35Latest is etcd 3.5, at the release that tools/etcd35/go.mod names.
@@ -62,13 +61,13 @@ func olderEtcd(t testing.TB, name, moduleName string) Binary {
 	return buildOnce(t, name, "etcd-"+version, module, pkg)
 }
 
-// Etcdctl is etcd's own client.
+// Etcdctl returns etcd's command-line client.
 func Etcdctl(t testing.TB) Binary { return etcdCommand(t, "etcdctl", "go.etcd.io/etcd/etcdctl/v3") }
 
 // Etcdutl is etcd's tool for data directories and snapshots.
 func Etcdutl(t testing.TB) Binary { return etcdCommand(t, "etcdutl", "go.etcd.io/etcd/etcdutl/v3") }
 
-// Kvd is the server that is judged, built from the module above this one.
+// Kvd returns the server under test, built from the parent module.
 func Kvd(t testing.TB) Binary { return kvdCommand(t, "kvd") }
 
 // KvdRelease returns an earlier release of kvd, which the Makefile builds from its commit.
@@ -100,11 +99,11 @@ func UnderTest(t testing.TB) Binary {
 	return Kvd(t)
 }
 
-// Kvctl is kvd's client, built from the module above this one.
+// Kvctl returns kvd's command-line client, built from the parent module.
 func Kvctl(t testing.TB) Binary { return kvdCommand(t, "kvctl") }
 
-// s3Server is built by its version, apart from this module: it needs much that nothing else
-// here does, and would raise versions that kvd's programs share.
+// s3Server is built separately from this module, because it has many dependencies of its own and would raise the
+// versions of those that it shares with kvd.
 const s3Server = "github.com/versity/versitygw/cmd/versitygw@v1.8.0"
 
 // S3 is a server with S3's API that checks signatures.
@@ -146,16 +145,16 @@ func NodeModules(t testing.TB, pkg string) string {
 	return modules
 }
 
-// built remembers what this process has built already; ours change between
-// test runs, so each process builds them once and Go's cache makes it short.
+// built caches the results of this process's builds. kvd's binaries change between test runs, so each process
+// builds them once, which Go's build cache makes fast.
 var built = struct {
 	sync.Mutex
 	path map[string]string
 	err  map[string]error // a build that failed is not tried again
 }{path: map[string]string{}, err: map[string]error{}}
 
-// etcdCommand returns a program of etcd's, built from the module proxy once for all
-// test processes. KVD_TEST_<NAME> names one that is built already.
+// etcdCommand returns one of etcd's binaries, built from the module proxy once for all test processes.
+// KVD_TEST_<NAME> names an existing binary to use instead.
 func etcdCommand(t testing.TB, name, pkg string) Binary {
 	t.Helper()
 	return buildOnce(t, name, name+"-"+Version, testkit.Value(root())(t), pkg)
@@ -180,7 +179,7 @@ func buildOnce(t testing.TB, name, file, module, pkg string) Binary {
 // override returns the path that the environment gives for a program, or "".
 func override(name string) string { return os.Getenv("KVD_TEST_" + strings.ToUpper(name)) }
 
-// kvdCommand returns a program of kvd's, built anew in each test process.
+// kvdCommand returns one of kvd's binaries, which each test process builds again.
 func kvdCommand(t testing.TB, name string) Binary {
 	t.Helper()
 	return build(t, name, func(dir, _ string) (string, error) {
@@ -189,7 +188,7 @@ func kvdCommand(t testing.TB, name string) Binary {
 	})
 }
 
-// build finds or makes a program under the lock that all test processes share.
+// build finds or creates a binary under the lock that all test processes share.
 func build(t testing.TB, name string, create func(dir, cache string) (string, error)) Binary {
 	t.Helper()
 	if path := override(name); path != "" {
@@ -216,7 +215,7 @@ func build(t testing.TB, name string, create func(dir, cache string) (string, er
 	return Binary{Name: name, Path: path}
 }
 
-// Lock makes a directory of the cache and takes its lock, among all processes of this machine.
+// Lock creates a cache directory and locks it against all other processes of this machine.
 func Lock(cache string) (unlock func(), err error) {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return nil, err
@@ -232,8 +231,8 @@ func Lock(cache string) (unlock func(), err error) {
 	return func() { f.Close() }, nil
 }
 
-// compile builds a package, the last of args, in the module at dir. The result appears by rename, so a
-// running copy of the one before is not disturbed.
+// compile builds a package, the last of args, in the module at dir. It renames the result into place, so that it
+// does not disturb a running copy of the previous binary.
 func compile(dir, path string, args ...string) error {
 	fresh := path + ".new"
 	cmd := exec.Command("go", append([]string{"build", "-buildvcs=false", "-o", fresh}, args...)...)

@@ -27,7 +27,7 @@ func (m *Member) Address() string {
 	return strings.TrimPrefix(m.ClientURL, "http://")
 }
 
-// Get asks for a page of the client port.
+// Get sends an HTTP GET request to the client port.
 func (m *Member) Get(ctx context.Context, path string) (status int, body string, err error) {
 	return m.get(ctx, m.ClientURL+path)
 }
@@ -48,8 +48,7 @@ func (m *Member) get(ctx context.Context, url string) (status int, body string, 
 	return resp.StatusCode, string(b), err
 }
 
-// Dial connects to the client port; the connection ends with the test. Nothing
-// is retried by it.
+// Dial returns a connection to the client port that retries nothing. It is closed when the test ends.
 func (m *Member) Dial(more ...grpc.DialOption) *grpc.ClientConn {
 	m.t.Helper()
 	security := insecure.NewCredentials()
@@ -68,8 +67,8 @@ func (m *Member) Dial(more ...grpc.DialOption) *grpc.ClientConn {
 	return conn
 }
 
-// Client returns a client of etcd's library that knows this member alone, and so
-// retries nothing at another. It ends with the test.
+// Client returns an etcd client whose only endpoint is this member, so it retries nothing at another. It is closed
+// when the test ends.
 func (m *Member) Client() *clientv3.Client {
 	m.t.Helper()
 	return m.client(m.t)
@@ -84,7 +83,7 @@ func (m *Member) client(t testing.TB) *clientv3.Client {
 	})
 }
 
-// NewClient returns a client of etcd's library that logs nothing and ends with the test.
+// NewClient returns an etcd client that logs nothing and is closed when the test ends.
 func NewClient(t testing.TB, config clientv3.Config) *clientv3.Client {
 	t.Helper()
 	config.Logger = zap.NewNop()
@@ -93,7 +92,7 @@ func NewClient(t testing.TB, config clientv3.Config) *clientv3.Client {
 	return client
 }
 
-// Metric returns the value of a series of /metrics, which must be there.
+// Metric returns the value of a series in /metrics, which must exist.
 func (m *Member) Metric(t testing.TB, series string) float64 {
 	t.Helper()
 	_, text, err := m.Get(context.Background(), "/metrics")
@@ -107,7 +106,7 @@ func (m *Member) Metric(t testing.TB, series string) float64 {
 	return 0
 }
 
-// Op makes a Range, Put, DeleteRange or Txn request an operation of a transaction.
+// Op wraps a Range, Put, DeleteRange or Txn request as an operation of a transaction.
 func Op(request proto.Message) *pb.RequestOp {
 	switch r := request.(type) {
 	case *pb.RangeRequest:

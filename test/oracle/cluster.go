@@ -20,19 +20,17 @@ import (
 // SettleTimeout bounds the waits for an election, a membership change or the end of a process.
 const SettleTimeout = testkit.Timeout
 
-// ClusterOptions say how a cluster is started. A zero field takes the default
-// named beside it.
+// ClusterOptions configure a cluster. The comments give the defaults for zero fields.
 type ClusterOptions struct {
-	Size   int                     // 3, or the number of binaries
-	Token  string                  // kvd-test
+	Size   int                     // default: 3, or the number of binaries
+	Token  string                  // default: kvd-test
 	Args   []string                // more flags for each member, also for later ones
-	Net    *Network                // member i runs on host i; loopback
+	Net    *Network                // member i runs on host i; default: loopback
 	Admin  []grpc.DialOption       // more options for Cluster.Dial, such as an administrator's credentials
 	Member func(i int, o *Options) // changes the options of member i in NewMember
 }
 
-// A Cluster is several servers that know each other, each a process. Methods identify a member by
-// its index in Members.
+// A Cluster is a set of server processes that form one cluster. Methods identify a member by its index in Members.
 //
 // Only the test's goroutine may change the cluster. Other goroutines may call Dial, Status, Up and
 // Endpoints meanwhile.
@@ -48,9 +46,8 @@ type Cluster struct {
 	mu        sync.Mutex // guards Members against Append and Replace
 }
 
-// StartCluster runs a new cluster, of one binary for all members or of one
-// for each, and returns when all of them are ready and have found a leader.
-// They are killed with the test; their logs are printed if it fails.
+// StartCluster starts a new cluster, with one binary for all members or one for each. It returns when all members
+// are ready and have a leader. They are killed when the test ends, and their logs are printed if it fails.
 func StartCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 	t.Helper()
 	c := LaunchCluster(t, binaries, o)
@@ -160,7 +157,7 @@ type Endpoint struct {
 	*Member
 	Index       int
 	Incarnation int    // changes whenever the test starts the member
-	BinaryName  string // the Name of the binary that runs in this life
+	BinaryName  string // the Name of the binary that runs in this incarnation
 }
 
 // Endpoints returns the members that have been started, whether or not they still run.
@@ -244,14 +241,13 @@ func (c *Cluster) join(bin Binary, o Options) *Member {
 	return m
 }
 
-// WaitPublished waits until the cluster knows the member by its name. A member of
-// kvd serves clients before that.
+// WaitPublished waits until the member list shows the member's name. A kvd member serves clients before that.
 func (c *Cluster) WaitPublished(m *Member) {
 	c.t.Helper()
 	testkit.Retry(c.t, "the name of "+m.Name, func(ctx context.Context) error {
 		list, err := c.memberList(ctx)
 		if err == nil && !slices.ContainsFunc(list, func(known *pb.Member) bool { return known.GetName() == m.Name }) {
-			err = fmt.Errorf("%d members are known, and none by that name", len(list))
+			err = fmt.Errorf("%d members are known, and none has that name", len(list))
 		}
 		return err
 	})
@@ -266,7 +262,7 @@ func (c *Cluster) memberList(ctx context.Context) (members []*pb.Member, err err
 	return members, err
 }
 
-// withJoinDefaults completes what must be known before the member starts.
+// withJoinDefaults fills in the options that must be known before a joining member starts.
 func (c *Cluster) withJoinDefaults(o Options) Options {
 	c.t.Helper()
 	if o.Name == "" {
@@ -283,7 +279,7 @@ func (c *Cluster) withJoinDefaults(o Options) Options {
 	return o
 }
 
-// initialCluster is the flag of a member that joins those of the list.
+// initialCluster returns the value of --initial-cluster for a member that joins the given members.
 func initialCluster(members []*pb.Member, o Options) (string, error) {
 	var parts []string
 	found := false
@@ -300,7 +296,7 @@ func initialCluster(members []*pb.Member, o Options) (string, error) {
 		}
 	}
 	if !found {
-		return "", fmt.Errorf("nobody has added a member with peer URL %s", o.PeerURL)
+		return "", fmt.Errorf("no member was added with peer URL %s", o.PeerURL)
 	}
 	return strings.Join(parts, ","), nil
 }

@@ -18,7 +18,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// FastReconnect makes a connection return soon after its member does.
+// FastReconnect makes a client reconnect soon after its member is back.
 func FastReconnect() grpc.DialOption {
 	return grpc.WithConnectParams(grpc.ConnectParams{
 		Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: 300 * time.Millisecond},
@@ -45,7 +45,7 @@ func (c *Cluster) WaitServing(i int) {
 	defer conn.Close()
 	testkit.Retry(c.t, fmt.Sprintf("member %d serves", i), func(ctx context.Context) error {
 		if !c.Members[i].Running() {
-			c.t.Fatalf("member %d has ended", i)
+			c.t.Fatalf("member %d has exited", i)
 		}
 		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 		return err
@@ -74,7 +74,7 @@ func (c *Cluster) Statuses(ctx context.Context) []*pb.StatusResponse {
 	return statuses
 }
 
-// Leader waits until a running member says that it leads, and returns it.
+// Leader waits until a running member reports that it is the leader, and returns it.
 func (c *Cluster) Leader() *Member {
 	c.t.Helper()
 	var leader int
@@ -85,7 +85,7 @@ func (c *Cluster) Leader() *Member {
 	return c.Members[leader]
 }
 
-// leader returns the member that says that it leads. Of two such members, it chooses the later term.
+// leader returns the member that reports that it is the leader. If several do, it chooses the latest term.
 func (c *Cluster) leader(ctx context.Context) (int, error) {
 	leader := -1
 	var term uint64
@@ -161,7 +161,7 @@ func (c *Cluster) CheckHashes() (revision int64) {
 	c.t.Helper()
 	which := c.Up()
 	hashes := make([]*pb.HashKVResponse, len(which))
-	testkit.Retry(c.t, "members come to one revision", func(ctx context.Context) error {
+	testkit.Retry(c.t, "the members reach the same revision", func(ctx context.Context) error {
 		for at, i := range which {
 			conn := c.Dial(i)
 			h, err := pb.NewMaintenanceClient(conn).HashKV(ctx, &pb.HashKVRequest{})

@@ -25,11 +25,11 @@ func readLog(path string) string {
 	return string(b)
 }
 
-// LogFile names the file that holds what all processes of the member wrote.
+// LogFile returns the path of the file that holds the output of the member's processes.
 func (m *Member) LogFile() string { return m.log }
 
-// WaitLog waits until the log has a text. A member does not wait for its log, so a
-// line may come after the answer to the call that it is about.
+// WaitLog waits until the log contains text. A member logs asynchronously, so the line about a request may appear
+// after the response.
 func (m *Member) WaitLog(text string) {
 	m.t.Helper()
 	testkit.Eventually(m.t, fmt.Sprintf("%s logs %q", m.Name, text), func() bool { return strings.Contains(m.Log(), text) })

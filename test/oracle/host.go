@@ -13,13 +13,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// A Host has a member that is started by its configuration file, as the service is,
-// and is set up by the commands that administrators use.
+// A Host runs a member from a configuration file, as the service does. It is set up with the commands that
+// administrators use.
 type Host struct {
 	*Member // its process; nil before Launch
 
 	Name                 string
-	IP                   string // by which the others know it; 127.0.0.1
+	IP                   string // the address that it advertises; default: 127.0.0.1
 	PeerPort, ClientPort string
 	ConfigFile           string
 	Wrapper              []string // as in Options; for "kvd cluster", too
@@ -28,8 +28,8 @@ type Host struct {
 	dir string
 }
 
-// NewHost makes a host whose configuration has some more lines. Its files are in memory,
-// so that no slow disk delays the renewal of short-lived certificates.
+// NewHost creates a host with additional lines in its configuration. Its files are in memory, so that a slow disk
+// cannot delay the renewal of short-lived certificates.
 func NewHost(t testing.TB, name string, lines ...string) *Host {
 	t.Helper()
 	dir, err := os.MkdirTemp("/dev/shm", "kvd-test-") //nolint:usetesting // TempDir is on a disk
@@ -68,7 +68,7 @@ func (h *Host) KvdCluster(args ...string) string {
 	return out
 }
 
-// TryKvdCluster is KvdCluster for a command that may fail.
+// TryKvdCluster is like KvdCluster, but returns the error.
 func (h *Host) TryKvdCluster(args ...string) (string, error) {
 	h.t.Helper()
 	command := slices.Concat(h.Wrapper, []string{Kvd(h.t).Path, "cluster"}, args, []string{
@@ -84,7 +84,7 @@ func (h *Host) Kvctl(args ...string) (string, error) {
 	return Kvctl(h.t).Run(h.t, append([]string{"--endpoints=unix://" + h.Socket(), "--dial-timeout=20s", "--command-timeout=50s"}, args...)...)
 }
 
-// MustKvctl is Kvctl that fails the test if the command does.
+// MustKvctl is like Kvctl, but fails the test if the command fails.
 func (h *Host) MustKvctl(args ...string) string {
 	h.t.Helper()
 	out, err := h.Kvctl(args...)
@@ -107,8 +107,8 @@ func (h *Host) Launch() {
 	})
 }
 
-// CreateCluster founds a cluster on the host, and returns what the command prints once
-// the member serves, with authentication on.
+// CreateCluster bootstraps a cluster on the host. It returns the output of the command once the member serves with
+// authentication enabled.
 func (h *Host) CreateCluster() string {
 	h.t.Helper()
 	h.KvdCluster("create")

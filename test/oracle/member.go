@@ -15,25 +15,25 @@ import (
 	"kvd/internal/testkit"
 )
 
-// A Member is one server, as one process after another. One goroutine at a
-// time may end or restart it; the rest may be used by any.
+// A Member is one server, which may be restarted as a new process. Only one goroutine at a time may stop or restart
+// it. Its other methods are safe for concurrent use.
 type Member struct {
 	Options
 	Binary     Binary
-	FrontProxy *Member // the proxy that clients pass, which lives as long as the process; nil: none
+	FrontProxy *Member // the proxy in front of it, or nil; it exits with the server
 
 	t    testing.TB
-	log  string // the file that holds what its processes wrote
+	log  string // the file that holds the output of its processes
 	http *http.Client
 
-	mu sync.Mutex // guards what a restart exchanges
+	mu sync.Mutex // guards the fields below
 	process
 	retired bool // see SetRetired
 	logSeen int  // the length of the log at the last panic
 }
 
-// Launch starts a server without waiting for it. It is killed with the test;
-// its log is printed if the test fails.
+// Launch starts a server without waiting for it. The server is killed when the test ends, and its log is printed if
+// the test fails.
 func Launch(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
 	m := testkit.Value(launch(t, bin, o))(t)
@@ -78,12 +78,12 @@ func (m *Member) launch() (err error) {
 	return nil
 }
 
-// Relaunch starts the member again, once its process has ended, with its
-// options as they are now, and does not wait for it.
+// Relaunch starts the member again with its current options, and does not wait for it. The previous process must
+// have exited.
 func (m *Member) Relaunch() {
 	m.t.Helper()
 	if m.Running() {
-		m.t.Fatalf("%s %s is to start again while it runs", m.Binary.Name, m.Name)
+		m.t.Fatalf("%s %s cannot be restarted while it is running", m.Binary.Name, m.Name)
 	}
 	testkit.Must(m.t, m.start())
 }
@@ -103,14 +103,14 @@ func (m *Member) Retired() bool {
 	return m.retired
 }
 
-// Restart is Relaunch that waits until the member is ready.
+// Restart is like Relaunch, but waits until the member is ready.
 func (m *Member) Restart() {
 	m.t.Helper()
 	m.Relaunch()
 	m.WaitReady()
 }
 
-// WaitReady is Ready that fails the test.
+// WaitReady is like Ready, but fails the test on an error.
 func (m *Member) WaitReady() {
 	m.t.Helper()
 	if err := m.Ready(ReadyTimeout); err != nil {
@@ -118,8 +118,8 @@ func (m *Member) WaitReady() {
 	}
 }
 
-// Ready waits until the server says that it is ready, has ended, or the time
-// is over.
+// Ready waits until the server reports that it is ready. It returns an error if the server exits or the time runs
+// out.
 func (m *Member) Ready(within time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
@@ -127,8 +127,8 @@ func (m *Member) Ready(within time.Duration) error {
 	for pause := 10 * time.Millisecond; ; pause = min(pause*5/4, 100*time.Millisecond) { // an election may take seconds
 		err := m.ready(ctx)
 		select {
-		case <-p.exited: // if there is an answer, another server is at the port
-			return fmt.Errorf("%s ended before it was ready: %s", m.Binary.Name, m.current().cmd.ProcessState)
+		case <-p.exited: // Any response has come from another server on the port.
+			return fmt.Errorf("%s exited before it was ready: %s", m.Binary.Name, m.current().cmd.ProcessState)
 		default:
 		}
 		if err == nil {
@@ -143,15 +143,15 @@ func (m *Member) Ready(within time.Duration) error {
 	}
 }
 
-// ready asks once, and wants the versions of cluster and storage settled too:
-// until then answers of a fresh server change by themselves. A server that was
-// restarted under a CORRUPT alarm answers calls, though its page says no.
+// ready checks readiness once. It also requires the cluster and storage versions to be settled, because the
+// responses of a new server change until then. It ignores a CORRUPT alarm, because a server that was restarted with
+// one still responds to requests.
 func (m *Member) ready(ctx context.Context) error {
 	path := "/readyz?exclude=data_corruption"
 	if m.Learner {
 		path = "/livez"
 	}
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // then it is asked anew
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // Ready retries after that.
 	defer cancel()
 	status, body, err := m.Get(ctx, path)
 	if err != nil {

@@ -24,7 +24,7 @@ import (
 // namespacePrefix begins the names of network namespaces. The ID of the process that made them follows.
 const namespacePrefix = "kvd-test-"
 
-var networks atomic.Int64 // numbers those of this process
+var networks atomic.Int64 // numbers the networks of this process
 
 // A Network is a set of network namespaces, one for each host, and a bridge in one more namespace.
 // Nothing of it is in the namespace of this process. A client enters the namespace of its member, so
@@ -153,7 +153,7 @@ func (ns *Namespace) within(do func() error) error {
 	return err
 }
 
-// SetAddress gives a device an address of a /24 in place of those that it had, and brings it up.
+// SetAddress replaces the addresses of a device with one address of a /24 network, and brings the device up.
 func SetAddress(t testing.TB, namespace, device, address string) {
 	t.Helper()
 	IP(t, namespace, "-4", "address", "flush", "dev", device)
@@ -171,10 +171,10 @@ func IP(t testing.TB, namespace string, args ...string) {
 func NamespacePath(namespace string) string { return "/run/netns/" + namespace }
 
 func removeNamespace(name string) {
-	_ = exec.Command("ip", "netns", "del", name).Run() // else the next Network does
+	_ = exec.Command("ip", "netns", "del", name).Run() // If this fails, the next NewNetwork removes it.
 }
 
-// Orphans returns the paths "PREFIX<pid>-…" whose process has ended.
+// Orphans returns the paths "PREFIX<pid>-…" whose process has exited.
 func Orphans(prefix string) []string {
 	all, _ := filepath.Glob(prefix + "*") // the pattern is well formed
 	return slices.DeleteFunc(all, func(path string) bool {
@@ -184,13 +184,14 @@ func Orphans(prefix string) []string {
 	})
 }
 
-// ServeDNS runs dnsmasq with the given options, and returns the Options.Under that makes a server use it. It needs root.
+// ServeDNS runs dnsmasq with the given options, and returns the Options.Wrapper that makes a server use it. It
+// needs root.
 func ServeDNS(t testing.TB, records ...string) (under []string) {
 	t.Helper()
 	program, err := exec.LookPath("dnsmasq")
 	if err != nil {
 		if program, err = exec.LookPath("/usr/sbin/dnsmasq"); err != nil {
-			t.Skip("dnsmasq is not there; Debian's package is dnsmasq-base")
+			t.Skip("dnsmasq is not installed; Debian's package is dnsmasq-base")
 		}
 	}
 	address := net.IPv4(127, byte(1+rand.IntN(254)), byte(1+rand.IntN(254)), byte(1+rand.IntN(254))).String()

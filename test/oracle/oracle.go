@@ -1,9 +1,7 @@
-// Package oracle builds the programs that the tests compare — etcd 3.7.5 with
-// its tools as the judge, kvd and kvctl as the judged — and runs either server
-// as a process of its own, on loopback or in a Network.
+// Package oracle builds the binaries that the tests compare: etcd 3.7.5 and its tools as the reference, and kvd and
+// kvctl. It runs either server as a separate process, on loopback or in a Network.
 //
-// It knows nothing of what the servers should answer: that is for the tests.
-// Only tests may use it.
+// The tests, not this package, define the expected responses. Only tests may use it.
 package oracle
 
 import (
@@ -20,54 +18,53 @@ import (
 	"kvd/internal/testkit"
 )
 
-// Version of etcd that is the judge.
+// Version is the version of the reference etcd.
 const Version = member.EtcdVersion
 
-// ReadyTimeout bounds the wait of Start for a server to become ready.
+// ReadyTimeout bounds how long Start waits for a server to become ready.
 const ReadyTimeout = testkit.Timeout
 
-// Options say how a server is started. A zero field takes the default named
-// beside it.
+// Options configure a server. The comments give the defaults for zero fields.
 type Options struct {
-	Name      string   // m1
-	DataDir   string   // a directory of its own, removed with the test
-	ClientURL string   // http://127.0.0.1:<free>
-	PeerURL   string   // http://127.0.0.1:<free>
-	Token     string   // kvd-test; the cluster token
-	Cluster   string   // the member alone; name=peerURL,… of all initial members
-	Existing  bool     // it joins a cluster that runs
+	Name      string   // default: m1
+	DataDir   string   // default: a temporary directory
+	ClientURL string   // default: http://127.0.0.1:<free port>
+	PeerURL   string   // default: http://127.0.0.1:<free port>
+	Token     string   // the cluster token; default: kvd-test
+	Cluster   string   // name=peerURL,… of all initial members; default: only this member
+	Existing  bool     // it joins a running cluster
 	Learner   bool     // it joins without a vote; such a member is never ready, only live
 	Args      []string // more flags, after the ones above
 	Env       []string // more variables, NAME=value
 
-	// Wrapper is a command that runs the server given to it as arguments, in
-	// another network namespace for one; none. It must become the server's process.
+	// Wrapper is an optional command that runs the server, for example in another network namespace. It gets the
+	// server's command line as arguments, and must exec it.
 	Wrapper []string
 
-	// Spawn starts the server's process, for example from a thread whose seccomp
-	// filter it is to inherit; (*exec.Cmd).Start.
+	// Spawn starts the server's process, for example from a thread with a seccomp filter to inherit. The default is
+	// (*exec.Cmd).Start.
 	Spawn func(*exec.Cmd) error
 
-	// Connect opens a connection to the client port where this process cannot
-	// by itself; a plain dial.
+	// Connect opens a connection to a client port that this process cannot reach directly. The default is a plain
+	// dial.
 	Connect func(ctx context.Context, address string) (net.Conn, error)
 
 	// TLS is the client configuration with which Get and Dial connect to an https ClientURL. The
 	// default is plaintext.
 	TLS *tls.Config
 
-	// Proxy makes the server a proxy of the cluster, which Cluster or flags name:
-	// on, readonly, or ByFile; not a proxy. It has no peer URL.
+	// Proxy makes the server a proxy for the cluster that Cluster or Args name. It is "on", "readonly" or ByFile. A
+	// proxy has no peer URL.
 	Proxy string
 
-	listen string // where the server itself listens for clients; ClientURL
+	listen string // where the server itself listens for clients; default: ClientURL
 }
 
-// ByFile is the Proxy of Options whose Args are the whole command line: one that
-// names a configuration file, for instance.
+// ByFile is the value of Options.Proxy that makes Args the whole command line, for example to name a configuration
+// file.
 const ByFile = "by the file"
 
-// setDefaults fills in what the caller left to us.
+// setDefaults fills in the options that the caller has not set.
 func (o *Options) setDefaults(t testing.TB) error {
 	t.Helper()
 	if o.Name == "" {
@@ -103,7 +100,7 @@ func (o *Options) setDefaults(t testing.TB) error {
 	return nil
 }
 
-// flags is the one list that serves both servers: kvd accepts etcd's flags.
+// flags returns the command line. It works for both servers, because kvd accepts etcd's flags.
 func (o *Options) flags() []string {
 	if o.Proxy == ByFile {
 		return o.Args
@@ -132,16 +129,16 @@ func (o *Options) flags() []string {
 	}, o.Args...)
 }
 
-// Start runs a server and returns when it is ready to serve. It is killed
-// with the test; its log is printed if the test fails.
+// Start starts a server and returns when it is ready. The server is killed when the test ends, and its log is
+// printed if the test fails.
 func Start(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
 	m := testkit.Value(TryStart(t, bin, o))(t)
 	return m
 }
 
-// TryStart is Start for other goroutines than the test's own. It tries once
-// more, at other addresses if they were left to us, when one was taken.
+// TryStart is like Start, but may be called from any goroutine. If an address is in use, it retries once, with new
+// addresses unless the caller has chosen them.
 func TryStart(t testing.TB, bin Binary, o Options) (*Member, error) {
 	t.Helper()
 	for mayRetry := true; ; mayRetry = false {

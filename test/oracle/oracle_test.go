@@ -38,7 +38,7 @@ func TestEtcdClusterFailsOverAndGrows(t *testing.T) {
 	c.AddMember(Etcd(t), Options{})
 	list := testkit.Value(c.Client(t, 4).MemberList(context.Background()))(t)
 	if len(list.Members) != 5 {
-		t.Errorf("5 members are wanted: %v", list.Members)
+		t.Errorf("want 5 members, got %v", list.Members)
 	}
 	for _, m := range c.Members {
 		m.Stop()

@@ -21,7 +21,7 @@ import (
 // process is one run of a server. It continues across the restarts in supervise.
 type process struct {
 	cmd         *exec.Cmd
-	exited      chan struct{} // closed when the process has ended
+	exited      chan struct{} // closed when the process has exited
 	stopping    bool          // the test has sent a signal that ends it
 	paused      bool          // by Cluster.Pause
 	incarnation int           // unique among all runs
@@ -30,7 +30,7 @@ type process struct {
 
 var incarnations atomic.Int64 // numbers the runs
 
-// start runs the server's program with its options as they are now.
+// start starts the server's binary with its current options.
 func (m *Member) start() error {
 	if m.FrontProxy != nil && !m.FrontProxy.Running() {
 		if err := m.FrontProxy.start(); err != nil {
@@ -58,9 +58,9 @@ func (m *Member) spawn() (*exec.Cmd, error) {
 	command := slices.Concat(m.Wrapper, []string{m.Binary.Path}, m.flags())
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Stdout, cmd.Stderr = out, out
-	cmd.Dir = filepath.Dir(m.log) // nothing may land in the tree
+	cmd.Dir = filepath.Dir(m.log) // It must not create files in the source tree.
 	cmd.Env = Environment()
-	if m.Binary.Name == "etcd" && !strings.Contains(m.Cluster, ",") { // nobody waits for its heartbeats
+	if m.Binary.Name == "etcd" && !strings.Contains(m.Cluster, ",") { // No peer depends on its heartbeats.
 		cmd.Env = append(cmd.Env, OneProcessor)
 	}
 	cmd.Env = append(cmd.Env, m.Env...)
@@ -71,14 +71,14 @@ func (m *Member) spawn() (*exec.Cmd, error) {
 	return cmd, nil
 }
 
-// supervise waits for the process to end.
+// supervise waits for the process to exit.
 func (m *Member) supervise(p process) {
 	for cmd := p.cmd; cmd != nil; cmd = m.restartAfterEtcdBug() {
 		cmd.Wait() //nolint:errcheck // the exit status is in ProcessState
 		awaitChildren(cmd.Process.Pid)
 	}
 	if m.FrontProxy != nil {
-		m.FrontProxy.Kill() // clients are to lose what they would lose without it
+		m.FrontProxy.Kill() // Clients must lose their connections, as they would without a proxy.
 	}
 	close(p.exited)
 }
@@ -123,8 +123,8 @@ func (m *Member) current() process {
 	return m.process
 }
 
-// Environment is ours without what would configure a server. It also keeps kvd from reading the
-// configuration of an installed service.
+// Environment returns this process's environment without the variables that would configure a server. It also keeps
+// kvd from reading the configuration of an installed service.
 func Environment() []string {
 	env := []string{"KVD_CONFIG_FILE=/dev/null"}
 	for _, v := range os.Environ() {
@@ -137,7 +137,7 @@ func Environment() []string {
 	return env
 }
 
-// Pid of the process.
+// Pid returns the process ID.
 func (m *Member) Pid() int { return m.current().cmd.Process.Pid }
 
 // Signal sends a signal to the process.
@@ -148,8 +148,8 @@ func (m *Member) Signal(s syscall.Signal) error {
 	return m.cmd.Process.Signal(s)
 }
 
-// Pause stops the process without ending it; Resume lets it go on. On a busy
-// machine its threads run on for a while after the signal: that is waited for.
+// Pause suspends the process until Resume. It waits until all threads have stopped, which can take a while on a
+// busy machine.
 func (m *Member) Pause() error {
 	if err := m.Signal(syscall.SIGSTOP); err != nil {
 		return err
@@ -162,31 +162,30 @@ func (m *Member) Pause() error {
 	}
 }
 
-// Resume is the end of a Pause.
+// Resume continues a paused process.
 func (m *Member) Resume() error { return m.Signal(syscall.SIGCONT) }
 
-// Kill ends the process at once, as kill -9 does, and waits until it is gone.
+// Kill sends SIGKILL and waits until the process has exited.
 func (m *Member) Kill() {
-	m.Signal(syscall.SIGKILL) //nolint:errcheck // it may have ended
+	m.Signal(syscall.SIGKILL) //nolint:errcheck // it may have exited
 	<-m.Exited()
 }
 
-// Stop ends the process with SIGTERM and fails the test unless it ends in
-// order: with status 0, or of the signal itself as etcd does.
+// Stop sends SIGTERM, and fails the test unless the process exits gracefully.
 func (m *Member) Stop() {
 	m.t.Helper()
 	if err := m.Signal(syscall.SIGTERM); err != nil {
 		m.t.Fatalf("stop %s: %v", m.Binary.Name, err)
 	}
 	if exit := m.WaitExit(); !exit.Graceful() {
-		m.t.Fatalf("stop %s: ended with %s", m.Binary.Name, exit)
+		m.t.Fatalf("stop %s: exited with %s", m.Binary.Name, exit)
 	}
 }
 
-// Exited is closed when the process has ended.
+// Exited returns a channel that is closed when the process has exited.
 func (m *Member) Exited() <-chan struct{} { return m.current().exited }
 
-// Running reports whether the process is there, paused or not.
+// Running reports whether the process exists, paused or not.
 func (m *Member) Running() bool {
 	select {
 	case <-m.Exited():
@@ -209,42 +208,42 @@ func (m *Member) setPaused(paused bool) {
 	m.paused = paused
 }
 
-// An Exit is how a process ended.
+// An Exit describes how a process exited.
 type Exit struct{ *os.ProcessState }
 
-// Graceful tells whether the process ended by its own decision, without fault.
+// Graceful reports whether the process exited with status 0, or was terminated by SIGTERM, as etcd is after its
+// shutdown.
 func (e Exit) Graceful() bool {
 	status, ok := e.Sys().(syscall.WaitStatus)
 	return e.Success() || ok && status.Signaled() && status.Signal() == syscall.SIGTERM
 }
 
-// Wait returns how the process ended, or an error if it is still there after
-// the time given.
+// Wait waits for the process to exit, and returns an error if it is still running after the given time.
 func (m *Member) Wait(within time.Duration) (Exit, error) {
 	select {
 	case <-m.Exited():
 		return Exit{m.current().cmd.ProcessState}, nil
 	case <-time.After(within):
-		return Exit{}, fmt.Errorf("%s has not ended after %s", m.Binary.Name, within)
+		return Exit{}, fmt.Errorf("%s has not exited after %s", m.Binary.Name, within)
 	}
 }
 
-// WaitExit is Wait that fails the test.
+// WaitExit is like Wait, but fails the test on an error.
 func (m *Member) WaitExit() Exit {
 	m.t.Helper()
 	return testkit.Value(m.Wait(SettleTimeout))(m.t)
 }
 
-// AnyStatus is for WantFailure, where etcd and kvd may end differently.
+// AnyStatus makes WantFailure accept any exit status, for cases in which etcd and kvd differ.
 const AnyStatus = -1
 
-// WantFailure waits for the end of the process, which must not be in order. It must have the status,
-// and the log each of the texts.
+// WantFailure waits for the process to exit. It checks that the exit was not graceful and has the given status, and
+// that the log contains each of the texts.
 func (m *Member) WantFailure(t testing.TB, status int, texts ...string) {
 	t.Helper()
 	exit, log := testkit.Value(m.Wait(SettleTimeout))(t), m.Log()
 	missing := slices.DeleteFunc(slices.Clone(texts), func(text string) bool { return strings.Contains(log, text) })
 	if exit.Graceful() || status != AnyStatus && exit.ExitCode() != status || len(missing) > 0 {
-		t.Errorf("%s %s ended with %s; want a failure with status %d, and in its log %q", m.Binary.Name, m.Name, exit, status, missing)
+		t.Errorf("%s %s exited with %s; want a failure with status %d, and in its log %q", m.Binary.Name, m.Name, exit, status, missing)
 	}
 }

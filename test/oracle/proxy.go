@@ -9,8 +9,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// startFrontProxy starts the proxy that is to stand before a server, at the server's
-// client URL, and gives the server another.
+// startFrontProxy starts a proxy at the server's client URL if one is configured, and moves the server to another
+// URL.
 func startFrontProxy(t testing.TB, bin Binary, o *Options) (*Member, error) {
 	t.Helper()
 	if bin.ProxyPath == "" && os.Getenv("KVD_TEST_PROXY") != "" && bin.Name != "etcd" {
@@ -27,7 +27,7 @@ func startFrontProxy(t testing.TB, bin Binary, o *Options) (*Member, error) {
 	})
 }
 
-// isMemberOnlyFlag tells which flags of a server its proxy cannot have, too.
+// isMemberOnlyFlag reports whether a flag of a server must not be passed to its proxy.
 func isMemberOnlyFlag(flag string) bool {
 	name, _, _ := strings.Cut(strings.TrimLeft(flag, "-"), "=")
 	return slices.Contains([]string{"listen-metrics-urls", "listen-client-http-urls", "config-file"}, name)

@@ -8,16 +8,15 @@ import (
 	"time"
 )
 
-// OneProcessor has a Go program run its goroutines one after the other. It wakes
-// no second thread for each of them, which costs a server a tenth to a quarter of its CPU.
+// OneProcessor limits a Go program to one running goroutine. It then wakes no second thread, which saves a server a
+// tenth to a quarter of its CPU time.
 const OneProcessor = "GOMAXPROCS=1"
 
-// LowCPUEnv is the environment in which a Go program that soon ends takes a fifth less
-// CPU.
+// LowCPUEnv returns environment variables that save a short-lived Go program a fifth of its CPU time.
 func LowCPUEnv() []string { return []string{OneProcessor, "GOGC=off", "GOMEMLIMIT=200MiB"} }
 
-// Run runs a program to its end and returns what it wrote to either stream.
-// Nothing of our own environment that configures clients reaches it.
+// Run runs the binary to completion and returns its combined output. The binary inherits no variable that
+// configures clients.
 func (b Binary) Run(t testing.TB, args ...string) (output string, err error) {
 	t.Helper()
 	return b.run(t, Environment(), args)
@@ -34,7 +33,8 @@ func (b Binary) run(t testing.TB, environment, args []string) (output string, er
 	return string(out), err
 }
 
-// TimeoutEnv is an environment in which clients wait for servers on a busy machine, unless args say for how long.
+// TimeoutEnv returns environment variables that lengthen a client's timeouts for a busy machine, unless args set
+// them.
 func TimeoutEnv(args []string) (environment []string) {
 	commandLine := strings.Join(args, " ")
 	if !strings.Contains(commandLine, "--command-timeout") {
@@ -46,7 +46,7 @@ func TimeoutEnv(args []string) (environment []string) {
 	return environment
 }
 
-// MustRun is Run that fails the test if the program does.
+// MustRun is like Run, but fails the test if the command fails.
 func (b Binary) MustRun(t testing.TB, args ...string) string {
 	t.Helper()
 	out, err := b.run(t, append(Environment(), TimeoutEnv(args)...), args)

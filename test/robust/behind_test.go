@@ -45,7 +45,7 @@ func (c *cluster) compact(l *load, through int) {
 	c.t.Helper()
 	conn := c.Dial(through)
 	r := testkit.Value(pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")}))(c.t)
-	testkit.Retry(c.t, "watchers are told", func(context.Context) error {
+	testkit.Retry(c.t, "the watchers catch up", func(context.Context) error {
 		if received := l.observers[0].received.Load(); received < r.Header.Revision {
 			return fmt.Errorf("up to %d of %d", received, r.Header.Revision)
 		}

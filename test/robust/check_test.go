@@ -15,8 +15,8 @@ import (
 // overlap is how many revisions that were received before a kill are requested again after it.
 const overlap = 30
 
-// check compares what a server serves after a start with what was
-// acknowledged before it, and settles what was in doubt.
+// check compares what a server serves after a restart with the writes that it acknowledged before, and resolves the
+// steps without a response.
 func (l *lane) check(m *oracle.Member, when string) {
 	l.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
@@ -59,10 +59,9 @@ func (l *lane) check(m *oracle.Member, when string) {
 	l.revision = all.Header.Revision
 }
 
-// settle compares a writer's keys and leases with what it knows. A step in
-// doubt was done wholly or not at all; whichever it was is known from here on.
-// It returns how many revisions that step made, and takes the writer's leases
-// out of those given.
+// settle compares a writer's keys and leases with its expectations. A step without a response must have been
+// applied completely or not at all, and settle records which. It returns the number of revisions that this step
+// created, and removes the writer's leases from the given set.
 func (w *writer) settle(kvs []*mvccpb.KeyValue, leases map[int64]bool) (changes int, fault string) {
 	got := map[string]*mvccpb.KeyValue{}
 	for _, kv := range kvs {
@@ -105,7 +104,7 @@ func (w *writer) settle(kvs []*mvccpb.KeyValue, leases map[int64]bool) (changes 
 	return changes, fault
 }
 
-// differ returns how a writer's keys are not as they must be, or nothing.
+// differ describes how a writer's keys differ from the expected ones, or returns "".
 func differ(want map[string]record, got map[string]*mvccpb.KeyValue) string {
 	for key, r := range want {
 		kv := got[key]

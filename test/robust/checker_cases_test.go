@@ -10,8 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// validHistory is an account of two clients that saw nothing wrong, one of whose
-// calls has no answer.
+// validHistory returns a history of two clients without violations. Some of its calls have no response.
 func validHistory() *loadHistory {
 	at := func(n int) time.Duration { return time.Duration(n) * time.Millisecond }
 	kv := func(value string, create, mod, version int64) keyState { return keyState{value, create, mod, version} }
@@ -62,8 +61,8 @@ func TestCheckerAcceptsAValidHistory(t *testing.T) {
 func TestCheckerFindsInjectedViolations(t *testing.T) {
 	for name, test := range map[string]struct {
 		plant func(a *loadHistory)
-		says  string // by our own checks
-		alone bool   // and porcupine refuses the history without them
+		says  string // what this package's checks report
+		alone bool   // porcupine rejects the history too
 	}{
 		"a stale read": {func(a *loadHistory) {
 			a.Calls[3].Revision, a.Calls[3].Got = 2, a.Calls[1].Got
@@ -71,21 +70,21 @@ func TestCheckerFindsInjectedViolations(t *testing.T) {
 		"a stale read that claims to be new": {func(a *loadHistory) { a.Calls[3].Got = a.Calls[1].Got }, "key 0 was", true},
 		"a lost write": {func(a *loadHistory) {
 			a.Changes[2] = []change{{Key: "k/0/0", Value: "other"}}
-		}, "lost or another", false},
+		}, "lost or altered", false},
 		"a lost write that reads do not show either": {func(a *loadHistory) {
 			a.Calls[2].If = nil
 			a.Calls[3].Got[0][0] = keyState{"a", 2, 2, 1}
 			a.Calls[6].Got[0][0] = keyState{"a", 2, 2, 1}
 		}, "key 0 was", true},
-		"half a transaction": {func(a *loadHistory) { a.Changes[3] = a.Changes[3][:1] }, "lost or another", false},
+		"half a transaction": {func(a *loadHistory) { a.Changes[3] = a.Changes[3][:1] }, "lost or altered", false},
 		"a write done twice": {func(a *loadHistory) { a.Changes[5] = a.Changes[2] }, "put twice", false},
-		"a write that nobody asked for": {func(a *loadHistory) {
+		"a write that no client requested": {func(a *loadHistory) {
 			a.Changes[5] = []change{{Key: "k/1/0", Value: "x"}}
-		}, "nobody asked", false},
-		"a delete before it was asked for": {func(a *loadHistory) { a.Calls[4].Start = 12 * time.Millisecond }, "nobody asked", false},
+		}, "no client requested", false},
+		"a delete before it was asked for": {func(a *loadHistory) { a.Calls[4].Start = 12 * time.Millisecond }, "no client requested", false},
 		"two for one revision":             {func(a *loadHistory) { a.Calls[2].Revision = 2 }, "one revision for two", true},
 		"a guard that was wrong":           {func(a *loadHistory) { a.Calls[2].If.Mod = 1 }, "compared", true},
-		"a revision not told":              {func(a *loadHistory) { delete(a.Changes, 5) }, "revision 5 was not told", false},
+		"a revision not delivered":         {func(a *loadHistory) { delete(a.Changes, 5) }, "revision 5 was not delivered", false},
 		"a member that goes back": {func(a *loadHistory) {
 			a.Calls[6].Member, a.Calls[6].End = 1, 9500*time.Microsecond
 		}, "went back", false},
@@ -121,13 +120,13 @@ func TestObserverFindsViolations(t *testing.T) {
 	}
 	for name, test := range map[string]struct {
 		responses []*pb.WatchResponse
-		says      string // nothing: all is well
+		says      string // empty if there is no violation
 	}{
 		"each once":              {[]*pb.WatchResponse{events(2), events(3, 3, 4), progress(4), events(5)}, ""},
-		"one is left out":        {[]*pb.WatchResponse{events(2), events(4)}, "4 was told where 3 was due"},
-		"one comes twice":        {[]*pb.WatchResponse{events(2, 3), events(3)}, "3 was told where 4 was due"},
-		"they come in disorder":  {[]*pb.WatchResponse{events(2), events(4, 3)}, "4 was told where 3 was due"},
-		"one comes in two parts": {[]*pb.WatchResponse{events(2), events(2)}, "2 was told where 3 was due"},
+		"one is left out":        {[]*pb.WatchResponse{events(2), events(4)}, "4 was delivered where 3 was due"},
+		"one comes twice":        {[]*pb.WatchResponse{events(2, 3), events(3)}, "3 was delivered where 4 was due"},
+		"they come in disorder":  {[]*pb.WatchResponse{events(2), events(4, 3)}, "4 was delivered where 3 was due"},
+		"one comes in two parts": {[]*pb.WatchResponse{events(2), events(2)}, "2 was delivered where 3 was due"},
 		"progress comes early":   {[]*pb.WatchResponse{events(2), progress(3)}, "progress to 3 before 3"},
 		"progress goes back":     {[]*pb.WatchResponse{events(2, 3), progress(2)}, "progress to 2 after 3"},
 		"compacted and gone on":  {[]*pb.WatchResponse{events(2), {CompactRevision: 8}, events(9)}, ""},

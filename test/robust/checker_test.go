@@ -14,14 +14,14 @@ import (
 )
 
 const (
-	porcupineTimeout   = 3 * time.Minute // of porcupine, for a group
-	maxViolationsShown = 10              // faults of one kind
+	porcupineTimeout   = 3 * time.Minute // for each group
+	maxViolationsShown = 10              // of each kind
 )
 
-// A loadHistory is all that the users of a cluster saw of it from one revision
-// on: what is judged.
+// A loadHistory is everything that the clients of a cluster observed from one revision on. It is the input of the
+// checks.
 type loadHistory struct {
-	From, Last int64 // the first revision after the beginning, and the last
+	From, Last int64 // the first and the last revision that the load wrote
 	Begin      [groups][keysPerGroup]keyState
 	Calls      []*call
 	Changes    map[int64][]change // as received by the watcher of all members
@@ -29,15 +29,13 @@ type loadHistory struct {
 	Lapsed     map[string]time.Duration
 }
 
-// A state is a group as of a revision: no change of it lies between its own
-// last and that.
+// A state is the content of a group's keys at a revision.
 type state struct {
 	Revision int64
 	Keys     [keysPerGroup]keyState
 }
 
-// step is what a call makes of a state, and how its answer does not follow
-// from it, if so.
+// step applies a call to the state. It also describes any way in which the call's response contradicts the state.
 func (s state) step(c *call) (then state, fault string) {
 	if c.If != nil && c.Succeeded != (s.Keys[c.If.Key].Mod == c.If.Mod) {
 		return s, fmt.Sprintf("compared %d with %d and said %t", s.Keys[c.If.Key].Mod, c.If.Mod, c.Succeeded)
@@ -78,7 +76,7 @@ func (s state) step(c *call) (then state, fault string) {
 	return then, ""
 }
 
-// checkGet returns how a get's answer differs from the state.
+// checkGet describes how the response to a get differs from the state, or returns "".
 func (s state) checkGet(key int, got [keysPerGroup]keyState) string {
 	for i := range s.Keys {
 		if (key == wholeGroup || key == i) && s.Keys[i] != got[i] {
@@ -88,7 +86,7 @@ func (s state) checkGet(key int, got [keysPerGroup]keyState) string {
 	return ""
 }
 
-// model is a group for porcupine.
+// model returns porcupine's model of a group.
 func model(begin state) porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return begin },
@@ -108,7 +106,7 @@ func model(begin state) porcupine.Model {
 	}
 }
 
-// String is a call in a line.
+// String describes the call in one line.
 func (c *call) String() string {
 	var text strings.Builder
 	fmt.Fprintf(&text, "c%d m%d g%d", c.Client, c.Member, c.Group)
@@ -152,16 +150,15 @@ func (h *loadHistory) violations() (faults []string) {
 func (h *loadHistory) checkContiguous() (faults []string) {
 	for at := h.From; at <= h.Last; at++ {
 		if len(h.Changes[at]) == 0 {
-			faults = append(faults, fmt.Sprintf("revision %d was not told", at))
+			faults = append(faults, fmt.Sprintf("revision %d was not delivered", at))
 		}
 	}
 	return truncateViolations(faults)
 }
 
-// resolveIndeterminate finds out by the watch which of the calls without an answer were done,
-// and drops the others. A value has one author, so a revision with puts has
-// one call that may have made it; one that only deletes may be any of the
-// deletes of that key that began before it, and which of them does not matter.
+// resolveIndeterminate uses the watch events to decide which of the calls without a response took effect, and drops
+// the others. Each value is written by one call, so a revision with puts identifies its call. A revision with only
+// a delete may belong to any delete of that key that began before it, and the choice does not matter.
 func (h *loadHistory) resolveIndeterminate() (faults []string) {
 	made := map[string]int64{}    // value to revision
 	orphans := map[int64]change{} // revisions of a single delete that was not acknowledged
@@ -218,7 +215,8 @@ func (h *loadHistory) resolveIndeterminate() (faults []string) {
 	return faults
 }
 
-// resolveFromValues sets the revision and the branch of a call whose values are there.
+// resolveFromValues sets the revision and the branch of a call if one of its values was written, and reports
+// whether it did.
 func (c *call) resolveFromValues(made map[string]int64) bool {
 	for _, branch := range []bool{true, false} {
 		c.Succeeded = branch
@@ -252,8 +250,8 @@ func minRevisions(completed, calls []*call) []int64 {
 	return result
 }
 
-// checkWrites checks that every acknowledged write is a revision of its own with
-// just its changes, and that no other revision is there.
+// checkWrites checks that every acknowledged write has its own revision with exactly its changes, and that no other
+// revision changes the groups.
 func (h *loadHistory) checkWrites() (faults []string) {
 	authors := map[int64]*call{}
 	for _, c := range h.Calls {
@@ -266,20 +264,20 @@ func (h *loadHistory) checkWrites() (faults []string) {
 		}
 		authors[c.Revision] = c
 		if !slices.Equal(changes, h.Changes[c.Revision]) {
-			faults = append(faults, fmt.Sprintf("lost or another: %s; the watch said %v", c, h.Changes[c.Revision]))
+			faults = append(faults, fmt.Sprintf("lost or altered: %s; the watch said %v", c, h.Changes[c.Revision]))
 		}
 	}
 	for at, changes := range h.Changes {
 		_, _, ours := parseKey([]byte(changes[0].Key))
 		if ours && authors[at] == nil {
-			faults = append(faults, fmt.Sprintf("nobody asked for revision %d, %v", at, changes))
+			faults = append(faults, fmt.Sprintf("no client requested revision %d, %v", at, changes))
 		}
 	}
 	return truncateViolations(faults)
 }
 
-// changes is what a call did, in order. Whether a delete of a transaction
-// found its key its answer says, or without one the watch.
+// changes returns the changes that a call made, in order. Whether a delete found its key is taken from the response
+// or, if there is none, from the watch.
 func (c *call) changes(watched []change) (changes []change) {
 	deletes := 0
 	for _, a := range c.takenBranch() {
@@ -317,7 +315,7 @@ func (h *loadHistory) checkRealTimeOrder() (faults []string) {
 	}
 	for i, floor := range minRevisions(strict, strict) {
 		if c := strict[i]; c.Revision < floor || c.Revision == floor && len(c.changes(h.Changes[c.Revision])) > 0 {
-			faults = append(faults, fmt.Sprintf("stale: revision %d was told before %s", floor, c))
+			faults = append(faults, fmt.Sprintf("stale: revision %d was seen before %s", floor, c))
 		}
 	}
 	for _, calls := range byIncarnation {
@@ -330,8 +328,8 @@ func (h *loadHistory) checkRealTimeOrder() (faults []string) {
 	return truncateViolations(faults)
 }
 
-// checkResponses checks every answer, linearizable or not, against the state at its
-// revision as it follows from the changes.
+// checkResponses replays the changes, and compares every response, linearizable or not, with the state at its
+// revision.
 func (h *loadHistory) checkResponses() (faults []string) {
 	states := h.states()
 	for _, c := range h.Calls {
@@ -342,7 +340,7 @@ func (h *loadHistory) checkResponses() (faults []string) {
 		past := states[c.Group]
 		i, _ := slices.BinarySearchFunc(past, at+1, func(s state, at int64) int { return cmp.Compare(s.Revision, at) })
 		if i == 0 {
-			faults = append(faults, fmt.Sprintf("of before the beginning: %s", c))
+			faults = append(faults, fmt.Sprintf("older than the history: %s", c))
 			continue
 		}
 		if _, fault := past[i-1].step(c); fault != "" {
@@ -352,7 +350,7 @@ func (h *loadHistory) checkResponses() (faults []string) {
 	return truncateViolations(faults)
 }
 
-// states is each group after each of its changes.
+// states returns the state of each group after each of its changes.
 func (h *loadHistory) states() (states [groups][]state) {
 	for i := range states {
 		states[i] = []state{{h.From - 1, h.Begin[i]}}
@@ -379,7 +377,7 @@ func (h *loadHistory) states() (states [groups][]state) {
 	return states
 }
 
-// checkLeases checks that no lease ended before its time.
+// checkLeases checks that no lease expired early.
 func (h *loadHistory) checkLeases() (faults []string) {
 	for _, one := range h.Leases {
 		if one.Lost != "" {
@@ -392,7 +390,7 @@ func (h *loadHistory) checkLeases() (faults []string) {
 	return truncateViolations(faults)
 }
 
-// truncateViolations leaves the first ones and says how many there were.
+// truncateViolations keeps the first few violations, and replaces the rest with their number.
 func truncateViolations(faults []string) []string {
 	if len(faults) > maxViolationsShown {
 		return append(faults[:maxViolationsShown:maxViolationsShown], fmt.Sprintf("and %d more", len(faults)-maxViolationsShown))
@@ -400,8 +398,8 @@ func truncateViolations(faults []string) []string {
 	return faults
 }
 
-// checkLinearizable asks porcupine about each group. What it finds wrong it draws
-// into files named after the path given.
+// checkLinearizable checks each group with porcupine. It saves a visualization of each failure in a file whose name
+// begins with path.
 func (h *loadHistory) checkLinearizable(path string) (faults []string) {
 	var histories [groups][]porcupine.Operation
 	for _, c := range h.Calls {
@@ -426,7 +424,7 @@ func (h *loadHistory) checkLinearizable(path string) (faults []string) {
 	return faults
 }
 
-// checkHistory fails the test for each violation in what the load saw.
+// checkHistory fails the test for each violation in the load's history.
 func (l *load) checkHistory(last int64) {
 	l.t.Helper()
 	for _, violation := range l.violations(last) {
@@ -434,8 +432,7 @@ func (l *load) checkHistory(last int64) {
 	}
 }
 
-// violations checks everything that the load saw, and keeps it in a file if
-// something is wrong.
+// violations checks the load's history, and keeps it in a file if a check fails.
 func (l *load) violations(last int64) []string {
 	l.t.Helper()
 	reference := l.observers[0]
@@ -458,7 +455,7 @@ func (l *load) violations(last int64) []string {
 		}
 	}
 	asked := len(a.Calls)
-	path := l.saveHistory(a) // as it was seen: settling changes it
+	path := l.saveHistory(a) // before the checks modify it
 	faults = append(faults, a.violations()...)
 	faults = append(faults, a.checkLinearizable(path)...)
 	if len(faults) > 0 || l.t.Failed() {
@@ -471,7 +468,7 @@ func (l *load) violations(last int64) []string {
 	return faults
 }
 
-// watchSummary is how many streams the observers needed.
+// watchSummary describes how many streams the observers needed.
 func (l *load) watchSummary() string {
 	streams := 0
 	for _, o := range l.observers {
@@ -480,8 +477,7 @@ func (l *load) watchSummary() string {
 	return fmt.Sprintf("%d watches of %d observers", streams, len(l.observers))
 }
 
-// saveHistory writes an account below the module's cache and returns where, without
-// the ending.
+// saveHistory writes a history to the module's cache, and returns the path without its extension.
 func (l *load) saveHistory(a *loadHistory) string {
 	name := strings.ReplaceAll(fmt.Sprintf("%s-%d", l.t.Name(), l.seed), "/", "-")
 	path := filepath.Join("..", ".cache", "robust", name)
@@ -504,10 +500,10 @@ func (o *observer) compare(reference *observer, number int, last int64) (faults 
 		faults = append(faults, fmt.Sprintf("observer %d: %s", number, fault))
 	}
 	if o.next <= last {
-		faults = append(faults, fmt.Sprintf("observer %d was told up to %d of %d only", number, o.next-1, last))
+		faults = append(faults, fmt.Sprintf("observer %d received revisions only up to %d of %d", number, o.next-1, last))
 	}
 	if o.missed > o.load.mayMiss {
-		faults = append(faults, fmt.Sprintf("observer %d: %d revisions were compacted before it was told", number, o.missed))
+		faults = append(faults, fmt.Sprintf("observer %d: %d revisions were compacted before it received them", number, o.missed))
 	}
 	for at, changes := range o.changes {
 		if at <= last && !slices.Equal(changes, reference.changes[at]) {

@@ -15,12 +15,12 @@ import (
 
 const (
 	clients       = 8
-	clientPause   = 25 * time.Millisecond   // of a client between two calls, on average
-	clientTimeout = 1500 * time.Millisecond // a call that has no answer by then is given up
+	clientPause   = 25 * time.Millisecond   // the average pause between two calls of a client
+	clientTimeout = 1500 * time.Millisecond // a call without a response is abandoned after this time
 )
 
-// A client sends one call after the other, most of them through one member: if
-// that one does not answer, others wait for it seldom.
+// A client sends one call at a time, mostly to one member, so that an unresponsive member rarely delays the other
+// clients.
 type client struct {
 	*rand.Rand
 	load   *load
@@ -32,8 +32,7 @@ type client struct {
 	calls  []*call
 }
 
-// connections are one client's, by the member's number and life: a dead one's
-// are not used for the next.
+// connections holds a client's connections by the index of their member.
 type connections map[int]*grpc.ClientConn
 
 func (c connections) to(d oracle.Endpoint) *grpc.ClientConn {
@@ -49,8 +48,8 @@ func (c connections) close() {
 	}
 }
 
-// run sends calls until the load ends. After a write it often reads at once
-// what it wrote, through another member: that is where an old answer shows.
+// run sends calls until the load stops. After a write, it often reads the same group immediately from a random
+// member, which would reveal a stale read.
 func (c *client) run() {
 	defer c.conns.close()
 	for !c.load.stopped() {
@@ -69,7 +68,7 @@ func (c *client) run() {
 	}
 }
 
-// sendAndRecord sends a call to an endpoint and keeps it if it counts.
+// sendAndRecord sends a call to an endpoint, and records it if it matters to the history.
 func (c *client) sendAndRecord(one *call, d oracle.Endpoint) {
 	one.Client, one.Member, one.Incarnation = c.number, d.Index, d.Incarnation
 	if c.do(one, c.conns.to(d)) {
@@ -109,8 +108,7 @@ func (c *client) put(key int) subOp {
 	return subOp{Do: "put", Key: key, Value: fmt.Sprintf("c%d-%d", c.number, c.count)}
 }
 
-// do sends a call. It returns false if that cannot have had any effect nor
-// shown anything.
+// do sends a call. It returns false if the call can have neither changed nor observed anything.
 func (c *client) do(one *call, conn *grpc.ClientConn) (counts bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
@@ -128,7 +126,7 @@ func (c *client) do(one *call, conn *grpc.ClientConn) (counts bool) {
 	return true
 }
 
-// learn remembers when keys were changed.
+// learn records the modification revisions of keys, for later guards.
 func (c *client) learn(one *call) {
 	mods := &c.mods[one.Group]
 	for _, a := range one.takenBranch() {
@@ -137,7 +135,7 @@ func (c *client) learn(one *call) {
 		}
 	}
 	for _, got := range one.Got {
-		if c.IntN(2) == 0 { // some of the guards are to be wrong
+		if c.IntN(2) == 0 { // Some guards must fail.
 			for i, kv := range got {
 				mods[i] = kv.Mod
 			}
@@ -145,7 +143,7 @@ func (c *client) learn(one *call) {
 	}
 }
 
-// send asks for the call in the plainest way there is and files the answer.
+// send sends the call as the simplest possible request, and records the response.
 func (c *call) send(ctx context.Context, conn *grpc.ClientConn) error {
 	kv := pb.NewKVClient(conn)
 	if c.If != nil || len(c.Then) > 1 {

@@ -18,8 +18,8 @@ const (
 	heartbeat = 100 * time.Millisecond
 	election  = time.Second
 
-	// longElection is the election timeout of tests that allow no new term: a busy machine
-	// holds a process up for longer than the other one.
+	// longElection is the election timeout of tests that allow no new term, because a busy machine can stall a
+	// process for longer than the short timeout.
 	longElection = 5 * time.Second
 
 	// recoveryTimeout bounds how long a cluster that has its quorum may be without a
@@ -74,7 +74,7 @@ func (c *cluster) lead(i int) {
 	})
 }
 
-// follower is one of the running that does not lead.
+// follower returns a random running follower.
 func (c *cluster) follower() int {
 	c.t.Helper()
 	leader := c.AgreedLeader()

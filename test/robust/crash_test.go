@@ -205,7 +205,7 @@ func watchFrom(revision int64) *pb.WatchRequest {
 }
 
 // recordEvents files the events of a message by their revision. A revision that comes
-// in two messages is marked, and so differs from any other account of it.
+// in two messages is marked, and so differs from any other record of it.
 func recordEvents(byRevision map[int64][]string, r *pb.WatchResponse) {
 	fresh := map[int64][]string{}
 	for _, e := range r.Events {

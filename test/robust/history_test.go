@@ -19,32 +19,32 @@ const (
 	keySpace     = "k/" // all groups are below it
 )
 
-// forever is the end of a call that was never answered.
+// forever is the end time of a call without a response.
 const forever = time.Duration(1<<63 - 1)
 
 // A subOp is a part of a request.
 type subOp struct {
 	Do    string // put, get, delete
-	Key   int    // in the group; whole: all of it
+	Key   int    // the index in the group, or wholeGroup
 	Value string `json:",omitempty"`
 }
 
 const wholeGroup = -1
 
-// A guard is what must hold for the first of a transaction's branches: the key
-// was last changed at that revision, 0 if it is not there.
+// A guard is a transaction's condition: the key was last modified at revision Mod, which is 0 if the key does not
+// exist.
 type guard struct {
 	Key int
 	Mod int64
 }
 
-// keyState is a key-value as the model knows it; zero if the key is not there.
+// keyState is the model's view of a key. It is zero if the key does not exist.
 type keyState struct {
 	Value                string
 	Create, Mod, Version int64
 }
 
-// A call is one request of a client and what it was answered.
+// A call is a client's request and its response.
 type call struct {
 	Client, Member, Incarnation int
 	Start, End                  time.Duration // since the load began
@@ -54,8 +54,8 @@ type call struct {
 	Then                        []subOp
 	Else                        []subOp `json:",omitempty"`
 
-	Fault     string                   `json:",omitempty"` // why there is no answer
-	Revision  int64                    // of the answer's header, or of what the watch said of it
+	Fault     string                   `json:",omitempty"` // why there is no response
+	Revision  int64                    // from the response header, or from the watch
 	Succeeded bool                     // the first branch was taken
 	Got       [][keysPerGroup]keyState `json:",omitempty"` // of each get
 	Deleted   []int64                  `json:",omitempty"` // of each delete
@@ -76,7 +76,7 @@ func (c *call) isReadOnly() bool {
 	return true
 }
 
-// takenBranch is the branch that was done.
+// takenBranch returns the branch that was executed.
 func (c *call) takenBranch() []subOp {
 	if c.Succeeded {
 		return c.Then
@@ -86,7 +86,7 @@ func (c *call) takenBranch() []subOp {
 
 func keyOf(group, i int) string { return fmt.Sprintf("%s%d/%d", keySpace, group, i) }
 
-// span is what an act asks for.
+// span returns the key range of an operation.
 func (a subOp) span(group int) (key, end []byte) {
 	if a.Key == wholeGroup {
 		return fmt.Appendf(nil, "%s%d/", keySpace, group), fmt.Appendf(nil, "%s%d0", keySpace, group)
@@ -94,7 +94,7 @@ func (a subOp) span(group int) (key, end []byte) {
 	return []byte(keyOf(group, a.Key)), nil
 }
 
-// parseKey is the group and number of a key, if it is one of the groups'.
+// parseKey returns the group and the index of a key, if the key belongs to a group.
 func parseKey(key []byte) (group, i int, ok bool) {
 	if !strings.HasPrefix(string(key), keySpace) {
 		return 0, 0, false
@@ -103,7 +103,7 @@ func parseKey(key []byte) (group, i int, ok bool) {
 	return group, i, err == nil
 }
 
-// request is the call as a transaction.
+// request returns the call as a transaction.
 func (c *call) request() *pb.TxnRequest {
 	r := &pb.TxnRequest{}
 	if c.If != nil {
@@ -131,7 +131,7 @@ func (c *call) ops(acts []subOp) (ops []*pb.RequestOp) {
 	return ops
 }
 
-// recordTxn files a transaction's answer.
+// recordTxn records a transaction's response.
 func (c *call) recordTxn(r *pb.TxnResponse) {
 	c.Revision, c.Succeeded = r.Header.Revision, r.Succeeded
 	for _, one := range r.Responses {
@@ -144,7 +144,7 @@ func (c *call) recordTxn(r *pb.TxnResponse) {
 	}
 }
 
-// keyStates is a range's answer as the model sees it.
+// keyStates converts the result of a range request for the model.
 func keyStates(kvs []*mvccpb.KeyValue) (all [keysPerGroup]keyState) {
 	for _, kv := range kvs {
 		if _, i, ok := parseKey(kv.Key); ok && i < keysPerGroup {

@@ -13,7 +13,7 @@ import (
 const (
 	leaseHolders = 2
 	leaseSpace   = "lease/"
-	leaseTTL     = 2 // seconds; the least that the election timeout allows
+	leaseTTL     = 2 // seconds; the minimum that the election timeout allows
 )
 
 // A heldLease is a lease as its holder knows it: alive at least until Until.
@@ -25,8 +25,7 @@ type heldLease struct {
 	Lost    string `json:",omitempty"` // why it is known to be gone too early
 }
 
-// A leaseHolder takes one lease after the other, renews it a few times through any
-// member, and lets it lapse.
+// A leaseHolder repeatedly grants a lease, renews it a few times through random members, and lets it expire.
 type leaseHolder struct {
 	*rand.Rand
 	load   *load
@@ -53,8 +52,7 @@ func (n *leaseHolder) run() {
 	}
 }
 
-// grant takes the lease and attaches its key. It may be there without the key
-// if that fails, and lapses.
+// grant grants the lease and attaches its key. If it fails, the lease may exist without the key, and expires.
 func (n *leaseHolder) grant(one *heldLease) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()
@@ -68,8 +66,7 @@ func (n *leaseHolder) grant(one *heldLease) bool {
 	return err == nil
 }
 
-// renew keeps the lease alive, on a stream of its own, and returns whether it
-// is still there as far as is known.
+// renew renews the lease on a new stream. It returns false if the lease is known to have expired.
 func (n *leaseHolder) renew(one *heldLease) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), clientTimeout)
 	defer cancel()

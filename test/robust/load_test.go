@@ -14,8 +14,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// A load is concurrent clients, watchers and holders of leases, and all that
-// they saw.
+// A load is a set of concurrent clients, watchers and lease holders, with everything that they observed.
 type load struct {
 	// isolatedEtcd is the ID of an etcd member that is cut off from the others, or 0. If it was the
 	// leader, it responds to lease renewals from its stale state until it steps down.
@@ -31,8 +30,8 @@ type load struct {
 	streamsCtx    context.Context
 	cancelStreams context.CancelFunc
 
-	before  [groups][keysPerGroup]keyState // what is there at the beginning
-	mayMiss int64                          // revisions that an observer may not see for compactions
+	before  [groups][keysPerGroup]keyState // the keys when the load began
+	mayMiss int64                          // revisions that an observer may miss because of compactions
 
 	clients      []*client
 	leaseHolders []*leaseHolder
@@ -41,7 +40,7 @@ type load struct {
 	watchers     sync.WaitGroup
 }
 
-// load begins to use the cluster. It must be ended.
+// load starts a load on the cluster. The test must stop it.
 func (c *cluster) load() *load {
 	c.t.Helper()
 	return c.loadOf(clients, clientPause)
@@ -83,7 +82,7 @@ func (c *cluster) loadOf(clients int, pause time.Duration) *load {
 	for _, one := range l.leaseHolders {
 		l.callers.Go(one.run)
 	}
-	c.t.Cleanup(func() { // a test that gave up
+	c.t.Cleanup(func() { // in case the test fails early
 		l.end()
 		l.last.CompareAndSwap(0, 1)
 		l.cancelStreams()
@@ -115,11 +114,10 @@ func (l *load) watched(revision int64) bool {
 // acknowledged counts a write that a member acknowledged.
 func (l *load) acknowledged(member int) { l.acked[member].Add(1) }
 
-// waitWrites waits until each of the members given has acknowledged some more
-// writes of those that begin now.
+// waitWrites waits until each of the given members has acknowledged writes that began after this call.
 func (l *load) waitWrites(members ...int) {
 	l.t.Helper()
-	const some = 2 + clients // at most so many have begun already
+	const some = 2 + clients // more than can be in flight already
 	var at [len(l.acked)]int64
 	for i := range l.acked {
 		at[i] = l.acked[i].Load()
@@ -137,7 +135,7 @@ func (l *load) waitWrites(members ...int) {
 // runFor lets the load run for a while.
 func (l *load) runFor(d time.Duration) { l.sleep(d) }
 
-// end stops clients and lease holders and waits for their last answers.
+// end stops the clients and lease holders, and waits for their last responses.
 func (l *load) end() {
 	if l.ended.CompareAndSwap(false, true) {
 		close(l.stop)
@@ -145,8 +143,7 @@ func (l *load) end() {
 	l.callers.Wait()
 }
 
-// finish ends the load on a cluster that is whole again, and judges what was
-// seen.
+// finish stops the load and checks its history. The cluster must have recovered.
 func (l *load) finish() {
 	l.t.Helper()
 	l.checkHistory(l.drain())
@@ -188,7 +185,7 @@ func (l *load) streams() context.Context {
 	return l.streamsCtx
 }
 
-// waitLeasesExpire waits until nothing of the leases is left.
+// waitLeasesExpire waits until no key with a lease remains.
 func (l *load) waitLeasesExpire(member int) {
 	l.t.Helper()
 	conn := l.Dial(member)

@@ -12,23 +12,23 @@ import (
 	"kvd/test/oracle"
 )
 
-// A managed host is one of a cluster with its own authority, whose member the test disturbs.
+// A managed host belongs to a cluster with the built-in CA. The test restarts its member.
 type managed struct {
 	*oracle.Host
 	t *testing.T
 
-	// disturbances is odd while the member is down or about to be, and has grown since a call
-	// began that may have failed for that.
+	// disturbances is odd while the member is down or about to stop. A request may fail if the value is odd when
+	// the request begins, or changes while it runs.
 	disturbances atomic.Int64
 }
 
-// newManaged makes a host whose leader a busy machine does not depose.
+// newManaged creates a host with an election timeout that is long enough for a busy machine.
 func newManaged(t *testing.T, name string) *managed {
 	t.Helper()
 	return &managed{Host: oracle.NewHost(t, name, "heartbeat-interval = 500", "election-timeout = 20000"), t: t}
 }
 
-// disturb ends the member by one of its methods, and starts it again.
+// disturb stops the member by calling end, and starts it again.
 func (h *managed) disturb(end func()) {
 	h.t.Helper()
 	h.disturbances.Add(1)
@@ -37,20 +37,21 @@ func (h *managed) disturb(end func()) {
 	h.disturbances.Add(1)
 }
 
-// mayFail reports whether a call may have failed that began when disturbances were so many.
+// mayFail reports whether a request may have failed, given the value of disturbances when it began.
 func (h *managed) mayFail(before int64) bool {
 	return before%2 == 1 || h.disturbances.Load() != before
 }
 
 var token = regexp.MustCompile(`kvd1-\S+`)
 
-// newManagedCluster returns a cluster that three commands have made. Its first host has the keys, and gives them to another.
+// newManagedCluster returns a cluster of three hosts that was set up with "kvd cluster". The first host has the CA
+// keys, and replicates them to another.
 func newManagedCluster(t *testing.T) []*managed {
 	t.Helper()
 	return formCluster(t, newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three"))
 }
 
-// formCluster makes such a cluster of some hosts.
+// formCluster is like newManagedCluster for the given hosts.
 func formCluster(t *testing.T, all ...*managed) []*managed {
 	t.Helper()
 	word := token.FindString(all[0].CreateCluster())
@@ -64,7 +65,7 @@ func formCluster(t *testing.T, all ...*managed) []*managed {
 	return all
 }
 
-// awaitSigners waits until so many of the hosts have the authority's keys.
+// awaitSigners waits until the given number of hosts have the CA keys.
 func awaitSigners(t *testing.T, hosts []*managed, want int) {
 	t.Helper()
 	testkit.Retry(t, "the number of signers", func(context.Context) error {

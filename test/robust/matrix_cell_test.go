@@ -63,7 +63,7 @@ func newMatrixCluster(t *testing.T, server oracle.Binary, f matrixFault) *matrix
 type cellRun struct {
 	*load
 	ranked   []int // the members by rank; see faultStep
-	healthy  []int // the members whose clients are judged; all of them if all are affected
+	healthy  []int // the members whose clients are checked; all of them if all are affected
 	affected []int
 	witness  int // a healthy member; if possible a follower, which forwards renewals
 

@@ -148,12 +148,12 @@ func (l *mixedLoad) watch() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second+time.Duration(random.Int64N(int64(2*time.Second))))
 		for answer := range client.Watch(clientv3.WithRequireLeader(ctx), "own/", clientv3.WithPrefix(), clientv3.WithRev(next), clientv3.WithProgressNotify()) {
 			if answer.CompactRevision > next {
-				l.fault("compacted to %d before %d was told", answer.CompactRevision, next)
+				l.fault("compacted to %d before %d was delivered", answer.CompactRevision, next)
 				next = answer.CompactRevision
 			}
 			for _, e := range answer.Events {
 				if e.Kv.ModRevision < next {
-					l.fault("%d was told after %d was asked for", e.Kv.ModRevision, next)
+					l.fault("%d was delivered after %d was asked for", e.Kv.ModRevision, next)
 				}
 				l.mu.Lock()
 				l.events[e.Kv.ModRevision]++
@@ -199,7 +199,7 @@ func (l *mixedLoad) changeMembers(do func()) {
 	do()
 }
 
-// finish ends the load, on a cluster of which every member runs, and judges.
+// finish stops the load and checks its results. Every member must be running.
 func (l *mixedLoad) finish() {
 	l.t.Helper()
 	l.end()

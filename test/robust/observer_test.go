@@ -28,7 +28,7 @@ type change struct {
 type observer struct {
 	*rand.Rand
 	load           *load
-	home           int // the member it always asks; any: another each time
+	home           int // the member that it watches, or anyMember for a random one each time
 	from           int64
 	changes        map[int64][]change // of each revision
 	leaseDeletedAt map[int64]time.Duration
@@ -66,15 +66,15 @@ func (o *observer) run() {
 		o.staleProgress = d.BinaryName == "etcd-3.5"
 		o.watch(conn)
 		conn.Close()
-		if len(o.faults) > 0 { // The test may now time out before it judges the history.
+		if len(o.faults) > 0 { // The test may now time out before it checks the history.
 			o.load.t.Logf("a watch on member %d (%s) has failed: %s", d.Index, d.BinaryName, o.faults[0])
 		}
 		o.load.sleep(20 * time.Millisecond)
 	}
 }
 
-// watch listens on one stream until it breaks, now and then breaks it itself,
-// and asks for progress.
+// watch receives from one stream until the stream fails or a random time has passed. It requests progress
+// notifications meanwhile.
 func (o *observer) watch(conn *grpc.ClientConn) {
 	ctx, cancel := context.WithTimeout(o.load.streams(), 500*time.Millisecond+time.Duration(o.Int64N(int64(3*time.Second))))
 	defer cancel()
@@ -112,7 +112,7 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 			return false
 		}
 		o.missed += r.CompactRevision + 1 - o.next
-		o.next = r.CompactRevision + 1 // of the compacted one itself only a part is left
+		o.next = r.CompactRevision + 1 // Only a part of the compacted revision remains.
 		return false
 	}
 	if r.Canceled {
@@ -120,10 +120,10 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 	}
 	if len(r.Events) == 0 {
 		if !r.Created && r.Header.Revision >= o.next { // a promise that no event up to there will follow
-			o.fail("progress to %d before %d was told", r.Header.Revision, o.next)
+			o.fail("progress to %d before %d was delivered", r.Header.Revision, o.next)
 		}
 		if !r.Created && !o.staleProgress && r.Header.Revision < o.next-1 { // a client would resume there, and repeat events
-			o.fail("progress to %d after %d was told", r.Header.Revision, o.next-1)
+			o.fail("progress to %d after %d was delivered", r.Header.Revision, o.next-1)
 		}
 		return true
 	}
@@ -132,7 +132,7 @@ func (o *observer) record(r *pb.WatchResponse) bool {
 		revision := e.Kv.ModRevision
 		if _, begun := fresh[revision]; !begun {
 			if revision != o.next {
-				o.fail("revision %d was told where %d was due", revision, o.next)
+				o.fail("revision %d was delivered where %d was due", revision, o.next)
 				return false
 			}
 			o.next = revision + 1

@@ -82,9 +82,8 @@ func TestKeysAreRestoredIntoEtcd(t *testing.T) {
 	}
 }
 
-// TestTimeToRestoreKeys measures, with a backup of KVD_RESTORE_MIB of values that cannot be compressed, how
-// long 3,000 deleted keys take to be back, and a first and a second "kvctl get --backup". It wants a
-// quiet machine.
+// TestTimeToRestoreKeys measures how long it takes to restore 3,000 deleted keys, and to run a first and a second
+// "kvctl get --backup". The backup has KVD_RESTORE_MIB of incompressible values. The test needs an idle machine.
 func TestTimeToRestoreKeys(t *testing.T) {
 	const valueBytes, deleted = 10 << 10, 3000
 	keys := testkit.Number(t, "KVD_RESTORE_MIB", 0) << 20 / valueBytes

@@ -71,10 +71,10 @@ func (w *writer) choose() step {
 
 func (w *writer) key() string { return fmt.Sprintf("%s/%d", w.prefix, w.IntN(keysPerWriter)) }
 
-// id is one that no other lease has.
+// id returns a unique lease ID.
 func (w *writer) id() int64 { return w.Int64()>>1 | 1 }
 
-// send asks a server for the step and returns the revision it answered.
+// send sends the step to a server and returns the revision of the response.
 func (s step) send(ctx context.Context, conn *grpc.ClientConn) (revision int64, err error) {
 	kv, leases := pb.NewKVClient(conn), pb.NewLeaseClient(conn)
 	var answer interface{ GetHeader() *pb.ResponseHeader }
@@ -161,5 +161,5 @@ type writer struct {
 	keys          map[string]record
 	leases        []int64
 	acked         map[int64][]string // the events of each revision that was acknowledged
-	indeterminate *step              // sent, and the server was gone before it answered
+	indeterminate *step              // sent, but the server exited before it responded
 }

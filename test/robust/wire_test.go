@@ -17,10 +17,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A wire joins namespaces through this process: each has a TUN device of
-// which we hold the other end, and so every packet between members is ours to
-// lose, delay, put in another order or send twice. (netem does the same in
-// the kernel, but is not in every kernel.)
+// A wire connects namespaces through this process. Each namespace has a TUN device whose other end the wire holds,
+// so it can drop, delay, reorder or duplicate any packet between members. netem does the same, but not every kernel
+// has it.
 type wire struct {
 	mu         sync.Mutex
 	random     *rand.Rand
@@ -31,10 +30,10 @@ type wire struct {
 
 // impairment is what happens to packets.
 type impairment struct {
-	lose, twice float64       // how many of them, 0 to 1
-	late        float64       // how many are delayed by more than base
+	lose, twice float64       // the fractions that are dropped and duplicated
+	late        float64       // the fraction that is delayed by more than base
 	base        time.Duration // the delay of all
-	spread      time.Duration // and of the late ones, up to so much more: they come in another order
+	spread      time.Duration // the maximum additional delay of late packets, which reorders them
 
 	only func(packet []byte) bool // selects the IPv4 packets that are impaired; nil: all
 }
@@ -44,11 +43,11 @@ type end struct {
 	file *os.File
 	mu   sync.Mutex
 	due  packets
-	last time.Time     // the latest that one is due, of all there were
-	wake chan struct{} // one place: something came in
+	last time.Time     // the latest delivery time so far
+	wake chan struct{} // signals a new packet; its capacity is 1
 }
 
-// inFlight bounds what is on its way to a member; more is lost, as in a switch.
+// inFlight limits the packets that are queued for a member. Further packets are dropped, as in a switch.
 const inFlight = 2000
 
 // newWiredNetwork is like oracle.NewNetworkOf, but a wire joins the hosts instead of the bridge.
@@ -122,7 +121,7 @@ func (w *wire) join(t testing.TB, s *oracle.Namespace) {
 	})
 }
 
-// carry takes what a member sends until its device is closed.
+// carry forwards a member's packets until its device is closed.
 func (w *wire) carry(from *end) {
 	buffer := make([]byte, 1<<16)
 	for {
@@ -137,7 +136,7 @@ func (w *wire) carry(from *end) {
 	}
 }
 
-// pass decides about a packet.
+// pass applies the impairment to a packet and forwards it.
 func (w *wire) pass(address [4]byte, packet []byte) {
 	w.mu.Lock()
 	to, now := w.ends[address], w.impairment
@@ -170,8 +169,7 @@ func (w *wire) pass(address [4]byte, packet []byte) {
 	}
 }
 
-// send lays a packet ready for its time, and returns whether it will overtake
-// another.
+// send queues a packet for delivery at the given time, and reports whether it will overtake another.
 func (e *end) send(content []byte, at time.Time) (overtakes bool) {
 	e.mu.Lock()
 	overtakes = at.Before(e.last)
@@ -204,7 +202,7 @@ func (e *end) deliver(stop <-chan struct{}) {
 		}
 		e.mu.Unlock()
 		for _, p := range ready {
-			e.file.Write(p.content) // one that the kernel does not want is lost
+			e.file.Write(p.content) // A packet that the kernel rejects is lost.
 		}
 		timer := time.NewTimer(pause)
 		select {

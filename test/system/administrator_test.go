@@ -176,7 +176,7 @@ func (h *administeredHost) mountCommand() string {
 	return fmt.Sprintf("echo '/srv/disk %s none bind' >/etc/fstab && mount %[1]s", h.mountPoint())
 }
 
-// restart restarts the member. It ignores the result, which is for judge to assess.
+// restart restarts the member. It ignores the result, which checkOutcome verifies.
 func (h *administeredHost) restart() { h.try("systemctl restart " + h.unit()) }
 
 // change runs a script and puts its changes into effect.

@@ -91,7 +91,7 @@ func TestClusterOfHostsSurvivesUpgradeAndReconfiguration(t *testing.T) {
 		}
 		one.waitFor("journalctl -u watcher -o cat", "mark\n0\n", "mark\n1\n", "mark\n2")
 	})
-	hosts.step("a host that is powered off is missed, and comes back by itself", func() {
+	hosts.step("a host that is powered off is missed, and rejoins automatically", func() {
 		three.becomeLeader(on("kvd1", "kvd2", "kvd3"))
 		id := one.run("kvctl member list | grep kvd3 | cut -d, -f1")
 		three.powerOff()

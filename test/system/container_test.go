@@ -22,21 +22,21 @@ import (
 )
 
 const (
-	cgroupPrefix = "kvd-system-" // of control groups; then the process that made it
+	cgroupPrefix = "kvd-system-" // followed by the ID of the process that created the group
 
 	bootTimeout    = 4 * time.Minute
 	commandTimeout = 4 * time.Minute
-	waitTimeout    = 2 * time.Minute // for what must happen by itself
+	waitTimeout    = 2 * time.Minute // for conditions that must eventually hold
 )
 
-// A host is a Debian of its own that is booted in a container. It ends with the
-// test, and with this process if that is killed.
+// A host is a Debian system that is booted in a container. It is powered off when the test ends or this process is
+// killed.
 type host struct {
 	t          *testing.T
 	os         debian
 	name       string   // host name, too
-	dir        string   // what it has changed of the tree
-	namespace  string   // network namespace; empty: one of its own, with loopback alone
+	dir        string   // holds its changes to the root file system
+	namespace  string   // network namespace; if empty, a private one with only loopback
 	nspawnArgs []string // options of systemd-nspawn
 
 	group   string // control group; all processes of the host are in it
@@ -47,8 +47,8 @@ type host struct {
 
 var booted atomic.Int64 // numbers the control groups
 
-// singleHosts limits the tests with one host that run at once. Those with three hosts take
-// longest, and so begin without waiting for anything.
+// singleHosts limits how many single-host tests run at once. Tests with three hosts take longest, so they start
+// without waiting.
 var singleHosts = make(chan struct{}, 2)
 
 // newHost boots a host with nothing but loopback.
@@ -78,7 +78,7 @@ func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *hos
 	for _, dir := range []string{"upper", "work", "root"} {
 		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, dir), 0o755))
 	}
-	// What is lost with the power of the real machine is lost with the test.
+	// dpkg need not sync, because the test does not survive a power failure of the real machine.
 	quick := filepath.Join(h.dir, "upper/etc/dpkg/dpkg.cfg.d/quick")
 	testkit.Must(t, os.MkdirAll(filepath.Dir(quick), 0o755))
 	testkit.Must(t, os.WriteFile(quick, []byte("force-unsafe-io\n"), 0o644))
@@ -92,7 +92,7 @@ func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *hos
 	return h
 }
 
-// step runs a part of a test that stands on what the parts before have left.
+// step runs a subtest that depends on the state that the previous steps have left.
 func (h *host) step(claim string, do func()) {
 	h.t.Helper()
 	hostGroup{h}.step(claim, do)
@@ -101,7 +101,7 @@ func (h *host) step(claim string, do func()) {
 // hostGroup is the hosts of one test.
 type hostGroup []*host
 
-// step is a host's, for all of them.
+// step is like host.step for all hosts of the group.
 func (g hostGroup) step(claim string, do func()) {
 	outer := g[0].t
 	outer.Helper()
@@ -117,8 +117,8 @@ func (g hostGroup) step(claim string, do func()) {
 	}
 }
 
-// start is what becomes systemd-nspawn. The mounts are in a namespace of its
-// own, and so gone with it. $1 tree, $2 directory; the rest is for nspawn.
+// start is the script that execs systemd-nspawn. Its mounts are in a private namespace, so they disappear with it.
+// $1 is the root file system, $2 is the host's directory, and the other arguments are for systemd-nspawn.
 const start = `
 tree=$1 dir=$2; shift 2
 if [ "$(stat -f -c %T /sys/fs/cgroup)" != cgroup2fs ]; then
@@ -128,7 +128,7 @@ mount -t overlay overlay -o "lowerdir=$tree,upperdir=$dir/upper,workdir=$dir/wor
 exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=pipe --resolv-conf=off --timezone=off -D "$dir/root" "$@"
 `
 
-// boot starts the host and waits until all that it starts by itself runs.
+// boot starts the host and waits until its enabled units are running.
 func (h *host) boot() {
 	h.t.Helper()
 	h.powerOn()
@@ -169,7 +169,7 @@ func (h *host) powerOn() {
 
 func (h *host) console() string { return filepath.Join(h.dir, "console") }
 
-// awaitBoot waits for the host's systemd, and for what that starts.
+// awaitBoot waits until systemd has finished booting the host.
 func (h *host) awaitBoot() {
 	h.t.Helper()
 	limit := time.After(bootTimeout)
@@ -218,7 +218,7 @@ func child(pid int) int {
 	return first
 }
 
-// powerOff ends the host as a power cut does: at once and without its knowledge.
+// powerOff kills the host without a shutdown, as a power failure would.
 func (h *host) powerOff() {
 	h.t.Helper()
 	if h.group == "" {
@@ -232,7 +232,7 @@ func (h *host) powerOff() {
 	h.group, h.initPID = "", 0
 }
 
-// controlGroups is where control groups of the second version are mounted.
+// controlGroups returns the mount point of cgroup v2.
 func controlGroups() (string, error) {
 	b, err := os.ReadFile("/proc/self/mounts")
 	if err != nil {
@@ -246,7 +246,7 @@ func controlGroups() (string, error) {
 	return "", errors.New("no control groups of version 2 are mounted")
 }
 
-// removeGroup kills what is in a control group, and removes it.
+// removeGroup kills the processes in a control group, and removes it.
 func removeGroup(path string) error {
 	if err := os.WriteFile(filepath.Join(path, "cgroup.kill"), []byte("1"), 0); err != nil {
 		return err
@@ -254,8 +254,7 @@ func removeGroup(path string) error {
 	return testkit.RetryFor(waitTimeout, func(context.Context) error { return removeTree(path) })
 }
 
-// removeTree removes the directories of a control group, the innermost first;
-// the files in them are not to be removed.
+// removeTree removes the directories of a control group, innermost first. The files in them cannot be removed.
 func removeTree(path string) error {
 	entries, err := os.ReadDir(path)
 	if err != nil {
@@ -271,7 +270,7 @@ func removeTree(path string) error {
 	return unix.Rmdir(path)
 }
 
-// command prepares a shell's work on the host, as its root.
+// command returns a command that runs a shell script on the host as root.
 func (h *host) command(ctx context.Context, script string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, "nsenter", "--all", fmt.Sprintf("--target=%d", h.initPID), "--",
 		"env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LC_ALL=C.UTF-8", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_COLORS=0",
@@ -282,7 +281,7 @@ func (h *host) command(ctx context.Context, script string) *exec.Cmd {
 	return cmd
 }
 
-// try runs a script and returns what it says and its status.
+// try runs a script and returns its output and exit status.
 func (h *host) try(script string) (string, int) {
 	h.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
@@ -292,7 +291,7 @@ func (h *host) try(script string) (string, int) {
 	var ended *exec.ExitError
 	switch {
 	case ctx.Err() != nil:
-		h.t.Fatalf("%s: %s: not ended after %s; it said\n%s", h.name, script, commandTimeout, output)
+		h.t.Fatalf("%s: %s: still running after %s; its output is\n%s", h.name, script, commandTimeout, output)
 	case errors.As(err, &ended):
 		return output, ended.ExitCode()
 	case err != nil:
@@ -339,13 +338,13 @@ func (h *host) expect(script string, parts ...string) string {
 	out := h.run(script)
 	for _, part := range parts {
 		if !mentions(out, part) {
-			h.t.Fatalf("%s: %s: nothing of %q in\n%s", h.name, script, part, out)
+			h.t.Fatalf("%s: %s: no %q in\n%s", h.name, script, part, out)
 		}
 	}
 	return out
 }
 
-// expectNot runs a script that must say none of the parts, whatever its status.
+// expectNot runs a script whose output must contain none of the parts. It ignores the exit status.
 func (h *host) expectNot(script string, parts ...string) {
 	h.t.Helper()
 	out, _ := h.try(script)
@@ -356,8 +355,8 @@ func (h *host) expectNot(script string, parts ...string) {
 	}
 }
 
-// waitFor repeats a script until it says all the parts. It rests for longer than the script takes:
-// questions are not to keep busy what they wait for.
+// waitFor repeats a script until its output mentions all the parts. It pauses for longer than the script takes, so
+// that polling does not slow down what it waits for.
 func (h *host) waitFor(script string, parts ...string) string {
 	h.t.Helper()
 	var took time.Duration
@@ -375,18 +374,18 @@ func (h *host) waitFor(script string, parts ...string) string {
 			return out
 		}
 		if time.Now().After(deadline) {
-			h.t.Fatalf("%s: %s: after %s still nothing of %q in\n%s", h.name, script, waitTimeout, missing, out)
+			h.t.Fatalf("%s: %s: after %s still no %q in\n%s", h.name, script, waitTimeout, missing, out)
 		}
 	}
 }
 
-// property is what systemd knows of a unit.
+// property returns a systemd property of a unit.
 func (h *host) property(unit, name string) string {
 	h.t.Helper()
 	return h.run("systemctl show --value -p " + name + " " + unit)
 }
 
-// logState logs what a person would look at.
+// logState logs the status of kvd's units and the end of the journal.
 func (h *host) logState() {
 	if h.initPID == 0 {
 		return

@@ -1,11 +1,11 @@
-// Package system tests the packages of "make package" as an administrator meets them. It needs root.
+// Package system tests the packages that "make package" builds, as an administrator uses them. It needs root.
 //
-// "make test-packages" runs the tests that boot nothing. They look at what the packages hold,
-// and install them in a copy of this machine's root that takes all writes for itself: there they see
-// what the maintainer scripts do and call, and cut them short at every command (scripts_test.go).
+// "make test-packages" runs the tests that boot no host. They inspect the contents of the packages, and install
+// them in an overlay of this machine's root directory. There they check what the maintainer scripts do, and
+// interrupt them at every command (scripts_test.go).
 //
-// "make test-system" runs the others, by -hosts. They install the packages into a Debian that a real
-// systemd has booted, in a container of systemd-nspawn (container_test.go), and assert on what
-// systemctl, journalctl and the client print. The tree that the containers share is made once by
-// debootstrap, and kept in test/.cache/system.
+// "make test-system" runs the other tests, with the flag -hosts. They install the packages on a Debian system that
+// systemd has booted in a systemd-nspawn container (container_test.go), and check the output of systemctl,
+// journalctl and the client. debootstrap builds the containers' root file system once, and it is cached in
+// test/.cache/system.
 package system

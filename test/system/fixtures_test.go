@@ -17,11 +17,11 @@ import (
 )
 
 const (
-	// included is what every host has beyond the minimum.
+	// included lists the packages that every host has beyond the minimum.
 	included = "systemd,systemd-sysv,dbus,libpam-systemd,iproute2,curl,openssl,rpm"
 	hosts    = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n" +
 		"10.78.0.1 kvd1\n10.78.0.2 kvd2\n10.78.0.3 kvd3\n10.78.0.4 client\n"
-	// aptCaches are files of apt: it would read all that Debian has at each of its calls.
+	// aptCaches are removed, because apt would read Debian's whole package index on each run.
 	aptCaches = "var/cache/apt/archives/*.deb var/cache/apt/*.bin var/lib/apt/lists/*_*"
 )
 
@@ -44,8 +44,8 @@ var (
 	debians  = []debian{debian11, debian12, debian13}
 )
 
-// makeTree makes the tree unless it is in the cache. It appears whole or not at
-// all, and one process makes it at a time.
+// makeTree builds a root file system unless it is cached. The result appears atomically, and only one process
+// builds it at a time.
 func makeTree(suite, included string) (string, error) {
 	for _, tool := range []string{"debootstrap", "systemd-nspawn", "nsenter", "unshare", "ip"} {
 		if _, err := exec.LookPath(tool); err != nil {
@@ -82,14 +82,14 @@ func makeTree(suite, included string) (string, error) {
 	return path, os.Rename(making, path)
 }
 
-// configureTree makes a host of what debootstrap has left.
+// configureTree turns the output of debootstrap into a bootable host.
 func configureTree(root string) error {
 	for _, name := range []string{"var/lib/dbus/machine-id", "etc/hostname", "etc/resolv.conf"} {
 		if err := os.Remove(filepath.Join(root, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err
 		}
 	}
-	// Empty: each host gets one of its own, and none is asked about its first boot.
+	// With an empty file, each host generates its own machine ID and skips the first-boot prompts.
 	if err := os.WriteFile(filepath.Join(root, "etc/machine-id"), nil, 0o444); err != nil {
 		return err
 	}
@@ -121,8 +121,8 @@ type packages struct {
 	uncoordinatedDeb             string // of 1.7.2
 }
 
-// collect copies the packages that were built to where hosts see them, as
-// /packages: what is new in dist, what is older in previous.
+// collect copies the built packages to the directory that hosts see as /packages. The current version is in dist,
+// and older ones are in previous and uncoordinated.
 func collect() (packages, error) {
 	p := packages{dir: filepath.Join(workdir, "packages")}
 	for _, c := range []struct {
@@ -160,7 +160,7 @@ func collect() (packages, error) {
 
 var built = sync.OnceValues(collect)
 
-// workdir is removed with all in it when the tests have run.
+// workdir is a temporary directory that is removed after the tests.
 var workdir string
 
 var withHosts = flag.Bool("hosts", false, "run the tests that boot hosts, and not those that boot none")
@@ -191,7 +191,7 @@ func runAll(m *testing.M) int {
 	return m.Run()
 }
 
-// TestRootFileSystemsAreBuilt makes the trees. That takes a while where they are not in the cache, so "make
+// TestRootFileSystemsAreBuilt builds the hosts' root file systems. That is slow if they are not cached, so "make
 // system-needs" runs this test beforehand.
 func TestRootFileSystemsAreBuilt(t *testing.T) {
 	for _, d := range debians {
@@ -208,7 +208,7 @@ func hostTree(t testing.TB, d debian) string {
 	return testkit.Value(d.tree())(t)
 }
 
-// needHosts skips a test that boots hosts, unless those are asked for.
+// needHosts skips a test that boots hosts, unless -hosts is given.
 func needHosts(t testing.TB) {
 	t.Helper()
 	if !*withHosts {
@@ -223,8 +223,8 @@ func fixtures(t testing.TB) packages {
 	return testkit.Value(built())(t)
 }
 
-// removeOrphanedGroups removes what test processes left that are no more. Their containers
-// have ended with them.
+// removeOrphanedGroups removes the control groups of test processes that have exited. Their containers have exited
+// with them.
 func removeOrphanedGroups() error {
 	groups, err := controlGroups()
 	if err != nil {

@@ -70,7 +70,7 @@ func TestThePackageFromInstallationToPurge(t *testing.T) {
 	h.step("a stop has its lines, too", h.checkStop)
 	h.step("a faulty configuration is refused once", h.checkBadConfig)
 	h.step("a removal keeps configuration and data", h.checkRemove)
-	h.step("a purge takes the configuration, and the data only if told so", h.checkPurge)
+	h.step("a purge takes the configuration, and the data only on request", h.checkPurge)
 }
 
 func (h *host) checkInstall() {

@@ -16,7 +16,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// scriptTimeout is what one script of a test may take, on a machine that is busy.
+// scriptTimeout bounds how long a test's script may take on a busy machine.
 const scriptTimeout = 10 * time.Minute
 
 // packageDir is where "make package" has put the packages, for a test that boots no host.
@@ -72,7 +72,7 @@ cp "$SCRIPT" "$root/script"
 exec chroot "$root" /bin/bash -eu /script
 `
 
-// library are the functions of the scripts.
+// library defines the shell functions that the tests' scripts share.
 const library = `
 export DEBIAN_FRONTEND=noninteractive LC_ALL=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 deb=/packages/kvd.deb rpm=/packages/kvd.rpm
@@ -149,15 +149,13 @@ func wantAbsent(t *testing.T, out string, parts ...string) {
 	}
 }
 
-// cut are functions of the scripts. In /cut are commands that come before those that the
-// maintainer scripts call: after cut_at $1 the one that is called as number $1 kills the script
-// that called it; with 0 each notes what has changed on the disk until then. save and
-// restore keep what a script changes.
+// cut defines shell functions that interrupt the maintainer scripts. /cut holds wrappers for the commands that
+// those scripts call. After "cut_at N", the Nth command kills the script that called it. After "cut_at 0", each
+// command records what has changed on disk so far. save and restore preserve the files that a script changes.
 //
-// cut_everywhere kills call, which is the test's, at the commands that it calls, and
-// compares what state says after the next call with what it says after an undisturbed one.
-// Where nothing has changed since the command before, a kill leaves what the kill before left,
-// and the next call would only do the same again.
+// cut_everywhere kills the test's function "call" at each command, runs it again, and compares the output of
+// "state" with the result of an uninterrupted run. It skips a command if nothing has changed since the previous
+// one, because the outcome would be the same.
 const cut = `
 mkdir /cut
 cat >/cut/timeout <<END

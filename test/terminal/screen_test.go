@@ -126,7 +126,7 @@ func (s *screen) expectMatch(want string) {
 	}
 }
 
-// typed is as if somebody typed it.
+// typed is as if a user typed it.
 func (s *screen) typed(text string) {
 	s.t.Helper()
 	testkit.Value(s.side.WriteString(text))(s.t)

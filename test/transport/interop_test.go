@@ -96,7 +96,7 @@ func TestInteroperability(t *testing.T) {
 			t.Run(name+", "+kind, func(t *testing.T) {
 				with := insecure.NewCredentials()
 				if secure != nil {
-					with = credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}) // the certificate is not what is judged
+					with = credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}) // the certificate is not under test
 				}
 				conn := testkit.Value(grpc.NewClient("passthrough:"+serve(t, testService(withMetadata), secure), grpc.WithTransportCredentials(with)))(t)
 				defer conn.Close()
