@@ -13,6 +13,7 @@ import (
 	"kvd/internal/cluster/survey"
 	"kvd/internal/replica/bootstrap"
 	"kvd/internal/state/member"
+	"kvd/internal/transport/localhost"
 )
 
 // errHealthy rejects the replacement of a running member that shows no damage.
@@ -268,7 +269,7 @@ func (r *rejoin) printPlan(p rejoinPlan) {
 func isLoopback(urls []string) bool {
 	return len(urls) > 0 && !slices.ContainsFunc(urls, func(text string) bool {
 		u, err := url.Parse(text)
-		return err != nil || u.Hostname() != "localhost" && !net.ParseIP(u.Hostname()).IsLoopback()
+		return err != nil || !localhost.IsLoopback(u.Hostname())
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"kvd/internal/doctor/notice"
 	"kvd/internal/state/member"
+	"kvd/internal/transport/localhost"
 )
 
 // Instance identifies one run of a member's process. Two instances that respond under one member ID
@@ -155,7 +156,7 @@ func MayReplace(urls, registered []string) bool {
 
 func loopback(url string) bool {
 	at, err := netip.ParseAddrPort(hostPort(url))
-	return err == nil && at.Addr().IsLoopback() || strings.HasPrefix(hostPort(url), "localhost:")
+	return err == nil && at.Addr().IsLoopback() || localhost.Names(hostPort(url))
 }
 
 // Unsettled reports whether the configured URLs have changed since the last Decision.Settle.
