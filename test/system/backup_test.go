@@ -1,5 +1,7 @@
 package system
 
+import "testing"
+
 // checkBackupVerification makes the service send a continuous backup to a directory, as docs/guides/backup.md
 // describes, and verify it with an automatic restore. That restore runs with the privileges, sandbox and
 // limits of the unit, and the memory of a small host.
@@ -12,4 +14,28 @@ func (h *host) checkBackupVerification() {
 	h.expect("kvd restore file:///mnt/backup/kvd --preview", "previewed: ")
 	h.run("mv /mnt/backup /mnt/away; systemctl restart kvd") // as if it was not mounted
 	h.expect("kvctl get greeting", "hello")
+}
+
+// TestTheTimerSavesSnapshots starts the backup unit through its timer.
+func TestTheTimerSavesSnapshots(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, "backup")
+	h.serve()
+	h.run("kvctl put greeting hello; echo KVD_BACKUP_KEEP=2 >>/etc/kvd/backup.env")
+	h.write("/etc/systemd/system/kvd-backup.timer.d/soon.conf", "[Timer]\nOnCalendar=\nOnCalendar=*:*:0/3\nRandomizedDelaySec=0\nAccuracySec=1s\n")
+	h.run("systemctl daemon-reload && systemctl enable --now kvd-backup.timer")
+	h.expect("systemctl list-timers --no-pager", "kvd-backup.timer", "kvd-backup.service")
+	h.waitFor("journalctl -u kvd-backup", "is verified", "is removed; the newest 2 stay", "Deactivated successfully")
+	h.run("systemctl stop kvd-backup.timer")
+	h.waitFor("systemctl is-active kvd-backup.service || true", "inactive") // one that is stopped halfway may leave a third file
+	h.expect("ls /var/backups/kvd/*.db | wc -l; stat -c '%a %U' /var/backups/kvd/*.db", "2", "600 kvd")
+	h.step("the service verifies its continuous backup", h.checkBackupVerification)
+	h.step("without a member it fails, says so, and removes nothing", func() {
+		h.run("systemctl stop kvd")
+		if _, status := h.try("systemctl start kvd-backup"); status == 0 {
+			h.t.Error("it succeeds")
+		}
+		h.waitFor("journalctl -u kvd-backup -n 20", "no snapshot was taken")
+		h.expect("ls /var/backups/kvd/*.db | wc -l", "2")
+	})
 }

@@ -129,3 +129,29 @@ cut_everywhere
 		})
 	}
 }
+
+// TestTheRPMRunsItsScripts installs, upgrades and removes the package with rpm. The host runs Debian, so rpm
+// skips the dependency check.
+func TestTheRPMRunsItsScripts(t *testing.T) {
+	t.Parallel()
+	p := fixtures(t)
+	h := newHost(t, "rpm")
+	h.run("rpm -i --nodeps --force-debian " + p.olderRPM)
+	h.expect("id kvd", "(kvd)")
+	h.expect("stat -c '%a %U:%G' /etc/kvd/kvd.toml", "640 root:kvd")
+	h.expect("systemctl is-active kvd || true", "inactive")
+	h.run(configure + "; systemctl enable --now kvd; kvctl put greeting hello")
+	before := h.property("kvd", "MainPID")
+	h.step("an upgrade restarts it and keeps the configuration", func() {
+		h.run("rpm -U --nodeps --force-debian " + p.rpm)
+		h.waitForNewProcess("kvd", before)
+		h.expect("grep '^name' /etc/kvd/kvd.toml; kvctl get greeting; systemctl is-enabled kvd", `name = "one"`, "hello", "enabled")
+		h.expectNot("rpm -V kvd --nodeps", "/usr/bin", "/usr/lib")
+	})
+	h.step("a removal stops it and keeps data and changed configuration", func() {
+		h.run("rpm -e --force-debian kvd")
+		h.expect("systemctl is-active kvd || true; test -e /usr/bin/kvd || echo gone", "inactive", "gone")
+		h.expect("ls /etc/kvd/kvd.toml.rpmsave; ls -d /var/lib/kvd/member; id kvd", "rpmsave", "/var/lib/kvd/member", "(kvd)")
+		h.expectNot("ls /etc/systemd/system/*.wants", "kvd")
+	})
+}
