@@ -100,7 +100,8 @@ func (c *cluster) unwritableVoters(ctx context.Context) []member.ID {
 	ctx, cancel := context.WithTimeout(ctx, membershipStateTimeout)
 	defer cancel()
 	return c.surveyor.Ask(ctx, c.surveyor.View()).Members.Voters().Without(c.self).Where(func(m survey.Member) bool {
-		return m.RestartState.CannotWrite || m.RestartState.Unavailable == rolling.NotCaughtUp || errors.Is(m.Err, context.DeadlineExceeded)
+		state := m.RestartState
+		return state.CannotWrite || state.Unavailable == rolling.NotCaughtUp || errors.Is(m.Err, context.DeadlineExceeded)
 	}).IDs()
 }
 

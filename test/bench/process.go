@@ -164,7 +164,7 @@ func (p *process) ready(ctx context.Context, key []byte) (time.Duration, error) 
 		case <-ctx.Done():
 			return 0, fmt.Errorf("%s is not ready: %w (last answer: %w)", p.subject.Name, ctx.Err(), err)
 		case <-p.ended:
-			return 0, fmt.Errorf("%s ended before it was ready; its log ends:\n%s", p.subject.Name, p.logTail())
+			return 0, fmt.Errorf("%s exited before it was ready; its log ends:\n%s", p.subject.Name, p.logTail())
 		case <-time.After(2 * time.Millisecond):
 		}
 	}

@@ -135,8 +135,8 @@ func (c *call) String() string {
 	return text.String()
 }
 
-// violations is all that is wrong with an account. It settles what was in doubt
-// first: afterwards Calls are those that were done.
+// violations runs all checks except porcupine's. It first resolves the calls without a response, so that afterward
+// Calls contains only calls that took effect.
 func (h *loadHistory) violations() (faults []string) {
 	faults = append(faults, h.checkContiguous()...)
 	faults = append(faults, h.resolveIndeterminate()...)

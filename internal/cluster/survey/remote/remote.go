@@ -76,7 +76,7 @@ func (s Surveyor) stateAt(ctx context.Context, url string) (rolling.Member, erro
 
 // Find looks for a member at both of its ports, because this host may lack the certificate for one of them.
 // The member is Up if it responds as itself, and Down otherwise. An open port alone proves nothing, since
-// it may belong to a proxy. Find also sets Role, but neither State nor Ready.
+// it may belong to a proxy. Find also sets Role, but neither RestartState nor Ready.
 func (s Surveyor) Find(ctx context.Context, listed member.Member) survey.Member {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
