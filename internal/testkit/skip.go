@@ -6,7 +6,7 @@ import (
 )
 
 // ExpectedSkip begins the message of a skip that CI accepts. Any other skip fails CI; see the
-// command internal/testkit/gotest.
+// package internal/testkit/gotest.
 const ExpectedSkip = "expected skip: "
 
 // SkipExpected skips a test that does not belong in this run. The reason says what runs the test

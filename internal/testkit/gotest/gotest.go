@@ -1,9 +1,7 @@
-// Command gotest runs "go test" with its own arguments, and also fails if a test was skipped
-// unexpectedly or if no test ran. CI uses it in place of "go test", so that a missing program or a
-// mistyped pattern cannot pass as success. A skip is expected if testkit.SkipExpected caused it.
-//
-// It prints what "go test" prints, plus a line for each slow test.
-package main
+// Package gotest runs "go test", and also fails if a test was skipped unexpectedly or if no test ran.
+// CI uses it, so that a missing program or a mistyped pattern cannot pass as success. A skip is
+// expected if testkit.SkipExpected caused it.
+package gotest
 
 import (
 	"encoding/json"
@@ -22,14 +20,8 @@ import (
 // slowSeconds is the duration from which a test that passes is listed.
 const slowSeconds = 30
 
-func main() {
-	if err := run(os.Args[1:], os.Stdout); err != nil {
-		fmt.Fprintln(os.Stderr, "gotest:", err)
-		os.Exit(1)
-	}
-}
-
-func run(args []string, out io.Writer) error {
+// Run passes args to "go test". It prints what that command prints, plus a line for each slow test.
+func Run(args []string, out io.Writer) error {
 	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
 	cmd.Stderr = os.Stderr
 	events, err := cmd.StdoutPipe()

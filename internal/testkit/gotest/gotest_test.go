@@ -1,4 +1,4 @@
-package main
+package gotest
 
 import (
 	"fmt"
@@ -18,7 +18,7 @@ func TestOnlyPassesAndExpectedSkipsSucceed(t *testing.T) {
 		{"Pass|Exit", "exit status 1", "last words"},
 	} {
 		var out strings.Builder
-		err := run([]string{"-vet=off", "-run", c.pattern, "./testdata/fixture"}, &out)
+		err := Run([]string{"-vet=off", "-run", c.pattern, "./testdata/fixture"}, &out)
 		if !strings.Contains(fmt.Sprint(err), c.err) {
 			t.Errorf("%s: got the error %v, want %q", c.pattern, err, c.err)
 		}
