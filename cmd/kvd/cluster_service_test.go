@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"io/fs"
 	"os"
 	"os/exec"
 	"os/user"
@@ -95,20 +94,6 @@ func withTerminalInput(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 	return cmd
 }
 
-// notOwnedBy lists the files below dir that uid does not own.
-func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
-	t.Helper()
-	testkit.Must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		testkit.Must(t, err)
-		info, err := entry.Info()
-		if err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != uid {
-			others = append(others, filepath.Base(path))
-		}
-		return err
-	}))
-	return others
-}
-
 // At boot, systemd-tmpfiles gives the data directory to the service user. systemd then does not
 // change the owner of the files inside it.
 func TestJoinInterruptedByRebootLeavesFilesOwnedByService(t *testing.T) {
@@ -126,7 +111,7 @@ func TestJoinInterruptedByRebootLeavesFilesOwnedByService(t *testing.T) {
 	testkit.Must(t, os.Link(secret, filepath.Join(two.data(), "tls", "hard")))
 	testkit.Must(t, os.Symlink(secret, filepath.Join(two.data(), "tls", "soft")))
 	two.mustRunCluster(t, startManually, "join", token)
-	if others := notOwnedBy(t, two.data(), uid); !slices.Equal(others, []string{"hard", "soft"}) {
+	if others := testkit.NotOwnedBy(t, two.data(), uid); !slices.Equal(others, []string{"hard", "soft"}) {
 		t.Errorf("root has %q", others)
 	}
 }

@@ -32,7 +32,7 @@ func TestRootRewritesDatabaseAsItsOwner(t *testing.T) {
 	data, precious := memberOwnedBy(t, top, "data", user), memberOwnedBy(t, top, "precious", 0)
 	for _, verb := range [][]string{{"defrag"}, {"migrate", "--target-version=3.6"}} {
 		wantExit(t, command(t, nil, append(verb, "--data-dir="+data)...), 0)
-		if others := notOwnedBy(t, data, user); len(others) > 0 {
+		if others := testkit.NotOwnedBy(t, data, user); len(others) > 0 {
 			t.Errorf("the user does not own %q", others)
 		}
 	}

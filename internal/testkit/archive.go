@@ -6,6 +6,8 @@ import (
 	"compress/gzip"
 	"errors"
 	"io"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -25,4 +27,13 @@ func Unpack(t *testing.T, packed []byte) map[string]string {
 		_, name, _ := strings.Cut(header.Name, "/")
 		files[name] = string(text)
 	}
+}
+
+// Gunzip decompresses a file into a temporary directory, and returns the path of the result.
+func Gunzip(t *testing.T, name string) string {
+	t.Helper()
+	plain := Value(gzip.NewReader(strings.NewReader(Read(t, name))))(t)
+	path := filepath.Join(t.TempDir(), "db")
+	Must(t, os.WriteFile(path, Value(io.ReadAll(plain))(t), 0o600))
+	return path
 }

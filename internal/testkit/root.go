@@ -1,8 +1,10 @@
 package testkit
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 )
 
@@ -30,4 +32,18 @@ func SymlinkAs(t testing.TB, user int, to string, path ...string) string {
 	Must(t, os.Symlink(to, link))
 	Must(t, os.Lchown(link, user, user))
 	return link
+}
+
+// NotOwnedBy returns the names of the files below dir that belong to a user other than uid.
+func NotOwnedBy(t *testing.T, dir string, uid int) (others []string) {
+	t.Helper()
+	Must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		Must(t, err)
+		info, err := entry.Info()
+		if err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != uid {
+			others = append(others, filepath.Base(path))
+		}
+		return err
+	}))
+	return others
 }

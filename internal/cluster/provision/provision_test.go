@@ -2,14 +2,12 @@ package provision
 
 import (
 	"fmt"
-	"io/fs"
 	"os"
 	"os/user"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -96,20 +94,6 @@ func TestLinkWarningNamesHostWithClosedPort(t *testing.T) {
 	}
 }
 
-// notOwnedBy lists the files below dir that uid does not own.
-func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
-	t.Helper()
-	testkit.Must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		testkit.Must(t, err)
-		info, err := entry.Info()
-		if err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != uid {
-			others = append(others, filepath.Base(path))
-		}
-		return err
-	}))
-	return others
-}
-
 // If systemd names the service's user, root owns nothing in an unused data directory at any time.
 func TestUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
 	nobody, err := user.Lookup("nobody")
@@ -128,7 +112,7 @@ func TestUnusedDataDirectoryIsGivenToTheService(t *testing.T) {
 		defer d.close()
 		testkit.Must(t, d.prepare(t.Context(), service{unit: "kvd", known: true}))
 		testkit.Must(t, d.Write("tls/member.key", nil))
-		if others := notOwnedBy(t, data, uid); !slices.Equal(others, want) {
+		if others := testkit.NotOwnedBy(t, data, uid); !slices.Equal(others, want) {
 			t.Errorf("beside %s root has %q, want %q", name, others, want)
 		}
 	}
@@ -150,7 +134,7 @@ func TestServiceOwnsTokensInDataDirectoryCreatedByRoot(t *testing.T) {
 	testkit.Must(t, err)
 	testkit.Must(t, creation{s}.install(t.Context(), true))
 	testkit.Value(s.data.createToken([]string{s.options.peerAddress()}, 2))(t)
-	if others := notOwnedBy(t, data, user); len(others) > 0 {
+	if others := testkit.NotOwnedBy(t, data, user); len(others) > 0 {
 		t.Errorf("the user does not own %q", others)
 	}
 }

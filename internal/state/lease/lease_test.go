@@ -1,13 +1,9 @@
 package lease
 
 import (
-	"compress/gzip"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -20,7 +16,7 @@ import (
 // TestLeasesOfEtcdAreRead loads a database that etcd 3.7.3 wrote. store/testdata/README.md
 // describes its history.
 func TestLeasesOfEtcdAreRead(t *testing.T) {
-	f := testkit.Value(store.Open(unpack(t, "testdata/etcd-3.7.3.db.gz"), store.Options{}))(t)
+	f := testkit.Value(store.Open(testkit.Gunzip(t, "testdata/etcd-3.7.3.db.gz"), store.Options{}))(t)
 	defer f.Close()
 	r := testkit.Value(f.Read())(t)
 	defer r.Close()
@@ -38,17 +34,6 @@ func TestLeasesOfEtcdAreRead(t *testing.T) {
 	if l, ok := b.Now().Lease(-1000); !ok || l.TTL != 100 {
 		t.Errorf("lease -1000: %v, %v", l, ok)
 	}
-}
-
-func unpack(t *testing.T, name string) (path string) {
-	t.Helper()
-	packed := testkit.Value(os.Open(name))(t)
-	defer packed.Close()
-	z := testkit.Value(gzip.NewReader(packed))(t)
-	image := testkit.Value(io.ReadAll(z))(t)
-	path = filepath.Join(t.TempDir(), "db")
-	testkit.Must(t, os.WriteFile(path, image, 0o600))
-	return path
 }
 
 func TestLoadErrorNamesCorruptRow(t *testing.T) {

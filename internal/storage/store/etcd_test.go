@@ -2,9 +2,7 @@ package store
 
 import (
 	"bytes"
-	"compress/gzip"
 	"encoding/json"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -23,30 +21,19 @@ const (
 	etcdHashAll = 2807196478 // as etcdutl snapshot status reported it
 )
 
-func unpack(t *testing.T, name string) (path string) {
-	t.Helper()
-	packed := testkit.Value(os.Open(name))(t)
-	defer packed.Close()
-	z := testkit.Value(gzip.NewReader(packed))(t)
-	image := testkit.Value(io.ReadAll(z))(t)
-	path = filepath.Join(t.TempDir(), "db")
-	testkit.Must(t, os.WriteFile(path, image, 0o600))
-	return path
-}
-
 func TestHashOfEtcdFileMatchesEtcd(t *testing.T) {
-	f := open(t, unpack(t, etcdFile))
+	f := open(t, testkit.Gunzip(t, etcdFile))
 	if hash, err := f.Hash(); err != nil || hash != etcdHash {
 		t.Errorf("Hash %d, %v", hash, err)
 	}
-	f = open(t, unpack(t, etcdSnapshot))
+	f = open(t, testkit.Gunzip(t, etcdSnapshot))
 	if hash, err := f.HashEach(nil); err != nil || hash != etcdHashAll {
 		t.Errorf("HashEach %d, %v", hash, err)
 	}
 }
 
 func TestReadingEtcdFileDoesNotChangeIt(t *testing.T) {
-	path := unpack(t, etcdFile)
+	path := testkit.Gunzip(t, etcdFile)
 	before := testkit.Value(os.ReadFile(path))(t)
 	f := open(t, path)
 	r := testkit.Value(f.Read())(t)
@@ -72,7 +59,7 @@ func TestReadingEtcdFileDoesNotChangeIt(t *testing.T) {
 }
 
 func TestDefragmentKeepsHashOfEtcdFile(t *testing.T) {
-	f := open(t, unpack(t, etcdFile))
+	f := open(t, testkit.Gunzip(t, etcdFile))
 	testkit.Must(t, f.Defragment(t.Context()))
 	if hash, err := f.Hash(); err != nil || hash != etcdHash {
 		t.Errorf("Hash %d, %v", hash, err)
