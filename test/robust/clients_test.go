@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	"kvd/test/oracle"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"kvd/test/oracle"
 )
 
 const (

@@ -9,11 +9,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/test/oracle"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
+
+	"kvd/test/oracle"
 )
 
 // A change is what a revision did to one key.

@@ -5,10 +5,10 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // epoch is how long faults are injected before the results are checked.

@@ -12,9 +12,9 @@ import (
 	"testing"
 	"time"
 
-	"kvd/test/oracle"
-
 	"golang.org/x/sys/unix"
+
+	"kvd/test/oracle"
 )
 
 // A wire connects namespaces through this process. Each namespace has a TUN device whose other end the wire holds,

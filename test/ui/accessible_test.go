@@ -4,13 +4,13 @@ import (
 	"os"
 	"path/filepath"
 
-	"kvd/internal/testkit"
-	"kvd/test/oracle"
-
 	"github.com/chromedp/cdproto/accessibility"
 	"github.com/chromedp/cdproto/cdp"
 	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // worstContrast computes the lowest WCAG contrast ratio between any text and its background.
