@@ -142,7 +142,7 @@ func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 		}
 		rule := Retention{All: 1 + random.IntN(2), Daily: random.IntN(6)}
 		gone := rule.expired(all, anyObject)
-		keptSnapshots, keptLogs := restorable(without(all, gone))
+		keptSnapshots, keptSegments := restorable(without(all, gone))
 		before, _ := restorable(all)
 		if len(before) > 0 && len(keptSnapshots) == 0 {
 			t.Fatal("nothing is left that can be restored")
@@ -150,7 +150,7 @@ func TestInterruptedPruningLeavesARestorableBackup(t *testing.T) {
 		for range 6 {
 			cut := random.IntN(len(gone) + 1)
 			snapshots, segments := restorable(without(all, gone[:cut]))
-			if missing := lacks(snapshots, keptSnapshots) + lacks(segments, keptLogs); missing > 0 {
+			if missing := lacks(snapshots, keptSnapshots) + lacks(segments, keptSegments); missing > 0 {
 				t.Fatalf("%d points in time that are to be kept cannot be restored after %d of %d steps", missing, cut, len(gone))
 			}
 			for _, p := range rule.expired(without(all, gone[:cut]), anyObject) {

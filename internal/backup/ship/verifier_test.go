@@ -19,6 +19,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
+	"kvd/internal/replica"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/backuptest"
 )
@@ -201,9 +202,9 @@ func TestNextLeaderReadsTheBackupStateFromTheTarget(t *testing.T) {
 // After a day of postponements, the verifier logs an error.
 func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var segments testkit.Log
+		var logs testkit.Log
 		v := &verifier{destination: testShipper(nil, "").destination}
-		v.log = segments.Logger()
+		v.log = logs.Logger()
 		v.options.complete()
 		attempt := func(err error) (pause time.Duration) {
 			v.start(t.Context(), func(context.Context) verifyResult { return verifyResult{at: time.Now(), err: err} })
@@ -220,17 +221,17 @@ func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 				t.Errorf("retried after %v, want %v", pause, seconds*time.Second)
 			}
 		}
-		if segments.Count("overdue") > 0 {
-			t.Errorf("overdue within hours:\n%s", &segments)
+		if logs.Count("overdue") > 0 {
+			t.Errorf("overdue within hours:\n%s", &logs)
 		}
 		time.Sleep(maxPostponement)
 		attempt(ErrVerifySkipped)
-		if segments.Count("ERROR", "overdue", "backup-verify = false") != 1 {
-			t.Errorf("no error after a day:\n%s", &segments)
+		if logs.Count("ERROR", "overdue", "backup-verify = false") != 1 {
+			t.Errorf("no error after a day:\n%s", &logs)
 		}
 		attempt(nil)
-		if pause := attempt(ErrVerifySkipped); pause != firstVerifyRetry || segments.Count("overdue") != 1 {
-			t.Errorf("a success does not reset the backoff: %v\n%s", pause, &segments)
+		if pause := attempt(ErrVerifySkipped); pause != firstVerifyRetry || logs.Count("overdue") != 1 {
+			t.Errorf("a success does not reset the backoff: %v\n%s", pause, &logs)
 		}
 	})
 }
@@ -243,10 +244,12 @@ func TestVerificationTimeoutIsNotDamage(t *testing.T) {
 			<-ctx.Done()
 			return errors.New("signal: killed")
 		}
-		w := newDataDir(t).start(t).backUp(t.TempDir(), nil, o)
+		d := newDataDir(t)
+		d.Tune = func(o *replica.Options) { o.Heartbeat, o.Election = time.Second, 10*time.Second } // fewer ticks to simulate
+		w := d.start(t).backUp(t.TempDir(), nil, o)
 		time.Sleep(verifyTimeout + time.Hour)
-		if segments := w.logs.String(); !strings.Contains(segments, "cannot be verified now") || strings.Contains(segments, "NOT VERIFIED") {
-			t.Error(segments)
+		if logs := w.logs.String(); !strings.Contains(logs, "cannot be verified now") || strings.Contains(logs, "NOT VERIFIED") {
+			t.Error(logs)
 		}
 	})
 }

@@ -10,6 +10,7 @@ import (
 )
 
 func TestIndexBytesMatchTheHeap(t *testing.T) {
+	testkit.Slow(t)
 	const keys, perRevision = 15_000, 500
 	small := func(i int) []byte { return fmt.Appendf(nil, "k/%08d", i) }
 	scattered := func(i int) []byte { return small(i * 7919 % keys) }
