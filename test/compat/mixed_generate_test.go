@@ -168,8 +168,10 @@ func (g *mixedGenerator) avoidKnownDifferences(o *mixedOp) {
 		if d := one.GetRequestDeleteRange(); string(d.GetRangeEnd()) == "\x00" {
 			d.RangeEnd = []byte("z")
 		}
-		if read := one.GetRequestRange(); read != nil && unpatched && o.via == viaEtcd {
-			read.SortTarget = pb.RangeRequest_KEY // It also crashes on an invalid target.
+		// etcd 3.5 proposes an invalid sort target without checking it, and crashes when it applies the entry.
+		_, validTarget := pb.RangeRequest_SortTarget_name[int32(one.GetRequestRange().GetSortTarget())]
+		if !validTarget && g.old.Line == "3.5" && o.via == viaEtcd {
+			one.GetRequestRange().SortTarget = pb.RangeRequest_KEY
 		}
 	})
 }
