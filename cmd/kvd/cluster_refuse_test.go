@@ -53,9 +53,9 @@ func TestRejectedJoinReportsReasonAndChangesNothing(t *testing.T) {
 	member.signal(t, syscall.SIGTERM) // After a kill, the database may or may not list the member yet.
 	member.status(t)
 	wantRejectedUnchanged(t, one, there, "contains the data of a single-member cluster that was bootstrapped on this host", "join", token)
-	founder := newTestHost(t, "two")
-	founder.mustRunCluster(t, startManually, "create")
-	wantRejectedUnchanged(t, one, founder, "contains the certificates of another cluster", "join", token)
+	initialHost := newTestHost(t, "two")
+	initialHost.mustRunCluster(t, startManually, "create")
+	wantRejectedUnchanged(t, one, initialHost, "contains the certificates of another cluster", "join", token)
 	contrary := newTestHost(t, "two")
 	contrary.addConfig(t, "client-cert-auth = false\n")
 	wantRejectedUnchanged(t, one, contrary, "client-cert-auth is \"false\", but must be \"true\"", "join", token)

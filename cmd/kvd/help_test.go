@@ -126,7 +126,7 @@ func TestManPagesListEveryOptionAndSubcommand(t *testing.T) {
 func TestManPagesRenderWithoutWarnings(t *testing.T) {
 	groff, err := exec.LookPath("groff")
 	if err != nil {
-		t.Skip("there is no groff here")
+		t.Skip("the test needs groff")
 	}
 	for name, page := range pages(t) {
 		cmd := exec.CommandContext(t.Context(), groff, "-man", "-Tascii", "-ww", "-z")

@@ -216,7 +216,7 @@ func limitedCgroup(t *testing.T, bytes int) (dir string) {
 			return dir
 		}
 	}
-	t.Skip("no control group with a limit of memory can be made here")
+	t.Skip("the test cannot create a cgroup with a memory limit")
 	return ""
 }
 

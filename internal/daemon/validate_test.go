@@ -86,7 +86,7 @@ func TestValidateWarnsAboutExpiredCertificates(t *testing.T) {
 
 func TestRunAsUserAppliesThatUsersPermissions(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("only root can")
+		t.Skip("the test needs root")
 	}
 	nobody, err := user.Lookup("nobody")
 	if err != nil {

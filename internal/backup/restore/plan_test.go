@@ -69,7 +69,7 @@ func TestPlanFindsPointsInTimeDespiteClockJumps(t *testing.T) {
 	}
 }
 
-// A time before that of the first snapshot is found if the clock was later set back to it.
+// A time before the first snapshot is found if the clock was later set back to it.
 func TestPlanFindsATimeToWhichTheClockWasSetBack(t *testing.T) {
 	const one = "000001-00000000"
 	p := backuptest.NewBuilder(t)

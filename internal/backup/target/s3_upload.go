@@ -36,7 +36,7 @@ const (
 // A Stream is content of unknown size for Create, with the facts that a target needs to save memory.
 type Stream struct {
 	io.Reader
-	MaxSize     int64 // an estimate from above
+	MaxSize     int64 // an estimated upper bound
 	BufferBytes int64 // memory that the upload should not exceed, unless the target needs more
 }
 

@@ -64,7 +64,7 @@ func TestManPagesContainTheHelpTexts(t *testing.T) {
 func TestManRendersThePagesWithoutAWarning(t *testing.T) {
 	groff, err := exec.LookPath("groff")
 	if err != nil {
-		t.Skip("there is no groff here")
+		t.Skip("the test needs groff")
 	}
 	page := manPage(tree().Commands()[0].Commands()[0])
 	cmd := exec.CommandContext(t.Context(), groff, "-man", "-Tascii", "-ww", "-z")

@@ -21,7 +21,7 @@ import (
 )
 
 // UnknownNameError means that an argument is neither a valid ID nor the name of a member. Its text
-// is that of the error from parsing the ID.
+// is the same as the error from parsing the ID.
 type UnknownNameError struct {
 	error
 	Name string

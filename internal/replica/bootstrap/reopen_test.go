@@ -86,7 +86,7 @@ func TestCorruptFilesAreRejectedUnchanged(t *testing.T) {
 		}
 		expectRejection(t, o, nil, o.Paths().Database, "corrupt", "if the other members are healthy, fetch the data from them (kvd member rejoin); restore the cluster from a snapshot (kvd snapshot restore) only if")
 	})
-	t.Run("database cut short", func(t *testing.T) {
+	t.Run("truncated database", func(t *testing.T) {
 		o := singleMember(t.TempDir())
 		runMember(t, o, 3, 2)
 		testkit.Must(t, os.Truncate(o.Paths().Database, int64(os.Getpagesize())))
