@@ -40,7 +40,7 @@ type clusterWorkload struct {
 func clusterWorkloads() []clusterWorkload {
 	linear := func(c caller) op { return getOp(c, false) }
 	return []clusterWorkload{
-		spread("put3", 64, 9, (*clusterStage).servers, putOp),
+		withAllocations(spread("put3", 64, 9, (*clusterStage).servers, putOp)),
 		spread("put3x512", 512, 24, (*clusterStage).servers, putOp),
 		spread("get3", 64, 8, func(cs *clusterStage) []*process { return cs.others }, linear),
 		{calmName3, watchCalm3},
@@ -61,6 +61,15 @@ func spread(name string, count, conns int, to func(cs *clusterStage) []*process,
 		}
 		defer closeAll()
 		return cs.callers(ctx, name, all, count, build)
+	}}
+}
+
+// withAllocations returns the workload with the members' allocations among its results.
+func withAllocations(w clusterWorkload) clusterWorkload {
+	return clusterWorkload{w.name, func(ctx context.Context, cs *clusterStage) (metrics, error) {
+		counting := *cs
+		counting.countsAllocations = true
+		return w.run(ctx, &counting)
 	}}
 }
 

@@ -18,6 +18,7 @@ type isolatedWorkload struct {
 func isolatedWorkloads() []isolatedWorkload {
 	return []isolatedWorkload{
 		{clusterWorkload: clusterWorkload{kubernetesName, largeKubernetes().run}, members: clusterSize, tls: true},
+		{clusterWorkload: clusterWorkload{"memkubernetes", largeKubernetes().memory}, members: clusterSize, tls: true},
 		{clusterWorkload: diskWrites("disk10", 10), members: 1},
 		{clusterWorkload: diskWrites("disk1000", 1000), members: 1},
 		{clusterWorkload: idle("idle"), members: 1},

@@ -31,7 +31,7 @@ func (k kubernetes) run(ctx context.Context, cs *clusterStage) (metrics, error) 
 	var best, last metrics
 	err := k.serve(ctx, cs.servers(), func(ctx context.Context, a *apiServers) error {
 		_, err := highestRate(firstRate, func(rate float64) (passed bool, err error) {
-			last, passed, err = a.trial(ctx, &cs.stage, rate, cs.options.p99Limit)
+			last, passed, err = a.trial(ctx, &cs.stage, kubernetesName, rate, cs.options.p99Limit)
 			if passed {
 				best = last // Each rate that passes is higher than those that passed before.
 			}
@@ -76,13 +76,13 @@ func (k kubernetes) serve(ctx context.Context, members []*process, f func(ctx co
 
 // trial writes at one rate for the stage's duration. It passes if the writes meet their limit
 // and the watches keep up, so a server gains nothing by postponing events.
-func (a *apiServers) trial(ctx context.Context, st *stage, rate float64, limit time.Duration) (m metrics, passed bool, err error) {
+func (a *apiServers) trial(ctx context.Context, st *stage, name string, rate float64, limit time.Duration) (m metrics, passed bool, err error) {
 	const watchLag = time.Second // how long after the last write its event may arrive
 	ops := make([]op, a.writers)
 	for i := range ops {
 		ops[i] = a.writer(i).write
 	}
-	m, err = st.window(kubernetesName, func() (tally, error) {
+	m, err = st.window(name, func() (tally, error) {
 		t, met, err := schedule{rate, st.duration, limit}.run(ctx, ops)
 		if err != nil {
 			return t, err

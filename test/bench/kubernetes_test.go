@@ -27,7 +27,7 @@ func TestKubernetesTrafficIsCheckedAndCompacted(t *testing.T) {
 	_, err := runSmall(t, isolatedWorkload{members: clusterSize, tls: true}, func(ctx context.Context, cs *clusterStage) (metrics, error) {
 		kv := oracle.NewClient(t, clientv3.Config{Endpoints: []string{cs.process.addr}})
 		return nil, k.serve(ctx, cs.servers(), func(ctx context.Context, a *apiServers) error {
-			m, _, err := a.trial(ctx, &cs.stage, 1000, time.Minute)
+			m, _, err := a.trial(ctx, &cs.stage, kubernetesName, 1000, time.Minute)
 			testkit.Must(t, err)
 			wantFigures(t, m, sustainedRate, latencyTail, cpuPerOp)
 			for r, want := range map[resource]struct{ writes, keys int64 }{nodeLeases: {100, 50}, pods: {60, 400}} {

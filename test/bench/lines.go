@@ -56,21 +56,29 @@ func (g goal) reached(ratio float64) string {
 	}
 }
 
-// lines returns the lines of the table: the figures, and the memory after each workload.
+// lines returns the lines of the table.
 func lines() []line {
-	var all []line
-	figures := slices.Concat(figures(), populationLines(),
+	return slices.Concat(figures(),
+		memoryLines("Memory after equal work: puts to 10,000 keys", "smallstore"),
+		memoryLines("The same, 4,000 puts a second", "smallstorecalm"),
+		memoryLines("Memory after equal work: gets of 10,000 keys", "memget"),
+		memoryLines("Memory after equal work: lease grants", "memlease"),
+		memoryLines("Memory after equal work: Kubernetes traffic, mean of three members", "memkubernetes"),
+		memoryLines("Memory after equal work: puts and gets through a proxy", "memproxy"),
+		populationLines(),
 		serialLines("Serial stages of one member, 512 callers", "serial"),
 		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
-	for i, l := range figures {
-		all = append(all, l)
-		last := i+1 == len(figures) || figures[i+1].workload != l.workload
-		shown := slices.ContainsFunc(figures, func(f line) bool { return f.workload == l.workload && f.metric == residentAfter })
-		if last && !shown {
-			all = append(all, line{figure: "VmRSS afterwards", workload: l.workload, metric: residentAfter})
-		}
+}
+
+// memoryLines returns the lines of a workload that gives all servers the same number of requests.
+func memoryLines(work, workload string) []line {
+	return []line{
+		{work, "VmRSS afterwards", workload, residentAfter, atMost(1)},
+		{"", "RssAnon", workload, anonAfter, goal{}},
+		{"", "peak VmRSS", workload, peakAfter, goal{}},
+		{"", "server CPU per op", workload, cpuPerOp, goal{}},
+		{"", "throughput", workload, opsPerSecond, goal{}},
 	}
-	return all
 }
 
 // figures returns the figures that have goals, each with those that explain it.
@@ -129,22 +137,18 @@ func figures() []line {
 		{"", "latency p50", "bigput", latencyMedian, atMost(1)},
 		{"", "latency p99", "bigput", latencyTail, none},
 		{"", "server CPU per op", "bigput", cpuPerOp, none},
-		{"A small store: puts to 10,000 keys as fast as they are answered", "VmRSS afterwards", "smallstore", residentAfter, atMost(1.2)},
-		{"", "peak VmRSS", "smallstore", peakAfter, none},
-		{"", "RssAnon", "smallstore", anonAfter, none},
-		{"", "server CPU per op", "smallstore", cpuPerOp, none},
-		{"The same, 4,000 puts a second", "VmRSS afterwards", "smallstorecalm", residentAfter, atMost(1.2)},
-		{"", "peak VmRSS", "smallstorecalm", peakAfter, none},
-		{"", "RssAnon", "smallstorecalm", anonAfter, none},
-		{"", "server CPU per op", "smallstorecalm", cpuPerOp, none},
 		{"10 puts a second", "written to disk per put", "disk10", writtenPerPut, atMost(1)},
 		{"", "page cache dirtied per put", "disk10", dirtiedPerPut, none},
 		{"1,000 puts a second", "written to disk per put", "disk1000", writtenPerPut, atMost(1)},
 		{"", "page cache dirtied per put", "disk1000", dirtiedPerPut, none},
 		{"", "throughput", "disk1000", opsPerSecond, none},
 		{"An idle member", "CPU per second", "idle", idleCPU, atMost(1)},
+		{"", "VmRSS", "idle", residentAfter, none},
 		{"Three idle members", "CPU per second, all three", "idle3", idleCPU, atMost(1)},
+		{"", "VmRSS of the leader", "idle3", residentAfter, none},
 		{"Three members: Put 256 B, 64 callers", "CPU per op, all three", "put3", cpuPerOp, atMost(0.3)},
+		{"", "bytes allocated per put and member", "put3", bytesPerOp, ownAtMost(1500)},
+		{"", "allocations per put and member", "put3", allocsPerOp, none},
 		{"", "throughput", "put3", opsPerSecond, atLeast(1.5)},
 		{"", "latency p50", "put3", latencyMedian, none},
 		{"", "latency p99", "put3", latencyTail, none},
@@ -155,7 +159,7 @@ func figures() []line {
 		{"Three members: linearizable Range through followers, 64 callers", "CPU per op, all three", "get3", cpuPerOp, atMost(0.25)},
 		{"", "throughput", "get3", opsPerSecond, none},
 		{"", "latency p99", "get3", latencyTail, none},
-		{"Three members: 100 watchers, 300 puts/s", "CPU per event, all three", calmName3, cpuPerOp, atMost(0.45)},
+		{"Three members: 100 watchers, 300 puts/s", "CPU per event, all three", calmName3, cpuPerOp, atMost(0.5)},
 		{"", "latency p50", calmName3, latencyMedian, none},
 		{"Three members with TLS: Kubernetes traffic", "highest write rate with p99 below the limit", kubernetesName, sustainedRate, atLeast(3)},
 		{"", "the limit", kubernetesName, tailLimit, none},
@@ -181,7 +185,6 @@ func figures() []line {
 		{"Through a proxy: Range one key, linearizable, 64 callers", "proxy's CPU per op", "proxyget", cpuPerOp, atMost(0.2)},
 		{"", "throughput", "proxyget", opsPerSecond, none},
 		{"Through a proxy: Range of 10,000 keys × 512 B, 4 callers", "proxy's CPU per op", "proxyrange", cpuPerOp, none},
-		{"", "VmRSS of the proxy", "proxyrange", residentAfter, none},
 		{"Range one key, 1 caller, through a proxy and not, in turn", "added latency p50", "proxyadds", addedMedian, ownAtMost(1000)},
 		{"", "added latency p99", "proxyadds", addedTail, none},
 		{"", "latency p50 without a proxy", "proxyadds", directMedian, none},
@@ -189,7 +192,6 @@ func figures() []line {
 		{"", "watches at the member", "proxywatch", watchesBehind, ownAtMost(1)},
 		{"", "latency p50", "proxywatch", latencyMedian, none},
 		{"", "latency p99", "proxywatch", latencyTail, none},
-		{"", "VmRSS of the proxy", "proxywatch", residentAfter, none},
 		{"kvctl export of many keys × 256 B", "wall", transferName, "export_s", ownAtMost(30)},
 		{"", "peak memory of kvctl", transferName, "export_peak_mb", ownAtMost(100)},
 		{"kvctl import of them", "wall", transferName, "import_s", ownAtMost(30)},

@@ -1,10 +1,10 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -36,8 +36,11 @@ type proxyWorkload struct {
 	run  func(ctx context.Context, ps *proxyStage) (metrics, error)
 }
 
+// proxyWorkloads returns the workloads in the order in which they run through one proxy. The workload that compares
+// memory comes first, because it needs a new proxy.
 func proxyWorkloads() []proxyWorkload {
 	return []proxyWorkload{
+		{"memproxy", proxyMemory},
 		through("proxyput", 64, 8, putOp),
 		through("proxyget", 64, 8, func(c caller) op { return getOp(c, false) }),
 		{"proxyadds", added},
@@ -143,21 +146,37 @@ func watchesAt(ctx context.Context, url string) (float64, error) {
 
 // scrape returns the value of a Prometheus series without labels.
 func scrape(ctx context.Context, url, name string) (float64, error) {
-	ask, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	values, err := scrapeAll(ctx, url, name)
 	if err != nil {
 		return 0, err
+	}
+	return values[0], nil
+}
+
+// scrapeAll is scrape for several series, which it takes from one response.
+func scrapeAll(ctx context.Context, url string, names ...string) ([]float64, error) {
+	ask, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
 	}
 	answer, err := http.DefaultClient.Do(ask)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer answer.Body.Close()
-	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
-		if value, found := strings.CutPrefix(lines.Text(), name+" "); found {
-			return strconv.ParseFloat(value, 64)
+	text, err := io.ReadAll(answer.Body)
+	if err != nil {
+		return nil, err
+	}
+	values := make([]float64, len(names))
+	for i, name := range names {
+		_, rest, _ := strings.Cut(string(text), "\n"+name+" ")
+		value, _, _ := strings.Cut(rest, "\n")
+		if values[i], err = strconv.ParseFloat(value, 64); err != nil {
+			return nil, fmt.Errorf("%s has no metric %s", url, name)
 		}
 	}
-	return 0, fmt.Errorf("%s has no metric %s", url, name)
+	return values, nil
 }
 
 // proxyArgs is the command line of a proxy in front of a member.

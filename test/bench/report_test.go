@@ -145,16 +145,13 @@ func TestAnOlderBuildHasItsColumns(t *testing.T) {
 	}
 }
 
-func TestEveryWorkloadShowsItsMemory(t *testing.T) {
-	with := map[string]int{}
-	for _, l := range lines() {
-		if with[l.workload] += 0; l.metric == residentAfter {
-			with[l.workload]++
-		}
+func TestMemoryIsNotComparedAfterEqualTime(t *testing.T) {
+	r := &results{}
+	for _, name := range []string{"put", "put3", kubernetesName, "proxyrange", "memget"} {
+		m := metrics{residentAfter: 100, anonAfter: 50}
+		r.Measurements = append(r.Measurements, measurement{Workload: name, Subject: kvdName, Round: 1, Metrics: m})
 	}
-	for name, n := range with {
-		if n != 1 {
-			t.Errorf("%s has %d lines of resident memory, want 1", name, n)
-		}
+	if table := r.table(); len(table) != 2 || !strings.Contains(table[0][0], "equal work: gets") {
+		t.Errorf("got %q, want only VmRSS and RssAnon of memget", table)
 	}
 }

@@ -2,30 +2,44 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"time"
 )
 
+// This file has the workloads that compare memory. Each gives all servers the same number of requests, because a
+// request can leave a revision, a lease or garbage, and a faster server would get more requests in the same time.
+// The numbers of requests are for each second of -duration.
+
 // smallKeys are the keys of a small store.
 var smallKeys = space{prefix: "/registry/pods/bench/pod-", n: 10_000, bytes: 256}
 
-// smallStoreWorkloads measure the memory of a small store under load. Each uses a new, empty server. All servers
-// get the same number of puts, because each put leaves a revision.
+// smallStoreWorkloads measure the memory of a small store under load. Each uses a new, empty server.
 func smallStoreWorkloads() []workload {
+	calmPut := func(c caller) op { return authPut{perSecond: 4000}.paced(smallKeys.put(c)) }
+	gets := fixedWork{"memget", 25_000, func(c caller) op { return smallKeys.get(c, false) }}
+	fillAndGet := func(ctx context.Context, st *stage) (metrics, error) {
+		if err := fill(ctx, st.process.addr, smallKeys); err != nil {
+			return nil, err
+		}
+		return gets.run(ctx, st)
+	}
 	return []workload{
-		{"smallstore", "A small store: puts to 10,000 keys as fast as they are answered", smallStore{"smallstore", 25_000, 0}.run},
-		{"smallstorecalm", "A small store: 4,000 puts a second to 10,000 keys", smallStore{"smallstorecalm", 12_000, 4000}.run},
+		{"smallstore", "A small store: puts to 10,000 keys as fast as they are answered", fixedWork{"smallstore", 25_000, smallKeys.put}.run},
+		{"smallstorecalm", "A small store: 4,000 puts a second to 10,000 keys", fixedWork{"smallstorecalm", 12_000, calmPut}.run},
+		{gets.name, "A small store: gets of 10,000 keys", fillAndGet},
+		{"memlease", "A small store: lease grants", fixedWork{"memlease", 20_000, leaseOp}.run},
 	}
 }
 
-// smallStore is puts by 64 callers.
-type smallStore struct {
-	name      string
-	puts      int // for each second of -duration
-	perSecond int // 0: as fast as they are answered
+// fixedWork is a fixed number of operations by 64 callers on 8 connections.
+type fixedWork struct {
+	name  string
+	count int
+	build func(c caller) op
 }
 
-func (s smallStore) run(ctx context.Context, st *stage) (metrics, error) {
+func (w fixedWork) run(ctx context.Context, st *stage) (metrics, error) {
 	conns, closeAll, err := dialMany(st.process.addr, 8)
 	if err != nil {
 		return nil, err
@@ -33,17 +47,65 @@ func (s smallStore) run(ctx context.Context, st *stage) (metrics, error) {
 	defer closeAll()
 	ops := make([]op, authCallers)
 	for i := range ops {
-		ops[i] = authPut{perSecond: s.perSecond}.paced(smallKeys.put(caller{conn: conns[i%len(conns)], id: i, seed: st.seed}))
+		ops[i] = w.build(caller{conn: conns[i%len(conns)], id: i, seed: st.seed})
 	}
-	puts := int64(float64(s.puts) * st.duration.Seconds())
-	m, err := st.window(s.name, func() (tally, error) { return drive(ctx, ops, 10*time.Minute, puts) })
+	count := int64(float64(w.count) * st.duration.Seconds())
+	m, err := st.window(w.name, func() (tally, error) { return drive(ctx, ops, 10*time.Minute, count) })
 	if err != nil {
 		return nil, err
 	}
-	st.profile.heap(st.process, s.name)
-	mem, err := memoryOf(st.process.pid())
-	m[peakAfter] = float64(mem.Peak) / 1e6
+	return m, st.memoryAfter(w.name, count, m)
+}
+
+// proxyMemory puts and gets through a proxy. One operation is both requests.
+func proxyMemory(ctx context.Context, ps *proxyStage) (metrics, error) {
+	putAndGet := func(c caller) op {
+		put, get := putOp(c), getOp(c, false)
+		return func(ctx context.Context) error {
+			if err := put(ctx); err != nil {
+				return err
+			}
+			return get(ctx)
+		}
+	}
+	return fixedWork{"memproxy", 6000, putAndGet}.run(ctx, &ps.stage)
+}
+
+// memory writes for twice the stage's duration, at a rate that etcd sustains on two cores.
+func (k kubernetes) memory(ctx context.Context, cs *clusterStage) (m metrics, err error) {
+	const rate = 250
+	st := cs.stage
+	st.duration *= 2
+	err = k.serve(ctx, st.servers(), func(ctx context.Context, a *apiServers) (err error) {
+		if m, _, err = a.trial(ctx, &st, "memkubernetes", rate, 0); err != nil {
+			return err
+		}
+		return st.memoryAfter("memkubernetes", int64(rate*st.duration.Seconds()), m)
+	})
 	return m, err
+}
+
+// memoryAfter checks that m is the result of so many operations, and sets its memory to the mean of the servers.
+func (st *stage) memoryAfter(workload string, ops int64, m metrics) error {
+	if m["ops"] != float64(ops) {
+		return fmt.Errorf("only %.0f of %d operations completed", m["ops"], ops)
+	}
+	var mean memory
+	n := int64(len(st.servers()))
+	for _, p := range st.servers() {
+		mem, err := memoryOf(p.pid())
+		if err != nil {
+			return err
+		}
+		mean.Resident += mem.Resident / n
+		mean.Anon += mem.Anon / n
+		mean.File += mem.File / n
+		mean.Peak += mem.Peak / n
+	}
+	m.addMemory(mean)
+	m[peakAfter] = float64(mean.Peak) / 1e6
+	st.profile.heap(st.process, workload)
+	return nil
 }
 
 // smallStores runs the small-store workloads on each subject in turn.

@@ -30,6 +30,8 @@ const (
 	residentAfter = "rss_mb"
 	anonAfter     = "rss_anon_mb"
 	fileAfter     = "rss_file_mb"
+	bytesPerOp    = "allocated_per_op_bytes" // on the Go heap, by the average server
+	allocsPerOp   = "allocations_per_op"
 )
 
 // stage is the setting of a workload: a ready server and the duration of the load.
@@ -41,6 +43,8 @@ type stage struct {
 	limit    int64 // of operations
 	seed     uint64
 	profile  profiler
+
+	countsAllocations bool // window reads the servers' metrics, too
 }
 
 // workload is a named load whose figures appear in the table.
@@ -56,6 +60,10 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	for _, p := range st.servers() {
 		profiled := st.profile.begin(p, workload, st.duration)
 		defer profiled()
+	}
+	bytesBefore, allocsBefore, err := st.allocated()
+	if err != nil {
+		return nil, err
 	}
 	before, err := usageOfAll(st.servers())
 	if err != nil {
@@ -81,6 +89,10 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	if err != nil {
 		return nil, err
 	}
+	bytes, allocs, err := st.allocated()
+	if err != nil {
+		return nil, err
+	}
 	ops := float64(t.ops)
 	m := metrics{
 		"ops":        ops,
@@ -91,11 +103,34 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 		writtenPerOp: float64(after.WriteBytes-before.WriteBytes) / ops,
 	}
 	m.addMemory(mem)
+	if st.countsAllocations {
+		m[bytesPerOp] = (bytes - bytesBefore) / ops
+		m[allocsPerOp] = (allocs - allocsBefore) / ops
+	}
 	if len(t.latencies) > 0 {
 		m[latencyMedian] = micros(time.Duration(percentile(t.latencies, 50)))
 		m[latencyTail] = micros(time.Duration(percentile(t.latencies, 99)))
 	}
 	return m, nil
+}
+
+// allocated returns the bytes and objects that the average server has allocated so far, if the stage counts them.
+func (st *stage) allocated() (bytes, objects float64, err error) {
+	if !st.countsAllocations {
+		return 0, 0, nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	n := float64(len(st.servers()))
+	for _, p := range st.servers() {
+		values, err := scrapeAll(ctx, "http://"+p.addr+"/metrics", "go_memstats_alloc_bytes_total", "go_memstats_mallocs_total")
+		if err != nil {
+			return 0, 0, err
+		}
+		bytes += values[0] / n
+		objects += values[1] / n
+	}
+	return bytes, objects, nil
 }
 
 // servers returns all processes whose CPU time counts.

@@ -43,6 +43,24 @@ func TestWorkloads(t *testing.T) {
 		})
 	}
 	t.Run("through a proxy", func(t *testing.T) { testProxyWorkloads(t, *st) })
+	t.Run("memory is read after a fixed number of requests", func(t *testing.T) {
+		short := *st
+		short.duration = 10 * time.Millisecond
+		want := map[string]float64{"smallstore": 250, "smallstorecalm": 120, "memget": 250, "memlease": 200}
+		for _, w := range smallStoreWorkloads() {
+			m := testkit.Value(w.run(ctx, &short))(t)
+			wantFigures(t, m, residentAfter, anonAfter, peakAfter)
+			if m["ops"] != want[w.name] {
+				t.Errorf("%s: %v requests, want %v", w.name, m["ops"], want[w.name])
+			}
+		}
+	})
+	t.Run("allocations are counted per put", func(t *testing.T) {
+		m := testkit.Value(clusterWorkloads()[0].run(ctx, &clusterStage{stage: *st}))(t)
+		if m[bytesPerOp] < float64(small.bytes) || m[allocsPerOp] < 1 || m[allocsPerOp] > m[bytesPerOp]/8 {
+			t.Errorf("%v bytes in %v allocations", m[bytesPerOp], m[allocsPerOp])
+		}
+	})
 	t.Run("the CPU of all members counts", func(t *testing.T) {
 		one := testkit.Value(usageOfAll(st.servers()))(t)
 		three := testkit.Value(usageOfAll((&stage{process: member, others: []*process{member, member}}).servers()))(t)
