@@ -21,7 +21,11 @@ type fileReader struct {
 	file   *File
 	closed bool
 
-	readAheadOffset int // offset of the last read-ahead request
+	cursor       *bolt.Cursor // reused by Value, because a range read looks up one row for each key
+	cursorBucket Bucket
+
+	recent          rowGroup // the rows read since the last call of readAhead
+	readAheadOffset int      // offset of the last read-ahead request
 }
 
 // newReader opens a reader of the current state.
@@ -76,11 +80,20 @@ func (f *File) OpenReads() int {
 // Value implements Reader.
 func (r *fileReader) Value(bucket Bucket, key []byte) []byte {
 	defer r.catchCorruption()
-	b := r.tx.Bucket([]byte(bucket))
-	if b == nil {
+	if r.cursor == nil || r.cursorBucket != bucket {
+		b := r.tx.Bucket([]byte(bucket))
+		if b == nil {
+			return nil
+		}
+		r.cursor = b.Cursor()
+		r.cursorBucket = bucket
+	}
+	found, value := r.cursor.Seek(key)
+	if !bytes.Equal(found, key) {
 		return nil
 	}
-	return b.Get(key)
+	r.noteRow(found, value)
+	return value
 }
 
 // Scan implements Reader.
@@ -130,9 +143,7 @@ func (r *fileReader) next(c *bolt.Cursor, rows []row) []row {
 		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(key)), len(key))
 		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // covers the value's first fields
 		rows = append(rows, row{key: key, value: value})
-	}
-	if len(rows) == scanAhead {
-		r.readAhead(rows)
+		r.noteRow(key, value)
 	}
 	return rows
 }
@@ -234,20 +245,41 @@ const (
 	readAheadBytes = 128 << 10
 	// Rows count as contiguous if they span at most readAheadSpread times their total size.
 	readAheadSpread = 4
+	// A group of rows is complete when it reaches one of these limits. It has at least two rows.
+	groupRows  = 32
+	groupBytes = readAheadBytes / 4
 )
 
-// readAhead asks the kernel to read the next part of the file if the given rows are contiguous, as
-// appended rows are. bbolt advises the kernel to read single pages, so a long scan of an uncached
-// file would otherwise wait for the disk at every page.
-func (r *fileReader) readAhead(rows []row) {
-	data := r.handle.db.Info().Data
-	size := 0
-	offsetOf := func(entry row) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(entry.key))) - data) }
-	for _, entry := range rows {
-		size += len(entry.key) + len(entry.value)
+// rowGroup describes rows that were read one after the other.
+type rowGroup struct {
+	firstKey    []byte
+	rows, bytes int
+}
+
+// noteRow records that a row was read, and calls readAhead for each complete group of rows. The key
+// must be a slice that bbolt returned.
+func (r *fileReader) noteRow(key, value []byte) {
+	g := &r.recent
+	if g.rows == 0 {
+		g.firstKey = key
 	}
-	first := offsetOf(rows[0])
-	last := offsetOf(rows[len(rows)-1])
+	g.rows++
+	g.bytes += len(key) + len(value)
+	if g.rows == groupRows || g.rows > 1 && g.bytes >= groupBytes {
+		r.readAhead(g.firstKey, key, g.bytes)
+		*g = rowGroup{}
+	}
+}
+
+// readAhead asks the kernel to read the next part of the file if the rows from firstKey to lastKey,
+// which have the given total size, are contiguous, as appended rows are. bbolt advises the kernel to
+// read single pages, so a long scan or range read of an uncached file would otherwise wait for the
+// disk at every page.
+func (r *fileReader) readAhead(firstKey, lastKey []byte, size int) {
+	data := r.handle.db.Info().Data
+	offsetOf := func(key []byte) int { return int(uintptr(unsafe.Pointer(unsafe.SliceData(key))) - data) }
+	first := offsetOf(firstKey)
+	last := offsetOf(lastKey)
 	next := (last/readAheadBytes + 1) * readAheadBytes
 	contiguous := first >= 0 && last >= first && last-first <= readAheadSpread*size
 	if !contiguous || next == r.readAheadOffset || int64(next) >= r.tx.Size() {

@@ -49,3 +49,90 @@ func TestScanOfUncachedFileReadsAhead(t *testing.T) {
 func TestDefragmentOfUncachedFileReadsAhead(t *testing.T) {
 	wantFewWaits(t, func(f *File) { testkit.Must(t, f.Defragment(t.Context())) })
 }
+
+func TestLookupsOfAdjacentRowsReadAhead(t *testing.T) {
+	const rangeRows = 256 // a range read reopens its reader at this interval
+	wantFewWaits(t, func(f *File) {
+		for first := 0; first < uncachedRows; first += rangeRows {
+			r := testkit.Value(f.Read())(t)
+			for i := first; i < min(first+rangeRows, uncachedRows); i++ {
+				if r.Value(Key, revision(i)) == nil {
+					t.Errorf("row %d is missing", i)
+				}
+			}
+			testkit.Must(t, r.Close())
+		}
+	})
+}
+
+func TestOnlyAdjacentRowsAreReadAhead(t *testing.T) {
+	const rows = 200
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	var b Batch
+	for i := range rows {
+		b.Put(Key, revision(i), make([]byte, groupBytes))
+	}
+	testkit.Must(t, f.Commit(ConsistentIndex{Index: 1}, &b))
+	for _, c := range []struct {
+		name string
+		rows []int
+		want bool
+	}{
+		{"one large row", []int{10}, false},
+		{"scattered rows", []int{10, 100, 150, 50}, false},
+		{"adjacent large rows", []int{10, 11}, true},
+	} {
+		r := testkit.Value(f.newReader())(t)
+		for _, i := range c.rows {
+			r.Value(Key, revision(i))
+		}
+		if got := r.readAheadOffset != 0; got != c.want {
+			t.Errorf("%s: read ahead is %t, want %t", c.name, got, c.want)
+		}
+		testkit.Must(t, r.Close())
+	}
+}
+
+func TestRepeatedLookupsDoNotAllocate(t *testing.T) {
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	fill(t, f, 0, 1000)
+	r := testkit.Value(f.Read())(t)
+	defer r.Close()
+	first := revision(0)
+	last := revision(999)
+	allocations := testing.AllocsPerRun(10, func() {
+		r.Value(Key, first)
+		r.Value(Key, last)
+	})
+	if allocations > 0 {
+		t.Errorf("%v allocations for two lookups, want 0", allocations)
+	}
+}
+
+func TestLookupDoesNotDependOnEarlierLookups(t *testing.T) {
+	f := open(t, filepath.Join(t.TempDir(), "db"))
+	var b Batch
+	b.Put(Key, []byte("a"), []byte("key a"))
+	b.Put(Key, []byte("c"), []byte("key c"))
+	b.Put(Lease, []byte("a"), []byte("lease a"))
+	testkit.Must(t, f.Commit(ConsistentIndex{Index: 1}, &b))
+	r := testkit.Value(f.Read())(t)
+	defer r.Close()
+	for _, c := range []struct {
+		bucket    Bucket
+		key, want string
+	}{
+		{Key, "c", "key c"},
+		{Key, "b", ""},
+		{Key, "d", ""},
+		{Key, "a", "key a"},
+		{Lease, "a", "lease a"},
+		{"missing", "a", ""},
+		{"missing", "a", ""},
+		{Key, "a", "key a"},
+	} {
+		if got := r.Value(c.bucket, []byte(c.key)); string(got) != c.want {
+			t.Errorf("row %s of bucket %s holds %q, want %q", c.key, c.bucket, got, c.want)
+		}
+	}
+}
