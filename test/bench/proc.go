@@ -14,6 +14,7 @@ import (
 // together, also those that have ended.
 type usage struct {
 	CPU        time.Duration // user and system
+	ReadBytes  int64         // fetched from the disk, not from the page cache
 	WriteBytes int64         // sent to the disk, as the kernel accounts it
 }
 
@@ -26,7 +27,7 @@ func usageOf(pid int) (usage, error) {
 	// /proc/PID/io may be forbidden; the figure is then missing, which is no
 	// reason to lose the others.
 	io, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
-	return usage{CPU: cpu, WriteBytes: numberAfter(io, "write_bytes:")}, nil
+	return usage{CPU: cpu, ReadBytes: numberAfter(io, "read_bytes:"), WriteBytes: numberAfter(io, "write_bytes:")}, nil
 }
 
 // cpuClock reads the kernel's CPU clock of a process: nanoseconds, where

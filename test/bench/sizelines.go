@@ -27,6 +27,7 @@ func sizeLines() []sizeLine {
 		{"Put to any key: CPU", "put", cpuPerOp, true, nil},
 		{"Range of one of 100,000 keys: CPU", "get", cpuPerOp, true, nil},
 		{"Range of any key: CPU", "getall", cpuPerOp, true, nil},
+		{"the same: read from the disk", "getall", readPerOp, false, nil},
 		{"update of one of 100,000 keys: CPU", "update", cpuPerOp, true, nil},
 		{"page of 100 keys: CPU", "page", cpuPerOp, true, nil},
 		{"compaction of as many rows: CPU", "compact", cpuTime, true, nil},
@@ -86,6 +87,9 @@ func (r *results) sizesTable(subject string) [][]string {
 			if row = append(row, cell); i > 0 && (math.IsNaN(growth) || ratio > growth) {
 				growth = ratio
 			}
+		}
+		if math.IsInf(growth, 1) { // the first size has a value of zero
+			growth = math.NaN()
 		}
 		goal, reached := l.evaluate(values, growth)
 		cells = append(cells, append(row, figure("", growth), goal, reached))

@@ -71,7 +71,7 @@ func (g *growingStore) load(ctx context.Context, st *stage, name string, among, 
 		})
 		return done[1], err
 	})
-	return metrics{cpuPerOp: own[cpuPerOp], controlPrefix + cpuPerOp: control[cpuPerOp]}, err
+	return metrics{cpuPerOp: own[cpuPerOp], readPerOp: own[readPerOp], controlPrefix + cpuPerOp: control[cpuPerOp]}, err
 }
 
 // compactBoth removes what the writes have left behind, in the control and then in the store.

@@ -26,6 +26,7 @@ const (
 	opsPerSecond  = "ops_per_s"
 	latencyMedian = "p50_us"
 	latencyTail   = "p99_us"
+	readPerOp     = "read_per_op_bytes"
 	writtenPerOp  = "written_bytes_per_op"
 	residentAfter = "rss_mb"
 	anonAfter     = "rss_anon_mb"
@@ -100,6 +101,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 		opsPerSecond: ops / t.wall.Seconds(),
 		cpuPerOp:     micros(after.CPU-before.CPU) / ops,
 		generatorCPU: micros(ownAfter-own) / ops,
+		readPerOp:    float64(after.ReadBytes-before.ReadBytes) / ops,
 		writtenPerOp: float64(after.WriteBytes-before.WriteBytes) / ops,
 	}
 	m.addMemory(mem)
@@ -145,6 +147,7 @@ func usageOfAll(ps []*process) (usage, error) {
 			return usage{}, err
 		}
 		sum.CPU += u.CPU
+		sum.ReadBytes += u.ReadBytes
 		sum.WriteBytes += u.WriteBytes
 	}
 	return sum, nil
