@@ -327,6 +327,12 @@ func servingMember(t testing.TB, s *fakeMember, m Member, o Options, log *slog.L
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	testkit.Must(t, err)
 	a := s.services(m, o, log)
+	return servingOn(t, l, l.Addr().String(), s, a, dial...), a
+}
+
+// servingOn runs the services of s on a listener, and returns a connection to the listener's gRPC target.
+func servingOn(t testing.TB, l net.Listener, target string, s *fakeMember, a *Server, dial ...grpc.DialOption) *grpc.ClientConn {
+	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -340,12 +346,12 @@ func servingMember(t testing.TB, s *fakeMember, m Member, o Options, log *slog.L
 		}
 	})
 	dial = append(dial, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)))
-	conn, err := grpc.NewClient(l.Addr().String(), dial...)
+	conn, err := grpc.NewClient(target, dial...)
 	testkit.Must(t, err)
 	t.Cleanup(func() {
 		conn.Close()
 		cancel()
 		running.Wait()
 	})
-	return conn, a
+	return conn
 }

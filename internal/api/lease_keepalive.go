@@ -70,6 +70,9 @@ type renewals struct {
 	// order.
 	pending atomic.Int32
 	ownSlot chan struct{} // semaphore for the renewal that needs none of leases.renewalSlots
+	// forwardFailed is set once a renewal of the current batch could not be forwarded. The open
+	// connections to the leader may then be the only ones that can be had.
+	forwardFailed atomic.Bool
 
 	mu    sync.Mutex // held while responding
 	ended bool
@@ -189,15 +192,15 @@ func (r *renewals) renewAndReply(first lease.ID, requested <-chan lease.ID) erro
 	if err != nil {
 		return err
 	}
-	width := maxConcurrentRenewals
+	r.forwardFailed.Store(false)
 	for len(ids) > 0 {
 		n := r.leases.renewLocal(ctx, ids, r.ttls[:])
 		if n == 0 {
-			group := distinctPrefix(ids[:min(len(ids), width)])
-			n, err = r.renewConcurrently(ctx, group, h)
-			if n < len(group) {
-				width = 1 // The open connections to the leader may be the only ones that can be had.
+			width := maxConcurrentRenewals
+			if r.forwardFailed.Load() {
+				width = 1
 			}
+			n, err = r.renewConcurrently(ctx, distinctPrefix(ids[:min(len(ids), width)]), h)
 		} else {
 			err = r.sendReplies(ids[:n], r.ttls[:n], h)
 		}
@@ -264,6 +267,9 @@ func (r *renewals) renewConcurrently(ctx context.Context, ids []lease.ID, h stat
 				ttl, err := r.leases.renew(ctx, id, final...)
 				if errors.Is(err, lease.ErrNotFound) {
 					ttl, err = 0, nil
+				}
+				if errors.Is(err, errNotForwarded) {
+					r.forwardFailed.Store(true)
 				}
 				results[i] <- renewalResult{ttl: ttl, err: err, at: time.Now()}
 			})

@@ -5,13 +5,18 @@ import (
 	"context"
 	"errors"
 	"io"
+	"log/slog"
+	"net"
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/state/lease"
 	"kvd/internal/testkit"
@@ -99,8 +104,10 @@ func serveLeases(t *testing.T, n int64, renew func(context.Context, lease.ID) in
 	s.join("a")
 	s.leader.Store(uint64(idOf("a")))
 	s.peers = &distantLeader{renew: renew}
-	conn, a := serving(t, s, Options{RequestTimeout: time.Hour})
-	leases := pb.NewLeaseClient(conn)
+	a := s.services(s, Options{RequestTimeout: time.Hour}, slog.New(slog.DiscardHandler))
+	l := bufconn.Listen(1 << 20) // A socket would keep simulated time from passing.
+	dial := func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }
+	leases := pb.NewLeaseClient(servingOn(t, l, "passthrough:///member", s, a, grpc.WithContextDialer(dial)))
 	for id := range n {
 		testkit.Value(leases.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id + 1, TTL: 100}))(t)
 	}
@@ -147,6 +154,35 @@ func TestAFollowerForwardsRenewalsConcurrentlyWithinALimit(t *testing.T) {
 	defer mu.Unlock()
 	if peak <= streams || peak > maxConcurrentRenewals+streams {
 		t.Errorf("%d streams have forwarded %d renewals at once", streams, peak)
+	}
+}
+
+// Simulated time passes only while renewals wait for the leader, so it counts the round trips.
+func TestAFollowerRenewsManyLeasesInFewRoundTrips(t *testing.T) {
+	const count, roundTrip = 1500, 10 * time.Millisecond
+	// A handshake is slow enough that the renewals behind it have to be repeated.
+	for name, handshake := range map[string]time.Duration{"open connections": 0, "slow handshakes": 2 * maxRenewalAge} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				leases, _ := serveLeases(t, count, func(_ context.Context, id lease.ID) int64 {
+					if id == 300 || id == 900 {
+						time.Sleep(handshake)
+					}
+					time.Sleep(roundTrip)
+					return 100
+				})
+				began := time.Now()
+				stream := requestRenewals(t, leases, 1, count)
+				for id := range int64(count) {
+					if got := testkit.Value(stream.Recv())(t); got.ID != id+1 {
+						t.Fatalf("the request for lease %d is answered with %v", id+1, got)
+					}
+				}
+				if trips := int((time.Since(began) - 2*handshake) / roundTrip); trips > 40 {
+					t.Errorf("%d renewals took %d round trips", count, trips)
+				}
+			})
+		})
 	}
 }
 
