@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"reflect"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -61,6 +62,37 @@ func (s *slowTarget) List(ctx context.Context, folder string) ([]target.Object, 
 		return nil, err
 	}
 	return s.Target.List(ctx, folder)
+}
+
+// streamRecorder records the last content that was created as a target.Stream.
+type streamRecorder struct {
+	target.Target
+	stream atomic.Pointer[target.Stream]
+}
+
+func (r *streamRecorder) before(at target.Target) target.Target { r.Target = at; return r }
+
+func (r *streamRecorder) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+	if s, ok := content.(target.Stream); ok {
+		r.stream.Store(&s)
+	}
+	return r.Target.Create(ctx, name, content, size)
+}
+
+// A target finds the size of its buffer by the content's type, which any wrapper would hide.
+func TestTargetLearnsHowMuchMemoryASnapshotUploadMayUse(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const segmentBytes = 100_000
+		dir, r := t.TempDir(), &streamRecorder{}
+		newRealisticDataDir(t).start(t).backUp(dir, r.before, Options{SegmentBytes: segmentBytes})
+		advance(10 * time.Second)
+		if plain := testkit.Value(target.Parse("file://" + dir))(t); reflect.TypeOf(r.Target) != reflect.TypeOf(plain) {
+			t.Errorf("the target is wrapped in %T, so this test does not see what reaches it", r.Target)
+		}
+		if s := r.stream.Load(); s == nil || s.BufferBytes != 2*segmentBytes || s.MaxSize <= 0 {
+			t.Errorf("the snapshot is uploaded as %+v", s)
+		}
+	})
 }
 
 func TestSenderCatchesUpOverASlowConnection(t *testing.T) {

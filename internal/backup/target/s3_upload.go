@@ -34,6 +34,7 @@ const (
 )
 
 // A Stream is content of unknown size for Create, with the facts that a target needs to save memory.
+// Create recognizes a Stream by its type, so the Stream must be the outermost reader.
 type Stream struct {
 	io.Reader
 	MaxSize     int64 // an estimated upper bound
