@@ -24,7 +24,9 @@ const (
 	idleConnTimeout = 4500 * time.Millisecond
 	maxIdleConns    = 1024 // maximum idle connections per host
 	headerBytes     = 64 << 10
-	connBufferBytes = 64 << 10 // size of a connection's read buffer and of its write buffer
+	// connBufferBytes is the size of the read buffer and of the write buffer of a stream or a snapshot.
+	// Reused connections keep Go's small buffers, because a burst of forwarded requests opens many.
+	connBufferBytes = 64 << 10
 )
 
 // dialOptions configures connections to other members.
@@ -137,8 +139,6 @@ func (c *connector) transport(config *tls.Config) *http.Transport {
 		TLSHandshakeTimeout:    handshakeTimeout,
 		MaxIdleConnsPerHost:    -1,
 		MaxResponseHeaderBytes: headerBytes,
-		ReadBufferSize:         connBufferBytes,
-		WriteBufferSize:        connBufferBytes,
 		Protocols:              new(http.Protocols),
 	}
 	t.Protocols.SetHTTP1(true) // etcd would negotiate h2 if it were offered, but does not speak it
@@ -148,6 +148,9 @@ func (c *connector) transport(config *tls.Config) *http.Transport {
 	if c.reuse {
 		t.MaxIdleConnsPerHost = maxIdleConns
 		t.IdleConnTimeout = idleConnTimeout
+	} else {
+		t.ReadBufferSize = connBufferBytes
+		t.WriteBufferSize = connBufferBytes
 	}
 	return t
 }

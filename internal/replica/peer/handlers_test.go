@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -17,6 +18,7 @@ import (
 	"kvd/internal/state/lease"
 	"kvd/internal/state/member"
 	"kvd/internal/state/mvcc"
+	"kvd/internal/testkit"
 )
 
 // wrapped wraps a sentinel error as a handler does.
@@ -279,5 +281,25 @@ func TestHashRequestMayExceedRequestTimeout(t *testing.T) {
 	defer cancel()
 	if _, err := c.HashKV(ctx, []string{s.url}, testCluster, endless); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("past its time: %v", err)
+	}
+}
+
+// No memory budget covers these connections, and a burst of lease renewals opens 64 of them.
+func TestConnectionsForForwardedRequestsAreSmall(t *testing.T) {
+	const connections = 20
+	leader := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Connection", "close")
+	}))
+	defer leader.Close()
+	c := NewClient(ClientOptions{})
+	defer c.Close()
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	for range connections {
+		testkit.Value(c.Renew(t.Context(), []string{leader.URL}, 0))(t)
+	}
+	runtime.ReadMemStats(&after)
+	if each := (after.TotalAlloc - before.TotalAlloc) / connections; each >= 2*connBufferBytes {
+		t.Errorf("a connection allocates %d bytes", each)
 	}
 }
