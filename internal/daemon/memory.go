@@ -16,7 +16,8 @@ import (
 
 // valueCache returns the size limit of the value cache, in bytes.
 func (s *settings) valueCache() int64 {
-	return s.limit.OptionBudget(s.config.Given("value-cache-bytes"), s.config.Store.ValueCacheBytes, memlimit.ValueCacheDivisor)
+	explicit := s.config.Given("value-cache-bytes")
+	return s.limit.ForBuffers().OptionBudget(explicit, s.config.Store.ValueCacheBytes, memlimit.ValueCacheDivisor)
 }
 
 // rangeMemory returns the memory budget for Range responses, in bytes.
@@ -71,14 +72,14 @@ func (s *settings) largeRevision() int {
 	if s.limit.Heap == 0 {
 		return 0
 	}
-	return int(s.limit.Budget(threshold.LargeRevisionBytes, 3*memlimit.WatchDivisor))
+	return int(s.limit.ForBuffers().Budget(threshold.LargeRevisionBytes, 3*memlimit.WatchDivisor))
 }
 
 // backupSegmentBytes returns the size limit of a backup segment. Each target has its own buffers, so
 // the targets divide the budget.
 func (s *settings) backupSegmentBytes() int {
 	targets := int64(max(len(s.config.Backup.Targets), 1))
-	return int(s.limit.Budget(8<<20, memlimit.SegmentDivisor*targets))
+	return int(s.limit.ForBuffers().Budget(8<<20, memlimit.SegmentDivisor*targets))
 }
 
 // maxWatchers returns the limit on watchers, or 0 if there is none. The default is the number that
@@ -99,6 +100,10 @@ func (s *settings) logLimit(log *slog.Logger) {
 			"value-cache-bytes", s.valueCache(), "range-memory-bytes", s.rangeMemory(), "quota-index-bytes", s.indexQuota(),
 			"max-watchers", s.maxWatchers(), "max-leases", s.maxLeases())
 	}
+	if l := s.limit; l.Heap > 0 && l.Heap < memlimit.MinHeapBytes {
+		log.Warn("the memory limit is too small for kvd to stay within it under load; raise it to 128 MiB, or GOMEMLIMIT to 96 MiB",
+			"limit", l.Bytes, "from", l.From)
+	}
 }
 
 // catchupBytes returns the memory limit for the Raft log entries that are retained after a
@@ -108,7 +113,7 @@ func (s *settings) catchupBytes() int {
 	if s.config.Given("snapshot-catchup-entries") {
 		return math.MaxInt
 	}
-	return int(s.limit.Budget(512<<20, memlimit.RaftLogDivisor))
+	return int(s.limit.ForBuffers().Budget(512<<20, memlimit.RaftLogDivisor))
 }
 
 // initBudgets creates the memory budgets for client requests and responses and registers their metrics.
@@ -140,6 +145,6 @@ func (s *settings) memberResponseLimits() admission.ResponseLimits {
 		return admission.ResponseLimits{}
 	}
 	available := s.availableRangeBytes()
-	extra := s.limit.Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
+	extra := s.limit.ForBuffers().Budget(min(max(s.rangeMemory()/2, 16<<20), 64<<20), memlimit.ResponsesDivisor)
 	return admission.ResponseLimits{Bytes: func() int64 { return available() + extra }, From: "a little more than range-memory-bytes"}
 }

@@ -1,6 +1,8 @@
 package daemon
 
 import (
+	"fmt"
+	"log/slog"
 	"math"
 	"os"
 	"path/filepath"
@@ -42,7 +44,16 @@ func TestBackupTargetsShareOneBudget(t *testing.T) {
 }
 
 func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
-	l := memlimit.FindLimit(system(t, map[string]string{"sys/fs/cgroup/memory.max": "536870912"}), math.MaxInt64)
+	const smallest = memlimit.MinHeapBytes / 3 * 4 / mib
+	for _, limit := range []int64{smallest, 160, 192, 256, 384, 448, 512, 1024, 4096, 5120, 65536} {
+		t.Run(fmt.Sprint(limit, " MiB"), func(t *testing.T) {
+			root := system(t, map[string]string{"sys/fs/cgroup/memory.max": fmt.Sprint(limit * mib)})
+			checkBudgetsFit(t, memlimit.FindLimit(root, math.MaxInt64))
+		})
+	}
+}
+
+func checkBudgetsFit(t *testing.T, l memlimit.Limit) {
 	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
 	for _, index := range []int64{0, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
@@ -58,8 +69,19 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 			t.Error("admitted requests can fill the queue of proposals, and then small ones are refused")
 		}
 	}
-	if p.indexBytes.Store(0); p.availableRangeBytes()() != l.Heap/4 {
+	if p.indexBytes.Store(0); p.availableRangeBytes()() != min(l.Heap/4, 1024*mib) {
 		t.Errorf("beside a small index, ranges have %d bytes", p.availableRangeBytes()())
+	}
+}
+
+func TestLimitBelowTheSmallestThatFitsIsReported(t *testing.T) {
+	for heap, want := range map[int64]bool{0: false, memlimit.MinHeapBytes - 1: true, memlimit.MinHeapBytes: false} {
+		var log testkit.Log
+		s := &settings{config: configured(t), limit: memlimit.Limit{Bytes: heap / 3 * 4, Heap: heap}}
+		s.logLimit(slog.New(slog.NewTextHandler(&log, nil)))
+		if got := strings.Contains(log.String(), "raise it to 128 MiB"); got != want {
+			t.Errorf("with a heap of %d bytes, the log is: %s", heap, &log)
+		}
 	}
 }
 

@@ -107,7 +107,7 @@ func (s *settings) machineOptions() state.Options {
 	return state.Options{
 		Keys: mvcc.Options{
 			CacheBytes:  cmp.Or(s.valueCache(), off),
-			RecentBytes: int(s.limit.Budget(8<<20, memlimit.RecentDivisor)),
+			RecentBytes: int(s.limit.ForBuffers().Budget(8<<20, memlimit.RecentDivisor)),
 			PackAbove:   s.packAbove(),
 		},
 		MinLeaseTTL: minLeaseTTL(s.config.Raft),
@@ -123,7 +123,7 @@ func minLeaseTTL(r config.Raft) int64 {
 }
 
 func (s *settings) replicaOptions() replica.Options {
-	c, limit := s.config, s.limit
+	c, limit := s.config, s.limit.ForBuffers()
 	return replica.Options{
 		Heartbeat:        c.Raft.HeartbeatInterval,
 		Election:         c.Raft.ElectionTimeout,
@@ -152,8 +152,8 @@ func (s *settings) replicaOptions() replica.Options {
 
 func (s *settings) watchOptions(processors admission.Processors) watch.Options {
 	return watch.Options{
-		QueueBytes: int(s.limit.Budget(64<<20, 2*memlimit.WatchDivisor)),
-		TotalBytes: int(s.limit.Budget(256<<20, memlimit.WatchDivisor)),
+		QueueBytes: int(s.limit.ForBuffers().Budget(64<<20, 2*memlimit.WatchDivisor)),
+		TotalBytes: int(s.limit.ForBuffers().Budget(256<<20, memlimit.WatchDivisor)),
 		LargeBytes: s.largeRevision(),
 		Processors: processors,
 	}

@@ -24,6 +24,10 @@ const (
 	// not count: socket buffers, and the mapped pages of the binary and the database.
 	nonHeapDivisor  = 4
 	maxNonHeapBytes = 1 << 30
+	// MinHeapBytes is the smallest heap limit at which all budgets fit. It belongs to a limit of 128 MiB.
+	MinHeapBytes = 96 << 20
+	// fullBuffersHeapBytes is the smallest heap limit that ForBuffers does not reduce. It belongs to a limit of 512 MiB.
+	fullBuffersHeapBytes = 384 << 20
 	// unlimited is the value at or above which a limit means "no limit".
 	unlimited = 1 << 60
 )
@@ -63,6 +67,19 @@ func (l Limit) Budget(defaultBytes, divisor int64) int64 {
 	return max(min(defaultBytes, l.Heap/divisor), 1)
 }
 
+// ForBuffers returns the limit from which the budgets of queues, caches and other buffers are derived.
+//
+// The runtime and the program need about the same memory under every limit, so a small limit cannot
+// give each consumer its usual fraction. The buffers make up the difference, because a full buffer
+// mostly delays work, whereas the index quota and the range budget decide what a member can hold and
+// serve at all. The reduction grows steadily from nothing at fullBuffersHeapBytes to a half at MinHeapBytes.
+func (l Limit) ForBuffers() Limit {
+	shortfall := max(fullBuffersHeapBytes-l.Heap, 0)
+	reduction := shortfall * (MinHeapBytes / 2) / (fullBuffersHeapBytes - MinHeapBytes)
+	l.Heap -= min(reduction, l.Heap/2)
+	return l
+}
+
 // OptionBudget is like Budget, for the value of an option. It returns the value unchanged if the
 // operator has set it explicitly or if it is 0.
 func (l Limit) OptionBudget(explicit bool, value, divisor int64) int64 {
@@ -72,8 +89,9 @@ func (l Limit) OptionBudget(explicit bool, value, divisor int64) int64 {
 	return l.Budget(cmp.Or(value, math.MaxInt64), divisor)
 }
 
-// Under a memory limit, each consumer may use the heap limit divided by its divisor. All budgets
-// together fit into the limit, which TestAllBudgetsFitIntoTheLimit in package daemon verifies.
+// Under a memory limit, each consumer may use the heap limit divided by its divisor, and a buffer
+// takes that limit from ForBuffers. From MinHeapBytes up, all budgets together fit into the limit, which
+// TestAllBudgetsFitIntoTheLimit in package daemon verifies.
 const (
 	IndexDivisor      = 2
 	RangesDivisor     = 4  // range responses, while the index is small
@@ -96,10 +114,11 @@ const (
 
 // RequestLimits returns the limits for the request budget.
 func (l Limit) RequestLimits() admission.RequestLimits {
+	buffers := l.ForBuffers()
 	limits := admission.RequestLimits{
-		Admitted:    l.Budget(16<<20, requestsDivisor),
-		Buffered:    l.Budget(64<<20, bufferedDivisor),
-		MaxBuffered: l.Budget(384<<20, bufferedDivisor),
+		Admitted:    buffers.Budget(16<<20, requestsDivisor),
+		Buffered:    buffers.Budget(64<<20, bufferedDivisor),
+		MaxBuffered: buffers.Budget(384<<20, bufferedDivisor),
 		From:        "the built-in maximum",
 	}
 	if l.Heap > 0 {

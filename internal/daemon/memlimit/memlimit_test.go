@@ -123,6 +123,14 @@ func TestBudgetsFollowTheLimit(t *testing.T) {
 	}
 }
 
+func TestBuffersShrinkOnlyUnderSmallLimits(t *testing.T) {
+	for heap, want := range map[int64]int64{0: 0, 1: 1, 48 * mib: 24 * mib, 96 * mib: 48 * mib, 192 * mib: 160 * mib, 384 * mib: 384 * mib} {
+		if got := (Limit{Heap: heap}).ForBuffers().Heap; got != want {
+			t.Errorf("buffers divide %d of %d bytes, want %d", got, heap, want)
+		}
+	}
+}
+
 func TestTooSmallLimitIsLoggedOnce(t *testing.T) {
 	var said bytes.Buffer
 	h := &HeapController{logger: slog.New(slog.NewTextHandler(&said, nil)), limit: Limit{Bytes: 160 * mib, Heap: 120 * mib, From: "memory.max"}}
