@@ -17,8 +17,10 @@ PGO     := cmd/kvd/default.pgo
 # -trimpath lets all clones share Go's build cache.
 export GOFLAGS := $(filter-out -pgo=% -trimpath,$(shell $(GO) env GOFLAGS)) -pgo=off -trimpath
 # LDFLAGS sets the version and commit, so Go does not need to call git, which rejects
-# a checkout that belongs to another user.
-BUILD   := $(GO) build -buildvcs=false -pgo=$(PGO) $(BUILDFLAGS) -ldflags '$(LDFLAGS)'
+# a checkout that belongs to another user. The tag grpcnotrace leaves out gRPC's debug
+# pages, which kvd does not serve. Their templates would make the linker keep every
+# exported method, which adds 5 MB to the binary and to its resident pages.
+BUILD   := $(GO) build -buildvcs=false -tags grpcnotrace -pgo=$(PGO) $(BUILDFLAGS) -ldflags '$(LDFLAGS)'
 
 # The data directory and URLs of the member that "make run" starts.
 RUN_DIR := run

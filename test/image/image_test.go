@@ -40,6 +40,9 @@ func TestEveryArchitectureHasStaticBinariesInBothFormats(t *testing.T) {
 			for _, name := range []string{"kvd", "kvctl"} {
 				path := filepath.Join(img.rootFS, "usr/local/bin", name)
 				checkStatic(t, path)
+				if name == "kvd" && strings.Contains(testkit.Read(t, path), "text/template.(*state).evalField") {
+					t.Error("kvd executes templates, so the linker has kept every exported method; see BUILD in the Makefile")
+				}
 				if arch == "arm64" && runtime.GOARCH != arch {
 					testkit.Need(t, "qemu-user-static", "qemu-aarch64-static")
 					testkit.Contains(t, testkit.Output(t, "qemu-aarch64-static", path, "version"), version())
