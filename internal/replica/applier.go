@@ -25,6 +25,9 @@ const tidyInterval = 100 * time.Millisecond
 // out no more committed entries while too many await that report.
 const manyEntries = 256
 
+// decodeSlots is the number of entries per batch that are decoded without allocating a state.Slot.
+const decodeSlots = 256
+
 // applier applies committed entries to the state machine, publishes the resulting views, and
 // completes the proposals that wait for those entries.
 //
@@ -78,6 +81,7 @@ type applier struct {
 	tasks     []applyTask // this slice and those below are reused between batches
 	entries   []*raftpb.Entry
 	inputs    []state.Entry // entries, decoded
+	slots     []state.Slot  // memory for the first inputs
 	keys      []entryKey    // parallel to entries
 	claimed   []*waiter     // parallel to entries; nil if an entry has no waiter
 	completed []delayedOutcome
@@ -101,6 +105,7 @@ func newApplier(e *environment, p *published, in *inbox, f *flusher, loopWaits *
 	return &applier{
 		environment: e, published: p, inbox: in, flusher: f, loopWaits: loopWaits,
 		machine: e.deps.Machine, queue: newQueue[applyTask](), ended: make(chan struct{}),
+		slots:      make([]state.Slot, decodeSlots),
 		hasher:     newBackgroundHasher(e.options.CompactionBatch, e.options.CompactionPause),
 		sweepState: newSweepState(e.options.CompactionPause),
 	}
@@ -199,6 +204,7 @@ func (a *applier) applyBatch() error {
 	err := a.apply()
 	clear(a.entries)
 	clear(a.inputs)
+	clear(a.slots[:min(len(a.entries), decodeSlots)])
 	clear(a.keys)
 	a.entries = a.entries[:0]
 	return err
@@ -303,8 +309,8 @@ func (a *applier) claim() error {
 	a.inputs = a.inputs[:0]
 	a.keys = a.keys[:0]
 	a.claimed = a.claimed[:0]
-	for _, e := range a.entries {
-		in, id, err := decodeEntry(e)
+	for i, e := range a.entries {
+		in, id, err := decodeEntry(e, a.slot(i))
 		if err != nil {
 			return err
 		}
@@ -316,8 +322,16 @@ func (a *applier) claim() error {
 	return nil
 }
 
+// slot returns the memory into which entry i of the batch is decoded.
+func (a *applier) slot(i int) *state.Slot {
+	if i < len(a.slots) {
+		return &a.slots[i]
+	}
+	return &state.Slot{}
+}
+
 // decodeEntry returns the state machine's input for an entry, and the entry's request ID.
-func decodeEntry(e *raftpb.Entry) (in state.Entry, id uint64, err error) {
+func decodeEntry(e *raftpb.Entry, slot *state.Slot) (in state.Entry, id uint64, err error) {
 	in = state.Entry{Index: e.GetIndex(), Term: e.GetTerm()}
 	switch {
 	case e.GetType() == raftpb.EntryConfChange:
@@ -331,7 +345,7 @@ func decodeEntry(e *raftpb.Entry) (in state.Entry, id uint64, err error) {
 	case len(e.GetData()) == 0:
 		return in, 0, nil
 	}
-	in.Request, _, err = state.Decode(e.GetData())
+	in.Request, _, err = slot.Decode(e.GetData())
 	if err != nil {
 		return in, 0, fmt.Errorf("decode entry %d: %w", in.Index, err)
 	}

@@ -1,6 +1,8 @@
 package replica
 
 import (
+	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -8,6 +10,9 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // disks counts the writes and syncs of WALs, and can block the syncs.
@@ -89,6 +94,53 @@ func TestPutsQueuedDuringSyncShareTheNextSync(t *testing.T) {
 		// there to two followers.
 		if syncs != 2*3 || messages != 2*3 {
 			t.Errorf("64 puts made %d syncs and %d messages with entries, want 6 of each", syncs, messages)
+		}
+	})
+}
+
+// The members of this test share Raft's messages, so the figures exclude the transport.
+func TestReplicatedPutAllocatesLittle(t *testing.T) {
+	testkit.Slow(t) // Under the race detector, pools drop their items.
+	const batches, batchSize, size = 20, 64, 3
+	const maxBytes, maxAllocations = 2450, 18
+	synctest.Test(t, func(t *testing.T) {
+		_, _, members := startCluster(t, size)
+		leader, _ := leaderOf(t, members)
+		value := string(make([]byte, 256))
+		requests := make([]*state.Request, batchSize)
+		listeners := make([]*listener, batchSize)
+		for i := range requests {
+			requests[i] = putRequest(fmt.Sprint("key-", i), value)
+			listeners[i] = newListener()
+		}
+		putBatch := func() {
+			queued := make(chan struct{})
+			testkit.Must(t, leader.inbox.queueCall(func(*loop) { <-queued }))
+			synctest.Wait()
+			for i, request := range requests {
+				testkit.Must(t, leader.Start(t.Context(), &Proposal{}, request, nil, listeners[i]))
+			}
+			close(queued)
+			for _, l := range listeners {
+				testkit.Must(t, l.wait(t).err)
+			}
+			synctest.Wait()
+		}
+		putBatch() // This creates the keys and fills the pools.
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		for range batches {
+			putBatch()
+		}
+		for _, m := range members {
+			testkit.Must(t, m.Flush(t.Context()))
+		}
+		runtime.ReadMemStats(&after)
+		const puts = batches * batchSize * size
+		bytes := (after.TotalAlloc - before.TotalAlloc) / puts
+		allocations := (after.Mallocs - before.Mallocs) / puts
+		if bytes > maxBytes || allocations > maxAllocations {
+			t.Errorf("a put takes %d bytes in %d allocations per member, want at most %d in %d", bytes, allocations, maxBytes, maxAllocations)
 		}
 	})
 }

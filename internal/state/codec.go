@@ -212,14 +212,22 @@ func appendHeader(b []byte, h *pb.RequestHeader) []byte {
 	return wire.AppendInt(wire.AppendNonEmpty(b, 2, h.GetUsername()), 3, h.GetAuthRevision())
 }
 
-func requestFields(r *Request, f wire.Field) bool {
+// Slot is the memory for one decoded log entry. A caller that decodes many entries can reuse it.
+type Slot struct {
+	request Request
+	header  pb.RequestHeader
+	put     pb.PutRequest
+}
+
+// requestFields decodes one field of r, which is s.request.
+func (s *Slot) requestFields(r *Request, f wire.Field) bool {
 	if f.Type == wire.Varint {
 		return false
 	}
 	taken := r.Put != nil || r.Txn != nil || r.DeleteRange != nil
 	switch f.Num {
 	case fieldPut:
-		r.Put = &pb.PutRequest{}
+		r.Put = &s.put
 		return !taken && eachField(f.Bytes, func(f wire.Field) bool { return putFields(r.Put, f) })
 	case fieldTxn:
 		m := &txnMessages{}
@@ -232,7 +240,7 @@ func requestFields(r *Request, f wire.Field) bool {
 		if r.Header != nil {
 			return false
 		}
-		r.Header = &pb.RequestHeader{}
+		r.Header = &s.header
 		return eachField(f.Bytes, func(f wire.Field) bool { return headerFields(r.Header, f) })
 	}
 	return false

@@ -66,7 +66,7 @@ func FuzzDecode(f *testing.F) {
 			{&pb.DeleteRangeRequest{}, func() (proto.Message, error) { return DecodeDeleteRange(data) }},
 			{&pb.TxnRequest{}, func() (proto.Message, error) { return DecodeTxn(data) }},
 			{&pb.LeaseGrantRequest{}, func() (proto.Message, error) { return DecodeLeaseGrant(data) }},
-			{&Request{}, func() (proto.Message, error) { return decodeFast(data, &Request{}, requestFields) }},
+			{&Request{}, func() (proto.Message, error) { return decodeFast(data, &Request{}, new(Slot).requestFields) }},
 		} {
 			want := proto.Unmarshal(data, c.into)
 			got, err := c.decode()
@@ -107,6 +107,25 @@ func TestEncodeCopiesRawRequest(t *testing.T) {
 		got, _, err := Decode(data)
 		if err != nil || !proto.Equal(got, r) {
 			t.Errorf("decoded %v, %v; want %v", got, err, r)
+		}
+	}
+}
+
+func TestReusedSlotKeepsNothingOfThePreviousCommand(t *testing.T) {
+	var slot Slot
+	for _, want := range []*Request{
+		{
+			Header: &pb.RequestHeader{ID: 1, Username: "root", AuthRevision: 3},
+			Put:    &pb.PutRequest{Key: []byte("a"), Value: []byte("v"), Lease: 7, PrevKv: true, IgnoreValue: true, IgnoreLease: true},
+		},
+		{Header: &pb.RequestHeader{ID: 2}, Put: &pb.PutRequest{Key: []byte("b")}},
+		{Compaction: &pb.CompactionRequest{Revision: 2}},
+		{Txn: sampleTxn()},
+		{Put: &pb.PutRequest{Key: []byte("c")}},
+	} {
+		got, _, err := slot.Decode(mustMarshal(t, want))
+		if err != nil || !proto.Equal(got, want) {
+			t.Errorf("decoded %v, %v; want %v", got, err, want)
 		}
 	}
 }

@@ -30,8 +30,12 @@ type Legacy struct {
 // Decode decodes a normal Raft log entry, which is either a command or one of the two legacy
 // requests. For a legacy request, it returns both that request and the equivalent command. It
 // returns an error for anything else. Byte fields may alias data.
-func Decode(data []byte) (*Request, *Legacy, error) {
-	r, err := decodeFast(data, &Request{}, requestFields)
+func Decode(data []byte) (*Request, *Legacy, error) { return new(Slot).Decode(data) }
+
+// Decode is like the function Decode, but the command is valid only until the slot is used again.
+func (s *Slot) Decode(data []byte) (*Request, *Legacy, error) {
+	*s = Slot{}
+	r, err := decodeFast(data, &s.request, s.requestFields)
 	if err == nil {
 		return r, nil, nil
 	}

@@ -233,7 +233,8 @@ func (m *Machine) Tidy() { m.keys.Tidy() }
 // when a machine that was loaded from another database replaces this one.
 func (m *Machine) InvalidateViews() { m.keys.InvalidateViews() }
 
-// Apply applies one entry. Entries must come in order and without a gap.
+// Apply applies one entry. Entries must come in order and without a gap. Neither the machine nor the
+// outcome keeps a reference to the messages of a Slot, so the caller may reuse it.
 func (m *Machine) Apply(e Entry) Outcome {
 	if e.Index != m.applied+1 {
 		panic(fmt.Sprintf("state: entry %d does not follow entry %d", e.Index, m.applied))
