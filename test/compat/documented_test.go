@@ -30,8 +30,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// A documented is one difference that docs/reference/compatibility.md lists: what a client observes
-// at etcd, and what it observes at kvd. S is the server or cluster.
+// A documented is one difference that docs/reference/compatibility.md or a DESIGN.md lists: what a client
+// observes at etcd, and what it observes at kvd. S is the server or cluster.
 type documented[S any] struct {
 	name      string
 	etcd, kvd string // prefixes of the observations
