@@ -30,7 +30,7 @@ import (
 	"kvd/test/oracle"
 )
 
-// A documented is one difference that docs/reference/compatibility.md or a DESIGN.md lists: what a client
+// A documented is one difference that docs/reference/compatibility.md or DIFFERENCES.md lists: what a client
 // observes at etcd, and what it observes at kvd. S is the server or cluster.
 type documented[S any] struct {
 	name      string

@@ -24,8 +24,8 @@ import (
 	"kvd/test/oracle"
 )
 
-// A documented is one difference that docs/reference/compatibility.md or a DESIGN.md lists. The cases that
-// need neither root nor much time are in test/compat.
+// A documented is one difference that docs/reference/compatibility.md or test/compat/DIFFERENCES.md lists.
+// The cases that need neither root nor much time are in test/compat.
 type documented struct {
 	name      string
 	etcd, kvd string // the observations
