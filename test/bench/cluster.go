@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/clock"
+	"kvd/test/oracle"
 )
 
 const clusterSize = 3
@@ -22,71 +24,66 @@ type cluster struct {
 	profiling bool
 }
 
-// newCluster names the members of a cluster that is not started yet, each
-// with a directory of its own under dir. addrs holds two for each member.
-func newCluster(sub *subject, dir string, addrs []string, profiling bool) *cluster {
+// newCluster returns a cluster that is not launched yet. Each member has a directory of its own under dir.
+func newCluster(sub *subject, dir string, size int, profiling bool) (*cluster, error) {
 	c := &cluster{profiling: profiling}
-	for i := range len(addrs) / 2 {
+	for i := range size {
 		name := fmt.Sprintf("m%d", i+1)
-		p := &process{subject: sub, name: name, dir: filepath.Join(dir, name), addr: addrs[2*i], peer: addrs[2*i+1]}
+		p, err := sub.newProcess(name, filepath.Join(dir, name))
+		if err != nil {
+			return nil, err
+		}
 		c.members = append(c.members, p)
 	}
 	c.setInitialCluster()
-	return c
+	return c, nil
 }
 
 func (c *cluster) setInitialCluster() {
-	var entries []string
+	var servers []*oracle.Server
 	for _, p := range c.members {
-		entries = append(entries, p.entry())
+		servers = append(servers, p.Server)
 	}
 	for _, p := range c.members {
-		p.cluster = strings.Join(entries, ",")
+		p.Cluster = oracle.InitialCluster(servers...)
 	}
 }
 
 // useTLS gives each member a client port with TLS, and encrypts the traffic between
 // the members. It must be called before launch.
 func (c *cluster) useTLS() error {
-	addrs, err := freeAddrs(len(c.members))
-	if err != nil {
-		return err
-	}
-	for i, p := range c.members {
-		p.secure, p.peerTLS = addrs[i], true
+	for _, p := range c.members {
+		p.PeerURL = "https://" + p.peerAddr()
+		if err := p.addTLSPort(); err != nil {
+			return err
+		}
 	}
 	c.setInitialCluster()
 	return nil
 }
 
-// learner names one more process, that joins the cluster.
-func (c *cluster) learner(dir string, addrs []string) *process {
-	first := c.members[0]
-	p := &process{subject: first.subject, name: "learner", dir: filepath.Join(dir, "learner"), addr: addrs[0], peer: addrs[1], joins: true}
-	p.cluster = first.cluster + "," + p.entry()
-	return p
+// newLearner returns a process that will join the cluster of p, with its directory under dir.
+func (p *process) newLearner(dir string) (*process, error) {
+	learner, err := p.subject.newProcess("learner", filepath.Join(dir, "learner"))
+	if err != nil {
+		return nil, err
+	}
+	learner.Existing = true
+	learner.Cluster = p.Cluster + "," + oracle.InitialCluster(learner.Server)
+	return learner, nil
 }
 
-// startCluster executes a new cluster and waits until every member serves.
-// What was started is returned also with an error.
-func startCluster(ctx context.Context, sub *subject, dir string, profiling bool) (*cluster, error) {
-	addrs, err := freeAddrs(2 * clusterSize)
-	if err != nil {
-		return &cluster{}, err
-	}
-	c := newCluster(sub, dir, addrs, profiling)
+// start executes all members and waits until they serve.
+func (c *cluster) start(ctx context.Context) error {
 	if err := c.launch(); err != nil {
-		return c, err
+		return err
 	}
-	return c, c.ready(ctx)
+	return c.ready(ctx)
 }
 
 // launch executes all members. It returns at once; see ready.
 func (c *cluster) launch() error {
 	for _, p := range c.members {
-		if err := os.MkdirAll(p.dir, 0o700); err != nil {
-			return err
-		}
 		if err := p.launch(c.profiling); err != nil {
 			return err
 		}
@@ -107,8 +104,8 @@ func (c *cluster) ready(ctx context.Context) error {
 // kill ends all members at once.
 func (c *cluster) kill() {
 	for _, p := range c.members {
-		if p.ended != nil {
-			p.kill()
+		if p.Up() {
+			p.Kill()
 		}
 	}
 }
@@ -116,10 +113,8 @@ func (c *cluster) kill() {
 // alive returns an error for the first member that has exited unexpectedly.
 func (c *cluster) alive() error {
 	for _, p := range c.members {
-		select {
-		case <-p.ended:
-			return fmt.Errorf("%s %s exited unexpectedly; its log ends:\n%s", p.subject.Name, p.name, p.logTail())
-		default:
+		if err := p.alive(); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -139,29 +134,15 @@ func (c *cluster) leader(ctx context.Context) (*process, []*process, error) {
 				err = failed
 			}
 		}
-		if i := leaderOf(statuses); i >= 0 {
+		i, disagreement := oracle.LeaderOf(statuses)
+		if disagreement == nil {
 			lead, followers := splitAt(c.members, i)
 			return lead, followers, nil
 		}
-		if failed := pause(ctx, 10*time.Millisecond); failed != nil {
-			return nil, nil, fmt.Errorf("no leader that all members name: %w", errors.Join(failed, err))
+		if failed := clock.Sleep(ctx, 10*time.Millisecond); failed != nil {
+			return nil, nil, fmt.Errorf("no leader that all members name: %w", errors.Join(failed, err, disagreement))
 		}
 	}
-}
-
-// leaderOf returns the index of the member that all call leader, or -1. A nil
-// status is that of a member that did not answer.
-func leaderOf(statuses []*pb.StatusResponse) int {
-	lead := -1
-	for i, s := range statuses {
-		if s == nil || s.Leader == 0 || s.Leader != statuses[0].GetLeader() {
-			return -1
-		}
-		if s.Header.GetMemberId() == s.Leader {
-			lead = i
-		}
-	}
-	return lead
 }
 
 // splitAt returns the member with the index, and the others in order.
@@ -216,22 +197,21 @@ func (b *benchmark) clusterRounds(ctx context.Context) error {
 
 // runClusters runs the workloads on new clusters with new data.
 func (b *benchmark) runClusters(ctx context.Context, round int, subs []*subject, chosen []clusterWorkload) (err error) {
-	stages := make([]clusterStage, len(subs))
+	stages := make([]*clusterStage, len(subs))
 	for i, sub := range subs {
-		dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
+		cs, remove, err := b.newClusterStage(round, sub, clusterSize)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = os.RemoveAll(dir) }()
-		members, err := startCluster(ctx, sub, dir, b.options.profile != "")
-		defer members.kill()
+		defer remove()
+		err = cs.cluster.start(ctx)
 		if err == nil {
-			err = fill(ctx, members.members[0].addr, small)
+			err = fill(ctx, cs.cluster.members[0].addr, small)
 		}
 		if err != nil {
 			return fmt.Errorf("%s: %w", sub.Name, err)
 		}
-		stages[i] = clusterStage{cluster: members, dir: dir, options: b.options}
+		stages[i] = cs
 	}
 	for _, w := range chosen {
 		err := b.interleave(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
@@ -246,6 +226,24 @@ func (b *benchmark) runClusters(ctx context.Context, round int, subs []*subject,
 		err = errors.Join(err, cs.cluster.alive())
 	}
 	return err
+}
+
+// newClusterStage returns a stage with a cluster that is not launched yet. remove kills
+// the members and deletes their data.
+func (b *benchmark) newClusterStage(round int, sub *subject, members int) (cs *clusterStage, remove func(), err error) {
+	dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
+	if err != nil {
+		return nil, nil, err
+	}
+	c, err := newCluster(sub, dir, members, b.options.profile != "")
+	if err != nil {
+		return nil, nil, err
+	}
+	cs = &clusterStage{stage: b.stage(round), cluster: c, dir: dir, options: b.options}
+	return cs, func() {
+		cs.cluster.kill()
+		_ = os.RemoveAll(dir)
+	}, nil
 }
 
 // runWorkload runs one workload against the current leader.

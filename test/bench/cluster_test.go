@@ -3,91 +3,79 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"kvd/internal/testkit"
 )
 
-var threeAddrs = []string{"h:1", "h:2", "h:3", "h:4", "h:5", "h:6"}
+func threeMembers(t *testing.T) *cluster {
+	return testkit.Value(newCluster(&subject{}, t.TempDir(), clusterSize, false))(t)
+}
+
+// wantFlags compares the whole command line, because any other flag could change what is measured.
+func wantFlags(t *testing.T, p *process, listen, cluster, state, more string) {
+	t.Helper()
+	want := fmt.Sprintf("--name %s --data-dir %s/data --listen-client-urls %s --advertise-client-urls http://%s "+
+		"--listen-peer-urls %[5]s --initial-advertise-peer-urls %[5]s --initial-cluster %s --initial-cluster-state %s "+
+		"--quota-backend-bytes=8589934592%s", p.Name, p.dir, listen, p.addr, p.PeerURL, cluster, state, more)
+	if got := strings.Join(p.Flags(), " "); got != want {
+		t.Errorf("flags:\n%s\nwant:\n%s", got, want)
+	}
+}
 
 func TestEveryMembersFlagsNameAllMembers(t *testing.T) {
-	c := newCluster(&subject{}, "/data", threeAddrs, false)
-	const all = "--initial-cluster=m1=http://h:2,m2=http://h:4,m3=http://h:6"
-	for i, p := range c.members {
-		args := etcdArgs(p, false)
-		for _, want := range []string{all, "--initial-cluster-state=new", "--name=" + p.name, "--data-dir=" + p.dir + "/data"} {
-			if !slices.Contains(args, want) {
-				t.Errorf("member %d: no %s in %q", i, want, args)
-			}
-		}
+	c := threeMembers(t)
+	all := fmt.Sprintf("m1=http://%s,m2=http://%s,m3=http://%s", c.members[0].peerAddr(), c.members[1].peerAddr(), c.members[2].peerAddr())
+	learner := testkit.Value(c.members[1].newLearner(t.TempDir()))(t)
+	learner.configure(false)
+	wantFlags(t, learner, "http://"+learner.addr, all+",learner="+learner.PeerURL, "existing", "")
+	for _, p := range c.members {
+		p.configure(false)
+		wantFlags(t, p, "http://"+p.addr, all, "new", "")
 	}
-	learner := etcdArgs(c.learner("/data", []string{"h:7", "h:8"}), false)
-	for _, want := range []string{all + ",learner=http://h:8", "--initial-cluster-state=existing"} {
-		if !slices.Contains(learner, want) {
-			t.Errorf("learner: no %s in %q", want, learner)
-		}
+	testkit.Must(t, c.useTLS())
+	for _, p := range c.members {
+		p.configure(false)
+		wantFlags(t, p, "http://"+p.addr+",https://"+p.secure, strings.ReplaceAll(all, "http:", "https:"), "new", " --auto-tls --peer-auto-tls")
 	}
 }
 
 func TestSingleMemberFlagsNameOnlyThatMember(t *testing.T) {
-	args := etcdArgs(&process{name: "bench", addr: "h:1", peer: "h:2"}, true)
-	for _, want := range []string{"--initial-cluster=bench=http://h:2", "--initial-cluster-state=new", "--enable-pprof"} {
-		if !slices.Contains(args, want) {
-			t.Errorf("no %s in %q", want, args)
-		}
-	}
-}
-
-func TestLeaderRequiresAgreementOfAllMembers(t *testing.T) {
-	says := func(self, leader uint64) *pb.StatusResponse {
-		return &pb.StatusResponse{Header: &pb.ResponseHeader{MemberId: self}, Leader: leader}
-	}
-	for name, c := range map[string]struct {
-		statuses []*pb.StatusResponse
-		want     int
-	}{
-		"agreed":          {[]*pb.StatusResponse{says(1, 2), says(2, 2), says(3, 2)}, 1},
-		"one silent":      {[]*pb.StatusResponse{says(1, 2), says(2, 2), nil}, -1},
-		"first silent":    {[]*pb.StatusResponse{nil, says(2, 2), says(3, 2)}, -1},
-		"one without":     {[]*pb.StatusResponse{says(1, 0), says(2, 2), says(3, 2)}, -1},
-		"two opinions":    {[]*pb.StatusResponse{says(1, 2), says(2, 2), says(3, 3)}, -1},
-		"leader not here": {[]*pb.StatusResponse{says(1, 9), says(2, 9), says(3, 9)}, -1},
-	} {
-		if got := leaderOf(c.statuses); got != c.want {
-			t.Errorf("%s: %d, want %d", name, got, c.want)
-		}
-	}
+	p := testkit.Value(new(subject).with("--more").newProcess("bench", t.TempDir()))(t)
+	p.configure(true)
+	wantFlags(t, p, "http://"+p.addr, "bench=http://"+p.peerAddr(), "new", " --enable-pprof --more")
 }
 
 func TestSplitDoesNotModifyTheMembers(t *testing.T) {
-	c := newCluster(&subject{}, "/data", threeAddrs, false)
+	c := threeMembers(t)
 	lead, rest := splitAt(c.members, 1)
-	if lead.name != "m2" || len(rest) != 2 || rest[0].name != "m1" || rest[1].name != "m3" {
-		t.Errorf("leader %s, followers %v", lead.name, rest)
+	if lead.Name != "m2" || len(rest) != 2 || rest[0].Name != "m1" || rest[1].Name != "m3" {
+		t.Errorf("leader %s, followers %v", lead.Name, rest)
 	}
 	for i, want := range []string{"m1", "m2", "m3"} {
-		if c.members[i].name != want {
-			t.Errorf("member %d is %s now", i, c.members[i].name)
+		if c.members[i].Name != want {
+			t.Errorf("member %d is %s now", i, c.members[i].Name)
 		}
 	}
 }
 
 func TestConnectionsAreSpreadOverTheMembers(t *testing.T) {
-	conns, closeAll, err := dialAll(newCluster(&subject{}, "/data", threeAddrs, false).members, 6)
+	members := threeMembers(t).members
+	conns, closeAll, err := dialAll(members, 6)
 	testkit.Must(t, err)
 	defer closeAll()
 	count := map[string]int{}
 	for _, c := range conns {
 		count[c.Target()]++
 	}
-	for _, addr := range []string{"h:1", "h:3", "h:5"} {
-		if got := count["passthrough:///"+addr]; got != 2 {
-			t.Errorf("%d connections to %s: %v", got, addr, count)
+	for _, p := range members {
+		if got := count["passthrough:///"+p.addr]; got != 2 {
+			t.Errorf("%d connections to %s: %v", got, p.addr, count)
 		}
 	}
 }

@@ -2,8 +2,8 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"sync"
 	"time"
@@ -11,6 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/clock"
 )
 
 // Names of metrics of clusters.
@@ -93,7 +95,7 @@ func failOvers(ctx context.Context, cs *clusterStage) (metrics, error) {
 			return nil, err
 		}
 		// The remaining work of the restart must not affect the next measurement.
-		if err := pause(ctx, time.Second); err != nil {
+		if err := clock.Sleep(ctx, time.Second); err != nil {
 			return nil, err
 		}
 	}
@@ -121,7 +123,7 @@ func killOne(ctx context.Context, lead *process, followers []*process) (time.Dur
 		}
 	}
 	at := time.Now()
-	lead.kill()
+	lead.Kill()
 	gap, err := firstOf(ctx, 5*time.Millisecond, len(conns), func(ctx context.Context, i int) error {
 		return put(ctx, conns[i])
 	})
@@ -183,15 +185,11 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 	if err := putSome(ctx, cs.process.addr, keys, tailPuts); err != nil {
 		return nil, err
 	}
-	if err := pause(ctx, cs.options.settle); err != nil {
+	if err := clock.Sleep(ctx, cs.options.settle); err != nil {
 		return nil, err
 	}
-	addrs, err := freeAddrs(2)
+	p, err := cs.process.newLearner(cs.dir)
 	if err != nil {
-		return nil, err
-	}
-	p := cs.cluster.learner(cs.dir, addrs)
-	if err := os.Mkdir(p.dir, 0o700); err != nil {
 		return nil, err
 	}
 	if err := addLearner(ctx, cs.process, p); err != nil {
@@ -209,7 +207,7 @@ func catchUp(ctx context.Context, cs *clusterStage) (metrics, error) {
 	if err := p.launch(false); err != nil {
 		return nil, err
 	}
-	defer p.kill()
+	defer p.Kill()
 	var wall time.Duration
 	latencies, err := withBackgroundLoad(ctx, conns, cs.seed, putOp, func(ctx context.Context) (err error) {
 		wall, err = p.serves(ctx, keys)
@@ -239,7 +237,7 @@ func addLearner(ctx context.Context, lead, p *process) error {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	add := request{appendAddLearner(nil, "http://"+p.peer)}
+	add := request{appendAddLearner(nil, p.PeerURL)}
 	for try := 0; ; try++ {
 		err := conn.Invoke(ctx, methodMemberAdd, &add, &reply{})
 		if err == nil {
@@ -248,7 +246,7 @@ func addLearner(ctx context.Context, lead, p *process) error {
 		if try == 30 {
 			return fmt.Errorf("add a learner: %w", err)
 		}
-		if err := pause(ctx, time.Second); err != nil {
+		if err := clock.Sleep(ctx, time.Second); err != nil {
 			return err
 		}
 	}
@@ -266,20 +264,17 @@ func (p *process) serves(ctx context.Context, keys space) (time.Duration, error)
 	defer func() { _ = conn.Close() }()
 	last := request{appendRange(nil, keys.key(keys.n-1), nil, 0, true)}
 	out := reply{keep: true}
-	for {
+	wall, err := p.await(ctx, 5*time.Millisecond, func(ctx context.Context) error {
 		err := conn.Invoke(ctx, methodRange, &last, &out)
-		if err == nil && out.n >= keys.bytes {
-			wall := time.Since(p.started)
-			return wall, p.complete(ctx, conn, keys, out.body)
+		if err == nil && out.n < keys.bytes {
+			return errors.New("the learner has not caught up")
 		}
-		select {
-		case <-ctx.Done():
-			return 0, fmt.Errorf("%s's learner has not caught up: %w (last answer: %w)", p.subject.Name, ctx.Err(), err)
-		case <-p.ended:
-			return 0, fmt.Errorf("%s's learner ended; its log ends:\n%s", p.subject.Name, p.logTail())
-		case <-time.After(5 * time.Millisecond):
-		}
+		return err
+	})
+	if err != nil {
+		return 0, err
 	}
+	return wall, p.complete(ctx, conn, keys, out.body)
 }
 
 // complete checks the last key's answer and the number of keys.
@@ -342,7 +337,7 @@ func withBackgroundLoad(ctx context.Context, conns []*grpc.ClientConn, seed uint
 func paced(ctx context.Context, first time.Time, every time.Duration, f func() error) ([]int64, error) {
 	var took []int64
 	for due := first; ; due = due.Add(every) {
-		if pause(ctx, time.Until(due)) != nil {
+		if clock.Sleep(ctx, time.Until(due)) != nil {
 			return took, nil
 		}
 		if err := f(); err != nil {

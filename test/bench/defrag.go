@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
+
+	"kvd/internal/base/clock"
 )
 
 const defragName = "defrag"
@@ -58,14 +60,11 @@ func (b *benchmark) defrag(ctx context.Context, round int, sub *subject) (metric
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.start(dir, b.options.profile != "")
+	p, err := sub.serve(ctx, dir, b.options.profile != "")
 	if err != nil {
 		return nil, err
 	}
-	defer p.kill()
-	if _, err := p.ready(ctx, small.key(0)); err != nil {
-		return nil, err
-	}
+	defer p.Kill()
 	keys := defragSpace(b.options.defragMB)
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
@@ -74,7 +73,7 @@ func (b *benchmark) defrag(ctx context.Context, round int, sub *subject) (metric
 	if err := fill(ctx, p.addr, keys); err != nil {
 		return nil, err
 	}
-	if err := pause(ctx, b.options.settle); err != nil {
+	if err := clock.Sleep(ctx, b.options.settle); err != nil {
 		return nil, err
 	}
 	idle := max(b.options.duration, idlePerMiB*time.Duration(b.options.defragMB))
@@ -99,7 +98,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 		return nil, err
 	}
 	defer plain.Close()
-	alone, err := withBackgroundLoad(ctx, conns, seed, putDespiteTimeouts, func(ctx context.Context) error { return pause(ctx, idle) })
+	alone, err := withBackgroundLoad(ctx, conns, seed, putDespiteTimeouts, func(ctx context.Context) error { return clock.Sleep(ctx, idle) })
 	if err != nil {
 		return nil, fmt.Errorf("idle: %w", err)
 	}
@@ -111,7 +110,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	if err != nil {
 		return nil, fmt.Errorf("while it compacts: %w", err)
 	}
-	before, err := usageOf(p.pid())
+	before, err := usageOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +124,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 	if err != nil {
 		return nil, fmt.Errorf("while it defragments: %w", err)
 	}
-	after, err := usageOf(p.pid())
+	after, err := usageOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}

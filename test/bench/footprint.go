@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/clock"
 )
 
 // Names of metrics of a server that has little or nothing to do.
@@ -32,7 +34,7 @@ func idle(name string) clusterWorkload {
 		}
 		m, err := st.window(name, func() (tally, error) {
 			at := time.Now()
-			err := pause(ctx, st.duration)
+			err := clock.Sleep(ctx, st.duration)
 			return tally{ops: 1, wall: time.Since(at)}, err
 		})
 		if err != nil {
@@ -121,7 +123,7 @@ func (cs *clusterStage) fillAndSettle(ctx context.Context) (*stage, error) {
 	if err := fill(ctx, cs.process.addr, small); err != nil {
 		return nil, err
 	}
-	if err := pause(ctx, cs.options.settle); err != nil {
+	if err := clock.Sleep(ctx, cs.options.settle); err != nil {
 		return nil, err
 	}
 	st := cs.stage
@@ -141,7 +143,7 @@ func awaitQuietDisk(ctx context.Context, ps []*process) error {
 			return err
 		}
 		written = now.WriteBytes
-		if err := pause(ctx, quiet); err != nil {
+		if err := clock.Sleep(ctx, quiet); err != nil {
 			return fmt.Errorf("wait for the server to stop writing: %w", err)
 		}
 	}

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"os"
 )
 
 // isolatedWorkload runs on a new, empty cluster, because it needs other flags or must not
@@ -58,30 +57,9 @@ func (b *benchmark) runIsolated(ctx context.Context, round int, sub *subject, w 
 			return nil, err
 		}
 	}
-	if err := cs.cluster.launch(); err != nil {
-		return nil, err
-	}
-	if err := cs.cluster.ready(ctx); err != nil {
+	if err := cs.cluster.start(ctx); err != nil {
 		return nil, err
 	}
 	m, err := cs.runWorkload(ctx, w.clusterWorkload)
 	return m, errors.Join(err, cs.cluster.alive())
-}
-
-// newClusterStage returns a stage with a cluster that is not launched yet. remove kills
-// the members and deletes their data.
-func (b *benchmark) newClusterStage(round int, sub *subject, members int) (cs *clusterStage, remove func(), err error) {
-	addrs, err := freeAddrs(2 * members)
-	if err != nil {
-		return nil, nil, err
-	}
-	dir, err := os.MkdirTemp(b.dir, sub.Name+"-")
-	if err != nil {
-		return nil, nil, err
-	}
-	cs = &clusterStage{stage: b.stage(round), cluster: newCluster(sub, dir, addrs, b.options.profile != ""), dir: dir, options: b.options}
-	return cs, func() {
-		cs.cluster.kill()
-		_ = os.RemoveAll(dir)
-	}, nil
 }

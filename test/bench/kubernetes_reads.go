@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/clock"
 )
 
 // watchesPerAPIServer includes the watches of resources that never change.
@@ -129,7 +131,7 @@ func (a *apiServers) awaitEvents(ctx context.Context) error {
 		want := a.acknowledged[w.resource].Load()
 		var err error
 		for w.received.Load() < want && err == nil {
-			err = pause(ctx, 2*time.Millisecond)
+			err = clock.Sleep(ctx, 2*time.Millisecond)
 		}
 		if got := w.received.Load(); got != want {
 			return fmt.Errorf("the watch of %s has %d events for %d writes", w.resource.space().prefix, got, want)

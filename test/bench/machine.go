@@ -143,6 +143,5 @@ func newSubject(name, path string) (*subject, error) {
 		path:    path,
 		SHA256:  hex.EncodeToString(sum[:]),
 		Version: strings.Join(lines, "; "),
-		args:    etcdArgs,
 	}, nil
 }

@@ -94,6 +94,10 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if base == "" {
 		base = "/var/tmp" // unlike /tmp, never in memory
 	}
+	base, err := filepath.Abs(base) // Each server has its own working directory.
+	if err != nil {
+		return nil, err
+	}
 	dir, err := os.MkdirTemp(base, "kvd-bench-")
 	if err != nil {
 		return nil, err
@@ -169,7 +173,7 @@ func (b *benchmark) findSubjects() error {
 		if err != nil {
 			return err
 		}
-		peer.args = binary.args
+		peer.commandLine = binary.args
 		b.results.Peers = append(b.results.Peers, peer)
 	}
 	return nil
@@ -249,7 +253,7 @@ func (b *benchmark) runRound(ctx context.Context, round int, subs []*subject, ch
 		if servers[i], err = sub.startFilled(ctx, dir, b.options.profile != ""); err != nil {
 			return fmt.Errorf("%s: %w", sub.Name, err)
 		}
-		defer servers[i].kill()
+		defer servers[i].Kill()
 	}
 	for _, w := range chosen {
 		err := b.interleave(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
@@ -294,18 +298,16 @@ func (s *subject) startFilled(ctx context.Context, parent string, profiling bool
 	if err != nil {
 		return nil, err
 	}
-	p, err := s.start(dir, profiling)
+	p, err := s.serve(ctx, dir, profiling)
 	if err != nil {
 		return nil, err
 	}
-	if _, err = p.ready(ctx, small.key(0)); err == nil {
-		err = fill(ctx, p.addr, small)
-	}
+	err = fill(ctx, p.addr, small)
 	if err == nil {
 		err = fill(ctx, p.addr, large)
 	}
 	if err != nil {
-		p.kill()
+		p.Kill()
 		return nil, err
 	}
 	return p, nil

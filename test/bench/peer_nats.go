@@ -21,16 +21,13 @@ func natsArgs(p *process, _ bool) []string { return []string{"--config", natsCon
 func configureNATS(c *cluster) error {
 	var routes []string
 	for _, p := range c.members {
-		routes = append(routes, fmt.Sprintf("%q", "nats://"+p.peer))
+		routes = append(routes, fmt.Sprintf("%q", "nats://"+p.peerAddr()))
 	}
 	for _, p := range c.members {
 		config := fmt.Sprintf("server_name: %q\nlisten: %q\njetstream { store_dir: %q, sync_interval: always }\n",
-			p.name, p.addr, filepath.Join(p.dir, "data"))
+			p.Name, p.addr, p.DataDir)
 		if len(c.members) > 1 {
-			config += fmt.Sprintf("cluster { name: bench, listen: %q, routes: [%s] }\n", p.peer, strings.Join(routes, ", "))
-		}
-		if err := os.MkdirAll(p.dir, 0o700); err != nil {
-			return err
+			config += fmt.Sprintf("cluster { name: bench, listen: %q, routes: [%s] }\n", p.peerAddr(), strings.Join(routes, ", "))
 		}
 		if err := os.WriteFile(natsConfigFile(p), []byte(config), 0o600); err != nil {
 			return err

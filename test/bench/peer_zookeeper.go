@@ -12,6 +12,9 @@ import (
 	"time"
 
 	"github.com/go-zookeeper/zk"
+
+	"kvd/internal/base/clock"
+	"kvd/internal/testkit"
 )
 
 const zookeeperName = "zookeeper"
@@ -21,18 +24,18 @@ func zookeeperArgs(p *process, _ bool) []string { return []string{filepath.Join(
 // configureZooKeeper writes each member's configuration and ID. The timeouts are those of
 // ZooKeeper's sample configuration.
 func configureZooKeeper(c *cluster) error {
-	elections, err := freeAddrs(len(c.members))
-	if err != nil {
-		return err
-	}
 	common := "tickTime=2000\ninitLimit=10\nsyncLimit=5\nforceSync=yes\nadmin.enableServer=false\n"
 	if len(c.members) > 1 {
 		for i, p := range c.members {
-			_, port, err := net.SplitHostPort(elections[i])
+			election, err := testkit.ReserveAddress()
 			if err != nil {
 				return err
 			}
-			common += fmt.Sprintf("server.%d=%s:%s\n", i+1, p.peer, port)
+			_, port, err := net.SplitHostPort(election)
+			if err != nil {
+				return err
+			}
+			common += fmt.Sprintf("server.%d=%s:%s\n", i+1, p.peerAddr(), port)
 		}
 	}
 	for i, p := range c.members {
@@ -40,14 +43,13 @@ func configureZooKeeper(c *cluster) error {
 		if err != nil {
 			return err
 		}
-		data := filepath.Join(p.dir, "data")
-		if err := os.MkdirAll(data, 0o700); err != nil {
+		if err := os.MkdirAll(p.DataDir, 0o700); err != nil {
 			return err
 		}
-		if err := os.WriteFile(filepath.Join(data, "myid"), []byte(strconv.Itoa(i+1)), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(p.DataDir, "myid"), []byte(strconv.Itoa(i+1)), 0o600); err != nil {
 			return err
 		}
-		config := fmt.Sprintf("%sdataDir=%s\nclientPortAddress=%s\nclientPort=%s\n", common, data, host, port)
+		config := fmt.Sprintf("%sdataDir=%s\nclientPortAddress=%s\nclientPort=%s\n", common, p.DataDir, host, port)
 		if err := os.WriteFile(zookeeperArgs(p, false)[0], []byte(config), 0o600); err != nil {
 			return err
 		}
@@ -66,7 +68,7 @@ func connectZooKeeper(addr string) (kvClient, error) {
 
 func (c zookeeperClient) prepare(ctx context.Context, _ int) error {
 	for c.conn.State() != zk.StateHasSession {
-		if err := pause(ctx, 10*time.Millisecond); err != nil {
+		if err := clock.Sleep(ctx, 10*time.Millisecond); err != nil {
 			return fmt.Errorf("no session: %w", err)
 		}
 	}

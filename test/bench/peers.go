@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -115,24 +116,21 @@ func (b *benchmark) runPeer(ctx context.Context, round int, sub *subject, name s
 }
 
 // await returns a client of a member as soon as that member serves.
-func (s system) await(ctx context.Context, c *cluster, p *process) (kvClient, error) {
+func (s system) await(ctx context.Context, c *cluster, p *process) (client kvClient, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
-	for {
-		client, err := s.connect(p.addr)
-		if err == nil {
-			attempt, cancel := context.WithTimeout(ctx, 2*time.Second)
-			err = client.prepare(attempt, len(c.members))
-			cancel()
-			if err == nil {
-				return client, nil
-			}
+	_, err = p.await(ctx, 100*time.Millisecond, func(ctx context.Context) (err error) {
+		if client, err = s.connect(p.addr); err != nil {
+			return err
+		}
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		if err = client.prepare(ctx, len(c.members)); err != nil {
 			client.close()
 		}
-		if ended := errors.Join(c.alive(), pause(ctx, 100*time.Millisecond)); ended != nil {
-			return nil, fmt.Errorf("%s is not ready: %w (last answer: %w)", p.subject.Name, ended, err)
-		}
-	}
+		return err
+	})
+	return client, cmp.Or(c.alive(), err)
 }
 
 func createPeerKeys(ctx context.Context, clients []kvClient) error {

@@ -68,7 +68,7 @@ func (c *connections) close() {
 }
 
 func (c *connections) openFiles() (int, error) {
-	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", c.server.pid()))
+	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", c.server.Pid()))
 	return len(files), err
 }
 

@@ -8,6 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/clock"
 )
 
 // expiringLeases have one key each and are not renewed. They expire evenly over a period.
@@ -56,7 +58,7 @@ func (l *expiringLeases) endsAt(end time.Time) {
 }
 
 func (l *expiringLeases) stay(ctx context.Context, _ time.Duration) error {
-	return pause(ctx, time.Until(l.first))
+	return clock.Sleep(ctx, time.Until(l.first))
 }
 
 func (l *expiringLeases) leave(ctx context.Context) (time.Duration, error) {
@@ -65,7 +67,7 @@ func (l *expiringLeases) leave(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 	defer func() { _ = conn.Close() }()
-	if err := pause(ctx, time.Until(l.last)); err != nil {
+	if err := clock.Sleep(ctx, time.Until(l.last)); err != nil {
 		return 0, err
 	}
 	err = pollUntil(ctx, func() (bool, error) {

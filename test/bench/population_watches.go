@@ -10,6 +10,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"kvd/internal/base/clock"
 )
 
 // keyWatches are a watch for each key, on a hundred streams and ten connections.
@@ -100,7 +102,7 @@ func (w *keyWatches) receive(stream grpc.ClientStream, confirmations int) error 
 // stay receives the events of the ordinary puts.
 func (w *keyWatches) stay(ctx context.Context, d time.Duration) error {
 	before := w.events.Load()
-	if err := pause(ctx, d); err != nil {
+	if err := clock.Sleep(ctx, d); err != nil {
 		return err
 	}
 	if n, err := w.watching(ctx); err != nil || n != w.keys.n {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"kvd/internal/base/clock"
 )
 
 // Names of the metrics of the population workloads.
@@ -90,15 +92,12 @@ func (b *benchmark) runPopulation(ctx context.Context, sub *subject, w populatio
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.start(dir, b.options.profile != "")
+	p, err := sub.serve(ctx, dir, b.options.profile != "")
 	if err != nil {
 		return nil, err
 	}
-	defer p.kill()
+	defer p.Kill()
 	keys := space{prefix: "/registry/pods/crowd/pod-", n: w.n, bytes: 256}
-	if _, err = p.ready(ctx, keys.key(0)); err != nil {
-		return nil, err
-	}
 	ordinary := small
 	if w.filled {
 		ordinary = keys
@@ -106,7 +105,7 @@ func (b *benchmark) runPopulation(ctx context.Context, sub *subject, w populatio
 			return nil, err
 		}
 	}
-	if err := pause(ctx, b.options.settle); err != nil {
+	if err := clock.Sleep(ctx, b.options.settle); err != nil {
 		return nil, err
 	}
 	group := w.create(p, keys)
@@ -136,12 +135,12 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 		into *phase
 		do   func() error
 	}{
-		{"are not there yet", &baseline, func() error { return pause(ctx, d) }},
+		{"are not there yet", &baseline, func() error { return clock.Sleep(ctx, d) }},
 		{"come", &arrive, func() error { return group.arrive(ctx) }},
 		{"stay", &stay, func() error { return group.stay(ctx, d) }},
 		{"leave", &leave, func() (err error) { lag, err = group.leave(ctx); return err }},
 	} {
-		before, err := usageOf(p.pid())
+		before, err := usageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -153,12 +152,12 @@ func (p *process) measurePopulation(ctx context.Context, group population, n int
 		if err != nil {
 			return nil, fmt.Errorf("while they %s: %w", each.name, err)
 		}
-		after, err := usageOf(p.pid())
+		after, err := usageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
 		*each.into = phase{wall: time.Since(began), cpu: after.CPU - before.CPU, tail: micros(time.Duration(percentile(latencies, 99)))}
-		if each.into.memory, err = memoryOf(p.pid()); err != nil {
+		if each.into.memory, err = memoryOf(p.Pid()); err != nil {
 			return nil, err
 		}
 	}
@@ -193,7 +192,7 @@ func pollUntil(ctx context.Context, done func() (bool, error)) error {
 		if ok, err := done(); ok || err != nil {
 			return err
 		}
-		if err := pause(ctx, 50*time.Millisecond); err != nil {
+		if err := clock.Sleep(ctx, 50*time.Millisecond); err != nil {
 			return err
 		}
 	}

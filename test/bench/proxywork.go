@@ -7,7 +7,6 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -185,7 +184,7 @@ func proxyArgs(name, member string) func(p *process, profiling bool) []string {
 		args := []string{"grpc-proxy", "start", "--endpoints=" + member, "--listen-addr=" + p.addr, "--advertise-client-url="}
 		if name != etcdName {
 			args = []string{
-				"--proxy=on", "--data-dir=" + filepath.Join(p.dir, "data"),
+				"--proxy=on", "--data-dir=" + p.DataDir,
 				"--proxy-endpoints=http://" + member, "--listen-client-urls=http://" + p.addr,
 			}
 		}
@@ -212,7 +211,7 @@ func (b *benchmark) proxyRounds(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer member.kill()
+	defer member.Kill()
 	for round := 1; round <= b.options.rounds; round++ {
 		for _, sub := range subjects {
 			if err := b.runProxy(ctx, round, sub, member, chosen); err != nil {
@@ -234,18 +233,15 @@ func (b *benchmark) runProxy(ctx context.Context, round int, sub *subject, membe
 		return err
 	}
 	proxied := *sub
-	proxied.args = proxyArgs(sub.Name, member.addr)
-	p, err := proxied.start(dir, b.options.profile != "")
+	proxied.commandLine = proxyArgs(sub.Name, member.addr)
+	p, err := proxied.serve(ctx, dir, b.options.profile != "")
 	if err != nil {
 		return err
 	}
 	defer func() { // etcd's proxy knows no other end
-		p.kill()
+		p.Kill()
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
-	if _, err := p.ready(ctx, small.key(0)); err != nil {
-		return err
-	}
 	ps := &proxyStage{member: member.addr, metrics: "http://" + member.addr + "/metrics", stage: b.stage(round)}
 	ps.process = p
 	for _, w := range chosen {

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"kvd/internal/base/clock"
 )
 
 // schedule is an open-loop load: operations are due at a fixed rate, however slowly the
@@ -37,7 +39,7 @@ func (s schedule) run(ctx context.Context, callers []op) (t tally, met bool, err
 			n := next.Add(1) - 1
 			due := start.Add(time.Duration(float64(n) / s.perSecond * float64(time.Second)))
 			latencies[n] = -1
-			if waiting.Err() != nil || pause(waiting, time.Until(due)) != nil {
+			if waiting.Err() != nil || clock.Sleep(waiting, time.Until(due)) != nil {
 				return ctx.Err()
 			}
 			if err := do(ctx); err != nil {

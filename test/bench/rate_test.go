@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/testkit"
 )
 
@@ -31,7 +32,7 @@ func TestHighestRateIsZeroIfNoRatePasses(t *testing.T) {
 
 func TestScheduleCountsTheWaitForAFreeCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		slow := op(func(ctx context.Context) error { return pause(ctx, 20*time.Millisecond) })
+		slow := op(func(ctx context.Context) error { return clock.Sleep(ctx, 20*time.Millisecond) })
 		load := schedule{perSecond: 100, duration: 10 * time.Second, limit: 50 * time.Millisecond}
 
 		got, met, err := load.run(t.Context(), slices.Repeat([]op{slow}, 3))

@@ -10,6 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/base/clock"
 )
 
 const (
@@ -103,7 +105,7 @@ func (t *restartTrial) first(ctx context.Context) (metrics, error) {
 			return nil, err
 		}
 		m := metrics{"fill_s": time.Since(at).Seconds()}
-		u, err := usageOf(p.pid())
+		u, err := usageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -115,7 +117,7 @@ func (t *restartTrial) first(ctx context.Context) (metrics, error) {
 // again starts the server on the filled directory and stops it.
 func (t *restartTrial) again(ctx context.Context) (metrics, error) {
 	return t.run(ctx, func(p *process) (metrics, error) {
-		u, err := usageOf(p.pid())
+		u, err := usageOf(p.Pid())
 		if err != nil {
 			return nil, err
 		}
@@ -130,7 +132,7 @@ func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, err
 	if err != nil {
 		return nil, err
 	}
-	defer p.kill()
+	defer p.Kill()
 	wall, err := p.ready(ctx, t.keys.key(t.keys.n-1))
 	if err != nil {
 		return nil, err
@@ -140,10 +142,10 @@ func (t *restartTrial) run(ctx context.Context, f func(p *process) (metrics, err
 		return nil, err
 	}
 	m["start_wall_s"] = wall.Seconds()
-	if err := pause(ctx, t.settle); err != nil {
+	if err := clock.Sleep(ctx, t.settle); err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(p.pid())
+	mem, err := memoryOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}
@@ -190,16 +192,6 @@ func (p *process) checkKeys(ctx context.Context, keys space) error {
 		return fmt.Errorf("after a restart: %d keys, of %d that were put", r.Count, keys.n)
 	}
 	return nil
-}
-
-// pause waits, or returns the context's error.
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
 }
 
 // diskUsage adds up the sizes of the files under dir.

@@ -92,7 +92,7 @@ func serialTimes(name string) clusterWorkload {
 
 // leaderTimes returns a member's total times since it started.
 func leaderTimes(ctx context.Context, p *process) (metrics, error) {
-	cpu, err := cpuClock(p.pid())
+	cpu, err := cpuClock(p.Pid())
 	if err != nil {
 		return nil, err
 	}

@@ -12,6 +12,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/base/clock"
 )
 
 const (
@@ -113,14 +115,11 @@ func (b *benchmark) grow(ctx context.Context, sub *subject) error {
 		if err != nil {
 			return err
 		}
-		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(own, b.options.profile != "")
+		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).serve(ctx, own, b.options.profile != "")
 		if err != nil {
 			return err
 		}
-		defer p.kill()
-		if _, err := p.ready(ctx, small.key(0)); err != nil {
-			return err
-		}
+		defer p.Kill()
 		stores[i] = &growingStore{stage: b.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: b.options.settle, log: b.log}
 		stores[i].process = p
 	}
@@ -209,10 +208,10 @@ func (g *growingStore) timed(name string, f func() error) (metrics, error) {
 
 // settled adds the memory to m, after a while without work.
 func (g *growingStore) settled(ctx context.Context, m metrics) error {
-	if err := pause(ctx, g.settle); err != nil {
+	if err := clock.Sleep(ctx, g.settle); err != nil {
 		return err
 	}
-	mem, err := memoryOf(g.process.pid())
+	mem, err := memoryOf(g.process.Pid())
 	m.addMemory(mem)
 	m[peakAfter] = float64(mem.Peak) / 1e6
 	return err
@@ -256,7 +255,7 @@ func (g *growingStore) crash(ctx context.Context) (metrics, error) {
 	if err := putSome(ctx, g.process.addr, g.keys, tailPuts); err != nil {
 		return nil, err
 	}
-	g.process.kill()
+	g.process.Kill()
 	return g.startAgain(ctx)
 }
 
@@ -273,19 +272,14 @@ func (g *growingStore) startAgain(ctx context.Context) (metrics, error) {
 		return nil, err
 	}
 	g.cached = time.Now() // a start reads all of it, and leaves none of it in the memory of the process
-	return metrics{wallTime: wall.Seconds(), wholeWall: time.Since(p.started).Seconds()}, nil
+	return metrics{wallTime: wall.Seconds(), wholeWall: p.Age().Seconds()}, nil
 }
 
 // copyToLearner lets a new member fetch the store, and removes it again.
 func (g *growingStore) copyToLearner(ctx context.Context) (metrics, error) {
-	addrs, err := freeAddrs(2)
-	if err != nil {
-		return nil, err
-	}
 	lead := g.process
-	p := &process{subject: lead.subject, name: "learner", dir: filepath.Join(lead.dir, "learner"), addr: addrs[0], peer: addrs[1], joins: true}
-	p.cluster = lead.entry() + "," + p.entry()
-	if err := os.Mkdir(p.dir, 0o700); err != nil {
+	p, err := lead.newLearner(lead.dir)
+	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(p.dir) }()
@@ -295,16 +289,16 @@ func (g *growingStore) copyToLearner(ctx context.Context) (metrics, error) {
 	if err := p.launch(false); err != nil {
 		return nil, err
 	}
-	defer p.kill()
+	defer p.Kill()
 	wall, err := p.serves(ctx, g.keys)
 	if err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(p.pid())
+	mem, err := memoryOf(p.Pid())
 	if err != nil {
 		return nil, err
 	}
-	p.kill()
+	p.Kill()
 	return metrics{wallTime: wall.Seconds(), peakAfter: float64(mem.Peak) / 1e6}, removeLearner(ctx, lead)
 }
 

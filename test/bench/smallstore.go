@@ -93,7 +93,7 @@ func (st *stage) memoryAfter(workload string, ops int64, m metrics) error {
 	var mean memory
 	n := int64(len(st.servers()))
 	for _, p := range st.servers() {
-		mem, err := memoryOf(p.pid())
+		mem, err := memoryOf(p.Pid())
 		if err != nil {
 			return err
 		}
@@ -131,12 +131,9 @@ func (b *benchmark) runOnEmpty(ctx context.Context, round int, sub *subject, w w
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	st := b.stage(round)
-	if st.process, err = sub.start(dir, b.options.profile != ""); err != nil {
+	if st.process, err = sub.serve(ctx, dir, b.options.profile != ""); err != nil {
 		return nil, err
 	}
-	defer st.process.kill()
-	if _, err := st.process.ready(ctx, smallKeys.key(0)); err != nil {
-		return nil, err
-	}
+	defer st.process.Kill()
 	return w.run(ctx, &st)
 }

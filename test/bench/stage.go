@@ -86,7 +86,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	if err != nil {
 		return nil, err
 	}
-	mem, err := memoryOf(st.process.pid())
+	mem, err := memoryOf(st.process.Pid())
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +142,7 @@ func (st *stage) servers() []*process { return append([]*process{st.process}, st
 func usageOfAll(ps []*process) (usage, error) {
 	var sum usage
 	for _, p := range ps {
-		u, err := usageOf(p.pid())
+		u, err := usageOf(p.Pid())
 		if err != nil {
 			return usage{}, err
 		}

@@ -71,14 +71,11 @@ func withEmptyServer(ctx context.Context, sub *subject, parent string, do func(*
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.start(dir, false)
+	p, err := sub.serve(ctx, dir, false)
 	if err != nil {
 		return err
 	}
-	defer p.kill()
-	if _, err := p.ready(ctx, small.key(0)); err != nil {
-		return err
-	}
+	defer p.Kill()
 	return do(p)
 }
 

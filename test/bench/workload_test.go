@@ -18,12 +18,9 @@ import (
 // TestWorkloads runs on one filled member, which its last parts spoil.
 func TestWorkloads(t *testing.T) {
 	ctx := t.Context()
-	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t)
-	kvd.args = func(p *process, _ bool) []string {
-		return append(etcdArgs(p, false), "--unsafe-no-fsync", "--bcrypt-cost=4")
-	}
+	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t).with("--unsafe-no-fsync", "--bcrypt-cost=4")
 	member := testkit.Value(kvd.startFilled(ctx, t.TempDir(), false))(t)
-	t.Cleanup(member.kill)
+	t.Cleanup(member.Kill)
 	st := &stage{process: member, duration: 200 * time.Millisecond, warm: 40 * time.Millisecond, limit: 1000, seed: 1}
 	kv := oracle.NewClient(t, clientv3.Config{Endpoints: []string{member.addr}})
 
@@ -71,7 +68,7 @@ func TestWorkloads(t *testing.T) {
 	t.Run("followers serve the reads", func(t *testing.T) {
 		cs := &clusterStage{stage: *st}
 		cs.others = []*process{member}
-		cs.process = &process{subject: kvd, addr: testkit.FreeAddress(t), cmd: member.cmd} // a leader that does not listen
+		cs.process = &process{Server: member.Server, subject: kvd, addr: testkit.FreeAddress(t)} // a leader that does not listen
 		for _, w := range selectWorkloads(clusterWorkloads(), func(w clusterWorkload) bool { return w.name == "get3" || w.name == "put3" }) {
 			if m, err := w.run(ctx, cs); (err == nil) != (w.name == "get3") {
 				t.Errorf("%s without the leader: %v, %v", w.name, m, err)
@@ -106,10 +103,9 @@ func TestWorkloads(t *testing.T) {
 func testProxyWorkloads(t *testing.T, st stage) {
 	ps := &proxyStage{stage: st, member: st.process.addr, metrics: "http://" + st.process.addr + "/metrics"}
 	proxy := *st.process.subject
-	proxy.args = proxyArgs(kvdName, ps.member)
-	ps.process = testkit.Value(proxy.start(t.TempDir(), false))(t)
-	t.Cleanup(ps.process.kill)
-	testkit.Value(ps.process.ready(t.Context(), small.key(0)))(t)
+	proxy.commandLine = proxyArgs(kvdName, ps.member)
+	ps.process = testkit.Value(proxy.serve(t.Context(), t.TempDir(), false))(t)
+	t.Cleanup(ps.process.Kill)
 	testkit.Eventually(t, "the watches of earlier workloads end", func() bool { return testkit.Value(watchesAt(t.Context(), ps.metrics))(t) == 0 })
 	for _, w := range proxyWorkloads() {
 		m := testkit.Value(w.run(t.Context(), ps))(t)

@@ -96,7 +96,7 @@ func (c *Cluster) NewMember(i int, bin Binary) *Member {
 	if c.configure != nil {
 		c.configure(i, &o)
 	}
-	return &Member{Options: o, Binary: bin, t: c.t}
+	return &Member{Server: Server{Options: o, Binary: bin}, t: c.t}
 }
 
 func memberName(i int) string { return fmt.Sprintf("m%d", i+1) }
@@ -125,11 +125,11 @@ func (c *Cluster) copyMembers() []*Member {
 
 // InitialCluster returns the value of --initial-cluster that lists the members.
 func (c *Cluster) InitialCluster() string {
-	var entries []string
+	var servers []*Server
 	for _, i := range c.Others() {
-		entries = append(entries, c.Members[i].Name+"="+c.Members[i].PeerURL)
+		servers = append(servers, &c.Members[i].Server)
 	}
-	return strings.Join(entries, ",")
+	return InitialCluster(servers...)
 }
 
 // Others returns the members except the given ones.

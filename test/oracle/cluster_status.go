@@ -135,24 +135,39 @@ func (c *Cluster) AgreedLeader(among ...int) (leader int) {
 		among = c.Up()
 	}
 	testkit.Retry(c.t, fmt.Sprintf("a leader among %v", among), func(ctx context.Context) error {
-		leader = -1
-		var ids, terms []uint64
+		var statuses []*pb.StatusResponse
 		for _, i := range among {
 			s, err := c.Status(ctx, i)
 			if err != nil {
 				return err
 			}
-			ids, terms = append(ids, s.Leader), append(terms, s.RaftTerm)
-			if s.Header.MemberId == s.Leader {
-				leader = i
-			}
+			statuses = append(statuses, s)
 		}
-		if len(slices.Compact(ids)) != 1 || len(slices.Compact(terms)) != 1 || leader < 0 {
-			return fmt.Errorf("members %v: leaders %x in terms %v", among, ids, terms)
+		at, err := LeaderOf(statuses)
+		if err == nil {
+			leader = among[at]
 		}
-		return nil
+		return err
 	})
 	return leader
+}
+
+// LeaderOf returns the index of the member that all statuses name as the leader of the same term. A nil status stands
+// for a member that did not respond.
+func LeaderOf(statuses []*pb.StatusResponse) (int, error) {
+	leader := -1
+	var ids, terms []uint64
+	for i, s := range statuses {
+		ids = append(ids, s.GetLeader())
+		terms = append(terms, s.GetRaftTerm())
+		if s.GetLeader() != 0 && s.GetLeader() == s.GetHeader().GetMemberId() {
+			leader = i
+		}
+	}
+	if leader < 0 || slices.Min(ids) != slices.Max(ids) || slices.Min(terms) != slices.Max(terms) {
+		return -1, fmt.Errorf("the members name the leaders %x in the terms %v", ids, terms)
+	}
+	return leader, nil
 }
 
 // CheckHashes waits until the members that are up have the same revision, compares their hashes, and

@@ -14,8 +14,11 @@ import (
 	"kvd/internal/testkit"
 )
 
-// Log returns what the member has written so far.
-func (m *Member) Log() string { return readLog(m.log) }
+// Log returns what the server has written so far.
+func (s *Server) Log() string { return readLog(s.log) }
+
+// LogTail returns the last lines of the log.
+func (s *Server) LogTail(lines int) string { return tail(s.Log(), lines) }
 
 func readLog(path string) string {
 	b, err := os.ReadFile(path)
@@ -25,8 +28,8 @@ func readLog(path string) string {
 	return string(b)
 }
 
-// LogFile returns the path of the file that holds the output of the member's processes.
-func (m *Member) LogFile() string { return m.log }
+// LogFile returns the path of the file that holds the output of the server's processes.
+func (s *Server) LogFile() string { return s.log }
 
 // WaitLog waits until the log contains text. A member logs asynchronously, so the line about a request may appear
 // after the response.

@@ -7,27 +7,25 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"os/exec"
 	"path/filepath"
-	"sync"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"kvd/internal/testkit"
 )
 
-// A Member is one server, which may be restarted as a new process. Only one goroutine at a time may stop or restart
-// it. Its other methods are safe for concurrent use.
+// A Member is a Server that belongs to a test.
 type Member struct {
-	Options
-	Binary     Binary
+	Server
 	FrontProxy *Member // the proxy in front of it, or nil; it exits with the server
 
 	t    testing.TB
-	log  string // the file that holds the output of its processes
 	http *http.Client
 
-	mu sync.Mutex // guards the fields below
-	process
+	// Server.mu guards the fields below.
 	retired bool // see SetRetired
 	logSeen int  // the length of the log at the last panic
 }
@@ -42,7 +40,7 @@ func Launch(t testing.TB, bin Binary, o Options) *Member {
 
 func launch(t testing.TB, bin Binary, o Options) (*Member, error) {
 	t.Helper()
-	m := &Member{Options: o, Binary: bin, t: t}
+	m := &Member{Server: Server{Options: o, Binary: bin}, t: t}
 	return m, m.launch()
 }
 
@@ -50,7 +48,11 @@ func launch(t testing.TB, bin Binary, o Options) (*Member, error) {
 func (m *Member) launch() (err error) {
 	t := m.t
 	t.Helper()
-	if err := m.setDefaults(t); err != nil {
+	m.Token = cmp.Or(m.Token, "kvd-test")
+	if m.DataDir == "" {
+		m.DataDir = filepath.Join(t.TempDir(), "data")
+	}
+	if err := m.setDefaults(); err != nil {
 		return err
 	}
 	if m.FrontProxy, err = startFrontProxy(t, m.Binary, &m.Options); err != nil {
@@ -76,6 +78,63 @@ func (m *Member) launch() (err error) {
 		}
 	})
 	return nil
+}
+
+// start starts the member's proxy, if it has one, and its binary with its current options.
+func (m *Member) start() error {
+	if m.FrontProxy != nil && !m.FrontProxy.Running() {
+		if err := m.FrontProxy.start(); err != nil {
+			return err
+		}
+	}
+	return m.supervise(m.testEnv(), func() *exec.Cmd {
+		restarted := m.restartAfterEtcdBug()
+		if restarted == nil && m.FrontProxy != nil {
+			m.FrontProxy.Kill() // Clients must lose their connections, as they would without a proxy.
+		}
+		return restarted
+	})
+}
+
+// testEnv returns the environment variables that save CPU time in tests.
+func (m *Member) testEnv() []string {
+	if m.Binary.Name == "etcd" && !strings.Contains(m.Cluster, ",") { // No peer depends on its heartbeats.
+		return []string{OneProcessor}
+	}
+	return nil
+}
+
+// etcdSnapshotBug is the panic of an etcd that receives a snapshot before it has applied the previous
+// one, and therefore deletes that one's file (etcd issue 18055). A leader of either kind can cause it if
+// snapshots are frequent and the machine is busy.
+const etcdSnapshotBug = "panic: failed to open snapshot backend"
+
+// restartAfterEtcdBug logs a panic that has ended the process. If it is etcdSnapshotBug, it starts the
+// process again, as a service manager would. Otherwise it returns nil.
+func (m *Member) restartAfterEtcdBug() *exec.Cmd {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	const panicStatus = 2
+	if m.cmd.ProcessState.ExitCode() != panicStatus {
+		return nil
+	}
+	log := m.Log()
+	at := strings.LastIndex(log, "\npanic: ")
+	if at < m.logSeen {
+		return nil
+	}
+	m.logSeen = len(log)
+	m.t.Logf("%s %s has crashed:%.1500s", m.Binary.Name, m.Name, log[at:])
+	if m.Binary.Name != "etcd" || m.stopping || !strings.HasPrefix(log[at+1:], etcdSnapshotBug) {
+		return nil
+	}
+	cmd, _, err := m.spawn(m.testEnv())
+	if err != nil {
+		m.t.Error(err)
+		return nil
+	}
+	m.cmd = cmd
+	return cmd
 }
 
 // Relaunch starts the member again with its current options, and does not wait for it. The previous process must
@@ -123,24 +182,7 @@ func (m *Member) WaitReady() {
 func (m *Member) Ready(within time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
-	p := m.current()
-	for pause := 10 * time.Millisecond; ; pause = min(pause*5/4, 100*time.Millisecond) { // an election may take seconds
-		err := m.ready(ctx)
-		select {
-		case <-p.exited: // Any response has come from another server on the port.
-			return fmt.Errorf("%s exited before it was ready: %s", m.Binary.Name, m.current().cmd.ProcessState)
-		default:
-		}
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-p.exited: // as above
-		case <-ctx.Done():
-			return fmt.Errorf("%s is not ready after %s: %w", m.Binary.Name, within, err)
-		case <-time.After(pause):
-		}
-	}
+	return m.Await(ctx, 10*time.Millisecond, 100*time.Millisecond, m.ready) // An election may take seconds.
 }
 
 // ready checks readiness once. It also requires the cluster and storage versions to be settled, because the
@@ -172,4 +214,32 @@ func (m *Member) ready(ctx context.Context) error {
 		return fmt.Errorf("/version: %s", body)
 	}
 	return nil
+}
+
+// Stop sends SIGTERM, and fails the test unless the process exits gracefully.
+func (m *Member) Stop() {
+	m.t.Helper()
+	if exit := testkit.Value(m.Terminate(SettleTimeout))(m.t); !exit.Graceful() {
+		m.t.Fatalf("stop %s: exited with %s", m.Binary.Name, exit)
+	}
+}
+
+// WaitExit is like Wait, but fails the test on an error.
+func (m *Member) WaitExit() Exit {
+	m.t.Helper()
+	return testkit.Value(m.Wait(SettleTimeout))(m.t)
+}
+
+// AnyStatus makes WantFailure accept any exit status, for cases in which etcd and kvd differ.
+const AnyStatus = -1
+
+// WantFailure waits for the process to exit. It checks that the exit was not graceful and has the given status, and
+// that the log contains each of the texts.
+func (m *Member) WantFailure(t testing.TB, status int, texts ...string) {
+	t.Helper()
+	exit, log := testkit.Value(m.Wait(SettleTimeout))(t), m.Log()
+	missing := slices.DeleteFunc(slices.Clone(texts), func(text string) bool { return strings.Contains(log, text) })
+	if exit.Graceful() || status != AnyStatus && exit.ExitCode() != status || len(missing) > 0 {
+		t.Errorf("%s %s exited with %s; want a failure with status %d, and in its log %q", m.Binary.Name, m.Name, exit, status, missing)
+	}
 }

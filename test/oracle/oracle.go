@@ -1,15 +1,15 @@
 // Package oracle builds the binaries that the tests compare: etcd 3.7.5 and its tools as the reference, and kvd and
 // kvctl. It runs either server as a separate process, on loopback or in a Network.
 //
-// The tests, not this package, define the expected responses. Only tests may use it.
+// The tests, not this package, define the expected responses. Only tests and the benchmark may use it.
 package oracle
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"net"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -30,12 +30,15 @@ type Options struct {
 	DataDir   string   // default: a temporary directory
 	ClientURL string   // default: http://127.0.0.1:<free port>
 	PeerURL   string   // default: http://127.0.0.1:<free port>
-	Token     string   // the cluster token; default: kvd-test
+	Token     string   // the cluster token; default for a Member: kvd-test
 	Cluster   string   // name=peerURL,… of all initial members; default: only this member
 	Existing  bool     // it joins a running cluster
 	Learner   bool     // it joins without a vote; such a member is never ready, only live
 	Args      []string // more flags, after the ones above
 	Env       []string // more variables, NAME=value
+
+	// SecondClientURL is another URL at which the server listens for clients. It is not advertised.
+	SecondClientURL string
 
 	// Wrapper is an optional command that runs the server, for example in another network namespace. It gets the
 	// server's command line as arguments, and must exec it.
@@ -64,18 +67,9 @@ type Options struct {
 // file.
 const ByFile = "by the file"
 
-// setDefaults fills in the options that the caller has not set.
-func (o *Options) setDefaults(t testing.TB) error {
-	t.Helper()
-	if o.Name == "" {
-		o.Name = "m1"
-	}
-	if o.Token == "" {
-		o.Token = "kvd-test"
-	}
-	if o.DataDir == "" {
-		o.DataDir = filepath.Join(t.TempDir(), "data")
-	}
+// setDefaults fills in the options that the caller has not set, except Token and DataDir.
+func (o *Options) setDefaults() error {
+	o.Name = cmp.Or(o.Name, memberName(0))
 	if o.Spawn == nil {
 		o.Spawn = (*exec.Cmd).Start
 	}
@@ -100,8 +94,8 @@ func (o *Options) setDefaults(t testing.TB) error {
 	return nil
 }
 
-// flags returns the command line. It works for both servers, because kvd accepts etcd's flags.
-func (o *Options) flags() []string {
+// Flags returns the command line. It works for both servers, because kvd accepts etcd's flags.
+func (o *Options) Flags() []string {
 	if o.Proxy == ByFile {
 		return o.Args
 	}
@@ -116,17 +110,24 @@ func (o *Options) flags() []string {
 	if o.Existing {
 		state = "existing"
 	}
-	return append([]string{
+	listen := o.listen
+	if o.SecondClientURL != "" {
+		listen += "," + o.SecondClientURL
+	}
+	flags := []string{
 		"--name", o.Name,
 		"--data-dir", o.DataDir,
-		"--listen-client-urls", o.listen,
+		"--listen-client-urls", listen,
 		"--advertise-client-urls", o.ClientURL,
 		"--listen-peer-urls", o.PeerURL,
 		"--initial-advertise-peer-urls", o.PeerURL,
 		"--initial-cluster", o.Cluster,
 		"--initial-cluster-state", state,
-		"--initial-cluster-token", o.Token,
-	}, o.Args...)
+	}
+	if o.Token != "" {
+		flags = append(flags, "--initial-cluster-token", o.Token)
+	}
+	return append(flags, o.Args...)
 }
 
 // Start starts a server and returns when it is ready. The server is killed when the test ends, and its log is

@@ -53,3 +53,25 @@ func TestClientOfAHostUsesItsLocalSocket(t *testing.T) {
 	testkit.Value(h.Client().Put(ctx, "greeting", "hello"))(t)
 	testkit.Contains(t, h.MustKvctl("get", "greeting"), "hello")
 }
+
+func TestLeaderRequiresAgreementOfAllMembers(t *testing.T) {
+	says := func(self, leader uint64) *pb.StatusResponse {
+		return &pb.StatusResponse{Header: &pb.ResponseHeader{MemberId: self}, Leader: leader}
+	}
+	for name, c := range map[string]struct {
+		statuses []*pb.StatusResponse
+		want     int
+	}{
+		"agreed":          {[]*pb.StatusResponse{says(1, 2), says(2, 2), says(3, 2)}, 1},
+		"one silent":      {[]*pb.StatusResponse{says(1, 2), says(2, 2), nil}, -1},
+		"first silent":    {[]*pb.StatusResponse{nil, says(2, 2), says(3, 2)}, -1},
+		"one without":     {[]*pb.StatusResponse{says(1, 0), says(2, 2), says(3, 2)}, -1},
+		"two opinions":    {[]*pb.StatusResponse{says(1, 2), says(2, 2), says(3, 3)}, -1},
+		"two terms":       {[]*pb.StatusResponse{{Leader: 2, RaftTerm: 1}, says(2, 2), says(3, 2)}, -1},
+		"leader not here": {[]*pb.StatusResponse{says(1, 9), says(2, 9), says(3, 9)}, -1},
+	} {
+		if got, err := LeaderOf(c.statuses); got != c.want || (err != nil) != (c.want < 0) {
+			t.Errorf("%s: %d (%v), want %d", name, got, err, c.want)
+		}
+	}
+}

@@ -26,3 +26,16 @@ func TestOnlyEtcdsSnapshotBugRestartsAMember(t *testing.T) {
 		}
 	}
 }
+
+// The benchmark must measure an etcd that has all processors, and must notice its crash.
+func TestServerGetsNoneOfTheAdjustmentsForTests(t *testing.T) {
+	t.Setenv("GOMAXPROCS", "7")
+	path := filepath.Join(t.TempDir(), "server")
+	testkit.Must(t, os.WriteFile(path, fmt.Appendf(nil, "#!/bin/sh\necho $GOMAXPROCS\necho '%s'\nexit 2\n", etcdSnapshotBug), 0o700))
+	s := testkit.Value(NewServer(Binary{Name: "etcd", Path: path}, Options{}, t.TempDir()))(t)
+	testkit.Must(t, s.Exec())
+	testkit.Value(s.Wait(SettleTimeout))(t)
+	if got, want := s.Log(), "7\n"+etcdSnapshotBug+"\n"; got != want {
+		t.Errorf("the log is %q, want %q", got, want)
+	}
+}
