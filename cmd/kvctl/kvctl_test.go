@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/base/manual"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/markdown"
 )
 
 //go:generate go test -run ^TestTheReferenceIsCurrent$ -update .
@@ -51,8 +51,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 	const file = "../../docs/reference/commands.md"
 	page := testkit.Value(os.ReadFile(file))(t)
 	var chapter strings.Builder
-	manual.Markdown(&chapter, newRootCommand(&program{}, ""), 2)
-	want := testkit.Value(manual.Fill(string(page), "kvctl", chapter.String()))(t)
+	markdown.Chapter(&chapter, newRootCommand(&program{}, ""), 2)
+	want := testkit.Value(markdown.Fill(string(page), "kvctl", chapter.String()))(t)
 	if *update {
 		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {

@@ -15,9 +15,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/base/manual"
 	"kvd/internal/config"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/markdown"
 )
 
 func helpOf(t *testing.T, args ...string) string {
@@ -171,8 +171,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 	const file = "../../docs/reference/commands.md"
 	page := testkit.Value(os.ReadFile(file))(t)
 	var chapter strings.Builder
-	manual.Markdown(&chapter, newRootCommand(newTool(io.Discard, io.Discard)), 2)
-	want := testkit.Value(manual.Fill(string(page), "kvd", chapter.String()))(t)
+	markdown.Chapter(&chapter, newRootCommand(newTool(io.Discard, io.Discard)), 2)
+	want := testkit.Value(markdown.Fill(string(page), "kvd", chapter.String()))(t)
 	if *update {
 		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {

@@ -1,5 +1,6 @@
-// Package manual renders a cobra command tree as man pages and as Markdown, using the same texts as
-// --help. It has no knowledge of individual commands.
+// Package manual renders a cobra command tree as man pages, using the same texts as --help. It has no
+// knowledge of individual commands. The generator of the command reference selects and splits the
+// texts with the same functions.
 package manual
 
 import (
@@ -22,8 +23,8 @@ const manSection = 1
 // WriteAll writes a man page for root and for each of its subcommands to dir. Each file is named
 // after the command's path, with dashes for spaces, as in kvctl-member-add.1.
 func WriteAll(dir string, root *cobra.Command) error {
-	for _, cmd := range commands(root) {
-		name := fmt.Sprintf("%s.%d", pageName(cmd), manSection)
+	for _, cmd := range Commands(root) {
+		name := fmt.Sprintf("%s.%d", PageName(cmd), manSection)
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(manPage(cmd)), 0o644); err != nil {
 			return fmt.Errorf("write the man pages: %w", err)
 		}
@@ -46,11 +47,11 @@ func Command(fail func(error)) *cobra.Command {
 	}
 }
 
-// commands returns root and all its visible subcommands, sorted by path.
-func commands(root *cobra.Command) []*cobra.Command {
+// Commands returns root and all its visible subcommands, sorted by path.
+func Commands(root *cobra.Command) []*cobra.Command {
 	all := []*cobra.Command{root}
 	for _, cmd := range sorted(root) {
-		all = append(all, commands(cmd)...)
+		all = append(all, Commands(cmd)...)
 	}
 	return all
 }
@@ -65,16 +66,17 @@ func sorted(cmd *cobra.Command) (shown []*cobra.Command) {
 	return shown
 }
 
-func pageName(cmd *cobra.Command) string { return strings.ReplaceAll(cmd.CommandPath(), " ", "-") }
+// PageName returns a command's path with dashes for spaces.
+func PageName(cmd *cobra.Command) string { return strings.ReplaceAll(cmd.CommandPath(), " ", "-") }
 
-// description returns a command's long description, or its summary if it has none.
-func description(cmd *cobra.Command) string {
+// Description returns a command's long description, or its summary if it has none.
+func Description(cmd *cobra.Command) string {
 	return strings.TrimSpace(cmp.Or(cmd.Long, cmd.Short+"."))
 }
 
-// flags returns the flags to document for a command: its own and its inherited flags, unless they
+// Flags returns the flags to document for a command: its own and its inherited flags, unless they
 // are hidden. For the root, it returns all global flags, including hidden ones.
-func flags(cmd *cobra.Command) (shown []*pflag.Flag) {
+func Flags(cmd *cobra.Command) (shown []*pflag.Flag) {
 	keep := func(hidden bool) func(*pflag.Flag) {
 		return func(f *pflag.Flag) {
 			if f.Name != "help" && (hidden || !f.Hidden) {
@@ -91,8 +93,8 @@ func flags(cmd *cobra.Command) (shown []*pflag.Flag) {
 	return shown
 }
 
-// signature returns a flag's synopsis, such as "-w, --write-out string".
-func signature(f *pflag.Flag) string {
+// Signature returns a flag's synopsis, such as "-w, --write-out string".
+func Signature(f *pflag.Flag) string {
 	kind, _ := pflag.UnquoteUsage(f)
 	text := "--" + f.Name
 	if f.Shorthand != "" {
@@ -101,8 +103,8 @@ func signature(f *pflag.Flag) string {
 	return strings.TrimSpace(text + " " + kind)
 }
 
-// flagDescription returns a flag's help text, with its default unless that is a zero value.
-func flagDescription(f *pflag.Flag) string {
+// FlagDescription returns a flag's help text, with its default unless that is a zero value.
+func FlagDescription(f *pflag.Flag) string {
 	_, usage := pflag.UnquoteUsage(f)
 	switch f.DefValue {
 	case "", "0", "0s", "false", "[]":
@@ -111,24 +113,25 @@ func flagDescription(f *pflag.Flag) string {
 	return fmt.Sprintf("%s (default %s)", usage, f.DefValue)
 }
 
-// A block is either a paragraph or preformatted text.
-type block struct {
+// A Block is either a paragraph or preformatted text.
+type Block struct {
 	lines    []string
-	verbatim bool
+	Verbatim bool
 }
 
-func (b block) text() string { return strings.Join(b.lines, "\n") }
+// Text returns the lines of the block.
+func (b Block) Text() string { return strings.Join(b.lines, "\n") }
 
-// blocks splits a help text at blank lines. Examples and tables, recognized by a prompt,
+// Blocks splits a help text at blank lines. Examples and tables, recognized by a prompt,
 // indentation or columns, become verbatim blocks.
-func blocks(text string) (all []block) {
+func Blocks(text string) (all []Block) {
 	inHereDocument := false // an example's input, up to END, may contain blank lines
 	for part := range strings.SplitSeq(strings.TrimSpace(text), "\n\n") {
 		part = strings.Trim(part, "\n")
 		if part == "" {
 			continue
 		}
-		b := block{lines: strings.Split(part, "\n"), verbatim: inHereDocument}
+		b := Block{lines: strings.Split(part, "\n"), Verbatim: inHereDocument}
 		for _, line := range b.lines {
 			if strings.HasSuffix(line, "<<END") || line == "END" {
 				inHereDocument = line != "END"
@@ -136,10 +139,10 @@ func blocks(text string) (all []block) {
 			indented := strings.HasPrefix(line, "  ")
 			hasColumns := strings.Contains(strings.TrimSpace(line), "   ")
 			if strings.HasPrefix(line, "$ ") || indented || hasColumns {
-				b.verbatim = true
+				b.Verbatim = true
 			}
 		}
-		if n := len(all); b.verbatim && n > 0 && all[n-1].verbatim {
+		if n := len(all); b.Verbatim && n > 0 && all[n-1].Verbatim {
 			all[n-1].lines = append(append(all[n-1].lines, ""), b.lines...)
 			continue
 		}
@@ -151,14 +154,14 @@ func blocks(text string) (all []block) {
 // manPage returns a command's man page.
 func manPage(cmd *cobra.Command) string {
 	p := &roff.Page{}
-	p.Title(strings.ToUpper(pageName(cmd)), manSection, "")
-	p.Section("NAME", roff.Escape(pageName(cmd)+" - "+lowerFirst(strings.TrimSuffix(cmd.Short, "."))))
+	p.Title(strings.ToUpper(PageName(cmd)), manSection, "")
+	p.Section("NAME", roff.Escape(PageName(cmd)+" - "+lowerFirst(strings.TrimSuffix(cmd.Short, "."))))
 	p.Section("SYNOPSIS", ".nf\n"+roff.Bold(cmd.UseLine())+"\n.fi")
-	textSection(p, "DESCRIPTION", description(cmd))
-	if shown := flags(cmd); len(shown) > 0 {
+	textSection(p, "DESCRIPTION", Description(cmd))
+	if shown := Flags(cmd); len(shown) > 0 {
 		p.Section("OPTIONS", "")
 		for _, f := range shown {
-			p.Item(signature(f), flagDescription(f))
+			p.Item(Signature(f), FlagDescription(f))
 		}
 	}
 	if subs := sorted(cmd); len(subs) > 0 {
@@ -168,7 +171,7 @@ func manPage(cmd *cobra.Command) string {
 		}
 	}
 	if cmd.Example != "" {
-		textSection(p, "EXAMPLES", dedent(cmd.Example))
+		textSection(p, "EXAMPLES", Dedent(cmd.Example))
 	}
 	if cmd.HasParent() {
 		related := reference(cmd.Parent())
@@ -182,30 +185,30 @@ func manPage(cmd *cobra.Command) string {
 
 // reference returns the markup that refers to a command's man page.
 func reference(cmd *cobra.Command) string {
-	return fmt.Sprintf("%s(%d)", roff.Bold(pageName(cmd)), manSection)
+	return fmt.Sprintf("%s(%d)", roff.Bold(PageName(cmd)), manSection)
 }
 
 // textSection writes a help text as a section.
 func textSection(p *roff.Page, title, text string) {
-	all := blocks(text)
+	all := Blocks(text)
 	first := ""
-	if len(all) > 0 && !all[0].verbatim {
-		first = roff.Escape(all[0].text())
+	if len(all) > 0 && !all[0].Verbatim {
+		first = roff.Escape(all[0].Text())
 		all = all[1:]
 	}
 	p.Section(title, first)
 	for _, b := range all {
-		if b.verbatim {
-			p.Verbatim(b.text())
+		if b.Verbatim {
+			p.Verbatim(b.Text())
 		} else {
-			p.Paragraph(roff.Escape(b.text()))
+			p.Paragraph(roff.Escape(b.Text()))
 		}
 	}
 }
 
-// dedent removes the two-space indentation that cobra uses for examples, and adds a shell prompt to
-// each command so that blocks treats it as verbatim.
-func dedent(text string) string {
+// Dedent removes the two-space indentation that cobra uses for examples, and adds a shell prompt to
+// each command so that Blocks treats it as verbatim.
+func Dedent(text string) string {
 	lines := strings.Split(strings.Trim(text, "\n"), "\n")
 	for i, line := range lines {
 		lines[i] = strings.TrimPrefix(line, "  ")

@@ -1,7 +1,6 @@
 package manual
 
 import (
-	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -71,33 +70,5 @@ func TestManRendersThePagesWithoutAWarning(t *testing.T) {
 	cmd.Stdin = strings.NewReader(page)
 	if out, err := cmd.CombinedOutput(); err != nil || len(out) > 0 {
 		t.Errorf("groff: %v\n%s", err, out)
-	}
-}
-
-func TestMarkdownHasEveryCommandAndOption(t *testing.T) {
-	var text strings.Builder
-	Markdown(&text, tree(), 2)
-	for _, want := range []string{
-		"\n## tool\n", "| [`file save`](#tool-file-save) | Saves a file |", "### tool file save\n",
-		"| `--level high` | how high (default low) |", "| `-t, --times int` | how often (default 3) |", "| `--all` | take all |",
-		"it is there\\_later.", "```\n$ tool file save -- it's\n\nname   size\na      b\\c\n```",
-	} {
-		if !strings.Contains(text.String(), want) {
-			t.Errorf("no %q in\n%s", want, text.String())
-		}
-	}
-	if strings.Contains(text.String(), "secret") {
-		t.Error("a hidden command is shown")
-	}
-}
-
-func TestFillReplacesOnlyTheMarkedSection(t *testing.T) {
-	page := "a\n<!-- begin x -->\nold\n<!-- end x -->\nb\n<!-- begin y -->\n<!-- end y -->\n"
-	got, err := Fill(page, "x", "new\n")
-	if want := strings.Replace(page, "old", "new", 1); err != nil || got != want {
-		t.Errorf("%q (%v), not %q", got, err, want)
-	}
-	if _, err := Fill(page, "z", "new"); !errors.Is(err, ErrNoMarkers) {
-		t.Errorf("a part without a place: %v", err)
 	}
 }

@@ -1,4 +1,6 @@
-package manual
+// Package markdown generates the command reference from the help texts. The tests of kvd and kvctl
+// use it to check and update docs/reference/commands.md.
+package markdown
 
 import (
 	"errors"
@@ -7,24 +9,26 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"kvd/internal/base/manual"
 )
 
-// Markdown writes a reference chapter for root and its subcommands: a summary table, followed by
+// Chapter writes a reference chapter for root and its subcommands: a summary table, followed by
 // each command's description and flags. depth is the level of the chapter's heading.
-func Markdown(w io.Writer, root *cobra.Command, depth int) {
+func Chapter(w io.Writer, root *cobra.Command, depth int) {
 	heading := func(more int, text string) {
 		fmt.Fprintf(w, "\n%s %s\n", strings.Repeat("#", depth+more), text)
 	}
 	heading(0, root.Name())
-	fmt.Fprintf(w, "\n%s\n\n| Command | Description |\n| --- | --- |\n", prose(description(root)))
-	all := commands(root)[1:]
+	fmt.Fprintf(w, "\n%s\n\n| Command | Description |\n| --- | --- |\n", prose(manual.Description(root)))
+	all := manual.Commands(root)[1:]
 	for _, cmd := range all {
 		if !cmd.HasSubCommands() {
 			name := strings.TrimPrefix(cmd.CommandPath(), root.Name()+" ")
-			fmt.Fprintf(w, "| [`%s`](#%s) | %s |\n", name, pageName(cmd), cell(cmd.Short))
+			fmt.Fprintf(w, "| [`%s`](#%s) | %s |\n", name, manual.PageName(cmd), cell(cmd.Short))
 		}
 	}
-	if shown := flags(root); len(shown) > 0 {
+	if shown := manual.Flags(root); len(shown) > 0 {
 		heading(1, "Options of all commands")
 		options(w, root)
 	}
@@ -33,11 +37,11 @@ func Markdown(w io.Writer, root *cobra.Command, depth int) {
 		if !cmd.HasSubCommands() {
 			fmt.Fprintf(w, "\n```\n%s\n```\n", cmd.UseLine())
 		}
-		fmt.Fprintf(w, "\n%s\n", prose(description(cmd)))
+		fmt.Fprintf(w, "\n%s\n", prose(manual.Description(cmd)))
 		if cmd.Example != "" {
-			fmt.Fprintf(w, "\n```\n%s\n```\n", dedent(cmd.Example))
+			fmt.Fprintf(w, "\n```\n%s\n```\n", manual.Dedent(cmd.Example))
 		}
-		if !cmd.HasSubCommands() && len(flags(cmd)) > 0 {
+		if !cmd.HasSubCommands() && len(manual.Flags(cmd)) > 0 {
 			options(w, cmd)
 		}
 	}
@@ -45,17 +49,17 @@ func Markdown(w io.Writer, root *cobra.Command, depth int) {
 
 func options(w io.Writer, cmd *cobra.Command) {
 	fmt.Fprint(w, "\n| Option | Description |\n| --- | --- |\n")
-	for _, f := range flags(cmd) {
-		fmt.Fprintf(w, "| `%s` | %s |\n", signature(f), cell(flagDescription(f)))
+	for _, f := range manual.Flags(cmd) {
+		fmt.Fprintf(w, "| `%s` | %s |\n", manual.Signature(f), cell(manual.FlagDescription(f)))
 	}
 }
 
 // prose converts a help text to Markdown.
 func prose(text string) string {
 	var out []string
-	for _, b := range blocks(text) {
-		lines := b.text()
-		if b.verbatim {
+	for _, b := range manual.Blocks(text) {
+		lines := b.Text()
+		if b.Verbatim {
 			lines = "```\n" + lines + "\n```"
 		} else {
 			lines = escape(lines)
