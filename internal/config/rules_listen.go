@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"kvd/internal/storage/datadir"
+	"kvd/internal/transport/listen"
 	"kvd/internal/transport/localhost"
 )
 
@@ -88,20 +89,9 @@ func checkHosts(all []url.URL, rule string, reject rejectFunc, option string) {
 	}
 }
 
-// sameAddress reports whether two URLs refer to the same socket, regardless of TLS.
-func sameAddress(a, b url.URL) bool {
-	if isSocket(a) != isSocket(b) {
-		return false
-	}
-	if isSocket(a) {
-		return a.Opaque+a.Host+a.Path == b.Opaque+b.Host+b.Path
-	}
-	return a.Host == b.Host && a.Port() != "0"
-}
-
 func sharedAddress(some, others []url.URL) (string, bool) {
 	for _, u := range some {
-		if slices.ContainsFunc(others, func(o url.URL) bool { return sameAddress(u, o) }) {
+		if slices.ContainsFunc(others, func(o url.URL) bool { return listen.SameSocket(u, o) }) {
 			return u.String(), true
 		}
 	}

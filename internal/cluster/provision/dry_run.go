@@ -2,12 +2,12 @@ package provision
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/pki"
+	"kvd/internal/state/member"
 )
 
 // Scripts match these lines, so they must not change.
@@ -82,7 +82,7 @@ func (c creation) remainingSteps(ctx context.Context) (remaining steps) {
 	if c.member.isRunning() {
 		// A step that cannot be ruled out is listed, so errors are ignored.
 		_, self, _ := c.member.members(ctx, clientv3.WithSerializable())
-		remaining.add(!slices.Equal(self.GetPeerURLs(), []string{o.peerURL()}), "set this member's peer URL to "+o.peerURL())
+		remaining.add(!member.SameURLs(self.GetPeerURLs(), []string{o.peerURL()}), "set this member's peer URL to "+o.peerURL())
 		hasAuth, _ = c.member.authEnabled(ctx)
 		isSigned = o.parentCA != nil && c.parentCAMember(ctx).IsSigned()
 	}

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/base/clock"
 	"kvd/internal/client/apiclient"
 	"kvd/internal/cluster/restart/rolling"
+	"kvd/internal/state/member"
 )
 
 // promotionPollInterval is the delay between checks of whether the local member is still a learner.
@@ -108,7 +109,7 @@ func (m localMember) revision(ctx context.Context) (revision int64, err error) {
 func (m localMember) updatePeerURL(ctx context.Context, peerURL string) error {
 	urls := []string{peerURL}
 	_, self, err := m.members(ctx)
-	if self == nil || slices.Equal(self.PeerURLs, urls) {
+	if self == nil || member.SameURLs(self.PeerURLs, urls) {
 		return err
 	}
 	update := func(ctx context.Context, c *clientv3.Client) error {

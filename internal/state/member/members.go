@@ -162,17 +162,9 @@ func (m *membership) validate(c Change, maxLearners int) error {
 // urlTaken reports whether another member already has one of the change's peer URLs. URLs are
 // compared as strings.
 func (m *membership) urlTaken(c Change) bool {
-	for _, other := range m.members {
-		if other.ID == c.ID {
-			continue
-		}
-		for _, url := range c.Member.PeerURLs {
-			if slices.Contains(other.PeerURLs, url) {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(m.members, func(other Member) bool {
+		return other.ID != c.ID && ShareURL(other.PeerURLs, c.Member.PeerURLs)
+	})
 }
 
 func (m *membership) learners() (n int) {

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"kvd/internal/config"
+	"kvd/internal/state/member"
 	"kvd/internal/storage/vfs"
 )
 
@@ -40,7 +41,7 @@ func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (errs
 		}
 		generated := socketUnit{name: u.name}
 		s.applySocketFile(&generated, filepath.Join(generatorDir, u.name+".d", dropIn), true)
-		if u.overriddenIn == "" && generated.listen != nil && !sameAddresses(generated.listen, addresses) {
+		if u.overriddenIn == "" && generated.listen != nil && !member.SameURLs(generated.listen, addresses) {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("%s listens on %s, but the configuration now specifies %s; "+
 				"\"systemctl restart %s\" moves the socket",
 				u.name, describe(generated.listen), describe(addresses), s.Name()))

@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"strings"
+
+	"kvd/internal/state/member"
 )
 
 // SyncSockets runs before every start of a service that has socket units. It reopens the sockets in use
@@ -72,7 +74,7 @@ func compareSocket(ctx context.Context, unit string, want []string) (moved, reop
 	if err != nil || p.Get("LoadState") == "masked" {
 		return false, false, err
 	}
-	if !sameAddresses(want, loadedAddresses(p)) {
+	if !member.SameURLs(want, loadedAddresses(p)) {
 		return true, len(want) > 0, nil
 	}
 	// After a daemon-reload systemd shows the new addresses, but has not bound them.
@@ -89,10 +91,6 @@ func loadedAddresses(p Properties) (all []string) {
 		}
 	}
 	return all
-}
-
-func sameAddresses(a, b []string) bool {
-	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
 // afterStop runs after the service's process has exited, while its ExecStopPost= command waits.

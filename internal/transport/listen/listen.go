@@ -162,7 +162,7 @@ func open(ctx context.Context, role Role, ports Ports) (Ports, error) {
 // shared reports whether u has the same address as the port. If only one of the two URLs uses TLS,
 // it marks the port as mixed and makes the TLS URL the port's URL.
 func (p *Port) shared(u url.URL) bool {
-	if !sameSocket(p.URL, u) {
+	if !SameSocket(p.URL, u) {
 		return false
 	}
 	if Secure(u) != Secure(p.URL) {
@@ -174,8 +174,8 @@ func (p *Port) shared(u url.URL) bool {
 	return true
 }
 
-// sameSocket reports whether two URLs have the same address, ignoring their schemes.
-func sameSocket(a, b url.URL) bool {
+// SameSocket reports whether two URLs have the same address, ignoring their schemes.
+func SameSocket(a, b url.URL) bool {
 	network, address := Address(a)
 	otherNetwork, other := Address(b)
 	return network == otherNetwork && address == other && (network == "unix" || a.Port() != "0")
