@@ -218,16 +218,15 @@ func (as *accounts) admit(ctx context.Context, a *account, minWait time.Duration
 		return nil
 	}
 	began := time.Now()
-	for pause := time.Millisecond; ; pause = min(2*pause, maxAdmitPoll) {
+	canceled := clock.Backoff{Delay: time.Millisecond, MaxDelay: maxAdmitPoll}.Retry(ctx, func(time.Duration) (bool, error) {
 		pending := a.mayRelease(as.probeTimeout) && time.Since(began) < as.probeTimeout+probePause
 		err = try()
-		if err == nil || !pending && time.Since(began) >= minWait {
-			return as.countRejection(a, err)
-		}
-		if clock.Sleep(ctx, pause) != nil {
-			return context.Cause(ctx)
-		}
+		return err != nil && (pending || time.Since(began) < minWait), nil
+	})
+	if canceled != nil {
+		return context.Cause(ctx)
 	}
+	return as.countRejection(a, err)
 }
 
 // probeWatchers pings the connections of all callers that have watchers, at most once per timeout.

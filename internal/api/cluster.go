@@ -237,14 +237,14 @@ func (cl *cluster) awaitLastVoter(ctx context.Context, v member.View) error {
 	}
 	bounded, cancel := context.WithTimeout(ctx, cl.o.RequestTimeout)
 	defer cancel()
-	for {
-		if removed, err := cl.peers.HasRemoved(bounded, voters[0].PeerURLs, cl.memberID); err == nil && removed {
-			return nil
-		}
-		if clock.Sleep(bounded, removalPoll) != nil {
-			return timeoutError(ctx, true)
-		}
+	expired := clock.Backoff{Delay: removalPoll}.Retry(bounded, func(time.Duration) (bool, error) {
+		removed, err := cl.peers.HasRemoved(bounded, voters[0].PeerURLs, cl.memberID)
+		return err != nil || !removed, nil
+	})
+	if expired != nil {
+		return timeoutError(ctx, true)
 	}
+	return nil
 }
 
 // Membership implements replace.Changer for a running member. It makes the checks of the Cluster

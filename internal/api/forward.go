@@ -72,30 +72,32 @@ const forwardPause = 50 * time.Millisecond
 // timeout. The errors passed as the last arguments are returned without a retry.
 func atLeader[T any](ctx context.Context, c *core,
 	local func(context.Context) (T, error), remote func(ctx context.Context, urls []string) (T, error), final ...error,
-) (none T, _ error) {
+) (result T, err error) {
 	defer admission.BeginWait(ctx).End()
 	bounded, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
-	for {
-		leader, known := c.leaderMember()
+	var known bool
+	expired := clock.Backoff{Delay: forwardPause}.Retry(bounded, func(time.Duration) (bool, error) {
+		var leader member.Member
+		leader, known = c.leaderMember()
 		switch {
-		case known && leader.ID == c.memberID:
-			result, err := local(ctx)
-			if !errors.Is(err, replica.ErrNotLeader) {
-				return result, err
-			}
-		case known:
-			attempt, stop := c.whileLeader(bounded, leader.ID)
-			result, err := remote(attempt, leader.PeerURLs)
-			stop()
-			if err == nil || slices.ContainsFunc(final, func(kind error) bool { return errors.Is(err, kind) }) {
-				return result, err
-			}
+		case !known:
+			return true, nil
+		case leader.ID == c.memberID:
+			result, err = local(ctx)
+			return errors.Is(err, replica.ErrNotLeader), nil
 		}
-		if clock.Sleep(bounded, forwardPause) != nil {
-			return none, timeoutError(ctx, known)
-		}
+		attempt, stop := c.whileLeader(bounded, leader.ID)
+		defer stop()
+		result, err = remote(attempt, leader.PeerURLs)
+		isFinal := slices.ContainsFunc(final, func(kind error) bool { return errors.Is(err, kind) })
+		return err != nil && !isFinal, nil
+	})
+	if expired != nil {
+		var none T
+		return none, timeoutError(ctx, known)
 	}
+	return result, err
 }
 
 // whileLeader returns a context that is canceled when a member other than id becomes the leader.

@@ -85,22 +85,22 @@ func (m *memberRole) join(ctx context.Context) error {
 // the full request timeout. The first attempts therefore use short timeouts. A duplicate proposal
 // that is applied late is harmless.
 func proposeUntilApplied(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
-	for timeout := minPublishTimeout; ; timeout = min(2*timeout, maxPublishTimeout) {
+	timeout := minPublishTimeout
+	return clock.Backoff{Delay: publishRetryPause}.Retry(ctx, func(time.Duration) (bool, error) {
 		attempt, cancel := context.WithTimeout(ctx, timeout)
 		err := propose(attempt)
 		cancel()
 		switch {
 		case err == nil, errors.Is(err, replica.ErrStopped), ctx.Err() != nil:
-			return err
+			return false, err
 		case errors.Is(err, replica.ErrTooManyRequests): // The WAL is being replayed.
 			timeout = minPublishTimeout
 		default:
 			log.Warn("waiting for the cluster to accept this member", systemd.Message(systemd.MessageWaiting), slog.Any("error", err))
 		}
-		if err := clock.Sleep(ctx, publishRetryPause); err != nil {
-			return err
-		}
-	}
+		timeout = min(2*timeout, maxPublishTimeout)
+		return true, err
+	})
 }
 
 // history returns the values that distinguish this member's data from that of another cluster with

@@ -168,12 +168,7 @@ func (r *proxyRole) Pulse(ctx context.Context) error { return r.proxy.Pulse(ctx)
 
 // awaitReady implements role. A proxy is ready once it is connected to a member.
 func (r *proxyRole) awaitReady(ctx context.Context) error {
-	for r.proxy.Healthy() == 0 {
-		if err := clock.Sleep(ctx, statusPoll); err != nil {
-			return err
-		}
-	}
-	return nil
+	return clock.Backoff{Delay: statusPoll}.Retry(ctx, func(time.Duration) (bool, error) { return r.proxy.Healthy() == 0, nil })
 }
 
 // poll implements role.

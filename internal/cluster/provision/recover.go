@@ -282,16 +282,13 @@ func (r *recovery) awaitExit(ctx context.Context, removed survey.Members) {
 		return
 	}
 	r.Printf("Waiting for the removed members to exit.")
-	for deadline := time.Now().Add(exitTimeout); ; {
+	_ = clock.Backoff{Delay: joinPollInterval, Limit: exitTimeout}.Retry(ctx, func(time.Duration) (bool, error) {
 		removed = r.probe(ctx, removed.Membership()).RunningIn(r.local.cluster)
-		if len(removed) == 0 {
-			return
-		}
-		if time.Now().After(deadline) || clock.Sleep(ctx, joinPollInterval) != nil {
-			r.Printf("Warning: these removed members are still running: %s.\n"+
-				"Stop or rejoin them before any failed host starts again, or they may form a second cluster.", removed)
-			return
-		}
+		return len(removed) > 0, nil
+	})
+	if len(removed) > 0 {
+		r.Printf("Warning: these removed members are still running: %s.\n"+
+			"Stop or rejoin them before any failed host starts again, or they may form a second cluster.", removed)
 	}
 }
 

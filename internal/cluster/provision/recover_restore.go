@@ -378,20 +378,27 @@ func (r *restoration) removeOthers(ctx context.Context) error {
 	down := others.Where(func(m survey.Member) bool { return !slices.Contains(running, m.ID) })
 	up := others.Where(func(m survey.Member) bool { return slices.Contains(running, m.ID) })
 	for _, m := range slices.Concat(down, up) {
-		for {
-			err := r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-				_, err := c.MemberRemove(ctx, uint64(m.ID))
-				return err
-			})
-			if err == nil || errors.Is(err, rpctypes.ErrMemberNotFound) {
-				break
-			}
-			// The removal of a leader causes an election, during which the next removal fails.
-			if errors.Is(err, rpctypes.ErrPermissionDenied) || clock.Sleep(ctx, time.Second) != nil {
-				return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
-			}
+		if err := r.removeFromOldCluster(ctx, m.ID); err != nil {
+			return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
 		}
 		r.Printf("Removed member %s from the old cluster.", m.Label())
 	}
 	return nil
+}
+
+// removeFromOldCluster removes a member. It retries until ctx is done, because the removal of a leader
+// causes an election, during which the next removal fails.
+func (r *restoration) removeFromOldCluster(ctx context.Context, id member.ID) (err error) {
+	// Once ctx is done, the result is the error of the last attempt.
+	_ = clock.Backoff{Delay: time.Second}.Retry(ctx, func(time.Duration) (bool, error) {
+		err = r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.MemberRemove(ctx, uint64(id))
+			return err
+		})
+		if errors.Is(err, rpctypes.ErrMemberNotFound) {
+			err = nil
+		}
+		return err != nil && !errors.Is(err, rpctypes.ErrPermissionDenied), nil
+	})
+	return err
 }

@@ -270,8 +270,10 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 // seconds, and while a previously rejoined member is still a learner.
 func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	began := r.now()
-	for first := true; ; first = false {
-		err := try()
+	first := true
+	var err error
+	canceled := clock.Backoff{Delay: time.Second}.Retry(ctx, func(time.Duration) (bool, error) {
+		err = try()
 		limit := r.options.RetryFor
 		awaitsAnotherHost := hasCause(err, replace.Busy) || errors.Is(err, rpctypes.ErrLeaseExist) || isOverLearnerLimit(err)
 		if r.service != nil && awaitsAnotherHost {
@@ -279,15 +281,18 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 		}
 		transient := awaitsAnotherHost || errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted)
 		if !transient || r.now().Sub(began) > limit {
-			return err
+			return false, nil
 		}
 		if first {
+			first = false
 			r.Printf("Waiting for up to %v: the cluster does not accept membership changes yet (%v).", limit, err)
 		}
-		if clock.Sleep(ctx, time.Second) != nil {
-			return errors.Join(err, ctx.Err())
-		}
+		return true, nil
+	})
+	if canceled != nil {
+		return errors.Join(err, canceled)
 	}
+	return err
 }
 
 func hasCause(err error, cause replace.Cause) bool {

@@ -245,38 +245,37 @@ func (c command) start(ctx context.Context, r *record, s server, timeout time.Du
 			return stopAgain(err)
 		}
 	}
-	for printed := began; ; {
+	printed := began
+	return clock.Backoff{Delay: pollInterval}.Retry(ctx, func(time.Duration) (bool, error) {
 		state, err := units.Show(ctx, unit, "ActiveState", "SubState", "StatusText", "Job")
 		switch active := state.Get("ActiveState"); {
 		case err != nil:
-			return err
+			return false, err
 		case state.Get("SubState") == "auto-restart", state.Get("Job") == "" && (active == "failed" || active == "inactive"):
 			r.EtcdFailed = r.EtcdFailed || s == etcd
-			return errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s",
+			return false, errors.Join(fmt.Errorf("%s did not start; \"journalctl -u %[1]s\" ends with:\n%s",
 				unit, journalSince(ctx, unit, began)), r.save())
 		case active == "active" || s == etcd: // etcd may have started on the wrong data, so check it as early as possible.
 			err = c.withCluster(ctx, r, func(cc *clusterClient) error { return cc.checkReady(ctx) })
 			if err == nil && active == "active" {
-				return nil
+				return false, nil
 			}
 			if errors.Is(err, errOtherData) {
-				return stopAgain(err)
+				return false, stopAgain(err)
 			}
 		}
 		if err == nil {
 			err = errors.New(strings.TrimSuffix("it is starting: "+state.Get("StatusText"), ": "))
 		}
 		if time.Since(began) > timeout {
-			return fmt.Errorf("%s was started, but %w after %s: %w", s, errNotReady, timeout, err)
+			return false, fmt.Errorf("%s was started, but %w after %s: %w", s, errNotReady, timeout, err)
 		}
 		if time.Since(printed) >= progressInterval {
 			printed = time.Now()
 			c.Printf("  Waiting for %s: %v", s, err)
 		}
-		if err := clock.Sleep(ctx, pollInterval); err != nil {
-			return err
-		}
-	}
+		return true, err
+	})
 }
 
 // withCluster calls f with the cluster of the running member.

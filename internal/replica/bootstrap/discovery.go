@@ -281,17 +281,20 @@ func (r *registration) unregister(ctx context.Context) {
 // retry repeats a step until it succeeds, it fails with one of the final errors, or ctx is
 // canceled.
 func (r *registration) retry(ctx context.Context, step string, try func() error, final ...error) error {
-	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
-		err := try()
+	var err error
+	canceled := clock.Backoff{Delay: minBackoff, MaxDelay: maxBackoff}.Retry(ctx, func(delay time.Duration) (bool, error) {
+		err = try()
 		if err == nil || slices.ContainsFunc(final, func(f error) bool { return errors.Is(err, f) }) {
-			return err
+			return false, nil
 		}
-		r.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", err)
+		r.log.Warn("retry connecting to discovery service", "reason", step, "backoff", delay, "error", err)
 		r.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, err))
-		if clock.Sleep(ctx, backoff) != nil {
-			return fmt.Errorf("%s: %w (%w)", step, err, ctx.Err())
-		}
+		return true, nil
+	})
+	if canceled != nil {
+		return fmt.Errorf("%s: %w (%w)", step, err, canceled)
 	}
+	return err
 }
 
 // seedsOf parses registry entries, which use the syntax of initial-cluster.

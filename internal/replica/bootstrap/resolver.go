@@ -82,21 +82,23 @@ type Resolver interface {
 
 // lookUp returns the first address of a host. It retries until ctx is canceled, because DNS may
 // become available after this process starts during boot.
-func (r nameResolver) lookUp(ctx context.Context, host string) (netip.Addr, error) {
+func (r nameResolver) lookUp(ctx context.Context, host string) (address netip.Addr, err error) {
 	r.progress("resolving " + host)
-	for {
-		all, err := localhost.Lookup(ctx, r.resolver, host)
+	// Once ctx is done, the result is the error of the last attempt.
+	_ = clock.Backoff{Delay: resolvePause}.Retry(ctx, func(delay time.Duration) (bool, error) {
+		var all []netip.Addr
+		all, err = localhost.Lookup(ctx, r.resolver, host)
 		if err == nil && len(all) > 0 {
-			return all[0].Unmap(), nil
+			address = all[0].Unmap()
+			return false, nil
 		}
 		if err == nil {
 			err = fmt.Errorf("lookup %s: it has no address", host)
 		}
-		r.log.Warn("failed to resolve URL Host", "host", host, "retry-interval", resolvePause, "error", err)
-		if clock.Sleep(ctx, resolvePause) != nil {
-			return netip.Addr{}, err
-		}
-	}
+		r.log.Warn("failed to resolve URL Host", "host", host, "retry-interval", delay, "error", err)
+		return true, nil
+	})
+	return address, err
 }
 
 // addressOf resolves a host and port.

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"kvd/internal/base/clock"
 	"kvd/internal/transport/srv"
@@ -156,20 +157,20 @@ func (f srvFinder) ownAddresses(ctx context.Context) (map[netip.AddrPort]url.URL
 
 // lookUpRecords queries the SRV records and retries while DNS is failing. It does not retry "not
 // found", because most domains have only one of the two services.
-func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) ([]*net.SRV, error) {
+func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) (records []*net.SRV, err error) {
 	f.progress("asking DNS for _" + s.Name + "._tcp." + f.domain.Domain)
-	for {
-		records, err := s.Lookup(ctx, f.resolver, f.domain.Domain)
+	// Once ctx is done, the result is the error of the last attempt.
+	_ = clock.Backoff{Delay: resolvePause}.Retry(ctx, func(delay time.Duration) (bool, error) {
+		records, err = s.Lookup(ctx, f.resolver, f.domain.Domain)
 		var dnsErr *net.DNSError
 		if err == nil || len(records) > 0 || !errors.As(err, &dnsErr) || dnsErr.IsNotFound {
-			return records, err
+			return false, nil
 		}
 		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain,
-			"retry-interval", resolvePause, "error", err)
-		if clock.Sleep(ctx, resolvePause) != nil {
-			return nil, err
-		}
-	}
+			"retry-interval", delay, "error", err)
+		return true, nil
+	})
+	return records, err
 }
 
 // merge combines seeds that have the same name, and sorts the result by name.

@@ -11,6 +11,7 @@ import (
 	bolt "go.etcd.io/bbolt"
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/base/clock"
 	"kvd/internal/storage/vfs"
 )
 
@@ -209,19 +210,17 @@ func lock(file *os.File, shared bool, wait time.Duration) error {
 	if shared {
 		how = unix.LOCK_SH
 	}
-	end := time.Now().Add(wait)
-	for {
+	return clock.Backoff{Delay: lockRetry, Limit: wait}.Retry(context.Background(), func(time.Duration) (bool, error) {
 		err := unix.Flock(int(file.Fd()), how|unix.LOCK_NB)
 		switch {
 		case err == nil:
-			return nil
-		case !errors.Is(err, unix.EWOULDBLOCK):
-			return fmt.Errorf("lock: %w", err)
-		case time.Now().After(end):
-			return ErrLocked
+			return false, nil
+		case errors.Is(err, unix.EWOULDBLOCK):
+			return true, ErrLocked
+		default:
+			return false, fmt.Errorf("lock: %w", err)
 		}
-		time.Sleep(lockRetry)
-	}
+	})
 }
 
 // tempPattern returns the name pattern of the temporary files that a defragmentation creates.
