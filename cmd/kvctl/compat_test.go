@@ -23,13 +23,16 @@ import (
 	"kvd/internal/testkit"
 )
 
-// serverTimeout is the time limit for a start or a command. It is long because forty servers
+// serverTimeout is the time limit for a start or a command. It is long because up to forty servers
 // share the machine.
 const serverTimeout = 5 * time.Minute
 
 // TestKvctlMatchesEtcdctlAgainstBothServers runs the same command lines with each combination of etcdctl or kvctl and etcd
 // or kvd, and compares the output and exit codes. Each combination has its own single-member
 // cluster. The members have the same IDs, because they advertise the same peer address.
+//
+// Starting etcdctl takes most of the time, so only the nightly run combines it with kvd. The other
+// three combinations cover both of kvd's programs, and test/compat runs etcdctl against kvd.
 func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 	testkit.Slow(t)
 	t.Parallel()
@@ -44,17 +47,21 @@ func TestKvctlMatchesEtcdctlAgainstBothServers(t *testing.T) {
 	for name, script := range compatScripts() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			theirs := twin{name: "etcdctl with etcd", binary: etcdctl, prefix: "ETCDCTL_"}
-			ours := twin{binary: self, prefix: "KVCTL_", env: []string{asKvctl + "=1"}}
-			all := []*twin{new(theirs), new(ours), new(theirs), new(ours)}
-			for i, w := range all {
-				if w.kvd = i >= 2; w.kvd {
+			all := []*twin{
+				{name: "etcdctl with etcd", binary: etcdctl, prefix: "ETCDCTL_"},
+				{name: "kvctl with etcd", binary: self, prefix: "KVCTL_", env: []string{asKvctl + "=1"}},
+				{name: "kvctl with kvd", kvd: true, binary: self, prefix: "KVCTL_", env: []string{asKvctl + "=1"}},
+			}
+			if testkit.IsNightly() {
+				all = append(all, &twin{name: "etcdctl with kvd", kvd: true, binary: etcdctl, prefix: "ETCDCTL_"})
+			}
+			for _, w := range all {
+				if w.kvd {
 					w.member = startServer(t, kvd, "--config-file=/dev/null")
 				} else {
 					w.member = startServer(t, etcd, "--logger=zap", "--log-outputs=stderr")
 				}
 			}
-			all[1].name, all[2].name, all[3].name = "kvctl with etcd", "etcdctl with kvd", "kvctl with kvd"
 			for _, s := range script {
 				for _, line := range s.lines() {
 					if s.prepare != nil {

@@ -49,6 +49,8 @@ type result struct {
 	code      int
 }
 
+// TestOutputAndRequestsMatchEtcdctl compares kvctl with golden files that -update records from etcdctl.
+// The nightly run also checks that etcdctl still matches them.
 func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
@@ -58,7 +60,7 @@ func TestOutputAndRequestsMatchEtcdctl(t *testing.T) {
 	for _, golden := range goldens(t, "testdata/etcdctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {
 			t.Parallel()
-			if etcdctl != "" {
+			if etcdctl != "" && (*update || testkit.IsNightly()) {
 				checkGolden(t, golden, *update, func(t *testing.T, k exchange, args []string) result {
 					return runProcess(t, k, args, etcdctl)
 				})

@@ -105,7 +105,9 @@ func TestEveryEtcdctlCommandAndFlagExists(t *testing.T) {
 		if len(path) == 1 && path[0] == "options" {
 			args = path // "options" prints the global flags.
 		}
-		text, err := exec.CommandContext(t.Context(), etcdctl, args...).Output()
+		cmd := exec.CommandContext(t.Context(), etcdctl, args...)
+		cmd.Env = append(os.Environ(), quickStart()...)
+		text, err := cmd.Output()
 		if err != nil {
 			t.Fatalf("%q: %v", args, err)
 		}
