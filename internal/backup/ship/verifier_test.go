@@ -19,7 +19,6 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
-	"kvd/internal/replica"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/backuptest"
 )
@@ -238,18 +237,23 @@ func TestPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
 
 func TestVerificationTimeoutIsNotDamage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := fastOptions()
-		o.Interval, o.TimestampInterval, o.AuditInterval = time.Minute, time.Minute, time.Hour
-		o.Verify = func(ctx context.Context, _ string) error {
+		w := newDataDir(t).start(t).backUp(t.TempDir(), nil, fastOptions())
+		backuptest.Eventually(t, "there is a snapshot", func() bool { return backuptest.CountSnapshots(w.dir) > 0 })
+		w.stop()
+		v := &verifier{destination: w.sender.streams[0].destination}
+		v.options.Verify = func(ctx context.Context, _ string) error {
 			<-ctx.Done()
 			return errors.New("signal: killed")
 		}
-		d := newDataDir(t)
-		d.Tune = func(o *replica.Options) { o.Heartbeat, o.Election = time.Second, 10*time.Second } // fewer ticks to simulate
-		w := d.start(t).backUp(t.TempDir(), nil, o)
-		time.Sleep(verifyTimeout + time.Hour)
-		if logs := w.logs.String(); !strings.Contains(logs, "cannot be verified now") || strings.Contains(logs, "NOT VERIFIED") {
-			t.Error(logs)
+		var delivered atomic.Uint64
+		delivered.Store(w.View().Applied)
+		v.startIfDue(t.Context(), backuptest.History(t, w.dir).Generations[0].Name, &delivered)
+		defer v.cancel()
+		advance(time.Second)
+		w.Stop() // The restore does not need the member, whose timers would take seconds to simulate.
+		advance(verifyTimeout)
+		if v.collect() || w.logs.Count("cannot be verified now", "signal: killed") != 1 || w.logs.Count("NOT VERIFIED") > 0 {
+			t.Errorf("the timeout has not postponed the verification:\n%s", &w.logs)
 		}
 	})
 }
