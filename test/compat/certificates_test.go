@@ -34,6 +34,9 @@ func retryCommand(t *testing.T, what string, run func() (string, error)) (out st
 	return out
 }
 
+// clientWarning matches the line that etcd's client logs when it retries a request.
+var clientWarning = regexp.MustCompile(`(?m)^\{"level":"warn".*\n`)
+
 // flagsFor returns the flags that are printed below a heading.
 func flagsFor(t *testing.T, said, heading string) []string {
 	t.Helper()
@@ -66,7 +69,8 @@ func TestEtcdMemberJoinsWithExportedCertificates(t *testing.T) {
 		return oracle.Etcdctl(t).Run(t, slices.Concat(flagsFor(t, said, "etcdctl, as root:"), args, longTimeouts)...)
 	}
 	retryCommand(t, "etcdctl writes", func() (string, error) { return etcdctl("put", "a", "1") })
-	if got := retryCommand(t, "etcdctl reads", func() (string, error) { return etcdctl("get", "a", "--print-value-only") }); got != "1\n" {
+	got := retryCommand(t, "etcdctl reads", func() (string, error) { return etcdctl("get", "a", "--print-value-only") })
+	if clientWarning.ReplaceAllString(got, "") != "1\n" {
 		t.Errorf("etcdctl reads %q", got)
 	}
 	retryCommand(t, "the status shows both members", func() (string, error) {
