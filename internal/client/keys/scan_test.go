@@ -71,6 +71,7 @@ func (s *countingKV) checkScan(t *testing.T) {
 }
 
 func TestScanDoesNotMakeEtcdCountEveryKeyForEveryPage(t *testing.T) {
+	testkit.Slow(t)
 	const n = 200_000 // Plain paging would count each key about 100 times.
 	r := rand.New(rand.NewPCG(1, 2))
 	for name, key := range map[string]func(int) string{
@@ -165,6 +166,7 @@ func TestSearchResumesAtOneRevision(t *testing.T) {
 // The work is the keys that etcd counts, and the requests. Plain paging would make the former grow
 // with the square of the number of keys.
 func TestScanWorkGrowsInProportionToTheKeys(t *testing.T) {
+	testkit.Slow(t)
 	for name, scan := range map[string]func(*countingKV) (found int){
 		"export": func(s *countingKV) int { return testkit.Value(s.cluster().Export(t.Context(), io.Discard, "", 1))(t) },
 		"top and restore": func(s *countingKV) (found int) {

@@ -11,6 +11,7 @@ import (
 	"kvd/internal/cluster/survey"
 	"kvd/internal/doctor/notice"
 	"kvd/internal/state/member"
+	"kvd/internal/testkit"
 )
 
 // The members of a model. Member a observes, and d is a spare.
@@ -179,6 +180,7 @@ func TestSpareReplacesVoterAfterDeadAfter(t *testing.T) {
 }
 
 func TestObstaclesPreventRemoval(t *testing.T) {
+	testkit.Slow(t)
 	for name, test := range map[string]struct {
 		change func(*model)
 		action action
@@ -394,6 +396,7 @@ func TestPriorityZeroTransfersImmediately(t *testing.T) {
 }
 
 func TestObstaclesPreventTransfer(t *testing.T) {
+	testkit.Slow(t)
 	for name, test := range map[string]struct {
 		change func(*model)
 		action action
