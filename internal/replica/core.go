@@ -45,12 +45,13 @@ type Core struct {
 	replies          []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
 }
 
-// CoreOptions configures raft. All fields are required.
+// CoreOptions configures raft. All fields except InflightBytes are required.
 type CoreOptions struct {
 	Self          uint64
 	ElectionTicks int // election timeout in ticks; the heartbeat interval is one tick
 	PreVote       bool
 	Applied       uint64 // the state machine's applied index; raft hands out later entries
+	InflightBytes int    // limit on the unacknowledged entries sent to one peer, at least one message; 0 means no limit
 }
 
 // NewCore starts raft from the state in storage.
@@ -58,6 +59,9 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 	hard, conf, err := storage.InitialState()
 	if err != nil {
 		return nil, fmt.Errorf("read the initial Raft state: %w", err)
+	}
+	if o.InflightBytes > 0 {
+		o.InflightBytes = max(o.InflightBytes, maxMessageBytes)
 	}
 	node, err := raft.NewRawNode(&raft.Config{
 		ID:                        o.Self,
@@ -68,6 +72,7 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 		AsyncStorageWrites:        true,
 		MaxSizePerMsg:             maxMessageBytes,
 		MaxInflightMsgs:           maxMessages,
+		MaxInflightBytes:          uint64(o.InflightBytes),
 		MaxCommittedSizePerReady:  maxApplyBytes,
 		MaxUncommittedEntriesSize: maxUncommitted,
 		CheckQuorum:               true,

@@ -472,3 +472,30 @@ func TestResponseToAStaleMessageCausesNoSnapshot(t *testing.T) {
 		t.Errorf("the leader must send entries and no snapshot, but sent %v", sent)
 	}
 }
+
+// The transport queues what raft sends, so raft must not send much to a follower that has stalled.
+func TestEntriesInFlightAreLimitedInBytes(t *testing.T) {
+	const inflightBytes = 2 * maxMessageBytes
+	b := newCoreCluster(t, 1, 2, 3)
+	leader := b.cores[1]
+	o := CoreOptions{Self: 1, ElectionTicks: 10, Applied: 1, InflightBytes: inflightBytes}
+	leader.core = testkit.Value(NewCore(o, leader.log, slog.New(slog.DiscardHandler)))(t)
+	testkit.Must(t, leader.core.Campaign())
+	b.work()
+	const proposals = 10
+	for range proposals {
+		b.propose(leader, string(make([]byte, maxMessageBytes/2)))
+		b.work(3)
+	}
+	sent := 0
+	for _, m := range b.cores[3].appends {
+		sent += entryBytes(m.GetEntries())
+	}
+	if sent != inflightBytes {
+		t.Errorf("the stalled follower was sent %d bytes, want %d", sent, inflightBytes)
+	}
+	b.work()
+	if got, want := len(b.cores[3].applied), len(leader.applied); got != want || want < proposals {
+		t.Errorf("the follower has applied %d entries, and the leader %d", got, want)
+	}
+}

@@ -131,8 +131,8 @@ const (
 	// singleMemberCatchupBytes limits the size of those entries.
 	singleMemberCatchupBytes = 4 << 20
 	// minCatchup is how many entries stay in memory regardless of their size, so that a member that
-	// is only slightly behind needs no snapshot.
-	minCatchup = 16
+	// is only slightly behind needs no snapshot. They count toward no budget, so they must be few.
+	minCatchup = 4
 )
 
 // compactLog drops old entries from the in-memory Raft log. A member that needs them receives a
