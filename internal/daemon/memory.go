@@ -76,10 +76,12 @@ func (s *settings) largeRevision() int {
 }
 
 // backupSegmentBytes returns the size limit of a backup segment. Each target has its own buffers, so
-// the targets divide the budget.
+// the targets divide the budget. Segments are uploaded one at a time, so their size limits the rate of
+// the backup, and no segment is smaller than that of a single target under the smallest limit.
 func (s *settings) backupSegmentBytes() int {
+	const minBytes = memlimit.MinHeapBytes / memlimit.SegmentDivisor
 	targets := int64(max(len(s.config.Backup.Targets), 1))
-	return int(s.limit.ForBuffers().Budget(8<<20, memlimit.SegmentDivisor*targets))
+	return int(max(s.limit.Budget(8<<20, memlimit.SegmentDivisor*targets), minBytes))
 }
 
 // maxWatchers returns the limit on watchers, or 0 if there is none. The default is the number that
@@ -101,7 +103,7 @@ func (s *settings) logLimit(log *slog.Logger) {
 			"max-watchers", s.maxWatchers(), "max-leases", s.maxLeases())
 	}
 	if l := s.limit; l.Heap > 0 && l.Heap < memlimit.MinHeapBytes {
-		log.Warn("the memory limit is too small for kvd to stay within it under load; raise it to 128 MiB, or GOMEMLIMIT to 96 MiB",
+		log.Warn("the memory limit is too small for kvd's budgets; raise it to 128 MiB or more, or GOMEMLIMIT to 96 MiB or more",
 			"limit", l.Bytes, "from", l.From)
 	}
 }
@@ -114,6 +116,18 @@ func (s *settings) catchupBytes() int {
 		return math.MaxInt
 	}
 	return int(s.limit.ForBuffers().Budget(512<<20, memlimit.RaftLogDivisor))
+}
+
+// sendingBytes returns a function that reports the memory limit for the Raft log entries that are kept
+// while a snapshot is sent, or nil if there is no memory limit. These entries also get what the index
+// leaves unused of the first half of its share. The second half goes to ranges; see availableRangeBytes.
+func (s *settings) sendingBytes() func() int64 {
+	if s.limit.Heap == 0 {
+		return nil
+	}
+	budget := s.limit.ForBuffers().Heap / memlimit.RaftLogDivisor
+	halfOfIndex := s.limit.Heap / memlimit.IndexDivisor / 2
+	return func() int64 { return budget + max(halfOfIndex-s.indexBytes.Load(), 0) }
 }
 
 // initBudgets creates the memory budgets for client requests and responses and registers their metrics.

@@ -35,8 +35,11 @@ func TestBackupTargetsShareOneBudget(t *testing.T) {
 		s.config.Backup.Targets = make([]string, targets)
 		return s.backupSegmentBytes()
 	}
-	if one, three := segmentBytes(96*mib, 1), segmentBytes(96*mib, 3); three != one/3 {
+	if one, three := segmentBytes(384*mib, 1), segmentBytes(384*mib, 3); three != one/3 {
 		t.Errorf("segments have %d bytes with one target, and %d with three", one, three)
+	}
+	if got := segmentBytes(96*mib, 3); got != 384<<10 {
+		t.Errorf("under the smallest limit, segments have %d bytes with three targets", got)
 	}
 	if got := segmentBytes(0, 3); got != 8*mib {
 		t.Errorf("without a limit, segments have %d bytes", got)
@@ -55,12 +58,13 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 
 func checkBudgetsFit(t *testing.T, l memlimit.Limit) {
 	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
-	for _, index := range []int64{0, p.indexQuota() / 2, p.indexQuota()} {
+	for _, index := range []int64{0, p.indexQuota() / 4, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
 		requests, replica, watch := l.RequestLimits(), p.replicaOptions(), p.watchOptions(nil)
 		sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
 			p.memberResponseLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
-			int64(replica.QueueBytes+replica.CatchupBytes+replica.SendingBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
+			max(int64(replica.CatchupBytes), replica.SendingBytes()) + // Both limit the same entries.
+			int64(replica.QueueBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
 			int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12+max(p.backupSegmentBytes()*2, target.MinPartBytes))
 		if t.Logf("%d MiB with an index of %d", sum/mib, index/mib); sum > l.Bytes-32*mib {
 			t.Errorf("%d MiB leave too little for the runtime and the program", sum/mib)

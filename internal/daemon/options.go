@@ -136,7 +136,7 @@ func (s *settings) replicaOptions() replica.Options {
 		SnapshotCount:    c.Raft.SnapshotCount,
 		CatchupEntries:   c.Raft.SnapshotCatchupEntries,
 		CatchupBytes:     s.catchupBytes(),
-		SendingBytes:     int(limit.Budget(512<<20, memlimit.SendingDivisor)),
+		SendingBytes:     s.sendingBytes(),
 		MaxSnapshots:     cmp.Or(int(c.Raft.MaxSnapshots), off),
 		MaxSegments:      cmp.Or(int(c.Raft.MaxWALs), off),
 		CompactionBatch:  c.Compaction.BatchLimit,

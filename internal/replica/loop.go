@@ -108,7 +108,7 @@ func newLoop(r *Replica, core *Core) *loop {
 	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
 	l.leases = newLeaseTracker(shared, r, l.ownProposals.send)
 	l.snapshots = snapshots{
-		raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, logger: r.logger,
+		raftState: shared, maxBytes: o.SendingBytes, export: r.queueExport, logger: r.logger,
 		out: map[uint64]*outgoingSnapshot{}, backoffUntil: map[uint64]time.Time{},
 	}
 	l.health = newHealth(shared, &r.environment)

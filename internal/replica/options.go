@@ -31,10 +31,10 @@ type Options struct {
 
 	SnapshotCount  uint64 // entries between Raft snapshots; default 10,000
 	CatchupEntries uint64 // applied entries kept in memory for slow followers; default 5000
-	// SendingBytes limits the size of the entries that are kept for the receiver of a snapshot. If
-	// a quarter of the snapshot's size is larger, that is the limit instead. The default is 512
-	// MiB.
-	SendingBytes int
+	// SendingBytes returns the current limit on the size of the entries that are kept for the receiver of
+	// a snapshot. It must not block. By default, the limit is 512 MiB or a quarter of the snapshot's size,
+	// whichever is larger.
+	SendingBytes func() int64
 	// CatchupBytes is the approximate size limit of the entries kept for slow followers. A Raft
 	// snapshot is also saved when the entries since the last one exceed it. The default is 512 MiB.
 	CatchupBytes int
@@ -66,7 +66,6 @@ func (o *Options) Complete() error {
 	o.QueueBytes = cmp.Or(o.QueueBytes, queueBytes)
 	o.SnapshotCount = cmp.Or(o.SnapshotCount, 10_000)
 	o.CatchupEntries = cmp.Or(o.CatchupEntries, 5000)
-	o.SendingBytes = cmp.Or(o.SendingBytes, 512<<20)
 	o.CatchupBytes = cmp.Or(o.CatchupBytes, 512<<20)
 	o.MaxSnapshots = cmp.Or(o.MaxSnapshots, 5)
 	o.MaxSegments = cmp.Or(o.MaxSegments, 5)
@@ -81,7 +80,6 @@ func (o *Options) Complete() error {
 		{o.Heartbeat < time.Millisecond, "the heartbeat interval must be at least 1 ms"},
 		{o.Election < 5*o.Heartbeat, "the election timeout must be at least 5 heartbeat intervals"},
 		{o.MaxRequestBytes < 0, "the maximum request size is negative"},
-		{o.SendingBytes < 0, "the size limit for entries kept during a snapshot transfer is negative"},
 		{o.FlushInterval < 0, "the flush interval is negative"},
 		{o.FlushBytes < 0 || o.PendingBytes < o.FlushBytes, "the flush size is negative or exceeds the limit on pending bytes"},
 		{o.CompactionBatch < 0, "the compaction batch size is negative"},

@@ -26,7 +26,8 @@ const (
 	keepAfterSent = 30 * time.Second
 	// maxSnapshotBackoff limits how long a member waits for another snapshot after a failed one.
 	// The member may only have been unreachable for a while.
-	maxSnapshotBackoff = 10 * time.Second
+	maxSnapshotBackoff  = 10 * time.Second
+	defaultSendingBytes = 512 << 20 // see Options.SendingBytes
 )
 
 // snapshots tracks the copies of the store that are being sent to members that are too far behind
@@ -37,7 +38,7 @@ const (
 // aborted, and raft requests a newer snapshot.
 type snapshots struct {
 	*raftState
-	maxBytes int64                                    // see Options.SendingBytes
+	maxBytes func() int64                             // see Options.SendingBytes
 	export   func(*raftpb.Message, *outgoingSnapshot) // asks the flusher to open a copy and send it
 	logger   *slog.Logger
 
@@ -142,10 +143,8 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 		bytes += int64(entries.Size(e))
 	}
 	for to, o := range s.out {
-		// A receiver is unlikely to catch up unless the snapshot is at least four times as large as
-		// the writes during its transfer.
 		o.bytes += bytes
-		if o.aborted || o.bytes <= max(s.maxBytes, o.size.Load()/4) {
+		if o.aborted || o.bytes <= s.maxKeptBytes(o) {
 			continue
 		}
 		if !o.keepUntil.IsZero() { // The snapshot has arrived, but the receiver has not caught up from there.
@@ -159,9 +158,20 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 		image.Abort()
 		o.aborted = true
 		s.logger.Warn("restarting a snapshot transfer because too much was written while it was in progress; "+
-			"if this repeats, the member cannot catch up until the write rate drops or the network is faster",
+			"if this repeats, the member cannot catch up until the write rate drops, the network is faster, "+
+			"or this member has a higher memory limit",
 			"to", member.ID(to).String(), "bytes", o.size.Load(), "bytes-written-meanwhile", o.bytes)
 	}
+}
+
+// maxKeptBytes returns the limit on the entries that are kept for the receiver of a snapshot.
+func (s *snapshots) maxKeptBytes(o *outgoingSnapshot) int64 {
+	if s.maxBytes != nil {
+		return s.maxBytes()
+	}
+	// A receiver is unlikely to catch up unless the snapshot is at least four times as large as the
+	// writes during its transfer.
+	return max(defaultSendingBytes, o.size.Load()/4)
 }
 
 // sent handles the result of a transfer. After a failure, the member gets no new snapshot for as

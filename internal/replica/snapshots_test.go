@@ -261,7 +261,7 @@ func TestSlowSnapshotTransferIsRestarted(t *testing.T) {
 		sent := make(chan error, 1)
 		var stalled atomic.Bool
 		board, leader, lost := fallBehind(t, func(h *testMember) {
-			h.options.SendingBytes = 64 << 10
+			h.options.SendingBytes = func() int64 { return 64 << 10 }
 			quick := h.sendSnapshot
 			h.sendSnapshot = func(m *raftpb.Message, image *store.Copy) {
 				if stalled.Swap(true) {
@@ -290,6 +290,18 @@ func TestSlowSnapshotTransferIsRestarted(t *testing.T) {
 		leader.SnapshotSent(member.ID(lost.self), false)
 		testkit.Eventually(t, "another is installed", func() bool { _, there := back.get("k"); return there })
 	})
+}
+
+func TestSendingBytesLimitTheEntriesForASnapshotOfAnySize(t *testing.T) {
+	const limit = 1 << 20
+	o := &outgoingSnapshot{}
+	o.size.Store(8 << 30)
+	if got := (&snapshots{}).maxKeptBytes(o); got != 2<<30 {
+		t.Errorf("by default, %d bytes are kept", got)
+	}
+	if got := (&snapshots{maxBytes: func() int64 { return limit }}).maxKeptBytes(o); got != limit {
+		t.Errorf("%d bytes are kept, want %d", got, limit)
+	}
 }
 
 // A member without space for the database is not sent it over and over, because that would load the

@@ -103,7 +103,6 @@ const (
 	requestsDivisor   = 32 // admitted requests
 	QueueDivisor      = 12 // queued proposals; on a follower, entries from the leader
 	RaftLogDivisor    = 16 // Raft log entries in memory
-	SendingDivisor    = 32 // additional entries kept while a snapshot is sent
 	PendingDivisor    = 32 // rows waiting to be flushed
 	WatchDivisor      = 32 // events queued for watchers; bursts and the hub's queue may each add 50%
 	RecentDivisor     = 64 // the newest revisions, kept for watchers that lag
