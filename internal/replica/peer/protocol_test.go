@@ -273,7 +273,9 @@ func TestFullStreamQueueDropsAndReportsMessages(t *testing.T) {
 	p := b.recipients.Load().peers[0xa]
 	n := 0
 	for ; b.fake.count(b.fake.lost, 0xa) == 0; n++ {
-		b.Send([]*raftpb.Message{m})
+		next := appendTo(0xb, 0xa, uint64(n)) // The writer would merge equal messages, and empty the queue.
+		next.Entries[0].Data = m.Entries[0].Data
+		b.Send([]*raftpb.Message{next})
 		if n > 100*outStreamMessages {
 			t.Fatal("the queue is unbounded")
 		}
