@@ -89,6 +89,16 @@ func TestSecondOpenReturnsErrLocked(t *testing.T) {
 	}
 }
 
+func TestLockWithoutWaitFailsAtOnce(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "db")
+	open(t, path)
+	second := testkit.Value(os.Open(path))(t)
+	defer second.Close()
+	if err := lock(second, false, 0); !errors.Is(err, ErrLocked) {
+		t.Errorf("got %v, want %v", err, ErrLocked)
+	}
+}
+
 func TestReadOnlyFilesAreShared(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	if _, err := Open(path, Options{ReadOnly: true}); !errors.Is(err, os.ErrNotExist) {

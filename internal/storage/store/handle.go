@@ -210,7 +210,8 @@ func lock(file *os.File, shared bool, wait time.Duration) error {
 	if shared {
 		how = unix.LOCK_SH
 	}
-	return clock.Backoff{Delay: lockRetry, Limit: wait}.Retry(context.Background(), func(time.Duration) (bool, error) {
+	limit := max(wait, time.Nanosecond) // A limit of 0 would retry forever.
+	return clock.Backoff{Delay: lockRetry, Limit: limit}.Retry(context.Background(), func(time.Duration) (bool, error) {
 		err := unix.Flock(int(file.Fd()), how|unix.LOCK_NB)
 		switch {
 		case err == nil:
