@@ -26,10 +26,11 @@ import (
 // Pulse implements liveness.
 func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(ctx) }
 
-// poll implements role. It tracks the size of the index and the amount of CPU-intensive work, and
+// poll implements role. It tracks memory usage and the amount of CPU-intensive work, and
 // detects when authentication was enabled through another member.
 func (m *memberRole) poll(ctx context.Context) {
 	m.settings.indexBytes.Store(m.replica.View().Keys.IndexBytes())
+	m.settings.keptForSnapshots.Store(m.replica.KeptForSnapshots())
 	m.threads.Adapt(m.processors.Busy())
 	m.plaintext.observeAuth(ctx, m.logger, m.info.authEnabled())
 }

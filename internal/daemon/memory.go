@@ -27,7 +27,8 @@ func (s *settings) rangeMemory() int64 {
 
 // availableRangeBytes returns a function that reports how much of rangeMemory is currently available. Unless
 // the operator has set range-memory-bytes, the available amount shrinks to a quarter as the index
-// grows from half of its quota to the full quota.
+// grows from half of its quota to the full quota. The entries that are kept for a snapshot count like
+// the index; see sendingBytes.
 func (s *settings) availableRangeBytes() func() int64 {
 	budget := s.rangeMemory()
 	heap := s.limit.Heap
@@ -35,7 +36,8 @@ func (s *settings) availableRangeBytes() func() int64 {
 		return func() int64 { return budget }
 	}
 	return func() int64 {
-		return min(budget, heap/memlimit.MinRangesDivisor+max(heap/memlimit.IndexDivisor-s.indexBytes.Load(), 0)/4*3)
+		unused := max(heap/memlimit.IndexDivisor-s.indexBytes.Load()-s.keptForSnapshots.Load(), 0)
+		return min(budget, heap/memlimit.MinRangesDivisor+unused/4*3)
 	}
 }
 
@@ -119,15 +121,14 @@ func (s *settings) catchupBytes() int {
 }
 
 // sendingBytes returns a function that reports the memory limit for the Raft log entries that are kept
-// while a snapshot is sent, or nil if there is no memory limit. These entries also get what the index
-// leaves unused of the first half of its share. The second half goes to ranges; see availableRangeBytes.
+// while a snapshot is sent, or nil if the log has no memory limit. In addition to the log's budget, these
+// entries get what the index leaves unused of its share.
 func (s *settings) sendingBytes() func() int64 {
-	if s.limit.Heap == 0 {
+	if s.limit.Heap == 0 || s.config.Given("snapshot-catchup-entries") {
 		return nil
 	}
-	budget := s.limit.ForBuffers().Heap / memlimit.RaftLogDivisor
-	halfOfIndex := s.limit.Heap / memlimit.IndexDivisor / 2
-	return func() int64 { return budget + max(halfOfIndex-s.indexBytes.Load(), 0) }
+	budget := int64(s.catchupBytes())
+	return func() int64 { return budget + max(s.limit.Heap/memlimit.IndexDivisor-s.indexBytes.Load(), 0) }
 }
 
 // initBudgets creates the memory budgets for client requests and responses and registers their metrics.

@@ -58,19 +58,23 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 
 func checkBudgetsFit(t *testing.T, l memlimit.Limit) {
 	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
+	requests, replica, watch := l.RequestLimits(), p.replicaOptions(), p.watchOptions(nil)
+	if int64(replica.QueueBytes) <= requests.Admitted*3/2 {
+		t.Error("admitted requests can fill the queue of proposals, and then small ones are refused")
+	}
 	for _, index := range []int64{0, p.indexQuota() / 4, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
-		requests, replica, watch := l.RequestLimits(), p.replicaOptions(), p.watchOptions(nil)
-		sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
-			p.memberResponseLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
-			max(int64(replica.CatchupBytes), replica.SendingBytes()) + // Both limit the same entries.
-			int64(replica.QueueBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
-			int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12+max(p.backupSegmentBytes()*2, target.MinPartBytes))
-		if t.Logf("%d MiB with an index of %d", sum/mib, index/mib); sum > l.Bytes-32*mib {
-			t.Errorf("%d MiB leave too little for the runtime and the program", sum/mib)
-		}
-		if int64(replica.QueueBytes) <= requests.Admitted*3/2 {
-			t.Error("admitted requests can fill the queue of proposals, and then small ones are refused")
+		for _, kept := range []int64{replica.SendingBytes(), replica.SendingBytes() / 2, 0} {
+			p.keptForSnapshots.Store(kept)
+			sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
+				p.memberResponseLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
+				max(int64(replica.CatchupBytes), kept) + // The entries for a snapshot are part of the log.
+				int64(replica.QueueBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
+				int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12+max(p.backupSegmentBytes()*2, target.MinPartBytes))
+			if sum > l.Bytes-32*mib {
+				t.Errorf("with an index of %d MiB and %d MiB of entries for a snapshot, %d MiB leave too little for the runtime and the program",
+					index/mib, kept/mib, sum/mib)
+			}
 		}
 	}
 	if p.indexBytes.Store(0); p.availableRangeBytes()() != min(l.Heap/4, 1024*mib) {

@@ -86,6 +86,8 @@ type loop struct {
 	forwarded     forwardedProposals
 	leaderFailure leaderFailure
 	compacted     uint64 // entries up to this index have been dropped from memory
+
+	keptForSnapshots atomic.Int64 // see Replica.KeptForSnapshots; any goroutine may read it
 }
 
 // soleElection is the election that a member starts without waiting for a timeout if it is the only
@@ -279,6 +281,7 @@ func (l *loop) tick() {
 	l.compactKeys()
 	l.transfer.tick(l.now)
 	l.snapshots.tick()
+	l.keptForSnapshots.Store(l.snapshots.keptBytes())
 	l.leaderFailure.tick()
 	l.electIfSoleVoter()
 }

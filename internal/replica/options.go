@@ -31,9 +31,8 @@ type Options struct {
 
 	SnapshotCount  uint64 // entries between Raft snapshots; default 10,000
 	CatchupEntries uint64 // applied entries kept in memory for slow followers; default 5000
-	// SendingBytes returns the current limit on the size of the entries that are kept for the receiver of
-	// a snapshot. It must not block. By default, the limit is 512 MiB or a quarter of the snapshot's size,
-	// whichever is larger.
+	// SendingBytes returns the memory that is available for the entries that are kept for the receiver of
+	// a snapshot. It must not block. If it is nil, only the snapshot's size limits those entries.
 	SendingBytes func() int64
 	// CatchupBytes is the approximate size limit of the entries kept for slow followers. A Raft
 	// snapshot is also saved when the entries since the last one exceed it. The default is 512 MiB.

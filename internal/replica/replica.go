@@ -129,7 +129,7 @@ func New(o Options, deps Dependencies) (*Replica, error) {
 			ElectionTicks: int(o.Election / o.Heartbeat),
 			PreVote:       o.PreVote,
 			Applied:       index,
-			InflightBytes: o.QueueBytes / 2, // A peer with the same options then has space for them.
+			InflightBytes: o.QueueBytes,
 		}, StorageOf(deps.WAL, index), deps.Logger)
 		return err
 	})

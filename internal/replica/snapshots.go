@@ -26,8 +26,9 @@ const (
 	keepAfterSent = 30 * time.Second
 	// maxSnapshotBackoff limits how long a member waits for another snapshot after a failed one.
 	// The member may only have been unreachable for a while.
-	maxSnapshotBackoff  = 10 * time.Second
-	defaultSendingBytes = 512 << 20 // see Options.SendingBytes
+	maxSnapshotBackoff = 10 * time.Second
+	// minKeptBytes is how much may be written during the transfer of even a small snapshot, if memory allows.
+	minKeptBytes = 512 << 20
 )
 
 // snapshots tracks the copies of the store that are being sent to members that are too far behind
@@ -166,13 +167,28 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 
 // maxKeptBytes returns the limit on the entries that are kept for the receiver of a snapshot.
 func (s *snapshots) maxKeptBytes(o *outgoingSnapshot) int64 {
-	if s.maxBytes != nil {
-		return s.maxBytes()
-	}
 	// A receiver is unlikely to catch up unless the snapshot is at least four times as large as the
 	// writes during its transfer.
-	return max(defaultSendingBytes, o.size.Load()/4)
+	limit := max(minKeptBytes, o.size.Load()/4)
+	if s.maxBytes != nil {
+		return min(limit, s.maxBytes())
+	}
+	return limit
 }
+
+// keptBytes returns an upper bound on the size of the entries that are kept for receivers.
+func (s *snapshots) keptBytes() (bytes int64) {
+	for _, o := range s.out {
+		if !o.aborted {
+			bytes = max(bytes, o.bytes)
+		}
+	}
+	return bytes
+}
+
+// KeptForSnapshots returns an upper bound on the size of the entries that stay in memory for the receivers
+// of snapshots, as of the last tick.
+func (r *Replica) KeptForSnapshots() int64 { return r.loop.keptForSnapshots.Load() }
 
 // sent handles the result of a transfer. After a failure, the member gets no new snapshot for as
 // long as the failed transfer took. Without this backoff, a member with a full disk would receive
@@ -200,7 +216,13 @@ func (s *snapshots) tick() {
 	match := map[uint64]uint64{}
 	s.core.Progress(func(id, at uint64) { match[id] = at })
 	for to, o := range s.out {
-		if !o.keepUntil.IsZero() && (s.now.After(o.keepUntil) || match[to] >= o.index || !s.core.Leading()) {
+		if o.keepUntil.IsZero() {
+			continue
+		}
+		// Raft sends only a window of entries at a time, so the receiver needs the rest of them even
+		// after it has acknowledged the snapshot.
+		o.index = max(o.index, match[to])
+		if s.now.After(o.keepUntil) || match[to] >= s.core.commit || !s.core.Leading() {
 			delete(s.out, to)
 		}
 	}

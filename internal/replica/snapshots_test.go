@@ -292,6 +292,48 @@ func TestSlowSnapshotTransferIsRestarted(t *testing.T) {
 	})
 }
 
+// Over a slow link, the entries after a snapshot arrive long after the snapshot itself.
+func TestEntriesAreKeptUntilTheReceiverOfASnapshotHasCaughtUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var transfers atomic.Int64
+		proceed := make(chan struct{})
+		board, leader, lost := fallBehind(t, func(h *testMember) {
+			send := h.sendSnapshot
+			h.sendSnapshot = func(m *raftpb.Message, image *store.Copy) {
+				transfers.Add(1)
+				go func() {
+					<-proceed
+					send(m, image)
+				}()
+			}
+		})
+		write := func() {
+			for range 200 {
+				leader.mustPut("k", "v")
+				time.Sleep(5 * time.Millisecond)
+			}
+		}
+		back := lost.start(t)
+		board.connect(lost.self, back.Replica)
+		testkit.Eventually(t, "the transfer has begun", func() bool { return transfers.Load() > 0 })
+		write()
+		board.drop(func(m *raftpb.Message) bool { return m.GetTo() == lost.self && m.GetType() == raftpb.MsgApp })
+		close(proceed)
+		testkit.Eventually(t, "the snapshot is installed", func() bool { _, there := back.get("k299"); return there })
+		write()
+		if leader.KeptForSnapshots() == 0 {
+			t.Error("the leader keeps no entries for the member")
+		}
+		board.drop(func(*raftpb.Message) bool { return false })
+		testkit.Eventually(t, "the member has caught up, and its entries are released", func() bool {
+			return back.Status().Applied == leader.Status().Applied && leader.KeptForSnapshots() == 0
+		})
+		if n := transfers.Load(); n != 1 {
+			t.Errorf("the member needed %d snapshots", n)
+		}
+	})
+}
+
 func TestSendingBytesLimitTheEntriesForASnapshotOfAnySize(t *testing.T) {
 	const limit = 1 << 20
 	o := &outgoingSnapshot{}
