@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
+	"io/fs"
 	"net/http"
 	"os"
 	"os/exec"
@@ -13,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/config"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -64,6 +67,26 @@ func (h *managed) killCommandAt(file string, args ...string) {
 	}
 	cmd.Process.Kill()
 	<-ended
+	h.removeRepeatedSettings()
+}
+
+// removeRepeatedSettings follows the advice of the error for an option with two values. A command leaves
+// such options if it is killed after it has written the drop-in file, and before it has edited the main file.
+func (h *managed) removeRepeatedSettings() {
+	h.t.Helper()
+	dropIn, err := os.ReadFile(filepath.Join(config.DropInDir(h.ConfigFile), "cluster.toml"))
+	if errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	testkit.Must(h.t, err)
+	var written []config.Setting
+	for line := range strings.Lines(string(dropIn)) {
+		if name, _, ok := strings.Cut(line, " = "); ok {
+			written = append(written, config.Setting{Name: name})
+		}
+	}
+	main := config.CommentOut([]byte(testkit.Read(h.t, h.ConfigFile)), written)
+	testkit.Must(h.t, os.WriteFile(h.ConfigFile, main, 0o600))
 }
 
 // adoptCertificates has a host's member take certificates by a command that is cut off at each step, and restarts
