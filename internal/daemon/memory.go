@@ -79,7 +79,7 @@ func (s *settings) largeRevision() int {
 
 // backupSegmentBytes returns the size limit of a backup segment. Each target has its own buffers, so
 // the targets divide the budget. Segments are uploaded one at a time, so their size limits the rate of
-// the backup, and no segment is smaller than that of a single target under the smallest limit.
+// the backup. Each target therefore gets at least the size that a single target gets under the smallest limit.
 func (s *settings) backupSegmentBytes() int {
 	const minBytes = memlimit.MinHeapBytes / memlimit.SegmentDivisor
 	targets := int64(max(len(s.config.Backup.Targets), 1))
