@@ -18,7 +18,8 @@ func TestPlainBuildHasTheReleaseVersionAndProfile(t *testing.T) {
 	run := func(name string, args ...string) string {
 		cmd := exec.CommandContext(t.Context(), name, args...)
 		cmd.Dir = "../.."
-		cmd.Env = append(os.Environ(), "GOFLAGS=-buildvcs=false -trimpath "+os.Getenv("BUILDFLAGS"), "CGO_ENABLED=0") // as make build, whose packages are there
+		// With the flags of "make build", the compiled packages are already in the cache.
+		cmd.Env = append(os.Environ(), "GOFLAGS=-buildvcs=false -trimpath -tags=grpcnotrace "+os.Getenv("BUILDFLAGS"), "CGO_ENABLED=0")
 		out, err := cmd.CombinedOutput()
 		if err != nil {
 			t.Fatalf("%s %q: %v\n%s", name, args, err, out)

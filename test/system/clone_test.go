@@ -64,7 +64,8 @@ func TestCloneBuildsAndInstallsWorkingBinaries(t *testing.T) {
 	}
 
 	// "go install" builds equivalent binaries, although it passes no version and commit to the linker.
-	plain := exec.CommandContext(t.Context(), "go", "install", "./cmd/kvd")
+	// Without the tag, they also contain gRPC's unused debug pages.
+	plain := exec.CommandContext(t.Context(), "go", "install", "-tags=grpcnotrace", "./cmd/kvd")
 	plain.Dir = clone
 	plain.Env = append(os.Environ(), "GOBIN="+base, "CGO_ENABLED=0", "GOFLAGS=-trimpath -buildvcs=false "+os.Getenv("BUILDFLAGS"))
 	if out, err := plain.CombinedOutput(); err != nil {
