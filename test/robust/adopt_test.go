@@ -15,7 +15,6 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/config"
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -74,19 +73,19 @@ func (h *managed) killCommandAt(file string, args ...string) {
 // such options if it is killed after it has written the drop-in file, and before it has edited the main file.
 func (h *managed) removeRepeatedSettings() {
 	h.t.Helper()
-	dropIn, err := os.ReadFile(filepath.Join(config.DropInDir(h.ConfigFile), "cluster.toml"))
+	dropIn, err := os.ReadFile(h.ConfigFile + ".d/cluster.toml")
 	if errors.Is(err, fs.ErrNotExist) {
 		return
 	}
 	testkit.Must(h.t, err)
-	var written []config.Setting
-	for line := range strings.Lines(string(dropIn)) {
-		if name, _, ok := strings.Cut(line, " = "); ok {
-			written = append(written, config.Setting{Name: name})
+	var kept []byte
+	for line := range strings.Lines(testkit.Read(h.t, h.ConfigFile)) {
+		name, _, isSetting := strings.Cut(line, " = ")
+		if !isSetting || !strings.Contains(string(dropIn), "\n"+name+" = ") {
+			kept = append(kept, line...)
 		}
 	}
-	main := config.CommentOut([]byte(testkit.Read(h.t, h.ConfigFile)), written)
-	testkit.Must(h.t, os.WriteFile(h.ConfigFile, main, 0o600))
+	testkit.Must(h.t, os.WriteFile(h.ConfigFile, kept, 0o600))
 }
 
 // adoptCertificates has a host's member take certificates by a command that is cut off at each step, and restarts
