@@ -24,7 +24,8 @@ const (
 	// only as recent as its last complete segment, and a broken connection wastes a whole segment.
 	slowSegment = 30 * time.Second
 	// maxHalvings limits how far segments shrink: from the default of 8 MiB to 256 KiB. Below that,
-	// the cost of a request outweighs the cost of its bytes.
+	// the cost of a request outweighs the cost of its bytes. Under a memory limit, segments start
+	// smaller and can therefore shrink further.
 	maxHalvings = 5
 )
 
