@@ -94,10 +94,11 @@ func (r *report) testEvent(e event) {
 	id := testID{e.Package, e.Test}
 	switch e.Action {
 	case "output":
-		if r.verbose {
+		stray := r.hasSucceeded(id)
+		if r.verbose || stray {
 			fmt.Fprint(r.out, e.Output)
 		}
-		if !strings.HasPrefix(e.Output, "=== ") {
+		if !stray && !strings.HasPrefix(e.Output, "=== ") {
 			r.output[id] = append(r.output[id], e.Output)
 		}
 		return
@@ -116,6 +117,17 @@ func (r *report) testEvent(e event) {
 		return
 	}
 	delete(r.output, id)
+}
+
+// hasSucceeded reports whether a test has printed that it passed or was skipped. "go test" attributes
+// further output to a parallel test until another test is named, even a panic that ends the process.
+func (r *report) hasSucceeded(id testID) bool {
+	lines := r.output[id]
+	if len(lines) == 0 {
+		return false
+	}
+	last := strings.TrimSpace(lines[len(lines)-1])
+	return strings.HasPrefix(last, "--- PASS: ") || strings.HasPrefix(last, "--- SKIP: ")
 }
 
 func (r *report) printFailure(id testID) {

@@ -16,6 +16,7 @@ func TestOnlyPassesAndExpectedSkipsSucceed(t *testing.T) {
 		{"Expected", "no test passed", "ok"},
 		{"Pass|Fail", "exit status 1", "wrong result"},
 		{"Pass|Exit", "exit status 1", "last words"},
+		{"Pass|Crash", "exit status 1", "a goroutine panics"},
 	} {
 		var out strings.Builder
 		err := Run([]string{"-vet=off", "-run", c.pattern, "./testdata/fixture"}, &out)
