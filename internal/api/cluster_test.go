@@ -165,10 +165,13 @@ func TestPromotionWaitsForALaggingLeader(t *testing.T) {
 	id := testkit.Value(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://a:1"}, IsLearner: true}))(t).Member.ID
 	s.matches = map[member.ID]uint64{fakeMemberID: 100, member.ID(id): 100}
 	s.lag.Store(1)
-	defer time.AfterFunc(1500*time.Millisecond, func() {
+	caughtUp := make(chan struct{})
+	defer func() { <-caughtUp }()
+	time.AfterFunc(1500*time.Millisecond, func() {
+		defer close(caughtUp)
 		s.lag.Store(0)
 		testkit.Value(s.Propose(t.Context(), &state.Request{Put: &pb.PutRequest{Key: []byte("k")}}, nil))(t)
-	}).Stop()
+	})
 	testkit.Value(cluster.MemberPromote(t.Context(), &pb.MemberPromoteRequest{ID: id}))(t)
 }
 

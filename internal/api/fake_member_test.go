@@ -291,7 +291,12 @@ func (m *fakeMember) Copy(ctx context.Context) (*store.Copy, error) {
 	return m.file.Copy()
 }
 
-func (m *fakeMember) Defragment(ctx context.Context) error { return m.file.Defragment(ctx) }
+// Defragment excludes flushes, because only the committer may defragment the file.
+func (m *fakeMember) Defragment(ctx context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.file.Defragment(ctx)
+}
 
 // serve serves a member and returns a connection to it.
 func serve(t testing.TB, s *fakeMember, o Options, dial ...grpc.DialOption) *grpc.ClientConn {

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
@@ -229,17 +230,38 @@ func TestEtcdsClientSeesNoFailureWhileTwoMembersStart(t *testing.T) {
 	}
 }
 
+// memoryListener accepts connections that do not keep simulated time from passing, but claim to use TCP.
+type memoryListener struct{ *bufconn.Listener }
+
+type memoryConn struct{ net.Conn }
+
+func (l memoryListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return memoryConn{conn}, err
+}
+
+func (memoryConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
+
+// The client must reach the healthy member within handshakeDelay, so the test uses simulated time.
 func TestAPlainGRPCClientSeesNoFailureWhileAMemberStarts(t *testing.T) {
-	t.Parallel()
 	for policy, refusals := range map[string]uint64{"round_robin": 2, "pick_first": 0} {
-		s := restarted(t)
-		s.refuse = errors.New("no quorum")
-		r := manual.NewBuilderWithScheme("members")
-		r.InitialState(resolver.State{Addresses: []resolver.Address{
-			{Addr: serve(t, s, Options{}).Target()}, {Addr: serve(t, newFakeMember(t), Options{}).Target()},
-		}})
-		conn := dialTarget(t, "members:", grpc.WithResolvers(r), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"`+policy+`"}`))
-		awaitRequests(t, s, rpc.Put, refusals, func() { put(t, pb.NewKVClient(conn), "k", "v") })
+		synctest.Test(t, func(t *testing.T) {
+			starting := restarted(t)
+			starting.refuse = errors.New("no quorum")
+			listeners := map[string]*bufconn.Listener{}
+			dial := grpc.WithContextDialer(func(ctx context.Context, name string) (net.Conn, error) {
+				return listeners[name].DialContext(ctx)
+			})
+			for name, s := range map[string]*fakeMember{"starting": starting, "healthy": newFakeMember(t)} {
+				listeners[name] = bufconn.Listen(1 << 20)
+				server := s.services(s, Options{}, slog.New(slog.DiscardHandler))
+				servingOn(t, memoryListener{listeners[name]}, "passthrough:///"+name, s, server, dial)
+			}
+			r := manual.NewBuilderWithScheme("members")
+			r.InitialState(resolver.State{Addresses: []resolver.Address{{Addr: "starting"}, {Addr: "healthy"}}})
+			conn := dialTarget(t, "members:", dial, grpc.WithResolvers(r), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"`+policy+`"}`))
+			awaitRequests(t, starting, rpc.Put, refusals, func() { put(t, pb.NewKVClient(conn), "k", "v") })
+		})
 	}
 }
 
