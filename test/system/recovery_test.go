@@ -371,7 +371,9 @@ func (s *site) giveUp(side ...*host) {
 	}
 	s.write()
 	for _, h := range side {
-		s.rejoin(h, s.hosts[0])
+		if h.property("kvd", "ActiveState") != "active" { // A slip on the wrong host may have rejoined it.
+			s.rejoin(h, s.hosts[0])
+		}
 	}
 }
 
