@@ -72,7 +72,7 @@ func (p *process) runMember(ctx context.Context) (err error) {
 		removed: make(chan struct{}, 1),
 	}
 	m.processors = admission.NewProcessors(runtime.GOMAXPROCS(0))
-	m.threads = memlimit.NewThreads()
+	m.threads = memlimit.NewThreads(m.settings.limit)
 	defer m.threads.Restore()
 	defer markRestartable(m.logger)()
 	rejoin := newAutoRejoin(p, m.info.notices)

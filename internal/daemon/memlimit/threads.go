@@ -23,15 +23,17 @@ const spareThreads = 14
 //
 // Threads is not safe for concurrent use.
 type Threads struct {
-	processors int // 0 if the operator or a CPU quota has set GOMAXPROCS, which is then left alone
+	processors int // 0 if GOMAXPROCS is left alone
 	raised     bool
 	polls      int // consecutive polls that favor a change
 }
 
-// NewThreads returns a Threads, which does nothing if GOMAXPROCS differs from the number of
-// processors.
-func NewThreads() Threads {
-	if n := runtime.NumCPU(); runtime.GOMAXPROCS(0) == n {
+// NewThreads returns a Threads. It does nothing if the operator or a CPU quota has set GOMAXPROCS to
+// differ from the number of processors. It also does nothing under a small memory limit, which has no
+// space for the allocation caches of additional threads.
+func NewThreads(l Limit) Threads {
+	isSmall := l.Heap > 0 && l.Heap < fullBuffersHeapBytes
+	if n := runtime.NumCPU(); runtime.GOMAXPROCS(0) == n && !isSmall {
 		return Threads{processors: n}
 	}
 	return Threads{}

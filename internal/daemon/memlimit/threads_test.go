@@ -1,6 +1,7 @@
 package memlimit
 
 import (
+	"fmt"
 	"runtime"
 	"testing"
 )
@@ -30,5 +31,20 @@ func TestGOMAXPROCSIsRaisedDuringExpensiveWork(t *testing.T) {
 		if got := runtime.GOMAXPROCS(0); got != step.want {
 			t.Fatalf("step %d: %d threads, want %d", i, got, step.want)
 		}
+	}
+}
+
+func TestGOMAXPROCSIsNotRaisedUnderASmallMemoryLimit(t *testing.T) {
+	t.Setenv("GOMAXPROCS", fmt.Sprint(runtime.NumCPU()))
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU()))
+	for heap, want := range map[int64]bool{0: true, 96 * mib: false, 383 * mib: false, 384 * mib: true} {
+		threads := NewThreads(Limit{Heap: heap})
+		for range busyPolls {
+			threads.Adapt(true)
+		}
+		if raised := runtime.GOMAXPROCS(0) > runtime.NumCPU(); raised != want {
+			t.Errorf("with a heap limit of %d bytes, GOMAXPROCS is %d", heap, runtime.GOMAXPROCS(0))
+		}
+		threads.Restore()
 	}
 }
