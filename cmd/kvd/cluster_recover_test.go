@@ -523,6 +523,26 @@ func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	one.wantGreeting(t)
 }
 
+// The cluster accepts such a token from its members. Starting this one would make the others exit.
+func TestAUsedUpTokenDoesNotStartARecoveredHost(t *testing.T) {
+	t.Parallel()
+	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	wantExit(t, two.operatorCommand(t, "join", token), 0)
+	wantExit(t, three.operatorCommand(t, "join", token), 0)
+	testkit.Eventually(t, "a second signer", func() bool {
+		two, three = three, two
+		return three.has(pki.KeysFile)()
+	})
+	three.splitOff(t, one, two)
+	if output := wantExit(t, three.operatorCommand(t, "join", token, "--yes"), 1, "the token is used up"); strings.Contains(output, "Starting") {
+		t.Errorf("the command has started the member:\n%s", output)
+	}
+	if !three.has("member")() {
+		t.Error("the data was moved aside")
+	}
+}
+
 func TestRecoveredHostWithNewMembersJoinsFormerCluster(t *testing.T) {
 	t.Parallel()
 	one, signer, plain := newTrio(t)

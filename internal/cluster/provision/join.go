@@ -66,6 +66,11 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{err}
 	}
 	preview, err := j.preview(ctx)
+	rejectsNewMembers := isRejection(err)
+	if rejectsNewMembers && s.hasData() {
+		// The token may still admit the local member, so its data must be checked all the same.
+		preview, _ = request.preview(ctx, true) // nil on error
+	}
 	sameCA := token.MatchesCA(trusted)
 	if preview != nil {
 		if !j.spare && s.config.Healing.Spare {
@@ -79,6 +84,9 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		hasPredecessor := r.Replaces != 0 || o.mode == modeRejoin
 		if err := j.checkOldCluster(ctx, r); err != nil {
 			return nil, []error{err}
+		}
+		if r.reason != "" && rejectsNewMembers {
+			return func(context.Context) error { return err }, nil // It has the exit status of a rejected token.
 		}
 		if r.reason != "" || isEmpty && hasPredecessor {
 			return j.run, j.planReplacement(r)
