@@ -30,7 +30,7 @@ func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(c
 // detects when authentication was enabled through another member.
 func (m *memberRole) poll(ctx context.Context) {
 	m.settings.indexBytes.Store(m.replica.View().Keys.IndexBytes())
-	m.settings.keptForSnapshots.Store(m.replica.KeptForSnapshots())
+	m.settings.logBytes.Store(int64(m.opened.Log.MemoryBytes()))
 	m.threads.Adapt(m.processors.Busy())
 	m.plaintext.observeAuth(ctx, m.logger, m.info.authEnabled())
 }

@@ -27,7 +27,7 @@ func (s *settings) rangeMemory() int64 {
 
 // availableRangeBytes returns a function that reports how much of rangeMemory is currently available. Unless
 // the operator has set range-memory-bytes, the available amount shrinks to a quarter as the index
-// grows from half of its quota to the full quota. The entries that are kept for a snapshot count like
+// grows from half of its quota to the full quota. What the Raft log uses beyond its own budget counts like
 // the index; see sendingBytes.
 func (s *settings) availableRangeBytes() func() int64 {
 	budget := s.rangeMemory()
@@ -35,8 +35,10 @@ func (s *settings) availableRangeBytes() func() int64 {
 	if heap == 0 || s.config.Given("range-memory-bytes") {
 		return func() int64 { return budget }
 	}
+	logBudget := int64(s.catchupBytes())
 	return func() int64 {
-		unused := max(heap/memlimit.IndexDivisor-s.indexBytes.Load()-s.keptForSnapshots.Load(), 0)
+		used := s.indexBytes.Load() + max(s.logBytes.Load()-logBudget, 0)
+		unused := max(heap/memlimit.IndexDivisor-used, 0)
 		return min(budget, heap/memlimit.MinRangesDivisor+unused/4*3)
 	}
 }

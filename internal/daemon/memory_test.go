@@ -65,14 +65,14 @@ func checkBudgetsFit(t *testing.T, l memlimit.Limit) {
 	for _, index := range []int64{0, p.indexQuota() / 4, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
 		for _, kept := range []int64{replica.SendingBytes(), replica.SendingBytes() / 2, 0} {
-			p.keptForSnapshots.Store(kept)
+			p.logBytes.Store(kept)
 			sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
 				p.memberResponseLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
-				max(int64(replica.CatchupBytes), kept) + // The entries for a snapshot are part of the log.
+				max(int64(replica.CatchupBytes), kept) +
 				int64(replica.QueueBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes*3/2) +
 				int64(p.machineOptions().Keys.RecentBytes*9/8+p.backupSegmentBytes()*12+max(p.backupSegmentBytes()*2, target.MinPartBytes))
 			if sum > l.Bytes-32*mib {
-				t.Errorf("with an index of %d MiB and %d MiB of entries for a snapshot, %d MiB leave too little for the runtime and the program",
+				t.Errorf("with an index of %d MiB and %d MiB of log entries, %d MiB leave too little for the runtime and the program",
 					index/mib, kept/mib, sum/mib)
 			}
 		}

@@ -36,12 +36,12 @@ import (
 
 // settings derives the options of the components from the configuration and the memory limit.
 type settings struct {
-	config           *config.Config
-	limit            memlimit.Limit
-	capacity         memlimit.Capacity
-	memory           admission.Memory // budgets for client requests and responses; see initBudgets
-	indexBytes       atomic.Int64     // the size of a member's index at the last poll
-	keptForSnapshots atomic.Int64     // Replica.KeptForSnapshots at the last poll
+	config     *config.Config
+	limit      memlimit.Limit
+	capacity   memlimit.Capacity
+	memory     admission.Memory // budgets for client requests and responses; see initBudgets
+	indexBytes atomic.Int64     // the size of a member's index at the last poll
+	logBytes   atomic.Int64     // the size of a member's Raft log in memory at the last poll
 }
 
 const (

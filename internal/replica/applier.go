@@ -21,10 +21,6 @@ import (
 // tidyInterval is how often the state machine trims its caches.
 const tidyInterval = 100 * time.Millisecond
 
-// manyEntries is the batch size above which the applier notifies the loop immediately. Raft hands
-// out no more committed entries while too many await that report.
-const manyEntries = 256
-
 // decodeSlots is the number of entries per batch that are decoded without allocating a state.Slot.
 const decodeSlots = 256
 
@@ -261,7 +257,7 @@ func (a *applier) apply() (err error) {
 	// The applier stores the applied index before it loads loop.waits, and the loop stores waits
 	// before it loads the applied index. At least one of them therefore sees the other's write, and
 	// no wakeup is lost.
-	a.inbox.reportApplied(a.report, a.report.urgent() || a.loopWaits.Load() || len(a.entries) > manyEntries)
+	a.inbox.reportApplied(a.report, a.report.urgent() || a.loopWaits.Load())
 	a.report = appliedReport{}
 	return nil
 }

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -17,7 +18,7 @@ import (
 const (
 	maxMessageBytes   = 1 << 20  // entry bytes in one message to a peer
 	maxMessages       = 512      // unacknowledged messages to one peer
-	maxApplyBytes     = 16 << 20 // entry bytes handed to the applier and not yet applied
+	maxApplyBytes     = 16 << 20 // see CoreOptions.ApplyBytes
 	maxUncommitted    = 1 << 30  // raft drops proposals above this; the inbox rejects them earlier
 	readContextLength = 8
 )
@@ -45,13 +46,14 @@ type Core struct {
 	replies          []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
 }
 
-// CoreOptions configures raft. All fields except InflightBytes are required.
+// CoreOptions configures raft. The limits are optional.
 type CoreOptions struct {
 	Self          uint64
 	ElectionTicks int // election timeout in ticks; the heartbeat interval is one tick
 	PreVote       bool
 	Applied       uint64 // the state machine's applied index; raft hands out later entries
 	InflightBytes int    // limit on the unacknowledged entries sent to one peer, at least one message; 0 means no limit
+	ApplyBytes    int    // limit on the entries that are handed out and not yet applied, at least one; 0 means maxApplyBytes
 }
 
 // NewCore starts raft from the state in storage.
@@ -73,7 +75,7 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 		MaxSizePerMsg:             maxMessageBytes,
 		MaxInflightMsgs:           maxMessages,
 		MaxInflightBytes:          uint64(o.InflightBytes),
-		MaxCommittedSizePerReady:  maxApplyBytes,
+		MaxCommittedSizePerReady:  uint64(cmp.Or(o.ApplyBytes, maxApplyBytes)),
 		MaxUncommittedEntriesSize: maxUncommitted,
 		CheckQuorum:               true,
 		PreVote:                   o.PreVote,

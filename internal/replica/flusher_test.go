@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state"
+	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
 	"kvd/internal/testkit"
 )
@@ -115,4 +116,35 @@ func TestStartupSavesTheDowngradeSnapshotThatACrashPrevented(t *testing.T) {
 	testkit.Must(t, file.Close())
 
 	h.wantSnapshotFrom(t, h.start(t), index)
+}
+
+func TestABacklogIsAppliedInBatchesOfPendingBytes(t *testing.T) {
+	const valueBytes = 1000
+	for _, role := range []string{"follower", "leader"} {
+		synctest.Test(t, func(t *testing.T) {
+			_, _, members := startCluster(t, 3, func(h *testMember) {
+				h.options.FlushBytes, h.options.PendingBytes = valueBytes, 4*valueBytes
+				h.publish = func(_ *mvcc.View, _ int64, events []*mvcc.Event) {
+					if len(events) > 4 {
+						t.Errorf("%s: a batch has %d entries", role, len(events))
+					}
+				}
+			})
+			writer, stalled := leaderOf(t, members)
+			writer.mustPut("k", "v")
+			if role == "leader" {
+				writer, stalled = stalled, writer
+			}
+			end := blockFlusher(stalled)
+			for range 100 {
+				writer.mustPut("k", string(make([]byte, valueBytes)))
+			}
+			synctest.Wait()
+			close(end)
+			synctest.Wait() // No tick passes, so the applier's reports must wake the loop.
+			if got, want := stalled.Status().Applied, writer.Status().Applied; got != want {
+				t.Errorf("the %s has applied %d of %d entries", role, got, want)
+			}
+		})
+	}
 }

@@ -86,8 +86,6 @@ type loop struct {
 	forwarded     forwardedProposals
 	leaderFailure leaderFailure
 	compacted     uint64 // entries up to this index have been dropped from memory
-
-	keptForSnapshots atomic.Int64 // see Replica.KeptForSnapshots; any goroutine may read it
 }
 
 // soleElection is the election that a member starts without waiting for a timeout if it is the only
@@ -218,7 +216,7 @@ func (l *loop) round() error {
 	}
 	l.propose()
 	callsWait := len(l.reads.awaitingApply) > 0 || len(l.leases.parked) > 0 || len(l.ownProposals.pending) > 0
-	l.waits.Store(l.awaitsApply || l.servingTerm == 0 || callsWait)
+	l.waits.Store(l.awaitsApply || l.servingTerm == 0 || callsWait || l.hasApplyBacklog())
 	if l.waits.Load() {
 		l.releaseApplied()
 		if l.awaitsApply {
@@ -228,6 +226,10 @@ func (l *loop) round() error {
 	l.holdEnded = false
 	return l.dispatch()
 }
+
+// hasApplyBacklog reports whether raft has committed entries that it hands out only after the
+// applier has reported progress. During an append, the appender's report causes a round anyway.
+func (l *loop) hasApplyBacklog() bool { return l.lastToApply < l.core.commit && l.appending == 0 }
 
 // receive processes a message from another member.
 func (l *loop) receive(m *raftpb.Message) error {
@@ -281,7 +283,6 @@ func (l *loop) tick() {
 	l.compactKeys()
 	l.transfer.tick(l.now)
 	l.snapshots.tick()
-	l.keptForSnapshots.Store(l.snapshots.keptBytes())
 	l.leaderFailure.tick()
 	l.electIfSoleVoter()
 }
@@ -367,6 +368,9 @@ func (l *loop) dispatch() error {
 			entries := w.Apply.GetEntries()
 			l.lastToApply = entries[len(entries)-1].GetIndex()
 			l.snapshots.entriesCommitted(entries)
+			if l.hasApplyBacklog() {
+				l.waits.Store(true) // The applier may finish before this round does.
+			}
 			l.r.inbox.rounds.apply(w.Apply)
 		}
 		for _, read := range w.Reads {

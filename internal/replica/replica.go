@@ -130,6 +130,7 @@ func New(o Options, deps Dependencies) (*Replica, error) {
 			PreVote:       o.PreVote,
 			Applied:       index,
 			InflightBytes: o.QueueBytes,
+			ApplyBytes:    min(o.PendingBytes, maxApplyBytes), // All rows of a batch become pending at once.
 		}, StorageOf(deps.WAL, index), deps.Logger)
 		return err
 	})

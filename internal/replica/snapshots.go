@@ -176,20 +176,6 @@ func (s *snapshots) maxKeptBytes(o *outgoingSnapshot) int64 {
 	return limit
 }
 
-// keptBytes returns an upper bound on the size of the entries that are kept for receivers.
-func (s *snapshots) keptBytes() (bytes int64) {
-	for _, o := range s.out {
-		if !o.aborted {
-			bytes = max(bytes, o.bytes)
-		}
-	}
-	return bytes
-}
-
-// KeptForSnapshots returns an upper bound on the size of the entries that stay in memory for the receivers
-// of snapshots, as of the last tick.
-func (r *Replica) KeptForSnapshots() int64 { return r.loop.keptForSnapshots.Load() }
-
 // sent handles the result of a transfer. After a failure, the member gets no new snapshot for as
 // long as the failed transfer took. Without this backoff, a member with a full disk would receive
 // snapshots continuously.

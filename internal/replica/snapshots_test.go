@@ -321,12 +321,17 @@ func TestEntriesAreKeptUntilTheReceiverOfASnapshotHasCaughtUp(t *testing.T) {
 		close(proceed)
 		testkit.Eventually(t, "the snapshot is installed", func() bool { _, there := back.get("k299"); return there })
 		write()
-		if leader.KeptForSnapshots() == 0 {
+		installed := back.Status().Applied
+		released := func() bool { return testkit.Value(leader.log.FirstIndex())(t) > installed+1 }
+		if released() {
 			t.Error("the leader keeps no entries for the member")
 		}
 		board.drop(func(*raftpb.Message) bool { return false })
 		testkit.Eventually(t, "the member has caught up, and its entries are released", func() bool {
-			return back.Status().Applied == leader.Status().Applied && leader.KeptForSnapshots() == 0
+			if back.Status().Applied == leader.Status().Applied {
+				leader.mustPut("k", "v") // The log is compacted after each batch.
+			}
+			return released()
 		})
 		if n := transfers.Load(); n != 1 {
 			t.Errorf("the member needed %d snapshots", n)

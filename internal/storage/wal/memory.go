@@ -145,6 +145,13 @@ func (m *memoryLog) compact(index uint64) error {
 	return nil
 }
 
+// MemoryBytes returns the size of the entries that are in memory.
+func (m *memoryLog) MemoryBytes() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.bytes
+}
+
 // CompactionIndex returns the index up to which the log must be compacted so that the remaining
 // entries use at most maxBytes. The result is at most limit. It is 0 if nothing needs to be
 // compacted.
