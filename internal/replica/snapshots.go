@@ -29,6 +29,8 @@ const (
 	maxSnapshotBackoff = 10 * time.Second
 	// minKeptBytes is how much may be written during the transfer of even a small snapshot, if memory allows.
 	minKeptBytes = 512 << 20
+	// entryOverhead is about how much memory an entry takes in addition to its encoded size.
+	entryOverhead = 128
 )
 
 // snapshots tracks the copies of the store that are being sent to members that are too far behind
@@ -53,6 +55,7 @@ type outgoingSnapshot struct {
 	index     uint64    // entries from this index on are kept for the receiver
 	keepUntil time.Time // when to stop keeping them; zero during the transfer
 	bytes     int64     // size of the entries committed since the transfer began
+	entries   int64     // number of those entries
 	aborted   bool      // the transfer was aborted, and its result has not been reported yet
 	// owned by the transport, and used here only to abort; nil until the flusher opens it
 	image atomic.Pointer[store.Copy]
@@ -145,6 +148,7 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 	}
 	for to, o := range s.out {
 		o.bytes += bytes
+		o.entries += int64(len(committed))
 		if o.aborted || o.bytes <= s.maxKeptBytes(o) {
 			continue
 		}
@@ -171,7 +175,7 @@ func (s *snapshots) maxKeptBytes(o *outgoingSnapshot) int64 {
 	// writes during its transfer.
 	limit := max(minKeptBytes, o.size.Load()/4)
 	if s.maxBytes != nil {
-		return min(limit, s.maxBytes())
+		return min(limit, s.maxBytes()-o.entries*entryOverhead)
 	}
 	return limit
 }

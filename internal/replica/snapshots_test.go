@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"runtime"
 	"sync/atomic"
 	"testing"
 	"testing/iotest"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
 	"kvd/internal/state/member"
@@ -349,6 +351,43 @@ func TestSendingBytesLimitTheEntriesForASnapshotOfAnySize(t *testing.T) {
 	if got := (&snapshots{maxBytes: func() int64 { return limit }}).maxKeptBytes(o); got != limit {
 		t.Errorf("%d bytes are kept, want %d", got, limit)
 	}
+}
+
+func TestSendingBytesLimitTheMemoryOfSmallEntries(t *testing.T) {
+	const limit = 8 << 20
+	s := &snapshots{maxBytes: func() int64 { return limit }, out: map[uint64]*outgoingSnapshot{2: {keepUntil: time.Now()}}}
+	heap := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	var kept []*raftpb.Entry
+	before := heap()
+	for index := uint64(1); len(s.out) > 0; index++ {
+		kept = append(kept, proto.CloneOf(&raftpb.Entry{Term: new(uint64(1)), Index: &index, Data: make([]byte, 32)}))
+		s.entriesCommitted(kept[len(kept)-1:])
+	}
+	if used := heap() - before; used > limit*5/4 {
+		t.Errorf("%d entries take %d bytes", len(kept), used)
+	}
+	runtime.KeepAlive(kept)
+}
+
+func TestAFewEntriesAreKeptRegardlessOfTheirSize(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, members := startCluster(t, 3, func(h *testMember) { h.options.CatchupBytes = 1 })
+		leader, _ := leaderOf(t, members)
+		for range 3 * minCatchup {
+			leader.mustPut("k", "v")
+		}
+		time.Sleep(leader.options.Heartbeat)
+		synctest.Wait()
+		first, last := testkit.Value(leader.log.FirstIndex())(t), testkit.Value(leader.log.LastIndex())(t)
+		if kept := last + 1 - first; kept != minCatchup {
+			t.Errorf("the log keeps %d entries", kept)
+		}
+	})
 }
 
 // A member without space for the database is not sent it over and over, because that would load the
