@@ -462,15 +462,22 @@ func TestJoinDistinguishesClustersWithSameCA(t *testing.T) {
 // newTrio returns the hosts of a three-member cluster: two signers, and a host without the CA keys.
 func newTrio(t *testing.T) (one, signer, plain *testHost) {
 	t.Helper()
+	one, signer, plain, _ = newTrioWithToken(t)
+	return one, signer, plain
+}
+
+// newTrioWithToken is like newTrio, but also returns the token that the hosts have used up.
+func newTrioWithToken(t *testing.T) (one, signer, plain *testHost, token string) {
+	t.Helper()
 	one, signer, plain = newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	token = tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
 	wantExit(t, signer.operatorCommand(t, "join", token), 0)
 	wantExit(t, plain.operatorCommand(t, "join", token), 0)
 	testkit.Eventually(t, "a second signer", func() bool {
 		signer, plain = plain, signer
 		return signer.has(pki.KeysFile)()
 	})
-	return one, signer, plain
+	return one, signer, plain, token
 }
 
 // splitOff recovers a host, and stops it. The other two then serve as if it had been cut off.
@@ -523,22 +530,16 @@ func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	one.wantGreeting(t)
 }
 
-// The cluster accepts such a token from its members. Starting this one would make the others exit.
+// The cluster accepts a used-up token from its members. Starting the recovered member would make the others exit.
 func TestAUsedUpTokenDoesNotStartARecoveredHost(t *testing.T) {
 	t.Parallel()
-	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	token := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
-	wantExit(t, two.operatorCommand(t, "join", token), 0)
-	wantExit(t, three.operatorCommand(t, "join", token), 0)
-	testkit.Eventually(t, "a second signer", func() bool {
-		two, three = three, two
-		return three.has(pki.KeysFile)()
-	})
-	three.splitOff(t, one, two)
-	if output := wantExit(t, three.operatorCommand(t, "join", token, "--yes"), 1, "the token is used up"); strings.Contains(output, "Starting") {
+	one, recovered, plain, token := newTrioWithToken(t)
+	recovered.splitOff(t, one, plain)
+	output := wantExit(t, recovered.operatorCommand(t, "join", token, "--yes"), 1, "the token is used up")
+	if strings.Contains(output, "Starting") {
 		t.Errorf("the command has started the member:\n%s", output)
 	}
-	if !three.has("member")() {
+	if !recovered.has("member")() {
 		t.Error("the data was moved aside")
 	}
 }

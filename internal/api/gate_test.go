@@ -259,7 +259,8 @@ func TestAPlainGRPCClientSeesNoFailureWhileAMemberStarts(t *testing.T) {
 			}
 			r := manual.NewBuilderWithScheme("members")
 			r.InitialState(resolver.State{Addresses: []resolver.Address{{Addr: "starting"}, {Addr: "healthy"}}})
-			conn := dialTarget(t, "members:", dial, grpc.WithResolvers(r), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"`+policy+`"}`))
+			balancing := grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"` + policy + `"}`)
+			conn := dialTarget(t, "members:", dial, grpc.WithResolvers(r), balancing)
 			awaitRequests(t, starting, rpc.Put, refusals, func() { put(t, pb.NewKVClient(conn), "k", "v") })
 		})
 	}
