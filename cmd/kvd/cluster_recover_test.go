@@ -530,18 +530,58 @@ func TestRecoveredHostDetectsAndJoinsFormerCluster(t *testing.T) {
 	one.wantGreeting(t)
 }
 
-// The cluster accepts a used-up token from its members. Starting the recovered member would make the others exit.
-func TestAUsedUpTokenDoesNotStartARecoveredHost(t *testing.T) {
+// Starting the recovered member would make the others exit.
+func TestJoinDoesNotStartARecoveredHostWithoutAPreview(t *testing.T) {
 	t.Parallel()
-	one, recovered, plain, token := newTrioWithToken(t)
+	one, recovered, plain, usedUp := newTrioWithToken(t)
 	recovered.splitOff(t, one, plain)
-	output := wantExit(t, recovered.operatorCommand(t, "join", token, "--yes"), 1, "the token is used up")
-	if strings.Contains(output, "Starting") {
-		t.Errorf("the command has started the member:\n%s", output)
+	fresh := tokenWord.FindString(wantExit(t, one.operatorCommand(t, "create"), 0))
+	for name, c := range map[string]struct{ token, want string }{
+		"used up":              {usedUp, "recovered as a separate cluster"}, // The cluster accepts it from its members.
+		"used up, no response": {withLostConnection(t, usedUp, 2), "127.0.0.1"},
+		"no response":          {withLostConnection(t, fresh, 1), "127.0.0.1"},
+	} {
+		output := wantExit(t, recovered.operatorCommand(t, "join", c.token, "--yes"), 1, c.want)
+		if strings.Contains(output, "Starting") || !recovered.has("member")() {
+			t.Errorf("%s: the command has started the member or moved its data:\n%s", name, output)
+		}
 	}
-	if !recovered.has("member")() {
-		t.Error("the data was moved aside")
+}
+
+// withLostConnection returns a token that reaches its cluster through a relay, which closes the nth connection at once.
+func withLostConnection(t *testing.T, text string, n int) string {
+	token := testkit.Value(pki.ParseToken(text))(t)
+	target := token.Addresses[0]
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	var running sync.WaitGroup
+	t.Cleanup(func() {
+		l.Close()
+		running.Wait()
+	})
+	relay := func(to, from net.Conn) {
+		defer to.Close()
+		io.Copy(to, from)
 	}
+	running.Go(func() {
+		for i := 1; ; i++ {
+			client, err := l.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial("tcp", target)
+			if err != nil {
+				client.Close()
+				continue
+			}
+			if i == n {
+				client.Close()
+			}
+			running.Go(func() { relay(server, client) })
+			running.Go(func() { relay(client, server) })
+		}
+	})
+	token.Addresses = []string{l.Addr().String()}
+	return token.String()
 }
 
 func TestRecoveredHostWithNewMembersJoinsFormerCluster(t *testing.T) {

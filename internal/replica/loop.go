@@ -228,7 +228,8 @@ func (l *loop) round() error {
 }
 
 // hasApplyBacklog reports whether raft has committed entries that it hands out only after the
-// applier has reported progress. During an append, the appender's report causes a round anyway.
+// applier has reported progress. During an append, the appender's report causes a round anyway. A report
+// that arrives just as a backlog begins waits for the next round, at most until the next tick.
 func (l *loop) hasApplyBacklog() bool { return l.lastToApply < l.core.commit && l.appending == 0 }
 
 // receive processes a message from another member.

@@ -67,10 +67,12 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	preview, err := j.preview(ctx)
 	rejectsNewMembers := isRejection(err)
+	lastErr := err
 	if rejectsNewMembers && s.hasData() {
 		// The token may still admit the local member, so its data must be checked all the same.
-		preview, _ = request.preview(ctx, true) // nil on error
+		preview, lastErr = request.preview(ctx, true)
 	}
+	isDataUnchecked := s.hasData() && lastErr != nil && !isRejection(lastErr)
 	sameCA := token.MatchesCA(trusted)
 	if preview != nil {
 		if !j.spare && s.config.Healing.Spare {
@@ -86,7 +88,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 			return nil, []error{err}
 		}
 		if r.reason != "" && rejectsNewMembers {
-			return func(context.Context) error { return err }, nil // It has the exit status of a rejected token.
+			return failedRequest(fmt.Errorf("this host cannot join with its data, because %s; "+
+				"it cannot join as a new member either: %w", r.reason, err)), nil
 		}
 		if r.reason != "" || isEmpty && hasPredecessor {
 			return j.run, j.planReplacement(r)
@@ -104,6 +107,9 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{errClone}
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
+	if isDataUnchecked {
+		return failedRequest(lastErr), problems
+	}
 	isReplaceable := preview != nil && s.hasData() && preview.Replaces == s.data.member && preview.Obstacle == ""
 	if isReplaceable && !o.NoStart {
 		run = j.orReplace(run)
@@ -111,6 +117,10 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	return run, problems
 }
+
+// failedRequest returns an action that fails with err. A failed request has another exit status than
+// a problem that planning finds.
+func failedRequest(err error) action { return func(context.Context) error { return err } }
 
 // planOrdinary plans a join that replaces no member. trusted holds the CAs that the host trusts.
 func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []error) {
