@@ -225,6 +225,10 @@ func (o *operator) regainQuorum(h *history) {
 			return
 		}
 	}
+	// A new member that is still waiting for its data cannot be asked, and the command advises to stop it.
+	for _, empty := range filter(o.hosts, func(s *host) bool { return s.isInUse() && s.IsOn() && s.history() == nil }) {
+		empty.service.stop()
+	}
 }
 
 // abandonOthers follows the section "Split brain" for the clusters that are not kept.
