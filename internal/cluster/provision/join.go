@@ -51,6 +51,8 @@ type join struct {
 	mustServe bool
 	// listed is the member list of the token's cluster, or nil if that is unknown.
 	listed []member.Member
+	// newMemberErr is why the token admits no new member. It is set only if the host has data.
+	newMemberErr error
 	// wasSetUp is true if the command found nothing to change.
 	wasSetUp bool
 }
@@ -66,13 +68,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return nil, []error{err}
 	}
 	preview, err := j.preview(ctx)
-	rejectsNewMembers := isRejection(err)
-	lastErr := err
-	if rejectsNewMembers && s.hasData() {
-		// The token may still admit the local member, so its data must be checked all the same.
-		preview, lastErr = request.preview(ctx, true)
-	}
-	isDataUnchecked := s.hasData() && lastErr != nil && !isRejection(lastErr)
+	isDataUnchecked := s.hasData() && err != nil && !isRejection(err)
 	sameCA := token.MatchesCA(trusted)
 	if preview != nil {
 		if !j.spare && s.config.Healing.Spare {
@@ -87,9 +83,9 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		if err := j.checkOldCluster(ctx, r); err != nil {
 			return nil, []error{err}
 		}
-		if r.reason != "" && rejectsNewMembers {
+		if r.reason != "" && j.newMemberErr != nil {
 			return failedRequest(fmt.Errorf("this host cannot join with its data, because %s; "+
-				"it cannot join as a new member either: %w", r.reason, err)), nil
+				"it cannot join as a new member either: %w", r.reason, j.newMemberErr)), nil
 		}
 		if r.reason != "" || isEmpty && hasPredecessor {
 			return j.run, j.planReplacement(r)
@@ -108,7 +104,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	run, problems := j.planOrdinary(ctx, trusted)
 	if isDataUnchecked {
-		return failedRequest(lastErr), problems
+		return failedRequest(err), problems
 	}
 	isReplaceable := preview != nil && s.hasData() && preview.Replaces == s.data.member && preview.Obstacle == ""
 	if isReplaceable && !o.NoStart {
@@ -117,10 +113,6 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	return run, problems
 }
-
-// failedRequest returns an action that fails with err. A failed request has another exit status than
-// a problem that planning finds.
-func failedRequest(err error) action { return func(context.Context) error { return err } }
 
 // planOrdinary plans a join that replaces no member. trusted holds the CAs that the host trusts.
 func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []error) {
@@ -359,10 +351,6 @@ func (j *join) isVoter(ctx context.Context) bool {
 	}
 	_, self, _ := j.member.members(ctx) // On error, self is nil.
 	return self != nil && !self.IsLearner
-}
-
-func isUnlisted(p *pki.Preview) bool {
-	return p.MemberState == pki.MemberUnknown || p.MemberState == pki.MemberRemoved
 }
 
 // install stores the cluster's response, writes the settings and starts the member.

@@ -46,7 +46,17 @@ func (j *join) preview(ctx context.Context) (*pki.Preview, error) {
 	if j.request.token.Addresses == nil || j.options.Address == "" {
 		return nil, nil
 	}
-	return j.request.preview(ctx, !j.hasData() && j.data.damage == nil && !j.lacksWAL())
+	p, err := j.request.preview(ctx, !j.hasData() && j.data.damage == nil && !j.lacksWAL())
+	if isRejection(err) && j.hasData() {
+		// The token may still admit the local member, so its data must be checked all the same.
+		j.newMemberErr = err
+		return j.request.preview(ctx, true)
+	}
+	return p, err
+}
+
+func isUnlisted(p *pki.Preview) bool {
+	return p.MemberState == pki.MemberUnknown || p.MemberState == pki.MemberRemoved
 }
 
 // lacksWAL reports whether a member that has run before has its database, but no WAL.
