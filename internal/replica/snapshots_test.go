@@ -330,9 +330,10 @@ func TestEntriesAreKeptUntilTheReceiverOfASnapshotHasCaughtUp(t *testing.T) {
 		}
 		board.drop(func(*raftpb.Message) bool { return false })
 		testkit.Eventually(t, "the member has caught up, and its entries are released", func() bool {
-			if back.Status().Applied == leader.Status().Applied {
-				leader.mustPut("k", "v") // The log is compacted after each batch.
+			if back.Status().Applied != leader.Status().Applied {
+				return false
 			}
+			leader.mustPut("k", "v") // The log is compacted after each batch.
 			return released()
 		})
 		if n := transfers.Load(); n != 1 {
