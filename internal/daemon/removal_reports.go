@@ -68,11 +68,16 @@ func newRemovalReports(m *memberRole) *removalReports {
 	}
 }
 
-// add records a report. It never blocks.
+// add records a report. It never blocks. Only a peer's first report triggers a check, because the check
+// sends a heartbeat to which that peer responds with another report.
 func (r *removalReports) add(by member.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	_, isRepeated := r.reported[by]
 	r.reported[by] = time.Now()
+	if isRepeated {
+		return
+	}
 	select {
 	case r.added <- struct{}{}:
 	default:

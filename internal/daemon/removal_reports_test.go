@@ -113,6 +113,7 @@ func TestAStartingMemberServesNoClientBeforeASlowPeerHasResponded(t *testing.T) 
 func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 	t.Parallel()
 	h := newRecoveredHosts(t)
+	began := time.Now()
 	old := []*instance{h.run(t, 0), h.run(t, 1)}
 	for _, d := range old {
 		d.level.SetLevel(slog.LevelDebug)
@@ -127,6 +128,19 @@ func TestMembersThatKeptTheirQuorumDisputeTheirRemoval(t *testing.T) {
 		wantSplit(t, d, "m0, m1 (revision 3)", "m2 (revision 2)")
 	}
 	writeKey(t, old[1], "after")
+
+	// The leader sends 10 heartbeats per second, and about 5 more for the checks of the quorum.
+	var failures float64
+	for _, d := range old {
+		for name, value := range d.metrics(t) {
+			if strings.HasPrefix(name, "etcd_network_peer_sent_failures_total") {
+				failures += value
+			}
+		}
+	}
+	if rate := failures / time.Since(began).Seconds(); rate == 0 || rate > 30 {
+		t.Errorf("the recovered member was sent %.0f messages per second", rate)
+	}
 
 	testkit.Must(t, old[1].stop(t))
 	testkit.Must(t, old[0].wait(t))
