@@ -169,6 +169,11 @@ func (h *history) member(of *host) *pb.Member {
 	return h.members[i]
 }
 
+// listsHost reports whether a member has the host's name, even if the host now runs another member.
+func (h *history) listsHost(of *host) bool {
+	return slices.ContainsFunc(h.members, func(m *pb.Member) bool { return m.Name == of.Name })
+}
+
 func (h *history) isVoter(of *host) bool { return h.member(of) != nil && !h.member(of).IsLearner }
 
 // intactVoters returns the voters that still have their data, whether or not they are running.
