@@ -83,10 +83,11 @@ cluster: build ## run three members on loopback, with their data in run/; FIRST 
 .PHONY: test
 test: oracle unit compat ## run the unit tests and the compatibility tests; NIGHTLY=1 adds all seeds and variants, also to other targets
 
-# The longest packages mostly wait, and each holds one of the -p slots meanwhile.
+# The longest packages mostly wait, and each holds one of the -p slots meanwhile. The tests
+# of cmd/kvd start whole clusters, so they belong to test-e2e.
 .PHONY: unit
 unit: ## run the unit tests with assertions enabled
-	$(ORACLE_ENV) $(TEST) -p 7 -tags invariants $(if $(NIGHTLY),-timeout 30m) ./...
+	$(ORACLE_ENV) $(TEST) -p 7 -tags invariants $(if $(NIGHTLY),-timeout 30m) $(filter-out kvd/cmd/kvd,$(shell $(GO) list ./...))
 
 .PHONY: oracle
 oracle: $(ORACLE) ## build the reference etcd, etcdctl and etcdutl that the tests compare kvd with
@@ -145,11 +146,12 @@ kvd-low:
 .PHONY: compat
 compat: build kvd-low oracle etcdctl34 etcd34 etcd35 promtool $(if $(NIGHTLY),releases) ## compare kvd with etcd, and exchange data files between them
 	cd test && $(BUILT) KVD_TEST_KVD_LOW=$(abspath $(LOW)) KVD_TEST_SKIP_DEBIAN=$$(test -x .cache/bin/etcdctl-3.4 || echo 1) \
-		$(TEST) -count=1 -timeout 30m ./compat
+		$(TEST) -parallel 12 -count=1 -timeout 30m ./compat
 
 # ./robust takes the longest, so it starts first. The excluded packages have their own targets.
 .PHONY: test-e2e
-test-e2e: build oracle etcdctl34 etcd34 etcd35 releases ## run the fault-injection, mixed-cluster, documentation and client tests; some need root
+test-e2e: build oracle etcdctl34 etcd34 etcd35 releases ## run the tests of cmd/kvd, and the fault-injection, mixed-cluster, documentation and client tests; some need root
+	$(TEST) -tags invariants -timeout 30m ./cmd/kvd
 	cd test && $(BUILT) $(TEST) -count=1 -timeout $(if $(NIGHTLY),1h,30m) ./robust \
 		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$')
 

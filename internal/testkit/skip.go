@@ -20,8 +20,7 @@ func SkipExpected(t testing.TB, reason string) {
 // exercise. It skips the test under "go test -short".
 //
 // "make race" passes -short, because the race detector would multiply the running time of such a
-// test without covering more concurrency. "make unit" runs it. Call Slow as the test's first
-// statement.
+// test without covering more concurrency. Call Slow as the test's first statement.
 func Slow(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
