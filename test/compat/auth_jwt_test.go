@@ -74,7 +74,10 @@ func TestSignedTokensMatchEtcd(t *testing.T) {
 		held.Go(func() {
 			slots <- struct{}{}
 			defer func() { <-slots }()
-			t.Run(method, func(t *testing.T) { signedSession(t, "jwt,sign-method="+method+","+keys) })
+			t.Run(method, func(t *testing.T) {
+				testkit.NightlyIf(t, strings.HasSuffix(method, "384") || strings.HasSuffix(method, "512"))
+				signedSession(t, "jwt,sign-method="+method+","+keys)
+			})
 		})
 	}
 	held.Wait()

@@ -16,9 +16,9 @@ import (
 )
 
 // One session changes the membership of a cluster in every way that etcdctl
-// has. It is held by etcdctl with etcd, the reference, and by etcdctl and kvctl
-// with kvd; identities, addresses and positions in the log taken out, the
-// outputs are the same.
+// has. It is held by etcdctl with etcd, the reference, by kvctl with kvd, and in
+// the nightly run by etcdctl with kvd. Apart from IDs, addresses and log indexes,
+// the outputs are the same.
 func TestMembershipCommandsMatchEtcd(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 3, func(s *membership) {
@@ -55,14 +55,16 @@ func TestSingleMemberClusterGrowsAsInEtcd(t *testing.T) {
 	})
 }
 
-// compareMemberships holds a session in three clusters of so many members.
+// compareMemberships holds a session with each combination of client and server, in clusters of so many members.
 func compareMemberships(t *testing.T, size int, session func(*membership)) {
 	t.Helper()
 	etcdctl, kvctl := oracle.Etcdctl(t), oracle.Kvctl(t)
 	sessions := []*membership{
 		{server: oracle.Etcd(t), client: etcdctl},
-		{server: oracle.UnderTest(t), client: etcdctl},
 		{server: oracle.UnderTest(t), client: kvctl},
+	}
+	if size == 1 || testkit.IsNightly() {
+		sessions = append(sessions, &membership{server: oracle.UnderTest(t), client: etcdctl})
 	}
 	var held sync.WaitGroup // they mostly wait: all at once, however few processors there are
 	for _, s := range sessions {

@@ -99,6 +99,7 @@ func TestRestartedOlderEtcdRegainsItsQuorumWithASnapshot(t *testing.T) {
 	t.Parallel()
 	for _, old := range oracle.OlderEtcds() {
 		t.Run(old.Name, func(t *testing.T) {
+			testkit.NightlyIf(t, old.Name == "3.6-latest")
 			c := newUsedCluster(t, old, false)
 			c.Kill(kvdMember)
 			put := func(i int) {

@@ -114,6 +114,7 @@ func TestDocumentedPlaybookIsIdempotent(t *testing.T) {
 		}
 	})
 	hosts.step("a changed template restarts the members", func() {
+		testkit.Nightly(one.t)
 		before := states(process)
 		play("--extra-vars=kvd_retention=2h")
 		for i, after := range states(process) {

@@ -3,6 +3,8 @@ package system
 import (
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // byRPM defines shell functions for the scripts. This machine runs Debian, so rpm skips the dependency check.
@@ -133,6 +135,7 @@ cut_everywhere
 // TestTheRPMRunsItsScripts installs, upgrades and removes the package with rpm. The host runs Debian, so rpm
 // skips the dependency check.
 func TestTheRPMRunsItsScripts(t *testing.T) {
+	testkit.Nightly(t)
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "rpm")

@@ -529,6 +529,7 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 		one.expectUnchanged(func() { one.expectTakeoverFailure(flags, "--offline", "nothing was changed") })
 	})
 	c.step("an abort after the first round returns every host to etcd", func() {
+		testkit.Nightly(one.t)
 		one.expectUnchanged(func() { one.expect("kvd takeover --offline --dry-run", "requires a login", "use_proxies") })
 		for _, h := range all {
 			h.run("kvd takeover --offline " + flags)
@@ -596,6 +597,7 @@ func TestTakeoverOfEtcd34IsOffline(t *testing.T) {
 		}
 	})
 	c.step("the restored cluster can be taken over again", func() {
+		testkit.Nightly(one.t)
 		for _, h := range all {
 			h.waitFor("curl -fsS http://127.0.0.1:2379/version", `"etcdcluster":"3.4.`)
 		}

@@ -108,6 +108,7 @@ func TestEveryViewWorksOnACompactedStore(t *testing.T) {
 }
 
 func TestEveryViewWorksOnARestoredStore(t *testing.T) {
+	testkit.Nightly(t)
 	t.Parallel()
 	b := newTab(t)
 	original, dir := start(t), t.TempDir()
