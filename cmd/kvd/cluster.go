@@ -78,6 +78,7 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 		}),
 	}
 	o.bind(cmd, "default: the address of the default route")
+	o.bindDryRun(cmd)
 	o.bindParentCA(cmd)
 	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "",
 		"How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
@@ -131,6 +132,7 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 		}),
 	}
 	o.bind(cmd, "default: the source address of the route to the cluster")
+	o.bindDryRun(cmd)
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "File that contains the join token")
 	cmd.Flags().StringVar(&o.CACert, "ca-cert", "", "With --cert: certificates of the external CA that all members trust")
 	cmd.Flags().BoolVar(&o.Spare, "spare", false,
@@ -200,7 +202,7 @@ func (f deferredFlag) Set(text string) error {
 	return nil
 }
 
-// bind adds the flags that create and join share. address describes the default of --address.
+// bind adds the flags that create, join and recover share. address describes the default of --address.
 func (o *clusterOptions) bind(cmd *cobra.Command, address string) {
 	flags := cmd.Flags()
 	flags.StringVar(&o.ConfigFile, "config-file", config.DefaultFile,
@@ -211,11 +213,14 @@ func (o *clusterOptions) bind(cmd *cobra.Command, address string) {
 	flags.Uint16Var(&o.PeerPort, "peer-port", 2380, "Port for connections between members")
 	flags.BoolVar(&o.Yes, "yes", false, "Do not prompt, and allow a running member to be restarted")
 	flags.BoolVar(&o.Ask, "ask", false, "Always ask for confirmation before making changes")
-	flags.BoolVar(&o.DryRun, "dry-run", false,
-		"Show what the command would do, and change nothing on this host or in the cluster")
 	flags.BoolVar(&o.NoStart, "no-start", false,
 		"Do not start the service; start the member manually, then run the command again")
 	o.Given = flags.Changed
+}
+
+func (o *clusterOptions) bindDryRun(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&o.DryRun, "dry-run", false,
+		"Show what the command would do, and change nothing on this host or in the cluster")
 }
 
 // bindParentCA adds the flags for a parent CA and for external certificates.

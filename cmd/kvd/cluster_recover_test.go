@@ -46,6 +46,7 @@ func TestRecoverAfterQuorumLoss(t *testing.T) {
 	wantExit(t, newServiceHost(t, "empty").operatorCommand(t, "recover", "--yes"), 78, "contains no data", "--from")
 	one.service(t, "stop")
 	wantExit(t, one.operatorCommand(t, "recover", "--yes"), 78, "this member and the running members are a quorum")
+	wantExit(t, two.operatorCommand(t, "recover", "--yes", "--dry-run"), 1, "unknown flag: --dry-run")
 	wantExit(t, two.operatorCommand(t, "recover"), 1, "one at https://", "does not respond", "are lost", "a new CA will be created", "use --yes")
 
 	two.address = "127.0.0.2"
