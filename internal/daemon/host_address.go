@@ -29,15 +29,14 @@ import (
 const (
 	// addressCheckPause is the interval at which a member looks at its host's addresses.
 	addressCheckPause = 2 * time.Second
-	// addressFile holds an addressRecord. It is stored beside the certificates, which outlast a
-	// replacement of the member, and in auto-rejoin-dir, which outlasts the data directory.
+	// addressFile holds an addressRecord. See addressDirs.
 	addressFile = "address.json"
 	// maxOtherAddresses limits addressRecord.Others.
 	maxOtherAddresses = 256
 )
 
-// addressRecord is what a member remembers about its host's network. It tells a renumbered host from
-// one whose network is late.
+// addressRecord is what a member remembers about its host's network. With it, the member and "kvd cluster"
+// tell a renumbered host from one whose network is late.
 type addressRecord struct {
 	Configured netip.Addr   `json:"configured"` // The record applies only while this address is configured.
 	Address    netip.Addr   `json:"address"`    // the address that the member last used
@@ -83,9 +82,14 @@ func (r addressRecord) updated(address netip.Addr, interfaces map[string][]netip
 	return r
 }
 
-// addressDirs returns the directories that hold a copy of addressFile.
+// addressDirs returns the directories that hold a copy of addressFile. The certificates of the built-in CA
+// outlast a replacement of the member, and auto-rejoin-dir outlasts the data directory.
 func addressDirs(c *config.Config) []string {
-	dirs := []string{filepath.Join(c.Member.DataDir, pki.TLSDirectory)}
+	identity := identityOptions(c)
+	dirs := []string{identity.Paths().Own}
+	if hasManagedCertificates(c) {
+		dirs = []string{filepath.Join(c.Member.DataDir, pki.TLSDirectory)}
+	}
 	if c.Healing.AutoRejoin {
 		dirs = append(dirs, rejoinDir(c, os.Getenv))
 	}
@@ -152,7 +156,7 @@ func (r addressRecord) store(c *config.Config) error {
 			}
 			dir.Close()
 		}
-		if !errors.Is(err, fs.ErrNotExist) { // Auto-rejoin creates its directory once the member has joined.
+		if !errors.Is(err, fs.ErrNotExist) { // A new member creates its directories later.
 			failures = append(failures, err)
 		}
 	}
@@ -182,10 +186,10 @@ func MemberInterface(c *config.Config) string {
 }
 
 // findHostMove decides which address is this member's. It returns nil for the configured one. ready is
-// false if the host has no address that the member may use.
+// false if the host has no address that the member may use. Only a member with the built-in CA moves.
 func findHostMove(c *config.Config) (move *hostMove, ready bool) {
 	configured := configuredAddress(c)
-	if !configured.IsValid() || hostHas(configured) {
+	if !hasManagedCertificates(c) || !configured.IsValid() || hostHas(configured) {
 		return nil, true
 	}
 	r := readAddressRecord(c, configured)
@@ -201,9 +205,9 @@ func findHostMove(c *config.Config) (move *hostMove, ready bool) {
 }
 
 // configuredAddress returns the IP address that the member advertises and listens on, or the zero
-// value if the member does not follow its host's address.
+// value if there is no such address.
 func configuredAddress(c *config.Config) netip.Addr {
-	if !hasManagedCertificates(c) || len(c.Advertise.Peer) != 1 {
+	if len(c.Advertise.Peer) != 1 {
 		return netip.Addr{}
 	}
 	address := hostOf(c.Advertise.Peer[0])

@@ -308,6 +308,29 @@ func TestAMemberWaitsForItsLateNetwork(t *testing.T) {
 	awaitPublished(t, []*managed{h})
 }
 
+func TestRecoverKeepsAStaticMemberOnItsInterface(t *testing.T) {
+	t.Parallel()
+	host := oracle.NewNetworkOf(t, 1).Hosts[0]
+	url := fmt.Sprintf("%q", "http://"+host.Address+":2380")
+	h := &managed{Host: oracle.NewHost(t, "one", `name = "one"`, "listen-peer-urls = "+url, "initial-advertise-peer-urls = "+url), t: t}
+	h.Wrapper = host.Enter()
+	h.Launch()
+	h.awaitFile("member/kvd/address.json", "eth0")
+	h.Kill()
+	oracle.IP(t, host.Name, "address", "del", host.Address+"/24", "dev", "eth0")
+	oracle.IP(t, host.Name, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
+	oracle.SetAddress(t, host.Name, "lan0", "192.168.77.1")
+	plan := func() string { // The command ends at its prompt, if it gets that far.
+		command := append(host.Enter(), oracle.Kvd(t).Path, "cluster", "recover", "--no-start", "--config-file="+h.ConfigFile)
+		out, _ := oracle.Binary{Name: "kvd", Path: command[0]}.Run(t, command[1:]...)
+		return out
+	}
+	testkit.Contains(t, plan(), "--address is required", "eth0 has no other")
+
+	oracle.SetAddress(t, host.Name, "eth0", "10.77.0.11")
+	testkit.Contains(t, plan(), "has changed from "+host.Address+" to 10.77.0.11")
+}
+
 // kvd 1.11 leaves no record of the host's addresses.
 func TestAnUpgradedMemberKeepsTheAddressThatItHasFollowed(t *testing.T) {
 	t.Parallel()
