@@ -237,7 +237,8 @@ func (f fault) rollBack() {
 }
 
 // clone starts a copy of a host at another address. kvd can recognize a clone only if the original
-// responds, so no other step begins until it has had the time.
+// responds, so no other step begins until it has had the time. A copy of the only member is a separate
+// cluster by design.
 func (f fault) clone() {
 	w := f.world
 	original := f.targets[0]
@@ -246,7 +247,8 @@ func (f fault) clone() {
 	}
 	allWell := len(filter(w.hosts, isWell)) == len(w.hosts)
 	hasForked := len(w.histories.all) > 1
-	if !allWell || !original.isInUse() || w.operator.commands > 0 || hasForked {
+	isOnlyMember := len(w.currentHistory().members) == 1
+	if !allWell || !original.isInUse() || w.operator.commands > 0 || hasForked || isOnlyMember {
 		return
 	}
 	f.begin()
