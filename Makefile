@@ -208,10 +208,10 @@ promtool:
 # This package takes the longest, so it starts first.
 LONGEST := kvd/internal/daemon
 
-# -short skips the tests that call testkit.Slow.
+# -short skips the tests that call testkit.Slow. By default, every process would sleep for a second at its exit.
 .PHONY: race
 race: ## run the unit tests under the race detector, except those marked slow
-	$(GOTEST) -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
+	GORACE=atexit_sleep_ms=0 $(GOTEST) -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
 		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
 
 .PHONY: stress

@@ -1,9 +1,14 @@
 package system
 
-import "testing"
+import (
+	"testing"
+
+	"kvd/internal/testkit"
+)
 
 // TestInterruptedInstallationCanBeCompleted kills it at several points.
 func TestInterruptedInstallationCanBeCompleted(t *testing.T) {
+	testkit.Nightly(t)
 	t.Parallel()
 	p := fixtures(t)
 	h := newHost(t, "cutshort")

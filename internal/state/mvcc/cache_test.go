@@ -198,6 +198,7 @@ func TestScanEvictsFewFrequentlyReadValues(t *testing.T) {
 
 // A full cache admits few of the values that a scan reads. They must not keep the others alive.
 func TestCacheStaysWithinItsBudget(t *testing.T) {
+	testkit.Slow(t)
 	const keys, size, budget = 30_000, 1000, 4 << 20
 	k := newStoredKeyspace(t, Options{CacheBytes: budget})
 	k.write(func(w *WriteTxn) {

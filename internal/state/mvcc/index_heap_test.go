@@ -67,6 +67,7 @@ func TestIndexBytesMatchTheHeap(t *testing.T) {
 }
 
 func TestRecentRevisionsStayWithinTheirMemoryBudget(t *testing.T) {
+	testkit.Slow(t)
 	const budget = 1 << 20
 	heapAfterWrites := func(recentBytes int) int64 {
 		k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: -1, RecentBytes: recentBytes})
@@ -88,6 +89,7 @@ func TestRecentRevisionsStayWithinTheirMemoryBudget(t *testing.T) {
 }
 
 func TestCachedValuesOfPackedKeysStayWithinTheCacheBudget(t *testing.T) {
+	testkit.Slow(t)
 	const keys, budget = 30_000, 1 << 20
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: budget})
 	k.write(func(w *WriteTxn) {
@@ -106,6 +108,7 @@ func TestCachedValuesOfPackedKeysStayWithinTheCacheBudget(t *testing.T) {
 }
 
 func TestIndexBytesReturnToZeroForEveryKeyRepresentation(t *testing.T) {
+	testkit.Slow(t)
 	const keys = 3000
 	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: 20_000, RecentRevisions: 1})
 	for round := range 3 {

@@ -398,6 +398,7 @@ func (p *modelTest) compareHash() {
 }
 
 func TestKeyspaceMatchesModel(t *testing.T) {
+	testkit.Slow(t)
 	s := *seed
 	if s == 0 {
 		s = testkit.FirstSeed()

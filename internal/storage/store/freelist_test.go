@@ -123,6 +123,7 @@ func imageWithFreelist(t *testing.T) (image, list []byte) {
 }
 
 func TestDamagedFreelistIsRebuilt(t *testing.T) {
+	testkit.Slow(t)
 	opens := map[string]func(path string, o Options) *File{
 		"at startup": func(path string, o Options) *File { return testkit.Value(Open(path, o))(t) },
 		"without fsync": func(path string, o Options) *File {
