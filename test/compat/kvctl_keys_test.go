@@ -202,6 +202,17 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 	}
 }
 
+func TestADryRunOfAnImportRaisesNoAlarm(t *testing.T) {
+	t.Parallel()
+	for _, server := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
+		s := newKeysShell(t, server, oracle.Options{Args: []string{"--quota-backend-bytes=1000000"}})
+		entry := `{"key":"big","value":"` + strings.Repeat("x", 1<<20) + `"}`
+		testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "f"), []byte(entry), 0o600))
+		s.want(`kvctl import f --dry-run`, 0, `Dry run: 1 created`)
+		s.want(`kvctl alarm list; kvctl put small 1`, 0, `^OK\n$`)
+	}
+}
+
 func TestAnEmptySelectionIsNotASuccess(t *testing.T) {
 	t.Parallel()
 	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})

@@ -21,9 +21,8 @@ const (
 	batchKeys     = 128       // etcd's default for max-txn-ops
 	batchBytes    = 256 << 10 // a larger entry is a batch of its own
 	importWorkers = 8         // concurrent transactions, which share the cluster's disk syncs
-	// txnOverhead is an upper bound on the bytes that wrapping a put in a transaction adds to the
-	// request, not counting a second copy of the key.
-	txnOverhead = 32
+	// probeOverhead is an upper bound on the bytes by which the framing of a probe exceeds that of a write.
+	probeOverhead = 32
 )
 
 // ImportOptions holds the options of an import.
@@ -271,11 +270,13 @@ func (im *importer) check(ctx context.Context, batch []entry) (err error) {
 }
 
 // probe tests whether the server accepts an entry of this size, because the API does not reveal the
-// size limit. It sends a transaction with a put of that size in the Else branch, which never runs.
+// size limit. It sends a transaction of that size whose operations are in the Else branch, which never runs.
+// The filler is in a comparison, because even a put that does not run can raise the NOSPACE alarm.
 func (im *importer) probe(ctx context.Context, e entry) error {
 	_, err := call(ctx, im.cluster, func(ctx context.Context) (*clientv3.TxnResponse, error) {
-		filler := strings.Repeat(" ", max(0, len(e.value)-txnOverhead))
-		return im.cluster.Client.Txn(ctx).Else(clientv3.OpPut(e.key, filler)).Commit()
+		filler := strings.Repeat(" ", max(0, len(e.value)-probeOverhead))
+		large := clientv3.OpTxn([]clientv3.Cmp{clientv3.Compare(clientv3.Value(e.key), "=", filler)}, nil, nil)
+		return im.cluster.Client.Txn(ctx).Else(large, clientv3.OpPut(e.key, "")).Commit()
 	})
 	if IsTooLarge(err) || errors.Is(err, rpctypes.ErrPermissionDenied) {
 		return entryError(e, err)
