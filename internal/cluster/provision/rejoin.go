@@ -92,9 +92,11 @@ func (r *rejoin) run(ctx context.Context) error {
 		return withAdvice(err)
 	}
 	r.printPlan(p)
-	if err := r.confirm(); errors.Is(err, errDryRun) {
+	if r.options.DryRun {
+		r.Printf(dryRunEnded)
 		return nil
-	} else if err != nil {
+	}
+	if err := r.confirm(); err != nil {
 		return err
 	}
 	err = r.apply(ctx, p)
@@ -120,10 +122,6 @@ func (r *rejoin) survey(ctx context.Context) (survey.Cluster, error) {
 
 // confirm returns nil if the plan that was just printed may be carried out.
 func (r *rejoin) confirm() error {
-	if r.options.DryRun {
-		r.Printf(dryRunEnded)
-		return errDryRun
-	}
 	if r.options.Yes {
 		return nil
 	}

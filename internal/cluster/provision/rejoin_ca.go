@@ -15,9 +15,6 @@ import (
 	"kvd/internal/state/member"
 )
 
-// errDryRun ends a join after it has shown its plan.
-var errDryRun = errors.New("dry run")
-
 // rejoinWithCA replaces a member of a cluster with the built-in CA, whose certificates carry the
 // member ID. It uses the old certificate to obtain a join token, and then joins.
 func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []member.Member) error {
@@ -31,7 +28,7 @@ func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []memb
 	}
 	r.old.Release()
 	o := &Options{
-		ConfigFile: c.File, NoStart: r.service == nil, Wait: startTimeout, mode: modeRejoin,
+		ConfigFile: c.File, NoStart: r.service == nil, DryRun: r.options.DryRun, Wait: startTimeout, mode: modeRejoin,
 		Given: func(string) bool { return false },
 	}
 	plan, err := PlanJoin(ctx, o, token, rejoinConsole{r})
@@ -39,10 +36,7 @@ func rejoinWithCA(ctx context.Context, c *config.Config, r *rejoin, known []memb
 		return err
 	}
 	defer plan.Close()
-	if err := plan.Apply(ctx); !errors.Is(err, errDryRun) {
-		return err
-	}
-	return nil
+	return plan.Apply(ctx)
 }
 
 // requestToken asks the other members for a join token. Without a member list, it tries the hosts
