@@ -155,15 +155,15 @@ func (o *operator) checkSplit() {
 // areReported reports whether doctor mentions a split on each side of a recovery. A restore creates a
 // cluster with another ID, which only a cluster that lists one of its hosts as a member can report.
 func (o *operator) areReported(working []*history) bool {
-	if !slices.ContainsFunc(working, func(h *history) bool { return h.cluster != working[0].cluster }) {
-		return len(filter(working, o.reportsSplit)) == len(working)
-	}
-	listsForeignHost := func(h *history) bool {
-		return slices.ContainsFunc(working, func(other *history) bool {
-			return other != h && slices.ContainsFunc(other.serving(), h.listsHost)
+	for _, h := range working {
+		mustReport := slices.ContainsFunc(working, func(other *history) bool {
+			return other != h && (other.cluster == h.cluster || slices.ContainsFunc(other.serving(), h.listsHost))
 		})
+		if mustReport && !o.reportsSplit(h) {
+			return false
+		}
 	}
-	return !slices.ContainsFunc(working, listsForeignHost) || slices.ContainsFunc(working, o.reportsSplit)
+	return true
 }
 
 // reportsSplit reports whether "kvctl doctor" on a voter mentions another cluster.
