@@ -151,9 +151,9 @@ compat: build kvd-low oracle etcdctl34 etcd34 etcd35 promtool $(if $(NIGHTLY),re
 # ./robust takes the longest, so it starts first. The excluded packages have their own targets.
 .PHONY: test-e2e
 test-e2e: build oracle etcdctl34 etcd34 etcd35 releases ## run the tests of cmd/kvd, and the fault-injection, mixed-cluster, documentation and client tests; some need root
-	$(TEST) -tags invariants -timeout 30m ./cmd/kvd
+	status=0; $(TEST) -tags invariants -timeout 30m ./cmd/kvd || status=1; \
 	cd test && $(BUILT) $(TEST) -count=1 -timeout $(if $(NIGHTLY),1h,30m) ./robust \
-		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$')
+		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours|image)$$') && exit $$status
 
 APPLICATIONS := test/.cache/applications
 .PHONY: test-applications
