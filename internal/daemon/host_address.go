@@ -175,14 +175,20 @@ func AtCurrentAddress(c *config.Config) *config.Config {
 	return move.apply(c)
 }
 
-// MemberInterface returns the network interface that last had the address of the member on this host,
-// or "" if that is unknown.
-func MemberInterface(c *config.Config) string {
+// Interface is the network interface of a member.
+type Interface struct {
+	Name   string       // empty if unknown
+	Others []netip.Addr // the addresses that it has had beside the member's, such as a floating IP
+}
+
+// MemberInterface returns the interface that last had the address of the member on this host.
+func MemberInterface(c *config.Config) Interface {
 	configured := configuredAddress(c)
 	if !configured.IsValid() {
-		return ""
+		return Interface{}
 	}
-	return readAddressRecord(c, configured).Interface
+	r := readAddressRecord(c, configured)
+	return Interface{r.Interface, r.Others}
 }
 
 // findHostMove decides which address is this member's. It returns nil for the configured one. ready is
@@ -322,7 +328,7 @@ func watchHost(
 			err = r.store(c)
 		}
 		if err != nil && !failing {
-			log.Warn("failed to record this host's addresses, so the member may not follow a change of its address", "error", err)
+			log.Warn("failed to record this host's addresses, so a later change of its address may need manual steps", "error", err)
 		}
 		failing = err != nil
 		isRegained := address != r.Configured && hostHas(r.Configured)

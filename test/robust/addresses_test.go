@@ -308,14 +308,15 @@ func TestAMemberWaitsForItsLateNetwork(t *testing.T) {
 	awaitPublished(t, []*managed{h})
 }
 
-func TestRecoverKeepsAStaticMemberOnItsInterface(t *testing.T) {
+func TestRecoverMovesAStaticMemberOnlyToANewAddressOnItsInterface(t *testing.T) {
 	t.Parallel()
 	host := oracle.NewNetworkOf(t, 1).Hosts[0]
 	url := fmt.Sprintf("%q", "http://"+host.Address+":2380")
 	h := &managed{Host: oracle.NewHost(t, "one", `name = "one"`, "listen-peer-urls = "+url, "initial-advertise-peer-urls = "+url), t: t}
 	h.Wrapper = host.Enter()
+	oracle.IP(t, host.Name, "address", "add", "10.78.0.50/24", "dev", "eth0") // a floating IP
 	h.Launch()
-	h.awaitFile("member/kvd/address.json", "eth0")
+	h.awaitFile("member/kvd/address.json", "10.78.0.50")
 	h.Kill()
 	oracle.IP(t, host.Name, "address", "del", host.Address+"/24", "dev", "eth0")
 	oracle.IP(t, host.Name, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
@@ -325,7 +326,7 @@ func TestRecoverKeepsAStaticMemberOnItsInterface(t *testing.T) {
 		out, _ := oracle.Binary{Name: "kvd", Path: command[0]}.Run(t, command[1:]...)
 		return out
 	}
-	testkit.Contains(t, plan(), "--address is required", "eth0 has no other")
+	testkit.Contains(t, plan(), "--address is required", "eth0 has no new one")
 
 	oracle.SetAddress(t, host.Name, "eth0", "10.77.0.11")
 	testkit.Contains(t, plan(), "has changed from "+host.Address+" to 10.77.0.11")

@@ -31,7 +31,7 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 	if err != nil {
 		return fmt.Errorf("--address is required: %w", err)
 	}
-	if routed := o.route(found); o.formerInterface == "" || slices.Contains(found, routed) {
+	if routed := o.route(found); o.formerInterface.Name == "" || slices.Contains(found, routed) {
 		o.Address = routed
 	}
 	switch {
@@ -51,11 +51,11 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 	return err
 }
 
-// candidateAddresses returns the addresses among which findAddress chooses. A member stays on its
-// network interface, because a host whose network is late often has an address on another one.
+// candidateAddresses returns the addresses among which findAddress chooses. A member takes only a new
+// address on its network interface, because a host whose network is late often has other addresses.
 func (o *Options) candidateAddresses() ([]string, error) {
 	found, err := listen.HostAddresses()
-	if err != nil || o.formerInterface == "" {
+	if err != nil || o.formerInterface.Name == "" {
 		return found, err
 	}
 	interfaces, err := listen.InterfaceAddresses()
@@ -63,11 +63,12 @@ func (o *Options) candidateAddresses() ([]string, error) {
 		return nil, err
 	}
 	found = slices.DeleteFunc(found, func(text string) bool {
-		return !slices.ContainsFunc(interfaces[o.formerInterface], func(a netip.Addr) bool { return a.String() == text })
+		address, _ := netip.ParseAddr(text)
+		return !slices.Contains(interfaces[o.formerInterface.Name], address) || slices.Contains(o.formerInterface.Others, address)
 	})
 	if len(found) == 0 {
-		return nil, fmt.Errorf("this host has lost its member's address, and %s has no other; "+
-			"bring up that network, or name an address on another one", o.formerInterface)
+		return nil, fmt.Errorf("this host has lost its member's address, and %s has no new one; "+
+			"bring up that network, or name another address", o.formerInterface.Name)
 	}
 	return found, nil
 }

@@ -14,6 +14,7 @@ import (
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/daemon"
 	"kvd/internal/state/member"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
@@ -135,8 +136,8 @@ func TestPeerURLUpdateSurvivesAConcurrentMembershipChange(t *testing.T) {
 }
 
 func TestMemberChangesInterfaceOnlyOnRequest(t *testing.T) {
-	o := Options{formerInterface: "kvd-absent0", route: func([]string) string { return "192.0.2.1" }}
-	if err := o.findAddress(nil, false); err == nil || !strings.Contains(err.Error(), "kvd-absent0 has no other") {
+	o := Options{formerInterface: daemon.Interface{Name: "kvd-absent0"}, route: func([]string) string { return "192.0.2.1" }}
+	if err := o.findAddress(nil, false); err == nil || !strings.Contains(err.Error(), "kvd-absent0 has no new one") {
 		t.Errorf("chose %q with the error %v, want the interface to be named", o.Address, err)
 	}
 	o.Address = "192.0.2.1"

@@ -46,7 +46,7 @@ type Options struct {
 	route         func(found []string) string
 	chosenByRoute bool // the route function chose Address among several addresses
 	// formerInterface is the network interface that had the address that the host has lost, if known.
-	formerInterface string
+	formerInterface daemon.Interface
 
 	mode joinMode
 
