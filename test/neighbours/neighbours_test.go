@@ -81,13 +81,14 @@ func eachNeighbourhood(t *testing.T, server oracle.Binary, check func(*testing.T
 			run(n.name, n.does, length, i)
 			continue
 		}
-		together := length + 7*time.Second
-		if *full {
-			together += 3 * time.Second
+		together, withFullIndex := length+7*time.Second, length+3*time.Second
+		if *full { // In a short run, a single pause would determine the p99.
+			together = 45 * time.Second
+			withFullIndex = together
 		}
 		run("all", "all together", together, everybody[:i]...)
 		if server.Name == "kvd" { // etcd's index has no quota
-			run(n.name, n.does, length+3*time.Second, everybody...)
+			run(n.name, n.does, withFullIndex, everybody...)
 		}
 	}
 }
