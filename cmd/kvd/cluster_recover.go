@@ -78,7 +78,7 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 	flags.StringVar(&from, "from", "", "URL of a continuous backup, or path of a snapshot file, to restore")
 	flags.StringVar(&replace, "replace", "", "With --from: ID of the running cluster to shut down and replace")
 	point.add(flags)
-	o.bind(cmd, "default: the configured address, or that of the default route")
+	o.bind(cmd, "default: the configured address, a new one on its interface, or the address of the default route")
 	flags.Lookup("yes").Usage = "Do not ask for confirmation"
 	_ = flags.MarkHidden("ask") // The command always asks. This fails only for an unknown flag.
 	return cmd

@@ -21,7 +21,7 @@ const (
 	batchKeys     = 128       // etcd's default for max-txn-ops
 	batchBytes    = 256 << 10 // a larger entry is a batch of its own
 	importWorkers = 8         // concurrent transactions, which share the cluster's disk syncs
-	// probeOverhead is an upper bound on the bytes by which the framing of a probe exceeds that of a write.
+	// probeOverhead is subtracted from the filler, so that a probe is never larger than the real write.
 	probeOverhead = 32
 )
 
