@@ -142,7 +142,9 @@ func (h *host) expectEtcd() {
 func (h *host) expectKvd() {
 	h.t.Helper()
 	h.waitFor("systemctl is-active kvd", "active")
-	h.expect("test -s /etc/kvd/kvd.toml && ls -l /proc/"+h.property("kvd", "MainPID")+"/fd", "/var/lib/kvd/")
+	h.run("test -s /etc/kvd/kvd.toml")
+	// Only grep's status counts: ls fails if kvd closes a connection while its descriptors are listed.
+	h.run("ls -l /proc/" + h.property("kvd", "MainPID") + "/fd | grep /var/lib/kvd/")
 	h.expectFailure(1, "pgrep -ax etcd")
 	if out, status := h.try("systemctl stop etcd"); status == 0 {
 		h.t.Fatalf("%s: the placeholder for etcd.service could be stopped manually: %s", h.name, out)
