@@ -17,10 +17,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// slowSeconds is the duration from which a test that passes is listed.
-const slowSeconds = 30
+const (
+	slowSeconds  = 30 // the duration from which a test that passes is listed
+	summaryLines = 20 // of each failed test in the summary
+)
 
 // Run passes args to "go test". It prints what that command prints, plus a line for each slow test.
+// It ends with a summary of the failures, whose messages are hard to find among the members' logs.
 func Run(args []string, out io.Writer) error {
 	cmd := exec.Command("go", append([]string{"test", "-json"}, args...)...)
 	cmd.Stderr = os.Stderr
@@ -34,6 +37,7 @@ func Run(args []string, out io.Writer) error {
 	r := &report{out: out, verbose: slices.Contains(args, "-v"), output: map[testID][]string{}}
 	readErr := r.read(events)
 	events.Close() // After a read error, the command must not block on the pipe.
+	r.printSummary()
 	return errors.Join(readErr, cmd.Wait(), r.check())
 }
 
@@ -55,6 +59,7 @@ type report struct {
 	output  map[testID][]string // of the tests that have not ended
 	passed  int
 	skipped []string // the output of each unexpected skip
+	failed  []string // the beginning of the output of each failed test
 }
 
 func (r *report) read(events io.Reader) error {
@@ -133,6 +138,14 @@ func (r *report) hasSucceeded(id testID) bool {
 func (r *report) printFailure(id testID) {
 	if !r.verbose {
 		fmt.Fprint(r.out, strings.Join(r.output[id], ""))
+	}
+	lines := r.output[id]
+	r.failed = append(r.failed, id.pkg+" "+id.name+":\n"+strings.Join(lines[:min(len(lines), summaryLines)], ""))
+}
+
+func (r *report) printSummary() {
+	if len(r.failed) > 0 {
+		fmt.Fprintf(r.out, "\nThe first %d lines of each failed test:\n%s", summaryLines, strings.Join(r.failed, ""))
 	}
 }
 

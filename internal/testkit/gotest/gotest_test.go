@@ -28,3 +28,16 @@ func TestOnlyPassesAndExpectedSkipsSucceed(t *testing.T) {
 		}
 	}
 }
+
+func TestTheOutputEndsWithTheMessageOfAFailure(t *testing.T) {
+	testkit.Slow(t)
+	var out strings.Builder
+	if Run([]string{"-vet=off", "-v", "-run", "Fail|Pass", "./testdata/fixture"}, &out) == nil {
+		t.Fatal("a run with a failed test succeeded")
+	}
+	_, summary, _ := strings.Cut(out.String(), "of each failed test:")
+	testkit.Contains(t, summary, "TestFail:", "wrong result")
+	if strings.Contains(summary, "quiet") {
+		t.Errorf("the summary has the log of a test that passed:\n%s", summary)
+	}
+}
