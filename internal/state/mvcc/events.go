@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"sync/atomic"
 
 	"kvd/internal/base/threshold"
 	"kvd/internal/base/wire"
@@ -41,6 +42,18 @@ func newRevisionEvents(first Event, r *record) *RevisionEvents {
 	box.records[0] = r
 	box.group = RevisionEvents{Revision: r.main, Events: box.events[:], records: box.records[:]}
 	return &box.group
+}
+
+// sharedEvents holds Keyspace.recent as it was when the newest view was created. All views share it. If
+// each view had its own list, every slow read would keep retired events and their values in memory.
+type sharedEvents struct {
+	groups atomic.Pointer[[]*RevisionEvents]
+}
+
+// through returns the revisions up to rev that are in memory. All earlier revisions are on disk.
+func (s *sharedEvents) through(rev int64) []*RevisionEvents {
+	groups := *s.groups.Load()
+	return groups[:searchRevision(groups, rev+1)]
 }
 
 // Key returns the key that was changed.
@@ -119,9 +132,10 @@ func (v *View) Events(span Span, from Revision, limit EventLimit) (groups []*Rev
 	if v.tooOldFor(from.Main) {
 		return nil, from, ErrViewTooOld
 	}
+	recent := v.recent.through(v.revision)
 	first := v.revision + 1
-	if len(v.recent) > 0 {
-		first = v.recent[0].Revision
+	if len(recent) > 0 {
+		first = recent[0].Revision
 	}
 	g := eventCollector{span: span, limit: limit, next: from}
 	if from.Main < first {
@@ -132,7 +146,7 @@ func (v *View) Events(span Span, from Revision, limit EventLimit) (groups []*Rev
 			return nil, from, ErrViewTooOld
 		}
 	}
-	for _, group := range v.recent[searchRevision(v.recent, g.next.Main):] {
+	for _, group := range recent[searchRevision(recent, g.next.Main):] {
 		if g.full {
 			break
 		}

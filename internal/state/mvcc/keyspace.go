@@ -90,8 +90,9 @@ type Keyspace struct {
 
 	// recent holds, in ascending order, the events of all revisions that are not yet on disk and of
 	// the newest ones that are.
-	recent    []*RevisionEvents
-	retention retention
+	recent       []*RevisionEvents
+	sharedRecent *sharedEvents
+	retention    retention
 
 	bulk      bulkOptions
 	unsettled fifo[*bulkDeletion] // oldest first
@@ -131,6 +132,7 @@ func newRetention(o Options) retention {
 
 func newKeyspace(o Options, rows OpenReader) *Keyspace {
 	return &Keyspace{
+		sharedRecent: &sharedEvents{},
 		retention:    newRetention(o),
 		index:        newIndex(nil),
 		bulk:         bulkOptions{cmp.Or(o.BulkKeys, defaultBulkKeys), o.Workers},
@@ -247,12 +249,13 @@ func (k *Keyspace) Prefetch(keys [][]byte) { k.hashIndex.prefetch(keys) }
 
 // View returns an immutable snapshot of the keyspace, which is safe for concurrent use.
 func (k *Keyspace) View() *View {
+	k.sharedRecent.groups.Store(new(k.recent))
 	return &View{
 		index:        k.index.snapshot(),
 		hashIndex:    k.hashIndex,
 		revision:     k.current,
 		compacted:    k.compacted,
-		recent:       k.recent,
+		recent:       k.sharedRecent,
 		hashes:       k.hashes,
 		bulkRows:     k.bulkRows,
 		usage:        k.indexUsage(),

@@ -19,7 +19,7 @@ type View struct {
 	hashIndex    *hashIndex
 	revision     int64
 	compacted    int64
-	recent       []*RevisionEvents
+	recent       *sharedEvents
 	hashes       []CompactionHash
 	bulkRows     []bulkRows
 	usage        indexUsage

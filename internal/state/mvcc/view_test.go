@@ -3,9 +3,11 @@ package mvcc_test
 import (
 	"errors"
 	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"weak"
 
 	"kvd/internal/state/mvcc"
 	"kvd/internal/storage/store"
@@ -155,7 +157,7 @@ func newFlushableKeyspace(t *testing.T) *flushableKeyspace {
 	disk := memstore.New()
 	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
-	k := testkit.Value(mvcc.Load(mvcc.Options{CacheBytes: -1, RecentRevisions: 3}, disk.Read, reader, nil))(t)
+	k := testkit.Value(mvcc.Load(mvcc.Options{CacheBytes: -1, RecentRevisions: 3, RecentBytes: 1000}, disk.Read, reader, nil))(t)
 	return &flushableKeyspace{k, t, disk}
 }
 
@@ -191,6 +193,39 @@ func TestRangeReadsValuesEvictedMeanwhile(t *testing.T) {
 	if err != nil || len(page.KVs) != 2 {
 		t.Errorf("%d values, %v; want 2", len(page.KVs), err)
 	}
+}
+
+// A slow read holds its view for a long time. The view must not keep retired events in memory, because no
+// budget counts them, and must still return exactly its own revisions.
+func TestOldViewDoesNotRetainRetiredEvents(t *testing.T) {
+	k := newFlushableKeyspace(t)
+	w := k.Begin()
+	w.Put([]byte("a"), []byte("v"), 0)
+	_, events := w.End()
+	first := weak.Make(events[0])
+	k.put("b")
+	old := k.View()
+
+	for range 10 {
+		k.put("c")
+		k.flush()
+		k.View()
+		groups, next, err := old.Events(mvcc.Span{Key: []byte("a"), End: []byte("z")}, mvcc.Revision{Main: 1},
+			mvcc.EventLimit{Revisions: 100, Bytes: 1 << 20})
+		testkit.Must(t, err)
+		var keys string
+		for _, g := range groups {
+			keys += g.Events[0].Key()
+		}
+		if keys != "ab" || next.Main != old.Revision()+1 {
+			t.Fatalf("at revision %d, the old view has events for %q and continues at %v", k.Revision(), keys, next)
+		}
+	}
+	runtime.GC()
+	if first.Value() != nil {
+		t.Error("the retired event is still in memory")
+	}
+	runtime.KeepAlive(old)
 }
 
 // Members with different hashes at the same revision and compaction are reported as
