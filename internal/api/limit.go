@@ -106,14 +106,22 @@ func countPuts(req *state.Request) int64 {
 
 // sumOverPuts returns the sum of measure(put) over the puts of a command. For a transaction it uses
 // the branch with the larger sum, because it is not yet known which branch will run.
-func sumOverPuts(req *state.Request, measure func(*pb.PutRequest) int64) (largest int64) {
+func sumOverPuts(req *state.Request, measure func(*pb.PutRequest) int64) int64 {
 	if req.Put != nil {
 		return measure(req.Put)
 	}
-	for _, ops := range [][]*pb.RequestOp{req.Txn.GetSuccess(), req.Txn.GetFailure()} {
+	return sumOverTxnPuts(req.Txn, measure)
+}
+
+func sumOverTxnPuts(txn *pb.TxnRequest, measure func(*pb.PutRequest) int64) (largest int64) {
+	for _, ops := range [][]*pb.RequestOp{txn.GetSuccess(), txn.GetFailure()} {
 		var sum int64
 		for _, op := range ops {
-			sum += sumOverPuts(&state.Request{Put: op.GetRequestPut(), Txn: op.GetRequestTxn()}, measure)
+			if put := op.GetRequestPut(); put != nil {
+				sum += measure(put)
+			} else {
+				sum += sumOverTxnPuts(op.GetRequestTxn(), measure)
+			}
 		}
 		largest = max(largest, sum)
 	}
