@@ -10,10 +10,10 @@ import (
 // free.
 const busyPolls, idlePolls = 2, 50
 
-// spareThreads is the number of extra threads while GOMAXPROCS is raised. It is enough for the
-// readers of several busy connections and for the stages of a write. With only 2, the 99th
-// percentile latency of a put under the full load of test/neighbours is 50% higher.
-const spareThreads = 14
+// spareThreads is the number of extra threads while GOMAXPROCS is raised. With too few, the stages of a
+// write wait for a thread. With too many, they wait for a CPU during each GC cycle, because the
+// collector runs on every idle thread. Measure a change with the combined load of test/neighbours.
+const spareThreads = 6
 
 // Threads raises GOMAXPROCS above the number of processors while expensive work is running.
 //
