@@ -397,6 +397,18 @@ func (p *modelTest) compareHash() {
 	}
 }
 
+// An oldView is a view with a copy of the model at its revision. It is valid until the next compaction or restart.
+type oldView struct {
+	view *mvcc.View
+	test modelTest
+}
+
+func (p *modelTest) takeOldView() oldView {
+	old := oldView{view: p.keys.View(), test: *p}
+	old.test.model = new(*p.model)
+	return old
+}
+
 func TestKeyspaceMatchesModel(t *testing.T) {
 	testkit.Slow(t)
 	s := *seed
@@ -406,6 +418,7 @@ func TestKeyspaceMatchesModel(t *testing.T) {
 	for i := range uint64(20) {
 		t.Logf("replay with -mvcc.seed=%d", s+i)
 		p := newModelTest(t, rand.New(rand.NewPCG(s+i, 1)))
+		old := p.takeOldView()
 		for range 200 {
 			switch p.rand.IntN(12) {
 			case 0:
@@ -432,6 +445,10 @@ func TestKeyspaceMatchesModel(t *testing.T) {
 				return
 			}
 			p.compare(p.keys.View())
+			if old.test.keys != p.keys || old.view.Compacted() != p.model.compacted {
+				old = p.takeOldView()
+			}
+			old.test.compare(old.view)
 		}
 		if *seed != 0 {
 			return
