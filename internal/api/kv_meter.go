@@ -50,7 +50,7 @@ func (m *meter) on(v *state.View) *state.View {
 }
 
 // awaitMemory handles a read of v that failed with admission.ErrMemoryBusy. It releases the read's
-// memory and slot, so that a waiter holds nothing, and waits until the whole response is reserved.
+// memory and slot, so that a waiter holds neither, and waits until the whole response is reserved.
 // The caller must then repeat the read.
 func (m *meter) awaitMemory(v *state.View, req *state.Request) error {
 	r := m.memory
