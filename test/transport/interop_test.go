@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	_ "google.golang.org/grpc/encoding/gzip"
@@ -15,6 +16,7 @@ import (
 	testgrpc "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
@@ -88,6 +90,19 @@ func serve(t *testing.T, handlers rpc.Handlers, secure *tls.Config) string {
 	return address
 }
 
+// cancelAfterBegin replaces interop.DoCancelAfterBegin, which closes its side of the stream after it has canceled it.
+// The server's response to that can arrive before the client notices its own cancellation, and the case then fails.
+func cancelAfterBegin(ctx context.Context, t *testing.T, client testgrpc.TestServiceClient, options ...grpc.CallOption) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(ctx, "key", "value"))
+	call, err := client.StreamingInputCall(ctx, options...)
+	cancel()
+	testkit.Must(t, err)
+	if err := call.RecvMsg(&testgrpc.StreamingInputCallResponse{}); status.Code(err) != codes.Canceled {
+		t.Errorf("a canceled call ended with %v", err)
+	}
+}
+
 // TestInteroperability runs those of gRPC's interoperability cases that need no load balancer or identity
 // service. A failing case prints the reason and exits the process.
 func TestInteroperability(t *testing.T) {
@@ -111,7 +126,7 @@ func TestInteroperability(t *testing.T) {
 					interop.DoPingPong(ctx, client, options...)
 					interop.DoEmptyStream(ctx, client, options...)
 					interop.DoTimeoutOnSleepingServer(ctx, client, options...)
-					interop.DoCancelAfterBegin(ctx, client, options...)
+					cancelAfterBegin(ctx, t, client, options...)
 					interop.DoCancelAfterFirstResponse(ctx, client, options...)
 					interop.DoStatusCodeAndMessage(ctx, client, options...)
 					interop.DoSpecialStatusMessage(ctx, client, options...)
