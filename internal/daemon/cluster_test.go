@@ -3,6 +3,7 @@ package daemon
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -51,6 +52,11 @@ func TestClusterFormsWithEachKindOfPeerConnection(t *testing.T) {
 		"their own, and asked for":  {"https", []string{"--peer-auto-tls", "--peer-client-cert-auth"}},
 	} {
 		t.Run(name, func(t *testing.T) {
+			// Self-signed certificates use P-521. The race detector makes their handshakes so slow that they time out on
+			// a busy machine. The case with a CA runs the same goroutines.
+			if slices.Contains(c.args, "--peer-auto-tls") {
+				testkit.Slow(t)
+			}
 			t.Parallel()
 			all := clusterOf(t, 3, c.scheme, c.args...)
 			// Start scripts wait for this line.
