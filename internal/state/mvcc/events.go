@@ -50,7 +50,7 @@ type sharedEvents struct {
 	groups atomic.Pointer[[]*RevisionEvents]
 }
 
-// through returns the revisions up to rev that are in memory. All earlier revisions are on disk.
+// through returns the revisions up to rev that are in memory. The other revisions up to rev are on disk.
 func (s *sharedEvents) through(rev int64) []*RevisionEvents {
 	groups := *s.groups.Load()
 	return groups[:searchRevision(groups, rev+1)]

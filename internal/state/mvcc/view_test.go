@@ -209,7 +209,7 @@ func TestOldViewDoesNotRetainRetiredEvents(t *testing.T) {
 	for range 10 {
 		k.put("c")
 		k.flush()
-		k.View()
+		k.View() // publishes the trimmed list to all views
 		groups, next, err := old.Events(mvcc.Span{Key: []byte("a"), End: []byte("z")}, mvcc.Revision{Main: 1},
 			mvcc.EventLimit{Revisions: 100, Bytes: 1 << 20})
 		testkit.Must(t, err)
