@@ -48,7 +48,7 @@ func (r *remote) post(m *raftpb.Message) {
 		r.lost(1)
 		return
 	}
-	p.queue = append(p.queue, m)
+	p.queue = dropSuperseded(append(p.queue, m))
 }
 
 // postAll posts messages until the queue is empty.

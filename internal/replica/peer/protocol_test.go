@@ -358,6 +358,44 @@ func TestFullPipelineDropsAndReportsMessages(t *testing.T) {
 	testkit.Eventually(t, "one was dropped", func() bool { return b.fake.count(b.fake.lost, 0xa) > 0 })
 }
 
+func TestRepeatedProbeWaitsInThePipelineOnlyOnce(t *testing.T) {
+	var requests, probes, heartbeats atomic.Int64
+	released := make(chan struct{})
+	slow := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		requests.Add(1)
+		select {
+		case <-released:
+		case <-t.Context().Done():
+		}
+		if m, _ := parseMessage(body); m.GetType() == raftpb.MsgApp {
+			probes.Add(1)
+		} else {
+			heartbeats.Add(1)
+		}
+		w.WriteHeader(http.StatusNoContent)
+	}))
+	t.Cleanup(slow.Close)
+	b := newMember(t, 0xb)
+	b.AddRemote(0xa, []string{slow.URL})
+	for range pipelinePosts {
+		b.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
+	}
+	testkit.Eventually(t, "all posters are busy", func() bool { return requests.Load() == pipelinePosts })
+
+	const repetitions = 20
+	for range repetitions {
+		b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 1), heartbeat(0xb, 0xa, 1)})
+	}
+	close(released)
+	testkit.Eventually(t, "the queue has been posted", func() bool {
+		return heartbeats.Load() == pipelinePosts+repetitions && probes.Load() > 0
+	})
+	if n := probes.Load(); n != 1 {
+		t.Errorf("the probe was posted %d times", n)
+	}
+}
+
 func TestSlowRequestHeadersCloseConnection(t *testing.T) {
 	b := newUnconnectedMember(t, withShortTimeout)
 	conn := testkit.Value(net.Dial("tcp", b.address))(t)
