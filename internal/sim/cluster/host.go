@@ -307,9 +307,8 @@ func (h *host) runUntil(stop <-chan time.Time, line string) outcome {
 			result.output += line
 		}
 	}
-	if !result.ok() || h.world.Verbose || strings.Contains(result.output, "Warning:") {
-		h.world.logf(h, "# %s: exit status %d\n%s", abbreviate(line), result.status, indent(result.output))
-	}
+	isNotable := !result.ok() || strings.Contains(result.output, "Warning:")
+	h.world.log(h, isNotable, fmt.Sprintf("# %s: exit status %d\n%s", abbreviate(line), result.status, indent(result.output)))
 	return result
 }
 

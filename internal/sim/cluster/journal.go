@@ -46,9 +46,8 @@ func (j journal) Write(text []byte) (int, error) {
 func (j journal) read(line string) {
 	w := j.world
 	events := filter(logEvents(), func(e logEvent) bool { return strings.Contains(line, e.text) })
-	if w.Verbose || len(events) > 0 || strings.HasPrefix(line, "ERROR") {
-		w.logf(j.host, "%s", line)
-	}
+	isNotable := len(events) > 0 || strings.HasPrefix(line, "ERROR")
+	w.log(j.host, isNotable, line)
 	if slices.ContainsFunc(events, func(e logEvent) bool { return e.event == plan.Elected }) {
 		j.wal.checkElection(line)
 	}

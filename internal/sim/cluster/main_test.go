@@ -4,7 +4,6 @@ package cluster_test
 
 import (
 	"encoding/json"
-	"flag"
 	"os"
 	"runtime"
 	"runtime/metrics"
@@ -23,14 +22,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-var verbose = flag.Bool("verbose", false, "add the members' logs to the timeline")
-
 // TestPlan is the main function of the binary that package toolchain builds. It reads a plan from
-// standard input, and writes the timeline to descriptor 3 and the result to descriptor 4.
+// standard input, and writes the timeline, its details and the result to the descriptors 3, 4 and 5.
 func TestPlan(t *testing.T) {
 	var p plan.Plan
 	testkit.Must(t, json.NewDecoder(os.Stdin).Decode(&p))
-	timeline, results := rawFile(3), rawFile(4)
+	timeline, details, results := rawFile(3), rawFile(4), rawFile(5)
 	// A limit on real time would also end a run on a busy machine.
 	const cpuSeconds = 150 // A run normally takes a few.
 	testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_CPU, &syscall.Rlimit{Cur: cpuSeconds, Max: cpuSeconds}))
@@ -43,7 +40,7 @@ func TestPlan(t *testing.T) {
 			Kvd:      kvd.Main,
 			Kvctl:    kvctl.Main,
 			Timeline: timeline,
-			Verbose:  *verbose,
+			Details:  details,
 		})
 		testkit.Must(t, json.NewEncoder(results).Encode(result))
 		os.Exit(0) // The bubble could not end, because the goroutines of dead processes never return.

@@ -28,8 +28,9 @@ type Inputs struct {
 	Kvd, Kvctl func() // the main functions
 	// Timeline receives a line for everything that matters.
 	Timeline io.Writer
-	// Verbose adds the members' logs to the timeline.
-	Verbose bool
+	// Details receives the same lines, the members' logs and the output of all commands. Every run writes
+	// it, because a run that allocates other memory can take another course.
+	Details io.Writer
 }
 
 // A world is the state of a run. Except for callbacks from the kernel, its code runs in a process on
@@ -168,6 +169,11 @@ func (w *world) changed() { w.lastChange = w.now() }
 
 // logf adds a line to the timeline. h is nil if the line concerns no single host.
 func (w *world) logf(h *host, format string, args ...any) {
+	w.log(h, true, fmt.Sprintf(format, args...))
+}
+
+// log adds a line to the details, and to the timeline if it is notable.
+func (w *world) log(h *host, isNotable bool, text string) {
 	if w.result.Failure != nil {
 		return
 	}
@@ -175,8 +181,13 @@ func (w *world) logf(h *host, format string, args ...any) {
 	if h != nil {
 		name = h.Name
 	}
-	line := fmt.Sprintf("%9.3f  %-6s  %s\n", w.now().Seconds(), name, fmt.Sprintf(format, args...))
-	w.kernel.Outside(func() { _, _ = io.WriteString(w.Timeline, line) })
+	line := fmt.Appendf(nil, "%9.3f  %-6s  %s\n", w.now().Seconds(), name, text)
+	w.kernel.Outside(func() {
+		_, _ = w.Details.Write(line)
+		if isNotable {
+			_, _ = w.Timeline.Write(line)
+		}
+	})
 }
 
 // failf ends the run with a failure. The caller continues, but nothing that it does is reported.

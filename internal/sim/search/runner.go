@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -42,7 +41,7 @@ func NewRunner(binary string, verbose bool) Runner {
 		}
 		ctx, cancel := context.WithTimeout(parent, hangTimeout)
 		defer cancel()
-		cmd := exec.CommandContext(ctx, binary, fmt.Sprint("-verbose=", verbose))
+		cmd := exec.CommandContext(ctx, binary)
 		// A run collects its garbage itself. Post-quantum key exchange would only cost time.
 		cmd.Env = []string{
 			"GOMAXPROCS=1", "GOGC=off", "TZ=UTC",
@@ -53,7 +52,11 @@ func NewRunner(binary string, verbose bool) Runner {
 		var printed, timeline, result bytes.Buffer
 		cmd.Stdout = &printed
 		cmd.Stderr = &printed
-		err = runWithOutputs(cmd, &timeline, &result)
+		if verbose {
+			err = runWithOutputs(cmd, io.Discard, &timeline, &result)
+		} else {
+			err = runWithOutputs(cmd, &timeline, io.Discard, &result)
+		}
 		if cmd.ProcessState == nil || parent.Err() != nil {
 			return nil, errors.Join(err, parent.Err())
 		}
