@@ -10,8 +10,11 @@ package config
 import (
 	"encoding/json"
 	"log/slog"
+	"net"
 	"net/url"
 	"regexp"
+	"slices"
+	"strings"
 	"time"
 
 	"kvd/internal/daemon/logging"
@@ -91,23 +94,35 @@ type Advertise struct {
 	Client []url.URL
 }
 
-// An AddressOption is an option whose URLs can contain this host's address.
-type AddressOption struct {
-	Name string
-	URLs *[]url.URL // the option's field in the Config
-}
-
-// AddressOptions returns all options that must change when this host's address changes.
-func (c *Config) AddressOptions() []AddressOption {
-	return []AddressOption{
-		{"listen-peer-urls", &c.Listen.Peer},
-		{"initial-advertise-peer-urls", &c.Advertise.Peer},
-		{"listen-client-urls", &c.Listen.Client},
-		{"listen-client-http-urls", &c.Listen.ClientHTTP},
-		{"listen-metrics-urls", &c.Listen.Metrics},
-		{"listen-ui-urls", &c.Listen.UI},
-		{"advertise-client-urls", &c.Advertise.Client},
+// AtAddress returns a copy of c in which the URLs of this host have another IP address, and the settings
+// that differ from c.
+func (c *Config) AtAddress(from, to string) (*Config, []Setting) {
+	moved := *c
+	var settings []Setting
+	for _, option := range []struct {
+		name string
+		urls *[]url.URL
+	}{
+		{"listen-peer-urls", &moved.Listen.Peer},
+		{"initial-advertise-peer-urls", &moved.Advertise.Peer},
+		{"listen-client-urls", &moved.Listen.Client},
+		{"listen-client-http-urls", &moved.Listen.ClientHTTP},
+		{"listen-metrics-urls", &moved.Listen.Metrics},
+		{"listen-ui-urls", &moved.Listen.UI},
+		{"advertise-client-urls", &moved.Advertise.Client},
+	} {
+		urls := slices.Clone(*option.urls)
+		for i, u := range urls {
+			if ip := net.ParseIP(u.Hostname()); ip != nil && ip.Equal(net.ParseIP(from)) {
+				urls[i].Host = net.JoinHostPort(to, u.Port())
+			}
+		}
+		if !slices.Equal(urls, *option.urls) {
+			*option.urls = urls
+			settings = append(settings, Setting{Name: option.name, Value: strings.Join(URLStrings(urls), ",")})
+		}
 	}
+	return &moved, settings
 }
 
 // Cluster holds the bootstrap and membership options.

@@ -577,3 +577,27 @@ func TestSeedsAreSortedByName(t *testing.T) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
+
+func TestEveryURLWithTheOldAddressIsMoved(t *testing.T) {
+	ports := map[string]string{
+		"listen-peer-urls": "2380", "initial-advertise-peer-urls": "2380", "listen-client-urls": "2379", "advertise-client-urls": "2379",
+		"listen-client-http-urls": "2378", "listen-metrics-urls": "2381", "listen-ui-urls": "2382",
+	}
+	args := []string{"--allow-insecure-listen"}
+	for name, port := range ports {
+		args = append(args, "--"+name+"=http://10.0.0.1:"+port)
+	}
+	c := mustLoad(t, sources{args: args})
+	moved, settings := c.AtAddress("10.0.0.1", "10.0.0.9")
+	for name, port := range ports {
+		if want := (Setting{Name: name, Value: "http://10.0.0.9:" + port}); !slices.Contains(settings, want) {
+			t.Errorf("%v lacks %v", settings, want)
+		}
+	}
+	if _, left := moved.AtAddress("10.0.0.1", "10.0.0.9"); len(left) > 0 {
+		t.Errorf("the copy still has the old address in %v", left)
+	}
+	if _, again := c.AtAddress("10.0.0.1", "10.0.0.9"); len(again) != len(ports) {
+		t.Errorf("the original has changed: it has the old address only in %v", again)
+	}
+}

@@ -15,7 +15,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"syscall"
 	"time"
 
 	"kvd/internal/base/clock"
@@ -50,9 +49,8 @@ type addressRecord struct {
 // private if the old one was, so that a member never appears on a public network by accident. Without
 // such an address, the result is the zero value.
 func (r addressRecord) successor(interfaces map[string][]netip.Addr) netip.Addr {
-	fresh := slices.DeleteFunc(slices.Clone(interfaces[r.Interface]), func(a netip.Addr) bool {
-		isSameKind := a.Is4() == r.Address.Is4() && a.IsPrivate() == r.Address.IsPrivate()
-		return !isSameKind || slices.Contains(r.Others, a)
+	fresh := slices.DeleteFunc(Interface{r.Interface, r.Others}.NewAddresses(interfaces), func(a netip.Addr) bool {
+		return a.Is4() != r.Address.Is4() || a.IsPrivate() != r.Address.IsPrivate()
 	})
 	if len(fresh) != 1 {
 		return netip.Addr{}
@@ -181,6 +179,12 @@ type Interface struct {
 	Others []netip.Addr // the addresses that it has had beside the member's, such as a floating IP
 }
 
+// NewAddresses returns those of the host's addresses that may have replaced the member's. A host whose
+// network is late often has others.
+func (i Interface) NewAddresses(interfaces map[string][]netip.Addr) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(interfaces[i.Name]), func(a netip.Addr) bool { return slices.Contains(i.Others, a) })
+}
+
 // MemberInterface returns the interface that last had the address of the member on this host.
 func MemberInterface(c *config.Config) Interface {
 	configured := configuredAddress(c)
@@ -229,38 +233,15 @@ func hostOf(u url.URL) netip.Addr {
 	return address.Unmap()
 }
 
-func hostHas(a netip.Addr) bool {
-	return a.IsValid() && checkHostHas(net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, 0))) == nil
-}
-
-// checkHostHas returns an error only if this host certainly lacks an address.
-func checkHostHas(address *net.UDPAddr) error {
-	probe, err := net.ListenUDP("udp", address)
-	if err == nil {
-		probe.Close()
-	}
-	if errors.Is(err, syscall.EADDRNOTAVAIL) {
-		return err
-	}
-	return nil
-}
+func hostHas(a netip.Addr) bool { return a.IsValid() && listen.CheckHostHas(a.String()) == nil }
 
 // apply returns c with the new address in place of the old one. h may be nil.
 func (h *hostMove) apply(c *config.Config) *config.Config {
 	if h == nil {
 		return c
 	}
-	moved := *c
-	for _, option := range moved.AddressOptions() {
-		urls := option.URLs
-		*urls = slices.Clone(*urls)
-		for i, u := range *urls {
-			if hostOf(u) == h.from {
-				(*urls)[i].Host = net.JoinHostPort(h.to.String(), u.Port())
-			}
-		}
-	}
-	return &moved
+	moved, _ := c.AtAddress(h.from.String(), h.to.String())
+	return moved
 }
 
 // vacated reports whether a socket is bound to the old address. h may be nil.

@@ -184,7 +184,7 @@ func warnIfAddressAbsent(address net.Addr, log *slog.Logger) {
 	if !ok {
 		return
 	}
-	if err := checkHostHas(&net.UDPAddr{IP: tcp.IP, Zone: tcp.Zone}); err != nil {
+	if err := listen.CheckHostHas((&net.IPAddr{IP: tcp.IP, Zone: tcp.Zone}).String()); err != nil {
 		log.Warn("this host does not have the address of a socket, so the socket is unreachable until the address is assigned",
 			"address", address.String(), "error", explainAddress(err))
 	}

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 
 	"kvd/internal/client/apiclient"
 	"kvd/internal/config"
@@ -51,8 +50,7 @@ func (o *Options) findAddress(c Console, mayAsk bool) error {
 	return err
 }
 
-// candidateAddresses returns the addresses among which findAddress chooses. A member takes only a new
-// address on its network interface, because a host whose network is late often has other addresses.
+// candidateAddresses returns the addresses among which findAddress chooses.
 func (o *Options) candidateAddresses() ([]string, error) {
 	found, err := listen.HostAddresses()
 	if err != nil || o.formerInterface.Name == "" {
@@ -62,9 +60,10 @@ func (o *Options) candidateAddresses() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+	fresh := o.formerInterface.NewAddresses(interfaces)
 	found = slices.DeleteFunc(found, func(text string) bool {
 		address, _ := netip.ParseAddr(text)
-		return !slices.Contains(interfaces[o.formerInterface.Name], address) || slices.Contains(o.formerInterface.Others, address)
+		return !slices.Contains(fresh, address)
 	})
 	if len(found) == 0 {
 		return nil, fmt.Errorf("this host has lost its member's address, and %s has no new one; "+
@@ -176,15 +175,8 @@ func defaultRouteAddress(found []string) string {
 	return own[0]
 }
 
-// lacksAddress reports whether listening on address fails because this host does not have it.
-func lacksAddress(address string) bool {
-	conn, err := net.ListenPacket("udp", net.JoinHostPort(address, "0"))
-	if err != nil {
-		return errors.Is(err, syscall.EADDRNOTAVAIL)
-	}
-	conn.Close() //nolint:errcheck // no data was sent
-	return false
-}
+// lacksAddress reports whether this host certainly lacks an address.
+func lacksAddress(address string) bool { return listen.CheckHostHas(address) != nil }
 
 // configuredAddress returns the member's advertised peer IP address. It returns "" unless the
 // configuration sets exactly one.
@@ -199,21 +191,4 @@ func configuredAddress(c *config.Config) string {
 func lostAddress(c *config.Config) bool {
 	address := configuredAddress(c)
 	return slices.ContainsFunc(c.Listen.Peer, func(u url.URL) bool { return u.Hostname() == address }) && lacksAddress(address)
-}
-
-// moveSettings returns the URL options that contain the old address (from), rewritten to use the
-// new address (to).
-func moveSettings(c *config.Config, from, to string) (settings []config.Setting) {
-	for _, option := range c.AddressOptions() {
-		moved := slices.Clone(*option.URLs)
-		for i, u := range moved {
-			if u.Hostname() == from {
-				moved[i].Host = net.JoinHostPort(to, u.Port())
-			}
-		}
-		if !slices.Equal(moved, *option.URLs) {
-			settings = append(settings, config.Setting{Name: option.Name, Value: strings.Join(config.URLStrings(moved), ",")})
-		}
-	}
-	return settings
 }

@@ -257,7 +257,8 @@ func (s setup) planMove() []error {
 	c := s.config
 	c.stale = true
 	c.oldAddress = configuredAddress(c.Config)
-	problems := c.plan(append(moveSettings(c.Config, c.oldAddress, s.options.Address), s.options.roleSettings()...), config.Overwrite)
+	_, move := c.AtAddress(c.oldAddress, s.options.Address)
+	problems := c.plan(append(move, s.options.roleSettings()...), config.Overwrite)
 	return append(problems, s.options.external.check(s.options.Address, s.data.Owner)...)
 }
 
@@ -270,7 +271,7 @@ func (s setup) atCurrentAddress() (*config.Config, []config.Setting, error) {
 		return c.Config, nil, nil
 	}
 	c.oldAddress = configuredAddress(c.Config)
-	move := moveSettings(c.Config, c.oldAddress, s.options.Address)
+	_, move := c.AtAddress(c.oldAddress, s.options.Address)
 	moved, err := c.with(move)
 	return moved, move, err
 }

@@ -12,7 +12,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/config"
 	"kvd/internal/doctor"
 	"kvd/internal/pki"
 	"kvd/internal/replica/bootstrap"
@@ -60,24 +59,6 @@ eth0	00000000	0100000A	0003	0	0	100	00000000	0	0	0
 	}
 	if !slices.Equal(got, []string{"eth0", "", "eth1", ""}) {
 		t.Errorf("the devices are %q", got)
-	}
-}
-
-func TestEveryURLWithTheOldAddressIsMoved(t *testing.T) {
-	args := []string{"--config-file=/dev/null", "--allow-insecure-listen"}
-	var want []config.Setting
-	for name, port := range map[string]string{
-		"listen-peer-urls": "2380", "initial-advertise-peer-urls": "2380", "listen-client-urls": "2379", "advertise-client-urls": "2379",
-		"listen-client-http-urls": "2378", "listen-metrics-urls": "2381", "listen-ui-urls": "2382",
-	} {
-		args = append(args, "--"+name+"=http://10.0.0.1:"+port)
-		want = append(want, config.Setting{Name: name, Value: "http://10.0.0.9:" + port})
-	}
-	got := moveSettings(testkit.Value(config.Load(args, nil, os.ReadFile))(t), "10.0.0.1", "10.0.0.9")
-	for _, setting := range want {
-		if !slices.Contains(got, setting) {
-			t.Errorf("%v lacks %v", got, setting)
-		}
 	}
 }
 

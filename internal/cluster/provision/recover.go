@@ -78,7 +78,8 @@ func (r *recovery) planAddress() error {
 		return err
 	}
 	c.oldAddress = old
-	return errors.Join(append(c.plan(moveSettings(c.Config, old, o.Address), config.Overwrite), o.checkAddress()...)...)
+	_, move := c.AtAddress(old, o.Address)
+	return errors.Join(append(c.plan(move, config.Overwrite), o.checkAddress()...)...)
 }
 
 // usesTokens reports whether hosts join this cluster with a token.

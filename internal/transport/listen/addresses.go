@@ -1,6 +1,7 @@
 package listen
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -33,6 +34,18 @@ func HostAddresses() ([]string, error) {
 		return v4, nil
 	}
 	return v6, nil
+}
+
+// CheckHostHas returns an error only if this host certainly lacks an address.
+func CheckHostHas(address string) error {
+	probe, err := net.ListenPacket("udp", net.JoinHostPort(address, "0"))
+	if err == nil {
+		probe.Close()
+	}
+	if errors.Is(err, unix.EADDRNOTAVAIL) {
+		return err
+	}
+	return nil
 }
 
 // DescribeHost lists this host's addresses, for use in an error message about an address that the
