@@ -252,7 +252,11 @@ func (r *rejoin) change(ctx context.Context, p rejoinPlan) (all []member.Member,
 		if err := r.stop(ctx); err != nil {
 			return err
 		}
-		return replace.Execute(ctx, r.cluster, steps[addition:], report)
+		err = replace.Execute(ctx, r.cluster, steps[addition:], report)
+		if errors.Is(err, rpctypes.ErrTooManyLearners) { // The plan has assumed this host's max-learners.
+			return fmt.Errorf("%w; the lowest max-learners of all voters applies, and it is 1 for a voter that is down or runs etcd", err)
+		}
+		return err
 	})
 	listed := survey.MembersOf(all).IDs()
 	corrupt := slices.DeleteFunc(c.Corrupt, func(id member.ID) bool { return id != 0 && !slices.Contains(listed, id) })

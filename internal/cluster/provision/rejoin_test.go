@@ -3,6 +3,7 @@ package provision
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -291,6 +292,16 @@ func TestRejoinDeletesOldDataOnlyOnRequest(t *testing.T) {
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json"}) {
 		t.Errorf("left are %v", got)
 	}
+}
+
+func TestRejoinExplainsALearnerLimitBelowItsOwn(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[0].Learner = true
+	s.adjust = func(r *rejoin) { r.maxLearners = 3 }
+	testkit.Contains(t, fmt.Sprint(s.run()), "too many learner", "1 for a voter that is down", "safe to run the command again")
+	s.fakeCluster.all[0].Learner = false
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestRejoinWaitsForPromotionOfEarlierLearner(t *testing.T) {
