@@ -186,7 +186,12 @@ func (o *operator) join(h, via *host, slip plan.Slip) bool {
 	}
 	target := via.history()
 	before := h.id()
-	if !o.execute(h, slip, line).ok() {
+	result := o.execute(h, slip, line)
+	if strings.Contains(result.output, "omit --spare") { // Autopilot has promoted this host's member.
+		line = strings.TrimSuffix(line, " --spare")
+		result = o.execute(h, "", line)
+	}
+	if !result.ok() {
 		return false
 	}
 	if h.history() != target && via.history() == target {
