@@ -185,6 +185,24 @@ func TestRecoveryYieldsToRecoveryOnAnotherHost(t *testing.T) {
 	}
 }
 
+func TestRecoveryYieldsToAMemberThatReturnsBeforeTheConfirmation(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	one.service(t, "stop")
+	two.service(t, "stop")
+	waiting := one.operatorCommand(t, "recover", "--no-start")
+	keyboard, terminal := testkit.Terminal(t, 0)
+	waiting.Stdin = terminal
+	p := launch(t, waiting)
+	p.awaitLine(t, "are lost")
+	two.start(t).awaitLine(t, "is starting a new election")
+	testkit.Value(keyboard.WriteString("yes\n"))(t)
+	p.wantStatus(t, 1, "this member and the running members are a quorum", "keeps its data")
+	if one.has("member/kvd/force-next")() {
+		t.Error("the command has requested the recovery")
+	}
+}
+
 func TestRestoreDoesNotFormSecondCluster(t *testing.T) {
 	t.Parallel()
 	one, two := newPair(t)

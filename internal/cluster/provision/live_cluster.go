@@ -29,7 +29,7 @@ func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Me
 	if !listed || isDetached {
 		return nil
 	}
-	return l.checkMayLeave(s.surveyOthers(ctx, l, l.members), next)
+	return l.checkMayLeave(s.surveyOthers(ctx, l, nil), next)
 }
 
 func (l localState) checkMayLeave(others survey.Members, next []member.Member) error {

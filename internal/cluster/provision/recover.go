@@ -109,7 +109,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if r.isSoleMember() && l.damage == nil {
 		return nil
 	}
-	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers()))
+	r.others = r.surveyOthers(ctx, l, r.configuredMembers())
 	if live := r.others.Live(); len(live) > 0 {
 		s := live[0]
 		if l.isIntactMemberOf(s.Report) {
@@ -131,7 +131,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 			`start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
-	if s, found := r.others.Newest(l.cluster, l.log); found {
+	if s, found := r.survivors().Newest(l.cluster, l.log); found {
 		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks `+
 			`(its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, etcdAdvice(s))
 	}
@@ -145,7 +145,7 @@ func (r *recovery) errNoData() error {
 		why = fmt.Sprintf("this host's member cannot be used: %v", r.local.damage)
 	}
 	where := "a host that has the data"
-	if s, found := r.others.Newest(r.local.cluster, peer.LogEnd{}); found {
+	if s, found := r.survivors().Newest(r.local.cluster, peer.LogEnd{}); found {
 		where = "the host of the best survivor, " + s.String()
 	}
 	return fmt.Errorf(`nothing was changed: %s; run "kvd cluster recover" on %s, `+
@@ -196,7 +196,9 @@ func (r *recovery) showNewCA() {
 		r.Printf("This host does not hold the CA keys, so a new CA will be created. " +
 			"Every client will need the new ca.crt;\n" +
 			"see \"Lost CA keys\" in the disaster recovery guide. " +
-			"If a surviving host has the directory authority, run this command there instead.")
+			"If a surviving host has the directory authority, run this command there instead.\n" +
+			"Before a failed host returns, disable its service or wipe it. " +
+			"It does not trust the new CA, so it may not learn of its removal.")
 	}
 }
 
@@ -206,10 +208,15 @@ func (r *recovery) prepareStart(ctx context.Context) error {
 		return withRepeatHint(err)
 	}
 	r.claimPort(ctx)
-	if err := r.checkNoConcurrentRecovery(ctx); err != nil {
+	var err error
+	r.local.log, err = logEnd(r.data.layout.Paths()) // The member may have run since the plan was made.
+	if err != nil {
+		return withRepeatHint(err)
+	}
+	if err := r.checkAgain(ctx, r.checkSurvivor); err != nil {
 		return err
 	}
-	err := r.commitSettings()
+	err = r.commitSettings()
 	if err == nil && !r.isSoleMember() {
 		err = r.data.layout.Paths().RequestForce()
 	}

@@ -106,26 +106,18 @@ func (r *recovery) claimPort(ctx context.Context) {
 	r.claim.hold(ctx, c.Listen.Peer)
 }
 
-// checkNoConcurrentRecovery asks the other hosts again, after claimPort and before the first change to the data.
-// It returns an error if one of them is being recovered, or has got quorum since the plan was made.
-func (r *recovery) checkNoConcurrentRecovery(ctx context.Context) error {
+// checkAgain repeats the plan's check of the other hosts, after claimPort and before the first change to the
+// data. Since the plan was made, a host may have returned, or begun a recovery of its own.
+func (r *recovery) checkAgain(ctx context.Context, check func(context.Context) error) error {
 	if len(r.others) == 0 {
 		return nil
 	}
-	look := func() error {
-		now := r.probe(ctx, r.others.Membership())
-		if live := now.Live(); len(live) > 0 {
-			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s",
-				live[0], live[0].Report.Cluster, r.joinAdvice())
-		}
-		return r.checkAllKnown(ctx, now)
-	}
-	err := look()
+	err := check(ctx)
 	if err == nil {
 		err = clock.Sleep(ctx, claimWatch)
 	}
 	if err == nil {
-		err = look()
+		err = check(ctx)
 	}
 	if err != nil {
 		return fmt.Errorf("%w\nthis host's member is stopped, and keeps its data", err)

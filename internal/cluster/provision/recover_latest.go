@@ -48,7 +48,7 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 	host := "this host"
 	advice := ""
 	newest := r.localRevision(ctx, backup.Cluster)
-	for _, s := range r.others {
+	for _, s := range r.survivors() {
 		if !s.IsUp() || s.Report.Cluster.String() != backup.Cluster {
 			continue
 		}

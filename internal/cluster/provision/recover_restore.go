@@ -133,7 +133,7 @@ func (r *restoration) createsCA() bool { return r.fresh && !r.data.has(pki.KeysF
 // and the local member can shut it down.
 func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Member) error {
 	l, named := r.local, r.source.Replace
-	r.others = r.surveyOthers(ctx, l, slices.Concat(l.members, r.configuredMembers(), inSource))
+	r.others = r.surveyOthers(ctx, l, slices.Concat(r.configuredMembers(), inSource))
 	var s survey.Member
 	if withQuorum := r.others.Live(); len(withQuorum) > 0 {
 		s = withQuorum[0]
@@ -175,10 +175,13 @@ func (r *restoration) run(ctx context.Context) error {
 		}
 		// Check again, because the source may name other hosts, and reading it may have taken a
 		// long time.
-		if err := r.checkOldCluster(ctx, remoteMembers(contents.Members)); err != nil {
-			return err
+		check := func(ctx context.Context) error {
+			if err := r.checkOldCluster(ctx, remoteMembers(contents.Members)); err != nil {
+				return err
+			}
+			return r.checkNothingNewer(ctx, fetched)
 		}
-		if err := r.checkNothingNewer(ctx, fetched); err != nil {
+		if err := check(ctx); err != nil {
 			return err
 		}
 		r.backup = r.planBackup(time.Now())
@@ -193,7 +196,7 @@ func (r *restoration) run(ctx context.Context) error {
 		// A host that has removed all other members needs no check, because no second host can have
 		// done the same.
 		if !r.removesOthers {
-			if err := r.checkNoConcurrentRecovery(ctx); err != nil {
+			if err := r.checkAgain(ctx, check); err != nil {
 				return err
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"kvd/internal/client/apiclient/memberlist"
 	"kvd/internal/cluster/survey"
@@ -23,6 +24,7 @@ type localState struct {
 	id      member.ID // 0 if there is no data, or its WAL is unreadable
 	cluster member.ClusterID
 	members []member.Member
+	removed []member.ID // unknown while the member runs; they then exit
 	log     peer.LogEnd
 	running bool
 	damage  error // why the data is unusable; nil if it is intact or absent
@@ -54,6 +56,7 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 	default:
 		old.Release()
 		l.members = old.Members
+		l.removed = old.Removed
 		l.damage = errors.Join(old.Errors...)
 	}
 	l.damage = cmp.Or(l.damage, daemon.CheckNotSuperseded(s.config.Config))
@@ -110,11 +113,22 @@ func logEnd(paths bootstrap.Paths) (end peer.LogEnd, err error) {
 	return end, err
 }
 
-// surveyOthers asks the given members, except this host's own, about their state.
-func (s setup) surveyOthers(ctx context.Context, l localState, known []member.Member) survey.Members {
+// surveyOthers asks the other members of the local member's cluster, and the given ones, about their state.
+func (s setup) surveyOthers(ctx context.Context, l localState, more []member.Member) survey.Members {
 	client := s.newPeerClient()
 	defer client.Close()
-	return survey.Hosts(ctx, client, survey.Observer{Cluster: l.cluster, ID: l.id, URLs: s.ownPeerURLs()}, known)
+	self, _ := l.report().Member(l.id)
+	isCurrent := func(url string) bool { return mayReachHost(url) || isLoopback([]string{url}) }
+	return survey.Hosts(ctx, client, survey.Observer{
+		Cluster: l.cluster, ID: l.id, Members: l.members,
+		URLs: s.ownPeerURLs(), FormerURLs: slices.DeleteFunc(slices.Clone(self.PeerURLs), isCurrent),
+	}, more)
+}
+
+// survivors returns the surveyed members that may have data to keep. The log of a removed member can look
+// newer, because a recovery reuses terms and indexes.
+func (r *recovery) survivors() survey.Members {
+	return r.others.Where(func(m survey.Member) bool { return !slices.Contains(r.local.removed, m.ID) })
 }
 
 // configuredMembers returns the other members that initial-cluster lists.

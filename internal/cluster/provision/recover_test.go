@@ -1,16 +1,21 @@
 package provision
 
 import (
+	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"slices"
 	"testing"
 	"time"
 
 	"kvd/internal/cluster/survey"
 	"kvd/internal/config"
+	"kvd/internal/replica/peer"
 	"kvd/internal/state/member"
+	"kvd/internal/testkit"
 )
 
 func TestRestoredClusterGetsNewBackupTargetsAndJoiningHostsFollow(t *testing.T) {
@@ -42,4 +47,29 @@ func TestRevisionOfEtcdMemberIsReadFromHashResponse(t *testing.T) {
 	if got := partialSetup(&config.Config{}).revisionOf(t.Context(), survivor); got != 31 {
 		t.Errorf("the revision is %d, want 31", got)
 	}
+}
+
+func TestBestSurvivorHasTheNewestLogAndWasNotRemoved(t *testing.T) {
+	all := numberedMembers(5)
+	other := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Etcd-Cluster-ID", "7")
+		if r.URL.Path == "/members" {
+			json.NewEncoder(w).Encode(all)
+		} else {
+			json.NewEncoder(w).Encode(peer.MemberStatus{Member: 2, Log: peer.LogEnd{Term: 6, Index: 10}})
+		}
+	}))
+	defer other.Close()
+	for i := range all {
+		all[i].PeerURLs = []string{"http://" + testkit.FreeAddress(t)}
+	}
+	all[1].PeerURLs = []string{other.URL}
+	c := testkit.Value(config.Load([]string{"--config-file=/dev/null", "--name=n1", "--initial-advertise-peer-urls=" + all[0].PeerURLs[0],
+		"--initial-cluster=n1=" + all[0].PeerURLs[0] + ",n2=" + other.URL}, nil, os.ReadFile))(t)
+	r := &recovery{setup: partialSetup(c), local: localState{id: 1, cluster: 7, members: all, log: peer.LogEnd{Term: 4, Index: 90}}}
+	testkit.Contains(t, fmt.Sprint(r.checkSurvivor(t.Context())), "the best survivor is", other.URL)
+
+	r.local.members = []member.Member{all[0], all[2]}
+	r.local.removed = []member.ID{2}
+	testkit.Must(t, r.checkSurvivor(t.Context()))
 }

@@ -127,9 +127,26 @@ func TestHostsIdentifiesMembersByTheirResponses(t *testing.T) {
 	outdated := []member.Member{current[0], {ID: 2, PeerURLs: three}, {ID: 3, PeerURLs: closed()}}
 	client := peer.NewClient(peer.ClientOptions{})
 	defer client.Close()
-	all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1}, outdated)
+	all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: outdated}, nil)
 	if up, down := all.Where(Member.IsUp).IDs(), all.Where(Member.IsDown).IDs(); !slices.Equal(up, []member.ID{3, 4}) || !slices.Equal(down, []member.ID{2}) {
 		t.Errorf("up are %v, and down are %v", up, down)
+	}
+}
+
+func TestHostsFindsAMemberThatHasSwappedAddressesWithTheObserver(t *testing.T) {
+	var current []member.Member
+	former := serve(t, 2, &current)
+	own := serve(t, 3, &current) // Member 3 appears if this URL is probed.
+	current = []member.Member{{ID: 1, PeerURLs: own}, {ID: 2, PeerURLs: former}, {ID: 3, PeerURLs: own}}
+	closed := []string{"http://" + testkit.FreeAddress(t)}
+	client := peer.NewClient(peer.ClientOptions{})
+	defer client.Close()
+	for want, formerURLs := range map[Presence][]string{Up: former, Down: closed} {
+		outdated := []member.Member{{ID: 1, PeerURLs: formerURLs}, {ID: 2, PeerURLs: own}}
+		all := Hosts(t.Context(), client, Observer{Cluster: 7, ID: 1, Members: outdated, URLs: own, FormerURLs: formerURLs}, nil)
+		if len(all) != 1 || all[0].ID != 2 || all[0].Presence != want {
+			t.Errorf("got %+v, want member 2 with the presence %d", all, want)
+		}
 	}
 }
 

@@ -33,6 +33,7 @@ type OldMember struct {
 	ID      member.ID        // 0 if unreadable
 	Cluster member.ClusterID // valid if ID is
 	Members []member.Member  // the last membership in the database
+	Removed []member.ID      // the members that the database records as removed
 	Errors  []error          // errors from reading the fields above
 	Paths   []string         // its directories; empty if none remain
 	log     string           // path of the WAL, which may not exist
@@ -81,7 +82,7 @@ func Inspect(o Options) (_ *OldMember, err error) {
 	} else if len(m.Paths) > 0 {
 		m.Errors = append(m.Errors, fmt.Errorf("read the member ID from the WAL: %w", err))
 	}
-	m.Members, err = lastMembers(o.Paths().Database)
+	m.Members, m.Removed, err = lastMembers(o.Paths().Database)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		m.Errors = append(m.Errors, fmt.Errorf("read the membership: %w", err))
 	}
@@ -112,20 +113,20 @@ func (m *OldMember) lockShared(paths ...string) error {
 }
 
 // lastMembers reads the membership from a database that may be corrupt.
-func lastMembers(path string) (members []member.Member, err error) {
+func lastMembers(path string) (members []member.Member, removed []member.ID, err error) {
 	if _, err := os.Stat(path); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	file, err := store.Open(path, store.Options{ReadOnly: true})
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 	membership, err := readMembers(file)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	return slices.Clone(membership.View().Members()), nil
+	return slices.Clone(membership.View().Members()), membership.View().RemovedIDs(), nil
 }
 
 // Release unlocks the directories.

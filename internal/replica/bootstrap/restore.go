@@ -103,7 +103,7 @@ func (p Paths) SetAsideWithPeers(id member.ID) bool {
 		if was, err := wal.IdentityOf(filepath.Join(dir, "wal")); err == nil && member.ID(was.Member) != id {
 			return false // This avoids reading the database.
 		}
-		all, _ := lastMembers(filepath.Join(dir, "snap", "db"))
+		all, _, _ := lastMembers(filepath.Join(dir, "snap", "db"))
 		return len(all) > 1 && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id })
 	})
 }
