@@ -238,11 +238,12 @@ func (c *corruptionChecker) conclude(ctx context.Context, check string, found ch
 	return result
 }
 
-// raise raises the CORRUPT alarm for the members that do not have it yet.
+// raise raises the CORRUPT alarm for the members that do not have it yet. It skips a member that was
+// replaced during the check, because nothing would clear that alarm.
 func (c *corruptionChecker) raise(ctx context.Context, ids []member.ID) {
-	raised := corruptMembers(c.Member.View())
 	for _, id := range ids {
-		if slices.Contains(raised, id) {
+		v := c.Member.View()
+		if slices.Contains(corruptMembers(v), id) || v.Members.Removed(id) {
 			continue
 		}
 		c.Logger.Error("raising the CORRUPT alarm", "alarmed-member-id", id.String())

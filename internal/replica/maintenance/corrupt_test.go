@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state"
 	"kvd/internal/state/member"
@@ -222,6 +224,26 @@ func (o *transientMismatch) HashKV(ctx context.Context, m member.Member, rev int
 		h.Hash++
 	}
 	return h, err
+}
+
+func TestMemberThatIsRemovedDuringACheckGetsNoAlarm(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFilledCluster(t, 5, 2, 3)
+		defer run(t, c.newManager(1, everyMinute, func(p *Dependencies) { p.Others = &removedWhileHashed{cluster: c} }))()
+		time.Sleep(time.Minute + time.Second)
+		wantAlarms(t, c, 2)
+	})
+}
+
+// removedWhileHashed removes member 3 at the first request for a hash.
+type removedWhileHashed struct {
+	*cluster
+	removal sync.Once
+}
+
+func (o *removedWhileHashed) HashKV(ctx context.Context, m member.Member, rev int64) (member.Hash, error) {
+	o.removal.Do(func() { o.change(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 3}) })
+	return o.cluster.HashKV(ctx, m, rev)
 }
 
 func TestSingleMemberRunsNoCorruptionCheck(t *testing.T) {
