@@ -126,6 +126,7 @@ func (a *autoRejoin) beforeListen(ctx context.Context, p *process) (err error) {
 	if err := checkRejoinDir(p.config); err != nil {
 		return asConfigError(fmt.Errorf("auto-rejoin-dir: %w", err))
 	}
+	warnIfRecordSharesMount(p.config, p.logger)
 	if id, err := a.host.CheckNotSuperseded(); err != nil {
 		return fmt.Errorf("%w; otherwise: %w", err, &RemovedError{Member: id, DataDir: p.config.Member.DataDir})
 	}

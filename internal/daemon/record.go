@@ -30,6 +30,16 @@ func checkRecord(c *config.Config) error {
 	return record.Check(dir, c)
 }
 
+// warnIfRecordSharesMount warns if the record would vanish together with an unmounted data disk. That is no
+// error, because a container may have only one volume. The packaged units keep the record on the system disk.
+func warnIfRecordSharesMount(c *config.Config, log *slog.Logger) {
+	dir := recordDir(c)
+	if mountPoint := record.SharedMount(dir, c); mountPoint != "" && dir != systemd.RecordDirectory(os.Getenv) {
+		log.Warn("auto-rejoin-dir is on the same mount as the data, so auto-rejoin would take a missing mount for a wiped disk; "+
+			"set it to a directory on another disk", "auto-rejoin-dir", dir, "mount-point", mountPoint)
+	}
+}
+
 // validateRecord is checkRecord for a command, which may run outside the service.
 func validateRecord(c *config.Config, asService bool) error {
 	if _, packaged := config.UnitDirectories(cmp.Or(c.File, config.DefaultFile)); asService || packaged == "" {

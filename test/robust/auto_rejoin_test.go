@@ -3,6 +3,7 @@ package robust
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -119,8 +120,20 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 
 func TestAutoRejoinDistinguishesAnUnmountedDiskFromAWipedOne(t *testing.T) {
 	t.Parallel()
+	t.Run("data-dir", func(t *testing.T) {
+		testUnmountedDisk(t, func(o *oracle.Options, dir string) { o.DataDir = dir })
+	})
+	t.Run("wal-dir", func(t *testing.T) {
+		testUnmountedDisk(t, func(o *oracle.Options, dir string) { o.Args = append(o.Args, "--wal-dir="+dir) })
+	})
+}
+
+// testUnmountedDisk calls configure to make a member use a directory on a disk of its own.
+func testUnmountedDisk(t *testing.T, configure func(o *oracle.Options, dir string)) {
+	t.Parallel()
 	disk, _ := smallDisk(t, "400m")
 	mountPoint := t.TempDir()
+	dirOnDisk := filepath.Join(mountPoint, "kvd")
 	mount := func() { testkit.Must(t, syscall.Mount(disk, mountPoint, "", syscall.MS_BIND, "")) }
 	mount()
 	t.Cleanup(func() { unmount(mountPoint) })
@@ -129,7 +142,7 @@ func TestAutoRejoinDistinguishesAnUnmountedDiskFromAWipedOne(t *testing.T) {
 		Args: []string{"--auto-rejoin"},
 		Member: func(i int, o *oracle.Options) {
 			if i == 2 {
-				o.DataDir = filepath.Join(mountPoint, "data")
+				configure(o, dirOnDisk)
 				o.Args = append(o.Args, "--auto-rejoin-dir="+recordDir)
 			}
 		},
@@ -150,11 +163,23 @@ func TestAutoRejoinDistinguishesAnUnmountedDiskFromAWipedOne(t *testing.T) {
 	}
 
 	host.Kill()
-	testkit.Must(t, os.RemoveAll(host.DataDir))
+	testkit.Must(t, errors.Join(os.RemoveAll(host.DataDir), os.RemoveAll(dirOnDisk)))
 	host.Restart()
 	if awaitMembers(t, client, "m1", "m2", "m3")["m3"] == old {
 		t.Error("the wiped member has its old ID")
 	}
+	if strings.Contains(host.Log(), sharedMountWarning) {
+		t.Error("the member warns although its record is on another mount")
+	}
+}
+
+const sharedMountWarning = "auto-rejoin-dir is on the same mount as the data"
+
+func TestAutoRejoinWarnsIfItsRecordIsOnTheDataDisk(t *testing.T) {
+	t.Parallel()
+	disk, _ := smallDisk(t, "400m")
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: filepath.Join(disk, "kvd"), Args: []string{"--auto-rejoin"}})
+	testkit.Contains(t, m.Log(), sharedMountWarning, disk)
 }
 
 // awaitFile waits until a file exists and contains the given texts.

@@ -38,6 +38,15 @@ func locationOf(path string) location {
 	return location{filepath.Join(parent.Path, filepath.Base(path)), parent.Mount}
 }
 
+// SharedMount returns the mount point that holds both the record in dir and the data directory. The record
+// cannot reveal that this mount is missing. The result is "" if there is none but the root file system.
+func SharedMount(dir string, c *config.Config) string {
+	if mount := locationOf(dir).Mount; mount != "/" && mount == locationOf(c.Member.DataDir).Mount {
+		return mount
+	}
+	return ""
+}
+
 // checkData returns an error if the start would leave the recorded data behind. That data must be at the
 // configured place, or be visibly gone, or have a successor at the configured place.
 func (r record) checkData(c *config.Config) error {
